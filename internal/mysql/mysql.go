@@ -137,7 +137,7 @@ func (Dialect) Reason(err error) string {
 func (Dialect) Types() map[string]string {
 	return map[string]string{
 		"source": "varbinary(255)", "event_id": "varbinary(1024)", "payload_digest": "varbinary(1100)", "response_status": "smallint",
-		"response_header": "longtext CHARACTER SET utf8mb4", "response_raw": "longblob",
+		"response_header": "longblob", "response_raw": "longblob",
 		"claimed_at": "datetime(6)", "completed_at": "datetime(6)", "expires_at": "datetime(6)",
 	}
 }

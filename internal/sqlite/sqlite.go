@@ -95,7 +95,7 @@ func (Dialect) Reason(err error) string {
 // Types implements portable.Dialect.
 func (Dialect) Types() map[string]string {
 	return map[string]string{
-		"source": "text", "event_id": "text", "payload_digest": "blob", "response_status": "integer", "response_header": "text",
+		"source": "text", "event_id": "text", "payload_digest": "blob", "response_status": "integer", "response_header": "blob",
 		"response_raw": "blob", "claimed_at": "datetime", "completed_at": "datetime", "expires_at": "datetime",
 	}
 }

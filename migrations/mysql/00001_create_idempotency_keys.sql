@@ -5,7 +5,7 @@ CREATE TABLE IF NOT EXISTS idempotency_keys (
   event_id        VARBINARY(1024) NOT NULL,
   payload_digest  VARBINARY(1100) NOT NULL,
   response_status SMALLINT,
-  response_header LONGTEXT CHARACTER SET utf8mb4,
+  response_header LONGBLOB,
   response_raw    LONGBLOB,
   claimed_at      DATETIME(6) NOT NULL,
   completed_at    DATETIME(6),

@@ -4,7 +4,7 @@ CREATE TABLE IF NOT EXISTS idempotency_keys (
   event_id        TEXT     NOT NULL,
   payload_digest  BLOB     NOT NULL,
   response_status INTEGER,
-  response_header TEXT,
+  response_header BLOB,
   response_raw    BLOB,
   claimed_at      DATETIME NOT NULL,
   completed_at    DATETIME,
