@@ -102,7 +102,7 @@ func (b *batch) keys() (keys []batchKey) {
 			keys[last].events = keys[last].events[:len(keys[last].events)+1] // the next one in order
 			continue
 		}
-		keys = append(keys, batchKey{b.events[i].ID, order[n : n+1]})
+		keys = append(keys, batchKey{id: b.events[i].ID, events: order[n : n+1]})
 	}
 	return slices.DeleteFunc(keys, func(key batchKey) bool {
 		err := validateKey(b.key(key))
@@ -236,7 +236,7 @@ func (p *part) transact() (err error) {
 			err = delivery.Join(lost, err)
 		}
 	}()
-	claimedAt, err := p.claim(tx)
+	won, err := p.claim(tx)
 	if err != nil || len(p.open) == 0 {
 		return err
 	}
@@ -255,32 +255,32 @@ func (p *part) transact() (err error) {
 	}
 	c.Outcome = delivery.Executed
 	for _, key := range p.open {
-		p.judge(key, store.Row{Digest: p.digest(key.events[0]), ClaimedAt: claimedAt, Complete: true})
+		p.judge(key, store.Row{Digest: p.digest(key.events[0]), ClaimedAt: won[key.id], Complete: true})
 		p.results[key.events[0]].Replayed = false
 	}
 	return nil
 }
 
 // claim leaves open what is free, and judges what somebody else has.
-func (p *part) claim(tx store.Tx) (claimedAt time.Time, err error) {
+func (p *part) claim(tx store.Tx) (won map[string]time.Time, err error) {
 	var ids []string
 	var digests []byte
 	for _, key := range p.open {
 		ids, digests = append(ids, key.id), append(digests, p.digest(key.events[0])...)
 	}
-	won := make(map[string]bool, len(ids))
-	err = tx.ClaimBatch(p.source, ids, digests, func(id string, at time.Time) { won[id], claimedAt = true, at })
+	won = make(map[string]time.Time, len(ids))
+	err = tx.ClaimBatch(p.source, ids, digests, func(id string, at time.Time) { won[id] = at })
 	if err != nil || len(won) == len(ids) {
-		return claimedAt, err
+		return won, err
 	}
 	rows := make(map[string]store.Row) // a key without one is held
-	ids = slices.DeleteFunc(ids, func(id string) bool { return won[id] })
+	ids = slices.DeleteFunc(ids, func(id string) bool { return !won[id].IsZero() })
 	if err := tx.FindBatch(p.source, ids, func(id string, row store.Row) { rows[id] = row }); err != nil {
-		return claimedAt, err
+		return won, err
 	}
 	var free []batchKey
 	for _, key := range p.open {
-		if won[key.id] {
+		if !won[key.id].IsZero() {
 			free = append(free, key)
 			continue
 		}
@@ -291,7 +291,7 @@ func (p *part) claim(tx store.Tx) (claimedAt time.Time, err error) {
 		}
 	}
 	p.open = free
-	return claimedAt, nil
+	return won, nil
 }
 
 // judge says what the row of a key means for each of its events.

@@ -171,7 +171,7 @@ func (c *call) misplaced(err error) error {
 // never waits, since that would hold the caller's locks: two callers that wait for each other's key would both fail,
 // after the whole wait.
 func (c *call) prepare() error {
-	given := store.Call{Logger: c.db.Logger, Retention: c.plugin.config.retention(c.Key.Source), Asks: c.asks}
+	given := store.Call{Logger: c.db.Logger, Retention: c.plugin.config.retention(c.Key.Source), Asks: c.asks, Pool: gormconn.Database(c.db)}
 	if c.joined() {
 		if c.options.txOptions != nil {
 			return store.Unsupported("WithTxOptions in a transaction that has begun")
@@ -198,6 +198,7 @@ func (c *call) prepare() error {
 		}
 	}
 	given.Conn, given.Options, given.Limit = c.db.Statement.ConnPool, c.options.txOptions, transactionTimeout(c.db)
+	given.Until, c.scope.Own.Level = c.Began.Add(c.options.wait), given.Level()
 	c.Store, c.Wait = c.on.Own(given), c.options.wait
 	if !isPool { // the application's own type of pool may choose a database by the context, so its deliveries cannot queue
 		return nil

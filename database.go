@@ -2,6 +2,7 @@ package idempotency
 
 import (
 	"context"
+	"database/sql"
 	"fmt"
 	"time"
 
@@ -17,7 +18,7 @@ import (
 )
 
 // database is a kind of database, with the table of keys in it.
-type database interface { //nolint:interfacebloat // these are all the things that the library asks of a database
+type database interface {
 	txpool.Server
 
 	// Own begins the transactions of a standalone call, and Part those of a joined one.
@@ -36,18 +37,14 @@ type database interface { //nolint:interfacebloat // these are all the things th
 	// Sweep sweeps the table.
 	Sweep(retentions store.Retentions, together store.Together) store.Sweep
 
-	// Begin begins a transaction for the library's own statements.
-	Begin(ctx context.Context, conn gorm.ConnPool, readOnly bool) (gorm.ConnPool, error)
+	// Begin begins a transaction for the library's own statements. The caller ends ctx afterwards.
+	Begin(ctx context.Context, conn gorm.ConnPool, options *sql.TxOptions) (gorm.ConnPool, error)
 
-	// CommitError says what an error of COMMIT means: nothing was kept, or nobody knows, which is ErrOutcomeUnknown.
-	CommitError(err error) error
+	// Commit ends it. An error means that nothing was kept, or wraps ErrOutcomeUnknown.
+	Commit(tx gorm.ConnPool) error
 
-	// Reason says what an error of the server's is, without what a payload may have put into the text. It is "" for the
-	// errors of others.
-	Reason(err error) string
-
-	// Model gives the model of the table the database's types.
-	Model(s *schema.Schema)
+	// Adopt fits a handle, and its model of the table, to the database.
+	Adopt(db *gorm.DB, model *schema.Schema)
 }
 
 // failureList is a database that lists events which have failed.
@@ -57,6 +54,10 @@ type failureList interface {
 	WriteFailure(ctx context.Context, q store.Querier, key store.Key, reason string, age time.Duration) error
 	TrimFailures(ctx context.Context, q store.Querier) error
 	SweepFailures(ctx context.Context, q store.Querier, retention time.Duration) error
+
+	// Reason says what an error of the server's is, without what a payload may have put into the text. It is "" for the
+	// errors of others.
+	Reason(err error) string
 
 	// OutOfReach reports whether a statement of ours failed because the table is not there, or not for this role.
 	OutOfReach(err error) bool

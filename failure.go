@@ -56,7 +56,7 @@ func (c *call) recordFailure(err error) {
 	if c.Outcome == delivery.Mismatch {
 		age = 0
 	}
-	failed := list.WriteFailure(ctx, conn, c.Key, reasonOf(c.on, err), age)
+	failed := list.WriteFailure(ctx, conn, c.Key, reasonOf(list, err), age)
 	if failed == nil && f.written.Add(1)%failureTrim == 0 {
 		failed = list.TrimFailures(ctx, conn)
 	}
@@ -81,7 +81,7 @@ func (s *Sweeper) sweepFailures(ctx context.Context) {
 
 // reasonOf says why a delivery failed, without what a payload may have put into the text: that stays in the log. Of the
 // database's errors it takes names alone, and of others those texts that are known.
-func reasonOf(on database, err error) string {
+func reasonOf(list failureList, err error) string {
 	var explained interface{ Reason() string }
 	if errors.As(err, &explained) {
 		return fmt.Sprintf("%.200s", strings.ToValidUTF8(explained.Reason(), ""))
@@ -93,7 +93,7 @@ func reasonOf(on database, err error) string {
 			return strings.TrimPrefix(known.Error(), "idempotency: ")
 		}
 	}
-	if reason := on.Reason(err); reason != "" {
+	if reason := list.Reason(err); reason != "" {
 		return "the database refused a statement: " + reason
 	}
 	for _, known := range []error{

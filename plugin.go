@@ -204,8 +204,10 @@ func (p *Plugin) Name() string { return pluginName }
 // [IdempotencyKey] under Config.Table, and puts a pool around db's, by which handlers find their transaction; db.DB
 // returns the *sql.DB as before. It does no I/O and starts no goroutines: [CheckSchema] looks at the database.
 //
-// Errors: [ConfigError]; [ErrUnsupported] for a dialect other than those of PostgreSQL, MySQL and SQLite; gorm.ErrRegistered where a Plugin is
-// registered already, with this configuration or another one.
+// SQLite's ":memory:" is another database for each connection, so Initialize limits its pool to one.
+//
+// Errors: [ConfigError]; [ErrUnsupported] for a dialect other than those of PostgreSQL, MySQL and SQLite;
+// gorm.ErrRegistered where a Plugin is registered already, with this configuration or another one.
 func (p *Plugin) Initialize(db *gorm.DB) error {
 	if p == nil || p.config.Table == "" {
 		return store.Unsupported("a Plugin that New did not make")
@@ -238,7 +240,7 @@ func (p *Plugin) registerModel(db *gorm.DB, on database) error {
 		return fmt.Errorf("idempotency: register the model: %w", err)
 	}
 	statement.Schema.Table = p.table.String()
-	on.Model(statement.Schema)
+	on.Adopt(db, statement.Schema)
 	return nil
 }
 

@@ -10,7 +10,6 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
-	"testing"
 	"time"
 
 	"gorm.io/gorm"
@@ -21,107 +20,25 @@ import (
 var cases = []struct {
 	name string
 	run  func(*scene)
-	in   func(Cell) bool // where the case makes sense; nil: everywhere
+	in   func(*scene) bool // where the case makes sense; nil: everywhere
 }{
 	{"a duplicate gets the first answer and no second effect", duplicate, nil},
 	{"answers are replayed byte for byte", answers, nil},
 	{"of those released together one runs", race, onPool},
-	{"a duplicate that does not wait is told in flight", inFlight, nil},
+	{"a duplicate that does not wait is told in flight", inFlight, func(s *scene) bool { return s.pool.Name() != "sqlite" }},
 	{"a forgotten key runs again", forgotten, nil},
 	{"a batch takes effect once", batch, nil},
 	{"what a failed handler wrote is gone", writes, nil},
 	{"a joined call leaves the caller's transaction usable", joined, nil},
-	{"the driver's SQLSTATE is reachable", states, nil},
-	{"an error that the handler swallows fails the delivery", swallowed, nil},
-	{"a commit that fails leaves no key", failedCommit, func(c Cell) bool { return !c.Handle.Joined }},
+	{"the driver's SQLSTATE is reachable", states, onPostgres},
+	{"an error that the handler swallows fails the delivery", swallowed, onPostgres},
+	{"a commit that fails leaves no key", failedCommit, func(s *scene) bool { return !s.Handle.Joined && s.pool.Name() != "mysql" }},
 	{"a cancelled call leaves no key", cancelled, nil},
 	{"a missing table is ErrSchema", missingTable, onPool},
 }
 
-func onPool(c Cell) bool { return c.Handle.Name == Pool.Name }
-
-// effect is what the handlers write. Nothing but the library keeps it from happening twice.
-type effect struct {
-	ID    uint
-	Event string
-	Ref   *uint // another effect, by a foreign key that is checked at the commit
-}
-
-func (effect) TableName() string { return "effects" }
-
-// scene is a case in a cell.
-type scene struct {
-	*testing.T
-	Cell
-
-	dsn    string
-	pool   *gorm.DB
-	db     *gorm.DB // the cell's handle, which deliveries are made on
-	source string
-}
-
-func (s *scene) do(event string, body []byte, fc func(*gorm.DB) error, opts ...idempotency.Option) (*idempotency.Result, error) {
-	if !s.Handle.Joined {
-		opts = append(opts, s.Options...)
-	}
-	return s.on(s.db, event, body, fc, opts...)
-}
-
-// on delivers on another handle than the cell's, and once more after a serialization failure, as senders do.
-func (s *scene) on(db *gorm.DB, event string, body []byte, fc func(*gorm.DB) error, opts ...idempotency.Option) (*idempotency.Result, error) {
-	for {
-		result, err := idempotency.Do(db, s.source, event, body, fc, opts...)
-		if !s.Strict || s.Handle.Joined || s.State(err) != "40001" {
-			return result, err
-		}
-	}
-}
-
-func (s *scene) write(tx *gorm.DB, event string) error {
-	return tx.Create(&effect{Event: s.source + event}).Error
-}
-
-// writing is a handler that has an event's effect, and then returns err.
-func (s *scene) writing(event string, err error) func(*gorm.DB) error {
-	return func(tx *gorm.DB) error { return errors.Join(s.write(tx, event), err) }
-}
-
-func (s *scene) unwanted(*gorm.DB) error {
-	s.Error("the handler ran")
-	return nil
-}
-
-// require fails unless a delivery took effect, or was a replay.
-func (s *scene) require(result *idempotency.Result, err error, replayed bool) {
-	s.Helper()
-	if err != nil || result.Replayed != replayed || result.Provisional != s.Handle.Joined {
-		s.Fatalf("got %+v, %v; want a replay: %t", result, err, replayed)
-	}
-}
-
-// requireError fails unless a delivery ended with err. If err is nil, it is an error that says nothing of the key.
-func (s *scene) requireError(result *idempotency.Result, err, want error) {
-	s.Helper()
-	verdict := errors.Is(err, idempotency.ErrInFlight) || errors.Is(err, idempotency.ErrDigestMismatch) || errors.Is(err, idempotency.ErrOutcomeUnknown)
-	if result != nil || err == nil || want != nil && !errors.Is(err, want) || want == nil && verdict {
-		s.Errorf("got %+v, %v; want the error %v", result, err, want)
-	}
-}
-
-// requireEffects looks from outside, once the handle's transaction has ended. An event's key is there if it took
-// effect.
-func (s *scene) requireEffects(event string, want int64) {
-	s.Helper()
-	s.Cleanup(func() {
-		s.Helper()
-		var count int64
-		requireNil(s.T, s.pool.Model(&effect{}).Where("event = ?", s.source+event).Count(&count).Error)
-		_, err := idempotency.Lookup(context.Background(), s.pool, s.source, event)
-		if count != want || want > 0 && err != nil || want == 0 && !errors.Is(err, idempotency.ErrKeyNotFound) {
-			s.Errorf("%s took effect %d times, want %d; its key: %v", event, count, want, err)
-		}
-	})
-}
+func onPool(s *scene) bool     { return s.Handle.Name == Pool.Name }
+func onPostgres(s *scene) bool { return s.pool.Name() == "postgres" }
 
 func duplicate(s *scene) {
 	body := []byte("\x00\x5c'\xff")
@@ -201,6 +118,9 @@ func race(s *scene) {
 	waiting := []idempotency.Option{idempotency.WithWait(time.Minute)}
 	// Two of the deliveries meet in the queue of one process, and two in the database.
 	pools := []*gorm.DB{s.db, s.open(s.T, s.dsn, s.Config)}
+	if s.dsn == ":memory:" { // which no other pool reaches
+		pools[1] = s.db
+	}
 	for round := range rounds {
 		event := fmt.Sprint(round)
 		var won atomic.Int32
@@ -304,6 +224,9 @@ func writes(s *scene) {
 			return tx.Transaction(func(tx *gorm.DB) error { return tx.Create(e).Error })
 		},
 		"Raw": func(tx *gorm.DB, e *effect) error {
+			if tx.Name() == "mysql" { // which has no RETURNING
+				return tx.Raw("INSERT INTO effects (event) VALUES (?)", e.Event).Scan(&e.ID).Error
+			}
 			return tx.Raw("INSERT INTO effects (event) VALUES (@event) RETURNING id", map[string]any{"event": e.Event}).Scan(&e.ID).Error
 		},
 		"another context": func(tx *gorm.DB, e *effect) error { return tx.WithContext(context.Background()).Create(e).Error },
@@ -322,8 +245,8 @@ func joined(s *scene) {
 		if err != nil || !result.Provisional {
 			s.Errorf("joined: %+v, %v", result, err)
 		}
-		_, err = s.on(tx, "broken", nil, func(tx *gorm.DB) error { return errors.Join(s.write(tx, "broken"), tx.Exec("SELECT 1/0").Error) })
-		if s.State(err) != "22012" {
+		_, err = s.on(tx, "broken", nil, func(tx *gorm.DB) error { return errors.Join(s.write(tx, "broken"), tx.Exec("SELECT absent").Error) })
+		if !s.says(err, "42703", "absent") {
 			s.Errorf("a broken handler's call: %v", err)
 		}
 		if result, err = s.on(tx, "e", nil, s.unwanted); err != nil || !result.Replayed {
@@ -367,7 +290,7 @@ func failedCommit(s *scene) {
 	nowhere := uint(1 << 30)
 	result, err := s.do("e", nil, func(tx *gorm.DB) error { return tx.Create(&effect{Event: s.source + "e", Ref: &nowhere}).Error })
 	s.requireError(result, err, nil)
-	if s.State(err) != "23503" {
+	if !s.says(err, "23503", "FOREIGN KEY") {
 		s.Errorf("got %v, want the commit's 23503", err)
 	}
 	s.requireEffects("e", 0)
@@ -375,7 +298,7 @@ func failedCommit(s *scene) {
 
 func cancelled(s *scene) {
 	ctx, cancel := context.WithCancel(s.Context())
-	if onPool(s.Cell) { // on a handle of one connection it would be the last statement
+	if onPool(s) { // on a handle of one connection it would be the last statement
 		result, err := s.on(s.db.WithContext(ctx), "during", nil, func(tx *gorm.DB) error {
 			cancel()
 			return tx.Exec("SELECT 1").Error
@@ -396,7 +319,7 @@ func missingTable(s *scene) {
 	_, claim := s.on(db, "e", nil, s.unwanted)
 	_, lookup := idempotency.Lookup(s.Context(), db, s.source, "e")
 	for _, err := range []error{claim, lookup} {
-		if !errors.Is(err, idempotency.ErrSchema) || s.State(err) != "42P01" {
+		if !errors.Is(err, idempotency.ErrSchema) || !s.says(err, "42P01", "nowhere") {
 			s.Errorf("without a table: %v, want ErrSchema", err)
 		}
 	}

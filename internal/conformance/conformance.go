@@ -1,5 +1,6 @@
-// Package conformance has the promises that a driver, a mode or a setting could break. TestConformance runs them in GORM's
-// commonest settings, and the module internal/compat in all others.
+// Package conformance has the promises that a database, a driver, a mode or a setting could break. TestConformance runs
+// them in GORM's commonest settings, the module internal/compat in all others, and internal/databases on MySQL and
+// SQLite.
 package conformance
 
 import (
@@ -17,10 +18,13 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// Cell is a way of running GORM on PostgreSQL. The zero value of each field but the first two is the usual case.
+// Cell is a way of running GORM. The zero value of each field but the first two is the usual case.
 type Cell struct {
 	Name      string
 	Dialector func(dsn string) gorm.Dialector
+
+	// DSN makes a new database. nil: one of PostgreSQL.
+	DSN func(testing.TB) string
 
 	// State is the SQLSTATE of the driver's own error type, which has to be reachable. nil: pgx's.
 	State func(error) string
@@ -40,8 +44,16 @@ type Cell struct {
 	// Strict: any transaction may fail with SQLSTATE 40001, and its event is delivered again.
 	Strict bool
 
-	// Alone: one case at a time, because a transaction fails with 40001 if others write beside it in an index.
+	// Alone: one case at a time, because the database has one writer, or because a transaction fails with 40001 if
+	// others write beside it in an index.
 	Alone bool
+}
+
+// effects are the columns of that table, by GORM's name of the database.
+var effects = map[string]string{
+	"postgres": "id bigserial PRIMARY KEY, event text NOT NULL, ref bigint REFERENCES effects DEFERRABLE INITIALLY DEFERRED",
+	"sqlite":   "id integer PRIMARY KEY, event text NOT NULL, ref bigint REFERENCES effects DEFERRABLE INITIALLY DEFERRED",
+	"mysql":    "id serial PRIMARY KEY, event blob NOT NULL, ref bigint",
 }
 
 // Run runs every case. They share a database and a pool, and each has a source of its own.
@@ -53,7 +65,10 @@ func Run(t *testing.T, cell Cell) {
 	if cell.Handle.with == nil {
 		cell.Handle = Pool
 	}
-	dsn := gormtest.DSN(t)
+	if cell.DSN == nil {
+		cell.DSN = func(t testing.TB) string { return gormtest.DSN(t) } //nolint:thelper // it is none
+	}
+	dsn := cell.DSN(t)
 	if cell.Setup != nil {
 		dsn = cell.Setup(t, dsn)
 	}
@@ -64,10 +79,9 @@ func Run(t *testing.T, cell Cell) {
 	}
 	requireNil(t, pool.AutoMigrate(&idempotency.IdempotencyKey{}))
 	requireNil(t, idempotency.CheckSchema(t.Context(), pool))
-	requireNil(t, pool.Exec(`CREATE TABLE effects (id bigserial PRIMARY KEY, event text NOT NULL,
-		ref bigint REFERENCES effects DEFERRABLE INITIALLY DEFERRED)`).Error)
+	requireNil(t, pool.Exec("CREATE TABLE effects ("+effects[pool.Name()]+")").Error)
 	for _, c := range cases {
-		if c.in != nil && !c.in(cell) {
+		if c.in != nil && !c.in(&scene{Cell: cell, dsn: dsn, pool: pool}) {
 			continue
 		}
 		t.Run(c.name, func(t *testing.T) {

@@ -260,7 +260,10 @@ func (d *Delivery) judge(earlier *store.Row) Outcome {
 
 // Join is the error of a delivery that failed with err, and whose rollback failed too, with lost.
 func Join(lost, err error) error {
-	if err == nil || errors.Is(err, store.ErrOutcomeUnknown) && errors.Is(lost, store.ErrOutcomeUnknown) {
+	if errors.Is(err, lost) {
+		return err
+	}
+	if err == nil || errors.Is(lost, err) || errors.Is(err, store.ErrOutcomeUnknown) && errors.Is(lost, store.ErrOutcomeUnknown) {
 		return lost
 	}
 	return fmt.Errorf("%w: %w", lost, err)

@@ -122,3 +122,9 @@ func BeginTx(ctx context.Context, pool gorm.ConnPool, opts *sql.TxOptions) (gorm
 	}
 	return begun, nil
 }
+
+// Commit commits a transaction of BeginTx.
+func Commit(tx gorm.ConnPool) error { return Unwrap(tx).(gorm.TxCommitter).Commit() }
+
+// Rollback rolls it back.
+func Rollback(tx gorm.ConnPool) error { return Unwrap(tx).(gorm.TxCommitter).Rollback() }

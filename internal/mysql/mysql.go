@@ -6,8 +6,7 @@ import (
 	"cmp"
 	"context"
 	"database/sql"
-	"database/sql/driver"
-	"errors"
+	"fmt"
 	"regexp"
 	"slices"
 	"strconv"
@@ -16,147 +15,120 @@ import (
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/portable"
 	"github.com/gorm-idempotency/idempotency/internal/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Dialect is that of MySQL and MariaDB.
+// Dialect is that of MySQL and MariaDB. Its methods are explained at portable.Dialect and txpool.Server.
 type Dialect struct{}
 
-// Begin implements portable.Dialect. READ COMMITTED: higher up a claim would lock the gap beside its key.
-func (Dialect) Begin(options sql.TxOptions) ([]string, error) {
-	level := "READ COMMITTED"
-	if options.Isolation != sql.LevelDefault {
-		level = strings.ToUpper(options.Isolation.String())
-	}
-	return []string{"SET TRANSACTION ISOLATION LEVEL " + level, "START TRANSACTION"}, nil
+func (Dialect) Begin(ctx context.Context, pool gorm.ConnPool, options *sql.TxOptions) (gorm.ConnPool, error) {
+	return gormconn.BeginTx(ctx, pool, options)
 }
 
-// Claim implements portable.Dialect. It looks for the key first, by a read that fails where it would have to wait. The
-// time comes back as the statement's last insert id, since MySQL's INSERT returns nothing else.
-func (Dialect) Claim(table string, c portable.Claim) (query string, args []any) {
-	args = []any{c.Source}
-	for i, id := range c.IDs {
-		args = append(args, id, c.Digest(i))
+func (d Dialect) Commit(tx gorm.ConnPool) error {
+	switch err := gormconn.Commit(tx); {
+	case err == nil:
+		return nil
+	case is(err, deadlock, lockWaitTimeout, refusedByGroup) || d.Meaning(err) == portable.ReadOnly:
+		return fmt.Errorf("idempotency: commit: %w", err)
+	default:
+		return fmt.Errorf("%w: %w", store.ErrOutcomeUnknown, err)
 	}
-	return "INSERT INTO " + table + ` (source, event_id, payload_digest, claimed_at, expires_at)
-SELECT ?, given.id, given.digest, ` + instant("LAST_INSERT_ID(now.micros)") + `, ` + instant("now.micros + ?") + `
-FROM (SELECT CAST(? AS BINARY) AS id, CAST(? AS BINARY) AS digest` + strings.Repeat(" UNION ALL SELECT CAST(? AS BINARY), CAST(? AS BINARY)", len(c.IDs)-1) + `) AS given,
-  (SELECT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) AS micros) AS now
-WHERE NOT EXISTS (SELECT 1 FROM ` + table + ` AS k WHERE k.source = ? AND k.event_id = given.id
-  /*!80000 FOR SHARE NOWAIT*//*M! LOCK IN SHARE MODE NOWAIT*/)`, slices.Concat(args[:1], []any{c.Retention.Microseconds()}, args[1:], args[:1])
 }
 
-func instant(micros string) string { return "TIMESTAMPADD(MICROSECOND, " + micros + ", '1970-01-01')" }
+// An INSERT waits for whoever holds its key, and has no NOWAIT. These statements around it shorten that wait: to
+// nothing on MariaDB, to a second on MySQL. They also give the caller's session its last insert id back.
+const (
+	beforeClaim = "SET @idempotency_id = LAST_INSERT_ID(), @idempotency_wait = @@innodb_lock_wait_timeout, innodb_lock_wait_timeout = 1 /*M! - 1*/"
+	afterClaim  = "SET last_insert_id = @idempotency_id, innodb_lock_wait_timeout = @idempotency_wait"
+)
 
-// ClaimedAt implements portable.Dialect.
-func (Dialect) ClaimedAt(_ portable.Claim, result sql.Result) (time.Time, error) {
+// Claim gets the time as the statement's last insert id, since MySQL's INSERT returns nothing else.
+func (d Dialect) Claim(ctx context.Context, e store.Executor, table string, c portable.Claim) (at time.Time, err error) {
+	if !c.Probe || c.Joined || len(c.IDs) > 1 { // else the probe is enough: the insert follows it within microseconds
+		defer func() {
+			_, failed := e.Exec(context.WithoutCancel(ctx), afterClaim)
+			err = cmp.Or(err, failed)
+		}()
+		if _, err := e.Exec(context.WithoutCancel(ctx), beforeClaim); err != nil {
+			return at, err
+		}
+	}
+	args := []any{c.Source, c.Retention.Microseconds()}
+	for _, id := range c.IDs {
+		args = append(args, id, c.Digests[id])
+	}
+	const given = "SELECT CAST(? AS BINARY) AS id, CAST(? AS BINARY) AS digest"
+	query := "INSERT INTO " + table + ` (source, event_id, payload_digest, claimed_at, expires_at)
+SELECT ?, id, digest, TIMESTAMP'1970-01-01 00:00:00' + INTERVAL LAST_INSERT_ID(TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))) MICROSECOND,
+  UTC_TIMESTAMP(6) + INTERVAL ? MICROSECOND FROM (` + given + strings.Repeat(" UNION ALL "+given, len(c.IDs)-1) + ") AS given"
+	if c.Probe {
+		where, keys := portable.Where(c.Source, c.IDs)
+		query += " WHERE (SELECT COUNT(*) FROM " + table + " AS k" + portable.ByKey + where + d.Newest("NOWAIT") + ") = 0"
+		args = append(args, keys...)
+	}
+	result, rows, err := e.Result(ctx, query, args...)
+	if err != nil || rows == 0 {
+		return at, err
+	}
 	micros, err := result.LastInsertId()
 	return time.UnixMicro(micros).UTC(), err
 }
 
-// Expired implements portable.Dialect.
+func (Dialect) Newest(held string) string {
+	return " /*!80000 FOR SHARE*/ /*M! LOCK IN SHARE MODE*/ " + held
+}
+
+// Expired passes over keys that are locked, so that a batch waits for nobody.
 func (Dialect) Expired(table string) string {
-	return "DELETE FROM " + table + " WHERE expires_at <= UTC_TIMESTAMP(6) ORDER BY expires_at LIMIT ?"
+	return "DELETE k FROM (SELECT source, event_id FROM " + table + ` WHERE expires_at <= UTC_TIMESTAMP(6) ORDER BY expires_at LIMIT ?
+  FOR UPDATE SKIP LOCKED) AS due STRAIGHT_JOIN ` + table + " AS k FORCE INDEX (PRIMARY) ON k.source = due.source AND k.event_id = due.event_id"
 }
 
-// Schema implements portable.Dialect.
-func (Dialect) Schema(table store.Table) (query string, args []any) {
-	return `SELECT CONVERT(CONCAT('its engine is ', t.ENGINE, ': want InnoDB') USING utf8mb4) COLLATE utf8mb4_bin FROM information_schema.TABLES AS t JOIN (SELECT ? AS db, ? AS name) AS it
-  ON t.TABLE_SCHEMA = COALESCE(it.db, DATABASE()) AND t.TABLE_NAME = it.name WHERE t.ENGINE <> 'InnoDB'
-UNION ALL SELECT CONVERT(CONCAT('its primary key is (', COALESCE(columns, ''), '): want (source varbinary, event_id varbinary)') USING utf8mb4) COLLATE utf8mb4_bin FROM (
-  SELECT GROUP_CONCAT(CONCAT(k.COLUMN_NAME, ' ', c.DATA_TYPE) ORDER BY k.SEQ_IN_INDEX SEPARATOR ', ') AS columns
-  FROM information_schema.STATISTICS AS k JOIN information_schema.COLUMNS AS c USING (TABLE_SCHEMA, TABLE_NAME, COLUMN_NAME)
-  WHERE k.TABLE_SCHEMA = COALESCE(?, DATABASE()) AND k.TABLE_NAME = ? AND k.INDEX_NAME = 'PRIMARY') AS pk
-WHERE NOT columns <=> 'source varbinary, event_id varbinary'`, slices.Repeat([]any{sql.NullString{String: table.Schema, Valid: table.Schema != ""}, table.Name}, 2)
-}
-
-// errorNumber is how the driver's errors begin.
-var errorNumber = regexp.MustCompile(`\bError (\d{4})\b`)
-
-// number is that of the server's error, or 0. The library imports no driver, in whose type it is a field.
-func number(err error) int {
-	if err == nil {
-		return 0
+func (d Dialect) Problems(table store.Table) (query string, args []any) {
+	const ours = " WHERE TABLE_SCHEMA = COALESCE(?, DATABASE()) AND TABLE_NAME = ?"
+	wanted := "CASE COLUMN_NAME"
+	for _, column := range []string{"source", "event_id", "payload_digest", "response_header", "response_raw"} {
+		wanted += " WHEN '" + column + "' THEN '" + d.Types()[column] + "'"
 	}
-	found := errorNumber.FindStringSubmatch(err.Error())
-	if found == nil {
-		return 0
-	}
-	n, _ := strconv.Atoi(found[1])
-	return n
+	wanted += " END"
+	return `SELECT CAST('the server is too old: want MySQL 8 or MariaDB 10.6' AS BINARY) FROM DUAL WHERE 1 /*!80000 - 1*/ /*M!100600 - 1*/
+UNION ALL SELECT CAST(CONCAT('its engine is ', COALESCE(ENGINE, 'none'), ': want InnoDB') AS BINARY)
+  FROM information_schema.TABLES` + ours + ` AND NOT ENGINE <=> 'InnoDB'
+UNION ALL SELECT CONCAT('its column ', CAST(COLUMN_NAME AS BINARY), ' is ', COLUMN_TYPE, ': want ', ` + wanted + `)
+  FROM information_schema.COLUMNS` + ours + ` AND CAST(COLUMN_TYPE AS BINARY) <> ` + wanted + `
+UNION ALL SELECT 'it needs the primary key (source, event_id), and no other unique index'
+  FROM information_schema.STATISTICS` + ours + ` AND NON_UNIQUE = 0
+  HAVING COUNT(*) <> 2 OR SUM(INDEX_NAME = 'PRIMARY' AND COLUMN_NAME IN ('source', 'event_id') AND SUB_PART IS NULL) <> 2`,
+		slices.Repeat([]any{sql.NullString{String: table.Schema, Valid: table.Schema != ""}, table.Name}, 3)
 }
 
-func is(err error, numbers ...int) bool { return err != nil && slices.Contains(numbers, number(err)) }
-
-const (
-	duplicateKey    = 1062
-	deadlock        = 1213
-	lockWaitTimeout = 1205 // also MariaDB's error of NOWAIT
-	lockNotFree     = 3572
-)
-
-// Held implements portable.Dialect.
-func (Dialect) Held(err error) bool { return is(err, lockWaitTimeout, lockNotFree) }
-
-// Taken implements portable.Dialect. Two claims at the same moment both find nothing, and one of them waits.
-func (Dialect) Taken(err error) bool { return is(err, duplicateKey) }
-
-// Undone implements portable.Dialect. Of other errors nobody knows.
-func (Dialect) Undone(commit, _ error) bool {
-	return is(commit, deadlock, lockWaitTimeout,
-		1290, 1792, 1836, // the server or the transaction is read-only
-		3101) // Group Replication has refused the transaction
-}
-
-// Missing implements portable.Dialect.
-func (Dialect) Missing(err error) bool { return is(err, 1054, 1146) } // a column, a table
-
-// Newest implements portable.Dialect. A caller's transaction may have a snapshot from before a key was committed.
-func (Dialect) Newest() string {
-	return " /*!80000 FOR SHARE SKIP LOCKED*//*M!100600 LOCK IN SHARE MODE SKIP LOCKED*/"
-}
-
-// OneWriter implements portable.Dialect.
-func (Dialect) OneWriter() bool { return false }
-
-// Reason implements portable.Dialect.
-func (Dialect) Reason(err error) string {
-	n := number(err)
-	if n == 0 {
-		return ""
-	}
-	return cmp.Or(map[int]string{
-		1048: "not-null violation", 1451: "foreign-key violation", 1452: "foreign-key violation", duplicateKey: "unique violation",
-		3819: "check violation", 4025: "check violation", deadlock: "deadlock", 1146: "undefined table", 1054: "undefined column",
-	}[n], "error "+strconv.Itoa(n))
-}
-
-// Types implements portable.Dialect. Text would take evt_A for evt_a, or "a " for "a".
+// Types are bytes: text would take evt_A for evt_a, or "a " for "a", and change with a connection's character set.
 func (Dialect) Types() map[string]string {
 	return map[string]string{
-		"source": "varbinary(255)", "event_id": "varbinary(1024)", "payload_digest": "varbinary(1100)", "response_status": "smallint",
-		"response_header": "longblob", "response_raw": "longblob",
+		"source": "varbinary(255)", "event_id": "varbinary(1024)", "payload_digest": "varbinary(1100)",
+		"response_status": "smallint", "response_header": "longblob", "response_raw": "longblob",
 		"claimed_at": "datetime(6)", "completed_at": "datetime(6)", "expires_at": "datetime(6)",
 	}
 }
 
-// Refused implements txpool.Server.
-func (Dialect) Refused(err error) bool { return number(err) != 0 }
+func (Dialect) OneWriter() bool                   { return false }
+func (Dialect) OneConnection(gorm.Dialector) bool { return false }
+func (Dialect) Aborts() bool                      { return false }
+func (Dialect) Aborted(error) bool                { return false }
+func (Dialect) Refused(err error) bool            { return number(err) != 0 }
+func (Dialect) Ends(query string) (string, bool)  { return sqltext.MayCommit(query) }
+func (Dialect) Quote(name string) string          { return "`" + strings.ReplaceAll(name, "`", "``") + "`" }
 
-// Aborted implements txpool.Server.
-func (Dialect) Aborted(error) bool { return false }
+func (Dialect) Isolation() string {
+	return "SELECT REPLACE(/*!80000 @@transaction_isolation*/ /*M! @@tx_isolation*/, '-', ' ')"
+}
 
-// Aborts implements txpool.Server.
-func (Dialect) Aborts() bool { return false }
-
-// Ended implements txpool.Server. Outside of a transaction a savepoint is gone at once.
-func (Dialect) Ended(ctx context.Context, conn gorm.ConnPool, cause error) bool {
-	if is(cause, deadlock) {
-		return true
-	}
-	ctx = context.WithoutCancel(ctx)
+// Ended sets a savepoint: outside of a transaction that is gone at once.
+func (Dialect) Ended(ctx context.Context, conn gorm.ConnPool) bool {
 	_, err := conn.ExecContext(ctx, "SAVEPOINT idempotency_alive")
 	if err == nil {
 		_, err = conn.ExecContext(ctx, "RELEASE SAVEPOINT idempotency_alive")
@@ -164,26 +136,42 @@ func (Dialect) Ended(ctx context.Context, conn gorm.ConnPool, cause error) bool 
 	return err != nil
 }
 
-// Ends implements txpool.Server.
-func (Dialect) Ends(query string) (keyword string, ok bool) {
-	if keyword, ok = sqltext.EndsTransaction(query); ok {
-		return keyword, ok
-	}
-	return sqltext.ChangesSchema(query)
+const (
+	deadlock        = 1213
+	lockWaitTimeout = 1205 // also MariaDB's error of NOWAIT
+	lockNotFree     = 3572
+	refusedByGroup  = 3101 // Group Replication has found a conflict
+)
+
+var meanings = map[int]portable.Meaning{
+	lockWaitTimeout: portable.Held, lockNotFree: portable.Held,
+	1062: portable.Taken,
+	1054: portable.Missing, 1146: portable.Missing,
+	1290: portable.ReadOnly, 1792: portable.ReadOnly, 1836: portable.ReadOnly,
 }
 
-// Passing implements txpool.Server.
+func (Dialect) Meaning(err error) portable.Meaning { return meanings[number(err)] }
+
 func (Dialect) Passing(err error) bool {
-	return is(err, deadlock, lockWaitTimeout, lockNotFree,
+	return is(err, deadlock, lockWaitTimeout, lockNotFree, refusedByGroup,
+		1020,       // MariaDB's serialization failure
 		1040, 1203, // too many connections
 		1053, 1927) || // the server stops, or has killed the connection
-		errors.Is(err, driver.ErrBadConn) || err != nil && strings.Contains(err.Error(), "invalid connection")
+		err != nil && (strings.HasSuffix(err.Error(), "invalid connection") || strings.HasSuffix(err.Error(), "driver: bad connection"))
 }
 
-// Isolation implements txpool.Server.
-func (Dialect) Isolation() string {
-	return "SELECT REPLACE(/*!80000 @@transaction_isolation*//*M! @@tx_isolation*/, '-', ' ')"
+// errorNumber is how the driver's errors begin. The library imports no driver, in whose type the number is a field.
+var errorNumber = regexp.MustCompile(`\bError (\d{4})(?: \(\w{5}\))?: `)
+
+// number is that of the server's error, or 0.
+func number(err error) (n int) {
+	if err == nil {
+		return 0
+	}
+	if found := errorNumber.FindStringSubmatch(err.Error()); found != nil {
+		n, _ = strconv.Atoi(found[1])
+	}
+	return n
 }
 
-// Quote implements txpool.Server.
-func (Dialect) Quote(name string) string { return "`" + strings.ReplaceAll(name, "`", "``") + "`" }
+func is(err error, numbers ...int) bool { return slices.Contains(numbers, number(err)) }

@@ -7,8 +7,10 @@ import (
 	"database/sql"
 	"fmt"
 	"strings"
+	"sync"
 	"time"
 
+	"gorm.io/gorm"
 	"gorm.io/gorm/schema"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -16,67 +18,59 @@ import (
 )
 
 // Dialect is what differs between them.
-type Dialect interface { //nolint:interfacebloat // each is a word or two of SQL, or of an error
+type Dialect interface { //nolint:interfacebloat // most are a few words of SQL, or of an error
 	txpool.Server
 
-	// Begin are the statements that begin a transaction.
-	Begin(options sql.TxOptions) ([]string, error)
+	// Begin begins a transaction, which is rolled back when ctx ends. The caller ends ctx afterwards.
+	Begin(ctx context.Context, pool gorm.ConnPool, options *sql.TxOptions) (gorm.ConnPool, error)
 
-	// Claim is a statement that inserts those of the keys that are free, all with the same time. It does not wait for
-	// whoever holds one. ClaimedAt is that time.
-	Claim(table string, c Claim) (query string, args []any)
-	ClaimedAt(c Claim, result sql.Result) (time.Time, error)
+	// Commit ends it. An error means that nothing was kept, or wraps store.ErrOutcomeUnknown.
+	Commit(tx gorm.ConnPool) error
+
+	// Claim inserts all of the keys, or none. It returns their time, which is zero if it has found one of them.
+	Claim(ctx context.Context, e store.Executor, table string, c Claim) (time.Time, error)
+
+	// Newest stands behind a SELECT that has to find the newest rows, whatever the transaction's snapshot is. held says
+	// what to do about the rows that others hold: NOWAIT or SKIP LOCKED.
+	Newest(held string) string
 
 	// Expired deletes at most as many keys as its parameter says, whose end has come.
 	Expired(table string) string
 
-	// Held reports whether an error says that another transaction is in the way, and Taken that the key is there already.
-	Held(err error) bool
-	Taken(err error) bool
+	// Problems returns a sentence for each thing that is wrong with a table that has all columns.
+	Problems(table store.Table) (query string, args []any)
 
-	// Undone reports whether the errors of COMMIT, and of the ROLLBACK behind it, prove that nothing was kept.
-	Undone(commit, rollback error) bool
+	// Meaning is that of an error, which may be nil.
+	Meaning(err error) Meaning
 
-	// Missing reports whether an error says that the table or a column of it is not there.
-	Missing(err error) bool
-
-	// Schema returns a row for each thing that is wrong with the table, which has the columns.
-	Schema(table store.Table) (query string, args []any)
-
-	// Newest stands behind a SELECT that has to find the newest version of a row, whatever the transaction's snapshot is.
-	Newest() string
-
-	// OneWriter reports whether all keys wait for each other, and nobody can tell who has which.
+	// OneWriter reports whether all keys wait for each other, and nobody can tell who holds which.
 	OneWriter() bool
 
-	// Reason says what an error of the database's is, without what a payload may have put into the text, or "".
-	Reason(err error) string
+	// OneConnection reports whether each connection of a dialector has a database of its own.
+	OneConnection(dialector gorm.Dialector) bool
 
 	// Types are the types of the table's columns, by their names.
 	Types() map[string]string
 }
 
-// Claim are keys of a source.
-type Claim struct {
-	Source    string
-	IDs       []string
-	Digests   []byte // one behind the other, equally long
-	Retention time.Duration
-	At        time.Time // by the clock of this process
-}
+// Meaning is what an error means for a statement on the table of keys. It is 0 for most errors.
+type Meaning int
 
-// Digest is that of a key.
-func (c Claim) Digest(i int) []byte {
-	size := len(c.Digests) / len(c.IDs)
-	return c.Digests[i*size : (i+1)*size]
-}
+// The meanings.
+const (
+	Held     Meaning = iota + 1 // another transaction is in the way
+	Taken                       // the key is there already
+	Missing                     // the table or a column is not there
+	ReadOnly                    // the database takes no writes
+)
 
 // Database is a database with a table of keys in it.
 type Database struct {
 	Dialect
 
-	table store.Table
-	name  string // of the table, as it stands in a statement
+	table   store.Table
+	name    string   // of the table, as it stands in a statement
+	checked sync.Map // the pools on which the table was found to be right
 }
 
 const thisKey = " WHERE source = ? AND event_id = ?"
@@ -126,7 +120,7 @@ func (d *Database) CheckSchema(ctx context.Context, e store.Executor) error {
 		return err
 	}
 	var problems []string
-	query, args := d.Schema(d.table)
+	query, args := d.Problems(d.table)
 	err := e.Query(ctx, func(rows *sql.Rows) error {
 		var problem string
 		err := rows.Scan(&problem)
@@ -139,8 +133,11 @@ func (d *Database) CheckSchema(ctx context.Context, e store.Executor) error {
 	return d.explain("check the schema", err)
 }
 
-// Model gives the columns of a model of the table its types. GORM reads indexes from a field's tag alone.
-func (d *Database) Model(s *schema.Schema) {
+// Adopt gives the columns of the table's model their types. GORM reads indexes from a field's tag alone.
+func (d *Database) Adopt(db *gorm.DB, s *schema.Schema) {
+	if pool, err := db.DB(); err == nil && d.OneConnection(db.Dialector) {
+		pool.SetMaxOpenConns(1)
+	}
 	for name, column := range d.Types() {
 		field := s.FieldsByDBName[name]
 		field.DataType, field.DefaultValue, field.HasDefaultValue, field.Tag = schema.DataType(column), "", false, ""
@@ -152,13 +149,17 @@ func (d *Database) Model(s *schema.Schema) {
 	s.FieldsByDBName["response_body"].IgnoreMigration = true // of earlier versions, which knew PostgreSQL alone
 }
 
-// explain says which statement of ours failed, and calls a missing or different table by its name.
+// explain says which statement of ours failed, and what to do.
 func (d *Database) explain(doing string, err error) error {
-	switch {
+	switch meaning := d.Meaning(err); {
 	case err == nil:
 		return nil
-	case d.Missing(err):
+	case meaning == Missing:
 		return fmt.Errorf("%w: %s: %w; run the migrations (migrations.Up) or AutoMigrate", store.ErrSchema, doing, err)
+	case meaning == ReadOnly:
+		return fmt.Errorf("idempotency: %s: %w; connect to the primary, for writing", doing, err)
+	case meaning == Held && d.OneWriter():
+		return fmt.Errorf("idempotency: %s: %w; the database has one writer at a time: keep transactions short, or raise busy_timeout", doing, err)
 	}
 	return fmt.Errorf("idempotency: %s: %w", doing, err)
 }

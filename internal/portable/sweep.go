@@ -31,7 +31,7 @@ func (s sweep) Delete(ctx context.Context, limit int64) (deleted int64, more, fr
 		deleted, err = e.Exec(ctx, s.on.Expired(s.on.name), limit)
 		return err
 	})
-	if s.on.Held(err) {
+	if s.on.Meaning(err) == Held {
 		return 0, false, false, nil
 	}
 	return deleted, deleted == limit, true, s.on.explain("sweep", err)

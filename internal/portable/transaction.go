@@ -3,164 +3,129 @@ package portable
 import (
 	"context"
 	"database/sql"
-	"database/sql/driver"
 	"fmt"
-	"strings"
-	"sync"
 	"time"
 
 	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency/internal/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// transaction is one on a connection of its own. database/sql takes a transaction for ended whose COMMIT has failed, and
-// SQLite leaves it open.
+// transaction is that of one call: its own, or a part of one that other code has begun. It is a store.Store too.
 type transaction struct {
-	conn *sql.Conn
-	lent bool // the connection is the caller's
 	on   *Database
+	call store.Call
 	ctx  context.Context
+	stop context.CancelFunc
+	tx   gorm.ConnPool // nil before it has begun, and behind its end
 
-	mu    sync.RWMutex // a statement holds it for reading, so that none comes behind the end
-	ended bool
+	claimed []string // the ids
+	held    bool     // a statement has met another transaction
 }
 
-// Begin begins a transaction for the library's own statements.
-func (d *Database) Begin(ctx context.Context, pool gorm.ConnPool, readOnly bool) (gorm.ConnPool, error) {
-	tx, err := d.begin(ctx, pool, sql.TxOptions{ReadOnly: readOnly})
-	if err != nil {
-		return nil, err
-	}
-	return tx, nil
+// Own begins the transactions of a standalone call.
+func (d *Database) Own(c store.Call) store.Store {
+	c.Logger = quiet{c.Logger, d}
+	return &transaction{on: d, call: c}
 }
 
-func (d *Database) begin(ctx context.Context, pool gorm.ConnPool, options sql.TxOptions) (_ *transaction, err error) {
-	t := &transaction{on: d, ctx: ctx}
-	switch from := gormconn.Unwrap(pool).(type) {
-	case *sql.DB:
-		if t.conn, err = from.Conn(ctx); err != nil {
+// Part begins a part of a transaction that other code has begun.
+func (d *Database) Part(c store.Call) store.Store { return d.Own(c) }
+
+func (t *transaction) joined() bool { return t.call.Open != nil }
+
+// Begin implements store.Store. A standalone call begins with its claim: a look-up before that needs no transaction.
+func (t *transaction) Begin(ctx context.Context) (store.Tx, error) {
+	*t = transaction{on: t.on, call: t.call}
+	if t.joined() {
+		tx, err := t.call.Open()
+		if err != nil {
 			return nil, fmt.Errorf("idempotency: begin: %w", err)
 		}
-	case *sql.Conn:
-		t.conn, t.lent = from, true
-	default:
-		return nil, store.Unsupported(fmt.Sprintf("a connection of type %T", from))
+		t.tx = tx
 	}
-	statements, err := d.Dialect.Begin(options)
-	for _, statement := range statements {
-		if err == nil {
-			_, err = t.conn.ExecContext(ctx, statement)
-		}
-	}
-	if err != nil {
-		_ = t.Rollback()
-		return nil, fmt.Errorf("idempotency: begin: %w", err)
+	if _, limited := ctx.Deadline(); t.call.Limit > 0 && !limited {
+		t.ctx, t.stop = context.WithTimeout(ctx, t.call.Limit)
+	} else {
+		t.ctx, t.stop = context.WithCancel(ctx)
 	}
 	return t, nil
 }
 
-// ExecContext implements gorm.ConnPool, as the others do. A goroutine that the handler left behind may still send
-// statements.
-func (t *transaction) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
-	t.mu.RLock()
-	defer t.mu.RUnlock()
-	if t.ended {
-		return nil, sql.ErrTxDone
+func (t *transaction) begin() (err error) {
+	if t.tx == nil {
+		t.tx, err = t.on.Begin(t.ctx, t.call.Conn, &sql.TxOptions{Isolation: t.call.Level()})
 	}
-	return t.conn.ExecContext(ctx, query, args...)
+	return err
 }
 
-func (t *transaction) QueryContext(ctx context.Context, query string, args ...any) (*sql.Rows, error) {
-	t.mu.RLock()
-	defer t.mu.RUnlock()
-	if t.ended {
-		return nil, sql.ErrTxDone
+func (t *transaction) executor() store.Executor {
+	if t.tx == nil {
+		return store.Executor{Conn: gormconn.Unwrap(t.call.Conn), Logger: t.call.Logger}
 	}
-	return t.conn.QueryContext(ctx, query, args...) //nolint:sqlclosecheck // whoever asks does
+	return store.Executor{Conn: gormconn.Unwrap(t.tx), Logger: t.call.Logger}
 }
 
-func (t *transaction) PrepareContext(ctx context.Context, query string) (*sql.Stmt, error) {
-	t.mu.RLock()
-	defer t.mu.RUnlock()
-	if t.ended {
-		return nil, sql.ErrTxDone
+// check looks at the table, once for each pool. These databases take a claim also where it means nothing: in an engine
+// without transactions, or by a collation for which two ids are one.
+func (t *transaction) check() error {
+	if err := gormconn.Comparable(t.call.Pool); err != nil {
+		return err
 	}
-	return t.conn.PrepareContext(ctx, query) //nolint:sqlclosecheck // whoever asks does
-}
-
-func (t *transaction) QueryRowContext(ctx context.Context, query string, args ...any) *sql.Row {
-	t.mu.RLock()
-	defer t.mu.RUnlock()
-	if t.ended { // only a pool can make a row with an error
-		ended, cancel := context.WithCancel(ctx)
-		cancel()
-		return new(sql.DB).QueryRowContext(ended, query)
-	}
-	return t.conn.QueryRowContext(ctx, query, args...)
-}
-
-// end reports whether the transaction had not ended yet. Nothing but its end is sent any more.
-func (t *transaction) end() bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	first := !t.ended
-	t.ended = true
-	return first
-}
-
-// Commit implements gorm.TxCommitter. Its error says what it means: see [Database.CommitError].
-func (t *transaction) Commit() error {
-	if !t.end() {
-		return sql.ErrTxDone
-	}
-	err := t.send("COMMIT")
-	if err == nil {
-		t.giveBack(true)
+	if _, right := t.on.checked.Load(t.call.Pool); right {
 		return nil
 	}
-	back := t.send("ROLLBACK")
-	t.giveBack(isOver(back))
-	if t.on.Undone(err, back) {
-		return fmt.Errorf("idempotency: commit: %w", err)
+	err := t.on.CheckSchema(t.ctx, t.executor())
+	if err == nil {
+		t.on.checked.Store(t.call.Pool, true)
 	}
-	return fmt.Errorf("%w: %w", store.ErrOutcomeUnknown, err)
+	return err
 }
 
-// CommitError leaves an error of COMMIT as it is.
-func (*Database) CommitError(err error) error { return err }
+// Connection implements store.Tx.
+func (t *transaction) Connection() gorm.ConnPool { return t.tx }
 
-// Rollback implements gorm.TxCommitter.
+// Commit implements store.Tx.
+func (t *transaction) Commit(key store.Key, answer store.Answer) error {
+	if err := t.complete(key.Source, answer); err != nil {
+		return err
+	}
+	if err := t.ctx.Err(); err != nil {
+		return fmt.Errorf("idempotency: before the commit: %w", err)
+	}
+	defer t.stop()
+	tx := t.tx
+	if t.tx = nil; t.joined() {
+		return t.on.explain("release the savepoint", gormconn.Commit(tx))
+	}
+	return t.on.Commit(gormconn.Unwrap(tx))
+}
+
+// Rollback implements store.Tx. Where that of a standalone call fails, the transaction has ended already, or ends with
+// its connection.
 func (t *transaction) Rollback() error {
-	if t.end() {
-		t.giveBack(isOver(t.send("ROLLBACK")))
+	defer t.stop()
+	if t.tx == nil {
+		return nil
+	}
+	if err := gormconn.Rollback(t.tx); t.joined() {
+		return err
 	}
 	return nil
 }
 
-// isOver reports whether there is no transaction behind a ROLLBACK.
-func isOver(rollback error) bool {
-	return rollback == nil || strings.Contains(rollback.Error(), "no transaction is active")
+// quiet keeps those errors out of the log by which a database says that somebody has the key.
+type quiet struct {
+	logger.Interface
+
+	on Dialect
 }
 
-// patience bounds the end of a transaction, whose context may have ended.
-const patience = 10 * time.Second
-
-func (t *transaction) send(statement string) error {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(t.ctx), patience)
-	defer cancel()
-	_, err := t.conn.ExecContext(ctx, statement)
-	return err
-}
-
-// giveBack gives the connection back. One on which the transaction may still be open is closed: so nothing of that is
-// kept.
-func (t *transaction) giveBack(clean bool) {
-	if !clean {
-		_ = t.conn.Raw(func(any) error { return driver.ErrBadConn })
+func (q quiet) Trace(ctx context.Context, began time.Time, statement func() (string, int64), err error) {
+	if meaning := q.on.Meaning(err); meaning == Held || meaning == Taken {
+		err = nil
 	}
-	if !t.lent {
-		_ = t.conn.Close()
-	}
+	q.Interface.Trace(ctx, began, statement, err)
 }

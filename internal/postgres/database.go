@@ -45,9 +45,12 @@ func (d *Database) keys(c store.Call) Keys {
 }
 
 // Begin begins a transaction for the library's own statements.
-func (*Database) Begin(ctx context.Context, conn gorm.ConnPool, readOnly bool) (gorm.ConnPool, error) {
-	return gormconn.BeginTx(ctx, conn, &sql.TxOptions{Isolation: sql.LevelReadCommitted, ReadOnly: readOnly})
+func (*Database) Begin(ctx context.Context, conn gorm.ConnPool, options *sql.TxOptions) (gorm.ConnPool, error) {
+	return gormconn.BeginTx(ctx, conn, options)
 }
+
+// Commit ends it.
+func (d *Database) Commit(tx gorm.ConnPool) error { return d.CommitError(gormconn.Commit(tx)) }
 
 // Lookup is the row of a key, or nil.
 func (d *Database) Lookup(ctx context.Context, e store.Executor, key store.Key) (found *store.Record, err error) {
@@ -75,8 +78,8 @@ func (d *Database) CheckSchema(ctx context.Context, e store.Executor) error {
 	return CheckSchema(ctx, e.Conn, d.table)
 }
 
-// Model leaves the types as the model has them.
-func (*Database) Model(*schema.Schema) {}
+// Adopt leaves the types as the model has them.
+func (*Database) Adopt(*gorm.DB, *schema.Schema) {}
 
 // Sweep sweeps the table.
 func (d *Database) Sweep(retentions store.Retentions, together store.Together) store.Sweep {

@@ -66,7 +66,7 @@ func (Server) Quote(name string) string { return store.QuoteName(name) }
 func (Server) Aborts() bool { return true }
 
 // Ended implements txpool.Server. An error leaves the transaction aborted.
-func (Server) Ended(context.Context, gorm.ConnPool, error) bool { return false }
+func (Server) Ended(context.Context, gorm.ConnPool) bool { return false }
 
 // Ends implements txpool.Server.
 func (Server) Ends(query string) (word string, ok bool) { return sqltext.EndsTransaction(query) }

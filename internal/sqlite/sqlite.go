@@ -6,93 +6,81 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"reflect"
+	"slices"
 	"strings"
 	"time"
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/portable"
 	"github.com/gorm-idempotency/idempotency/internal/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Dialect is SQLite's, by whatever driver. Their errors have the same texts.
+// Dialect is SQLite's, by whatever driver: their errors have the same texts. Its methods are explained at
+// portable.Dialect and txpool.Server.
 type Dialect struct{}
 
-const now = "strftime('%Y-%m-%d %H:%M:%f', 'now')"
-
-// Begin implements portable.Dialect. A transaction that begins with a read may not write once another connection has
-// written. IMMEDIATE waits for that, as long as the application's busy_timeout says.
-func (Dialect) Begin(options sql.TxOptions) ([]string, error) {
-	switch {
-	case options.Isolation != sql.LevelDefault && options.Isolation != sql.LevelSerializable:
-		return nil, store.Unsupported(fmt.Sprintf("isolation level %v on SQLite, where all transactions are serializable", options.Isolation))
-	case options.ReadOnly:
-		return []string{"BEGIN"}, nil
+// Begin takes any isolation level, since all transactions are serializable. It rolls back by itself when ctx ends:
+// database/sql would close the connection too, and a database in memory with it.
+func (Dialect) Begin(ctx context.Context, pool gorm.ConnPool, options *sql.TxOptions) (gorm.ConnPool, error) {
+	if err := ctx.Err(); err != nil {
+		return nil, fmt.Errorf("idempotency: begin: %w", err)
 	}
-	return []string{"BEGIN IMMEDIATE"}, nil
-}
-
-// Claim implements portable.Dialect.
-func (Dialect) Claim(table string, c portable.Claim) (query string, args []any) {
-	at, end := c.At.Format(portable.Layout), c.At.Add(c.Retention).Format(portable.Layout)
-	for i, id := range c.IDs {
-		args = append(args, c.Source, id, c.Digest(i), at, end)
+	waiting, giveUp := context.WithCancel(context.WithoutCancel(ctx))
+	defer context.AfterFunc(ctx, giveUp)()
+	tx, err := gormconn.BeginTx(waiting, pool, &sql.TxOptions{ReadOnly: options.ReadOnly})
+	if err == nil {
+		context.AfterFunc(ctx, func() { _ = gormconn.Rollback(tx) })
 	}
-	return "INSERT INTO " + table + " (source, event_id, payload_digest, claimed_at, expires_at) VALUES (?, ?, ?, ?, ?)" +
-		strings.Repeat(", (?, ?, ?, ?, ?)", len(c.IDs)-1) + " ON CONFLICT (source, event_id) DO NOTHING", args
+	return tx, err
 }
 
-// ClaimedAt implements portable.Dialect. SQLite runs in this process, and has its clock.
-func (Dialect) ClaimedAt(c portable.Claim, _ sql.Result) (time.Time, error) {
-	return c.At.Truncate(time.Microsecond), nil
+// Commit sends COMMIT itself. One that fails may leave the transaction open, and database/sql would give the connection
+// to the next user so. The rollback ends that transaction, or the empty one behind it.
+func (Dialect) Commit(tx gorm.ConnPool) error {
+	_, err := tx.ExecContext(context.Background(), "COMMIT; BEGIN")
+	switch open := gormconn.Rollback(tx) == nil; {
+	case err == nil:
+		return nil
+	case open:
+		return fmt.Errorf("idempotency: commit: %w", err)
+	}
+	return fmt.Errorf("%w: %w", store.ErrOutcomeUnknown, err)
 }
 
-// Expired implements portable.Dialect.
+// Claim goes by the clock of this process, in which SQLite runs. As a transaction's first statement it waits for the
+// other writer, as long as the application's busy_timeout says.
+func (Dialect) Claim(ctx context.Context, e store.Executor, table string, c portable.Claim) (time.Time, error) {
+	now := time.Now().UTC().Truncate(time.Microsecond)
+	at, end := now.Format(portable.Layout), now.Add(c.Retention).Format(portable.Layout)
+	var args []any
+	for _, id := range c.IDs {
+		args = append(args, c.Source, id, c.Digests[id], at, end)
+	}
+	_, err := e.Exec(ctx, "INSERT OR ABORT INTO "+table+" (source, event_id, payload_digest, claimed_at, expires_at) VALUES (?, ?, ?, ?, ?)"+
+		strings.Repeat(", (?, ?, ?, ?, ?)", len(c.IDs)-1), args...)
+	if err != nil {
+		return time.Time{}, err
+	}
+	return now, nil
+}
+
 func (Dialect) Expired(table string) string {
-	return "DELETE FROM " + table + " WHERE rowid IN (SELECT rowid FROM " + table + " WHERE expires_at <= " + now + " ORDER BY expires_at LIMIT ?)"
+	return "DELETE FROM " + table + " WHERE (source, event_id) IN (SELECT source, event_id FROM " + table +
+		" WHERE expires_at <= strftime('%Y-%m-%d %H:%M:%f', 'now') ORDER BY expires_at LIMIT ?)"
 }
 
-// Schema implements portable.Dialect.
-func (Dialect) Schema(table store.Table) (query string, args []any) {
-	return `SELECT 'its primary key is (' || coalesce(columns, '') || '): want (source BINARY, event_id BINARY)' FROM (
-  SELECT group_concat(x.name || ' ' || x.coll, ', ') AS columns FROM pragma_index_list(?) l JOIN pragma_index_xinfo(l.name) x
-  WHERE l.origin = 'pk' AND x.key = 1) WHERE columns IS NOT 'source BINARY, event_id BINARY'`, []any{table.Name}
+// Problems insists on text: a column of another type may take "007" for "7".
+func (Dialect) Problems(table store.Table) (query string, args []any) {
+	return `SELECT 'it needs the primary key (source, event_id), of type TEXT without a collation, and no other unique index' FROM (
+  SELECT group_concat(upper(x.name || ' ' || c.type || ' ' || x.coll)) AS found
+  FROM pragma_index_list(?) l, pragma_index_xinfo(l.name) x JOIN pragma_table_info(?) c ON c.name = x.name WHERE l."unique" AND x.key
+) WHERE found IS NOT 'SOURCE TEXT BINARY,EVENT_ID TEXT BINARY'`, []any{table.Name, table.Name}
 }
 
-// Held implements portable.Dialect.
-func (Dialect) Held(err error) bool { return says(err, "is locked") }
-
-// Taken implements portable.Dialect: ON CONFLICT says it without an error.
-func (Dialect) Taken(error) bool { return false }
-
-// Undone implements portable.Dialect. Where ROLLBACK succeeds, COMMIT has left the transaction open.
-func (Dialect) Undone(_, rollback error) bool { return rollback == nil }
-
-// Missing implements portable.Dialect.
-func (Dialect) Missing(err error) bool {
-	return says(err, "no such table", "no such column", "has no column named", "does not match any PRIMARY KEY")
-}
-
-// Newest implements portable.Dialect: no other connection writes.
-func (Dialect) Newest() string { return "" }
-
-// OneWriter implements portable.Dialect.
-func (Dialect) OneWriter() bool { return true }
-
-// Reason implements portable.Dialect.
-func (Dialect) Reason(err error) string {
-	for _, known := range []string{
-		"UNIQUE constraint failed", "NOT NULL constraint failed", "FOREIGN KEY constraint failed", "CHECK constraint failed", "no such table", "is locked",
-	} {
-		if says(err, known) {
-			return known
-		}
-	}
-	return ""
-}
-
-// Types implements portable.Dialect.
 func (Dialect) Types() map[string]string {
 	return map[string]string{
 		"source": "text", "event_id": "text", "payload_digest": "blob", "response_status": "integer", "response_header": "blob",
@@ -100,48 +88,52 @@ func (Dialect) Types() map[string]string {
 	}
 }
 
-// Refused implements txpool.Server. There is no connection that could break.
+// OneConnection reads the field DSN, which the dialectors of all drivers have.
+func (Dialect) OneConnection(dialector gorm.Dialector) bool {
+	settings := reflect.Indirect(reflect.ValueOf(dialector))
+	if settings.Kind() != reflect.Struct {
+		return false
+	}
+	dsn := settings.FieldByName("DSN").String()
+	return (strings.Contains(dsn, ":memory:") || strings.Contains(dsn, "mode=memory")) &&
+		(!strings.HasPrefix(dsn, "file:") || !strings.Contains(dsn, "cache=shared"))
+}
+
+func (Dialect) OneWriter() bool                  { return true }
+func (Dialect) Newest(string) string             { return "" }
+func (Dialect) Isolation() string                { return "" }
+func (Dialect) Aborts() bool                     { return false }
+func (Dialect) Aborted(error) bool               { return false }
+func (d Dialect) Passing(err error) bool         { return d.Meaning(err) == portable.Held }
+func (Dialect) Ends(query string) (string, bool) { return sqltext.EndsTransaction(query) }
+func (Dialect) Quote(name string) string         { return store.QuoteName(name) }
+
+// Ended begins a transaction. Where that works, there was none any more: a write that was interrupted ends it, a full
+// disk, and INSERT OR ROLLBACK. What follows is in a transaction again then, which is rolled back.
+func (Dialect) Ended(ctx context.Context, conn gorm.ConnPool) bool {
+	_, err := conn.ExecContext(ctx, "BEGIN")
+	return !says(err, "within a transaction")
+}
+
+// Refused is true of nearly all errors: there is no connection that could break.
 func (Dialect) Refused(err error) bool {
 	return err != nil && !errors.Is(err, context.Canceled) && !errors.Is(err, context.DeadlineExceeded) && !says(err, "interrupted")
 }
 
-// Aborted implements txpool.Server.
-func (Dialect) Aborted(error) bool { return false }
-
-// Aborts implements txpool.Server.
-func (Dialect) Aborts() bool { return false }
-
-// Ended implements txpool.Server, by beginning a transaction. Where that works, there was none any more: a write that
-// was interrupted ends it, a full disk, and INSERT OR ROLLBACK. What follows is in a transaction again then, which is
-// rolled back.
-func (Dialect) Ended(ctx context.Context, conn gorm.ConnPool, _ error) bool {
-	_, err := conn.ExecContext(context.WithoutCancel(ctx), "BEGIN")
-	return !says(err, "within a transaction")
+func (Dialect) Meaning(err error) portable.Meaning {
+	switch {
+	case says(err, "database is locked", "database table is locked", "database schema is locked"):
+		return portable.Held
+	case says(err, "UNIQUE constraint failed"):
+		return portable.Taken
+	case says(err, "no such table", "no such column", "has no column named"):
+		return portable.Missing
+	case says(err, "readonly database"):
+		return portable.ReadOnly
+	}
+	return 0
 }
 
-// Ends implements txpool.Server.
-func (Dialect) Ends(query string) (keyword string, ok bool) { return sqltext.EndsTransaction(query) }
-
-// Passing implements txpool.Server.
-func (Dialect) Passing(err error) bool {
-	return says(err, "database is locked", "database table is locked")
-}
-
-// Isolation implements txpool.Server.
-func (Dialect) Isolation() string { return "" }
-
-// Quote implements txpool.Server.
-func (Dialect) Quote(name string) string { return store.QuoteName(name) }
-
-func says(err error, parts ...string) bool {
-	if err == nil {
-		return false
-	}
-	text := err.Error()
-	for _, part := range parts {
-		if strings.Contains(text, part) {
-			return true
-		}
-	}
-	return false
+func says(err error, texts ...string) bool {
+	return err != nil && slices.ContainsFunc(texts, func(text string) bool { return strings.Contains(err.Error(), text) })
 }

@@ -70,6 +70,7 @@ func (t token) folded() string {
 // lexer cuts SQL text into tokens, by the rules of PostgreSQL's scan.l, in linear time.
 type lexer struct {
 	text   string
+	mysql  bool // by the rules of MySQL instead: see mysql.go
 	pos    int
 	depth  int   // of parentheses
 	last   token // the latest one read
@@ -110,13 +111,16 @@ func (l *lexer) scan() kind {
 	case l.pos == len(l.text):
 		l.broken = l.broken || l.depth > 0
 		return end
+	case l.mysql && (c == '\'' || c == '"'):
+		l.skipQuoted(c, true)
+		return other
 	case c == '\'':
 		l.skipQuoted(c, false)
 		return other
 	case c == '"', c == '`': // as MySQL quotes names. PostgreSQL has no operator with it
 		l.skipQuoted(c, false)
 		return quoted
-	case c == '$':
+	case c == '$' && !l.mysql:
 		l.skipDollar()
 		return other
 	case isDigit(c):
@@ -205,7 +209,7 @@ func (l *lexer) skipDollar() {
 
 // skipBlank moves behind white space and comments.
 func (l *lexer) skipBlank() {
-	for l.skipSpace() || l.skipLineComment() || l.skipComment() {
+	for l.skipSpace() || l.mysql && l.skipMySQLComment() || !l.mysql && (l.skipLineComment() || l.skipComment()) {
 	}
 }
 

@@ -107,18 +107,6 @@ func EndsTransaction(query string) (keyword string, ok bool) {
 	return "", false
 }
 
-// ChangesSchema finds a statement by which MySQL and MariaDB commit, though it says nothing of that, and returns its
-// keyword.
-func ChangesSchema(query string) (keyword string, ok bool) {
-	l := lexer{text: query}
-	first := l.next()
-	if first.is("ALTER", "ANALYZE", "CREATE", "DROP", "FLUSH", "GRANT", "LOCK", "OPTIMIZE", "RENAME", "REPAIR", "REVOKE", "TRUNCATE", "UNLOCK") &&
-		!l.next().is("TEMPORARY") {
-		return strings.ToUpper(first.text), true
-	}
-	return "", false
-}
-
 // SetsSearchPath reports whether query sets the search path for longer than its transaction: the connection's next user
 // would find other tables.
 func SetsSearchPath(query string) bool {
@@ -196,12 +184,12 @@ func (l *lexer) reads(first token) bool {
 	default:
 		return false
 	}
-	behindFor := false
+	var before token
 	for t := l.next(); !t.ends(); t = l.next() {
-		if t.is(writing...) || behindFor && t.is("UPDATE", "SHARE", "NO", "KEY") {
+		if t.is(writing...) || before.is("FOR") && t.is("UPDATE", "SHARE", "NO", "KEY") || before.is("IN") && t.is("SHARE") {
 			return false
 		}
-		behindFor = t.is("FOR")
+		before = t
 	}
 	return true
 }

@@ -18,14 +18,18 @@ type Executor struct {
 
 // Exec returns how many rows a statement has changed.
 func (e Executor) Exec(ctx context.Context, query string, args ...any) (int64, error) {
+	_, rows, err := e.Result(ctx, query, args...)
+	return rows, err
+}
+
+// Result is Exec for whoever needs more than that.
+func (e Executor) Result(ctx context.Context, query string, args ...any) (result sql.Result, rows int64, err error) {
 	began := time.Now()
-	var rows int64
-	result, err := e.Conn.ExecContext(ctx, query, args...)
-	if err == nil {
+	if result, err = e.Conn.ExecContext(ctx, query, args...); err == nil {
 		rows, err = result.RowsAffected()
 	}
 	e.Trace(ctx, began, query, rows, err)
-	return rows, err
+	return result, rows, err
 }
 
 // Query calls scan for each row. It never uses QueryRowContext: where preparing fails, GORM's statement cache returns a

@@ -1,0 +1,125 @@
+package databases_test
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+)
+
+const endsTransaction = "INSERT OR ROLLBACK INTO orders (id) VALUES (9), (9)"
+
+func TestErrorThatEndsTheTransactionOnSQLite(t *testing.T) {
+	each(t, inFile, func(t *testing.T, k kind) {
+		db, _ := k.open(t)
+		for _, end := range []func(tx *gorm.DB){
+			func(tx *gorm.DB) { tx.Exec(endsTransaction) },
+			func(tx *gorm.DB) { db.WithContext(tx.Statement.Context).Exec(endsTransaction) },
+			func(tx *gorm.DB) { tx.Statement.ConnPool.ExecContext(t.Context(), endsTransaction) },
+			func(tx *gorm.DB) {
+				ctx, cancel := context.WithTimeout(tx.Statement.Context, time.Second)
+				defer cancel()
+				tx.WithContext(ctx).Exec("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) INSERT INTO orders (event) SELECT max(i) FROM n")
+			},
+		} {
+			for _, call := range calls {
+				err := call(db, "e", func(tx *gorm.DB) error { order("e")(tx); end(tx); order("e")(tx); return nil })
+				if fails(t, err, nil, "has ended it"); strings.Count(fmt.Sprint(err), "has ended it") > 1 {
+					t.Errorf("the error repeats itself: %v", err)
+				}
+				holds(t, db, 0, 0)
+			}
+		}
+		fails(t, db.Transaction(func(tx *gorm.DB) error { tx.Exec(endsTransaction); return do(tx, "e", order("e")) }), nil, "before the call")
+		holds(t, db, 0, 0)
+		ok(t, do(db, "e", order("e")))
+	})
+}
+
+func TestBusyFile(t *testing.T) {
+	each(t, inFile, func(t *testing.T, k kind) {
+		db, dsn := k.open(t)
+		other := k.connect(t, dsn+"&_busy_timeout=10&_pragma=busy_timeout(10)", idempotency.Config{Wait: -1})
+		ok(t, do(db, "done", order("done")))
+		finish := hold(t, db, "held")
+
+		fails(t, do(db, "held", order("held"), idempotency.WithWait(0)), idempotency.ErrInFlight, "")
+		ok(t, do(other, "done", order("done")))
+		_, err := idempotency.DoBatch(other, "shop", events(3), orders)
+		for _, err := range []error{err, do(other, "e", order("e")), calls["joined"](other, "e", order("e"))} {
+			if fails(t, err, nil, "one writer at a time"); !idempotency.Transient(err) || errors.Is(err, idempotency.ErrInFlight) {
+				t.Errorf("nobody works on the event, and another try has a chance: %v", err)
+			}
+		}
+		time.AfterFunc(100*time.Millisecond, finish)
+		ok(t, do(other, "held", order("held"), idempotency.WithWait(time.Minute)))
+		holds(t, db, 2, 2)
+	})
+}
+
+func TestSQLiteAsPeopleOpenIt(t *testing.T) {
+	each(t, inFile, func(t *testing.T, k kind) {
+		for _, dsn := range []string{
+			":memory:", "file::memory:", ":memory:?cache=shared", "file::memory:?cache=shared", "file:shop?mode=memory",
+			t.TempDir() + "/shop.db", t.TempDir() + "/shop.db?_txlock=immediate",
+		} {
+			k.dsn = func(testing.TB) string { return dsn }
+			db, _ := k.open(t)
+			var all sync.WaitGroup
+			for i := range 30 {
+				all.Go(func() {
+					if err := do(db, fmt.Sprint(i%10), order("e"), idempotency.WithWait(time.Minute)); err != nil {
+						t.Errorf("%s: %v", dsn, err)
+					}
+				})
+			}
+			all.Wait()
+			holds(t, db, 10, 10)
+		}
+	})
+}
+
+func TestNamedParametersKeepTheirNames(t *testing.T) {
+	each(t, inMemory, func(t *testing.T, k kind) {
+		db, _ := k.open(t)
+		var difference int
+		ok(t, do(db, "e", func(tx *gorm.DB) error {
+			return tx.Statement.ConnPool.QueryRowContext(t.Context(), "SELECT :a - :b", sql.Named("b", 1), sql.Named("a", 3)).Scan(&difference)
+		}))
+		if difference != 2 {
+			t.Errorf("3 - 1 = %d", difference)
+		}
+	})
+}
+
+func TestWrongTablesOnSQLite(t *testing.T) {
+	each(t, onSQLite, func(t *testing.T, k kind) {
+		for _, key := range []string{
+			"source TEXT, event_id TEXT",
+			"source TEXT, event_id TEXT COLLATE NOCASE, PRIMARY KEY (source, event_id)",
+			"source TEXT, event_id STRING, PRIMARY KEY (source, event_id)",
+			"source TEXT, event_id TEXT UNIQUE, PRIMARY KEY (source, event_id)",
+		} {
+			db, _ := k.open(t)
+			ok(t, db.Exec(`DROP TABLE idempotency_keys; CREATE TABLE idempotency_keys (payload_digest, response_status, response_header,
+				response_raw, claimed_at, completed_at, expires_at, `+key+")").Error)
+			refuses(t, db, "primary key (source, event_id)")
+		}
+	})
+}
+
+func TestReadOnlyFile(t *testing.T) {
+	each(t, inFile, func(t *testing.T, k kind) {
+		db, dsn := k.open(t)
+		fails(t, do(k.connect(t, dsn+"&mode=ro", idempotency.Config{}), "e", order("e")), nil, "for writing")
+		holds(t, db, 0, 0)
+	})
+}
