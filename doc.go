@@ -1,9 +1,9 @@
 // Package idempotency makes a webhook handler's, queue consumer's or API's database effect happen exactly once.
 //
 // Senders deliver at least once. This GORM plugin stores one row for each event, identified by its source and its id,
-// in PostgreSQL. The claim of that row, the handler's own writes and the handler's answer are one transaction on one
-// connection: either all of it is there or nothing is. Every later delivery of the event gets the first one's answer,
-// byte for byte.
+// in PostgreSQL, MySQL, MariaDB or SQLite. The claim of that row, the handler's own writes and the handler's answer are
+// one transaction on one connection: either all of it is there or nothing is. Every later delivery of the event gets
+// the first one's answer, byte for byte.
 //
 //	db, err := gorm.Open(pipeline.Open(dsn), &gorm.Config{})
 //	err = db.Use(idempotency.New(idempotency.Config{}))

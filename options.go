@@ -74,5 +74,5 @@ func (o *options) validate() error {
 	case sql.LevelDefault, sql.LevelReadUncommitted, sql.LevelReadCommitted, sql.LevelRepeatableRead, sql.LevelSerializable:
 		return nil
 	}
-	return &ConfigError{Field: "WithTxOptions", Reason: fmt.Sprintf("asks for isolation level %v, which PostgreSQL does not have", o.txOptions.Isolation)}
+	return &ConfigError{Field: "WithTxOptions", Reason: fmt.Sprintf("asks for isolation level %v, which the database does not have", o.txOptions.Isolation)}
 }
