@@ -20,12 +20,10 @@ import (
 	"syscall"
 	"time"
 
-	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
 // delivery is what a sender posts.
@@ -59,16 +57,20 @@ const (
 
 // application is what uses the library.
 type application struct {
+	on  *database
 	db  *gorm.DB
 	bug string // one of bugs, or ""
 }
 
 // work is a worker's process, until its standard input ends. It prints its address, and then each trouble that its
 // handlers meet.
-func work(dsn, bug string) error {
-	driver := []func(string) gorm.Dialector{postgres.Open, pipeline.Open}[rand.IntN(2)]
-	db, err := gorm.Open(driver(dsn), &gorm.Config{
-		Logger: logger.Discard, DisableAutomaticPing: true, DefaultTransactionTimeout: []time.Duration{0, 600 * time.Millisecond}[rand.IntN(2)],
+func work(on *database, dsn, bug string) error {
+	var db *gorm.DB
+	err := patiently(func() (err error) { // some drivers ask for the server's version
+		db, err = gorm.Open(on.drivers[rand.IntN(len(on.drivers))](dsn), &gorm.Config{
+			Logger: logger.Discard, DisableAutomaticPing: true, DefaultTransactionTimeout: []time.Duration{0, 600 * time.Millisecond}[rand.IntN(2)],
+		})
+		return err
 	})
 	if err != nil {
 		return err
@@ -93,19 +95,20 @@ func work(dsn, bug string) error {
 	}
 	go func() { _ = sweeper.Run(context.Background()) }()
 	go func() {
-		for range time.Tick(2 * time.Second) { // between two deliveries, as a pooler does it
-			if _, err := pool.Exec("DISCARD ALL"); err == nil {
-				fmt.Println("DISCARD ALL")
+		for range time.Tick(2 * time.Second) {
+			if _, err := pool.Exec(on.chore); err == nil {
+				fmt.Println(on.chore)
 			}
 		}
 	}()
-	fmt.Println(httptest.NewServer(&application{db, bug}).URL)
+	fmt.Println(httptest.NewServer(&application{on, db, bug}).URL)
 	_, err = io.Copy(io.Discard, os.Stdin)
 	return err
 }
 
 // met are the troubles that nobody makes on purpose: handlers are in each other's way.
-var met = regexp.MustCompile(`deadlock detected|could not serialize access|lock timeout|context deadline exceeded`)
+var met = regexp.MustCompile(`deadlock detected|could not serialize access|lock timeout|context deadline exceeded|` +
+	`Deadlock found|Lock wait timeout|database is locked`)
 
 // ServeHTTP answers a delivery.
 func (a *application) ServeHTTP(response http.ResponseWriter, request *http.Request) {
@@ -169,15 +172,25 @@ func (a *application) deliver(ctx context.Context, d delivery, early func(*idemp
 		return a.deliverBatch(db, source, d)
 	case "serializable":
 		return idempotency.Do(db, source, d.Event, body, handler, idempotency.WithTxOptions(&sql.TxOptions{Isolation: sql.LevelSerializable}))
-	case "joined":
-		err := db.Transaction(func(tx *gorm.DB) (err error) {
-			result, err = idempotency.Do(tx, source, d.Event, body, handler)
-			return err
-		})
-		if err != nil && result != nil { // of the caller's COMMIT
-			err = errors.Join(idempotency.ErrOutcomeUnknown, err)
+	case "before":
+		return idempotency.Do(db, source, d.Event, body, handler, idempotency.WithBefore(func(context.Context, string) error {
+			time.Sleep(rand.N(5 * time.Millisecond)) // another process may take the key meanwhile
+			return nil
+		}))
+	case "joined", "joined, commits anyway":
+		if d.Trouble == commitFails { // the caller's own, after which SQLite's driver leaves the transaction open
+			d.Trouble = ""
 		}
-		return result, err
+		ended := db.Transaction(func(tx *gorm.DB) error {
+			if result, err = idempotency.Do(tx, source, d.Event, body, handler); d.Way == "joined" {
+				return err
+			}
+			return nil
+		})
+		if ended != nil && result != nil { // the caller's COMMIT
+			err = idempotency.ErrOutcomeUnknown
+		}
+		return result, errors.Join(err, ended)
 	}
 	return idempotency.Do(db, source, d.Event, body, handler)
 }
@@ -206,44 +219,26 @@ func (a *application) deliverBatch(db *gorm.DB, source string, d delivery) (*ide
 // answer makes the answer to an event that has none, since it took effect in a batch.
 func (a *application) answer(ctx context.Context, event string, replayed bool) (*idempotency.Result, error) {
 	var token string
-	err := a.db.WithContext(ctx).Raw(`SELECT token FROM orders WHERE event = ? ORDER BY tx DESC LIMIT 1`, event).Row().Scan(&token)
+	err := a.db.WithContext(ctx).Raw(`SELECT token FROM orders WHERE event = ? ORDER BY id DESC LIMIT 1`, event).Row().Scan(&token)
 	if err != nil {
 		return nil, errors.Join(idempotency.ErrOutcomeUnknown, err)
 	}
 	return &idempotency.Result{Replayed: replayed, Status: http.StatusCreated, Header: http.Header{"Token": {token}}, Body: []byte(token)}, nil
 }
 
-// tables are those of the application. Each row says which transaction wrote it, and no unique key prevents a second
-// effect. claims outlives the keys that are swept.
-const tables = `
-CREATE TABLE orders (event text, body text, token text, tx bigint DEFAULT txid_current());
-CREATE INDEX ON orders (token);
-CREATE INDEX ON orders (event);
-CREATE TABLE payments (event text, tx bigint DEFAULT txid_current());
-CREATE TABLE shipments (event text, tx bigint DEFAULT txid_current());
-CREATE TABLE accounts (id int PRIMARY KEY, total bigint NOT NULL);
-INSERT INTO accounts SELECT id, 0 FROM generate_series(1, 8) AS id;
-CREATE TABLE calls (event text, outcome text, body text, token text); -- for the checker
-CREATE TABLE claims (event text, claimed_at timestamptz, at timestamptz DEFAULT clock_timestamp(), tx bigint DEFAULT txid_current());
-CREATE FUNCTION log_claim() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-	INSERT INTO claims (event, claimed_at) VALUES (to_jsonb(NEW) ->> TG_ARGV[0], coalesce((to_jsonb(NEW) ->> 'claimed_at')::timestamptz, now()));
-	RETURN NULL;
-END $$;
-DO $$ BEGIN
-	IF EXISTS (SELECT FROM pg_extension WHERE extname = 'citus') THEN -- a distributed table has no triggers
-		PERFORM create_distributed_table('idempotency_keys', 'event_id', shard_count => 4);
-		CREATE TRIGGER log_claim AFTER INSERT ON orders FOR EACH ROW EXECUTE FUNCTION log_claim('event');
-	ELSE
-		CREATE TRIGGER log_claim AFTER INSERT ON idempotency_keys FOR EACH ROW EXECUTE FUNCTION log_claim('event_id');
-	END IF;
-END $$;
-`
-
 // step is one write of a handler, by whatever handle it is given.
 type step func(*gorm.DB) error
 
+// statement swallows every other deadlock of MySQL's. That has ended the transaction, and the connection goes on.
 func statement(sql string, args ...any) step {
-	return func(db *gorm.DB) error { return db.Exec(sql, args...).Error }
+	return func(db *gorm.DB) error {
+		err := db.Exec(sql, args...).Error
+		if err != nil && strings.HasPrefix(err.Error(), "Error 1213") && rand.IntN(2) == 0 {
+			fmt.Println("deadlock swallowed")
+			return nil
+		}
+		return err
+	}
 }
 
 // write is the effect of an event: a row in each of three tables, and one more in the totals of two accounts. Trouble
@@ -265,7 +260,7 @@ func (a *application) write(tx *gorm.DB, d delivery, token string) error {
 	if d.Trouble != "" {
 		steps = slices.Insert(steps, 1+rand.IntN(len(steps)), func(db *gorm.DB) error {
 			fmt.Println(d.Trouble)
-			return troubles[d.Trouble](db)
+			return a.on.troubles[d.Trouble](db)
 		})
 	}
 	return ways[d.Way](a.db, tx, steps)
@@ -284,14 +279,16 @@ func throughTx(_, tx *gorm.DB, steps []step) error { return each(tx, steps) }
 
 // ways are those in which applications write: see docs/existing-apps.md. db is the application's handle.
 var ways = map[string]func(db, tx *gorm.DB, steps []step) error{
-	"tx":              throughTx,
-	"batch":           throughTx,
-	"joined":          throughTx,
-	"serializable":    throughTx,
-	"a global handle": func(db, _ *gorm.DB, steps []step) error { return each(db, steps) },
-	"the context":     func(db, tx *gorm.DB, steps []step) error { return each(db.WithContext(tx.Statement.Context), steps) },
+	"tx":                     throughTx,
+	"batch":                  throughTx,
+	"joined":                 throughTx,
+	"joined, commits anyway": throughTx,
+	"before":                 throughTx,
+	"serializable":           throughTx,
+	"a global handle":        func(db, _ *gorm.DB, steps []step) error { return each(db, steps) },
+	"the context":            func(db, tx *gorm.DB, steps []step) error { return each(db.WithContext(tx.Statement.Context), steps) },
 	"log and go on": func(db, tx *gorm.DB, steps []step) error {
-		return each(db.WithContext(tx.Statement.Context), slices.Insert(steps, 2, dropped(`INSERT INTO payments SELECT 'x', 1/0`)))
+		return each(db.WithContext(tx.Statement.Context), slices.Insert(steps, 2, dropped(failing)))
 	},
 	"own transactions": func(db, tx *gorm.DB, steps []step) error {
 		db = db.WithContext(tx.Statement.Context)
@@ -321,14 +318,22 @@ var ways = map[string]func(db, tx *gorm.DB, steps []step) error{
 // troubles befall a handler. It does not look at the errors of their statements: that the effect is whole, or not there
 // at all, is up to the library.
 var troubles = map[string]step{
-	"handler fails":      func(*gorm.DB) error { return errors.New("the handler fails") },
-	"handler panics":     func(*gorm.DB) error { panic(http.ErrAbortHandler) },
-	"handler is slow":    func(*gorm.DB) error { time.Sleep(400 * time.Millisecond); return nil },
-	"killed in handler":  func(*gorm.DB) error { return syscall.Kill(syscall.Getpid(), syscall.SIGKILL) },
-	"session terminated": dropped(`SELECT pg_terminate_backend(pg_backend_pid())`),
-	"failed statement":   dropped(`SELECT 1/0`),
-	"statement timeout":  dropped(`SET LOCAL statement_timeout = 1`, `SELECT pg_sleep(1)`, `SET LOCAL statement_timeout = 0`),
-	"idle timeout":       func(*gorm.DB) error { time.Sleep(time.Second); return nil }, // the server's is shorter
+	"handler fails":     func(*gorm.DB) error { return errors.New("the handler fails") },
+	"handler panics":    func(*gorm.DB) error { panic(http.ErrAbortHandler) },
+	"handler is slow":   func(*gorm.DB) error { time.Sleep(400 * time.Millisecond); return nil },
+	"killed in handler": func(*gorm.DB) error { return syscall.Kill(syscall.Getpid(), syscall.SIGKILL) },
+}
+
+// failing fails halfway.
+const failing = `INSERT INTO payments (event) VALUES ('x'), (NULL)`
+
+// interrupted is a slow statement whose context ends.
+func interrupted(sql string) step {
+	return func(db *gorm.DB) error {
+		ctx, cancel := context.WithTimeout(db.Statement.Context, 5*time.Millisecond)
+		defer cancel()
+		return dropped(sql)(db.WithContext(ctx))
+	}
 }
 
 func dropped(statements ...string) step {

@@ -11,27 +11,28 @@ import (
 	"math"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/anishathalye/porcupine"
-	"github.com/jackc/pgx/v5"
+	"gorm.io/gorm"
 )
 
 // invariants are queries of what must not be there. Each row is an event.
 var invariants = map[string]string{
 	"key and effect are not of one transaction": `
 		SELECT event FROM (
-			SELECT event, tx, 1 AS n FROM claims UNION ALL SELECT event, tx, 10 FROM orders
-			UNION ALL SELECT event, tx, 100 FROM payments UNION ALL SELECT event, tx, 1000 FROM shipments
-		) AS written GROUP BY event, tx HAVING sum(n) <> 1111`,
+			SELECT event, tx, 1 AS c, 0 AS o, 0 AS p, 0 AS s FROM claims UNION ALL SELECT event, tx, 0, 1, 0, 0 FROM orders
+			UNION ALL SELECT event, tx, 0, 0, 1, 0 FROM payments UNION ALL SELECT event, tx, 0, 0, 0, 1 FROM shipments
+		) AS written GROUP BY event, tx HAVING sum(o) <> sum(c) OR sum(p) <> sum(c) OR sum(s) <> sum(c)`,
 	"took effect more than once": `
 		SELECT event FROM claims WHERE event LIKE 'lasting%' GROUP BY event HAVING count(*) > 1`,
 	"took effect again before the retention was over": `
-		SELECT event FROM (SELECT event, at, lag(claimed_at) OVER (PARTITION BY event ORDER BY claimed_at) AS before FROM claims) AS claim
-		WHERE at < before + interval '` + (briefRetention - maxJump).String() + `'`,
+		SELECT event FROM (SELECT event, at, lag(claimed_at) OVER (PARTITION BY event ORDER BY claimed_at) AS earlier FROM claims) AS claim
+		WHERE at < earlier + ` + fmt.Sprint((briefRetention - maxJump).Seconds()),
 	"has an effect and no key": `
-		SELECT event FROM claims WHERE event LIKE 'lasting%' EXCEPT SELECT event_id FROM keys`,
+		SELECT event FROM claims WHERE event LIKE 'lasting%' EXCEPT SELECT event_id FROM kept`,
 	"has a key and no effect": `
-		SELECT event_id FROM keys EXCEPT SELECT event FROM orders`,
+		SELECT event_id FROM kept EXCEPT SELECT event FROM orders`,
 	"the totals are not those of the orders": `
 		SELECT 'all' WHERE (SELECT sum(total) FROM accounts) <> (SELECT 2 * count(*) FROM orders)`,
 }
@@ -42,36 +43,34 @@ var losses = map[string]string{
 		SELECT event FROM calls EXCEPT SELECT event FROM orders`,
 	"an answer is not that of an effect, or the body is not": `
 		SELECT event FROM calls WHERE outcome IN ('executed', 'replayed')
-		AND NOT EXISTS (SELECT FROM orders WHERE (event, body, token) = (calls.event, calls.body, calls.token))`,
+		AND NOT EXISTS (SELECT 1 FROM orders WHERE (event, body, token) = (calls.event, calls.body, calls.token))`,
 }
 
 // check looks for violations, once no worker is left. It does not use the library.
 func (s *storm) check(ctx context.Context) error {
-	var calls [][]any
+	type row struct{ Event, Outcome, Body, Token string }
+	calls := map[row]bool{}
 	for _, e := range s.events {
 		for _, c := range e.calls {
-			calls = append(calls, []any{e.name, c.outcome, c.body, c.answer})
+			calls[row{e.name, c.outcome, c.body, c.answer}] = true
 		}
 		if !s.forgetful && strings.HasPrefix(e.name, lasting) && !porcupine.CheckOperations(model, e.operations()) {
 			s.violated("%s: no order of its deliveries explains their answers: %+v", e.name, e.operations())
 		}
 	}
-	conn, err := pgx.Connect(ctx, s.dsn)
-	if err != nil {
+	s.db.SetMaxIdleConns(0) // faults may have broken them
+	db := s.orm.WithContext(ctx)
+	if err := db.Table("calls").CreateInBatches(slices.Collect(maps.Keys(calls)), 1000).Error; err != nil {
 		return err
 	}
-	defer conn.Close(ctx)
-	if _, err := conn.CopyFrom(ctx, pgx.Identifier{"calls"}, []string{"event", "outcome", "body", "token"}, pgx.CopyFromRows(calls)); err != nil {
+	if err := db.Exec(`CREATE TABLE kept AS SELECT event_id FROM idempotency_keys`).Error; err != nil { // they may be distributed
 		return err
 	}
-	if _, err := conn.Exec(ctx, `CREATE TEMP TABLE keys AS SELECT event_id FROM idempotency_keys`); err != nil { // they may be distributed
-		return err
-	}
-	lost, err := find(ctx, conn, losses)
+	lost, err := find(db, losses)
 	if s.lost = len(lost); s.forgetful {
 		lost = nil
 	}
-	wrong, other := find(ctx, conn, invariants)
+	wrong, other := find(db, invariants)
 	for _, what := range append(lost, wrong...) {
 		s.violated("%s", what)
 	}
@@ -79,11 +78,10 @@ func (s *storm) check(ctx context.Context) error {
 }
 
 // find returns what queries find.
-func find(ctx context.Context, conn *pgx.Conn, queries map[string]string) (found []string, err error) {
+func find(db *gorm.DB, queries map[string]string) (found []string, err error) {
 	for what, query := range queries {
-		rows, _ := conn.Query(ctx, query) // CollectRows returns the error
-		events, err := pgx.CollectRows(rows, pgx.RowTo[string])
-		if err != nil {
+		var events []string
+		if err := db.Raw(query).Scan(&events).Error; err != nil {
 			return nil, fmt.Errorf("%s: %w", what, err)
 		}
 		for _, event := range events {
@@ -144,16 +142,27 @@ var errViolated = errors.New("the promise was broken")
 // report prints what came of the storm.
 func (s *storm) report() error {
 	deliveries, outcomes, faults := 0, map[string]int{}, 0
+	byWay, times := map[string]int{}, []time.Duration{}
 	for _, e := range s.events {
 		deliveries += len(e.calls)
 		for _, c := range e.calls {
 			outcomes[c.outcome]++
+			if c.outcome == executed {
+				byWay[c.way]++
+				times = append(times, c.ended)
+			}
 		}
 	}
 	for _, kind := range slices.Sorted(maps.Keys(s.faults)) {
 		faults += s.faults[kind]
 		fmt.Printf("%7d %s\n", s.faults[kind], kind)
 	}
+	slices.Sort(times)
+	var standstill time.Duration
+	for i := 1; i < len(times); i++ {
+		standstill = max(standstill, times[i]-times[i-1])
+	}
+	fmt.Printf("executed, at most %v apart: %v\n", standstill.Round(time.Millisecond), byWay)
 	fmt.Printf("%d faults of %d kinds\n%d deliveries of %d events: %v\n%d violations\n",
 		faults, len(s.faults), deliveries, len(s.events), outcomes, s.violations)
 	if s.violations > 0 {

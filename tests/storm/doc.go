@@ -2,4 +2,6 @@
 // all, or that was answered wrongly:
 //
 //	go -C tests/storm run . -time 60s
+//	go -C tests/storm run . -time 60s -database mysql
+//	go -C tests/storm run . -time 60s -database sqlite
 package main

@@ -4,6 +4,7 @@ package main
 
 import (
 	"context"
+	"database/sql/driver"
 	"maps"
 	"math/rand/v2"
 	"os"
@@ -13,27 +14,32 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/gorm-idempotency/idempotency/internal/faultproxy"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
+// nemesis has faults that come one after the other. Those of several meet, as far as their turns let them.
+type nemesis struct {
+	faults map[string]fault
+	pause  time.Duration // on average
+	turn   sync.Locker
+}
+
 // strike makes one of the faults after the other, until the storm is over. What could not be done does not count.
-func (s *storm) strike(ctx context.Context, random *rand.Rand, faults map[string]fault, pause time.Duration, turn sync.Locker) {
-	names := slices.Sorted(maps.Keys(faults))
+func (s *storm) strike(ctx context.Context, random *rand.Rand, n nemesis) {
+	names := slices.Sorted(maps.Keys(n.faults))
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(time.Duration(rand.ExpFloat64() * float64(pause))): // faults meet, and healthy stretches come between them
+		case <-time.After(time.Duration(rand.ExpFloat64() * float64(n.pause))): // faults meet, and healthy stretches come between them
 		}
 		name := names[random.IntN(len(names))]
-		turn.Lock()
-		if faults[name](s, random) == nil {
+		n.turn.Lock()
+		if n.faults[name](s, random) == nil {
 			s.count(name)
 		}
-		turn.Unlock()
+		n.turn.Unlock()
 	}
 }
 
@@ -44,54 +50,7 @@ var faults = map[string]fault{
 	"worker killed": func(s *storm, random *rand.Rand) error { return s.signal(random, syscall.SIGKILL, 0) },
 	"worker frozen": func(s *storm, random *rand.Rand) error { return s.signal(random, syscall.SIGSTOP, 3*time.Second) },
 
-	"PgBouncer killed": func(s *storm, _ *rand.Rand) error { return (*s.pooler.Load()).Close() },
-
-	"sessions terminated": sends(`SELECT pg_terminate_backend(pid) FROM pg_stat_activity
-		WHERE datname = current_database() AND pid <> pg_backend_pid() AND random() < 0.3`),
-	"statements cancelled": sends(`SELECT pg_cancel_backend(pid) FROM pg_stat_activity
-		WHERE datname = current_database() AND pid <> pg_backend_pid() AND random() < 0.5`),
-	"orders locked": sends(`BEGIN; LOCK TABLE orders; SELECT pg_sleep(0.8); COMMIT`),
-	"keys locked":   sends(`BEGIN; LOCK TABLE idempotency_keys; SELECT pg_sleep(0.8); COMMIT`),
-	"ALTER TABLE":   sends(`ALTER TABLE orders ADD COLUMN IF NOT EXISTS note text DEFAULT '-'; ALTER TABLE orders DROP COLUMN note`),
-	"VACUUM FULL":   sends(`VACUUM FULL idempotency_keys`),
-	"REINDEX":       sends(`REINDEX TABLE idempotency_keys`),
 	"migrations.Up": func(s *storm, _ *rand.Rand) error { return migrations.Up(context.Background(), s.db) },
-}
-
-// serverFaults befall a server that the storm has started.
-var serverFaults = map[string]fault{
-	"clock changed": (*storm).changeClock,
-	"server crashed": func(s *storm, _ *rand.Rand) error {
-		conn, err := pgx.Connect(context.Background(), s.dsn)
-		if err != nil {
-			return err
-		}
-		defer conn.Close(context.Background())
-		// When a backend dies, the server ends all others, and starts over from its log.
-		return syscall.Kill(int(conn.PgConn().PID()), syscall.SIGKILL)
-	},
-	"server out of connections": func(s *storm, _ *rand.Rand) error {
-		for {
-			conn, err := pgx.Connect(context.Background(), s.dsn)
-			if err != nil && strings.Contains(err.Error(), "53300") {
-				time.Sleep(300 * time.Millisecond)
-				return nil
-			}
-			if err != nil {
-				return err
-			}
-			defer conn.Close(context.Background())
-		}
-	},
-	"COMMIT answered late": func(s *storm, _ *rand.Rand) error {
-		// The transactions are durable, and wait for a standby that does not exist.
-		err := execute(s.dsn, `ALTER SYSTEM SET synchronous_standby_names = 'nobody'`, `SELECT pg_reload_conf()`)
-		time.Sleep(rand.N(time.Second))
-		_ = patiently(func() error {
-			return execute(s.dsn, `ALTER SYSTEM RESET synchronous_standby_names`, `SELECT pg_reload_conf()`)
-		})
-		return err
-	},
 }
 
 // signal ends a worker, or stops one for a while.
@@ -107,25 +66,26 @@ func (s *storm) signal(random *rand.Rand, signal os.Signal, pause time.Duration)
 	return worker.Signal(syscall.SIGCONT)
 }
 
-func sends(sql string) fault {
-	return func(s *storm, _ *rand.Rand) error { return execute(s.dsn, sql) }
-}
+func sends(statements ...string) fault { return holds(0, statements...) }
 
-// execute uses a connection of its own, which an error may leave in a transaction.
-func execute(dsn string, statements ...string) error {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
-	defer cancel()
-	conn, err := pgx.Connect(ctx, dsn)
-	if err != nil {
-		return err
-	}
-	defer conn.Close(context.Background())
-	for _, sql := range statements {
-		if _, err := conn.PgConn().Exec(ctx, sql).ReadAll(); err != nil {
+// holds sends statements, and keeps their locks for a while. Then it closes the connection, whatever that is in.
+func holds(pause time.Duration, statements ...string) fault {
+	return func(s *storm, _ *rand.Rand) error {
+		ctx, cancel := context.WithTimeout(context.Background(), patience)
+		defer cancel()
+		conn, err := s.db.Conn(ctx)
+		if err != nil {
 			return err
 		}
+		defer func() { _ = conn.Raw(func(any) error { return driver.ErrBadConn }) }()
+		for _, sql := range statements {
+			if _, err := conn.ExecContext(ctx, sql); err != nil {
+				return err
+			}
+		}
+		time.Sleep(pause)
+		return nil
 	}
-	return nil
 }
 
 // linkFaults befall requests of the workers to the server, by how their SQL begins.
@@ -143,7 +103,8 @@ var linkFaults = map[string]struct {
 }
 
 // disturb is the proxy's plan in the storm.
-func (s *storm) disturb(random *rand.Rand) faultproxy.Plan {
+func (s *storm) disturb() faultproxy.Plan {
+	random := rand.New(rand.NewPCG(s.seed, senders+3))
 	names := slices.Sorted(maps.Keys(linkFaults))
 	return func(request string) faultproxy.Fault {
 		if request == faultproxy.Cancel {
@@ -159,7 +120,7 @@ func (s *storm) disturb(random *rand.Rand) faultproxy.Plan {
 		s.mu.Lock()
 		chosen := random.IntN(odds)
 		s.mu.Unlock()
-		if chosen >= len(names) || !strings.HasPrefix(request, linkFaults[names[chosen]].request) {
+		if s.calm.Load() || chosen >= len(names) || !strings.HasPrefix(request, linkFaults[names[chosen]].request) {
 			return faultproxy.None
 		}
 		s.count(names[chosen])

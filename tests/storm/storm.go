@@ -25,8 +25,9 @@ import (
 	"sync/atomic"
 	"time"
 
+	"gorm.io/gorm"
+
 	"github.com/gorm-idempotency/idempotency/internal/faultproxy"
-	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
 const (
@@ -37,20 +38,29 @@ const (
 
 // storm is one run.
 type storm struct {
+	on        *database
 	seed      uint64
 	bug       string // that is planted
 	forgetful bool   // the server may lose the last transactions
 	began     time.Time
 
-	folder   string // for files
-	server   *server
-	proxy    *faultproxy.Proxy              // for the workers
-	straight *faultproxy.Proxy              // without faults
-	dsn      string                         // through that one; before the run, of the database to use, or ""
-	db       *sql.DB                        // on it
-	pooler   atomic.Pointer[io.WriteCloser] // ends it
-	workers  [4]atomic.Pointer[process]     // nil while one starts; the first is behind the pooler
-	failover sync.RWMutex                   // is locked while one lasts
+	folder  string                     // for files
+	dsn     string                     // without faults; before the run, of the database to use, or ""
+	orm     *gorm.DB                   // on it, without the library
+	db      *sql.DB                    // of that
+	dsns    []string                   // for the workers, in turns
+	workers [4]atomic.Pointer[process] // nil while one starts
+	nemeses []nemesis                  // of the server
+	calm    atomic.Bool                // the faults are over
+	stops   []func()                   // end what was started
+
+	// PostgreSQL's alone:
+	server     *server
+	partitions int
+	proxy      *faultproxy.Proxy              // for the workers
+	straight   *faultproxy.Proxy              // without faults
+	pooler     atomic.Pointer[io.WriteCloser] // ends it
+	failover   sync.RWMutex                   // is locked while one lasts
 
 	mu         sync.Mutex
 	faults     map[string]int
@@ -76,8 +86,8 @@ type event struct {
 
 // call is a delivery as its sender saw it.
 type call struct {
-	body, outcome, answer string
-	began, ended          time.Duration // since the storm began
+	way, body, outcome, answer string
+	began, ended               time.Duration // since the storm began
 }
 
 func (e *event) answered() bool { return slices.ContainsFunc(e.calls, call.succeeded) }
@@ -87,13 +97,17 @@ func (c call) succeeded() bool { return c.outcome == executed || c.outcome == re
 func main() {
 	var err error
 	if len(os.Args) > 1 && os.Args[1] == "worker" {
-		err = work(os.Args[2], os.Args[3])
+		err = work(databases[os.Args[2]], os.Args[3], os.Args[4])
 	} else {
 		var s storm
 		length := flag.Duration("time", time.Minute, "how long the senders and the faults go on")
-		flag.Uint64Var(&s.seed, "seed", rand.Uint64(), "chooses the deliveries and the faults, and partitions if it is odd")
+		flag.Uint64Var(&s.seed, "seed", rand.Uint64(), "chooses the deliveries and the faults, and if it is odd, partitions or innodb_rollback_on_timeout")
 		flag.StringVar(&s.dsn, "dsn", "", "an empty database to use instead of an own server, such as one on a Citus coordinator")
+		name := flag.String("database", "postgres", "postgres, sqlite, or mysql for the MySQL or MariaDB that is installed")
 		flag.Parse()
+		if s.on = databases[*name]; s.on == nil || s.dsn != "" && s.on != onPostgres {
+			log.Fatal("-database is postgres, mysql or sqlite, and -dsn is for postgres alone")
+		}
 		ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 		err = s.run(ctx, *length)
 		stop()
@@ -112,79 +126,37 @@ func (s *storm) run(ctx context.Context, length time.Duration) error {
 		return err
 	}
 	defer func() { _ = os.RemoveAll(s.folder) }()
-	if err := os.Chmod(s.folder, 0o777); err != nil { // servers and PgBouncer refuse to run as root
-		return err
-	}
-	partitions := 0
-	if s.server = (&server{dsn: s.dsn}); s.dsn == "" {
-		if s.server, err = s.start(ctx, nil); err != nil {
-			return err
+	defer func() {
+		for _, stop := range slices.Backward(s.stops) {
+			stop()
 		}
-		partitions = 4 * int(s.seed%2)
-		if s.server.disk == "" {
-			fmt.Println("no disk gets full: this needs the right to mount one")
-		}
-		if faketime == nil {
-			fmt.Println("no clock changes: this needs libfaketime")
-		}
-	}
-	defer removeClocks()
-	defer func() { s.server.stop() }()
-	if s.proxy, err = faultproxy.Start(s.server.address()); err != nil {
+	}()
+	if err := s.prepare(ctx); err != nil {
 		return err
 	}
-	defer func() { _ = s.proxy.Close() }()
-	if s.straight, err = faultproxy.Start(s.server.address()); err != nil {
-		return err
-	}
-	defer func() { _ = s.straight.Close() }()
-	s.dsn = s.through(s.straight) + "&target_session_attrs=read-write" // not to a standby
-	if s.db, err = sql.Open("pgx", s.dsn); err != nil {
-		return err
-	}
-	defer s.db.Close()
-	s.db.SetMaxOpenConns(8)
-	if err := errors.Join(migrations.Up(ctx, s.db, migrations.WithPartitions(partitions)), execute(s.dsn, tables)); err != nil {
-		return err
-	}
-	s.proxy.Follow(s.disturb(rand.New(rand.NewPCG(s.seed, senders+3))))
 
 	up, down := context.WithCancel(ctx)
 	defer down()
 	stormy, calm := context.WithTimeout(ctx, length)
 	defer calm()
 	var workers, others sync.WaitGroup
-	dsn, err := s.configurePooler()
-	if err != nil {
-		return err
-	}
-	workers.Go(func() { s.keepPooling(up) })
 	for i := range s.workers {
-		workers.Go(func() { s.keepUp(up, &s.workers[i], dsn) })
-		dsn = s.through(s.proxy)
+		workers.Go(func() { s.keepUp(up, &s.workers[i], s.dsns[i%len(s.dsns)]) })
 	}
 	for i := range uint64(senders) {
 		others.Go(func() { s.send(stormy, rand.New(rand.NewPCG(s.seed, i))) })
 	}
-	// Two strike at a time, so that faults meet, but nothing meets a failover.
-	strike := func(faults map[string]fault, pause time.Duration, turn sync.Locker) {
-		others.Go(func() {
-			s.strike(stormy, rand.New(rand.NewPCG(s.seed, uint64(senders+len(faults)))), faults, pause, turn)
-		})
-	}
-	strike(faults, time.Second, s.failover.RLocker())
-	if s.server.local != nil {
-		strike(serverFaults, 3*time.Second, s.failover.RLocker())
-		pause := 20 * time.Second
-		if s.forgetful { // what is lost, is lost in a failover
-			pause = time.Second
-		}
-		strike(map[string]fault{"failover": (*storm).failOver}, pause, &s.failover)
+	for _, n := range append(s.nemeses, nemesis{s.on.faults, time.Second, s.failover.RLocker()}) {
+		others.Go(func() { s.strike(stormy, rand.New(rand.NewPCG(s.seed, uint64(senders+len(n.faults)))), n) })
 	}
 	others.Wait()
-	s.proxy.Follow(func(string) faultproxy.Fault { return faultproxy.None })
-	for _, e := range s.open {
-		others.Go(func() { s.settle(ctx, e) })
+	s.calm.Store(true)
+	for i, e := range s.open {
+		others.Go(func() { s.settle(ctx, i%len(s.workers), e, "tx") })
+	}
+	others.Wait()
+	for i := range s.workers {
+		others.Go(func() { s.prove(ctx, i) })
 	}
 	others.Wait()
 	down()
@@ -195,7 +167,7 @@ func (s *storm) run(ctx context.Context, length time.Duration) error {
 // keepUp runs a worker, and starts another one when it is gone.
 func (s *storm) keepUp(ctx context.Context, place *atomic.Pointer[process], dsn string) {
 	for ctx.Err() == nil {
-		command := exec.CommandContext(ctx, os.Args[0], "worker", dsn, s.bug)
+		command := exec.CommandContext(ctx, os.Args[0], "worker", s.on.name, dsn, s.bug)
 		command.Stderr = os.Stderr
 		_, _ = command.StdinPipe() // ends with this process
 		output, _ := command.StdoutPipe()
@@ -232,7 +204,7 @@ func (s *storm) violated(format string, about ...any) {
 
 // send delivers events until the storm is over.
 func (s *storm) send(ctx context.Context, random *rand.Rand) {
-	allWays, allTroubles := slices.Sorted(maps.Keys(ways)), slices.Sorted(maps.Keys(troubles))
+	allWays, allTroubles := slices.Sorted(maps.Keys(ways)), slices.Sorted(maps.Keys(s.on.troubles))
 	for ctx.Err() == nil {
 		e := s.next(random)
 		d := delivery{Event: e.name, Body: "body", Way: allWays[random.IntN(len(allWays))]}
@@ -247,7 +219,7 @@ func (s *storm) send(ctx context.Context, random *rand.Rand) {
 			limit = rand.N(20 * time.Millisecond)
 			s.count("sender hangs up")
 		}
-		s.deliver(e, d, limit)
+		s.deliver(rand.IntN(len(s.workers)), e, d, limit)
 	}
 }
 
@@ -265,23 +237,38 @@ func (s *storm) next(random *rand.Rand) *event {
 }
 
 // settle delivers an event until it is answered, now that the faults are over.
-func (s *storm) settle(ctx context.Context, e *event) {
+func (s *storm) settle(ctx context.Context, worker int, e *event, way string) {
 	for until := time.Now().Add(patience); e != nil && !e.answered() && ctx.Err() == nil && time.Now().Before(until); {
 		for _, body := range []string{"body", "changed"} { // whichever was first
-			s.deliver(e, delivery{Event: e.name, Body: body, Way: "tx"}, 5*time.Second)
+			s.deliver(worker, e, delivery{Event: e.name, Body: body, Way: way}, 5*time.Second)
 		}
 	}
 }
 
+// prove has a worker deliver a new event in each way. Else a way that always fails, or a worker that hangs, would pass:
+// the others do the work.
+func (s *storm) prove(ctx context.Context, worker int) {
+	for way := range ways {
+		e := &event{name: fmt.Sprint(lasting, "-", way, "-", worker)}
+		if s.settle(ctx, worker, e, way); !e.answered() {
+			s.violated("%s is not answered, although the faults are over", e.name)
+			return
+		}
+		s.mu.Lock()
+		s.events = append(s.events, e)
+		s.mu.Unlock()
+	}
+}
+
 // deliver makes a delivery, and keeps what its sender sees.
-func (s *storm) deliver(e *event, d delivery, limit time.Duration) {
-	to := s.workers[rand.IntN(len(s.workers))].Load()
+func (s *storm) deliver(worker int, e *event, d delivery, limit time.Duration) {
+	to := s.workers[worker].Load()
 	if to == nil || to.busy.Load() > senders/3 { // as a balancer does it, so that others go on while one is stuck
 		time.Sleep(5 * time.Millisecond)
 		return
 	}
 	to.busy.Add(1)
-	c := call{body: d.Body, began: time.Since(s.began)}
+	c := call{way: d.Way, body: d.Body, began: time.Since(s.began)}
 	client, body := http.Client{Timeout: limit}, new(bytes.Buffer)
 	_ = json.NewEncoder(body).Encode(d)
 	r := reply{Outcome: unknown}
@@ -300,7 +287,7 @@ func (s *storm) deliver(e *event, d delivery, limit time.Duration) {
 	if c.outcome == executed && !s.forgetful {
 		var there bool // for others too
 		err := patiently(func() error {
-			return s.db.QueryRow(`SELECT EXISTS (SELECT FROM orders WHERE token = $1)`, c.answer).Scan(&there)
+			return s.orm.Raw(`SELECT EXISTS (SELECT 1 FROM orders WHERE token = ?)`, c.answer).Row().Scan(&there)
 		})
 		if err != nil || !there {
 			s.violated("%s was answered %q, and its effect is not committed (%v)", e.name, c.answer, err)

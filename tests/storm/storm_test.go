@@ -3,6 +3,7 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"os"
 	"testing"
@@ -29,13 +30,21 @@ var bugs = []string{
 	"other connection", // one of the handler's writes is not in its transaction
 }
 
-// The checker finds each planted bug within a minute of storms, and nothing without one.
+// The checker finds each planted bug within ten storms, and nothing without one. The other databases have the bugs that
+// are found by their own tables and triggers.
 func TestPlantedBugsAreFound(t *testing.T) {
+	plant(t, onPostgres, 6*time.Second, bugs...)
+	plant(t, onMySQL, 3*time.Second, "other connection", "early sweep")
+	plant(t, onSQLite, 3*time.Second, "claim first", "early sweep")
+}
+
+func plant(t *testing.T, on *database, length time.Duration, bugs ...string) {
 	for _, bug := range append(bugs, "") {
-		t.Run(bug, func(t *testing.T) {
+		t.Run(on.name+"/"+cmp.Or(bug, "none"), func(t *testing.T) {
 			const storms = 10
-			for seed := uint64(1); seed <= storms; seed++ {
-				err := (&storm{seed: seed, bug: bug}).run(t.Context(), 6*time.Second)
+			for seed := range storms {
+				longer := time.Duration(seed) * time.Second // a busy machine delivers little
+				err := (&storm{on: on, seed: uint64(seed + 1), bug: bug}).run(t.Context(), length+longer)
 				switch {
 				case errors.Is(err, errViolated) && bug != "":
 					return
@@ -53,7 +62,7 @@ func TestPlantedBugsAreFound(t *testing.T) {
 // A server that may forget the last transactions forgets a key and its effect together.
 func TestLostEventsAreLostWhole(t *testing.T) {
 	for seed := uint64(1); ; seed++ {
-		s := &storm{seed: seed, forgetful: true}
+		s := &storm{on: onPostgres, seed: seed, forgetful: true}
 		if err := s.run(t.Context(), 5*time.Second); err != nil {
 			t.Fatal(err)
 		}
@@ -65,7 +74,7 @@ func TestLostEventsAreLostWhole(t *testing.T) {
 
 // A database that others run may be used too.
 func TestGivenDatabase(t *testing.T) {
-	if err := (&storm{dsn: gormtest.DSN(t)}).run(t.Context(), 5*time.Second); err != nil {
+	if err := (&storm{on: onPostgres, dsn: gormtest.DSN(t)}).run(t.Context(), 5*time.Second); err != nil {
 		t.Fatal(err)
 	}
 }

@@ -1,0 +1,69 @@
+//go:build unix
+
+package main
+
+import (
+	"context"
+	"math/rand/v2"
+	"time"
+
+	"gorm.io/driver/sqlite"
+	"gorm.io/gorm"
+)
+
+const commitFails = "COMMIT fails"
+
+var onSQLite = &database{
+	name: "sqlite",
+	start: func(s *storm, _ context.Context) error {
+		file := s.folder + "/storm.db?_journal_mode=WAL&_foreign_keys=on"
+		s.dsn, s.dsns = file, []string{file + "&_busy_timeout=700", file + "&_busy_timeout=100&_txlock=immediate"}
+		return nil
+	},
+	drivers: []func(string) gorm.Dialector{sqlite.Open},
+	tables:  sqliteTables,
+	version: `SELECT sqlite_version()`,
+	chore:   `COMMIT`, // keeps what was left open, for the checker to find
+	troubles: with(troubles, map[string]step{
+		"failed statement": dropped(failing),
+		commitFails:        dropped(`INSERT INTO orphans VALUES (0)`),
+
+		// These end the transaction, and the connection goes on.
+		"INSERT OR ROLLBACK": dropped(`INSERT OR ROLLBACK INTO payments (event) VALUES (NULL)`),
+		"write interrupted": interrupted(`UPDATE accounts SET total = 0 WHERE id =
+			(WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000000) SELECT max(i) FROM n)`),
+	}),
+	faults: with(faults, map[string]fault{
+		"all workers killed": (*storm).killAll,
+		"file locked":        holds(800*time.Millisecond, `BEGIN IMMEDIATE`),
+		"long read":          holds(800*time.Millisecond, `BEGIN`, `SELECT count(*) FROM accounts`),
+		"checkpoint":         sends(`PRAGMA wal_checkpoint(TRUNCATE)`),
+		"ALTER TABLE":        sends(`BEGIN IMMEDIATE; ALTER TABLE orders ADD note text; ALTER TABLE orders DROP note; COMMIT`),
+		"VACUUM":             sends(`VACUUM`),
+		"REINDEX":            sends(`REINDEX idempotency_keys`),
+	}),
+}
+
+// sqliteTables know neither the transaction nor the connection. What remains is that each claim has each row once.
+const sqliteTables = `
+CREATE TABLE orders (id integer PRIMARY KEY, event text, body text, token text, tx int);
+CREATE TABLE payments (event text NOT NULL, tx int);
+CREATE TABLE shipments (event text, tx int);
+CREATE TABLE claims (event text, claimed_at real, at real, tx int);
+CREATE TABLE orphans (account int REFERENCES accounts DEFERRABLE INITIALLY DEFERRED);
+CREATE TRIGGER log_claim AFTER INSERT ON idempotency_keys BEGIN
+	INSERT INTO claims VALUES (NEW.event_id, unixepoch(NEW.claimed_at, 'subsec'), unixepoch('subsec'), NULL);
+END;
+`
+
+// killAll is SQLite's crash: whoever opens a file that nobody has open starts over from its log.
+func (s *storm) killAll(*rand.Rand) error {
+	s.db.SetMaxIdleConns(0)
+	defer s.db.SetMaxIdleConns(2)
+	for i := range s.workers {
+		if worker := s.workers[i].Load(); worker != nil {
+			_ = worker.Kill()
+		}
+	}
+	return nil
+}
