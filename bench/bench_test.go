@@ -32,7 +32,7 @@ func TestShortRunMeasuresEverything(t *testing.T) {
 			}
 		}
 	})
-	if want := map[string]int{"fresh": 6, "duplicates": 12, "at-once": 1, "batches": 6, "queue": 1, "joined": 2, "allocations": 1, "http": 1, "storage": 4}; err != nil || !maps.Equal(rows, want) {
+	if want := map[string]int{"fresh": 6, "duplicates": 12, "at-once": 1, "batches": 6, "queue": 1, "joined": 2, "allocations": 1, "http": 1, "storage": 4, "databases": 3}; err != nil || !maps.Equal(rows, want) {
 		t.Errorf("the tables have %v rows, want %v; %v", rows, want, err)
 	}
 }

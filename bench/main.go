@@ -44,6 +44,7 @@ var measures = []struct {
 	{"allocations", (*bench).allocations},
 	{"http", (*bench).overHTTP},
 	{"storage", (*bench).storage},
+	{"databases", (*bench).databases},
 }
 
 func main() {

@@ -55,7 +55,7 @@ func (b *bench) at(settings []setting, measure func(*database, *clients, setting
 			return err
 		}
 	}
-	return d.check(ctx)
+	return d.check(d.pool.QueryRow(ctx, countOrders))
 }
 
 func (b *bench) fresh() (*table, error) {

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/jackc/pgx/v5/stdlib"
 
@@ -53,9 +54,9 @@ var tables string
 
 // database is one of a measure's own. The server's end removes it.
 type database struct {
-	dsn    string
-	pool   *pgxpool.Pool // for what is not measured
-	placed int           // how many orders there must be
+	dsn  string
+	pool *pgxpool.Pool // for what is not measured
+	effects
 }
 
 func (s *server) create(ctx context.Context) (*database, error) {
@@ -79,24 +80,29 @@ func (s *server) create(ctx context.Context) (*database, error) {
 	return d, err
 }
 
+// effects are those that a database must have.
+type effects struct{ placed int }
+
+const countOrders = `SELECT count(*), count(DISTINCT event) FROM orders`
+
 // newEvents are events that are to be delivered: each must leave one order.
-func (d *database) newEvents(n int) []string {
+func (e *effects) newEvents(n int) []string {
 	events := make([]string, n)
 	for i := range events {
 		events[i] = newEvent()
 	}
-	d.placed += n
+	e.placed += n
 	return events
 }
 
-// check counts the effects: a way that is fast because it does something else is none.
-func (d *database) check(ctx context.Context) error {
+// check reads the row of countOrders: a way that is fast because it does something else is none.
+func (e *effects) check(counted pgx.Row) error {
 	var orders, events int
-	if err := d.pool.QueryRow(ctx, `SELECT count(*), count(DISTINCT event) FROM orders`).Scan(&orders, &events); err != nil {
+	if err := counted.Scan(&orders, &events); err != nil {
 		return fmt.Errorf("count the effects: %w", err)
 	}
-	if orders != d.placed || events != d.placed {
-		return fmt.Errorf("there are %d orders of %d events, want one of each of %d: the figures mean nothing", orders, events, d.placed)
+	if orders != e.placed || events != e.placed {
+		return fmt.Errorf("there are %d orders of %d events, want one of each of %d: the figures mean nothing", orders, events, e.placed)
 	}
 	return nil
 }
