@@ -244,7 +244,7 @@ func statement(sql string, args ...any) step {
 // write is the effect of an event: a row in each of three tables, and one more in the totals of two accounts. Trouble
 // comes in between.
 func (a *application) write(tx *gorm.DB, d delivery, token string) error {
-	account := rand.Perm(8)
+	account := rand.Perm(a.on.accounts)
 	steps := []step{
 		statement(`INSERT INTO orders (event, body, token) VALUES (?, ?, ?)`, d.Event, d.Body, token),
 		statement(`INSERT INTO payments (event) VALUES (?)`, d.Event),

@@ -24,6 +24,7 @@ type database struct {
 	// swept, and has its times in seconds.
 	tables string
 
+	accounts int    // the fewer, the more deadlocks
 	version  string // asks for it
 	chore    string // is sent on a worker's connections, between two deliveries
 	troubles map[string]step
@@ -36,7 +37,6 @@ const commonTables = `
 CREATE INDEX orders_token ON orders (token);
 CREATE INDEX orders_event ON orders (event);
 CREATE TABLE accounts (id int PRIMARY KEY, total bigint NOT NULL);
-INSERT INTO accounts VALUES (1, 0), (2, 0), (3, 0), (4, 0), (5, 0), (6, 0), (7, 0), (8, 0);
 CREATE TABLE calls (event varchar(64), outcome varchar(64), body varchar(64), token varchar(64))`
 
 // prepare starts the database, and makes the tables.
@@ -61,6 +61,9 @@ func (s *storm) prepare(ctx context.Context) (err error) {
 		return err
 	}
 	_, err = s.db.ExecContext(ctx, s.on.tables+commonTables)
+	for id := 1; id <= s.on.accounts && err == nil; id++ {
+		err = s.orm.Exec(`INSERT INTO accounts VALUES (?, 0)`, id).Error
+	}
 	return err
 }
 

@@ -30,9 +30,10 @@ var onMySQL = &database{
 		_ = client.SetLogger(&client.NopLogger{}) // it would print each broken connection
 		return mysql.Open(dsn)
 	}},
-	tables:  mysqlTables,
-	version: `SELECT VERSION()`,
-	chore:   `COMMIT`, // keeps what was left open, for the checker to find
+	tables:   mysqlTables,
+	accounts: 40, // a wait for a lock may last a whole second
+	version:  `SELECT VERSION()`,
+	chore:    `COMMIT`, // keeps what was left open, for the checker to find
 	troubles: with(troubles, map[string]step{
 		"session terminated":  dropped(`KILL CONNECTION_ID()`),
 		"statement cancelled": dropped(`KILL QUERY CONNECTION_ID()`),
@@ -67,7 +68,10 @@ CREATE TRIGGER log_claim AFTER INSERT ON idempotency_keys FOR EACH ROW
 
 // startMySQL starts a server, and a proxy for the workers.
 func (s *storm) startMySQL(context.Context) error {
-	server, err := mysqllocal.Start("--innodb-lock-wait-timeout=1", fmt.Sprint("--innodb-rollback-on-timeout=", s.seed%2))
+	server, err := mysqllocal.Start(
+		"--innodb-lock-wait-timeout=1", fmt.Sprint("--innodb-rollback-on-timeout=", s.seed%2), "--loose-idle-transaction-timeout=1",
+		"--innodb-flush-log-at-trx-commit=2", "--sync-binlog=0", // the server crashes, and not its machine
+	)
 	if err != nil {
 		return err
 	}

@@ -21,12 +21,13 @@ import (
 )
 
 var onPostgres = &database{
-	name:    "postgres",
-	start:   (*storm).startPostgres,
-	drivers: []func(string) gorm.Dialector{postgres.Open, pipeline.Open},
-	tables:  postgresTables,
-	version: `SHOW server_version`,
-	chore:   `DISCARD ALL`, // as a pooler does it
+	name:     "postgres",
+	start:    (*storm).startPostgres,
+	drivers:  []func(string) gorm.Dialector{postgres.Open, pipeline.Open},
+	tables:   postgresTables,
+	accounts: 8,
+	version:  `SHOW server_version`,
+	chore:    `DISCARD ALL`, // as a pooler does it
 	troubles: with(troubles, map[string]step{
 		"session terminated": dropped(`SELECT pg_terminate_backend(pg_backend_pid())`),
 		"failed statement":   dropped(`SELECT 1/0`),

@@ -20,10 +20,11 @@ var onSQLite = &database{
 		s.dsn, s.dsns = file, []string{file + "&_busy_timeout=700", file + "&_busy_timeout=100&_txlock=immediate"}
 		return nil
 	},
-	drivers: []func(string) gorm.Dialector{sqlite.Open},
-	tables:  sqliteTables,
-	version: `SELECT sqlite_version()`,
-	chore:   `COMMIT`, // keeps what was left open, for the checker to find
+	drivers:  []func(string) gorm.Dialector{sqlite.Open},
+	tables:   sqliteTables,
+	accounts: 8,
+	version:  `SELECT sqlite_version()`,
+	chore:    `COMMIT`, // keeps what was left open, for the checker to find
 	troubles: with(troubles, map[string]step{
 		"failed statement": dropped(failing),
 		commitFails:        dropped(`INSERT INTO orphans VALUES (0)`),
