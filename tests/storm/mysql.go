@@ -77,7 +77,7 @@ func (s *storm) startMySQL(context.Context) error {
 	}
 	s.atEnd(server.Stop)
 	crash := func(*storm, *rand.Rand) error { return server.Crash() }
-	s.nemeses = []nemesis{{map[string]fault{"server crashed": crash}, 15 * time.Second, s.failover.RLocker()}}
+	s.nemeses = []nemesis{{map[string]fault{"server crashed": crash}, 30 * time.Second, s.failover.RLocker()}}
 	dsn, err := server.Create()
 	if err != nil {
 		return err

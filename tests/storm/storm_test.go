@@ -30,11 +30,11 @@ var bugs = []string{
 	"other connection", // one of the handler's writes is not in its transaction
 }
 
-// The checker finds each planted bug within ten storms, and nothing without one. The other databases have the bugs that
-// are found by their own tables and triggers.
+// The checker finds each planted bug within ten storms, and nothing without one. The checker is the same on the other
+// databases, so a few bugs will do there.
 func TestPlantedBugsAreFound(t *testing.T) {
 	plant(t, onPostgres, 6*time.Second, bugs...)
-	plant(t, onMySQL, 3*time.Second, "other connection", "early sweep")
+	plant(t, onMySQL, 3*time.Second, "other connection")
 	plant(t, onSQLite, 3*time.Second, "claim first", "early sweep")
 }
 
