@@ -21,6 +21,9 @@ func IsRead(query string) bool {
 	return !l.broken
 }
 
+// IsCopy reports whether query begins with COPY.
+func IsCopy(query string) bool { return (&lexer{text: query}).next().is("COPY") }
+
 // IsSavepoint reports whether query consists of SAVEPOINT, RELEASE and ROLLBACK TO alone: it neither reads nor writes,
 // nor ends a transaction.
 func IsSavepoint(query string) bool {

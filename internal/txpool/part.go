@@ -122,6 +122,9 @@ func (p *Part) End() error {
 	}
 	defer t.give()
 	t.ended = p == &t.root
+	if t.copies.Load() > 0 {
+		return errCopying
+	}
 	if p.failed != nil { // what came before the error, since a savepoint, is gone too
 		return aborted{p.failed}
 	}
