@@ -73,8 +73,9 @@ func FormDigest() Digest { return Digest{Name: formName, Sum: sumForm} }
 
 func sumForm(body []byte) [32]byte {
 	for line := range bytes.Lines(body) {
-		if boundary, ok := bytes.CutPrefix(bytes.TrimRight(line, "\r\n"), []byte("--")); ok && len(boundary) > 0 {
-			return sha256.Sum256(bytes.ReplaceAll(body, boundary, nil))
+		// With its dashes, since a value may contain the boundary alone.
+		if boundary := bytes.TrimRight(line, "\r\n"); len(boundary) > 2 && bytes.HasPrefix(boundary, []byte("--")) {
+			return sha256.Sum256(bytes.ReplaceAll(body, boundary, boundary[:2]))
 		}
 	}
 	return sha256.Sum256(body)

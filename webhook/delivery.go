@@ -15,6 +15,7 @@ import (
 type delivery struct {
 	source, id string
 	earlier    string // id under which an earlier version has stored the event; "" or id: none
+	shared     bool   // the earlier id, by events of different payloads
 	body       []byte // that the handler reads
 	payload    []byte // that has to be the same each time
 	opts       []idempotency.Option
@@ -39,7 +40,7 @@ func (d delivery) do(db *gorm.DB, handle func(tx *gorm.DB) error) (result *idemp
 		switch {
 		case err == nil:
 			return idempotency.RespondRaw(tx, before.Status, before.Header, before.Body)
-		case errors.Is(err, idempotency.ErrKeyNotFound), errors.Is(err, idempotency.ErrDigestMismatch): // which is another event's
+		case errors.Is(err, idempotency.ErrKeyNotFound), d.shared && errors.Is(err, idempotency.ErrDigestMismatch):
 			return handle(tx)
 		case errors.Is(err, idempotency.ErrInFlight):
 			return errEarlier
@@ -76,13 +77,15 @@ func (d delivery) insist(ctx context.Context, db *gorm.DB) run {
 				begin()
 				ran = true
 				err := handle(tx)
-				if idempotency.TransientError(tx.Statement.Context, err) == nil {
+				if err != nil && !byDatabase(tx, err) {
 					own = err
 				}
 				return err
 			})
 			begin()
-			passes := own == nil && idempotency.Transient(err) || errors.Is(err, errEarlier)
+			// An attempt that has lost its connection holds the key until the server notices.
+			held := pause > firstPause && errors.Is(err, idempotency.ErrInFlight)
+			passes := own == nil && (held || idempotency.Transient(err)) || errors.Is(err, errEarlier)
 			if !passes || joined || ran && d.single || time.Since(began)+pause > patience {
 				return result, err
 			}
@@ -93,4 +96,12 @@ func (d delivery) insist(ctx context.Context, db *gorm.DB) run {
 			}
 		}
 	}
+}
+
+// byDatabase reports whether a handler has failed with err because of the database, for a reason that passes. GORM
+// does not see the errors of a single row, of idempotency.Tx and of joined calls. So if some connection was lost, one
+// more statement finds out whether it is the transaction's.
+func byDatabase(tx *gorm.DB, err error) bool {
+	return idempotency.TransientError(tx.Statement.Context, err) != nil ||
+		idempotency.Transient(err) && idempotency.Transient(tx.Exec("SELECT 1").Error)
 }

@@ -79,7 +79,12 @@ func TestDeliveriesEndWithTheirSenders(t *testing.T) {
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 	defer cancel()
-	webhook.Handler(db, webhook.GitHub(secret), store).ServeHTTP(httptest.NewRecorder(), gormtest.GitHub(1).Request(secret).WithContext(ctx))
+	free := time.AfterFunc(30*time.Second, func() { stuck.Rollback() })
+	w := httptest.NewRecorder()
+	webhook.Handler(db, webhook.GitHub(secret), store).ServeHTTP(w, gormtest.GitHub(1).Request(secret).WithContext(ctx))
+	if !free.Stop() || w.Code != http.StatusInternalServerError {
+		t.Errorf("the delivery has waited for the database, or was answered %d", w.Code)
+	}
 }
 
 // Skip answers an event and does not store it, so that another endpoint's delivery can take effect.
@@ -101,6 +106,10 @@ func TestSkip(t *testing.T) {
 	var payments int64
 	if err := db.Model(&payment{}).Count(&payments).Error; err != nil || payments != 1 {
 		t.Errorf("%d payments: %v", payments, err)
+	}
+	w := httptest.NewRecorder()
+	if webhook.Error(w, gormtest.GitHub(1).Request(secret), webhook.Skip); w.Code != http.StatusOK || w.Body.Len() > 0 {
+		t.Errorf("by Error: %d %s", w.Code, w.Body)
 	}
 }
 

@@ -19,10 +19,15 @@ import (
 //   - 422 for an id that came before with another payload
 //   - 400 for an id that is missing or cannot be a key, and for a malformed body
 //   - 401 for a wrong signature, 413 for a body that is too large
+//   - 200 without a body for [Skip]
 //   - 500 for everything else, without a detail: the error may hold what the client must not see
 //
 // It logs nothing.
 func Error(w http.ResponseWriter, r *http.Request, err error) {
+	if errors.Is(err, Skip) {
+		w.WriteHeader(http.StatusOK)
+		return
+	}
 	inFlight := http.StatusServiceUnavailable
 	if r.Header.Get(keyHeader) != "" {
 		inFlight = http.StatusConflict

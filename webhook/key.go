@@ -41,8 +41,8 @@ func MaxBody(limit int64) Option { return func(s *settings) { s.maxBody = limit 
 //
 // The wrapped handler is an ordinary one that writes through db.WithContext(r.Context()). What it writes is committed
 // with its answer, and the client is answered after that. So the handler cannot stream, and cannot take the connection
-// over. What it writes past GORM, or in another goroutine without the context, is outside of the promise:
-// gormtest.Record finds that.
+// over. What it writes past GORM, or by a worker that was there before and does not get the context, is outside of the
+// promise: gormtest.Record finds that.
 //
 // net/http, chi and gorilla/mux take the middleware as any other. gin, Echo and Fiber need an adapter that hands the
 // handler's answer over: see docs/handlers.md. Behind another one the first request is undone, and the log says why.
@@ -146,10 +146,8 @@ func readKey(lines []string) (string, error) {
 		return "", fmt.Errorf("%w: the header %s comes %d times", idempotency.ErrInvalidKey, keyHeader, len(lines))
 	}
 	key := single(lines[0])
-	if quoted, ok := strings.CutPrefix(key, `"`); ok {
-		if text, parameters, closed := strings.Cut(quoted, `"`); closed && (parameters == "" || parameters[0] == ';') && !strings.Contains(text, `\`) {
-			key = text
-		}
+	if quoted, err := strconv.QuotedPrefix(key); err == nil && key[0] == '"' && (quoted == key || key[len(quoted)] == ';') {
+		key = unescape.Replace(quoted[1 : len(quoted)-1])
 	}
 	if key == "" {
 		return "", fmt.Errorf("%w: the header %s is empty", idempotency.ErrInvalidKey, keyHeader)
@@ -157,15 +155,19 @@ func readKey(lines []string) (string, error) {
 	return key, nil
 }
 
-// single is a header's value, of which a proxy may have joined several equal lines by commas.
+// unescape reads the two escapes that a string in a header can have (RFC 9651).
+var unescape = strings.NewReplacer(`\\`, `\`, `\"`, `"`)
+
+// single is a header's value, of which a proxy may have joined several equal lines by commas. A line may have commas
+// of its own.
 func single(value string) string {
 	parts := strings.Split(value, ",")
-	for i, part := range parts {
-		if parts[i] = strings.TrimSpace(part); parts[i] != parts[0] {
-			return value
-		}
+	same := func(a, b string) bool { return strings.TrimSpace(a) == strings.TrimSpace(b) }
+	n := 1 // parts of a line
+	for len(parts)%n != 0 || !slices.EqualFunc(parts[n:], parts[:len(parts)-n], same) {
+		n++
 	}
-	return parts[0]
+	return strings.TrimSpace(strings.Join(parts[:n], ","))
 }
 
 // digestOf says what of a request has to be the same where that is not all of it.

@@ -34,6 +34,10 @@ func TestOneRequestInTwoSpellings(t *testing.T) {
 		"doubled by a proxy":        {first: request{key: "1, 1"}, second: request{key: "1"}, status: 200, runs: 1},
 		"quoted and doubled":        {first: request{key: `"1","1"`}, second: request{key: "1"}, status: 200, runs: 1},
 		"a key with a comma":        {first: request{key: "1, 2"}, second: request{key: "1"}, status: 200, runs: 2},
+		"with a comma, doubled":     {first: request{key: `"1,2", "1,2"`}, second: request{key: "1,2"}, status: 200, runs: 1},
+		"quoted with escapes":       {first: request{key: `"a\\b\"c"`}, second: request{key: `a\b"c`}, status: 200, runs: 1},
+		"a boundary in a value":     {first: form("a1", "a1"), second: form("b2", "a1"), status: 200, runs: 1},
+		"values that differ by it":  {first: form("00", "1"), second: form("00", "100"), status: 422, runs: 1},
 		"a form with its boundary":  {first: form("a1", "x"), second: form("b2", "x"), status: 200, runs: 1},
 		"another form":              {first: form("a1", "x"), second: form("b2", "y"), status: 422, runs: 1},
 		"a form, and then none":     {first: form("a1", "x"), second: request{key: "1", body: "x"}, status: 422, runs: 1},
@@ -89,6 +93,13 @@ func TestKeysOfAnEarlierVersionCount(t *testing.T) {
 		if w.Code != 201 || w.Body.String() != `"second"` || w.Header().Get("Idempotent-Replayed") != "true" {
 			t.Errorf("%d %v %s", w.Code, w.Header(), w.Body)
 		}
+	}
+
+	// Nor with another body, such as a form with a new boundary.
+	r, w := httptest.NewRequest(http.MethodPost, "/", strings.NewReader("another")), httptest.NewRecorder()
+	r.Header.Set("Idempotency-Key", `"first"`)
+	if handler.ServeHTTP(w, r); w.Code != http.StatusUnprocessableEntity {
+		t.Errorf("another body: %d %s", w.Code, w.Body)
 	}
 }
 

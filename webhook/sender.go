@@ -106,7 +106,7 @@ func (s Sender) verify(r *http.Request, body []byte) error {
 
 // delivery is the event as one that takes effect once.
 func (s Sender) delivery(event Event, opts []idempotency.Option) delivery {
-	d := delivery{source: s.Source, id: event.ID, body: event.Body, payload: event.Body, opts: opts}
+	d := delivery{source: s.Source, id: event.ID, shared: true, body: event.Body, payload: event.Body, opts: opts}
 	if s.EarlierID != nil {
 		d.earlier, _ = s.EarlierID(event.Header, event.Body) // an event that had no id before was not stored
 	}

@@ -11,6 +11,7 @@ import (
 	"log"
 	"net/http"
 	"net/http/httptest"
+	"runtime"
 	"strings"
 	"sync"
 	"testing"
@@ -393,5 +394,21 @@ func TestKeysOutliveTheirSender(t *testing.T) {
 			}()
 			webhook.Handler(db, c.sender, store)
 		}()
+	}
+}
+
+// A form is read before its signature is known to be right, so the work must grow with its size alone. The test counts
+// what the whole process allocates, and is not parallel.
+func TestALargeFormOfTwilio(t *testing.T) {
+	var form []byte
+	for n := range 2000 {
+		form = fmt.Appendf(form, "field%d=%0100d&", n, n)
+	}
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	err := webhook.Twilio(address, secret).VerifyRequest(httptest.NewRequest(http.MethodPost, "/", http.NoBody), form)
+	runtime.ReadMemStats(&after)
+	if used := after.TotalAlloc - before.TotalAlloc; err == nil || used > 100*uint64(len(form)) {
+		t.Errorf("%d bytes for a form of %d: %v", used, len(form), err)
 	}
 }

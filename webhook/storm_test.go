@@ -32,6 +32,9 @@ func TestStormOfEachSender(t *testing.T) {
 				t.Fatal(err)
 			}
 			pool.SetMaxOpenConns(8)
+			if err := db.Exec("ALTER TABLE payments DROP CONSTRAINT payments_pkey").Error; err != nil { // it would hide a second effect
+				t.Fatal(err)
+			}
 			events, redelivers := 50, true
 			if name == "github" {
 				events, redelivers = deliveries, false

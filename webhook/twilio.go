@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
+	"strings"
 	"time"
 )
 
@@ -49,7 +50,7 @@ func Twilio(address string, tokens ...string) Sender {
 
 // twilioFields is what is signed of a body: each field of a form, sorted, and nothing of JSON, whose hash is in the
 // address.
-func twilioFields(hash string, body []byte) (text string, err error) {
+func twilioFields(hash string, body []byte) (string, error) {
 	if hash != "" {
 		if sum := sha256.Sum256(body); hex.EncodeToString(sum[:]) != hash {
 			return "", errors.New("the body does not match bodySHA256 in the address")
@@ -60,12 +61,13 @@ func twilioFields(hash string, body []byte) (text string, err error) {
 	if err != nil {
 		return "", errors.New("the body is no form")
 	}
+	var text strings.Builder
 	for _, name := range slices.Sorted(maps.Keys(fields)) {
 		for _, value := range slices.Compact(slices.Sorted(slices.Values(fields[name]))) {
-			text += name + value
+			text.WriteString(name + value)
 		}
 	}
-	return text, nil
+	return text.String(), nil
 }
 
 // twilioHosts are the spellings of a host: Twilio signs some requests with the port, and others without.
