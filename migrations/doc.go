@@ -1,4 +1,4 @@
-// Package migrations creates the table of keys in PostgreSQL and checks that it is as the library needs it.
+// Package migrations creates the table of keys in PostgreSQL, MySQL, MariaDB or SQLite, and checks it.
 //
 // [Up], [Down] and [Status] run the package's goose migrations on a pool of the caller's. They share nothing with an
 // application that migrates with goose itself: the versions are kept in a table of their own, no package-level setting
@@ -28,5 +28,5 @@
 // Every replica of a service may call [Up] when it starts. Each migration is one transaction that first takes a
 // transaction-level advisory lock, so replicas take turns, and every migration tolerates that another one was faster.
 // There is no session-level lock, hence nothing that a crash or a pooler such as PgBouncer in transaction mode could leave
-// locked, and one connection is enough.
+// locked, and one connection is enough. MySQL and SQLite make statements take turns by themselves.
 package migrations

@@ -13,7 +13,7 @@ import (
 //
 // One process builds, and the others leave it to that one. Its turn is a transaction that is idle meanwhile, so that
 // the build does not wait for it. A session's lock would stay on the connection of a pooler.
-func (t *target) buildIndexes(ctx context.Context, db *sql.DB) {
+func (t onPostgres) buildIndexes(ctx context.Context, db *sql.DB) {
 	if missing, err := postgres.MissingIndexes(ctx, db, t.table, t.indexes); err != nil || len(missing) == 0 {
 		return
 	}

@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/pressly/goose/v3"
@@ -31,11 +32,6 @@ import (
 func Up(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 	defer explain(&err, "migrate up")
 	o := gather(opts)
-	if d, err := recognise(ctx, db, o); err != nil {
-		return err
-	} else if d != nil {
-		return d.up(ctx, db, o)
-	}
 	t, err := find(ctx, db, o)
 	if err != nil {
 		return err
@@ -44,8 +40,7 @@ func Up(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 		return err
 	}
 	if !t.versioned {
-		// Without arguments the driver sends it all at once, and the server makes one transaction of it.
-		if _, err := db.ExecContext(ctx, t.createVersions()); err != nil {
+		if err := t.run(ctx, db, t.on.createVersions()); err != nil {
 			return fmt.Errorf("create the table %s: %w", t.versions, mayNot(err))
 		}
 	}
@@ -63,17 +58,17 @@ func Up(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 		return err
 	}
 	// Another process may have created the table with other partitions since this one looked.
-	if err := t.look(ctx, db); err != nil {
+	if err := t.on.look(ctx, db); err != nil {
 		return err
 	}
 	if err := t.fits(); err != nil {
 		return err
 	}
-	if err := postgres.CheckSchema(ctx, db, t.table); err != nil && !postgres.MayBeRight(err) {
+	if err := t.on.check(ctx, db); err != nil && !postgres.MayBeRight(err) {
 		return fmt.Errorf("every migration is recorded as applied in %[1]s, but %[2]w; if somebody dropped the table, "+
 			"drop %[1]s too and migrate again", t.versions, err)
 	}
-	t.buildIndexes(ctx, db)
+	t.on.buildIndexes(ctx, db)
 	return nil
 }
 
@@ -83,11 +78,6 @@ func Up(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 func Down(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 	defer explain(&err, "migrate down")
 	o := gather(opts)
-	if d, err := recognise(ctx, db, o); err != nil {
-		return err
-	} else if d != nil {
-		return d.down(ctx, db, o)
-	}
 	t, err := find(ctx, db, o)
 	if err != nil || !t.versioned {
 		return err
@@ -123,32 +113,23 @@ func (s MigrationStatus) Applied() bool { return !s.AppliedAt.IsZero() }
 // the table is usable.
 func Status(ctx context.Context, db *sql.DB, opts ...Option) (list []MigrationStatus, err error) {
 	defer explain(&err, "migration status")
-	o := gather(opts)
-	if d, err := recognise(ctx, db, o); err != nil {
-		return nil, err
-	} else if d != nil {
-		return d.status(ctx, db)
-	}
-	t, err := find(ctx, db, o)
+	t, err := find(ctx, db, gather(opts))
 	if err != nil {
 		return nil, err
 	}
-	applied := map[int64]time.Time{}
-	if t.versioned {
-		provider, err := t.provider(db)
-		if err != nil {
-			return nil, err
-		}
-		recorded, err := provider.Status(ctx)
-		if err != nil {
-			return nil, err
-		}
-		for _, status := range recorded {
-			applied[status.Source.Version] = status.AppliedAt
-		}
-	}
 	for _, m := range t.migrations() {
-		list = append(list, MigrationStatus{Version: m.version, Name: m.name, AppliedAt: applied[m.version]})
+		var stamp any
+		if t.versioned {
+			err := db.QueryRowContext(ctx, t.on.GetMigrationByVersion(t.quoted(t.versions)), m.version).Scan(&stamp, new(bool))
+			if err != nil && !errors.Is(err, sql.ErrNoRows) {
+				return nil, err
+			}
+		}
+		at, _ := stamp.(time.Time)
+		if seconds, ok := stamp.(int64); ok {
+			at = time.Unix(seconds, 0)
+		}
+		list = append(list, MigrationStatus{Version: m.version, Name: m.name, AppliedAt: at})
 	}
 	return list, nil
 }
@@ -163,22 +144,16 @@ func Status(ctx context.Context, db *sql.DB, opts ...Option) (list []MigrationSt
 // that the catalogue could not be read. It does not ask which migrations are applied.
 func Validate(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 	defer explain(&err, "validate")
-	o := gather(opts)
-	if d, err := recognise(ctx, db, o); err != nil {
-		return err
-	} else if d != nil {
-		return d.validate(ctx, db)
-	}
-	t, err := newTarget(o)
+	t, err := recognise(ctx, db, gather(opts))
 	if err != nil {
 		return err
 	}
-	return postgres.CheckSchema(ctx, db, t.table)
+	return t.on.check(ctx, db)
 }
 
 // mayNot says what to do about a missing right.
 func mayNot(err error) error {
-	if postgres.State(err) == "42501" { // insufficient_privilege
+	if postgres.State(err) == "42501" || strings.Contains(fmt.Sprint(err), "Error 1142") { // PostgreSQL's, MySQL's
 		return fmt.Errorf("%w: let a role migrate that owns the table and may create in its schema; the service's role needs no more than docs/migrations.md grants", err)
 	}
 	return err

@@ -10,10 +10,17 @@ import (
 type Option func(*options)
 
 type options struct {
+	dialect      string
 	table        string
 	versionTable string
 	partitions   int
 	observe      func(Change)
+}
+
+// WithDialect says which database [SQL] and [Export] write for, as GORM's db.Name() does: "postgres", the default,
+// "mysql", also for MariaDB, or "sqlite". The other functions ask the database.
+func WithDialect(name string) Option {
+	return func(o *options) { o.dialect = name }
 }
 
 // WithTable names the table of keys, "table" or "schema.table", as the plugin's Config.Table does. The default, also for

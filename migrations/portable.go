@@ -3,11 +3,9 @@ package migrations
 import (
 	"context"
 	"database/sql"
-	"errors"
+	"fmt"
 	"strings"
-	"time"
 
-	"github.com/pressly/goose/v3"
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency/internal/mysql"
@@ -16,119 +14,81 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// other is a database other than PostgreSQL. goose knows it, and keeps its versions.
-type other struct {
-	target
+// onOther is a target on MySQL, MariaDB or SQLite. Processes that migrate at once need no lock of ours: each statement
+// says IF NOT EXISTS, and a version is unique.
+type onOther struct {
+	*target
+	versionStatements
+	portable.Dialect
 
-	folder  string // of its files, in FS
-	dialect goose.Dialect
-	kind    portable.Dialect
+	counted, ignore, seconds string // how the database says these
 }
 
-// recognise finds out what database this is. It returns nil for PostgreSQL, and where nobody can tell.
-func recognise(ctx context.Context, db *sql.DB, o options) (*other, error) {
-	t, err := newTarget(o)
-	if err != nil {
-		return nil, err
+// choose gives the target its kind of database.
+func (t *target) choose(dialect string) error {
+	switch t.folder = dialect; {
+	case dialect == "" || dialect == "postgres":
+		t.on, t.folder, t.turn = onPostgres{target: t}, ".", turn
+	case dialect != "mysql" && dialect != "sqlite":
+		return fmt.Errorf("dialect: %q: want postgres, sqlite, or mysql, which is MariaDB's too", dialect)
+	case t.partitions != 0:
+		return store.Unsupported("partitions need PostgreSQL")
+	case dialect == "mysql":
+		t.on = onOther{target: t, Dialect: mysql.Dialect{}, counted: "AUTO_INCREMENT", ignore: "IGNORE", seconds: "UNIX_TIMESTAMP(tstamp)"}
+	case t.table.Schema != "":
+		return store.Unsupported("a table with a schema on SQLite: name the table alone")
+	default:
+		t.on = onOther{target: t, Dialect: sqlite.Dialect{}, counted: "AUTOINCREMENT", ignore: "OR IGNORE", seconds: "0 + strftime('%s', tstamp)"}
+		// A transaction waits for other writers only if it begins with a write.
+		t.turn = "DELETE FROM " + t.quoted(t.versions) + " WHERE version_id < 0;\n"
 	}
-	var version string
-	found := &other{target: t, folder: "mysql", dialect: goose.DialectMySQL, kind: mysql.Dialect{}}
-	err = db.QueryRowContext(ctx, "SELECT version()").Scan(&version)
-	switch {
-	case err != nil && strings.Contains(err.Error(), "no such function"):
-		found = &other{target: t, folder: "sqlite", dialect: goose.DialectSQLite3, kind: sqlite.Dialect{}}
-	case err != nil || version == "" || version[0] < '0' || version[0] > '9':
-		return nil, nil //nolint:nilerr // PostgreSQL's own statements say what is wrong
-	}
-	if o.partitions != 0 {
-		return nil, store.Unsupported("WithPartitions on another database than PostgreSQL")
-	}
-	return found, nil
+	return nil
 }
 
-// migrations are the files, which have no more than names to replace.
-func (d *other) migrations() []migration {
-	return read(d.folder, func(text string) string {
-		text = strings.ReplaceAll(text, "\r\n", "\n")
-		return tableWord.ReplaceAllLiteralString(strings.ReplaceAll(text, "idx_idempotency_keys", d.indexes), d.table.String())
-	})
+func (t onOther) CreateTable(name string) string {
+	return `CREATE TABLE IF NOT EXISTS ` + name + ` (id INTEGER PRIMARY KEY ` + t.counted + `,
+  version_id BIGINT NOT NULL UNIQUE, is_applied BOOLEAN NOT NULL, tstamp TIMESTAMP NOT NULL DEFAULT CURRENT_TIMESTAMP)`
 }
 
-func (d *other) provider(db *sql.DB) (*goose.Provider, error) {
-	run := func(script string) *goose.GoFunc {
-		return &goose.GoFunc{RunTx: func(ctx context.Context, tx *sql.Tx) error {
-			for statement := range strings.SplitSeq(script, ";\n") { // not every driver sends several at once
-				if strings.TrimSpace(statement) == "" {
-					continue
-				}
-				if _, err := tx.ExecContext(ctx, statement); err != nil {
-					return err
-				}
-			}
-			return nil
-		}}
-	}
-	var migrations []*goose.Migration
-	for _, m := range d.migrations() {
-		migrations = append(migrations, goose.NewGoMigration(m.version, run(m.up), run(m.down)))
-	}
-	return goose.NewProvider(d.dialect, db, nil, goose.WithTableName(d.versions.String()), goose.WithGoMigrations(migrations...),
-		goose.WithDisableGlobalRegistry(true), goose.WithLogger(goose.NopLogger()))
+func (t onOther) InsertVersion(string) string { return t.insert("?", "?") }
+
+func (onOther) DeleteVersion(name string) string {
+	return "DELETE FROM " + name + " WHERE version_id = ?"
 }
 
-// patience is how long Up tries again where others migrate at the same moment: these databases tell who came second by
-// an error, and every migration says IF NOT EXISTS.
-const patience = 10 * time.Second
-
-func (d *other) up(ctx context.Context, db *sql.DB, o options) error {
-	for began := time.Now(); ; time.Sleep(20 * time.Millisecond) {
-		provider, err := d.provider(db)
-		if err != nil {
-			return err
-		}
-		applied, err := provider.Up(ctx)
-		if partial := (*goose.PartialError)(nil); errors.As(err, &partial) {
-			applied = partial.Applied
-		}
-		o.tell(d.migrations(), applied...)
-		if err == nil {
-			return d.validate(ctx, db)
-		}
-		if time.Since(began) > patience || ctx.Err() != nil {
-			return err
-		}
-	}
+// GetMigrationByVersion gives seconds since 1970, which no time zone and no parseTime of the DSN changes.
+func (t onOther) GetMigrationByVersion(name string) string {
+	return "SELECT " + t.seconds + ", is_applied FROM " + name + " WHERE version_id = ?"
 }
 
-func (d *other) down(ctx context.Context, db *sql.DB, o options) error {
-	provider, err := d.provider(db)
-	if err != nil {
-		return err
-	}
-	result, err := provider.Down(ctx)
-	if errors.Is(err, goose.ErrNoNextVersion) {
-		return nil
-	}
-	if err == nil {
-		o.tell(d.migrations(), result)
-	}
-	return err
+func (t onOther) insert(version, applied any) string {
+	return fmt.Sprintf("INSERT %s INTO %s (version_id, is_applied) VALUES (%v, %v)", t.ignore, t.quoted(t.versions), version, applied)
 }
 
-func (d *other) status(ctx context.Context, db *sql.DB) (list []MigrationStatus, err error) {
-	provider, err := d.provider(db)
-	if err != nil {
-		return nil, err
-	}
-	recorded, err := provider.Status(ctx)
-	for i, m := range d.migrations() {
-		if err == nil {
-			list = append(list, MigrationStatus{Version: m.version, Name: m.name, AppliedAt: recorded[i].AppliedAt})
-		}
-	}
-	return list, err
+func (t onOther) createVersions() string {
+	return t.CreateTable(t.quoted(t.versions)) + ";\n" + t.insert(0, true) + ";\n"
 }
 
-func (d *other) validate(ctx context.Context, db *sql.DB) error {
-	return portable.New(d.kind, d.table).CheckSchema(ctx, store.Executor{Conn: db, Logger: logger.Discard})
+func (t onOther) script() string {
+	parts := []string{t.createVersions()}
+	for _, m := range t.migrations() {
+		parts = append(parts, m.up, t.insert(m.version, true), ";\n")
+	}
+	return strings.Join(parts, "")
 }
+
+func (onOther) split(script string) []string { return strings.Split(strings.TrimSpace(script), ";\n") }
+
+func (t onOther) look(ctx context.Context, db *sql.DB) error {
+	if err := t.readVersions(ctx, db); t.Meaning(err) != portable.Missing {
+		return mayNot(err)
+	}
+	return nil
+}
+
+func (t onOther) check(ctx context.Context, db *sql.DB) error {
+	return portable.New(t.Dialect, t.table).CheckSchema(ctx, store.Executor{Conn: db, Logger: logger.Discard})
+}
+
+// buildIndexes has nothing to do: they come with the table.
+func (onOther) buildIndexes(context.Context, *sql.DB) {}

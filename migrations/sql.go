@@ -26,6 +26,8 @@ var FS embed.FS
 // that call Up. Unlike Up it cannot look first: run [Validate] afterwards, and name a schema if the search path has
 // several, since an unqualified name means the first one.
 //
+// For MySQL and SQLite, see [WithDialect], it is single statements, which may run again.
+//
 // The only errors are those of bad options.
 func SQL(opts ...Option) (text string, err error) {
 	defer explain(&err, "migration SQL")
@@ -33,13 +35,17 @@ func SQL(opts ...Option) (text string, err error) {
 	if err != nil {
 		return "", err
 	}
+	return t.on.script(), nil
+}
+
+func (t onPostgres) script() (text string) {
 	text = "BEGIN;\n" + t.createVersions()
 	for _, m := range t.migrations() {
 		// What is recorded is passed over, since CREATE INDEX keeps deliveries waiting also IF the index EXISTS.
 		text += fmt.Sprintf("DO $version$ BEGIN IF NOT EXISTS (SELECT 1 FROM %s WHERE version_id = %d) THEN\n%s%sEND IF; END $version$;\n",
 			t.versions.Quoted(), m.version, m.up, record(t.versions.Quoted(), m.version))
 	}
-	return text + "COMMIT;\n", nil
+	return text + "COMMIT;\n"
 }
 
 // turn begins each transaction that changes anything. Whoever comes second waits in the server until the first has
@@ -81,11 +87,8 @@ var (
 
 // migrations renders the files for the table. goose could do it by ENVSUB, but that reads the environment, where a
 // variable that happens to be set would redirect a migration.
-func (t *target) migrations() []migration { return read(".", t.render) }
-
-// read are the files of a folder of FS.
-func read(folder string, render func(string) string) (list []migration) {
-	files, err := fs.Glob(FS, path.Join(folder, "*.sql"))
+func (t *target) migrations() (list []migration) {
+	files, err := fs.Glob(FS, path.Join(t.folder, "*.sql"))
 	if err != nil {
 		panic(err) // the files are a part of the program
 	}
@@ -98,7 +101,7 @@ func read(folder string, render func(string) string) (list []migration) {
 		if err != nil {
 			panic(err)
 		}
-		m := migration{version: version, name: path.Base(name), text: render(string(content))}
+		m := migration{version: version, name: path.Base(name), text: t.render(string(content))}
 		up, down, _ := strings.Cut(m.text, "-- +goose Down\n")
 		m.up, m.down = annotation.ReplaceAllLiteralString(up, ""), annotation.ReplaceAllLiteralString(down, "")
 		list = append(list, m)
@@ -108,7 +111,7 @@ func read(folder string, render func(string) string) (list []migration) {
 
 func (t *target) render(text string) string {
 	text = strings.ReplaceAll(text, "\r\n", "\n") // of a vendored copy on Windows
-	text = indexWord.ReplaceAllString(text, `"`+t.indexes+`_$1"`)
+	text = indexWord.ReplaceAllString(text, t.on.Quote(t.indexes+"_$1"))
 	text = tableWord.ReplaceAllStringFunc(text, func(word string) string {
 		if strings.HasSuffix(word, "_failures") {
 			return t.table.Failures().Quoted()
@@ -116,7 +119,7 @@ func (t *target) render(text string) string {
 		if strings.HasPrefix(word, "'") {
 			return literal(t.table.Quoted())
 		}
-		return t.table.Quoted()
+		return t.quoted(t.table)
 	})
 	end := storage.FindStringSubmatch(text)
 	if t.partitions == 0 || t.existing.Valid || end == nil { // a table that exists has its partitions, whatever they are called

@@ -35,13 +35,18 @@ type target struct {
 	indexes    string // what the names of its indexes begin with
 	partitions int
 
+	on     server
+	folder string // of its files, in FS
+	turn   string // begins each migration
+
 	// What the catalogue says.
 	versioned bool          // the version table exists, and nobody has emptied it
 	existing  sql.NullInt64 // the partitions that the table has, 0 for an ordinary table; NULL if there is no table
 	taken     string        // names that the migrations need, and that relations of others have
 }
 
-func newTarget(o options) (t target, err error) {
+func newTarget(o options) (t *target, err error) {
+	t = &target{}
 	if t.table, err = store.ParseTable(cmp.Or(o.table, store.DefaultTable)); err != nil {
 		return t, fmt.Errorf("table: %w", err)
 	}
@@ -66,29 +71,37 @@ func newTarget(o options) (t target, err error) {
 	if t.versions == t.table {
 		return t, errors.New("version table: it must not be the table of keys itself")
 	}
-	return t, nil
+	return t, t.choose(o.dialect)
 }
 
-// find looks where the table is, or is to be. From there on everything is named with its schema: behind a pooler each
-// transaction may meet another connection, and the search path is the connection's.
-func find(ctx context.Context, db *sql.DB, o options) (target, error) {
-	t, err := newTarget(o)
+// find is the target as it is in a database.
+func find(ctx context.Context, db *sql.DB, o options) (*target, error) {
+	t, err := recognise(ctx, db, o)
 	if err != nil {
-		return t, err
+		return nil, err
 	}
+	return t, t.on.look(ctx, db)
+}
+
+func (t *target) quoted(table store.Table) string {
+	if table.Schema == "" {
+		return t.on.Quote(table.Name)
+	}
+	return t.on.Quote(table.Schema) + "." + t.on.Quote(table.Name)
+}
+
+// look finds where the table is, or is to be. From there on everything is named with its schema: behind a pooler each
+// transaction may meet another connection, and the search path is the connection's.
+func (t onPostgres) look(ctx context.Context, db *sql.DB) error {
 	if t.table.Schema == "" {
 		// A new table in the path's first schema would hide an existing one from every claim, and the keys in it.
 		err := db.QueryRowContext(ctx, `SELECT coalesce((SELECT n.nspname FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n
 ON n.oid = c.relnamespace WHERE c.oid = pg_catalog.to_regclass($1::text)), current_schema(), '')`, t.table.Quoted()).Scan(&t.table.Schema)
 		if err != nil {
-			return t, fmt.Errorf("read the search path: %w", err)
+			return fmt.Errorf("read the search path: %w", err)
 		}
 		t.versions.Schema = cmp.Or(t.versions.Schema, t.table.Schema)
 	}
-	return t, t.look(ctx, db)
-}
-
-func (t *target) look(ctx context.Context, db *sql.DB) error {
 	names := []string{t.indexes + "_claimed_at", t.indexes + "_incomplete", t.indexes + "_expires_at"}
 	for i := range t.partitions {
 		names = append(names, t.partition(i).Name)
@@ -107,10 +120,15 @@ SELECT pg_catalog.to_regclass($1::text) IS NOT NULL,
 	if err != nil {
 		return fmt.Errorf("read the catalogue: %w", err)
 	}
-	if t.versioned {
-		if err := db.QueryRowContext(ctx, "SELECT EXISTS (SELECT 1 FROM "+t.versions.Quoted()+" WHERE version_id = 0)").Scan(&t.versioned); err != nil {
-			return fmt.Errorf("read the versions: %w", err)
-		}
+	if !t.versioned {
+		return nil
+	}
+	return t.readVersions(ctx, db)
+}
+
+func (t *target) readVersions(ctx context.Context, db *sql.DB) error {
+	if err := db.QueryRowContext(ctx, "SELECT EXISTS (SELECT 1 FROM "+t.quoted(t.versions)+" WHERE version_id = 0)").Scan(&t.versioned); err != nil {
+		return fmt.Errorf("read the versions: %w", err)
 	}
 	return nil
 }

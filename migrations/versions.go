@@ -9,6 +9,8 @@ import (
 
 	"github.com/pressly/goose/v3"
 	"github.com/pressly/goose/v3/database"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // versionStatements are what goose says to the version table, whose name is quoted already. The table has goose's
@@ -65,7 +67,7 @@ func literal(text string) string { return "'" + strings.ReplaceAll(text, "'", "'
 // createVersions takes the turn and creates the version table, with the version 0 that goose wants to find in it. A
 // table of keys that has its two indexes on claimed_at, whatever they are called, needs no first migration: CREATE
 // INDEX keeps deliveries waiting also IF the index EXISTS.
-func (t *target) createVersions() string {
+func (t onPostgres) createVersions() string {
 	versions := t.versions.Quoted()
 	return turn + versionStatements{}.CreateTable(versions) + record(versions, 0) + fmt.Sprintf(`DO $adopt$ BEGIN IF 2 <= (
   SELECT count(*) FROM pg_catalog.pg_index JOIN pg_catalog.pg_attribute ON attrelid = indrelid AND attnum = indkey[0]
@@ -78,24 +80,30 @@ func record(name string, version int64) string {
 	return insertVersion(name, strconv.FormatInt(version, 10), "true")
 }
 
+func (t *target) run(ctx context.Context, q store.Querier, script string) error {
+	for _, statement := range t.on.split(script) {
+		if _, err := q.ExecContext(ctx, statement); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // provider runs the migrations by goose, on a version table that exists. It is never closed, because that would close
 // the caller's pool.
 func (t *target) provider(db *sql.DB) (*goose.Provider, error) {
-	store, err := database.NewStoreFromQuerier(t.versions.Quoted(), versionStatements{})
+	versions, err := database.NewStoreFromQuerier(t.quoted(t.versions), t.on)
 	if err != nil {
 		return nil, err
 	}
 	run := func(script string) *goose.GoFunc {
-		return &goose.GoFunc{RunTx: func(ctx context.Context, tx *sql.Tx) error {
-			_, err := tx.ExecContext(ctx, turn+script)
-			return err
-		}}
+		return &goose.GoFunc{RunTx: func(ctx context.Context, tx *sql.Tx) error { return t.run(ctx, tx, t.turn+script) }}
 	}
 	var migrations []*goose.Migration
 	for _, m := range t.migrations() {
 		migrations = append(migrations, goose.NewGoMigration(m.version, run(m.up), run(m.down)))
 	}
-	return goose.NewProvider(goose.DialectCustom, db, nil, goose.WithStore(store), goose.WithGoMigrations(migrations...),
+	return goose.NewProvider(goose.DialectCustom, db, nil, goose.WithStore(versions), goose.WithGoMigrations(migrations...),
 		goose.WithDisableGlobalRegistry(true), // or the application's Go migrations would run as ours
 		goose.WithLogger(goose.NopLogger()))
 }
