@@ -5,17 +5,20 @@ go 1.26.0
 require (
 	github.com/DATA-DOG/go-sqlmock v1.5.0
 	github.com/dustin/go-humanize v1.0.1
+	github.com/go-sql-driver/mysql v1.9.3
 	github.com/jackc/pgx/v5 v5.9.2
 	github.com/pressly/goose/v3 v3.26.0
 	github.com/spf13/cobra v1.10.1
 	github.com/standard-webhooks/standard-webhooks/libraries v1.3.0
 	golang.org/x/term v0.33.0
 	golang.org/x/text v0.29.0
+	gorm.io/driver/mysql v1.3.2
 	gorm.io/driver/postgres v1.5.11
 	gorm.io/gorm v1.26.1
 )
 
 require (
+	filippo.io/edwards25519 v1.1.0 // indirect
 	github.com/inconshreveable/mousetrap v1.1.0 // indirect
 	github.com/jackc/pgpassfile v1.0.0 // indirect
 	github.com/jackc/pgservicefile v0.0.0-20240606120523-5a60cdf6a761 // indirect

@@ -1,6 +1,6 @@
 // Package tickets is a page for the people who answer tickets. It finds an event by a part of its id, and shows when it
 // came, what it was answered or why it failed, and who holds it now. Beside that it has the events of each hour, and
-// what [doctor.Inspect] finds.
+// what [doctor.Inspect] finds. It needs PostgreSQL.
 //
 //	mux.Handle("GET /admin/events", requireAdmin(tickets.Handler(db)))
 package tickets

@@ -38,7 +38,7 @@ nor for overdue ones that an earlier version has claimed.`,
 			if err != nil {
 				return err
 			}
-			if a.config.Retention == forever {
+			if a.config.Retention == forever && db.Name() == "postgres" { // the others have no such check
 				withhold(report, "deleted-early")
 			}
 			out := command.OutOrStdout()

@@ -42,7 +42,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		Long: `Tools of the GORM plugin that makes a webhook's effect happen exactly once.
 
 All but demo and deliver work on the application's own database, which --dsn or
-the environment variable ` + dsnVariable + ` names.
+the environment variable ` + dsnVariable + ` names: PostgreSQL, MySQL or MariaDB.
 
 The exit status is 0 if all is well, 1 if something failed, 2 if something is
 wrong with the table of keys or with an endpoint, and 130 after Ctrl-C.`,

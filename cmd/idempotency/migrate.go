@@ -6,6 +6,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"os"
 	"strings"
 	"time"
 
@@ -13,17 +14,19 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/dsn"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
 func newMigrate() *cobra.Command {
 	var a application
-	var versions string
+	var versions, dialect string
 	var partitions int
 	var yes bool
 	options := func(command *cobra.Command) []migrations.Option {
 		return []migrations.Option{
 			migrations.WithTable(a.config.Table), migrations.WithVersionTable(versions), migrations.WithPartitions(partitions),
+			migrations.WithDialect(cmp.Or(dialect, dsn.Dialect(cmp.Or(a.dsn, os.Getenv(dsnVariable))))),
 			migrations.WithObserve(func(c migrations.Change) {
 				fmt.Fprintf(command.OutOrStdout(), "%s in %v\n", c.Name, c.Took.Round(time.Millisecond))
 			}),
@@ -145,6 +148,9 @@ there. What is there already is left alone, so run it again after each update.`,
 	}
 	for _, records := range []*cobra.Command{up, down, status, text} {
 		records.Flags().StringVar(&versions, "version-table", "", "the table of applied migrations (default: beside the table of keys)")
+	}
+	for _, writes := range []*cobra.Command{text, export} {
+		writes.Flags().StringVar(&dialect, "dialect", "", "postgres, mysql or sqlite (default: that of the DSN, or postgres)")
 	}
 	a.addJSON(status)
 	a.addJSON(validate)

@@ -16,7 +16,7 @@ import (
 
 // countOverdue counts what a sweep would delete. It reads the whole table.
 func (a *application) countOverdue(out io.Writer, db *gorm.DB) error {
-	sample, err := a.sample(db, math.MaxInt64)
+	sample, err := a.on.count(db)
 	if err != nil {
 		return err
 	}
@@ -35,6 +35,8 @@ func (a *application) countOverdue(out io.Writer, db *gorm.DB) error {
 	fmt.Fprintf(columns, "\nOverdue are %s keys. Nothing was deleted.\n", humanize.Comma(overdue))
 	return columns.Flush()
 }
+
+func (a onPostgres) count(db *gorm.DB) (postgres.Sample, error) { return a.sample(db, math.MaxInt64) }
 
 type overdueKeys struct {
 	Source    *string `json:"source"` // null: all that --source does not name

@@ -72,7 +72,7 @@ func (a *application) confirmRetention(command *cobra.Command, db *gorm.DB, all 
 		return err
 	}
 	if !all {
-		if endless, err := postgres.Endless(ctx, conn, a.table); err != nil || !endless {
+		if endless, err := a.on.endless(db); err != nil || !endless {
 			return err
 		}
 	}

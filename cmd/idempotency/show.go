@@ -105,17 +105,25 @@ func (a *application) show(command *cobra.Command, db *gorm.DB, source, id, file
 	return err
 }
 
-// sourcesOf are those that have an event of this id, at least one.
-func (a *application) sourcesOf(db *gorm.DB, id string) (sources []string, err error) {
+func (a onPostgres) claimed(db *gorm.DB, id string) (sources []string, err error) {
 	ctx := db.Statement.Context
 	err = postgres.ReadOnly(ctx, db, func(q store.Querier) error {
 		sources, err = postgres.SourcesOf(ctx, q, a.table, id, slices.Collect(maps.Keys(a.config.Sources)))
 		return err
 	})
-	if err != nil {
+	return sources, err
+}
+
+func (a onPostgres) holderOf(db *gorm.DB, source, id string) (string, json.RawMessage, error) {
+	return postgres.HolderOf(db.Statement.Context, db.Statement.ConnPool, a.table, source, id)
+}
+
+// sourcesOf are those that have an event of this id, at least one.
+func (a *application) sourcesOf(db *gorm.DB, id string) (sources []string, err error) {
+	if sources, err = a.on.claimed(db, id); err != nil {
 		return nil, err
 	}
-	failures, err := a.failures(db, "", id)
+	failures, err := a.on.failures(db, "", id)
 	for _, f := range failures {
 		if !slices.Contains(sources, f.Source) {
 			sources = append(sources, f.Source)
@@ -123,7 +131,7 @@ func (a *application) sourcesOf(db *gorm.DB, id string) (sources []string, err e
 	}
 	if err == nil && len(sources) == 0 {
 		err = fmt.Errorf("no source has an event %q in %s: it was never claimed, or it was deleted since. "+
-			"If this is only a part of the id: idempotency list PART", id, a.table)
+			"If this is only a part of the id: idempotency list PART, on PostgreSQL", id, a.table)
 	}
 	return sources, err
 }
@@ -205,7 +213,7 @@ func (a *application) find(db *gorm.DB, source, id string) (*idempotency.Idempot
 	}
 	known := description{Source: source, EventID: id}
 	var text string
-	if text, known.Holder, err = postgres.HolderOf(ctx, db.Statement.ConnPool, a.table, source, id); err != nil {
+	if text, known.Holder, err = a.on.holderOf(db, source, id); err != nil {
 		return nil, err
 	}
 	if known.Failure, err = a.failureOf(db, source, id); err != nil {
@@ -222,7 +230,7 @@ func (a *application) find(db *gorm.DB, source, id string) (*idempotency.Idempot
 
 // failureOf is nil if no delivery of the event has failed since it took effect.
 func (a *application) failureOf(db *gorm.DB, source, id string) (*failure, error) {
-	failures, err := a.failures(db, source, id)
+	failures, err := a.on.failures(db, source, id)
 	if err != nil || len(failures) == 0 {
 		return nil, err
 	}
@@ -231,7 +239,7 @@ func (a *application) failureOf(db *gorm.DB, source, id string) (*failure, error
 
 // failures are of one event, or of one in each source. There are none in a database of an earlier version, nor for a
 // role that may not read them.
-func (a *application) failures(db *gorm.DB, source, id string) (failures []postgres.Failure, err error) {
+func (a onPostgres) failures(db *gorm.DB, source, id string) (failures []postgres.Failure, err error) {
 	ctx := db.Statement.Context
 	err = postgres.ReadOnly(ctx, db, func(q store.Querier) error {
 		failures, err = postgres.ListFailures(ctx, q, a.table, postgres.Search{Source: source, ID: id, Whole: true, Limit: 100})

@@ -155,11 +155,15 @@ func (a *application) sweep(ctx context.Context, sweeper *idempotency.Sweeper, l
 
 // allSwept is an error if there are keys that only a given retention could sweep.
 func (a *application) allSwept(db *gorm.DB) error {
-	endless, err := postgres.Endless(db.Statement.Context, db.Statement.ConnPool, a.table)
+	endless, err := a.on.endless(db)
 	if err == nil && endless {
 		err = errors.New("there are keys of an earlier version, which do not say how long they are kept: sweep them with --retention, as in the application's Config")
 	}
 	return err
+}
+
+func (a onPostgres) endless(db *gorm.DB) (bool, error) {
+	return postgres.Endless(db.Statement.Context, db.Statement.ConnPool, a.table)
 }
 
 // wait reports whether the context has lasted for so long.

@@ -31,7 +31,7 @@ func servesOneEvent(t *testing.T, db *gorm.DB) {
 	t.Helper()
 	ok(t, db.AutoMigrate(&Order{}))
 	for range 2 {
-		_, err := idempotency.Do(t.Context(), db, "shop", "evt_1", nil, order("evt_1"))
+		_, err := idempotency.Do(db, "shop", "evt_1", nil, order("evt_1"))
 		ok(t, err)
 	}
 	holds(t, db, 1, 1)

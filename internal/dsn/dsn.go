@@ -4,29 +4,51 @@ package dsn
 import (
 	"errors"
 	"net/url"
+	"regexp"
 	"strings"
 	"time"
 
 	"github.com/jackc/pgx/v5"
 )
 
-// connectTimeout is for servers that don't answer, where the DSN names no timeout of its own.
-const connectTimeout = 5 * time.Second
+// ConnectTimeout is for servers that don't answer, where the DSN names no timeout of its own.
+const ConnectTimeout = 5 * time.Second
 
 // errMalformed says nothing of the cause: with a password that should have been escaped, the parser's message may contain a
 // part of it.
 var errMalformed = errors.New("the DSN is neither a URL, postgres://user:password@host:5432/database with special " +
 	"characters percent-encoded, nor keywords and values, host=… user=… password=… dbname=…")
 
+var (
+	ofPostgres = regexp.MustCompile(`^\s*(postgres(ql)?://|\w+\s*=)`)
+	ofMySQL    = regexp.MustCompile(`^\s*(mysql2?|mariadb)://|(^|@)(tcp[46]?|unix)\(|@/`)
+	ofSQLite   = regexp.MustCompile(`^(sqlite3?:|file:|:memory:)|\.(db|sqlite3?)(\?|$)`)
+)
+
+// Dialect is what GORM calls the database of a DSN.
+func Dialect(text string) string {
+	switch {
+	case ofPostgres.MatchString(text):
+	case ofMySQL.MatchString(text):
+		return "mysql"
+	case ofSQLite.MatchString(text):
+		return "sqlite"
+	}
+	return "postgres"
+}
+
 // Parse reads a URL, or keywords and values. Its error contains nothing of text.
 func Parse(text string) (*pgx.ConnConfig, error) {
+	if Dialect(text) != "postgres" {
+		return nil, errors.New("this needs PostgreSQL, and the DSN is of " + Dialect(text))
+	}
 	text = strings.TrimSpace(text)
 	config, err := pgx.ParseConfig(text)
 	if err != nil || misread(text, config) {
 		return nil, errMalformed
 	}
 	if config.ConnectTimeout == 0 {
-		config.ConnectTimeout = connectTimeout
+		config.ConnectTimeout = ConnectTimeout
 	}
 	return config, nil
 }

@@ -12,24 +12,29 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-func (i *inspection) run(ctx context.Context) error {
-	if _, err := i.q.ExecContext(ctx, postgres.Bound); err != nil {
-		return fmt.Errorf("limit the transaction: %w", err)
-	}
-	if err := postgres.CheckSchema(ctx, i.q, i.table); errors.Is(err, store.ErrSchema) {
-		i.report.find("schema", critical, err.Error(),
-			"Run the migrations: migrations.Up, or the command idempotency migrate up. Mend by hand what is wrong after them. "+
-				"If the table has another name, correct Config.Table, or --table.")
-		return nil // nothing else can be looked at
-	} else if err != nil {
-		return err
-	}
-	for _, check := range []func(context.Context) error{i.ages, i.distribution, i.holders, i.indexes, i.numbers} {
-		if err := check(ctx); err != nil {
+type check func(context.Context) error
+
+const late = 24 * time.Hour // a job that sweeps once a night is in time
+
+func (i *inspection) run(ctx context.Context, checks []check) error {
+	for _, check := range checks {
+		if err := check(ctx); errors.Is(err, store.ErrSchema) {
+			i.report.find("schema", critical, err.Error(),
+				"Run the migrations: migrations.Up, or the command idempotency migrate up. Mend by hand what is wrong after them. "+
+					"If the table has another name, correct Config.Table, or --table.")
+			return nil // nothing else can be looked at
+		} else if err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+func (i *inspection) schema(ctx context.Context) error {
+	if _, err := i.q.ExecContext(ctx, postgres.Bound); err != nil {
+		return fmt.Errorf("limit the transaction: %w", err)
+	}
+	return postgres.CheckSchema(ctx, i.q, i.table)
 }
 
 func (i *inspection) distribution(ctx context.Context) error {
@@ -78,8 +83,7 @@ func (i *inspection) indexes(ctx context.Context) error {
 
 func (i *inspection) ages(ctx context.Context) error {
 	shortest := i.retentions.Shortest()
-	const late = 24 * time.Hour // a job that sweeps once a night is in time
-	const vanishedShare = 0.1   // of the keys has to be gone too early for a finding
+	const vanishedShare = 0.1 // of the keys has to be gone too early for a finding
 	var sample postgres.Sample
 	var vanished float64
 	for _, pages := range []int64{256, 16384} { // a few pages may miss the oldest keys where most of the table is empty
@@ -105,8 +109,13 @@ func (i *inspection) ages(ctx context.Context) error {
 			"Look for whatever else deletes from the table: a job with a shorter retention, a process with another Config, TRUNCATE, a backup that was restored. "+
 				"If it was on purpose, ANALYZE the table.")
 	}
+	i.overdue(sample)
+	return nil
+}
+
+func (i *inspection) overdue(sample postgres.Sample) {
 	i.report.Keys, i.report.Oldest = sample.Keys, sample.Oldest
-	worst := sample.Sources[0]
+	var worst postgres.Source
 	for _, source := range sample.Sources {
 		i.report.Overdue += source.Overdue
 		if source.Overdue > worst.Overdue {
@@ -120,7 +129,6 @@ func (i *inspection) ages(ctx context.Context) error {
 			"Let each process run a Sweeper (Sweeper.Run), or a job the command idempotency sweep. If they do, look for their errors in the log, and "+
 				"raise SweeperConfig.MaxBatches if they never catch up.")
 	}
-	return nil
 }
 
 // grouped writes a number with commas.

@@ -44,7 +44,7 @@ func (r *Report) find(check, severity, message, remedy string) {
 type inspection struct {
 	table      store.Table
 	retentions store.Retentions
-	q          store.Querier
+	q          gorm.ConnPool
 	report     Report
 }
 
@@ -58,7 +58,7 @@ func Inspect(ctx context.Context, db *gorm.DB, table string, retentions store.Re
 	if err = tx.Error; err == nil {
 		defer tx.Rollback()
 		i := inspection{table: parsed, retentions: retentions, q: tx.Statement.ConnPool}
-		if err = i.run(ctx); err == nil {
+		if err = i.run(ctx, i.checks(tx)); err == nil {
 			return &i.report, nil
 		}
 	}

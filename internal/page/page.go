@@ -66,6 +66,10 @@ func New(db *gorm.DB, inspect Inspect) http.Handler {
 			http.Error(w, "This page only reads.", http.StatusMethodNotAllowed)
 			return
 		}
+		if db.Name() != "postgres" {
+			http.Error(w, "This page needs PostgreSQL.", http.StatusNotImplemented)
+			return
+		}
 		v := view{ctx: r.Context(), db: db.WithContext(r.Context()), inspect: inspect, Styles: template.CSS(styles), Now: time.Now()} //nolint:gosec // of this package
 		status := http.StatusOK
 		if err := v.fill(r.URL.Query()); err != nil {

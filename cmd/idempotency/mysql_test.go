@@ -1,0 +1,74 @@
+package main
+
+import (
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/gorm-idempotency/idempotency/internal/dsn"
+)
+
+// The tests with a server are in internal/databases.
+func TestDSNsOfMySQL(t *testing.T) {
+	t.Parallel()
+	for text, want := range map[string]string{
+		" mysql://u:p%40s%2Fs@db/shop\n":           "u:p@s/s@tcp(db:3306)/shop",
+		"mysql://u:12/3?4#@db:3307/shop":           "u:12/3?4#@tcp(db:3307)/shop",
+		"mariadb://u@[::1]:3307/shop?tls=true":     "u@tcp([::1]:3307)/shop?tls=true",
+		"mysql://u:p@db/shop?ssl-mode=REQUIRED":    "u:p@tcp(db:3306)/shop?tls=skip-verify",
+		"mysql://u:p@tcp(db:3306)/shop":            "u:p@tcp(db:3306)/shop", // golang-migrate's
+		"u:p@s/s=%@tcp(db)/shop?parseTime=True":    "u:p@s/s=%@tcp(db:3306)/shop?parseTime=true",
+		"u:p@unix(/run/my.sock)/shop":              "u:p@unix(/run/my.sock)/shop",
+		"mysql://u:p@unix(/run/my.sock)/shop":      "",
+		"mysql://u:secret@db":                      "",
+		"mysql://u:secret/shop":                    "",
+		"mysql://u:secret%@db/shop":                "",
+		"mysql://u:12/secret@db":                   "",
+		"mysql://u:secret@db/shop?ssl-ca=ca.pem":   "",
+		"u:p@/secret@tcp(db)":                      "",
+		"u:secret@tcp(db)/":                        "",
+		"u:secret@tcp(db)/shop?parseTime=a_secret": "",
+		"u:secret@tcp(db)/shop?strict=true":        "",
+	} {
+		got := ""
+		config, err := parseMySQL(text)
+		if err == nil {
+			got = config.FormatDSN()
+		}
+		if got != want || dsn.Dialect(text) != "mysql" || err != nil && strings.Contains(err.Error(), "secret") {
+			t.Errorf("%s: read as %q of %s, want %q: %v", text, got, dsn.Dialect(text), want, err)
+		}
+	}
+	for _, text := range []string{"postgres://u@/shop.db", "host=db password=a@/b", "dbname = shop.db"} {
+		if got := dsn.Dialect(text); got != "postgres" {
+			t.Errorf("%s is taken for %s", text, got)
+		}
+	}
+}
+
+func TestOtherDatabasesWithoutConnecting(t *testing.T) {
+	t.Parallel()
+	file := filepath.Join(t.TempDir(), "app.db")
+	mysql := "u@unix(" + file + ")/shop"
+	for _, c := range []struct {
+		dsn, args string
+		status    int
+		says      string
+	}{
+		{mysql, "list --failed", 1, "list needs PostgreSQL"},
+		{mysql, "retain --source a --retention 60d", 1, "retain needs PostgreSQL"},
+		{mysql, "serve", 1, "serve needs PostgreSQL"},
+		{mysql, "stats", 1, "stats needs PostgreSQL"},
+		{mysql, "demo", 1, "needs PostgreSQL"},
+		{mysql, "migrate sql", 0, "ENGINE=InnoDB"},
+		{mysql, "migrate sql --dialect sqlite", 0, "INSERT OR IGNORE"},
+		{mysql, "migrate sql --dialect oracle", 1, "want postgres, sqlite, or mysql"},
+		{file, "doctor", 1, "cannot open SQLite"},
+		{"file:" + file + "?mode=ro", "migrate up", 1, "cannot open SQLite"},
+	} {
+		var out strings.Builder
+		if status := run(t.Context(), append(strings.Fields(c.args), "--dsn", c.dsn), &out, &out); status != c.status || !strings.Contains(out.String(), c.says) {
+			t.Errorf("%s: status %d, want %d and %q in\n%s", c.args, status, c.status, c.says, &out)
+		}
+	}
+}
