@@ -14,6 +14,7 @@ import (
 var others = []string{
 	"runtime", "internal", "sync", "syscall", "time", "io", "os", "net", "context", "testing", "database/sql", "encoding", "reflect", "regexp",
 	"gorm.io/gorm", "gorm.io/driver", "github.com/jackc",
+	"github.com/go-sql-driver", "github.com/mattn/go-sqlite3", "modernc.org", "github.com/libtnb/sqlite", "github.com/glebarez", "github.com/ncruces",
 }
 
 // library is the folder of this module. The module's code is told by its files, because a function literal that the

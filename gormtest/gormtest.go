@@ -20,8 +20,9 @@
 //
 // docs/testing.md has an example of each.
 //
-// They want a handle on pgx, the default driver of gorm.io/driver/postgres, and open connections of their own like those of
-// the handle. Options of its pool are not carried over, nor a Tracer, nor the pipelining of package pipeline.
+// On PostgreSQL they want a handle on pgx, the default driver of gorm.io/driver/postgres, and open connections of their
+// own like those of the handle. Options of its pool are not carried over, nor a Tracer, nor the pipelining of package
+// pipeline. On SQLite, MySQL and MariaDB they borrow the handle's connections, and start no server.
 //
 // [Expect] and [NewMock] are for unit tests without a database, which cannot show a race.
 //

@@ -16,9 +16,9 @@ import (
 //  2. a storm: each event 10 times, in random order, 50 deliveries at a time, after which there have to be as many keys as events;
 //  3. each event once more: again nothing may change, and the answer has to be the one that was given in the storm.
 //
-// db is a handle on a database of the test's own, with the plugin and the application's tables: that of [Open] or one
-// opened on [DSN]. While Hammer works it needs the right to create a schema and triggers, by which it notes each row
-// that changes. They are gone afterwards, and the events' rows and keys stay.
+// db is a handle on a database of the test's own, with the plugin and the application's tables: that of [Open], one
+// opened on [DSN], or one on SQLite or MySQL. While Hammer works it needs the right to create a schema or table, and
+// triggers, by which it notes each row that changes. They are gone afterwards, and the events' rows and keys stay.
 //
 // It also fails if no event has changed a row or got an answer by Respond, unless [WithoutRows] says that this is
 // meant.

@@ -1,13 +1,17 @@
 package gormtest
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
 	"strings"
 	"time"
 
+	"gorm.io/gorm"
+
 	"github.com/gorm-idempotency/idempotency/internal/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/sqltext"
 )
 
 // The journal notes every row of the user's tables that changes, and every key that is claimed, in the transaction that
@@ -36,23 +40,17 @@ DO $$ DECLARE name text; BEGIN
 	END LOOP;
 END $$;`
 
-func (tr *trial) openJournal() error {
-	ctx, cancel := setupContext()
-	defer cancel()
-	_, err := tr.journal.ExecContext(ctx, fmt.Sprintf(journal, tr.keys, tr.failures))
+func (tr *trial) postgresJournal(db *gorm.DB) error {
+	_, err := tr.theirs.ExecContext(db.Statement.Context, fmt.Sprintf(journal, tr.keys, tr.failures))
 	if postgres.State(err) == "42P06" { // the schema exists
 		return fmt.Errorf("another test is at work on this database, or was killed: give each test its own, by Open or DSN (%w)", err)
 	}
-	return err
-}
-
-// closeJournal ends the sessions of code that still runs, whose locks would be in the way.
-func (tr *trial) closeJournal() error {
-	ctx, cancel := setupContext()
-	defer cancel()
-	_, err := tr.journal.ExecContext(ctx, "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = $1", tr.name)
-	if err == nil {
-		_, err = tr.journal.ExecContext(ctx, "DROP SCHEMA gormtest CASCADE")
+	sessions := "FROM pg_stat_activity WHERE application_name = '" + tr.name + "'"
+	tr.notes = `WITH taken AS (DELETE FROM gormtest.journal RETURNING *)
+		SELECT changed, statement, bool_or(changed = '') OVER (PARTITION BY tx) FROM taken ORDER BY id`
+	tr.busy = "SELECT EXISTS (SELECT " + sessions + " AND state <> 'idle')"
+	if err == nil { // the locks of code that still runs would be in the way
+		tr.drop = []string{"DROP SCHEMA gormtest CASCADE", "SELECT pg_terminate_backend(pid) " + sessions}
 	}
 	return err
 }
@@ -98,14 +96,11 @@ func (tr *trial) awaitGoroutines() {
 func (tr *trial) take(ctx context.Context) (changes effect, err error) {
 	// The server may not have noticed yet that a connection broke. Its keys are free once it has.
 	for busy := true; busy; time.Sleep(time.Millisecond) {
-		err := tr.journal.QueryRowContext(ctx, `SELECT EXISTS (SELECT FROM pg_stat_activity WHERE application_name = $1 AND state <> 'idle')`,
-			tr.name).Scan(&busy)
-		if err != nil {
+		if err := tr.theirs.QueryRowContext(ctx, tr.busy).Scan(&busy); err != nil {
 			return nil, err
 		}
 	}
-	rows, err := tr.journal.QueryContext(ctx, `WITH taken AS (DELETE FROM gormtest.journal RETURNING *)
-		SELECT changed, statement, bool_or(changed = '') OVER (PARTITION BY tx) FROM taken ORDER BY id`)
+	rows, err := tr.theirs.QueryContext(ctx, tr.notes)
 	if err != nil {
 		return nil, err
 	}
@@ -120,7 +115,10 @@ func (tr *trial) take(ctx context.Context) (changes effect, err error) {
 			changes = append(changes, c)
 		}
 	}
-	return changes, rows.Err()
+	if err = rows.Err(); err == nil && tr.empty != "" {
+		_, err = tr.theirs.ExecContext(ctx, tr.empty)
+	}
+	return changes, err
 }
 
 func (e effect) keys() (keys effect) {
@@ -155,10 +153,7 @@ func (e effect) counts() map[string]int {
 func (tr *trial) describe(e effect) string {
 	var causes []string
 	for _, c := range e {
-		cause := fmt.Sprintf("\n\t%s, by %s", c.table, shorten(c.statement))
-		if line := tr.lineOf(c.statement); line != "" {
-			cause += "\n\t\tat " + line
-		}
+		cause := "\n\t" + c.table + ", by " + tr.causeOf(c)
 		if !c.held && !slices.Contains(causes, cause) {
 			causes = append(causes, cause)
 		}
@@ -166,12 +161,13 @@ func (tr *trial) describe(e effect) string {
 	return strings.Join(causes[:min(len(causes), 5)], "")
 }
 
-// lineOf finds the line that sent a statement outside of all handlers, which may send the same text.
-func (tr *trial) lineOf(text string) string {
+// causeOf finds the line that sent a statement outside of all handlers, which may send the same text. Where the journal
+// knows no text, it is the first statement that writes to the table.
+func (tr *trial) causeOf(c change) string {
 	for _, s := range tr.Statements() {
-		if s.Text == text && !s.holds {
-			return s.Caller
+		if !s.holds && s.Caller != "" && (s.Text == c.statement || c.statement == "" && sqltext.WrittenTable(s.Text) == c.table) {
+			return shorten(s.Text) + "\n\t\tat " + s.Caller
 		}
 	}
-	return ""
+	return cmp.Or(shorten(c.statement), "a trigger or another handle")
 }

@@ -17,15 +17,18 @@ import (
 // Recorder logs what code under test sends to the database: see [Record].
 type Recorder struct {
 	settings
+	dialect
 
 	t        testing.TB
 	db       *gorm.DB
 	pool     *sql.DB
-	name     string // of its sessions
-	keys     string // the table of keys, quoted
-	failures string // the table of what failed, quoted
+	theirs   *sql.DB // the pool of the user's handle
+	name     string  // of its sessions
+	keys     string  // the table of keys, quoted
+	failures string  // the table of what failed, quoted
 
-	claimed atomic.Int64 // keys, whatever became of the transaction
+	claimed atomic.Int64  // keys, whatever became of the transaction
+	links   atomic.Uint32 // that a relay has made
 
 	mu         sync.Mutex
 	statements []Statement
@@ -37,7 +40,7 @@ type Recorder struct {
 type Statement struct {
 	Text   string // BEGIN, COMMIT and ROLLBACK for transactions; method and URL for calls
 	Caller string // the line that it comes from, as file:line
-	Conn   uint32 // the server's process for its connection; 0 for calls
+	Conn   uint32 // a number for its connection, on PostgreSQL the server's process; 0 for calls
 	Beside string // the key that a transaction on another connection holds meanwhile, as "source id"
 
 	holds bool // its own transaction holds a key

@@ -3,6 +3,7 @@ package gormtest
 import (
 	"context"
 	"errors"
+	"fmt"
 	"testing"
 	"time"
 
@@ -43,7 +44,9 @@ func RequireReplayed(t testing.TB, result *idempotency.Result, err error) {
 // after the retention. It returns how many keys there are.
 func AgeKeys(t testing.TB, db *gorm.DB, age time.Duration) int64 {
 	t.Helper()
-	earlier := func(column string) any { return gorm.Expr(column+" - make_interval(secs => ?)", age.Seconds()) }
+	earlier := func(column string) any {
+		return gorm.Expr(fmt.Sprintf(dialects[db.Name()].earlier, column), age.Seconds())
+	}
 	aged := db.Session(&gorm.Session{NewDB: true, Context: t.Context(), AllowGlobalUpdate: true}).
 		Model(&idempotency.IdempotencyKey{}).
 		UpdateColumns(map[string]any{
@@ -67,7 +70,10 @@ func RequireSingleConn(t testing.TB, db *gorm.DB, code func(db *gorm.DB) error, 
 	defer r.pool.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), r.timeout)
 	defer cancel()
-	if err := code(r.db.WithContext(ctx)); err != nil {
+	waits := r.theirs.Stats().WaitCount
+	if err := code(r.db.WithContext(ctx)); ctx.Err() != nil && r.theirs.Stats().WaitCount > waits {
+		t.Fatalf("gormtest: the code has waited for a second connection, and the pool has no more: use the transaction's handle")
+	} else if err != nil {
 		t.Fatalf("gormtest: the code failed: %v", err)
 	}
 	var first uint32 // the connection with a transaction

@@ -9,10 +9,10 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/stdlib"
-	gormpostgres "gorm.io/driver/postgres"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/inside"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -35,52 +35,39 @@ func (r *Recorder) open(db *gorm.DB) error {
 	if err != nil {
 		return err
 	}
-	r.keys, r.failures = table.Quoted(), table.Failures().Quoted()
-	config, err := connConfig(r.t.Context(), db)
-	if err != nil {
+	r.dialect = dialects[db.Name()]
+	r.keys, r.failures = strings.ReplaceAll(table.Quoted(), `"`, r.quote), strings.ReplaceAll(table.Failures().Quoted(), `"`, r.quote)
+	if r.theirs, err = db.DB(); err != nil {
 		return err
 	}
-	config.RuntimeParams["application_name"] = r.name
-	config.Tracer = tracer{r}
-	config.BuildFrontend = r.frontend
-	r.pool = stdlib.OpenDB(*config)
+	if err := r.connect(r); err != nil {
+		return err
+	}
 	r.pool.SetMaxOpenConns(20) // enough for races, and few enough for tests in parallel
 
-	// The plugin puts a wrapper around a handle's pool, by which Begin finds the handler that it is called in. A handle
-	// that the plugin is registered on gives the new pool its wrapper.
-	opened, err := gorm.Open(gormpostgres.New(gormpostgres.Config{Conn: r.pool}), &gorm.Config{DisableAutomaticPing: true})
-	if err != nil {
-		return err
-	}
-	if err := opened.Use(idempotency.New(idempotency.Config{})); err != nil {
-		return err
-	}
 	r.db = db.Session(&gorm.Session{NewDB: true, Context: r.t.Context()})
-	// The pool stands in both: the Config's says which database it is, the Statement's is what statements run on.
-	r.db.ConnPool, r.db.Statement.ConnPool = opened.ConnPool, opened.ConnPool
+	r.db.ConnPool = r.pool
+	inside.Adopt(r.db) // as the plugin does: so Begin finds the handler that it is called in
 	return nil
 }
 
-// connConfig asks a live connection how it was made. So it doesn't matter how the handle was opened.
-func connConfig(ctx context.Context, db *gorm.DB) (config *pgx.ConnConfig, err error) {
-	pool, err := db.DB()
+// byPgx asks a live connection how it was made. So it doesn't matter how the handle was opened.
+func (r *Recorder) byPgx() error {
+	conn, err := r.theirs.Conn(r.t.Context())
 	if err != nil {
-		return nil, err
-	}
-	conn, err := pool.Conn(ctx)
-	if err != nil {
-		return nil, err
+		return err
 	}
 	defer conn.Close()
-	err = conn.Raw(func(driverConn any) error {
+	return conn.Raw(func(driverConn any) error {
 		c, isPgx := driverConn.(interface{ Conn() *pgx.Conn })
 		if !isPgx {
-			return fmt.Errorf("the handle's connection is a %T, and the kit works on pgx alone: open a handle for the test by gormtest.Open", driverConn)
+			return fmt.Errorf("the handle's connection is a %T, and on PostgreSQL the kit works on pgx alone: open a handle by gormtest.Open", driverConn)
 		}
-		config = c.Conn().Config()
+		config := c.Conn().Config()
+		config.RuntimeParams["application_name"], config.Tracer, config.BuildFrontend = r.name, tracer{r}, r.frontend
+		r.pool = stdlib.OpenDB(*config)
 		return nil
 	})
-	return config, err
 }
 
 // What a transaction begins and ends with, whatever its options are.
@@ -97,35 +84,46 @@ type claimedKey struct{}
 
 // TraceQueryStart implements pgx.QueryTracer.
 func (r tracer) TraceQueryStart(ctx context.Context, conn *pgx.Conn, data pgx.TraceQueryStartData) context.Context {
-	if strings.Contains(data.SQL, r.failures) { // the library notes that a delivery has failed
-		return ctx
+	r.sent(conn.PgConn().PID(), data.SQL)
+	if r.claims(Statement{Text: data.SQL}) {
+		return context.WithValue(ctx, claimedKey{}, keyOf(data.Args))
 	}
-	s := Statement{Text: data.SQL, Conn: conn.PgConn().PID()}
-	switch {
-	case strings.HasPrefix(s.Text, "begin"): // which database/sql asks pgx for
-		s.Text = begin
-	case s.Text == "commit", s.Text == "rollback":
-		s.Text = strings.ToUpper(s.Text)
-		r.release(s.Conn)
-	case r.claims(s):
-		ctx = context.WithValue(ctx, claimedKey{}, keyOf(data.Args))
-	}
-	r.log(s)
 	return ctx
 }
 
 // TraceQueryEnd implements pgx.QueryTracer.
 func (r tracer) TraceQueryEnd(ctx context.Context, conn *pgx.Conn, data pgx.TraceQueryEndData) {
-	if key, isClaim := ctx.Value(claimedKey{}).(string); isClaim && data.CommandTag.RowsAffected() > 0 {
+	if key, isClaim := ctx.Value(claimedKey{}).(string); isClaim {
+		r.hold(conn.PgConn().PID(), key, data.CommandTag.RowsAffected())
+	}
+}
+
+func (r *Recorder) sent(conn uint32, text string) {
+	switch {
+	case strings.Contains(text, r.failures): // the library notes that a delivery has failed
+		return
+	case strings.HasPrefix(text, "begin"): // which database/sql asks pgx for
+		text = begin
+	case text == "commit", text == "rollback", text == "COMMIT; BEGIN": // the last is the library's on SQLite
+		text, _, _ = strings.Cut(strings.ToUpper(text), ";")
+		r.release(conn)
+	}
+	r.log(Statement{Text: text, Conn: conn})
+}
+
+func (r *Recorder) hold(conn uint32, key string, won int64) {
+	if won > 0 {
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		r.holding[conn.PgConn().PID()] = key
+		r.holding[conn] = key
 		r.claimed.Add(1)
 	}
 }
 
 // claims reports whether a statement claims a key. Only the library writes to the table.
-func (r *Recorder) claims(s Statement) bool { return strings.HasPrefix(s.Text, "INSERT INTO "+r.keys) }
+func (r *Recorder) claims(s Statement) bool {
+	return strings.HasPrefix(strings.Replace(s.Text, " OR ABORT", "", 1), "INSERT INTO "+r.keys)
+}
 
 func (r *Recorder) release(conn uint32) {
 	r.mu.Lock()

@@ -2,7 +2,6 @@ package gormtest
 
 import (
 	"context"
-	"database/sql"
 	"errors"
 	"fmt"
 	"runtime/pprof"
@@ -20,16 +19,19 @@ type trial struct {
 	*Recorder
 
 	subject Deliver
-	journal *sql.DB
 	changed bool // a row, by whatever event
+
+	busy, notes, empty string   // statements: whether the journal may still grow; what it has; what empties it, unless notes does
+	drop               []string // statements that remove it, the last one first
 }
 
 func newTrial(t testing.TB, db *gorm.DB, subject Deliver, opts []Option) *trial {
 	t.Helper()
 	tr := &trial{Recorder: newRecorder(t, db, opts), subject: subject}
-	tr.journal, _ = db.DB() // the recorder has asked it
-	if err := tr.openJournal(); err != nil {
-		_ = tr.pool.Close()
+	ctx, cancel := setupContext()
+	defer cancel()
+	if err := tr.openJournal(tr, db.Session(&gorm.Session{NewDB: true, Context: ctx})); err != nil {
+		tr.close()
 		t.Fatalf("gormtest: %v", err)
 	}
 	return tr
@@ -39,8 +41,13 @@ func newTrial(t testing.TB, db *gorm.DB, subject Deliver, opts []Option) *trial 
 func (tr *trial) close() {
 	tr.t.Helper()
 	_ = tr.pool.Close()
-	if err := tr.closeJournal(); err != nil {
-		tr.t.Errorf("gormtest: %v", err)
+	ctx, cancel := setupContext()
+	defer cancel()
+	for _, statement := range slices.Backward(tr.drop) {
+		if _, err := tr.theirs.ExecContext(ctx, statement); err != nil {
+			tr.t.Errorf("gormtest: %s: %v", statement, err)
+			return
+		}
 	}
 }
 
@@ -127,7 +134,7 @@ func (tr *trial) requireChange(answer string) {
 	ctx, cancel := setupContext()
 	defer cancel()
 	var answered bool
-	err := tr.journal.QueryRowContext(ctx, "SELECT EXISTS (SELECT FROM "+tr.keys+" WHERE response_status < 400 AND response_raw IS NOT NULL)").Scan(&answered)
+	err := tr.theirs.QueryRowContext(ctx, "SELECT EXISTS (SELECT 1 FROM "+tr.keys+" WHERE response_status < 400 AND response_raw IS NOT NULL)").Scan(&answered)
 	if err != nil {
 		tr.t.Fatalf("gormtest: look for answers: %v", err)
 	}

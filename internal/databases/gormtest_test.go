@@ -1,0 +1,305 @@
+package databases_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"reflect"
+	"regexp"
+	"runtime"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/gormtest"
+)
+
+// watchedTest is a test whose failures can be looked at.
+type watchedTest struct {
+	testing.TB
+
+	failures []string
+	cleanups []func()
+}
+
+func (w *watchedTest) Cleanup(fn func()) { w.cleanups = append(w.cleanups, fn) }
+
+func (w *watchedTest) Errorf(format string, args ...any) {
+	w.failures = append(w.failures, fmt.Sprintf(format, args...))
+}
+
+func (w *watchedTest) Fatalf(format string, args ...any) {
+	w.Errorf(format, args...)
+	runtime.Goexit()
+}
+
+// toolSays wants one failure that matches, or none if want is "".
+func toolSays(t *testing.T, want string, use func(testing.TB)) {
+	t.Helper()
+	w := &watchedTest{TB: t}
+	var group sync.WaitGroup
+	group.Go(func() { use(w) })
+	group.Wait()
+	for _, cleanup := range w.cleanups {
+		cleanup()
+	}
+	if len(w.failures) != min(len(want), 1) || !regexp.MustCompile("(?s)"+want).MatchString(strings.Join(w.failures, "")) {
+		t.Errorf("the failures are %q, want %q", w.failures, want)
+	}
+}
+
+// underTest is code that is delivered an event.
+type underTest func(db *gorm.DB, id string) error
+
+func (code underTest) deliver(_ context.Context, db *gorm.DB, event int) (any, error) {
+	return "thanks", code(db, fmt.Sprint("evt_", event))
+}
+
+func doOnce(db *gorm.DB, id string, handler func(*gorm.DB) error, opts ...idempotency.Option) error {
+	_, err := idempotency.Do(db, "shop", id, nil, handler, opts...)
+	return err
+}
+
+func orderOnce(db *gorm.DB, id string) error { return doOnce(db, id, order(id)) }
+
+func noEffect(*gorm.DB) error { return nil }
+
+// toolsSay runs Hammer and CrashPoints, each on a database of its own, in which they must leave nothing of theirs.
+func toolsSay(t *testing.T, k kind, code underTest, hammer, crash string, opts ...gormtest.Option) {
+	t.Helper()
+	opts = append([]gormtest.Option{gormtest.WithEvents(4), gormtest.WithTimeout(2 * time.Minute)}, opts...)
+	first, _ := k.open(t)
+	second, _ := k.open(t)
+	toolSays(t, hammer, func(t testing.TB) { gormtest.Hammer(t, first, code.deliver, opts...) })
+	toolSays(t, crash, func(t testing.TB) { gormtest.CrashPoints(t, second, code.deliver, opts...) })
+	for _, db := range []*gorm.DB{first, second} {
+		if db.Migrator().HasTable("gormtest_journal") {
+			t.Error("the journal is left behind")
+		}
+		ok(t, orderOnce(db, "afterwards")) // a trigger would miss the journal
+	}
+}
+
+func TestToolsPassCorrectHandlers(t *testing.T) {
+	each(t, everywhere, func(t *testing.T, k kind) {
+		for name, code := range map[string]underTest{
+			"Do": orderOnce,
+			"DoBatch": func(db *gorm.DB, id string) error {
+				events := []idempotency.Event{{ID: id}, {ID: id + " too"}, {ID: id}}
+				_, err := idempotency.DoBatch(db, "shop", events, func(tx *gorm.DB, fresh []idempotency.Event) error {
+					return tx.Create(make([]Order, len(fresh))).Error
+				})
+				return err
+			},
+			"WithBefore": func(db *gorm.DB, id string) error {
+				var charge string
+				return doOnce(db, id, func(tx *gorm.DB) error { return order(charge)(tx) },
+					idempotency.WithBefore(func(_ context.Context, key string) error { charge = key; return nil }))
+			},
+			"joined": func(db *gorm.DB, id string) error {
+				return db.Transaction(func(tx *gorm.DB) error { return orderOnce(tx, id) })
+			},
+			"the outer handle": func(db *gorm.DB, id string) error {
+				return doOnce(db, id, func(*gorm.DB) error { return errors.Join(db.Find(&[]Order{}).Error, db.Transaction(order(id))) })
+			},
+			"an answer alone": func(db *gorm.DB, id string) error {
+				return doOnce(db, id, func(tx *gorm.DB) error { return idempotency.Respond(tx, 200, id) })
+			},
+			"an update that changes nothing": func(db *gorm.DB, id string) error {
+				return errors.Join(orderOnce(db, id), db.Exec("UPDATE orders SET event = event WHERE id = 1").Error)
+			},
+		} {
+			t.Run(name, func(t *testing.T) { toolsSay(t, k, code, "", "") })
+		}
+	})
+}
+
+func TestToolsFindWrongHandlers(t *testing.T) {
+	const again = "changed the database again: .*orders, by "
+	each(t, everywhere, func(t *testing.T, k kind) {
+		var ran sync.Map
+		for name, fault := range map[string]struct {
+			code          underTest
+			hammer, crash string
+		}{
+			"a write before the call": {func(db *gorm.DB, id string) error {
+				return errors.Join(order(id)(db), doOnce(db, id, noEffect))
+			}, again + "INSERT .*kit_test.go", again},
+			"an update of case alone": {func(db *gorm.DB, id string) error {
+				return errors.Join(orderOnce(db, id), db.Exec("UPDATE orders SET event = CASE HEX(event) WHEN '61' THEN 'A' ELSE 'a' END").Error)
+			}, again + "UPDATE .*gormtest_test.go", again},
+			"a delete before the call": {func(db *gorm.DB, id string) error {
+				return errors.Join(db.Exec("DELETE FROM orders").Error, orderOnce(db, id))
+			}, again + "DELETE", again},
+			"the effect after the commit": {func(db *gorm.DB, id string) error {
+				result, err := idempotency.Do(db, "shop", id, nil, noEffect)
+				if err != nil || result.Replayed {
+					return err
+				}
+				return order(id)(db)
+			}, "", "broke after COMMIT .* changed 0 rows of orders outside .* lost in a crash"},
+			"a handler that does nothing": {func(db *gorm.DB, id string) error {
+				return doOnce(db, id, noEffect)
+			}, "no event has changed a row", "no event has changed a row"},
+			"no call": {func(db *gorm.DB, id string) error { return order(id)(db) }, "claimed no key", "claimed no key"},
+			"an error that is dropped": {func(db *gorm.DB, id string) error {
+				_ = doOnce(db, id, order(id), idempotency.WithWait(time.Minute))
+				return nil
+			}, "", "answered as a success, and nothing of it is committed"},
+			"a handler that remembers": {func(db *gorm.DB, id string) error {
+				return doOnce(db, id, func(tx *gorm.DB) error {
+					if _, known := ran.LoadOrStore([2]any{db.ConnPool, id}, true); known {
+						return nil
+					}
+					return order(id)(tx)
+				})
+			}, "", "changed 0 rows of orders, .* must not remember"},
+		} {
+			t.Run(name, func(t *testing.T) { toolsSay(t, k, fault.code, fault.hammer, fault.crash) })
+		}
+	})
+}
+
+// SQLite has one writer, so there the write fails or waits.
+func TestToolsFindAWriteBesideTheHandler(t *testing.T) {
+	beside := func(db *gorm.DB, id string) error {
+		return doOnce(db, id, func(*gorm.DB) error { return order(id)(db.WithContext(idempotency.WithoutScope(db.Statement.Context))) })
+	}
+	t.Parallel()
+	t.Run("server", func(t *testing.T) {
+		each(t, onMySQL, func(t *testing.T, k kind) {
+			toolsSay(t, k, beside, "", "changed 2 rows of orders outside .* the rollback did not undo it")
+			db, _ := k.open(t)
+			toolSays(t, "INSERT INTO `orders` .* handler of shop a:", func(t testing.TB) { ok(t, beside(gormtest.Record(t, db).DB(), "a")) })
+			ok(t, beside(gormtest.Record(t, db, gormtest.WithExempt("orders")).DB(), "b"))
+		})
+	})
+	t.Run("one writer", func(t *testing.T) {
+		each(t, onSQLite, func(t *testing.T, k kind) {
+			db, _ := k.open(t)
+			toolSays(t, "event 0, delivered for the first time, failed", func(t testing.TB) {
+				gormtest.Hammer(t, db, underTest(beside).deliver, gormtest.WithTimeout(time.Second))
+			})
+		})
+	})
+}
+
+func TestToolsTakeTheConnectionFromAHandlerThatHangs(t *testing.T) {
+	each(t, everywhere, func(t *testing.T, k kind) {
+		db, _ := k.open(t)
+		hangs := underTest(func(db *gorm.DB, id string) error {
+			return doOnce(db.WithContext(t.Context()), id, func(tx *gorm.DB) error {
+				defer func() { <-t.Context().Done() }()
+				return order(id)(tx)
+			})
+		})
+		toolSays(t, "had not returned", func(t testing.TB) { gormtest.Hammer(t, db, hangs.deliver, gormtest.WithTimeout(time.Second)) })
+		holds(t, db, 0, 0)
+	})
+}
+
+// The library changes a setting around a joined claim, and a crash comes in between.
+func TestCrashPointsLeaveNoSettingBehind(t *testing.T) {
+	each(t, onMySQL, func(t *testing.T, k kind) {
+		db, _ := k.open(t)
+		gormtest.CrashPoints(t, db, underTest(func(db *gorm.DB, id string) error {
+			return db.Transaction(func(tx *gorm.DB) error { return orderOnce(tx, id) })
+		}).deliver)
+		var same bool
+		ok(t, db.Raw("SELECT @@innodb_lock_wait_timeout = @@global.innodb_lock_wait_timeout").Scan(&same).Error)
+		if !same {
+			t.Error("the connection has kept the setting of a claim")
+		}
+	})
+}
+
+func TestToolsTakeAnySchema(t *testing.T) {
+	each(t, everywhere, func(t *testing.T, k kind) {
+		db, _ := k.open(t)
+		ok(t, db.Exec("CREATE TABLE `it's ä` (`left` JSON, b BLOB, c POINT, d DOUBLE)").Error)
+		ok(t, db.Exec("INSERT INTO `it's ä` (d) VALUES (0)").Error)
+		ok(t, db.Exec("CREATE VIEW seen AS SELECT * FROM orders").Error)
+		counts := underTest(func(db *gorm.DB, id string) error {
+			return errors.Join(db.Exec("UPDATE `it's ä` SET d = d + 0.25").Error, orderOnce(db, id))
+		})
+		gormtest.Hammer(t, db.Session(&gorm.Session{PrepareStmt: true}), counts.deliver, gormtest.WithExempt("it's ä"), gormtest.WithEvents(2))
+		holds(t, db, 2, 2)
+		toolSays(t, "claimed no key.*it's ä, by UPDATE", func(t testing.TB) { gormtest.Hammer(t, db, counts.deliver) })
+		ok(t, db.Exec("CREATE TABLE gormtest_journal (id INTEGER)").Error)
+		toolSays(t, "needs a database of its own", func(t testing.TB) { gormtest.Hammer(t, db, counts.deliver) })
+	})
+}
+
+func TestRecorderFindsACallInTheHandler(t *testing.T) {
+	each(t, everywhere, func(t *testing.T, k kind) {
+		db, _ := k.open(t)
+		server := httptest.NewServer(http.NotFoundHandler())
+		defer server.Close()
+		toolSays(t, "/inside, at .*gormtest_test.go.* handler of shop evt:", func(t testing.TB) {
+			r := gormtest.Record(t, db)
+			call := func(path string) error {
+				answer, err := (&http.Client{Transport: r.Transport(server.Client().Transport)}).Get(server.URL + path)
+				if err != nil {
+					return err
+				}
+				return answer.Body.Close()
+			}
+			ok(t, orderOnce(r.DB(), "earlier"))
+			ok(t, doOnce(r.DB(), "evt", func(*gorm.DB) error { return call("/inside") },
+				idempotency.WithBefore(func(context.Context, string) error { return call("/before") })))
+		})
+		var got, want []map[string]any
+		ok(t, gormtest.Record(t, db).DB().Raw("SELECT * FROM orders").Scan(&got).Error)
+		ok(t, db.Raw("SELECT * FROM orders").Scan(&want).Error)
+		if len(got) != 1 || !reflect.DeepEqual(got, want) {
+			t.Errorf("the recorder's handle reads %#v, want %#v", got, want)
+		}
+	})
+}
+
+func TestRequireSingleConn(t *testing.T) {
+	each(t, everywhere, func(t *testing.T, k kind) {
+		db, _ := k.open(t)
+		gormtest.RequireSingleConn(t, db, func(db *gorm.DB) error { return errors.Join(orderOnce(db, "a"), orderOnce(db, "a")) })
+		want, timeout := "a second one is used for SELECT .*gormtest_test.go", time.Minute
+		if slices.ContainsFunc(inMemory, func(m kind) bool { return m.name == k.name }) {
+			want, timeout = "waited for a second connection", 3*time.Second
+		}
+		toolSays(t, want, func(t testing.TB) {
+			gormtest.RequireSingleConn(t, db, func(db *gorm.DB) error {
+				pool, _ := db.DB()
+				return doOnce(db, "b", func(*gorm.DB) error { return pool.QueryRowContext(db.Statement.Context, "SELECT 1").Scan(new(int)) })
+			}, gormtest.WithTimeout(timeout))
+		})
+	})
+}
+
+func TestAgedKeysAreSwept(t *testing.T) {
+	each(t, everywhere, func(t *testing.T, k kind) {
+		db, _ := k.open(t)
+		ok(t, orderOnce(db, "old"))
+		result, err := idempotency.Do(db, "shop", "old", nil, noEffect)
+		gormtest.RequireReplayed(t, result, err)
+		const age = 31*24*time.Hour + 250*time.Millisecond
+		was := gormtest.RequireKey(t, db, "shop", "old")
+		aged := gormtest.AgeKeys(t, db, age)
+		is := gormtest.RequireKey(t, db, "shop", "old")
+		if aged != 1 || was.ClaimedAt.Sub(is.ClaimedAt) != age || was.CompletedAt.Sub(*is.CompletedAt) != age {
+			t.Errorf("%d keys are aged, from %+v to %+v", aged, was, is)
+		}
+		ok(t, orderOnce(db, "new"))
+		sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{})
+		ok(t, err)
+		_, err = sweeper.Sweep(t.Context())
+		ok(t, err)
+		gormtest.RequireNoKey(t, db, "shop", "old")
+		toolSays(t, "should be free", func(t testing.TB) { gormtest.RequireNoKey(t, db, "shop", "new") })
+	})
+}
