@@ -19,7 +19,7 @@ type database struct {
 	start   func(*storm, context.Context) error // sets dsn, dsns and nemeses
 	drivers []func(dsn string) gorm.Dialector   // each worker takes one, and the checker the first
 
-	// tables makes orders, payments, shipments and claims. No unique key prevents a second effect. The column tx says which
+	// tables makes orders, payments, shipments and claims. No unique key prevents a second effect. Column tx says which
 	// transaction wrote a row, as far as the database tells. A trigger fills claims, which outlives the keys that are
 	// swept, and has its times in seconds.
 	tables string

@@ -77,7 +77,12 @@ func (s *storm) startMySQL(context.Context) error {
 	}
 	s.atEnd(server.Stop)
 	crash := func(*storm, *rand.Rand) error { return server.Crash() }
-	s.nemeses = []nemesis{{map[string]fault{"server crashed": crash}, 30 * time.Second, s.failover.RLocker()}}
+	// Of two in a deadlock, the one loses that has written less: the handler.
+	rival := sends(`BEGIN; INSERT INTO calls (event) VALUES ('')` + strings.Repeat(`, ('')`, 200) + `; UPDATE accounts SET total = 0; ROLLBACK`)
+	s.nemeses = []nemesis{
+		{map[string]fault{"server crashed": crash}, 30 * time.Second, s.failover.RLocker()},
+		{map[string]fault{"rival for all accounts": rival}, 300 * time.Millisecond, s.failover.RLocker()},
+	}
 	dsn, err := server.Create()
 	if err != nil {
 		return err
