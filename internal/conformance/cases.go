@@ -245,8 +245,8 @@ func joined(s *scene) {
 		if err != nil || !result.Provisional {
 			s.Errorf("joined: %+v, %v", result, err)
 		}
-		_, err = s.on(tx, "broken", nil, func(tx *gorm.DB) error { return errors.Join(s.write(tx, "broken"), tx.Exec("SELECT absent").Error) })
-		if !s.says(err, "42703", "absent") {
+		_, err = s.on(tx, "broken", nil, func(tx *gorm.DB) error { return errors.Join(s.write(tx, "broken"), tx.Exec("SELECT absent()").Error) })
+		if !s.says(err, "42883", "absent") {
 			s.Errorf("a broken handler's call: %v", err)
 		}
 		if result, err = s.on(tx, "e", nil, s.unwanted); err != nil || !result.Replayed {

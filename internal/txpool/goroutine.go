@@ -86,10 +86,10 @@ func StepOut() (back func()) {
 // Finish leaves the goroutines in p to the part that was entered before, or on their own. If what p has done was
 // undone, they are orphans then, and by says whose.
 func (p *Part) Finish(by any) {
+	p.over.Store(true)
 	if p.labels == nil {
 		return
 	}
-	p.over.Store(true)
 	goroutines.mu.Lock()
 	defer goroutines.mu.Unlock()
 	if p.outer != nil {

@@ -46,6 +46,9 @@ func (p *Part) Transaction() *Transaction { return p.t }
 // Around is what p is a part of, or nil.
 func (p *Part) Around() *Part { return p.around }
 
+// Over reports whether p has ended.
+func (p *Part) Over() bool { return p.over.Load() }
+
 // Within reports whether p is other, or inside of it.
 func (p *Part) Within(other *Part) bool {
 	return p != nil && (p == other || p.around.Within(other))
