@@ -169,7 +169,7 @@ func (a *application) deliver(ctx context.Context, d delivery, early func(*idemp
 
 	switch d.Way {
 	case "batch":
-		return a.deliverBatch(db, source, d)
+		return a.deliverBatch(db, source, d, body)
 	case "serializable":
 		return idempotency.Do(db, source, d.Event, body, handler, idempotency.WithTxOptions(&sql.TxOptions{Isolation: sql.LevelSerializable}))
 	case "before":
@@ -196,16 +196,16 @@ func (a *application) deliver(ctx context.Context, d delivery, early func(*idemp
 }
 
 // deliverBatch delivers an event among others, which only batches deliver.
-func (a *application) deliverBatch(db *gorm.DB, source string, d delivery) (*idempotency.Result, error) {
-	events := []idempotency.Event{{ID: d.Event, Body: []byte(d.Body)}}
+func (a *application) deliverBatch(db *gorm.DB, source string, d delivery, body []byte) (*idempotency.Result, error) {
+	events := []idempotency.Event{{ID: d.Event, Body: body}}
 	for range 5 {
 		events = append(events, idempotency.Event{ID: fmt.Sprint(source, "-together-", rand.IntN(300))})
 	}
 	results, _ := idempotency.DoBatch(db, source, events, func(tx *gorm.DB, fresh []idempotency.Event) error {
 		for _, event := range fresh {
-			one := delivery{Event: event.ID, Body: string(event.Body), Way: d.Way}
+			one := delivery{Event: event.ID, Way: d.Way}
 			if event.ID == d.Event {
-				one.Trouble = d.Trouble
+				one = d
 			}
 			if err := a.write(tx, one, fmt.Sprint(rand.Uint64())); err != nil {
 				return err

@@ -35,7 +35,7 @@ var bugs = []string{
 func TestPlantedBugsAreFound(t *testing.T) {
 	plant(t, onPostgres, 6*time.Second, bugs...)
 	plant(t, onMySQL, 3*time.Second, "other connection")
-	plant(t, onSQLite, 3*time.Second, "claim first", "early sweep")
+	plant(t, onSQLite, 3*time.Second, "early answer", "early sweep")
 }
 
 func plant(t *testing.T, on *database, length time.Duration, bugs ...string) {
