@@ -126,7 +126,7 @@ func (p prepared) ExecContext(ctx context.Context, args []driver.NamedValue) (re
 func (p prepared) QueryContext(ctx context.Context, args []driver.NamedValue) (_ driver.Rows, err error) {
 	var r rows
 	err = p.link.send(p.text, func() error {
-		if r.Rows, err = p.link.conn.QueryContext(ctx, p.text, values(args)...); err == nil {
+		if r.Rows, err = p.link.conn.QueryContext(ctx, p.text, values(args)...); err == nil { //nolint:rowserrcheck // Next does
 			p.link.rows = append(p.link.rows, r.Rows)
 			r.types, err = r.ColumnTypes()
 		}
