@@ -17,8 +17,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// A handler that panics, or that runtime.Goexit ends as t.FailNow does, leaves nothing behind: no effect, no key, no lock and no
-// connection. The panic goes on unchanged.
+// A handler that panics, or that runtime.Goexit ends as t.FailNow does, leaves nothing behind: no effect, no key, no
+// lock and no connection. The panic goes on unchanged.
 func TestAbandonedHandlerLeavesNothing(t *testing.T) {
 	t.Parallel()
 	type panicked struct{ value any }
@@ -130,8 +130,8 @@ func TestCancelledDeliveryLeavesNothing(t *testing.T) {
 	requireIdle(t, db)
 }
 
-// A cancellation between the completion and the end of the commit leaves all or nothing. Only what was cancelled while COMMIT was on its
-// way is unknown; before that it is certain.
+// A cancellation between the completion and the end of the commit leaves all or nothing. Only what was cancelled while
+// COMMIT was on its way is unknown; before that it is certain.
 func TestCancelAroundTheCommitIsAllOrNothing(t *testing.T) {
 	t.Parallel()
 	dsn := gormtest.DSN(t)

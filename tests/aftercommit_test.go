@@ -49,8 +49,8 @@ func TestAfterCommitRunsInOrderOnceTheEffectIsDurable(t *testing.T) {
 	}
 }
 
-// What a handler wants to do after the commit, and what it answers, is forgotten with the work that it belongs to: a transaction inside,
-// an inner call or all of the delivery.
+// What a handler wants to do after the commit, and what it answers, is forgotten with the work that it belongs to: a
+// transaction inside, an inner call or all of the delivery.
 func TestAfterCommitIsForgottenWithTheRollback(t *testing.T) {
 	t.Parallel()
 	db := open(t, setup{})
@@ -88,7 +88,8 @@ func TestAfterCommitIsForgottenWithTheRollback(t *testing.T) {
 	}
 }
 
-// Nobody tells the library when the caller's transaction commits, so AfterCommit is refused there; and so is what is no handler.
+// Nobody tells the library when the caller's transaction commits, so AfterCommit is refused there; and so is what is no
+// handler.
 func TestAfterCommitIsRefusedWhereItCannotBeKept(t *testing.T) {
 	t.Parallel()
 	db := open(t, setup{})

@@ -65,8 +65,8 @@ func citusDSN(t *testing.T) string {
 	return dsn
 }
 
-// The servers that have the keys must not commit before the coordinator, which has the orders. A serialization failure is what
-// a COMMIT there can still end with; a crash at that moment would be the same.
+// The servers that have the keys must not commit before the coordinator, which has the orders. A serialization failure
+// is what a COMMIT there can still end with; a crash at that moment would be the same.
 func commitOnCitus(t *testing.T) {
 	db := open(t, setup{driver: postgres.Open(citusDSN(t))})
 	execute(t, db, "forgotten")

@@ -54,9 +54,9 @@ func TestHandlerThatEndsItsTransaction(t *testing.T) {
 	requireIdle(t, db)
 }
 
-// The link breaks at each request of the protocol in turn, before the server has it or after, of fresh events and of duplicates, in
-// calls that own their transaction and in others. What the call returned is true: where COMMIT was on its way, that nobody knows.
-// After the next delivery the effect has happened once.
+// The link breaks at each request of the protocol in turn, before the server has it or after, of fresh events and of
+// duplicates, in calls that own their transaction and in others. What the call returned is true: where COMMIT was on
+// its way, that nobody knows. After the next delivery the effect has happened once.
 func TestLinkThatBreaksAnywhere(t *testing.T) {
 	t.Parallel()
 	for name, pool := range map[string]func(driver.Connector) *sql.DB{"plain": sql.OpenDB, "pipelined": pipeline.OpenDB} {

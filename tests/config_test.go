@@ -87,8 +87,8 @@ func TestInitializeTakesWhatMakesSense(t *testing.T) {
 	}
 }
 
-// New copies the map of sources. One plugin serves two databases and keeps their keys apart, and two handles on one pool know one
-// another's keys.
+// New copies the map of sources. One plugin serves two databases and keeps their keys apart, and two handles on one
+// pool know one another's keys.
 func TestPluginsAndDatabases(t *testing.T) {
 	t.Parallel()
 	retentions := sources{"s": {Digest: idempotency.JSONDigest()}}
@@ -139,7 +139,8 @@ func requireUnsupported(t testing.TB, err error) {
 	requireError(t, err, errors.ErrUnsupported)
 }
 
-// A handle that no promise can be kept on is refused before any SQL, by everything that takes one, and so is a nil handler.
+// A handle that no promise can be kept on is refused before any SQL, by everything that takes one, and so is a nil
+// handler.
 func TestUnusableHandlesAreRefusedBeforeAnySQL(t *testing.T) {
 	t.Parallel()
 	db, sent := openWired(t, setup{})
@@ -188,7 +189,8 @@ func TestUnusableHandlesAreRefusedBeforeAnySQL(t *testing.T) {
 	sent.requireSilent(t)
 }
 
-// An option of one call is refused before any SQL, whatever else is right. The zero Option does nothing, and the last of several wins.
+// An option of one call is refused before any SQL, whatever else is right. The zero Option does nothing, and the last
+// of several wins.
 func TestOptions(t *testing.T) {
 	t.Parallel()
 	db, sent := openWired(t, setup{})

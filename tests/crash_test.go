@@ -25,8 +25,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/pglocal"
 )
 
-// These tell a test that it runs in a process of its own, which its parent has started: with which database, and to play
-// which role.
+// These tell a test that it runs in a process of its own, which its parent has started: with which database, and to
+// play which role.
 const (
 	childDSN  = "IDEMPOTENCY_TEST_CHILD_DSN"
 	childRole = "IDEMPOTENCY_TEST_CHILD_ROLE"
@@ -76,8 +76,8 @@ func (c *child) signal(signal syscall.Signal) {
 	requireError(c.t, c.command.Process.Signal(signal), nil)
 }
 
-// Fifty goroutines in each of four processes deliver one event whose handler is slow. It runs once, and everybody who waits gets
-// its answer.
+// Fifty goroutines in each of four processes deliver one event whose handler is slow. It runs once, and everybody who
+// waits gets its answer.
 func TestFourProcessesDeliverOneEvent(t *testing.T) {
 	if dsn := os.Getenv(childDSN); dsn != "" {
 		db := open(t, setup{dsn: dsn})
@@ -123,8 +123,8 @@ func TestFourProcessesDeliverOneEvent(t *testing.T) {
 	requireEffects(t, db, "evt", 1)
 }
 
-// A process that is killed in its handler, in the completion, before COMMIT or during it leaves no key stuck. Whoever comes next
-// runs, or gets the answer of a commit that the server has carried out for nobody.
+// A process that is killed in its handler, in the completion, before COMMIT or during it leaves no key stuck. Whoever
+// comes next runs, or gets the answer of a commit that the server has carried out for nobody.
 func TestKilledProcessLeavesNoKeyStuck(t *testing.T) {
 	role := os.Getenv(childRole)
 	if dsn := os.Getenv(childDSN); dsn != "" {
@@ -174,8 +174,8 @@ func TestKilledProcessLeavesNoKeyStuck(t *testing.T) {
 	}
 }
 
-// A process that is frozen, with its connection up, holds its key until idle_in_transaction_session_timeout: the server cannot tell
-// it from a slow handler. When it thaws, its commit fails.
+// A process that is frozen, with its connection up, holds its key until idle_in_transaction_session_timeout: the server
+// cannot tell it from a slow handler. When it thaws, its commit fails.
 func TestFrozenProcessLosesItsKey(t *testing.T) {
 	if dsn := os.Getenv(childDSN); dsn != "" {
 		db := open(t, setup{dsn: dsn})
@@ -207,8 +207,8 @@ func TestFrozenProcessLosesItsKey(t *testing.T) {
 	requireEffects(t, db, "evt", 1)
 }
 
-// With synchronous_commit off a crash of the server may lose what was acknowledged a moment ago, but never the key without the
-// effect, or the effect without the key. Then the delivery runs again.
+// With synchronous_commit off a crash of the server may lose what was acknowledged a moment ago, but never the key
+// without the effect, or the effect without the key. Then the delivery runs again.
 func TestServerCrashLosesKeyAndEffectTogether(t *testing.T) {
 	t.Parallel()
 	server, err := pglocal.Start(t.Context(), pglocal.Options{Settings: map[string]string{

@@ -20,8 +20,8 @@ func other(body []byte) [32]byte { return [32]byte{byte(len(body))} }
 
 var length = idempotency.Digest{Name: "length", Sum: other}
 
-// The raw digest takes every byte for meant. JSONDigest takes white space, order and escapes for meaningless and leaves out what it
-// is told to. A function of one's own decides as it likes.
+// The raw digest takes every byte for meant. JSONDigest takes white space, order and escapes for meaningless and leaves
+// out what it is told to. A function of one's own decides as it likes.
 func TestDigestsDecideWhatADuplicateIs(t *testing.T) {
 	t.Parallel()
 	db := open(t, setup{config: config{Sources: sources{
@@ -72,8 +72,8 @@ func TestDigestsDecideWhatADuplicateIs(t *testing.T) {
 	}
 }
 
-// A stored digest is compared under the scheme that wrote it, so that changing a source's digest turns no live key into a
-// mismatch, and lets no changed payload through. The error names the event and the digest, and no payload.
+// A stored digest is compared under the scheme that wrote it, so that changing a source's digest turns no live key into
+// a mismatch, and lets no changed payload through. The error names the event and the digest, and no payload.
 func TestDigestOfASourceMayChange(t *testing.T) {
 	t.Parallel()
 	schemes := []idempotency.Digest{idempotency.SHA256(), idempotency.JSONDigest(), idempotency.JSONDigest("/b", "/a~1<", "/é"), length}
@@ -141,8 +141,8 @@ func FuzzJSONDigest(f *testing.F) {
 	digest := idempotency.JSONDigest("/ignored", "/ignored/deeper")
 	f.Fuzz(func(t *testing.T, body []byte, n int64) {
 		digest.Sum(body)
-		// From here on only what certainly has a canonical form: shallow, in UTF-8, and without escapes that could be half of a
-		// surrogate pair, or objects, whose names could repeat.
+		// From here on only what certainly has a canonical form: shallow, in UTF-8, and without escapes that could be
+		// half of a surrogate pair, or objects, whose names could repeat.
 		text := string(body)
 		if !json.Valid(body) || strings.ToValidUTF8(text, "") != text || strings.ContainsAny(text, `\{`) || strings.Count(text, "[") > 500 {
 			return

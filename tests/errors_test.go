@@ -69,7 +69,8 @@ func TestExpectedMissesAreNotLogged(t *testing.T) {
 	}
 }
 
-// A handler that drops an error of its tx is told to return it, whether the delivery notices at the answer or at COMMIT.
+// A handler that drops an error of its tx is told to return it, whether the delivery notices at the answer or at
+// COMMIT.
 func TestDroppedErrorIsExplained(t *testing.T) {
 	t.Parallel()
 	db := open(t, setup{})
@@ -93,7 +94,8 @@ func (l leaky) MarshalJSON() ([]byte, error) { return nil, fmt.Errorf("cannot ma
 
 func (l *leaky) UnmarshalJSON(text []byte) error { return fmt.Errorf("cannot unmarshal %s", text) }
 
-// Whatever fails: no error, no observation and no line of a log that has every statement contains a payload or an answer.
+// Whatever fails: no error, no observation and no line of a log that has every statement contains a payload or an
+// answer.
 func TestNothingSaysAPayloadOrAnAnswer(t *testing.T) {
 	t.Parallel()
 	log, seen := &journal{}, &observations{}

@@ -17,7 +17,8 @@ type Order struct {
 	ID string `gorm:"primaryKey"`
 }
 
-// shop is an application that is older than the library: it keeps a handle, has transactions, and goes on after what fails.
+// shop is an application that is older than the library: it keeps a handle, has transactions, and goes on after what
+// fails.
 type shop struct{ db *gorm.DB }
 
 func (s shop) place(ctx context.Context, customer, event string) {
@@ -28,8 +29,8 @@ func (s shop) place(ctx context.Context, customer, event string) {
 	})
 }
 
-// Only its receiver is new. By the handler's context all of the above is in one transaction with the event's key, through a storm of
-// duplicates and a crash at any point.
+// Only its receiver is new. By the handler's context all of the above is in one transaction with the event's key,
+// through a storm of duplicates and a crash at any point.
 func TestExistingApplicationKeepsThePromise(t *testing.T) {
 	t.Parallel()
 	deliver := func(ctx context.Context, db *gorm.DB, event int) (any, error) {

@@ -7,8 +7,8 @@ import (
 	"testing"
 )
 
-// An application that registers the plugin links GORM, what that needs, and our internal packages: no driver, no migration tool, no
-// web server.
+// An application that registers the plugin links GORM, what that needs, and our internal packages: no driver, no
+// migration tool, no web server.
 func TestRootPackageImportsGormAlone(t *testing.T) {
 	t.Parallel()
 	const named = `{{if or (not .Standard) (eq .ImportPath "net/http" "testing")}}{{.ImportPath}}{{end}}`

@@ -22,16 +22,16 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// The tests below are of existing code that a handler calls. The module internal/compat shows for each driver that such code leaves the
-// rows that it leaves outside of a handler.
+// The tests below are of existing code that a handler calls. The module internal/compat shows for each driver that such
+// code leaves the rows that it leaves outside of a handler.
 
 var errUndone = errors.New("undone")
 
 // write is the effect of the event "e".
 func write(db *gorm.DB) error { return db.Create(&order{Event: "e"}).Error }
 
-// kept are the handles that an application's code has inside a handler: the one that it keeps, with the handler's context or
-// without any.
+// kept are the handles that an application's code has inside a handler: the one that it keeps, with the handler's
+// context or without any.
 var kept = map[string]func(db, tx *gorm.DB) *gorm.DB{
 	"handler's context": func(db, tx *gorm.DB) *gorm.DB { return db.WithContext(tx.Statement.Context) },
 	"no context":        func(db, _ *gorm.DB) *gorm.DB { return db },
@@ -89,8 +89,8 @@ func TestContextLeadsIntoTheTransaction(t *testing.T) {
 	requireIdle(t, db)
 }
 
-// A tenant's handle stays a tenant's handle: the handler's carries what GORM's Transaction would hand on, and the library's own
-// statements carry nothing of that.
+// A tenant's handle stays a tenant's handle: the handler's carries what GORM's Transaction would hand on, and the
+// library's own statements carry nothing of that.
 func TestHandlersHandleKeepsWhatTransactionKeeps(t *testing.T) {
 	t.Parallel()
 	db := open(t, setup{})
@@ -166,7 +166,8 @@ type asking struct{ db *gorm.DB }
 
 func (a asking) Value() (driver.Value, error) { return "e", a.db.Take(&order{}).Error }
 
-// sealed is an order whose serializer reads the database, for a key perhaps, when the event is sent and when it is read.
+// sealed is an order whose serializer reads the database, for a key perhaps, when the event is sent and when it is
+// read.
 type sealed struct {
 	ID    uint
 	Event string `gorm:"serializer:sealed"`
@@ -277,8 +278,8 @@ func TestGoroutineBesideTheHandlersTx(t *testing.T) {
 	requireEffects(t, db, "e", 6*rounds)
 }
 
-// A goroutine that outlives its handler writes in the transaction as long as there is one, and on its own afterwards. What it was told
-// is written is there, or the delivery fails.
+// A goroutine that outlives its handler writes in the transaction as long as there is one, and on its own afterwards.
+// What it was told is written is there, or the delivery fails.
 func TestGoroutineThatOutlivesItsHandler(t *testing.T) {
 	t.Parallel()
 	db := open(t, setup{})
@@ -368,7 +369,8 @@ func TestKeptContextKeepsNoPayload(t *testing.T) {
 	runtime.KeepAlive(left)
 }
 
-// A handler whose transaction others have used leaves no goroutine behind. This test is not parallel, because it counts all of them.
+// A handler whose transaction others have used leaves no goroutine behind. This test is not parallel, because it counts
+// all of them.
 func TestHandlerLeavesNoGoroutine(t *testing.T) { //nolint:paralleltest // see above
 	db := open(t, setup{conns: 1})
 	execute(t, db, "first")

@@ -52,7 +52,8 @@ func TestInvalidKeysAreRefusedBeforeAnySQL(t *testing.T) {
 	sent.requireSilent(t)
 }
 
-// Keys are equal when their bytes are. Nothing is trimmed, folded or normalised, and the longest keys fit, however badly they compress.
+// Keys are equal when their bytes are. Nothing is trimmed, folded or normalised, and the longest keys fit, however
+// badly they compress.
 func TestKeysAreComparedByteForByte(t *testing.T) {
 	t.Parallel()
 	db := open(t, setup{})
@@ -133,8 +134,8 @@ func TestLookupGivesTheRow(t *testing.T) {
 	requireError(t, err, nil)
 }
 
-// Forget lets the next delivery take effect again, in the handle's transaction if it is in one. A handler may forget another event,
-// but not the one that it is working on, by whatever handle.
+// Forget lets the next delivery take effect again, in the handle's transaction if it is in one. A handler may forget
+// another event, but not the one that it is working on, by whatever handle.
 func TestForgetLetsTheEventTakeEffectAgain(t *testing.T) {
 	t.Parallel()
 	db := open(t, setup{})

@@ -285,7 +285,8 @@ func requireErrorIs(t testing.TB, err, want error) {
 	}
 }
 
-// requireNoVerdict fails unless err is one of the database's or the driver's, and none that says what became of the key.
+// requireNoVerdict fails unless err is one of the database's or the driver's, and none that says what became of the
+// key.
 func requireNoVerdict(t testing.TB, err error) {
 	t.Helper()
 	if err == nil {

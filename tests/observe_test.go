@@ -80,8 +80,8 @@ func TestEveryCallIsObservedOnce(t *testing.T) {
 	}
 }
 
-// Observe runs once the transaction has ended: the effect can be seen, the only connection is free, and a write is one of its own,
-// also inside of another handler. A panic is logged, without its text, and changes nothing.
+// Observe runs once the transaction has ended: the effect can be seen, the only connection is free, and a write is one
+// of its own, also inside of another handler. A panic is logged, without its text, and changes nothing.
 func TestObserveRunsAfterTheTransaction(t *testing.T) {
 	t.Parallel()
 	log := &journal{}

@@ -12,8 +12,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// Keys, answers and times are the same whatever the session has set, in each way that pgx sends statements. With some settings it
-// cannot read bytes or times itself.
+// Keys, answers and times are the same whatever the session has set, in each way that pgx sends statements. With some
+// settings it cannot read bytes or times itself.
 func TestSettingsOfTheSessionChangeNothing(t *testing.T) {
 	t.Parallel()
 	dsn := gormtest.DSN(t)
@@ -77,7 +77,8 @@ func TestAnswerGoesToNoOtherTenantsKey(t *testing.T) {
 	}
 }
 
-// A source that the server misreads would lose its keys after the default's retention, and its events take effect again.
+// A source that the server misreads would lose its keys after the default's retention, and its events take effect
+// again.
 func TestRetentionHoldsInEachEncoding(t *testing.T) {
 	t.Parallel()
 	dsn := gormtest.DSN(t)

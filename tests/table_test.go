@@ -10,8 +10,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-// AutoMigrate and the goose migrations make the same table under whatever name, storage parameters aside. Each leaves the other's
-// alone, and a second run changes nothing.
+// AutoMigrate and the goose migrations make the same table under whatever name, storage parameters aside. Each leaves
+// the other's alone, and a second run changes nothing.
 func TestAutoMigrateAndTheMigrationsMakeTheSameTable(t *testing.T) {
 	t.Parallel()
 	autoMigrate := func(t *testing.T, db *gorm.DB, _ string) {
@@ -61,8 +61,8 @@ func catalogue(t *testing.T, db *gorm.DB, table string) string {
 		UNION ALL SELECT pg_get_indexdef(indexrelid) FROM pg_index WHERE indrelid = ?::text::regclass) AS t (line)`, table, table, table)
 }
 
-// A table that is missing or unusable is ErrSchema, by the probe and by every call that could not do without what is wrong, and says
-// what to run. A caller's transaction stays usable. CheckSchema's own test has more tables.
+// A table that is missing or unusable is ErrSchema, by the probe and by every call that could not do without what is
+// wrong, and says what to run. A caller's transaction stays usable. CheckSchema's own test has more tables.
 func TestWrongTablesAreErrSchema(t *testing.T) {
 	t.Parallel()
 	const create = `CREATE TABLE idempotency_keys (LIKE old INCLUDING ALL EXCLUDING INDEXES)`

@@ -62,8 +62,8 @@ func TestDoValueGivesEveryDeliveryTheSameValue(t *testing.T) {
 
 type named []byte
 
-// A value that cannot be stored, or that no duplicate could be given, is refused before anything is committed. The zero value comes with
-// every error, whatever the handler has returned beside it.
+// A value that cannot be stored, or that no duplicate could be given, is refused before anything is committed. The zero
+// value comes with every error, whatever the handler has returned beside it.
 func TestDoValueRefusesWhatNoDuplicateCouldGet(t *testing.T) {
 	t.Parallel()
 	db := open(t, setup{config: idempotency.Config{MaxResponseBytes: 1000}})
@@ -95,7 +95,8 @@ type oneWay struct{ N int }
 
 func (oneWay) MarshalJSON() ([]byte, error) { return []byte(`{"N":"SECRET"}`), nil }
 
-// A stored body of another shape is an error of its own beside the Result: the event has taken effect, and comes back for nothing.
+// A stored body of another shape is an error of its own beside the Result: the event has taken effect, and comes back
+// for nothing.
 func TestDoValueOfAnotherShape(t *testing.T) {
 	t.Parallel()
 	db := open(t, setup{})

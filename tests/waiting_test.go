@@ -13,8 +13,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// What a delivery is told depends on what becomes of the one before it: that one's answer, its own turn after a failure, or in
-// flight if it lasts. Nothing takes a key over because of its age. Deliveries meet in the database, or in one process.
+// What a delivery is told depends on what becomes of the one before it: that one's answer, its own turn after a
+// failure, or in flight if it lasts. Nothing takes a key over because of its age. Deliveries meet in the database, or
+// in one process.
 func TestDuplicateIsToldWhatBecameOfTheWinner(t *testing.T) {
 	t.Parallel()
 	dsn := gormtest.DSN(t)
@@ -69,8 +70,8 @@ func TestWaitingHoldsNoConnection(t *testing.T) {
 	}
 }
 
-// A storm of duplicates queues in memory until there is an answer: it takes one connection, however large it is, and none beside its
-// holder's if that is in the same process.
+// A storm of duplicates queues in memory until there is an answer: it takes one connection, however large it is, and
+// none beside its holder's if that is in the same process.
 func TestStormOnOneKeyTakesOneConnection(t *testing.T) {
 	t.Parallel()
 	for name, sameProcess := range map[string]bool{"holder in this process": true, "holder in another": false} {
@@ -122,8 +123,8 @@ func TestStormOnOneKeyTakesOneConnection(t *testing.T) {
 	}
 }
 
-// Duplicates of an event that was answered long ago don't wait for each other: nobody is told that the event is in flight, though the
-// database is far away.
+// Duplicates of an event that was answered long ago don't wait for each other: nobody is told that the event is in
+// flight, though the database is far away.
 func TestDuplicatesOfAnAnsweredEventAreNotInFlight(t *testing.T) {
 	t.Parallel()
 	db, w := openWired(t, setup{conns: 40})

@@ -104,7 +104,8 @@ func run(t *testing.T, cell conformance.Cell) {
 	})
 }
 
-// TestDrivers runs the suite over the drivers' modes, without and with GORM's cache of prepared statements, and pipelined.
+// TestDrivers runs the suite over the drivers' modes, without and with GORM's cache of prepared statements, and
+// pipelined.
 func TestDrivers(t *testing.T) {
 	t.Parallel()
 	for _, d := range drivers {
@@ -163,8 +164,8 @@ func at(level sql.IsolationLevel) []idempotency.Option {
 	return []idempotency.Option{idempotency.WithTxOptions(&sql.TxOptions{Isolation: level})}
 }
 
-// TestSettings runs the suite over what an application may set: in gorm.Config, in ours, for its pool, its isolation level, and by other
-// plugins.
+// TestSettings runs the suite over what an application may set: in gorm.Config, in ours, for its pool, its isolation
+// level, and by other plugins.
 func TestSettings(t *testing.T) {
 	t.Parallel()
 	inTransaction := conformance.InTransaction

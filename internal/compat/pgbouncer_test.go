@@ -21,8 +21,8 @@ import (
 // pgBouncer is a command of the shell. Debian keeps the program where not every PATH leads.
 const pgBouncer = `PATH=$PATH:/usr/sbin; pgbouncer "$@"`
 
-// followPrepared is the setting by which PgBouncer 1.21 and newer follow prepared statements from one server's connection to the
-// next, or "" for older ones.
+// followPrepared is the setting by which PgBouncer 1.21 and newer follow prepared statements from one server's
+// connection to the next, or "" for older ones.
 var followPrepared = sync.OnceValues(func() (setting string, err error) {
 	output, err := exec.Command("/bin/sh", "-c", pgBouncer, "", "--version").Output()
 	if err != nil {
@@ -35,8 +35,8 @@ var followPrepared = sync.OnceValues(func() (setting string, err error) {
 	return setting, err
 })
 
-// startBouncer starts a PgBouncer in front of the server of a DSN, with so many connections to the server, and returns the
-// DSN of the same database through it.
+// startBouncer starts a PgBouncer in front of the server of a DSN, with so many connections to the server, and returns
+// the DSN of the same database through it.
 func startBouncer(t testing.TB, dsn, mode string, servers int) string {
 	t.Helper()
 	follow, err := followPrepared()
@@ -87,9 +87,9 @@ ignore_startup_parameters = extra_float_digits
 	}
 }
 
-// In transaction mode two transactions of a client may run on two connections to the server. The library needs nothing of a
-// session. A driver, or GORM, that names prepared statements is refused by the server unless PgBouncer follows them, and no call
-// takes a refusal for an answer.
+// In transaction mode two transactions of a client may run on two connections to the server. The library needs nothing
+// of a session. A driver, or GORM, that names prepared statements is refused by the server unless PgBouncer follows
+// them, and no call takes a refusal for an answer.
 func TestPgBouncer(t *testing.T) {
 	t.Parallel()
 	follow, err := followPrepared()

@@ -45,8 +45,8 @@ type reading struct {
 	With    time.Time `gorm:"type:timestamptz"`
 }
 
-// seen is what an application sees on a handle: rows and times, as they are read and as the server has them, an error, and
-// how pgx sends a statement.
+// seen is what an application sees on a handle: rows and times, as they are read and as the server has them, an error,
+// and how pgx sends a statement.
 func seen(t *testing.T, db *gorm.DB) string {
 	t.Helper()
 	noon := time.Date(2026, 7, 1, 12, 0, 0, 0, time.FixedZone("", 2*60*60))

@@ -46,8 +46,8 @@ func TestTracingShowsTheHandlersStatements(t *testing.T) {
 	}
 }
 
-// With dbresolver every statement of ours and of a handler's goes to the source, in transactions and out of them, with resolvers for
-// everything or for single tables. The replica here has no table that could answer.
+// With dbresolver every statement of ours and of a handler's goes to the source, in transactions and out of them, with
+// resolvers for everything or for single tables. The replica here has no table that could answer.
 func TestResolverKeepsOursOnTheSource(t *testing.T) {
 	t.Parallel()
 	replica := gormtest.DSN(t)

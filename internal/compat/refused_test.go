@@ -17,9 +17,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-// A server that only reads, such as a standby, refuses the claim. Also of a key that it has: what is answered there may be
-// older than what the primary knows. lib/pq begins every transaction with READ WRITE: it overrides the setting, and a
-// standby refuses its BEGIN with the same SQLSTATE.
+// A server that only reads, such as a standby, refuses the claim. Also of a key that it has: what is answered there may
+// be older than what the primary knows. lib/pq begins every transaction with READ WRITE: it overrides the setting, and
+// a standby refuses its BEGIN with the same SQLSTATE.
 func TestReadOnlyServerIsRefused(t *testing.T) {
 	t.Parallel()
 	for _, d := range drivers[:5] {
@@ -59,8 +59,8 @@ func (c poorConn) Begin() (driver.Tx, error) { return c, nil }
 func (poorConn) Commit() error               { return nil }
 func (poorConn) Rollback() error             { return nil }
 
-// Without transactions nothing can be promised. A driver that pretends to have them has no isolation levels, for one of which the library
-// asks.
+// Without transactions nothing can be promised. A driver that pretends to have them has no isolation levels, for one of
+// which the library asks.
 func TestPoolWithoutTransactionsIsRefused(t *testing.T) {
 	t.Parallel()
 	connector, err := drivers[0].connect(gormtest.DSN(t))

@@ -6,7 +6,8 @@ import (
 	"strings"
 )
 
-// Pointer names a place below the root of a JSON document (RFC 6901), such as "/data/attempt". The empty one names none.
+// Pointer names a place below the root of a JSON document (RFC 6901), such as "/data/attempt". The empty one names
+// none.
 type Pointer string
 
 // RFC 6901 has one spelling for each place: / in a name is ~1, and ~ is ~0.
@@ -23,7 +24,8 @@ func ParsePointer(text string) (Pointer, error) {
 	return Pointer(text), nil
 }
 
-// enter returns the pointers as they are seen from the member or element of this name, and whether one of them names it.
+// enter returns the pointers as they are seen from the member or element of this name, and whether one of them names
+// it.
 func enter(pointers []Pointer, name string) (below []Pointer, named bool) {
 	if len(pointers) == 0 {
 		return nil, false

@@ -13,8 +13,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Pipelined is a Standalone on connections of the package pipeline. BEGIN travels with the claim, COMMIT with the answer, and ROLLBACK with the
-// look-up: a duplicate has nothing more to do in the transaction.
+// Pipelined is a Standalone on connections of the package pipeline. BEGIN travels with the claim, COMMIT with the
+// answer, and ROLLBACK with the look-up: a duplicate has nothing more to do in the transaction.
 type Pipelined struct{ Standalone }
 
 // Begin implements store.Store.
@@ -45,8 +45,8 @@ func (t *Pipelined) Find(key store.Key) (*store.Row, error) {
 	return row, unsent(err)
 }
 
-// Commit implements store.Tx. The statement that stores the answer travels with COMMIT, before anybody could count the rows that it has
-// changed. So it fails by itself unless that was one row.
+// Commit implements store.Tx. The statement that stores the answer travels with COMMIT, before anybody could count the
+// rows that it has changed. So it fails by itself unless that was one row.
 func (t *Pipelined) Commit(key store.Key, answer store.Answer) error {
 	if answer.Status == 0 {
 		return t.Standalone.Commit(key, answer)
@@ -72,8 +72,8 @@ func (t *Pipelined) Commit(key store.Key, answer store.Answer) error {
 	return statementError(storing, err)
 }
 
-// unsent marks what startOver marks, and a broken connection that BEGIN has met. Here BEGIN waits for the first statement, so database/sql
-// cannot take another connection by itself.
+// unsent marks what startOver marks, and a broken connection that BEGIN has met. Here BEGIN waits for the first
+// statement, so database/sql cannot take another connection by itself.
 func unsent(err error) error {
 	if errors.Is(err, driver.ErrBadConn) {
 		return store.StartOver(err)

@@ -32,8 +32,8 @@ func MayBeRight(err error) bool {
 }
 
 // CheckSchema reads the catalogue and refuses a table on which the protocol would not hold. Its errors wrap
-// [store.ErrSchema], but for those of reading. The table is found as the claim finds it: through the search path unless it is
-// qualified.
+// [store.ErrSchema], but for those of reading. The table is found as the claim finds it: through the search path unless
+// it is qualified.
 //
 // It needs no more than the right to use the table's schema. What row-level security hides it judges for the role that
 // asks.
