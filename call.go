@@ -7,11 +7,8 @@ import (
 	"errors"
 	"fmt"
 	"reflect"
-	"strings"
 	"sync"
 	"time"
-	"unicode"
-	"unicode/utf8"
 
 	"gorm.io/gorm"
 	"gorm.io/gorm/clause"
@@ -79,43 +76,6 @@ func newCall(db *gorm.DB, source, id string, body []byte, opts []Option) (*call,
 	return c, nil
 }
 
-// Limits of a key, in bytes and not in characters: a row of the primary key's index holds 2,704 bytes.
-const (
-	maxSourceBytes  = 255
-	maxEventIDBytes = 1024
-)
-
-const byteOrderMark = '\ufeff'
-
-// validateKey refuses, before any SQL, what the table cannot hold: PostgreSQL's text has no NUL and no invalid UTF-8,
-// and its index refuses a long key only if it does not compress well. It also refuses what only a slip can put into an
-// id: the line break or byte-order mark of a file or header that was not parsed, which would make two keys of one.
-func validateKey(k store.Key) error {
-	if reason := unusable(k.Source, maxSourceBytes); reason != "" {
-		return &InvalidKeyError{Field: "source", Reason: reason}
-	}
-	if reason := unusable(k.EventID, maxEventIDBytes); reason != "" {
-		return &InvalidKeyError{Field: "event id", Reason: reason}
-	}
-	return nil
-}
-
-func unusable(text string, limit int) string {
-	switch {
-	case text == "":
-		return "is empty"
-	case len(text) > limit:
-		return fmt.Sprintf("has %d bytes, and at most %d are allowed", len(text), limit)
-	case !utf8.ValidString(text):
-		return "is not valid UTF-8"
-	case strings.ContainsFunc(text, unicode.IsControl):
-		return "contains a control character, such as a line break or NUL"
-	case strings.ContainsRune(text, byteOrderMark):
-		return "contains a byte-order mark"
-	}
-	return ""
-}
-
 // errAbandoned is what Config.Observe is told of a handler that panicked, or that runtime.Goexit ended.
 var errAbandoned = errors.New("idempotency: the handler panicked or left its goroutine")
 
@@ -179,7 +139,8 @@ func (c *call) prepare() error {
 		if c.options.before != nil {
 			return store.Unsupported("WithBefore in a transaction that has begun")
 		}
-		given.Conn, given.Open = c.scope.Around.Transaction().Conn, c.scope.Begin
+		around := c.scope.Around.Transaction()
+		given.Conn, given.Level, given.Open = around.Conn, around.Level, c.scope.Begin
 		c.Store = c.on.Part(given)
 		return nil
 	}
@@ -198,7 +159,8 @@ func (c *call) prepare() error {
 		}
 	}
 	given.Conn, given.Options, given.Limit = c.db.Statement.ConnPool, c.options.txOptions, transactionTimeout(c.db)
-	given.Until, c.scope.Own.Level = c.Began.Add(c.options.wait), given.Level()
+	given.Until, given.Level = c.Began.Add(c.options.wait), c.options.level()
+	c.scope.Own.Level = given.Level
 	c.Store, c.Wait = c.on.Own(given), c.options.wait
 	if !isPool { // the application's own type of pool may choose a database by the context, so its deliveries cannot queue
 		return nil

@@ -104,6 +104,8 @@ func DoValue[T any](db *gorm.DB, source, id string, body []byte, fc func(tx *gor
 // Replay returns the answer that is stored for an event, as a duplicate gets it from [Do], and runs nothing. It fails
 // with [ErrKeyNotFound] if the event has not taken effect, and otherwise as Do does: with [ErrInFlight] while a
 // delivery holds the key, and with a [DigestMismatchError] for another payload. Config.Observe is not told.
+//
+// It does not see a holder in another process on SQLite, nor from a transaction of yours on MySQL.
 func Replay(db *gorm.DB, source, id string, body []byte, opts ...Option) (*Result, error) {
 	c, err := newCall(db, source, id, body, opts)
 	if err != nil {

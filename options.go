@@ -76,3 +76,11 @@ func (o *options) validate() error {
 	}
 	return &ConfigError{Field: "WithTxOptions", Reason: fmt.Sprintf("asks for isolation level %v, which the database does not have", o.txOptions.Isolation)}
 }
+
+// level is the isolation level of a standalone call.
+func (o *options) level() sql.IsolationLevel {
+	if o.txOptions == nil || o.txOptions.Isolation == sql.LevelDefault {
+		return sql.LevelReadCommitted
+	}
+	return o.txOptions.Isolation
+}

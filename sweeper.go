@@ -156,7 +156,8 @@ func (s *Sweeper) SweepOnce(ctx context.Context) (int64, error) {
 
 // Sweep deletes batches until nothing is left to do, or MaxBatches are done, or ctx ends. Each batch is a transaction
 // of its own: the report says what is deleted, also beside an error. Run goes on where its last sweep has ended, and
-// looks again once an hour for what that had to leave: keys that were locked, or that a foreign key refers to.
+// looks again once an hour for what that had to leave: keys that were locked, or that a foreign key refers to. On
+// MySQL and SQLite such a foreign key fails the sweep, unless it says ON DELETE.
 //
 // Errors: [ErrSchema] for a table that is not ours, before anything is deleted; the context's; the database's.
 func (s *Sweeper) Sweep(ctx context.Context) (SweepReport, error) {

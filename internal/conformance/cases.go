@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"gorm.io/gorm"
+	"gorm.io/gorm/clause"
 
 	"github.com/gorm-idempotency/idempotency"
 )
@@ -29,6 +30,7 @@ var cases = []struct {
 	{"a forgotten key runs again", forgotten, nil},
 	{"a batch takes effect once", batch, nil},
 	{"what a failed handler wrote is gone", writes, nil},
+	{"a goroutine that nobody waits for loses no write", unawaited, onPool},
 	{"a joined call leaves the caller's transaction usable", joined, nil},
 	{"the driver's SQLSTATE is reachable", states, onPostgres},
 	{"an error that the handler swallows fails the delivery", swallowed, onPostgres},
@@ -237,6 +239,29 @@ func writes(s *scene) {
 		s.require(result, err, false)
 		s.requireEffects(name, 1)
 	}
+}
+
+// unawaited lets the handler return while the write of its goroutine has found the handler, and is not sent yet.
+func unawaited(s *scene) {
+	on, done := pausing{make(chan struct{})}, make(chan error)
+	result, err := s.do("e", nil, func(*gorm.DB) error {
+		go func() {
+			done <- s.pool.Session(&gorm.Session{SkipDefaultTransaction: true}).Table("effects").Create(map[string]any{"event": s.source + "e", "ref": on}).Error
+		}()
+		<-on.reached
+		return nil
+	})
+	s.require(result, errors.Join(err, <-done), false)
+	s.requireEffects("e", 1)
+}
+
+// pausing is a NULL that GORM takes a while to build.
+type pausing struct{ reached chan struct{} }
+
+func (p pausing) Build(b clause.Builder) {
+	close(p.reached)
+	time.Sleep(20 * time.Millisecond)
+	_, _ = b.WriteString("NULL")
 }
 
 func joined(s *scene) {

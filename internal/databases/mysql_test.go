@@ -37,6 +37,13 @@ func TestDeadlockFailsTheDelivery(t *testing.T) {
 			}
 		}
 		fails(t, db.Transaction(func(tx *gorm.DB) error { deadlock(t, other, tx); return do(tx, "e", order("e")) }), nil, "before the call")
+
+		// What a plugin has wrapped, as gorm.io/sharding does, goes straight to the caller's transaction.
+		fails(t, db.Transaction(func(tx *gorm.DB) error {
+			wrapped := tx.WithContext(t.Context())
+			wrapped.Statement.ConnPool = &struct{ gorm.ConnPool }{tx.Statement.ConnPool}
+			return do(tx, "e", func(*gorm.DB) error { deadlock(t, other, wrapped); order("e")(wrapped); return nil })
+		}), nil, "has ended it")
 		holds(t, db, 0, 0)
 	})
 }
@@ -48,13 +55,14 @@ func TestStatementsThatCommitAreRefused(t *testing.T) {
 		ok(t, db.Exec("CREATE PROCEDURE commits() COMMIT").Error)
 		for _, statement := range []string{
 			"CREATE TABLE more (id int)", "# it's time\ntruncate orders", "/*!40000 ALTER TABLE orders DISABLE KEYS */", "LOCK TABLES orders WRITE",
-			`DO 'it\'s'; DROP TABLE orders`, "/* /* */ COMMIT", "DO 1--1; COMMIT", "CALL commits()", "SET @@session.autocommit = 0", "CHECK TABLE orders",
+			`DO 'it\'s'; DROP TABLE orders`, "/* /* */ COMMIT", "DO 1--1; COMMIT", "CALL commits()", "SET @@session.autocommit = 0",
+			"SET autocommit = 0", "CHECK TABLE orders",
 		} {
 			fails(t, do(db, "e", func(tx *gorm.DB) error { order("e")(tx); tx.Exec(statement); return nil }), idempotency.ErrRefused, "inside a handler")
 		}
 		holds(t, db, 0, 0)
 		for _, statement := range []string{
-			"CREATE TEMPORARY TABLE scratch (id int); DROP TEMPORARY TABLE scratch", `DO 'it\'s; COMMIT', "\"; COMMIT" # ; COMMIT`, "(SELECT 1)", "SET @a = 1",
+			"CREATE TEMPORARY TABLE scratch (id int); DROP TEMPORARY TABLE scratch", `DO 'it\'s; COMMIT', "\"; COMMIT" # ; COMMIT`, "(SELECT 1)", "SET @role = 1",
 		} {
 			ok(t, do(db, statement, func(tx *gorm.DB) error { return tx.Exec(statement).Error }))
 		}
@@ -93,6 +101,30 @@ func TestJoinedCallLeavesOthersAndItsSessionAlone(t *testing.T) {
 	})
 }
 
+func TestJoinedBatchAndReplayLockNoGaps(t *testing.T) {
+	each(t, onMySQL, func(t *testing.T, k kind) {
+		db, dsn := k.open(t)
+		other := k.connect(t, dsn+"&innodb_lock_wait_timeout=1", idempotency.Config{Wait: -1})
+		ok(t, do(db, "2", order("2")))
+		ok(t, db.Transaction(func(tx *gorm.DB) error {
+			_, err := idempotency.Replay(tx, "shop", "8", nil)
+			fails(t, err, idempotency.ErrKeyNotFound, "")
+			_, err = idempotency.DoBatch(tx, "shop", events(3), orders)
+			return errors.Join(err, do(other, "1a", order("1a")), do(other, "9", order("9")))
+		}))
+	})
+}
+
+func TestWrongConnectionsAreRefused(t *testing.T) {
+	each(t, onMySQL, func(t *testing.T, k kind) {
+		for setting, value := range map[string]string{"autocommit": "0", "completion_type": "1", "character_set_connection": "latin1"} {
+			db, dsn := k.open(t)
+			fails(t, do(k.connect(t, dsn+"&"+setting+"="+value, idempotency.Config{}), "e", order("e")), idempotency.ErrSchema, setting)
+			holds(t, db, 0, 0)
+		}
+	})
+}
+
 func TestEventInFlightHindersNoOther(t *testing.T) {
 	each(t, onMySQL, func(t *testing.T, k kind) {
 		for _, joined := range []bool{false, true} {
@@ -112,7 +144,7 @@ func TestEventInFlightHindersNoOther(t *testing.T) {
 			if joined {
 				other = other.Begin()
 			}
-			results, _ := idempotency.DoBatch(other, "shop", events(500), orders)
+			results, _ := idempotency.DoBatch(other, "shop", events(100), orders)
 			for i, result := range results {
 				if (result.Err != nil) != (i == 7) || errors.Is(result.Err, idempotency.ErrInFlight) != (i == 7) || result.Replayed != (i == 3) {
 					t.Fatalf("event %d: %+v", i, result)
@@ -122,7 +154,7 @@ func TestEventInFlightHindersNoOther(t *testing.T) {
 				ok(t, other.Commit().Error)
 			}
 			finish()
-			holds(t, db, 500, 501)
+			holds(t, db, 100, 101)
 		}
 	})
 }

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gorm.io/gorm"
@@ -53,7 +54,9 @@ func TestBusyFile(t *testing.T) {
 
 		fails(t, do(db, "held", order("held"), idempotency.WithWait(0)), idempotency.ErrInFlight, "")
 		ok(t, do(other, "done", order("done")))
-		_, err := idempotency.DoBatch(other, "shop", events(3), orders)
+		_, err := idempotency.DoBatch(other, "shop", []idempotency.Event{{ID: "done"}}, orders)
+		ok(t, err)
+		_, err = idempotency.DoBatch(other, "shop", events(3), orders)
 		for _, err := range []error{err, do(other, "e", order("e")), calls["joined"](other, "e", order("e"))} {
 			if fails(t, err, nil, "one writer at a time"); !idempotency.Transient(err) || errors.Is(err, idempotency.ErrInFlight) {
 				t.Errorf("nobody works on the event, and another try has a chance: %v", err)
@@ -68,7 +71,7 @@ func TestBusyFile(t *testing.T) {
 func TestSQLiteAsPeopleOpenIt(t *testing.T) {
 	each(t, inFile, func(t *testing.T, k kind) {
 		for _, dsn := range []string{
-			":memory:", "file::memory:", ":memory:?cache=shared", "file::memory:?cache=shared", "file:shop?mode=memory",
+			"", ":memory:", "file::memory:", ":memory:?cache=shared", "file::memory:?cache=shared", "file:shop?mode=memory",
 			t.TempDir() + "/shop.db", t.TempDir() + "/shop.db?_txlock=immediate",
 		} {
 			k.dsn = func(testing.TB) string { return dsn }
@@ -121,5 +124,59 @@ func TestReadOnlyFile(t *testing.T) {
 		db, dsn := k.open(t)
 		fails(t, do(k.connect(t, dsn+"&mode=ro", idempotency.Config{}), "e", order("e")), nil, "for writing")
 		holds(t, db, 0, 0)
+	})
+}
+
+func TestFileWithoutJournal(t *testing.T) {
+	each(t, inFile, func(t *testing.T, k kind) {
+		k.dsn = file("")
+		_, dsn := k.open(t)
+		refuses(t, k.connect(t, dsn+"_journal_mode=OFF&_pragma=journal_mode(OFF)", idempotency.Config{}), "journal_mode OFF")
+	})
+}
+
+// Without WAL a writer keeps readers out. That does not say that an event has no answer.
+func TestWorkBeforeIsNotRepeatedForALockedFile(t *testing.T) {
+	each(t, inFile, func(t *testing.T, k kind) {
+		k.dsn = file("_busy_timeout=10&_pragma=busy_timeout(10)&_txlock=exclusive")
+		db, _ := k.open(t)
+		ok(t, do(db, "e", order("e")))
+		writer := db.Begin()
+		time.AfterFunc(200*time.Millisecond, func() { writer.Rollback() })
+		ok(t, do(db, "e", order("e"), idempotency.WithWait(time.Minute), idempotency.WithBefore(func(context.Context, string) error { return errUndo })))
+	})
+}
+
+func TestDatabaseInMemoryOutlivesDeadlines(t *testing.T) {
+	each(t, inMemory, func(t *testing.T, k kind) {
+		db, _ := k.open(t)
+		for i := range 2000 {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Duration(i)*time.Microsecond/2)
+			do(db.WithContext(ctx), fmt.Sprint(i), order("e"))
+			cancel()
+			ok(t, do(db, fmt.Sprint(i), order("e")))
+		}
+		holds(t, db, 2000, 2000)
+	})
+}
+
+func TestWriteThatWaitsForItsTurnLearnsOfTheEnd(t *testing.T) {
+	each(t, inMemory, func(t *testing.T, k kind) {
+		synctest.Test(t, func(t *testing.T) {
+			db, _ := k.open(t)
+			began := time.Now()
+			fails(t, do(db, "e", func(*gorm.DB) error {
+				go db.Transaction(func(tx *gorm.DB) error {
+					order("e")(tx)
+					time.Sleep(time.Second)
+					return tx.Exec(endsTransaction).Error
+				})
+				synctest.Wait()
+				return order("e")(db)
+			}), nil, "has ended it")
+			if waited := time.Since(began); waited != time.Second { // by a clock that stands still while anybody works
+				t.Errorf("the write has waited %v", waited)
+			}
+		})
 	})
 }

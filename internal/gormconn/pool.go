@@ -11,7 +11,7 @@ type Pool struct {
 	*sql.DB
 
 	// Home is where a call belongs. Without a context, GORM asks for the pool itself.
-	Home func(ctx context.Context, pool *sql.DB) *sql.DB
+	Home func(ctx context.Context, pool *sql.DB) (at *sql.DB, done func())
 
 	// Prepared prepares a statement where it belongs.
 	Prepared func(ctx context.Context, pool *sql.DB, query string) (*sql.Stmt, error)
@@ -24,33 +24,49 @@ func (p *Pool) PrepareContext(ctx context.Context, query string) (*sql.Stmt, err
 
 // BeginTx implements gorm.TxBeginner.
 func (p *Pool) BeginTx(ctx context.Context, opts *sql.TxOptions) (*sql.Tx, error) {
-	return p.Home(ctx, p.DB).BeginTx(ctx, opts)
+	at, done := p.Home(ctx, p.DB)
+	defer done()
+	return at.BeginTx(ctx, opts)
 }
 
 // ExecContext implements gorm.ConnPool.
 func (p *Pool) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
-	return p.Home(ctx, p.DB).ExecContext(ctx, query, args...)
+	at, done := p.Home(ctx, p.DB)
+	defer done()
+	return at.ExecContext(ctx, query, args...)
 }
 
 // QueryContext implements gorm.ConnPool.
 func (p *Pool) QueryContext(ctx context.Context, query string, args ...any) (*sql.Rows, error) {
-	return p.Home(ctx, p.DB).QueryContext(ctx, query, args...)
+	at, done := p.Home(ctx, p.DB)
+	defer done()
+	return at.QueryContext(ctx, query, args...)
 }
 
 // QueryRowContext implements gorm.ConnPool.
 func (p *Pool) QueryRowContext(ctx context.Context, query string, args ...any) *sql.Row {
-	return p.Home(ctx, p.DB).QueryRowContext(ctx, query, args...)
+	at, done := p.Home(ctx, p.DB)
+	defer done()
+	return at.QueryRowContext(ctx, query, args...)
 }
 
 // GetDBConn implements gorm.GetDBConnector, by which db.DB finds the *sql.DB.
-func (p *Pool) GetDBConn() (*sql.DB, error) { return p.Home(nil, p.DB), nil }
+func (p *Pool) GetDBConn() (*sql.DB, error) {
+	at, done := p.Home(nil, p.DB)
+	defer done()
+	return at, nil
+}
 
 // The methods below are those of *sql.DB that GORM does not ask for. Without them, whoever does would pass by the
 // handler.
 
 func (p *Pool) Begin() (*sql.Tx, error) { return p.BeginTx(context.Background(), nil) }
 
-func (p *Pool) Conn(ctx context.Context) (*sql.Conn, error) { return p.Home(ctx, p.DB).Conn(ctx) }
+func (p *Pool) Conn(ctx context.Context) (*sql.Conn, error) {
+	at, done := p.Home(ctx, p.DB)
+	defer done()
+	return at.Conn(ctx)
+}
 
 func (p *Pool) Exec(query string, args ...any) (sql.Result, error) {
 	return p.ExecContext(context.Background(), query, args...)

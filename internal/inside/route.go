@@ -1,6 +1,7 @@
 package inside
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"fmt"
@@ -119,6 +120,12 @@ func (r Router) Register(db *gorm.DB) error {
 		hook{":first", c.Query().Before("*").Register, leadOutOfCache},
 		hook{":first", c.Row().Before("*").Register, leadOutOfCache},
 		hook{":first", c.Raw().Before("*").Register, leadOutOfCache},
+		hook{":done", c.Create().After("*").Register, dismiss},
+		hook{":done", c.Update().After("*").Register, dismiss},
+		hook{":done", c.Delete().After("*").Register, dismiss},
+		hook{":done", c.Query().After("*").Register, dismiss},
+		hook{":done", c.Row().After("*").Register, dismiss},
+		hook{":done", c.Raw().After("*").Register, dismiss},
 	)
 	if !db.SkipDefaultTransaction {
 		hooks = append(
@@ -162,20 +169,20 @@ func (r Router) route(db *gorm.DB, operation string) {
 		part, handler = find(db)
 	}
 	switch {
-	case part != nil && part.Transaction().Conn == gormconn.Of(db):
+	case part != nil && part.Transaction().Conn == gormconn.Of(db): // by the handler's own tx
 		r.direct(db, operation, part)
-	case db.Error != nil:
-	case part != nil && handler == nil:
+	case db.Error != nil: // GORM sends nothing
+	case part != nil && handler == nil: // by a transaction inside the handler
 		r.stay(db, operation, part)
-	case part != nil:
+	case part != nil: // by the application's handle, from a handler
 		r.lead(db, operation, handler)
-	case handler != nil:
+	case handler != nil: // from a handler, to another database or transaction
 		if !handler.WritesElsewhere && !reads(db, operation) && !merelyStarted(db.Statement.Context) {
 			_ = db.AddError(handler.refuse(db, operation, handler.Elsewhere()))
 		}
 	case Occupied(gormconn.Of(db)) && !reads(db, operation):
 		_ = db.AddError(store.Unsupported("a write on the connection of a handler's transaction, beside that"))
-	case txpool.Orphans():
+	case txpool.Orphans(): // perhaps from a goroutine whose handler was undone
 		r.refuseOrphan(db, operation)
 	}
 }
@@ -211,7 +218,7 @@ func (r Router) direct(db *gorm.DB, operation string, part *txpool.Part) {
 		part = innermost(part)
 	}
 	if db.Error == nil {
-		_ = db.AddError(r.forbids(part, db, operation))
+		_ = db.AddError(cmp.Or(t.Stopped(), r.forbids(part, db, operation)))
 	}
 	text := db.Statement.SQL.String()
 	// What a plugin has wrapped stays on its connection, but for a savepoint: that may undo what others do, who have to
@@ -232,7 +239,7 @@ func after(db *gorm.DB) {
 		return
 	}
 	if t := transactionOf(gormconn.Of(db)); t != nil {
-		t.EndDirect(t.Shared() && (db.Error != nil || !sqltext.IsRead(db.Statement.SQL.String())))
+		t.EndDirect(t.Shared() && (db.Error != nil || !sqltext.IsRead(db.Statement.SQL.String())), db.Error)
 	}
 	if err := db.Error; err != nil { // behind EndDirect: ScopeOf may wait for a handler that waits for this statement
 		if s := ScopeOf(db.Statement.Context); s != nil && s.Server.Passing(err) {
@@ -279,7 +286,9 @@ func (r Router) lead(db *gorm.DB, operation string, handler *Scope) {
 	if _, pool := gormconn.Of(db).(*sql.DB); pool && !gormconn.Bare(db.Statement.ConnPool) {
 		return // a plugin has wrapped the pool, which finds the handler by itself
 	}
-	db.Statement.ConnPool = handler.Part.DB()
+	if !handler.take(db) {
+		r.route(db, operation)
+	}
 }
 
 // leadToSource leads a statement to the pool to which gorm.io/plugin/dbresolver sends the writes of its table. What a

@@ -48,10 +48,10 @@ const (
 
 // Claim gets the time as the statement's last insert id, since MySQL's INSERT returns nothing else.
 func (d Dialect) Claim(ctx context.Context, e store.Executor, table string, c portable.Claim) (at time.Time, err error) {
-	if !c.Probe || c.Joined || len(c.IDs) > 1 { // else the probe is enough: the insert follows it within microseconds
+	if !c.Probe || !c.Alone { // else the probe is enough: the insert follows it within microseconds
 		defer func() {
 			_, failed := e.Exec(context.WithoutCancel(ctx), afterClaim)
-			err = cmp.Or(err, failed)
+			err = cmp.Or(failed, err)
 		}()
 		if _, err := e.Exec(context.WithoutCancel(ctx), beforeClaim); err != nil {
 			return at, err
@@ -96,6 +96,9 @@ func (d Dialect) Problems(table store.Table) (query string, args []any) {
 	}
 	wanted += " END"
 	return `SELECT CAST('the server is too old: want MySQL 8 or MariaDB 10.6' AS BINARY) FROM DUAL WHERE 1 /*!80000 - 1*/ /*M!100600 - 1*/
+UNION ALL SELECT 'its connections need the defaults of autocommit and completion_type' FROM DUAL WHERE NOT @@autocommit OR @@completion_type <> 'NO_CHAIN'
+UNION ALL SELECT 'character_set_connection is not that of the client, which changes ids: set charset in the DSN instead'
+  FROM DUAL WHERE @@character_set_connection <> @@character_set_client
 UNION ALL SELECT CAST(CONCAT('its engine is ', COALESCE(ENGINE, 'none'), ': want InnoDB') AS BINARY)
   FROM information_schema.TABLES` + ours + ` AND NOT ENGINE <=> 'InnoDB'
 UNION ALL SELECT CONCAT('its column ', CAST(COLUMN_NAME AS BINARY), ' is ', COLUMN_TYPE, ': want ', ` + wanted + `)

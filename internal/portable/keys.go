@@ -18,18 +18,16 @@ type Claim struct {
 	IDs       []string
 	Digests   map[string][]byte // by id
 	Retention time.Duration
-	Joined    bool
 
-	// Probe: a read that locks may ask first whether somebody holds a key. Above READ COMMITTED such a read keeps all
-	// claims of the neighbouring keys waiting.
-	Probe bool
+	Probe bool // a read that locks may ask first whether somebody holds a key
+	Alone bool // the transaction has done nothing else, so that nobody waits for it
 }
 
 // Claim implements store.Tx.
 func (t *transaction) Claim(key store.Key, digest []byte) (claimedAt time.Time, won bool, err error) {
 	if t.call.Asks {
 		if err := t.begin(); err != nil {
-			return claimedAt, false, t.judge(err)
+			return claimedAt, false, err
 		}
 	}
 	if t.held || t.call.Asks || t.on.OneWriter() && t.tx == nil { // a duplicate need not wait for the writer
@@ -38,58 +36,47 @@ func (t *transaction) Claim(key store.Key, digest []byte) (claimedAt time.Time, 
 		}
 	}
 	if t.call.Asks {
-		return claimedAt, true, nil
+		return claimedAt, true, t.begin()
 	}
-	claimedAt, err = t.insert(Claim{Source: key.Source, IDs: []string{key.EventID}, Digests: map[string][]byte{key.EventID: digest}})
-	return claimedAt, err == nil && !claimedAt.IsZero(), t.judge(err)
-}
-
-// judge says what an error of a claim or a look-up means for the protocol. A single writer that outlasts the wait is a
-// failure: it may hold another key, so that nobody works on this event.
-func (t *transaction) judge(err error) error {
-	if t.on.Meaning(err) == Held {
-		if t.held = !t.on.OneWriter() || time.Now().Before(t.call.Until); t.held {
-			return nil
-		}
-	} else if !t.joined() && t.on.Passing(err) {
-		return store.StartOver(err)
-	}
-	return err
+	c := Claim{Source: key.Source, IDs: []string{key.EventID}, Digests: map[string][]byte{key.EventID: digest}, Alone: !t.joined()}
+	err = t.try(func() (err error) { claimedAt, err = t.insert(c); return err })
+	return claimedAt, !claimedAt.IsZero(), err
 }
 
 // insert claims all of the keys, or none: then the time is zero.
-func (t *transaction) insert(c Claim) (at time.Time, err error) {
-	if !t.on.OneWriter() { // there the check comes last: a transaction that has read cannot wait for its turn to write
-		if err := t.check(); err != nil {
-			return at, err
-		}
+func (t *transaction) insert(c Claim) (time.Time, error) {
+	if err := t.check(); err != nil {
+		return time.Time{}, err
 	}
 	if err := t.begin(); err != nil {
-		return at, err
+		return time.Time{}, err
 	}
-	c.Retention, c.Joined = t.call.Retention, t.joined()
-	c.Probe = c.Probe || !c.Joined && t.call.Level() <= sql.LevelReadCommitted
-	if at, err = t.on.Claim(t.ctx, t.executor(), t.on.name, c); err != nil && t.on.Meaning(err) != Taken {
-		return at, t.on.explain("claim key", err)
+	c.Retention, c.Probe = t.call.Retention, c.Probe || !t.locksGaps()
+	at, err := t.on.Claim(t.ctx, t.executor(), t.on.name, c)
+	if err != nil && t.on.Meaning(err) != Taken {
+		return time.Time{}, t.on.explain("claim key", err)
 	}
 	if !at.IsZero() {
 		t.claimed = append(t.claimed, c.IDs...)
 	}
-	return at, t.check()
+	return at, nil
 }
 
 // Find implements store.Tx.
 func (t *transaction) Find(key store.Key) (*store.Row, error) {
-	if err := t.check(); err != nil || t.held {
-		return nil, t.judge(err)
-	}
 	var newest string
-	if t.tx != nil {
+	if t.tx != nil && (!t.call.Asks || !t.locksGaps()) { // behind a claim the row is there
 		newest = t.on.Newest("NOWAIT")
 	}
-	found, err := t.on.lookup(t.ctx, t.executor(), key, newest)
+	var found *store.Record
+	err := t.try(func() (err error) {
+		if err = t.check(); err == nil && !t.held {
+			found, err = t.on.lookup(t.ctx, t.executor(), key, newest)
+		}
+		return err
+	})
 	if err != nil || found == nil {
-		return nil, t.judge(err)
+		return nil, err
 	}
 	row := &store.Row{Digest: found.Digest, ClaimedAt: found.ClaimedAt, Complete: found.CompletedAt != nil, Answer: store.Answer{Body: found.Body}}
 	if found.Status != nil {
@@ -101,18 +88,31 @@ func (t *transaction) Find(key store.Key) (*store.Row, error) {
 	return row, nil
 }
 
-// ClaimBatch implements store.Tx.
-func (t *transaction) ClaimBatch(source string, ids []string, digests []byte, won func(id string, claimedAt time.Time)) error {
+// searchTime bounds the search for the keys of a batch that others hold. The rest counts as held.
+const searchTime = 5 * time.Second
+
+// ClaimBatch implements store.Tx. It leaves out the keys that have a row, and finds held ones by halves.
+func (t *transaction) ClaimBatch(source string, ids []string, digests []byte, won func(id string, claimedAt time.Time)) (err error) {
 	c, size := Claim{Source: source, Digests: make(map[string][]byte, len(ids))}, len(digests)/len(ids)
 	for i, id := range ids {
 		c.Digests[id] = digests[i*size:][:size]
 	}
-	for parts := [][]string{slices.Clone(ids)}; len(parts) > 0; {
-		c.IDs, parts = parts[0], parts[1:]
-		at, err := t.insert(c)
-		switch held := t.on.Meaning(err) == Held && !t.on.OneWriter(); {
-		case held && !t.on.Ended(t.ctx, t.executor().Conn): // as it does with innodb_rollback_on_timeout
-			c.Probe = true
+	if err := t.check(); err != nil {
+		return err
+	}
+	began, looks := time.Now(), !t.on.OneWriter() || !t.joined() // see check
+	for parts := [][]string{ids}; len(parts) > 0 && (!c.Probe || time.Since(began) < searchTime); looks = true {
+		if c.IDs, parts = parts[0], parts[1:]; looks {
+			if c.IDs, err = t.withoutRow(source, c.IDs); err != nil {
+				return err
+			}
+		}
+		if len(c.IDs) == 0 {
+			continue
+		}
+		switch at, err := t.insert(c); {
+		case t.on.Meaning(err) == Held && !t.on.OneWriter() && !t.on.Ended(t.ctx, t.executor().Conn): // by innodb_rollback_on_timeout
+			c.Probe = true // each further half would wait
 		case err != nil:
 			return err
 		case !at.IsZero():
@@ -121,30 +121,17 @@ func (t *transaction) ClaimBatch(source string, ids []string, digests []byte, wo
 			}
 			continue
 		}
-		rest, err := t.divide(source, c.IDs)
-		if err != nil {
-			return err
+		if half := len(c.IDs) / 2; half > 0 {
+			parts = append(parts, c.IDs[:half], c.IDs[half:])
 		}
-		parts = append(rest, parts...)
 	}
 	return nil
 }
 
-// divide says what to claim where not all ids were free: those that have no row. If none has one, somebody holds a key,
-// which is found by halves.
-func (t *transaction) divide(source string, ids []string) ([][]string, error) {
-	all, stored := len(ids), map[string]bool{}
-	if all == 1 {
-		return nil, nil
-	}
+func (t *transaction) withoutRow(source string, ids []string) ([]string, error) {
+	stored := map[string]bool{}
 	err := t.findAll(source, ids, "", func(id string, _ store.Row) { stored[id] = true })
-	switch ids = slices.DeleteFunc(ids, func(id string) bool { return stored[id] }); len(ids) {
-	case 0:
-		return nil, err
-	case all:
-		return [][]string{ids[:all/2], ids[all/2:]}, err
-	}
-	return [][]string{ids}, err
+	return slices.DeleteFunc(slices.Clone(ids), func(id string) bool { return stored[id] }), err
 }
 
 // FindBatch implements store.Tx.

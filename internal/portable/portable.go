@@ -159,7 +159,8 @@ func (d *Database) explain(doing string, err error) error {
 	case meaning == ReadOnly:
 		return fmt.Errorf("idempotency: %s: %w; connect to the primary, for writing", doing, err)
 	case meaning == Held && d.OneWriter():
-		return fmt.Errorf("idempotency: %s: %w; the database has one writer at a time: keep transactions short, or raise busy_timeout", doing, err)
+		return fmt.Errorf("idempotency: %s: %w; the database has one writer at a time: "+
+			"keep transactions short, raise busy_timeout, and begin your own with _txlock=immediate", doing, err)
 	}
 	return fmt.Errorf("idempotency: %s: %w", doing, err)
 }

@@ -36,6 +36,11 @@ func (d *Database) Part(c store.Call) store.Store { return d.Own(c) }
 
 func (t *transaction) joined() bool { return t.call.Open != nil }
 
+// locksGaps reports whether a locking read of a key that is not there may keep the claims of its neighbours waiting.
+func (t *transaction) locksGaps() bool {
+	return t.call.Level == sql.LevelDefault || t.call.Level > sql.LevelReadCommitted
+}
+
 // Begin implements store.Store. A standalone call begins with its claim: a look-up before that needs no transaction.
 func (t *transaction) Begin(ctx context.Context) (store.Tx, error) {
 	*t = transaction{on: t.on, call: t.call}
@@ -56,7 +61,7 @@ func (t *transaction) Begin(ctx context.Context) (store.Tx, error) {
 
 func (t *transaction) begin() (err error) {
 	if t.tx == nil {
-		t.tx, err = t.on.Begin(t.ctx, t.call.Conn, &sql.TxOptions{Isolation: t.call.Level()})
+		t.tx, err = t.on.Begin(t.ctx, t.call.Conn, &sql.TxOptions{Isolation: t.call.Level})
 	}
 	return err
 }
@@ -77,11 +82,37 @@ func (t *transaction) check() error {
 	if _, right := t.on.checked.Load(t.call.Pool); right {
 		return nil
 	}
+	if t.on.OneWriter() && t.tx != nil && !t.call.Asks { // a transaction that has read cannot wait for its turn to write
+		if _, err := t.executor().Exec(t.ctx, "DELETE FROM "+t.on.name+" WHERE FALSE"); err != nil {
+			return t.on.explain("claim key", err)
+		}
+	}
 	err := t.on.CheckSchema(t.ctx, t.executor())
 	if err == nil {
 		t.on.checked.Store(t.call.Pool, true)
 	}
 	return err
+}
+
+// try makes a claim or a look-up, and says what its error means for the protocol. A single writer may hold another key,
+// so that this event is not in flight: the call waits here, and fails at the end of its wait.
+func (t *transaction) try(step func() error) error {
+	for {
+		err := step()
+		switch held := t.on.Meaning(err) == Held; {
+		case held && !t.on.OneWriter():
+			t.held = true
+			return nil
+		case !held && !t.joined() && t.on.Passing(err):
+			return store.StartOver(err)
+		case !held || t.joined() || time.Now().After(t.call.Until):
+			return err
+		case t.tx != nil:
+			_ = gormconn.Rollback(t.tx)
+			t.tx = nil
+		}
+		time.Sleep(10 * time.Millisecond)
+	}
 }
 
 // Connection implements store.Tx.

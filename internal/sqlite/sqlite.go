@@ -25,17 +25,45 @@ type Dialect struct{}
 
 // Begin takes any isolation level, since all transactions are serializable. It rolls back by itself when ctx ends:
 // database/sql would close the connection too, and a database in memory with it.
-func (Dialect) Begin(ctx context.Context, pool gorm.ConnPool, options *sql.TxOptions) (gorm.ConnPool, error) {
-	if err := ctx.Err(); err != nil {
-		return nil, fmt.Errorf("idempotency: begin: %w", err)
+func (Dialect) Begin(ctx context.Context, pool gorm.ConnPool, options *sql.TxOptions) (_ gorm.ConnPool, err error) {
+	t := &transaction{}
+	if db, ok := gormconn.Unwrap(pool).(*sql.DB); ok {
+		if t.conn, err = db.Conn(ctx); err != nil {
+			return nil, fmt.Errorf("idempotency: begin: %w", err)
+		}
+		pool = t.conn
 	}
-	waiting, giveUp := context.WithCancel(context.WithoutCancel(ctx))
-	defer context.AfterFunc(ctx, giveUp)()
-	tx, err := gormconn.BeginTx(waiting, pool, &sql.TxOptions{ReadOnly: options.ReadOnly})
-	if err == nil {
-		context.AfterFunc(ctx, func() { _ = gormconn.Rollback(tx) })
+	tx, err := gormconn.BeginTx(context.WithoutCancel(ctx), pool, &sql.TxOptions{ReadOnly: options.ReadOnly})
+	if err != nil {
+		t.giveBack()
+		return nil, err
 	}
-	return tx, err
+	t.begun = gormconn.Unwrap(tx).(begun)
+	context.AfterFunc(ctx, func() { _ = t.Rollback() })
+	return t, nil
+}
+
+type begun interface {
+	gorm.ConnPool
+	gorm.TxCommitter
+}
+
+// transaction gives its connection back at its end, which always is a rollback: see Commit.
+type transaction struct {
+	begun
+
+	conn *sql.Conn // nil: it is the caller's
+}
+
+func (t *transaction) Rollback() error {
+	defer t.giveBack()
+	return t.begun.Rollback()
+}
+
+func (t *transaction) giveBack() {
+	if t.conn != nil {
+		_ = t.conn.Close()
+	}
 }
 
 // Commit sends COMMIT itself. One that fails may leave the transaction open, and database/sql would give the connection
@@ -78,7 +106,8 @@ func (Dialect) Problems(table store.Table) (query string, args []any) {
 	return `SELECT 'it needs the primary key (source, event_id), of type TEXT without a collation, and no other unique index' FROM (
   SELECT group_concat(upper(x.name || ' ' || c.type || ' ' || x.coll)) AS found
   FROM pragma_index_list(?) l, pragma_index_xinfo(l.name) x JOIN pragma_table_info(?) c ON c.name = x.name WHERE l."unique" AND x.key
-) WHERE found IS NOT 'SOURCE TEXT BINARY,EVENT_ID TEXT BINARY'`, []any{table.Name, table.Name}
+) WHERE found IS NOT 'SOURCE TEXT BINARY,EVENT_ID TEXT BINARY'
+UNION ALL SELECT 'with journal_mode OFF nothing can be undone: take WAL' FROM pragma_journal_mode WHERE journal_mode = 'off'`, []any{table.Name, table.Name}
 }
 
 func (Dialect) Types() map[string]string {
@@ -95,6 +124,9 @@ func (Dialect) OneConnection(dialector gorm.Dialector) bool {
 		return false
 	}
 	dsn := settings.FieldByName("DSN").String()
+	if conn := settings.FieldByName("Conn"); dsn == "" { // a temporary database, unless the application has opened the pool
+		return conn.IsValid() && conn.IsZero()
+	}
 	return (strings.Contains(dsn, ":memory:") || strings.Contains(dsn, "mode=memory")) &&
 		(!strings.HasPrefix(dsn, "file:") || !strings.Contains(dsn, "cache=shared"))
 }

@@ -14,7 +14,7 @@ func MayCommit(query string) (keyword string, ok bool) {
 		case first.is("ROLLBACK") && l.rollsBackTo():
 		case first.is("CREATE", "DROP") && l.next().is("TEMPORARY"):
 		case first.is("LOAD") && l.next().is("DATA"):
-		case first.is("SET") && l.find("AUTOCOMMIT", "`AUTOCOMMIT`", "PASSWORD", "ROLE", "STATEMENT").ends():
+		case first.is("SET") && !l.next().is("AUTOCOMMIT", "PASSWORD", "DEFAULT", "STATEMENT") && !l.last.ends() && l.find("AUTOCOMMIT").ends():
 		default:
 			return strings.ToUpper(first.text[:min(len(first.text), 20)]), true
 		}

@@ -64,8 +64,9 @@ type Call struct {
 	Retention time.Duration // of the key
 	Asks      bool          // for the answer, and must not claim the key
 
-	Pool gorm.ConnPool // that the handle was opened with
-	Conn gorm.ConnPool // the pool, or the transaction that the call has joined
+	Pool  gorm.ConnPool      // that the handle was opened with
+	Conn  gorm.ConnPool      // the pool, or the transaction that the call has joined
+	Level sql.IsolationLevel // LevelDefault: unknown, as that of a caller's transaction is
 
 	// Of a standalone call.
 	Options   *sql.TxOptions // nil: read committed
@@ -75,14 +76,6 @@ type Call struct {
 
 	// Of a joined one: it begins the part of the transaction that is the call's.
 	Open func() (*sql.Tx, error)
-}
-
-// Level is the isolation level of a standalone call.
-func (c *Call) Level() sql.IsolationLevel {
-	if c.Options == nil || c.Options.Isolation == sql.LevelDefault {
-		return sql.LevelReadCommitted
-	}
-	return c.Options.Isolation
 }
 
 // MaxBatch is how many keys a batch claims in one transaction. On PostgreSQL each takes two locks, and by its default

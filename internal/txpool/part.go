@@ -38,6 +38,9 @@ type Part struct {
 	db    *sql.DB // whose connections are this part
 	tx    *sql.Tx // the part as a transaction, whose statements are accounted for
 	steps []step
+
+	admitted int  // statements on their way to db
+	closed   bool // no more are admitted
 }
 
 // Transaction is the transaction that p is in.
@@ -66,6 +69,36 @@ func (p *Part) isWhole() bool { return p == &p.t.root && !p.t.savepoints.owns(p)
 func (p *Part) DB() *sql.DB {
 	p.t.mu.Lock()
 	defer p.t.mu.Unlock()
+	return p.pool()
+}
+
+// Admit is DB for one statement, which End waits for until Done is called. It is nil if it comes too late for that.
+func (p *Part) Admit() *sql.DB {
+	p.t.mu.Lock()
+	defer p.t.mu.Unlock()
+	if p.closed {
+		return nil
+	}
+	p.admitted++
+	return p.pool()
+}
+
+// Done ends what Admit has begun.
+func (p *Part) Done() {
+	p.t.mu.Lock()
+	defer p.t.mu.Unlock()
+	p.admitted--
+}
+
+// closeIf admits no more statements if a condition holds, and reports that.
+func (p *Part) closeIf(holds func() bool) bool {
+	p.t.mu.Lock()
+	defer p.t.mu.Unlock()
+	p.closed = holds()
+	return p.closed
+}
+
+func (p *Part) pool() *sql.DB {
 	if p.t.turn == nil {
 		p.t.turn = make(chan struct{}, 1)
 	}
@@ -104,20 +137,23 @@ func (p *Part) Begin(owner any, apart bool) (*Part, *sql.Tx, error) {
 // errOpen: what is neither committed nor rolled back was perhaps meant to be kept.
 var errOpen = errors.New("idempotency: a transaction that was begun with the handler's context is still open: commit it, or roll it back, before the handler returns")
 
-// End is called when the handler has returned, and says why its work must not be kept. The transactions of other
-// goroutines may end first. One whose own context has ended is rolled back, as anywhere.
+// End is called when the handler has returned, and says why its work must not be kept. The statements and
+// transactions of other goroutines may end first. One whose own context has ended is rolled back, as anywhere.
 func (p *Part) End() error {
+	if p.closeIf(func() bool { return !p.t.Shared() }) {
+		return nil // nobody but the handler's own handle has used the transaction
+	}
 	t, here := p.t, Here()
 	for began := time.Now(); ; time.Sleep(moment / 10) {
 		if err := t.take(context.Background()); err != nil {
 			return err
 		}
 		open := slices.IndexFunc(t.open, func(inner *Part) bool { return inner != p && inner.Within(p) })
-		if open < 0 {
+		if open < 0 && p.closeIf(func() bool { return p.admitted == 0 || time.Since(began) > time.Second }) { // busy goroutines never pause
 			break
 		}
-		if inner := t.open[open]; here.entered(inner) || time.Since(began) > patience {
-			inner.rollback()
+		if open >= 0 && (here.entered(t.open[open]) || time.Since(began) > patience) {
+			t.open[open].rollback()
 			t.give()
 			return errOpen
 		}
@@ -138,7 +174,7 @@ func (p *Part) End() error {
 func (p *Part) Close() {
 	p.t.mu.Lock()
 	db, tx := p.db, p.tx
-	p.db, p.tx = nil, nil
+	p.db, p.tx, p.closed = nil, nil, true
 	p.t.mu.Unlock()
 	if tx != nil {
 		_ = tx.Rollback()
