@@ -163,18 +163,27 @@ func (b *batch) deliver(keys []batchKey) (again []batchKey) {
 	if err != nil {
 		b.fail(err, p.open...)
 	}
+	for _, key := range p.changed {
+		p.record(key, delivery.Mismatch, ErrDigestMismatch)
+	}
 	switch half := len(p.open) / 2; {
 	case err == nil || errors.Is(err, ErrOutcomeUnknown):
 	case !p.own && Transient(err):
 		return append(p.held, p.open...)
 	case half > 0 && p.divisible:
 		return slices.Concat(p.held, b.deliver(p.open[:half]), b.deliver(p.open[half:]))
-	case half == 0 && p.divisible && b.recorded < failureTime: // in all, however many fail
-		began := time.Now()
-		p.call.recordFailure(err)
-		b.recorded += time.Since(began)
+	case p.divisible:
+		p.record(p.open[0], delivery.Failed, err)
 	}
 	return p.held
+}
+
+// record lists an event with those that failed, as long as that has not taken much time in all.
+func (p *part) record(key batchKey, outcome delivery.Outcome, err error) {
+	if began := time.Now(); p.recorded < failureTime {
+		p.call.recordFailure(p.key(key), outcome, err)
+		p.recorded += time.Since(began)
+	}
 }
 
 // part are events that share a transaction.
@@ -184,6 +193,7 @@ type part struct {
 	call      *call
 	open      []batchKey // without a result: in the end those that an error is about
 	held      []batchKey // by others
+	changed   []batchKey // that came with another payload
 	divisible bool       // the error may be about some of the events alone
 	own       bool       // it is the handler's, for another reason than the database
 }
@@ -304,6 +314,7 @@ func (p *part) judge(key batchKey, row store.Row) {
 			result = BatchResult{Err: fmt.Errorf("%w: %v", ErrInFlight, p.key(key))}
 		case !p.call.Matches(row.Digest):
 			result = BatchResult{Err: mismatch(p.key(key), row)}
+			p.changed = append(p.changed, key)
 		}
 		p.results[i] = result
 	}

@@ -84,7 +84,7 @@ func (c *call) run() (result *Result, err error) {
 	observed := errAbandoned
 	defer func() {
 		c.observe(observed)
-		c.recordFailure(observed)
+		c.recordFailure(c.Key, c.Outcome, observed)
 		c.body, c.handler = nil, nil // whoever keeps the handler's context keeps the call, of which it is a part
 	}()
 

@@ -189,10 +189,16 @@ func TransientError(ctx context.Context, err error) error {
 	if slices.ContainsFunc(servers, func(s txpool.Server) bool { return s.Refused(err) && s.Passing(err) }) {
 		return err
 	}
-	if s := inside.ScopeOf(ctx); s != nil {
-		return s.Passing()
+	s := inside.ScopeOf(ctx)
+	if s == nil {
+		return nil
 	}
-	return nil
+	// GORM does not see the errors of a single row, of Tx and of joined calls. So if some connection was lost, one more
+	// statement finds out whether it is the transaction's.
+	if s.Passing() == nil && s.Tx != nil && Transient(err) {
+		s.Tx.Exec("SELECT 1")
+	}
+	return s.Passing()
 }
 
 // quietError hides a cause whose text may quote an answer: errors.As still finds it, and logs do not show it.

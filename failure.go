@@ -39,10 +39,10 @@ type failures struct {
 
 // recordFailure writes that a standalone delivery has failed with err. What becomes of a joined one is up to the
 // caller's transaction, and what becomes of one that is in flight to the delivery that holds the key.
-func (c *call) recordFailure(err error) {
+func (c *call) recordFailure(key store.Key, outcome delivery.Outcome, err error) {
 	misplaced := c.Store == nil && c.ctx.Err() == nil
 	list, kept := c.on.(failureList)
-	if !kept || err == nil || errors.Is(err, ErrSkip) || c.asks || c.joined() || misplaced || c.Outcome == delivery.InFlight {
+	if !kept || err == nil || errors.Is(err, ErrSkip) || c.asks || c.joined() || misplaced || outcome == delivery.InFlight {
 		return
 	}
 	f := &c.plugin.failures
@@ -53,10 +53,10 @@ func (c *call) recordFailure(err error) {
 	ctx, cancel := context.WithTimeout(WithoutScope(context.WithoutCancel(c.ctx)), failureTime)
 	defer cancel()
 	conn, age := gormconn.Of(c.db), time.Since(c.Began) // nobody else had the key then
-	if c.Outcome == delivery.Mismatch {
+	if outcome == delivery.Mismatch {
 		age = 0
 	}
-	failed := list.WriteFailure(ctx, conn, c.Key, reasonOf(list, err), age)
+	failed := list.WriteFailure(ctx, conn, key, reasonOf(list, err), age)
 	if failed == nil && f.written.Add(1)%failureTrim == 0 {
 		failed = list.TrimFailures(ctx, conn)
 	}

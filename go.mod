@@ -12,7 +12,7 @@ require (
 	github.com/standard-webhooks/standard-webhooks/libraries v1.3.0
 	golang.org/x/term v0.33.0
 	golang.org/x/text v0.29.0
-	gorm.io/driver/mysql v1.3.2
+	gorm.io/driver/mysql v1.5.7
 	gorm.io/driver/postgres v1.5.11
 	gorm.io/gorm v1.26.1
 )

@@ -115,8 +115,8 @@ func (tr *trial) first(event int) (answer string, done effect) {
 	answer = tr.mustDeliver(event, "delivered for the first time")
 	done = tr.effect()
 	if len(done.keys()) == 0 {
-		tr.t.Fatalf("gormtest: event %d was answered, and claimed no key: call idempotency.Do, return its error, take source and id from the event, "+
-			"and use a database where the event is new; the answer was %s%s", event, shorten(answer), tr.describe(done))
+		tr.t.Fatalf("gormtest: event %d was answered, and claimed no key: give each tool a new database, call idempotency.Do, return its error, "+
+			"and take source and id from the event; the answer was %s%s", event, shorten(answer), tr.describe(done))
 	}
 	if !slices.ContainsFunc(tr.Statements(), tr.claims) {
 		tr.t.Fatalf("gormtest: event %d went past the handle that the Deliver was given: build the code under test on that handle", event)

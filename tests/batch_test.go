@@ -405,3 +405,18 @@ func TestBatchThatIsTriedAgain(t *testing.T) {
 		}
 	}
 }
+
+// The trigger stands in for a server without locks, which all other tests would meet too.
+func TestBatchGoesWithoutLocksWhereThereAreNone(t *testing.T) {
+	t.Parallel()
+	log := &journal{}
+	db := open(t, setup{gorm: gorm.Config{Logger: log}})
+	mustExec(t, db, `CREATE FUNCTION no_locks() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+		IF EXISTS (SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'advisory') THEN RAISE out_of_memory; END IF; RETURN NULL; END $$;
+		CREATE TRIGGER no_locks AFTER INSERT ON idempotency_keys EXECUTE FUNCTION no_locks()`)
+	_, err := idempotency.DoBatch(db, "s", []idempotency.Event{{ID: "a"}, {ID: "b"}}, func(*gorm.DB, []idempotency.Event) error { return nil },
+		idempotency.WithWait(20*time.Second))
+	if said := log.of("warn"); err != nil || len(said) != 1 {
+		t.Errorf("got %v, and the warnings %q", err, said)
+	}
+}

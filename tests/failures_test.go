@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -160,5 +161,23 @@ func TestFailuresAreSwept(t *testing.T) {
 	requireError(t, db.Raw(`SELECT event_id FROM idempotency_keys_failures ORDER BY last_at OFFSET 99997`).Scan(&left).Error, nil)
 	if fmt.Sprint(left) != "[e1 new]" {
 		t.Errorf("left are %s", left)
+	}
+}
+
+func TestEventsOfABatchAreListedByTheirOwnIDs(t *testing.T) {
+	t.Parallel()
+	db := open(t, setup{})
+	for _, body := range []string{"first", "second"} {
+		events := []idempotency.Event{{ID: "a"}, {ID: "bad"}, {ID: "changed", Body: []byte(body)}}
+		_, _ = idempotency.DoBatch(db, "s", events, func(_ *gorm.DB, fresh []idempotency.Event) error {
+			if strings.Contains(fmt.Sprint(fresh), "bad") {
+				return declined{}
+			}
+			return nil
+		})
+	}
+	if got := failed(t, db); len(got) != 2 || !slices.Contains(got, "s bad 2: the card was declined") ||
+		!slices.Contains(got, "s changed 1: event id reused with another payload") {
+		t.Errorf("listed: %q", got)
 	}
 }

@@ -77,7 +77,7 @@ func (d delivery) insist(ctx context.Context, db *gorm.DB) run {
 				begin()
 				ran = true
 				err := handle(tx)
-				if err != nil && !byDatabase(tx, err) {
+				if idempotency.TransientError(tx.Statement.Context, err) == nil {
 					own = err
 				}
 				return err
@@ -96,12 +96,4 @@ func (d delivery) insist(ctx context.Context, db *gorm.DB) run {
 			}
 		}
 	}
-}
-
-// byDatabase reports whether a handler has failed with err because of the database, for a reason that passes. GORM
-// does not see the errors of a single row, of idempotency.Tx and of joined calls. So if some connection was lost, one
-// more statement finds out whether it is the transaction's.
-func byDatabase(tx *gorm.DB, err error) bool {
-	return idempotency.TransientError(tx.Statement.Context, err) != nil ||
-		idempotency.Transient(err) && idempotency.Transient(tx.Exec("SELECT 1").Error)
 }

@@ -60,12 +60,16 @@ far back that was is said at the end. With --since it goes on to that time.`,
 			} else {
 				printTable(out, columnsOf(stdout), keys)
 			}
+			failures, _ := a.findFailures(db, search) // for a hint alone
+			if len(failures) > 0 {
+				fmt.Fprintln(messages, "Such events have failed: --failed lists them.")
+			}
 			switch {
 			case len(keys) == search.Limit:
 				fmt.Fprintf(messages, "There may be more: --limit says how many are listed.\n")
 			case !back.IsZero():
 				fmt.Fprintf(messages, "These are the events since %s. For older ones say --since, such as --since 30d.\n", back.Format(time.RFC3339))
-			case len(keys) == 0:
+			case len(keys) == 0 && len(failures) == 0:
 				fmt.Fprintln(messages, "There is no such event.")
 			}
 			return err
@@ -101,13 +105,17 @@ func (a *application) list(db *gorm.DB, search postgres.Search) (keys []postgres
 	}
 }
 
-// listFailures lists what [idempotency.Do] has written of deliveries that failed.
-func (a *application) listFailures(command *cobra.Command, db *gorm.DB, columns int, search postgres.Search) error {
-	var failures []postgres.Failure
-	err := postgres.ReadOnly(db.Statement.Context, db, func(q store.Querier) (err error) {
+func (a *application) findFailures(db *gorm.DB, search postgres.Search) (failures []postgres.Failure, err error) {
+	err = postgres.ReadOnly(db.Statement.Context, db, func(q store.Querier) (err error) {
 		failures, err = postgres.ListFailures(db.Statement.Context, q, a.table, search)
 		return err
 	})
+	return failures, err
+}
+
+// listFailures lists what [idempotency.Do] has written of deliveries that failed.
+func (a *application) listFailures(command *cobra.Command, db *gorm.DB, columns int, search postgres.Search) error {
+	failures, err := a.findFailures(db, search)
 	if err != nil {
 		return err
 	}

@@ -60,6 +60,8 @@ func TestListOfEventsThatFailed(t *testing.T) {
 		{"", "list --failed --source github --json", 0, `"event_id": "a-1",|"times": 3,|"first_at": "2026-01-02T03:04:05Z",|"last_at": "2026-01-03T03:04:05Z",|"reason": "no such customer"`},
 		{"", "list --failed --source github --since 1h", 0, "No such event has failed"},
 		{"", "show github a-1", 1, `event "a-1" of source "github" has not taken effect: it failed 3 times since 2026-01-02 03:04:05Z, the last time at 2026-01-03 03:04:05Z: no such customer`},
+		{"", "list a-", 0, "--failed lists them"},
+		{"", "show Shop evt_1", 1, `these sources have one: ["shop"]`},
 		{"", "show a-1", 1, "has not taken effect"},
 		{"", "show a-1 --json", 0, `"claimed_at": null|"times": 3`},
 		{"", "show shop evt_1 --json", 0, `"failure": null`},

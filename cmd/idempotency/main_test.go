@@ -101,6 +101,8 @@ func TestSweepWithoutRetention(t *testing.T) {
 		{"", "sweep --retention 30d --source adyen=60d", 0, "10 keys deleted"},
 
 		{"", "retain --source adyen --retention 1m", 1, "m stands for minutes"},
+		{"", "retain --source adyn --retention 90d", 1, "has no keys"},
+		{"", "sweep --source adyen", 1, "such as adyen=30d"},
 		{"", "retain --source adyen --retention 59d", 1, "were claimed for 60 days"},
 		{"", "retain --source adyen --retention 59d --yes", 0, `10 keys of "adyen" changed`},
 		{"", "retain --source adyen --retention 59d", 0, `0 keys of "adyen" changed`},

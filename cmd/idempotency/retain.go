@@ -43,6 +43,9 @@ and may be interrupted and repeated.`,
 				if err != nil {
 					return fmt.Errorf("%s keys changed, and then: %w", humanize.Comma(all), err)
 				}
+				if last == "" && id == "" {
+					return fmt.Errorf("the source %q has no keys: idempotency stats names those that have", source)
+				}
 				all += changed
 				last = id
 				more = id != "" && wait(ctx, 100*time.Millisecond) // for deliveries and VACUUM to get ahead

@@ -34,7 +34,10 @@ func (a *application) addRetention(command *cobra.Command) {
 	a.addAge(command, "Config.Retention: an `AGE` such as 30d or 48h")
 	a.config.Sources = make(map[string]idempotency.SourceConfig)
 	command.Flags().Func("source", "one of Config.Sources: `NAME=AGE[/HORIZON]` (repeatable)", func(text string) (err error) {
-		name, ages, _ := strings.Cut(text, "=")
+		name, ages, given := strings.Cut(text, "=")
+		if !given {
+			return fmt.Errorf("want its retention too, such as %s=30d", name)
+		}
 		age, horizon, redelivers := strings.Cut(ages, "/")
 		var source idempotency.SourceConfig
 		if source.Retention, err = parseAge(age); err == nil && redelivers {

@@ -225,6 +225,9 @@ func (a *application) find(db *gorm.DB, source, id string) (*idempotency.Idempot
 	case known.Failure != nil:
 		return nil, &noKeyError{known, "has not taken effect: it failed " + known.Failure.String()}
 	}
+	if others, _ := a.on.claimed(db, id); len(others) > 0 { // for a hint alone
+		return nil, fmt.Errorf("there is no key of event %q of source %q in %s, but these sources have one: %q", id, source, a.table, others)
+	}
 	return nil, fmt.Errorf("there is no key of event %q of source %q in %s: it was never claimed, or it was deleted since", id, source, a.table)
 }
 
@@ -239,12 +242,8 @@ func (a *application) failureOf(db *gorm.DB, source, id string) (*failure, error
 
 // failures are of one event, or of one in each source. There are none in a database of an earlier version, nor for a
 // role that may not read them.
-func (a onPostgres) failures(db *gorm.DB, source, id string) (failures []postgres.Failure, err error) {
-	ctx := db.Statement.Context
-	err = postgres.ReadOnly(ctx, db, func(q store.Querier) error {
-		failures, err = postgres.ListFailures(ctx, q, a.table, postgres.Search{Source: source, ID: id, Whole: true, Limit: 100})
-		return err
-	})
+func (a onPostgres) failures(db *gorm.DB, source, id string) ([]postgres.Failure, error) {
+	failures, err := a.findFailures(db, postgres.Search{Source: source, ID: id, Whole: true, Limit: 100})
 	if (postgres.Server{}).OutOfReach(err) {
 		return nil, nil
 	}

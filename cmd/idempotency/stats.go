@@ -43,7 +43,10 @@ are estimates, and a source with few keys may be missing.`,
 			if s.Keys == 0 {
 				return nil
 			}
-			fmt.Fprintf(out, "A key takes %s%d B.\n\n", about, s.Bytes/s.Keys)
+			if s.Keys >= 1000 { // with fewer, most of the size is empty pages
+				fmt.Fprintf(out, "A key takes %s%d B.\n", about, s.Bytes/s.Keys)
+			}
+			fmt.Fprintln(out)
 			columns := tabwriter.NewWriter(out, 0, 0, 2, ' ', tabwriter.AlignRight)
 			fmt.Fprintln(columns, "keys\tlast 24 h\toldest\tnewest\t  source")
 			for _, of := range s.Sources {

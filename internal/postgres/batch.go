@@ -12,14 +12,15 @@ import (
 // ClaimBatch implements store.Tx.
 func (k *Keys) ClaimBatch(source string, ids []string, digests []byte, won func(id string, claimedAt time.Time)) error {
 	var numbers []byte // none where the transaction has taken its share of the server's locks
+	locks := !k.unlocked && time.Now().Unix() > k.Locks.scarce.Load()
 	for _, id := range ids {
-		if !k.unlocked {
+		if locks {
 			numbers = append(strconv.AppendInt(numbers, LockNumber(source, id), 10), ' ')
 		}
 	}
 	k.batch = len(ids)
 	statements, sourceText, idsText := k.Table.For(source, strings.Join(ids, "\n"))
-	return startOver(k.Query(k.ctx, "claim keys", func(rows *sql.Rows) error {
+	err := k.Query(k.ctx, "claim keys", func(rows *sql.Rows) error {
 		var claimedAt Time
 		var id Bytes
 		if err := rows.Scan(&claimedAt, &id); err != nil {
@@ -27,7 +28,12 @@ func (k *Keys) ClaimBatch(source string, ids []string, digests []byte, won func(
 		}
 		won(string(id), time.Time(claimedAt))
 		return nil
-	}, statements.ClaimBatch, sourceText, idsText, digests, k.Retention.Microseconds(), len(digests)/len(ids), strings.TrimSuffix(string(numbers), " ")))
+	}, statements.ClaimBatch, sourceText, idsText, digests, k.Retention.Microseconds(), len(digests)/len(ids), strings.TrimSuffix(string(numbers), " "))
+	if locks && State(err) == "53200" { // out_of_memory
+		k.Locks.scarce.Store(time.Now().Add(time.Minute).Unix())
+		k.Logger.Warn(k.ctx, "idempotency: the server has no locks left, so batches claim without for a minute: raise max_locks_per_transaction")
+	}
+	return startOver(err)
 }
 
 // FindBatch implements store.Tx.

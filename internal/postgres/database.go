@@ -37,11 +37,11 @@ func (d *Database) Own(c store.Call) store.Store {
 
 // Part begins a part of a transaction that other code has begun.
 func (d *Database) Part(c store.Call) store.Store {
-	return &Joined{Keys: d.keys(c), Around: c.Conn, Open: c.Open, Locks: &d.locks}
+	return &Joined{Keys: d.keys(c), Around: c.Conn, Open: c.Open}
 }
 
 func (d *Database) keys(c store.Call) Keys {
-	return Keys{Executor: Executor{store.Executor{Logger: c.Logger}}, Table: &d.sql, Asks: c.Asks, Retention: c.Retention}
+	return Keys{Executor: Executor{store.Executor{Logger: c.Logger}}, Table: &d.sql, Locks: &d.locks, Asks: c.Asks, Retention: c.Retention}
 }
 
 // Begin begins a transaction for the library's own statements.

@@ -16,7 +16,6 @@ type Joined struct {
 
 	Around any                     // the transaction
 	Open   func() (*sql.Tx, error) // begins the part
-	Locks  *Locks
 
 	tx    *sql.Tx
 	ended bool

@@ -25,7 +25,8 @@ import (
 type Keys struct {
 	Executor
 
-	Table       *Statements   // on the configured table
+	Table       *Statements // on the configured table
+	Locks       *Locks
 	Asks        bool          // for the answer: a claim inserts nothing
 	Retention   time.Duration // of the claimed key
 	HandlerConn gorm.ConnPool // what the handler's statements run on: the transaction, in GORM's statement cache if the pool has one

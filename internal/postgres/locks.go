@@ -7,6 +7,7 @@ import (
 	"runtime"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"weak"
 )
 
@@ -50,6 +51,8 @@ const maxLocked = 1000
 // Locks counts the keys that are locked by transactions that other code began, and whose end nobody tells us: it holds
 // them weakly.
 type Locks struct {
+	scarce atomic.Int64 // the Unix time until which batches take none, because the server has had no more
+
 	mu    sync.Mutex
 	taken map[weak.Pointer[sql.Tx]]int
 }
