@@ -31,12 +31,13 @@ import (
 // the connection broke: then your transaction is rolled back too.
 //
 // Result is nil exactly when the error is not. Errors, all of which leave nothing written:
-//   - [InvalidKeyError], [ConfigError] for an option, [ErrUnsupported] for a handle or fc that is nil, a handle in dry-run mode,
-//     or WithTxOptions in a joined call; [ErrNotRegistered]; the error that db already carries. No SQL has run.
+//   - [InvalidKeyError], [ConfigError] for an option, [ErrUnsupported] for a handle or fc that is nil, a handle in
+//     dry-run mode, or WithTxOptions in a joined call; [ErrNotRegistered]; the error that db already carries. No SQL
+//     has run.
 //   - [ErrInFlight] when another delivery holds the key for longer than the wait.
 //   - [DigestMismatchError] when the payload differs from the one that claimed the key.
-//   - [RefusedError] when a statement of fc was refused, whatever fc returned, and for a call inside another database's handler;
-//     [ErrReentrant] when the handler around the call holds this very key.
+//   - [RefusedError] when a statement of fc was refused, whatever fc returned, and for a call inside another database's
+//     handler; [ErrReentrant] when the handler around the call holds this very key.
 //   - [ErrSchema] when the table is missing or different.
 //   - [ErrOutcomeUnknown] when nobody knows whether the commit took place. This one may have taken effect.
 //   - the context's error, fc's, and the database's.

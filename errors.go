@@ -182,9 +182,10 @@ func Transient(err error) bool {
 	return errors.Is(err, ErrOutcomeUnknown) || slices.ContainsFunc(servers, func(s txpool.Server) bool { return s.Passing(err) })
 }
 
-// TransientError is why the handler that ctx belongs to has failed with err, if the database has caused that by something
-// that passes, and else nil. It knows the errors of the handler's statements, whatever the handler has made of them. A
-// connection to another service that was lost is none of them: what that service did must not be done again at once.
+// TransientError is why the handler that ctx belongs to has failed with err, if the database has caused that by
+// something that passes, and else nil. It knows the errors of the handler's statements, whatever the handler has made
+// of them. A connection to another service that was lost is none of them: what that service did must not be done again
+// at once.
 func TransientError(ctx context.Context, err error) error {
 	if slices.ContainsFunc(servers, func(s txpool.Server) bool { return s.Refused(err) && s.Passing(err) }) {
 		return err

@@ -18,8 +18,8 @@ type Order struct {
 	Total int    `json:"total"`
 }
 
-// openDB gives the examples what an application has: a handle with the plugin, the table of keys, and tables of its own.
-// The function returned closes it.
+// openDB gives the examples what an application has: a handle with the plugin, the table of keys, and tables of its
+// own. The function returned closes it.
 func openDB() (db *gorm.DB, done func()) { return openDBWith(idempotency.Config{}) }
 
 func openDBWith(config idempotency.Config) (db *gorm.DB, done func()) {

@@ -335,8 +335,8 @@ func ExampleForget() {
 	// replayed: false
 }
 
-// Stripe counts the deliveries still to make inside the payload. A digest without that field, and without regard to order
-// and white space, takes such deliveries for the same event, and none with another amount.
+// Stripe counts the deliveries still to make inside the payload. A digest without that field, and without regard to
+// order and white space, takes such deliveries for the same event, and none with another amount.
 func ExampleJSONDigest() {
 	db, done := openDBWith(idempotency.Config{Sources: map[string]idempotency.SourceConfig{
 		"stripe": {Digest: idempotency.JSONDigest("/pending_webhooks")},
@@ -453,8 +453,8 @@ func ExampleConfig_observe() {
 	// Output: map[executed:1 replayed:2]
 }
 
-// A sweeper deletes the keys whose retention is over. Run one beside the application with Sweeper.Run, or call Sweep from a
-// job.
+// A sweeper deletes the keys whose retention is over. Run one beside the application with Sweeper.Run, or call Sweep
+// from a job.
 func ExampleSweeper_Sweep() {
 	db, done := openDB()
 	defer done()

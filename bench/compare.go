@@ -15,7 +15,8 @@ const leastRounds = 3
 // way is one of several ways to do the same. A call does it for a round, and returns what it took.
 type way func() (float64, error)
 
-// compare lets the ways take turns, round by round, so that a noisy machine hurts all alike. It returns each way's values.
+// compare lets the ways take turns, round by round, so that a noisy machine hurts all alike. It returns each way's
+// values.
 func (s size) compare(ways ...way) ([][]float64, error) {
 	values := make([][]float64, len(ways))
 	began := time.Now()
@@ -34,8 +35,8 @@ func (s size) compare(ways ...way) ([][]float64, error) {
 	return values, nil
 }
 
-// each delivers events, as many at a time as there are workers, and returns what one took on average, in milliseconds. The average counts
-// what the median would hide: on a busy machine a few wait while the others pass them.
+// each delivers events, as many at a time as there are workers, and returns what one took on average, in milliseconds.
+// The average counts what the median would hide: on a busy machine a few wait while the others pass them.
 func each(workers int, events []string, deliver deliver) (float64, error) {
 	var next atomic.Int64
 	var working errgroup.Group

@@ -19,8 +19,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// overHTTP puts webhook.Handler beside a handler that reads and verifies requests itself, on loopback. The storm is of 1,000 duplicates of one
-// slow event.
+// overHTTP puts webhook.Handler beside a handler that reads and verifies requests itself, on loopback. The storm is of
+// 1,000 duplicates of one slow event.
 func (b *bench) overHTTP() (*table, error) {
 	t := &table{Title: "A delivery over HTTP", Columns: []string{
 		"own handler with Do, ms", "endpoint ÷ own handler", "replay ÷ fresh", "other events beside a storm ÷ without",

@@ -133,8 +133,8 @@ func (b *bench) atOnce() (*table, error) {
 	})
 }
 
-// joined is about a handler's write that reaches its transaction by the context alone, as in code that has no tx. The first 60 have a
-// savepoint each.
+// joined is about a handler's write that reaches its transaction by the context alone, as in code that has no tx. The
+// first 60 have a savepoint each.
 func (b *bench) joined() (*table, error) {
 	t := &table{Title: "A handler's write", Columns: []string{"on tx, ms", "joined by its context ÷ on tx"}}
 	return t, b.at([]setting{{1, 500 * time.Microsecond}}, func(d *database, c *clients, s setting) error {
@@ -184,7 +184,8 @@ func (b *bench) allocations() (*table, error) {
 	})
 }
 
-// storage fills a table from eight connections: a page must keep room for the answers of all that have claimed on it at once.
+// storage fills a table from eight connections: a page must keep room for the answers of all that have claimed on it at
+// once.
 func (b *bench) storage() (*table, error) {
 	t := &table{Title: fmt.Sprintf("A table of %s answered keys", thousands(b.keys)), Columns: []string{
 		"bytes a key", "hand-written SQL, bytes a key", "HOT share of completions, %",

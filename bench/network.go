@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// startNetwork puts a distance between clients and the server: what one side says arrives at the other half a round trip
-// later. Clients connect to the listener, without TLS.
+// startNetwork puts a distance between clients and the server: what one side says arrives at the other half a round
+// trip later. Clients connect to the listener, without TLS.
 func startNetwork(server string, roundTrip time.Duration) (net.Listener, error) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

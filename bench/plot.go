@@ -7,7 +7,8 @@ import (
 	"strings"
 )
 
-// The plot shows the figures that a reader asks for first. They come from the tables of the document, so that the two agree.
+// The plot shows the figures that a reader asks for first. They come from the tables of the document, so that the two
+// agree.
 const (
 	documentFile = "../docs/performance.md"
 	plotFile     = "../docs/performance.svg"

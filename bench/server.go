@@ -16,8 +16,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-// serverSettings make the server as durable as production's, but for one thing: a commit does not wait for the disk. That wait
-// is the same for all ways, and would hide what the library costs. A checkpoint within a round would hurt one way alone.
+// serverSettings make the server as durable as production's, but for one thing: a commit does not wait for the disk.
+// That wait is the same for all ways, and would hide what the library costs. A checkpoint within a round would hurt one
+// way alone.
 var serverSettings = map[string]string{
 	"fsync":              "on",
 	"full_page_writes":   "on",

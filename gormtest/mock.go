@@ -18,9 +18,9 @@ type Mock struct {
 	t testing.TB
 }
 
-// NewMock returns a handle on a mock, for a unit test that needs no database. The plugin is registered, and calls do not wait,
-// since what a waiting call says cannot be foreseen. What the test expects is matched in order. When the test ends, an
-// expectation that was not met fails it.
+// NewMock returns a handle on a mock, for a unit test that needs no database. The plugin is registered, and calls do
+// not wait, since what a waiting call says cannot be foreseen. What the test expects is matched in order. When the test
+// ends, an expectation that was not met fails it.
 //
 // For settings of your own make the mock with sqlmock.New, and give it to [Expect].
 func NewMock(t testing.TB) (*gorm.DB, *Mock) {

@@ -49,11 +49,11 @@ type Statement struct {
 // Record gives code under test a handle, [Recorder.DB], that logs every statement, whoever sends it. When the test
 // ends, it fails if
 //
-//   - something was written, or locked, on another connection while a handler's transaction held a key: it survives the handler's
-//     rollback, and happens again at the next delivery. It comes from a *sql.DB, from a goroutine without the handler's context,
-//     or from a context of idempotency.WithoutScope;
-//   - a call was made through [Recorder.Transport] while a key was held: no rollback undoes it, and it is made again at each run of
-//     the handler.
+//   - something was written, or locked, on another connection while a handler's transaction held a key: it survives the
+//     handler's rollback, and happens again at the next delivery. It comes from a *sql.DB, from a goroutine without the
+//     handler's context, or from a context of idempotency.WithoutScope;
+//   - a call was made through [Recorder.Transport] while a key was held: no rollback undoes it, and it is made again at
+//     each run of the handler.
 //
 // [WithExempt] names tables and hosts for which it is meant to be so.
 //

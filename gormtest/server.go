@@ -63,8 +63,9 @@ func newServer(text string) (*server, error) {
 
 // prepare makes the template, unless another process has.
 //
-// Copying files costs a quarter of the processor's time that writing the copy through the log does, which is the default from
-// PostgreSQL 15 on. But it takes two checkpoints, which are cheap only on a server that does not wait for its disk.
+// Copying files costs a quarter of the processor's time that writing the copy through the log does, which is the
+// default from PostgreSQL 15 on. But it takes two checkpoints, which are cheap only on a server that does not wait for
+// its disk.
 func (s *server) prepare() error {
 	ctx, cancel := setupContext()
 	defer cancel()
@@ -96,8 +97,8 @@ func (s *server) hasTemplate(ctx context.Context, conn *pgx.Conn) (exists bool, 
 	return exists, err
 }
 
-// makeTemplate makes it under another name, and gives it its own when it is finished. So whoever is killed meanwhile leaves no
-// half of one. Nobody can connect to it, which would keep others from copying it.
+// makeTemplate makes it under another name, and gives it its own when it is finished. So whoever is killed meanwhile
+// leaves no half of one. Nobody can connect to it, which would keep others from copying it.
 func (s *server) makeTemplate(ctx context.Context, conn *pgx.Conn) error {
 	draft := newName()
 	if _, err := conn.Exec(ctx, "CREATE DATABASE "+draft+" TEMPLATE template0"); err != nil {
@@ -135,8 +136,8 @@ func newName() string {
 	return fmt.Sprintf("gormtest_%d_%s", time.Now().Unix(), strings.ToLower(rand.Text()))
 }
 
-// dropLeftovers drops what processes have left that were killed a day ago or longer: what is the role's own, and nobody is
-// connected to.
+// dropLeftovers drops what processes have left that were killed a day ago or longer: what is the role's own, and nobody
+// is connected to.
 func dropLeftovers(ctx context.Context, conn *pgx.Conn) error {
 	rows, err := conn.Query(ctx, `SELECT datname FROM pg_database
 		WHERE datname ~ '^gormtest_[0-9]{10}_[0-9a-z]{26}$' AND pg_get_userbyid(datdba) = current_user
@@ -151,8 +152,8 @@ func dropLeftovers(ctx context.Context, conn *pgx.Conn) error {
 	return err
 }
 
-// execute runs statements, each by itself, on a connection of their own. A pool would have goroutines, and users look for
-// leaked ones in their tests.
+// execute runs statements, each by itself, on a connection of their own. A pool would have goroutines, and users look
+// for leaked ones in their tests.
 func (s *server) execute(statements ...string) error {
 	ctx, cancel := setupContext()
 	defer cancel()

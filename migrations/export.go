@@ -12,15 +12,15 @@ import (
 )
 
 // Export writes the migrations as goose files into dir, an existing folder of the application's own migrations, and
-// returns the paths of those that it wrote. They are numbered to come last, in the folder's way: where its newest file has
-// a timestamp, or there is none, by the time in UTC, as goose create does; otherwise by the next number, with as many
-// digits.
+// returns the paths of those that it wrote. They are numbered to come last, in the folder's way: where its newest file
+// has a timestamp, or there is none, by the time in UTC, as goose create does; otherwise by the next number, with as
+// many digits.
 //
-// A migration that the folder has already, for the same table, is left alone, whatever its number and its partitions: so a second
-// Export returns no paths, and one after an update of the library writes what is new.
+// A migration that the folder has already, for the same table, is left alone, whatever its number and its partitions:
+// so a second Export returns no paths, and one after an update of the library writes what is new.
 //
-// The application's goose runs and records the files, so [WithVersionTable] means nothing here, and the application need
-// not call [Up]; it should call [Validate]. A name without a schema means the first schema of the search path.
+// The application's goose runs and records the files, so [WithVersionTable] means nothing here, and the application
+// need not call [Up]; it should call [Validate]. A name without a schema means the first schema of the search path.
 func Export(dir string, opts ...Option) (written []string, err error) {
 	defer explain(&err, "export migrations")
 	t, err := newTarget(gather(opts))
@@ -49,10 +49,17 @@ func Export(dir string, opts ...Option) (written []string, err error) {
 		}
 		texts.Write(text)
 	}
+	var on string
+	if t.folder != "." {
+		on = " on " + t.folder
+	}
 	for _, m := range t.migrations() {
 		// By this line the file is known again: its name is the application's to change.
 		mark := fmt.Sprintf("-- gorm-idempotency %s for %s", m.name, t.table.Quoted())
-		if strings.Contains(texts.String(), mark) {
+		if _, rest, there := strings.Cut(texts.String(), mark); there {
+			if line, _, _ := strings.Cut(rest, "\n"); strings.TrimSpace(line) != strings.TrimSpace(on) {
+				return written, fmt.Errorf("%s has %s for another database: name that dialect, or delete the exported files", dir, m.name)
+			}
 			continue
 		}
 		if last++; digits == 0 || digits >= len(timestamp) {
@@ -61,7 +68,7 @@ func Export(dir string, opts ...Option) (written []string, err error) {
 		}
 		_, title, _ := strings.Cut(m.name, "_")
 		path := filepath.Join(dir, fmt.Sprintf("%0*d_%s", digits, last, title))
-		if err := os.WriteFile(path, []byte(mark+"\n"+m.text), 0o644); err != nil { //nolint:gosec // into the folder that the caller names
+		if err := os.WriteFile(path, []byte(mark+on+"\n"+m.text), 0o644); err != nil { //nolint:gosec // into the folder that the caller names
 			return written, err
 		}
 		written = append(written, path)

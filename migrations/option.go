@@ -23,36 +23,38 @@ func WithDialect(name string) Option {
 	return func(o *options) { o.dialect = name }
 }
 
-// WithTable names the table of keys, "table" or "schema.table", as the plugin's Config.Table does. The default, also for
-// an empty name, is idempotency_keys.
+// WithTable names the table of keys, "table" or "schema.table", as the plugin's Config.Table does. The default, also
+// for an empty name, is idempotency_keys.
 //
-// Names are letters, digits and underscores, and keep their case. A name is at most 48 bytes long, schema and dot included,
-// since the names of the indexes are made of it. A name without a schema means the table that the connection's search path leads
-// to, and a new table in the path's first schema.
+// Names are letters, digits and underscores, and keep their case. A name is at most 48 bytes long, schema and dot
+// included, since the names of the indexes are made of it. A name without a schema means the table that the
+// connection's search path leads to, and a new table in the path's first schema.
 func WithTable(name string) Option {
 	return func(o *options) { o.table = name }
 }
 
-// WithVersionTable names the table in which applied migrations are recorded, "table" or "schema.table"; without a schema
-// it is beside the table of keys. It is created when it is missing.
+// WithVersionTable names the table in which applied migrations are recorded, "table" or "schema.table"; without a
+// schema it is beside the table of keys. It is created when it is missing.
 //
-// The default, also for an empty name, is [DefaultVersionTable] for a table called idempotency_keys and the table's name
-// followed by "_goose_versions" for any other, so that two tables of keys in one database never share their versions:
-// what is recorded for the first would be skipped for the second.
+// The default, also for an empty name, is [DefaultVersionTable] for a table called idempotency_keys and the table's
+// name followed by "_goose_versions" for any other, so that two tables of keys in one database never share their
+// versions: what is recorded for the first would be skipped for the second.
 func WithVersionTable(name string) Option {
 	return func(o *options) { o.versionTable = name }
 }
 
-// WithPartitions has [Up] create the table as n hash partitions on (source, event_id), called like the table with "_p0",
-// "_p1" and so on behind its name, each with its own indexes and fill factor. A key has one place in one partition, so it
-// is as unique as in an ordinary table, and nothing else changes for the application.
+// WithPartitions has [Up] create the table as n hash partitions on (source, event_id), called like the table with
+// "_p0", "_p1" and so on behind its name, each with its own indexes and fill factor. A key has one place in one
+// partition, so it is as unique as in an ordinary table, and nothing else changes for the application.
 //
-// n is 0, the default, for an ordinary table, or from 2 to 256. A power of two is easier to grow later: when 16 become 32,
-// each old partition's rows go to two new ones and no row moves anywhere else, while 16 to 20 moves nearly all of them.
+// n is 0, the default, for an ordinary table, or from 2 to 256. A power of two is easier to grow later: when 16 become
+// 32, each old partition's rows go to two new ones and no row moves anywhere else, while 16 to 20 moves nearly all of
+// them.
 //
-// A table that exists stays as it is. Told n, Up refuses one that has another number of partitions, whatever their names,
-// before it changes anything: it never converts a table. Told nothing, it takes over either kind, so that a version of the
-// application from before a switch can still start after it. [Down], [Status] and [Validate] need no WithPartitions.
+// A table that exists stays as it is. Told n, Up refuses one that has another number of partitions, whatever their
+// names, before it changes anything: it never converts a table. Told nothing, it takes over either kind, so that a
+// version of the application from before a switch can still start after it. [Down], [Status] and [Validate] need no
+// WithPartitions.
 func WithPartitions(n int) Option {
 	return func(o *options) { o.partitions = n }
 }
@@ -64,8 +66,9 @@ type Change struct {
 	Took    time.Duration
 }
 
-// WithObserve has fn called for each migration that [Up] applies or [Down] rolls back, once it is committed, in order and
-// in the calling goroutine. If a later one fails, fn is called for those before it all the same. A nil fn is never called.
+// WithObserve has fn called for each migration that [Up] applies or [Down] rolls back, once it is committed, in order
+// and in the calling goroutine. If a later one fails, fn is called for those before it all the same. A nil fn is never
+// called.
 func WithObserve(fn func(Change)) Option {
 	return func(o *options) { o.observe = fn }
 }

@@ -5,7 +5,8 @@ import (
 	"testing"
 )
 
-// A vendored copy may have the line ends of Windows. Without the partitions or the end of the Up part, each Up would lose something.
+// A vendored copy may have the line ends of Windows. Without the partitions or the end of the Up part, each Up would
+// lose something.
 func TestLineEndsChangeNothing(t *testing.T) {
 	t.Parallel()
 	made := &target{partitions: 4, on: onPostgres{}}

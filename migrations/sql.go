@@ -52,15 +52,15 @@ func (t onPostgres) script() (text string) {
 // committed, and then finds its work done: every migration says IF NOT EXISTS or the like, and a version is inserted
 // only if it is missing.
 //
-//   - A transaction-level lock, unlike goose's session locker, also works behind PgBouncer in transaction mode, where the unlock
-//     may reach another server connection. goose's table locker needs a second connection, and a lease that a killed process
-//     leaves behind has to expire.
-//   - READ COMMITTED is asked for, since a role's default may differ: a REPEATABLE READ transaction would have its snapshot from
-//     before the wait, and record the version twice.
-//   - The number is the first 8 bytes of the SHA-256 of this package's import path. It is not goose's default lock, which an
-//     application's own goose run may hold while it calls Up.
-//   - A server finds out that a process was killed when it answers it, unless it is told to look. Until then the turn would
-//     be taken. PostgreSQL 14 and later can look, on Linux.
+//   - A transaction-level lock, unlike goose's session locker, also works behind PgBouncer in transaction mode, where
+//     the unlock may reach another server connection. goose's table locker needs a second connection, and a lease that
+//     a killed process leaves behind has to expire.
+//   - READ COMMITTED is asked for, since a role's default may differ: a REPEATABLE READ transaction would have its
+//     snapshot from before the wait, and record the version twice.
+//   - The number is the first 8 bytes of the SHA-256 of this package's import path. It is not goose's default lock,
+//     which an application's own goose run may hold while it calls Up.
+//   - A server finds out that a process was killed when it answers it, unless it is told to look. Until then the turn
+//     would be taken. PostgreSQL 14 and later can look, on Linux.
 //
 // What cannot run in a transaction, as CREATE INDEX CONCURRENTLY, must not begin with this, because a waiter's snapshot
 // would stall it: see buildIndexes.

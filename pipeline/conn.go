@@ -14,8 +14,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/pipelined"
 )
 
-// conn is a connection of pgx that sends BEGIN with the statement after it, and COMMIT or ROLLBACK with the one before it,
-// where the library asks for that. Everything else is the connection's own.
+// conn is a connection of pgx that sends BEGIN with the statement after it, and COMMIT or ROLLBACK with the one before
+// it, where the library asks for that. Everything else is the connection's own.
 type conn struct {
 	*pgxConn
 
@@ -24,7 +24,8 @@ type conn struct {
 	known   map[string]bool // statements that were executed by themselves, and whether a batch returns the same rows
 }
 
-// pgxConn by another name: embedded as Conn, it would hide its method Conn, which code that uses sql.Conn.Raw looks for.
+// pgxConn by another name: embedded as Conn, it would hide its method Conn, which code that uses sql.Conn.Raw looks
+// for.
 type pgxConn = stdlib.Conn
 
 // beginnings are the transactions whose BEGIN can wait: those that the library begins.
@@ -74,8 +75,8 @@ func (c *conn) QueryContext(ctx context.Context, query string, args []driver.Nam
 	return found, nil
 }
 
-// sendTogether sends what waits and a statement in one round trip, and ROLLBACK if that comes last. What was not executed goes on
-// waiting: nothing may run without it.
+// sendTogether sends what waits and a statement in one round trip, and ROLLBACK if that comes last. What was not
+// executed goes on waiting: nothing may run without it.
 func (c *conn) sendTogether(ctx context.Context, query string, args []driver.NamedValue, last bool) (found *rows, err error) {
 	if c.Conn().IsClosed() {
 		return nil, driver.ErrBadConn
@@ -103,8 +104,8 @@ func (c *conn) sendTogether(ctx context.Context, query string, args []driver.Nam
 	return found, err
 }
 
-// know notes a statement that was executed by itself. Only then may it travel with a savepoint: a batch is prepared before any of it is
-// executed, and what the server refuses to prepare aborts the transaction without the savepoint.
+// know notes a statement that was executed by itself. Only then may it travel with a savepoint: a batch is prepared
+// before any of it is executed, and what the server refuses to prepare aborts the transaction without the savepoint.
 func (c *conn) know(query string, readable bool) {
 	if c.known == nil || len(c.known) == maxKnown {
 		c.known = make(map[string]bool)
@@ -125,8 +126,8 @@ func batches(query string, args []driver.NamedValue) bool {
 	return !strings.Contains(query, ";")
 }
 
-// ended ends a batch, so that the connection can be used again. It takes two calls: after rows that ended with an error the
-// first one of pgx 5.7 returns that error and leaves the connection busy.
+// ended ends a batch, so that the connection can be used again. It takes two calls: after rows that ended with an error
+// the first one of pgx 5.7 returns that error and leaves the connection busy.
 func (c *conn) ended(results pgx.BatchResults, err error) error {
 	_ = results.Close()
 	if closed := results.Close(); err == nil {
@@ -135,8 +136,8 @@ func (c *conn) ended(results pgx.BatchResults, err error) error {
 	return c.renewed(err)
 }
 
-// renewed closes a connection on which pgx would go on with a statement that the server no longer has, or whose table has changed. The pool
-// opens another, also for a statement that was not sent.
+// renewed closes a connection on which pgx would go on with a statement that the server no longer has, or whose table
+// has changed. The pool opens another, also for a statement that was not sent.
 func (c *conn) renewed(err error) error {
 	var refused *pgconn.PgError
 	if errors.As(err, &refused) && (refused.Code == "26000" || refused.Routine == "RevalidateCachedQuery") {
@@ -155,9 +156,9 @@ func (c *conn) discard() {
 	_ = c.Conn().Close(ctx)
 }
 
-// ExecContext implements driver.ExecerContext. One that is marked waits: for Commit, since from then on database/sql lets nobody
-// else use the transaction, and what a goroutine that the handler left behind executes after COMMIT would be a transaction of its
-// own; or for the next statement.
+// ExecContext implements driver.ExecerContext. One that is marked waits: for Commit, since from then on database/sql
+// lets nobody else use the transaction, and what a goroutine that the handler left behind executes after COMMIT would
+// be a transaction of its own; or for the next statement.
 func (c *conn) ExecContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
 	_, known := c.known[query]
 	switch {

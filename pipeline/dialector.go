@@ -13,16 +13,17 @@ import (
 // Open is postgres.Open of gorm.io/driver/postgres, on connections that pipeline.
 func Open(dsn string) gorm.Dialector { return New(postgres.Config{DSN: dsn}) }
 
-// New is postgres.New of gorm.io/driver/postgres, on connections that pipeline. Each setting means what it means there. A
-// pool that is given as Conn is used as it is: [OpenDB] makes one that pipelines. So is one of a DriverName that isn't pgx's.
+// New is postgres.New of gorm.io/driver/postgres, on connections that pipeline. Each setting means what it means there.
+// A pool that is given as Conn is used as it is: [OpenDB] makes one that pipelines. So is one of a DriverName that
+// isn't pgx's.
 func New(config postgres.Config) gorm.Dialector {
 	return dialector{postgres.Dialector{Config: &config}}
 }
 
 type dialector struct{ postgres.Dialector }
 
-// Initialize implements gorm.Dialector. GORM's driver opens its pool, and the connections come from there: whatever it does
-// to them, for time zones and modes and in later versions too, it has done.
+// Initialize implements gorm.Dialector. GORM's driver opens its pool, and the connections come from there: whatever it
+// does to them, for time zones and modes and in later versions too, it has done.
 func (d dialector) Initialize(db *gorm.DB) error {
 	if err := d.Dialector.Initialize(db); err != nil || d.Conn != nil {
 		return err
@@ -42,8 +43,8 @@ type lender struct {
 	uniform bool // made of a DSN alone, so that no hook of the application chooses a schema by the caller's context
 }
 
-// Connect implements driver.Connector. database/sql lends a connection for as long as a function runs, so that one runs until
-// the connection is closed.
+// Connect implements driver.Connector. database/sql lends a connection for as long as a function runs, so that one runs
+// until the connection is closed.
 func (l lender) Connect(ctx context.Context) (driver.Conn, error) {
 	single, err := l.Conn(ctx)
 	if err != nil {

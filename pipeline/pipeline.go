@@ -9,11 +9,11 @@
 //	db, err := gorm.Open(pipeline.Open(dsn), &gorm.Config{})
 //	err = db.Use(idempotency.New(idempotency.Config{}))
 //
-// In pgx's mode describe_exec each pair takes two round trips, as any statement does there, which is still two less than
-// without this package.
+// In pgx's mode describe_exec each pair takes two round trips, as any statement does there, which is still two less
+// than without this package.
 //
-// Nothing else changes. A handler's transaction is a *sql.Tx of that pool, so prepared statements, nested transactions and
-// code that asks for the *sql.Tx work as before. Statements of other code are sent as pgx sends them.
+// Nothing else changes. A handler's transaction is a *sql.Tx of that pool, so prepared statements, nested transactions
+// and code that asks for the *sql.Tx work as before. Statements of other code are sent as pgx sends them.
 package pipeline
 
 import (
@@ -27,15 +27,15 @@ import (
 
 // OpenDB is for an application that has a connector or a pgxpool of its own; others use [Open]. It opens a pool over
 // connections of pgx, as sql.OpenDB does, on which the library pipelines its statements. The connector is one of
-// stdlib.GetConnector or stdlib.GetPoolConnector, or one around those that hands out their connections; connections of any
-// other driver work as they did, without pipelining. For a pgxpool, set the *sql.DB's maximum of idle connections to zero, as
-// stdlib.OpenDBFromPool does.
+// stdlib.GetConnector or stdlib.GetPoolConnector, or one around those that hands out their connections; connections of
+// any other driver work as they did, without pipelining. For a pgxpool, set the *sql.DB's maximum of idle connections
+// to zero, as stdlib.OpenDBFromPool does.
 //
-// GORM is given the pool as the Conn of a postgres.Config, and then reads each timestamp without a time zone in UTC, whatever
-// the TimeZone in the DSN: its driver sees to time zones only on pools that it opens.
+// GORM is given the pool as the Conn of a postgres.Config, and then reads each timestamp without a time zone in UTC,
+// whatever the TimeZone in the DSN: its driver sees to time zones only on pools that it opens.
 //
-// OpenDB connects to nothing yet. What [database/sql.Conn.Raw] gives on the pool has a method Conn that returns the *pgx.Conn,
-// as a *stdlib.Conn has, but is of another type.
+// OpenDB connects to nothing yet. What [database/sql.Conn.Raw] gives on the pool has a method Conn that returns the
+// *pgx.Conn, as a *stdlib.Conn has, but is of another type.
 func OpenDB(connector driver.Connector) *sql.DB {
 	return sql.OpenDB(pipelining{connector})
 }

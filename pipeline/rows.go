@@ -11,8 +11,8 @@ import (
 	"github.com/jackc/pgx/v5/pgtype"
 )
 
-// rows are those of a statement that travelled with others: all of them have been read, since the connection is not free
-// for anything else before.
+// rows are those of a statement that travelled with others: all of them have been read, since the connection is not
+// free for anything else before.
 type rows struct {
 	columns  []string
 	types    []string
@@ -20,8 +20,8 @@ type rows struct {
 	affected int64
 }
 
-// scanTypes are the types of which a batch returns what pgx gives database/sql, and what it says they can be scanned into. Of
-// numbers with any precision, arrays and others a batch has the server's binary form, and not its text.
+// scanTypes are the types of which a batch returns what pgx gives database/sql, and what it says they can be scanned
+// into. Of numbers with any precision, arrays and others a batch has the server's binary form, and not its text.
 var scanTypes = map[string]reflect.Type{
 	"BOOL": reflect.TypeFor[bool](), "BYTEA": reflect.TypeFor[[]byte](),
 	"INT2": reflect.TypeFor[int16](), "INT4": reflect.TypeFor[int32](), "INT8": reflect.TypeFor[int64](),

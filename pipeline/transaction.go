@@ -54,9 +54,9 @@ func (t *transaction) sendCommit() (pgconn.CommandTag, error) {
 	return ended, t.conn.ended(results, err)
 }
 
-// readEnd reads what became of the last statement and of COMMIT. If the server refuses the statement it skips whatever came
-// with it, and leaves the transaction to be rolled back. But not every answer is the server's: a pooler whose own connection
-// breaks says so by an error in the place of the first answer, and the server may have executed both.
+// readEnd reads what became of the last statement and of COMMIT. If the server refuses the statement it skips whatever
+// came with it, and leaves the transaction to be rolled back. But not every answer is the server's: a pooler whose own
+// connection breaks says so by an error in the place of the first answer, and the server may have executed both.
 func readEnd(results pgx.BatchResults) (pgconn.CommandTag, error) {
 	_, err := results.Exec()
 	var refused *pgconn.PgError

@@ -131,6 +131,8 @@ func TestMigrationsByOtherWays(t *testing.T) {
 				case "Export":
 					_, err := migrations.Export(dir, opts...)
 					ok(t, err)
+					_, err = migrations.Export(dir, append(opts, migrations.WithDialect("postgres"))...)
+					fails(t, err, nil, "for another database")
 					plain, err := goose.NewProvider(goose.Dialect(strings.Replace(db.Name(), "sqlite", "sqlite3", 1)), pool, os.DirFS(dir))
 					ok(t, err)
 					_, err = plain.Up(ctx)

@@ -221,7 +221,8 @@ func TestTwoDatabases(t *testing.T) {
 	})
 }
 
-// A storm, in two processes: one handler runs, everybody who waits long enough has its answer, and nobody holds a connection meanwhile.
+// A storm, in two processes: one handler runs, everybody who waits long enough has its answer, and nobody holds a
+// connection meanwhile.
 func TestStormWaits(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -258,7 +259,8 @@ func TestStormWaits(t *testing.T) {
 	})
 }
 
-// Who waits while the answer is committed has a copy of it, and asks the database for nothing. Each looks at its own payload.
+// Who waits while the answer is committed has a copy of it, and asks the database for nothing. Each looks at its own
+// payload.
 func TestAnswerIsShared(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

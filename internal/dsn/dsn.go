@@ -14,8 +14,8 @@ import (
 // ConnectTimeout is for servers that don't answer, where the DSN names no timeout of its own.
 const ConnectTimeout = 5 * time.Second
 
-// errMalformed says nothing of the cause: with a password that should have been escaped, the parser's message may contain a
-// part of it.
+// errMalformed says nothing of the cause: with a password that should have been escaped, the parser's message may
+// contain a part of it.
 var errMalformed = errors.New("the DSN is neither a URL, postgres://user:password@host:5432/database with special " +
 	"characters percent-encoded, nor keywords and values, host=… user=… password=… dbname=…")
 
@@ -53,8 +53,8 @@ func Parse(text string) (*pgx.ConnConfig, error) {
 	return config, nil
 }
 
-// misread reports whether the parser has taken a part of a password for something else, which the messages of a failure would
-// then print. In postgres://user:12/34@host/database the host is user, and the rest of it the database's name; in
+// misread reports whether the parser has taken a part of a password for something else, which the messages of a failure
+// would then print. In postgres://user:12/34@host/database the host is user, and the rest of it the database's name; in
 // password=12 34 dbname=database there is a parameter "34 dbname".
 func misread(text string, config *pgx.ConnConfig) bool {
 	for parameter := range config.RuntimeParams {

@@ -23,8 +23,8 @@ const (
 	CutAfter               // the server has carried out the request when both links break; its reply is lost
 )
 
-// Plan decides about each request of each client, by the SQL that it executes or prepares. It is called from a goroutine for
-// each connection.
+// Plan decides about each request of each client, by the SQL that it executes or prepares. It is called from a
+// goroutine for each connection.
 type Plan func(sql string) Fault
 
 // Cancel stands for the SQL of a request that another one is cancelled.
@@ -45,7 +45,8 @@ type target struct {
 	cut              context.CancelFunc
 }
 
-// Start listens on a free port of the loopback address, and forwards to the server at a network address, as in net.Dial.
+// Start listens on a free port of the loopback address, and forwards to the server at a network address, as in
+// net.Dial.
 func Start(network, address string) (*Proxy, error) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -115,8 +116,8 @@ func (l *link) cut() {
 	_ = l.server.Close()
 }
 
-// requests forwards what the client sends, one request at a time: a Query message, or an extended protocol's messages up
-// to its Sync.
+// requests forwards what the client sends, one request at a time: a Query message, or an extended protocol's messages
+// up to its Sync.
 func (l *link) requests() {
 	defer l.cut()
 	from := bufio.NewReader(l.client)

@@ -147,8 +147,8 @@ func TestEndedContext(t *testing.T) {
 	})
 }
 
-// A waiter whose wait ends while it is let in goes on. One whose context ends then hands the admission on. Lost, the admission would
-// close the gate for ever.
+// A waiter whose wait ends while it is let in goes on. One whose context ends then hands the admission on. Lost, the
+// admission would close the gate for ever.
 func TestWaitEndsAtTheAdmission(t *testing.T) {
 	t.Parallel()
 	for range 50 { // select picks either
@@ -215,8 +215,8 @@ func TestAnAnswerEndsTheQueue(t *testing.T) {
 	})
 }
 
-// An answer is shared by who waited when it was asked for, however few may be inside. Whoever came later may know that it was forgotten since.
-// Who does not share waits for a place, since it will ask the database.
+// An answer is shared by who waited when it was asked for, however few may be inside. Whoever came later may know that
+// it was forgotten since. Who does not share waits for a place, since it will ask the database.
 func TestAnAnswerIsShared(t *testing.T) {
 	t.Parallel()
 	bubble(t, func(t *testing.T, g *Gate[string, int]) {

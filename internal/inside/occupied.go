@@ -9,8 +9,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// occupied are the single connections, of type *sql.Conn, on which the library has begun a transaction of its own. Unlike a pool's handle,
-// a *sql.Conn would begin a second transaction on the same connection, whose COMMIT or ROLLBACK is the first one's.
+// occupied are the single connections, of type *sql.Conn, on which the library has begun a transaction of its own.
+// Unlike a pool's handle, a *sql.Conn would begin a second transaction on the same connection, whose COMMIT or ROLLBACK
+// is the first one's.
 var occupied sync.Map
 
 // Occupy takes a single connection for a transaction, until it is freed.

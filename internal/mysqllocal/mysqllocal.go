@@ -1,9 +1,9 @@
 // Package mysqllocal starts a MySQL or a MariaDB for tests.
 //
-// It takes the programs that are on PATH, or those in the folder that IDEMPOTENCY_MYSQL names: mysqld or mariadbd, mysql or
-// mariadb, and mariadb-install-db. The server listens on a socket that only its own account and root can reach. Its files
-// are in a temporary folder. It ends, and they go, when [Server.Stop] returns or when the process that started it ends in
-// whatever way: os.Exit, a panic, an interrupt, SIGKILL.
+// It takes the programs that are on PATH, or those in the folder that IDEMPOTENCY_MYSQL names: mysqld or mariadbd,
+// mysql or mariadb, and mariadb-install-db. The server listens on a socket that only its own account and root can
+// reach. Its files are in a temporary folder. It ends, and they go, when [Server.Stop] returns or when the process that
+// started it ends in whatever way: os.Exit, a panic, an interrupt, SIGKILL.
 package mysqllocal
 
 import (
@@ -52,8 +52,8 @@ type Server struct {
 // garbage collector, and the server stopped under its users.
 var running sync.Map
 
-// script says where the server listens, kills and restarts it for each line of input, and ends it with the input. Signals
-// for a whole group, as from a terminal, pass it by.
+// script says where the server listens, kills and restarts it for each line of input, and ends it with the input.
+// Signals for a whole group, as from a terminal, pass it by.
 const script = `
 set -e
 trap '' HUP INT QUIT TERM
@@ -83,8 +83,8 @@ do
 	wait $! || rm "$folder/socket"
 done`
 
-// Start starts a server with these options, such as "--max-connections=60", and returns when it accepts connections. Without
-// any it is as durable as it is by default.
+// Start starts a server with these options, such as "--max-connections=60", and returns when it accepts connections.
+// Without any it is as durable as it is by default.
 func Start(options ...string) (*Server, error) {
 	server := program("mysqld", "mariadbd", "/usr/sbin/mariadbd") // which Debian's users don't have on PATH
 	client, install := program("mysql", "mariadb"), program("mariadb-install-db")

@@ -2,8 +2,8 @@
 //
 // It takes the programs that are installed on the machine, or else embedded-postgres downloads some, once. The server
 // listens on a free port of the loopback address, with a random password, and forgets durability for speed. Its files
-// are in a temporary folder, or in memory. It ends, and its files go, when [Server.Stop] returns or when the process that
-// started it ends in whatever way: os.Exit, a panic, an interrupt, SIGKILL.
+// are in a temporary folder, or in memory. It ends, and its files go, when [Server.Stop] returns or when the process
+// that started it ends in whatever way: os.Exit, a panic, an interrupt, SIGKILL.
 package pglocal
 
 import (
@@ -11,8 +11,9 @@ import (
 	"net/url"
 )
 
-// ErrNoPrograms is wrapped by the errors of [Start] when there are no PostgreSQL server programs. They are whole sentences
-// but for their end, so that a caller can add how it takes a DSN: "…, or give the DSN of a running server" + " with --dsn".
+// ErrNoPrograms is wrapped by the errors of [Start] when there are no PostgreSQL server programs. They are whole
+// sentences but for their end, so that a caller can add how it takes a DSN: "…, or give the DSN of a running server" +
+// " with --dsn".
 var ErrNoPrograms = errors.New("install PostgreSQL 12 or newer " +
 	"(apt install postgresql, dnf install postgresql-server, brew install postgresql), " +
 	"or give the DSN of a running server")

@@ -109,8 +109,8 @@ type Tx interface {
 	// Commit stores the answer and ends the transaction. An error means that nothing was kept, or wraps ErrOutcomeUnknown.
 	Commit(key Key, answer Answer) error
 
-	// Rollback undoes everything, unless Commit has ended the transaction. An error means that somebody else has ended the transaction, or
-	// that what was done may still be there.
+	// Rollback undoes everything, unless Commit has ended the transaction. An error means that somebody else has ended
+	// the transaction, or that what was done may still be there.
 	Rollback() error
 }
 
@@ -136,7 +136,8 @@ var ErrSchema = errors.New("idempotency: the table of keys is missing or unusabl
 // ErrOutcomeUnknown: COMMIT was sent, and nobody knows whether it took place.
 var ErrOutcomeUnknown = errors.New("idempotency: outcome of commit unknown")
 
-// ErrStartOver is wrapped by the error of a claim or a look-up that a new transaction can mend, such as a serialization failure.
+// ErrStartOver is wrapped by the error of a claim or a look-up that a new transaction can mend, such as a serialization
+// failure.
 var ErrStartOver = errors.New("start over")
 
 // StartOver marks an error as ErrStartOver. It says what it said.

@@ -91,9 +91,10 @@ func find(db *gorm.DB, queries map[string]string) (found []string, err error) {
 	return found, nil
 }
 
-// operations are the event's deliveries, as porcupine wants them. It tries orders, so it gets only those that can make a difference. One
-// that failed has changed nothing. One whose outcome nobody knows may take effect at any time later, so that the first to begin stands for
-// all. And a key stays claimed, so that the first answer from it stands for all equal ones.
+// operations are the event's deliveries, as porcupine wants them. It tries orders, so it gets only those that can make
+// a difference. One that failed has changed nothing. One whose outcome nobody knows may take effect at any time later,
+// so that the first to begin stands for all. And a key stays claimed, so that the first answer from it stands for all
+// equal ones.
 func (e *event) operations() []porcupine.Operation {
 	calls := slices.DeleteFunc(slices.Clone(e.calls), func(c call) bool { return c.outcome == failed })
 	for i := range calls {

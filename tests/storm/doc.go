@@ -1,5 +1,5 @@
-// Storm delivers events to an application while everything around it fails, and then looks for an event that took effect twice or not at
-// all, or that was answered wrongly:
+// Storm delivers events to an application while everything around it fails, and then looks for an event that took
+// effect twice or not at all, or that was answered wrongly:
 //
 //	go -C tests/storm run . -time 60s
 //	go -C tests/storm run . -time 60s -database mysql

@@ -106,8 +106,9 @@ func (s *storm) through(proxy *faultproxy.Proxy) string {
 	return dsn.String()
 }
 
-// failOver gives the server a synchronous standby, which takes over once the server is killed. PostgreSQL shows others what a COMMIT has
-// written whose wait for the standby was cancelled, terminated or ended by a crash, and may lose it then: so nothing does that meanwhile.
+// failOver gives the server a synchronous standby, which takes over once the server is killed. PostgreSQL shows others
+// what a COMMIT has written whose wait for the standby was cancelled, terminated or ended by a crash, and may lose it
+// then: so nothing does that meanwhile.
 func (s *storm) failOver(*rand.Rand) error {
 	standby, err := s.start(context.Background(), s.server)
 	if err != nil {

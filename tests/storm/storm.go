@@ -223,7 +223,8 @@ func (s *storm) send(ctx context.Context, random *rand.Rand) {
 	}
 }
 
-// next chooses an event. One that was answered makes room for a new one at some time, but those of the brief source never do.
+// next chooses an event. One that was answered makes room for a new one at some time, but those of the brief source
+// never do.
 func (s *storm) next(random *rand.Rand) *event {
 	s.mu.Lock()
 	defer s.mu.Unlock()
