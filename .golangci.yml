@@ -122,6 +122,8 @@ linters:
         linters: [gosec, gocritic, forbidigo, thelper, testifylint, unparam, unqueryvet, predeclared, wastedassign, errcheck, bodyclose, sqlclosecheck, rowserrcheck, gochecknoinits]
       - path: ^internal/(pg|mysql)local/ # starting programs that were found at run time is what it is for
         linters: [gosec]
+      - path: ^internal/(gormconn|inside)/pool\.go # rows and statements are handed on to whoever asks
+        linters: [sqlclosecheck]
       - path: ^tests/storm/ # chance is what it is made of, and it starts its own program
         linters: [gosec, goprintffuncname, musttag]
       - path: ^cmd/|^internal/demo/|^bench/|^examples/|^tests/storm/

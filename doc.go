@@ -8,7 +8,7 @@
 //	db, err := gorm.Open(pipeline.Open(dsn), &gorm.Config{})
 //	err = db.Use(idempotency.New(idempotency.Config{}))
 //
-//	mux.Handle("POST /webhooks/stripe", webhook.Handler(db, webhook.Stripe(secret), func(tx *gorm.DB, event webhook.Event) error {
+//	endpoint := webhook.Handler(db, webhook.Stripe(secret), func(tx *gorm.DB, event webhook.Event) error {
 //		var sent struct{ Type string }
 //		if err := event.Decode(&sent); err != nil || sent.Type != "payment_intent.succeeded" {
 //			return err // Stripe sends events of other types too
@@ -18,7 +18,8 @@
 //			return err
 //		}
 //		return tx.Create(&paid.Data.Object).Error
-//	}))
+//	})
+//	mux.Handle("POST /webhooks/stripe", endpoint)
 //
 // The package webhook has the endpoint, and a middleware for APIs. Any other code calls [Do]:
 //

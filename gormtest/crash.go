@@ -23,7 +23,8 @@ import (
 //   - the delivery that met the crash returned an error, or its key was committed;
 //   - the next one succeeds, and the one after that gets the same answer and changes nothing;
 //   - some event changes a row or gets an answer by Respond, unless [WithoutRows] says that none is meant to;
-//   - the same number of rows changed as for an event without a crash, together with the key and outside of its transaction.
+//   - the same number of rows changed as for an event without a crash, together with the key and outside of its
+//     transaction.
 //
 // So it finds what survives a rollback, such as a write on another connection, and what is lost after the commit, such
 // as a write that only the first delivery makes. If that may be lost, name its table by [WithExempt]. Everything else

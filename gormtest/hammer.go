@@ -13,7 +13,8 @@ import (
 // exactly once:
 //
 //  1. event 0 alone, twice: the second delivery must change nothing and get the first one's answer;
-//  2. a storm: each event 10 times, in random order, 50 deliveries at a time, after which there have to be as many keys as events;
+//  2. a storm: each event 10 times, in random order, 50 deliveries at a time, after which there have to be as many
+//     keys as events;
 //  3. each event once more: again nothing may change, and the answer has to be the one that was given in the storm.
 //
 // db is a handle on a database of the test's own, with the plugin and the application's tables: that of [Open], one

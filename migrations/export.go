@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strconv"
 	"strings"
 	"time"
@@ -57,7 +58,7 @@ func Export(dir string, opts ...Option) (written []string, err error) {
 		// By this line the file is known again: its name is the application's to change.
 		mark := fmt.Sprintf("-- gorm-idempotency %s for %s", m.name, t.table.Quoted())
 		if _, rest, there := strings.Cut(texts.String(), mark); there {
-			if line, _, _ := strings.Cut(rest, "\n"); strings.TrimSpace(line) != strings.TrimSpace(on) {
+			if onDialect.FindString(rest) != on {
 				return written, fmt.Errorf("%s has %s for another database: name that dialect, or delete the exported files", dir, m.name)
 			}
 			continue
@@ -75,5 +76,8 @@ func Export(dir string, opts ...Option) (written []string, err error) {
 	}
 	return written, nil
 }
+
+// onDialect follows the mark, but on PostgreSQL. The first version has written the partitions there.
+var onDialect = regexp.MustCompile(`^ on \w+`)
 
 const timestamp = "20060102150405" // goose's

@@ -17,7 +17,7 @@ import (
 func TestDocsFirstProgram(t *testing.T) {
 	t.Parallel()
 	program := regexp.MustCompile("(?s)```go\n(.*?)```").FindStringSubmatch(documents(t)["README.md"])[1]
-	endpoint := strings.ReplaceAll(regexp.MustCompile(`(?s)\tmux\.Handle.*?\n\t\}\)\)\n`).FindString(program), "\n\t", "\n")[1:]
+	endpoint := strings.ReplaceAll(regexp.MustCompile(`(?s)\tendpoint := .*?, endpoint\)\n`).FindString(program), "\n\t", "\n")[1:]
 	for _, file := range []string{"../doc.go", "../webhook/webhook.go"} {
 		text, err := os.ReadFile(file)
 		requireError(t, err, nil)

@@ -2,7 +2,7 @@
 //
 // [Handler] is a webhook endpoint:
 //
-//	mux.Handle("POST /webhooks/stripe", webhook.Handler(db, webhook.Stripe(secret), func(tx *gorm.DB, event webhook.Event) error {
+//	endpoint := webhook.Handler(db, webhook.Stripe(secret), func(tx *gorm.DB, event webhook.Event) error {
 //		var sent struct{ Type string }
 //		if err := event.Decode(&sent); err != nil || sent.Type != "payment_intent.succeeded" {
 //			return err // Stripe sends events of other types too
@@ -12,7 +12,8 @@
 //			return err
 //		}
 //		return tx.Create(&paid.Data.Object).Error
-//	}))
+//	})
+//	mux.Handle("POST /webhooks/stripe", endpoint)
 //
 // [IdempotencyKey] protects the handlers of an API, without a change to them. Both work with any router that takes an
 // http.Handler.

@@ -66,7 +66,7 @@ func Run(t *testing.T, cell Cell) {
 		cell.Handle = Pool
 	}
 	if cell.DSN == nil {
-		cell.DSN = func(t testing.TB) string { return gormtest.DSN(t) } //nolint:thelper // it is none
+		cell.DSN = gormtest.DSN
 	}
 	dsn := cell.DSN(t)
 	if cell.Setup != nil {
