@@ -59,11 +59,10 @@ func (t *transaction) sendCommit() (pgconn.CommandTag, error) {
 // connection breaks says so by an error in the place of the first answer, and the server may have executed both.
 func readEnd(results pgx.BatchResults) (pgconn.CommandTag, error) {
 	_, err := results.Exec()
-	var refused *pgconn.PgError
-	switch {
-	case err == nil:
+	if err == nil {
 		return results.Exec()
-	case errors.As(err, &refused) && postgres.CertainlyRolledBack(err):
+	}
+	if _, refused := errors.AsType[*pgconn.PgError](err); refused && postgres.CertainlyRolledBack(err) {
 		err = fmt.Errorf("%w: %w", pipelined.ErrLast, err)
 	}
 	return pgconn.CommandTag{}, err
