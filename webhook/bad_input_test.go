@@ -114,8 +114,8 @@ func TestHandlersOfEveryKind(t *testing.T) {
 				w.WriteHeader(http.StatusCreated)
 			})).ServeHTTP(w, r)
 		}, "201 "},
-		{"is too slow", http.TimeoutHandler(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-			<-r.Context().Done()
+		{"is too slow", http.TimeoutHandler(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+			<-t.Context().Done() // one that returns at the timeout may count as in time
 		}), time.Millisecond, "slow").ServeHTTP, "503 slow"},
 		{"says too much", func(w http.ResponseWriter, _ *http.Request) {
 			for range 100 {
