@@ -9,6 +9,7 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
+	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -56,16 +57,18 @@ func deliver(ctx context.Context, db *gorm.DB) {
 		return shop.NewService(db).Place(tx.Statement.Context, &shop.Order{Customer: event.ID, Article: "tea", Quantity: 1})
 	})
 	for event := 0; ctx.Err() == nil; event++ {
+		var deliveries sync.WaitGroup
 		for range 1 + rand.N(6) {
-			go func() {
+			deliveries.Go(func() {
 				fixture := gormtest.Stripe(event, 1)
 				if rand.N(20) == 0 {
 					fixture.Body = append(fixture.Body, ' ', '1')
 				}
 				handler.ServeHTTP(httptest.NewRecorder(), fixture.Request(secret))
-			}()
+			})
 		}
-		time.Sleep(20 * time.Millisecond) // some 150 deliveries a second
+		deliveries.Wait() // on a slow machine they would pile up
+		time.Sleep(20 * time.Millisecond)
 	}
 }
 
