@@ -187,7 +187,8 @@ func TestServersWithOtherSettings(t *testing.T) {
 
 		// A key in flight may end the transaction of whoever asks for it.
 		finish := hold(t, db, "7")
-		idempotency.DoBatch(db, "shop", events(10), orders, idempotency.WithWait(0))
+		idempotency.DoBatch(db, "shop", events(10), func(*gorm.DB, []idempotency.Event) error { return errUndo }, idempotency.WithWait(0))
+		holds(t, db, 0, 0)
 		fails(t, calls["joined"](db, "7", order("7")), nil, "")
 		finish()
 		_, err = idempotency.DoBatch(db, "shop", events(10), orders)
