@@ -2,13 +2,14 @@ package released
 
 import "testing"
 
-// A released migration keeps its text, since whoever has applied it never gets another one.
+// A released migration never changes: a database that has applied it would not run it again.
 func TestMigrationsKeepTheirText(t *testing.T) {
 	t.Parallel()
-	now := read(t, today, "migrations/*.sql")
-	for name, text := range read(t, released[len(released)-1], "migrations/*.sql") {
-		if now[name] != text {
-			t.Errorf("%s has changed: a new migration has to do it", name)
+	patterns := []string{"migrations/*.sql", "migrations/mysql/*.sql", "migrations/sqlite/*.sql"}
+	current := read(t, today, patterns...)
+	for name, text := range read(t, released[len(released)-1], patterns...) {
+		if current[name] != text {
+			t.Errorf("%s has changed since its release: add a new migration instead", name)
 		}
 	}
 }
