@@ -61,7 +61,7 @@ const building = `
 mkdir -p "$programs"
 sed "s#\.\./\.\./#$source#" go.mod > "$programs.mod"
 cat go.sum "$source/go.sum" > "$programs.sum"
-go build -modfile "$programs.mod" -o "$programs" ./worker ` + module + `/cmd/idempotency
+go build -modfile "$programs.mod" -tags "$tags" -ldflags "-s -w" -o "$programs" ./worker ` + module + `/cmd/idempotency
 `
 
 func build(folder string) error {
@@ -76,7 +76,7 @@ func build(folder string) error {
 	var group errgroup.Group
 	start := func(v version, script string) {
 		command := exec.Command("sh", "-ec", script)
-		command.Env = append(os.Environ(), "name="+v.name, "source="+v.source, "programs="+v.programs)
+		command.Env = append(os.Environ(), "name="+v.name, "source="+v.source, "programs="+v.programs, "tags="+v.buildTags())
 		group.Go(func() error { _, err := output(command); return err })
 	}
 	today = version{"the checkout", checkout, filepath.Join(folder, "today")}

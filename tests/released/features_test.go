@@ -1,0 +1,37 @@
+package released
+
+import (
+	"slices"
+	"strings"
+)
+
+// missingFeatures lists what the early releases lack. Any other version is tested with every database and workload.
+var missingFeatures = map[string][]string{
+	"33564e8": {"mysql", "sqlite", "failures", "dobatch", "form", "http"},
+	"8a4bf74": {"mysql", "sqlite", "failures", "dobatch", "form"},
+}
+
+func (v version) supports(feature string) bool {
+	return !slices.Contains(missingFeatures[v.name], feature)
+}
+
+// buildTags exclude the worker's files that do not compile against the version.
+func (v version) buildTags() string {
+	var tags []string
+	for _, feature := range missingFeatures[v.name] {
+		tags = append(tags, "no_"+feature)
+	}
+	return strings.Join(tags, ",")
+}
+
+// workloads returns the names of the workloads that the version's worker has.
+func (v version) workloads() []string {
+	names := []string{"do", "batch"}
+	if v.supports("form") {
+		names = append(names, "form")
+	}
+	if v.supports("http") {
+		names = append(names, "webhook", "middleware")
+	}
+	return names
+}

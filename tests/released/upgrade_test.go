@@ -1,0 +1,84 @@
+package released
+
+import (
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+// eachRelease runs a test for each release on each database that it supports. Subtests are named DATABASE/RELEASE, so
+// -run TestUpgrade/mysql selects those on MySQL.
+func eachRelease(t *testing.T, test func(t *testing.T, release, current process)) {
+	t.Parallel()
+	for dialect, create := range databases {
+		for _, v := range released {
+			if !v.supports(dialect) {
+				continue
+			}
+			t.Run(dialect+"/"+v.name, func(t *testing.T) {
+				t.Parallel()
+				db := create(t)
+				test(t, process{t, v, db}, process{t, today, db})
+			})
+		}
+	}
+}
+
+// The current code migrates and replays a table that a release created and filled.
+func TestUpgradeKeepsKeys(t *testing.T) {
+	eachRelease(t, requireTakeover)
+}
+
+// A release replays a table that the current code created and filled, so a deploy can be rolled back.
+func TestUpgradeCanBeRolledBack(t *testing.T) {
+	eachRelease(t, func(t *testing.T, release, current process) { requireTakeover(t, current, release) })
+}
+
+// requireTakeover checks that the second version replays the keys of the first without changing any column, including
+// claimed_at and expires_at, and that the first then replays the keys of the second.
+func requireTakeover(t *testing.T, first, second process) {
+	db := first.db
+	first.run("migrate")
+	stored := first.fill("first")
+	keys := db.snapshot(t, "idempotency_keys")
+
+	second.run("migrate")
+	second.requireReplayed(stored)
+	db.requireUnchanged(t, keys)
+
+	first.requireReplayed(second.fill("second"))
+}
+
+// A failure that one version recorded on PostgreSQL survives the other version's migrations, and its CLI lists it.
+func TestUpgradeKeepsFailures(t *testing.T) {
+	t.Parallel()
+	for _, v := range released {
+		if !v.supports("failures") {
+			continue
+		}
+		t.Run("postgres/"+v.name, func(t *testing.T) {
+			t.Parallel()
+			requireFailureKept(t, v, today)
+			requireFailureKept(t, today, v)
+		})
+	}
+}
+
+func requireFailureKept(t *testing.T, writer, reader version) {
+	const id = "evt_failed"
+	db := newPostgres(t)
+	first := process{t, writer, db}
+	first.run("migrate")
+	first.fail(id)
+	failures := db.snapshot(t, "idempotency_keys_failures")
+
+	process{t, reader, db}.run("migrate")
+	db.requireUnchanged(t, failures)
+	cli := filepath.Join(reader.programs, "idempotency")
+	listed, err := output(exec.CommandContext(t.Context(), cli, "list", "--failed", "--json", "--dsn", db.dsn))
+	must(t, err)
+	if !strings.Contains(listed, id) {
+		t.Errorf("%s does not list the failure that %s recorded: %s", reader.name, writer.name, listed)
+	}
+}

@@ -1,0 +1,93 @@
+package released
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+// process runs a version's worker on a database.
+type process struct {
+	t *testing.T
+	version
+	db database
+}
+
+func (p process) command(args ...string) *exec.Cmd {
+	command := exec.CommandContext(p.t.Context(), filepath.Join(p.programs, "worker"), args...)
+	command.Env = append(os.Environ(), "DATABASE_DIALECT="+p.db.Name(), "DATABASE_URL="+p.db.dsn)
+	return command
+}
+
+// run returns what the worker prints.
+func (p process) run(args ...string) string {
+	p.t.Helper()
+	printed, err := output(p.command(args...))
+	if err != nil {
+		p.t.Fatalf("%s: %s: %v", p.name, strings.Join(args, " "), err)
+	}
+	return printed
+}
+
+// deliveries are processed events.
+type deliveries struct {
+	prefix    string            // of the event IDs
+	responses map[string]string // by workload, one line per event
+}
+
+// fill delivers new events with each of the version's workloads, and checks that each event is processed once.
+func (p process) fill(prefix string) deliveries {
+	p.t.Helper()
+	responses := make(map[string]string)
+	want := p.db.count(p.t, "effects")
+	for _, workload := range p.workloads() {
+		responses[workload] = p.run("deliver", workload, prefix)
+		want += strings.Count(responses[workload], "\n")
+	}
+	p.requireEffects(want)
+	return deliveries{prefix, responses}
+}
+
+// requireReplayed redelivers the events of the workloads that the version has, and checks that the responses are
+// identical and that no event is reprocessed.
+func (p process) requireReplayed(stored deliveries) {
+	p.t.Helper()
+	effects := p.db.count(p.t, "effects")
+	for _, workload := range p.workloads() {
+		if want, delivered := stored.responses[workload]; delivered {
+			requireSame(p.t, want, p.run("deliver", workload, stored.prefix))
+		}
+	}
+	p.requireEffects(effects)
+}
+
+// fail delivers an event whose handler returns an error, and checks that its write is rolled back.
+func (p process) fail(id string) {
+	p.t.Helper()
+	effects := p.db.count(p.t, "effects")
+	p.run("fail", id)
+	p.requireEffects(effects)
+}
+
+func (p process) requireEffects(want int) {
+	p.t.Helper()
+	if got := p.db.count(p.t, "effects"); got != want {
+		p.t.Fatalf("%s: handlers have written %d rows, want %d", p.name, got, want)
+	}
+}
+
+func requireSame(t *testing.T, want, got string) {
+	t.Helper()
+	wantLines := strings.Split(want, "\n")
+	gotLines := strings.Split(got, "\n")
+	if len(gotLines) != len(wantLines) {
+		t.Fatalf("the worker printed\n%s\nwant\n%s", got, want)
+	}
+	for i := range wantLines {
+		if gotLines[i] != wantLines[i] {
+			t.Errorf("the worker printed\n%s\nwant\n%s", gotLines[i], wantLines[i])
+		}
+	}
+}
