@@ -1,0 +1,24 @@
+package released
+
+import "testing"
+
+// Deliveries work when the current code is deployed before its migrations have run. Each workload starts a new
+// process, so each entry point has to handle the outdated schema on its first call, for replays and for new events.
+func TestUpgradeBeforeMigrating(t *testing.T) {
+	eachRelease(t, func(t *testing.T, release, current process) {
+		release.run("migrate")
+		oldEvents := release.fill("old")
+
+		current.requireReplayed(oldEvents)
+		newEvents := current.fill("new")
+		current.fail("evt_failed")
+		current.requireReplayed(newEvents)
+		release.requireReplayed(newEvents) // both versions run during a rolling deploy
+		keys := current.db.snapshot(t, "idempotency_keys")
+
+		current.run("migrate")
+		current.requireReplayed(oldEvents)
+		current.requireReplayed(newEvents)
+		current.db.requireUnchanged(t, keys)
+	})
+}
