@@ -5,11 +5,11 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"io"
 	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -63,43 +63,15 @@ func missing(path string, before, now any) (found []string) {
 	return found
 }
 
-var recipe = regexp.MustCompile(`(?m)^idempotency doctor .*\| jq[^` + "`]*")
-
-// The recipe for metrics that a released document showed writes its file, with its numbers.
-func TestMetrics(t *testing.T) {
-	t.Parallel()
-	for _, v := range released {
-		line := recipe.FindString(read(t, v, "docs/operations.md")["docs/operations.md"]) + "cat keys.prom"
-		before, now := execute(t, v, line), execute(t, today, line)
-		if now.status != "0" {
-			t.Errorf("%s\nends with status %s: %s", line, now.status, &now.complaint)
-		}
-		for metric := range strings.Lines(before.printed.String()) {
-			if !strings.Contains(metric, "{") && !strings.Contains(now.printed.String(), metric) { // checks come and go
-				t.Errorf("%s was written, and now\n%s", metric, &now.printed)
-			}
-		}
-	}
-}
-
-// The recipe of today's document writes its file also where doctor finds something, which is an exit status, in a shell
-// that ends at one.
-func TestMetricsOfAFinding(t *testing.T) {
-	t.Parallel()
-	line := regexp.MustCompile("(?m)^\\(idempotency doctor[^`]*").FindString(read(t, today, "docs/operations.md")["docs/operations.md"])
-	line = strings.Replace(line, "doctor", "doctor --table app.missing", 1)
-	e := execute(t, today, "cat > job <<'END'\n"+line+"END\nbash -eo pipefail job && cat keys.prom")
-	if !strings.Contains(e.printed.String(), `idempotency_finding{check="schema",severity="critical"} 1`) {
-		t.Errorf("%s\nwrote %q, status %s: %s", line, &e.printed, e.status, &e.complaint)
-	}
-}
-
 // setup is what each line finds in its database.
 const setup = `
 INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, response_status, response_header, response_raw)
 SELECT source, id, sha256('{}'), at, at, 200, '{"Content-Type": ["text/plain"]}', '{}'
-FROM (VALUES ('stripe', 'evt_1'), ('stripe', 'evt_1Nv0FGQ9RKHgCVdK'), ('stripe', '-evt'), ('http', 'POST /orders "ann" 8e03978e')) AS event (source, id),
-(SELECT now() - interval '1 hour' AS at) AS claim;
+FROM (VALUES ('stripe', 'evt_1'), ('stripe', 'evt_1Nv0FGQ9RKHgCVdK'), ('stripe', '-evt'), ('adyen', 'psp_1'),
+('http', 'POST /orders "ann" 8e03978e')) AS event (source, id),
+(SELECT now() - interval '30 minutes' AS at) AS claim;
+INSERT INTO idempotency_keys_failures (source, event_id, times, first_at, last_at, reason)
+VALUES ('github', '72d3162e-cc78-11e3-81ab-4c9367dc0958 4711', 1, now(), now(), 'record not found');
 CREATE SCHEMA app;
 CREATE TABLE app.event_keys (LIKE idempotency_keys INCLUDING ALL);`
 
@@ -130,18 +102,26 @@ func execute(t *testing.T, v version, line string) *execution {
 	e := &execution{command: exec.CommandContext(ctx, "sh", "-c", line)}
 	e.command.Dir = folder
 	e.command.Env = append(os.Environ(), "PATH="+v.programs+":"+os.Getenv("PATH"), "DATABASE_URL="+dsn, "IDEMPOTENCY_DEMO_DSN="+dsn)
-	e.command.Stdout, e.command.Stderr = e, &e.complaint
+	e.command.Env = append(e.command.Env, startServices(t, line)...)
+	e.command.Stdout = io.MultiWriter(&e.printed, stopper{e.command})
+	e.command.Stderr = io.MultiWriter(&e.complaint, stopper{e.command})
 	_ = e.command.Run() // the status says it too
 	e.status = fmt.Sprint(e.command.ProcessState.ExitCode())
 	return e
 }
 
-// Write ends what would go on, when it says that it has done its work.
-func (e *execution) Write(text []byte) (int, error) {
-	for flag, sign := range map[string]string{"--watch": "overdue", "--serve": "Ctrl-C ends"} {
-		if strings.Contains(e.command.Args[2], flag) && strings.Contains(string(text), sign) {
-			_ = e.command.Process.Signal(syscall.SIGTERM) // if it has ended, its status shows that
+// readyMessages maps a part of a long-running command line to what the command prints once it is working.
+var readyMessages = map[string]string{"--watch": "overdue", "--serve": "Ctrl-C ends", "idempotency serve": "http://"}
+
+// stopper watches the output of a long-running command, and terminates the command once it is working.
+type stopper struct{ command *exec.Cmd }
+
+func (s stopper) Write(text []byte) (int, error) {
+	for part, message := range readyMessages {
+		ready := strings.Contains(s.command.Args[2], part) && strings.Contains(string(text), message)
+		if ready {
+			_ = s.command.Process.Signal(syscall.SIGTERM) // if it has already exited, its status shows why
 		}
 	}
-	return e.printed.Write(text)
+	return len(text), nil
 }

@@ -1,0 +1,54 @@
+package released
+
+import (
+	"regexp"
+	"strings"
+	"testing"
+)
+
+var recipePattern = regexp.MustCompile(`(?m)^\(?idempotency doctor .*\| jq[^` + "`]*")
+
+// metricsRecipe returns the shell command in a version's documentation that writes keys.prom.
+func metricsRecipe(t *testing.T, v version) string {
+	t.Helper()
+	const page = "docs/operations.md"
+	recipe := recipePattern.FindString(read(t, v, page)[page])
+	if recipe == "" {
+		t.Fatalf("%s of %s has no metrics recipe", page, v.name)
+	}
+	return recipe
+}
+
+// The metrics recipe of each release writes the same values with the current CLI.
+func TestMetrics(t *testing.T) {
+	t.Parallel()
+	for _, v := range released {
+		t.Run(v.name, func(t *testing.T) {
+			line := metricsRecipe(t, v) + "cat keys.prom"
+			before := execute(t, v, line)
+			if !strings.Contains(before.printed.String(), "idempotency_keys ") {
+				t.Fatalf("%s\nwrote no key count with its own release: %s", line, &before.complaint)
+			}
+			now := execute(t, today, line)
+			if now.status != "0" {
+				t.Errorf("%s\nexited with status %s: %s", line, now.status, &now.complaint)
+			}
+			for metric := range strings.Lines(before.printed.String()) {
+				namesCheck := strings.Contains(metric, "{") // the set of checks differs between versions
+				if !namesCheck && !strings.Contains(now.printed.String(), metric) {
+					t.Errorf("%q is missing from\n%s", metric, &now.printed)
+				}
+			}
+		})
+	}
+}
+
+// The current recipe also writes its file when doctor exits with a finding, in a shell that stops at the first error.
+func TestMetricsOfAFinding(t *testing.T) {
+	t.Parallel()
+	line := strings.Replace(metricsRecipe(t, today), "doctor", "doctor --table app.missing", 1)
+	e := execute(t, today, "cat > job <<'END'\n"+line+"END\nbash -eo pipefail job && cat keys.prom")
+	if !strings.Contains(e.printed.String(), `idempotency_finding{check="schema",severity="critical"} 1`) {
+		t.Errorf("%s\nwrote %q, status %s: %s", line, &e.printed, e.status, &e.complaint)
+	}
+}
