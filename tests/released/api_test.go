@@ -47,7 +47,7 @@ func api(t *testing.T, v version) *apidiff.Module {
 func imports(t *testing.T, v version, others ...string) (compiled types.Importer, exported []string) {
 	t.Helper()
 	list := func(args ...string) string {
-		listed, err := output(exec.Command("go", append([]string{"list", "-modfile", v.programs + ".mod"}, args...)...))
+		listed, err := output(exec.Command("go", append([]string{"list", "-modfile", v.programs + ".mod", "-tags", v.buildTags()}, args...)...))
 		must(t, err)
 		return listed
 	}
