@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -40,10 +41,14 @@ func TestCommandLines(t *testing.T) {
 					broken = append(broken, missing(v.name+": ", before.decode(t), now.decode(t))...)
 				}
 			}
-			requireMeant(t, broken)
+			requireMeant(t, slices.DeleteFunc(broken, absentTimeoutCount.MatchString))
 		})
 	}
 }
+
+// absentTimeoutCount matches the counters that the demo's first event has only if a duplicate timed out, as it can on a
+// busy machine.
+var absentTimeoutCount = regexp.MustCompile(`\.events\[0\]\.counts\.(refused|in_flight) was float64, and is <nil>$`)
 
 // missing is what JSON had, and has no more or in another type.
 func missing(path string, before, now any) (found []string) {
