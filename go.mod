@@ -1,6 +1,6 @@
 module github.com/gorm-idempotency/idempotency
 
-go 1.26.0
+go 1.25.0
 
 require (
 	github.com/DATA-DOG/go-sqlmock v1.5.0

@@ -95,8 +95,8 @@ func (tr *trial) deliver(db *gorm.DB, event int) (answer string, err error) {
 
 // isFault reports whether a delivery did what none may do. Other errors are refusals, after which a sender comes back.
 func isFault(err error) bool {
-	_, is := errors.AsType[fault](err)
-	return is
+	var found fault
+	return errors.As(err, &found)
 }
 
 // mustDeliver is for a delivery that has to succeed.

@@ -62,7 +62,8 @@ func readEnd(results pgx.BatchResults) (pgconn.CommandTag, error) {
 	if err == nil {
 		return results.Exec()
 	}
-	if _, refused := errors.AsType[*pgconn.PgError](err); refused && postgres.CertainlyRolledBack(err) {
+	var serverErr *pgconn.PgError
+	if errors.As(err, &serverErr) && postgres.CertainlyRolledBack(err) {
 		err = fmt.Errorf("%w: %w", pipelined.ErrLast, err)
 	}
 	return pgconn.CommandTag{}, err

@@ -243,7 +243,8 @@ func after(db *gorm.DB) {
 	}
 	if err := db.Error; err != nil { // behind EndDirect: ScopeOf may wait for a handler that waits for this statement
 		if s := ScopeOf(db.Statement.Context); s != nil && s.Server.Passing(err) {
-			s.passing.Store(new(err)) // &err would allocate for each statement
+			transient := err // &err would allocate for every statement
+			s.passing.Store(&transient)
 		}
 	}
 }
