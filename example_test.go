@@ -133,17 +133,31 @@ func ExampleDoValue() {
 	// A-1 42 replayed: true
 }
 
-// A DB has Do as a method. It has none of GORM's own, which would leave the handler's transaction.
+// One handle serves both Idempotent and ordinary GORM calls.
 func ExampleDB_Idempotent() {
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
-	keys := idempotency.Wrap(db)
+	db := idempotency.Wrap(gormDB)
 
-	result, err := keys.WithContext(context.Background()).Idempotent("shop", "evt_1", nil, func(tx *gorm.DB) error {
-		return tx.Create(&Order{ID: "A-1"}).Error
-	})
-	fmt.Println(result.Status, err)
-	// Output: 200 <nil>
+	for range 2 {
+		result, err := db.Idempotent("shop", "evt_1", nil, func(tx *gorm.DB) error {
+			return tx.Create(&Order{ID: "A-1"}).Error
+		})
+		if err != nil {
+			panic(err)
+		}
+		fmt.Println("replayed:", result.Replayed)
+	}
+
+	var order Order
+	if err := db.WithContext(context.Background()).First(&order).Error; err != nil {
+		panic(err)
+	}
+	fmt.Println(order.ID)
+	// Output:
+	// replayed: false
+	// replayed: true
+	// A-1
 }
 
 // The body is JSON; a json.RawMessage is kept to the byte.

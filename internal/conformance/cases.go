@@ -24,6 +24,7 @@ var cases = []struct {
 	in   func(*scene) bool // where the case makes sense; nil: everywhere
 }{
 	{"a duplicate gets the first answer and no second effect", duplicate, nil},
+	{"a wrapped handle serves Idempotent and ordinary calls", wrapped, func(s *scene) bool { return !s.Strict }},
 	{"answers are replayed byte for byte", answers, nil},
 	{"of those released together one runs", race, onPool},
 	{"a duplicate that does not wait is told in flight", inFlight, func(s *scene) bool { return s.pool.Name() != "sqlite" }},
@@ -41,6 +42,25 @@ var cases = []struct {
 
 func onPool(s *scene) bool     { return s.Handle.Name == Pool.Name }
 func onPostgres(s *scene) bool { return s.pool.Name() == "postgres" }
+
+func wrapped(s *scene) {
+	db := idempotency.Wrap(s.db)
+	for delivery := range 2 {
+		result, err := db.Idempotent(s.source, "e", nil, s.writing("e", nil))
+		s.require(result, err, delivery > 0)
+	}
+	s.requireEffects("e", 1)
+
+	created := effect{Event: s.source + "ordinary"}
+	requireNil(s.T, db.Create(&created).Error)
+	requireNil(s.T, db.WithContext(s.Context()).First(&effect{}, created.ID).Error)
+
+	ctx, cancel := context.WithCancel(s.Context())
+	cancel()
+	if err := db.WithContext(ctx).First(&effect{}, created.ID).Error; !errors.Is(err, context.Canceled) {
+		s.Errorf("a query with a cancelled context returned %v", err)
+	}
+}
 
 func duplicate(s *scene) {
 	body := []byte("\x00\x5c'\xff")
