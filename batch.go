@@ -228,7 +228,12 @@ func (p *part) deliver() (err error) {
 	if err := c.prepare(); err != nil {
 		return err
 	}
-	return p.transact()
+	err = p.transact()
+	handlerRan := c.handler != nil
+	if errors.Is(err, store.ErrStartOver) && !handlerRan {
+		return p.transact()
+	}
+	return err
 }
 
 // transact claims what is free, runs the handler for that, and finds out about the rest.

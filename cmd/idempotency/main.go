@@ -69,9 +69,6 @@ wrong with the table of keys or with an endpoint, and 130 after Ctrl-C.`,
 	case errors.Is(err, errFindings), errors.Is(err, errDuplicates), errors.Is(err, idempotency.ErrDigestMismatch):
 		return exitFindings
 	case errors.Is(err, idempotency.ErrSchema):
-		if command.Name() != "up" {
-			fmt.Fprintln(stderr, "Create the table with: idempotency migrate up. If it has another name, say it with --table.")
-		}
 		return exitFindings
 	case !understood || command.ValidateRequiredFlags() != nil:
 		fmt.Fprintf(stderr, "For more: %s --help\n", command.CommandPath())

@@ -20,7 +20,7 @@ func (k *Keys) ClaimBatch(source string, ids []string, digests []byte, won func(
 	}
 	k.batch = len(ids)
 	statements, sourceText, idsText := k.Table.For(source, strings.Join(ids, "\n"))
-	err := k.Query(k.ctx, "claim keys", func(rows *sql.Rows) error {
+	err := k.queryClaim("claim keys", func(rows *sql.Rows) error {
 		var claimedAt Time
 		var id Bytes
 		if err := rows.Scan(&claimedAt, &id); err != nil {
@@ -28,7 +28,7 @@ func (k *Keys) ClaimBatch(source string, ids []string, digests []byte, won func(
 		}
 		won(string(id), time.Time(claimedAt))
 		return nil
-	}, statements.ClaimBatch, sourceText, idsText, digests, k.Retention.Microseconds(), len(digests)/len(ids), strings.TrimSuffix(string(numbers), " "))
+	}, k.claimStatements(statements).ClaimBatch, sourceText, idsText, digests, k.Retention.Microseconds(), len(digests)/len(ids), strings.TrimSuffix(string(numbers), " "))
 	if locks && State(err) == "53200" { // out_of_memory
 		k.Locks.scarce.Store(time.Now().Add(time.Minute).Unix())
 		k.Logger.Warn(k.ctx, "idempotency: the server has no locks left, so batches claim without for a minute: raise max_locks_per_transaction")

@@ -5,6 +5,7 @@ package postgres
 import (
 	"context"
 	"database/sql"
+	"sync/atomic"
 	"time"
 
 	"gorm.io/gorm"
@@ -21,6 +22,8 @@ type Database struct {
 	table store.Table
 	sql   Statements
 	locks Locks
+
+	warnedUnmigrated atomic.Bool
 }
 
 // New is the database with this table.
@@ -41,7 +44,14 @@ func (d *Database) Part(c store.Call) store.Store {
 }
 
 func (d *Database) keys(c store.Call) Keys {
-	return Keys{Executor: Executor{store.Executor{Logger: c.Logger}}, Table: &d.sql, Locks: &d.locks, Asks: c.Asks, Retention: c.Retention}
+	return Keys{
+		Executor:         Executor{store.Executor{Logger: c.Logger}},
+		Table:            &d.sql,
+		Locks:            &d.locks,
+		Asks:             c.Asks,
+		Retention:        c.Retention,
+		warnedUnmigrated: &d.warnedUnmigrated,
+	}
 }
 
 // Begin begins a transaction for the library's own statements.

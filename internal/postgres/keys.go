@@ -11,6 +11,7 @@ import (
 	"math"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 	"unicode/utf16"
 	"unicode/utf8"
@@ -38,6 +39,9 @@ type Keys struct {
 	unlocked bool        // the transaction has taken its share of the server's locks
 	batch    int         // how many keys a batch has
 	claimed  any         // when the key was claimed, as the claim returned it; nil if somebody has the key
+
+	unmigrated       bool         // a claim of this delivery found that a column is missing
+	warnedUnmigrated *atomic.Bool // shared by all deliveries
 }
 
 // Connection implements store.Tx.
@@ -55,17 +59,18 @@ func (k *Keys) keyArgs(key store.Key) []any {
 func (k *Keys) Claim(key store.Key, digest []byte) (claimedAt time.Time, won bool, err error) {
 	k.keyArgs(key)
 	k.args[2], k.args[3] = digest, k.Retention.Microseconds()
-	query, args := k.sql.ClaimUnlocked, k.args[:4]
+	statements := k.claimStatements(k.sql)
+	query, args := statements.ClaimUnlocked, k.args[:4]
 	if !k.unlocked {
 		k.args[4] = LockNumber(key.Source, key.EventID)
-		query, args = k.sql.Claim, k.args[:]
+		query, args = statements.Claim, k.args[:]
 	}
 	if k.Asks {
 		k.args[2] = LockNumber(key.Source, key.EventID)
 		query, args = k.sql.Ask, k.args[:3]
 	}
 	k.claimed = nil
-	err = k.Query(k.ctx, "claim key", func(rows *sql.Rows) error { return rows.Scan(&k.claimed) }, query, args...)
+	err = k.queryClaim("claim key", func(rows *sql.Rows) error { return rows.Scan(&k.claimed) }, query, args...)
 	if err == nil && k.claimed != nil {
 		err = (*Time)(&claimedAt).Scan(k.claimed)
 	}
@@ -176,7 +181,7 @@ func statementError(doing string, err error) error {
 	case doing == storing && State(err) == "25P02": // in_failed_sql_transaction
 		return fmt.Errorf("idempotency: %s: %s: %w", doing, droppedError, err)
 	case wrongSchema(err):
-		return fmt.Errorf("%w: %s: %w; run the migrations (idempotency migrate up, or migrations.Up), then CheckSchema says what is still wrong", store.ErrSchema, doing, err)
+		return fmt.Errorf("%w: %s: %w; %s", store.ErrSchema, doing, err, store.MigrateHint)
 	}
 	return fmt.Errorf("idempotency: %s: %w", doing, err)
 }

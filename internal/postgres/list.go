@@ -122,7 +122,7 @@ func listByKey(ctx context.Context, q store.Querier, t store.Table, s Search) (k
     ORDER BY claimed_at DESC LIMIT $5::text::bigint) AS newest USING (source, event_id)
 )
 SELECT (SELECT count(*) FROM near), ` + listed + ` FROM (SELECT 1) AS one LEFT JOIN chosen ON true ORDER BY claimed_at DESC`
-	args := []any{JSON(sources), JSON(s.ID), timeText(s.Since, farPast), timeText(s.Before, farFuture), strconv.Itoa(s.Limit)}
+	args := []any{jsonArray(sources), JSON(s.ID), timeText(s.Since, farPast), timeText(s.Before, farFuture), strconv.Itoa(s.Limit)}
 	err = eachRowOf(ctx, q, query, args, func(scan func(...any) error) error {
 		return scanListed(&keys, func(key any) error { return scan(&count, key) })
 	})
@@ -229,7 +229,7 @@ WHERE EXISTS (SELECT FROM ` + t.Quoted() + ` k WHERE k.source = asked.source AND
     FROM pg_catalog.pg_locks l WHERE l.granted AND l.locktype = 'advisory' AND l.objsubid = 1
       AND l.database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database()))
 ORDER BY source`
-	args := []any{t.Quoted(), JSON(slices.Concat([]string{}, all, known)), JSON(id)}
+	args := []any{t.Quoted(), jsonArray(slices.Concat(all, known)), JSON(id)}
 	err = eachRowOf(ctx, q, query, args, func(scan func(...any) error) error {
 		var source Bytes
 		err := scan(&source)
@@ -240,4 +240,12 @@ ORDER BY source`
 		return nil, statementError("look for an event's sources", err)
 	}
 	return sources, nil
+}
+
+// jsonArray is [JSON] for a slice that may be nil, which would otherwise be encoded as null.
+func jsonArray(values []string) string {
+	if values == nil {
+		return "[]"
+	}
+	return JSON(values)
 }

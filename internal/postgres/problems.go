@@ -1,5 +1,7 @@
 package postgres
 
+import "github.com/gorm-idempotency/idempotency/internal/store"
+
 // enforced says of a foreign key f that it is, which one NOT ENFORCED is not, from PostgreSQL 18 on.
 const enforced = `coalesce((to_jsonb(f) ->> 'conenforced')::boolean, true)`
 
@@ -47,8 +49,8 @@ share AS ( -- a partition of modulus m has the m-th part of all hashes, and each
     FROM t JOIN pg_catalog.pg_inherits ON inhparent = t.oid JOIN pg_catalog.pg_class c ON c.oid = inhrelid) AS bound) AS bounds
 )
 SELECT kind, sentence FROM t, LATERAL (VALUES
-  (1, 'alone', CASE WHEN t.oid IS NULL THEN 'it does not exist, or not where the search path leads: run the goose migrations '
-    '(migrations.Up, with WithTable for this name) or AutoMigrate, or correct Config.Table' END),
+  (1, 'alone', CASE WHEN t.oid IS NULL THEN 'it does not exist in the search path: ` + store.MigrateHint + `, '
+    'or correct its name (Config.Table, --table)' END),
   (2, 'alone', 'it is ' || CASE t.relkind WHEN 'r' THEN NULL WHEN 'p' THEN NULL WHEN 'v' THEN 'a view' WHEN 'm' THEN 'a materialized view'
     WHEN 'f' THEN 'a foreign table' WHEN 'S' THEN 'a sequence' WHEN 'c' THEN 'a composite type' ELSE 'an index' END || ': keys need a table'),
   (3, 'alone', CASE WHEN NOT EXISTS (SELECT FROM theirs JOIN ` + ourColumns + ` USING (name))
@@ -87,6 +89,7 @@ SELECT kind, sentence FROM t, LATERAL (VALUES
 ) AS about (place, kind, sentence) WHERE sentence IS NOT NULL
 UNION ALL
 SELECT '', sentence FROM (SELECT 'the column ' || name || CASE
+    WHEN theirs.type IS NULL AND name = 'expires_at' THEN ' is missing: ` + store.MigrateHint + `'
     WHEN theirs.type IS NULL THEN ' is missing'
     WHEN ours.type IS NULL THEN CASE WHEN attnotnull AND NOT filled AND NOT generated THEN ' is NOT NULL without a default, and no claim sets it' END
     WHEN ours.type <> theirs.plain THEN ' is ' || theirs.type || ': want ' || ours.type

@@ -16,6 +16,9 @@ type Statements struct {
 	LookupBatch   string
 
 	Escaped *Statements // for keys that are not ASCII, of which both halves come as JSON strings that are
+
+	// WithoutExpiry has the same statements, with the same parameters, for a table that lacks the column expires_at.
+	WithoutExpiry *Statements
 }
 
 // Render writes the statements for one table. Their text does not depend on the key, so that a connection prepares
@@ -27,7 +30,30 @@ func Render(table store.Table) Statements {
 	return statements
 }
 
+// claimTimes are the timestamp columns that a claim sets, and their values. $4 is the retention.
+type claimTimes struct{ columns, values string }
+
+var (
+	timesWithExpiry = claimTimes{
+		columns: "claimed_at, completed_at, expires_at",
+		values:  "statement_timestamp(), statement_timestamp(),\n  statement_timestamp() + $4::bigint * interval '1 microsecond'",
+	}
+
+	// The retention is multiplied by zero because PostgreSQL rejects an unused parameter.
+	timesWithoutExpiry = claimTimes{
+		columns: "claimed_at, completed_at",
+		values:  "statement_timestamp(), statement_timestamp() + $4::bigint * interval '0'",
+	}
+)
+
 func render(table store.Table, source, eventID string) Statements {
+	statements := renderWith(table, source, eventID, timesWithExpiry)
+	withoutExpiry := renderWith(table, source, eventID, timesWithoutExpiry)
+	statements.WithoutExpiry = &withoutExpiry
+	return statements
+}
+
+func renderWith(table store.Table, source, eventID string, times claimTimes) Statements {
 	name := table.Quoted()
 	key := "source = " + source + " AND event_id = " + eventID
 	regclass := `'` + name + `'::regclass`
@@ -38,9 +64,8 @@ func render(table store.Table, source, eventID string) Statements {
 	// SELECT and not VALUES: Citus would run that on one server alone, which then commits before the coordinator does.
 	// A crash in between would keep the key and lose the effect.
 	claim := func(eventID, digest, from string) string {
-		return `INSERT INTO ` + name + ` (source, event_id, payload_digest, claimed_at, completed_at, expires_at)
-SELECT ` + source + `, ` + eventID + `, ` + digest + `, statement_timestamp(), statement_timestamp(),
-  statement_timestamp() + $4::bigint * interval '1 microsecond'
+		return `INSERT INTO ` + name + ` (source, event_id, payload_digest, ` + times.columns + `)
+SELECT ` + source + `, ` + eventID + `, ` + digest + `, ` + times.values + `
 ` + from + `ON CONFLICT (source, event_id) DO NOTHING
 RETURNING ` + instant("claimed_at")
 	}
@@ -73,10 +98,13 @@ FROM ` + name + ` WHERE ` + key,
 		CompleteOne: `WITH completed AS (` + complete + ` RETURNING 1)
 SELECT 1 / (count(*) = 1)::int FROM completed`,
 
-		Key: `SELECT ` + encoded("payload_digest") + `, response_status, ` + encodedText("response_header::text") + `,
+		// If the table has no column expires_at yet, the name resolves to the outer NULL.
+		Key: `SELECT stored.* FROM (SELECT NULL::timestamptz AS expires_at) AS fallback, LATERAL (
+SELECT ` + encoded("payload_digest") + `, response_status, ` + encodedText("response_header::text") + `,
 ` + plainOrEncoded("response_raw") + `,
 ` + instant("claimed_at") + `, ` + instant("completed_at") + `, ` + instant("expires_at") + `
-FROM ` + name + ` WHERE ` + key,
+FROM ` + name + ` WHERE ` + key + `
+) AS stored (digest, status, header, body, encoded_body, claimed_at, completed_at, expires_at)`,
 
 		// It takes the claim's locks if they are free, for a transaction that goes on: a delivery that comes meanwhile
 		// is told at once, as beside a claim, instead of blocking on the deleted row.

@@ -14,6 +14,9 @@ import (
 type Executor struct {
 	Conn   gorm.ConnPool
 	Logger logger.Interface
+
+	// Expected reports whether the caller recovers from an error, which is then not logged as one. It may be nil.
+	Expected func(error) bool
 }
 
 // Exec returns how many rows a statement has changed.
@@ -57,5 +60,8 @@ func (e Executor) Query(ctx context.Context, scan func(*sql.Rows) error, query s
 
 // Trace logs a statement.
 func (e Executor) Trace(ctx context.Context, began time.Time, query string, rows int64, err error) {
+	if e.Expected != nil && e.Expected(err) {
+		err = nil
+	}
 	e.Logger.Trace(ctx, began, func() (string, int64) { return query, rows }, err)
 }

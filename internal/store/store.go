@@ -133,6 +133,9 @@ type Together func(ctx context.Context, readOnly bool, fc func(Executor) error) 
 // ErrSchema is what every error satisfies that tells of an unusable table.
 var ErrSchema = errors.New("idempotency: the table of keys is missing or unusable")
 
+// MigrateHint ends every message about a missing or outdated table.
+const MigrateHint = `run the migrations ("idempotency migrate export DIR" and "goose up", or "idempotency migrate up", or migrations.Up)`
+
 // ErrOutcomeUnknown: COMMIT was sent, and nobody knows whether it took place.
 var ErrOutcomeUnknown = errors.New("idempotency: outcome of commit unknown")
 

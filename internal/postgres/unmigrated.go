@@ -1,0 +1,43 @@
+package postgres
+
+import (
+	"database/sql"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// Code may be deployed before its migrations have run. If a claim finds that the column expires_at is missing, the
+// delivery starts over and claims its key without an expiry time, which a sweeper fills in later.
+//
+// Every delivery finds this out for itself. A cached result would be wrong after the migration, and for other schemas
+// that the same pool reaches.
+
+// claimStatements returns the variant of the statements that fits the table, as far as this delivery knows.
+func (k *Keys) claimStatements(statements *Statements) *Statements {
+	if k.unmigrated {
+		return statements.WithoutExpiry
+	}
+	return statements
+}
+
+// queryClaim runs a statement from claimStatements. It returns store.ErrStartOver if the other variant is needed.
+func (k *Keys) queryClaim(operation string, scan func(*sql.Rows) error, query string, args ...any) error {
+	if k.unmigrated {
+		err := k.Query(k.ctx, operation, scan, query, args...)
+		if err == nil && !k.warnedUnmigrated.Swap(true) {
+			k.Logger.Warn(k.ctx, "idempotency: the table has no column expires_at, so deliveries are slower and keys do not expire: %s", store.MigrateHint)
+		}
+		return err
+	}
+
+	executor := k.Executor
+	executor.Expected = undefinedColumn
+	err := executor.Query(k.ctx, operation, scan, query, args...)
+	if undefinedColumn(err) {
+		k.unmigrated = true
+		return store.StartOver(err)
+	}
+	return err
+}
+
+func undefinedColumn(err error) bool { return err != nil && State(err) == "42703" }
