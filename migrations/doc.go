@@ -1,4 +1,13 @@
-// Package migrations creates the table of keys in PostgreSQL, MySQL, MariaDB or SQLite, and checks it.
+// Package migrations creates and validates the idempotency_keys table in PostgreSQL, MySQL, MariaDB or SQLite.
+//
+// # With goose
+//
+// [Export], or the CLI, adds the migrations to the application's own goose directory:
+//
+//	idempotency migrate export db/migrations --dialect postgres
+//	goose -dir db/migrations postgres "$DATABASE_URL" up
+//
+// # From Go
 //
 // [Up], [Down] and [Status] run the package's goose migrations on a pool of the caller's. They share nothing with an
 // application that migrates with goose itself: the versions are kept in a table of their own, no package-level setting
@@ -15,14 +24,8 @@
 //
 // # Other tools
 //
-// The SQL files are in [FS] for those who run goose, Atlas or golang-migrate themselves, and in the repository for the
-// plain command, which keeps its versions in goose_db_version unless told otherwise:
-//
-//	goose -dir migrations -table idempotency_goose_version postgres "$DSN" up
-//
-// They create idempotency_keys in the first schema of the search path, without partitions. [SQL] and [Export] give the
-// same migrations with other names and with partitions, as one script or as goose files for a folder of the
-// application's.
+// [SQL] returns the migrations as one script, for tools such as Atlas or golang-migrate. [FS] has the goose files for
+// the default table: idempotency_keys in the first schema of the search path, without partitions.
 //
 // # Several processes at once
 //

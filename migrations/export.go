@@ -1,10 +1,12 @@
 package migrations
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -12,64 +14,42 @@ import (
 	"github.com/pressly/goose/v3"
 )
 
-// Export writes the migrations as goose files into dir, an existing folder of the application's own migrations, and
-// returns the paths of those that it wrote. They are numbered to come last, in the folder's way: where its newest file
-// has a timestamp, or there is none, by the time in UTC, as goose create does; otherwise by the next number, with as
-// many digits.
+// Export writes the migrations as goose files into dir, the directory of the application's own migrations, and returns
+// the paths that it wrote. It creates dir if necessary. Use [WithDialect] for MySQL, MariaDB and SQLite.
 //
-// A migration that the folder has already, for the same table, is left alone, whatever its number and its partitions:
-// so a second Export returns no paths, and one after an update of the library writes what is new.
+// The files are numbered to run after the existing ones. They get timestamps in UTC, like those of goose create, unless
+// the newest file in dir has a sequential number.
 //
-// The application's goose runs and records the files, so [WithVersionTable] means nothing here, and the application
-// need not call [Up]; it should call [Validate]. A name without a schema means the first schema of the search path.
+// Export skips migrations that dir already has for the same table, even if they were renamed. Run it again after each
+// upgrade of the library to add the new ones. Without [WithPartitions] these are written for the same partitions as the
+// earlier files.
+//
+// The application's goose runs and records the files, so [WithVersionTable] has no effect and [Up] is not needed. A
+// table name without a schema means the first schema of the search path.
 func Export(dir string, opts ...Option) (written []string, err error) {
 	defer explain(&err, "export migrations")
 	t, err := newTarget(gather(opts))
 	if err != nil {
 		return nil, err
 	}
-	entries, err := os.ReadDir(dir)
+	if err := os.MkdirAll(dir, 0o755); err != nil { //nolint:gosec // a source directory
+		return nil, err
+	}
+	existing, err := readGooseFiles(dir)
 	if err != nil {
 		return nil, err
 	}
-	var last int64 // the highest version
-	var digits int // how it is written
-	var texts strings.Builder
-	for _, entry := range entries {
-		version, err := goose.NumericComponent(entry.Name())
-		if err != nil || entry.IsDir() {
-			continue // goose passes over it, too
-		}
-		if version > last {
-			number, _, _ := strings.Cut(entry.Name(), "_")
-			last, digits = version, len(number)
-		}
-		text, err := os.ReadFile(filepath.Join(dir, entry.Name())) //nolint:gosec // from the folder that the caller names
-		if err != nil {
-			return nil, err
-		}
-		texts.Write(text)
+	t.partitions = cmp.Or(t.partitions, t.exportedPartitions(existing))
+	pending, err := t.notExported(existing)
+	if err != nil {
+		return nil, err
 	}
-	var on string
-	if t.folder != "." {
-		on = " on " + t.folder
-	}
-	for _, m := range t.migrations() {
-		// By this line the file is known again: its name is the application's to change.
-		mark := fmt.Sprintf("-- gorm-idempotency %s for %s", m.name, t.table.Quoted())
-		if _, rest, there := strings.Cut(texts.String(), mark); there {
-			if onDialect.FindString(rest) != on {
-				return written, fmt.Errorf("%s has %s for another database: name that dialect, or delete the exported files", dir, m.name)
-			}
-			continue
-		}
-		if last++; digits == 0 || digits >= len(timestamp) {
-			now, _ := strconv.ParseInt(time.Now().UTC().Format(timestamp), 10, 64) // digits alone
-			last = max(last, now)
-		}
+
+	versions := nextVersions(existing, len(pending), time.Now())
+	for i, m := range pending {
 		_, title, _ := strings.Cut(m.name, "_")
-		path := filepath.Join(dir, fmt.Sprintf("%0*d_%s", digits, last, title))
-		if err := os.WriteFile(path, []byte(mark+on+"\n"+m.text), 0o644); err != nil { //nolint:gosec // into the folder that the caller names
+		path := filepath.Join(dir, versions[i]+"_"+title)
+		if err := os.WriteFile(path, []byte(t.exportedText(m)), 0o644); err != nil { //nolint:gosec // a source file
 			return written, err
 		}
 		written = append(written, path)
@@ -77,7 +57,96 @@ func Export(dir string, opts ...Option) (written []string, err error) {
 	return written, nil
 }
 
-// onDialect follows the mark, but on PostgreSQL. The first version has written the partitions there.
-var onDialect = regexp.MustCompile(`^ on \w+`)
+// gooseFile is a migration in the application's directory.
+type gooseFile struct {
+	path    string
+	text    string
+	version int64
+	digits  int // in the version, including leading zeros
+}
 
-const timestamp = "20060102150405" // goose's
+// readGooseFiles returns the migrations in dir, ordered by version.
+func readGooseFiles(dir string) ([]gooseFile, error) {
+	entries, err := os.ReadDir(dir)
+	if err != nil {
+		return nil, err
+	}
+	var files []gooseFile
+	for _, entry := range entries {
+		version, err := goose.NumericComponent(entry.Name())
+		if err != nil || entry.IsDir() {
+			continue // goose ignores it too.
+		}
+		path := filepath.Join(dir, entry.Name())
+		text, err := os.ReadFile(path) //nolint:gosec // the caller chose the directory
+		if err != nil {
+			return nil, err
+		}
+		files = append(files, gooseFile{path: path, text: string(text), version: version, digits: strings.Index(entry.Name(), "_")})
+	}
+	slices.SortFunc(files, func(a, b gooseFile) int { return cmp.Compare(a.version, b.version) })
+	return files, nil
+}
+
+func (t *target) exportedText(m migration) string {
+	const up = "-- +goose Up\n"
+	text := m.text
+	if m.version == 1 {
+		text = strings.Replace(text, up, up+"\n"+t.conflictGuard(), 1)
+	}
+	return t.marker(m) + t.markerDialect() + "\n" + text
+}
+
+// marker identifies an exported migration, since the application may rename the file.
+func (t *target) marker(m migration) string {
+	return fmt.Sprintf("-- gorm-idempotency %s for %s", m.name, t.table.Quoted())
+}
+
+// markerDialect follows the marker. PostgreSQL has none, and its oldest files state their partitions there.
+func (t *target) markerDialect() string {
+	if t.folder == "." {
+		return ""
+	}
+	return " on " + t.folder
+}
+
+var (
+	markedDialect    = regexp.MustCompile(`^ on \w+`)
+	partitionModulus = regexp.MustCompile(`\(MODULUS (\d{1,3}),`)
+)
+
+// findExported returns the file that contains a migration, with its text from the marker on.
+func (t *target) findExported(files []gooseFile, m migration) (gooseFile, bool) {
+	for _, file := range files {
+		if _, rest, found := strings.Cut(file.text, t.marker(m)); found {
+			file.text = rest
+			return file, true
+		}
+	}
+	return gooseFile{}, false
+}
+
+func (t *target) notExported(files []gooseFile) ([]migration, error) {
+	var pending []migration
+	for _, m := range t.migrations() {
+		file, found := t.findExported(files, m)
+		switch {
+		case !found:
+			pending = append(pending, m)
+		case markedDialect.FindString(file.text) != t.markerDialect():
+			return nil, fmt.Errorf("%s was exported for another database: specify that dialect, or delete the exported files", file.path)
+		}
+	}
+	return pending, nil
+}
+
+// exportedPartitions returns how many partitions the exported first migration creates.
+func (t *target) exportedPartitions(files []gooseFile) int {
+	first, _ := t.findExported(files, t.migrations()[0])
+	match := partitionModulus.FindStringSubmatch(first.text)
+	if match == nil {
+		return 0
+	}
+	partitions, _ := strconv.Atoi(match[1]) // The pattern matches only digits.
+	return partitions
+}

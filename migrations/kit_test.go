@@ -25,7 +25,7 @@ func emptyDatabase(t *testing.T) *pgx.ConnConfig {
 }
 
 // files are the migrations, in their order.
-var files = []string{"00001_create_idempotency_keys.sql", "00002_alter_idempotency_keys.sql"}
+var files = []string{"00001_create_idempotency_keys.sql", "00002_alter_idempotency_keys.sql", "00003_index_idempotency_keys.sql"}
 
 // allDown rolls back every migration.
 func allDown(t *testing.T, pool *sql.DB, opts ...migrations.Option) {

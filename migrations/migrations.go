@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -27,13 +28,16 @@ import (
 // the primary server. The schema must exist.
 //
 // If a migration fails, nothing of it remains, those before it stay applied, and the next Up continues with it. An
-// error that satisfies errors.Is(err, idempotency.ErrSchema) means that all are recorded as applied and the table is
-// nevertheless not what the library needs.
+// error that satisfies errors.Is(err, idempotency.ErrSchema) means that the application has its own table with that
+// name (see [WithTable]), or that the table is unusable although all migrations are recorded as applied.
 func Up(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 	defer explain(&err, "migrate up")
 	o := gather(opts)
 	t, err := find(ctx, db, o)
 	if err != nil {
+		return err
+	}
+	if err := t.checkNameConflict(ctx, db); err != nil {
 		return err
 	}
 	if err := t.fits(); err != nil {
@@ -48,7 +52,7 @@ func Up(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 	if err != nil {
 		return err
 	}
-	applied, err := provider.Up(ctx)
+	applied, err := provider.UpTo(ctx, t.lastTransactional())
 	if partial := (*goose.PartialError)(nil); errors.As(err, &partial) {
 		applied = partial.Applied
 		err = fmt.Errorf("migration %d failed, and nothing of it remains: %w", partial.Failed.Source.Version, mayNot(partial.Err))
@@ -68,13 +72,31 @@ func Up(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 		return fmt.Errorf("every migration is recorded as applied in %[1]s, but %[2]w; if somebody dropped the table, "+
 			"drop %[1]s too and migrate again", t.versions, err)
 	}
-	t.on.buildIndexes(ctx, db)
+	if t.on.buildIndexes(ctx, db) {
+		// This only records that the indexes exist. A role that may not write the record must still be able to start.
+		recorded, _ := provider.Up(ctx)
+		o.tell(t.migrations(), recorded...)
+	}
 	return nil
+}
+
+// lastTransactional returns the version of the newest migration that runs in a transaction.
+func (t *target) lastTransactional() (version int64) {
+	for _, m := range t.migrations() {
+		if !m.concurrent {
+			version = m.version
+		}
+	}
+	return version
+}
+
+func (t *target) isConcurrent(version int64) bool {
+	return slices.ContainsFunc(t.migrations(), func(m migration) bool { return m.version == version && m.concurrent })
 }
 
 // Down rolls back the newest applied migration, as goose's down command does, and does nothing if none is recorded as
 // applied. Rolling back the first one drops the table with every key in it: an event that is delivered again afterwards
-// takes effect again.
+// takes effect again. PostgreSQL's migration 3 only completes migration 2, so Down rolls them back together.
 func Down(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 	defer explain(&err, "migrate down")
 	o := gather(opts)
@@ -82,11 +104,18 @@ func Down(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 	if err != nil || !t.versioned {
 		return err
 	}
+	if err := t.checkNameConflict(ctx, db); err != nil {
+		return err
+	}
 	provider, err := t.provider(db)
 	if err != nil {
 		return err
 	}
 	result, err := provider.Down(ctx)
+	if err == nil && t.isConcurrent(result.Source.Version) {
+		o.tell(t.migrations(), result)
+		result, err = provider.Down(ctx)
+	}
 	switch {
 	case errors.Is(err, goose.ErrNoNextVersion):
 		return nil
@@ -141,14 +170,24 @@ func Status(ctx context.Context, db *sql.DB, opts ...Option) (list []MigrationSt
 // schema.
 //
 // Its error names everything that is wrong and satisfies errors.Is(err, idempotency.ErrSchema); any other error says
-// that the catalogue could not be read. It does not ask which migrations are applied.
+// that the catalogue could not be read. It does not ask which migrations are applied. [Warnings] also reports
+// missing indexes.
 func Validate(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 	defer explain(&err, "validate")
-	t, err := recognise(ctx, db, gather(opts))
+	_, err = validTarget(ctx, db, gather(opts))
+	return err
+}
+
+// validTarget returns the target if its table is usable.
+func validTarget(ctx context.Context, db *sql.DB, o options) (*target, error) {
+	t, err := recognise(ctx, db, o)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	return t.on.check(ctx, db)
+	if err := t.checkNameConflict(ctx, db); err != nil {
+		return nil, err
+	}
+	return t, t.on.check(ctx, db)
 }
 
 // mayNot says what to do about a missing right.

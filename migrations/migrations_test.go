@@ -136,7 +136,7 @@ func TestUpRefuses(t *testing.T) {
 		schema     bool // the error is an ErrSchema
 	}{
 		"a missing schema":       {table: "app.keys", says: []string{`schema "app" does not exist`}},
-		"a table of others":      {before: []string{`CREATE TABLE keys (id int)`}, says: []string{"migration 1 failed", "claimed_at"}},
+		"a table of others":      {before: []string{`CREATE TABLE keys (id int)`}, says: []string{"already exists", "WithTable"}, schema: true},
 		"a key of three columns": {before: []string{`CREATE TABLE keys (LIKE made.keys INCLUDING DEFAULTS, PRIMARY KEY (source, event_id, claimed_at))`}, says: []string{"lets the same key in twice"}, schema: true},
 		"partitions by time": {before: []string{
 			`CREATE TABLE keys (LIKE made.keys INCLUDING DEFAULTS, PRIMARY KEY (source, event_id, claimed_at)) PARTITION BY RANGE (claimed_at)`,
@@ -200,6 +200,8 @@ func TestUpByARoleThatMayOnlyRead(t *testing.T) {
 	ok(t, migrations.Up(t.Context(), owner))
 	exec(t, owner, "GRANT SELECT ON idempotency_goose_version TO "+role)
 	ok(t, migrations.Up(t.Context(), reader))
+	exec(t, owner, "DELETE FROM idempotency_goose_version WHERE version_id = 3")
+	ok(t, migrations.Up(t.Context(), reader)) // The service starts before the owner has applied the index migration.
 	says(t, migrations.Down(t.Context(), reader), "idempotency: migrate down: ", "must be owner", "a role migrate that owns the table")
 	ok(t, migrations.Validate(t.Context(), reader))
 

@@ -17,8 +17,9 @@ type options struct {
 	observe      func(Change)
 }
 
-// WithDialect says which database [SQL] and [Export] write for, as GORM's db.Name() does: "postgres", the default,
-// "mysql", also for MariaDB, or "sqlite". The other functions ask the database.
+// WithDialect selects the database that [SQL] and [Export] write for: "postgres" (the default), "mysql" or "sqlite", as
+// GORM's db.Name() returns them. It also accepts "postgresql", "pgx", "mariadb" and "sqlite3", in any case. The other
+// functions detect the database.
 func WithDialect(name string) Option {
 	return func(o *options) { o.dialect = name }
 }

@@ -1,6 +1,7 @@
 package migrations
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"fmt"
@@ -22,23 +23,38 @@ type onOther struct {
 	portable.Dialect
 
 	counted, ignore, seconds string // how the database says these
+	indexedColumns           string // a query for the first column of each index
 }
 
-// choose gives the target its kind of database.
-func (t *target) choose(dialect string) error {
-	switch t.folder = dialect; {
-	case dialect == "" || dialect == "postgres":
-		t.on, t.folder, t.turn = onPostgres{target: t}, ".", turn
-	case dialect != "mysql" && dialect != "sqlite":
-		return fmt.Errorf("dialect: %q: want postgres, sqlite, or mysql, which is MariaDB's too", dialect)
+// choose sets the target's kind of database.
+func (t *target) choose(name string) error {
+	dialect, err := store.ParseDialect(cmp.Or(name, "postgres"))
+	if err != nil {
+		return err
+	}
+	t.folder = dialect
+	switch {
+	case dialect == "postgres":
+		t.on = onPostgres{target: t}
+		t.catalog = postgresCatalog{}
+		t.folder = "."
+		t.turn = turn
 	case t.partitions != 0:
 		return store.Unsupported("partitions need PostgreSQL")
 	case dialect == "mysql":
-		t.on = onOther{target: t, Dialect: mysql.Dialect{}, counted: "AUTO_INCREMENT", ignore: "IGNORE", seconds: "UNIX_TIMESTAMP(tstamp)"}
+		t.on = onOther{
+			target: t, Dialect: mysql.Dialect{}, counted: "AUTO_INCREMENT", ignore: "IGNORE", seconds: "UNIX_TIMESTAMP(tstamp)",
+			indexedColumns: mysqlCatalog{}.indexedColumns(t.table),
+		}
+		t.catalog = mysqlCatalog{}
 	case t.table.Schema != "":
 		return store.Unsupported("a table with a schema on SQLite: name the table alone")
 	default:
-		t.on = onOther{target: t, Dialect: sqlite.Dialect{}, counted: "AUTOINCREMENT", ignore: "OR IGNORE", seconds: "0 + strftime('%s', tstamp)"}
+		t.on = onOther{
+			target: t, Dialect: sqlite.Dialect{}, counted: "AUTOINCREMENT", ignore: "OR IGNORE", seconds: "0 + strftime('%s', tstamp)",
+			indexedColumns: sqliteCatalog{}.indexedColumns(t.table),
+		}
+		t.catalog = sqliteCatalog{}
 		// A transaction waits for other writers only if it begins with a write.
 		t.turn = "DELETE FROM " + t.quoted(t.versions) + " WHERE version_id < 0;\n"
 	}
@@ -70,7 +86,7 @@ func (t onOther) createVersions() string {
 }
 
 func (t onOther) script() string {
-	parts := []string{t.createVersions()}
+	parts := []string{t.conflictGuard(), t.createVersions()}
 	for _, m := range t.migrations() {
 		parts = append(parts, m.up, t.insert(m.version, true), ";\n")
 	}
@@ -91,4 +107,4 @@ func (t onOther) check(ctx context.Context, db *sql.DB) error {
 }
 
 // buildIndexes has nothing to do: they come with the table.
-func (onOther) buildIndexes(context.Context, *sql.DB) {}
+func (onOther) buildIndexes(context.Context, *sql.DB) (complete bool) { return true }

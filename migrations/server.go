@@ -18,7 +18,8 @@ type server interface {
 	Quote(name string) string
 	look(ctx context.Context, db *sql.DB) error // at what is there
 	check(ctx context.Context, db *sql.DB) error
-	buildIndexes(ctx context.Context, db *sql.DB)
+	warnings(ctx context.Context, db *sql.DB) ([]string, error)
+	buildIndexes(ctx context.Context, db *sql.DB) (complete bool)
 	createVersions() string
 	script() string               // of [SQL]
 	split(script string) []string // into what a driver sends at once

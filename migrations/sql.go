@@ -13,7 +13,7 @@ import (
 
 // FS holds the migrations as goose SQL files, for the default table: those of PostgreSQL, and in the folders mysql and
 // sqlite those of the others. [Up] needs none of it: it is for applications that run these migrations with a tool of
-// their own.
+// their own. A file annotated with NO TRANSACTION must run outside a transaction, one statement at a time.
 //
 //go:embed *.sql mysql/*.sql sqlite/*.sql
 var FS embed.FS
@@ -25,6 +25,9 @@ var FS embed.FS
 // role finds nothing to do. On a table that has been migrated it changes nothing. It takes its turn among processes
 // that call Up. Unlike Up it cannot look first: run [Validate] afterwards, and name a schema if the search path has
 // several, since an unqualified name means the first one.
+//
+// A transaction cannot build an index concurrently, so an upgraded table of more than 8 MB still lacks its index on
+// expires_at afterwards. [Warnings] returns the statement to run.
 //
 // For MySQL and SQLite, see [WithDialect], it is single statements, which may run again.
 //
@@ -39,13 +42,26 @@ func SQL(opts ...Option) (text string, err error) {
 }
 
 func (t onPostgres) script() (text string) {
-	text = "BEGIN;\n" + t.createVersions()
+	text = "BEGIN;\n" + t.createVersions() + annotation.ReplaceAllLiteralString(t.conflictGuard(), "")
 	for _, m := range t.migrations() {
+		if m.concurrent {
+			text += t.recordIfIndexed(m.version)
+			continue
+		}
 		// What is recorded is passed over, since CREATE INDEX keeps deliveries waiting also IF the index EXISTS.
 		text += fmt.Sprintf("DO $version$ BEGIN IF NOT EXISTS (SELECT 1 FROM %s WHERE version_id = %d) THEN\n%s%sEND IF; END $version$;\n",
 			t.versions.Quoted(), m.version, m.up, record(t.versions.Quoted(), m.version))
 	}
 	return text + "COMMIT;\n"
+}
+
+// recordIfIndexed returns SQL that records a version if the table has its index on expires_at.
+func (t onPostgres) recordIfIndexed(version int64) string {
+	return fmt.Sprintf(`DO $version$ BEGIN IF EXISTS (
+  SELECT FROM pg_catalog.pg_index JOIN pg_catalog.pg_attribute ON attrelid = indrelid AND attnum = indkey[0]
+  WHERE indrelid = pg_catalog.to_regclass(%s) AND attname = 'expires_at' AND indisvalid) THEN
+%sEND IF; END $version$;
+`, literal(t.table.Quoted()), record(t.versions.Quoted(), version))
 }
 
 // turn begins each transaction that changes anything. Whoever comes second waits in the server until the first has
@@ -76,12 +92,16 @@ type migration struct {
 	name     string // of the file
 	text     string // all of it
 	up, down string // without goose's annotations
+
+	// concurrent marks a file that only builds, outside a transaction, an index that the previous migration skips on
+	// large tables. Only goose runs such a file, so up and down are empty. Up calls buildIndexes instead, which adapts
+	// to any partitions and coordinates with other processes.
+	concurrent bool
 }
 
 var (
 	indexWord  = regexp.MustCompile(`\bidx_idempotency_keys_(\w+)`)
 	tableWord  = regexp.MustCompile(`'?\bidempotency_keys(_failures)?\b'?`) // in quotes it is a text, for ::regclass
-	storage    = regexp.MustCompile(`(?m)^\) (WITH \(.*\));$`)              // the end of the CREATE TABLE
 	annotation = regexp.MustCompile(`(?m)^-- \+goose .*\n`)
 )
 
@@ -102,8 +122,12 @@ func (t *target) migrations() (list []migration) {
 			panic(err)
 		}
 		m := migration{version: version, name: path.Base(name), text: t.render(string(content))}
-		up, down, _ := strings.Cut(m.text, "-- +goose Down\n")
-		m.up, m.down = annotation.ReplaceAllLiteralString(up, ""), annotation.ReplaceAllLiteralString(down, "")
+		m.concurrent = strings.HasPrefix(m.text, "-- +goose NO TRANSACTION\n")
+		if !m.concurrent {
+			up, down, _ := strings.Cut(m.text, "-- +goose Down\n")
+			m.up = annotation.ReplaceAllLiteralString(up, "")
+			m.down = annotation.ReplaceAllLiteralString(down, "")
+		}
 		list = append(list, m)
 	}
 	return list
@@ -121,16 +145,8 @@ func (t *target) render(text string) string {
 		}
 		return t.quoted(t.table)
 	})
-	end := storage.FindStringSubmatch(text)
-	if t.partitions == 0 || t.existing.Valid || end == nil { // a table that exists has its partitions, whatever they are called
+	if t.partitions == 0 {
 		return text
 	}
-	// Storage parameters are the partitions'. What is done to the whole table later, indexes included, PostgreSQL does
-	// to each partition.
-	partitioned := ") PARTITION BY HASH (source, event_id);"
-	for i := range t.partitions {
-		partitioned += fmt.Sprintf("\nCREATE TABLE IF NOT EXISTS %s PARTITION OF %s\n  FOR VALUES WITH (MODULUS %d, REMAINDER %d) %s;",
-			t.partition(i).Quoted(), t.table.Quoted(), t.partitions, i, end[1])
-	}
-	return strings.Replace(text, end[0], partitioned, 1)
+	return t.partitionIndex(t.partitionTable(text))
 }

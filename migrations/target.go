@@ -35,9 +35,10 @@ type target struct {
 	indexes    string // what the names of its indexes begin with
 	partitions int
 
-	on     server
-	folder string // of its files, in FS
-	turn   string // begins each migration
+	on      server
+	catalog catalog
+	folder  string // of its files, in FS
+	turn    string // begins each migration
 
 	// What the catalogue says.
 	versioned bool          // the version table exists, and nobody has emptied it

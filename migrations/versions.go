@@ -105,5 +105,6 @@ func (t *target) provider(db *sql.DB) (*goose.Provider, error) {
 	}
 	return goose.NewProvider(goose.DialectCustom, db, nil, goose.WithStore(versions), goose.WithGoMigrations(migrations...),
 		goose.WithDisableGlobalRegistry(true), // or the application's Go migrations would run as ours
+		goose.WithAllowOutofOrder(true),       // every migration may run again, so a lost record is harmless
 		goose.WithLogger(goose.NopLogger()))
 }

@@ -19,11 +19,11 @@ func TestVersionTable(t *testing.T) {
 		after    string // an Up
 		down     string // what the first Down says
 	}{
-		"logical replication copies no sequence": {`DELETE FROM idempotency_goose_version WHERE version_id = 2;
-			SELECT setval(pg_get_serial_sequence('idempotency_goose_version', 'id'), 1, false)`, "0\n1\n2", ""},
-		"it was emptied":  {"DELETE FROM idempotency_goose_version", "0\n1\n2", ""},
-		"it was dropped":  {"DROP TABLE idempotency_goose_version", "0\n1\n2", ""},
-		"a later version": {"INSERT INTO idempotency_goose_version (version_id, is_applied) VALUES (3, true)", "0\n1\n2\n3", "later version of this library"},
+		"logical replication copies no sequence": {`DELETE FROM idempotency_goose_version WHERE version_id >= 2;
+			SELECT setval(pg_get_serial_sequence('idempotency_goose_version', 'id'), 1, false)`, "0\n1\n2\n3", ""},
+		"it was emptied":  {"DELETE FROM idempotency_goose_version", "0\n1\n2\n3", ""},
+		"it was dropped":  {"DROP TABLE idempotency_goose_version", "0\n1\n2\n3", ""},
+		"a later version": {"INSERT INTO idempotency_goose_version (version_id, is_applied) VALUES (99, true)", "0\n1\n2\n3\n99", "later version of this library"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -53,7 +53,7 @@ func TestUpLeavesLessRoom(t *testing.T) {
 			t.Parallel()
 			pool := open(t, emptyDatabase(t))
 			ok(t, migrations.Up(t.Context(), pool, migrations.WithPartitions(partitions)))
-			exec(t, pool, c.alter, "DELETE FROM idempotency_goose_version WHERE version_id = 2")
+			exec(t, pool, c.alter, "DELETE FROM idempotency_goose_version WHERE version_id >= 2")
 			ok(t, migrations.Up(t.Context(), pool))
 			equal(t, "options", query(t, pool, "SELECT reloptions::text FROM pg_class WHERE relname ~ '^idempotency_keys(_p.)?$' AND relkind = 'r' ORDER BY relname"), c.want)
 		})
@@ -64,7 +64,7 @@ func TestUpLeavesLessRoom(t *testing.T) {
 func TestDeliveriesGoOnWhileUpWaits(t *testing.T) {
 	t.Parallel()
 	for name, versions := range map[string]string{
-		"a new migration":             "DELETE FROM idempotency_goose_version WHERE version_id = 2",
+		"a new migration":             "DELETE FROM idempotency_goose_version WHERE version_id >= 2",
 		"no versions":                 "DROP TABLE idempotency_goose_version",
 		"no versions, renamed before": "DROP TABLE idempotency_goose_version; ALTER INDEX idx_idempotency_keys_claimed_at RENAME TO renamed",
 	} {
@@ -100,7 +100,7 @@ func TestUpWaitsForTheLockOfAVacuum(t *testing.T) {
 	t.Parallel()
 	pool := open(t, emptyDatabase(t))
 	ok(t, migrations.Up(t.Context(), pool))
-	exec(t, pool, "DELETE FROM idempotency_goose_version WHERE version_id = 2")
+	exec(t, pool, "DELETE FROM idempotency_goose_version WHERE version_id >= 2")
 	vacuum, err := pool.Begin()
 	ok(t, err)
 	defer vacuum.Rollback()
@@ -135,7 +135,7 @@ func TestDeliveriesGoOnWhileUpBuildsAnIndex(t *testing.T) {
 	pool := open(t, config)
 	ok(t, migrations.Up(t.Context(), pool))
 	const insert = "INSERT INTO idempotency_keys (source, event_id, payload_digest) SELECT 's', n::text, convert_to(repeat('x', 1000), 'UTF8') FROM "
-	exec(t, pool, insert+"generate_series(1, 9000) AS n", "DROP INDEX idx_idempotency_keys_expires_at", "DELETE FROM idempotency_goose_version WHERE version_id = 2")
+	exec(t, pool, insert+"generate_series(1, 9000) AS n", "DROP INDEX idx_idempotency_keys_expires_at", "DELETE FROM idempotency_goose_version WHERE version_id >= 2")
 	const valid = `SELECT x.indisvalid::text FROM pg_index x WHERE x.indexrelid = to_regclass('idx_idempotency_keys_expires_at')`
 	script, err := migrations.SQL()
 	ok(t, err)
@@ -156,8 +156,11 @@ func TestDeliveriesGoOnWhileUpBuildsAnIndex(t *testing.T) {
 	cancel()
 	ok(t, <-migrated)
 	equal(t, "valid after an interruption", query(t, pool, valid), "false")
+	const newest = "SELECT max(version_id)::text FROM idempotency_goose_version"
+	equal(t, "version without the index", query(t, pool, newest), "2")
 
 	ok(t, handler.Rollback())
 	ok(t, migrations.Up(t.Context(), pool))
 	equal(t, "valid", query(t, pool, valid), "true")
+	equal(t, "version with the index", query(t, pool, newest), "3")
 }

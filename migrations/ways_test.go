@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"strings"
 	"testing"
 
 	"github.com/pressly/goose/v3"
@@ -20,6 +21,12 @@ SELECT concat_ws(' ', c.relname, c.relkind, c.reloptions, pg_get_expr(c.relpartb
         FROM pg_attribute a WHERE a.attrelid = c.oid AND a.attnum > 0),
        CASE WHEN c.relkind IN ('i', 'I') THEN pg_get_indexdef(c.oid) END)
 FROM pg_class c WHERE c.relnamespace = 'app'::regnamespace AND c.relname !~ 'goose' ORDER BY c.relname`
+
+// comparableSchema hides the one intended difference: exported files name the partitions' indexes on expires_at.
+func comparableSchema(t *testing.T, pool *sql.DB) string {
+	t.Helper()
+	return strings.ReplaceAll(query(t, pool, schema), "_expires_at_claimed_at_idx", "_expires")
+}
 
 // command is what goose's command does with a folder of files.
 func command(t *testing.T, pool *sql.DB, files fs.FS, versions string) *goose.Provider {
@@ -78,7 +85,7 @@ func TestEveryWayMakesTheSameTable(t *testing.T) {
 				pool := open(t, config)
 				exec(t, pool, "CREATE SCHEMA app")
 				run(t, pool)
-				equal(t, "schema", query(t, pool, schema), query(t, made, schema))
+				equal(t, "schema", comparableSchema(t, pool), comparableSchema(t, made))
 				ok(t, migrations.Up(t.Context(), open(t, with(config, "default_transaction_read_only", "on")), opts...))
 			})
 		}

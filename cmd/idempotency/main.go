@@ -68,7 +68,7 @@ wrong with the table of keys or with an endpoint, and 130 after Ctrl-C.`,
 		return exitInterrupted
 	case errors.Is(err, errFindings), errors.Is(err, errDuplicates), errors.Is(err, idempotency.ErrDigestMismatch):
 		return exitFindings
-	case errors.Is(err, idempotency.ErrSchema):
+	case errors.Is(err, idempotency.ErrSchema), errors.Is(err, errIncompleteSchema):
 		return exitFindings
 	case !understood || command.ValidateRequiredFlags() != nil:
 		fmt.Fprintf(stderr, "For more: %s --help\n", command.CommandPath())

@@ -274,9 +274,59 @@ func TestMigrate(t *testing.T) {
 		{"", "migrate down --table app.keys --yes", 0, first + " in "},
 		{"", "migrate validate --table app.keys --json", 2, `"ok": false|does not exist`},
 		{text.String(), "migrate validate --table app.sql", 0, ""},
-		{"", "migrate export " + folder + " --table app.keys", 0, "files written: 2\n" + folder},
+		{"", "migrate export " + folder + " --table app.keys", 0, "dialect: postgres|files written: 3\n" + folder},
 		{"", "migrate export " + folder + " --table app.keys", 0, "files written: 0"},
 	})
+}
+
+func TestValidateWarnsAboutAnIncompleteSchema(t *testing.T) {
+	t.Parallel()
+	operate(t, gormtest.DSN(t), []step{
+		{"", "migrate validate --strict --json", 0, `"ok": true|"warnings": []`},
+		{"DROP INDEX idx_idempotency_keys_incomplete", "migrate validate", 0, "warning: an index is missing|WHERE completed_at IS NULL|is usable"},
+		{"", "migrate validate --json", 0, `"ok": true|"findings": []|an index is missing`},
+		{"", "migrate validate --strict", 2, "warning: an index is missing|schema is incomplete"},
+		{"", "migrate up", 0, ""},
+		{"", "migrate validate --strict", 0, ""},
+		{"DROP INDEX idx_idempotency_keys_failed_at", "migrate validate --strict", 2, "(last_at)"},
+		{"DROP TABLE idempotency_keys_failures", "migrate validate", 0, "warning: the table idempotency_keys_failures is missing"},
+		{"", "migrate validate --strict --json", 2, `"ok": false|idempotency_keys_failures is missing`},
+	})
+}
+
+func TestMissingOrOutdatedTableNamesTheCommandOnce(t *testing.T) {
+	t.Parallel()
+	dsn := gormtest.DSN(t)
+	exec(t, dsn, "ALTER TABLE idempotency_keys DROP COLUMN expires_at")
+	for _, args := range []string{
+		"migrate validate", "sweep", "sweep --retention 30d", "stats", "retain --source s --retention 9d --yes",
+		"migrate validate --table missing", "sweep --table missing", "show s e --table missing", "list --table missing",
+	} {
+		var out bytes.Buffer
+		status := run(t.Context(), append(strings.Fields(args), "--dsn", dsn), &out, &out)
+		if status != exitFindings || strings.Count(out.String(), "idempotency migrate up") != 1 {
+			t.Errorf("%s: status %d\n%s", args, status, &out)
+		}
+	}
+}
+
+func TestSearchInAnEmptyTable(t *testing.T) {
+	t.Parallel()
+	operate(t, gormtest.DSN(t), []step{
+		{"", "show evt_1", 1, "no source has an event"},
+		{"", "list evt_1", 0, "no such event"},
+	})
+}
+
+// Not parallel: it sets environment variables.
+func TestExportUsesGooseDriver(t *testing.T) {
+	t.Setenv(dsnVariable, "")
+	t.Setenv("GOOSE_DRIVER", "sqlite3")
+	var out bytes.Buffer
+	status := run(t.Context(), []string{"migrate", "export", t.TempDir()}, &out, &out)
+	if status != 0 || !strings.Contains(out.String(), "dialect: sqlite") || !strings.Contains(out.String(), "files written: 1") {
+		t.Errorf("status %d\n%s", status, &out)
+	}
 }
 
 // The exit status is 2 if somebody has to look.

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"database/sql"
-	"errors"
 	"fmt"
 	"os"
 	"strings"
@@ -13,8 +12,8 @@ import (
 	"github.com/spf13/cobra"
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/dsn"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -26,7 +25,7 @@ func newMigrate() *cobra.Command {
 	options := func(command *cobra.Command) []migrations.Option {
 		return []migrations.Option{
 			migrations.WithTable(a.config.Table), migrations.WithVersionTable(versions), migrations.WithPartitions(partitions),
-			migrations.WithDialect(cmp.Or(dialect, dsn.Dialect(cmp.Or(a.dsn, os.Getenv(dsnVariable))))),
+			migrations.WithDialect(cmp.Or(dialect, a.defaultDialect())),
 			migrations.WithObserve(func(c migrations.Change) {
 				fmt.Fprintf(command.OutOrStdout(), "%s in %v\n", c.Name, c.Took.Round(time.Millisecond))
 			}),
@@ -34,20 +33,14 @@ func newMigrate() *cobra.Command {
 	}
 	run := func(do func(context.Context, *sql.DB, ...migrations.Option) error, done string) func(*cobra.Command, []string) error {
 		return a.connected(func(command *cobra.Command, _ []string, db *gorm.DB) error {
-			out := command.OutOrStdout()
 			pool, err := db.DB()
-			if err == nil {
-				err = do(command.Context(), pool, options(command)...)
-			}
-			switch {
-			case a.json && errors.Is(err, idempotency.ErrSchema):
-				return cmp.Or(printJSON(out, map[string]any{"table": a.table.String(), "ok": false, "findings": []string{err.Error()}}), err)
-			case err != nil:
+			if err != nil {
 				return err
-			case a.json:
-				return printJSON(out, map[string]any{"table": a.table.String(), "ok": true, "findings": []string{}})
 			}
-			fmt.Fprintf(out, "%s %s\n", a.table, done)
+			if err := do(command.Context(), pool, options(command)...); err != nil {
+				return err
+			}
+			fmt.Fprintf(command.OutOrStdout(), "%s %s\n", a.table, done)
 			return nil
 		})
 	}
@@ -102,16 +95,7 @@ func newMigrate() *cobra.Command {
 			return nil
 		}),
 	}
-	validate := &cobra.Command{
-		Use:   "validate",
-		Short: "Check that the table keeps the promise, whoever created it",
-		Long: `Check that the table keeps the promise, whoever created it.
-
-It reads the catalogue and no keys, and needs no right on the table. The exit
-status is 2 if the table is missing or wrong, and 1 if it could not be read.`,
-		Example: `  idempotency migrate validate --table app.event_keys`,
-		RunE:    run(migrations.Validate, "is as the library needs it"),
-	}
+	validate := newValidate(&a)
 	text := &cobra.Command{
 		Use:   "sql",
 		Short: `Print the SQL that "up" would run, for psql`,
@@ -125,13 +109,23 @@ status is 2 if the table is missing or wrong, and 1 if it could not be read.`,
 	}
 	export := &cobra.Command{
 		Use:   "export DIR",
-		Short: "Write the migrations into a folder of goose migrations",
-		Long: `Write the migrations into a folder of goose migrations, with the next numbers
-there. What is there already is left alone, so run it again after each update.`,
-		Example: `  idempotency migrate export db/migrations --table app.event_keys`,
-		Args:    cobra.ExactArgs(1),
+		Short: "Add the migrations to your goose directory",
+		Long: `Add the migrations to your goose directory, which is created if necessary.
+Commit the files and apply them with "goose up".
+
+Migrations that were exported before are skipped, so run this command again
+after each upgrade of the library. It needs no database.`,
+		Example: `  idempotency migrate export db/migrations --dialect mysql
+  idempotency migrate export db/migrations --table app.event_keys`,
+		Args: cobra.ExactArgs(1),
 		RunE: func(command *cobra.Command, args []string) error {
 			written, err := migrations.Export(args[0], options(command)...)
+			if err != nil && len(written) == 0 {
+				return err
+			}
+			if dialect == "" {
+				fmt.Fprintf(command.ErrOrStderr(), "dialect: %s (use --dialect for another database)\n", a.defaultDialect())
+			}
 			fmt.Fprintf(command.OutOrStdout(), "files written: %d\n%s", len(written), strings.Join(append(written, ""), "\n"))
 			return err
 		},
@@ -150,10 +144,9 @@ there. What is there already is left alone, so run it again after each update.`,
 		records.Flags().StringVar(&versions, "version-table", "", "the table of applied migrations (default: beside the table of keys)")
 	}
 	for _, writes := range []*cobra.Command{text, export} {
-		writes.Flags().StringVar(&dialect, "dialect", "", "postgres, mysql or sqlite (default: that of the DSN, or postgres)")
+		writes.Flags().StringVar(&dialect, "dialect", "", "postgres, mysql or sqlite (default: from the DSN or GOOSE_DRIVER, else postgres)")
 	}
 	a.addJSON(status)
-	a.addJSON(validate)
 	down.Flags().BoolVarP(&yes, "yes", "y", false, "events whose keys are dropped may take effect again")
 	for _, sub := range []*cobra.Command{up, down, status, validate, text, export} {
 		if command.AddCommand(sub); sub.Args == nil {
@@ -161,4 +154,15 @@ there. What is there already is left alone, so run it again after each update.`,
 		}
 	}
 	return command
+}
+
+// defaultDialect returns the database to write migrations for when --dialect is not given.
+func (a *application) defaultDialect() string {
+	if text := cmp.Or(a.dsn, os.Getenv(dsnVariable)); text != "" {
+		return dsn.Dialect(text)
+	}
+	if dialect, err := store.ParseDialect(os.Getenv("GOOSE_DRIVER")); err == nil {
+		return dialect
+	}
+	return "postgres"
 }

@@ -62,7 +62,7 @@ func TestOtherDatabasesWithoutConnecting(t *testing.T) {
 		{mysql, "demo", 1, "needs PostgreSQL"},
 		{mysql, "migrate sql", 0, "ENGINE=InnoDB"},
 		{mysql, "migrate sql --dialect sqlite", 0, "INSERT OR IGNORE"},
-		{mysql, "migrate sql --dialect oracle", 1, "want postgres, sqlite, or mysql"},
+		{mysql, "migrate sql --dialect oracle", 1, "want postgres, mysql, mariadb or sqlite"},
 		{file, "doctor", 1, "cannot open SQLite"},
 		{"file:" + file + "?mode=ro", "migrate up", 1, "cannot open SQLite"},
 	} {

@@ -38,7 +38,7 @@ SELECT (SELECT count(*) FROM changed), ` + encodedText("last") + ` FROM part`
 		return err
 	})
 	if err != nil {
-		return 0, "", fmt.Errorf("change the retention of keys: %w", err)
+		return 0, "", statementError("change the retention of keys", err)
 	}
 	return changed, last, nil
 }

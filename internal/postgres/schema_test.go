@@ -110,7 +110,7 @@ func TestCheckSchemaRefusesWrongTables(t *testing.T) {
 		create []string
 		want   []string
 	}{
-		"missing":           {nil, []string{"does not exist", "migrations.Up", "AutoMigrate"}},
+		"missing":           {nil, []string{"does not exist", "migrations.Up", "idempotency migrate up"}},
 		"view":              {[]string{"CREATE VIEW S.keys AS SELECT 1 AS source"}, []string{"it is a view"}},
 		"materialized view": {[]string{"CREATE MATERIALIZED VIEW S.keys AS SELECT 1 AS source"}, []string{"it is a materialized view"}},
 		"sequence":          {[]string{"CREATE SEQUENCE S.keys"}, []string{"it is a sequence"}},

@@ -1,0 +1,45 @@
+package migrations
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// An application may already have a table with the name of ours. CREATE TABLE IF NOT EXISTS would accept that table,
+// and rolling the migration back would drop it.
+
+// checkNameConflict returns an error if the table exists and belongs to the application.
+func (t *target) checkNameConflict(ctx context.Context, db *sql.DB) error {
+	var conflict bool
+	if err := db.QueryRowContext(ctx, t.conflictQuery()).Scan(&conflict); err != nil {
+		return fmt.Errorf("read the columns of %s: %w", t.table, err)
+	}
+	if conflict {
+		return nameConflictError(t.conflictMessage())
+	}
+	return nil
+}
+
+type nameConflictError string
+
+func (e nameConflictError) Error() string { return string(e) }
+func (nameConflictError) Unwrap() error   { return store.ErrSchema }
+
+// conflictGuard returns checkNameConflict as SQL, for migrations that another tool runs.
+func (t *target) conflictGuard() string {
+	return "-- Fails if the application has its own table with this name.\n" + t.catalog.failIf(t.conflictQuery(), t.conflictMessage())
+}
+
+func (t *target) conflictQuery() string {
+	return "SELECT COUNT(*) > 0 AND COUNT(CASE WHEN name IN ('source', 'event_id', 'payload_digest', 'claimed_at') THEN 1 END) < 4\n" +
+		"  FROM (" + t.catalog.columns(t.table) + ") AS existing"
+}
+
+// conflictMessage stays within the limits of [mysqlCatalog.failIf].
+func (t *target) conflictMessage() string {
+	return fmt.Sprintf("the table %s already exists and does not belong to this library: "+
+		"choose another name with migrations.WithTable (or --table) and Config.Table", t.table)
+}

@@ -1,0 +1,126 @@
+package migrations_test
+
+import (
+	"database/sql"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/pressly/goose/v3"
+
+	"github.com/gorm-idempotency/idempotency/migrations"
+)
+
+func warnings(t *testing.T, pool *sql.DB) string {
+	t.Helper()
+	list, err := migrations.Warnings(t.Context(), pool)
+	ok(t, err)
+	return strings.Join(list, "\n")
+}
+
+// largeTableWithoutIndex applies the first two exported migrations around a bulk insert. It returns goose with the
+// third one pending, which is exported later and without options, as after an upgrade of the library.
+func largeTableWithoutIndex(t *testing.T, pool *sql.DB, partitions int) *goose.Provider {
+	t.Helper()
+	dir := t.TempDir()
+	written, err := migrations.Export(dir, migrations.WithPartitions(partitions))
+	ok(t, err)
+	ok(t, os.Remove(written[2]))
+	_, err = migrations.Export(dir)
+	ok(t, err)
+
+	provider := command(t, pool, os.DirFS(dir), "goose_db_version")
+	_, err = provider.UpByOne(t.Context())
+	ok(t, err)
+	exec(t, pool, `INSERT INTO idempotency_keys (source, event_id, payload_digest)
+		SELECT 's', n::text, convert_to(repeat('x', 1000), 'UTF8') FROM generate_series(1, 9000) AS n`)
+	_, err = provider.UpByOne(t.Context())
+	ok(t, err)
+	if !strings.Contains(warnings(t, pool), "(expires_at, claimed_at)") {
+		t.Fatal("the table is too small to need the third migration")
+	}
+	return provider
+}
+
+// Deliveries continue during the build, a second goose leaves it alone, and a rerun repairs an interrupted one.
+func TestGooseIndexesALargeTableConcurrently(t *testing.T) {
+	t.Parallel()
+	for _, partitions := range []int{0, 4} {
+		t.Run(fmt.Sprint(partitions, " partitions"), func(t *testing.T) {
+			t.Parallel()
+			config := emptyDatabase(t)
+			pool := open(t, config)
+			deliveries := open(t, with(config, "lock_timeout", "20s"))
+			provider := largeTableWithoutIndex(t, pool, partitions)
+			const insert = `INSERT INTO idempotency_keys (source, event_id, payload_digest)
+				SELECT 's', md5(random()::text), '' FROM generate_series(1, 100)`
+			handler, err := pool.Begin()
+			ok(t, err)
+			defer handler.Rollback()
+			_, err = handler.Exec(insert)
+			ok(t, err)
+			done := make(chan error, 1)
+			up := func() {
+				_, err := provider.Up(t.Context())
+				done <- err
+			}
+
+			go up()
+			const building = "FROM pg_stat_progress_create_index WHERE datname = current_database() AND phase LIKE 'waiting%'"
+			eventually(t, pool, "EXISTS (SELECT "+building+")")
+			exec(t, deliveries, insert)
+
+			dir := t.TempDir()
+			_, err = migrations.Export(dir, migrations.WithPartitions(partitions))
+			ok(t, err)
+			second := command(t, pool, os.DirFS(dir), "other_versions")
+			_, err = second.ApplyVersion(t.Context(), second.ListSources()[2].Version, true)
+			says(t, err, "another session is still building")
+
+			exec(t, pool, "SELECT pg_cancel_backend(pid) "+building)
+			says(t, <-done, "canceling statement")
+
+			go up()
+			eventually(t, pool, "EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep')")
+			exec(t, deliveries, insert)
+			ok(t, handler.Commit())
+			ok(t, <-done)
+			equal(t, "warnings", warnings(t, pool), "")
+			indexes := query(t, pool, "SELECT count(*)::text FROM pg_indexes WHERE indexdef LIKE '%(expires_at, claimed_at)'")
+			equal(t, "indexes on expires_at", indexes, fmt.Sprint(partitions+1))
+		})
+	}
+}
+
+func TestGooseNamesTheFixForAPartitionedTable(t *testing.T) {
+	t.Parallel()
+	pool := open(t, emptyDatabase(t))
+	ok(t, migrations.Up(t.Context(), pool, migrations.WithPartitions(2)))
+	exec(t, pool, "DELETE FROM idempotency_goose_version WHERE version_id = 3")
+	provider := command(t, pool, migrations.FS, migrations.DefaultVersionTable)
+	_, err := provider.Up(t.Context())
+	says(t, err, "--partitions 2", "idempotency migrate up")
+
+	ok(t, migrations.Up(t.Context(), pool))
+	_, err = provider.Up(t.Context())
+	ok(t, err)
+}
+
+func TestExportAcceptsDialectAliases(t *testing.T) {
+	t.Parallel()
+	for alias, want := range map[string]string{
+		"postgresql": "USING BRIN", "pgx": "USING BRIN", "MariaDB": "ENGINE=InnoDB", "sqlite3": "payload_digest  BLOB",
+	} {
+		written, err := migrations.Export(filepath.Join(t.TempDir(), "db", "migrations"), migrations.WithDialect(alias))
+		ok(t, err)
+		text, err := os.ReadFile(written[0])
+		ok(t, err)
+		if !strings.Contains(string(text), want) {
+			t.Errorf("the file for %s does not contain %q", alias, want)
+		}
+	}
+	_, err := migrations.Export(t.TempDir(), migrations.WithDialect("oracle"))
+	says(t, err, `unknown dialect "oracle"`)
+}

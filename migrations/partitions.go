@@ -1,0 +1,82 @@
+package migrations
+
+import (
+	"fmt"
+	"regexp"
+	"strings"
+)
+
+var (
+	tableStorage    = regexp.MustCompile(`(?m)^\) (WITH \(.*\));$`) // the end of the CREATE TABLE
+	concurrentIndex = regexp.MustCompile(`(?m)^CREATE INDEX CONCURRENTLY .*;$`)
+)
+
+// partitionTable rewrites the CREATE TABLE in a migration, if there is one, to create hash partitions.
+func (t *target) partitionTable(text string) string {
+	end := tableStorage.FindStringSubmatch(text)
+	if end == nil || t.existing.Valid { // An existing table has its partitions, whatever their names.
+		return text
+	}
+	// Storage parameters belong to the partitions. PostgreSQL applies later changes of the table to each partition.
+	partitioned := ") PARTITION BY HASH (source, event_id);"
+	for i := range t.partitions {
+		partitioned += fmt.Sprintf("\nCREATE TABLE IF NOT EXISTS %s PARTITION OF %s\n  FOR VALUES WITH (MODULUS %d, REMAINDER %d) %s;",
+			t.partition(i).Quoted(), t.table.Quoted(), t.partitions, i, end[1])
+	}
+	return strings.Replace(text, end[0], partitioned, 1)
+}
+
+// partitionIndex rewrites the concurrent index build in a migration, if there is one, to run on each partition.
+func (t *target) partitionIndex(text string) string {
+	var builds strings.Builder
+	for i := range t.partitions {
+		partition := t.partition(i)
+		fmt.Fprintf(&builds, "CREATE INDEX CONCURRENTLY IF NOT EXISTS %s ON %s (expires_at, claimed_at);\n",
+			t.on.Quote(partition.Name+"_expires"), partition.Quoted())
+	}
+	statements := strings.NewReplacer(
+		"{table}", t.table.Quoted(),
+		"{table literal}", literal(t.table.Quoted()),
+		"{index}", t.on.Quote(t.indexes+"_expires_at"),
+		"{builds}", builds.String(),
+	).Replace(partitionedIndex)
+
+	const declaration = "expected constant integer := %d;"
+	text = strings.Replace(text, fmt.Sprintf(declaration, 0), fmt.Sprintf(declaration, t.partitions), 1)
+	return concurrentIndex.ReplaceAllLiteralString(text, statements)
+}
+
+const partitionedIndex = `-- IF NOT EXISTS compares names, so indexes that PostgreSQL has named get the names used below.
+-- +goose StatementBegin
+DO $migration$
+DECLARE
+  existing record;
+BEGIN
+  FOR existing IN SELECT min(indexrelid)::regclass AS index, part.relname || '_expires' AS name
+    FROM pg_catalog.pg_partition_tree({table literal}::regclass) JOIN pg_catalog.pg_class part ON part.oid = relid
+    JOIN pg_catalog.pg_index ON indrelid = relid JOIN pg_catalog.pg_class idx ON idx.oid = indexrelid
+    WHERE isleaf AND pg_catalog.pg_get_indexdef(indexrelid) LIKE '% USING btree (expires_at, claimed_at)'
+    GROUP BY part.relname HAVING NOT bool_or(idx.relname = part.relname || '_expires')
+  LOOP
+    EXECUTE format('ALTER INDEX %s RENAME TO %I', existing.index, existing.name);
+  END LOOP;
+END $migration$;
+-- +goose StatementEnd
+
+{builds}
+-- The index on the parent only attaches those of the partitions. It still needs a brief lock.
+-- +goose StatementBegin
+DO $migration$
+BEGIN
+  LOCK TABLE {table} IN SHARE UPDATE EXCLUSIVE MODE;
+  SET LOCAL lock_timeout = '50ms';
+  LOOP
+    BEGIN
+      CREATE INDEX IF NOT EXISTS {index} ON {table} (expires_at, claimed_at);
+      EXIT;
+    EXCEPTION WHEN lock_not_available THEN
+      PERFORM pg_catalog.pg_sleep(0.2);
+    END;
+  END LOOP;
+END $migration$;
+-- +goose StatementEnd`
