@@ -35,7 +35,7 @@ type database interface {
 	CheckSchema(ctx context.Context, e store.Executor) error
 
 	// Sweep sweeps the table.
-	Sweep(retentions store.Retentions, together store.Together) store.Sweep
+	Sweep(retention store.RetentionPolicy, together store.Together) store.Sweep
 
 	// Begin begins a transaction for the library's own statements. The caller ends ctx afterwards.
 	Begin(ctx context.Context, conn gorm.ConnPool, options *sql.TxOptions) (gorm.ConnPool, error)

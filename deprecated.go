@@ -217,7 +217,7 @@ func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
 	if err != nil {
 		return nil, err
 	}
-	found, err := inspection.Inspect(ctx, db, p.config.Table, p.config.retentions())
+	found, err := inspection.Inspect(ctx, db, p.config.Table)
 	if err != nil {
 		return nil, err
 	}

@@ -41,6 +41,9 @@ type Config struct {
 
 	// Retention is how long a key outlives its claim, at least one second. Once a [Sweeper] has deleted the key, a
 	// delivery of the event takes effect again. 30 days by default.
+	//
+	// Each key stores its expiry time when it is claimed. If Retention is set, it is also the minimum age of the keys
+	// that this plugin's Sweeper deletes. Raising it therefore protects stored keys; lowering it affects only new ones.
 	Retention time.Duration
 
 	// Wait is how long a duplicate waits for the delivery that holds its key, before it is told ErrInFlight, at least a
@@ -86,6 +89,8 @@ type Plugin struct {
 	invalid error  // why Initialize refuses it
 	table   store.Table
 
+	retention store.RetentionPolicy
+
 	databases map[string]database
 
 	gate   gate.Gate[delivery.Place, store.Row]
@@ -96,7 +101,7 @@ type Plugin struct {
 
 // New returns a plugin with this configuration. It never fails: Plugin.Initialize validates.
 func New(config Config) *Plugin {
-	p := &Plugin{config: withDefaults(config)}
+	p := &Plugin{config: withDefaults(config), retention: retentionPolicy(config)}
 	p.table, p.invalid = validate(p.config)
 	p.databases = databases(p.table)
 	return p
@@ -132,23 +137,6 @@ func withDefaults(config Config) Config {
 		config.Sources[name] = source
 	}
 	return config
-}
-
-// retention is how long the keys of a source are kept.
-func (c Config) retention(source string) time.Duration {
-	if own, configured := c.Sources[source]; configured {
-		return own.Retention
-	}
-	return c.Retention
-}
-
-// retentions are those of all sources, as the sweeper takes them.
-func (c Config) retentions() store.Retentions {
-	retentions := store.Retentions{"": c.Retention}
-	for name, source := range c.Sources {
-		retentions[name] = source.Retention
-	}
-	return retentions
 }
 
 // validate looks at a Config whose defaults are filled in, and names the first field that is wrong.

@@ -24,13 +24,12 @@ const (
 )
 
 // SweeperConfig sets up a [Sweeper]. The zero value is ready to use; in each field 0 means the default and a negative
-// value is refused. What is deleted does not depend on it: each key has the end that the process gave it which claimed
-// it.
+// value is refused. It sets the pace of a sweep, not which keys are deleted.
 type SweeperConfig struct {
-	// BatchSize is how many keys one transaction deletes at most, up to 100,000. 5,000 by default.
+	// BatchSize is how many keys one transaction deletes or backfills at most, up to 100,000. 5,000 by default.
 	BatchSize int
 
-	// MaxBatches is how many batches one Sweep deletes at most. 200 by default.
+	// MaxBatches is how many batches one Sweep runs at most, including those that only backfill. 200 by default.
 	MaxBatches int
 
 	// Pause is the time between two batches, for claims and vacuum to get ahead. 200 ms by default.
@@ -44,7 +43,11 @@ type SweeperConfig struct {
 // application can run one, and so can several applications that share a table: only one at a time sweeps it. Its
 // methods may be called from several goroutines.
 //
-// Keys that a process of an earlier version has claimed have no end. They are kept as this plugin's Config says.
+// A key is deleted after the expiry time that it was claimed with. If this plugin's Config sets a longer retention
+// explicitly, the key is kept for that long.
+//
+// Keys stored before the table had the column expires_at are kept for this plugin's retention. When a batch has nothing
+// more to delete, it backfills their expiry times.
 type Sweeper struct {
 	plugin *Plugin
 	db     *gorm.DB
@@ -85,7 +88,7 @@ func NewSweeper(db *gorm.DB, config SweeperConfig) (*Sweeper, error) {
 	if err != nil {
 		return nil, err
 	}
-	sweep := on.Sweep(p.config.retentions(), func(ctx context.Context, readOnly bool, fc func(store.Executor) error) error {
+	sweep := on.Sweep(p.retention, func(ctx context.Context, readOnly bool, fc func(store.Executor) error) error {
 		return p.together(ctx, db, readOnly, func(_ database, e store.Executor) error { return fc(e) })
 	})
 	return &Sweeper{plugin: p, db: db, config: config, turn: make(chan struct{}, 1), on: on, sweep: sweep}, nil
@@ -148,7 +151,7 @@ func (s *Sweeper) sleep(ctx context.Context, pause time.Duration) {
 }
 
 // SweepOnce deletes one batch in a transaction of its own, and returns how many keys it deleted: 0 when nothing is left
-// to do, or when another sweeper is at work on the table. Errors are those of [Sweeper.Sweep].
+// to delete, or when another sweeper is at work on the table. Errors are those of [Sweeper.Sweep].
 func (s *Sweeper) SweepOnce(ctx context.Context) (int64, error) {
 	report, err := s.run(ctx, 1, false)
 	return report.Deleted, err
@@ -156,8 +159,8 @@ func (s *Sweeper) SweepOnce(ctx context.Context) (int64, error) {
 
 // Sweep deletes batches until nothing is left to do, or MaxBatches are done, or ctx ends. Each batch is a transaction
 // of its own: the report says what is deleted, also beside an error. Run goes on where its last sweep has ended, and
-// looks again once an hour for what that had to leave: keys that were locked, or that a foreign key refers to. On
-// MySQL and SQLite such a foreign key fails the sweep, unless it says ON DELETE.
+// looks again once an hour for the keys that it skipped: those that were locked, protected by Config.Retention, or
+// referenced by a foreign key. On MySQL and SQLite such a foreign key fails the sweep, unless it has ON DELETE.
 //
 // Errors: [ErrSchema] for a table that is not ours, before anything is deleted; the context's; the database's.
 func (s *Sweeper) Sweep(ctx context.Context) (SweepReport, error) {
@@ -185,7 +188,7 @@ func (s *Sweeper) run(ctx context.Context, batches int, goesOn bool) (report Swe
 		return report, fmt.Errorf("idempotency: sweep: %w", err)
 	}
 	s.sweepFailures(ctx) // while the keys are there that say which events have taken effect
-	for report.Batches < batches {
+	for batch := 1; batch <= batches; batch++ {
 		if err := ctx.Err(); err != nil {
 			return report, fmt.Errorf("idempotency: sweep: %w", err)
 		}
@@ -205,7 +208,7 @@ func (s *Sweeper) run(ctx context.Context, batches int, goesOn bool) (report Swe
 			}
 			return report, nil
 		}
-		if report.Batches < batches {
+		if batch < batches {
 			s.sleep(ctx, s.config.Pause)
 		}
 	}

@@ -9,7 +9,6 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/inspection"
-	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // Severity says how soon somebody has to look at a [Finding].
@@ -54,11 +53,7 @@ func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
 	if err != nil {
 		return nil, err
 	}
-	retentions := store.Retentions{"": config.Retention}
-	for name, source := range config.Sources {
-		retentions[name] = source.Retention
-	}
-	found, err := inspection.Inspect(ctx, db, config.Table, retentions)
+	found, err := inspection.Inspect(ctx, db, config.Table)
 	if err != nil {
 		return nil, err
 	}

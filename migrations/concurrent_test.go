@@ -41,7 +41,7 @@ func TestManyMigrateAtOnce(t *testing.T) {
 					})
 				}
 				pods.Wait()
-				equal(t, "versions", query(t, pool, "SELECT version_id::text FROM idempotency_goose_version ORDER BY id"), "0\n1\n2")
+				equal(t, "versions", query(t, pool, "SELECT version_id::text FROM idempotency_goose_version ORDER BY id"), "0\n1\n2\n3")
 				exec(t, pool, "DROP TABLE idempotency_keys, idempotency_goose_version")
 			}
 		})

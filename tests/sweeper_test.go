@@ -49,8 +49,8 @@ func requireKeys(t testing.TB, db *gorm.DB, source string, want int) {
 	}
 }
 
-// What is over goes, and nothing else, whatever the sweeper's Config says. So services that share a table do not delete
-// each other's keys.
+// What is over goes, and nothing else, even if the sweeper's retention is shorter. So services that share a table do
+// not delete each other's keys.
 func TestASweepGoesByEachKeysOwnRetention(t *testing.T) {
 	t.Parallel()
 	dsn := gormtest.DSN(t)
@@ -129,6 +129,37 @@ func TestSweepIsBounded(t *testing.T) {
 		}
 	}
 	requireSwept(t, sweeper, 20)
+}
+
+// Backfilling counts against the limits, and does not delay the deletion of expired keys behind the live ones.
+func TestBackfillIsBounded(t *testing.T) {
+	t.Parallel()
+	db := open(t, setup{config: idempotency.Config{Sources: map[string]idempotency.SourceConfig{"short": {Retention: time.Hour}}}})
+	insertKeys(t, db, "live", 100, 20*day, 10*day)
+	insertKeys(t, db, "short", 15, 2*day, day)
+	mustExec(t, db, "UPDATE idempotency_keys SET expires_at = NULL")
+	backfilled := func() int {
+		return read[int](t, db, "SELECT count(*) FROM idempotency_keys WHERE expires_at = claimed_at + interval '720 hours'")
+	}
+	sweeper := newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 10, MaxBatches: 5})
+
+	for _, want := range []struct {
+		deleted    int64
+		backfilled int
+	}{{10, 0}, {5, 5}, {0, 15}} {
+		deleted, err := sweeper.SweepOnce(t.Context())
+		if err != nil || deleted != want.deleted || backfilled() != want.backfilled {
+			t.Fatalf("SweepOnce: %d deleted, %d backfilled, %v; want %+v", deleted, backfilled(), err, want)
+		}
+	}
+	report, err := sweeper.Sweep(t.Context())
+	if err != nil || report.CaughtUp || backfilled() != 65 {
+		t.Fatalf("Sweep: %+v, %d backfilled, %v; want 65", report, backfilled(), err)
+	}
+	requireSwept(t, sweeper, 0)
+	if backfilled() != 100 {
+		t.Errorf("%d keys were backfilled in the end, want 100", backfilled())
+	}
 }
 
 // A run leaves a table alone on which another sweeper is at work, and has then not caught up.

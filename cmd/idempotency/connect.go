@@ -40,6 +40,7 @@ type database interface {
 	count(db *gorm.DB) (postgres.Sample, error)                   // all keys, and the overdue ones
 	endless(db *gorm.DB) (bool, error)                            // are there keys without an end?
 	claimed(db *gorm.DB, id string) (sources []string, err error) // committed or held
+	retentionApplies(db *gorm.DB, retentions store.Retentions) (bool, error)
 	holderOf(db *gorm.DB, source, id string) (text string, holder json.RawMessage, err error)
 	failures(db *gorm.DB, source, id string) ([]postgres.Failure, error)
 }

@@ -71,8 +71,12 @@ func (a *application) describe(key *idempotency.IdempotencyKey) *description {
 	}
 	if key.ExpiresAt != nil {
 		d.SweptAfter = utc(*key.ExpiresAt)
-	} else if age := cmp.Or(a.config.Sources[key.Source].Retention, a.config.Retention); age > 0 {
-		d.SweptAfter = utc(key.ClaimedAt.Add(age))
+	}
+	if retention := cmp.Or(a.config.Sources[key.Source].Retention, a.config.Retention); retention > 0 {
+		keptUntil := key.ClaimedAt.Add(retention)
+		if d.SweptAfter == nil || keptUntil.After(*d.SweptAfter) {
+			d.SweptAfter = utc(keptUntil)
+		}
 	}
 	named := max(0, len(key.PayloadDigest)-sha256.Size)
 	scheme := strings.TrimSuffix(string(key.PayloadDigest[:named]), ":")

@@ -110,6 +110,22 @@ func TestSweepWithoutRetention(t *testing.T) {
 	})
 }
 
+func TestSweepRetentionIsAMinimum(t *testing.T) {
+	t.Parallel()
+	dsn := gormtest.DSN(t)
+	const sevenDays = "UPDATE idempotency_keys SET expires_at = claimed_at + interval '7 days'"
+	operate(t, dsn, []step{
+		{keys("shop", 10) + keys("bank", 10) + keys("live", 3) + sevenDays, "sweep --dry-run", 0, "Overdue are 40 keys"},
+		{"", "sweep --dry-run --retention 90d", 0, "Overdue are 0 keys"},
+		{"", "doctor", 2, "40 of them overdue"},
+		{"", "doctor --retention 90d", 0, " 0 of them overdue"},
+		{"", "show shop evt_1 --retention 73000d", 0, "kept to  22"},
+		{"", "sweep --json --retention 90d --source typo=99d", 0, `"deleted": 0,|No key is affected by --source typo.`},
+		{"", "sweep --json --retention 2d --source bank=10d", 0, `"deleted": 30,|No key is affected by --retention.|idempotency retain`},
+		{"", "sweep --json", 0, `"deleted": 10,`},
+	})
+}
+
 // A service sweeps again and again, also after a failure. It ends well when it is told to, and not without a table.
 func TestSweepWatch(t *testing.T) {
 	t.Parallel()

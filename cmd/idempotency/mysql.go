@@ -18,7 +18,10 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/dsn"
 	"github.com/gorm-idempotency/idempotency/internal/inspection"
+	mysqlstore "github.com/gorm-idempotency/idempotency/internal/mysql"
+	"github.com/gorm-idempotency/idempotency/internal/portable"
 	"github.com/gorm-idempotency/idempotency/internal/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // onMySQL is an application on MySQL or MariaDB. There every key has an end, and failures are not listed.
@@ -65,8 +68,19 @@ func (onMySQL) open(text string) (*sql.DB, gorm.Dialector, error) {
 	return pool, gormmysql.New(gormmysql.Config{Conn: pool, SkipInitializeWithVersion: true}), err
 }
 
+func (a onMySQL) database() *portable.Database { return portable.New(mysqlstore.Dialect{}, a.table) }
+
+func (a onMySQL) retentionApplies(db *gorm.DB, retentions store.Retentions) (bool, error) {
+	executor := store.Executor{Conn: db.Statement.ConnPool, Logger: db.Logger}
+	return a.database().RetentionApplies(db.Statement.Context, executor, retentions)
+}
+
 func (a onMySQL) count(db *gorm.DB) (postgres.Sample, error) {
-	sample, err := inspection.Count(db, a.table, math.MaxInt64, 0)
+	policy, err := inspection.RetentionOf(db)
+	if err != nil {
+		return postgres.Sample{}, err
+	}
+	sample, err := inspection.Count(db, a.table, math.MaxInt64, a.database().Deletable(policy.Minimum, 0))
 	return sample, cmp.Or(idempotency.CheckSchema(db.Statement.Context, db), err)
 }
 

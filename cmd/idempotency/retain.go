@@ -21,9 +21,9 @@ func newRetain() *cobra.Command {
 		Short: "Change how long the keys of a source are kept that are there",
 		Long: `Change how long the keys of a source are kept that are there.
 
-A change of the application's Config is for new keys alone. This is for the
-others, if a sender turns out to redeliver for longer. It works in small parts,
-and may be interrupted and repeated.`,
+It rewrites their stored expiry times, so the change applies to every sweeper.
+A sweeper with a longer explicit retention still keeps them for that long. It
+works in small batches, and may be interrupted and repeated.`,
 		Example: `  idempotency retain --source adyen --retention 60d`,
 		Args:    cobra.NoArgs,
 		PreRun: func(*cobra.Command, []string) {

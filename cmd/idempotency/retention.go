@@ -4,7 +4,9 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
-	"math"
+	"io"
+	"maps"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -19,7 +21,7 @@ import (
 
 // forever is the retention where none was given. Keys have their own, but for those of earlier versions, which then
 // stay.
-const forever time.Duration = math.MaxInt64
+const forever = store.UnknownRetention
 
 // addAge gives a command the flag --retention.
 func (a *application) addAge(command *cobra.Command, usage string) {
@@ -96,6 +98,46 @@ func (a *application) confirmRetention(command *cobra.Command, db *gorm.DB, all 
 		}
 	}
 	return nil
+}
+
+// reportUnusedRetentions names each retention flag that makes no difference to the coming sweep.
+func (a *application) reportUnusedRetentions(messages io.Writer, db *gorm.DB) error {
+	if a.config.Retention == forever {
+		return nil
+	}
+	given := a.retentions()
+	var unused []string
+	for _, source := range slices.Sorted(maps.Keys(given)) {
+		applies, err := a.on.retentionApplies(db, onlyFor(source, given))
+		switch {
+		case err != nil:
+			return err
+		case applies:
+		case source == "":
+			unused = append(unused, "--retention")
+		default:
+			unused = append(unused, "--source "+source)
+		}
+	}
+	if len(unused) > 0 {
+		fmt.Fprintf(messages, "No key is affected by %s. A retention can keep stored keys longer, but never expires them earlier. "+
+			"To change stored expiry times on PostgreSQL, use \"idempotency retain\".\n", strings.Join(unused, " or "))
+	}
+	return nil
+}
+
+// onlyFor returns a copy of the retentions in which all but that of one source are zero.
+func onlyFor(source string, retentions store.Retentions) store.Retentions {
+	only := make(store.Retentions)
+	for name := range retentions {
+		only[name] = 0
+	}
+	only[source] = retentions[source]
+	return only
+}
+
+func (a onPostgres) retentionApplies(db *gorm.DB, retentions store.Retentions) (bool, error) {
+	return postgres.RetentionApplies(db.Statement.Context, db.Statement.ConnPool, a.table, retentions)
 }
 
 // retentions are what the flags say.

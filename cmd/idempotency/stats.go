@@ -11,6 +11,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/postgres"
 )
 
@@ -87,5 +88,9 @@ func (a *application) sample(db *gorm.DB, pages int64) (postgres.Sample, error) 
 	if err := idempotency.CheckSchema(ctx, db); err != nil {
 		return postgres.Sample{}, err
 	}
-	return postgres.ReadSample(ctx, db.Statement.ConnPool, a.table, pages, a.retentions(), 0)
+	policy, err := inspection.RetentionOf(db)
+	if err != nil {
+		return postgres.Sample{}, err
+	}
+	return postgres.ReadSample(ctx, db.Statement.ConnPool, a.table, pages, policy, 0)
 }

@@ -26,12 +26,13 @@ func newSweep(out *bufio.Writer) *cobra.Command {
 		Short: "Delete the keys whose retention is over",
 		Long: `Delete the keys whose retention is over, until none is left.
 
-Each key says how long it is kept, but for those that a process of an earlier
-version has claimed. For these say the same as in the application's Config:
---retention for Config.Retention, and a --source for each of Config.Sources that
-has a retention of its own. HORIZON is how long the sender keeps redelivering: a
-shorter retention is refused. Without --retention such keys stay, and if there
-are any, the exit status is 1.
+Each key stores its expiry time. --retention and --source set a minimum age:
+they keep keys longer, and never expire them earlier. Pass the values of the
+application's Config.Retention and Config.Sources. HORIZON is how long the
+provider retries; a shorter retention is rejected.
+
+Keys stored without an expiry time need --retention. Without it they are kept,
+and the exit status is 1.
 
 One sweeper works on a table at a time. If another one is at work, this one says
 so and leaves the rest to it, with exit status 0. After Ctrl-C it says
@@ -45,7 +46,7 @@ status 0 when it is told to. A table that is not one of keys ends it too.`,
   # from a CronJob, with DATABASE_URL set
   idempotency sweep
 
-  # as a service, while there are keys of an earlier version
+  # as a service, keeping keys for at least 30 or 45 days
   idempotency sweep --retention 30d --source stripe=45d/30d --watch --interval 10m`,
 		Args: cobra.NoArgs,
 		PreRunE: func(*cobra.Command, []string) error {
@@ -56,6 +57,9 @@ status 0 when it is told to. A table that is not one of keys ends it too.`,
 			return nil
 		},
 		RunE: a.connected(func(command *cobra.Command, _ []string, db *gorm.DB) error {
+			if err := a.reportUnusedRetentions(command.ErrOrStderr(), db); err != nil {
+				return err
+			}
 			if dryRun {
 				return a.countOverdue(out, db)
 			}
@@ -95,6 +99,7 @@ status 0 when it is told to. A table that is not one of keys ends it too.`,
 	a.addRetention(command)
 	a.addJSON(command)
 	flags := command.Flags()
+	flags.Lookup("retention").Usage = "keep keys for at least this `AGE`, such as 30d or 48h"
 	flags.BoolVarP(&yes, "yes", "y", false, "the retention is meant, though it is short")
 	flags.BoolVar(&dryRun, "dry-run", false, "count what would be deleted, and stop there")
 	flags.BoolVar(&watch, "watch", false, "sweep again and again, until Ctrl-C")

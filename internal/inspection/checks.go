@@ -82,14 +82,14 @@ func (i *inspection) indexes(ctx context.Context) error {
 }
 
 func (i *inspection) ages(ctx context.Context) error {
-	shortest := i.retentions.Shortest()
+	shortest := i.retention.Fallback.Shortest()
 	const vanishedShare = 0.1 // of the keys has to be gone too early for a finding
 	var sample postgres.Sample
 	var vanished float64
 	for _, pages := range []int64{256, 16384} { // a few pages may miss the oldest keys where most of the table is empty
 		i.report.Sampled = pages
 		var err error
-		if sample, err = postgres.ReadSample(ctx, i.q, i.table, pages, i.retentions, late); err != nil || sample.Keys == 0 {
+		if sample, err = postgres.ReadSample(ctx, i.q, i.table, pages, i.retention, late); err != nil || sample.Keys == 0 {
 			return err
 		}
 		// Counters of deletions prove nothing, since nobody knows how old the deleted keys were. The planner's

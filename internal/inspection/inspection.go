@@ -42,14 +42,22 @@ func (r *Report) find(check, severity, message, remedy string) {
 
 // inspection is one under way. docs/operations.md has a heading for each check.
 type inspection struct {
-	table      store.Table
-	retentions store.Retentions
-	q          gorm.ConnPool
-	report     Report
+	table     store.Table
+	retention store.RetentionPolicy
+	q         gorm.ConnPool
+	report    Report
 }
 
-// Inspect looks at a table by these retentions, in a transaction that is read-only.
-func Inspect(ctx context.Context, db *gorm.DB, table string, retentions store.Retentions) (*Report, error) {
+// RetentionOf returns the policy of the plugin that db is registered with. The root package sets it, so that doctor and
+// the CLI count expired keys as the sweeper does, without the policy becoming public API.
+var RetentionOf func(db *gorm.DB) (store.RetentionPolicy, error)
+
+// Inspect checks a table in a read-only transaction.
+func Inspect(ctx context.Context, db *gorm.DB, table string) (*Report, error) {
+	retention, err := RetentionOf(db)
+	if err != nil {
+		return nil, err
+	}
 	parsed, err := store.ParseTable(table)
 	if err != nil {
 		return nil, err
@@ -57,7 +65,7 @@ func Inspect(ctx context.Context, db *gorm.DB, table string, retentions store.Re
 	tx := db.Session(&gorm.Session{NewDB: true, Context: ctx}).Begin(&sql.TxOptions{Isolation: sql.LevelReadCommitted, ReadOnly: true})
 	if err = tx.Error; err == nil {
 		defer tx.Rollback()
-		i := inspection{table: parsed, retentions: retentions, q: tx.Statement.ConnPool}
+		i := inspection{table: parsed, retention: retention, q: tx.Statement.ConnPool}
 		if err = i.run(ctx, i.checks(tx)); err == nil {
 			return &i.report, nil
 		}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
-	"time"
 
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
@@ -33,26 +32,27 @@ func (i *inspection) checks(tx *gorm.DB) []check {
 
 func (i *inspection) keys(tx *gorm.DB, dialect portable.Dialect) check {
 	return func(ctx context.Context) error {
-		if err := portable.New(dialect, i.table).CheckSchema(ctx, store.Executor{Conn: i.q, Logger: logger.Discard}); err != nil {
+		database := portable.New(dialect, i.table)
+		if err := database.CheckSchema(ctx, store.Executor{Conn: i.q, Logger: logger.Discard}); err != nil {
 			return err
 		}
-		sample, err := Count(tx, i.table, counted, late)
+		sample, err := Count(tx, i.table, counted, database.Deletable(i.retention.Minimum, late))
 		i.overdue(sample)
 		return err
 	}
 }
 
-// Count counts the keys of each source on MySQL and SQLite, of so many that end first. Those are overdue whose end came
-// longer than late ago.
-func Count(db *gorm.DB, table store.Table, limit int64, late time.Duration) (s postgres.Sample, err error) {
+// Count counts the keys of each source on MySQL and SQLite, and how many of them are overdue. It reads at most limit
+// keys, those that expire first.
+func Count(db *gorm.DB, table store.Table, limit int64, overdue portable.Condition) (s postgres.Sample, err error) {
 	err = store.Executor{Conn: db.Statement.ConnPool, Logger: logger.Discard}.Query(db.Statement.Context, func(rows *sql.Rows) error {
 		var of postgres.Source
 		err := rows.Scan(&of.Name, &of.Keys, &of.Overdue)
 		s.Sources, s.Keys = append(s.Sources, of), s.Keys+of.Keys
 		return err
-	}, "SELECT source, COUNT(*), COUNT(CASE WHEN expires_at <= ? THEN 1 END) FROM (SELECT source, expires_at FROM "+
+	}, "SELECT source, COUNT(*), COUNT(CASE WHEN "+overdue.SQL+" THEN 1 END) FROM (SELECT source, claimed_at, expires_at FROM "+
 		db.Statement.Quote(table.String())+" ORDER BY expires_at LIMIT ?) AS k GROUP BY source ORDER BY 2 DESC, 1",
-		time.Now().Add(-late).UTC().Format(portable.Layout), limit)
+		overdue.ArgsWith(limit)...)
 	return s, err
 }
 

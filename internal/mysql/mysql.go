@@ -82,9 +82,13 @@ func (Dialect) Newest(held string) string {
 	return " /*!80000 FOR SHARE*/ /*M! LOCK IN SHARE MODE*/ " + held
 }
 
-// Expired passes over keys that are locked, so that a batch waits for nobody.
-func (Dialect) Expired(table string) string {
-	return "DELETE k FROM (SELECT source, event_id FROM " + table + ` WHERE expires_at <= UTC_TIMESTAMP(6) ORDER BY expires_at LIMIT ?
+func (Dialect) Ago(duration time.Duration) string {
+	return fmt.Sprintf("UTC_TIMESTAMP(6) - INTERVAL %d MICROSECOND", duration.Microseconds())
+}
+
+// DeleteOldest skips locked keys, so that a batch never waits.
+func (Dialect) DeleteOldest(table, condition string) string {
+	return "DELETE k FROM (SELECT source, event_id FROM " + table + " WHERE " + condition + ` ORDER BY expires_at LIMIT ?
   FOR UPDATE SKIP LOCKED) AS due STRAIGHT_JOIN ` + table + " AS k FORCE INDEX (PRIMARY) ON k.source = due.source AND k.event_id = due.event_id"
 }
 

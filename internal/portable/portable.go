@@ -34,8 +34,11 @@ type Dialect interface { //nolint:interfacebloat // most are a few words of SQL,
 	// what to do about the rows that others hold: NOWAIT or SKIP LOCKED.
 	Newest(held string) string
 
-	// Expired deletes at most as many keys as its parameter says, whose end has come.
-	Expired(table string) string
+	// DeleteOldest deletes the keys that match a condition and expire first. Its last parameter is how many at most.
+	DeleteOldest(table, condition string) string
+
+	// Ago is an expression for the database's current time, less a duration.
+	Ago(duration time.Duration) string
 
 	// Problems returns a sentence for each thing that is wrong with a table that has all columns.
 	Problems(table store.Table) (query string, args []any)
@@ -155,7 +158,7 @@ func (d *Database) explain(doing string, err error) error {
 	case err == nil:
 		return nil
 	case meaning == Missing:
-		return fmt.Errorf("%w: %s: %w; run the migrations (migrations.Up) or AutoMigrate", store.ErrSchema, doing, err)
+		return fmt.Errorf("%w: %s: %w; %s", store.ErrSchema, doing, err, store.MigrateHint)
 	case meaning == ReadOnly:
 		return fmt.Errorf("idempotency: %s: %w; connect to the primary, for writing", doing, err)
 	case meaning == Held && d.OneWriter():

@@ -92,6 +92,6 @@ func (d *Database) CheckSchema(ctx context.Context, e store.Executor) error {
 func (*Database) Adopt(*gorm.DB, *schema.Schema) {}
 
 // Sweep sweeps the table.
-func (d *Database) Sweep(retentions store.Retentions, together store.Together) store.Sweep {
-	return &Sweep{Table: d.table, Retentions: retentions, Together: together}
+func (d *Database) Sweep(retention store.RetentionPolicy, together store.Together) store.Sweep {
+	return &Sweep{Table: d.table, Retention: retention, Together: together}
 }

@@ -10,12 +10,25 @@ import (
 
 // Endless reports whether a table has keys without an end, which earlier versions have claimed.
 func Endless(ctx context.Context, q store.Querier, t store.Table) (found bool, err error) {
-	query := `SELECT EXISTS (SELECT FROM ` + t.Quoted() + ` WHERE expires_at IS NULL)`
+	query := `SELECT EXISTS (SELECT 1 FROM ` + t.Quoted() + ` WHERE expires_at IS NULL)`
 	err = eachRowOf(ctx, q, query, nil, func(scan func(...any) error) error { return scan(&found) })
 	if err != nil {
 		return false, fmt.Errorf("look for keys without an end: %w", err)
 	}
 	return found, nil
+}
+
+// RetentionApplies reports whether a sweep would treat any key differently because of the non-zero retentions: a key
+// without an expiry time, or an expired one that is younger than its retention.
+func RetentionApplies(ctx context.Context, q store.Querier, t store.Table, retentions store.Retentions) (applies bool, err error) {
+	retention := retentionOf("$1::text::jsonb")
+	keys := `SELECT 1 FROM ` + t.Quoted() + ` WHERE ` + retention + ` > '0' AND `
+	// ORDER BY keeps the planner on the index, instead of scanning the table in the hope of an early match.
+	const first = ` ORDER BY expires_at, claimed_at LIMIT 1`
+	query := `SELECT coalesce((` + keys + `expires_at IS NULL` + first + `),
+  (` + keys + `expires_at <= now() AND claimed_at > now() - ` + retention + first + `)) IS NOT NULL`
+	err = eachRow(ctx, q, query, JSON(retentions), func(scan func(...any) error) error { return scan(&applies) })
+	return applies, statementError("look for keys that the retention applies to", err)
 }
 
 // Retain looks at so many keys of a source, in the order of their ids, and gives them another retention. It begins

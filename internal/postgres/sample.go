@@ -47,9 +47,8 @@ type Source struct {
 }
 
 // ReadSample reads about so many pages of a table, chosen at random, so that no answer takes longer on a larger table.
-// Keys of earlier versions, which have no end, are kept for these retentions. Those are overdue whose end came longer
-// than late ago.
-func ReadSample(ctx context.Context, q store.Querier, t store.Table, pages int64, retentions store.Retentions, late time.Duration) (Sample, error) {
+// A key counts as overdue if the policy has allowed its deletion for longer than late.
+func ReadSample(ctx context.Context, q store.Querier, t store.Table, pages int64, policy store.RetentionPolicy, late time.Duration) (Sample, error) {
 	s := Sample{Sources: []Source{}}
 	distributed, _, err := Distributed(ctx, q, t)
 	if distributed || err != nil {
@@ -63,7 +62,7 @@ func ReadSample(ctx context.Context, q store.Querier, t store.Table, pages int64
 	part := min(1, float64(pages)/float64(max(s.Pages, 1)))
 	hours := make(map[int64]int64)
 	whole := func(sampled int64) int64 { return int64(float64(sampled) / part) }
-	args := []any{fmt.Sprint(100 * part), JSON(retentions), late.String()}
+	args := []any{fmt.Sprint(100 * part), JSON(policy.Fallback), late.String(), JSON(policy.Minimum)}
 	err = eachRowOf(ctx, q, sampleQuery(t), args, func(scan func(...any) error) error {
 		var of Source
 		var oldest, newest *time.Time
@@ -122,7 +121,8 @@ SELECT source, sum(keys)::bigint, sum(last_day)::bigint, sum(overdue)::bigint, c
 FROM (
   SELECT source, count(*) AS keys, count(*) FILTER (WHERE claimed_at > now() - interval '1 day') AS last_day,
          count(*) FILTER (WHERE now() - $3::text::interval >
-           coalesce(expires_at, CASE WHEN claimed_at < now() THEN claimed_at + ` + retentionOf("$2::text::jsonb") + ` END)) AS overdue,
+           coalesce(expires_at, CASE WHEN claimed_at < now() THEN claimed_at + ` + retentionOf("$2::text::jsonb") + ` END)
+           AND (claimed_at > now() - $3::text::interval - nullif(` + retentionOf("$4::text::jsonb") + `, '0')) IS NOT TRUE) AS overdue,
          max(extract(epoch FROM expires_at - claimed_at)) FILTER (WHERE expires_at > now() AND isfinite(expires_at) AND isfinite(claimed_at)) AS retention,
          min(claimed_at) FILTER (WHERE claimed_at BETWEEN 'epoch' AND now()) AS oldest,
          max(claimed_at) FILTER (WHERE claimed_at BETWEEN 'epoch' AND now()) AS newest, count(response_status) AS answered,

@@ -26,7 +26,7 @@ func TestSampleReadsABoundedPartOfTheTable(t *testing.T) {
 
 	const pages = 50
 	keysBefore, answersBefore := fetched()
-	sample, err := postgres.ReadSample(t.Context(), tx, store.Table{Name: "keys"}, pages, nil, 0)
+	sample, err := postgres.ReadSample(t.Context(), tx, store.Table{Name: "keys"}, pages, store.RetentionPolicy{}, 0)
 	ok(t, err)
 	keys, answers := fetched()
 	// Give or take 7: eight times that is no bad luck any more.

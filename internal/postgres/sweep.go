@@ -3,7 +3,6 @@ package postgres
 import (
 	"context"
 	"database/sql"
-	"fmt"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -11,12 +10,9 @@ import (
 
 // Sweep deletes the rows of a table whose end has come, batch by batch.
 type Sweep struct {
-	Table store.Table
-
-	// Retentions are for rows of earlier versions, which have no end of their own.
-	Retentions store.Retentions
-
-	Together store.Together
+	Table     store.Table
+	Retention store.RetentionPolicy
+	Together  store.Together
 
 	leaves      []Leaf
 	distributed bool // Citus has no ctid
@@ -27,13 +23,13 @@ type Sweep struct {
 	began   time.Time // at the beginning, last
 }
 
-// place is a part of a relation's index: its rows with an end, or those without.
+// place identifies the progress of one kind of change in one relation.
 type place struct {
 	relation string
-	endless  bool
+	change   string
 }
 
-// fromTheBeginning is how often a sweep looks for what others had to leave: rows that were locked, or referred to.
+// fromTheBeginning is how often a sweep looks again at rows that were locked, referenced or protected.
 const fromTheBeginning = time.Hour
 
 // BeginAnew implements store.Sweep.
@@ -72,22 +68,14 @@ func (s *Sweep) Delete(ctx context.Context, limit int64) (deleted int64, more, f
 		if err != nil || !free {
 			return err
 		}
-		for _, leaf := range s.leaves {
-			left := limit - deleted
-			ended, err := s.batch(ctx, e, leaf, true, left, reached)
-			if err != nil {
-				return err
-			}
-			gone, err := s.batch(ctx, e, leaf, false, left, reached)
-			if err != nil {
-				return err
-			}
-			deleted += gone
-			if more = more || ended == left || gone == left; deleted == limit {
-				return nil
-			}
+		// Deletions come first, so that a batch that deletes nothing means that nothing is left to delete.
+		deleted, err = s.apply(ctx, e, limit, reached, deleteWithoutExpiry(s.Retention.Fallback), deleteExpired(s.Retention.Minimum))
+		if err != nil {
+			return err
 		}
-		return nil
+		backfilled, err := s.apply(ctx, e, limit-deleted, reached, backfillExpiry(s.Retention.Fallback))
+		more = deleted+backfilled == limit
+		return err
 	})
 	if err != nil {
 		return 0, false, false, err
@@ -98,77 +86,42 @@ func (s *Sweep) Delete(ctx context.Context, limit int64) (deleted int64, more, f
 	return deleted, more, free, nil
 }
 
-// batch deletes at most limit rows whose end has come, or gives as many rows an end that have none.
-func (s *Sweep) batch(ctx context.Context, e Executor, leaf Leaf, endless bool, limit int64, reached map[place]time.Time) (changed int64, err error) {
-	at := place{leaf.Relation, endless}
-	doing, query, args := "sweep", deleteOver, []any{limit}
-	if endless {
-		doing, query = "give keys of an earlier version their end", giveEnd
-		leaf.Unreferenced = ""
-		args = append(args, s.Retentions.Shortest().Seconds(), JSON(s.Retentions))
+// apply makes the changes in order, to at most limit rows in total, and returns how many rows it changed.
+func (s *Sweep) apply(ctx context.Context, e Executor, limit int64, reached map[place]time.Time, changes ...change) (int64, error) {
+	var total int64
+	for _, c := range changes {
+		for _, leaf := range s.leaves {
+			if total == limit {
+				return total, nil
+			}
+			changed, err := s.applyToLeaf(ctx, e, c, leaf, limit-total, reached)
+			if err != nil {
+				return 0, err
+			}
+			total += changed
+		}
 	}
+	return total, nil
+}
+
+func (s *Sweep) applyToLeaf(ctx context.Context, e Executor, c change, leaf Leaf, limit int64, reached map[place]time.Time) (changed int64, err error) {
+	args := append([]any{limit}, c.args...)
 	if s.distributed {
-		return e.Exec(ctx, doing, query.byKey(leaf), args...)
+		return e.Exec(ctx, c.name, c.byKey(leaf), args...)
 	}
+	at := place{relation: leaf.Relation, change: c.name}
 	from := "-infinity"
 	if last, known := s.reached[at]; known {
 		from = last.Format(time.RFC3339Nano)
 	}
-	err = e.Query(ctx, doing, func(rows *sql.Rows) error {
+	args = append(args, from)
+	err = e.Query(ctx, c.name, func(rows *sql.Rows) error {
 		var end Time
 		err := rows.Scan(&changed, &end)
 		reached[at] = time.Time(end)
 		return err
-	}, query.byPlace(leaf, len(args)+1), append(args, from)...)
+	}, c.byPlace(leaf, len(args)), args...)
 	return changed, err
-}
-
-// change is a statement that changes the first rows in the order of the index on (expires_at, claimed_at). $1 is how
-// many at most.
-type change struct {
-	head   string // with %s for the relation
-	which  string // rows
-	column string // by which they are in order
-	bound  string // below which that is
-}
-
-// A row that is over already when it gets its end ends now, and not earlier: there the deletions have passed by.
-var (
-	deleteOver = change{head: "DELETE FROM %s", column: "expires_at", bound: "now()"}
-	giveEnd    = change{
-		head:  "UPDATE %s SET expires_at = greatest(now(), claimed_at + " + retentionOf("$3::text::jsonb") + ")",
-		which: "expires_at IS NULL AND ", column: "claimed_at", bound: "now() - $2::double precision * interval '1 second'",
-	}
-)
-
-// byPlace returns how many rows were changed, and the place of the last one in the index, from which the next batch
-// goes on. This one begins at the parameter from.
-//
-// The array is evaluated once, so that a batch never exceeds its limit. The condition is checked again outside, on the
-// row's newest version.
-func (c change) byPlace(leaf Leaf, from int) string {
-	where := c.which + c.column + " <= " + c.bound
-	return `WITH changed AS (
-  ` + fmt.Sprintf(c.head, leaf.Relation) + ` WHERE ctid = ANY(ARRAY(
-    SELECT ctid FROM ` + leaf.Relation + ` WHERE ` + where + fmt.Sprintf(" AND %s >= $%d::text::timestamptz", c.column, from) + leaf.Unreferenced + `
-    ORDER BY expires_at, claimed_at LIMIT $1::bigint FOR UPDATE SKIP LOCKED))
-  AND ` + where + `
-  RETURNING ` + c.column + ` AS place
-)
-SELECT count(*), ` + instant("greatest(coalesce(max(place), "+c.bound+"), 'epoch')") + ` FROM changed`
-}
-
-// byKey is byPlace for Citus, which refuses ctid.
-func (c change) byKey(leaf Leaf) string {
-	where := c.which + c.column + " <= " + c.bound
-	return fmt.Sprintf(c.head, leaf.Relation) + ` WHERE (source, event_id) IN (
-  SELECT source, event_id FROM ` + leaf.Relation + ` WHERE ` + where + ` LIMIT $1::bigint)
-AND ` + where
-}
-
-// retentionOf is the retention of a row's source, by Retentions in JSON.
-func retentionOf(retentions string) string {
-	return "interval '1 microsecond' * (coalesce(" + retentions + " ->> source, " + retentions + " ->> '')::double precision / 1000)"
 }
 
 // sweepNumber is the number of the advisory lock of a table's sweeps.

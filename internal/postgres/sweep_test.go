@@ -42,7 +42,7 @@ func TestABatchGoesOnWhereTheLastOneEnded(t *testing.T) {
 		must(tx.QueryRowContext(t.Context(), "SELECT pg_stat_get_xact_blocks_fetched('ends'::regclass)").Scan(&pages))
 		return pages
 	}
-	sweep := Sweep{Table: store.Table{Name: "keys"}, Retentions: store.Retentions{"": time.Hour}}
+	sweep := Sweep{Table: store.Table{Name: "keys"}, Retention: store.RetentionPolicy{Fallback: store.Retentions{"": time.Hour}}}
 	sweep.Together = func(ctx context.Context, _ bool, fc func(store.Executor) error) error {
 		tx, err := pool.BeginTx(ctx, nil)
 		must(err)

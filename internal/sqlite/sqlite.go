@@ -96,9 +96,13 @@ func (Dialect) Claim(ctx context.Context, e store.Executor, table string, c port
 	return now, nil
 }
 
-func (Dialect) Expired(table string) string {
+func (Dialect) Ago(duration time.Duration) string {
+	return fmt.Sprintf("strftime('%%Y-%%m-%%d %%H:%%M:%%f', 'now', '-%.3f seconds')", duration.Seconds())
+}
+
+func (Dialect) DeleteOldest(table, condition string) string {
 	return "DELETE FROM " + table + " WHERE (source, event_id) IN (SELECT source, event_id FROM " + table +
-		" WHERE expires_at <= strftime('%Y-%m-%d %H:%M:%f', 'now') ORDER BY expires_at LIMIT ?)"
+		" WHERE " + condition + " ORDER BY expires_at LIMIT ?)"
 }
 
 // Problems insists on text: a column of another type may take "007" for "7".

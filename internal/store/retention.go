@@ -1,6 +1,22 @@
 package store
 
-import "time"
+import (
+	"math"
+	"time"
+)
+
+// UnknownRetention is the Config.Retention of a CLI command that was given none. It keeps all keys that have no expiry
+// time, and protects no others. It is not math.MaxInt64, which an application may set to keep every key.
+const UnknownRetention time.Duration = math.MaxInt64 - 1
+
+// RetentionPolicy decides, together with a key's own expiry time, when the key may be deleted.
+type RetentionPolicy struct {
+	// Fallback applies to keys that were stored without an expiry time.
+	Fallback Retentions
+
+	// Minimum keeps keys past their expiry time. It is zero for sources whose retention was not set explicitly.
+	Minimum Retentions
+}
 
 // Retentions are how long the keys of each source are kept. "", which is no source's name, is for all others.
 type Retentions map[string]time.Duration
@@ -12,4 +28,14 @@ func (r Retentions) Shortest() time.Duration {
 		shortest = min(shortest, retention)
 	}
 	return shortest
+}
+
+// IsZero reports whether all of them are zero.
+func (r Retentions) IsZero() bool {
+	for _, retention := range r {
+		if retention != 0 {
+			return false
+		}
+	}
+	return true
 }

@@ -1,0 +1,25 @@
+package databases_test
+
+import (
+	"database/sql"
+	"slices"
+	"testing"
+
+	"gorm.io/driver/postgres"
+
+	"github.com/gorm-idempotency/idempotency/gormtest"
+)
+
+// allDatabases adds PostgreSQL to the others, for tests that run unchanged on each. All are shareable.
+var allDatabases = slices.Concat([]kind{{"postgres", postgres.Open, emptyPostgres}}, shareable)
+
+func emptyPostgres(t testing.TB) string {
+	t.Helper()
+	dsn := gormtest.DSN(t)
+	pool, err := sql.Open("pgx", dsn)
+	ok(t, err)
+	defer pool.Close()
+	_, err = pool.Exec("DROP TABLE idempotency_keys, idempotency_keys_failures, idempotency_goose_version")
+	ok(t, err)
+	return dsn
+}

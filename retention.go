@@ -1,0 +1,51 @@
+package idempotency
+
+import (
+	"cmp"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/inspection"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// retention returns how long new keys of a source are kept. The defaults of c must be filled in.
+func (c Config) retention(source string) time.Duration {
+	if own, configured := c.Sources[source]; configured {
+		return own.Retention
+	}
+	return c.Retention
+}
+
+// retentionPolicy returns the policy for stored keys. It takes the Config as the application wrote it, without
+// defaults: only an explicit retention overrides the expiry time that a key was claimed with.
+func retentionPolicy(given Config) store.RetentionPolicy {
+	fallback := cmp.Or(given.Retention, defaultRetention)
+	minimum := given.Retention
+	if minimum == store.UnknownRetention {
+		minimum = 0
+	}
+	policy := store.RetentionPolicy{
+		Fallback: store.Retentions{"": fallback},
+		Minimum:  store.Retentions{"": minimum},
+	}
+	for name, source := range given.Sources {
+		if source.Retention != 0 {
+			policy.Fallback[name] = source.Retention
+			policy.Minimum[name] = source.Retention
+		}
+	}
+	return policy
+}
+
+//nolint:gochecknoinits // see inspection.RetentionOf
+func init() {
+	inspection.RetentionOf = func(db *gorm.DB) (store.RetentionPolicy, error) {
+		p, err := pluginOf(db)
+		if err != nil {
+			return store.RetentionPolicy{}, err
+		}
+		return p.retention, nil
+	}
+}
