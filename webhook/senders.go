@@ -60,26 +60,6 @@ func GitHub(secrets ...string) Sender {
 	}
 }
 
-// Shopify verifies the header X-Shopify-Hmac-Sha256. The id is in the header X-Shopify-Webhook-Id, which is not signed:
-// see [GitHub].
-//
-// Each subscription has events of its own. An application that is subscribed to a topic twice, in its configuration and
-// by the API for example, has the effect twice.
-func Shopify(secrets ...string) Sender {
-	need("Shopify", secrets)
-	return Sender{
-		Source: "shopify",
-		ID:     HeaderID("X-Shopify-Webhook-Id"),
-		EarlierID: func(header http.Header, body []byte) (string, error) {
-			id, err := HeaderID("X-Shopify-Event-Id")(header, body)
-			return header.Get("X-Shopify-Topic") + " " + id, err
-		},
-		Verify:       HMAC("X-Shopify-Hmac-Sha256", "", base64.StdEncoding.EncodeToString, secrets...),
-		RetryHorizon: 4 * time.Hour,
-		MaxBody:      10 << 20, // a product may have 2,048 variants
-	}
-}
-
 // Slack verifies the header X-Slack-Signature, no older than five minutes, for the Events API. The id is that of the
 // event and of the app, both from the body: a message that names two apps is one event.
 //

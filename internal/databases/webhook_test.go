@@ -1,0 +1,73 @@
+package databases_test
+
+import (
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/webhook"
+)
+
+const shopifySecret = "secret"
+
+func TestShopifyHeadersWithHandler(t *testing.T) {
+	each(t, everywhere, func(t *testing.T, k kind) {
+		db, _ := k.open(t)
+		handle := func(tx *gorm.DB, event webhook.Event) error { return order(event.ID)(tx) }
+		checkShopifyHeaders(t, db, webhook.Handler(db, webhook.Shopify(shopifySecret), handle))
+	})
+}
+
+func TestShopifyHeadersWithEventID(t *testing.T) {
+	each(t, everywhere, func(t *testing.T, k kind) {
+		db, _ := k.open(t)
+		existing := http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+			ok(t, db.WithContext(r.Context()).Create(&Order{}).Error)
+		})
+		checkShopifyHeaders(t, db, webhook.EventID(db, webhook.Shopify(shopifySecret))(existing))
+	})
+}
+
+// checkShopifyHeaders delivers two events with varying headers and checks that each is processed once.
+func checkShopifyHeaders(t *testing.T, db *gorm.DB, endpoint http.Handler) {
+	t.Helper()
+	request := func(event int) *http.Request { return gormtest.Shopify(event).Request(shopifySecret) }
+	for i, c := range []struct {
+		request  *http.Request
+		replayed string
+	}{
+		{withoutWebhookID(request(1)), ""},
+		{withoutWebhookID(request(1)), "true"},
+		{withoutXPrefix(withoutWebhookID(request(1))), "true"},
+		{withoutXPrefix(request(1)), "true"},
+		{request(1), "true"},
+		{withoutXPrefix(request(2)), ""},
+		{request(2), "true"},
+	} {
+		w := httptest.NewRecorder()
+		endpoint.ServeHTTP(w, c.request)
+		if w.Code != http.StatusOK || w.Header().Get("Idempotent-Replayed") != c.replayed {
+			t.Errorf("request %d: %d %v %s", i, w.Code, w.Header(), w.Body)
+		}
+	}
+	gormtest.RequireKey(t, db, "shopify", "orders/paid "+request(1).Header.Get("X-Shopify-Event-Id"))
+	holds(t, db, 3, 2) // event 1 is stored under both of its keys
+}
+
+func withoutWebhookID(r *http.Request) *http.Request {
+	r.Header.Del("X-Shopify-Webhook-Id")
+	return r
+}
+
+func withoutXPrefix(r *http.Request) *http.Request {
+	renamed := http.Header{}
+	for name, values := range r.Header {
+		renamed[strings.TrimPrefix(name, "X-")] = values
+	}
+	r.Header = renamed
+	return r
+}

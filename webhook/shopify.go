@@ -1,0 +1,98 @@
+package webhook
+
+import (
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+	"time"
+)
+
+// Shopify's header names. Each can also have the prefix X-: see shopifyName.
+const (
+	shopifySignature = "Shopify-Hmac-Sha256"
+	shopifyWebhookID = "Shopify-Webhook-Id"
+	shopifyEventID   = "Shopify-Event-Id"
+	shopifyTopic     = "Shopify-Topic"
+)
+
+// Shopify verifies the X-Shopify-Hmac-Sha256 header. The idempotency key is X-Shopify-Webhook-Id or, if that header is
+// absent, X-Shopify-Topic and X-Shopify-Event-Id separated by a space. These headers are not signed: see [GitHub].
+//
+// Each header is also accepted without the X- prefix. If a request has both spellings, the X- header takes precedence
+// unless it is empty.
+//
+// Each subscription has its own webhook IDs. An application that subscribes to a topic twice, for example in its
+// configuration and via the API, processes each event twice.
+func Shopify(secrets ...string) Sender {
+	need("Shopify", secrets)
+	return Sender{
+		Source:    "shopify",
+		ID:        shopifyKey,
+		EarlierID: shopifyEarlierKey,
+		Verify: func(header http.Header, body []byte) error {
+			name := shopifyName(header, shopifySignature)
+			return addressedHMAC("", name, "", base64.StdEncoding.EncodeToString, secrets)(header, body)
+		},
+		RetryHorizon: 4 * time.Hour,
+		MaxBody:      10 << 20, // a product may have 2,048 variants
+	}
+}
+
+// shopifyKey returns the idempotency key of a request. A malformed webhook ID is an error: falling back to the event
+// ID would reprocess an event that is already stored under its webhook ID.
+func shopifyKey(header http.Header, _ []byte) (string, error) {
+	if hasShopifyWebhookID(header) {
+		return shopifyValue(header, shopifyWebhookID)
+	}
+	event, eventErr := shopifyValue(header, shopifyEventID)
+	topic, topicErr := shopifyValue(header, shopifyTopic)
+	if eventErr != nil || topicErr != nil {
+		return "", errShopifyID
+	}
+	return topic + " " + event, nil
+}
+
+var errShopifyID = errors.New(
+	"the request needs one header X-Shopify-Webhook-Id, or one each of X-Shopify-Topic and X-Shopify-Event-Id")
+
+// shopifyEarlierKey returns the key of an event that was stored by its topic and event ID.
+func shopifyEarlierKey(header http.Header, _ []byte) (string, error) {
+	event, err := shopifyValue(header, shopifyEventID)
+	if err != nil {
+		return "", err
+	}
+	if !hasShopifyWebhookID(header) {
+		// shopifyKey covers the normalized value. Earlier versions stored a value doubled by a proxy as it arrived.
+		event = header.Get(shopifyName(header, shopifyEventID))
+	}
+	return header.Get(shopifyName(header, shopifyTopic)) + " " + event, nil
+}
+
+// hasShopifyWebhookID reports whether the header is present, even if it is malformed.
+func hasShopifyWebhookID(header http.Header) bool {
+	return len(header.Values(shopifyName(header, shopifyWebhookID))) > 0
+}
+
+// shopifyValue returns the single, non-empty value of a header in either spelling.
+func shopifyValue(header http.Header, name string) (string, error) {
+	name = shopifyName(header, name)
+	value, err := HeaderID(name)(header, nil)
+	if err == nil && value == "" { // a proxy joined empty lines
+		return "", fmt.Errorf("the header %s is empty", name)
+	}
+	return value, err
+}
+
+// shopifyName returns the spelling of a header to read. The X- spelling takes precedence, because existing keys were
+// derived from it.
+func shopifyName(header http.Header, name string) string {
+	prefixed := "X-" + name
+	hasPrefixedValue := strings.Join(header.Values(prefixed), "") != ""
+	hasUnprefixed := len(header.Values(name)) > 0
+	if hasUnprefixed && !hasPrefixedValue {
+		return name
+	}
+	return prefixed
+}
