@@ -53,6 +53,9 @@ type Sender struct {
 	// ResendHorizon is how long somebody can ask the sender to deliver an event again, or switch on that it does. If
 	// keys are kept for less, the log says so. 0: not known.
 	ResendHorizon time.Duration
+
+	// providerID finds Event.ProviderID. Every preset sets it, because the caller may replace ID and EarlierID.
+	providerID func(header http.Header, body []byte) (string, error)
 }
 
 // Reply is the answer to a request that is no event.
@@ -102,6 +105,15 @@ func (s Sender) verify(r *http.Request, body []byte) error {
 		return s.VerifyRequest(r, body)
 	}
 	return s.Verify(r.Header, body)
+}
+
+// providerIDOf returns the value of Event.ProviderID.
+func (s Sender) providerIDOf(event Event) string {
+	if s.providerID == nil {
+		return event.ID
+	}
+	id, _ := s.providerID(event.Header, event.Body) // a replaced Sender.ID may accept requests that have none
+	return id
 }
 
 // delivery is the event as one that takes effect once.

@@ -19,9 +19,11 @@ const day = 24 * time.Hour
 // and let the handler that is not in charge return [Skip].
 func Stripe(secrets ...string) Sender {
 	need("Stripe", secrets)
+	id := FieldID("id")
 	return Sender{
-		Source: "stripe",
-		ID:     FieldID("id"),
+		Source:     "stripe",
+		ID:         id,
+		providerID: id,
 		Verify: func(header http.Header, body []byte) error {
 			timestamp, parts := signatureParts(header.Get("Stripe-Signature"), ",", "t=")
 			return verifyTimed(timestamp, timestamp+".", body, "v1=", parts, secrets)
@@ -44,11 +46,13 @@ func Stripe(secrets ...string) Sender {
 // A ping, which GitHub sends for each new webhook, is answered and is no event.
 func GitHub(secrets ...string) Sender {
 	need("GitHub", secrets)
+	id := HeaderID("X-GitHub-Delivery")
 	return Sender{
-		Source:    "github",
-		ID:        withReceiver(HeaderID("X-GitHub-Delivery"), HeaderID("X-GitHub-Hook-ID")),
-		EarlierID: HeaderID("X-GitHub-Delivery"),
-		Verify:    HMAC("X-Hub-Signature-256", "sha256=", hex.EncodeToString, secrets...),
+		Source:     "github",
+		ID:         withReceiver(id, HeaderID("X-GitHub-Hook-ID")),
+		EarlierID:  id,
+		providerID: id,
+		Verify:     HMAC("X-Hub-Signature-256", "sha256=", hex.EncodeToString, secrets...),
 		Reply: func(header http.Header, _ []byte) *Reply {
 			if header.Get("X-GitHub-Event") == "ping" { //nolint:canonicalheader // as GitHub writes it
 				return &Reply{}
@@ -67,10 +71,12 @@ func GitHub(secrets ...string) Sender {
 // which leaves a warning in the log.
 func Slack(secrets ...string) Sender {
 	need("Slack", secrets)
+	id := FieldID("event_id")
 	return Sender{
-		Source:    "slack",
-		ID:        withReceiver(FieldID("event_id"), FieldID("api_app_id")),
-		EarlierID: FieldID("event_id"),
+		Source:     "slack",
+		ID:         withReceiver(id, FieldID("api_app_id")),
+		EarlierID:  id,
+		providerID: id,
 		Verify: func(header http.Header, body []byte) error {
 			timestamp := header.Get("X-Slack-Request-Timestamp")
 			return verifyTimed(timestamp, "v0:"+timestamp+":", body, "v0=", []string{header.Get("X-Slack-Signature")}, secrets)
@@ -97,9 +103,11 @@ func Slack(secrets ...string) Sender {
 // Paddle verifies the header Paddle-Signature, no older than five minutes. It takes the id from the body.
 func Paddle(secrets ...string) Sender {
 	need("Paddle", secrets)
+	id := FieldID("event_id")
 	return Sender{
-		Source: "paddle",
-		ID:     FieldID("event_id"),
+		Source:     "paddle",
+		ID:         id,
+		providerID: id,
 		Verify: func(header http.Header, body []byte) error {
 			timestamp, parts := signatureParts(header.Get("Paddle-Signature"), ";", "ts=")
 			return verifyTimed(timestamp, timestamp+":", body, "h1=", parts, secrets)
@@ -115,10 +123,12 @@ func Paddle(secrets ...string) Sender {
 func Square(address string, secrets ...string) Sender {
 	need("Square", secrets)
 	needAddress("Square", address)
+	id := FieldID("event_id")
 	return Sender{
-		Source: "square",
-		ID:     FieldID("event_id"),
-		Verify: addressedHMAC(address, "X-Square-HmacSha256-Signature", "", base64.StdEncoding.EncodeToString, secrets),
+		Source:     "square",
+		ID:         id,
+		providerID: id,
+		Verify:     addressedHMAC(address, "X-Square-HmacSha256-Signature", "", base64.StdEncoding.EncodeToString, secrets),
 		Reply: func(header http.Header, body []byte) *Reply {
 			if kind, _ := FieldID("type")(header, body); kind == "webhooks.test_notification" {
 				return &Reply{}

@@ -28,9 +28,10 @@ const (
 func Shopify(secrets ...string) Sender {
 	need("Shopify", secrets)
 	return Sender{
-		Source:    "shopify",
-		ID:        shopifyKey,
-		EarlierID: shopifyEarlierKey,
+		Source:     "shopify",
+		ID:         shopifyKey,
+		EarlierID:  shopifyEarlierKey,
+		providerID: shopifyProviderID,
 		Verify: func(header http.Header, body []byte) error {
 			name := shopifyName(header, shopifySignature)
 			return addressedHMAC("", name, "", base64.StdEncoding.EncodeToString, secrets)(header, body)
@@ -68,6 +69,14 @@ func shopifyEarlierKey(header http.Header, _ []byte) (string, error) {
 		event = header.Get(shopifyName(header, shopifyEventID))
 	}
 	return header.Get(shopifyName(header, shopifyTopic)) + " " + event, nil
+}
+
+// shopifyProviderID prefers the webhook ID, because several events can share an event ID.
+func shopifyProviderID(header http.Header, _ []byte) (string, error) {
+	if hasShopifyWebhookID(header) {
+		return shopifyValue(header, shopifyWebhookID)
+	}
+	return shopifyValue(header, shopifyEventID)
 }
 
 // hasShopifyWebhookID reports whether the header is present, even if it is malformed.

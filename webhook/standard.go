@@ -20,12 +20,14 @@ import (
 func StandardWebhooks(source string, secrets ...string) Sender {
 	need("StandardWebhooks", secrets)
 	keys := standardKeys(secrets)
+	id := func(header http.Header, body []byte) (string, error) {
+		return HeaderID(standardwebhooks.HeaderWebhookID)(standardHeader(header), body)
+	}
 	return Sender{
-		Source: source,
-		ID: func(header http.Header, body []byte) (string, error) {
-			return HeaderID(standardwebhooks.HeaderWebhookID)(standardHeader(header), body)
-		},
-		Verify: func(header http.Header, body []byte) error { return verifyStandard(keys, header, body) },
+		Source:     source,
+		ID:         id,
+		providerID: id,
+		Verify:     func(header http.Header, body []byte) error { return verifyStandard(keys, header, body) },
 		Reply: func(header http.Header, _ []byte) *Reply {
 			challenge := header.Get(standardwebhooks.HeaderWebhookChallenge)
 			if challenge == "" {
@@ -46,14 +48,16 @@ func StandardWebhooks(source string, secrets ...string) Sender {
 func GitLab(tokens ...string) Sender {
 	need("GitLab", tokens)
 	keys := standardKeys(slices.DeleteFunc(slices.Clone(tokens), func(token string) bool { return !strings.HasPrefix(token, "whsec_") }))
+	id := func(header http.Header, body []byte) (string, error) {
+		if header.Get(standardwebhooks.HeaderWebhookID) == "" { // before GitLab 19.0
+			return HeaderID(keyHeader)(header, body)
+		}
+		return HeaderID(standardwebhooks.HeaderWebhookID)(header, body)
+	}
 	return Sender{
-		Source: "gitlab",
-		ID: func(header http.Header, body []byte) (string, error) {
-			if header.Get(standardwebhooks.HeaderWebhookID) == "" { // before GitLab 19.0
-				return HeaderID(keyHeader)(header, body)
-			}
-			return HeaderID(standardwebhooks.HeaderWebhookID)(header, body)
-		},
+		Source:     "gitlab",
+		ID:         id,
+		providerID: id,
 		Verify: func(header http.Header, body []byte) error {
 			given := header.Get("X-Gitlab-Token")
 			if slices.ContainsFunc(tokens, func(token string) bool { return hmac.Equal([]byte(given), []byte(token)) }) {

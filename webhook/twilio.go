@@ -23,9 +23,11 @@ import (
 func Twilio(address string, tokens ...string) Sender {
 	need("Twilio", tokens)
 	signed := needAddress("Twilio", address)
+	id := HeaderID("I-Twilio-Idempotency-Token")
 	return Sender{
-		Source: "twilio",
-		ID:     HeaderID("I-Twilio-Idempotency-Token"),
+		Source:     "twilio",
+		ID:         id,
+		providerID: id,
 		VerifyRequest: func(r *http.Request, body []byte) error {
 			fields, err := twilioFields(r.URL.Query().Get("bodySHA256"), body)
 			if err != nil {

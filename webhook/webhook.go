@@ -32,10 +32,18 @@ import (
 
 // Event is what a sender has delivered.
 type Event struct {
-	Source string // the sender's name
-	ID     string
+	Source string      // the sender's name
+	ID     string      // the idempotency key, as returned by Sender.ID
 	Header http.Header // of this delivery: a duplicate's may differ
 	Body   []byte      // not to be changed: the digest of the event is made of it
+
+	// ProviderID is the webhook provider's own ID, to store or to pass to the provider's API. Unlike ID, it never
+	// includes GitHub's hook ID, Slack's app ID or Shopify's topic, so events with different IDs can share it. For
+	// Shopify it is the webhook ID or, if that header is absent, the event ID.
+	//
+	// Replacing Sender.ID or Sender.EarlierID of a preset does not affect it; it is empty if the replacement accepts a
+	// request without the provider's ID. For a custom Sender it equals ID.
+	ProviderID string
 }
 
 // Decode reads the JSON body into v, as json.Unmarshal. A handler that returns its error undoes everything. If the body
@@ -85,6 +93,7 @@ func Handler(db *gorm.DB, sender Sender, handle func(tx *gorm.DB, event Event) e
 		}
 		var result *idempotency.Result
 		if err == nil {
+			event.ProviderID = sender.providerIDOf(event)
 			result, err = e.watch(r, event, sender.delivery(event, opts).insist(r.Context(), db), func(tx *gorm.DB) error {
 				if err := handle(tx, event); err != nil {
 					return fmt.Errorf("%w: %w", errHandler, err)
