@@ -42,21 +42,32 @@ func (d Dialect) Commit(tx gorm.ConnPool) error {
 // An INSERT waits for whoever holds its key, and has no NOWAIT. These statements around it shorten that wait: to
 // nothing on MariaDB, to a second on MySQL. They also give the caller's session its last insert id back.
 const (
-	beforeClaim = "SET @idempotency_id = LAST_INSERT_ID(), @idempotency_wait = @@innodb_lock_wait_timeout, innodb_lock_wait_timeout = 1 /*M! - 1*/"
-	afterClaim  = "SET last_insert_id = @idempotency_id, innodb_lock_wait_timeout = @idempotency_wait"
+	BeforeClaim = "SET @idempotency_id = LAST_INSERT_ID(), @idempotency_wait = @@innodb_lock_wait_timeout, innodb_lock_wait_timeout = 1 /*M! - 1*/"
+	AfterClaim  = "SET last_insert_id = @idempotency_id, innodb_lock_wait_timeout = @idempotency_wait"
 )
 
 // Claim gets the time as the statement's last insert id, since MySQL's INSERT returns nothing else.
 func (d Dialect) Claim(ctx context.Context, e store.Executor, table string, c portable.Claim) (at time.Time, err error) {
 	if !c.Probe || !c.Alone { // else the probe is enough: the insert follows it within microseconds
 		defer func() {
-			_, failed := e.Exec(context.WithoutCancel(ctx), afterClaim)
+			_, failed := e.Exec(context.WithoutCancel(ctx), AfterClaim)
 			err = cmp.Or(failed, err)
 		}()
-		if _, err := e.Exec(context.WithoutCancel(ctx), beforeClaim); err != nil {
+		if _, err := e.Exec(context.WithoutCancel(ctx), BeforeClaim); err != nil {
 			return at, err
 		}
 	}
+	query, args := d.ClaimStatement(table, c)
+	result, rows, err := e.Result(ctx, query, args...)
+	if err != nil || rows == 0 {
+		return at, err
+	}
+	micros, err := result.LastInsertId()
+	return time.UnixMicro(micros).UTC(), err
+}
+
+// ClaimStatement returns the INSERT of Claim and its arguments.
+func (d Dialect) ClaimStatement(table string, c portable.Claim) (string, []any) {
 	args := []any{c.Source, c.Retention.Microseconds()}
 	for _, id := range c.IDs {
 		args = append(args, id, c.Digests[id])
@@ -70,12 +81,7 @@ SELECT ?, id, digest, TIMESTAMP'1970-01-01 00:00:00' + INTERVAL LAST_INSERT_ID(T
 		query += " WHERE (SELECT COUNT(*) FROM " + table + " AS k" + portable.ByKey + where + d.Newest("NOWAIT") + ") = 0"
 		args = append(args, keys...)
 	}
-	result, rows, err := e.Result(ctx, query, args...)
-	if err != nil || rows == 0 {
-		return at, err
-	}
-	micros, err := result.LastInsertId()
-	return time.UnixMicro(micros).UTC(), err
+	return query, args
 }
 
 func (Dialect) Newest(held string) string {
@@ -134,11 +140,17 @@ func (Dialect) Isolation() string {
 	return "SELECT REPLACE(/*!80000 @@transaction_isolation*/ /*M! @@tx_isolation*/, '-', ' ')"
 }
 
+// The statements of Ended.
+const (
+	SetAlive     = "SAVEPOINT idempotency_alive"
+	ReleaseAlive = "RELEASE " + SetAlive
+)
+
 // Ended sets a savepoint: outside of a transaction that is gone at once.
 func (Dialect) Ended(ctx context.Context, conn gorm.ConnPool) bool {
-	_, err := conn.ExecContext(ctx, "SAVEPOINT idempotency_alive")
+	_, err := conn.ExecContext(ctx, SetAlive)
 	if err == nil {
-		_, err = conn.ExecContext(ctx, "RELEASE SAVEPOINT idempotency_alive")
+		_, err = conn.ExecContext(ctx, ReleaseAlive)
 	}
 	return err != nil
 }

@@ -165,6 +165,12 @@ func Where(source string, ids []string) (where string, args []any) {
 	return " WHERE source = ? AND event_id IN (?" + strings.Repeat(", ?", len(ids)-1) + ")", args
 }
 
+// CompleteStatement returns the UPDATE that stores the response for the keys that where selects.
+func (d *Database) CompleteStatement(where string) string {
+	return "UPDATE " + d.name + ByKey + " SET response_status = ?, response_header = ?, response_raw = ?, completed_at = claimed_at" +
+		where + " AND completed_at IS NULL"
+}
+
 // complete stores the answer. It insists on every claimed key, also where there is no answer: if an error has ended the
 // transaction on the way, the keys are gone, and COMMIT would succeed all the same.
 func (t *transaction) complete(source string, answer store.Answer) error {
@@ -179,8 +185,7 @@ func (t *transaction) complete(source string, answer store.Answer) error {
 		body = answer.Body
 	}
 	where, args := Where(source, t.claimed)
-	query := "UPDATE " + t.on.name + ByKey + " SET response_status = ?, response_header = ?, response_raw = ?, completed_at = claimed_at" +
-		where + " AND completed_at IS NULL"
+	query := t.on.CompleteStatement(where)
 	updated, err := t.executor().Exec(t.ctx, query, append([]any{status, header, body}, args...)...)
 	if err == nil && updated != int64(len(t.claimed)) {
 		err = fmt.Errorf("the handler, or a trigger, deleted the claimed key or answered it, "+

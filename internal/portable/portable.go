@@ -87,6 +87,15 @@ func New(dialect Dialect, table store.Table) *Database {
 	return &Database{Dialect: dialect, table: table, name: name}
 }
 
+// QuotedTable returns the table's name as it appears in a statement.
+func (d *Database) QuotedTable() string { return d.name }
+
+// LookupStatement returns the query for the row of one key.
+func (d *Database) LookupStatement() string {
+	return "SELECT payload_digest, response_status, response_header, response_raw IS NOT NULL, response_raw, " +
+		"CAST(claimed_at AS CHAR), CAST(completed_at AS CHAR), CAST(expires_at AS CHAR) FROM " + d.name + thisKey
+}
+
 // Lookup is the row of a key, or nil.
 func (d *Database) Lookup(ctx context.Context, e store.Executor, key store.Key) (*store.Record, error) {
 	return d.lookup(ctx, e, key, "")
@@ -106,8 +115,7 @@ func (d *Database) lookup(ctx context.Context, e store.Executor, key store.Key, 
 		}
 		found.ClaimedAt, found.CompletedAt, found.ExpiresAt = time.Time(*claimed), (*time.Time)(completed), (*time.Time)(expires)
 		return nil
-	}, "SELECT payload_digest, response_status, response_header, response_raw IS NOT NULL, response_raw, "+
-		"CAST(claimed_at AS CHAR), CAST(completed_at AS CHAR), CAST(expires_at AS CHAR) FROM "+d.name+thisKey+newest, key.Source, key.EventID)
+	}, d.LookupStatement()+newest, key.Source, key.EventID)
 	return found, d.explain("look up key", err)
 }
 

@@ -73,6 +73,9 @@ func (t *transaction) executor() store.Executor {
 	return store.Executor{Conn: gormconn.Unwrap(t.tx), Logger: t.call.Logger}
 }
 
+// WriteLockStatement returns a statement that takes the single writer's lock and changes nothing.
+func (d *Database) WriteLockStatement() string { return "DELETE FROM " + d.name + " WHERE FALSE" }
+
 // check looks at the table, once for each pool. These databases take a claim also where it means nothing: in an engine
 // without transactions, or by a collation for which two ids are one.
 func (t *transaction) check() error {
@@ -83,7 +86,7 @@ func (t *transaction) check() error {
 		return nil
 	}
 	if t.on.OneWriter() && t.tx != nil && !t.call.Asks { // a transaction that has read cannot wait for its turn to write
-		if _, err := t.executor().Exec(t.ctx, "DELETE FROM "+t.on.name+" WHERE FALSE"); err != nil {
+		if _, err := t.executor().Exec(t.ctx, t.on.WriteLockStatement()); err != nil {
 			return t.on.explain("claim key", err)
 		}
 	}

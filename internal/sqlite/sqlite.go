@@ -23,6 +23,18 @@ import (
 // portable.Dialect and txpool.Server.
 type Dialect struct{}
 
+// The statements of Commit and Ended.
+const (
+	CommitStatement = "COMMIT; BEGIN"
+	AliveStatement  = "BEGIN"
+)
+
+// ClaimStatement returns the INSERT that claims a number of keys.
+func ClaimStatement(table string, keys int) string {
+	return "INSERT OR ABORT INTO " + table + " (source, event_id, payload_digest, claimed_at, expires_at) VALUES (?, ?, ?, ?, ?)" +
+		strings.Repeat(", (?, ?, ?, ?, ?)", keys-1)
+}
+
 // Begin takes any isolation level, since all transactions are serializable. It rolls back by itself when ctx ends:
 // database/sql would close the connection too, and a database in memory with it.
 func (Dialect) Begin(ctx context.Context, pool gorm.ConnPool, options *sql.TxOptions) (_ gorm.ConnPool, err error) {
@@ -69,7 +81,7 @@ func (t *transaction) giveBack() {
 // Commit sends COMMIT itself. One that fails may leave the transaction open, and database/sql would give the connection
 // to the next user so. The rollback ends that transaction, or the empty one behind it.
 func (Dialect) Commit(tx gorm.ConnPool) error {
-	_, err := tx.ExecContext(context.Background(), "COMMIT; BEGIN")
+	_, err := tx.ExecContext(context.Background(), CommitStatement)
 	switch open := gormconn.Rollback(tx) == nil; {
 	case err == nil:
 		return nil
@@ -88,8 +100,7 @@ func (Dialect) Claim(ctx context.Context, e store.Executor, table string, c port
 	for _, id := range c.IDs {
 		args = append(args, c.Source, id, c.Digests[id], at, end)
 	}
-	_, err := e.Exec(ctx, "INSERT OR ABORT INTO "+table+" (source, event_id, payload_digest, claimed_at, expires_at) VALUES (?, ?, ?, ?, ?)"+
-		strings.Repeat(", (?, ?, ?, ?, ?)", len(c.IDs)-1), args...)
+	_, err := e.Exec(ctx, ClaimStatement(table, len(c.IDs)), args...)
 	if err != nil {
 		return time.Time{}, err
 	}
@@ -147,7 +158,7 @@ func (Dialect) Quote(name string) string         { return store.QuoteName(name) 
 // Ended begins a transaction. Where that works, there was none any more: a write that was interrupted ends it, a full
 // disk, and INSERT OR ROLLBACK. What follows is in a transaction again then, which is rolled back.
 func (Dialect) Ended(ctx context.Context, conn gorm.ConnPool) bool {
-	_, err := conn.ExecContext(ctx, "BEGIN")
+	_, err := conn.ExecContext(ctx, AliveStatement)
 	return !says(err, "within a transaction")
 }
 
