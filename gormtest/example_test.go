@@ -6,6 +6,7 @@ import (
 	"net/http"
 
 	"github.com/DATA-DOG/go-sqlmock"
+	"gorm.io/driver/mysql"
 	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 
@@ -21,7 +22,7 @@ type Payment struct {
 
 // receive is the code under test.
 func receive(db *gorm.DB, event string, body []byte) (*idempotency.Result, error) {
-	return idempotency.Do(db, "shop", event, body, func(tx *gorm.DB) error {
+	return idempotency.Wrap(db).Idempotent("shop", event, body, func(tx *gorm.DB) error {
 		payment := Payment{ID: event, Total: 1200}
 		if err := tx.Create(&payment).Error; err != nil {
 			return err
@@ -30,7 +31,7 @@ func receive(db *gorm.DB, event string, body []byte) (*idempotency.Result, error
 	})
 }
 
-// Any mock of go-sqlmock's will do. Nobody knows whether this COMMIT took place, so the next delivery finds out.
+// The outcome of the first COMMIT is unknown. The redelivery finds that it succeeded.
 func ExampleExpect() {
 	pool, mock, _ := sqlmock.New()
 	db, _ := gorm.Open(postgres.New(postgres.Config{Conn: pool}), &gorm.Config{})
@@ -50,5 +51,23 @@ func ExampleExpect() {
 	// Output:
 	// true
 	// true {"id":"evt_1","total":1200} <nil>
+	// <nil>
+}
+
+// Expect uses the dialect of the handle that the plugin is registered on.
+func ExampleExpect_mysql() {
+	pool, mock, _ := sqlmock.New()
+	db, _ := gorm.Open(mysql.New(mysql.Config{Conn: pool, SkipInitializeWithVersion: true}), &gorm.Config{})
+	_ = db.Use(idempotency.New(idempotency.Config{}))
+
+	won := gormtest.Expect(mock).Claim("shop", "evt_1").Won()
+	mock.ExpectExec("INSERT INTO `payments`").WillReturnResult(sqlmock.NewResult(0, 1))
+	won.Answers(http.StatusCreated, Payment{ID: "evt_1", Total: 1200}).Commits()
+
+	result, err := receive(db, "evt_1", nil)
+	fmt.Println(result.Status, result.ClaimedAt, err)
+	fmt.Println(mock.ExpectationsWereMet())
+	// Output:
+	// 201 2000-01-01 00:00:00 +0000 UTC <nil>
 	// <nil>
 }

@@ -169,7 +169,7 @@ func TestMockFindsDifferences(t *testing.T) {
 		"another source": {func(e Expectations) { e.Claim("github", "evt_1").Won().Commits() }, nothing, "github"},
 		"another table":  {func(e Expectations) { e.WithTable("others").Claim("stripe", "evt_1").Won().Commits() }, nothing, "others"},
 		"another answer": {
-			func(e Expectations) { e.Claim("stripe", "evt_1").Won().Answers(200, 12).Commits() }, responds(200, 13), `the answer's body is "13", want "12"`,
+			func(e Expectations) { e.Claim("stripe", "evt_1").Won().Answers(200, 12).Commits() }, responds(200, 13), `the response body is "13", want "12"`,
 		},
 		"another status": {func(e Expectations) { e.Claim("stripe", "evt_1").Won().Answers(200, 1).Commits() }, responds(201, 1), "UPDATE"},
 		"another header": {
@@ -178,7 +178,7 @@ func TestMockFindsDifferences(t *testing.T) {
 		},
 		"a raw answer of other bytes": {
 			func(e Expectations) { e.Claim("stripe", "evt_1").Won().AnswersRaw(202, nil, []byte("{ }")).Commits() }, respondsRaw(nil, "{}"),
-			`the answer's body is "{}", want "{ }"`,
+			`the response body is "{}", want "{ }"`,
 		},
 		"null and no body":       {func(e Expectations) { e.Claim("stripe", "evt_1").Won().Answers(200, nil).Commits() }, responds(200, json.RawMessage("null")), `"null"`},
 		"no answer":              {func(e Expectations) { e.Claim("stripe", "evt_1").Won().Answers(200, 1).Commits() }, nothing, "UPDATE"},

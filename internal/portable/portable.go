@@ -144,8 +144,13 @@ func (d *Database) CheckSchema(ctx context.Context, e store.Executor) error {
 	return d.explain("check the schema", err)
 }
 
+// OnAdopt observes each handle that a plugin is registered on. Only package gormtest replaces it, during package
+// initialization, to learn the handle's dialect.
+var OnAdopt = func(*gorm.DB, *Database) {}
+
 // Adopt gives the columns of the table's model their types. GORM reads indexes from a field's tag alone.
 func (d *Database) Adopt(db *gorm.DB, s *schema.Schema) {
+	OnAdopt(db, d)
 	if pool, err := db.DB(); err == nil && d.OneConnection(db.Dialector) {
 		pool.SetMaxOpenConns(1)
 	}

@@ -1,0 +1,76 @@
+package gormtest
+
+import (
+	"bytes"
+	"database/sql/driver"
+	"encoding/json"
+	"fmt"
+	"testing"
+
+	"github.com/gorm-idempotency/idempotency/internal/jsontext"
+)
+
+// digestOfCall reports the digest that a call claims its key with, so that the stored one can be the same.
+type digestOfCall struct{ arrives func(digest []byte) }
+
+// Match implements sqlmock.Argument.
+func (d *digestOfCall) Match(value driver.Value) bool {
+	digest, ok := value.([]byte)
+	if ok {
+		d.arrives(digest)
+	}
+	return ok
+}
+
+// expectedBody is the body of a response. go-sqlmock does not print what differs, so it goes to the log of a [Mock]'s
+// test.
+type expectedBody struct {
+	text    []byte // nil: there is none
+	byValue bool   // it is compared as JSON
+	t       testing.TB
+}
+
+// Match implements sqlmock.Argument.
+func (b expectedBody) Match(value driver.Value) bool {
+	got, _ := value.([]byte)
+	if (got == nil) == (b.text == nil) && (bytes.Equal(got, b.text) || b.byValue && equalJSON(got, b.text)) {
+		return true
+	}
+	if b.t != nil {
+		b.t.Logf("gormtest: the response body is %q, want %q", got, b.text)
+	}
+	return false
+}
+
+// equalJSON compares by value. What has no canonical form, such as an object that repeats a name, equals nothing.
+func equalJSON(a, b []byte) bool {
+	canonicalA, errA := jsontext.Canonical(a, nil)
+	canonicalB, errB := jsontext.Canonical(b, nil)
+	return errA == nil && errB == nil && bytes.Equal(canonicalA, canonicalB)
+}
+
+// textOf is the text of a body, as idempotency.Respond makes it; nil if there is none.
+func textOf(body any) []byte {
+	switch body := body.(type) {
+	case nil:
+		return nil
+	case json.RawMessage:
+		return body
+	case []byte:
+		return body
+	}
+	text, err := json.Marshal(body)
+	if err != nil {
+		panic(fmt.Sprintf("gormtest: the body of an expected response: %v", err))
+	}
+	return text
+}
+
+// headerText is the text of a header, as idempotency.RespondRaw makes it: a header is stored even if it is empty.
+func headerText(header map[string][]string) []byte {
+	if len(header) == 0 {
+		return []byte("{}")
+	}
+	text, _ := json.Marshal(header) // texts always marshal
+	return text
+}

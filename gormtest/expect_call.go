@@ -1,0 +1,115 @@
+package gormtest
+
+import (
+	"github.com/DATA-DOG/go-sqlmock"
+
+	"github.com/gorm-idempotency/idempotency/internal/mysql"
+	"github.com/gorm-idempotency/idempotency/internal/sqlite"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/txpool"
+)
+
+// script queues the statements of one call in one dialect.
+type script interface {
+	claimScript
+	handlerScript
+}
+
+// claimScript covers a call up to its handler: begin, one result of the claim, and rollBack unless the claim was won.
+type claimScript interface {
+	begin()
+	win()
+	findKey(key storedKey)
+	findHolder()
+	failClaim(err error)
+	rollBack()
+}
+
+// handlerScript covers a call after the handler's statements. Only standalone calls use commit and failCommit.
+type handlerScript interface {
+	failHandler()
+	storeResponse(status int, header []byte, body expectedBody)
+	complete()
+	commit()
+	failCommit(err error)
+}
+
+// storedKey is the row of an earlier delivery.
+type storedKey struct {
+	digest []byte // nil: the same as the call's
+	status int
+	header []byte
+	body   []byte
+}
+
+func (k storedKey) digestOr(claimed []byte) []byte {
+	if k.digest == nil {
+		return claimed
+	}
+	return k.digest
+}
+
+// call is an expected call of idempotency.Do. Its methods are the same for all dialects.
+type call struct {
+	on      Expectations
+	source  string
+	eventID string
+	sum     string // of the expected payload; "" accepts any
+}
+
+func (c call) joined() bool { return c.on.depth > 0 }
+
+func (c call) key() store.Key { return store.Key{Source: c.source, EventID: c.eventID} }
+
+// start expects everything before the claim, and returns the script for the rest of the call.
+func (c call) start() script {
+	var s script
+	switch dialect := pluginOn(c.on.mock).dialect().(type) {
+	case mysql.Dialect:
+		s = newMySQLScript(c, dialect)
+	case sqlite.Dialect:
+		s = newSQLiteScript(c, dialect)
+	default:
+		s = newPostgresScript(c)
+	}
+	s.begin()
+	return s
+}
+
+func (c call) duplicate(key storedKey) {
+	script := c.start()
+	script.findKey(key)
+	script.rollBack()
+	c.remember()
+}
+
+// remember records that the key has a response. The plugin ignores joined calls, which may still be rolled back.
+func (c call) remember() {
+	if !c.joined() {
+		pluginOn(c.on.mock).completed.Store(c.key(), true)
+	}
+}
+
+// remembered reports whether the plugin looks the key up before claiming it. Scripts return no row for that lookup, so
+// the call continues as it would for a new key.
+func (c call) remembered() bool {
+	_, completed := pluginOn(c.on.mock).completed.Load(c.key())
+	return completed
+}
+
+func (c call) digestArgument(digest sqlmock.Argument) payload { return payload{digest, c.sum} }
+
+func (c call) setSavepoint() { c.on.exec(txpool.Savepoint(c.on.depth)) }
+
+func (c call) commit() { c.on.mock.ExpectCommit() }
+
+func (c call) failCommit(err error) { c.on.mock.ExpectCommit().WillReturnError(err) }
+
+func (c call) rollBack() {
+	if !c.joined() {
+		c.on.mock.ExpectRollback()
+		return
+	}
+	c.on.exec(txpool.RollbackToSavepoint(c.on.depth))
+	c.on.exec(txpool.ReleaseSavepoint(c.on.depth))
+}

@@ -1,0 +1,104 @@
+package gormtest
+
+import (
+	"database/sql/driver"
+	"encoding/base64"
+
+	"github.com/DATA-DOG/go-sqlmock"
+
+	"github.com/gorm-idempotency/idempotency/internal/postgres"
+)
+
+// postgresClaimedAt is 2000-01-01 00:00 UTC, as the PostgreSQL statements encode it.
+const postgresClaimedAt = "0000000000000000"
+
+var postgresColumns = []string{
+	"payload_digest", "response_status", "response_header", "response_raw", "encoded", "claimed_at", "complete",
+}
+
+// postgresScript is the script of a call on PostgreSQL.
+type postgresScript struct {
+	call
+
+	sql        *postgres.Statements
+	sourceText string // the key, encoded for sql
+	eventText  string
+}
+
+func newPostgresScript(c call) *postgresScript {
+	rendered := postgres.Render(c.on.table)
+	statements, source, eventID := rendered.For(c.source, c.eventID)
+	return &postgresScript{call: c, sql: statements, sourceText: source, eventText: eventID}
+}
+
+func (s *postgresScript) begin() {
+	if s.joined() {
+		s.setSavepoint()
+		return
+	}
+	s.on.mock.ExpectBegin()
+	if s.remembered() {
+		s.lookUp()
+	}
+}
+
+func (s *postgresScript) win() {
+	s.claim(sqlmock.AnyArg()).WillReturnRows(sqlmock.NewRows([]string{"claimed_at"}).AddRow(postgresClaimedAt))
+}
+
+func (s *postgresScript) findKey(key storedKey) {
+	encode := base64.StdEncoding.EncodeToString
+	var header driver.Value
+	if key.header != nil {
+		header = encode(key.header)
+	}
+	digest := &digestOfCall{}
+	s.claim(digest)
+	lookup := s.lookUp()
+	digest.arrives = func(claimed []byte) {
+		lookup.WillReturnRows(sqlmock.NewRows(postgresColumns).
+			AddRow(encode(key.digestOr(claimed)), key.status, header, key.body, nil, postgresClaimedAt, true))
+	}
+}
+
+func (s *postgresScript) findHolder() {
+	for range 2 { // the plugin retries once, because a sweep may have deleted the row in between
+		s.claim(sqlmock.AnyArg())
+		s.lookUp()
+	}
+}
+
+func (s *postgresScript) failClaim(err error) {
+	s.claim(sqlmock.AnyArg()).WillReturnError(err)
+	checksConnection := s.joined() && postgres.State(err) == ""
+	if checksConnection {
+		s.on.exec("SELECT 1")
+	}
+}
+
+func (s *postgresScript) failHandler() { s.rollBack() }
+
+func (s *postgresScript) storeResponse(status int, header []byte, body expectedBody) {
+	var text driver.Value
+	if header != nil {
+		text = string(header)
+	}
+	s.on.exec(s.sql.Complete).
+		WithArgs(s.sourceText, s.eventText, status, text, body, postgresClaimedAt).
+		WillReturnResult(sqlmock.NewResult(0, 1))
+}
+
+// complete expects nothing: the claim has already set completed_at.
+func (*postgresScript) complete() {}
+
+// claim expects a claim, which returns no row by default.
+func (s *postgresScript) claim(digest sqlmock.Argument) *sqlmock.ExpectedQuery {
+	return s.on.query(s.sql.Claim).
+		WithArgs(s.sourceText, s.eventText, s.digestArgument(digest), sqlmock.AnyArg(), sqlmock.AnyArg()).
+		WillReturnRows(sqlmock.NewRows([]string{"claimed_at"}))
+}
+
+// lookUp expects a lookup, which returns no row by default.
+func (s *postgresScript) lookUp() *sqlmock.ExpectedQuery {
+	return s.on.query(s.sql.Lookup).WithArgs(s.sourceText, s.eventText).WillReturnRows(sqlmock.NewRows(postgresColumns))
+}

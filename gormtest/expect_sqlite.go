@@ -1,0 +1,100 @@
+package gormtest
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/DATA-DOG/go-sqlmock"
+
+	"github.com/gorm-idempotency/idempotency/internal/portable"
+	"github.com/gorm-idempotency/idempotency/internal/sqlite"
+	"github.com/gorm-idempotency/idempotency/internal/txpool"
+)
+
+// The errors that SQLite would return.
+var (
+	errSQLiteDuplicate     = errors.New("UNIQUE constraint failed")
+	errSQLiteInTransaction = errors.New("cannot start a transaction within a transaction")
+	errSQLiteNoTransaction = errors.New("cannot rollback - no transaction is active")
+)
+
+// sqliteScript is the script of a call on SQLite.
+type sqliteScript struct {
+	portableScript
+
+	wrote bool // a call that did not win its claim may have written since its savepoint
+}
+
+func newSQLiteScript(c call, dialect sqlite.Dialect) *sqliteScript {
+	s := &sqliteScript{}
+	s.portableScript = portableScript{call: c, database: portable.New(dialect, c.on.table), steps: s}
+	return s
+}
+
+func (s *sqliteScript) begin() {
+	if !s.joined() {
+		s.prepare()
+		s.lookUp("")
+		s.on.mock.ExpectBegin()
+		return
+	}
+	s.join()
+	s.setSavepoint()
+	if s.firstCall() {
+		s.on.exec(s.database.WriteLockStatement())
+		s.wrote = true
+		s.checkSchema()
+	}
+}
+
+func (s *sqliteScript) win() { s.claim(sqlmock.AnyArg()).WillReturnResult(sqlmock.NewResult(0, 1)) }
+
+func (s *sqliteScript) lose(digest sqlmock.Argument) { s.rejectClaim(digest, errSQLiteDuplicate) }
+
+func (s *sqliteScript) failClaim(err error) { s.rejectClaim(sqlmock.AnyArg(), err) }
+
+func (s *sqliteScript) rejectClaim(digest sqlmock.Argument, err error) {
+	s.claim(digest).WillReturnError(err)
+	if !s.database.Refused(err) {
+		s.wrote = true
+	}
+	if s.joined() {
+		s.checkAlive()
+	}
+}
+
+func (s *sqliteScript) claim(digest sqlmock.Argument) *sqlmock.ExpectedExec {
+	return s.on.exec(sqlite.ClaimStatement(s.database.QuotedTable(), 1)).
+		WithArgs(s.source, s.eventID, s.digestArgument(digest), sqlmock.AnyArg(), sqlmock.AnyArg())
+}
+
+func (s *sqliteScript) checkAlive() {
+	s.on.exec(sqlite.AliveStatement).WillReturnError(errSQLiteInTransaction)
+}
+
+func (s *sqliteScript) rollBack() {
+	emptySavepoint := s.joined() && !s.wrote
+	if emptySavepoint {
+		s.on.exec(txpool.ReleaseSavepoint(s.on.depth))
+		return
+	}
+	s.call.rollBack()
+}
+
+// commit also expects the rollback of the empty transaction that the commit statement begins.
+func (s *sqliteScript) commit() {
+	s.on.exec(sqlite.CommitStatement)
+	s.on.mock.ExpectRollback()
+}
+
+// failCommit leaves the transaction open after a lock or a deferred constraint, as SQLite does. Any other error ends
+// the transaction, so that its outcome is unknown.
+func (s *sqliteScript) failCommit(err error) {
+	s.on.exec(sqlite.CommitStatement).WillReturnError(err)
+	rollback := s.on.mock.ExpectRollback()
+	staysOpen := s.database.Meaning(err) == portable.Held || strings.Contains(fmt.Sprint(err), "constraint failed")
+	if !staysOpen {
+		rollback.WillReturnError(errSQLiteNoTransaction)
+	}
+}
