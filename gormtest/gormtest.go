@@ -25,7 +25,11 @@
 // own like those of the handle. Options of its pool are not carried over, nor a Tracer, nor the pipelining of package
 // pipeline. On SQLite, MySQL and MariaDB they borrow the handle's connections, and start no server.
 //
-// [Expect] and [NewMock] are for unit tests without a database, which cannot show a race.
+// # Unit tests with go-sqlmock
+//
+// [NewMock] returns a mocked handle with the PostgreSQL dialector, and [NewMockWith] one with your MySQL or SQLite
+// dialector. [Expect] registers the plugin's SQL expectations for a given outcome, on these mocks or on your own. A
+// mock needs no database, and cannot detect a race.
 //
 // # The server
 //

@@ -1,6 +1,9 @@
 package gormtest
 
 import (
+	"database/sql"
+	"errors"
+	"reflect"
 	"testing"
 	"time"
 
@@ -11,36 +14,90 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// Mock is a database that follows a script: expectations of go-sqlmock's, and those of [Expect] among them.
+// Mock is a go-sqlmock mock. It accepts the test's own expectations and those of [Expect].
 type Mock struct {
 	sqlmock.Sqlmock
 
 	t testing.TB
 }
 
-// NewMock returns a handle on a mock, for a unit test that needs no database. The plugin is registered, and calls do
-// not wait, since what a waiting call says cannot be foreseen. What the test expects is matched in order. When the test
-// ends, an expectation that was not met fails it.
+// NewMock returns a handle on a mock with the PostgreSQL dialector, for a unit test that needs no database. The plugin
+// is registered, and calls do not wait for a key that is in flight. Expectations are matched in order, and one that is
+// unmet when the test ends fails it.
 //
-// For settings of your own make the mock with sqlmock.New, and give it to [Expect].
+// For MySQL or SQLite, use [NewMockWith]. For other settings, create the mock with sqlmock.New and pass it to [Expect].
 func NewMock(t testing.TB) (*gorm.DB, *Mock) {
 	t.Helper()
-	pool, script, err := sqlmock.New()
+	return NewMockWith(t, func(conn gorm.ConnPool) gorm.Dialector {
+		return postgres.New(postgres.Config{Conn: conn})
+	})
+}
+
+// NewMockWith is [NewMock] with your application's dialector, which must use conn:
+//
+//	db, mock := gormtest.NewMockWith(t, func(conn gorm.ConnPool) gorm.Dialector {
+//		return mysql.New(mysql.Config{Conn: conn})
+//	})
+//
+// If the dialector queries the server's version, the mock reports MySQL 8.4, or SQLite 3.45, which supports RETURNING.
+// For MariaDB, set mysql.Config.ServerVersion to a version such as "11.4.0-MariaDB".
+func NewMockWith(t testing.TB, dialector func(conn gorm.ConnPool) gorm.Dialector) (*gorm.DB, *Mock) {
+	t.Helper()
+	pool, mock, err := sqlmock.New()
 	if err != nil {
 		t.Fatalf("gormtest: make a mock: %v", err)
 	}
 	t.Cleanup(func() {
-		if err := script.ExpectationsWereMet(); err != nil {
-			t.Errorf("gormtest: the code under test did not do all that the test expects: %v", err)
-		}
-		_ = pool.Close() // which nobody expects
+		mockedPlugins.Delete(mock)
+		_ = pool.Close() // returns an error, because the mock does not expect it
 	})
-	db, err := gorm.Open(postgres.New(postgres.Config{Conn: pool}), &gorm.Config{
-		Logger:  newLogger(t),
-		Plugins: map[string]gorm.Plugin{"idempotency": idempotency.New(idempotency.Config{Wait: -time.Second})},
-	})
+	db, err := openMocked(t, pool, mock, dialector(pool))
 	if err != nil {
 		t.Fatalf("gormtest: open the mock: %v", err)
 	}
-	return db, &Mock{script, t}
+	if database := pluginOn(mock).database; database != nil {
+		db.Logger = newRollbackGuard(t, db.Logger, database)
+	}
+	t.Cleanup(func() {
+		if err := mock.ExpectationsWereMet(); err != nil {
+			t.Errorf("gormtest: the code under test did not do all that the test expects: %v", err)
+		}
+	})
+	return db, &Mock{mock, t}
+}
+
+var errNotMocked = errors.New("the dialector does not use the mock: set Conn in its Config to the function's argument")
+
+// openMocked opens a handle with the plugin, and leaves no expectation pending.
+func openMocked(t testing.TB, pool *sql.DB, mock sqlmock.Sqlmock, dialector gorm.Dialector) (*gorm.DB, error) {
+	t.Helper()
+	conn := fieldOf(reflect.ValueOf(dialector), "Conn")
+	wouldConnect := conn.IsValid() && conn.IsZero()
+	if dialector == nil || wouldConnect {
+		return nil, errNotMocked
+	}
+	mock.ExpectQuery(`(?i)version\(\)`).WillReturnRows(sqlmock.NewRows([]string{"version"}).AddRow(serverVersion(dialector)))
+	db, err := gorm.Open(dialector, &gorm.Config{Logger: newLogger(t)})
+	if err != nil {
+		return nil, err
+	}
+	skippedVersion := mock.ExpectationsWereMet() != nil
+	if skippedVersion { // go-sqlmock has no optional expectations
+		if err := pool.QueryRow("SELECT version()").Scan(new(string)); err != nil {
+			return nil, err
+		}
+	}
+	return db, db.Use(idempotency.New(idempotency.Config{Wait: -time.Second}))
+}
+
+// serverVersion returns the version that the mock reports to a dialector, which chooses its SQL accordingly.
+func serverVersion(dialector gorm.Dialector) string {
+	configured := fieldOf(reflect.ValueOf(dialector), "ServerVersion")
+	switch {
+	case configured.Kind() == reflect.String && !configured.IsZero():
+		return configured.String()
+	case dialector.Name() == "sqlite":
+		return "3.45.0"
+	}
+	return "8.4.0"
 }

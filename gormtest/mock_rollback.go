@@ -1,0 +1,45 @@
+package gormtest
+
+import (
+	"context"
+	"strings"
+	"testing"
+	"time"
+
+	"gorm.io/gorm/logger"
+
+	"github.com/gorm-idempotency/idempotency/internal/portable"
+)
+
+// rollbackGuard is a logger that fails the test if a handler succeeds where RollsBack is expected. On MySQL and SQLite
+// the mock would miss that: it rejects the completion, and the resulting rollback meets the expectation.
+type rollbackGuard struct {
+	logger.Interface
+
+	t          testing.TB
+	completion string
+}
+
+func newRollbackGuard(t testing.TB, inner logger.Interface, database *portable.Database) rollbackGuard {
+	t.Helper()
+	oneKey, _ := portable.Where("", []string{""})
+	return rollbackGuard{Interface: inner, t: t, completion: database.CompleteStatement(oneKey)}
+}
+
+// LogMode implements logger.Interface.
+func (g rollbackGuard) LogMode(level logger.LogLevel) logger.Interface {
+	g.Interface = g.Interface.LogMode(level)
+	return g
+}
+
+// Trace implements logger.Interface.
+func (g rollbackGuard) Trace(ctx context.Context, began time.Time, statement func() (string, int64), err error) {
+	g.Interface.Trace(ctx, began, statement, err)
+	expectedRollback := err != nil && strings.Contains(err.Error(), "next expectation is: ExpectedRollback")
+	if !expectedRollback {
+		return
+	}
+	if text, _ := statement(); text == g.completion {
+		g.t.Errorf("gormtest: the handler succeeded, but the test expects RollsBack")
+	}
+}
