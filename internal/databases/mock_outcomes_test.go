@@ -1,0 +1,201 @@
+package databases_test
+
+import (
+	"context"
+	"database/sql/driver"
+	"errors"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/DATA-DOG/go-sqlmock"
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/gormtest"
+)
+
+// mockOutcome is an expectation, a handler that meets it, and the result of the call.
+type mockOutcome struct {
+	name    string
+	expect  func(gormtest.ExpectedClaim)
+	handler func(*gorm.DB) error // nil: it must not run
+	result  string               // status, Location header, body and Replayed
+	err     error
+}
+
+const (
+	mockEvent = "évt_1"
+	mockWrite = "DELETE FROM carts"
+)
+
+var errMocked = errors.New("mocked failure")
+
+func noWrites(*gorm.DB) error      { return nil }
+func rejects(*gorm.DB) error       { return errMocked }
+func emptyCarts(tx *gorm.DB) error { return tx.Exec(mockWrite).Error }
+
+func respondWith(status int, body any) func(*gorm.DB) error {
+	return func(tx *gorm.DB) error { return idempotency.Respond(tx, status, body) }
+}
+
+// outcomes are those after which an outer transaction is still usable.
+func (d mockDialect) outcomes(mock sqlmock.Sqlmock) []mockOutcome {
+	type claim = gormtest.ExpectedClaim
+	header := map[string][]string{"Location": {"/o1"}}
+	return []mockOutcome{
+		{"won", func(c claim) { c.Won().Commits() }, noWrites, `200 [] "" false`, nil},
+		{"write", func(c claim) {
+			won := c.Won()
+			mock.ExpectExec(mockWrite).WillReturnResult(sqlmock.NewResult(0, 1))
+			won.Commits()
+		}, emptyCarts, `200 [] "" false`, nil},
+		{"response", func(c claim) { c.Won().Answers(201, 7).Commits() }, respondWith(201, 7), `201 [] "7" false`, nil},
+		{"response without chaining", func(c claim) {
+			won := c.Won()
+			won.Answers(204, nil)
+			won.Commits()
+		}, respondWith(204, nil), `204 [] "" false`, nil},
+		{
+			"raw response", func(c claim) { c.Won().AnswersRaw(202, header, []byte("\xff")).Commits() },
+			func(tx *gorm.DB) error { return idempotency.RespondRaw(tx, 202, header, []byte("\xff")) },
+			`202 [/o1] "\xff" false`, nil,
+		},
+		{"handler error", func(c claim) { c.Won().RollsBack() }, rejects, "", errMocked},
+		{"statement error", func(c claim) {
+			won := c.Won()
+			mock.ExpectExec(mockWrite).WillReturnError(d.violation)
+			won.RollsBack()
+		}, emptyCarts, "", d.violation},
+		{"replay", func(c claim) { c.Replayed(201, 7) }, nil, `201 [] "7" true`, nil},
+		{"empty replay", func(c claim) { c.Replayed(200, nil) }, nil, `200 [] "" true`, nil},
+		{"raw replay", func(c claim) { c.ReplayedRaw(404, header, []byte("\xff")) }, nil, `404 [/o1] "\xff" true`, nil},
+		{"mismatch", claim.Mismatch, nil, "", idempotency.ErrDigestMismatch},
+		{"in flight", claim.InFlight, nil, "", idempotency.ErrInFlight},
+		{"claim error", func(c claim) { c.Fails(errMocked) }, nil, "", errMocked},
+		{"claim rejected", func(c claim) { c.Fails(d.violation) }, nil, "", d.violation},
+		{"claim timeout", func(c claim) { c.Fails(context.DeadlineExceeded) }, nil, "", context.DeadlineExceeded},
+	}
+}
+
+func (o mockOutcome) deliver(t *testing.T, db *gorm.DB) {
+	t.Helper()
+	result, err := idempotency.Wrap(db).Idempotent("shop", mockEvent, []byte("{}"), func(tx *gorm.DB) error {
+		if o.handler == nil {
+			t.Fatalf("%s: the handler ran", o.name)
+		}
+		return o.handler(tx)
+	})
+	var got string
+	if err == nil {
+		got = fmt.Sprintf("%d %v %q %t", result.Status, result.Header["Location"], result.Body, result.Replayed)
+	}
+	if got != o.result || !errors.Is(err, o.err) {
+		t.Fatalf("%s: got %s, %v; want %s, %v", o.name, got, err, o.result, o.err)
+	}
+}
+
+// mockScenario is a series of deliveries of one event. Each method queues all expectations, and then delivers.
+type mockScenario struct {
+	db       *gorm.DB
+	mock     sqlmock.Sqlmock
+	expect   gormtest.Expectations
+	outcomes []mockOutcome
+}
+
+func (s mockScenario) direct(t *testing.T) {
+	for _, outcome := range s.outcomes {
+		outcome.expect(s.expect.Claim("shop", mockEvent))
+	}
+	for _, outcome := range s.outcomes {
+		outcome.deliver(t, s.db)
+	}
+}
+
+func (s mockScenario) nested(t *testing.T) {
+	outer := s.expect.Claim("shop", "outer").Won()
+	for _, outcome := range s.outcomes {
+		outcome.expect(outer.Claim("shop", mockEvent))
+	}
+	outer.Commits()
+	_, err := idempotency.Do(s.db, "shop", "outer", nil, func(tx *gorm.DB) error {
+		for _, outcome := range s.outcomes {
+			outcome.deliver(t, tx)
+		}
+		return nil
+	})
+	ok(t, err)
+}
+
+func inMockTransaction(run func(mockScenario, *testing.T)) func(mockScenario, *testing.T) {
+	return func(s mockScenario, t *testing.T) {
+		s.mock.ExpectBegin()
+		s.db = s.db.Begin()
+		s.expect = s.expect.InTransaction()
+		run(s, t)
+		s.mock.ExpectCommit()
+		ok(t, s.db.Commit().Error)
+	}
+}
+
+// Each outcome occurs as the first call on a mock, as a repetition, and after other outcomes.
+func TestMockOutcomes(t *testing.T) {
+	matchers := map[string]sqlmock.QueryMatcher{"regexp": sqlmock.QueryMatcherRegexp, "equal": sqlmock.QueryMatcherEqual}
+	places := map[string]func(mockScenario, *testing.T){
+		"standalone":        mockScenario.direct,
+		"nested":            mockScenario.nested,
+		"joined":            inMockTransaction(mockScenario.direct),
+		"joined and nested": inMockTransaction(mockScenario.nested),
+	}
+	config := idempotency.Config{Table: "app.Keys", Wait: -time.Second, Digest: idempotency.JSONDigest()}
+	eachMock(t, func(t *testing.T, d mockDialect) {
+		for name, matcher := range matchers {
+			for place, run := range places {
+				for i, first := range d.outcomes(nil) {
+					t.Run(name+"/"+place+"/"+first.name, func(t *testing.T) {
+						db, mock := d.open(t, matcher)
+						ok(t, db.Use(idempotency.New(config)))
+						all := d.outcomes(mock)
+						series := []mockOutcome{all[i], all[i], all[0], all[i]}
+						run(mockScenario{db, mock, gormtest.Expect(mock).WithTable(config.Table), series}, t)
+						ok(t, mock.ExpectationsWereMet())
+					})
+				}
+			}
+		}
+	})
+}
+
+func TestMockCommitFailures(t *testing.T) {
+	eachMock(t, func(t *testing.T, d mockDialect) {
+		for cause, unknown := range map[error]bool{d.conflict: false, errMocked: true, driver.ErrBadConn: true} {
+			db, mock := gormtest.NewMockWith(t, d.dialector)
+			gormtest.Expect(mock).Claim("shop", "e").Won().FailsToCommit(cause)
+			_, err := idempotency.Do(db, "shop", "e", nil, noWrites)
+			fails(t, err, cause, "")
+			if errors.Is(err, idempotency.ErrOutcomeUnknown) != unknown {
+				t.Errorf("got %v; want ErrOutcomeUnknown: %t", err, unknown)
+			}
+
+			db, mock = gormtest.NewMockWith(t, d.dialector)
+			mock.ExpectBegin()
+			gormtest.Expect(mock).InTransaction().Claim("shop", "e").Won().FailsToCommit(cause)
+			_, err = idempotency.Do(db.Begin(), "shop", "e", nil, noWrites)
+			fails(t, err, cause, "")
+		}
+	})
+}
+
+func TestMockClaimConflict(t *testing.T) {
+	eachMock(t, func(t *testing.T, d mockDialect) {
+		db, mock := gormtest.NewMockWith(t, d.dialector)
+		claim := gormtest.Expect(mock).Claim("shop", mockEvent)
+		claim.Fails(d.conflict)
+		want := mockOutcome{err: d.conflict}
+		if retries := db.Name() != "sqlite"; retries {
+			claim.Won().Commits()
+			want = mockOutcome{handler: noWrites, result: `200 [] "" false`}
+		}
+		want.deliver(t, db)
+	})
+}

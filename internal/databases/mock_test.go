@@ -1,0 +1,176 @@
+package databases_test
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+
+	"github.com/DATA-DOG/go-sqlmock"
+	"gorm.io/driver/sqlite"
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/webhook"
+)
+
+func TestMockDialectIsDetected(t *testing.T) {
+	type fixture struct{ sqlmock.Sqlmock }
+	eachMock(t, func(t *testing.T, d mockDialect) {
+		db, mock := d.open(t, sqlmock.QueryMatcherRegexp)
+		ok(t, db.Use(idempotency.New(idempotency.Config{})))
+		for _, mock := range []sqlmock.Sqlmock{mock, &fixture{mock}} {
+			won := gormtest.Expect(mock).Claim("shop", "e").Won()
+			d.expectOrder(mock, "e")
+			won.Commits()
+			_, err := idempotency.Wrap(db).Idempotent("shop", "e", nil, order("e"))
+			ok(t, err)
+			ok(t, mock.ExpectationsWereMet())
+		}
+	})
+}
+
+func TestMockPluginRegisteredLate(t *testing.T) {
+	eachMock(t, func(t *testing.T, d mockDialect) {
+		db, mock := d.open(t, sqlmock.QueryMatcherRegexp)
+		gormtest.Expect(mock).Claim("shop", "e").Won().Commits()
+		if db.Name() != "postgres" {
+			defer func() {
+				if got := fmt.Sprint(recover()); !strings.Contains(got, "db.Use before calling gormtest.Expect") {
+					t.Errorf("got %s, want a panic that names the fix", got)
+				}
+			}()
+		}
+		ok(t, db.Use(idempotency.New(idempotency.Config{})))
+		_, err := idempotency.Do(db, "shop", "e", nil, noWrites)
+		ok(t, err)
+	})
+}
+
+func TestMockRejectsDialectorWithoutConn(t *testing.T) {
+	t.Parallel()
+	for _, dialector := range []gorm.Dialector{nil, sqlite.Open(":memory:")} {
+		toolSays(t, "set Conn", func(t testing.TB) {
+			gormtest.NewMockWith(t, func(gorm.ConnPool) gorm.Dialector { return dialector })
+		})
+	}
+}
+
+// The SQL that the other tests expect under the mock is what the dialectors generate for a real SQLite.
+func TestMockInsertMatchesSQLite(t *testing.T) {
+	each(t, inMemory, func(t *testing.T, k kind) {
+		db, _ := k.open(t)
+		if got := db.Session(&gorm.Session{DryRun: true}).Create(&Order{}).Statement.SQL.String(); got != returningInsert {
+			t.Errorf("got %s, want %s", got, returningInsert)
+		}
+	})
+}
+
+func TestMockWebhook(t *testing.T) {
+	eachMock(t, func(t *testing.T, d mockDialect) {
+		db, mock := gormtest.NewMockWith(t, d.dialector)
+		endpoint := webhook.Handler(db, webhook.Stripe("secret"), func(tx *gorm.DB, event webhook.Event) error {
+			return errors.Join(order(event.ID)(tx), idempotency.Respond(tx, http.StatusCreated, 7))
+		})
+		event := gormtest.Stripe(1, 1)
+		claim := gormtest.Expect(mock).Claim(event.Source, event.EventID)
+		won := claim.Won()
+		d.expectOrder(mock, event.EventID)
+		won.Answers(http.StatusCreated, 7).Commits()
+		claim.Replayed(http.StatusCreated, 7)
+		claim.Mismatch()
+
+		for _, want := range []string{"201 ", "201 true", "422 "} {
+			response := httptest.NewRecorder()
+			endpoint.ServeHTTP(response, event.Request("secret"))
+			if got := fmt.Sprint(response.Code, " ", response.Header().Get("Idempotent-Replayed")); got != want {
+				t.Errorf("got %q, want %q", got, want)
+			}
+		}
+	})
+}
+
+// These are the statements that docs/testing.md tells a test to expect itself.
+func TestMockHandlerUsesOuterHandleAfterError(t *testing.T) {
+	eachMock(t, func(t *testing.T, d mockDialect) {
+		db, mock := gormtest.NewMockWith(t, d.dialector)
+		done := sqlmock.NewResult(0, 0)
+		won := gormtest.Expect(mock).Claim("shop", "e").Won()
+		mock.ExpectExec(mockWrite).WillReturnError(d.violation)
+		switch db.Name() {
+		case "mysql":
+			mock.ExpectExec("SAVEPOINT idempotency_alive").WillReturnResult(done)
+			mock.ExpectExec("RELEASE SAVEPOINT idempotency_alive").WillReturnResult(done)
+		case "sqlite":
+			mock.ExpectExec("BEGIN").WillReturnError(errors.New("cannot start a transaction within a transaction"))
+		}
+		mock.ExpectExec("SAVEPOINT idempotency_1").WillReturnResult(done)
+		d.expectOrder(mock, "e")
+		won.Commits()
+		_, err := idempotency.Do(db, "shop", "e", nil, func(tx *gorm.DB) error {
+			fails(t, emptyCarts(tx), d.violation, "")
+			return order("e")(db)
+		})
+		ok(t, err)
+	})
+}
+
+// A wrong handler fails the test even if the test ignores the error of the call.
+func TestMockFindsWrongHandlers(t *testing.T) {
+	type steps []func(*gorm.DB) error
+	const unmet = "did not do all that the test expects"
+	write := order("e")
+	respond := respondWith(201, 7)
+	cases := map[string]struct {
+		source  string
+		event   string
+		handler steps
+		failure string
+	}{
+		"correct":      {"shop", "e", steps{write, respond}, ""},
+		"wrong source": {"bank", "e", steps{write, respond}, unmet},
+		"wrong event":  {"shop", "f", steps{write, respond}, unmet},
+		"no write":     {"shop", "e", steps{respond}, unmet},
+		"wrong write":  {"shop", "e", steps{order("f"), respond}, unmet},
+		"extra write":  {"shop", "e", steps{write, write, respond}, unmet},
+		"no response":  {"shop", "e", steps{write}, unmet},
+		"wrong status": {"shop", "e", steps{write, respondWith(200, 7)}, unmet},
+		"wrong body":   {"shop", "e", steps{write, respondWith(201, 8)}, unmet},
+		"error":        {"shop", "e", steps{write, respond, rejects}, unmet},
+	}
+	eachMock(t, func(t *testing.T, d mockDialect) {
+		for name, c := range cases {
+			t.Run(name, func(t *testing.T) {
+				toolSays(t, c.failure, func(t testing.TB) {
+					db, mock := gormtest.NewMockWith(t, d.dialector)
+					won := gormtest.Expect(mock).Claim("shop", "e").Won()
+					d.expectOrder(mock, "e")
+					won.Answers(201, 7).Commits()
+					_, _ = idempotency.Do(db, c.source, c.event, nil, func(tx *gorm.DB) (err error) {
+						for _, step := range c.handler {
+							err = errors.Join(err, step(tx))
+						}
+						return err
+					})
+				})
+			})
+		}
+		t.Run("unexpected response", func(t *testing.T) {
+			toolSays(t, unmet, func(t testing.TB) {
+				db, mock := gormtest.NewMockWith(t, d.dialector)
+				gormtest.Expect(mock).Claim("shop", "e").Won().Commits()
+				_, _ = idempotency.Do(db, "shop", "e", nil, respond)
+			})
+		})
+		t.Run("unexpected success", func(t *testing.T) {
+			toolSays(t, "ExpectedRollback|expects RollsBack", func(t testing.TB) {
+				db, mock := gormtest.NewMockWith(t, d.dialector)
+				gormtest.Expect(mock).Claim("shop", "e").Won().RollsBack()
+				_, _ = idempotency.Do(db, "shop", "e", nil, noWrites)
+			})
+		})
+	})
+}
