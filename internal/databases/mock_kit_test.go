@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/DATA-DOG/go-sqlmock"
+	mysqldriver "github.com/go-sql-driver/mysql"
 	"github.com/jackc/pgx/v5/pgconn"
 	purego "github.com/libtnb/sqlite"
 	"gorm.io/driver/mysql"
@@ -31,8 +32,8 @@ const (
 )
 
 var (
-	errMySQLDeadlock = errors.New("Error 1213 (40001): Deadlock found when trying to get lock")
-	errMySQLNull     = errors.New("Error 1048 (23000): Column 'event' cannot be null")
+	errMySQLDeadlock = &mysqldriver.MySQLError{Number: 1213, Message: "Deadlock found when trying to get lock"}
+	errMySQLNull     = &mysqldriver.MySQLError{Number: 1048, Message: "Column 'event' cannot be null"}
 	errSQLiteLocked  = errors.New("database is locked")
 	errSQLiteNull    = errors.New("NOT NULL constraint failed: orders.event")
 )
