@@ -85,7 +85,7 @@ func (e endpoint) log(r *http.Request, event Event, status int, err error) {
 	}
 	line += fmt.Sprintf("source %q was answered %d: %v", event.Source, status, err)
 	if errors.Is(err, idempotency.ErrReentrant) {
-		line += ": the event is protected twice, by two of Handler, EventID and Do"
+		line += ": the event is protected twice, by two of Handler, EventID and Do, or the handler calls itself"
 	}
 	switch {
 	case errors.Is(err, idempotency.ErrInFlight):

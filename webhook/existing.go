@@ -39,6 +39,7 @@ func EventID(db *gorm.DB, sender Sender, opts ...idempotency.Option) func(http.H
 	around := around{endpoint: e, undoes: func(status int) bool { return status < 200 || status > 299 }}
 	opts = sender.options(e.config, opts)
 	return func(next http.Handler) http.Handler {
+		mounted := &mount{around: around, next: next}
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			event, reply, err := sender.read(w, r)
 			switch {
@@ -52,7 +53,7 @@ func EventID(db *gorm.DB, sender Sender, opts ...idempotency.Option) func(http.H
 				event.ID = strings.Clone(event.ID) // Fiber uses a request's memory again, while others wait for this id
 				d := sender.delivery(event, opts)
 				d.single = true
-				around.serve(w, r, d, next, d.insist(r.Context(), db))
+				mounted.serve(w, r, d, d.insist(r.Context(), db))
 			}
 		})
 	}

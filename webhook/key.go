@@ -80,6 +80,7 @@ func IdempotencyKey(db *gorm.DB, owner func(*http.Request) string, opts ...Optio
 		opt(&s)
 	}
 	return func(next http.Handler) http.Handler {
+		mounted := &mount{around: around, next: next}
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			keys := r.Header.Values(keyHeader)
 			if !slices.Contains(changing, r.Method) || len(keys) == 0 && s.optional {
@@ -91,7 +92,7 @@ func IdempotencyKey(db *gorm.DB, owner func(*http.Request) string, opts ...Optio
 				around.fail(w, r, Event{Source: source}, err)
 				return
 			}
-			around.serve(w, r, d, next, func(handle func(*gorm.DB) error) (*idempotency.Result, error) {
+			mounted.serve(w, r, d, func(handle func(*gorm.DB) error) (*idempotency.Result, error) {
 				return d.do(db.WithContext(r.Context()), handle)
 			})
 		})
