@@ -1,0 +1,162 @@
+package databases_test
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/migrations"
+)
+
+// project is an application's module, in which commands from the README run.
+type project struct {
+	dir    string
+	env    []string
+	readme string
+}
+
+// newVendoredProject installs the library, its CLI and goose. Later commands have no module cache and no module proxy.
+func newVendoredProject(t *testing.T) *project {
+	t.Helper()
+	checkout, err := filepath.Abs("../..")
+	ok(t, err)
+	readme, err := os.ReadFile(filepath.Join(checkout, "README.md"))
+	ok(t, err)
+	bin := t.TempDir()
+	p := &project{dir: t.TempDir(), readme: string(readme)}
+	p.env = append(os.Environ(), "GOWORK=off", "GOBIN="+bin, "PATH="+bin+":"+os.Getenv("PATH"), "CLONE="+checkout)
+
+	const withoutOtherDrivers = "-tags no_clickhouse,no_libsql,no_mssql,no_vertica,no_ydb"
+	ok(t, p.run(t, "go mod init shop"))
+	p.env = append(p.env, p.documented(t, "MODULE="))
+	ok(t, p.run(t, p.documented(t, "go mod edit", "../idempotency", `"$CLONE"`)))
+	ok(t, p.run(t, p.documented(t, "go mod tidy")))
+	ok(t, p.run(t, p.documented(t, "go install", "install", "install "+withoutOtherDrivers)))
+	ok(t, p.run(t, "go mod vendor"))
+
+	p.env = append(p.env, "GOMODCACHE="+t.TempDir(), "GOPROXY=off")
+	ok(t, p.run(t, "go tool idempotency --version")) // Builds it once for all subtests.
+	return p
+}
+
+// documented returns the first README line with a prefix, after replacing pairs of old and new text.
+func (p *project) documented(t *testing.T, prefix string, replacements ...string) string {
+	t.Helper()
+	line := regexp.MustCompile("(?m)^" + regexp.QuoteMeta(prefix) + ".*").FindString(p.readme)
+	if line == "" {
+		t.Fatalf("the README has no command that starts with %q", prefix)
+	}
+	return strings.NewReplacer(replacements...).Replace(line)
+}
+
+func (p *project) run(t *testing.T, line string) error {
+	command := exec.CommandContext(t.Context(), "sh", "-c", line)
+	command.Dir = p.dir
+	command.Env = p.env
+	if output, err := command.CombinedOutput(); err != nil {
+		return fmt.Errorf("%s: %w\n%s", line, err, output)
+	}
+	return nil
+}
+
+// export exports the migrations for a new database. It returns a handle, and a function that runs a goose command.
+func (p *project) export(t *testing.T, k kind) (db *gorm.DB, goose func(command string) error) {
+	t.Helper()
+	dsn := k.dsn(t)
+	db = k.connect(t, dsn, idempotency.Config{Wait: time.Minute})
+	driver := strings.Replace(db.Name(), "sqlite", "sqlite3", 1)
+	dir := "'" + filepath.Join(t.TempDir(), "db", "migrations") + "'"
+	ok(t, p.run(t, p.documented(t, "go tool idempotency migrate export", "db/migrations", dir, "postgres", driver)))
+	return db, func(command string) error {
+		return p.run(t, p.documented(t, "goose -dir", "db/migrations", dir, "postgres", driver, "$DATABASE_URL", dsn, " up", " "+command))
+	}
+}
+
+// The README's commands and the real goose CLI produce a complete schema.
+func TestReadmeMainPath(t *testing.T) {
+	p := newVendoredProject(t)
+	each(t, allDatabases, func(t *testing.T, k kind) {
+		t.Run("new database", func(t *testing.T) {
+			db, goose := p.export(t, k)
+			ok(t, goose("up"))
+			ok(t, goose("reset"))
+			fails(t, do(db, "e", order("e")), idempotency.ErrSchema, "goose up")
+			ok(t, goose("up"))
+			requireWarnings(t, db, 0)
+			deliverFiveEventsConcurrently(t, idempotency.Wrap(db))
+		})
+
+		t.Run("large table", func(t *testing.T) {
+			db, goose := p.export(t, k)
+			ok(t, goose("up-by-one"))
+			const keys = 5000 // With these IDs, more than the 8 MB that a transactional migration indexes.
+			batch := make([]idempotency.Event, keys)
+			for i := range batch {
+				batch[i].ID = fmt.Sprintf("%01000d", i)
+			}
+			_, err := idempotency.DoBatch(db, "shop", batch, func(*gorm.DB, []idempotency.Event) error { return nil })
+			ok(t, err)
+			ok(t, db.Exec("UPDATE idempotency_keys SET response_status = 200, response_raw = ?", make([]byte, 800)).Error)
+			ok(t, goose("up"))
+			requireWarnings(t, db, 0)
+			ok(t, db.AutoMigrate(&Order{}))
+			holds(t, db, keys, 0)
+		})
+
+		t.Run("name conflict", func(t *testing.T) {
+			db, goose := p.export(t, k)
+			createOwnTable(t, db)
+			fails(t, goose("up"), nil, "choose another name with migrations.WithTable")
+			ok(t, goose("reset"))
+			requireOwnTable(t, db)
+		})
+	})
+}
+
+func deliverFiveEventsConcurrently(t *testing.T, db *idempotency.DB) {
+	t.Helper()
+	ok(t, db.AutoMigrate(&Order{}))
+	pool, err := db.DB.DB()
+	ok(t, err)
+	pool.SetMaxOpenConns(10) // Other tests share the server.
+
+	var replays atomic.Int32
+	var group sync.WaitGroup
+	for call := range 100 {
+		group.Go(func() {
+			id := fmt.Sprint("evt_", call%5)
+			result, err := db.Idempotent("shop", id, nil, order(id))
+			if err != nil {
+				t.Error(err)
+			} else if result.Replayed {
+				replays.Add(1)
+			}
+		})
+	}
+	group.Wait()
+	holds(t, db.DB, 5, 5)
+	if replays.Load() != 95 {
+		t.Errorf("%d replays, want 95", replays.Load())
+	}
+}
+
+func requireWarnings(t *testing.T, db *gorm.DB, want int) []string {
+	t.Helper()
+	pool, err := db.DB()
+	ok(t, err)
+	warnings, err := migrations.Warnings(t.Context(), pool)
+	if err != nil || len(warnings) != want {
+		t.Fatalf("got the warnings %q, %v; want %d", warnings, err, want)
+	}
+	return warnings
+}
