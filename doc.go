@@ -1,50 +1,38 @@
-// Package idempotency makes a webhook handler's, queue consumer's or API's database effect happen exactly once.
+// Package idempotency is a GORM plugin for durable idempotency keys on PostgreSQL, MySQL, MariaDB and SQLite.
 //
-// Senders deliver at least once. This GORM plugin stores one row for each event, identified by its source and its id,
-// in PostgreSQL, MySQL, MariaDB or SQLite. The claim of that row, the handler's own writes and the handler's answer are
-// one transaction on one connection: either all of it is there or nothing is. Every later delivery of the event gets
-// the first one's answer, byte for byte.
+//	db := idempotency.Wrap(gormDB) // once, after gorm.Open
+//	if err := db.Use(idempotency.New(idempotency.Config{})); err != nil {
+//		return err
+//	}
 //
-//	db, err := gorm.Open(pipeline.Open(dsn), &gorm.Config{})
-//	err = db.Use(idempotency.New(idempotency.Config{}))
-//
-//	endpoint := webhook.Handler(db, webhook.Stripe(secret), func(tx *gorm.DB, event webhook.Event) error {
-//		var sent struct{ Type string }
-//		if err := event.Decode(&sent); err != nil || sent.Type != "payment_intent.succeeded" {
-//			return err // Stripe sends events of other types too
-//		}
-//		var paid struct{ Data struct{ Object Payment } }
-//		if err := event.Decode(&paid); err != nil {
-//			return err
-//		}
-//		return tx.Create(&paid.Data.Object).Error
+//	result, err := db.Idempotent("shop", event.ID, body, func(tx *gorm.DB) error {
+//		return tx.Create(&order).Error // your existing write
 //	})
-//	mux.Handle("POST /webhooks/stripe", endpoint)
+//	if err != nil {
+//		return err
+//	}
+//	log.Println("duplicate:", result.Replayed)
 //
-// The package webhook has the endpoint, and a middleware for APIs. Any other code calls [Do]:
+// [DB.Idempotent] commits the key, the handler's writes and its response in one transaction. Duplicates skip the
+// handler and receive the stored response, byte for byte. [Do] is the function form, [DoValue] returns a typed value,
+// and [DoBatch] processes queue messages in batches. Package webhook has HTTP endpoints and middleware.
 //
-//	result, err := idempotency.Do(db.WithContext(ctx), "queue", message.ID, message.Body, func(tx *gorm.DB) error {
-//		return tx.Create(&Order{ID: message.ID}).Error
-//	})
+// # Setup
 //
-// # The promise
+// Create the table of the [IdempotencyKey] model with the goose migrations in package migrations. Run a [Sweeper] to
+// delete expired keys. [CheckSchema] validates the table, and package gormtest supports tests with go-sqlmock and with
+// real databases.
 //
-// The database effect of the event (source, id) happens exactly once, however often it is delivered, by however many
-// workers, through any crash. Not promised are the order of events, effects outside of the database, and deliveries
-// that arrive after the key's retention.
+// # Guarantee
 //
-// # Words
+// The database writes for an event (source, id) commit exactly once, regardless of duplicates, concurrent workers and
+// crashes. The guarantee does not cover the order of events, external side effects, or a duplicate that arrives after
+// its key has expired.
 //
-// The claim is the insert that wins the key; its holder is the transaction that has claimed and not yet committed, and
-// until it has the event is in flight. A replay answers a duplicate from the stored answer. The digest is what of the
-// payload must be equal between deliveries of one event. Retention is how long a key outlives its claim, and the retry
-// horizon how long a sender keeps redelivering. A call is standalone if it owns its transaction, and joined if it was
-// made on a handle that is in one.
+// # Terminology
 //
-// # Setting up
-//
-// Create the table with the goose migrations in the package migrations, register the plugin with db.Use, and wrap each
-// handler's writes in [Do], [DoValue] or [DB.Idempotent]. Run a [Sweeper], which deletes keys once their retention is
-// over. [CheckSchema] tells a readiness probe whether the table is right. The package gormtest gives tests a real
-// PostgreSQL.
+// A claim is the insert that reserves a key. The event is in flight until the claiming transaction, the holder, ends. A
+// replay returns the stored response to a duplicate. The digest is the payload hash that a duplicate must match.
+// Retention is how long a key is kept, and the retry horizon is how long a provider keeps retrying. A call is
+// standalone if it owns its transaction, and joined if it runs inside an existing one.
 package idempotency

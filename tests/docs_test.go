@@ -75,6 +75,7 @@ const (
 	packages = `package p
 import ("context"; "crypto/sha256"; "database/sql"; "encoding/hex"; "encoding/json"; "errors"; "fmt"; "io/fs"; "log"; "log/slog"
 "net/http"; "os"; "path"; "strings"; "testing"; "time"; "gorm.io/driver/postgres"; "gorm.io/gorm"; "github.com/pressly/goose/v3"
+"gorm.io/driver/mysql"; "github.com/DATA-DOG/go-sqlmock"
 "github.com/gorm-idempotency/idempotency"; "github.com/gorm-idempotency/idempotency/doctor"; "github.com/gorm-idempotency/idempotency/gormtest"
 "github.com/gorm-idempotency/idempotency/migrations"; "github.com/gorm-idempotency/idempotency/pipeline"
 "github.com/gorm-idempotency/idempotency/tickets"; "github.com/gorm-idempotency/idempotency/webhook")
@@ -91,7 +92,7 @@ type Charge struct { ID string }
 type Bank interface { Charge(ctx context.Context, key string, amount int64) (Charge, error) }
 type Message interface { Ack(); Nack(); Bury(error) }
 func NewShop(*gorm.DB, *http.Client) *Orders { return nil }`
-	function = `func _(ctx context.Context, db, tx, other *gorm.DB, pool *sql.DB, keys *idempotency.DB, result *idempotency.Result,
+	function = `func _(ctx context.Context, gormDB, db, tx, other *gorm.DB, pool *sql.DB, keys *idempotency.DB, result *idempotency.Result,
 err error, dsn string, event Event, order Order, orders *Orders, body []byte, resolver gorm.Plugin, mailer Mailer,
 bank Bank, events []idempotency.Event, messages []Message, requireAdmin func(http.Handler) http.Handler,
 mux *http.ServeMux, secret string, customer func(*http.Request) string, createOrder func(http.ResponseWriter, *http.Request),
@@ -141,8 +142,8 @@ func imports(t *testing.T, files *token.FileSet) types.Importer {
 }
 
 // notRun are the commands that take minutes, ask the network or run this test. .ci/run runs the demo, the tests and the
-// benchmark.
-var notRun = regexp.MustCompile(`^(go get|go test|go -C bench|go -C tests/storm|goose|\.ci/run|go run ./cmd/idempotency demo)\b`)
+// benchmark, and TestReadmeMainPath in internal/databases runs the migration commands.
+var notRun = regexp.MustCompile(`^(go get|go install|go tool idempotency|go test|go -C bench|go -C tests/storm|goose|\.ci/run|go run ./cmd/idempotency demo)\b`)
 
 func TestDocsCommandsRun(t *testing.T) {
 	t.Parallel()

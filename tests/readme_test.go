@@ -12,19 +12,31 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// The README's program starts on an empty database, and an event that comes often takes effect once. The packages'
-// documentation has the same endpoint.
+func firstGoBlock(t *testing.T, document string) string {
+	t.Helper()
+	return regexp.MustCompile("(?s)```go\n(.*?)```").FindStringSubmatch(documents(t)[document])[1]
+}
+
+func requireInComment(t *testing.T, file, example string) {
+	t.Helper()
+	text, err := os.ReadFile(file)
+	requireError(t, err, nil)
+	if !strings.Contains(regexp.MustCompile(`(?m)^//\t?`).ReplaceAllString(string(text), ""), example) {
+		t.Errorf("%s does not contain this example:\n%s", file, example)
+	}
+}
+
+func TestPackageCommentHasTheReadmeExample(t *testing.T) {
+	t.Parallel()
+	requireInComment(t, "../doc.go", firstGoBlock(t, "README.md"))
+}
+
+// The getting-started program starts on an empty database, and processes a repeated event once.
 func TestDocsFirstProgram(t *testing.T) {
 	t.Parallel()
-	program := regexp.MustCompile("(?s)```go\n(.*?)```").FindStringSubmatch(documents(t)["README.md"])[1]
+	program := firstGoBlock(t, "docs/getting-started.md")
 	endpoint := strings.ReplaceAll(regexp.MustCompile(`(?s)\tendpoint := .*?, endpoint\)\n`).FindString(program), "\n\t", "\n")[1:]
-	for _, file := range []string{"../doc.go", "../webhook/webhook.go"} {
-		text, err := os.ReadFile(file)
-		requireError(t, err, nil)
-		if !strings.Contains(regexp.MustCompile(`(?m)^//\t?`).ReplaceAllString(string(text), ""), endpoint) {
-			t.Errorf("%s does not have this:\n%s", file, endpoint)
-		}
-	}
+	requireInComment(t, "../webhook/webhook.go", endpoint)
 
 	free, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "localhost:0")
 	requireError(t, err, nil)
