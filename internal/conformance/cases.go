@@ -46,7 +46,7 @@ func onPostgres(s *scene) bool { return s.pool.Name() == "postgres" }
 func wrapped(s *scene) {
 	db := idempotency.Wrap(s.db)
 	for delivery := range 2 {
-		result, err := db.Idempotent(s.source, "e", nil, s.writing("e", nil))
+		result, err := db.Idempotent(s.source, "e", nil, s.writing("e"))
 		s.require(result, err, delivery > 0)
 	}
 	s.requireEffects("e", 1)
@@ -151,7 +151,7 @@ func race(s *scene) {
 		for n := range deliveries {
 			together.Go(func() {
 				<-start
-				result, err := s.on(pools[n%2], event, nil, s.writing(event, nil), slices.Concat(s.Options, waiting)...)
+				result, err := s.on(pools[n%2], event, nil, s.writing(event), slices.Concat(s.Options, waiting)...)
 				if err != nil {
 					s.Errorf("round %d: %v", round, err)
 				} else if !result.Replayed {
@@ -192,7 +192,7 @@ func forgotten(s *scene) {
 		if n > 0 {
 			requireNil(s.T, idempotency.Forget(s.Context(), s.db, s.source, "e"))
 		}
-		result, err := s.do("e", nil, s.writing("e", nil))
+		result, err := s.do("e", nil, s.writing("e"))
 		s.require(result, err, false)
 	}
 	s.requireEffects("e", 2)
@@ -286,7 +286,7 @@ func (p pausing) Build(b clause.Builder) {
 
 func joined(s *scene) {
 	requireNil(s.T, s.db.Transaction(func(tx *gorm.DB) error {
-		result, err := s.on(tx, "e", nil, s.writing("e", nil))
+		result, err := s.on(tx, "e", nil, s.writing("e"))
 		if err != nil || !result.Provisional {
 			s.Errorf("joined: %+v, %v", result, err)
 		}

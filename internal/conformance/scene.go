@@ -60,9 +60,9 @@ func (s *scene) write(tx *gorm.DB, event string) error {
 	return tx.Create(&effect{Event: s.source + event}).Error
 }
 
-// writing is a handler that has an event's effect, and then returns err.
-func (s *scene) writing(event string, err error) func(*gorm.DB) error {
-	return func(tx *gorm.DB) error { return errors.Join(s.write(tx, event), err) }
+// writing returns a handler that writes an event's effect.
+func (s *scene) writing(event string) func(*gorm.DB) error {
+	return func(tx *gorm.DB) error { return s.write(tx, event) }
 }
 
 func (s *scene) unwanted(*gorm.DB) error {

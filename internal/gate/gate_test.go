@@ -247,7 +247,7 @@ func TestAnAnswerIsShared(t *testing.T) {
 		if !holder.Awaited() {
 			t.Error("three share the answer, and nobody is said to")
 		}
-		holder.Leave(2, new(1))
+		holder.Leave(2, pointerTo(1))
 		requireAnswers([]int{1, 1, 1, 0, 0, 0, 0}, a, b, c, alone, d, e, f)
 		if inside := g.queues[key].inside; inside != 3 {
 			t.Errorf("%d are inside, want the three that share", inside)
@@ -259,11 +259,13 @@ func TestAnAnswerIsShared(t *testing.T) {
 		d.Asks() // side by side with e, which asks later
 		late := queue()
 		e.Asks()
-		d.Leave(2, new(2))
+		d.Leave(2, pointerTo(2))
 		requireAnswers([]int{2, 0}, f, late)
-		e.Leave(2, new(3))
+		e.Leave(2, pointerTo(3))
 		requireAnswers([]int{3}, late)
 		f.Leave(0, nil)
 		late.Leave(0, nil)
 	})
 }
+
+func pointerTo(value int) *int { return &value }

@@ -99,7 +99,8 @@ FROM ` + name + ` WHERE ` + key,
 SELECT 1 / (count(*) = 1)::int FROM completed`,
 
 		// If the table has no column expires_at yet, the name resolves to the outer NULL.
-		Key: `SELECT stored.* FROM (SELECT NULL::timestamptz AS expires_at) AS fallback, LATERAL (
+		Key: `SELECT digest, status, header, body, encoded_body, claimed_at, completed_at, stored.expires_at
+FROM (SELECT NULL::timestamptz AS expires_at) AS fallback, LATERAL (
 SELECT ` + encoded("payload_digest") + `, response_status, ` + encodedText("response_header::text") + `,
 ` + plainOrEncoded("response_raw") + `,
 ` + instant("claimed_at") + `, ` + instant("completed_at") + `, ` + instant("expires_at") + `
