@@ -159,8 +159,9 @@ func (s *Sweeper) SweepOnce(ctx context.Context) (int64, error) {
 
 // Sweep deletes batches until nothing is left to do, or MaxBatches are done, or ctx ends. Each batch is a transaction
 // of its own: the report says what is deleted, also beside an error. Run goes on where its last sweep has ended, and
-// looks again once an hour for the keys that it skipped: those that were locked, protected by Config.Retention, or
-// referenced by a foreign key. On MySQL and SQLite such a foreign key fails the sweep, unless it has ON DELETE.
+// on PostgreSQL looks again once an hour for the keys that it skipped: those that were locked, protected by
+// Config.Retention, or referenced by a foreign key. On MySQL and SQLite it looks again whenever it has caught up, and
+// such a foreign key fails the sweep unless it has ON DELETE.
 //
 // Errors: [ErrSchema] for a table that is not ours, before anything is deleted; the context's; the database's.
 func (s *Sweeper) Sweep(ctx context.Context) (SweepReport, error) {

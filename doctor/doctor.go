@@ -43,7 +43,7 @@ type Report struct {
 // and about 256 pages of the table, chosen at random; 16,384 before it says that keys were deleted early. It writes
 // nothing. Each statement gives up after waiting 500 ms for a lock, and after 5 s in all. On MySQL and SQLite it
 // reads the 100,000 keys that end first, for as long as ctx lets it, and counts these; beyond them Keys is MySQL's
-// estimate.
+// estimate. It also reads any expired keys that a longer retention protects.
 //
 // What is wrong with the table is a finding and no error. An error means that something could not be looked at, and
 // comes without a report: a bad handle, one in a transaction, a table that Citus has distributed, the context's end, or

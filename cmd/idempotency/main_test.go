@@ -120,8 +120,8 @@ func TestSweepRetentionIsAMinimum(t *testing.T) {
 		{"", "doctor", 2, "40 of them overdue"},
 		{"", "doctor --retention 90d", 0, " 0 of them overdue"},
 		{"", "show shop evt_1 --retention 73000d", 0, "kept to  22"},
-		{"", "sweep --json --retention 90d --source typo=99d", 0, `"deleted": 0,|No key is affected by --source typo.`},
-		{"", "sweep --json --retention 2d --source bank=10d", 0, `"deleted": 30,|No key is affected by --retention.|idempotency retain`},
+		{"", "sweep --json --retention 90d --source typo=99d", 0, `"deleted": 0,|no key is affected by --source typo.`},
+		{"", "sweep --json --retention 2d --source bank=10d", 0, `"deleted": 30,|no key is affected by --retention.|idempotency retain`},
 		{"", "sweep --json", 0, `"deleted": 10,`},
 	})
 }

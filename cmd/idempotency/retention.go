@@ -105,6 +105,9 @@ func (a *application) reportUnusedRetentions(messages io.Writer, db *gorm.DB) er
 	if a.config.Retention == forever {
 		return nil
 	}
+	if err := idempotency.CheckSchema(db.Statement.Context, db); err != nil {
+		return err
+	}
 	given := a.retentions()
 	var unused []string
 	for _, source := range slices.Sorted(maps.Keys(given)) {
@@ -120,7 +123,8 @@ func (a *application) reportUnusedRetentions(messages io.Writer, db *gorm.DB) er
 		}
 	}
 	if len(unused) > 0 {
-		fmt.Fprintf(messages, "No key is affected by %s. A retention can keep stored keys longer, but never expires them earlier. "+
+		fmt.Fprintf(messages, "In this sweep, no key is affected by %s. A retention may still protect keys that expire later, "+
+			"but it never deletes a key before its stored expiry time. "+
 			"To change stored expiry times on PostgreSQL, use \"idempotency retain\".\n", strings.Join(unused, " or "))
 	}
 	return nil

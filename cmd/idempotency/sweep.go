@@ -137,7 +137,7 @@ func (a *application) sweep(ctx context.Context, sweeper *idempotency.Sweeper, l
 		done := fmt.Sprintf("%s keys deleted in %v", humanize.Comma(s.Deleted), took.Round(time.Millisecond))
 		switch {
 		case err == nil && !s.CaughtUp && !s.Busy && !limited:
-			fmt.Fprintf(messages, "%s, and more to come\n", done)
+			fmt.Fprintf(messages, "%s, with more to delete or backfill\n", done)
 			continue
 		case a.json:
 			s.Interrupted = ctx.Err() != nil

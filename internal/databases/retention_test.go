@@ -2,6 +2,7 @@ package databases_test
 
 import (
 	"math"
+	"slices"
 	"testing"
 	"time"
 
@@ -61,6 +62,47 @@ func TestExplicitRetentionProtectsStoredKeys(t *testing.T) {
 				deliverAll() // Only the events whose keys were deleted are processed again.
 				holds(t, db, shopKeys+cafeKeys, shopKeys+cafeKeys+test.deleted)
 			})
+		}
+	})
+}
+
+// There are more protected keys than a sweep's window or doctor's sample holds, with deletable keys on both sides.
+func TestManyProtectedKeysHideNoOthers(t *testing.T) {
+	each(t, slices.Concat(inFile[:1], onMySQL), func(t *testing.T, k kind) {
+		_, dsn := k.open(t)
+		db := k.connect(t, dsn, idempotency.Config{Sources: map[string]idempotency.SourceConfig{"kept": {Retention: math.MaxInt64}}})
+		const insert = "INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, expires_at) "
+		ok(t, db.Exec(insert+"VALUES ('due', 'before', '', '2020-01-01', '2020-01-02'), ('due', 'after', '', '2020-01-01', '2020-01-04')").Error)
+		ok(t, db.Exec(insert+`WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 317)
+			SELECT 'kept', a.n * 1000 + b.n, '', '2020-01-01', '2020-01-03' FROM numbers a, numbers b`).Error)
+
+		inspected, err := doctor.Inspect(t.Context(), db)
+		ok(t, err)
+		sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{Pause: time.Nanosecond})
+		ok(t, err)
+		report, err := sweeper.Sweep(t.Context())
+		ok(t, err)
+		if inspected.Overdue != 2 || report.Deleted != 2 || report.Batches != 2 || !report.CaughtUp {
+			t.Errorf("doctor counted %d, and the sweep reported %+v; want 2 keys in 2 batches", inspected.Overdue, report)
+		}
+		holds(t, db, 317*317, 0)
+	})
+}
+
+func TestLockedKeysDoNotUseUpABatch(t *testing.T) {
+	each(t, onMySQL, func(t *testing.T, k kind) {
+		db, _ := k.open(t)
+		endingKeys(t, db)
+		holder := db.Begin()
+		defer holder.Rollback()
+		ok(t, holder.Exec("UPDATE idempotency_keys SET response_status = 200 WHERE source = 'old' AND event_id = 'evt_0'").Error)
+
+		sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{BatchSize: 1})
+		ok(t, err)
+		for _, want := range []int64{1, 1, 0} {
+			if deleted, err := sweeper.SweepOnce(t.Context()); err != nil || deleted != want {
+				t.Fatalf("SweepOnce deleted %d keys, %v; want %d", deleted, err, want)
+			}
 		}
 	})
 }

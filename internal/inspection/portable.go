@@ -36,7 +36,13 @@ func (i *inspection) keys(tx *gorm.DB, dialect portable.Dialect) check {
 		if err := database.CheckSchema(ctx, store.Executor{Conn: i.q, Logger: logger.Discard}); err != nil {
 			return err
 		}
-		sample, err := Count(tx, i.table, counted, database.Deletable(i.retention.Minimum, late))
+		overdue := database.Deletable(i.retention.Minimum, late)
+		sample, err := Count(tx, i.table, counted, overdue)
+		mayHideOverdue := sample.Keys == counted && !i.retention.Minimum.IsZero() // Protected keys can fill the sample.
+		if err == nil && mayHideOverdue {
+			sample, err = countAmong(tx, i.table, counted, overdue, overdue)
+			sample.Keys = counted
+		}
 		i.overdue(sample)
 		return err
 	}
@@ -44,15 +50,19 @@ func (i *inspection) keys(tx *gorm.DB, dialect portable.Dialect) check {
 
 // Count counts the keys of each source on MySQL and SQLite, and how many of them are overdue. It reads at most limit
 // keys, those that expire first.
-func Count(db *gorm.DB, table store.Table, limit int64, overdue portable.Condition) (s postgres.Sample, err error) {
+func Count(db *gorm.DB, table store.Table, limit int64, overdue portable.Condition) (postgres.Sample, error) {
+	return countAmong(db, table, limit, overdue, portable.Condition{SQL: "TRUE"})
+}
+
+func countAmong(db *gorm.DB, table store.Table, limit int64, overdue, among portable.Condition) (s postgres.Sample, err error) {
 	err = store.Executor{Conn: db.Statement.ConnPool, Logger: logger.Discard}.Query(db.Statement.Context, func(rows *sql.Rows) error {
 		var of postgres.Source
 		err := rows.Scan(&of.Name, &of.Keys, &of.Overdue)
 		s.Sources, s.Keys = append(s.Sources, of), s.Keys+of.Keys
 		return err
 	}, "SELECT source, COUNT(*), COUNT(CASE WHEN "+overdue.SQL+" THEN 1 END) FROM (SELECT source, claimed_at, expires_at FROM "+
-		db.Statement.Quote(table.String())+" ORDER BY expires_at LIMIT ?) AS k GROUP BY source ORDER BY 2 DESC, 1",
-		overdue.ArgsWith(limit)...)
+		db.Statement.Quote(table.String())+" WHERE "+among.SQL+" ORDER BY expires_at LIMIT ?) AS k GROUP BY source ORDER BY 2 DESC, 1",
+		overdue.ArgsWith(among.ArgsWith(limit)...)...)
 	return s, err
 }
 

@@ -19,6 +19,10 @@ type Condition struct {
 // ArgsWith returns the condition's arguments, followed by those of the rest of the statement.
 func (c Condition) ArgsWith(rest ...any) []any { return slices.Concat(c.args, rest) }
 
+func (c Condition) and(other Condition) Condition {
+	return Condition{SQL: c.SQL + " AND " + other.SQL, args: c.ArgsWith(other.args...)}
+}
+
 // Deletable matches the keys that have been past both their expiry time and their minimum retention for at least grace.
 func (d *Database) Deletable(minimum store.Retentions, grace time.Duration) Condition {
 	expired := Condition{SQL: "expires_at <= " + d.Ago(grace)}

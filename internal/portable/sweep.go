@@ -8,25 +8,27 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// earliestTime sorts before every expiry time.
-const earliestTime = "1000-01-01 00:00:00"
+// maxSkipped is how many expired keys a batch may skip, because they are protected or locked.
+const maxSkipped = 10_000
 
-// sweep deletes expired keys in the order of their expiry times. A minimum retention may protect any number of them, so
-// each batch is located with a read that takes no locks, starting where the previous batch ended.
+// sweep deletes expired keys in the order of their expiry times. A minimum retention may protect any number of them. So
+// reads, which take no locks, first find a window of limited size, and the write transaction scans only that.
 type sweep struct {
 	on        *Database
 	together  store.Together
 	deletable Condition
-	resumeAt  string // an expiry time
+	remaining Condition // the expiry times that this pass has not finished
 }
 
 // Sweep returns a sweep of the table. It needs no fallback retention, because every key has an expiry time.
 func (d *Database) Sweep(retention store.RetentionPolicy, together store.Together) store.Sweep {
-	return &sweep{on: d, together: together, deletable: d.Deletable(retention.Minimum, 0), resumeAt: earliestTime}
+	s := &sweep{on: d, together: together, deletable: d.Deletable(retention.Minimum, 0)}
+	s.BeginAnew()
+	return s
 }
 
 // BeginAnew implements store.Sweep.
-func (s *sweep) BeginAnew() { s.resumeAt = earliestTime }
+func (s *sweep) BeginAnew() { s.remaining = Condition{SQL: "TRUE"} }
 
 // Look implements store.Sweep.
 func (s *sweep) Look(ctx context.Context) error {
@@ -35,55 +37,69 @@ func (s *sweep) Look(ctx context.Context) error {
 
 // Delete implements store.Sweep.
 func (s *sweep) Delete(ctx context.Context, limit int64) (deleted int64, more, free bool, err error) {
-	next, err := s.locate(ctx, limit)
+	size := limit + maxSkipped
+	next, err := s.nextWindow(ctx, size)
 	if err == nil && next.keys > 0 {
-		deleted, err = s.deleteRange(ctx, next)
+		deleted, err = s.deleteWithin(ctx, next, limit)
 	}
-	if s.on.Meaning(err) == Held {
+	switch {
+	case s.on.Meaning(err) == Held:
 		return 0, false, false, nil
-	}
-	if err != nil {
+	case err != nil:
 		return 0, false, false, s.on.explain("sweep", err)
-	}
-
-	progressed := deleted > 0 || next.last != s.resumeAt
-	more = next.keys == limit && progressed
-	s.resumeAt = next.last
-	if !more {
+	case deleted == limit: // The window may have more.
+		s.remaining = expiry(">=", next.first)
+	case next.keys == size: // More expired keys may follow the window.
+		s.remaining = expiry(">", next.last)
+	default:
 		s.BeginAnew()
+		return deleted, false, true, nil
 	}
-	return deleted, more, true, nil
+	return deleted, true, true, nil
 }
 
-// expiryRange is where a batch of deletable keys lies. The times are empty if there are no keys.
-type expiryRange struct {
-	keys  int64
-	first string
-	last  string
+// window is a range of expiry times that starts at a deletable key. It is zero if there is no such key.
+type window struct {
+	keys  int64 // including protected ones
+	first hexText
+	last  hexText
 }
 
-func (s *sweep) locate(ctx context.Context, limit int64) (found expiryRange, err error) {
-	// The times are hex-encoded because SQLite compares them as text, and some drivers reformat text that looks like one.
-	query := "SELECT COUNT(*), HEX(CAST(MIN(expires_at) AS CHAR)), HEX(CAST(MAX(expires_at) AS CHAR)) FROM (SELECT expires_at FROM " + s.on.name +
-		" WHERE " + s.deletable.SQL + " AND expires_at >= ? ORDER BY expires_at LIMIT ?) AS batch"
-	scan := func(rows *sql.Rows) error {
-		return rows.Scan(&found.keys, (*hexText)(&found.first), (*hexText)(&found.last))
-	}
+func (s *sweep) nextWindow(ctx context.Context, size int64) (found window, err error) {
 	err = s.together(ctx, true, func(e store.Executor) error {
-		return e.Query(ctx, scan, query, s.deletable.ArgsWith(s.resumeAt, limit)...)
+		start, err := s.span(ctx, e, s.remaining.and(s.deletable), 1)
+		if err != nil || start.keys == 0 {
+			return err
+		}
+		expired := s.on.Deletable(nil, 0)
+		found, err = s.span(ctx, e, expiry(">=", start.first).and(expired), size)
+		return err
 	})
 	return found, err
 }
 
-func (s *sweep) deleteRange(ctx context.Context, r expiryRange) (deleted int64, err error) {
-	// The range comes first, so that SQLite uses it to bound the index scan.
-	statement := s.on.DeleteOldest(s.on.name, "expires_at >= ? AND expires_at <= ? AND "+s.deletable.SQL)
-	args := append([]any{r.first, r.last}, s.deletable.ArgsWith(r.keys)...)
+// span returns the window of the first keys that match a condition. The times are hex-encoded because SQLite compares
+// them as text, and some drivers reformat text that looks like a time.
+func (s *sweep) span(ctx context.Context, e store.Executor, where Condition, size int64) (found window, err error) {
+	query := "SELECT COUNT(*), HEX(CAST(MIN(expires_at) AS CHAR)), HEX(CAST(MAX(expires_at) AS CHAR)) FROM (SELECT expires_at FROM " +
+		s.on.name + " WHERE " + where.SQL + " ORDER BY expires_at LIMIT ?) AS oldest"
+	scan := func(rows *sql.Rows) error { return rows.Scan(&found.keys, &found.first, &found.last) }
+	err = e.Query(ctx, scan, query, where.ArgsWith(size)...)
+	return found, err
+}
+
+func (s *sweep) deleteWithin(ctx context.Context, w window, limit int64) (deleted int64, err error) {
+	// The window comes first, so that SQLite uses it to bound the index scan.
+	where := expiry(">=", w.first).and(expiry("<=", w.last)).and(s.deletable)
 	err = s.together(ctx, false, func(e store.Executor) (err error) {
-		deleted, err = e.Exec(ctx, statement, args...)
+		deleted, err = e.Exec(ctx, s.on.DeleteOldest(s.on.name, where.SQL), where.ArgsWith(limit)...)
 		return err
 	})
 	return deleted, err
+}
+
+func expiry(operator string, at hexText) Condition {
+	return Condition{SQL: "expires_at " + operator + " ?", args: []any{string(at)}}
 }
 
 // hexText is a column of hex-encoded text. NULL is the empty string.
