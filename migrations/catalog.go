@@ -10,9 +10,21 @@ type catalog interface {
 
 	// failIf returns statements that fail with the message if the query returns true.
 	failIf(query, message string) string
+
+	// dialectGuard returns a statement that fails on every other database. Its text explains why, since goose prints it.
+	dialectGuard() string
+}
+
+// wrongDialect has the flag in parentheses because goose treats a word that starts with two dashes as a comment.
+func wrongDialect(database string) string {
+	return literal("These files are for " + database + ". For another database, delete them and export again with its dialect (--dialect).")
 }
 
 type postgresCatalog struct{}
+
+func (postgresCatalog) dialectGuard() string {
+	return "SELECT " + wrongDialect("PostgreSQL") + "::text;\n"
+}
 
 func (postgresCatalog) columns(table store.Table) string {
 	return "SELECT attname AS name FROM pg_catalog.pg_attribute WHERE attrelid = pg_catalog.to_regclass(" + literal(table.Quoted()) + ")"
@@ -27,6 +39,10 @@ func (postgresCatalog) failIf(query, message string) string {
 }
 
 type mysqlCatalog struct{}
+
+func (mysqlCatalog) dialectGuard() string {
+	return "DO " + wrongDialect("MySQL") + ";\n"
+}
 
 func (c mysqlCatalog) columns(table store.Table) string {
 	return "SELECT COLUMN_NAME AS name FROM information_schema.COLUMNS" + c.where(table)
@@ -52,6 +68,10 @@ func (mysqlCatalog) failIf(query, message string) string {
 }
 
 type sqliteCatalog struct{}
+
+func (sqliteCatalog) dialectGuard() string {
+	return "SELECT " + wrongDialect("SQLite") + ", sqlite_version();\n"
+}
 
 func (sqliteCatalog) columns(table store.Table) string {
 	return "SELECT name FROM pragma_table_info(" + literal(table.Name) + ")"

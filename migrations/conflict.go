@@ -40,6 +40,6 @@ func (t *target) conflictQuery() string {
 
 // conflictMessage stays within the limits of [mysqlCatalog.failIf].
 func (t *target) conflictMessage() string {
-	return fmt.Sprintf("the table %s already exists and does not belong to this library: "+
-		"choose another name with migrations.WithTable (or --table) and Config.Table", t.table)
+	return fmt.Sprintf("the application already has a table %s: "+
+		"choose another name with migrations.WithTable (--table) and Config.Table; delete old exported files", t.table)
 }

@@ -39,7 +39,10 @@ func Export(dir string, opts ...Option) (written []string, err error) {
 	if err != nil {
 		return nil, err
 	}
-	t.partitions = cmp.Or(t.partitions, t.exportedPartitions(existing))
+	if created, exported := t.exportedPartitions(existing); exported {
+		t.partitions = cmp.Or(t.partitions, created)
+		t.repartitioned = t.partitions != created
+	}
 	pending, err := t.notExported(existing)
 	if err != nil {
 		return nil, err
@@ -91,8 +94,11 @@ func readGooseFiles(dir string) ([]gooseFile, error) {
 func (t *target) exportedText(m migration) string {
 	const up = "-- +goose Up\n"
 	text := m.text
-	if m.version == 1 {
-		text = strings.Replace(text, up, up+"\n"+t.conflictGuard(), 1)
+	switch {
+	case m.version == 1:
+		text = strings.Replace(text, up, up+"\n"+t.catalog.dialectGuard()+"\n"+t.conflictGuard(), 1)
+	case m.concurrent && t.repartitioned:
+		text = t.render(indexCheck)
 	}
 	return t.marker(m) + t.markerDialect() + "\n" + text
 }
@@ -130,23 +136,23 @@ func (t *target) notExported(files []gooseFile) ([]migration, error) {
 	var pending []migration
 	for _, m := range t.migrations() {
 		file, found := t.findExported(files, m)
+		dialect := markedDialect.FindString(file.text)
 		switch {
 		case !found:
 			pending = append(pending, m)
-		case markedDialect.FindString(file.text) != t.markerDialect():
-			return nil, fmt.Errorf("%s was exported for another database: specify that dialect, or delete the exported files", file.path)
+		case dialect != t.markerDialect():
+			return nil, fmt.Errorf("%s was exported for another database: specify the dialect %s, or delete the exported files",
+				file.path, cmp.Or(strings.TrimPrefix(dialect, " on "), "postgres"))
 		}
 	}
 	return pending, nil
 }
 
-// exportedPartitions returns how many partitions the exported first migration creates.
-func (t *target) exportedPartitions(files []gooseFile) int {
-	first, _ := t.findExported(files, t.migrations()[0])
-	match := partitionModulus.FindStringSubmatch(first.text)
-	if match == nil {
-		return 0
+// exportedPartitions returns how many partitions the first migration creates, if that has been exported.
+func (t *target) exportedPartitions(files []gooseFile) (partitions int, exported bool) {
+	first, exported := t.findExported(files, t.migrations()[0])
+	if match := partitionModulus.FindStringSubmatch(first.text); match != nil {
+		partitions, _ = strconv.Atoi(match[1]) // The pattern matches only digits.
 	}
-	partitions, _ := strconv.Atoi(match[1]) // The pattern matches only digits.
-	return partitions
+	return partitions, exported
 }

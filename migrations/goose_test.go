@@ -108,6 +108,33 @@ func TestGooseNamesTheFixForAPartitionedTable(t *testing.T) {
 	ok(t, err)
 }
 
+// Production was partitioned by hand, while new databases get the ordinary table from the first exported migration.
+func TestExportForARepartitionedTableFitsBothLayouts(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	written, err := migrations.Export(dir)
+	ok(t, err)
+	ok(t, os.Remove(written[2]))
+	_, err = migrations.Export(dir, migrations.WithPartitions(2))
+	ok(t, err)
+
+	fresh := open(t, emptyDatabase(t))
+	_, err = command(t, fresh, os.DirFS(dir), "goose_db_version").Up(t.Context())
+	ok(t, err)
+
+	production := open(t, emptyDatabase(t))
+	ok(t, migrations.Up(t.Context(), production, migrations.WithPartitions(2)))
+	provider := command(t, production, os.DirFS(dir), "goose_db_version")
+	_, err = provider.UpTo(t.Context(), provider.ListSources()[1].Version)
+	ok(t, err)
+	exec(t, production, "DROP INDEX idx_idempotency_keys_expires_at")
+	_, err = provider.Up(t.Context())
+	says(t, err, "the index on expires_at is missing")
+	ok(t, migrations.Up(t.Context(), production))
+	_, err = provider.Up(t.Context())
+	ok(t, err)
+}
+
 func TestExportAcceptsDialectAliases(t *testing.T) {
 	t.Parallel()
 	for alias, want := range map[string]string{

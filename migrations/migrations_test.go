@@ -136,7 +136,7 @@ func TestUpRefuses(t *testing.T) {
 		schema     bool // the error is an ErrSchema
 	}{
 		"a missing schema":       {table: "app.keys", says: []string{`schema "app" does not exist`}},
-		"a table of others":      {before: []string{`CREATE TABLE keys (id int)`}, says: []string{"already exists", "WithTable"}, schema: true},
+		"a table of others":      {before: []string{`CREATE TABLE keys (id int)`}, says: []string{"already has a table", "WithTable"}, schema: true},
 		"a key of three columns": {before: []string{`CREATE TABLE keys (LIKE made.keys INCLUDING DEFAULTS, PRIMARY KEY (source, event_id, claimed_at))`}, says: []string{"lets the same key in twice"}, schema: true},
 		"partitions by time": {before: []string{
 			`CREATE TABLE keys (LIKE made.keys INCLUDING DEFAULTS, PRIMARY KEY (source, event_id, claimed_at)) PARTITION BY RANGE (claimed_at)`,

@@ -80,3 +80,23 @@ BEGIN
   END LOOP;
 END $migration$;
 -- +goose StatementEnd`
+
+// indexCheck replaces the concurrent build for a table that was repartitioned by hand. New databases then differ from
+// production, and no concurrent build is valid for both.
+const indexCheck = `-- +goose Up
+
+-- The table's partitions may differ between databases, so this only checks that the index on expires_at exists.
+-- +goose StatementBegin
+DO $migration$
+BEGIN
+  IF EXISTS (SELECT FROM pg_catalog.pg_class part WHERE relkind = 'r'
+    AND (oid = 'idempotency_keys'::regclass OR oid IN (SELECT relid FROM pg_catalog.pg_partition_tree('idempotency_keys'::regclass)))
+    AND NOT EXISTS (SELECT FROM pg_catalog.pg_index JOIN pg_catalog.pg_attribute ON attrelid = indrelid AND attnum = indkey[0]
+      WHERE indrelid = part.oid AND attname = 'expires_at' AND indisvalid)) THEN
+    RAISE EXCEPTION 'the index on expires_at is missing: run "idempotency migrate up" once, and then this migration again';
+  END IF;
+END $migration$;
+-- +goose StatementEnd
+
+-- +goose Down
+`

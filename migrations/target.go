@@ -35,6 +35,9 @@ type target struct {
 	indexes    string // what the names of its indexes begin with
 	partitions int
 
+	// repartitioned is set by Export if the files that it wrote earlier create a different number of partitions.
+	repartitioned bool
+
 	on      server
 	catalog catalog
 	folder  string // of its files, in FS

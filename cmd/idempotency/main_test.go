@@ -281,7 +281,7 @@ func TestMigrate(t *testing.T) {
 		{"", "migrate up --table app.keys --partitions 4", 0, first + " in |app.keys is up to date"},
 		{"", "migrate status --table app.keys", 0, first + "  20"},
 		{"", "migrate status --table app.keys --json", 0, `"table": "app.keys"|"version": 1|"applied_at": "20`},
-		{"", "migrate status --table app.keys --version-table app.versions --json", 0, `"applied_at": null`},
+		{"", "migrate status --table app.keys --version-table app.versions --json", 0, `"applied_at": null|goose status`},
 		{"", "migrate validate --table app.keys --json", 0, `"ok": true|"findings": []`},
 		{"", "migrate validate --table app.keys", 0, "is as the library needs it"},
 		{"", "migrate down --table app.keys", 1, "nothing was deleted"},

@@ -78,6 +78,10 @@ func newMigrate() *cobra.Command {
 			if err != nil {
 				return err
 			}
+			migratedElsewhere := !list[0].Applied() && migrations.Validate(command.Context(), pool, options(command)...) == nil
+			if migratedElsewhere {
+				fmt.Fprintf(command.ErrOrStderr(), "%s exists, but another tool migrated it. Use \"goose status\" or \"idempotency migrate validate\".\n", a.table)
+			}
 			var printed []map[string]any
 			for _, status := range list {
 				at, applied := "not yet", any(nil)

@@ -113,6 +113,20 @@ func TestReadmeMainPath(t *testing.T) {
 			holds(t, db, keys, 0)
 		})
 
+		t.Run("wrong dialect", func(t *testing.T) {
+			dsn := k.dsn(t)
+			driver := k.dialector(dsn).Name()
+			for _, dialect := range []string{"postgres", "mysql", "sqlite"} {
+				if dialect == driver {
+					continue
+				}
+				dir := t.TempDir()
+				_, err := migrations.Export(dir, migrations.WithDialect(dialect))
+				ok(t, err)
+				fails(t, p.run(t, fmt.Sprintf("goose -dir '%s' %s '%s' up", dir, driver, dsn)), nil, "export again with its dialect")
+			}
+		})
+
 		t.Run("name conflict", func(t *testing.T) {
 			db, goose := p.export(t, k)
 			createOwnTable(t, db)
