@@ -32,6 +32,8 @@ type call struct {
 	handler func(tx *gorm.DB) error
 	asks    bool // for the answer, and must not take effect
 
+	waitUntil time.Time // when the store stops waiting for other writers
+
 	on    database
 	scope inside.Scope // where the call is made, and what the handler works in
 	tx    store.Tx     // the delivery's transaction, for its handler
@@ -159,7 +161,9 @@ func (c *call) prepare() error {
 		}
 	}
 	given.Conn, given.Options, given.Limit = c.db.Statement.ConnPool, c.options.txOptions, transactionTimeout(c.db)
-	given.Until, given.Level = c.Began.Add(c.options.wait), c.options.level()
+	c.waitUntil = c.Began.Add(c.options.wait)
+	given.Until = &c.waitUntil
+	given.Level = c.options.level()
 	c.scope.Own.Level = given.Level
 	c.Store, c.Wait = c.on.Own(given), c.options.wait
 	if !isPool { // the application's own type of pool may choose a database by the context, so its deliveries cannot queue

@@ -14,7 +14,7 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
@@ -41,9 +41,9 @@ func open(t testing.TB, s setup) *gorm.DB {
 	t.Helper()
 	if s.driver == nil {
 		if s.dsn == "" {
-			s.dsn = gormtest.DSN(t)
+			s.dsn = testdb.Of(t).DSN(t)
 		}
-		s.driver = dialector(s.dsn)
+		s.driver = testdb.Of(t).Dialector(s.dsn)
 	}
 	if s.gorm.Logger == nil {
 		s.gorm.Logger = logger.Discard
@@ -55,7 +55,7 @@ func open(t testing.TB, s setup) *gorm.DB {
 	t.Cleanup(func() { _ = pool.Close() })
 	pool.SetMaxOpenConns(s.conns)
 	requireError(t, db.Use(idempotency.New(s.config)), nil)
-	requireError(t, db.Exec(`CREATE TABLE IF NOT EXISTS orders (id bigserial PRIMARY KEY, event text NOT NULL)`).Error, nil)
+	requireError(t, db.Exec(`CREATE TABLE IF NOT EXISTS orders (id `+testdb.Of(t).SerialKey+`, event text NOT NULL)`).Error, nil)
 	return db
 }
 

@@ -194,3 +194,13 @@ func number(err error) (n int) {
 }
 
 func is(err error, numbers ...int) bool { return slices.Contains(numbers, number(err)) }
+
+func (Dialect) LockTimeout(err error) bool { return is(err, lockWaitTimeout, lockNotFree) }
+
+func (Dialect) Interrupted(err error) bool {
+	return is(err,
+		1021, 1114, // the disk or the table is full
+		1317,       // KILL QUERY
+		1969, 3024, // the statement timeouts of MariaDB and MySQL
+	)
+}

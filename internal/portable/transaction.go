@@ -108,7 +108,7 @@ func (t *transaction) try(step func() error) error {
 			return nil
 		case !held && !t.joined() && t.on.Passing(err):
 			return store.StartOver(err)
-		case !held || t.joined() || time.Now().After(t.call.Until):
+		case !held || t.joined() || time.Now().After(*t.call.Until):
 			return err
 		case t.tx != nil:
 			_ = gormconn.Rollback(t.tx)

@@ -56,6 +56,15 @@ func (Server) Passing(err error) bool {
 		errors.As(err, &network) || errors.As(err, &retryable) && retryable.SafeToRetry()
 }
 
+// LockTimeout implements txpool.Server.
+func (Server) LockTimeout(err error) bool { return State(err) == "55P03" } // lock_not_available
+
+// Interrupted implements txpool.Server.
+func (Server) Interrupted(err error) bool {
+	state := State(err)
+	return state == "57014" || strings.HasPrefix(state, "53") // query_canceled, insufficient_resources
+}
+
 // Isolation implements txpool.Server.
 func (Server) Isolation() string { return "SHOW transaction_isolation" }
 

@@ -184,3 +184,9 @@ func (Dialect) Meaning(err error) portable.Meaning {
 func says(err error, texts ...string) bool {
 	return err != nil && slices.ContainsFunc(texts, func(text string) bool { return strings.Contains(err.Error(), text) })
 }
+
+func (d Dialect) LockTimeout(err error) bool { return d.Meaning(err) == portable.Held }
+
+func (Dialect) Interrupted(err error) bool {
+	return says(err, "interrupted", "database or disk is full")
+}

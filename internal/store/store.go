@@ -71,7 +71,7 @@ type Call struct {
 	// Of a standalone call.
 	Options   *sql.TxOptions // nil: read committed
 	Limit     time.Duration  // of a transaction whose context has no deadline; 0: none
-	Until     time.Time      // it waits for others
+	Until     *time.Time     // the end of its wait for other transactions, which moves after WithBefore
 	Pipelined bool           // the pool's connections heed the marks of the package pipelined
 
 	// Of a joined one: it begins the part of the transaction that is the call's.
@@ -138,6 +138,9 @@ const MigrateHint = `run the migrations ("idempotency migrate export DIR" and "g
 
 // ErrOutcomeUnknown: COMMIT was sent, and nobody knows whether it took place.
 var ErrOutcomeUnknown = errors.New("idempotency: outcome of commit unknown")
+
+// ErrHandlerTimeout means that a handler ran too long and its transaction was rolled back.
+var ErrHandlerTimeout = fmt.Errorf("idempotency: the handler exceeded Config.HandlerTimeout and was rolled back: %w", context.DeadlineExceeded)
 
 // ErrStartOver is wrapped by the error of a claim or a look-up that a new transaction can mend, such as a serialization
 // failure.
