@@ -4,7 +4,9 @@ import (
 	"context"
 	"crypto/sha256"
 	"fmt"
+	"time"
 
+	"github.com/gorm-idempotency/idempotency/internal/grace"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -19,6 +21,12 @@ import (
 // fn does not run if the event has taken effect already. Other deliveries in this process wait meanwhile, and do not
 // run it; in another process one may run it at the same time. The wait for other deliveries begins anew after fn.
 //
+// Once fn has succeeded, the handler runs and commits even if the caller's context has ended. It gets 10 more seconds
+// for that, and must use its own context, tx.Statement.Context.
+//
+// The key depends only on the source and the event id. Tenants that share an account at the other service need distinct
+// sources. A changed payload is detected only after the first commit, so compare the service's result with the request.
+//
 // An error of fn is returned, and the next delivery runs fn again. So what is decided for good, such as a card that is
 // declined, is no error: return nil, and let the handler record it. Nothing but its context ends an fn that hangs: give
 // that a deadline.
@@ -30,9 +38,27 @@ func WithBefore(fn func(ctx context.Context, key string) error) Option {
 	return Option{apply: func(o *options) { o.before = fn }}
 }
 
-// before runs the function of WithBefore.
-func (c *call) before(ctx context.Context) error {
-	return c.scope.RunBefore(ctx, func(ctx context.Context) error { return c.options.before(ctx, outsideKey(c.Key)) })
+// beforeGrace is how long a delivery outlasts its caller's context to record the result of WithBefore.
+const beforeGrace = 10 * time.Second
+
+// before runs the function of WithBefore, and returns the context in which its result is recorded.
+func (c *call) before(ctx context.Context) (context.Context, error) {
+	err := c.scope.RunBefore(ctx, func(ctx context.Context) error { return c.options.before(ctx, outsideKey(c.Key)) })
+	if err != nil {
+		return nil, err
+	}
+	c.waitUntil = time.Now().Add(c.options.wait)
+	if ctx.Done() == nil {
+		return ctx, nil
+	}
+	c.afterBefore = grace.New(ctx, beforeGrace)
+	return c.afterBefore, nil
+}
+
+func (c *call) endGrace() {
+	if c.afterBefore != nil {
+		c.afterBefore.End()
+	}
 }
 
 // outsideKey is a key for other services, which take fewer characters than an event's id may have.

@@ -15,6 +15,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
 	"github.com/gorm-idempotency/idempotency/internal/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/grace"
 	"github.com/gorm-idempotency/idempotency/internal/inside"
 	"github.com/gorm-idempotency/idempotency/internal/pipelined"
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -33,6 +34,9 @@ type call struct {
 	asks    bool // for the answer, and must not take effect
 
 	waitUntil time.Time // when the store stops waiting for other writers
+
+	// afterBefore replaces ctx once the function of WithBefore has succeeded.
+	afterBefore *grace.Context
 
 	on    database
 	scope inside.Scope // where the call is made, and what the handler works in
@@ -74,6 +78,8 @@ func newCall(db *gorm.DB, source, id string, body []byte, opts []Option) (*call,
 	c.Handler, c.scope.Owner, c.scope.Server = c, c, on
 	c.scope.Key = inside.Key{Table: p.config.Table, Key: k}
 	c.scope.WritesElsewhere = p.config.ForeignWrites != RejectForeignWrites
+	c.scope.ContextOnly = p.config.ContextOnly
+	c.scope.Timeout = p.config.HandlerTimeout
 	c.Key, c.Digest, c.Began = k, c.options.digest.appendStored(c.sum[:0], body), started
 	return c, nil
 }
@@ -113,6 +119,7 @@ func (c *call) deliver() (result *Result, err error) {
 	if err := c.prepare(); err != nil {
 		return nil, err
 	}
+	defer c.endGrace()
 	row, err := c.Run(c.ctx)
 	return c.result(row, err)
 }
@@ -160,10 +167,12 @@ func (c *call) prepare() error {
 			c.Share = driver.Uniform() && gormconn.Bare(c.db.Statement.ConnPool)
 		}
 	}
-	given.Conn, given.Options, given.Limit = c.db.Statement.ConnPool, c.options.txOptions, transactionTimeout(c.db)
+	given.Conn = c.db.Statement.ConnPool
+	given.Limit = transactionTimeout(c.db)
 	c.waitUntil = c.Began.Add(c.options.wait)
 	given.Until = &c.waitUntil
-	given.Level = c.options.level()
+	given.Level = c.isolation()
+	c.scope.WatchLockingReads = c.mayLowerIsolation()
 	c.scope.Own.Level = given.Level
 	c.Store, c.Wait = c.on.Own(given), c.options.wait
 	if !isPool { // the application's own type of pool may choose a database by the context, so its deliveries cannot queue
@@ -179,14 +188,32 @@ func (c *call) prepare() error {
 // Handle implements delivery.Handler.
 func (c *call) Handle(tx store.Tx) (store.Answer, error) {
 	c.tx = tx
+	if c.asks {
+		return store.Answer{}, c.handler(nil)
+	}
 	conn := tx.Connection()
 	if !c.joined() {
 		c.scope.Own.Conn = gormconn.Unwrap(conn) // by which the handler's statements find the scope
 	}
-	if err := c.scope.Run(c.ctx, c.handlerDB(conn), c.handler); err != nil {
+	ctx := c.ctx
+	if c.afterBefore != nil {
+		ctx = c.afterBefore
+	}
+	if threshold := c.plugin.config.SlowHandlerThreshold; threshold > 0 {
+		defer time.AfterFunc(threshold, c.warnOfSlowHandler).Stop()
+	}
+	if err := c.scope.Run(ctx, c.handlerDB(conn), c.handler); err != nil {
 		return store.Answer{}, err
 	}
+	if c.scope.MadeLockingRead() {
+		c.warnOfLoweredIsolation(ctx)
+	}
 	return c.closeAnswer(), nil
+}
+
+func (c *call) warnOfSlowHandler() {
+	c.db.Logger.Warn(WithoutScope(c.ctx), "idempotency: the handler of %v has been running for %v, and holds a connection and its locks; "+
+		"check whether it waits for a mutex or another service, and consider Config.HandlerTimeout", c.Key, c.plugin.config.SlowHandlerThreshold)
 }
 
 // handlerDB makes the handler's tx as GORM's Transaction would: it keeps what the caller's handle carries, such as a

@@ -18,12 +18,14 @@ import (
 // and a connection. Its error is returned, and undoes everything: the next delivery runs fc again. A panic likewise
 // undoes everything, and goes on once the transaction is rolled back.
 //
+// The transaction commits after fc has returned, so a mutex that protects rows must be taken with [Lock].
+//
 // The handle that fc is given carries what db.Transaction would hand on: conditions, scopes and settings.
 //
 // On a handle of a pool or of one connection the call is standalone: it begins and ends its own transaction, at READ
-// COMMITTED unless [WithTxOptions] says otherwise. While another delivery holds the key it waits, holding no
-// connection, up to Config.Wait, SourceConfig.Wait or [WithWait], or to the context's deadline. When Do returns without
-// an error, the effect is durable.
+// COMMITTED unless Config.Isolation or [WithTxOptions] sets a level. While another delivery holds the key it waits,
+// holding no connection, up to Config.Wait, SourceConfig.Wait or [WithWait], or to the context's deadline. When Do
+// returns without an error, the effect is durable.
 //
 // In a transaction, and inside another handler, the call is joined: it never waits, and the Result is Provisional until
 // that transaction commits. After an error nothing of the call is in the transaction, which you can go on with, unless
@@ -39,6 +41,8 @@ import (
 //     handler; [ErrReentrant] when the handler around the call holds this very key.
 //   - [ErrSchema] when the table is missing or different.
 //   - [ErrOutcomeUnknown] when nobody knows whether the commit took place. This one may have taken effect.
+//   - [ErrHandlerTimeout] when fc exceeds Config.HandlerTimeout.
+//   - a transient database error, such as a lock timeout, that fc ignored without retrying the statement.
 //   - the context's error, fc's, and the database's.
 func Do(db *gorm.DB, source, id string, body []byte, fc func(tx *gorm.DB) error, opts ...Option) (*Result, error) {
 	c, err := newCall(db, source, id, body, opts)
@@ -111,7 +115,9 @@ func Replay(db *gorm.DB, source, id string, body []byte, opts ...Option) (*Resul
 	if err != nil {
 		return nil, err
 	}
-	c.asks, c.handler = true, func(*gorm.DB) error {
+	c.asks = true
+	c.ReadOnly = true
+	c.handler = func(*gorm.DB) error {
 		row, err := c.tx.Find(c.Key)
 		switch {
 		case err != nil:

@@ -69,6 +69,10 @@ var (
 	// cause.
 	ErrOutcomeUnknown = store.ErrOutcomeUnknown
 
+	// ErrHandlerTimeout means that the handler exceeded Config.HandlerTimeout. Its transaction was rolled back, also if
+	// it was the caller's. It wraps [context.DeadlineExceeded].
+	ErrHandlerTimeout = store.ErrHandlerTimeout
+
 	// ErrKeyNotFound: no committed row has this key.
 	ErrKeyNotFound = errors.New("idempotency: key not found")
 )
@@ -175,27 +179,29 @@ func Retryable(err error) bool {
 	return true
 }
 
-// Transient reports whether the database has caused err by something that passes: a deadlock, a serialization failure,
-// a lost connection, a restart, an unknown outcome. Then another delivery at once has a chance. A lost connection to
-// another service looks the same.
+// Transient reports whether err is a transient database failure, so that an immediate retry may succeed: a deadlock, a
+// lock timeout, a serialization failure, a lost connection, a restart or an unknown outcome. It looks for a driver's
+// error value anywhere in the chain. It cannot tell whose connection was lost; [TransientError] can.
 func Transient(err error) bool {
 	return errors.Is(err, ErrOutcomeUnknown) || slices.ContainsFunc(servers, func(s txpool.Server) bool { return s.Passing(err) })
 }
 
-// TransientError is why the handler that ctx belongs to has failed with err, if the database has caused that by
-// something that passes, and else nil. It knows the errors of the handler's statements, whatever the handler has made
-// of them. A connection to another service that was lost is none of them: what that service did must not be done again
-// at once.
+// TransientError returns the transient database error that made the handler of ctx fail with err, or nil. It knows the
+// errors of the handler's statements, even if the handler has replaced them. An error from another kind of database,
+// or a lost connection to another service, does not count: that service's work must not be repeated immediately.
 func TransientError(ctx context.Context, err error) error {
-	if slices.ContainsFunc(servers, func(s txpool.Server) bool { return s.Refused(err) && s.Passing(err) }) {
+	s := inside.ScopeOf(ctx)
+	candidates := servers
+	if s != nil {
+		candidates = []txpool.Server{s.Server}
+	}
+	if slices.ContainsFunc(candidates, func(server txpool.Server) bool { return server.Refused(err) && server.Passing(err) }) {
 		return err
 	}
-	s := inside.ScopeOf(ctx)
 	if s == nil {
 		return nil
 	}
-	// GORM does not see the errors of a single row, of Tx and of joined calls. So if some connection was lost, one more
-	// statement finds out whether it is the transaction's.
+	// A statement may have bypassed GORM. If a connection was lost, one more statement shows whether it is the handler's.
 	if s.Passing() == nil && s.Tx != nil && Transient(err) {
 		s.Tx.Exec("SELECT 1")
 	}

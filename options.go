@@ -39,11 +39,11 @@ func WithDigest(digest Digest) Option {
 	return Option{apply: func(o *options) { o.digest, o.invalid = digest, invalid }}
 }
 
-// WithTxOptions sets the isolation level of the call's own transaction, which is READ COMMITTED by default. nil and
-// sql.LevelDefault mean that default. At higher levels a duplicate may cost a restart of the transaction, and the
-// handler may fail with SQLSTATE 40001, as any transaction there. A read-only transaction, or a level that PostgreSQL
-// does not have, makes the call fail with a [ConfigError]; a joined call, whose transaction has begun, fails with
-// [ErrUnsupported].
+// WithTxOptions sets the isolation level of the call's own transaction, instead of Config.Isolation. nil and
+// sql.LevelDefault leave the level unchanged. Above READ COMMITTED a duplicate may cost a restart of the transaction,
+// and the handler may fail with a serialization failure, as any transaction there. A read-only transaction, or a level
+// that the database does not have, makes the call fail with a [ConfigError]; a joined call, whose transaction has
+// begun, fails with [ErrUnsupported].
 func WithTxOptions(txOptions *sql.TxOptions) Option {
 	return Option{apply: func(o *options) { o.txOptions = txOptions }}
 }
@@ -70,17 +70,5 @@ func (o *options) validate() error {
 	if o.txOptions.ReadOnly {
 		return &ConfigError{Field: "WithTxOptions", Reason: "asks for a read-only transaction, which cannot claim a key"}
 	}
-	switch o.txOptions.Isolation {
-	case sql.LevelDefault, sql.LevelReadUncommitted, sql.LevelReadCommitted, sql.LevelRepeatableRead, sql.LevelSerializable:
-		return nil
-	}
-	return &ConfigError{Field: "WithTxOptions", Reason: fmt.Sprintf("asks for isolation level %v, which the database does not have", o.txOptions.Isolation)}
-}
-
-// level is the isolation level of a standalone call.
-func (o *options) level() sql.IsolationLevel {
-	if o.txOptions == nil || o.txOptions.Isolation == sql.LevelDefault {
-		return sql.LevelReadCommitted
-	}
-	return o.txOptions.Isolation
+	return validateIsolation("WithTxOptions", o.txOptions.Isolation)
 }

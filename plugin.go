@@ -2,6 +2,7 @@ package idempotency
 
 import (
 	"context"
+	"database/sql"
 	"fmt"
 	"maps"
 	"reflect"
@@ -22,6 +23,7 @@ const (
 	defaultRetention        = 30 * 24 * time.Hour
 	defaultWait             = 2 * time.Second
 	defaultMaxResponseBytes = 1 << 20
+	defaultSlowHandler      = 30 * time.Second
 
 	// minRetention is refused from below: nobody redelivers within less, and a slip of the unit would delete live keys.
 	minRetention = time.Second
@@ -69,6 +71,26 @@ type Config struct {
 	// caller's goes on. It runs in the goroutine of the call, so it should be quick, and must not call Do; a panic in
 	// it is logged and changes nothing. nil by default.
 	Observe func(context.Context, Observation)
+
+	// Isolation is the isolation level of the transactions that deliveries begin. The default is READ COMMITTED, which
+	// on MySQL takes no gap locks. [ConnectionIsolation] keeps the level that the application's other transactions have.
+	// If the default lowers that level and a handler makes a locking read, one warning is logged. SQLite ignores it.
+	Isolation sql.IsolationLevel
+
+	// HandlerTimeout limits each run of a handler, and is at least a millisecond. When it expires, the transaction is
+	// rolled back and its connection is freed, even if the handler is blocked. For a joined call, that is the caller's
+	// transaction. The call returns [ErrHandlerTimeout] once the handler has returned. The handler's context has this
+	// deadline, and is cancelled when the delivery ends. There is no limit by default.
+	HandlerTimeout time.Duration
+
+	// SlowHandlerThreshold is how long a handler runs before one warning is logged, at least a millisecond. It is 30
+	// seconds by default. A negative value disables the warning.
+	SlowHandlerThreshold time.Duration
+
+	// ContextOnly restricts a handler's transaction to statements that use its tx or its context. All others run
+	// outside, as they would without the plugin. By default, statements also join if they run on the handler's goroutine
+	// or on one that it started. Set ContextOnly if the application passes contexts, especially to worker pools.
+	ContextOnly bool
 }
 
 // SourceConfig overrides Config for one source. A field that is 0 takes Config's value.
@@ -95,6 +117,9 @@ type Plugin struct {
 
 	gate   gate.Gate[delivery.Place, store.Row]
 	warned sync.Map // names of digests that nobody knows, once each
+
+	// isolationChecked holds the pools whose isolation level has been compared with the default.
+	isolationChecked sync.Map
 
 	failures failures
 }
@@ -123,6 +148,9 @@ func withDefaults(config Config) Config {
 	if config.MaxResponseBytes == 0 {
 		config.MaxResponseBytes = defaultMaxResponseBytes
 	}
+	if config.SlowHandlerThreshold == 0 {
+		config.SlowHandlerThreshold = defaultSlowHandler
+	}
 	config.Sources = maps.Clone(config.Sources)
 	for name, source := range config.Sources {
 		if source.Retention == 0 {
@@ -145,6 +173,9 @@ func validate(config Config) (store.Table, error) {
 	if err != nil {
 		return table, &ConfigError{Field: "Table", Reason: err.Error()}
 	}
+	if err := validateHandlerSettings(config); err != nil {
+		return table, err
+	}
 	common := SourceConfig{Retention: config.Retention, Wait: config.Wait, Digest: config.Digest}
 	if err := common.validate(""); err != nil {
 		return table, err
@@ -165,6 +196,16 @@ func validate(config Config) (store.Table, error) {
 		digests[digest.Name] = digest
 	}
 	return table, nil
+}
+
+func validateHandlerSettings(config Config) error {
+	if timeout := config.HandlerTimeout; timeout != 0 && timeout < minWait {
+		return &ConfigError{Field: "HandlerTimeout", Reason: fmt.Sprintf("is %v, and must be at least %v; 0 disables it", timeout, minWait)}
+	}
+	if threshold := config.SlowHandlerThreshold; threshold > 0 && threshold < minWait {
+		return &ConfigError{Field: "SlowHandlerThreshold", Reason: fmt.Sprintf("is %v, and must be at least %v; a negative value disables it", threshold, minWait)}
+	}
+	return validateIsolation("Isolation", config.Isolation)
 }
 
 func (s SourceConfig) validate(prefix string) error {

@@ -30,6 +30,7 @@ type pgxConn = stdlib.Conn
 
 // beginnings are the transactions whose BEGIN can wait: those that the library begins.
 var beginnings = map[sql.IsolationLevel]string{
+	sql.LevelDefault:         "begin",
 	sql.LevelReadUncommitted: "begin isolation level read uncommitted",
 	sql.LevelReadCommitted:   "begin isolation level read committed",
 	sql.LevelRepeatableRead:  "begin isolation level repeatable read",

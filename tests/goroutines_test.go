@@ -6,11 +6,10 @@ import (
 	"runtime/pprof"
 	"testing"
 
-	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 // started are ways in which a handler's code starts goroutines that know nothing of the handler.
@@ -36,159 +35,171 @@ var started = map[string]func(db *gorm.DB, fn func()){
 	},
 }
 
-// What a goroutine writes that the handler has started is undone with the handler, whatever context it has.
+// What a goroutine writes that the handler has started is rolled back with the handler.
 func TestGoroutineWithoutTheHandlersContext(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	for name, start := range started {
-		_, err := idempotency.Do(db, "s", name, nil, func(tx *gorm.DB) error {
-			written := make(chan error)
-			for _, ctx := range []context.Context{context.Background(), t.Context()} {
-				start(db, func() { written <- db.WithContext(ctx).Create(&order{Event: name}).Error })
-				requireError(t, <-written, nil)
-			}
-			requireEffects(t, tx, name, 2)
-			return errUndone
-		})
-		requireError(t, err, errUndone)
-		requireEffects(t, db, name, 0)
-	}
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		for name, start := range started {
+			_, err := idempotency.Do(db, "s", name, nil, func(tx *gorm.DB) error {
+				written := make(chan error)
+				for _, ctx := range []context.Context{context.Background(), t.Context()} {
+					start(db, func() { written <- db.WithContext(ctx).Create(&order{Event: name}).Error })
+					requireError(t, <-written, nil)
+				}
+				requireEffects(t, tx, name, 2)
+				return errUndone
+			})
+			requireError(t, err, errUndone)
+			requireEffects(t, db, name, 0)
+		}
+	})
 }
 
 // Workers that were there before the handler write for others too: without the handler's context, outside of its
 // transaction.
 func TestWorkerThatWasThereBefore(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	jobs, done := make(chan context.Context), make(chan error)
-	defer close(jobs)
-	go func() {
-		for ctx := range jobs {
-			done <- db.WithContext(ctx).Create(&order{Event: "e"}).Error
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		jobs, done := make(chan context.Context), make(chan error)
+		defer close(jobs)
+		go func() {
+			for ctx := range jobs {
+				done <- db.WithContext(ctx).Create(&order{Event: "e"}).Error
+			}
+		}()
+		for want, ctx := range []func(tx *gorm.DB) context.Context{
+			func(tx *gorm.DB) context.Context { return tx.Statement.Context },
+			func(*gorm.DB) context.Context { return context.Background() },
+		} {
+			_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
+				jobs <- ctx(tx)
+				requireError(t, <-done, nil)
+				return errUndone
+			})
+			requireError(t, err, errUndone)
+			requireEffects(t, db, "e", int64(want))
 		}
-	}()
-	for want, ctx := range []func(tx *gorm.DB) context.Context{
-		func(tx *gorm.DB) context.Context { return tx.Statement.Context },
-		func(*gorm.DB) context.Context { return context.Background() },
-	} {
-		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-			jobs <- ctx(tx)
-			requireError(t, <-done, nil)
-			return errUndone
-		})
-		requireError(t, err, errUndone)
-		requireEffects(t, db, "e", int64(want))
-	}
+	}, testdb.RowLocks)
 }
 
 // A handler that returns waits for what its goroutines are in the middle of. Afterwards they are on their own, and
 // belong to none of the next handlers.
 func TestGoroutineThatIsLeftBehind(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	write, written := make(chan struct{}), make(chan error)
-	defer close(write)
-	_, err := idempotency.Do(db, "s", "first", nil, func(*gorm.DB) error {
-		begun := make(chan struct{})
-		go func() {
-			written <- db.Transaction(func(tx *gorm.DB) error {
-				err := tx.Create(&order{Event: "middle"}).Error
-				close(begun)
-				<-write
-				return errors.Join(err, db.Create(&order{Event: "middle"}).Error)
-			})
-			for range write {
-				written <- db.Create(&order{Event: "e"}).Error
-			}
-		}()
-		<-begun
-		go func() { write <- struct{}{} }()
-		return nil
-	})
-	requireError(t, errors.Join(err, <-written), nil)
-	requireEffects(t, db, "middle", 2)
-	_, err = idempotency.Do(db, "s", "second", nil, func(*gorm.DB) error {
-		write <- struct{}{}
-		requireError(t, <-written, nil)
-		return errUndone
-	})
-	requireError(t, err, errUndone)
-	requireEffects(t, db, "e", 1)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		write, written := make(chan struct{}), make(chan error)
+		defer close(write)
+		_, err := idempotency.Do(db, "s", "first", nil, func(*gorm.DB) error {
+			begun := make(chan struct{})
+			go func() {
+				written <- db.Transaction(func(tx *gorm.DB) error {
+					err := tx.Create(&order{Event: "middle"}).Error
+					close(begun)
+					<-write
+					return errors.Join(err, db.Create(&order{Event: "middle"}).Error)
+				})
+				for range write {
+					written <- db.Create(&order{Event: "e"}).Error
+				}
+			}()
+			<-begun
+			go func() { write <- struct{}{} }()
+			return nil
+		})
+		requireError(t, errors.Join(err, <-written), nil)
+		requireEffects(t, db, "middle", 2)
+		_, err = idempotency.Do(db, "s", "second", nil, func(*gorm.DB) error {
+			write <- struct{}{}
+			requireError(t, <-written, nil)
+			return errUndone
+		})
+		requireError(t, err, errUndone)
+		requireEffects(t, db, "e", 1)
+	}, testdb.RowLocks)
 }
 
 // A goroutine whose handler was undone comes again with the next delivery, and so must not write now.
 func TestGoroutineOfAHandlerThatWasUndone(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	written := make(chan error)
-	deliver := map[string]func(fc func(*gorm.DB) error) error{
-		"standalone": func(fc func(*gorm.DB) error) error { _, err := idempotency.Do(db, "s", "e", nil, fc); return err },
-		"joined": func(fc func(*gorm.DB) error) error {
-			return db.Transaction(func(tx *gorm.DB) error { _, err := idempotency.Do(tx, "s", "e", nil, fc); return err })
-		},
-	}
-	for name, deliver := range deliver {
-		ended := make(chan struct{})
-		err := deliver(func(*gorm.DB) error {
-			go func() {
-				<-ended
-				written <- db.Transaction(write)
-				written <- db.Transaction(write) // a worker for everybody, which this handler was the first to need
-			}()
-			return errUndone
-		})
-		close(ended)
-		requireError(t, err, errUndone)
-		var refused *idempotency.RefusedError
-		if err := <-written; !errors.As(err, &refused) || refused.EventID != "e" || refused.Caller == "" {
-			t.Errorf("%s: the goroutine's error is %v", name, err)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		written := make(chan error)
+		deliver := map[string]func(fc func(*gorm.DB) error) error{
+			"standalone": func(fc func(*gorm.DB) error) error { _, err := idempotency.Do(db, "s", "e", nil, fc); return err },
+			"joined": func(fc func(*gorm.DB) error) error {
+				return db.Transaction(func(tx *gorm.DB) error { _, err := idempotency.Do(tx, "s", "e", nil, fc); return err })
+			},
 		}
-		requireError(t, <-written, nil)
-	}
-	requireEffects(t, db, "e", int64(len(deliver)))
+		for name, deliver := range deliver {
+			ended := make(chan struct{})
+			err := deliver(func(*gorm.DB) error {
+				go func() {
+					<-ended
+					written <- db.Transaction(write)
+					written <- db.Transaction(write) // a worker for everybody, which this handler was the first to need
+				}()
+				return errUndone
+			})
+			close(ended)
+			requireError(t, err, errUndone)
+			var refused *idempotency.RefusedError
+			if err := <-written; !errors.As(err, &refused) || refused.EventID != "e" || refused.Caller == "" {
+				t.Errorf("%s: the goroutine's error is %v", name, err)
+			}
+			requireError(t, <-written, nil)
+		}
+		requireEffects(t, db, "e", int64(len(deliver)))
+	})
 }
 
 // A goroutine that the handler has merely started may mean another database, and a delivery of its own stands for
 // itself.
 func TestGoroutineWithWorkOfItsOwn(t *testing.T) {
 	t.Parallel()
-	for _, prepared := range []bool{false, true} {
-		db, another := open(t, setup{gorm: gorm.Config{PrepareStmt: prepared}}), open(t, setup{driver: postgres.Open(gormtest.DSN(t))})
-		_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
-			done := make(chan error)
-			go func() {
-				_, err := idempotency.Do(db, "s", "own", nil, write)
-				done <- errors.Join(err, write(another), another.Transaction(func(tx *gorm.DB) error {
-					_, err := idempotency.Do(tx, "s", "e", nil, write)
-					return err
-				}))
-			}()
-			requireError(t, <-done, nil)
-			return errUndone
-		})
-		requireError(t, err, errUndone)
-		requireEffects(t, db, "e", 1)
-		requireEffects(t, another, "e", 2)
-	}
+	testdb.Each(t, func(t *testing.T) {
+		for _, prepared := range []bool{false, true} {
+			db, another := open(t, setup{gorm: gorm.Config{PrepareStmt: prepared}}), open(t, setup{})
+			_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
+				done := make(chan error)
+				go func() {
+					_, err := idempotency.Do(db, "s", "own", nil, write)
+					done <- errors.Join(err, write(another), another.Transaction(func(tx *gorm.DB) error {
+						_, err := idempotency.Do(tx, "s", "e", nil, write)
+						return err
+					}))
+				}()
+				requireError(t, <-done, nil)
+				return errUndone
+			})
+			requireError(t, err, errUndone)
+			requireEffects(t, db, "e", 1)
+			requireEffects(t, another, "e", 2)
+		}
+	}, testdb.RowLocks)
 }
 
 // Labels that the application has set for its profiles stay its own, inside the handler and afterwards.
 func TestProfilersLabelsStay(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	labels := pprof.Labels("tenant", "7")
-	pprof.Do(t.Context(), labels, func(ctx context.Context) {
-		_, err := idempotency.Do(db.WithContext(ctx), "s", "e", nil, func(tx *gorm.DB) error {
-			ctx := tx.Statement.Context
-			if tenant, _ := pprof.Label(ctx, "tenant"); tenant != "7" {
-				t.Errorf("the tenant is %q", tenant)
-			}
-			pprof.Do(ctx, pprof.Labels("route", "/orders"), func(context.Context) {})
-			written := make(chan error)
-			go func() { written <- write(db) }()
-			return errors.Join(<-written, errUndone)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		labels := pprof.Labels("tenant", "7")
+		pprof.Do(t.Context(), labels, func(ctx context.Context) {
+			_, err := idempotency.Do(db.WithContext(ctx), "s", "e", nil, func(tx *gorm.DB) error {
+				ctx := tx.Statement.Context
+				if tenant, _ := pprof.Label(ctx, "tenant"); tenant != "7" {
+					t.Errorf("the tenant is %q", tenant)
+				}
+				pprof.Do(ctx, pprof.Labels("route", "/orders"), func(context.Context) {})
+				written := make(chan error)
+				go func() { written <- write(db) }()
+				return errors.Join(<-written, errUndone)
+			})
+			requireError(t, err, errUndone)
+			requireEffects(t, db, "e", 0)
 		})
-		requireError(t, err, errUndone)
-		requireEffects(t, db, "e", 0)
 	})
 }

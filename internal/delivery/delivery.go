@@ -71,15 +71,20 @@ type Delivery struct {
 	Width int  // once there is an answer, how many of the queue look it up at the same time
 	Share bool // the answer with those who wait: all deliveries on the pool see the same tables
 
-	// Before runs outside of any transaction if there is no answer yet, while the others of the queue wait. nil: there
-	// is none.
-	Before func(context.Context) error
+	// Before runs outside of any transaction if there is no answer yet, while the others of the queue wait. It returns
+	// the context for the rest of the delivery. nil: there is none.
+	Before func(context.Context) (context.Context, error)
+
+	// ReadOnly reports that Handle only looks the key up, so that the protocol may restart after it.
+	ReadOnly bool
 
 	// What became of the delivery, once Run has returned.
 	Outcome Outcome
 	Waited  time.Duration
 
-	pass pass
+	pass       pass
+	handlerRan bool
+	admitted   *pass // nil unless the gate has let the delivery in
 }
 
 // Run takes the delivery through the protocol, and sets Outcome. The row is the answer of Executed and Replayed, and
@@ -98,6 +103,7 @@ func (d *Delivery) Run(ctx context.Context) (row store.Row, err error) {
 		d.Outcome = InFlight
 		return store.Row{}, ctx.Err()
 	}
+	d.admitted = pass
 	defer func() {
 		switch d.Outcome {
 		case Executed, Replayed, Mismatch:
@@ -107,7 +113,7 @@ func (d *Delivery) Run(ctx context.Context) (row store.Row, err error) {
 			}
 			pass.Leave(d.Width, shared)
 		default:
-			pass.Leave(0, nil) // no answer yet: the next one in the queue tries alone
+			d.LeaveQueue()
 		}
 	}()
 	if pass != nil && pass.Answer != nil {
@@ -117,6 +123,10 @@ func (d *Delivery) Run(ctx context.Context) (row store.Row, err error) {
 	return d.poll(ctx, pass)
 }
 
+// LeaveQueue lets the next delivery of the event in this process try to claim the key. Another goroutine may call it
+// while the handler runs, after rolling the transaction back.
+func (d *Delivery) LeaveQueue() { d.admitted.Leave(0, nil) }
+
 // poll claims the key, and claims it again while somebody else holds it, until the wait is over. It sleeps between
 // transactions and never inside one, so that waiting holds no connection.
 func (d *Delivery) poll(ctx context.Context, pass *pass) (store.Row, error) {
@@ -124,7 +134,7 @@ func (d *Delivery) poll(ctx context.Context, pass *pass) (store.Row, error) {
 	for pause := firstPause; ; pause = min(2*pause, longestPause) {
 		row, err := d.restart(ctx, pass)
 		if d.Outcome == unprepared {
-			if err := d.prepare(ctx, pass); err != nil {
+			if ctx, err = d.prepare(ctx, pass); err != nil {
 				return store.Row{}, err
 			}
 			deadline = time.Now().Add(d.Wait)
@@ -142,7 +152,7 @@ func (d *Delivery) poll(ctx context.Context, pass *pass) (store.Row, error) {
 }
 
 // prepare runs Before, once. Deliveries that do not wait are told at once that the key is held.
-func (d *Delivery) prepare(ctx context.Context, pass *pass) error {
+func (d *Delivery) prepare(ctx context.Context, pass *pass) (context.Context, error) {
 	before := d.Before
 	d.Before, d.Outcome = nil, Failed
 	pass.Won()
@@ -163,11 +173,11 @@ func (d *Delivery) sleep(ctx context.Context, pause time.Duration) bool {
 }
 
 // restart makes an attempt, and makes it again, a few times, if the claim failed in a way that a new transaction can
-// mend, such as a deadlock. The handler has not run then.
+// mend, such as a deadlock. It never restarts after the handler has run, whose error may come from another claim.
 func (d *Delivery) restart(ctx context.Context, pass *pass) (store.Row, error) {
 	for restarts := 0; ; restarts++ {
 		row, err := d.attempt(ctx, pass)
-		if restarts == maxRestarts || !errors.Is(err, store.ErrStartOver) {
+		if d.handlerRan || restarts == maxRestarts || !errors.Is(err, store.ErrStartOver) {
 			return row, err
 		}
 	}
@@ -234,6 +244,7 @@ func (d *Delivery) claimOrFind(tx store.Tx, answered bool) (claimedAt time.Time,
 
 // execute runs the handler, and keeps what it did. Nobody is answered before that is sure.
 func (d *Delivery) execute(tx store.Tx, pass *pass, claimedAt time.Time) (store.Row, error) {
+	d.handlerRan = !d.ReadOnly
 	answer, err := d.Handler.Handle(tx)
 	if err != nil {
 		return store.Row{}, err
@@ -260,7 +271,8 @@ func (d *Delivery) judge(earlier *store.Row) Outcome {
 
 // Join is the error of a delivery that failed with err, and whose rollback failed too, with lost.
 func Join(lost, err error) error {
-	if errors.Is(err, lost) {
+	alreadyRolledBack := errors.Is(err, store.ErrHandlerTimeout)
+	if alreadyRolledBack || errors.Is(err, lost) {
 		return err
 	}
 	if err == nil || errors.Is(lost, err) || errors.Is(err, store.ErrOutcomeUnknown) && errors.Is(lost, store.ErrOutcomeUnknown) {

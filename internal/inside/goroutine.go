@@ -59,6 +59,9 @@ func merelyStarted(ctx context.Context) bool {
 
 // onStack is the scope of the innermost handler that this goroutine runs, or nil.
 func onStack() *Scope {
+	if running.numbered.Load() == 0 {
+		return nil
+	}
 	for size := 64; ; size *= 4 {
 		stack := make([]uintptr, size)
 		depth := runtime.Callers(0, stack)

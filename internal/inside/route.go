@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
 	"reflect"
 
@@ -57,7 +58,7 @@ func ScopeOf(ctx context.Context) *Scope {
 	}
 	s, marked := ctx.Value(scopeKey{}).(*Scope)
 	if !marked {
-		s = here()
+		s = scopeByGoroutine(ctx)
 	}
 	for s != nil && s.over() {
 		s = s.Outer()
@@ -111,15 +112,15 @@ func (r Router) Register(db *gorm.DB) error {
 	// Before all callbacks, and after GORM has ended a write's transaction, the statement is on GORM's own connection.
 	hooks = append(
 		hooks,
-		hook{":first", c.Create().Before("*").Register, leadOutOfCache},
+		hook{":first", c.Create().Before("*").Register, first},
 		hook{":last", c.Create().After("gorm:commit_or_rollback_transaction").Register, leadOutOfCache},
-		hook{":first", c.Update().Before("*").Register, leadOutOfCache},
+		hook{":first", c.Update().Before("*").Register, first},
 		hook{":last", c.Update().After("gorm:commit_or_rollback_transaction").Register, leadOutOfCache},
-		hook{":first", c.Delete().Before("*").Register, leadOutOfCache},
+		hook{":first", c.Delete().Before("*").Register, first},
 		hook{":last", c.Delete().After("gorm:commit_or_rollback_transaction").Register, leadOutOfCache},
-		hook{":first", c.Query().Before("*").Register, leadOutOfCache},
-		hook{":first", c.Row().Before("*").Register, leadOutOfCache},
-		hook{":first", c.Raw().Before("*").Register, leadOutOfCache},
+		hook{":first", c.Query().Before("*").Register, first},
+		hook{":first", c.Row().Before("*").Register, first},
+		hook{":first", c.Raw().Before("*").Register, first},
 		hook{":done", c.Create().After("*").Register, dismiss},
 		hook{":done", c.Update().After("*").Register, dismiss},
 		hook{":done", c.Delete().After("*").Register, dismiss},
@@ -146,11 +147,21 @@ func (r Router) Register(db *gorm.DB) error {
 // Registered reports whether a database has a Router.
 func Registered(db *gorm.DB) bool { return db.Callback().Raw().Get(hookName) != nil }
 
+// first runs before all other callbacks.
+func first(db *gorm.DB) {
+	pinContext(db)
+	leadOutOfCache(db)
+}
+
 func (r Router) before(operation string) func(*gorm.DB) {
 	return func(db *gorm.DB) {
-		if (!Idle() || txpool.Orphans()) && !db.DryRun { // else no handler is near, and nothing is looked at any closer
+		if db.DryRun {
+			return
+		}
+		if !Idle() || txpool.Orphans() { // else no handler is near, and nothing is looked at any closer
 			r.route(db, operation)
 		}
+		r.rejectFailedContext(db, operation) // After route, which waits for a transaction that is ending.
 	}
 }
 
@@ -183,19 +194,7 @@ func (r Router) route(db *gorm.DB, operation string) {
 	case Occupied(gormconn.Of(db)) && !reads(db, operation):
 		_ = db.AddError(store.Unsupported("a write on the connection of a handler's transaction, beside that"))
 	case txpool.Orphans(): // perhaps from a goroutine whose handler was undone
-		r.refuseOrphan(db, operation)
-	}
-}
-
-// refuseOrphan refuses the first write of a goroutine whose handler was undone: the event comes again, and with it the
-// goroutine.
-func (r Router) refuseOrphan(db *gorm.DB, operation string) {
-	if _, marked := db.Statement.Context.Value(scopeKey{}).(*Scope); marked || reads(db, operation) {
-		return
-	}
-	if key, orphan := txpool.Orphan().(store.Key); orphan {
-		_ = db.AddError(r.Refused(key, operation, tableOf(db), "the handler that has started this goroutine was undone, and starts it again with the "+
-			"next delivery; use the context of idempotency.WithoutScope for what is meant to stay"))
+		r.rejectOrphan(db, operation)
 	}
 }
 
@@ -224,7 +223,8 @@ func (r Router) direct(db *gorm.DB, operation string, part *txpool.Part) {
 	// What a plugin has wrapped stays on its connection, but for a savepoint: that may undo what others do, who have to
 	// know. Rows are read after the statement, maybe while others write.
 	free := gormconn.Bare(db.Statement.ConnPool) || sqltext.IsSavepoint(text)
-	if (!free || operation != "row") && t.BeginDirect(!free) {
+	needsPool := operation == "row" || escapesTimeout(Of(part), db)
+	if (!free || !needsPool) && t.BeginDirect(!free) {
 		if text != "" {
 			part.NoteSavepoint(text)
 		}
@@ -238,14 +238,22 @@ func after(db *gorm.DB) {
 	if Idle() || db.DryRun {
 		return
 	}
-	if t := transactionOf(gormconn.Of(db)); t != nil {
-		t.EndDirect(t.Shared() && (db.Error != nil || !sqltext.IsRead(db.Statement.SQL.String())), db.Error)
+	t := transactionOf(gormconn.Of(db))
+	if t == nil {
+		return
 	}
-	if err := db.Error; err != nil { // behind EndDirect: ScopeOf may wait for a handler that waits for this statement
-		if s := ScopeOf(db.Statement.Context); s != nil && s.Server.Passing(err) {
-			transient := err // &err would allocate for every statement
-			s.passing.Store(&transient)
+	query := db.Statement.SQL.String()
+	t.EndDirect(t.Shared() && (db.Error != nil || !sqltext.IsRead(query)), db.Error)
+	part := t.Root()
+	if t.Shared() {
+		part = innermost(part)
+	}
+	if s := Of(part); s != nil && query != "" { // Without SQL, an error comes from a hook and not from the database.
+		err := db.Error
+		if errors.Is(err, gorm.ErrRecordNotFound) {
+			err = nil
 		}
+		s.StatementDone(db.Statement.Context, txpool.Statement{Query: query, Args: db.Statement.Vars}, err)
 	}
 }
 

@@ -14,6 +14,8 @@ import (
 // registry knows the handlers that run, and the transactions that they run in.
 type registry struct {
 	count atomic.Int32
+	// numbered counts the handlers that can be found on a stack.
+	numbered atomic.Int32
 
 	mu           sync.RWMutex
 	handlers     []*Scope // by the number on a goroutine's stack, which is never 0
@@ -50,6 +52,9 @@ func (r *registry) add(s *Scope) {
 	}
 	s.open.Add(1)
 	r.count.Add(1)
+	if !s.ContextOnly {
+		r.numbered.Add(1)
+	}
 }
 
 // remove forgets the handler, after its transaction has ended.
@@ -61,6 +66,9 @@ func (r *registry) remove(s *Scope) {
 		delete(r.transactions, s.Own.Conn)
 	}
 	r.count.Add(-1)
+	if !s.ContextOnly {
+		r.numbered.Add(-1)
+	}
 }
 
 // transactionOf is the transaction that a connection is, if handlers run in it, or nil.

@@ -31,7 +31,7 @@ func New(table store.Table) *Database { return &Database{table: table, sql: Rend
 
 // Own begins the transactions of a standalone call.
 func (d *Database) Own(c store.Call) store.Store {
-	t := &Pipelined{Standalone{Keys: d.keys(c), Pool: c.Conn, Options: c.Options, Limit: c.Limit}}
+	t := &Pipelined{Standalone{Keys: d.keys(c), Pool: c.Conn, Options: sql.TxOptions{Isolation: c.Level}, Limit: c.Limit}}
 	if c.Pipelined {
 		return t
 	}

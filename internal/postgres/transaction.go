@@ -18,17 +18,13 @@ import (
 type Standalone struct {
 	Keys
 
-	Pool    gorm.ConnPool  // to begin on
-	Options *sql.TxOptions // nil: read committed
-	Limit   time.Duration  // of a transaction whose context has no deadline; 0: none
+	Pool    gorm.ConnPool // to begin on
+	Options sql.TxOptions
+	Limit   time.Duration // of a transaction whose context has no deadline; 0: none
 
 	stop  context.CancelFunc // ends the context that has the limit
 	ended bool               // COMMIT was sent
 }
-
-// readCommitted is asked for explicitly, since a role's default may differ, and a snapshot older than the holder's
-// commit cannot see its answer.
-var readCommitted = &sql.TxOptions{Isolation: sql.LevelReadCommitted}
 
 // Begin implements store.Store.
 func (t *Standalone) Begin(ctx context.Context) (store.Tx, error) {
@@ -48,11 +44,7 @@ func (t *Standalone) limit(ctx context.Context) {
 }
 
 func (t *Standalone) begin(ctx context.Context) (err error) {
-	options := t.Options
-	if options == nil || options.Isolation == sql.LevelDefault {
-		options = readCommitted
-	}
-	if t.HandlerConn, err = gormconn.BeginTx(ctx, t.Pool, options); err != nil {
+	if t.HandlerConn, err = gormconn.BeginTx(ctx, t.Pool, &t.Options); err != nil {
 		t.stop()
 		return err
 	}
@@ -139,3 +131,9 @@ func (Server) CommitError(err error) error {
 	}
 	return fmt.Errorf("%w: %w", store.ErrOutcomeUnknown, err)
 }
+
+// SessionIsolation implements txpool.Server.
+func (Server) SessionIsolation() string { return "SHOW default_transaction_isolation" }
+
+// CurrentRead implements txpool.Server. PostgreSQL cannot read past a snapshot; it rejects the update of a stale row.
+func (Server) CurrentRead(query string) string { return query }

@@ -66,13 +66,12 @@ type Call struct {
 
 	Pool  gorm.ConnPool      // that the handle was opened with
 	Conn  gorm.ConnPool      // the pool, or the transaction that the call has joined
-	Level sql.IsolationLevel // LevelDefault: unknown, as that of a caller's transaction is
+	Level sql.IsolationLevel // LevelDefault: that of the connection, or of the caller's transaction
 
 	// Of a standalone call.
-	Options   *sql.TxOptions // nil: read committed
-	Limit     time.Duration  // of a transaction whose context has no deadline; 0: none
-	Until     *time.Time     // the end of its wait for other transactions, which moves after WithBefore
-	Pipelined bool           // the pool's connections heed the marks of the package pipelined
+	Limit     time.Duration // of a transaction whose context has no deadline; 0: none
+	Until     *time.Time    // the end of its wait for other transactions, which moves after WithBefore
+	Pipelined bool          // the pool's connections heed the marks of the package pipelined
 
 	// Of a joined one: it begins the part of the transaction that is the call's.
 	Open func() (*sql.Tx, error)

@@ -46,6 +46,9 @@ func (p *Part) entered(other *Part) bool {
 // Enter puts this goroutine into p, and all that it starts until it leaves. Whoever goes back to the labels of the
 // context stays in p.
 func (p *Part) Enter(ctx context.Context) context.Context {
+	if p.Unlabelled {
+		return ctx
+	}
 	p.before = goroutineLabels()
 	if outer := Here(); outer != nil && outer.t == p.t {
 		p.outer = outer
@@ -126,16 +129,15 @@ func (f *family) add(labels unsafe.Pointer, by any) {
 // Orphans reports whether there may be any.
 func Orphans() bool { return orphans.count.Load() > 0 }
 
-// Orphan is what was said of the part that this goroutine was in, if that was undone, or nil. It says so once: the
-// goroutine may work for others too, and is on its own from then on.
+// Orphan returns the argument of Finish if this goroutine's part was rolled back, or nil.
 func Orphan() any {
 	labels := goroutineLabels()
 	if labels == nil || !Orphans() {
 		return nil
 	}
-	by, orphan := orphans.by.Load(weak.Make((*byte)(labels)))
-	if orphan {
-		setGoroutineLabels(nil)
-	}
+	by, _ := orphans.by.Load(weak.Make((*byte)(labels)))
 	return by
 }
+
+// Detach takes this goroutine out of all parts for good.
+func Detach() { setGoroutineLabels(nil) }

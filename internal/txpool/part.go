@@ -16,6 +16,9 @@ import (
 type Part struct {
 	Owner any // the handler whose work this is, also in the transactions inside it; nil: of a caller who is in none
 
+	// Unlabelled keeps Enter from labelling goroutines, here and in the transactions inside.
+	Unlabelled bool
+
 	t       *Transaction
 	around  *Part // what this is a part of; nil: it is the whole transaction
 	apart   bool  // made by a handle of its own, so that a savepoint on the handle of the part around must not undo it
@@ -152,7 +155,7 @@ func (p *Part) End() error {
 		if open < 0 && p.closeIf(func() bool { return p.admitted == 0 || time.Since(began) > time.Second }) { // busy goroutines never pause
 			break
 		}
-		if open >= 0 && (here.entered(t.open[open]) || time.Since(began) > patience) {
+		if open >= 0 && (t.open[open].begunBy(here) || time.Since(began) > patience) {
 			t.open[open].rollback()
 			t.give()
 			return errOpen
@@ -169,6 +172,17 @@ func (p *Part) End() error {
 	}
 	return t.Lost()
 }
+
+// begunBy reports whether the calling goroutine, which is in the part here, began p.
+func (p *Part) begunBy(here *Part) bool {
+	if p.Unlabelled {
+		return p.goroutine == Goroutine()
+	}
+	return here.entered(p)
+}
+
+// BegunOn returns the goroutine that began p. It is 0 for the whole transaction.
+func (p *Part) BegunOn() int { return p.goroutine }
 
 // Close frees what p has needed, once its transaction has ended.
 func (p *Part) Close() {

@@ -45,7 +45,7 @@ func (p *Part) transaction() *Part {
 func (t *Transaction) takeTurn(ctx context.Context, p *Part, query string) error {
 	own := p.transaction()
 	if len(t.writers) > 0 {
-		if err := t.wait(ctx, &waiter{own, Here(), goroutine(), make(chan struct{}, 1)}); err != nil {
+		if err := t.wait(ctx, &waiter{own, Here(), Goroutine(), make(chan struct{}, 1)}); err != nil {
 			return err
 		}
 	}
@@ -122,8 +122,8 @@ func (t *Transaction) wake() {
 	}
 }
 
-// goroutine is this goroutine's number.
-func goroutine() int {
+// Goroutine is this goroutine's number.
+func Goroutine() int {
 	var text [32]byte
 	_, number, _ := strings.Cut(string(text[:runtime.Stack(text[:], false)]), " ")
 	number, _, _ = strings.Cut(number, " ")

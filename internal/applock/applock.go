@@ -1,0 +1,92 @@
+// Package applock holds an application's mutexes until a transaction ends. It imports only the standard library.
+//
+// A mutex is locked once, which creates a hold. Transactions and critical sections then share the hold, and the last
+// of them unlocks the mutex. Goroutines are identified by their number.
+package applock
+
+import (
+	"reflect"
+	"slices"
+	"sync"
+	"sync/atomic"
+)
+
+var (
+	// mu guards holds, and the fields of every hold and Transaction.
+	mu    sync.Mutex
+	holds = make(map[sync.Locker]*hold)
+
+	// plainSections counts the critical sections outside handlers.
+	plainSections atomic.Int32
+)
+
+// hold is a locked mutex.
+type hold struct {
+	locker sync.Locker
+	// owner is the goroutine that locked the mutex outside a handler, or that called the delivery. It is 0 if unknown.
+	owner int
+	// plain reports that the owner is in a critical section outside a handler.
+	plain bool
+	// sections are the critical sections inside handlers, and waiting counts those that have yet to start.
+	sections []section
+	waiting  int
+	// transactions counts the open transactions that retain the hold.
+	transactions int
+	changed      sync.Cond
+}
+
+type section struct {
+	goroutine int
+	readOnly  bool
+}
+
+// newHold records a mutex that was just locked.
+func newHold(locker sync.Locker, owner int) *hold {
+	h := &hold{locker: locker, owner: owner}
+	h.changed.L = &mu
+	holds[locker] = h
+	return h
+}
+
+func (h *hold) usedByHandlers() bool { return len(h.sections) > 0 || h.waiting > 0 }
+
+func (h *hold) unlockIfUnused() {
+	h.changed.Broadcast()
+	if h.plain || h.transactions > 0 || h.usedByHandlers() {
+		return
+	}
+	delete(holds, h.locker)
+	h.locker.Unlock()
+}
+
+// enter starts a critical section once no other goroutine is in a conflicting one.
+func (h *hold) enter(own section) (leave func()) {
+	conflicts := func(other section) bool {
+		bothRead := own.readOnly && other.readOnly
+		return other.goroutine != own.goroutine && !bothRead
+	}
+	h.waiting++
+	for slices.ContainsFunc(h.sections, conflicts) {
+		h.changed.Wait()
+	}
+	h.waiting--
+	h.sections = append(h.sections, own)
+	return sync.OnceFunc(func() {
+		mu.Lock()
+		defer mu.Unlock()
+		index := slices.Index(h.sections, own)
+		h.sections = slices.Delete(h.sections, index, index+1)
+		h.unlockIfUnused()
+	})
+}
+
+var readLockerType = reflect.TypeOf(new(sync.RWMutex).RLocker())
+
+// mutexOf returns the RWMutex of an RLocker, and any other locker unchanged.
+func mutexOf(locker sync.Locker) (mutex sync.Locker, readOnly bool) {
+	value := reflect.ValueOf(locker)
+	if value.Type() != readLockerType {
+		return locker, false
+	}
+	return value.Convert(reflect.TypeFor[*sync.RWMutex]()).Interface().(sync.Locker), true
+}

@@ -1,0 +1,51 @@
+package applock
+
+import "sync"
+
+// Lock locks a mutex outside a handler. It records the goroutine, so that the deliveries which this goroutine makes
+// before unlocking can share the mutex.
+func Lock(locker sync.Locker, goroutine int) (unlock func()) {
+	mutex, readOnly := mutexOf(locker)
+	if unlock := lockRetained(mutex, goroutine); unlock != nil {
+		return unlock
+	}
+	locker.Lock()
+	if readOnly {
+		return sync.OnceFunc(locker.Unlock)
+	}
+	mu.Lock()
+	defer mu.Unlock()
+	return newHold(mutex, goroutine).enterPlain()
+}
+
+// lockRetained shares a mutex that the goroutine's own open transaction retains from a joined call. Waiting for it
+// would deadlock. It returns nil for any other mutex.
+func lockRetained(mutex sync.Locker, goroutine int) (unlock func()) {
+	mu.Lock()
+	defer mu.Unlock()
+	for {
+		h := holds[mutex]
+		if h == nil || h.owner != goroutine || h.plain {
+			return nil
+		}
+		if !h.usedByHandlers() {
+			return h.enterPlain()
+		}
+		h.changed.Wait()
+	}
+}
+
+func (h *hold) enterPlain() (leave func()) {
+	h.plain = true
+	plainSections.Add(1)
+	return sync.OnceFunc(func() {
+		mu.Lock()
+		defer mu.Unlock()
+		h.plain = false
+		plainSections.Add(-1)
+		h.unlockIfUnused()
+	})
+}
+
+// HeldOutsideHandlers reports whether any goroutine holds a mutex from [Lock].
+func HeldOutsideHandlers() bool { return plainSections.Load() > 0 }

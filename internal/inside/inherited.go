@@ -1,0 +1,134 @@
+package inside
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"sync"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/lineage"
+	"github.com/gorm-idempotency/idempotency/internal/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/txpool"
+)
+
+// A goroutine inherits the handler that started it. That is a guess: it may be a shared worker that also serves other
+// requests. This file checks the guess against the statement's context, and reports writes that relied on it.
+
+// scopeByGoroutine returns the handler of a call whose context does not name one, or nil.
+func scopeByGoroutine(ctx context.Context) *Scope {
+	inherited := Of(txpool.Here())
+	if inherited == nil {
+		return onStack()
+	}
+	if isOtherWork(ctx, inherited.callers()) && onStack() == nil {
+		return nil
+	}
+	return inherited
+}
+
+// callers returns the contexts with which this delivery and those around it were called.
+func (s *Scope) callers() []lineage.Lineage {
+	s.lineagesOnce.Do(func() {
+		for scope := s; scope != nil; scope = scope.Outer() {
+			s.lineages = append(s.lineages, lineage.Of(scope.caller))
+		}
+	})
+	return s.lineages
+}
+
+// isOtherWork reports whether ctx recognisably belongs to none of the callers.
+func isOtherWork(ctx context.Context, callers []lineage.Lineage) bool {
+	if original, pinned := ctx.Value(originalContextKey{}).(context.Context); pinned {
+		ctx = original
+	}
+	own := lineage.Of(ctx)
+	for _, caller := range callers {
+		if !own.UnrelatedTo(caller) {
+			return false
+		}
+	}
+	return true
+}
+
+type originalContextKey struct{}
+
+// pinContext records the context that the application gave to a statement. Tracing plugins add values to it later,
+// which must not make it look like the context of another request.
+func pinContext(db *gorm.DB) {
+	if Idle() && !txpool.Orphans() {
+		return
+	}
+	ctx := db.Statement.Context
+	if ctx == nil || ctx.Value(scopeKey{}) != nil {
+		return
+	}
+	inheritsHandler := txpool.Here() != nil || txpool.Orphan() != nil
+	if inheritsHandler && ctx.Value(originalContextKey{}) == nil {
+		db.Statement.Context = context.WithValue(ctx, originalContextKey{}, ctx)
+	}
+}
+
+// failedHandler is what the goroutines of a failed handler remember of it. It must not refer to their labels.
+type failedHandler struct {
+	key     store.Key
+	callers []lineage.Lineage
+}
+
+// maxWriteSites limits the call sites in one warning.
+const maxWriteSites = 10
+
+// writeSites lists the lines whose writes joined a transaction only because the handler started their goroutine.
+type writeSites struct {
+	mu    sync.Mutex
+	lines []string
+}
+
+func (w *writeSites) add(line string) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if len(w.lines) < maxWriteSites && !slices.Contains(w.lines, line) {
+		w.lines = append(w.lines, line)
+	}
+}
+
+func (w *writeSites) all() []string {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return slices.Clone(w.lines)
+}
+
+func (s *Scope) noteInheritedWrite(ctx context.Context, statement txpool.Statement) {
+	if !statement.ViaOtherHandle || ctx.Value(scopeKey{}) != nil {
+		return
+	}
+	query := statement.Query
+	if sqltext.IsRead(query) || sqltext.IsLockingRead(query) || sqltext.IsSavepoint(query) {
+		return
+	}
+	if merelyStarted(ctx) {
+		s.inheritedWrites.add(gormconn.Line(gormconn.Callers()))
+	}
+}
+
+// passOnInheritedWrites leaves the writes of a successful handler to the handler around it, which may still fail.
+func (s *Scope) passOnInheritedWrites() {
+	if outer := s.Outer(); outer != nil {
+		for _, line := range s.inheritedWrites.all() {
+			outer.inheritedWrites.add(line)
+		}
+	}
+}
+
+func (s *Scope) logDiscardedWrites() {
+	lines := s.inheritedWrites.all()
+	if len(lines) == 0 {
+		return
+	}
+	s.Tx.Logger.Warn(Without(s.caller), "idempotency: the rollback of %v discarded writes at %s, which joined its transaction "+
+		"only because the handler started their goroutine; if they belong to other work, use WithoutScope or Config.ContextOnly",
+		s.Key.Key, strings.Join(lines, ", "))
+}

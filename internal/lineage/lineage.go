@@ -1,0 +1,110 @@
+// Package lineage decides whether a context recognisably belongs to other work than a delivery's.
+//
+// The context package does not expose parents, so they are read using reflection. A context of an unknown type yields
+// no evidence, and is never reported as unrelated.
+package lineage
+
+import (
+	"context"
+	"reflect"
+	"slices"
+	"weak"
+)
+
+// Lineage identifies a context and its ancestors. It does not keep them alive.
+type Lineage struct {
+	// nodes starts with the context itself. It omits Background, which every context derives from.
+	nodes []node
+	// complete reports that the ancestors could be followed up to Background or TODO.
+	complete bool
+}
+
+type node struct {
+	id       weak.Pointer[byte]
+	hasValue bool
+	// fromServer reports that net/http added the value, which it does for each server and connection.
+	fromServer bool
+}
+
+type probeKey struct{}
+
+var (
+	backgroundType    = reflect.TypeOf(context.Background())
+	todoType          = reflect.TypeOf(context.TODO())
+	valueType         = reflect.TypeOf(context.WithValue(context.Background(), probeKey{}, nil))
+	withoutCancelType = reflect.TypeOf(context.WithoutCancel(context.Background()))
+)
+
+// Of returns the lineage of ctx.
+func Of(ctx context.Context) Lineage {
+	var lineage Lineage
+	for current := reflect.ValueOf(ctx); current.IsValid(); current = parent(current) {
+		if current.Type() == backgroundType || current.Type() == todoType {
+			lineage.complete = true
+			break
+		}
+		if current.Kind() != reflect.Pointer {
+			continue
+		}
+		hasValue := current.Type() == valueType
+		lineage.nodes = append(lineage.nodes, node{
+			id:         weak.Make((*byte)(current.UnsafePointer())),
+			hasValue:   hasValue,
+			fromServer: hasValue && hasServerKey(current),
+		})
+	}
+	return lineage
+}
+
+// parent returns the context that ctx wraps, or the zero Value if that is unknown.
+func parent(ctx reflect.Value) reflect.Value {
+	ctx = reflect.Indirect(ctx)
+	if ctx.Kind() != reflect.Struct {
+		return reflect.Value{}
+	}
+	name := "Context"
+	if ctx.Type() == withoutCancelType {
+		name = "c"
+	}
+	field, found := ctx.Type().FieldByName(name)
+	if !found || field.Type != reflect.TypeFor[context.Context]() {
+		return reflect.Value{}
+	}
+	wrapped, err := ctx.FieldByIndexErr(field.Index)
+	if err != nil {
+		return reflect.Value{}
+	}
+	return wrapped.Elem()
+}
+
+func hasServerKey(valueContext reflect.Value) bool {
+	field := valueContext.Elem().FieldByName("key")
+	if field.Kind() != reflect.Interface {
+		return false
+	}
+	key := reflect.Indirect(field.Elem())
+	return key.IsValid() && key.Type().PkgPath() == "net/http"
+}
+
+// UnrelatedTo reports whether l carries values of its own and does not derive from caller.
+//
+// Deadlines and cancellation that were added to the caller's context last are ignored: in
+// Do(db.WithContext(WithTimeout(ctx))), a context derived from ctx is related. A request on another HTTP connection is
+// always unrelated, even if the server's BaseContext is the caller's.
+func (l Lineage) UnrelatedTo(caller Lineage) bool {
+	if !l.complete || !caller.complete {
+		return false
+	}
+	hasOwnValues := false
+	for _, n := range l.nodes {
+		if shared := slices.Index(caller.nodes, n); shared >= 0 {
+			callerHasOwnValues := slices.ContainsFunc(caller.nodes[:shared], func(n node) bool { return n.hasValue })
+			return hasOwnValues && callerHasOwnValues
+		}
+		if n.fromServer {
+			return true
+		}
+		hasOwnValues = hasOwnValues || n.hasValue
+	}
+	return hasOwnValues
+}

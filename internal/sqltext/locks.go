@@ -1,0 +1,44 @@
+package sqltext
+
+// IsLockingRead reports whether query is a SELECT that locks rows.
+func IsLockingRead(query string) bool {
+	l := lexer{text: query}
+	for previous := range l.statements() {
+		if !previous.is("SELECT", "WITH") {
+			return false
+		}
+		for t := l.next(); !t.ends(); t = l.next() {
+			forClause := previous.is("FOR") && t.is("UPDATE", "SHARE", "NO", "KEY")
+			inShareMode := previous.is("IN") && t.is("SHARE")
+			if forClause || inShareMode {
+				return true
+			}
+			previous = t
+		}
+	}
+	return false
+}
+
+// IsLockProbe reports whether query asks for a lock with NOWAIT, so that its author expects it to fail.
+func IsLockProbe(query string) bool {
+	l := lexer{text: query}
+	return !l.find("NOWAIT").ends()
+}
+
+// WithShareLock adds MySQL's LOCK IN SHARE MODE to a single plain SELECT. It returns any other query unchanged.
+func WithShareLock(query string) string {
+	l := lexer{text: query, mysql: true}
+	first := l.next()
+	ahead := l
+	if !first.is("SELECT", "WITH") || !ahead.reads(first) {
+		return query
+	}
+	length := l.pos
+	for !l.next().ends() {
+		length = l.pos
+	}
+	if l.next().kind != end || l.broken {
+		return query
+	}
+	return query[:length] + " LOCK IN SHARE MODE" + query[length:]
+}

@@ -1,0 +1,21 @@
+package sqltext
+
+import (
+	"cmp"
+	"testing"
+)
+
+func TestWithShareLock(t *testing.T) {
+	t.Parallel()
+	for query, want := range map[string]string{
+		"SELECT * FROM t LIMIT ?":    "SELECT * FROM t LIMIT ? LOCK IN SHARE MODE",
+		`SELECT 'a\';' FROM t; # x`:  `SELECT 'a\';' FROM t LOCK IN SHARE MODE; # x`,
+		"SELECT * FROM t FOR UPDATE": "",
+		"SELECT 1; SELECT 2":         "",
+		"SHOW TABLES":                "",
+	} {
+		if got := WithShareLock(query); got != cmp.Or(want, query) {
+			t.Errorf("%s: got %s", query, got)
+		}
+	}
+}

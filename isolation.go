@@ -1,0 +1,76 @@
+package idempotency
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"math"
+	"strings"
+
+	"github.com/gorm-idempotency/idempotency/internal/gormconn"
+)
+
+// ConnectionIsolation is a value for Config.Isolation and [WithTxOptions]. It runs deliveries at the connection's own
+// isolation level, as db.Transaction does.
+const ConnectionIsolation sql.IsolationLevel = math.MinInt32
+
+func validateIsolation(field string, level sql.IsolationLevel) error {
+	switch level {
+	case ConnectionIsolation, sql.LevelDefault, sql.LevelReadUncommitted, sql.LevelReadCommitted, sql.LevelRepeatableRead, sql.LevelSerializable:
+		return nil
+	}
+	return &ConfigError{Field: field, Reason: fmt.Sprintf("asks for isolation level %v, which the database does not have", level)}
+}
+
+// chosenIsolation returns the level that the application asked for, or sql.LevelDefault.
+func (c *call) chosenIsolation() sql.IsolationLevel {
+	if options := c.options.txOptions; options != nil && options.Isolation != sql.LevelDefault {
+		return options.Isolation
+	}
+	return c.plugin.config.Isolation
+}
+
+// isolation returns the level that a standalone call passes to the driver. The default is READ COMMITTED, because a
+// snapshot from before another delivery's commit cannot see its response.
+func (c *call) isolation() sql.IsolationLevel {
+	switch level := c.chosenIsolation(); level {
+	case sql.LevelDefault:
+		return sql.LevelReadCommitted
+	case ConnectionIsolation:
+		return sql.LevelDefault
+	default:
+		return level
+	}
+}
+
+// mayLowerIsolation reports whether the call uses the default level on a pool whose own level has not been checked.
+func (c *call) mayLowerIsolation() bool {
+	if c.chosenIsolation() != sql.LevelDefault || c.on.SessionIsolation() == "" {
+		return false
+	}
+	pool := gormconn.Database(c.db)
+	if gormconn.Comparable(pool) != nil {
+		return false
+	}
+	_, checked := c.plugin.isolationChecked.Load(pool)
+	return !checked
+}
+
+// warnOfLoweredIsolation logs, once per pool, that a locking read ran below the connection's own level.
+func (c *call) warnOfLoweredIsolation(ctx context.Context) {
+	if _, checked := c.plugin.isolationChecked.LoadOrStore(gormconn.Database(c.db), true); checked {
+		return
+	}
+	var level string
+	if err := c.scope.Own.Conn.QueryRowContext(ctx, c.on.SessionIsolation()).Scan(&level); err != nil {
+		c.plugin.isolationChecked.Delete(gormconn.Database(c.db)) // The commit reports a broken transaction.
+		return
+	}
+	level = strings.ToUpper(level)
+	if level != "REPEATABLE READ" && level != "SERIALIZABLE" {
+		return
+	}
+	c.db.Logger.Warn(WithoutScope(ctx), "idempotency: the handler of %v made a locking read at READ COMMITTED, but the connection's isolation level is %s; "+
+		"at READ COMMITTED, a read that finds no row does not prevent a concurrent insert; set Config.Isolation to "+
+		"idempotency.ConnectionIsolation to keep the connection's level, or to sql.LevelReadCommitted to silence this warning", c.Key, level)
+}

@@ -1,0 +1,30 @@
+package idempotency
+
+import (
+	"context"
+	"sync"
+
+	"github.com/gorm-idempotency/idempotency/internal/inside"
+)
+
+// Lock replaces mu.Lock and mu.Unlock in code that a handler may call:
+//
+//	defer idempotency.Lock(ctx, &mu)()
+//
+// A handler's writes commit after the handler returns. If a store unlocks its mutex before that, the next holder reads
+// stale rows. Inside a handler, Lock therefore keeps mu locked until unlock has been called and the transaction has
+// ended. For a joined call, that is the caller's transaction. Outside a handler, Lock is a plain lock.
+//
+// Lock is reentrant within a delivery, and in the deliveries that a goroutine makes while it holds mu from Lock. The
+// goroutines of one handler still exclude each other. Use Lock wherever a handler locks mu: a plain mu.Lock would wait
+// for its own delivery. Call unlock on the goroutine that called Lock.
+//
+// ctx identifies the handler as it does for a statement, and does not cancel the wait. Code without a context may pass
+// context.Background, unless Config.ContextOnly is set. mu must be comparable, as a pointer is. For a read lock, pass
+// the RLocker of a sync.RWMutex; a delivery holds it exclusively.
+//
+// On SQLite and with small pools, lock order matters, and above READ COMMITTED so does the snapshot: see
+// docs/existing-apps.md.
+func Lock(ctx context.Context, mu sync.Locker) (unlock func()) {
+	return inside.Lock(ctx, mu)
+}

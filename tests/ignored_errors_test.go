@@ -1,0 +1,219 @@
+package tests
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"testing"
+
+	"gorm.io/gorm"
+	"gorm.io/gorm/clause"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
+)
+
+func openWithLockTimeout(t *testing.T) (db *gorm.DB, commit func()) {
+	t.Helper()
+	db, commit = openLockedWallet(t, setup{})
+	mustExec(t, db, testdb.Of(t).ShortLockWait)
+	return db, commit
+}
+
+func TestIgnoredLockTimeoutRollsBack(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db, commit := openWithLockTimeout(t)
+		handler := func(*gorm.DB) error {
+			_ = creditWallet(db, 1)
+			return creditWallet(db, 2) // The same SQL for another row is not a retry.
+		}
+		if err := enter(db, "e", handler); !idempotency.Transient(err) {
+			requireError(t, err, errNotAcknowledged)
+		}
+		commit()
+		requireError(t, enter(db, "e", handler), nil)
+		requireWallet(t, db, 1, 101)
+		requireWallet(t, db, 2, 1)
+	}, testdb.RowLocks)
+}
+
+// recoverableCredits add 1 to wallet 1, in ways that leave the transaction usable after an error.
+var recoverableCredits = map[string]func(db, tx *gorm.DB) error{
+	"global handle": func(db, _ *gorm.DB) error { return creditWallet(db, 1) },
+	"savepoint": func(_, tx *gorm.DB) error {
+		return tx.Transaction(func(tx *gorm.DB) error { return creditWallet(tx, 1) })
+	},
+	"locking read": func(db, _ *gorm.DB) error {
+		return db.Transaction(func(tx *gorm.DB) error {
+			if err := tx.Clauses(forUpdate).Take(&wallet{}, 1).Error; err != nil {
+				return err
+			}
+			return creditWallet(tx, 1)
+		})
+	},
+	"without GORM": func(db, tx *gorm.DB) error {
+		_, err := db.ConnPool.ExecContext(tx.Statement.Context, "UPDATE wallets SET balance = balance + 1 WHERE id = 1")
+		return err
+	},
+	"inner delivery": func(_, tx *gorm.DB) error {
+		return viaDo(tx, "inner", func(tx *gorm.DB) error { return creditWallet(tx, 1) })
+	},
+}
+
+func TestLockTimeoutCommitsOnlyAfterRetry(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for name, credit := range recoverableCredits {
+			t.Run(name, func(t *testing.T) {
+				t.Parallel()
+				db, commit := openWithLockTimeout(t)
+				err := viaDo(db, "e", func(tx *gorm.DB) error {
+					_ = credit(db, tx)
+					return nil
+				})
+				if !idempotency.Transient(err) {
+					t.Fatalf("without a retry: got %v, want a transient error", err)
+				}
+				requireError(t, viaDo(db, "e", func(tx *gorm.DB) error {
+					if credit(db, tx) == nil {
+						t.Error("the first attempt succeeded")
+					}
+					commit()
+					return credit(db, tx)
+				}), nil)
+				requireWallet(t, db, 1, 101)
+			})
+		}
+	}, testdb.RowLocks)
+}
+
+func TestDifferentIncrementIsNotARetry(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, commit := openWithLockTimeout(t)
+		err := viaDo(db, "e", func(*gorm.DB) error {
+			const add = "UPDATE wallets SET balance = balance + ? WHERE id = 1"
+			amount := 5
+			db.Exec(add, &amount)
+			commit()
+			amount = 7
+			return db.Exec(add, &amount).Error
+		})
+		if !idempotency.Transient(err) {
+			t.Errorf("got %v, want a transient error", err)
+		}
+		requireWallet(t, db, 1, 100)
+	}, testdb.RowLocks)
+}
+
+func TestFailedLockProbeCommits(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db, _ := openLockedWallet(t, setup{})
+		requireError(t, enter(db, "e", func(*gorm.DB) error {
+			err := db.Clauses(clause.Locking{Strength: "UPDATE", Options: "NOWAIT"}).Take(&wallet{}, 1).Error
+			if !idempotency.Transient(err) {
+				t.Errorf("the probe returned %v", err)
+			}
+			return creditWallet(db, 2)
+		}), nil)
+		requireWallet(t, db, 2, 1)
+	}, testdb.RowLocks)
+}
+
+func TestIgnoredConstraintViolationCommits(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := openWallets(t, setup{})
+		requireError(t, enter(db, "e", func(*gorm.DB) error {
+			if db.Create(&wallet{ID: 1}).Error == nil {
+				t.Error("a duplicate wallet was accepted")
+			}
+			return creditWallet(db, 1)
+		}), nil)
+		requireWallet(t, db, 1, 1)
+	})
+}
+
+func TestIgnoredStatementTimeoutRollsBack(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, _ := openLockedWallet(t, setup{})
+		requireState(t, viaDo(db, "e", func(tx *gorm.DB) error {
+			mustExec(t, tx, "SET LOCAL statement_timeout = '500ms'")
+			_ = creditWallet(db, 1)
+			return nil
+		}), "57014")
+		requireNoKey(t, db, "s", "e")
+	}, testdb.PostgreSQL)
+}
+
+// A handler holds SQLite's only write lock, but it can still run into the lock of an attached database.
+func TestIgnoredBusyDatabaseRollsBack(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		attached, commit := openLockedWallet(t, setup{})
+		db := open(t, setup{conns: 1})
+		mustExec(t, db, "ATTACH ? AS other", read[string](t, attached, "SELECT file FROM pragma_database_list WHERE name = 'main'"))
+		mustExec(t, db, testdb.Of(t).ShortLockWait)
+		handler := func(tx *gorm.DB) error {
+			_ = creditWallet(tx, 1)
+			return nil
+		}
+		if err := enter(db, "e", handler); !idempotency.Transient(err) {
+			requireError(t, err, errNotAcknowledged)
+		}
+		commit()
+		requireError(t, enter(db, "e", handler), nil)
+		requireWallet(t, db, 1, 101)
+	}, testdb.SQLite)
+}
+
+func TestLaterResultSetsReachTheHandler(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openWallets(t, setup{dsn: testdb.Of(t).DSN(t) + "&multiStatements=true"})
+		err := viaDo(db, "e", func(tx *gorm.DB) error {
+			return tx.Raw("SELECT 1; INSERT INTO wallets (id) VALUES (1)").Find(new([]int)).Error
+		})
+		if err == nil {
+			t.Fatal("the error of the second statement was lost")
+		}
+		var first, second, third int
+		requireError(t, viaDo(db, "e", func(tx *gorm.DB) error {
+			rows, err := tx.Raw("SELECT 1; SELECT 2, 3").Rows()
+			requireError(t, err, nil)
+			defer rows.Close()
+			for rows.Next() {
+				requireError(t, rows.Scan(&first), nil)
+			}
+			if rows.NextResultSet() && rows.Next() {
+				requireError(t, rows.Scan(&second, &third), nil)
+			}
+			return rows.Err()
+		}), nil)
+		if first != 1 || second != 2 || third != 3 {
+			t.Errorf("read %d, %d and %d", first, second, third)
+		}
+	}, testdb.MySQL)
+}
+
+// The error of a claim asks for a restart. Returned by a handler, it must not restart that handler's delivery.
+func TestDeliveryNeverRestartsAfterItsHandler(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{config: idempotency.Config{Isolation: sql.LevelRepeatableRead}})
+		runs := 0
+		err := viaDo(db, "e", func(tx *gorm.DB) error {
+			runs++
+			elsewhere := viaDo(db.WithContext(idempotency.WithoutScope(context.Background())), "inner", nothing)
+			_, err := idempotency.DoBatch(tx, "s", eventsOf("inner"), placeOrders)
+			return errors.Join(elsewhere, err)
+		})
+		requireState(t, err, "40001")
+		if runs != 1 {
+			t.Errorf("the handler ran %d times", runs)
+		}
+	}, testdb.PostgreSQL)
+}

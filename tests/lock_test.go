@@ -1,0 +1,147 @@
+package tests
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
+)
+
+// walletStore is correct in a single process, because of its mutex.
+type walletStore struct {
+	mu sync.RWMutex
+	db *gorm.DB
+}
+
+func (s *walletStore) credit(ctx context.Context) error {
+	defer idempotency.Lock(ctx, &s.mu)()
+	return s.db.WithContext(ctx).Transaction(func(tx *gorm.DB) error { return creditWallet(tx, 1) })
+}
+
+func (s *walletStore) unlocked() bool {
+	if !s.mu.TryLock() {
+		return false
+	}
+	defer s.mu.Unlock()
+	return true
+}
+
+func TestLockLosesNoUpdates(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		store := &walletStore{db: openWallets(t, setup{})}
+		requireError(t, together(4, func(worker int) error {
+			for i := range 25 {
+				if err := enter(store.db, fmt.Sprint(worker, "-", i), func(tx *gorm.DB) error {
+					return errors.Join(store.credit(tx.Statement.Context), store.credit(context.Background()))
+				}); err != nil {
+					return err
+				}
+			}
+			return nil
+		}), nil)
+		requireWallet(t, store.db, 1, 200)
+	})
+}
+
+func TestLockIsHeldUntilTheTransactionEnds(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		store := &walletStore{db: openWallets(t, setup{})}
+		for name, end := range map[string]func() error{
+			"commit":   func() error { return nil },
+			"rollback": func() error { return errUndone },
+			"panic":    func() error { panic(errUndone) },
+		} {
+			func() {
+				defer func() { _ = recover() }()
+				_ = enter(store.db, name, func(tx *gorm.DB) error {
+					idempotency.Lock(tx.Statement.Context, store.mu.RLocker())()
+					requireError(t, store.credit(tx.Statement.Context), nil)
+					if store.unlocked() {
+						t.Error("the mutex is unlocked before the transaction has ended")
+					}
+					return end()
+				})
+			}()
+			eventually(t, "the mutex is unlocked after a "+name, store.unlocked)
+		}
+		requireWallet(t, store.db, 1, 1)
+	})
+}
+
+func TestLockExcludesGoroutinesOfOneHandler(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		store := &walletStore{db: openWallets(t, setup{})}
+		requireError(t, viaDo(store.db, "e", func(tx *gorm.DB) error {
+			requireError(t, idempotency.AfterCommit(tx, func(ctx context.Context) { requireError(t, store.credit(ctx), nil) }), nil)
+			return together(20, func(int) error {
+				defer idempotency.Lock(tx.Statement.Context, &store.mu)()
+				return store.credit(tx.Statement.Context)
+			})
+		}), nil)
+		requireWallet(t, store.db, 1, 21)
+	})
+}
+
+func TestLockLastsForTheCallersTransaction(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		store := &walletStore{db: openWallets(t, setup{})}
+		outsider := make(chan error, 1)
+		requireError(t, store.db.Transaction(func(tx *gorm.DB) error {
+			for _, id := range []string{"a", "b"} {
+				requireError(t, viaDo(tx, id, func(tx *gorm.DB) error { return store.credit(tx.Statement.Context) }), nil)
+			}
+			if store.unlocked() {
+				t.Error("the mutex is unlocked before the caller has committed")
+			}
+			go func() { outsider <- store.credit(t.Context()) }()
+			defer idempotency.Lock(t.Context(), &store.mu)()
+			return creditWallet(tx, 1)
+		}), nil)
+		requireError(t, <-outsider, nil)
+		requireWallet(t, store.db, 1, 4)
+	})
+}
+
+// With one connection, deliveries must take the mutex before the connection, as other code does.
+func TestLockAroundTheDeliveryKeepsLockOrder(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		store := &walletStore{db: openWallets(t, setup{conns: 1})}
+		requireError(t, together(20, func(i int) error {
+			if i%2 == 0 {
+				return store.credit(t.Context())
+			}
+			defer idempotency.Lock(t.Context(), &store.mu)()
+			return enter(store.db, fmt.Sprint(i), func(tx *gorm.DB) error { return store.credit(tx.Statement.Context) })
+		}), nil)
+		requireWallet(t, store.db, 1, 20)
+	})
+}
+
+func TestLockLosesNoUpdateToAnOldSnapshot(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db, commit := openRepeatableRead(t, setup{config: idempotency.Config{Isolation: idempotency.ConnectionIsolation}})
+		store := &walletStore{db: db}
+		commit = sync.OnceFunc(commit)
+		handler := func(tx *gorm.DB) error {
+			requireWallet(t, tx, 2, 0)
+			commit()
+			return store.credit(tx.Statement.Context)
+		}
+		if enter(db, "e", handler) != nil { // PostgreSQL reports a serialization failure.
+			requireError(t, enter(db, "e", handler), nil)
+		}
+		requireWallet(t, db, 1, 101)
+	}, testdb.RowLocks)
+}

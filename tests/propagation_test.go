@@ -1,0 +1,146 @@
+package tests
+
+import (
+	"context"
+	"errors"
+	"runtime/pprof"
+	"strings"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
+)
+
+type traceKey struct{}
+
+func traced(parent context.Context) context.Context {
+	return context.WithValue(parent, traceKey{}, "id")
+}
+
+func onGoroutine(fn func() error) error {
+	return together(1, func(int) error { return fn() })
+}
+
+func TestSharedWorkerKeepsWritesOfOtherRequests(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := open(t, setup{})
+		otherRequest := db.WithContext(traced(context.Background()))
+		failed := make(chan struct{})
+		done := make(chan error)
+		requireFailure(t, enter(db.WithContext(traced(t.Context())), "e", func(tx *gorm.DB) error {
+			requireError(t, placeOrderWithoutAnswer(tx, "uncommitted"), nil)
+			mayFail := make(chan struct{})
+			go func() {
+				if visible := otherRequest.Find(&[]order{}); visible.Error != nil || visible.RowsAffected > 0 {
+					t.Errorf("the other request read %d uncommitted rows: %v", visible.RowsAffected, visible.Error)
+				}
+				concurrentWriters := testdb.Of(t).Has(testdb.RowLocks)
+				if !concurrentWriters {
+					close(mayFail)
+				}
+				err := errors.Join(write(otherRequest), otherRequest.Transaction(write))
+				if concurrentWriters {
+					close(mayFail)
+				}
+				<-failed
+				done <- errors.Join(err, write(otherRequest))
+			}()
+			<-mayFail
+			return errUndone
+		}), errUndone)
+		close(failed)
+		requireError(t, <-done, nil)
+		requireEffects(t, db, "e", 3)
+	})
+}
+
+func TestGoroutineJoinsUnlessItsContextIsUnrelated(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := open(t, setup{})
+		startSpan := func(db *gorm.DB) { db.Statement.Context = traced(db.Statement.Context) }
+		requireError(t, db.Callback().Create().Before("gorm:begin_transaction").Before("idempotency:handler:begin").Register("tracer", startSpan), nil)
+		caller := traced(context.Background())
+		limited, cancel := context.WithTimeout(context.Background(), never)
+		defer cancel()
+		requireFailure(t, enter(db.WithContext(caller), "e", func(*gorm.DB) error {
+			for _, ctx := range []context.Context{context.Background(), limited, caller, traced(caller), context.WithoutCancel(caller)} {
+				requireError(t, onGoroutine(func() error { return write(db.WithContext(ctx)) }), nil)
+			}
+			requireError(t, write(db.WithContext(traced(context.Background()))), nil) // The handler's own goroutine always joins.
+			return errUndone
+		}), errUndone)
+		requireEffects(t, db, "e", 0)
+	})
+}
+
+func TestDiscardedWriteOfAGoroutineIsLogged(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		log := &journal{}
+		db := open(t, setup{gorm: gorm.Config{Logger: log}})
+		requireError(t, enter(db, "commits", func(*gorm.DB) error { return onGoroutine(func() error { return write(db) }) }), nil)
+		requireFailure(t, enter(db, "fails", func(tx *gorm.DB) error {
+			requireError(t, write(db), nil)
+			requireError(t, onGoroutine(func() error {
+				return errors.Join(write(tx), db.Find(&[]order{}).Error, db.Create(&order{}).Error)
+			}), nil)
+			return errUndone
+		}), errUndone)
+		warnings := strings.Join(log.of("warn"), "\n")
+		if strings.Count(warnings, "_test.go:") != 1 || !strings.Contains(warnings, "propagation_test.go:") {
+			t.Errorf("want one call site in this file: %s", warnings)
+		}
+	})
+}
+
+func TestWriteWithAFailedHandlersContextIsRejected(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		for _, contextOnly := range []bool{false, true} {
+			db := open(t, setup{config: idempotency.Config{ContextOnly: contextOnly}})
+			var late *gorm.DB
+			deliver := func(result error) error {
+				return enter(db, "e", func(tx *gorm.DB) error {
+					late = db.WithContext(context.WithoutCancel(tx.Statement.Context))
+					return result
+				})
+			}
+			requireFailure(t, deliver(errUndone), errUndone)
+			requireError(t, write(late), idempotency.ErrRefused)
+			requireError(t, late.Transaction(write), idempotency.ErrRefused)
+			requireError(t, late.Find(&[]order{}).Error, nil)
+			requireError(t, write(db.WithContext(idempotency.WithoutScope(late.Statement.Context))), nil)
+			requireError(t, deliver(nil), nil)
+			requireError(t, write(late), nil)
+			requireEffects(t, db, "e", 2)
+		}
+	})
+}
+
+func TestContextOnlyIgnoresGoroutines(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := open(t, setup{config: idempotency.Config{ContextOnly: true}})
+		requireFailure(t, enter(db, "e", func(tx *gorm.DB) error {
+			ctx := tx.Statement.Context
+			if _, labelled := pprof.Label(ctx, "idempotency"); labelled {
+				t.Error("the handler has a profiler label")
+			}
+			requireError(t, onGoroutine(func() error { return write(db.WithContext(ctx)) }), nil)
+			requireError(t, db.WithContext(ctx).Transaction(func(tx *gorm.DB) error {
+				requireEffects(t, tx, "e", 1)
+				requireEffects(t, db, "e", 0)
+				return onGoroutine(func() error {
+					requireEffects(t, db, "e", 0)
+					return write(tx)
+				})
+			}), nil)
+			return errUndone
+		}), errUndone)
+		requireEffects(t, db, "e", 0)
+	})
+}
