@@ -14,9 +14,10 @@ import (
 // digest is stored, and an event that comes back with another payload is refused. It may be nil.
 //
 // Every GORM statement that fc makes on db's database runs in the call's transaction, whatever handle makes the
-// statement: see docs/existing-apps.md. fc should not wait for anything outside of the database, since it holds the key
-// and a connection. Its error is returned, and undoes everything: the next delivery runs fc again. A panic likewise
-// undoes everything, and goes on once the transaction is rolled back.
+// statement, unless Config.ContextOnly is set: see docs/existing-apps.md.
+//
+// fc should not wait for anything outside of the database, since it holds the key and a connection. Its error is
+// returned, and rolls everything back: the next delivery runs fc again. A panic continues after the rollback.
 //
 // The transaction commits after fc has returned, so a mutex that protects rows must be taken with [Lock].
 //

@@ -23,6 +23,9 @@
 // delete expired keys. [CheckSchema] validates the table, and package gormtest supports tests with go-sqlmock and with
 // real databases.
 //
+// Existing code that a handler calls joins its transaction. If that code protects rows with a mutex, it needs [Lock].
+// Config.Isolation and Config.ContextOnly matter for code that relies on MySQL's gap locks or uses worker pools.
+//
 // # Guarantee
 //
 // The database writes for an event (source, id) commit exactly once, regardless of duplicates, concurrent workers and
