@@ -47,10 +47,10 @@ func (s *mysqlScript) lose(digest sqlmock.Argument) {
 
 func (s *mysqlScript) failClaim(err error) {
 	s.claim(sqlmock.AnyArg()).WillReturnError(err)
+	s.afterClaim()
 	if s.joined() {
 		s.checkAlive()
 	}
-	s.afterClaim()
 }
 
 // claim expects a claim, which inserts no row by default. It probes for a holder only in a transaction that the plugin

@@ -3,7 +3,6 @@
 package mysql
 
 import (
-	"cmp"
 	"context"
 	"database/sql"
 	"fmt"
@@ -18,7 +17,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/portable"
 	"github.com/gorm-idempotency/idempotency/internal/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/sqltx"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/txpool"
 )
 
 // Dialect is that of MySQL and MariaDB. Its methods are explained at portable.Dialect and txpool.Server.
@@ -43,21 +44,40 @@ func (d Dialect) Commit(tx gorm.ConnPool) error {
 // nothing on MariaDB, to a second on MySQL. They also give the caller's session its last insert id back.
 const (
 	BeforeClaim = "SET @idempotency_id = LAST_INSERT_ID(), @idempotency_wait = @@innodb_lock_wait_timeout, innodb_lock_wait_timeout = 1 /*M! - 1*/"
-	AfterClaim  = "SET last_insert_id = @idempotency_id, innodb_lock_wait_timeout = @idempotency_wait"
+	AfterClaim  = "SET last_insert_id = @idempotency_id, innodb_lock_wait_timeout = @idempotency_wait, @idempotency_id = NULL, @idempotency_wait = NULL"
 )
 
-// Claim gets the time as the statement's last insert id, since MySQL's INSERT returns nothing else.
+// Claim shortens the session's lock wait for its INSERT, unless a probe makes that unnecessary.
 func (d Dialect) Claim(ctx context.Context, e store.Executor, table string, c portable.Claim) (at time.Time, err error) {
-	if !c.Probe || !c.Alone { // else the probe is enough: the insert follows it within microseconds
-		defer func() {
-			_, failed := e.Exec(context.WithoutCancel(ctx), AfterClaim)
-			err = cmp.Or(failed, err)
-		}()
-		if _, err := e.Exec(context.WithoutCancel(ctx), BeforeClaim); err != nil {
-			return at, err
-		}
-	}
 	query, args := d.ClaimStatement(table, c)
+	if c.Probe && c.Alone { // The insert follows the probe within microseconds.
+		return insert(ctx, e, query, args)
+	}
+	err = txpool.Exclusive(ctx, e.Conn, query, func(tx gorm.ConnPool) (err error) {
+		e.Conn = tx
+		at, err = insertWithShortWait(ctx, e, query, args)
+		return err
+	})
+	return at, err
+}
+
+// insertWithShortWait restores the session after the INSERT. If it cannot, for example because the transaction's
+// context has ended, the connection is discarded.
+func insertWithShortWait(ctx context.Context, e store.Executor, query string, args []any) (time.Time, error) {
+	keepConnection := sqltx.DiscardOnEnd(e.Conn)
+	if _, err := e.Exec(context.WithoutCancel(ctx), BeforeClaim); err != nil {
+		return time.Time{}, err
+	}
+	at, insertErr := insert(ctx, e, query, args)
+	if _, err := e.Exec(context.WithoutCancel(ctx), AfterClaim); err != nil {
+		return time.Time{}, err
+	}
+	keepConnection()
+	return at, insertErr
+}
+
+// insert reads the claim time from the statement's last insert ID, since MySQL's INSERT returns nothing else.
+func insert(ctx context.Context, e store.Executor, query string, args []any) (at time.Time, err error) {
 	result, rows, err := e.Result(ctx, query, args...)
 	if err != nil || rows == 0 {
 		return at, err

@@ -54,6 +54,9 @@ func (t *transaction) insert(c Claim) (time.Time, error) {
 	c.Retention, c.Probe = t.call.Retention, c.Probe || !t.locksGaps()
 	at, err := t.on.Claim(t.ctx, t.executor(), t.on.name, c)
 	if err != nil && t.on.Meaning(err) != Taken {
+		if !t.joined() {
+			t.on.DiscardIfReadOnly(t.call.Conn, t.tx, err)
+		}
 		return time.Time{}, t.on.explain("claim key", err)
 	}
 	if !at.IsZero() {

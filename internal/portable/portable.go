@@ -13,6 +13,8 @@ import (
 	"gorm.io/gorm"
 	"gorm.io/gorm/schema"
 
+	"github.com/gorm-idempotency/idempotency/internal/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/sqltx"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/txpool"
 )
@@ -163,6 +165,16 @@ func (d *Database) Adopt(db *gorm.DB, s *schema.Schema) {
 		}
 	}
 	s.FieldsByDBName["response_body"].IgnoreMigration = true // of earlier versions, which knew PostgreSQL alone
+}
+
+// DiscardIfReadOnly keeps the connection of tx from returning to pool if err shows that its server is read-only. After
+// a failover, only a new connection reaches the new primary. An application's *sql.Conn stays open.
+func (d *Database) DiscardIfReadOnly(pool, tx gorm.ConnPool, err error) {
+	_, single := gormconn.Unwrap(pool).(*sql.Conn)
+	hasServer := !d.OneWriter()
+	if hasServer && !single && d.Meaning(err) == ReadOnly {
+		sqltx.DiscardOnEnd(gormconn.Unwrap(tx))
+	}
 }
 
 // explain says which statement of ours failed, and what to do.

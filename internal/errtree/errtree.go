@@ -1,0 +1,36 @@
+// Package errtree searches an error and everything that it wraps.
+package errtree
+
+import (
+	"errors"
+	"io"
+	"net"
+	"slices"
+)
+
+// Any reports whether match is true of err or of any error that it wraps. Unlike errors.As, it needs no type, and it
+// does not stop at the first error of a type.
+func Any(err error, match func(error) bool) bool {
+	if err == nil {
+		return false
+	}
+	if match(err) {
+		return true
+	}
+	search := func(wrapped error) bool { return Any(wrapped, match) }
+	switch wrapper := err.(type) { //nolint:errorlint // This function does the unwrapping.
+	case interface{ Unwrap() []error }:
+		return slices.ContainsFunc(wrapper.Unwrap(), search)
+	case interface{ WrappedErrors() []error }: // The Unwrap of hashicorp/go-multierror hides its elements.
+		return slices.ContainsFunc(wrapper.WrappedErrors(), search)
+	case interface{ Unwrap() error }:
+		return search(wrapper.Unwrap())
+	}
+	return false
+}
+
+// HasNetworkError reports whether a connection was lost or refused. It cannot tell which service the connection was to.
+func HasNetworkError(err error) bool {
+	var network *net.OpError
+	return errors.As(err, &network) || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, net.ErrClosed)
+}

@@ -1,0 +1,88 @@
+// Package sqltx keeps the connection of a *sql.Tx from returning to its pool.
+//
+// database/sql has no API for this. When a transaction's context ends, it rolls back and releases the connection
+// without accepting another statement, so a session setting cannot be restored. The transaction may be the
+// application's, which rules out beginning it on a *sql.Conn. This package therefore uses three unexported fields of
+// sql.Tx. It checks their types, and does nothing on a Go version where they differ; its test fails there.
+package sqltx
+
+import (
+	"database/sql"
+	"database/sql/driver"
+	"reflect"
+	"sync/atomic"
+)
+
+// DiscardOnEnd makes database/sql close the connection when tx ends, unless keep is called before that. It does nothing
+// unless tx is a *sql.Tx or embeds one. Calls for one transaction must not be concurrent.
+func DiscardOnEnd(tx any) (keep func()) {
+	fields, ok := fieldsOf(tx)
+	if !ok {
+		return func() {}
+	}
+	var release func(error)
+	fields.ifOpen(func() {
+		release = *fields.release
+		*fields.release = func(error) { release(driver.ErrBadConn) }
+	})
+	return func() {
+		fields.ifOpen(func() { *fields.release = release })
+	}
+}
+
+type readLocker interface {
+	RLock()
+	RUnlock()
+}
+
+// txFields points into a sql.Tx.
+type txFields struct {
+	closing readLocker
+	done    *atomic.Bool
+	release *func(error)
+}
+
+// ifOpen runs change unless the transaction has ended. It synchronizes as a statement does: Commit and Rollback set
+// done and wait for the lock before they release the connection.
+func (f txFields) ifOpen(change func()) {
+	f.closing.RLock()
+	defer f.closing.RUnlock()
+	if !f.done.Load() {
+		change()
+	}
+}
+
+func fieldsOf(conn any) (txFields, bool) {
+	tx := unwrap(conn)
+	if tx == nil {
+		return txFields{}, false
+	}
+	closing, hasClosing := address(tx, "closemu").(readLocker)
+	done, hasDone := address(tx, "done").(*atomic.Bool)
+	release, hasRelease := address(tx, "releaseConn").(*func(error))
+	return txFields{closing: closing, done: done, release: release}, hasClosing && hasDone && hasRelease
+}
+
+func unwrap(conn any) *sql.Tx {
+	if tx, ok := conn.(*sql.Tx); ok {
+		return tx
+	}
+	wrapper := reflect.Indirect(reflect.ValueOf(conn))
+	if wrapper.Kind() != reflect.Struct {
+		return nil
+	}
+	embedded := wrapper.FieldByName("Tx")
+	if !embedded.IsValid() {
+		return nil
+	}
+	return unwrap(embedded.Interface())
+}
+
+// address returns a pointer to a field of tx, or nil if there is no such field.
+func address(tx *sql.Tx, name string) any {
+	field := reflect.ValueOf(tx).Elem().FieldByName(name)
+	if !field.IsValid() {
+		return nil
+	}
+	return reflect.NewAt(field.Type(), field.Addr().UnsafePointer()).Interface()
+}
