@@ -6,9 +6,7 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
-	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
@@ -30,10 +28,10 @@ func (Dialect) Begin(ctx context.Context, pool gorm.ConnPool, options *sql.TxOpt
 }
 
 func (d Dialect) Commit(tx gorm.ConnPool) error {
-	switch err := gormconn.Commit(tx); {
+	switch err := d.Recognize(gormconn.Commit(tx)); {
 	case err == nil:
 		return nil
-	case is(err, deadlock, lockWaitTimeout, refusedByGroup) || d.Meaning(err) == portable.ReadOnly:
+	case hasNumber(err, deadlock, lockWaitTimeout, refusedByGroup) || d.Meaning(err) == portable.ReadOnly:
 		return fmt.Errorf("idempotency: commit: %w", err)
 	default:
 		return fmt.Errorf("%w: %w", store.ErrOutcomeUnknown, err)
@@ -152,7 +150,6 @@ func (Dialect) OneWriter() bool                   { return false }
 func (Dialect) OneConnection(gorm.Dialector) bool { return false }
 func (Dialect) Aborts() bool                      { return false }
 func (Dialect) Aborted(error) bool                { return false }
-func (Dialect) Refused(err error) bool            { return number(err) != 0 }
 func (Dialect) Ends(query string) (string, bool)  { return sqltext.MayCommit(query) }
 func (Dialect) Quote(name string) string          { return "`" + strings.ReplaceAll(name, "`", "``") + "`" }
 
@@ -173,54 +170,4 @@ func (Dialect) Ended(ctx context.Context, conn gorm.ConnPool) bool {
 		_, err = conn.ExecContext(ctx, ReleaseAlive)
 	}
 	return err != nil
-}
-
-const (
-	deadlock        = 1213
-	lockWaitTimeout = 1205 // also MariaDB's error of NOWAIT
-	lockNotFree     = 3572
-	refusedByGroup  = 3101 // Group Replication has found a conflict
-)
-
-var meanings = map[int]portable.Meaning{
-	lockWaitTimeout: portable.Held, lockNotFree: portable.Held,
-	1062: portable.Taken,
-	1054: portable.Missing, 1146: portable.Missing,
-	1290: portable.ReadOnly, 1792: portable.ReadOnly, 1836: portable.ReadOnly,
-}
-
-func (Dialect) Meaning(err error) portable.Meaning { return meanings[number(err)] }
-
-func (Dialect) Passing(err error) bool {
-	return is(err, deadlock, lockWaitTimeout, lockNotFree, refusedByGroup,
-		1020,       // MariaDB's serialization failure
-		1040, 1203, // too many connections
-		1053, 1927) || // the server stops, or has killed the connection
-		err != nil && (strings.HasSuffix(err.Error(), "invalid connection") || strings.HasSuffix(err.Error(), "driver: bad connection"))
-}
-
-// errorNumber is how the driver's errors begin. The library imports no driver, in whose type the number is a field.
-var errorNumber = regexp.MustCompile(`\bError (\d{4})(?: \(\w{5}\))?: `)
-
-// number is that of the server's error, or 0.
-func number(err error) (n int) {
-	if err == nil {
-		return 0
-	}
-	if found := errorNumber.FindStringSubmatch(err.Error()); found != nil {
-		n, _ = strconv.Atoi(found[1])
-	}
-	return n
-}
-
-func is(err error, numbers ...int) bool { return slices.Contains(numbers, number(err)) }
-
-func (Dialect) LockTimeout(err error) bool { return is(err, lockWaitTimeout, lockNotFree) }
-
-func (Dialect) Interrupted(err error) bool {
-	return is(err,
-		1021, 1114, // the disk or the table is full
-		1317,       // KILL QUERY
-		1969, 3024, // the statement timeouts of MariaDB and MySQL
-	)
 }

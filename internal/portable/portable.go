@@ -45,7 +45,11 @@ type Dialect interface { //nolint:interfacebloat // most are a few words of SQL,
 	// Problems returns a sentence for each thing that is wrong with a table that has all columns.
 	Problems(table store.Table) (query string, args []any)
 
-	// Meaning is that of an error, which may be nil.
+	// Recognize lets the methods of txpool.Server classify the error of an unknown driver or a mock, using its text. It
+	// is only for errors of the library's own statements: any other text may quote a payload.
+	Recognize(err error) error
+
+	// Meaning classifies the error of one of the library's own statements, which may be nil.
 	Meaning(err error) Meaning
 
 	// OneWriter reports whether all keys wait for each other, and nobody can tell who holds which.
@@ -179,6 +183,7 @@ func (d *Database) DiscardIfReadOnly(pool, tx gorm.ConnPool, err error) {
 
 // explain says which statement of ours failed, and what to do.
 func (d *Database) explain(doing string, err error) error {
+	err = d.Recognize(err)
 	switch meaning := d.Meaning(err); {
 	case err == nil:
 		return nil

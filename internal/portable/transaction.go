@@ -3,7 +3,9 @@ package portable
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
+	"net"
 	"time"
 
 	"gorm.io/gorm"
@@ -106,7 +108,7 @@ func (t *transaction) try(step func() error) error {
 		case held && !t.on.OneWriter():
 			t.held = true
 			return nil
-		case !held && !t.joined() && t.on.Passing(err):
+		case !held && !t.joined() && t.on.Passing(err) && !isDialError(err):
 			return store.StartOver(err)
 		case !held || t.joined() || time.Now().After(*t.call.Until):
 			return err
@@ -116,6 +118,12 @@ func (t *transaction) try(step func() error) error {
 		}
 		time.Sleep(10 * time.Millisecond)
 	}
+}
+
+// isDialError reports whether the server is unreachable. Each restart would then cost another connect timeout.
+func isDialError(err error) bool {
+	var network *net.OpError
+	return errors.As(err, &network) && network.Op == "dial"
 }
 
 // Connection implements store.Tx.

@@ -5,14 +5,13 @@ import (
 	"context"
 	"database/sql/driver"
 	"errors"
-	"io"
-	"net"
 	"reflect"
 	"slices"
 	"strings"
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/errtree"
 	"github.com/gorm-idempotency/idempotency/internal/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
@@ -36,33 +35,45 @@ func (Server) Refused(err error) bool { return State(err) != "" }
 // Aborted implements txpool.Server.
 func (Server) Aborted(err error) bool { return State(err) == "25P02" } // in_failed_sql_transaction
 
-// Passing implements txpool.Server. A connection to anybody else that is lost looks the same.
-func (Server) Passing(err error) bool {
-	var (
-		network   *net.OpError
-		retryable interface{ SafeToRetry() bool } // pgx's errors
-	)
-	if state := State(err); state != "" {
-		return slices.ContainsFunc([]string{
-			"08",    // connection_exception
-			"40",    // transaction_rollback
-			"57P0",  // the server stops, or starts
-			"55P03", // lock_not_available
-			"53200", // out_of_memory: there are no locks left
-			"53300", // too_many_connections
-		}, func(passing string) bool { return strings.HasPrefix(state, passing) })
+// Passing implements txpool.Server. A lost connection to another service looks the same.
+func (s Server) Passing(err error) bool {
+	if errors.Is(err, driver.ErrBadConn) {
+		return true
 	}
-	return errors.Is(err, driver.ErrBadConn) || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, net.ErrClosed) ||
-		errors.As(err, &network) || errors.As(err, &retryable) && retryable.SafeToRetry()
+	if !s.Refused(err) {
+		return errtree.HasNetworkError(err) || errtree.Any(err, safeToRetry)
+	}
+	return hasState(
+		err,
+		"08",    // connection_exception
+		"40",    // transaction_rollback
+		"57P0",  // the server stops, or starts
+		"55P03", // lock_not_available
+		"53200", // out_of_memory: there are no locks left
+		"53300", // too_many_connections
+	)
+}
+
+// safeToRetry reports whether pgx failed before it sent anything.
+func safeToRetry(err error) bool {
+	var retryable interface{ SafeToRetry() bool }
+	return errors.As(err, &retryable) && retryable.SafeToRetry()
+}
+
+// hasState reports whether any error in err's tree has an SQLSTATE with one of the prefixes.
+func hasState(err error, prefixes ...string) bool {
+	return errtree.Any(err, func(err error) bool {
+		state := State(err)
+		return slices.ContainsFunc(prefixes, func(prefix string) bool { return strings.HasPrefix(state, prefix) })
+	})
 }
 
 // LockTimeout implements txpool.Server.
-func (Server) LockTimeout(err error) bool { return State(err) == "55P03" } // lock_not_available
+func (Server) LockTimeout(err error) bool { return hasState(err, "55P03") } // lock_not_available
 
 // Interrupted implements txpool.Server.
 func (Server) Interrupted(err error) bool {
-	state := State(err)
-	return state == "57014" || strings.HasPrefix(state, "53") // query_canceled, insufficient_resources
+	return hasState(err, "57014", "53") // query_canceled, insufficient_resources
 }
 
 // Isolation implements txpool.Server.

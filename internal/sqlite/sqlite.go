@@ -4,10 +4,8 @@ package sqlite
 import (
 	"context"
 	"database/sql"
-	"errors"
 	"fmt"
 	"reflect"
-	"slices"
 	"strings"
 	"time"
 
@@ -19,8 +17,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Dialect is SQLite's, by whatever driver: their errors have the same texts. Its methods are explained at
-// portable.Dialect and txpool.Server.
+// Dialect is SQLite's, with any driver. Its methods are explained at portable.Dialect and txpool.Server.
 type Dialect struct{}
 
 // The statements of Commit and Ended.
@@ -37,7 +34,7 @@ func ClaimStatement(table string, keys int) string {
 
 // Begin takes any isolation level, since all transactions are serializable. It rolls back by itself when ctx ends:
 // database/sql would close the connection too, and a database in memory with it.
-func (Dialect) Begin(ctx context.Context, pool gorm.ConnPool, options *sql.TxOptions) (_ gorm.ConnPool, err error) {
+func (d Dialect) Begin(ctx context.Context, pool gorm.ConnPool, options *sql.TxOptions) (_ gorm.ConnPool, err error) {
 	t := &transaction{}
 	if db, ok := gormconn.Unwrap(pool).(*sql.DB); ok {
 		if t.conn, err = db.Conn(ctx); err != nil {
@@ -48,7 +45,7 @@ func (Dialect) Begin(ctx context.Context, pool gorm.ConnPool, options *sql.TxOpt
 	tx, err := gormconn.BeginTx(context.WithoutCancel(ctx), pool, &sql.TxOptions{ReadOnly: options.ReadOnly})
 	if err != nil {
 		t.giveBack()
-		return nil, err
+		return nil, d.Recognize(err)
 	}
 	t.begun = gormconn.Unwrap(tx).(begun)
 	context.AfterFunc(ctx, func() { _ = t.Rollback() })
@@ -80,13 +77,13 @@ func (t *transaction) giveBack() {
 
 // Commit sends COMMIT itself. One that fails may leave the transaction open, and database/sql would give the connection
 // to the next user so. The rollback ends that transaction, or the empty one behind it.
-func (Dialect) Commit(tx gorm.ConnPool) error {
+func (d Dialect) Commit(tx gorm.ConnPool) error {
 	_, err := tx.ExecContext(context.Background(), CommitStatement)
 	switch open := gormconn.Rollback(tx) == nil; {
 	case err == nil:
 		return nil
 	case open:
-		return fmt.Errorf("idempotency: commit: %w", err)
+		return fmt.Errorf("idempotency: commit: %w", d.Recognize(err))
 	}
 	return fmt.Errorf("%w: %w", store.ErrOutcomeUnknown, err)
 }
@@ -151,7 +148,6 @@ func (Dialect) Newest(string) string             { return "" }
 func (Dialect) Isolation() string                { return "" }
 func (Dialect) Aborts() bool                     { return false }
 func (Dialect) Aborted(error) bool               { return false }
-func (d Dialect) Passing(err error) bool         { return d.Meaning(err) == portable.Held }
 func (Dialect) Ends(query string) (string, bool) { return sqltext.EndsTransaction(query) }
 func (Dialect) Quote(name string) string         { return store.QuoteName(name) }
 
@@ -160,33 +156,4 @@ func (Dialect) Quote(name string) string         { return store.QuoteName(name) 
 func (Dialect) Ended(ctx context.Context, conn gorm.ConnPool) bool {
 	_, err := conn.ExecContext(ctx, AliveStatement)
 	return !says(err, "within a transaction")
-}
-
-// Refused is true of nearly all errors: there is no connection that could break.
-func (Dialect) Refused(err error) bool {
-	return err != nil && !errors.Is(err, context.Canceled) && !errors.Is(err, context.DeadlineExceeded) && !says(err, "interrupted")
-}
-
-func (Dialect) Meaning(err error) portable.Meaning {
-	switch {
-	case says(err, "database is locked", "database table is locked", "database schema is locked"):
-		return portable.Held
-	case says(err, "UNIQUE constraint failed"):
-		return portable.Taken
-	case says(err, "no such table", "no such column", "has no column named"):
-		return portable.Missing
-	case says(err, "readonly database"):
-		return portable.ReadOnly
-	}
-	return 0
-}
-
-func says(err error, texts ...string) bool {
-	return err != nil && slices.ContainsFunc(texts, func(text string) bool { return strings.Contains(err.Error(), text) })
-}
-
-func (d Dialect) LockTimeout(err error) bool { return d.Meaning(err) == portable.Held }
-
-func (Dialect) Interrupted(err error) bool {
-	return says(err, "interrupted", "database or disk is full")
 }
