@@ -125,12 +125,6 @@ func (d *Database) lookup(ctx context.Context, e store.Executor, key store.Key, 
 	return found, d.explain("look up key", err)
 }
 
-// Forget deletes a key, and reports whether it was there.
-func (d *Database) Forget(ctx context.Context, e store.Executor, key store.Key) (bool, error) {
-	deleted, err := e.Exec(ctx, "DELETE FROM "+d.name+thisKey, key.Source, key.EventID)
-	return deleted > 0, d.explain("forget key", err)
-}
-
 // CheckSchema says what is wrong with the table.
 func (d *Database) CheckSchema(ctx context.Context, e store.Executor) error {
 	if _, err := d.Lookup(ctx, e, store.Key{}); err != nil { // the columns
