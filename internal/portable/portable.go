@@ -6,6 +6,7 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -162,7 +163,9 @@ func (d *Database) Adopt(db *gorm.DB, s *schema.Schema) {
 			field.TagSettings["INDEX"], field.Tag = "INDEX", `gorm:"index"`
 		}
 	}
-	s.FieldsByDBName["response_body"].IgnoreMigration = true // of earlier versions, which knew PostgreSQL alone
+	const postgresOnly = "response_body"
+	s.FieldsByDBName[postgresOnly].IgnoreMigration = true
+	s.DBNames = slices.DeleteFunc(s.DBNames, func(name string) bool { return name == postgresOnly })
 }
 
 // DiscardIfReadOnly keeps the connection of tx from returning to pool if err shows that its server is read-only. After

@@ -1,0 +1,28 @@
+package tests
+
+import (
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
+)
+
+func TestKeyModelInQueriesThatListColumns(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		execute(t, db, "e")
+		for name, query := range map[string]*gorm.DB{
+			"Joins":       db.Joins("JOIN orders ON orders.event = event_id"),
+			"Omit":        db.Omit("payload_digest"),
+			"QueryFields": db.Session(&gorm.Session{QueryFields: true}),
+		} {
+			var keys []idempotency.IdempotencyKey
+			if err := query.Find(&keys).Error; err != nil || len(keys) != 1 || keys[0].ResponseRaw == nil {
+				t.Errorf("%s: got %+v, %v", name, keys, err)
+			}
+		}
+	})
+}
