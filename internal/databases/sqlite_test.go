@@ -14,6 +14,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/doctor"
 )
 
 const endsTransaction = "INSERT OR ROLLBACK INTO orders (id) VALUES (9), (9)"
@@ -71,7 +72,7 @@ func TestBusyFile(t *testing.T) {
 func TestSQLiteAsPeopleOpenIt(t *testing.T) {
 	each(t, inFile, func(t *testing.T, k kind) {
 		for _, dsn := range []string{
-			"", ":memory:", "file::memory:", ":memory:?cache=shared", "file::memory:?cache=shared", "file:shop?mode=memory",
+			"", ":memory:", "file::memory:", ":memory:?cache=shared", "file::memory:?cache=shared", "file:shop?mode=memory", "file:/shop?vfs=memdb",
 			t.TempDir() + "/shop.db", t.TempDir() + "/shop.db?_txlock=immediate",
 		} {
 			k.dsn = func(testing.TB) string { return dsn }
@@ -132,6 +133,7 @@ func TestFileWithoutJournal(t *testing.T) {
 		k.dsn = file("")
 		_, dsn := k.open(t)
 		refuses(t, k.connect(t, dsn+"_journal_mode=OFF&_pragma=journal_mode(OFF)", idempotency.Config{}), "journal_mode OFF")
+		refuses(t, k.connect(t, dsn+"_journal_mode=MEMORY&_pragma=journal_mode(MEMORY)", idempotency.Config{}), "journal_mode MEMORY")
 	})
 }
 
@@ -178,5 +180,43 @@ func TestWriteThatWaitsForItsTurnLearnsOfTheEnd(t *testing.T) {
 				t.Errorf("the write has waited %v", waited)
 			}
 		})
+	})
+}
+
+// recommended has the DSN parameters of docs/configuration.md.
+var recommended = []kind{
+	{"cgo", inFile[0].dialector, file("_journal_mode=WAL&_synchronous=FULL&_txlock=immediate")},
+	{"pure Go", inFile[1].dialector, file("_pragma=busy_timeout(5000)&_pragma=journal_mode(WAL)&_pragma=synchronous(FULL)&_txlock=immediate")},
+}
+
+func TestRecommendedSQLiteDSNsAreDurable(t *testing.T) {
+	each(t, recommended, func(t *testing.T, k kind) {
+		db, _ := k.open(t)
+		for pragma, want := range map[string]string{"journal_mode": "wal", "synchronous": "2", "busy_timeout": "5000"} {
+			var got string
+			ok(t, db.Raw("PRAGMA "+pragma).Scan(&got).Error)
+			if got != want {
+				t.Errorf("%s is %s, want %s", pragma, got, want)
+			}
+		}
+	})
+}
+
+func TestReadsDoNotWaitForTheSQLiteWriter(t *testing.T) {
+	each(t, recommended, func(t *testing.T, k kind) {
+		db, _ := k.open(t)
+		ok(t, do(db, "done", order("done")))
+		hold(t, db, "held")
+
+		ok(t, idempotency.CheckSchema(t.Context(), db))
+		_, err := idempotency.Lookup(t.Context(), db, "shop", "done")
+		ok(t, err)
+		_, err = idempotency.Replay(db, "shop", "done", nil)
+		ok(t, err)
+		_, err = idempotency.Replay(db, "shop", "absent", nil)
+		fails(t, err, idempotency.ErrKeyNotFound, "")
+		fails(t, idempotency.Forget(t.Context(), db, "shop", "held"), idempotency.ErrKeyNotFound, "")
+		_, err = doctor.Inspect(t.Context(), db)
+		ok(t, err)
 	})
 }

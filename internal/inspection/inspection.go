@@ -52,7 +52,7 @@ type inspection struct {
 // the CLI count expired keys as the sweeper does, without the policy becoming public API.
 var RetentionOf func(db *gorm.DB) (store.RetentionPolicy, error)
 
-// Inspect checks a table in a read-only transaction.
+// Inspect checks a table without writing to it.
 func Inspect(ctx context.Context, db *gorm.DB, table string) (*Report, error) {
 	retention, err := RetentionOf(db)
 	if err != nil {
@@ -62,13 +62,17 @@ func Inspect(ctx context.Context, db *gorm.DB, table string) (*Report, error) {
 	if err != nil {
 		return nil, err
 	}
-	tx := db.Session(&gorm.Session{NewDB: true, Context: ctx}).Begin(&sql.TxOptions{Isolation: sql.LevelReadCommitted, ReadOnly: true})
-	if err = tx.Error; err == nil {
-		defer tx.Rollback()
-		i := inspection{table: parsed, retention: retention, q: tx.Statement.ConnPool}
-		if err = i.run(ctx, i.checks(tx)); err == nil {
-			return &i.report, nil
+	session := db.Session(&gorm.Session{NewDB: true, Context: ctx})
+	if db.Name() != "sqlite" { // There, even a read-only BEGIN may wait for the write lock.
+		session = session.Begin(&sql.TxOptions{Isolation: sql.LevelReadCommitted, ReadOnly: true})
+		if session.Error != nil {
+			return nil, fmt.Errorf("inspect the table of keys: %w", session.Error)
 		}
+		defer session.Rollback()
 	}
-	return nil, fmt.Errorf("inspect the table of keys: %w", err)
+	i := inspection{table: parsed, retention: retention, q: session.Statement.ConnPool}
+	if err := i.run(ctx, i.checks(session)); err != nil {
+		return nil, fmt.Errorf("inspect the table of keys: %w", err)
+	}
+	return &i.report, nil
 }

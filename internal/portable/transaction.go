@@ -63,7 +63,8 @@ func (t *transaction) Begin(ctx context.Context) (store.Tx, error) {
 
 func (t *transaction) begin() (err error) {
 	if t.tx == nil {
-		t.tx, err = t.on.Begin(t.ctx, t.call.Conn, &sql.TxOptions{Isolation: t.call.Level})
+		skipsWriteLock := t.call.Asks && t.on.OneWriter()
+		t.tx, err = t.on.Begin(t.ctx, t.call.Conn, &sql.TxOptions{Isolation: t.call.Level, ReadOnly: skipsWriteLock})
 	}
 	return err
 }

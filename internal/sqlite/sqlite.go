@@ -35,6 +35,9 @@ func ClaimStatement(table string, keys int) string {
 // Begin takes any isolation level, since all transactions are serializable. It rolls back by itself when ctx ends:
 // database/sql would close the connection too, and a database in memory with it.
 func (d Dialect) Begin(ctx context.Context, pool gorm.ConnPool, options *sql.TxOptions) (_ gorm.ConnPool, err error) {
+	if options.ReadOnly {
+		return &autocommit{gormconn.Unwrap(pool)}, nil
+	}
 	t := &transaction{}
 	if db, ok := gormconn.Unwrap(pool).(*sql.DB); ok {
 		if t.conn, err = db.Conn(ctx); err != nil {
@@ -42,7 +45,7 @@ func (d Dialect) Begin(ctx context.Context, pool gorm.ConnPool, options *sql.TxO
 		}
 		pool = t.conn
 	}
-	tx, err := gormconn.BeginTx(context.WithoutCancel(ctx), pool, &sql.TxOptions{ReadOnly: options.ReadOnly})
+	tx, err := gormconn.BeginTx(context.WithoutCancel(ctx), pool, &sql.TxOptions{})
 	if err != nil {
 		t.giveBack()
 		return nil, d.Recognize(err)
@@ -51,6 +54,16 @@ func (d Dialect) Begin(ctx context.Context, pool gorm.ConnPool, options *sql.TxO
 	context.AfterFunc(ctx, func() { _ = t.Rollback() })
 	return t, nil
 }
+
+// autocommit stands in for a read-only transaction. mattn/go-sqlite3 ignores ReadOnly, so with _txlock=immediate a real
+// one would wait for the write lock.
+type autocommit struct{ statements }
+
+// statements has its own name so that gormconn.Unwrap does not remove autocommit.
+type statements interface{ gorm.ConnPool }
+
+func (*autocommit) Commit() error   { return nil }
+func (*autocommit) Rollback() error { return nil }
 
 type begun interface {
 	gorm.ConnPool
@@ -119,7 +132,9 @@ func (Dialect) Problems(table store.Table) (query string, args []any) {
   SELECT group_concat(upper(x.name || ' ' || c.type || ' ' || x.coll)) AS found
   FROM pragma_index_list(?) l, pragma_index_xinfo(l.name) x JOIN pragma_table_info(?) c ON c.name = x.name WHERE l."unique" AND x.key
 ) WHERE found IS NOT 'SOURCE TEXT BINARY,EVENT_ID TEXT BINARY'
-UNION ALL SELECT 'with journal_mode OFF nothing can be undone: take WAL' FROM pragma_journal_mode WHERE journal_mode = 'off'`, []any{table.Name, table.Name}
+UNION ALL SELECT 'with journal_mode OFF nothing can be rolled back: use WAL' FROM pragma_journal_mode WHERE journal_mode = 'off'
+UNION ALL SELECT 'with journal_mode MEMORY a crash can corrupt the file: use WAL' FROM pragma_journal_mode, pragma_database_list
+  WHERE journal_mode = 'memory' AND name = 'main' AND file <> ''`, []any{table.Name, table.Name}
 }
 
 func (Dialect) Types() map[string]string {
