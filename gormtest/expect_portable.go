@@ -60,7 +60,7 @@ func (s *portableScript) prepare() {
 		s.checkSchema()
 	}
 	if s.remembered() {
-		s.lookUp("")
+		s.lookUp(s.database.OnlyCommitted(s.database.QuotedTable()))
 	}
 }
 
@@ -81,9 +81,9 @@ func (s *portableScript) afterHandlerStatement() {
 	}
 }
 
-// lookUp expects a lookup with a locking clause, which may be empty. It returns no row by default.
-func (s *portableScript) lookUp(locking string) *sqlmock.ExpectedQuery {
-	return s.on.query(s.database.LookupStatement()+locking).
+// lookUp expects a lookup with a suffix, such as a locking clause. It returns no row by default.
+func (s *portableScript) lookUp(suffix string) *sqlmock.ExpectedQuery {
+	return s.on.query(s.database.LookupStatement()+suffix).
 		WithArgs(s.source, s.eventID).
 		WillReturnRows(sqlmock.NewRows(portableColumns))
 }

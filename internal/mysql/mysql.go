@@ -106,6 +106,22 @@ func (Dialect) Newest(held string) string {
 	return " /*!80000 FOR SHARE*/ /*M! LOCK IN SHARE MODE*/ " + held
 }
 
+// sessionIsolation is the session's isolation level, such as READ-COMMITTED.
+const sessionIsolation = "/*!80000 @@transaction_isolation*/ /*M! @@tx_isolation*/"
+
+// OnlyCommitted saves the three round trips of a transaction at READ COMMITTED.
+func (d Dialect) OnlyCommitted(table string) string {
+	return " AND (" + sessionIsolation + " <> 'READ-UNCOMMITTED' OR EXISTS (SELECT 1 FROM " + table + " AS unlocked" +
+		" WHERE unlocked.source = " + table + ".source AND unlocked.event_id = " + table + ".event_id" + d.Newest("SKIP LOCKED") + "))"
+}
+
+// TableLocked needs a statement because row locks and metadata locks time out with the same error. This one takes a
+// writer's metadata lock and no row lock. The versioned comment keeps txpool from counting it as a write.
+func (d Dialect) TableLocked(ctx context.Context, e store.Executor, table string) bool {
+	_, err := e.Exec(ctx, "SELECT 1 FROM "+table+" WHERE FALSE /*! FOR UPDATE NOWAIT*/")
+	return d.Meaning(err) == portable.Held
+}
+
 func (Dialect) Ago(duration time.Duration) string {
 	return fmt.Sprintf("UTC_TIMESTAMP(6) - INTERVAL %d MICROSECOND", duration.Microseconds())
 }
@@ -154,7 +170,7 @@ func (Dialect) Ends(query string) (string, bool)  { return sqltext.MayCommit(que
 func (Dialect) Quote(name string) string          { return "`" + strings.ReplaceAll(name, "`", "``") + "`" }
 
 func (Dialect) Isolation() string {
-	return "SELECT REPLACE(/*!80000 @@transaction_isolation*/ /*M! @@tx_isolation*/, '-', ' ')"
+	return "SELECT REPLACE(" + sessionIsolation + ", '-', ' ')"
 }
 
 // The statements of Ended.

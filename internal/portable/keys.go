@@ -67,14 +67,10 @@ func (t *transaction) insert(c Claim) (time.Time, error) {
 
 // Find implements store.Tx.
 func (t *transaction) Find(key store.Key) (*store.Row, error) {
-	var newest string
-	if t.tx != nil && (!t.call.Asks || !t.locksGaps()) { // behind a claim the row is there
-		newest = t.on.Newest("NOWAIT")
-	}
 	var found *store.Record
 	err := t.try(func() (err error) {
 		if err = t.check(); err == nil && !t.held {
-			found, err = t.on.lookup(t.ctx, t.executor(), key, newest)
+			found, err = t.on.lookup(t.ctx, t.executor(), key, t.lookupSuffix())
 		}
 		return err
 	})
@@ -89,6 +85,16 @@ func (t *transaction) Find(key store.Key) (*store.Row, error) {
 		return nil, errors.New("idempotency: look up key: the stored headers are not an object of arrays of strings")
 	}
 	return row, nil
+}
+
+// lookupSuffix chooses a locking read inside a transaction, unless that could lock a gap. After a lost claim it cannot,
+// because the row exists.
+func (t *transaction) lookupSuffix() string {
+	mayLockGap := t.call.Asks && t.locksGaps()
+	if t.tx == nil || mayLockGap {
+		return t.on.OnlyCommitted(t.on.name)
+	}
+	return t.on.Newest("NOWAIT")
 }
 
 // searchTime bounds the search for the keys of a batch that others hold. The rest counts as held.
@@ -114,7 +120,7 @@ func (t *transaction) ClaimBatch(source string, ids []string, digests []byte, wo
 			continue
 		}
 		switch at, err := t.insert(c); {
-		case t.on.Meaning(err) == Held && !t.on.OneWriter() && !t.on.Ended(t.ctx, t.executor().Conn): // by innodb_rollback_on_timeout
+		case t.keyLocked(err) && !t.on.Ended(t.ctx, t.executor().Conn): // by innodb_rollback_on_timeout
 			c.Probe = true // each further half would wait
 		case err != nil:
 			return err

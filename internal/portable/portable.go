@@ -37,6 +37,14 @@ type Dialect interface { //nolint:interfacebloat // most are a few words of SQL,
 	// what to do about the rows that others hold: NOWAIT or SKIP LOCKED.
 	Newest(held string) string
 
+	// OnlyCommitted follows the WHERE clause of a non-locking SELECT of keys. It hides the uncommitted rows of other
+	// transactions, whatever the session's isolation level is.
+	OnlyCommitted(table string) string
+
+	// TableLocked reports whether a statement that has just failed as Held was blocked by a lock on the whole table or
+	// database, which says nothing about its key.
+	TableLocked(ctx context.Context, e store.Executor, table string) bool
+
 	// DeleteOldest deletes the keys that match a condition and expire first. Its last parameter is how many at most.
 	DeleteOldest(table, condition string) string
 

@@ -100,13 +100,19 @@ func (t *transaction) check() error {
 	return err
 }
 
-// try makes a claim or a look-up, and says what its error means for the protocol. A single writer may hold another key,
-// so that this event is not in flight: the call waits here, and fails at the end of its wait.
+// keyLocked reports whether a claim or a lookup failed because another transaction holds one of its keys. Reads
+// outside a transaction take no row locks.
+func (t *transaction) keyLocked(err error) bool {
+	return t.on.Meaning(err) == Held && t.tx != nil && !t.on.TableLocked(t.ctx, t.executor(), t.on.name)
+}
+
+// try runs a claim or a lookup, and translates its error for the protocol. A lock on the whole table or database does
+// not mean that this event is in flight: the call retries here, and fails at the end of its wait.
 func (t *transaction) try(step func() error) error {
 	for {
 		err := step()
 		switch held := t.on.Meaning(err) == Held; {
-		case held && !t.on.OneWriter():
+		case t.keyLocked(err):
 			t.held = true
 			return nil
 		case !held && !t.joined() && t.on.Passing(err) && !isDialError(err):

@@ -158,6 +158,9 @@ func (Dialect) OneConnection(dialector gorm.Dialector) bool {
 		(!strings.HasPrefix(dsn, "file:") || !strings.Contains(dsn, "cache=shared"))
 }
 
+func (Dialect) TableLocked(context.Context, store.Executor, string) bool { return true }
+
+func (Dialect) OnlyCommitted(string) string      { return "" }
 func (Dialect) OneWriter() bool                  { return true }
 func (Dialect) Newest(string) string             { return "" }
 func (Dialect) Isolation() string                { return "" }
