@@ -6,10 +6,13 @@ import (
 	"strings"
 
 	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqltext"
 )
 
 // dialect is what the tools say differently to each database.
 type dialect struct {
+	syntax      sqltext.Syntax
 	quote       string // around a name
 	earlier     string // a column's time, less so many seconds
 	connect     func(*Recorder) error
@@ -23,7 +26,7 @@ type dialect struct {
 var dialects = map[string]dialect{
 	"postgres": {quote: `"`, earlier: "%s - make_interval(secs => ?)", connect: (*Recorder).byPgx, openJournal: (*trial).postgresJournal},
 	"mysql": {
-		connect: (*Recorder).byRelay, openJournal: (*trial).portableJournal, discard: driver.ErrBadConn,
+		connect: (*Recorder).byRelay, openJournal: (*trial).portableJournal, discard: driver.ErrBadConn, syntax: sqltext.MySQL,
 		quote: "`", earlier: "%s - INTERVAL ROUND(? * 1000000) MICROSECOND", id: "BIGINT UNSIGNED", writer: "UUID_SHORT(), CONNECTION_ID()",
 		tables:  "SELECT TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA = DATABASE() AND TABLE_TYPE NOT IN ('VIEW', 'SEQUENCE')",
 		columns: "SELECT COLUMN_NAME FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = ?",

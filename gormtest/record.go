@@ -136,6 +136,6 @@ func (r *Recorder) isHarmless(s Statement) bool {
 		return r.isExempt(host) || r.isExempt(strings.Split(host, ":")[0])
 	}
 	ours := strings.Contains(s.Text, r.keys) // another delivery claims its key
-	return ours || s.Text == begin || s.Text == commit || s.Text == rollback || sqltext.IsRead(s.Text) || sqltext.IsSavepoint(s.Text) ||
+	return ours || s.Text == begin || s.Text == commit || s.Text == rollback || r.syntax.IsRead(s.Text) || r.syntax.IsSavepoint(s.Text) ||
 		r.isExempt(sqltext.WrittenTable(s.Text))
 }

@@ -56,13 +56,16 @@ func TestStatementsThatCommitAreRefused(t *testing.T) {
 		for _, statement := range []string{
 			"CREATE TABLE more (id int)", "# it's time\ntruncate orders", "/*!40000 ALTER TABLE orders DISABLE KEYS */", "LOCK TABLES orders WRITE",
 			`DO 'it\'s'; DROP TABLE orders`, "/* /* */ COMMIT", "DO 1--1; COMMIT", "CALL commits()", "SET @@session.autocommit = 0",
-			"SET autocommit = 0", "CHECK TABLE orders",
+			"SET autocommit = 0", "CHECK TABLE orders", "SET `autocommit`=0", "SET @a = 1, @@SESSION.`AutoCommit` := 0",
+			"SET /*!autocommit*/ = 0", "SET STATEMENT max_statement_time = 9 FOR TRUNCATE orders", "CREATE OR REPLACE TABLE more (id int)",
 		} {
 			fails(t, do(db, "e", func(tx *gorm.DB) error { order("e")(tx); tx.Exec(statement); return nil }), idempotency.ErrRefused, "inside a handler")
 		}
 		holds(t, db, 0, 0)
 		for _, statement := range []string{
 			"CREATE TEMPORARY TABLE scratch (id int); DROP TEMPORARY TABLE scratch", `DO 'it\'s; COMMIT', "\"; COMMIT" # ; COMMIT`, "(SELECT 1)", "SET @role = 1",
+			"SET @autocommit = @@autocommit", "/*M! SET STATEMENT max_statement_time = 9 FOR*/ (SELECT 1)",
+			"CREATE /*M! OR REPLACE*/ TEMPORARY TABLE scratch (id int)",
 		} {
 			ok(t, do(db, statement, func(tx *gorm.DB) error { return tx.Exec(statement).Error }))
 		}

@@ -164,6 +164,7 @@ func (Dialect) Types() map[string]string {
 
 func (Dialect) OneWriter() bool                   { return false }
 func (Dialect) OneConnection(gorm.Dialector) bool { return false }
+func (Dialect) Syntax() sqltext.Syntax            { return sqltext.MySQL }
 func (Dialect) Aborts() bool                      { return false }
 func (Dialect) Aborted(error) bool                { return false }
 func (Dialect) Ends(query string) (string, bool)  { return sqltext.MayCommit(query) }

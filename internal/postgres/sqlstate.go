@@ -82,6 +82,9 @@ func (Server) Isolation() string { return "SHOW transaction_isolation" }
 // Quote implements txpool.Server.
 func (Server) Quote(name string) string { return store.QuoteName(name) }
 
+// Syntax implements txpool.Server.
+func (Server) Syntax() sqltext.Syntax { return sqltext.Standard }
+
 // Aborts implements txpool.Server.
 func (Server) Aborts() bool { return true }
 

@@ -164,6 +164,7 @@ func (Dialect) OnlyCommitted(string) string      { return "" }
 func (Dialect) OneWriter() bool                  { return true }
 func (Dialect) Newest(string) string             { return "" }
 func (Dialect) Isolation() string                { return "" }
+func (Dialect) Syntax() sqltext.Syntax           { return sqltext.Standard }
 func (Dialect) Aborts() bool                     { return false }
 func (Dialect) Aborted(error) bool               { return false }
 func (Dialect) Ends(query string) (string, bool) { return sqltext.EndsTransaction(query) }

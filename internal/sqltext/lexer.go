@@ -75,6 +75,9 @@ type lexer struct {
 	depth  int   // of parentheses
 	last   token // the latest one read
 	broken bool  // something was left open, or closed that was not: the server refuses such a text as a whole
+
+	versioned      bool // inside a comment whose text MySQL runs
+	plainBackslash bool // MySQL's NO_BACKSLASH_ESCAPES applies
 }
 
 // statements yields the first token of each statement, without leading parentheses. The loop's body may read on, up to
@@ -111,12 +114,12 @@ func (l *lexer) scan() kind {
 	case l.pos == len(l.text):
 		l.broken = l.broken || l.depth > 0
 		return end
-	case l.mysql && (c == '\'' || c == '"'):
-		l.skipQuoted(c, true)
-		return other
 	case c == '\'':
-		l.skipQuoted(c, false)
+		l.skipQuoted(c, l.mysql && !l.plainBackslash)
 		return other
+	case c == '"' && l.mysql: // a literal, or a name with ANSI_QUOTES
+		l.skipQuoted(c, !l.plainBackslash)
+		return quoted
 	case c == '"', c == '`': // as MySQL quotes names. PostgreSQL has no operator with it
 		l.skipQuoted(c, false)
 		return quoted

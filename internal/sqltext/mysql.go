@@ -6,20 +6,72 @@ import "strings"
 // keyword. Dozens of statements commit without saying so, and a procedure can. So each counts that is not known to be
 // harmless.
 func MayCommit(query string) (keyword string, ok bool) {
-	l := lexer{text: query, mysql: true}
+	l := MySQL.lexer(query)
 	for first := range l.statements() {
-		switch {
-		case first.is("SELECT", "INSERT", "UPDATE", "DELETE", "REPLACE", "WITH", "VALUES", "TABLE", "DO"):
-		case first.is("SHOW", "EXPLAIN", "DESCRIBE", "DESC", "SIGNAL", "SAVEPOINT", "RELEASE"):
-		case first.is("ROLLBACK") && l.rollsBackTo():
-		case first.is("CREATE", "DROP") && l.next().is("TEMPORARY"):
-		case first.is("LOAD") && l.next().is("DATA"):
-		case first.is("SET") && !l.next().is("AUTOCOMMIT", "PASSWORD", "DEFAULT", "STATEMENT") && !l.last.ends() && l.find("AUTOCOMMIT").ends():
-		default:
+		if !l.keepsTransaction(first) {
 			return strings.ToUpper(first.text[:min(len(first.text), 20)]), true
 		}
 	}
 	return "", false
+}
+
+// keepsTransaction reports whether the statement that begins with first is known to leave the transaction open.
+func (l *lexer) keepsTransaction(first token) bool {
+	for first.is("SET") && l.accept("STATEMENT") { // MariaDB's SET STATEMENT variable = value FOR statement
+		if l.find("FOR").ends() {
+			return false
+		}
+		for l.accept("(") {
+		}
+		first = l.next()
+	}
+	switch {
+	case first.is("SELECT", "INSERT", "UPDATE", "DELETE", "REPLACE", "WITH", "VALUES", "TABLE", "DO"):
+		return true
+	case first.is("SHOW", "EXPLAIN", "DESCRIBE", "DESC", "SIGNAL", "SAVEPOINT", "RELEASE"):
+		return true
+	case first.is("ROLLBACK"):
+		return l.rollsBackTo()
+	case first.is("CREATE"):
+		l.accept("OR")
+		l.accept("REPLACE")
+		return l.accept("TEMPORARY")
+	case first.is("DROP"):
+		return l.accept("TEMPORARY")
+	case first.is("LOAD"):
+		return l.accept("DATA")
+	case first.is("SET"):
+		return !l.accept("PASSWORD", "DEFAULT") && !l.assignsAutocommit()
+	}
+	return false
+}
+
+// assignsAutocommit reports whether the rest of a SET statement assigns the system variable autocommit.
+func (l *lexer) assignsAutocommit() bool {
+	atSigns := 0
+	for t := l.next(); !t.ends(); t = l.next() {
+		if t.text == "@" {
+			atSigns++
+			continue
+		}
+		userVariable := atSigns == 1
+		atSigns = 0
+		name := token{text: strings.Trim(t.text, "`'\"")}
+		if name.is("AUTOCOMMIT") && !userVariable && l.accept("=", ":") {
+			return true
+		}
+	}
+	return false
+}
+
+// accept consumes the next token if it is one of keywords.
+func (l *lexer) accept(keywords ...string) bool {
+	ahead := *l
+	if !ahead.next().is(keywords...) {
+		return false
+	}
+	*l = ahead
+	return true
 }
 
 // skipMySQLComment moves behind a comment, or into one whose text the server runs.
@@ -30,6 +82,10 @@ func (l *lexer) skipMySQLComment() bool {
 	case strings.HasPrefix(rest, "/*!"), strings.HasPrefix(rest, "/*M!"):
 		l.pos += strings.IndexByte(rest, '!') + 1
 		l.skipWhile(isDigit)
+		l.versioned = true
+	case l.versioned && strings.HasPrefix(rest, "*/"):
+		l.pos += len("*/")
+		l.versioned = false
 	case strings.HasPrefix(rest, "/*"):
 		_, behind, _ := strings.Cut(rest[2:], "*/")
 		l.pos = len(l.text) - len(behind)

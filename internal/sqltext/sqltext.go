@@ -11,8 +11,8 @@ import "strings"
 // IsRead reports whether every statement in query only reads. EXPLAIN counts if it does not run its statement, and
 // SELECT does not if it locks rows: it can wait as a write does. A text without statements is a read: it changes
 // nothing.
-func IsRead(query string) bool {
-	l := lexer{text: query}
+func (s Syntax) IsRead(query string) bool {
+	l := s.lexer(query)
 	for first := range l.statements() {
 		if !l.reads(first) {
 			return false
@@ -26,8 +26,8 @@ func IsCopy(query string) bool { return (&lexer{text: query}).next().is("COPY") 
 
 // IsSavepoint reports whether query consists of SAVEPOINT, RELEASE and ROLLBACK TO alone: it neither reads nor writes,
 // nor ends a transaction.
-func IsSavepoint(query string) bool {
-	l := lexer{text: query}
+func (s Syntax) IsSavepoint(query string) bool {
+	l := s.lexer(query)
 	savepoint := false
 	for first := range l.statements() {
 		switch {
@@ -42,8 +42,8 @@ func IsSavepoint(query string) bool {
 }
 
 // ParseSavepoint takes a statement about a savepoint apart: its verb is SAVEPOINT, RELEASE or ROLLBACK.
-func ParseSavepoint(query string) (verb, name string, ok bool) {
-	l := lexer{text: query}
+func (s Syntax) ParseSavepoint(query string) (verb, name string, ok bool) {
+	l := s.lexer(query)
 	verb = strings.ToUpper(l.next().text)
 	switch verb {
 	case "SAVEPOINT":
@@ -64,11 +64,11 @@ func ParseSavepoint(query string) (verb, name string, ok bool) {
 }
 
 // ChangesNothing reports whether query only reads, and calls no function that might do more.
-func ChangesNothing(query string) bool {
-	if !IsRead(query) {
+func (s Syntax) ChangesNothing(query string) bool {
+	if !s.IsRead(query) {
 		return false
 	}
-	l := lexer{text: query}
+	l := s.lexer(query)
 	before := l.next()
 	for t := before; t.kind != end; t = l.next() {
 		if t.text == "(" && (before.kind == quoted || before.kind == word && !before.is(harmless...)) {
@@ -146,8 +146,8 @@ func WrittenTable(query string) string {
 
 // WritesTo reports whether query writes to a table, or changes it, in whatever part. Without a schema the table may be
 // in any.
-func WritesTo(query, schema, table string) bool {
-	l := lexer{text: query}
+func (s Syntax) WritesTo(query, schema, table string) bool {
+	l := s.lexer(query)
 	for t := range l.statements() {
 		for !t.ends() {
 			if !t.is("INSERT", "UPDATE", "DELETE", "MERGE", "TRUNCATE", "COPY", "ALTER", "DROP") {
@@ -182,14 +182,16 @@ func (l *lexer) reads(first token) bool {
 		writing = []string{"INTO"} // creates the table
 	case first.is("WITH"):
 		writing = []string{"INTO", "INSERT", "UPDATE", "DELETE", "MERGE"}
-	case first.is("EXPLAIN"):
+	case first.is("EXPLAIN"), l.mysql && first.is("DESCRIBE", "DESC"):
 		writing = []string{"ANALYZE", "ANALYSE", `"ANALYZE"`} // runs it; an option may stand in quotes
 	default:
 		return false
 	}
 	var before token
 	for t := l.next(); !t.ends(); t = l.next() {
-		if t.is(writing...) || before.is("FOR") && t.is("UPDATE", "SHARE", "NO", "KEY") || before.is("IN") && t.is("SHARE") {
+		locks := before.is("FOR") && t.is("UPDATE", "SHARE", "NO", "KEY") || before.is("IN") && t.is("SHARE")
+		// The library's own lookups have their locking clauses in versioned comments, and need no savepoint.
+		if t.is(writing...) || locks && !l.versioned {
 			return false
 		}
 		before = t

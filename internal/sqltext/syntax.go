@@ -1,0 +1,47 @@
+package sqltext
+
+import "strings"
+
+// Syntax selects a database's rules for comments and literals.
+type Syntax int
+
+// The syntaxes.
+const (
+	Standard Syntax = iota // PostgreSQL and SQLite
+	MySQL                  // MySQL and MariaDB
+)
+
+// SyntaxOf returns the syntax of a GORM dialect.
+func SyntaxOf(dialect string) Syntax {
+	if dialect == "mysql" {
+		return MySQL
+	}
+	return Standard
+}
+
+func (s Syntax) lexer(query string) lexer {
+	l := lexer{text: query, mysql: s == MySQL}
+	if l.mysql && strings.Contains(query, `\`) {
+		// If backslash escapes leave a literal open, the text is valid only with NO_BACKSLASH_ESCAPES.
+		trial := l
+		for trial.next().kind != end {
+		}
+		l.plainBackslash = trial.broken
+	}
+	return l
+}
+
+// IsRead is [Syntax.IsRead] for the standard syntax.
+func IsRead(query string) bool { return Standard.IsRead(query) }
+
+// IsSavepoint is [Syntax.IsSavepoint] for the standard syntax.
+func IsSavepoint(query string) bool { return Standard.IsSavepoint(query) }
+
+// ParseSavepoint is [Syntax.ParseSavepoint] for the standard syntax.
+func ParseSavepoint(query string) (verb, name string, ok bool) { return Standard.ParseSavepoint(query) }
+
+// ChangesNothing is [Syntax.ChangesNothing] for the standard syntax.
+func ChangesNothing(query string) bool { return Standard.ChangesNothing(query) }
+
+// WritesTo is [Syntax.WritesTo] for the standard syntax.
+func WritesTo(query, schema, table string) bool { return Standard.WritesTo(query, schema, table) }
