@@ -162,6 +162,7 @@ func (Dialect) Types() map[string]string {
 	}
 }
 
+func (Dialect) Harmless(string) bool              { return false }
 func (Dialect) OneWriter() bool                   { return false }
 func (Dialect) OneConnection(gorm.Dialector) bool { return false }
 func (Dialect) Syntax() sqltext.Syntax            { return sqltext.MySQL }

@@ -54,6 +54,9 @@ type Dialect interface { //nolint:interfacebloat // most are a few words of SQL,
 	// Problems returns a sentence for each thing that is wrong with a table that has all columns.
 	Problems(table store.Table) (query string, args []any)
 
+	// Harmless reports whether a row of Problems can be ignored, for a reason that SQL cannot check.
+	Harmless(problem string) bool
+
 	// Recognize lets the methods of txpool.Server classify the error of an unknown driver or a mock, using its text. It
 	// is only for errors of the library's own statements: any other text may quote a payload.
 	Recognize(err error) error
@@ -147,6 +150,7 @@ func (d *Database) CheckSchema(ctx context.Context, e store.Executor) error {
 		problems = append(problems, problem)
 		return err
 	}, query, args...)
+	problems = slices.DeleteFunc(problems, d.Harmless)
 	if err == nil && len(problems) > 0 {
 		return fmt.Errorf("%w: the table %s cannot be used: %s", store.ErrSchema, d.table, strings.Join(problems, "; "))
 	}

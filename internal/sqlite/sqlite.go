@@ -4,7 +4,9 @@ package sqlite
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
+	"os"
 	"reflect"
 	"strings"
 	"time"
@@ -133,8 +135,21 @@ func (Dialect) Problems(table store.Table) (query string, args []any) {
   FROM pragma_index_list(?) l, pragma_index_xinfo(l.name) x JOIN pragma_table_info(?) c ON c.name = x.name WHERE l."unique" AND x.key
 ) WHERE found IS NOT 'SOURCE TEXT BINARY,EVENT_ID TEXT BINARY'
 UNION ALL SELECT 'with journal_mode OFF nothing can be rolled back: use WAL' FROM pragma_journal_mode WHERE journal_mode = 'off'
-UNION ALL SELECT 'with journal_mode MEMORY a crash can corrupt the file: use WAL' FROM pragma_journal_mode, pragma_database_list
+UNION ALL SELECT '` + memoryJournal + `' || file FROM pragma_journal_mode, pragma_database_list
   WHERE journal_mode = 'memory' AND name = 'main' AND file <> ''`, []any{table.Name, table.Name}
+}
+
+// memoryJournal is a problem that is followed by the name of the database file.
+const memoryJournal = "with journal_mode MEMORY a crash can corrupt the database: use WAL for "
+
+// Harmless accepts a MEMORY journal if there is no such file. An in-memory VFS, such as ncruces's memdb, reports a name.
+func (Dialect) Harmless(problem string) bool {
+	file, found := strings.CutPrefix(problem, memoryJournal)
+	if !found {
+		return false
+	}
+	_, err := os.Stat(file)
+	return errors.Is(err, os.ErrNotExist)
 }
 
 func (Dialect) Types() map[string]string {
