@@ -51,7 +51,7 @@ func (d Dialect) Claim(ctx context.Context, e store.Executor, table string, c po
 	if c.Probe && c.Alone { // The insert follows the probe within microseconds.
 		return insert(ctx, e, query, args)
 	}
-	err = txpool.Exclusive(ctx, e.Conn, query, func(tx gorm.ConnPool) (err error) {
+	err = txpool.Exclusive(ctx, e.Conn, query, args, func(ctx context.Context, tx gorm.ConnPool) (err error) {
 		e.Conn = tx
 		at, err = insertWithShortWait(ctx, e, query, args)
 		return err

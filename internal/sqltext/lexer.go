@@ -76,8 +76,9 @@ type lexer struct {
 	last   token // the latest one read
 	broken bool  // something was left open, or closed that was not: the server refuses such a text as a whole
 
-	versioned      bool // inside a comment whose text MySQL runs
-	plainBackslash bool // MySQL's NO_BACKSLASH_ESCAPES applies
+	tracksVersioned bool // if false, the end of a versioned comment is read as tokens, which a rewrite must keep
+	versioned       bool // inside a comment whose text MySQL runs
+	plainBackslash  bool // MySQL's NO_BACKSLASH_ESCAPES applies
 }
 
 // statements yields the first token of each statement, without leading parentheses. The loop's body may read on, up to

@@ -82,7 +82,7 @@ func (l *lexer) skipMySQLComment() bool {
 	case strings.HasPrefix(rest, "/*!"), strings.HasPrefix(rest, "/*M!"):
 		l.pos += strings.IndexByte(rest, '!') + 1
 		l.skipWhile(isDigit)
-		l.versioned = true
+		l.versioned = l.tracksVersioned
 	case l.versioned && strings.HasPrefix(rest, "*/"):
 		l.pos += len("*/")
 		l.versioned = false
