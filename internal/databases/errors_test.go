@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/DATA-DOG/go-sqlmock"
+	mysqldriver "github.com/go-sql-driver/mysql"
 	gormmysql "gorm.io/driver/mysql"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
@@ -28,7 +29,8 @@ func TestLostMySQLConnectionIsTransient(t *testing.T) {
 			ok(t, db.Raw("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE ID = ?", id).Scan(&open).Error)
 		}
 		_, unreachable := gorm.Open(gormmysql.Open("root@unix("+t.TempDir()+"/none)/shop"), &gorm.Config{Logger: logger.Discard})
-		for _, err := range []error{order("e")(tx), order("e")(tx), unreachable} {
+		idleOverTCP := &mysqldriver.MySQLError{Number: 4031} // On a Unix socket, the write fails first.
+		for _, err := range []error{order("e")(tx), order("e")(tx), unreachable, idleOverTCP} {
 			if !(mysql.Dialect{}).Passing(err) {
 				t.Errorf("not transient: %v", err)
 			}
