@@ -106,7 +106,7 @@ func (s *Scope) noteInheritedWrite(ctx context.Context, statement txpool.Stateme
 		return
 	}
 	query := statement.Query
-	if sqltext.IsRead(query) || sqltext.IsLockingRead(query) || sqltext.IsSavepoint(query) {
+	if s.Server.Syntax().IsRead(query) || sqltext.IsLockingRead(query) || s.Server.Syntax().IsSavepoint(query) {
 		return
 	}
 	if merelyStarted(ctx) {

@@ -48,7 +48,7 @@ func tableOf(db *gorm.DB) string {
 // here.
 func reads(db *gorm.DB, operation string) bool {
 	if text := db.Statement.SQL.String(); text != "" { // of raw SQL: GORM has not built the text of others yet
-		return sqltext.IsRead(text) || sqltext.IsSavepoint(text)
+		return sqltext.SyntaxOf(db.Name()).IsRead(text) || sqltext.SyntaxOf(db.Name()).IsSavepoint(text)
 	}
 	_, locks := db.Statement.Clauses[clause.Locking{}.Name()]
 	return !locks && (operation == "query" || operation == "row")
@@ -58,7 +58,7 @@ func reads(db *gorm.DB, operation string) bool {
 func (r Router) writesKeys(keys string, db *gorm.DB) bool {
 	schema, table := splitTable(keys)
 	if text := db.Statement.SQL.String(); text != "" {
-		return sqltext.WritesTo(text, schema, table)
+		return sqltext.SyntaxOf(db.Name()).WritesTo(text, schema, table)
 	}
 	if s := db.Statement.Schema; s != nil && s.ModelType == r.KeyModel {
 		return true

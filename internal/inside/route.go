@@ -11,7 +11,6 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/gormconn"
-	"github.com/gorm-idempotency/idempotency/internal/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/txpool"
 )
@@ -222,7 +221,7 @@ func (r Router) direct(db *gorm.DB, operation string, part *txpool.Part) {
 	text := db.Statement.SQL.String()
 	// What a plugin has wrapped stays on its connection, but for a savepoint: that may undo what others do, who have to
 	// know. Rows are read after the statement, maybe while others write.
-	free := gormconn.Bare(db.Statement.ConnPool) || sqltext.IsSavepoint(text)
+	free := gormconn.Bare(db.Statement.ConnPool) || t.Server.Syntax().IsSavepoint(text)
 	needsPool := operation == "row" || escapesTimeout(Of(part), db)
 	if (!free || !needsPool) && t.BeginDirect(!free) {
 		if text != "" {
@@ -243,7 +242,7 @@ func after(db *gorm.DB) {
 		return
 	}
 	query := db.Statement.SQL.String()
-	t.EndDirect(t.Shared() && (db.Error != nil || !sqltext.IsRead(query)), db.Error)
+	t.EndDirect(t.Shared() && (db.Error != nil || !t.Server.Syntax().IsRead(query)), db.Error)
 	part := t.Root()
 	if t.Shared() {
 		part = innermost(part)

@@ -31,7 +31,7 @@ type failedStatement struct {
 
 // noteFailure records a statement's error, if it is temporary, with this handler and those around it.
 func (s *Scope) noteFailure(statement txpool.Statement, err error) {
-	interruptedWrite := s.Server.Interrupted(err) && !sqltext.IsRead(statement.Query)
+	interruptedWrite := s.Server.Interrupted(err) && !s.Server.Syntax().IsRead(statement.Query)
 	if !s.Server.Passing(err) && !interruptedWrite {
 		return
 	}

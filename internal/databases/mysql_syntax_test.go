@@ -1,0 +1,25 @@
+package databases_test
+
+import (
+	"database/sql"
+	"errors"
+	"strconv"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+)
+
+func TestMySQLReadsAreNotRejectedAsWrites(t *testing.T) {
+	each(t, onMySQL, func(t *testing.T, k kind) {
+		db, dsn := k.open(t)
+		other := k.connect(t, dsn, idempotency.Config{})
+		for _, query := range []string{`SELECT 'O\'B'`, "# a report\nSELECT 1"} {
+			read := func(db *gorm.DB) error { return db.Raw(query).Scan(new(string)).Error }
+			ok(t, do(db, strconv.Quote(query), func(*gorm.DB) error {
+				return errors.Join(read(other), db.Transaction(read, &sql.TxOptions{ReadOnly: true}))
+			}))
+		}
+	})
+}
