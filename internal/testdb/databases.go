@@ -26,6 +26,8 @@ type Database struct {
 	DSN func(t testing.TB) string
 	// Dialector returns the GORM driver for a DSN.
 	Dialector func(dsn string) gorm.Dialector
+	// PoolDialector returns the GORM driver for an open pool.
+	PoolDialector func(pool gorm.ConnPool) gorm.Dialector
 	// SerialKey is the column definition of a generated primary key.
 	SerialKey string
 	// ShortLockWait is a statement that makes the session's lock waits time out quickly.
@@ -39,25 +41,31 @@ var databases = map[string]Database{
 		Name:          "postgres",
 		DSN:           gormtest.DSN,
 		Dialector:     postgresDialector,
+		PoolDialector: func(pool gorm.ConnPool) gorm.Dialector { return postgres.New(postgres.Config{Conn: pool}) },
 		SerialKey:     "bigserial PRIMARY KEY",
 		ShortLockWait: "SET lock_timeout = '100ms'",
-		capabilities:  []Capability{PostgreSQL, RowLocks, FailureLog},
+		capabilities: []Capability{
+			PostgreSQL, RowLocks, FailureLog, Server, AbortOnError, IsolationLevels, DeferredConstraints, LegacySchemas,
+			SweepSkipsReferencedKeys,
+		},
 	},
 	"mysql": {
 		Name:          "mysql",
 		DSN:           mysqlDSN,
 		Dialector:     mysql.Open,
+		PoolDialector: func(pool gorm.ConnPool) gorm.Dialector { return mysql.New(mysql.Config{Conn: pool}) },
 		SerialKey:     "bigint AUTO_INCREMENT PRIMARY KEY",
 		ShortLockWait: "SET innodb_lock_wait_timeout = 1",
-		capabilities:  []Capability{MySQL, RowLocks},
+		capabilities:  []Capability{MySQL, RowLocks, Server, IsolationLevels},
 	},
 	"sqlite": {
 		Name:          "sqlite",
 		DSN:           sqliteDSN,
 		Dialector:     sqliteDialector,
+		PoolDialector: func(pool gorm.ConnPool) gorm.Dialector { return &sqlite.Dialector{Conn: pool} },
 		SerialKey:     "integer PRIMARY KEY",
 		ShortLockWait: "PRAGMA busy_timeout = 100",
-		capabilities:  []Capability{SQLite},
+		capabilities:  []Capability{SQLite, DeferredConstraints},
 	},
 }
 

@@ -22,6 +22,18 @@ const (
 	RowLocks Capability = "row locks"
 	// FailureLog means that the database has the failures table.
 	FailureLog Capability = "failures table"
+	// Server means that the database is a separate process, so it can crash and connections to it can break.
+	Server Capability = "server"
+	// AbortOnError means that any failed statement aborts its transaction.
+	AbortOnError Capability = "abort on error"
+	// IsolationLevels means that a transaction can choose its isolation level.
+	IsolationLevels Capability = "isolation levels"
+	// DeferredConstraints means that a constraint can be checked at commit.
+	DeferredConstraints Capability = "deferred constraints"
+	// LegacySchemas means that released versions used the table without expiry times.
+	LegacySchemas Capability = "legacy schemas"
+	// SweepSkipsReferencedKeys means that a sweep skips a key that a foreign key protects, instead of failing.
+	SweepSkipsReferencedKeys Capability = "sweep skips referenced keys"
 
 	// PostgreSQL, MySQL and SQLite are for tests of one database's own features.
 	PostgreSQL Capability = "PostgreSQL"
@@ -32,11 +44,7 @@ const (
 // Each runs test as a parallel subtest on each selected database that has all of needs.
 func Each(t *testing.T, test func(t *testing.T), needs ...Capability) {
 	t.Helper()
-	for name := range strings.SplitSeq(cmp.Or(os.Getenv("IDEMPOTENCY_TEST_DATABASES"), "postgres,sqlite"), ",") {
-		database, known := databases[strings.TrimSpace(name)]
-		if !known {
-			t.Fatalf("IDEMPOTENCY_TEST_DATABASES: unknown database %q: want postgres, sqlite or mysql", name)
-		}
+	for _, database := range selected(t) {
 		if !database.Has(needs...) {
 			continue
 		}
@@ -45,6 +53,38 @@ func Each(t *testing.T, test func(t *testing.T), needs ...Capability) {
 			test(t)
 		})
 	}
+}
+
+// All returns a view of t for each selected database, for which [Of] returns that database. It is for fuzz tests, which
+// cannot prepare their databases in subtests.
+func All(t testing.TB) []testing.TB {
+	t.Helper()
+	var views []testing.TB
+	for _, database := range selected(t) {
+		views = append(views, view{TB: t, database: database.Name})
+	}
+	return views
+}
+
+type view struct {
+	testing.TB
+
+	database string
+}
+
+func (v view) Name() string { return v.TB.Name() + "/" + v.database }
+
+func selected(t testing.TB) []Database {
+	t.Helper()
+	var list []Database
+	for name := range strings.SplitSeq(cmp.Or(os.Getenv("IDEMPOTENCY_TEST_DATABASES"), "postgres,sqlite"), ",") {
+		database, known := databases[strings.TrimSpace(name)]
+		if !known {
+			t.Fatalf("IDEMPOTENCY_TEST_DATABASES: unknown database %q: want postgres, sqlite or mysql", name)
+		}
+		list = append(list, database)
+	}
+	return list
 }
 
 // Of returns the database of the enclosing call of [Each], or PostgreSQL outside one.
