@@ -14,162 +14,180 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 // A handler that panics, or that runtime.Goexit ends as t.FailNow does, leaves nothing behind: no effect, no key, no
 // lock and no connection. The panic goes on unchanged.
 func TestAbandonedHandlerLeavesNothing(t *testing.T) {
 	t.Parallel()
-	type panicked struct{ value any }
-	abandon := map[string]func(){"panic": func() { panic(panicked{"value"}) }, "Goexit": runtime.Goexit}
-	for depth, deliver := range map[string]func(db *gorm.DB, fc func(*gorm.DB) error) error{
-		"standalone": func(db *gorm.DB, fc func(*gorm.DB) error) error {
-			_, err := idempotency.Do(db, "s", "e", nil, fc)
-			return err
-		},
-		"nested": func(db *gorm.DB, fc func(*gorm.DB) error) error {
-			_, err := idempotency.Do(db, "s", "outer", nil, func(tx *gorm.DB) error { _, err := idempotency.Do(tx, "s", "e", nil, fc); return err })
-			return err
-		},
-		"in a transaction inside": func(db *gorm.DB, fc func(*gorm.DB) error) error {
-			_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return tx.Transaction(fc) })
-			return err
-		},
-		"joined": func(db *gorm.DB, fc func(*gorm.DB) error) error {
-			return db.Transaction(func(tx *gorm.DB) error { _, err := idempotency.Do(tx, "s", "e", nil, fc); return err })
-		},
-	} {
-		for name, leave := range abandon {
-			told := &observations{}
-			db := open(t, setup{config: idempotency.Config{Observe: told.add}})
-			recovered := make(chan any, 1)
-			go func() {
-				defer func() { recovered <- recover() }()
-				err := deliver(db, func(tx *gorm.DB) error {
-					_ = idempotency.AfterCommit(tx, func(context.Context) { t.Error("announced") })
-					requireErrorIs(t, write(tx), nil)
-					leave()
-					return nil
-				})
-				t.Errorf("%s, %s: the call returned %v", name, depth, err)
-			}()
-			if value := <-recovered; name == "panic" && value != any(panicked{"value"}) || name != "panic" && value != nil {
-				t.Errorf("%s, %s: recovered %v", name, depth, value)
+	testdb.Each(t, func(t *testing.T) {
+		type panicked struct{ value any }
+		abandon := map[string]func(){"panic": func() { panic(panicked{"value"}) }, "Goexit": runtime.Goexit}
+		for depth, deliver := range map[string]func(db *gorm.DB, fc func(*gorm.DB) error) error{
+			"standalone": func(db *gorm.DB, fc func(*gorm.DB) error) error {
+				_, err := idempotency.Do(db, "s", "e", nil, fc)
+				return err
+			},
+			"nested": func(db *gorm.DB, fc func(*gorm.DB) error) error {
+				_, err := idempotency.Do(db, "s", "outer", nil, func(tx *gorm.DB) error { _, err := idempotency.Do(tx, "s", "e", nil, fc); return err })
+				return err
+			},
+			"in a transaction inside": func(db *gorm.DB, fc func(*gorm.DB) error) error {
+				_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return tx.Transaction(fc) })
+				return err
+			},
+			"joined": func(db *gorm.DB, fc func(*gorm.DB) error) error {
+				return db.Transaction(func(tx *gorm.DB) error { _, err := idempotency.Do(tx, "s", "e", nil, fc); return err })
+			},
+		} {
+			for name, leave := range abandon {
+				told := &observations{}
+				db := open(t, setup{config: idempotency.Config{Observe: told.add}})
+				recovered := make(chan any, 1)
+				go func() {
+					defer func() { recovered <- recover() }()
+					err := deliver(db, func(tx *gorm.DB) error {
+						_ = idempotency.AfterCommit(tx, func(context.Context) { t.Error("announced") })
+						requireErrorIs(t, write(tx), nil)
+						leave()
+						return nil
+					})
+					t.Errorf("%s, %s: the call returned %v", name, depth, err)
+				}()
+				if value := <-recovered; name == "panic" && value != any(panicked{"value"}) || name != "panic" && value != nil {
+					t.Errorf("%s, %s: recovered %v", name, depth, value)
+				}
+				if failed := told.of(idempotency.Failed); len(failed) == 0 || len(failed) != len(told.all) {
+					t.Errorf("%s, %s: observed %+v", name, depth, told.all)
+				}
+				requireNoKey(t, db, "s", "outer")
+				requireUndone(t, db, errUndone)
 			}
-			if failed := told.of(idempotency.Failed); len(failed) == 0 || len(failed) != len(told.all) {
-				t.Errorf("%s, %s: observed %+v", name, depth, told.all)
-			}
-			requireNoKey(t, db, "s", "outer")
-			requireUndone(t, db, errUndone)
 		}
-	}
+	})
 }
 
 // A caller that recovers from the panic of a joined call finds their transaction usable, and free of the call's writes.
 func TestCallerRecoversFromThePanicOfAJoinedCall(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	err := db.Transaction(func(tx *gorm.DB) error {
-		func() {
-			defer func() { _ = recover() }()
-			_, _ = idempotency.Do(tx, "s", "e", nil, func(tx *gorm.DB) error { panic(errors.Join(write(tx), tx.Exec("SELECT 1/0").Error)) })
-		}()
-		return placeOrderWithoutAnswer(tx, "caller")
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		err := db.Transaction(func(tx *gorm.DB) error {
+			func() {
+				defer func() { _ = recover() }()
+				_, _ = idempotency.Do(tx, "s", "e", nil, func(tx *gorm.DB) error { panic(errors.Join(write(tx), tx.Exec(invalidQuery).Error)) })
+			}()
+			return placeOrderWithoutAnswer(tx, "caller")
+		})
+		requireError(t, err, nil)
+		requireEffects(t, db, "caller", 1)
+		requireUndone(t, db, errUndone)
 	})
-	requireError(t, err, nil)
-	requireEffects(t, db, "caller", 1)
-	requireUndone(t, db, errUndone)
 }
 
 // Wherever a delivery is when its context is cancelled, it says so, and leaves nothing behind.
 func TestCancelledDeliveryLeavesNothing(t *testing.T) {
 	t.Parallel()
-	dsn := gormtest.DSN(t)
-	db, other := open(t, setup{dsn: dsn, conns: 4}), open(t, setup{dsn: dsn})
-	held, sameProcess := hold(t, other, "s", "held", nil), hold(t, db, "s", "held here", nil)
-	foreign := other.Begin()
-	defer foreign.Rollback()
-	mustExec(t, foreign, "INSERT INTO idempotency_keys (source, event_id, payload_digest) VALUES ('s', 'blocked', 'x')")
-	for id, run := range map[string]struct {
-		handler func(tx *gorm.DB, cancel func()) error // nil: cancelled from outside, soon
-		joined  bool
-	}{
-		"held":      {}, // waits for another process
-		"held here": {}, // waits in the gate
-		"blocked":   {}, // waits in the server, for a holder that is not this library
-		"noticed":   {handler: func(tx *gorm.DB, cancel func()) error { cancel(); return write(tx) }},
-		"unnoticed": {handler: func(tx *gorm.DB, cancel func()) error { defer cancel(); return write(tx) }},
-		"reworded":  {handler: func(_ *gorm.DB, cancel func()) error { cancel(); return errUndone }},
-		"joined":    {handler: func(tx *gorm.DB, cancel func()) error { defer cancel(); return write(tx) }, joined: true}, // the caller has another context
-	} {
-		for range 30 {
-			ctx, cancel := context.WithCancel(t.Context())
-			if run.handler == nil {
-				time.AfterFunc(rand.N(3*time.Millisecond), cancel)
-			}
-			deliver := func(db *gorm.DB) error {
-				_, err := idempotency.Do(db.WithContext(ctx), "s", id, nil, func(tx *gorm.DB) error { return run.handler(tx, cancel) }, idempotency.WithWait(never))
-				if !errors.Is(err, context.Canceled) || errors.Is(err, idempotency.ErrInFlight) {
-					t.Errorf("%s: error %v", id, err)
+	testdb.Each(t, func(t *testing.T) {
+		for id, run := range map[string]struct {
+			handler func(tx *gorm.DB, cancel func()) error // nil: cancelled from outside, soon
+			joined  bool
+		}{
+			"held":      {}, // waits for another process
+			"held here": {}, // waits in the gate
+			"blocked":   {}, // waits in the server, for a holder that is not this library
+			"noticed":   {handler: func(tx *gorm.DB, cancel func()) error { cancel(); return write(tx) }},
+			"unnoticed": {handler: func(tx *gorm.DB, cancel func()) error { defer cancel(); return write(tx) }},
+			"reworded":  {handler: func(_ *gorm.DB, cancel func()) error { cancel(); return errUndone }},
+			"joined":    {handler: func(tx *gorm.DB, cancel func()) error { defer cancel(); return write(tx) }, joined: true}, // the caller has another context
+		} {
+			t.Run(id, func(t *testing.T) {
+				dsn := testdb.Of(t).DSN(t)
+				db := open(t, setup{dsn: withShortBusyTimeout(dsn), conns: 4})
+				other := open(t, setup{dsn: dsn})
+				t.Cleanup(func() { requireIdle(t, db) }) // Runs after the holder has ended.
+				switch id {
+				case "held":
+					hold(t, other, "s", id, nil)
+				case "held here":
+					hold(t, db, "s", id, nil)
+				case "blocked":
+					foreign := other.Begin()
+					defer foreign.Rollback()
+					mustExec(t, foreign, `INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at)
+						VALUES ('s', 'blocked', 'x', CURRENT_TIMESTAMP)`)
 				}
-				return nil
-			}
-			if run.joined {
-				requireError(t, other.Transaction(deliver), nil)
-			} else {
-				_ = deliver(db)
-			}
-			cancel()
-			requireNoKey(t, other, "s", id)
+				for range 30 {
+					ctx, cancel := context.WithCancel(t.Context())
+					if run.handler == nil {
+						time.AfterFunc(rand.N(3*time.Millisecond), cancel)
+					}
+					deliver := func(db *gorm.DB) error {
+						_, err := idempotency.Do(db.WithContext(ctx), "s", id, nil, func(tx *gorm.DB) error { return run.handler(tx, cancel) }, idempotency.WithWait(never))
+						if !errors.Is(err, context.Canceled) || errors.Is(err, idempotency.ErrInFlight) {
+							t.Errorf("%s: error %v", id, err)
+						}
+						return nil
+					}
+					if run.joined {
+						requireError(t, other.Transaction(deliver), nil)
+					} else {
+						_ = deliver(db)
+					}
+					cancel()
+					requireNoKey(t, other, "s", id)
+				}
+				requireEffects(t, other, "e", 0)
+			})
 		}
-	}
-	requireEffects(t, other, "e", 0)
-	held.end(nil)
-	sameProcess.end(nil)
-	requireIdle(t, db)
+	})
 }
 
 // A cancellation between the completion and the end of the commit leaves all or nothing. Only what was cancelled while
 // COMMIT was on its way is unknown; before that it is certain.
 func TestCancelAroundTheCommitIsAllOrNothing(t *testing.T) {
 	t.Parallel()
-	dsn := gormtest.DSN(t)
-	completed := func() {}
-	db, w := openWired(t, setup{dsn: dsn, gorm: gorm.Config{Logger: afterStatements{logger.Discard, func(step string) {
-		if step == "complete" {
-			completed()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		completed := func() {}
+		db, w := openWired(t, setup{dsn: dsn, gorm: gorm.Config{Logger: afterStatements{logger.Discard, func(step string) {
+			if step == "complete" {
+				completed()
+			}
+		}}}})
+		other := open(t, setup{dsn: dsn})
+		for round := range 3 * 50 {
+			id := fmt.Sprintf("e%d", round)
+			ctx, cancel := context.WithCancel(t.Context())
+			completed = func() {}
+			w.watch(nil)
+			switch round % 3 {
+			case 0:
+				completed = cancel
+			case 1:
+				completed = func() { time.AfterFunc(rand.N(2*time.Millisecond), cancel) }
+			case 2:
+				w.at("commit", func(*pgx.Conn) { cancel() })
+			}
+			_, err := idempotency.Do(db.WithContext(ctx), "s", id, nil, placeOrder(id))
+			cancel()
+			// In one statement: the server may still be at the commit.
+			rows := read[int](t, other, `SELECT (SELECT count(*) FROM idempotency_keys WHERE event_id = ?) +
+				(SELECT count(*) FROM orders WHERE event = ?)`, id, id)
+			unknown := errors.Is(err, idempotency.ErrOutcomeUnknown)
+			committed := rows == 2 && (err == nil || unknown)
+			rolledBack := rows == 0 && err != nil
+			if !committed && !rolledBack {
+				t.Errorf("round %d: key and effect have %d rows, and the error is %v", round, rows, err)
+			}
+			if err != nil && !errors.Is(err, context.Canceled) || round%3 == 0 && (err == nil || unknown) {
+				t.Errorf("round %d: error %v", round, err)
+			}
+			_, err = idempotency.Do(other, "s", id, nil, placeOrder(id), idempotency.WithWait(never))
+			requireError(t, err, nil)
+			requireEffects(t, other, id, 1)
 		}
-	}}}})
-	other := open(t, setup{dsn: dsn})
-	for round := range 3 * 50 {
-		id := fmt.Sprintf("e%d", round)
-		ctx, cancel := context.WithCancel(t.Context())
-		completed = func() {}
-		w.watch(nil)
-		switch round % 3 {
-		case 0:
-			completed = cancel
-		case 1:
-			completed = func() { time.AfterFunc(rand.N(2*time.Millisecond), cancel) }
-		case 2:
-			w.at("commit", func(*pgx.Conn) { cancel() })
-		}
-		_, err := idempotency.Do(db.WithContext(ctx), "s", id, nil, placeOrder(id))
-		cancel()
-		// In one statement: the server may still be at the commit.
-		there := read[string](t, other, `SELECT EXISTS (SELECT FROM idempotency_keys WHERE event_id = ?) || ' ' ||
-			EXISTS (SELECT FROM orders WHERE event = ?)`, id, id)
-		unknown := errors.Is(err, idempotency.ErrOutcomeUnknown)
-		if there != "true true" && (there != "false false" || err == nil) || there == "true true" && err != nil && !unknown {
-			t.Errorf("round %d: key and effect are there: %s, and the error is %v", round, there, err)
-		}
-		if err != nil && !errors.Is(err, context.Canceled) || round%3 == 0 && (err == nil || unknown) {
-			t.Errorf("round %d: error %v", round, err)
-		}
-		_, err = idempotency.Do(other, "s", id, nil, placeOrder(id), idempotency.WithWait(never))
-		requireError(t, err, nil)
-		requireEffects(t, other, id, 1)
-	}
-	requireIdle(t, db)
+		requireIdle(t, db)
+	})
 }

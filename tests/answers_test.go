@@ -13,7 +13,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 // deliverTwice delivers an event twice and fails unless the second answer is the first one's replay, to the byte.
@@ -46,29 +46,31 @@ func rawAnswer(status int, header map[string][]string, body []byte) func(*gorm.D
 // Status, headers and body of every kind of answer come back as they were. TestConformance has more bodies.
 func TestAnswersAreReplayedWhole(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	type headers = map[string][]string
-	typed := headers{"Content-Type": {"application/json"}}
-	for name, test := range map[string]struct {
-		respond func(*gorm.DB) error
-		want    idempotency.Result
-	}{
-		"no answer":      {nothing, idempotency.Result{Status: 200}},
-		"lowest status":  {answer(100, nil), idempotency.Result{Status: 100}},
-		"highest status": {answer(599, nil), idempotency.Result{Status: 599}},
-		"JSON":           {answer(422, "no"), idempotency.Result{Status: 422, Header: typed, Body: []byte(`"no"`)}},
-		"bytes":          {rawAnswer(200, nil, []byte("\x1f\x8b\x00")), idempotency.Result{Status: 200, Body: []byte("\x1f\x8b\x00")}},
-		"headers as written, in their order": {
-			rawAnswer(302, headers{"Set-Cookie": {"b=2", "a=1", "a=1"}, "x-lower": {""}, "X-None": {}, "X-Text": {"żółw \\u0041 \t"}}, nil),
-			idempotency.Result{Status: 302, Header: headers{"Set-Cookie": {"b=2", "a=1", "a=1"}, "x-lower": {""}, "X-None": {}, "X-Text": {"żółw \\u0041 \t"}}},
-		},
-	} {
-		got := deliverTwice(t, db, "s", name, test.respond)
-		test.want.Replayed, test.want.ClaimedAt = true, got.ClaimedAt
-		if !reflect.DeepEqual(*got, test.want) {
-			t.Errorf("%s: got\n%#v, want\n%#v", name, *got, test.want)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		type headers = map[string][]string
+		typed := headers{"Content-Type": {"application/json"}}
+		for name, test := range map[string]struct {
+			respond func(*gorm.DB) error
+			want    idempotency.Result
+		}{
+			"no answer":      {nothing, idempotency.Result{Status: 200}},
+			"lowest status":  {answer(100, nil), idempotency.Result{Status: 100}},
+			"highest status": {answer(599, nil), idempotency.Result{Status: 599}},
+			"JSON":           {answer(422, "no"), idempotency.Result{Status: 422, Header: typed, Body: []byte(`"no"`)}},
+			"bytes":          {rawAnswer(200, nil, []byte("\x1f\x8b\x00")), idempotency.Result{Status: 200, Body: []byte("\x1f\x8b\x00")}},
+			"headers as written, in their order": {
+				rawAnswer(302, headers{"Set-Cookie": {"b=2", "a=1", "a=1"}, "x-lower": {""}, "X-None": {}, "X-Text": {"żółw \\u0041 \t"}}, nil),
+				idempotency.Result{Status: 302, Header: headers{"Set-Cookie": {"b=2", "a=1", "a=1"}, "x-lower": {""}, "X-None": {}, "X-Text": {"żółw \\u0041 \t"}}},
+			},
+		} {
+			got := deliverTwice(t, db, "s", name, test.respond)
+			test.want.Replayed, test.want.ClaimedAt = true, got.ClaimedAt
+			if !reflect.DeepEqual(*got, test.want) {
+				t.Errorf("%s: got\n%#v, want\n%#v", name, *got, test.want)
+			}
 		}
-	}
+	})
 }
 
 type unmarshalable struct{}
@@ -79,141 +81,153 @@ func (unmarshalable) MarshalJSON() ([]byte, error) { return nil, errors.New(secr
 // one that returns the error undoes everything, at every delivery.
 func TestBadAnswersAreRefusedBeforeAnySQL(t *testing.T) {
 	t.Parallel()
-	db, sent := openWired(t, setup{config: idempotency.Config{MaxResponseBytes: 100}})
-	header := func(name, value string) func(*gorm.DB) error {
-		return rawAnswer(200, map[string][]string{name: {"fine", value}}, make([]byte, 50))
-	}
-	refused := map[error][]func(*gorm.DB) error{
-		idempotency.ErrInvalidResponse: {
-			jsonAnswer(func() {}), jsonAnswer(math.NaN()), jsonAnswer([]byte(`{}`)), jsonAnswer(unmarshalable{}),
-			jsonAnswer(json.RawMessage("{")), jsonAnswer(json.RawMessage{}), jsonAnswer(json.RawMessage("1 2")),
-			header("", "v"), header("A B", "v"), header("A:", "v"), header("Ж", "v"),
-			header("A", "v\x00"), header("A", "v\nB: c"), header("A", "\r"), header("A", "\xff"),
-		},
-		idempotency.ErrResponseTooLarge: {
-			jsonAnswer(strings.Repeat("x", 99)), rawAnswer(200, nil, make([]byte, 101)), header("A", strings.Repeat("v", 50)),
-		},
-	}
-	for _, status := range []int{math.MinInt, 0, 99, 600, 32768, 65536 + 200} {
-		refused[idempotency.ErrInvalidResponse] = append(refused[idempotency.ErrInvalidResponse], answer(status, "x"), rawAnswer(status, nil, nil))
-	}
-	for want, answers := range refused {
-		for i, answer := range answers {
-			id := fmt.Sprint(want, i)
-			_, err := idempotency.Do(db, "ignores", id, nil, func(tx *gorm.DB) error {
-				sent.take()
-				if err := answer(tx); !errors.Is(err, want) {
-					t.Errorf("%s: error %v", id, err)
-				}
-				sent.requireSilent(t)
-				return idempotency.Respond(tx, 202, "fine")
-			})
-			requireError(t, err, nil)
-			result, err := idempotency.Do(db, "returns", id, nil, func(tx *gorm.DB) error {
-				return errors.Join(tx.Create(&order{Event: "undone"}).Error, answer(tx))
-			})
-			if result != nil || !errors.Is(err, want) || idempotency.Retryable(err) {
-				t.Errorf("%s: got %+v, %v", id, result, err)
-			}
-			requireNoKey(t, db, "returns", id)
+	testdb.Each(t, func(t *testing.T) {
+		db, sent := openWired(t, setup{config: idempotency.Config{MaxResponseBytes: 100}})
+		header := func(name, value string) func(*gorm.DB) error {
+			return rawAnswer(200, map[string][]string{name: {"fine", value}}, make([]byte, 50))
 		}
-	}
-	requireEffects(t, db, "undone", 0)
+		refused := map[error][]func(*gorm.DB) error{
+			idempotency.ErrInvalidResponse: {
+				jsonAnswer(func() {}), jsonAnswer(math.NaN()), jsonAnswer([]byte(`{}`)), jsonAnswer(unmarshalable{}),
+				jsonAnswer(json.RawMessage("{")), jsonAnswer(json.RawMessage{}), jsonAnswer(json.RawMessage("1 2")),
+				header("", "v"), header("A B", "v"), header("A:", "v"), header("Ж", "v"),
+				header("A", "v\x00"), header("A", "v\nB: c"), header("A", "\r"), header("A", "\xff"),
+			},
+			idempotency.ErrResponseTooLarge: {
+				jsonAnswer(strings.Repeat("x", 99)), rawAnswer(200, nil, make([]byte, 101)), header("A", strings.Repeat("v", 50)),
+			},
+		}
+		for _, status := range []int{math.MinInt, 0, 99, 600, 32768, 65536 + 200} {
+			refused[idempotency.ErrInvalidResponse] = append(refused[idempotency.ErrInvalidResponse], answer(status, "x"), rawAnswer(status, nil, nil))
+		}
+		for want, answers := range refused {
+			for i, answer := range answers {
+				id := fmt.Sprint(want, i)
+				_, err := idempotency.Do(db, "ignores", id, nil, func(tx *gorm.DB) error {
+					sent.take()
+					if err := answer(tx); !errors.Is(err, want) {
+						t.Errorf("%s: error %v", id, err)
+					}
+					sent.requireSilent(t)
+					return idempotency.Respond(tx, 202, "fine")
+				})
+				requireError(t, err, nil)
+				result, err := idempotency.Do(db, "returns", id, nil, func(tx *gorm.DB) error {
+					return errors.Join(tx.Create(&order{Event: "undone"}).Error, answer(tx))
+				})
+				if result != nil || !errors.Is(err, want) || idempotency.Retryable(err) {
+					t.Errorf("%s: got %+v, %v", id, result, err)
+				}
+				requireNoKey(t, db, "returns", id)
+			}
+		}
+		requireEffects(t, db, "undone", 0)
+	})
 }
 
 // The handler answers once, and not after its end.
 func TestSecondAnswerIsRefused(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	var left *gorm.DB
-	got := deliverTwice(t, db, "s", "e", func(tx *gorm.DB) error {
-		left = tx
-		requireError(t, idempotency.Respond(tx, 201, "first"), nil)
-		requireError(t, idempotency.Respond(tx, 202, "second"), idempotency.ErrAlreadyResponded)
-		requireError(t, idempotency.RespondRaw(tx, 203, nil, nil), idempotency.ErrAlreadyResponded)
-		return nil
-	})
-	if got.Status != 201 || string(got.Body) != `"first"` {
-		t.Errorf("got %d %s, want the first answer", got.Status, got.Body)
-	}
-	requireError(t, db.Transaction(func(tx *gorm.DB) error {
-		for _, handle := range []*gorm.DB{db, left, tx} {
-			requireError(t, idempotency.Respond(handle, 200, nil), idempotency.ErrNoScope)
-			requireError(t, idempotency.RespondRaw(handle, 200, nil, nil), idempotency.ErrNoScope)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		var left *gorm.DB
+		got := deliverTwice(t, db, "s", "e", func(tx *gorm.DB) error {
+			left = tx
+			requireError(t, idempotency.Respond(tx, 201, "first"), nil)
+			requireError(t, idempotency.Respond(tx, 202, "second"), idempotency.ErrAlreadyResponded)
+			requireError(t, idempotency.RespondRaw(tx, 203, nil, nil), idempotency.ErrAlreadyResponded)
+			return nil
+		})
+		if got.Status != 201 || string(got.Body) != `"first"` {
+			t.Errorf("got %d %s, want the first answer", got.Status, got.Body)
 		}
-		return nil
-	}), nil)
+		requireError(t, db.Transaction(func(tx *gorm.DB) error {
+			for _, handle := range []*gorm.DB{db, left, tx} {
+				requireError(t, idempotency.Respond(handle, 200, nil), idempotency.ErrNoScope)
+				requireError(t, idempotency.RespondRaw(handle, 200, nil, nil), idempotency.ErrNoScope)
+			}
+			return nil
+		}), nil)
+	})
 }
 
 // What happens to an answer's bytes and headers behind Respond changes nothing.
 func TestAnswersAreCopied(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	for name, respond := range map[string]func(tx *gorm.DB, body []byte, header map[string][]string) error{
-		"raw": func(tx *gorm.DB, body []byte, header map[string][]string) error {
-			return idempotency.RespondRaw(tx, 200, header, body)
-		},
-		"message": func(tx *gorm.DB, body []byte, _ map[string][]string) error {
-			return idempotency.Respond(tx, 200, json.RawMessage(body))
-		},
-	} {
-		body, header := []byte(`[1]`), map[string][]string{"A": {"b"}}
-		got := deliverTwice(t, db, "s", name, func(tx *gorm.DB) error {
-			err := respond(tx, body, header)
-			body[1], header["A"][0], header["C"] = '2', "d", []string{"e"}
-			return err
-		})
-		if string(got.Body) != `[1]` || name == "raw" && !reflect.DeepEqual(got.Header, map[string][]string{"A": {"b"}}) {
-			t.Errorf("%s: got %s %v", name, got.Body, got.Header)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		for name, respond := range map[string]func(tx *gorm.DB, body []byte, header map[string][]string) error{
+			"raw": func(tx *gorm.DB, body []byte, header map[string][]string) error {
+				return idempotency.RespondRaw(tx, 200, header, body)
+			},
+			"message": func(tx *gorm.DB, body []byte, _ map[string][]string) error {
+				return idempotency.Respond(tx, 200, json.RawMessage(body))
+			},
+		} {
+			body, header := []byte(`[1]`), map[string][]string{"A": {"b"}}
+			got := deliverTwice(t, db, "s", name, func(tx *gorm.DB) error {
+				err := respond(tx, body, header)
+				body[1], header["A"][0], header["C"] = '2', "d", []string{"e"}
+				return err
+			})
+			if string(got.Body) != `[1]` || name == "raw" && !reflect.DeepEqual(got.Header, map[string][]string{"A": {"b"}}) {
+				t.Errorf("%s: got %s %v", name, got.Body, got.Header)
+			}
 		}
-	}
+	})
 }
 
 // Large answers are replayed exactly, or refused before anything is written. What is stored is replayed whatever the
 // limit is now.
 func TestLargeAnswers(t *testing.T) {
 	t.Parallel()
-	dsn := gormtest.DSN(t)
-	limited := open(t, setup{dsn: dsn})
-	unlimited := open(t, setup{dsn: dsn, config: idempotency.Config{MaxResponseBytes: -1}})
-	for _, test := range []struct {
-		db   *gorm.DB
-		size int
-		want error
-	}{
-		{limited, 1 << 20, nil}, {limited, 1<<20 + 1, idempotency.ErrResponseTooLarge},
-		{unlimited, 64 << 20, nil}, {unlimited, 300 << 20, idempotency.ErrResponseTooLarge},
-	} {
-		id, body := fmt.Sprint(test.size), bytes.Repeat([]byte{0x5c}, test.size)
-		_, err := idempotency.Do(test.db, "s", id, nil, rawAnswer(200, nil, body))
-		requireError(t, err, test.want)
-		if err != nil {
-			requireNoKey(t, test.db, "s", id)
-		} else if again := requireReplay(t, limited, id); !bytes.Equal(again.Body, body) {
-			t.Errorf("%s bytes came back as %d other ones", id, len(again.Body))
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		limited := open(t, setup{dsn: dsn})
+		unlimited := open(t, setup{dsn: dsn, config: idempotency.Config{MaxResponseBytes: -1}})
+		// MariaDB's max_allowed_packet is 16 MiB by default.
+		large := perDatabase[int]{postgres: 64 << 20, mysql: 8 << 20, sqlite: 64 << 20}.of(t)
+		for _, test := range []struct {
+			db   *gorm.DB
+			size int
+			want error
+		}{
+			{limited, 1 << 20, nil}, {limited, 1<<20 + 1, idempotency.ErrResponseTooLarge},
+			{unlimited, large, nil}, {unlimited, 300 << 20, idempotency.ErrResponseTooLarge},
+		} {
+			id, body := fmt.Sprint(test.size), bytes.Repeat([]byte{0x5c}, test.size)
+			_, err := idempotency.Do(test.db, "s", id, nil, rawAnswer(200, nil, body))
+			requireError(t, err, test.want)
+			if err != nil {
+				requireNoKey(t, test.db, "s", id)
+			} else if again := requireReplay(t, limited, id); !bytes.Equal(again.Body, body) {
+				t.Errorf("%s bytes came back as %d other ones", id, len(again.Body))
+			}
 		}
-	}
+	})
 }
 
 // An error stores nothing and is returned as it is. An answer with a nil error is stored whatever its status.
 func TestErrorsAreNotStoredAndAnswersAre(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	failure := errors.New("not today")
-	for range 2 {
-		result, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
-			_ = placeOrder("evt")(tx)
-			return failure
-		})
-		if result != nil || err != failure { //nolint:errorlint // it is returned as it is
-			t.Errorf("got %+v, %v", result, err)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		failure := errors.New("not today")
+		for range 2 {
+			result, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
+				_ = placeOrder("evt")(tx)
+				return failure
+			})
+			if result != nil || err != failure { //nolint:errorlint // it is returned as it is
+				t.Errorf("got %+v, %v", result, err)
+			}
+			requireNoKey(t, db, "s", "evt")
 		}
-		requireNoKey(t, db, "s", "evt")
-	}
-	if got := deliverTwice(t, db, "s", "evt", answer(500, nil)); got.Status != 500 {
-		t.Errorf("got %d", got.Status)
-	}
-	requireEffects(t, db, "evt", 0)
+		if got := deliverTwice(t, db, "s", "evt", answer(500, nil)); got.Status != 500 {
+			t.Errorf("got %d", got.Status)
+		}
+		requireEffects(t, db, "evt", 0)
+	})
 }
 
 // Whatever a handler answers is refused as such, or replayed to the byte.
@@ -225,7 +239,10 @@ func FuzzResponse(f *testing.F) {
 		f.Add(200, "Content-Type", "text/plain", []byte(body), false)
 		f.Add(999, "X", "ż\\u0000", []byte(body), true)
 	}
-	db := open(f, setup{})
+	var handles []*gorm.DB
+	for _, view := range testdb.All(f) {
+		handles = append(handles, open(view, setup{}))
+	}
 	event := 0
 	f.Fuzz(func(t *testing.T, status int, name, value string, body []byte, raw bool) {
 		event++
@@ -233,12 +250,14 @@ func FuzzResponse(f *testing.F) {
 		if raw {
 			respond = rawAnswer(status, map[string][]string{name: {value, value}}, body)
 		}
-		_, err := idempotency.Do(db, "s", fmt.Sprint("first", event), nil, respond)
-		if errors.Is(err, idempotency.ErrInvalidResponse) || errors.Is(err, idempotency.ErrResponseTooLarge) {
-			return
-		}
-		if got := deliverTwice(t, db, "s", fmt.Sprint(event), respond); !bytes.Equal(got.Body, body) {
-			t.Errorf("%q came back as %q", body, got.Body)
+		for _, db := range handles {
+			_, err := idempotency.Do(db, "s", fmt.Sprint("first", event), nil, respond)
+			if errors.Is(err, idempotency.ErrInvalidResponse) || errors.Is(err, idempotency.ErrResponseTooLarge) {
+				continue
+			}
+			if got := deliverTwice(t, db, "s", fmt.Sprint(event), respond); !bytes.Equal(got.Body, body) {
+				t.Errorf("%s: %q came back as %q", db.Name(), body, got.Body)
+			}
 		}
 	})
 }

@@ -5,6 +5,7 @@ import (
 	"database/sql/driver"
 	"errors"
 	"fmt"
+	"strings"
 	"sync/atomic"
 	"testing"
 
@@ -15,43 +16,54 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/faultproxy"
-	"github.com/gorm-idempotency/idempotency/pipeline"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 // A handler that ends the transaction itself has kept or lost its effect without the library. Nobody is told that it is
-// final, and the next delivery goes by what is in the database.
+// final, and the next delivery goes by what is in the database. On MySQL and SQLite the library intercepts the call,
+// so the delivery is rolled back instead.
 func TestHandlerThatEndsItsTransaction(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	failure := errors.New("handler")
-	for committed, end := range []func(*gorm.DB) *gorm.DB{(*gorm.DB).Rollback, (*gorm.DB).Commit} {
-		for _, answers := range []bool{false, true} {
-			for _, returns := range []error{nil, failure} {
-				id := fmt.Sprintf("%d %t %v", committed, answers, returns)
-				result, err := idempotency.Do(db, "s", id, nil, func(tx *gorm.DB) error {
-					requireError(t, tx.Create(&order{Event: id}).Error, nil)
-					if answers {
-						requireError(t, idempotency.Respond(tx, 200, nil), nil)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		failure := errors.New("handler")
+		intercepted := !testdb.Of(t).Has(testdb.PostgreSQL)
+		for committed, end := range []func(*gorm.DB) *gorm.DB{(*gorm.DB).Rollback, (*gorm.DB).Commit} {
+			for _, answers := range []bool{false, true} {
+				for _, returns := range []error{nil, failure} {
+					id := fmt.Sprintf("%d %t %v", committed, answers, returns)
+					result, err := idempotency.Do(db, "s", id, nil, func(tx *gorm.DB) error {
+						requireError(t, tx.Create(&order{Event: id}).Error, nil)
+						if answers {
+							requireError(t, idempotency.Respond(tx, 200, nil), nil)
+						}
+						if err := end(tx).Error; !intercepted {
+							requireError(t, err, nil)
+						}
+						return returns
+					})
+					if result != nil || returns != nil && !errors.Is(err, returns) {
+						t.Errorf("%s: got %+v, %v", id, result, err)
 					}
-					requireError(t, end(tx).Error, nil)
-					return returns
-				})
-				if result != nil || returns != nil && !errors.Is(err, returns) {
-					t.Errorf("%s: got %+v, %v", id, result, err)
+					if intercepted {
+						requireNoVerdict(t, err)
+						requireEffects(t, db, id, 0)
+						execute(t, db, id)
+						continue
+					}
+					requireError(t, err, idempotency.ErrOutcomeUnknown)
+					requireEffects(t, db, id, int64(committed))
+					again, err := idempotency.Do(db, "s", id, nil, placeOrder(id))
+					if err != nil || again.Replayed != (committed == 1) {
+						t.Errorf("%s: the next delivery: %+v, %v", id, again, err)
+					}
+					requireEffects(t, db, id, 1)
 				}
-				requireError(t, err, idempotency.ErrOutcomeUnknown)
-				requireEffects(t, db, id, int64(committed))
-				again, err := idempotency.Do(db, "s", id, nil, placeOrder(id))
-				if err != nil || again.Replayed != (committed == 1) {
-					t.Errorf("%s: the next delivery: %+v, %v", id, again, err)
-				}
-				requireEffects(t, db, id, 1)
 			}
 		}
-	}
-	requireIdle(t, db)
+		requireIdle(t, db)
+	})
 }
 
 // The link breaks at each request of the protocol in turn, before the server has it or after, of fresh events and of
@@ -59,63 +71,65 @@ func TestHandlerThatEndsItsTransaction(t *testing.T) {
 // its way, that nobody knows. After the next delivery the effect has happened once.
 func TestLinkThatBreaksAnywhere(t *testing.T) {
 	t.Parallel()
-	for name, pool := range map[string]func(driver.Connector) *sql.DB{"plain": sql.OpenDB, "pipelined": pipeline.OpenDB} {
-		for _, joined := range []bool{false, true} {
-			for _, known := range []bool{false, true} {
-				t.Run(fmt.Sprintf("%s, joined %t, duplicate %t", name, joined, known), func(t *testing.T) {
-					t.Parallel()
-					dsn := gormtest.DSN(t)
-					direct := open(t, setup{dsn: dsn})
-					db, proxy := openThroughProxy(t, dsn, pool)
-					run := func(step int32, fault faultproxy.Fault) (requests int32) {
-						id := fmt.Sprint(step, fault)
-						if known {
-							execute(t, direct, id)
-						}
-						var sent atomic.Int32
-						var committing atomic.Bool
-						proxy.Follow(func(sql string) faultproxy.Fault {
-							if sent.Add(1) != step {
-								return faultproxy.None
+	testdb.Each(t, func(t *testing.T) {
+		for name, openFaulty := range faultyOpeners.of(t) {
+			for _, joined := range []bool{false, true} {
+				for _, known := range []bool{false, true} {
+					t.Run(fmt.Sprintf("%s, joined %t, duplicate %t", name, joined, known), func(t *testing.T) {
+						t.Parallel()
+						dsn := testdb.Of(t).DSN(t)
+						direct := open(t, setup{dsn: dsn})
+						db, proxy := openFaulty(t, dsn)
+						run := func(step int32, fault faultproxy.Fault) (requests int32) {
+							id := fmt.Sprint(step, fault)
+							if known {
+								execute(t, direct, id)
 							}
-							committing.Store(sql == "commit")
-							return fault
-						})
-						deliver := func(db *gorm.DB) error {
-							_, err := idempotency.Do(db, "s", id, nil, placeOrder(id), idempotency.WithWait(never))
-							return err
+							var sent atomic.Int32
+							var committing atomic.Bool
+							proxy.Follow(func(sql string) faultproxy.Fault {
+								if sent.Add(1) != step {
+									return faultproxy.None
+								}
+								committing.Store(strings.EqualFold(sql, "commit"))
+								return fault
+							})
+							deliver := func(db *gorm.DB) error {
+								_, err := idempotency.Do(db, "s", id, nil, placeOrder(id), idempotency.WithWait(never))
+								return err
+							}
+							begin := deliver
+							if joined {
+								begin = func(db *gorm.DB) error { return db.Transaction(deliver) }
+							}
+							err := begin(db)
+							happened := effects(t, direct, id) == 1
+							if err == nil && !happened {
+								t.Errorf("request %d: reported, but there is no effect", step)
+							}
+							if !joined && !known && err != nil && (committing.Load() || happened) && !errors.Is(err, idempotency.ErrOutcomeUnknown) {
+								t.Errorf("request %d: the error claims to know: %v", step, err)
+							}
+							if err != nil && !idempotency.Retryable(err) {
+								t.Errorf("request %d: not retryable: %v", step, err)
+							}
+							requireError(t, deliver(direct), nil)
+							requireEffects(t, direct, id, 1)
+							return sent.Load()
 						}
-						begin := deliver
-						if joined {
-							begin = func(db *gorm.DB) error { return db.Transaction(deliver) }
+						steps := run(0, faultproxy.None)
+						if steps < 3 {
+							t.Errorf("the protocol takes %d requests", steps)
 						}
-						err := begin(db)
-						happened := effects(t, direct, id) == 1
-						if err == nil && !happened {
-							t.Errorf("request %d: reported, but there is no effect", step)
+						for step := int32(1); step <= steps; step++ {
+							run(step, faultproxy.CutBefore)
+							run(step, faultproxy.CutAfter)
 						}
-						if !joined && !known && err != nil && (committing.Load() || happened) && !errors.Is(err, idempotency.ErrOutcomeUnknown) {
-							t.Errorf("request %d: the error claims to know: %v", step, err)
-						}
-						if err != nil && !idempotency.Retryable(err) {
-							t.Errorf("request %d: not retryable: %v", step, err)
-						}
-						requireError(t, deliver(direct), nil)
-						requireEffects(t, direct, id, 1)
-						return sent.Load()
-					}
-					steps := run(0, faultproxy.None)
-					if steps < 3 {
-						t.Errorf("the protocol takes %d requests", steps)
-					}
-					for step := int32(1); step <= steps; step++ {
-						run(step, faultproxy.CutBefore)
-						run(step, faultproxy.CutAfter)
-					}
-				})
+					})
+				}
 			}
 		}
-	}
+	}, testdb.Server)
 }
 
 // openThroughProxy opens a handle whose every transaction has a connection of its own, through a proxy that breaks it.

@@ -4,6 +4,7 @@ import (
 	"database/sql"
 	"errors"
 	"math"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -14,7 +15,7 @@ import (
 	"gorm.io/gorm/utils/tests"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 type (
@@ -91,30 +92,32 @@ func TestInitializeTakesWhatMakesSense(t *testing.T) {
 // pool know one another's keys.
 func TestPluginsAndDatabases(t *testing.T) {
 	t.Parallel()
-	retentions := sources{"s": {Digest: idempotency.JSONDigest()}}
-	plugin := idempotency.New(config{Sources: retentions})
-	retentions["s"] = idempotency.SourceConfig{}
-	openShared := func() *gorm.DB {
-		db, err := gorm.Open(postgres.Open(gormtest.DSN(t)), &gorm.Config{Logger: logger.Discard, Plugins: map[string]gorm.Plugin{"keys": plugin}})
-		requireError(t, err, nil)
-		pool, err := db.DB()
-		requireError(t, err, nil)
-		t.Cleanup(func() { _ = pool.Close() })
-		return db
-	}
-	first, second := openShared(), openShared()
-	pool, err := first.DB()
-	requireError(t, err, nil)
-	twin := open(t, setup{driver: postgres.New(postgres.Config{Conn: pool}), config: config{Sources: sources{"s": {Digest: idempotency.JSONDigest()}}}})
-	for i, test := range []struct {
-		db       *gorm.DB
-		body     string
-		replayed bool
-	}{{first, `{"a":1}`, false}, {second, `{"a":1}`, false}, {first, `{ "a": 1 }`, true}, {twin, `{"a":1}`, true}} {
-		if result, err := idempotency.Do(test.db, "s", "e", []byte(test.body), nothing); err != nil || result.Replayed != test.replayed {
-			t.Errorf("delivery %d: got %+v, %v", i, result, err)
+	testdb.Each(t, func(t *testing.T) {
+		retentions := sources{"s": {Digest: idempotency.JSONDigest()}}
+		plugin := idempotency.New(config{Sources: retentions})
+		retentions["s"] = idempotency.SourceConfig{}
+		openShared := func() *gorm.DB {
+			db, err := gorm.Open(testdb.Of(t).Dialector(testdb.Of(t).DSN(t)), &gorm.Config{Logger: logger.Discard, Plugins: map[string]gorm.Plugin{"keys": plugin}})
+			requireError(t, err, nil)
+			pool, err := db.DB()
+			requireError(t, err, nil)
+			t.Cleanup(func() { _ = pool.Close() })
+			return db
 		}
-	}
+		first, second := openShared(), openShared()
+		pool, err := first.DB()
+		requireError(t, err, nil)
+		twin := open(t, setup{driver: testdb.Of(t).PoolDialector(pool), config: config{Sources: sources{"s": {Digest: idempotency.JSONDigest()}}}})
+		for i, test := range []struct {
+			db       *gorm.DB
+			body     string
+			replayed bool
+		}{{first, `{"a":1}`, false}, {second, `{"a":1}`, false}, {first, `{ "a": 1 }`, true}, {twin, `{"a":1}`, true}} {
+			if result, err := idempotency.Do(test.db, "s", "e", []byte(test.body), nothing); err != nil || result.Replayed != test.replayed {
+				t.Errorf("delivery %d: got %+v, %v", i, result, err)
+			}
+		}
+	})
 }
 
 // A database takes one plugin, however and how often it is offered.
@@ -143,94 +146,98 @@ func requireUnsupported(t testing.TB, err error) {
 // handler.
 func TestUnusableHandlesAreRefusedBeforeAnySQL(t *testing.T) {
 	t.Parallel()
-	db, sent := openWired(t, setup{})
-	sticky := errors.New("from before")
-	failed := db.Session(&gorm.Session{})
-	_ = failed.AddError(sticky)
-	another, err := gorm.Open(tests.DummyDialector{}, &gorm.Config{Logger: logger.Discard})
-	requireError(t, err, nil)
-	noPool := db.Session(&gorm.Session{NewDB: true, Context: t.Context()})
-	noPool.Statement.ConnPool = nil
-	for name, test := range map[string]struct {
-		db   *gorm.DB
-		want error
-	}{
-		"nil":                {nil, idempotency.ErrUnsupported},
-		"zero":               {&gorm.DB{}, idempotency.ErrUnsupported},
-		"zero configuration": {&gorm.DB{Config: &gorm.Config{}}, idempotency.ErrUnsupported},
-		"not opened":         {&gorm.DB{Config: &gorm.Config{}, Statement: &gorm.Statement{}}, idempotency.ErrNotRegistered},
-		"no plugin":          {offline(t), idempotency.ErrNotRegistered},
-		"another dialect":    {another, idempotency.ErrNotRegistered},
-		"with an error":      {failed, sticky},
-		"dry run":            {db.Session(&gorm.Session{DryRun: true}), idempotency.ErrUnsupported},
-		"no connection":      {noPool, idempotency.ErrUnsupported},
-	} {
-		_, do := idempotency.Do(test.db, "s", "e", nil, unwanted(t))
-		_, wrapped := idempotency.Wrap(test.db).WithContext(t.Context()).Idempotent("s", "e", nil, unwanted(t))
-		_, _, value := idempotency.DoValue(test.db, "s", "e", nil, func(*gorm.DB) (int, error) { return 0, unwanted(t)(nil) })
-		_, lookup := idempotency.Lookup(t.Context(), test.db, "s", "e")
-		forget, check := idempotency.Forget(t.Context(), test.db, "s", "e"), idempotency.CheckSchema(t.Context(), test.db)
-		for i, err := range []error{do, wrapped, value, lookup, forget, check} {
-			if !errors.Is(err, test.want) || !strings.HasPrefix(err.Error(), "idempotency: ") {
-				t.Errorf("%s, call %d: got %v, want %v", name, i, err, test.want)
+	testdb.Each(t, func(t *testing.T) {
+		db, sent := openWired(t, setup{})
+		sticky := errors.New("from before")
+		failed := db.Session(&gorm.Session{})
+		_ = failed.AddError(sticky)
+		another, err := gorm.Open(tests.DummyDialector{}, &gorm.Config{Logger: logger.Discard})
+		requireError(t, err, nil)
+		noPool := db.Session(&gorm.Session{NewDB: true, Context: t.Context()})
+		noPool.Statement.ConnPool = nil
+		for name, test := range map[string]struct {
+			db   *gorm.DB
+			want error
+		}{
+			"nil":                {nil, idempotency.ErrUnsupported},
+			"zero":               {&gorm.DB{}, idempotency.ErrUnsupported},
+			"zero configuration": {&gorm.DB{Config: &gorm.Config{}}, idempotency.ErrUnsupported},
+			"not opened":         {&gorm.DB{Config: &gorm.Config{}, Statement: &gorm.Statement{}}, idempotency.ErrNotRegistered},
+			"no plugin":          {offline(t), idempotency.ErrNotRegistered},
+			"another dialect":    {another, idempotency.ErrNotRegistered},
+			"with an error":      {failed, sticky},
+			"dry run":            {db.Session(&gorm.Session{DryRun: true}), idempotency.ErrUnsupported},
+			"no connection":      {noPool, idempotency.ErrUnsupported},
+		} {
+			_, do := idempotency.Do(test.db, "s", "e", nil, unwanted(t))
+			_, wrapped := idempotency.Wrap(test.db).WithContext(t.Context()).Idempotent("s", "e", nil, unwanted(t))
+			_, _, value := idempotency.DoValue(test.db, "s", "e", nil, func(*gorm.DB) (int, error) { return 0, unwanted(t)(nil) })
+			_, lookup := idempotency.Lookup(t.Context(), test.db, "s", "e")
+			forget, check := idempotency.Forget(t.Context(), test.db, "s", "e"), idempotency.CheckSchema(t.Context(), test.db)
+			for i, err := range []error{do, wrapped, value, lookup, forget, check} {
+				if !errors.Is(err, test.want) || !strings.HasPrefix(err.Error(), "idempotency: ") {
+					t.Errorf("%s, call %d: got %v, want %v", name, i, err, test.want)
+				}
 			}
 		}
-	}
-	plugin := idempotency.New(config{})
-	_, noHandler := idempotency.Do(db, "s", "e", nil, nil)
-	_, _, noValue := idempotency.DoValue[string](db, "s", "e", nil, nil)
-	for _, err := range []error{
-		noHandler, noValue, idempotency.Respond(nil, 200, nil), idempotency.AfterCommit(&gorm.DB{}, nil),
-		plugin.Initialize(nil), plugin.Initialize(&gorm.DB{}), another.Use(plugin),
-		offline(t).Use(&idempotency.Plugin{}), offline(t).Use((*idempotency.Plugin)(nil)),
-	} {
-		requireUnsupported(t, err)
-	}
-	sent.requireSilent(t)
+		plugin := idempotency.New(config{})
+		_, noHandler := idempotency.Do(db, "s", "e", nil, nil)
+		_, _, noValue := idempotency.DoValue[string](db, "s", "e", nil, nil)
+		for _, err := range []error{
+			noHandler, noValue, idempotency.Respond(nil, 200, nil), idempotency.AfterCommit(&gorm.DB{}, nil),
+			plugin.Initialize(nil), plugin.Initialize(&gorm.DB{}), another.Use(plugin),
+			offline(t).Use(&idempotency.Plugin{}), offline(t).Use((*idempotency.Plugin)(nil)),
+		} {
+			requireUnsupported(t, err)
+		}
+		sent.requireSilent(t)
+	})
 }
 
 // An option of one call is refused before any SQL, whatever else is right. The zero Option does nothing, and the last
 // of several wins.
 func TestOptions(t *testing.T) {
 	t.Parallel()
-	db, sent := openWired(t, setup{})
-	at := func(level sql.IsolationLevel) idempotency.Option {
-		return idempotency.WithTxOptions(&sql.TxOptions{Isolation: level})
-	}
-	for field, refused := range map[string][]idempotency.Option{
-		"WithWait":   {idempotency.WithWait(-1), idempotency.WithWait(math.MinInt64)},
-		"WithDigest": {idempotency.WithDigest(idempotency.Digest{Name: "no sum"}), idempotency.WithDigest(idempotency.Digest{Sum: idempotency.SHA256().Sum})},
-		"WithTxOptions": {
-			idempotency.WithTxOptions(&sql.TxOptions{ReadOnly: true}),
-			at(sql.LevelSnapshot), at(sql.LevelLinearizable), at(sql.LevelWriteCommitted), at(99), at(-1),
-		},
-	} {
-		for i, option := range refused {
-			_, err := idempotency.Do(db, "s", "e", nil, unwanted(t), idempotency.WithWait(time.Second), option)
-			var problem *idempotency.ConfigError
-			if !errors.As(err, &problem) || problem.Field != field {
-				t.Errorf("%s, option %d: got %v", field, i, err)
+	testdb.Each(t, func(t *testing.T) {
+		db, sent := openWired(t, setup{})
+		at := func(level sql.IsolationLevel) idempotency.Option {
+			return idempotency.WithTxOptions(&sql.TxOptions{Isolation: level})
+		}
+		for field, refused := range map[string][]idempotency.Option{
+			"WithWait":   {idempotency.WithWait(-1), idempotency.WithWait(math.MinInt64)},
+			"WithDigest": {idempotency.WithDigest(idempotency.Digest{Name: "no sum"}), idempotency.WithDigest(idempotency.Digest{Sum: idempotency.SHA256().Sum})},
+			"WithTxOptions": {
+				idempotency.WithTxOptions(&sql.TxOptions{ReadOnly: true}),
+				at(sql.LevelSnapshot), at(sql.LevelLinearizable), at(sql.LevelWriteCommitted), at(99), at(-1),
+			},
+		} {
+			for i, option := range refused {
+				_, err := idempotency.Do(db, "s", "e", nil, unwanted(t), idempotency.WithWait(time.Second), option)
+				var problem *idempotency.ConfigError
+				if !errors.As(err, &problem) || problem.Field != field {
+					t.Errorf("%s, option %d: got %v", field, i, err)
+				}
 			}
 		}
-	}
-	sent.requireSilent(t)
-	for level, options := range map[string][]idempotency.Option{
-		"read committed":  {{}, idempotency.WithTxOptions(nil), at(sql.LevelSerializable), at(sql.LevelDefault)},
-		"serializable":    {idempotency.WithTxOptions(nil), at(sql.LevelSerializable), {}, idempotency.WithWait(-1), idempotency.WithWait(0)},
-		"repeatable read": {at(sql.LevelRepeatableRead), idempotency.WithWait(math.MaxInt64)},
-	} {
-		_, err := idempotency.Do(db, "s", level, nil, func(tx *gorm.DB) error {
-			if got := read[string](t, tx, "SELECT current_setting('transaction_isolation')"); got != level {
-				t.Errorf("the handler runs at %s, want %s", got, level)
-			}
-			return nil
-		}, options...)
-		requireError(t, err, nil)
-	}
-	// A joined call cannot choose the level of a transaction that has begun.
-	requireError(t, db.Transaction(func(tx *gorm.DB) error {
-		_, err := idempotency.Do(tx, "s", "joined", nil, unwanted(t), at(sql.LevelSerializable))
-		requireUnsupported(t, err)
-		return tx.Create(&order{Event: "joined"}).Error
-	}), nil)
+		sent.requireSilent(t)
+		for level, options := range map[string][]idempotency.Option{
+			"read committed":  {{}, idempotency.WithTxOptions(nil), at(sql.LevelSerializable), at(sql.LevelDefault)},
+			"serializable":    {idempotency.WithTxOptions(nil), at(sql.LevelSerializable), {}, idempotency.WithWait(-1), idempotency.WithWait(0)},
+			"repeatable read": {at(sql.LevelRepeatableRead), idempotency.WithWait(math.MaxInt64)},
+		} {
+			_, err := idempotency.Do(db, "s", level, nil, func(tx *gorm.DB) error {
+				if testdb.Of(t).Has(testdb.IsolationLevels) && !slices.Contains(sent.take(), "begin isolation level "+level) {
+					t.Errorf("the transaction did not begin at %s", level)
+				}
+				return nil
+			}, options...)
+			requireError(t, err, nil)
+		}
+		// A joined call cannot choose the level of a transaction that has begun.
+		requireError(t, db.Transaction(func(tx *gorm.DB) error {
+			_, err := idempotency.Do(tx, "s", "joined", nil, unwanted(t), at(sql.LevelSerializable))
+			requireUnsupported(t, err)
+			return tx.Create(&order{Event: "joined"}).Error
+		}), nil)
+	})
 }

@@ -4,31 +4,63 @@ import (
 	"strings"
 	"testing"
 
-	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/conformance"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 // The module internal/compat runs the same cases with every other driver, mode, setting and plugin.
 func TestConformance(t *testing.T) {
 	t.Parallel()
-	for name, cell := range map[string]conformance.Cell{
-		"defaults":    {},
-		"PrepareStmt": {Gorm: gorm.Config{PrepareStmt: true, SkipDefaultTransaction: true, TranslateError: true}},
-		"joined":      {Handle: conformance.InTransaction},
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			cell.Dialector = postgres.Open
-			conformance.Run(t, cell)
-		})
-	}
+	testdb.Each(t, func(t *testing.T) {
+		for name, cell := range map[string]conformance.Cell{
+			"defaults":    {},
+			"PrepareStmt": {Gorm: gorm.Config{PrepareStmt: true, SkipDefaultTransaction: true, TranslateError: true}},
+			"joined":      {Handle: conformance.InTransaction},
+		} {
+			t.Run(name, func(t *testing.T) {
+				t.Parallel()
+				database := testdb.Of(t)
+				cell.DSN = database.DSN
+				cell.Dialector = database.Dialector
+				// At MySQL's REPEATABLE READ, the transactions around the cases would wait for each other's gap locks.
+				locksGaps := database.Has(testdb.MySQL) && cell.Handle.Joined
+				cell.Alone = locksGaps || !database.Has(testdb.RowLocks)
+				conformance.Run(t, cell)
+			})
+		}
+	})
 }
 
-// withParameter adds a parameter to a DSN of either form.
+// The module internal/databases runs the same scenarios with the other SQLite drivers, and in memory.
+func TestScenarios(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		scenarios := map[string]func(*testing.T, *gorm.DB){
+			"IDsAreComparedByTheirBytes":        conformance.IDsAreComparedByTheirBytes,
+			"ExistingCodeJoinsTheHandler":       conformance.ExistingCodeJoinsTheHandler,
+			"HandleOfAnEndedHandlerDoesNothing": conformance.HandleOfAnEndedHandlerDoesNothing,
+			"EndOfTheContextEndsTheTransaction": conformance.EndOfTheContextEndsTheTransaction,
+			"ReplayAndWorkBefore":               conformance.ReplayAndWorkBefore,
+			"RequestsTakeEffectOnce":            conformance.RequestsTakeEffectOnce,
+			"SweeperDeletesWhatHasEnded":        conformance.SweeperDeletesWhatHasEnded,
+		}
+		if !testdb.Of(t).Has(testdb.PostgreSQL) {
+			scenarios["HandlerThatGoesWrongLeavesNothing"] = conformance.HandlerThatGoesWrongLeavesNothing
+		}
+		for name, scenario := range scenarios {
+			t.Run(name, func(t *testing.T) {
+				t.Parallel()
+				scenario(t, open(t, setup{}))
+			})
+		}
+	})
+}
+
+// withParameter adds a parameter to a DSN: a URL, a DSN with a query, or PostgreSQL keywords.
 func withParameter(dsn, name, value string) string {
-	if !strings.Contains(dsn, "://") {
+	if !strings.Contains(dsn, "://") && !strings.Contains(dsn, "?") {
 		return dsn + " " + name + "=" + value
 	}
 	value = strings.ReplaceAll(value, " ", "%20")

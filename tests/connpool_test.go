@@ -9,110 +9,119 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 // What a callback sends on the statement's own connection is undone with the handler, wherever the callback stands.
 func TestCallbacksThatUseTheConnection(t *testing.T) {
 	t.Parallel()
-	for _, prepared := range []bool{false, true} {
-		for _, skip := range []bool{false, true} {
-			for _, outside := range []bool{false, true} { // the cache has the statement, or not
-				db := open(t, setup{gorm: gorm.Config{PrepareStmt: prepared, SkipDefaultTransaction: skip}})
-				sent := 0
-				audit := func(place string) func(*gorm.DB) {
-					return func(db *gorm.DB) {
-						if db.Statement.Table == "orders" || db.Statement.Table == "" && db.Statement.SQL.String() == "" {
-							sent++
-							_, err := db.Statement.ConnPool.ExecContext(db.Statement.Context, "INSERT INTO orders (event) VALUES ($1)", place)
-							_ = db.AddError(err)
+	testdb.Each(t, func(t *testing.T) {
+		for _, prepared := range []bool{false, true} {
+			for _, skip := range []bool{false, true} {
+				for _, outside := range []bool{false, true} { // the cache has the statement, or not
+					db := open(t, setup{gorm: gorm.Config{PrepareStmt: prepared, SkipDefaultTransaction: skip}})
+					sent := 0
+					audit := func(place string) func(*gorm.DB) {
+						return func(db *gorm.DB) {
+							if db.Statement.Table == "orders" || db.Statement.Table == "" && db.Statement.SQL.String() == "" {
+								sent++
+								_, err := db.Statement.ConnPool.ExecContext(db.Statement.Context, rawOrderInsert.of(t), place)
+								_ = db.AddError(err)
+							}
 						}
 					}
-				}
-				c := db.Callback()
-				requireError(t, errors.Join(
-					c.Create().Before("gorm:begin_transaction").Register("audit:1", audit("audit")),
-					c.Create().Before("gorm:create").Register("audit:2", audit("audit")),
-					c.Create().After("gorm:create").Register("audit:3", audit("audit")),
-					c.Create().Register("audit:4", audit("audit")),
-					c.Query().Before("gorm:query").Register("audit:5", audit("audit")),
-					c.Query().After("gorm:query").Register("audit:6", audit("audit")),
-				), nil)
-				use := func(db *gorm.DB) error { return errors.Join(write(db), db.Take(&order{}).Error) }
-				if outside {
-					requireError(t, use(db), nil)
-				}
-				before := read[int64](t, db, "SELECT count(*) FROM orders WHERE event = 'audit'")
-				for how, handle := range kept {
-					sent = 0
-					_, err := idempotency.Do(db, "s", how, nil, func(tx *gorm.DB) error {
-						requireError(t, errors.Join(use(tx), use(handle(db, tx)), handle(db, tx).Transaction(use)), nil)
-						return errUndone
-					})
-					requireError(t, err, errUndone)
-					if left := read[int64](t, db, "SELECT count(*) FROM orders WHERE event = 'audit'") - before; left != 0 || sent != 18 {
-						t.Errorf("PrepareStmt %t, SkipDefaultTransaction %t, known %t, %s: of %d rows %d are left", prepared, skip, outside, how, sent, left)
+					c := db.Callback()
+					requireError(t, errors.Join(
+						c.Create().Before("gorm:begin_transaction").Register("audit:1", audit("audit")),
+						c.Create().Before("gorm:create").Register("audit:2", audit("audit")),
+						c.Create().After("gorm:create").Register("audit:3", audit("audit")),
+						c.Create().Register("audit:4", audit("audit")),
+						c.Query().Before("gorm:query").Register("audit:5", audit("audit")),
+						c.Query().After("gorm:query").Register("audit:6", audit("audit")),
+					), nil)
+					use := func(db *gorm.DB) error { return errors.Join(write(db), db.Take(&order{}).Error) }
+					if outside {
+						requireError(t, use(db), nil)
 					}
+					before := read[int64](t, db, "SELECT count(*) FROM orders WHERE event = 'audit'")
+					for how, handle := range kept {
+						sent = 0
+						_, err := idempotency.Do(db, "s", how, nil, func(tx *gorm.DB) error {
+							requireError(t, errors.Join(use(tx), use(handle(db, tx)), handle(db, tx).Transaction(use)), nil)
+							return errUndone
+						})
+						requireError(t, err, errUndone)
+						if left := read[int64](t, db, "SELECT count(*) FROM orders WHERE event = 'audit'") - before; left != 0 || sent != 18 {
+							t.Errorf("PrepareStmt %t, SkipDefaultTransaction %t, known %t, %s: of %d rows %d are left", prepared, skip, outside, how, sent, left)
+						}
+					}
+					requireError(t, errors.Join(use(db), db.Transaction(use)), nil) // GORM's cache has kept nothing of a handler's
 				}
-				requireError(t, errors.Join(use(db), db.Transaction(use)), nil) // GORM's cache has kept nothing of a handler's
 			}
 		}
-	}
+	})
 }
 
 // What asks a connection for more than GORM does finds the handler too.
 func TestConnectionsOtherMethods(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	const insert = "INSERT INTO orders (event) VALUES ('e')"
-	_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-		pool := db.ConnPool.(interface {
-			Begin() (*sql.Tx, error)
-			Conn(ctx context.Context) (*sql.Conn, error)
-			Exec(query string, args ...any) (sql.Result, error)
-			Prepare(query string) (*sql.Stmt, error)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		const insert = "INSERT INTO orders (event) VALUES ('e')"
+		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
+			pool := db.ConnPool.(interface {
+				Begin() (*sql.Tx, error)
+				Conn(ctx context.Context) (*sql.Conn, error)
+				Exec(query string, args ...any) (sql.Result, error)
+				Prepare(query string) (*sql.Stmt, error)
+			})
+			begun, err := pool.Begin()
+			requireError(t, err, nil)
+			_, err = begun.Exec(insert)
+			requireError(t, errors.Join(err, begun.Commit()), nil)
+			conn, err := pool.Conn(tx.Statement.Context)
+			requireError(t, err, nil)
+			_, err = conn.ExecContext(t.Context(), insert)
+			requireError(t, errors.Join(err, conn.Close()), nil)
+			_, err = pool.Exec(insert)
+			requireError(t, err, nil)
+			stmt, err := pool.Prepare(insert)
+			requireError(t, err, nil)
+			_, err = stmt.Exec()
+			requireError(t, errors.Join(err, stmt.Close()), nil)
+			requireEffects(t, tx, "e", 4)
+			return errUndone
 		})
-		begun, err := pool.Begin()
-		requireError(t, err, nil)
-		_, err = begun.Exec(insert)
-		requireError(t, errors.Join(err, begun.Commit()), nil)
-		conn, err := pool.Conn(tx.Statement.Context)
-		requireError(t, err, nil)
-		_, err = conn.ExecContext(t.Context(), insert)
-		requireError(t, errors.Join(err, conn.Close()), nil)
-		_, err = pool.Exec(insert)
-		requireError(t, err, nil)
-		stmt, err := pool.Prepare(insert)
-		requireError(t, err, nil)
-		_, err = stmt.Exec()
-		requireError(t, errors.Join(err, stmt.Close()), nil)
-		requireEffects(t, tx, "e", 4)
-		return errUndone
+		requireError(t, err, errUndone)
+		requireEffects(t, db, "e", 0)
 	})
-	requireError(t, err, errUndone)
-	requireEffects(t, db, "e", 0)
 }
 
 // A handle's cache of prepared statements leads past the handler. Its first use is refused.
 func TestCacheOfPreparedStatementsIsRefused(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{gorm: gorm.Config{PrepareStmt: true}})
-	_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-		_, _ = db.Statement.ConnPool.ExecContext(tx.Statement.Context, "INSERT INTO orders (event) VALUES ('e')")
-		return nil
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{gorm: gorm.Config{PrepareStmt: true}})
+		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
+			_, _ = db.Statement.ConnPool.ExecContext(tx.Statement.Context, "INSERT INTO orders (event) VALUES ('e')")
+			return nil
+		})
+		requireEffects(t, db, "e", 0)
+		requireUndone(t, db, err)
 	})
-	requireEffects(t, db, "e", 0)
-	requireUndone(t, db, err)
 }
 
 // GORM's cache of prepared statements keeps nothing of a handler's, which others could not use.
 func TestCacheOfPreparedStatementsKeepsNothingOfAHandlers(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{gorm: gorm.Config{PrepareStmt: true}})
-	use := func(tx *gorm.DB) error {
-		_, err := tx.Statement.ConnPool.ExecContext(tx.Statement.Context, "INSERT INTO orders (event) VALUES ('e')")
-		return err
-	}
-	_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error { return db.Transaction(use) })
-	t.Logf("in a handler: %v", err)
-	requireError(t, db.Transaction(use), nil)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{gorm: gorm.Config{PrepareStmt: true}})
+		use := func(tx *gorm.DB) error {
+			_, err := tx.Statement.ConnPool.ExecContext(tx.Statement.Context, "INSERT INTO orders (event) VALUES ('e')")
+			return err
+		}
+		_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error { return db.Transaction(use) })
+		t.Logf("in a handler: %v", err)
+		requireError(t, db.Transaction(use), nil)
+	})
 }

@@ -16,13 +16,13 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/mysqllocal"
 	"github.com/gorm-idempotency/idempotency/internal/pglocal"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 // These tell a test that it runs in a process of its own, which its parent has started: with which database, and to
@@ -45,7 +45,7 @@ func spawn(t *testing.T, dsn, role string) *child {
 	t.Helper()
 	test, _, _ := strings.Cut(t.Name(), "/")
 	command := osexec.Command(os.Args[0], "-test.run=^"+test+"$", "-test.count=1", "-test.timeout=2m")
-	command.Env = append(os.Environ(), childDSN+"="+dsn, childRole+"="+role)
+	command.Env = append(os.Environ(), childDSN+"="+dsn, childRole+"="+role, "IDEMPOTENCY_TEST_DATABASES="+testdb.Of(t).Name)
 	command.Stderr = os.Stderr
 	say, err := command.StdinPipe()
 	requireError(t, err, nil)
@@ -79,167 +79,204 @@ func (c *child) signal(signal syscall.Signal) {
 // Fifty goroutines in each of four processes deliver one event whose handler is slow. It runs once, and everybody who
 // waits gets its answer.
 func TestFourProcessesDeliverOneEvent(t *testing.T) {
-	if dsn := os.Getenv(childDSN); dsn != "" {
-		db := open(t, setup{dsn: dsn})
-		tell("ready")
-		_, _ = bufio.NewReader(os.Stdin).ReadString('\n')
-		var runs atomic.Int32
-		var callers sync.WaitGroup
-		for range 50 {
-			callers.Go(func() {
-				result, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
-					runs.Add(1)
-					time.Sleep(300 * time.Millisecond) // so that the others come meanwhile; nothing depends on it
-					return placeOrder("evt")(tx)
-				}, idempotency.WithWait(never))
-				if err != nil || string(result.Body) != `{"order":"evt"}` {
-					tell(fmt.Sprintf("%+v, %v", result, err))
-				}
-			})
-		}
-		callers.Wait()
-		tell(fmt.Sprint(runs.Load()))
-		return
-	}
 	t.Parallel()
-	dsn := gormtest.DSN(t)
-	db := open(t, setup{dsn: dsn})
-	var children [4]*child
-	for i := range children {
-		children[i] = spawn(t, dsn, "")
-		children[i].told()
-	}
-	for _, c := range children {
-		_, err := io.WriteString(c.say, "go\n")
-		requireError(t, err, nil)
-	}
-	var runs []string
-	for _, c := range children {
-		runs = append(runs, c.told())
-	}
-	if text := strings.Join(runs, " "); strings.Trim(text, "0 ") != "1" {
-		t.Errorf("the handler's runs in each process: %s", text)
-	}
-	requireEffects(t, db, "evt", 1)
+	testdb.Each(t, func(t *testing.T) {
+		if dsn := os.Getenv(childDSN); dsn != "" {
+			db := open(t, setup{dsn: dsn})
+			tell("ready")
+			_, _ = bufio.NewReader(os.Stdin).ReadString('\n')
+			var runs atomic.Int32
+			var callers sync.WaitGroup
+			for range 50 {
+				callers.Go(func() {
+					result, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
+						runs.Add(1)
+						time.Sleep(300 * time.Millisecond) // so that the others come meanwhile; nothing depends on it
+						return placeOrder("evt")(tx)
+					}, idempotency.WithWait(never))
+					if err != nil || string(result.Body) != `{"order":"evt"}` {
+						tell(fmt.Sprintf("%+v, %v", result, err))
+					}
+				})
+			}
+			callers.Wait()
+			tell(fmt.Sprint(runs.Load()))
+			return
+		}
+		dsn := testdb.Of(t).DSN(t)
+		db := open(t, setup{dsn: dsn})
+		var children [4]*child
+		for i := range children {
+			children[i] = spawn(t, dsn, "")
+			children[i].told()
+		}
+		for _, c := range children {
+			_, err := io.WriteString(c.say, "go\n")
+			requireError(t, err, nil)
+		}
+		var runs []string
+		for _, c := range children {
+			runs = append(runs, c.told())
+		}
+		if text := strings.Join(runs, " "); strings.Trim(text, "0 ") != "1" {
+			t.Errorf("the handler's runs in each process: %s", text)
+		}
+		requireEffects(t, db, "evt", 1)
+	})
 }
 
 // A process that is killed in its handler, in the completion, before COMMIT or during it leaves no key stuck. Whoever
 // comes next runs, or gets the answer of a commit that the server has carried out for nobody.
 func TestKilledProcessLeavesNoKeyStuck(t *testing.T) {
-	role := os.Getenv(childRole)
-	if dsn := os.Getenv(childDSN); dsn != "" {
-		db := open(t, setup{driver: postgres.Open(dsn), gorm: gorm.Config{Logger: afterStatements{logger.Discard, func(step string) {
-			if step == role {
-				tell("reached")
-				select {} // until the parent kills us
-			}
-		}}}})
-		_, err := idempotency.Do(db, "s", role, nil, placeOrder(role))
-		t.Fatalf("the child went on: %v", err)
-	}
 	t.Parallel()
-	for role, serverWaits := range map[string]bool{"order": false, "complete": false, "in the completion": true, "in the commit": true} {
-		t.Run(role, func(t *testing.T) {
-			dsn := gormtest.DSN(t)
-			db := open(t, setup{dsn: dsn})
-			const lock = 4711
-			mustExec(t, db, fmt.Sprintf(`CREATE FUNCTION stop() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-				PERFORM pg_advisory_xact_lock_shared(%d); RETURN NEW; END $$`, lock))
-			mustExec(t, db, `CREATE TRIGGER completion BEFORE UPDATE ON idempotency_keys FOR EACH ROW
-				WHEN (NEW.event_id = 'in the completion') EXECUTE FUNCTION stop()`)
-			mustExec(t, db, `CREATE CONSTRAINT TRIGGER at_commit AFTER INSERT ON idempotency_keys DEFERRABLE INITIALLY DEFERRED FOR EACH ROW
-				WHEN (NEW.event_id = 'in the commit') EXECUTE FUNCTION stop()`)
-			gate := db.Begin()
-			defer gate.Rollback()
-			mustExec(t, gate, "SELECT pg_advisory_xact_lock(?)", lock)
+	testdb.Each(t, func(t *testing.T) {
+		role := os.Getenv(childRole)
+		if dsn := os.Getenv(childDSN); dsn != "" {
+			db := open(t, setup{driver: unpipelinedDialector(t, dsn), gorm: gorm.Config{Logger: afterStatements{logger.Discard, func(step string) {
+				if step == role {
+					tell("reached")
+					select {} // until the parent kills us
+				}
+			}}}})
+			_, err := idempotency.Do(db, "s", role, nil, placeOrder(role))
+			t.Fatalf("the child went on: %v", err)
+		}
+		for role, serverWaits := range map[string]bool{"claim": false, "order": false, "complete": false, "in the completion": true, "in the commit": true} {
+			if serverWaits && !testdb.Of(t).Has(testdb.PostgreSQL) {
+				continue // Pausing the server takes advisory locks and a deferred trigger.
+			}
+			t.Run(role, func(t *testing.T) {
+				dsn := testdb.Of(t).DSN(t)
+				db := open(t, setup{dsn: withShortBusyTimeout(dsn)})
+				const lock = 4711
+				gate := db.Begin()
+				defer gate.Rollback()
+				if serverWaits {
+					mustExec(t, db, fmt.Sprintf(`CREATE FUNCTION stop() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+					PERFORM pg_advisory_xact_lock_shared(%d); RETURN NEW; END $$`, lock))
+					mustExec(t, db, `CREATE TRIGGER completion BEFORE UPDATE ON idempotency_keys FOR EACH ROW
+					WHEN (NEW.event_id = 'in the completion') EXECUTE FUNCTION stop()`)
+					mustExec(t, db, `CREATE CONSTRAINT TRIGGER at_commit AFTER INSERT ON idempotency_keys DEFERRABLE INITIALLY DEFERRED FOR EACH ROW
+					WHEN (NEW.event_id = 'in the commit') EXECUTE FUNCTION stop()`)
+					mustExec(t, gate, "SELECT pg_advisory_xact_lock(?)", lock)
+				}
 
-			c := spawn(t, dsn, role)
-			if serverWaits {
-				eventually(t, "the server waits", func() bool {
-					return read[bool](t, db, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND objid = ? AND NOT granted)", lock)
-				})
-			} else {
-				c.told()
-			}
-			_, err := idempotency.Do(db, "s", role, nil, unwanted(t), idempotency.WithWait(0))
-			requireError(t, err, idempotency.ErrInFlight)
-			c.signal(syscall.SIGKILL)
-			requireError(t, gate.Commit().Error, nil)
-			result, err := idempotency.Do(db, "s", role, nil, placeOrder(role), idempotency.WithWait(never))
-			if err != nil || result.Replayed != (role == "in the commit") {
-				t.Errorf("got %+v, %v", result, err)
-			}
-			requireEffects(t, db, role, 1)
-		})
-	}
+				c := spawn(t, dsn, role)
+				if serverWaits {
+					eventually(t, "the server waits", func() bool {
+						return read[bool](t, db, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND objid = ? AND NOT granted)", lock)
+					})
+				} else {
+					c.told()
+				}
+				_, err := idempotency.Do(db, "s", role, nil, unwanted(t), idempotency.WithWait(0))
+				requireHeldElsewhere(t, err)
+				c.signal(syscall.SIGKILL)
+				requireError(t, gate.Commit().Error, nil)
+				result, err := idempotency.Do(db, "s", role, nil, placeOrder(role), idempotency.WithWait(never))
+				if err != nil || result.Replayed != (role == "in the commit") {
+					t.Errorf("got %+v, %v", result, err)
+				}
+				requireEffects(t, db, role, 1)
+			})
+		}
+	})
 }
 
-// A process that is frozen, with its connection up, holds its key until idle_in_transaction_session_timeout: the server
+// A process that is frozen, with its connection up, holds its key until the session's idle timeout: the server
 // cannot tell it from a slow handler. When it thaws, its commit fails.
 func TestFrozenProcessLosesItsKey(t *testing.T) {
-	if dsn := os.Getenv(childDSN); dsn != "" {
-		db := open(t, setup{dsn: dsn})
-		result, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
-			err := placeOrder("evt")(tx)
-			tell("holding")
-			_, _ = bufio.NewReader(os.Stdin).ReadString('\n')
-			return err
-		})
-		tell(fmt.Sprint(result != nil || err == nil))
-		return
-	}
 	t.Parallel()
-	dsn := gormtest.DSN(t)
-	db := open(t, setup{dsn: dsn})
-	c := spawn(t, withParameter(dsn, "idle_in_transaction_session_timeout", "1000"), "")
-	c.told()
-	c.signal(syscall.SIGSTOP)
-	result, err := idempotency.Do(db, "s", "evt", nil, placeOrder("evt"), idempotency.WithWait(never))
-	if err != nil || result.Replayed {
-		t.Errorf("after the timeout: %+v, %v", result, err)
-	}
-	c.signal(syscall.SIGCONT)
-	_, err = io.WriteString(c.say, "go\n")
-	requireError(t, err, nil)
-	if c.told() != "false" {
-		t.Error("the frozen process was told that its event took effect")
-	}
-	requireEffects(t, db, "evt", 1)
+	testdb.Each(t, func(t *testing.T) {
+		if dsn := os.Getenv(childDSN); dsn != "" {
+			db := open(t, setup{dsn: dsn})
+			result, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
+				err := placeOrder("evt")(tx)
+				tell("holding")
+				_, _ = bufio.NewReader(os.Stdin).ReadString('\n')
+				return err
+			})
+			tell(fmt.Sprint(result != nil || err == nil))
+			return
+		}
+		dsn := testdb.Of(t).DSN(t)
+		db := open(t, setup{dsn: dsn})
+		idleTimeoutDSN := perDatabase[string]{
+			postgres: withParameter(dsn, "idle_in_transaction_session_timeout", "1000"),
+			mysql:    withParameter(dsn, "wait_timeout", "2"),
+		}
+		c := spawn(t, idleTimeoutDSN.of(t), "")
+		c.told()
+		c.signal(syscall.SIGSTOP)
+		result, err := idempotency.Do(db, "s", "evt", nil, placeOrder("evt"), idempotency.WithWait(never))
+		if err != nil || result.Replayed {
+			t.Errorf("after the timeout: %+v, %v", result, err)
+		}
+		c.signal(syscall.SIGCONT)
+		_, err = io.WriteString(c.say, "go\n")
+		requireError(t, err, nil)
+		if c.told() != "false" {
+			t.Error("the frozen process was told that its event took effect")
+		}
+		requireEffects(t, db, "evt", 1)
+	}, testdb.Server)
 }
 
-// With synchronous_commit off a crash of the server may lose what was acknowledged a moment ago, but never the key
+// With asynchronous commits a crash of the server may lose what was acknowledged a moment ago, but never the key
 // without the effect, or the effect without the key. Then the delivery runs again.
 func TestServerCrashLosesKeyAndEffectTogether(t *testing.T) {
 	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		startServer := perDatabase[func(*testing.T) (string, func())]{postgres: startCrashablePostgres, mysql: startCrashableMySQL}
+		dsn, crash := startServer.of(t)(t)
+		db := open(t, setup{dsn: dsn})
+		requireError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}), nil)
+		mustExec(t, db, perDatabase[string]{postgres: "CHECKPOINT", mysql: "FLUSH ENGINE LOGS"}.of(t))
+		const events = 20
+		for i := range events {
+			execute(t, db, fmt.Sprintf("evt%d", i))
+		}
+		crash()
+		db = open(t, setup{dsn: dsn})
+		for i := range events {
+			id := fmt.Sprintf("evt%d", i)
+			before := effects(t, db, id)
+			result, err := idempotency.Do(db, "s", id, nil, placeOrder(id))
+			if err != nil || result.Replayed != (before == 1) {
+				t.Errorf("%s had %d effects, and the next delivery got %+v, %v", id, before, result, err)
+			}
+			requireEffects(t, db, id, 1)
+		}
+	}, testdb.Server)
+}
+
+// startCrashablePostgres starts a server with asynchronous commits. crash returns once the server has recovered.
+func startCrashablePostgres(t *testing.T) (dsn string, crash func()) {
 	server, err := pglocal.Start(t.Context(), pglocal.Options{Settings: map[string]string{
 		"synchronous_commit": "off", "wal_writer_delay": "10s", "restart_after_crash": "on",
 	}})
 	requireError(t, err, nil)
 	t.Cleanup(func() { requireErrorIs(t, server.Stop(), nil) })
-	db := open(t, setup{dsn: server.DSN("postgres")})
-	requireError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}), nil)
-	mustExec(t, db, "CHECKPOINT")
-	const events = 20
-	for i := range events {
-		execute(t, db, fmt.Sprintf("evt%d", i))
+	return server.DSN("postgres"), func() {
+		db := open(t, setup{dsn: server.DSN("postgres")})
+		bystander, err := pgx.Connect(t.Context(), server.DSN("postgres"))
+		requireError(t, err, nil)
+		// When a backend dies, the server starts over from its log. It takes connections until it has ended all others.
+		requireError(t, syscall.Kill(read[int](t, db, "SELECT pg_backend_pid()"), syscall.SIGKILL), nil)
+		eventually(t, "the server ends all others", func() bool { return bystander.Ping(t.Context()) != nil })
+		eventually(t, "the server is back", func() bool {
+			conn, err := pgx.Connect(t.Context(), server.DSN("postgres"))
+			return err == nil && conn.Close(t.Context()) == nil
+		})
 	}
-	bystander, err := pgx.Connect(t.Context(), server.DSN("postgres"))
+}
+
+// startCrashableMySQL is startCrashablePostgres for MySQL and MariaDB.
+func startCrashableMySQL(t *testing.T) (dsn string, crash func()) {
+	server, err := mysqllocal.Start("--innodb-flush-method=nosync", "--innodb-flush-log-at-trx-commit=0", "--skip-log-bin")
 	requireError(t, err, nil)
-	// When a backend dies, the server starts over from its log. It takes connections until it has ended all others.
-	requireError(t, syscall.Kill(read[int](t, db, "SELECT pg_backend_pid()"), syscall.SIGKILL), nil)
-	eventually(t, "the server ends all others", func() bool { return bystander.Ping(t.Context()) != nil })
-	eventually(t, "the server is back", func() bool {
-		conn, err := pgx.Connect(t.Context(), server.DSN("postgres"))
-		return err == nil && conn.Close(t.Context()) == nil
-	})
-	db = open(t, setup{dsn: server.DSN("postgres")})
-	for i := range events {
-		id := fmt.Sprintf("evt%d", i)
-		before := effects(t, db, id)
-		result, err := idempotency.Do(db, "s", id, nil, placeOrder(id))
-		if err != nil || result.Replayed != (before == 1) {
-			t.Errorf("%s had %d effects, and the next delivery got %+v, %v", id, before, result, err)
-		}
-		requireEffects(t, db, id, 1)
-	}
+	t.Cleanup(func() { requireErrorIs(t, server.Stop(), nil) })
+	dsn, err = server.Create()
+	requireError(t, err, nil)
+	return dsn, func() { requireError(t, server.Crash(), nil) }
 }

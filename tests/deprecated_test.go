@@ -11,109 +11,123 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 // A repository of an earlier version's program, which finds the handler's transaction by FromContext.
 func TestFromContextIsInTheHandlersTransaction(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	undone := errors.New("undone")
-	_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-		requireError(t, write(idempotency.FromContext(tx.Statement.Context, db)), nil)
-		return undone
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		undone := errors.New("undone")
+		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
+			requireError(t, write(idempotency.FromContext(tx.Statement.Context, db)), nil)
+			return undone
+		})
+		requireError(t, err, undone)
+		requireEffects(t, db, "e", 0)
 	})
-	requireError(t, err, undone)
-	requireEffects(t, db, "e", 0)
 }
 
 // What a program allowed goes on: its write to another database outlives the handler. Any other program's is refused,
 // under both names.
 func TestForeignWrites(t *testing.T) {
 	t.Parallel()
-	for policy, allowed := range map[idempotency.ForeignWritePolicy]bool{
-		idempotency.RejectForeignWrites: false, idempotency.WarnForeignWrites: true, idempotency.AllowForeignWrites: true,
-	} {
-		db, other := open(t, setup{config: idempotency.Config{ForeignWrites: policy}}), open(t, setup{})
-		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return write(other.WithContext(tx.Statement.Context)) })
-		if allowed {
-			requireError(t, err, nil)
-			requireEffects(t, other, "e", 1)
-			continue
+	testdb.Each(t, func(t *testing.T) {
+		for policy, allowed := range map[idempotency.ForeignWritePolicy]bool{
+			idempotency.RejectForeignWrites: false, idempotency.WarnForeignWrites: true, idempotency.AllowForeignWrites: true,
+		} {
+			db, other := open(t, setup{config: idempotency.Config{ForeignWrites: policy}}), open(t, setup{})
+			_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return write(other.WithContext(tx.Statement.Context)) })
+			if allowed {
+				requireError(t, err, nil)
+				requireEffects(t, other, "e", 1)
+				continue
+			}
+			var refused *idempotency.ForeignWriteError
+			if !errors.As(err, &refused) || !errors.Is(err, idempotency.ErrForeignWrite) || errors.Is(err, idempotency.ErrUnsupported) {
+				t.Errorf("got %v, want ErrForeignWrite alone", err)
+			}
+			requireEffects(t, other, "e", 0)
 		}
-		var refused *idempotency.ForeignWriteError
-		if !errors.As(err, &refused) || !errors.Is(err, idempotency.ErrForeignWrite) || errors.Is(err, idempotency.ErrUnsupported) {
-			t.Errorf("got %v, want ErrForeignWrite alone", err)
-		}
-		requireEffects(t, other, "e", 0)
-	}
+	})
 }
 
 // What else a handler must not do was called unsupported.
 func TestRefusedStatementIsUnsupportedToo(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	for _, statement := range []string{"COMMIT", "DELETE FROM idempotency_keys"} {
-		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return tx.Exec(statement).Error })
-		requireError(t, err, idempotency.ErrUnsupported)
-		requireError(t, err, errors.ErrUnsupported)
-	}
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		for _, statement := range []string{"COMMIT", "DELETE FROM idempotency_keys"} {
+			_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return tx.Exec(statement).Error })
+			requireError(t, err, idempotency.ErrUnsupported)
+			requireError(t, err, errors.ErrUnsupported)
+		}
+	})
 }
 
 // A dashboard of an earlier version's program still gets its numbers, and who holds keys.
 func TestInspectOfEarlierVersions(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	mustExec(t, db, `INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at)
-		SELECT 's', n, '', now() - interval '60 days' FROM generate_series(1, 100) AS n`)
-	mustExec(t, db, "UPDATE idempotency_keys SET completed_at = claimed_at")
-	hold(t, db, "s", "held", nil)
-	waiting := make(chan error, 1)
-	ctx, cancel := context.WithCancel(t.Context())
-	defer func() { cancel(); <-waiting }()
-	go func() {
-		waiting <- db.WithContext(ctx).Exec("INSERT INTO idempotency_keys (source, event_id, payload_digest) VALUES ('s', 'held', '')").Error
-	}()
-	var report *idempotency.Report
-	eventually(t, "somebody waits", func() bool {
-		var err error
-		report, err = idempotency.Inspect(t.Context(), db)
-		requireError(t, err, nil)
-		return report.Waiting == 1
-	})
-	if report.Healthy() || len(report.Findings) != 1 || report.Findings[0].Severity < idempotency.Warning || report.Findings[0].Check != "overdue-keys" {
-		t.Errorf("found %+v", report.Findings)
-	}
-	if report.Holding != 2 || len(report.Holders) != 2 || report.Holders[0].PID == 0 || report.Holders[0].Held <= 0 || report.Waiters[0].Waited <= 0 {
-		t.Errorf("holders %+v, waiters %+v", report.Holders, report.Waiters)
-	}
-	if report.Keys != 100 || report.Overdue != 100 || report.SampledPages != report.Pages || report.OldestClaim < 59*24*time.Hour || report.TableBytes == 0 || report.IndexBytes == 0 {
-		t.Errorf("numbers %+v", report)
-	}
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		mustExec(t, db, `INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at)
+			SELECT 's', n, '', now() - interval '60 days' FROM generate_series(1, 100) AS n`)
+		mustExec(t, db, "UPDATE idempotency_keys SET completed_at = claimed_at")
+		hold(t, db, "s", "held", nil)
+		waiting := make(chan error, 1)
+		ctx, cancel := context.WithCancel(t.Context())
+		defer func() { cancel(); <-waiting }()
+		go func() {
+			waiting <- db.WithContext(ctx).Exec("INSERT INTO idempotency_keys (source, event_id, payload_digest) VALUES ('s', 'held', '')").Error
+		}()
+		var report *idempotency.Report
+		eventually(t, "somebody waits", func() bool {
+			var err error
+			report, err = idempotency.Inspect(t.Context(), db)
+			requireError(t, err, nil)
+			return report.Waiting == 1
+		})
+		if report.Healthy() || len(report.Findings) != 1 || report.Findings[0].Severity < idempotency.Warning || report.Findings[0].Check != "overdue-keys" {
+			t.Errorf("found %+v", report.Findings)
+		}
+		if report.Holding != 2 || len(report.Holders) != 2 || report.Holders[0].PID == 0 || report.Holders[0].Held <= 0 || report.Waiters[0].Waited <= 0 {
+			t.Errorf("holders %+v, waiters %+v", report.Holders, report.Waiters)
+		}
+		if report.Keys != 100 || report.Overdue != 100 || report.SampledPages != report.Pages || report.OldestClaim < 59*24*time.Hour || report.TableBytes == 0 || report.IndexBytes == 0 {
+			t.Errorf("numbers %+v", report)
+		}
+	}, testdb.PostgreSQL)
 }
 
 // Support pages read an answer that is JSON from ResponseBody, however the row was found. Processes of earlier versions
 // write to its column, also in a table that AutoMigrate has made, and today's never do.
 func TestResponseBody(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{gorm: gorm.Config{QueryFields: true}})
-	mustExec(t, db, "DROP TABLE idempotency_keys")
-	requireError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}), nil)
-	for id, answer := range map[string]string{"json": `{"n": 1}`, "text": "paid"} {
-		_, err := idempotency.Do(db, "s", id, nil, func(tx *gorm.DB) error {
-			return idempotency.RespondRaw(tx, 200, nil, []byte(answer))
-		})
-		requireError(t, err, nil)
-		want := strings.TrimPrefix(answer, "paid")
-		found, err := idempotency.Lookup(t.Context(), db, "s", id)
-		requireError(t, err, nil)
-		var row idempotency.IdempotencyKey
-		requireError(t, db.Take(&row, "event_id = ?", id).Error, nil)
-		if string(found.ResponseBody) != want || string(row.ResponseBody) != want {
-			t.Errorf("%s: Lookup has %q, and GORM %q", id, found.ResponseBody, row.ResponseBody)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{gorm: gorm.Config{QueryFields: true}})
+		mustExec(t, db, "DROP TABLE idempotency_keys")
+		requireError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}), nil)
+		for id, answer := range map[string]string{"json": `{"n": 1}`, "text": "paid"} {
+			_, err := idempotency.Do(db, "s", id, nil, func(tx *gorm.DB) error {
+				return idempotency.RespondRaw(tx, 200, nil, []byte(answer))
+			})
+			requireError(t, err, nil)
+			want := strings.TrimPrefix(answer, "paid")
+			found, err := idempotency.Lookup(t.Context(), db, "s", id)
+			requireError(t, err, nil)
+			var row idempotency.IdempotencyKey
+			requireError(t, db.Take(&row, "event_id = ?", id).Error, nil)
+			if string(found.ResponseBody) != want || string(row.ResponseBody) != want {
+				t.Errorf("%s: Lookup has %q, and GORM %q", id, found.ResponseBody, row.ResponseBody)
+			}
 		}
-	}
-	requireError(t, db.Create(&idempotency.IdempotencyKey{Source: "s", EventID: "made", ResponseBody: []byte("1"), PayloadDigest: []byte{}}).Error, nil)
-	if written := read[int](t, db, "SELECT count(response_body) FROM idempotency_keys"); written != 0 {
-		t.Errorf("response_body was written to in %d rows", written)
-	}
+		if !testdb.Of(t).Has(testdb.LegacySchemas) {
+			return // The column does not exist.
+		}
+		requireError(t, db.Create(&idempotency.IdempotencyKey{Source: "s", EventID: "made", ResponseBody: []byte("1"), PayloadDigest: []byte{}}).Error, nil)
+		if written := read[int](t, db, "SELECT count(response_body) FROM idempotency_keys"); written != 0 {
+			t.Errorf("response_body was written to in %d rows", written)
+		}
+	})
 }

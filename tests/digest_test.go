@@ -12,7 +12,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 // other is a digest of one's own: payloads of one length are equal.
@@ -24,110 +24,118 @@ var length = idempotency.Digest{Name: "length", Sum: other}
 // out what it is told to. A function of one's own decides as it likes.
 func TestDigestsDecideWhatADuplicateIs(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{config: config{Sources: sources{
-		"json":   {Digest: idempotency.JSONDigest()},
-		"stripe": {Digest: idempotency.JSONDigest("/pending_webhooks", "/api_version", "/data/previous_attributes")},
-		"reapit": {Digest: idempotency.JSONDigest("/attempts", "/items/0/try")},
-		"length": {Digest: length},
-	}}})
-	const event = `{"id":"evt_1","api_version":"2024-06-20","pending_webhooks":2,"data":{"amount":100,"previous_attributes":{"amount":90}}}`
-	for i, test := range []struct{ first, second, duplicateFor string }{
-		{event, event, "raw json stripe reapit length"},
-		{"", "", "raw json stripe reapit length"},
-		{`{"a":1,"b":2}`, `{"b":2,"a":1}`, "json stripe reapit length"},
-		{`{"a":1}`, " {\n\t\"a\" : 1 }\r\n", "json stripe reapit"},
-		{`{"a":"é/"}`, `{"\u0061":"\u00e9\/"}`, "json stripe reapit"},
-		{`[{"b":{"d":1,"c":2}}]`, `[{"b":{"c":2,"d":1}}]`, "json stripe reapit length"},
-		{`{"a":1}`, `{"a":1.0}`, ""},
-		{`9007199254740993`, `9007199254740992`, "length"},
-		{`{"a":1}`, `{"a":"1"}`, ""},
-		{`{"a":null}`, `{}`, ""},
-		{`[1,2]`, `[2,1]`, "length"},
-		{`{"a":1,"a":2}`, `{"a":2,"a":1}`, "length"},
-		{`{"a":1,"a":2}`, `{"a":2}`, ""},
-		{`a=1&b=2`, `b=2&a=1`, "length"},
-		{`"é"`, `"e\u0301"`, ""},
-		{`"\ud800"`, `"\ud801"`, "length"},
-		{event, strings.Replace(event, `webhooks":2`, `webhooks":1`, 1), "stripe length"},
-		{event, strings.Replace(event, `"amount":90`, `"amount":1`, 1), "stripe"},
-		{event, strings.NewReplacer(`100`, `999`, `webhooks":2`, `webhooks":1`).Replace(event), "length"},
-		{`{"id":1,"attempts":1}`, `{"id":1}`, "reapit"},
-		{`{"a":{"attempts":1}}`, `{"a":{"attempts":2}}`, "length"},
-		{`{"items":[{"try":1},{"try":1}]}`, `{"items":[{"try":2},{"try":1}]}`, "reapit length"},
-		{`{"items":[{"try":1},{"try":1}]}`, `{"items":[{"try":1},{"try":2}]}`, "length"},
-	} {
-		for _, source := range []string{"raw", "json", "stripe", "reapit", "length"} {
-			id := fmt.Sprint(i)
-			_, err := idempotency.Do(db, source, id, []byte(test.first), nothing)
-			requireError(t, err, nil)
-			result, err := idempotency.Do(db, source, id, []byte(test.second), unwanted(t))
-			var want error
-			if !strings.Contains(test.duplicateFor, source) {
-				want = idempotency.ErrDigestMismatch
-			}
-			if !errors.Is(err, want) {
-				t.Errorf("%s: %s after %s gives %+v, %v; want the error %v", source, test.second, test.first, result, err, want)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{config: config{Sources: sources{
+			"json":   {Digest: idempotency.JSONDigest()},
+			"stripe": {Digest: idempotency.JSONDigest("/pending_webhooks", "/api_version", "/data/previous_attributes")},
+			"reapit": {Digest: idempotency.JSONDigest("/attempts", "/items/0/try")},
+			"length": {Digest: length},
+		}}})
+		const event = `{"id":"evt_1","api_version":"2024-06-20","pending_webhooks":2,"data":{"amount":100,"previous_attributes":{"amount":90}}}`
+		for i, test := range []struct{ first, second, duplicateFor string }{
+			{event, event, "raw json stripe reapit length"},
+			{"", "", "raw json stripe reapit length"},
+			{`{"a":1,"b":2}`, `{"b":2,"a":1}`, "json stripe reapit length"},
+			{`{"a":1}`, " {\n\t\"a\" : 1 }\r\n", "json stripe reapit"},
+			{`{"a":"é/"}`, `{"\u0061":"\u00e9\/"}`, "json stripe reapit"},
+			{`[{"b":{"d":1,"c":2}}]`, `[{"b":{"c":2,"d":1}}]`, "json stripe reapit length"},
+			{`{"a":1}`, `{"a":1.0}`, ""},
+			{`9007199254740993`, `9007199254740992`, "length"},
+			{`{"a":1}`, `{"a":"1"}`, ""},
+			{`{"a":null}`, `{}`, ""},
+			{`[1,2]`, `[2,1]`, "length"},
+			{`{"a":1,"a":2}`, `{"a":2,"a":1}`, "length"},
+			{`{"a":1,"a":2}`, `{"a":2}`, ""},
+			{`a=1&b=2`, `b=2&a=1`, "length"},
+			{`"é"`, `"e\u0301"`, ""},
+			{`"\ud800"`, `"\ud801"`, "length"},
+			{event, strings.Replace(event, `webhooks":2`, `webhooks":1`, 1), "stripe length"},
+			{event, strings.Replace(event, `"amount":90`, `"amount":1`, 1), "stripe"},
+			{event, strings.NewReplacer(`100`, `999`, `webhooks":2`, `webhooks":1`).Replace(event), "length"},
+			{`{"id":1,"attempts":1}`, `{"id":1}`, "reapit"},
+			{`{"a":{"attempts":1}}`, `{"a":{"attempts":2}}`, "length"},
+			{`{"items":[{"try":1},{"try":1}]}`, `{"items":[{"try":2},{"try":1}]}`, "reapit length"},
+			{`{"items":[{"try":1},{"try":1}]}`, `{"items":[{"try":1},{"try":2}]}`, "length"},
+		} {
+			for _, source := range []string{"raw", "json", "stripe", "reapit", "length"} {
+				id := fmt.Sprint(i)
+				_, err := idempotency.Do(db, source, id, []byte(test.first), nothing)
+				requireError(t, err, nil)
+				result, err := idempotency.Do(db, source, id, []byte(test.second), unwanted(t))
+				var want error
+				if !strings.Contains(test.duplicateFor, source) {
+					want = idempotency.ErrDigestMismatch
+				}
+				if !errors.Is(err, want) {
+					t.Errorf("%s: %s after %s gives %+v, %v; want the error %v", source, test.second, test.first, result, err, want)
+				}
 			}
 		}
-	}
+	})
 }
 
 // A stored digest is compared under the scheme that wrote it, so that changing a source's digest turns no live key into
 // a mismatch, and lets no changed payload through. The error names the event and the digest, and no payload.
 func TestDigestOfASourceMayChange(t *testing.T) {
 	t.Parallel()
-	schemes := []idempotency.Digest{idempotency.SHA256(), idempotency.JSONDigest(), idempotency.JSONDigest("/b", "/a~1<", "/é"), length}
-	known := sources{"another": {Digest: length}} // a digest of one's own is known as long as some source has it
-	dsn := gormtest.DSN(t)
-	for from, before := range schemes {
-		for to, after := range schemes {
-			old := open(t, setup{dsn: dsn, config: config{Digest: before}})
-			renewed := open(t, setup{dsn: dsn, config: config{Digest: after, Sources: known}})
-			id := fmt.Sprint(from, to)
-			claimed, err := idempotency.Do(old, "s", id, []byte(`{"a":1}`), nothing)
-			requireError(t, err, nil)
-			_, err = idempotency.Do(renewed, "s", id, []byte(`{"a":1}`), unwanted(t))
-			requireError(t, err, nil)
-			_, err = idempotency.Do(renewed, "s", id, []byte(`{"a":"`+secret+`"}`), unwanted(t))
-			var mismatch *idempotency.DigestMismatchError
-			want := idempotency.DigestMismatchError{Source: "s", EventID: id, Scheme: before.Name, ClaimedAt: claimed.ClaimedAt}
-			if !errors.As(err, &mismatch) || *mismatch != want ||
-				!strings.Contains(err.Error(), "SourceConfig.Digest") || strings.Contains(err.Error(), secret) {
-				t.Errorf("%s to %s: a changed payload gives %v", before.Name, after.Name, err)
+	testdb.Each(t, func(t *testing.T) {
+		schemes := []idempotency.Digest{idempotency.SHA256(), idempotency.JSONDigest(), idempotency.JSONDigest("/b", "/a~1<", "/é"), length}
+		known := sources{"another": {Digest: length}} // a digest of one's own is known as long as some source has it
+		dsn := testdb.Of(t).DSN(t)
+		for from, before := range schemes {
+			for to, after := range schemes {
+				old := open(t, setup{dsn: dsn, config: config{Digest: before}})
+				renewed := open(t, setup{dsn: dsn, config: config{Digest: after, Sources: known}})
+				id := fmt.Sprint(from, to)
+				claimed, err := idempotency.Do(old, "s", id, []byte(`{"a":1}`), nothing)
+				requireError(t, err, nil)
+				_, err = idempotency.Do(renewed, "s", id, []byte(`{"a":1}`), unwanted(t))
+				requireError(t, err, nil)
+				_, err = idempotency.Do(renewed, "s", id, []byte(`{"a":"`+secret+`"}`), unwanted(t))
+				var mismatch *idempotency.DigestMismatchError
+				want := idempotency.DigestMismatchError{Source: "s", EventID: id, Scheme: before.Name, ClaimedAt: claimed.ClaimedAt}
+				if !errors.As(err, &mismatch) || *mismatch != want ||
+					!strings.Contains(err.Error(), "SourceConfig.Digest") || strings.Contains(err.Error(), secret) {
+					t.Errorf("%s to %s: a changed payload gives %v", before.Name, after.Name, err)
+				}
 			}
 		}
-	}
+	})
 }
 
 // A row whose digest nobody knows any more is replayed, with one warning that names it.
 func TestUnknownDigestIsReplayedWithOneWarning(t *testing.T) {
 	t.Parallel()
-	dsn := gormtest.DSN(t)
-	old := open(t, setup{dsn: dsn, config: idempotency.Config{Digest: idempotency.Digest{Name: "forgotten%d", Sum: other}}})
-	log := &journal{}
-	db := open(t, setup{dsn: dsn, gorm: gorm.Config{Logger: log}})
-	for _, id := range []string{"a", "b"} {
-		execute(t, old, id)
-		requireReplay(t, db, id)
-	}
-	if lines := log.of("warn", "error"); len(lines) != 1 || !strings.Contains(lines[0], `"forgotten%d"`) {
-		t.Errorf("the log says %q, want one warning that names the digest", lines)
-	}
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		old := open(t, setup{dsn: dsn, config: idempotency.Config{Digest: idempotency.Digest{Name: "forgotten%d", Sum: other}}})
+		log := &journal{}
+		db := open(t, setup{dsn: dsn, gorm: gorm.Config{Logger: log}})
+		for _, id := range []string{"a", "b"} {
+			execute(t, old, id)
+			requireReplay(t, db, id)
+		}
+		if lines := log.of("warn", "error"); len(lines) != 1 || !strings.Contains(lines[0], `"forgotten%d"`) {
+			t.Errorf("the log says %q, want one warning that names the digest", lines)
+		}
+	})
 }
 
 // The row holds 32 bytes for SHA256, and the name, a colon and 32 bytes for another digest: rows outlive a release.
 func TestStoredDigest(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{config: config{Sources: sources{"json": {Digest: idempotency.JSONDigest("/b", "/a", "/b")}}}})
-	sum := sha256.Sum256([]byte(`{"c":1}`))
-	for source, want := range map[string]string{"raw": string(sum[:]), "json": `json["/a","/b"]:` + string(sum[:])} {
-		_, err := idempotency.Do(db, source, "e", []byte(`{"c":1}`), nothing)
-		requireError(t, err, nil)
-		key, err := idempotency.Lookup(t.Context(), db, source, "e")
-		if err != nil || string(key.PayloadDigest) != want {
-			t.Errorf("%s: got %+v, %v; want %q", source, key, err, want)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{config: config{Sources: sources{"json": {Digest: idempotency.JSONDigest("/b", "/a", "/b")}}}})
+		sum := sha256.Sum256([]byte(`{"c":1}`))
+		for source, want := range map[string]string{"raw": string(sum[:]), "json": `json["/a","/b"]:` + string(sum[:])} {
+			_, err := idempotency.Do(db, source, "e", []byte(`{"c":1}`), nothing)
+			requireError(t, err, nil)
+			key, err := idempotency.Lookup(t.Context(), db, source, "e")
+			if err != nil || string(key.PayloadDigest) != want {
+				t.Errorf("%s: got %+v, %v; want %q", source, key, err, want)
+			}
 		}
-	}
+	})
 }
 
 // Texts of one value have one digest, and another value has another one.

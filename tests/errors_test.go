@@ -12,7 +12,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 // Retryable tells a consumer what may go better next time. Each typed error is its sentinel, and no other.
@@ -50,39 +50,43 @@ func TestRetryable(t *testing.T) {
 // What happens every day is no warning and no error in the log.
 func TestExpectedMissesAreNotLogged(t *testing.T) {
 	t.Parallel()
-	dsn := gormtest.DSN(t)
-	lines := &journal{}
-	db := open(t, setup{dsn: dsn, gorm: gorm.Config{Logger: lines}})
-	execute(t, db, "evt")
-	requireReplay(t, db, "evt")
-	requireNoKey(t, db, "s", "none")
-	requireError(t, idempotency.Forget(t.Context(), db, "s", "none"), idempotency.ErrKeyNotFound)
-	hold(t, open(t, setup{dsn: dsn}), "s", "held", nil)
-	_, err := idempotency.Do(db, "s", "held", nil, unwanted(t), idempotency.WithWait(50*time.Millisecond))
-	requireError(t, err, idempotency.ErrInFlight)
-	_, err = idempotency.Do(db, "s", "evt", []byte("changed"), unwanted(t))
-	requireError(t, err, idempotency.ErrDigestMismatch)
-	for _, line := range lines.of("warn", "error", "trace") { // GORM's logger makes an error of a statement that has one
-		if !strings.HasPrefix(line, "trace") || !strings.HasSuffix(line, ": <nil>") {
-			t.Errorf("logged: %s", line)
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		lines := &journal{}
+		db := open(t, setup{dsn: withShortBusyTimeout(dsn), gorm: gorm.Config{Logger: lines}})
+		execute(t, db, "evt")
+		requireReplay(t, db, "evt")
+		requireNoKey(t, db, "s", "none")
+		requireError(t, idempotency.Forget(t.Context(), db, "s", "none"), idempotency.ErrKeyNotFound)
+		hold(t, open(t, setup{dsn: dsn}), "s", "held", nil)
+		_, err := idempotency.Do(db, "s", "held", nil, unwanted(t), idempotency.WithWait(50*time.Millisecond))
+		requireHeldElsewhere(t, err)
+		_, err = idempotency.Do(db, "s", "evt", []byte("changed"), unwanted(t))
+		requireError(t, err, idempotency.ErrDigestMismatch)
+		for _, line := range lines.of("warn", "error", "trace") { // GORM's logger makes an error of a statement that has one
+			if !strings.HasPrefix(line, "trace") || !strings.HasSuffix(line, ": <nil>") {
+				t.Errorf("logged: %s", line)
+			}
 		}
-	}
+	})
 }
 
 // A handler that drops an error of its tx is told to return it, whether the delivery notices at the answer or at
 // COMMIT.
 func TestDroppedErrorIsExplained(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	for event, answer := range map[string]func(*gorm.DB) error{"answer": jsonAnswer("paid"), "none": nothing} {
-		_, err := idempotency.Do(db, "s", event, nil, func(tx *gorm.DB) error {
-			_ = tx.Exec("SELECT 1/0").Error
-			return answer(tx)
-		})
-		if err == nil || !strings.Contains(err.Error(), "return that statement's error") {
-			t.Errorf("%s: %v", event, err)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		for event, answer := range map[string]func(*gorm.DB) error{"answer": jsonAnswer("paid"), "none": nothing} {
+			_, err := idempotency.Do(db, "s", event, nil, func(tx *gorm.DB) error {
+				_ = tx.Exec(invalidQuery).Error
+				return answer(tx)
+			})
+			if err == nil || !strings.Contains(err.Error(), "return that statement's error") {
+				t.Errorf("%s: %v", event, err)
+			}
 		}
-	}
+	}, testdb.AbortOnError)
 }
 
 const secret = "SECRET"
@@ -98,55 +102,71 @@ func (l *leaky) UnmarshalJSON(text []byte) error { return fmt.Errorf("cannot unm
 // answer.
 func TestNothingSaysAPayloadOrAnAnswer(t *testing.T) {
 	t.Parallel()
-	log, seen := &journal{}, &observations{}
-	db := open(t, setup{gorm: gorm.Config{Logger: log}, config: idempotency.Config{
-		MaxResponseBytes: 1000, Observe: seen.add, Sources: map[string]idempotency.SourceConfig{"json": {Digest: idempotency.JSONDigest("/x")}},
-	}})
-	header := func(name, value string) func(*gorm.DB) error {
-		return rawAnswer(200, map[string][]string{name: {value}}, []byte(secret))
-	}
-	behind := func(statement string) func(*gorm.DB) error { // an answer that the database refuses
-		return func(tx *gorm.DB) error {
-			return errors.Join(header(secret, secret)(tx), tx.Exec(statement).Error)
+	testdb.Each(t, func(t *testing.T) {
+		log, seen := &journal{}, &observations{}
+		db := open(t, setup{gorm: gorm.Config{Logger: log}, config: idempotency.Config{
+			MaxResponseBytes: 1000, Observe: seen.add, Sources: map[string]idempotency.SourceConfig{"json": {Digest: idempotency.JSONDigest("/x")}},
+		}})
+		header := func(name, value string) func(*gorm.DB) error {
+			return rawAnswer(200, map[string][]string{name: {value}}, []byte(secret))
 		}
-	}
-	var errs []error
-	for i, respond := range []func(*gorm.DB) error{
-		jsonAnswer(leaky{secret}), jsonAnswer(json.RawMessage(secret)), jsonAnswer([]byte(secret)),
-		jsonAnswer(map[string]any{secret: func() {}}), jsonAnswer(json.Number(secret)),
-		header("A", secret+"\n"), header(secret+" ", "v"), header("A", secret+"\xff"), rawAnswer(999, nil, []byte(secret)),
-		rawAnswer(200, nil, []byte(strings.Repeat(secret, 1000))),
-		behind("ALTER TABLE idempotency_keys ADD CONSTRAINT tiny CHECK (response_status IS NULL) NOT VALID"),
-		behind("ALTER TABLE idempotency_keys ALTER COLUMN response_raw TYPE int USING 1"), behind("SELECT 1/0"),
-	} {
-		_, err := idempotency.Do(db, "s", fmt.Sprint(i), []byte(secret), respond)
-		joined := db.Transaction(func(tx *gorm.DB) error {
-			_, err := idempotency.Do(tx, "json", fmt.Sprint(i), []byte(`{"`+secret+`":`), respond)
-			return err
-		})
-		errs = append(errs, err, joined)
-	}
-	payload := []byte(`{"` + secret + `":1}`)
-	_, err := idempotency.Do(db, "json", "stored", payload, jsonAnswer(secret))
-	requireError(t, err, nil)
-	_, mismatch := idempotency.Do(db, "json", "stored", []byte(`{"`+secret+`":2}`), nothing)
-	_, _, value := idempotency.DoValue(db, "json", "stored", payload, func(*gorm.DB) (leaky, error) { return leaky{}, nil })
-	decode := (&idempotency.Result{Body: payload}).Decode(&leaky{})
-	mustExec(t, db, `UPDATE idempotency_keys SET response_header = to_jsonb('SEC'||'RET'::text)`)
-	_, unreadable := idempotency.Do(db, "json", "stored", payload, nothing)
-	said := log.of("info", "warn", "error", "trace")
-	for _, err := range append(errs, mismatch, value, decode, unreadable) {
-		if err == nil {
-			t.Error("an error has not happened")
+		behind := func(statement string) func(*gorm.DB) error { // an answer that the database refuses
+			return func(tx *gorm.DB) error {
+				return errors.Join(header(secret, secret)(tx), tx.Exec(statement).Error)
+			}
 		}
-		said = append(said, fmt.Sprintf("%v %+v %q", err, err, err))
-	}
-	for _, observation := range seen.all {
-		said = append(said, fmt.Sprintf("%+v", observation))
-	}
-	for _, line := range said {
-		if strings.Contains(line, secret) || strings.Contains(line, fmt.Sprintf("%x", secret)) {
-			t.Errorf("said: %.300s", line)
+		var errs []error
+		responders := []func(*gorm.DB) error{
+			jsonAnswer(leaky{secret}), jsonAnswer(json.RawMessage(secret)), jsonAnswer([]byte(secret)),
+			jsonAnswer(map[string]any{secret: func() {}}), jsonAnswer(json.Number(secret)),
+			header("A", secret+"\n"), header(secret+" ", "v"), header("A", secret+"\xff"), rawAnswer(999, nil, []byte(secret)),
+			rawAnswer(200, nil, []byte(strings.Repeat(secret, 1000))),
+			behind(invalidQuery), header(secret, secret),
 		}
-	}
+		if testdb.Of(t).Has(testdb.PostgreSQL) { // Its errors quote the rejected row or value.
+			responders = append(responders,
+				behind("ALTER TABLE idempotency_keys ADD CONSTRAINT tiny CHECK (response_status IS NULL) NOT VALID"),
+				behind("ALTER TABLE idempotency_keys ALTER COLUMN response_raw TYPE int USING 1"),
+			)
+		}
+		rejectResponse := perDatabase[string]{
+			postgres: "ALTER TABLE idempotency_keys ADD CHECK (response_status IS NULL OR event_id = 'stored')",
+			mysql:    "ALTER TABLE idempotency_keys ADD CHECK (response_status IS NULL OR event_id = 'stored')",
+			sqlite:   "ALTER TABLE idempotency_keys ADD extra int CHECK (response_status IS NULL OR event_id = 'stored')",
+		}
+		mustExec(t, db, rejectResponse.of(t))
+		for i, respond := range responders {
+			_, err := idempotency.Do(db, "s", fmt.Sprint(i), []byte(secret), respond)
+			joined := db.Transaction(func(tx *gorm.DB) error {
+				_, err := idempotency.Do(tx, "json", fmt.Sprint(i), []byte(`{"`+secret+`":`), respond)
+				return err
+			})
+			errs = append(errs, err, joined)
+		}
+		payload := []byte(`{"` + secret + `":1}`)
+		_, err := idempotency.Do(db, "json", "stored", payload, jsonAnswer(secret))
+		requireError(t, err, nil)
+		_, mismatch := idempotency.Do(db, "json", "stored", []byte(`{"`+secret+`":2}`), nothing)
+		_, _, value := idempotency.DoValue(db, "json", "stored", payload, func(*gorm.DB) (leaky, error) { return leaky{}, nil })
+		decode := (&idempotency.Result{Body: payload}).Decode(&leaky{})
+		// The statement is logged, so it must not contain the secret in one piece.
+		invalidHeader := perDatabase[string]{postgres: "to_jsonb('SEC' || 'RET'::text)", mysql: "CONCAT('SEC', 'RET')", sqlite: "'SEC' || 'RET'"}
+		mustExec(t, db, "UPDATE idempotency_keys SET response_header = "+invalidHeader.of(t))
+		_, unreadable := idempotency.Do(db, "json", "stored", payload, nothing)
+		said := log.of("info", "warn", "error", "trace")
+		for _, err := range append(errs, mismatch, value, decode, unreadable) {
+			if err == nil {
+				t.Error("an error has not happened")
+			}
+			said = append(said, fmt.Sprintf("%v %+v %q", err, err, err))
+		}
+		for _, observation := range seen.all {
+			said = append(said, fmt.Sprintf("%+v", observation))
+		}
+		for _, line := range said {
+			if strings.Contains(line, secret) || strings.Contains(line, fmt.Sprintf("%x", secret)) {
+				t.Errorf("said: %.300s", line)
+			}
+		}
+	})
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 // Order is what the README's first example writes.
@@ -33,21 +34,23 @@ func (s shop) place(ctx context.Context, customer, event string) {
 // through a storm of duplicates and a crash at any point.
 func TestExistingApplicationKeepsThePromise(t *testing.T) {
 	t.Parallel()
-	deliver := func(ctx context.Context, db *gorm.DB, event int) (any, error) {
-		return idempotency.Do(db.WithContext(ctx), "payments", fmt.Sprint(event), nil, func(tx *gorm.DB) error {
-			shop{db}.place(tx.Statement.Context, "Ada", fmt.Sprint(event))
-			return nil
-		})
-	}
-	for _, try := range []func(testing.TB, *gorm.DB){
-		func(t testing.TB, db *gorm.DB) { t.Helper(); gormtest.Hammer(t, db, deliver) },
-		func(t testing.TB, db *gorm.DB) { t.Helper(); gormtest.CrashPoints(t, db, deliver) },
-	} {
-		db := open(t, setup{})
-		mustExec(t, db, "CREATE TABLE customers (name text PRIMARY KEY, orders int)")
-		try(t, db)
-		if !read[bool](t, db, "SELECT sum(orders) = (SELECT count(*) FROM orders) FROM customers") {
-			t.Error("the orders are not as many as their count")
+	testdb.Each(t, func(t *testing.T) {
+		deliver := func(ctx context.Context, db *gorm.DB, event int) (any, error) {
+			return idempotency.Do(db.WithContext(ctx), "payments", fmt.Sprint(event), nil, func(tx *gorm.DB) error {
+				shop{db}.place(tx.Statement.Context, "Ada", fmt.Sprint(event))
+				return nil
+			})
 		}
-	}
+		for _, try := range []func(testing.TB, *gorm.DB){
+			func(t testing.TB, db *gorm.DB) { t.Helper(); gormtest.Hammer(t, db, deliver) },
+			func(t testing.TB, db *gorm.DB) { t.Helper(); gormtest.CrashPoints(t, db, deliver) },
+		} {
+			db := open(t, setup{})
+			mustExec(t, db, "CREATE TABLE customers (name varchar(100) PRIMARY KEY, orders int)")
+			try(t, db)
+			if !read[bool](t, db, "SELECT sum(orders) = (SELECT count(*) FROM orders) FROM customers") {
+				t.Error("the orders are not as many as their count")
+			}
+		}
+	})
 }

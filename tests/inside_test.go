@@ -13,13 +13,12 @@ import (
 	"testing"
 	"time"
 
-	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 	"gorm.io/gorm/schema"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 // The tests below are of existing code that a handler calls. The module internal/compat shows for each driver that such
@@ -37,128 +36,137 @@ var kept = map[string]func(db, tx *gorm.DB) *gorm.DB{
 	"no context":        func(db, _ *gorm.DB) *gorm.DB { return db },
 }
 
-// backend is the server process that a handle's statements run in.
+// backend is the server process that a handle's statements run in. SQLite has none, and returns 0.
 func backend(t testing.TB, db *gorm.DB) int {
 	t.Helper()
-	return read[int](t, db, "SELECT pg_backend_pid()")
+	query := perDatabase[string]{postgres: "SELECT pg_backend_pid()", mysql: "SELECT CONNECTION_ID()", sqlite: "SELECT 0"}
+	return read[int](t, db, query.of(t))
 }
 
 // Whatever handle a handler uses, the handle's statements run in the handler's transaction, and are undone with it.
 func TestContextLeadsIntoTheTransaction(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	prepared := &gorm.Session{PrepareStmt: true}
-	for kind, deliver := range map[string]func(func(*gorm.DB) error) error{
-		"standalone": func(fc func(*gorm.DB) error) error { _, err := idempotency.Do(db, "s", "e", nil, fc); return err },
-		"of a prepared handle": func(fc func(*gorm.DB) error) error {
-			_, err := idempotency.Do(db.Session(prepared), "s", "e", nil, fc)
-			return err
-		},
-		"joined to a prepared session": func(fc func(*gorm.DB) error) error {
-			return db.Transaction(func(tx *gorm.DB) error { _, err := idempotency.Do(tx.Session(prepared), "s", "e", nil, fc); return err })
-		},
-		"inside another handler": func(fc func(*gorm.DB) error) error {
-			_, err := idempotency.Do(db, "s", "outer", nil, func(tx *gorm.DB) error { _, err := idempotency.Do(tx, "s", "e", nil, fc); return err })
-			return err
-		},
-	} {
-		err := deliver(func(tx *gorm.DB) error {
-			pid := backend(t, tx)
-			for name, handle := range map[string]*gorm.DB{
-				"the handler's own":             tx,
-				"its prepared session":          tx.Session(prepared),
-				"its session, another context":  tx.Session(&gorm.Session{NewDB: true, Context: context.Background()}),
-				"the application's, no context": db,
-				"the application's":             db.WithContext(tx.Statement.Context),
-				"the application's, prepared":   db.Session(&gorm.Session{PrepareStmt: true, Context: tx.Statement.Context}),
-			} {
-				if got := backend(t, handle); got != pid {
-					t.Errorf("%s, %s: backend %d, want %d", kind, name, got, pid)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		prepared := &gorm.Session{PrepareStmt: true}
+		for kind, deliver := range map[string]func(func(*gorm.DB) error) error{
+			"standalone": func(fc func(*gorm.DB) error) error { _, err := idempotency.Do(db, "s", "e", nil, fc); return err },
+			"of a prepared handle": func(fc func(*gorm.DB) error) error {
+				_, err := idempotency.Do(db.Session(prepared), "s", "e", nil, fc)
+				return err
+			},
+			"joined to a prepared session": func(fc func(*gorm.DB) error) error {
+				return db.Transaction(func(tx *gorm.DB) error { _, err := idempotency.Do(tx.Session(prepared), "s", "e", nil, fc); return err })
+			},
+			"inside another handler": func(fc func(*gorm.DB) error) error {
+				_, err := idempotency.Do(db, "s", "outer", nil, func(tx *gorm.DB) error { _, err := idempotency.Do(tx, "s", "e", nil, fc); return err })
+				return err
+			},
+		} {
+			err := deliver(func(tx *gorm.DB) error {
+				pid := backend(t, tx)
+				for name, handle := range map[string]*gorm.DB{
+					"the handler's own":             tx,
+					"its prepared session":          tx.Session(prepared),
+					"its session, another context":  tx.Session(&gorm.Session{NewDB: true, Context: context.Background()}),
+					"the application's, no context": db,
+					"the application's":             db.WithContext(tx.Statement.Context),
+					"the application's, prepared":   db.Session(&gorm.Session{PrepareStmt: true, Context: tx.Statement.Context}),
+				} {
+					if got := backend(t, handle); got != pid {
+						t.Errorf("%s, %s: backend %d, want %d", kind, name, got, pid)
+					}
+					found, err := idempotency.Tx(handle) // for other libraries, which know no GORM
+					requireError(t, err, nil)
+					_, err = found.ExecContext(t.Context(), "INSERT INTO orders (event) VALUES ('e')")
+					requireError(t, errors.Join(err, write(handle), handle.Transaction(write)), nil)
 				}
-				found, err := idempotency.Tx(handle) // for other libraries, which know no GORM
-				requireError(t, err, nil)
-				_, err = found.ExecContext(t.Context(), "INSERT INTO orders (event) VALUES ('e')")
-				requireError(t, errors.Join(err, write(handle), handle.Transaction(write)), nil)
-			}
-			requireEffects(t, tx, "e", 6*3)
-			return errUndone
-		})
-		requireError(t, err, errUndone)
-		requireEffects(t, db, "e", 0)
-	}
-	requireIdle(t, db)
+				requireEffects(t, tx, "e", 6*3)
+				return errUndone
+			})
+			requireError(t, err, errUndone)
+			requireEffects(t, db, "e", 0)
+		}
+		requireIdle(t, db)
+	})
 }
 
 // A tenant's handle stays a tenant's handle: the handler's carries what GORM's Transaction would hand on, and the
 // library's own statements carry nothing of that.
 func TestHandlersHandleKeepsWhatTransactionKeeps(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	mustExec(t, db, "INSERT INTO orders (id, event) VALUES (1001, 'ours'), (1002, 'theirs')")
-	ours := db.Where("event = ?", "ours")
-	for name, handle := range map[string]*gorm.DB{
-		"nothing":         db,
-		"Where":           ours,
-		"Where, again":    ours,
-		"Where, for good": db.Where("event = ?", "ours").Session(&gorm.Session{}),
-		"Where, dropped":  db.Where("event = ?", "ours").Session(&gorm.Session{NewDB: true}),
-		"Scopes":          db.Scopes(func(db *gorm.DB) *gorm.DB { return db.Where("event = 'ours'") }),
-		"Set":             db.Set("tenant", 7).Session(&gorm.Session{}),
-	} {
-		var found [2][]string
-		var tenant [2]any
-		look := func(n int) func(*gorm.DB) error {
-			return func(tx *gorm.DB) error {
-				tenant[n], _ = tx.Get("tenant")
-				return tx.Model(&order{}).Order("id").Pluck("event", &found[n]).Error
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		mustExec(t, db, "INSERT INTO orders (id, event) VALUES (1001, 'ours'), (1002, 'theirs')")
+		ours := db.Where("event = ?", "ours")
+		for name, handle := range map[string]*gorm.DB{
+			"nothing":         db,
+			"Where":           ours,
+			"Where, again":    ours,
+			"Where, for good": db.Where("event = ?", "ours").Session(&gorm.Session{}),
+			"Where, dropped":  db.Where("event = ?", "ours").Session(&gorm.Session{NewDB: true}),
+			"Scopes":          db.Scopes(func(db *gorm.DB) *gorm.DB { return db.Where("event = 'ours'") }),
+			"Set":             db.Set("tenant", 7).Session(&gorm.Session{}),
+		} {
+			var found [2][]string
+			var tenant [2]any
+			look := func(n int) func(*gorm.DB) error {
+				return func(tx *gorm.DB) error {
+					tenant[n], _ = tx.Get("tenant")
+					return tx.Model(&order{}).Order("id").Pluck("event", &found[n]).Error
+				}
 			}
+			requireError(t, handle.Transaction(look(0)), nil)
+			_, err := idempotency.Do(handle, "s", name, nil, look(1))
+			requireError(t, err, nil)
+			if !slices.Equal(found[0], found[1]) || tenant[0] != tenant[1] {
+				t.Errorf("%s: in GORM's Transaction and in the handler there are %q, and the tenants %v", name, found, tenant)
+			}
+			requireReplay(t, handle, name)
 		}
-		requireError(t, handle.Transaction(look(0)), nil)
-		_, err := idempotency.Do(handle, "s", name, nil, look(1))
-		requireError(t, err, nil)
-		if !slices.Equal(found[0], found[1]) || tenant[0] != tenant[1] {
-			t.Errorf("%s: in GORM's Transaction and in the handler there are %q, and the tenants %v", name, found, tenant)
-		}
-		requireReplay(t, handle, name)
-	}
+	})
 }
 
 // A pool of one connection is enough for a handler, whatever handles it uses.
 func TestPoolOfOneIsEnoughForAHandler(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{conns: 1})
-	for name, handle := range kept {
-		_, err := idempotency.Do(db, "s", name, nil, func(tx *gorm.DB) error {
-			db := handle(db, tx)
-			_, inner := idempotency.Do(db, "s", name+", inside", nil, write)
-			return errors.Join(inner, write(db), db.Connection(write), db.Transaction(write), write(db.Session(&gorm.Session{PrepareStmt: true})),
-				write(tx), db.Where("event = 'e'").Take(&order{}).Error)
-		})
-		requireError(t, err, nil)
-	}
-	requireEffects(t, db, "e", 2*6)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{conns: 1})
+		for name, handle := range kept {
+			_, err := idempotency.Do(db, "s", name, nil, func(tx *gorm.DB) error {
+				db := handle(db, tx)
+				_, inner := idempotency.Do(db, "s", name+", inside", nil, write)
+				return errors.Join(inner, write(db), db.Connection(write), db.Transaction(write), write(db.Session(&gorm.Session{PrepareStmt: true})),
+					write(tx), db.Where("event = 'e'").Take(&order{}).Error)
+			})
+			requireError(t, err, nil)
+		}
+		requireEffects(t, db, "e", 2*6)
+	})
 }
 
 // WithoutScope marks a write that is meant to survive the handler's rollback. It keeps the context's values and end.
 func TestWithoutScopeKeepsADeliberateWrite(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	ctx, cancel := context.WithCancel(context.WithValue(t.Context(), marker{}, "mine"))
-	defer cancel()
-	_, err := idempotency.Do(db.WithContext(ctx), "s", "e", nil, func(tx *gorm.DB) error {
-		outside := idempotency.WithoutScope(tx.Statement.Context)
-		_, err := idempotency.Do(db.WithContext(outside), "s", "another", nil, placeOrder("outside"))
-		requireError(t, errors.Join(err, db.WithContext(outside).Create(&order{Event: "outside"}).Error), nil)
-		requireError(t, write(tx.WithContext(outside)), nil) // it is the context that is unmarked, not the transaction
-		cancel()
-		if outside.Value(marker{}) != "mine" || outside.Err() == nil {
-			t.Error("the context has lost its value or its end")
-		}
-		return errUndone
-	})
-	requireError(t, err, errUndone)
-	requireEffects(t, db, "outside", 2)
-	requireEffects(t, db, "e", 0)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		ctx, cancel := context.WithCancel(context.WithValue(t.Context(), marker{}, "mine"))
+		defer cancel()
+		_, err := idempotency.Do(db.WithContext(ctx), "s", "e", nil, func(tx *gorm.DB) error {
+			outside := idempotency.WithoutScope(tx.Statement.Context)
+			_, err := idempotency.Do(db.WithContext(outside), "s", "another", nil, placeOrder("outside"))
+			requireError(t, errors.Join(err, db.WithContext(outside).Create(&order{Event: "outside"}).Error), nil)
+			requireError(t, write(tx.WithContext(outside)), nil) // it is the context that is unmarked, not the transaction
+			cancel()
+			if outside.Value(marker{}) != "mine" || outside.Err() == nil {
+				t.Error("the context has lost its value or its end")
+			}
+			return errUndone
+		})
+		requireError(t, err, errUndone)
+		requireEffects(t, db, "outside", 2)
+		requireEffects(t, db, "e", 0)
+	}, testdb.RowLocks)
 }
 
 // asking is a value that reads the database when it is sent.
@@ -189,52 +197,58 @@ func (s sealer) Scan(ctx context.Context, field *schema.Field, of reflect.Value,
 // What the driver tells of columns is the same inside a handler, also when another statement has taken the connection.
 func TestColumnTypesInsideAHandler(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	columns := func(db *gorm.DB) (told []string) {
-		rows, err := db.Raw("SELECT 'text'::varchar(7), 1.5::numeric(5, 2), 1").Rows()
-		requireError(t, errors.Join(err, write(db)), nil)
-		defer rows.Close()
-		types, err := rows.ColumnTypes()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		mustExec(t, db, "CREATE TABLE typed (name varchar(7), price numeric(5, 2), quantity int)")
+		mustExec(t, db, "INSERT INTO typed VALUES ('text', 1.5, 1)")
+		columns := func(db *gorm.DB) (told []string) {
+			rows, err := db.Raw("SELECT name, price, quantity FROM typed").Rows()
+			requireError(t, errors.Join(err, write(db)), nil)
+			defer rows.Close()
+			types, err := rows.ColumnTypes()
+			requireError(t, err, nil)
+			for _, c := range types {
+				length, hasLength := c.Length()
+				precision, scale, isDecimal := c.DecimalSize()
+				nullable, known := c.Nullable()
+				told = append(told, fmt.Sprint(c.DatabaseTypeName(), c.ScanType(), length, hasLength, precision, scale, isDecimal, nullable, known))
+			}
+			return told
+		}
+		want := columns(db)
+		_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
+			if got := columns(db); !slices.Equal(got, want) {
+				t.Errorf("the columns are %q, and outside of a handler %q", got, want)
+			}
+			return nil
+		})
 		requireError(t, err, nil)
-		for _, c := range types {
-			length, hasLength := c.Length()
-			precision, scale, isDecimal := c.DecimalSize()
-			nullable, known := c.Nullable()
-			told = append(told, fmt.Sprint(c.DatabaseTypeName(), c.ScanType(), length, hasLength, precision, scale, isDecimal, nullable, known))
-		}
-		return told
-	}
-	want := columns(db)
-	_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
-		if got := columns(db); !slices.Equal(got, want) {
-			t.Errorf("the columns are %q, and outside of a handler %q", got, want)
-		}
-		return nil
 	})
-	requireError(t, err, nil)
 }
 
 // Values and serializers read the database while another statement has the handler's connection.
 func TestValuesThatReadTheDatabase(t *testing.T) {
 	t.Parallel()
-	schema.RegisterSerializer("sealed", sealer{})
-	for _, prepared := range []bool{false, true} {
-		db := open(t, setup{gorm: gorm.Config{PrepareStmt: prepared}})
-		mustExec(t, db, "INSERT INTO orders (event) VALUES ('key')")
-		db = db.WithContext(context.WithValue(t.Context(), sealer{}, db))
-		use := func(handle *gorm.DB) error {
-			return errors.Join(handle.Exec("INSERT INTO orders (event) VALUES (?)", asking{db}).Error, handle.Create(&sealed{Event: "e"}).Error,
-				handle.Find(&[]sealed{}).Error)
+	testdb.Each(t, func(t *testing.T) {
+		schema.RegisterSerializer("sealed", sealer{})
+		for _, prepared := range []bool{false, true} {
+			db := open(t, setup{gorm: gorm.Config{PrepareStmt: prepared}})
+			mustExec(t, db, "INSERT INTO orders (event) VALUES ('key')")
+			db = db.WithContext(context.WithValue(t.Context(), sealer{}, db))
+			use := func(handle *gorm.DB) error {
+				return errors.Join(handle.Exec("INSERT INTO orders (event) VALUES (?)", asking{db}).Error, handle.Create(&sealed{Event: "e"}).Error,
+					handle.Find(&[]sealed{}).Error)
+			}
+			for name, handle := range kept {
+				_, err := idempotency.Do(db, "s", name, nil, func(tx *gorm.DB) error {
+					db := handle(db, tx)
+					return errors.Join(use(tx), use(db), db.Transaction(use), use(tx))
+				})
+				requireError(t, err, nil)
+			}
+			requireEffects(t, db, "e", 2*4*2)
 		}
-		for name, handle := range kept {
-			_, err := idempotency.Do(db, "s", name, nil, func(tx *gorm.DB) error {
-				db := handle(db, tx)
-				return errors.Join(use(tx), use(db), db.Transaction(use), use(tx))
-			})
-			requireError(t, err, nil)
-		}
-		requireEffects(t, db, "e", 2*4*2)
-	}
+	})
 }
 
 // writing is a value that writes when it is sent.
@@ -245,191 +259,210 @@ func (w writing) Value() (driver.Value, error) { return "e", write(w.db) }
 // What a value writes would be beside the handler's transaction.
 func TestValueThatWritesIsRefused(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-		_ = tx.Exec("INSERT INTO orders (event) VALUES (?)", writing{db}).Error
-		return nil
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
+			_ = tx.Exec("INSERT INTO orders (event) VALUES (?)", writing{db}).Error
+			return nil
+		})
+		requireError(t, err, idempotency.ErrRefused)
+		requireUndone(t, db, err)
 	})
-	requireError(t, err, idempotency.ErrRefused)
-	requireUndone(t, db, err)
 }
 
 // What a goroutine writes beside its handler is in the transaction, also while the handler's tx is at work.
 func TestGoroutineBesideTheHandlersTx(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	const rounds = 200
-	for n := range rounds {
-		_, err := idempotency.Do(db, "s", fmt.Sprint(n), nil, func(tx *gorm.DB) error {
-			errs := make([]error, 3)
-			var all sync.WaitGroup
-			for i := range errs {
-				all.Go(func() {
-					time.Sleep(time.Duration(n*i) * time.Microsecond)
-					errs[i] = write(db.WithContext(tx.Statement.Context))
-				})
-			}
-			err := errors.Join(write(tx), write(tx), write(tx))
-			all.Wait()
-			return errors.Join(err, errors.Join(errs...))
-		})
-		requireError(t, err, nil)
-	}
-	requireEffects(t, db, "e", 6*rounds)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		const rounds = 200
+		for n := range rounds {
+			_, err := idempotency.Do(db, "s", fmt.Sprint(n), nil, func(tx *gorm.DB) error {
+				errs := make([]error, 3)
+				var all sync.WaitGroup
+				for i := range errs {
+					all.Go(func() {
+						time.Sleep(time.Duration(n*i) * time.Microsecond)
+						errs[i] = write(db.WithContext(tx.Statement.Context))
+					})
+				}
+				err := errors.Join(write(tx), write(tx), write(tx))
+				all.Wait()
+				return errors.Join(err, errors.Join(errs...))
+			})
+			requireError(t, err, nil)
+		}
+		requireEffects(t, db, "e", 6*rounds)
+	})
 }
 
 // A goroutine that outlives its handler writes in the transaction as long as there is one, and on its own afterwards.
 // What it was told is written is there, or the delivery fails.
 func TestGoroutineThatOutlivesItsHandler(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	hold(t, db, "s", "another", nil) // while no handler runs, the library looks at nothing
-	for n := range 20 {
-		id := fmt.Sprint(n)
-		ended, stopped := make(chan struct{}), make(chan struct{})
-		var told atomic.Int64
-		_, err := idempotency.Do(db, "s", id, nil, func(tx *gorm.DB) error {
-			db := db.WithContext(tx.Statement.Context)
-			go func() {
-				defer close(stopped)
-				for last := false; !last; {
-					select {
-					case <-ended:
-						last = true
-					default:
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		hold(t, open(t, setup{}), "s", "another", nil) // while no handler runs, the library looks at nothing
+		for n := range 20 {
+			id := fmt.Sprint(n)
+			ended, stopped := make(chan struct{}), make(chan struct{})
+			var told atomic.Int64
+			_, err := idempotency.Do(db, "s", id, nil, func(tx *gorm.DB) error {
+				db := db.WithContext(tx.Statement.Context)
+				go func() {
+					defer close(stopped)
+					for last := false; !last; {
+						select {
+						case <-ended:
+							last = true
+						default:
+						}
+						if err := db.Create(&order{Event: id}).Error; err == nil {
+							told.Add(1)
+						} else if last {
+							t.Errorf("after the end: %v", err)
+						}
 					}
-					if err := db.Create(&order{Event: id}).Error; err == nil {
-						told.Add(1)
-					} else if last {
-						t.Errorf("after the end: %v", err)
-					}
-				}
-			}()
-			eventually(t, "the goroutine writes", func() bool { return told.Load() > 0 })
-			return map[bool]error{true: errUndone}[n%4 == 0]
-		})
-		close(ended)
-		<-stopped
-		if err == nil {
-			requireEffects(t, db, id, told.Load())
-		} else if requireNoKey(t, db, "s", id); effects(t, db, id) == 0 {
-			t.Error("what was written after the end is gone")
+				}()
+				eventually(t, "the goroutine writes", func() bool { return told.Load() > 0 })
+				return map[bool]error{true: errUndone}[n%4 == 0]
+			})
+			close(ended)
+			<-stopped
+			if err == nil {
+				requireEffects(t, db, id, told.Load())
+			} else if requireNoKey(t, db, "s", id); effects(t, db, id) == 0 {
+				t.Error("what was written after the end is gone")
+			}
 		}
-	}
+	})
 }
 
 // What a goroutine writes between its handler's return and COMMIT is not undone if there is no COMMIT.
 func TestGoroutineBesideTheEndOfTheTransaction(t *testing.T) {
 	t.Parallel()
-	completed := func() {}
-	db := open(t, setup{driver: postgres.Open(gormtest.DSN(t)), gorm: gorm.Config{Logger: afterStatements{logger.Discard, func(step string) {
-		if step == "complete" {
-			completed()
-		}
-	}}}})
-	ctx, cancel := context.WithCancel(t.Context())
-	defer cancel()
-	written := make(chan error, 1)
-	_, err := idempotency.Do(db.WithContext(ctx), "s", "e", nil, func(tx *gorm.DB) error {
-		db := db.WithContext(context.WithoutCancel(tx.Statement.Context))
-		completed = func() {
-			go func() { written <- write(db) }()
-			time.Sleep(50 * time.Millisecond) // enough for a write that does not wait
-			cancel()
-		}
-		return placeOrder("undone")(tx)
+	testdb.Each(t, func(t *testing.T) {
+		completed := func() {}
+		db := open(t, setup{driver: unpipelinedDialector(t, testdb.Of(t).DSN(t)), gorm: gorm.Config{Logger: afterStatements{logger.Discard, func(step string) {
+			if step == "complete" {
+				completed()
+			}
+		}}}})
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		written := make(chan error, 1)
+		_, err := idempotency.Do(db.WithContext(ctx), "s", "e", nil, func(tx *gorm.DB) error {
+			db := db.WithContext(context.WithoutCancel(tx.Statement.Context))
+			completed = func() {
+				go func() { written <- write(db) }()
+				time.Sleep(50 * time.Millisecond) // enough for a write that does not wait
+				cancel()
+			}
+			return placeOrder("undone")(tx)
+		})
+		requireError(t, err, context.Canceled)
+		requireError(t, <-written, nil)
+		requireEffects(t, db, "undone", 0)
+		requireEffects(t, db, "e", 1)
 	})
-	requireError(t, err, context.Canceled)
-	requireError(t, <-written, nil)
-	requireEffects(t, db, "undone", 0)
-	requireEffects(t, db, "e", 1)
 }
 
 // A context that was kept beyond the end of its handler keeps neither the payload nor what the handler had.
 func TestKeptContextKeepsNoPayload(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	var left context.Context
-	var freed atomic.Int32
-	func() {
-		payload, event := make([]byte, 1<<20), new([1 << 20]byte)
-		runtime.AddCleanup(&payload[0], func(int) { freed.Add(1) }, 0)
-		runtime.AddCleanup(event, func(int) { freed.Add(1) }, 0)
-		_, err := idempotency.Do(db, "s", "e", payload, func(tx *gorm.DB) error {
-			left = tx.Statement.Context //nolint:fatcontext // kept beyond its end on purpose
-			event[0]++
-			return nil
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		var left context.Context
+		var freed atomic.Int32
+		func() {
+			payload, event := make([]byte, 1<<20), new([1 << 20]byte)
+			runtime.AddCleanup(&payload[0], func(int) { freed.Add(1) }, 0)
+			runtime.AddCleanup(event, func(int) { freed.Add(1) }, 0)
+			_, err := idempotency.Do(db, "s", "e", payload, func(tx *gorm.DB) error {
+				left = tx.Statement.Context //nolint:fatcontext // kept beyond its end on purpose
+				event[0]++
+				return nil
+			})
+			requireError(t, err, nil)
+		}()
+		eventually(t, "payload and event are freed", func() bool {
+			runtime.GC()
+			return freed.Load() == 2
 		})
-		requireError(t, err, nil)
-	}()
-	eventually(t, "payload and event are freed", func() bool {
-		runtime.GC()
-		return freed.Load() == 2
+		runtime.KeepAlive(left)
 	})
-	runtime.KeepAlive(left)
 }
 
 // A handler whose transaction others have used leaves no goroutine behind. This test is not parallel, because it counts
 // all of them.
 func TestHandlerLeavesNoGoroutine(t *testing.T) { //nolint:paralleltest // see above
-	db := open(t, setup{conns: 1})
-	execute(t, db, "first")
-	before := runtime.NumGoroutine()
-	for n := range 20 {
-		id := fmt.Sprint(n)
-		handler := func(*gorm.DB) error {
-			_, err := idempotency.Tx(db)
-			return errors.Join(err, write(db))
+	var oneDatabase sync.Mutex
+	testdb.Each(t, func(t *testing.T) {
+		oneDatabase.Lock()
+		t.Cleanup(oneDatabase.Unlock)
+		db := open(t, setup{conns: 1})
+		execute(t, db, "first")
+		before := runtime.NumGoroutine()
+		for n := range 20 {
+			id := fmt.Sprint(n)
+			handler := func(*gorm.DB) error {
+				_, err := idempotency.Tx(db)
+				return errors.Join(err, write(db))
+			}
+			_, err := idempotency.Do(db, "s", id, nil, handler)
+			requireError(t, err, nil)
+			requireError(t, db.Transaction(func(tx *gorm.DB) error {
+				_, err := idempotency.Do(tx, "s", "joined "+id, nil, func(*gorm.DB) error {
+					_, err := idempotency.Do(tx, "s", "joined "+id, nil, unwanted(t))
+					requireError(t, err, idempotency.ErrReentrant)
+					return handler(tx)
+				})
+				return err
+			}), nil)
 		}
-		_, err := idempotency.Do(db, "s", id, nil, handler)
-		requireError(t, err, nil)
-		requireError(t, db.Transaction(func(tx *gorm.DB) error {
-			_, err := idempotency.Do(tx, "s", "joined "+id, nil, func(*gorm.DB) error {
-				_, err := idempotency.Do(tx, "s", "joined "+id, nil, unwanted(t))
-				requireError(t, err, idempotency.ErrReentrant)
-				return handler(tx)
-			})
-			return err
-		}), nil)
-	}
-	eventually(t, "the goroutines end", func() bool { return runtime.NumGoroutine() < before+20 })
+		eventually(t, "the goroutines end", func() bool { return runtime.NumGoroutine() < before+20 })
+	})
 }
 
 // A handler is found on a deep stack, in time that grows with the depth.
 func TestHandlerOnADeepStack(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	var descend func(depth int) error
-	descend = func(depth int) error {
-		if depth > 0 {
-			return descend(depth - 1)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		var descend func(depth int) error
+		descend = func(depth int) error {
+			if depth > 0 {
+				return descend(depth - 1)
+			}
+			return write(db)
 		}
-		return write(db)
-	}
-	began := time.Now()
-	_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error { return errors.Join(descend(100_000), errUndone) })
-	requireError(t, err, errUndone)
-	requireEffects(t, db, "e", 0)
-	if took := time.Since(began); took > 10*time.Second {
-		t.Errorf("it took %v", took)
-	}
+		began := time.Now()
+		_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error { return errors.Join(descend(100_000), errUndone) })
+		requireError(t, err, errUndone)
+		requireEffects(t, db, "e", 0)
+		if took := time.Since(began); took > 10*time.Second {
+			t.Errorf("it took %v", took)
+		}
+	})
 }
 
 // Goroutines that share the handler's tx take turns. On a plain transaction the driver would panic.
 func TestTxInSeveralGoroutines(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	_, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
-		written := make(chan error)
-		for range 20 {
-			go func() { written <- tx.Create(&order{Event: "evt"}).Error }()
-		}
-		var err error
-		for range 20 {
-			err = errors.Join(err, <-written)
-		}
-		return err
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		_, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
+			written := make(chan error)
+			for range 20 {
+				go func() { written <- tx.Create(&order{Event: "evt"}).Error }()
+			}
+			var err error
+			for range 20 {
+				err = errors.Join(err, <-written)
+			}
+			return err
+		})
+		requireError(t, err, nil)
+		requireEffects(t, db, "evt", 20)
 	})
-	requireError(t, err, nil)
-	requireEffects(t, db, "evt", 20)
 }

@@ -13,7 +13,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 // transactions are the ways to be in one. The module internal/compat runs the whole suite on such handles.
@@ -33,332 +33,364 @@ var transactions = map[string]func(db *gorm.DB, use func(*gorm.DB) error) error{
 // Whatever becomes of a call, the caller's transaction can be written in and committed.
 func TestCallersTransactionSurvivesEveryOutcome(t *testing.T) {
 	t.Parallel()
-	dsn := gormtest.DSN(t)
-	db, other := open(t, setup{dsn: dsn}), open(t, setup{dsn: dsn})
-	execute(t, db, "known")
-	holder := hold(t, other, "s", "held", nil)
-	for kind, transaction := range transactions {
-		for name, test := range map[string]struct {
-			id      string
-			body    []byte
-			handler func(*gorm.DB) error
-			want    error
-		}{
-			"duplicate":   {"known", nil, unwanted(t), nil},
-			"mismatch":    {"known", []byte("changed"), unwanted(t), idempotency.ErrDigestMismatch},
-			"in flight":   {"held", nil, unwanted(t), idempotency.ErrInFlight},
-			"invalid key": {"\x00", nil, unwanted(t), idempotency.ErrInvalidKey},
-			"failure":     {"new", nil, func(tx *gorm.DB) error { return errors.Join(write(tx), tx.Exec("SELECT 1/0").Error, errUndone) }, errUndone},
-			"Begin":       {"new", nil, func(tx *gorm.DB) error { return errors.Join(write(tx), tx.Begin().Error) }, gorm.ErrInvalidTransaction},
-			"rows left open": {"new", nil, func(tx *gorm.DB) error {
-				rows, err := tx.Raw("SELECT generate_series(1, 100000)").Rows()
-				if err == nil {
-					rows.Next()
-				}
-				return errors.Join(err, write(tx), errUndone)
-			}, errUndone},
-		} {
-			event := name + ", " + kind
-			err := transaction(db, func(tx *gorm.DB) error {
-				_, err := idempotency.Do(tx, "s", test.id, test.body, test.handler)
-				requireError(t, err, test.want)
-				return placeOrderWithoutAnswer(tx, event)
-			})
-			requireError(t, err, nil)
-			requireEffects(t, db, event, 1)
-			_ = idempotency.Forget(t.Context(), db, "s", "outer")
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		db, other := open(t, setup{dsn: dsn}), open(t, setup{dsn: dsn})
+		execute(t, db, "known")
+		// With a single writer, the caller cannot write while another transaction holds a key.
+		concurrent := testdb.Of(t).Has(testdb.RowLocks)
+		if concurrent {
+			hold(t, other, "s", "held", nil)
 		}
-	}
-	requireEffects(t, db, "e", 0)
-	requireNoKey(t, db, "s", "new")
-	holder.end(nil)
+		for kind, transaction := range transactions {
+			for name, test := range map[string]struct {
+				id      string
+				body    []byte
+				handler func(*gorm.DB) error
+				want    error
+			}{
+				"duplicate":   {"known", nil, unwanted(t), nil},
+				"mismatch":    {"known", []byte("changed"), unwanted(t), idempotency.ErrDigestMismatch},
+				"in flight":   {"held", nil, unwanted(t), idempotency.ErrInFlight},
+				"invalid key": {"\x00", nil, unwanted(t), idempotency.ErrInvalidKey},
+				"failure":     {"new", nil, func(tx *gorm.DB) error { return errors.Join(write(tx), tx.Exec(invalidQuery).Error, errUndone) }, errUndone},
+				"Begin":       {"new", nil, func(tx *gorm.DB) error { return errors.Join(write(tx), tx.Begin().Error) }, gorm.ErrInvalidTransaction},
+				"rows left open": {"new", nil, func(tx *gorm.DB) error {
+					rows, err := tx.Raw(largeQuery).Rows()
+					if err == nil {
+						rows.Next()
+					}
+					return errors.Join(err, write(tx), errUndone)
+				}, errUndone},
+			} {
+				if test.id == "held" && !concurrent {
+					continue
+				}
+				event := name + ", " + kind
+				err := transaction(db, func(tx *gorm.DB) error {
+					_, err := idempotency.Do(tx, "s", test.id, test.body, test.handler)
+					requireError(t, err, test.want)
+					return placeOrderWithoutAnswer(tx, event)
+				})
+				requireError(t, err, nil)
+				requireEffects(t, db, event, 1)
+				_ = idempotency.Forget(t.Context(), db, "s", "outer")
+			}
+		}
+		requireEffects(t, db, "e", 0)
+		requireNoKey(t, db, "s", "new")
+	})
 }
 
 // In an aborted transaction the handler does not run. GORM's own savepoint would swallow the error, and its cache of
 // statements panics.
 func TestAbortedTransactionIsAnError(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{gorm: gorm.Config{PrepareStmt: true}})
-	err := db.Transaction(func(tx *gorm.DB) error {
-		_ = tx.Exec("SELECT 1/0").Error
-		_, err := idempotency.Do(tx, "s", "e", nil, unwanted(t))
-		return err
-	})
-	requireState(t, err, "25P02")
-	requireNoVerdict(t, err)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{gorm: gorm.Config{PrepareStmt: true}})
+		err := db.Transaction(func(tx *gorm.DB) error {
+			_ = tx.Exec(invalidQuery).Error
+			_, err := idempotency.Do(tx, "s", "e", nil, unwanted(t))
+			return err
+		})
+		requireState(t, err, "25P02")
+		requireNoVerdict(t, err)
+	}, testdb.AbortOnError)
 }
 
 // What a joined call returns and observes is provisional. If the caller rolls back, nothing has happened and the next
 // delivery runs.
 func TestJoinedSuccessIsProvisional(t *testing.T) {
 	t.Parallel()
-	for kind, transaction := range transactions {
-		told := &observations{}
-		db := open(t, setup{config: idempotency.Config{Observe: told.add}})
-		err := transaction(db, func(tx *gorm.DB) error {
-			first, again := execute(t, tx, "e"), requireReplay(t, tx, "e")
-			if !first.Provisional || !again.Provisional {
-				t.Errorf("%s: %+v, and again %+v", kind, first, again)
+	testdb.Each(t, func(t *testing.T) {
+		for kind, transaction := range transactions {
+			told := &observations{}
+			db := open(t, setup{config: idempotency.Config{Observe: told.add}})
+			err := transaction(db, func(tx *gorm.DB) error {
+				first, again := execute(t, tx, "e"), requireReplay(t, tx, "e")
+				if !first.Provisional || !again.Provisional {
+					t.Errorf("%s: %+v, and again %+v", kind, first, again)
+				}
+				if len(told.all) != 2 || !told.all[0].Provisional || !told.all[1].Provisional {
+					t.Errorf("%s: observed %+v", kind, told.all)
+				}
+				return errUndone
+			})
+			requireError(t, err, errUndone)
+			requireNoKey(t, db, "s", "e")
+			requireEffects(t, db, "e", 0)
+			if result := execute(t, db, "e"); result.Provisional {
+				t.Error("a standalone call is provisional")
 			}
-			if len(told.all) != 2 || !told.all[0].Provisional || !told.all[1].Provisional {
-				t.Errorf("%s: observed %+v", kind, told.all)
-			}
-			return errUndone
-		})
-		requireError(t, err, errUndone)
-		requireNoKey(t, db, "s", "e")
-		requireEffects(t, db, "e", 0)
-		if result := execute(t, db, "e"); result.Provisional {
-			t.Error("a standalone call is provisional")
 		}
-	}
+	})
 }
 
 // It is not silent when the savepoint's release or the way back to it fails, whatever the call would have said
 // otherwise.
 func TestLostWayBackToTheSavepointIsAnError(t *testing.T) {
 	t.Parallel()
-	dsn := gormtest.DSN(t)
-	told := &observations{}
-	db, w := openWired(t, setup{dsn: dsn, config: idempotency.Config{Observe: told.add}})
-	admin := open(t, setup{dsn: dsn})
-	execute(t, admin, "duplicate")
-	for id, returned := range map[string]error{"duplicate": nil, "failed": errUndone, "executed": nil} {
-		step := "ROLLBACK TO SAVEPOINT idempotency_1"
-		if id == "executed" {
-			step = "RELEASE SAVEPOINT idempotency_1"
-		}
-		w.at(step, func(conn *pgx.Conn) { kill(t, admin, conn.PgConn().PID()) })
-		err := db.Transaction(func(tx *gorm.DB) error {
-			result, err := idempotency.Do(tx, "s", id, nil, func(*gorm.DB) error { return returned })
-			if result != nil || err == nil || !errors.Is(err, returned) && returned != nil {
-				t.Errorf("%s: %+v, %v", id, result, err)
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		told := &observations{}
+		db, w := openWired(t, setup{dsn: dsn, config: idempotency.Config{Observe: told.add}})
+		admin := open(t, setup{dsn: dsn})
+		execute(t, admin, "duplicate")
+		for id, returned := range map[string]error{"duplicate": nil, "failed": errUndone, "executed": nil} {
+			step := "ROLLBACK TO SAVEPOINT idempotency_1"
+			if id == "executed" {
+				step = "RELEASE SAVEPOINT idempotency_1"
 			}
-			return nil
-		})
-		if err == nil {
-			t.Errorf("%s: the caller's transaction was committed", id)
+			err := db.Transaction(func(tx *gorm.DB) error {
+				session := uint32(backend(t, tx))
+				w.at(step, func(*pgx.Conn) { kill(t, admin, session) })
+				result, err := idempotency.Do(tx, "s", id, nil, func(*gorm.DB) error { return returned })
+				if result != nil || err == nil || !errors.Is(err, returned) && returned != nil {
+					t.Errorf("%s: %+v, %v", id, result, err)
+				}
+				return nil
+			})
+			if err == nil {
+				t.Errorf("%s: the caller's transaction was committed", id)
+			}
 		}
-	}
-	if n := len(told.of(idempotency.Failed)); n != 3 {
-		t.Errorf("%d of 3 calls are observed as failed", n)
-	}
+		if n := len(told.of(idempotency.Failed)); n != 3 {
+			t.Errorf("%d of 3 calls are observed as failed", n)
+		}
+	}, testdb.Server)
 }
 
 // Two transactions that claim two keys in opposite order never wait for each other. Who comes second is in flight at
 // once, can go on, and can ask again later.
 func TestKeysClaimedInOppositeOrderDoNotDeadlock(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{config: idempotency.Config{Wait: never}}) // which a joined call never does
-	first, second := db.Begin(), db.Begin()
-	defer first.Rollback()
-	defer second.Rollback()
-	claim := func(tx *gorm.DB, id string) error {
-		_, err := idempotency.Do(tx, "s", id, nil, placeOrder(id), idempotency.WithWait(never))
-		return err
-	}
-	requireError(t, errors.Join(claim(first, "a"), claim(second, "b")), nil)
-	requireError(t, claim(first, "b"), idempotency.ErrInFlight)
-	requireError(t, claim(second, "a"), idempotency.ErrInFlight)
-	requireError(t, errors.Join(first.Commit().Error, claim(second, "a"), second.Commit().Error), nil)
-	requireEffects(t, db, "a", 1)
-	requireEffects(t, db, "b", 1)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{config: idempotency.Config{Wait: never}}) // which a joined call never does
+		first, second := db.Begin(), db.Begin()
+		defer first.Rollback()
+		defer second.Rollback()
+		claim := func(tx *gorm.DB, id string) error {
+			_, err := idempotency.Do(tx, "s", id, nil, placeOrder(id), idempotency.WithWait(never))
+			return err
+		}
+		requireError(t, errors.Join(claim(first, "a"), claim(second, "b")), nil)
+		requireError(t, claim(first, "b"), idempotency.ErrInFlight)
+		requireError(t, claim(second, "a"), idempotency.ErrInFlight)
+		requireError(t, errors.Join(first.Commit().Error, claim(second, "a"), second.Commit().Error), nil)
+		requireEffects(t, db, "a", 1)
+		requireEffects(t, db, "b", 1)
+	}, testdb.RowLocks)
 }
 
 // Joined calls in two goroutines on one transaction are a mistake. The failed one must not undo the other in silence.
 func TestJoinedCallsAtOnceDoNotUndoEachOther(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	failedIn, otherIn, failedOut := make(chan struct{}), make(chan struct{}), make(chan struct{})
-	var failed, other error
-	err := db.Transaction(func(tx *gorm.DB) error {
-		var together sync.WaitGroup
-		together.Go(func() {
-			defer close(failedOut)
-			_, failed = idempotency.Do(tx, "s", "fails", nil, func(tx *gorm.DB) error {
-				err := write(tx)
-				close(failedIn)
-				<-otherIn
-				return errors.Join(err, errUndone)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		failedIn, otherIn, failedOut := make(chan struct{}), make(chan struct{}), make(chan struct{})
+		var failed, other error
+		err := db.Transaction(func(tx *gorm.DB) error {
+			var together sync.WaitGroup
+			together.Go(func() {
+				defer close(failedOut)
+				_, failed = idempotency.Do(tx, "s", "fails", nil, func(tx *gorm.DB) error {
+					err := write(tx)
+					close(failedIn)
+					<-otherIn
+					return errors.Join(err, errUndone)
+				})
 			})
-		})
-		together.Go(func() {
-			<-failedIn
-			_, other = idempotency.Do(tx, "s", "other", nil, func(tx *gorm.DB) error {
-				err := write(tx)
-				close(otherIn)
-				<-failedOut
-				return err
+			together.Go(func() {
+				<-failedIn
+				_, other = idempotency.Do(tx, "s", "other", nil, func(tx *gorm.DB) error {
+					err := write(tx)
+					close(otherIn)
+					<-failedOut
+					return err
+				})
 			})
+			together.Wait()
+			return nil
 		})
-		together.Wait()
-		return nil
+		requireError(t, failed, errUndone)
+		if other == nil || err == nil {
+			t.Errorf("the other call is undone, and its error is %v, that of the caller's commit %v", other, err)
+		}
+		requireEffects(t, db, "e", 0)
 	})
-	requireError(t, failed, errUndone)
-	if other == nil || err == nil {
-		t.Errorf("the other call is undone, and its error is %v, that of the caller's commit %v", other, err)
-	}
-	requireEffects(t, db, "e", 0)
 }
 
 // A claim is as old as the claim and not as the caller's transaction, so retention counts from it.
 func TestClaimIsNotAsOldAsItsTransaction(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	requireError(t, db.Transaction(func(tx *gorm.DB) error {
-		eventually(t, "the transaction is not new any more", func() bool {
-			return read[bool](t, tx, "SELECT clock_timestamp() > now() + interval '10 ms'")
-		})
-		before := read[time.Time](t, tx, "SELECT clock_timestamp()")
-		if result := execute(t, tx, "e"); result.ClaimedAt.Before(before) {
-			t.Errorf("claimed at %v, and it was %v before", result.ClaimedAt, before)
-		}
-		return nil
-	}), nil)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		requireError(t, db.Transaction(func(tx *gorm.DB) error {
+			began := databaseClock(t, tx)
+			eventually(t, "the transaction is not new any more", func() bool {
+				return databaseClock(t, tx).Sub(began) > 10*time.Millisecond
+			})
+			before := databaseClock(t, tx)
+			if result := execute(t, tx, "e"); result.ClaimedAt.Before(before) {
+				t.Errorf("claimed at %v, and it was %v before", result.ClaimedAt, before)
+			}
+			return nil
+		}), nil)
+	})
 }
 
 // A handler that delivers the very key it holds is told so at once, on its transaction's handle and on the pool's,
 // which would wait for itself. On the transaction the key would otherwise replay its own unfinished row.
 func TestKeyInsideItsOwnHandlerIsReentrant(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{conns: 1})
-	requireReentrant := func(db *gorm.DB, id string) {
-		t.Helper()
-		_, err := idempotency.Do(db, "s", id, nil, unwanted(t))
-		requireError(t, err, idempotency.ErrReentrant)
-	}
-	for kind, transaction := range transactions {
-		err := transaction(db, func(tx *gorm.DB) error {
-			_, err := idempotency.Do(tx, "s", kind, nil, func(tx *gorm.DB) error {
-				requireReentrant(tx, kind)
-				requireReentrant(tx.WithContext(context.Background()).Session(&gorm.Session{PrepareStmt: true}), kind)
-				requireReentrant(db.WithContext(tx.Statement.Context), kind)
-				requireReentrant(db, kind)
-				if kind == "another handler" {
-					requireReentrant(tx, "outer")
-				}
-				return placeOrder(kind)(tx)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{conns: 1})
+		requireReentrant := func(db *gorm.DB, id string) {
+			t.Helper()
+			_, err := idempotency.Do(db, "s", id, nil, unwanted(t))
+			requireError(t, err, idempotency.ErrReentrant)
+		}
+		for kind, transaction := range transactions {
+			err := transaction(db, func(tx *gorm.DB) error {
+				_, err := idempotency.Do(tx, "s", kind, nil, func(tx *gorm.DB) error {
+					requireReentrant(tx, kind)
+					requireReentrant(tx.WithContext(context.Background()).Session(&gorm.Session{PrepareStmt: true}), kind)
+					requireReentrant(db.WithContext(tx.Statement.Context), kind)
+					requireReentrant(db, kind)
+					if kind == "another handler" {
+						requireReentrant(tx, "outer")
+					}
+					return placeOrder(kind)(tx)
+				})
+				return err
 			})
-			return err
-		})
-		requireError(t, err, nil)
-		requireEffects(t, db, kind, 1)
-		requireReplay(t, db, kind)
-	}
+			requireError(t, err, nil)
+			requireEffects(t, db, kind, 1)
+			requireReplay(t, db, kind)
+		}
+	})
 }
 
 // Inside a handler, other keys are joined calls, to any depth and by any handle. One that fails takes its own effect
 // with it, and what was nested in it.
 func TestNestedCallsAreUndoneOnTheirOwn(t *testing.T) {
 	t.Parallel()
-	for which, handle := range map[string]func(db, tx *gorm.DB) *gorm.DB{
-		"tx": func(_, tx *gorm.DB) *gorm.DB { return tx }, "handler's context": kept["handler's context"], "no context": kept["no context"],
-	} {
-		db := open(t, setup{})
-		result, err := idempotency.Do(db, "s", "outer", nil, func(outer *gorm.DB) error {
-			_, err := idempotency.Do(handle(db, outer), "s", "kept", nil, func(tx *gorm.DB) error {
-				return errors.Join(idempotency.Respond(outer, 201, "outer"), placeOrder("kept")(tx)) // each answers its own event
+	testdb.Each(t, func(t *testing.T) {
+		for which, handle := range map[string]func(db, tx *gorm.DB) *gorm.DB{
+			"tx": func(_, tx *gorm.DB) *gorm.DB { return tx }, "handler's context": kept["handler's context"], "no context": kept["no context"],
+		} {
+			db := open(t, setup{})
+			result, err := idempotency.Do(db, "s", "outer", nil, func(outer *gorm.DB) error {
+				_, err := idempotency.Do(handle(db, outer), "s", "kept", nil, func(tx *gorm.DB) error {
+					return errors.Join(idempotency.Respond(outer, 201, "outer"), placeOrder("kept")(tx)) // each answers its own event
+				})
+				requireError(t, err, nil)
+				_, err = idempotency.Do(handle(db, outer), "s", "undone", nil, func(tx *gorm.DB) error {
+					execute(t, handle(db, tx), "nested")
+					execute(t, outer, "on the outer handle")
+					return errors.Join(placeOrder("undone")(tx), placeOrderWithoutAnswer(outer, "undone"), errUndone)
+				})
+				requireError(t, err, errUndone)
+				return placeOrderWithoutAnswer(outer, "outer")
 			})
-			requireError(t, err, nil)
-			_, err = idempotency.Do(handle(db, outer), "s", "undone", nil, func(tx *gorm.DB) error {
-				execute(t, handle(db, tx), "nested")
-				execute(t, outer, "on the outer handle")
-				return errors.Join(placeOrder("undone")(tx), placeOrderWithoutAnswer(outer, "undone"), errUndone)
-			})
-			requireError(t, err, errUndone)
-			return placeOrderWithoutAnswer(outer, "outer")
-		})
-		if err != nil || result.Provisional || string(result.Body) != `"outer"` {
-			t.Errorf("%s: %+v, %v", which, result, err)
-		}
-		for id, answer := range map[string]string{"outer": `"outer"`, "kept": `{"order":"kept"}`} {
-			requireEffects(t, db, id, 1)
-			if replay := requireReplay(t, db, id); string(replay.Body) != answer {
-				t.Errorf("%s, %s is replayed with %s", which, id, replay.Body)
+			if err != nil || result.Provisional || string(result.Body) != `"outer"` {
+				t.Errorf("%s: %+v, %v", which, result, err)
+			}
+			for id, answer := range map[string]string{"outer": `"outer"`, "kept": `{"order":"kept"}`} {
+				requireEffects(t, db, id, 1)
+				if replay := requireReplay(t, db, id); string(replay.Body) != answer {
+					t.Errorf("%s, %s is replayed with %s", which, id, replay.Body)
+				}
+			}
+			for _, id := range []string{"undone", "nested", "on the outer handle"} {
+				requireEffects(t, db, id, 0)
+				requireNoKey(t, db, "s", id)
 			}
 		}
-		for _, id := range []string{"undone", "nested", "on the outer handle"} {
-			requireEffects(t, db, id, 0)
-			requireNoKey(t, db, "s", id)
-		}
-	}
+	})
 }
 
 // A batch of joined claims takes at most a thousand of the server's locks, and works all the same beyond. A duplicate
 // of a claim without a lock waits in the server, as long as its context allows.
 func TestBatchOfClaimsLeavesLocksForOthers(t *testing.T) {
 	t.Parallel()
-	dsn := gormtest.DSN(t)
-	db, w := openWired(t, setup{dsn: dsn})
-	other := open(t, setup{dsn: dsn})
-	err := db.Transaction(func(tx *gorm.DB) error {
-		for n := -10; n < 1010; n++ {
-			failure := map[bool]error{true: errUndone}[n < 0] // whose locks go with their savepoints
-			_, err := idempotency.Do(tx, "s", fmt.Sprint(n), nil, func(*gorm.DB) error { return failure })
-			requireError(t, err, failure)
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		db, w := openWired(t, setup{dsn: dsn})
+		other := open(t, setup{dsn: dsn})
+		err := db.Transaction(func(tx *gorm.DB) error {
+			for n := -10; n < 1010; n++ {
+				failure := map[bool]error{true: errUndone}[n < 0] // whose locks go with their savepoints
+				_, err := idempotency.Do(tx, "s", fmt.Sprint(n), nil, func(*gorm.DB) error { return failure })
+				requireError(t, err, failure)
+			}
+			if n := read[int](t, tx, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"); n != 2*1000 { // two for each key
+				t.Errorf("%d locks after 1,010 claims", n)
+			}
+			if n := w.seen("claim without lock"); n != 10 {
+				t.Errorf("%d claims without a lock, want 10", n)
+			}
+			_, err := idempotency.Do(other, "s", "999", nil, unwanted(t), idempotency.WithWait(0))
+			requireError(t, err, idempotency.ErrInFlight)
+			ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
+			defer cancel()
+			_, err = idempotency.Do(other.WithContext(ctx), "s", "1009", nil, unwanted(t), idempotency.WithWait(0))
+			requireError(t, err, context.DeadlineExceeded)
+			return nil
+		})
+		requireError(t, err, nil)
+		w.take() // another transaction has its own share
+		requireError(t, db.Transaction(func(tx *gorm.DB) error { execute(t, tx, "next"); return nil }), nil)
+		if w.seen("claim") != 1 {
+			t.Error("the next transaction claims without a lock")
 		}
-		if n := read[int](t, tx, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"); n != 2*1000 { // two for each key
-			t.Errorf("%d locks after 1,010 claims", n)
-		}
-		if n := w.seen("claim without lock"); n != 10 {
-			t.Errorf("%d claims without a lock, want 10", n)
-		}
-		_, err := idempotency.Do(other, "s", "999", nil, unwanted(t), idempotency.WithWait(0))
-		requireError(t, err, idempotency.ErrInFlight)
-		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
-		defer cancel()
-		_, err = idempotency.Do(other.WithContext(ctx), "s", "1009", nil, unwanted(t), idempotency.WithWait(0))
-		requireError(t, err, context.DeadlineExceeded)
-		return nil
-	})
-	requireError(t, err, nil)
-	w.take() // another transaction has its own share
-	requireError(t, db.Transaction(func(tx *gorm.DB) error { execute(t, tx, "next"); return nil }), nil)
-	if w.seen("claim") != 1 {
-		t.Error("the next transaction claims without a lock")
-	}
+	}, testdb.PostgreSQL)
 }
 
 // A joined call leaves no savepoint open, since a batch would pile them up, and its handler's writes need none: they
 // fail as a whole.
 func TestSavepointsOfAJoinedCall(t *testing.T) {
 	t.Parallel()
-	db, w := openWired(t, setup{})
-	for name, test := range map[string]struct {
-		handler func(tx *gorm.DB) error
-		state   string // of the call's error
-		want    []string
-	}{
-		"dropped error": {func(tx *gorm.DB) error { _ = tx.Exec("SELECT 1/0").Error; return nil }, "25P02", []string{
-			"SAVEPOINT idempotency_1", "claim", "SELECT 1/0", "ROLLBACK TO SAVEPOINT idempotency_1", "RELEASE SAVEPOINT idempotency_1",
-		}},
-		"write behind an inner call": {func(tx *gorm.DB) error {
-			_, err := idempotency.Do(tx, "s", "inner", nil, nothing)
-			return errors.Join(err, tx.Exec("DELETE FROM orders").Error)
-		}, "", []string{
-			"SAVEPOINT idempotency_1", "claim", "SAVEPOINT idempotency_2", "claim", "RELEASE SAVEPOINT idempotency_2", "DELETE FROM orders",
-			"RELEASE SAVEPOINT idempotency_1",
-		}},
-	} {
-		requireError(t, db.Transaction(func(tx *gorm.DB) error {
-			w.take()
-			_, err := idempotency.Do(tx, "s", name, nil, test.handler)
-			requireState(t, err, test.state)
-			if got := w.steps(); !slices.Equal(got, test.want) {
-				t.Errorf("%s: statements\n%q, want\n%q", name, got, test.want)
-			}
-			return nil
-		}), nil)
-	}
+	testdb.Each(t, func(t *testing.T) {
+		db, w := openWired(t, setup{})
+		for name, test := range map[string]struct {
+			handler func(tx *gorm.DB) error
+			state   string // of the call's error
+			want    []string
+		}{
+			"dropped error": {func(tx *gorm.DB) error { _ = tx.Exec(invalidQuery).Error; return nil }, "25P02", []string{
+				"SAVEPOINT idempotency_1", "claim", invalidQuery, "ROLLBACK TO SAVEPOINT idempotency_1", "RELEASE SAVEPOINT idempotency_1",
+			}},
+			"write behind an inner call": {func(tx *gorm.DB) error {
+				_, err := idempotency.Do(tx, "s", "inner", nil, nothing)
+				return errors.Join(err, tx.Exec("DELETE FROM orders").Error)
+			}, "", []string{
+				"SAVEPOINT idempotency_1", "claim", "SAVEPOINT idempotency_2", "claim", "RELEASE SAVEPOINT idempotency_2", "DELETE FROM orders",
+				"RELEASE SAVEPOINT idempotency_1",
+			}},
+		} {
+			requireError(t, db.Transaction(func(tx *gorm.DB) error {
+				w.take()
+				_, err := idempotency.Do(tx, "s", name, nil, test.handler)
+				requireState(t, err, test.state)
+				if got := w.steps(); !slices.Equal(got, test.want) {
+					t.Errorf("%s: statements\n%q, want\n%q", name, got, test.want)
+				}
+				return nil
+			}), nil)
+		}
+	}, testdb.PostgreSQL)
 }
 
 // A key that is being forgotten does not make its next delivery block inside the server.
 func TestDeliveryBesideAForgottenKeyDoesNotBlock(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	execute(t, db, "e")
-	tx := db.Begin()
-	defer tx.Rollback()
-	requireError(t, idempotency.Forget(t.Context(), tx, "s", "e"), nil)
-	requireReplay(t, db, "e") // the row is deleted and not gone. Blocked, the call would wait for this very test
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		execute(t, db, "e")
+		tx := db.Begin()
+		defer tx.Rollback()
+		requireError(t, idempotency.Forget(t.Context(), tx, "s", "e"), nil)
+		requireReplay(t, db, "e") // the row is deleted and not gone. Blocked, the call would wait for this very test
+	})
 }

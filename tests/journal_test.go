@@ -10,13 +10,11 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/stdlib"
-	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 // journal is a GORM logger that keeps every line: messages with their level, statements with their text and error.
@@ -76,7 +74,8 @@ type wire struct {
 	before     func(*pgx.Conn, string)
 }
 
-// watch calls before with each statement to come, ahead of the server. It may block, and use other connections.
+// watch calls before with each statement to come, ahead of the server. It may block, and use other connections. The
+// connection is nil on MySQL and SQLite.
 func (w *wire) watch(before func(*pgx.Conn, string)) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -84,14 +83,18 @@ func (w *wire) watch(before func(*pgx.Conn, string)) {
 }
 
 func (w *wire) TraceQueryStart(ctx context.Context, conn *pgx.Conn, data pgx.TraceQueryStartData) context.Context {
+	w.record(conn, data.SQL)
+	return ctx
+}
+
+func (w *wire) record(conn *pgx.Conn, text string) {
 	w.mu.Lock()
-	w.statements = append(w.statements, data.SQL)
+	w.statements = append(w.statements, text)
 	before := w.before
 	w.mu.Unlock()
 	if before != nil {
-		before(conn, data.SQL)
+		before(conn, text)
 	}
-	return ctx
 }
 
 func (w *wire) TraceQueryEnd(context.Context, *pgx.Conn, pgx.TraceQueryEndData) {}
@@ -117,13 +120,10 @@ func (w *wire) requireSilent(t testing.TB) {
 func openWired(t testing.TB, s setup) (*gorm.DB, *wire) {
 	t.Helper()
 	if s.dsn == "" {
-		s.dsn = gormtest.DSN(t)
+		s.dsn = testdb.Of(t).DSN(t)
 	}
-	config, err := pgx.ParseConfig(s.dsn)
-	requireError(t, err, nil)
 	w := &wire{}
-	config.Tracer = w
-	s.driver = postgres.New(postgres.Config{Conn: stdlib.OpenDB(*config)})
+	s.driver = testdb.Of(t).PoolDialector(wiredPool(t, s.dsn, w))
 	db := open(t, s)
 	w.take()
 	return db, w
@@ -131,16 +131,22 @@ func openWired(t testing.TB, s setup) (*gorm.DB, *wire) {
 
 // stepOf is what a statement does in the protocol, or its text.
 func stepOf(text string) string {
+	normalized := strings.ReplaceAll(text, "`", `"`)
 	for _, known := range []struct{ name, prefix, part string }{
 		{"claim", `INSERT INTO "idempotency_keys"`, "pg_try_advisory_xact_lock"},
+		{"claim", `INSERT INTO "idempotency_keys"`, "UTC_TIMESTAMP"},
+		{"claim", "SET STATEMENT", `INSERT INTO "idempotency_keys"`},
+		{"claim", `INSERT OR ABORT INTO "idempotency_keys"`, ""},
 		{"claim without lock", `INSERT INTO "idempotency_keys"`, ""},
 		{"look up", `SELECT encode(payload_digest`, "IS NOT NULL"},
+		{"look up", "SELECT payload_digest", "event_id"},
+		{"commit", "COMMIT; BEGIN", ""},
 		{"failure", `INSERT INTO "idempotency_keys_failures"`, ""},
 		{"complete", `UPDATE "idempotency_keys"`, ""},
 		{"order", `INSERT INTO "orders"`, ""},
 		{"begin", "begin isolation level read committed", ""},
 	} {
-		if strings.HasPrefix(text, known.prefix) && strings.Contains(text, known.part) {
+		if strings.HasPrefix(normalized, known.prefix) && strings.Contains(normalized, known.part) {
 			return known.name
 		}
 	}

@@ -11,6 +11,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 // badKeys are keys that no table can hold, or that are a slip. The limits are in bytes, whatever compresses well.
@@ -34,47 +35,51 @@ var badKeys = []struct{ source, id, field string }{
 // Every function that takes a key refuses a bad one, and says no more of it than which field it is.
 func TestInvalidKeysAreRefusedBeforeAnySQL(t *testing.T) {
 	t.Parallel()
-	db, sent := openWired(t, setup{})
-	for _, key := range badKeys {
-		result, err := idempotency.Do(db, key.source, key.id, nil, unwanted(t))
-		found, errOfLookup := idempotency.Lookup(t.Context(), db, key.source, key.id)
-		if result != nil || found != nil {
-			t.Errorf("%.20q: a result beside the error", key)
-		}
-		for _, err := range []error{err, errOfLookup, idempotency.Forget(t.Context(), db, key.source, key.id)} {
-			requireError(t, err, idempotency.ErrInvalidKey)
-			var problem *idempotency.InvalidKeyError
-			if !errors.As(err, &problem) || problem.Field != key.field || problem.Reason == "" || len(err.Error()) > 200 {
-				t.Errorf("%.20q: got %#v, want the field %s", key, problem, key.field)
+	testdb.Each(t, func(t *testing.T) {
+		db, sent := openWired(t, setup{})
+		for _, key := range badKeys {
+			result, err := idempotency.Do(db, key.source, key.id, nil, unwanted(t))
+			found, errOfLookup := idempotency.Lookup(t.Context(), db, key.source, key.id)
+			if result != nil || found != nil {
+				t.Errorf("%.20q: a result beside the error", key)
+			}
+			for _, err := range []error{err, errOfLookup, idempotency.Forget(t.Context(), db, key.source, key.id)} {
+				requireError(t, err, idempotency.ErrInvalidKey)
+				var problem *idempotency.InvalidKeyError
+				if !errors.As(err, &problem) || problem.Field != key.field || problem.Reason == "" || len(err.Error()) > 200 {
+					t.Errorf("%.20q: got %#v, want the field %s", key, problem, key.field)
+				}
 			}
 		}
-	}
-	sent.requireSilent(t)
+		sent.requireSilent(t)
+	})
 }
 
 // Keys are equal when their bytes are. Nothing is trimmed, folded or normalised, and the longest keys fit, however
 // badly they compress.
 func TestKeysAreComparedByteForByte(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	keys := [][2]string{
-		{"s", "e"}, {"S", "e"}, {"s", "E"}, {"s", "e "}, {"s", " e"}, {"s ", "e"}, {"se", "e"}, {"s", "ee"},
-		{"s", "é"}, {"s", "e\u0301"}, {"s", "É"}, {"s", "ß"}, {"s", "ss"}, {"s", "ｅ"}, {"s", "\U0010ffff"},
-		{"s", "\u00ad"}, {"s", "\u200b"}, // which collations ignore
-		{"s", "'; DROP TABLE idempotency_keys; --"}, {"s", `\x65`}, {"s", "%"}, {"s", "?"}, {"s", "$1"}, {"s", "@name"}, {"s", "1"}, {"s", "01"},
-		{strings.Repeat("s", 255), incompressible(1024)}, {strings.Repeat("s", 255), incompressible(1023)},
-	}
-	for _, key := range keys {
-		for _, replayed := range []bool{false, true} {
-			if result, err := idempotency.Do(db, key[0], key[1], nil, placeOrder("one")); err != nil || result.Replayed != replayed {
-				t.Errorf("%q: got %+v, %v", key, result, err)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		keys := [][2]string{
+			{"s", "e"}, {"S", "e"}, {"s", "E"}, {"s", "e "}, {"s", " e"}, {"s ", "e"}, {"se", "e"}, {"s", "ee"},
+			{"s", "é"}, {"s", "e\u0301"}, {"s", "É"}, {"s", "ß"}, {"s", "ss"}, {"s", "ｅ"}, {"s", "\U0010ffff"},
+			{"s", "\u00ad"}, {"s", "\u200b"}, // which collations ignore
+			{"s", "'; DROP TABLE idempotency_keys; --"}, {"s", `\x65`}, {"s", "%"}, {"s", "?"}, {"s", "$1"}, {"s", "@name"}, {"s", "1"}, {"s", "01"},
+			{strings.Repeat("s", 255), incompressible(1024)}, {strings.Repeat("s", 255), incompressible(1023)},
+		}
+		for _, key := range keys {
+			for _, replayed := range []bool{false, true} {
+				if result, err := idempotency.Do(db, key[0], key[1], nil, placeOrder("one")); err != nil || result.Replayed != replayed {
+					t.Errorf("%q: got %+v, %v", key, result, err)
+				}
+			}
+			if got := read[int](t, db, `SELECT count(*) FROM idempotency_keys WHERE source = ? AND event_id = ?`, key[0], key[1]); got != 1 {
+				t.Errorf("%q is stored as another key", key)
 			}
 		}
-		if got := read[int](t, db, `SELECT count(*) FROM idempotency_keys WHERE source = ? AND event_id = ?`, key[0], key[1]); got != 1 {
-			t.Errorf("%q is stored as another key", key)
-		}
-	}
-	requireEffects(t, db, "one", int64(len(keys)))
+		requireEffects(t, db, "one", int64(len(keys)))
+	})
 }
 
 // incompressible is a text of n bytes that PostgreSQL cannot compress.
@@ -93,80 +98,93 @@ func FuzzKey(f *testing.F) {
 		f.Add(key.source, key.id)
 	}
 	f.Add("s", "e")
-	db, sent := openWired(f, setup{})
+	wires := map[*gorm.DB]*wire{}
+	for _, view := range testdb.All(f) {
+		db, sent := openWired(view, setup{})
+		wires[db] = sent
+	}
 	f.Fuzz(func(t *testing.T, source, id string) {
 		storable := func(text string, limit int) bool {
 			return text != "" && len(text) <= limit && utf8.ValidString(text) && !regexp.MustCompile("[\\p{Cc}\ufeff]").MatchString(text)
 		}
-		sent.take()
-		_, err := idempotency.Do(db, source, id, nil, nothing)
-		if storable(source, 255) && storable(id, 1024) {
-			requireError(t, err, nil)
-			return
+		for db, sent := range wires {
+			sent.take()
+			_, err := idempotency.Do(db, source, id, nil, nothing)
+			if storable(source, 255) && storable(id, 1024) {
+				requireError(t, err, nil)
+				continue
+			}
+			requireError(t, err, idempotency.ErrInvalidKey)
+			sent.requireSilent(t)
 		}
-		requireError(t, err, idempotency.ErrInvalidKey)
-		sent.requireSilent(t)
 	})
 }
 
 // Lookup gives the row of a key, committed or in the handle's own transaction.
 func TestLookupGivesTheRow(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	result, err := idempotency.Do(db, "s", "raw", []byte("x"), rawAnswer(418, map[string][]string{"A": {"b"}}, []byte(`{"b": 1,"a":2}`)))
-	requireError(t, err, nil)
-	key, err := idempotency.Lookup(t.Context(), db, "s", "raw")
-	requireError(t, err, nil)
-	if key.Source != "s" || key.EventID != "raw" || *key.ResponseStatus != 418 || string(key.ResponseHeader) != `{"A": ["b"]}` ||
-		string(key.ResponseRaw) != `{"b": 1,"a":2}` || len(key.PayloadDigest) != 32 ||
-		!key.ClaimedAt.Equal(result.ClaimedAt) || !key.CompletedAt.Equal(result.ClaimedAt) {
-		t.Errorf("got %+v", key)
-	}
-	_, err = idempotency.Do(db, "s", "claiming", nil, func(tx *gorm.DB) error {
-		_, err := idempotency.Lookup(idempotency.WithoutScope(t.Context()), db, "s", "claiming")
-		requireError(t, err, idempotency.ErrKeyNotFound)
-		key, err := idempotency.Lookup(t.Context(), tx, "s", "claiming")
-		if err == nil && (key.ResponseStatus != nil || key.ResponseHeader != nil || key.ResponseRaw != nil) {
-			t.Errorf("got %+v, want a row without an answer", key)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		result, err := idempotency.Do(db, "s", "raw", []byte("x"), rawAnswer(418, map[string][]string{"A": {"b"}}, []byte(`{"b": 1,"a":2}`)))
+		requireError(t, err, nil)
+		key, err := idempotency.Lookup(t.Context(), db, "s", "raw")
+		requireError(t, err, nil)
+		header := strings.ReplaceAll(string(key.ResponseHeader), " ", "") // jsonb adds spaces.
+		if key.Source != "s" || key.EventID != "raw" || *key.ResponseStatus != 418 || header != `{"A":["b"]}` ||
+			string(key.ResponseRaw) != `{"b": 1,"a":2}` || len(key.PayloadDigest) != 32 ||
+			!key.ClaimedAt.Equal(result.ClaimedAt) || !key.CompletedAt.Equal(result.ClaimedAt) {
+			t.Errorf("got %+v", key)
 		}
-		return err
+		_, err = idempotency.Do(db, "s", "claiming", nil, func(tx *gorm.DB) error {
+			_, err := idempotency.Lookup(idempotency.WithoutScope(t.Context()), db, "s", "claiming")
+			requireError(t, err, idempotency.ErrKeyNotFound)
+			key, err := idempotency.Lookup(t.Context(), tx, "s", "claiming")
+			if err == nil && (key.ResponseStatus != nil || key.ResponseHeader != nil || key.ResponseRaw != nil) {
+				t.Errorf("got %+v, want a row without an answer", key)
+			}
+			return err
+		})
+		requireError(t, err, nil)
 	})
-	requireError(t, err, nil)
 }
 
 // Forget lets the next delivery take effect again, in the handle's transaction if it is in one. A handler may forget
 // another event, but not the one that it is working on, by whatever handle.
 func TestForgetLetsTheEventTakeEffectAgain(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	ctx := t.Context()
-	requireError(t, idempotency.Forget(ctx, db, "s", "e"), idempotency.ErrKeyNotFound)
-	execute(t, db, "e")
-	failure := errors.New("undone")
-	requireError(t, db.Transaction(func(tx *gorm.DB) error { return errors.Join(idempotency.Forget(ctx, tx, "s", "e"), failure) }), failure)
-	requireReplay(t, db, "e")
-	_, err := idempotency.Do(db, "s", "f", nil, func(tx *gorm.DB) error {
-		inside := tx.Statement.Context
-		requireError(t, idempotency.Forget(ctx, tx, "s", "f"), idempotency.ErrReentrant)
-		requireError(t, idempotency.Forget(inside, db, "s", "f"), idempotency.ErrReentrant)
-		return idempotency.Forget(inside, db, "s", "e")
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		ctx := t.Context()
+		requireError(t, idempotency.Forget(ctx, db, "s", "e"), idempotency.ErrKeyNotFound)
+		execute(t, db, "e")
+		failure := errors.New("undone")
+		requireError(t, db.Transaction(func(tx *gorm.DB) error { return errors.Join(idempotency.Forget(ctx, tx, "s", "e"), failure) }), failure)
+		requireReplay(t, db, "e")
+		_, err := idempotency.Do(db, "s", "f", nil, func(tx *gorm.DB) error {
+			inside := tx.Statement.Context
+			requireError(t, idempotency.Forget(ctx, tx, "s", "f"), idempotency.ErrReentrant)
+			requireError(t, idempotency.Forget(inside, db, "s", "f"), idempotency.ErrReentrant)
+			return idempotency.Forget(inside, db, "s", "e")
+		})
+		requireError(t, err, nil)
+		execute(t, db, "e")
+		requireEffects(t, db, "e", 2)
 	})
-	requireError(t, err, nil)
-	execute(t, db, "e")
-	requireEffects(t, db, "e", 2)
 }
 
 // An ended context is the error of everything that takes one, and says nothing of the key or the table.
 func TestEndedContextIsTheError(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	ctx, cancel := context.WithCancel(t.Context())
-	cancel()
-	_, err := idempotency.Lookup(ctx, db, "s", "e")
-	for _, err := range []error{err, idempotency.Forget(ctx, db, "s", "e"), idempotency.CheckSchema(ctx, db)} {
-		requireError(t, err, context.Canceled)
-		if errors.Is(err, idempotency.ErrKeyNotFound) || errors.Is(err, idempotency.ErrSchema) {
-			t.Errorf("%v claims to know", err)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		ctx, cancel := context.WithCancel(t.Context())
+		cancel()
+		_, err := idempotency.Lookup(ctx, db, "s", "e")
+		for _, err := range []error{err, idempotency.Forget(ctx, db, "s", "e"), idempotency.CheckSchema(ctx, db)} {
+			requireError(t, err, context.Canceled)
+			if errors.Is(err, idempotency.ErrKeyNotFound) || errors.Is(err, idempotency.ErrSchema) {
+				t.Errorf("%v claims to know", err)
+			}
 		}
-	}
+	})
 }

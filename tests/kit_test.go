@@ -30,7 +30,7 @@ type order struct {
 // setup is what a test may want different from the defaults.
 type setup struct {
 	dsn    string         // a database of the test's own by default
-	driver gorm.Dialector // pgx on dsn by default
+	driver gorm.Dialector // the test database's driver on dsn by default
 	config idempotency.Config
 	gorm   gorm.Config
 	conns  int // the pool's size; 0: no limit
@@ -57,6 +57,14 @@ func open(t testing.TB, s setup) *gorm.DB {
 	requireError(t, db.Use(idempotency.New(s.config)), nil)
 	requireError(t, db.Exec(`CREATE TABLE IF NOT EXISTS orders (id `+testdb.Of(t).SerialKey+`, event text NOT NULL)`).Error, nil)
 	return db
+}
+
+// unpipelinedDialector is for tests that intervene between the completion and COMMIT, which pipelining sends together.
+func unpipelinedDialector(t testing.TB, dsn string) gorm.Dialector {
+	if testdb.Of(t).Has(testdb.PostgreSQL) {
+		return postgres.Open(dsn)
+	}
+	return testdb.Of(t).Dialector(dsn)
 }
 
 // dialector is pgx on a DSN. With IDEMPOTENCY_TEST_PIPELINE=on it pipelines, and everything must be as without it.
@@ -302,6 +310,13 @@ func requireNoVerdict(t testing.TB, err error) {
 // kill ends the backend of a connection, and returns when it is gone.
 func kill(t testing.TB, admin *gorm.DB, pid uint32) {
 	t.Helper()
+	if testdb.Of(t).Has(testdb.MySQL) {
+		mustExec(t, admin, fmt.Sprint("KILL ", pid))
+		eventually(t, "the session is gone", func() bool {
+			return read[int](t, admin, "SELECT count(*) FROM information_schema.processlist WHERE id = ?", pid) == 0
+		})
+		return
+	}
 	if !read[bool](t, admin, "SELECT pg_terminate_backend(?)", pid) {
 		t.Errorf("backend %d does not end", pid)
 	}

@@ -2,8 +2,7 @@ package tests
 
 import (
 	"context"
-	"database/sql"
-	"database/sql/driver"
+	"errors"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
@@ -15,7 +14,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/faultproxy"
-	"github.com/gorm-idempotency/idempotency/pipeline"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
@@ -31,76 +30,89 @@ func fromGitHub(db *gorm.DB, id string, handle func(tx *gorm.DB) error) int {
 // Wherever the link to the database breaks, and however the handler writes, the only delivery has one effect.
 func TestEndpointMendsALinkThatBreaksAnywhere(t *testing.T) {
 	t.Parallel()
-	const insert = "INSERT INTO orders (event) VALUES ($1) RETURNING id"
-	for way, write := range map[string]func(db, tx *gorm.DB, id string) error{
-		"tx": func(_, tx *gorm.DB, id string) error { return placeOrder(id)(tx) },
-		"a store": func(db, _ *gorm.DB, id string) error {
-			return db.Transaction(func(tx *gorm.DB) error { return placeOrderWithoutAnswer(tx, id) })
-		},
-		"a row": func(_, tx *gorm.DB, id string) error { return tx.Raw(insert, id).Row().Scan(new(int)) },
-		"a job queue": func(_, tx *gorm.DB, id string) error {
-			plain, err := idempotency.Tx(tx)
-			if err == nil {
-				_, err = plain.ExecContext(tx.Statement.Context, insert, id)
-			}
-			return err
-		},
-		"a joined call": func(_, tx *gorm.DB, id string) error {
-			_, err := idempotency.Do(tx, "inner", id, nil, placeOrder(id))
-			return err
-		},
-	} {
-		for name, pool := range map[string]func(driver.Connector) *sql.DB{"plain": sql.OpenDB, "pipelined": pipeline.OpenDB} {
-			t.Run(way+", "+name, func(t *testing.T) {
-				t.Parallel()
-				dsn := gormtest.DSN(t)
-				direct := open(t, setup{dsn: dsn})
-				db, proxy := openThroughProxy(t, dsn, pool)
-				for step, reached := int32(1), true; reached; step++ {
-					for _, fault := range []faultproxy.Fault{faultproxy.CutBefore, faultproxy.CutAfter} {
-						var sent atomic.Int32
-						var cut atomic.Value
-						proxy.Follow(func(sql string) faultproxy.Fault {
-							if sql == faultproxy.Cancel || sent.Add(1) != step {
-								return faultproxy.None
-							}
-							cut.Store(sql)
-							return fault
-						})
-						id := fmt.Sprint(step, "-", fault)
-						status := fromGitHub(db, id, func(tx *gorm.DB) error { return write(db, tx, id) })
-						if got := effects(t, direct, id); status/100 != 2 || got != 1 {
-							t.Errorf("cut at %.40q: answered %d, %d effects", cut.Load(), status, got)
-						}
-						reached = cut.Load() != nil
-					}
+	testdb.Each(t, func(t *testing.T) {
+		insert := rawOrderInsert.of(t)
+		for way, write := range map[string]func(db, tx *gorm.DB, id string) error{
+			"tx": func(_, tx *gorm.DB, id string) error { return placeOrder(id)(tx) },
+			"a store": func(db, _ *gorm.DB, id string) error {
+				return db.Transaction(func(tx *gorm.DB) error { return placeOrderWithoutAnswer(tx, id) })
+			},
+			"a row": func(_, tx *gorm.DB, id string) error {
+				if testdb.Of(t).Has(testdb.MySQL) { // MySQL has no RETURNING.
+					return errors.Join(tx.Exec(insert, id).Error, tx.Raw("SELECT LAST_INSERT_ID()").Row().Scan(new(int)))
 				}
-			})
+				return tx.Raw(insert+" RETURNING id", id).Row().Scan(new(int))
+			},
+			"a job queue": func(_, tx *gorm.DB, id string) error {
+				plain, err := idempotency.Tx(tx)
+				if err == nil {
+					_, err = plain.ExecContext(tx.Statement.Context, insert, id)
+				}
+				return err
+			},
+			"a joined call": func(_, tx *gorm.DB, id string) error {
+				_, err := idempotency.Do(tx, "inner", id, nil, placeOrder(id))
+				return err
+			},
+		} {
+			for name, openFaulty := range faultyOpeners.of(t) {
+				t.Run(way+", "+name, func(t *testing.T) {
+					t.Parallel()
+					dsn := testdb.Of(t).DSN(t)
+					direct := open(t, setup{dsn: dsn})
+					db, proxy := openFaulty(t, dsn)
+					for step, reached := int32(1), true; reached; step++ {
+						for _, fault := range []faultproxy.Fault{faultproxy.CutBefore, faultproxy.CutAfter} {
+							var sent atomic.Int32
+							var cut atomic.Value
+							proxy.Follow(func(sql string) faultproxy.Fault {
+								if sql == faultproxy.Cancel || sent.Add(1) != step {
+									return faultproxy.None
+								}
+								cut.Store(sql)
+								return fault
+							})
+							id := fmt.Sprint(step, "-", fault)
+							status := fromGitHub(db, id, func(tx *gorm.DB) error { return write(db, tx, id) })
+							if got := effects(t, direct, id); status/100 != 2 || got != 1 {
+								t.Errorf("cut at %.40q: answered %d, %d effects", cut.Load(), status, got)
+							}
+							reached = cut.Load() != nil
+						}
+					}
+				})
+			}
 		}
-	}
+	}, testdb.Server)
 }
 
 // The server may learn of a lost connection later than the client. Until then the failed attempt holds the key.
 func TestEndpointWaitsForItsOwnLostAttempt(t *testing.T) {
 	t.Parallel()
-	dsn := gormtest.DSN(t)
-	var lost *holder
-	other := open(t, setup{dsn: dsn})
-	db := open(t, setup{dsn: dsn, config: idempotency.Config{Wait: -1, Observe: func(_ context.Context, o idempotency.Observation) {
-		if o.Kind == idempotency.Failed {
-			lost = hold(t, other, o.Source, o.EventID, nil)
-		} else {
-			lost.end(errUndone)
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		var lost *holder
+		other := open(t, setup{dsn: dsn})
+		db := open(t, setup{dsn: dsn, config: idempotency.Config{Wait: -1, Observe: func(_ context.Context, o idempotency.Observation) {
+			if o.Kind == idempotency.Failed {
+				lost = hold(t, other, o.Source, o.EventID, nil)
+			} else {
+				lost.end(errUndone)
+			}
+		}}})
+		status := fromGitHub(db, "e", func(tx *gorm.DB) error {
+			if lost == nil {
+				connectionLost := perDatabase[string]{
+					postgres: "DO $$ BEGIN RAISE SQLSTATE '08006'; END $$",
+					mysql:    "SIGNAL SQLSTATE '08S01' SET MYSQL_ERRNO = 1053",
+				}
+				return tx.Exec(connectionLost.of(t)).Error
+			}
+			return placeOrder("e")(tx)
+		})
+		if status != http.StatusCreated {
+			t.Errorf("answered %d", status)
 		}
-	}}})
-	status := fromGitHub(db, "e", func(tx *gorm.DB) error {
-		if lost == nil {
-			return tx.Exec("DO $$ BEGIN RAISE SQLSTATE '08006'; END $$").Error
-		}
-		return placeOrder("e")(tx)
-	})
-	if status != http.StatusCreated {
-		t.Errorf("answered %d", status)
-	}
-	requireEffects(t, db, "e", 1)
+		requireEffects(t, db, "e", 1)
+	}, testdb.Server)
 }

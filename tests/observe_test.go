@@ -2,6 +2,7 @@ package tests
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"strings"
 	"testing"
@@ -10,6 +11,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 type marker struct{}
@@ -17,94 +19,112 @@ type marker struct{}
 // Every call that has a key is observed once, with what became of it.
 func TestEveryCallIsObservedOnce(t *testing.T) {
 	t.Parallel()
-	seen := &observations{}
-	db := open(t, setup{config: idempotency.Config{Observe: seen.add}})
-	failure := errors.New("not today")
-	failing := func(*gorm.DB) error { return failure }
-	hold(t, db, "s", "held", nil)
-	ended, cancel := context.WithCancel(t.Context())
-	cancel()
-	mustExec(t, db, `CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE EXCEPTION ''no''; END'`)
-	mustExec(t, db, `CREATE CONSTRAINT TRIGGER late AFTER INSERT ON orders DEFERRABLE INITIALLY DEFERRED
-		FOR EACH ROW WHEN (NEW.event = 'late') EXECUTE FUNCTION refuse()`)
-	tx := db.Begin()
-	defer tx.Rollback()
-	for _, test := range []struct {
-		db       *gorm.DB
-		id, body string
-		handler  func(*gorm.DB) error
-		kind     idempotency.Kind
-		err      error // nil: any, where the kind is an error's
-	}{
-		{db, "e", "", placeOrder("e"), idempotency.Executed, nil},
-		{db, "e", "", unwanted(t), idempotency.Replayed, nil},
-		{db, "e", "x", unwanted(t), idempotency.Mismatch, idempotency.ErrDigestMismatch},
-		{db, "held", "", unwanted(t), idempotency.InFlight, idempotency.ErrInFlight},
-		{db, "f", "", failing, idempotency.Failed, failure},
-		{db.WithContext(ended), "f", "", unwanted(t), idempotency.Failed, context.Canceled},
-		{db, "f", "", func(*gorm.DB) error { panic(secret) }, idempotency.Failed, nil},
-		{db, "late", "", placeOrder("late"), idempotency.Failed, nil},
-		{db, "u", "", func(tx *gorm.DB) error { return tx.Commit().Error }, idempotency.OutcomeUnknown, idempotency.ErrOutcomeUnknown},
-		{tx, "j", "", placeOrder("j"), idempotency.Executed, nil},
-		{tx, "j", "", unwanted(t), idempotency.Replayed, nil},
-		{tx, "k", "", failing, idempotency.Failed, failure},
-		{tx, "held", "", unwanted(t), idempotency.InFlight, idempotency.ErrInFlight},
-	} {
-		seen.all = nil
-		began := time.Now()
-		func() {
-			defer func() { _ = recover() }()
-			_, err := idempotency.Do(test.db, "s", test.id, []byte(test.body), test.handler, idempotency.WithWait(20*time.Millisecond))
-			if test.err != nil {
-				requireErrorIs(t, err, test.err)
+	testdb.Each(t, func(t *testing.T) {
+		seen := &observations{}
+		db := open(t, setup{config: idempotency.Config{Observe: seen.add}})
+		failure := errors.New("not today")
+		failing := func(*gorm.DB) error { return failure }
+		ended, cancel := context.WithCancel(t.Context())
+		cancel()
+		failAtCommit := failing
+		if testdb.Of(t).Has(testdb.DeferredConstraints) {
+			mustExec(t, db, "CREATE TABLE items (order_id bigint REFERENCES orders DEFERRABLE INITIALLY DEFERRED)")
+			failAtCommit = func(tx *gorm.DB) error { return tx.Exec("INSERT INTO items VALUES (-1)").Error }
+		}
+		tx := db.Begin(&sql.TxOptions{Isolation: sql.LevelReadCommitted}) // MySQL would lock gaps at its default level.
+		defer tx.Rollback()
+		for _, test := range []struct {
+			db       *gorm.DB
+			id, body string
+			handler  func(*gorm.DB) error
+			kind     idempotency.Kind
+			err      error // nil: any, where the kind is an error's
+		}{
+			{db, "e", "", placeOrder("e"), idempotency.Executed, nil},
+			{db, "e", "", unwanted(t), idempotency.Replayed, nil},
+			{db, "e", "x", unwanted(t), idempotency.Mismatch, idempotency.ErrDigestMismatch},
+			{db, "held", "", unwanted(t), idempotency.InFlight, idempotency.ErrInFlight},
+			{db, "f", "", failing, idempotency.Failed, failure},
+			{db.WithContext(ended), "f", "", unwanted(t), idempotency.Failed, context.Canceled},
+			{db, "f", "", func(*gorm.DB) error { panic(secret) }, idempotency.Failed, nil},
+			{db, "late", "", failAtCommit, idempotency.Failed, nil},
+			{db, "u", "", func(tx *gorm.DB) error { return tx.Commit().Error }, idempotency.OutcomeUnknown, idempotency.ErrOutcomeUnknown},
+			{tx, "j", "", placeOrder("j"), idempotency.Executed, nil},
+			{tx, "j", "", unwanted(t), idempotency.Replayed, nil},
+			{tx, "k", "", failing, idempotency.Failed, failure},
+			{tx, "held", "", unwanted(t), idempotency.InFlight, idempotency.ErrInFlight},
+		} {
+			if test.kind == idempotency.OutcomeUnknown && !testdb.Of(t).Has(testdb.PostgreSQL) {
+				continue // See TestHandlerThatEndsItsTransaction.
 			}
-		}()
-		took := time.Since(began)
-		if len(seen.all) != 1 {
-			t.Fatalf("%s: %d observations, want one: %+v", test.kind, len(seen.all), seen.all)
+			var held *holder
+			if test.kind == idempotency.InFlight {
+				if test.db == tx && !testdb.Of(t).Has(testdb.RowLocks) {
+					continue // tx is the only writer.
+				}
+				held = hold(t, db, "s", test.id, nil)
+			}
+			seen.all = nil
+			began := time.Now()
+			func() {
+				defer func() { _ = recover() }()
+				_, err := idempotency.Do(test.db, "s", test.id, []byte(test.body), test.handler, idempotency.WithWait(20*time.Millisecond))
+				if test.err != nil {
+					requireErrorIs(t, err, test.err)
+				}
+			}()
+			took := time.Since(began)
+			if len(seen.all) != 1 {
+				t.Fatalf("%s: %d observations, want one: %+v", test.kind, len(seen.all), seen.all)
+			}
+			got := seen.all[0]
+			if held != nil {
+				held.end(failure)
+			}
+			if got.Kind != test.kind || got.Source != "s" || got.EventID != test.id || got.Provisional != (test.db == tx) || got.Count != 0 ||
+				(got.Err == nil) != (test.kind == idempotency.Executed || test.kind == idempotency.Replayed) || test.err != nil && !errors.Is(got.Err, test.err) {
+				t.Errorf("%s %s: observed %+v", test.kind, test.id, got)
+			}
+			waited := test.kind == idempotency.InFlight && test.db == db
+			if got.Duration <= 0 || got.Duration > took || got.Waited > got.Duration || waited != (got.Waited > 10*time.Millisecond) {
+				t.Errorf("%s %s: observed %v, of which waiting %v, of %v", test.kind, test.id, got.Duration, got.Waited, took)
+			}
 		}
-		got := seen.all[0]
-		if got.Kind != test.kind || got.Source != "s" || got.EventID != test.id || got.Provisional != (test.db == tx) || got.Count != 0 ||
-			(got.Err == nil) != (test.kind == idempotency.Executed || test.kind == idempotency.Replayed) || test.err != nil && !errors.Is(got.Err, test.err) {
-			t.Errorf("%s %s: observed %+v", test.kind, test.id, got)
+		seen.all = nil
+		_, err := idempotency.Do(db, "", "e", nil, nothing)
+		if requireError(t, err, idempotency.ErrInvalidKey); len(seen.all) > 0 {
+			t.Errorf("a call without a key is observed as %+v", seen.all)
 		}
-		waited := test.kind == idempotency.InFlight && test.db == db
-		if got.Duration <= 0 || got.Duration > took || got.Waited > got.Duration || waited != (got.Waited > 10*time.Millisecond) {
-			t.Errorf("%s %s: observed %v, of which waiting %v, of %v", test.kind, test.id, got.Duration, got.Waited, took)
-		}
-	}
-	seen.all = nil
-	_, err := idempotency.Do(db, "", "e", nil, nothing)
-	if requireError(t, err, idempotency.ErrInvalidKey); len(seen.all) > 0 {
-		t.Errorf("a call without a key is observed as %+v", seen.all)
-	}
+	})
 }
 
 // Observe runs once the transaction has ended: the effect can be seen, the only connection is free, and a write is one
 // of its own, also inside of another handler. A panic is logged, without its text, and changes nothing.
 func TestObserveRunsAfterTheTransaction(t *testing.T) {
 	t.Parallel()
-	log := &journal{}
-	var db *gorm.DB
-	observe := func(ctx context.Context, o idempotency.Observation) {
-		if ctx.Value(marker{}) != "mine" {
-			t.Error("the context is not the call's")
+	testdb.Each(t, func(t *testing.T) {
+		log := &journal{}
+		var db *gorm.DB
+		observe := func(ctx context.Context, o idempotency.Observation) {
+			if ctx.Value(marker{}) != "mine" {
+				t.Error("the context is not the call's")
+			}
+			requireEffects(t, db, o.EventID, map[idempotency.Kind]int64{idempotency.Executed: 1}[o.Kind])
+			requireErrorIs(t, db.WithContext(ctx).Create(&order{Event: "observed"}).Error, nil)
+			panic(errors.New(secret))
 		}
-		requireEffects(t, db, o.EventID, map[idempotency.Kind]int64{idempotency.Executed: 1}[o.Kind])
-		requireErrorIs(t, db.WithContext(ctx).Create(&order{Event: "observed"}).Error, nil)
-		panic(errors.New(secret))
-	}
-	db = open(t, setup{conns: 1, gorm: gorm.Config{Logger: log}, config: config{Observe: observe}})
-	failure := errors.New("undone")
-	for id, err := range map[string]error{"e": nil, "f": failure} {
-		_, got := idempotency.Do(db.WithContext(context.WithValue(t.Context(), marker{}, "mine")), "s", id, nil, func(tx *gorm.DB) error {
-			return errors.Join(placeOrder(id)(tx), err)
-		})
-		requireError(t, got, err)
-	}
-	requireEffects(t, db, "observed", 2)
-	lines := log.of("error")
-	if len(lines) != 2 || !strings.Contains(lines[0], "Config.Observe") || strings.Contains(strings.Join(lines, ""), secret) {
-		t.Errorf("the log says %q, want a line for each panic, without its text", lines)
-	}
+		db = open(t, setup{conns: 1, gorm: gorm.Config{Logger: log}, config: config{Observe: observe}})
+		failure := errors.New("undone")
+		for id, err := range map[string]error{"e": nil, "f": failure} {
+			_, got := idempotency.Do(db.WithContext(context.WithValue(t.Context(), marker{}, "mine")), "s", id, nil, func(tx *gorm.DB) error {
+				return errors.Join(placeOrder(id)(tx), err)
+			})
+			requireError(t, got, err)
+		}
+		requireEffects(t, db, "observed", 2)
+		lines := log.of("error")
+		if len(lines) != 2 || !strings.Contains(lines[0], "Config.Observe") || strings.Contains(strings.Join(lines, ""), secret) {
+			t.Errorf("the log says %q, want a line for each panic, without its text", lines)
+		}
+	})
 }

@@ -14,227 +14,250 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 // Of many events, each delivered many times by several processes, each takes effect once, though the first attempt of
 // some fails.
 func TestExactlyOneDeliveryWins(t *testing.T) {
 	t.Parallel()
-	dsn := gormtest.DSN(t)
-	pools := []*gorm.DB{open(t, setup{dsn: dsn, conns: 4}), open(t, setup{dsn: dsn, conns: 4}), open(t, setup{dsn: dsn, conns: 4})}
-	const events, copies, workers = 40, 9, 12
-	var attempts, wins [events]atomic.Int32
-	var storm sync.WaitGroup
-	queue := rand.Perm(events * copies)
-	failure := errors.New("the first attempt of every third event fails")
-	for worker := range workers {
-		storm.Go(func() {
-			for i := worker; i < len(queue); i += workers {
-				event := queue[i] % events
-				id := fmt.Sprintf("evt%d", event)
-				result, err := idempotency.Do(pools[i%len(pools)], "s", id, nil, func(tx *gorm.DB) error {
-					if attempts[event].Add(1) == 1 && event%3 == 0 {
-						return errors.Join(placeOrder(id)(tx), failure)
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		pools := []*gorm.DB{open(t, setup{dsn: dsn, conns: 4}), open(t, setup{dsn: dsn, conns: 4}), open(t, setup{dsn: dsn, conns: 4})}
+		const events, copies, workers = 40, 9, 12
+		var attempts, wins [events]atomic.Int32
+		var storm sync.WaitGroup
+		queue := rand.Perm(events * copies)
+		failure := errors.New("the first attempt of every third event fails")
+		for worker := range workers {
+			storm.Go(func() {
+				for i := worker; i < len(queue); i += workers {
+					event := queue[i] % events
+					id := fmt.Sprintf("evt%d", event)
+					result, err := idempotency.Do(pools[i%len(pools)], "s", id, nil, func(tx *gorm.DB) error {
+						if attempts[event].Add(1) == 1 && event%3 == 0 {
+							return errors.Join(placeOrder(id)(tx), failure)
+						}
+						return placeOrder(id)(tx)
+					}, idempotency.WithWait(never))
+					switch {
+					case err != nil && !errors.Is(err, failure):
+						t.Error(err)
+					case err == nil && string(result.Body) != `{"order":"`+id+`"}`:
+						t.Errorf("%s is answered %s", id, result.Body)
+					case err == nil && !result.Replayed:
+						wins[event].Add(1)
 					}
-					return placeOrder(id)(tx)
-				}, idempotency.WithWait(never))
-				switch {
-				case err != nil && !errors.Is(err, failure):
-					t.Error(err)
-				case err == nil && string(result.Body) != `{"order":"`+id+`"}`:
-					t.Errorf("%s is answered %s", id, result.Body)
-				case err == nil && !result.Replayed:
-					wins[event].Add(1)
 				}
-			}
-		})
-	}
-	storm.Wait()
-	for event := range events {
-		if n := wins[event].Load(); n != 1 {
-			t.Errorf("%d deliveries of event %d won", n, event)
+			})
 		}
-		requireEffects(t, pools[0], fmt.Sprintf("evt%d", event), 1)
-	}
-	requireIdle(t, pools[0])
+		storm.Wait()
+		for event := range events {
+			if n := wins[event].Load(); n != 1 {
+				t.Errorf("%d deliveries of event %d won", n, event)
+			}
+			requireEffects(t, pools[0], fmt.Sprintf("evt%d", event), 1)
+		}
+		requireIdle(t, pools[0])
+	})
 }
 
 // The claim and the look-up are two statements, so that the loser of a race between processes learns who has won.
 func TestLoserOfARaceLearnsWhoWon(t *testing.T) {
 	t.Parallel()
-	dsn := gormtest.DSN(t)
-	racers := []*gorm.DB{open(t, setup{dsn: dsn}), open(t, setup{dsn: dsn})}
-	for round := range 200 {
-		id := fmt.Sprintf("evt%d", round)
-		start := make(chan struct{})
-		var race sync.WaitGroup
-		var won, lost atomic.Int32
-		for i, db := range racers {
-			body := make([]byte, i*(round%2)) // in every other round the payloads differ
-			race.Go(func() {
-				<-start
-				result, err := idempotency.Do(db, "s", id, body, placeOrder(id), idempotency.WithWait(0))
-				switch {
-				case err == nil && !result.Replayed:
-					won.Add(1)
-				case errors.Is(err, idempotency.ErrInFlight), err == nil && round%2 == 0, errors.Is(err, idempotency.ErrDigestMismatch) && round%2 == 1:
-					lost.Add(1)
-				default:
-					t.Errorf("round %d: %+v, %v", round, result, err)
-				}
-			})
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		racers := []*gorm.DB{open(t, setup{dsn: dsn}), open(t, setup{dsn: dsn})}
+		for round := range 200 {
+			id := fmt.Sprintf("evt%d", round)
+			start := make(chan struct{})
+			var race sync.WaitGroup
+			var won, lost atomic.Int32
+			for i, db := range racers {
+				body := make([]byte, i*(round%2)) // in every other round the payloads differ
+				race.Go(func() {
+					<-start
+					result, err := idempotency.Do(db, "s", id, body, placeOrder(id), idempotency.WithWait(0))
+					switch {
+					case err == nil && !result.Replayed:
+						won.Add(1)
+					case errors.Is(err, idempotency.ErrInFlight), err == nil && round%2 == 0, errors.Is(err, idempotency.ErrDigestMismatch) && round%2 == 1:
+						lost.Add(1)
+					default:
+						t.Errorf("round %d: %+v, %v", round, result, err)
+					}
+				})
+			}
+			close(start)
+			race.Wait()
+			if won.Load() != 1 || lost.Load() != 1 {
+				t.Errorf("round %d: %d won and %d lost", round, won.Load(), lost.Load())
+			}
 		}
-		close(start)
-		race.Wait()
-		if won.Load() != 1 || lost.Load() != 1 {
-			t.Errorf("round %d: %d won and %d lost", round, won.Load(), lost.Load())
-		}
-	}
+	})
 }
 
 // Each path through the protocol takes these statements and no others. Each is inside of a transaction: database/sql
 // may repeat one outside after a broken connection, and so claim twice.
 func TestStatementsOfEachPath(t *testing.T) {
 	t.Parallel()
-	dsn := gormtest.DSN(t)
-	db, w := openWired(t, setup{dsn: dsn})
-	w.watch(func(conn *pgx.Conn, text string) {
-		if strings.Contains(text, `"idempotency_keys"`) && conn.PgConn().TxStatus() != 'T' {
-			t.Errorf("outside of a transaction: %s", text)
-		}
-	})
-	elsewhere := open(t, setup{dsn: dsn})
-	held := hold(t, elsewhere, "s", "held", nil)
-	failure := errors.New("handler")
-	silent := func(tx *gorm.DB) error { return tx.Create(&order{Event: "silent"}).Error }
-	tx := db.Begin()
-	defer tx.Rollback()
-	w.take()
-	for i, in := range []struct {
-		db                      *gorm.DB
-		begin, commit, rollback string
-	}{
-		{db, "begin", "commit", "rollback"},
-		{tx, "SAVEPOINT idempotency_1", "RELEASE SAVEPOINT idempotency_1", "ROLLBACK TO SAVEPOINT idempotency_1, RELEASE SAVEPOINT idempotency_1"},
-	} {
-		execute(t, elsewhere, fmt.Sprint("answered", i))
-		execute(t, elsewhere, fmt.Sprint("mistaken", i))
-		for name, test := range map[string]struct {
-			id, body string // "": a new event
-			handler  func(*gorm.DB) error
-			err      error
-			steps    string
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		db, w := openWired(t, setup{dsn: dsn})
+		w.watch(func(conn *pgx.Conn, text string) {
+			if strings.Contains(text, `"idempotency_keys"`) && conn.PgConn().TxStatus() != 'T' {
+				t.Errorf("outside of a transaction: %s", text)
+			}
+		})
+		elsewhere := open(t, setup{dsn: dsn})
+		held := hold(t, elsewhere, "s", "held", nil)
+		failure := errors.New("handler")
+		silent := func(tx *gorm.DB) error { return tx.Create(&order{Event: "silent"}).Error }
+		tx := db.Begin()
+		defer tx.Rollback()
+		w.take()
+		for i, in := range []struct {
+			db                      *gorm.DB
+			begin, commit, rollback string
 		}{
-			"fresh":     {"", "", placeOrder("fresh"), nil, "claim, order, complete"},
-			"no answer": {"", "", silent, nil, "claim, order"},
-			"failed":    {"", "", func(tx *gorm.DB) error { return errors.Join(silent(tx), failure) }, failure, "claim, order"},
-			"duplicate": {fmt.Sprint("answered", i), "", unwanted(t), nil, "claim, look up"},
-			"mismatch":  {fmt.Sprint("mistaken", i), "changed", unwanted(t), idempotency.ErrDigestMismatch, "claim, look up"},
-			"in flight": {"held", "", unwanted(t), idempotency.ErrInFlight, "claim, look up, claim, look up"},
+			{db, "begin", "commit", "rollback"},
+			{tx, "SAVEPOINT idempotency_1", "RELEASE SAVEPOINT idempotency_1", "ROLLBACK TO SAVEPOINT idempotency_1, RELEASE SAVEPOINT idempotency_1"},
 		} {
-			end := in.rollback
-			if test.id == "" {
-				test.id = fmt.Sprint(name, i)
-				if test.err == nil {
-					end = in.commit
+			execute(t, elsewhere, fmt.Sprint("answered", i))
+			execute(t, elsewhere, fmt.Sprint("mistaken", i))
+			for name, test := range map[string]struct {
+				id, body string // "": a new event
+				handler  func(*gorm.DB) error
+				err      error
+				steps    string
+			}{
+				"fresh":     {"", "", placeOrder("fresh"), nil, "claim, order, complete"},
+				"no answer": {"", "", silent, nil, "claim, order"},
+				"failed":    {"", "", func(tx *gorm.DB) error { return errors.Join(silent(tx), failure) }, failure, "claim, order"},
+				"duplicate": {fmt.Sprint("answered", i), "", unwanted(t), nil, "claim, look up"},
+				"mismatch":  {fmt.Sprint("mistaken", i), "changed", unwanted(t), idempotency.ErrDigestMismatch, "claim, look up"},
+				"in flight": {"held", "", unwanted(t), idempotency.ErrInFlight, "claim, look up, claim, look up"},
+			} {
+				end := in.rollback
+				if test.id == "" {
+					test.id = fmt.Sprint(name, i)
+					if test.err == nil {
+						end = in.commit
+					}
+				}
+				if in.db == db && (name == "failed" || name == "mismatch") {
+					end += ", failure"
+				}
+				_, err := idempotency.Do(in.db, "s", test.id, []byte(test.body), test.handler, idempotency.WithWait(0))
+				requireError(t, err, test.err)
+				if got, want := strings.Join(w.steps(), ", "), in.begin+", "+test.steps+", "+end; got != want {
+					t.Errorf("%s: the statements are\n%s\nand should be\n%s", name, got, want)
 				}
 			}
-			if in.db == db && (name == "failed" || name == "mismatch") {
-				end += ", failure"
-			}
-			_, err := idempotency.Do(in.db, "s", test.id, []byte(test.body), test.handler, idempotency.WithWait(0))
-			requireError(t, err, test.err)
-			if got, want := strings.Join(w.steps(), ", "), in.begin+", "+test.steps+", "+end; got != want {
-				t.Errorf("%s: the statements are\n%s\nand should be\n%s", name, got, want)
-			}
 		}
-	}
-	held.end(nil)
-	requireReplay(t, db, "fresh0") // which this process has answered itself
-	if got := strings.Join(w.steps(), ", "); got != "begin, look up, rollback" {
-		t.Errorf("a duplicate of one's own answer: %s", got)
-	}
+		held.end(nil)
+		requireReplay(t, db, "fresh0") // which this process has answered itself
+		if got := strings.Join(w.steps(), ", "); got != "begin, look up, rollback" {
+			t.Errorf("a duplicate of one's own answer: %s", got)
+		}
+	}, testdb.PostgreSQL)
 }
 
 // The effect is undone if the answer cannot be stored, whatever the reason.
 func TestEffectIsUndoneIfTheAnswerCannotBeStored(t *testing.T) {
 	t.Parallel()
-	for name, test := range map[string]struct {
-		trigger string // of the completion, in PL/pgSQL
-		handler string // what the handler does to its own key
-		state   string
-	}{
-		"a trigger fails":                   {trigger: `RAISE 'no' USING ERRCODE = '42501'`, state: "42501"},
-		"a trigger skips":                   {trigger: `RETURN NULL`},
-		"the handler has deleted its key":   {handler: `DELETE FROM idempotency_keys`},
-		"the handler has answered its key":  {handler: `UPDATE idempotency_keys SET response_status = 200`},
-		"the handler has renamed its event": {handler: `UPDATE idempotency_keys SET event_id = 'else'`},
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			db := open(t, setup{})
-			if test.trigger != "" {
-				mustExec(t, db, `CREATE FUNCTION spoil() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN `+test.trigger+`; END $$`)
-				mustExec(t, db, `CREATE TRIGGER spoil BEFORE UPDATE ON idempotency_keys FOR EACH ROW EXECUTE FUNCTION spoil()`)
-			}
-			deliver := func(db *gorm.DB) error {
-				result, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
-					// Past the guard, as code on a *sql.Tx goes.
-					_, err := tx.Statement.ConnPool.ExecContext(tx.Statement.Context, test.handler)
-					return errors.Join(err, placeOrder("evt")(tx))
-				})
-				if result != nil {
-					t.Errorf("got %+v", result)
+	testdb.Each(t, func(t *testing.T) {
+		code := perDatabase[string]{postgres: "42501", mysql: "1142", sqlite: sqliteTriggerError}.of(t)
+		skipRow := perDatabase[string]{
+			postgres: "RETURN NULL",
+			mysql:    "SET NEW.response_status = NULL, NEW.response_header = NULL, NEW.response_raw = NULL, NEW.completed_at = NULL",
+			sqlite:   "SELECT RAISE(IGNORE)",
+		}
+		for name, test := range map[string]struct {
+			trigger string // of the completion
+			handler string // what the handler does to its own key
+			code    string
+		}{
+			"a trigger fails":                   {trigger: raiseStatement(t, code), code: code},
+			"a trigger skips":                   {trigger: skipRow.of(t)},
+			"the handler has deleted its key":   {handler: `DELETE FROM idempotency_keys`},
+			"the handler has answered its key":  {handler: `UPDATE idempotency_keys SET response_status = 200, completed_at = claimed_at`},
+			"the handler has renamed its event": {handler: `UPDATE idempotency_keys SET event_id = 'else'`},
+		} {
+			t.Run(name, func(t *testing.T) {
+				t.Parallel()
+				db := open(t, setup{})
+				if test.trigger != "" {
+					createRowTrigger(t, db, "UPDATE ON idempotency_keys", test.trigger)
 				}
-				requireNoVerdict(t, err)
-				requireState(t, err, test.state)
-				return nil
-			}
-			requireError(t, errors.Join(deliver(db), db.Transaction(deliver)), nil)
-			requireEffects(t, db, "evt", 0)
-			requireNoKey(t, db, "s", "evt")
-		})
-	}
+				deliver := func(db *gorm.DB) error {
+					result, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
+						if test.handler == "" {
+							return placeOrder("evt")(tx)
+						}
+						// Past the guard, as code on a *sql.Tx goes.
+						_, err := tx.Statement.ConnPool.ExecContext(tx.Statement.Context, test.handler)
+						return errors.Join(err, placeOrder("evt")(tx))
+					})
+					if result != nil {
+						t.Errorf("got %+v", result)
+					}
+					requireNoVerdict(t, err)
+					requireDriverErrorCode(t, err, test.code)
+					return nil
+				}
+				requireError(t, errors.Join(deliver(db), db.Transaction(deliver)), nil)
+				requireEffects(t, db, "evt", 0)
+				requireNoKey(t, db, "s", "evt")
+			})
+		}
+	})
 }
 
 // The table of one name in two schemas is two tables, whose keys and locks have nothing to do with each other.
 func TestSearchPathsKeepTheirKeysApart(t *testing.T) {
 	t.Parallel()
-	dsn := gormtest.DSN(t)
-	public := open(t, setup{dsn: dsn})
-	mustExec(t, public, "CREATE SCHEMA app; CREATE TABLE app.idempotency_keys (LIKE idempotency_keys INCLUDING ALL)")
-	app := open(t, setup{dsn: withParameter(dsn, "search_path", "app")})
-	holder := hold(t, public, "s", "evt", nil)
-	execute(t, app, "evt")
-	holder.end(nil)
-	requireError(t, holder.err, nil)
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		public := open(t, setup{dsn: dsn})
+		mustExec(t, public, "CREATE SCHEMA app; CREATE TABLE app.idempotency_keys (LIKE idempotency_keys INCLUDING ALL)")
+		app := open(t, setup{dsn: withParameter(dsn, "search_path", "app")})
+		holder := hold(t, public, "s", "evt", nil)
+		execute(t, app, "evt")
+		holder.end(nil)
+		requireError(t, holder.err, nil)
+	}, testdb.PostgreSQL)
 }
 
 // Nothing but the key says what an event is: neither its age nor its payload.
 func TestNothingButTheKeyIdentifiesAnEvent(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	execute(t, db, "one")
-	mustExec(t, db, "UPDATE idempotency_keys SET claimed_at = claimed_at - interval '100 days'")
-	requireReplay(t, db, "one")
-	execute(t, db, "the same payload under another id")
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		execute(t, db, "one")
+		gormtest.AgeKeys(t, db, 100*day)
+		requireReplay(t, db, "one")
+		execute(t, db, "the same payload under another id")
+	})
 }
 
 // Replay tells what an event was answered, and lets it take effect later if nothing was.
 func TestReplay(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	for range 2 {
-		_, err := idempotency.Replay(db, "s", "e", nil)
-		requireError(t, err, idempotency.ErrKeyNotFound)
-	}
-	first, err := idempotency.Do(db, "s", "e", nil, answer(201, "a"))
-	requireError(t, err, nil)
-	again, err := idempotency.Replay(db, "s", "e", nil)
-	requireError(t, err, nil)
-	if string(again.Body) != string(first.Body) || !again.Replayed {
-		t.Errorf("%+v", again)
-	}
-	_, err = idempotency.Replay(db, "s", "e", []byte("another"))
-	requireError(t, err, idempotency.ErrDigestMismatch)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		for range 2 {
+			_, err := idempotency.Replay(db, "s", "e", nil)
+			requireError(t, err, idempotency.ErrKeyNotFound)
+		}
+		first, err := idempotency.Do(db, "s", "e", nil, answer(201, "a"))
+		requireError(t, err, nil)
+		again, err := idempotency.Replay(db, "s", "e", nil)
+		requireError(t, err, nil)
+		if string(again.Body) != string(first.Body) || !again.Replayed {
+			t.Errorf("%+v", again)
+		}
+		_, err = idempotency.Replay(db, "s", "e", []byte("another"))
+		requireError(t, err, idempotency.ErrDigestMismatch)
+	})
 }

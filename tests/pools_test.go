@@ -8,12 +8,11 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 // ownPool is a pool of the application's own type, whose transactions are of its own type too.
@@ -34,24 +33,26 @@ func openOwn(t *testing.T, begin func(*sql.Tx) gorm.ConnPool) (db, plain *gorm.D
 	plain = open(t, setup{})
 	pool, err := plain.DB()
 	requireError(t, err, nil)
-	return open(t, setup{driver: postgres.New(postgres.Config{Conn: &ownPool{pool, begin}})}), plain
+	return open(t, setup{driver: testdb.Of(t).PoolDialector(&ownPool{pool, begin})}), plain
 }
 
 // What a handler writes by another handle is undone with the handler, also where the application has its own type of
 // pool.
 func TestHandlerOnAPoolOfTheApplicationsOwn(t *testing.T) {
 	t.Parallel()
-	db, _ := openOwn(t, func(tx *sql.Tx) gorm.ConnPool { return tx })
-	for name, handle := range kept {
-		for _, failure := range []error{errUndone, nil} {
-			_, err := idempotency.Do(db, "s", name, nil, func(tx *gorm.DB) error {
-				db := handle(db, tx)
-				return errors.Join(db.Exec("INSERT INTO orders (event) VALUES (?)", name).Error, db.Create(&order{Event: name}).Error, failure)
-			})
-			requireError(t, err, failure)
-			requireEffects(t, db, name, map[error]int64{nil: 2}[failure])
+	testdb.Each(t, func(t *testing.T) {
+		db, _ := openOwn(t, func(tx *sql.Tx) gorm.ConnPool { return tx })
+		for name, handle := range kept {
+			for _, failure := range []error{errUndone, nil} {
+				_, err := idempotency.Do(db, "s", name, nil, func(tx *gorm.DB) error {
+					db := handle(db, tx)
+					return errors.Join(db.Exec("INSERT INTO orders (event) VALUES (?)", name).Error, db.Create(&order{Event: name}).Error, failure)
+				})
+				requireError(t, err, failure)
+				requireEffects(t, db, name, map[error]int64{nil: 2}[failure])
+			}
 		}
-	}
+	})
 }
 
 // stubborn is a transaction whose Commit fails before it reaches the server.
@@ -62,69 +63,83 @@ func (stubborn) Commit() error { return errUndone }
 // A commit that fails without ending its transaction leaves no connection behind, and no key held.
 func TestCommitThatDoesNotEndTheTransaction(t *testing.T) {
 	t.Parallel()
-	db, plain := openOwn(t, func(tx *sql.Tx) gorm.ConnPool { return stubborn{tx} })
-	_, err := idempotency.Do(db, "s", "e", nil, write)
-	requireError(t, err, errUndone)
-	requireIdle(t, plain)
-	execute(t, plain, "e")
+	testdb.Each(t, func(t *testing.T) {
+		db, plain := openOwn(t, func(tx *sql.Tx) gorm.ConnPool { return stubborn{tx} })
+		_, err := idempotency.Do(db, "s", "e", nil, write)
+		requireError(t, err, errUndone)
+		requireIdle(t, plain)
+		if testdb.Of(t).Has(testdb.SQLite) { // The library sends COMMIT before it calls the method.
+			requireError(t, err, idempotency.ErrOutcomeUnknown)
+			requireReplay(t, plain, "e")
+		} else {
+			execute(t, plain, "e")
+		}
+		requireEffects(t, plain, "e", 1)
+	})
 }
 
 // A pool that is no key of a map cannot be told apart from others.
 func TestPoolThatCannotBeComparedIsRefused(t *testing.T) {
 	t.Parallel()
-	plain := open(t, setup{})
-	pool, err := plain.DB()
-	requireError(t, err, nil)
-	db := open(t, setup{driver: postgres.New(postgres.Config{Conn: ownPool{pool, nil}})})
-	_, err = idempotency.Do(db, "s", "e", nil, unwanted(t))
-	requireUnsupported(t, err)
-	// Inside a handler it is another connection than the handler's.
-	_, err = idempotency.Do(plain, "s", "e", nil, func(tx *gorm.DB) error { return write(db.WithContext(tx.Statement.Context)) })
-	requireError(t, err, idempotency.ErrRefused)
+	testdb.Each(t, func(t *testing.T) {
+		plain := open(t, setup{})
+		pool, err := plain.DB()
+		requireError(t, err, nil)
+		db := open(t, setup{driver: testdb.Of(t).PoolDialector(ownPool{pool, nil})})
+		_, err = idempotency.Do(db, "s", "e", nil, unwanted(t))
+		requireUnsupported(t, err)
+		// Inside a handler it is another connection than the handler's.
+		_, err = idempotency.Do(plain, "s", "e", nil, func(tx *gorm.DB) error { return write(db.WithContext(tx.Statement.Context)) })
+		requireError(t, err, idempotency.ErrRefused)
+	})
 }
 
 // A *sql.Conn begins a second transaction on the connection that a handler's runs on, and ends both at once.
 func TestSingleConnectionIsTheHandlersAlone(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	execute(t, db, "known")
-	err := db.Connection(func(conn *gorm.DB) error {
-		conn = conn.Session(&gorm.Session{NewDB: true}) // GORM's own carries conditions and errors along
-		sweeper := newSweeper(t, conn, idempotency.SweeperConfig{})
-		_, err := idempotency.Do(conn, "s", "e", nil, func(tx *gorm.DB) error {
-			slip := make(chan error)
-			go func() { slip <- write(conn.WithContext(idempotency.WithoutScope(t.Context()))) }()
-			requireUnsupported(t, <-slip)
-			_, err := sweeper.Sweep(tx.Statement.Context)
-			requireUnsupported(t, err)
-			_, err = idempotency.Do(conn, "s", "inner", nil, write)
-			_, lookup := idempotency.Lookup(t.Context(), conn, "s", "known")
-			return errors.Join(err, lookup, write(conn), conn.Take(&order{}).Error, errUndone)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		execute(t, db, "known")
+		err := db.Connection(func(conn *gorm.DB) error {
+			conn = conn.Session(&gorm.Session{NewDB: true}) // GORM's own carries conditions and errors along
+			sweeper := newSweeper(t, conn, idempotency.SweeperConfig{})
+			_, err := idempotency.Do(conn, "s", "e", nil, func(tx *gorm.DB) error {
+				slip := make(chan error)
+				go func() { slip <- write(conn.WithContext(idempotency.WithoutScope(t.Context()))) }()
+				requireUnsupported(t, <-slip)
+				_, err := sweeper.Sweep(tx.Statement.Context)
+				requireUnsupported(t, err)
+				_, err = idempotency.Do(conn, "s", "inner", nil, write)
+				_, lookup := idempotency.Lookup(t.Context(), conn, "s", "known")
+				return errors.Join(err, lookup, write(conn), conn.Take(&order{}).Error, errUndone)
+			})
+			requireError(t, err, errUndone)
+			requireEffects(t, db, "e", 0)
+			execute(t, conn, "e")
+			return nil
 		})
-		requireError(t, err, errUndone)
-		requireEffects(t, db, "e", 0)
-		execute(t, conn, "e")
-		return nil
+		requireError(t, err, nil)
 	})
-	requireError(t, err, nil)
 }
 
 // Two handles with a plugin each share a pool: what is in one's handler is in the other's too.
 func TestSecondPluginOnThePoolKnowsTheScope(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	pool, err := db.DB()
-	requireError(t, err, nil)
-	second := open(t, setup{driver: postgres.New(postgres.Config{Conn: pool})})
-	_, err = idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-		ctx := tx.Statement.Context
-		_, err := idempotency.Do(second.WithContext(ctx), "s", "e", nil, unwanted(t))
-		requireError(t, err, idempotency.ErrReentrant)
-		requireError(t, idempotency.Forget(ctx, second, "s", "e"), idempotency.ErrReentrant)
-		return errors.Join(write(second.WithContext(ctx)), idempotency.Respond(second.WithContext(ctx), 201, nil), errUndone)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		pool, err := db.DB()
+		requireError(t, err, nil)
+		second := open(t, setup{driver: testdb.Of(t).PoolDialector(pool)})
+		_, err = idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
+			ctx := tx.Statement.Context
+			_, err := idempotency.Do(second.WithContext(ctx), "s", "e", nil, unwanted(t))
+			requireError(t, err, idempotency.ErrReentrant)
+			requireError(t, idempotency.Forget(ctx, second, "s", "e"), idempotency.ErrReentrant)
+			return errors.Join(write(second.WithContext(ctx)), idempotency.Respond(second.WithContext(ctx), 201, nil), errUndone)
+		})
+		requireError(t, err, errUndone)
+		requireEffects(t, db, "e", 0)
 	})
-	requireError(t, err, errUndone)
-	requireEffects(t, db, "e", 0)
 }
 
 // wrapper is a plugin that puts a connection of its own around each statement's, as gorm.io/sharding does.
@@ -153,45 +168,52 @@ func (w *wrapped) QueryContext(ctx context.Context, query string, args ...any) (
 	return w.ConnPool.QueryContext(ctx, query, args...)
 }
 
+func (w *wrapped) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
+	w.plugin.statements.Add(1)
+	return w.ConnPool.ExecContext(ctx, query, args...)
+}
+
 // A plugin that wraps the connection stays around the handler's statements, whichever was registered first.
 func TestBesideAPluginThatWrapsTheConnection(t *testing.T) {
 	t.Parallel()
-	for _, first := range []bool{true, false} {
-		w := &wrapper{}
-		dsn := gormtest.DSN(t)
-		open(t, setup{dsn: dsn}) // which makes the tables
-		db, err := gorm.Open(dialector(dsn), &gorm.Config{Logger: logger.Discard})
-		requireError(t, err, nil)
-		plugins := []gorm.Plugin{w, idempotency.New(idempotency.Config{})}
-		if !first {
-			slices.Reverse(plugins)
-		}
-		for _, plugin := range plugins {
-			requireError(t, db.Use(plugin), nil)
-		}
-		for _, failure := range []error{errUndone, nil} {
-			before := w.statements.Load()
-			_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-				return errors.Join(write(tx), write(db.WithContext(tx.Statement.Context)), write(db), write(tx), failure)
-			})
-			requireError(t, err, failure)
-			if got := w.statements.Load() - before; got != 4 {
-				t.Errorf("registered first %t: the plugin has seen %d of 4 statements", first, got)
+	testdb.Each(t, func(t *testing.T) {
+		for _, first := range []bool{true, false} {
+			w := &wrapper{}
+			dsn := testdb.Of(t).DSN(t)
+			open(t, setup{dsn: dsn}) // which makes the tables
+			db, err := gorm.Open(testdb.Of(t).Dialector(dsn), &gorm.Config{Logger: logger.Discard})
+			requireError(t, err, nil)
+			plugins := []gorm.Plugin{w, idempotency.New(idempotency.Config{})}
+			if !first {
+				slices.Reverse(plugins)
 			}
-		}
-		requireEffects(t, db, "e", 4)
-		for _, shared := range []bool{false, true} {
-			_, err := idempotency.Do(db, "s", "savepoint", nil, func(tx *gorm.DB) error {
-				if shared {
-					effects(t, db, "e")
+			for _, plugin := range plugins {
+				requireError(t, db.Use(plugin), nil)
+			}
+			for _, failure := range []error{errUndone, nil} {
+				before := w.statements.Load()
+				_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
+					return errors.Join(write(tx), write(db.WithContext(tx.Statement.Context)), write(db), write(tx), failure)
+				})
+				requireError(t, err, failure)
+				if got := w.statements.Load() - before; got != 4 {
+					t.Errorf("registered first %t: the plugin has seen %d of 4 statements", first, got)
 				}
-				// The rollback to tx's savepoint undoes what the other handle has written.
-				requireError(t, tx.Transaction(func(tx *gorm.DB) error { return errors.Join(write(tx), write(db), errUndone) }), errUndone)
-				return nil
-			})
-			if err == nil {
-				t.Errorf("a write was undone, and nobody knows: others had used the transaction before: %t", shared)
+			}
+			requireEffects(t, db, "e", 4)
+			for _, shared := range []bool{false, true} {
+				_, err := idempotency.Do(db, "s", "savepoint", nil, func(tx *gorm.DB) error {
+					if shared {
+						effects(t, db, "e")
+					}
+					// The rollback to tx's savepoint undoes what the other handle has written.
+					requireError(t, tx.Transaction(func(tx *gorm.DB) error { return errors.Join(write(tx), write(db), errUndone) }), errUndone)
+					return nil
+				})
+				if err == nil {
+					t.Errorf("a write was undone, and nobody knows: others had used the transaction before: %t", shared)
+				}
 			}
 		}
-	}
+	})
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
@@ -11,6 +12,7 @@ import (
 	"gorm.io/gorm/clause"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 // refused are statements that a handler must not make, by a handle on its database and by one on another.
@@ -32,7 +34,11 @@ var refused = []struct {
 		return db.Table("idempotency_keys AS k").Where("true").Delete(&idempotency.IdempotencyKey{}).Error
 	}},
 	{"keys, by the table", "delete", "idempotency_keys", func(db, _ *gorm.DB) error {
-		return db.Table("public.idempotency_keys").Where("true").Delete(map[string]any{}).Error
+		schema := "public"
+		if db.Name() != "postgres" {
+			schema = db.Migrator().CurrentDatabase()
+		}
+		return db.Table(schema + ".idempotency_keys").Where("true").Delete(map[string]any{}).Error
 	}},
 	{"keys, by SQL", "raw", "idempotency_keys", func(db, _ *gorm.DB) error { return db.Exec("DELETE FROM idempotency_keys").Error }},
 
@@ -67,88 +73,103 @@ var refused = []struct {
 // event is written then, also if the handler drops the error and returns nil.
 func TestRefusedStatementFailsTheDelivery(t *testing.T) {
 	t.Parallel()
-	db, other := open(t, setup{}), open(t, setup{})
-	mustExec(t, other, "INSERT INTO orders (id, event) VALUES (1000, 'before')")
-	for _, statement := range refused {
-		for which, handle := range map[string]func(db, tx *gorm.DB) *gorm.DB{
-			"handler's context": kept["handler's context"], "no context": kept["no context"], "tx": func(_, tx *gorm.DB) *gorm.DB { return tx },
-		} {
-			_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-				requireError(t, write(tx), nil)
-				handle := handle(db, tx)
-				_ = statement.run(handle, other.WithContext(handle.Statement.Context))
-				_ = write(handle) // it goes on
-				return nil
-			})
-			var refused *idempotency.RefusedError
-			if !errors.As(err, &refused) || !errors.Is(err, idempotency.ErrRefused) {
-				t.Errorf("%s, %s: got %v, want ErrRefused", statement.name, which, err)
+	testdb.Each(t, func(t *testing.T) {
+		db, other := open(t, setup{}), open(t, setup{})
+		mustExec(t, other, "INSERT INTO orders (id, event) VALUES (1000, 'before')")
+		needs := map[string][]testdb.Capability{
+			"search path for the next event": {testdb.PostgreSQL},
+			"locking read":                   {testdb.RowLocks},
+		}
+		for _, statement := range refused {
+			if !testdb.Of(t).Has(needs[statement.name]...) {
 				continue
 			}
-			if refused.Operation != statement.operation || refused.Table != statement.table || refused.Source != "s" || refused.EventID != "e" ||
-				!strings.Contains(refused.Caller, "_test.go:") || !strings.Contains(err.Error(), refused.Caller) {
-				t.Errorf("%s, %s: got %+v", statement.name, which, refused)
+			for which, handle := range map[string]func(db, tx *gorm.DB) *gorm.DB{
+				"handler's context": kept["handler's context"], "no context": kept["no context"], "tx": func(_, tx *gorm.DB) *gorm.DB { return tx },
+			} {
+				_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
+					requireError(t, write(tx), nil)
+					handle := handle(db, tx)
+					_ = statement.run(handle, other.WithContext(handle.Statement.Context))
+					_ = write(handle) // it goes on
+					return nil
+				})
+				var refused *idempotency.RefusedError
+				if !errors.As(err, &refused) || !errors.Is(err, idempotency.ErrRefused) {
+					t.Errorf("%s, %s: got %v, want ErrRefused", statement.name, which, err)
+					continue
+				}
+				if refused.Operation != statement.operation || refused.Table != statement.table || refused.Source != "s" || refused.EventID != "e" ||
+					!strings.Contains(refused.Caller, "_test.go:") || !strings.Contains(err.Error(), refused.Caller) {
+					t.Errorf("%s, %s: got %+v", statement.name, which, refused)
+				}
+				requireNoKey(t, db, "s", "e")
 			}
-			requireNoKey(t, db, "s", "e")
 		}
-	}
-	requireEffects(t, db, "e", 0)
-	if got := read[string](t, other, "SELECT string_agg(event, ' ') FROM orders"); got != "before" {
-		t.Errorf("the other database has the orders %s", got)
-	}
-	requireIdle(t, db)
-	requireIdle(t, other)
+		requireEffects(t, db, "e", 0)
+		var got []string
+		requireError(t, other.Model(&order{}).Pluck("event", &got).Error, nil)
+		if !slices.Equal(got, []string{"before"}) {
+			t.Errorf("the other database has the orders %s", got)
+		}
+		requireIdle(t, db)
+		requireIdle(t, other)
+	})
 }
 
 // An application may have a table or a column that is called like the table of keys, and a search path, where
 // Config.Table names a schema.
 func TestOwnTableOfTheSameName(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	mustExec(t, db, "CREATE SCHEMA lib")
-	mustExec(t, db, "ALTER TABLE idempotency_keys SET SCHEMA lib")
-	mustExec(t, db, "CREATE TABLE idempotency_keys (id int, idempotency_keys int)")
-	db = open(t, setup{driver: db.Dialector, config: idempotency.Config{Table: "lib.idempotency_keys"}})
-	for which, handle := range kept {
-		for n, statement := range []func(db *gorm.DB) error{
-			func(db *gorm.DB) error { return db.Exec("INSERT INTO idempotency_keys VALUES (1, 1)").Error },
-			func(db *gorm.DB) error {
-				return db.Exec("UPDATE public.idempotency_keys SET idempotency_keys = 3").Error
-			},
-			func(db *gorm.DB) error {
-				return db.Table("idempotency_keys").Where("id = 1").Update("idempotency_keys", 4).Error
-			},
-			func(db *gorm.DB) error { return db.Exec("SET search_path TO public").Error },
-		} {
-			_, err := idempotency.Do(db, "s", fmt.Sprint(which, n), nil, func(tx *gorm.DB) error { return statement(handle(db, tx)) })
-			requireError(t, err, nil)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		mustExec(t, db, "CREATE SCHEMA lib")
+		mustExec(t, db, "ALTER TABLE idempotency_keys SET SCHEMA lib")
+		mustExec(t, db, "CREATE TABLE idempotency_keys (id int, idempotency_keys int)")
+		db = open(t, setup{driver: db.Dialector, config: idempotency.Config{Table: "lib.idempotency_keys"}})
+		for which, handle := range kept {
+			for n, statement := range []func(db *gorm.DB) error{
+				func(db *gorm.DB) error { return db.Exec("INSERT INTO idempotency_keys VALUES (1, 1)").Error },
+				func(db *gorm.DB) error {
+					return db.Exec("UPDATE public.idempotency_keys SET idempotency_keys = 3").Error
+				},
+				func(db *gorm.DB) error {
+					return db.Table("idempotency_keys").Where("id = 1").Update("idempotency_keys", 4).Error
+				},
+				func(db *gorm.DB) error { return db.Exec("SET search_path TO public").Error },
+			} {
+				_, err := idempotency.Do(db, "s", fmt.Sprint(which, n), nil, func(tx *gorm.DB) error { return statement(handle(db, tx)) })
+				requireError(t, err, nil)
+			}
+			for n, statement := range []string{"DELETE FROM lib.idempotency_keys", "WITH x AS (DELETE FROM ONLY \"lib\".idempotency_keys) SELECT 1", "TRUNCATE orders, lib.idempotency_keys"} {
+				_, err := idempotency.Do(db, "s", fmt.Sprint("keys", n), nil, func(tx *gorm.DB) error { return handle(db, tx).Exec(statement).Error })
+				requireError(t, err, idempotency.ErrRefused)
+			}
 		}
-		for n, statement := range []string{"DELETE FROM lib.idempotency_keys", "WITH x AS (DELETE FROM ONLY \"lib\".idempotency_keys) SELECT 1", "TRUNCATE orders, lib.idempotency_keys"} {
-			_, err := idempotency.Do(db, "s", fmt.Sprint("keys", n), nil, func(tx *gorm.DB) error { return handle(db, tx).Exec(statement).Error })
-			requireError(t, err, idempotency.ErrRefused)
-		}
-	}
+	}, testdb.PostgreSQL)
 }
 
 // A handler may read anywhere.
 func TestHandlerReadsAnotherDatabase(t *testing.T) {
 	t.Parallel()
-	db, other := open(t, setup{}), open(t, setup{})
-	mustExec(t, other, "INSERT INTO orders (event) VALUES ('there')")
-	_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-		ctx := tx.Statement.Context
-		other := other.WithContext(ctx)
-		_, missing := idempotency.Lookup(ctx, other, "s", "e")
-		requireError(t, missing, idempotency.ErrKeyNotFound)
-		other.ToSQL(func(db *gorm.DB) *gorm.DB { return db.Create(&order{}) })
-		return errors.Join(
-			idempotency.CheckSchema(ctx, other), tx.Find(&[]idempotency.IdempotencyKey{}).Error,
-			other.Raw("SELECT event FROM orders").Scan(new(string)).Error,
-			other.Transaction(func(tx *gorm.DB) error {
-				return tx.Transaction(func(tx *gorm.DB) error { return tx.Where("event = 'there'").Take(&order{}).Error }) // behind a savepoint
-			}),
-			other.WithContext(context.Background()).Take(&order{}).Error,
-		)
+	testdb.Each(t, func(t *testing.T) {
+		db, other := open(t, setup{}), open(t, setup{})
+		mustExec(t, other, "INSERT INTO orders (event) VALUES ('there')")
+		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
+			ctx := tx.Statement.Context
+			other := other.WithContext(ctx)
+			_, missing := idempotency.Lookup(ctx, other, "s", "e")
+			requireError(t, missing, idempotency.ErrKeyNotFound)
+			other.ToSQL(func(db *gorm.DB) *gorm.DB { return db.Create(&order{}) })
+			return errors.Join(
+				idempotency.CheckSchema(ctx, other), tx.Find(&[]idempotency.IdempotencyKey{}).Error,
+				other.Raw("SELECT event FROM orders").Scan(new(string)).Error,
+				other.Transaction(func(tx *gorm.DB) error {
+					return tx.Transaction(func(tx *gorm.DB) error { return tx.Where("event = 'there'").Take(&order{}).Error }) // behind a savepoint
+				}),
+				other.WithContext(context.Background()).Take(&order{}).Error,
+			)
+		})
+		requireError(t, err, nil)
 	})
-	requireError(t, err, nil)
 }

@@ -2,6 +2,7 @@ package tests
 
 import (
 	"context"
+	"crypto/rand"
 	"fmt"
 	"strings"
 	"testing"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 const day = 24 * time.Hour
@@ -36,10 +38,23 @@ func requireSwept(t *testing.T, sweeper *idempotency.Sweeper, deleted int64) {
 // oldest first.
 func insertKeys(t testing.TB, db *gorm.DB, source string, count int, oldest, youngest time.Duration) {
 	t.Helper()
-	mustExec(t, db, `INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, expires_at)
-		SELECT @source, md5(n || random()::text), '\x00', at, at, at + interval '30 days' FROM generate_series(1, @count) AS n,
-		LATERAL (SELECT clock_timestamp() - make_interval(secs => @oldest - CAST(@spread AS float) * n / @count) AS at) AS age`,
-		map[string]any{"source": source, "count": count, "oldest": oldest.Seconds(), "spread": (oldest - youngest).Seconds()})
+	const utc = "2006-01-02 15:04:05.000000"
+	layout := perDatabase[string]{postgres: time.RFC3339Nano, mysql: utc, sqlite: utc}.of(t)
+	claimedAt := databaseClock(t, db).UTC().Add(-oldest)
+	step := ((oldest - youngest) / time.Duration(count)).Truncate(time.Microsecond)
+	rows := make([]map[string]any, count)
+	for i := range rows {
+		claimedAt = claimedAt.Add(step)
+		rows[i] = map[string]any{
+			"source":         source,
+			"event_id":       rand.Text(),
+			"payload_digest": []byte{0},
+			"claimed_at":     claimedAt.Format(layout),
+			"completed_at":   claimedAt.Format(layout),
+			"expires_at":     claimedAt.Add(30 * day).Format(layout),
+		}
+	}
+	requireError(t, db.Table("idempotency_keys").CreateInBatches(rows, 100).Error, nil)
 }
 
 func requireKeys(t testing.TB, db *gorm.DB, source string, want int) {
@@ -53,254 +68,299 @@ func requireKeys(t testing.TB, db *gorm.DB, source string, want int) {
 // not delete each other's keys.
 func TestASweepGoesByEachKeysOwnRetention(t *testing.T) {
 	t.Parallel()
-	dsn := gormtest.DSN(t)
-	long := open(t, setup{dsn: dsn, config: idempotency.Config{Sources: map[string]idempotency.SourceConfig{"adyen": {Retention: 60 * day}}}})
-	short := open(t, setup{dsn: dsn, config: idempotency.Config{Retention: time.Hour}})
-	for _, db := range []*gorm.DB{long, short} {
-		for _, source := range []string{"adyen", "other"} {
-			_, err := idempotency.Do(db, source, fmt.Sprint(db == long), nil, nothing)
-			requireError(t, err, nil)
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		long := open(t, setup{dsn: dsn, config: idempotency.Config{Sources: map[string]idempotency.SourceConfig{"adyen": {Retention: 60 * day}}}})
+		short := open(t, setup{dsn: dsn, config: idempotency.Config{Retention: time.Hour}})
+		for _, db := range []*gorm.DB{long, short} {
+			for _, source := range []string{"adyen", "other"} {
+				_, err := idempotency.Do(db, source, fmt.Sprint(db == long), nil, nothing)
+				requireError(t, err, nil)
+			}
 		}
-	}
-	for _, passes := range []struct {
-		age  time.Duration
-		over int64
-	}{{59 * time.Minute, 0}, {2 * time.Minute, 2}, {29 * day, 0}, {day, 1}, {29 * day, 0}, {day, 1}} {
-		gormtest.AgeKeys(t, long, passes.age)
-		requireSwept(t, newSweeper(t, short, idempotency.SweeperConfig{}), passes.over)
-	}
+		for _, passes := range []struct {
+			age  time.Duration
+			over int64
+		}{{59 * time.Minute, 0}, {2 * time.Minute, 2}, {29 * day, 0}, {day, 1}, {29 * day, 0}, {day, 1}} {
+			gormtest.AgeKeys(t, long, passes.age)
+			requireSwept(t, newSweeper(t, short, idempotency.SweeperConfig{}), passes.over)
+		}
+	})
 }
 
 // Keys that processes of an earlier version have claimed have no end. They go by the sweeper's Config, batch by batch,
 // and nothing else does. The database's clock alone decides.
 func TestSweepDeletesWhatIsExpiredAndNothingElse(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{
-		config: idempotency.Config{Sources: map[string]idempotency.SourceConfig{
-			"short": {Retention: time.Hour}, "also short": {Retention: time.Hour}, "long": {Retention: 90 * day},
-		}},
-		gorm: gorm.Config{NowFunc: func() time.Time { return time.Now().AddDate(1, 0, 0) }},
-	})
-	retentions := map[string]time.Duration{"short": time.Hour, "also short": time.Hour, "long": 90 * day, "default": 30 * day, `it's "quoted"`: 30 * day}
-	for source, retention := range retentions {
-		insertKeys(t, db, source, 120, 2*retention, retention+time.Minute)
-		insertKeys(t, db, source, 80, retention-time.Minute, 0)
-	}
-	mustExec(t, db, "UPDATE idempotency_keys SET expires_at = NULL")
-	requireSwept(t, newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 50}), 600)
-	for source := range retentions {
-		requireKeys(t, db, source, 80)
-	}
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{
+			config: idempotency.Config{Sources: map[string]idempotency.SourceConfig{
+				"short": {Retention: time.Hour}, "also short": {Retention: time.Hour}, "long": {Retention: 90 * day},
+			}},
+			gorm: gorm.Config{NowFunc: func() time.Time { return time.Now().AddDate(1, 0, 0) }},
+		})
+		retentions := map[string]time.Duration{"short": time.Hour, "also short": time.Hour, "long": 90 * day, "default": 30 * day, `it's "quoted"`: 30 * day}
+		for source, retention := range retentions {
+			insertKeys(t, db, source, 120, 2*retention, retention+time.Minute)
+			insertKeys(t, db, source, 80, retention-time.Minute, 0)
+		}
+		mustExec(t, db, "UPDATE idempotency_keys SET expires_at = NULL")
+		requireSwept(t, newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 50}), 600)
+		for source := range retentions {
+			requireKeys(t, db, source, 80)
+		}
+	}, testdb.LegacySchemas)
 }
 
 // A sweep never deletes a live key, whatever plan the planner chooses, also where places are per partition.
 func TestNoPlanMakesASweepDeleteLiveKeys(t *testing.T) {
 	t.Parallel()
-	for _, plan := range []string{"enable_bitmapscan", "enable_indexscan", "enable_tidscan", "enable_nestloop", "enable_hashjoin"} {
-		t.Run(plan, func(t *testing.T) {
-			t.Parallel()
-			dsn := gormtest.DSN(t)
-			mustExec(t, open(t, setup{dsn: dsn}), `ALTER TABLE idempotency_keys RENAME TO plain;
-				CREATE TABLE idempotency_keys (LIKE plain INCLUDING DEFAULTS, PRIMARY KEY (source, event_id)) PARTITION BY HASH (source, event_id);
-				CREATE TABLE part_0 PARTITION OF idempotency_keys FOR VALUES WITH (MODULUS 2, REMAINDER 0);
-				CREATE TABLE part_1 PARTITION OF idempotency_keys FOR VALUES WITH (MODULUS 2, REMAINDER 1);
-				CREATE INDEX ON idempotency_keys (expires_at, claimed_at)`)
-			db := open(t, setup{dsn: withParameter(dsn, plan, "off")})
-			insertKeys(t, db, "old", 750, 60*day, 31*day)
-			insertKeys(t, db, "live", 2000, day, 0)
-			requireSwept(t, newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 100}), 750)
-			requireKeys(t, db, "live", 2000)
-		})
-	}
+	testdb.Each(t, func(t *testing.T) {
+		for _, plan := range []string{"enable_bitmapscan", "enable_indexscan", "enable_tidscan", "enable_nestloop", "enable_hashjoin"} {
+			t.Run(plan, func(t *testing.T) {
+				t.Parallel()
+				dsn := testdb.Of(t).DSN(t)
+				mustExec(t, open(t, setup{dsn: dsn}), `ALTER TABLE idempotency_keys RENAME TO plain;
+					CREATE TABLE idempotency_keys (LIKE plain INCLUDING DEFAULTS, PRIMARY KEY (source, event_id)) PARTITION BY HASH (source, event_id);
+					CREATE TABLE part_0 PARTITION OF idempotency_keys FOR VALUES WITH (MODULUS 2, REMAINDER 0);
+					CREATE TABLE part_1 PARTITION OF idempotency_keys FOR VALUES WITH (MODULUS 2, REMAINDER 1);
+					CREATE INDEX ON idempotency_keys (expires_at, claimed_at)`)
+				db := open(t, setup{dsn: withParameter(dsn, plan, "off")})
+				insertKeys(t, db, "old", 750, 60*day, 31*day)
+				insertKeys(t, db, "live", 2000, day, 0)
+				requireSwept(t, newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 100}), 750)
+				requireKeys(t, db, "live", 2000)
+			})
+		}
+	}, testdb.PostgreSQL)
 }
 
 // A batch is bounded, and so is a run, which comes back to its backlog.
 func TestSweepIsBounded(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	insertKeys(t, db, "s", 120, 60*day, 31*day)
-	sweeper := newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 10, MaxBatches: 3})
-	if deleted, err := sweeper.SweepOnce(t.Context()); err != nil || deleted != 10 {
-		t.Errorf("once: %d, %v", deleted, err)
-	}
-	for range 3 {
-		if report, err := sweeper.Sweep(t.Context()); err != nil || report.Deleted != 30 || report.Batches != 3 || report.CaughtUp {
-			t.Errorf("a run: %+v, %v", report, err)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		insertKeys(t, db, "s", 120, 60*day, 31*day)
+		sweeper := newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 10, MaxBatches: 3})
+		if deleted, err := sweeper.SweepOnce(t.Context()); err != nil || deleted != 10 {
+			t.Errorf("once: %d, %v", deleted, err)
 		}
-	}
-	requireSwept(t, sweeper, 20)
+		for range 3 {
+			if report, err := sweeper.Sweep(t.Context()); err != nil || report.Deleted != 30 || report.Batches != 3 || report.CaughtUp {
+				t.Errorf("a run: %+v, %v", report, err)
+			}
+		}
+		requireSwept(t, sweeper, 20)
+	})
 }
 
 // Backfilling counts against the limits, and does not delay the deletion of expired keys behind the live ones.
 func TestBackfillIsBounded(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{config: idempotency.Config{Sources: map[string]idempotency.SourceConfig{"short": {Retention: time.Hour}}}})
-	insertKeys(t, db, "live", 100, 20*day, 10*day)
-	insertKeys(t, db, "short", 15, 2*day, day)
-	mustExec(t, db, "UPDATE idempotency_keys SET expires_at = NULL")
-	backfilled := func() int {
-		return read[int](t, db, "SELECT count(*) FROM idempotency_keys WHERE expires_at = claimed_at + interval '720 hours'")
-	}
-	sweeper := newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 10, MaxBatches: 5})
-
-	for _, want := range []struct {
-		deleted    int64
-		backfilled int
-	}{{10, 0}, {5, 5}, {0, 15}} {
-		deleted, err := sweeper.SweepOnce(t.Context())
-		if err != nil || deleted != want.deleted || backfilled() != want.backfilled {
-			t.Fatalf("SweepOnce: %d deleted, %d backfilled, %v; want %+v", deleted, backfilled(), err, want)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{config: idempotency.Config{Sources: map[string]idempotency.SourceConfig{"short": {Retention: time.Hour}}}})
+		insertKeys(t, db, "live", 100, 20*day, 10*day)
+		insertKeys(t, db, "short", 15, 2*day, day)
+		mustExec(t, db, "UPDATE idempotency_keys SET expires_at = NULL")
+		backfilled := func() int {
+			return read[int](t, db, "SELECT count(*) FROM idempotency_keys WHERE expires_at = claimed_at + interval '720 hours'")
 		}
-	}
-	report, err := sweeper.Sweep(t.Context())
-	if err != nil || report.CaughtUp || backfilled() != 65 {
-		t.Fatalf("Sweep: %+v, %d backfilled, %v; want 65", report, backfilled(), err)
-	}
-	requireSwept(t, sweeper, 0)
-	if backfilled() != 100 {
-		t.Errorf("%d keys were backfilled in the end, want 100", backfilled())
-	}
+		sweeper := newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 10, MaxBatches: 5})
+
+		for _, want := range []struct {
+			deleted    int64
+			backfilled int
+		}{{10, 0}, {5, 5}, {0, 15}} {
+			deleted, err := sweeper.SweepOnce(t.Context())
+			if err != nil || deleted != want.deleted || backfilled() != want.backfilled {
+				t.Fatalf("SweepOnce: %d deleted, %d backfilled, %v; want %+v", deleted, backfilled(), err, want)
+			}
+		}
+		report, err := sweeper.Sweep(t.Context())
+		if err != nil || report.CaughtUp || backfilled() != 65 {
+			t.Fatalf("Sweep: %+v, %d backfilled, %v; want 65", report, backfilled(), err)
+		}
+		requireSwept(t, sweeper, 0)
+		if backfilled() != 100 {
+			t.Errorf("%d keys were backfilled in the end, want 100", backfilled())
+		}
+	}, testdb.LegacySchemas)
 }
 
 // A run leaves a table alone on which another sweeper is at work, and has then not caught up.
 func TestSweepLeavesABusyTableAlone(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	insertKeys(t, db, "s", 10, 60*day, 31*day)
-	other := db.Begin()
-	defer other.Rollback()
-	mustExec(t, other, `SELECT pg_advisory_xact_lock(hashtextextended('idempotency sweep', 0) # 'idempotency_keys'::regclass::oid::bigint)`)
-	report, err := newSweeper(t, db, idempotency.SweeperConfig{}).Sweep(t.Context())
-	if err != nil || !report.Busy || report.CaughtUp || report.Deleted != 0 {
-		t.Errorf("got %+v, %v; want busy", report, err)
-	}
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		insertKeys(t, db, "s", 10, 60*day, 31*day)
+		other := db.Begin()
+		defer other.Rollback()
+		mustExec(t, other, `SELECT pg_advisory_xact_lock(hashtextextended('idempotency sweep', 0) # 'idempotency_keys'::regclass::oid::bigint)`)
+		report, err := newSweeper(t, db, idempotency.SweeperConfig{}).Sweep(t.Context())
+		if err != nil || !report.Busy || report.CaughtUp || report.Deleted != 0 {
+			t.Errorf("got %+v, %v; want busy", report, err)
+		}
+	}, testdb.PostgreSQL)
 }
 
 // A row that another transaction has locked is left alone. So is one that is renewed between the sweep's snapshot and
 // its deletion: the statement's trigger waits there, before the keys are chosen.
 func TestSweepLeavesLockedRowsAlone(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	insertKeys(t, db, "s", 20, 60*day, 31*day)
-	const lock = 1732
-	mustExec(t, db, fmt.Sprintf(`CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-		PERFORM pg_advisory_xact_lock_shared(%d); RETURN NULL; END $$`, lock))
-	mustExec(t, db, `CREATE TRIGGER pause BEFORE DELETE ON idempotency_keys FOR EACH STATEMENT EXECUTE FUNCTION pause()`)
-	renew := func(db *gorm.DB, order string) {
-		mustExec(t, db, `UPDATE idempotency_keys SET expires_at = now() + interval '1 day'
-			WHERE event_id IN (SELECT event_id FROM idempotency_keys ORDER BY event_id `+order+` LIMIT 5)`)
-	}
-	locked, gate := db.Begin(), db.Begin()
-	defer gate.Rollback()
-	defer locked.Rollback()
-	renew(locked, "ASC")
-	mustExec(t, gate, "SELECT pg_advisory_xact_lock(?)", lock)
-	swept := make(chan error)
-	go func() {
-		report, err := newSweeper(t, db, idempotency.SweeperConfig{}).Sweep(t.Context())
-		if err == nil && report.Deleted != 10 {
-			err = fmt.Errorf("%d keys were deleted, want 10", report.Deleted)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		insertKeys(t, db, "s", 20, 60*day, 31*day)
+		const lock = 1732
+		mustExec(t, db, fmt.Sprintf(`CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+			PERFORM pg_advisory_xact_lock_shared(%d); RETURN NULL; END $$`, lock))
+		mustExec(t, db, `CREATE TRIGGER pause BEFORE DELETE ON idempotency_keys FOR EACH STATEMENT EXECUTE FUNCTION pause()`)
+		renew := func(db *gorm.DB, order string) {
+			mustExec(t, db, `UPDATE idempotency_keys SET expires_at = now() + interval '1 day'
+				WHERE event_id IN (SELECT event_id FROM idempotency_keys ORDER BY event_id `+order+` LIMIT 5)`)
 		}
-		swept <- err
-	}()
-	eventually(t, "the sweep has begun", func() bool {
-		return read[bool](t, db, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND objid = ? AND NOT granted)", lock)
-	})
-	renew(db, "DESC")
-	requireError(t, gate.Commit().Error, nil)
-	requireError(t, <-swept, nil)
-	requireKeys(t, db, "s", 10)
+		locked, gate := db.Begin(), db.Begin()
+		defer gate.Rollback()
+		defer locked.Rollback()
+		renew(locked, "ASC")
+		mustExec(t, gate, "SELECT pg_advisory_xact_lock(?)", lock)
+		swept := make(chan error)
+		go func() {
+			report, err := newSweeper(t, db, idempotency.SweeperConfig{}).Sweep(t.Context())
+			if err == nil && report.Deleted != 10 {
+				err = fmt.Errorf("%d keys were deleted, want 10", report.Deleted)
+			}
+			swept <- err
+		}()
+		eventually(t, "the sweep has begun", func() bool {
+			return read[bool](t, db, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND objid = ? AND NOT granted)", lock)
+		})
+		renew(db, "DESC")
+		requireError(t, gate.Commit().Error, nil)
+		requireError(t, <-swept, nil)
+		requireKeys(t, db, "s", 10)
+	}, testdb.PostgreSQL)
 }
 
 // A key that other rows refer to stays, and keeps no other from being swept: not by a foreign key that is checked by
 // the end of the transaction, nor by one whose own rows may not go. What goes with its key is the application's choice.
+// On MySQL and SQLite the sweep reports the violation instead.
 func TestReferencedKeysKeepNoOthers(t *testing.T) {
 	t.Parallel()
-	const refers = "CREATE TABLE refers (s text, e text, FOREIGN KEY (s, e) REFERENCES idempotency_keys "
-	for create, left := range map[string]int{
-		refers + ")":                              1,
-		refers + "ON DELETE RESTRICT)":            1,
-		refers + "DEFERRABLE INITIALLY DEFERRED)": 1,
-		refers + "ON DELETE CASCADE)":             0,
-		refers + "ON DELETE CASCADE, UNIQUE (e)); CREATE TABLE further (e text REFERENCES refers (e))": 1,
-		refers + ") PARTITION BY LIST (s); CREATE TABLE part PARTITION OF refers DEFAULT":              1,
-	} {
-		t.Run(create, func(t *testing.T) {
-			t.Parallel()
-			db := open(t, setup{})
-			insertKeys(t, db, "s", 20, 60*day, 40*day)
-			mustExec(t, db, create)
-			mustExec(t, db, "INSERT INTO refers SELECT source, event_id FROM idempotency_keys ORDER BY claimed_at LIMIT 1")
-			if strings.Contains(create, "further") {
-				mustExec(t, db, "INSERT INTO further SELECT e FROM refers")
-			}
-			requireSwept(t, newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 7}), int64(20-left))
-			requireKeys(t, db, "s", left)
-		})
-	}
+	testdb.Each(t, func(t *testing.T) {
+		text := perDatabase[string]{postgres: "text", mysql: "varbinary(255)", sqlite: "text"}.of(t)
+		refers := "CREATE TABLE refers (s " + text + ", e " + text + ", FOREIGN KEY (s, e) REFERENCES idempotency_keys (source, event_id) "
+		further := "CREATE TABLE further (e " + text + ", FOREIGN KEY (e) REFERENCES refers (e))"
+		keysLeft := map[string]int{
+			")":                   1,
+			"ON DELETE RESTRICT)": 1,
+			"ON DELETE CASCADE)":  0,
+			"ON DELETE CASCADE, UNIQUE (e)); " + further: 1,
+		}
+		if testdb.Of(t).Has(testdb.DeferredConstraints) {
+			keysLeft["DEFERRABLE INITIALLY DEFERRED)"] = 1
+		}
+		if testdb.Of(t).Has(testdb.PostgreSQL) {
+			keysLeft[") PARTITION BY LIST (s); CREATE TABLE part PARTITION OF refers DEFAULT"] = 1
+		}
+		for create, left := range keysLeft {
+			t.Run(create, func(t *testing.T) {
+				t.Parallel()
+				db := open(t, setup{})
+				insertKeys(t, db, "s", 20, 60*day, 40*day)
+				for statement := range strings.SplitSeq(refers+create, "; ") {
+					mustExec(t, db, statement)
+				}
+				mustExec(t, db, "INSERT INTO refers SELECT source, event_id FROM idempotency_keys ORDER BY claimed_at LIMIT 1")
+				if strings.Contains(create, "further") {
+					mustExec(t, db, "INSERT INTO further SELECT e FROM refers")
+				}
+				sweeper := newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 7})
+				if left > 0 && !testdb.Of(t).Has(testdb.SweepSkipsReferencedKeys) {
+					if report, err := sweeper.Sweep(t.Context()); driverErrorCode(err) == "" || report.CaughtUp {
+						t.Errorf("got %+v, %v; want the foreign key violation", report, err)
+					}
+					requireKeys(t, db, "s", 20)
+					return
+				}
+				requireSwept(t, sweeper, int64(20-left))
+				requireKeys(t, db, "s", left)
+			})
+		}
+	})
 }
 
 // Run sweeps until its context ends, which is no error, and outlives an outage, however many sweeps fail in it.
 func TestRunOutlivesAnOutage(t *testing.T) {
 	t.Parallel()
-	var seen observations
-	db := open(t, setup{config: idempotency.Config{Observe: seen.add}})
-	insertKeys(t, db, "s", 30, 60*day, 31*day)
-	mustExec(t, db, "ALTER TABLE idempotency_keys RENAME TO elsewhere")
-	ctx, cancel := context.WithCancel(t.Context())
-	ended := make(chan error)
-	go func() { ended <- newSweeper(t, db, idempotency.SweeperConfig{Interval: time.Millisecond}).Run(ctx) }()
-	// A pause that doubled each time would have overflowed.
-	eventually(t, "a hundred sweeps fail", func() bool { return len(seen.of(idempotency.Swept)) >= 100 })
-	requireError(t, seen.of(idempotency.Swept)[99].Err, idempotency.ErrSchema)
-	mustExec(t, db, "ALTER TABLE elsewhere RENAME TO idempotency_keys")
-	eventually(t, "30 keys are observed as swept", func() bool {
-		var swept int64
-		for _, o := range seen.of(idempotency.Swept) {
-			swept += o.Count
-		}
-		return swept == 30
+	testdb.Each(t, func(t *testing.T) {
+		var seen observations
+		db := open(t, setup{config: idempotency.Config{Observe: seen.add}})
+		insertKeys(t, db, "s", 30, 60*day, 31*day)
+		mustExec(t, db, "ALTER TABLE idempotency_keys RENAME TO elsewhere")
+		ctx, cancel := context.WithCancel(t.Context())
+		ended := make(chan error)
+		go func() { ended <- newSweeper(t, db, idempotency.SweeperConfig{Interval: time.Millisecond}).Run(ctx) }()
+		// A pause that doubled each time would have overflowed.
+		eventually(t, "a hundred sweeps fail", func() bool { return len(seen.of(idempotency.Swept)) >= 100 })
+		requireError(t, seen.of(idempotency.Swept)[99].Err, idempotency.ErrSchema)
+		mustExec(t, db, "ALTER TABLE elsewhere RENAME TO idempotency_keys")
+		eventually(t, "30 keys are observed as swept", func() bool {
+			var swept int64
+			for _, o := range seen.of(idempotency.Swept) {
+				swept += o.Count
+			}
+			return swept == 30
+		})
+		cancel()
+		requireError(t, <-ended, nil)
 	})
-	cancel()
-	requireError(t, <-ended, nil)
 }
 
 // Nothing in a sweeper's configuration means "delete everything", and a table that is not ours is refused before
 // anything is deleted.
 func TestBadSweepersAreRefused(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	for _, config := range []idempotency.SweeperConfig{{BatchSize: -1}, {BatchSize: 1 << 31}, {MaxBatches: -1}, {Pause: -1}, {Interval: -1}} {
-		_, err := idempotency.NewSweeper(db, config)
-		requireError(t, err, idempotency.ErrInvalidConfig)
-	}
-	tx := db.Begin()
-	defer tx.Rollback()
-	for _, handle := range []*gorm.DB{nil, tx} {
-		_, err := idempotency.NewSweeper(handle, idempotency.SweeperConfig{})
-		requireError(t, err, idempotency.ErrUnsupported)
-	}
-	insertKeys(t, db, "s", 10, 60*day, 31*day)
-	mustExec(t, db, `ALTER TABLE idempotency_keys DROP CONSTRAINT idempotency_keys_pkey`)
-	_, err := newSweeper(t, db, idempotency.SweeperConfig{}).Sweep(t.Context())
-	requireError(t, err, idempotency.ErrSchema)
-	requireKeys(t, db, "s", 10)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		for _, config := range []idempotency.SweeperConfig{{BatchSize: -1}, {BatchSize: 1 << 31}, {MaxBatches: -1}, {Pause: -1}, {Interval: -1}} {
+			_, err := idempotency.NewSweeper(db, config)
+			requireError(t, err, idempotency.ErrInvalidConfig)
+		}
+		tx := db.Begin()
+		defer tx.Rollback()
+		for _, handle := range []*gorm.DB{nil, tx} {
+			_, err := idempotency.NewSweeper(handle, idempotency.SweeperConfig{})
+			requireError(t, err, idempotency.ErrUnsupported)
+		}
+		insertKeys(t, db, "s", 10, 60*day, 31*day)
+		dropPrimaryKey := perDatabase[string]{
+			postgres: "ALTER TABLE idempotency_keys DROP CONSTRAINT idempotency_keys_pkey",
+			mysql:    "ALTER TABLE idempotency_keys DROP PRIMARY KEY",
+			sqlite:   "ALTER TABLE idempotency_keys RENAME TO old; CREATE TABLE idempotency_keys AS SELECT * FROM old",
+		}
+		mustExec(t, db, dropPrimaryKey.of(t))
+		_, err := newSweeper(t, db, idempotency.SweeperConfig{}).Sweep(t.Context())
+		requireError(t, err, idempotency.ErrSchema)
+		requireKeys(t, db, "s", 10)
+	})
 }
 
 // A test may make keys older between two sweeps.
 func TestSweeperThatHasSwept(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{})
-	requireError(t, err, nil)
-	for _, id := range []string{"one", "two"} {
-		execute(t, db, id)
-		if report, err := sweeper.Sweep(t.Context()); err != nil || report.Deleted != 0 || !report.CaughtUp {
-			t.Fatalf("live: %+v, %v", report, err)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{})
+		requireError(t, err, nil)
+		for _, id := range []string{"one", "two"} {
+			execute(t, db, id)
+			if report, err := sweeper.Sweep(t.Context()); err != nil || report.Deleted != 0 || !report.CaughtUp {
+				t.Fatalf("live: %+v, %v", report, err)
+			}
+			gormtest.AgeKeys(t, db, 31*24*time.Hour)
+			if report, err := sweeper.Sweep(t.Context()); err != nil || report.Deleted != 1 {
+				t.Errorf("over: %+v, %v", report, err)
+			}
 		}
-		gormtest.AgeKeys(t, db, 31*24*time.Hour)
-		if report, err := sweeper.Sweep(t.Context()); err != nil || report.Deleted != 1 {
-			t.Errorf("over: %+v, %v", report, err)
-		}
-	}
+	})
 }

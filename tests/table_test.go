@@ -1,12 +1,14 @@
 package tests
 
 import (
+	"slices"
 	"strings"
 	"testing"
 
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -14,38 +16,69 @@ import (
 // the other's alone, and a second run changes nothing.
 func TestAutoMigrateAndTheMigrationsMakeTheSameTable(t *testing.T) {
 	t.Parallel()
-	autoMigrate := func(t *testing.T, db *gorm.DB, _ string) {
-		t.Helper()
-		requireError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}), nil)
-	}
-	up := func(t *testing.T, db *gorm.DB, table string) {
-		t.Helper()
-		pool, err := db.DB()
-		requireError(t, err, nil)
-		requireError(t, migrations.Up(t.Context(), pool, migrations.WithTable(table)), nil)
-	}
-	for _, table := range []string{"idempotency_keys", "app.keys", "Keys_2"} {
-		var first string
-		for name, steps := range map[string][]func(*testing.T, *gorm.DB, string){
-			"goose first": {up, autoMigrate}, "GORM first": {autoMigrate, autoMigrate, up, autoMigrate},
-		} {
-			db := open(t, setup{config: idempotency.Config{Table: table}})
-			mustExec(t, db, `DROP TABLE idempotency_keys; DROP TABLE IF EXISTS idempotency_goose_version; CREATE SCHEMA app`)
-			for i, step := range steps {
-				step(t, db, table)
-				got := catalogue(t, db, `"`+strings.ReplaceAll(table, ".", `"."`)+`"`)
-				if first == "" {
-					first = got
-				}
-				if got != first {
-					t.Errorf("%s, %s, after step %d the table is\n%s\nand another way made it\n%s", table, name, i, got, first)
-				}
-			}
-			requireError(t, idempotency.CheckSchema(t.Context(), db), nil)
-			execute(t, db, "e")
-			requireReplay(t, db, "e")
+	testdb.Each(t, func(t *testing.T) {
+		autoMigrate := func(t *testing.T, db *gorm.DB, _ string) {
+			t.Helper()
+			requireError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}), nil)
 		}
+		up := func(t *testing.T, db *gorm.DB, table string) {
+			t.Helper()
+			pool, err := db.DB()
+			requireError(t, err, nil)
+			requireError(t, migrations.Up(t.Context(), pool, migrations.WithTable(table)), nil)
+		}
+		tables := []string{"idempotency_keys", "Keys_2"}
+		if testdb.Of(t).Has(testdb.PostgreSQL) {
+			tables = append(tables, "app.keys")
+		}
+		for _, table := range tables {
+			var first string
+			for name, steps := range map[string][]func(*testing.T, *gorm.DB, string){
+				"goose first": {up, autoMigrate}, "GORM first": {autoMigrate, autoMigrate, up, autoMigrate},
+			} {
+				db := open(t, setup{config: idempotency.Config{Table: table}})
+				mustExec(t, db, "DROP TABLE idempotency_keys")
+				mustExec(t, db, "DROP TABLE IF EXISTS idempotency_goose_version")
+				if schema, _, qualified := strings.Cut(table, "."); qualified {
+					mustExec(t, db, "CREATE SCHEMA "+schema)
+				}
+				for i, step := range steps {
+					step(t, db, table)
+					got := describeKeysTable(t, db, table)
+					if first == "" {
+						first = got
+					}
+					if got != first {
+						t.Errorf("%s, %s, after step %d the table is\n%s\nand another way made it\n%s", table, name, i, got, first)
+					}
+				}
+				requireError(t, idempotency.CheckSchema(t.Context(), db), nil)
+				execute(t, db, "e")
+				requireReplay(t, db, "e")
+			}
+		}
+	})
+}
+
+// describeKeysTable lists a table's columns and indexes.
+func describeKeysTable(t *testing.T, db *gorm.DB, table string) string {
+	t.Helper()
+	if testdb.Of(t).Has(testdb.PostgreSQL) {
+		return catalogue(t, db, `"`+strings.ReplaceAll(table, ".", `"."`)+`"`)
 	}
+	query := perDatabase[string]{
+		mysql: `SELECT CONCAT_WS(' ', column_name, column_type, is_nullable, column_default)
+			FROM information_schema.columns WHERE table_schema = DATABASE() AND table_name = ?
+			UNION ALL SELECT CONCAT_WS(' ', index_name, non_unique, seq_in_index, column_name)
+			FROM information_schema.statistics WHERE table_schema = DATABASE() AND table_name = ?`,
+		sqlite: `SELECT concat_ws(' ', name, lower(type), "notnull", dflt_value, pk) FROM pragma_table_info(?)
+			UNION ALL SELECT concat_ws(' ', l.name, l."unique", i.seqno, i.name)
+			FROM pragma_index_list(?) AS l, pragma_index_info(l.name) AS i`,
+	}
+	var lines []string
+	requireError(t, db.Raw(query.of(t), table, table).Scan(&lines).Error, nil)
+	slices.Sort(lines)
+	return strings.Join(lines, "\n")
 }
 
 // catalogue is what pg_catalog says of a table's columns, constraints and indexes.
@@ -65,32 +98,43 @@ func catalogue(t *testing.T, db *gorm.DB, table string) string {
 // wrong, and says what to run. A caller's transaction stays usable. CheckSchema's own test has more tables.
 func TestWrongTablesAreErrSchema(t *testing.T) {
 	t.Parallel()
-	const create = `CREATE TABLE idempotency_keys (LIKE old INCLUDING ALL EXCLUDING INDEXES)`
-	for change, says := range map[string]string{
-		`SELECT 1`: "migrations.Up",
-		create:     "ADD PRIMARY KEY (source, event_id)",
-		create + `; CREATE UNIQUE INDEX k ON idempotency_keys (source, event_id) WHERE claimed_at > '2020-01-01'`: "partial",
-		create + `; ALTER TABLE idempotency_keys ADD PRIMARY KEY (source, event_id) DEFERRABLE`:                   "deferrable",
-		create + `; ALTER TABLE idempotency_keys ADD PRIMARY KEY (source, event_id), DROP COLUMN completed_at`:    "completed_at",
-	} {
-		db := open(t, setup{})
-		mustExec(t, db, `ALTER TABLE idempotency_keys RENAME TO old`)
-		mustExec(t, db, change)
-		deliver := func(db *gorm.DB) error {
-			_, err := idempotency.Do(db, "s", "e", nil, unwanted(t))
-			return err
+	testdb.Each(t, func(t *testing.T) {
+		const create = `CREATE TABLE idempotency_keys (LIKE old INCLUDING ALL EXCLUDING INDEXES)`
+		portable := map[string]string{
+			"SELECT 1": "migrations",
+			"CREATE TABLE idempotency_keys AS SELECT * FROM old":                                                "primary key (source, event_id)",
+			"ALTER TABLE old RENAME TO idempotency_keys; ALTER TABLE idempotency_keys DROP COLUMN completed_at": "completed_at",
 		}
-		joined := db.Begin()
-		for err, words := range map[error]string{
-			idempotency.CheckSchema(t.Context(), db): says, deliver(db): "run the migrations", deliver(joined): "run the migrations",
-		} {
-			requireError(t, err, idempotency.ErrSchema)
-			if !strings.Contains(err.Error(), words) || !idempotency.Retryable(err) {
-				t.Errorf("%q does not say %q, or that a migration mends it", err, words)
+		changes := perDatabase[map[string]string]{mysql: portable, sqlite: portable, postgres: map[string]string{
+			`SELECT 1`: "migrations.Up",
+			create:     "ADD PRIMARY KEY (source, event_id)",
+			create + `; CREATE UNIQUE INDEX k ON idempotency_keys (source, event_id) WHERE claimed_at > '2020-01-01'`: "partial",
+			create + `; ALTER TABLE idempotency_keys ADD PRIMARY KEY (source, event_id) DEFERRABLE`:                   "deferrable",
+			create + `; ALTER TABLE idempotency_keys ADD PRIMARY KEY (source, event_id), DROP COLUMN completed_at`:    "completed_at",
+		}}
+		for change, says := range changes.of(t) {
+			advice := perDatabase[string]{postgres: "run the migrations", mysql: says, sqlite: says}.of(t)
+			db := open(t, setup{})
+			mustExec(t, db, `ALTER TABLE idempotency_keys RENAME TO old`)
+			for statement := range strings.SplitSeq(change, "; ") {
+				mustExec(t, db, statement)
 			}
+			deliver := func(db *gorm.DB) error {
+				_, err := idempotency.Do(db, "s", "e", nil, unwanted(t))
+				return err
+			}
+			joined := db.Begin()
+			for err, words := range map[error]string{
+				idempotency.CheckSchema(t.Context(), db): says, deliver(db): advice, deliver(joined): advice,
+			} {
+				requireError(t, err, idempotency.ErrSchema)
+				if !strings.Contains(err.Error(), words) || !idempotency.Retryable(err) {
+					t.Errorf("%q does not say %q, or that a migration mends it", err, words)
+				}
+			}
+			requireError(t, joined.Create(&order{Event: "afterwards"}).Error, nil)
+			requireError(t, joined.Commit().Error, nil)
+			requireIdle(t, db)
 		}
-		requireError(t, joined.Create(&order{Event: "afterwards"}).Error, nil)
-		requireError(t, joined.Commit().Error, nil)
-		requireIdle(t, db)
-	}
+	})
 }

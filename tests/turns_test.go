@@ -2,8 +2,10 @@ package tests
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"runtime/pprof"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -12,6 +14,7 @@ import (
 	"gorm.io/gorm/clause"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 type stock struct {
@@ -25,8 +28,8 @@ func (stock) TableName() string { return "stock" }
 func openStock(t *testing.T) *gorm.DB {
 	t.Helper()
 	db := open(t, setup{})
-	mustExec(t, db, "CREATE TABLE stock (id bigserial PRIMARY KEY, pieces int NOT NULL, taken boolean NOT NULL DEFAULT false)")
-	mustExec(t, db, "INSERT INTO stock (pieces) SELECT 100 FROM generate_series(1, 20)")
+	mustExec(t, db, "CREATE TABLE stock (id "+testdb.Of(t).SerialKey+", pieces int NOT NULL, taken boolean NOT NULL DEFAULT false)")
+	mustExec(t, db, "INSERT INTO stock (pieces) VALUES (100)"+strings.Repeat(", (100)", 19))
 	return db
 }
 
@@ -80,152 +83,190 @@ var takers = map[string]func(db *gorm.DB) error{
 // Transactions of a handler's goroutines wait for each other's locks, as they do outside.
 func TestGoroutinesThatLock(t *testing.T) {
 	t.Parallel()
-	db := openStock(t)
-	for name, take := range takers {
-		for how, handle := range kept {
-			if how == "no context" && name == "a single statement" {
+	testdb.Each(t, func(t *testing.T) {
+		db := openStock(t)
+		for name, take := range takers {
+			if name == "an advisory lock" && !testdb.Of(t).Has(testdb.PostgreSQL) {
 				continue
 			}
-			mustExec(t, db, "UPDATE stock SET pieces = 100")
-			_, err := idempotency.Do(db, "s", name+how, nil, func(tx *gorm.DB) error {
-				db := handle(db, tx)
-				return together(16, func(i int) error {
-					if i%4 == 3 {
-						return takers["a single statement"](db)
-					}
-					return take(db)
+			for how, handle := range kept {
+				if how == "no context" && name == "a single statement" {
+					continue
+				}
+				mustExec(t, db, "UPDATE stock SET pieces = 100")
+				_, err := idempotency.Do(db, "s", name+how, nil, func(tx *gorm.DB) error {
+					db := handle(db, tx)
+					return together(16, func(i int) error {
+						if i%4 == 3 {
+							return takers["a single statement"](db)
+						}
+						return take(db)
+					})
 				})
-			})
-			requireError(t, err, nil)
-			if got := pieces(t, db, 1); got != 84 {
-				t.Errorf("%s, %s: %d pieces are left, want 84", name, how, got)
+				requireError(t, err, nil)
+				if got := pieces(t, db, 1); got != 84 {
+					t.Errorf("%s, %s: %d pieces are left, want 84", name, how, got)
+				}
 			}
 		}
-	}
+	})
+}
+
+// A serializable transaction needs no locking read to prevent a lost update, inside a handler as outside.
+func TestSerializableGoroutinesLoseNoUpdate(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openStock(t)
+		serializable := &sql.TxOptions{Isolation: sql.LevelSerializable}
+		takePiece := func(tx *gorm.DB) error {
+			var s stock
+			err := tx.Take(&s, 1).Error
+			time.Sleep(5 * time.Millisecond) // Gives the other goroutines a chance to read.
+			return errors.Join(err, tx.Model(&s).Update("pieces", s.Pieces-1).Error)
+		}
+		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
+			db := db.WithContext(tx.Statement.Context)
+			return together(8, func(int) error { return db.Transaction(takePiece, serializable) })
+		}, idempotency.WithTxOptions(serializable))
+		requireError(t, err, nil)
+		if got := pieces(t, db, 1); got != 92 {
+			t.Errorf("%d pieces are left, want 92", got)
+		}
+	})
 }
 
 // SKIP LOCKED cannot skip what another transaction of the handler has locked: these wait, and find the next row.
 func TestGoroutinesThatSkipLockedRows(t *testing.T) {
 	t.Parallel()
-	db := openStock(t)
-	_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-		db := db.WithContext(tx.Statement.Context)
-		return together(8, func(int) error {
-			return db.Transaction(func(tx *gorm.DB) error {
-				var s stock
-				err := tx.Clauses(clause.Locking{Strength: "UPDATE", Options: "SKIP LOCKED"}).Where("NOT taken").Order("id").Take(&s).Error
-				time.Sleep(5 * time.Millisecond) // the others look meanwhile
-				return errors.Join(err, tx.Model(&s).Update("taken", true).Error)
+	testdb.Each(t, func(t *testing.T) {
+		db := openStock(t)
+		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
+			db := db.WithContext(tx.Statement.Context)
+			return together(8, func(int) error {
+				return db.Transaction(func(tx *gorm.DB) error {
+					var s stock
+					err := tx.Clauses(clause.Locking{Strength: "UPDATE", Options: "SKIP LOCKED"}).Where("NOT taken").Order("id").Take(&s).Error
+					time.Sleep(5 * time.Millisecond) // the others look meanwhile
+					return errors.Join(err, tx.Model(&s).Update("taken", true).Error)
+				})
 			})
 		})
+		requireError(t, err, nil)
+		if taken := read[int](t, db, "SELECT count(*) FROM stock WHERE taken"); taken != 8 {
+			t.Errorf("%d seats are taken, want 8", taken)
+		}
 	})
-	requireError(t, err, nil)
-	if taken := read[int](t, db, "SELECT count(*) FROM stock WHERE taken"); taken != 8 {
-		t.Errorf("%d seats are taken, want 8", taken)
-	}
 }
 
 // A transaction that is rolled back undoes only itself, also while other goroutines write.
 func TestGoroutinesThatRollBack(t *testing.T) {
 	t.Parallel()
-	db := openStock(t)
-	_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-		db := db.WithContext(tx.Statement.Context)
-		return together(16, func(i int) error {
-			err := db.Transaction(func(tx *gorm.DB) error {
-				err := takers["a single statement"](tx)
-				time.Sleep(time.Millisecond)
-				if i%2 == 0 {
-					return errors.Join(err, errUndone)
+	testdb.Each(t, func(t *testing.T) {
+		db := openStock(t)
+		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
+			db := db.WithContext(tx.Statement.Context)
+			return together(16, func(i int) error {
+				err := db.Transaction(func(tx *gorm.DB) error {
+					err := takers["a single statement"](tx)
+					time.Sleep(time.Millisecond)
+					if i%2 == 0 {
+						return errors.Join(err, errUndone)
+					}
+					return err
+				})
+				if i%2 == 0 && errors.Is(err, errUndone) {
+					return nil
 				}
 				return err
 			})
-			if i%2 == 0 && errors.Is(err, errUndone) {
-				return nil
-			}
-			return err
 		})
+		requireError(t, err, nil)
+		if got := pieces(t, db, 1); got != 92 {
+			t.Errorf("%d pieces are left, want 92", got)
+		}
 	})
-	requireError(t, err, nil)
-	if got := pieces(t, db, 1); got != 92 {
-		t.Errorf("%d pieces are left, want 92", got)
-	}
 }
 
 // A transaction may wait for the goroutines that were started in it, and use other handles itself.
 func TestTransactionThatWaitsForItsGoroutines(t *testing.T) {
 	t.Parallel()
-	db := openStock(t)
-	began := time.Now()
-	for how, handle := range kept {
-		mustExec(t, db, "UPDATE stock SET pieces = 100")
-		_, err := idempotency.Do(db, "s", how, nil, func(tx *gorm.DB) error {
-			db := handle(db, tx)
-			return together(4, func(n int) error {
-				return db.Transaction(func(tx *gorm.DB) error {
-					var s stock
-					err := tx.Clauses(forUpdate).Take(&s, 1).Error
-					err = errors.Join(err, db.Exec("UPDATE stock SET pieces = 7 WHERE id = ?", 10+n).Error, together(8, func(i int) error {
-						return errors.Join(write(db), db.Transaction(write))
-					}), db.Transaction(write))
-					return errors.Join(err, tx.Model(&s).Update("pieces", s.Pieces-1).Error)
+	testdb.Each(t, func(t *testing.T) {
+		db := openStock(t)
+		began := time.Now()
+		for how, handle := range kept {
+			mustExec(t, db, "UPDATE stock SET pieces = 100")
+			_, err := idempotency.Do(db, "s", how, nil, func(tx *gorm.DB) error {
+				db := handle(db, tx)
+				return together(4, func(n int) error {
+					return db.Transaction(func(tx *gorm.DB) error {
+						var s stock
+						err := tx.Clauses(forUpdate).Take(&s, 1).Error
+						err = errors.Join(err, db.Exec("UPDATE stock SET pieces = 7 WHERE id = ?", 10+n).Error, together(8, func(i int) error {
+							return errors.Join(write(db), db.Transaction(write))
+						}), db.Transaction(write))
+						return errors.Join(err, tx.Model(&s).Update("pieces", s.Pieces-1).Error)
+					})
 				})
 			})
-		})
-		requireError(t, err, nil)
-		if got := pieces(t, db, 1); got != 96 {
-			t.Errorf("%s: %d pieces are left, want 96", how, got)
+			requireError(t, err, nil)
+			if got := pieces(t, db, 1); got != 96 {
+				t.Errorf("%s: %d pieces are left, want 96", how, got)
+			}
 		}
-	}
-	requireEffects(t, db, "e", 2*4*17)
-	if took := time.Since(began); took > 8*time.Second {
-		t.Errorf("it took %v", took)
-	}
+		requireEffects(t, db, "e", 2*4*17)
+		if took := time.Since(began); took > 8*time.Second {
+			t.Errorf("it took %v", took)
+		}
+	})
 }
 
 // Somebody may take all labels off a goroutine. The handler's own does not wait for itself then.
 func TestGoroutineWhoseLabelsAreTakenOff(t *testing.T) {
 	t.Parallel()
-	db := openStock(t)
-	began := time.Now()
-	_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
-		return db.Transaction(func(tx *gorm.DB) error {
-			err := takers["a single statement"](tx)
-			pprof.SetGoroutineLabels(context.Background())
-			return errors.Join(err, write(db), db.Transaction(write))
+	testdb.Each(t, func(t *testing.T) {
+		db := openStock(t)
+		began := time.Now()
+		_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
+			return db.Transaction(func(tx *gorm.DB) error {
+				err := takers["a single statement"](tx)
+				pprof.SetGoroutineLabels(context.Background())
+				return errors.Join(err, write(db), db.Transaction(write))
+			})
 		})
+		requireError(t, err, nil)
+		if took := time.Since(began); took > 8*time.Second {
+			t.Errorf("it took %v", took)
+		}
 	})
-	requireError(t, err, nil)
-	if took := time.Since(began); took > 8*time.Second {
-		t.Errorf("it took %v", took)
-	}
 }
 
 // Reads do not wait, and neither do writes of the transaction's own handle in another goroutine.
 func TestReadsDoNotWaitForATransaction(t *testing.T) {
 	t.Parallel()
-	db := openStock(t)
-	_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-		locked, looked := make(chan *gorm.DB), make(chan struct{})
-		all := make(chan error)
-		go func() {
-			all <- db.Transaction(func(tx *gorm.DB) error {
-				err := takers["a single statement"](tx)
-				locked <- tx
-				<-looked
-				return err
-			})
-		}()
-		inner := <-locked
-		ctx, cancel := context.WithTimeout(tx.Statement.Context, 50*time.Millisecond)
-		defer cancel()
-		if err := db.WithContext(ctx).Exec("UPDATE stock SET taken = true WHERE id = 2").Error; !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("a write beside the transaction: %v", err)
-		}
-		err := errors.Join(db.Take(&stock{}, 1).Error, tx.Take(&stock{}, 1).Error, write(inner))
-		close(looked)
-		return errors.Join(err, <-all)
+	testdb.Each(t, func(t *testing.T) {
+		db := openStock(t)
+		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
+			locked, looked := make(chan *gorm.DB), make(chan struct{})
+			all := make(chan error)
+			go func() {
+				all <- db.Transaction(func(tx *gorm.DB) error {
+					err := takers["a single statement"](tx)
+					locked <- tx
+					<-looked
+					return err
+				})
+			}()
+			inner := <-locked
+			ctx, cancel := context.WithTimeout(tx.Statement.Context, 50*time.Millisecond)
+			defer cancel()
+			if err := db.WithContext(ctx).Exec("UPDATE stock SET taken = true WHERE id = 2").Error; !errors.Is(err, context.DeadlineExceeded) {
+				t.Errorf("a write beside the transaction: %v", err)
+			}
+			err := errors.Join(db.Take(&stock{}, 1).Error, tx.Take(&stock{}, 1).Error, write(inner))
+			close(looked)
+			return errors.Join(err, <-all)
+		})
+		requireError(t, err, nil)
+		requireEffects(t, db, "e", 1)
 	})
-	requireError(t, err, nil)
-	requireEffects(t, db, "e", 1)
 }

@@ -12,21 +12,24 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 	"github.com/gorm-idempotency/idempotency/pipeline"
 )
+
+var sleepFunction = perDatabase[string]{postgres: "pg_sleep", mysql: "SLEEP"}
 
 // parts are handlers of which a part fails or is rolled back. db is the handle that the application keeps.
 var parts = map[string]struct {
 	handler func(t *testing.T, db, tx *gorm.DB) error
 	effects int64  // that stay
 	err     string // a part of the delivery's error, if all of the handler has to be undone
+	needs   testdb.Capability
 }{
 	// What is undone alone.
-	"rows that fail behind the last one read": {effects: 2, handler: func(t *testing.T, db, _ *gorm.DB) error {
+	"rows that fail behind the last one read": {needs: testdb.Server, effects: 2, handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
 		requireError(t, write(db), nil)
-		rows, err := db.Raw("SELECT 1/(3-n) FROM numbers").Rows()
+		rows, err := db.Raw("SELECT 9223372036854775805 + n FROM numbers").Rows() // The third row overflows.
 		requireError(t, err, nil)
 		if !rows.Next() || rows.Close() == nil {
 			t.Error("no row, or no error behind it")
@@ -84,11 +87,11 @@ var parts = map[string]struct {
 		}
 		return nil
 	}},
-	"transaction that goes on after an error": {handler: func(t *testing.T, db, _ *gorm.DB) error {
+	"transaction that goes on after an error": {needs: testdb.AbortOnError, handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
 		if db.Transaction(func(tx *gorm.DB) error {
 			requireError(t, write(tx), nil)
-			_ = tx.Exec("SELECT 1/0").Error
+			_ = tx.Exec(invalidQuery).Error
 			requireState(t, write(tx), "25P02")
 			_ = tx.Transaction(func(*gorm.DB) error { return errUndone }) // goes back to a savepoint that there is not
 			return nil
@@ -107,7 +110,7 @@ var parts = map[string]struct {
 		requireError(t, errors.Join(tx.SavePoint("first").Error, write(tx)), nil)
 		effects(t, db, "e") // sets a savepoint, which goes with the next statement
 		requireError(t, tx.RollbackTo("first").Error, nil)
-		_ = db.Exec("INSERT INTO orders VALUES ('nonsense')").Error
+		_ = db.Exec(invalidInsert).Error
 		return write(db)
 	}},
 	"transaction that is read-only": {handler: func(t *testing.T, db, _ *gorm.DB) error {
@@ -119,7 +122,7 @@ var parts = map[string]struct {
 	}},
 	"70 writes that fail": {effects: 1, handler: func(_ *testing.T, db, _ *gorm.DB) error {
 		for range 70 {
-			_ = db.Exec("INSERT INTO orders VALUES ('nonsense')").Error
+			_ = db.Exec(invalidInsert).Error
 		}
 		return write(db)
 	}},
@@ -132,13 +135,17 @@ var parts = map[string]struct {
 		}
 		return nil
 	}},
-	"write beside a slow read of the handler's tx": {effects: 1, handler: func(t *testing.T, db, tx *gorm.DB) error {
+	"write beside a slow read of the handler's tx": {needs: testdb.Server, effects: 1, handler: func(t *testing.T, db, tx *gorm.DB) error {
 		t.Helper()
-		const begun = `SELECT EXISTS (SELECT FROM pg_stat_activity
-			WHERE query LIKE '%slow%' AND datname = current_database() AND pid <> pg_backend_pid())`
+		begun := perDatabase[string]{
+			postgres: `SELECT EXISTS (SELECT FROM pg_stat_activity
+			WHERE query LIKE '%slow%' AND datname = current_database() AND pid <> pg_backend_pid())`,
+			mysql: `SELECT count(*) > 0 FROM information_schema.processlist
+			WHERE info LIKE '%slow%' AND db = DATABASE() AND id <> CONNECTION_ID()`,
+		}.of(t)
 		ended := make(chan error)
 		go func() {
-			ended <- tx.Table("numbers").Select("repeat('slow', 10000), pg_sleep(0.02)").Find(&[]map[string]any{}).Error
+			ended <- tx.Table("numbers").Select("repeat('slow', 10000), " + sleepFunction.of(t) + "(0.1)").Find(&[]map[string]any{}).Error
 		}()
 		outside := db.WithContext(idempotency.WithoutScope(t.Context()))
 		eventually(t, "the read begins", func() bool { return read[bool](t, outside, begun) })
@@ -146,38 +153,31 @@ var parts = map[string]struct {
 	}},
 
 	// What cannot be undone alone.
-	"error of the handler's tx": {err: "an error of the handler's tx", handler: func(t *testing.T, db, tx *gorm.DB) error {
+	"error of the handler's tx": {needs: testdb.AbortOnError, err: "an error of the handler's tx", handler: func(t *testing.T, db, tx *gorm.DB) error {
 		t.Helper()
 		effects(t, db, "e") // sets a savepoint, to which nobody may go back now
 		_ = tx.Exec("SELECT nonsense").Error
 		_, _ = write(db), write(db)
 		return nil
 	}},
-	"error of the handler's tx, behind a savepoint": {err: "an earlier error has aborted", handler: func(t *testing.T, db, tx *gorm.DB) error {
+	"error of the handler's tx, behind a savepoint": {needs: testdb.AbortOnError, err: "an earlier error has aborted", handler: func(t *testing.T, db, tx *gorm.DB) error {
 		t.Helper()
 		effects(t, db, "e") // others use the transaction
 		requireError(t, tx.Transaction(write), nil)
 		_ = tx.Exec("SELECT nonsense").Error
 		return nil
 	}},
-	"rows left open beside the library": {err: "has left rows open", handler: func(t *testing.T, db, tx *gorm.DB) error {
+	"rows left open beside the library": {needs: testdb.PostgreSQL, err: "has left rows open", handler: func(t *testing.T, db, tx *gorm.DB) error {
 		t.Helper()
-		rows, err := tx.Statement.ConnPool.QueryContext(t.Context(), "SELECT generate_series(1, 100000)")
+		rows, err := tx.Statement.ConnPool.QueryContext(t.Context(), largeQuery)
 		requireError(t, err, nil)
 		defer rows.Close()
 		_ = write(db)
 		return rows.Err()
 	}},
-	"statement that runs into its deadline": {err: "the connection was lost", handler: func(t *testing.T, db, tx *gorm.DB) error {
-		t.Helper()
-		requireError(t, write(db), nil)
-		ctx, cancel := context.WithTimeout(tx.Statement.Context, 100*time.Millisecond)
-		defer cancel()
-		_ = db.WithContext(ctx).Exec("INSERT INTO orders (event) SELECT 'e' FROM pg_sleep(60)").Error
-		_ = write(db)
-		return nil
-	}},
-	"rollback behind 60 writes": {err: "60 writes", handler: func(t *testing.T, db, _ *gorm.DB) error {
+	"statement that runs into its deadline":         {needs: testdb.PostgreSQL, err: "the connection was lost", handler: ignoreStatementDeadline},
+	"statement whose deadline ends the transaction": {needs: testdb.MySQL, err: "an error has ended it", handler: ignoreStatementDeadline},
+	"rollback behind 60 writes": {needs: testdb.PostgreSQL, err: "60 writes", handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
 		for range 60 {
 			requireError(t, write(db), nil)
@@ -185,14 +185,14 @@ var parts = map[string]struct {
 		_ = db.Transaction(func(tx *gorm.DB) error { return errors.Join(write(tx), errUndone) })
 		return nil
 	}},
-	"failed write behind 60 others": {err: "60 writes", handler: func(t *testing.T, db, _ *gorm.DB) error {
+	"failed write behind 60 others": {needs: testdb.AbortOnError, err: "60 writes", handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
 		for range 59 {
 			requireError(t, write(db), nil)
 		}
 		first := db.Begin()
 		requireError(t, errors.Join(write(first), write(db)), nil)
-		_ = first.Exec("INSERT INTO orders VALUES ('nonsense')").Error // its savepoint is from before the other's write
+		_ = first.Exec(invalidInsert).Error // its savepoint is from before the other's write
 		_ = first.Rollback().Error
 		return nil
 	}},
@@ -233,77 +233,98 @@ var parts = map[string]struct {
 		return err
 	}},
 	"transaction that is left open": {err: "still open", handler: func(_ *testing.T, db, _ *gorm.DB) error { return write(db.Begin()) }},
-	"another isolation level": {err: "isolation level", handler: func(_ *testing.T, db, _ *gorm.DB) error {
+	"another isolation level": {needs: testdb.IsolationLevels, err: "isolation level", handler: func(_ *testing.T, db, _ *gorm.DB) error {
 		_ = db.Transaction(write, &sql.TxOptions{Isolation: sql.LevelSerializable})
 		return nil
 	}},
+}
+
+// ignoreStatementDeadline continues after a write has exceeded its own deadline.
+func ignoreStatementDeadline(t *testing.T, db, tx *gorm.DB) error {
+	t.Helper()
+	requireError(t, write(db), nil)
+	ctx, cancel := context.WithTimeout(tx.Statement.Context, 100*time.Millisecond)
+	defer cancel()
+	_ = db.WithContext(ctx).Exec("INSERT INTO orders (event) SELECT 'e' FROM (SELECT " + sleepFunction.of(t) + "(2)) AS slow").Error
+	_ = write(db)
+	return nil
 }
 
 // A part of a handler that fails is undone alone, as it would be outside of a handler. Where that cannot be, the
 // delivery fails, also if the handler drops the error and returns nil.
 func TestPartOfAHandlerIsUndoneAlone(t *testing.T) {
 	t.Parallel()
-	for name, part := range parts {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			db := open(t, setup{})
-			mustExec(t, db, "CREATE TABLE numbers AS SELECT n FROM generate_series(1, 5) AS n")
-			_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return part.handler(t, db, tx) })
-			if part.err == "" {
-				requireError(t, err, nil)
-				requireEffects(t, db, "e", part.effects)
-				return
+	testdb.Each(t, func(t *testing.T) {
+		for name, part := range parts {
+			if part.needs != "" && !testdb.Of(t).Has(part.needs) {
+				continue
 			}
-			if err == nil || !strings.Contains(err.Error(), part.err) {
-				t.Errorf("error %v does not say %q", err, part.err)
-			}
-			requireUndone(t, db, err)
-		})
-	}
+			t.Run(name, func(t *testing.T) {
+				t.Parallel()
+				db := open(t, setup{})
+				mustExec(t, db, "CREATE TABLE numbers (n int)")
+				mustExec(t, db, "INSERT INTO numbers VALUES (1), (2), (3), (4), (5)")
+				_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return part.handler(t, db, tx) })
+				if part.err == "" {
+					requireError(t, err, nil)
+					requireEffects(t, db, "e", part.effects)
+					return
+				}
+				if err == nil || !strings.Contains(err.Error(), part.err) {
+					t.Errorf("error %v does not say %q", err, part.err)
+				}
+				requireUndone(t, db, err)
+			})
+		}
+	})
 }
 
 // One savepoint serves until something has been written. So reads need none.
 func TestSavepointsOfOtherHandles(t *testing.T) {
 	t.Parallel()
-	db, w := openWired(t, setup{})
-	_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
-		w.take()
-		for _, statement := range []string{"DELETE FROM orders", "TABLE orders", "TABLE orders", "DELETE FROM orders", "DELETE FROM orders"} {
-			requireError(t, db.Exec(statement).Error, nil)
-		}
-		w.requireSteps(t, "SAVEPOINT idempotency_1", "DELETE FROM orders", "RELEASE SAVEPOINT idempotency_1; SAVEPOINT idempotency_1",
-			"TABLE orders", "TABLE orders", "DELETE FROM orders", "RELEASE SAVEPOINT idempotency_1; SAVEPOINT idempotency_1", "DELETE FROM orders")
-		return nil
-	})
-	requireError(t, err, nil)
+	testdb.Each(t, func(t *testing.T) {
+		db, w := openWired(t, setup{})
+		_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
+			w.take()
+			for _, statement := range []string{"DELETE FROM orders", "TABLE orders", "TABLE orders", "DELETE FROM orders", "DELETE FROM orders"} {
+				requireError(t, db.Exec(statement).Error, nil)
+			}
+			w.requireSteps(t, "SAVEPOINT idempotency_1", "DELETE FROM orders", "RELEASE SAVEPOINT idempotency_1; SAVEPOINT idempotency_1",
+				"TABLE orders", "TABLE orders", "DELETE FROM orders", "RELEASE SAVEPOINT idempotency_1; SAVEPOINT idempotency_1", "DELETE FROM orders")
+			return nil
+		})
+		requireError(t, err, nil)
+	}, testdb.AbortOnError)
 }
 
 // PostgreSQL keeps 64 transaction numbers of a transaction in memory. A store that looks before it writes does with
 // those too, and a read that fails undoes only itself.
 func TestStoreThatLooksBeforeItWrites(t *testing.T) {
 	t.Parallel()
-	for name, driver := range map[string]func(string) gorm.Dialector{"pgx": dialector, "pipeline": pipeline.Open} {
-		db := open(t, setup{driver: driver(gormtest.DSN(t))})
-		const writes = 300
-		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-			for n := range writes {
-				if err := db.Where("event = ?", fmt.Sprint(n)).FirstOrCreate(&order{Event: fmt.Sprint(n)}).Error; err != nil {
-					return err
+	testdb.Each(t, func(t *testing.T) {
+		for name, driver := range map[string]func(string) gorm.Dialector{"pgx": dialector, "pipeline": pipeline.Open} {
+			db := open(t, setup{driver: driver(testdb.Of(t).DSN(t))})
+			const writes = 300
+			_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
+				for n := range writes {
+					if err := db.Where("event = ?", fmt.Sprint(n)).FirstOrCreate(&order{Event: fmt.Sprint(n)}).Error; err != nil {
+						return err
+					}
+					if n%50 == 0 && db.Exec("SELECT 1 / (count(*) - count(*)) FROM orders").Error == nil {
+						t.Error("a read should fail")
+					}
 				}
-				if n%50 == 0 && db.Exec("SELECT 1 / (count(*) - count(*)) FROM orders").Error == nil {
-					t.Error("a read should fail")
+				if used := read[int](t, tx, "SELECT count(DISTINCT xmin::text) FROM orders"); used > 64 {
+					t.Errorf("%s: %d writes used %d transaction numbers", name, writes, used)
 				}
+				return nil
+			})
+			requireError(t, err, nil)
+			if got := read[int](t, db, "SELECT count(DISTINCT event) FROM orders"); got != writes {
+				t.Errorf("%s: %d writes are there, want %d", name, got, writes)
 			}
-			if used := read[int](t, tx, "SELECT count(DISTINCT xmin::text) FROM orders"); used > 64 {
-				t.Errorf("%s: %d writes used %d transaction numbers", name, writes, used)
-			}
-			return nil
-		})
-		requireError(t, err, nil)
-		if got := read[int](t, db, "SELECT count(DISTINCT event) FROM orders"); got != writes {
-			t.Errorf("%s: %d writes are there, want %d", name, got, writes)
 		}
-	}
+	}, testdb.PostgreSQL)
 }
 
 // requireUndone fails unless the delivery of the event "e" failed and left nothing: the next one has its effect, once.
@@ -322,25 +343,31 @@ func requireUndone(t testing.TB, db *gorm.DB, err error) {
 // A write whose context ends in its middle is undone if its error says so, or the delivery fails.
 func TestWriteWhoseContextEnds(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	for n := range 150 {
-		id := fmt.Sprint(n)
-		write := func(tx *gorm.DB) error { return tx.Create(&order{Event: id}).Error }
-		var told int64
-		_, err := idempotency.Do(db, "s", id, nil, func(tx *gorm.DB) error {
-			effects(t, db, id) // sets a savepoint
-			for i := range 4 {
-				ctx, cancel := context.WithTimeout(tx.Statement.Context, time.Duration(n*8)*time.Microsecond)
-				db := db.WithContext(ctx)
-				if i%2 == 0 && write(db) == nil || i%2 == 1 && db.Transaction(write) == nil {
-					told++
-				}
-				cancel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		for n := range 150 {
+			id := fmt.Sprint(n)
+			write := func(tx *gorm.DB) error { return tx.Create(&order{Event: id}).Error }
+			if testdb.Of(t).Has(testdb.SQLite) {
+				// Create uses RETURNING. modernc.org/sqlite v1.38.2 leaks the rows of a cancelled query, and their lock.
+				write = func(tx *gorm.DB) error { return tx.Exec("INSERT INTO orders (event) VALUES (?)", id).Error }
 			}
-			return nil
-		})
-		if err == nil {
-			requireEffects(t, db, id, told)
+			var told int64
+			_, err := idempotency.Do(db, "s", id, nil, func(tx *gorm.DB) error {
+				effects(t, db, id) // sets a savepoint
+				for i := range 4 {
+					ctx, cancel := context.WithTimeout(tx.Statement.Context, time.Duration(n*8)*time.Microsecond)
+					db := db.WithContext(ctx)
+					if i%2 == 0 && write(db) == nil || i%2 == 1 && db.Transaction(write) == nil {
+						told++
+					}
+					cancel()
+				}
+				return nil
+			})
+			if err == nil {
+				requireEffects(t, db, id, told)
+			}
 		}
-	}
+	})
 }

@@ -11,6 +11,7 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -24,64 +25,68 @@ func revertToFirstMigration(t *testing.T, db *gorm.DB) {
 // A process that starts before the migrations warns once, and stores expiry times as soon as they have run.
 func TestDeliveriesWorkAcrossAMigration(t *testing.T) {
 	t.Parallel()
-	var logged strings.Builder
-	warnings := logger.New(log.New(&logged, "", 0), logger.Config{LogLevel: logger.Warn})
-	db := open(t, setup{conns: 1, gorm: gorm.Config{Logger: warnings}})
-	revertToFirstMigration(t, db)
-	hasExpiry := func(id string) bool {
-		key, err := idempotency.Lookup(t.Context(), db, "s", id)
-		requireError(t, err, nil)
-		return key.ExpiresAt != nil
-	}
-
-	for _, id := range []string{"before", "größe"} {
-		execute(t, db, id)
-		requireReplay(t, db, id)
-		if hasExpiry(id) {
-			t.Errorf("%s has an expiry time without the column", id)
+	testdb.Each(t, func(t *testing.T) {
+		var logged strings.Builder
+		warnings := logger.New(log.New(&logged, "", 0), logger.Config{LogLevel: logger.Warn})
+		db := open(t, setup{conns: 1, gorm: gorm.Config{Logger: warnings}})
+		revertToFirstMigration(t, db)
+		hasExpiry := func(id string) bool {
+			key, err := idempotency.Lookup(t.Context(), db, "s", id)
+			requireError(t, err, nil)
+			return key.ExpiresAt != nil
 		}
-	}
-	if strings.Count(logged.String(), "expires_at") != 1 || !strings.Contains(logged.String(), "goose up") {
-		t.Errorf("want one warning that names the command, got:\n%s", &logged)
-	}
-	err := idempotency.CheckSchema(t.Context(), db)
-	if !errors.Is(err, idempotency.ErrSchema) || strings.Count(err.Error(), "idempotency migrate up") != 1 {
-		t.Errorf("CheckSchema returned %v, want an ErrSchema that names the command once", err)
-	}
 
-	pool, err := db.DB()
-	requireError(t, err, nil)
-	requireError(t, migrations.Up(t.Context(), pool), nil)
-	requireReplay(t, db, "before")
-	execute(t, db, "after")
-	if !hasExpiry("after") {
-		t.Error("a key claimed after the migration has no expiry time")
-	}
+		for _, id := range []string{"before", "größe"} {
+			execute(t, db, id)
+			requireReplay(t, db, id)
+			if hasExpiry(id) {
+				t.Errorf("%s has an expiry time without the column", id)
+			}
+		}
+		if strings.Count(logged.String(), "expires_at") != 1 || !strings.Contains(logged.String(), "goose up") {
+			t.Errorf("want one warning that names the command, got:\n%s", &logged)
+		}
+		err := idempotency.CheckSchema(t.Context(), db)
+		if !errors.Is(err, idempotency.ErrSchema) || strings.Count(err.Error(), "idempotency migrate up") != 1 {
+			t.Errorf("CheckSchema returned %v, want an ErrSchema that names the command once", err)
+		}
+
+		pool, err := db.DB()
+		requireError(t, err, nil)
+		requireError(t, migrations.Up(t.Context(), pool), nil)
+		requireReplay(t, db, "before")
+		execute(t, db, "after")
+		if !hasExpiry("after") {
+			t.Error("a key claimed after the migration has no expiry time")
+		}
+	}, testdb.LegacySchemas)
 }
 
 // The failed first claim must not cost the surrounding transaction anything, even past its limit of savepoints.
 func TestNestedCallsWorkBeforeAMigration(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	revertToFirstMigration(t, db)
-	const rounds = 70
-	write := func(tx *gorm.DB) error { return placeOrderWithoutAnswer(tx, "nested") }
-	writeBatch := func(tx *gorm.DB, _ []idempotency.Event) error { return write(tx) }
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		revertToFirstMigration(t, db)
+		const rounds = 70
+		write := func(tx *gorm.DB) error { return placeOrderWithoutAnswer(tx, "nested") }
+		writeBatch := func(tx *gorm.DB, _ []idempotency.Event) error { return write(tx) }
 
-	_, err := idempotency.Do(db, "s", "outer", nil, func(tx *gorm.DB) error {
-		for round := range rounds {
-			id := fmt.Sprint(round)
-			writeErr := write(db)
-			_, doErr := idempotency.Do(tx, "single", id, nil, write)
-			_, batchErr := idempotency.DoBatch(tx, "batch", []idempotency.Event{{ID: id}}, writeBatch)
-			if err := errors.Join(writeErr, doErr, batchErr); err != nil {
-				return err
+		_, err := idempotency.Do(db, "s", "outer", nil, func(tx *gorm.DB) error {
+			for round := range rounds {
+				id := fmt.Sprint(round)
+				writeErr := write(db)
+				_, doErr := idempotency.Do(tx, "single", id, nil, write)
+				_, batchErr := idempotency.DoBatch(tx, "batch", []idempotency.Event{{ID: id}}, writeBatch)
+				if err := errors.Join(writeErr, doErr, batchErr); err != nil {
+					return err
+				}
 			}
-		}
-		return nil
-	})
-	requireError(t, err, nil)
-	requireEffects(t, db, "nested", 3*rounds)
-	requireKeys(t, db, "single", rounds)
-	requireKeys(t, db, "batch", rounds)
+			return nil
+		})
+		requireError(t, err, nil)
+		requireEffects(t, db, "nested", 3*rounds)
+		requireKeys(t, db, "single", rounds)
+		requireKeys(t, db, "batch", rounds)
+	}, testdb.LegacySchemas)
 }

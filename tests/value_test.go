@@ -13,6 +13,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
 type receipt struct {
@@ -47,17 +48,19 @@ func valueTwice[T any](t *testing.T, db *gorm.DB, id string, returned, want T, b
 // The first caller and every duplicate get the same value: the one that the stored JSON decodes to.
 func TestDoValueGivesEveryDeliveryTheSameValue(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	at := time.Date(2025, 3, 30, 1, 59, 59, 1, time.UTC)
-	valueTwice(t, db, "struct", &receipt{Order: "<ż>\x00", Lines: []string{}, At: at, hidden: 1, Cache: "x"}, &receipt{Order: "<ż>\x00", Lines: []string{}, At: at},
-		`{"Order":"\u003cż\u003e\u0000","Total":0,"Lines":[],"At":"2025-03-30T01:59:59.000000001Z"}`)
-	valueTwice[*receipt](t, db, "nil pointer", nil, nil, `null`)
-	valueTwice[any](t, db, "nil interface", nil, nil, ``)
-	valueTwice[any](t, db, "int in an interface", 1, 1.0, `1`)
-	valueTwice(t, db, "nothing", struct{}{}, struct{}{}, `{}`)
-	valueTwice(t, db, "message", json.RawMessage(` {"a": 1e400}`), json.RawMessage(`{"a": 1e400}`), ` {"a": 1e400}`)
-	valueTwice[json.RawMessage](t, db, "nil message", nil, nil, ``)
-	valueTwice(t, db, "named bytes", named{1, 2}, named{1, 2}, `"AQI="`)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		at := time.Date(2025, 3, 30, 1, 59, 59, 1, time.UTC)
+		valueTwice(t, db, "struct", &receipt{Order: "<ż>\x00", Lines: []string{}, At: at, hidden: 1, Cache: "x"}, &receipt{Order: "<ż>\x00", Lines: []string{}, At: at},
+			`{"Order":"\u003cż\u003e\u0000","Total":0,"Lines":[],"At":"2025-03-30T01:59:59.000000001Z"}`)
+		valueTwice[*receipt](t, db, "nil pointer", nil, nil, `null`)
+		valueTwice[any](t, db, "nil interface", nil, nil, ``)
+		valueTwice[any](t, db, "int in an interface", 1, 1.0, `1`)
+		valueTwice(t, db, "nothing", struct{}{}, struct{}{}, `{}`)
+		valueTwice(t, db, "message", json.RawMessage(` {"a": 1e400}`), json.RawMessage(`{"a": 1e400}`), ` {"a": 1e400}`)
+		valueTwice[json.RawMessage](t, db, "nil message", nil, nil, ``)
+		valueTwice(t, db, "named bytes", named{1, 2}, named{1, 2}, `"AQI="`)
+	})
 }
 
 type named []byte
@@ -66,16 +69,18 @@ type named []byte
 // value comes with every error, whatever the handler has returned beside it.
 func TestDoValueRefusesWhatNoDuplicateCouldGet(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{config: idempotency.Config{MaxResponseBytes: 1000}})
-	refuseValue(t, db, func() {}, nil, idempotency.ErrInvalidResponse)
-	refuseValue(t, db, fmt.Stringer(time.Second), nil, idempotency.ErrInvalidResponse)
-	refuseValue(t, db, oneWay{}, nil, idempotency.ErrInvalidResponse)
-	refuseValue(t, db, unmarshalable{}, nil, idempotency.ErrInvalidResponse)
-	refuseValue(t, db, any([]byte("x")), nil, idempotency.ErrInvalidResponse)
-	refuseValue(t, db, []byte("x"), nil, idempotency.ErrInvalidResponse)
-	refuseValue(t, db, json.RawMessage("{"), nil, idempotency.ErrInvalidResponse)
-	refuseValue(t, db, strings.Repeat("x", 1000), nil, idempotency.ErrResponseTooLarge)
-	refuseValue(t, db, 1, errUndone, errUndone)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{config: idempotency.Config{MaxResponseBytes: 1000}})
+		refuseValue(t, db, func() {}, nil, idempotency.ErrInvalidResponse)
+		refuseValue(t, db, fmt.Stringer(time.Second), nil, idempotency.ErrInvalidResponse)
+		refuseValue(t, db, oneWay{}, nil, idempotency.ErrInvalidResponse)
+		refuseValue(t, db, unmarshalable{}, nil, idempotency.ErrInvalidResponse)
+		refuseValue(t, db, any([]byte("x")), nil, idempotency.ErrInvalidResponse)
+		refuseValue(t, db, []byte("x"), nil, idempotency.ErrInvalidResponse)
+		refuseValue(t, db, json.RawMessage("{"), nil, idempotency.ErrInvalidResponse)
+		refuseValue(t, db, strings.Repeat("x", 1000), nil, idempotency.ErrResponseTooLarge)
+		refuseValue(t, db, 1, errUndone, errUndone)
+	})
 }
 
 func refuseValue[T any](t *testing.T, db *gorm.DB, returned T, failure, want error) {
@@ -99,46 +104,52 @@ func (oneWay) MarshalJSON() ([]byte, error) { return []byte(`{"N":"SECRET"}`), n
 // for nothing.
 func TestDoValueOfAnotherShape(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	for id, respond := range map[string]func(*gorm.DB) error{
-		"another type": jsonAnswer(map[string]string{"Order": "SECRET", "Total": "SECRET"}),
-		"no JSON":      rawAnswer(200, nil, []byte("SECRET")),
-		"empty":        rawAnswer(200, nil, []byte{}),
-	} {
-		_, err := idempotency.Do(db, "s", id, nil, respond)
-		requireError(t, err, nil)
-		value, result, err := idempotency.DoValue(db, "s", id, nil, func(tx *gorm.DB) (receipt, error) { return receipt{}, unwanted(t)(tx) })
-		if err == nil || result == nil || !result.Replayed || !reflect.DeepEqual(value, receipt{}) || idempotency.Retryable(err) {
-			t.Fatalf("%s: got %+v, %+v, %v; want a Result and an error", id, value, result, err)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		for id, respond := range map[string]func(*gorm.DB) error{
+			"another type": jsonAnswer(map[string]string{"Order": "SECRET", "Total": "SECRET"}),
+			"no JSON":      rawAnswer(200, nil, []byte("SECRET")),
+			"empty":        rawAnswer(200, nil, []byte{}),
+		} {
+			_, err := idempotency.Do(db, "s", id, nil, respond)
+			requireError(t, err, nil)
+			value, result, err := idempotency.DoValue(db, "s", id, nil, func(tx *gorm.DB) (receipt, error) { return receipt{}, unwanted(t)(tx) })
+			if err == nil || result == nil || !result.Replayed || !reflect.DeepEqual(value, receipt{}) || idempotency.Retryable(err) {
+				t.Fatalf("%s: got %+v, %+v, %v; want a Result and an error", id, value, result, err)
+			}
+			if strings.Contains(err.Error(), "SECRET") || !strings.Contains(err.Error(), "receipt") {
+				t.Errorf("%s: %q should name the type and not the answer", id, err)
+			}
 		}
-		if strings.Contains(err.Error(), "SECRET") || !strings.Contains(err.Error(), "receipt") {
-			t.Errorf("%s: %q should name the type and not the answer", id, err)
-		}
-	}
+	})
 }
 
 // The value is the answer: Respond beside it is refused, and changes nothing.
 func TestRespondInsideDoValue(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	value, _, err := idempotency.DoValue(db, "s", "e", nil, func(tx *gorm.DB) (string, error) {
-		requireError(t, idempotency.Respond(tx, 201, "answer"), idempotency.ErrAlreadyResponded)
-		_, err := idempotency.Do(tx, "s", "inner", nil, jsonAnswer("inner")) // a handler inside answers for itself
-		return "value", err
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		value, _, err := idempotency.DoValue(db, "s", "e", nil, func(tx *gorm.DB) (string, error) {
+			requireError(t, idempotency.Respond(tx, 201, "answer"), idempotency.ErrAlreadyResponded)
+			_, err := idempotency.Do(tx, "s", "inner", nil, jsonAnswer("inner")) // a handler inside answers for itself
+			return "value", err
+		})
+		if value != "value" || err != nil {
+			t.Errorf("got %q, %v", value, err)
+		}
 	})
-	if value != "value" || err != nil {
-		t.Errorf("got %q, %v", value, err)
-	}
 }
 
 // An answer that a goroutine gives while the commit is on its way is refused, and not dropped in silence.
 func TestLateAnswersAreRefused(t *testing.T) {
 	t.Parallel()
-	db, w := openWired(t, setup{})
-	var left *gorm.DB
-	var late error
-	w.at("commit", func(*pgx.Conn) { late = idempotency.Respond(left, 500, "late") })
-	_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { left = tx; return nil })
-	requireError(t, err, nil)
-	requireError(t, late, idempotency.ErrAlreadyResponded)
+	testdb.Each(t, func(t *testing.T) {
+		db, w := openWired(t, setup{})
+		var left *gorm.DB
+		var late error
+		w.at("commit", func(*pgx.Conn) { late = idempotency.Respond(left, 500, "late") })
+		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { left = tx; return nil })
+		requireError(t, err, nil)
+		requireError(t, late, idempotency.ErrAlreadyResponded)
+	})
 }

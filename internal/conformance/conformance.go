@@ -1,6 +1,6 @@
 // Package conformance has the promises that a database, a driver, a mode or a setting could break. TestConformance runs
-// them in GORM's commonest settings, the module internal/compat in all others, and internal/databases on MySQL and
-// SQLite.
+// them in GORM's commonest settings, the module internal/compat in all others, and internal/databases with more
+// drivers and settings for MySQL and SQLite.
 package conformance
 
 import (
