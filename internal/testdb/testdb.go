@@ -89,6 +89,7 @@ func selected(t testing.TB) []Database {
 
 // Of returns the database of the enclosing call of [Each], or PostgreSQL outside one.
 func Of(t testing.TB) Database {
+	t.Helper()
 	for name := range strings.SplitSeq(t.Name(), "/") {
 		if database, known := databases[name]; known {
 			return database
