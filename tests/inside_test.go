@@ -297,7 +297,7 @@ func TestGoroutineBesideTheHandlersTx(t *testing.T) {
 }
 
 // A goroutine that outlives its handler writes in the transaction as long as there is one, and on its own afterwards.
-// What it was told is written is there, or the delivery fails.
+// What it was told is written is there, or the delivery fails. After a failed delivery its writes are rejected.
 func TestGoroutineThatOutlivesItsHandler(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -307,6 +307,7 @@ func TestGoroutineThatOutlivesItsHandler(t *testing.T) {
 			id := fmt.Sprint(n)
 			ended, stopped := make(chan struct{}), make(chan struct{})
 			var told atomic.Int64
+			var lastErr error
 			_, err := idempotency.Do(db, "s", id, nil, func(tx *gorm.DB) error {
 				db := db.WithContext(tx.Statement.Context)
 				go func() {
@@ -317,10 +318,9 @@ func TestGoroutineThatOutlivesItsHandler(t *testing.T) {
 							last = true
 						default:
 						}
-						if err := db.Create(&order{Event: id}).Error; err == nil {
+						lastErr = db.Create(&order{Event: id}).Error
+						if lastErr == nil {
 							told.Add(1)
-						} else if last {
-							t.Errorf("after the end: %v", err)
 						}
 					}
 				}()
@@ -330,15 +330,18 @@ func TestGoroutineThatOutlivesItsHandler(t *testing.T) {
 			close(ended)
 			<-stopped
 			if err == nil {
+				requireError(t, lastErr, nil)
 				requireEffects(t, db, id, told.Load())
-			} else if requireNoKey(t, db, "s", id); effects(t, db, id) == 0 {
-				t.Error("what was written after the end is gone")
+			} else {
+				requireError(t, lastErr, idempotency.ErrRefused)
+				requireNoKey(t, db, "s", id)
+				requireEffects(t, db, id, 0)
 			}
 		}
 	})
 }
 
-// What a goroutine writes between its handler's return and COMMIT is not undone if there is no COMMIT.
+// What a goroutine writes between its handler's return and COMMIT is rejected if there is no COMMIT.
 func TestGoroutineBesideTheEndOfTheTransaction(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -361,9 +364,9 @@ func TestGoroutineBesideTheEndOfTheTransaction(t *testing.T) {
 			return placeOrder("undone")(tx)
 		})
 		requireError(t, err, context.Canceled)
-		requireError(t, <-written, nil)
+		requireError(t, <-written, idempotency.ErrRefused)
 		requireEffects(t, db, "undone", 0)
-		requireEffects(t, db, "e", 1)
+		requireEffects(t, db, "e", 0)
 	})
 }
 
