@@ -15,8 +15,28 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
+
+// invalidBatchWrite violates a constraint on every database.
+const invalidBatchWrite = "INSERT INTO orders (event) VALUES (NULL)"
+
+// holdBatchKey puts a key in flight. With a single writer, an open transaction would block the whole batch, so the key
+// is an incomplete row there. finish completes the delivery.
+func holdBatchKey(t *testing.T, db *gorm.DB, id string) (finish func()) {
+	t.Helper()
+	if testdb.Of(t).Has(testdb.RowLocks) {
+		holder := hold(t, db, "s", id, nil)
+		return func() { holder.end(nil) }
+	}
+	_, err := idempotency.Do(db, "s", id, nil, func(*gorm.DB) error { return nil })
+	requireError(t, err, nil)
+	requireError(t, db.Exec("UPDATE idempotency_keys SET completed_at = NULL WHERE event_id = ?", id).Error, nil)
+	return func() {
+		requireError(t, db.Exec("UPDATE idempotency_keys SET completed_at = claimed_at WHERE event_id = ?", id).Error, nil)
+	}
+}
 
 // eventsOf are events with these ids. What follows a colon is the body.
 func eventsOf(ids ...string) []idempotency.Event {
@@ -79,7 +99,9 @@ func requireTold(t testing.TB, results []idempotency.BatchResult, want string) {
 // requireOnce fails unless exactly these events have an order, and each has one.
 func requireOnce(t testing.TB, db *gorm.DB, events []idempotency.Event) {
 	t.Helper()
-	got := read[string](t, db, "SELECT coalesce(string_agg(event, ' ' ORDER BY event), '') FROM orders")
+	applied := appliedEvents(t, db)
+	slices.Sort(applied)
+	got := strings.Join(applied, " ")
 	ids := make([]string, len(events))
 	for i, event := range events {
 		ids[i] = event.ID
@@ -93,330 +115,353 @@ func requireOnce(t testing.TB, db *gorm.DB, events []idempotency.Event) {
 // No event of a batch stops the others, and the handler gets those that are new, in their order.
 func TestBatchTellsOfEachEvent(t *testing.T) {
 	t.Parallel()
-	seen := &observations{}
-	db := open(t, setup{config: idempotency.Config{Observe: seen.add}})
-	execute(t, db, "known")
-	hold(t, db, "s", "held", nil)
-	seen.all = nil
-	events := eventsOf("z", "known", "held", "ß日本", "", "a:1", "known:other", "a:1", "a:2", "z")
-	var fresh []idempotency.Event
-	results, err := idempotency.DoBatch(db, "s", events, func(tx *gorm.DB, events []idempotency.Event) error {
-		fresh = events
-		return placeOrders(tx, events)
-	}, idempotency.WithWait(time.Millisecond))
-	requireTold(t, results, "new replayed held new invalid new mismatch replayed mismatch replayed")
-	if !errors.Is(err, idempotency.ErrInFlight) || !idempotency.Retryable(err) || !strings.Contains(err.Error(), "4 of 10 events") {
-		t.Errorf("the error of the batch is %v", err)
-	}
-	if ids := fmt.Sprintf("%s", fresh); ids != "[{z } {ß日本 } {a 1}]" {
-		t.Errorf("the handler got %s", ids)
-	}
-	var kinds []string
-	for _, o := range seen.all {
-		kinds = append(kinds, string(o.Kind))
-	}
-	if got := strings.Join(kinds, " "); got != "executed replayed in_flight executed failed executed mismatch replayed mismatch replayed" {
-		t.Errorf("observed %s", got)
-	}
-	requireOnce(t, db, eventsOf("z", "known", "ß日本", "a"))
+	testdb.Each(t, func(t *testing.T) {
+		seen := &observations{}
+		db := open(t, setup{config: idempotency.Config{Observe: seen.add}})
+		execute(t, db, "known")
+		holdBatchKey(t, db, "held")
+		seen.all = nil
+		events := eventsOf("z", "known", "held", "ß日本", "", "a:1", "known:other", "a:1", "a:2", "z")
+		var fresh []idempotency.Event
+		results, err := idempotency.DoBatch(db, "s", events, func(tx *gorm.DB, events []idempotency.Event) error {
+			fresh = events
+			return placeOrders(tx, events)
+		}, idempotency.WithWait(time.Millisecond))
+		requireTold(t, results, "new replayed held new invalid new mismatch replayed mismatch replayed")
+		if !errors.Is(err, idempotency.ErrInFlight) || !idempotency.Retryable(err) || !strings.Contains(err.Error(), "4 of 10 events") {
+			t.Errorf("the error of the batch is %v", err)
+		}
+		if ids := fmt.Sprintf("%s", fresh); ids != "[{z } {ß日本 } {a 1}]" {
+			t.Errorf("the handler got %s", ids)
+		}
+		var kinds []string
+		for _, o := range seen.all {
+			kinds = append(kinds, string(o.Kind))
+		}
+		if got := strings.Join(kinds, " "); got != "executed replayed in_flight executed failed executed mismatch replayed mismatch replayed" {
+			t.Errorf("observed %s", got)
+		}
+		requireOnce(t, db, eventsOf("z", "known", "ß日本", "a"))
 
-	key, err := idempotency.Lookup(t.Context(), db, "s", "ß日本")
-	requireError(t, err, nil)
-	if !key.ClaimedAt.Equal(results[3].ClaimedAt) {
-		t.Errorf("claimed at %v, and the result says %v", key.ClaimedAt, results[3].ClaimedAt)
-	}
-	if kept := key.ExpiresAt.Sub(key.ClaimedAt); kept != 30*24*time.Hour {
-		t.Errorf("the key is kept for %v", kept)
-	}
-	result, err := idempotency.Do(db, "s", "a", []byte("1"), unwanted(t))
-	requireError(t, err, nil)
-	if !result.Replayed || result.Status != 200 {
-		t.Errorf("a single delivery after the batch: %+v", result)
-	}
+		key, err := idempotency.Lookup(t.Context(), db, "s", "ß日本")
+		requireError(t, err, nil)
+		if !key.ClaimedAt.Equal(results[3].ClaimedAt) {
+			t.Errorf("claimed at %v, and the result says %v", key.ClaimedAt, results[3].ClaimedAt)
+		}
+		if kept := key.ExpiresAt.Sub(key.ClaimedAt); kept != 30*24*time.Hour {
+			t.Errorf("the key is kept for %v", kept)
+		}
+		result, err := idempotency.Do(db, "s", "a", []byte("1"), unwanted(t))
+		requireError(t, err, nil)
+		if !result.Replayed || result.Status != 200 {
+			t.Errorf("a single delivery after the batch: %+v", result)
+		}
+	})
 }
 
 // An event for which the handler fails does not send the others back, however many there are of its kind, and wherever.
 func TestBatchFindsEventsThatFail(t *testing.T) {
 	t.Parallel()
-	seed := rand.Uint64()
-	t.Logf("seed %d", seed)
-	random := rand.New(rand.NewPCG(seed, 0))
-	for range 8 {
-		events := numbered(1 + random.IntN(60))
-		bad := make(map[string]bool)
-		for begin, n := random.IntN(len(events)), random.IntN(20); n > 0; n-- {
-			bad[events[min(begin+n, len(events)-1)].ID] = true
-		}
-		bad[events[random.IntN(len(events))].ID] = true
-		db, calls := open(t, setup{}), 0
-		handler := func(tx *gorm.DB, fresh []idempotency.Event) error {
-			calls++
-			if err := placeOrders(tx, fresh); err != nil {
-				return err
+	testdb.Each(t, func(t *testing.T) {
+		seed := rand.Uint64()
+		t.Logf("seed %d", seed)
+		random := rand.New(rand.NewPCG(seed, 0))
+		for range 8 {
+			events := numbered(1 + random.IntN(60))
+			bad := make(map[string]bool)
+			for begin, n := random.IntN(len(events)), random.IntN(20); n > 0; n-- {
+				bad[events[min(begin+n, len(events)-1)].ID] = true
 			}
-			for _, event := range fresh {
-				if bad[event.ID] && event.ID[len(event.ID)-1]%2 == 0 {
-					return errUndone
-				} else if bad[event.ID] {
-					return tx.Exec("SELECT 1/0").Error
+			bad[events[random.IntN(len(events))].ID] = true
+			db, calls := open(t, setup{}), 0
+			handler := func(tx *gorm.DB, fresh []idempotency.Event) error {
+				calls++
+				if err := placeOrders(tx, fresh); err != nil {
+					return err
+				}
+				for _, event := range fresh {
+					if bad[event.ID] && event.ID[len(event.ID)-1]%2 == 0 {
+						return errUndone
+					} else if bad[event.ID] {
+						return tx.Exec(invalidBatchWrite).Error
+					}
+				}
+				return nil
+			}
+			results, err := idempotency.DoBatch(db, "s", events, handler)
+			if err == nil || calls > 2*len(events)-1 {
+				t.Errorf("error %v after %d calls for %d events", err, calls, len(events))
+			}
+			for i, event := range events {
+				if failed := results[i].Err != nil; failed != bad[event.ID] {
+					t.Errorf("event %s: %v", event.ID, results[i].Err)
 				}
 			}
-			return nil
-		}
-		results, err := idempotency.DoBatch(db, "s", events, handler)
-		if err == nil || calls > 2*len(events)-1 {
-			t.Errorf("error %v after %d calls for %d events", err, calls, len(events))
-		}
-		for i, event := range events {
-			if failed := results[i].Err != nil; failed != bad[event.ID] {
-				t.Errorf("event %s: %v", event.ID, results[i].Err)
-			}
-		}
-		requireOnce(t, db, slices.DeleteFunc(slices.Clone(events), func(event idempotency.Event) bool { return bad[event.ID] }))
+			requireOnce(t, db, slices.DeleteFunc(slices.Clone(events), func(event idempotency.Event) bool { return bad[event.ID] }))
 
-		clear(bad)
-		results, err = idempotency.DoBatch(db, "s", events, handler) // as the queue does
-		if err != nil || strings.Contains(told(results), "failed") {
-			t.Errorf("delivered again: %v", err)
+			clear(bad)
+			results, err = idempotency.DoBatch(db, "s", events, handler) // as the queue does
+			if err != nil || strings.Contains(told(results), "failed") {
+				t.Errorf("delivered again: %v", err)
+			}
+			requireOnce(t, db, events)
 		}
-		requireOnce(t, db, events)
-	}
+	})
 }
 
 // Batches, single and joined calls deliver the same events at the same time, and some handlers fail.
 func TestOverlappingBatches(t *testing.T) {
 	t.Parallel()
-	dsn, events := gormtest.DSN(t), numbered(1200)
-	var senders sync.WaitGroup
-	for range 3 {
-		db := open(t, setup{dsn: dsn, conns: 4}) // as a process has it
-		for range 2 {
-			senders.Go(func() {
-				for range 3 {
-					mixed := slices.Clone(events)
-					rand.Shuffle(len(mixed), func(i, j int) { mixed[i], mixed[j] = mixed[j], mixed[i] })
-					_, err := idempotency.DoBatch(db, "s", mixed[:700], func(tx *gorm.DB, fresh []idempotency.Event) error {
-						err := placeOrders(tx, fresh)
-						if rand.IntN(20) == 0 {
-							err = errors.Join(err, errUndone)
+	testdb.Each(t, func(t *testing.T) {
+		dsn, events := testdb.Of(t).DSN(t), numbered(1200)
+		var senders sync.WaitGroup
+		for range 3 {
+			db := open(t, setup{dsn: dsn, conns: 4}) // as a process has it
+			for range 2 {
+				senders.Go(func() {
+					for range 3 {
+						mixed := slices.Clone(events)
+						rand.Shuffle(len(mixed), func(i, j int) { mixed[i], mixed[j] = mixed[j], mixed[i] })
+						_, err := idempotency.DoBatch(db, "s", mixed[:700], func(tx *gorm.DB, fresh []idempotency.Event) error {
+							err := placeOrders(tx, fresh)
+							if rand.IntN(20) == 0 {
+								err = errors.Join(err, errUndone)
+							}
+							return err
+						})
+						if err != nil && !errors.Is(err, idempotency.ErrInFlight) && !errors.Is(err, errUndone) {
+							t.Error(err)
 						}
-						return err
-					})
-					if err != nil && !errors.Is(err, idempotency.ErrInFlight) && !errors.Is(err, errUndone) {
-						t.Error(err)
 					}
+				})
+			}
+			senders.Go(func() {
+				for range 20 {
+					err := db.Transaction(func(tx *gorm.DB) error {
+						for range 5 {
+							id := events[rand.IntN(len(events))].ID
+							if _, err := idempotency.Do(tx, "s", id, nil, placeOrder(id)); err != nil && !errors.Is(err, idempotency.ErrInFlight) {
+								return err
+							}
+						}
+						return nil
+					})
+					requireErrorIs(t, err, nil)
 				}
 			})
 		}
-		senders.Go(func() {
-			for range 20 {
-				err := db.Transaction(func(tx *gorm.DB) error {
-					for range 5 {
-						id := events[rand.IntN(len(events))].ID
-						if _, err := idempotency.Do(tx, "s", id, nil, placeOrder(id)); err != nil && !errors.Is(err, idempotency.ErrInFlight) {
-							return err
-						}
-					}
-					return nil
-				})
-				requireErrorIs(t, err, nil)
-			}
-		})
-	}
-	senders.Wait()
-	db := open(t, setup{dsn: dsn})
-	results, err := idempotency.DoBatch(db, "s", events, placeOrders)
-	if err != nil || len(results) != len(events) {
-		t.Errorf("the last delivery: %v", err)
-	}
-	requireOnce(t, db, events)
+		senders.Wait()
+		db := open(t, setup{dsn: dsn})
+		results, err := idempotency.DoBatch(db, "s", events, placeOrders)
+		if err != nil || len(results) != len(events) {
+			t.Errorf("the last delivery: %v", err)
+		}
+		requireOnce(t, db, events)
+	})
 }
 
 // A batch waits for those who hold some of its events, and holds nothing meanwhile.
 func TestBatchWaits(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	held := hold(t, db, "s", "held", nil)
-	done := make(chan string)
-	go func() {
-		results, _ := idempotency.DoBatch(db, "s", eventsOf("held", "new"), placeOrders, idempotency.WithWait(never))
-		done <- told(results)
-	}()
-	eventually(t, "the other event takes effect", func() bool { return effects(t, db, "new") == 1 })
-	held.end(nil)
-	if got := <-done; got != "replayed new" {
-		t.Errorf("told %s", got)
-	}
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		finish := holdBatchKey(t, db, "held")
+		done := make(chan string)
+		go func() {
+			results, _ := idempotency.DoBatch(db, "s", eventsOf("held", "new"), placeOrders, idempotency.WithWait(never))
+			done <- told(results)
+		}()
+		eventually(t, "the other event takes effect", func() bool { return effects(t, db, "new") == 1 })
+		finish()
+		if got := <-done; got != "replayed new" {
+			t.Errorf("told %s", got)
+		}
 
-	hold(t, db, "s", "held for ever", nil)
-	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
-	defer cancel()
-	results, _ := idempotency.DoBatch(db.WithContext(ctx), "s", eventsOf("held for ever"), placeOrders, idempotency.WithWait(never))
-	if err := results[0].Err; !errors.Is(err, idempotency.ErrInFlight) && !errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("after the deadline: %v", err)
-	}
+		holdBatchKey(t, db, "held for ever")
+		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
+		defer cancel()
+		results, _ := idempotency.DoBatch(db.WithContext(ctx), "s", eventsOf("held for ever"), placeOrders, idempotency.WithWait(never))
+		if err := results[0].Err; !errors.Is(err, idempotency.ErrInFlight) && !errors.Is(err, context.DeadlineExceeded) {
+			t.Errorf("after the deadline: %v", err)
+		}
+	})
 }
 
 // A joined batch is a part of the caller's transaction, which goes on whatever becomes of the events.
 func TestJoinedBatch(t *testing.T) {
 	t.Parallel()
-	for name, transaction := range transactions {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			db := open(t, setup{})
-			holder := hold(t, db, "s", "held", nil)
-			for _, end := range []error{errUndone, nil} {
-				err := transaction(db, func(tx *gorm.DB) error {
-					results, _ := idempotency.DoBatch(tx, "s", eventsOf("a", "bad", "b", "held", "outer", "a"), func(tx *gorm.DB, fresh []idempotency.Event) error {
-						if slices.ContainsFunc(fresh, func(event idempotency.Event) bool { return event.ID == "bad" }) {
-							return errors.Join(placeOrders(tx, fresh), tx.Exec("SELECT 1/0").Error)
+	testdb.Each(t, func(t *testing.T) {
+		for name, transaction := range transactions {
+			t.Run(name, func(t *testing.T) {
+				t.Parallel()
+				db := open(t, setup{})
+				holdBatchKey(t, db, "held")
+				for _, end := range []error{errUndone, nil} {
+					err := transaction(db, func(tx *gorm.DB) error {
+						results, _ := idempotency.DoBatch(tx, "s", eventsOf("a", "bad", "b", "held", "outer", "a"), func(tx *gorm.DB, fresh []idempotency.Event) error {
+							if slices.ContainsFunc(fresh, func(event idempotency.Event) bool { return event.ID == "bad" }) {
+								return errors.Join(placeOrders(tx, fresh), tx.Exec(invalidBatchWrite).Error)
+							}
+							return placeOrders(tx, fresh)
+						})
+						want := "new failed new held new replayed"
+						if name == "another handler" {
+							want = "new failed new held reentrant replayed"
 						}
-						return placeOrders(tx, fresh)
+						requireTold(t, results, want)
+						if !results[0].Provisional || !results[5].Provisional {
+							t.Error("the results are not provisional")
+						}
+						return errors.Join(placeOrderWithoutAnswer(tx, "caller"), end)
 					})
-					want := "new failed new held new replayed"
-					if name == "another handler" {
-						want = "new failed new held reentrant replayed"
-					}
-					requireTold(t, results, want)
-					if !results[0].Provisional || !results[5].Provisional {
-						t.Error("the results are not provisional")
-					}
-					return errors.Join(placeOrderWithoutAnswer(tx, "caller"), end)
-				})
-				requireErrorIs(t, err, end)
-			}
-			requireEffects(t, db, "a", 1)
-			requireEffects(t, db, "b", 1)
-			requireEffects(t, db, "bad", 0)
-			requireEffects(t, db, "caller", 1)
-			holder.end(errUndone)
-		})
-	}
+					requireErrorIs(t, err, end)
+				}
+				requireEffects(t, db, "a", 1)
+				requireEffects(t, db, "b", 1)
+				requireEffects(t, db, "bad", 0)
+				requireEffects(t, db, "caller", 1)
+			})
+		}
+	})
 }
 
 // The handler of a batch holds the keys of all its events: a call for one of them is no replay.
 func TestBatchHoldsItsKeys(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	results, err := idempotency.DoBatch(db, "s", eventsOf("a", "b"), func(tx *gorm.DB, fresh []idempotency.Event) error {
-		if last := fresh[len(fresh)-1]; last.ID == "b" {
-			_, err := idempotency.Do(tx, "s", last.ID, last.Body, placeOrder(last.ID))
-			return err
-		}
-		return placeOrders(tx, fresh)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		results, err := idempotency.DoBatch(db, "s", eventsOf("a", "b"), func(tx *gorm.DB, fresh []idempotency.Event) error {
+			if last := fresh[len(fresh)-1]; last.ID == "b" {
+				_, err := idempotency.Do(tx, "s", last.ID, last.Body, placeOrder(last.ID))
+				return err
+			}
+			return placeOrders(tx, fresh)
+		})
+		requireErrorIs(t, err, idempotency.ErrReentrant)
+		requireTold(t, results, "new reentrant")
+		requireNoKey(t, db, "s", "b")
 	})
-	requireErrorIs(t, err, idempotency.ErrReentrant)
-	requireTold(t, results, "new reentrant")
-	requireNoKey(t, db, "s", "b")
 }
 
 // What is wrong with the call is the error of each event, and no SQL runs.
 func TestBatchIsRefused(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	for name, test := range map[string]struct {
-		db      *gorm.DB
-		source  string
-		handler func(*gorm.DB, []idempotency.Event) error
-		option  idempotency.Option
-		want    error
-	}{
-		"nil handle":  {nil, "s", placeOrders, idempotency.Option{}, idempotency.ErrUnsupported},
-		"no source":   {db, "", placeOrders, idempotency.Option{}, idempotency.ErrInvalidKey},
-		"nil handler": {db, "s", nil, idempotency.Option{}, idempotency.ErrUnsupported},
-		"option":      {db, "s", placeOrders, idempotency.WithWait(-1), idempotency.ErrInvalidConfig},
-		"an answer": {db, "s", func(tx *gorm.DB, _ []idempotency.Event) error {
-			return idempotency.Respond(tx, 200, nil)
-		}, idempotency.Option{}, idempotency.ErrAlreadyResponded},
-	} {
-		results, err := idempotency.DoBatch(test.db, test.source, eventsOf("a", "b"), test.handler, test.option)
-		if !errors.Is(err, test.want) || len(results) != 2 || !errors.Is(results[0].Err, test.want) || !errors.Is(results[1].Err, test.want) {
-			t.Errorf("%s: %v, %v", name, results, err)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		for name, test := range map[string]struct {
+			db      *gorm.DB
+			source  string
+			handler func(*gorm.DB, []idempotency.Event) error
+			option  idempotency.Option
+			want    error
+		}{
+			"nil handle":  {nil, "s", placeOrders, idempotency.Option{}, idempotency.ErrUnsupported},
+			"no source":   {db, "", placeOrders, idempotency.Option{}, idempotency.ErrInvalidKey},
+			"nil handler": {db, "s", nil, idempotency.Option{}, idempotency.ErrUnsupported},
+			"option":      {db, "s", placeOrders, idempotency.WithWait(-1), idempotency.ErrInvalidConfig},
+			"an answer": {db, "s", func(tx *gorm.DB, _ []idempotency.Event) error {
+				return idempotency.Respond(tx, 200, nil)
+			}, idempotency.Option{}, idempotency.ErrAlreadyResponded},
+		} {
+			results, err := idempotency.DoBatch(test.db, test.source, eventsOf("a", "b"), test.handler, test.option)
+			if !errors.Is(err, test.want) || len(results) != 2 || !errors.Is(results[0].Err, test.want) || !errors.Is(results[1].Err, test.want) {
+				t.Errorf("%s: %v, %v", name, results, err)
+			}
 		}
-	}
-	results, err := idempotency.DoBatch(db, "s", nil, func(*gorm.DB, []idempotency.Event) error { return errUndone })
-	if err != nil || len(results) != 0 {
-		t.Errorf("an empty batch: %v, %v", results, err)
-	}
+		results, err := idempotency.DoBatch(db, "s", nil, func(*gorm.DB, []idempotency.Event) error { return errUndone })
+		if err != nil || len(results) != 0 {
+			t.Errorf("an empty batch: %v, %v", results, err)
+		}
+	})
 }
 
 // A panic undoes the transaction, and goes on.
 func TestBatchPanics(t *testing.T) {
 	t.Parallel()
-	seen := &observations{}
-	db := open(t, setup{config: idempotency.Config{Observe: seen.add}, conns: 1})
-	func() {
-		defer func() {
-			if recover() != secret {
-				t.Error("the panic is lost")
-			}
+	testdb.Each(t, func(t *testing.T) {
+		seen := &observations{}
+		db := open(t, setup{config: idempotency.Config{Observe: seen.add}, conns: 1})
+		func() {
+			defer func() {
+				if recover() != secret {
+					t.Error("the panic is lost")
+				}
+			}()
+			_, _ = idempotency.DoBatch(db, "s", eventsOf("a"), func(tx *gorm.DB, fresh []idempotency.Event) error {
+				_ = placeOrders(tx, fresh)
+				panic(secret)
+			})
 		}()
-		_, _ = idempotency.DoBatch(db, "s", eventsOf("a"), func(tx *gorm.DB, fresh []idempotency.Event) error {
-			_ = placeOrders(tx, fresh)
-			panic(secret)
-		})
-	}()
-	if len(seen.all) != 1 || seen.all[0].Kind != idempotency.Failed || seen.all[0].Err == nil {
-		t.Errorf("observed %+v", seen.all)
-	}
-	requireOnce(t, db, nil)
-	results, _ := idempotency.DoBatch(db, "s", eventsOf("a"), placeOrders)
-	requireTold(t, results, "new")
+		if len(seen.all) != 1 || seen.all[0].Kind != idempotency.Failed || seen.all[0].Err == nil {
+			t.Errorf("observed %+v", seen.all)
+		}
+		requireOnce(t, db, nil)
+		results, _ := idempotency.DoBatch(db, "s", eventsOf("a"), placeOrders)
+		requireTold(t, results, "new")
+	})
 }
 
 // The events for which the handler fails can be found, and no others.
 func TestFailedEventsOfABatchAreListed(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{conns: 1})
-	results, _ := idempotency.DoBatch(db, "s", eventsOf("a", "bad", "c"), func(tx *gorm.DB, fresh []idempotency.Event) error {
-		if slices.ContainsFunc(fresh, func(event idempotency.Event) bool { return event.ID == "bad" }) {
-			return declined{}
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{conns: 1})
+		results, _ := idempotency.DoBatch(db, "s", eventsOf("a", "bad", "c"), func(tx *gorm.DB, fresh []idempotency.Event) error {
+			if slices.ContainsFunc(fresh, func(event idempotency.Event) bool { return event.ID == "bad" }) {
+				return declined{}
+			}
+			return placeOrders(tx, fresh)
+		})
+		requireTold(t, results, "new failed new")
+		eventually(t, "the failure is listed", func() bool { return len(failed(t, db)) > 0 })
+		if got := fmt.Sprint(failed(t, db)); got != "[s bad 1: the card was declined]" {
+			t.Errorf("listed %s", got)
 		}
-		return placeOrders(tx, fresh)
-	})
-	requireTold(t, results, "new failed new")
-	if got := fmt.Sprint(failed(t, db)); got != "[s bad 1: the card was declined]" {
-		t.Errorf("listed %s", got)
-	}
+	}, testdb.FailureLog)
 }
 
 // What the database has failed is tried again. What another service has done must not be done again at once, though its
 // lost connection looks the same.
 func TestBatchThatIsTriedAgain(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	for _, c := range []struct {
-		fails func(tx *gorm.DB) error
-		runs  int
-		told  string
-	}{
-		{func(tx *gorm.DB) error { return tx.Exec("DO $$ BEGIN RAISE SQLSTATE '40P01'; END $$").Error }, 2, "new"},
-		{func(*gorm.DB) error { return &net.OpError{Op: "read", Err: errors.New("connection reset")} }, 1, "failed"},
-	} {
-		runs := 0
-		results, _ := idempotency.DoBatch(db, "s", eventsOf(c.told), func(tx *gorm.DB, fresh []idempotency.Event) error {
-			if runs++; runs == 1 {
-				return c.fails(tx)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		for _, c := range []struct {
+			fails func(tx *gorm.DB) error
+			runs  int
+			told  string
+		}{
+			{batchConflict(t), 2, "new"},
+			{func(*gorm.DB) error { return &net.OpError{Op: "read", Err: errors.New("connection reset")} }, 1, "failed"},
+			{func(*gorm.DB) error { return store.ErrStartOver }, 1, "failed"},
+		} {
+			runs := 0
+			results, _ := idempotency.DoBatch(db, "s", eventsOf(c.told), func(tx *gorm.DB, fresh []idempotency.Event) error {
+				if runs++; runs == 1 {
+					return c.fails(tx)
+				}
+				return placeOrders(tx, fresh)
+			})
+			if got := told(results); got != c.told || runs != c.runs {
+				t.Errorf("%s after %d runs, want %s after %d", got, runs, c.told, c.runs)
 			}
-			return placeOrders(tx, fresh)
-		})
-		if got := told(results); got != c.told || runs != c.runs {
-			t.Errorf("%s after %d runs, want %s after %d", got, runs, c.told, c.runs)
 		}
-	}
+	})
 }
 
 // The trigger stands in for a server without locks, which all other tests would meet too.
 func TestBatchGoesWithoutLocksWhereThereAreNone(t *testing.T) {
 	t.Parallel()
-	log := &journal{}
-	db := open(t, setup{gorm: gorm.Config{Logger: log}})
-	mustExec(t, db, `CREATE FUNCTION no_locks() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+	testdb.Each(t, func(t *testing.T) {
+		log := &journal{}
+		db := open(t, setup{gorm: gorm.Config{Logger: log}})
+		mustExec(t, db, `CREATE FUNCTION no_locks() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
 		IF EXISTS (SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'advisory') THEN RAISE out_of_memory; END IF; RETURN NULL; END $$;
 		CREATE TRIGGER no_locks AFTER INSERT ON idempotency_keys EXECUTE FUNCTION no_locks()`)
-	_, err := idempotency.DoBatch(db, "s", []idempotency.Event{{ID: "a"}, {ID: "b"}}, func(*gorm.DB, []idempotency.Event) error { return nil },
-		idempotency.WithWait(20*time.Second))
-	if said := log.of("warn"); err != nil || len(said) != 1 {
-		t.Errorf("got %v, and the warnings %q", err, said)
-	}
+		_, err := idempotency.DoBatch(db, "s", []idempotency.Event{{ID: "a"}, {ID: "b"}}, func(*gorm.DB, []idempotency.Event) error { return nil },
+			idempotency.WithWait(0))
+		if said := log.of("warn"); err != nil || len(said) != 1 {
+			t.Errorf("got %v, and the warnings %q", err, said)
+		}
+	}, testdb.PostgreSQL)
 }

@@ -32,14 +32,15 @@ func (k *Keys) ClaimBatch(source string, ids []string, digests []byte, won func(
 	if locks && State(err) == "53200" { // out_of_memory
 		k.Locks.scarce.Store(time.Now().Add(time.Minute).Unix())
 		k.Logger.Warn(k.ctx, "idempotency: the server has no locks left, so batches claim without for a minute: raise max_locks_per_transaction")
+		return store.StartOver(err)
 	}
-	return startOver(err)
+	return err
 }
 
 // FindBatch implements store.Tx.
 func (k *Keys) FindBatch(source string, ids []string, found func(id string, row store.Row)) error {
 	statements, sourceText, idsText := k.Table.For(source, strings.Join(ids, "\n"))
-	return startOver(k.Query(k.ctx, "look up keys", func(rows *sql.Rows) error {
+	return k.Query(k.ctx, "look up keys", func(rows *sql.Rows) error {
 		var id Bytes
 		var row store.Row
 		if err := rows.Scan(&id, (*Bytes)(&row.Digest), (*Time)(&row.ClaimedAt), &row.Complete); err != nil {
@@ -47,5 +48,20 @@ func (k *Keys) FindBatch(source string, ids []string, found func(id string, row 
 		}
 		found(string(id), row)
 		return nil
-	}, statements.LookupBatch, sourceText, idsText))
+	}, statements.LookupBatch, sourceText, idsText)
+}
+
+// ClaimBatch implements store.Tx. Only a standalone call can restart its transaction.
+func (t *Standalone) ClaimBatch(source string, ids []string, digests []byte, won func(id string, claimedAt time.Time)) error {
+	return startOver(t.Keys.ClaimBatch(source, ids, digests, won))
+}
+
+// FindBatch implements store.Tx.
+func (t *Standalone) FindBatch(source string, ids []string, found func(id string, row store.Row)) error {
+	return startOver(t.Keys.FindBatch(source, ids, found))
+}
+
+// MissingObject reports whether a statement needs a table or column that does not exist or is not accessible.
+func (s Server) MissingObject(err error) bool {
+	return s.OutOfReach(err) || State(err) == "42703" // undefined_column
 }

@@ -1,0 +1,249 @@
+package tests
+
+import (
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/stdlib"
+	"gorm.io/driver/mysql"
+	"gorm.io/driver/postgres"
+	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
+)
+
+// lockBatchRow locks the only row of a new table, stock, in the transaction that it returns.
+func lockBatchRow(t *testing.T, db *gorm.DB) *gorm.DB {
+	t.Helper()
+	mustExec(t, db, "CREATE TABLE stock (n int)")
+	mustExec(t, db, "INSERT INTO stock VALUES (0)")
+	locker := db.Begin()
+	t.Cleanup(func() { locker.Rollback() })
+	mustExec(t, locker, "UPDATE stock SET n = 1")
+	return locker
+}
+
+func TestLockTimeoutFailsOneEventOfBatch(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for name, report := range map[string]func(error) error{
+			"returned": func(err error) error { return err },
+			"hidden":   func(error) error { return errUndone },
+			"ignored":  func(error) error { return nil },
+		} {
+			t.Run(name, func(t *testing.T) {
+				t.Parallel()
+				db := open(t, setup{})
+				lockBatchRow(t, db)
+				events := descendingEvents(4)
+				results, _ := idempotency.DoBatch(db, "s", events, func(tx *gorm.DB, fresh []idempotency.Event) error {
+					if err := placeOrders(tx, fresh); err != nil || !containsEvent(fresh, events[1]) {
+						return err
+					}
+					mustExec(t, tx, testdb.Of(t).ShortLockWait)
+					return report(tx.Exec("UPDATE stock SET n = 2").Error)
+				}, idempotency.WithWait(0))
+				requireTold(t, results, "new failed new new")
+				requireAppliedInOrder(t, db, slices.Delete(events, 1, 2))
+			})
+		}
+	}, testdb.RowLocks)
+}
+
+func TestBatchRetriesBrieflyLockedRowInOrder(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		locker := lockBatchRow(t, db)
+		events := descendingEvents(2)
+		calls := 0
+		_, err := idempotency.DoBatch(db, "s", events, func(tx *gorm.DB, fresh []idempotency.Event) error {
+			if err := placeOrders(tx, fresh); err != nil || !containsEvent(fresh, events[0]) {
+				return err
+			}
+			calls++
+			if calls == 3 {
+				locker.Rollback()
+			}
+			return tx.Exec("SELECT n FROM stock FOR UPDATE NOWAIT").Error
+		}, idempotency.WithWait(never))
+		requireError(t, err, nil)
+		requireAppliedInOrder(t, db, events)
+	}, testdb.RowLocks)
+}
+
+func TestErrorTextDoesNotFailWholeBatch(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		events := numbered(3)
+		results, _ := idempotency.DoBatch(db, "s", events, func(tx *gorm.DB, fresh []idempotency.Event) error {
+			if containsEvent(fresh, events[1]) {
+				return fmt.Errorf("unknown status %q", "Error 1213 (40001): database is locked")
+			}
+			return placeOrders(tx, fresh)
+		}, idempotency.WithWait(0))
+		requireTold(t, results, "new failed new")
+	})
+}
+
+func TestSystemicFailureBoundsBisection(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		interrupted := map[string]string{
+			"postgres": "DO $$ BEGIN RAISE query_canceled; END $$",
+			"mysql":    "SIGNAL SQLSTATE '70100' SET MYSQL_ERRNO = 1114",
+			"sqlite":   "PRAGMA max_page_count = 200; INSERT INTO orders (event) VALUES (zeroblob(1000000))",
+		}[testdb.Of(t).Name]
+		for name, fault := range map[string]func(*gorm.DB) error{
+			"missing table":   func(tx *gorm.DB) error { return tx.Exec("DELETE FROM missing").Error },
+			"interrupted":     func(tx *gorm.DB) error { return tx.Exec(interrupted).Error },
+			"handler timeout": func(*gorm.DB) error { return store.ErrHandlerTimeout },
+		} {
+			t.Run(name, func(t *testing.T) {
+				db := open(t, setup{})
+				events := numbered(64)
+				bad := events
+				calls := 0
+				handler := func(tx *gorm.DB, fresh []idempotency.Event) error {
+					calls++
+					if containsEvent(bad, fresh[0]) {
+						return fault(tx)
+					}
+					return placeOrders(tx, fresh)
+				}
+				results, _ := idempotency.DoBatch(db, "s", events, handler)
+				if calls > 20 {
+					t.Errorf("the handler was called %d times", calls)
+				}
+				for i, result := range results {
+					if !idempotency.Retryable(result.Err) {
+						t.Fatalf("event %d: got %v, want a retryable error", i, result.Err)
+					}
+				}
+
+				bad = events[:61]
+				_, _ = idempotency.DoBatch(db, "s", events, handler)
+				requireAppliedInOrder(t, db, events[61:])
+			})
+		}
+	})
+}
+
+func TestBatchReportsEveryFailure(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		conflict := batchConflict(t)
+		for name, fault := range map[string]func(*gorm.DB, context.CancelFunc) error{
+			"panic":            func(*gorm.DB, context.CancelFunc) error { panic(secret) },
+			"conflict":         func(tx *gorm.DB, _ context.CancelFunc) error { return conflict(tx) },
+			"nested in flight": func(*gorm.DB, context.CancelFunc) error { return idempotency.ErrInFlight },
+			"context ended": func(_ *gorm.DB, cancel context.CancelFunc) error {
+				cancel()
+				return nil
+			},
+		} {
+			t.Run(name, func(t *testing.T) {
+				seen := &observations{}
+				db := open(t, setup{config: idempotency.Config{Observe: seen.add}})
+				ctx, cancel := context.WithCancel(t.Context())
+				defer cancel()
+				func() {
+					defer func() { _ = recover() }()
+					_, _ = idempotency.DoBatch(db.WithContext(ctx), "s", numbered(9), func(tx *gorm.DB, _ []idempotency.Event) error {
+						return fault(tx, cancel)
+					}, idempotency.WithWait(0))
+				}()
+				if len(seen.of(idempotency.Failed)) != 9 {
+					t.Errorf("observed %+v", seen.all)
+				}
+				if testdb.Of(t).Has(testdb.FailureLog) {
+					eventually(t, "all failures are listed", func() bool { return len(failed(t, db)) == 9 })
+				}
+			})
+		}
+	})
+}
+
+func TestBatchCancelledWhileWaiting(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		seen := &observations{}
+		db := open(t, setup{config: idempotency.Config{Observe: seen.add}})
+		holdBatchKey(t, db, "held")
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		results, err := idempotency.DoBatch(db.WithContext(ctx), "s", eventsOf("held", "new"), func(tx *gorm.DB, _ []idempotency.Event) error {
+			return idempotency.AfterCommit(tx, func(context.Context) { cancel() })
+		}, idempotency.WithWait(never))
+		requireError(t, err, context.Canceled)
+		requireTold(t, results, "failed new")
+		if len(seen.of(idempotency.Failed)) != 1 {
+			t.Errorf("observed %+v", seen.all)
+		}
+	})
+}
+
+// timeoutConnector counts connection attempts. It recognizes the batch by its deadline, because the writer of the
+// failures table connects too. Without a Connector it simulates a dial timeout.
+type timeoutConnector struct {
+	driver.Connector
+
+	deadline time.Time
+	attempts atomic.Int32
+}
+
+func (*timeoutConnector) Driver() driver.Driver { return nil }
+
+func (c *timeoutConnector) Connect(ctx context.Context) (driver.Conn, error) {
+	if deadline, _ := ctx.Deadline(); deadline.Equal(c.deadline) {
+		c.attempts.Add(1)
+	}
+	if c.Connector != nil {
+		return c.Connector.Connect(ctx)
+	}
+	return nil, &net.OpError{Op: "dial", Err: os.ErrDeadlineExceeded}
+}
+
+func TestUnreachableServerCostsBatchOneTimeout(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		connector := &timeoutConnector{deadline: time.Now().Add(never)}
+		pool := sql.OpenDB(connector)
+		defer pool.Close()
+		dialect := mysql.New(mysql.Config{Conn: pool, SkipInitializeWithVersion: true})
+		if testdb.Of(t).Has(testdb.PostgreSQL) {
+			silent, err := net.Listen("tcp", "127.0.0.1:0")
+			requireError(t, err, nil)
+			defer silent.Close()
+			config, err := pgx.ParseConfig("postgres://test@" + silent.Addr().String() + "?sslmode=disable")
+			requireError(t, err, nil)
+			config.ConnectTimeout = 20 * time.Millisecond
+			connector.Connector = stdlib.GetConnector(*config)
+			dialect = postgres.New(postgres.Config{Conn: pool})
+		}
+		db, err := gorm.Open(dialect, &gorm.Config{Logger: logger.Discard, DisableAutomaticPing: true})
+		requireError(t, err, nil)
+		requireError(t, db.Use(idempotency.New(idempotency.Config{})), nil)
+		ctx, cancel := context.WithDeadline(t.Context(), connector.deadline)
+		defer cancel()
+		results, _ := idempotency.DoBatch(db.WithContext(ctx), "s", numbered(store.MaxBatch+1), placeOrders)
+		var timeout net.Error
+		if err := results[store.MaxBatch].Err; !errors.As(err, &timeout) || connector.attempts.Load() != 1 {
+			t.Errorf("got %v after %d connection attempts, want a timeout after 1", err, connector.attempts.Load())
+		}
+	}, testdb.RowLocks)
+}

@@ -1,0 +1,187 @@
+package tests
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"slices"
+	"testing"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
+)
+
+// descendingEvents returns events whose input order is the reverse of their ID order.
+func descendingEvents(n int) []idempotency.Event {
+	events := numbered(n)
+	slices.Reverse(events)
+	return events
+}
+
+func containsEvent(events []idempotency.Event, wanted idempotency.Event) bool {
+	return slices.ContainsFunc(events, func(event idempotency.Event) bool { return event.ID == wanted.ID })
+}
+
+// appliedEvents returns the event IDs of the orders, oldest first.
+func appliedEvents(t testing.TB, db *gorm.DB) []string {
+	t.Helper()
+	var ids []string
+	requireError(t, db.Raw("SELECT event FROM orders ORDER BY id").Scan(&ids).Error, nil)
+	return ids
+}
+
+func requireAppliedInOrder(t testing.TB, db *gorm.DB, want []idempotency.Event) {
+	t.Helper()
+	got := appliedEvents(t, db)
+	if len(got) != len(want) {
+		t.Fatalf("%d events were applied, want %d", len(got), len(want))
+	}
+	for i, event := range want {
+		if got[i] != event.ID {
+			t.Fatalf("position %d: applied %s, want %s", i, got[i], event.ID)
+		}
+	}
+}
+
+// batchConflict returns a function that fails with the driver's error for a deadlock, or on SQLite for a busy database.
+func batchConflict(t *testing.T) func(*gorm.DB) error {
+	t.Helper()
+	switch database := testdb.Of(t); {
+	case database.Has(testdb.PostgreSQL):
+		return func(tx *gorm.DB) error { return tx.Exec("DO $$ BEGIN RAISE SQLSTATE '40P01'; END $$").Error }
+	case database.Has(testdb.MySQL):
+		return func(tx *gorm.DB) error { return tx.Exec("SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213").Error }
+	}
+	db := open(t, setup{})
+	writer := db.Begin()
+	defer writer.Rollback()
+	requireError(t, placeOrderWithoutAnswer(writer, "writer"), nil)
+	busy := db.Exec("PRAGMA busy_timeout = 0; DELETE FROM orders").Error
+	return func(*gorm.DB) error { return busy }
+}
+
+func TestBatchKeepsInputOrder(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		events := descendingEvents(store.MaxBatch + 20)
+		db := open(t, setup{})
+		_, err := idempotency.DoBatch(db, "s", events, placeOrders)
+		requireError(t, err, nil)
+		requireAppliedInOrder(t, db, events)
+
+		db = open(t, setup{})
+		_, err = idempotency.DoBatch(db, "s", events, func(tx *gorm.DB, fresh []idempotency.Event) error {
+			if containsEvent(fresh, events[6]) {
+				return errUndone
+			}
+			return placeOrders(tx, fresh)
+		})
+		requireError(t, err, errUndone)
+		requireAppliedInOrder(t, db, slices.Delete(events, 6, 7))
+	})
+}
+
+func TestRetriedChunkIsNotOvertaken(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		faults := map[string]func(*gorm.DB) error{"conflict": batchConflict(t)}
+		disconnects := map[string]string{"postgres": "SELECT pg_terminate_backend(pg_backend_pid())", "mysql": "KILL CONNECTION_ID()"}
+		if disconnect, ok := disconnects[testdb.Of(t).Name]; ok {
+			faults["lost connection"] = func(tx *gorm.DB) error { return errors.Join(tx.Exec(disconnect).Error, tx.Exec("SELECT 1").Error) }
+		}
+		for name, fault := range faults {
+			t.Run(name, func(t *testing.T) {
+				db := open(t, setup{})
+				events := numbered(store.MaxBatch + 1)
+				calls := 0
+				_, err := idempotency.DoBatch(db, "s", events, func(tx *gorm.DB, fresh []idempotency.Event) error {
+					calls++
+					if calls == 1 {
+						return fault(tx)
+					}
+					return placeOrders(tx, fresh)
+				}, idempotency.WithWait(never))
+				requireError(t, err, nil)
+				requireAppliedInOrder(t, db, events)
+			})
+		}
+	})
+}
+
+// The client has dropped the connection, but the server holds the keys until the statement ends.
+func TestBatchWaitsForItsInterruptedTransaction(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		slow := "DO SLEEP(1)"
+		if testdb.Of(t).Has(testdb.PostgreSQL) {
+			slow = "DO $$ BEGIN PERFORM pg_sleep(1); EXCEPTION WHEN query_canceled THEN PERFORM pg_sleep(1); END $$"
+		}
+		db := open(t, setup{})
+		events := numbered(4)
+		calls := 0
+		_, err := idempotency.DoBatch(db, "s", events, func(tx *gorm.DB, fresh []idempotency.Event) error {
+			calls++
+			switch calls {
+			case 1:
+				return errUndone
+			case 2:
+				ctx, cancel := context.WithTimeout(tx.Statement.Context, 100*time.Millisecond)
+				defer cancel()
+				return errors.Join(tx.WithContext(ctx).Exec(slow).Error, errUndone)
+			}
+			return placeOrders(tx, fresh)
+		}, idempotency.WithWait(never))
+		requireError(t, err, nil)
+		requireAppliedInOrder(t, db, events)
+	}, testdb.RowLocks)
+}
+
+func TestBatchStopsAtChunkThatCannotBeRetried(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		conflict := batchConflict(t)
+		for name, fault := range map[string]func(*gorm.DB) error{
+			"conflict":              conflict,
+			"conflict and mismatch": func(tx *gorm.DB) error { return errors.Join(conflict(tx), idempotency.ErrDigestMismatch) },
+			"unknown outcome":       func(*gorm.DB) error { return idempotency.ErrOutcomeUnknown },
+		} {
+			db := open(t, setup{})
+			events := numbered(store.MaxBatch + 1)
+			results, _ := idempotency.DoBatch(db, "s", events, func(tx *gorm.DB, fresh []idempotency.Event) error {
+				if containsEvent(fresh, events[0]) {
+					return fault(tx)
+				}
+				return placeOrders(tx, fresh)
+			}, idempotency.WithWait(0))
+			for i, result := range results {
+				if !idempotency.Retryable(result.Err) {
+					t.Fatalf("%s: event %d: got %v, want a retryable error", name, i, result.Err)
+				}
+			}
+			requireNoVerdict(t, results[store.MaxBatch].Err)
+			requireAppliedInOrder(t, db, nil)
+		}
+	})
+}
+
+func TestConflictOfJoinedBatchDoesNotRestartOuterHandler(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		calls := 0
+		_, err := idempotency.Do(db, "s", "outer", nil, func(tx *gorm.DB) error {
+			calls++
+			if calls > 1 {
+				return errors.New("the handler was restarted")
+			}
+			execute(t, db.WithContext(idempotency.WithoutScope(t.Context())), "inner")
+			_, err := idempotency.DoBatch(tx, "s", eventsOf("inner"), placeOrders)
+			return err
+		}, idempotency.WithTxOptions(&sql.TxOptions{Isolation: sql.LevelRepeatableRead}))
+		requireState(t, err, "40001")
+	}, testdb.PostgreSQL)
+}
