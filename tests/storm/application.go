@@ -63,7 +63,7 @@ type application struct {
 }
 
 // work is a worker's process, until its standard input ends. It prints its address, and then each trouble that its
-// handlers meet.
+// handlers meet, and the reports of reports.go.
 func work(on *database, dsn, bug string) error {
 	var db *gorm.DB
 	err := patiently(func() (err error) { // some drivers ask for the server's version
@@ -88,22 +88,36 @@ func work(on *database, dsn, bug string) error {
 	}
 	registered := db.Use(idempotency.New(idempotency.Config{
 		Wait: 300 * time.Millisecond, Sources: map[string]idempotency.SourceConfig{brief: {Retention: retention}},
+		Observe: reportOrdered,
 	}))
 	sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{Interval: 500 * time.Millisecond})
 	if err := errors.Join(registered, err); err != nil {
 		return err
 	}
 	go func() { _ = sweeper.Run(context.Background()) }()
-	go func() {
-		for range time.Tick(2 * time.Second) {
-			if _, err := pool.Exec(on.chore); err == nil {
-				fmt.Println(on.chore)
-			}
+	app := &application{on, db, bug}
+	var settings string
+	if err := patiently(func() error { return pool.QueryRow(on.settings).Scan(&settings) }); err != nil {
+		return err
+	}
+	fmt.Println(httptest.NewServer(app).URL)
+	go repeat(400*time.Millisecond, app.deliverOrdered)
+	go repeat(400*time.Millisecond, app.shareWorker)
+	go repeat(2*time.Second, func() {
+		if _, err := pool.Exec(on.chore); err == nil {
+			fmt.Println(on.chore)
 		}
-	}()
-	fmt.Println(httptest.NewServer(&application{on, db, bug}).URL)
+	})
+	go repeat(50*time.Millisecond, func() { app.checkSettings(pool, settings) })
 	_, err = io.Copy(io.Discard, os.Stdin)
 	return err
+}
+
+func repeat(pause time.Duration, do func()) {
+	for {
+		time.Sleep(pause)
+		do()
+	}
 }
 
 // met are the troubles that nobody makes on purpose: handlers are in each other's way.
@@ -182,6 +196,9 @@ func (a *application) deliver(ctx context.Context, d delivery, early func(*idemp
 			d.Trouble = ""
 		}
 		ended := db.Transaction(func(tx *gorm.DB) error {
+			if a.bug == "setting not restored" {
+				tx.Exec(a.on.changeSetting)
+			}
 			if result, err = idempotency.Do(tx, source, d.Event, body, handler); d.Way == "joined" {
 				return err
 			}

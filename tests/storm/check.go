@@ -23,7 +23,8 @@ var invariants = map[string]string{
 		SELECT event FROM (
 			SELECT event, tx, 1 AS c, 0 AS o, 0 AS p, 0 AS s FROM claims UNION ALL SELECT event, tx, 0, 1, 0, 0 FROM orders
 			UNION ALL SELECT event, tx, 0, 0, 1, 0 FROM payments UNION ALL SELECT event, tx, 0, 0, 0, 1 FROM shipments
-		) AS written GROUP BY event, tx HAVING sum(o) <> sum(c) OR sum(p) <> sum(c) OR sum(s) <> sum(c)`,
+		) AS written WHERE event NOT LIKE 'ordered%'
+		GROUP BY event, tx HAVING sum(o) <> sum(c) OR sum(p) <> sum(c) OR sum(s) <> sum(c)`,
 	"took effect more than once": `
 		SELECT event FROM claims WHERE event LIKE 'lasting%' GROUP BY event HAVING count(*) > 1`,
 	"took effect again before the retention was over": `
@@ -32,7 +33,10 @@ var invariants = map[string]string{
 	"has an effect and no key": `
 		SELECT event FROM claims WHERE event LIKE 'lasting%' EXCEPT SELECT event_id FROM kept`,
 	"has a key and no effect": `
-		SELECT event_id FROM kept EXCEPT SELECT event FROM orders`,
+		SELECT event_id FROM kept EXCEPT SELECT event FROM orders EXCEPT SELECT event FROM updates`,
+	"an update was applied twice, or has no key": `
+		SELECT event FROM updates GROUP BY event HAVING count(*) > 1
+		UNION SELECT event FROM (SELECT event FROM updates EXCEPT SELECT event_id FROM kept) AS keyless`,
 	"the totals are not those of the orders": `
 		SELECT 'all' WHERE (SELECT sum(total) FROM accounts) <> (SELECT 2 * count(*) FROM orders)`,
 }
@@ -74,7 +78,10 @@ func (s *storm) check(ctx context.Context) error {
 	for _, what := range append(lost, wrong...) {
 		s.violated("%s", what)
 	}
-	return errors.Join(err, other)
+	if s.forgetful {
+		return errors.Join(err, other)
+	}
+	return errors.Join(err, other, s.checkOrder(db), s.checkUnrelated(db))
 }
 
 // find returns what queries find.
@@ -164,6 +171,7 @@ func (s *storm) report() error {
 		standstill = max(standstill, times[i]-times[i-1])
 	}
 	fmt.Printf("executed, at most %v apart: %v\n", standstill.Round(time.Millisecond), byWay)
+	fmt.Printf("%d ordered batch events, %d writes of unrelated requests\n", len(s.ordered), len(s.acknowledged))
 	fmt.Printf("%d faults of %d kinds\n%d deliveries of %d events: %v\n%d violations\n",
 		faults, len(s.faults), deliveries, len(s.events), outcomes, s.violations)
 	if s.violations > 0 {

@@ -19,10 +19,13 @@ type database struct {
 	start   func(*storm, context.Context) error // sets dsn, dsns and nemeses
 	drivers []func(dsn string) gorm.Dialector   // each worker takes one, and the checker the first
 
-	// tables makes orders, payments, shipments and claims. No unique key prevents a second effect. Column tx says which
-	// transaction wrote a row, as far as the database tells. A trigger fills claims, which outlives the keys that are
-	// swept, and has its times in seconds.
+	// tables makes orders, payments, shipments, updates and claims. No unique key prevents a second effect. Column tx
+	// says which transaction wrote a row, as far as the database tells. A trigger fills claims, which outlives the keys
+	// that are swept, and has its times in seconds.
 	tables string
+
+	settings      string // queries the session's settings as one string
+	changeSetting string // changes one of them, as a planted bug
 
 	accounts int    // the fewer, the more deadlocks
 	version  string // asks for it
@@ -37,6 +40,7 @@ const commonTables = `
 CREATE INDEX orders_token ON orders (token);
 CREATE INDEX orders_event ON orders (event);
 CREATE TABLE accounts (id int PRIMARY KEY, total bigint NOT NULL);
+CREATE TABLE unrelated (token varchar(64));
 CREATE TABLE calls (event varchar(64), outcome varchar(64), body varchar(64), token varchar(64))`
 
 // prepare starts the database, and makes the tables.

@@ -1,5 +1,6 @@
 // Storm delivers events to an application while everything around it fails, and then looks for an event that took
-// effect twice or not at all, or that was answered wrongly:
+// effect twice or not at all, or that was answered wrongly. It also checks the order within batches, the writes of
+// unrelated requests, and the session settings of pooled connections:
 //
 //	go -C tests/storm run . -time 60s
 //	go -C tests/storm run . -time 60s -database mysql

@@ -34,6 +34,11 @@ var onMySQL = &database{
 	accounts: 40, // a wait for a lock may last a whole second
 	version:  `SELECT VERSION()`,
 	chore:    `COMMIT`, // keeps what was left open, for the checker to find
+
+	settings: `SELECT CONCAT_WS(' ', @@innodb_lock_wait_timeout, @@lock_wait_timeout, @@autocommit, @@sql_mode, @@time_zone,
+		/*!80000 @@transaction_isolation, @@transaction_read_only*/ /*M! @@tx_isolation, @@tx_read_only*/)`,
+	changeSetting: `SET innodb_lock_wait_timeout = 0`,
+
 	troubles: with(troubles, map[string]step{
 		"session terminated":  dropped(`KILL CONNECTION_ID()`),
 		"statement cancelled": dropped(`KILL QUERY CONNECTION_ID()`),
@@ -58,6 +63,7 @@ const mysqlTables = `
 CREATE TABLE orders (id serial, event varchar(64), body varchar(64), token varchar(64), tx bigint);
 CREATE TABLE payments (event varchar(64) NOT NULL, tx bigint);
 CREATE TABLE shipments (event varchar(64), tx bigint);
+CREATE TABLE updates (id serial, event varchar(64), entity varchar(64), version int);
 CREATE TABLE claims (event varchar(64), claimed_at double, at double, tx bigint);
 CREATE TRIGGER log_order BEFORE INSERT ON orders FOR EACH ROW SET NEW.tx = CONNECTION_ID();
 CREATE TRIGGER log_payment BEFORE INSERT ON payments FOR EACH ROW SET NEW.tx = CONNECTION_ID();
@@ -104,7 +110,12 @@ func (s *storm) startMySQL(context.Context) error {
 	}()
 	through := strings.Replace(dsn, to.Addr, proxy.Addr().String(), 1) + "&lock_wait_timeout=1"
 	s.dsn = dsn + "&multiStatements=true"
-	s.dsns = []string{through, through + "&interpolateParams=true", through + "&clientFoundRows=true"}
+	s.dsns = []string{
+		through,
+		through + "&interpolateParams=true",
+		through + "&clientFoundRows=true",
+		through + "&innodb_lock_wait_timeout=2", // A claim on MySQL sets 1, so only another value reveals a leak.
+	}
 	return nil
 }
 

@@ -28,6 +28,11 @@ var onPostgres = &database{
 	accounts: 8,
 	version:  `SHOW server_version`,
 	chore:    `DISCARD ALL`, // as a pooler does it
+
+	settings: `SELECT string_agg(name || '=' || current_setting(name), ' ') FROM unnest(ARRAY['lock_timeout', 'statement_timeout',
+		'idle_in_transaction_session_timeout', 'default_transaction_isolation', 'default_transaction_read_only', 'search_path']) AS name`,
+	changeSetting: `SET lock_timeout = 650`,
+
 	troubles: with(troubles, map[string]step{
 		"session terminated": dropped(`SELECT pg_terminate_backend(pg_backend_pid())`),
 		"failed statement":   dropped(`SELECT 1/0`),
@@ -53,6 +58,7 @@ const postgresTables = `
 CREATE TABLE orders (id bigserial, event text, body text, token text, tx bigint DEFAULT txid_current());
 CREATE TABLE payments (event text NOT NULL, tx bigint DEFAULT txid_current());
 CREATE TABLE shipments (event text, tx bigint DEFAULT txid_current());
+CREATE TABLE updates (id bigserial, event varchar(64), entity varchar(64), version int);
 CREATE TABLE claims (event text, claimed_at float8, at float8 DEFAULT extract(epoch FROM clock_timestamp()), tx bigint DEFAULT txid_current());
 CREATE FUNCTION log_claim() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
 	INSERT INTO claims (event, claimed_at)

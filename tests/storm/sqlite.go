@@ -25,6 +25,11 @@ var onSQLite = &database{
 	accounts: 8,
 	version:  `SELECT sqlite_version()`,
 	chore:    `COMMIT`, // keeps what was left open, for the checker to find
+
+	settings: `SELECT printf('%s %s %s %s', timeout, foreign_keys, query_only, synchronous)
+		FROM pragma_busy_timeout, pragma_foreign_keys, pragma_query_only, pragma_synchronous`,
+	changeSetting: `PRAGMA busy_timeout = 650`,
+
 	troubles: with(troubles, map[string]step{
 		"failed statement": dropped(failing),
 		commitFails:        dropped(`INSERT INTO orphans VALUES (0)`),
@@ -50,6 +55,7 @@ const sqliteTables = `
 CREATE TABLE orders (id integer PRIMARY KEY, event text, body text, token text, tx int);
 CREATE TABLE payments (event text NOT NULL, tx int);
 CREATE TABLE shipments (event text, tx int);
+CREATE TABLE updates (id integer PRIMARY KEY, event varchar(64), entity varchar(64), version int);
 CREATE TABLE claims (event text, claimed_at real, at real, tx int);
 CREATE TABLE orphans (account int REFERENCES accounts DEFERRABLE INITIALLY DEFERRED);
 CREATE TRIGGER log_claim AFTER INSERT ON idempotency_keys BEGIN

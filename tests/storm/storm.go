@@ -68,6 +68,9 @@ type storm struct {
 	lost       int // answers without an effect
 	events     []*event
 	open       [openEvents]*event
+
+	ordered      []string // IDs of batch events that must have been applied in input order
+	acknowledged []string // tokens of unrelated writes that must exist
 }
 
 // process is a worker's.
@@ -180,7 +183,7 @@ func (s *storm) keepUp(ctx context.Context, place *atomic.Pointer[process], dsn 
 			place.Store(&process{Process: command.Process, address: lines.Text()})
 		}
 		for lines.Scan() {
-			s.count(lines.Text())
+			s.receive(lines.Text())
 		}
 		place.Store(nil)
 		if err := command.Wait(); command.ProcessState.ExitCode() != -1 { // -1: it was killed

@@ -28,14 +28,18 @@ var bugs = []string{
 	"digest ignored",   // a changed body is a duplicate
 	"early sweep",      // keys are deleted before their retention is over
 	"other connection", // one of the handler's writes is not in its transaction
+
+	"batch sorted by ID",   // a batch is not applied in input order
+	"worker joins handler", // an unrelated request's write is rolled back with a handler
+	"setting not restored", // a connection returns to the pool with a changed setting
 }
 
 // The checker finds each planted bug within ten storms, and nothing without one. The checker is the same on the other
 // databases, so a few bugs will do there.
 func TestPlantedBugsAreFound(t *testing.T) {
 	plant(t, onPostgres, 6*time.Second, bugs...)
-	plant(t, onMySQL, 3*time.Second, "other connection")
-	plant(t, onSQLite, 3*time.Second, "early answer", "early sweep")
+	plant(t, onMySQL, 3*time.Second, "other connection", "setting not restored")
+	plant(t, onSQLite, 3*time.Second, "early answer", "early sweep", "setting not restored")
 }
 
 func plant(t *testing.T, on *database, length time.Duration, bugs ...string) {
