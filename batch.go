@@ -147,6 +147,7 @@ func (b *batch) fail(err error, keys ...batchKey) {
 // report passes each event to Config.Observe, and each failed key to the failures table.
 func (b *batch) report(keys []batchKey) {
 	c := b.call
+	c.tx = nil // The last attempt's claim says nothing about the other keys.
 	for i, result := range b.results {
 		c.plugin.observe(c.ctx, c.db, Observation{
 			Kind: b.kind(i), Source: b.source, EventID: b.events[i].ID,
