@@ -29,7 +29,7 @@ type batchAttempt struct {
 	handlerRan       bool
 	handlerErr       error
 	handlerTransient error // The transient database error behind handlerErr, which need not wrap it.
-	lost             bool  // The rollback failed, or ended the caller's transaction.
+	lost             bool  // The caller's transaction is no longer usable.
 }
 
 // attempt processes the keys in one transaction.
@@ -108,7 +108,7 @@ func (a *batchAttempt) transact() (err error) {
 			return
 		}
 		if lost := tx.Rollback(); lost != nil {
-			a.lost = true
+			a.lost = c.joined()
 			err = delivery.Join(lost, err)
 		}
 	}()

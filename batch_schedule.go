@@ -119,7 +119,7 @@ func (b *batch) sampleFails(keys []batchKey) bool {
 		return false // Bisection costs little more.
 	}
 	last := len(keys) - 1
-	sample := append([]int{last}, rand.Perm(last)[:systemicSample-1]...)
+	sample := append([]int{last}, rand.Perm(last)[:systemicSample-1]...) //nolint:gosec // The sample is not a secret.
 	for _, i := range sample {
 		if !b.probe(keys[i]).maybeSystemic() {
 			return false
