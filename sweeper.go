@@ -35,7 +35,7 @@ type SweeperConfig struct {
 	// Pause is the time between two batches, for claims and vacuum to get ahead. 200 ms by default.
 	Pause time.Duration
 
-	// Interval is the time between two sweeps of Run, jittered by a tenth. 5 minutes by default.
+	// Interval is how long Run waits once no backlog is left, jittered by a tenth. 5 minutes by default.
 	Interval time.Duration
 }
 
@@ -124,17 +124,23 @@ func (c SweeperConfig) validate() error {
 	return nil
 }
 
-// Run sweeps at once and then every Interval, until ctx ends, and returns nil then; no goroutine outlives it. A sweep
-// that fails is logged and observed, and tried again after a pause that doubles from a second up to the Interval.
+// Run sweeps immediately and then every Interval until ctx ends, and then returns nil; no goroutine outlives it. If a
+// sweep reaches MaxBatches with a backlog left, the next one starts after Pause. A sweep that fails is logged and
+// observed, and retried after a delay that doubles from a second up to Interval.
 func (s *Sweeper) Run(ctx context.Context) error {
 	retry := time.Second
 	for ctx.Err() == nil {
 		pause := s.config.Interval
-		if _, err := s.run(ctx, s.config.MaxBatches, true); err != nil && ctx.Err() == nil {
+		report, err := s.run(ctx, s.config.MaxBatches, true)
+		if err != nil && ctx.Err() == nil {
 			s.db.Logger.Error(ctx, "%s", err.Error())
-			pause, retry = min(retry, pause), min(2*retry, pause) // without an end, hours of outage would make it negative
+			pause = min(retry, s.config.Interval)
+			retry = min(2*retry, s.config.Interval)
 		} else {
 			retry = time.Second
+			if backlog := !report.CaughtUp && !report.Busy; backlog {
+				pause = min(s.config.Pause, s.config.Interval)
+			}
 		}
 		s.sleep(ctx, pause-pause/20+rand.N(pause/10+1)) //nolint:gosec // jitter is no secret
 	}
