@@ -1,6 +1,7 @@
 package main
 
 import (
+	"errors"
 	"fmt"
 	"io"
 	"math"
@@ -43,6 +44,9 @@ far back that was is said at the end. With --since it goes on to that time.`,
   idempotency list --failed --source github --json | jq -r '.[].event_id'`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: a.connected(func(command *cobra.Command, args []string, db *gorm.DB) error {
+			if search.Limit < 0 {
+				return errors.New("--limit must not be negative")
+			}
 			search.ID = strings.Join(args, "")
 			if since > 0 {
 				search.Since = time.Now().Add(-since)
@@ -101,7 +105,8 @@ func (a *application) list(db *gorm.DB, search postgres.Search) (keys []postgres
 		if err != nil || back.IsZero() || search.Since.IsZero() || len(keys) >= wanted {
 			return keys, back, err
 		}
-		search.Before, search.Limit = back, wanted-len(keys)
+		search.Before = postgres.Cursor{Time: back} // The page is not full, so it has every key at that time.
+		search.Limit = wanted - len(keys)
 	}
 }
 

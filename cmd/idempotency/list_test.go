@@ -106,3 +106,16 @@ func TestListFitsTheTerminal(t *testing.T) {
 		}
 	}
 }
+
+func TestListLimit(t *testing.T) {
+	t.Parallel()
+	const batch = `INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at)
+		SELECT 'shop', 'evt_' || n, '', now(), now() FROM generate_series(1, 9) AS n`
+	operate(t, gormtest.DSN(t), []step{
+		{batch, "list -n 0 --json", 0, "[]"},
+		{"", "list --failed -n 0 --json", 0, "[]"},
+		{"", "list -n -1", 1, "--limit must not be negative"},
+		{"", "list -n 2", 0, "evt_9|evt_8"},
+		{"", "list evt -n 2", 0, "evt_9|evt_8"},
+	})
+}

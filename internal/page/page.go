@@ -145,10 +145,11 @@ func (v *view) fill(query url.Values) error {
 		return err
 	}
 	asked := func(name string) string {
-		return strings.TrimSpace(strings.ToValidUTF8(strings.ReplaceAll(query.Get(name), "\x00", ""), ""))
+		return strings.TrimSpace(parameter(query, name))
 	}
 	v.ID, v.Source, v.Failed = asked("id"), asked("source"), query.Has("failed")
-	before, _ := time.Parse(time.RFC3339Nano, query.Get("before")) // without one it begins at the newest
+	before := parseCursor(query)
+	firstPage := before.Time.IsZero()
 	err = postgres.ReadOnly(v.ctx, v.db, func(q store.Querier) (err error) {
 		if v.Sources, err = postgres.Sources(v.ctx, q, table); err != nil {
 			return err
@@ -164,11 +165,11 @@ func (v *view) fill(query url.Values) error {
 		return err
 	case query.Has("event"):
 		return v.look(table, v.Source, asked("event"))
-	case v.ID != "" && len(v.Events)+len(v.Failures) == 1:
+	case v.ID != "" && len(v.Events)+len(v.Failures) == 1 && firstPage:
 		for _, only := range slices.Concat(v.Events, v.Failures) {
 			return v.look(table, only.Source, only.EventID)
 		}
-	case v.ID == "" && v.Source == "" && !v.Failed && before.IsZero():
+	case v.ID == "" && v.Source == "" && !v.Failed && firstPage:
 		return v.overview(table)
 	}
 	return nil
@@ -186,22 +187,25 @@ func (v *view) search(q store.Querier, table store.Table, s postgres.Search) err
 			v.Events = append(v.Events, rowOf(key))
 		}
 		if len(keys) == s.Limit {
-			v.Back = keys[len(keys)-1].Claimed.Time()
-		}
-		if !v.Back.IsZero() {
-			v.Older = "?" + url.Values{"id": {v.ID}, "source": {v.Source}, "before": {v.Back.Format(time.RFC3339Nano)}}.Encode()
+			v.Older = v.olderURL(v.Events[len(keys)-1].cursor())
+		} else if !v.Back.IsZero() {
+			v.Older = v.olderURL(postgres.Cursor{Time: v.Back})
 		}
 	}
-	if v.ID != "" && len(keys) == 0 {
-		held, err := postgres.SourcesOf(v.ctx, q, table, v.ID, v.Sources)
+	firstPage := s.Before.Time.IsZero()
+	if v.ID != "" && len(keys) == 0 && firstPage {
+		held, err := postgres.SourcesInFlight(v.ctx, q, table, v.ID, v.Sources)
 		if err != nil {
 			return err
 		}
 		for _, source := range held {
+			if v.Source != "" && source != v.Source {
+				continue
+			}
 			v.Events = append(v.Events, row{Source: source, EventID: v.ID, Says: "in flight", Tone: "held", Link: link(source, v.ID)})
 		}
 	}
-	if !s.Before.IsZero() && !v.Failed {
+	if !firstPage && !v.Failed {
 		return nil
 	}
 	if !v.Failed && v.ID == "" {
@@ -215,7 +219,7 @@ func (v *view) search(q store.Querier, table store.Table, s postgres.Search) err
 		v.Failures = append(v.Failures, row{At: f.Last.Time(), Source: f.Source, EventID: f.EventID, Says: f.Reason, Tone: "why", Times: f.Times, Link: link(f.Source, f.EventID)})
 	}
 	if v.Failed && len(failures) == s.Limit {
-		v.Older = "?" + url.Values{"failed": {""}, "id": {v.ID}, "source": {v.Source}, "before": {failures[len(failures)-1].Last.Time().Format(time.RFC3339Nano)}}.Encode()
+		v.Older = v.olderURL(v.Failures[len(failures)-1].cursor())
 	}
 	return err
 }

@@ -77,17 +77,18 @@ func pending(t store.Table) string {
 
 // ListFailures finds events that failed and have not taken effect since, the newest first.
 func ListFailures(ctx context.Context, q store.Querier, t store.Table, s Search) (failures []Failure, err error) {
-	like := "strpos(event_id, $4::text::jsonb #>> '{}') > 0"
+	like := "strpos(event_id, $3::text::jsonb #>> '{}') > 0"
 	if s.Whole {
-		like = "event_id = ($4::text::jsonb #>> '{}')"
+		like = "event_id = ($3::text::jsonb #>> '{}')"
 	}
+	args := []any{timeText(s.Since, farPast), JSON(s.Source), JSON(s.ID), strconv.Itoa(s.Limit)}
+	afterCursor, args := s.Before.condition("last_at", args)
 	query := `SELECT ` + encodedText(`json_build_object('source', source, 'event_id', event_id, 'times', times, 'first', `+asMicros("first_at")+`,
   'last', `+asMicros("last_at")+`, 'reason', reason)::text`) + `
 FROM ` + t.Failures().Quoted() + ` f
-WHERE last_at >= $1::text::timestamptz AND last_at < $2::text::timestamptz AND ($3::text::jsonb #>> '{}') IN ('', source)
+WHERE last_at >= $1::text::timestamptz AND ` + afterCursor + ` AND ($2::text::jsonb #>> '{}') IN ('', source)
   AND ` + like + ` AND ` + pending(t) + `
-ORDER BY last_at DESC LIMIT $5::text::bigint`
-	args := []any{timeText(s.Since, farPast), timeText(s.Before, farFuture), JSON(s.Source), JSON(s.ID), strconv.Itoa(s.Limit)}
+ORDER BY last_at DESC, source DESC, event_id DESC LIMIT $4::text::bigint`
 	err = eachRowOf(ctx, q, query, args, func(scan func(...any) error) error {
 		var text Bytes
 		var f Failure

@@ -18,7 +18,7 @@ type SourceHour struct {
 // hourKeys is about how many keys of an hour are counted. Of busier hours it counts some minutes.
 const hourKeys = 20_000
 
-// ListHours counts the keys of the last 24 hours, this one included. They are estimates unless they are exact.
+// ListHours counts the keys of the last 24 UTC hours, this one included. They are estimates unless they are exact.
 func ListHours(ctx context.Context, q store.Querier, t store.Table) (hours []SourceHour, exact bool, err error) {
 	minutes := int64(60)
 	err = eachRowOf(ctx, q, `SELECT count(*) FROM `+t.Quoted()+` WHERE claimed_at > now() - interval '1 minute'`, nil, func(scan func(...any) error) error {
@@ -31,7 +31,7 @@ func ListHours(ctx context.Context, q store.Querier, t store.Table) (hours []Sou
 		return nil, false, statementError("count the keys of the last minute", err)
 	}
 	query := `SELECT ` + encodedText("source") + `, extract(epoch FROM hour)::bigint, keys
-FROM generate_series(date_trunc('hour', now()) - interval '23 hours', now(), interval '1 hour') AS hour,
+FROM generate_series(date_trunc('hour', now(), 'UTC') - interval '23 hours', now(), interval '1 hour') AS hour,
 LATERAL (SELECT source, count(*) AS keys FROM ` + t.Quoted() + `
   WHERE claimed_at >= hour AND claimed_at < hour + interval '1 minute' * $1::text::integer GROUP BY source) AS counted`
 	err = eachRowOf(ctx, q, query, []any{strconv.FormatInt(minutes, 10)}, func(scan func(...any) error) error {

@@ -20,9 +20,27 @@ type Search struct {
 	ID     string    // the event id, its beginning, or a part of it; "" for all
 	Whole  bool      // it is the event id, and no part: for failures alone
 	Since  time.Time // claimed then or later; zero for all
-	Before time.Time // claimed earlier; zero for all
+	Before Cursor    // zero for the first page
 	Limit  int
 }
+
+// Cursor is a position in a list, which is in descending order of time, source and event ID. The time is not enough,
+// because the events of a batch share one. A cursor without a key selects the events before its time.
+type Cursor struct {
+	Time time.Time
+	Key  store.Key
+}
+
+// condition returns the SQL condition for the rows that follow the cursor, and args with its parameters appended.
+func (c Cursor) condition(timeColumn string, args []any) (string, []any) {
+	// The first comparison lets the planner use the index on the time column.
+	const format = `%[1]s <= $%[2]d::text::timestamptz
+  AND (%[1]s, source, event_id) < ($%[2]d::text::timestamptz, $%[3]d::text::jsonb #>> '{}', $%[4]d::text::jsonb #>> '{}')`
+	condition := fmt.Sprintf(format, timeColumn, len(args)+1, len(args)+2, len(args)+3)
+	return condition, append(args, timeText(c.Time, farFuture), JSON(c.Key.Source), JSON(c.Key.EventID))
+}
+
+const newestKeysFirst = "ORDER BY claimed_at DESC, source DESC, event_id DESC"
 
 // Listed is a key without what only a single one is looked at for.
 type Listed struct {
@@ -62,6 +80,9 @@ const (
 // than can be sorted, it looks at the newest keys until it has enough of them or its time is over. It has looked at all
 // since back; zero: at all that there are.
 func List(ctx context.Context, q store.Querier, t store.Table, s Search) (keys []Listed, back time.Time, err error) {
+	if s.Limit <= 0 {
+		return nil, time.Time{}, nil
+	}
 	if s.Source != "" || s.ID != "" {
 		keys, all, err := listByKey(ctx, q, t, s)
 		if err != nil || all {
@@ -69,13 +90,10 @@ func List(ctx context.Context, q store.Querier, t store.Table, s Search) (keys [
 		}
 	}
 	began, end, width := time.Now(), s.Before, time.Minute
-	if end.IsZero() {
-		end = farFuture
-	}
 	for {
 		windowBegan, begin := time.Now(), time.Now().Add(-width)
-		if !s.Before.IsZero() {
-			begin = s.Before.Add(-width)
+		if !s.Before.Time.IsZero() {
+			begin = s.Before.Time.Add(-width)
 		}
 		last := begin.Before(s.Since) || begin.Before(farPast)
 		if last {
@@ -95,7 +113,8 @@ func List(ctx context.Context, q store.Querier, t store.Table, s Search) (keys [
 		case time.Since(began)+4*took > searchTime: // as long as the next window would take
 			return keys, begin, nil
 		}
-		end, width = begin, 4*width
+		end = Cursor{Time: begin}
+		width *= 4
 	}
 }
 
@@ -111,6 +130,8 @@ func listByKey(ctx context.Context, q store.Querier, t store.Table, s Search) (k
 		}
 	}
 	var count int
+	args := []any{jsonArray(sources), JSON(s.ID), timeText(s.Since, farPast), strconv.Itoa(s.Limit)}
+	afterCursor, args := s.Before.condition("claimed_at", args)
 	query := `WITH near AS MATERIALIZED (
   SELECT source, event_id, claimed_at FROM ` + t.Quoted() + `
   WHERE source = ANY(ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)))
@@ -118,11 +139,10 @@ func listByKey(ctx context.Context, q store.Querier, t store.Table, s Search) (k
   LIMIT ` + strconv.Itoa(searchKeys+1) + `
 ), chosen AS (
   SELECT ` + listedColumns + ` FROM ` + t.Quoted() + ` JOIN (SELECT source, event_id FROM near
-    WHERE claimed_at >= $3::text::timestamptz AND claimed_at < $4::text::timestamptz
-    ORDER BY claimed_at DESC LIMIT $5::text::bigint) AS newest USING (source, event_id)
+    WHERE claimed_at >= $3::text::timestamptz AND ` + afterCursor + `
+    ` + newestKeysFirst + ` LIMIT $4::text::bigint) AS newest USING (source, event_id)
 )
-SELECT (SELECT count(*) FROM near), ` + listed + ` FROM (SELECT 1) AS one LEFT JOIN chosen ON true ORDER BY claimed_at DESC`
-	args := []any{jsonArray(sources), JSON(s.ID), timeText(s.Since, farPast), timeText(s.Before, farFuture), strconv.Itoa(s.Limit)}
+SELECT (SELECT count(*) FROM near), ` + listed + ` FROM (SELECT 1) AS one LEFT JOIN chosen ON true ` + newestKeysFirst
 	err = eachRowOf(ctx, q, query, args, func(scan func(...any) error) error {
 		return scanListed(&keys, func(key any) error { return scan(&count, key) })
 	})
@@ -133,9 +153,9 @@ SELECT (SELECT count(*) FROM near), ` + listed + ` FROM (SELECT 1) AS one LEFT J
 }
 
 func listByTime(ctx context.Context, q store.Querier, t store.Table, s Search) (keys []Listed, err error) {
+	afterCursor, args := s.Before.condition("claimed_at", []any{timeText(s.Since, farPast), strconv.Itoa(s.Limit)})
 	query := `SELECT ` + listed + ` FROM (SELECT ` + listedColumns + ` FROM ` + t.Quoted() + `
-  WHERE claimed_at >= $1::text::timestamptz AND claimed_at < $2::text::timestamptz`
-	args := []any{timeText(s.Since, farPast), timeText(s.Before, farFuture), strconv.Itoa(s.Limit)}
+  WHERE claimed_at >= $1::text::timestamptz AND ` + afterCursor
 	if s.Source != "" {
 		args = append(args, JSON(s.Source))
 		query += fmt.Sprintf(" AND source = ($%d::text::jsonb #>> '{}')", len(args))
@@ -144,7 +164,7 @@ func listByTime(ctx context.Context, q store.Querier, t store.Table, s Search) (
 		args = append(args, JSON(s.ID))
 		query += fmt.Sprintf(" AND strpos(event_id, $%d::text::jsonb #>> '{}') > 0", len(args))
 	}
-	query += ` ORDER BY claimed_at DESC LIMIT $3::text::bigint) AS chosen ORDER BY claimed_at DESC`
+	query += ` ` + newestKeysFirst + ` LIMIT $2::text::bigint) AS chosen ` + newestKeysFirst
 	err = eachRowOf(ctx, q, query, args, func(scan func(...any) error) error {
 		return scanListed(&keys, func(key any) error { return scan(key) })
 	})
@@ -217,18 +237,27 @@ func ReadOnly(ctx context.Context, db *gorm.DB, fc func(store.Querier) error) er
 // SourcesOf are the sources that have an event of this id: committed, or held by a delivery. It can tell that of the
 // sources that have any key, and of the known ones. An event that failed has a row in another table: see
 // [ListFailures].
-func SourcesOf(ctx context.Context, q store.Querier, t store.Table, id string, known []string) (sources []string, err error) {
+func SourcesOf(ctx context.Context, q store.Querier, t store.Table, id string, known []string) ([]string, error) {
+	return sourcesWhere(ctx, q, t, id, known, "committed OR locked")
+}
+
+// SourcesInFlight returns those of [SourcesOf] whose event is held by a delivery and has not been committed.
+func SourcesInFlight(ctx context.Context, q store.Querier, t store.Table, id string, known []string) ([]string, error) {
+	return sourcesWhere(ctx, q, t, id, known, "locked AND NOT committed")
+}
+
+func sourcesWhere(ctx context.Context, q store.Querier, t store.Table, id string, known []string, condition string) (sources []string, err error) {
 	all, err := Sources(ctx, q, t)
 	if err != nil {
 		return nil, err
 	}
 	query := `SELECT ` + encodedText("source") + ` FROM (
-  SELECT DISTINCT jsonb_array_elements_text($2::text::jsonb) COLLATE "C" AS source, $3::text::jsonb #>> '{}' AS id) AS asked
-WHERE EXISTS (SELECT FROM ` + t.Quoted() + ` k WHERE k.source = asked.source AND k.event_id = asked.id)
-  OR ` + secondLock("pg_catalog.to_regclass($1::text)", "source", "id") + ` IN (SELECT l.classid::bigint << 32 | l.objid::bigint
+  SELECT DISTINCT jsonb_array_elements_text($2::text::jsonb) COLLATE "C" AS source, $3::text::jsonb #>> '{}' AS id) AS asked,
+LATERAL (SELECT EXISTS (SELECT FROM ` + t.Quoted() + ` k WHERE k.source = asked.source AND k.event_id = asked.id) AS committed,
+  ` + secondLock("pg_catalog.to_regclass($1::text)", "source", "id") + ` IN (SELECT l.classid::bigint << 32 | l.objid::bigint
     FROM pg_catalog.pg_locks l WHERE l.granted AND l.locktype = 'advisory' AND l.objsubid = 1
-      AND l.database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database()))
-ORDER BY source`
+      AND l.database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())) AS locked) AS state
+WHERE ` + condition + ` ORDER BY source`
 	args := []any{t.Quoted(), jsonArray(slices.Concat(all, known)), JSON(id)}
 	err = eachRowOf(ctx, q, query, args, func(scan func(...any) error) error {
 		var source Bytes

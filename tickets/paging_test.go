@@ -1,0 +1,100 @@
+package tickets_test
+
+import (
+	"html"
+	"net/http"
+	"regexp"
+	"strings"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/tickets"
+)
+
+var (
+	eventLink = regexp.MustCompile(`<td class="id"><a href="([^"]*)"`)
+	olderLink = regexp.MustCompile(`<a class="older" href="([^"]*)"`)
+)
+
+func execSQL(t *testing.T, db *gorm.DB, statement string) {
+	t.Helper()
+	if err := db.Exec(statement).Error; err != nil {
+		t.Fatal(err)
+	}
+}
+
+// countPagedEvents follows the links to older pages, and fails if an event appears twice.
+func countPagedEvents(t *testing.T, h http.Handler, target string) int {
+	t.Helper()
+	seen := make(map[string]bool)
+	for {
+		status, _, body := get(t, h, target)
+		if status != http.StatusOK {
+			t.Fatalf("%s: status %d", target, status)
+		}
+		for _, link := range eventLink.FindAllStringSubmatch(body, -1) {
+			if seen[link[1]] {
+				t.Fatalf("%s: %s appears twice", target, link[1])
+			}
+			seen[link[1]] = true
+		}
+		older := olderLink.FindStringSubmatch(body)
+		if older == nil {
+			return len(seen)
+		}
+		target = "/" + html.UnescapeString(older[1])
+	}
+}
+
+func TestPagingThroughEqualTimestamps(t *testing.T) {
+	t.Parallel()
+	// Both timestamps span page boundaries. The older one is exactly at the end of a search window.
+	const rows = ` FROM generate_series(1, 151) AS n, unnest(ARRAY['a', 'B']) AS source,
+		LATERAL (SELECT 'evt é&' || n || ' ' AS id, timestamptz '2020-01-02 03:04:05Z' - n % 2 * interval '1 minute' AS at) AS event`
+	for prefix, insert := range map[string]string{
+		"/?":        `INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at) SELECT source, id, '', at, at`,
+		"/?failed&": `INSERT INTO idempotency_keys_failures SELECT source, id, 1, at, at, 'declined'`,
+	} {
+		db := gormtest.Open(t)
+		execSQL(t, db, insert+rows)
+		for query, want := range map[string]int{
+			"":                                302,
+			"source=a":                        151,
+			"id=evt":                          302,
+			"id=vt&source=B":                  151,
+			"before=2020-01-02T03:04:05Z":     152,
+			"before_source=%00&before_id=%FF": 302,
+		} {
+			if got := countPagedEvents(t, tickets.Handler(db), prefix+query); got != want {
+				t.Errorf("%s: %d events, want %d", prefix+query, got, want)
+			}
+		}
+	}
+}
+
+func TestCommittedEventIsNotShownInFlight(t *testing.T) {
+	t.Parallel()
+	db := open(t)
+	execSQL(t, db, `INSERT INTO idempotency_keys_failures VALUES ('stripe', 'evt_1', 1, now(), now(), 'event id reused with another payload')`)
+	for _, target := range []string{"/?failed=on&id=evt_1", "/?id=twice&source=stripe", "/?id=twice&before=2020-01-01T00:00:00Z"} {
+		if status, _, body := get(t, tickets.Handler(db), target); status != http.StatusOK || strings.Contains(body, "in flight") {
+			t.Errorf("%s: status %d\n%s", target, status, body)
+		}
+	}
+}
+
+func TestChartIgnoresSessionTimeZone(t *testing.T) {
+	t.Parallel()
+	db := open(t)
+	pool, err := db.DB()
+	if err != nil {
+		t.Fatal(err)
+	}
+	pool.SetMaxOpenConns(1)
+	execSQL(t, db, "SET TIME ZONE 'Asia/Kolkata'")
+	if _, _, body := get(t, tickets.Handler(db), "/"); !strings.Contains(body, `<rect class="c0"`) {
+		t.Error("the chart has no bars")
+	}
+}
