@@ -162,6 +162,7 @@ func (b *batch) report(keys []batchKey) {
 			}
 		}
 	}
+	c.flushFailures()
 }
 
 func (b *batch) kind(event int) Kind {

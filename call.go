@@ -42,6 +42,8 @@ type call struct {
 	scope inside.Scope // where the call is made, and what the handler works in
 	tx    store.Tx     // the delivery's transaction, for its handler
 
+	failures []store.Failure // Recorded, and not flushed yet.
+
 	mu          sync.Mutex
 	answer      store.Answer
 	answered    bool // Respond is refused: it was called, or a value is the answer
@@ -93,6 +95,7 @@ func (c *call) run() (result *Result, err error) {
 	defer func() {
 		c.observe(observed)
 		c.recordFailure(c.Key, c.Outcome, observed)
+		c.flushFailures()
 		c.body, c.handler = nil, nil // whoever keeps the handler's context keeps the call, of which it is a part
 	}()
 

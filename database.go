@@ -9,6 +9,7 @@ import (
 	"gorm.io/gorm"
 	"gorm.io/gorm/schema"
 
+	"github.com/gorm-idempotency/idempotency/internal/failurelog"
 	"github.com/gorm-idempotency/idempotency/internal/mysql"
 	"github.com/gorm-idempotency/idempotency/internal/portable"
 	"github.com/gorm-idempotency/idempotency/internal/postgres"
@@ -49,19 +50,17 @@ type database interface {
 
 // failureList is a database that lists events which have failed.
 type failureList interface {
-	// WriteFailure notes that a delivery has just failed, which came so long ago. TrimFailures deletes such notes if they
-	// are too many, and SweepFailures those that nobody asks for any more.
-	WriteFailure(ctx context.Context, q store.Querier, key store.Key, reason string, age time.Duration) error
-	TrimFailures(ctx context.Context, q store.Querier) error
-	SweepFailures(ctx context.Context, q store.Querier, retention time.Duration) error
+	failurelog.Table
+
+	// SweepFailures deletes one batch of expired and resolved failures, and reports whether more may be left.
+	SweepFailures(ctx context.Context, q store.Querier, retention time.Duration) (more bool, err error)
 
 	// Reason says what an error of the server's is, without what a payload may have put into the text. It is "" for the
 	// errors of others.
 	Reason(err error) string
-
-	// OutOfReach reports whether a statement of ours failed because the table is not there, or not for this role.
-	OutOfReach(err error) bool
 }
+
+var _ failureList = (*postgres.Database)(nil)
 
 // databases are those that a plugin can be registered on, by the names of GORM's dialects.
 func databases(table store.Table) map[string]database {

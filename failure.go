@@ -6,74 +6,82 @@ import (
 	"errors"
 	"fmt"
 	"strings"
-	"sync/atomic"
 	"time"
 
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
+	"github.com/gorm-idempotency/idempotency/internal/failurelog"
 	"github.com/gorm-idempotency/idempotency/internal/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// A delivery that failed has left nothing. So that people find its event all the same, a row of another table says so:
-// see docs/tickets.md. It is written after the rollback, and nothing depends on it.
+// A failed delivery leaves no key, so it is recorded in the failures table after the rollback: see docs/tickets.md.
+// Recording never changes the result of a call.
 
-const (
-	// failureTime is how long a delivery that failed may wait until its row is written.
-	failureTime = time.Second
-
-	// failureWriters is how many deliveries of a process write at the same time. What fails meanwhile is not written.
-	failureWriters = 2
-
-	// failureTrim is how many rows a process writes before it looks whether there are too many.
-	failureTrim = 1000
-)
-
-// failures are the writers of a plugin.
-type failures struct {
-	writing atomic.Int32
-	written atomic.Int64
-	warned  atomic.Bool
-}
-
-// recordFailure writes that a standalone delivery has failed with err. What becomes of a joined one is up to the
-// caller's transaction, and what becomes of one that is in flight to the delivery that holds the key.
+// recordFailure adds a failed delivery to those that flushFailures writes for this call. It does no I/O.
 func (c *call) recordFailure(key store.Key, outcome delivery.Outcome, err error) {
-	misplaced := c.Store == nil && c.ctx.Err() == nil
-	list, kept := c.on.(failureList)
-	if !kept || err == nil || errors.Is(err, ErrSkip) || c.asks || c.joined() || misplaced || outcome == delivery.InFlight {
+	// The outcome of an event in flight depends on the delivery that holds its key.
+	if err == nil || errors.Is(err, ErrSkip) || outcome == delivery.InFlight {
 		return
 	}
-	f := &c.plugin.failures
-	defer f.writing.Add(-1)
-	if f.writing.Add(1) > failureWriters {
+	list, supported := c.on.(failureList)
+	if !supported || !c.ownsOutcome() || validateKey(key) != nil {
 		return
 	}
-	ctx, cancel := context.WithTimeout(WithoutScope(context.WithoutCancel(c.ctx)), failureTime)
-	defer cancel()
-	conn, age := gormconn.Of(c.db), time.Since(c.Began) // nobody else had the key then
-	if outcome == delivery.Mismatch {
-		age = 0
+	mismatched := outcome == delivery.Mismatch
+	claimed := c.tx != nil
+	at := c.Began
+	if mismatched {
+		at = time.Now() // It must be later than the claim, for which this call may have waited.
 	}
-	failed := list.WriteFailure(ctx, conn, key, reasonOf(list, err), age)
-	if failed == nil && f.written.Add(1)%failureTrim == 0 {
-		failed = list.TrimFailures(ctx, conn)
-	}
-	if list.OutOfReach(failed) && !f.warned.Swap(true) {
-		c.db.Logger.Warn(ctx, "idempotency: events that fail are not listed: %v; run the migrations, and grant the rights of docs/migrations.md", failed)
-	}
+	c.failures = append(c.failures, store.Failure{
+		Key:        key,
+		Times:      1,
+		First:      at,
+		Last:       at,
+		Reason:     reasonOf(list, err),
+		KeyChecked: claimed || mismatched,
+	})
 }
 
-// sweepFailures deletes rows that nobody asks for any more. An error is for the log: no key depends on it.
-func (s *Sweeper) sweepFailures(ctx context.Context) {
-	list, kept := s.on.(failureList)
-	if !kept {
+// ownsOutcome reports whether the call is a standalone delivery. The outcome of a call inside an existing transaction
+// depends on that transaction.
+func (c *call) ownsOutcome() bool {
+	misplaced := c.Store == nil && c.ctx.Err() == nil
+	inTransaction := c.joined() || gormconn.InTransaction(gormconn.Of(c.db))
+	return !c.asks && !misplaced && !inTransaction
+}
+
+// flushFailures queues the failures recorded on this call, and waits up to a second for them to be written. The call
+// must have released its connection.
+func (c *call) flushFailures() {
+	if len(c.failures) == 0 {
 		return
 	}
-	err := s.plugin.together(ctx, s.db, false, func(_ database, e store.Executor) error {
-		return list.SweepFailures(ctx, e.Conn, s.plugin.config.Retention)
+	c.plugin.failures.Submit(WithoutScope(c.ctx), failurelog.Report{
+		Table:    c.on.(failureList),
+		Conn:     gormconn.Of(c.db),
+		Logger:   c.db.Logger,
+		Failures: c.failures,
 	})
+	c.failures = nil
+}
+
+// sweepFailures deletes expired and resolved failures. It deletes all of them, because a resolved failure would be
+// listed again once its key is swept. Errors are only logged.
+func (s *Sweeper) sweepFailures(ctx context.Context) {
+	list, supported := s.on.(failureList)
+	if !supported {
+		return
+	}
+	var err error
+	for more := true; more && err == nil; {
+		err = s.plugin.together(ctx, s.db, false, func(_ database, e store.Executor) (err error) {
+			more, err = list.SweepFailures(ctx, e.Conn, s.plugin.config.Retention)
+			return err
+		})
+	}
 	if err != nil && ctx.Err() == nil && !list.OutOfReach(err) {
 		s.db.Logger.Warn(ctx, "idempotency: sweep the events that failed: %v", err)
 	}
@@ -82,12 +90,19 @@ func (s *Sweeper) sweepFailures(ctx context.Context) {
 // reasonOf says why a delivery failed, without what a payload may have put into the text: that stays in the log. Of the
 // database's errors it takes names alone, and of others those texts that are known.
 func reasonOf(list failureList, err error) string {
+	if errors.Is(err, store.ErrHandlerTimeout) { // The handler's own error is only a consequence.
+		return "the handler exceeded Config.HandlerTimeout"
+	}
 	var explained interface{ Reason() string }
 	if errors.As(err, &explained) {
-		return fmt.Sprintf("%.200s", strings.ToValidUTF8(explained.Reason(), ""))
+		storable := strings.ReplaceAll(strings.ToValidUTF8(explained.Reason(), ""), "\x00", "")
+		return fmt.Sprintf("%.200s", storable)
+	}
+	if errors.Is(err, ErrDigestMismatch) {
+		return store.MismatchReason
 	}
 	for _, known := range []error{
-		ErrDigestMismatch, ErrInvalidResponse, ErrResponseTooLarge, ErrAlreadyResponded, ErrRefused, ErrReentrant, ErrSchema, ErrOutcomeUnknown, errAbandoned,
+		ErrInvalidResponse, ErrResponseTooLarge, ErrAlreadyResponded, ErrRefused, ErrReentrant, ErrSchema, ErrOutcomeUnknown, errAbandoned,
 	} {
 		if errors.Is(err, known) {
 			return strings.TrimPrefix(known.Error(), "idempotency: ")

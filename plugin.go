@@ -13,6 +13,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
+	"github.com/gorm-idempotency/idempotency/internal/failurelog"
 	"github.com/gorm-idempotency/idempotency/internal/gate"
 	"github.com/gorm-idempotency/idempotency/internal/inside"
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -121,7 +122,7 @@ type Plugin struct {
 	// isolationChecked holds the pools whose isolation level has been compared with the default.
 	isolationChecked sync.Map
 
-	failures failures
+	failures failurelog.Log
 }
 
 // New returns a plugin with this configuration. It never fails: Plugin.Initialize validates.

@@ -55,7 +55,7 @@ func TestListOfEventsThatFailed(t *testing.T) {
 		{"", "list --failed --json", 0, "[]"},
 		{`INSERT INTO idempotency_keys_failures VALUES
 			('github', 'a-1', 3, '2026-01-02 03:04:05Z', '2026-01-03 03:04:05Z', 'no such customer'), ('shop', 'evt_1', 1, now(), '2026-01-01', 'over since'),
-			('shop', 'evt_2', 1, now(), now() + interval '1 day', 'reused')`, "list --failed", 0,
+			('shop', 'evt_2', 1, now(), now() + interval '1 day', 'event id reused with another payload')`, "list --failed", 0,
 			"failed                source  event  times, and why the last time\n|2026-01-03 03:04:05Z  github  a-1    3: no such customer"},
 		{"", "list --failed --source github --json", 0, `"event_id": "a-1",|"times": 3,|"first_at": "2026-01-02T03:04:05Z",|"last_at": "2026-01-03T03:04:05Z",|"reason": "no such customer"`},
 		{"", "list --failed --source github --since 1h", 0, "No such event has failed"},
@@ -65,7 +65,7 @@ func TestListOfEventsThatFailed(t *testing.T) {
 		{"", "show a-1", 1, "has not taken effect"},
 		{"", "show a-1 --json", 0, `"claimed_at": null|"times": 3`},
 		{"", "show shop evt_1 --json", 0, `"failure": null`},
-		{"", "show shop evt_2", 0, "refused  at |: reused"},
+		{"", "show shop evt_2", 0, "refused  at |: event id reused"},
 		{"DROP TABLE idempotency_keys_failures", "list --failed", 2, "idempotency migrate up"},
 		{"", "show evt_1", 0, ""},
 		{"", "show shop missing", 1, "there is no key"},

@@ -127,7 +127,7 @@ func (i *inspection) overdue(sample postgres.Sample) {
 			fmt.Sprintf("Keys that are overdue: %s of %s, most of them of the source %q. Sweeps have stalled, or do not keep up, or a foreign key refers to these keys.",
 				grouped(i.report.Overdue), grouped(sample.Keys), worst.Name),
 			"Let each process run a Sweeper (Sweeper.Run), or a job the command idempotency sweep. If they do, look for their errors in the log, and "+
-				"raise SweeperConfig.MaxBatches if they never catch up.")
+				"lower SweeperConfig.Pause if they never catch up.")
 	}
 }
 

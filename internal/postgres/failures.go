@@ -21,58 +21,99 @@ type Failure struct {
 	Reason  string `json:"reason"` // of the last one
 }
 
-// maxFailures is how many events the table keeps, the newest, however many fail.
-const maxFailures = 100_000
+const (
+	// maxFailures is how many events the table keeps. The oldest are deleted first.
+	maxFailures = 100_000
+	// failureDeleteLimit is how many rows one statement deletes for each cause.
+	failureDeleteLimit = 5000
+	// failureWriteAttempts covers serialization failures on connections whose default is above READ COMMITTED.
+	failureWriteAttempts = 10
+)
 
-// WriteFailure adds a delivery that has just failed, and came so long ago. It is one message without parameters: so it
-// needs no transaction, also behind a pooler, and leaves no prepared statement.
-func (d *Database) WriteFailure(ctx context.Context, q store.Querier, key store.Key, reason string, age time.Duration) error {
-	text := func(s string) string { return "(" + asText(JSON(s)) + "::jsonb #>> '{}')" }
-	_, err := q.ExecContext(ctx, `INSERT INTO `+d.table.Failures().Quoted()+` AS f (source, event_id, times, first_at, last_at, reason)
-SELECT `+text(key.Source)+`, `+text(key.EventID)+`, 1, at, at, `+text(reason)+`
-FROM (SELECT clock_timestamp() - interval '1 microsecond' * `+strconv.FormatInt(age.Microseconds(), 10)+` AS at) AS came
-ON CONFLICT (source, event_id) DO UPDATE SET times = f.times + 1, last_at = greatest(f.last_at, excluded.last_at), reason = excluded.reason`)
+// WriteFailures implements failurelog.Table. The statement has no parameters, so it is a single message that needs no
+// transaction behind a pooler and leaves no prepared statement.
+func (d *Database) WriteFailures(ctx context.Context, q store.Querier, failures []store.Failure) (err error) {
+	for range failureWriteAttempts {
+		_, err = q.ExecContext(ctx, insertFailures(d.table, failures))
+		if !restartable(err) {
+			break
+		}
+	}
 	return err
 }
+
+// insertFailures renders an upsert that merges rows as [store.Failure.Add] does. Times are sent as ages, because they
+// are compared with claim times from the database's clock.
+func insertFailures(t store.Table, failures []store.Failure) string {
+	now := time.Now()
+	rows := make([][]any, len(failures))
+	unchecked := make(map[string]bool)
+	for i, f := range failures {
+		rows[i] = []any{f.Key.Source, f.Key.EventID, f.Times, now.Sub(f.First).Microseconds(), now.Sub(f.Last).Microseconds(), f.Reason}
+		if !f.KeyChecked {
+			unchecked[f.Key.Source+"\n"+f.Key.EventID] = true
+		}
+	}
+	// A literal, because Citus does not support subqueries in ON CONFLICT.
+	isUnchecked := `(` + asText(JSON(unchecked)) + `::jsonb -> (f.source || chr(10) || f.event_id)) IS NOT NULL`
+	keepMismatch := isMismatch + ` AND ` + isUnchecked
+	return `INSERT INTO ` + t.Failures().Quoted() + ` AS f (source, event_id, times, first_at, last_at, reason)
+SELECT failure ->> 0, failure ->> 1, (failure ->> 2)::bigint,
+  statement_timestamp() - interval '1 microsecond' * (failure ->> 3)::bigint,
+  statement_timestamp() - interval '1 microsecond' * (failure ->> 4)::bigint, failure ->> 5
+FROM jsonb_array_elements(` + asText(JSON(rows)) + `::jsonb) AS given (failure)
+ON CONFLICT (source, event_id) DO UPDATE SET times = f.times + excluded.times,
+  last_at = CASE WHEN ` + keepMismatch + ` THEN f.last_at ELSE greatest(f.last_at, excluded.last_at) END,
+  reason = CASE WHEN ` + keepMismatch + ` THEN f.reason ELSE excluded.reason END`
+}
+
+// isMismatch is the condition that the failure f is a digest mismatch.
+const isMismatch = "f.reason = '" + store.MismatchReason + "'"
 
 // asText is an ASCII text as it stands in a statement, whatever standard_conforming_strings is.
 func asText(ascii string) string {
 	return `E'` + strings.NewReplacer(`\`, `\\`, `'`, `''`).Replace(ascii) + `'`
 }
 
-// TrimFailures deletes events that are too many, and is for whoever writes many.
-func (d *Database) TrimFailures(ctx context.Context, q store.Querier) error {
-	_, err := q.ExecContext(ctx, deleteFailures(d.table, tooMany(d.table)))
-	return err
+// TrimFailures implements failurelog.Table.
+func (d *Database) TrimFailures(ctx context.Context, q store.Querier) (int64, error) {
+	return deleteFailures(ctx, q, d.table, tooMany(d.table))
 }
 
-// SweepFailures deletes, in one batch, the events that are too many, that are older than the retention, and that have
-// taken effect since.
-func (d *Database) SweepFailures(ctx context.Context, q store.Querier, retention time.Duration) error {
+// SweepFailures deletes one batch of failures that exceed the table's limit, have expired or are resolved. It reports
+// whether more may be left.
+func (d *Database) SweepFailures(ctx context.Context, q store.Querier, retention time.Duration) (more bool, err error) {
 	t, there := d.table, false
-	err := eachRow(ctx, q, `SELECT pg_catalog.to_regclass($1::text) IS NOT NULL`, t.Failures().Quoted(), func(scan func(...any) error) error { return scan(&there) })
+	err = eachRow(ctx, q, `SELECT pg_catalog.to_regclass($1::text) IS NOT NULL`, t.Failures().Quoted(), func(scan func(...any) error) error { return scan(&there) })
 	if err != nil || !there {
-		return err
+		return false, err
 	}
 	old := "last_at < now() - interval '1 second' * " + strconv.FormatFloat(retention.Seconds(), 'f', 0, 64)
-	_, err = q.ExecContext(ctx, deleteFailures(t, tooMany(t), "SELECT ctid FROM "+t.Failures().Quoted()+" f WHERE "+old+" OR NOT "+pending(t)+" LIMIT 5000"))
-	return err
+	obsolete := fmt.Sprintf("SELECT ctid FROM %s f WHERE %s OR NOT %s LIMIT %d", t.Failures().Quoted(), old, pending(t), failureDeleteLimit)
+	deleted, err := deleteFailures(ctx, q, t, tooMany(t), obsolete)
+	return deleted >= failureDeleteLimit, err
 }
 
 func tooMany(t store.Table) string {
-	return "SELECT ctid FROM " + t.Failures().Quoted() + " ORDER BY last_at DESC OFFSET " + strconv.Itoa(maxFailures) + " LIMIT 5000"
+	return fmt.Sprintf("SELECT ctid FROM %s ORDER BY last_at DESC OFFSET %d LIMIT %d", t.Failures().Quoted(), maxFailures, failureDeleteLimit)
 }
 
-func deleteFailures(t store.Table, which ...string) string {
+// deleteFailures deletes the unlocked rows whose ctid one of the queries returns.
+func deleteFailures(ctx context.Context, q store.Querier, t store.Table, queries ...string) (int64, error) {
 	name := t.Failures().Quoted()
-	return "DELETE FROM " + name + " WHERE ctid = ANY(ARRAY(SELECT ctid FROM " + name + " WHERE ctid = ANY(ARRAY((" +
-		strings.Join(which, ") UNION ALL (") + "))) FOR UPDATE SKIP LOCKED))"
+	result, err := q.ExecContext(ctx, "DELETE FROM "+name+" WHERE ctid = ANY(ARRAY(SELECT ctid FROM "+name+" WHERE ctid = ANY(ARRAY(("+
+		strings.Join(queries, ") UNION ALL (")+"))) FOR UPDATE SKIP LOCKED))")
+	if err != nil {
+		return 0, err
+	}
+	return result.RowsAffected()
 }
 
-// pending is the condition that an event f has not taken effect since it failed. A delivery that failed came before the
-// key was claimed by the one that did not; and one with another payload came after.
+// pending is the condition that the failure f is unresolved. A committed key resolves every failure of its event,
+// except a digest mismatch that happened after the claim.
 func pending(t store.Table) string {
-	return "NOT EXISTS (SELECT FROM " + t.Quoted() + " k WHERE k.source = f.source AND k.event_id = f.event_id AND k.claimed_at >= f.last_at)"
+	return `NOT EXISTS (SELECT FROM ` + t.Quoted() + ` k WHERE k.source = f.source AND k.event_id = f.event_id
+  AND NOT (` + isMismatch + ` AND k.claimed_at < f.last_at))`
 }
 
 // ListFailures finds events that failed and have not taken effect since, the newest first.

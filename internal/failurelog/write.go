@@ -1,0 +1,136 @@
+package failurelog
+
+import (
+	"cmp"
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+const (
+	rowsPerStatement = 1000
+	// statementTimeout limits how long a locked table can keep a connection from the application.
+	statementTimeout = 5 * time.Second
+	// trimInterval is the number of written rows between checks of the table's size.
+	trimInterval = 1000
+	// reminderInterval is the number of dropped failures between warnings about a missing table or privilege.
+	reminderInterval = 1000
+)
+
+// write writes entries that have the same destination, logs what it drops, and reports whether it wrote everything.
+func (l *Log) write(group []*entry) bool {
+	newest := group[len(group)-1]
+	ctx, cancel := context.WithDeadline(&watchedContext{Context: newest.ctx, routing: &l.routing}, newest.deadline)
+	defer cancel()
+
+	remaining := merge(group)
+	err := withConnection(ctx, newest.Conn, func(conn store.Querier) error {
+		for chunk := range slices.Chunk(remaining, rowsPerStatement) {
+			if err := l.writeChunk(ctx, newest, conn, chunk); err != nil {
+				return err
+			}
+			remaining = remaining[len(chunk):]
+		}
+		return nil
+	})
+	if err == nil {
+		return true
+	}
+	var dropped int64
+	for _, failure := range remaining {
+		dropped += failure.Times
+	}
+	l.logDropped(newest, dropped, err)
+	return false
+}
+
+// merge returns one failure per key, sorted so that concurrent statements cannot deadlock.
+func merge(group []*entry) (merged []store.Failure) {
+	positions := make(map[store.Key]int)
+	for _, e := range group {
+		for _, failure := range e.Failures {
+			if position, seen := positions[failure.Key]; seen {
+				merged[position].Add(failure)
+				continue
+			}
+			positions[failure.Key] = len(merged)
+			merged = append(merged, failure)
+		}
+	}
+	slices.SortFunc(merged, func(a, b store.Failure) int {
+		return cmp.Or(cmp.Compare(a.Key.Source, b.Key.Source), cmp.Compare(a.Key.EventID, b.Key.EventID))
+	})
+	return merged
+}
+
+// withConnection calls fn with a reserved connection if q is a *sql.DB, so that waiting for a busy pool does not count
+// against statementTimeout. It turns a panic into an error, because the application cannot recover a writer's panic.
+func withConnection(ctx context.Context, q store.Querier, fn func(store.Querier) error) (err error) {
+	defer func() {
+		if panicked := recover(); panicked != nil {
+			err = fmt.Errorf("the connection pool panicked with a %T", panicked)
+		}
+	}()
+	pool, isPool := q.(*sql.DB)
+	if !isPool {
+		return fn(q)
+	}
+	conn, err := pool.Conn(ctx)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	err = fn(conn)
+	if errors.Is(err, driver.ErrBadConn) { // The statement was not sent, and database/sql has discarded the connection.
+		return fn(pool)
+	}
+	return err
+}
+
+func (l *Log) writeChunk(ctx context.Context, e *entry, conn store.Querier, chunk []store.Failure) error {
+	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
+	defer cancel()
+	if err := e.Table.WriteFailures(ctx, conn, chunk); err != nil {
+		return err
+	}
+	rows := int64(len(chunk))
+	if !passedMultiple(l.written.Add(rows), rows, trimInterval) {
+		return nil
+	}
+	switch deleted, err := e.Table.TrimFailures(ctx, conn); {
+	case err != nil:
+		e.warnf("idempotency: trim the failures table: %v", err)
+	case deleted > 0:
+		e.warnf("idempotency: the failures table is full, so its oldest events are no longer listed (%d dropped)", deleted)
+	}
+	return nil
+}
+
+func (l *Log) logDropped(e *entry, count int64, cause error) {
+	const message = "idempotency: events that fail are not listed (%d dropped): %.300v"
+	if !e.Table.OutOfReach(cause) {
+		e.warnf(message, count, cause)
+		return
+	}
+	total := l.unreachable.Add(count)
+	first := total == count
+	if first || passedMultiple(total, count, reminderInterval) {
+		e.warnf(message+"; run the migrations, and grant the privileges in docs/migrations.md", total, cause)
+	}
+}
+
+// passedMultiple reports whether the last addition to a total took it to or past a multiple of interval.
+func passedMultiple(total, added, interval int64) bool {
+	return total/interval > (total-added)/interval
+}
+
+func (e *entry) warnf(format string, args ...any) {
+	defer func() { _ = recover() }() // A test's logger panics if it is used after the test has ended.
+	e.Logger.Warn(e.ctx, format, args...)
+}

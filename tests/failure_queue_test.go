@@ -1,0 +1,275 @@
+package tests
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/stdlib"
+	"gorm.io/driver/postgres"
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
+)
+
+// reasonError is an error with a reason for the failures table.
+type reasonError string
+
+func (e reasonError) Error() string  { return string(e) }
+func (e reasonError) Reason() string { return string(e) }
+
+type (
+	failureRequestKey struct{}
+	failureTenantKey  struct{}
+)
+
+func failDelivery(t *testing.T, db *gorm.DB, id string, failure error) {
+	t.Helper()
+	_, err := idempotency.Do(db, "s", id, nil, func(*gorm.DB) error { return failure })
+	requireErrorIs(t, err, failure)
+}
+
+// failFromWorkers makes 16 workers fail total deliveries, each with a context of its own.
+func failFromWorkers(t *testing.T, total int, event func(n int) (db *gorm.DB, id string)) {
+	t.Helper()
+	var workers sync.WaitGroup
+	for worker := range 16 {
+		workers.Go(func() {
+			for n := worker; n < total; n += 16 {
+				db, id := event(n)
+				failDelivery(t, db.WithContext(context.WithValue(db.Statement.Context, failureRequestKey{}, n)), id, declined{})
+			}
+		})
+	}
+	workers.Wait()
+}
+
+func awaitFailureRows(t *testing.T, db *gorm.DB, condition string, want int64) {
+	t.Helper()
+	eventually(t, fmt.Sprintf("%d failures have %s", want, condition), func() bool {
+		return read[int64](t, db, "SELECT count(*) FROM idempotency_keys_failures WHERE "+condition) == want
+	})
+}
+
+func requireListedFailures(t *testing.T, db *gorm.DB, want ...string) {
+	t.Helper()
+	if got := failed(t, db); !slices.Equal(got, want) {
+		t.Errorf("listed %q, want %q", got, want)
+	}
+}
+
+func TestConcurrentFailuresAreAllListed(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for _, conns := range []int{16, 1} {
+			db := open(t, setup{conns: conns})
+			pool, err := db.DB()
+			requireError(t, err, nil)
+			pool.SetMaxIdleConns(conns)
+			failFromWorkers(t, 2000, func(n int) (*gorm.DB, string) { return db, strconv.Itoa(n) })
+			awaitFailureRows(t, db, "times = 1", 2000)
+		}
+	}, testdb.FailureLog)
+}
+
+// Calls return while the table is locked. Their failures are combined, and written when it is unlocked.
+func TestQueuedFailuresOutliveTheirCalls(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{conns: 4})
+		lock := db.Begin()
+		defer lock.Rollback()
+		mustExec(t, lock, "LOCK TABLE idempotency_keys_failures")
+		failFromWorkers(t, 16, func(n int) (*gorm.DB, string) { return db, strconv.Itoa(n % 8) })
+		requireError(t, lock.Rollback().Error, nil)
+		awaitFailureRows(t, db, "times = 2", 8)
+		if writes := read[int64](t, db, "SELECT count(DISTINCT xmin::text) FROM idempotency_keys_failures"); writes != 1 {
+			t.Errorf("the queued failures took %d statements, want 1", writes)
+		}
+	}, testdb.PostgreSQL)
+}
+
+func TestFailuresOfALargeBatchAreAllListed(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{conns: 1})
+		events := make([]idempotency.Event, 2500)
+		for version, want := range []error{nil, idempotency.ErrDigestMismatch} {
+			for n := range events {
+				events[n] = idempotency.Event{ID: strconv.Itoa(n), Body: []byte(strconv.Itoa(version))}
+			}
+			_, err := idempotency.DoBatch(db, "s", events, func(*gorm.DB, []idempotency.Event) error { return nil })
+			requireError(t, err, want)
+		}
+		awaitFailureRows(t, db, "times = 1", 2500)
+		if writes := read[int64](t, db, "SELECT count(DISTINCT xmin::text) FROM idempotency_keys_failures"); writes != 3 {
+			t.Errorf("the failures took %d statements, want 3", writes)
+		}
+	}, testdb.PostgreSQL)
+}
+
+// tenantRoutingPool chooses a database by context.
+type tenantRoutingPool struct {
+	*sql.DB
+
+	tenants map[any]*sql.DB
+}
+
+func (p *tenantRoutingPool) BeginTx(ctx context.Context, options *sql.TxOptions) (*sql.Tx, error) {
+	return p.tenants[ctx.Value(failureTenantKey{})].BeginTx(ctx, options)
+}
+
+func (p *tenantRoutingPool) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
+	return p.tenants[ctx.Value(failureTenantKey{})].ExecContext(ctx, query, args...)
+}
+
+func TestFailuresStayWithTheirTenant(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		admin := open(t, setup{dsn: dsn})
+		tenants := []string{"a", "b"}
+		router := &tenantRoutingPool{tenants: make(map[any]*sql.DB)}
+		handles := make(map[string]*gorm.DB)
+		for _, tenant := range tenants {
+			mustExec(t, admin, fmt.Sprintf(`CREATE SCHEMA %[1]s;
+				CREATE TABLE %[1]s.idempotency_keys (LIKE idempotency_keys INCLUDING ALL);
+				CREATE TABLE %[1]s.idempotency_keys_failures (LIKE idempotency_keys_failures INCLUDING ALL)`, tenant))
+			handles[tenant] = open(t, setup{dsn: withParameter(dsn, "search_path", tenant), conns: 2})
+			pool, err := handles[tenant].DB()
+			requireError(t, err, nil)
+			router.tenants[tenant] = pool
+		}
+
+		config, err := pgx.ParseConfig(dsn)
+		requireError(t, err, nil)
+		config.DefaultQueryExecMode = pgx.QueryExecModeSimpleProtocol
+		chooseSchema := func(ctx context.Context, conn *pgx.Conn) error {
+			_, err := conn.Exec(ctx, fmt.Sprint("SET search_path = ", ctx.Value(failureTenantKey{})))
+			return err
+		}
+		switching := stdlib.OpenDB(*config, stdlib.OptionAfterConnect(chooseSchema), stdlib.OptionResetSession(chooseSchema))
+		defer switching.Close()
+		switching.SetMaxOpenConns(2)
+
+		plugin := idempotency.New(idempotency.Config{})
+		for name, pools := range map[string][2]gorm.ConnPool{
+			"separate":  {router.tenants["a"], router.tenants["b"]},
+			"router":    {router, router},
+			"switching": {switching, switching},
+		} {
+			var dbs []*gorm.DB
+			for n, pool := range pools {
+				db, err := gorm.Open(postgres.New(postgres.Config{Conn: pool}), &gorm.Config{DisableAutomaticPing: true})
+				requireError(t, err, nil)
+				requireError(t, db.Use(plugin), nil)
+				dbs = append(dbs, db.WithContext(context.WithValue(t.Context(), failureTenantKey{}, tenants[n])))
+			}
+			failFromWorkers(t, 160, func(n int) (*gorm.DB, string) { return dbs[n%2], fmt.Sprint(name, tenants[n%2], n) })
+			for tenant, db := range handles {
+				awaitFailureRows(t, db, "event_id LIKE '"+name+tenant+"%'", 80)
+			}
+		}
+	}, testdb.PostgreSQL)
+}
+
+func TestFailureOnASingleConnectionIsListed(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{conns: 1})
+		requireError(t, db.Connection(func(conn *gorm.DB) error {
+			failDelivery(t, conn, "e", reasonError("declined"))
+			return nil
+		}), nil)
+		requireListedFailures(t, db, "s e 1: declined")
+	}, testdb.FailureLog)
+}
+
+func TestFailureReasons(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		for failure, want := range map[error]string{
+			reasonError("a\x00b\xff '\\ $1 ?"):               `ab '\ $1 ?`,
+			errors.Join(store.ErrHandlerTimeout, declined{}): "the handler exceeded Config.HandlerTimeout",
+		} {
+			failDelivery(t, db, "e", failure)
+			requireListedFailures(t, db, "s e 1: "+want)
+			mustExec(t, db, "DELETE FROM idempotency_keys_failures")
+		}
+	}, testdb.FailureLog)
+}
+
+func TestDroppedFailuresAreLogged(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		log := &journal{}
+		db := open(t, setup{gorm: gorm.Config{Logger: log}})
+		mustExec(t, db, "ALTER TABLE idempotency_keys_failures ADD CHECK (times < 0)")
+		_, err := idempotency.DoBatch(db, "s", []idempotency.Event{{ID: "a"}, {ID: "b"}},
+			func(*gorm.DB, []idempotency.Event) error { return declined{} })
+		requireError(t, err, declined{})
+		if lines := log.of("warn"); len(lines) != 1 || !strings.Contains(lines[0], "(2 dropped)") {
+			t.Errorf("logged %q", lines)
+		}
+	}, testdb.FailureLog)
+}
+
+func TestProcessedEventIsNotListedAsFailed(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		cancelDuplicate := func() {
+			ctx, cancel := context.WithCancel(t.Context())
+			cancel()
+			_, err := idempotency.Do(db.WithContext(ctx), "s", "e", nil, unwanted(t))
+			requireError(t, err, context.Canceled)
+		}
+		sweep := func() {
+			_, err := newSweeper(t, db, idempotency.SweeperConfig{}).Sweep(t.Context())
+			requireError(t, err, nil)
+		}
+		first := hold(t, db, "s", "e", nil)
+		cancelDuplicate()
+		first.end(nil)
+		requireListedFailures(t, db)
+		sweep()
+
+		// A digest mismatch stays listed, even if another duplicate fails later.
+		_, err := idempotency.Do(db, "s", "e", []byte("different"), unwanted(t))
+		requireError(t, err, idempotency.ErrDigestMismatch)
+		cancelDuplicate()
+		sweep()
+		requireListedFailures(t, db, "s e 2: event id reused with another payload")
+
+		// Without the key, the mismatch is obsolete.
+		requireError(t, idempotency.Forget(t.Context(), db, "s", "e"), nil)
+		failDelivery(t, db, "e", reasonError("declined"))
+		requireListedFailures(t, db, "s e 3: declined")
+		execute(t, db, "e")
+		requireListedFailures(t, db)
+	}, testdb.FailureLog)
+}
+
+func TestResolvedFailuresDoNotReturnWhenKeysExpire(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		mustExec(t, db, `INSERT INTO idempotency_keys_failures SELECT 's', n, 1, now(), now(), '' FROM generate_series(1, 5001) AS n;
+			INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, expires_at)
+			SELECT source, event_id, '', now(), now(), now() FROM idempotency_keys_failures`)
+		_, err := newSweeper(t, db, idempotency.SweeperConfig{Pause: time.Millisecond}).Sweep(t.Context())
+		requireError(t, err, nil)
+		requireListedFailures(t, db)
+	}, testdb.PostgreSQL)
+}
