@@ -20,6 +20,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
@@ -80,111 +81,113 @@ func TestBadRequestsOpenNoTransaction(t *testing.T) {
 // asks twice.
 func TestHandlersOfEveryKind(t *testing.T) {
 	t.Parallel()
-	db := open(t)
-	const form = "--a\r\nContent-Disposition: form-data; name=f; filename=f\r\n\r\ntext\r\n--a--\r\n"
-	var handler http.Handler
-	var leave context.CancelFunc
-	var file string
-	var late sync.WaitGroup
-	for _, c := range []struct {
-		what   string
-		handle http.HandlerFunc
-		answer string // a 2xx is kept
-	}{
-		{"flushes", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, http.NewResponseController(w).Flush()) }, "200 <nil>"},
-		{"hijacks", func(w http.ResponseWriter, _ *http.Request) {
-			_, _, err := http.NewResponseController(w).Hijack()
-			fmt.Fprint(w, err)
-		}, "200 feature not supported"},
-		{"sends 103", func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusEarlyHints) }, "200 "},
-		{"sends 0", func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(0) }, "none"},
-		{"answers twice", func(w http.ResponseWriter, _ *http.Request) {
-			w.WriteHeader(http.StatusCreated)
-			w.WriteHeader(http.StatusBadGateway)
-		}, "201 "},
-		{"has a body for 204", func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusNoContent); fmt.Fprint(w, "a") }, "204 "},
-		{"counts wrongly", func(w http.ResponseWriter, _ *http.Request) {
-			w.Header().Set("Content-Length", "1")
-			fmt.Fprint(w, "ab")
-		}, "200 ab"},
-		{"aborts", func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }, "none"},
-		{"loses its client", func(_ http.ResponseWriter, r *http.Request) { leave(); <-r.Context().Done() }, "none"},
-		{"is behind the middleware twice", func(w http.ResponseWriter, r *http.Request) {
-			webhook.IdempotencyKey(db, func(*http.Request) string { return "me" })(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		const form = "--a\r\nContent-Disposition: form-data; name=f; filename=f\r\n\r\ntext\r\n--a--\r\n"
+		var handler http.Handler
+		var leave context.CancelFunc
+		var file string
+		var late sync.WaitGroup
+		for _, c := range []struct {
+			what   string
+			handle http.HandlerFunc
+			answer string // a 2xx is kept
+		}{
+			{"flushes", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, http.NewResponseController(w).Flush()) }, "200 <nil>"},
+			{"hijacks", func(w http.ResponseWriter, _ *http.Request) {
+				_, _, err := http.NewResponseController(w).Hijack()
+				fmt.Fprint(w, err)
+			}, "200 feature not supported"},
+			{"sends 103", func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusEarlyHints) }, "200 "},
+			{"sends 0", func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(0) }, "none"},
+			{"answers twice", func(w http.ResponseWriter, _ *http.Request) {
 				w.WriteHeader(http.StatusCreated)
-			})).ServeHTTP(w, r)
-		}, "201 "},
-		{"is too slow", http.TimeoutHandler(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
-			<-t.Context().Done() // one that returns at the timeout may count as in time
-		}), time.Millisecond, "slow").ServeHTTP, "503 slow"},
-		{"says too much", func(w http.ResponseWriter, _ *http.Request) {
-			for range 100 {
-				if _, err := w.Write(make([]byte, 1<<20-1)); err != nil {
-					return
+				w.WriteHeader(http.StatusBadGateway)
+			}, "201 "},
+			{"has a body for 204", func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusNoContent); fmt.Fprint(w, "a") }, "204 "},
+			{"counts wrongly", func(w http.ResponseWriter, _ *http.Request) {
+				w.Header().Set("Content-Length", "1")
+				fmt.Fprint(w, "ab")
+			}, "200 ab"},
+			{"aborts", func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }, "none"},
+			{"loses its client", func(_ http.ResponseWriter, r *http.Request) { leave(); <-r.Context().Done() }, "none"},
+			{"is behind the middleware twice", func(w http.ResponseWriter, r *http.Request) {
+				webhook.IdempotencyKey(db, func(*http.Request) string { return "me" })(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+					w.WriteHeader(http.StatusCreated)
+				})).ServeHTTP(w, r)
+			}, "201 "},
+			{"is too slow", http.TimeoutHandler(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+				<-t.Context().Done() // one that returns at the timeout may count as in time
+			}), time.Millisecond, "slow").ServeHTTP, "503 slow"},
+			{"says too much", func(w http.ResponseWriter, _ *http.Request) {
+				for range 100 {
+					if _, err := w.Write(make([]byte, 1<<20-1)); err != nil {
+						return
+					}
 				}
-			}
-			t.Error("100 MiB are in memory")
-		}, `500 {"title":"Internal Server Error","status":500,"detail":"The answer is too large: see Config.MaxResponseBytes."}`},
-		{"writes after it has returned", func(w http.ResponseWriter, r *http.Request) {
-			w.WriteHeader(http.StatusCreated)
-			late.Go(func() {
-				<-r.Context().Done()
-				w.Header().Set("Idempotent-Replayed", "late")
-				if _, err := w.Write([]byte("late")); !errors.Is(err, http.ErrHandlerTimeout) {
-					t.Error("a write after the answer:", err)
+				t.Error("100 MiB are in memory")
+			}, `500 {"title":"Internal Server Error","status":500,"detail":"The answer is too large: see Config.MaxResponseBytes."}`},
+			{"writes after it has returned", func(w http.ResponseWriter, r *http.Request) {
+				w.WriteHeader(http.StatusCreated)
+				late.Go(func() {
+					<-r.Context().Done()
+					w.Header().Set("Idempotent-Replayed", "late")
+					if _, err := w.Write([]byte("late")); !errors.Is(err, http.ErrHandlerTimeout) {
+						t.Error("a write after the answer:", err)
+					}
+				})
+			}, "201 "},
+			{"stores a file", func(_ http.ResponseWriter, r *http.Request) {
+				_ = r.ParseMultipartForm(0)
+				f, _, _ := r.FormFile("f")
+				file = f.(*os.File).Name()
+				_ = f.Close()
+			}, "200 "},
+		} {
+			handler = webhook.IdempotencyKey(db, func(*http.Request) string { return strings.Repeat("long ", 300) })(
+				http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+					if err := db.Create(&payment{ID: c.what + r.Proto}).Error; err != nil {
+						t.Error(c.what, err)
+					}
+					c.handle(w, r)
+				}))
+			for _, protocol := range []string{"HTTP/1.1", "HTTP/2.0"} { // a path of its own for each, which the handler does not see
+				server := httptest.NewUnstartedServer(http.StripPrefix("/"+protocol, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+					_, _ = io.Copy(io.Discard, r.Body)
+					r.Body = io.NopCloser(strings.NewReader(form)) // "decompressed"
+					handler.ServeHTTP(w, r)
+				})))
+				server.Config.ErrorLog = log.New(io.Discard, "", 0)
+				server.EnableHTTP2 = protocol == "HTTP/2.0"
+				server.StartTLS()
+				kept := c.answer[0] == '2'
+				for _, replayed := range []bool{false, kept} {
+					var ctx context.Context
+					ctx, leave = context.WithCancel(t.Context())
+					r, _ := http.NewRequestWithContext(ctx, http.MethodPost, server.URL+"/"+protocol+"/%C3%A9/%2F", strings.NewReader(form+"compressed"))
+					r.Header = http.Header{"Idempotency-Key": {c.what + ` "é`}, "Content-Encoding": {"gzip"}, "Content-Type": {"multipart/form-data; boundary=a"}}
+					got, header := "none", http.Header{}
+					if answer, err := server.Client().Do(r); err == nil {
+						body, _ := io.ReadAll(answer.Body)
+						got, header = fmt.Sprint(answer.StatusCode, " ", strings.TrimSpace(string(body))), answer.Header
+					}
+					if want := map[bool]string{true: "true"}[replayed]; got != c.answer || header.Get("Idempotent-Replayed") != want {
+						t.Errorf("%s, %s, replayed %v: %s %v", c.what, protocol, replayed, got, header)
+					}
+					leave()
 				}
-			})
-		}, "201 "},
-		{"stores a file", func(_ http.ResponseWriter, r *http.Request) {
-			_ = r.ParseMultipartForm(0)
-			f, _, _ := r.FormFile("f")
-			file = f.(*os.File).Name()
-			_ = f.Close()
-		}, "200 "},
-	} {
-		handler = webhook.IdempotencyKey(db, func(*http.Request) string { return strings.Repeat("long ", 300) })(
-			http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-				if err := db.Create(&payment{ID: c.what + r.Proto}).Error; err != nil {
-					t.Error(c.what, err)
+				server.Close()
+				var rows int64
+				if err := db.Model(&payment{}).Where("id = ?", c.what+protocol).Count(&rows).Error; err != nil || (rows == 1) != kept {
+					t.Errorf("%s, %s: %d rows: %v", c.what, protocol, rows, err)
 				}
-				c.handle(w, r)
-			}))
-		for _, protocol := range []string{"HTTP/1.1", "HTTP/2.0"} { // a path of its own for each, which the handler does not see
-			server := httptest.NewUnstartedServer(http.StripPrefix("/"+protocol, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-				_, _ = io.Copy(io.Discard, r.Body)
-				r.Body = io.NopCloser(strings.NewReader(form)) // "decompressed"
-				handler.ServeHTTP(w, r)
-			})))
-			server.Config.ErrorLog = log.New(io.Discard, "", 0)
-			server.EnableHTTP2 = protocol == "HTTP/2.0"
-			server.StartTLS()
-			kept := c.answer[0] == '2'
-			for _, replayed := range []bool{false, kept} {
-				var ctx context.Context
-				ctx, leave = context.WithCancel(t.Context())
-				r, _ := http.NewRequestWithContext(ctx, http.MethodPost, server.URL+"/"+protocol+"/%C3%A9/%2F", strings.NewReader(form+"compressed"))
-				r.Header = http.Header{"Idempotency-Key": {c.what + ` "é`}, "Content-Encoding": {"gzip"}, "Content-Type": {"multipart/form-data; boundary=a"}}
-				got, header := "none", http.Header{}
-				if answer, err := server.Client().Do(r); err == nil {
-					body, _ := io.ReadAll(answer.Body)
-					got, header = fmt.Sprint(answer.StatusCode, " ", strings.TrimSpace(string(body))), answer.Header
-				}
-				if want := map[bool]string{true: "true"}[replayed]; got != c.answer || header.Get("Idempotent-Replayed") != want {
-					t.Errorf("%s, %s, replayed %v: %s %v", c.what, protocol, replayed, got, header)
-				}
-				leave()
-			}
-			server.Close()
-			var rows int64
-			if err := db.Model(&payment{}).Where("id = ?", c.what+protocol).Count(&rows).Error; err != nil || (rows == 1) != kept {
-				t.Errorf("%s, %s: %d rows: %v", c.what, protocol, rows, err)
 			}
 		}
-	}
-	late.Wait()
-	if _, err := os.Stat(file); file == "" || !errors.Is(err, os.ErrNotExist) {
-		t.Errorf("the file %q is still there: %v", file, err)
-	}
+		late.Wait()
+		if _, err := os.Stat(file); file == "" || !errors.Is(err, os.ErrNotExist) {
+			t.Errorf("the file %q is still there: %v", file, err)
+		}
+	})
 }
 
 func TestAnAnswerWithoutALimitHasOne(t *testing.T) {
@@ -206,18 +209,20 @@ func TestAnAnswerWithoutALimitHasOne(t *testing.T) {
 // A sender may drop an event that is answered 4xx, though another delivery could succeed.
 func TestOnlyTheRequestIsToBlame(t *testing.T) {
 	t.Parallel()
-	db := open(t)
-	for err, status := range map[error]int{
-		webhook.ErrBody: 400, webhook.ErrSignature: 500, idempotency.ErrInvalidKey: 500, idempotency.ErrDigestMismatch: 500, idempotency.ErrInFlight: 503,
-	} {
-		r := httptest.NewRequest(http.MethodPost, "/", strings.NewReader("{}"))
-		senders["github"].sign(r, "1", "{}", time.Now())
-		w := httptest.NewRecorder()
-		webhook.Handler(db, webhook.GitHub(secret), func(*gorm.DB, webhook.Event) error { return err }).ServeHTTP(w, r)
-		if w.Code != status {
-			t.Errorf("%v: %d %s", err, w.Code, w.Body)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		for err, status := range map[error]int{
+			webhook.ErrBody: 400, webhook.ErrSignature: 500, idempotency.ErrInvalidKey: 500, idempotency.ErrDigestMismatch: 500, idempotency.ErrInFlight: 503,
+		} {
+			r := httptest.NewRequest(http.MethodPost, "/", strings.NewReader("{}"))
+			senders["github"].sign(r, "1", "{}", time.Now())
+			w := httptest.NewRecorder()
+			webhook.Handler(db, webhook.GitHub(secret), func(*gorm.DB, webhook.Event) error { return err }).ServeHTTP(w, r)
+			if w.Code != status {
+				t.Errorf("%v: %d %s", err, w.Code, w.Body)
+			}
 		}
-	}
+	})
 }
 
 // What could never work is refused when the service starts, and not at the first delivery.
@@ -244,22 +249,24 @@ func TestMistakesAreRefusedAtTheStart(t *testing.T) {
 // body and left nothing is a mistake in the program, and not the client's.
 func TestBodyThatOthersHaveRead(t *testing.T) {
 	t.Parallel()
-	db := open(t)
-	for _, c := range []struct {
-		body   string
-		header string // Content-Length, which who decompresses takes away
-		status int
-	}{{`{"id":"1"}`, "", 200}, {`{"id":"2"}`, "999", 500}, {"", "", 500}} {
-		r := httptest.NewRequest(http.MethodPost, "/", strings.NewReader(c.body))
-		senders["stripe"].sign(r, "", c.body, time.Now())
-		r.ContentLength = 999
-		if c.header != "" {
-			r.Header.Set("Content-Length", c.header)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		for _, c := range []struct {
+			body   string
+			header string // Content-Length, which who decompresses takes away
+			status int
+		}{{`{"id":"1"}`, "", 200}, {`{"id":"2"}`, "999", 500}, {"", "", 500}} {
+			r := httptest.NewRequest(http.MethodPost, "/", strings.NewReader(c.body))
+			senders["stripe"].sign(r, "", c.body, time.Now())
+			r.ContentLength = 999
+			if c.header != "" {
+				r.Header.Set("Content-Length", c.header)
+			}
+			w := httptest.NewRecorder()
+			webhook.Handler(db, webhook.Stripe(secret), store).ServeHTTP(w, r)
+			if w.Code != c.status {
+				t.Errorf("%+v: %d %s", c, w.Code, w.Body)
+			}
 		}
-		w := httptest.NewRecorder()
-		webhook.Handler(db, webhook.Stripe(secret), store).ServeHTTP(w, r)
-		if w.Code != c.status {
-			t.Errorf("%+v: %d %s", c, w.Code, w.Body)
-		}
-	}
+	})
 }

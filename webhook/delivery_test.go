@@ -18,6 +18,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
@@ -90,86 +91,90 @@ func TestDeliveriesEndWithTheirSenders(t *testing.T) {
 // Skip answers an event and does not store it, so that another endpoint's delivery can take effect.
 func TestSkip(t *testing.T) {
 	t.Parallel()
-	db := open(t)
-	for _, skips := range []bool{true, false, true} {
-		w := httptest.NewRecorder()
-		webhook.Handler(db, webhook.GitHub(secret), func(tx *gorm.DB, event webhook.Event) error {
-			if skips {
-				return webhook.Skip
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		for _, skips := range []bool{true, false, true} {
+			w := httptest.NewRecorder()
+			webhook.Handler(db, webhook.GitHub(secret), func(tx *gorm.DB, event webhook.Event) error {
+				if skips {
+					return webhook.Skip
+				}
+				return tx.Create(&payment{ID: event.ID}).Error
+			}).ServeHTTP(w, gormtest.GitHub(1).Request(secret))
+			if w.Code != http.StatusOK || w.Body.Len() > 0 {
+				t.Errorf("skips: %v: %d %s", skips, w.Code, w.Body)
 			}
-			return tx.Create(&payment{ID: event.ID}).Error
-		}).ServeHTTP(w, gormtest.GitHub(1).Request(secret))
-		if w.Code != http.StatusOK || w.Body.Len() > 0 {
-			t.Errorf("skips: %v: %d %s", skips, w.Code, w.Body)
 		}
-	}
-	var payments int64
-	if err := db.Model(&payment{}).Count(&payments).Error; err != nil || payments != 1 {
-		t.Errorf("%d payments: %v", payments, err)
-	}
-	w := httptest.NewRecorder()
-	if webhook.Error(w, gormtest.GitHub(1).Request(secret), webhook.Skip); w.Code != http.StatusOK || w.Body.Len() > 0 {
-		t.Errorf("by Error: %d %s", w.Code, w.Body)
-	}
+		var payments int64
+		if err := db.Model(&payment{}).Count(&payments).Error; err != nil || payments != 1 {
+			t.Errorf("%d payments: %v", payments, err)
+		}
+		w := httptest.NewRecorder()
+		if webhook.Error(w, gormtest.GitHub(1).Request(secret), webhook.Skip); w.Code != http.StatusOK || w.Body.Len() > 0 {
+			t.Errorf("by Error: %d %s", w.Code, w.Body)
+		}
+	})
 }
 
 // Each event that failed or was refused leaves one line, by which an operator finds it, and is observed.
 func TestEachFailureLeavesALine(t *testing.T) {
 	t.Parallel()
-	var observed []idempotency.Kind
-	db := open(t)
-	config := idempotency.Config{Observe: func(_ context.Context, o idempotency.Observation) { observed = append(observed, o.Kind) }}
-	db, err := gorm.Open(db.Dialector, &gorm.Config{Plugins: map[string]gorm.Plugin{"idempotency": idempotency.New(config)}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	var lines bytes.Buffer
-	db.Logger = logger.New(log.New(&lines, "", 0), logger.Config{LogLevel: logger.Warn})
-	handler := webhook.Handler(db, webhook.GitHub(secret), func(_ *gorm.DB, event webhook.Event) error {
-		switch event.ID {
-		case "fails":
-			return errors.New("the bank is closed")
-		case "panics":
-			panic(http.ErrAbortHandler)
-		case "another's":
-			return webhook.Skip
+	testdb.Each(t, func(t *testing.T) {
+		var observed []idempotency.Kind
+		db := open(t)
+		config := idempotency.Config{Observe: func(_ context.Context, o idempotency.Observation) { observed = append(observed, o.Kind) }}
+		db, err := gorm.Open(db.Dialector, &gorm.Config{Plugins: map[string]gorm.Plugin{"idempotency": idempotency.New(config)}})
+		if err != nil {
+			t.Fatal(err)
 		}
-		return nil
-	})
-	for _, c := range []struct {
-		id, body, signed string
-		status           int
-		says             string
-		kind             idempotency.Kind
-	}{
-		{"fine", "{}", "{}", 200, "", idempotency.Executed},
-		{"fine", "[]", "[]", 422, `event "fine" of source "github" was answered 422: `, idempotency.Mismatch},
-		{"fails", "{}", "{}", 500, `event "fails" of source "github" was answered 500: webhook: the handler failed: the bank is closed`, idempotency.Failed},
-		{"panics", "{}", "{}", 0, `event "panics" of source "github" was answered 0: the handler has panicked`, idempotency.Failed},
-		{"another's", "{}", "{}", 200, "", idempotency.Declined},
-		{"forged", "{}", "[]", 401, `source "github" was answered 401: webhook: the signature`, idempotency.Refused},
-		{"", "{}", "{}", 400, `source "github" was answered 400: `, idempotency.Refused},
-		{strings.Repeat("long", 300), "{}", "{}", 400, "was answered 400: ", idempotency.Refused},
-	} {
-		lines.Reset()
-		observed = nil
-		r := httptest.NewRequest(http.MethodPost, "/hook", strings.NewReader(c.body))
-		r.Header.Set("X-Github-Delivery", c.id)
-		r.Header.Set("X-Hub-Signature-256", fmt.Sprintf("sha256=%x", sign("", c.signed)))
-		w := httptest.NewRecorder()
-		func() {
-			defer func() {
-				if recover() != nil {
-					w.Code = 0
-				}
+		var lines bytes.Buffer
+		db.Logger = logger.New(log.New(&lines, "", 0), logger.Config{LogLevel: logger.Warn})
+		handler := webhook.Handler(db, webhook.GitHub(secret), func(_ *gorm.DB, event webhook.Event) error {
+			switch event.ID {
+			case "fails":
+				return errors.New("the bank is closed")
+			case "panics":
+				panic(http.ErrAbortHandler)
+			case "another's":
+				return webhook.Skip
+			}
+			return nil
+		})
+		for _, c := range []struct {
+			id, body, signed string
+			status           int
+			says             string
+			kind             idempotency.Kind
+		}{
+			{"fine", "{}", "{}", 200, "", idempotency.Executed},
+			{"fine", "[]", "[]", 422, `event "fine" of source "github" was answered 422: `, idempotency.Mismatch},
+			{"fails", "{}", "{}", 500, `event "fails" of source "github" was answered 500: webhook: the handler failed: the bank is closed`, idempotency.Failed},
+			{"panics", "{}", "{}", 0, `event "panics" of source "github" was answered 0: the handler has panicked`, idempotency.Failed},
+			{"another's", "{}", "{}", 200, "", idempotency.Declined},
+			{"forged", "{}", "[]", 401, `source "github" was answered 401: webhook: the signature`, idempotency.Refused},
+			{"", "{}", "{}", 400, `source "github" was answered 400: `, idempotency.Refused},
+			{strings.Repeat("long", 300), "{}", "{}", 400, "was answered 400: ", idempotency.Refused},
+		} {
+			lines.Reset()
+			observed = nil
+			r := httptest.NewRequest(http.MethodPost, "/hook", strings.NewReader(c.body))
+			r.Header.Set("X-Github-Delivery", c.id)
+			r.Header.Set("X-Hub-Signature-256", fmt.Sprintf("sha256=%x", sign("", c.signed)))
+			w := httptest.NewRecorder()
+			func() {
+				defer func() {
+					if recover() != nil {
+						w.Code = 0
+					}
+				}()
+				handler.ServeHTTP(w, r)
 			}()
-			handler.ServeHTTP(w, r)
-		}()
-		if w.Code != c.status || fmt.Sprint(observed) != fmt.Sprint([]idempotency.Kind{c.kind}) {
-			t.Errorf("%.9s: %d, observed %v", c.id, w.Code, observed)
+			if w.Code != c.status || fmt.Sprint(observed) != fmt.Sprint([]idempotency.Kind{c.kind}) {
+				t.Errorf("%.9s: %d, observed %v", c.id, w.Code, observed)
+			}
+			if got := lines.String(); !strings.Contains(got, c.says) || strings.Count(got, "webhook: POST /hook: ") != min(len(c.says), 1) {
+				t.Errorf("%.9s: the log has %q", c.id, got)
+			}
 		}
-		if got := lines.String(); !strings.Contains(got, c.says) || strings.Count(got, "webhook: POST /hook: ") != min(len(c.says), 1) {
-			t.Errorf("%.9s: the log has %q", c.id, got)
-		}
-	}
+	})
 }

@@ -9,6 +9,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
@@ -24,56 +25,60 @@ func customID(http.Header, []byte) (string, error) { return "custom", nil }
 
 func TestProviderIDOfEachPreset(t *testing.T) {
 	t.Parallel()
-	db := open(t)
-	const id = "a b" // splitting the key at a space would truncate it
-	compositeKeys := map[string]string{"github": "a b 1", "slack": "a b A1"}
-	for name, s := range senders {
-		key := cmp.Or(compositeKeys[name], id)
-		for variant, c := range map[string]struct {
-			change func(*webhook.Sender)
-			key    string
-		}{
-			"unchanged":          {func(*webhook.Sender) {}, key},
-			"ID replaced":        {func(s *webhook.Sender) { s.ID = customID }, "custom"},
-			"EarlierID replaced": {func(s *webhook.Sender) { s.EarlierID = customID }, key},
-			"EarlierID nil":      {func(s *webhook.Sender) { s.EarlierID = nil }, key},
-		} {
-			sender := s.sender
-			c.change(&sender)
-			var got webhook.Event
-			deliver(capture(db, sender, &got), name, id, `{"id":"a b","event_id":"a b","api_app_id":"A1"}`)
-			if got.ID != c.key || got.ProviderID != id {
-				t.Errorf("%s, %s: ID %q, ProviderID %q; want %q, %q", name, variant, got.ID, got.ProviderID, c.key, id)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		const id = "a b" // splitting the key at a space would truncate it
+		compositeKeys := map[string]string{"github": "a b 1", "slack": "a b A1"}
+		for name, s := range senders {
+			key := cmp.Or(compositeKeys[name], id)
+			for variant, c := range map[string]struct {
+				change func(*webhook.Sender)
+				key    string
+			}{
+				"unchanged":          {func(*webhook.Sender) {}, key},
+				"ID replaced":        {func(s *webhook.Sender) { s.ID = customID }, "custom"},
+				"EarlierID replaced": {func(s *webhook.Sender) { s.EarlierID = customID }, key},
+				"EarlierID nil":      {func(s *webhook.Sender) { s.EarlierID = nil }, key},
+			} {
+				sender := s.sender
+				c.change(&sender)
+				var got webhook.Event
+				deliver(capture(db, sender, &got), name, id, `{"id":"a b","event_id":"a b","api_app_id":"A1"}`)
+				if got.ID != c.key || got.ProviderID != id {
+					t.Errorf("%s, %s: ID %q, ProviderID %q; want %q, %q", name, variant, got.ID, got.ProviderID, c.key, id)
+				}
 			}
 		}
-	}
+	})
 }
 
 func TestProviderIDFallbacks(t *testing.T) {
 	t.Parallel()
-	db := open(t)
-	shopify := webhook.Shopify(secret)
-	replaced := shopify
-	replaced.ID = customID
-	custom := webhook.Sender{Source: "own", ID: customID, EarlierID: shopify.ID, Verify: shopify.Verify}
-	bothIDs := http.Header{"Shopify-Topic": {"t"}, "Shopify-Event-Id": {"e"}, "Shopify-Webhook-Id": {"w"}}
-	eventID := http.Header{"Shopify-Topic": {"t"}, "Shopify-Event-Id": {"e"}}
-	for name, c := range map[string]struct {
-		sender  webhook.Sender
-		header  http.Header
-		key, id string
-	}{
-		"webhook ID":     {shopify, bothIDs, "w", "w"},
-		"only event ID":  {shopify, eventID, "t e", "e"},
-		"no provider ID": {replaced, http.Header{}, "custom", ""},
-		"custom sender":  {custom, bothIDs, "custom", "custom"},
-	} {
-		fixture := gormtest.Shopify(1)
-		fixture.Header = c.header
-		var got webhook.Event
-		capture(db, c.sender, &got).ServeHTTP(httptest.NewRecorder(), fixture.Request(secret))
-		if got.ID != c.key || got.ProviderID != c.id {
-			t.Errorf("%s: ID %q, ProviderID %q; want %q, %q", name, got.ID, got.ProviderID, c.key, c.id)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		shopify := webhook.Shopify(secret)
+		replaced := shopify
+		replaced.ID = customID
+		custom := webhook.Sender{Source: "own", ID: customID, EarlierID: shopify.ID, Verify: shopify.Verify}
+		bothIDs := http.Header{"Shopify-Topic": {"t"}, "Shopify-Event-Id": {"e"}, "Shopify-Webhook-Id": {"w"}}
+		eventID := http.Header{"Shopify-Topic": {"t"}, "Shopify-Event-Id": {"e"}}
+		for name, c := range map[string]struct {
+			sender  webhook.Sender
+			header  http.Header
+			key, id string
+		}{
+			"webhook ID":     {shopify, bothIDs, "w", "w"},
+			"only event ID":  {shopify, eventID, "t e", "e"},
+			"no provider ID": {replaced, http.Header{}, "custom", ""},
+			"custom sender":  {custom, bothIDs, "custom", "custom"},
+		} {
+			fixture := gormtest.Shopify(1)
+			fixture.Header = c.header
+			var got webhook.Event
+			capture(db, c.sender, &got).ServeHTTP(httptest.NewRecorder(), fixture.Request(secret))
+			if got.ID != c.key || got.ProviderID != c.id {
+				t.Errorf("%s: ID %q, ProviderID %q; want %q, %q", name, got.ID, got.ProviderID, c.key, c.id)
+			}
 		}
-	}
+	})
 }

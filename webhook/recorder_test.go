@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
@@ -125,99 +126,103 @@ func header(set func(http.Header)) http.HandlerFunc {
 // are not given twice.
 func TestAnswersArriveAsWithoutTheMiddleware(t *testing.T) {
 	t.Parallel()
-	db := open(t)
-	once := webhook.IdempotencyKey(db, func(*http.Request) string { return "me" })
-	outside := map[string]func(http.Handler) http.Handler{
-		"nothing": func(next http.Handler) http.Handler { return next },
-		"gzip": func(next http.Handler) http.Handler {
-			return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-				z := &zipped{ResponseWriter: w}
-				defer z.Close()
-				next.ServeHTTP(z, r)
-			})
-		},
-		"http.TimeoutHandler": func(next http.Handler) http.Handler { return http.TimeoutHandler(next, time.Minute, "") },
-	}
-	mux := http.NewServeMux()
-	for what, handle := range answers {
-		for around, outer := range outside {
-			for path, next := range map[string]http.Handler{"/plain": handle, "/once": once(handle)} {
-				mux.HandleFunc(path+"/"+url.PathEscape(what)+"/"+around, func(w http.ResponseWriter, r *http.Request) {
-					w.Header().Set("Set-Cookie", "session=1")
-					w.Header().Set("Vary", "Origin")
-					w.Header().Set("X-Outer", "here")
-					outer(next).ServeHTTP(w, r)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		once := webhook.IdempotencyKey(db, func(*http.Request) string { return "me" })
+		outside := map[string]func(http.Handler) http.Handler{
+			"nothing": func(next http.Handler) http.Handler { return next },
+			"gzip": func(next http.Handler) http.Handler {
+				return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+					z := &zipped{ResponseWriter: w}
+					defer z.Close()
+					next.ServeHTTP(z, r)
 				})
-			}
+			},
+			"http.TimeoutHandler": func(next http.Handler) http.Handler { return http.TimeoutHandler(next, time.Minute, "") },
 		}
-	}
-	for _, protocol := range []string{"HTTP/1.1", "HTTP/2.0"} {
-		server := httptest.NewUnstartedServer(mux)
-		server.Config.ErrorLog = log.New(io.Discard, "", 0)
-		server.EnableHTTP2 = protocol == "HTTP/2.0"
-		server.StartTLS()
-		defer server.Close()
-		client := server.Client()
-		client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
-		ask := func(path string) *http.Response {
-			r, _ := http.NewRequest(http.MethodPost, server.URL+path, strings.NewReader("a body"))
-			r.Header.Set("Idempotency-Key", protocol)
-			answer, err := client.Do(r)
-			if err != nil {
-				t.Fatal(path, err)
-			}
-			defer answer.Body.Close()
-			body, err := io.ReadAll(answer.Body)
-			if err != nil {
-				t.Error(path, err)
-			}
-			answer.Header.Del("Date")
-			answer.Header.Set("Body", string(body))
-			if strings.Contains(path, "flushed") { // the middleware knows the length, since it sends nothing earlier
-				answer.ContentLength, answer.TransferEncoding = 0, nil
-				answer.Header.Del("Content-Length")
-			}
-			answer.Request, answer.TLS, answer.Body = nil, nil, nil
-			answer.Close = false // is about one connection
-			return answer
-		}
-		for what := range answers {
-			for around := range outside {
-				if around != "nothing" && (what == "trailers without notice" || what == "http.CloseNotifier") {
-					continue // these do not work there without the middleware
-				}
-				path := "/" + url.PathEscape(what) + "/" + around
-				want := ask("/plain" + path)
-				for _, replayed := range []bool{false, true} {
-					if replayed {
-						want.Header.Set("Idempotent-Replayed", "true")
-						want.Header.Set("Set-Cookie", "session=1")
-					}
-					if got := ask("/once" + path); !reflect.DeepEqual(got, want) {
-						t.Errorf("%s %s, replayed %v:\n%.500q\nand without the middleware\n%.500q", protocol, path, replayed, fmt.Sprint(got), fmt.Sprint(want))
-					}
+		mux := http.NewServeMux()
+		for what, handle := range answers {
+			for around, outer := range outside {
+				for path, next := range map[string]http.Handler{"/plain": handle, "/once": once(handle)} {
+					mux.HandleFunc(path+"/"+url.PathEscape(what)+"/"+around, func(w http.ResponseWriter, r *http.Request) {
+						w.Header().Set("Set-Cookie", "session=1")
+						w.Header().Set("Vary", "Origin")
+						w.Header().Set("X-Outer", "here")
+						outer(next).ServeHTTP(w, r)
+					})
 				}
 			}
 		}
-	}
+		for _, protocol := range []string{"HTTP/1.1", "HTTP/2.0"} {
+			server := httptest.NewUnstartedServer(mux)
+			server.Config.ErrorLog = log.New(io.Discard, "", 0)
+			server.EnableHTTP2 = protocol == "HTTP/2.0"
+			server.StartTLS()
+			defer server.Close()
+			client := server.Client()
+			client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+			ask := func(path string) *http.Response {
+				r, _ := http.NewRequest(http.MethodPost, server.URL+path, strings.NewReader("a body"))
+				r.Header.Set("Idempotency-Key", protocol)
+				answer, err := client.Do(r)
+				if err != nil {
+					t.Fatal(path, err)
+				}
+				defer answer.Body.Close()
+				body, err := io.ReadAll(answer.Body)
+				if err != nil {
+					t.Error(path, err)
+				}
+				answer.Header.Del("Date")
+				answer.Header.Set("Body", string(body))
+				if strings.Contains(path, "flushed") { // the middleware knows the length, since it sends nothing earlier
+					answer.ContentLength, answer.TransferEncoding = 0, nil
+					answer.Header.Del("Content-Length")
+				}
+				answer.Request, answer.TLS, answer.Body = nil, nil, nil
+				answer.Close = false // is about one connection
+				return answer
+			}
+			for what := range answers {
+				for around := range outside {
+					if around != "nothing" && (what == "trailers without notice" || what == "http.CloseNotifier") {
+						continue // these do not work there without the middleware
+					}
+					path := "/" + url.PathEscape(what) + "/" + around
+					want := ask("/plain" + path)
+					for _, replayed := range []bool{false, true} {
+						if replayed {
+							want.Header.Set("Idempotent-Replayed", "true")
+							want.Header.Set("Set-Cookie", "session=1")
+						}
+						if got := ask("/once" + path); !reflect.DeepEqual(got, want) {
+							t.Errorf("%s %s, replayed %v:\n%.500q\nand without the middleware\n%.500q", protocol, path, replayed, fmt.Sprint(got), fmt.Sprint(want))
+						}
+					}
+				}
+			}
+		}
+	})
 }
 
 // What net/http sends by one protocol alone, or sends and no client reads, arrives by both.
 func TestHeadersAreMended(t *testing.T) {
 	t.Parallel()
-	db := open(t)
-	for value, want := range map[string]string{
-		" two\r\nlines ": "two  lines", "a NUL\x00": "a NUL", "caf\xe9": "café",
-	} {
-		handler := webhook.IdempotencyKey(db, func(*http.Request) string { return "me" })(header(func(h http.Header) { h.Set("X-Name", value) }))
-		for range 2 {
-			r := httptest.NewRequest(http.MethodPost, "/", http.NoBody)
-			r.Header.Set("Idempotency-Key", want)
-			w := httptest.NewRecorder()
-			handler.ServeHTTP(w, r)
-			if got := w.Header().Get("X-Name"); w.Code != http.StatusOK || got != want {
-				t.Errorf("%q arrives as %q: %d %s", value, got, w.Code, w.Body)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		for value, want := range map[string]string{
+			" two\r\nlines ": "two  lines", "a NUL\x00": "a NUL", "caf\xe9": "café",
+		} {
+			handler := webhook.IdempotencyKey(db, func(*http.Request) string { return "me" })(header(func(h http.Header) { h.Set("X-Name", value) }))
+			for range 2 {
+				r := httptest.NewRequest(http.MethodPost, "/", http.NoBody)
+				r.Header.Set("Idempotency-Key", want)
+				w := httptest.NewRecorder()
+				handler.ServeHTTP(w, r)
+				if got := w.Header().Get("X-Name"); w.Code != http.StatusOK || got != want {
+					t.Errorf("%q arrives as %q: %d %s", value, got, w.Code, w.Body)
+				}
 			}
 		}
-	}
+	})
 }

@@ -24,6 +24,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
@@ -96,57 +97,59 @@ var senders = map[string]struct {
 
 func TestEachSender(t *testing.T) {
 	t.Parallel()
-	db := open(t)
-	for name, s := range senders {
-		options := make([]idempotency.Option, 0, 1)
-		handler := webhook.Handler(db, s.sender, store, options...)
-		another := s.sender
-		another.Ignore = []string{"/amount"}
-		webhook.Handler(db, another, store, options...) // must not change the first
-		deliver := func(body string, at time.Time, change func(*http.Request)) *httptest.ResponseRecorder {
-			r := httptest.NewRequest(http.MethodPost, "/", strings.NewReader(body))
-			s.sign(r, name, body, at)
-			change(r)
-			w := httptest.NewRecorder()
-			handler.ServeHTTP(w, r)
-			return w
-		}
-		changes := map[string]string{"stripe": "pending_webhooks", "paddle": "notification_id"}[name]
-		body := func(attempt int) string {
-			return fmt.Sprintf(`{"id":%q,"event_id":%[1]q,"amount":42,%q:%d}`, name, changes, attempt*len(changes))
-		}
-		same := func(*http.Request) {}
-		for _, c := range []struct {
-			what   string
-			body   string
-			at     time.Duration
-			change func(*http.Request)
-			status int
-		}{
-			{"forged", body(1), 0, func(r *http.Request) {
-				r.Body = io.NopCloser(strings.NewReader(strings.Replace(body(1), "42", "43", 1)))
-			}, 401},
-			{"unsigned", body(1), 0, func(r *http.Request) { clear(r.Header) }, 401},
-			{"no JSON", "amount=42", 0, same, 400},
-			{"old", body(1), -time.Hour, same, 401},
-			{"from the future", body(1), time.Hour, same, 401},
-			{"first", body(1), 0, same, 200},
-			{"again", body(2), -time.Minute, same, 200},
-			{"another payload", strings.Replace(body(1), "42", "43", 1), 0, same, 422},
-		} {
-			if c.at.Abs() == time.Hour && !s.timed || c.what == "forged" && name == "gitlab's secret token" {
-				continue
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		for name, s := range senders {
+			options := make([]idempotency.Option, 0, 1)
+			handler := webhook.Handler(db, s.sender, store, options...)
+			another := s.sender
+			another.Ignore = []string{"/amount"}
+			webhook.Handler(db, another, store, options...) // must not change the first
+			deliver := func(body string, at time.Time, change func(*http.Request)) *httptest.ResponseRecorder {
+				r := httptest.NewRequest(http.MethodPost, "/", strings.NewReader(body))
+				s.sign(r, name, body, at)
+				change(r)
+				w := httptest.NewRecorder()
+				handler.ServeHTTP(w, r)
+				return w
 			}
-			w := deliver(c.body, time.Now().Add(c.at), c.change)
-			if w.Code != c.status || (w.Header().Get("Idempotent-Replayed") == "true") != (c.what == "again") {
-				t.Errorf("%s, %s: %d %v %s", name, c.what, w.Code, w.Header(), w.Body)
+			changes := map[string]string{"stripe": "pending_webhooks", "paddle": "notification_id"}[name]
+			body := func(attempt int) string {
+				return fmt.Sprintf(`{"id":%q,"event_id":%[1]q,"amount":42,%q:%d}`, name, changes, attempt*len(changes))
+			}
+			same := func(*http.Request) {}
+			for _, c := range []struct {
+				what   string
+				body   string
+				at     time.Duration
+				change func(*http.Request)
+				status int
+			}{
+				{"forged", body(1), 0, func(r *http.Request) {
+					r.Body = io.NopCloser(strings.NewReader(strings.Replace(body(1), "42", "43", 1)))
+				}, 401},
+				{"unsigned", body(1), 0, func(r *http.Request) { clear(r.Header) }, 401},
+				{"no JSON", "amount=42", 0, same, 400},
+				{"old", body(1), -time.Hour, same, 401},
+				{"from the future", body(1), time.Hour, same, 401},
+				{"first", body(1), 0, same, 200},
+				{"again", body(2), -time.Minute, same, 200},
+				{"another payload", strings.Replace(body(1), "42", "43", 1), 0, same, 422},
+			} {
+				if c.at.Abs() == time.Hour && !s.timed || c.what == "forged" && name == "gitlab's secret token" {
+					continue
+				}
+				w := deliver(c.body, time.Now().Add(c.at), c.change)
+				if w.Code != c.status || (w.Header().Get("Idempotent-Replayed") == "true") != (c.what == "again") {
+					t.Errorf("%s, %s: %d %v %s", name, c.what, w.Code, w.Header(), w.Body)
+				}
 			}
 		}
-	}
-	var payments int64
-	if err := db.Model(&payment{}).Count(&payments).Error; err != nil || payments != int64(len(senders)) {
-		t.Errorf("%d payments of %d senders: %v", payments, len(senders), err)
-	}
+		var payments int64
+		if err := db.Model(&payment{}).Count(&payments).Error; err != nil || payments != int64(len(senders)) {
+			t.Errorf("%d payments of %d senders: %v", payments, len(senders), err)
+		}
+	})
 }
 
 // logged is db with a logger whose warnings and errors are in text.
@@ -173,166 +176,178 @@ func deliver(handler http.Handler, sender, id, body string, headers ...string) *
 // What is no event does not reach the handler, and is answered as the sender wants it.
 func TestWhatIsNoEvent(t *testing.T) {
 	t.Parallel()
-	db, logs := logged(open(t))
-	for _, c := range []struct {
-		sender, body                  string
-		headers                       []string
-		answer, answerHeader, warning string
-	}{
-		{sender: "github", body: `{"zen":"Design for failure."}`, headers: []string{"X-Github-Event", "ping"}},
-		{sender: "slack", body: `{"type":"url_verification","challenge":"3eZbrw1a"}`, answer: "3eZbrw1a"},
-		{sender: "slack", body: `{"type":"app_rate_limited","team_id":"T1","api_app_id":"A1"}`, warning: "app_rate_limited"},
-		{sender: "square", body: `{"type":"webhooks.test_notification","event_id":"1"}`},
-		// The values of the specification, spec/extensions/endpoint-verification.md in
-		// standard-webhooks/standard-webhooks.
-		{
-			sender:       "standard",
-			headers:      []string{"Webhook-Challenge", "0njH7N3kV5eXPB+/eh+eoA2Ahvz2JgNp0iC/BLOl6yM=", "Webhook-Signature", "v1,wrong"},
-			answerHeader: "v1,2WoO4Z1kjgoudcvk4PX/8LDD6FNJDEUHMtYqZpNx/FA=",
-		},
-	} {
-		sender := senders[c.sender].sender
-		if c.sender == "standard" {
-			sender = webhook.StandardWebhooks("standard", secret, "YW5vdGhlcg==")
+	testdb.Each(t, func(t *testing.T) {
+		db, logs := logged(open(t))
+		for _, c := range []struct {
+			sender, body                  string
+			headers                       []string
+			answer, answerHeader, warning string
+		}{
+			{sender: "github", body: `{"zen":"Design for failure."}`, headers: []string{"X-Github-Event", "ping"}},
+			{sender: "slack", body: `{"type":"url_verification","challenge":"3eZbrw1a"}`, answer: "3eZbrw1a"},
+			{sender: "slack", body: `{"type":"app_rate_limited","team_id":"T1","api_app_id":"A1"}`, warning: "app_rate_limited"},
+			{sender: "square", body: `{"type":"webhooks.test_notification","event_id":"1"}`},
+			// The values of the specification, spec/extensions/endpoint-verification.md in
+			// standard-webhooks/standard-webhooks.
+			{
+				sender:       "standard",
+				headers:      []string{"Webhook-Challenge", "0njH7N3kV5eXPB+/eh+eoA2Ahvz2JgNp0iC/BLOl6yM=", "Webhook-Signature", "v1,wrong"},
+				answerHeader: "v1,2WoO4Z1kjgoudcvk4PX/8LDD6FNJDEUHMtYqZpNx/FA=",
+			},
+		} {
+			sender := senders[c.sender].sender
+			if c.sender == "standard" {
+				sender = webhook.StandardWebhooks("standard", secret, "YW5vdGhlcg==")
+			}
+			logs.Reset()
+			w := deliver(webhook.Handler(db, sender, func(*gorm.DB, webhook.Event) error {
+				t.Error("the handler of", c.sender, "runs for", c.body)
+				return nil
+			}), c.sender, "1", c.body, c.headers...)
+			if w.Code != http.StatusOK || w.Body.String() != c.answer || w.Header().Get("Webhook-Challenge-Response") != c.answerHeader {
+				t.Errorf("%s %s: %d %v %s", c.sender, c.body, w.Code, w.Header(), w.Body)
+			}
+			if (c.warning == "") != (logs.Len() == 0) || !strings.Contains(logs.String(), c.warning) {
+				t.Errorf("%s %s: logged %q", c.sender, c.body, logs)
+			}
 		}
-		logs.Reset()
-		w := deliver(webhook.Handler(db, sender, func(*gorm.DB, webhook.Event) error {
-			t.Error("the handler of", c.sender, "runs for", c.body)
-			return nil
-		}), c.sender, "1", c.body, c.headers...)
-		if w.Code != http.StatusOK || w.Body.String() != c.answer || w.Header().Get("Webhook-Challenge-Response") != c.answerHeader {
-			t.Errorf("%s %s: %d %v %s", c.sender, c.body, w.Code, w.Header(), w.Body)
-		}
-		if (c.warning == "") != (logs.Len() == 0) || !strings.Contains(logs.String(), c.warning) {
-			t.Errorf("%s %s: logged %q", c.sender, c.body, logs)
-		}
-	}
+	})
 }
 
 // A sender has several receivers of one event, or several events of one action. Each takes effect, and once. The key of
 // an earlier version still counts for the event that it was stored for.
 func TestOneIDForSeveralEvents(t *testing.T) {
 	t.Parallel()
-	db := open(t)
-	for _, c := range []struct {
-		sender, earlier string
-		events          [][]string // id, body, headers
-	}{
-		{"github", "72d3162e", [][]string{
-			{"72d3162e", `{"id":"g1"}`, "X-Github-Hook-Id", "1"},
-			{"72d3162e", `{"id":"g2"}`, "X-Github-Hook-Id", "2"},
-			{"72d3162e", `{"id":"g3"}`, "X-Github-Hook-Id", "3"},
-		}},
-		{"shopify", "products/update 98880550", [][]string{
-			{"w1", `{"id":"s1"}`, "X-Shopify-Topic", "products/update", "X-Shopify-Event-Id", "98880550"},
-			{"w2", `{"id":"s2"}`, "X-Shopify-Topic", "products/update", "X-Shopify-Event-Id", "98880550"},
-			{"w3", `{"id":"s3"}`, "X-Shopify-Topic", "products/update", "X-Shopify-Event-Id", "98880550"},
-		}},
-		{"slack", "Ev1", [][]string{
-			{"", `{"event_id":"Ev1","api_app_id":"A1","id":"a1"}`},
-			{"", `{"event_id":"Ev1","api_app_id":"A2","id":"a2"}`},
-			{"", `{"event_id":"Ev1","api_app_id":"A3","id":"a3"}`},
-		}},
-	} {
-		if _, err := idempotency.Do(db, c.sender, c.earlier, []byte(c.events[0][1]), func(tx *gorm.DB) error {
-			return idempotency.RespondRaw(tx, http.StatusAccepted, nil, []byte("before"))
-		}); err != nil {
-			t.Fatal(err)
-		}
-		handler := webhook.Handler(db, senders[c.sender].sender, store)
-		for _, replayed := range []string{"", "true"} {
-			for i, event := range c.events {
-				w := deliver(handler, c.sender, event[0], event[1], event[2:]...)
-				want, answer := replayed, "200 "
-				if i == 0 {
-					want, answer = "true", "202 before"
-				}
-				if got := fmt.Sprint(w.Code, " ", w.Body); got != answer || w.Header().Get("Idempotent-Replayed") != want {
-					t.Errorf("%s, event %d, replayed %q: %s %v", c.sender, i, replayed, got, w.Header())
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		for _, c := range []struct {
+			sender, earlier string
+			events          [][]string // id, body, headers
+		}{
+			{"github", "72d3162e", [][]string{
+				{"72d3162e", `{"id":"g1"}`, "X-Github-Hook-Id", "1"},
+				{"72d3162e", `{"id":"g2"}`, "X-Github-Hook-Id", "2"},
+				{"72d3162e", `{"id":"g3"}`, "X-Github-Hook-Id", "3"},
+			}},
+			{"shopify", "products/update 98880550", [][]string{
+				{"w1", `{"id":"s1"}`, "X-Shopify-Topic", "products/update", "X-Shopify-Event-Id", "98880550"},
+				{"w2", `{"id":"s2"}`, "X-Shopify-Topic", "products/update", "X-Shopify-Event-Id", "98880550"},
+				{"w3", `{"id":"s3"}`, "X-Shopify-Topic", "products/update", "X-Shopify-Event-Id", "98880550"},
+			}},
+			{"slack", "Ev1", [][]string{
+				{"", `{"event_id":"Ev1","api_app_id":"A1","id":"a1"}`},
+				{"", `{"event_id":"Ev1","api_app_id":"A2","id":"a2"}`},
+				{"", `{"event_id":"Ev1","api_app_id":"A3","id":"a3"}`},
+			}},
+		} {
+			if _, err := idempotency.Do(db, c.sender, c.earlier, []byte(c.events[0][1]), func(tx *gorm.DB) error {
+				return idempotency.RespondRaw(tx, http.StatusAccepted, nil, []byte("before"))
+			}); err != nil {
+				t.Fatal(err)
+			}
+			handler := webhook.Handler(db, senders[c.sender].sender, store)
+			for _, replayed := range []string{"", "true"} {
+				for i, event := range c.events {
+					w := deliver(handler, c.sender, event[0], event[1], event[2:]...)
+					want, answer := replayed, "200 "
+					if i == 0 {
+						want, answer = "true", "202 before"
+					}
+					if got := fmt.Sprint(w.Code, " ", w.Body); got != answer || w.Header().Get("Idempotent-Replayed") != want {
+						t.Errorf("%s, event %d, replayed %q: %s %v", c.sender, i, replayed, got, w.Header())
+					}
 				}
 			}
 		}
-	}
-	var payments int64
-	if err := db.Model(&payment{}).Count(&payments).Error; err != nil || payments != 6 {
-		t.Errorf("%d payments of 6 new events: %v", payments, err)
-	}
+		var payments int64
+		if err := db.Model(&payment{}).Count(&payments).Error; err != nil || payments != 6 {
+			t.Errorf("%d payments of 6 new events: %v", payments, err)
+		}
+	})
 }
 
 // Events that share an earlier id do not hinder each other: GitHub would not deliver again.
 func TestOneIDAtTheSameMoment(t *testing.T) {
 	t.Parallel()
-	handler := webhook.Handler(open(t), webhook.GitHub(secret), store)
-	var hooks sync.WaitGroup
-	for i := range 100 {
-		hooks.Go(func() {
-			id, hook := fmt.Sprint(i/5), fmt.Sprint(i%5)
-			if w := deliver(handler, "github", id, fmt.Sprintf(`{"id":"%s %s"}`, id, hook), "X-Github-Hook-Id", hook); w.Code != http.StatusOK {
-				t.Errorf("event %s, webhook %s: %d %s", id, hook, w.Code, w.Body)
-			}
-		})
-	}
-	hooks.Wait()
+	testdb.Each(t, func(t *testing.T) {
+		handler := webhook.Handler(open(t), webhook.GitHub(secret), store)
+		var hooks sync.WaitGroup
+		for i := range 100 {
+			hooks.Go(func() {
+				id, hook := fmt.Sprint(i/5), fmt.Sprint(i%5)
+				if w := deliver(handler, "github", id, fmt.Sprintf(`{"id":"%s %s"}`, id, hook), "X-Github-Hook-Id", hook); w.Code != http.StatusOK {
+					t.Errorf("event %s, webhook %s: %d %s", id, hook, w.Code, w.Body)
+				}
+			})
+		}
+		hooks.Wait()
+	})
 }
 
 // Whoever runs an endpoint finds in its log what is wrong with the requests, and each is answered so that the sender
 // does not give up. None has an effect.
 func TestRequestsThatAreRefused(t *testing.T) {
 	t.Parallel()
-	db, logs := logged(open(t))
-	for _, c := range []struct {
-		sender, body string
-		headers      []string
-		status       int
-		logged       string
-	}{
-		{"stripe", "", nil, 400, "answered 400: webhook: the body is incomplete, or is no JSON: it has 0 bytes"},
-		{"stripe", "\xef\xbb\xbf{}", nil, 400, "byte-order mark"},
-		{"stripe", "\xff\xfe{\x00}\x00", nil, 400, "UTF-16"},
-		{"stripe", "{\x00}\x00", nil, 400, "UTF-16"},
-		{"stripe", "\x1f\x8b\x08", nil, 400, "compressed"},
-		{"stripe", "id=1", []string{"Content-Type", "application/x-www-form-urlencoded"}, 400, "application/x-www-form-urlencoded"},
-		{"stripe", `{"id":"1"`, nil, 400, "ends too early"},
-		{"stripe", `{"amount":1}`, nil, 400, "no field id"},
-		{"stripe", `{"id":"` + strings.Repeat("1", 1<<20) + `"}`, nil, 413, "too large"},
-		{"stripe", "{}", []string{"Stripe-Signature", "t=1,v1=00"}, 401, "compare the clocks"},
-		{"stripe", "{}", []string{"Stripe-Signature", ""}, 401, "one without a time"},
-		{"github", "{}", []string{"X-Hub-Signature-256", ""}, 401, "no header X-Hub-Signature-256"},
-		{"github", "{}", []string{"X-Hub-Signature-256", "sha256=00"}, 401, "X-Hub-Signature-256 does not match"},
-		{"github", "payload=%7B%7D", []string{"Content-Type", "application/x-www-form-urlencoded"}, 400, "application/x-www-form-urlencoded"},
-		{"square", "{}", []string{"X-Square-Hmacsha256-Signature", "00"}, 401, "compare the secrets, and the address"},
-		{"twilio", "{}", []string{"X-Twilio-Signature", "00"}, 401, "compare the secrets, and the address"},
-		{"twilio", "{}", []string{"I-Twilio-Idempotency-Token", ""}, 400, "one header I-Twilio-Idempotency-Token"},
-	} {
-		logs.Reset()
-		w := deliver(webhook.Handler(db, senders[c.sender].sender, store), c.sender, "1", c.body, c.headers...)
-		if w.Code != c.status || !strings.Contains(logs.String(), c.logged) || !strings.Contains(logs.String(), c.sender) {
-			t.Errorf("%s, %.40q: %d %s, logged %q, want %d and %q", c.sender, c.body, w.Code, w.Body, logs, c.status, c.logged)
+	testdb.Each(t, func(t *testing.T) {
+		db, logs := logged(open(t))
+		for _, c := range []struct {
+			sender, body string
+			headers      []string
+			status       int
+			logged       string
+		}{
+			{"stripe", "", nil, 400, "answered 400: webhook: the body is incomplete, or is no JSON: it has 0 bytes"},
+			{"stripe", "\xef\xbb\xbf{}", nil, 400, "byte-order mark"},
+			{"stripe", "\xff\xfe{\x00}\x00", nil, 400, "UTF-16"},
+			{"stripe", "{\x00}\x00", nil, 400, "UTF-16"},
+			{"stripe", "\x1f\x8b\x08", nil, 400, "compressed"},
+			{"stripe", "id=1", []string{"Content-Type", "application/x-www-form-urlencoded"}, 400, "application/x-www-form-urlencoded"},
+			{"stripe", `{"id":"1"`, nil, 400, "ends too early"},
+			{"stripe", `{"amount":1}`, nil, 400, "no field id"},
+			{"stripe", `{"id":"` + strings.Repeat("1", 1<<20) + `"}`, nil, 413, "too large"},
+			{"stripe", "{}", []string{"Stripe-Signature", "t=1,v1=00"}, 401, "compare the clocks"},
+			{"stripe", "{}", []string{"Stripe-Signature", ""}, 401, "one without a time"},
+			{"github", "{}", []string{"X-Hub-Signature-256", ""}, 401, "no header X-Hub-Signature-256"},
+			{"github", "{}", []string{"X-Hub-Signature-256", "sha256=00"}, 401, "X-Hub-Signature-256 does not match"},
+			{"github", "payload=%7B%7D", []string{"Content-Type", "application/x-www-form-urlencoded"}, 400, "application/x-www-form-urlencoded"},
+			{"square", "{}", []string{"X-Square-Hmacsha256-Signature", "00"}, 401, "compare the secrets, and the address"},
+			{"twilio", "{}", []string{"X-Twilio-Signature", "00"}, 401, "compare the secrets, and the address"},
+			{"twilio", "{}", []string{"I-Twilio-Idempotency-Token", ""}, 400, "one header I-Twilio-Idempotency-Token"},
+		} {
+			logs.Reset()
+			w := deliver(webhook.Handler(db, senders[c.sender].sender, store), c.sender, "1", c.body, c.headers...)
+			if w.Code != c.status || !strings.Contains(logs.String(), c.logged) || !strings.Contains(logs.String(), c.sender) {
+				t.Errorf("%s, %.40q: %d %s, logged %q, want %d and %q", c.sender, c.body, w.Code, w.Body, logs, c.status, c.logged)
+			}
 		}
-	}
-	var payments int64
-	if err := db.Model(&payment{}).Count(&payments).Error; err != nil || payments != 0 {
-		t.Errorf("%d payments: %v", payments, err)
-	}
+		var payments int64
+		if err := db.Model(&payment{}).Count(&payments).Error; err != nil || payments != 0 {
+			t.Errorf("%d payments: %v", payments, err)
+		}
+	})
 }
 
 // A proxy may write two equal headers as one.
 func TestAHeaderThatIsDoubled(t *testing.T) {
 	t.Parallel()
-	handler := webhook.Handler(open(t), webhook.Shopify(secret), store)
-	deliver(handler, "shopify", "w1", `{"id":"1"}`)
-	if w := deliver(handler, "shopify", "w1, w1", `{"id":"1"}`); w.Header().Get("Idempotent-Replayed") != "true" {
-		t.Errorf("the doubled id is another event's: %d %s", w.Code, w.Body)
-	}
+	testdb.Each(t, func(t *testing.T) {
+		handler := webhook.Handler(open(t), webhook.Shopify(secret), store)
+		deliver(handler, "shopify", "w1", `{"id":"1"}`)
+		if w := deliver(handler, "shopify", "w1, w1", `{"id":"1"}`); w.Header().Get("Idempotent-Replayed") != "true" {
+			t.Errorf("the doubled id is another event's: %d %s", w.Code, w.Body)
+		}
+	})
 }
 
 // A product of 2,048 variants has more than a megabyte.
 func TestALargeProduct(t *testing.T) {
 	t.Parallel()
-	body := `{"id":"1","variants":"` + strings.Repeat("a", 2<<20) + `"}`
-	if w := deliver(webhook.Handler(open(t), webhook.Shopify(secret), store), "shopify", "w1", body); w.Code != http.StatusOK {
-		t.Errorf("%d %s", w.Code, w.Body)
-	}
+	testdb.Each(t, func(t *testing.T) {
+		body := `{"id":"1","variants":"` + strings.Repeat("a", 2<<20) + `"}`
+		if w := deliver(webhook.Handler(open(t), webhook.Shopify(secret), store), "shopify", "w1", body); w.Code != http.StatusOK {
+			t.Errorf("%d %s", w.Code, w.Body)
+		}
+	})
 }
 
 // The program does not start, and says what is wrong with a secret or an address.

@@ -12,6 +12,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
@@ -75,85 +76,91 @@ func (e *shopifyEndpoint) post(headers, body string) string {
 
 func TestShopifyKeys(t *testing.T) {
 	t.Parallel()
-	db := open(t)
-	for name, c := range map[string]struct{ headers, key string }{
-		"X- names":               {xSignature + xWebhook + xEvent + xTopic, "w"},
-		"new names":              {newSignature + newWebhook + newEvent + newTopic, "w"},
-		"event ID":               {xSignature + xEvent + xTopic, "t e"},
-		"new event ID":           {newSignature + newEvent + newTopic, "t e"},
-		"mixed names":            {newSignature + xEvent + newTopic, "t e"},
-		"new webhook ID":         {xSignature + newWebhook + xEvent + xTopic, "w"},
-		"conflicting webhook ID": {xSignature + xWebhook + "Shopify-Webhook-Id:other", "w"},
-		"conflicting event ID":   {xSignature + xEvent + xTopic + "Shopify-Event-Id:other\nShopify-Topic:other", "t e"},
-		"conflicting signature":  {xSignature + xWebhook + "Shopify-Hmac-Sha256:wrong", "w"},
-		"unused headers repeat":  {xSignature + xWebhook + newWebhook + newWebhook + xEvent + xEvent, "w"},
-		"empty X- headers":       {newSignature + newWebhook + "X-Shopify-Webhook-Id:\nX-Shopify-Hmac-Sha256:", "w"},
-		"joined by a proxy":      {xSignature + "X-Shopify-Event-Id:e, e\nX-Shopify-Topic:t, t", "t e"},
-	} {
-		for _, e := range shopifyEndpoints(db, name) {
-			for _, want := range []string{"processed", "replayed"} {
-				if got := e.post(c.headers, "{}"); got != want {
-					t.Errorf("%s: %s, want %s", e.source, got, want)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		for name, c := range map[string]struct{ headers, key string }{
+			"X- names":               {xSignature + xWebhook + xEvent + xTopic, "w"},
+			"new names":              {newSignature + newWebhook + newEvent + newTopic, "w"},
+			"event ID":               {xSignature + xEvent + xTopic, "t e"},
+			"new event ID":           {newSignature + newEvent + newTopic, "t e"},
+			"mixed names":            {newSignature + xEvent + newTopic, "t e"},
+			"new webhook ID":         {xSignature + newWebhook + xEvent + xTopic, "w"},
+			"conflicting webhook ID": {xSignature + xWebhook + "Shopify-Webhook-Id:other", "w"},
+			"conflicting event ID":   {xSignature + xEvent + xTopic + "Shopify-Event-Id:other\nShopify-Topic:other", "t e"},
+			"conflicting signature":  {xSignature + xWebhook + "Shopify-Hmac-Sha256:wrong", "w"},
+			"unused headers repeat":  {xSignature + xWebhook + newWebhook + newWebhook + xEvent + xEvent, "w"},
+			"empty X- headers":       {newSignature + newWebhook + "X-Shopify-Webhook-Id:\nX-Shopify-Hmac-Sha256:", "w"},
+			"joined by a proxy":      {xSignature + "X-Shopify-Event-Id:e, e\nX-Shopify-Topic:t, t", "t e"},
+		} {
+			for _, e := range shopifyEndpoints(db, name) {
+				for _, want := range []string{"processed", "replayed"} {
+					if got := e.post(c.headers, "{}"); got != want {
+						t.Errorf("%s: %s, want %s", e.source, got, want)
+					}
+				}
+				var keys []string
+				err := db.Model(&idempotency.IdempotencyKey{}).Where("source = ?", e.source).Pluck("event_id", &keys).Error
+				if err != nil || !slices.Equal(keys, []string{c.key}) {
+					t.Errorf("%s: keys %q, want %q: %v", e.source, keys, c.key, err)
 				}
 			}
-			var keys []string
-			err := db.Model(&idempotency.IdempotencyKey{}).Where("source = ?", e.source).Pluck("event_id", &keys).Error
-			if err != nil || !slices.Equal(keys, []string{c.key}) {
-				t.Errorf("%s: keys %q, want %q: %v", e.source, keys, c.key, err)
-			}
 		}
-	}
+	})
 }
 
 func TestShopifyRejectsMalformedHeaders(t *testing.T) {
 	t.Parallel()
-	db, _ := logged(open(t))
-	for name, c := range map[string]struct{ headers, status string }{
-		"no ID":                  {xSignature + xTopic, "400"},
-		"no topic":               {xSignature + xEvent, "400"},
-		"empty webhook ID":       {xSignature + xEvent + xTopic + "X-Shopify-Webhook-Id:", "400"},
-		"empty new webhook ID":   {xSignature + xEvent + xTopic + "Shopify-Webhook-Id:", "400"},
-		"repeated webhook ID":    {xSignature + xEvent + xTopic + xWebhook + xWebhook + newWebhook, "400"},
-		"empty, then a value":    {xSignature + "X-Shopify-Webhook-Id:\n" + xWebhook + newWebhook, "400"},
-		"repeated event ID":      {xSignature + xEvent + xEvent + xTopic, "400"},
-		"repeated topic":         {xSignature + xEvent + xTopic + xTopic, "400"},
-		"joined empty event IDs": {xSignature + xTopic + "X-Shopify-Event-Id:,", "400"},
-		"no signature":           {newWebhook, "401"},
-		"wrong new signature":    {newWebhook + "Shopify-Hmac-Sha256:wrong", "401"},
-		"wrong X- signature":     {newWebhook + newSignature + "X-Shopify-Hmac-Sha256:wrong", "401"},
-	} {
-		for _, e := range shopifyEndpoints(db, name) {
-			if got := e.post(c.headers, "{}"); got != c.status {
-				t.Errorf("%s: %s, want %s", e.source, got, c.status)
+	testdb.Each(t, func(t *testing.T) {
+		db, _ := logged(open(t))
+		for name, c := range map[string]struct{ headers, status string }{
+			"no ID":                  {xSignature + xTopic, "400"},
+			"no topic":               {xSignature + xEvent, "400"},
+			"empty webhook ID":       {xSignature + xEvent + xTopic + "X-Shopify-Webhook-Id:", "400"},
+			"empty new webhook ID":   {xSignature + xEvent + xTopic + "Shopify-Webhook-Id:", "400"},
+			"repeated webhook ID":    {xSignature + xEvent + xTopic + xWebhook + xWebhook + newWebhook, "400"},
+			"empty, then a value":    {xSignature + "X-Shopify-Webhook-Id:\n" + xWebhook + newWebhook, "400"},
+			"repeated event ID":      {xSignature + xEvent + xEvent + xTopic, "400"},
+			"repeated topic":         {xSignature + xEvent + xTopic + xTopic, "400"},
+			"joined empty event IDs": {xSignature + xTopic + "X-Shopify-Event-Id:,", "400"},
+			"no signature":           {newWebhook, "401"},
+			"wrong new signature":    {newWebhook + "Shopify-Hmac-Sha256:wrong", "401"},
+			"wrong X- signature":     {newWebhook + newSignature + "X-Shopify-Hmac-Sha256:wrong", "401"},
+		} {
+			for _, e := range shopifyEndpoints(db, name) {
+				if got := e.post(c.headers, "{}"); got != c.status {
+					t.Errorf("%s: %s, want %s", e.source, got, c.status)
+				}
 			}
 		}
-	}
+	})
 }
 
 func TestShopifyWithAStoredKey(t *testing.T) {
 	t.Parallel()
-	db, _ := logged(open(t))
-	for name, c := range map[string]struct{ stored, headers, body, want string }{
-		"webhook ID, new name":   {"w", newWebhook + newEvent + newTopic, "{}", "replayed"},
-		"event ID":               {"t e", xEvent + xTopic, "{}", "replayed"},
-		"event ID, new name":     {"t e", newEvent + newTopic, "{}", "replayed"},
-		"gains a webhook ID":     {"t e", xWebhook + xEvent + xTopic, "{}", "replayed"},
-		"gains a new webhook ID": {"t e", newWebhook + newEvent + newTopic, "{}", "replayed"},
-		"stored doubled":         {"t e, e", xTopic + "X-Shopify-Event-Id:e, e", "{}", "replayed"},
-		"arrives doubled":        {"t e", xWebhook + xTopic + "X-Shopify-Event-Id:e, e", "{}", "replayed"},
-		"different topic":        {"other e", xEvent + xTopic, "{}", "processed"},
-		"different body":         {"t e", xEvent + xTopic, "[]", "422"},
-		"different body and ID":  {"t e", newWebhook + newEvent + newTopic, "[]", "processed"},
-		// A documented limitation: the stored key does not contain the event ID.
-		"loses its webhook ID": {"w", xEvent + xTopic, "{}", "processed"},
-	} {
-		for _, e := range shopifyEndpoints(db, name) {
-			if _, err := idempotency.Do(db, e.source, c.stored, []byte("{}"), func(*gorm.DB) error { return nil }); err != nil {
-				t.Fatal(err)
-			}
-			if got := e.post(xSignature+c.headers, c.body); got != c.want {
-				t.Errorf("%s: %s, want %s", e.source, got, c.want)
+	testdb.Each(t, func(t *testing.T) {
+		db, _ := logged(open(t))
+		for name, c := range map[string]struct{ stored, headers, body, want string }{
+			"webhook ID, new name":   {"w", newWebhook + newEvent + newTopic, "{}", "replayed"},
+			"event ID":               {"t e", xEvent + xTopic, "{}", "replayed"},
+			"event ID, new name":     {"t e", newEvent + newTopic, "{}", "replayed"},
+			"gains a webhook ID":     {"t e", xWebhook + xEvent + xTopic, "{}", "replayed"},
+			"gains a new webhook ID": {"t e", newWebhook + newEvent + newTopic, "{}", "replayed"},
+			"stored doubled":         {"t e, e", xTopic + "X-Shopify-Event-Id:e, e", "{}", "replayed"},
+			"arrives doubled":        {"t e", xWebhook + xTopic + "X-Shopify-Event-Id:e, e", "{}", "replayed"},
+			"different topic":        {"other e", xEvent + xTopic, "{}", "processed"},
+			"different body":         {"t e", xEvent + xTopic, "[]", "422"},
+			"different body and ID":  {"t e", newWebhook + newEvent + newTopic, "[]", "processed"},
+			// A documented limitation: the stored key does not contain the event ID.
+			"loses its webhook ID": {"w", xEvent + xTopic, "{}", "processed"},
+		} {
+			for _, e := range shopifyEndpoints(db, name) {
+				if _, err := idempotency.Do(db, e.source, c.stored, []byte("{}"), func(*gorm.DB) error { return nil }); err != nil {
+					t.Fatal(err)
+				}
+				if got := e.post(xSignature+c.headers, c.body); got != c.want {
+					t.Errorf("%s: %s, want %s", e.source, got, c.want)
+				}
 			}
 		}
-	}
+	})
 }
