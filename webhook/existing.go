@@ -1,9 +1,12 @@
 package webhook
 
 import (
+	"errors"
+	"fmt"
 	"net/http"
 	"slices"
 	"strings"
+	"sync/atomic"
 
 	"gorm.io/gorm"
 
@@ -23,10 +26,12 @@ import (
 //   - Any other answer undoes everything, because senders deliver again after it. So does a panic.
 //   - Work that goes on after the answer needs the context of idempotency.WithoutScope, and is outside of the promise.
 //
-// A request that the sender did not send is answered 401, and one without an id 400, before any database work. If only
-// the handler finds the secrets, leave Sender.Verify nil: then everybody who knows an event's id gets its answer. What
-// is no event, such as a question whether somebody is there, goes to the handler without a transaction. So does a GET
-// or HEAD without an event, by which some senders ask.
+// A request that fails verification gets 401, and one without an ID gets 400, before any database work. If only the
+// handler has the secrets, leave Sender.Verify nil; anyone who knows an event's ID can then get its stored response.
+//
+// Pings and handshakes reach the handler without a transaction: see Sender.Handshake. So does a verified GET without
+// an ID, with a warning in the log, unless Sender.RequestID or Sender.Handshake is set. To deduplicate callbacks that
+// have their ID in the URL, set Sender.RequestID.
 //
 // A sender that stops waiting does not stop the handler: its next delivery gets the answer. What the database fails is
 // mended until the handler begins. The handler runs once for a request: if the sender never delivers again, as GitHub,
@@ -37,24 +42,72 @@ func EventID(db *gorm.DB, sender Sender, opts ...idempotency.Option) func(http.H
 	}
 	e := newEndpoint(db, sender)
 	around := around{endpoint: e, undoes: func(status int) bool { return status < 200 || status > 299 }}
-	opts = sender.options(e.config, opts)
+	options := sender.options(e.config, opts)
+	warnedOfProbe := new(atomic.Bool) // shared, because router adapters apply the middleware for each request
 	return func(next http.Handler) http.Handler {
-		mounted := &mount{around: around, next: next}
-		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			event, reply, err := sender.read(w, r)
-			switch {
-			case err != nil && slices.Contains(changing, r.Method):
-				e.fail(w, r, event, err)
-			case reply != nil && reply.Unsigned: // which the handler could take for an event
-				e.reply(w, r, reply)
-			case err != nil || reply != nil:
-				pass(w, r, event.Body, next)
-			default:
-				event.ID = strings.Clone(event.ID) // Fiber uses a request's memory again, while others wait for this id
-				d := sender.delivery(event, opts)
-				d.single = true
-				mounted.serve(w, r, d, d.insist(r.Context(), db))
-			}
-		})
+		mounted := &eventMount{mount: mount{around: around, next: next}, sender: sender, options: options, warnedOfProbe: warnedOfProbe}
+		return http.HandlerFunc(mounted.serveRequest)
 	}
+}
+
+// eventMount is EventID applied to one handler.
+type eventMount struct {
+	mount
+
+	sender        Sender
+	options       eventOptions
+	warnedOfProbe *atomic.Bool
+}
+
+func (m *eventMount) serveRequest(w http.ResponseWriter, r *http.Request) {
+	body, err := readBody(w, r, m.sender.MaxBody)
+	if err != nil {
+		m.fail(w, r, Event{Source: m.sender.Source}, err)
+		return
+	}
+	if m.sender.isDeclaredHandshake(r, body) {
+		pass(w, r, body, m.next)
+		return
+	}
+	event, reply, err := m.sender.parse(r, body)
+	switch {
+	case err != nil:
+		m.serveInvalid(w, r, event, err)
+	case reply != nil && reply.Unsigned: // which the handler could take for an event
+		m.reply(w, r, reply)
+	case reply != nil:
+		pass(w, r, body, m.next)
+	default:
+		event.ID = strings.Clone(event.ID) // Fiber uses a request's memory again, while others wait for this id
+		d := m.sender.delivery(event, m.options)
+		d.single = true
+		m.serve(w, r, d, d.insist(r.Context(), m.db))
+	}
+}
+
+// serveInvalid handles a request that failed verification or has no event ID.
+func (m *eventMount) serveInvalid(w http.ResponseWriter, r *http.Request, event Event, err error) {
+	verified := !errors.Is(err, ErrSignature)
+	requiresID := m.sender.RequestID != nil || m.sender.Handshake != nil
+	switch {
+	case slices.Contains(changing, r.Method):
+		m.fail(w, r, event, err)
+	case m.sender.looksLikeHandshake(r, event.Body):
+		// A plain GET is usually a periodic probe, but could be a callback that has its ID in the path.
+		plainGet := r.Method == http.MethodGet && !hasChallenge(r)
+		if plainGet && !m.warnedOfProbe.Swap(true) {
+			m.warnUnprotected(r)
+		}
+		pass(w, r, event.Body, m.next)
+	case verified && !requiresID:
+		m.warnUnprotected(r)
+		pass(w, r, event.Body, m.next)
+	default:
+		m.fail(w, r, event, fmt.Errorf("%w; if this request is a handshake, accept it in Sender.Handshake", err))
+	}
+}
+
+func (m *eventMount) warnUnprotected(r *http.Request) {
+	m.db.Logger.Warn(r.Context(), "webhook: %s %s: a request for source %q has no event ID and reaches the handler unprotected: "+
+		"set Sender.RequestID if it is an event, or Sender.Handshake if it is not", r.Method, r.URL.EscapedPath(), m.sender.Source)
 }

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"mime"
 	"net/http"
-	"net/url"
 	"slices"
 	"strconv"
 	"strings"
@@ -122,13 +121,9 @@ func keyed(w http.ResponseWriter, r *http.Request, owner string, keys []string, 
 	if d.body, err = readBody(w, r, maxBody); err != nil {
 		return d, err
 	}
-	asked, err := url.ParseRequestURI(r.RequestURI) // http.StripPrefix has made one path of several in r.URL
-	if err != nil {
-		asked = r.URL
-	}
 	// Neither a method nor an escaped path has a space, and a quoted owner ends at its second quotation mark: no two
 	// requests have one id.
-	place := r.Method + " " + asked.EscapedPath() + " " + strconv.Quote(owner)
+	place := r.Method + " " + receivedURL(r).EscapedPath() + " " + strconv.Quote(owner)
 	if len(place) > 512 { // an id has at most 1,024 bytes
 		place = fmt.Sprintf("%x", sha256.Sum256([]byte(place)))
 	}

@@ -5,7 +5,9 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
+	"slices"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency"
@@ -54,6 +56,18 @@ type Sender struct {
 	// keys are kept for less, the log says so. 0: not known.
 	ResendHorizon time.Duration
 
+	// RequestID replaces ID for a provider that sends the event's ID in the URL. See [QueryID]. The function may also
+	// call r.FormValue or r.PathValue.
+	//
+	// If a request has no body, its query must be equal between deliveries, unless the source or the endpoint has its
+	// own digest. List parameters that change in Ignore, as in "/timestamp".
+	RequestID func(r *http.Request, body []byte) (string, error)
+
+	// Handshake reports whether a request without a body is the provider's check of the endpoint. [EventID] passes it
+	// to the handler without verification or a transaction, so accept only what the handler never treats as an event.
+	// If nil, common handshakes are recognized: see docs/senders.md. [Handler] does not use it.
+	Handshake func(r *http.Request) bool
+
 	// providerID finds Event.ProviderID. Every preset sets it, because the caller may replace ID and EarlierID.
 	providerID func(header http.Header, body []byte) (string, error)
 }
@@ -69,16 +83,22 @@ type Reply struct {
 
 // read is what the sender has delivered: an event, or else a reply to what is none.
 func (s Sender) read(w http.ResponseWriter, r *http.Request) (event Event, reply *Reply, err error) {
-	event = Event{Source: s.Source, Header: r.Header}
-	if event.Body, err = readBody(w, r, s.MaxBody); err != nil {
-		return event, nil, err
+	body, err := readBody(w, r, s.MaxBody)
+	if err != nil {
+		return Event{Source: s.Source}, nil, err
 	}
+	return s.parse(r, body)
+}
+
+// parse verifies a request and finds its event ID, or the reply if it is not an event.
+func (s Sender) parse(r *http.Request, body []byte) (event Event, reply *Reply, err error) {
+	event = Event{Source: s.Source, Header: r.Header, Body: body, URL: r.URL}
 	if s.Reply != nil {
 		reply = s.Reply(r.Header, event.Body)
 	}
 	if reply == nil || !reply.Unsigned {
 		err := s.verify(r, event.Body)
-		if err != nil && len(event.Body) == 0 {
+		if err != nil && len(event.Body) == 0 && slices.Contains(changing, r.Method) {
 			err = fmt.Errorf("%w; the body is empty, or other code has read it before", err)
 		}
 		if err != nil {
@@ -93,11 +113,29 @@ func (s Sender) read(w http.ResponseWriter, r *http.Request) (event Event, reply
 	if reply != nil {
 		return event, reply, nil
 	}
-	event.ID, err = s.ID(r.Header, event.Body)
+	event.ID, err = s.id(r, event.Body)
 	if err != nil && !errors.Is(err, ErrBody) {
 		err = fmt.Errorf("%w: %w", idempotency.ErrInvalidKey, err)
 	}
 	return event, nil, err
+}
+
+func (s Sender) id(r *http.Request, body []byte) (string, error) {
+	if s.RequestID == nil {
+		return s.ID(r.Header, body)
+	}
+	clone := r.Clone(r.Context()) // parsing a form must not affect the handler's request
+	clone.Body = io.NopCloser(bytes.NewReader(body))
+	defer func() {
+		if clone.MultipartForm != nil && r.MultipartForm == nil {
+			_ = clone.MultipartForm.RemoveAll()
+		}
+	}()
+	id, err := s.RequestID(clone, body)
+	if err == nil && id == "" {
+		return "", errors.New("the RequestID function returned an empty ID")
+	}
+	return id, err
 }
 
 func (s Sender) verify(r *http.Request, body []byte) error {
@@ -117,20 +155,35 @@ func (s Sender) providerIDOf(event Event) string {
 }
 
 // delivery is the event as one that takes effect once.
-func (s Sender) delivery(event Event, opts []idempotency.Option) delivery {
-	d := delivery{source: s.Source, id: event.ID, shared: true, body: event.Body, payload: event.Body, opts: opts}
+func (s Sender) delivery(event Event, options eventOptions) delivery {
+	d := delivery{source: s.Source, id: event.ID, shared: true, body: event.Body, payload: event.Body, opts: options(event)}
 	if s.EarlierID != nil {
 		d.earlier, _ = s.EarlierID(event.Header, event.Body) // an event that had no id before was not stored
 	}
 	return d
 }
 
-// options are those of Do. The user's digest for the source comes before the sender's.
-func (s Sender) options(config idempotency.Config, opts []idempotency.Option) []idempotency.Option {
-	if configured, ok := config.Sources[s.Source]; len(s.Ignore) == 0 || ok && configured.Digest.Name != config.Digest.Name {
+// eventOptions returns the options of Do for an event.
+type eventOptions func(Event) []idempotency.Option
+
+// options adds the sender's digest to opts. A digest in opts, or one configured for the source, takes precedence.
+func (s Sender) options(config idempotency.Config, opts []idempotency.Option) eventOptions {
+	if configured, ok := config.Sources[s.Source]; ok && configured.Digest.Name != config.Digest.Name {
+		return func(Event) []idempotency.Option { return opts }
+	}
+	with := func(digest idempotency.Digest) []idempotency.Option {
+		return append([]idempotency.Option{idempotency.WithDigest(digest)}, opts...)
+	}
+	ignoring := with(idempotency.JSONDigest(s.Ignore...))
+	return func(event Event) []idempotency.Option {
+		switch {
+		case s.RequestID != nil && len(event.Body) == 0:
+			return with(queryDigest(event.URL.RawQuery, s.Ignore))
+		case len(s.Ignore) > 0:
+			return ignoring
+		}
 		return opts
 	}
-	return append([]idempotency.Option{idempotency.WithDigest(idempotency.JSONDigest(s.Ignore...))}, opts...)
 }
 
 // check says why a sender could never be served, and what may go wrong later.
@@ -145,7 +198,7 @@ func (s Sender) check(config idempotency.Config) (warning string, err error) {
 			s.Source, horizon.Hours()/24, retention.Hours()/24, s.Source)
 	}
 	switch {
-	case s.Source == "" || s.ID == nil || s.Verify == nil && s.VerifyRequest == nil:
+	case s.Source == "" || s.ID == nil && s.RequestID == nil || s.Verify == nil && s.VerifyRequest == nil:
 		return "", errors.New("webhook: a Sender needs Source, ID and Verify")
 	case retention <= s.RetryHorizon:
 		return "", errors.New(keep(s.RetryHorizon))

@@ -24,6 +24,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"net/url"
 
 	"gorm.io/gorm"
 
@@ -44,6 +45,10 @@ type Event struct {
 	// Replacing Sender.ID or Sender.EarlierID of a preset does not affect it; it is empty if the replacement accepts a
 	// request without the provider's ID. For a custom Sender it equals ID.
 	ProviderID string
+
+	// URL is the request's URL, with its path and query. Providers that deliver with GET send the event in the query.
+	// It is authenticated only if the provider signs it, as Twilio does.
+	URL *url.URL
 }
 
 // Decode reads the JSON body into v, as json.Unmarshal. A handler that returns its error undoes everything. If the body
@@ -84,7 +89,7 @@ func Handler(db *gorm.DB, sender Sender, handle func(tx *gorm.DB, event Event) e
 		panic("webhook: Handler needs a function that handles the events")
 	}
 	e := newEndpoint(db, sender)
-	opts = sender.options(e.config, opts)
+	options := sender.options(e.config, opts)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		event, reply, err := sender.read(w, r)
 		if reply != nil {
@@ -94,7 +99,7 @@ func Handler(db *gorm.DB, sender Sender, handle func(tx *gorm.DB, event Event) e
 		var result *idempotency.Result
 		if err == nil {
 			event.ProviderID = sender.providerIDOf(event)
-			result, err = e.watch(r, event, sender.delivery(event, opts).insist(r.Context(), db), func(tx *gorm.DB) error {
+			result, err = e.watch(r, event, sender.delivery(event, options).insist(r.Context(), db), func(tx *gorm.DB) error {
 				if err := handle(tx, event); err != nil {
 					return fmt.Errorf("%w: %w", errHandler, err)
 				}

@@ -1,0 +1,108 @@
+package webhook_test
+
+import (
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
+	"github.com/gorm-idempotency/idempotency/webhook"
+)
+
+// send serves one request. headers alternates names and values.
+func send(handler http.Handler, method, target, body string, headers ...string) *httptest.ResponseRecorder {
+	r := httptest.NewRequest(method, target, strings.NewReader(body))
+	for i := 0; i+1 < len(headers); i += 2 {
+		r.Header.Set(headers[i], headers[i+1])
+	}
+	w := httptest.NewRecorder()
+	handler.ServeHTTP(w, r)
+	return w
+}
+
+func TestOnlyHandshakesBypassVerification(t *testing.T) {
+	t.Parallel()
+	verify := webhook.HMAC("Signature", "", hex.EncodeToString, secret)
+	reject := func(*http.Request, []byte) error { return errors.New("wrong signature") }
+	custom := map[string]webhook.Sender{
+		"json":   {ID: webhook.FieldID("id"), Verify: verify},
+		"header": {ID: webhook.HeaderID("Id"), Verify: verify},
+		"url":    {ID: webhook.FieldID("id"), VerifyRequest: reject},
+		"query":  {RequestID: webhook.QueryID("nonce"), VerifyRequest: reject},
+		"hash": {Verify: verify, ID: func(_ http.Header, body []byte) (string, error) {
+			return fmt.Sprintf("%x", sha256.Sum256(body)), nil
+		}},
+		"panics": {Verify: verify, ID: func(_ http.Header, body []byte) (string, error) { return string(body[0]), nil }},
+		"declared": {ID: webhook.FieldID("id"), Verify: verify, Handshake: func(r *http.Request) bool {
+			return r.URL.Query().Has("hello")
+		}},
+	}
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		for _, c := range []struct {
+			sender, method, target, body, header string
+			status                               int
+		}{
+			{"json", "GET", "/", "", "", 200},
+			{"json", "HEAD", "/?board=1", "", "", 200},
+			{"json", "OPTIONS", "/", "", "Webhook-Request-Origin", 200},
+			{"json", "GET", "/?tenant=7&challenge=1", "", "", 200},
+			{"json", "GET", "/?tenant=7", "", "X-Okta-Verification-Challenge", 200},
+			{"header", "GET", "/?hub.mode=subscribe&hub.challenge=1&hub.verify_token=t", "", "", 200},
+			{"url", "GET", "/?echostr=1&signature=s&timestamp=1&nonce=n", "", "", 200},
+			{"hash", "GET", "/?crc_token=1&nonce=n", "", "", 200},
+			{"panics", "GET", "/?verify=1", "", "", 200},
+			{"declared", "GET", "/?hello=1&tenant=7", "", "", 200},
+			{"declared", "POST", "/?hello=1", "", "", 200},
+
+			{"json", "GET", "/?order=7", "", "", 401},
+			{"json", "HEAD", "/?id=7", "", "", 401},
+			{"json", "GET", "/?id=7&challenge=1", "", "", 401},
+			{"json", "GET", "/?id=7;paid=1", "", "", 401},
+			{"json", "GET", "/?challenge=1", `{"id":7}`, "", 401},
+			{"json", "OPTIONS", "/", `{"id":7}`, "", 401},
+			{"json", "REPORT", "/", "", "", 401},
+			{"json", "POST", "/?challenge=1", "", "", 401},
+			{"json", "GET", "/", strings.Repeat(" ", 1<<20+1), "", 413},
+			{"header", "GET", "/", "", "Id", 401},
+			{"header", "GET", "/?order=7&challenge=1", "", "", 401},
+			{"url", "GET", "/?order=7&challenge=1", "", "", 401},
+			{"url", "HEAD", "/?order=7", "", "", 401},
+			{"query", "GET", "/?nonce=7&challenge=1", "", "", 401},
+			{"declared", "GET", "/?challenge=1", "", "", 401},
+			{"declared", "POST", "/?hello=1", `{"id":7}`, "", 401},
+		} {
+			sender := custom[c.sender]
+			sender.Source = c.sender
+			ran := false
+			handler := webhook.EventID(db, sender)(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { ran = true }))
+			w := send(handler, c.method, c.target, c.body, c.header, "1")
+			if w.Code != c.status || ran != (c.status == http.StatusOK) {
+				t.Errorf("%s, %s %s: status %d, want %d; handler ran: %v", c.sender, c.method, c.target, w.Code, c.status, ran)
+			}
+		}
+	})
+}
+
+func TestUnprotectedCallbacksAreLogged(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, logs := logged(open(t))
+		sender := webhook.Sender{Source: "bank", ID: webhook.FieldID("id")}
+		handler := webhook.EventID(db, sender)(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
+		for target, want := range map[string]int{"/?id=private": 2, "/7": 1, "/?challenge=1": 0} {
+			logs.Reset()
+			send(handler, http.MethodGet, target, "")
+			w := send(handler, http.MethodGet, target, "")
+			warnings := strings.Count(logs.String(), "Sender.RequestID")
+			if w.Code != http.StatusOK || warnings != want || strings.Contains(logs.String(), "id=private") {
+				t.Errorf("%s: status %d, log %q, want %d warnings", target, w.Code, logs, want)
+			}
+		}
+	})
+}

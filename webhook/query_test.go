@@ -1,0 +1,90 @@
+package webhook_test
+
+import (
+	"fmt"
+	"net/http"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
+	"github.com/gorm-idempotency/idempotency/webhook"
+)
+
+// requirePayments checks the IDs of the committed payments.
+func requirePayments(t *testing.T, db *gorm.DB, want ...string) {
+	t.Helper()
+	var got []string
+	if err := db.Model(&payment{}).Order("id").Pluck("id", &got).Error; err != nil || fmt.Sprint(got) != fmt.Sprint(want) {
+		t.Errorf("payments %q, want %q: %v", got, want, err)
+	}
+}
+
+// storeKey stores a key with the default digest and no response.
+func storeKey(t *testing.T, db *gorm.DB, source, id, body string) {
+	t.Helper()
+	if _, err := idempotency.Do(db, source, id, []byte(body), func(*gorm.DB) error { return nil }); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestGetCallbacksAreDeduplicated(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		sender := func(source string) webhook.Sender {
+			return webhook.Sender{
+				Source:        source,
+				RequestID:     webhook.QueryID("id"),
+				VerifyRequest: func(*http.Request, []byte) error { return nil },
+				Ignore:        []string{"/attempt"},
+			}
+		}
+		for source, handler := range map[string]http.Handler{
+			"a": webhook.Handler(db, sender("a"), func(tx *gorm.DB, event webhook.Event) error {
+				return tx.Create(&payment{ID: "a" + event.URL.Query().Get("attempt")}).Error
+			}),
+			"b": webhook.EventID(db, sender("b"))(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+				db.WithContext(r.Context()).Create(&payment{ID: "b" + r.FormValue("attempt")})
+			})),
+		} {
+			storeKey(t, db, source, "stored", "")
+			for _, c := range []struct {
+				query  string
+				status int
+			}{
+				{"id=7&state=paid&attempt=1", 200},
+				{"attempt=2&state=paid&id=7", 200},
+				{"id=7&state=refunded&attempt=3", 422},
+				{"state=paid&attempt=4", 400},
+				{"id=8&id=9&attempt=5", 400},
+				{"id=stored&attempt=6", 200},
+			} {
+				if w := send(handler, http.MethodGet, "/notify?"+c.query, ""); w.Code != c.status {
+					t.Errorf("%s, %s: status %d, want %d", source, c.query, w.Code, c.status)
+				}
+			}
+		}
+		requirePayments(t, db, "a1", "b1")
+	})
+}
+
+func TestRequestIDMayParseTheForm(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		sender := webhook.Sender{Source: "bank", RequestID: func(r *http.Request, _ []byte) (string, error) {
+			return r.PathValue("tenant") + r.FormValue("id"), nil
+		}}
+		mux := http.NewServeMux()
+		mux.Handle("/{tenant}", webhook.EventID(db, sender)(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+			db.WithContext(r.Context()).Create(&payment{ID: r.FormValue("id")})
+		})))
+		send(mux, http.MethodPost, "/ann", "id=7", "Content-Type", "application/x-www-form-urlencoded")
+		requirePayments(t, db, "7")
+		if _, err := idempotency.Lookup(t.Context(), db, "bank", "ann7"); err != nil {
+			t.Error(err)
+		}
+	})
+}
