@@ -112,11 +112,11 @@ func (m *mount) serve(w http.ResponseWriter, r *http.Request, d delivery, do run
 	})
 	switch {
 	case result != nil && result.Replayed:
-		answer(w, result)
+		m.respondWith(w, result)
 	case given != nil && err == nil:
-		given.give()
+		m.respond(w, given.status, given.sent, given.body.Bytes())
 	case given != nil && errors.Is(err, errUndone):
-		given.give()
+		write(w, given.status, given.sent, given.body.Bytes())
 		m.log(r, event, given.status, err)
 	default:
 		if errors.Is(err, errElsewhere) && given.elsewhere() {

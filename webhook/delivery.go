@@ -18,6 +18,7 @@ type delivery struct {
 	shared     bool   // the earlier id, by events of different payloads
 	body       []byte // that the handler reads
 	payload    []byte // that has to be the same each time
+	redacted   bool   // the payload cannot match a stored digest of the original
 	opts       []idempotency.Option
 	single     bool // the handler can run once: some routers go on behind it, and would run nothing the second time
 }
@@ -32,7 +33,9 @@ var errEarlier = fmt.Errorf("%w under its earlier id", idempotency.ErrInFlight)
 // under another id has the answer that was given then: before is that.
 func (d delivery) do(db *gorm.DB, handle func(tx *gorm.DB) error) (result *idempotency.Result, err error) {
 	var before *idempotency.Result
+	claimed := false
 	result, err = idempotency.Do(db, d.source, d.id, d.payload, func(tx *gorm.DB) error {
+		claimed = true
 		if d.earlier == "" || d.earlier == d.id {
 			return handle(tx)
 		}
@@ -47,6 +50,9 @@ func (d delivery) do(db *gorm.DB, handle func(tx *gorm.DB) error) (result *idemp
 		}
 		return err
 	}, d.opts...)
+	if d.redacted && !claimed && errors.Is(err, idempotency.ErrDigestMismatch) {
+		return replayUnchecked(db, d.source, d.id)
+	}
 	if err == nil && before != nil {
 		return before, nil
 	}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/http"
 
 	"gorm.io/gorm"
@@ -17,6 +18,8 @@ type endpoint struct {
 	db       *gorm.DB
 	config   idempotency.Config
 	inFlight int // the status while another delivery of the event is being worked on
+
+	emptySuccess *Reply // see Sender
 }
 
 // newEndpoint is where a sender delivers. It panics if that could never work.
@@ -32,7 +35,7 @@ func newEndpoint(db *gorm.DB, s Sender) endpoint {
 	if warning != "" {
 		db.Logger.Warn(context.Background(), "%s", warning)
 	}
-	return endpoint{db: db, config: config, inFlight: http.StatusServiceUnavailable}
+	return endpoint{db: db, config: config, inFlight: http.StatusServiceUnavailable, emptySuccess: s.emptySuccess}
 }
 
 // answerLimit is the size of an answer that can be stored.
@@ -49,6 +52,30 @@ func (e endpoint) reply(w http.ResponseWriter, r *http.Request, reply *Reply) {
 		e.db.Logger.Warn(r.Context(), "webhook: %s %s: %s", r.Method, r.URL.EscapedPath(), reply.Warning)
 	}
 	write(w, cmp.Or(reply.Status, http.StatusOK), reply.Header, reply.Body)
+}
+
+// respondWith writes the result of a delivery.
+func (e endpoint) respondWith(w http.ResponseWriter, result *idempotency.Result) {
+	if result.Replayed {
+		w.Header().Set("Idempotent-Replayed", "true")
+	}
+	e.respond(w, result.Status, result.Header, result.Body)
+}
+
+// respond writes the response to an event. An empty success gets the content that the provider expects. That content
+// is not stored, so it applies to every existing key.
+func (e endpoint) respond(w http.ResponseWriter, status int, header http.Header, body []byte) {
+	expectsContent := e.emptySuccess != nil && status >= http.StatusOK && status < http.StatusNoContent
+	hasContent := len(body) > 0 || header.Get("Content-Type") != "" || w.Header().Get("Content-Type") != ""
+	if !expectsContent || hasContent {
+		write(w, status, header, body)
+		return
+	}
+	completed := http.Header{}
+	maps.Copy(completed, header)
+	maps.Copy(completed, e.emptySuccess.Header.Clone())
+	completed.Del("Content-Length")
+	write(w, status, completed, e.emptySuccess.Body)
 }
 
 // errAbandoned: the server closes the connection then.

@@ -211,17 +211,6 @@ func (a *recorder) keep(tx *gorm.DB) error {
 	return idempotency.RespondRaw(tx, a.status, kept, a.body.Bytes())
 }
 
-// give answers the first request of a key.
-func (a *recorder) give() { write(a.w, a.status, a.sent, a.body.Bytes()) }
-
-// answer writes what a delivery is answered.
-func answer(w http.ResponseWriter, result *idempotency.Result) {
-	if result.Replayed {
-		w.Header().Set("Idempotent-Replayed", "true")
-	}
-	write(w, result.Status, result.Header, result.Body)
-}
-
 func write(w http.ResponseWriter, status int, header http.Header, body []byte) {
 	trailers := declared(header)
 	for name, values := range header {

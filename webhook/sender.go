@@ -70,6 +70,12 @@ type Sender struct {
 
 	// providerID finds Event.ProviderID. Every preset sets it, because the caller may replace ID and EarlierID.
 	providerID func(header http.Header, body []byte) (string, error)
+
+	// redactsResends is true for a provider that removes data from the events that it resends.
+	redactsResends bool
+
+	// emptySuccess has the headers and body for a successful response that has no content. It may be nil.
+	emptySuccess *Reply
 }
 
 // Reply is the answer to a request that is no event.
@@ -157,6 +163,7 @@ func (s Sender) providerIDOf(event Event) string {
 // delivery is the event as one that takes effect once.
 func (s Sender) delivery(event Event, options eventOptions) delivery {
 	d := delivery{source: s.Source, id: event.ID, shared: true, body: event.Body, payload: event.Body, opts: options(event)}
+	d.redacted = s.isRedactedResend(event)
 	if s.EarlierID != nil {
 		d.earlier, _ = s.EarlierID(event.Header, event.Body) // an event that had no id before was not stored
 	}
@@ -181,6 +188,8 @@ func (s Sender) options(config idempotency.Config, opts []idempotency.Option) ev
 			return with(queryDigest(event.URL.RawQuery, s.Ignore))
 		case len(s.Ignore) > 0:
 			return ignoring
+		case s.payloadMayChange(event):
+			return with(anyPayload)
 		}
 		return opts
 	}

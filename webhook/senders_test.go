@@ -139,6 +139,9 @@ func TestEachSender(t *testing.T) {
 				if c.at.Abs() == time.Hour && !s.timed || c.what == "forged" && name == "gitlab's secret token" {
 					continue
 				}
+				if c.what == "another payload" && strings.HasPrefix(name, "gitlab") {
+					continue // see TestGitLabResendsAreReplayed
+				}
 				w := deliver(c.body, time.Now().Add(c.at), c.change)
 				if w.Code != c.status || (w.Header().Get("Idempotent-Replayed") == "true") != (c.what == "again") {
 					t.Errorf("%s, %s: %d %v %s", name, c.what, w.Code, w.Header(), w.Body)

@@ -1,11 +1,9 @@
 package webhook
 
 import (
-	"crypto/hmac"
 	"errors"
 	"fmt"
 	"net/http"
-	"slices"
 	"strings"
 
 	standardwebhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
@@ -37,36 +35,6 @@ func StandardWebhooks(source string, secrets ...string) Sender {
 			response.Set(standardwebhooks.HeaderWebhookChallengeResponse, keys[0].EndpointVerificationResponse(challenge))
 			return &Reply{Header: response, Unsigned: true} // to be answered even if the request's signature is wrong
 		},
-	}
-}
-
-// GitLab verifies a signing token, which begins with whsec_, or a secret token. A secret token signs nothing, and comes
-// with each request: serve the endpoint over TLS.
-//
-// GitLab never delivers again by itself. [Handler] mends what the database has caused, while GitLab waits. Somebody can
-// ask GitLab for another delivery within seven days.
-func GitLab(tokens ...string) Sender {
-	need("GitLab", tokens)
-	keys := standardKeys(slices.DeleteFunc(slices.Clone(tokens), func(token string) bool { return !strings.HasPrefix(token, "whsec_") }))
-	id := func(header http.Header, body []byte) (string, error) {
-		if header.Get(standardwebhooks.HeaderWebhookID) == "" { // before GitLab 19.0
-			return HeaderID(keyHeader)(header, body)
-		}
-		return HeaderID(standardwebhooks.HeaderWebhookID)(header, body)
-	}
-	return Sender{
-		Source:     "gitlab",
-		ID:         id,
-		providerID: id,
-		Verify: func(header http.Header, body []byte) error {
-			given := header.Get("X-Gitlab-Token")
-			if slices.ContainsFunc(tokens, func(token string) bool { return hmac.Equal([]byte(given), []byte(token)) }) {
-				return nil
-			}
-			return verifyStandard(keys, header, body)
-		},
-		ResendHorizon: 7 * day,
-		MaxBody:       25 << 20,
 	}
 }
 

@@ -15,39 +15,99 @@ import (
 	"time"
 )
 
-// Twilio verifies the header X-Twilio-Signature, which covers the address too: the URL as it is written at Twilio. The
-// id is in the header I-Twilio-Idempotency-Token, which is not signed: see [GitHub]. The body is a form, which
-// url.ParseQuery reads.
+// Twilio verifies the X-Twilio-Signature header, which covers the URL. address is the URL as configured at Twilio. A
+// signature of the request's own path is accepted too, so one endpoint can serve a route such as /sms/{tenant}. tokens
+// are auth tokens or shared key secrets.
 //
-// Calls and messages expect an answer in TwiML: see idempotency.RespondRaw.
+// The ID is the I-Twilio-Idempotency-Token header, which is not signed: see [GitHub]. The fields of a POST are a form
+// in Event.Body, and those of a GET are in the query of Event.URL. Respond with TwiML using [idempotency.RespondRaw]. A
+// successful response without a body or content type is sent as empty TwiML.
+//
+// By default Twilio does not retry after an error response. To enable that, append #rc=3&rp=ct,rt,5xx to the URL.
 func Twilio(address string, tokens ...string) Sender {
 	need("Twilio", tokens)
-	signed := needAddress("Twilio", address)
+	configured := needAddress("Twilio", address)
 	id := HeaderID("I-Twilio-Idempotency-Token")
 	return Sender{
-		Source:     "twilio",
-		ID:         id,
-		providerID: id,
-		VerifyRequest: func(r *http.Request, body []byte) error {
-			fields, err := twilioFields(r.URL.Query().Get("bodySHA256"), body)
-			if err != nil {
-				return err
+		Source:        "twilio",
+		ID:            id,
+		providerID:    id,
+		VerifyRequest: func(r *http.Request, body []byte) error { return verifyTwilio(configured, tokens, r, body) },
+		Handshake:     func(*http.Request) bool { return false }, // a GET from Twilio is an event
+		RetryHorizon:  15 * time.Second,
+		emptySuccess: &Reply{
+			Header: http.Header{"Content-Type": {"text/xml"}},
+			Body:   []byte(`<?xml version="1.0" encoding="UTF-8"?><Response/>`),
+		},
+	}
+}
+
+func verifyTwilio(configured *url.URL, tokens []string, r *http.Request, body []byte) error {
+	fields, err := twilioFields(r.URL.Query().Get("bodySHA256"), body)
+	if err != nil {
+		return err
+	}
+	algorithm := sha1.New
+	if strings.Contains(r.Header.Get("X-Twilio-Webhooks-Signature-Settings"), "algorithm=HMAC_SHA256") {
+		algorithm = sha256.New
+	}
+	signedFields := []byte(fields)
+	given := []byte(r.Header.Get("X-Twilio-Signature"))
+	for _, address := range twilioURLs(configured, r) {
+		for _, token := range tokens {
+			hash := hmac.New(algorithm, []byte(token))
+			hash.Write([]byte(address))
+			hash.Write(signedFields)
+			if hmac.Equal(given, base64.StdEncoding.AppendEncode(nil, hash.Sum(nil))) {
+				return nil
 			}
-			given := r.Header.Get("X-Twilio-Signature")
-			for _, host := range twilioHosts(signed) {
-				text := url.URL{Scheme: signed.Scheme, User: signed.User, Host: host, Path: signed.Path, RawPath: signed.RawPath, RawQuery: r.URL.RawQuery}
-				for _, token := range tokens {
-					hash := hmac.New(sha1.New, []byte(token))
-					hash.Write([]byte(text.String() + fields))
-					if hmac.Equal([]byte(given), []byte(base64.StdEncoding.EncodeToString(hash.Sum(nil)))) {
-						return nil
+		}
+	}
+	return mismatch(r.Header, "X-Twilio-Signature", configured.Redacted())
+}
+
+// twilioURLs returns the spellings of a request's URL that Twilio may have signed.
+func twilioURLs(configured *url.URL, r *http.Request) (urls []string) {
+	users := slices.Compact([]*url.Userinfo{nil, configured.User})
+	paths := slices.Compact([]string{configured.EscapedPath(), receivedURL(r).EscapedPath()})
+	queries := slices.Compact([]string{r.URL.RawQuery, restoreQuery(configured.RawQuery, r.URL.RawQuery)})
+	for _, user := range users {
+		for _, host := range twilioHosts(configured) {
+			origin := url.URL{Scheme: configured.Scheme, User: user, Host: host}
+			for _, path := range paths {
+				for _, query := range queries {
+					if query != "" {
+						query = "?" + query
 					}
+					urls = append(urls, origin.String()+path+query)
 				}
 			}
-			return mismatch(r.Header, "X-Twilio-Signature", address)
-		},
-		RetryHorizon: 15 * time.Second,
+		}
 	}
+	return urls
+}
+
+// restoreQuery undoes reordering and re-encoding of the configured parameters: it returns the configured query followed
+// by the parameters that Twilio added. It returns received if the result would have a different meaning.
+func restoreQuery(configured, received string) string {
+	own, err := url.ParseQuery(configured)
+	if err != nil || len(own) == 0 {
+		return received
+	}
+	pairs := []string{configured}
+	for pair := range strings.SplitSeq(received, "&") {
+		escaped, _, _ := strings.Cut(pair, "=")
+		if name, _ := url.QueryUnescape(escaped); !own.Has(name) {
+			pairs = append(pairs, pair)
+		}
+	}
+	restored := strings.Join(pairs, "&")
+	restoredValues, restoredErr := url.ParseQuery(restored)
+	receivedValues, receivedErr := url.ParseQuery(received)
+	if restoredErr != nil || receivedErr != nil || !maps.EqualFunc(restoredValues, receivedValues, slices.Equal) {
+		return received
+	}
+	return restored
 }
 
 // twilioFields is what is signed of a body: each field of a form, sorted, and nothing of JSON, whose hash is in the

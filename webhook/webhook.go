@@ -108,11 +108,11 @@ func Handler(db *gorm.DB, sender Sender, handle func(tx *gorm.DB, event Event) e
 		}
 		switch {
 		case errors.Is(err, Skip):
-			w.WriteHeader(http.StatusOK)
+			e.respond(w, http.StatusOK, nil, nil)
 		case err != nil:
 			e.fail(w, r, event, err)
 		default:
-			answer(w, result)
+			e.respondWith(w, result)
 		}
 	})
 }

@@ -1,0 +1,88 @@
+package webhook
+
+import (
+	"bytes"
+	"crypto/hmac"
+	"crypto/sha256"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+
+	standardwebhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+)
+
+// GitLab verifies a signing token, which has the prefix whsec_, or a secret token. A secret token signs nothing and is
+// sent with each request: serve the endpoint over TLS. Versions before GitLab 17.4 send no event ID and get 400.
+//
+// GitLab does not retry. [Handler] retries transient database failures while GitLab waits. An event can be resent
+// manually for seven days. A resent event has [REDACTED] in place of email addresses, so payloads are not compared.
+func GitLab(tokens ...string) Sender {
+	need("GitLab", tokens)
+	keys := standardKeys(slices.DeleteFunc(slices.Clone(tokens), func(token string) bool { return !strings.HasPrefix(token, "whsec_") }))
+	return Sender{
+		Source:     "gitlab",
+		ID:         gitLabID,
+		providerID: gitLabID,
+		Verify: func(header http.Header, body []byte) error {
+			given := header.Get("X-Gitlab-Token")
+			if slices.ContainsFunc(tokens, func(token string) bool { return hmac.Equal([]byte(given), []byte(token)) }) {
+				return nil
+			}
+			return verifyStandard(keys, header, body)
+		},
+		ResendHorizon:  7 * day,
+		MaxBody:        25 << 20,
+		redactsResends: true,
+	}
+}
+
+func gitLabID(header http.Header, body []byte) (string, error) {
+	if header.Get(standardwebhooks.HeaderWebhookID) != "" { // since GitLab 19.0
+		return HeaderID(standardwebhooks.HeaderWebhookID)(header, body)
+	}
+	id, err := HeaderID(keyHeader)(header, body)
+	if err != nil {
+		return "", fmt.Errorf("%w, which GitLab sends since version 17.4: upgrade GitLab, or set Sender.ID", err)
+	}
+	return id, nil
+}
+
+// anyPayload is the digest under which all payloads are equal.
+var anyPayload = idempotency.Digest{Name: "any-payload", Sum: func([]byte) [sha256.Size]byte { return [sha256.Size]byte{} }}
+
+// payloadMayChange reports whether the key identifies the event regardless of its payload. An ID that the application
+// derives may be shared by different events, so their payloads are still compared.
+func (s Sender) payloadMayChange(event Event) bool {
+	return s.redactsResends && event.ID == s.providerIDOf(event)
+}
+
+// isRedactedResend reports whether the event cannot match a digest of its original payload.
+func (s Sender) isRedactedResend(event Event) bool {
+	return s.payloadMayChange(event) && bytes.Contains(event.Body, []byte("[REDACTED]"))
+}
+
+// replayUnchecked returns a key's stored response without comparing payloads.
+func replayUnchecked(db *gorm.DB, source, id string) (*idempotency.Result, error) {
+	key, err := idempotency.Lookup(db.Statement.Context, db, source, id)
+	if err != nil {
+		return nil, err
+	}
+	result := &idempotency.Result{Replayed: true, Status: http.StatusOK, Body: key.ResponseRaw, ClaimedAt: key.ClaimedAt}
+	if key.ResponseStatus != nil {
+		result.Status = int(*key.ResponseStatus)
+	}
+	switch {
+	case key.ResponseHeader != nil:
+		if err := json.Unmarshal(key.ResponseHeader, &result.Header); err != nil {
+			return nil, fmt.Errorf("webhook: decode the stored response headers: %w", err)
+		}
+	case key.ResponseRaw != nil:
+		result.Header = http.Header{"Content-Type": {"application/json"}}
+	}
+	return result, nil
+}
