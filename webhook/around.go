@@ -20,7 +20,8 @@ import (
 type around struct {
 	endpoint
 
-	undoes func(status int) bool // whether an answer undoes the handler's rows
+	commit           CommitRule            // the application's rule, or nil
+	commitsByDefault func(status int) bool // for statuses below 500
 }
 
 // errUndone is returned by a handler whose answer is given, and not kept.
@@ -34,8 +35,14 @@ func (undone) Error() string { return "webhook: " + undone{}.Reason() }
 func (undone) Reason() string { return "the handler answered that the request had no effect" }
 
 // protected marks the context of the handler of a delivery, so that the same middleware further inside lets the request
-// pass. Its value is a *sync.Map of the visits in progress. The zero protected marks the context of any delivery.
+// pass. Its value is a *handlerState. The zero protected marks the context of any delivery.
 type protected struct{ source, id string }
+
+// handlerState is shared by the mounts that one run of a handler passes through.
+type handlerState struct {
+	visits sync.Map // in progress
+	rules  commitRules
+}
 
 // mount is a middleware applied to one handler.
 type mount struct {
@@ -58,21 +65,22 @@ func pass(w http.ResponseWriter, r *http.Request, body []byte, next http.Handler
 }
 
 // serveNested handles a request whose key is held by an enclosing call. It rejects a handler that calls itself.
-func (m *mount) serveNested(w http.ResponseWriter, r *http.Request, d delivery, visits *sync.Map) {
+func (m *mount) serveNested(w http.ResponseWriter, r *http.Request, d delivery, state *handlerState) {
 	current := visit{m, r.URL.Path}
-	if _, recursive := visits.LoadOrStore(current, true); recursive {
+	if _, recursive := state.visits.LoadOrStore(current, true); recursive {
 		m.fail(w, r, Event{Source: d.source, ID: d.id}, idempotency.ErrReentrant)
 		return
 	}
-	defer visits.Delete(current)
+	defer state.visits.Delete(current)
+	state.rules.add(m.commit)
 	pass(w, r, d.body, m.next)
 }
 
 // serve runs the handler for the first request of a delivery, and answers all of them. do makes the delivery.
 func (m *mount) serve(w http.ResponseWriter, r *http.Request, d delivery, do run) {
 	mine, event := protected{d.source, d.id}, Event{Source: d.source, ID: d.id}
-	if visits, nested := r.Context().Value(mine).(*sync.Map); nested {
-		m.serveNested(w, r, d, visits)
+	if state, nested := r.Context().Value(mine).(*handlerState); nested {
+		m.serveNested(w, r, d, state)
 		return
 	}
 	var given *recorder
@@ -82,13 +90,15 @@ func (m *mount) serve(w http.ResponseWriter, r *http.Request, d delivery, do run
 		given = newRecorder(w, m.answerLimit())
 		defer given.leave()
 		end()
-		visits := new(sync.Map)
-		visits.Store(visit{m, r.URL.Path}, true)
+		state := new(handlerState)
+		state.rules.add(m.commit)
+		state.visits.Store(visit{m, r.URL.Path}, true)
 		var ctx context.Context
-		ctx, end = context.WithCancel(context.WithValue(context.WithValue(tx.Statement.Context, protected{}, true), mine, visits))
+		ctx, end = context.WithCancel(context.WithValue(context.WithValue(tx.Statement.Context, protected{}, true), mine, state))
 		mark := new(byte) // of this run alone
 		inner := r.Clone(context.WithValue(ctx, mark, true))
 		inner.Body = io.NopCloser(bytes.NewReader(d.body))
+		limitRPCCompression(inner.Header)
 		defer func() {
 			if inner.MultipartForm != nil {
 				_ = inner.MultipartForm.RemoveAll() // the server does not know of inner
@@ -102,13 +112,8 @@ func (m *mount) serve(w http.ResponseWriter, r *http.Request, d delivery, do run
 			panic(errLater)                                        // nothing else keeps Fiber from running the handler
 		case given.elsewhere(), given.unanswered():
 			return errElsewhere
-		case m.undoes(given.status):
-			if err := idempotency.TransientError(tx.Statement.Context, nil); err != nil {
-				return fmt.Errorf("%w: %w", errUndone, err)
-			}
-			return errUndone
 		}
-		return given.keep(tx)
+		return m.storeOrRollBack(tx, r, given, &state.rules)
 	})
 	switch {
 	case result != nil && result.Replayed:
@@ -124,4 +129,23 @@ func (m *mount) serve(w http.ResponseWriter, r *http.Request, d delivery, do run
 		}
 		m.fail(w, r, event, err)
 	}
+}
+
+// storeOrRollBack stores a response that commits. For any other it returns an error, which rolls the delivery back.
+func (m *mount) storeOrRollBack(tx *gorm.DB, r *http.Request, response *recorder, rules *commitRules) error {
+	// A truncated body cannot be judged, and must not be sent as a success.
+	if response.tooLarge && response.status < http.StatusMultipleChoices {
+		return idempotency.ErrResponseTooLarge
+	}
+	failed, err := rpcFailed(r.Header, response)
+	if err != nil {
+		return err
+	}
+	if !failed && rules.accept(response, m.commitsByDefault) {
+		return response.keep(tx)
+	}
+	if err := idempotency.TransientError(tx.Statement.Context, nil); err != nil {
+		return fmt.Errorf("%w: %w", errUndone, err)
+	}
+	return errUndone
 }

@@ -38,10 +38,13 @@ func newEndpoint(db *gorm.DB, s Sender) endpoint {
 	return endpoint{db: db, config: config, inFlight: http.StatusServiceUnavailable, emptySuccess: s.emptySuccess}
 }
 
+// maxResponseBytes applies if Config.MaxResponseBytes sets no limit.
+const maxResponseBytes = 256 << 20
+
 // answerLimit is the size of an answer that can be stored.
 func (e endpoint) answerLimit() int {
 	if e.config.MaxResponseBytes < 0 {
-		return 256 << 20
+		return maxResponseBytes
 	}
 	return e.config.MaxResponseBytes
 }

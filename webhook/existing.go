@@ -24,6 +24,7 @@ import (
 //
 //   - An answer of 2xx is kept, and so are the handler's rows.
 //   - Any other answer undoes everything, because senders deliver again after it. So does a panic.
+//   - Set Sender.Commit if the handler reports failures with a 2xx status.
 //   - Work that goes on after the answer needs the context of idempotency.WithoutScope, and is outside of the promise.
 //
 // A request that fails verification gets 401, and one without an ID gets 400, before any database work. If only the
@@ -41,7 +42,7 @@ func EventID(db *gorm.DB, sender Sender, opts ...idempotency.Option) func(http.H
 		sender.Verify = func(http.Header, []byte) error { return nil }
 	}
 	e := newEndpoint(db, sender)
-	around := around{endpoint: e, undoes: func(status int) bool { return status < 200 || status > 299 }}
+	around := around{endpoint: e, commit: sender.Commit, commitsByDefault: func(status int) bool { return status >= 200 && status <= 299 }}
 	options := sender.options(e.config, opts)
 	warnedOfProbe := new(atomic.Bool) // shared, because router adapters apply the middleware for each request
 	return func(next http.Handler) http.Handler {

@@ -23,6 +23,7 @@ type Option func(*settings)
 type settings struct {
 	optional bool
 	maxBody  int64
+	commit   CommitRule
 }
 
 // Optional lets a request without the header Idempotency-Key pass, unprotected. By default it is refused with 400.
@@ -50,12 +51,16 @@ func MaxBody(limit int64) Option { return func(s *settings) { s.maxBody = limit 
 //   - 401, 403, 408, 425 and 429 undo the rows and give the key back, so that a new token is not answered with an old
 //     refusal.
 //   - A 5xx, a panic, and a client that goes away undo everything. The next request runs the handler again.
+//   - A failed gRPC, gRPC-Web or Connect streaming call is rolled back, although its HTTP status is 200.
+//   - [CommitIf] replaces the first two rules.
 //
 // The first answer and each replay have the headers, trailers and length that the client would get without the
 // middleware. A cookie that the handler sets is not replayed, since it may be a session's.
 //
 // A request is the same if its query and body are: the fields and files of a form, whatever separates them, and else
 // the bytes. For clients that write their JSON anew, set a JSONDigest for the source "http" in Config.Sources.
+// Protobuf has no stable encoding, notably of map fields: clients must resend the same bytes, or marshal
+// deterministically.
 //
 // owner names the caller, such as a customer's id: a key belongs to its owner, method and path, so that nobody gets
 // another's answer. A token is no name, because it changes, and an admin and a customer need two. So the middleware's
@@ -70,13 +75,14 @@ func IdempotencyKey(db *gorm.DB, owner func(*http.Request) string, opts ...Optio
 	if err != nil {
 		panic(err)
 	}
-	around := around{
-		endpoint: endpoint{db: db, config: config, inFlight: http.StatusConflict},
-		undoes:   func(status int) bool { return status >= 500 || slices.Contains(givenBack, status) },
-	}
 	var s settings
 	for _, opt := range opts {
 		opt(&s)
+	}
+	around := around{
+		endpoint:         endpoint{db: db, config: config, inFlight: http.StatusConflict},
+		commit:           s.commit,
+		commitsByDefault: func(status int) bool { return !slices.Contains(givenBack, status) },
 	}
 	return func(next http.Handler) http.Handler {
 		mounted := &mount{around: around, next: next}

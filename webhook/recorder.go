@@ -127,19 +127,7 @@ func (a *recorder) end() {
 	a.touched = a.status != 0 || !equal(a.header, a.outer)
 	a.send()
 	a.ended = true
-	trailers := declared(a.sent)
-	for name, values := range a.header { // by now it has the trailers too
-		if short, ok := strings.CutPrefix(name, http.TrailerPrefix); ok {
-			trailers = append(trailers, short)
-			a.sent[short] = values
-			delete(a.sent, name)
-		} else if slices.Contains(trailers, name) {
-			a.sent[name] = values
-		}
-	}
-	if len(trailers) > 0 {
-		a.sent["Trailer"] = trailers
-	}
+	a.collectTrailers()
 	if a.sent.Get("Content-Length") != "" {
 		a.sent.Set("Content-Length", strconv.Itoa(a.body.Len()))
 	}
@@ -154,6 +142,37 @@ func (a *recorder) end() {
 		} else {
 			delete(a.sent, name)
 		}
+	}
+}
+
+// shadowedPrefix is prepended to the stored name of a header if a trailer has the same name, as RPC metadata may.
+const shadowedPrefix = "Idempotent-Header-"
+
+// collectTrailers copies the trailers into sent, and declares all of them in its Trailer header.
+func (a *recorder) collectTrailers() {
+	names := declared(a.sent)
+	for _, name := range names {
+		if values, set := a.header[name]; set {
+			a.sent[name] = values
+		}
+	}
+	for key, values := range a.header {
+		name, isTrailer := strings.CutPrefix(key, http.TrailerPrefix)
+		if !isTrailer {
+			continue
+		}
+		name = http.CanonicalHeaderKey(name) // Header.Add leaves a key with the prefix as it is
+		if !slices.Contains(names, name) {
+			names = append(names, name)
+			if shadowed, set := a.sent[name]; set {
+				a.sent[shadowedPrefix+name] = shadowed
+			}
+		}
+		a.sent[name] = values
+		delete(a.sent, key)
+	}
+	if len(names) > 0 {
+		a.sent["Trailer"] = names
 	}
 }
 
@@ -215,7 +234,7 @@ func write(w http.ResponseWriter, status int, header http.Header, body []byte) {
 	trailers := declared(header)
 	for name, values := range header {
 		if !slices.Contains(trailers, name) {
-			w.Header()[name] = values
+			w.Header()[strings.TrimPrefix(name, shadowedPrefix)] = values
 		}
 	}
 	w.WriteHeader(status)

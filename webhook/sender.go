@@ -68,6 +68,11 @@ type Sender struct {
 	// If nil, common handshakes are recognized: see docs/senders.md. [Handler] does not use it.
 	Handshake func(r *http.Request) bool
 
+	// Commit sets which responses commit under [EventID], for a provider that expects failures as, for example, 200
+	// with the body "fail". If nil, every 2xx commits. [Handler] panics if it is set, because there the error that the
+	// function returns decides.
+	Commit CommitRule
+
 	// providerID finds Event.ProviderID. Every preset sets it, because the caller may replace ID and EarlierID.
 	providerID func(header http.Header, body []byte) (string, error)
 

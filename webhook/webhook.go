@@ -88,6 +88,9 @@ func Handler(db *gorm.DB, sender Sender, handle func(tx *gorm.DB, event Event) e
 	if handle == nil {
 		panic("webhook: Handler needs a function that handles the events")
 	}
+	if sender.Commit != nil {
+		panic("webhook: Sender.Commit applies only to EventID: with Handler, return an error to roll back")
+	}
 	e := newEndpoint(db, sender)
 	options := sender.options(e.config, opts)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

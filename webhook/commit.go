@@ -1,0 +1,49 @@
+package webhook
+
+import (
+	"net/http"
+	"sync"
+)
+
+// CommitRule reports whether a handler's response commits its writes and is stored for replay. If not, the writes are
+// rolled back, the client still receives the response, and a retry runs the handler. Set it with Sender.Commit or
+// [CommitIf].
+//
+// It replaces the default rule, so it should check the status too. A 5xx response and a failed gRPC, gRPC-Web or
+// Connect streaming call never commit. header includes the trailers. The rule must not modify header or body.
+type CommitRule func(status int, header http.Header, body []byte) bool
+
+// CommitIf sets the rule for which responses commit.
+func CommitIf(rule CommitRule) Option { return func(s *settings) { s.commit = rule } }
+
+// commitRules are the application's rules for one request. A middleware that is mounted twice can contribute two.
+type commitRules struct {
+	mu    sync.Mutex
+	rules []CommitRule
+}
+
+func (c *commitRules) add(rule CommitRule) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if rule != nil {
+		c.rules = append(c.rules, rule)
+	}
+}
+
+// accept reports whether all rules accept the response. If there are none, byDefault decides.
+func (c *commitRules) accept(response *recorder, byDefault func(status int) bool) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if response.status >= http.StatusInternalServerError {
+		return false
+	}
+	if len(c.rules) == 0 {
+		return byDefault(response.status)
+	}
+	for _, rule := range c.rules {
+		if !rule(response.status, response.sent, response.body.Bytes()) {
+			return false
+		}
+	}
+	return true
+}

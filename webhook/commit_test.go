@@ -1,0 +1,59 @@
+package webhook_test
+
+import (
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
+	"github.com/gorm-idempotency/idempotency/webhook"
+)
+
+func sameOwner(*http.Request) string { return "me" }
+
+func unlessFail(_ int, _ http.Header, body []byte) bool { return string(body) != "fail" }
+
+func TestCommitRule(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		api := webhook.IdempotencyKey(db, sameOwner, webhook.CommitIf(unlessFail))
+		for name, middleware := range map[string]func(http.Handler) http.Handler{
+			"api":    api,
+			"event":  webhook.EventID(db, webhook.Sender{Source: "bank", ID: webhook.HeaderID("Idempotency-Key"), Commit: unlessFail}),
+			"nested": func(next http.Handler) http.Handler { return webhook.IdempotencyKey(db, sameOwner)(api(next)) },
+		} {
+			for i, c := range []struct {
+				status     int
+				body, want string
+			}{
+				{200, "fail", "200 fail"},
+				{500, "error", "500 error"},
+				{403, "final", "403 final"},
+				{200, "duplicate", "403 final"},
+			} {
+				handler := middleware(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+					db.WithContext(r.Context()).Create(&payment{ID: fmt.Sprint(name, i)})
+					w.WriteHeader(c.status)
+					fmt.Fprint(w, c.body)
+				}))
+				w := send(handler, http.MethodPost, "/", "", "Idempotency-Key", name)
+				if got := fmt.Sprint(w.Code, w.Body); got != c.want {
+					t.Errorf("%s, request %d: %q, want %q", name, i, got, c.want)
+				}
+			}
+		}
+		requirePayments(t, db, "api2", "event2", "nested2")
+	})
+}
+
+func TestHandlerRejectsACommitRule(t *testing.T) {
+	t.Parallel()
+	defer func() {
+		if message := fmt.Sprint(recover()); !strings.Contains(message, "only to EventID") {
+			t.Errorf("panic: %s", message)
+		}
+	}()
+	webhook.Handler(nil, webhook.Sender{Commit: unlessFail}, store)
+}

@@ -1,0 +1,150 @@
+package webhook
+
+import (
+	"bytes"
+	"cmp"
+	"compress/gzip"
+	"encoding/base64"
+	"encoding/binary"
+	"encoding/json"
+	"errors"
+	"io"
+	"net/http"
+	"slices"
+	"strings"
+)
+
+// gRPC, gRPC-Web and Connect streams respond 200 to a failed call. The outcome is in a trailer or in the last frame.
+
+const (
+	grpcType          = "application/grpc"
+	grpcWebType       = "application/grpc-web"
+	grpcWebTextType   = "application/grpc-web-text"
+	connectStreamType = "application/connect"
+
+	frameHeaderSize = 5 // flags and a 32-bit length
+	compressedFlag  = 0x01
+	connectEndFlag  = 0x02
+	grpcWebEndFlag  = 0x80
+)
+
+var errRPCStatus = errors.New("webhook: the RPC response has no readable status, so the call was rolled back: " +
+	"end the response with a status, and use gzip or no compression")
+
+// rpcType returns the content type without its codec, or "" if it is none of the above.
+func rpcType(header http.Header) string {
+	kind, _, _ := strings.Cut(header.Get("Content-Type"), ";")
+	kind, _, _ = strings.Cut(kind, "+")
+	switch kind = strings.ToLower(strings.TrimSpace(kind)); kind {
+	case grpcType, grpcWebType, grpcWebTextType, connectStreamType:
+		return kind
+	}
+	return ""
+}
+
+// limitRPCCompression removes the algorithms that rpcFailed cannot decode from those that a request accepts.
+func limitRPCCompression(request http.Header) {
+	if kind := rpcType(request); kind == "" || kind == grpcType { // HTTP trailers are not compressed
+		return
+	}
+	for _, name := range []string{"Accept-Encoding", "Grpc-Accept-Encoding", "Connect-Accept-Encoding"} {
+		accepted := strings.Fields(strings.ReplaceAll(strings.Join(request.Values(name), " "), ",", " "))
+		request.Del(name)
+		if slices.Contains(accepted, "gzip") {
+			request.Set(name, "gzip")
+		}
+	}
+}
+
+// rpcFailed reports whether the response belongs to a failed call. It returns errRPCStatus if the outcome is unknown.
+func rpcFailed(request http.Header, response *recorder) (bool, error) {
+	kind := cmp.Or(rpcType(response.sent), rpcType(request))
+	if kind == "" {
+		return false, nil
+	}
+	if response.status != http.StatusOK {
+		return true, nil
+	}
+	if kind == connectStreamType {
+		var end struct {
+			Error any `json:"error"`
+		}
+		if json.Unmarshal(endFrame(response, kind, connectEndFlag), &end) != nil {
+			return false, errRPCStatus
+		}
+		return end.Error != nil, nil
+	}
+	status := grpcStatus(response, kind)
+	if status == "" {
+		return false, errRPCStatus
+	}
+	return status != "0", nil
+}
+
+// grpcStatus returns the status code of a gRPC or gRPC-Web response, or "".
+func grpcStatus(response *recorder, kind string) string {
+	if kind != grpcType {
+		for line := range strings.Lines(string(endFrame(response, kind, grpcWebEndFlag))) {
+			if name, value, _ := strings.Cut(line, ":"); strings.EqualFold(name, "grpc-status") {
+				return strings.TrimSpace(value)
+			}
+		}
+	}
+	for name, values := range response.sent {
+		if strings.EqualFold(name, "grpc-status") && len(values) > 0 {
+			return values[0]
+		}
+	}
+	return ""
+}
+
+// endFrame returns the content of the frame that has endFlag, or nil if it is missing or cannot be decoded.
+func endFrame(response *recorder, kind string, endFlag byte) []byte {
+	frames := response.body.Bytes()
+	if response.sent.Get("Content-Encoding") == "gzip" && response.outer.Get("Content-Encoding") == "" {
+		frames = gunzip(frames)
+	}
+	if kind == grpcWebTextType {
+		frames = decodeBase64Chunks(frames)
+	}
+	for len(frames) >= frameHeaderSize {
+		flags := frames[0]
+		size := int64(binary.BigEndian.Uint32(frames[1:]))
+		frames = frames[frameHeaderSize:]
+		switch {
+		case size > int64(len(frames)):
+			return nil
+		case flags&endFlag == 0:
+			frames = frames[size:]
+		case flags&compressedFlag != 0:
+			return gunzip(frames[:size])
+		default:
+			return frames[:size]
+		}
+	}
+	return nil
+}
+
+// decodeBase64Chunks decodes concatenated base64 strings, each with its own padding. It returns nil for invalid input.
+func decodeBase64Chunks(text []byte) (decoded []byte) {
+	for chunk := range bytes.SplitSeq(text, []byte("=")) {
+		var err error
+		if decoded, err = base64.RawStdEncoding.AppendDecode(decoded, chunk); err != nil {
+			return nil
+		}
+	}
+	return decoded
+}
+
+// gunzip returns nil for invalid input.
+func gunzip(compressed []byte) []byte {
+	reader, err := gzip.NewReader(bytes.NewReader(compressed))
+	if err != nil {
+		return nil
+	}
+	content, err := io.ReadAll(io.LimitReader(reader, maxResponseBytes))
+	if err != nil {
+		return nil
+	}
+	return content
+}
