@@ -4,12 +4,14 @@ module github.com/gorm-idempotency/idempotency/internal/senders
 go 1.26.0
 
 require (
+	connectrpc.com/connect v1.18.1
 	github.com/PaddleHQ/paddle-go-sdk/v4 v4.1.0
 	github.com/google/go-github/v85 v85.0.0
 	github.com/gorm-idempotency/idempotency v0.0.0
 	github.com/slack-go/slack v0.36.0
 	github.com/stripe/stripe-go/v85 v85.2.0
 	github.com/twilio/twilio-go v1.31.0
+	google.golang.org/protobuf v1.34.2
 	gorm.io/gorm v1.26.1
 )
 
