@@ -1,10 +1,8 @@
 package webhook
 
 import (
-	"context"
 	"errors"
 	"fmt"
-	"time"
 
 	"gorm.io/gorm"
 
@@ -57,49 +55,4 @@ func (d delivery) do(db *gorm.DB, handle func(tx *gorm.DB) error) (result *idemp
 		return before, nil
 	}
 	return result, err
-}
-
-const (
-	// patience is how long a delivery that the database has failed is tried again, if its sender waits for so long.
-	// GitHub waits for 10 seconds, and never comes back.
-	patience   = 8 * time.Second
-	firstPause = 50 * time.Millisecond
-)
-
-// insist makes a delivery again while the database fails it for a reason that passes, or an earlier version works on
-// it, and its sender waits. In a transaction of other code it cannot begin anew.
-//
-// A sender that stops waiting ends the delivery until the handler begins, so that nobody's deliveries do not queue for
-// a stuck database. It does not stop the handler: the next delivery gets the answer.
-func (d delivery) insist(ctx context.Context, db *gorm.DB) run {
-	return func(handle func(tx *gorm.DB) error) (*idempotency.Result, error) {
-		began, joined := time.Now(), ctx.Value(protected{}) != nil
-		for pause := firstPause; ; pause *= 2 {
-			begun, cancel := context.WithCancel(context.WithoutCancel(ctx))
-			begin := context.AfterFunc(ctx, cancel)
-			var own error // of the handler, for another reason than the database
-			ran := false
-			result, err := d.do(db.WithContext(begun), func(tx *gorm.DB) error {
-				begin()
-				ran = true
-				err := handle(tx)
-				if idempotency.TransientError(tx.Statement.Context, err) == nil {
-					own = err
-				}
-				return err
-			})
-			begin()
-			// An attempt that has lost its connection holds the key until the server notices.
-			held := pause > firstPause && errors.Is(err, idempotency.ErrInFlight)
-			passes := own == nil && (held || idempotency.Transient(err)) || errors.Is(err, errEarlier)
-			if !passes || joined || ran && d.single || time.Since(began)+pause > patience {
-				return result, err
-			}
-			select {
-			case <-time.After(pause):
-			case <-ctx.Done():
-				return result, err
-			}
-		}
-	}
 }

@@ -82,7 +82,7 @@ func (m *eventMount) serveRequest(w http.ResponseWriter, r *http.Request) {
 		event.ID = strings.Clone(event.ID) // Fiber uses a request's memory again, while others wait for this id
 		d := m.sender.delivery(event, m.options)
 		d.single = true
-		m.serve(w, r, d, d.insist(r.Context(), m.db))
+		m.serve(w, r, d, d.withRetries(r.Context(), m.db))
 	}
 }
 

@@ -102,7 +102,7 @@ func Handler(db *gorm.DB, sender Sender, handle func(tx *gorm.DB, event Event) e
 		var result *idempotency.Result
 		if err == nil {
 			event.ProviderID = sender.providerIDOf(event)
-			result, err = e.watch(r, event, sender.delivery(event, options).insist(r.Context(), db), func(tx *gorm.DB) error {
+			result, err = e.watch(r, event, sender.delivery(event, options).withRetries(r.Context(), db), func(tx *gorm.DB) error {
 				if err := handle(tx, event); err != nil {
 					return fmt.Errorf("%w: %w", errHandler, err)
 				}

@@ -1,0 +1,90 @@
+package webhook
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+)
+
+const (
+	// retryWindow is how long a delivery is retried. GitHub waits for 10 seconds, and never redelivers.
+	retryWindow = 8 * time.Second
+	firstPause  = 50 * time.Millisecond
+)
+
+// attempt is the outcome of one try of a delivery.
+type attempt struct {
+	result *idempotency.Result
+	err    error
+
+	handlerRan bool
+	ownFailure bool // the handler failed, and not because of a transient failure of its database
+}
+
+// withRetries retries the delivery after transient database failures, while the provider waits. A delivery inside
+// another's transaction cannot be retried.
+func (d delivery) withRetries(ctx context.Context, db *gorm.DB) run {
+	return func(handle func(tx *gorm.DB) error) (*idempotency.Result, error) {
+		deadline := time.Now().Add(retryWindow)
+		joined := ctx.Value(protected{}) != nil
+		for retries := 0; ; retries++ {
+			last := d.try(ctx, db, handle)
+			pause := firstPause << retries
+			if joined || !d.shouldRetry(last, retries) || time.Until(deadline) < pause {
+				return last.result, last.err
+			}
+			select {
+			case <-time.After(pause):
+			case <-ctx.Done():
+				return last.result, last.err
+			}
+		}
+	}
+}
+
+// try makes one attempt. ctx cancels it only until the handler starts: abandoned requests do not queue for a stuck
+// database, and a slow handler still completes.
+func (d delivery) try(ctx context.Context, db *gorm.DB, handle func(tx *gorm.DB) error) (a attempt) {
+	attemptCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	detach := context.AfterFunc(ctx, cancel)
+	defer detach()
+	a.result, a.err = d.do(db.WithContext(attemptCtx), func(tx *gorm.DB) error {
+		detach()
+		a.handlerRan = true
+		err := handle(tx)
+		a.ownFailure = err != nil && !causedByDatabase(tx, err)
+		return err
+	})
+	return a
+}
+
+func (d delivery) shouldRetry(last attempt, retries int) bool {
+	timedOut := errors.Is(last.err, context.DeadlineExceeded) // as after Config.HandlerTimeout
+	switch {
+	case last.handlerRan:
+		return !d.single && !last.ownFailure && !timedOut && idempotency.Transient(last.err)
+	case errors.Is(last.err, errEarlier):
+		return true
+	case errors.Is(last.err, idempotency.ErrInFlight):
+		return retries > 0 // an attempt that lost its connection holds the key until the server notices
+	}
+	return idempotency.Transient(last.err)
+}
+
+// causedByDatabase reports whether a handler's error is a transient failure of the handler's own database.
+func causedByDatabase(tx *gorm.DB, err error) bool {
+	if !idempotency.Transient(err) {
+		return false
+	}
+	cause := idempotency.TransientError(tx.Statement.Context, err)
+	if cause == nil {
+		return false
+	}
+	// The handler may have recovered from cause, and then lost its connection to another service. In that case the
+	// transaction still works.
+	return errors.Is(err, cause) || tx.Exec("SELECT 1").Error != nil
+}

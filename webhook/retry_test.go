@@ -1,0 +1,52 @@
+package webhook_test
+
+import (
+	"context"
+	"errors"
+	"net"
+	"net/http"
+	"testing"
+
+	"gorm.io/gorm"
+	"gorm.io/gorm/clause"
+
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
+	"github.com/gorm-idempotency/idempotency/webhook"
+)
+
+func TestHandlerIsRetriedOnlyForItsDatabase(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		lock := func(tx *gorm.DB) error {
+			return tx.Clauses(clause.Locking{Strength: "UPDATE", Options: "NOWAIT"}).Take(&payment{ID: "locked"}).Error
+		}
+		db.Create(&payment{ID: "locked"})
+		holder := db.Begin()
+		defer holder.Rollback()
+		if err := lock(holder); err != nil {
+			t.Fatal(err)
+		}
+		mailErr := &net.OpError{Op: "read", Err: errors.New("connection reset")}
+		for name, c := range map[string]struct {
+			fail         func(lockErr error) error
+			status, runs int
+		}{
+			"lock error":      {func(err error) error { return err }, http.StatusOK, 2},
+			"another service": {func(error) error { return mailErr }, http.StatusInternalServerError, 1},
+			"timeout":         {func(err error) error { return errors.Join(context.DeadlineExceeded, err) }, http.StatusInternalServerError, 1},
+		} {
+			runs := 0
+			handler := webhook.Handler(db, webhook.GitHub(secret), func(tx *gorm.DB, _ webhook.Event) error {
+				runs++
+				if runs > 1 {
+					return nil
+				}
+				return c.fail(tx.Transaction(lock))
+			})
+			if w := deliver(handler, "github", name, "{}"); w.Code != c.status || runs != c.runs {
+				t.Errorf("%s: status %d after %d runs", name, w.Code, runs)
+			}
+		}
+	}, testdb.RowLocks)
+}
