@@ -37,12 +37,21 @@ func api(db *gorm.DB, bank string) http.Handler {
 			http.Error(w, "the body does not come", http.StatusBadRequest)
 			return
 		}
+		var asked Charge
+		if err := json.Unmarshal(body, &asked); err != nil {
+			webhook.Error(w, r, webhook.ErrBody)
+			return
+		}
 		var charged Charge
 		charge, _, err := idempotency.DoValue(
 			db.WithContext(r.Context()), "charges", r.Header.Get("Idempotency-Key"), body,
 			func(tx *gorm.DB) (Charge, error) { return charged, tx.Create(&charged).Error },
 			idempotency.WithBefore(func(ctx context.Context, key string) (err error) {
 				charged, err = request(ctx, bank, key, body)
+				// No digest is stored before the first commit, so the bank may replay a charge of a different amount.
+				if err == nil && charged.Amount != asked.Amount {
+					return fmt.Errorf("%w: the bank charged a different amount for this key", idempotency.ErrDigestMismatch)
+				}
 				return err
 			}),
 		)

@@ -125,3 +125,22 @@ func TestEachPaymentIsChargedOnce(t *testing.T) {
 		t.Errorf("%d charges and %d rows for 25 payments: %v", len(b.charges), rows, err)
 	}
 }
+
+func TestRetryWithADifferentAmountIsRejected(t *testing.T) {
+	t.Parallel()
+	db := gormtest.Open(t)
+	if err := db.AutoMigrate(&Charge{}); err != nil {
+		t.Fatal(err)
+	}
+	there := httptest.NewServer(&bank{charges: make(map[string]Charge), answer: func(requests int) bool { return requests > 1 }})
+	defer there.Close()
+	for _, c := range []struct{ amount, status int }{{100, 500}, {900, 422}, {100, 200}} {
+		r := httptest.NewRequest(http.MethodPost, "/charges", strings.NewReader(fmt.Sprintf(`{"amount": %d}`, c.amount)))
+		r.Header.Set("Idempotency-Key", "payment")
+		w := httptest.NewRecorder()
+		api(db, there.URL).ServeHTTP(w, r)
+		if w.Code != c.status {
+			t.Errorf("amount %d: %d %s, want %d", c.amount, w.Code, w.Body, c.status)
+		}
+	}
+}
