@@ -14,7 +14,7 @@ import (
 type CommitRule func(status int, header http.Header, body []byte) bool
 
 // CommitIf sets the rule for which responses commit.
-func CommitIf(rule CommitRule) Option { return func(s *settings) { s.commit = rule } }
+func CommitIf(rule CommitRule) Option { return func(s *settings) { s.commit = &rule } }
 
 // commitRules are the application's rules for one request. A middleware that is mounted twice can contribute two.
 type commitRules struct {

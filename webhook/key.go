@@ -23,7 +23,7 @@ type Option func(*settings)
 type settings struct {
 	optional bool
 	maxBody  int64
-	commit   CommitRule
+	commit   *CommitRule // a pointer keeps the struct comparable
 }
 
 // Optional lets a request without the header Idempotency-Key pass, unprotected. By default it is refused with 400.
@@ -75,13 +75,13 @@ func IdempotencyKey(db *gorm.DB, owner func(*http.Request) string, opts ...Optio
 	if err != nil {
 		panic(err)
 	}
-	var s settings
+	s := settings{commit: new(CommitRule)}
 	for _, opt := range opts {
 		opt(&s)
 	}
 	around := around{
 		endpoint:         endpoint{db: db, config: config, inFlight: http.StatusConflict},
-		commit:           s.commit,
+		commit:           *s.commit,
 		commitsByDefault: func(status int) bool { return !slices.Contains(givenBack, status) },
 	}
 	return func(next http.Handler) http.Handler {
