@@ -169,6 +169,7 @@ func (d *Database) Adopt(db *gorm.DB, s *schema.Schema) {
 	}
 	for name, column := range d.Types() {
 		field := s.FieldsByDBName[name]
+		field.NotNull = field.NotNull || field.PrimaryKey // SQLite allows NULL in a primary key.
 		field.DataType, field.DefaultValue, field.HasDefaultValue, field.Tag = schema.DataType(column), "", false, ""
 		field.TagSettings = map[string]string{"TYPE": column}
 		if name == "claimed_at" || name == "expires_at" {

@@ -84,6 +84,19 @@ func (t *transaction) Rollback() error {
 	return t.begun.Rollback()
 }
 
+// endCommitted ends the empty transaction that follows CommitStatement. An application's own transaction type may have
+// hooks, so it must see a Commit.
+func (t *transaction) endCommitted() error {
+	defer func() { _ = t.Rollback() }()
+	if _, plain := t.begun.(*sql.Tx); plain {
+		return nil
+	}
+	if err := t.Commit(); err != nil {
+		return fmt.Errorf("%w: %w", store.ErrOutcomeUnknown, err)
+	}
+	return nil
+}
+
 func (t *transaction) giveBack() {
 	if t.conn != nil {
 		_ = t.conn.Close()
@@ -94,6 +107,9 @@ func (t *transaction) giveBack() {
 // to the next user so. The rollback ends that transaction, or the empty one behind it.
 func (d Dialect) Commit(tx gorm.ConnPool) error {
 	_, err := tx.ExecContext(context.Background(), CommitStatement)
+	if own, ok := tx.(*transaction); ok && err == nil {
+		return own.endCommitted()
+	}
 	switch open := gormconn.Rollback(tx) == nil; {
 	case err == nil:
 		return nil

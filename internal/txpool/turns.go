@@ -2,6 +2,7 @@ package txpool
 
 import (
 	"context"
+	"database/sql"
 	"fmt"
 	"runtime"
 	"slices"
@@ -93,6 +94,15 @@ func (t *Transaction) wait(ctx context.Context, w *waiter) error {
 			return err
 		}
 	}
+}
+
+// protectsReads reports whether a plain read of p counts as a lock. Outside a handler, the isolation level would keep
+// p's transaction from overwriting a concurrent change to the rows that it has read.
+func (t *Transaction) protectsReads(p *Part) bool {
+	own := p.transaction()
+	mayWrite := slices.Contains(t.open, own) && !own.reads
+	alwaysSerializable := t.Server.Isolation() == ""
+	return mayWrite && (alwaysSerializable || t.Level >= sql.LevelRepeatableRead)
 }
 
 func (t *Transaction) forget(w *waiter) {
