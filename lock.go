@@ -15,8 +15,8 @@ import (
 // stale rows. Inside a handler, Lock therefore keeps mu locked until unlock has been called and the transaction has
 // ended. For a joined call, that is the caller's transaction. Outside a handler, Lock is a plain lock.
 //
-// Lock is reentrant within a delivery, and in the deliveries that a goroutine makes while it holds mu from Lock. The
-// goroutines of one handler still exclude each other. Use Lock wherever a handler locks mu: a plain mu.Lock would wait
+// Lock is reentrant within a delivery, and in the handlers that a goroutine runs while it holds a write lock from Lock.
+// Goroutines of one handler still exclude each other. Use Lock wherever a handler locks mu: a plain mu.Lock would wait
 // for its own delivery. Call unlock on the goroutine that called Lock.
 //
 // ctx identifies the handler as it does for a statement, and does not cancel the wait. Code without a context may pass

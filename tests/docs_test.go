@@ -74,7 +74,7 @@ func blocks(t *testing.T, language string) (found []block) {
 const (
 	packages = `package p
 import ("context"; "crypto/sha256"; "database/sql"; "encoding/hex"; "encoding/json"; "errors"; "fmt"; "io/fs"; "log"; "log/slog"
-"net/http"; "os"; "path"; "strings"; "testing"; "time"; "gorm.io/driver/postgres"; "gorm.io/gorm"; "github.com/pressly/goose/v3"
+"net/http"; "os"; "path"; "strings"; "sync"; "testing"; "time"; "gorm.io/driver/postgres"; "gorm.io/gorm"; "github.com/pressly/goose/v3"
 "gorm.io/driver/mysql"; "github.com/DATA-DOG/go-sqlmock"
 "github.com/gorm-idempotency/idempotency"; "github.com/gorm-idempotency/idempotency/doctor"; "github.com/gorm-idempotency/idempotency/gormtest"
 "github.com/gorm-idempotency/idempotency/migrations"; "github.com/gorm-idempotency/idempotency/pipeline"
@@ -305,7 +305,8 @@ func exportedNames(t *testing.T) map[string]bool {
 	for _, name := range []string{
 		module, module + "/doctor", module + "/gormtest", module + "/migrations", module + "/pipeline", module + "/tickets", module + "/webhook",
 		module + "/internal/delivery", module + "/internal/inside", module + "/internal/postgres", module + "/internal/store",
-		"database/sql/driver", "errors", "net/http", "time", "gorm.io/driver/postgres", "gorm.io/gorm", "github.com/DATA-DOG/go-sqlmock",
+		"context", "database/sql/driver", "errors", "net/http", "sync", "time",
+		"gorm.io/driver/postgres", "gorm.io/gorm", "github.com/DATA-DOG/go-sqlmock",
 	} {
 		imported, err := compiled.Import(name)
 		requireError(t, err, nil)

@@ -36,7 +36,7 @@ func (t *Transaction) AfterEnd(fn func()) error {
 	}
 	defer t.give()
 	// The text is unique because pgx names a statement after it, and a proxy may share the server's session.
-	sentinel, err := tx.PrepareContext(ctx, "SELECT 1 /* idempotency "+rand.Text()+" */") //nolint:sqlclosecheck,gosec // See above.
+	sentinel, err := tx.PrepareContext(ctx, "SELECT 1 /* idempotency "+rand.Text()+" */") //nolint:gosec // The text contains no input.
 	if err != nil {
 		return err
 	}
