@@ -92,7 +92,12 @@ func (a *batchAttempt) run() (err error) {
 	if err := c.prepare(); err != nil {
 		return err
 	}
-	return a.transact()
+	err = a.transact()
+	unmigrated := errors.Is(err, store.ErrStartOver) && errors.Is(err, ErrSchema)
+	if unmigrated && !a.handlerRan {
+		return a.transact() // Only this attempt's store knows that the table needs the older claim.
+	}
+	return err
 }
 
 // transact claims the free keys, runs the handler for them, and commits.
