@@ -304,6 +304,7 @@ func joined(s *scene) {
 }
 
 func states(s *scene) {
+	s.ignoredTransientError = true
 	for _, state := range []string{"23505", "40P01", "55P03", "57014"} {
 		result, err := s.do(state, nil, func(tx *gorm.DB) error {
 			return tx.Exec(`DO $$ BEGIN RAISE EXCEPTION 'on purpose' USING ERRCODE = '` + state + `'; END $$`).Error

@@ -88,10 +88,19 @@ func Run(t *testing.T, cell Cell) {
 			if !cell.Alone {
 				t.Parallel()
 			}
-			requireNil(t, cell.Handle.with(pool, func(handle *gorm.DB) error {
-				c.run(&scene{T: t, Cell: cell, dsn: dsn, pool: pool, db: handle, source: c.name})
+			s := &scene{T: t, Cell: cell, dsn: dsn, pool: pool, source: c.name}
+			err := cell.Handle.with(pool, func(handle *gorm.DB) error {
+				s.db = handle
+				c.run(s)
 				return nil
-			}))
+			})
+			mustRollBack := s.ignoredTransientError && cell.Handle.Name == InScope.Name
+			switch {
+			case !mustRollBack:
+				requireNil(t, err)
+			case err == nil:
+				t.Error("the handler around the case committed after ignoring a transient error")
+			}
 		})
 	}
 }

@@ -29,6 +29,9 @@ type scene struct {
 	pool   *gorm.DB
 	db     *gorm.DB // the cell's handle, which deliveries are made on
 	source string
+
+	// ignoredTransientError means that a handler around the case must roll back.
+	ignoredTransientError bool
 }
 
 func (s *scene) do(event string, body []byte, fc func(*gorm.DB) error, opts ...idempotency.Option) (*idempotency.Result, error) {
