@@ -78,6 +78,8 @@ func (m *eventMount) serveRequest(w http.ResponseWriter, r *http.Request) {
 		m.reply(w, r, reply)
 	case reply != nil:
 		pass(w, r, body, m.next)
+	case m.sender.looksLikeHandshake(r, body): // An ID function that hashes the body accepts any request.
+		m.serveHandshake(w, r)
 	default:
 		event.ID = strings.Clone(event.ID) // Fiber uses a request's memory again, while others wait for this id
 		d := m.sender.delivery(event, m.options)
@@ -94,18 +96,24 @@ func (m *eventMount) serveInvalid(w http.ResponseWriter, r *http.Request, event 
 	case slices.Contains(changing, r.Method):
 		m.fail(w, r, event, err)
 	case m.sender.looksLikeHandshake(r, event.Body):
-		// A plain GET is usually a periodic probe, but could be a callback that has its ID in the path.
-		plainGet := r.Method == http.MethodGet && !hasChallenge(r)
-		if plainGet && !m.warnedOfProbe.Swap(true) {
-			m.warnUnprotected(r)
-		}
-		pass(w, r, event.Body, m.next)
+		m.serveHandshake(w, r)
 	case verified && !requiresID:
 		m.warnUnprotected(r)
 		pass(w, r, event.Body, m.next)
 	default:
 		m.fail(w, r, event, fmt.Errorf("%w; if this request is a handshake, accept it in Sender.Handshake", err))
 	}
+}
+
+// serveHandshake passes on a request that the default rule takes for a handshake, and warns if it could be an event.
+func (m *eventMount) serveHandshake(w http.ResponseWriter, r *http.Request) {
+	// A plain GET is usually a periodic probe, but could be a callback that has its ID in the path.
+	plainGet := r.Method == http.MethodGet && !hasChallenge(r)
+	firstPlainGet := plainGet && !m.warnedOfProbe.Swap(true)
+	if firstPlainGet || !hasOnlyHandshakeParameters(r.URL.Query()) {
+		m.warnUnprotected(r)
+	}
+	pass(w, r, nil, m.next)
 }
 
 func (m *eventMount) warnUnprotected(r *http.Request) {

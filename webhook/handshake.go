@@ -75,7 +75,7 @@ func (s Sender) carriesID(r *http.Request) bool {
 		return false
 	}
 	blank := &http.Request{Method: r.Method, URL: &url.URL{}, Header: http.Header{}}
-	blankID, _ := s.probeID(blank.WithContext(r.Context()), nil)
+	blankID, _ := s.probeID(blank, nil) // Without the context of r, in which routers keep path variables.
 	return id != blankID
 }
 

@@ -1,10 +1,12 @@
 package webhook_test
 
 import (
+	"context"
 	"crypto/sha256"
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -95,13 +97,59 @@ func TestUnprotectedCallbacksAreLogged(t *testing.T) {
 		db, logs := logged(open(t))
 		sender := webhook.Sender{Source: "bank", ID: webhook.FieldID("id")}
 		handler := webhook.EventID(db, sender)(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
-		for target, want := range map[string]int{"/?id=private": 2, "/7": 1, "/?challenge=1": 0} {
+		for target, want := range map[string]int{"/?id=private": 2, "/7": 1, "/?challenge=1": 0, "/?challenge=1&order=7": 2} {
 			logs.Reset()
 			send(handler, http.MethodGet, target, "")
 			w := send(handler, http.MethodGet, target, "")
 			warnings := strings.Count(logs.String(), "Sender.RequestID")
 			if w.Code != http.StatusOK || warnings != want || strings.Contains(logs.String(), "id=private") {
 				t.Errorf("%s: status %d, log %q, want %d warnings", target, w.Code, logs, want)
+			}
+		}
+	})
+}
+
+type routeVariableKey struct{}
+
+// chi.URLParam and gorilla's mux.Vars read path variables from the request's context.
+func TestCallbackWithItsIDInThePathIsNotAHandshake(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		sender := webhook.Sender{
+			Source:        "gateway",
+			VerifyRequest: func(*http.Request, []byte) error { return errors.New("wrong signature") },
+			RequestID: func(r *http.Request, _ []byte) (string, error) {
+				id, _ := r.Context().Value(routeVariableKey{}).(string)
+				return id, nil
+			},
+		}
+		protected := webhook.EventID(open(t), sender)(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+			t.Error("an unverified request reached the handler")
+		}))
+		router := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			id := strings.TrimPrefix(r.URL.Path, "/paid/")
+			protected.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), routeVariableKey{}, id)))
+		})
+		if w := send(router, http.MethodGet, "/paid/7", ""); w.Code != http.StatusUnauthorized {
+			t.Errorf("status %d, want 401", w.Code)
+		}
+	})
+}
+
+// Applications hash the body if the provider sends no event ID. Here only the handler has the secret.
+func TestHandshakeIsNotStoredUnderTheHashOfItsBody(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		sender := webhook.Sender{Source: "meta", ID: func(_ http.Header, body []byte) (string, error) {
+			return fmt.Sprintf("%x", sha256.Sum256(body)), nil
+		}}
+		handler := webhook.EventID(open(t), sender)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			_, _ = io.WriteString(w, r.FormValue("hub.challenge"))
+		}))
+		for _, challenge := range []string{"111", "222"} {
+			w := send(handler, http.MethodGet, "/?hub.mode=subscribe&hub.verify_token=t&hub.challenge="+challenge, "")
+			if w.Body.String() != challenge {
+				t.Errorf("challenge %s got %d %q", challenge, w.Code, w.Body)
 			}
 		}
 	})

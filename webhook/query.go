@@ -2,7 +2,9 @@ package webhook
 
 import (
 	"crypto/sha256"
+	"encoding/json"
 	"fmt"
+	"mime"
 	"net/http"
 	"net/url"
 	"slices"
@@ -22,7 +24,13 @@ func QueryID(name string) func(*http.Request, []byte) (string, error) {
 	}
 }
 
-// queryDigest is the digest of one request whose event is in its query. ignore is Sender.Ignore.
+// isForm reports whether an event's body is a URL-encoded form. Some clients send JSON with that content type.
+func isForm(event Event) bool {
+	mediaType, _, _ := mime.ParseMediaType(event.Header.Get("Content-Type"))
+	return mediaType == "application/x-www-form-urlencoded" && !json.Valid(event.Body)
+}
+
+// queryDigest is the digest of one request whose event is in its query or form. ignore is Sender.Ignore.
 //
 // The query is not passed as the payload, so that a key stored with the digest of the empty body still matches.
 func queryDigest(query string, ignore []string) idempotency.Digest {

@@ -1,6 +1,7 @@
 package webhook_test
 
 import (
+	"errors"
 	"fmt"
 	"net/http"
 	"testing"
@@ -85,6 +86,53 @@ func TestRequestIDMayParseTheForm(t *testing.T) {
 		requirePayments(t, db, "7")
 		if _, err := idempotency.Lookup(t.Context(), db, "bank", "ann7"); err != nil {
 			t.Error(err)
+		}
+	})
+}
+
+const formType = "application/x-www-form-urlencoded"
+
+func TestVerifyRequestMayParseTheForm(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		sender := webhook.Sender{
+			Source:    "gateway",
+			RequestID: webhook.QueryID("id"),
+			VerifyRequest: func(r *http.Request, _ []byte) error {
+				if r.FormValue("token") != "t" {
+					return errors.New("wrong token")
+				}
+				return nil
+			},
+		}
+		handler := webhook.EventID(db, sender)(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+			db.WithContext(r.Context()).Create(&payment{ID: r.FormValue("order")})
+		}))
+		send(handler, http.MethodPost, "/notify?id=1&token=t", "order=7", "Content-Type", formType)
+		requirePayments(t, db, "7")
+	})
+}
+
+func TestIgnoreAppliesToForms(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		sender := webhook.Sender{Source: "gateway", RequestID: webhook.QueryID("id"), Ignore: []string{"/timestamp"}}
+		handler := webhook.EventID(open(t), sender)(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
+		for _, c := range []struct {
+			id, body string
+			status   int
+		}{
+			{"form", "order=7&timestamp=1", http.StatusOK},
+			{"form", "timestamp=2&order=7", http.StatusOK},
+			{"form", "order=8&timestamp=1", http.StatusUnprocessableEntity},
+			{"json", `{"order":7,"timestamp":1}`, http.StatusOK},
+			{"json", `{"order":7,"timestamp":2}`, http.StatusOK},
+			{"json", `{"order":8,"timestamp":1}`, http.StatusUnprocessableEntity},
+		} {
+			if w := send(handler, http.MethodPost, "/?id="+c.id, c.body, "Content-Type", formType); w.Code != c.status {
+				t.Errorf("%s: status %d, want %d", c.body, w.Code, c.status)
+			}
 		}
 	})
 }

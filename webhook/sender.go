@@ -29,6 +29,7 @@ type Sender struct {
 	Verify func(header http.Header, body []byte) error
 
 	// Ignore are JSON Pointers of the fields that the sender changes between deliveries of an event, such as a counter.
+	// They also apply to the fields of a URL-encoded form, as in "/timestamp".
 	Ignore []string
 
 	// RetryHorizon is how long the sender keeps delivering by itself. Keys have to be kept for longer. 0: not known.
@@ -151,6 +152,7 @@ func (s Sender) id(r *http.Request, body []byte) (string, error) {
 
 func (s Sender) verify(r *http.Request, body []byte) error {
 	if s.VerifyRequest != nil {
+		r.Body = io.NopCloser(bytes.NewReader(body)) // Otherwise r.FormValue would cache an empty form for the handler.
 		return s.VerifyRequest(r, body)
 	}
 	return s.Verify(r.Header, body)
@@ -191,6 +193,8 @@ func (s Sender) options(config idempotency.Config, opts []idempotency.Option) ev
 		switch {
 		case s.RequestID != nil && len(event.Body) == 0:
 			return with(queryDigest(event.URL.RawQuery, s.Ignore))
+		case len(s.Ignore) > 0 && isForm(event):
+			return with(queryDigest(string(event.Body), s.Ignore))
 		case len(s.Ignore) > 0:
 			return ignoring
 		case s.payloadMayChange(event):
