@@ -2,6 +2,7 @@ package tests
 
 import (
 	"testing"
+	"time"
 
 	"gorm.io/gorm"
 
@@ -27,5 +28,37 @@ func TestForgetDoesNotFindAnInFlightKey(t *testing.T) {
 		_, err := idempotency.Do(db, "s", "refund", nil, func(*gorm.DB) error { return forget(db) })
 		requireError(t, err, nil)
 		requireNoKey(t, db, "s", "e")
+	})
+}
+
+// blockedFor is how long a lock is kept, to let Forget run into it. A slower Forget passes without waiting.
+const blockedFor = 300 * time.Millisecond
+
+func TestForgetInATransactionWaitsForOtherWriters(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		execute(t, db, "forgotten while waiting")
+		other := db.Begin()
+		requireError(t, write(other), nil)
+		time.AfterFunc(blockedFor, func() { other.Commit() })
+		requireError(t, db.Transaction(func(tx *gorm.DB) error {
+			return idempotency.Forget(t.Context(), tx, "s", "forgotten while waiting")
+		}), nil)
+		requireNoKey(t, db, "s", "forgotten while waiting")
+	})
+}
+
+func TestForgetWaitsForALockedKey(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		execute(t, db, "locked")
+		forget := func(tx *gorm.DB) error { return idempotency.Forget(t.Context(), tx, "s", "locked") }
+		other := db.Begin()
+		requireError(t, forget(other), nil)
+		time.AfterFunc(blockedFor, func() { other.Rollback() })
+		requireError(t, db.Transaction(forget), nil)
+		requireNoKey(t, db, "s", "locked")
 	})
 }

@@ -125,3 +125,15 @@ func Holds(part *txpool.Part, key Key) bool {
 	_, joined := transactionOf(part.Transaction().Conn).keys.Load(key)
 	return joined
 }
+
+// InFlight reports whether any handler of this process holds a key, on any database.
+func InFlight(key Key) bool {
+	running.mu.RLock()
+	defer running.mu.RUnlock()
+	for _, t := range running.transactions {
+		if _, held := t.keys.Load(key); held {
+			return true
+		}
+	}
+	return slices.ContainsFunc(running.handlers, func(s *Scope) bool { return s != nil && s.Key == key })
+}

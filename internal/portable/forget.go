@@ -16,10 +16,19 @@ const claimID = "HEX(CAST(claimed_at AS CHAR))"
 // Forget deletes a key inside an existing transaction, and reports whether it was there.
 func (d *Database) Forget(ctx context.Context, e store.Executor, key store.Key) (bool, error) {
 	claim, err := d.findClaim(ctx, e, key, d.Newest("SKIP LOCKED"))
+	if err == nil && claim == "" { // The key may be committed, and locked by another transaction.
+		claim, err = d.findClaim(ctx, e, key, d.OnlyCommitted(d.name))
+	}
 	if err != nil || claim == "" {
 		return false, err
 	}
 	return d.deleteClaim(ctx, e, key, claim)
+}
+
+// Delete is Forget without the read, so it also deletes a key that commits while it waits.
+func (d *Database) Delete(ctx context.Context, e store.Executor, key store.Key) (bool, error) {
+	deleted, err := e.Exec(ctx, "DELETE FROM "+d.name+thisKey, key.Source, key.EventID)
+	return deleted > 0, d.explain("forget key", err)
 }
 
 // ForgetStandalone is Forget outside a transaction. It reads before the write transaction begins, because an SQLite
