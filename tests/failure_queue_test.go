@@ -241,6 +241,7 @@ func TestProcessedEventIsNotListedAsFailed(t *testing.T) {
 		}
 		first := hold(t, db, "s", "e", nil)
 		cancelDuplicate()
+		awaitFailureRows(t, db, "times = 1", 1)
 		first.end(nil)
 		requireListedFailures(t, db)
 		sweep()
@@ -249,6 +250,7 @@ func TestProcessedEventIsNotListedAsFailed(t *testing.T) {
 		_, err := idempotency.Do(db, "s", "e", []byte("different"), unwanted(t))
 		requireError(t, err, idempotency.ErrDigestMismatch)
 		cancelDuplicate()
+		awaitFailureRows(t, db, "times = 2", 1)
 		sweep()
 		requireListedFailures(t, db, "s e 2: event id reused with another payload")
 
@@ -271,5 +273,33 @@ func TestResolvedFailuresDoNotReturnWhenKeysExpire(t *testing.T) {
 		_, err := newSweeper(t, db, idempotency.SweeperConfig{Pause: time.Millisecond}).Sweep(t.Context())
 		requireError(t, err, nil)
 		requireListedFailures(t, db)
+	}, testdb.PostgreSQL)
+}
+
+// After a restart or failover the server is back, but the pool still has its old connections.
+func TestFailureIsListedDespiteDeadConnections(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		const conns = 4
+		dsn := testdb.Of(t).DSN(t)
+		admin := open(t, setup{dsn: dsn, conns: 1})
+		db := open(t, setup{dsn: dsn, conns: conns})
+		pool, err := db.DB()
+		requireError(t, err, nil)
+		pool.SetMaxIdleConns(conns)
+		for range 2 { // pgx does not check a connection that was reused recently.
+			var transactions []*gorm.DB
+			for range conns {
+				transactions = append(transactions, db.Begin())
+			}
+			for _, tx := range transactions {
+				requireError(t, tx.Rollback().Error, nil)
+			}
+		}
+		requireError(t, viaDo(db, "e", func(*gorm.DB) error {
+			mustExec(t, admin, "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()")
+			return declined{}
+		}), declined{})
+		awaitFailureRows(t, admin, "event_id = 'e'", 1)
 	}, testdb.PostgreSQL)
 }

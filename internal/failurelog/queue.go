@@ -23,6 +23,8 @@ import (
 const (
 	// callerWait is how long a call waits for its failures to be written.
 	callerWait = time.Second
+	// shortCallerWait replaces callerWait if the call's context has ended, or writes are being retried.
+	shortCallerWait = 100 * time.Millisecond
 	// queueTimeout is how long failures may stay queued. During an outage, slow handlers can occupy the whole pool.
 	queueTimeout = 5 * time.Minute
 
@@ -42,6 +44,8 @@ type Table interface {
 	TrimFailures(ctx context.Context, q store.Querier) (int64, error)
 	// OutOfReach reports whether a statement failed because the table or a privilege is missing.
 	OutOfReach(err error) bool
+	// Passing reports whether a statement failed for a transient reason, such as a lost connection.
+	Passing(err error) bool
 }
 
 // Report holds the failures of one call, and where to write them.
@@ -68,6 +72,7 @@ type Log struct {
 
 	routing     routing
 	written     atomic.Int64
+	retrying    atomic.Int32 // Writes that have failed for a transient reason, and have not ended.
 	unreachable atomic.Int64 // Failures dropped because the table or a privilege is missing.
 }
 
@@ -96,12 +101,25 @@ func (l *Log) Submit(ctx context.Context, report Report) {
 	if dropped := len(report.Failures) - accepted; dropped > 0 {
 		l.logDropped(e, int64(dropped), errQueueFull)
 	}
-	if accepted == 0 {
+	if accepted > 0 {
+		l.await(ctx, e)
+	}
+}
+
+// await waits for an entry to be written. It gives up early during an outage, and for a caller that is out of time.
+func (l *Log) await(ctx context.Context, e *entry) {
+	select {
+	case <-e.done:
+		return
+	case <-time.After(shortCallerWait):
+	}
+	if l.retrying.Load() > 0 {
 		return
 	}
 	select {
 	case <-e.done:
-	case <-time.After(callerWait):
+	case <-ctx.Done():
+	case <-time.After(callerWait - shortCallerWait):
 	}
 }
 

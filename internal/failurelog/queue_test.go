@@ -2,6 +2,8 @@ package failurelog
 
 import (
 	"context"
+	"database/sql/driver"
+	"errors"
 	"fmt"
 	"slices"
 	"strconv"
@@ -9,6 +11,7 @@ import (
 	"sync"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
@@ -44,6 +47,8 @@ func (f *fake) WriteFailures(ctx context.Context, _ store.Querier, failures []st
 func (f *fake) TrimFailures(context.Context, store.Querier) (int64, error) { return f.excess, nil }
 
 func (*fake) OutOfReach(error) bool { return false }
+
+func (*fake) Passing(err error) bool { return errors.Is(err, driver.ErrBadConn) }
 
 func (f *fake) Warn(_ context.Context, text string, args ...any) {
 	f.mu.Lock()
@@ -146,4 +151,59 @@ func TestMergeKeepsDigestMismatch(t *testing.T) {
 	if !slices.Equal(merged, want) {
 		t.Errorf("got %+v, want %+v", merged, want)
 	}
+}
+
+// duringOutage returns a fake whose database is unreachable for a time.
+func duringOutage(length time.Duration) *fake {
+	end := time.Now().Add(length)
+	return &fake{onWrite: func(context.Context) error {
+		if time.Now().Before(end) {
+			return driver.ErrBadConn
+		}
+		return nil
+	}}
+}
+
+func TestFailuresAreWrittenAfterAnOutage(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := duringOutage(time.Minute)
+		began := time.Now()
+		f.submit(t.Context(), 3)
+		if waited := time.Since(began); waited != shortCallerWait {
+			t.Errorf("the call waited for %v", waited)
+		}
+		time.Sleep(time.Minute + maxRetryPause)
+		f.requireDrained(t, 3)
+	})
+}
+
+func TestFailuresOfALongOutageAreCounted(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := duringOutage(time.Hour)
+		f.submit(t.Context(), 3)
+		time.Sleep(queueTimeout)
+		f.requireDrained(t, 0, "(3 dropped)")
+	})
+}
+
+func TestExpiredCallWaitsOnlyBriefly(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		unlocked := make(chan struct{})
+		f := &fake{onWrite: func(context.Context) error {
+			<-unlocked
+			return nil
+		}}
+		ctx, cancel := context.WithCancel(t.Context())
+		cancel()
+		began := time.Now()
+		f.submit(ctx, 1)
+		if waited := time.Since(began); waited != shortCallerWait {
+			t.Errorf("the call waited for %v", waited)
+		}
+		close(unlocked)
+		f.requireDrained(t, 1)
+	})
 }

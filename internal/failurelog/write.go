@@ -4,8 +4,6 @@ import (
 	"cmp"
 	"context"
 	"database/sql"
-	"database/sql/driver"
-	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -17,6 +15,9 @@ const (
 	rowsPerStatement = 1000
 	// statementTimeout limits how long a locked table can keep a connection from the application.
 	statementTimeout = 5 * time.Second
+	// The pause before a retry doubles from firstRetryPause to maxRetryPause.
+	firstRetryPause = 10 * time.Millisecond
+	maxRetryPause   = time.Second
 	// trimInterval is the number of written rows between checks of the table's size.
 	trimInterval = 1000
 	// reminderInterval is the number of dropped failures between warnings about a missing table or privilege.
@@ -30,7 +31,7 @@ func (l *Log) write(group []*entry) bool {
 	defer cancel()
 
 	remaining := merge(group)
-	err := withConnection(ctx, newest.Conn, func(conn store.Querier) error {
+	writeRemaining := func(conn store.Querier) error {
 		for chunk := range slices.Chunk(remaining, rowsPerStatement) {
 			if err := l.writeChunk(ctx, newest, conn, chunk); err != nil {
 				return err
@@ -38,7 +39,8 @@ func (l *Log) write(group []*entry) bool {
 			remaining = remaining[len(chunk):]
 		}
 		return nil
-	})
+	}
+	err := l.withRetries(ctx, newest, func() error { return withConnection(ctx, newest.Conn, writeRemaining) })
 	if err == nil {
 		return true
 	}
@@ -48,6 +50,27 @@ func (l *Log) write(group []*entry) bool {
 	}
 	l.logDropped(newest, dropped, err)
 	return false
+}
+
+// withRetries repeats a write after transient errors until ctx ends, so that the failures of an outage are listed once
+// the database is back. A write whose response was lost may be counted twice.
+func (l *Log) withRetries(ctx context.Context, e *entry, write func() error) error {
+	shouldRetry := func(err error) bool { return err != nil && queueable(e.Conn) && e.Table.Passing(err) }
+	err := write()
+	if !shouldRetry(err) {
+		return err
+	}
+	l.retrying.Add(1)
+	defer l.retrying.Add(-1)
+	for pause := firstRetryPause; shouldRetry(err); pause = min(2*pause, maxRetryPause) {
+		select {
+		case <-time.After(pause):
+			err = write()
+		case <-ctx.Done():
+			return err
+		}
+	}
+	return err
 }
 
 // merge returns one failure per key, sorted so that concurrent statements cannot deadlock.
@@ -86,18 +109,14 @@ func withConnection(ctx context.Context, q store.Querier, fn func(store.Querier)
 		return err
 	}
 	defer conn.Close()
-	err = fn(conn)
-	if errors.Is(err, driver.ErrBadConn) { // The statement was not sent, and database/sql has discarded the connection.
-		return fn(pool)
-	}
-	return err
+	return fn(conn)
 }
 
 func (l *Log) writeChunk(ctx context.Context, e *entry, conn store.Querier, chunk []store.Failure) error {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 	if err := e.Table.WriteFailures(ctx, conn, chunk); err != nil {
-		return err
+		return cmp.Or(ctx.Err(), err) // A driver may report the timeout as a lost connection, which would be retried.
 	}
 	rows := int64(len(chunk))
 	if !passedMultiple(l.written.Add(rows), rows, trimInterval) {
