@@ -87,8 +87,8 @@ type DigestMismatchError struct {
 }
 
 func (e *DigestMismatchError) Error() string {
-	return fmt.Sprintf("%v: %v, first claimed at %s, digest %s; if its sender changes some fields "+
-		"between deliveries, give the source a JSONDigest that ignores them (Config.Sources, SourceConfig.Digest)",
+	return fmt.Sprintf("%v: %v, first claimed at %s, digest %s; if some fields change between deliveries, "+
+		"list them in webhook.Sender.Ignore, or for Do in a JSONDigest (Config.Sources, SourceConfig.Digest)",
 		ErrDigestMismatch, store.Key{Source: e.Source, EventID: e.EventID}, e.ClaimedAt.UTC().Format(time.RFC3339), e.Scheme)
 }
 

@@ -87,8 +87,8 @@ func (s *Sweeper) sweepFailures(ctx context.Context) {
 	}
 }
 
-// reasonOf says why a delivery failed, without what a payload may have put into the text: that stays in the log. Of the
-// database's errors it takes names alone, and of others those texts that are known.
+// reasonOf says why a delivery failed, without any text that may quote a payload. It uses only the names in a database
+// error, and only known texts of other errors.
 func reasonOf(list failureList, err error) string {
 	if errors.Is(err, store.ErrHandlerTimeout) { // The handler's own error is only a consequence.
 		return "the handler exceeded Config.HandlerTimeout"
@@ -119,7 +119,7 @@ func reasonOf(list failureList, err error) string {
 			return known.Error()
 		}
 	}
-	return typeOf(err) + ", whose text is in the log"
+	return typeOf(err) + ", whose text is not stored; implement Reason() string to show it"
 }
 
 // typeOf is the type of the first error that is more than a text.

@@ -90,7 +90,8 @@ type Outbox struct { ID uint; Topic, Payload string }
 type Mailer interface { Send(context.Context, string) error }
 type Charge struct { ID string }
 type Bank interface { Charge(ctx context.Context, key string, amount int64) (Charge, error) }
-type Message interface { Ack(); Nack(); Bury(error) }
+type Message struct { ID string; Body []byte; Ack, Nack func(); Bury func(error) }
+func verifyGateway(*http.Request, []byte) error { return nil }
 func NewShop(*gorm.DB, *http.Client) *Orders { return nil }`
 	function = `func _(ctx context.Context, gormDB, db, tx, other *gorm.DB, pool *sql.DB, keys *idempotency.DB, result *idempotency.Result,
 err error, dsn string, event Event, order Order, orders *Orders, body []byte, resolver gorm.Plugin, mailer Mailer,

@@ -51,8 +51,8 @@ func TestFailedEventsAreListed(t *testing.T) {
 		handler func(*gorm.DB) error
 		reason  string
 	}{
-		{db, fail(errors.New(secret)), "an error, whose text is in the log"},
-		{db, fail(fmt.Errorf("%s: %w", secret, &time.ParseError{Value: secret})), "a *time.ParseError, whose text is in the log"},
+		{db, fail(errors.New(secret)), "an error, whose text is not stored; implement Reason() string to show it"},
+		{db, fail(fmt.Errorf("%s: %w", secret, &time.ParseError{Value: secret})), "a *time.ParseError, whose text is not stored; implement Reason() string to show it"},
 		{db, fail(fmt.Errorf("%s: %w", secret, declined{})), "the card was declined"},
 		{db, fail(fmt.Errorf("%s: %w", secret, gorm.ErrRecordNotFound)), "record not found"},
 		{db, placeOrder("taken"), "the database refused a statement: unique violation, constraint one_order, table orders"},

@@ -32,7 +32,9 @@ type undone struct{}
 func (undone) Error() string { return "webhook: " + undone{}.Reason() }
 
 // Reason is what the list of failed events says: see docs/tickets.md.
-func (undone) Reason() string { return "the handler answered that the request had no effect" }
+func (undone) Reason() string {
+	return "rolled back because of the handler's response: its status, RPC status or commit rule"
+}
 
 // protected marks the context of the handler of a delivery, so that the same middleware further inside lets the request
 // pass. Its value is a *handlerState. The zero protected marks the context of any delivery.

@@ -47,7 +47,7 @@ var problems = []struct {
 	{errElsewhere, http.StatusInternalServerError, "The handler's answer did not come through the middleware, so all is undone: see the log."},
 	{errHandler, http.StatusInternalServerError, ""}, // what follows is about the request, and not about what its handler has tried
 	{idempotency.ErrDigestMismatch, http.StatusUnprocessableEntity, "This id came before with another payload, or for another request."},
-	{idempotency.ErrInvalidKey, http.StatusBadRequest, "The id is missing or malformed. A client sends one in the header Idempotency-Key."},
+	{idempotency.ErrInvalidKey, http.StatusBadRequest, "The event ID or the Idempotency-Key header is missing or malformed."},
 	{ErrSignature, http.StatusUnauthorized, "The signature is missing, wrong or too old: compare the secrets on both sides."},
 	{errOwner, http.StatusUnauthorized, "The request is not authenticated: it has no owner."},
 	{errRead, http.StatusInternalServerError, "Other code has read the request's body before, and has to put it back."},

@@ -41,7 +41,7 @@ far back that was is said at the end. With --since it goes on to that time.`,
   idempotency list evt_1Nv0FGQ9
 
   # what to ask a sender for again, if it does not deliver again by itself
-  idempotency list --failed --source github --json | jq -r '.[].event_id'`,
+  idempotency list --failed --source github -n 100000 --json | jq -r '.[].event_id'`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: a.connected(func(command *cobra.Command, args []string, db *gorm.DB) error {
 			if search.Limit < 0 {
