@@ -145,3 +145,26 @@ func TestLockLosesNoUpdateToAnOldSnapshot(t *testing.T) {
 		requireWallet(t, db, 1, 101)
 	}, testdb.RowLocks)
 }
+
+func TestLockEndsWithABrokenTransactionOfTheCaller(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		admin := open(t, setup{dsn: dsn})
+		store := &walletStore{db: openWallets(t, setup{dsn: dsn})}
+		session := "SELECT pg_backend_pid()"
+		if testdb.Of(t).Has(testdb.MySQL) {
+			session = "SELECT CONNECTION_ID()"
+		}
+		for _, result := range []error{nil, errUndone} {
+			err := store.db.Transaction(func(tx *gorm.DB) error {
+				requireError(t, viaDo(tx, "e", func(tx *gorm.DB) error { return store.credit(tx.Statement.Context) }), nil)
+				kill(t, admin, read[uint32](t, tx, session))
+				return result
+			})
+			if err == nil || !store.unlocked() {
+				t.Fatalf("the transaction returned %v; unlocked: %v", err, store.unlocked())
+			}
+		}
+	}, testdb.Server)
+}

@@ -34,7 +34,13 @@ func WithShareLock(query string) string {
 		return query
 	}
 	length := l.pos
-	for !l.next().ends() {
+	afterSetOperator := false
+	for t := l.next(); !t.ends(); t = l.next() {
+		if afterSetOperator && t.text == "(" { // MariaDB accepts no locking clause after an operand in parentheses.
+			return query
+		}
+		isSetOperator := l.depth == 0 && t.is("UNION", "INTERSECT", "EXCEPT")
+		afterSetOperator = isSetOperator || afterSetOperator && t.is("ALL", "DISTINCT")
 		length = l.pos
 	}
 	if l.next().kind != end || l.broken {

@@ -1,9 +1,12 @@
-// Package sqltx keeps the connection of a *sql.Tx from returning to its pool.
+// Package sqltx intercepts the moment at which a *sql.Tx returns its connection to the pool.
 //
-// database/sql has no API for this. When a transaction's context ends, it rolls back and releases the connection
-// without accepting another statement, so a session setting cannot be restored. The transaction may be the
-// application's, which rules out beginning it on a *sql.Conn. This package therefore uses three unexported fields of
-// sql.Tx. It checks their types, and does nothing on a Go version where they differ; its test fails there.
+// database/sql has no commit hook and no way to discard a transaction's connection. When a transaction's context ends,
+// it rolls back and releases the connection without accepting another statement, so a session setting cannot be
+// restored. The transaction may be the application's, which rules out beginning it on a *sql.Conn. This package
+// therefore uses three unexported fields of sql.Tx. It checks their types, and does nothing on a Go version where they
+// differ; its tests fail there.
+//
+// Its functions accept a *sql.Tx or a struct that embeds one. Calls for one transaction must not be concurrent.
 package sqltx
 
 import (
@@ -13,8 +16,7 @@ import (
 	"sync/atomic"
 )
 
-// DiscardOnEnd makes database/sql close the connection when tx ends, unless keep is called before that. It does nothing
-// unless tx is a *sql.Tx or embeds one. Calls for one transaction must not be concurrent.
+// DiscardOnEnd makes database/sql close the connection when tx ends, unless keep is called before that.
 func DiscardOnEnd(tx any) (keep func()) {
 	fields, ok := fieldsOf(tx)
 	if !ok {
@@ -28,6 +30,24 @@ func DiscardOnEnd(tx any) (keep func()) {
 	return func() {
 		fields.ifOpen(func() { *fields.release = release })
 	}
+}
+
+// AfterEnd calls fn when tx has committed or rolled back, on the goroutine that ends it. It returns false, and never
+// calls fn, if tx has ended already or cannot be intercepted.
+func AfterEnd(tx any, fn func()) (registered bool) {
+	fields, ok := fieldsOf(tx)
+	if !ok {
+		return false
+	}
+	fields.ifOpen(func() {
+		release := *fields.release
+		*fields.release = func(err error) {
+			release(err)
+			fn()
+		}
+		registered = true
+	})
+	return registered
 }
 
 type readLocker interface {

@@ -25,15 +25,7 @@ func TestDiscardOnEnd(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			pool, err := sql.Open("sqlite", ":memory:")
-			if err != nil {
-				t.Fatal(err)
-			}
-			defer pool.Close()
-			tx, err := pool.BeginTx(t.Context(), nil)
-			if err != nil {
-				t.Fatal(err)
-			}
+			pool, tx := begin(t)
 			test.use(tx)
 			_ = tx.Rollback()
 			if open := pool.Stats().OpenConnections; open != test.wantOpen {
@@ -41,4 +33,39 @@ func TestDiscardOnEnd(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestAfterEnd(t *testing.T) {
+	t.Parallel()
+	for name, end := range map[string]func(*sql.Tx) error{"commit": (*sql.Tx).Commit, "rollback": (*sql.Tx).Rollback} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			_, tx := begin(t)
+			calls := 0
+			count := func() { calls++ }
+			if !sqltx.AfterEnd(tx, count) || calls != 0 {
+				t.Fatalf("not registered, or called %d times too early", calls)
+			}
+			if err := end(tx); err != nil || calls != 1 {
+				t.Errorf("called %d times: %v", calls, err)
+			}
+			if sqltx.AfterEnd(tx, count) || sqltx.AfterEnd(struct{}{}, count) {
+				t.Error("registered for an ended or unknown transaction")
+			}
+		})
+	}
+}
+
+func begin(t *testing.T) (*sql.DB, *sql.Tx) {
+	t.Helper()
+	pool, err := sql.Open("sqlite", ":memory:")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = pool.Close() })
+	tx, err := pool.BeginTx(t.Context(), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return pool, tx
 }
