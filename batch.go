@@ -39,7 +39,8 @@ type BatchResult struct {
 //
 // After a deadlock, a serialization failure or a lost connection, the transaction is retried before any later event, for
 // as long as the wait. If it still fails, or the outcome of its commit is unknown, or the database is unreachable, the
-// batch stops: all remaining events fail with a [Retryable] error.
+// batch stops: all remaining events fail with a [Retryable] error. But if fc loses its connection twice, its events are
+// bisected, because a statement may exceed the server's size limit.
 //
 // Inside a transaction or another handler the call joins that transaction, as Do does, and never waits. The options are
 // those of Do. The events have no responses: [Respond] fails with [ErrAlreadyResponded].

@@ -17,7 +17,7 @@ const (
 	// These may concern only some of the events, so the attempt is bisected.
 	eventFailure   // Any error that is not listed below.
 	rowLocked      // A lock timeout.
-	suspectFailure // Any other timeout, exhausted resources, or a missing table.
+	suspectFailure // Any other timeout, exhausted resources, a missing table, or a repeatedly lost connection.
 
 	// These concern the whole transaction. Unless a retry succeeds, the batch stops.
 	claimConflict    // store.ErrStartOver, before the handler ran.
@@ -78,6 +78,8 @@ func (a *batchAttempt) classifyAfterHandler() batchFailureKind {
 		return suspectFailure
 	case on.LockTimeout(transient) && hasRowLocks(on):
 		return rowLocked
+	case a.handlerLostConnection() && a.repeatsInterruption(): // The claim succeeded, so the statement may be too large.
+		return suspectFailure
 	case transient != nil:
 		return transientFailure
 	case on.Interrupted(a.err), isMissingObject(on, a.err):
@@ -98,6 +100,17 @@ func (a *batchAttempt) transientCause() error {
 	return cause
 }
 
+// handlerLostConnection reports whether the connection of a standalone attempt broke after its claim.
+func (a *batchAttempt) handlerLostConnection() bool {
+	cause := a.transientCause()
+	return a.handlerRan && !a.call.joined() && cause != nil && !a.call.on.Refused(cause)
+}
+
+// repeatsInterruption reports whether an earlier attempt for these events was interrupted.
+func (a *batchAttempt) repeatsInterruption() bool {
+	return a.batch.progress[a.keys[0].events[0]].interruption != nil
+}
+
 // errStillHeld means that a retry may have met the batch's own earlier transaction. Postponing such keys like those of
 // another delivery would let later events overtake them.
 var errStillHeld = errors.New("idempotency: the keys of an interrupted transaction are still held; redeliver the events")
@@ -106,6 +119,8 @@ var errStillHeld = errors.New("idempotency: the keys of an interrupted transacti
 func (a *batchAttempt) mayStillHoldKeys() bool {
 	c := a.call
 	switch {
+	case a.handlerLostConnection():
+		return true
 	case a.err == nil, c.joined(), errors.Is(a.err, errStillHeld), c.on.LockTimeout(a.err):
 		return false
 	case a.kind == claimConflict:

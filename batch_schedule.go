@@ -100,7 +100,7 @@ func (b *batch) attemptWithRetries(keys []batchKey) *batchAttempt {
 		case claimConflict:
 			retry = retries < batchRestarts || b.pause(deadline)
 		case transientFailure:
-			retry = b.pause(deadline)
+			retry = b.pause(deadline) || a.handlerLostConnection() // A second loss is bisected.
 		case rowLocked:
 			retry = len(keys) == 1 && b.pause(b.waitDeadline())
 		}

@@ -9,6 +9,7 @@ import (
 	"net"
 	"os"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -246,4 +247,20 @@ func TestUnreachableServerCostsBatchOneTimeout(t *testing.T) {
 			t.Errorf("got %v after %d connection attempts, want a timeout after 1", err, connector.attempts.Load())
 		}
 	}, testdb.RowLocks)
+}
+
+// The server closes the connection when a statement exceeds max_allowed_packet.
+func TestBatchBisectsAStatementThatIsTooLarge(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		limit := read[int](t, db, "SELECT @@max_allowed_packet")
+		results, _ := idempotency.DoBatch(db, "s", eventsOf("a", "large", "b"), func(tx *gorm.DB, fresh []idempotency.Event) error {
+			if containsEvent(fresh, idempotency.Event{ID: "large"}) {
+				return tx.Exec("DO LENGTH(?)", strings.Repeat("x", limit+100)).Error
+			}
+			return placeOrders(tx, fresh)
+		}, idempotency.WithWait(never))
+		requireTold(t, results, "new failed new")
+	}, testdb.MySQL)
 }
