@@ -123,6 +123,7 @@ func (a *batchAttempt) transact() (err error) {
 	}
 	b.fail(errAbandoned, a.keys...) // Reported if the handler panics, also for keys that were in flight earlier.
 	c.handler = a.handle
+	c.scope.SeveralEvents = len(a.keys) > 1
 	response, err := c.Handle(tx)
 	if err != nil {
 		return err

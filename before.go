@@ -45,7 +45,7 @@ const beforeGrace = 10 * time.Second
 func (c *call) before(ctx context.Context) (context.Context, error) {
 	err := c.scope.RunBefore(ctx, func(ctx context.Context) error { return c.options.before(ctx, outsideKey(c.Key)) })
 	if err != nil {
-		return nil, err
+		return nil, c.attributeToService(err)
 	}
 	c.waitUntil = time.Now().Add(c.options.wait)
 	if ctx.Done() == nil {
@@ -53,6 +53,20 @@ func (c *call) before(ctx context.Context) (context.Context, error) {
 	}
 	c.afterBefore = grace.New(ctx, beforeGrace)
 	return c.afterBefore, nil
+}
+
+// serviceError is an error of a WithBefore function that only looks like a transient database failure.
+type serviceError struct{ error }
+
+func (e serviceError) Unwrap() error { return e.error }
+
+// attributeToService keeps a lost connection to another service from being retried as one to the database would be.
+func (c *call) attributeToService(err error) error {
+	fromDatabase := c.on.Refused(err) && c.on.Passing(err)
+	if Transient(err) && !fromDatabase {
+		return serviceError{err}
+	}
+	return err
 }
 
 func (c *call) endGrace() {

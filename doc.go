@@ -5,7 +5,7 @@
 //		return err
 //	}
 //
-//	result, err := db.Idempotent("shop", event.ID, body, func(tx *gorm.DB) error {
+//	result, err := db.WithContext(ctx).Idempotent("shop", event.ID, body, func(tx *gorm.DB) error {
 //		return tx.Create(&order).Error // your existing write
 //	})
 //	if err != nil {

@@ -183,6 +183,9 @@ func Retryable(err error) bool {
 // lock timeout, a serialization failure, a lost connection, a restart or an unknown outcome. It looks for a driver's
 // error value anywhere in the chain. It cannot tell whose connection was lost; [TransientError] can.
 func Transient(err error) bool {
+	if errors.As(err, new(serviceError)) {
+		return false
+	}
 	return errors.Is(err, ErrOutcomeUnknown) || slices.ContainsFunc(servers, func(s txpool.Server) bool { return s.Passing(err) })
 }
 

@@ -8,6 +8,7 @@ import (
 	"reflect"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"gorm.io/gorm"
@@ -121,6 +122,8 @@ type Plugin struct {
 
 	// isolationChecked holds the pools whose isolation level has been compared with the default.
 	isolationChecked sync.Map
+
+	warnedOfAmbiguousWrite atomic.Bool
 
 	failures failurelog.Log
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"sync"
 	"testing"
 
 	"gorm.io/gorm"
@@ -216,4 +217,21 @@ func TestDeliveryNeverRestartsAfterItsHandler(t *testing.T) {
 			t.Errorf("the handler ran %d times", runs)
 		}
 	}, testdb.PostgreSQL)
+}
+
+func TestLaterEventOfABatchIsNotARetry(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, commit := openWithLockTimeout(t)
+		commit = sync.OnceFunc(commit)
+		_, err := idempotency.DoBatch(db, "s", eventsOf("a", "b"), func(_ *gorm.DB, fresh []idempotency.Event) error {
+			for range fresh {
+				_ = creditWallet(db, 1)
+				commit()
+			}
+			return nil
+		})
+		requireError(t, err, nil)
+		requireWallet(t, db, 1, 102)
+	}, testdb.RowLocks)
 }

@@ -81,3 +81,17 @@ func TestLoweredIsolationIsLoggedOnce(t *testing.T) {
 		}
 	}, testdb.RowLocks)
 }
+
+// Two goroutines of a handler each read and then write a row, which REPEATABLE READ makes safe on PostgreSQL.
+func TestConnectionIsolationProtectsInnerTransactions(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, _ := openRepeatableRead(t, setup{config: idempotency.Config{Isolation: idempotency.ConnectionIsolation}})
+		requireError(t, viaDo(db, "e", func(*gorm.DB) error {
+			return together(20, func(int) error {
+				return db.Transaction(func(tx *gorm.DB) error { return creditWallet(tx, 2) })
+			})
+		}), nil)
+		requireWallet(t, db, 2, 20)
+	}, testdb.RowLocks)
+}

@@ -10,6 +10,7 @@ import (
 	"gorm.io/gorm"
 	"gorm.io/gorm/clause"
 
+	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testdb"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
@@ -49,4 +50,20 @@ func TestHandlerIsRetriedOnlyForItsDatabase(t *testing.T) {
 			}
 		}
 	}, testdb.RowLocks)
+}
+
+func TestWithBeforeIsNotRetriedForAnotherService(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		calls := 0
+		charge := idempotency.WithBefore(func(context.Context, string) error {
+			calls++
+			return &net.OpError{Op: "read", Net: "tcp", Err: net.ErrClosed}
+		})
+		sender := webhook.Sender{Source: "shop", ID: webhook.FieldID("id"), Verify: func(http.Header, []byte) error { return nil }}
+		endpoint := webhook.Handler(open(t), sender, func(*gorm.DB, webhook.Event) error { return nil }, charge)
+		if w := send(endpoint, http.MethodPost, "/", `{"id":1}`); w.Code != http.StatusInternalServerError || calls != 1 {
+			t.Errorf("status %d after %d calls, want 500 after 1", w.Code, calls)
+		}
+	})
 }

@@ -34,7 +34,9 @@ func scopeByGoroutine(ctx context.Context) *Scope {
 func (s *Scope) callers() []lineage.Lineage {
 	s.lineagesOnce.Do(func() {
 		for scope := s; scope != nil; scope = scope.Outer() {
-			s.lineages = append(s.lineages, lineage.Of(scope.caller))
+			caller := lineage.Of(scope.caller)
+			caller.ServesRequest = scope.callerOrigin.ServesRequest()
+			s.lineages = append(s.lineages, caller)
 		}
 	})
 	return s.lineages
@@ -42,10 +44,7 @@ func (s *Scope) callers() []lineage.Lineage {
 
 // isOtherWork reports whether ctx recognisably belongs to none of the callers.
 func isOtherWork(ctx context.Context, callers []lineage.Lineage) bool {
-	if original, pinned := ctx.Value(originalContextKey{}).(context.Context); pinned {
-		ctx = original
-	}
-	own := lineage.Of(ctx)
+	own := lineage.Of(originalContext(ctx))
 	for _, caller := range callers {
 		if !own.UnrelatedTo(caller) {
 			return false
@@ -54,22 +53,17 @@ func isOtherWork(ctx context.Context, callers []lineage.Lineage) bool {
 	return true
 }
 
-type originalContextKey struct{}
-
-// pinContext records the context that the application gave to a statement. Tracing plugins add values to it later,
-// which must not make it look like the context of another request.
-func pinContext(db *gorm.DB) {
-	if Idle() && !txpool.Orphans() {
+// warnOfAmbiguousWrite is for a statement that runs outside all handlers. If its goroutine comes from a delivery whose
+// context has no values, the statement's context may be one that the caller had and did not pass on.
+func warnOfAmbiguousWrite(db *gorm.DB, operation string) {
+	s := Of(txpool.Here())
+	if s == nil || s.Returned() || db.Statement.Context.Value(scopeKey{}) != nil {
 		return
 	}
-	ctx := db.Statement.Context
-	if ctx == nil || ctx.Value(scopeKey{}) != nil {
+	if s.Database() != gormconn.Of(db) || reads(db, operation) || slices.ContainsFunc(s.callers(), lineage.Lineage.HasValues) {
 		return
 	}
-	inheritsHandler := txpool.Here() != nil || txpool.Orphan() != nil
-	if inheritsHandler && ctx.Value(originalContextKey{}) == nil {
-		db.Statement.Context = context.WithValue(ctx, originalContextKey{}, ctx)
-	}
+	s.Owner.AmbiguousWrite(gormconn.Line(gormconn.Callers()))
 }
 
 // failedHandler is what the goroutines of a failed handler remember of it. It must not refer to their labels.

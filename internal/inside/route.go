@@ -65,11 +65,14 @@ func ScopeOf(ctx context.Context) *Scope {
 	return s
 }
 
-// innermost is the part that a statement on part's handle belongs to: that of a handler inside, if this goroutine runs
-// one, whose closure has caught the outer handle.
-func innermost(part *txpool.Part) *txpool.Part {
-	if s := here(); s != nil && s.Part != part && s.Part.Within(part) {
-		return s.Part
+// innermost is the part that a statement on part's handle belongs to: that of a handler inside, which uses the outer
+// handle. The statement's context names that handler, or this goroutine runs it.
+func innermost(ctx context.Context, part *txpool.Part) *txpool.Part {
+	if s, _ := ctx.Value(scopeKey{}).(*Scope); s != nil && !s.Part.Over() && s.Part.Within(part) {
+		part = s.Part
+	}
+	if s := here(); s != nil && s.Part.Within(part) {
+		part = s.Part
 	}
 	return part
 }
@@ -120,12 +123,12 @@ func (r Router) Register(db *gorm.DB) error {
 		hook{":first", c.Query().Before("*").Register, first},
 		hook{":first", c.Row().Before("*").Register, first},
 		hook{":first", c.Raw().Before("*").Register, first},
-		hook{":done", c.Create().After("*").Register, dismiss},
-		hook{":done", c.Update().After("*").Register, dismiss},
-		hook{":done", c.Delete().After("*").Register, dismiss},
-		hook{":done", c.Query().After("*").Register, dismiss},
-		hook{":done", c.Row().After("*").Register, dismiss},
-		hook{":done", c.Raw().After("*").Register, dismiss},
+		hook{":done", c.Create().After("*").Register, last("create")},
+		hook{":done", c.Update().After("*").Register, last("update")},
+		hook{":done", c.Delete().After("*").Register, last("delete")},
+		hook{":done", c.Query().After("*").Register, last("query")},
+		hook{":done", c.Row().After("*").Register, last("row")},
+		hook{":done", c.Raw().After("*").Register, last("raw")},
 	)
 	if !db.SkipDefaultTransaction {
 		hooks = append(
@@ -148,8 +151,16 @@ func Registered(db *gorm.DB) bool { return db.Callback().Raw().Get(hookName) != 
 
 // first runs before all other callbacks.
 func first(db *gorm.DB) {
-	pinContext(db)
+	rememberContext(db)
 	leadOutOfCache(db)
+}
+
+// last returns the hook that runs after all other callbacks.
+func last(operation string) func(*gorm.DB) {
+	return func(db *gorm.DB) {
+		dismiss(db)
+		noteExpiredStatement(db, operation)
+	}
 }
 
 func (r Router) before(operation string) func(*gorm.DB) {
@@ -174,9 +185,13 @@ func (r Router) beforeTransaction(operation string) func(*gorm.DB) {
 
 // route sends a statement to the transaction that it belongs to, or adds an error to it.
 func (r Router) route(db *gorm.DB, operation string) {
+	pinContext(db)
 	part, handler := find(db)
 	if part == nil && handler != nil && leadToSource(db) {
 		part, handler = find(db)
+	}
+	if part == nil && handler == nil {
+		warnOfAmbiguousWrite(db, operation)
 	}
 	switch {
 	case part != nil && part.Transaction().Conn == gormconn.Of(db): // by the handler's own tx
@@ -213,7 +228,7 @@ const GoesElsewhere = "it goes to another pool or transaction than the handler's
 func (r Router) direct(db *gorm.DB, operation string, part *txpool.Part) {
 	t := part.Transaction()
 	if t.Shared() {
-		part = innermost(part)
+		part = innermost(db.Statement.Context, part)
 	}
 	if db.Error == nil {
 		_ = db.AddError(cmp.Or(t.Stopped(), r.forbids(part, db, operation)))
@@ -245,7 +260,7 @@ func after(db *gorm.DB) {
 	t.EndDirect(t.Shared() && (db.Error != nil || !t.Server.Syntax().IsRead(query)), db.Error)
 	part := t.Root()
 	if t.Shared() {
-		part = innermost(part)
+		part = innermost(db.Statement.Context, part)
 	}
 	if s := Of(part); s != nil && query != "" { // Without SQL, an error comes from a hook and not from the database.
 		err := db.Error
@@ -265,7 +280,7 @@ func (r Router) stay(db *gorm.DB, operation string, part *txpool.Part) {
 	if !gormconn.Bare(db.Statement.ConnPool) {
 		return
 	}
-	if inner := innermost(part); inner != part {
+	if inner := innermost(db.Statement.Context, part); inner != part {
 		use(db, inner)
 		return
 	}

@@ -24,7 +24,9 @@ type failedStatement struct {
 	query string
 	// identity holds the arguments that a retry must repeat.
 	identity []any
-	err      error
+	// site replaces query and identity for a write whose context had ended: see expired.go.
+	site string
+	err  error
 	// probe reports that the statement asked for the failure with NOWAIT.
 	probe bool
 }
@@ -54,10 +56,14 @@ func (s *Scope) noteFailure(statement txpool.Statement, err error) {
 
 // noteSuccess forgets the failures of which a statement is a retry.
 func (s *Scope) noteSuccess(statement txpool.Statement) {
+	s.forgetExpiredWrites()
 	sameQuery := func(failed failedStatement) bool { return failed.query == statement.Query }
 	for ; s != nil; s = s.Outer() {
-		if s.failed.find(sameQuery) != nil {
-			s.failed.remove(statement.Query, identity(statement, s.started))
+		if !s.SeveralEvents && s.failed.find(sameQuery) != nil {
+			retried := identity(statement, s.started)
+			s.failed.remove(func(failed failedStatement) bool {
+				return sameQuery(failed) && reflect.DeepEqual(failed.identity, retried)
+			})
 		}
 	}
 }
@@ -78,12 +84,10 @@ func (f *failedStatements) add(failed failedStatement) {
 	f.list = append(f.list, failed)
 }
 
-func (f *failedStatements) remove(query string, identity []any) {
+func (f *failedStatements) remove(matches func(failedStatement) bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.list = slices.DeleteFunc(f.list, func(failed failedStatement) bool {
-		return failed.query == query && reflect.DeepEqual(failed.identity, identity)
-	})
+	f.list = slices.DeleteFunc(f.list, matches)
 }
 
 // find returns the error of the latest matching statement, or nil.

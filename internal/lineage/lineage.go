@@ -13,6 +13,9 @@ import (
 
 // Lineage identifies a context and its ancestors. It does not keep them alive.
 type Lineage struct {
+	// ServesRequest reports that the context was used on the goroutine of an HTTP request.
+	ServesRequest bool
+
 	// nodes starts with the context itself. It omits Background, which every context derives from.
 	nodes []node
 	// complete reports that the ancestors could be followed up to Background or TODO.
@@ -86,22 +89,38 @@ func hasServerKey(valueContext reflect.Value) bool {
 	return key.IsValid() && key.Type().PkgPath() == "net/http"
 }
 
+// HasValues reports whether the context carries values, or may do so.
+func (l Lineage) HasValues() bool { return !l.complete || slices.ContainsFunc(l.nodes, node.isValue) }
+
+func (l Lineage) isRequest() bool {
+	return slices.ContainsFunc(l.nodes, func(n node) bool { return n.fromServer })
+}
+
+func (n node) isValue() bool { return n.hasValue }
+
 // UnrelatedTo reports whether l carries values of its own and does not derive from caller.
 //
 // Deadlines and cancellation that were added to the caller's context last are ignored: in
-// Do(db.WithContext(WithTimeout(ctx))), a context derived from ctx is related. A request on another HTTP connection is
-// always unrelated, even if the server's BaseContext is the caller's.
+// Do(db.WithContext(WithTimeout(ctx))), a context derived from ctx is related. A request on another HTTP connection or
+// HTTP/2 stream is unrelated, even if the server's BaseContext is the caller's. But if the caller serves a request and
+// has not passed its context on, any request may be its own.
 func (l Lineage) UnrelatedTo(caller Lineage) bool {
 	if !l.complete || !caller.complete {
 		return false
 	}
+	if caller.ServesRequest && !caller.isRequest() && l.isRequest() {
+		return false
+	}
 	hasOwnValues := false
-	for _, n := range l.nodes {
-		if shared := slices.Index(caller.nodes, n); shared >= 0 {
-			callerHasOwnValues := slices.ContainsFunc(caller.nodes[:shared], func(n node) bool { return n.hasValue })
-			return hasOwnValues && callerHasOwnValues
-		}
-		if n.fromServer {
+	for i, n := range l.nodes {
+		shared := slices.Index(caller.nodes, n)
+		sharesOnlyConnection := n.fromServer && i > 0 && shared > 0
+		switch {
+		case sharesOnlyConnection:
+			return true
+		case shared >= 0:
+			return hasOwnValues && slices.ContainsFunc(caller.nodes[:shared], node.isValue)
+		case n.fromServer:
 			return true
 		}
 		hasOwnValues = hasOwnValues || n.hasValue

@@ -27,7 +27,8 @@ func TestUnrelatedTo(t *testing.T) {
 	}
 	background := context.Background()
 	app := value(background)
-	request := timeout(connection(app))
+	shared := connection(app)
+	request := timeout(shared)
 	for name, test := range map[string]struct {
 		caller, statement context.Context
 		want              bool
@@ -44,6 +45,7 @@ func TestUnrelatedTo(t *testing.T) {
 		"caller without a context":        {background, value(background), true},
 		"sibling with own values":         {value(app), value(app), true},
 		"another connection":              {request, timeout(connection(app)), true},
+		"another stream":                  {request, timeout(shared), true},
 		"request on the caller's base":    {app, request, true},
 		"wrapped":                         {&embedding{request}, context.WithoutCancel(embedding{value(background)}), true},
 	} {

@@ -215,6 +215,7 @@ func (p *Part) commit() error {
 
 // rollback undoes what p has done.
 func (p *Part) rollback() {
+	p.reportExpiry()
 	if p.exposed {
 		p.t.lose(tooMany, nil)
 	}

@@ -13,6 +13,10 @@ type Supervisor interface {
 	// StatementDone is called once the result of a statement is known. For a write, it runs on the sending goroutine.
 	StatementDone(ctx context.Context, statement Statement, err error)
 
+	// WriteExpired is called if a transaction that has written is rolled back after its context has ended with err.
+	// callers are those of its first write.
+	WriteExpired(err error, callers []uintptr)
+
 	// StatementDeadline returns when statements must end regardless of their context, or the zero time.
 	StatementDeadline() time.Time
 
@@ -64,6 +68,14 @@ func (c *conn) supervise(ctx context.Context, query string, args []any) (_ conte
 		if !repeatsEarlierError {
 			supervisor.StatementDone(ctx, statement, err)
 		}
+	}
+}
+
+// reportExpiry is called when p is rolled back.
+func (p *Part) reportExpiry() {
+	supervisor, supervised := p.Owner.(Supervisor)
+	if supervised && p.wrote != nil && p.ctx != nil && p.ctx.Err() != nil {
+		supervisor.WriteExpired(p.ctx.Err(), p.wrote)
 	}
 }
 

@@ -102,7 +102,8 @@ func (t *Transaction) protectsReads(p *Part) bool {
 	own := p.transaction()
 	mayWrite := slices.Contains(t.open, own) && !own.reads
 	alwaysSerializable := t.Server.Isolation() == ""
-	return mayWrite && (alwaysSerializable || t.Level >= sql.LevelRepeatableRead)
+	hasConnectionsLevel := t.Level == sql.LevelDefault && t.root.Owner != nil // which may be any
+	return mayWrite && (alwaysSerializable || hasConnectionsLevel || t.Level >= sql.LevelRepeatableRead)
 }
 
 func (t *Transaction) forget(w *waiter) {

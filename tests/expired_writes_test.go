@@ -1,0 +1,113 @@
+package tests
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
+)
+
+// expiringWrites write once. They call expire at the point where their context is to end.
+var expiringWrites = map[string]func(db *gorm.DB, expire func()) error{
+	"statement": func(db *gorm.DB, expire func()) error {
+		expire()
+		return write(db)
+	},
+	"without GORM's transaction": func(db *gorm.DB, expire func()) error {
+		expire()
+		return write(db.Session(&gorm.Session{SkipDefaultTransaction: true}))
+	},
+	"begin": func(db *gorm.DB, expire func()) error {
+		expire()
+		return db.Transaction(write)
+	},
+	"commit": func(db *gorm.DB, expire func()) error {
+		return db.Transaction(func(tx *gorm.DB) error {
+			defer expire()
+			return write(tx)
+		})
+	},
+}
+
+// manualDeadline is a context whose deadline passes when done is closed.
+type manualDeadline struct {
+	context.Context
+
+	done chan struct{}
+}
+
+func (c manualDeadline) Done() <-chan struct{} { return c.done }
+
+func (c manualDeadline) Err() error {
+	select {
+	case <-c.done:
+		return context.DeadlineExceeded
+	default:
+		return nil
+	}
+}
+
+func TestExpiredWriteCommitsOnlyAfterRetry(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := open(t, setup{})
+		for name, expiringWrite := range expiringWrites {
+			failToWrite := func(tx *gorm.DB) error {
+				ctx := manualDeadline{Context: tx.Statement.Context, done: make(chan struct{})}
+				if expiringWrite(db.WithContext(ctx), func() { close(ctx.done) }) == nil {
+					t.Errorf("%s: the write succeeded", name)
+				}
+				return nil
+			}
+			requireFailure(t, enter(db, name, func(tx *gorm.DB) error {
+				_ = failToWrite(tx)
+				return db.Create(&order{Event: "a different write"}).Error
+			}), context.DeadlineExceeded)
+			requireError(t, enter(db, name, func(tx *gorm.DB) error {
+				_ = failToWrite(tx)
+				return expiringWrite(db.WithContext(tx.Statement.Context), func() {})
+			}), nil)
+		}
+		requireEffects(t, db, "e", int64(len(expiringWrites)))
+	})
+}
+
+func TestCancelledWriteAndExpiredReadCommit(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := open(t, setup{})
+		requireError(t, enter(db, "e", func(tx *gorm.DB) error {
+			cancelled, cancel := context.WithCancel(tx.Statement.Context)
+			cancel()
+			requireError(t, write(db.WithContext(cancelled)), context.Canceled)
+			expired, cancel := context.WithDeadline(tx.Statement.Context, time.Now())
+			defer cancel()
+			requireError(t, db.WithContext(expired).Find(&[]order{}).Error, context.DeadlineExceeded)
+			return write(db)
+		}), nil)
+		requireEffects(t, db, "e", 1)
+	})
+}
+
+// The client disconnects during WithBefore. The store uses the request's context, and its error is ignored.
+func TestWithBeforeCommitsNoKeyWithoutItsRecord(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		request, disconnect := context.WithCancel(t.Context())
+		defer disconnect()
+		_, err := idempotency.Do(db.WithContext(request), "s", "e", nil, func(*gorm.DB) error {
+			_ = write(db.WithContext(request))
+			return nil
+		}, idempotency.WithBefore(func(context.Context, string) error {
+			disconnect()
+			return nil
+		}))
+		requireError(t, err, context.Canceled)
+		requireNoKey(t, db, "s", "e")
+	})
+}

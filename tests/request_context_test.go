@@ -1,0 +1,152 @@
+package tests
+
+import (
+	"context"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testdb"
+)
+
+// frameworkContext stands for a type such as *gin.Context.
+type frameworkContext struct {
+	context.Context
+
+	user string
+}
+
+// auditedOrder takes its event from the statement's context.
+type auditedOrder struct {
+	ID    uint
+	Event string
+}
+
+func (*auditedOrder) TableName() string { return "orders" }
+
+func (o *auditedOrder) BeforeCreate(tx *gorm.DB) error {
+	if request, ok := tx.Statement.Context.(*frameworkContext); ok {
+		o.Event = request.user
+	}
+	return nil
+}
+
+func TestHooksSeeTheApplicationsContext(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := open(t, setup{})
+		create := func() error {
+			return db.WithContext(&frameworkContext{Context: context.Background(), user: "ann"}).Create(&auditedOrder{}).Error
+		}
+		requireError(t, enter(db, "e", func(*gorm.DB) error {
+			requireError(t, create(), nil)
+			return onGoroutine(create)
+		}), nil)
+		requireEffects(t, db, "ann", 2)
+	})
+}
+
+// serveOverHTTP starts a server, and returns a function that sends it a request. All requests share one connection if
+// http2 is true.
+func serveOverHTTP(t *testing.T, handler http.HandlerFunc, http2 bool) (get func(path string)) {
+	t.Helper()
+	server := httptest.NewUnstartedServer(handler)
+	server.EnableHTTP2 = http2
+	server.StartTLS()
+	t.Cleanup(server.Close)
+	return func(path string) {
+		request, err := http.NewRequestWithContext(t.Context(), http.MethodGet, server.URL+path, nil)
+		requireErrorIs(t, err, nil)
+		response, err := server.Client().Do(request)
+		if err != nil {
+			t.Error(err)
+			return
+		}
+		_ = response.Body.Close()
+	}
+}
+
+// The application does not pass the request's context to Do, but the handler's goroutine uses it.
+func TestGoroutineWithTheCallersRequestJoins(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		handler := func(_ http.ResponseWriter, r *http.Request) {
+			requireErrorIs(t, viaDo(db, "e", func(*gorm.DB) error {
+				requireErrorIs(t, onGoroutine(func() error { return write(db.WithContext(r.Context())) }), nil)
+				return errUndone
+			}), errUndone)
+		}
+		for _, http2 := range []bool{false, true} {
+			serveOverHTTP(t, handler, http2)("/")
+		}
+		requireEffects(t, db, "e", 0)
+	})
+}
+
+func TestWorkerKeepsWritesOfOtherHTTPRequests(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		for _, http2 := range []bool{false, true} {
+			jobs := make(chan context.Context)
+			written := make(chan error)
+			var get func(path string)
+			get = serveOverHTTP(t, func(_ http.ResponseWriter, r *http.Request) {
+				if r.URL.Path == "/other" {
+					jobs <- r.Context()
+					requireErrorIs(t, <-written, nil)
+					return
+				}
+				requireErrorIs(t, viaDo(db.WithContext(r.Context()), "e", func(*gorm.DB) error {
+					go func() { written <- write(db.WithContext(<-jobs)) }()
+					get("/other")
+					return errUndone
+				}), errUndone)
+			}, http2)
+			get("/event")
+		}
+		requireEffects(t, db, "e", 2)
+	}, testdb.RowLocks)
+}
+
+func TestAmbiguousWriteIsLoggedOnce(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		log := &journal{}
+		db := open(t, setup{gorm: gorm.Config{Logger: log}})
+		handler := func(*gorm.DB) error {
+			return onGoroutine(func() error { return write(db.WithContext(traced(context.Background()))) })
+		}
+		requireError(t, viaDo(db.WithContext(traced(t.Context())), "with a context", handler), nil)
+		if warnings := log.of("warn"); len(warnings) > 0 {
+			t.Errorf("with a context: %q", warnings)
+		}
+		requireError(t, viaDo(db, "first", handler), nil)
+		requireError(t, viaDo(db, "second", handler), nil)
+		if warnings := log.of("warn"); len(warnings) != 1 || !strings.Contains(warnings[0], "db.WithContext") {
+			t.Errorf("without a context: %q", warnings)
+		}
+	}, testdb.RowLocks)
+}
+
+// A store is bound to the caller's transaction, and receives the handler's context.
+func TestContextOnlyFindsTheHandlerInTheCallersTransaction(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{config: idempotency.Config{ContextOnly: true}})
+		requireError(t, db.Transaction(func(caller *gorm.DB) error {
+			requireError(t, viaDo(caller, "e", func(tx *gorm.DB) error {
+				requireError(t, write(caller.WithContext(tx.Statement.Context)), nil)
+				return errUndone
+			}), errUndone)
+			return placeOrderWithoutAnswer(caller, "caller")
+		}), nil)
+		requireEffects(t, db, "e", 0)
+		requireEffects(t, db, "caller", 1)
+	})
+}
