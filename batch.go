@@ -95,6 +95,8 @@ type eventProgress struct {
 
 	// interruption is the error of an earlier attempt whose transaction may still hold the key on the server.
 	interruption error
+	// lostConnection reports that the handler has lost its connection in an earlier attempt.
+	lostConnection bool
 }
 
 // batchKey is an event ID and the positions of the events that have it, in ascending order.

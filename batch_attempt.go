@@ -50,8 +50,11 @@ func (b *batch) attempt(keys []batchKey, handler func(*gorm.DB, []Event) error) 
 	a.kind = a.classify()
 	if a.mayStillHoldKeys() {
 		interruption := a.sharedError()
+		lostConnection := a.handlerLostConnection()
 		for _, key := range a.keys {
-			b.progress[key.events[0]].interruption = interruption
+			progress := &b.progress[key.events[0]]
+			progress.interruption = interruption
+			progress.lostConnection = progress.lostConnection || lostConnection
 		}
 	}
 	c.runAfterCommit()

@@ -78,7 +78,7 @@ func (a *batchAttempt) classifyAfterHandler() batchFailureKind {
 		return suspectFailure
 	case on.LockTimeout(transient) && hasRowLocks(on):
 		return rowLocked
-	case a.handlerLostConnection() && a.repeatsInterruption(): // The claim succeeded, so the statement may be too large.
+	case a.handlerLostConnection() && a.lostConnectionBefore(): // The claim succeeded, so the statement may be too large.
 		return suspectFailure
 	case transient != nil:
 		return transientFailure
@@ -106,9 +106,8 @@ func (a *batchAttempt) handlerLostConnection() bool {
 	return a.handlerRan && !a.call.joined() && cause != nil && !a.call.on.Refused(cause)
 }
 
-// repeatsInterruption reports whether an earlier attempt for these events was interrupted.
-func (a *batchAttempt) repeatsInterruption() bool {
-	return a.batch.progress[a.keys[0].events[0]].interruption != nil
+func (a *batchAttempt) lostConnectionBefore() bool {
+	return a.batch.progress[a.keys[0].events[0]].lostConnection
 }
 
 // errStillHeld means that a retry may have met the batch's own earlier transaction. Postponing such keys like those of

@@ -124,6 +124,10 @@ func reasonOf(list failureList, err error) string {
 
 // typeOf is the type of the first error that is more than a text.
 func typeOf(err error) string {
+	var service serviceError
+	if errors.As(err, &service) {
+		err = service.error
+	}
 	for ; err != nil; err = errors.Unwrap(err) {
 		if name := fmt.Sprintf("%T", err); !strings.HasPrefix(name, "*errors.") && !strings.HasPrefix(name, "*fmt.") {
 			return "a " + name

@@ -111,3 +111,31 @@ func TestWithBeforeCommitsNoKeyWithoutItsRecord(t *testing.T) {
 		requireNoKey(t, db, "s", "e")
 	})
 }
+
+func TestExpiredNestedTransactionRollsBack(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := open(t, setup{})
+		requireFailure(t, enter(db, "e", func(tx *gorm.DB) error {
+			expired, cancel := context.WithDeadline(tx.Statement.Context, time.Now())
+			defer cancel()
+			_ = tx.WithContext(expired).CreateInBatches(make([]order, 2), 1)
+			return nil
+		}), context.DeadlineExceeded)
+		requireKeys(t, db, "s", 0)
+	})
+}
+
+func TestReadIsNotTheRetryOfAnExpiredTransaction(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		withTx := func(ctx context.Context, fn func(*gorm.DB) error) error { return db.WithContext(ctx).Transaction(fn) }
+		requireError(t, viaDo(db, "e", func(tx *gorm.DB) error {
+			expired, cancel := context.WithDeadline(tx.Statement.Context, time.Now())
+			defer cancel()
+			_ = withTx(expired, write)
+			return withTx(tx.Statement.Context, func(tx *gorm.DB) error { return tx.Find(&[]order{}).Error })
+		}), context.DeadlineExceeded)
+	})
+}

@@ -150,3 +150,21 @@ func TestContextOnlyFindsTheHandlerInTheCallersTransaction(t *testing.T) {
 		requireEffects(t, db, "caller", 1)
 	})
 }
+
+// A tracer that is registered after the plugin replaces the context just before GORM sends a statement.
+func TestWriteWithATracedStatementsContextJoins(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		startSpan := func(db *gorm.DB) { db.Statement.Context = traced(db.Statement.Context) }
+		audit := func(statement *gorm.DB) { requireErrorIs(t, write(db.WithContext(statement.Statement.Context)), nil) }
+		requireError(t, db.Callback().Query().Before("gorm:query").Register("tracer", startSpan), nil)
+		requireError(t, db.Callback().Query().After("gorm:after_query").Register("audit", audit), nil)
+		requireError(t, viaDo(db.WithContext(traced(t.Context())), "e", func(*gorm.DB) error {
+			requireError(t, onGoroutine(func() error { return db.Find(&[]order{}).Error }), nil)
+			return errUndone
+		}), errUndone)
+		requireError(t, db.Callback().Query().Remove("audit"), nil)
+		requireEffects(t, db, "e", 0)
+	})
+}

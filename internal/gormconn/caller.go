@@ -2,6 +2,7 @@ package gormconn
 
 import (
 	"fmt"
+	"iter"
 	"runtime"
 	"slices"
 	"strings"
@@ -22,14 +23,22 @@ func Callers() []uintptr {
 
 // Line is the line outside of GORM and this library that a statement comes from.
 func Line(callers []uintptr) string {
-	frames := runtime.CallersFrames(callers)
-	for {
-		frame, more := frames.Next()
-		if !isOurs(frame) && frame.File != "" {
-			return fmt.Sprintf("%s:%d", frame.File, frame.Line)
-		}
-		if !more {
-			return ""
+	for line := range Lines(callers) {
+		return line
+	}
+	return ""
+}
+
+// Lines yields the lines outside of GORM and this library, innermost first.
+func Lines(callers []uintptr) iter.Seq[string] {
+	return func(yield func(string) bool) {
+		frames := runtime.CallersFrames(callers)
+		for more := true; more; {
+			var frame runtime.Frame
+			frame, more = frames.Next()
+			if !isOurs(frame) && frame.File != "" && !yield(fmt.Sprintf("%s:%d", frame.File, frame.Line)) {
+				return
+			}
 		}
 	}
 }

@@ -3,10 +3,12 @@ package inside
 import (
 	"context"
 	"errors"
+	"slices"
 
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/sqltext"
 )
 
 // A write that fails because its own context has ended is a transient failure too: a redelivery gets a new context.
@@ -24,7 +26,11 @@ func (s *Scope) WriteExpired(err error, callers []uintptr) {
 // noteExpiredStatement records a GORM write of a handler that has failed, and whose context has ended.
 func noteExpiredStatement(db *gorm.DB, operation string) {
 	ctx := db.Statement.Context
-	if db.Error == nil || Idle() || db.DryRun || ctx == nil || ctx.Err() == nil || reads(db, operation) {
+	if db.Error == nil || Idle() || db.DryRun || ctx == nil || ctx.Err() == nil {
+		return
+	}
+	beginsTransaction := sqltext.SyntaxOf(db.Name()).IsSavepoint(db.Statement.SQL.String())
+	if reads(db, operation) && !beginsTransaction {
 		return
 	}
 	part, _ := find(db)
@@ -36,12 +42,16 @@ func noteExpiredStatement(db *gorm.DB, operation string) {
 	}
 }
 
-// forgetExpiredWrites is called after a success, which is the retry of any expired write at the same call site.
-func (s *Scope) forgetExpiredWrites() {
+// forgetExpiredWrites is called after a statement has succeeded. A write is the retry of those that expired at a line
+// on its stack: its own, or that of the transaction around it.
+func (s *Scope) forgetExpiredWrites(query string) {
 	hasSite := func(failed failedStatement) bool { return failed.site != "" }
 	if s.SeveralEvents || s.failed.find(hasSite) == nil {
 		return
 	}
-	site := gormconn.Line(gormconn.Callers())
-	s.failed.remove(func(failed failedStatement) bool { return hasSite(failed) && failed.site == site })
+	if syntax := s.Server.Syntax(); syntax.IsRead(query) || syntax.IsSavepoint(query) {
+		return
+	}
+	lines := slices.Collect(gormconn.Lines(gormconn.Callers()))
+	s.failed.remove(func(failed failedStatement) bool { return slices.Contains(lines, failed.site) })
 }

@@ -9,19 +9,13 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/txpool"
 )
 
-// Tracing plugins add values to a statement's context, which must not make it look like the context of another request.
-// The library keeps the original for that reason. It wraps only a context that a plugin has replaced already, because
-// an application's hooks may assert the type of their own.
+type originalContextKey struct{}
 
-type (
-	// originalSetting is the key of the original context in a statement's settings.
-	originalSetting struct{ of *gorm.Statement }
-	// originalKey is its key in the context that replaced it.
-	originalKey struct{}
-)
-
-// rememberContext records the context that the application gave to a statement, if that may be needed.
-func rememberContext(db *gorm.DB) {
+// pinContext records the context that the application gave to a statement. Tracing plugins add values to it later,
+// which must not make it look like the context of another request.
+//
+// A context of a custom type, such as *gin.Context, is left unchanged, because hooks may assert that type.
+func pinContext(db *gorm.DB) {
 	if Idle() && !txpool.Orphans() {
 		return
 	}
@@ -29,34 +23,23 @@ func rememberContext(db *gorm.DB) {
 	if ctx == nil || ctx.Value(scopeKey{}) != nil {
 		return
 	}
-	if inheritsHandler := txpool.Here() != nil || txpool.Orphan() != nil; inheritsHandler {
-		db.Statement.Settings.Store(originalSetting{db.Statement}, ctx)
+	inheritsHandler := txpool.Here() != nil || txpool.Orphan() != nil
+	if inheritsHandler && hasStandardType(ctx) && ctx.Value(originalContextKey{}) == nil {
+		db.Statement.Context = context.WithValue(ctx, originalContextKey{}, ctx)
 	}
 }
 
-// pinContext attaches the remembered context to the statement's, if a plugin has replaced that.
-func pinContext(db *gorm.DB) {
-	ctx := db.Statement.Context
-	if ctx == nil || ctx.Value(scopeKey{}) != nil || ctx.Value(originalKey{}) != nil {
-		return
+func hasStandardType(ctx context.Context) bool {
+	t := reflect.TypeOf(ctx)
+	if t.Kind() == reflect.Pointer {
+		t = t.Elem()
 	}
-	original, remembered := db.Statement.Settings.Load(originalSetting{db.Statement})
-	if remembered && !sameContext(original, ctx) {
-		db.Statement.Context = context.WithValue(ctx, originalKey{}, original)
-	}
+	return t.PkgPath() == "context"
 }
 
-// sameContext allows for contexts that cannot be compared.
-func sameContext(a, b any) bool {
-	if reflect.ValueOf(a).Comparable() {
-		return a == b
-	}
-	return reflect.TypeOf(a) == reflect.TypeOf(b)
-}
-
-// originalContext returns the context that ctx has replaced, or ctx.
+// originalContext returns the context that was pinned in ctx, or ctx.
 func originalContext(ctx context.Context) context.Context {
-	if original, pinned := ctx.Value(originalKey{}).(context.Context); pinned {
+	if original, pinned := ctx.Value(originalContextKey{}).(context.Context); pinned {
 		return original
 	}
 	return ctx

@@ -151,7 +151,7 @@ func Registered(db *gorm.DB) bool { return db.Callback().Raw().Get(hookName) != 
 
 // first runs before all other callbacks.
 func first(db *gorm.DB) {
-	rememberContext(db)
+	pinContext(db)
 	leadOutOfCache(db)
 }
 
@@ -185,7 +185,6 @@ func (r Router) beforeTransaction(operation string) func(*gorm.DB) {
 
 // route sends a statement to the transaction that it belongs to, or adds an error to it.
 func (r Router) route(db *gorm.DB, operation string) {
-	pinContext(db)
 	part, handler := find(db)
 	if part == nil && handler != nil && leadToSource(db) {
 		part, handler = find(db)

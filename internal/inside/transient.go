@@ -56,7 +56,7 @@ func (s *Scope) noteFailure(statement txpool.Statement, err error) {
 
 // noteSuccess forgets the failures of which a statement is a retry.
 func (s *Scope) noteSuccess(statement txpool.Statement) {
-	s.forgetExpiredWrites()
+	s.forgetExpiredWrites(statement.Query)
 	sameQuery := func(failed failedStatement) bool { return failed.query == statement.Query }
 	for ; s != nil; s = s.Outer() {
 		if !s.SeveralEvents && s.failed.find(sameQuery) != nil {

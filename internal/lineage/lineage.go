@@ -108,7 +108,7 @@ func (l Lineage) UnrelatedTo(caller Lineage) bool {
 	if !l.complete || !caller.complete {
 		return false
 	}
-	if caller.ServesRequest && !caller.isRequest() && l.isRequest() {
+	if caller.ServesRequest && !caller.HasValues() && l.isRequest() {
 		return false
 	}
 	hasOwnValues := false
