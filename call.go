@@ -201,7 +201,7 @@ func (c *call) Handle(tx store.Tx) (store.Answer, error) {
 	ctx := c.ctx
 	if c.afterBefore != nil {
 		ctx = c.afterBefore
-		c.scope.OutlastedCaller = c.ctx
+		c.scope.CallerErr = c.ctx.Err
 	}
 	if threshold := c.plugin.config.SlowHandlerThreshold; threshold > 0 {
 		defer time.AfterFunc(threshold, c.warnOfSlowHandler).Stop()

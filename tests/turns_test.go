@@ -259,12 +259,15 @@ func TestReadsDoNotWaitForATransaction(t *testing.T) {
 			inner := <-locked
 			ctx, cancel := context.WithTimeout(tx.Statement.Context, 50*time.Millisecond)
 			defer cancel()
-			if err := db.WithContext(ctx).Exec("UPDATE stock SET taken = true WHERE id = 2").Error; !errors.Is(err, context.DeadlineExceeded) {
+			take := func(ctx context.Context) error {
+				return db.WithContext(ctx).Exec("UPDATE stock SET taken = true WHERE id = 2").Error
+			}
+			if err := take(ctx); !errors.Is(err, context.DeadlineExceeded) {
 				t.Errorf("a write beside the transaction: %v", err)
 			}
 			err := errors.Join(db.Take(&stock{}, 1).Error, tx.Take(&stock{}, 1).Error, write(inner))
 			close(looked)
-			return errors.Join(err, <-all)
+			return errors.Join(err, <-all, take(tx.Statement.Context)) // Without a retry, the expired write fails the delivery.
 		})
 		requireError(t, err, nil)
 		requireEffects(t, db, "e", 1)

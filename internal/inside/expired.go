@@ -17,7 +17,7 @@ import (
 // WriteExpired implements txpool.Supervisor. Cancellation counts only once the caller has gone. Before that, the handler
 // has cancelled the write itself, and would do so in every delivery.
 func (s *Scope) WriteExpired(err error, callers []uintptr) {
-	callerHasGone := s.OutlastedCaller != nil && s.OutlastedCaller.Err() != nil
+	callerHasGone := s.CallerErr != nil && s.CallerErr() != nil
 	if callerHasGone || errors.Is(err, context.DeadlineExceeded) {
 		s.failed.add(failedStatement{site: gormconn.Line(callers), err: err})
 	}
