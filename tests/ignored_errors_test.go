@@ -1,9 +1,6 @@
 package tests
 
 import (
-	"context"
-	"database/sql"
-	"errors"
 	"sync"
 	"testing"
 
@@ -11,6 +8,7 @@ import (
 	"gorm.io/gorm/clause"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
@@ -203,20 +201,16 @@ func TestLaterResultSetsReachTheHandler(t *testing.T) {
 // The error of a claim asks for a restart. Returned by a handler, it must not restart that handler's delivery.
 func TestDeliveryNeverRestartsAfterItsHandler(t *testing.T) {
 	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{config: idempotency.Config{Isolation: sql.LevelRepeatableRead}})
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		runs := 0
-		err := viaDo(db, "e", func(tx *gorm.DB) error {
+		requireFailure(t, enter(open(t, setup{}), "e", func(*gorm.DB) error {
 			runs++
-			elsewhere := viaDo(db.WithContext(idempotency.WithoutScope(context.Background())), "inner", nothing)
-			_, err := idempotency.DoBatch(tx, "s", eventsOf("inner"), placeOrders)
-			return errors.Join(elsewhere, err)
-		})
-		requireState(t, err, "40001")
+			return store.ErrStartOver
+		}), store.ErrStartOver)
 		if runs != 1 {
 			t.Errorf("the handler ran %d times", runs)
 		}
-	}, testdb.PostgreSQL)
+	})
 }
 
 func TestLaterEventOfABatchIsNotARetry(t *testing.T) {
