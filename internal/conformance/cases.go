@@ -55,6 +55,9 @@ func wrapped(s *scene) {
 	requireNil(s.T, db.Create(&created).Error)
 	requireNil(s.T, db.WithContext(s.Context()).First(&effect{}, created.ID).Error)
 
+	if s.Handle.Name == Conn.Name {
+		return // A *sql.Conn leaves cancellation to the driver, and lib/pq may finish the query first.
+	}
 	ctx, cancel := context.WithCancel(s.Context())
 	cancel()
 	if err := db.WithContext(ctx).First(&effect{}, created.ID).Error; !errors.Is(err, context.Canceled) {
