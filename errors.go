@@ -181,7 +181,8 @@ func Retryable(err error) bool {
 
 // Transient reports whether err is a transient database failure, so that an immediate retry may succeed: a deadlock, a
 // lock timeout, a serialization failure, a lost connection, a restart or an unknown outcome. It looks for a driver's
-// error value anywhere in the chain. It cannot tell whose connection was lost; [TransientError] can.
+// error value anywhere in the chain. It cannot tell whose connection was lost; [TransientError] can. A lost
+// connection in a [WithBefore] function is taken to be another service's.
 func Transient(err error) bool {
 	if errors.As(err, new(serviceError)) {
 		return false

@@ -9,7 +9,6 @@ import (
 	"net"
 	"os"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -22,6 +21,7 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/faultproxy"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
@@ -249,18 +249,30 @@ func TestUnreachableServerCostsBatchOneTimeout(t *testing.T) {
 	}, testdb.RowLocks)
 }
 
-// The server closes the connection when a statement exceeds max_allowed_packet.
-func TestBatchBisectsAStatementThatIsTooLarge(t *testing.T) {
+// MySQL closes the connection when a statement exceeds max_allowed_packet, often before its error has arrived.
+func TestBatchIsolatesAnEventThatBreaksTheConnection(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
-		limit := read[int](t, db, "SELECT @@max_allowed_packet")
-		results, _ := idempotency.DoBatch(db, "s", eventsOf("a", "large", "b"), func(tx *gorm.DB, fresh []idempotency.Event) error {
-			if containsEvent(fresh, idempotency.Event{ID: "large"}) {
-				return tx.Exec("DO LENGTH(?)", strings.Repeat("x", limit+100)).Error
-			}
-			return placeOrders(tx, fresh)
-		}, idempotency.WithWait(never))
-		requireTold(t, results, "new failed new")
-	}, testdb.MySQL)
+		const oversized = "SELECT 'oversized'"
+		for name, openFaulty := range faultyOpeners.of(t) {
+			t.Run(name, func(t *testing.T) {
+				db, link := openFaulty(t, testdb.Of(t).DSN(t))
+				link.Follow(func(query string) faultproxy.Fault {
+					if query == oversized {
+						return faultproxy.CutBefore
+					}
+					return faultproxy.None
+				})
+				ctx, cancel := context.WithTimeout(t.Context(), never)
+				defer cancel()
+				results, _ := idempotency.DoBatch(db.WithContext(ctx), "s", eventsOf("a", "large", "b"), func(tx *gorm.DB, fresh []idempotency.Event) error {
+					if containsEvent(fresh, idempotency.Event{ID: "large"}) {
+						return tx.Exec(oversized).Error
+					}
+					return placeOrders(tx, fresh)
+				}, idempotency.WithWait(never))
+				requireTold(t, results, "new failed new")
+			})
+		}
+	}, testdb.Server)
 }

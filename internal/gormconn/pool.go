@@ -13,8 +13,8 @@ type Pool struct {
 	// Home is where a call belongs. Without a context, GORM asks for the pool itself.
 	Home func(ctx context.Context, pool *sql.DB) (at *sql.DB, done func())
 
-	// Begun begins a transaction where it belongs.
-	Begun func(ctx context.Context, pool *sql.DB, opts *sql.TxOptions) (*sql.Tx, error)
+	// BeginTxFunc begins a transaction where it belongs.
+	BeginTxFunc func(ctx context.Context, pool *sql.DB, opts *sql.TxOptions) (*sql.Tx, error)
 
 	// Prepared prepares a statement where it belongs.
 	Prepared func(ctx context.Context, pool *sql.DB, query string) (*sql.Stmt, error)
@@ -27,7 +27,7 @@ func (p *Pool) PrepareContext(ctx context.Context, query string) (*sql.Stmt, err
 
 // BeginTx implements gorm.TxBeginner.
 func (p *Pool) BeginTx(ctx context.Context, opts *sql.TxOptions) (*sql.Tx, error) {
-	return p.Begun(ctx, p.DB, opts)
+	return p.BeginTxFunc(ctx, p.DB, opts)
 }
 
 // ExecContext implements gorm.ConnPool.
