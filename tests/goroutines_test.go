@@ -2,6 +2,7 @@ package tests
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"runtime/pprof"
 	"testing"
@@ -30,8 +31,13 @@ var started = map[string]func(db *gorm.DB, fn func()){
 			return errUndone
 		})
 	},
-	"in another delivery": func(db *gorm.DB, fn func()) {
-		_, _ = idempotency.Do(db, "s", "inner", nil, func(*gorm.DB) error { go fn(); return errUndone })
+	"in a delivery that has succeeded": func(db *gorm.DB, fn func()) {
+		ended := make(chan struct{})
+		defer close(ended)
+		_, _ = idempotency.Do(db, "s", rand.Text(), nil, func(*gorm.DB) error {
+			go func() { <-ended; fn() }()
+			return nil
+		})
 	},
 }
 
