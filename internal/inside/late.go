@@ -3,6 +3,7 @@ package inside
 import (
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/txpool"
 )
 
@@ -11,6 +12,11 @@ import (
 
 const lateWrite = "the handler has failed and was rolled back, and the next delivery repeats this write; " +
 	"use idempotency.WithoutScope for a write that must survive the failure"
+
+// RejectLateWrite implements txpool.Supervisor.
+func (s *Scope) RejectLateWrite(query string) error {
+	return s.Owner.Refused("raw", sqltext.WrittenTable(query), lateWrite)
+}
 
 // rejectFailedContext rejects every write that has the context of a failed handler.
 func (r Router) rejectFailedContext(db *gorm.DB, operation string) {
@@ -29,12 +35,12 @@ func (r Router) rejectFailedContext(db *gorm.DB, operation string) {
 // rejectOrphan rejects the first write of a goroutine that a failed handler started. It lets later ones through,
 // because the goroutine may be a shared worker.
 func (r Router) rejectOrphan(db *gorm.DB, operation string) {
-	ctx := db.Statement.Context
-	if ctx.Value(scopeKey{}) != nil || reads(db, operation) {
+	failed, orphan := txpool.Orphan().(failedHandler)
+	if !orphan || db.Error != nil || reads(db, operation) {
 		return
 	}
-	failed, orphan := txpool.Orphan().(failedHandler)
-	if !orphan || isOtherWork(ctx, failed.callers) {
+	ctx := db.Statement.Context
+	if ctx.Value(scopeKey{}) != nil || isOtherWork(ctx, failed.callers) {
 		return
 	}
 	txpool.Detach()

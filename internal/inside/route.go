@@ -192,6 +192,7 @@ func (r Router) route(db *gorm.DB, operation string) {
 	if part == nil && handler == nil {
 		warnOfAmbiguousWrite(db, operation)
 	}
+	r.rejectOrphan(db, operation) // After find, during which the goroutine's handler may fail.
 	switch {
 	case part != nil && part.Transaction().Conn == gormconn.Of(db): // by the handler's own tx
 		r.direct(db, operation, part)
@@ -206,8 +207,6 @@ func (r Router) route(db *gorm.DB, operation string) {
 		}
 	case Occupied(gormconn.Of(db)) && !reads(db, operation):
 		_ = db.AddError(store.Unsupported("a write on the connection of a handler's transaction, beside that"))
-	case txpool.Orphans(): // perhaps from a goroutine whose handler was undone
-		r.rejectOrphan(db, operation)
 	}
 }
 

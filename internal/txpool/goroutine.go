@@ -2,12 +2,9 @@ package txpool
 
 import (
 	"context"
-	"runtime"
 	"runtime/pprof"
 	"sync"
-	"sync/atomic"
 	"unsafe"
-	"weak"
 )
 
 // A goroutine is in the part that it has begun, or that it was started in. The runtime hands a goroutine's profiler
@@ -62,12 +59,8 @@ func (p *Part) Enter(ctx context.Context) context.Context {
 	goroutines.mu.Lock()
 	defer goroutines.mu.Unlock()
 	goroutines.parts[p.labels] = p
-	if p.outer != nil {
-		outermost := p.outer
-		for outermost.outer != nil {
-			outermost = outermost.outer
-		}
-		outermost.inner = append(outermost.inner, p.labels)
+	for outer := p.outer; outer != nil; outer = outer.outer {
+		outer.inner = append(outer.inner, p.labels)
 	}
 	return ctx
 }
@@ -75,8 +68,14 @@ func (p *Part) Enter(ctx context.Context) context.Context {
 // Leave gives this goroutine back the labels that it had.
 func (p *Part) Leave() {
 	if Here().entered(p) {
-		setGoroutineLabels(p.before)
+		setGoroutineLabels(p.labelsBefore())
 	}
+}
+
+func (p *Part) labelsBefore() unsafe.Pointer {
+	goroutines.mu.RLock()
+	defer goroutines.mu.RUnlock()
+	return p.before
 }
 
 // StepOut takes this goroutine out of all parts, until it calls back.
@@ -86,58 +85,30 @@ func StepOut() (back func()) {
 	return func() { setGoroutineLabels(before) }
 }
 
-// Finish leaves the goroutines in p to the part that was entered before, or on their own. If what p has done was
-// undone, they are orphans then, and by says whose.
+// Finish leaves the goroutines in p to the part that was entered before, or on their own. If p was rolled back, by is
+// not nil, and they become orphans.
 func (p *Part) Finish(by any) {
-	p.over.Store(true)
 	if p.labels == nil {
+		p.over.Store(true)
 		return
 	}
 	goroutines.mu.Lock()
 	defer goroutines.mu.Unlock()
+	inner := p.inner
+	p.inner = nil
+	if by != nil {
+		orphans.add(p.labels, by)
+		for _, labels := range inner {
+			orphans.add(labels, by)
+		}
+	}
+	p.over.Store(true) // Only now, so that no goroutine leaves p before it is an orphan.
 	if p.outer != nil {
 		goroutines.parts[p.labels] = p.outer
 		return
 	}
-	for _, labels := range append(p.inner, p.labels) {
+	delete(goroutines.parts, p.labels)
+	for _, labels := range inner {
 		delete(goroutines.parts, labels)
-		if by != nil {
-			orphans.add(labels, by)
-		}
 	}
-	p.inner = nil
 }
-
-// orphans are the goroutines whose part was undone, for as long as one of them lives.
-var orphans family
-
-type family struct {
-	count atomic.Int32
-	by    sync.Map // by labels, as a weak.Pointer[byte]
-}
-
-func (f *family) add(labels unsafe.Pointer, by any) {
-	known := weak.Make((*byte)(labels))
-	f.by.Store(known, by)
-	f.count.Add(1)
-	runtime.AddCleanup((*byte)(labels), func(known weak.Pointer[byte]) {
-		f.by.Delete(known)
-		f.count.Add(-1)
-	}, known)
-}
-
-// Orphans reports whether there may be any.
-func Orphans() bool { return orphans.count.Load() > 0 }
-
-// Orphan returns the argument of Finish if this goroutine's part was rolled back, or nil.
-func Orphan() any {
-	labels := goroutineLabels()
-	if labels == nil || !Orphans() {
-		return nil
-	}
-	by, _ := orphans.by.Load(weak.Make((*byte)(labels)))
-	return by
-}
-
-// Detach takes this goroutine out of all parts for good.
-func Detach() { setGoroutineLabels(nil) }

@@ -26,6 +26,8 @@ type Part struct {
 	handler bool  // the work of another handler than the part around: it must be possible to undo it
 	failed  error // what has aborted it
 
+	rolledBack bool // it has ended with a rollback
+
 	exposed bool            // some of it cannot be undone alone
 	ctx     context.Context // of a transaction
 	reads   bool            // it was begun as read-only
@@ -200,6 +202,10 @@ func (p *Part) Close() {
 
 // commit keeps what p has done, as far as the part around is kept.
 func (p *Part) commit() error {
+	if err := p.rejectIfLate("COMMIT"); err != nil {
+		p.rollback()
+		return err
+	}
 	if p.failed != nil {
 		failed := p.failed
 		p.rollback()
@@ -215,6 +221,7 @@ func (p *Part) commit() error {
 
 // rollback undoes what p has done.
 func (p *Part) rollback() {
+	p.rolledBack = true
 	p.reportExpiry()
 	if p.exposed {
 		p.t.lose(tooMany, nil)

@@ -17,6 +17,9 @@ type Supervisor interface {
 	// callers are those of its first write.
 	WriteExpired(err error, callers []uintptr)
 
+	// RejectLateWrite returns the error for a write that arrives after the handler's work was rolled back.
+	RejectLateWrite(query string) error
+
 	// StatementDeadline returns when statements must end regardless of their context, or the zero time.
 	StatementDeadline() time.Time
 
@@ -77,6 +80,17 @@ func (p *Part) reportExpiry() {
 	if supervised && p.wrote != nil && p.ctx != nil && p.ctx.Err() != nil {
 		supervisor.WriteExpired(p.ctx.Err(), p.wrote)
 	}
+}
+
+// rejectIfLate returns an error if p belongs to a handler whose work was rolled back to its savepoint. The transaction
+// continues, and would commit the write without that handler's key.
+func (p *Part) rejectIfLate(query string) error {
+	for ; p != nil; p = p.around {
+		if supervisor, supervised := p.Owner.(Supervisor); supervised && p.handler && p.rolledBack {
+			return supervisor.RejectLateWrite(query)
+		}
+	}
+	return nil
 }
 
 // Abort rolls the whole transaction back while its handler is still running. Later statements fail.
