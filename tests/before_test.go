@@ -90,6 +90,10 @@ func TestWorkBeforeTheTransaction(t *testing.T) {
 			return nil
 		}))
 		requireErrorIs(t, err, idempotency.ErrDigestMismatch)
+		if testdb.Of(t).Has(testdb.FailureLog) { // The writer of the failures table uses a connection too.
+			awaitFailureRows(t, db, "times = 3", 1)
+			requireIdle(t, db)
+		}
 		pool, _ := db.DB()
 		_, err = idempotency.Do(db, "s", "keys", nil, placeOrder("keys"), idempotency.WithBefore(func(_ context.Context, key string) error {
 			if used := pool.Stats().InUse; used != 0 || len(key) != 36 {

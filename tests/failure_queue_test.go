@@ -61,6 +61,24 @@ func awaitFailureRows(t *testing.T, db *gorm.DB, condition string, want int64) {
 	})
 }
 
+// awaitListedFailures polls until exactly these failures are listed, in any order. A call may return before its
+// failure has been written.
+func awaitListedFailures(t *testing.T, db *gorm.DB, want ...string) {
+	t.Helper()
+	slices.Sort(want)
+	var got []string
+	defer func() {
+		if !slices.Equal(got, want) {
+			t.Logf("listed %q", got)
+		}
+	}()
+	eventually(t, fmt.Sprintf("the listed failures are %q", want), func() bool {
+		got = failed(t, db)
+		slices.Sort(got)
+		return slices.Equal(got, want)
+	})
+}
+
 func requireListedFailures(t *testing.T, db *gorm.DB, want ...string) {
 	t.Helper()
 	if got := failed(t, db); !slices.Equal(got, want) {
@@ -90,7 +108,11 @@ func TestQueuedFailuresOutliveTheirCalls(t *testing.T) {
 		lock := db.Begin()
 		defer lock.Rollback()
 		mustExec(t, lock, "LOCK TABLE idempotency_keys_failures")
+		began := time.Now()
 		failFromWorkers(t, 16, func(n int) (*gorm.DB, string) { return db, strconv.Itoa(n % 8) })
+		if took := time.Since(began); took < time.Second {
+			t.Errorf("the calls waited %v for their failures to be written, want a second", took)
+		}
 		requireError(t, lock.Rollback().Error, nil)
 		awaitFailureRows(t, db, "times = 2", 8)
 		if writes := read[int64](t, db, "SELECT count(DISTINCT xmin::text) FROM idempotency_keys_failures"); writes != 1 {
@@ -204,7 +226,7 @@ func TestFailureReasons(t *testing.T) {
 			errors.Join(store.ErrHandlerTimeout, declined{}): "the handler exceeded Config.HandlerTimeout",
 		} {
 			failDelivery(t, db, "e", failure)
-			requireListedFailures(t, db, "s e 1: "+want)
+			awaitListedFailures(t, db, "s e 1: "+want)
 			mustExec(t, db, "DELETE FROM idempotency_keys_failures")
 		}
 	}, testdb.FailureLog)
@@ -219,6 +241,7 @@ func TestDroppedFailuresAreLogged(t *testing.T) {
 		_, err := idempotency.DoBatch(db, "s", []idempotency.Event{{ID: "a"}, {ID: "b"}},
 			func(*gorm.DB, []idempotency.Event) error { return declined{} })
 		requireError(t, err, declined{})
+		eventually(t, "a warning is logged", func() bool { return len(log.of("warn")) > 0 })
 		if lines := log.of("warn"); len(lines) != 1 || !strings.Contains(lines[0], "(2 dropped)") {
 			t.Errorf("logged %q", lines)
 		}
@@ -249,6 +272,7 @@ func TestProcessedEventIsNotListedAsFailed(t *testing.T) {
 		// A digest mismatch stays listed, even if another duplicate fails later.
 		_, err := idempotency.Do(db, "s", "e", []byte("different"), unwanted(t))
 		requireError(t, err, idempotency.ErrDigestMismatch)
+		awaitListedFailures(t, db, "s e 1: event id reused with another payload")
 		cancelDuplicate()
 		awaitFailureRows(t, db, "times = 2", 1)
 		sweep()
@@ -257,7 +281,7 @@ func TestProcessedEventIsNotListedAsFailed(t *testing.T) {
 		// Without the key, the mismatch is obsolete.
 		requireError(t, idempotency.Forget(t.Context(), db, "s", "e"), nil)
 		failDelivery(t, db, "e", reasonError("declined"))
-		requireListedFailures(t, db, "s e 3: declined")
+		awaitListedFailures(t, db, "s e 3: declined")
 		execute(t, db, "e")
 		requireListedFailures(t, db)
 	}, testdb.FailureLog)

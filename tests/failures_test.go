@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -65,13 +64,9 @@ func TestFailedEventsAreListed(t *testing.T) {
 			defer func() { _ = recover() }()
 			_, _ = idempotency.Do(c.db, "s", id, []byte(secret), c.handler)
 		}()
-		if got, want := fmt.Sprint(failed(t, db)), fmt.Sprintf("[s %s 1: %s]", id, c.reason); got != want {
-			t.Errorf("got  %s\nwant %s", got, want)
-		}
+		awaitListedFailures(t, db, "s "+id+" 1: "+c.reason)
 		_, _ = idempotency.Do(db, "s", id, []byte(secret), fail(declined{}))
-		if got, want := fmt.Sprint(failed(t, db)), fmt.Sprintf("[s %s 2: the card was declined]", id); got != want {
-			t.Errorf("got  %s\nwant %s", got, want)
-		}
+		awaitListedFailures(t, db, "s "+id+" 2: the card was declined")
 		_, err := idempotency.Do(db, "s", id, []byte(secret), placeOrder("placed "+c.reason))
 		requireError(t, err, nil)
 		if got := failed(t, db); got != nil {
@@ -79,9 +74,7 @@ func TestFailedEventsAreListed(t *testing.T) {
 		}
 		_, err = idempotency.Do(db, "s", id, []byte("another"), unwanted(t))
 		requireError(t, err, idempotency.ErrDigestMismatch)
-		if got, want := fmt.Sprint(failed(t, db)), fmt.Sprintf("[s %s 3: event id reused with another payload]", id); got != want {
-			t.Errorf("got  %s\nwant %s", got, want)
-		}
+		awaitListedFailures(t, db, "s "+id+" 3: event id reused with another payload")
 		mustExec(t, db, "DELETE FROM idempotency_keys; DELETE FROM idempotency_keys_failures")
 	}
 }
@@ -126,6 +119,7 @@ func TestFailuresThatCannotBeWritten(t *testing.T) {
 			_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error { return failure })
 			requireErrorIs(t, err, failure)
 		}
+		eventually(t, "a warning is logged", func() bool { return len(log.of("warn")) > 0 })
 		if said := log.of("warn"); len(said) != 1 || !strings.Contains(said[0], "events that fail are not listed") {
 			t.Errorf("said %q", said)
 		}
@@ -176,8 +170,5 @@ func TestEventsOfABatchAreListedByTheirOwnIDs(t *testing.T) {
 			return nil
 		})
 	}
-	if got := failed(t, db); len(got) != 2 || !slices.Contains(got, "s bad 2: the card was declined") ||
-		!slices.Contains(got, "s changed 1: event id reused with another payload") {
-		t.Errorf("listed: %q", got)
-	}
+	awaitListedFailures(t, db, "s bad 2: the card was declined", "s changed 1: event id reused with another payload")
 }

@@ -145,11 +145,12 @@ func TestStatementsOfEachPath(t *testing.T) {
 						end = in.commit
 					}
 				}
-				if in.db == db && (name == "failed" || name == "mismatch") {
-					end += ", failure"
-				}
 				_, err := idempotency.Do(in.db, "s", test.id, []byte(test.body), test.handler, idempotency.WithWait(0))
 				requireError(t, err, test.err)
+				if in.db == db && (name == "failed" || name == "mismatch") {
+					end += ", failure"
+					eventually(t, "the failure is written", func() bool { return w.seen("failure") > 0 })
+				}
 				if got, want := strings.Join(w.steps(), ", "), in.begin+", "+test.steps+", "+end; got != want {
 					t.Errorf("%s: the statements are\n%s\nand should be\n%s", name, got, want)
 				}
