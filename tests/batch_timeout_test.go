@@ -3,7 +3,6 @@ package tests
 import (
 	"slices"
 	"testing"
-	"time"
 
 	"gorm.io/gorm"
 
@@ -14,14 +13,14 @@ import (
 func TestHandlerTimeoutFailsOneEventOfBatch(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{config: idempotency.Config{HandlerTimeout: time.Second}})
+		db := open(t, setup{config: withHandlerTimeout})
 		events := descendingEvents(3)
 		results, err := idempotency.DoBatch(db, "s", events, func(tx *gorm.DB, fresh []idempotency.Event) error {
 			if containsEvent(fresh, events[0]) {
 				<-tx.Statement.Context.Done()
 			}
 			return placeOrders(tx, fresh)
-		})
+		}, idempotency.WithWait(never))
 		requireError(t, err, idempotency.ErrHandlerTimeout)
 		requireTold(t, results, "failed new new")
 		requireAppliedInOrder(t, db, slices.Delete(events, 0, 1))

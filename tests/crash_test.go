@@ -191,21 +191,23 @@ func TestFrozenProcessLosesItsKey(t *testing.T) {
 		if dsn := os.Getenv(childDSN); dsn != "" {
 			db := open(t, setup{dsn: dsn})
 			result, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
-				err := placeOrder("evt")(tx)
+				// The timeout is set last, so that it cannot end the session before the key is held.
+				setIdleTimeout := perDatabase[string]{
+					postgres: "SET idle_in_transaction_session_timeout = '1s'",
+					mysql:    "SET wait_timeout = 2",
+				}
+				requireError(t, placeOrder("evt")(tx), nil)
+				requireError(t, tx.Exec(setIdleTimeout.of(t)).Error, nil)
 				tell("holding")
 				_, _ = bufio.NewReader(os.Stdin).ReadString('\n')
-				return err
+				return nil
 			})
 			tell(fmt.Sprint(result != nil || err == nil))
 			return
 		}
 		dsn := testdb.Of(t).DSN(t)
 		db := open(t, setup{dsn: dsn})
-		idleTimeoutDSN := perDatabase[string]{
-			postgres: withParameter(dsn, "idle_in_transaction_session_timeout", "1000"),
-			mysql:    withParameter(dsn, "wait_timeout", "2"),
-		}
-		c := spawn(t, idleTimeoutDSN.of(t), "")
+		c := spawn(t, dsn, "")
 		c.told()
 		c.signal(syscall.SIGSTOP)
 		result, err := idempotency.Do(db, "s", "evt", nil, placeOrder("evt"), idempotency.WithWait(never))

@@ -81,17 +81,17 @@ func TestInspectOfEarlierVersions(t *testing.T) {
 		go func() {
 			waiting <- db.WithContext(ctx).Exec("INSERT INTO idempotency_keys (source, event_id, payload_digest) VALUES ('s', 'held', '')").Error
 		}()
-		var report *idempotency.Report
-		eventually(t, "somebody waits", func() bool {
-			var err error
-			report, err = idempotency.Inspect(t.Context(), db)
+		inspect := func() *idempotency.Report {
+			report, err := idempotency.Inspect(t.Context(), db)
 			requireError(t, err, nil)
-			return report.Waiting == 1
-		})
+			return report
+		}
+		eventually(t, "the insert waits", func() bool { return inspect().Waiting == 1 })
+		report := inspect() // The previous report may have read the session's start times before the insert began.
 		if report.Healthy() || len(report.Findings) != 1 || report.Findings[0].Severity < idempotency.Warning || report.Findings[0].Check != "overdue-keys" {
 			t.Errorf("found %+v", report.Findings)
 		}
-		if report.Holding != 2 || len(report.Holders) != 2 || report.Holders[0].PID == 0 || report.Holders[0].Held <= 0 || report.Waiters[0].Waited <= 0 {
+		if report.Waiting != 1 || report.Holding != 2 || len(report.Holders) != 2 || report.Holders[0].PID == 0 || report.Holders[0].Held <= 0 || report.Waiters[0].Waited <= 0 {
 			t.Errorf("holders %+v, waiters %+v", report.Holders, report.Waiters)
 		}
 		if report.Keys != 100 || report.Overdue != 100 || report.SampledPages != report.Pages || report.OldestClaim < 59*24*time.Hour || report.TableBytes == 0 || report.IndexBytes == 0 {

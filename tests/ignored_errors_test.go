@@ -140,7 +140,7 @@ func TestIgnoredStatementTimeoutRollsBack(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db, _ := openLockedWallet(t, setup{})
 		requireState(t, viaDo(db, "e", func(tx *gorm.DB) error {
-			mustExec(t, tx, "SET LOCAL statement_timeout = '500ms'")
+			mustExec(t, tx, "SET LOCAL statement_timeout = '2s'") // It also applies to the statements before the write.
 			_ = creditWallet(db, 1)
 			return nil
 		}), "57014")

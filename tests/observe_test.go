@@ -64,11 +64,17 @@ func TestEveryCallIsObservedOnce(t *testing.T) {
 				}
 				held = hold(t, db, "s", test.id, nil)
 			}
+			// A stall also counts as waiting, so a call that must not wait gets a limit that no stall approaches.
+			waited := test.kind == idempotency.InFlight && test.db == db
+			wait := never
+			if waited {
+				wait = 20 * time.Millisecond
+			}
 			seen.all = nil
 			began := time.Now()
 			func() {
 				defer func() { _ = recover() }()
-				_, err := idempotency.Do(test.db, "s", test.id, []byte(test.body), test.handler, idempotency.WithWait(20*time.Millisecond))
+				_, err := idempotency.Do(test.db, "s", test.id, []byte(test.body), test.handler, idempotency.WithWait(wait))
 				if test.err != nil {
 					requireErrorIs(t, err, test.err)
 				}
@@ -85,8 +91,7 @@ func TestEveryCallIsObservedOnce(t *testing.T) {
 				(got.Err == nil) != (test.kind == idempotency.Executed || test.kind == idempotency.Replayed) || test.err != nil && !errors.Is(got.Err, test.err) {
 				t.Errorf("%s %s: observed %+v", test.kind, test.id, got)
 			}
-			waited := test.kind == idempotency.InFlight && test.db == db
-			if got.Duration <= 0 || got.Duration > took || got.Waited > got.Duration || waited != (got.Waited > 10*time.Millisecond) {
+			if got.Duration <= 0 || got.Duration > took || got.Waited > got.Duration || waited != (got.Waited > wait/2) {
 				t.Errorf("%s %s: observed %v, of which waiting %v, of %v", test.kind, test.id, got.Duration, got.Waited, took)
 			}
 		}

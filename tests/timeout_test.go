@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -13,12 +14,25 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testdb"
 )
 
-var withHandlerTimeout = idempotency.Config{HandlerTimeout: time.Second}
+// withHandlerTimeout leaves time for the statements that must precede the timeout, even if one of them stalls.
+var withHandlerTimeout = idempotency.Config{HandlerTimeout: 2500 * time.Millisecond}
+
+// eachEntryPointConcurrently is eachEntryPoint for tests that mostly sleep. It overlaps them regardless of -parallel.
+func eachEntryPointConcurrently(t *testing.T, test func(t *testing.T, enter entryPoint), needs ...testdb.Capability) {
+	t.Helper()
+	testdb.Each(t, func(t *testing.T) {
+		var subtests sync.WaitGroup
+		for name, enter := range entryPoints {
+			subtests.Go(func() { t.Run(name, func(t *testing.T) { test(t, enter) }) })
+		}
+		subtests.Wait()
+	}, needs...)
+}
 
 // The handler holds the only connection and a mutex, and waits for a worker that needs both.
 func TestHandlerTimeoutBreaksADeadlock(t *testing.T) {
 	t.Parallel()
-	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+	eachEntryPointConcurrently(t, func(t *testing.T, enter entryPoint) {
 		store := &walletStore{db: openWallets(t, setup{conns: 1, config: withHandlerTimeout})}
 		blocked := make(chan struct{})
 		worked := make(chan struct{})
@@ -48,7 +62,7 @@ func TestHandlerTimeoutBreaksADeadlock(t *testing.T) {
 
 func TestHandlerTimeoutInterruptsStatementsWithoutItsContext(t *testing.T) {
 	t.Parallel()
-	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+	eachEntryPointConcurrently(t, func(t *testing.T, enter entryPoint) {
 		db, _ := openLockedWallet(t, setup{config: withHandlerTimeout})
 		requireFailure(t, enter(db, "e", func(tx *gorm.DB) error {
 			err := creditWallet(tx.WithContext(context.Background()), 1)

@@ -143,12 +143,13 @@ var parts = map[string]struct {
 			mysql: `SELECT count(*) > 0 FROM information_schema.processlist
 			WHERE info LIKE '%slow%' AND db = DATABASE() AND id <> CONNECTION_ID()`,
 		}.of(t)
-		ended := make(chan error)
+		ended := make(chan error, 1)
 		go func() {
 			ended <- tx.Table("numbers").Select("repeat('slow', 10000), " + sleepFunction.of(t) + "(0.1)").Find(&[]map[string]any{}).Error
 		}()
 		outside := db.WithContext(idempotency.WithoutScope(t.Context()))
-		eventually(t, "the read begins", func() bool { return read[bool](t, outside, begun) })
+		// MySQL lists the read only while it runs, so a stalled poll can miss it.
+		eventually(t, "the read begins", func() bool { return len(ended) > 0 || read[bool](t, outside, begun) })
 		return errors.Join(write(db), <-ended)
 	}},
 
@@ -239,13 +240,28 @@ var parts = map[string]struct {
 	}},
 }
 
-// ignoreStatementDeadline continues after a write has exceeded its own deadline.
+// ignoreStatementDeadline continues after a write has exceeded its own deadline. The deadline passes while the write
+// waits for a row lock in the server.
 func ignoreStatementDeadline(t *testing.T, db, tx *gorm.DB) error {
 	t.Helper()
 	requireError(t, write(db), nil)
-	ctx, cancel := context.WithTimeout(tx.Statement.Context, 100*time.Millisecond)
-	defer cancel()
-	_ = db.WithContext(ctx).Exec("INSERT INTO orders (event) SELECT 'e' FROM (SELECT " + sleepFunction.of(t) + "(2)) AS slow").Error
+	outside := db.WithContext(idempotency.WithoutScope(t.Context()))
+	locker := outside.Begin()
+	defer locker.Rollback()
+	mustExec(t, locker, "DELETE FROM numbers")
+
+	const blockedWrite = "UPDATE numbers SET n = 0"
+	countBlocked := perDatabase[string]{
+		postgres: "SELECT count(*) FROM pg_stat_activity WHERE query = ? AND datname = current_database() AND wait_event_type = 'Lock'",
+		mysql:    "SELECT count(*) FROM information_schema.processlist WHERE info = ? AND db = DATABASE()",
+	}.of(t)
+	ctx := manualDeadline{Context: tx.Statement.Context, done: make(chan struct{})}
+	go func() {
+		defer close(ctx.done)
+		eventually(t, "the write is blocked", func() bool { return read[int](t, outside, countBlocked, blockedWrite) > 0 })
+	}()
+	_ = db.WithContext(ctx).Exec(blockedWrite).Error
+	<-ctx.done
 	_ = write(db)
 	return nil
 }
