@@ -217,6 +217,34 @@ func TestFailureOnASingleConnectionIsListed(t *testing.T) {
 	}, testdb.FailureLog)
 }
 
+func TestBlockedFailureWriteKeepsASingleConnectionUsable(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		log := &journal{}
+		db := open(t, setup{gorm: gorm.Config{Logger: log}})
+		lock := db.Begin()
+		defer lock.Rollback()
+		mustExec(t, lock, "LOCK TABLE idempotency_keys_failures")
+		requireError(t, db.Connection(func(conn *gorm.DB) error {
+			conn = conn.Session(&gorm.Session{NewDB: true})
+			mustExec(t, conn, "SET lock_timeout = '1h'")
+			failDelivery(t, conn, "dropped", reasonError("declined"))
+			requireError(t, lock.Rollback().Error, nil)
+			failDelivery(t, conn, "listed", reasonError("declined"))
+			var timeout string
+			requireError(t, conn.Raw("SHOW lock_timeout").Scan(&timeout).Error, nil)
+			if timeout != "1h" {
+				t.Errorf("the session's lock_timeout is %q, want 1h", timeout)
+			}
+			return nil
+		}), nil)
+		requireListedFailures(t, db, "s listed 1: declined")
+		if warnings := strings.Join(log.of("warn"), "\n"); !strings.Contains(warnings, "(1 dropped)") {
+			t.Errorf("want a warning about the dropped failure: %s", warnings)
+		}
+	}, testdb.FailureLog, testdb.PostgreSQL)
+}
+
 func TestFailureReasons(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -42,6 +42,8 @@ type Table interface {
 	WriteFailures(ctx context.Context, q store.Querier, failures []store.Failure) error
 	// TrimFailures deletes the oldest rows if the table is over its limit, and returns their number.
 	TrimFailures(ctx context.Context, q store.Querier) (int64, error)
+	// WithLockTimeout returns q with a limit, enforced by the server, on the lock waits of the two methods above.
+	WithLockTimeout(q store.Querier, timeout time.Duration) store.Querier
 	// OutOfReach reports whether a statement failed because the table or a privilege is missing.
 	OutOfReach(err error) bool
 	// Passing reports whether a statement failed for a transient reason, such as a lost connection.
@@ -93,7 +95,6 @@ func (l *Log) Submit(ctx context.Context, report Report) {
 		done:     make(chan struct{}),
 	}
 	if !queueable(e.Conn) {
-		e.deadline = time.Now().Add(callerWait)
 		l.write([]*entry{e})
 		return
 	}

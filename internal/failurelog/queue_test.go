@@ -46,6 +46,8 @@ func (f *fake) WriteFailures(ctx context.Context, _ store.Querier, failures []st
 
 func (f *fake) TrimFailures(context.Context, store.Querier) (int64, error) { return f.excess, nil }
 
+func (*fake) WithLockTimeout(q store.Querier, _ time.Duration) store.Querier { return q }
+
 func (*fake) OutOfReach(error) bool { return false }
 
 func (*fake) Passing(err error) bool { return errors.Is(err, driver.ErrBadConn) }

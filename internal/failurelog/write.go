@@ -115,6 +115,10 @@ func withConnection(ctx context.Context, q store.Querier, fn func(store.Querier)
 func (l *Log) writeChunk(ctx context.Context, e *entry, conn store.Querier, chunk []store.Failure) error {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
+	if !queueable(e.Conn) {
+		// The caller is waiting. A shorter context would make the driver close the caller's connection.
+		conn = e.Table.WithLockTimeout(conn, callerWait)
+	}
 	if err := e.Table.WriteFailures(ctx, conn, chunk); err != nil {
 		return cmp.Or(ctx.Err(), err) // A driver may report the timeout as a lost connection, which would be retried.
 	}

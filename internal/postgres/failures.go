@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"context"
+	"database/sql"
 	"encoding/json"
 	"fmt"
 	"strconv"
@@ -40,6 +41,24 @@ func (d *Database) WriteFailures(ctx context.Context, q store.Querier, failures 
 		}
 	}
 	return err
+}
+
+// WithLockTimeout implements failurelog.Table.
+func (*Database) WithLockTimeout(q store.Querier, timeout time.Duration) store.Querier {
+	return lockTimeoutQuerier{Querier: q, timeout: timeout}
+}
+
+// lockTimeoutQuerier sets lock_timeout for statements without parameters. The setting and the statement are one
+// message, and so one transaction, with which the setting ends.
+type lockTimeoutQuerier struct {
+	store.Querier
+
+	timeout time.Duration
+}
+
+func (q lockTimeoutQuerier) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
+	limit := fmt.Sprintf("SELECT pg_catalog.set_config('lock_timeout', '%d', true);\n", q.timeout.Milliseconds())
+	return q.Querier.ExecContext(ctx, limit+query, args...)
 }
 
 // insertFailures renders an upsert that merges rows as [store.Failure.Add] does. Times are sent as ages, because they
