@@ -19,9 +19,9 @@ import (
 // Goroutines of one handler still exclude each other. Use Lock wherever a handler locks mu: a plain mu.Lock would wait
 // for its own delivery. Call unlock on the goroutine that called Lock.
 //
-// ctx identifies the handler as it does for a statement, and does not cancel the wait. Code without a context may pass
-// context.Background, unless Config.ContextOnly is set. mu must be comparable, as a pointer is. For a read lock, pass
-// the RLocker of a sync.RWMutex; a delivery holds it exclusively.
+// On the handler's own goroutine, any ctx will do. On other goroutines, ctx identifies the handler as it does for a
+// statement. It does not cancel the wait. mu must be comparable, as a pointer is. For a read lock, pass the RLocker of a
+// sync.RWMutex; a delivery holds it exclusively.
 //
 // On SQLite and with small pools, lock order matters, and above READ COMMITTED so does the snapshot: see
 // docs/existing-apps.md.

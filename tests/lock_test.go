@@ -50,6 +50,26 @@ func TestLockLosesNoUpdates(t *testing.T) {
 	})
 }
 
+// The handler writes through tx, so the mutex must be held until the commit, whichever context Lock is given.
+func TestLockFindsAContextOnlyHandlerByItsGoroutine(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		store := &walletStore{db: openWallets(t, setup{config: idempotency.Config{ContextOnly: true}})}
+		caller := traced(t.Context())
+		requireError(t, enter(store.db.WithContext(caller), "e", func(tx *gorm.DB) error {
+			unlock := idempotency.Lock(caller, &store.mu)
+			err := creditWallet(tx, 1)
+			unlock()
+			if store.unlocked() {
+				t.Error("the mutex is unlocked before the transaction has ended")
+			}
+			return err
+		}), nil)
+		eventually(t, "the mutex is unlocked", store.unlocked)
+		requireWallet(t, store.db, 1, 1)
+	})
+}
+
 func TestLockIsHeldUntilTheTransactionEnds(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {

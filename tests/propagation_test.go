@@ -121,6 +121,25 @@ func TestWriteWithAFailedHandlersContextIsRejected(t *testing.T) {
 	})
 }
 
+// A process can have a plugin of each kind. The other one's handler makes every statement search its stack.
+func TestContextOnlyIgnoresTheStackAlongsideAnotherPlugin(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		other := open(t, setup{})
+		db := open(t, setup{config: idempotency.Config{ContextOnly: true}})
+		requireError(t, viaDo(other, "running", func(*gorm.DB) error {
+			return onGoroutine(func() error {
+				return viaDo(db, "e", func(tx *gorm.DB) error {
+					requireError(t, write(tx), nil)
+					requireEffects(t, db, "e", 0)
+					return nil
+				})
+			})
+		}), nil)
+		requireEffects(t, db, "e", 1)
+	})
+}
+
 func TestContextOnlyIgnoresGoroutines(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {

@@ -57,11 +57,24 @@ func merelyStarted(ctx context.Context) bool {
 	return !marked && txpool.Here() != nil && onStack() == nil
 }
 
-// onStack is the scope of the innermost handler that this goroutine runs, or nil.
+// onStack returns the innermost handler that this goroutine runs and that statements may find that way, or nil.
 func onStack() *Scope {
-	if running.numbered.Load() == 0 {
+	if running.byGoroutine.Load() == 0 {
 		return nil
 	}
+	return searchStack(func(s *Scope) bool { return !s.ContextOnly })
+}
+
+// anyOnStack is like onStack, but includes handlers with ContextOnly.
+func anyOnStack() *Scope {
+	if Idle() {
+		return nil
+	}
+	return searchStack(func(*Scope) bool { return true })
+}
+
+// searchStack returns the innermost matching handler that this goroutine runs, or nil.
+func searchStack(matches func(*Scope) bool) *Scope {
 	for size := 64; ; size *= 4 {
 		stack := make([]uintptr, size)
 		depth := runtime.Callers(0, stack)
@@ -73,9 +86,10 @@ func onStack() *Scope {
 			case oneFrame:
 				number = 2*number + 1
 			case startFrame:
-				running.mu.RLock()
-				defer running.mu.RUnlock()
-				return running.handlers[number]
+				if s := running.handler(number); s != nil && matches(s) {
+					return s
+				}
+				number = 1
 			}
 		}
 		if depth < size {

@@ -18,7 +18,9 @@ var callerLocks sync.Map
 func Lock(ctx context.Context, locker sync.Locker) (unlock func()) {
 	s := ScopeOf(ctx)
 	if s == nil {
-		s = onStack() // Despite WithoutScope, the handler's goroutine must not wait for its own delivery.
+		// Despite WithoutScope or ContextOnly, the handler's goroutine may write through its tx, and must not wait for
+		// its own delivery.
+		s = anyOnStack()
 	}
 	if s == nil || s.Tx == nil {
 		return applock.Lock(locker, txpool.Goroutine())

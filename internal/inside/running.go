@@ -14,8 +14,8 @@ import (
 // registry knows the handlers that run, and the transactions that they run in.
 type registry struct {
 	count atomic.Int32
-	// numbered counts the handlers that can be found on a stack.
-	numbered atomic.Int32
+	// byGoroutine counts the handlers without ContextOnly, which statements may find on their stack.
+	byGoroutine atomic.Int32
 
 	mu           sync.RWMutex
 	handlers     []*Scope // by the number on a goroutine's stack, which is never 0
@@ -53,7 +53,7 @@ func (r *registry) add(s *Scope) {
 	s.open.Add(1)
 	r.count.Add(1)
 	if !s.ContextOnly {
-		r.numbered.Add(1)
+		r.byGoroutine.Add(1)
 	}
 }
 
@@ -67,8 +67,15 @@ func (r *registry) remove(s *Scope) {
 	}
 	r.count.Add(-1)
 	if !s.ContextOnly {
-		r.numbered.Add(-1)
+		r.byGoroutine.Add(-1)
 	}
+}
+
+// handler returns the running handler that has a number, or nil.
+func (r *registry) handler(number int) *Scope {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	return r.handlers[number]
 }
 
 // transactionOf is the transaction that a connection is, if handlers run in it, or nil.
