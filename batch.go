@@ -51,7 +51,7 @@ func DoBatch(db *gorm.DB, source string, events []Event, fc func(tx *gorm.DB, fr
 		err = store.Unsupported("a nil handler")
 	}
 	if err == nil && c.options.before != nil {
-		err = store.Unsupported("WithBefore for a batch")
+		err = store.Unsupported("WithBefore for a batch; call Do for each event")
 	}
 	if err != nil {
 		for i := range results {

@@ -146,10 +146,10 @@ func (c *call) prepare() error {
 	given := store.Call{Logger: c.db.Logger, Retention: c.plugin.config.retention(c.Key.Source), Asks: c.asks, Pool: gormconn.Database(c.db)}
 	if c.joined() {
 		if c.options.txOptions != nil {
-			return store.Unsupported("WithTxOptions in a transaction that has begun")
+			return store.Unsupported("WithTxOptions in a transaction that has begun; pass the options to db.Transaction")
 		}
 		if c.options.before != nil {
-			return store.Unsupported("WithBefore in a transaction that has begun")
+			return store.Unsupported("WithBefore in a transaction that has begun; call Do outside that transaction")
 		}
 		around := c.scope.Around.Transaction()
 		given.Conn, given.Level, given.Open = around.Conn, around.Level, c.scope.Begin
