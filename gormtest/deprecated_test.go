@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"net/http"
-	"net/http/httptest"
 	"slices"
 	"sync/atomic"
 	"testing"
@@ -35,8 +34,7 @@ func TestStormOfAnotherSize(t *testing.T) {
 
 func TestExemptCallsAreListed(t *testing.T) {
 	t.Parallel()
-	server := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
-	t.Cleanup(server.Close)
+	server := startEmptyServer(t)
 	r := Record(t, openShop(t), WithExemptHosts("127.0.0.1"))
 	call := func() error {
 		answer, err := (&http.Client{Transport: r.Transport(nil)}).Get(server.URL + "/send?token=secret")

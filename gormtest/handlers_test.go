@@ -187,13 +187,10 @@ func TestHandlersThatChangeNoRow(t *testing.T) {
 	}
 }
 
-// over ends what the handlers below have left behind.
-var over = make(chan struct{})
-
 // wrong are ways to break the promise, with what each tool says about them: "" if it cannot see them.
 var wrong = []struct {
 	name          string
-	deliver       func() Deliver
+	deliver       func(t *testing.T) Deliver
 	hammer, crash string // regular expressions
 }{
 	{
@@ -254,7 +251,7 @@ var wrong = []struct {
 		"", "event 2 was answered as a success, and nothing of it is committed, since the connection broke before BEGIN",
 	},
 	{
-		"a duplicate that is recognised in memory", func() Deliver {
+		"a duplicate that is recognised in memory", func(*testing.T) Deliver {
 			var ran sync.Map
 			return func(_ context.Context, db *gorm.DB, event int) (any, error) {
 				return idempotency.Do(db, "shop", eventID(event), nil, func(tx *gorm.DB) error {
@@ -299,10 +296,12 @@ var wrong = []struct {
 		"event 0 was answered, and claimed no key", "event 0 was answered, and claimed no key",
 	},
 	{
-		"a goroutine that outlives the handler", given(before(func(context.Context, *gorm.DB, *gorm.DB, int) error {
-			go func() { <-over }()
-			return nil
-		})),
+		"a goroutine that outlives the handler", func(t *testing.T) Deliver {
+			return before(func(context.Context, *gorm.DB, *gorm.DB, int) error {
+				go func() { <-t.Context().Done() }()
+				return nil
+			})
+		},
 		"a goroutine of the delivery is still running, at .*handlers_test.go", "a goroutine of the delivery is still running",
 	},
 	{
@@ -345,11 +344,12 @@ var wrong = []struct {
 	},
 }
 
-func given(deliver Deliver) func() Deliver { return func() Deliver { return deliver } }
+func given(deliver Deliver) func(*testing.T) Deliver {
+	return func(*testing.T) Deliver { return deliver }
+}
 
 func TestToolsFindWrongHandlers(t *testing.T) {
 	t.Parallel()
-	t.Cleanup(func() { close(over) })
 	for _, fault := range wrong {
 		for tool, want := range map[string]string{"Hammer": fault.hammer, "CrashPoints": fault.crash} {
 			t.Run(fault.name+"/"+tool, func(t *testing.T) {
@@ -358,7 +358,7 @@ func TestToolsFindWrongHandlers(t *testing.T) {
 				if fault.name == "a handler that hangs" {
 					timeout = 3 * time.Second // which is longer than it takes to reach what hangs
 				}
-				requireFailure(t, want, func(test *fakeTest) { tools[tool](test, db, fault.deliver(), WithTimeout(timeout)) })
+				requireFailure(t, want, func(test *fakeTest) { tools[tool](test, db, fault.deliver(t), WithTimeout(timeout)) })
 				requireNothingLeft(t, db)
 			})
 		}

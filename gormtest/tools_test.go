@@ -108,12 +108,22 @@ func TestJournalNotesEveryChange(t *testing.T) {
 	requireFailure(t, "another test is at work on this database", func(test *fakeTest) { Hammer(test, db, deliver) })
 }
 
+// startEmptyServer starts a server that responds with no body and closes the connection. Closing any httptest.Server
+// also closes the idle connections of http.DefaultTransport, which can fail a parallel test's keep-alive request.
+func startEmptyServer(t *testing.T) *httptest.Server {
+	t.Helper()
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Connection", "close")
+	}))
+	t.Cleanup(server.Close)
+	return server
+}
+
 // What leaves a handler's transaction, and calls out of the process, are told once for each line, and not if they are
 // exempt.
 func TestRecorderFindsWhatLeavesTheTransaction(t *testing.T) {
 	t.Parallel()
-	server := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
-	t.Cleanup(server.Close)
+	server := startEmptyServer(t)
 	call := func(r *Recorder) error {
 		answer, err := (&http.Client{Transport: r.Transport(nil)}).Get(server.URL + "/send?token=secret")
 		if err != nil {
