@@ -7,6 +7,8 @@ import (
 	"net/http/httptest"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"gorm.io/gorm"
 
@@ -42,11 +44,36 @@ func get(t *testing.T, h http.Handler, target string) (int, http.Header, string)
 	return w.Code, w.Header(), body
 }
 
+// withFrozenClock runs test with a page whose searches always reach the oldest key. A search stops early if one of its
+// queries is slow, but the clock of a synctest bubble does not advance during network I/O.
+//
+// The test must not be parallel: concurrent DNS lookups share channels, which cannot cross the bubble.
+func withFrozenClock(t *testing.T, db *gorm.DB, test func(t *testing.T, h http.Handler)) {
+	t.Helper()
+	now := time.Now().Round(0)
+	synctest.Test(t, func(t *testing.T) {
+		time.Sleep(time.Until(now)) // The bubble's clock starts in 2000, and must match the server's.
+
+		// Connections have timers, so the bubble needs its own pool.
+		own, err := gorm.Open(db.Dialector, &gorm.Config{Logger: db.Logger})
+		if err != nil {
+			t.Fatal(err)
+		}
+		pool, err := own.DB()
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer pool.Close()
+		if err := own.Use(idempotency.New(idempotency.Config{})); err != nil {
+			t.Fatal(err)
+		}
+		test(t, tickets.Handler(own))
+	})
+}
+
 // Whoever has a part of an id finds the event, and what became of it.
 func TestPage(t *testing.T) {
-	t.Parallel()
 	db := open(t)
-	h := tickets.Handler(db)
 	running, finish := make(chan struct{}), make(chan struct{})
 	delivery := make(chan error, 1)
 	go func() {
@@ -54,37 +81,39 @@ func TestPage(t *testing.T) {
 		delivery <- err
 	}()
 	<-running
-	for target, want := range map[string][]string{
-		"/":                               {"events in 24 hours", "<rect ", "lost-1", "evt_1", `409 &lt;img`, "about 5 keys"},
-		"/any/path?id=evt_":               {"<h2 class=\"eventid\"><bdi>evt_1<", "took effect once, 1 hour ago", "&#34;order&#34;: 1"},
-		"/?id=t_1":                        {"took effect once"},
-		"/?id=lost":                       {"has not taken effect", "3 times since", "&lt;u&gt;no customer"},
-		"/?id=held-1":                     {"A delivery is at work on it", "Held by", "backend "},
-		"/?id=%3Cscript":                  {"&lt;script&gt;document.title", "&lt;b&gt;note&lt;/b&gt;", "&lt;img src=x", "&lt;i&gt;shop"},
-		"/?id=twice":                      {"?event=twice&amp;source=shop", "?event=twice&amp;source=github", "never answered"},
-		"/?event=binary&source=shop":      {"The body is no text"},
-		"/?event=twice&source=github":     {"Other code than the library"},
-		"/?event=gone&source=shop":        {"Nothing is known of this event"},
-		"/?event=a%00%0A%FFb&source=shop": {"Nothing is known of this event"},
-		"/?id=nothing":                    {"No event has such an id."},
-		"/?source=shop":                   {"binary", "twice"},
-		"/?source=shop&before=2026-02-01T00:00:00Z": {"twice"},
-		"/?failed":             {"lost-1"},
-		"/?failed&source=shop": {"No event has failed"},
-	} {
-		status, _, body := get(t, h, target)
-		if status != http.StatusOK {
-			t.Errorf("%s: status %d", target, status)
-		}
-		for _, part := range want {
-			if !strings.Contains(body, part) {
-				t.Errorf("%s: %q is not in\n%s", target, part, body)
+	withFrozenClock(t, db, func(t *testing.T, h http.Handler) {
+		for target, want := range map[string][]string{
+			"/":                               {"events in 24 hours", "<rect ", "lost-1", "evt_1", `409 &lt;img`, "about 5 keys"},
+			"/any/path?id=evt_":               {"<h2 class=\"eventid\"><bdi>evt_1<", "took effect once, 1 hour ago", "&#34;order&#34;: 1"},
+			"/?id=t_1":                        {"took effect once"},
+			"/?id=lost":                       {"has not taken effect", "3 times since", "&lt;u&gt;no customer"},
+			"/?id=held-1":                     {"A delivery is at work on it", "Held by", "backend "},
+			"/?id=%3Cscript":                  {"&lt;script&gt;document.title", "&lt;b&gt;note&lt;/b&gt;", "&lt;img src=x", "&lt;i&gt;shop"},
+			"/?id=twice":                      {"?event=twice&amp;source=shop", "?event=twice&amp;source=github", "never answered"},
+			"/?event=binary&source=shop":      {"The body is no text"},
+			"/?event=twice&source=github":     {"Other code than the library"},
+			"/?event=gone&source=shop":        {"Nothing is known of this event"},
+			"/?event=a%00%0A%FFb&source=shop": {"Nothing is known of this event"},
+			"/?id=nothing":                    {"No event has such an id."},
+			"/?source=shop":                   {"binary", "twice"},
+			"/?source=shop&before=2026-02-01T00:00:00Z": {"twice"},
+			"/?failed":             {"lost-1"},
+			"/?failed&source=shop": {"No event has failed"},
+		} {
+			status, _, body := get(t, h, target)
+			if status != http.StatusOK {
+				t.Errorf("%s: status %d", target, status)
+			}
+			for _, part := range want {
+				if !strings.Contains(body, part) {
+					t.Errorf("%s: %q is not in\n%s", target, part, body)
+				}
+			}
+			if strings.Contains(body, "<script") || strings.Contains(body, "<img") {
+				t.Errorf("%s: markup of others is in\n%s", target, body)
 			}
 		}
-		if strings.Contains(body, "<script") || strings.Contains(body, "<img") {
-			t.Errorf("%s: markup of others is in\n%s", target, body)
-		}
-	}
+	})
 	close(finish)
 	if err := <-delivery; err != nil {
 		t.Error(err)

@@ -13,9 +13,8 @@ import (
 
 // Support has a part of an id, a time or a sender, and finds the event by it.
 func TestList(t *testing.T) {
-	t.Parallel()
 	insert := `INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, response_status, response_raw) `
-	operate(t, gormtest.DSN(t), []step{
+	operateWithFrozenClock(t, gormtest.DSN(t), []step{
 		{"", "list", 0, "There is no such event"},
 		{"", "list --json", 0, "[]"},
 		{insert + `SELECT 'stripe', 'evt_' || n, '', at, at, 200, convert_to('{"order": ' || n || '}', 'UTF8')

@@ -11,6 +11,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 
@@ -41,6 +43,19 @@ func operate(t *testing.T, dsn string, steps []step) {
 			}
 		}
 	}
+}
+
+// operateWithFrozenClock is operate for searches that must reach the oldest key. A search stops early if one of its
+// queries is slow, but the clock of a synctest bubble does not advance during network I/O.
+//
+// The test must not be parallel: concurrent DNS lookups share channels, which cannot cross the bubble.
+func operateWithFrozenClock(t *testing.T, dsn string, steps []step) {
+	t.Helper()
+	now := time.Now().Round(0)
+	synctest.Test(t, func(t *testing.T) {
+		time.Sleep(time.Until(now)) // The bubble's clock starts in 2000, and must match the server's.
+		operate(t, dsn, steps)
+	})
 }
 
 // exec runs statements in a session of their own.
@@ -327,8 +342,7 @@ func TestMissingOrOutdatedTableNamesTheCommandOnce(t *testing.T) {
 }
 
 func TestSearchInAnEmptyTable(t *testing.T) {
-	t.Parallel()
-	operate(t, gormtest.DSN(t), []step{
+	operateWithFrozenClock(t, gormtest.DSN(t), []step{
 		{"", "show evt_1", 1, "no source has an event"},
 		{"", "list evt_1", 0, "no such event"},
 	})
