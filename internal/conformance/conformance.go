@@ -9,6 +9,7 @@ import (
 	"errors"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5/pgconn"
 	"gorm.io/gorm"
@@ -175,15 +176,19 @@ func requireNil(t testing.TB, err error) {
 	}
 }
 
-// requireIdle fails unless the pool's connections have come back. database/sql returns a cancelled transaction's in a
-// goroutine of its own, so this waits for the only connection that the pool may have from here on.
+// requireIdle fails unless all connections return to the pool. It polls, because database/sql rolls back a cancelled
+// transaction in the background, and the failure log may still be writing.
 func requireIdle(t *testing.T, db *gorm.DB) {
 	t.Helper()
 	pool, err := db.DB()
 	requireNil(t, err)
-	pool.SetMaxOpenConns(1)
-	requireNil(t, pool.PingContext(context.Background())) // the test's own context has ended
-	if used := pool.Stats().InUse; used > 0 {
-		t.Errorf("%d connections were not given back", used)
+	deadline := time.Now().Add(20 * time.Second)
+	for used := pool.Stats().InUse; used > 0; used = pool.Stats().InUse {
+		if time.Now().After(deadline) {
+			t.Errorf("%d connections were not returned to the pool", used)
+			return
+		}
+		time.Sleep(time.Millisecond)
 	}
+	requireNil(t, pool.PingContext(context.Background())) // the test's own context has ended
 }
