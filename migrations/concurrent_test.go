@@ -8,7 +8,6 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgproto3"
@@ -64,14 +63,21 @@ func TestWhoComesSecond(t *testing.T) {
 	if _, err := first.Exec(script); err != nil {
 		t.Fatal(err)
 	}
-	impatient, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+	const waiting = "EXISTS (SELECT FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database())"
+	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	if err := migrations.Up(impatient, pool); !errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("past its deadline: %v", err)
+	cancelled := make(chan error, 1)
+	go func() { cancelled <- migrations.Up(ctx, pool) }()
+	eventually(t, pool, waiting)
+	cancel()
+	if err := <-cancelled; !errors.Is(err, context.Canceled) {
+		t.Errorf("after cancellation: %v", err)
 	}
+	eventually(t, pool, "NOT "+waiting) // The server ends the cancelled statement asynchronously.
+
 	second := make(chan error)
 	go func() { second <- migrations.Up(t.Context(), pool, migrations.WithPartitions(4)) }()
-	eventually(t, pool, "EXISTS (SELECT FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database())")
+	eventually(t, pool, waiting)
 	ok(t, first.Commit())
 	says(t, <-second, "exists with 8 partitions and not 4")
 }

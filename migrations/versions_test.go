@@ -155,6 +155,9 @@ func TestDeliveriesGoOnWhileUpBuildsAnIndex(t *testing.T) {
 	exec(t, open(t, with(config, "lock_timeout", "5s")), insert+"generate_series(9001, 9100) AS n")
 	cancel()
 	ok(t, <-migrated)
+	// The server cancels the build and releases the builder's lock asynchronously. Until then, another Up would skip the index.
+	eventually(t, pool, `NOT EXISTS (SELECT FROM pg_stat_progress_create_index WHERE datname = current_database())
+		AND NOT EXISTS (SELECT FROM pg_locks JOIN pg_database ON oid = database WHERE locktype = 'advisory' AND datname = current_database())`)
 	equal(t, "valid after an interruption", query(t, pool, valid), "false")
 	const newest = "SELECT max(version_id)::text FROM idempotency_goose_version"
 	equal(t, "version without the index", query(t, pool, newest), "2")

@@ -1,6 +1,7 @@
 package webhook_test
 
 import (
+	"bufio"
 	"context"
 	"errors"
 	"fmt"
@@ -9,6 +10,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"net/http/httputil"
 	"os"
 	"strings"
 	"sync"
@@ -40,8 +42,15 @@ func TestBadRequestsOpenNoTransaction(t *testing.T) {
 		_ = r.ParseForm()
 		api.ServeHTTP(w, r)
 	})
-	server := httptest.NewUnstartedServer(mux)
-	server.Config.ReadTimeout = time.Second
+	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Header.Get("Slow") != "" { // The server's ReadTimeout expires for only this request.
+			if err := http.NewResponseController(w).SetReadDeadline(time.Now()); err != nil {
+				t.Error(err)
+			}
+		}
+		mux.ServeHTTP(w, r)
+	}))
+	server.Config.ReadTimeout = time.Minute
 	server.Start()
 	defer server.Close()
 	signed := fmt.Sprintf("/github|X-Hub-Signature-256: sha256=%x|", sign("", "{}"))
@@ -54,7 +63,7 @@ func TestBadRequestsOpenNoTransaction(t *testing.T) {
 		{"two ids", signed + "X-GitHub-Delivery: 1|X-GitHub-Delivery: 2|Content-Length: 2||{}", "400"},
 		{"a long id", signed + "X-GitHub-Delivery: " + strings.Repeat("1", 10_000) + "|Content-Length: 2||{}", "400"},
 		{"an id with a NUL", signed + "X-GitHub-Delivery: 1\x00|Content-Length: 2||{}", "400"},
-		{"a slow body", signed + "X-GitHub-Delivery: 1|Content-Length: 3||{}", "503"},
+		{"a slow body", signed + "X-GitHub-Delivery: 1|Slow: yes|Content-Length: 3||{}", "503"},
 		{"malformed chunks", signed + "X-GitHub-Delivery: 1|Transfer-Encoding: chunked||two|", "400"},
 		{"a good request", api1 + "Content-Length: 0||", `500}`},
 		{"no key", "/api|Owner: me|Content-Length: 0||", "400"},
@@ -70,7 +79,11 @@ func TestBadRequestsOpenNoTransaction(t *testing.T) {
 		}
 		path, rest, _ := strings.Cut(c.request, "|")
 		_, _ = io.WriteString(conn, "POST "+path+" HTTP/1.1\r\nHost: a\r\nConnection: close\r\n"+strings.ReplaceAll(rest, "|", "\r\n"))
-		if answer, _ := io.ReadAll(conn); !strings.Contains(string(answer), c.answer) {
+		// After an incomplete body, the server keeps the connection open until its ReadTimeout.
+		response, err := http.ReadResponse(bufio.NewReader(conn), nil)
+		if err != nil {
+			t.Errorf("%s: %v", c.what, err)
+		} else if answer, _ := httputil.DumpResponse(response, true); !strings.Contains(string(answer), c.answer) {
 			t.Errorf("%s: %s", c.what, answer)
 		}
 		_ = conn.Close()

@@ -78,13 +78,32 @@ func TestDeliveriesEndWithTheirSenders(t *testing.T) {
 	if err := stuck.Exec("LOCK TABLE idempotency_keys").Error; err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	free := time.AfterFunc(30*time.Second, func() { stuck.Rollback() })
 	w := httptest.NewRecorder()
-	webhook.Handler(db, webhook.GitHub(secret), store).ServeHTTP(w, gormtest.GitHub(1).Request(secret).WithContext(ctx))
+	responded := make(chan struct{})
+	go func() {
+		defer close(responded)
+		webhook.Handler(db, webhook.GitHub(secret), store).ServeHTTP(w, gormtest.GitHub(1).Request(secret).WithContext(ctx))
+	}()
+	awaitLockWaiter(t, db)
+	cancel()
+	<-responded
 	if !free.Stop() || w.Code != http.StatusInternalServerError {
 		t.Errorf("the delivery has waited for the database, or was answered %d", w.Code)
+	}
+}
+
+// awaitLockWaiter returns once a session of the PostgreSQL database is waiting for a lock.
+func awaitLockWaiter(t *testing.T, db *gorm.DB) {
+	t.Helper()
+	const query = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock')"
+	deadline := time.Now().Add(20 * time.Second)
+	for waiting := false; !waiting; time.Sleep(2 * time.Millisecond) {
+		if err := db.Raw(query).Scan(&waiting).Error; err != nil || time.Now().After(deadline) {
+			t.Fatalf("no session is waiting for a lock: %v", err)
+		}
 	}
 }
 

@@ -164,9 +164,11 @@ func TestWhatIsWrongIsFound(t *testing.T) {
 func TestInterruptedDemoLeavesNothing(t *testing.T) {
 	t.Parallel()
 	for _, moment := range []time.Duration{0, 50 * time.Millisecond, 500 * time.Millisecond} {
-		ctx, cancel := context.WithTimeout(t.Context(), moment)
+		// A deadline would not do: a dial can time out before the context reports that it has expired.
+		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		if _, err := runDemo(ctx, t, Options{}); !errors.Is(err, context.DeadlineExceeded) {
+		time.AfterFunc(moment, cancel)
+		if _, err := runDemo(ctx, t, Options{}); !errors.Is(err, context.Canceled) {
 			t.Errorf("after %v: error %v, want the context's", moment, err)
 		}
 	}
