@@ -114,7 +114,12 @@ func TestDeliveryTakesNoRoundTripOfItsOwn(t *testing.T) {
 				proxy, err := faultproxy.Start(pgconn.NetworkAddress(config.Host, config.Port))
 				must(t, err)
 				t.Cleanup(func() { _ = proxy.Close() })
-				proxy.Follow(func(string) faultproxy.Fault { trips.Add(1); return faultproxy.None })
+				proxy.Follow(func(statement string) faultproxy.Fault {
+					if statement != "-- ping" { // pgx pings a connection that was last taken from the pool over a second ago.
+						trips.Add(1)
+					}
+					return faultproxy.None
+				})
 				config.Host, config.Port, config.TLSConfig, config.Fallbacks = "127.0.0.1", proxy.Port(), nil, nil
 				config.DefaultQueryExecMode = mode
 			})
