@@ -40,6 +40,8 @@ func (d delivery) withRetries(ctx context.Context, db *gorm.DB) run {
 			select {
 			case <-time.After(pause):
 			case <-ctx.Done():
+			}
+			if ctx.Err() != nil { // Both cases may have been ready.
 				return last.result, last.err
 			}
 		}
