@@ -25,6 +25,18 @@ var expiringWrites = map[string]func(db *gorm.DB, expire func()) error{
 		expire()
 		return db.Transaction(write)
 	},
+	"Begin and Commit": func(db *gorm.DB, expire func()) error {
+		expire()
+		tx := db.Begin()
+		if tx.Error != nil {
+			return tx.Error
+		}
+		defer tx.Rollback()
+		if err := write(tx); err != nil {
+			return err
+		}
+		return tx.Commit().Error
+	},
 	"commit": func(db *gorm.DB, expire func()) error {
 		return db.Transaction(func(tx *gorm.DB) error {
 			defer expire()
@@ -137,5 +149,37 @@ func TestReadIsNotTheRetryOfAnExpiredTransaction(t *testing.T) {
 			_ = withTx(expired, write)
 			return withTx(tx.Statement.Context, func(tx *gorm.DB) error { return tx.Find(&[]order{}).Error })
 		}), context.DeadlineExceeded)
+	})
+}
+
+func TestEnclosingTransactionIsNotTheRetryOfAnExpiredOne(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		withTx := func(ctx context.Context, fn func(*gorm.DB) error) error { return db.WithContext(ctx).Transaction(fn) }
+		requireError(t, viaDo(db, "e", func(tx *gorm.DB) error {
+			return withTx(tx.Statement.Context, func(tx *gorm.DB) error {
+				expired, cancel := context.WithDeadline(tx.Statement.Context, time.Now())
+				defer cancel()
+				_ = withTx(expired, write)
+				return placeOrderWithoutAnswer(tx, "a different write")
+			})
+		}), context.DeadlineExceeded)
+	})
+}
+
+func TestRetryOfAnExpiredNestedTransactionCommits(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := open(t, setup{})
+		requireError(t, enter(db, "e", func(tx *gorm.DB) (err error) {
+			for _, timeout := range []time.Duration{0, never} {
+				ctx, cancel := context.WithTimeout(tx.Statement.Context, timeout)
+				err = tx.WithContext(ctx).Transaction(write)
+				cancel()
+			}
+			return err
+		}), nil)
+		requireEffects(t, db, "e", 1)
 	})
 }

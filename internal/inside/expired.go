@@ -2,6 +2,7 @@ package inside
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"slices"
 
@@ -9,6 +10,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/txpool"
 )
 
 // A write that fails because its own context has ended is a transient failure too: a redelivery gets a new context.
@@ -42,16 +44,47 @@ func noteExpiredStatement(db *gorm.DB, operation string) {
 	}
 }
 
-// forgetExpiredWrites is called after a statement has succeeded. A write is the retry of those that expired at a line
-// on its stack: its own, or that of the transaction around it.
-func (s *Scope) forgetExpiredWrites(query string) {
-	hasSite := func(failed failedStatement) bool { return failed.site != "" }
-	if s.SeveralEvents || s.failed.find(hasSite) == nil {
+// noteBegin is called after a transaction has begun in the handler. If one has expired at the same line, this may be its
+// retry. tx is nil for a savepoint on the handler's own handle.
+func (s *Scope) noteBegin(tx *sql.Tx) {
+	if !s.hasExpiredWrites() {
 		return
 	}
-	if syntax := s.Server.Syntax(); syntax.IsRead(query) || syntax.IsSavepoint(query) {
+	site := gormconn.Line(gormconn.Callers())
+	part := txpool.PartOf(tx)
+	s.failed.update(func(failed *failedStatement) {
+		if failed.site == site {
+			failed.begunAgain = true
+			failed.retryTx = part
+		}
+	})
+}
+
+// forgetExpiredWrites is called after a statement has succeeded. A write is the retry of those that expired at its own
+// line, and of transactions that have begun again around it.
+func (s *Scope) forgetExpiredWrites(statement txpool.Statement) {
+	if !s.hasExpiredWrites() {
+		return
+	}
+	syntax := s.Server.Syntax()
+	if syntax.IsSavepoint(statement.Query) {
+		s.noteBegin(nil)
+		return
+	}
+	if syntax.IsRead(statement.Query) {
 		return
 	}
 	lines := slices.Collect(gormconn.Lines(gormconn.Callers()))
-	s.failed.remove(func(failed failedStatement) bool { return slices.Contains(lines, failed.site) })
+	s.failed.remove(func(failed failedStatement) bool {
+		depth := slices.Index(lines, failed.site)
+		inRetriedFunction := failed.begunAgain && depth > 0
+		inRetriedTx := failed.retryTx != nil && statement.In.Within(failed.retryTx)
+		return depth == 0 || inRetriedFunction || inRetriedTx
+	})
+}
+
+// hasExpiredWrites reports whether there are expired writes that a retry could replace.
+func (s *Scope) hasExpiredWrites() bool {
+	hasSite := func(failed failedStatement) bool { return failed.site != "" }
+	return !s.SeveralEvents && s.failed.find(hasSite) != nil
 }

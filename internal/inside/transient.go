@@ -26,7 +26,11 @@ type failedStatement struct {
 	identity []any
 	// site replaces query and identity for a write whose context had ended: see expired.go.
 	site string
-	err  error
+	// begunAgain reports that a transaction has begun at site since the failure. retryTx is that transaction, if known.
+	begunAgain bool
+	retryTx    *txpool.Part
+
+	err error
 	// probe reports that the statement asked for the failure with NOWAIT.
 	probe bool
 }
@@ -56,7 +60,7 @@ func (s *Scope) noteFailure(statement txpool.Statement, err error) {
 
 // noteSuccess forgets the failures of which a statement is a retry.
 func (s *Scope) noteSuccess(statement txpool.Statement) {
-	s.forgetExpiredWrites(statement.Query)
+	s.forgetExpiredWrites(statement)
 	sameQuery := func(failed failedStatement) bool { return failed.query == statement.Query }
 	for ; s != nil; s = s.Outer() {
 		if !s.SeveralEvents && s.failed.find(sameQuery) != nil {
@@ -82,6 +86,14 @@ func (f *failedStatements) add(failed failedStatement) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.list = append(f.list, failed)
+}
+
+func (f *failedStatements) update(change func(*failedStatement)) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for i := range f.list {
+		change(&f.list[i])
+	}
 }
 
 func (f *failedStatements) remove(matches func(failedStatement) bool) {

@@ -26,7 +26,7 @@ type Part struct {
 	handler bool  // the work of another handler than the part around: it must be possible to undo it
 	failed  error // what has aborted it
 
-	rolledBack bool // it has ended with a rollback
+	rolledBack atomic.Bool // it has ended with a rollback
 
 	exposed bool            // some of it cannot be undone alone
 	ctx     context.Context // of a transaction
@@ -46,6 +46,7 @@ type Part struct {
 
 	admitted int  // statements on their way to db
 	closed   bool // no more are admitted
+	released bool // Close has been called
 }
 
 // Transaction is the transaction that p is in.
@@ -119,11 +120,13 @@ type partKey struct{}
 
 // Tx is p as a transaction.
 func (p *Part) Tx() (*sql.Tx, error) {
-	db := p.DB()
 	p.t.mu.Lock()
 	defer p.t.mu.Unlock()
+	if p.released {
+		return nil, errEnded // A new transaction would never be closed.
+	}
 	if p.tx == nil {
-		tx, err := db.BeginTx(context.WithValue(context.Background(), partKey{}, p), nil)
+		tx, err := p.pool().BeginTx(context.WithValue(context.Background(), partKey{}, p), nil)
 		if err != nil {
 			return nil, err
 		}
@@ -190,7 +193,10 @@ func (p *Part) BegunOn() int { return p.goroutine }
 func (p *Part) Close() {
 	p.t.mu.Lock()
 	db, tx := p.db, p.tx
-	p.db, p.tx, p.closed = nil, nil, true
+	p.db = nil
+	p.tx = nil
+	p.closed = true
+	p.released = true
 	p.t.mu.Unlock()
 	if tx != nil {
 		_ = tx.Rollback()
@@ -202,7 +208,8 @@ func (p *Part) Close() {
 
 // commit keeps what p has done, as far as the part around is kept.
 func (p *Part) commit() error {
-	if err := p.rejectIfLate("COMMIT"); err != nil {
+	hasWritten := p.handler || p.wrote != nil
+	if err := p.rejectIfLate("COMMIT"); err != nil && hasWritten {
 		p.rollback()
 		return err
 	}
@@ -221,7 +228,7 @@ func (p *Part) commit() error {
 
 // rollback undoes what p has done.
 func (p *Part) rollback() {
-	p.rolledBack = true
+	p.rolledBack.Store(true)
 	p.reportExpiry()
 	if p.exposed {
 		p.t.lose(tooMany, nil)

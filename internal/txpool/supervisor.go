@@ -33,6 +33,8 @@ type Statement struct {
 	Args  []any
 	// ViaOtherHandle reports that the statement was not sent through the handler's tx.
 	ViaOtherHandle bool
+	// In is the transaction that the statement was sent in, or nil if it was not sent in one of this package.
+	In *Part
 }
 
 func (c *conn) owner() any {
@@ -52,7 +54,7 @@ func (c *conn) queryToSend(query string) string {
 
 // supervise returns the context to send a statement with, and a function that must be called once with its result.
 func (c *conn) supervise(ctx context.Context, query string, args []any) (_ context.Context, done func(error)) {
-	statement := Statement{Query: query, Args: args, ViaOtherHandle: true}
+	statement := Statement{Query: query, Args: args, ViaOtherHandle: true, In: c.begun}
 	if c.begun != nil {
 		statement.ViaOtherHandle = c.begun.apart && !c.begun.handler
 	}
@@ -82,13 +84,23 @@ func (p *Part) reportExpiry() {
 	}
 }
 
-// rejectIfLate returns an error if p belongs to a handler whose work was rolled back to its savepoint. The transaction
-// continues, and would commit the write without that handler's key.
-func (p *Part) rejectIfLate(query string) error {
+// Discarded reports whether p belongs to a handler whose work was rolled back to its savepoint.
+func (p *Part) Discarded() bool { return p.discardedHandler() != nil }
+
+func (p *Part) discardedHandler() Supervisor {
 	for ; p != nil; p = p.around {
-		if supervisor, supervised := p.Owner.(Supervisor); supervised && p.handler && p.rolledBack {
-			return supervisor.RejectLateWrite(query)
+		if supervisor, supervised := p.Owner.(Supervisor); supervised && p.handler && p.rolledBack.Load() {
+			return supervisor
 		}
+	}
+	return nil
+}
+
+// rejectIfLate returns an error if p is discarded. The transaction continues, and would commit the write without the
+// handler's key.
+func (p *Part) rejectIfLate(query string) error {
+	if handler := p.discardedHandler(); handler != nil {
+		return handler.RejectLateWrite(query)
 	}
 	return nil
 }
