@@ -5,7 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"runtime"
 	"strings"
+	"sync"
 	"testing"
 
 	"gorm.io/gorm"
@@ -22,6 +24,13 @@ var lateWrites = map[string]func(db *gorm.DB) error{
 	"two transactions": func(db *gorm.DB) error {
 		return db.Transaction(func(*gorm.DB) error { return db.Transaction(write) })
 	},
+}
+
+// handlerHandles returns the handles in kept, and the handler's own tx.
+func handlerHandles() map[string]func(db, tx *gorm.DB) *gorm.DB {
+	handles := maps.Clone(kept)
+	handles["tx"] = func(_, tx *gorm.DB) *gorm.DB { return tx }
+	return handles
 }
 
 // worker runs functions on the goroutine that startWorker has started.
@@ -124,7 +133,7 @@ func TestGoroutineOfADeliveryInsideAFailedOneIsRejected(t *testing.T) {
 				}), nil)
 				return errUndone
 			}), errUndone)
-			requireRejectedFor(t, w.run(write, db), "middle")
+			requireError(t, w.run(write, db), idempotency.ErrRefused)
 			return nil
 		}), nil)
 		requireEffects(t, db, "e", 0)
@@ -168,6 +177,151 @@ func TestOpenTransactionOfAFailedInnerDeliveryCannotCommit(t *testing.T) {
 	})
 }
 
+func TestWorkerInATransactionIsRejectedOnlyOnce(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		// openTransaction leaves a worker of a failed delivery in a transaction that has only read.
+		openTransaction := func() (w worker, left *gorm.DB) {
+			requireError(t, viaDo(db, "inner", func(*gorm.DB) error {
+				w = startWorker(t)
+				requireError(t, w.run(func(db *gorm.DB) error {
+					left = db.Begin()
+					return left.Find(&[]order{}).Error
+				}, db), nil)
+				return errUndone
+			}), errUndone)
+			return w, left
+		}
+		requireError(t, viaDo(db, "outer", func(*gorm.DB) error {
+			reader, left := openTransaction()
+			requireError(t, reader.run(func(tx *gorm.DB) error { return tx.Commit().Error }, left), nil)
+
+			writer, left := openTransaction()
+			requireRejectedFor(t, writer.run(write, left), "inner")
+			requireError(t, writer.run(func(tx *gorm.DB) error { return tx.Rollback().Error }, left), nil)
+			return writer.run(write, db)
+		}), nil)
+		requireEffects(t, db, "e", 1)
+	})
+}
+
+func TestWorkerOfAFailedDeliveryWritesThroughAnotherHandlersTx(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		withTx := []string{"Do", "joined", "nested", "DoBatch", "Handler"} // Middleware passes only a context.
+		for _, name := range withTx {
+			w := workerOfFailedDelivery(t, db)
+			requireError(t, entryPoints[name](db, name, func(tx *gorm.DB) error {
+				return w.run(write, tx.WithContext(context.Background()))
+			}), nil)
+		}
+		requireEffects(t, db, "e", int64(len(withTx)))
+	})
+}
+
+// The rejected write may be for the next inner event, whose handler only logs the error.
+func TestRejectedWriteOfAWorkerFailsTheRunningInnerDelivery(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		requireError(t, viaDo(db, "outer", func(tx *gorm.DB) error {
+			w := workerOfFailedDelivery(t, tx)
+			requireError(t, viaDo(tx, "next", func(*gorm.DB) error {
+				_ = w.run(write, db)
+				return nil
+			}), idempotency.ErrRefused)
+			return nil
+		}), nil)
+		requireNoKey(t, db, "s", "next")
+	})
+}
+
+func TestLateWriteAfterTheOuterHandlerRollsBackAnInnerKey(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		for outerName, outerHandle := range handlerHandles() {
+			for name, handle := range kept {
+				requireError(t, viaDo(db, outerName+name, func(outer *gorm.DB) error {
+					var w worker
+					var late *gorm.DB
+					requireError(t, outerHandle(db, outer).Transaction(func(tx *gorm.DB) error {
+						requireError(t, viaDo(tx, "inner", func(tx *gorm.DB) error {
+							w = startWorker(t)
+							late = handle(db, tx)
+							return nil
+						}), nil)
+						return errUndone
+					}), errUndone)
+					requireRejectedFor(t, w.run(write, late), "inner")
+					return nil
+				}), nil)
+			}
+		}
+		requireEffects(t, db, "e", 0)
+	})
+}
+
+func TestFailedInnerHandlerCannotActOnTheOuterOne(t *testing.T) {
+	t.Parallel()
+	calls := []func(*gorm.DB) error{
+		func(db *gorm.DB) error { return idempotency.Respond(db, 201, "inner") },
+		func(db *gorm.DB) error { return idempotency.AfterCommit(db, func(context.Context) {}) },
+		func(db *gorm.DB) error {
+			_, err := idempotency.Tx(db)
+			return err
+		},
+	}
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := open(t, setup{})
+		for name, handle := range handlerHandles() {
+			requireError(t, enter(db, name, func(outer *gorm.DB) error {
+				var w worker
+				var late *gorm.DB
+				requireError(t, viaDo(outer, "inner", func(tx *gorm.DB) error {
+					w = startWorker(t)
+					late = handle(db, tx)
+					return errUndone
+				}), errUndone)
+				for _, call := range calls {
+					requireError(t, w.run(call, late), idempotency.ErrNoScope)
+				}
+				return nil
+			}), nil)
+		}
+	})
+}
+
+// A handler fans out nested calls, and returns on the first error while another call is running.
+func TestNestedCallThatOutlivesAFailedHandlerFails(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := open(t, setup{})
+		running := make(chan struct{})
+		resume := make(chan struct{})
+		done := make(chan error)
+		requireFailure(t, enter(db, "outer", func(tx *gorm.DB) error {
+			go func() {
+				done <- viaDo(tx, "item", func(tx *gorm.DB) error {
+					close(running)
+					<-resume
+					return write(tx)
+				})
+			}()
+			<-running
+			return errUndone
+		}), errUndone)
+		close(resume)
+		if err := <-done; err == nil {
+			t.Error("the nested call has succeeded")
+		}
+		requireEffects(t, db, "e", 0)
+		requireKeys(t, db, "s", 0)
+	})
+}
+
 // failWhileWriting returns a handler that fails while its goroutine keeps writing. The goroutine closes stopped after
 // its first error.
 func failWhileWriting(write func(tx *gorm.DB) error, stopped chan<- struct{}) func(*gorm.DB) error {
@@ -193,12 +347,10 @@ func TestWriteDuringAnInnerRollbackDoesNotCommit(t *testing.T) {
 		"handler":     viaDo,
 		"transaction": func(db *gorm.DB, _ string, fn func(*gorm.DB) error) error { return db.Transaction(fn) },
 	}
-	handles := maps.Clone(kept)
-	handles["tx"] = func(_, tx *gorm.DB) *gorm.DB { return tx }
 	testdb.Each(t, func(t *testing.T) {
 		db := open(t, setup{})
 		for surrounding, around := range surroundings {
-			for handleName, handle := range handles {
+			for handleName, handle := range handlerHandles() {
 				for writeName, lateWrite := range lateWrites {
 					name := strings.Join([]string{surrounding, handleName, writeName}, ", ")
 					for round := range 5 {
@@ -216,5 +368,31 @@ func TestWriteDuringAnInnerRollbackDoesNotCommit(t *testing.T) {
 				}
 			}
 		}
+	})
+}
+
+// Each goroutine writes through the caller's transaction until its first error.
+func TestWritesRacingOnTheCallersTxNeitherCommitNorEndIt(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		for range 100 {
+			requireError(t, db.Transaction(func(outer *gorm.DB) error {
+				var writers sync.WaitGroup
+				defer writers.Wait()
+				requireError(t, viaDo(outer, "inner", func(*gorm.DB) error {
+					for range 8 {
+						writers.Go(func() {
+							for lateWrites["Exec"](outer) == nil {
+								runtime.Gosched()
+							}
+						})
+					}
+					return errUndone
+				}), errUndone)
+				return nil
+			}), nil)
+		}
+		requireEffects(t, db, "e", 0)
 	})
 }

@@ -50,6 +50,25 @@ func TestHooksSeeTheApplicationsContext(t *testing.T) {
 	})
 }
 
+// The application's context has a custom type and no values. The tracer's value must not make it look unrelated.
+func TestTracedGoroutineWithACustomContextJoins(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := open(t, setup{})
+		startSpan := func(db *gorm.DB) { db.Statement.Context = traced(db.Statement.Context) }
+		requireError(t, db.Callback().Create().Before("idempotency:handler:begin").Register("tracer", startSpan), nil)
+		requireError(t, db.Callback().Raw().Before("idempotency:handler").Register("tracer", startSpan), nil)
+		application := &frameworkContext{Context: context.Background()}
+		requireFailure(t, enter(db.WithContext(traced(application)), "e", func(*gorm.DB) error {
+			for _, name := range []string{"Create", "Exec"} {
+				requireError(t, onGoroutine(func() error { return lateWrites[name](db.WithContext(application)) }), nil)
+			}
+			return errUndone
+		}), errUndone)
+		requireEffects(t, db, "e", 0)
+	})
+}
+
 // serveOverHTTP starts a server, and returns a function that sends it a request. All requests share one connection if
 // http2 is true.
 func serveOverHTTP(t *testing.T, handler http.HandlerFunc, http2 bool) (get func(path string)) {

@@ -9,24 +9,51 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/txpool"
 )
 
-type originalContextKey struct{}
+type (
+	// originalContextKey is the key of the original context in a statement's context.
+	originalContextKey struct{}
+	// originalSetting is its key in a statement's settings.
+	originalSetting struct{ of *gorm.Statement }
+)
 
 // pinContext records the context that the application gave to a statement. Tracing plugins add values to it later,
 // which must not make it look like the context of another request.
 //
-// A context of a custom type, such as *gin.Context, is left unchanged, because hooks may assert that type.
+// It is recorded in the context itself, where a wrapped pool can find it too. A context of a custom type, such as
+// *gin.Context, is left unchanged, because hooks may assert that type.
 func pinContext(db *gorm.DB) {
-	if Idle() && !txpool.Orphans() {
-		return
-	}
 	ctx := db.Statement.Context
-	if ctx == nil || ctx.Value(scopeKey{}) != nil {
+	if !mayNeedOriginal(ctx) || ctx.Value(originalContextKey{}) != nil {
 		return
 	}
-	inheritsHandler := txpool.Here() != nil || txpool.Orphan() != nil
-	if inheritsHandler && hasStandardType(ctx) && ctx.Value(originalContextKey{}) == nil {
+	if hasStandardType(ctx) {
 		db.Statement.Context = context.WithValue(ctx, originalContextKey{}, ctx)
+	} else {
+		db.Statement.Settings.Store(originalSetting{db.Statement}, ctx)
 	}
+}
+
+// mayNeedOriginal reports whether only its goroutine connects a statement to a handler.
+func mayNeedOriginal(ctx context.Context) bool {
+	if Idle() && !txpool.Orphans() {
+		return false
+	}
+	if ctx == nil || ctx.Value(scopeKey{}) != nil {
+		return false
+	}
+	return txpool.Here() != nil || txpool.Orphan() != nil
+}
+
+// contextOf returns the context by which a statement finds its handler.
+func contextOf(db *gorm.DB) context.Context {
+	ctx := db.Statement.Context
+	if !mayNeedOriginal(ctx) {
+		return ctx
+	}
+	if original, pinned := db.Statement.Settings.Load(originalSetting{db.Statement}); pinned {
+		return original.(context.Context)
+	}
+	return ctx
 }
 
 func hasStandardType(ctx context.Context) bool {

@@ -39,7 +39,7 @@ func find(db *gorm.DB) (part *txpool.Part, handler *Scope) {
 
 	// The handle is the application's own, and the call comes from a handler. On another database, or in another
 	// transaction, the handler cannot have the statement.
-	handler = ScopeOf(db.Statement.Context)
+	handler = ScopeOf(contextOf(db))
 	if _, single := conn.(*sql.Conn); single {
 		conn = gormconn.Database(db)
 	}
@@ -192,7 +192,9 @@ func (r Router) route(db *gorm.DB, operation string) {
 	if part == nil && handler == nil {
 		warnOfAmbiguousWrite(db, operation)
 	}
-	r.rejectOrphan(db, operation) // After find, during which the goroutine's handler may fail.
+	if part == nil {
+		r.rejectOrphan(db, operation, nil)
+	}
 	switch {
 	case part != nil && part.Transaction().Conn == gormconn.Of(db): // by the handler's own tx
 		r.direct(db, operation, part)
@@ -228,6 +230,7 @@ func (r Router) direct(db *gorm.DB, operation string, part *txpool.Part) {
 	if t.Shared() {
 		part = innermost(db.Statement.Context, part)
 	}
+	r.rejectOrphan(db, operation, part)
 	if db.Error == nil {
 		_ = db.AddError(cmp.Or(t.Stopped(), r.forbids(part, db, operation)))
 	}
@@ -271,14 +274,15 @@ func after(db *gorm.DB) {
 
 // stay is for a statement on a handle that is in a part of the handler's work already.
 func (r Router) stay(db *gorm.DB, operation string, part *txpool.Part) {
-	if err := r.forbids(part, db, operation); err != nil {
-		_ = db.AddError(err)
+	inner := innermost(db.Statement.Context, part)
+	r.rejectOrphan(db, operation, inner)
+	if db.Error == nil {
+		_ = db.AddError(r.forbids(part, db, operation))
+	}
+	if db.Error != nil || !gormconn.Bare(db.Statement.ConnPool) {
 		return
 	}
-	if !gormconn.Bare(db.Statement.ConnPool) {
-		return
-	}
-	if inner := innermost(db.Statement.Context, part); inner != part {
+	if inner != part {
 		use(db, inner)
 		return
 	}
@@ -287,16 +291,21 @@ func (r Router) stay(db *gorm.DB, operation string, part *txpool.Part) {
 
 // use has a statement run on a part's own handle.
 func use(db *gorm.DB, part *txpool.Part) {
-	tx, err := part.Tx()
-	if err != nil {
+	switch tx, err := part.Tx(); {
+	case err == nil:
+		db.Statement.ConnPool = tx
+	case Of(part) == nil: // The last call in the caller's transaction has just returned, so the statement stays on that.
+	default:
 		_ = db.AddError(err)
-		return
 	}
-	db.Statement.ConnPool = tx
 }
 
 // lead is for a statement on a handle of the application's own.
 func (r Router) lead(db *gorm.DB, operation string, handler *Scope) {
+	r.rejectOrphan(db, operation, handler.Part)
+	if db.Error != nil {
+		return
+	}
 	if handler.InStatement() { // a read stays outside: the connection is taken
 		if !reads(db, operation) {
 			_ = db.AddError(handler.refuse(db, operation, "it comes from a Valuer, Scanner or serializer of another statement, which has not ended"))

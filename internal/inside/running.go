@@ -78,6 +78,18 @@ func (r *registry) handler(number int) *Scope {
 	return r.handlers[number]
 }
 
+// handlersOutside returns the running handlers in part's transaction that do not contain part.
+func (r *registry) handlersOutside(part *txpool.Part) (found []*Scope) {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	for _, s := range r.handlers {
+		if s != nil && s.Part.Transaction() == part.Transaction() && !part.Within(s.Part) {
+			found = append(found, s)
+		}
+	}
+	return found
+}
+
 // transactionOf is the transaction that a connection is, if handlers run in it, or nil.
 func transactionOf(conn gorm.ConnPool) *transaction {
 	if gormconn.Comparable(conn) != nil {
@@ -118,18 +130,27 @@ func hold(part *txpool.Part, key Key) bool {
 	if Holds(part, key) {
 		return false
 	}
-	_, taken := transactionOf(part.Transaction().Conn).keys.LoadOrStore(key, true)
+	_, taken := joinedKeys(part).LoadOrStore(key, true)
 	return !taken
 }
 
-func letGo(part *txpool.Part, key Key) { transactionOf(part.Transaction().Conn).keys.Delete(key) }
+func letGo(part *txpool.Part, key Key) { joinedKeys(part).Delete(key) }
+
+// joinedKeys returns the keys that calls hold in part's transaction. It may have ended: a call on another goroutine can
+// outlive the handler around it.
+func joinedKeys(part *txpool.Part) *sync.Map {
+	if t := transactionOf(part.Transaction().Conn); t != nil {
+		return &t.keys
+	}
+	return new(sync.Map)
+}
 
 // Holds reports whether a handler in part's transaction holds a key.
 func Holds(part *txpool.Part, key Key) bool {
 	if s := Of(part.Transaction().Root()); s != nil && s.Key == key {
 		return true
 	}
-	_, joined := transactionOf(part.Transaction().Conn).keys.Load(key)
+	_, joined := joinedKeys(part).Load(key)
 	return joined
 }
 

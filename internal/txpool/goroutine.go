@@ -29,6 +29,11 @@ func Here() *Part {
 	goroutines.mu.RLock()
 	p := goroutines.parts[labels]
 	goroutines.mu.RUnlock()
+	return p.orRunningOuter()
+}
+
+// orRunningOuter returns p, or if that has ended the nearest part that was entered before and has not. Both may be nil.
+func (p *Part) orRunningOuter() *Part {
 	for p != nil && p.over.Load() {
 		p = p.outer
 	}

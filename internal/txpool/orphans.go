@@ -40,6 +40,13 @@ func (f *family) cause(labels unsafe.Pointer) any {
 	return by
 }
 
+// OrphanGoroutines makes orphans of the goroutines of a finished part, whose work has been rolled back since.
+func (p *Part) OrphanGoroutines(by any) {
+	if p.labels != nil {
+		orphans.add(p.labels, by)
+	}
+}
+
 // Orphans reports whether there may be any.
 func Orphans() bool { return orphans.count.Load() > 0 }
 
@@ -68,7 +75,7 @@ func Detach() {
 	defer goroutines.mu.Unlock()
 	for p := here; p.isApplicationTransaction(); p = p.outer {
 		if orphans.cause(p.before) != nil {
-			p.before = p.outer.goroutineLabels()
+			p.before = p.outer.orRunningOuter().goroutineLabels()
 		}
 	}
 }
