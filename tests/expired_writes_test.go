@@ -183,3 +183,22 @@ func TestRetryOfAnExpiredNestedTransactionCommits(t *testing.T) {
 		requireEffects(t, db, "e", 1)
 	})
 }
+
+// The expired write is seen from a callback, and its retry from beneath the plugin.
+func TestRetryOfAnExpiredWriteCommitsWithAWrappedPool(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		requireError(t, db.Use(&wrapper{}), nil)
+		for name, expiringWrite := range expiringWrites {
+			requireError(t, viaDo(db, name, func(tx *gorm.DB) error {
+				ctx := manualDeadline{Context: tx.Statement.Context, done: make(chan struct{})}
+				if expiringWrite(db.WithContext(ctx), func() { close(ctx.done) }) == nil {
+					t.Errorf("%s: the write succeeded", name)
+				}
+				return expiringWrite(db.WithContext(tx.Statement.Context), func() {})
+			}), nil)
+		}
+		requireEffects(t, db, "e", int64(len(expiringWrites)))
+	})
+}

@@ -23,25 +23,55 @@ func Callers() []uintptr {
 
 // Line is the line outside of GORM and this library that a statement comes from.
 func Line(callers []uintptr) string {
-	for line := range Lines(callers) {
-		return line
+	for frame := range framesOf(callers) {
+		if !isOurs(frame) {
+			return position(frame)
+		}
 	}
 	return ""
 }
 
-// Lines yields the lines outside of GORM and this library, innermost first.
-func Lines(callers []uintptr) iter.Seq[string] {
-	return func(yield func(string) bool) {
+// gormCalls are the functions through which GORM sends every statement and begins every transaction.
+var gormCalls = []string{"gorm.io/gorm.(*processor).Execute", "gorm.io/gorm.(*DB).Begin"}
+
+// CallLines returns the application's lines on a statement's stack, innermost first. They start at the call of GORM, if
+// there is one, so plugins that wrap its callbacks or its pool do not change them.
+func CallLines(callers []uintptr) (lines []string) {
+	passedGORM := false
+	for frame := range framesOf(callers) {
+		switch {
+		case !passedGORM && slices.Contains(gormCalls, frame.Function):
+			passedGORM = true
+			lines = nil
+		case !isOurs(frame):
+			lines = append(lines, position(frame))
+		}
+	}
+	return lines
+}
+
+// CallLine returns the first of CallLines, or "".
+func CallLine(callers []uintptr) string {
+	if lines := CallLines(callers); len(lines) > 0 {
+		return lines[0]
+	}
+	return ""
+}
+
+func framesOf(callers []uintptr) iter.Seq[runtime.Frame] {
+	return func(yield func(runtime.Frame) bool) {
 		frames := runtime.CallersFrames(callers)
 		for more := true; more; {
 			var frame runtime.Frame
 			frame, more = frames.Next()
-			if !isOurs(frame) && frame.File != "" && !yield(fmt.Sprintf("%s:%d", frame.File, frame.Line)) {
+			if frame.File != "" && !yield(frame) {
 				return
 			}
 		}
 	}
 }
+
+func position(frame runtime.Frame) string { return fmt.Sprintf("%s:%d", frame.File, frame.Line) }
 
 func isOurs(frame runtime.Frame) bool {
 	return !strings.HasSuffix(frame.File, "_test.go") &&

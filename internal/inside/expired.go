@@ -21,7 +21,7 @@ import (
 func (s *Scope) WriteExpired(err error, callers []uintptr) {
 	callerHasGone := s.CallerErr != nil && s.CallerErr() != nil
 	if callerHasGone || errors.Is(err, context.DeadlineExceeded) {
-		s.failed.add(failedStatement{site: gormconn.Line(callers), err: err})
+		s.failed.add(failedStatement{site: gormconn.CallLine(callers), err: err})
 	}
 }
 
@@ -50,7 +50,7 @@ func (s *Scope) noteBegin(tx *sql.Tx) {
 	if !s.hasExpiredWrites() {
 		return
 	}
-	site := gormconn.Line(gormconn.Callers())
+	site := gormconn.CallLine(gormconn.Callers())
 	part := txpool.PartOf(tx)
 	s.failed.update(func(failed *failedStatement) {
 		if failed.site == site {
@@ -74,7 +74,7 @@ func (s *Scope) forgetExpiredWrites(statement txpool.Statement) {
 	if syntax.IsRead(statement.Query) {
 		return
 	}
-	lines := slices.Collect(gormconn.Lines(gormconn.Callers()))
+	lines := gormconn.CallLines(gormconn.Callers())
 	s.failed.remove(func(failed failedStatement) bool {
 		depth := slices.Index(lines, failed.site)
 		inRetriedFunction := failed.begunAgain && depth > 0
