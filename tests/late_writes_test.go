@@ -2,10 +2,12 @@ package tests
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"maps"
 	"runtime"
+	"runtime/pprof"
 	"strings"
 	"sync"
 	"testing"
@@ -72,6 +74,11 @@ func requireRejectedFor(t *testing.T, err error, eventID string) {
 	if !errors.As(err, &rejected) || rejected.EventID != eventID {
 		t.Errorf("got %v, want a rejected write of the event %q", err, eventID)
 	}
+}
+
+func getTx(db *gorm.DB) error {
+	_, err := idempotency.Tx(db)
+	return err
 }
 
 func readInTransaction(db *gorm.DB) error {
@@ -221,6 +228,95 @@ func TestWorkerOfAFailedDeliveryWritesThroughAnotherHandlersTx(t *testing.T) {
 	})
 }
 
+// The first attempt starts the worker and fails. During bisection, the worker gets the tx of the running attempt.
+func TestWorkerOfAFailedAttemptServesTheNextOne(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		lazyWorker := sync.OnceValue(func() worker { return startWorker(t) })
+		requireError(t, viaDo(db, "outer", func(outer *gorm.DB) error {
+			_, err := idempotency.DoBatch(outer, "s", eventsOf("good", "bad"), func(tx *gorm.DB, fresh []idempotency.Event) error {
+				requireError(t, lazyWorker().run(write, tx.WithContext(context.Background())), nil)
+				if fresh[len(fresh)-1].ID == "bad" {
+					return errUndone
+				}
+				return nil
+			})
+			requireError(t, err, errUndone)
+			return nil
+		}), nil)
+		requireEffects(t, db, "e", 1)
+	})
+}
+
+func TestWorkerOfAFailedInnerDeliveryGetsATxTheSecondTime(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		requireError(t, viaDo(db, "outer", func(tx *gorm.DB) error {
+			w := workerOfFailedDelivery(t, tx)
+			requireError(t, w.run(getTx, db), idempotency.ErrNoScope)
+			return w.run(getTx, db)
+		}), nil)
+	})
+}
+
+func TestGoroutineFromATransactionOfAFailedInnerDeliveryIsRejected(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		requireError(t, viaDo(db, "outer", func(*gorm.DB) error {
+			var w worker
+			requireError(t, viaDo(db, "inner", func(*gorm.DB) error {
+				requireError(t, db.Transaction(func(*gorm.DB) error {
+					w = startWorker(t)
+					return nil
+				}), nil)
+				return errUndone
+			}), errUndone)
+			requireRejectedFor(t, w.run(write, db), "inner")
+			return nil
+		}), nil)
+	})
+}
+
+func TestOuterHandlerWritesAfterProfilingWithAFailedContext(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		requireError(t, viaDo(db, "outer", func(*gorm.DB) error {
+			var failed context.Context
+			requireError(t, viaDo(db, "inner", func(tx *gorm.DB) error {
+				failed = tx.Statement.Context
+				return errUndone
+			}), errUndone)
+			pprof.Do(failed, pprof.Labels("step", "cleanup"), func(context.Context) {})
+			return write(db)
+		}), nil)
+		requireEffects(t, db, "e", 1)
+	})
+}
+
+// The *sql.Tx has a pool of its own, whose goroutine would otherwise never exit.
+func TestTxOfAnInnerTransactionEndsWithIt(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := open(t, setup{})
+		requireError(t, enter(db, "e", func(*gorm.DB) error {
+			var raw *sql.Tx
+			if err := db.Transaction(func(tx *gorm.DB) (err error) {
+				raw, err = idempotency.Tx(tx)
+				return err
+			}); err != nil {
+				return err
+			}
+			_, err := raw.ExecContext(t.Context(), "SELECT 1")
+			requireError(t, err, sql.ErrTxDone)
+			return nil
+		}), nil)
+	})
+}
+
 // The rejected write may be for the next inner event, whose handler only logs the error.
 func TestRejectedWriteOfAWorkerFailsTheRunningInnerDelivery(t *testing.T) {
 	t.Parallel()
@@ -269,23 +365,20 @@ func TestFailedInnerHandlerCannotActOnTheOuterOne(t *testing.T) {
 	calls := []func(*gorm.DB) error{
 		func(db *gorm.DB) error { return idempotency.Respond(db, 201, "inner") },
 		func(db *gorm.DB) error { return idempotency.AfterCommit(db, func(context.Context) {}) },
-		func(db *gorm.DB) error {
-			_, err := idempotency.Tx(db)
-			return err
-		},
+		getTx,
 	}
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		db := open(t, setup{})
 		for name, handle := range handlerHandles() {
 			requireError(t, enter(db, name, func(outer *gorm.DB) error {
-				var w worker
-				var late *gorm.DB
-				requireError(t, viaDo(outer, "inner", func(tx *gorm.DB) error {
-					w = startWorker(t)
-					late = handle(db, tx)
-					return errUndone
-				}), errUndone)
 				for _, call := range calls {
+					var w worker
+					var late *gorm.DB
+					requireError(t, viaDo(outer, "inner", func(tx *gorm.DB) error {
+						w = startWorker(t)
+						late = handle(db, tx)
+						return errUndone
+					}), errUndone)
 					requireError(t, w.run(call, late), idempotency.ErrNoScope)
 				}
 				return nil

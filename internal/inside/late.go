@@ -33,16 +33,17 @@ func (s *Scope) RejectLateWrite(query string) error {
 	return s.Owner.Refused("raw", sqltext.WrittenTable(query), lateWrite)
 }
 
-// Late reports whether a handle comes from a handler that has failed. part is the handle's, as Find has returned it.
-func Late(db *gorm.DB, part *txpool.Part) bool {
-	if failedScope(db.Statement.Context) != nil {
-		return true
+// RejectLate returns err if a handle comes from a handler that has failed. part is the handle's, as Find has returned
+// it. Like a write, only the first call of a goroutine is rejected if nothing else connects it to that handler.
+func RejectLate(db *gorm.DB, part *txpool.Part, err error) error {
+	if failedScope(db.Statement.Context) != nil || part.Discarded() {
+		return err
 	}
-	if Of(part) == nil {
-		return false
+	if _, orphan := orphanOf(db, part); orphan && Of(part) != nil {
+		detachOrphan(part, err)
+		return err
 	}
-	_, orphan := orphanOf(db, part)
-	return orphan || part.Discarded()
+	return nil
 }
 
 // rejectFailedContext rejects every write that has the context of a failed handler.
@@ -73,16 +74,9 @@ func (r Router) rejectOrphan(db *gorm.DB, operation string, target *txpool.Part)
 	if !orphan || db.Error != nil || reads(db, operation) {
 		return
 	}
-	txpool.Detach()
 	err := r.Refused(failed.key, operation, tableOf(db), lateWrite)
+	detachOrphan(target, err)
 	_ = db.AddError(err)
-	if target == nil {
-		return
-	}
-	// The worker may be serving the next call in this transaction, which must not commit without the write.
-	for _, s := range running.handlersOutside(target) {
-		s.refused.CompareAndSwap(nil, &err)
-	}
 }
 
 // orphanOf returns the failed handler that started this goroutine, unless the statement is recognisably not its work.
@@ -92,11 +86,23 @@ func orphanOf(db *gorm.DB, target *txpool.Part) (_ failedHandler, orphan bool) {
 		return failedHandler{}, false
 	}
 	ctx := contextOf(db)
-	here := txpool.Here()
-	sameTransaction := here != nil && target != nil && here.Transaction() == target.Transaction()
-	hasAnotherHandlersHandle := Of(target) != nil && !sameTransaction
-	if hasAnotherHandlersHandle || ctx.Value(scopeKey{}) != nil || isOtherWork(ctx, failed.callers) {
+	if ctx.Value(scopeKey{}) != nil || isOtherWork(ctx, failed.callers) {
 		return failedHandler{}, false
 	}
-	return failed, true
+	owner := Of(target)
+	hasAnotherHandlersHandle := owner != nil && !target.Discarded() && !txpool.Here().Within(owner.Part)
+	runsAHandler := onStack() != nil // pprof.Do with the failed handler's context leaves its labels behind.
+	return failed, !hasAnotherHandlersHandle && !runsAHandler
+}
+
+// detachOrphan is called when a call of this goroutine is rejected with err. The goroutine may be a worker that serves
+// the next delivery in target's transaction, which must not commit without that work.
+func detachOrphan(target *txpool.Part, err error) {
+	txpool.Detach()
+	if target == nil {
+		return
+	}
+	for _, s := range running.handlersOutside(target) {
+		s.refused.CompareAndSwap(nil, &err)
+	}
 }
