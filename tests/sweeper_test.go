@@ -69,21 +69,24 @@ func requireKeys(t testing.TB, db *gorm.DB, source string, want int) {
 func TestASweepGoesByEachKeysOwnRetention(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		dsn := testdb.Of(t).DSN(t)
-		long := open(t, setup{dsn: dsn, config: idempotency.Config{Sources: map[string]idempotency.SourceConfig{"adyen": {Retention: 60 * day}}}})
-		short := open(t, setup{dsn: dsn, config: idempotency.Config{Retention: time.Hour}})
-		for _, db := range []*gorm.DB{long, short} {
-			for _, source := range []string{"adyen", "other"} {
-				_, err := idempotency.Do(db, source, fmt.Sprint(db == long), nil, nothing)
-				requireError(t, err, nil)
+		for _, sweepersRetention := range []time.Duration{0, time.Hour} {
+			dsn := testdb.Of(t).DSN(t)
+			long := open(t, setup{dsn: dsn, config: idempotency.Config{Sources: map[string]idempotency.SourceConfig{"adyen": {Retention: 60 * day}}}})
+			short := open(t, setup{dsn: dsn, config: idempotency.Config{Retention: time.Hour}})
+			sweeping := open(t, setup{dsn: dsn, config: idempotency.Config{Retention: sweepersRetention}})
+			for _, db := range []*gorm.DB{long, short} {
+				for _, source := range []string{"adyen", "other"} {
+					_, err := idempotency.Do(db, source, fmt.Sprint(db == long), nil, nothing)
+					requireError(t, err, nil)
+				}
 			}
-		}
-		for _, passes := range []struct {
-			age  time.Duration
-			over int64
-		}{{59 * time.Minute, 0}, {2 * time.Minute, 2}, {29 * day, 0}, {day, 1}, {29 * day, 0}, {day, 1}} {
-			gormtest.AgeKeys(t, long, passes.age)
-			requireSwept(t, newSweeper(t, short, idempotency.SweeperConfig{}), passes.over)
+			for _, passes := range []struct {
+				age  time.Duration
+				over int64
+			}{{59 * time.Minute, 0}, {2 * time.Minute, 2}, {29 * day, 0}, {day, 1}, {29 * day, 0}, {day, 1}} {
+				gormtest.AgeKeys(t, long, passes.age)
+				requireSwept(t, newSweeper(t, sweeping, idempotency.SweeperConfig{}), passes.over)
+			}
 		}
 	})
 }
