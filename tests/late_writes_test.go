@@ -285,12 +285,12 @@ func TestOuterHandlerWritesAfterProfilingWithAFailedContext(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db := open(t, setup{})
 		requireError(t, viaDo(db, "outer", func(*gorm.DB) error {
-			var failed context.Context
+			var failed *gorm.DB
 			requireError(t, viaDo(db, "inner", func(tx *gorm.DB) error {
-				failed = tx.Statement.Context
+				failed = tx
 				return errUndone
 			}), errUndone)
-			pprof.Do(failed, pprof.Labels("step", "cleanup"), func(context.Context) {})
+			pprof.Do(failed.Statement.Context, pprof.Labels("step", "cleanup"), func(context.Context) {})
 			return write(db)
 		}), nil)
 		requireEffects(t, db, "e", 1)
