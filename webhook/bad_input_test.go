@@ -184,6 +184,9 @@ func TestHandlersOfEveryKind(t *testing.T) {
 						body, _ := io.ReadAll(answer.Body)
 						got, header = fmt.Sprint(answer.StatusCode, " ", strings.TrimSpace(string(body))), answer.Header
 					}
+					if ctx.Err() != nil && strings.HasPrefix(got, "500 ") { // It can arrive while the client is closing its connection.
+						got = "none"
+					}
 					if want := map[bool]string{true: "true"}[replayed]; got != c.answer || header.Get("Idempotent-Replayed") != want {
 						t.Errorf("%s, %s, replayed %v: %s %v", c.what, protocol, replayed, got, header)
 					}
