@@ -416,15 +416,16 @@ func TestNestedCallThatOutlivesAFailedHandlerFails(t *testing.T) {
 }
 
 // failWhileWriting returns a handler that fails while its goroutine keeps writing. The goroutine closes stopped after
-// its first error.
+// its first error, or after maxWrites.
 func failWhileWriting(write func(tx *gorm.DB) error, stopped chan<- struct{}) func(*gorm.DB) error {
+	const maxWrites = 20 // On PostgreSQL, only 60 have savepoints of their own.
 	return func(tx *gorm.DB) error {
 		wrote := make(chan struct{})
 		go func() {
 			defer close(stopped)
 			err := write(tx)
 			close(wrote)
-			for err == nil {
+			for writes := 1; err == nil && writes < maxWrites; writes++ {
 				err = write(tx)
 			}
 		}()
