@@ -490,3 +490,23 @@ func TestWritesRacingOnTheCallersTxNeitherCommitNorEndIt(t *testing.T) {
 		requireEffects(t, db, "e", 0)
 	})
 }
+
+// The context still names the key, but no handler holds it any more.
+func TestMiddlewareClaimsTheKeyAgainWithAFailedHandlersContext(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t, setup{})
+		for _, name := range []string{"EventID", "IdempotencyKey"} {
+			enter := entryPoints[name]
+			var failed *gorm.DB
+			requireFailure(t, enter(db, name, func(tx *gorm.DB) error {
+				failed = db.WithContext(context.WithoutCancel(tx.Statement.Context))
+				return errUndone
+			}), errUndone)
+			for range 2 {
+				requireError(t, enter(failed, name, func(*gorm.DB) error { return placeOrderWithoutAnswer(db, name) }), nil)
+			}
+			requireEffects(t, db, name, 1)
+		}
+	})
+}

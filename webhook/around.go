@@ -8,6 +8,7 @@ import (
 	"io"
 	"net/http"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"gorm.io/gorm"
@@ -44,6 +45,9 @@ type protected struct{ source, id string }
 type handlerState struct {
 	visits sync.Map // in progress
 	rules  commitRules
+
+	// returned reports that the handler no longer holds the key. Its context may still be in use.
+	returned atomic.Bool
 }
 
 // mount is a middleware applied to one handler.
@@ -81,7 +85,7 @@ func (m *mount) serveNested(w http.ResponseWriter, r *http.Request, d delivery, 
 // serve runs the handler for the first request of a delivery, and answers all of them. do makes the delivery.
 func (m *mount) serve(w http.ResponseWriter, r *http.Request, d delivery, do run) {
 	mine, event := protected{d.source, d.id}, Event{Source: d.source, ID: d.id}
-	if state, nested := r.Context().Value(mine).(*handlerState); nested {
+	if state, nested := r.Context().Value(mine).(*handlerState); nested && !state.returned.Load() {
 		m.serveNested(w, r, d, state)
 		return
 	}
@@ -93,6 +97,7 @@ func (m *mount) serve(w http.ResponseWriter, r *http.Request, d delivery, do run
 		defer given.leave()
 		end()
 		state := new(handlerState)
+		defer state.returned.Store(true)
 		state.rules.add(m.commit)
 		state.visits.Store(visit{m, r.URL.Path}, true)
 		var ctx context.Context
