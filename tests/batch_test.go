@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/go-sql-driver/mysql"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
@@ -214,6 +215,11 @@ func TestOverlappingBatches(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn, events := testdb.Of(t).DSN(t), numbered(1200)
+		// On MySQL, a claim can wait in the server, so transactions that claim several keys can deadlock.
+		isDeadlock := func(err error) bool {
+			var server *mysql.MySQLError
+			return errors.As(err, &server) && server.Number == 1213 && idempotency.Transient(err)
+		}
 		var senders sync.WaitGroup
 		for range 3 {
 			db := open(t, setup{dsn: dsn, conns: 4}) // as a process has it
@@ -229,7 +235,7 @@ func TestOverlappingBatches(t *testing.T) {
 							}
 							return err
 						})
-						if err != nil && !errors.Is(err, idempotency.ErrInFlight) && !errors.Is(err, errUndone) {
+						if err != nil && !errors.Is(err, idempotency.ErrInFlight) && !errors.Is(err, errUndone) && !isDeadlock(err) {
 							t.Error(err)
 						}
 					}
@@ -246,7 +252,9 @@ func TestOverlappingBatches(t *testing.T) {
 						}
 						return nil
 					})
-					requireErrorIs(t, err, nil)
+					if !isDeadlock(err) {
+						requireErrorIs(t, err, nil)
+					}
 				}
 			})
 		}
