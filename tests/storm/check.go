@@ -67,7 +67,7 @@ func (s *storm) check(ctx context.Context) error {
 	if err := db.Table("calls").CreateInBatches(slices.Collect(maps.Keys(calls)), 1000).Error; err != nil {
 		return err
 	}
-	if err := db.Exec(`CREATE TABLE kept AS SELECT event_id FROM idempotency_keys`).Error; err != nil { // they may be distributed
+	if err := db.Exec(s.on.copyWithoutLocks + `CREATE TABLE kept AS SELECT event_id FROM idempotency_keys`).Error; err != nil { // they may be distributed
 		return err
 	}
 	lost, err := find(db, losses)

@@ -32,6 +32,9 @@ type database struct {
 	chore    string // is sent on a worker's connections, between two deliveries
 	troubles map[string]step
 	faults   map[string]fault
+
+	// copyWithoutLocks precedes a CREATE TABLE AS SELECT, which must not wait for the sessions that faults leave behind.
+	copyWithoutLocks string
 }
 
 var databases = map[string]*database{onPostgres.name: onPostgres, onMySQL.name: onMySQL, onSQLite.name: onSQLite}

@@ -39,6 +39,8 @@ var onMySQL = &database{
 		/*!80000 @@transaction_isolation, @@transaction_read_only*/ /*M! @@tx_isolation, @@tx_read_only*/)`,
 	changeSetting: `SET innodb_lock_wait_timeout = 0`,
 
+	copyWithoutLocks: `SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; `,
+
 	troubles: with(troubles, map[string]step{
 		"session terminated":  dropped(`KILL CONNECTION_ID()`),
 		"statement cancelled": dropped(`KILL QUERY CONNECTION_ID()`),
