@@ -67,29 +67,29 @@ linters:
           files: ["**/internal/delivery/*.go", "!$test"]
           deny:
             - {pkg: database/sql, desc: the protocol speaks to a database through internal/store}
-            - {pkg: github.com/gorm-idempotency/idempotency/internal/postgres, desc: the protocol knows no SQL}
-            - {pkg: github.com/gorm-idempotency/idempotency/internal/inside, desc: the protocol does not know what handlers do}
+            - {pkg: github.com/gorm-idempotency/idempotency/internal/store/postgres, desc: the protocol knows no SQL}
+            - {pkg: github.com/gorm-idempotency/idempotency/internal/txscope, desc: the protocol does not know what handlers do}
         inwards:
           files:
             - "**/internal/delivery/*.go"
-            - "**/internal/gate/*.go"
-            - "**/internal/gormconn/*.go"
-            - "**/internal/inside/*.go"
-            - "**/internal/mysql/*.go"
-            - "**/internal/portable/*.go"
-            - "**/internal/postgres/*.go"
-            - "**/internal/sqlite/*.go"
-            - "**/internal/sqltext/*.go"
+            - "**/internal/delivery/gate/*.go"
+            - "**/internal/sqlconn/gormconn/*.go"
+            - "**/internal/txscope/*.go"
+            - "**/internal/store/mysql/*.go"
+            - "**/internal/store/sqlbase/*.go"
+            - "**/internal/store/postgres/*.go"
+            - "**/internal/store/sqlite/*.go"
+            - "**/internal/sqlconn/sqltext/*.go"
             - "**/internal/store/*.go"
-            - "**/internal/txpool/*.go"
+            - "**/internal/txscope/sharedtx/*.go"
             - "!$test"
           deny:
             - {pkg: github.com/gorm-idempotency/idempotency$, desc: the root makes its errors and results of what these packages return}
         pool:
-          files: ["**/internal/txpool/*.go", "!$test"]
+          files: ["**/internal/txscope/sharedtx/*.go", "!$test"]
           deny:
-            - {pkg: github.com/gorm-idempotency/idempotency/internal/inside, desc: a transaction as a pool does not know whose it is}
-            - {pkg: github.com/gorm-idempotency/idempotency/internal/postgres, desc: "what a database says, txpool.Server says"}
+            - {pkg: github.com/gorm-idempotency/idempotency/internal/txscope, desc: a transaction as a pool does not know whose it is}
+            - {pkg: github.com/gorm-idempotency/idempotency/internal/store/postgres, desc: "what a database says, sharedtx.Server says"}
         outwards:
           files: ["**/webhook/*.go", "!$test"]
           deny:
@@ -121,13 +121,13 @@ linters:
     rules:
       - path: _test\.go
         linters: [gosec, gocritic, forbidigo, thelper, testifylint, unparam, unqueryvet, predeclared, wastedassign, errcheck, bodyclose, sqlclosecheck, rowserrcheck, gochecknoinits]
-      - path: ^internal/(pg|mysql)local/ # starting programs that were found at run time is what it is for
+      - path: ^internal/(tooling/pg|testrig/mysql)server/ # starting programs that were found at run time is what it is for
         linters: [gosec]
-      - path: ^internal/(gormconn|inside)/pool\.go # rows and statements are handed on to whoever asks
+      - path: ^internal/(sqlconn/gormconn|txscope)/pool\.go # rows and statements are handed on to whoever asks
         linters: [sqlclosecheck]
-      - path: ^tests/storm/ # chance is what it is made of, and it starts its own program
+      - path: ^tests/system/storm/ # chance is what it is made of, and it starts its own program
         linters: [gosec, goprintffuncname, musttag]
-      - path: ^cmd/|^internal/demo/|^bench/|^examples/|^tests/storm/
+      - path: ^cmd/|^bench/|^examples/|^tests/system/storm/
         linters: [forbidigo] # a command prints
       - path: ^examples/metrics/
         linters: [gosec] # its traffic is drawn by lot

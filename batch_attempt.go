@@ -10,8 +10,8 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
-	"github.com/gorm-idempotency/idempotency/internal/inside"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
 // batchAttempt is one transaction of a batch. It sets the results of the events that it commits or cannot claim.
@@ -88,7 +88,7 @@ func (a *batchAttempt) run() (err error) {
 		}
 	}()
 	for _, key := range a.keys[1:] {
-		if !c.scope.Hold(inside.Key{Table: c.scope.Key.Table, Key: a.batch.key(key)}) {
+		if !c.scope.Hold(txscope.Key{Table: c.scope.Key.Table, Key: a.batch.key(key)}) {
 			return reentrant(a.batch.key(key))
 		}
 	}

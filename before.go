@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/gorm-idempotency/idempotency/internal/grace"
+	"github.com/gorm-idempotency/idempotency/internal/delivery/grace"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 

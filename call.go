@@ -14,11 +14,11 @@ import (
 	"gorm.io/gorm/clause"
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
-	"github.com/gorm-idempotency/idempotency/internal/gormconn"
-	"github.com/gorm-idempotency/idempotency/internal/grace"
-	"github.com/gorm-idempotency/idempotency/internal/inside"
-	"github.com/gorm-idempotency/idempotency/internal/pipelined"
+	"github.com/gorm-idempotency/idempotency/internal/delivery/grace"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/pipehint"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
 // call is one call of Do: what the user gave, and what the handler answers.
@@ -39,8 +39,8 @@ type call struct {
 	afterBefore *grace.Context
 
 	on    database
-	scope inside.Scope // where the call is made, and what the handler works in
-	tx    store.Tx     // the delivery's transaction, for its handler
+	scope txscope.Scope // where the call is made, and what the handler works in
+	tx    store.Tx      // the delivery's transaction, for its handler
 
 	failures []store.Failure // Recorded, and not flushed yet.
 
@@ -78,7 +78,7 @@ func newCall(db *gorm.DB, source, id string, body []byte, opts []Option) (*call,
 		return nil, err
 	}
 	c.Handler, c.scope.Owner, c.scope.Server = c, c, on
-	c.scope.Key = inside.Key{Table: p.config.Table, Key: k}
+	c.scope.Key = txscope.Key{Table: p.config.Table, Key: k}
 	c.scope.WritesElsewhere = p.config.ForeignWrites != RejectForeignWrites
 	c.scope.ContextOnly = p.config.ContextOnly
 	c.scope.Timeout = p.config.HandlerTimeout
@@ -129,11 +129,11 @@ func (c *call) deliver() (result *Result, err error) {
 
 // misplaced says why a call cannot be made where it is.
 func (c *call) misplaced(err error) error {
-	var elsewhere *inside.ElsewhereError
+	var elsewhere *txscope.ElsewhereError
 	switch {
 	case errors.As(err, &elsewhere):
 		return refuseElsewhere(elsewhere.Handler)
-	case errors.Is(err, inside.ErrHeld):
+	case errors.Is(err, txscope.ErrHeld):
 		return reentrant(c.Key)
 	}
 	return err
@@ -164,8 +164,8 @@ func (c *call) prepare() error {
 	}
 	pool, isPool := c.scope.Conn.(*sql.DB)
 	if isPool {
-		var driver pipelined.Driver
-		if driver, given.Pipelined = pool.Driver().(pipelined.Driver); given.Pipelined {
+		var driver pipehint.Driver
+		if driver, given.Pipelined = pool.Driver().(pipehint.Driver); given.Pipelined {
 			c.scope.Own.Pipelined = true
 			c.Share = driver.Uniform() && gormconn.Bare(c.db.Statement.ConnPool)
 		}

@@ -9,18 +9,18 @@ import (
 	"gorm.io/gorm"
 	"gorm.io/gorm/schema"
 
-	"github.com/gorm-idempotency/idempotency/internal/failurelog"
-	"github.com/gorm-idempotency/idempotency/internal/mysql"
-	"github.com/gorm-idempotency/idempotency/internal/portable"
-	"github.com/gorm-idempotency/idempotency/internal/postgres"
-	"github.com/gorm-idempotency/idempotency/internal/sqlite"
+	"github.com/gorm-idempotency/idempotency/internal/delivery/failurelog"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/txpool"
+	"github.com/gorm-idempotency/idempotency/internal/store/mysql"
+	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlite"
+	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
 // database is a kind of database, with the table of keys in it.
 type database interface {
-	txpool.Server
+	sharedtx.Server
 
 	// Own begins the transactions of a standalone call, and Part those of a joined one.
 	Own(c store.Call) store.Store
@@ -66,13 +66,13 @@ var _ failureList = (*postgres.Database)(nil)
 func databases(table store.Table) map[string]database {
 	return map[string]database{
 		"postgres": postgres.New(table),
-		"mysql":    portable.New(mysql.Dialect{}, table),
-		"sqlite":   portable.New(sqlite.Dialect{}, table),
+		"mysql":    sqlbase.New(mysql.Dialect{}, table),
+		"sqlite":   sqlbase.New(sqlite.Dialect{}, table),
 	}
 }
 
 // servers tell the errors of all databases apart.
-var servers = []txpool.Server{postgres.Server{}, mysql.Dialect{}, sqlite.Dialect{}}
+var servers = []sharedtx.Server{postgres.Server{}, mysql.Dialect{}, sqlite.Dialect{}}
 
 // databaseOf is the kind of database that a handle is on.
 func (p *Plugin) databaseOf(db *gorm.DB) (database, error) {

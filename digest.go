@@ -9,7 +9,7 @@ import (
 	"strings"
 	"unicode/utf8"
 
-	"github.com/gorm-idempotency/idempotency/internal/jsontext"
+	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 )
 
 // Digest is what of a payload must be equal between deliveries of one event. Two deliveries whose sums differ are not
@@ -58,7 +58,7 @@ func JSONDigest(ignore ...string) Digest {
 		return digest // without a Sum: Initialize refuses it, and explains by the name
 	}
 	digest.Sum = func(body []byte) [32]byte {
-		canonical, err := jsontext.Canonical(body, pointers)
+		canonical, err := canonjson.Canonical(body, pointers)
 		if err != nil {
 			return sha256.Sum256(body)
 		}
@@ -92,13 +92,13 @@ func jsonName(pointers []string) string {
 	return jsonPrefix + string(list)
 }
 
-func parsePointers(texts []string) ([]jsontext.Pointer, error) {
-	pointers := make([]jsontext.Pointer, 0, len(texts))
+func parsePointers(texts []string) ([]canonjson.Pointer, error) {
+	pointers := make([]canonjson.Pointer, 0, len(texts))
 	for _, text := range texts {
 		if !utf8.ValidString(text) {
 			return nil, fmt.Errorf("%q is not valid UTF-8", text) // the name could not tell it from others
 		}
-		pointer, err := jsontext.ParsePointer(text)
+		pointer, err := canonjson.ParsePointer(text)
 		if err != nil {
 			return nil, err
 		}

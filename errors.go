@@ -7,9 +7,9 @@ import (
 	"slices"
 	"time"
 
-	"github.com/gorm-idempotency/idempotency/internal/inside"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/txpool"
+	"github.com/gorm-idempotency/idempotency/internal/txscope"
+	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
 // Errors to compare with [errors.Is]. After an error nothing of the call is in the database, unless the error says
@@ -187,19 +187,19 @@ func Transient(err error) bool {
 	if errors.As(err, new(serviceError)) {
 		return false
 	}
-	return errors.Is(err, ErrOutcomeUnknown) || slices.ContainsFunc(servers, func(s txpool.Server) bool { return s.Passing(err) })
+	return errors.Is(err, ErrOutcomeUnknown) || slices.ContainsFunc(servers, func(s sharedtx.Server) bool { return s.Passing(err) })
 }
 
 // TransientError returns the transient database error that made the handler of ctx fail with err, or nil. It knows the
 // errors of the handler's statements, even if the handler has replaced them. An error from another kind of database,
 // or a lost connection to another service, does not count: that service's work must not be repeated immediately.
 func TransientError(ctx context.Context, err error) error {
-	s := inside.ScopeOf(ctx)
+	s := txscope.ScopeOf(ctx)
 	candidates := servers
 	if s != nil {
-		candidates = []txpool.Server{s.Server}
+		candidates = []sharedtx.Server{s.Server}
 	}
-	if slices.ContainsFunc(candidates, func(server txpool.Server) bool { return server.Refused(err) && server.Passing(err) }) {
+	if slices.ContainsFunc(candidates, func(server sharedtx.Server) bool { return server.Refused(err) && server.Passing(err) }) {
 		return err
 	}
 	if s == nil {

@@ -11,8 +11,8 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
-	"github.com/gorm-idempotency/idempotency/internal/failurelog"
-	"github.com/gorm-idempotency/idempotency/internal/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/delivery/failurelog"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 

@@ -7,7 +7,7 @@ import (
 	"math"
 	"strings"
 
-	"github.com/gorm-idempotency/idempotency/internal/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 )
 
 // ConnectionIsolation is a value for Config.Isolation and [WithTxOptions]. It runs deliveries at the connection's own

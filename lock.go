@@ -4,7 +4,7 @@ import (
 	"context"
 	"sync"
 
-	"github.com/gorm-idempotency/idempotency/internal/inside"
+	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
 // Lock replaces mu.Lock and mu.Unlock in code that a handler may call:
@@ -26,5 +26,5 @@ import (
 // On SQLite and with small pools, lock order matters, and above READ COMMITTED so does the snapshot: see
 // docs/existing-apps.md.
 func Lock(ctx context.Context, mu sync.Locker) (unlock func()) {
-	return inside.Lock(ctx, mu)
+	return txscope.Lock(ctx, mu)
 }

@@ -14,10 +14,10 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
-	"github.com/gorm-idempotency/idempotency/internal/failurelog"
-	"github.com/gorm-idempotency/idempotency/internal/gate"
-	"github.com/gorm-idempotency/idempotency/internal/inside"
+	"github.com/gorm-idempotency/idempotency/internal/delivery/failurelog"
+	"github.com/gorm-idempotency/idempotency/internal/delivery/gate"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
 // Defaults of [Config].
@@ -255,14 +255,14 @@ func (p *Plugin) Initialize(db *gorm.DB) error {
 	if err != nil {
 		return err
 	}
-	if inside.Registered(db) {
+	if txscope.Registered(db) {
 		return fmt.Errorf("idempotency: a database takes one Plugin: %w", gorm.ErrRegistered)
 	}
 	if err := p.registerModel(db, on); err != nil {
 		return err
 	}
-	inside.Adopt(db)
-	return inside.Router{KeyModel: reflect.TypeFor[IdempotencyKey](), Refused: refused}.Register(db)
+	txscope.Adopt(db)
+	return txscope.Router{KeyModel: reflect.TypeFor[IdempotencyKey](), Refused: refused}.Register(db)
 }
 
 // registerModel gives the model the configured table. A static TableName method could not, and a naming strategy must

@@ -10,14 +10,14 @@ import (
 	"gorm.io/driver/sqlite"
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/mysqllocal"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
 // databases is a fresh delivery on the MySQL or MariaDB that is installed, and on SQLite. As on PostgreSQL, a commit
 // does not wait for the disk.
 func (b *bench) databases() (_ *table, err error) {
-	server, err := mysqllocal.Start("--innodb-flush-log-at-trx-commit=2", "--sync-binlog=0", "--innodb-buffer-pool-size=512M")
+	server, err := mysqlserver.Start("--innodb-flush-log-at-trx-commit=2", "--sync-binlog=0", "--innodb-buffer-pool-size=512M")
 	if err != nil {
 		return nil, err
 	}

@@ -12,7 +12,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/jackc/pgx/v5/stdlib"
 
-	"github.com/gorm-idempotency/idempotency/internal/pglocal"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -30,12 +30,12 @@ var serverSettings = map[string]string{
 
 // server is a PostgreSQL of the benchmark's own.
 type server struct {
-	local   *pglocal.Server
+	local   *pgserver.Server
 	version string
 }
 
 func startServer(ctx context.Context) (*server, error) {
-	local, err := pglocal.Start(ctx, pglocal.Options{Settings: serverSettings})
+	local, err := pgserver.Start(ctx, pgserver.Options{Settings: serverSettings})
 	if err != nil {
 		return nil, err
 	}

@@ -7,7 +7,7 @@ import (
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 )
 
 // dialect is what the tools say differently to each database.

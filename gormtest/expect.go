@@ -9,7 +9,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/txpool"
+	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
 // Expect registers the plugin's SQL expectations for a given outcome on a go-sqlmock mock. They are queued in order,
@@ -162,7 +162,7 @@ type ExpectedAnswer struct {
 func (a ExpectedAnswer) Commits() {
 	a.script.complete()
 	if a.joined() {
-		a.on.exec(txpool.ReleaseSavepoint(a.on.depth))
+		a.on.exec(sharedtx.ReleaseSavepoint(a.on.depth))
 		return
 	}
 	a.script.commit()
@@ -177,7 +177,7 @@ func (a ExpectedAnswer) Commits() {
 func (a ExpectedAnswer) FailsToCommit(err error) {
 	a.script.complete()
 	if a.joined() {
-		a.on.exec(txpool.ReleaseSavepoint(a.on.depth)).WillReturnError(err)
+		a.on.exec(sharedtx.ReleaseSavepoint(a.on.depth)).WillReturnError(err)
 		a.on.mock.ExpectRollback()
 		return
 	}

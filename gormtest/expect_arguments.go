@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"testing"
 
-	"github.com/gorm-idempotency/idempotency/internal/jsontext"
+	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 )
 
 // digestOfCall reports the digest that a call claims its key with, so that the stored one can be the same.
@@ -44,8 +44,8 @@ func (b expectedBody) Match(value driver.Value) bool {
 
 // equalJSON compares by value. What has no canonical form, such as an object that repeats a name, equals nothing.
 func equalJSON(a, b []byte) bool {
-	canonicalA, errA := jsontext.Canonical(a, nil)
-	canonicalB, errB := jsontext.Canonical(b, nil)
+	canonicalA, errA := canonjson.Canonical(a, nil)
+	canonicalB, errB := canonjson.Canonical(b, nil)
 	return errA == nil && errB == nil && bytes.Equal(canonicalA, canonicalB)
 }
 

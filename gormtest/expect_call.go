@@ -3,10 +3,10 @@ package gormtest
 import (
 	"github.com/DATA-DOG/go-sqlmock"
 
-	"github.com/gorm-idempotency/idempotency/internal/mysql"
-	"github.com/gorm-idempotency/idempotency/internal/sqlite"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/txpool"
+	"github.com/gorm-idempotency/idempotency/internal/store/mysql"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlite"
+	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
 // script queues the statements of one call in one dialect.
@@ -99,7 +99,7 @@ func (c call) remembered() bool {
 
 func (c call) digestArgument(digest sqlmock.Argument) payload { return payload{digest, c.sum} }
 
-func (c call) setSavepoint() { c.on.exec(txpool.Savepoint(c.on.depth)) }
+func (c call) setSavepoint() { c.on.exec(sharedtx.Savepoint(c.on.depth)) }
 
 func (c call) commit() { c.on.mock.ExpectCommit() }
 
@@ -110,6 +110,6 @@ func (c call) rollBack() {
 		c.on.mock.ExpectRollback()
 		return
 	}
-	c.on.exec(txpool.RollbackToSavepoint(c.on.depth))
-	c.on.exec(txpool.ReleaseSavepoint(c.on.depth))
+	c.on.exec(sharedtx.RollbackToSavepoint(c.on.depth))
+	c.on.exec(sharedtx.ReleaseSavepoint(c.on.depth))
 }

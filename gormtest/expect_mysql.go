@@ -5,8 +5,8 @@ import (
 
 	"github.com/DATA-DOG/go-sqlmock"
 
-	"github.com/gorm-idempotency/idempotency/internal/mysql"
-	"github.com/gorm-idempotency/idempotency/internal/portable"
+	"github.com/gorm-idempotency/idempotency/internal/store/mysql"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
 // mysqlScript is the script of a call on MySQL or MariaDB.
@@ -14,7 +14,7 @@ type mysqlScript struct{ portableScript }
 
 func newMySQLScript(c call, dialect mysql.Dialect) *mysqlScript {
 	s := &mysqlScript{}
-	s.portableScript = portableScript{call: c, database: portable.New(dialect, c.on.table), steps: s}
+	s.portableScript = portableScript{call: c, database: sqlbase.New(dialect, c.on.table), steps: s}
 	return s
 }
 
@@ -57,7 +57,7 @@ func (s *mysqlScript) failClaim(err error) {
 // began, because that is known to be READ COMMITTED.
 func (s *mysqlScript) claim(digest sqlmock.Argument) *sqlmock.ExpectedExec {
 	pluginBegan := s.on.depth == s.on.handlers
-	claim := portable.Claim{IDs: []string{s.eventID}, Probe: pluginBegan}
+	claim := sqlbase.Claim{IDs: []string{s.eventID}, Probe: pluginBegan}
 	statement, _ := mysql.Dialect{}.ClaimStatement(s.database.QuotedTable(), claim)
 	args := []driver.Value{s.source, sqlmock.AnyArg(), s.eventID, s.digestArgument(digest)}
 	if claim.Probe {

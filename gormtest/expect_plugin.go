@@ -10,14 +10,14 @@ import (
 	"github.com/DATA-DOG/go-sqlmock"
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/portable"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
 // mockedPlugin is the state that a mock's plugin will have once the queued calls have run.
 type mockedPlugin struct {
-	database  *portable.Database // nil: PostgreSQL
-	completed sync.Map           // each store.Key that has a response
-	checked   sync.Map           // each store.Table whose schema was checked
+	database  *sqlbase.Database // nil: PostgreSQL
+	completed sync.Map          // each store.Key that has a response
+	checked   sync.Map          // each store.Table whose schema was checked
 }
 
 // mockedPlugins maps each sqlmock.Sqlmock to its *mockedPlugin.
@@ -28,7 +28,7 @@ func pluginOn(mock sqlmock.Sqlmock) *mockedPlugin {
 	return plugin.(*mockedPlugin)
 }
 
-func (p *mockedPlugin) dialect() portable.Dialect {
+func (p *mockedPlugin) dialect() sqlbase.Dialect {
 	if p.database == nil {
 		return nil
 	}
@@ -36,11 +36,11 @@ func (p *mockedPlugin) dialect() portable.Dialect {
 }
 
 //nolint:gochecknoinits // a test registers the plugin before its first call to this package
-func init() { portable.OnAdopt = recordPlugin }
+func init() { sqlbase.OnAdopt = recordPlugin }
 
 // recordPlugin records that a plugin is being registered on a MySQL or SQLite handle, if that handle uses a mock. A
 // mock has no reference to its handle, so Expect could not find the dialect otherwise.
-func recordPlugin(db *gorm.DB, database *portable.Database) {
+func recordPlugin(db *gorm.DB, database *sqlbase.Database) {
 	pool, err := db.DB()
 	if err != nil {
 		return

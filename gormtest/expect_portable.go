@@ -6,7 +6,7 @@ import (
 
 	"github.com/DATA-DOG/go-sqlmock"
 
-	"github.com/gorm-idempotency/idempotency/internal/portable"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
 var portableClaimedAt = time.Date(2000, time.January, 1, 0, 0, 0, 0, time.UTC)
@@ -20,7 +20,7 @@ var portableColumns = []string{
 type portableScript struct {
 	call
 
-	database  *portable.Database
+	database  *sqlbase.Database
 	steps     portableSteps
 	completed bool // the completion is queued
 }
@@ -124,7 +124,7 @@ func (s *portableScript) complete() {
 
 func (s *portableScript) update(status, header, body driver.Value) {
 	s.afterHandlerStatement()
-	where, _ := portable.Where(s.source, []string{s.eventID})
+	where, _ := sqlbase.Where(s.source, []string{s.eventID})
 	s.on.exec(s.database.CompleteStatement(where)).
 		WithArgs(status, header, body, s.source, s.eventID).
 		WillReturnResult(sqlmock.NewResult(0, 1))

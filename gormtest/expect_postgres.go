@@ -6,7 +6,7 @@ import (
 
 	"github.com/DATA-DOG/go-sqlmock"
 
-	"github.com/gorm-idempotency/idempotency/internal/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
 // postgresClaimedAt is 2000-01-01 00:00 UTC, as the PostgreSQL statements encode it.

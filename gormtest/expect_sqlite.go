@@ -7,9 +7,9 @@ import (
 
 	"github.com/DATA-DOG/go-sqlmock"
 
-	"github.com/gorm-idempotency/idempotency/internal/portable"
-	"github.com/gorm-idempotency/idempotency/internal/sqlite"
-	"github.com/gorm-idempotency/idempotency/internal/txpool"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlite"
+	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
 // The errors that SQLite would return.
@@ -28,7 +28,7 @@ type sqliteScript struct {
 
 func newSQLiteScript(c call, dialect sqlite.Dialect) *sqliteScript {
 	s := &sqliteScript{}
-	s.portableScript = portableScript{call: c, database: portable.New(dialect, c.on.table), steps: s}
+	s.portableScript = portableScript{call: c, database: sqlbase.New(dialect, c.on.table), steps: s}
 	return s
 }
 
@@ -76,7 +76,7 @@ func (s *sqliteScript) checkAlive() {
 func (s *sqliteScript) rollBack() {
 	emptySavepoint := s.joined() && !s.wrote
 	if emptySavepoint {
-		s.on.exec(txpool.ReleaseSavepoint(s.on.depth))
+		s.on.exec(sharedtx.ReleaseSavepoint(s.on.depth))
 		return
 	}
 	s.call.rollBack()
@@ -93,7 +93,7 @@ func (s *sqliteScript) commit() {
 func (s *sqliteScript) failCommit(err error) {
 	s.on.exec(sqlite.CommitStatement).WillReturnError(err)
 	rollback := s.on.mock.ExpectRollback()
-	staysOpen := s.database.Meaning(err) == portable.Held || strings.Contains(fmt.Sprint(err), "constraint failed")
+	staysOpen := s.database.Meaning(err) == sqlbase.Held || strings.Contains(fmt.Sprint(err), "constraint failed")
 	if !staysOpen {
 		rollback.WillReturnError(errSQLiteNoTransaction)
 	}

@@ -7,7 +7,7 @@ import (
 	"net/http/httptest"
 	"time"
 
-	"github.com/gorm-idempotency/idempotency/internal/signing"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/signing"
 )
 
 // Fixture is a delivery as its sender makes it. The same number is the same event. The body is small, and has the

@@ -10,8 +10,8 @@ import (
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/postgres"
-	"github.com/gorm-idempotency/idempotency/internal/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
 // The journal notes every row of the user's tables that changes, and every key that is claimed, in the transaction that

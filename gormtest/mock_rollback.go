@@ -8,7 +8,7 @@ import (
 
 	"gorm.io/gorm/logger"
 
-	"github.com/gorm-idempotency/idempotency/internal/portable"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
 // rollbackGuard is a logger that fails the test if a handler succeeds where RollsBack is expected. On MySQL and SQLite
@@ -20,9 +20,9 @@ type rollbackGuard struct {
 	completion string
 }
 
-func newRollbackGuard(t testing.TB, inner logger.Interface, database *portable.Database) rollbackGuard {
+func newRollbackGuard(t testing.TB, inner logger.Interface, database *sqlbase.Database) rollbackGuard {
 	t.Helper()
-	oneKey, _ := portable.Where("", []string{""})
+	oneKey, _ := sqlbase.Where("", []string{""})
 	return rollbackGuard{Interface: inner, t: t, completion: database.CompleteStatement(oneKey)}
 }
 

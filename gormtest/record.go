@@ -11,7 +11,7 @@ import (
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 )
 
 // Recorder logs what code under test sends to the database: see [Record].

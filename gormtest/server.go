@@ -16,8 +16,8 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/stdlib"
 
-	"github.com/gorm-idempotency/idempotency/internal/dsn"
-	"github.com/gorm-idempotency/idempotency/internal/pglocal"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -37,11 +37,11 @@ var theServer = sync.OnceValues(func() (*server, error) {
 	if text := os.Getenv(dsnVariable); text != "" {
 		return newServer(text)
 	}
-	local, err := pglocal.Start(context.Background(), pglocal.Options{
+	local, err := pgserver.Start(context.Background(), pgserver.Options{
 		Tell: func(what string) { fmt.Fprintln(os.Stderr, "gormtest:", what) },
 	})
 	switch {
-	case errors.Is(err, pglocal.ErrNoPrograms), errors.Is(err, pglocal.ErrUnsupported):
+	case errors.Is(err, pgserver.ErrNoPrograms), errors.Is(err, pgserver.ErrUnsupported):
 		return nil, fmt.Errorf("%w in %s", err, dsnVariable) // which completes their sentence
 	case err != nil:
 		return nil, err

@@ -11,7 +11,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/pglocal"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
 )
 
 func connect(t *testing.T, dsn string) *sql.DB {
@@ -81,7 +81,7 @@ func TestLogEndsWithTheTest(t *testing.T) {
 // Processes that begin at once agree on one template, and drop what others have left long ago.
 func TestServersAtOnce(t *testing.T) {
 	t.Parallel()
-	local, err := pglocal.Start(t.Context(), pglocal.Options{})
+	local, err := pgserver.Start(t.Context(), pgserver.Options{})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -12,8 +12,8 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/inside"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
 // newRecorder opens a handle like db on a pool of its own. Callbacks, plugins, logger and everything else are db's.
@@ -47,7 +47,7 @@ func (r *Recorder) open(db *gorm.DB) error {
 
 	r.db = db.Session(&gorm.Session{NewDB: true, Context: r.t.Context()})
 	r.db.ConnPool = r.pool
-	inside.Adopt(r.db) // as the plugin does: so Begin finds the handler that it is called in
+	txscope.Adopt(r.db) // as the plugin does: so Begin finds the handler that it is called in
 	return nil
 }
 

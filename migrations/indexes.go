@@ -4,7 +4,7 @@ import (
 	"context"
 	"database/sql"
 
-	"github.com/gorm-idempotency/idempotency/internal/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
 // buildIndexes creates the indexes that a large table lacks, without keeping deliveries waiting. It is no error if it

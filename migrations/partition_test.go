@@ -15,7 +15,7 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/conformance"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/conformance"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 

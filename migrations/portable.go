@@ -9,10 +9,10 @@ import (
 
 	"gorm.io/gorm/logger"
 
-	"github.com/gorm-idempotency/idempotency/internal/mysql"
-	"github.com/gorm-idempotency/idempotency/internal/portable"
-	"github.com/gorm-idempotency/idempotency/internal/sqlite"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/mysql"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlite"
 )
 
 // onOther is a target on MySQL, MariaDB or SQLite. Processes that migrate at once need no lock of ours: each statement
@@ -20,7 +20,7 @@ import (
 type onOther struct {
 	*target
 	versionStatements
-	portable.Dialect
+	sqlbase.Dialect
 
 	counted, ignore, seconds string // how the database says these
 	indexedColumns           string // a query for the first column of each index
@@ -96,14 +96,14 @@ func (t onOther) script() string {
 func (onOther) split(script string) []string { return strings.Split(strings.TrimSpace(script), ";\n") }
 
 func (t onOther) look(ctx context.Context, db *sql.DB) error {
-	if err := t.readVersions(ctx, db); t.Meaning(err) != portable.Missing {
+	if err := t.readVersions(ctx, db); t.Meaning(err) != sqlbase.Missing {
 		return mayNot(err)
 	}
 	return nil
 }
 
 func (t onOther) check(ctx context.Context, db *sql.DB) error {
-	return portable.New(t.Dialect, t.table).CheckSchema(ctx, store.Executor{Conn: db, Logger: logger.Discard})
+	return sqlbase.New(t.Dialect, t.table).CheckSchema(ctx, store.Executor{Conn: db, Logger: logger.Discard})
 }
 
 // buildIndexes has nothing to do: they come with the table.

@@ -8,7 +8,7 @@ import (
 
 	"github.com/pressly/goose/v3/database/dialect"
 
-	"github.com/gorm-idempotency/idempotency/internal/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
 // server is what differs between databases, for one target.

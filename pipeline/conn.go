@@ -11,7 +11,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/stdlib"
 
-	"github.com/gorm-idempotency/idempotency/internal/pipelined"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/pipehint"
 )
 
 // conn is a connection of pgx that sends BEGIN with the statement after it, and COMMIT or ROLLBACK with the one before
@@ -40,7 +40,7 @@ var beginnings = map[sql.IsolationLevel]string{
 // BeginTx implements driver.ConnBeginTx.
 func (c *conn) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, error) {
 	begin, known := beginnings[sql.IsolationLevel(opts.Isolation)]
-	if !known || opts.ReadOnly || !pipelined.ClaimFollows(ctx) {
+	if !known || opts.ReadOnly || !pipehint.ClaimFollows(ctx) {
 		return c.pgxConn.BeginTx(ctx, opts)
 	}
 	c.waiting, c.open = []string{begin}, &transaction{ctx: ctx, conn: c}
@@ -49,7 +49,7 @@ func (c *conn) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, e
 
 // QueryContext implements driver.QueryerContext. What waits travels with it, and ROLLBACK if it is marked with that.
 func (c *conn) QueryContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
-	last := c.open != nil && pipelined.RollbackFollows(ctx)
+	last := c.open != nil && pipehint.RollbackFollows(ctx)
 	if len(c.waiting) == 0 && !last {
 		return c.pgxConn.QueryContext(ctx, query, args)
 	}
@@ -165,10 +165,10 @@ func (c *conn) ExecContext(ctx context.Context, query string, args []driver.Name
 	switch {
 	case c.open == nil:
 		return c.pgxConn.ExecContext(ctx, query, args)
-	case len(c.waiting) == 0 && pipelined.CommitFollows(ctx):
+	case len(c.waiting) == 0 && pipehint.CommitFollows(ctx):
 		c.open.last = &statement{query, values(args)}
 		return driver.RowsAffected(1), nil
-	case !c.Conn().PgConn().IsBusy() && pipelined.WriteFollows(ctx):
+	case !c.Conn().PgConn().IsBusy() && pipehint.WriteFollows(ctx):
 		c.waiting = append(c.waiting, strings.Split(query, "; ")...)
 		return driver.RowsAffected(0), nil
 	case len(c.waiting) > 0 && known && batches(query, args):

@@ -24,8 +24,8 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
-	"github.com/gorm-idempotency/idempotency/internal/faultproxy"
-	"github.com/gorm-idempotency/idempotency/internal/pipelined"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/pipehint"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"
 )
 
 // What the tests of the whole library show is not repeated here: .ci/run makes them pass on connections that pipeline.
@@ -215,7 +215,7 @@ func (l tracing) Trace(ctx context.Context, _ time.Time, statement func() (strin
 func TestPoolerThatLosesTheServer(t *testing.T) {
 	t.Parallel()
 	for code, certain := range map[string]bool{"08P01": false, "22012": true} {
-		if _, err := readEnd(refusing{err: &pgconn.PgError{Code: code}}); errors.Is(err, pipelined.ErrLast) != certain {
+		if _, err := readEnd(refusing{err: &pgconn.PgError{Code: code}}); errors.Is(err, pipehint.ErrLast) != certain {
 			t.Errorf("%s: %v", code, err)
 		}
 	}
@@ -314,7 +314,7 @@ func TestLoggerThatDeliversOnThePool(t *testing.T) {
 // begin begins a transaction as the library does: BEGIN waits for the first statement.
 func begin(t *testing.T, pool *sql.DB) *sql.Tx {
 	t.Helper()
-	tx, err := pool.BeginTx(pipelined.WithClaim(t.Context()), &sql.TxOptions{Isolation: sql.LevelReadCommitted})
+	tx, err := pool.BeginTx(pipehint.WithClaim(t.Context()), &sql.TxOptions{Isolation: sql.LevelReadCommitted})
 	must(t, err)
 	t.Cleanup(func() { _ = tx.Rollback() })
 	return tx
@@ -329,7 +329,7 @@ func TestNothingRunsBeforeWhatWaits(t *testing.T) {
 	const insert = "INSERT INTO orders (event_id) VALUES ('evt') RETURNING id"
 	execute := func(tx *sql.Tx) error { _, err := tx.Exec(insert); return err }
 	savepoint := func(tx *sql.Tx) error {
-		_, err := tx.ExecContext(pipelined.WithSavepoint(t.Context()), "SAVEPOINT one")
+		_, err := tx.ExecContext(pipehint.WithSavepoint(t.Context()), "SAVEPOINT one")
 		return err
 	}
 	for name, first := range map[string]func(*sql.Tx) error{
@@ -388,7 +388,7 @@ func TestRowsAreThoseOfPgx(t *testing.T) {
 			"'10.0.0.1'::inet", "'[1,5)'::int4range", "ROW(1, 'a')", "NULL::text", "NULL::int8", "NULL::uuid", "NULL::timestamptz", "NULL::bytea", "NULL",
 		} {
 			for range 3 { // it travels once it is known
-				_, err := got.ExecContext(pipelined.WithSavepoint(t.Context()), "SAVEPOINT one")
+				_, err := got.ExecContext(pipehint.WithSavepoint(t.Context()), "SAVEPOINT one")
 				must(t, err)
 				if got, want := returned(t, got, value), returned(t, want, value); got != want {
 					t.Errorf("%s is %s, want %s", value, got, want)
@@ -518,7 +518,7 @@ func TestOtherPools(t *testing.T) {
 
 // uniform reports whether callers of the pool that wait for an event may share its answer.
 func uniform(pool *sql.DB) bool {
-	driver, pipelines := pool.Driver().(pipelined.Driver)
+	driver, pipelines := pool.Driver().(pipehint.Driver)
 	return pipelines && driver.Uniform()
 }
 

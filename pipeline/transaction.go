@@ -9,8 +9,8 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
-	"github.com/gorm-idempotency/idempotency/internal/pipelined"
-	"github.com/gorm-idempotency/idempotency/internal/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/pipehint"
+	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
 // transaction is one of the library's own. It ends as pgx's do, which cannot be had without sending a BEGIN.
@@ -44,7 +44,7 @@ func (t *transaction) sendCommit() (pgconn.CommandTag, error) {
 		return pgxConn.Exec(t.ctx, "commit")
 	}
 	if pgxConn.IsClosed() {
-		return pgconn.CommandTag{}, fmt.Errorf("%w: %w", pipelined.ErrLast, driver.ErrBadConn)
+		return pgconn.CommandTag{}, fmt.Errorf("%w: %w", pipehint.ErrLast, driver.ErrBadConn)
 	}
 	batch := &pgx.Batch{}
 	batch.Queue(t.last.query, t.last.args...)
@@ -64,7 +64,7 @@ func readEnd(results pgx.BatchResults) (pgconn.CommandTag, error) {
 	}
 	var serverErr *pgconn.PgError
 	if errors.As(err, &serverErr) && postgres.CertainlyRolledBack(err) {
-		err = fmt.Errorf("%w: %w", pipelined.ErrLast, err)
+		err = fmt.Errorf("%w: %w", pipehint.ErrLast, err)
 	}
 	return pgconn.CommandTag{}, err
 }

@@ -21,9 +21,9 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/faultproxy"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
 // lockBatchRow locks the only row of a new table, stock, in the transaction that it returns.

@@ -15,7 +15,7 @@ import (
 	"gorm.io/gorm/utils/tests"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
 type (

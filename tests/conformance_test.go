@@ -6,11 +6,11 @@ import (
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/conformance"
-	"github.com/gorm-idempotency/idempotency/internal/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/conformance"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// The module internal/compat runs the same cases with every other driver, mode, setting and plugin.
+// The module tests/compat runs the same cases with every other driver, mode, setting and plugin.
 func TestConformance(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -33,7 +33,7 @@ func TestConformance(t *testing.T) {
 	})
 }
 
-// The module internal/databases runs the same scenarios with the other SQLite drivers, and in memory.
+// The module tests/stores runs the same scenarios with the other SQLite drivers, and in memory.
 func TestScenarios(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

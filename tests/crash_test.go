@@ -20,9 +20,9 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/mysqllocal"
-	"github.com/gorm-idempotency/idempotency/internal/pglocal"
-	"github.com/gorm-idempotency/idempotency/internal/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
 )
 
 // These tell a test that it runs in a process of its own, which its parent has started: with which database, and to
@@ -254,7 +254,7 @@ func TestServerCrashLosesKeyAndEffectTogether(t *testing.T) {
 
 // startCrashablePostgres starts a server with asynchronous commits. crash returns once the server has recovered.
 func startCrashablePostgres(t *testing.T) (dsn string, crash func()) {
-	server, err := pglocal.Start(t.Context(), pglocal.Options{Settings: map[string]string{
+	server, err := pgserver.Start(t.Context(), pgserver.Options{Settings: map[string]string{
 		"synchronous_commit": "off", "wal_writer_delay": "10s", "restart_after_crash": "on",
 	}})
 	requireError(t, err, nil)
@@ -275,7 +275,7 @@ func startCrashablePostgres(t *testing.T) (dsn string, crash func()) {
 
 // startCrashableMySQL is startCrashablePostgres for MySQL and MariaDB.
 func startCrashableMySQL(t *testing.T) (dsn string, crash func()) {
-	server, err := mysqllocal.Start("--innodb-flush-method=nosync", "--innodb-flush-log-at-trx-commit=0", "--skip-log-bin")
+	server, err := mysqlserver.Start("--innodb-flush-method=nosync", "--innodb-flush-log-at-trx-commit=0", "--skip-log-bin")
 	requireError(t, err, nil)
 	t.Cleanup(func() { requireErrorIs(t, server.Stop(), nil) })
 	dsn, err = server.Create()

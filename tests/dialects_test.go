@@ -13,7 +13,7 @@ import (
 	"modernc.org/sqlite"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
 // Statements that have the same result on every database.

@@ -24,8 +24,8 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
-	"github.com/gorm-idempotency/idempotency/internal/postgres"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
 // documents are the texts of the Markdown files, by their paths from the repository's root.
@@ -143,8 +143,8 @@ func imports(t *testing.T, files *token.FileSet) types.Importer {
 }
 
 // notRun are the commands that take minutes, ask the network or run this test. .ci/run runs the demo, the tests and the
-// benchmark, and TestReadmeMainPath in internal/databases runs the migration commands.
-var notRun = regexp.MustCompile(`^(go get|go install|go tool idempotency|go test|go -C bench|go -C tests/storm|goose|\.ci/run|go run ./cmd/idempotency demo)\b`)
+// benchmark, and TestReadmeMainPath in tests/stores runs the migration commands.
+var notRun = regexp.MustCompile(`^(go get|go install|go tool idempotency|go test|go -C bench|go -C tests/system/storm|goose|\.ci/run|go run ./cmd/idempotency demo)\b`)
 
 func TestDocsCommandsRun(t *testing.T) {
 	t.Parallel()
@@ -305,7 +305,7 @@ func exportedNames(t *testing.T) map[string]bool {
 	const module = "github.com/gorm-idempotency/idempotency"
 	for _, name := range []string{
 		module, module + "/doctor", module + "/gormtest", module + "/migrations", module + "/pipeline", module + "/tickets", module + "/webhook",
-		module + "/internal/delivery", module + "/internal/inside", module + "/internal/postgres", module + "/internal/store",
+		module + "/internal/delivery", module + "/internal/txscope", module + "/internal/store/postgres", module + "/internal/store",
 		"context", "database/sql/driver", "errors", "net/http", "sync", "time",
 		"gorm.io/driver/postgres", "gorm.io/gorm", "github.com/DATA-DOG/go-sqlmock",
 	} {

@@ -18,10 +18,10 @@ import (
 	"gorm.io/gorm/schema"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// The tests below are of existing code that a handler calls. The module internal/compat shows for each driver that such
+// The tests below are of existing code that a handler calls. The module tests/compat shows for each driver that such
 // code leaves the rows that it leaves outside of a handler.
 
 var errUndone = errors.New("undone")

@@ -13,10 +13,10 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// transactions are the ways to be in one. The module internal/compat runs the whole suite on such handles.
+// transactions are the ways to be in one. The module tests/compat runs the whole suite on such handles.
 var transactions = map[string]func(db *gorm.DB, use func(*gorm.DB) error) error{
 	"Transaction": func(db *gorm.DB, use func(*gorm.DB) error) error { return db.Transaction(use) },
 	"prepared session of a transaction, with conditions": func(db *gorm.DB, use func(*gorm.DB) error) error {

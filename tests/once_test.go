@@ -14,7 +14,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
-	"github.com/gorm-idempotency/idempotency/internal/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
 // Of many events, each delivered many times by several processes, each takes effect once, though the first attempt of

@@ -12,7 +12,7 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
 // ownPool is a pool of the application's own type, whose transactions are of its own type too.

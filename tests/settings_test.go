@@ -11,7 +11,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
-	"github.com/gorm-idempotency/idempotency/internal/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
 // Keys, answers and times are the same whatever the session has set, in each mode of the driver. With some

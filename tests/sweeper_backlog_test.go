@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
 func TestSweeperRunContinuesWithBacklog(t *testing.T) {

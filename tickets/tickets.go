@@ -11,11 +11,11 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/doctor"
-	"github.com/gorm-idempotency/idempotency/internal/page"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/webui"
 )
 
 // Handler serves the page on one path, whatever that is. db is a handle with the plugin, whose table the page is about.
 //
 // It shows ids and answers to whoever asks, so put it behind the login of your own admin area. It changes nothing, in
 // transactions that are read-only, and answers GET and HEAD alone. The page runs no script and loads nothing.
-func Handler(db *gorm.DB) http.Handler { return page.New(db, doctor.Inspect) }
+func Handler(db *gorm.DB) http.Handler { return webui.New(db, doctor.Inspect) }

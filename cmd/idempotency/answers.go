@@ -10,7 +10,7 @@ import (
 	"strings"
 	"text/tabwriter"
 
-	"github.com/gorm-idempotency/idempotency/internal/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
 // errDuplicates is that an endpoint does not answer duplicates as such.

@@ -17,9 +17,9 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/dsn"
-	"github.com/gorm-idempotency/idempotency/internal/postgres"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 )
 
 // dsnVariable names the application's database where --dsn does not.

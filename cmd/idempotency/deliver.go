@@ -20,7 +20,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gorm-idempotency/idempotency/internal/signing"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/signing"
 )
 
 const (

@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/term"
 
-	"github.com/gorm-idempotency/idempotency/internal/demo"
+	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/demo"
 )
 
 // demoVariable names a database for the demo. It is not DATABASE_URL: that is an application's, and a demo has no

@@ -13,8 +13,8 @@ import (
 	"unicode/utf8"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/plain"
-	"github.com/gorm-idempotency/idempotency/internal/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
 // description is a key as show and forget print it with --json.
@@ -45,9 +45,9 @@ func describeFailure(f postgres.Failure) *failure {
 
 func (f *failure) String() string {
 	if f.Times == 1 {
-		return "at " + clock(f.LastAt) + ": " + plain.Line(f.Reason)
+		return "at " + clock(f.LastAt) + ": " + sanitize.Line(f.Reason)
 	}
-	return fmt.Sprintf("%d times since %s, the last time at %s: %s", f.Times, clock(f.FirstAt), clock(f.LastAt), plain.Line(f.Reason))
+	return fmt.Sprintf("%d times since %s, the last time at %s: %s", f.Times, clock(f.FirstAt), clock(f.LastAt), sanitize.Line(f.Reason))
 }
 
 type digest struct {

@@ -17,9 +17,9 @@ import (
 	"golang.org/x/text/width"
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/plain"
-	"github.com/gorm-idempotency/idempotency/internal/postgres"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
 func newList(stdout io.Writer) *cobra.Command {
@@ -127,7 +127,7 @@ func (a *application) listFailures(command *cobra.Command, db *gorm.DB, columns 
 	list, rows := []failedEvent{}, [][]string{{"failed", "source", "event", "times, and why the last time"}}
 	for _, f := range failures {
 		list = append(list, failedEvent{f.Source, f.EventID, describeFailure(f)})
-		rows = append(rows, []string{clock(f.Last.Time()), plain.Line(f.Source), plain.Line(f.EventID), fmt.Sprintf("%d: %s", f.Times, plain.Line(f.Reason))})
+		rows = append(rows, []string{clock(f.Last.Time()), sanitize.Line(f.Source), sanitize.Line(f.EventID), fmt.Sprintf("%d: %s", f.Times, sanitize.Line(f.Reason))})
 	}
 	switch {
 	case len(failures) == search.Limit:
@@ -179,7 +179,7 @@ func printListed(out io.Writer, keys []postgres.Listed) error {
 func printTable(out io.Writer, columns int, keys []postgres.Listed) {
 	rows := [][]string{{"claimed", "source", "event", "answer"}}
 	for _, key := range keys {
-		rows = append(rows, []string{clock(key.Claimed.Time()), plain.Line(key.Source), plain.Line(key.EventID), answerOf(key.Complete, key.Status, key.Begins)})
+		rows = append(rows, []string{clock(key.Claimed.Time()), sanitize.Line(key.Source), sanitize.Line(key.EventID), answerOf(key.Complete, key.Status, key.Begins)})
 	}
 	if len(rows) > 1 {
 		printRows(out, columns, rows)
@@ -196,7 +196,7 @@ func answerOf(complete bool, status *int16, body []byte) string {
 	case len(body) == 0:
 		return fmt.Sprintf("%d %s", *status, http.StatusText(int(*status)))
 	}
-	return fmt.Sprintf("%d %s", *status, plain.Line(string(body[:min(len(body), 240)])))
+	return fmt.Sprintf("%d %s", *status, sanitize.Line(string(body[:min(len(body), 240)])))
 }
 
 func clock(at time.Time) string { return at.Format("2006-01-02 15:04:05Z") }

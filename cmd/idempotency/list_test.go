@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/gormtest"
-	"github.com/gorm-idempotency/idempotency/internal/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
 // Support has a part of an id, a time or a sender, and finds the event by it.

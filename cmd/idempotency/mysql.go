@@ -16,12 +16,12 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/dsn"
 	"github.com/gorm-idempotency/idempotency/internal/inspection"
-	mysqlstore "github.com/gorm-idempotency/idempotency/internal/mysql"
-	"github.com/gorm-idempotency/idempotency/internal/portable"
-	"github.com/gorm-idempotency/idempotency/internal/postgres"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	mysqlstore "github.com/gorm-idempotency/idempotency/internal/store/mysql"
+	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 )
 
 // onMySQL is an application on MySQL or MariaDB. There every key has an end, and failures are not listed.
@@ -68,7 +68,7 @@ func (onMySQL) open(text string) (*sql.DB, gorm.Dialector, error) {
 	return pool, gormmysql.New(gormmysql.Config{Conn: pool, SkipInitializeWithVersion: true}), err
 }
 
-func (a onMySQL) database() *portable.Database { return portable.New(mysqlstore.Dialect{}, a.table) }
+func (a onMySQL) database() *sqlbase.Database { return sqlbase.New(mysqlstore.Dialect{}, a.table) }
 
 func (a onMySQL) retentionApplies(db *gorm.DB, retentions store.Retentions) (bool, error) {
 	executor := store.Executor{Conn: db.Statement.ConnPool, Logger: db.Logger}

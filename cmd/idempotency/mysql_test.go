@@ -5,10 +5,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/gorm-idempotency/idempotency/internal/dsn"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 )
 
-// The tests with a server are in internal/databases.
+// The tests with a server are in tests/stores.
 func TestDSNsOfMySQL(t *testing.T) {
 	t.Parallel()
 	for text, want := range map[string]string{

@@ -11,7 +11,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
 // countOverdue counts what a sweep would delete. It reads the whole table.

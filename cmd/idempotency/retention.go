@@ -15,8 +15,8 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/postgres"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
 // forever is the retention where none was given. Keys have their own, but for those of earlier versions, which then

@@ -15,7 +15,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/doctor"
-	"github.com/gorm-idempotency/idempotency/internal/page"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/webui"
 )
 
 func newServe() *cobra.Command {
@@ -41,7 +41,7 @@ the login of your application's admin area: it is the package tickets.`,
 			if err != nil {
 				return fmt.Errorf("--listen: %w", err)
 			}
-			server := &http.Server{Handler: named(listen, page.New(db, a.inspect)), ReadHeaderTimeout: 10 * time.Second}
+			server := &http.Server{Handler: named(listen, webui.New(db, a.inspect)), ReadHeaderTimeout: 10 * time.Second}
 			stopped := context.AfterFunc(ctx, func() { _ = server.Close() })
 			defer stopped()
 			fmt.Fprintf(command.ErrOrStderr(), "Events are at http://%s/\n", listener.Addr())

@@ -18,9 +18,9 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/plain"
-	"github.com/gorm-idempotency/idempotency/internal/postgres"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
 func newShow(stdout io.Writer) *cobra.Command {
@@ -144,11 +144,11 @@ func (a *application) listSources(command *cobra.Command, db *gorm.DB, columns i
 		without := (*noKeyError)(nil)
 		switch {
 		case errors.As(err, &without):
-			rows = append(rows, []string{"", plain.Line(source), plain.Line(id), without.text})
+			rows = append(rows, []string{"", sanitize.Line(source), sanitize.Line(id), without.text})
 		case err != nil:
 			return err
 		default:
-			rows = append(rows, []string{clock(key.ClaimedAt.UTC()), plain.Line(source), plain.Line(id), answerOf(key.CompletedAt != nil, key.ResponseStatus, key.ResponseRaw)})
+			rows = append(rows, []string{clock(key.ClaimedAt.UTC()), sanitize.Line(source), sanitize.Line(id), answerOf(key.CompletedAt != nil, key.ResponseStatus, key.ResponseRaw)})
 		}
 	}
 	printRows(command.OutOrStdout(), columns, rows)
@@ -250,4 +250,4 @@ func (a onPostgres) failures(db *gorm.DB, source, id string) ([]postgres.Failure
 	return failures, err
 }
 
-func printable(text []byte) string { return plain.Text(string(text)) }
+func printable(text []byte) string { return sanitize.Text(string(text)) }

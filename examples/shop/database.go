@@ -8,7 +8,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/pglocal"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
 )
 
 // Secret is what a marketplace signs its webhooks with.
@@ -18,7 +18,7 @@ const Secret = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw" //nolint:gosec // of exa
 func Open(config idempotency.Config) (*gorm.DB, error) {
 	dsn := os.Getenv("DATABASE_URL")
 	if dsn == "" {
-		server, err := pglocal.Start(context.Background(), pglocal.Options{})
+		server, err := pgserver.Start(context.Background(), pgserver.Options{})
 		if err != nil {
 			return nil, err
 		}

@@ -10,7 +10,7 @@ import (
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/gate"
+	"github.com/gorm-idempotency/idempotency/internal/delivery/gate"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
-	"github.com/gorm-idempotency/idempotency/internal/gate"
+	"github.com/gorm-idempotency/idempotency/internal/delivery/gate"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 

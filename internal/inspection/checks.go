@@ -8,8 +8,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gorm-idempotency/idempotency/internal/postgres"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
 type check func(context.Context) error

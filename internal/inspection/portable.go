@@ -8,12 +8,12 @@ import (
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
-	"github.com/gorm-idempotency/idempotency/internal/gormconn"
-	"github.com/gorm-idempotency/idempotency/internal/mysql"
-	"github.com/gorm-idempotency/idempotency/internal/portable"
-	"github.com/gorm-idempotency/idempotency/internal/postgres"
-	"github.com/gorm-idempotency/idempotency/internal/sqlite"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/mysql"
+	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlite"
 )
 
 // counted is how many keys are read at most, where there is no sample of pages.
@@ -30,9 +30,9 @@ func (i *inspection) checks(tx *gorm.DB) []check {
 	return []check{i.schema, i.ages, i.distribution, i.holders, i.indexes, i.numbers}
 }
 
-func (i *inspection) keys(tx *gorm.DB, dialect portable.Dialect) check {
+func (i *inspection) keys(tx *gorm.DB, dialect sqlbase.Dialect) check {
 	return func(ctx context.Context) error {
-		database := portable.New(dialect, i.table)
+		database := sqlbase.New(dialect, i.table)
 		if err := database.CheckSchema(ctx, store.Executor{Conn: i.q, Logger: logger.Discard}); err != nil {
 			return err
 		}
@@ -50,11 +50,11 @@ func (i *inspection) keys(tx *gorm.DB, dialect portable.Dialect) check {
 
 // Count counts the keys of each source on MySQL and SQLite, and how many of them are overdue. It reads at most limit
 // keys, those that expire first.
-func Count(db *gorm.DB, table store.Table, limit int64, overdue portable.Condition) (postgres.Sample, error) {
-	return countAmong(db, table, limit, overdue, portable.Condition{SQL: "TRUE"})
+func Count(db *gorm.DB, table store.Table, limit int64, overdue sqlbase.Condition) (postgres.Sample, error) {
+	return countAmong(db, table, limit, overdue, sqlbase.Condition{SQL: "TRUE"})
 }
 
-func countAmong(db *gorm.DB, table store.Table, limit int64, overdue, among portable.Condition) (s postgres.Sample, err error) {
+func countAmong(db *gorm.DB, table store.Table, limit int64, overdue, among sqlbase.Condition) (s postgres.Sample, err error) {
 	err = store.Executor{Conn: db.Statement.ConnPool, Logger: logger.Discard}.Query(db.Statement.Context, func(rows *sql.Rows) error {
 		var of postgres.Source
 		err := rows.Scan(&of.Name, &of.Keys, &of.Overdue)

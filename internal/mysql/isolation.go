@@ -1,7 +1,0 @@
-package mysql
-
-import "github.com/gorm-idempotency/idempotency/internal/sqltext"
-
-func (d Dialect) SessionIsolation() string { return d.Isolation() }
-
-func (Dialect) CurrentRead(query string) string { return sqltext.WithShareLock(query) }

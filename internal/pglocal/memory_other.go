@@ -1,6 +1,0 @@
-//go:build unix && !linux
-
-package pglocal
-
-// memoryFolder knows of none.
-func memoryFolder() string { return "" }

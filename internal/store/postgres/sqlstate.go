@@ -1,0 +1,208 @@
+package postgres
+
+import (
+	"cmp"
+	"context"
+	"database/sql/driver"
+	"errors"
+	"reflect"
+	"slices"
+	"strings"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
+)
+
+// State is err's SQLSTATE, or "". It is read through an interface, so that pgx, lib/pq and errors that wrap theirs all
+// classify alike.
+func State(err error) string {
+	var coded interface{ SQLState() string }
+	if errors.As(err, &coded) {
+		return coded.SQLState()
+	}
+	return ""
+}
+
+// Server is PostgreSQL, as internal/txscope/sharedtx has to know it.
+type Server struct{}
+
+// Refused implements sharedtx.Server.
+func (Server) Refused(err error) bool { return State(err) != "" }
+
+// Aborted implements sharedtx.Server.
+func (Server) Aborted(err error) bool { return State(err) == "25P02" } // in_failed_sql_transaction
+
+// Passing implements sharedtx.Server. A lost connection to another service looks the same.
+func (s Server) Passing(err error) bool {
+	if errors.Is(err, driver.ErrBadConn) {
+		return true
+	}
+	if !s.Refused(err) {
+		return errtree.HasNetworkError(err) || errtree.Any(err, safeToRetry)
+	}
+	return hasState(
+		err,
+		"08",    // connection_exception
+		"40",    // transaction_rollback
+		"57P0",  // the server stops, or starts
+		"55P03", // lock_not_available
+		"53200", // out_of_memory: there are no locks left
+		"53300", // too_many_connections
+	)
+}
+
+// safeToRetry reports whether pgx failed before it sent anything.
+func safeToRetry(err error) bool {
+	var retryable interface{ SafeToRetry() bool }
+	return errors.As(err, &retryable) && retryable.SafeToRetry()
+}
+
+// hasState reports whether any error in err's tree has an SQLSTATE with one of the prefixes.
+func hasState(err error, prefixes ...string) bool {
+	return errtree.Any(err, func(err error) bool {
+		state := State(err)
+		return slices.ContainsFunc(prefixes, func(prefix string) bool { return strings.HasPrefix(state, prefix) })
+	})
+}
+
+// LockTimeout implements sharedtx.Server.
+func (Server) LockTimeout(err error) bool { return hasState(err, "55P03") } // lock_not_available
+
+// Interrupted implements sharedtx.Server.
+func (Server) Interrupted(err error) bool {
+	return hasState(err, "57014", "53") // query_canceled, insufficient_resources
+}
+
+// Isolation implements sharedtx.Server.
+func (Server) Isolation() string { return "SHOW transaction_isolation" }
+
+// Quote implements sharedtx.Server.
+func (Server) Quote(name string) string { return store.QuoteName(name) }
+
+// Syntax implements sharedtx.Server.
+func (Server) Syntax() sqltext.Syntax { return sqltext.Standard }
+
+// Aborts implements sharedtx.Server.
+func (Server) Aborts() bool { return true }
+
+// Ended implements sharedtx.Server. An error leaves the transaction aborted.
+func (Server) Ended(context.Context, gorm.ConnPool) bool { return false }
+
+// Ends implements sharedtx.Server.
+func (Server) Ends(query string) (word string, ok bool) { return sqltext.EndsTransaction(query) }
+
+// Reason says which condition of the server's an error is, without what a payload may have put into the text, or "".
+func (Server) Reason(err error) string {
+	state := State(err)
+	if state == "" {
+		return ""
+	}
+	return cmp.Or(conditions[state], "SQLSTATE "+state) + namesIn(err)
+}
+
+// conditions are the SQLSTATEs that handlers meet most.
+var conditions = map[string]string{
+	"23502": "not-null violation", "23503": "foreign-key violation", "23505": "unique violation", "23514": "check violation",
+	"40001": "serialization failure", "40P01": "deadlock", "42P01": "undefined table", "42703": "undefined column", "57014": "query cancelled",
+}
+
+// namesIn are the names that the database gives with an error. pgx and lib/pq have them in fields.
+func namesIn(err error) (names string) {
+	var coded interface {
+		error
+		SQLState() string
+	}
+	errors.As(err, &coded)
+	fields := reflect.Indirect(reflect.ValueOf(coded))
+	if fields.Kind() != reflect.Struct {
+		return ""
+	}
+	for _, kind := range []string{"Constraint", "Table", "Column"} {
+		for _, field := range []string{kind + "Name", kind} {
+			if name := fields.FieldByName(field); name.Kind() == reflect.String && name.String() != "" {
+				names += ", " + strings.ToLower(kind) + " " + name.String()
+			}
+		}
+	}
+	return names
+}
+
+// restartable reports whether err asks for the transaction to be started over: a serialization failure or a deadlock.
+func restartable(err error) bool {
+	switch State(err) {
+	case "40001", "40P01":
+		return true
+	}
+	return false
+}
+
+// notOneRow reports whether Statements.CompleteOne failed by itself, since it did not change exactly one row.
+func notOneRow(err error) bool { return State(err) == "22012" } // division_by_zero
+
+// OutOfReach reports whether a statement of ours failed because the role may not use the table, or the search path does
+// not lead to it.
+func (Server) OutOfReach(err error) bool {
+	switch State(err) {
+	case "42501", // insufficient_privilege
+		"42P01", // undefined_table
+		"3F000": // invalid_schema_name
+		return true
+	}
+	return false
+}
+
+// wrongSchema reports whether a statement of ours failed because the table is missing or is not the one that the
+// migrations create.
+func wrongSchema(err error) bool {
+	switch State(err) {
+	case "42P01", // undefined_table
+		"42703", // undefined_column
+		"42804", // datatype_mismatch
+		"42P10", // no unique constraint matches ON CONFLICT
+		"42809", // wrong_object_type
+		"3F000", // invalid_schema_name
+		"55000": // ON CONFLICT with a deferrable constraint
+		return true
+	}
+	return false
+}
+
+// failedTransaction are the texts of the drivers' own errors for a COMMIT that the server answered with ROLLBACK. They
+// have no SQLSTATE, and are certain: pgx's ErrTxCommitRollback and lib/pq's errInFailedTransaction.
+var failedTransaction = []string{
+	"commit unexpectedly resulted in rollback",
+	"could not complete operation in a failed transaction",
+}
+
+// CertainlyRolledBack reports whether an error of COMMIT proves that nothing was committed. Anything else may mean that
+// the server committed and its answer was lost: a connection that broke, a server that was going down, a context that
+// ended while COMMIT was on its way.
+func CertainlyRolledBack(err error) bool {
+	if state := State(err); state != "" {
+		return !leavesOutcomeOpen(state)
+	}
+	text := strings.ToLower(err.Error())
+	for _, certain := range failedTransaction {
+		if strings.Contains(text, certain) {
+			return true
+		}
+	}
+	return false
+}
+
+// leavesOutcomeOpen is true for connection exceptions, operator intervention, system and internal errors, and for
+// statement_completion_unknown.
+func leavesOutcomeOpen(state string) bool {
+	if state == "40003" {
+		return true
+	}
+	for _, class := range []string{"08", "57P", "58", "XX"} {
+		if strings.HasPrefix(state, class) {
+			return true
+		}
+	}
+	return false
+}

@@ -1,0 +1,78 @@
+package postgres
+
+import (
+	"context"
+	"database/sql"
+	"testing"
+	"time"
+
+	_ "github.com/jackc/pgx/v5/stdlib"
+	"gorm.io/gorm/logger"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
+)
+
+// The last batch of a backlog reads as much of the index as the first one, though the entries of all deleted keys are
+// still there: it goes on where the one before it has ended. From time to time a sweep begins at the beginning, for
+// keys that it had to leave.
+func TestABatchGoesOnWhereTheLastOneEnded(t *testing.T) {
+	t.Parallel()
+	must := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	server, err := pgserver.Start(t.Context(), pgserver.Options{Settings: map[string]string{"autovacuum": "off"}})
+	must(err)
+	t.Cleanup(func() { must(server.Stop()) })
+	pool, err := sql.Open("pgx", server.DSN("postgres"))
+	must(err)
+	defer pool.Close()
+	_, err = pool.ExecContext(t.Context(), `CREATE TABLE keys (source text, event_id text, payload_digest bytea, response_status smallint,
+		response_header jsonb, response_raw bytea, claimed_at timestamptz, completed_at timestamptz, expires_at timestamptz, PRIMARY KEY (source, event_id));
+		CREATE INDEX ends ON keys (expires_at, claimed_at);
+		INSERT INTO keys SELECT 's', n, '', NULL, NULL, NULL, at, at, at + interval '30 days'
+		FROM generate_series(1, 30000) AS n, LATERAL (SELECT now() - interval '60 days' + n * interval '1 minute') AS claim (at)`)
+	must(err)
+
+	var read int64 // pages of the index, by the last transaction
+	fetched := func(tx *sql.Tx) (pages int64) {
+		must(tx.QueryRowContext(t.Context(), "SELECT pg_stat_get_xact_blocks_fetched('ends'::regclass)").Scan(&pages))
+		return pages
+	}
+	sweep := Sweep{Table: store.Table{Name: "keys"}, Retention: store.RetentionPolicy{Fallback: store.Retentions{"": time.Hour}}}
+	sweep.Together = func(ctx context.Context, _ bool, fc func(store.Executor) error) error {
+		tx, err := pool.BeginTx(ctx, nil)
+		must(err)
+		defer tx.Rollback()
+		before := fetched(tx) // by earlier transactions, for a while
+		must(fc(store.Executor{Conn: tx, Logger: logger.Discard}))
+		read = fetched(tx) - before
+		return tx.Commit()
+	}
+	remove := func(want int64) int64 {
+		t.Helper()
+		must(sweep.Look(t.Context()))
+		deleted, _, _, err := sweep.Delete(t.Context(), 1000)
+		must(err)
+		if deleted != want {
+			t.Fatalf("%d keys were deleted, want %d", deleted, want)
+		}
+		return read
+	}
+	first := remove(1000)
+	for range 28 {
+		remove(1000)
+	}
+	if last := remove(1000); last > first+3 {
+		t.Errorf("the first batch read %d pages of the index, and the last one %d", first, last)
+	}
+
+	_, err = pool.ExecContext(t.Context(), `INSERT INTO keys VALUES ('s', 'locked until now', '', NULL, NULL, NULL, now(), now(), now() - interval '20 days')`)
+	must(err)
+	remove(0)
+	sweep.began = sweep.began.Add(-fromTheBeginning)
+	remove(1)
+}

@@ -1,0 +1,106 @@
+package testdb
+
+import (
+	"database/sql"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"gorm.io/driver/mysql"
+	"gorm.io/driver/postgres"
+	"gorm.io/driver/sqlite"
+	"gorm.io/gorm"
+	_ "modernc.org/sqlite" // Registers the driver "sqlite", which needs no cgo.
+
+	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
+	"github.com/gorm-idempotency/idempotency/migrations"
+	"github.com/gorm-idempotency/idempotency/pipeline"
+)
+
+// Database is a kind of database that tests run on.
+type Database struct {
+	// Name is the name of its GORM dialect.
+	Name string
+	// DSN creates a migrated database that only the calling test uses.
+	DSN func(t testing.TB) string
+	// Dialector returns the GORM driver for a DSN.
+	Dialector func(dsn string) gorm.Dialector
+	// PoolDialector returns the GORM driver for an open pool.
+	PoolDialector func(pool gorm.ConnPool) gorm.Dialector
+	// SerialKey is the column definition of a generated primary key.
+	SerialKey string
+	// ShortLockWait is a statement that makes the session's lock waits time out quickly.
+	ShortLockWait string
+
+	capabilities []Capability
+}
+
+var databases = map[string]Database{
+	"postgres": {
+		Name:          "postgres",
+		DSN:           gormtest.DSN,
+		Dialector:     postgresDialector,
+		PoolDialector: func(pool gorm.ConnPool) gorm.Dialector { return postgres.New(postgres.Config{Conn: pool}) },
+		SerialKey:     "bigserial PRIMARY KEY",
+		ShortLockWait: "SET lock_timeout = '100ms'",
+		capabilities: []Capability{
+			PostgreSQL, RowLocks, FailureLog, Server, AbortOnError, IsolationLevels, DeferredConstraints, LegacySchemas,
+			SweepSkipsReferencedKeys,
+		},
+	},
+	"mysql": {
+		Name:          "mysql",
+		DSN:           mysqlDSN,
+		Dialector:     mysql.Open,
+		PoolDialector: func(pool gorm.ConnPool) gorm.Dialector { return mysql.New(mysql.Config{Conn: pool}) },
+		SerialKey:     "bigint AUTO_INCREMENT PRIMARY KEY",
+		ShortLockWait: "SET innodb_lock_wait_timeout = 1",
+		capabilities:  []Capability{MySQL, RowLocks, Server, IsolationLevels},
+	},
+	"sqlite": {
+		Name:          "sqlite",
+		DSN:           sqliteDSN,
+		Dialector:     sqliteDialector,
+		PoolDialector: func(pool gorm.ConnPool) gorm.Dialector { return &sqlite.Dialector{Conn: pool} },
+		SerialKey:     "integer PRIMARY KEY",
+		ShortLockWait: "PRAGMA busy_timeout = 100",
+		capabilities:  []Capability{SQLite, DeferredConstraints},
+	},
+}
+
+// postgresDialector returns pgx. With IDEMPOTENCY_TEST_PIPELINE=on it pipelines, which must not change any result.
+func postgresDialector(dsn string) gorm.Dialector {
+	if os.Getenv("IDEMPOTENCY_TEST_PIPELINE") == "on" {
+		return pipeline.Open(dsn)
+	}
+	return postgres.Open(dsn)
+}
+
+func sqliteDialector(dsn string) gorm.Dialector {
+	return &sqlite.Dialector{DriverName: "sqlite", DSN: dsn}
+}
+
+func mysqlDSN(t testing.TB) string {
+	t.Helper()
+	return migrated(t, "mysql", mysqlserver.DSN(t))
+}
+
+func sqliteDSN(t testing.TB) string {
+	t.Helper()
+	const settings = "?_pragma=busy_timeout(20000)&_pragma=journal_mode(WAL)&_pragma=foreign_keys(on)&_pragma=synchronous(OFF)"
+	return migrated(t, "sqlite", filepath.Join(t.TempDir(), "test.db")+settings)
+}
+
+func migrated(t testing.TB, driver, dsn string) string {
+	t.Helper()
+	pool, err := sql.Open(driver, dsn)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer pool.Close()
+	if err := migrations.Up(t.Context(), pool); err != nil {
+		t.Fatal(err)
+	}
+	return dsn
+}

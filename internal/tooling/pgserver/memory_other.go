@@ -1,0 +1,6 @@
+//go:build unix && !linux
+
+package pgserver
+
+// memoryFolder knows of none.
+func memoryFolder() string { return "" }

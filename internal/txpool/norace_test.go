@@ -1,5 +1,0 @@
-//go:build !race
-
-package txpool
-
-const sequences = 20_000

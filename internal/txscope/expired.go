@@ -1,0 +1,90 @@
+package txscope
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"slices"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
+)
+
+// A write that fails because its own context has ended is a transient failure too: a redelivery gets a new context.
+// database/sql rejects such a write before it has SQL or reaches the transaction, so its call site identifies it.
+
+// WriteExpired implements sharedtx.Supervisor. Cancellation counts only once the caller has gone. Before that, the handler
+// has cancelled the write itself, and would do so in every delivery.
+func (s *Scope) WriteExpired(err error, callers []uintptr) {
+	callerHasGone := s.CallerErr != nil && s.CallerErr() != nil
+	if callerHasGone || errors.Is(err, context.DeadlineExceeded) {
+		s.failed.add(failedStatement{site: gormconn.CallLine(callers), err: err})
+	}
+}
+
+// noteExpiredStatement records a GORM write of a handler that has failed, and whose context has ended.
+func noteExpiredStatement(db *gorm.DB, operation string) {
+	ctx := db.Statement.Context
+	if db.Error == nil || Idle() || db.DryRun || ctx == nil || ctx.Err() == nil {
+		return
+	}
+	beginsTransaction := sqltext.SyntaxOf(db.Name()).IsSavepoint(db.Statement.SQL.String())
+	if reads(db, operation) && !beginsTransaction {
+		return
+	}
+	part, _ := find(db)
+	if part == nil {
+		return
+	}
+	if s := Of(innermost(ctx, part)); s != nil {
+		s.WriteExpired(ctx.Err(), gormconn.Callers())
+	}
+}
+
+// noteBegin is called after a transaction has begun in the handler. If one has expired at the same line, this may be its
+// retry. tx is nil for a savepoint on the handler's own handle.
+func (s *Scope) noteBegin(tx *sql.Tx) {
+	if !s.hasExpiredWrites() {
+		return
+	}
+	site := gormconn.CallLine(gormconn.Callers())
+	part := sharedtx.PartOf(tx)
+	s.failed.update(func(failed *failedStatement) {
+		if failed.site == site {
+			failed.begunAgain = true
+			failed.retryTx = part
+		}
+	})
+}
+
+// forgetExpiredWrites is called after a statement has succeeded. A write is the retry of those that expired at its own
+// line, and of transactions that have begun again around it.
+func (s *Scope) forgetExpiredWrites(statement sharedtx.Statement) {
+	if !s.hasExpiredWrites() {
+		return
+	}
+	syntax := s.Server.Syntax()
+	if syntax.IsSavepoint(statement.Query) {
+		s.noteBegin(nil)
+		return
+	}
+	if syntax.IsRead(statement.Query) {
+		return
+	}
+	lines := gormconn.CallLines(gormconn.Callers())
+	s.failed.remove(func(failed failedStatement) bool {
+		depth := slices.Index(lines, failed.site)
+		inRetriedFunction := failed.begunAgain && depth > 0
+		inRetriedTx := failed.retryTx != nil && statement.In.Within(failed.retryTx)
+		return depth == 0 || inRetriedFunction || inRetriedTx
+	})
+}
+
+// hasExpiredWrites reports whether there are expired writes that a retry could replace.
+func (s *Scope) hasExpiredWrites() bool {
+	hasSite := func(failed failedStatement) bool { return failed.site != "" }
+	return !s.SeveralEvents && s.failed.find(hasSite) != nil
+}

@@ -1,0 +1,74 @@
+package txscope
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"sync"
+
+	"github.com/gorm-idempotency/idempotency/internal/txscope/applock"
+	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
+)
+
+// callerLocks maps each transaction that the application began, and in which a handler has called Lock, to its
+// *applock.Transaction. The entry outlives the joined call.
+var callerLocks sync.Map
+
+// Lock locks a mutex until unlock has been called and the transaction of the handler that ctx belongs to has ended.
+func Lock(ctx context.Context, locker sync.Locker) (unlock func()) {
+	s := ScopeOf(ctx)
+	if s == nil {
+		// Despite WithoutScope or ContextOnly, the handler's goroutine may write through its tx, and must not wait for
+		// its own delivery.
+		s = anyOnStack()
+	}
+	if s == nil || s.Tx == nil {
+		return applock.Lock(locker, sharedtx.Goroutine())
+	}
+	outermost := s.outermost()
+	leave := s.locks().Lock(locker, sharedtx.Goroutine(), outermost.callerGoroutine)
+	outermost.criticalSections.Add(1)
+	return sync.OnceFunc(func() {
+		outermost.criticalSections.Add(-1)
+		leave()
+	})
+}
+
+// NeedsCurrentReads implements sharedtx.Supervisor. A critical section must see what the previous holder of its mutex
+// committed, but at REPEATABLE READ the transaction's snapshot may be older than that.
+func (s *Scope) NeedsCurrentReads() bool {
+	level := s.Part.Transaction().Level
+	maybeRepeatableRead := level == sql.LevelDefault || level == sql.LevelRepeatableRead
+	return maybeRepeatableRead && s.Tx != nil && s.outermost().criticalSections.Load() > 0
+}
+
+// noteCallerGoroutine records the calling goroutine if Lock may need it. Finding its number is too slow to do always.
+func (s *Scope) noteCallerGoroutine() {
+	s.callerGoroutine = s.Part.BegunOn()
+	if s.callerGoroutine == 0 && applock.HeldOutsideHandlers() {
+		s.callerGoroutine = sharedtx.Goroutine()
+	}
+}
+
+// locks returns the locks of the handler's transaction. If the end of that cannot be detected, the delivery fails.
+func (s *Scope) locks() *applock.Transaction {
+	if outermost := s.outermost(); outermost.Around == nil {
+		return &outermost.ownLocks
+	}
+	t := s.Part.Transaction()
+	stored, known := callerLocks.LoadOrStore(t.Conn, new(applock.Transaction))
+	locks := stored.(*applock.Transaction)
+	if known {
+		return locks
+	}
+	release := func() {
+		callerLocks.Delete(t.Conn)
+		locks.End()
+	}
+	if err := t.AfterEnd(release); err != nil {
+		err = fmt.Errorf("idempotency: Lock cannot hold the mutex until the caller's transaction ends; call Do outside that transaction: %w", err)
+		s.refused.CompareAndSwap(nil, &err)
+		release()
+	}
+	return locks
+}

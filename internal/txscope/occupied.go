@@ -1,0 +1,39 @@
+package txscope
+
+import (
+	"database/sql"
+	"sync"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// occupied are the single connections, of type *sql.Conn, on which the library has begun a transaction of its own.
+// Unlike a pool's handle, a *sql.Conn would begin a second transaction on the same connection, whose COMMIT or ROLLBACK
+// is the first one's.
+var occupied sync.Map
+
+// Occupy takes a single connection for a transaction, until it is freed.
+func Occupy(conn gorm.ConnPool) error {
+	if _, single := conn.(*sql.Conn); !single {
+		return nil
+	}
+	if _, taken := occupied.LoadOrStore(conn, true); taken {
+		return store.Unsupported("a single connection on which another call's transaction has begun")
+	}
+	return nil
+}
+
+// Free gives a connection back that Occupy has taken.
+func Free(conn gorm.ConnPool) { occupied.Delete(conn) }
+
+// Occupied reports whether a transaction of the library runs on a single connection.
+func Occupied(conn gorm.ConnPool) bool {
+	_, single := conn.(*sql.Conn)
+	if !single {
+		return false
+	}
+	_, taken := occupied.Load(conn)
+	return taken
+}

@@ -1,0 +1,73 @@
+package txscope
+
+import (
+	"context"
+	"reflect"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
+)
+
+type (
+	// originalContextKey is the key of the original context in a statement's context.
+	originalContextKey struct{}
+	// originalSetting is its key in a statement's settings.
+	originalSetting struct{ of *gorm.Statement }
+)
+
+// pinContext records the context that the application gave to a statement. Tracing plugins add values to it later,
+// which must not make it look like the context of another request.
+//
+// It is recorded in the context itself, where a wrapped pool can find it too. A context of a custom type, such as
+// *gin.Context, is left unchanged, because hooks may assert that type.
+func pinContext(db *gorm.DB) {
+	ctx := db.Statement.Context
+	if !mayNeedOriginal(ctx) || ctx.Value(originalContextKey{}) != nil {
+		return
+	}
+	if hasStandardType(ctx) {
+		db.Statement.Context = context.WithValue(ctx, originalContextKey{}, ctx)
+	} else {
+		db.Statement.Settings.Store(originalSetting{db.Statement}, ctx)
+	}
+}
+
+// mayNeedOriginal reports whether only its goroutine connects a statement to a handler.
+func mayNeedOriginal(ctx context.Context) bool {
+	if Idle() && !sharedtx.Orphans() {
+		return false
+	}
+	if ctx == nil || ctx.Value(scopeKey{}) != nil {
+		return false
+	}
+	return sharedtx.Here() != nil || sharedtx.Orphan() != nil
+}
+
+// contextOf returns the context by which a statement finds its handler.
+func contextOf(db *gorm.DB) context.Context {
+	ctx := db.Statement.Context
+	if !mayNeedOriginal(ctx) {
+		return ctx
+	}
+	if original, pinned := db.Statement.Settings.Load(originalSetting{db.Statement}); pinned {
+		return original.(context.Context)
+	}
+	return ctx
+}
+
+func hasStandardType(ctx context.Context) bool {
+	t := reflect.TypeOf(ctx)
+	if t.Kind() == reflect.Pointer {
+		t = t.Elem()
+	}
+	return t.PkgPath() == "context"
+}
+
+// originalContext returns the context that was pinned in ctx, or ctx.
+func originalContext(ctx context.Context) context.Context {
+	if original, pinned := ctx.Value(originalContextKey{}).(context.Context); pinned {
+		return original
+	}
+	return ctx
+}

@@ -1,0 +1,145 @@
+package txscope
+
+import (
+	"context"
+	"database/sql"
+	"sync/atomic"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
+)
+
+// Adopt puts a pool that leads into handlers' transactions in the place of the application's.
+func Adopt(db *gorm.DB) {
+	switch conns := db.ConnPool.(type) {
+	case *sql.DB:
+		db.ConnPool = &gormconn.Pool{DB: conns, Home: home, BeginTxFunc: beginTx, Prepared: prepared}
+	case *gorm.PreparedStmtDB:
+		if plain, ok := conns.ConnPool.(*sql.DB); ok {
+			conns.ConnPool = &gormconn.Pool{DB: plain, Home: home, BeginTxFunc: beginTx, Prepared: prepared}
+		}
+	}
+	if db.Statement != nil {
+		db.Statement.ConnPool = db.ConnPool
+	}
+}
+
+// home is where a call on the application's pool belongs. In a handler, db.Connection gets a connection that is the
+// handler's transaction: in a pool of one it would wait for its own caller.
+func home(ctx context.Context, pool *sql.DB) (at *sql.DB, done func()) {
+	if ctx == nil { // asked by GORM for the pool itself
+		if Idle() || !gormconn.CalledBy(8, "gorm.io/gorm.(*DB).Connection") {
+			return pool, func() {}
+		}
+		ctx = context.Background()
+	}
+	for s := ScopeOf(ctx); s != nil && s.Database() == gorm.ConnPool(pool) && !s.InStatement(); s = ScopeOf(ctx) {
+		if at := s.admit(); at != nil {
+			return at, s.Part.Done
+		}
+	}
+	return pool, func() {}
+}
+
+// beginTx begins a transaction where it belongs, and tells a handler if that fails because ctx has ended.
+func beginTx(ctx context.Context, pool *sql.DB, options *sql.TxOptions) (*sql.Tx, error) {
+	at, done := home(ctx, pool)
+	defer done()
+	tx, err := at.BeginTx(ctx, options)
+	readOnly := options != nil && options.ReadOnly
+	if at == pool || readOnly {
+		return tx, err
+	}
+	switch s := Of(sharedtx.PartOf(at)); {
+	case err == nil:
+		s.noteBegin(tx)
+	case ctx.Err() != nil:
+		s.WriteExpired(ctx.Err(), gormconn.Callers())
+	}
+	return tx, err
+}
+
+// admit is the handler's transaction as a pool, for one statement. If the handler has returned a moment ago, it waits
+// for the end of the transaction, and is nil: the statement has to look again where it belongs.
+func (s *Scope) admit() *sql.DB {
+	at := s.Part.Admit()
+	if at == nil {
+		s.open.Wait()
+	}
+	return at
+}
+
+// admission is the key, in the settings of a GORM statement, of the part that has admitted it.
+type admission struct{ of *gorm.Statement }
+
+// admissions counts them, since a look into empty settings allocates.
+var admissions atomic.Int32
+
+// take is admit for a GORM statement, until dismiss.
+func (s *Scope) take(db *gorm.DB) bool {
+	at := s.admit()
+	if at != nil {
+		dismiss(db)
+		admissions.Add(1)
+		db.Statement.ConnPool = at
+		db.Statement.Settings.Store(admission{db.Statement}, s.Part)
+	}
+	return at != nil
+}
+
+func dismiss(db *gorm.DB) {
+	if admissions.Load() == 0 {
+		return
+	}
+	if part, admitted := db.Statement.Settings.LoadAndDelete(admission{db.Statement}); admitted {
+		admissions.Add(-1)
+		part.(*sharedtx.Part).Done()
+	}
+}
+
+// prepared prepares a statement on the application's pool. What GORM's cache asks for is kept for everybody, and must
+// not be the handler's: whoever runs it in a handler writes outside. GORM does not ask again for what it has, so not
+// all of that is found.
+func prepared(ctx context.Context, pool *sql.DB, query string) (*sql.Stmt, error) {
+	if Idle() {
+		return pool.PrepareContext(ctx, query)
+	}
+	at, done := home(ctx, pool)
+	defer done()
+	if at == pool || !gormconn.CachesStatement() {
+		return at.PrepareContext(ctx, query)
+	}
+	if sharedtx.PartOf(at).Transaction().Server.Syntax().IsRead(query) {
+		return pool.PrepareContext(ctx, query)
+	}
+	return nil, ScopeOf(ctx).Refuse("raw", sqltext.WrittenTable(query), gormconn.PassesBy)
+}
+
+// leadOutOfCache puts the handler's transaction in the place of GORM's cache of prepared statements, for callbacks that
+// use a statement's connection themselves. Without a cache, the pool itself finds the handler.
+func leadOutOfCache(db *gorm.DB) {
+	if Idle() || db.DryRun || !gormconn.Bare(db.Statement.ConnPool) {
+		return
+	}
+	switch db.Statement.ConnPool.(type) {
+	case *gorm.PreparedStmtDB, *gorm.PreparedStmtTX:
+		conn := gormconn.Of(db)
+		if sharedtx.PartOf(conn) != nil {
+			db.Statement.ConnPool = conn
+		} else if s := ScopeOf(db.Statement.Context); s != nil && s.Database() == conn && !s.InStatement() {
+			s.take(db)
+		}
+	}
+}
+
+// InStatement reports whether a call comes from within a statement of the handler's: from a Valuer, a Scanner or a
+// serializer. The connection is taken until that statement has ended, so that the call would wait for itself. It reads
+// outside of the handler's transaction.
+func (s *Scope) InStatement() bool {
+	return s.Part.Transaction().Busy() && gormconn.CalledBy(
+		256, "database/sql.withLock", "database/sql.resultFromStatement", "database/sql.rowsiFromStatement", "gorm.io/gorm.Scan",
+	)
+}

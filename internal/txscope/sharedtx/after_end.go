@@ -1,0 +1,23 @@
+package sharedtx
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltx"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// AfterEnd calls fn once the application has committed or rolled back a transaction that it began.
+func (t *Transaction) AfterEnd(fn func()) error {
+	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	defer cancel()
+	if err := t.take(ctx); err != nil { // Calls of sqltx must not be concurrent.
+		return err
+	}
+	defer t.give()
+	if !sqltx.AfterEnd(t.Conn, fn) {
+		return store.Unsupported(fmt.Sprintf("waiting for a transaction that has ended, or of type %T", t.Conn))
+	}
+	return nil
+}

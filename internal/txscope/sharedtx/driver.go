@@ -1,0 +1,287 @@
+package sharedtx
+
+import (
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+)
+
+// connector makes connections that are a part of the transaction. It is their driver too, by which they are recognised.
+type connector struct{ part *Part }
+
+func (c connector) Connect(context.Context) (driver.Conn, error) { return &conn{part: c.part}, nil }
+func (c connector) Driver() driver.Driver                        { return c }
+func (c connector) Open(string) (driver.Conn, error)             { return &conn{part: c.part}, nil }
+
+// PartOf is the part that a connection stands for: one of [Part.DB], or a transaction on that. It is nil for any other.
+func PartOf(conn gorm.ConnPool) *Part {
+	tx, begun := conn.(*sql.Tx)
+	db, _ := conn.(*sql.DB)
+	if begun && tx != nil {
+		db, _ = (&gorm.DB{Config: &gorm.Config{ConnPool: tx}}).DB() // GORM finds the pool of a *sql.Tx
+	}
+	if db == nil {
+		return nil
+	}
+	pool, ours := db.Driver().(connector)
+	if !ours || !begun {
+		return pool.part
+	}
+	asked := question(pool) // the answer where the transaction has ended
+	_, _ = tx.ExecContext(context.Background(), "", &asked)
+	return asked.part
+}
+
+// question is an argument that the driver answers, instead of sending a statement.
+type question struct{ part *Part }
+
+// conn is a connection of the pool: the transaction, as one user sees it.
+type conn struct {
+	part  *Part // whose pool this is
+	begun *Part // the transaction that was begun on this connection, if one was
+}
+
+func (c *conn) Close() error              { return nil }
+func (c *conn) Begin() (driver.Tx, error) { return c.BeginTx(context.Background(), driver.TxOptions{}) }
+
+// CheckNamedValue leaves all values to the driver underneath.
+func (c *conn) CheckNamedValue(*driver.NamedValue) error { return nil }
+
+// BeginTx sends nothing: the first statement that writes sets a savepoint.
+func (c *conn) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, error) {
+	t := c.part.t
+	p, known := ctx.Value(partKey{}).(*Part)
+	switch {
+	case !known:
+		p = &Part{Owner: c.part.Owner, Unlabelled: c.part.Unlabelled, t: t, around: c.part, apart: true, ctx: ctx, reads: opts.ReadOnly}
+	case p == c.part:
+		c.begun = p
+		return itself{p}, nil
+	}
+	if err := t.take(ctx); err != nil {
+		return nil, err
+	}
+	defer t.give()
+	if c.part.Owner == nil && !t.Server.Aborts() && t.gone() { // nobody has seen the errors of a caller's own statements
+		t.lose("an error before the call has ended it", nil)
+		return nil, t.Lost()
+	}
+	if err := t.permits(ctx, sql.IsolationLevel(opts.Isolation)); err != nil {
+		return nil, err
+	}
+	p.goroutine = Goroutine()
+	t.open = append(t.open, p)
+	c.begun = p
+	if !known {
+		p.Enter(ctx)
+	}
+	return transaction{c}, nil
+}
+
+// permits refuses an isolation level that the transaction around does not have.
+func (t *Transaction) permits(ctx context.Context, level sql.IsolationLevel) error {
+	if level == sql.LevelDefault || t.Server.Isolation() == "" {
+		return nil
+	}
+	var err error
+	has := strings.ToLower(t.Level.String())
+	if t.Level == sql.LevelDefault {
+		err = t.Conn.QueryRowContext(ctx, t.Server.Isolation()).Scan(&has)
+	}
+	if err == nil && !strings.EqualFold(has, level.String()) {
+		err = fmt.Errorf("idempotency: a transaction inside a handler has the handler's isolation level, %s, and not %v: see Config.Isolation and WithTxOptions", has, level)
+		t.lose("a transaction was refused", err)
+	}
+	return err
+}
+
+// transaction is one inside the transaction.
+type transaction struct{ conn *conn }
+
+func (tx transaction) Commit() error { return tx.end((*Part).commit) }
+
+func (tx transaction) Rollback() error {
+	return tx.end(func(p *Part) error { p.rollback(); return p.t.Lost() })
+}
+
+func (tx transaction) end(how func(*Part) error) error {
+	p := tx.conn.begun
+	tx.conn.begun = nil
+	if !p.handler {
+		p.Leave()
+		p.Finish(nil)
+		defer p.Close() // After the connection is given back: Close waits for p's running statements.
+	}
+	t := p.t
+	if err := t.take(context.Background()); err != nil {
+		return err
+	}
+	defer t.give()
+	if !slices.Contains(t.open, p) {
+		return sql.ErrTxDone // its context has ended, and the transaction with it
+	}
+	err := how(p)
+	if !p.handler || t.Lost() != nil {
+		return err
+	}
+	return errors.Join(err, t.release(context.Background())) // a batch of calls must not pile up savepoints
+}
+
+// itself is a part's own transaction, which ends with the handler.
+type itself struct{ part *Part }
+
+func (tx itself) Commit() error { return tx.Rollback() }
+
+func (tx itself) Rollback() error {
+	p := tx.part
+	p.t.mu.Lock()
+	defer p.t.mu.Unlock()
+	if p.tx == nil {
+		return nil // the handler has returned
+	}
+	p.t.lose("the handler has committed or rolled back its own transaction, which ends when the handler returns", nil)
+	return p.t.Lost()
+}
+
+// Prepare implements driver.Conn. Nothing is prepared: the driver underneath has its own way with statements. GORM's
+// cache would keep the statement for others, who could not use it.
+func (c *conn) Prepare(query string) (driver.Stmt, error) {
+	if gormconn.CachesStatement() {
+		err := errors.New("idempotency: " + gormconn.PassesBy)
+		c.part.t.lose("a statement was refused", err)
+		return nil, err
+	}
+	if sqltext.IsCopy(query) {
+		return &copyIn{stmt: stmt{conn: c, query: query}}, nil
+	}
+	return stmt{conn: c, query: query}, nil
+}
+
+type stmt struct {
+	driver.Stmt // nil: its Exec and Query are for callers that have no contexts
+
+	conn  *conn
+	query string
+}
+
+func (s stmt) Close() error  { return nil }
+func (s stmt) NumInput() int { return -1 }
+
+func (s stmt) ExecContext(ctx context.Context, args []driver.NamedValue) (driver.Result, error) {
+	return s.conn.ExecContext(ctx, s.query, args)
+}
+
+func (s stmt) QueryContext(ctx context.Context, args []driver.NamedValue) (driver.Rows, error) {
+	return s.conn.QueryContext(ctx, s.query, args)
+}
+
+// ExecContext implements driver.ExecerContext.
+func (c *conn) ExecContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
+	if len(args) == 1 {
+		if asked, ok := args[0].Value.(*question); ok {
+			asked.part = c.begun
+			return driver.ResultNoRows, nil
+		}
+	}
+	var result sql.Result = driver.RowsAffected(0) // of a savepoint
+	arguments := values(args)
+	ctx, done := c.supervise(ctx, query, arguments)
+	err := c.run(ctx, query, func(p *Part, reads bool) (err error) {
+		result, err = p.t.Conn.ExecContext(ctx, query, arguments...)
+		return err
+	})
+	done(err)
+	return result, err
+}
+
+// QueryContext implements driver.QueryerContext. What a statement that writes returns is read at once: only then is it
+// known to have succeeded.
+func (c *conn) QueryContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
+	arguments := values(args)
+	ctx, done := c.supervise(ctx, query, arguments)
+	answer := &rows{}
+	streaming := false
+	err := c.run(ctx, query, func(p *Part, reads bool) error {
+		found, err := p.t.Conn.QueryContext(ctx, c.queryToSend(query), arguments...)
+		if err != nil {
+			return err
+		}
+		if err := answer.open(p, found); err != nil {
+			return err
+		}
+		if reads {
+			streaming = true
+			answer.done = done
+			p.t.reading = answer
+			return nil
+		}
+		return answer.keep()
+	})
+	if !streaming {
+		done(err)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return answer, nil
+}
+
+// run runs a statement in the transaction of this connection, or as a part of its own.
+func (c *conn) run(ctx context.Context, query string, send func(p *Part, reads bool) error) error {
+	p := c.begun
+	if p == nil {
+		p = &Part{Owner: c.part.Owner, t: c.part.t, around: c.part, apart: true, single: true}
+	}
+	t := p.t
+	if err := t.take(ctx); err != nil {
+		return err
+	}
+	verb, name, savepoint := t.Server.Syntax().ParseSavepoint(query)
+	reads := savepoint || t.Server.Syntax().ChangesNothing(query)
+	if !reads || !savepoint && t.protectsReads(p) {
+		if err := t.takeTurn(ctx, p, query); err != nil {
+			return err
+		}
+	}
+	defer t.give()
+	if savepoint && !p.single {
+		return p.savepoint(ctx, verb, name)
+	}
+	if word, ends := t.Server.Ends(query); ends {
+		err := fmt.Errorf("idempotency: %s inside a handler, whose transaction ends when it returns", word)
+		t.lose("a statement was refused", err)
+		return err
+	}
+	if p.reads && !t.Server.Syntax().IsRead(query) {
+		return errors.New("idempotency: a write in a transaction that was begun as read-only")
+	}
+	if !reads {
+		if err := p.rejectIfLate(query); err != nil {
+			return err
+		}
+	}
+	err := t.run(ctx, p, reads, func() error { return send(p, reads) })
+	if p.single {
+		t.savepoints.disown(p)
+	}
+	return err
+}
+
+func values(args []driver.NamedValue) []any {
+	values := make([]any, len(args))
+	for i, arg := range args {
+		if values[i] = arg.Value; arg.Name != "" {
+			values[i] = sql.Named(arg.Name, arg.Value)
+		}
+	}
+	return values
+}

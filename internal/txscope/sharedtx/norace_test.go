@@ -1,0 +1,5 @@
+//go:build !race
+
+package sharedtx
+
+const sequences = 20_000

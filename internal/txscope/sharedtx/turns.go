@@ -1,0 +1,155 @@
+package sharedtx
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"runtime"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+)
+
+// The server's locks belong to the whole transaction, so that the transactions inside it do not wait for each other
+// there. They do here: from its first write or lock until its end, each keeps the writes and locks of other goroutines
+// waiting. It may itself wait for a goroutine that was started in it, so that this one does not wait.
+
+// writer is a transaction inside that has written or locked, and not ended.
+type writer struct {
+	*Part
+
+	first string // statement
+}
+
+// waiter is a write that waits for writers.
+type waiter struct {
+	*Part // the transaction that the write belongs to
+
+	here      *Part
+	goroutine int
+	ready     chan struct{} // nobody is in the way any more
+}
+
+// transaction is what p is a part of for the application: parts on one handle are one transaction.
+func (p *Part) transaction() *Part {
+	for p.around != nil && !p.apart {
+		p = p.around
+	}
+	return p
+}
+
+// takeTurn lets a write of p wait until no other goroutine's transaction is in the way. It is called with the
+// connection taken, which it gives back with an error.
+func (t *Transaction) takeTurn(ctx context.Context, p *Part, query string) error {
+	own := p.transaction()
+	if len(t.writers) > 0 {
+		if err := t.wait(ctx, &waiter{own, Here(), Goroutine(), make(chan struct{}, 1)}); err != nil {
+			return err
+		}
+	}
+	if slices.Contains(t.open, own) && !slices.ContainsFunc(t.writers, func(w writer) bool { return w.Part == own }) {
+		t.writers = append(t.writers, writer{own, query})
+	}
+	t.wake() // a single statement is in nobody's way
+	return nil
+}
+
+func (t *Transaction) wait(ctx context.Context, w *waiter) error {
+	var before *Part
+	var timeout <-chan time.Time
+	for late := false; ; {
+		other := t.inTheWay(w)
+		if other == nil {
+			t.forget(w)
+			return nil
+		}
+		if late && other.Part == before {
+			err := noTurnError{sqltext.WrittenTable(other.first)}
+			t.lose("a write did not run", err)
+			t.forget(w)
+			t.give()
+			return err
+		}
+		if other.Part != before { // whoever waits in a long line is not stuck
+			before, late, timeout = other.Part, false, time.After(patience)
+		}
+		if !slices.Contains(t.waiters, w) {
+			t.waiters = append(t.waiters, w)
+		}
+		t.give()
+		select {
+		case <-w.ready:
+		case <-timeout:
+			late = true
+		case <-ctx.Done():
+		}
+		if err := t.take(ctx); err != nil {
+			t.turn <- struct{}{}
+			t.forget(w)
+			t.wake() // the waiter may have been told that it is next
+			t.give()
+			return err
+		}
+	}
+}
+
+// protectsReads reports whether a plain read of p counts as a lock. Outside a handler, the isolation level would keep
+// p's transaction from overwriting a concurrent change to the rows that it has read.
+func (t *Transaction) protectsReads(p *Part) bool {
+	own := p.transaction()
+	mayWrite := slices.Contains(t.open, own) && !own.reads
+	alwaysSerializable := t.Server.Isolation() == ""
+	hasConnectionsLevel := t.Level == sql.LevelDefault && t.root.Owner != nil // which may be any
+	return mayWrite && (alwaysSerializable || hasConnectionsLevel || t.Level >= sql.LevelRepeatableRead)
+}
+
+func (t *Transaction) forget(w *waiter) {
+	t.waiters = slices.DeleteFunc(t.waiters, func(other *waiter) bool { return other == w })
+}
+
+// inTheWay is the transaction that a write has to wait for, or nil.
+func (t *Transaction) inTheWay(w *waiter) *writer {
+	for i, other := range t.writers {
+		if !w.Within(other.Part) && !w.here.entered(other.Part) && w.goroutine != other.goroutine {
+			return &t.writers[i]
+		}
+	}
+	return nil
+}
+
+// wake tells the first write that nobody is in the way of any more.
+func (t *Transaction) wake() {
+	for _, w := range t.waiters {
+		if t.inTheWay(w) == nil {
+			select {
+			case w.ready <- struct{}{}:
+			default: // it knows
+			}
+			return
+		}
+	}
+}
+
+// Goroutine is this goroutine's number.
+func Goroutine() int {
+	var text [32]byte
+	_, number, _ := strings.Cut(string(text[:runtime.Stack(text[:], false)]), " ")
+	number, _, _ = strings.Cut(number, " ")
+	n, _ := strconv.Atoi(number)
+	return n
+}
+
+// noTurnError is the error of a write whose turn did not come.
+type noTurnError struct{ table string }
+
+func (e noTurnError) Error() string {
+	about := "something"
+	if e.table != "" {
+		about = e.table
+	}
+	return fmt.Sprintf("idempotency: a write has waited %v for another goroutine's transaction in the same handler, which has written to or locked %s and does not end; "+
+		"if that one waits for this write, send the write by its tx, or start this goroutine in it", patience, about)
+}

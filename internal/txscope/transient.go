@@ -1,0 +1,152 @@
+package txscope
+
+import (
+	"database/sql"
+	"database/sql/driver"
+	"fmt"
+	"reflect"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
+)
+
+// failedStatements lists the statements of a handler that failed for a temporary reason and have not succeeded since.
+// If the delivery committed, every redelivery would be a replay, and they would never run.
+type failedStatements struct {
+	mu   sync.Mutex
+	list []failedStatement
+}
+
+type failedStatement struct {
+	query string
+	// identity holds the arguments that a retry must repeat.
+	identity []any
+	// site replaces query and identity for a write whose context had ended: see expired.go.
+	site string
+	// begunAgain reports that a transaction has begun at site since the failure. retryTx is that transaction, if known.
+	begunAgain bool
+	retryTx    *sharedtx.Part
+
+	err error
+	// probe reports that the statement asked for the failure with NOWAIT.
+	probe bool
+}
+
+// noteFailure records a statement's error, if it is temporary, with this handler and those around it.
+func (s *Scope) noteFailure(statement sharedtx.Statement, err error) {
+	interruptedWrite := s.Server.Interrupted(err) && !s.Server.Syntax().IsRead(statement.Query)
+	if !s.Server.Passing(err) && !interruptedWrite {
+		return
+	}
+	lockTimeout := s.Server.LockTimeout(err)
+	if s.Tx == nil { // The statement is the claim of a joined call.
+		if lockTimeout { // The call reports ErrInFlight.
+			return
+		}
+		s = s.Outer()
+	}
+	for ; s != nil; s = s.Outer() {
+		s.failed.add(failedStatement{
+			query:    statement.Query,
+			identity: identity(statement, s.started),
+			err:      err,
+			probe:    lockTimeout && sqltext.IsLockProbe(statement.Query),
+		})
+	}
+}
+
+// noteSuccess forgets the failures of which a statement is a retry.
+func (s *Scope) noteSuccess(statement sharedtx.Statement) {
+	s.forgetExpiredWrites(statement)
+	sameQuery := func(failed failedStatement) bool { return failed.query == statement.Query }
+	for ; s != nil; s = s.Outer() {
+		if !s.SeveralEvents && s.failed.find(sameQuery) != nil {
+			retried := identity(statement, s.started)
+			s.failed.remove(func(failed failedStatement) bool {
+				return sameQuery(failed) && reflect.DeepEqual(failed.identity, retried)
+			})
+		}
+	}
+}
+
+// Passing returns the transient error of a statement that the handler has not retried successfully, or nil.
+func (s *Scope) Passing() error {
+	return s.failed.find(func(failed failedStatement) bool { return s.Server.Passing(failed.err) })
+}
+
+// ignoredError returns the error that keeps the delivery from committing although the handler returned nil, if any.
+func (s *Scope) ignoredError() error {
+	return s.failed.find(func(failed failedStatement) bool { return !failed.probe })
+}
+
+func (f *failedStatements) add(failed failedStatement) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.list = append(f.list, failed)
+}
+
+func (f *failedStatements) update(change func(*failedStatement)) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for i := range f.list {
+		change(&f.list[i])
+	}
+}
+
+func (f *failedStatements) remove(matches func(failedStatement) bool) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.list = slices.DeleteFunc(f.list, matches)
+}
+
+// find returns the error of the latest matching statement, or nil.
+func (f *failedStatements) find(matches func(failedStatement) bool) error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for _, failed := range slices.Backward(f.list) {
+		if matches(failed) {
+			return failed.err
+		}
+	}
+	return nil
+}
+
+// identity returns the arguments that distinguish a retry from the same SQL for another row. It omits what a retry
+// computes again: the values that an UPDATE assigns, and times that were read from the clock after started.
+func identity(statement sharedtx.Statement, started time.Time) []any {
+	assigned := sqltext.AssignedParameters(statement.Query)
+	values := make([]any, len(statement.Args))
+	for i, arg := range statement.Args {
+		if slices.Contains(assigned, i) {
+			continue
+		}
+		if value := snapshot(arg); !isClockReading(value, started) {
+			values[i] = value
+		}
+	}
+	return values
+}
+
+// snapshot returns the value of an argument, which may point to a variable that the handler reuses.
+func snapshot(arg any) any {
+	if named, ok := arg.(sql.NamedArg); ok {
+		arg = named.Value
+	}
+	value, err := driver.DefaultParameterConverter.ConvertValue(arg)
+	if err != nil { // Only the driver knows the type.
+		return fmt.Sprintf("%#v", arg)
+	}
+	if bytes, ok := value.([]byte); ok {
+		return string(bytes)
+	}
+	return value
+}
+
+// isClockReading allows for times that were rounded to seconds.
+func isClockReading(value any, started time.Time) bool {
+	at, isTime := value.(time.Time)
+	return isTime && at.After(started.Add(-time.Second)) && time.Until(at) < time.Second
+}

@@ -1,0 +1,225 @@
+package compat_test
+
+import (
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/stdlib"
+	"github.com/lib/pq"
+	"go.opentelemetry.io/otel/sdk/trace"
+	"gorm.io/driver/postgres"
+	"gorm.io/gorm"
+	"gorm.io/gorm/schema"
+	"gorm.io/plugin/dbresolver"
+	"gorm.io/plugin/opentelemetry/tracing"
+	"gorm.io/plugin/prometheus"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/conformance"
+	"github.com/gorm-idempotency/idempotency/pipeline"
+)
+
+// pgDriver is a driver in one of its modes.
+type pgDriver struct {
+	name       string
+	parameters []string
+	libpq      bool
+}
+
+// drivers are pgx in each of its modes, and lib/pq in both of its own.
+var drivers = []pgDriver{
+	{name: "pgx, cache_statement (its default)", parameters: []string{"default_query_exec_mode=cache_statement"}},
+	{name: "pgx, cache_describe", parameters: []string{"default_query_exec_mode=cache_describe"}},
+	{name: "pgx, describe_exec", parameters: []string{"default_query_exec_mode=describe_exec"}},
+	{name: "pgx, exec", parameters: []string{"default_query_exec_mode=exec"}},
+	{name: "pgx, simple_protocol", parameters: []string{"default_query_exec_mode=simple_protocol"}},
+	{name: "lib/pq", libpq: true},
+	{name: "lib/pq, binary_parameters", parameters: []string{"binary_parameters=yes"}, libpq: true},
+}
+
+func (d pgDriver) dsn(dsn string) string { return with(dsn, d.parameters...) }
+
+// dialector is what an application gives to gorm.Open.
+func (d pgDriver) dialector(dsn string) gorm.Dialector {
+	config := postgres.Config{DSN: d.dsn(dsn)}
+	if d.libpq {
+		config.DriverName = "postgres"
+	}
+	return postgres.New(config)
+}
+
+func (d pgDriver) connect(dsn string) (driver.Connector, error) {
+	if d.libpq {
+		return pq.NewConnector(d.dsn(dsn))
+	}
+	config, err := pgx.ParseConfig(d.dsn(dsn))
+	if err != nil {
+		return nil, err
+	}
+	return stdlib.GetConnector(*config), nil
+}
+
+func (d pgDriver) state(err error) string {
+	if !d.libpq {
+		return conformance.PgxState(err)
+	}
+	var pqErr *pq.Error
+	if errors.As(err, &pqErr) {
+		return string(pqErr.Code)
+	}
+	return ""
+}
+
+// cell is the driver's, in GORM's defaults.
+func (d pgDriver) cell(name string) conformance.Cell {
+	return conformance.Cell{Name: name, Dialector: d.dialector, State: d.state}
+}
+
+// with adds parameters to a DSN of either form.
+func with(dsn string, parameters ...string) string {
+	for _, parameter := range parameters {
+		switch {
+		case !strings.Contains(dsn, "://"):
+			dsn += " " + parameter
+		case strings.Contains(dsn, "?"):
+			dsn += "&" + parameter
+		default:
+			dsn += "?" + parameter
+		}
+	}
+	return dsn
+}
+
+func run(t *testing.T, cell conformance.Cell) {
+	t.Helper()
+	t.Run(cell.Name, func(t *testing.T) {
+		t.Parallel()
+		conformance.Run(t, cell)
+	})
+}
+
+// TestDrivers runs the suite over the drivers' modes, without and with GORM's cache of prepared statements, and
+// pipelined.
+func TestDrivers(t *testing.T) {
+	t.Parallel()
+	for _, d := range drivers {
+		for _, prepared := range []bool{false, true} {
+			cell := d.cell(fmt.Sprintf("%s, PrepareStmt %t", d.name, prepared))
+			cell.Gorm.PrepareStmt = prepared
+			run(t, cell)
+			if !d.libpq {
+				cell.Name += ", pipelined"
+				cell.Dialector = func(dsn string) gorm.Dialector { return pipeline.Open(d.dsn(dsn)) }
+				run(t, cell)
+			}
+		}
+	}
+}
+
+// wrapper is a driver around another one, as those for tracing and metrics are.
+type wrapper struct{ driver.Connector }
+
+func (w wrapper) Connect(ctx context.Context) (driver.Conn, error) {
+	conn, err := w.Connector.Connect(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return struct {
+		driver.Conn
+		driver.ConnBeginTx
+		driver.ExecerContext
+		driver.QueryerContext
+		driver.NamedValueChecker
+	}{conn, conn.(driver.ConnBeginTx), conn.(driver.ExecerContext), conn.(driver.QueryerContext), conn.(driver.NamedValueChecker)}, nil
+}
+
+// use registers another plugin.
+func use(plugin func(dsn string) gorm.Plugin) func(testing.TB, *gorm.DB, string) {
+	return func(t testing.TB, db *gorm.DB, dsn string) {
+		t.Helper()
+		requireNil(t, db.Use(plugin(dsn)))
+	}
+}
+
+var (
+	resolver = use(func(dsn string) gorm.Plugin {
+		return dbresolver.Register(dbresolver.Config{Replicas: []gorm.Dialector{postgres.Open(dsn)}})
+	})
+	traces = use(func(string) gorm.Plugin {
+		return tracing.NewPlugin(tracing.WithTracerProvider(trace.NewTracerProvider()))
+	})
+	metrics = use(func(string) gorm.Plugin {
+		return prometheus.New(prometheus.Config{DBName: "app", RefreshInterval: 3600})
+	})
+)
+
+// at asks for an isolation level.
+func at(level sql.IsolationLevel) []idempotency.Option {
+	return []idempotency.Option{idempotency.WithTxOptions(&sql.TxOptions{Isolation: level})}
+}
+
+// TestSettings runs the suite over what an application may set: in gorm.Config, in ours, for its pool, its isolation
+// level, and by other plugins.
+func TestSettings(t *testing.T) {
+	t.Parallel()
+	inTransaction := conformance.InTransaction
+	for name, cell := range map[string]conformance.Cell{
+		"SkipDefaultTransaction":                   {Gorm: gorm.Config{SkipDefaultTransaction: true}},
+		"TranslateError":                           {Gorm: gorm.Config{TranslateError: true}},
+		"DisableNestedTransaction":                 {Gorm: gorm.Config{DisableNestedTransaction: true}},
+		"DisableNestedTransaction, in Transaction": {Gorm: gorm.Config{DisableNestedTransaction: true}, Handle: inTransaction},
+		"AllowGlobalUpdate, FullSaveAssociations":  {Gorm: gorm.Config{AllowGlobalUpdate: true, FullSaveAssociations: true}},
+		"QueryFields, CreateBatchSize":             {Gorm: gorm.Config{QueryFields: true, CreateBatchSize: 2}},
+		"NamingStrategy, and a table in a schema": {
+			Gorm:   gorm.Config{NamingStrategy: schema.NamingStrategy{TablePrefix: "app.", SingularTable: true}},
+			Config: idempotency.Config{Table: "keys.of_events"},
+		},
+
+		"a pool of one connection":                 {Conns: 1},
+		"a pool of one connection, in Transaction": {Conns: 1, Handle: inTransaction},
+		"a driver wrapped in another one": {Dialector: func(dsn string) gorm.Dialector {
+			connector, err := drivers[0].connect(dsn)
+			requireNil(t, err)
+			return postgres.New(postgres.Config{Conn: sql.OpenDB(wrapper{connector})})
+		}},
+
+		"repeatable read":                         {Strict: true, Options: at(sql.LevelRepeatableRead)},
+		"serializable":                            {Strict: true, Options: at(sql.LevelSerializable)},
+		"serializable by default":                 {Strict: true, Alone: true, Setup: serializable},
+		"serializable by default, in Transaction": {Strict: true, Alone: true, Setup: serializable, Handle: inTransaction},
+
+		"dbresolver before":                        {Before: resolver},
+		"dbresolver after, PrepareStmt":            {After: resolver, Gorm: gorm.Config{PrepareStmt: true}},
+		"traces before, metrics after":             {Before: traces, After: metrics},
+		"metrics before, traces after PrepareStmt": {Before: metrics, After: traces, Gorm: gorm.Config{PrepareStmt: true}},
+	} {
+		cell.Name = name
+		if cell.Dialector == nil {
+			cell.Dialector = drivers[0].dialector
+		}
+		run(t, cell)
+	}
+}
+
+func serializable(_ *testing.T, dsn string) string {
+	return with(dsn, "default_transaction_isolation=serializable")
+}
+
+// TestHandles runs the suite over the handles that an application may have.
+func TestHandles(t *testing.T) {
+	t.Parallel()
+	for _, handle := range conformance.Handles {
+		for _, d := range []pgDriver{drivers[0], drivers[5]} {
+			cell := d.cell(fmt.Sprintf("%s, %s, PrepareStmt %t", handle.Name, d.name, d.libpq))
+			cell.Handle = handle
+			cell.Gorm.PrepareStmt = d.libpq
+			run(t, cell)
+		}
+	}
+}

@@ -1,0 +1,143 @@
+package databases_test
+
+import (
+	"fmt"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/doctor"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
+	"github.com/gorm-idempotency/idempotency/tickets"
+)
+
+// endingKeys writes keys of the source old: two that ended days ago, one an hour ago, and one that ends in an hour.
+func endingKeys(t *testing.T, db *gorm.DB) {
+	t.Helper()
+	for i, hours := range []int{-72, -48, -1, 1} {
+		at := time.Now().Add(time.Duration(hours) * time.Hour).UTC().Format(time.DateTime)
+		ok(t, db.Exec("INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, expires_at) "+
+			"VALUES ('old', ?, '', ?, ?, ?)", fmt.Sprint("evt_", i), at, at, at).Error)
+	}
+}
+
+// The command is built in the library's module, with its versions of the drivers. The server is the test's own, since
+// its settings are changed.
+func TestCommandOnMySQL(t *testing.T) {
+	t.Parallel()
+	program := filepath.Join(t.TempDir(), "idempotency")
+	if out, err := exec.CommandContext(t.Context(), "go", "-C", "../..", "build", "-o", program, "./cmd/idempotency").CombinedOutput(); err != nil {
+		t.Fatalf("%v: %s", err, out)
+	}
+	server, err := mysqlserver.Start("--innodb-flush-method=nosync", "--log-bin=log", "--sync-binlog=1", "--server-id=7")
+	ok(t, err)
+	t.Cleanup(func() { server.Stop() })
+	dsn, err := server.Create()
+	ok(t, err)
+	db := onMySQL[0].connect(t, dsn, idempotency.Config{})
+	dsn, _, _ = strings.Cut(dsn, "?")
+	run := func(args string, status int, says ...string) {
+		t.Helper()
+		command := exec.CommandContext(t.Context(), program, append(strings.Fields(args), "--dsn", dsn)...)
+		out, _ := command.CombinedOutput()
+		for _, part := range says {
+			if got := command.ProcessState.ExitCode(); got != status || !strings.Contains(string(out), part) || strings.Contains(string(out), "cr:et") {
+				t.Errorf("%s: status %d, want %d and %q in\n%s", args, got, status, part, out)
+			}
+		}
+	}
+	for _, args := range []string{"migrate validate", "doctor", "sweep", "sweep --dry-run", "show evt_1", "forget shop evt_1 --yes"} {
+		run(args, 2, "idempotency migrate up")
+	}
+	run("migrate status", 0, "not yet")
+	run("migrate up --partitions 4", 1, "partitions need PostgreSQL")
+	var all sync.WaitGroup
+	for range 4 {
+		all.Go(func() { run("migrate up", 0, "is up to date") })
+	}
+	all.Wait()
+	run("doctor", 0, "Findings: 0")
+
+	root := dsn
+	dsn = asRole(t, db, dsn, "SELECT, DELETE")
+	_, err = idempotency.Do(db, "shop", "evt_1", nil, func(tx *gorm.DB) error {
+		run("show evt_1", 1, "is in flight")
+		run("forget shop evt_1 --yes", 1, "is in flight")
+		return idempotency.Respond(tx, 201, map[string]int{"order": 7})
+	})
+	ok(t, err)
+	run("show evt_1", 0, "201 Created", `"order": 7`)
+	run("show EVT_1", 1, "no source has")
+	endingKeys(t, db)
+	run("show evt_1", 0, "Several sources")
+	run("doctor", 2, "5 keys, 2 of them overdue")
+	run("sweep --dry-run", 0, "Overdue are 3 keys")
+	run("sweep --dry-run --retention 60h", 0, "Overdue are 1 keys")
+	run("sweep --retention 30d --source typo=1d", 0, "0 keys deleted", "no key is affected by --source typo.")
+	run("sweep --retention 1m", 0, "3 keys deleted", "no key is affected by --retention.")
+	run("sweep", 0, "0 keys deleted")
+	run("forget shop evt_1 --yes", 0, "Deleted the key")
+	run("show shop evt_1", 1, "there is no key")
+	dsn = strings.Replace(dsn, "cr:et", "cr:et2", 1)
+	run("doctor", 1, "Access denied")
+
+	dsn = root
+	for _, c := range []struct{ do, undo, says string }{
+		{"CREATE TABLE notes (id INT) ENGINE = MyISAM", "ALTER TABLE notes ENGINE = InnoDB", `no transactions: "notes"`},
+		{"SET GLOBAL innodb_flush_log_at_trx_commit = 2", "SET GLOBAL innodb_flush_log_at_trx_commit = 1", "not-durable"},
+		{"SET GLOBAL sync_binlog = 0", "SET GLOBAL sync_binlog = 1", "not-durable"},
+		{"SET GLOBAL read_only = 1", "SET GLOBAL read_only = 0", "WARNING  replica"},
+	} {
+		ok(t, db.Exec(c.do).Error)
+		run("doctor", 2, "Findings: 1", c.says)
+		ok(t, db.Exec(c.undo).Error)
+	}
+	source, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)}) // which never answers
+	ok(t, err)
+	defer source.Close()
+	ok(t, db.Exec(fmt.Sprintf("CHANGE /*M! MASTER TO MASTER_HOST = '127.0.0.1', MASTER_USER = 'u', MASTER_PORT*/"+
+		"/*!80000 REPLICATION SOURCE TO SOURCE_HOST = '127.0.0.1', SOURCE_USER = 'u', SOURCE_PORT*/ = %d", source.Addr().(*net.TCPAddr).Port)).Error)
+	ok(t, db.Exec("START REPLICA").Error)
+	source.SetDeadline(time.Now().Add(time.Minute))
+	asked, err := source.Accept()
+	ok(t, err)
+	defer asked.Close()
+	run("doctor", 2, "WARNING  replica")
+	run("migrate down --yes", 0, "00001_create")
+}
+
+func TestDoctorFindsOverdueKeysAndAMissingTable(t *testing.T) {
+	each(t, everywhere, func(t *testing.T, k kind) {
+		db, _ := k.open(t)
+		endingKeys(t, db)
+		report, err := doctor.Inspect(t.Context(), db)
+		if ok(t, err); report.Keys != 4 || report.Overdue != 2 || report.Findings[0].Check != "overdue-keys" {
+			t.Errorf("with overdue keys: %+v", report)
+		}
+		ok(t, db.Exec("DROP TABLE idempotency_keys").Error)
+		report, err = doctor.Inspect(t.Context(), db.Session(&gorm.Session{PrepareStmt: true}))
+		if ok(t, err); len(report.Findings) != 1 || report.Findings[0].Check != "schema" {
+			t.Errorf("without a table: %+v", report)
+		}
+	})
+}
+
+func TestPageSaysThatItNeedsPostgreSQL(t *testing.T) {
+	each(t, everywhere, func(t *testing.T, k kind) {
+		db, _ := k.open(t)
+		answer := httptest.NewRecorder()
+		tickets.Handler(db).ServeHTTP(answer, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil))
+		if answer.Code != http.StatusNotImplemented || !strings.Contains(answer.Body.String(), "needs PostgreSQL") {
+			t.Errorf("%d %s", answer.Code, answer.Body)
+		}
+	})
+}

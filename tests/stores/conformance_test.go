@@ -1,0 +1,44 @@
+package databases_test
+
+import (
+	"database/sql"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/conformance"
+)
+
+func TestConformance(t *testing.T) {
+	each(t, everywhere, func(t *testing.T, k kind) {
+		cells := map[string]conformance.Cell{
+			"PrepareStmt":     {Gorm: gorm.Config{PrepareStmt: true, SkipDefaultTransaction: true, TranslateError: true}},
+			"one connection":  {Conns: 1},
+			"another table":   {Config: idempotency.Config{Table: "Keys"}},
+			"repeatable read": {Options: []idempotency.Option{idempotency.WithTxOptions(&sql.TxOptions{Isolation: sql.LevelRepeatableRead})}, Alone: true},
+		}
+		for _, handle := range conformance.Handles {
+			// At MySQL's REPEATABLE READ, the long transactions of the cases would wait for each other's gaps.
+			cells[handle.Name] = conformance.Cell{Handle: handle, Alone: handle.Joined}
+		}
+		if k.name == "mysql" {
+			for _, parameters := range []string{
+				"interpolateParams=true&clientFoundRows=true&multiStatements=true", "charset=latin1", "charset=utf8",
+				"sql_mode='ANSI,NO_BACKSLASH_ESCAPES,ONLY_FULL_GROUP_BY,TRADITIONAL'&time_zone='-08:00'&sql_safe_updates=1",
+			} {
+				cells[parameters] = conformance.Cell{Setup: func(_ *testing.T, dsn string) string { return dsn + "&" + parameters }}
+			}
+		}
+		for name, cell := range cells {
+			t.Run(name, func(t *testing.T) {
+				cell.Dialector, cell.DSN = k.dialector, k.dsn
+				if k.name != "mysql" {
+					cell.Alone = true
+					cell.After = func(t testing.TB, db *gorm.DB, _ string) { ok(t, db.Exec("PRAGMA foreign_keys = on").Error) }
+				}
+				conformance.Run(t, cell)
+			})
+		}
+	})
+}

@@ -1,0 +1,81 @@
+package databases_test
+
+import (
+	"errors"
+	"testing"
+	"time"
+
+	"github.com/DATA-DOG/go-sqlmock"
+	mysqldriver "github.com/go-sql-driver/mysql"
+	gormmysql "gorm.io/driver/mysql"
+	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/mysql"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlite"
+)
+
+func TestLostMySQLConnectionIsTransient(t *testing.T) {
+	each(t, onMySQL, func(t *testing.T, k kind) {
+		db, _ := k.open(t)
+		tx := db.Begin()
+		defer tx.Rollback()
+		id := connectionID(t, tx)
+		ok(t, tx.Exec("SET wait_timeout = 1").Error)
+		for open := 1; open > 0; time.Sleep(50 * time.Millisecond) {
+			ok(t, db.Raw("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE ID = ?", id).Scan(&open).Error)
+		}
+		_, unreachable := gorm.Open(gormmysql.Open("root@unix("+t.TempDir()+"/none)/shop"), &gorm.Config{Logger: logger.Discard})
+		idleOverTCP := &mysqldriver.MySQLError{Number: 4031} // On a Unix socket, the write fails first.
+		for _, err := range []error{order("e")(tx), order("e")(tx), unreachable, idleOverTCP} {
+			if !(mysql.Dialect{}).Passing(err) {
+				t.Errorf("not transient: %v", err)
+			}
+		}
+	})
+}
+
+func TestSQLiteErrorsAreClassifiedByCode(t *testing.T) {
+	each(t, inFile, func(t *testing.T, k kind) {
+		db, _ := k.open(t)
+		dialect := sqlite.Dialect{}
+		quoting := db.Exec(`DELETE FROM "interrupted: database is locked"`).Error
+		if !dialect.Refused(quoting) || dialect.Interrupted(quoting) || dialect.LockTimeout(quoting) {
+			t.Errorf("classified by its text: %v", quoting)
+		}
+
+		tx := db.Begin()
+		holds(t, tx, 0, 0)
+		ok(t, order("e")(db))
+		if staleSnapshot := order("e")(tx); !dialect.Passing(staleSnapshot) { // It has an extended code.
+			t.Errorf("not transient: %v", staleSnapshot)
+		}
+		ok(t, tx.Rollback().Error)
+
+		full := db.Exec("PRAGMA max_page_count = 1; INSERT INTO orders (event) VALUES (zeroblob(100000))").Error
+		if !dialect.Interrupted(full) || dialect.Passing(full) {
+			t.Errorf("want an interruption that is not transient: %v", full)
+		}
+	})
+}
+
+func TestOwnStatementsOnUnknownDriversAreClassifiedByText(t *testing.T) {
+	t.Parallel()
+	for dialect, cause := range map[sqlbase.Dialect]error{
+		mysql.Dialect{}:  errors.New("Error 1205 (HY000): Lock wait timeout exceeded"),
+		sqlite.Dialect{}: errors.New("database is locked"),
+	} {
+		pool, mock, err := sqlmock.New()
+		ok(t, err)
+		t.Cleanup(func() { pool.Close() })
+		mock.ExpectQuery("SELECT").WillReturnError(cause)
+		database := sqlbase.New(dialect, store.Table{Name: store.DefaultTable})
+		_, err = database.Lookup(t.Context(), store.Executor{Conn: pool, Logger: logger.Discard}, store.Key{})
+		if !errors.Is(err, cause) || !idempotency.Transient(err) {
+			t.Errorf("got %v, want a transient error that wraps %v", err, cause)
+		}
+	}
+}

@@ -1,0 +1,118 @@
+// Package databases_test has the tests on MySQL, MariaDB and SQLite. Its module keeps their drivers out of the
+// library's.
+package databases_test
+
+import (
+	"errors"
+	"slices"
+	"strings"
+	"testing"
+
+	purego "github.com/libtnb/sqlite"
+	"gorm.io/driver/mysql"
+	"gorm.io/driver/sqlite"
+	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
+	"github.com/gorm-idempotency/idempotency/migrations"
+)
+
+// kind is a database and a driver for it.
+type kind struct {
+	name      string
+	dialector func(dsn string) gorm.Dialector
+	dsn       func(t testing.TB) string // of a new, empty database
+}
+
+var (
+	onMySQL = []kind{{"mysql", mysql.Open, mysqlserver.DSN}} // or MariaDB: whichever is on PATH
+	inFile  = []kind{
+		{"sqlite file", sqlite.Open, file("_journal_mode=WAL&_foreign_keys=on&_synchronous=OFF")},
+		{"sqlite file without cgo", purego.Open, file("_pragma=journal_mode(WAL)&_pragma=foreign_keys(on)&_pragma=synchronous(OFF)")},
+	}
+	inMemory = []kind{{"sqlite memory", sqlite.Open, memory}, {"sqlite memory without cgo", purego.Open, memory}}
+
+	onSQLite   = slices.Concat(inFile, inMemory)
+	shareable  = slices.Concat(inFile, onMySQL) // by several pools
+	everywhere = slices.Concat(onSQLite, onMySQL)
+)
+
+func file(parameters string) func(testing.TB) string {
+	return func(t testing.TB) string { return "file:" + t.TempDir() + "/test.db?" + parameters }
+}
+
+func memory(testing.TB) string { return ":memory:" }
+
+// each runs a test on each kind, in parallel.
+func each(t *testing.T, kinds []kind, run func(t *testing.T, k kind)) {
+	t.Parallel()
+	for _, k := range kinds {
+		t.Run(k.name, func(t *testing.T) {
+			t.Parallel()
+			run(t, k)
+		})
+	}
+}
+
+// connect opens a pool with the plugin, as another process would.
+func (k kind) connect(t testing.TB, dsn string, config idempotency.Config) *gorm.DB {
+	t.Helper()
+	db, err := gorm.Open(k.dialector(dsn), &gorm.Config{Logger: logger.Discard})
+	ok(t, err)
+	pool, err := db.DB()
+	ok(t, err)
+	t.Cleanup(func() { pool.Close() })
+	ok(t, db.Use(idempotency.New(config)))
+	return db
+}
+
+// open opens a new database with the table of keys and that of orders.
+func (k kind) open(t testing.TB) (db *gorm.DB, dsn string) {
+	t.Helper()
+	dsn = k.dsn(t)
+	db = k.connect(t, dsn, idempotency.Config{})
+	pool, err := db.DB()
+	ok(t, err)
+	ok(t, migrations.Up(t.Context(), pool))
+	ok(t, db.AutoMigrate(&Order{}))
+	return db, dsn
+}
+
+// Order is the effect of an event.
+type Order struct {
+	ID    uint
+	Event string
+}
+
+// order is a handler with that effect.
+func order(event string) func(*gorm.DB) error {
+	return func(tx *gorm.DB) error { return tx.Create(&Order{Event: event}).Error }
+}
+
+func ok(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// fails wants an error that is want, unless that is nil, and that has these words.
+func fails(t testing.TB, err, want error, words string) {
+	t.Helper()
+	if err == nil || want != nil && !errors.Is(err, want) || !strings.Contains(err.Error(), words) {
+		t.Errorf("got %v; want %v, with the words %q", err, want, words)
+	}
+}
+
+// holds wants so many keys and orders.
+func holds(t testing.TB, db *gorm.DB, keys, orders int64) {
+	t.Helper()
+	var gotKeys, gotOrders int64
+	ok(t, db.Model(&idempotency.IdempotencyKey{}).Count(&gotKeys).Error)
+	ok(t, db.Model(&Order{}).Count(&gotOrders).Error)
+	if gotKeys != keys || gotOrders != orders {
+		t.Errorf("%d keys and %d orders, want %d and %d", gotKeys, gotOrders, keys, orders)
+	}
+}

@@ -1,0 +1,107 @@
+package databases_test
+
+import (
+	"errors"
+	"fmt"
+	"sync"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/conformance"
+)
+
+var errUndo = errors.New("the handler's own")
+
+func do(db *gorm.DB, id string, handler func(*gorm.DB) error, opts ...idempotency.Option) error {
+	_, err := idempotency.Do(db, "shop", id, nil, handler, opts...)
+	return err
+}
+
+// calls are the ways to call. The caller of the joined one takes no notice of its error.
+var calls = map[string]func(db *gorm.DB, id string, handler func(*gorm.DB) error) error{
+	"standalone": func(db *gorm.DB, id string, handler func(*gorm.DB) error) error { return do(db, id, handler) },
+	"joined": func(db *gorm.DB, id string, handler func(*gorm.DB) error) error {
+		tx := db.Begin()
+		return errors.Join(do(tx, id, handler), tx.Commit().Error)
+	},
+}
+
+// hold keeps an event in flight, until the function is called that it returns.
+func hold(t *testing.T, db *gorm.DB, id string) (finish func()) {
+	held, release, done := make(chan struct{}), make(chan struct{}), make(chan error)
+	go func() {
+		done <- do(db, id, func(tx *gorm.DB) error { close(held); <-release; return order(id)(tx) })
+	}()
+	select {
+	case <-held:
+	case err := <-done:
+		t.Fatalf("the handler did not run: %v", err)
+	}
+	finish = sync.OnceFunc(func() { close(release); ok(t, <-done) })
+	t.Cleanup(finish)
+	return finish
+}
+
+func events(n int) (list []idempotency.Event) {
+	for i := range n {
+		list = append(list, idempotency.Event{ID: fmt.Sprint(i)})
+	}
+	return list
+}
+
+func orders(tx *gorm.DB, fresh []idempotency.Event) error {
+	return tx.Create(make([]Order, len(fresh))).Error
+}
+
+// onEveryDriver runs a scenario of the main suite on the drivers and in-memory databases of this module.
+func onEveryDriver(t *testing.T, scenario func(*testing.T, *gorm.DB)) {
+	each(t, everywhere, func(t *testing.T, k kind) {
+		db, _ := k.open(t)
+		scenario(t, db)
+	})
+}
+
+func TestIDsAreComparedByTheirBytes(t *testing.T) {
+	onEveryDriver(t, conformance.IDsAreComparedByTheirBytes)
+}
+
+func TestExistingCodeJoinsTheHandler(t *testing.T) {
+	onEveryDriver(t, conformance.ExistingCodeJoinsTheHandler)
+}
+
+func TestHandlerThatGoesWrongLeavesNothing(t *testing.T) {
+	onEveryDriver(t, conformance.HandlerThatGoesWrongLeavesNothing)
+}
+
+func TestHandleOfAnEndedHandlerDoesNothing(t *testing.T) {
+	onEveryDriver(t, conformance.HandleOfAnEndedHandlerDoesNothing)
+}
+
+// The key of a handler that hangs is free again when its context ends.
+func TestEndOfTheContextEndsTheTransaction(t *testing.T) {
+	onEveryDriver(t, conformance.EndOfTheContextEndsTheTransaction)
+}
+
+func TestReplayAndWorkBefore(t *testing.T) {
+	onEveryDriver(t, conformance.ReplayAndWorkBefore)
+}
+
+func TestRequestsTakeEffectOnce(t *testing.T) {
+	onEveryDriver(t, conformance.RequestsTakeEffectOnce)
+}
+
+func TestSweeperDeletesWhatHasEnded(t *testing.T) {
+	onEveryDriver(t, conformance.SweeperDeletesWhatHasEnded)
+}
+
+// refuses wants every way in to name what is wrong with the table.
+func refuses(t *testing.T, db *gorm.DB, words string) {
+	t.Helper()
+	_, err := idempotency.DoBatch(db, "shop", events(3), orders)
+	for _, err := range []error{err, do(db, "e", order("e")), calls["joined"](db, "e", order("e")), idempotency.CheckSchema(t.Context(), db)} {
+		fails(t, err, idempotency.ErrSchema, words)
+	}
+	holds(t, db, 0, 0)
+}

@@ -1,0 +1,134 @@
+// Package released shows that what was written against a released version keeps working: programs, command lines,
+// tables, and processes that still run.
+package released
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/gorm-idempotency/idempotency/gormtest"
+)
+
+const module = "github.com/gorm-idempotency/idempotency"
+
+// version is a released one, or the checkout, with its folders.
+type version struct{ name, source, programs string }
+
+// The versions. The released ones are in the order of released.txt, from the oldest to the newest.
+var (
+	released []version
+	today    version
+)
+
+// TestMain unpacks and builds each version once.
+func TestMain(m *testing.M) {
+	folder, err := os.MkdirTemp("", "released")
+	if err == nil {
+		err = build(folder)
+	}
+	status := 1
+	if err != nil {
+		fmt.Fprintln(os.Stderr, err)
+	} else {
+		status = m.Run()
+	}
+	_ = os.RemoveAll(folder)
+	os.Exit(status)
+}
+
+// unpacking gets the sources of a released version.
+const unpacking = `
+mkdir -p "$source"
+git -C ../../.. archive --output "$source.tar" "$name" || {
+	echo "Does this clone lack the released version $name? Run: git fetch --unshallow --tags" >&2
+	exit 1
+}
+tar -x -f "$source.tar" -C "$source"
+`
+
+// building compiles the worker and the command. The go.mod of this module serves each version, with another folder in
+// the place of the checkout, so that what they depend on is compiled once.
+const building = `
+mkdir -p "$programs"
+sed "s#\.\./\.\./#$source#" go.mod > "$programs.mod"
+cat go.sum "$source/go.sum" > "$programs.sum"
+go build -modfile "$programs.mod" -tags "$tags" -ldflags "-s -w" -o "$programs" ./worker ` + module + `/cmd/idempotency
+`
+
+func build(folder string) error {
+	names, err := os.ReadFile("released.txt")
+	if err != nil {
+		return err
+	}
+	checkout, err := filepath.Abs("../../..")
+	if err != nil {
+		return err
+	}
+	var group errgroup.Group
+	start := func(v version, script string) {
+		command := exec.Command("sh", "-ec", script)
+		command.Env = append(os.Environ(), "name="+v.name, "source="+v.source, "programs="+v.programs, "tags="+v.buildTags())
+		group.Go(func() error { _, err := output(command); return err })
+	}
+	today = version{"the checkout", checkout, filepath.Join(folder, "today")}
+	start(today, building)
+	for _, name := range strings.Fields(string(names)) {
+		v := version{name, filepath.Join(folder, name, "source"), filepath.Join(folder, name, "programs")}
+		released = append(released, v)
+		start(v, unpacking+building)
+	}
+	return group.Wait()
+}
+
+// output is what a command prints. Its error has what the command complains about.
+func output(command *exec.Cmd) (string, error) {
+	printed, err := command.Output()
+	var exit *exec.ExitError
+	if errors.As(err, &exit) {
+		err = fmt.Errorf("%s%w", exit.Stderr, err)
+	}
+	return string(printed), err
+}
+
+// read returns the texts of a version's files, by their names.
+func read(t *testing.T, v version, patterns ...string) map[string]string {
+	t.Helper()
+	texts := make(map[string]string)
+	for _, pattern := range patterns {
+		names, err := fs.Glob(os.DirFS(v.source), pattern)
+		must(t, err)
+		for _, name := range names {
+			text, err := os.ReadFile(filepath.Join(v.source, name))
+			must(t, err)
+			texts[name] = string(text)
+		}
+	}
+	return texts
+}
+
+// connect gives a test a database with the table of keys, and what the statements add.
+func connect(t *testing.T, statements string) *pgx.Conn {
+	t.Helper()
+	conn, err := pgx.Connect(t.Context(), gormtest.DSN(t))
+	must(t, err)
+	t.Cleanup(func() { _ = conn.Close(t.Context()) })
+	_, err = conn.Exec(t.Context(), statements)
+	must(t, err)
+	return conn
+}
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}

@@ -1,0 +1,43 @@
+// The senders' own SDKs, which package webhook is compared with and must not depend on. The module is not published.
+module github.com/gorm-idempotency/idempotency/tests/system/sendersdk
+
+go 1.26.0
+
+require (
+	connectrpc.com/connect v1.18.1
+	github.com/PaddleHQ/paddle-go-sdk/v4 v4.1.0
+	github.com/google/go-github/v85 v85.0.0
+	github.com/gorm-idempotency/idempotency v0.0.0
+	github.com/slack-go/slack v0.36.0
+	github.com/stripe/stripe-go/v85 v85.2.0
+	github.com/twilio/twilio-go v1.31.0
+	google.golang.org/protobuf v1.34.2
+	gorm.io/gorm v1.26.1
+)
+
+require (
+	github.com/DATA-DOG/go-sqlmock v1.5.0 // indirect
+	github.com/ggicci/httpin v0.20.1 // indirect
+	github.com/ggicci/owl v0.8.2 // indirect
+	github.com/golang/mock v1.6.0 // indirect
+	github.com/google/go-querystring v1.2.0 // indirect
+	github.com/gorilla/websocket v1.5.3 // indirect
+	github.com/hashicorp/go-cleanhttp v0.5.2 // indirect
+	github.com/jackc/pgpassfile v1.0.0 // indirect
+	github.com/jackc/pgservicefile v0.0.0-20240606120523-5a60cdf6a761 // indirect
+	github.com/jackc/pgx/v5 v5.9.2 // indirect
+	github.com/jackc/puddle/v2 v2.2.2 // indirect
+	github.com/jinzhu/inflection v1.0.0 // indirect
+	github.com/jinzhu/now v1.1.5 // indirect
+	github.com/mfridman/interpolate v0.0.2 // indirect
+	github.com/pkg/errors v0.9.1 // indirect
+	github.com/pressly/goose/v3 v3.26.0 // indirect
+	github.com/sethvargo/go-retry v0.3.0 // indirect
+	github.com/standard-webhooks/standard-webhooks/libraries v1.3.0 // indirect
+	go.uber.org/multierr v1.11.0 // indirect
+	golang.org/x/sync v0.17.0 // indirect
+	golang.org/x/text v0.29.0 // indirect
+	gorm.io/driver/postgres v1.5.11 // indirect
+)
+
+replace github.com/gorm-idempotency/idempotency => ../../..

@@ -1,0 +1,176 @@
+//go:build unix
+
+package main
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"net"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	client "github.com/go-sql-driver/mysql"
+	"gorm.io/driver/mysql"
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
+)
+
+// onMySQL is MariaDB too.
+var onMySQL = &database{
+	name:  "mysql",
+	start: (*storm).startMySQL,
+	drivers: []func(string) gorm.Dialector{func(dsn string) gorm.Dialector {
+		_ = client.SetLogger(&client.NopLogger{}) // it would print each broken connection
+		return mysql.Open(dsn)
+	}},
+	tables:   mysqlTables,
+	accounts: 40, // a wait for a lock may last a whole second
+	version:  `SELECT VERSION()`,
+	chore:    `COMMIT`, // keeps what was left open, for the checker to find
+
+	settings: `SELECT CONCAT_WS(' ', @@innodb_lock_wait_timeout, @@lock_wait_timeout, @@autocommit, @@sql_mode, @@time_zone,
+		/*!80000 @@transaction_isolation, @@transaction_read_only*/ /*M! @@tx_isolation, @@tx_read_only*/)`,
+	changeSetting: `SET innodb_lock_wait_timeout = 0`,
+
+	copyWithoutLocks: `SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; `,
+
+	troubles: with(troubles, map[string]step{
+		"session terminated":  dropped(`KILL CONNECTION_ID()`),
+		"statement cancelled": dropped(`KILL QUERY CONNECTION_ID()`),
+		"failed statement":    dropped(failing),
+		"statement timeout":   interrupted(`DO SLEEP(0.1)`),
+		"DDL in handler":      dropped(`DROP TABLE IF EXISTS nothing`),                           // would commit
+		"all accounts read":   dropped(`SELECT total FROM accounts ORDER BY id DESC FOR UPDATE`), // invites a deadlock
+	}),
+	faults: with(faults, map[string]fault{
+		"sessions terminated":  kills("CONNECTION"),
+		"statements cancelled": kills("QUERY"),
+		"orders locked":        holds(1200*time.Millisecond, `LOCK TABLES orders WRITE`),
+		"keys locked":          holds(1200*time.Millisecond, `LOCK TABLES idempotency_keys WRITE`),
+		"account locked":       holds(2*time.Second, `BEGIN`, `UPDATE accounts SET total = 0 WHERE id = 1`),
+		"orders rebuilt":       sends(`ALTER TABLE orders FORCE`),
+		"keys rebuilt":         sends(`ALTER TABLE idempotency_keys FORCE`),
+	}),
+}
+
+// mysqlTables know the connection, and not the transaction.
+const mysqlTables = `
+CREATE TABLE orders (id serial, event varchar(64), body varchar(64), token varchar(64), tx bigint);
+CREATE TABLE payments (event varchar(64) NOT NULL, tx bigint);
+CREATE TABLE shipments (event varchar(64), tx bigint);
+CREATE TABLE updates (id serial, event varchar(64), entity varchar(64), version int);
+CREATE TABLE claims (event varchar(64), claimed_at double, at double, tx bigint);
+CREATE TRIGGER log_order BEFORE INSERT ON orders FOR EACH ROW SET NEW.tx = CONNECTION_ID();
+CREATE TRIGGER log_payment BEFORE INSERT ON payments FOR EACH ROW SET NEW.tx = CONNECTION_ID();
+CREATE TRIGGER log_shipment BEFORE INSERT ON shipments FOR EACH ROW SET NEW.tx = CONNECTION_ID();
+CREATE TRIGGER log_claim AFTER INSERT ON idempotency_keys FOR EACH ROW
+	INSERT INTO claims VALUES (NEW.event_id, UNIX_TIMESTAMP(NEW.claimed_at), UNIX_TIMESTAMP(SYSDATE(6)), CONNECTION_ID());
+`
+
+// startMySQL starts a server, and a proxy for the workers.
+func (s *storm) startMySQL(context.Context) error {
+	server, err := mysqlserver.Start(
+		"--innodb-lock-wait-timeout=1", fmt.Sprint("--innodb-rollback-on-timeout=", s.seed%2), "--loose-idle-transaction-timeout=1",
+		"--innodb-flush-log-at-trx-commit=2", "--sync-binlog=0", // the server crashes, and not its machine
+	)
+	if err != nil {
+		return err
+	}
+	s.atEnd(server.Stop)
+	crash := func(*storm, *rand.Rand) error { return server.Crash() }
+	// Of two in a deadlock, the one loses that has written less: the handler.
+	rival := sends(`BEGIN; INSERT INTO calls (event) VALUES ('')` + strings.Repeat(`, ('')`, 200) + `; UPDATE accounts SET total = 0; ROLLBACK`)
+	s.nemeses = []nemesis{
+		{map[string]fault{"server crashed": crash}, 30 * time.Second, s.failover.RLocker()},
+		{map[string]fault{"rival for all accounts": rival}, 300 * time.Millisecond, s.failover.RLocker()},
+	}
+	dsn, err := server.Create()
+	if err != nil {
+		return err
+	}
+	to, err := client.ParseDSN(dsn)
+	if err != nil {
+		return err
+	}
+	proxy, err := net.Listen("unix", s.folder+"/proxy")
+	if err != nil {
+		return err
+	}
+	s.atEnd(proxy.Close)
+	go func() {
+		plan := s.disturb()
+		for worker, err := proxy.Accept(); err == nil; worker, err = proxy.Accept() {
+			go forward(worker, to.Addr, plan)
+		}
+	}()
+	through := strings.Replace(dsn, to.Addr, proxy.Addr().String(), 1) + "&lock_wait_timeout=1"
+	s.dsn = dsn + "&multiStatements=true"
+	s.dsns = []string{
+		through,
+		through + "&interpolateParams=true",
+		through + "&clientFoundRows=true",
+		through + "&innodb_lock_wait_timeout=2", // A claim on MySQL sets 1, so only another value reveals a leak.
+	}
+	return nil
+}
+
+// forward is for one link to MySQL what faultproxy is for PostgreSQL.
+func forward(worker net.Conn, socket string, plan faultproxy.Plan) {
+	defer worker.Close()
+	server, err := net.Dial("unix", socket)
+	if err != nil {
+		return
+	}
+	defer server.Close()
+	var deaf atomic.Bool
+	go func() {
+		defer worker.Close()
+		for reply := make([]byte, 4096); ; {
+			n, err := server.Read(reply)
+			if err != nil || deaf.Load() {
+				return
+			}
+			_, _ = worker.Write(reply[:n])
+		}
+	}()
+	for from := bufio.NewReader(worker); ; {
+		head, err := from.Peek(4) // three bytes of length, and a number; then the kind of request, and its SQL
+		if err != nil {
+			return
+		}
+		packet := make([]byte, 4+int(head[0])+int(head[1])<<8+int(head[2])<<16)
+		if _, err := io.ReadFull(from, packet); err != nil {
+			return
+		}
+		switch plan(strings.ToLower(string(packet[min(5, len(packet)):]))) {
+		case faultproxy.CutBefore:
+			return
+		case faultproxy.CutAfter:
+			deaf.Store(true)
+		}
+		_, _ = server.Write(packet)
+	}
+}
+
+// kills ends some connections, or their statements.
+func kills(what string) fault {
+	return func(s *storm, _ *rand.Rand) error {
+		var ids []int64
+		err := s.orm.Raw(`SELECT id FROM information_schema.PROCESSLIST
+			WHERE db = DATABASE() AND id <> CONNECTION_ID() AND RAND() < 0.4`).Scan(&ids).Error
+		err = errors.Join(err, errors.New("nobody was hit"))
+		for _, id := range ids {
+			if s.orm.Exec(fmt.Sprint("KILL ", what, " ", id)).Error == nil {
+				err = nil
+			}
+		}
+		return err
+	}
+}

@@ -1,0 +1,178 @@
+//go:build unix
+
+package main
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"gorm.io/driver/postgres"
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"
+	"github.com/gorm-idempotency/idempotency/pipeline"
+)
+
+var onPostgres = &database{
+	name:     "postgres",
+	start:    (*storm).startPostgres,
+	drivers:  []func(string) gorm.Dialector{postgres.Open, pipeline.Open},
+	tables:   postgresTables,
+	accounts: 8,
+	version:  `SHOW server_version`,
+	chore:    `DISCARD ALL`, // as a pooler does it
+
+	settings: `SELECT string_agg(name || '=' || current_setting(name), ' ') FROM unnest(ARRAY['lock_timeout', 'statement_timeout',
+		'idle_in_transaction_session_timeout', 'default_transaction_isolation', 'default_transaction_read_only', 'search_path']) AS name`,
+	changeSetting: `SET lock_timeout = 650`,
+
+	troubles: with(troubles, map[string]step{
+		"session terminated": dropped(`SELECT pg_terminate_backend(pg_backend_pid())`),
+		"failed statement":   dropped(`SELECT 1/0`),
+		"statement timeout":  dropped(`SET LOCAL statement_timeout = 1`, `SELECT pg_sleep(1)`, `SET LOCAL statement_timeout = 0`),
+		"idle timeout":       func(*gorm.DB) error { time.Sleep(time.Second); return nil }, // the server's is shorter
+	}),
+	faults: with(faults, map[string]fault{
+		"PgBouncer killed": func(s *storm, _ *rand.Rand) error { return (*s.pooler.Load()).Close() },
+
+		"sessions terminated": sends(`SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+		WHERE datname = current_database() AND pid <> pg_backend_pid() AND random() < 0.3`),
+		"statements cancelled": sends(`SELECT pg_cancel_backend(pid) FROM pg_stat_activity
+		WHERE datname = current_database() AND pid <> pg_backend_pid() AND random() < 0.5`),
+		"orders locked": sends(`BEGIN; LOCK TABLE orders; SELECT pg_sleep(0.8); COMMIT`),
+		"keys locked":   sends(`BEGIN; LOCK TABLE idempotency_keys; SELECT pg_sleep(0.8); COMMIT`),
+		"ALTER TABLE":   sends(`ALTER TABLE orders ADD COLUMN IF NOT EXISTS note text DEFAULT '-'; ALTER TABLE orders DROP COLUMN note`),
+		"VACUUM FULL":   sends(`VACUUM FULL idempotency_keys`),
+		"REINDEX":       sends(`REINDEX TABLE idempotency_keys`),
+	}),
+}
+
+const postgresTables = `
+CREATE TABLE orders (id bigserial, event text, body text, token text, tx bigint DEFAULT txid_current());
+CREATE TABLE payments (event text NOT NULL, tx bigint DEFAULT txid_current());
+CREATE TABLE shipments (event text, tx bigint DEFAULT txid_current());
+CREATE TABLE updates (id bigserial, event varchar(64), entity varchar(64), version int);
+CREATE TABLE claims (event text, claimed_at float8, at float8 DEFAULT extract(epoch FROM clock_timestamp()), tx bigint DEFAULT txid_current());
+CREATE FUNCTION log_claim() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+	INSERT INTO claims (event, claimed_at)
+	VALUES (to_jsonb(NEW) ->> TG_ARGV[0], extract(epoch FROM coalesce((to_jsonb(NEW) ->> 'claimed_at')::timestamptz, now())));
+	RETURN NULL;
+END $$;
+DO $$ BEGIN
+	IF EXISTS (SELECT FROM pg_extension WHERE extname = 'citus') THEN -- a distributed table has no triggers
+		PERFORM create_distributed_table('idempotency_keys', 'event_id', shard_count => 4);
+		CREATE TRIGGER log_claim AFTER INSERT ON orders FOR EACH ROW EXECUTE FUNCTION log_claim('event');
+	ELSE
+		CREATE TRIGGER log_claim AFTER INSERT ON idempotency_keys FOR EACH ROW EXECUTE FUNCTION log_claim('event_id');
+	END IF;
+END $$;
+`
+
+// startPostgres puts proxies before the server, and PgBouncer before that of the first worker.
+func (s *storm) startPostgres(ctx context.Context) (err error) {
+	if err := os.Chmod(s.folder, 0o777); err != nil { // servers and PgBouncer refuse to run as root
+		return err
+	}
+	if s.server = (&server{dsn: s.dsn}); s.dsn == "" {
+		if s.server, err = s.start(ctx, nil); err != nil {
+			return err
+		}
+		s.partitions = 4 * int(s.seed%2)
+		if s.server.disk == "" {
+			fmt.Println("no disk gets full: this needs the right to mount one")
+		}
+		if faketime == nil {
+			fmt.Println("no clock changes: this needs libfaketime")
+		}
+		pause := 20 * time.Second
+		if s.forgetful { // what is lost, is lost in a failover
+			pause = time.Second
+		}
+		s.nemeses = []nemesis{ // nothing meets a failover
+			{postgresServerFaults, 3 * time.Second, s.failover.RLocker()},
+			{map[string]fault{"failover": (*storm).failOver}, pause, &s.failover},
+		}
+	}
+	s.stops = append(s.stops, removeClocks, func() { s.server.stop() })
+	if s.proxy, err = faultproxy.Start(s.server.address()); err != nil {
+		return err
+	}
+	s.atEnd(s.proxy.Close)
+	s.proxy.Follow(s.disturb())
+	if s.straight, err = faultproxy.Start(s.server.address()); err != nil {
+		return err
+	}
+	s.atEnd(s.straight.Close)
+	s.dsn = s.through(s.straight) + "&target_session_attrs=read-write" // not to a standby
+	pooled, err := s.configurePooler()
+	if err != nil {
+		return err
+	}
+	direct := s.through(s.proxy)
+	s.dsns = []string{pooled, direct, direct, direct}
+	up, down := context.WithCancel(ctx)
+	var pooler sync.WaitGroup
+	pooler.Go(func() { s.keepPooling(up) })
+	s.stops = append(s.stops, pooler.Wait, down)
+	return nil
+}
+
+// postgresServerFaults befall a server that the storm has started.
+var postgresServerFaults = map[string]fault{
+	"clock changed": (*storm).changeClock,
+	"server crashed": func(s *storm, _ *rand.Rand) error {
+		conn, err := pgx.Connect(context.Background(), s.dsn)
+		if err != nil {
+			return err
+		}
+		defer conn.Close(context.Background())
+		// When a backend dies, the server ends all others, and starts over from its log.
+		return syscall.Kill(int(conn.PgConn().PID()), syscall.SIGKILL)
+	},
+	"server out of connections": func(s *storm, _ *rand.Rand) error {
+		for {
+			conn, err := pgx.Connect(context.Background(), s.dsn)
+			if err != nil && strings.Contains(err.Error(), "53300") {
+				time.Sleep(300 * time.Millisecond)
+				return nil
+			}
+			if err != nil {
+				return err
+			}
+			defer conn.Close(context.Background())
+		}
+	},
+	"COMMIT answered late": func(s *storm, _ *rand.Rand) error {
+		// The transactions are durable, and wait for a standby that does not exist.
+		err := execute(s.dsn, `ALTER SYSTEM SET synchronous_standby_names = 'nobody'`, `SELECT pg_reload_conf()`)
+		time.Sleep(rand.N(time.Second))
+		_ = patiently(func() error {
+			return execute(s.dsn, `ALTER SYSTEM RESET synchronous_standby_names`, `SELECT pg_reload_conf()`)
+		})
+		return err
+	},
+}
+
+// execute uses a connection of its own, which an error may leave in a transaction.
+func execute(dsn string, statements ...string) error {
+	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	defer cancel()
+	conn, err := pgx.Connect(ctx, dsn)
+	if err != nil {
+		return err
+	}
+	defer conn.Close(context.Background())
+	for _, sql := range statements {
+		if _, err := conn.PgConn().Exec(ctx, sql).ReadAll(); err != nil {
+			return err
+		}
+	}
+	return nil
+}

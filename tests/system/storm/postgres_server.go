@@ -1,0 +1,206 @@
+//go:build unix
+
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net/url"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
+)
+
+// server is a PostgreSQL.
+type server struct {
+	dsn   string
+	local *pgserver.Server // nil if others run it
+	disk  string           // of its own, or ""
+}
+
+// start starts a server, or the standby of one.
+func (s *storm) start(ctx context.Context, primary *server) (*server, error) {
+	started, options := &server{}, pgserver.Options{Settings: map[string]string{
+		"synchronous_commit": "on", "restart_after_crash": "on", "max_connections": "60", "deadlock_timeout": "50ms",
+		"lock_timeout": "700ms", "idle_in_transaction_session_timeout": "700ms",
+	}}
+	if s.forgetful {
+		options.Settings["synchronous_commit"] = "off"
+	}
+	if primary != nil {
+		options.Primary = primary.local
+	}
+	if faketime != nil {
+		options.Environment = []string{
+			"LD_PRELOAD=" + faketime[0], "FAKETIME_TIMESTAMP_FILE=" + s.folder + "/clock", "FAKETIME_CACHE_DURATION=1", "FAKETIME_DONT_FAKE_MONOTONIC=1",
+		}
+	}
+	disk, err := os.MkdirTemp(s.folder, "")
+	if err != nil {
+		return nil, err
+	}
+	if exec.Command("mount", "-t", "tmpfs", "-o", "size="+diskSize, "tmpfs", disk).Run() == nil {
+		started.disk, options.Folder = disk, disk
+	}
+	if started.local, err = pgserver.Start(ctx, options); err != nil {
+		started.unmount()
+		return nil, err
+	}
+	started.dsn = started.local.DSN("postgres")
+	return started, nil
+}
+
+const diskSize = "16g"
+
+// faketime is the library that changes clocks, if it is installed.
+var faketime, _ = filepath.Glob("/usr/lib/*/faketime/libfaketime.so.1")
+
+// removeClocks removes what libfaketime keeps for each process, once that is gone.
+func removeClocks() {
+	found, _ := filepath.Glob("/dev/shm/*faketime_s*_*")
+	for _, file := range found {
+		if _, err := os.Stat("/proc/" + file[strings.LastIndex(file, "_")+1:]); err != nil {
+			_ = os.Remove(file)
+		}
+	}
+}
+
+// stop ends the server, which may have been killed.
+func (s *server) stop() {
+	if s.local != nil {
+		_ = s.local.Stop()
+		s.unmount()
+	}
+}
+
+func (s *server) unmount() {
+	if s.disk != "" {
+		_ = exec.Command("umount", "--lazy", s.disk).Run()
+	}
+}
+
+// address is the server's in the network.
+func (s *server) address() (network, address string) {
+	config, _ := pgx.ParseConfig(s.dsn) // has worked before
+	return pgconn.NetworkAddress(config.Host, config.Port)
+}
+
+// through returns the DSN of the server behind a proxy.
+func (s *storm) through(proxy *faultproxy.Proxy) string {
+	to, _ := pgx.ParseConfig(s.server.dsn)
+	dsn := url.URL{
+		Scheme: "postgres", User: url.UserPassword(to.User, to.Password), Host: fmt.Sprintf("127.0.0.1:%d", proxy.Port()), Path: to.Database,
+		RawQuery: "sslmode=disable",
+	}
+	return dsn.String()
+}
+
+// failOver gives the server a synchronous standby, which takes over once the server is killed. PostgreSQL shows others
+// what a COMMIT has written whose wait for the standby was cancelled, terminated or ended by a crash, and may lose it
+// then: so nothing does that meanwhile.
+func (s *storm) failOver(*rand.Rand) error {
+	standby, err := s.start(context.Background(), s.server)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = execute(s.dsn, `ALTER SYSTEM RESET synchronous_standby_names`, `SELECT pg_reload_conf()`) }()
+	var postmaster int
+	err = s.db.QueryRow(`SELECT split_part(pg_read_file('postmaster.pid'), E'\n', 1)`).Scan(&postmaster)
+	if !s.forgetful {
+		err = errors.Join(err, execute(s.dsn, `ALTER SYSTEM SET synchronous_standby_names = '*'`, `SELECT pg_reload_conf()`))
+		time.Sleep(time.Second) // until every COMMIT waits
+		if s.fillDisk() == nil {
+			s.count("disk full")
+		}
+		err = errors.Join(err, patiently(func() error { // the standby has all that was before
+			return execute(s.dsn, `SELECT pg_logical_emit_message(true, '', '')`)
+		}))
+	}
+	if err != nil {
+		standby.stop()
+		return err
+	}
+	for _, proxy := range []*faultproxy.Proxy{s.proxy, s.straight} { // first, so that nobody hears of a COMMIT that ends with the server
+		proxy.Forward(standby.address())
+	}
+	err = errors.Join(syscall.Kill(postmaster, syscall.SIGKILL), execute(standby.dsn, `SELECT pg_promote()`))
+	s.server.stop()
+	s.server = standby
+	return err
+}
+
+// fillDisk leaves the server no room for a while.
+func (s *storm) fillDisk() error {
+	if s.server.disk == "" {
+		return errors.ErrUnsupported
+	}
+	resize := func(size string) error {
+		return exec.Command("mount", "-o", "remount,size="+size, s.server.disk).Run()
+	}
+	err := patiently(func() error { // more may be written meanwhile
+		var disk syscall.Statfs_t
+		err := syscall.Statfs(s.server.disk, &disk)
+		return errors.Join(err, resize(fmt.Sprint((disk.Blocks-disk.Bfree)*uint64(disk.Bsize))))
+	})
+	time.Sleep(rand.N(time.Second))
+	return errors.Join(err, resize(diskSize))
+}
+
+// changeClock lets the servers' clocks jump, by less than maxJump.
+func (s *storm) changeClock(random *rand.Rand) error {
+	if faketime == nil {
+		return errors.ErrUnsupported
+	}
+	return os.WriteFile(s.folder+"/clock", fmt.Appendf(nil, "+%.3f", random.Float64()*maxJump.Seconds()), 0o644)
+}
+
+const maxJump = time.Second
+
+// configurePooler lets PgBouncer lead to the server, by transactions, and returns the DSN.
+func (s *storm) configurePooler() (dsn string, err error) {
+	to, err := pgx.ParseConfig(s.through(s.proxy))
+	if err != nil {
+		return "", err
+	}
+	config := fmt.Appendf(nil, `
+[databases]
+* = host=%s port=%d user=%s password='%s'
+[pgbouncer]
+unix_socket_dir = %s
+auth_type = any
+pool_mode = transaction
+default_pool_size = 4
+server_login_retry = 0.1
+ignore_startup_parameters = extra_float_digits
+`, to.Host, to.Port, to.User, to.Password, s.folder)
+	err = os.WriteFile(s.folder+"/pgbouncer.ini", config, 0o644)
+	return fmt.Sprintf("host=%s port=6432 user=%s dbname=%s sslmode=disable default_query_exec_mode=exec", s.folder, to.User, to.Database), err
+}
+
+// keepPooling runs PgBouncer, and starts another one when it is gone.
+func (s *storm) keepPooling(ctx context.Context) {
+	const script = `PATH=$PATH:/usr/sbin; pgbouncer "$@" & read _; kill -9 $!; wait` // also when this process ends
+	arguments := []string{"-c", script, "", "--quiet", s.folder + "/pgbouncer.ini"}
+	if os.Getuid() == 0 {
+		arguments = append(arguments, "--user=nobody")
+	}
+	for ctx.Err() == nil {
+		command := exec.CommandContext(ctx, "/bin/sh", arguments...)
+		command.Stderr = os.Stderr
+		life, _ := command.StdinPipe()
+		command.Cancel = life.Close
+		s.pooler.Store(&life)
+		_ = command.Run()
+	}
+}
