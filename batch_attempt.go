@@ -96,7 +96,7 @@ func (a *batchAttempt) run() (err error) {
 		return err
 	}
 	err = a.transact()
-	unmigrated := errors.Is(err, store.ErrStartOver) && errors.Is(err, ErrSchema)
+	unmigrated := errors.Is(err, store.ErrRetryTx) && errors.Is(err, ErrSchema)
 	if unmigrated && !a.handlerRan {
 		return a.transact() // Only this attempt's store knows that the table needs the older claim.
 	}
@@ -126,7 +126,7 @@ func (a *batchAttempt) transact() (err error) {
 	}
 	b.fail(errAbandoned, a.keys...) // Reported if the handler panics, also for keys that were in flight earlier.
 	c.handler = a.handle
-	c.scope.SeveralEvents = len(a.keys) > 1
+	c.scope.MultipleEvents = len(a.keys) > 1
 	response, err := c.Handle(tx)
 	if err != nil {
 		return err

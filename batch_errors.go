@@ -49,7 +49,7 @@ func (a *batchAttempt) transactionLost() bool {
 	if a.lost || !a.call.joined() {
 		return a.lost
 	}
-	return errors.Is(a.err, store.ErrHandlerTimeout) || a.call.scope.Around.Transaction().Lost() != nil
+	return errors.Is(a.err, store.ErrHandlerTimeout) || a.call.scope.Parent.Transaction().RollbackCause() != nil
 }
 
 func (a *batchAttempt) classifyBeforeHandler() batchFailureKind {
@@ -60,29 +60,29 @@ func (a *batchAttempt) classifyBeforeHandler() batchFailureKind {
 		return transientFailure
 	case errors.Is(a.err, ErrReentrant):
 		return eventFailure
-	case timedOut && !a.call.on.LockTimeout(a.err): // Each retry would cost another connect timeout.
+	case timedOut && !a.call.store.IsLockTimeout(a.err): // Each retry would cost another connect timeout.
 		return fatalFailure
-	case errors.Is(a.err, store.ErrStartOver):
+	case errors.Is(a.err, store.ErrRetryTx):
 		return claimConflict
-	case a.call.on.Passing(a.err):
+	case a.call.store.IsTransient(a.err):
 		return transientFailure
 	}
 	return fatalFailure
 }
 
 func (a *batchAttempt) classifyAfterHandler() batchFailureKind {
-	on := a.call.on
+	on := a.call.store
 	transient := a.transientCause()
 	switch {
 	case errors.Is(a.err, context.DeadlineExceeded): // Includes store.ErrHandlerTimeout. Fewer events may finish in time.
 		return suspectFailure
-	case on.LockTimeout(transient) && hasRowLocks(on):
+	case on.IsLockTimeout(transient) && hasRowLocks(on):
 		return rowLocked
 	case a.handlerLostConnection() && a.lostConnectionBefore(): // The claim succeeded, so the statement may be too large.
 		return suspectFailure
 	case transient != nil:
 		return transientFailure
-	case on.Interrupted(a.err), isMissingObject(on, a.err):
+	case on.IsInterrupted(a.err), isMissingObject(on, a.err):
 		return suspectFailure
 	}
 	return eventFailure
@@ -94,7 +94,7 @@ func (a *batchAttempt) transientCause() error {
 	if a.handlerErr != nil { // It may hide the database's error, or come from another service.
 		cause = a.handlerTransient
 	}
-	if !a.call.on.Passing(cause) {
+	if !a.call.store.IsTransient(cause) {
 		return nil
 	}
 	return cause
@@ -103,7 +103,7 @@ func (a *batchAttempt) transientCause() error {
 // handlerLostConnection reports whether the connection of a standalone attempt broke after its claim.
 func (a *batchAttempt) handlerLostConnection() bool {
 	cause := a.transientCause()
-	return a.handlerRan && !a.call.joined() && cause != nil && !a.call.on.Refused(cause)
+	return a.handlerRan && !a.call.joined() && cause != nil && !a.call.store.IsFromServer(cause)
 }
 
 func (a *batchAttempt) lostConnectionBefore() bool {
@@ -120,12 +120,12 @@ func (a *batchAttempt) mayStillHoldKeys() bool {
 	switch {
 	case a.handlerLostConnection():
 		return true
-	case a.err == nil, c.joined(), errors.Is(a.err, errStillHeld), c.on.LockTimeout(a.err):
+	case a.err == nil, c.joined(), errors.Is(a.err, errStillHeld), c.store.IsLockTimeout(a.err):
 		return false
 	case a.kind == claimConflict:
-		return !c.on.Refused(a.err)
+		return !c.store.IsFromServer(a.err)
 	}
-	return a.kind == transientFailure || errors.Is(a.err, context.DeadlineExceeded) || c.scope.Own.Lost() != nil
+	return a.kind == transientFailure || errors.Is(a.err, context.DeadlineExceeded) || c.scope.Standalone.RollbackCause() != nil
 }
 
 func hasRowLocks(on database) bool {

@@ -62,7 +62,7 @@ func (e serviceError) Unwrap() error { return e.error }
 
 // attributeToService keeps a lost connection to another service from being retried as one to the database would be.
 func (c *call) attributeToService(err error) error {
-	fromDatabase := c.on.Refused(err) && c.on.Passing(err)
+	fromDatabase := c.store.IsFromServer(err) && c.store.IsTransient(err)
 	if Transient(err) && !fromDatabase {
 		return serviceError{err}
 	}

@@ -38,14 +38,14 @@ type call struct {
 	// afterBefore replaces ctx once the function of WithBefore has succeeded.
 	afterBefore *grace.Context
 
-	on    database
+	store database
 	scope txscope.Scope // where the call is made, and what the handler works in
 	tx    store.Tx      // the delivery's transaction, for its handler
 
 	failures []store.Failure // Recorded, and not flushed yet.
 
 	mu          sync.Mutex
-	answer      store.Answer
+	answer      store.Response
 	answered    bool // Respond is refused: it was called, or a value is the answer
 	afterCommit []*func(context.Context)
 
@@ -73,13 +73,13 @@ func newCall(db *gorm.DB, source, id string, body []byte, opts []Option) (*call,
 	if !configured {
 		settings.Wait, settings.Digest = p.config.Wait, p.config.Digest
 	}
-	c := &call{plugin: p, on: on, db: db, ctx: db.Statement.Context, body: body, options: options{wait: max(settings.Wait, 0), digest: settings.Digest}}
+	c := &call{plugin: p, store: on, db: db, ctx: db.Statement.Context, body: body, options: options{wait: max(settings.Wait, 0), digest: settings.Digest}}
 	if err := c.options.collect(opts); err != nil {
 		return nil, err
 	}
-	c.Handler, c.scope.Owner, c.scope.Server = c, c, on
+	c.Handler, c.scope.Owner, c.scope.Dialect = c, c, on
 	c.scope.Key = txscope.Key{Table: p.config.Table, Key: k}
-	c.scope.WritesElsewhere = p.config.ForeignWrites != RejectForeignWrites
+	c.scope.AllowForeignWrites = p.config.ForeignWrites != RejectForeignWrites
 	c.scope.ContextOnly = p.config.ContextOnly
 	c.scope.Timeout = p.config.HandlerTimeout
 	c.Key, c.Digest, c.Began = k, c.options.digest.appendStored(c.sum[:0], body), started
@@ -108,7 +108,7 @@ func (c *call) run() (result *Result, err error) {
 }
 
 // joined reports whether the call is made in a transaction, or in a handler.
-func (c *call) joined() bool { return c.scope.Around != nil }
+func (c *call) joined() bool { return c.scope.Parent != nil }
 
 func (c *call) deliver() (result *Result, err error) {
 	if err := c.scope.Enter(c.db); err != nil {
@@ -129,11 +129,11 @@ func (c *call) deliver() (result *Result, err error) {
 
 // misplaced says why a call cannot be made where it is.
 func (c *call) misplaced(err error) error {
-	var elsewhere *txscope.ElsewhereError
+	var elsewhere *txscope.ForeignCallError
 	switch {
 	case errors.As(err, &elsewhere):
-		return refuseElsewhere(elsewhere.Handler)
-	case errors.Is(err, txscope.ErrHeld):
+		return rejectForeignCall(elsewhere.Handler)
+	case errors.Is(err, txscope.ErrReentrant):
 		return reentrant(c.Key)
 	}
 	return err
@@ -143,7 +143,7 @@ func (c *call) misplaced(err error) error {
 // never waits, since that would hold the caller's locks: two callers that wait for each other's key would both fail,
 // after the whole wait.
 func (c *call) prepare() error {
-	given := store.Call{Logger: c.db.Logger, Retention: c.plugin.config.retention(c.Key.Source), Asks: c.asks, Pool: gormconn.Database(c.db)}
+	given := store.Call{Logger: c.db.Logger, Retention: c.plugin.config.retention(c.Key.Source), Asks: c.asks, Pool: gormconn.PoolOf(c.db)}
 	if c.joined() {
 		if c.options.txOptions != nil {
 			return store.Unsupported("WithTxOptions in a transaction that has begun; pass the options to db.Transaction")
@@ -151,9 +151,9 @@ func (c *call) prepare() error {
 		if c.options.before != nil {
 			return store.Unsupported("WithBefore in a transaction that has begun; call Do outside that transaction")
 		}
-		around := c.scope.Around.Transaction()
-		given.Conn, given.Level, given.Open = around.Conn, around.Level, c.scope.Begin
-		c.Store = c.on.Part(given)
+		around := c.scope.Parent.Transaction()
+		given.Conn, given.Level, given.Open = around.Conn, around.Isolation, c.scope.Begin
+		c.Store = c.store.Part(given)
 		return nil
 	}
 	if err := c.ctx.Err(); err != nil {
@@ -166,8 +166,8 @@ func (c *call) prepare() error {
 	if isPool {
 		var driver pipehint.Driver
 		if driver, given.Pipelined = pool.Driver().(pipehint.Driver); given.Pipelined {
-			c.scope.Own.Pipelined = true
-			c.Share = driver.Uniform() && gormconn.Bare(c.db.Statement.ConnPool)
+			c.scope.Standalone.Pipelined = true
+			c.Share = driver.Uniform() && gormconn.IsUnwrapped(c.db.Statement.ConnPool)
 		}
 	}
 	given.Conn = c.db.Statement.ConnPool
@@ -176,8 +176,8 @@ func (c *call) prepare() error {
 	given.Until = &c.waitUntil
 	given.Level = c.isolation()
 	c.scope.WatchLockingReads = c.mayLowerIsolation()
-	c.scope.Own.Level = given.Level
-	c.Store, c.Wait = c.on.Own(given), c.options.wait
+	c.scope.Standalone.Isolation = given.Level
+	c.Store, c.Wait = c.store.Own(given), c.options.wait
 	if !isPool { // the application's own type of pool may choose a database by the context, so its deliveries cannot queue
 		return nil
 	}
@@ -189,14 +189,14 @@ func (c *call) prepare() error {
 }
 
 // Handle implements delivery.Handler.
-func (c *call) Handle(tx store.Tx) (store.Answer, error) {
+func (c *call) Handle(tx store.Tx) (store.Response, error) {
 	c.tx = tx
 	if c.asks {
-		return store.Answer{}, c.handler(nil)
+		return store.Response{}, c.handler(nil)
 	}
 	conn := tx.Connection()
 	if !c.joined() {
-		c.scope.Own.Conn = gormconn.Unwrap(conn) // by which the handler's statements find the scope
+		c.scope.Standalone.Conn = gormconn.Unwrap(conn) // by which the handler's statements find the scope
 	}
 	ctx := c.ctx
 	if c.afterBefore != nil {
@@ -207,7 +207,7 @@ func (c *call) Handle(tx store.Tx) (store.Answer, error) {
 		defer time.AfterFunc(threshold, c.warnOfSlowHandler).Stop()
 	}
 	if err := c.scope.Run(ctx, c.handlerDB(conn), c.handler); err != nil {
-		return store.Answer{}, err
+		return store.Response{}, err
 	}
 	if c.scope.MadeLockingRead() {
 		c.warnOfLoweredIsolation(ctx)
@@ -261,7 +261,7 @@ func number(db *gorm.DB, field []int) int64 {
 }
 
 // closeAnswer is the answer, once and for all: what a goroutine that the handler left behind responds is refused.
-func (c *call) closeAnswer() store.Answer {
+func (c *call) closeAnswer() store.Response {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.answered = true
@@ -291,7 +291,7 @@ func (c *call) result(row store.Row, err error) (*Result, error) {
 	case delivery.Failed:
 		return nil, err
 	}
-	result := resultOf(row.Answer, row.ClaimedAt)
+	result := resultOf(row.Response, row.ClaimedAt)
 	result.Replayed, result.Provisional = c.Outcome == delivery.Replayed, c.joined()
 	return result, nil
 }
@@ -301,7 +301,7 @@ func mismatch(k store.Key, earlier store.Row) error {
 }
 
 // resultOf is the one way from an answer to a Result, for the first delivery as for a replay.
-func resultOf(a store.Answer, claimedAt time.Time) *Result {
+func resultOf(a store.Response, claimedAt time.Time) *Result {
 	r := &struct { // one allocation for both
 		Result
 

@@ -23,8 +23,8 @@ type database interface {
 	sharedtx.Server
 
 	// Own begins the transactions of a standalone call, and Part those of a joined one.
-	Own(c store.Call) store.Store
-	Part(c store.Call) store.Store
+	Own(c store.Call) store.Beginner
+	Part(c store.Call) store.Beginner
 
 	// Lookup is the row of a key, or nil.
 	Lookup(ctx context.Context, e store.Executor, key store.Key) (*store.Record, error)
@@ -36,7 +36,7 @@ type database interface {
 	CheckSchema(ctx context.Context, e store.Executor) error
 
 	// Sweep sweeps the table.
-	Sweep(retention store.RetentionPolicy, together store.Together) store.Sweep
+	Sweep(retention store.RetentionPolicy, together store.TxRunner) store.Sweep
 
 	// Begin begins a transaction for the library's own statements. The caller ends ctx afterwards.
 	Begin(ctx context.Context, conn gorm.ConnPool, options *sql.TxOptions) (gorm.ConnPool, error)
@@ -60,7 +60,7 @@ type failureList interface {
 	Reason(err error) string
 }
 
-var _ failureList = (*postgres.Database)(nil)
+var _ failureList = (*postgres.Store)(nil)
 
 // databases are those that a plugin can be registered on, by the names of GORM's dialects.
 func databases(table store.Table) map[string]database {
@@ -72,7 +72,7 @@ func databases(table store.Table) map[string]database {
 }
 
 // servers tell the errors of all databases apart.
-var servers = []sharedtx.Server{postgres.Server{}, mysql.Dialect{}, sqlite.Dialect{}}
+var servers = []sharedtx.Server{postgres.Dialect{}, mysql.Dialect{}, sqlite.Dialect{}}
 
 // databaseOf is the kind of database that a handle is on.
 func (p *Plugin) databaseOf(db *gorm.DB) (database, error) {

@@ -35,7 +35,7 @@ var ErrForeignWrite = ErrRefused
 // wasUnsupported lets errors.Is find [ErrUnsupported] in what was refused under that name: all but a write to another
 // database.
 func (e *RefusedError) wasUnsupported(target error) bool {
-	return e.Reason != txscope.GoesElsewhere && errors.Is(ErrUnsupported, target)
+	return e.Reason != txscope.ReasonForeignWrite && errors.Is(ErrUnsupported, target)
 }
 
 // ForeignWritePolicy says what happens to a handler's write to another database than its own.

@@ -90,7 +90,7 @@ func DoValue[T any](db *gorm.DB, source, id string, body []byte, fc func(tx *gor
 		if err := decodeValue(&Result{Body: text}, &value); err != nil {
 			return quiet(fmt.Errorf("%w: the JSON of a %T does not decode into one", ErrInvalidResponse, returned), err)
 		}
-		c.answer = store.Answer{Status: 200, Body: text}
+		c.answer = store.Response{Status: 200, Body: text}
 		return c.validate(c.answer)
 	}
 	result, err := c.run()
@@ -124,7 +124,7 @@ func Replay(db *gorm.DB, source, id string, body []byte, opts ...Option) (*Resul
 		case err != nil:
 			return err
 		case row != nil: // its transaction has ended while the key was asked for
-			return store.ErrStartOver
+			return store.ErrRetryTx
 		}
 		return ErrKeyNotFound
 	}

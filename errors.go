@@ -187,29 +187,29 @@ func Transient(err error) bool {
 	if errors.As(err, new(serviceError)) {
 		return false
 	}
-	return errors.Is(err, ErrOutcomeUnknown) || slices.ContainsFunc(servers, func(s sharedtx.Server) bool { return s.Passing(err) })
+	return errors.Is(err, ErrOutcomeUnknown) || slices.ContainsFunc(servers, func(s sharedtx.Server) bool { return s.IsTransient(err) })
 }
 
 // TransientError returns the transient database error that made the handler of ctx fail with err, or nil. It knows the
 // errors of the handler's statements, even if the handler has replaced them. An error from another kind of database,
 // or a lost connection to another service, does not count: that service's work must not be repeated immediately.
 func TransientError(ctx context.Context, err error) error {
-	s := txscope.ScopeOf(ctx)
+	s := txscope.FromContext(ctx)
 	candidates := servers
 	if s != nil {
-		candidates = []sharedtx.Server{s.Server}
+		candidates = []sharedtx.Server{s.Dialect}
 	}
-	if slices.ContainsFunc(candidates, func(server sharedtx.Server) bool { return server.Refused(err) && server.Passing(err) }) {
+	if slices.ContainsFunc(candidates, func(server sharedtx.Server) bool { return server.IsFromServer(err) && server.IsTransient(err) }) {
 		return err
 	}
 	if s == nil {
 		return nil
 	}
 	// A statement may have bypassed GORM. If a connection was lost, one more statement shows whether it is the handler's.
-	if s.Passing() == nil && s.Tx != nil && Transient(err) {
+	if s.TransientError() == nil && s.Tx != nil && Transient(err) {
 		s.Tx.Exec("SELECT 1")
 	}
-	return s.Passing()
+	return s.TransientError()
 }
 
 // quietError hides a cause whose text may quote an answer: errors.As still finds it, and logs do not show it.

@@ -25,7 +25,7 @@ func (c *call) recordFailure(key store.Key, outcome delivery.Outcome, err error)
 	if err == nil || errors.Is(err, ErrSkip) || outcome == delivery.InFlight {
 		return
 	}
-	list, supported := c.on.(failureList)
+	list, supported := c.store.(failureList)
 	if !supported || !c.ownsOutcome() || validateKey(key) != nil {
 		return
 	}
@@ -49,7 +49,7 @@ func (c *call) recordFailure(key store.Key, outcome delivery.Outcome, err error)
 // depends on that transaction.
 func (c *call) ownsOutcome() bool {
 	misplaced := c.Store == nil && c.ctx.Err() == nil
-	inTransaction := c.joined() || gormconn.InTransaction(gormconn.Of(c.db))
+	inTransaction := c.joined() || gormconn.InTransaction(gormconn.ConnOf(c.db))
 	return !c.asks && !misplaced && !inTransaction
 }
 
@@ -60,8 +60,8 @@ func (c *call) flushFailures() {
 		return
 	}
 	c.plugin.failures.Submit(WithoutScope(c.ctx), failurelog.Report{
-		Table:    c.on.(failureList),
-		Conn:     gormconn.Of(c.db),
+		Table:    c.store.(failureList),
+		Conn:     gormconn.ConnOf(c.db),
 		Logger:   c.db.Logger,
 		Failures: c.failures,
 	})
@@ -71,18 +71,18 @@ func (c *call) flushFailures() {
 // sweepFailures deletes expired and resolved failures. It deletes all of them, because a resolved failure would be
 // listed again once its key is swept. Errors are only logged.
 func (s *Sweeper) sweepFailures(ctx context.Context) {
-	list, supported := s.on.(failureList)
+	list, supported := s.store.(failureList)
 	if !supported {
 		return
 	}
 	var err error
 	for more := true; more && err == nil; {
-		err = s.plugin.together(ctx, s.db, false, func(_ database, e store.Executor) (err error) {
+		err = s.plugin.withTx(ctx, s.db, false, func(_ database, e store.Executor) (err error) {
 			more, err = list.SweepFailures(ctx, e.Conn, s.plugin.config.Retention)
 			return err
 		})
 	}
-	if err != nil && ctx.Err() == nil && !list.OutOfReach(err) {
+	if err != nil && ctx.Err() == nil && !list.IsTableInaccessible(err) {
 		s.db.Logger.Warn(ctx, "idempotency: sweep the events that failed: %v", err)
 	}
 }

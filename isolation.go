@@ -45,11 +45,11 @@ func (c *call) isolation() sql.IsolationLevel {
 
 // mayLowerIsolation reports whether the call uses the default level on a pool whose own level has not been checked.
 func (c *call) mayLowerIsolation() bool {
-	if c.chosenIsolation() != sql.LevelDefault || c.on.SessionIsolation() == "" {
+	if c.chosenIsolation() != sql.LevelDefault || c.store.SessionIsolationQuery() == "" {
 		return false
 	}
-	pool := gormconn.Database(c.db)
-	if gormconn.Comparable(pool) != nil {
+	pool := gormconn.PoolOf(c.db)
+	if gormconn.CheckComparable(pool) != nil {
 		return false
 	}
 	_, checked := c.plugin.isolationChecked.Load(pool)
@@ -58,12 +58,12 @@ func (c *call) mayLowerIsolation() bool {
 
 // warnOfLoweredIsolation logs, once per pool, that a locking read ran below the connection's own level.
 func (c *call) warnOfLoweredIsolation(ctx context.Context) {
-	if _, checked := c.plugin.isolationChecked.LoadOrStore(gormconn.Database(c.db), true); checked {
+	if _, checked := c.plugin.isolationChecked.LoadOrStore(gormconn.PoolOf(c.db), true); checked {
 		return
 	}
 	var level string
-	if err := c.scope.Own.Conn.QueryRowContext(ctx, c.on.SessionIsolation()).Scan(&level); err != nil {
-		c.plugin.isolationChecked.Delete(gormconn.Database(c.db)) // The commit reports a broken transaction.
+	if err := c.scope.Standalone.Conn.QueryRowContext(ctx, c.store.SessionIsolationQuery()).Scan(&level); err != nil {
+		c.plugin.isolationChecked.Delete(gormconn.PoolOf(c.db)) // The commit reports a broken transaction.
 		return
 	}
 	level = strings.ToUpper(level)

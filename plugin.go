@@ -261,8 +261,8 @@ func (p *Plugin) Initialize(db *gorm.DB) error {
 	if err := p.registerModel(db, on); err != nil {
 		return err
 	}
-	txscope.Adopt(db)
-	return txscope.Router{KeyModel: reflect.TypeFor[IdempotencyKey](), Refused: refused}.Register(db)
+	txscope.WrapPool(db)
+	return txscope.Router{KeyModel: reflect.TypeFor[IdempotencyKey](), RejectionError: rejectionError}.Register(db)
 }
 
 // registerModel gives the model the configured table. A static TableName method could not, and a naming strategy must

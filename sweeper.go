@@ -53,7 +53,7 @@ type Sweeper struct {
 	db     *gorm.DB
 	config SweeperConfig
 	turn   chan struct{} // one run at a time in this Sweeper
-	on     database
+	store  database
 	sweep  store.Sweep
 }
 
@@ -76,7 +76,7 @@ func NewSweeper(db *gorm.DB, config SweeperConfig) (*Sweeper, error) {
 	if err != nil {
 		return nil, err
 	}
-	if _, ok := gormconn.Of(db).(gorm.TxBeginner); !ok {
+	if _, ok := gormconn.ConnOf(db).(gorm.TxBeginner); !ok {
 		return nil, store.Unsupported("a sweeper on a handle in a transaction, or that cannot begin one")
 	}
 	config = config.withDefaults()
@@ -89,9 +89,9 @@ func NewSweeper(db *gorm.DB, config SweeperConfig) (*Sweeper, error) {
 		return nil, err
 	}
 	sweep := on.Sweep(p.retention, func(ctx context.Context, readOnly bool, fc func(store.Executor) error) error {
-		return p.together(ctx, db, readOnly, func(_ database, e store.Executor) error { return fc(e) })
+		return p.withTx(ctx, db, readOnly, func(_ database, e store.Executor) error { return fc(e) })
 	})
-	return &Sweeper{plugin: p, db: db, config: config, turn: make(chan struct{}, 1), on: on, sweep: sweep}, nil
+	return &Sweeper{plugin: p, db: db, config: config, turn: make(chan struct{}, 1), store: on, sweep: sweep}, nil
 }
 
 func (c SweeperConfig) withDefaults() SweeperConfig {
@@ -191,7 +191,7 @@ func (s *Sweeper) run(ctx context.Context, batches int, goesOn bool) (report Swe
 		s.plugin.observe(ctx, s.db, Observation{Kind: Swept, Count: report.Deleted, Duration: report.Duration, Err: err})
 	}()
 
-	if err := s.sweep.Look(ctx); err != nil {
+	if err := s.sweep.Prepare(ctx); err != nil {
 		return report, fmt.Errorf("idempotency: sweep: %w", err)
 	}
 	s.sweepFailures(ctx) // while the keys are there that say which events have taken effect
@@ -211,7 +211,7 @@ func (s *Sweeper) run(ctx context.Context, batches int, goesOn bool) (report Swe
 		if !more {
 			report.CaughtUp = true
 			if !goesOn {
-				s.sweep.BeginAnew()
+				s.sweep.ResetCursor()
 			}
 			return report, nil
 		}

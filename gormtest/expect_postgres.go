@@ -70,7 +70,7 @@ func (s *postgresScript) findHolder() {
 
 func (s *postgresScript) failClaim(err error) {
 	s.claim(sqlmock.AnyArg()).WillReturnError(err)
-	checksConnection := s.joined() && postgres.State(err) == ""
+	checksConnection := s.joined() && postgres.SQLState(err) == ""
 	if checksConnection {
 		s.on.exec("SELECT 1")
 	}

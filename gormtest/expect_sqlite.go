@@ -56,7 +56,7 @@ func (s *sqliteScript) failClaim(err error) { s.rejectClaim(sqlmock.AnyArg(), er
 
 func (s *sqliteScript) rejectClaim(digest sqlmock.Argument, err error) {
 	s.claim(digest).WillReturnError(err)
-	if !s.database.Refused(err) {
+	if !s.database.IsFromServer(err) {
 		s.wrote = true
 	}
 	if s.joined() {
@@ -93,7 +93,7 @@ func (s *sqliteScript) commit() {
 func (s *sqliteScript) failCommit(err error) {
 	s.on.exec(sqlite.CommitStatement).WillReturnError(err)
 	rollback := s.on.mock.ExpectRollback()
-	staysOpen := s.database.Meaning(err) == sqlbase.Held || strings.Contains(fmt.Sprint(err), "constraint failed")
+	staysOpen := s.database.Meaning(err) == sqlbase.Locked || strings.Contains(fmt.Sprint(err), "constraint failed")
 	if !staysOpen {
 		rollback.WillReturnError(errSQLiteNoTransaction)
 	}

@@ -42,7 +42,7 @@ END $$;`
 
 func (tr *trial) postgresJournal(db *gorm.DB) error {
 	_, err := tr.theirs.ExecContext(db.Statement.Context, fmt.Sprintf(journal, tr.keys, tr.failures))
-	if postgres.State(err) == "42P06" { // the schema exists
+	if postgres.SQLState(err) == "42P06" { // the schema exists
 		return fmt.Errorf("another test is at work on this database, or was killed: give each test its own, by Open or DSN (%w)", err)
 	}
 	sessions := "FROM pg_stat_activity WHERE application_name = '" + tr.name + "'"

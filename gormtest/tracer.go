@@ -47,7 +47,7 @@ func (r *Recorder) open(db *gorm.DB) error {
 
 	r.db = db.Session(&gorm.Session{NewDB: true, Context: r.t.Context()})
 	r.db.ConnPool = r.pool
-	txscope.Adopt(r.db) // as the plugin does: so Begin finds the handler that it is called in
+	txscope.WrapPool(r.db) // as the plugin does: so Begin finds the handler that it is called in
 	return nil
 }
 

@@ -68,7 +68,7 @@ func Up(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 	if err := t.fits(); err != nil {
 		return err
 	}
-	if err := t.on.check(ctx, db); err != nil && !postgres.MayBeRight(err) {
+	if err := t.on.check(ctx, db); err != nil && !postgres.IsTriggerWarning(err) {
 		return fmt.Errorf("every migration is recorded as applied in %[1]s, but %[2]w; if somebody dropped the table, "+
 			"drop %[1]s too and migrate again", t.versions, err)
 	}
@@ -192,7 +192,7 @@ func validTarget(ctx context.Context, db *sql.DB, o options) (*target, error) {
 
 // mayNot says what to do about a missing right.
 func mayNot(err error) error {
-	if postgres.State(err) == "42501" || strings.Contains(fmt.Sprint(err), "Error 1142") { // PostgreSQL's, MySQL's
+	if postgres.SQLState(err) == "42501" || strings.Contains(fmt.Sprint(err), "Error 1142") { // PostgreSQL's, MySQL's
 		return fmt.Errorf("%w: let a role migrate that owns the table and may create in its schema; the service's role needs no more than docs/migrations.md grants", err)
 	}
 	return err

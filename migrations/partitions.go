@@ -32,12 +32,12 @@ func (t *target) partitionIndex(text string) string {
 	for i := range t.partitions {
 		partition := t.partition(i)
 		fmt.Fprintf(&builds, "CREATE INDEX CONCURRENTLY IF NOT EXISTS %s ON %s (expires_at, claimed_at);\n",
-			t.on.Quote(partition.Name+"_expires"), partition.Quoted())
+			t.on.QuoteIdent(partition.Name+"_expires"), partition.Quoted())
 	}
 	statements := strings.NewReplacer(
 		"{table}", t.table.Quoted(),
 		"{table literal}", literal(t.table.Quoted()),
-		"{index}", t.on.Quote(t.indexes+"_expires_at"),
+		"{index}", t.on.QuoteIdent(t.indexes+"_expires_at"),
 		"{builds}", builds.String(),
 	).Replace(partitionedIndex)
 

@@ -15,7 +15,7 @@ import (
 type server interface {
 	dialect.Querier // what goose says to the version table
 
-	Quote(name string) string
+	QuoteIdent(name string) string
 	look(ctx context.Context, db *sql.DB) error // at what is there
 	check(ctx context.Context, db *sql.DB) error
 	warnings(ctx context.Context, db *sql.DB) ([]string, error)
@@ -29,7 +29,7 @@ type server interface {
 type onPostgres struct {
 	*target
 	versionStatements
-	postgres.Server
+	postgres.Dialect
 }
 
 func (t onPostgres) check(ctx context.Context, db *sql.DB) error {

@@ -135,7 +135,7 @@ func (t *target) migrations() (list []migration) {
 
 func (t *target) render(text string) string {
 	text = strings.ReplaceAll(text, "\r\n", "\n") // of a vendored copy on Windows
-	text = indexWord.ReplaceAllString(text, t.on.Quote(t.indexes+"_$1"))
+	text = indexWord.ReplaceAllString(text, t.on.QuoteIdent(t.indexes+"_$1"))
 	text = tableWord.ReplaceAllStringFunc(text, func(word string) string {
 		if strings.HasSuffix(word, "_failures") {
 			return t.table.Failures().Quoted()

@@ -54,7 +54,7 @@ func newTarget(o options) (t *target, err error) {
 	if t.table, err = store.ParseTable(cmp.Or(o.table, store.DefaultTable)); err != nil {
 		return t, fmt.Errorf("table: %w", err)
 	}
-	t.indexes = t.table.Indexes()
+	t.indexes = t.table.IndexPrefix()
 	if len(t.indexes) > maxIndexes {
 		return t, fmt.Errorf("table: %q is too long: want at most %d bytes, since the names of indexes are made of it", t.table, maxIndexes-len("idx_"))
 	}
@@ -89,9 +89,9 @@ func find(ctx context.Context, db *sql.DB, o options) (*target, error) {
 
 func (t *target) quoted(table store.Table) string {
 	if table.Schema == "" {
-		return t.on.Quote(table.Name)
+		return t.on.QuoteIdent(table.Name)
 	}
-	return t.on.Quote(table.Schema) + "." + t.on.Quote(table.Name)
+	return t.on.QuoteIdent(table.Schema) + "." + t.on.QuoteIdent(table.Name)
 }
 
 // look finds where the table is, or is to be. From there on everything is named with its schema: behind a pooler each

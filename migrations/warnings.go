@@ -66,5 +66,5 @@ func (t onOther) warnings(ctx context.Context, db *sql.DB) ([]string, error) {
 }
 
 func (t *target) createIndex(suffix string, table store.Table, column string) string {
-	return fmt.Sprintf("CREATE INDEX %s ON %s (%s)", t.on.Quote(t.indexes+"_"+suffix), t.quoted(table), column)
+	return fmt.Sprintf("CREATE INDEX %s ON %s (%s)", t.on.QuoteIdent(t.indexes+"_"+suffix), t.quoted(table), column)
 }

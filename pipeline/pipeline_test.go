@@ -215,7 +215,7 @@ func (l tracing) Trace(ctx context.Context, _ time.Time, statement func() (strin
 func TestPoolerThatLosesTheServer(t *testing.T) {
 	t.Parallel()
 	for code, certain := range map[string]bool{"08P01": false, "22012": true} {
-		if _, err := readEnd(refusing{err: &pgconn.PgError{Code: code}}); errors.Is(err, pipehint.ErrLast) != certain {
+		if _, err := readEnd(refusing{err: &pgconn.PgError{Code: code}}); errors.Is(err, pipehint.ErrLastStatement) != certain {
 			t.Errorf("%s: %v", code, err)
 		}
 	}

@@ -44,7 +44,7 @@ func (t *transaction) sendCommit() (pgconn.CommandTag, error) {
 		return pgxConn.Exec(t.ctx, "commit")
 	}
 	if pgxConn.IsClosed() {
-		return pgconn.CommandTag{}, fmt.Errorf("%w: %w", pipehint.ErrLast, driver.ErrBadConn)
+		return pgconn.CommandTag{}, fmt.Errorf("%w: %w", pipehint.ErrLastStatement, driver.ErrBadConn)
 	}
 	batch := &pgx.Batch{}
 	batch.Queue(t.last.query, t.last.args...)
@@ -64,7 +64,7 @@ func readEnd(results pgx.BatchResults) (pgconn.CommandTag, error) {
 	}
 	var serverErr *pgconn.PgError
 	if errors.As(err, &serverErr) && postgres.CertainlyRolledBack(err) {
-		err = fmt.Errorf("%w: %w", pipehint.ErrLast, err)
+		err = fmt.Errorf("%w: %w", pipehint.ErrLastStatement, err)
 	}
 	return pgconn.CommandTag{}, err
 }

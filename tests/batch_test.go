@@ -441,7 +441,7 @@ func TestBatchThatIsTriedAgain(t *testing.T) {
 		}{
 			{batchConflict(t), 2, "new"},
 			{func(*gorm.DB) error { return &net.OpError{Op: "read", Err: errors.New("connection reset")} }, 1, "failed"},
-			{func(*gorm.DB) error { return store.ErrStartOver }, 1, "failed"},
+			{func(*gorm.DB) error { return store.ErrRetryTx }, 1, "failed"},
 		} {
 			runs := 0
 			results, _ := idempotency.DoBatch(db, "s", eventsOf(c.told), func(tx *gorm.DB, fresh []idempotency.Event) error {

@@ -205,8 +205,8 @@ func TestDeliveryNeverRestartsAfterItsHandler(t *testing.T) {
 		runs := 0
 		requireFailure(t, enter(open(t, setup{}), "e", func(*gorm.DB) error {
 			runs++
-			return store.ErrStartOver
-		}), store.ErrStartOver)
+			return store.ErrRetryTx
+		}), store.ErrRetryTx)
 		if runs != 1 {
 			t.Errorf("the handler ran %d times", runs)
 		}

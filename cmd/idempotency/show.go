@@ -244,7 +244,7 @@ func (a *application) failureOf(db *gorm.DB, source, id string) (*failure, error
 // role that may not read them.
 func (a onPostgres) failures(db *gorm.DB, source, id string) ([]postgres.Failure, error) {
 	failures, err := a.findFailures(db, postgres.Search{Source: source, ID: id, Whole: true, Limit: 100})
-	if (postgres.Server{}).OutOfReach(err) {
+	if (postgres.Dialect{}).IsTableInaccessible(err) {
 		return nil, nil
 	}
 	return failures, err

@@ -168,7 +168,7 @@ func (a *application) allSwept(db *gorm.DB) error {
 }
 
 func (a onPostgres) endless(db *gorm.DB) (bool, error) {
-	return postgres.Endless(db.Statement.Context, db.Statement.ConnPool, a.table)
+	return postgres.HasKeysWithoutExpiry(db.Statement.Context, db.Statement.ConnPool, a.table)
 }
 
 // wait reports whether the context has lasted for so long.

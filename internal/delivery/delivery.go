@@ -42,7 +42,7 @@ const (
 // Handler is what the protocol asks of its caller.
 type Handler interface {
 	// Handle runs the user's handler in the transaction, which holds the key now, and returns the answer.
-	Handle(tx store.Tx) (store.Answer, error)
+	Handle(tx store.Tx) (store.Response, error)
 
 	// Matches reports whether a stored digest is of this delivery's payload.
 	Matches(digest []byte) bool
@@ -60,7 +60,7 @@ type pass = gate.Pass[Place, store.Row]
 type Delivery struct {
 	Key     store.Key
 	Digest  []byte
-	Store   store.Store
+	Store   store.Beginner
 	Handler Handler
 
 	Began time.Time
@@ -96,7 +96,7 @@ func (d *Delivery) Run(ctx context.Context) (row store.Row, err error) {
 		return d.poll(ctx, nil)
 	}
 	entered := time.Now()
-	d.pass.Shares = d.Share
+	d.pass.AcceptsShared = d.Share
 	pass, err := d.pass.Enter(ctx, d.Gate, Place{d.Pool, d.Key}, d.Wait)
 	d.Waited = time.Since(entered).Truncate(time.Millisecond) // less than a millisecond is no wait
 	if err != nil {
@@ -108,7 +108,7 @@ func (d *Delivery) Run(ctx context.Context) (row store.Row, err error) {
 		switch d.Outcome {
 		case Executed, Replayed, Mismatch:
 			var shared *store.Row
-			if d.Share && row.Complete && pass.Awaited() {
+			if d.Share && row.Complete && pass.HasSharers() {
 				shared = row.Clone()
 			}
 			pass.Leave(d.Width, shared)
@@ -116,9 +116,9 @@ func (d *Delivery) Run(ctx context.Context) (row store.Row, err error) {
 			d.LeaveQueue()
 		}
 	}()
-	if pass != nil && pass.Answer != nil {
-		d.Outcome = d.judge(pass.Answer)
-		return *pass.Answer.Clone(), nil
+	if pass != nil && pass.Shared != nil {
+		d.Outcome = d.judge(pass.Shared)
+		return *pass.Shared.Clone(), nil
 	}
 	return d.poll(ctx, pass)
 }
@@ -143,7 +143,7 @@ func (d *Delivery) poll(ctx context.Context, pass *pass) (store.Row, error) {
 		if d.Outcome != InFlight {
 			return row, err
 		}
-		pass.Held()
+		pass.MarkLocked()
 		left := time.Until(deadline)
 		if left <= 0 || !d.sleep(ctx, min(pause/2+rand.N(pause/2), left)) { //nolint:gosec // jitter is no secret
 			return store.Row{}, ctx.Err()
@@ -155,7 +155,7 @@ func (d *Delivery) poll(ctx context.Context, pass *pass) (store.Row, error) {
 func (d *Delivery) prepare(ctx context.Context, pass *pass) (context.Context, error) {
 	before := d.Before
 	d.Before, d.Outcome = nil, Failed
-	pass.Won()
+	pass.MarkClaimed()
 	return before(ctx)
 }
 
@@ -177,7 +177,7 @@ func (d *Delivery) sleep(ctx context.Context, pause time.Duration) bool {
 func (d *Delivery) restart(ctx context.Context, pass *pass) (store.Row, error) {
 	for restarts := 0; ; restarts++ {
 		row, err := d.attempt(ctx, pass)
-		if d.handlerRan || restarts == maxRestarts || !errors.Is(err, store.ErrStartOver) {
+		if d.handlerRan || restarts == maxRestarts || !errors.Is(err, store.ErrRetryTx) {
 			return row, err
 		}
 	}
@@ -186,7 +186,7 @@ func (d *Delivery) restart(ctx context.Context, pass *pass) (store.Row, error) {
 // attempt is the protocol in one transaction: claim the key and run the handler, or find out who has the key.
 func (d *Delivery) attempt(ctx context.Context, pass *pass) (row store.Row, err error) {
 	d.Outcome = Failed
-	pass.Asks()
+	pass.MarkRequest()
 	tx, err := d.Store.Begin(ctx)
 	if err != nil {
 		return store.Row{}, err
@@ -201,12 +201,12 @@ func (d *Delivery) attempt(ctx context.Context, pass *pass) (row store.Row, err 
 		}
 	}()
 
-	claimedAt, won, earlier, err := d.claimOrFind(tx, pass != nil && pass.Answered)
+	claimedAt, won, earlier, err := d.claimOrFind(tx, pass != nil && pass.RecentlyStored)
 	switch {
 	case err != nil:
 		return store.Row{}, err
 	case won:
-		pass.Won()
+		pass.MarkClaimed()
 		return d.execute(tx, pass, claimedAt)
 	case earlier == nil && d.Before != nil:
 		d.Outcome = unprepared
@@ -249,12 +249,12 @@ func (d *Delivery) execute(tx store.Tx, pass *pass, claimedAt time.Time) (store.
 	if err != nil {
 		return store.Row{}, err
 	}
-	pass.Asks()
+	pass.MarkRequest()
 	if err := tx.Commit(d.Key, answer); err != nil {
 		return store.Row{}, err
 	}
 	d.Outcome = Executed
-	return store.Row{Digest: d.Digest, Answer: answer, ClaimedAt: claimedAt, Complete: true}, nil
+	return store.Row{Digest: d.Digest, Response: answer, ClaimedAt: claimedAt, Complete: true}, nil
 }
 
 // judge says what the row of an earlier delivery means for this one. Another payload is refused, whether the row is

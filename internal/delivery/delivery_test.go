@@ -80,11 +80,11 @@ func (t *tx) Find(store.Key) (*store.Row, error) {
 	return t.db.row, nil
 }
 
-func (t *tx) Commit(_ store.Key, answer store.Answer) error {
+func (t *tx) Commit(_ store.Key, answer store.Response) error {
 	if err := t.db.step("commit"); err != nil {
 		return err
 	}
-	t.row.Answer = answer
+	t.row.Response = answer
 	t.end(func() { t.db.row, t.db.effects = &t.row, t.db.effects+t.effects })
 	return nil
 }
@@ -113,13 +113,13 @@ type handler struct {
 	digest []byte
 }
 
-func (h handler) Handle(store.Tx) (store.Answer, error) {
+func (h handler) Handle(store.Tx) (store.Response, error) {
 	time.Sleep(h.takes)
 	h.db.holder.effects++
 	if h.err != nil && h.err.Error() == "panic" {
 		panic(h.err)
 	}
-	return store.Answer{Status: 201, Header: map[string][]string{"A": {"a"}}, Body: []byte("a")}, h.err
+	return store.Response{Status: 201, Header: map[string][]string{"A": {"a"}}, Body: []byte("a")}, h.err
 }
 
 func (h handler) Matches(digest []byte) bool { return bytes.Equal(digest, h.digest) }
@@ -175,8 +175,8 @@ func TestOutcomes(t *testing.T) {
 					if d.Outcome != test.want[i] || !errors.Is(err, h.err) {
 						t.Errorf("delivery %d: outcome %d, %v", i, d.Outcome, err)
 					}
-					if answered := d.Outcome == delivery.Executed || d.Outcome == delivery.Replayed; answered && row.Answer.Status != 201 {
-						t.Errorf("delivery %d is answered %+v", i, row.Answer)
+					if answered := d.Outcome == delivery.Executed || d.Outcome == delivery.Replayed; answered && row.Response.Status != 201 {
+						t.Errorf("delivery %d is answered %+v", i, row.Response)
 					}
 				}
 				p.db.require(t, test.effects)
@@ -277,10 +277,10 @@ func TestAnswerIsShared(t *testing.T) {
 				if d.Outcome != want && d.Outcome != delivery.Executed || err != nil {
 					t.Errorf("outcome %d, %v", d.Outcome, err)
 				}
-				if string(row.Answer.Body) != "a" || row.Answer.Header["A"][0] != "a" {
-					t.Errorf("answered %+v", row.Answer)
+				if string(row.Response.Body) != "a" || row.Response.Header["A"][0] != "a" {
+					t.Errorf("answered %+v", row.Response)
 				}
-				row.Answer.Header["A"][0], row.Answer.Body[0] = "x", 'x' // the caller's own
+				row.Response.Header["A"][0], row.Response.Body[0] = "x", 'x' // the caller's own
 			})
 		}
 		storm.Wait()
@@ -300,8 +300,8 @@ func TestRestarts(t *testing.T) {
 		begun    int
 		want     delivery.Outcome
 	}{
-		"mended":     {store.ErrStartOver, 2, 3, delivery.Executed},
-		"never":      {store.ErrStartOver, 99, 4, delivery.Failed},
+		"mended":     {store.ErrRetryTx, 2, 3, delivery.Executed},
+		"never":      {store.ErrRetryTx, 99, 4, delivery.Failed},
 		"other kind": {errHandler, 99, 1, delivery.Failed},
 	} {
 		t.Run(name, func(t *testing.T) {

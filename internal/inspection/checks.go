@@ -60,7 +60,7 @@ func (i *inspection) holders(ctx context.Context) error {
 }
 
 func (i *inspection) indexes(ctx context.Context) error {
-	missing, err := postgres.MissingIndexes(ctx, i.q, i.table, i.table.Indexes())
+	missing, err := postgres.MissingIndexes(ctx, i.q, i.table, i.table.IndexPrefix())
 	if err != nil {
 		return err
 	}

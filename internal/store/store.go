@@ -24,8 +24,8 @@ type Key struct {
 
 func (k Key) String() string { return fmt.Sprintf("event %q of source %q", k.EventID, k.Source) }
 
-// Answer is what a handler responds, or a row holds. The zero Status means that the handler did not respond.
-type Answer struct {
+// Response is what a handler responds, or a row holds. The zero Status means that the handler did not respond.
+type Response struct {
 	Status int
 	Header map[string][]string // nil: implied by the body, which is JSON if there is one
 	Body   []byte
@@ -34,16 +34,16 @@ type Answer struct {
 // Row is what the protocol needs of a key's row.
 type Row struct {
 	Digest    []byte
-	Answer    Answer
+	Response  Response
 	ClaimedAt time.Time
 	Complete  bool // false: other code than the library wrote the row, and left completed_at null
 }
 
 // Clone returns a copy for another caller, who may change the answer.
 func (r Row) Clone() *Row {
-	r.Answer.Body, r.Answer.Header = bytes.Clone(r.Answer.Body), maps.Clone(r.Answer.Header)
-	for name, values := range r.Answer.Header {
-		r.Answer.Header[name] = slices.Clone(values)
+	r.Response.Body, r.Response.Header = bytes.Clone(r.Response.Body), maps.Clone(r.Response.Header)
+	for name, values := range r.Response.Header {
+		r.Response.Header[name] = slices.Clone(values)
 	}
 	return &r
 }
@@ -81,8 +81,8 @@ type Call struct {
 // settings a server has room for about 12,000.
 const MaxBatch = 500
 
-// Store begins transactions for one delivery.
-type Store interface {
+// Beginner begins transactions for one delivery.
+type Beginner interface {
 	// Begin begins a transaction of the delivery's own, or a part of one. A claim or a look-up follows at once.
 	Begin(ctx context.Context) (Tx, error)
 }
@@ -106,7 +106,7 @@ type Tx interface {
 	Connection() gorm.ConnPool
 
 	// Commit stores the answer and ends the transaction. An error means that nothing was kept, or wraps ErrOutcomeUnknown.
-	Commit(key Key, answer Answer) error
+	Commit(key Key, answer Response) error
 
 	// Rollback undoes everything, unless Commit has ended the transaction. An error means that somebody else has ended
 	// the transaction, or that what was done may still be there.
@@ -115,19 +115,19 @@ type Tx interface {
 
 // Sweep deletes keys whose end has come.
 type Sweep interface {
-	// Look makes sure that the table is ours, and finds out what it consists of.
-	Look(ctx context.Context) error
+	// Prepare makes sure that the table is ours, and finds out what it consists of.
+	Prepare(ctx context.Context) error
 
 	// Delete deletes at most limit keys, in a transaction that does nothing else, and says whether there may be more. Not
 	// free: another sweeper is at work on the table.
 	Delete(ctx context.Context, limit int64) (deleted int64, more, free bool, err error)
 
-	// BeginAnew has the next sweep look for all keys again.
-	BeginAnew()
+	// ResetCursor has the next sweep look for all keys again.
+	ResetCursor()
 }
 
-// Together runs statements in one transaction.
-type Together func(ctx context.Context, readOnly bool, fc func(Executor) error) error
+// TxRunner runs statements in one transaction.
+type TxRunner func(ctx context.Context, readOnly bool, fc func(Executor) error) error
 
 // ErrSchema is what every error satisfies that tells of an unusable table.
 var ErrSchema = errors.New("idempotency: the table of keys is missing or unusable")
@@ -141,17 +141,17 @@ var ErrOutcomeUnknown = errors.New("idempotency: outcome of commit unknown")
 // ErrHandlerTimeout means that a handler ran too long and its transaction was rolled back.
 var ErrHandlerTimeout = fmt.Errorf("idempotency: the handler exceeded Config.HandlerTimeout and was rolled back: %w", context.DeadlineExceeded)
 
-// ErrStartOver is wrapped by the error of a claim or a look-up that a new transaction can mend, such as a serialization
+// ErrRetryTx is wrapped by the error of a claim or a look-up that a new transaction can mend, such as a serialization
 // failure.
-var ErrStartOver = errors.New("start over")
+var ErrRetryTx = errors.New("start over")
 
-// StartOver marks an error as ErrStartOver. It says what it said.
-func StartOver(err error) error { return startOverError{err} }
+// RetryTx marks an error as ErrStartOver. It says what it said.
+func RetryTx(err error) error { return retryTxError{err} }
 
-type startOverError struct{ error }
+type retryTxError struct{ error }
 
-func (e startOverError) Unwrap() error      { return e.error }
-func (startOverError) Is(target error) bool { return target == ErrStartOver }
+func (e retryTxError) Unwrap() error      { return e.error }
+func (retryTxError) Is(target error) bool { return target == ErrRetryTx }
 
 // ErrUnsupported wraps errors.ErrUnsupported.
 var ErrUnsupported error = unsupported{}

@@ -65,9 +65,9 @@ func (t Table) Quoted() string {
 	return QuoteName(t.Schema) + "." + QuoteName(t.Name)
 }
 
-// Indexes is what the names of the table's indexes begin with, as GORM's default naming strategy has it. With other
+// IndexPrefix is what the names of the table's indexes begin with, as GORM's default naming strategy has it. With other
 // names, AutoMigrate would make each index again.
-func (t Table) Indexes() string { return "idx_" + strings.ReplaceAll(t.String(), ".", "_") }
+func (t Table) IndexPrefix() string { return "idx_" + strings.ReplaceAll(t.String(), ".", "_") }
 
 // QuoteName is a name as it stands in a statement, whatever is in it.
 func QuoteName(name string) string { return `"` + strings.ReplaceAll(name, `"`, `""`) + `"` }

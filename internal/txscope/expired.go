@@ -39,7 +39,7 @@ func noteExpiredStatement(db *gorm.DB, operation string) {
 	if part == nil {
 		return
 	}
-	if s := Of(innermost(ctx, part)); s != nil {
+	if s := OwnerOf(innermost(ctx, part)); s != nil {
 		s.WriteExpired(ctx.Err(), gormconn.Callers())
 	}
 }
@@ -51,7 +51,7 @@ func (s *Scope) noteBegin(tx *sql.Tx) {
 		return
 	}
 	site := gormconn.CallLine(gormconn.Callers())
-	part := sharedtx.PartOf(tx)
+	part := sharedtx.SubtxOf(tx)
 	s.failed.update(func(failed *failedStatement) {
 		if failed.site == site {
 			failed.begunAgain = true
@@ -66,7 +66,7 @@ func (s *Scope) forgetExpiredWrites(statement sharedtx.Statement) {
 	if !s.hasExpiredWrites() {
 		return
 	}
-	syntax := s.Server.Syntax()
+	syntax := s.Dialect.Syntax()
 	if syntax.IsSavepoint(statement.Query) {
 		s.noteBegin(nil)
 		return
@@ -78,7 +78,7 @@ func (s *Scope) forgetExpiredWrites(statement sharedtx.Statement) {
 	s.failed.remove(func(failed failedStatement) bool {
 		depth := slices.Index(lines, failed.site)
 		inRetriedFunction := failed.begunAgain && depth > 0
-		inRetriedTx := failed.retryTx != nil && statement.In.Within(failed.retryTx)
+		inRetriedTx := failed.retryTx != nil && statement.Subtx.Within(failed.retryTx)
 		return depth == 0 || inRetriedFunction || inRetriedTx
 	})
 }
@@ -86,5 +86,5 @@ func (s *Scope) forgetExpiredWrites(statement sharedtx.Statement) {
 // hasExpiredWrites reports whether there are expired writes that a retry could replace.
 func (s *Scope) hasExpiredWrites() bool {
 	hasSite := func(failed failedStatement) bool { return failed.site != "" }
-	return !s.SeveralEvents && s.failed.find(hasSite) != nil
+	return !s.MultipleEvents && s.failed.find(hasSite) != nil
 }

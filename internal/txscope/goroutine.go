@@ -44,8 +44,8 @@ func frameOf(function any) *runtime.Func {
 
 // here is the scope of the innermost handler that this goroutine runs, or was started in, or nil.
 func here() *Scope {
-	if part := sharedtx.Here(); part != nil {
-		return Of(part)
+	if part := sharedtx.Current(); part != nil {
+		return OwnerOf(part)
 	}
 	return onStack()
 }
@@ -54,7 +54,7 @@ func here() *Scope {
 // mean another database, or be a delivery of its own.
 func merelyStarted(ctx context.Context) bool {
 	_, marked := ctx.Value(scopeKey{}).(*Scope)
-	return !marked && sharedtx.Here() != nil && onStack() == nil
+	return !marked && sharedtx.Current() != nil && onStack() == nil
 }
 
 // onStack returns the innermost handler that this goroutine runs and that statements may find that way, or nil.

@@ -20,7 +20,7 @@ import (
 
 // scopeByGoroutine returns the handler of a call whose context does not name one, or nil.
 func scopeByGoroutine(ctx context.Context) *Scope {
-	inherited := Of(sharedtx.Here())
+	inherited := OwnerOf(sharedtx.Current())
 	if inherited == nil {
 		return onStack()
 	}
@@ -56,14 +56,14 @@ func isOtherWork(ctx context.Context, callers []lineage.Lineage) bool {
 // warnOfAmbiguousWrite is for a statement that runs outside all handlers. If its goroutine comes from a delivery whose
 // context has no values, the statement's context may be one that the caller had and did not pass on.
 func warnOfAmbiguousWrite(db *gorm.DB, operation string) {
-	s := Of(sharedtx.Here())
+	s := OwnerOf(sharedtx.Current())
 	if s == nil || s.Returned() || db.Statement.Context.Value(scopeKey{}) != nil {
 		return
 	}
-	if s.Database() != gormconn.Of(db) || reads(db, operation) || slices.ContainsFunc(s.callers(), lineage.Lineage.HasValues) {
+	if s.Database() != gormconn.ConnOf(db) || reads(db, operation) || slices.ContainsFunc(s.callers(), lineage.Lineage.HasValues) {
 		return
 	}
-	s.Owner.AmbiguousWrite(gormconn.Line(gormconn.Callers()))
+	s.Owner.WarnAmbiguousWrite(gormconn.Line(gormconn.Callers()))
 }
 
 // failedHandler is what the goroutines of a failed handler remember of it. It must not refer to their labels.
@@ -100,7 +100,7 @@ func (s *Scope) noteInheritedWrite(ctx context.Context, statement sharedtx.State
 		return
 	}
 	query := statement.Query
-	if s.Server.Syntax().IsRead(query) || sqltext.IsLockingRead(query) || s.Server.Syntax().IsSavepoint(query) {
+	if s.Dialect.Syntax().IsRead(query) || sqltext.IsLockingRead(query) || s.Dialect.Syntax().IsSavepoint(query) {
 		return
 	}
 	if merelyStarted(ctx) {
@@ -122,7 +122,7 @@ func (s *Scope) logDiscardedWrites() {
 	if len(lines) == 0 {
 		return
 	}
-	s.Tx.Logger.Warn(Without(s.caller), "idempotency: the rollback of %v discarded writes at %s, which joined its transaction "+
+	s.Tx.Logger.Warn(Detach(s.caller), "idempotency: the rollback of %v discarded writes at %s, which joined its transaction "+
 		"only because the handler started their goroutine; if they belong to other work, use WithoutScope or Config.ContextOnly",
 		s.Key.Key, strings.Join(lines, ", "))
 }

@@ -22,24 +22,24 @@ func (s *Scope) failOnLaterRollback() {
 	if s.Outer() == nil {
 		return
 	}
-	s.Around.OnUndo(func() {
+	s.Parent.OnRollback(func() {
 		s.rolledBack.Store(true)
-		s.Part.OrphanGoroutines(s.asFailed())
+		s.Subtx.OrphanGoroutines(s.asFailed())
 	})
 }
 
 // RejectLateWrite implements sharedtx.Supervisor.
 func (s *Scope) RejectLateWrite(query string) error {
-	return s.Owner.Refused("raw", sqltext.WrittenTable(query), lateWrite)
+	return s.Owner.RejectionError("raw", sqltext.WrittenTable(query), lateWrite)
 }
 
 // RejectLate returns err if a handle comes from a handler that has failed. part is the handle's, as Find has returned
 // it. Like a write, only the first call of a goroutine is rejected if nothing else connects it to that handler.
-func RejectLate(db *gorm.DB, part *sharedtx.Part, err error) error {
-	if failedScope(db.Statement.Context) != nil || part.Discarded() {
+func RejectLate(db *gorm.DB, part *sharedtx.Subtx, err error) error {
+	if failedScope(db.Statement.Context) != nil || part.RolledBack() {
 		return err
 	}
-	if _, orphan := orphanOf(db, part); orphan && Of(part) != nil {
+	if _, orphan := orphanOf(db, part); orphan && OwnerOf(part) != nil {
 		detachOrphan(part, err)
 		return err
 	}
@@ -52,7 +52,7 @@ func (r Router) rejectFailedContext(db *gorm.DB, operation string) {
 		return
 	}
 	if s := failedScope(db.Statement.Context); s != nil && !reads(db, operation) {
-		_ = db.AddError(r.Refused(s.Key.Key, operation, tableOf(db), lateWrite))
+		_ = db.AddError(r.RejectionError(s.Key.Key, operation, tableOf(db), lateWrite))
 	}
 }
 
@@ -69,18 +69,18 @@ func failedScope(ctx context.Context) *Scope {
 // because the goroutine may be a shared worker.
 //
 // target is where the statement would run, or nil. Determine it first: the goroutine's handler may fail meanwhile.
-func (r Router) rejectOrphan(db *gorm.DB, operation string, target *sharedtx.Part) {
+func (r Router) rejectOrphan(db *gorm.DB, operation string, target *sharedtx.Subtx) {
 	failed, orphan := orphanOf(db, target)
 	if !orphan || db.Error != nil || reads(db, operation) {
 		return
 	}
-	err := r.Refused(failed.key, operation, tableOf(db), lateWrite)
+	err := r.RejectionError(failed.key, operation, tableOf(db), lateWrite)
 	detachOrphan(target, err)
 	_ = db.AddError(err)
 }
 
 // orphanOf returns the failed handler that started this goroutine, unless the statement is recognisably not its work.
-func orphanOf(db *gorm.DB, target *sharedtx.Part) (_ failedHandler, orphan bool) {
+func orphanOf(db *gorm.DB, target *sharedtx.Subtx) (_ failedHandler, orphan bool) {
 	failed, orphan := sharedtx.Orphan().(failedHandler)
 	if !orphan {
 		return failedHandler{}, false
@@ -89,15 +89,15 @@ func orphanOf(db *gorm.DB, target *sharedtx.Part) (_ failedHandler, orphan bool)
 	if ctx.Value(scopeKey{}) != nil || isOtherWork(ctx, failed.callers) {
 		return failedHandler{}, false
 	}
-	owner := Of(target)
-	hasAnotherHandlersHandle := owner != nil && !target.Discarded() && !sharedtx.Here().Within(owner.Part)
+	owner := OwnerOf(target)
+	hasAnotherHandlersHandle := owner != nil && !target.RolledBack() && !sharedtx.Current().Within(owner.Subtx)
 	runsAHandler := onStack() != nil // pprof.Do with the failed handler's context leaves its labels behind.
 	return failed, !hasAnotherHandlersHandle && !runsAHandler
 }
 
 // detachOrphan is called when a call of this goroutine is rejected with err. The goroutine may be a worker that serves
 // the next delivery in target's transaction, which must not commit without that work.
-func detachOrphan(target *sharedtx.Part, err error) {
+func detachOrphan(target *sharedtx.Subtx, err error) {
 	sharedtx.Detach()
 	if target == nil {
 		return

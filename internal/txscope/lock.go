@@ -16,17 +16,17 @@ var callerLocks sync.Map
 
 // Lock locks a mutex until unlock has been called and the transaction of the handler that ctx belongs to has ended.
 func Lock(ctx context.Context, locker sync.Locker) (unlock func()) {
-	s := ScopeOf(ctx)
+	s := FromContext(ctx)
 	if s == nil {
 		// Despite WithoutScope or ContextOnly, the handler's goroutine may write through its tx, and must not wait for
 		// its own delivery.
 		s = anyOnStack()
 	}
 	if s == nil || s.Tx == nil {
-		return applock.Lock(locker, sharedtx.Goroutine())
+		return applock.Lock(locker, sharedtx.GoroutineID())
 	}
 	outermost := s.outermost()
-	leave := s.locks().Lock(locker, sharedtx.Goroutine(), outermost.callerGoroutine)
+	leave := s.locks().Lock(locker, sharedtx.GoroutineID(), outermost.callerGoroutine)
 	outermost.criticalSections.Add(1)
 	return sync.OnceFunc(func() {
 		outermost.criticalSections.Add(-1)
@@ -37,25 +37,25 @@ func Lock(ctx context.Context, locker sync.Locker) (unlock func()) {
 // NeedsCurrentReads implements sharedtx.Supervisor. A critical section must see what the previous holder of its mutex
 // committed, but at REPEATABLE READ the transaction's snapshot may be older than that.
 func (s *Scope) NeedsCurrentReads() bool {
-	level := s.Part.Transaction().Level
+	level := s.Subtx.Transaction().Isolation
 	maybeRepeatableRead := level == sql.LevelDefault || level == sql.LevelRepeatableRead
 	return maybeRepeatableRead && s.Tx != nil && s.outermost().criticalSections.Load() > 0
 }
 
 // noteCallerGoroutine records the calling goroutine if Lock may need it. Finding its number is too slow to do always.
 func (s *Scope) noteCallerGoroutine() {
-	s.callerGoroutine = s.Part.BegunOn()
+	s.callerGoroutine = s.Subtx.BeginGoroutine()
 	if s.callerGoroutine == 0 && applock.HeldOutsideHandlers() {
-		s.callerGoroutine = sharedtx.Goroutine()
+		s.callerGoroutine = sharedtx.GoroutineID()
 	}
 }
 
 // locks returns the locks of the handler's transaction. If the end of that cannot be detected, the delivery fails.
 func (s *Scope) locks() *applock.Transaction {
-	if outermost := s.outermost(); outermost.Around == nil {
+	if outermost := s.outermost(); outermost.Parent == nil {
 		return &outermost.ownLocks
 	}
-	t := s.Part.Transaction()
+	t := s.Subtx.Transaction()
 	stored, known := callerLocks.LoadOrStore(t.Conn, new(applock.Transaction))
 	locks := stored.(*applock.Transaction)
 	if known {

@@ -14,8 +14,8 @@ import (
 // is the first one's.
 var occupied sync.Map
 
-// Occupy takes a single connection for a transaction, until it is freed.
-func Occupy(conn gorm.ConnPool) error {
+// ReserveConn takes a single connection for a transaction, until it is freed.
+func ReserveConn(conn gorm.ConnPool) error {
 	if _, single := conn.(*sql.Conn); !single {
 		return nil
 	}
@@ -25,11 +25,11 @@ func Occupy(conn gorm.ConnPool) error {
 	return nil
 }
 
-// Free gives a connection back that Occupy has taken.
-func Free(conn gorm.ConnPool) { occupied.Delete(conn) }
+// ReleaseConn gives a connection back that Occupy has taken.
+func ReleaseConn(conn gorm.ConnPool) { occupied.Delete(conn) }
 
-// Occupied reports whether a transaction of the library runs on a single connection.
-func Occupied(conn gorm.ConnPool) bool {
+// ConnReserved reports whether a transaction of the library runs on a single connection.
+func ConnReserved(conn gorm.ConnPool) bool {
 	_, single := conn.(*sql.Conn)
 	if !single {
 		return false

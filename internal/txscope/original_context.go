@@ -35,13 +35,13 @@ func pinContext(db *gorm.DB) {
 
 // mayNeedOriginal reports whether only its goroutine connects a statement to a handler.
 func mayNeedOriginal(ctx context.Context) bool {
-	if Idle() && !sharedtx.Orphans() {
+	if Idle() && !sharedtx.HasOrphans() {
 		return false
 	}
 	if ctx == nil || ctx.Value(scopeKey{}) != nil {
 		return false
 	}
-	return sharedtx.Here() != nil || sharedtx.Orphan() != nil
+	return sharedtx.Current() != nil || sharedtx.Orphan() != nil
 }
 
 // contextOf returns the context by which a statement finds its handler.

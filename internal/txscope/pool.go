@@ -12,8 +12,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
-// Adopt puts a pool that leads into handlers' transactions in the place of the application's.
-func Adopt(db *gorm.DB) {
+// WrapPool puts a pool that leads into handlers' transactions in the place of the application's.
+func WrapPool(db *gorm.DB) {
 	switch conns := db.ConnPool.(type) {
 	case *sql.DB:
 		db.ConnPool = &gormconn.Pool{DB: conns, Home: home, BeginTxFunc: beginTx, Prepared: prepared}
@@ -36,9 +36,9 @@ func home(ctx context.Context, pool *sql.DB) (at *sql.DB, done func()) {
 		}
 		ctx = context.Background()
 	}
-	for s := ScopeOf(ctx); s != nil && s.Database() == gorm.ConnPool(pool) && !s.InStatement(); s = ScopeOf(ctx) {
+	for s := FromContext(ctx); s != nil && s.Database() == gorm.ConnPool(pool) && !s.InStatement(); s = FromContext(ctx) {
 		if at := s.admit(); at != nil {
-			return at, s.Part.Done
+			return at, s.Subtx.Release
 		}
 	}
 	return pool, func() {}
@@ -53,7 +53,7 @@ func beginTx(ctx context.Context, pool *sql.DB, options *sql.TxOptions) (*sql.Tx
 	if at == pool || readOnly {
 		return tx, err
 	}
-	switch s := Of(sharedtx.PartOf(at)); {
+	switch s := OwnerOf(sharedtx.SubtxOf(at)); {
 	case err == nil:
 		s.noteBegin(tx)
 	case ctx.Err() != nil:
@@ -65,7 +65,7 @@ func beginTx(ctx context.Context, pool *sql.DB, options *sql.TxOptions) (*sql.Tx
 // admit is the handler's transaction as a pool, for one statement. If the handler has returned a moment ago, it waits
 // for the end of the transaction, and is nil: the statement has to look again where it belongs.
 func (s *Scope) admit() *sql.DB {
-	at := s.Part.Admit()
+	at := s.Subtx.Acquire()
 	if at == nil {
 		s.open.Wait()
 	}
@@ -85,7 +85,7 @@ func (s *Scope) take(db *gorm.DB) bool {
 		dismiss(db)
 		admissions.Add(1)
 		db.Statement.ConnPool = at
-		db.Statement.Settings.Store(admission{db.Statement}, s.Part)
+		db.Statement.Settings.Store(admission{db.Statement}, s.Subtx)
 	}
 	return at != nil
 }
@@ -96,7 +96,7 @@ func dismiss(db *gorm.DB) {
 	}
 	if part, admitted := db.Statement.Settings.LoadAndDelete(admission{db.Statement}); admitted {
 		admissions.Add(-1)
-		part.(*sharedtx.Part).Done()
+		part.(*sharedtx.Subtx).Release()
 	}
 }
 
@@ -112,24 +112,24 @@ func prepared(ctx context.Context, pool *sql.DB, query string) (*sql.Stmt, error
 	if at == pool || !gormconn.CachesStatement() {
 		return at.PrepareContext(ctx, query)
 	}
-	if sharedtx.PartOf(at).Transaction().Server.Syntax().IsRead(query) {
+	if sharedtx.SubtxOf(at).Transaction().Dialect.Syntax().IsRead(query) {
 		return pool.PrepareContext(ctx, query)
 	}
-	return nil, ScopeOf(ctx).Refuse("raw", sqltext.WrittenTable(query), gormconn.PassesBy)
+	return nil, FromContext(ctx).Reject("raw", sqltext.WrittenTable(query), gormconn.ReasonBypassesTx)
 }
 
 // leadOutOfCache puts the handler's transaction in the place of GORM's cache of prepared statements, for callbacks that
 // use a statement's connection themselves. Without a cache, the pool itself finds the handler.
 func leadOutOfCache(db *gorm.DB) {
-	if Idle() || db.DryRun || !gormconn.Bare(db.Statement.ConnPool) {
+	if Idle() || db.DryRun || !gormconn.IsUnwrapped(db.Statement.ConnPool) {
 		return
 	}
 	switch db.Statement.ConnPool.(type) {
 	case *gorm.PreparedStmtDB, *gorm.PreparedStmtTX:
-		conn := gormconn.Of(db)
-		if sharedtx.PartOf(conn) != nil {
+		conn := gormconn.ConnOf(db)
+		if sharedtx.SubtxOf(conn) != nil {
 			db.Statement.ConnPool = conn
-		} else if s := ScopeOf(db.Statement.Context); s != nil && s.Database() == conn && !s.InStatement() {
+		} else if s := FromContext(db.Statement.Context); s != nil && s.Database() == conn && !s.InStatement() {
 			s.take(db)
 		}
 	}
@@ -139,7 +139,7 @@ func leadOutOfCache(db *gorm.DB) {
 // serializer. The connection is taken until that statement has ended, so that the call would wait for itself. It reads
 // outside of the handler's transaction.
 func (s *Scope) InStatement() bool {
-	return s.Part.Transaction().Busy() && gormconn.CalledBy(
+	return s.Subtx.Transaction().Busy() && gormconn.CalledBy(
 		256, "database/sql.withLock", "database/sql.resultFromStatement", "database/sql.rowsiFromStatement", "gorm.io/gorm.Scan",
 	)
 }

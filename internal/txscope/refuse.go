@@ -12,13 +12,13 @@ import (
 
 // forbids says why a statement must not run in a part of a handler's work: it would end the transaction, or change the
 // keys. A handler that deletes its own key has its effect again at the next delivery.
-func (r Router) forbids(part *sharedtx.Part, db *gorm.DB, operation string) error {
-	s := Of(part)
+func (r Router) forbids(part *sharedtx.Subtx, db *gorm.DB, operation string) error {
+	s := OwnerOf(part)
 	if s == nil {
 		return nil
 	}
 	if text := db.Statement.SQL.String(); text != "" {
-		if word, ends := s.Server.Ends(text); ends {
+		if word, ends := s.Dialect.TxControl(text); ends {
 			return s.refuse(db, operation, word+" inside a handler, whose transaction begins and ends with the handler")
 		}
 		if schema, _ := splitTable(s.Key.Table); schema == "" && sqltext.SetsSearchPath(text) {
@@ -33,7 +33,7 @@ func (r Router) forbids(part *sharedtx.Part, db *gorm.DB, operation string) erro
 
 // refuse keeps a statement from running.
 func (s *Scope) refuse(db *gorm.DB, operation, reason string) error {
-	return s.Refuse(operation, tableOf(db), reason)
+	return s.Reject(operation, tableOf(db), reason)
 }
 
 // tableOf is the table that a statement writes to, for a message.

@@ -17,7 +17,7 @@ import (
 
 // Find decides whose transaction the statements of a handle run in: that of part, if it is not nil. handler is where
 // the call comes from, unless the connection alone has decided.
-func Find(db *gorm.DB) (part *sharedtx.Part, handler *Scope) {
+func Find(db *gorm.DB) (part *sharedtx.Subtx, handler *Scope) {
 	part, handler = find(db)
 	if part == nil && handler != nil && merelyStarted(db.Statement.Context) {
 		handler = nil
@@ -25,33 +25,33 @@ func Find(db *gorm.DB) (part *sharedtx.Part, handler *Scope) {
 	return part, handler
 }
 
-func find(db *gorm.DB) (part *sharedtx.Part, handler *Scope) {
-	conn := gormconn.Of(db)
+func find(db *gorm.DB) (part *sharedtx.Subtx, handler *Scope) {
+	conn := gormconn.ConnOf(db)
 
 	// The handle is in a transaction in which handlers work: it is the handler's own tx, or a transaction inside the
 	// handler.
 	if t := transactionOf(conn); t != nil {
 		return t.Root(), nil
 	}
-	if part := sharedtx.PartOf(conn); part != nil {
+	if part := sharedtx.SubtxOf(conn); part != nil {
 		return part, nil
 	}
 
 	// The handle is the application's own, and the call comes from a handler. On another database, or in another
 	// transaction, the handler cannot have the statement.
-	handler = ScopeOf(contextOf(db))
+	handler = FromContext(contextOf(db))
 	if _, single := conn.(*sql.Conn); single {
-		conn = gormconn.Database(db)
+		conn = gormconn.PoolOf(db)
 	}
 	if handler == nil || conn != handler.Database() {
 		return nil, handler
 	}
-	return handler.Part, handler
+	return handler.Subtx, handler
 }
 
-// ScopeOf is the scope of the handler that a call comes from, or nil: by the context, or, where the handler's context
+// FromContext is the scope of the handler that a call comes from, or nil: by the context, or, where the handler's context
 // was forgotten, by the goroutine. The context of a handler that has ended is an ordinary one.
-func ScopeOf(ctx context.Context) *Scope {
+func FromContext(ctx context.Context) *Scope {
 	if Idle() {
 		return nil
 	}
@@ -67,12 +67,12 @@ func ScopeOf(ctx context.Context) *Scope {
 
 // innermost is the part that a statement on part's handle belongs to: that of a handler inside, which uses the outer
 // handle. The statement's context names that handler, or this goroutine runs it.
-func innermost(ctx context.Context, part *sharedtx.Part) *sharedtx.Part {
-	if s, _ := ctx.Value(scopeKey{}).(*Scope); s != nil && !s.Part.Over() && s.Part.Within(part) {
-		part = s.Part
+func innermost(ctx context.Context, part *sharedtx.Subtx) *sharedtx.Subtx {
+	if s, _ := ctx.Value(scopeKey{}).(*Scope); s != nil && !s.Subtx.Ended() && s.Subtx.Within(part) {
+		part = s.Subtx
 	}
-	if s := here(); s != nil && s.Part.Within(part) {
-		part = s.Part
+	if s := here(); s != nil && s.Subtx.Within(part) {
+		part = s.Subtx
 	}
 	return part
 }
@@ -81,8 +81,8 @@ func innermost(ctx context.Context, part *sharedtx.Part) *sharedtx.Part {
 type Router struct {
 	KeyModel reflect.Type // of the table of keys
 
-	// Refused is what the user is told of a statement that did not run, of the handler that had a key.
-	Refused func(key store.Key, operation, table, reason string) error
+	// RejectionError is what the user is told of a statement that did not run, of the handler that had a key.
+	RejectionError func(key store.Key, operation, table, reason string) error
 }
 
 const hookName = "idempotency:handler"
@@ -168,7 +168,7 @@ func (r Router) before(operation string) func(*gorm.DB) {
 		if db.DryRun {
 			return
 		}
-		if !Idle() || sharedtx.Orphans() { // else no handler is near, and nothing is looked at any closer
+		if !Idle() || sharedtx.HasOrphans() { // else no handler is near, and nothing is looked at any closer
 			r.route(db, operation)
 		}
 		r.rejectFailedContext(db, operation) // After route, which waits for a transaction that is ending.
@@ -177,7 +177,7 @@ func (r Router) before(operation string) func(*gorm.DB) {
 
 func (r Router) beforeTransaction(operation string) func(*gorm.DB) {
 	return func(db *gorm.DB) {
-		if (!Idle() || sharedtx.Orphans()) && !db.DryRun && !gormconn.InTransaction(db.Statement.ConnPool) {
+		if (!Idle() || sharedtx.HasOrphans()) && !db.DryRun && !gormconn.InTransaction(db.Statement.ConnPool) {
 			r.route(db, operation)
 		}
 	}
@@ -196,7 +196,7 @@ func (r Router) route(db *gorm.DB, operation string) {
 		r.rejectOrphan(db, operation, nil)
 	}
 	switch {
-	case part != nil && part.Transaction().Conn == gormconn.Of(db): // by the handler's own tx
+	case part != nil && part.Transaction().Conn == gormconn.ConnOf(db): // by the handler's own tx
 		r.direct(db, operation, part)
 	case db.Error != nil: // GORM sends nothing
 	case part != nil && handler == nil: // by a transaction inside the handler
@@ -204,44 +204,44 @@ func (r Router) route(db *gorm.DB, operation string) {
 	case part != nil: // by the application's handle, from a handler
 		r.lead(db, operation, handler)
 	case handler != nil: // from a handler, to another database or transaction
-		if !handler.WritesElsewhere && !reads(db, operation) && !merelyStarted(db.Statement.Context) {
-			_ = db.AddError(handler.refuse(db, operation, handler.Elsewhere()))
+		if !handler.AllowForeignWrites && !reads(db, operation) && !merelyStarted(db.Statement.Context) {
+			_ = db.AddError(handler.refuse(db, operation, handler.ForeignWriteReason()))
 		}
-	case Occupied(gormconn.Of(db)) && !reads(db, operation):
+	case ConnReserved(gormconn.ConnOf(db)) && !reads(db, operation):
 		_ = db.AddError(store.Unsupported("a write on the connection of a handler's transaction, beside that"))
 	}
 }
 
-// Elsewhere is why a write that does not go to the handler's transaction is refused.
-func (s *Scope) Elsewhere() string {
+// ForeignWriteReason is why a write that does not go to the handler's transaction is refused.
+func (s *Scope) ForeignWriteReason() string {
 	if s.Tx == nil {
 		return "it comes from a function of WithBefore, which may run again, and no rollback would undo it; write in the handler, or use the context of idempotency.WithoutScope if that is meant"
 	}
-	return GoesElsewhere
+	return ReasonForeignWrite
 }
 
-// GoesElsewhere is why a write to another database is refused.
-const GoesElsewhere = "it goes to another pool or transaction than the handler's, and would not be undone with the handler; share one pool, or use the context of idempotency.WithoutScope if that is meant"
+// ReasonForeignWrite is why a write to another database is refused.
+const ReasonForeignWrite = "it goes to another pool or transaction than the handler's, and would not be undone with the handler; share one pool, or use the context of idempotency.WithoutScope if that is meant"
 
 // direct is for a statement on the handle of whoever has begun the transaction. The statement goes straight to the
 // connection, as long as nobody else uses the transaction.
-func (r Router) direct(db *gorm.DB, operation string, part *sharedtx.Part) {
+func (r Router) direct(db *gorm.DB, operation string, part *sharedtx.Subtx) {
 	t := part.Transaction()
 	if t.Shared() {
 		part = innermost(db.Statement.Context, part)
 	}
 	r.rejectOrphan(db, operation, part)
 	if db.Error == nil {
-		_ = db.AddError(cmp.Or(t.Stopped(), r.forbids(part, db, operation)))
+		_ = db.AddError(cmp.Or(t.StopCause(), r.forbids(part, db, operation)))
 	}
 	text := db.Statement.SQL.String()
 	// What a plugin has wrapped stays on its connection, but for a savepoint: that may undo what others do, who have to
 	// know. Rows are read after the statement, maybe while others write.
-	free := gormconn.Bare(db.Statement.ConnPool) || t.Server.Syntax().IsSavepoint(text)
-	needsPool := operation == "row" || escapesTimeout(Of(part), db)
+	free := gormconn.IsUnwrapped(db.Statement.ConnPool) || t.Dialect.Syntax().IsSavepoint(text)
+	needsPool := operation == "row" || escapesTimeout(OwnerOf(part), db)
 	if (!free || !needsPool) && t.BeginDirect(!free) {
 		if text != "" {
-			part.NoteSavepoint(text)
+			part.RecordSavepoint(text)
 		}
 		return
 	}
@@ -253,17 +253,17 @@ func after(db *gorm.DB) {
 	if Idle() || db.DryRun {
 		return
 	}
-	t := transactionOf(gormconn.Of(db))
+	t := transactionOf(gormconn.ConnOf(db))
 	if t == nil {
 		return
 	}
 	query := db.Statement.SQL.String()
-	t.EndDirect(t.Shared() && (db.Error != nil || !t.Server.Syntax().IsRead(query)), db.Error)
+	t.EndDirect(t.Shared() && (db.Error != nil || !t.Dialect.Syntax().IsRead(query)), db.Error)
 	part := t.Root()
 	if t.Shared() {
 		part = innermost(db.Statement.Context, part)
 	}
-	if s := Of(part); s != nil && query != "" { // Without SQL, an error comes from a hook and not from the database.
+	if s := OwnerOf(part); s != nil && query != "" { // Without SQL, an error comes from a hook and not from the database.
 		err := db.Error
 		if errors.Is(err, gorm.ErrRecordNotFound) {
 			err = nil
@@ -273,28 +273,28 @@ func after(db *gorm.DB) {
 }
 
 // stay is for a statement on a handle that is in a part of the handler's work already.
-func (r Router) stay(db *gorm.DB, operation string, part *sharedtx.Part) {
+func (r Router) stay(db *gorm.DB, operation string, part *sharedtx.Subtx) {
 	inner := innermost(db.Statement.Context, part)
 	r.rejectOrphan(db, operation, inner)
 	if db.Error == nil {
 		_ = db.AddError(r.forbids(part, db, operation))
 	}
-	if db.Error != nil || !gormconn.Bare(db.Statement.ConnPool) {
+	if db.Error != nil || !gormconn.IsUnwrapped(db.Statement.ConnPool) {
 		return
 	}
 	if inner != part {
 		use(db, inner)
 		return
 	}
-	db.Statement.ConnPool = gormconn.Of(db) // without GORM's prepared statements, which belong to the pool
+	db.Statement.ConnPool = gormconn.ConnOf(db) // without GORM's prepared statements, which belong to the pool
 }
 
 // use has a statement run on a part's own handle.
-func use(db *gorm.DB, part *sharedtx.Part) {
+func use(db *gorm.DB, part *sharedtx.Subtx) {
 	switch tx, err := part.Tx(); {
 	case err == nil:
 		db.Statement.ConnPool = tx
-	case Of(part) == nil: // The last call in the caller's transaction has just returned, so the statement stays on that.
+	case OwnerOf(part) == nil: // The last call in the caller's transaction has just returned, so the statement stays on that.
 	default:
 		_ = db.AddError(err)
 	}
@@ -302,7 +302,7 @@ func use(db *gorm.DB, part *sharedtx.Part) {
 
 // lead is for a statement on a handle of the application's own.
 func (r Router) lead(db *gorm.DB, operation string, handler *Scope) {
-	r.rejectOrphan(db, operation, handler.Part)
+	r.rejectOrphan(db, operation, handler.Subtx)
 	if db.Error != nil {
 		return
 	}
@@ -312,8 +312,8 @@ func (r Router) lead(db *gorm.DB, operation string, handler *Scope) {
 		}
 		return
 	}
-	_ = db.AddError(r.forbids(handler.Part, db, operation))
-	if _, pool := gormconn.Of(db).(*sql.DB); pool && !gormconn.Bare(db.Statement.ConnPool) {
+	_ = db.AddError(r.forbids(handler.Subtx, db, operation))
+	if _, pool := gormconn.ConnOf(db).(*sql.DB); pool && !gormconn.IsUnwrapped(db.Statement.ConnPool) {
 		return // a plugin has wrapped the pool, which finds the handler by itself
 	}
 	if !handler.take(db) {
@@ -325,7 +325,7 @@ func (r Router) lead(db *gorm.DB, operation string, handler *Scope) {
 // handler reads has to come from there: a replica does not have what the handler has written.
 func leadToSource(db *gorm.DB) bool {
 	resolve := db.Callback().Query().Get("gorm:db_resolver")
-	if resolve == nil || gormconn.InTransaction(gormconn.Of(db)) {
+	if resolve == nil || gormconn.InTransaction(gormconn.ConnOf(db)) {
 		return false
 	}
 	db.Statement.Settings.Delete("gorm:db_resolver:read")

@@ -46,9 +46,9 @@ func (r *registry) add(s *Scope) {
 		r.handlers = append(r.handlers, nil)
 	}
 	r.handlers[s.number] = s
-	if s.Own.Conn != nil {
-		s.Own.calls = 1
-		r.transactions[s.Own.Conn] = &s.Own
+	if s.Standalone.Conn != nil {
+		s.Standalone.calls = 1
+		r.transactions[s.Standalone.Conn] = &s.Standalone
 	}
 	s.open.Add(1)
 	r.count.Add(1)
@@ -62,8 +62,8 @@ func (r *registry) remove(s *Scope) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.handlers[s.number] = nil
-	if s.Own.Conn != nil {
-		delete(r.transactions, s.Own.Conn)
+	if s.Standalone.Conn != nil {
+		delete(r.transactions, s.Standalone.Conn)
 	}
 	r.count.Add(-1)
 	if !s.ContextOnly {
@@ -79,11 +79,11 @@ func (r *registry) handler(number int) *Scope {
 }
 
 // handlersOutside returns the running handlers in part's transaction that do not contain part.
-func (r *registry) handlersOutside(part *sharedtx.Part) (found []*Scope) {
+func (r *registry) handlersOutside(part *sharedtx.Subtx) (found []*Scope) {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	for _, s := range r.handlers {
-		if s != nil && s.Part.Transaction() == part.Transaction() && !part.Within(s.Part) {
+		if s != nil && s.Subtx.Transaction() == part.Transaction() && !part.Within(s.Subtx) {
 			found = append(found, s)
 		}
 	}
@@ -92,7 +92,7 @@ func (r *registry) handlersOutside(part *sharedtx.Part) (found []*Scope) {
 
 // transactionOf is the transaction that a connection is, if handlers run in it, or nil.
 func transactionOf(conn gorm.ConnPool) *transaction {
-	if gormconn.Comparable(conn) != nil {
+	if gormconn.CheckComparable(conn) != nil {
 		return nil
 	}
 	running.mu.RLock()
@@ -106,7 +106,7 @@ func (r *registry) lend(conn gorm.ConnPool, server sharedtx.Server) *transaction
 	defer r.mu.Unlock()
 	t := r.transactions[conn]
 	if t == nil {
-		t = &transaction{Transaction: sharedtx.Transaction{Conn: conn, Server: server}}
+		t = &transaction{Transaction: sharedtx.Transaction{Conn: conn, Dialect: server}}
 		t.Root()
 		r.transactions[conn] = t
 	}
@@ -126,7 +126,7 @@ func (r *registry) giveBack(t *transaction) bool {
 }
 
 // hold notes that a call in a transaction has a key. It returns false if a handler in the transaction has it already.
-func hold(part *sharedtx.Part, key Key) bool {
+func hold(part *sharedtx.Subtx, key Key) bool {
 	if Holds(part, key) {
 		return false
 	}
@@ -134,11 +134,11 @@ func hold(part *sharedtx.Part, key Key) bool {
 	return !taken
 }
 
-func letGo(part *sharedtx.Part, key Key) { joinedKeys(part).Delete(key) }
+func letGo(part *sharedtx.Subtx, key Key) { joinedKeys(part).Delete(key) }
 
 // joinedKeys returns the keys that calls hold in part's transaction. It may have ended: a call on another goroutine can
 // outlive the handler around it.
-func joinedKeys(part *sharedtx.Part) *sync.Map {
+func joinedKeys(part *sharedtx.Subtx) *sync.Map {
 	if t := transactionOf(part.Transaction().Conn); t != nil {
 		return &t.keys
 	}
@@ -146,8 +146,8 @@ func joinedKeys(part *sharedtx.Part) *sync.Map {
 }
 
 // Holds reports whether a handler in part's transaction holds a key.
-func Holds(part *sharedtx.Part, key Key) bool {
-	if s := Of(part.Transaction().Root()); s != nil && s.Key == key {
+func Holds(part *sharedtx.Subtx, key Key) bool {
+	if s := OwnerOf(part.Transaction().Root()); s != nil && s.Key == key {
 		return true
 	}
 	_, joined := joinedKeys(part).Load(key)

@@ -35,10 +35,10 @@ import (
 type Scope struct {
 	context.Context
 
-	Owner           Owner
-	Key             Key
-	Server          sharedtx.Server
-	WritesElsewhere bool // the handler may write to other databases
+	Owner              Owner
+	Key                Key
+	Dialect            sharedtx.Server
+	AllowForeignWrites bool // the handler may write to other databases
 
 	// ContextOnly means that statements never find the handler by their goroutine.
 	ContextOnly bool
@@ -46,16 +46,16 @@ type Scope struct {
 	Timeout time.Duration
 	// WatchLockingReads enables MadeLockingRead.
 	WatchLockingReads bool
-	// SeveralEvents means that no statement counts as the retry of an earlier one: it may be for another event.
-	SeveralEvents bool
+	// MultipleEvents means that no statement counts as the retry of an earlier one: it may be for another event.
+	MultipleEvents bool
 	// CallerErr returns the error of the caller's context. It is nil unless the handler's context outlasts that.
 	CallerErr func() error
 
-	Conn   gorm.ConnPool  // what the call's handle runs on
-	Around *sharedtx.Part // the transaction or the handler that the call is made in; nil: the call is standalone
-	Own    transaction    // of a standalone call; its Conn is set once it has begun
-	Part   *sharedtx.Part // what the handler does
-	Tx     *gorm.DB       // the handler's handle
+	Conn       gorm.ConnPool   // what the call's handle runs on
+	Parent     *sharedtx.Subtx // the transaction or the handler that the call is made in; nil: the call is standalone
+	Standalone transaction     // of a standalone call; its Conn is set once it has begun
+	Subtx      *sharedtx.Subtx // what the handler does
+	Tx         *gorm.DB        // the handler's handle
 
 	back  func()       // to where the call's goroutine was started, or nil
 	more  []Key        // that the handler holds, if it is for several events
@@ -88,14 +88,14 @@ type Scope struct {
 
 // Owner is what a scope has to know of its call.
 type Owner interface {
-	// Refused is what the user is told of a statement that did not run.
-	Refused(operation, table, reason string) error
+	// RejectionError is what the user is told of a statement that did not run.
+	RejectionError(operation, table, reason string) error
 
 	// LeaveQueue lets other deliveries of the event proceed, although the handler has not returned.
 	LeaveQueue()
 
-	// AmbiguousWrite reports the line of a write that runs outside the transaction, and may have been meant to join it.
-	AmbiguousWrite(line string)
+	// WarnAmbiguousWrite reports the line of a write that runs outside the transaction, and may have been meant to join it.
+	WarnAmbiguousWrite(line string)
 }
 
 // StatementDone implements sharedtx.Supervisor.
@@ -134,13 +134,13 @@ func (s *Scope) Value(key any) any {
 	return s.Context.Value(key)
 }
 
-// Without is a context that belongs to no handler.
-func Without(ctx context.Context) context.Context {
+// Detach is a context that belongs to no handler.
+func Detach(ctx context.Context) context.Context {
 	return context.WithValue(ctx, scopeKey{}, (*Scope)(nil))
 }
 
-// Of is the scope of the handler that a part of a transaction belongs to, or nil.
-func Of(part *sharedtx.Part) *Scope {
+// OwnerOf is the scope of the handler that a part of a transaction belongs to, or nil.
+func OwnerOf(part *sharedtx.Subtx) *Scope {
 	if part == nil {
 		return nil
 	}
@@ -153,11 +153,11 @@ func (s *Scope) Database() gorm.ConnPool {
 	if s.Tx == nil {
 		return nil // the transaction has not begun
 	}
-	return gormconn.Database(s.Tx)
+	return gormconn.PoolOf(s.Tx)
 }
 
 // Outer is the scope of the handler in whose transaction this one runs, as far as the library knows.
-func (s *Scope) Outer() *Scope { return Of(s.Part.Around()) }
+func (s *Scope) Outer() *Scope { return OwnerOf(s.Subtx.Parent()) }
 
 // outermost returns the first handler of the transaction.
 func (s *Scope) outermost() *Scope {
@@ -169,48 +169,48 @@ func (s *Scope) outermost() *Scope {
 
 // ErrHeld: a handler in the same transaction holds the key. PostgreSQL would not say so: a transaction may take its own
 // lock again, and sees its own row.
-var ErrHeld = errors.New("the key is held")
+var ErrReentrant = errors.New("the key is held")
 
 // ElsewhereError: the call is made in a handler, and on another database or transaction than the handler's.
-type ElsewhereError struct{ Handler *Scope }
+type ForeignCallError struct{ Handler *Scope }
 
-func (*ElsewhereError) Error() string { return "another database or transaction" }
+func (*ForeignCallError) Error() string { return "another database or transaction" }
 
 // Enter finds out where the call is made, and takes the key there, until Leave. After an error there is nothing to
 // leave.
 func (s *Scope) Enter(db *gorm.DB) (err error) {
-	s.Conn = gormconn.Of(db)
+	s.Conn = gormconn.ConnOf(db)
 	if _, pool := s.Conn.(*sql.DB); pool && Idle() {
 		return nil
 	}
-	if err := gormconn.Comparable(s.Conn); err != nil {
+	if err := gormconn.CheckComparable(s.Conn); err != nil {
 		return err
 	}
 	started := merelyStarted(db.Statement.Context)
 	if started && !gormconn.InTransaction(s.Conn) { // a delivery has a key, and stands for itself
-		err := Occupy(s.Conn)
+		err := ReserveConn(s.Conn)
 		if err == nil {
-			s.back = sharedtx.StepOut()
+			s.back = sharedtx.Suspend()
 		}
 		return err
 	}
 	part, handler := Find(db)
 	if part == nil && handler == nil && !gormconn.InTransaction(s.Conn) {
-		return Occupy(s.Conn)
+		return ReserveConn(s.Conn)
 	}
-	if from := ScopeOf(db.Statement.Context); from != nil && !started && (part == nil || part.Transaction() != from.Part.Transaction()) {
-		return &ElsewhereError{from}
+	if from := FromContext(db.Statement.Context); from != nil && !started && (part == nil || part.Transaction() != from.Subtx.Transaction()) {
+		return &ForeignCallError{from}
 	}
 	if part == nil || part.Transaction().Conn == s.Conn {
-		s.lent = running.lend(s.Conn, s.Server)
+		s.lent = running.lend(s.Conn, s.Dialect)
 		part = s.lent.Root()
 	}
-	s.Around, s.apart = part, !gormconn.InTransaction(s.Conn)
+	s.Parent, s.apart = part, !gormconn.InTransaction(s.Conn)
 	if !s.apart {
-		s.Around = innermost(db.Statement.Context, part)
+		s.Parent = innermost(db.Statement.Context, part)
 	}
 	if !hold(part, s.Key) {
-		return errors.Join(ErrHeld, s.giveBack())
+		return errors.Join(ErrReentrant, s.giveBack())
 	}
 	return nil
 }
@@ -218,11 +218,11 @@ func (s *Scope) Enter(db *gorm.DB) (err error) {
 // Hold takes another key, for a handler of several events, until Leave. It returns false if a handler in the same
 // transaction holds it.
 func (s *Scope) Hold(key Key) bool {
-	if s.Around == nil {
-		s.Own.keys.Store(key, true)
+	if s.Parent == nil {
+		s.Standalone.keys.Store(key, true)
 		return true
 	}
-	if !hold(s.Around, key) {
+	if !hold(s.Parent, key) {
 		return false
 	}
 	s.more = append(s.more, key)
@@ -231,20 +231,20 @@ func (s *Scope) Hold(key Key) bool {
 
 // Begin begins the handler's work in the transaction around the call.
 func (s *Scope) Begin() (tx *sql.Tx, err error) {
-	s.Part, tx, err = s.Around.Begin(s, s.apart)
+	s.Subtx, tx, err = s.Parent.Begin(s, s.apart)
 	return tx, err
 }
 
 // Run runs the handler, and says why one that returned no error has failed all the same.
 func (s *Scope) Run(ctx context.Context, tx *gorm.DB, handler func(*gorm.DB) error) error {
-	if s.Part == nil {
-		s.Own.Server = s.Server
-		s.Part = s.Own.Root()
-		s.Part.Owner = s
+	if s.Subtx == nil {
+		s.Standalone.Dialect = s.Dialect
+		s.Subtx = s.Standalone.Root()
+		s.Subtx.Owner = s
 	}
-	s.Part.Unlabelled = s.ContextOnly
-	if tx != nil && !s.Server.Aborts() { // each error has to be seen: it may have ended the transaction
-		own, err := s.Part.Tx()
+	s.Subtx.SkipLabels = s.ContextOnly
+	if tx != nil && !s.Dialect.ErrorAbortsTx() { // each error has to be seen: it may have ended the transaction
+		own, err := s.Subtx.Tx()
 		if err != nil {
 			return err
 		}
@@ -262,12 +262,12 @@ func (s *Scope) Run(ctx context.Context, tx *gorm.DB, handler func(*gorm.DB) err
 		ctx = s.startTimeout(ctx)
 		defer s.timeout.timer.Stop() // The handler may panic.
 	}
-	s.Context = s.Part.Enter(ctx)
-	defer s.Part.Leave()
+	s.Context = s.Subtx.Enter(ctx)
+	defer s.Subtx.Leave()
 	running.add(s)
 	err := runNumbered(s.number, s)
 	if err == nil {
-		err = s.Part.End()
+		err = s.Subtx.End()
 	}
 	if s.stopTimeout() {
 		return store.ErrHandlerTimeout // The handler's error is a consequence, and may look like a lost connection.
@@ -287,15 +287,15 @@ func (s *Scope) Run(ctx context.Context, tx *gorm.DB, handler func(*gorm.DB) err
 
 // RunBefore runs what must not sit in the handler's transaction, before that begins.
 func (s *Scope) RunBefore(ctx context.Context, fn func(context.Context) error) error {
-	before := &Scope{Owner: s.Owner, Key: s.Key, Server: s.Server, WritesElsewhere: s.WritesElsewhere, ContextOnly: s.ContextOnly}
+	before := &Scope{Owner: s.Owner, Key: s.Key, Dialect: s.Dialect, AllowForeignWrites: s.AllowForeignWrites, ContextOnly: s.ContextOnly}
 	defer before.end(true)
 	return before.Run(ctx, nil, func(*gorm.DB) error { return fn(before) })
 }
 
-// Refuse notes that a statement did not run, and says so. The delivery fails then, whatever the handler makes of the
+// Reject notes that a statement did not run, and says so. The delivery fails then, whatever the handler makes of the
 // error: it may log it and return nil, and the key would be committed without the effect.
-func (s *Scope) Refuse(operation, table, reason string) error {
-	err := s.Owner.Refused(operation, table, reason)
+func (s *Scope) Reject(operation, table, reason string) error {
+	err := s.Owner.RejectionError(operation, table, reason)
 	s.refused.CompareAndSwap(nil, &err)
 	return err
 }
@@ -321,14 +321,14 @@ func (s *Scope) Leave(kept bool) error {
 		defer s.back()
 	}
 	s.end(kept)
-	if s.Around == nil {
+	if s.Parent == nil {
 		if _, pool := s.Conn.(*sql.DB); !pool {
-			Free(s.Conn)
+			ReleaseConn(s.Conn)
 		}
 		return nil
 	}
 	for _, key := range append(s.more, s.Key) {
-		letGo(s.Around, key)
+		letGo(s.Parent, key)
 	}
 	return s.giveBack()
 }
@@ -340,12 +340,12 @@ func (s *Scope) end(kept bool) {
 	}
 	if kept {
 		s.passOnInheritedWrites()
-		s.Part.Finish(nil)
+		s.Subtx.Finish(nil)
 		s.failOnLaterRollback()
 	} else {
 		defer s.logDiscardedWrites() // Last, because a logger may use the database.
 		s.rolledBack.Store(true)
-		s.Part.Finish(s.asFailed())
+		s.Subtx.Finish(s.asFailed())
 	}
 	s.ownLocks.End()
 	if s.timeout != nil {
@@ -353,7 +353,7 @@ func (s *Scope) end(kept bool) {
 	}
 	running.remove(s)
 	s.handler = nil // whoever keeps the handler's context keeps the scope
-	s.Part.Close()
+	s.Subtx.Close()
 	s.returned.Store(true)
 	s.open.Done()
 }
@@ -364,7 +364,7 @@ func (s *Scope) giveBack() error {
 		return nil
 	}
 	s.lent.Root().Close()
-	lost := s.lent.Lost()
+	lost := s.lent.RollbackCause()
 	if lost != nil {
 		_ = s.Conn.(gorm.TxCommitter).Rollback()
 	}

@@ -25,7 +25,7 @@ func (s *Scope) startTimeout(ctx context.Context) context.Context {
 	t := &timeout{deadline: s.started.Add(s.Timeout)}
 	ctx, t.cancel = context.WithDeadlineCause(ctx, t.deadline, store.ErrHandlerTimeout)
 	t.abort = sync.OnceFunc(func() {
-		s.Part.Transaction().Abort(store.ErrHandlerTimeout)
+		s.Subtx.Transaction().Abort(store.ErrHandlerTimeout)
 		s.outermost().ownLocks.End()
 		s.outermost().Owner.LeaveQueue()
 	})
@@ -42,7 +42,7 @@ func (s *Scope) stopTimeout() (expired bool) {
 			t.abort()
 		}
 	}
-	return errors.Is(s.Part.Transaction().Lost(), store.ErrHandlerTimeout)
+	return errors.Is(s.Subtx.Transaction().RollbackCause(), store.ErrHandlerTimeout)
 }
 
 // StatementDeadline implements sharedtx.Supervisor. A rollback waits for running statements, so the timeout must also

@@ -28,7 +28,7 @@ type failedStatement struct {
 	site string
 	// begunAgain reports that a transaction has begun at site since the failure. retryTx is that transaction, if known.
 	begunAgain bool
-	retryTx    *sharedtx.Part
+	retryTx    *sharedtx.Subtx
 
 	err error
 	// probe reports that the statement asked for the failure with NOWAIT.
@@ -37,11 +37,11 @@ type failedStatement struct {
 
 // noteFailure records a statement's error, if it is temporary, with this handler and those around it.
 func (s *Scope) noteFailure(statement sharedtx.Statement, err error) {
-	interruptedWrite := s.Server.Interrupted(err) && !s.Server.Syntax().IsRead(statement.Query)
-	if !s.Server.Passing(err) && !interruptedWrite {
+	interruptedWrite := s.Dialect.IsInterrupted(err) && !s.Dialect.Syntax().IsRead(statement.Query)
+	if !s.Dialect.IsTransient(err) && !interruptedWrite {
 		return
 	}
-	lockTimeout := s.Server.LockTimeout(err)
+	lockTimeout := s.Dialect.IsLockTimeout(err)
 	if s.Tx == nil { // The statement is the claim of a joined call.
 		if lockTimeout { // The call reports ErrInFlight.
 			return
@@ -63,7 +63,7 @@ func (s *Scope) noteSuccess(statement sharedtx.Statement) {
 	s.forgetExpiredWrites(statement)
 	sameQuery := func(failed failedStatement) bool { return failed.query == statement.Query }
 	for ; s != nil; s = s.Outer() {
-		if !s.SeveralEvents && s.failed.find(sameQuery) != nil {
+		if !s.MultipleEvents && s.failed.find(sameQuery) != nil {
 			retried := identity(statement, s.started)
 			s.failed.remove(func(failed failedStatement) bool {
 				return sameQuery(failed) && reflect.DeepEqual(failed.identity, retried)
@@ -72,9 +72,9 @@ func (s *Scope) noteSuccess(statement sharedtx.Statement) {
 	}
 }
 
-// Passing returns the transient error of a statement that the handler has not retried successfully, or nil.
-func (s *Scope) Passing() error {
-	return s.failed.find(func(failed failedStatement) bool { return s.Server.Passing(failed.err) })
+// TransientError returns the transient error of a statement that the handler has not retried successfully, or nil.
+func (s *Scope) TransientError() error {
+	return s.failed.find(func(failed failedStatement) bool { return s.Dialect.IsTransient(failed.err) })
 }
 
 // ignoredError returns the error that keeps the delivery from committing although the handler returned nil, if any.

@@ -31,7 +31,7 @@ func TestLostMySQLConnectionIsTransient(t *testing.T) {
 		_, unreachable := gorm.Open(gormmysql.Open("root@unix("+t.TempDir()+"/none)/shop"), &gorm.Config{Logger: logger.Discard})
 		idleOverTCP := &mysqldriver.MySQLError{Number: 4031} // On a Unix socket, the write fails first.
 		for _, err := range []error{order("e")(tx), order("e")(tx), unreachable, idleOverTCP} {
-			if !(mysql.Dialect{}).Passing(err) {
+			if !(mysql.Dialect{}).IsTransient(err) {
 				t.Errorf("not transient: %v", err)
 			}
 		}
@@ -43,20 +43,20 @@ func TestSQLiteErrorsAreClassifiedByCode(t *testing.T) {
 		db, _ := k.open(t)
 		dialect := sqlite.Dialect{}
 		quoting := db.Exec(`DELETE FROM "interrupted: database is locked"`).Error
-		if !dialect.Refused(quoting) || dialect.Interrupted(quoting) || dialect.LockTimeout(quoting) {
+		if !dialect.IsFromServer(quoting) || dialect.IsInterrupted(quoting) || dialect.IsLockTimeout(quoting) {
 			t.Errorf("classified by its text: %v", quoting)
 		}
 
 		tx := db.Begin()
 		holds(t, tx, 0, 0)
 		ok(t, order("e")(db))
-		if staleSnapshot := order("e")(tx); !dialect.Passing(staleSnapshot) { // It has an extended code.
+		if staleSnapshot := order("e")(tx); !dialect.IsTransient(staleSnapshot) { // It has an extended code.
 			t.Errorf("not transient: %v", staleSnapshot)
 		}
 		ok(t, tx.Rollback().Error)
 
 		full := db.Exec("PRAGMA max_page_count = 1; INSERT INTO orders (event) VALUES (zeroblob(100000))").Error
-		if !dialect.Interrupted(full) || dialect.Passing(full) {
+		if !dialect.IsInterrupted(full) || dialect.IsTransient(full) {
 			t.Errorf("want an interruption that is not transient: %v", full)
 		}
 	})

@@ -44,10 +44,10 @@ type Table interface {
 	TrimFailures(ctx context.Context, q store.Querier) (int64, error)
 	// WithLockTimeout returns q with a limit, enforced by the server, on the lock waits of the two methods above.
 	WithLockTimeout(q store.Querier, timeout time.Duration) store.Querier
-	// OutOfReach reports whether a statement failed because the table or a privilege is missing.
-	OutOfReach(err error) bool
-	// Passing reports whether a statement failed for a transient reason, such as a lost connection.
-	Passing(err error) bool
+	// IsTableInaccessible reports whether a statement failed because the table or a privilege is missing.
+	IsTableInaccessible(err error) bool
+	// IsTransient reports whether a statement failed for a transient reason, such as a lost connection.
+	IsTransient(err error) bool
 }
 
 // Report holds the failures of one call, and where to write them.
@@ -127,7 +127,7 @@ func (l *Log) await(ctx context.Context, e *entry) {
 // queueable is false for a single connection: once the call returns, its owner may close it or begin a transaction.
 func queueable(conn gorm.ConnPool) bool {
 	_, single := conn.(*sql.Conn)
-	return !single && gormconn.Comparable(conn) == nil
+	return !single && gormconn.CheckComparable(conn) == nil
 }
 
 // writerLimit leaves most of a small pool to the application.

@@ -48,9 +48,9 @@ func (f *fake) TrimFailures(context.Context, store.Querier) (int64, error) { ret
 
 func (*fake) WithLockTimeout(q store.Querier, _ time.Duration) store.Querier { return q }
 
-func (*fake) OutOfReach(error) bool { return false }
+func (*fake) IsTableInaccessible(error) bool { return false }
 
-func (*fake) Passing(err error) bool { return errors.Is(err, driver.ErrBadConn) }
+func (*fake) IsTransient(err error) bool { return errors.Is(err, driver.ErrBadConn) }
 
 func (f *fake) Warn(_ context.Context, text string, args ...any) {
 	f.mu.Lock()
@@ -121,7 +121,7 @@ func TestWriterIsOutsideHandlers(t *testing.T) {
 		ctx := part.Enter(t.Context())
 		defer part.Finish(nil)
 		f := &fake{onWrite: func(context.Context) error {
-			if sharedtx.Here() != nil {
+			if sharedtx.Current() != nil {
 				t.Error("the writer inherited the handler's scope")
 			}
 			return nil

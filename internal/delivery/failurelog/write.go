@@ -55,7 +55,7 @@ func (l *Log) write(group []*entry) bool {
 // withRetries repeats a write after transient errors until ctx ends, so that the failures of an outage are listed once
 // the database is back. A write whose response was lost may be counted twice.
 func (l *Log) withRetries(ctx context.Context, e *entry, write func() error) error {
-	shouldRetry := func(err error) bool { return err != nil && queueable(e.Conn) && e.Table.Passing(err) }
+	shouldRetry := func(err error) bool { return err != nil && queueable(e.Conn) && e.Table.IsTransient(err) }
 	err := write()
 	if !shouldRetry(err) {
 		return err
@@ -137,7 +137,7 @@ func (l *Log) writeChunk(ctx context.Context, e *entry, conn store.Querier, chun
 
 func (l *Log) logDropped(e *entry, count int64, cause error) {
 	const message = "idempotency: events that fail are not listed (%d dropped): %.300v"
-	if !e.Table.OutOfReach(cause) {
+	if !e.Table.IsTableInaccessible(cause) {
 		e.warnf(message, count, cause)
 		return
 	}

@@ -13,8 +13,8 @@ import (
 	"time"
 )
 
-// ErrHeld says that somebody holds the key, as the database has told the occupant.
-var ErrHeld = errors.New("gate: the key is held")
+// ErrLocked says that somebody holds the key, as the database has told the occupant.
+var ErrLocked = errors.New("gate: the key is held")
 
 // Gate lets one caller per key in at a time, first come, first served. An A is the answer that they come for. The zero
 // value is ready to use.
@@ -41,14 +41,14 @@ type queue[K comparable, A any] struct {
 // Pass is a place at the gate. Its methods may be called from any goroutine; on a nil Pass they do nothing.
 type Pass[K comparable, A any] struct {
 	// Answered: somebody in this process left an answer before. That is no more than a hint: it may be gone by now.
-	Answered bool
+	RecentlyStored bool
 
-	// Shares is set before Enter: the caller takes an Answer, and asks nobody then.
-	Shares bool
+	// AcceptsShared is set before Enter: the caller takes an Answer, and asks nobody then.
+	AcceptsShared bool
 
-	// Answer is what somebody inside was told who asked for it while this pass waited. It is shared: nobody may change
+	// Shared is what somebody inside was told who asked for it while this pass waited. It is shared: nobody may change
 	// it.
-	Answer *A
+	Shared *A
 
 	gate  *Gate[K, A]
 	key   K
@@ -103,7 +103,7 @@ func (p *Pass[K, A]) queueUp(g *Gate[K, A], key K, mayQueue bool) (*Pass[K, A], 
 		q.waiting = append(q.waiting, p)
 		return p, nil
 	case q.won:
-		return nil, ErrHeld
+		return nil, ErrLocked
 	}
 	return nil, nil
 }
@@ -141,7 +141,7 @@ func (p *Pass[K, A]) expire() (*Pass[K, A], error) {
 	}
 	p.queue.waiting = slices.Delete(p.queue.waiting, at, at+1)
 	if p.queue.won || p.queue.held {
-		return nil, ErrHeld
+		return nil, ErrLocked
 	}
 	return nil, nil
 }
@@ -158,19 +158,19 @@ func (p *Pass[K, A]) tell(note func(*queue[K, A])) {
 	}
 }
 
-// Won marks the occupant as the holder of the key: it has claimed, so that callers that don't wait are told ErrHeld.
+// MarkClaimed marks the occupant as the holder of the key: it has claimed, so that callers that don't wait are told ErrHeld.
 // The mark goes when the occupant leaves.
-func (p *Pass[K, A]) Won() { p.tell(func(q *queue[K, A]) { q.won = true }) }
+func (p *Pass[K, A]) MarkClaimed() { p.tell(func(q *queue[K, A]) { q.won = true }) }
 
-// Held notes that the database says of somebody else that they hold the key. Who waits in the queue need not ask again.
-func (p *Pass[K, A]) Held() { p.tell(func(q *queue[K, A]) { q.held = true }) }
+// MarkLocked notes that the database says of somebody else that they hold the key. Who waits in the queue need not ask again.
+func (p *Pass[K, A]) MarkLocked() { p.tell(func(q *queue[K, A]) { q.held = true }) }
 
-// Asks notes that the occupant is about to ask for the answer, or to commit it. Deliveries that wait now may share
+// MarkRequest notes that the occupant is about to ask for the answer, or to commit it. Deliveries that wait now may share
 // that. Later ones may not, because Forget may have been called in between.
-func (p *Pass[K, A]) Asks() { p.tell(func(q *queue[K, A]) { p.asked = q.came }) }
+func (p *Pass[K, A]) MarkRequest() { p.tell(func(q *queue[K, A]) { p.asked = q.came }) }
 
-// Awaited reports whether somebody waits who can share the answer that the occupant asked for.
-func (p *Pass[K, A]) Awaited() (awaited bool) {
+// HasSharers reports whether somebody waits who can share the answer that the occupant asked for.
+func (p *Pass[K, A]) HasSharers() (awaited bool) {
 	p.tell(func(q *queue[K, A]) { awaited = len(q.waiting) > 0 && q.waiting[0].place < p.asked })
 	return awaited
 }
@@ -178,7 +178,7 @@ func (p *Pass[K, A]) Awaited() (awaited bool) {
 // letIn moves the pass inside.
 func (p *Pass[K, A]) letIn() {
 	p.queue.inside++
-	p.Answered = p.gate.answered[p.hash%remembered] == p.hash
+	p.RecentlyStored = p.gate.answered[p.hash%remembered] == p.hash
 }
 
 // Leave gives up the place and lets the next in line in, after an answer as many at once as width; 0: there was none.
@@ -199,8 +199,8 @@ func (p *Pass[K, A]) Leave(width int, answer *A) {
 		in := 0
 		for ; in < len(q.waiting); in++ {
 			next := q.waiting[in]
-			if answer != nil && next.Shares && next.place < p.asked {
-				next.Answer = answer
+			if answer != nil && next.AcceptsShared && next.place < p.asked {
+				next.Shared = answer
 			} else if q.inside >= q.width {
 				break
 			}

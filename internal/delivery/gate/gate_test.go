@@ -106,9 +106,9 @@ func TestWhoIsNotLetIn(t *testing.T) {
 	}{
 		{"nothing is known", func(*Pass[string, int]) {}, 0, nil},
 		{"nothing is known after a wait", func(*Pass[string, int]) {}, time.Second, nil},
-		{"the occupant has won", (*Pass[string, int]).Won, -time.Second, ErrHeld},
-		{"the occupant has won after a wait", (*Pass[string, int]).Won, time.Second, ErrHeld},
-		{"another process holds the key", (*Pass[string, int]).Held, time.Second, ErrHeld},
+		{"the occupant has won", (*Pass[string, int]).MarkClaimed, -time.Second, ErrLocked},
+		{"the occupant has won after a wait", (*Pass[string, int]).MarkClaimed, time.Second, ErrLocked},
+		{"another process holds the key", (*Pass[string, int]).MarkLocked, time.Second, ErrLocked},
 	} {
 		bubble(t, func(t *testing.T, g *Gate[string, int]) {
 			occupant := enter(t, g)
@@ -119,7 +119,7 @@ func TestWhoIsNotLetIn(t *testing.T) {
 				if pass != nil || !errors.Is(err, c.want) {
 					t.Errorf("%s: Enter = %v, %v, want %v", c.name, pass, err, c.want)
 				}
-				pass.Won() // none of ours: it may not touch the occupant's place
+				pass.MarkClaimed() // none of ours: it may not touch the occupant's place
 				pass.Leave(0, nil)
 			}
 			if waited := time.Since(start); waited != 2*max(c.wait, 0) {
@@ -172,11 +172,11 @@ func TestWhoHasLeftHasNoSay(t *testing.T) {
 	t.Parallel()
 	bubble(t, func(t *testing.T, g *Gate[string, int]) {
 		first := enter(t, g)
-		first.Won()
+		first.MarkClaimed()
 		second, _ := new(Pass[string, int]).queueUp(g, key, true)
 		first.Leave(0, nil)
 		first.Leave(0, nil) // does not let a third in
-		first.Won()
+		first.MarkClaimed()
 		if pass, err := new(Pass[string, int]).Enter(t.Context(), g, key, 0); pass != nil || err != nil {
 			t.Errorf("Enter = %v, %v, want neither: the second is inside, and has not won", pass, err)
 		}
@@ -194,7 +194,7 @@ func TestAnAnswerEndsTheQueue(t *testing.T) {
 			pass, _ := new(Pass[string, int]).queueUp(g, key, true)
 			queue = append(queue, pass)
 		}
-		if first.Answered {
+		if first.RecentlyStored {
 			t.Error("the first one is told of an answer")
 		}
 		first.Leave(3, nil)
@@ -202,13 +202,13 @@ func TestAnAnswerEndsTheQueue(t *testing.T) {
 			t.Errorf("%d are inside, and %d wait; want three, and the last one", inside, len(waiting))
 		}
 		for _, pass := range queue {
-			if !pass.Answered {
+			if !pass.RecentlyStored {
 				t.Error("one in the queue is not told")
 			}
 			pass.Leave(0, nil)
 		}
 		late := enter(t, g)
-		if !late.Answered {
+		if !late.RecentlyStored {
 			t.Error("one that comes later is not told")
 		}
 		late.Leave(0, nil)
@@ -221,15 +221,15 @@ func TestAnAnswerIsShared(t *testing.T) {
 	t.Parallel()
 	bubble(t, func(t *testing.T, g *Gate[string, int]) {
 		queue := func() *Pass[string, int] {
-			pass, _ := (&Pass[string, int]{Shares: true}).queueUp(g, key, true)
+			pass, _ := (&Pass[string, int]{AcceptsShared: true}).queueUp(g, key, true)
 			return pass
 		}
 		requireAnswers := func(want []int, passes ...*Pass[string, int]) {
 			t.Helper()
 			for i, pass := range passes {
 				got := 0
-				if pass.Answer != nil {
-					got = *pass.Answer
+				if pass.Shared != nil {
+					got = *pass.Shared
 				}
 				if got != want[i] {
 					t.Errorf("pass %d has the answer %d, want %d", i, got, want[i])
@@ -239,12 +239,12 @@ func TestAnAnswerIsShared(t *testing.T) {
 		holder := enter(t, g)
 		a, b, c := queue(), queue(), queue()
 		alone, _ := new(Pass[string, int]).queueUp(g, key, true)
-		if holder.Awaited() {
+		if holder.HasSharers() {
 			t.Error("nobody has asked for an answer, and somebody shares it")
 		}
-		holder.Asks()
+		holder.MarkRequest()
 		d, e, f := queue(), queue(), queue()
-		if !holder.Awaited() {
+		if !holder.HasSharers() {
 			t.Error("three share the answer, and nobody is said to")
 		}
 		holder.Leave(2, pointerTo(1))
@@ -256,9 +256,9 @@ func TestAnAnswerIsShared(t *testing.T) {
 			pass.Leave(2, nil)
 		}
 
-		d.Asks() // side by side with e, which asks later
+		d.MarkRequest() // side by side with e, which asks later
 		late := queue()
-		e.Asks()
+		e.MarkRequest()
 		d.Leave(2, pointerTo(2))
 		requireAnswers([]int{2, 0}, f, late)
 		e.Leave(2, pointerTo(3))

@@ -96,5 +96,5 @@ func CalledBy(depth int, functions ...string) bool {
 // CachesStatement reports whether a statement is prepared for GORM's cache, which keeps it for everybody.
 func CachesStatement() bool { return CalledBy(24, "gorm.io/gorm.(*PreparedStmtDB).prepare") }
 
-// PassesBy is why such a statement is refused in a handler.
-const PassesBy = "with PrepareStmt, Statement.ConnPool leads past the handler's transaction; use tx.Exec, or idempotency.Tx(tx)"
+// ReasonBypassesTx is why such a statement is refused in a handler.
+const ReasonBypassesTx = "with PrepareStmt, Statement.ConnPool leads past the handler's transaction; use tx.Exec, or idempotency.Tx(tx)"

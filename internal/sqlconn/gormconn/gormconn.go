@@ -12,13 +12,13 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Of is what a handle's statements run on, without what is around it.
-func Of(db *gorm.DB) gorm.ConnPool { return Unwrap(db.Statement.ConnPool) }
+// ConnOf is what a handle's statements run on, without what is around it.
+func ConnOf(db *gorm.DB) gorm.ConnPool { return Unwrap(db.Statement.ConnPool) }
 
-// Database is the pool that a handle was opened with, also for a handle inside a transaction: it stands in the handle's
+// PoolOf is the pool that a handle was opened with, also for a handle inside a transaction: it stands in the handle's
 // Config, and the transaction in its Statement. But Session{PrepareStmt: true} on a transaction puts that into the
 // Config too; its statement cache still knows the pool.
-func Database(db *gorm.DB) gorm.ConnPool {
+func PoolOf(db *gorm.DB) gorm.ConnPool {
 	if prepared, ok := db.ConnPool.(*gorm.PreparedStmtTX); ok {
 		return Unwrap(prepared.PreparedStmtDB)
 	}
@@ -67,23 +67,23 @@ func InTransaction(conn gorm.ConnPool) bool {
 	return ok
 }
 
-// Bare reports whether nobody but GORM has put something around a statement's connection, which then may be another
+// IsUnwrapped reports whether nobody but GORM has put something around a statement's connection, which then may be another
 // one.
-func Bare(conn gorm.ConnPool) bool {
+func IsUnwrapped(conn gorm.ConnPool) bool {
 	switch wrapped := conn.(type) {
 	case *sql.DB, *sql.Tx, *sql.Conn, *Pool:
 		return true
 	case *gorm.PreparedStmtTX:
-		return Bare(wrapped.Tx)
+		return IsUnwrapped(wrapped.Tx)
 	case *gorm.PreparedStmtDB:
-		return Bare(wrapped.ConnPool)
+		return IsUnwrapped(wrapped.ConnPool)
 	}
 	return false
 }
 
-// Comparable refuses a connection that cannot be told apart from others. An application's own may be a struct that
+// CheckComparable refuses a connection that cannot be told apart from others. An application's own may be a struct that
 // holds a slice: as a key of a map it would panic.
-func Comparable(conn gorm.ConnPool) error {
+func CheckComparable(conn gorm.ConnPool) error {
 	switch conn.(type) {
 	case *sql.DB, *sql.Tx, *sql.Conn: // nearly always
 		return nil

@@ -20,9 +20,9 @@ type Driver interface {
 	Uniform() bool
 }
 
-// ErrLast is wrapped by the error of a Commit that the server has not executed: it refused the statement that waited
+// ErrLastStatement is wrapped by the error of a Commit that the server has not executed: it refused the statement that waited
 // for it, or got neither.
-var ErrLast = errors.New("the transaction's last statement failed")
+var ErrLastStatement = errors.New("the transaction's last statement failed")
 
 // mark is a context for one call. The driver takes the mark away: loggers and tracers are given the context too, and
 // what they do with it is not what was marked.
@@ -63,10 +63,10 @@ func WithClaim(ctx context.Context) context.Context { return &mark{Context: ctx,
 // ClaimFollows takes the mark of a BeginTx, and reports whether there was one.
 func ClaimFollows(ctx context.Context) bool { return take(ctx, claim) }
 
-// WithLast marks a transaction's last ExecContext: Commit follows at once, and the statement may wait for it. It must
+// WithCommit marks a transaction's last ExecContext: Commit follows at once, and the statement may wait for it. It must
 // fail unless it changes one row: the driver says that it did, without having asked. A driver in between may lose the
 // mark, and no harm is done.
-func WithLast(ctx context.Context) context.Context { return &mark{Context: ctx, of: last} }
+func WithCommit(ctx context.Context) context.Context { return &mark{Context: ctx, of: last} }
 
 // CommitFollows takes the mark of an ExecContext, and reports whether there was one.
 func CommitFollows(ctx context.Context) bool { return take(ctx, last) }

@@ -19,15 +19,15 @@ const (
 	refusedByGroup  = 3101 // Group Replication has found a conflict
 )
 
-func (Dialect) Refused(err error) bool {
+func (Dialect) IsFromServer(err error) bool {
 	return errtree.Any(err, func(err error) bool { return numberOf(err) != 0 })
 }
 
-func (d Dialect) Passing(err error) bool {
+func (d Dialect) IsTransient(err error) bool {
 	if errors.Is(err, driver.ErrBadConn) || errtree.Any(err, isInvalidConn) {
 		return true
 	}
-	if !d.Refused(err) {
+	if !d.IsFromServer(err) {
 		return errtree.HasNetworkError(err)
 	}
 	return hasNumber(
@@ -41,9 +41,9 @@ func (d Dialect) Passing(err error) bool {
 	)
 }
 
-func (Dialect) LockTimeout(err error) bool { return hasNumber(err, lockWaitTimeout, lockNotFree) }
+func (Dialect) IsLockTimeout(err error) bool { return hasNumber(err, lockWaitTimeout, lockNotFree) }
 
-func (Dialect) Interrupted(err error) bool {
+func (Dialect) IsInterrupted(err error) bool {
 	return hasNumber(
 		err,
 		1021, 1114, // the disk or the table is full
@@ -55,10 +55,10 @@ func (Dialect) Interrupted(err error) bool {
 func (d Dialect) Meaning(err error) sqlbase.Meaning {
 	err = d.Recognize(err)
 	switch {
-	case d.LockTimeout(err):
-		return sqlbase.Held
+	case d.IsLockTimeout(err):
+		return sqlbase.Locked
 	case hasNumber(err, 1062):
-		return sqlbase.Taken
+		return sqlbase.DuplicateKey
 	case hasNumber(err, 1054, 1146):
 		return sqlbase.Missing
 	case hasNumber(err, 1290, 1792, 1836):
@@ -70,7 +70,7 @@ func (d Dialect) Meaning(err error) sqlbase.Meaning {
 var numberInText = regexp.MustCompile(`\bError (\d{4})(?: \(\w{5}\))?: `)
 
 func (d Dialect) Recognize(err error) error {
-	if err == nil || d.Refused(err) {
+	if err == nil || d.IsFromServer(err) {
 		return err
 	}
 	found := numberInText.FindStringSubmatch(err.Error())

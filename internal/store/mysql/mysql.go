@@ -119,7 +119,7 @@ func (d Dialect) OnlyCommitted(table string) string {
 // writer's metadata lock and no row lock. The versioned comment keeps txpool from counting it as a write.
 func (d Dialect) TableLocked(ctx context.Context, e store.Executor, table string) bool {
 	_, err := e.Exec(ctx, "SELECT 1 FROM "+table+" WHERE FALSE /*! FOR UPDATE NOWAIT*/")
-	return d.Meaning(err) == sqlbase.Held
+	return d.Meaning(err) == sqlbase.Locked
 }
 
 func (Dialect) Ago(duration time.Duration) string {
@@ -162,16 +162,16 @@ func (Dialect) Types() map[string]string {
 	}
 }
 
-func (Dialect) Harmless(string) bool              { return false }
-func (Dialect) OneWriter() bool                   { return false }
-func (Dialect) OneConnection(gorm.Dialector) bool { return false }
-func (Dialect) Syntax() sqltext.Syntax            { return sqltext.MySQL }
-func (Dialect) Aborts() bool                      { return false }
-func (Dialect) Aborted(error) bool                { return false }
-func (Dialect) Ends(query string) (string, bool)  { return sqltext.MayCommit(query) }
-func (Dialect) Quote(name string) string          { return "`" + strings.ReplaceAll(name, "`", "``") + "`" }
+func (Dialect) Harmless(string) bool                  { return false }
+func (Dialect) OneWriter() bool                       { return false }
+func (Dialect) OneConnection(gorm.Dialector) bool     { return false }
+func (Dialect) Syntax() sqltext.Syntax                { return sqltext.MySQL }
+func (Dialect) ErrorAbortsTx() bool                   { return false }
+func (Dialect) IsTxAborted(error) bool                { return false }
+func (Dialect) TxControl(query string) (string, bool) { return sqltext.MayCommit(query) }
+func (Dialect) QuoteIdent(name string) string         { return "`" + strings.ReplaceAll(name, "`", "``") + "`" }
 
-func (Dialect) Isolation() string {
+func (Dialect) IsolationQuery() string {
 	return "SELECT REPLACE(" + sessionIsolation + ", '-', ' ')"
 }
 
@@ -181,8 +181,8 @@ const (
 	ReleaseAlive = "RELEASE " + SetAlive
 )
 
-// Ended sets a savepoint: outside of a transaction that is gone at once.
-func (Dialect) Ended(ctx context.Context, conn gorm.ConnPool) bool {
+// TxEnded sets a savepoint: outside of a transaction that is gone at once.
+func (Dialect) TxEnded(ctx context.Context, conn gorm.ConnPool) bool {
 	_, err := conn.ExecContext(ctx, SetAlive)
 	if err == nil {
 		_, err = conn.ExecContext(ctx, ReleaseAlive)

@@ -29,10 +29,10 @@ func (k *Keys) ClaimBatch(source string, ids []string, digests []byte, won func(
 		won(string(id), time.Time(claimedAt))
 		return nil
 	}, k.claimStatements(statements).ClaimBatch, sourceText, idsText, digests, k.Retention.Microseconds(), len(digests)/len(ids), strings.TrimSuffix(string(numbers), " "))
-	if locks && State(err) == "53200" { // out_of_memory
+	if locks && SQLState(err) == "53200" { // out_of_memory
 		k.Locks.scarce.Store(time.Now().Add(time.Minute).Unix())
 		k.Logger.Warn(k.ctx, "idempotency: the server has no locks left, so batches claim without for a minute: raise max_locks_per_transaction")
-		return store.StartOver(err)
+		return store.RetryTx(err)
 	}
 	return err
 }
@@ -62,6 +62,6 @@ func (t *Standalone) FindBatch(source string, ids []string, found func(id string
 }
 
 // MissingObject reports whether a statement needs a table or column that does not exist or is not accessible.
-func (s Server) MissingObject(err error) bool {
-	return s.OutOfReach(err) || State(err) == "42703" // undefined_column
+func (s Dialect) MissingObject(err error) bool {
+	return s.IsTableInaccessible(err) || SQLState(err) == "42703" // undefined_column
 }

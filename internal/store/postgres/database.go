@@ -15,9 +15,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Database is PostgreSQL, with a table of keys in it.
-type Database struct {
-	Server
+// Store is PostgreSQL, with a table of keys in it.
+type Store struct {
+	Dialect
 
 	table store.Table
 	sql   Statements
@@ -27,10 +27,10 @@ type Database struct {
 }
 
 // New is the database with this table.
-func New(table store.Table) *Database { return &Database{table: table, sql: Render(table)} }
+func New(table store.Table) *Store { return &Store{table: table, sql: Render(table)} }
 
 // Own begins the transactions of a standalone call.
-func (d *Database) Own(c store.Call) store.Store {
+func (d *Store) Own(c store.Call) store.Beginner {
 	t := &Pipelined{Standalone{Keys: d.keys(c), Pool: c.Conn, Options: sql.TxOptions{Isolation: c.Level}, Limit: c.Limit}}
 	if c.Pipelined {
 		return t
@@ -39,11 +39,11 @@ func (d *Database) Own(c store.Call) store.Store {
 }
 
 // Part begins a part of a transaction that other code has begun.
-func (d *Database) Part(c store.Call) store.Store {
+func (d *Store) Part(c store.Call) store.Beginner {
 	return &Joined{Keys: d.keys(c), Around: c.Conn, Open: c.Open}
 }
 
-func (d *Database) keys(c store.Call) Keys {
+func (d *Store) keys(c store.Call) Keys {
 	return Keys{
 		Executor:         Executor{store.Executor{Logger: c.Logger}},
 		Table:            &d.sql,
@@ -55,15 +55,15 @@ func (d *Database) keys(c store.Call) Keys {
 }
 
 // Begin begins a transaction for the library's own statements.
-func (*Database) Begin(ctx context.Context, conn gorm.ConnPool, options *sql.TxOptions) (gorm.ConnPool, error) {
+func (*Store) Begin(ctx context.Context, conn gorm.ConnPool, options *sql.TxOptions) (gorm.ConnPool, error) {
 	return gormconn.BeginTx(ctx, conn, options)
 }
 
 // Commit ends it.
-func (d *Database) Commit(tx gorm.ConnPool) error { return d.CommitError(gormconn.Commit(tx)) }
+func (d *Store) Commit(tx gorm.ConnPool) error { return d.CommitError(gormconn.Commit(tx)) }
 
 // Lookup is the row of a key, or nil.
-func (d *Database) Lookup(ctx context.Context, e store.Executor, key store.Key) (found *store.Record, err error) {
+func (d *Store) Lookup(ctx context.Context, e store.Executor, key store.Key) (found *store.Record, err error) {
 	statements, source, eventID := d.sql.For(key.Source, key.EventID)
 	err = Executor{e}.Query(ctx, "look up key", func(rows *sql.Rows) error {
 		found = &store.Record{}
@@ -77,21 +77,21 @@ func (d *Database) Lookup(ctx context.Context, e store.Executor, key store.Key) 
 }
 
 // Forget deletes a key, and reports whether it was there.
-func (d *Database) Forget(ctx context.Context, e store.Executor, key store.Key) (found bool, err error) {
+func (d *Store) Forget(ctx context.Context, e store.Executor, key store.Key) (found bool, err error) {
 	statements, source, eventID := d.sql.For(key.Source, key.EventID)
 	deleted, err := Executor{e}.Exec(ctx, "forget key", statements.Forget, source, eventID, LockNumber(key.Source, key.EventID))
 	return deleted > 0, err
 }
 
 // CheckSchema says what is wrong with the table.
-func (d *Database) CheckSchema(ctx context.Context, e store.Executor) error {
+func (d *Store) CheckSchema(ctx context.Context, e store.Executor) error {
 	return CheckSchema(ctx, e.Conn, d.table)
 }
 
 // Adopt leaves the types as the model has them.
-func (*Database) Adopt(*gorm.DB, *schema.Schema) {}
+func (*Store) Adopt(*gorm.DB, *schema.Schema) {}
 
 // Sweep sweeps the table.
-func (d *Database) Sweep(retention store.RetentionPolicy, together store.Together) store.Sweep {
-	return &Sweep{Table: d.table, Retention: retention, Together: together}
+func (d *Store) Sweep(retention store.RetentionPolicy, together store.TxRunner) store.Sweep {
+	return &Sweep{Table: d.table, Retention: retention, RunInTx: together}
 }

@@ -33,7 +33,7 @@ const (
 
 // WriteFailures implements failurelog.Table. The statement has no parameters, so it is a single message that needs no
 // transaction behind a pooler and leaves no prepared statement.
-func (d *Database) WriteFailures(ctx context.Context, q store.Querier, failures []store.Failure) (err error) {
+func (d *Store) WriteFailures(ctx context.Context, q store.Querier, failures []store.Failure) (err error) {
 	for range failureWriteAttempts {
 		_, err = q.ExecContext(ctx, insertFailures(d.table, failures))
 		if !restartable(err) {
@@ -44,7 +44,7 @@ func (d *Database) WriteFailures(ctx context.Context, q store.Querier, failures 
 }
 
 // WithLockTimeout implements failurelog.Table.
-func (*Database) WithLockTimeout(q store.Querier, timeout time.Duration) store.Querier {
+func (*Store) WithLockTimeout(q store.Querier, timeout time.Duration) store.Querier {
 	return lockTimeoutQuerier{Querier: q, timeout: timeout}
 }
 
@@ -95,13 +95,13 @@ func asText(ascii string) string {
 }
 
 // TrimFailures implements failurelog.Table.
-func (d *Database) TrimFailures(ctx context.Context, q store.Querier) (int64, error) {
+func (d *Store) TrimFailures(ctx context.Context, q store.Querier) (int64, error) {
 	return deleteFailures(ctx, q, d.table, tooMany(d.table))
 }
 
 // SweepFailures deletes one batch of failures that exceed the table's limit, have expired or are resolved. It reports
 // whether more may be left.
-func (d *Database) SweepFailures(ctx context.Context, q store.Querier, retention time.Duration) (more bool, err error) {
+func (d *Store) SweepFailures(ctx context.Context, q store.Querier, retention time.Duration) (more bool, err error) {
 	t, there := d.table, false
 	err = eachRow(ctx, q, `SELECT pg_catalog.to_regclass($1::text) IS NOT NULL`, t.Failures().Quoted(), func(scan func(...any) error) error { return scan(&there) })
 	if err != nil || !there {

@@ -32,7 +32,7 @@ func (t *Joined) Begin(ctx context.Context) (_ store.Tx, err error) {
 }
 
 // Commit implements store.Tx.
-func (t *Joined) Commit(_ store.Key, answer store.Answer) error {
+func (t *Joined) Commit(_ store.Key, answer store.Response) error {
 	if answer.Status != 0 {
 		if err := t.complete(answer); err != nil {
 			return err

@@ -90,13 +90,13 @@ func (k *Keys) lookup(ctx context.Context, key store.Key) (*store.Row, error) {
 			header []byte
 		)
 		if err := rows.Scan((*Bytes)(&found.Digest), &status, (*Bytes)(&header),
-			&found.Answer.Body, (*Bytes)(&found.Answer.Body), (*Time)(&found.ClaimedAt), &found.Complete); err != nil {
+			&found.Response.Body, (*Bytes)(&found.Response.Body), (*Time)(&found.ClaimedAt), &found.Complete); err != nil {
 			return err
 		}
 		if status != nil {
-			found.Answer.Status = *status
+			found.Response.Status = *status
 		}
-		if header != nil && json.Unmarshal(header, &found.Answer.Header) != nil { // whose error could quote an answer
+		if header != nil && json.Unmarshal(header, &found.Response.Header) != nil { // whose error could quote an answer
 			return errors.New("the stored headers are not an object of arrays of strings")
 		}
 		row = &found
@@ -107,7 +107,7 @@ func (k *Keys) lookup(ctx context.Context, key store.Key) (*store.Row, error) {
 
 // complete stores the answer on the claimed row. It insists on exactly one row: a handler
 // that deleted or answered its own key has no claim any more, and its effect would happen again.
-func (k *Keys) complete(answer store.Answer) error {
+func (k *Keys) complete(answer store.Response) error {
 	updated, err := k.Exec(k.ctx, storing, k.sql.Complete, k.completion(answer)...)
 	if errors.Is(err, driver.ErrBadConn) {
 		return fmt.Errorf("%w: the connection is busy or broken; a handler has to close the rows that it reads", err)
@@ -126,7 +126,7 @@ func errNotOneRow(cause error) error {
 // completion are the completing statement's arguments: the key, status, headers, body, and which row was claimed.
 // Headers are a string and not bytes, and NULL is an untyped nil, so that both mean the same through every driver and
 // mode.
-func (k *Keys) completion(answer store.Answer) []any {
+func (k *Keys) completion(answer store.Response) []any {
 	var header, body any
 	if answer.Header != nil {
 		header = JSON(answer.Header)
@@ -175,10 +175,10 @@ func statementError(doing string, err error) error {
 	switch {
 	case err == nil:
 		return nil
-	case doing == storing && (Server{}).OutOfReach(err): // the claim has just reached the table, so the handler has changed something
+	case doing == storing && (Dialect{}).IsTableInaccessible(err): // the claim has just reached the table, so the handler has changed something
 		return fmt.Errorf("idempotency: %s: %w; a handler that sets a role or search_path has to set it back before it returns "+
 			"(RESET ROLE), or that role needs the rights to SELECT from and UPDATE the table of keys", doing, err)
-	case doing == storing && State(err) == "25P02": // in_failed_sql_transaction
+	case doing == storing && SQLState(err) == "25P02": // in_failed_sql_transaction
 		return fmt.Errorf("idempotency: %s: %s: %w", doing, droppedError, err)
 	case wrongSchema(err):
 		return fmt.Errorf("%w: %s: %w; %s", store.ErrSchema, doing, err, store.MigrateHint)

@@ -47,12 +47,12 @@ func (t *Pipelined) Find(key store.Key) (*store.Row, error) {
 
 // Commit implements store.Tx. The statement that stores the answer travels with COMMIT, before anybody could count the
 // rows that it has changed. So it fails by itself unless that was one row.
-func (t *Pipelined) Commit(key store.Key, answer store.Answer) error {
+func (t *Pipelined) Commit(key store.Key, answer store.Response) error {
 	if answer.Status == 0 {
 		return t.Standalone.Commit(key, answer)
 	}
 	began, rows := time.Now(), int64(1)
-	_, err := t.Conn.ExecContext(pipehint.WithLast(t.ctx), t.sql.CompleteOne, t.completion(answer)...)
+	_, err := t.Conn.ExecContext(pipehint.WithCommit(t.ctx), t.sql.CompleteOne, t.completion(answer)...)
 	if err == nil {
 		if err := t.ctx.Err(); err != nil {
 			return fmt.Errorf("idempotency: before the commit: %w", err)
@@ -64,8 +64,8 @@ func (t *Pipelined) Commit(key store.Key, answer store.Answer) error {
 	}
 	t.Trace(t.ctx, began, t.sql.CompleteOne, rows, err)
 	switch {
-	case t.ended && !errors.Is(err, pipehint.ErrLast):
-		return Server{}.CommitError(err)
+	case t.ended && !errors.Is(err, pipehint.ErrLastStatement):
+		return Dialect{}.CommitError(err)
 	case notOneRow(err):
 		return errNotOneRow(errors.New("other than 1 row matches the claimed key"))
 	}
@@ -76,7 +76,7 @@ func (t *Pipelined) Commit(key store.Key, answer store.Answer) error {
 // statement, so database/sql cannot take another connection by itself.
 func unsent(err error) error {
 	if errors.Is(err, driver.ErrBadConn) {
-		return store.StartOver(err)
+		return store.RetryTx(err)
 	}
 	return startOver(err)
 }

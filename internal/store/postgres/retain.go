@@ -8,8 +8,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Endless reports whether a table has keys without an end, which earlier versions have claimed.
-func Endless(ctx context.Context, q store.Querier, t store.Table) (found bool, err error) {
+// HasKeysWithoutExpiry reports whether a table has keys without an end, which earlier versions have claimed.
+func HasKeysWithoutExpiry(ctx context.Context, q store.Querier, t store.Table) (found bool, err error) {
 	query := `SELECT EXISTS (SELECT 1 FROM ` + t.Quoted() + ` WHERE expires_at IS NULL)`
 	err = eachRowOf(ctx, q, query, nil, func(scan func(...any) error) error { return scan(&found) })
 	if err != nil {

@@ -24,9 +24,9 @@ func (e *schemaError) Unwrap() error {
 	return store.ErrSchema
 }
 
-// MayBeRight reports whether an error of [CheckSchema] is about triggers alone. Most of them fill a column, and no
+// IsTriggerWarning reports whether an error of [CheckSchema] is about triggers alone. Most of them fill a column, and no
 // catalogue tells them from those that drop a claim.
-func MayBeRight(err error) bool {
+func IsTriggerWarning(err error) bool {
 	var e *schemaError
 	return errors.As(err, &e) && e.triggers
 }

@@ -16,9 +16,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
 )
 
-// State is err's SQLSTATE, or "". It is read through an interface, so that pgx, lib/pq and errors that wrap theirs all
+// SQLState is err's SQLSTATE, or "". It is read through an interface, so that pgx, lib/pq and errors that wrap theirs all
 // classify alike.
-func State(err error) string {
+func SQLState(err error) string {
 	var coded interface{ SQLState() string }
 	if errors.As(err, &coded) {
 		return coded.SQLState()
@@ -26,21 +26,21 @@ func State(err error) string {
 	return ""
 }
 
-// Server is PostgreSQL, as internal/txscope/sharedtx has to know it.
-type Server struct{}
+// Dialect is PostgreSQL, as internal/txscope/sharedtx has to know it.
+type Dialect struct{}
 
-// Refused implements sharedtx.Server.
-func (Server) Refused(err error) bool { return State(err) != "" }
+// IsFromServer implements sharedtx.Server.
+func (Dialect) IsFromServer(err error) bool { return SQLState(err) != "" }
 
-// Aborted implements sharedtx.Server.
-func (Server) Aborted(err error) bool { return State(err) == "25P02" } // in_failed_sql_transaction
+// IsTxAborted implements sharedtx.Server.
+func (Dialect) IsTxAborted(err error) bool { return SQLState(err) == "25P02" } // in_failed_sql_transaction
 
-// Passing implements sharedtx.Server. A lost connection to another service looks the same.
-func (s Server) Passing(err error) bool {
+// IsTransient implements sharedtx.Server. A lost connection to another service looks the same.
+func (s Dialect) IsTransient(err error) bool {
 	if errors.Is(err, driver.ErrBadConn) {
 		return true
 	}
-	if !s.Refused(err) {
+	if !s.IsFromServer(err) {
 		return errtree.HasNetworkError(err) || errtree.Any(err, safeToRetry)
 	}
 	return hasState(
@@ -63,40 +63,40 @@ func safeToRetry(err error) bool {
 // hasState reports whether any error in err's tree has an SQLSTATE with one of the prefixes.
 func hasState(err error, prefixes ...string) bool {
 	return errtree.Any(err, func(err error) bool {
-		state := State(err)
+		state := SQLState(err)
 		return slices.ContainsFunc(prefixes, func(prefix string) bool { return strings.HasPrefix(state, prefix) })
 	})
 }
 
-// LockTimeout implements sharedtx.Server.
-func (Server) LockTimeout(err error) bool { return hasState(err, "55P03") } // lock_not_available
+// IsLockTimeout implements sharedtx.Server.
+func (Dialect) IsLockTimeout(err error) bool { return hasState(err, "55P03") } // lock_not_available
 
-// Interrupted implements sharedtx.Server.
-func (Server) Interrupted(err error) bool {
+// IsInterrupted implements sharedtx.Server.
+func (Dialect) IsInterrupted(err error) bool {
 	return hasState(err, "57014", "53") // query_canceled, insufficient_resources
 }
 
-// Isolation implements sharedtx.Server.
-func (Server) Isolation() string { return "SHOW transaction_isolation" }
+// IsolationQuery implements sharedtx.Server.
+func (Dialect) IsolationQuery() string { return "SHOW transaction_isolation" }
 
-// Quote implements sharedtx.Server.
-func (Server) Quote(name string) string { return store.QuoteName(name) }
+// QuoteIdent implements sharedtx.Server.
+func (Dialect) QuoteIdent(name string) string { return store.QuoteName(name) }
 
 // Syntax implements sharedtx.Server.
-func (Server) Syntax() sqltext.Syntax { return sqltext.Standard }
+func (Dialect) Syntax() sqltext.Syntax { return sqltext.Standard }
 
-// Aborts implements sharedtx.Server.
-func (Server) Aborts() bool { return true }
+// ErrorAbortsTx implements sharedtx.Server.
+func (Dialect) ErrorAbortsTx() bool { return true }
 
-// Ended implements sharedtx.Server. An error leaves the transaction aborted.
-func (Server) Ended(context.Context, gorm.ConnPool) bool { return false }
+// TxEnded implements sharedtx.Server. An error leaves the transaction aborted.
+func (Dialect) TxEnded(context.Context, gorm.ConnPool) bool { return false }
 
-// Ends implements sharedtx.Server.
-func (Server) Ends(query string) (word string, ok bool) { return sqltext.EndsTransaction(query) }
+// TxControl implements sharedtx.Server.
+func (Dialect) TxControl(query string) (word string, ok bool) { return sqltext.EndsTransaction(query) }
 
 // Reason says which condition of the server's an error is, without what a payload may have put into the text, or "".
-func (Server) Reason(err error) string {
-	state := State(err)
+func (Dialect) Reason(err error) string {
+	state := SQLState(err)
 	if state == "" {
 		return ""
 	}
@@ -132,7 +132,7 @@ func namesIn(err error) (names string) {
 
 // restartable reports whether err asks for the transaction to be started over: a serialization failure or a deadlock.
 func restartable(err error) bool {
-	switch State(err) {
+	switch SQLState(err) {
 	case "40001", "40P01":
 		return true
 	}
@@ -140,12 +140,12 @@ func restartable(err error) bool {
 }
 
 // notOneRow reports whether Statements.CompleteOne failed by itself, since it did not change exactly one row.
-func notOneRow(err error) bool { return State(err) == "22012" } // division_by_zero
+func notOneRow(err error) bool { return SQLState(err) == "22012" } // division_by_zero
 
-// OutOfReach reports whether a statement of ours failed because the role may not use the table, or the search path does
+// IsTableInaccessible reports whether a statement of ours failed because the role may not use the table, or the search path does
 // not lead to it.
-func (Server) OutOfReach(err error) bool {
-	switch State(err) {
+func (Dialect) IsTableInaccessible(err error) bool {
+	switch SQLState(err) {
 	case "42501", // insufficient_privilege
 		"42P01", // undefined_table
 		"3F000": // invalid_schema_name
@@ -157,7 +157,7 @@ func (Server) OutOfReach(err error) bool {
 // wrongSchema reports whether a statement of ours failed because the table is missing or is not the one that the
 // migrations create.
 func wrongSchema(err error) bool {
-	switch State(err) {
+	switch SQLState(err) {
 	case "42P01", // undefined_table
 		"42703", // undefined_column
 		"42804", // datatype_mismatch
@@ -181,7 +181,7 @@ var failedTransaction = []string{
 // the server committed and its answer was lost: a connection that broke, a server that was going down, a context that
 // ended while COMMIT was on its way.
 func CertainlyRolledBack(err error) bool {
-	if state := State(err); state != "" {
+	if state := SQLState(err); state != "" {
 		return !leavesOutcomeOpen(state)
 	}
 	text := strings.ToLower(err.Error())

@@ -12,7 +12,7 @@ import (
 type Sweep struct {
 	Table     store.Table
 	Retention store.RetentionPolicy
-	Together  store.Together
+	RunInTx   store.TxRunner
 
 	leaves      []Leaf
 	distributed bool // Citus has no ctid
@@ -32,15 +32,15 @@ type place struct {
 // fromTheBeginning is how often a sweep looks again at rows that were locked, referenced or protected.
 const fromTheBeginning = time.Hour
 
-// BeginAnew implements store.Sweep.
-func (s *Sweep) BeginAnew() { s.began = time.Time{} }
+// ResetCursor implements store.Sweep.
+func (s *Sweep) ResetCursor() { s.began = time.Time{} }
 
-// Look implements store.Sweep.
-func (s *Sweep) Look(ctx context.Context) error {
+// Prepare implements store.Sweep.
+func (s *Sweep) Prepare(ctx context.Context) error {
 	if time.Since(s.began) > fromTheBeginning {
 		s.reached, s.began = make(map[place]time.Time), time.Now()
 	}
-	return s.Together(ctx, true, func(e store.Executor) error {
+	return s.RunInTx(ctx, true, func(e store.Executor) error {
 		err := CheckSchema(ctx, e.Conn, s.Table)
 		if err != nil {
 			return err
@@ -59,7 +59,7 @@ func (s *Sweep) Look(ctx context.Context) error {
 // Delete implements store.Sweep.
 func (s *Sweep) Delete(ctx context.Context, limit int64) (deleted int64, more, free bool, err error) {
 	reached := make(map[place]time.Time)
-	err = s.Together(ctx, false, func(plain store.Executor) error {
+	err = s.RunInTx(ctx, false, func(plain store.Executor) error {
 		e := Executor{plain}
 		err := e.Query(ctx, "lock the table for a sweep", func(rows *sql.Rows) error {
 			var planner string

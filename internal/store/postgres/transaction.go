@@ -65,7 +65,7 @@ func (t *Standalone) Find(key store.Key) (*store.Row, error) {
 }
 
 // Commit implements store.Tx.
-func (t *Standalone) Commit(_ store.Key, answer store.Answer) error {
+func (t *Standalone) Commit(_ store.Key, answer store.Response) error {
 	if answer.Status != 0 {
 		if err := t.complete(answer); err != nil {
 			return err
@@ -74,7 +74,7 @@ func (t *Standalone) Commit(_ store.Key, answer store.Answer) error {
 	if err := t.ctx.Err(); err != nil {
 		return fmt.Errorf("idempotency: before the commit: %w", err)
 	}
-	return Server{}.CommitError(t.end())
+	return Dialect{}.CommitError(t.end())
 }
 
 // end sends COMMIT.
@@ -112,17 +112,17 @@ func (k *Keys) endedEarly(err error) error {
 // startOver marks a serialization failure or a deadlock as store.ErrStartOver: a new transaction can mend it.
 func startOver(err error) error {
 	if err != nil && restartable(err) {
-		return store.StartOver(err)
+		return store.RetryTx(err)
 	}
 	return err
 }
 
 // CommitError says what an error of COMMIT means: nothing was kept, or nobody knows, which is ErrOutcomeUnknown.
-func (Server) CommitError(err error) error {
+func (Dialect) CommitError(err error) error {
 	switch {
 	case err == nil:
 		return nil
-	case CertainlyRolledBack(err) && State(err) == "":
+	case CertainlyRolledBack(err) && SQLState(err) == "":
 		return fmt.Errorf("idempotency: commit: %s: %w", droppedError, err)
 	case CertainlyRolledBack(err):
 		return fmt.Errorf("idempotency: commit: %w", err)
@@ -132,8 +132,8 @@ func (Server) CommitError(err error) error {
 	return fmt.Errorf("%w: %w", store.ErrOutcomeUnknown, err)
 }
 
-// SessionIsolation implements sharedtx.Server.
-func (Server) SessionIsolation() string { return "SHOW default_transaction_isolation" }
+// SessionIsolationQuery implements sharedtx.Server.
+func (Dialect) SessionIsolationQuery() string { return "SHOW default_transaction_isolation" }
 
 // CurrentRead implements sharedtx.Server. PostgreSQL cannot read past a snapshot; it rejects the update of a stale row.
-func (Server) CurrentRead(query string) string { return query }
+func (Dialect) CurrentRead(query string) string { return query }

@@ -35,9 +35,9 @@ func (k *Keys) queryClaim(operation string, scan func(*sql.Rows) error, query st
 	err := executor.Query(k.ctx, operation, scan, query, args...)
 	if undefinedColumn(err) {
 		k.unmigrated = true
-		return store.StartOver(err)
+		return store.RetryTx(err)
 	}
 	return err
 }
 
-func undefinedColumn(err error) bool { return err != nil && State(err) == "42703" }
+func undefinedColumn(err error) bool { return err != nil && SQLState(err) == "42703" }

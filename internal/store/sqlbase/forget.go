@@ -33,7 +33,7 @@ func (d *Database) Delete(ctx context.Context, e store.Executor, key store.Key) 
 
 // ForgetStandalone is Forget outside a transaction. It reads before the write transaction begins, because an SQLite
 // transaction can wait for another writer only until its first read.
-func (d *Database) ForgetStandalone(ctx context.Context, together store.Together, key store.Key) (found bool, err error) {
+func (d *Database) ForgetStandalone(ctx context.Context, together store.TxRunner, key store.Key) (found bool, err error) {
 	var claim string
 	err = together(ctx, true, func(e store.Executor) (err error) {
 		claim, err = d.findClaim(ctx, e, key, "")

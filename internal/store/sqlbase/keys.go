@@ -53,7 +53,7 @@ func (t *transaction) insert(c Claim) (time.Time, error) {
 	}
 	c.Retention, c.Probe = t.call.Retention, c.Probe || !t.locksGaps()
 	at, err := t.on.Claim(t.ctx, t.executor(), t.on.name, c)
-	if err != nil && t.on.Meaning(err) != Taken {
+	if err != nil && t.on.Meaning(err) != DuplicateKey {
 		if !t.joined() {
 			t.on.DiscardIfReadOnly(t.call.Conn, t.tx, err)
 		}
@@ -77,11 +77,11 @@ func (t *transaction) Find(key store.Key) (*store.Row, error) {
 	if err != nil || found == nil {
 		return nil, err
 	}
-	row := &store.Row{Digest: found.Digest, ClaimedAt: found.ClaimedAt, Complete: found.CompletedAt != nil, Answer: store.Answer{Body: found.Body}}
+	row := &store.Row{Digest: found.Digest, ClaimedAt: found.ClaimedAt, Complete: found.CompletedAt != nil, Response: store.Response{Body: found.Body}}
 	if found.Status != nil {
-		row.Answer.Status = int(*found.Status)
+		row.Response.Status = int(*found.Status)
 	}
-	if found.Header != nil && json.Unmarshal(found.Header, &row.Answer.Header) != nil { // whose error could quote an answer
+	if found.Header != nil && json.Unmarshal(found.Header, &row.Response.Header) != nil { // whose error could quote an answer
 		return nil, errors.New("idempotency: look up key: the stored headers are not an object of arrays of strings")
 	}
 	return row, nil
@@ -120,7 +120,7 @@ func (t *transaction) ClaimBatch(source string, ids []string, digests []byte, wo
 			continue
 		}
 		switch at, err := t.insert(c); {
-		case t.keyLocked(err) && !t.on.Ended(t.ctx, t.executor().Conn): // by innodb_rollback_on_timeout
+		case t.keyLocked(err) && !t.on.TxEnded(t.ctx, t.executor().Conn): // by innodb_rollback_on_timeout
 			c.Probe = true // each further half would wait
 		case err != nil:
 			return err
@@ -182,7 +182,7 @@ func (d *Database) CompleteStatement(where string) string {
 
 // complete stores the answer. It insists on every claimed key, also where there is no answer: if an error has ended the
 // transaction on the way, the keys are gone, and COMMIT would succeed all the same.
-func (t *transaction) complete(source string, answer store.Answer) error {
+func (t *transaction) complete(source string, answer store.Response) error {
 	var status, header, body any
 	if answer.Status != 0 {
 		status = answer.Status

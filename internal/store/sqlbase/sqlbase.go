@@ -79,10 +79,10 @@ type Meaning int
 
 // The meanings.
 const (
-	Held     Meaning = iota + 1 // another transaction is in the way
-	Taken                       // the key is there already
-	Missing                     // the table or a column is not there
-	ReadOnly                    // the database takes no writes
+	Locked       Meaning = iota + 1 // another transaction is in the way
+	DuplicateKey                    // the key is there already
+	Missing                         // the table or a column is not there
+	ReadOnly                        // the database takes no writes
 )
 
 // Database is a database with a table of keys in it.
@@ -98,9 +98,9 @@ const thisKey = " WHERE source = ? AND event_id = ?"
 
 // New is the database with this table.
 func New(dialect Dialect, table store.Table) *Database {
-	name := dialect.Quote(table.Name)
+	name := dialect.QuoteIdent(table.Name)
 	if table.Schema != "" {
-		name = dialect.Quote(table.Schema) + "." + name
+		name = dialect.QuoteIdent(table.Schema) + "." + name
 	}
 	return &Database{Dialect: dialect, table: table, name: name}
 }
@@ -201,7 +201,7 @@ func (d *Database) explain(doing string, err error) error {
 		return fmt.Errorf("%w: %s: %w; %s", store.ErrSchema, doing, err, store.MigrateHint)
 	case meaning == ReadOnly:
 		return fmt.Errorf("idempotency: %s: %w; connect to the primary, for writing", doing, err)
-	case meaning == Held && d.OneWriter():
+	case meaning == Locked && d.OneWriter():
 		return fmt.Errorf("idempotency: %s: %w; the database has one writer at a time: "+
 			"keep transactions short, raise busy_timeout, and begin your own with _txlock=immediate", doing, err)
 	}

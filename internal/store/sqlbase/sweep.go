@@ -15,24 +15,24 @@ const maxSkipped = 10_000
 // reads, which take no locks, first find a window of limited size, and the write transaction scans only that.
 type sweep struct {
 	on        *Database
-	together  store.Together
+	runInTx   store.TxRunner
 	deletable Condition
 	remaining Condition // the expiry times that this pass has not finished
 }
 
 // Sweep returns a sweep of the table. It needs no fallback retention, because every key has an expiry time.
-func (d *Database) Sweep(retention store.RetentionPolicy, together store.Together) store.Sweep {
-	s := &sweep{on: d, together: together, deletable: d.Deletable(retention.Minimum, 0)}
-	s.BeginAnew()
+func (d *Database) Sweep(retention store.RetentionPolicy, together store.TxRunner) store.Sweep {
+	s := &sweep{on: d, runInTx: together, deletable: d.Deletable(retention.Minimum, 0)}
+	s.ResetCursor()
 	return s
 }
 
-// BeginAnew implements store.Sweep.
-func (s *sweep) BeginAnew() { s.remaining = Condition{SQL: "TRUE"} }
+// ResetCursor implements store.Sweep.
+func (s *sweep) ResetCursor() { s.remaining = Condition{SQL: "TRUE"} }
 
-// Look implements store.Sweep.
-func (s *sweep) Look(ctx context.Context) error {
-	return s.together(ctx, true, func(e store.Executor) error { return s.on.CheckSchema(ctx, e) })
+// Prepare implements store.Sweep.
+func (s *sweep) Prepare(ctx context.Context) error {
+	return s.runInTx(ctx, true, func(e store.Executor) error { return s.on.CheckSchema(ctx, e) })
 }
 
 // Delete implements store.Sweep.
@@ -43,7 +43,7 @@ func (s *sweep) Delete(ctx context.Context, limit int64) (deleted int64, more, f
 		deleted, err = s.deleteWithin(ctx, next, limit)
 	}
 	switch {
-	case s.on.Meaning(err) == Held:
+	case s.on.Meaning(err) == Locked:
 		return 0, false, false, nil
 	case err != nil:
 		return 0, false, false, s.on.explain("sweep", err)
@@ -52,7 +52,7 @@ func (s *sweep) Delete(ctx context.Context, limit int64) (deleted int64, more, f
 	case next.keys == size: // More expired keys may follow the window.
 		s.remaining = expiry(">", next.last)
 	default:
-		s.BeginAnew()
+		s.ResetCursor()
 		return deleted, false, true, nil
 	}
 	return deleted, true, true, nil
@@ -66,7 +66,7 @@ type window struct {
 }
 
 func (s *sweep) nextWindow(ctx context.Context, size int64) (found window, err error) {
-	err = s.together(ctx, true, func(e store.Executor) error {
+	err = s.runInTx(ctx, true, func(e store.Executor) error {
 		start, err := s.span(ctx, e, s.remaining.and(s.deletable), 1)
 		if err != nil || start.keys == 0 {
 			return err
@@ -91,7 +91,7 @@ func (s *sweep) span(ctx context.Context, e store.Executor, where Condition, siz
 func (s *sweep) deleteWithin(ctx context.Context, w window, limit int64) (deleted int64, err error) {
 	// The window comes first, so that SQLite uses it to bound the index scan.
 	where := expiry(">=", w.first).and(expiry("<=", w.last)).and(s.deletable)
-	err = s.together(ctx, false, func(e store.Executor) (err error) {
+	err = s.runInTx(ctx, false, func(e store.Executor) (err error) {
 		deleted, err = e.Exec(ctx, s.on.DeleteOldest(s.on.name, where.SQL), where.ArgsWith(limit)...)
 		return err
 	})

@@ -28,13 +28,13 @@ type transaction struct {
 }
 
 // Own begins the transactions of a standalone call.
-func (d *Database) Own(c store.Call) store.Store {
+func (d *Database) Own(c store.Call) store.Beginner {
 	c.Logger = quiet{c.Logger, d}
 	return &transaction{on: d, call: c}
 }
 
 // Part begins a part of a transaction that other code has begun.
-func (d *Database) Part(c store.Call) store.Store { return d.Own(c) }
+func (d *Database) Part(c store.Call) store.Beginner { return d.Own(c) }
 
 func (t *transaction) joined() bool { return t.call.Open != nil }
 
@@ -82,7 +82,7 @@ func (d *Database) WriteLockStatement() string { return "DELETE FROM " + d.name 
 // check looks at the table, once for each pool. These databases take a claim also where it means nothing: in an engine
 // without transactions, or by a collation for which two ids are one.
 func (t *transaction) check() error {
-	if err := gormconn.Comparable(t.call.Pool); err != nil {
+	if err := gormconn.CheckComparable(t.call.Pool); err != nil {
 		return err
 	}
 	if _, right := t.on.checked.Load(t.call.Pool); right {
@@ -103,7 +103,7 @@ func (t *transaction) check() error {
 // keyLocked reports whether a claim or a lookup failed because another transaction holds one of its keys. Reads
 // outside a transaction take no row locks.
 func (t *transaction) keyLocked(err error) bool {
-	return t.on.Meaning(err) == Held && t.tx != nil && !t.on.TableLocked(t.ctx, t.executor(), t.on.name)
+	return t.on.Meaning(err) == Locked && t.tx != nil && !t.on.TableLocked(t.ctx, t.executor(), t.on.name)
 }
 
 // try runs a claim or a lookup, and translates its error for the protocol. A lock on the whole table or database does
@@ -111,12 +111,12 @@ func (t *transaction) keyLocked(err error) bool {
 func (t *transaction) try(step func() error) error {
 	for {
 		err := step()
-		switch held := t.on.Meaning(err) == Held; {
+		switch held := t.on.Meaning(err) == Locked; {
 		case t.keyLocked(err):
 			t.held = true
 			return nil
-		case !held && !t.joined() && t.on.Passing(err) && !isDialError(err):
-			return store.StartOver(err)
+		case !held && !t.joined() && t.on.IsTransient(err) && !isDialError(err):
+			return store.RetryTx(err)
 		case !held || t.joined() || time.Now().After(*t.call.Until):
 			return err
 		case t.tx != nil:
@@ -137,7 +137,7 @@ func isDialError(err error) bool {
 func (t *transaction) Connection() gorm.ConnPool { return t.tx }
 
 // Commit implements store.Tx.
-func (t *transaction) Commit(key store.Key, answer store.Answer) error {
+func (t *transaction) Commit(key store.Key, answer store.Response) error {
 	if err := t.complete(key.Source, answer); err != nil {
 		return err
 	}
@@ -173,7 +173,7 @@ type quiet struct {
 }
 
 func (q quiet) Trace(ctx context.Context, began time.Time, statement func() (string, int64), err error) {
-	if meaning := q.on.Meaning(err); meaning == Held || meaning == Taken {
+	if meaning := q.on.Meaning(err); meaning == Locked || meaning == DuplicateKey {
 		err = nil
 	}
 	q.Interface.Trace(ctx, began, statement, err)

@@ -24,30 +24,30 @@ const (
 	codeFull      resultCode = 13
 )
 
-// Refused is true of a statement's error unless the statement was cancelled: there is no connection that could break.
+// IsFromServer is true of a statement's error unless the statement was cancelled: there is no connection that could break.
 // It accepts errors of any type, so it does not tell the driver's errors from the application's.
-func (Dialect) Refused(err error) bool {
+func (Dialect) IsFromServer(err error) bool {
 	cancelled := errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) || hasCode(err, codeInterrupt)
 	return err != nil && !cancelled
 }
 
-func (d Dialect) Passing(err error) bool { return d.LockTimeout(err) }
+func (d Dialect) IsTransient(err error) bool { return d.IsLockTimeout(err) }
 
-func (Dialect) LockTimeout(err error) bool { return hasCode(err, codeBusy, codeLocked) }
+func (Dialect) IsLockTimeout(err error) bool { return hasCode(err, codeBusy, codeLocked) }
 
-func (Dialect) Interrupted(err error) bool {
+func (Dialect) IsInterrupted(err error) bool {
 	return hasCode(err, codeInterrupt, codeFull, codeNoMemory)
 }
 
 func (d Dialect) Meaning(err error) sqlbase.Meaning {
 	err = d.Recognize(err)
 	switch {
-	case d.LockTimeout(err):
-		return sqlbase.Held
+	case d.IsLockTimeout(err):
+		return sqlbase.Locked
 	case hasCode(err, codeReadOnly):
 		return sqlbase.ReadOnly
 	case says(err, "UNIQUE constraint failed"):
-		return sqlbase.Taken
+		return sqlbase.DuplicateKey
 	case says(err, "no such table", "no such column", "has no column named"): // These have no code of their own.
 		return sqlbase.Missing
 	}

@@ -1,6 +1,6 @@
 package sqlite
 
-func (Dialect) SessionIsolation() string { return "" }
+func (Dialect) SessionIsolationQuery() string { return "" }
 
 // CurrentRead changes nothing: a handler holds the write lock, so its snapshot is current.
 func (Dialect) CurrentRead(query string) string { return query }

@@ -191,19 +191,19 @@ func (Dialect) OneConnection(dialector gorm.Dialector) bool {
 
 func (Dialect) TableLocked(context.Context, store.Executor, string) bool { return true }
 
-func (Dialect) OnlyCommitted(string) string      { return "" }
-func (Dialect) OneWriter() bool                  { return true }
-func (Dialect) Newest(string) string             { return "" }
-func (Dialect) Isolation() string                { return "" }
-func (Dialect) Syntax() sqltext.Syntax           { return sqltext.Standard }
-func (Dialect) Aborts() bool                     { return false }
-func (Dialect) Aborted(error) bool               { return false }
-func (Dialect) Ends(query string) (string, bool) { return sqltext.EndsTransaction(query) }
-func (Dialect) Quote(name string) string         { return store.QuoteName(name) }
+func (Dialect) OnlyCommitted(string) string           { return "" }
+func (Dialect) OneWriter() bool                       { return true }
+func (Dialect) Newest(string) string                  { return "" }
+func (Dialect) IsolationQuery() string                { return "" }
+func (Dialect) Syntax() sqltext.Syntax                { return sqltext.Standard }
+func (Dialect) ErrorAbortsTx() bool                   { return false }
+func (Dialect) IsTxAborted(error) bool                { return false }
+func (Dialect) TxControl(query string) (string, bool) { return sqltext.EndsTransaction(query) }
+func (Dialect) QuoteIdent(name string) string         { return store.QuoteName(name) }
 
-// Ended begins a transaction. Where that works, there was none any more: a write that was interrupted ends it, a full
+// TxEnded begins a transaction. Where that works, there was none any more: a write that was interrupted ends it, a full
 // disk, and INSERT OR ROLLBACK. What follows is in a transaction again then, which is rolled back.
-func (Dialect) Ended(ctx context.Context, conn gorm.ConnPool) bool {
+func (Dialect) TxEnded(ctx context.Context, conn gorm.ConnPool) bool {
 	_, err := conn.ExecContext(ctx, AliveStatement)
 	return !says(err, "within a transaction")
 }

@@ -212,7 +212,7 @@ func (v *view) search(q store.Querier, table store.Table, s postgres.Search) err
 		s.Limit = 5
 	}
 	failures, err := postgres.ListFailures(v.ctx, q, table, s)
-	if (postgres.Server{}).OutOfReach(err) && !v.Failed {
+	if (postgres.Dialect{}).IsTableInaccessible(err) && !v.Failed {
 		return nil
 	}
 	for _, f := range failures {
@@ -285,7 +285,7 @@ func (v *view) look(table store.Table, source, id string) error {
 			}
 		}
 		failures, err := postgres.ListFailures(v.ctx, q, table, postgres.Search{Source: source, ID: id, Whole: true, Limit: 1})
-		if (postgres.Server{}).OutOfReach(err) {
+		if (postgres.Dialect{}).IsTableInaccessible(err) {
 			return nil
 		}
 		for _, f := range failures {

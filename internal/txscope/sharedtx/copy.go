@@ -38,7 +38,7 @@ func (s *copyIn) ExecContext(ctx context.Context, args []driver.NamedValue) (res
 	if s.rows = nil; len(rows) > 0 {
 		s.ended()
 	}
-	err = s.conn.run(ctx, s.query, func(p *Part, _ bool) (err error) {
+	err = s.conn.run(ctx, s.query, func(p *Subtx, _ bool) (err error) {
 		prepared, err := p.t.Conn.PrepareContext(ctx, s.query)
 		if err != nil {
 			return err
@@ -58,7 +58,7 @@ func (s *copyIn) ExecContext(ctx context.Context, args []driver.NamedValue) (res
 func (c *conn) awaitCopy() (ended func()) {
 	c.part.t.copies.Add(1)
 	ended = sync.OnceFunc(func() { c.part.t.copies.Add(-1) })
-	cmp.Or(c.begun, c.part).OnUndo(ended)
+	cmp.Or(c.begun, c.part).OnRollback(ended)
 	return ended
 }
 

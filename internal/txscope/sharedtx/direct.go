@@ -36,7 +36,7 @@ func (t *Transaction) EndDirect(wrote bool, err error) {
 		t.direct.wrote.Store(true)
 	}
 	t.direct.running.Add(-1)
-	if err != nil && !t.Server.Aborts() && t.Shared() && t.take(context.Background()) == nil {
+	if err != nil && !t.Dialect.ErrorAbortsTx() && t.Shared() && t.take(context.Background()) == nil {
 		defer t.give()
 		t.undoAlone(&t.root, err)
 	}
@@ -54,7 +54,7 @@ func (t *Transaction) finishDirect(ctx context.Context) {
 			continue
 		}
 		_, err := t.Conn.ExecContext(ctx, "SELECT 1")
-		if err == nil || t.Server.Refused(err) || ctx.Err() != nil || time.Since(began) > patience {
+		if err == nil || t.Dialect.IsFromServer(err) || ctx.Err() != nil || time.Since(began) > patience {
 			return
 		}
 	}

@@ -16,14 +16,14 @@ import (
 )
 
 // connector makes connections that are a part of the transaction. It is their driver too, by which they are recognised.
-type connector struct{ part *Part }
+type connector struct{ part *Subtx }
 
 func (c connector) Connect(context.Context) (driver.Conn, error) { return &conn{part: c.part}, nil }
 func (c connector) Driver() driver.Driver                        { return c }
 func (c connector) Open(string) (driver.Conn, error)             { return &conn{part: c.part}, nil }
 
-// PartOf is the part that a connection stands for: one of [Part.DB], or a transaction on that. It is nil for any other.
-func PartOf(conn gorm.ConnPool) *Part {
+// SubtxOf is the part that a connection stands for: one of [Part.DB], or a transaction on that. It is nil for any other.
+func SubtxOf(conn gorm.ConnPool) *Subtx {
 	tx, begun := conn.(*sql.Tx)
 	db, _ := conn.(*sql.DB)
 	if begun && tx != nil {
@@ -42,12 +42,12 @@ func PartOf(conn gorm.ConnPool) *Part {
 }
 
 // question is an argument that the driver answers, instead of sending a statement.
-type question struct{ part *Part }
+type question struct{ part *Subtx }
 
 // conn is a connection of the pool: the transaction, as one user sees it.
 type conn struct {
-	part  *Part // whose pool this is
-	begun *Part // the transaction that was begun on this connection, if one was
+	part  *Subtx // whose pool this is
+	begun *Subtx // the transaction that was begun on this connection, if one was
 }
 
 func (c *conn) Close() error              { return nil }
@@ -59,10 +59,10 @@ func (c *conn) CheckNamedValue(*driver.NamedValue) error { return nil }
 // BeginTx sends nothing: the first statement that writes sets a savepoint.
 func (c *conn) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, error) {
 	t := c.part.t
-	p, known := ctx.Value(partKey{}).(*Part)
+	p, known := ctx.Value(partKey{}).(*Subtx)
 	switch {
 	case !known:
-		p = &Part{Owner: c.part.Owner, Unlabelled: c.part.Unlabelled, t: t, around: c.part, apart: true, ctx: ctx, reads: opts.ReadOnly}
+		p = &Subtx{Owner: c.part.Owner, SkipLabels: c.part.SkipLabels, t: t, around: c.part, apart: true, ctx: ctx, reads: opts.ReadOnly}
 	case p == c.part:
 		c.begun = p
 		return itself{p}, nil
@@ -71,14 +71,14 @@ func (c *conn) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, e
 		return nil, err
 	}
 	defer t.give()
-	if c.part.Owner == nil && !t.Server.Aborts() && t.gone() { // nobody has seen the errors of a caller's own statements
-		t.lose("an error before the call has ended it", nil)
-		return nil, t.Lost()
+	if c.part.Owner == nil && !t.Dialect.ErrorAbortsTx() && t.gone() { // nobody has seen the errors of a caller's own statements
+		t.markRollbackOnly("an error before the call has ended it", nil)
+		return nil, t.RollbackCause()
 	}
 	if err := t.permits(ctx, sql.IsolationLevel(opts.Isolation)); err != nil {
 		return nil, err
 	}
-	p.goroutine = Goroutine()
+	p.goroutine = GoroutineID()
 	t.open = append(t.open, p)
 	c.begun = p
 	if !known {
@@ -89,17 +89,17 @@ func (c *conn) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, e
 
 // permits refuses an isolation level that the transaction around does not have.
 func (t *Transaction) permits(ctx context.Context, level sql.IsolationLevel) error {
-	if level == sql.LevelDefault || t.Server.Isolation() == "" {
+	if level == sql.LevelDefault || t.Dialect.IsolationQuery() == "" {
 		return nil
 	}
 	var err error
-	has := strings.ToLower(t.Level.String())
-	if t.Level == sql.LevelDefault {
-		err = t.Conn.QueryRowContext(ctx, t.Server.Isolation()).Scan(&has)
+	has := strings.ToLower(t.Isolation.String())
+	if t.Isolation == sql.LevelDefault {
+		err = t.Conn.QueryRowContext(ctx, t.Dialect.IsolationQuery()).Scan(&has)
 	}
 	if err == nil && !strings.EqualFold(has, level.String()) {
 		err = fmt.Errorf("idempotency: a transaction inside a handler has the handler's isolation level, %s, and not %v: see Config.Isolation and WithTxOptions", has, level)
-		t.lose("a transaction was refused", err)
+		t.markRollbackOnly("a transaction was refused", err)
 	}
 	return err
 }
@@ -107,13 +107,13 @@ func (t *Transaction) permits(ctx context.Context, level sql.IsolationLevel) err
 // transaction is one inside the transaction.
 type transaction struct{ conn *conn }
 
-func (tx transaction) Commit() error { return tx.end((*Part).commit) }
+func (tx transaction) Commit() error { return tx.end((*Subtx).commit) }
 
 func (tx transaction) Rollback() error {
-	return tx.end(func(p *Part) error { p.rollback(); return p.t.Lost() })
+	return tx.end(func(p *Subtx) error { p.rollback(); return p.t.RollbackCause() })
 }
 
-func (tx transaction) end(how func(*Part) error) error {
+func (tx transaction) end(how func(*Subtx) error) error {
 	p := tx.conn.begun
 	tx.conn.begun = nil
 	if !p.handler {
@@ -130,14 +130,14 @@ func (tx transaction) end(how func(*Part) error) error {
 		return sql.ErrTxDone // its context has ended, and the transaction with it
 	}
 	err := how(p)
-	if !p.handler || t.Lost() != nil {
+	if !p.handler || t.RollbackCause() != nil {
 		return err
 	}
 	return errors.Join(err, t.release(context.Background())) // a batch of calls must not pile up savepoints
 }
 
 // itself is a part's own transaction, which ends with the handler.
-type itself struct{ part *Part }
+type itself struct{ part *Subtx }
 
 func (tx itself) Commit() error { return tx.Rollback() }
 
@@ -148,16 +148,16 @@ func (tx itself) Rollback() error {
 	if p.tx == nil {
 		return nil // the handler has returned
 	}
-	p.t.lose("the handler has committed or rolled back its own transaction, which ends when the handler returns", nil)
-	return p.t.Lost()
+	p.t.markRollbackOnly("the handler has committed or rolled back its own transaction, which ends when the handler returns", nil)
+	return p.t.RollbackCause()
 }
 
 // Prepare implements driver.Conn. Nothing is prepared: the driver underneath has its own way with statements. GORM's
 // cache would keep the statement for others, who could not use it.
 func (c *conn) Prepare(query string) (driver.Stmt, error) {
 	if gormconn.CachesStatement() {
-		err := errors.New("idempotency: " + gormconn.PassesBy)
-		c.part.t.lose("a statement was refused", err)
+		err := errors.New("idempotency: " + gormconn.ReasonBypassesTx)
+		c.part.t.markRollbackOnly("a statement was refused", err)
 		return nil, err
 	}
 	if sqltext.IsCopy(query) {
@@ -195,7 +195,7 @@ func (c *conn) ExecContext(ctx context.Context, query string, args []driver.Name
 	var result sql.Result = driver.RowsAffected(0) // of a savepoint
 	arguments := values(args)
 	ctx, done := c.supervise(ctx, query, arguments)
-	err := c.run(ctx, query, func(p *Part, reads bool) (err error) {
+	err := c.run(ctx, query, func(p *Subtx, reads bool) (err error) {
 		result, err = p.t.Conn.ExecContext(ctx, query, arguments...)
 		return err
 	})
@@ -210,7 +210,7 @@ func (c *conn) QueryContext(ctx context.Context, query string, args []driver.Nam
 	ctx, done := c.supervise(ctx, query, arguments)
 	answer := &rows{}
 	streaming := false
-	err := c.run(ctx, query, func(p *Part, reads bool) error {
+	err := c.run(ctx, query, func(p *Subtx, reads bool) error {
 		found, err := p.t.Conn.QueryContext(ctx, c.queryToSend(query), arguments...)
 		if err != nil {
 			return err
@@ -236,17 +236,17 @@ func (c *conn) QueryContext(ctx context.Context, query string, args []driver.Nam
 }
 
 // run runs a statement in the transaction of this connection, or as a part of its own.
-func (c *conn) run(ctx context.Context, query string, send func(p *Part, reads bool) error) error {
+func (c *conn) run(ctx context.Context, query string, send func(p *Subtx, reads bool) error) error {
 	p := c.begun
 	if p == nil {
-		p = &Part{Owner: c.part.Owner, t: c.part.t, around: c.part, apart: true, single: true}
+		p = &Subtx{Owner: c.part.Owner, t: c.part.t, around: c.part, apart: true, single: true}
 	}
 	t := p.t
 	if err := t.take(ctx); err != nil {
 		return err
 	}
-	verb, name, savepoint := t.Server.Syntax().ParseSavepoint(query)
-	reads := savepoint || t.Server.Syntax().ChangesNothing(query)
+	verb, name, savepoint := t.Dialect.Syntax().ParseSavepoint(query)
+	reads := savepoint || t.Dialect.Syntax().ChangesNothing(query)
 	if !reads || !savepoint && t.protectsReads(p) {
 		if err := t.takeTurn(ctx, p, query); err != nil {
 			return err
@@ -256,12 +256,12 @@ func (c *conn) run(ctx context.Context, query string, send func(p *Part, reads b
 	if savepoint && !p.single {
 		return p.savepoint(ctx, verb, name)
 	}
-	if word, ends := t.Server.Ends(query); ends {
+	if word, ends := t.Dialect.TxControl(query); ends {
 		err := fmt.Errorf("idempotency: %s inside a handler, whose transaction ends when it returns", word)
-		t.lose("a statement was refused", err)
+		t.markRollbackOnly("a statement was refused", err)
 		return err
 	}
-	if p.reads && !t.Server.Syntax().IsRead(query) {
+	if p.reads && !t.Dialect.Syntax().IsRead(query) {
 		return errors.New("idempotency: a write in a transaction that was begun as read-only")
 	}
 	if !reads {

@@ -11,13 +11,13 @@ import (
 // send receives the underlying transaction. No other goroutine's statement runs in between, and send can still clean up
 // after an error that has ended the transaction on the server.
 func Exclusive(ctx context.Context, tx gorm.ConnPool, query string, args []any, send func(context.Context, gorm.ConnPool) error) error {
-	part := PartOf(tx)
+	part := SubtxOf(tx)
 	if part == nil {
 		return send(ctx, tx)
 	}
 	c := conn{part: part, begun: part}
 	ctx, done := c.supervise(ctx, query, args)
-	err := c.run(ctx, query, func(*Part, bool) error {
+	err := c.run(ctx, query, func(*Subtx, bool) error {
 		part.t.savepoints.wrote(part) // A sequence that fails may have run in part.
 		return send(ctx, part.t.Conn)
 	})

@@ -14,14 +14,14 @@ import (
 // goroutines knows the parts by the labels of the goroutines in them.
 var goroutines = struct {
 	mu    sync.RWMutex
-	parts map[unsafe.Pointer]*Part
-}{parts: make(map[unsafe.Pointer]*Part)}
+	parts map[unsafe.Pointer]*Subtx
+}{parts: make(map[unsafe.Pointer]*Subtx)}
 
 // label is what profiles show.
 var label = pprof.Labels("idempotency", "handler")
 
-// Here is the part that this goroutine is in, or nil.
-func Here() *Part {
+// Current is the part that this goroutine is in, or nil.
+func Current() *Subtx {
 	labels := goroutineLabels()
 	if labels == nil {
 		return nil
@@ -33,7 +33,7 @@ func Here() *Part {
 }
 
 // orRunningOuter returns p, or if that has ended the nearest part that was entered before and has not. Both may be nil.
-func (p *Part) orRunningOuter() *Part {
+func (p *Subtx) orRunningOuter() *Subtx {
 	for p != nil && p.over.Load() {
 		p = p.outer
 	}
@@ -41,18 +41,18 @@ func (p *Part) orRunningOuter() *Part {
 }
 
 // entered reports whether a goroutine that is in p is in other too.
-func (p *Part) entered(other *Part) bool {
+func (p *Subtx) entered(other *Subtx) bool {
 	return p != nil && (p == other || p.outer.entered(other))
 }
 
 // Enter puts this goroutine into p, and all that it starts until it leaves. Whoever goes back to the labels of the
 // context stays in p.
-func (p *Part) Enter(ctx context.Context) context.Context {
-	if p.Unlabelled {
+func (p *Subtx) Enter(ctx context.Context) context.Context {
+	if p.SkipLabels {
 		return ctx
 	}
 	p.before = goroutineLabels()
-	if outer := Here(); outer != nil && outer.t == p.t {
+	if outer := Current(); outer != nil && outer.t == p.t {
 		p.outer = outer
 	}
 	ctx = pprof.WithLabels(ctx, label)
@@ -71,20 +71,20 @@ func (p *Part) Enter(ctx context.Context) context.Context {
 }
 
 // Leave gives this goroutine back the labels that it had.
-func (p *Part) Leave() {
-	if Here().entered(p) {
+func (p *Subtx) Leave() {
+	if Current().entered(p) {
 		setGoroutineLabels(p.labelsBefore())
 	}
 }
 
-func (p *Part) labelsBefore() unsafe.Pointer {
+func (p *Subtx) labelsBefore() unsafe.Pointer {
 	goroutines.mu.RLock()
 	defer goroutines.mu.RUnlock()
 	return p.before
 }
 
-// StepOut takes this goroutine out of all parts, until it calls back.
-func StepOut() (back func()) {
+// Suspend takes this goroutine out of all parts, until it calls back.
+func Suspend() (back func()) {
 	before := goroutineLabels()
 	setGoroutineLabels(nil)
 	return func() { setGoroutineLabels(before) }
@@ -92,7 +92,7 @@ func StepOut() (back func()) {
 
 // Finish leaves the goroutines in p to the part that was entered before, or on their own. If p was rolled back, by is
 // not nil, and they become orphans.
-func (p *Part) Finish(by any) {
+func (p *Subtx) Finish(by any) {
 	if p.labels == nil {
 		p.over.Store(true)
 		return

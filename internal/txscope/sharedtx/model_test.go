@@ -127,7 +127,7 @@ type model struct {
 
 func newModel(seed uint64) *model {
 	m := &model{random: rand.New(rand.NewPCG(seed, 0))}
-	m.tx.Conn, m.tx.Server = &m.memory, postgres{}
+	m.tx.Conn, m.tx.Dialect = &m.memory, postgres{}
 	m.root = &user{name: "root", pool: m.tx.Root().DB()}
 	m.root.tx, _ = m.tx.Root().Tx()
 	m.open = []*user{m.root}
@@ -144,8 +144,8 @@ func (m *model) begin(around *user, handler, apart bool) {
 	u := &user{name: fmt.Sprint("user ", len(m.script)), around: around, apart: apart || !handler}
 	var err error
 	if handler {
-		var part *Part
-		part, u.tx, err = PartOf(around.tx).Begin(nil, apart)
+		var part *Subtx
+		part, u.tx, err = SubtxOf(around.tx).Begin(nil, apart)
 		u.pool = part.DB()
 	} else {
 		u.tx, err = around.pool.Begin()

@@ -41,25 +41,25 @@ func (f *family) cause(labels unsafe.Pointer) any {
 }
 
 // OrphanGoroutines makes orphans of the goroutines of a finished part, whose work has been rolled back since.
-func (p *Part) OrphanGoroutines(by any) {
+func (p *Subtx) OrphanGoroutines(by any) {
 	if p.labels != nil {
 		orphans.add(p.labels, by)
 	}
 }
 
-// Orphans reports whether there may be any.
-func Orphans() bool { return orphans.count.Load() > 0 }
+// HasOrphans reports whether there may be any.
+func HasOrphans() bool { return orphans.count.Load() > 0 }
 
 // Orphan returns the argument of Finish if this goroutine is an orphan, or nil.
 func Orphan() any {
-	if !Orphans() {
+	if !HasOrphans() {
 		return nil
 	}
 	if by := orphans.cause(goroutineLabels()); by != nil {
 		return by
 	}
 	// A transaction that an orphan begins in an outer part replaces the orphan's labels until it ends.
-	for p := Here(); p.isApplicationTransaction(); p = p.outer {
+	for p := Current(); p.isApplicationTransaction(); p = p.outer {
 		if by := orphans.cause(p.labelsBefore()); by != nil {
 			return by
 		}
@@ -69,7 +69,7 @@ func Orphan() any {
 
 // Detach makes an orphan an ordinary goroutine of the part that it is in, if it is in any.
 func Detach() {
-	here := Here()
+	here := Current()
 	setGoroutineLabels(here.goroutineLabels())
 	goroutines.mu.Lock()
 	defer goroutines.mu.Unlock()
@@ -81,12 +81,12 @@ func Detach() {
 }
 
 // isApplicationTransaction reports whether p is a transaction that a handler's code has begun. p may be nil.
-func (p *Part) isApplicationTransaction() bool {
+func (p *Subtx) isApplicationTransaction() bool {
 	return p != nil && p.around != nil && !p.handler
 }
 
 // goroutineLabels returns the labels of the goroutines in p, which may be nil.
-func (p *Part) goroutineLabels() unsafe.Pointer {
+func (p *Subtx) goroutineLabels() unsafe.Pointer {
 	if p == nil {
 		return nil
 	}

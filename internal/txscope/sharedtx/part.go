@@ -11,20 +11,20 @@ import (
 	"unsafe"
 )
 
-// Part is what is kept or undone as one: a handler's work, that of a transaction inside the handler's, or a single
+// Subtx is what is kept or undone as one: a handler's work, that of a transaction inside the handler's, or a single
 // statement.
-type Part struct {
+type Subtx struct {
 	Owner any // the handler whose work this is, also in the transactions inside it; nil: of a caller who is in none
 
-	// Unlabelled keeps Enter from labelling goroutines, here and in the transactions inside.
-	Unlabelled bool
+	// SkipLabels keeps Enter from labelling goroutines, here and in the transactions inside.
+	SkipLabels bool
 
 	t       *Transaction
-	around  *Part // what this is a part of; nil: it is the whole transaction
-	apart   bool  // made by a handle of its own, so that a savepoint on the handle of the part around must not undo it
-	single  bool  // a statement without a transaction of its own
-	handler bool  // the work of another handler than the part around: it must be possible to undo it
-	failed  error // what has aborted it
+	around  *Subtx // what this is a part of; nil: it is the whole transaction
+	apart   bool   // made by a handle of its own, so that a savepoint on the handle of the part around must not undo it
+	single  bool   // a statement without a transaction of its own
+	handler bool   // the work of another handler than the part around: it must be possible to undo it
+	failed  error  // what has aborted it
 
 	rolledBack atomic.Bool // it has ended with a rollback
 
@@ -36,7 +36,7 @@ type Part struct {
 	wrote     []uintptr // the callers of its first write
 
 	labels, before unsafe.Pointer   // of the goroutines in this part, and of the one that has entered it before that
-	outer          *Part            // that was entered before
+	outer          *Subtx           // that was entered before
 	inner          []unsafe.Pointer // labels of the parts that were entered since
 	over           atomic.Bool      // the part has ended
 
@@ -50,36 +50,36 @@ type Part struct {
 }
 
 // Transaction is the transaction that p is in.
-func (p *Part) Transaction() *Transaction { return p.t }
+func (p *Subtx) Transaction() *Transaction { return p.t }
 
-// Around is what p is a part of, or nil.
-func (p *Part) Around() *Part { return p.around }
+// Parent is what p is a part of, or nil.
+func (p *Subtx) Parent() *Subtx { return p.around }
 
-// Over reports whether p has ended.
-func (p *Part) Over() bool { return p.over.Load() }
+// Ended reports whether p has ended.
+func (p *Subtx) Ended() bool { return p.over.Load() }
 
 // Within reports whether p is other, or inside of it.
-func (p *Part) Within(other *Part) bool {
+func (p *Subtx) Within(other *Subtx) bool {
 	return p != nil && (p == other || p.around.Within(other))
 }
 
 // undoneBySavepointOf reports whether a savepoint on other's own handle may undo p.
-func (p *Part) undoneBySavepointOf(other *Part) bool {
+func (p *Subtx) undoneBySavepointOf(other *Subtx) bool {
 	return p != nil && (p == other || (!p.apart || p.around != other) && p.around.undoneBySavepointOf(other))
 }
 
 // isWhole reports whether p is the transaction itself, where an error aborts everything.
-func (p *Part) isWhole() bool { return p == &p.t.root && !p.t.savepoints.owns(p) }
+func (p *Subtx) isWhole() bool { return p == &p.t.root && !p.t.savepoints.owns(p) }
 
 // DB is a pool whose connections all are p. Each statement and each transaction on it stands for itself.
-func (p *Part) DB() *sql.DB {
+func (p *Subtx) DB() *sql.DB {
 	p.t.mu.Lock()
 	defer p.t.mu.Unlock()
 	return p.pool()
 }
 
-// Admit is DB for one statement, which End waits for until Done is called. It is nil if it comes too late for that.
-func (p *Part) Admit() *sql.DB {
+// Acquire is DB for one statement, which End waits for until Done is called. It is nil if it comes too late for that.
+func (p *Subtx) Acquire() *sql.DB {
 	p.t.mu.Lock()
 	defer p.t.mu.Unlock()
 	if p.closed {
@@ -89,22 +89,22 @@ func (p *Part) Admit() *sql.DB {
 	return p.pool()
 }
 
-// Done ends what Admit has begun.
-func (p *Part) Done() {
+// Release ends what Admit has begun.
+func (p *Subtx) Release() {
 	p.t.mu.Lock()
 	defer p.t.mu.Unlock()
 	p.admitted--
 }
 
 // closeIf admits no more statements if a condition holds, and reports that.
-func (p *Part) closeIf(holds func() bool) bool {
+func (p *Subtx) closeIf(holds func() bool) bool {
 	p.t.mu.Lock()
 	defer p.t.mu.Unlock()
 	p.closed = holds()
 	return p.closed
 }
 
-func (p *Part) pool() *sql.DB {
+func (p *Subtx) pool() *sql.DB {
 	if p.t.turn == nil {
 		p.t.turn = make(chan struct{}, 1)
 	}
@@ -119,7 +119,7 @@ func (p *Part) pool() *sql.DB {
 type partKey struct{}
 
 // Tx is p as a transaction.
-func (p *Part) Tx() (*sql.Tx, error) {
+func (p *Subtx) Tx() (*sql.Tx, error) {
 	p.t.mu.Lock()
 	defer p.t.mu.Unlock()
 	if p.released {
@@ -136,8 +136,8 @@ func (p *Part) Tx() (*sql.Tx, error) {
 }
 
 // Begin begins the work of another handler. apart says that this is done by another handle than p's own.
-func (p *Part) Begin(owner any, apart bool) (*Part, *sql.Tx, error) {
-	inner := &Part{Owner: owner, t: p.t, around: p, apart: apart, handler: true, ctx: context.Background()}
+func (p *Subtx) Begin(owner any, apart bool) (*Subtx, *sql.Tx, error) {
+	inner := &Subtx{Owner: owner, t: p.t, around: p, apart: apart, handler: true, ctx: context.Background()}
 	tx, err := p.DB().BeginTx(context.WithValue(context.Background(), partKey{}, inner), nil)
 	return inner, tx, err
 }
@@ -147,16 +147,16 @@ var errOpen = errors.New("idempotency: a transaction that was begun with the han
 
 // End is called when the handler has returned, and says why its work must not be kept. The statements and
 // transactions of other goroutines may end first. One whose own context has ended is rolled back, as anywhere.
-func (p *Part) End() error {
+func (p *Subtx) End() error {
 	if p.closeIf(func() bool { return !p.t.Shared() }) {
 		return nil // nobody but the handler's own handle has used the transaction
 	}
-	t, here := p.t, Here()
+	t, here := p.t, Current()
 	for began := time.Now(); ; time.Sleep(moment / 10) {
 		if err := t.take(context.Background()); err != nil {
 			return err
 		}
-		open := slices.IndexFunc(t.open, func(inner *Part) bool { return inner != p && inner.Within(p) })
+		open := slices.IndexFunc(t.open, func(inner *Subtx) bool { return inner != p && inner.Within(p) })
 		if open < 0 && p.closeIf(func() bool { return p.admitted == 0 || time.Since(began) > time.Second }) { // busy goroutines never pause
 			break
 		}
@@ -175,22 +175,22 @@ func (p *Part) End() error {
 	if p.failed != nil { // what came before the error, since a savepoint, is gone too
 		return aborted{p.failed}
 	}
-	return t.Lost()
+	return t.RollbackCause()
 }
 
 // begunBy reports whether the calling goroutine, which is in the part here, began p.
-func (p *Part) begunBy(here *Part) bool {
-	if p.Unlabelled {
-		return p.goroutine == Goroutine()
+func (p *Subtx) begunBy(here *Subtx) bool {
+	if p.SkipLabels {
+		return p.goroutine == GoroutineID()
 	}
 	return here.entered(p)
 }
 
-// BegunOn returns the goroutine that began p. It is 0 for the whole transaction.
-func (p *Part) BegunOn() int { return p.goroutine }
+// BeginGoroutine returns the goroutine that began p. It is 0 for the whole transaction.
+func (p *Subtx) BeginGoroutine() int { return p.goroutine }
 
 // Close frees what p has needed, once its transaction has ended.
-func (p *Part) Close() {
+func (p *Subtx) Close() {
 	p.t.mu.Lock()
 	db, tx := p.db, p.tx
 	p.db = nil
@@ -207,7 +207,7 @@ func (p *Part) Close() {
 }
 
 // commit keeps what p has done, as far as the part around is kept.
-func (p *Part) commit() error {
+func (p *Subtx) commit() error {
 	hasWritten := p.handler || p.wrote != nil
 	if err := p.rejectIfLate("COMMIT"); err != nil && hasWritten {
 		p.rollback()
@@ -227,29 +227,29 @@ func (p *Part) commit() error {
 }
 
 // rollback undoes what p has done.
-func (p *Part) rollback() {
+func (p *Subtx) rollback() {
 	p.rolledBack.Store(true)
 	p.reportExpiry()
 	if p.exposed {
-		p.t.lose(tooMany, nil)
+		p.t.markRollbackOnly(tooMany, nil)
 	}
 	if index := p.t.savepoints.first(p); index >= 0 {
-		p.undoSince(index, func(by *Part) bool { return by.Within(p) })
+		p.undoSince(index, func(by *Subtx) bool { return by.Within(p) })
 	}
 	p.leave()
 	p.backTo("")
 }
 
-func (p *Part) leave() {
+func (p *Subtx) leave() {
 	p.t.savepoints.disown(p)
-	p.t.open = slices.DeleteFunc(p.t.open, func(other *Part) bool { return other == p })
-	p.t.writers = slices.DeleteFunc(p.t.writers, func(w writer) bool { return w.Part == p })
+	p.t.open = slices.DeleteFunc(p.t.open, func(other *Subtx) bool { return other == p })
+	p.t.writers = slices.DeleteFunc(p.t.writers, func(w writer) bool { return w.Subtx == p })
 	p.t.wake()
 }
 
 // undoSince goes back to a savepoint of p if own has written anything since. What others have written meanwhile is lost
 // with that, and they don't know.
-func (p *Part) undoSince(index int, own func(*Part) bool) {
+func (p *Subtx) undoSince(index int, own func(*Subtx) bool) {
 	mine, theirs := writers(p.t.savepoints.set[index:], own)
 	if mine && theirs {
 		p.t.loseOthers(p.t.savepoints.set[index:], own)
@@ -260,7 +260,7 @@ func (p *Part) undoSince(index int, own func(*Part) bool) {
 }
 
 // savepoint runs a statement about savepoints on p's own handle.
-func (p *Part) savepoint(ctx context.Context, verb, label string) error {
+func (p *Subtx) savepoint(ctx context.Context, verb, label string) error {
 	switch {
 	case verb == "ROLLBACK":
 		return p.goBackTo(ctx, label)
@@ -276,15 +276,15 @@ func (p *Part) savepoint(ctx context.Context, verb, label string) error {
 	return err
 }
 
-func (p *Part) goBackTo(ctx context.Context, label string) error {
+func (p *Subtx) goBackTo(ctx context.Context, label string) error {
 	t := p.t
-	own := func(by *Part) bool { return by.undoneBySavepointOf(p) }
+	own := func(by *Subtx) bool { return by.undoneBySavepointOf(p) }
 	for index, point := range slices.Backward(t.savepoints.set) {
 		if point.owner == p && point.label == label {
 			p.undoSince(index, own)
 			p.failed = nil
 			p.backTo(label)
-			return t.Lost()
+			return t.RollbackCause()
 		}
 	}
 	if p != &t.root {
@@ -295,10 +295,10 @@ func (p *Part) goBackTo(ctx context.Context, label string) error {
 	if _, theirs := writers(all, own); theirs {
 		t.loseOthers(all, own)
 	}
-	if err := t.control(ctx, "ROLLBACK TO SAVEPOINT "+t.Server.Quote(label)); err != nil {
+	if err := t.control(ctx, "ROLLBACK TO SAVEPOINT "+t.Dialect.QuoteIdent(label)); err != nil {
 		return err
 	}
 	t.savepoints.set, t.savepoints.start.wrote = nil, nil
 	p.backTo(label)
-	return t.Lost()
+	return t.RollbackCause()
 }

@@ -12,7 +12,7 @@ import (
 // rows are read from the connection one by one, until another statement needs the connection: then the rest is kept in
 // memory.
 type rows struct {
-	part    *Part
+	part    *Subtx
 	columns []*sql.ColumnType
 
 	mu     sync.Mutex
@@ -34,7 +34,7 @@ type resultSet struct {
 	rows    [][]driver.Value
 }
 
-func (r *rows) open(p *Part, source *sql.Rows) (err error) {
+func (r *rows) open(p *Subtx, source *sql.Rows) (err error) {
 	r.part, r.source = p, source
 	r.columns, err = source.ColumnTypes()
 	return err

@@ -31,9 +31,9 @@ type savepoints struct {
 }
 
 type savepoint struct {
-	label string  // what its owner calls it
-	owner *Part   // who may go back to it; nil: nobody any more
-	wrote []*Part // who has written since, up to the next savepoint
+	label string   // what its owner calls it
+	owner *Subtx   // who may go back to it; nil: nobody any more
+	wrote []*Subtx // who has written since, up to the next savepoint
 }
 
 // last is where a write is noted.
@@ -46,11 +46,11 @@ func (s *savepoints) last() *savepoint {
 
 // need says what a statement of p needs before it is sent. covered: if it fails, it can be undone without what anybody
 // else has done. missing: for that a savepoint has to be set first, which is owner's.
-func (s *savepoints) need(p *Part, reads bool) (covered, missing bool, owner *Part) {
+func (s *savepoints) need(p *Subtx, reads bool) (covered, missing bool, owner *Subtx) {
 	last := s.last()
 	unused := len(s.set) > 0 && len(last.wrote) == 0
 	switch {
-	case last.owner == p && !slices.ContainsFunc(last.wrote, func(by *Part) bool { return !by.undoneBySavepointOf(p) }):
+	case last.owner == p && !slices.ContainsFunc(last.wrote, func(by *Subtx) bool { return !by.undoneBySavepointOf(p) }):
 		return true, false, nil // nobody else has written since, and p fails as a whole
 	case reads:
 		return true, !unused, nil // one savepoint serves all reads until something is written
@@ -67,7 +67,7 @@ func (s *savepoints) need(p *Part, reads bool) (covered, missing bool, owner *Pa
 }
 
 // wrote notes that p has written.
-func (s *savepoints) wrote(p *Part) {
+func (s *savepoints) wrote(p *Subtx) {
 	last := s.last()
 	if n := len(last.wrote); n == 0 || last.wrote[n-1] != p {
 		last.wrote = append(last.wrote, p)
@@ -101,7 +101,7 @@ func (s *savepoints) goneBack(index int) {
 }
 
 // writers reports who has written behind some savepoints: own, and others.
-func writers(points []savepoint, own func(*Part) bool) (mine, theirs bool) {
+func writers(points []savepoint, own func(*Subtx) bool) (mine, theirs bool) {
 	for _, point := range points {
 		for _, by := range point.wrote {
 			mine, theirs = mine || own(by), theirs || !own(by)
@@ -111,14 +111,14 @@ func writers(points []savepoint, own func(*Part) bool) (mine, theirs bool) {
 }
 
 // first is the index of the first savepoint that p may go back to, or -1.
-func (s *savepoints) first(p *Part) int {
+func (s *savepoints) first(p *Subtx) int {
 	return slices.IndexFunc(s.set, func(point savepoint) bool { return point.owner == p })
 }
 
-func (s *savepoints) owns(p *Part) bool { return s.first(p) >= 0 }
+func (s *savepoints) owns(p *Subtx) bool { return s.first(p) >= 0 }
 
 // disown says that p goes back no more.
-func (s *savepoints) disown(p *Part) {
+func (s *savepoints) disown(p *Subtx) {
 	for i := range s.set {
 		if s.set[i].owner == p {
 			s.set[i].owner = nil
@@ -128,7 +128,7 @@ func (s *savepoints) disown(p *Part) {
 
 // inherit leaves p's first savepoint to the transaction around p, if that has none before: it may have done nothing but
 // begin p.
-func (s *savepoints) inherit(p *Part) {
+func (s *savepoints) inherit(p *Subtx) {
 	first, around := s.first(p), s.first(p.around)
 	if first >= 0 && (around < 0 || first < around) {
 		s.set[first].owner, s.set[first].label = p.around, ""

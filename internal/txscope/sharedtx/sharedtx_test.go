@@ -42,7 +42,7 @@ func TestNothingBeginsOnceTheHandlerHasReturned(t *testing.T) {
 // handles. If one of these fails, the way back to its savepoint may undo what tx has just written.
 func TestWriteThatIsUndoneWithAnotherIsNoticed(t *testing.T) {
 	t.Parallel()
-	tx := &Transaction{Server: postgres{}}
+	tx := &Transaction{Dialect: postgres{}}
 	tx.Conn = connection{answer: func(query string) error {
 		if query != "INSERT" {
 			return nil
@@ -51,9 +51,9 @@ func TestWriteThatIsUndoneWithAnotherIsNoticed(t *testing.T) {
 		tx.EndDirect(true, nil)
 		return errRefused
 	}}
-	db := (&Part{t: tx, around: tx.Root()}).DB()
+	db := (&Subtx{t: tx, around: tx.Root()}).DB()
 	defer db.Close()
-	if _, err := db.Exec("INSERT"); !errors.Is(err, errRefused) || tx.Lost() == nil {
+	if _, err := db.Exec("INSERT"); !errors.Is(err, errRefused) || tx.RollbackCause() == nil {
 		t.Errorf("error %v, and the transaction may be committed", err)
 	}
 }
@@ -69,7 +69,7 @@ func TestWriteWhoseTurnDoesNotCome(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				tx := &Transaction{Server: postgres{}, Conn: connection{answer: func(string) error { return nil }}}
+				tx := &Transaction{Dialect: postgres{}, Conn: connection{answer: func(string) error { return nil }}}
 				db := tx.Root().DB()
 				defer db.Close()
 				all := make(chan error, 3)
@@ -88,8 +88,8 @@ func TestWriteWhoseTurnDoesNotCome(t *testing.T) {
 				synctest.Wait()
 				_, err := db.Exec("UPDATE state")
 				stuck := errors.As(err, new(noTurnError))
-				if stuck != c.stuck || stuck && !strings.Contains(err.Error(), "stock") || (tx.Lost() != nil) != c.stuck {
-					t.Errorf("error %v, and lost is %v", err, tx.Lost())
+				if stuck != c.stuck || stuck && !strings.Contains(err.Error(), "stock") || (tx.RollbackCause() != nil) != c.stuck {
+					t.Errorf("error %v, and lost is %v", err, tx.RollbackCause())
 				}
 				for range cap(all) {
 					if err := <-all; err != nil && !c.stuck {
@@ -105,7 +105,7 @@ func TestWriteWhoseTurnDoesNotCome(t *testing.T) {
 func TestWriteThatGivesUpItsTurn(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		tx := &Transaction{Server: postgres{}, Conn: connection{answer: func(string) error { return nil }}}
+		tx := &Transaction{Dialect: postgres{}, Conn: connection{answer: func(string) error { return nil }}}
 		db := tx.Root().DB()
 		defer db.Close()
 		go func() {

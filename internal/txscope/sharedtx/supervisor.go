@@ -33,8 +33,8 @@ type Statement struct {
 	Args  []any
 	// ViaOtherHandle reports that the statement was not sent through the handler's tx.
 	ViaOtherHandle bool
-	// In is the transaction that the statement was sent in, or nil if it was not sent in one of this package.
-	In *Part
+	// Subtx is the transaction that the statement was sent in, or nil if it was not sent in one of this package.
+	Subtx *Subtx
 }
 
 func (c *conn) owner() any {
@@ -47,14 +47,14 @@ func (c *conn) owner() any {
 // queryToSend applies Supervisor.NeedsCurrentReads.
 func (c *conn) queryToSend(query string) string {
 	if supervisor, supervised := c.owner().(Supervisor); supervised && supervisor.NeedsCurrentReads() {
-		return c.part.t.Server.CurrentRead(query)
+		return c.part.t.Dialect.CurrentRead(query)
 	}
 	return query
 }
 
 // supervise returns the context to send a statement with, and a function that must be called once with its result.
 func (c *conn) supervise(ctx context.Context, query string, args []any) (_ context.Context, done func(error)) {
-	statement := Statement{Query: query, Args: args, ViaOtherHandle: true, In: c.begun}
+	statement := Statement{Query: query, Args: args, ViaOtherHandle: true, Subtx: c.begun}
 	if c.begun != nil {
 		statement.ViaOtherHandle = c.begun.apart && !c.begun.handler
 	}
@@ -77,17 +77,17 @@ func (c *conn) supervise(ctx context.Context, query string, args []any) (_ conte
 }
 
 // reportExpiry is called when p is rolled back.
-func (p *Part) reportExpiry() {
+func (p *Subtx) reportExpiry() {
 	supervisor, supervised := p.Owner.(Supervisor)
 	if supervised && p.wrote != nil && p.ctx != nil && p.ctx.Err() != nil {
 		supervisor.WriteExpired(p.ctx.Err(), p.wrote)
 	}
 }
 
-// Discarded reports whether p belongs to a handler whose work was rolled back to its savepoint.
-func (p *Part) Discarded() bool { return p.discardedHandler() != nil }
+// RolledBack reports whether p belongs to a handler whose work was rolled back to its savepoint.
+func (p *Subtx) RolledBack() bool { return p.discardedHandler() != nil }
 
-func (p *Part) discardedHandler() Supervisor {
+func (p *Subtx) discardedHandler() Supervisor {
 	for ; p != nil; p = p.around {
 		if supervisor, supervised := p.Owner.(Supervisor); supervised && p.handler && p.rolledBack.Load() {
 			return supervisor
@@ -98,7 +98,7 @@ func (p *Part) discardedHandler() Supervisor {
 
 // rejectIfLate returns an error if p is discarded. The transaction continues, and would commit the write without the
 // handler's key.
-func (p *Part) rejectIfLate(query string) error {
+func (p *Subtx) rejectIfLate(query string) error {
 	if handler := p.discardedHandler(); handler != nil {
 		return handler.RejectLateWrite(query)
 	}

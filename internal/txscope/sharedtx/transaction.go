@@ -29,39 +29,39 @@ import (
 
 // Server is what a transaction has to know of its database.
 type Server interface { //nolint:interfacebloat // Most methods classify an error.
-	// Refused reports whether err is the server's answer to a statement: then nothing of that is there, and the
+	// IsFromServer reports whether err is the server's answer to a statement: then nothing of that is there, and the
 	// connection lives.
-	Refused(err error) bool
+	IsFromServer(err error) bool
 
-	// Aborted reports whether the server has refused a statement because of an earlier error.
-	Aborted(err error) bool
+	// IsTxAborted reports whether the server has refused a statement because of an earlier error.
+	IsTxAborted(err error) bool
 
-	// Aborts reports whether an error aborts the transaction, until that goes back to a savepoint. Elsewhere a statement
+	// ErrorAbortsTx reports whether an error aborts the transaction, until that goes back to a savepoint. Elsewhere a statement
 	// that fails undoes itself, and the transaction goes on.
-	Aborts() bool
+	ErrorAbortsTx() bool
 
-	// Ended reports whether an error has ended the transaction. The connection goes on then, and would keep each further
+	// TxEnded reports whether an error has ended the transaction. The connection goes on then, and would keep each further
 	// statement at once.
-	Ended(ctx context.Context, conn gorm.ConnPool) bool
+	TxEnded(ctx context.Context, conn gorm.ConnPool) bool
 
-	// Ends finds a statement that begins or ends a transaction, and returns its keyword.
-	Ends(query string) (keyword string, ok bool)
+	// TxControl finds a statement that begins or ends a transaction, and returns its keyword.
+	TxControl(query string) (keyword string, ok bool)
 
-	// Passing reports whether the server has caused err by something that passes, such as a deadlock.
-	Passing(err error) bool
+	// IsTransient reports whether the server has caused err by something that passes, such as a deadlock.
+	IsTransient(err error) bool
 
-	// LockTimeout reports whether a statement gave up waiting for a lock, or failed a NOWAIT probe.
-	LockTimeout(err error) bool
+	// IsLockTimeout reports whether a statement gave up waiting for a lock, or failed a NOWAIT probe.
+	IsLockTimeout(err error) bool
 
-	// Interrupted reports whether the server stopped a valid statement: it timed out, was cancelled, or ran out of
+	// IsInterrupted reports whether the server stopped a valid statement: it timed out, was cancelled, or ran out of
 	// memory or disk space. A later retry may succeed, but an immediate one is unlikely to.
-	Interrupted(err error) bool
+	IsInterrupted(err error) bool
 
-	// Isolation is the query for the transaction's isolation level, or "" where there is only one.
-	Isolation() string
+	// IsolationQuery is the query for the transaction's isolation level, or "" where there is only one.
+	IsolationQuery() string
 
-	// SessionIsolation is the query for the connection's default isolation level, or "" where there is only one.
-	SessionIsolation() string
+	// SessionIsolationQuery is the query for the connection's default isolation level, or "" where there is only one.
+	SessionIsolationQuery() string
 
 	// CurrentRead makes a query read the latest committed rows instead of the transaction's snapshot, where it can.
 	CurrentRead(query string) string
@@ -69,8 +69,8 @@ type Server interface { //nolint:interfacebloat // Most methods classify an erro
 	// Syntax returns the rules for parsing its statements.
 	Syntax() sqltext.Syntax
 
-	// Quote is a name as it stands in a statement.
-	Quote(name string) string
+	// QuoteIdent is a name as it stands in a statement.
+	QuoteIdent(name string) string
 }
 
 // patience bounds the way back to a savepoint, on a connection that may have stopped answering.
@@ -79,8 +79,8 @@ const patience = 10 * time.Second
 // Transaction is a transaction that several users share. It is ready once Conn and Server are set.
 type Transaction struct {
 	Conn      gorm.ConnPool // the transaction underneath GORM's statement cache
-	Server    Server
-	Level     sql.IsolationLevel // where it is known: MySQL tells that of the session alone
+	Dialect   Server
+	Isolation sql.IsolationLevel // where it is known: MySQL tells that of the session alone
 	Pipelined bool               // Conn heeds the marks of the package pipelined
 
 	shared atomic.Bool           // others than the handle that has begun the transaction use it
@@ -91,9 +91,9 @@ type Transaction struct {
 	mu   sync.Mutex    // guards what parts keep beside statements
 	turn chan struct{} // made with shared. It has room for one value: whoever has put it there may use Conn, and what follows
 
-	root       Part // of whoever has begun the transaction
+	root       Subtx // of whoever has begun the transaction
 	savepoints savepoints
-	open       []*Part // the transactions inside that have not ended
+	open       []*Subtx // the transactions inside that have not ended
 	writers    []writer
 	waiters    []*waiter
 	reading    *rows // what is still being read from Conn
@@ -102,31 +102,31 @@ type Transaction struct {
 
 // Root is the part of whoever has begun the transaction: all of it. It is asked for once before others know of the
 // transaction.
-func (t *Transaction) Root() *Part {
+func (t *Transaction) Root() *Subtx {
 	if t.root.t == nil {
 		t.root.t = t
 	}
 	return &t.root
 }
 
-// Lost is why the transaction must not be committed, or nil: something did not run, or was undone, and somebody may
+// RollbackCause is why the transaction must not be committed, or nil: something did not run, or was undone, and somebody may
 // take it for done.
-func (t *Transaction) Lost() error {
+func (t *Transaction) RollbackCause() error {
 	if lost := t.lost.Load(); lost != nil {
 		return *lost
 	}
 	return nil
 }
 
-// Stopped is why nothing more may be sent, or nil: the connection may be in no transaction any more.
-func (t *Transaction) Stopped() error {
-	if lost := t.Lost(); lost != nil && !t.Server.Aborts() {
+// StopCause is why nothing more may be sent, or nil: the connection may be in no transaction any more.
+func (t *Transaction) StopCause() error {
+	if lost := t.RollbackCause(); lost != nil && !t.Dialect.ErrorAbortsTx() {
 		return lost
 	}
 	return nil
 }
 
-func (t *Transaction) lose(reason string, cause error) {
+func (t *Transaction) markRollbackOnly(reason string, cause error) {
 	err := errors.New("idempotency: the transaction cannot be committed: " + reason)
 	if cause != nil {
 		err = fmt.Errorf("%w: %w", err, cause)
@@ -151,7 +151,7 @@ func (t *Transaction) take(ctx context.Context) error {
 	}
 	t.finishDirect(ctx)
 	t.settle()
-	if lost := t.Stopped(); lost != nil {
+	if lost := t.StopCause(); lost != nil {
 		t.writers = nil
 		t.wake()
 		t.give()
@@ -190,7 +190,7 @@ func (t *Transaction) settle() {
 }
 
 // run runs a statement of p. Should the server refuse the statement, everything is as it was before.
-func (t *Transaction) run(ctx context.Context, p *Part, reads bool, statement func() error) error {
+func (t *Transaction) run(ctx context.Context, p *Subtx, reads bool, statement func() error) error {
 	if p.failed != nil {
 		return aborted{p.failed}
 	}
@@ -199,7 +199,7 @@ func (t *Transaction) run(ctx context.Context, p *Part, reads bool, statement fu
 		return err
 	}
 	err = statement()
-	if !reads && !t.Server.Refused(err) { // also perhaps: the context may have ended while the answer was read
+	if !reads && !t.Dialect.IsFromServer(err) { // also perhaps: the context may have ended while the answer was read
 		if p.wrote == nil && len(t.writers) > 0 { // which may be rolled back, and this with them
 			p.wrote = gormconn.Callers()
 		}
@@ -212,11 +212,11 @@ func (t *Transaction) run(ctx context.Context, p *Part, reads bool, statement fu
 }
 
 // cover sees to a savepoint that a failed statement can go back to without undoing what anybody else has done.
-func (t *Transaction) cover(ctx context.Context, p *Part, reads bool) (covered bool, err error) {
-	if p.isWhole() || reads && !t.Server.Aborts() {
+func (t *Transaction) cover(ctx context.Context, p *Subtx, reads bool) (covered bool, err error) {
+	if p.isWhole() || reads && !t.Dialect.ErrorAbortsTx() {
 		return false, nil
 	}
-	if !t.Server.Aborts() {
+	if !t.Dialect.ErrorAbortsTx() {
 		t.savepoints.count = 0 // the bound is PostgreSQL's
 	}
 	covered, missing, owner := t.savepoints.need(p, reads)
@@ -233,12 +233,12 @@ func (t *Transaction) cover(ctx context.Context, p *Part, reads bool) (covered b
 }
 
 // undo brings the transaction back to where it was before a statement of p that failed.
-func (t *Transaction) undo(p *Part, covered bool, cause error) {
-	if !t.Server.Aborts() {
+func (t *Transaction) undo(p *Subtx, covered bool, cause error) {
+	if !t.Dialect.ErrorAbortsTx() {
 		t.undoAlone(p, cause)
 		return
 	}
-	refused := t.Server.Refused(cause)
+	refused := t.Dialect.IsFromServer(cause)
 	if !refused {
 		t.check(cause)
 	}
@@ -247,14 +247,14 @@ func (t *Transaction) undo(p *Part, covered bool, cause error) {
 		return // the transaction goes on, as any would
 	case p.isWhole():
 		return // the server refuses all that follows
-	case t.Server.Aborted(cause) && !p.handler: // another handler's event will be delivered again
-		t.lose("an error of the handler's tx had aborted the transaction, so that the statement of another handle did not run", nil)
+	case t.Dialect.IsTxAborted(cause) && !p.handler: // another handler's event will be delivered again
+		t.markRollbackOnly("an error of the handler's tx had aborted the transaction, so that the statement of another handle did not run", nil)
 		return
 	case !p.single:
 		p.failed = cause
 	}
 	if !covered {
-		t.lose(tooMany, cause)
+		t.markRollbackOnly(tooMany, cause)
 		return
 	}
 	if last := t.savepoints.last(); last.owner == p && len(last.wrote) == 0 {
@@ -265,10 +265,10 @@ func (t *Transaction) undo(p *Part, covered bool, cause error) {
 
 // undoAlone is undo where a statement that fails undoes itself. It may be there all the same: its context may have
 // ended behind it.
-func (t *Transaction) undoAlone(p *Part, cause error) {
+func (t *Transaction) undoAlone(p *Subtx, cause error) {
 	switch {
 	case t.gone():
-		t.lose("an error has ended it, and undone everything", cause)
+		t.markRollbackOnly("an error has ended it, and undone everything", cause)
 	case p.single && t.savepoints.last().owner == p:
 		t.goBack(len(t.savepoints.set) - 1)
 	}
@@ -278,7 +278,7 @@ func (t *Transaction) undoAlone(p *Part, cause error) {
 func (t *Transaction) gone() bool {
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
-	return t.Server.Ended(ctx, t.Conn)
+	return t.Dialect.TxEnded(ctx, t.Conn)
 }
 
 // check finds out whether the connection has survived an error that is not the server's: pgx closes it when the context
@@ -286,18 +286,18 @@ func (t *Transaction) gone() bool {
 func (t *Transaction) check(cause error) {
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
-	if _, err := t.Conn.ExecContext(ctx, "SELECT 1"); err != nil && !t.Server.Refused(err) {
-		t.lose("the connection was lost during a statement; if that had its own deadline or an errgroup's context, "+
+	if _, err := t.Conn.ExecContext(ctx, "SELECT 1"); err != nil && !t.Dialect.IsFromServer(err) {
+		t.markRollbackOnly("the connection was lost during a statement; if that had its own deadline or an errgroup's context, "+
 			"use the handler's context instead", cause)
 	}
 }
 
 // setSavepoint sets one. Those on top that nobody goes back to any more are released on the way, so that they don't
 // pile up.
-func (t *Transaction) setSavepoint(ctx context.Context, owner *Part, label string) error {
+func (t *Transaction) setSavepoint(ctx context.Context, owner *Subtx, label string) error {
 	kept := t.savepoints.needed()
 	statement := Savepoint(kept + 1)
-	if kept < len(t.savepoints.set) && t.Server.Aborts() {
+	if kept < len(t.savepoints.set) && t.Dialect.ErrorAbortsTx() {
 		statement = ReleaseSavepoint(kept+1) + "; " + statement
 	} else if err := t.release(ctx); err != nil { // not every driver sends two statements at once
 		return err
@@ -329,7 +329,7 @@ func (t *Transaction) goBack(index int) {
 		return
 	}
 	if t.direct.running.Load() > 0 || t.direct.wrote.Load() {
-		t.lose(undoneByOthers, nil)
+		t.markRollbackOnly(undoneByOthers, nil)
 	}
 	t.savepoints.goneBack(index)
 }
@@ -341,22 +341,22 @@ func (t *Transaction) control(ctx context.Context, statement string) error {
 	defer cancel()
 	_, err := t.Conn.ExecContext(ctx, statement)
 	if err != nil {
-		t.lose("a savepoint could not be set or left; if the connection is busy, the handler has left rows open", err)
+		t.markRollbackOnly("a savepoint could not be set or left; if the connection is busy, the handler has left rows open", err)
 	}
 	return err
 }
 
 // loseOthers names the first write of others behind some savepoints.
-func (t *Transaction) loseOthers(points []savepoint, own func(*Part) bool) {
+func (t *Transaction) loseOthers(points []savepoint, own func(*Subtx) bool) {
 	for _, point := range points {
 		for _, by := range point.wrote {
 			if line := gormconn.Line(by.wrote); !own(by) && line != "" {
-				t.lose(undoneByOthers+", at "+line+"; use the context of idempotency.WithoutScope for a log of failures", nil)
+				t.markRollbackOnly(undoneByOthers+", at "+line+"; use the context of idempotency.WithoutScope for a log of failures", nil)
 				return
 			}
 		}
 	}
-	t.lose(undoneByOthers, nil)
+	t.markRollbackOnly(undoneByOthers, nil)
 }
 
 const (

@@ -19,22 +19,22 @@ import (
 
 // writer is a transaction inside that has written or locked, and not ended.
 type writer struct {
-	*Part
+	*Subtx
 
 	first string // statement
 }
 
 // waiter is a write that waits for writers.
 type waiter struct {
-	*Part // the transaction that the write belongs to
+	*Subtx // the transaction that the write belongs to
 
-	here      *Part
+	here      *Subtx
 	goroutine int
 	ready     chan struct{} // nobody is in the way any more
 }
 
 // transaction is what p is a part of for the application: parts on one handle are one transaction.
-func (p *Part) transaction() *Part {
+func (p *Subtx) transaction() *Subtx {
 	for p.around != nil && !p.apart {
 		p = p.around
 	}
@@ -43,14 +43,14 @@ func (p *Part) transaction() *Part {
 
 // takeTurn lets a write of p wait until no other goroutine's transaction is in the way. It is called with the
 // connection taken, which it gives back with an error.
-func (t *Transaction) takeTurn(ctx context.Context, p *Part, query string) error {
+func (t *Transaction) takeTurn(ctx context.Context, p *Subtx, query string) error {
 	own := p.transaction()
 	if len(t.writers) > 0 {
-		if err := t.wait(ctx, &waiter{own, Here(), Goroutine(), make(chan struct{}, 1)}); err != nil {
+		if err := t.wait(ctx, &waiter{own, Current(), GoroutineID(), make(chan struct{}, 1)}); err != nil {
 			return err
 		}
 	}
-	if slices.Contains(t.open, own) && !slices.ContainsFunc(t.writers, func(w writer) bool { return w.Part == own }) {
+	if slices.Contains(t.open, own) && !slices.ContainsFunc(t.writers, func(w writer) bool { return w.Subtx == own }) {
 		t.writers = append(t.writers, writer{own, query})
 	}
 	t.wake() // a single statement is in nobody's way
@@ -58,7 +58,7 @@ func (t *Transaction) takeTurn(ctx context.Context, p *Part, query string) error
 }
 
 func (t *Transaction) wait(ctx context.Context, w *waiter) error {
-	var before *Part
+	var before *Subtx
 	var timeout <-chan time.Time
 	for late := false; ; {
 		other := t.inTheWay(w)
@@ -66,15 +66,15 @@ func (t *Transaction) wait(ctx context.Context, w *waiter) error {
 			t.forget(w)
 			return nil
 		}
-		if late && other.Part == before {
+		if late && other.Subtx == before {
 			err := noTurnError{sqltext.WrittenTable(other.first)}
-			t.lose("a write did not run", err)
+			t.markRollbackOnly("a write did not run", err)
 			t.forget(w)
 			t.give()
 			return err
 		}
-		if other.Part != before { // whoever waits in a long line is not stuck
-			before, late, timeout = other.Part, false, time.After(patience)
+		if other.Subtx != before { // whoever waits in a long line is not stuck
+			before, late, timeout = other.Subtx, false, time.After(patience)
 		}
 		if !slices.Contains(t.waiters, w) {
 			t.waiters = append(t.waiters, w)
@@ -98,12 +98,12 @@ func (t *Transaction) wait(ctx context.Context, w *waiter) error {
 
 // protectsReads reports whether a plain read of p counts as a lock. Outside a handler, the isolation level would keep
 // p's transaction from overwriting a concurrent change to the rows that it has read.
-func (t *Transaction) protectsReads(p *Part) bool {
+func (t *Transaction) protectsReads(p *Subtx) bool {
 	own := p.transaction()
 	mayWrite := slices.Contains(t.open, own) && !own.reads
-	alwaysSerializable := t.Server.Isolation() == ""
-	hasConnectionsLevel := t.Level == sql.LevelDefault && t.root.Owner != nil // which may be any
-	return mayWrite && (alwaysSerializable || hasConnectionsLevel || t.Level >= sql.LevelRepeatableRead)
+	alwaysSerializable := t.Dialect.IsolationQuery() == ""
+	hasConnectionsLevel := t.Isolation == sql.LevelDefault && t.root.Owner != nil // which may be any
+	return mayWrite && (alwaysSerializable || hasConnectionsLevel || t.Isolation >= sql.LevelRepeatableRead)
 }
 
 func (t *Transaction) forget(w *waiter) {
@@ -113,7 +113,7 @@ func (t *Transaction) forget(w *waiter) {
 // inTheWay is the transaction that a write has to wait for, or nil.
 func (t *Transaction) inTheWay(w *waiter) *writer {
 	for i, other := range t.writers {
-		if !w.Within(other.Part) && !w.here.entered(other.Part) && w.goroutine != other.goroutine {
+		if !w.Within(other.Subtx) && !w.here.entered(other.Subtx) && w.goroutine != other.goroutine {
 			return &t.writers[i]
 		}
 	}
@@ -133,8 +133,8 @@ func (t *Transaction) wake() {
 	}
 }
 
-// Goroutine is this goroutine's number.
-func Goroutine() int {
+// GoroutineID is this goroutine's number.
+func GoroutineID() int {
 	var text [32]byte
 	_, number, _ := strings.Cut(string(text[:runtime.Stack(text[:], false)]), " ")
 	number, _, _ = strings.Cut(number, " ")

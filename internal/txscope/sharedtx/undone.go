@@ -12,18 +12,18 @@ type step struct {
 	undone    func()
 }
 
-// OnUndo has fn called if what p does at this moment is undone.
-func (p *Part) OnUndo(fn func()) { p.note(step{undone: fn}) }
+// OnRollback has fn called if what p does at this moment is undone.
+func (p *Subtx) OnRollback(fn func()) { p.note(step{undone: fn}) }
 
 // HasSavepoints reports whether a part of what p does may be undone.
-func (p *Part) HasSavepoints() bool {
+func (p *Subtx) HasSavepoints() bool {
 	p.t.mu.Lock()
 	defer p.t.mu.Unlock()
 	return len(p.steps) > 0
 }
 
-// NoteSavepoint notes a statement about a savepoint that goes straight to the connection.
-func (p *Part) NoteSavepoint(statement string) {
+// RecordSavepoint notes a statement about a savepoint that goes straight to the connection.
+func (p *Subtx) RecordSavepoint(statement string) {
 	switch verb, name, _ := sqltext.ParseSavepoint(statement); verb {
 	case "SAVEPOINT":
 		p.note(step{savepoint: name})
@@ -32,14 +32,14 @@ func (p *Part) NoteSavepoint(statement string) {
 	}
 }
 
-func (p *Part) note(s step) {
+func (p *Subtx) note(s step) {
 	p.t.mu.Lock()
 	defer p.t.mu.Unlock()
 	p.steps = append(p.steps, s)
 }
 
 // handOver leaves it to the part around to go back.
-func (p *Part) handOver() {
+func (p *Subtx) handOver() {
 	p.t.mu.Lock()
 	defer p.t.mu.Unlock()
 	for _, step := range p.steps {
@@ -50,7 +50,7 @@ func (p *Part) handOver() {
 }
 
 // backTo tells those who asked that p goes back to a savepoint on its own handle, or to its beginning.
-func (p *Part) backTo(savepoint string) {
+func (p *Subtx) backTo(savepoint string) {
 	p.t.mu.Lock()
 	since := len(p.steps)
 	for since > 0 && (savepoint == "" || p.steps[since-1].savepoint != savepoint) {
