@@ -89,7 +89,7 @@ linters:
           files: ["**/internal/txscope/sharedtx/*.go", "!$test"]
           deny:
             - {pkg: github.com/gorm-idempotency/idempotency/internal/txscope, desc: a transaction as a pool does not know whose it is}
-            - {pkg: github.com/gorm-idempotency/idempotency/internal/store/postgres, desc: "what a database says, sharedtx.Server says"}
+            - {pkg: github.com/gorm-idempotency/idempotency/internal/store/postgres, desc: "what a database says, store.Dialect says"}
         outwards:
           files: ["**/webhook/*.go", "!$test"]
           deny:

@@ -15,12 +15,11 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlite"
-	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
 // database is a kind of database, with the table of keys in it.
 type database interface {
-	sharedtx.Server
+	store.Dialect
 
 	// Own begins the transactions of a standalone call, and Part those of a joined one.
 	Own(c store.Call) store.Beginner
@@ -72,7 +71,7 @@ func databases(table store.Table) map[string]database {
 }
 
 // servers tell the errors of all databases apart.
-var servers = []sharedtx.Server{postgres.Dialect{}, mysql.Dialect{}, sqlite.Dialect{}}
+var servers = []store.Dialect{postgres.Dialect{}, mysql.Dialect{}, sqlite.Dialect{}}
 
 // databaseOf is the kind of database that a handle is on.
 func (p *Plugin) databaseOf(db *gorm.DB) (database, error) {

@@ -9,7 +9,6 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
-	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
 // Errors to compare with [errors.Is]. After an error nothing of the call is in the database, unless the error says
@@ -187,7 +186,7 @@ func Transient(err error) bool {
 	if errors.As(err, new(serviceError)) {
 		return false
 	}
-	return errors.Is(err, ErrOutcomeUnknown) || slices.ContainsFunc(servers, func(s sharedtx.Server) bool { return s.IsTransient(err) })
+	return errors.Is(err, ErrOutcomeUnknown) || slices.ContainsFunc(servers, func(s store.Dialect) bool { return s.IsTransient(err) })
 }
 
 // TransientError returns the transient database error that made the handler of ctx fail with err, or nil. It knows the
@@ -197,9 +196,9 @@ func TransientError(ctx context.Context, err error) error {
 	s := txscope.FromContext(ctx)
 	candidates := servers
 	if s != nil {
-		candidates = []sharedtx.Server{s.Dialect}
+		candidates = []store.Dialect{s.Dialect}
 	}
-	if slices.ContainsFunc(candidates, func(server sharedtx.Server) bool { return server.IsFromServer(err) && server.IsTransient(err) }) {
+	if slices.ContainsFunc(candidates, func(server store.Dialect) bool { return server.IsFromServer(err) && server.IsTransient(err) }) {
 		return err
 	}
 	if s == nil {

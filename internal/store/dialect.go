@@ -1,19 +1,63 @@
 package store
 
 import (
-	"fmt"
-	"strings"
+	"context"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 )
 
-// ParseDialect returns GORM's name for a database, given any name that GORM, goose or a driver uses for it.
-func ParseDialect(name string) (string, error) {
-	switch strings.ToLower(strings.TrimSpace(name)) {
-	case "postgres", "postgresql", "pgx":
-		return "postgres", nil
-	case "mysql", "mariadb":
-		return "mysql", nil
-	case "sqlite", "sqlite3":
-		return "sqlite", nil
-	}
-	return "", fmt.Errorf("unknown dialect %q: want postgres, mysql, mariadb or sqlite", name)
+// Dialect is what package txscope must know about a database to run the application's own statements in a handler's
+// transaction.
+type Dialect interface {
+	ErrorClassifier
+
+	// ErrorAbortsTx reports whether a failed statement aborts the transaction until it is rolled back to a savepoint.
+	// If not, only the failed statement is rolled back and the transaction continues.
+	ErrorAbortsTx() bool
+
+	// TxEnded reports whether an error has ended the transaction on conn. The connection then remains open, and would
+	// commit each further statement immediately.
+	TxEnded(ctx context.Context, conn gorm.ConnPool) bool
+
+	// TxControl reports whether query begins or ends a transaction, and returns the keyword that does.
+	TxControl(query string) (keyword string, found bool)
+
+	// IsolationQuery returns the query for the transaction's isolation level, or "" if the database has only one.
+	IsolationQuery() string
+
+	// SessionIsolationQuery returns the query for the connection's default isolation level, or "" if the database has
+	// only one.
+	SessionIsolationQuery() string
+
+	// CurrentRead rewrites a query to read the latest committed rows instead of the transaction's snapshot. It returns
+	// the query unchanged if the database cannot do that, or does not need to.
+	CurrentRead(query string) string
+
+	// Syntax returns the rules for parsing the database's statements.
+	Syntax() sqltext.Syntax
+
+	// QuoteIdent quotes an identifier.
+	QuoteIdent(name string) string
+}
+
+// ErrorClassifier interprets the errors of one kind of database. Every method accepts any error, and is false for nil.
+type ErrorClassifier interface {
+	// IsFromServer reports whether the server rejected a statement. The statement then had no effect, and the
+	// connection is intact.
+	IsFromServer(err error) bool
+
+	// IsTxAborted reports whether the server rejected a statement because an earlier error aborted the transaction.
+	IsTxAborted(err error) bool
+
+	// IsTransient reports whether an immediate retry may succeed, as after a deadlock or a lost connection.
+	IsTransient(err error) bool
+
+	// IsLockTimeout reports whether a statement timed out waiting for a lock, or failed a NOWAIT probe.
+	IsLockTimeout(err error) bool
+
+	// IsInterrupted reports whether the server stopped a valid statement: it timed out, was cancelled, or ran out of
+	// memory or disk space. A later retry may succeed, but an immediate one is unlikely to.
+	IsInterrupted(err error) bool
 }

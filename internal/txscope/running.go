@@ -8,6 +8,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
@@ -101,7 +102,7 @@ func transactionOf(conn gorm.ConnPool) *transaction {
 }
 
 // lend is the transaction that a caller has begun, for as long as there are calls in it.
-func (r *registry) lend(conn gorm.ConnPool, server sharedtx.Server) *transaction {
+func (r *registry) lend(conn gorm.ConnPool, server store.Dialect) *transaction {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	t := r.transactions[conn]

@@ -37,7 +37,7 @@ type Scope struct {
 
 	Owner              Owner
 	Key                Key
-	Dialect            sharedtx.Server
+	Dialect            store.Dialect
 	AllowForeignWrites bool // the handler may write to other databases
 
 	// ContextOnly means that statements never find the handler by their goroutine.

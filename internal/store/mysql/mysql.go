@@ -20,7 +20,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
-// Dialect is that of MySQL and MariaDB. Its methods are explained at sqlbase.Dialect and sharedtx.Server.
+// Dialect is that of MySQL and MariaDB. Its methods are explained at sqlbase.Dialect and store.Dialect.
 type Dialect struct{}
 
 func (Dialect) Begin(ctx context.Context, pool gorm.ConnPool, options *sql.TxOptions) (gorm.ConnPool, error) {

@@ -26,16 +26,16 @@ func SQLState(err error) string {
 	return ""
 }
 
-// Dialect is PostgreSQL, as internal/txscope/sharedtx has to know it.
+// Dialect implements store.Dialect for PostgreSQL.
 type Dialect struct{}
 
-// IsFromServer implements sharedtx.Server.
+// IsFromServer implements store.Dialect.
 func (Dialect) IsFromServer(err error) bool { return SQLState(err) != "" }
 
-// IsTxAborted implements sharedtx.Server.
+// IsTxAborted implements store.Dialect.
 func (Dialect) IsTxAborted(err error) bool { return SQLState(err) == "25P02" } // in_failed_sql_transaction
 
-// IsTransient implements sharedtx.Server. A lost connection to another service looks the same.
+// IsTransient implements store.Dialect. A lost connection to another service looks the same.
 func (s Dialect) IsTransient(err error) bool {
 	if errors.Is(err, driver.ErrBadConn) {
 		return true
@@ -68,30 +68,30 @@ func hasState(err error, prefixes ...string) bool {
 	})
 }
 
-// IsLockTimeout implements sharedtx.Server.
+// IsLockTimeout implements store.Dialect.
 func (Dialect) IsLockTimeout(err error) bool { return hasState(err, "55P03") } // lock_not_available
 
-// IsInterrupted implements sharedtx.Server.
+// IsInterrupted implements store.Dialect.
 func (Dialect) IsInterrupted(err error) bool {
 	return hasState(err, "57014", "53") // query_canceled, insufficient_resources
 }
 
-// IsolationQuery implements sharedtx.Server.
+// IsolationQuery implements store.Dialect.
 func (Dialect) IsolationQuery() string { return "SHOW transaction_isolation" }
 
-// QuoteIdent implements sharedtx.Server.
+// QuoteIdent implements store.Dialect.
 func (Dialect) QuoteIdent(name string) string { return store.QuoteName(name) }
 
-// Syntax implements sharedtx.Server.
+// Syntax implements store.Dialect.
 func (Dialect) Syntax() sqltext.Syntax { return sqltext.Standard }
 
-// ErrorAbortsTx implements sharedtx.Server.
+// ErrorAbortsTx implements store.Dialect.
 func (Dialect) ErrorAbortsTx() bool { return true }
 
-// TxEnded implements sharedtx.Server. An error leaves the transaction aborted.
+// TxEnded implements store.Dialect. An error leaves the transaction aborted.
 func (Dialect) TxEnded(context.Context, gorm.ConnPool) bool { return false }
 
-// TxControl implements sharedtx.Server.
+// TxControl implements store.Dialect.
 func (Dialect) TxControl(query string) (word string, ok bool) { return sqltext.EndsTransaction(query) }
 
 // Reason says which condition of the server's an error is, without what a payload may have put into the text, or "".

@@ -132,8 +132,8 @@ func (Dialect) CommitError(err error) error {
 	return fmt.Errorf("%w: %w", store.ErrOutcomeUnknown, err)
 }
 
-// SessionIsolationQuery implements sharedtx.Server.
+// SessionIsolationQuery implements store.Dialect.
 func (Dialect) SessionIsolationQuery() string { return "SHOW default_transaction_isolation" }
 
-// CurrentRead implements sharedtx.Server. PostgreSQL cannot read past a snapshot; it rejects the update of a stale row.
+// CurrentRead implements store.Dialect. PostgreSQL cannot read past a snapshot; it rejects the update of a stale row.
 func (Dialect) CurrentRead(query string) string { return query }

@@ -17,12 +17,11 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltx"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
 // Dialect is what differs between them.
 type Dialect interface { //nolint:interfacebloat // most are a few words of SQL, or of an error
-	sharedtx.Server
+	store.Dialect
 
 	// Begin begins a transaction, which is rolled back when ctx ends. The caller ends ctx afterwards.
 	Begin(ctx context.Context, pool gorm.ConnPool, options *sql.TxOptions) (gorm.ConnPool, error)
@@ -57,7 +56,7 @@ type Dialect interface { //nolint:interfacebloat // most are a few words of SQL,
 	// Harmless reports whether a row of Problems can be ignored, for a reason that SQL cannot check.
 	Harmless(problem string) bool
 
-	// Recognize lets the methods of sharedtx.Server classify the error of an unknown driver or a mock, using its text. It
+	// Recognize lets the methods of store.Dialect classify the error of an unknown driver or a mock, using its text. It
 	// is only for errors of the library's own statements: any other text may quote a payload.
 	Recognize(err error) error
 

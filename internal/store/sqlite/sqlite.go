@@ -19,7 +19,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
-// Dialect is SQLite's, with any driver. Its methods are explained at sqlbase.Dialect and sharedtx.Server.
+// Dialect is SQLite's, with any driver. Its methods are explained at sqlbase.Dialect and store.Dialect.
 type Dialect struct{}
 
 // The statements of Commit and Ended.

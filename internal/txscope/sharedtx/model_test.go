@@ -14,6 +14,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // memory is a connection in a transaction: rows, savepoints, and errors that abort everything until somebody goes back.
@@ -36,7 +37,7 @@ var (
 	errAborted = errors.New("current transaction is aborted")
 )
 
-type postgres struct{ Server }
+type postgres struct{ store.Dialect }
 
 func (postgres) Refused(err error) bool {
 	return errors.Is(err, errRefused) || errors.Is(err, errAborted)

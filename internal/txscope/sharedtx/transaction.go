@@ -24,54 +24,8 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/pipehint"
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
-
-// Server is what a transaction has to know of its database.
-type Server interface { //nolint:interfacebloat // Most methods classify an error.
-	// IsFromServer reports whether err is the server's answer to a statement: then nothing of that is there, and the
-	// connection lives.
-	IsFromServer(err error) bool
-
-	// IsTxAborted reports whether the server has refused a statement because of an earlier error.
-	IsTxAborted(err error) bool
-
-	// ErrorAbortsTx reports whether an error aborts the transaction, until that goes back to a savepoint. Elsewhere a statement
-	// that fails undoes itself, and the transaction goes on.
-	ErrorAbortsTx() bool
-
-	// TxEnded reports whether an error has ended the transaction. The connection goes on then, and would keep each further
-	// statement at once.
-	TxEnded(ctx context.Context, conn gorm.ConnPool) bool
-
-	// TxControl finds a statement that begins or ends a transaction, and returns its keyword.
-	TxControl(query string) (keyword string, ok bool)
-
-	// IsTransient reports whether the server has caused err by something that passes, such as a deadlock.
-	IsTransient(err error) bool
-
-	// IsLockTimeout reports whether a statement gave up waiting for a lock, or failed a NOWAIT probe.
-	IsLockTimeout(err error) bool
-
-	// IsInterrupted reports whether the server stopped a valid statement: it timed out, was cancelled, or ran out of
-	// memory or disk space. A later retry may succeed, but an immediate one is unlikely to.
-	IsInterrupted(err error) bool
-
-	// IsolationQuery is the query for the transaction's isolation level, or "" where there is only one.
-	IsolationQuery() string
-
-	// SessionIsolationQuery is the query for the connection's default isolation level, or "" where there is only one.
-	SessionIsolationQuery() string
-
-	// CurrentRead makes a query read the latest committed rows instead of the transaction's snapshot, where it can.
-	CurrentRead(query string) string
-
-	// Syntax returns the rules for parsing its statements.
-	Syntax() sqltext.Syntax
-
-	// QuoteIdent is a name as it stands in a statement.
-	QuoteIdent(name string) string
-}
 
 // patience bounds the way back to a savepoint, on a connection that may have stopped answering.
 const patience = 10 * time.Second
@@ -79,7 +33,7 @@ const patience = 10 * time.Second
 // Transaction is a transaction that several users share. It is ready once Conn and Server are set.
 type Transaction struct {
 	Conn      gorm.ConnPool // the transaction underneath GORM's statement cache
-	Dialect   Server
+	Dialect   store.Dialect
 	Isolation sql.IsolationLevel // where it is known: MySQL tells that of the session alone
 	Pipelined bool               // Conn heeds the marks of the package pipelined
 
