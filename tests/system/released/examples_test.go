@@ -79,13 +79,13 @@ func TestExamples(t *testing.T) {
 	requireMeant(t, broken)
 }
 
-// preamble is what Go blocks use without declaring it. tests/docs_test.go compiles today's with these constants.
+// preamble is what Go blocks use without declaring it. tests/docs/docs_test.go compiles today's with these constants.
 func preamble(t *testing.T, files *token.FileSet) (packages, declarations, function string) {
 	t.Helper()
-	file, err := parser.ParseFile(files, "../../docs_test.go", nil, parser.SkipObjectResolution)
+	file, err := parser.ParseFile(files, "../../docs/docs_test.go", nil, parser.SkipObjectResolution)
 	must(t, err)
 	config := types.Config{IgnoreFuncBodies: true, Error: func(error) {}} // without what the file imports
-	checked, _ := config.Check("tests", files, []*ast.File{file}, nil)
+	checked, _ := config.Check("docs", files, []*ast.File{file}, nil)
 	value := func(name string) string { return constant.StringVal(checked.Scope().Lookup(name).(*types.Const).Val()) }
 	return value("packages"), value("declarations"), value("function")
 }

@@ -1,4 +1,4 @@
-package tests
+package docs
 
 import (
 	"crypto/rand"
@@ -32,13 +32,13 @@ import (
 func documents(t *testing.T) map[string]string {
 	t.Helper()
 	texts := make(map[string]string)
-	for _, pattern := range []string{"../*.md", "../docs/*.md"} {
+	for _, pattern := range []string{root + "/*.md", root + "/docs/*.md"} {
 		files, err := filepath.Glob(pattern)
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		for _, file := range files {
 			text, err := os.ReadFile(file)
-			requireError(t, err, nil)
-			texts[filepath.ToSlash(file)[len("../"):]] = string(text)
+			requireNoError(t, err)
+			texts[filepath.ToSlash(file)[len(root+"/"):]] = string(text)
 		}
 	}
 	return texts
@@ -113,9 +113,12 @@ func TestDocsGoBlocksCompile(t *testing.T) {
 		if err != nil {
 			file, err = parser.ParseFile(files, "", packages+function+line+b.text+"}; panic(0) }", 0)
 		}
-		requireErrorIs(t, err, nil)
+		if err != nil {
+			t.Error(err)
+			continue
+		}
 		shared, err := parser.ParseFile(files, "shared", declarations, 0)
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		shared.Name = file.Name
 		config := types.Config{Importer: compiled, Error: func(err error) {
 			// Soft errors are of what is declared and not used: a block ends before its reader's code would. What a
@@ -132,8 +135,8 @@ func TestDocsGoBlocksCompile(t *testing.T) {
 // imports finds the packages that the library is made of.
 func imports(t *testing.T, files *token.FileSet) types.Importer {
 	t.Helper()
-	output, err := osexec.CommandContext(t.Context(), "go", "list", "-export", "-deps", "-f", "{{.ImportPath}} {{.Export}}", "../...").Output()
-	requireError(t, err, nil)
+	output, err := osexec.CommandContext(t.Context(), "go", "list", "-export", "-deps", "-f", "{{.ImportPath}} {{.Export}}", root+"/...").Output()
+	requireNoError(t, err)
 	exports := make(map[string]string)
 	for line := range strings.Lines(string(output)) {
 		name, file, _ := strings.Cut(strings.TrimSpace(line), " ")
@@ -154,7 +157,7 @@ func TestDocsCommandsRun(t *testing.T) {
 				continue
 			}
 			command := osexec.CommandContext(t.Context(), "sh", "-c", line)
-			command.Dir = ".."
+			command.Dir = root
 			if output, err := command.CombinedOutput(); err != nil {
 				t.Errorf("%s: %s%v\n%s", b.place, line, err, output)
 			}
@@ -167,12 +170,12 @@ func TestDocsCommandsRun(t *testing.T) {
 func TestDocsSQLRuns(t *testing.T) {
 	t.Parallel()
 	conn, err := pgx.Connect(t.Context(), gormtest.DSN(t))
-	requireError(t, err, nil)
+	requireNoError(t, err)
 	defer conn.Close(t.Context())
 	for _, b := range blocks(t, "sql") {
 		_, err := conn.Exec(t.Context(), `BEGIN; CREATE TABLE payments (event_id text); CREATE TABLE keys_of_backup (LIKE idempotency_keys);
 			DO $$ BEGIN CREATE ROLE app_service; EXCEPTION WHEN duplicate_object THEN END $$`)
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		if regexp.MustCompile(`\$[1-9]`).MatchString(b.text) {
 			_, err = conn.Prepare(t.Context(), "", b.text)
 		} else {
@@ -182,7 +185,7 @@ func TestDocsSQLRuns(t *testing.T) {
 			t.Errorf("%s: %v", b.place, err)
 		}
 		_, err = conn.Exec(t.Context(), "ROLLBACK")
-		requireError(t, err, nil)
+		requireNoError(t, err)
 	}
 }
 
@@ -190,22 +193,23 @@ func TestDocsSQLRuns(t *testing.T) {
 func TestDocumentedRightsSuffice(t *testing.T) {
 	t.Parallel()
 	dsn := gormtest.DSN(t)
-	admin := open(t, setup{dsn: dsn})
+	admin := openDB(t, dsn)
 	role := newRole(t, admin)
-	mustExec(t, admin, "GRANT ALL ON orders, orders_id_seq TO "+role)
+	mustExec(t, admin, "CREATE TABLE orders (event text NOT NULL)")
+	mustExec(t, admin, "GRANT ALL ON orders TO "+role)
 	for _, b := range blocks(t, "sql") {
 		if b.file == "docs/migrations.md" && strings.HasPrefix(b.text, "GRANT") {
 			mustExec(t, admin, strings.ReplaceAll(b.text, "app_service", role))
 		}
 	}
-	db := openAs(t, role, setup{dsn: dsn})
+	db := openDBAs(t, dsn, role)
 	use := func() error {
 		event := rand.Text()
 		_, first := idempotency.Do(db, "s", event, nil, placeOrder(event))
 		_, again := idempotency.Do(db, "s", event, nil, placeOrder(event))
 		return errors.Join(first, again, idempotency.CheckSchema(t.Context(), db), idempotency.Forget(t.Context(), db, "s", event))
 	}
-	requireError(t, use(), nil)
+	requireNoError(t, use())
 	for _, right := range []string{"SELECT", "INSERT", "UPDATE", "DELETE"} {
 		mustExec(t, admin, "REVOKE "+right+" ON idempotency_keys FROM "+role)
 		if use() == nil {
@@ -241,7 +245,7 @@ func TestDocsNamesExist(t *testing.T) {
 	t.Parallel()
 	texts := documents(t)
 	names := exportedNames(t)
-	exists := func(file string) bool { _, err := os.Stat(path.Join("..", file)); return err == nil }
+	exists := func(file string) bool { _, err := os.Stat(path.Join(root, file)); return err == nil }
 	if !exists("examples") {
 		t.Skip("the published module lacks the folders that are modules of their own")
 	}
@@ -310,7 +314,7 @@ func exportedNames(t *testing.T) map[string]bool {
 		"gorm.io/driver/postgres", "gorm.io/gorm", "github.com/DATA-DOG/go-sqlmock",
 	} {
 		imported, err := compiled.Import(name)
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		names[imported.Name()] = true
 		for _, name := range imported.Scope().Names() {
 			add(name, imported.Name())
@@ -319,7 +323,7 @@ func exportedNames(t *testing.T) map[string]bool {
 			}
 		}
 	}
-	requireError(t, filepath.WalkDir("..", func(name string, _ os.DirEntry, err error) error {
+	requireNoError(t, filepath.WalkDir(root, func(name string, _ os.DirEntry, err error) error {
 		if err != nil || !strings.HasSuffix(name, "_test.go") {
 			return err
 		}
@@ -328,7 +332,7 @@ func exportedNames(t *testing.T) map[string]bool {
 			names[string(found[1])] = true
 		}
 		return err
-	}), nil)
+	}))
 	return names
 }
 
