@@ -39,15 +39,15 @@ var (
 
 type postgres struct{ store.Dialect }
 
-func (postgres) Refused(err error) bool {
+func (postgres) IsFromServer(err error) bool {
 	return errors.Is(err, errRefused) || errors.Is(err, errAborted)
 }
-func (postgres) Aborted(err error) bool   { return errors.Is(err, errAborted) }
-func (postgres) Quote(name string) string { return name }
-func (postgres) Syntax() sqltext.Syntax   { return sqltext.Standard }
-func (postgres) Aborts() bool             { return true }
-func (postgres) Isolation() string        { return "SHOW transaction_isolation" }
-func (postgres) Ends(query string) (keyword string, ok bool) {
+func (postgres) IsTxAborted(err error) bool    { return errors.Is(err, errAborted) }
+func (postgres) QuoteIdent(name string) string { return name }
+func (postgres) Syntax() sqltext.Syntax        { return sqltext.Standard }
+func (postgres) ErrorAbortsTx() bool           { return true }
+func (postgres) IsolationQuery() string        { return "SHOW transaction_isolation" }
+func (postgres) TxControl(query string) (keyword string, ok bool) {
 	return sqltext.EndsTransaction(query)
 }
 
