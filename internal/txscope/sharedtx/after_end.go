@@ -10,12 +10,12 @@ import (
 
 // AfterEnd calls fn once the application has committed or rolled back a transaction that it began.
 func (t *Transaction) AfterEnd(fn func()) error {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), internalTimeout)
 	defer cancel()
-	if err := t.take(ctx); err != nil { // Calls of sqltx must not be concurrent.
+	if err := t.lock(ctx); err != nil { // Calls of sqltx must not be concurrent.
 		return err
 	}
-	defer t.give()
+	defer t.unlock()
 	if !sqltx.AfterEnd(t.Conn, fn) {
 		return store.Unsupported(fmt.Sprintf("waiting for a transaction that has ended, or of type %T", t.Conn))
 	}

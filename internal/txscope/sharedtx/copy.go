@@ -14,8 +14,8 @@ import (
 type copyIn struct {
 	stmt
 
-	rows  [][]any
-	ended func()
+	rows     [][]any
+	markSent func()
 }
 
 // CheckNamedValue copies a value: the caller may use its memory for the next row.
@@ -29,14 +29,14 @@ func (*copyIn) CheckNamedValue(arg *driver.NamedValue) (err error) {
 
 func (s *copyIn) ExecContext(ctx context.Context, args []driver.NamedValue) (result driver.Result, err error) {
 	if len(args) > 0 {
-		if s.rows = append(s.rows, values(args)); len(s.rows) == 1 {
-			s.ended = s.conn.awaitCopy()
+		if s.rows = append(s.rows, sqlArgs(args)); len(s.rows) == 1 {
+			s.markSent = s.conn.trackCopy()
 		}
 		return driver.RowsAffected(0), nil
 	}
 	rows := s.rows
 	if s.rows = nil; len(rows) > 0 {
-		s.ended()
+		s.markSent()
 	}
 	err = s.conn.run(ctx, s.query, func(p *Subtx, _ bool) (err error) {
 		prepared, err := p.t.Conn.PrepareContext(ctx, s.query)
@@ -54,13 +54,13 @@ func (s *copyIn) ExecContext(ctx context.Context, args []driver.NamedValue) (res
 	return result, err
 }
 
-// awaitCopy keeps the handler from succeeding until a COPY has ended, or its transaction is undone.
-func (c *conn) awaitCopy() (ended func()) {
-	c.part.t.copies.Add(1)
-	ended = sync.OnceFunc(func() { c.part.t.copies.Add(-1) })
-	cmp.Or(c.begun, c.part).OnRollback(ended)
+// trackCopy keeps the handler from succeeding until a COPY has ended, or its transaction is undone.
+func (c *conn) trackCopy() (ended func()) {
+	c.subtx.t.pendingCopies.Add(1)
+	ended = sync.OnceFunc(func() { c.subtx.t.pendingCopies.Add(-1) })
+	cmp.Or(c.begun, c.subtx).OnRollback(ended)
 	return ended
 }
 
 // errCopying: rows were given to a COPY, and never sent.
-var errCopying = errors.New("idempotency: a COPY has not ended: run its statement once without values, before the handler returns")
+var errCopyPending = errors.New("idempotency: a COPY has not ended: run its statement once without values, before the handler returns")

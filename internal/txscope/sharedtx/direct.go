@@ -6,9 +6,9 @@ import (
 	"time"
 )
 
-// direct are the statements on the handler's own handle. They run past this package, at full speed, until somebody else
+// directStatements are the statements on the handler's own handle. They run past this package, at full speed, until somebody else
 // uses the transaction; those that are on their way at that moment are accounted for here.
-type direct struct {
+type directStatements struct {
 	running atomic.Int32
 	wrote   atomic.Bool // since somebody else has used the transaction
 }
@@ -36,25 +36,25 @@ func (t *Transaction) EndDirect(wrote bool, err error) {
 		t.direct.wrote.Store(true)
 	}
 	t.direct.running.Add(-1)
-	if err != nil && !t.Dialect.ErrorAbortsTx() && t.Shared() && t.take(context.Background()) == nil {
-		defer t.give()
-		t.undoAlone(&t.root, err)
+	if err != nil && !t.Dialect.ErrorAbortsTx() && t.Shared() && t.lock(context.Background()) == nil {
+		defer t.unlock()
+		t.checkAfterStatementRollback(&t.root, err)
 	}
 }
 
-// moment is longer than GORM takes from its callbacks to sending a statement.
-const moment = 5 * time.Millisecond
+// directGracePeriod is longer than GORM takes from its callbacks to sending a statement.
+const directGracePeriod = 5 * time.Millisecond
 
-// finishDirect lets those end that were on their way when others began to use the transaction: pgx spoils rows that are
+// awaitDirect lets those end that were on their way when others began to use the transaction: pgx spoils rows that are
 // being read when more is sent. If the connection answers after a moment, this call comes from a plugin's callback, in
 // the middle of such a statement.
-func (t *Transaction) finishDirect(ctx context.Context) {
-	for began := time.Now(); t.direct.running.Load() > 0; time.Sleep(moment / 50) {
-		if time.Since(began) < moment {
+func (t *Transaction) awaitDirect(ctx context.Context) {
+	for began := time.Now(); t.direct.running.Load() > 0; time.Sleep(directGracePeriod / 50) {
+		if time.Since(began) < directGracePeriod {
 			continue
 		}
 		_, err := t.Conn.ExecContext(ctx, "SELECT 1")
-		if err == nil || t.Dialect.IsFromServer(err) || ctx.Err() != nil || time.Since(began) > patience {
+		if err == nil || t.Dialect.IsFromServer(err) || ctx.Err() != nil || time.Since(began) > internalTimeout {
 			return
 		}
 	}

@@ -16,11 +16,11 @@ import (
 )
 
 // connector makes connections that are a part of the transaction. It is their driver too, by which they are recognised.
-type connector struct{ part *Subtx }
+type connector struct{ subtx *Subtx }
 
-func (c connector) Connect(context.Context) (driver.Conn, error) { return &conn{part: c.part}, nil }
+func (c connector) Connect(context.Context) (driver.Conn, error) { return &conn{subtx: c.subtx}, nil }
 func (c connector) Driver() driver.Driver                        { return c }
-func (c connector) Open(string) (driver.Conn, error)             { return &conn{part: c.part}, nil }
+func (c connector) Open(string) (driver.Conn, error)             { return &conn{subtx: c.subtx}, nil }
 
 // SubtxOf is the part that a connection stands for: one of [Part.DB], or a transaction on that. It is nil for any other.
 func SubtxOf(conn gorm.ConnPool) *Subtx {
@@ -34,19 +34,19 @@ func SubtxOf(conn gorm.ConnPool) *Subtx {
 	}
 	pool, ours := db.Driver().(connector)
 	if !ours || !begun {
-		return pool.part
+		return pool.subtx
 	}
-	asked := question(pool) // the answer where the transaction has ended
+	asked := subtxProbe(pool) // the answer where the transaction has ended
 	_, _ = tx.ExecContext(context.Background(), "", &asked)
-	return asked.part
+	return asked.subtx
 }
 
-// question is an argument that the driver answers, instead of sending a statement.
-type question struct{ part *Subtx }
+// subtxProbe is an argument that the driver answers, instead of sending a statement.
+type subtxProbe struct{ subtx *Subtx }
 
 // conn is a connection of the pool: the transaction, as one user sees it.
 type conn struct {
-	part  *Subtx // whose pool this is
+	subtx *Subtx // whose pool this is
 	begun *Subtx // the transaction that was begun on this connection, if one was
 }
 
@@ -58,24 +58,24 @@ func (c *conn) CheckNamedValue(*driver.NamedValue) error { return nil }
 
 // BeginTx sends nothing: the first statement that writes sets a savepoint.
 func (c *conn) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, error) {
-	t := c.part.t
-	p, known := ctx.Value(partKey{}).(*Subtx)
+	t := c.subtx.t
+	p, known := ctx.Value(subtxKey{}).(*Subtx)
 	switch {
 	case !known:
-		p = &Subtx{Owner: c.part.Owner, SkipLabels: c.part.SkipLabels, t: t, around: c.part, apart: true, ctx: ctx, reads: opts.ReadOnly}
-	case p == c.part:
+		p = &Subtx{Owner: c.subtx.Owner, SkipLabels: c.subtx.SkipLabels, t: t, parent: c.subtx, viaOtherHandle: true, ctx: ctx, readOnly: opts.ReadOnly}
+	case p == c.subtx:
 		c.begun = p
-		return itself{p}, nil
+		return handlerTx{p}, nil
 	}
-	if err := t.take(ctx); err != nil {
+	if err := t.lock(ctx); err != nil {
 		return nil, err
 	}
-	defer t.give()
-	if c.part.Owner == nil && !t.Dialect.ErrorAbortsTx() && t.gone() { // nobody has seen the errors of a caller's own statements
+	defer t.unlock()
+	if c.subtx.Owner == nil && !t.Dialect.ErrorAbortsTx() && t.endedOnServer() { // nobody has seen the errors of a caller's own statements
 		t.markRollbackOnly("an error before the call has ended it", nil)
 		return nil, t.RollbackCause()
 	}
-	if err := t.permits(ctx, sql.IsolationLevel(opts.Isolation)); err != nil {
+	if err := t.checkIsolation(ctx, sql.IsolationLevel(opts.Isolation)); err != nil {
 		return nil, err
 	}
 	p.goroutine = GoroutineID()
@@ -84,11 +84,11 @@ func (c *conn) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, e
 	if !known {
 		p.Enter(ctx)
 	}
-	return transaction{c}, nil
+	return nestedTx{c}, nil
 }
 
-// permits refuses an isolation level that the transaction around does not have.
-func (t *Transaction) permits(ctx context.Context, level sql.IsolationLevel) error {
+// checkIsolation refuses an isolation level that the transaction around does not have.
+func (t *Transaction) checkIsolation(ctx context.Context, level sql.IsolationLevel) error {
 	if level == sql.LevelDefault || t.Dialect.IsolationQuery() == "" {
 		return nil
 	}
@@ -104,45 +104,45 @@ func (t *Transaction) permits(ctx context.Context, level sql.IsolationLevel) err
 	return err
 }
 
-// transaction is one inside the transaction.
-type transaction struct{ conn *conn }
+// nestedTx is one inside the transaction.
+type nestedTx struct{ conn *conn }
 
-func (tx transaction) Commit() error { return tx.end((*Subtx).commit) }
+func (tx nestedTx) Commit() error { return tx.end((*Subtx).commit) }
 
-func (tx transaction) Rollback() error {
+func (tx nestedTx) Rollback() error {
 	return tx.end(func(p *Subtx) error { p.rollback(); return p.t.RollbackCause() })
 }
 
-func (tx transaction) end(how func(*Subtx) error) error {
+func (tx nestedTx) end(how func(*Subtx) error) error {
 	p := tx.conn.begun
 	tx.conn.begun = nil
-	if !p.handler {
+	if !p.isHandler {
 		p.Leave()
 		p.Finish(nil)
 		defer p.Close() // After the connection is given back: Close waits for p's running statements.
 	}
 	t := p.t
-	if err := t.take(context.Background()); err != nil {
+	if err := t.lock(context.Background()); err != nil {
 		return err
 	}
-	defer t.give()
+	defer t.unlock()
 	if !slices.Contains(t.open, p) {
 		return sql.ErrTxDone // its context has ended, and the transaction with it
 	}
 	err := how(p)
-	if !p.handler || t.RollbackCause() != nil {
+	if !p.isHandler || t.RollbackCause() != nil {
 		return err
 	}
-	return errors.Join(err, t.release(context.Background())) // a batch of calls must not pile up savepoints
+	return errors.Join(err, t.releaseUnowned(context.Background())) // a batch of calls must not pile up savepoints
 }
 
-// itself is a part's own transaction, which ends with the handler.
-type itself struct{ part *Subtx }
+// handlerTx is a part's own transaction, which ends with the handler.
+type handlerTx struct{ subtx *Subtx }
 
-func (tx itself) Commit() error { return tx.Rollback() }
+func (tx handlerTx) Commit() error { return tx.Rollback() }
 
-func (tx itself) Rollback() error {
-	p := tx.part
+func (tx handlerTx) Rollback() error {
+	p := tx.subtx
 	p.t.mu.Lock()
 	defer p.t.mu.Unlock()
 	if p.tx == nil {
@@ -157,7 +157,7 @@ func (tx itself) Rollback() error {
 func (c *conn) Prepare(query string) (driver.Stmt, error) {
 	if gormconn.CachesStatement() {
 		err := errors.New("idempotency: " + gormconn.ReasonBypassesTx)
-		c.part.t.markRollbackOnly("a statement was refused", err)
+		c.subtx.t.markRollbackOnly("a statement was refused", err)
 		return nil, err
 	}
 	if sqltext.IsCopy(query) {
@@ -187,13 +187,13 @@ func (s stmt) QueryContext(ctx context.Context, args []driver.NamedValue) (drive
 // ExecContext implements driver.ExecerContext.
 func (c *conn) ExecContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
 	if len(args) == 1 {
-		if asked, ok := args[0].Value.(*question); ok {
-			asked.part = c.begun
+		if asked, ok := args[0].Value.(*subtxProbe); ok {
+			asked.subtx = c.begun
 			return driver.ResultNoRows, nil
 		}
 	}
 	var result sql.Result = driver.RowsAffected(0) // of a savepoint
-	arguments := values(args)
+	arguments := sqlArgs(args)
 	ctx, done := c.supervise(ctx, query, arguments)
 	err := c.run(ctx, query, func(p *Subtx, reads bool) (err error) {
 		result, err = p.t.Conn.ExecContext(ctx, query, arguments...)
@@ -206,7 +206,7 @@ func (c *conn) ExecContext(ctx context.Context, query string, args []driver.Name
 // QueryContext implements driver.QueryerContext. What a statement that writes returns is read at once: only then is it
 // known to have succeeded.
 func (c *conn) QueryContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
-	arguments := values(args)
+	arguments := sqlArgs(args)
 	ctx, done := c.supervise(ctx, query, arguments)
 	answer := &rows{}
 	streaming := false
@@ -221,10 +221,10 @@ func (c *conn) QueryContext(ctx context.Context, query string, args []driver.Nam
 		if reads {
 			streaming = true
 			answer.done = done
-			p.t.reading = answer
+			p.t.streaming = answer
 			return nil
 		}
-		return answer.keep()
+		return answer.bufferAll()
 	})
 	if !streaming {
 		done(err)
@@ -239,29 +239,29 @@ func (c *conn) QueryContext(ctx context.Context, query string, args []driver.Nam
 func (c *conn) run(ctx context.Context, query string, send func(p *Subtx, reads bool) error) error {
 	p := c.begun
 	if p == nil {
-		p = &Subtx{Owner: c.part.Owner, t: c.part.t, around: c.part, apart: true, single: true}
+		p = &Subtx{Owner: c.subtx.Owner, t: c.subtx.t, parent: c.subtx, viaOtherHandle: true, isStatement: true}
 	}
 	t := p.t
-	if err := t.take(ctx); err != nil {
+	if err := t.lock(ctx); err != nil {
 		return err
 	}
 	verb, name, savepoint := t.Dialect.Syntax().ParseSavepoint(query)
 	reads := savepoint || t.Dialect.Syntax().ChangesNothing(query)
-	if !reads || !savepoint && t.protectsReads(p) {
-		if err := t.takeTurn(ctx, p, query); err != nil {
+	if !reads || !savepoint && t.treatsReadAsLock(p) {
+		if err := t.acquireWriteAccess(ctx, p, query); err != nil {
 			return err
 		}
 	}
-	defer t.give()
-	if savepoint && !p.single {
-		return p.savepoint(ctx, verb, name)
+	defer t.unlock()
+	if savepoint && !p.isStatement {
+		return p.execSavepoint(ctx, verb, name)
 	}
 	if word, ends := t.Dialect.TxControl(query); ends {
 		err := fmt.Errorf("idempotency: %s inside a handler, whose transaction ends when it returns", word)
 		t.markRollbackOnly("a statement was refused", err)
 		return err
 	}
-	if p.reads && !t.Dialect.Syntax().IsRead(query) {
+	if p.readOnly && !t.Dialect.Syntax().IsRead(query) {
 		return errors.New("idempotency: a write in a transaction that was begun as read-only")
 	}
 	if !reads {
@@ -270,13 +270,13 @@ func (c *conn) run(ctx context.Context, query string, send func(p *Subtx, reads 
 		}
 	}
 	err := t.run(ctx, p, reads, func() error { return send(p, reads) })
-	if p.single {
+	if p.isStatement {
 		t.savepoints.disown(p)
 	}
 	return err
 }
 
-func values(args []driver.NamedValue) []any {
+func sqlArgs(args []driver.NamedValue) []any {
 	values := make([]any, len(args))
 	for i, arg := range args {
 		if values[i] = arg.Value; arg.Name != "" {

@@ -15,10 +15,10 @@ func Exclusive(ctx context.Context, tx gorm.ConnPool, query string, args []any, 
 	if part == nil {
 		return send(ctx, tx)
 	}
-	c := conn{part: part, begun: part}
+	c := conn{subtx: part, begun: part}
 	ctx, done := c.supervise(ctx, query, args)
 	err := c.run(ctx, query, func(*Subtx, bool) error {
-		part.t.savepoints.wrote(part) // A sequence that fails may have run in part.
+		part.t.savepoints.recordWrite(part) // A sequence that fails may have run in part.
 		return send(ctx, part.t.Conn)
 	})
 	done(err)

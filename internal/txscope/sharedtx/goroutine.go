@@ -17,8 +17,8 @@ var goroutines = struct {
 	parts map[unsafe.Pointer]*Subtx
 }{parts: make(map[unsafe.Pointer]*Subtx)}
 
-// label is what profiles show.
-var label = pprof.Labels("idempotency", "handler")
+// profileLabel is what profiles show.
+var profileLabel = pprof.Labels("idempotency", "handler")
 
 // Current is the part that this goroutine is in, or nil.
 func Current() *Subtx {
@@ -34,7 +34,7 @@ func Current() *Subtx {
 
 // orRunningOuter returns p, or if that has ended the nearest part that was entered before and has not. Both may be nil.
 func (p *Subtx) orRunningOuter() *Subtx {
-	for p != nil && p.over.Load() {
+	for p != nil && p.ended.Load() {
 		p = p.outer
 	}
 	return p
@@ -51,11 +51,11 @@ func (p *Subtx) Enter(ctx context.Context) context.Context {
 	if p.SkipLabels {
 		return ctx
 	}
-	p.before = goroutineLabels()
+	p.previousLabels = goroutineLabels()
 	if outer := Current(); outer != nil && outer.t == p.t {
 		p.outer = outer
 	}
-	ctx = pprof.WithLabels(ctx, label)
+	ctx = pprof.WithLabels(ctx, profileLabel)
 	pprof.SetGoroutineLabels(ctx)
 	p.labels = goroutineLabels()
 	if p.labels == nil {
@@ -65,7 +65,7 @@ func (p *Subtx) Enter(ctx context.Context) context.Context {
 	defer goroutines.mu.Unlock()
 	goroutines.parts[p.labels] = p
 	for outer := p.outer; outer != nil; outer = outer.outer {
-		outer.inner = append(outer.inner, p.labels)
+		outer.innerLabels = append(outer.innerLabels, p.labels)
 	}
 	return ctx
 }
@@ -73,14 +73,14 @@ func (p *Subtx) Enter(ctx context.Context) context.Context {
 // Leave gives this goroutine back the labels that it had.
 func (p *Subtx) Leave() {
 	if Current().entered(p) {
-		setGoroutineLabels(p.labelsBefore())
+		setGoroutineLabels(p.loadPreviousLabels())
 	}
 }
 
-func (p *Subtx) labelsBefore() unsafe.Pointer {
+func (p *Subtx) loadPreviousLabels() unsafe.Pointer {
 	goroutines.mu.RLock()
 	defer goroutines.mu.RUnlock()
-	return p.before
+	return p.previousLabels
 }
 
 // Suspend takes this goroutine out of all parts, until it calls back.
@@ -94,20 +94,20 @@ func Suspend() (back func()) {
 // not nil, and they become orphans.
 func (p *Subtx) Finish(by any) {
 	if p.labels == nil {
-		p.over.Store(true)
+		p.ended.Store(true)
 		return
 	}
 	goroutines.mu.Lock()
 	defer goroutines.mu.Unlock()
-	inner := p.inner
-	p.inner = nil
+	inner := p.innerLabels
+	p.innerLabels = nil
 	if by != nil {
 		orphans.add(p.labels, by)
 		for _, labels := range inner {
 			orphans.add(labels, by)
 		}
 	}
-	p.over.Store(true) // Only now, so that no goroutine leaves p before it is an orphan.
+	p.ended.Store(true) // Only now, so that no goroutine leaves p before it is an orphan.
 	if p.outer != nil {
 		goroutines.parts[p.labels] = p.outer
 		return

@@ -255,7 +255,7 @@ func TestTransactionIsWhatItsUsersThink(t *testing.T) {
 		inOrder := seed%2 == 0
 		m.mixed = !inOrder
 		if !inOrder && seed%5 == 0 {
-			m.tx.savepoints.count = maxSavepoints - m.random.IntN(4)
+			m.tx.savepoints.writeCount = maxSavepoints - m.random.IntN(4)
 		}
 		for range 4 + m.random.IntN(20) {
 			m.step(inOrder)

@@ -12,31 +12,31 @@ import (
 // orphan is in the outer part from then on.
 
 // orphans knows the labels of orphans, for as long as a goroutine has them.
-var orphans family
+var orphans orphanRegistry
 
-type family struct {
-	count atomic.Int32
-	by    sync.Map // by labels, as a weak.Pointer[byte]
+type orphanRegistry struct {
+	count  atomic.Int32
+	causes sync.Map // by labels, as a weak.Pointer[byte]
 }
 
 // add keeps the first cause, which is that of the innermost part.
-func (f *family) add(labels unsafe.Pointer, by any) {
+func (f *orphanRegistry) add(labels unsafe.Pointer, by any) {
 	known := weak.Make((*byte)(labels))
-	if _, exists := f.by.LoadOrStore(known, by); exists {
+	if _, exists := f.causes.LoadOrStore(known, by); exists {
 		return
 	}
 	f.count.Add(1)
 	runtime.AddCleanup((*byte)(labels), func(known weak.Pointer[byte]) {
-		f.by.Delete(known)
+		f.causes.Delete(known)
 		f.count.Add(-1)
 	}, known)
 }
 
-func (f *family) cause(labels unsafe.Pointer) any {
+func (f *orphanRegistry) cause(labels unsafe.Pointer) any {
 	if labels == nil {
 		return nil
 	}
-	by, _ := f.by.Load(weak.Make((*byte)(labels)))
+	by, _ := f.causes.Load(weak.Make((*byte)(labels)))
 	return by
 }
 
@@ -60,7 +60,7 @@ func Orphan() any {
 	}
 	// A transaction that an orphan begins in an outer part replaces the orphan's labels until it ends.
 	for p := Current(); p.isApplicationTransaction(); p = p.outer {
-		if by := orphans.cause(p.labelsBefore()); by != nil {
+		if by := orphans.cause(p.loadPreviousLabels()); by != nil {
 			return by
 		}
 	}
@@ -70,23 +70,23 @@ func Orphan() any {
 // Detach makes an orphan an ordinary goroutine of the part that it is in, if it is in any.
 func Detach() {
 	here := Current()
-	setGoroutineLabels(here.goroutineLabels())
+	setGoroutineLabels(here.labelsOrNil())
 	goroutines.mu.Lock()
 	defer goroutines.mu.Unlock()
 	for p := here; p.isApplicationTransaction(); p = p.outer {
-		if orphans.cause(p.before) != nil {
-			p.before = p.outer.orRunningOuter().goroutineLabels()
+		if orphans.cause(p.previousLabels) != nil {
+			p.previousLabels = p.outer.orRunningOuter().labelsOrNil()
 		}
 	}
 }
 
 // isApplicationTransaction reports whether p is a transaction that a handler's code has begun. p may be nil.
 func (p *Subtx) isApplicationTransaction() bool {
-	return p != nil && p.around != nil && !p.handler
+	return p != nil && p.parent != nil && !p.isHandler
 }
 
-// goroutineLabels returns the labels of the goroutines in p, which may be nil.
-func (p *Subtx) goroutineLabels() unsafe.Pointer {
+// labelsOrNil returns the labels of the goroutines in p, which may be nil.
+func (p *Subtx) labelsOrNil() unsafe.Pointer {
 	if p == nil {
 		return nil
 	}

@@ -12,20 +12,20 @@ import (
 // rows are read from the connection one by one, until another statement needs the connection: then the rest is kept in
 // memory.
 type rows struct {
-	part    *Subtx
+	subtx   *Subtx
 	columns []*sql.ColumnType
 
-	mu     sync.Mutex
-	source *sql.Rows // nil once everything was read
-	kept   [][]driver.Value
-	values []any // of a row, for Scan
-	failed error
-	later  []resultSet // that follow the current one
-	done   func(error) // called with the result of a streamed query; may be nil
+	mu        sync.Mutex
+	source    *sql.Rows // nil once everything was read
+	buffered  [][]driver.Value
+	scanArgs  []any // of a row, for Scan
+	err       error
+	laterSets []resultSet // that follow the current one
+	done      func(error) // called with the result of a streamed query; may be nil
 
 	atRow   bool           // the source is at a row that is not kept
 	current []driver.Value // the row that is being scanned, once that is kept
-	wanted  []any          //nolint:unused // where it is scanned into, since Go 1.27
+	dests   []any          //nolint:unused // where it is scanned into, since Go 1.27
 }
 
 // resultSet is the result of a later statement in the same query.
@@ -35,13 +35,13 @@ type resultSet struct {
 }
 
 func (r *rows) open(p *Subtx, source *sql.Rows) (err error) {
-	r.part, r.source = p, source
+	r.subtx, r.source = p, source
 	r.columns, err = source.ColumnTypes()
 	return err
 }
 
-// keep reads the rest into memory, and reports what went wrong on the way.
-func (r *rows) keep() error {
+// bufferAll reads the rest into memory, and reports what went wrong on the way.
+func (r *rows) bufferAll() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.atRow {
@@ -51,10 +51,10 @@ func (r *rows) keep() error {
 	for r.source != nil {
 		row := make([]driver.Value, len(r.columns))
 		if r.read(row) {
-			r.kept = append(r.kept, row)
+			r.buffered = append(r.buffered, row)
 		}
 	}
-	return r.failed
+	return r.err
 }
 
 // read reads a row from the connection, or notes the end.
@@ -65,12 +65,12 @@ func (r *rows) advance() bool {
 	if r.source.Next() {
 		return true
 	}
-	r.end(r.keepLaterSets())
+	r.end(r.bufferLaterSets())
 	return false
 }
 
-// keepLaterSets reads the remaining result sets into memory, so that the error of a later statement is not lost.
-func (r *rows) keepLaterSets() error {
+// bufferLaterSets reads the remaining result sets into memory, so that the error of a later statement is not lost.
+func (r *rows) bufferLaterSets() error {
 	for r.source.Err() == nil && r.source.NextResultSet() {
 		columns, err := r.source.ColumnTypes()
 		if err != nil {
@@ -84,7 +84,7 @@ func (r *rows) keepLaterSets() error {
 			}
 			set.rows = append(set.rows, row)
 		}
-		r.later = append(r.later, set)
+		r.laterSets = append(r.laterSets, set)
 	}
 	return r.source.Err()
 }
@@ -93,22 +93,22 @@ func (r *rows) keepLaterSets() error {
 func (r *rows) HasNextResultSet() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return len(r.later) > 0
+	return len(r.laterSets) > 0
 }
 
 // NextResultSet implements driver.RowsNextResultSet.
 func (r *rows) NextResultSet() error {
-	if err := r.keep(); err != nil {
+	if err := r.bufferAll(); err != nil {
 		return err
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if len(r.later) == 0 {
+	if len(r.laterSets) == 0 {
 		return io.EOF
 	}
-	r.columns = r.later[0].columns
-	r.kept = r.later[0].rows
-	r.later = r.later[1:]
+	r.columns = r.laterSets[0].columns
+	r.buffered = r.laterSets[0].rows
+	r.laterSets = r.laterSets[1:]
 	return nil
 }
 
@@ -121,20 +121,20 @@ func (r *rows) scan(row []driver.Value) bool {
 }
 
 func (r *rows) scanInto(row []driver.Value) error {
-	if len(r.values) != len(row) {
-		r.values = make([]any, len(row))
+	if len(r.scanArgs) != len(row) {
+		r.scanArgs = make([]any, len(row))
 	}
 	for i := range row {
-		r.values[i] = (*any)(&row[i])
+		r.scanArgs[i] = (*any)(&row[i])
 	}
-	return r.source.Scan(r.values...)
+	return r.source.Scan(r.scanArgs...)
 }
 
 func (r *rows) end(err error) {
-	r.failed = cmp.Or(err, r.source.Close())
+	r.err = cmp.Or(err, r.source.Close())
 	r.source = nil
 	if r.done != nil {
-		r.done(r.failed)
+		r.done(r.err)
 	}
 }
 
@@ -143,14 +143,14 @@ func (r *rows) Next(row []driver.Value) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	switch {
-	case len(r.kept) > 0:
-		copy(row, r.kept[0])
-		r.kept[0], r.kept = nil, r.kept[1:]
+	case len(r.buffered) > 0:
+		copy(row, r.buffered[0])
+		r.buffered[0], r.buffered = nil, r.buffered[1:]
 		return nil
 	case r.source != nil && r.read(row):
 		return nil
-	case r.failed != nil:
-		return r.failed
+	case r.err != nil:
+		return r.err
 	}
 	return io.EOF
 }
@@ -162,9 +162,9 @@ func (r *rows) Close() (err error) {
 	defer r.mu.Unlock()
 	if r.source != nil {
 		r.end(nil)
-		err = r.failed
+		err = r.err
 	}
-	r.source, r.kept, r.atRow = nil, nil, false
+	r.source, r.buffered, r.atRow = nil, nil, false
 	return err
 }
 

@@ -14,14 +14,14 @@ func (r *rows) NextRow() error {
 	defer r.mu.Unlock()
 	r.current, r.atRow = nil, false
 	switch {
-	case len(r.kept) > 0:
-		r.current, r.kept = r.kept[0], r.kept[1:]
+	case len(r.buffered) > 0:
+		r.current, r.buffered = r.buffered[0], r.buffered[1:]
 		return nil
 	case r.source != nil && r.advance():
 		r.atRow = true
 		return nil
-	case r.failed != nil:
-		return r.failed
+	case r.err != nil:
+		return r.err
 	}
 	return io.EOF
 }
@@ -29,13 +29,13 @@ func (r *rows) NextRow() error {
 // ScanColumn implements driver.RowsColumnScanner. The row is scanned as a whole, with its last column: the connection
 // may be needed for another statement in between.
 func (r *rows) ScanColumn(ctx driver.ScanContext, index int, dest any) error {
-	if r.wanted = append(r.wanted[:index], dest); len(r.wanted) < len(r.columns) {
+	if r.dests = append(r.dests[:index], dest); len(r.dests) < len(r.columns) {
 		return nil
 	}
 	values, err := r.scanRow()
 	for i, value := range values {
 		if err == nil && value != nil {
-			err = sql.ConvertAssign(ctx, r.wanted[i], *value)
+			err = sql.ConvertAssign(ctx, r.dests[i], *value)
 		}
 	}
 	return err
@@ -46,15 +46,15 @@ func (r *rows) ScanColumn(ctx driver.ScanContext, index int, dest any) error {
 func (r *rows) scanRow() ([]*driver.Value, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	values := make([]*driver.Value, len(r.wanted))
+	values := make([]*driver.Value, len(r.dests))
 	if !r.atRow {
 		for i := range r.current {
 			values[i] = &r.current[i]
 		}
-		return values, r.failed
+		return values, r.err
 	}
-	into := make([]any, len(r.wanted))
-	for i, dest := range r.wanted {
+	into := make([]any, len(r.dests))
+	for i, dest := range r.dests {
 		into[i] = dest
 		if _, scanner := dest.(sql.Scanner); scanner {
 			values[i] = new(driver.Value)

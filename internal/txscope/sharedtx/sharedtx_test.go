@@ -51,7 +51,7 @@ func TestWriteThatIsUndoneWithAnotherIsNoticed(t *testing.T) {
 		tx.EndDirect(true, nil)
 		return errRefused
 	}}
-	db := (&Subtx{t: tx, around: tx.Root()}).DB()
+	db := (&Subtx{t: tx, parent: tx.Root()}).DB()
 	defer db.Close()
 	if _, err := db.Exec("INSERT"); !errors.Is(err, errRefused) || tx.RollbackCause() == nil {
 		t.Errorf("error %v, and the transaction may be committed", err)
@@ -87,7 +87,7 @@ func TestWriteWhoseTurnDoesNotCome(t *testing.T) {
 				}
 				synctest.Wait()
 				_, err := db.Exec("UPDATE state")
-				stuck := errors.As(err, new(noTurnError))
+				stuck := errors.As(err, new(waitTimeoutError))
 				if stuck != c.stuck || stuck && !strings.Contains(err.Error(), "stock") || (tx.RollbackCause() != nil) != c.stuck {
 					t.Errorf("error %v, and lost is %v", err, tx.RollbackCause())
 				}

@@ -19,94 +19,94 @@ type Subtx struct {
 	// SkipLabels keeps Enter from labelling goroutines, here and in the transactions inside.
 	SkipLabels bool
 
-	t       *Transaction
-	around  *Subtx // what this is a part of; nil: it is the whole transaction
-	apart   bool   // made by a handle of its own, so that a savepoint on the handle of the part around must not undo it
-	single  bool   // a statement without a transaction of its own
-	handler bool   // the work of another handler than the part around: it must be possible to undo it
-	failed  error  // what has aborted it
+	t              *Transaction
+	parent         *Subtx // what this is a part of; nil: it is the whole transaction
+	viaOtherHandle bool   // made by a handle of its own, so that a savepoint on the handle of the part around must not undo it
+	isStatement    bool   // a statement without a transaction of its own
+	isHandler      bool   // the work of another handler than the part around: it must be possible to undo it
+	abortCause     error  // what has aborted it
 
 	rolledBack atomic.Bool // it has ended with a rollback
 
-	exposed bool            // some of it cannot be undone alone
-	ctx     context.Context // of a transaction
-	reads   bool            // it was begun as read-only
+	hasUnprotectedWrite bool            // some of it cannot be undone alone
+	ctx                 context.Context // of a transaction
+	readOnly            bool            // it was begun as read-only
 
-	goroutine int       // that has begun it
-	wrote     []uintptr // the callers of its first write
+	goroutine         int       // that has begun it
+	firstWriteCallers []uintptr // the callers of its first write
 
-	labels, before unsafe.Pointer   // of the goroutines in this part, and of the one that has entered it before that
-	outer          *Subtx           // that was entered before
-	inner          []unsafe.Pointer // labels of the parts that were entered since
-	over           atomic.Bool      // the part has ended
+	labels, previousLabels unsafe.Pointer   // of the goroutines in this part, and of the one that has entered it before that
+	outer                  *Subtx           // that was entered before
+	innerLabels            []unsafe.Pointer // labels of the parts that were entered since
+	ended                  atomic.Bool      // the part has ended
 
-	db    *sql.DB // whose connections are this part
-	tx    *sql.Tx // the part as a transaction, whose statements are accounted for
-	steps []step
+	db          *sql.DB // whose connections are this part
+	tx          *sql.Tx // the part as a transaction, whose statements are accounted for
+	rollbackLog []logEntry
 
-	admitted int  // statements on their way to db
-	closed   bool // no more are admitted
-	released bool // Close has been called
+	acquired int  // statements on their way to db
+	draining bool // no more are admitted
+	closed   bool // Close has been called
 }
 
 // Transaction is the transaction that p is in.
 func (p *Subtx) Transaction() *Transaction { return p.t }
 
 // Parent is what p is a part of, or nil.
-func (p *Subtx) Parent() *Subtx { return p.around }
+func (p *Subtx) Parent() *Subtx { return p.parent }
 
 // Ended reports whether p has ended.
-func (p *Subtx) Ended() bool { return p.over.Load() }
+func (p *Subtx) Ended() bool { return p.ended.Load() }
 
 // Within reports whether p is other, or inside of it.
 func (p *Subtx) Within(other *Subtx) bool {
-	return p != nil && (p == other || p.around.Within(other))
+	return p != nil && (p == other || p.parent.Within(other))
 }
 
-// undoneBySavepointOf reports whether a savepoint on other's own handle may undo p.
-func (p *Subtx) undoneBySavepointOf(other *Subtx) bool {
-	return p != nil && (p == other || (!p.apart || p.around != other) && p.around.undoneBySavepointOf(other))
+// inSavepointScopeOf reports whether a savepoint on other's own handle may undo p.
+func (p *Subtx) inSavepointScopeOf(other *Subtx) bool {
+	return p != nil && (p == other || (!p.viaOtherHandle || p.parent != other) && p.parent.inSavepointScopeOf(other))
 }
 
-// isWhole reports whether p is the transaction itself, where an error aborts everything.
-func (p *Subtx) isWhole() bool { return p == &p.t.root && !p.t.savepoints.owns(p) }
+// isUnprotectedRoot reports whether p is the transaction itself, where an error aborts everything.
+func (p *Subtx) isUnprotectedRoot() bool { return p == &p.t.root && !p.t.savepoints.hasOwner(p) }
 
 // DB is a pool whose connections all are p. Each statement and each transaction on it stands for itself.
 func (p *Subtx) DB() *sql.DB {
 	p.t.mu.Lock()
 	defer p.t.mu.Unlock()
-	return p.pool()
+	return p.poolLocked()
 }
 
 // Acquire is DB for one statement, which End waits for until Done is called. It is nil if it comes too late for that.
 func (p *Subtx) Acquire() *sql.DB {
 	p.t.mu.Lock()
 	defer p.t.mu.Unlock()
-	if p.closed {
+	if p.draining {
 		return nil
 	}
-	p.admitted++
-	return p.pool()
+	p.acquired++
+	return p.poolLocked()
 }
 
 // Release ends what Admit has begun.
 func (p *Subtx) Release() {
 	p.t.mu.Lock()
 	defer p.t.mu.Unlock()
-	p.admitted--
+	p.acquired--
 }
 
-// closeIf admits no more statements if a condition holds, and reports that.
-func (p *Subtx) closeIf(holds func() bool) bool {
+// drainIf admits no more statements if a condition holds, and reports that.
+func (p *Subtx) drainIf(holds func() bool) bool {
 	p.t.mu.Lock()
 	defer p.t.mu.Unlock()
-	p.closed = holds()
-	return p.closed
+	p.draining = holds()
+	return p.draining
 }
 
-func (p *Subtx) pool() *sql.DB {
-	if p.t.turn == nil {
-		p.t.turn = make(chan struct{}, 1)
+func (p *Subtx) poolLocked() *sql.DB {
+	if p.t.connLock == nil {
+		p.t.connLock = make(chan struct{}, 1)
 	}
 	p.t.shared.Store(true)
 	if p.db == nil {
@@ -115,18 +115,18 @@ func (p *Subtx) pool() *sql.DB {
 	return p.db
 }
 
-// partKey is the key, in the context of a BeginTx, of the part that this begins.
-type partKey struct{}
+// subtxKey is the key, in the context of a BeginTx, of the part that this begins.
+type subtxKey struct{}
 
 // Tx is p as a transaction.
 func (p *Subtx) Tx() (*sql.Tx, error) {
 	p.t.mu.Lock()
 	defer p.t.mu.Unlock()
-	if p.released {
+	if p.closed {
 		return nil, errEnded // A new transaction would never be closed.
 	}
 	if p.tx == nil {
-		tx, err := p.pool().BeginTx(context.WithValue(context.Background(), partKey{}, p), nil)
+		tx, err := p.poolLocked().BeginTx(context.WithValue(context.Background(), subtxKey{}, p), nil)
 		if err != nil {
 			return nil, err
 		}
@@ -137,43 +137,43 @@ func (p *Subtx) Tx() (*sql.Tx, error) {
 
 // Begin begins the work of another handler. apart says that this is done by another handle than p's own.
 func (p *Subtx) Begin(owner any, apart bool) (*Subtx, *sql.Tx, error) {
-	inner := &Subtx{Owner: owner, t: p.t, around: p, apart: apart, handler: true, ctx: context.Background()}
-	tx, err := p.DB().BeginTx(context.WithValue(context.Background(), partKey{}, inner), nil)
+	inner := &Subtx{Owner: owner, t: p.t, parent: p, viaOtherHandle: apart, isHandler: true, ctx: context.Background()}
+	tx, err := p.DB().BeginTx(context.WithValue(context.Background(), subtxKey{}, inner), nil)
 	return inner, tx, err
 }
 
 // errOpen: what is neither committed nor rolled back was perhaps meant to be kept.
-var errOpen = errors.New("idempotency: a transaction that was begun with the handler's context is still open: commit it, or roll it back, before the handler returns")
+var errTxStillOpen = errors.New("idempotency: a transaction that was begun with the handler's context is still open: commit it, or roll it back, before the handler returns")
 
 // End is called when the handler has returned, and says why its work must not be kept. The statements and
 // transactions of other goroutines may end first. One whose own context has ended is rolled back, as anywhere.
 func (p *Subtx) End() error {
-	if p.closeIf(func() bool { return !p.t.Shared() }) {
+	if p.drainIf(func() bool { return !p.t.Shared() }) {
 		return nil // nobody but the handler's own handle has used the transaction
 	}
 	t, here := p.t, Current()
-	for began := time.Now(); ; time.Sleep(moment / 10) {
-		if err := t.take(context.Background()); err != nil {
+	for began := time.Now(); ; time.Sleep(directGracePeriod / 10) {
+		if err := t.lock(context.Background()); err != nil {
 			return err
 		}
 		open := slices.IndexFunc(t.open, func(inner *Subtx) bool { return inner != p && inner.Within(p) })
-		if open < 0 && p.closeIf(func() bool { return p.admitted == 0 || time.Since(began) > time.Second }) { // busy goroutines never pause
+		if open < 0 && p.drainIf(func() bool { return p.acquired == 0 || time.Since(began) > time.Second }) { // busy goroutines never pause
 			break
 		}
-		if open >= 0 && (t.open[open].begunBy(here) || time.Since(began) > patience) {
+		if open >= 0 && (t.open[open].begunBy(here) || time.Since(began) > internalTimeout) {
 			t.open[open].rollback()
-			t.give()
-			return errOpen
+			t.unlock()
+			return errTxStillOpen
 		}
-		t.give()
+		t.unlock()
 	}
-	defer t.give()
+	defer t.unlock()
 	t.ended = p == &t.root
-	if t.copies.Load() > 0 {
-		return errCopying
+	if t.pendingCopies.Load() > 0 {
+		return errCopyPending
 	}
-	if p.failed != nil { // what came before the error, since a savepoint, is gone too
-		return aborted{p.failed}
+	if p.abortCause != nil { // what came before the error, since a savepoint, is gone too
+		return abortedError{p.abortCause}
 	}
 	return t.RollbackCause()
 }
@@ -195,8 +195,8 @@ func (p *Subtx) Close() {
 	db, tx := p.db, p.tx
 	p.db = nil
 	p.tx = nil
+	p.draining = true
 	p.closed = true
-	p.released = true
 	p.t.mu.Unlock()
 	if tx != nil {
 		_ = tx.Rollback()
@@ -208,21 +208,21 @@ func (p *Subtx) Close() {
 
 // commit keeps what p has done, as far as the part around is kept.
 func (p *Subtx) commit() error {
-	hasWritten := p.handler || p.wrote != nil
+	hasWritten := p.isHandler || p.firstWriteCallers != nil
 	if err := p.rejectIfLate("COMMIT"); err != nil && hasWritten {
 		p.rollback()
 		return err
 	}
-	if p.failed != nil {
-		failed := p.failed
+	if p.abortCause != nil {
+		failed := p.abortCause
 		p.rollback()
-		return aborted{failed}
+		return abortedError{failed}
 	}
-	if slices.Contains(p.t.open, p.around) {
-		p.t.savepoints.inherit(p)
+	if slices.Contains(p.t.open, p.parent) {
+		p.t.savepoints.passToParent(p)
 	}
-	p.leave()
-	p.handOver()
+	p.unregister()
+	p.passHooksToParent()
 	return nil
 }
 
@@ -230,60 +230,60 @@ func (p *Subtx) commit() error {
 func (p *Subtx) rollback() {
 	p.rolledBack.Store(true)
 	p.reportExpiry()
-	if p.exposed {
-		p.t.markRollbackOnly(tooMany, nil)
+	if p.hasUnprotectedWrite {
+		p.t.markRollbackOnly(reasonTooManySavepoints, nil)
 	}
-	if index := p.t.savepoints.first(p); index >= 0 {
-		p.undoSince(index, func(by *Subtx) bool { return by.Within(p) })
+	if index := p.t.savepoints.firstOwnedBy(p); index >= 0 {
+		p.rollbackWritesSince(index, func(by *Subtx) bool { return by.Within(p) })
 	}
-	p.leave()
-	p.backTo("")
+	p.unregister()
+	p.runRollbackHooks("")
 }
 
-func (p *Subtx) leave() {
+func (p *Subtx) unregister() {
 	p.t.savepoints.disown(p)
 	p.t.open = slices.DeleteFunc(p.t.open, func(other *Subtx) bool { return other == p })
 	p.t.writers = slices.DeleteFunc(p.t.writers, func(w writer) bool { return w.Subtx == p })
-	p.t.wake()
+	p.t.wakeNextWaiter()
 }
 
-// undoSince goes back to a savepoint of p if own has written anything since. What others have written meanwhile is lost
+// rollbackWritesSince goes back to a savepoint of p if own has written anything since. What others have written meanwhile is lost
 // with that, and they don't know.
-func (p *Subtx) undoSince(index int, own func(*Subtx) bool) {
-	mine, theirs := writers(p.t.savepoints.set[index:], own)
+func (p *Subtx) rollbackWritesSince(index int, own func(*Subtx) bool) {
+	mine, theirs := writers(p.t.savepoints.stack[index:], own)
 	if mine && theirs {
-		p.t.loseOthers(p.t.savepoints.set[index:], own)
+		p.t.markForeignWritesLost(p.t.savepoints.stack[index:], own)
 	}
 	if mine {
-		p.t.goBack(index)
+		p.t.rollbackTo(index)
 	}
 }
 
-// savepoint runs a statement about savepoints on p's own handle.
-func (p *Subtx) savepoint(ctx context.Context, verb, label string) error {
+// execSavepoint runs a statement about savepoints on p's own handle.
+func (p *Subtx) execSavepoint(ctx context.Context, verb, label string) error {
 	switch {
 	case verb == "ROLLBACK":
-		return p.goBackTo(ctx, label)
+		return p.rollbackToLabel(ctx, label)
 	case verb == "RELEASE":
 		return nil // the savepoint may still be what a rollback of all of p goes back to
-	case p.failed != nil:
-		return aborted{p.failed}
+	case p.abortCause != nil:
+		return abortedError{p.abortCause}
 	}
 	err := p.t.setSavepoint(ctx, p, label)
 	if err == nil {
-		p.note(step{savepoint: label})
+		p.appendLog(logEntry{savepoint: label})
 	}
 	return err
 }
 
-func (p *Subtx) goBackTo(ctx context.Context, label string) error {
+func (p *Subtx) rollbackToLabel(ctx context.Context, label string) error {
 	t := p.t
-	own := func(by *Subtx) bool { return by.undoneBySavepointOf(p) }
-	for index, point := range slices.Backward(t.savepoints.set) {
+	own := func(by *Subtx) bool { return by.inSavepointScopeOf(p) }
+	for index, point := range slices.Backward(t.savepoints.stack) {
 		if point.owner == p && point.label == label {
-			p.undoSince(index, own)
-			p.failed = nil
-			p.backTo(label)
+			p.rollbackWritesSince(index, own)
+			p.abortCause = nil
+			p.runRollbackHooks(label)
 			return t.RollbackCause()
 		}
 	}
@@ -291,14 +291,14 @@ func (p *Subtx) goBackTo(ctx context.Context, label string) error {
 		return fmt.Errorf("idempotency: savepoint %q does not exist in this transaction", label)
 	}
 	// The savepoint is from before others have used the transaction.
-	all := slices.Concat(t.savepoints.set, []savepoint{t.savepoints.start})
+	all := slices.Concat(t.savepoints.stack, []savepoint{t.savepoints.base})
 	if _, theirs := writers(all, own); theirs {
-		t.loseOthers(all, own)
+		t.markForeignWritesLost(all, own)
 	}
-	if err := t.control(ctx, "ROLLBACK TO SAVEPOINT "+t.Dialect.QuoteIdent(label)); err != nil {
+	if err := t.execControl(ctx, "ROLLBACK TO SAVEPOINT "+t.Dialect.QuoteIdent(label)); err != nil {
 		return err
 	}
-	t.savepoints.set, t.savepoints.start.wrote = nil, nil
-	p.backTo(label)
+	t.savepoints.stack, t.savepoints.base.writtenBy = nil, nil
+	p.runRollbackHooks(label)
 	return t.RollbackCause()
 }

@@ -41,13 +41,13 @@ func (c *conn) owner() any {
 	if c.begun != nil {
 		return c.begun.Owner
 	}
-	return c.part.Owner
+	return c.subtx.Owner
 }
 
 // queryToSend applies Supervisor.NeedsCurrentReads.
 func (c *conn) queryToSend(query string) string {
 	if supervisor, supervised := c.owner().(Supervisor); supervised && supervisor.NeedsCurrentReads() {
-		return c.part.t.Dialect.CurrentRead(query)
+		return c.subtx.t.Dialect.CurrentRead(query)
 	}
 	return query
 }
@@ -56,7 +56,7 @@ func (c *conn) queryToSend(query string) string {
 func (c *conn) supervise(ctx context.Context, query string, args []any) (_ context.Context, done func(error)) {
 	statement := Statement{Query: query, Args: args, ViaOtherHandle: true, Subtx: c.begun}
 	if c.begun != nil {
-		statement.ViaOtherHandle = c.begun.apart && !c.begun.handler
+		statement.ViaOtherHandle = c.begun.viaOtherHandle && !c.begun.isHandler
 	}
 	supervisor, supervised := c.owner().(Supervisor)
 	if !supervised {
@@ -69,7 +69,7 @@ func (c *conn) supervise(ctx context.Context, query string, args []any) (_ conte
 	}
 	return limited, func(err error) {
 		cancel()
-		repeatsEarlierError := err != nil && errors.As(err, new(aborted))
+		repeatsEarlierError := err != nil && errors.As(err, new(abortedError))
 		if !repeatsEarlierError {
 			supervisor.StatementDone(ctx, statement, err)
 		}
@@ -79,17 +79,17 @@ func (c *conn) supervise(ctx context.Context, query string, args []any) (_ conte
 // reportExpiry is called when p is rolled back.
 func (p *Subtx) reportExpiry() {
 	supervisor, supervised := p.Owner.(Supervisor)
-	if supervised && p.wrote != nil && p.ctx != nil && p.ctx.Err() != nil {
-		supervisor.WriteExpired(p.ctx.Err(), p.wrote)
+	if supervised && p.firstWriteCallers != nil && p.ctx != nil && p.ctx.Err() != nil {
+		supervisor.WriteExpired(p.ctx.Err(), p.firstWriteCallers)
 	}
 }
 
 // RolledBack reports whether p belongs to a handler whose work was rolled back to its savepoint.
-func (p *Subtx) RolledBack() bool { return p.discardedHandler() != nil }
+func (p *Subtx) RolledBack() bool { return p.rolledBackHandler() != nil }
 
-func (p *Subtx) discardedHandler() Supervisor {
-	for ; p != nil; p = p.around {
-		if supervisor, supervised := p.Owner.(Supervisor); supervised && p.handler && p.rolledBack.Load() {
+func (p *Subtx) rolledBackHandler() Supervisor {
+	for ; p != nil; p = p.parent {
+		if supervisor, supervised := p.Owner.(Supervisor); supervised && p.isHandler && p.rolledBack.Load() {
 			return supervisor
 		}
 	}
@@ -99,7 +99,7 @@ func (p *Subtx) discardedHandler() Supervisor {
 // rejectIfLate returns an error if p is discarded. The transaction continues, and would commit the write without the
 // handler's key.
 func (p *Subtx) rejectIfLate(query string) error {
-	if handler := p.discardedHandler(); handler != nil {
+	if handler := p.rolledBackHandler(); handler != nil {
 		return handler.RejectLateWrite(query)
 	}
 	return nil
@@ -107,6 +107,6 @@ func (p *Subtx) rejectIfLate(query string) error {
 
 // Abort rolls the whole transaction back while its handler is still running. Later statements fail.
 func (t *Transaction) Abort(cause error) {
-	t.lost.Store(&cause)
+	t.rollbackCause.Store(&cause)
 	_ = gormconn.Rollback(t.Conn) // If this fails, the transaction has ended already or ends with its connection.
 }

@@ -27,8 +27,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// patience bounds the way back to a savepoint, on a connection that may have stopped answering.
-const patience = 10 * time.Second
+// internalTimeout bounds the way back to a savepoint, on a connection that may have stopped answering.
+const internalTimeout = 10 * time.Second
 
 // Transaction is a transaction that several users share. It is ready once Conn and Server are set.
 type Transaction struct {
@@ -37,20 +37,20 @@ type Transaction struct {
 	Isolation sql.IsolationLevel // where it is known: MySQL tells that of the session alone
 	Pipelined bool               // Conn heeds the marks of the package pipelined
 
-	shared atomic.Bool           // others than the handle that has begun the transaction use it
-	lost   atomic.Pointer[error] // why the transaction must not be committed
-	copies atomic.Int32          // whose rows are not sent yet
-	direct direct
+	shared        atomic.Bool           // others than the handle that has begun the transaction use it
+	rollbackCause atomic.Pointer[error] // why the transaction must not be committed
+	pendingCopies atomic.Int32          // whose rows are not sent yet
+	direct        directStatements
 
-	mu   sync.Mutex    // guards what parts keep beside statements
-	turn chan struct{} // made with shared. It has room for one value: whoever has put it there may use Conn, and what follows
+	mu       sync.Mutex    // guards what parts keep beside statements
+	connLock chan struct{} // made with shared. It has room for one value: whoever has put it there may use Conn, and what follows
 
 	root       Subtx // of whoever has begun the transaction
 	savepoints savepoints
 	open       []*Subtx // the transactions inside that have not ended
 	writers    []writer
 	waiters    []*waiter
-	reading    *rows // what is still being read from Conn
+	streaming  *rows // what is still being read from Conn
 	ended      bool  // the handler has returned
 }
 
@@ -66,7 +66,7 @@ func (t *Transaction) Root() *Subtx {
 // RollbackCause is why the transaction must not be committed, or nil: something did not run, or was undone, and somebody may
 // take it for done.
 func (t *Transaction) RollbackCause() error {
-	if lost := t.lost.Load(); lost != nil {
+	if lost := t.rollbackCause.Load(); lost != nil {
 		return *lost
 	}
 	return nil
@@ -85,54 +85,54 @@ func (t *Transaction) markRollbackOnly(reason string, cause error) {
 	if cause != nil {
 		err = fmt.Errorf("%w: %w", err, cause)
 	}
-	t.lost.CompareAndSwap(nil, &err)
+	t.rollbackCause.CompareAndSwap(nil, &err)
 }
 
 // errEnded is met by a goroutine that has kept a handle of the handler's transaction.
 var errEnded = errors.New("idempotency: the handler, whose transaction this statement belongs to, has returned; " +
 	"give a goroutine that outlives it the context of idempotency.WithoutScope")
 
-// take waits for the connection.
-func (t *Transaction) take(ctx context.Context) error {
+// lock waits for the connection.
+func (t *Transaction) lock(ctx context.Context) error {
 	select {
-	case t.turn <- struct{}{}:
+	case t.connLock <- struct{}{}:
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 	if t.ended {
-		t.give()
+		t.unlock()
 		return errEnded
 	}
-	t.finishDirect(ctx)
-	t.settle()
+	t.awaitDirect(ctx)
+	t.finishPending()
 	if lost := t.StopCause(); lost != nil {
 		t.writers = nil
-		t.wake()
-		t.give()
+		t.wakeNextWaiter()
+		t.unlock()
 		return lost
 	}
 	return nil
 }
 
-func (t *Transaction) give() { <-t.turn }
+func (t *Transaction) unlock() { <-t.connLock }
 
 // Busy reports whether a statement is under way.
 func (t *Transaction) Busy() bool {
-	return t.direct.running.Load() > 0 || t.shared.Load() && len(t.turn) > 0
+	return t.direct.running.Load() > 0 || t.shared.Load() && len(t.connLock) > 0
 }
 
-// settle finishes what others have left behind: rows that are still being read, and transactions whose context has
+// finishPending finishes what others have left behind: rows that are still being read, and transactions whose context has
 // ended, which database/sql rolls back a moment later.
-func (t *Transaction) settle() {
-	if t.reading != nil {
-		reading := t.reading
-		t.reading = nil
-		if err := reading.keep(); err != nil {
-			t.undo(reading.part, !reading.part.isWhole(), err)
+func (t *Transaction) finishPending() {
+	if t.streaming != nil {
+		reading := t.streaming
+		t.streaming = nil
+		if err := reading.bufferAll(); err != nil {
+			t.rollbackStatement(reading.subtx, !reading.subtx.isUnprotectedRoot(), err)
 		}
 	}
 	if t.direct.wrote.Swap(false) {
-		t.savepoints.wrote(&t.root)
+		t.savepoints.recordWrite(&t.root)
 	}
 	for i := 0; i < len(t.open); {
 		if p := t.open[i]; p.ctx.Err() != nil {
@@ -145,40 +145,40 @@ func (t *Transaction) settle() {
 
 // run runs a statement of p. Should the server refuse the statement, everything is as it was before.
 func (t *Transaction) run(ctx context.Context, p *Subtx, reads bool, statement func() error) error {
-	if p.failed != nil {
-		return aborted{p.failed}
+	if p.abortCause != nil {
+		return abortedError{p.abortCause}
 	}
-	covered, err := t.cover(ctx, p, reads)
+	covered, err := t.ensureSavepoint(ctx, p, reads)
 	if err != nil {
 		return err
 	}
 	err = statement()
 	if !reads && !t.Dialect.IsFromServer(err) { // also perhaps: the context may have ended while the answer was read
-		if p.wrote == nil && len(t.writers) > 0 { // which may be rolled back, and this with them
-			p.wrote = gormconn.Callers()
+		if p.firstWriteCallers == nil && len(t.writers) > 0 { // which may be rolled back, and this with them
+			p.firstWriteCallers = gormconn.Callers()
 		}
-		t.savepoints.wrote(p)
+		t.savepoints.recordWrite(p)
 	}
 	if err != nil {
-		t.undo(p, covered, err)
+		t.rollbackStatement(p, covered, err)
 	}
 	return err
 }
 
-// cover sees to a savepoint that a failed statement can go back to without undoing what anybody else has done.
-func (t *Transaction) cover(ctx context.Context, p *Subtx, reads bool) (covered bool, err error) {
-	if p.isWhole() || reads && !t.Dialect.ErrorAbortsTx() {
+// ensureSavepoint sees to a savepoint that a failed statement can go back to without undoing what anybody else has done.
+func (t *Transaction) ensureSavepoint(ctx context.Context, p *Subtx, reads bool) (covered bool, err error) {
+	if p.isUnprotectedRoot() || reads && !t.Dialect.ErrorAbortsTx() {
 		return false, nil
 	}
 	if !t.Dialect.ErrorAbortsTx() {
-		t.savepoints.count = 0 // the bound is PostgreSQL's
+		t.savepoints.writeCount = 0 // the bound is PostgreSQL's
 	}
 	covered, missing, owner := t.savepoints.need(p, reads)
 	switch {
 	case covered && !missing:
 		return true, nil
 	case !missing: // in the savepoint of a read, the write would take one more transaction number
-		return false, t.release(ctx)
+		return false, t.releaseUnowned(ctx)
 	}
 	if !reads && t.Pipelined {
 		ctx = pipehint.WithSavepoint(ctx)
@@ -186,59 +186,59 @@ func (t *Transaction) cover(ctx context.Context, p *Subtx, reads bool) (covered 
 	return true, t.setSavepoint(ctx, owner, "")
 }
 
-// undo brings the transaction back to where it was before a statement of p that failed.
-func (t *Transaction) undo(p *Subtx, covered bool, cause error) {
+// rollbackStatement brings the transaction back to where it was before a statement of p that failed.
+func (t *Transaction) rollbackStatement(p *Subtx, covered bool, cause error) {
 	if !t.Dialect.ErrorAbortsTx() {
-		t.undoAlone(p, cause)
+		t.checkAfterStatementRollback(p, cause)
 		return
 	}
 	refused := t.Dialect.IsFromServer(cause)
 	if !refused {
-		t.check(cause)
+		t.checkConnection(cause)
 	}
 	switch {
-	case !refused && !p.single:
+	case !refused && !p.isStatement:
 		return // the transaction goes on, as any would
-	case p.isWhole():
+	case p.isUnprotectedRoot():
 		return // the server refuses all that follows
-	case t.Dialect.IsTxAborted(cause) && !p.handler: // another handler's event will be delivered again
+	case t.Dialect.IsTxAborted(cause) && !p.isHandler: // another handler's event will be delivered again
 		t.markRollbackOnly("an error of the handler's tx had aborted the transaction, so that the statement of another handle did not run", nil)
 		return
-	case !p.single:
-		p.failed = cause
+	case !p.isStatement:
+		p.abortCause = cause
 	}
 	if !covered {
-		t.markRollbackOnly(tooMany, cause)
+		t.markRollbackOnly(reasonTooManySavepoints, cause)
 		return
 	}
-	if last := t.savepoints.last(); last.owner == p && len(last.wrote) == 0 {
-		t.savepoints.count-- // the server forgets a subtransaction that was rolled back
+	if last := t.savepoints.top(); last.owner == p && len(last.writtenBy) == 0 {
+		t.savepoints.writeCount-- // the server forgets a subtransaction that was rolled back
 	}
-	t.goBack(len(t.savepoints.set) - 1)
+	t.rollbackTo(len(t.savepoints.stack) - 1)
 }
 
-// undoAlone is undo where a statement that fails undoes itself. It may be there all the same: its context may have
+// checkAfterStatementRollback is undo where a statement that fails undoes itself. It may be there all the same: its context may have
 // ended behind it.
-func (t *Transaction) undoAlone(p *Subtx, cause error) {
+func (t *Transaction) checkAfterStatementRollback(p *Subtx, cause error) {
 	switch {
-	case t.gone():
+	case t.endedOnServer():
 		t.markRollbackOnly("an error has ended it, and undone everything", cause)
-	case p.single && t.savepoints.last().owner == p:
-		t.goBack(len(t.savepoints.set) - 1)
+	case p.isStatement && t.savepoints.top().owner == p:
+		t.rollbackTo(len(t.savepoints.stack) - 1)
 	}
 }
 
-// gone reports whether an error has ended the transaction.
-func (t *Transaction) gone() bool {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+// endedOnServer reports whether an error has ended the transaction.
+func (t *Transaction) endedOnServer() bool {
+	ctx, cancel := context.WithTimeout(context.Background(), internalTimeout)
 	defer cancel()
 	return t.Dialect.TxEnded(ctx, t.Conn)
 }
 
-// check finds out whether the connection has survived an error that is not the server's: pgx closes it when the context
+// checkConnection finds out whether the connection has survived an error that is not the server's: pgx closes it when the context
 // of a statement ends.
-func (t *Transaction) check(cause error) {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+func (t *Transaction) checkConnection(cause error) {
+	ctx, cancel := context.WithTimeout(context.Background(), internalTimeout)
 	defer cancel()
 	if _, err := t.Conn.ExecContext(ctx, "SELECT 1"); err != nil && !t.Dialect.IsFromServer(err) {
 		t.markRollbackOnly("the connection was lost during a statement; if that had its own deadline or an errgroup's context, "+
@@ -249,49 +249,49 @@ func (t *Transaction) check(cause error) {
 // setSavepoint sets one. Those on top that nobody goes back to any more are released on the way, so that they don't
 // pile up.
 func (t *Transaction) setSavepoint(ctx context.Context, owner *Subtx, label string) error {
-	kept := t.savepoints.needed()
+	kept := t.savepoints.neededDepth()
 	statement := Savepoint(kept + 1)
-	if kept < len(t.savepoints.set) && t.Dialect.ErrorAbortsTx() {
+	if kept < len(t.savepoints.stack) && t.Dialect.ErrorAbortsTx() {
 		statement = ReleaseSavepoint(kept+1) + "; " + statement
-	} else if err := t.release(ctx); err != nil { // not every driver sends two statements at once
+	} else if err := t.releaseUnowned(ctx); err != nil { // not every driver sends two statements at once
 		return err
 	}
-	if err := t.control(ctx, statement); err != nil {
+	if err := t.execControl(ctx, statement); err != nil {
 		return err
 	}
-	t.savepoints.release(kept)
-	t.savepoints.set = append(t.savepoints.set, savepoint{label: label, owner: owner})
+	t.savepoints.recordRelease(kept)
+	t.savepoints.stack = append(t.savepoints.stack, savepoint{label: label, owner: owner})
 	return nil
 }
 
-// release releases them alone.
-func (t *Transaction) release(ctx context.Context) error {
-	kept := t.savepoints.needed()
-	if kept == len(t.savepoints.set) {
+// releaseUnowned releases them alone.
+func (t *Transaction) releaseUnowned(ctx context.Context) error {
+	kept := t.savepoints.neededDepth()
+	if kept == len(t.savepoints.stack) {
 		return nil
 	}
-	err := t.control(ctx, ReleaseSavepoint(kept+1))
+	err := t.execControl(ctx, ReleaseSavepoint(kept+1))
 	if err == nil {
-		t.savepoints.release(kept)
+		t.savepoints.recordRelease(kept)
 	}
 	return err
 }
 
-// goBack undoes everything since a savepoint, which stays.
-func (t *Transaction) goBack(index int) {
-	if t.control(context.Background(), RollbackToSavepoint(index+1)) != nil {
+// rollbackTo undoes everything since a savepoint, which stays.
+func (t *Transaction) rollbackTo(index int) {
+	if t.execControl(context.Background(), RollbackToSavepoint(index+1)) != nil {
 		return
 	}
 	if t.direct.running.Load() > 0 || t.direct.wrote.Load() {
-		t.markRollbackOnly(undoneByOthers, nil)
+		t.markRollbackOnly(reasonForeignWritesLost, nil)
 	}
-	t.savepoints.goneBack(index)
+	t.savepoints.recordRollback(index)
 }
 
-// control sends a statement about savepoints, also if the context of the work has ended: the work may have to be
+// execControl sends a statement about savepoints, also if the context of the work has ended: the work may have to be
 // undone. If the statement fails, something that others take for done did not run, or cannot be undone.
-func (t *Transaction) control(ctx context.Context, statement string) error {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), patience)
+func (t *Transaction) execControl(ctx context.Context, statement string) error {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), internalTimeout)
 	defer cancel()
 	_, err := t.Conn.ExecContext(ctx, statement)
 	if err != nil {
@@ -300,32 +300,32 @@ func (t *Transaction) control(ctx context.Context, statement string) error {
 	return err
 }
 
-// loseOthers names the first write of others behind some savepoints.
-func (t *Transaction) loseOthers(points []savepoint, own func(*Subtx) bool) {
+// markForeignWritesLost names the first write of others behind some savepoints.
+func (t *Transaction) markForeignWritesLost(points []savepoint, own func(*Subtx) bool) {
 	for _, point := range points {
-		for _, by := range point.wrote {
-			if line := gormconn.Line(by.wrote); !own(by) && line != "" {
-				t.markRollbackOnly(undoneByOthers+", at "+line+"; use the context of idempotency.WithoutScope for a log of failures", nil)
+		for _, by := range point.writtenBy {
+			if line := gormconn.Line(by.firstWriteCallers); !own(by) && line != "" {
+				t.markRollbackOnly(reasonForeignWritesLost+", at "+line+"; use the context of idempotency.WithoutScope for a log of failures", nil)
 				return
 			}
 		}
 	}
-	t.markRollbackOnly(undoneByOthers, nil)
+	t.markRollbackOnly(reasonForeignWritesLost, nil)
 }
 
 const (
-	tooMany        = "behind 60 writes by other handles than the handler's tx, a write that fails cannot be undone alone: use tx for large batches"
-	undoneByOthers = "a rollback inside the handler has undone what others had written meanwhile"
+	reasonTooManySavepoints = "behind 60 writes by other handles than the handler's tx, a write that fails cannot be undone alone: use tx for large batches"
+	reasonForeignWritesLost = "a rollback inside the handler has undone what others had written meanwhile"
 )
 
-// aborted is the error of what comes after a failed statement, until that is rolled back.
-type aborted struct{ cause error }
+// abortedError is the error of what comes after a failed statement, until that is rolled back.
+type abortedError struct{ cause error }
 
-func (e aborted) Error() string {
+func (e abortedError) Error() string {
 	return fmt.Sprintf("idempotency: an earlier error has aborted this transaction, which can only be rolled back: %v", e.cause)
 }
 
-func (e aborted) Unwrap() error { return e.cause }
+func (e abortedError) Unwrap() error { return e.cause }
 
 // SQLState is PostgreSQL's for that.
-func (aborted) SQLState() string { return "25P02" }
+func (abortedError) SQLState() string { return "25P02" }

@@ -21,30 +21,30 @@ import (
 type writer struct {
 	*Subtx
 
-	first string // statement
+	firstQuery string // statement
 }
 
 // waiter is a write that waits for writers.
 type waiter struct {
 	*Subtx // the transaction that the write belongs to
 
-	here      *Subtx
+	current   *Subtx
 	goroutine int
 	ready     chan struct{} // nobody is in the way any more
 }
 
-// transaction is what p is a part of for the application: parts on one handle are one transaction.
-func (p *Subtx) transaction() *Subtx {
-	for p.around != nil && !p.apart {
-		p = p.around
+// logicalTx is what p is a part of for the application: parts on one handle are one transaction.
+func (p *Subtx) logicalTx() *Subtx {
+	for p.parent != nil && !p.viaOtherHandle {
+		p = p.parent
 	}
 	return p
 }
 
-// takeTurn lets a write of p wait until no other goroutine's transaction is in the way. It is called with the
+// acquireWriteAccess lets a write of p wait until no other goroutine's transaction is in the way. It is called with the
 // connection taken, which it gives back with an error.
-func (t *Transaction) takeTurn(ctx context.Context, p *Subtx, query string) error {
-	own := p.transaction()
+func (t *Transaction) acquireWriteAccess(ctx context.Context, p *Subtx, query string) error {
+	own := p.logicalTx()
 	if len(t.writers) > 0 {
 		if err := t.wait(ctx, &waiter{own, Current(), GoroutineID(), make(chan struct{}, 1)}); err != nil {
 			return err
@@ -53,7 +53,7 @@ func (t *Transaction) takeTurn(ctx context.Context, p *Subtx, query string) erro
 	if slices.Contains(t.open, own) && !slices.ContainsFunc(t.writers, func(w writer) bool { return w.Subtx == own }) {
 		t.writers = append(t.writers, writer{own, query})
 	}
-	t.wake() // a single statement is in nobody's way
+	t.wakeNextWaiter() // a single statement is in nobody's way
 	return nil
 }
 
@@ -61,69 +61,69 @@ func (t *Transaction) wait(ctx context.Context, w *waiter) error {
 	var before *Subtx
 	var timeout <-chan time.Time
 	for late := false; ; {
-		other := t.inTheWay(w)
+		other := t.blockerOf(w)
 		if other == nil {
-			t.forget(w)
+			t.removeWaiter(w)
 			return nil
 		}
 		if late && other.Subtx == before {
-			err := noTurnError{sqltext.WrittenTable(other.first)}
+			err := waitTimeoutError{sqltext.WrittenTable(other.firstQuery)}
 			t.markRollbackOnly("a write did not run", err)
-			t.forget(w)
-			t.give()
+			t.removeWaiter(w)
+			t.unlock()
 			return err
 		}
 		if other.Subtx != before { // whoever waits in a long line is not stuck
-			before, late, timeout = other.Subtx, false, time.After(patience)
+			before, late, timeout = other.Subtx, false, time.After(internalTimeout)
 		}
 		if !slices.Contains(t.waiters, w) {
 			t.waiters = append(t.waiters, w)
 		}
-		t.give()
+		t.unlock()
 		select {
 		case <-w.ready:
 		case <-timeout:
 			late = true
 		case <-ctx.Done():
 		}
-		if err := t.take(ctx); err != nil {
-			t.turn <- struct{}{}
-			t.forget(w)
-			t.wake() // the waiter may have been told that it is next
-			t.give()
+		if err := t.lock(ctx); err != nil {
+			t.connLock <- struct{}{}
+			t.removeWaiter(w)
+			t.wakeNextWaiter() // the waiter may have been told that it is next
+			t.unlock()
 			return err
 		}
 	}
 }
 
-// protectsReads reports whether a plain read of p counts as a lock. Outside a handler, the isolation level would keep
+// treatsReadAsLock reports whether a plain read of p counts as a lock. Outside a handler, the isolation level would keep
 // p's transaction from overwriting a concurrent change to the rows that it has read.
-func (t *Transaction) protectsReads(p *Subtx) bool {
-	own := p.transaction()
-	mayWrite := slices.Contains(t.open, own) && !own.reads
+func (t *Transaction) treatsReadAsLock(p *Subtx) bool {
+	own := p.logicalTx()
+	mayWrite := slices.Contains(t.open, own) && !own.readOnly
 	alwaysSerializable := t.Dialect.IsolationQuery() == ""
 	hasConnectionsLevel := t.Isolation == sql.LevelDefault && t.root.Owner != nil // which may be any
 	return mayWrite && (alwaysSerializable || hasConnectionsLevel || t.Isolation >= sql.LevelRepeatableRead)
 }
 
-func (t *Transaction) forget(w *waiter) {
+func (t *Transaction) removeWaiter(w *waiter) {
 	t.waiters = slices.DeleteFunc(t.waiters, func(other *waiter) bool { return other == w })
 }
 
-// inTheWay is the transaction that a write has to wait for, or nil.
-func (t *Transaction) inTheWay(w *waiter) *writer {
+// blockerOf is the transaction that a write has to wait for, or nil.
+func (t *Transaction) blockerOf(w *waiter) *writer {
 	for i, other := range t.writers {
-		if !w.Within(other.Subtx) && !w.here.entered(other.Subtx) && w.goroutine != other.goroutine {
+		if !w.Within(other.Subtx) && !w.current.entered(other.Subtx) && w.goroutine != other.goroutine {
 			return &t.writers[i]
 		}
 	}
 	return nil
 }
 
-// wake tells the first write that nobody is in the way of any more.
-func (t *Transaction) wake() {
+// wakeNextWaiter tells the first write that nobody is in the way of any more.
+func (t *Transaction) wakeNextWaiter() {
 	for _, w := range t.waiters {
-		if t.inTheWay(w) == nil {
+		if t.blockerOf(w) == nil {
 			select {
 			case w.ready <- struct{}{}:
 			default: // it knows
@@ -142,14 +142,14 @@ func GoroutineID() int {
 	return n
 }
 
-// noTurnError is the error of a write whose turn did not come.
-type noTurnError struct{ table string }
+// waitTimeoutError is the error of a write whose turn did not come.
+type waitTimeoutError struct{ table string }
 
-func (e noTurnError) Error() string {
+func (e waitTimeoutError) Error() string {
 	about := "something"
 	if e.table != "" {
 		about = e.table
 	}
 	return fmt.Sprintf("idempotency: a write has waited %v for another goroutine's transaction in the same handler, which has written to or locked %s and does not end; "+
-		"if that one waits for this write, send the write by its tx, or start this goroutine in it", patience, about)
+		"if that one waits for this write, send the write by its tx, or start this goroutine in it", internalTimeout, about)
 }
