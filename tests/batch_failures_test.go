@@ -42,12 +42,12 @@ func TestLockTimeoutFailsOneEventOfBatch(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		for name, report := range map[string]func(error) error{
 			"returned": func(err error) error { return err },
-			"hidden":   func(error) error { return errUndone },
+			"hidden":   func(error) error { return errRollback },
 			"ignored":  func(error) error { return nil },
 		} {
 			t.Run(name, func(t *testing.T) {
 				t.Parallel()
-				db := open(t, setup{})
+				db := openDB(t, dbOptions{})
 				lockBatchRow(t, db)
 				events := descendingEvents(4)
 				results, _ := idempotency.DoBatch(db, "s", events, func(tx *gorm.DB, fresh []idempotency.Event) error {
@@ -57,7 +57,7 @@ func TestLockTimeoutFailsOneEventOfBatch(t *testing.T) {
 					mustExec(t, tx, testdb.Of(t).ShortLockWait)
 					return report(tx.Exec("UPDATE stock SET n = 2").Error)
 				}, idempotency.WithWait(0))
-				requireTold(t, results, "new failed new new")
+				assertOutcomes(t, results, "new failed new new")
 				requireAppliedInOrder(t, db, slices.Delete(events, 1, 2))
 			})
 		}
@@ -67,7 +67,7 @@ func TestLockTimeoutFailsOneEventOfBatch(t *testing.T) {
 func TestBatchRetriesBrieflyLockedRowInOrder(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		locker := lockBatchRow(t, db)
 		events := descendingEvents(2)
 		calls := 0
@@ -80,7 +80,7 @@ func TestBatchRetriesBrieflyLockedRowInOrder(t *testing.T) {
 				locker.Rollback()
 			}
 			return tx.Exec("SELECT n FROM stock FOR UPDATE NOWAIT").Error
-		}, idempotency.WithWait(never))
+		}, idempotency.WithWait(longTimeout))
 		requireError(t, err, nil)
 		requireAppliedInOrder(t, db, events)
 	}, testdb.RowLocks)
@@ -89,15 +89,15 @@ func TestBatchRetriesBrieflyLockedRowInOrder(t *testing.T) {
 func TestErrorTextDoesNotFailWholeBatch(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
-		events := numbered(3)
+		db := openDB(t, dbOptions{})
+		events := numberedEvents(3)
 		results, _ := idempotency.DoBatch(db, "s", events, func(tx *gorm.DB, fresh []idempotency.Event) error {
 			if containsEvent(fresh, events[1]) {
 				return fmt.Errorf("unknown status %q", "Error 1213 (40001): database is locked")
 			}
 			return placeOrders(tx, fresh)
 		}, idempotency.WithWait(0))
-		requireTold(t, results, "new failed new")
+		assertOutcomes(t, results, "new failed new")
 	})
 }
 
@@ -115,8 +115,8 @@ func TestSystemicFailureBoundsBisection(t *testing.T) {
 			"handler timeout": func(*gorm.DB) error { return store.ErrHandlerTimeout },
 		} {
 			t.Run(name, func(t *testing.T) {
-				db := open(t, setup{})
-				events := numbered(64)
+				db := openDB(t, dbOptions{})
+				events := numberedEvents(64)
 				bad := events
 				calls := 0
 				handler := func(tx *gorm.DB, fresh []idempotency.Event) error {
@@ -158,21 +158,21 @@ func TestBatchReportsEveryFailure(t *testing.T) {
 			},
 		} {
 			t.Run(name, func(t *testing.T) {
-				seen := &observations{}
-				db := open(t, setup{config: idempotency.Config{Observe: seen.add}})
+				seen := &observationRecorder{}
+				db := openDB(t, dbOptions{config: idempotency.Config{Observe: seen.add}})
 				ctx, cancel := context.WithCancel(t.Context())
 				defer cancel()
 				func() {
 					defer func() { _ = recover() }()
-					_, _ = idempotency.DoBatch(db.WithContext(ctx), "s", numbered(9), func(tx *gorm.DB, _ []idempotency.Event) error {
+					_, _ = idempotency.DoBatch(db.WithContext(ctx), "s", numberedEvents(9), func(tx *gorm.DB, _ []idempotency.Event) error {
 						return fault(tx, cancel)
 					}, idempotency.WithWait(0))
 				}()
-				if len(seen.of(idempotency.Failed)) != 9 {
+				if len(seen.ofKind(idempotency.Failed)) != 9 {
 					t.Errorf("observed %+v", seen.all)
 				}
 				if testdb.Of(t).Has(testdb.FailureLog) {
-					eventually(t, "all failures are listed", func() bool { return len(failed(t, db)) == 9 })
+					eventually(t, "all failures are listed", func() bool { return len(listFailures(t, db)) == 9 })
 				}
 			})
 		}
@@ -182,17 +182,17 @@ func TestBatchReportsEveryFailure(t *testing.T) {
 func TestBatchCancelledWhileWaiting(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		seen := &observations{}
-		db := open(t, setup{config: idempotency.Config{Observe: seen.add}})
+		seen := &observationRecorder{}
+		db := openDB(t, dbOptions{config: idempotency.Config{Observe: seen.add}})
 		holdBatchKey(t, db, "held")
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		results, err := idempotency.DoBatch(db.WithContext(ctx), "s", eventsOf("held", "new"), func(tx *gorm.DB, _ []idempotency.Event) error {
 			return idempotency.AfterCommit(tx, func(context.Context) { cancel() })
-		}, idempotency.WithWait(never))
+		}, idempotency.WithWait(longTimeout))
 		requireError(t, err, context.Canceled)
-		requireTold(t, results, "failed new")
-		if len(seen.of(idempotency.Failed)) != 1 {
+		assertOutcomes(t, results, "failed new")
+		if len(seen.ofKind(idempotency.Failed)) != 1 {
 			t.Errorf("observed %+v", seen.all)
 		}
 	})
@@ -219,10 +219,10 @@ func (c *timeoutConnector) Connect(ctx context.Context) (driver.Conn, error) {
 	return nil, &net.OpError{Op: "dial", Err: os.ErrDeadlineExceeded}
 }
 
-func TestUnreachableServerCostsBatchOneTimeout(t *testing.T) {
+func TestBatchDialsUnreachableServerOnce(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		connector := &timeoutConnector{deadline: time.Now().Add(never)}
+		connector := &timeoutConnector{deadline: time.Now().Add(longTimeout)}
 		pool := sql.OpenDB(connector)
 		defer pool.Close()
 		dialect := mysql.New(mysql.Config{Conn: pool, SkipInitializeWithVersion: true})
@@ -241,7 +241,7 @@ func TestUnreachableServerCostsBatchOneTimeout(t *testing.T) {
 		requireError(t, db.Use(idempotency.New(idempotency.Config{})), nil)
 		ctx, cancel := context.WithDeadline(t.Context(), connector.deadline)
 		defer cancel()
-		results, _ := idempotency.DoBatch(db.WithContext(ctx), "s", numbered(store.MaxBatch+1), placeOrders)
+		results, _ := idempotency.DoBatch(db.WithContext(ctx), "s", numberedEvents(store.MaxBatch+1), placeOrders)
 		var timeout net.Error
 		if err := results[store.MaxBatch].Err; !errors.As(err, &timeout) || connector.attempts.Load() != 1 {
 			t.Errorf("got %v after %d connection attempts, want a timeout after 1", err, connector.attempts.Load())
@@ -263,15 +263,15 @@ func TestBatchIsolatesAnEventThatBreaksTheConnection(t *testing.T) {
 					}
 					return faultproxy.None
 				})
-				ctx, cancel := context.WithTimeout(t.Context(), never)
+				ctx, cancel := context.WithTimeout(t.Context(), longTimeout)
 				defer cancel()
 				results, _ := idempotency.DoBatch(db.WithContext(ctx), "s", eventsOf("a", "large", "b"), func(tx *gorm.DB, fresh []idempotency.Event) error {
 					if containsEvent(fresh, idempotency.Event{ID: "large"}) {
 						return tx.Exec(oversized).Error
 					}
 					return placeOrders(tx, fresh)
-				}, idempotency.WithWait(never))
-				requireTold(t, results, "new failed new")
+				}, idempotency.WithWait(longTimeout))
+				assertOutcomes(t, results, "new failed new")
 			})
 		}
 	}, testdb.Server)

@@ -17,7 +17,7 @@ import (
 
 // descendingEvents returns events whose input order is the reverse of their ID order.
 func descendingEvents(n int) []idempotency.Event {
-	events := numbered(n)
+	events := numberedEvents(n)
 	slices.Reverse(events)
 	return events
 }
@@ -56,10 +56,10 @@ func batchConflict(t *testing.T) func(*gorm.DB) error {
 	case database.Has(testdb.MySQL):
 		return func(tx *gorm.DB) error { return tx.Exec("SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213").Error }
 	}
-	db := open(t, setup{})
+	db := openDB(t, dbOptions{})
 	writer := db.Begin()
 	defer writer.Rollback()
-	requireError(t, placeOrderWithoutAnswer(writer, "writer"), nil)
+	requireError(t, insertOrder(writer, "writer"), nil)
 	busy := db.Exec("PRAGMA busy_timeout = 0; DELETE FROM orders").Error
 	return func(*gorm.DB) error { return busy }
 }
@@ -68,24 +68,24 @@ func TestBatchKeepsInputOrder(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		events := descendingEvents(store.MaxBatch + 20)
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		_, err := idempotency.DoBatch(db, "s", events, placeOrders)
 		requireError(t, err, nil)
 		requireAppliedInOrder(t, db, events)
 
-		db = open(t, setup{})
+		db = openDB(t, dbOptions{})
 		_, err = idempotency.DoBatch(db, "s", events, func(tx *gorm.DB, fresh []idempotency.Event) error {
 			if containsEvent(fresh, events[6]) {
-				return errUndone
+				return errRollback
 			}
 			return placeOrders(tx, fresh)
 		})
-		requireError(t, err, errUndone)
+		requireError(t, err, errRollback)
 		requireAppliedInOrder(t, db, slices.Delete(events, 6, 7))
 	})
 }
 
-func TestRetriedChunkIsNotOvertaken(t *testing.T) {
+func TestRetriedChunkKeepsInputOrder(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		faults := map[string]func(*gorm.DB) error{"conflict": batchConflict(t)}
@@ -95,8 +95,8 @@ func TestRetriedChunkIsNotOvertaken(t *testing.T) {
 		}
 		for name, fault := range faults {
 			t.Run(name, func(t *testing.T) {
-				db := open(t, setup{})
-				events := numbered(store.MaxBatch + 1)
+				db := openDB(t, dbOptions{})
+				events := numberedEvents(store.MaxBatch + 1)
 				calls := 0
 				_, err := idempotency.DoBatch(db, "s", events, func(tx *gorm.DB, fresh []idempotency.Event) error {
 					calls++
@@ -104,7 +104,7 @@ func TestRetriedChunkIsNotOvertaken(t *testing.T) {
 						return fault(tx)
 					}
 					return placeOrders(tx, fresh)
-				}, idempotency.WithWait(never))
+				}, idempotency.WithWait(longTimeout))
 				requireError(t, err, nil)
 				requireAppliedInOrder(t, db, events)
 			})
@@ -120,21 +120,21 @@ func TestBatchWaitsForItsInterruptedTransaction(t *testing.T) {
 		if testdb.Of(t).Has(testdb.PostgreSQL) {
 			slow = "DO $$ BEGIN PERFORM pg_sleep(1); EXCEPTION WHEN query_canceled THEN PERFORM pg_sleep(1); END $$"
 		}
-		db := open(t, setup{})
-		events := numbered(4)
+		db := openDB(t, dbOptions{})
+		events := numberedEvents(4)
 		calls := 0
 		_, err := idempotency.DoBatch(db, "s", events, func(tx *gorm.DB, fresh []idempotency.Event) error {
 			calls++
 			switch calls {
 			case 1:
-				return errUndone
+				return errRollback
 			case 2:
 				ctx, cancel := context.WithTimeout(tx.Statement.Context, 100*time.Millisecond)
 				defer cancel()
-				return errors.Join(tx.WithContext(ctx).Exec(slow).Error, errUndone)
+				return errors.Join(tx.WithContext(ctx).Exec(slow).Error, errRollback)
 			}
 			return placeOrders(tx, fresh)
-		}, idempotency.WithWait(never))
+		}, idempotency.WithWait(longTimeout))
 		requireError(t, err, nil)
 		requireAppliedInOrder(t, db, events)
 	}, testdb.RowLocks)
@@ -149,8 +149,8 @@ func TestBatchStopsAtChunkThatCannotBeRetried(t *testing.T) {
 			"conflict and mismatch": func(tx *gorm.DB) error { return errors.Join(conflict(tx), idempotency.ErrDigestMismatch) },
 			"unknown outcome":       func(*gorm.DB) error { return idempotency.ErrOutcomeUnknown },
 		} {
-			db := open(t, setup{})
-			events := numbered(store.MaxBatch + 1)
+			db := openDB(t, dbOptions{})
+			events := numberedEvents(store.MaxBatch + 1)
 			results, _ := idempotency.DoBatch(db, "s", events, func(tx *gorm.DB, fresh []idempotency.Event) error {
 				if containsEvent(fresh, events[0]) {
 					return fault(tx)
@@ -162,7 +162,7 @@ func TestBatchStopsAtChunkThatCannotBeRetried(t *testing.T) {
 					t.Fatalf("%s: event %d: got %v, want a retryable error", name, i, result.Err)
 				}
 			}
-			requireNoVerdict(t, results[store.MaxBatch].Err)
+			requireUnclassifiedError(t, results[store.MaxBatch].Err)
 			requireAppliedInOrder(t, db, nil)
 		}
 	})
@@ -171,17 +171,17 @@ func TestBatchStopsAtChunkThatCannotBeRetried(t *testing.T) {
 func TestConflictOfJoinedBatchDoesNotRestartOuterHandler(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		calls := 0
 		_, err := idempotency.Do(db, "s", "outer", nil, func(tx *gorm.DB) error {
 			calls++
 			if calls > 1 {
 				return errors.New("the handler was restarted")
 			}
-			execute(t, db.WithContext(idempotency.WithoutScope(t.Context())), "inner")
+			requireProcessed(t, db.WithContext(idempotency.WithoutScope(t.Context())), "inner")
 			_, err := idempotency.DoBatch(tx, "s", eventsOf("inner"), placeOrders)
 			return err
 		}, idempotency.WithTxOptions(&sql.TxOptions{Isolation: sql.LevelRepeatableRead}))
-		requireState(t, err, "40001")
+		requireSQLState(t, err, "40001")
 	}, testdb.PostgreSQL)
 }

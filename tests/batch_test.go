@@ -28,8 +28,8 @@ const invalidBatchWrite = "INSERT INTO orders (event) VALUES (NULL)"
 func holdBatchKey(t *testing.T, db *gorm.DB, id string) (finish func()) {
 	t.Helper()
 	if testdb.Of(t).Has(testdb.RowLocks) {
-		holder := hold(t, db, "s", id, nil)
-		return func() { holder.end(nil) }
+		holder := holdKey(t, db, "s", id, nil)
+		return func() { holder.release(nil) }
 	}
 	_, err := idempotency.Do(db, "s", id, nil, func(*gorm.DB) error { return nil })
 	requireError(t, err, nil)
@@ -49,7 +49,7 @@ func eventsOf(ids ...string) []idempotency.Event {
 	return events
 }
 
-func numbered(n int) []idempotency.Event {
+func numberedEvents(n int) []idempotency.Event {
 	ids := make([]string, n)
 	for i := range ids {
 		ids[i] = fmt.Sprintf("e%04d", i)
@@ -66,8 +66,8 @@ func placeOrders(tx *gorm.DB, fresh []idempotency.Event) error {
 	return tx.CreateInBatches(orders, 1000).Error
 }
 
-// told are the results of a batch, in words.
-func told(results []idempotency.BatchResult) string {
+// batchOutcomes are the results of a batch, in words.
+func batchOutcomes(results []idempotency.BatchResult) string {
 	words := make([]string, len(results))
 	for i, result := range results {
 		switch err := result.Err; {
@@ -90,15 +90,15 @@ func told(results []idempotency.BatchResult) string {
 	return strings.Join(words, " ")
 }
 
-func requireTold(t testing.TB, results []idempotency.BatchResult, want string) {
+func assertOutcomes(t testing.TB, results []idempotency.BatchResult, want string) {
 	t.Helper()
-	if got := told(results); got != want {
+	if got := batchOutcomes(results); got != want {
 		t.Errorf("told %s\nwant %s", got, want)
 	}
 }
 
-// requireOnce fails unless exactly these events have an order, and each has one.
-func requireOnce(t testing.TB, db *gorm.DB, events []idempotency.Event) {
+// assertAppliedOnce fails unless exactly these events have an order, and each has one.
+func assertAppliedOnce(t testing.TB, db *gorm.DB, events []idempotency.Event) {
 	t.Helper()
 	applied := appliedEvents(t, db)
 	slices.Sort(applied)
@@ -114,12 +114,12 @@ func requireOnce(t testing.TB, db *gorm.DB, events []idempotency.Event) {
 }
 
 // No event of a batch stops the others, and the handler gets those that are new, in their order.
-func TestBatchTellsOfEachEvent(t *testing.T) {
+func TestBatchReportsOutcomePerEvent(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		seen := &observations{}
-		db := open(t, setup{config: idempotency.Config{Observe: seen.add}})
-		execute(t, db, "known")
+		seen := &observationRecorder{}
+		db := openDB(t, dbOptions{config: idempotency.Config{Observe: seen.add}})
+		requireProcessed(t, db, "known")
 		holdBatchKey(t, db, "held")
 		seen.all = nil
 		events := eventsOf("z", "known", "held", "ß日本", "", "a:1", "known:other", "a:1", "a:2", "z")
@@ -128,7 +128,7 @@ func TestBatchTellsOfEachEvent(t *testing.T) {
 			fresh = events
 			return placeOrders(tx, events)
 		}, idempotency.WithWait(time.Millisecond))
-		requireTold(t, results, "new replayed held new invalid new mismatch replayed mismatch replayed")
+		assertOutcomes(t, results, "new replayed held new invalid new mismatch replayed mismatch replayed")
 		if !errors.Is(err, idempotency.ErrInFlight) || !idempotency.Retryable(err) || !strings.Contains(err.Error(), "4 of 10 events") {
 			t.Errorf("the error of the batch is %v", err)
 		}
@@ -142,7 +142,7 @@ func TestBatchTellsOfEachEvent(t *testing.T) {
 		if got := strings.Join(kinds, " "); got != "executed replayed in_flight executed failed executed mismatch replayed mismatch replayed" {
 			t.Errorf("observed %s", got)
 		}
-		requireOnce(t, db, eventsOf("z", "known", "ß日本", "a"))
+		assertAppliedOnce(t, db, eventsOf("z", "known", "ß日本", "a"))
 
 		key, err := idempotency.Lookup(t.Context(), db, "s", "ß日本")
 		requireError(t, err, nil)
@@ -152,7 +152,7 @@ func TestBatchTellsOfEachEvent(t *testing.T) {
 		if kept := key.ExpiresAt.Sub(key.ClaimedAt); kept != 30*24*time.Hour {
 			t.Errorf("the key is kept for %v", kept)
 		}
-		result, err := idempotency.Do(db, "s", "a", []byte("1"), unwanted(t))
+		result, err := idempotency.Do(db, "s", "a", []byte("1"), mustNotRun(t))
 		requireError(t, err, nil)
 		if !result.Replayed || result.Status != 200 {
 			t.Errorf("a single delivery after the batch: %+v", result)
@@ -161,20 +161,20 @@ func TestBatchTellsOfEachEvent(t *testing.T) {
 }
 
 // An event for which the handler fails does not send the others back, however many there are of its kind, and wherever.
-func TestBatchFindsEventsThatFail(t *testing.T) {
+func TestBatchIsolatesFailingEvents(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		seed := rand.Uint64()
 		t.Logf("seed %d", seed)
 		random := rand.New(rand.NewPCG(seed, 0))
 		for range 8 {
-			events := numbered(1 + random.IntN(60))
+			events := numberedEvents(1 + random.IntN(60))
 			bad := make(map[string]bool)
 			for begin, n := random.IntN(len(events)), random.IntN(20); n > 0; n-- {
 				bad[events[min(begin+n, len(events)-1)].ID] = true
 			}
 			bad[events[random.IntN(len(events))].ID] = true
-			db, calls := open(t, setup{}), 0
+			db, calls := openDB(t, dbOptions{}), 0
 			handler := func(tx *gorm.DB, fresh []idempotency.Event) error {
 				calls++
 				if err := placeOrders(tx, fresh); err != nil {
@@ -182,7 +182,7 @@ func TestBatchFindsEventsThatFail(t *testing.T) {
 				}
 				for _, event := range fresh {
 					if bad[event.ID] && event.ID[len(event.ID)-1]%2 == 0 {
-						return errUndone
+						return errRollback
 					} else if bad[event.ID] {
 						return tx.Exec(invalidBatchWrite).Error
 					}
@@ -198,14 +198,14 @@ func TestBatchFindsEventsThatFail(t *testing.T) {
 					t.Errorf("event %s: %v", event.ID, results[i].Err)
 				}
 			}
-			requireOnce(t, db, slices.DeleteFunc(slices.Clone(events), func(event idempotency.Event) bool { return bad[event.ID] }))
+			assertAppliedOnce(t, db, slices.DeleteFunc(slices.Clone(events), func(event idempotency.Event) bool { return bad[event.ID] }))
 
 			clear(bad)
 			results, err = idempotency.DoBatch(db, "s", events, handler) // as the queue does
-			if err != nil || strings.Contains(told(results), "failed") {
+			if err != nil || strings.Contains(batchOutcomes(results), "failed") {
 				t.Errorf("delivered again: %v", err)
 			}
-			requireOnce(t, db, events)
+			assertAppliedOnce(t, db, events)
 		}
 	})
 }
@@ -214,7 +214,7 @@ func TestBatchFindsEventsThatFail(t *testing.T) {
 func TestOverlappingBatches(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		dsn, events := testdb.Of(t).DSN(t), numbered(1200)
+		dsn, events := testdb.Of(t).DSN(t), numberedEvents(1200)
 		// On MySQL, a claim can wait in the server, so transactions that claim several keys can deadlock.
 		isDeadlock := func(err error) bool {
 			var server *mysql.MySQLError
@@ -222,7 +222,7 @@ func TestOverlappingBatches(t *testing.T) {
 		}
 		var senders sync.WaitGroup
 		for range 3 {
-			db := open(t, setup{dsn: dsn, conns: 4}) // as a process has it
+			db := openDB(t, dbOptions{dsn: dsn, maxConns: 4}) // as a process has it
 			for range 2 {
 				senders.Go(func() {
 					for range 3 {
@@ -231,11 +231,11 @@ func TestOverlappingBatches(t *testing.T) {
 						_, err := idempotency.DoBatch(db, "s", mixed[:700], func(tx *gorm.DB, fresh []idempotency.Event) error {
 							err := placeOrders(tx, fresh)
 							if rand.IntN(20) == 0 {
-								err = errors.Join(err, errUndone)
+								err = errors.Join(err, errRollback)
 							}
 							return err
 						})
-						if err != nil && !errors.Is(err, idempotency.ErrInFlight) && !errors.Is(err, errUndone) && !isDeadlock(err) {
+						if err != nil && !errors.Is(err, idempotency.ErrInFlight) && !errors.Is(err, errRollback) && !isDeadlock(err) {
 							t.Error(err)
 						}
 					}
@@ -253,33 +253,33 @@ func TestOverlappingBatches(t *testing.T) {
 						return nil
 					})
 					if !isDeadlock(err) {
-						requireErrorIs(t, err, nil)
+						assertError(t, err, nil)
 					}
 				}
 			})
 		}
 		senders.Wait()
-		db := open(t, setup{dsn: dsn})
+		db := openDB(t, dbOptions{dsn: dsn})
 		results, err := idempotency.DoBatch(db, "s", events, placeOrders)
 		if err != nil || len(results) != len(events) {
 			t.Errorf("the last delivery: %v", err)
 		}
-		requireOnce(t, db, events)
+		assertAppliedOnce(t, db, events)
 	})
 }
 
 // A batch waits for those who hold some of its events, and holds nothing meanwhile.
-func TestBatchWaits(t *testing.T) {
+func TestBatchWaitsForInFlightEvents(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		finish := holdBatchKey(t, db, "held")
 		done := make(chan string)
 		go func() {
-			results, _ := idempotency.DoBatch(db, "s", eventsOf("held", "new"), placeOrders, idempotency.WithWait(never))
-			done <- told(results)
+			results, _ := idempotency.DoBatch(db, "s", eventsOf("held", "new"), placeOrders, idempotency.WithWait(longTimeout))
+			done <- batchOutcomes(results)
 		}()
-		eventually(t, "the other event takes effect", func() bool { return effects(t, db, "new") == 1 })
+		eventually(t, "the other event takes effect", func() bool { return countOrders(t, db, "new") == 1 })
 		finish()
 		if got := <-done; got != "replayed new" {
 			t.Errorf("told %s", got)
@@ -288,7 +288,7 @@ func TestBatchWaits(t *testing.T) {
 		holdBatchKey(t, db, "held for ever")
 		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 		defer cancel()
-		results, _ := idempotency.DoBatch(db.WithContext(ctx), "s", eventsOf("held for ever"), placeOrders, idempotency.WithWait(never))
+		results, _ := idempotency.DoBatch(db.WithContext(ctx), "s", eventsOf("held for ever"), placeOrders, idempotency.WithWait(longTimeout))
 		if err := results[0].Err; !errors.Is(err, idempotency.ErrInFlight) && !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("after the deadline: %v", err)
 		}
@@ -299,12 +299,12 @@ func TestBatchWaits(t *testing.T) {
 func TestJoinedBatch(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		for name, transaction := range transactions {
+		for name, transaction := range enclosingTransactions {
 			t.Run(name, func(t *testing.T) {
 				t.Parallel()
-				db := open(t, setup{})
+				db := openDB(t, dbOptions{})
 				holdBatchKey(t, db, "held")
-				for _, end := range []error{errUndone, nil} {
+				for _, end := range []error{errRollback, nil} {
 					err := transaction(db, func(tx *gorm.DB) error {
 						results, _ := idempotency.DoBatch(tx, "s", eventsOf("a", "bad", "b", "held", "outer", "a"), func(tx *gorm.DB, fresh []idempotency.Event) error {
 							if slices.ContainsFunc(fresh, func(event idempotency.Event) bool { return event.ID == "bad" }) {
@@ -316,28 +316,28 @@ func TestJoinedBatch(t *testing.T) {
 						if name == "another handler" {
 							want = "new failed new held reentrant replayed"
 						}
-						requireTold(t, results, want)
+						assertOutcomes(t, results, want)
 						if !results[0].Provisional || !results[5].Provisional {
 							t.Error("the results are not provisional")
 						}
-						return errors.Join(placeOrderWithoutAnswer(tx, "caller"), end)
+						return errors.Join(insertOrder(tx, "caller"), end)
 					})
-					requireErrorIs(t, err, end)
+					assertError(t, err, end)
 				}
-				requireEffects(t, db, "a", 1)
-				requireEffects(t, db, "b", 1)
-				requireEffects(t, db, "bad", 0)
-				requireEffects(t, db, "caller", 1)
+				assertOrderCount(t, db, "a", 1)
+				assertOrderCount(t, db, "b", 1)
+				assertOrderCount(t, db, "bad", 0)
+				assertOrderCount(t, db, "caller", 1)
 			})
 		}
 	})
 }
 
 // The handler of a batch holds the keys of all its events: a call for one of them is no replay.
-func TestBatchHoldsItsKeys(t *testing.T) {
+func TestCallForKeyOfRunningBatchIsReentrant(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		results, err := idempotency.DoBatch(db, "s", eventsOf("a", "b"), func(tx *gorm.DB, fresh []idempotency.Event) error {
 			if last := fresh[len(fresh)-1]; last.ID == "b" {
 				_, err := idempotency.Do(tx, "s", last.ID, last.Body, placeOrder(last.ID))
@@ -345,17 +345,17 @@ func TestBatchHoldsItsKeys(t *testing.T) {
 			}
 			return placeOrders(tx, fresh)
 		})
-		requireErrorIs(t, err, idempotency.ErrReentrant)
-		requireTold(t, results, "new reentrant")
-		requireNoKey(t, db, "s", "b")
+		assertError(t, err, idempotency.ErrReentrant)
+		assertOutcomes(t, results, "new reentrant")
+		assertNoKey(t, db, "s", "b")
 	})
 }
 
 // What is wrong with the call is the error of each event, and no SQL runs.
-func TestBatchIsRefused(t *testing.T) {
+func TestInvalidBatchCallFailsEveryEvent(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		for name, test := range map[string]struct {
 			db      *gorm.DB
 			source  string
@@ -376,7 +376,7 @@ func TestBatchIsRefused(t *testing.T) {
 				t.Errorf("%s: %v, %v", name, results, err)
 			}
 		}
-		results, err := idempotency.DoBatch(db, "s", nil, func(*gorm.DB, []idempotency.Event) error { return errUndone })
+		results, err := idempotency.DoBatch(db, "s", nil, func(*gorm.DB, []idempotency.Event) error { return errRollback })
 		if err != nil || len(results) != 0 {
 			t.Errorf("an empty batch: %v, %v", results, err)
 		}
@@ -384,11 +384,11 @@ func TestBatchIsRefused(t *testing.T) {
 }
 
 // A panic undoes the transaction, and goes on.
-func TestBatchPanics(t *testing.T) {
+func TestBatchPanicRollsBackAndPropagates(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		seen := &observations{}
-		db := open(t, setup{config: idempotency.Config{Observe: seen.add}, conns: 1})
+		seen := &observationRecorder{}
+		db := openDB(t, dbOptions{config: idempotency.Config{Observe: seen.add}, maxConns: 1})
 		func() {
 			defer func() {
 				if recover() != secret {
@@ -403,9 +403,9 @@ func TestBatchPanics(t *testing.T) {
 		if len(seen.all) != 1 || seen.all[0].Kind != idempotency.Failed || seen.all[0].Err == nil {
 			t.Errorf("observed %+v", seen.all)
 		}
-		requireOnce(t, db, nil)
+		assertAppliedOnce(t, db, nil)
 		results, _ := idempotency.DoBatch(db, "s", eventsOf("a"), placeOrders)
-		requireTold(t, results, "new")
+		assertOutcomes(t, results, "new")
 	})
 }
 
@@ -413,16 +413,16 @@ func TestBatchPanics(t *testing.T) {
 func TestFailedEventsOfABatchAreListed(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{conns: 1})
+		db := openDB(t, dbOptions{maxConns: 1})
 		results, _ := idempotency.DoBatch(db, "s", eventsOf("a", "bad", "c"), func(tx *gorm.DB, fresh []idempotency.Event) error {
 			if slices.ContainsFunc(fresh, func(event idempotency.Event) bool { return event.ID == "bad" }) {
-				return declined{}
+				return declinedError{}
 			}
 			return placeOrders(tx, fresh)
 		})
-		requireTold(t, results, "new failed new")
-		eventually(t, "the failure is listed", func() bool { return len(failed(t, db)) > 0 })
-		if got := fmt.Sprint(failed(t, db)); got != "[s bad 1: the card was declined]" {
+		assertOutcomes(t, results, "new failed new")
+		eventually(t, "the failure is listed", func() bool { return len(listFailures(t, db)) > 0 })
+		if got := fmt.Sprint(listFailures(t, db)); got != "[s bad 1: the card was declined]" {
 			t.Errorf("listed %s", got)
 		}
 	}, testdb.FailureLog)
@@ -430,10 +430,10 @@ func TestFailedEventsOfABatchAreListed(t *testing.T) {
 
 // What the database has failed is tried again. What another service has done must not be done again at once, though its
 // lost connection looks the same.
-func TestBatchThatIsTriedAgain(t *testing.T) {
+func TestBatchRetriesOnlyDatabaseErrors(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		for _, c := range []struct {
 			fails func(tx *gorm.DB) error
 			runs  int
@@ -450,7 +450,7 @@ func TestBatchThatIsTriedAgain(t *testing.T) {
 				}
 				return placeOrders(tx, fresh)
 			})
-			if got := told(results); got != c.told || runs != c.runs {
+			if got := batchOutcomes(results); got != c.told || runs != c.runs {
 				t.Errorf("%s after %d runs, want %s after %d", got, runs, c.told, c.runs)
 			}
 		}
@@ -458,17 +458,17 @@ func TestBatchThatIsTriedAgain(t *testing.T) {
 }
 
 // The trigger stands in for a server without locks, which all other tests would meet too.
-func TestBatchGoesWithoutLocksWhereThereAreNone(t *testing.T) {
+func TestBatchFallsBackWhenLockTableIsFull(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		log := &journal{}
-		db := open(t, setup{gorm: gorm.Config{Logger: log}})
+		log := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: log}})
 		mustExec(t, db, `CREATE FUNCTION no_locks() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
 		IF EXISTS (SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'advisory') THEN RAISE out_of_memory; END IF; RETURN NULL; END $$;
 		CREATE TRIGGER no_locks AFTER INSERT ON idempotency_keys EXECUTE FUNCTION no_locks()`)
 		_, err := idempotency.DoBatch(db, "s", []idempotency.Event{{ID: "a"}, {ID: "b"}}, func(*gorm.DB, []idempotency.Event) error { return nil },
 			idempotency.WithWait(0))
-		if said := log.of("warn"); err != nil || len(said) != 1 {
+		if said := log.linesAt("warn"); err != nil || len(said) != 1 {
 			t.Errorf("got %v, and the warnings %q", err, said)
 		}
 	}, testdb.PostgreSQL)

@@ -68,8 +68,8 @@ func citusDSN(t *testing.T) string {
 // The servers that have the keys must not commit before the coordinator, which has the orders. A serialization failure
 // is what a COMMIT there can still end with; a crash at that moment would be the same.
 func commitOnCitus(t *testing.T) {
-	db := open(t, setup{driver: postgres.Open(citusDSN(t))})
-	execute(t, db, "forgotten")
+	db := openDB(t, dbOptions{dialector: postgres.Open(citusDSN(t))})
+	requireProcessed(t, db, "forgotten")
 	strict := &sql.TxOptions{Isolation: sql.LevelSerializable}
 	for name, change := range map[string]func(tx *gorm.DB) error{
 		"claim": func(tx *gorm.DB) error {
@@ -90,17 +90,17 @@ func commitOnCitus(t *testing.T) {
 			requireError(t, change(tx), nil)
 			return other.Commit().Error
 		}, strict)
-		if state(err) != "40001" {
+		if sqlState(err) != "40001" {
 			t.Errorf("%s: the commit's error is %v, want 40001", name, err)
 		}
 	}
-	requireNoKey(t, db, "s", "claimed")
+	assertNoKey(t, db, "s", "claimed")
 	requireReplay(t, db, "forgotten")
 }
 
 // Keys are swept by key, since rows have no ctid, and each source by its own retention.
 func sweepOnCitus(t *testing.T) {
-	db := open(t, setup{driver: postgres.Open(citusDSN(t)), config: idempotency.Config{
+	db := openDB(t, dbOptions{dialector: postgres.Open(citusDSN(t)), config: idempotency.Config{
 		Sources: map[string]idempotency.SourceConfig{"short": {Retention: time.Hour}, "long": {Retention: 60 * 24 * time.Hour}},
 	}})
 	mustExec(t, db, `INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at)
@@ -112,14 +112,14 @@ func sweepOnCitus(t *testing.T) {
 	}
 	const left = `SELECT string_agg(source || ' ' || n, ', ' ORDER BY source)
 		FROM (SELECT source, count(*) AS n FROM idempotency_keys GROUP BY source) AS each`
-	if got := read[string](t, db, left); got != "long 1500, other 1000, short 500" {
+	if got := queryValue[string](t, db, left); got != "long 1500, other 1000, short 500" {
 		t.Errorf("left are %s", got)
 	}
 }
 
 // Keys in an ordinary table beside distributed ones are the same danger the other way round, and are found.
 func inspectOnCitus(t *testing.T) {
-	db := open(t, setup{driver: postgres.Open(citusDSN(t))})
+	db := openDB(t, dbOptions{dialector: postgres.Open(citusDSN(t))})
 	require := func(want bool) {
 		t.Helper()
 		report, err := doctor.Inspect(t.Context(), db)

@@ -26,7 +26,7 @@ import (
 func TestHandlerThatEndsItsTransaction(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		failure := errors.New("handler")
 		intercepted := !testdb.Of(t).Has(testdb.PostgreSQL)
 		for committed, end := range []func(*gorm.DB) *gorm.DB{(*gorm.DB).Rollback, (*gorm.DB).Commit} {
@@ -47,29 +47,29 @@ func TestHandlerThatEndsItsTransaction(t *testing.T) {
 						t.Errorf("%s: got %+v, %v", id, result, err)
 					}
 					if intercepted {
-						requireNoVerdict(t, err)
-						requireEffects(t, db, id, 0)
-						execute(t, db, id)
+						requireUnclassifiedError(t, err)
+						assertOrderCount(t, db, id, 0)
+						requireProcessed(t, db, id)
 						continue
 					}
 					requireError(t, err, idempotency.ErrOutcomeUnknown)
-					requireEffects(t, db, id, int64(committed))
+					assertOrderCount(t, db, id, int64(committed))
 					again, err := idempotency.Do(db, "s", id, nil, placeOrder(id))
 					if err != nil || again.Replayed != (committed == 1) {
 						t.Errorf("%s: the next delivery: %+v, %v", id, again, err)
 					}
-					requireEffects(t, db, id, 1)
+					assertOrderCount(t, db, id, 1)
 				}
 			}
 		}
-		requireIdle(t, db)
+		requirePoolIdle(t, db)
 	})
 }
 
 // The link breaks at each request of the protocol in turn, before the server has it or after, of fresh events and of
 // duplicates, in calls that own their transaction and in others. What the call returned is true: where COMMIT was on
 // its way, that nobody knows. After the next delivery the effect has happened once.
-func TestLinkThatBreaksAnywhere(t *testing.T) {
+func TestConnectionLossAtEveryStep(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for name, openFaulty := range faultyOpeners.of(t) {
@@ -78,12 +78,12 @@ func TestLinkThatBreaksAnywhere(t *testing.T) {
 					t.Run(fmt.Sprintf("%s, joined %t, duplicate %t", name, joined, known), func(t *testing.T) {
 						t.Parallel()
 						dsn := testdb.Of(t).DSN(t)
-						direct := open(t, setup{dsn: dsn})
+						direct := openDB(t, dbOptions{dsn: dsn})
 						db, proxy := openFaulty(t, dsn)
 						run := func(step int32, fault faultproxy.Fault) (requests int32) {
 							id := fmt.Sprint(step, fault)
 							if known {
-								execute(t, direct, id)
+								requireProcessed(t, direct, id)
 							}
 							var sent atomic.Int32
 							var committing atomic.Bool
@@ -95,7 +95,7 @@ func TestLinkThatBreaksAnywhere(t *testing.T) {
 								return fault
 							})
 							deliver := func(db *gorm.DB) error {
-								_, err := idempotency.Do(db, "s", id, nil, placeOrder(id), idempotency.WithWait(never))
+								_, err := idempotency.Do(db, "s", id, nil, placeOrder(id), idempotency.WithWait(longTimeout))
 								return err
 							}
 							begin := deliver
@@ -103,7 +103,7 @@ func TestLinkThatBreaksAnywhere(t *testing.T) {
 								begin = func(db *gorm.DB) error { return db.Transaction(deliver) }
 							}
 							err := begin(db)
-							happened := effects(t, direct, id) == 1
+							happened := countOrders(t, direct, id) == 1
 							if err == nil && !happened {
 								t.Errorf("request %d: reported, but there is no effect", step)
 							}
@@ -114,7 +114,7 @@ func TestLinkThatBreaksAnywhere(t *testing.T) {
 								t.Errorf("request %d: not retryable: %v", step, err)
 							}
 							requireError(t, deliver(direct), nil)
-							requireEffects(t, direct, id, 1)
+							assertOrderCount(t, direct, id, 1)
 							return sent.Load()
 						}
 						steps := run(0, faultproxy.None)
@@ -143,5 +143,5 @@ func openThroughProxy(t *testing.T, dsn string, pool func(driver.Connector) *sql
 	config.Host, config.Port, config.TLSConfig, config.Fallbacks = "127.0.0.1", proxy.Port(), nil, nil
 	opened := pool(stdlib.GetConnector(*config))
 	opened.SetMaxIdleConns(-1)
-	return open(t, setup{driver: postgres.New(postgres.Config{Conn: opened})}), proxy
+	return openDB(t, dbOptions{dialector: postgres.New(postgres.Config{Conn: opened})}), proxy
 }

@@ -19,12 +19,12 @@ import (
 )
 
 type (
-	config  = idempotency.Config
-	sources = map[string]idempotency.SourceConfig
+	pluginConfig  = idempotency.Config
+	sourceConfigs = map[string]idempotency.SourceConfig
 )
 
-// offline is a handle with everything but a server. Registering the plugin does no I/O.
-func offline(t testing.TB) *gorm.DB {
+// openOffline is a handle with everything but a server. Registering the plugin does no I/O.
+func openOffline(t testing.TB) *gorm.DB {
 	t.Helper()
 	pool, err := sql.Open("pgx", "postgres://nobody@127.0.0.1:1/nothing")
 	requireError(t, err, nil)
@@ -35,15 +35,15 @@ func offline(t testing.TB) *gorm.DB {
 }
 
 // A value that means nothing, or that would lose keys, is refused by its field's name, and never taken for "unset".
-func TestInitializeNamesTheFieldItRefuses(t *testing.T) {
+func TestInitializeNamesInvalidField(t *testing.T) {
 	t.Parallel()
 	own := idempotency.Digest{Name: "own", Sum: idempotency.SHA256().Sum}
-	db := offline(t)
-	for field, configs := range map[string][]config{
+	db := openOffline(t)
+	for field, configs := range map[string][]pluginConfig{
 		"Retention": {{Retention: -1}, {Retention: time.Second - 1}, {Retention: math.MinInt64}},
 		"Digest": {
 			{Digest: idempotency.Digest{Sum: own.Sum}}, {Digest: idempotency.Digest{Name: "mine"}},
-			{Digest: idempotency.Digest{Name: "sha256", Sum: other}}, {Digest: idempotency.Digest{Name: `json["/a"]`, Sum: own.Sum}},
+			{Digest: idempotency.Digest{Name: "sha256", Sum: sumByLength}}, {Digest: idempotency.Digest{Name: `json["/a"]`, Sum: own.Sum}},
 			{Digest: idempotency.Digest{Name: strings.Repeat("n", 1025), Sum: own.Sum}},
 			{Digest: idempotency.JSONDigest("data")}, {Digest: idempotency.JSONDigest("/a", "")},
 			{Digest: idempotency.JSONDigest("/a~2")}, {Digest: idempotency.JSONDigest("/\xff")},
@@ -52,16 +52,16 @@ func TestInitializeNamesTheFieldItRefuses(t *testing.T) {
 			{Table: "."}, {Table: "a."}, {Table: ".a"}, {Table: "a.b.c"}, {Table: "a b"}, {Table: `a"b`}, {Table: "a;b"}, {Table: "ключи"}, {Table: "1a"},
 			{Table: "a-b"}, {Table: strings.Repeat("t", 64)}, {Table: "t\x00"}, {Table: "t\n"},
 		},
-		`Sources[""]`:               {{Sources: sources{"": {}}}},
-		`Sources["a\x00"]`:          {{Sources: sources{"a\x00": {}}}},
-		`Sources["a"].RetryHorizon`: {{Sources: sources{"a": {RetryHorizon: -1}}}},
+		`Sources[""]`:               {{Sources: sourceConfigs{"": {}}}},
+		`Sources["a\x00"]`:          {{Sources: sourceConfigs{"a\x00": {}}}},
+		`Sources["a"].RetryHorizon`: {{Sources: sourceConfigs{"a": {RetryHorizon: -1}}}},
 		`Sources["a"].Retention`: {
-			{Sources: sources{"a": {Retention: -1}, "b": {Retention: -1}}},
-			{Sources: sources{"a": {Retention: 3 * day, RetryHorizon: 3 * day}}}, {Sources: sources{"a": {RetryHorizon: 31 * day}}},
+			{Sources: sourceConfigs{"a": {Retention: -1}, "b": {Retention: -1}}},
+			{Sources: sourceConfigs{"a": {Retention: 3 * day, RetryHorizon: 3 * day}}}, {Sources: sourceConfigs{"a": {RetryHorizon: 31 * day}}},
 		},
 		`Sources["a"].Digest`: {
-			{Sources: sources{"a": {Digest: idempotency.Digest{Name: "x"}}}},
-			{Digest: own, Sources: sources{"a": {Digest: idempotency.Digest{Name: "own", Sum: other}}}},
+			{Sources: sourceConfigs{"a": {Digest: idempotency.Digest{Name: "x"}}}},
+			{Digest: own, Sources: sourceConfigs{"a": {Digest: idempotency.Digest{Name: "own", Sum: sumByLength}}}},
 		},
 	} {
 		for _, c := range configs {
@@ -72,29 +72,29 @@ func TestInitializeNamesTheFieldItRefuses(t *testing.T) {
 			}
 		}
 	}
-	requireError(t, db.Use(idempotency.New(config{})), nil) // a refusal leaves nothing behind
+	requireError(t, db.Use(idempotency.New(pluginConfig{})), nil) // a refusal leaves nothing behind
 }
 
 // What is left out is the default, and the extremes that make sense are taken.
-func TestInitializeTakesWhatMakesSense(t *testing.T) {
+func TestInitializeAcceptsBoundaryValues(t *testing.T) {
 	t.Parallel()
-	for _, c := range []config{
-		{Retention: time.Second, Wait: -1, MaxResponseBytes: -1, Table: "Keys_2", Digest: length},
+	for _, c := range []pluginConfig{
+		{Retention: time.Second, Wait: -1, MaxResponseBytes: -1, Table: "Keys_2", Digest: lengthDigest},
 		{Retention: math.MaxInt64, Wait: math.MaxInt64, MaxResponseBytes: 1, Table: strings.Repeat("s", 63) + "." + strings.Repeat("t", 63)},
 		{Digest: idempotency.JSONDigest("/b~1c/0", "/a~0", "/")},
-		{Sources: sources{"stripe": {RetryHorizon: 3 * day, Retention: 3*day + 1, Wait: -1}, "shop": {}}},
+		{Sources: sourceConfigs{"stripe": {RetryHorizon: 3 * day, Retention: 3*day + 1, Wait: -1}, "shop": {}}},
 	} {
-		requireError(t, offline(t).Use(idempotency.New(c)), nil)
+		requireError(t, openOffline(t).Use(idempotency.New(c)), nil)
 	}
 }
 
 // New copies the map of sources. One plugin serves two databases and keeps their keys apart, and two handles on one
 // pool know one another's keys.
-func TestPluginsAndDatabases(t *testing.T) {
+func TestKeysAreScopedToDatabaseNotPlugin(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		retentions := sources{"s": {Digest: idempotency.JSONDigest()}}
-		plugin := idempotency.New(config{Sources: retentions})
+		retentions := sourceConfigs{"s": {Digest: idempotency.JSONDigest()}}
+		plugin := idempotency.New(pluginConfig{Sources: retentions})
 		retentions["s"] = idempotency.SourceConfig{}
 		openShared := func() *gorm.DB {
 			db, err := gorm.Open(testdb.Of(t).Dialector(testdb.Of(t).DSN(t)), &gorm.Config{Logger: logger.Discard, Plugins: map[string]gorm.Plugin{"keys": plugin}})
@@ -107,13 +107,13 @@ func TestPluginsAndDatabases(t *testing.T) {
 		first, second := openShared(), openShared()
 		pool, err := first.DB()
 		requireError(t, err, nil)
-		twin := open(t, setup{driver: testdb.Of(t).PoolDialector(pool), config: config{Sources: sources{"s": {Digest: idempotency.JSONDigest()}}}})
+		twin := openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(pool), config: pluginConfig{Sources: sourceConfigs{"s": {Digest: idempotency.JSONDigest()}}}})
 		for i, test := range []struct {
 			db       *gorm.DB
 			body     string
 			replayed bool
 		}{{first, `{"a":1}`, false}, {second, `{"a":1}`, false}, {first, `{ "a": 1 }`, true}, {twin, `{"a":1}`, true}} {
-			if result, err := idempotency.Do(test.db, "s", "e", []byte(test.body), nothing); err != nil || result.Replayed != test.replayed {
+			if result, err := idempotency.Do(test.db, "s", "e", []byte(test.body), noopHandler); err != nil || result.Replayed != test.replayed {
 				t.Errorf("delivery %d: got %+v, %v", i, result, err)
 			}
 		}
@@ -123,18 +123,18 @@ func TestPluginsAndDatabases(t *testing.T) {
 // A database takes one plugin, however and how often it is offered.
 func TestPluginIsRegisteredOnce(t *testing.T) {
 	t.Parallel()
-	db := offline(t)
-	plugin := idempotency.New(config{})
+	db := openOffline(t)
+	plugin := idempotency.New(pluginConfig{})
 	requireError(t, db.Use(plugin), nil)
-	for _, err := range []error{db.Use(plugin), plugin.Initialize(db), db.Use(idempotency.New(config{Table: "other"})), db.Use(renamed{plugin})} {
+	for _, err := range []error{db.Use(plugin), plugin.Initialize(db), db.Use(idempotency.New(pluginConfig{Table: "other"})), db.Use(renamedPlugin{plugin})} {
 		requireError(t, err, gorm.ErrRegistered)
 	}
 }
 
-// renamed is a plugin under another name, which db.Use does not recognise.
-type renamed struct{ *idempotency.Plugin }
+// renamedPlugin is a plugin under another name, which db.Use does not recognise.
+type renamedPlugin struct{ *idempotency.Plugin }
 
-func (renamed) Name() string { return "another" }
+func (renamedPlugin) Name() string { return "another" }
 
 func requireUnsupported(t testing.TB, err error) {
 	t.Helper()
@@ -144,10 +144,10 @@ func requireUnsupported(t testing.TB, err error) {
 
 // A handle that no promise can be kept on is refused before any SQL, by everything that takes one, and so is a nil
 // handler.
-func TestUnusableHandlesAreRefusedBeforeAnySQL(t *testing.T) {
+func TestUnusableHandlesAreRejectedBeforeAnySQL(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, sent := openWired(t, setup{})
+		db, sent := openTraced(t, dbOptions{})
 		sticky := errors.New("from before")
 		failed := db.Session(&gorm.Session{})
 		_ = failed.AddError(sticky)
@@ -163,15 +163,15 @@ func TestUnusableHandlesAreRefusedBeforeAnySQL(t *testing.T) {
 			"zero":               {&gorm.DB{}, idempotency.ErrUnsupported},
 			"zero configuration": {&gorm.DB{Config: &gorm.Config{}}, idempotency.ErrUnsupported},
 			"not opened":         {&gorm.DB{Config: &gorm.Config{}, Statement: &gorm.Statement{}}, idempotency.ErrNotRegistered},
-			"no plugin":          {offline(t), idempotency.ErrNotRegistered},
+			"no plugin":          {openOffline(t), idempotency.ErrNotRegistered},
 			"another dialect":    {another, idempotency.ErrNotRegistered},
 			"with an error":      {failed, sticky},
 			"dry run":            {db.Session(&gorm.Session{DryRun: true}), idempotency.ErrUnsupported},
 			"no connection":      {noPool, idempotency.ErrUnsupported},
 		} {
-			_, do := idempotency.Do(test.db, "s", "e", nil, unwanted(t))
-			_, wrapped := idempotency.Wrap(test.db).WithContext(t.Context()).Idempotent("s", "e", nil, unwanted(t))
-			_, _, value := idempotency.DoValue(test.db, "s", "e", nil, func(*gorm.DB) (int, error) { return 0, unwanted(t)(nil) })
+			_, do := idempotency.Do(test.db, "s", "e", nil, mustNotRun(t))
+			_, wrapped := idempotency.Wrap(test.db).WithContext(t.Context()).Idempotent("s", "e", nil, mustNotRun(t))
+			_, _, value := idempotency.DoValue(test.db, "s", "e", nil, func(*gorm.DB) (int, error) { return 0, mustNotRun(t)(nil) })
 			_, lookup := idempotency.Lookup(t.Context(), test.db, "s", "e")
 			forget, check := idempotency.Forget(t.Context(), test.db, "s", "e"), idempotency.CheckSchema(t.Context(), test.db)
 			for i, err := range []error{do, wrapped, value, lookup, forget, check} {
@@ -180,17 +180,17 @@ func TestUnusableHandlesAreRefusedBeforeAnySQL(t *testing.T) {
 				}
 			}
 		}
-		plugin := idempotency.New(config{})
+		plugin := idempotency.New(pluginConfig{})
 		_, noHandler := idempotency.Do(db, "s", "e", nil, nil)
 		_, _, noValue := idempotency.DoValue[string](db, "s", "e", nil, nil)
 		for _, err := range []error{
 			noHandler, noValue, idempotency.Respond(nil, 200, nil), idempotency.AfterCommit(&gorm.DB{}, nil),
 			plugin.Initialize(nil), plugin.Initialize(&gorm.DB{}), another.Use(plugin),
-			offline(t).Use(&idempotency.Plugin{}), offline(t).Use((*idempotency.Plugin)(nil)),
+			openOffline(t).Use(&idempotency.Plugin{}), openOffline(t).Use((*idempotency.Plugin)(nil)),
 		} {
 			requireUnsupported(t, err)
 		}
-		sent.requireSilent(t)
+		sent.assertNoStatements(t)
 	})
 }
 
@@ -199,7 +199,7 @@ func TestUnusableHandlesAreRefusedBeforeAnySQL(t *testing.T) {
 func TestOptions(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, sent := openWired(t, setup{})
+		db, sent := openTraced(t, dbOptions{})
 		at := func(level sql.IsolationLevel) idempotency.Option {
 			return idempotency.WithTxOptions(&sql.TxOptions{Isolation: level})
 		}
@@ -212,21 +212,21 @@ func TestOptions(t *testing.T) {
 			},
 		} {
 			for i, option := range refused {
-				_, err := idempotency.Do(db, "s", "e", nil, unwanted(t), idempotency.WithWait(time.Second), option)
+				_, err := idempotency.Do(db, "s", "e", nil, mustNotRun(t), idempotency.WithWait(time.Second), option)
 				var problem *idempotency.ConfigError
 				if !errors.As(err, &problem) || problem.Field != field {
 					t.Errorf("%s, option %d: got %v", field, i, err)
 				}
 			}
 		}
-		sent.requireSilent(t)
+		sent.assertNoStatements(t)
 		for level, options := range map[string][]idempotency.Option{
 			"read committed":  {{}, idempotency.WithTxOptions(nil), at(sql.LevelSerializable), at(sql.LevelDefault)},
 			"serializable":    {idempotency.WithTxOptions(nil), at(sql.LevelSerializable), {}, idempotency.WithWait(-1), idempotency.WithWait(0)},
 			"repeatable read": {at(sql.LevelRepeatableRead), idempotency.WithWait(math.MaxInt64)},
 		} {
 			_, err := idempotency.Do(db, "s", level, nil, func(tx *gorm.DB) error {
-				if testdb.Of(t).Has(testdb.IsolationLevels) && !slices.Contains(sent.take(), "begin isolation level "+level) {
+				if testdb.Of(t).Has(testdb.IsolationLevels) && !slices.Contains(sent.drain(), "begin isolation level "+level) {
 					t.Errorf("the transaction did not begin at %s", level)
 				}
 				return nil
@@ -235,7 +235,7 @@ func TestOptions(t *testing.T) {
 		}
 		// A joined call cannot choose the level of a transaction that has begun.
 		requireError(t, db.Transaction(func(tx *gorm.DB) error {
-			_, err := idempotency.Do(tx, "s", "joined", nil, unwanted(t), at(sql.LevelSerializable))
+			_, err := idempotency.Do(tx, "s", "joined", nil, mustNotRun(t), at(sql.LevelSerializable))
 			requireUnsupported(t, err)
 			return tx.Create(&order{Event: "joined"}).Error
 		}), nil)

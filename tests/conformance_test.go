@@ -52,7 +52,7 @@ func TestScenarios(t *testing.T) {
 		for name, scenario := range scenarios {
 			t.Run(name, func(t *testing.T) {
 				t.Parallel()
-				scenario(t, open(t, setup{}))
+				scenario(t, openDB(t, dbOptions{}))
 			})
 		}
 	})

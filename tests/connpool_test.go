@@ -13,13 +13,13 @@ import (
 )
 
 // What a callback sends on the statement's own connection is undone with the handler, wherever the callback stands.
-func TestCallbacksThatUseTheConnection(t *testing.T) {
+func TestCallbackWritesOnConnPoolRollBack(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for _, prepared := range []bool{false, true} {
 			for _, skip := range []bool{false, true} {
 				for _, outside := range []bool{false, true} { // the cache has the statement, or not
-					db := open(t, setup{gorm: gorm.Config{PrepareStmt: prepared, SkipDefaultTransaction: skip}})
+					db := openDB(t, dbOptions{gorm: gorm.Config{PrepareStmt: prepared, SkipDefaultTransaction: skip}})
 					sent := 0
 					audit := func(place string) func(*gorm.DB) {
 						return func(db *gorm.DB) {
@@ -39,19 +39,19 @@ func TestCallbacksThatUseTheConnection(t *testing.T) {
 						c.Query().Before("gorm:query").Register("audit:5", audit("audit")),
 						c.Query().After("gorm:query").Register("audit:6", audit("audit")),
 					), nil)
-					use := func(db *gorm.DB) error { return errors.Join(write(db), db.Take(&order{}).Error) }
+					use := func(db *gorm.DB) error { return errors.Join(writeOrder(db), db.Take(&order{}).Error) }
 					if outside {
 						requireError(t, use(db), nil)
 					}
-					before := read[int64](t, db, "SELECT count(*) FROM orders WHERE event = 'audit'")
-					for how, handle := range kept {
+					before := queryValue[int64](t, db, "SELECT count(*) FROM orders WHERE event = 'audit'")
+					for how, handle := range globalHandles {
 						sent = 0
 						_, err := idempotency.Do(db, "s", how, nil, func(tx *gorm.DB) error {
 							requireError(t, errors.Join(use(tx), use(handle(db, tx)), handle(db, tx).Transaction(use)), nil)
-							return errUndone
+							return errRollback
 						})
-						requireError(t, err, errUndone)
-						if left := read[int64](t, db, "SELECT count(*) FROM orders WHERE event = 'audit'") - before; left != 0 || sent != 18 {
+						requireError(t, err, errRollback)
+						if left := queryValue[int64](t, db, "SELECT count(*) FROM orders WHERE event = 'audit'") - before; left != 0 || sent != 18 {
 							t.Errorf("PrepareStmt %t, SkipDefaultTransaction %t, known %t, %s: of %d rows %d are left", prepared, skip, outside, how, sent, left)
 						}
 					}
@@ -63,10 +63,10 @@ func TestCallbacksThatUseTheConnection(t *testing.T) {
 }
 
 // What asks a connection for more than GORM does finds the handler too.
-func TestConnectionsOtherMethods(t *testing.T) {
+func TestSQLDBMethodsOfConnPoolJoinHandler(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		const insert = "INSERT INTO orders (event) VALUES ('e')"
 		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
 			pool := db.ConnPool.(interface {
@@ -89,33 +89,33 @@ func TestConnectionsOtherMethods(t *testing.T) {
 			requireError(t, err, nil)
 			_, err = stmt.Exec()
 			requireError(t, errors.Join(err, stmt.Close()), nil)
-			requireEffects(t, tx, "e", 4)
-			return errUndone
+			assertOrderCount(t, tx, "e", 4)
+			return errRollback
 		})
-		requireError(t, err, errUndone)
-		requireEffects(t, db, "e", 0)
+		requireError(t, err, errRollback)
+		assertOrderCount(t, db, "e", 0)
 	})
 }
 
 // A handle's cache of prepared statements leads past the handler. Its first use is refused.
-func TestCacheOfPreparedStatementsIsRefused(t *testing.T) {
+func TestDirectUseOfStatementCacheIsRejected(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{gorm: gorm.Config{PrepareStmt: true}})
+		db := openDB(t, dbOptions{gorm: gorm.Config{PrepareStmt: true}})
 		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
 			_, _ = db.Statement.ConnPool.ExecContext(tx.Statement.Context, "INSERT INTO orders (event) VALUES ('e')")
 			return nil
 		})
-		requireEffects(t, db, "e", 0)
-		requireUndone(t, db, err)
+		assertOrderCount(t, db, "e", 0)
+		requireRolledBack(t, db, err)
 	})
 }
 
 // GORM's cache of prepared statements keeps nothing of a handler's, which others could not use.
-func TestCacheOfPreparedStatementsKeepsNothingOfAHandlers(t *testing.T) {
+func TestStatementCacheRetainsNoHandlerStatements(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{gorm: gorm.Config{PrepareStmt: true}})
+		db := openDB(t, dbOptions{gorm: gorm.Config{PrepareStmt: true}})
 		use := func(tx *gorm.DB) error {
 			_, err := tx.Statement.ConnPool.ExecContext(tx.Statement.Context, "INSERT INTO orders (event) VALUES ('e')")
 			return err

@@ -28,24 +28,24 @@ import (
 // These tell a test that it runs in a process of its own, which its parent has started: with which database, and to
 // play which role.
 const (
-	childDSN  = "IDEMPOTENCY_TEST_CHILD_DSN"
-	childRole = "IDEMPOTENCY_TEST_CHILD_ROLE"
+	childDSNEnv  = "IDEMPOTENCY_TEST_CHILD_DSN"
+	childRoleEnv = "IDEMPOTENCY_TEST_CHILD_ROLE"
 )
 
-// child is a process that runs one test of this binary again.
-type child struct {
+// childProcess is a process that runs one test of this binary again.
+type childProcess struct {
 	t       *testing.T
 	command *osexec.Cmd
-	say     io.Writer
-	hear    *bufio.Scanner
+	stdin   io.Writer
+	stdout  *bufio.Scanner
 }
 
-// spawn starts this test again in another process, as a child that is to play a role.
-func spawn(t *testing.T, dsn, role string) *child {
+// spawnChild starts this test again in another process, as a child that is to play a role.
+func spawnChild(t *testing.T, dsn, role string) *childProcess {
 	t.Helper()
 	test, _, _ := strings.Cut(t.Name(), "/")
 	command := osexec.Command(os.Args[0], "-test.run=^"+test+"$", "-test.count=1", "-test.timeout=2m")
-	command.Env = append(os.Environ(), childDSN+"="+dsn, childRole+"="+role, "IDEMPOTENCY_TEST_DATABASES="+testdb.Of(t).Name)
+	command.Env = append(os.Environ(), childDSNEnv+"="+dsn, childRoleEnv+"="+role, "IDEMPOTENCY_TEST_DATABASES="+testdb.Of(t).Name)
 	command.Stderr = os.Stderr
 	say, err := command.StdinPipe()
 	requireError(t, err, nil)
@@ -53,17 +53,17 @@ func spawn(t *testing.T, dsn, role string) *child {
 	requireError(t, err, nil)
 	requireError(t, command.Start(), nil)
 	t.Cleanup(func() { _ = command.Process.Kill(); _ = command.Wait() })
-	return &child{t, command, say, bufio.NewScanner(hear)}
+	return &childProcess{t, command, say, bufio.NewScanner(hear)}
 }
 
-// tell says a line to the parent. The test framework writes to the same pipe.
-func tell(line string) { fmt.Printf("\nchild: %s\n", line) }
+// reportToParent says a line to the parent. The test framework writes to the same pipe.
+func reportToParent(line string) { fmt.Printf("\nchild: %s\n", line) }
 
-// told waits for the child's next line.
-func (c *child) told() string {
+// readLine waits for the child's next line.
+func (c *childProcess) readLine() string {
 	c.t.Helper()
-	for c.hear.Scan() {
-		if line, ok := strings.CutPrefix(c.hear.Text(), "child: "); ok {
+	for c.stdout.Scan() {
+		if line, ok := strings.CutPrefix(c.stdout.Text(), "child: "); ok {
 			return line
 		}
 	}
@@ -71,7 +71,7 @@ func (c *child) told() string {
 	return ""
 }
 
-func (c *child) signal(signal syscall.Signal) {
+func (c *childProcess) signal(signal syscall.Signal) {
 	c.t.Helper()
 	requireError(c.t, c.command.Process.Signal(signal), nil)
 }
@@ -81,9 +81,9 @@ func (c *child) signal(signal syscall.Signal) {
 func TestFourProcessesDeliverOneEvent(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		if dsn := os.Getenv(childDSN); dsn != "" {
-			db := open(t, setup{dsn: dsn})
-			tell("ready")
+		if dsn := os.Getenv(childDSNEnv); dsn != "" {
+			db := openDB(t, dbOptions{dsn: dsn})
+			reportToParent("ready")
 			_, _ = bufio.NewReader(os.Stdin).ReadString('\n')
 			var runs atomic.Int32
 			var callers sync.WaitGroup
@@ -93,35 +93,35 @@ func TestFourProcessesDeliverOneEvent(t *testing.T) {
 						runs.Add(1)
 						time.Sleep(300 * time.Millisecond) // so that the others come meanwhile; nothing depends on it
 						return placeOrder("evt")(tx)
-					}, idempotency.WithWait(never))
+					}, idempotency.WithWait(longTimeout))
 					if err != nil || string(result.Body) != `{"order":"evt"}` {
-						tell(fmt.Sprintf("%+v, %v", result, err))
+						reportToParent(fmt.Sprintf("%+v, %v", result, err))
 					}
 				})
 			}
 			callers.Wait()
-			tell(fmt.Sprint(runs.Load()))
+			reportToParent(fmt.Sprint(runs.Load()))
 			return
 		}
 		dsn := testdb.Of(t).DSN(t)
-		db := open(t, setup{dsn: dsn})
-		var children [4]*child
+		db := openDB(t, dbOptions{dsn: dsn})
+		var children [4]*childProcess
 		for i := range children {
-			children[i] = spawn(t, dsn, "")
-			children[i].told()
+			children[i] = spawnChild(t, dsn, "")
+			children[i].readLine()
 		}
 		for _, c := range children {
-			_, err := io.WriteString(c.say, "go\n")
+			_, err := io.WriteString(c.stdin, "go\n")
 			requireError(t, err, nil)
 		}
 		var runs []string
 		for _, c := range children {
-			runs = append(runs, c.told())
+			runs = append(runs, c.readLine())
 		}
 		if text := strings.Join(runs, " "); strings.Trim(text, "0 ") != "1" {
 			t.Errorf("the handler's runs in each process: %s", text)
 		}
-		requireEffects(t, db, "evt", 1)
+		assertOrderCount(t, db, "evt", 1)
 	})
 }
 
@@ -130,11 +130,11 @@ func TestFourProcessesDeliverOneEvent(t *testing.T) {
 func TestKilledProcessLeavesNoKeyStuck(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		role := os.Getenv(childRole)
-		if dsn := os.Getenv(childDSN); dsn != "" {
-			db := open(t, setup{driver: unpipelinedDialector(t, dsn), gorm: gorm.Config{Logger: afterStatements{logger.Discard, func(step string) {
+		role := os.Getenv(childRoleEnv)
+		if dsn := os.Getenv(childDSNEnv); dsn != "" {
+			db := openDB(t, dbOptions{dialector: unpipelinedDialector(t, dsn), gorm: gorm.Config{Logger: stepLogger{logger.Discard, func(step string) {
 				if step == role {
-					tell("reached")
+					reportToParent("reached")
 					select {} // until the parent kills us
 				}
 			}}}})
@@ -147,7 +147,7 @@ func TestKilledProcessLeavesNoKeyStuck(t *testing.T) {
 			}
 			t.Run(role, func(t *testing.T) {
 				dsn := testdb.Of(t).DSN(t)
-				db := open(t, setup{dsn: withShortBusyTimeout(dsn)})
+				db := openDB(t, dbOptions{dsn: withShortBusyTimeout(dsn)})
 				const lock = 4711
 				gate := db.Begin()
 				defer gate.Rollback()
@@ -161,23 +161,23 @@ func TestKilledProcessLeavesNoKeyStuck(t *testing.T) {
 					mustExec(t, gate, "SELECT pg_advisory_xact_lock(?)", lock)
 				}
 
-				c := spawn(t, dsn, role)
+				c := spawnChild(t, dsn, role)
 				if serverWaits {
 					eventually(t, "the server waits", func() bool {
-						return read[bool](t, db, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND objid = ? AND NOT granted)", lock)
+						return queryValue[bool](t, db, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND objid = ? AND NOT granted)", lock)
 					})
 				} else {
-					c.told()
+					c.readLine()
 				}
-				_, err := idempotency.Do(db, "s", role, nil, unwanted(t), idempotency.WithWait(0))
+				_, err := idempotency.Do(db, "s", role, nil, mustNotRun(t), idempotency.WithWait(0))
 				requireHeldElsewhere(t, err)
 				c.signal(syscall.SIGKILL)
 				requireError(t, gate.Commit().Error, nil)
-				result, err := idempotency.Do(db, "s", role, nil, placeOrder(role), idempotency.WithWait(never))
+				result, err := idempotency.Do(db, "s", role, nil, placeOrder(role), idempotency.WithWait(longTimeout))
 				if err != nil || result.Replayed != (role == "in the commit") {
 					t.Errorf("got %+v, %v", result, err)
 				}
-				requireEffects(t, db, role, 1)
+				assertOrderCount(t, db, role, 1)
 			})
 		}
 	})
@@ -188,8 +188,8 @@ func TestKilledProcessLeavesNoKeyStuck(t *testing.T) {
 func TestFrozenProcessLosesItsKey(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		if dsn := os.Getenv(childDSN); dsn != "" {
-			db := open(t, setup{dsn: dsn})
+		if dsn := os.Getenv(childDSNEnv); dsn != "" {
+			db := openDB(t, dbOptions{dsn: dsn})
 			result, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
 				// The timeout is set last, so that it cannot end the session before the key is held.
 				setIdleTimeout := perDatabase[string]{
@@ -198,29 +198,29 @@ func TestFrozenProcessLosesItsKey(t *testing.T) {
 				}
 				requireError(t, placeOrder("evt")(tx), nil)
 				requireError(t, tx.Exec(setIdleTimeout.of(t)).Error, nil)
-				tell("holding")
+				reportToParent("holding")
 				_, _ = bufio.NewReader(os.Stdin).ReadString('\n')
 				return nil
 			})
-			tell(fmt.Sprint(result != nil || err == nil))
+			reportToParent(fmt.Sprint(result != nil || err == nil))
 			return
 		}
 		dsn := testdb.Of(t).DSN(t)
-		db := open(t, setup{dsn: dsn})
-		c := spawn(t, dsn, "")
-		c.told()
+		db := openDB(t, dbOptions{dsn: dsn})
+		c := spawnChild(t, dsn, "")
+		c.readLine()
 		c.signal(syscall.SIGSTOP)
-		result, err := idempotency.Do(db, "s", "evt", nil, placeOrder("evt"), idempotency.WithWait(never))
+		result, err := idempotency.Do(db, "s", "evt", nil, placeOrder("evt"), idempotency.WithWait(longTimeout))
 		if err != nil || result.Replayed {
 			t.Errorf("after the timeout: %+v, %v", result, err)
 		}
 		c.signal(syscall.SIGCONT)
-		_, err = io.WriteString(c.say, "go\n")
+		_, err = io.WriteString(c.stdin, "go\n")
 		requireError(t, err, nil)
-		if c.told() != "false" {
+		if c.readLine() != "false" {
 			t.Error("the frozen process was told that its event took effect")
 		}
-		requireEffects(t, db, "evt", 1)
+		assertOrderCount(t, db, "evt", 1)
 	}, testdb.Server)
 }
 
@@ -231,23 +231,23 @@ func TestServerCrashLosesKeyAndEffectTogether(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		startServer := perDatabase[func(*testing.T) (string, func())]{postgres: startCrashablePostgres, mysql: startCrashableMySQL}
 		dsn, crash := startServer.of(t)(t)
-		db := open(t, setup{dsn: dsn})
+		db := openDB(t, dbOptions{dsn: dsn})
 		requireError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}), nil)
 		mustExec(t, db, perDatabase[string]{postgres: "CHECKPOINT", mysql: "FLUSH ENGINE LOGS"}.of(t))
 		const events = 20
 		for i := range events {
-			execute(t, db, fmt.Sprintf("evt%d", i))
+			requireProcessed(t, db, fmt.Sprintf("evt%d", i))
 		}
 		crash()
-		db = open(t, setup{dsn: dsn})
+		db = openDB(t, dbOptions{dsn: dsn})
 		for i := range events {
 			id := fmt.Sprintf("evt%d", i)
-			before := effects(t, db, id)
+			before := countOrders(t, db, id)
 			result, err := idempotency.Do(db, "s", id, nil, placeOrder(id))
 			if err != nil || result.Replayed != (before == 1) {
 				t.Errorf("%s had %d effects, and the next delivery got %+v, %v", id, before, result, err)
 			}
-			requireEffects(t, db, id, 1)
+			assertOrderCount(t, db, id, 1)
 		}
 	}, testdb.Server)
 }
@@ -258,13 +258,13 @@ func startCrashablePostgres(t *testing.T) (dsn string, crash func()) {
 		"synchronous_commit": "off", "wal_writer_delay": "10s", "restart_after_crash": "on",
 	}})
 	requireError(t, err, nil)
-	t.Cleanup(func() { requireErrorIs(t, server.Stop(), nil) })
+	t.Cleanup(func() { assertError(t, server.Stop(), nil) })
 	return server.DSN("postgres"), func() {
-		db := open(t, setup{dsn: server.DSN("postgres")})
+		db := openDB(t, dbOptions{dsn: server.DSN("postgres")})
 		bystander, err := pgx.Connect(t.Context(), server.DSN("postgres"))
 		requireError(t, err, nil)
 		// When a backend dies, the server starts over from its log. It takes connections until it has ended all others.
-		requireError(t, syscall.Kill(read[int](t, db, "SELECT pg_backend_pid()"), syscall.SIGKILL), nil)
+		requireError(t, syscall.Kill(queryValue[int](t, db, "SELECT pg_backend_pid()"), syscall.SIGKILL), nil)
 		eventually(t, "the server ends all others", func() bool { return bystander.Ping(t.Context()) != nil })
 		eventually(t, "the server is back", func() bool {
 			conn, err := pgx.Connect(t.Context(), server.DSN("postgres"))
@@ -277,7 +277,7 @@ func startCrashablePostgres(t *testing.T) (dsn string, crash func()) {
 func startCrashableMySQL(t *testing.T) (dsn string, crash func()) {
 	server, err := mysqlserver.Start("--innodb-flush-method=nosync", "--innodb-flush-log-at-trx-commit=0", "--skip-log-bin")
 	requireError(t, err, nil)
-	t.Cleanup(func() { requireErrorIs(t, server.Stop(), nil) })
+	t.Cleanup(func() { assertError(t, server.Stop(), nil) })
 	dsn, err = server.Create()
 	requireError(t, err, nil)
 	return dsn, func() { requireError(t, server.Crash(), nil) }

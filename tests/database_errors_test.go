@@ -17,53 +17,53 @@ import (
 
 // A role's default level does not change the protocol. READ COMMITTED is asked for, so that the lookup sees what was
 // committed after the claim.
-func TestDefaultIsolationLevelOfTheRoleDoesNotMatter(t *testing.T) {
+func TestRoleDefaultIsolationIsOverridden(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		db, w := openWired(t, setup{dsn: withParameter(dsn, "default_transaction_isolation", "serializable")})
-		holder := hold(t, open(t, setup{dsn: dsn}), "s", "e", nil)
-		w.at("look up", func(*pgx.Conn) { holder.end(nil) }) // the holder commits between the duplicate's claim and its lookup
-		w.take()
+		db, w := openTraced(t, dbOptions{dsn: withParameter(dsn, "default_transaction_isolation", "serializable")})
+		holder := holdKey(t, openDB(t, dbOptions{dsn: dsn}), "s", "e", nil)
+		w.beforeStep("look up", func(*pgx.Conn) { holder.release(nil) }) // the holder commits between the duplicate's claim and its lookup
+		w.drain()
 		requireReplay(t, db, "e")
-		w.requireSteps(t, "begin", "claim", "look up", "rollback")
+		w.assertSteps(t, "begin", "claim", "look up", "rollback")
 	}, testdb.PostgreSQL)
 }
 
 // At the strict levels a duplicate whose snapshot is older than the holder's commit starts over, without the handler,
 // and then gets the answer. In a caller's transaction only the caller can start over, and the error says so.
-func TestDuplicateWithAnOldSnapshotStartsOver(t *testing.T) {
+func TestDuplicateWithStaleSnapshotRetries(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for _, level := range []sql.IsolationLevel{sql.LevelRepeatableRead, sql.LevelSerializable} {
 			dsn := testdb.Of(t).DSN(t)
-			db, w := openWired(t, setup{dsn: dsn})
-			holder := hold(t, open(t, setup{dsn: dsn}), "s", "e", nil)
-			w.at("look up", func(*pgx.Conn) { holder.end(nil) })
+			db, w := openTraced(t, dbOptions{dsn: dsn})
+			holder := holdKey(t, openDB(t, dbOptions{dsn: dsn}), "s", "e", nil)
+			w.beforeStep("look up", func(*pgx.Conn) { holder.release(nil) })
 			opts := &sql.TxOptions{Isolation: level}
-			result, err := idempotency.Do(db, "s", "e", nil, unwanted(t), idempotency.WithTxOptions(opts), idempotency.WithWait(0))
+			result, err := idempotency.Do(db, "s", "e", nil, mustNotRun(t), idempotency.WithTxOptions(opts), idempotency.WithWait(0))
 			if err != nil || !result.Replayed {
 				t.Errorf("%v: %+v, %v", level, result, err)
 			}
 			begin := "begin isolation level " + strings.ToLower(level.String())
-			w.requireSteps(t, begin, "claim", "look up", "claim", "rollback", begin, "claim", "look up", "rollback")
+			w.assertSteps(t, begin, "claim", "look up", "claim", "rollback", begin, "claim", "look up", "rollback")
 
 			err = db.Transaction(func(tx *gorm.DB) error {
-				effects(t, tx, "e") // the snapshot
-				execute(t, db.WithContext(t.Context()), "later")
-				_, err := idempotency.Do(tx, "s", "later", nil, unwanted(t))
-				effects(t, tx, "e") // the transaction is usable
+				countOrders(t, tx, "e") // the snapshot
+				requireProcessed(t, db.WithContext(t.Context()), "later")
+				_, err := idempotency.Do(tx, "s", "later", nil, mustNotRun(t))
+				countOrders(t, tx, "e") // the transaction is usable
 				return err
 			}, opts)
-			requireState(t, err, "40001")
-			requireNoVerdict(t, err)
+			requireSQLState(t, err, "40001")
+			requireUnclassifiedError(t, err)
 		}
 	}, testdb.PostgreSQL)
 }
 
 // A claim that meets a serialization failure or a deadlock starts its transaction over three times, and the handler has
 // not run before it succeeds. What fails after that, or in the handler, is the sender's to repeat.
-func TestClaimStartsOverThreeTimes(t *testing.T) {
+func TestClaimIsRetriedThreeTimes(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		codes := perDatabase[[]string]{postgres: []string{"40001", "40P01"}, mysql: []string{"1020", "1213"}}
@@ -83,16 +83,16 @@ func TestClaimStartsOverThreeTimes(t *testing.T) {
 				"four":  {"idempotency_keys", 4, true, slices.Repeat(lost, 4)},
 				"order": {"orders", 1, true, []string{"begin", "claim", "order", "rollback"}},
 			} {
-				db, w := openWired(t, setup{conns: 1})
+				db, w := openTraced(t, dbOptions{maxConns: 1})
 				mustExec(t, db, createCounter.of(t))
 				createRowTrigger(t, db, "INSERT ON "+test.table,
 					fmt.Sprintf("IF %s <= %d THEN %s; END IF", nextAttempt.of(t), test.failures, raiseStatement(t, code)))
-				w.take()
+				w.drain()
 				_, err := idempotency.Do(db, "s", name, nil, placeOrder(name))
 				if test.fails && testdb.Of(t).Has(testdb.FailureLog) {
-					eventually(t, "the failure is recorded once", func() bool { return w.seen("failure") == 1 })
+					eventually(t, "the failure is recorded once", func() bool { return w.count("failure") == 1 })
 				}
-				got := slices.DeleteFunc(w.steps(), func(step string) bool { return !slices.Contains(protocol, step) })
+				got := slices.DeleteFunc(w.drainSteps(), func(step string) bool { return !slices.Contains(protocol, step) })
 				if !slices.Equal(got, test.want) {
 					t.Errorf("%s, %s: statements %q, want %q", code, name, got, test.want)
 				}
@@ -108,11 +108,11 @@ func TestClaimStartsOverThreeTimes(t *testing.T) {
 
 // A database error at whatever step is the same to the caller with TranslateError on and off: the original is found
 // with its code, it is none of our verdicts, nothing is written, and it may go better next time.
-func TestDatabaseErrorsAreTheSameTranslatedOrNot(t *testing.T) {
+func TestTranslateErrorPreservesDatabaseErrors(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for _, translated := range []bool{false, true} {
-			db := open(t, setup{gorm: gorm.Config{TranslateError: translated}})
+			db := openDB(t, dbOptions{gorm: gorm.Config{TranslateError: translated}})
 			codes := perDatabase[[]string]{
 				postgres: []string{"23505", "40001", "55P03", "57014", "25P02", "42501"},
 				mysql:    []string{"1452", "1213", "1317", "1142"},
@@ -127,12 +127,12 @@ func TestDatabaseErrorsAreTheSameTranslatedOrNot(t *testing.T) {
 						if driverErrorCode(err) != code || errors.Is(err, idempotency.ErrSchema) || !idempotency.Retryable(err) {
 							t.Errorf("%s, translated %t: got %v", id, translated, err)
 						}
-						requireNoVerdict(t, err)
+						requireUnclassifiedError(t, err)
 						return nil
 					}
 					_ = deliver(db)
 					requireError(t, db.Transaction(deliver), nil) // which is usable
-					requireNoKey(t, db, "s", id)
+					assertNoKey(t, db, "s", id)
 					dropTrigger()
 				}
 			}
@@ -145,7 +145,7 @@ func TestDatabaseErrorsAreTheSameTranslatedOrNot(t *testing.T) {
 			if err == nil || errors.Is(err, gorm.ErrDuplicatedKey) != wantTranslated {
 				t.Errorf("translated %t: got %v", translated, err)
 			}
-			requireEffects(t, db, "e", 0)
+			assertOrderCount(t, db, "e", 0)
 		}
 	})
 }

@@ -18,14 +18,14 @@ import (
 func TestFromContextIsInTheHandlersTransaction(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		undone := errors.New("undone")
 		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-			requireError(t, write(idempotency.FromContext(tx.Statement.Context, db)), nil)
+			requireError(t, writeOrder(idempotency.FromContext(tx.Statement.Context, db)), nil)
 			return undone
 		})
 		requireError(t, err, undone)
-		requireEffects(t, db, "e", 0)
+		assertOrderCount(t, db, "e", 0)
 	})
 }
 
@@ -37,27 +37,27 @@ func TestForeignWrites(t *testing.T) {
 		for policy, allowed := range map[idempotency.ForeignWritePolicy]bool{
 			idempotency.RejectForeignWrites: false, idempotency.WarnForeignWrites: true, idempotency.AllowForeignWrites: true,
 		} {
-			db, other := open(t, setup{config: idempotency.Config{ForeignWrites: policy}}), open(t, setup{})
-			_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return write(other.WithContext(tx.Statement.Context)) })
+			db, other := openDB(t, dbOptions{config: idempotency.Config{ForeignWrites: policy}}), openDB(t, dbOptions{})
+			_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return writeOrder(other.WithContext(tx.Statement.Context)) })
 			if allowed {
 				requireError(t, err, nil)
-				requireEffects(t, other, "e", 1)
+				assertOrderCount(t, other, "e", 1)
 				continue
 			}
 			var refused *idempotency.ForeignWriteError
 			if !errors.As(err, &refused) || !errors.Is(err, idempotency.ErrForeignWrite) || errors.Is(err, idempotency.ErrUnsupported) {
 				t.Errorf("got %v, want ErrForeignWrite alone", err)
 			}
-			requireEffects(t, other, "e", 0)
+			assertOrderCount(t, other, "e", 0)
 		}
 	})
 }
 
 // What else a handler must not do was called unsupported.
-func TestRefusedStatementIsUnsupportedToo(t *testing.T) {
+func TestRejectedStatementMatchesErrUnsupported(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		for _, statement := range []string{"COMMIT", "DELETE FROM idempotency_keys"} {
 			_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return tx.Exec(statement).Error })
 			requireError(t, err, idempotency.ErrUnsupported)
@@ -67,14 +67,14 @@ func TestRefusedStatementIsUnsupportedToo(t *testing.T) {
 }
 
 // A dashboard of an earlier version's program still gets its numbers, and who holds keys.
-func TestInspectOfEarlierVersions(t *testing.T) {
+func TestDeprecatedInspect(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		mustExec(t, db, `INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at)
 			SELECT 's', n, '', now() - interval '60 days' FROM generate_series(1, 100) AS n`)
 		mustExec(t, db, "UPDATE idempotency_keys SET completed_at = claimed_at")
-		hold(t, db, "s", "held", nil)
+		holdKey(t, db, "s", "held", nil)
 		waiting := make(chan error, 1)
 		ctx, cancel := context.WithCancel(t.Context())
 		defer func() { cancel(); <-waiting }()
@@ -105,7 +105,7 @@ func TestInspectOfEarlierVersions(t *testing.T) {
 func TestResponseBody(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{gorm: gorm.Config{QueryFields: true}})
+		db := openDB(t, dbOptions{gorm: gorm.Config{QueryFields: true}})
 		mustExec(t, db, "DROP TABLE idempotency_keys")
 		requireError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}), nil)
 		for id, answer := range map[string]string{"json": `{"n": 1}`, "text": "paid"} {
@@ -126,7 +126,7 @@ func TestResponseBody(t *testing.T) {
 			return // The column does not exist.
 		}
 		requireError(t, db.Create(&idempotency.IdempotencyKey{Source: "s", EventID: "made", ResponseBody: []byte("1"), PayloadDigest: []byte{}}).Error, nil)
-		if written := read[int](t, db, "SELECT count(response_body) FROM idempotency_keys"); written != 0 {
+		if written := queryValue[int](t, db, "SELECT count(response_body) FROM idempotency_keys"); written != 0 {
 			t.Errorf("response_body was written to in %d rows", written)
 		}
 	})

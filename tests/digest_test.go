@@ -15,21 +15,21 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// other is a digest of one's own: payloads of one length are equal.
-func other(body []byte) [32]byte { return [32]byte{byte(len(body))} }
+// sumByLength is a digest of one's own: payloads of one length are equal.
+func sumByLength(body []byte) [32]byte { return [32]byte{byte(len(body))} }
 
-var length = idempotency.Digest{Name: "length", Sum: other}
+var lengthDigest = idempotency.Digest{Name: "length", Sum: sumByLength}
 
 // The raw digest takes every byte for meant. JSONDigest takes white space, order and escapes for meaningless and leaves
 // out what it is told to. A function of one's own decides as it likes.
-func TestDigestsDecideWhatADuplicateIs(t *testing.T) {
+func TestDigestDeterminesPayloadEquality(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{config: config{Sources: sources{
+		db := openDB(t, dbOptions{config: pluginConfig{Sources: sourceConfigs{
 			"json":   {Digest: idempotency.JSONDigest()},
 			"stripe": {Digest: idempotency.JSONDigest("/pending_webhooks", "/api_version", "/data/previous_attributes")},
 			"reapit": {Digest: idempotency.JSONDigest("/attempts", "/items/0/try")},
-			"length": {Digest: length},
+			"length": {Digest: lengthDigest},
 		}}})
 		const event = `{"id":"evt_1","api_version":"2024-06-20","pending_webhooks":2,"data":{"amount":100,"previous_attributes":{"amount":90}}}`
 		for i, test := range []struct{ first, second, duplicateFor string }{
@@ -59,9 +59,9 @@ func TestDigestsDecideWhatADuplicateIs(t *testing.T) {
 		} {
 			for _, source := range []string{"raw", "json", "stripe", "reapit", "length"} {
 				id := fmt.Sprint(i)
-				_, err := idempotency.Do(db, source, id, []byte(test.first), nothing)
+				_, err := idempotency.Do(db, source, id, []byte(test.first), noopHandler)
 				requireError(t, err, nil)
-				result, err := idempotency.Do(db, source, id, []byte(test.second), unwanted(t))
+				result, err := idempotency.Do(db, source, id, []byte(test.second), mustNotRun(t))
 				var want error
 				if !strings.Contains(test.duplicateFor, source) {
 					want = idempotency.ErrDigestMismatch
@@ -76,22 +76,22 @@ func TestDigestsDecideWhatADuplicateIs(t *testing.T) {
 
 // A stored digest is compared under the scheme that wrote it, so that changing a source's digest turns no live key into
 // a mismatch, and lets no changed payload through. The error names the event and the digest, and no payload.
-func TestDigestOfASourceMayChange(t *testing.T) {
+func TestChangingDigestKeepsExistingKeysValid(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		schemes := []idempotency.Digest{idempotency.SHA256(), idempotency.JSONDigest(), idempotency.JSONDigest("/b", "/a~1<", "/é"), length}
-		known := sources{"another": {Digest: length}} // a digest of one's own is known as long as some source has it
+		schemes := []idempotency.Digest{idempotency.SHA256(), idempotency.JSONDigest(), idempotency.JSONDigest("/b", "/a~1<", "/é"), lengthDigest}
+		known := sourceConfigs{"another": {Digest: lengthDigest}} // a digest of one's own is known as long as some source has it
 		dsn := testdb.Of(t).DSN(t)
 		for from, before := range schemes {
 			for to, after := range schemes {
-				old := open(t, setup{dsn: dsn, config: config{Digest: before}})
-				renewed := open(t, setup{dsn: dsn, config: config{Digest: after, Sources: known}})
+				old := openDB(t, dbOptions{dsn: dsn, config: pluginConfig{Digest: before}})
+				renewed := openDB(t, dbOptions{dsn: dsn, config: pluginConfig{Digest: after, Sources: known}})
 				id := fmt.Sprint(from, to)
-				claimed, err := idempotency.Do(old, "s", id, []byte(`{"a":1}`), nothing)
+				claimed, err := idempotency.Do(old, "s", id, []byte(`{"a":1}`), noopHandler)
 				requireError(t, err, nil)
-				_, err = idempotency.Do(renewed, "s", id, []byte(`{"a":1}`), unwanted(t))
+				_, err = idempotency.Do(renewed, "s", id, []byte(`{"a":1}`), mustNotRun(t))
 				requireError(t, err, nil)
-				_, err = idempotency.Do(renewed, "s", id, []byte(`{"a":"`+secret+`"}`), unwanted(t))
+				_, err = idempotency.Do(renewed, "s", id, []byte(`{"a":"`+secret+`"}`), mustNotRun(t))
 				var mismatch *idempotency.DigestMismatchError
 				want := idempotency.DigestMismatchError{Source: "s", EventID: id, Scheme: before.Name, ClaimedAt: claimed.ClaimedAt}
 				if !errors.As(err, &mismatch) || *mismatch != want ||
@@ -108,14 +108,14 @@ func TestUnknownDigestIsReplayedWithOneWarning(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		old := open(t, setup{dsn: dsn, config: idempotency.Config{Digest: idempotency.Digest{Name: "forgotten%d", Sum: other}}})
-		log := &journal{}
-		db := open(t, setup{dsn: dsn, gorm: gorm.Config{Logger: log}})
+		old := openDB(t, dbOptions{dsn: dsn, config: idempotency.Config{Digest: idempotency.Digest{Name: "forgotten%d", Sum: sumByLength}}})
+		log := &logRecorder{}
+		db := openDB(t, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: log}})
 		for _, id := range []string{"a", "b"} {
-			execute(t, old, id)
+			requireProcessed(t, old, id)
 			requireReplay(t, db, id)
 		}
-		if lines := log.of("warn", "error"); len(lines) != 1 || !strings.Contains(lines[0], `"forgotten%d"`) {
+		if lines := log.linesAt("warn", "error"); len(lines) != 1 || !strings.Contains(lines[0], `"forgotten%d"`) {
 			t.Errorf("the log says %q, want one warning that names the digest", lines)
 		}
 	})
@@ -125,10 +125,10 @@ func TestUnknownDigestIsReplayedWithOneWarning(t *testing.T) {
 func TestStoredDigest(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{config: config{Sources: sources{"json": {Digest: idempotency.JSONDigest("/b", "/a", "/b")}}}})
+		db := openDB(t, dbOptions{config: pluginConfig{Sources: sourceConfigs{"json": {Digest: idempotency.JSONDigest("/b", "/a", "/b")}}}})
 		sum := sha256.Sum256([]byte(`{"c":1}`))
 		for source, want := range map[string]string{"raw": string(sum[:]), "json": `json["/a","/b"]:` + string(sum[:])} {
-			_, err := idempotency.Do(db, source, "e", []byte(`{"c":1}`), nothing)
+			_, err := idempotency.Do(db, source, "e", []byte(`{"c":1}`), noopHandler)
 			requireError(t, err, nil)
 			key, err := idempotency.Lookup(t.Context(), db, source, "e")
 			if err != nil || string(key.PayloadDigest) != want {

@@ -21,7 +21,7 @@ func (e messageHidingError) Unwrap() error { return e.cause }
 func TestDriverErrorIsFoundAnywhereInTheTree(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		const insert = "INSERT INTO orders (id, event) VALUES (1, 'e')"
 		writer := db.Begin()
 		requireError(t, writer.Exec(insert).Error, nil)

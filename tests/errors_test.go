@@ -52,18 +52,18 @@ func TestExpectedMissesAreNotLogged(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		lines := &journal{}
-		db := open(t, setup{dsn: withShortBusyTimeout(dsn), gorm: gorm.Config{Logger: lines}})
-		execute(t, db, "evt")
+		lines := &logRecorder{}
+		db := openDB(t, dbOptions{dsn: withShortBusyTimeout(dsn), gorm: gorm.Config{Logger: lines}})
+		requireProcessed(t, db, "evt")
 		requireReplay(t, db, "evt")
-		requireNoKey(t, db, "s", "none")
+		assertNoKey(t, db, "s", "none")
 		requireError(t, idempotency.Forget(t.Context(), db, "s", "none"), idempotency.ErrKeyNotFound)
-		hold(t, open(t, setup{dsn: dsn}), "s", "held", nil)
-		_, err := idempotency.Do(db, "s", "held", nil, unwanted(t), idempotency.WithWait(50*time.Millisecond))
+		holdKey(t, openDB(t, dbOptions{dsn: dsn}), "s", "held", nil)
+		_, err := idempotency.Do(db, "s", "held", nil, mustNotRun(t), idempotency.WithWait(50*time.Millisecond))
 		requireHeldElsewhere(t, err)
-		_, err = idempotency.Do(db, "s", "evt", []byte("changed"), unwanted(t))
+		_, err = idempotency.Do(db, "s", "evt", []byte("changed"), mustNotRun(t))
 		requireError(t, err, idempotency.ErrDigestMismatch)
-		for _, line := range lines.of("warn", "error", "trace") { // GORM's logger makes an error of a statement that has one
+		for _, line := range lines.linesAt("warn", "error", "trace") { // GORM's logger makes an error of a statement that has one
 			if !strings.HasPrefix(line, "trace") || !strings.HasSuffix(line, ": <nil>") {
 				t.Errorf("logged: %s", line)
 			}
@@ -73,11 +73,11 @@ func TestExpectedMissesAreNotLogged(t *testing.T) {
 
 // A handler that drops an error of its tx is told to return it, whether the delivery notices at the answer or at
 // COMMIT.
-func TestDroppedErrorIsExplained(t *testing.T) {
+func TestIgnoredStatementErrorIsExplained(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
-		for event, answer := range map[string]func(*gorm.DB) error{"answer": jsonAnswer("paid"), "none": nothing} {
+		db := openDB(t, dbOptions{})
+		for event, answer := range map[string]func(*gorm.DB) error{"answer": respondJSON("paid"), "none": noopHandler} {
 			_, err := idempotency.Do(db, "s", event, nil, func(tx *gorm.DB) error {
 				_ = tx.Exec(invalidQuery).Error
 				return answer(tx)
@@ -91,24 +91,26 @@ func TestDroppedErrorIsExplained(t *testing.T) {
 
 const secret = "SECRET"
 
-// leaky marshals to an error that quotes it, and so does reading it.
-type leaky struct{ Text string }
+// leakyValue marshals to an error that quotes it, and so does reading it.
+type leakyValue struct{ Text string }
 
-func (l leaky) MarshalJSON() ([]byte, error) { return nil, fmt.Errorf("cannot marshal %q", l.Text) }
+func (l leakyValue) MarshalJSON() ([]byte, error) {
+	return nil, fmt.Errorf("cannot marshal %q", l.Text)
+}
 
-func (l *leaky) UnmarshalJSON(text []byte) error { return fmt.Errorf("cannot unmarshal %s", text) }
+func (l *leakyValue) UnmarshalJSON(text []byte) error { return fmt.Errorf("cannot unmarshal %s", text) }
 
 // Whatever fails: no error, no observation and no line of a log that has every statement contains a payload or an
 // answer.
-func TestNothingSaysAPayloadOrAnAnswer(t *testing.T) {
+func TestPayloadsAndResponsesDoNotLeak(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		log, seen := &journal{}, &observations{}
-		db := open(t, setup{gorm: gorm.Config{Logger: log}, config: idempotency.Config{
+		log, seen := &logRecorder{}, &observationRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: log}, config: idempotency.Config{
 			MaxResponseBytes: 1000, Observe: seen.add, Sources: map[string]idempotency.SourceConfig{"json": {Digest: idempotency.JSONDigest("/x")}},
 		}})
 		header := func(name, value string) func(*gorm.DB) error {
-			return rawAnswer(200, map[string][]string{name: {value}}, []byte(secret))
+			return respondRaw(200, map[string][]string{name: {value}}, []byte(secret))
 		}
 		behind := func(statement string) func(*gorm.DB) error { // an answer that the database refuses
 			return func(tx *gorm.DB) error {
@@ -117,10 +119,10 @@ func TestNothingSaysAPayloadOrAnAnswer(t *testing.T) {
 		}
 		var errs []error
 		responders := []func(*gorm.DB) error{
-			jsonAnswer(leaky{secret}), jsonAnswer(json.RawMessage(secret)), jsonAnswer([]byte(secret)),
-			jsonAnswer(map[string]any{secret: func() {}}), jsonAnswer(json.Number(secret)),
-			header("A", secret+"\n"), header(secret+" ", "v"), header("A", secret+"\xff"), rawAnswer(999, nil, []byte(secret)),
-			rawAnswer(200, nil, []byte(strings.Repeat(secret, 1000))),
+			respondJSON(leakyValue{secret}), respondJSON(json.RawMessage(secret)), respondJSON([]byte(secret)),
+			respondJSON(map[string]any{secret: func() {}}), respondJSON(json.Number(secret)),
+			header("A", secret+"\n"), header(secret+" ", "v"), header("A", secret+"\xff"), respondRaw(999, nil, []byte(secret)),
+			respondRaw(200, nil, []byte(strings.Repeat(secret, 1000))),
 			behind(invalidQuery), header(secret, secret),
 		}
 		if testdb.Of(t).Has(testdb.PostgreSQL) { // Its errors quote the rejected row or value.
@@ -144,16 +146,16 @@ func TestNothingSaysAPayloadOrAnAnswer(t *testing.T) {
 			errs = append(errs, err, joined)
 		}
 		payload := []byte(`{"` + secret + `":1}`)
-		_, err := idempotency.Do(db, "json", "stored", payload, jsonAnswer(secret))
+		_, err := idempotency.Do(db, "json", "stored", payload, respondJSON(secret))
 		requireError(t, err, nil)
-		_, mismatch := idempotency.Do(db, "json", "stored", []byte(`{"`+secret+`":2}`), nothing)
-		_, _, value := idempotency.DoValue(db, "json", "stored", payload, func(*gorm.DB) (leaky, error) { return leaky{}, nil })
-		decode := (&idempotency.Result{Body: payload}).Decode(&leaky{})
+		_, mismatch := idempotency.Do(db, "json", "stored", []byte(`{"`+secret+`":2}`), noopHandler)
+		_, _, value := idempotency.DoValue(db, "json", "stored", payload, func(*gorm.DB) (leakyValue, error) { return leakyValue{}, nil })
+		decode := (&idempotency.Result{Body: payload}).Decode(&leakyValue{})
 		// The statement is logged, so it must not contain the secret in one piece.
 		invalidHeader := perDatabase[string]{postgres: "to_jsonb('SEC' || 'RET'::text)", mysql: "CONCAT('SEC', 'RET')", sqlite: "'SEC' || 'RET'"}
 		mustExec(t, db, "UPDATE idempotency_keys SET response_header = "+invalidHeader.of(t))
-		_, unreadable := idempotency.Do(db, "json", "stored", payload, nothing)
-		said := log.of("info", "warn", "error", "trace")
+		_, unreadable := idempotency.Do(db, "json", "stored", payload, noopHandler)
+		said := log.linesAt("info", "warn", "error", "trace")
 		for _, err := range append(errs, mismatch, value, decode, unreadable) {
 			if err == nil {
 				t.Error("an error has not happened")

@@ -32,7 +32,7 @@ func (s shop) place(ctx context.Context, customer, event string) {
 
 // Only its receiver is new. By the handler's context all of the above is in one transaction with the event's key,
 // through a storm of duplicates and a crash at any point.
-func TestExistingApplicationKeepsThePromise(t *testing.T) {
+func TestExistingApplicationProcessesEventsOnce(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		deliver := func(ctx context.Context, db *gorm.DB, event int) (any, error) {
@@ -45,10 +45,10 @@ func TestExistingApplicationKeepsThePromise(t *testing.T) {
 			func(t testing.TB, db *gorm.DB) { t.Helper(); gormtest.Hammer(t, db, deliver) },
 			func(t testing.TB, db *gorm.DB) { t.Helper(); gormtest.CrashPoints(t, db, deliver) },
 		} {
-			db := open(t, setup{})
+			db := openDB(t, dbOptions{})
 			mustExec(t, db, "CREATE TABLE customers (name varchar(100) PRIMARY KEY, orders int)")
 			try(t, db)
-			if !read[bool](t, db, "SELECT sum(orders) = (SELECT count(*) FROM orders) FROM customers") {
+			if !queryValue[bool](t, db, "SELECT sum(orders) = (SELECT count(*) FROM orders) FROM customers") {
 				t.Error("the orders are not as many as their count")
 			}
 		}

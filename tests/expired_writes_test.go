@@ -15,15 +15,15 @@ import (
 var expiringWrites = map[string]func(db *gorm.DB, expire func()) error{
 	"statement": func(db *gorm.DB, expire func()) error {
 		expire()
-		return write(db)
+		return writeOrder(db)
 	},
 	"without GORM's transaction": func(db *gorm.DB, expire func()) error {
 		expire()
-		return write(db.Session(&gorm.Session{SkipDefaultTransaction: true}))
+		return writeOrder(db.Session(&gorm.Session{SkipDefaultTransaction: true}))
 	},
 	"begin": func(db *gorm.DB, expire func()) error {
 		expire()
-		return db.Transaction(write)
+		return db.Transaction(writeOrder)
 	},
 	"Begin and Commit": func(db *gorm.DB, expire func()) error {
 		expire()
@@ -32,7 +32,7 @@ var expiringWrites = map[string]func(db *gorm.DB, expire func()) error{
 			return tx.Error
 		}
 		defer tx.Rollback()
-		if err := write(tx); err != nil {
+		if err := writeOrder(tx); err != nil {
 			return err
 		}
 		return tx.Commit().Error
@@ -40,7 +40,7 @@ var expiringWrites = map[string]func(db *gorm.DB, expire func()) error{
 	"commit": func(db *gorm.DB, expire func()) error {
 		return db.Transaction(func(tx *gorm.DB) error {
 			defer expire()
-			return write(tx)
+			return writeOrder(tx)
 		})
 	},
 }
@@ -66,7 +66,7 @@ func (c manualDeadline) Err() error {
 func TestExpiredWriteCommitsOnlyAfterRetry(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		for name, expiringWrite := range expiringWrites {
 			failToWrite := func(tx *gorm.DB) error {
 				ctx := manualDeadline{Context: tx.Statement.Context, done: make(chan struct{})}
@@ -84,24 +84,24 @@ func TestExpiredWriteCommitsOnlyAfterRetry(t *testing.T) {
 				return expiringWrite(db.WithContext(tx.Statement.Context), func() {})
 			}), nil)
 		}
-		requireEffects(t, db, "e", int64(len(expiringWrites)))
+		assertOrderCount(t, db, "e", int64(len(expiringWrites)))
 	})
 }
 
 func TestCancelledWriteAndExpiredReadCommit(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		requireError(t, enter(db, "e", func(tx *gorm.DB) error {
 			cancelled, cancel := context.WithCancel(tx.Statement.Context)
 			cancel()
-			requireError(t, write(db.WithContext(cancelled)), context.Canceled)
+			requireError(t, writeOrder(db.WithContext(cancelled)), context.Canceled)
 			expired, cancel := context.WithDeadline(tx.Statement.Context, time.Now())
 			defer cancel()
 			requireError(t, db.WithContext(expired).Find(&[]order{}).Error, context.DeadlineExceeded)
-			return write(db)
+			return writeOrder(db)
 		}), nil)
-		requireEffects(t, db, "e", 1)
+		assertOrderCount(t, db, "e", 1)
 	})
 }
 
@@ -109,44 +109,44 @@ func TestCancelledWriteAndExpiredReadCommit(t *testing.T) {
 func TestWithBeforeCommitsNoKeyWithoutItsRecord(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		request, disconnect := context.WithCancel(t.Context())
 		defer disconnect()
 		_, err := idempotency.Do(db.WithContext(request), "s", "e", nil, func(*gorm.DB) error {
-			_ = write(db.WithContext(request))
+			_ = writeOrder(db.WithContext(request))
 			return nil
 		}, idempotency.WithBefore(func(context.Context, string) error {
 			disconnect()
 			return nil
 		}))
 		requireError(t, err, context.Canceled)
-		requireNoKey(t, db, "s", "e")
+		assertNoKey(t, db, "s", "e")
 	})
 }
 
 func TestExpiredNestedTransactionRollsBack(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		requireFailure(t, enter(db, "e", func(tx *gorm.DB) error {
 			expired, cancel := context.WithDeadline(tx.Statement.Context, time.Now())
 			defer cancel()
 			_ = tx.WithContext(expired).CreateInBatches(make([]order, 2), 1)
 			return nil
 		}), context.DeadlineExceeded)
-		requireKeys(t, db, "s", 0)
+		assertKeyCount(t, db, "s", 0)
 	})
 }
 
 func TestReadIsNotTheRetryOfAnExpiredTransaction(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		withTx := func(ctx context.Context, fn func(*gorm.DB) error) error { return db.WithContext(ctx).Transaction(fn) }
 		requireError(t, viaDo(db, "e", func(tx *gorm.DB) error {
 			expired, cancel := context.WithDeadline(tx.Statement.Context, time.Now())
 			defer cancel()
-			_ = withTx(expired, write)
+			_ = withTx(expired, writeOrder)
 			return withTx(tx.Statement.Context, func(tx *gorm.DB) error { return tx.Find(&[]order{}).Error })
 		}), context.DeadlineExceeded)
 	})
@@ -155,14 +155,14 @@ func TestReadIsNotTheRetryOfAnExpiredTransaction(t *testing.T) {
 func TestEnclosingTransactionIsNotTheRetryOfAnExpiredOne(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		withTx := func(ctx context.Context, fn func(*gorm.DB) error) error { return db.WithContext(ctx).Transaction(fn) }
 		requireError(t, viaDo(db, "e", func(tx *gorm.DB) error {
 			return withTx(tx.Statement.Context, func(tx *gorm.DB) error {
 				expired, cancel := context.WithDeadline(tx.Statement.Context, time.Now())
 				defer cancel()
-				_ = withTx(expired, write)
-				return placeOrderWithoutAnswer(tx, "a different write")
+				_ = withTx(expired, writeOrder)
+				return insertOrder(tx, "a different write")
 			})
 		}), context.DeadlineExceeded)
 	})
@@ -171,16 +171,16 @@ func TestEnclosingTransactionIsNotTheRetryOfAnExpiredOne(t *testing.T) {
 func TestRetryOfAnExpiredNestedTransactionCommits(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		requireError(t, enter(db, "e", func(tx *gorm.DB) (err error) {
-			for _, timeout := range []time.Duration{0, never} {
+			for _, timeout := range []time.Duration{0, longTimeout} {
 				ctx, cancel := context.WithTimeout(tx.Statement.Context, timeout)
-				err = tx.WithContext(ctx).Transaction(write)
+				err = tx.WithContext(ctx).Transaction(writeOrder)
 				cancel()
 			}
 			return err
 		}), nil)
-		requireEffects(t, db, "e", 1)
+		assertOrderCount(t, db, "e", 1)
 	})
 }
 
@@ -188,8 +188,8 @@ func TestRetryOfAnExpiredNestedTransactionCommits(t *testing.T) {
 func TestRetryOfAnExpiredWriteCommitsWithAWrappedPool(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
-		requireError(t, db.Use(&wrapper{}), nil)
+		db := openDB(t, dbOptions{})
+		requireError(t, db.Use(&wrappingPlugin{}), nil)
 		for name, expiringWrite := range expiringWrites {
 			requireError(t, viaDo(db, name, func(tx *gorm.DB) error {
 				ctx := manualDeadline{Context: tx.Statement.Context, done: make(chan struct{})}
@@ -199,6 +199,6 @@ func TestRetryOfAnExpiredWriteCommitsWithAWrappedPool(t *testing.T) {
 				return expiringWrite(db.WithContext(tx.Statement.Context), func() {})
 			}), nil)
 		}
-		requireEffects(t, db, "e", int64(len(expiringWrites)))
+		assertOrderCount(t, db, "e", int64(len(expiringWrites)))
 	})
 }

@@ -36,7 +36,7 @@ type (
 func failDelivery(t *testing.T, db *gorm.DB, id string, failure error) {
 	t.Helper()
 	_, err := idempotency.Do(db, "s", id, nil, func(*gorm.DB) error { return failure })
-	requireErrorIs(t, err, failure)
+	assertError(t, err, failure)
 }
 
 // failFromWorkers makes 16 workers fail total deliveries, each with a context of its own.
@@ -47,7 +47,7 @@ func failFromWorkers(t *testing.T, total int, event func(n int) (db *gorm.DB, id
 		workers.Go(func() {
 			for n := worker; n < total; n += 16 {
 				db, id := event(n)
-				failDelivery(t, db.WithContext(context.WithValue(db.Statement.Context, failureRequestKey{}, n)), id, declined{})
+				failDelivery(t, db.WithContext(context.WithValue(db.Statement.Context, failureRequestKey{}, n)), id, declinedError{})
 			}
 		})
 	}
@@ -57,7 +57,7 @@ func failFromWorkers(t *testing.T, total int, event func(n int) (db *gorm.DB, id
 func awaitFailureRows(t *testing.T, db *gorm.DB, condition string, want int64) {
 	t.Helper()
 	eventually(t, fmt.Sprintf("%d failures have %s", want, condition), func() bool {
-		return read[int64](t, db, "SELECT count(*) FROM idempotency_keys_failures WHERE "+condition) == want
+		return queryValue[int64](t, db, "SELECT count(*) FROM idempotency_keys_failures WHERE "+condition) == want
 	})
 }
 
@@ -73,15 +73,15 @@ func awaitListedFailures(t *testing.T, db *gorm.DB, want ...string) {
 		}
 	}()
 	eventually(t, fmt.Sprintf("the listed failures are %q", want), func() bool {
-		got = failed(t, db)
+		got = listFailures(t, db)
 		slices.Sort(got)
 		return slices.Equal(got, want)
 	})
 }
 
-func requireListedFailures(t *testing.T, db *gorm.DB, want ...string) {
+func assertListedFailures(t *testing.T, db *gorm.DB, want ...string) {
 	t.Helper()
-	if got := failed(t, db); !slices.Equal(got, want) {
+	if got := listFailures(t, db); !slices.Equal(got, want) {
 		t.Errorf("listed %q, want %q", got, want)
 	}
 }
@@ -90,7 +90,7 @@ func TestConcurrentFailuresAreAllListed(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for _, conns := range []int{16, 1} {
-			db := open(t, setup{conns: conns})
+			db := openDB(t, dbOptions{maxConns: conns})
 			pool, err := db.DB()
 			requireError(t, err, nil)
 			pool.SetMaxIdleConns(conns)
@@ -104,7 +104,7 @@ func TestConcurrentFailuresAreAllListed(t *testing.T) {
 func TestQueuedFailuresOutliveTheirCalls(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{conns: 4})
+		db := openDB(t, dbOptions{maxConns: 4})
 		lock := db.Begin()
 		defer lock.Rollback()
 		mustExec(t, lock, "LOCK TABLE idempotency_keys_failures")
@@ -115,7 +115,7 @@ func TestQueuedFailuresOutliveTheirCalls(t *testing.T) {
 		}
 		requireError(t, lock.Rollback().Error, nil)
 		awaitFailureRows(t, db, "times = 2", 8)
-		if writes := read[int64](t, db, "SELECT count(DISTINCT xmin::text) FROM idempotency_keys_failures"); writes != 1 {
+		if writes := queryValue[int64](t, db, "SELECT count(DISTINCT xmin::text) FROM idempotency_keys_failures"); writes != 1 {
 			t.Errorf("the queued failures took %d statements, want 1", writes)
 		}
 	}, testdb.PostgreSQL)
@@ -124,7 +124,7 @@ func TestQueuedFailuresOutliveTheirCalls(t *testing.T) {
 func TestFailuresOfALargeBatchAreAllListed(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{conns: 1})
+		db := openDB(t, dbOptions{maxConns: 1})
 		events := make([]idempotency.Event, 2500)
 		for version, want := range []error{nil, idempotency.ErrDigestMismatch} {
 			for n := range events {
@@ -134,7 +134,7 @@ func TestFailuresOfALargeBatchAreAllListed(t *testing.T) {
 			requireError(t, err, want)
 		}
 		awaitFailureRows(t, db, "times = 1", 2500)
-		if writes := read[int64](t, db, "SELECT count(DISTINCT xmin::text) FROM idempotency_keys_failures"); writes != 3 {
+		if writes := queryValue[int64](t, db, "SELECT count(DISTINCT xmin::text) FROM idempotency_keys_failures"); writes != 3 {
 			t.Errorf("the failures took %d statements, want 3", writes)
 		}
 	}, testdb.PostgreSQL)
@@ -159,7 +159,7 @@ func TestFailuresStayWithTheirTenant(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		admin := open(t, setup{dsn: dsn})
+		admin := openDB(t, dbOptions{dsn: dsn})
 		tenants := []string{"a", "b"}
 		router := &tenantRoutingPool{tenants: make(map[any]*sql.DB)}
 		handles := make(map[string]*gorm.DB)
@@ -167,7 +167,7 @@ func TestFailuresStayWithTheirTenant(t *testing.T) {
 			mustExec(t, admin, fmt.Sprintf(`CREATE SCHEMA %[1]s;
 				CREATE TABLE %[1]s.idempotency_keys (LIKE idempotency_keys INCLUDING ALL);
 				CREATE TABLE %[1]s.idempotency_keys_failures (LIKE idempotency_keys_failures INCLUDING ALL)`, tenant))
-			handles[tenant] = open(t, setup{dsn: withParameter(dsn, "search_path", tenant), conns: 2})
+			handles[tenant] = openDB(t, dbOptions{dsn: withParameter(dsn, "search_path", tenant), maxConns: 2})
 			pool, err := handles[tenant].DB()
 			requireError(t, err, nil)
 			router.tenants[tenant] = pool
@@ -208,20 +208,20 @@ func TestFailuresStayWithTheirTenant(t *testing.T) {
 func TestFailureOnASingleConnectionIsListed(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{conns: 1})
+		db := openDB(t, dbOptions{maxConns: 1})
 		requireError(t, db.Connection(func(conn *gorm.DB) error {
 			failDelivery(t, conn, "e", reasonError("declined"))
 			return nil
 		}), nil)
-		requireListedFailures(t, db, "s e 1: declined")
+		assertListedFailures(t, db, "s e 1: declined")
 	}, testdb.FailureLog)
 }
 
 func TestBlockedFailureWriteKeepsASingleConnectionUsable(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		log := &journal{}
-		db := open(t, setup{gorm: gorm.Config{Logger: log}})
+		log := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: log}})
 		lock := db.Begin()
 		defer lock.Rollback()
 		mustExec(t, lock, "LOCK TABLE idempotency_keys_failures")
@@ -238,8 +238,8 @@ func TestBlockedFailureWriteKeepsASingleConnectionUsable(t *testing.T) {
 			}
 			return nil
 		}), nil)
-		requireListedFailures(t, db, "s listed 1: declined")
-		if warnings := strings.Join(log.of("warn"), "\n"); !strings.Contains(warnings, "(1 dropped)") {
+		assertListedFailures(t, db, "s listed 1: declined")
+		if warnings := strings.Join(log.linesAt("warn"), "\n"); !strings.Contains(warnings, "(1 dropped)") {
 			t.Errorf("want a warning about the dropped failure: %s", warnings)
 		}
 	}, testdb.FailureLog, testdb.PostgreSQL)
@@ -248,10 +248,10 @@ func TestBlockedFailureWriteKeepsASingleConnectionUsable(t *testing.T) {
 func TestFailureReasons(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		for failure, want := range map[error]string{
-			reasonError("a\x00b\xff '\\ $1 ?"):               `ab '\ $1 ?`,
-			errors.Join(store.ErrHandlerTimeout, declined{}): "the handler exceeded Config.HandlerTimeout",
+			reasonError("a\x00b\xff '\\ $1 ?"):                    `ab '\ $1 ?`,
+			errors.Join(store.ErrHandlerTimeout, declinedError{}): "the handler exceeded Config.HandlerTimeout",
 		} {
 			failDelivery(t, db, "e", failure)
 			awaitListedFailures(t, db, "s e 1: "+want)
@@ -263,14 +263,14 @@ func TestFailureReasons(t *testing.T) {
 func TestDroppedFailuresAreLogged(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		log := &journal{}
-		db := open(t, setup{gorm: gorm.Config{Logger: log}})
+		log := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: log}})
 		mustExec(t, db, "ALTER TABLE idempotency_keys_failures ADD CHECK (times < 0)")
 		_, err := idempotency.DoBatch(db, "s", []idempotency.Event{{ID: "a"}, {ID: "b"}},
-			func(*gorm.DB, []idempotency.Event) error { return declined{} })
-		requireError(t, err, declined{})
-		eventually(t, "a warning is logged", func() bool { return len(log.of("warn")) > 0 })
-		if lines := log.of("warn"); len(lines) != 1 || !strings.Contains(lines[0], "(2 dropped)") {
+			func(*gorm.DB, []idempotency.Event) error { return declinedError{} })
+		requireError(t, err, declinedError{})
+		eventually(t, "a warning is logged", func() bool { return len(log.linesAt("warn")) > 0 })
+		if lines := log.linesAt("warn"); len(lines) != 1 || !strings.Contains(lines[0], "(2 dropped)") {
 			t.Errorf("logged %q", lines)
 		}
 	}, testdb.FailureLog)
@@ -279,52 +279,52 @@ func TestDroppedFailuresAreLogged(t *testing.T) {
 func TestProcessedEventIsNotListedAsFailed(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		cancelDuplicate := func() {
 			ctx, cancel := context.WithCancel(t.Context())
 			cancel()
-			_, err := idempotency.Do(db.WithContext(ctx), "s", "e", nil, unwanted(t))
+			_, err := idempotency.Do(db.WithContext(ctx), "s", "e", nil, mustNotRun(t))
 			requireError(t, err, context.Canceled)
 		}
 		sweep := func() {
 			_, err := newSweeper(t, db, idempotency.SweeperConfig{}).Sweep(t.Context())
 			requireError(t, err, nil)
 		}
-		first := hold(t, db, "s", "e", nil)
+		first := holdKey(t, db, "s", "e", nil)
 		cancelDuplicate()
 		awaitFailureRows(t, db, "times = 1", 1)
-		first.end(nil)
-		requireListedFailures(t, db)
+		first.release(nil)
+		assertListedFailures(t, db)
 		sweep()
 
 		// A digest mismatch stays listed, even if another duplicate fails later.
-		_, err := idempotency.Do(db, "s", "e", []byte("different"), unwanted(t))
+		_, err := idempotency.Do(db, "s", "e", []byte("different"), mustNotRun(t))
 		requireError(t, err, idempotency.ErrDigestMismatch)
 		awaitListedFailures(t, db, "s e 1: event id reused with another payload")
 		cancelDuplicate()
 		awaitFailureRows(t, db, "times = 2", 1)
 		sweep()
-		requireListedFailures(t, db, "s e 2: event id reused with another payload")
+		assertListedFailures(t, db, "s e 2: event id reused with another payload")
 
 		// Without the key, the mismatch is obsolete.
 		requireError(t, idempotency.Forget(t.Context(), db, "s", "e"), nil)
 		failDelivery(t, db, "e", reasonError("declined"))
 		awaitListedFailures(t, db, "s e 3: declined")
-		execute(t, db, "e")
-		requireListedFailures(t, db)
+		requireProcessed(t, db, "e")
+		assertListedFailures(t, db)
 	}, testdb.FailureLog)
 }
 
 func TestResolvedFailuresDoNotReturnWhenKeysExpire(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		mustExec(t, db, `INSERT INTO idempotency_keys_failures SELECT 's', n, 1, now(), now(), '' FROM generate_series(1, 5001) AS n;
 			INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, expires_at)
 			SELECT source, event_id, '', now(), now(), now() FROM idempotency_keys_failures`)
 		_, err := newSweeper(t, db, idempotency.SweeperConfig{Pause: time.Millisecond}).Sweep(t.Context())
 		requireError(t, err, nil)
-		requireListedFailures(t, db)
+		assertListedFailures(t, db)
 	}, testdb.PostgreSQL)
 }
 
@@ -334,8 +334,8 @@ func TestFailureIsListedDespiteDeadConnections(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		const conns = 4
 		dsn := testdb.Of(t).DSN(t)
-		admin := open(t, setup{dsn: dsn, conns: 1})
-		db := open(t, setup{dsn: dsn, conns: conns})
+		admin := openDB(t, dbOptions{dsn: dsn, maxConns: 1})
+		db := openDB(t, dbOptions{dsn: dsn, maxConns: conns})
 		pool, err := db.DB()
 		requireError(t, err, nil)
 		pool.SetMaxIdleConns(conns)
@@ -350,8 +350,8 @@ func TestFailureIsListedDespiteDeadConnections(t *testing.T) {
 		}
 		requireError(t, viaDo(db, "e", func(*gorm.DB) error {
 			mustExec(t, admin, "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()")
-			return declined{}
-		}), declined{})
+			return declinedError{}
+		}), declinedError{})
 		awaitFailureRows(t, admin, "event_id = 'e'", 1)
 	}, testdb.PostgreSQL)
 }

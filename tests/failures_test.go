@@ -17,14 +17,14 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
-// declined is an error that says what people may read of it.
-type declined struct{}
+// declinedError is an error that says what people may read of it.
+type declinedError struct{}
 
-func (declined) Error() string  { return "declined: " + secret }
-func (declined) Reason() string { return "the card was declined" }
+func (declinedError) Error() string  { return "declined: " + secret }
+func (declinedError) Reason() string { return "the card was declined" }
 
-// failed lists the events that failed, as a line each.
-func failed(t testing.TB, db *gorm.DB) (lines []string) {
+// listFailures lists the events that failed, as a line each.
+func listFailures(t testing.TB, db *gorm.DB) (lines []string) {
 	t.Helper()
 	requireError(t, postgres.ReadOnly(context.Background(), db, func(q store.Querier) error {
 		list, err := postgres.ListFailures(context.Background(), q, store.Table{Name: store.DefaultTable}, postgres.Search{Limit: 100})
@@ -40,7 +40,7 @@ func failed(t testing.TB, db *gorm.DB) (lines []string) {
 // takes effect.
 func TestFailedEventsAreListed(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
+	db := openDB(t, dbOptions{})
 	mustExec(t, db, "CREATE UNIQUE INDEX one_order ON orders (event); INSERT INTO orders (event) VALUES ('taken')")
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
@@ -52,12 +52,12 @@ func TestFailedEventsAreListed(t *testing.T) {
 	}{
 		{db, fail(errors.New(secret)), "an error, whose text is not stored; implement Reason() string to show it"},
 		{db, fail(fmt.Errorf("%s: %w", secret, &time.ParseError{Value: secret})), "a *time.ParseError, whose text is not stored; implement Reason() string to show it"},
-		{db, fail(fmt.Errorf("%s: %w", secret, declined{})), "the card was declined"},
+		{db, fail(fmt.Errorf("%s: %w", secret, declinedError{})), "the card was declined"},
 		{db, fail(fmt.Errorf("%s: %w", secret, gorm.ErrRecordNotFound)), "record not found"},
 		{db, placeOrder("taken"), "the database refused a statement: unique violation, constraint one_order, table orders"},
 		{db, func(tx *gorm.DB) error { return tx.Exec("SELECT '" + secret + "'::int").Error }, "the database refused a statement: SQLSTATE 22P02"},
 		{db, func(*gorm.DB) error { panic(secret) }, "the handler panicked or left its goroutine"},
-		{db.WithContext(ended), unwanted(t), "context canceled"},
+		{db.WithContext(ended), mustNotRun(t), "context canceled"},
 	} {
 		id := "سفارش '\\" + strings.Repeat("é", 20)
 		func() {
@@ -65,14 +65,14 @@ func TestFailedEventsAreListed(t *testing.T) {
 			_, _ = idempotency.Do(c.db, "s", id, []byte(secret), c.handler)
 		}()
 		awaitListedFailures(t, db, "s "+id+" 1: "+c.reason)
-		_, _ = idempotency.Do(db, "s", id, []byte(secret), fail(declined{}))
+		_, _ = idempotency.Do(db, "s", id, []byte(secret), fail(declinedError{}))
 		awaitListedFailures(t, db, "s "+id+" 2: the card was declined")
 		_, err := idempotency.Do(db, "s", id, []byte(secret), placeOrder("placed "+c.reason))
 		requireError(t, err, nil)
-		if got := failed(t, db); got != nil {
+		if got := listFailures(t, db); got != nil {
 			t.Errorf("an event that took effect is listed: %s", got)
 		}
-		_, err = idempotency.Do(db, "s", id, []byte("another"), unwanted(t))
+		_, err = idempotency.Do(db, "s", id, []byte("another"), mustNotRun(t))
 		requireError(t, err, idempotency.ErrDigestMismatch)
 		awaitListedFailures(t, db, "s "+id+" 3: event id reused with another payload")
 		mustExec(t, db, "DELETE FROM idempotency_keys; DELETE FROM idempotency_keys_failures")
@@ -81,58 +81,58 @@ func TestFailedEventsAreListed(t *testing.T) {
 
 // What a caller's transaction decides, another delivery, or a question leaves no row. Nor does an event that is
 // somebody else's.
-func TestOtherCallsAreNoFailedEvents(t *testing.T) {
+func TestInFlightJoinedAndSkippedCallsAreNotListed(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
-	hold(t, db, "s", "held", nil)
+	db := openDB(t, dbOptions{})
+	holdKey(t, db, "s", "held", nil)
 	failure := errors.New("no")
 	fail := func(*gorm.DB) error { return failure }
-	_, err := idempotency.Do(db, "s", "held", nil, unwanted(t), idempotency.WithWait(0))
-	requireErrorIs(t, err, idempotency.ErrInFlight)
+	_, err := idempotency.Do(db, "s", "held", nil, mustNotRun(t), idempotency.WithWait(0))
+	assertError(t, err, idempotency.ErrInFlight)
 	_, err = idempotency.Replay(db, "s", "never", nil)
-	requireErrorIs(t, err, idempotency.ErrKeyNotFound)
-	requireErrorIs(t, db.Transaction(func(tx *gorm.DB) error {
+	assertError(t, err, idempotency.ErrKeyNotFound)
+	assertError(t, db.Transaction(func(tx *gorm.DB) error {
 		_, err := idempotency.Do(tx, "s", "joined", nil, fail)
 		return err
 	}), failure)
 	_, err = idempotency.Do(db, "s", "another's", nil, func(*gorm.DB) error { return idempotency.ErrSkip })
-	requireErrorIs(t, err, idempotency.ErrSkip)
-	if got := failed(t, db); got != nil {
+	assertError(t, err, idempotency.ErrSkip)
+	if got := listFailures(t, db); got != nil {
 		t.Errorf("listed: %s", got)
 	}
 }
 
 // Without the table, without rights on it, and while it is locked, a delivery returns what it would have returned. It
 // is said once.
-func TestFailuresThatCannotBeWritten(t *testing.T) {
+func TestUnwritableFailureLogDoesNotAffectDelivery(t *testing.T) {
 	t.Parallel()
 	failure := errors.New("no")
-	missing, forbidden := &journal{}, &journal{}
+	missing, forbidden := &logRecorder{}, &logRecorder{}
 	dsn := gormtest.DSN(t)
-	admin := open(t, setup{dsn: dsn})
+	admin := openDB(t, dbOptions{dsn: dsn})
 	role := newRole(t, admin)
 	mustExec(t, admin, "GRANT SELECT, INSERT ON idempotency_keys TO "+role)
-	without := open(t, setup{gorm: gorm.Config{Logger: missing}})
+	without := openDB(t, dbOptions{gorm: gorm.Config{Logger: missing}})
 	mustExec(t, without, "DROP TABLE idempotency_keys_failures")
-	for db, log := range map[*gorm.DB]*journal{without: missing, openAs(t, role, setup{dsn: dsn, gorm: gorm.Config{Logger: forbidden}}): forbidden} {
+	for db, log := range map[*gorm.DB]*logRecorder{without: missing, openAsRole(t, role, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: forbidden}}): forbidden} {
 		for range 3 {
 			_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error { return failure })
-			requireErrorIs(t, err, failure)
+			assertError(t, err, failure)
 		}
-		eventually(t, "a warning is logged", func() bool { return len(log.of("warn")) > 0 })
-		if said := log.of("warn"); len(said) != 1 || !strings.Contains(said[0], "events that fail are not listed") {
+		eventually(t, "a warning is logged", func() bool { return len(log.linesAt("warn")) > 0 })
+		if said := log.linesAt("warn"); len(said) != 1 || !strings.Contains(said[0], "events that fail are not listed") {
 			t.Errorf("said %q", said)
 		}
 	}
 
-	db := open(t, setup{})
+	db := openDB(t, dbOptions{})
 	locks := db.Begin()
 	mustExec(t, locks, "LOCK TABLE idempotency_keys_failures")
 	var deliveries sync.WaitGroup
 	for n := range 20 {
 		deliveries.Go(func() {
 			_, err := idempotency.Do(db, "s", fmt.Sprint(n), nil, func(*gorm.DB) error { return failure })
-			requireErrorIs(t, err, failure)
+			assertError(t, err, failure)
 		})
 	}
 	deliveries.Wait()
@@ -160,12 +160,12 @@ func TestFailuresAreSwept(t *testing.T) {
 
 func TestEventsOfABatchAreListedByTheirOwnIDs(t *testing.T) {
 	t.Parallel()
-	db := open(t, setup{})
+	db := openDB(t, dbOptions{})
 	for _, body := range []string{"first", "second"} {
 		events := []idempotency.Event{{ID: "a"}, {ID: "bad"}, {ID: "changed", Body: []byte(body)}}
 		_, _ = idempotency.DoBatch(db, "s", events, func(_ *gorm.DB, fresh []idempotency.Event) error {
 			if strings.Contains(fmt.Sprint(fresh), "bad") {
-				return declined{}
+				return declinedError{}
 			}
 			return nil
 		})

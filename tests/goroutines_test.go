@@ -13,8 +13,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// started are ways in which a handler's code starts goroutines that know nothing of the handler.
-var started = map[string]func(db *gorm.DB, fn func()){
+// goroutineStarters are ways in which a handler's code starts goroutines that know nothing of the handler.
+var goroutineStarters = map[string]func(db *gorm.DB, fn func()){
 	"by the handler": func(_ *gorm.DB, fn func()) { go fn() },
 	"by a goroutine that has ended": func(_ *gorm.DB, fn func()) {
 		ended := make(chan struct{})
@@ -28,7 +28,7 @@ var started = map[string]func(db *gorm.DB, fn func()){
 		defer close(ended)
 		_ = db.Transaction(func(*gorm.DB) error {
 			go func() { <-ended; fn() }()
-			return errUndone
+			return errRollback
 		})
 	},
 	"in a delivery that has succeeded": func(db *gorm.DB, fn func()) {
@@ -42,32 +42,32 @@ var started = map[string]func(db *gorm.DB, fn func()){
 }
 
 // What a goroutine writes that the handler has started is rolled back with the handler.
-func TestGoroutineWithoutTheHandlersContext(t *testing.T) {
+func TestGoroutineWithoutHandlerContextJoinsTx(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
-		for name, start := range started {
+		db := openDB(t, dbOptions{})
+		for name, start := range goroutineStarters {
 			_, err := idempotency.Do(db, "s", name, nil, func(tx *gorm.DB) error {
 				written := make(chan error)
 				for _, ctx := range []context.Context{context.Background(), t.Context()} {
 					start(db, func() { written <- db.WithContext(ctx).Create(&order{Event: name}).Error })
 					requireError(t, <-written, nil)
 				}
-				requireEffects(t, tx, name, 2)
-				return errUndone
+				assertOrderCount(t, tx, name, 2)
+				return errRollback
 			})
-			requireError(t, err, errUndone)
-			requireEffects(t, db, name, 0)
+			requireError(t, err, errRollback)
+			assertOrderCount(t, db, name, 0)
 		}
 	})
 }
 
 // Workers that were there before the handler write for others too: without the handler's context, outside of its
 // transaction.
-func TestWorkerThatWasThereBefore(t *testing.T) {
+func TestPreexistingWorkerJoinsOnlyWithHandlerContext(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		jobs, done := make(chan context.Context), make(chan error)
 		defer close(jobs)
 		go func() {
@@ -82,20 +82,20 @@ func TestWorkerThatWasThereBefore(t *testing.T) {
 			_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
 				jobs <- ctx(tx)
 				requireError(t, <-done, nil)
-				return errUndone
+				return errRollback
 			})
-			requireError(t, err, errUndone)
-			requireEffects(t, db, "e", int64(want))
+			requireError(t, err, errRollback)
+			assertOrderCount(t, db, "e", int64(want))
 		}
 	}, testdb.RowLocks)
 }
 
 // A handler that returns waits for what its goroutines are in the middle of. Afterwards they are on their own, and
 // belong to none of the next handlers.
-func TestGoroutineThatIsLeftBehind(t *testing.T) {
+func TestGoroutineIsDetachedAfterHandlerCommits(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		write, written := make(chan struct{}), make(chan error)
 		defer close(write)
 		_, err := idempotency.Do(db, "s", "first", nil, func(*gorm.DB) error {
@@ -116,22 +116,22 @@ func TestGoroutineThatIsLeftBehind(t *testing.T) {
 			return nil
 		})
 		requireError(t, errors.Join(err, <-written), nil)
-		requireEffects(t, db, "middle", 2)
+		assertOrderCount(t, db, "middle", 2)
 		_, err = idempotency.Do(db, "s", "second", nil, func(*gorm.DB) error {
 			write <- struct{}{}
 			requireError(t, <-written, nil)
-			return errUndone
+			return errRollback
 		})
-		requireError(t, err, errUndone)
-		requireEffects(t, db, "e", 1)
+		requireError(t, err, errRollback)
+		assertOrderCount(t, db, "e", 1)
 	}, testdb.RowLocks)
 }
 
 // A goroutine whose handler was undone comes again with the next delivery, and so must not write now.
-func TestGoroutineOfAHandlerThatWasUndone(t *testing.T) {
+func TestGoroutineOfRolledBackHandlerIsRejected(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		written := make(chan error)
 		deliver := map[string]func(fc func(*gorm.DB) error) error{
 			"standalone": func(fc func(*gorm.DB) error) error { _, err := idempotency.Do(db, "s", "e", nil, fc); return err },
@@ -144,54 +144,54 @@ func TestGoroutineOfAHandlerThatWasUndone(t *testing.T) {
 			err := deliver(func(*gorm.DB) error {
 				go func() {
 					<-ended
-					written <- db.Transaction(write)
-					written <- db.Transaction(write) // a worker for everybody, which this handler was the first to need
+					written <- db.Transaction(writeOrder)
+					written <- db.Transaction(writeOrder) // a worker for everybody, which this handler was the first to need
 				}()
-				return errUndone
+				return errRollback
 			})
 			close(ended)
-			requireError(t, err, errUndone)
+			requireError(t, err, errRollback)
 			var refused *idempotency.RefusedError
 			if err := <-written; !errors.As(err, &refused) || refused.EventID != "e" || refused.Caller == "" {
 				t.Errorf("%s: the goroutine's error is %v", name, err)
 			}
 			requireError(t, <-written, nil)
 		}
-		requireEffects(t, db, "e", int64(len(deliver)))
+		assertOrderCount(t, db, "e", int64(len(deliver)))
 	})
 }
 
 // A goroutine that the handler has merely started may mean another database, and a delivery of its own stands for
 // itself.
-func TestGoroutineWithWorkOfItsOwn(t *testing.T) {
+func TestGoroutineCanRunIndependentDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for _, prepared := range []bool{false, true} {
-			db, another := open(t, setup{gorm: gorm.Config{PrepareStmt: prepared}}), open(t, setup{})
+			db, another := openDB(t, dbOptions{gorm: gorm.Config{PrepareStmt: prepared}}), openDB(t, dbOptions{})
 			_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
 				done := make(chan error)
 				go func() {
-					_, err := idempotency.Do(db, "s", "own", nil, write)
-					done <- errors.Join(err, write(another), another.Transaction(func(tx *gorm.DB) error {
-						_, err := idempotency.Do(tx, "s", "e", nil, write)
+					_, err := idempotency.Do(db, "s", "own", nil, writeOrder)
+					done <- errors.Join(err, writeOrder(another), another.Transaction(func(tx *gorm.DB) error {
+						_, err := idempotency.Do(tx, "s", "e", nil, writeOrder)
 						return err
 					}))
 				}()
 				requireError(t, <-done, nil)
-				return errUndone
+				return errRollback
 			})
-			requireError(t, err, errUndone)
-			requireEffects(t, db, "e", 1)
-			requireEffects(t, another, "e", 2)
+			requireError(t, err, errRollback)
+			assertOrderCount(t, db, "e", 1)
+			assertOrderCount(t, another, "e", 2)
 		}
 	}, testdb.RowLocks)
 }
 
 // Labels that the application has set for its profiles stay its own, inside the handler and afterwards.
-func TestProfilersLabelsStay(t *testing.T) {
+func TestProfilerLabelsArePreserved(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		labels := pprof.Labels("tenant", "7")
 		pprof.Do(t.Context(), labels, func(ctx context.Context) {
 			_, err := idempotency.Do(db.WithContext(ctx), "s", "e", nil, func(tx *gorm.DB) error {
@@ -201,11 +201,11 @@ func TestProfilersLabelsStay(t *testing.T) {
 				}
 				pprof.Do(ctx, pprof.Labels("route", "/orders"), func(context.Context) {})
 				written := make(chan error)
-				go func() { written <- write(db) }()
-				return errors.Join(<-written, errUndone)
+				go func() { written <- writeOrder(db) }()
+				return errors.Join(<-written, errRollback)
 			})
-			requireError(t, err, errUndone)
-			requireEffects(t, db, "e", 0)
+			requireError(t, err, errRollback)
+			assertOrderCount(t, db, "e", 0)
 		})
 	})
 }

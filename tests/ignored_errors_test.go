@@ -14,7 +14,7 @@ import (
 
 func openWithLockTimeout(t *testing.T) (db *gorm.DB, commit func()) {
 	t.Helper()
-	db, commit = openLockedWallet(t, setup{})
+	db, commit = openLockedWallet(t, dbOptions{})
 	mustExec(t, db, testdb.Of(t).ShortLockWait)
 	return db, commit
 }
@@ -32,8 +32,8 @@ func TestIgnoredLockTimeoutRollsBack(t *testing.T) {
 		}
 		commit()
 		requireError(t, enter(db, "e", handler), nil)
-		requireWallet(t, db, 1, 101)
-		requireWallet(t, db, 2, 1)
+		assertBalance(t, db, 1, 101)
+		assertBalance(t, db, 2, 1)
 	}, testdb.RowLocks)
 }
 
@@ -81,7 +81,7 @@ func TestLockTimeoutCommitsOnlyAfterRetry(t *testing.T) {
 					commit()
 					return credit(db, tx)
 				}), nil)
-				requireWallet(t, db, 1, 101)
+				assertBalance(t, db, 1, 101)
 			})
 		}
 	}, testdb.RowLocks)
@@ -102,14 +102,14 @@ func TestDifferentIncrementIsNotARetry(t *testing.T) {
 		if !idempotency.Transient(err) {
 			t.Errorf("got %v, want a transient error", err)
 		}
-		requireWallet(t, db, 1, 100)
+		assertBalance(t, db, 1, 100)
 	}, testdb.RowLocks)
 }
 
 func TestFailedLockProbeCommits(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db, _ := openLockedWallet(t, setup{})
+		db, _ := openLockedWallet(t, dbOptions{})
 		requireError(t, enter(db, "e", func(*gorm.DB) error {
 			err := db.Clauses(clause.Locking{Strength: "UPDATE", Options: "NOWAIT"}).Take(&wallet{}, 1).Error
 			if !idempotency.Transient(err) {
@@ -117,34 +117,34 @@ func TestFailedLockProbeCommits(t *testing.T) {
 			}
 			return creditWallet(db, 2)
 		}), nil)
-		requireWallet(t, db, 2, 1)
+		assertBalance(t, db, 2, 1)
 	}, testdb.RowLocks)
 }
 
 func TestIgnoredConstraintViolationCommits(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := openWallets(t, setup{})
+		db := openWallets(t, dbOptions{})
 		requireError(t, enter(db, "e", func(*gorm.DB) error {
 			if db.Create(&wallet{ID: 1}).Error == nil {
 				t.Error("a duplicate wallet was accepted")
 			}
 			return creditWallet(db, 1)
 		}), nil)
-		requireWallet(t, db, 1, 1)
+		assertBalance(t, db, 1, 1)
 	})
 }
 
 func TestIgnoredStatementTimeoutRollsBack(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, _ := openLockedWallet(t, setup{})
-		requireState(t, viaDo(db, "e", func(tx *gorm.DB) error {
+		db, _ := openLockedWallet(t, dbOptions{})
+		requireSQLState(t, viaDo(db, "e", func(tx *gorm.DB) error {
 			mustExec(t, tx, "SET LOCAL statement_timeout = '2s'") // It also applies to the statements before the write.
 			_ = creditWallet(db, 1)
 			return nil
 		}), "57014")
-		requireNoKey(t, db, "s", "e")
+		assertNoKey(t, db, "s", "e")
 	}, testdb.PostgreSQL)
 }
 
@@ -152,9 +152,9 @@ func TestIgnoredStatementTimeoutRollsBack(t *testing.T) {
 func TestIgnoredBusyDatabaseRollsBack(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		attached, commit := openLockedWallet(t, setup{})
-		db := open(t, setup{conns: 1})
-		mustExec(t, db, "ATTACH ? AS other", read[string](t, attached, "SELECT file FROM pragma_database_list WHERE name = 'main'"))
+		attached, commit := openLockedWallet(t, dbOptions{})
+		db := openDB(t, dbOptions{maxConns: 1})
+		mustExec(t, db, "ATTACH ? AS other", queryValue[string](t, attached, "SELECT file FROM pragma_database_list WHERE name = 'main'"))
 		mustExec(t, db, testdb.Of(t).ShortLockWait)
 		handler := func(tx *gorm.DB) error {
 			_ = creditWallet(tx, 1)
@@ -165,14 +165,14 @@ func TestIgnoredBusyDatabaseRollsBack(t *testing.T) {
 		}
 		commit()
 		requireError(t, enter(db, "e", handler), nil)
-		requireWallet(t, db, 1, 101)
+		assertBalance(t, db, 1, 101)
 	}, testdb.SQLite)
 }
 
 func TestLaterResultSetsReachTheHandler(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := openWallets(t, setup{dsn: testdb.Of(t).DSN(t) + "&multiStatements=true"})
+		db := openWallets(t, dbOptions{dsn: testdb.Of(t).DSN(t) + "&multiStatements=true"})
 		err := viaDo(db, "e", func(tx *gorm.DB) error {
 			return tx.Raw("SELECT 1; INSERT INTO wallets (id) VALUES (1)").Find(new([]int)).Error
 		})
@@ -203,7 +203,7 @@ func TestDeliveryNeverRestartsAfterItsHandler(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		runs := 0
-		requireFailure(t, enter(open(t, setup{}), "e", func(*gorm.DB) error {
+		requireFailure(t, enter(openDB(t, dbOptions{}), "e", func(*gorm.DB) error {
 			runs++
 			return store.ErrRetryTx
 		}), store.ErrRetryTx)
@@ -226,6 +226,6 @@ func TestLaterEventOfABatchIsNotARetry(t *testing.T) {
 			return nil
 		})
 		requireError(t, err, nil)
-		requireWallet(t, db, 1, 102)
+		assertBalance(t, db, 1, 102)
 	}, testdb.RowLocks)
 }

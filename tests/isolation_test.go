@@ -14,7 +14,7 @@ import (
 )
 
 // openRepeatableRead opens one connection whose own isolation level is REPEATABLE READ, as is MySQL's default.
-func openRepeatableRead(t *testing.T, s setup) (db *gorm.DB, commit func()) {
+func openRepeatableRead(t *testing.T, s dbOptions) (db *gorm.DB, commit func()) {
 	t.Helper()
 	db, commit = openLockedWallet(t, s)
 	if testdb.Of(t).Has(testdb.PostgreSQL) {
@@ -27,14 +27,14 @@ func TestConfiguredIsolationAppliesToEveryEntryPoint(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		for _, level := range []sql.IsolationLevel{idempotency.ConnectionIsolation, sql.LevelRepeatableRead} {
-			db, commit := openRepeatableRead(t, setup{config: idempotency.Config{Isolation: level}})
+			db, commit := openRepeatableRead(t, dbOptions{config: idempotency.Config{Isolation: level}})
 			requireError(t, enter(db, "e", func(tx *gorm.DB) error {
-				requireWallet(t, tx, 1, 0)
+				assertBalance(t, tx, 1, 0)
 				commit()
-				requireWallet(t, tx, 1, 0)
+				assertBalance(t, tx, 1, 0)
 				return nil
 			}), nil)
-			requireError(t, enter(db, "e", unwanted(t)), nil)
+			requireError(t, enter(db, "e", mustNotRun(t)), nil)
 		}
 	}, testdb.RowLocks)
 }
@@ -43,10 +43,10 @@ func TestConnectionIsolationKeepsGapLocks(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for level, want := range map[sql.IsolationLevel]int64{sql.LevelDefault: 2, idempotency.ConnectionIsolation: 1} {
-			db := open(t, setup{config: idempotency.Config{Isolation: level}})
+			db := openDB(t, dbOptions{config: idempotency.Config{Isolation: level}})
 			var bothRead sync.WaitGroup
 			bothRead.Add(2)
-			_ = together(2, func(i int) error { // With gap locks, one of the two is a deadlock victim.
+			_ = runConcurrently(2, func(i int) error { // With gap locks, one of the two is a deadlock victim.
 				return viaDo(db, fmt.Sprint(i), func(tx *gorm.DB) error {
 					booked := tx.Clauses(forUpdate).Find(&[]order{}, "event = 'e'")
 					bothRead.Done()
@@ -54,10 +54,10 @@ func TestConnectionIsolationKeepsGapLocks(t *testing.T) {
 					if booked.RowsAffected > 0 {
 						return nil
 					}
-					return write(tx)
+					return writeOrder(tx)
 				})
 			})
-			requireEffects(t, db, "e", want)
+			assertOrderCount(t, db, "e", want)
 		}
 	}, testdb.MySQL)
 }
@@ -67,15 +67,15 @@ func TestLoweredIsolationIsLoggedOnce(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		lockingRead := func(tx *gorm.DB) error { return tx.Clauses(forUpdate).Take(&wallet{}, 2).Error }
 		for level, want := range map[sql.IsolationLevel]int{sql.LevelDefault: 1, sql.LevelReadCommitted: 0, idempotency.ConnectionIsolation: 0} {
-			log := &journal{}
-			db, _ := openRepeatableRead(t, setup{gorm: gorm.Config{Logger: log}, config: idempotency.Config{Isolation: level}})
-			requireError(t, viaDo(db, "plain", func(tx *gorm.DB) error { return viaDo(tx, "inner", write) }), nil)
-			if warnings := log.of("warn"); len(warnings) > 0 {
+			log := &logRecorder{}
+			db, _ := openRepeatableRead(t, dbOptions{gorm: gorm.Config{Logger: log}, config: idempotency.Config{Isolation: level}})
+			requireError(t, viaDo(db, "plain", func(tx *gorm.DB) error { return viaDo(tx, "inner", writeOrder) }), nil)
+			if warnings := log.linesAt("warn"); len(warnings) > 0 {
 				t.Errorf("without a locking read: %q", warnings)
 			}
 			requireError(t, viaDo(db, "first", lockingRead), nil)
 			requireError(t, viaDo(db, "second", lockingRead), nil)
-			if warnings := log.of("warn"); strings.Count(fmt.Sprint(warnings), "Config.Isolation") != want {
+			if warnings := log.linesAt("warn"); strings.Count(fmt.Sprint(warnings), "Config.Isolation") != want {
 				t.Errorf("%v: got %q, want %d warnings", level, warnings, want)
 			}
 		}
@@ -86,12 +86,12 @@ func TestLoweredIsolationIsLoggedOnce(t *testing.T) {
 func TestConnectionIsolationProtectsInnerTransactions(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, _ := openRepeatableRead(t, setup{config: idempotency.Config{Isolation: idempotency.ConnectionIsolation}})
+		db, _ := openRepeatableRead(t, dbOptions{config: idempotency.Config{Isolation: idempotency.ConnectionIsolation}})
 		requireError(t, viaDo(db, "e", func(*gorm.DB) error {
-			return together(20, func(int) error {
+			return runConcurrently(20, func(int) error {
 				return db.Transaction(func(tx *gorm.DB) error { return creditWallet(tx, 2) })
 			})
 		}), nil)
-		requireWallet(t, db, 2, 20)
+		assertBalance(t, db, 2, 20)
 	}, testdb.RowLocks)
 }

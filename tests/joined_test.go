@@ -16,8 +16,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// transactions are the ways to be in one. The module tests/compat runs the whole suite on such handles.
-var transactions = map[string]func(db *gorm.DB, use func(*gorm.DB) error) error{
+// enclosingTransactions are the ways to be in one. The module tests/compat runs the whole suite on such handles.
+var enclosingTransactions = map[string]func(db *gorm.DB, use func(*gorm.DB) error) error{
 	"Transaction": func(db *gorm.DB, use func(*gorm.DB) error) error { return db.Transaction(use) },
 	"prepared session of a transaction, with conditions": func(db *gorm.DB, use func(*gorm.DB) error) error {
 		return db.Transaction(func(tx *gorm.DB) error {
@@ -35,33 +35,33 @@ func TestCallersTransactionSurvivesEveryOutcome(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		db, other := open(t, setup{dsn: dsn}), open(t, setup{dsn: dsn})
-		execute(t, db, "known")
+		db, other := openDB(t, dbOptions{dsn: dsn}), openDB(t, dbOptions{dsn: dsn})
+		requireProcessed(t, db, "known")
 		// With a single writer, the caller cannot write while another transaction holds a key.
 		concurrent := testdb.Of(t).Has(testdb.RowLocks)
 		if concurrent {
-			hold(t, other, "s", "held", nil)
+			holdKey(t, other, "s", "held", nil)
 		}
-		for kind, transaction := range transactions {
+		for kind, transaction := range enclosingTransactions {
 			for name, test := range map[string]struct {
 				id      string
 				body    []byte
 				handler func(*gorm.DB) error
 				want    error
 			}{
-				"duplicate":   {"known", nil, unwanted(t), nil},
-				"mismatch":    {"known", []byte("changed"), unwanted(t), idempotency.ErrDigestMismatch},
-				"in flight":   {"held", nil, unwanted(t), idempotency.ErrInFlight},
-				"invalid key": {"\x00", nil, unwanted(t), idempotency.ErrInvalidKey},
-				"failure":     {"new", nil, func(tx *gorm.DB) error { return errors.Join(write(tx), tx.Exec(invalidQuery).Error, errUndone) }, errUndone},
-				"Begin":       {"new", nil, func(tx *gorm.DB) error { return errors.Join(write(tx), tx.Begin().Error) }, gorm.ErrInvalidTransaction},
+				"duplicate":   {"known", nil, mustNotRun(t), nil},
+				"mismatch":    {"known", []byte("changed"), mustNotRun(t), idempotency.ErrDigestMismatch},
+				"in flight":   {"held", nil, mustNotRun(t), idempotency.ErrInFlight},
+				"invalid key": {"\x00", nil, mustNotRun(t), idempotency.ErrInvalidKey},
+				"failure":     {"new", nil, func(tx *gorm.DB) error { return errors.Join(writeOrder(tx), tx.Exec(invalidQuery).Error, errRollback) }, errRollback},
+				"Begin":       {"new", nil, func(tx *gorm.DB) error { return errors.Join(writeOrder(tx), tx.Begin().Error) }, gorm.ErrInvalidTransaction},
 				"rows left open": {"new", nil, func(tx *gorm.DB) error {
 					rows, err := tx.Raw(largeQuery).Rows()
 					if err == nil {
 						rows.Next()
 					}
-					return errors.Join(err, write(tx), errUndone)
-				}, errUndone},
+					return errors.Join(err, writeOrder(tx), errRollback)
+				}, errRollback},
 			} {
 				if test.id == "held" && !concurrent {
 					continue
@@ -70,15 +70,15 @@ func TestCallersTransactionSurvivesEveryOutcome(t *testing.T) {
 				err := transaction(db, func(tx *gorm.DB) error {
 					_, err := idempotency.Do(tx, "s", test.id, test.body, test.handler)
 					requireError(t, err, test.want)
-					return placeOrderWithoutAnswer(tx, event)
+					return insertOrder(tx, event)
 				})
 				requireError(t, err, nil)
-				requireEffects(t, db, event, 1)
+				assertOrderCount(t, db, event, 1)
 				_ = idempotency.Forget(t.Context(), db, "s", "outer")
 			}
 		}
-		requireEffects(t, db, "e", 0)
-		requireNoKey(t, db, "s", "new")
+		assertOrderCount(t, db, "e", 0)
+		assertNoKey(t, db, "s", "new")
 	})
 }
 
@@ -87,14 +87,14 @@ func TestCallersTransactionSurvivesEveryOutcome(t *testing.T) {
 func TestAbortedTransactionIsAnError(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{gorm: gorm.Config{PrepareStmt: true}})
+		db := openDB(t, dbOptions{gorm: gorm.Config{PrepareStmt: true}})
 		err := db.Transaction(func(tx *gorm.DB) error {
 			_ = tx.Exec(invalidQuery).Error
-			_, err := idempotency.Do(tx, "s", "e", nil, unwanted(t))
+			_, err := idempotency.Do(tx, "s", "e", nil, mustNotRun(t))
 			return err
 		})
-		requireState(t, err, "25P02")
-		requireNoVerdict(t, err)
+		requireSQLState(t, err, "25P02")
+		requireUnclassifiedError(t, err)
 	}, testdb.AbortOnError)
 }
 
@@ -103,23 +103,23 @@ func TestAbortedTransactionIsAnError(t *testing.T) {
 func TestJoinedSuccessIsProvisional(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		for kind, transaction := range transactions {
-			told := &observations{}
-			db := open(t, setup{config: idempotency.Config{Observe: told.add}})
+		for kind, transaction := range enclosingTransactions {
+			told := &observationRecorder{}
+			db := openDB(t, dbOptions{config: idempotency.Config{Observe: told.add}})
 			err := transaction(db, func(tx *gorm.DB) error {
-				first, again := execute(t, tx, "e"), requireReplay(t, tx, "e")
+				first, again := requireProcessed(t, tx, "e"), requireReplay(t, tx, "e")
 				if !first.Provisional || !again.Provisional {
 					t.Errorf("%s: %+v, and again %+v", kind, first, again)
 				}
 				if len(told.all) != 2 || !told.all[0].Provisional || !told.all[1].Provisional {
 					t.Errorf("%s: observed %+v", kind, told.all)
 				}
-				return errUndone
+				return errRollback
 			})
-			requireError(t, err, errUndone)
-			requireNoKey(t, db, "s", "e")
-			requireEffects(t, db, "e", 0)
-			if result := execute(t, db, "e"); result.Provisional {
+			requireError(t, err, errRollback)
+			assertNoKey(t, db, "s", "e")
+			assertOrderCount(t, db, "e", 0)
+			if result := requireProcessed(t, db, "e"); result.Provisional {
 				t.Error("a standalone call is provisional")
 			}
 		}
@@ -128,22 +128,22 @@ func TestJoinedSuccessIsProvisional(t *testing.T) {
 
 // It is not silent when the savepoint's release or the way back to it fails, whatever the call would have said
 // otherwise.
-func TestLostWayBackToTheSavepointIsAnError(t *testing.T) {
+func TestSavepointReleaseOrRollbackFailureIsReported(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		told := &observations{}
-		db, w := openWired(t, setup{dsn: dsn, config: idempotency.Config{Observe: told.add}})
-		admin := open(t, setup{dsn: dsn})
-		execute(t, admin, "duplicate")
-		for id, returned := range map[string]error{"duplicate": nil, "failed": errUndone, "executed": nil} {
+		told := &observationRecorder{}
+		db, w := openTraced(t, dbOptions{dsn: dsn, config: idempotency.Config{Observe: told.add}})
+		admin := openDB(t, dbOptions{dsn: dsn})
+		requireProcessed(t, admin, "duplicate")
+		for id, returned := range map[string]error{"duplicate": nil, "failed": errRollback, "executed": nil} {
 			step := "ROLLBACK TO SAVEPOINT idempotency_1"
 			if id == "executed" {
 				step = "RELEASE SAVEPOINT idempotency_1"
 			}
 			err := db.Transaction(func(tx *gorm.DB) error {
-				session := uint32(backend(t, tx))
-				w.at(step, func(*pgx.Conn) { kill(t, admin, session) })
+				session := uint32(sessionID(t, tx))
+				w.beforeStep(step, func(*pgx.Conn) { killSession(t, admin, session) })
 				result, err := idempotency.Do(tx, "s", id, nil, func(*gorm.DB) error { return returned })
 				if result != nil || err == nil || !errors.Is(err, returned) && returned != nil {
 					t.Errorf("%s: %+v, %v", id, result, err)
@@ -154,7 +154,7 @@ func TestLostWayBackToTheSavepointIsAnError(t *testing.T) {
 				t.Errorf("%s: the caller's transaction was committed", id)
 			}
 		}
-		if n := len(told.of(idempotency.Failed)); n != 3 {
+		if n := len(told.ofKind(idempotency.Failed)); n != 3 {
 			t.Errorf("%d of 3 calls are observed as failed", n)
 		}
 	}, testdb.Server)
@@ -165,28 +165,28 @@ func TestLostWayBackToTheSavepointIsAnError(t *testing.T) {
 func TestKeysClaimedInOppositeOrderDoNotDeadlock(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{config: idempotency.Config{Wait: never}}) // which a joined call never does
+		db := openDB(t, dbOptions{config: idempotency.Config{Wait: longTimeout}}) // which a joined call never does
 		first, second := db.Begin(), db.Begin()
 		defer first.Rollback()
 		defer second.Rollback()
 		claim := func(tx *gorm.DB, id string) error {
-			_, err := idempotency.Do(tx, "s", id, nil, placeOrder(id), idempotency.WithWait(never))
+			_, err := idempotency.Do(tx, "s", id, nil, placeOrder(id), idempotency.WithWait(longTimeout))
 			return err
 		}
 		requireError(t, errors.Join(claim(first, "a"), claim(second, "b")), nil)
 		requireError(t, claim(first, "b"), idempotency.ErrInFlight)
 		requireError(t, claim(second, "a"), idempotency.ErrInFlight)
 		requireError(t, errors.Join(first.Commit().Error, claim(second, "a"), second.Commit().Error), nil)
-		requireEffects(t, db, "a", 1)
-		requireEffects(t, db, "b", 1)
+		assertOrderCount(t, db, "a", 1)
+		assertOrderCount(t, db, "b", 1)
 	}, testdb.RowLocks)
 }
 
 // Joined calls in two goroutines on one transaction are a mistake. The failed one must not undo the other in silence.
-func TestJoinedCallsAtOnceDoNotUndoEachOther(t *testing.T) {
+func TestConcurrentJoinedCallsDoNotLoseWritesSilently(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		failedIn, otherIn, failedOut := make(chan struct{}), make(chan struct{}), make(chan struct{})
 		var failed, other error
 		err := db.Transaction(func(tx *gorm.DB) error {
@@ -194,16 +194,16 @@ func TestJoinedCallsAtOnceDoNotUndoEachOther(t *testing.T) {
 			together.Go(func() {
 				defer close(failedOut)
 				_, failed = idempotency.Do(tx, "s", "fails", nil, func(tx *gorm.DB) error {
-					err := write(tx)
+					err := writeOrder(tx)
 					close(failedIn)
 					<-otherIn
-					return errors.Join(err, errUndone)
+					return errors.Join(err, errRollback)
 				})
 			})
 			together.Go(func() {
 				<-failedIn
 				_, other = idempotency.Do(tx, "s", "other", nil, func(tx *gorm.DB) error {
-					err := write(tx)
+					err := writeOrder(tx)
 					close(otherIn)
 					<-failedOut
 					return err
@@ -212,26 +212,26 @@ func TestJoinedCallsAtOnceDoNotUndoEachOther(t *testing.T) {
 			together.Wait()
 			return nil
 		})
-		requireError(t, failed, errUndone)
+		requireError(t, failed, errRollback)
 		if other == nil || err == nil {
 			t.Errorf("the other call is undone, and its error is %v, that of the caller's commit %v", other, err)
 		}
-		requireEffects(t, db, "e", 0)
+		assertOrderCount(t, db, "e", 0)
 	})
 }
 
 // A claim is as old as the claim and not as the caller's transaction, so retention counts from it.
-func TestClaimIsNotAsOldAsItsTransaction(t *testing.T) {
+func TestClaimedAtIsNotTransactionStartTime(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		requireError(t, db.Transaction(func(tx *gorm.DB) error {
 			began := databaseClock(t, tx)
 			eventually(t, "the transaction is not new any more", func() bool {
 				return databaseClock(t, tx).Sub(began) > 10*time.Millisecond
 			})
 			before := databaseClock(t, tx)
-			if result := execute(t, tx, "e"); result.ClaimedAt.Before(before) {
+			if result := requireProcessed(t, tx, "e"); result.ClaimedAt.Before(before) {
 				t.Errorf("claimed at %v, and it was %v before", result.ClaimedAt, before)
 			}
 			return nil
@@ -244,13 +244,13 @@ func TestClaimIsNotAsOldAsItsTransaction(t *testing.T) {
 func TestKeyInsideItsOwnHandlerIsReentrant(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{conns: 1})
+		db := openDB(t, dbOptions{maxConns: 1})
 		requireReentrant := func(db *gorm.DB, id string) {
 			t.Helper()
-			_, err := idempotency.Do(db, "s", id, nil, unwanted(t))
+			_, err := idempotency.Do(db, "s", id, nil, mustNotRun(t))
 			requireError(t, err, idempotency.ErrReentrant)
 		}
-		for kind, transaction := range transactions {
+		for kind, transaction := range enclosingTransactions {
 			err := transaction(db, func(tx *gorm.DB) error {
 				_, err := idempotency.Do(tx, "s", kind, nil, func(tx *gorm.DB) error {
 					requireReentrant(tx, kind)
@@ -265,7 +265,7 @@ func TestKeyInsideItsOwnHandlerIsReentrant(t *testing.T) {
 				return err
 			})
 			requireError(t, err, nil)
-			requireEffects(t, db, kind, 1)
+			assertOrderCount(t, db, kind, 1)
 			requireReplay(t, db, kind)
 		}
 	})
@@ -273,38 +273,38 @@ func TestKeyInsideItsOwnHandlerIsReentrant(t *testing.T) {
 
 // Inside a handler, other keys are joined calls, to any depth and by any handle. One that fails takes its own effect
 // with it, and what was nested in it.
-func TestNestedCallsAreUndoneOnTheirOwn(t *testing.T) {
+func TestNestedCallsRollBackIndependently(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for which, handle := range map[string]func(db, tx *gorm.DB) *gorm.DB{
-			"tx": func(_, tx *gorm.DB) *gorm.DB { return tx }, "handler's context": kept["handler's context"], "no context": kept["no context"],
+			"tx": func(_, tx *gorm.DB) *gorm.DB { return tx }, "handler's context": globalHandles["handler's context"], "no context": globalHandles["no context"],
 		} {
-			db := open(t, setup{})
+			db := openDB(t, dbOptions{})
 			result, err := idempotency.Do(db, "s", "outer", nil, func(outer *gorm.DB) error {
 				_, err := idempotency.Do(handle(db, outer), "s", "kept", nil, func(tx *gorm.DB) error {
 					return errors.Join(idempotency.Respond(outer, 201, "outer"), placeOrder("kept")(tx)) // each answers its own event
 				})
 				requireError(t, err, nil)
 				_, err = idempotency.Do(handle(db, outer), "s", "undone", nil, func(tx *gorm.DB) error {
-					execute(t, handle(db, tx), "nested")
-					execute(t, outer, "on the outer handle")
-					return errors.Join(placeOrder("undone")(tx), placeOrderWithoutAnswer(outer, "undone"), errUndone)
+					requireProcessed(t, handle(db, tx), "nested")
+					requireProcessed(t, outer, "on the outer handle")
+					return errors.Join(placeOrder("undone")(tx), insertOrder(outer, "undone"), errRollback)
 				})
-				requireError(t, err, errUndone)
-				return placeOrderWithoutAnswer(outer, "outer")
+				requireError(t, err, errRollback)
+				return insertOrder(outer, "outer")
 			})
 			if err != nil || result.Provisional || string(result.Body) != `"outer"` {
 				t.Errorf("%s: %+v, %v", which, result, err)
 			}
 			for id, answer := range map[string]string{"outer": `"outer"`, "kept": `{"order":"kept"}`} {
-				requireEffects(t, db, id, 1)
+				assertOrderCount(t, db, id, 1)
 				if replay := requireReplay(t, db, id); string(replay.Body) != answer {
 					t.Errorf("%s, %s is replayed with %s", which, id, replay.Body)
 				}
 			}
 			for _, id := range []string{"undone", "nested", "on the outer handle"} {
-				requireEffects(t, db, id, 0)
-				requireNoKey(t, db, "s", id)
+				assertOrderCount(t, db, id, 0)
+				assertNoKey(t, db, "s", id)
 			}
 		}
 	})
@@ -312,36 +312,36 @@ func TestNestedCallsAreUndoneOnTheirOwn(t *testing.T) {
 
 // A batch of joined claims takes at most a thousand of the server's locks, and works all the same beyond. A duplicate
 // of a claim without a lock waits in the server, as long as its context allows.
-func TestBatchOfClaimsLeavesLocksForOthers(t *testing.T) {
+func TestJoinedClaimsLimitAdvisoryLocks(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		db, w := openWired(t, setup{dsn: dsn})
-		other := open(t, setup{dsn: dsn})
+		db, w := openTraced(t, dbOptions{dsn: dsn})
+		other := openDB(t, dbOptions{dsn: dsn})
 		err := db.Transaction(func(tx *gorm.DB) error {
 			for n := -10; n < 1010; n++ {
-				failure := map[bool]error{true: errUndone}[n < 0] // whose locks go with their savepoints
+				failure := map[bool]error{true: errRollback}[n < 0] // whose locks go with their savepoints
 				_, err := idempotency.Do(tx, "s", fmt.Sprint(n), nil, func(*gorm.DB) error { return failure })
 				requireError(t, err, failure)
 			}
-			if n := read[int](t, tx, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"); n != 2*1000 { // two for each key
+			if n := queryValue[int](t, tx, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"); n != 2*1000 { // two for each key
 				t.Errorf("%d locks after 1,010 claims", n)
 			}
-			if n := w.seen("claim without lock"); n != 10 {
+			if n := w.count("claim without lock"); n != 10 {
 				t.Errorf("%d claims without a lock, want 10", n)
 			}
-			_, err := idempotency.Do(other, "s", "999", nil, unwanted(t), idempotency.WithWait(0))
+			_, err := idempotency.Do(other, "s", "999", nil, mustNotRun(t), idempotency.WithWait(0))
 			requireError(t, err, idempotency.ErrInFlight)
 			ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 			defer cancel()
-			_, err = idempotency.Do(other.WithContext(ctx), "s", "1009", nil, unwanted(t), idempotency.WithWait(0))
+			_, err = idempotency.Do(other.WithContext(ctx), "s", "1009", nil, mustNotRun(t), idempotency.WithWait(0))
 			requireError(t, err, context.DeadlineExceeded)
 			return nil
 		})
 		requireError(t, err, nil)
-		w.take() // another transaction has its own share
-		requireError(t, db.Transaction(func(tx *gorm.DB) error { execute(t, tx, "next"); return nil }), nil)
-		if w.seen("claim") != 1 {
+		w.drain() // another transaction has its own share
+		requireError(t, db.Transaction(func(tx *gorm.DB) error { requireProcessed(t, tx, "next"); return nil }), nil)
+		if w.count("claim") != 1 {
 			t.Error("the next transaction claims without a lock")
 		}
 	}, testdb.PostgreSQL)
@@ -352,7 +352,7 @@ func TestBatchOfClaimsLeavesLocksForOthers(t *testing.T) {
 func TestSavepointsOfAJoinedCall(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, w := openWired(t, setup{})
+		db, w := openTraced(t, dbOptions{})
 		for name, test := range map[string]struct {
 			handler func(tx *gorm.DB) error
 			state   string // of the call's error
@@ -362,7 +362,7 @@ func TestSavepointsOfAJoinedCall(t *testing.T) {
 				"SAVEPOINT idempotency_1", "claim", invalidQuery, "ROLLBACK TO SAVEPOINT idempotency_1", "RELEASE SAVEPOINT idempotency_1",
 			}},
 			"write behind an inner call": {func(tx *gorm.DB) error {
-				_, err := idempotency.Do(tx, "s", "inner", nil, nothing)
+				_, err := idempotency.Do(tx, "s", "inner", nil, noopHandler)
 				return errors.Join(err, tx.Exec("DELETE FROM orders").Error)
 			}, "", []string{
 				"SAVEPOINT idempotency_1", "claim", "SAVEPOINT idempotency_2", "claim", "RELEASE SAVEPOINT idempotency_2", "DELETE FROM orders",
@@ -370,10 +370,10 @@ func TestSavepointsOfAJoinedCall(t *testing.T) {
 			}},
 		} {
 			requireError(t, db.Transaction(func(tx *gorm.DB) error {
-				w.take()
+				w.drain()
 				_, err := idempotency.Do(tx, "s", name, nil, test.handler)
-				requireState(t, err, test.state)
-				if got := w.steps(); !slices.Equal(got, test.want) {
+				requireSQLState(t, err, test.state)
+				if got := w.drainSteps(); !slices.Equal(got, test.want) {
 					t.Errorf("%s: statements\n%q, want\n%q", name, got, test.want)
 				}
 				return nil
@@ -383,11 +383,11 @@ func TestSavepointsOfAJoinedCall(t *testing.T) {
 }
 
 // A key that is being forgotten does not make its next delivery block inside the server.
-func TestDeliveryBesideAForgottenKeyDoesNotBlock(t *testing.T) {
+func TestUncommittedForgetDoesNotBlockDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
-		execute(t, db, "e")
+		db := openDB(t, dbOptions{})
+		requireProcessed(t, db, "e")
 		tx := db.Begin()
 		defer tx.Rollback()
 		requireError(t, idempotency.Forget(t.Context(), tx, "s", "e"), nil)

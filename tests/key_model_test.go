@@ -12,8 +12,8 @@ import (
 func TestKeyModelInQueriesThatListColumns(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
-		execute(t, db, "e")
+		db := openDB(t, dbOptions{})
+		requireProcessed(t, db, "e")
 		for name, query := range map[string]*gorm.DB{
 			"Joins":       db.Joins("JOIN orders ON orders.event = event_id"),
 			"Omit":        db.Omit("payload_digest"),

@@ -14,8 +14,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// badKeys are keys that no table can hold, or that are a slip. The limits are in bytes, whatever compresses well.
-var badKeys = []struct{ source, id, field string }{
+// invalidKeys are keys that no table can hold, or that are a slip. The limits are in bytes, whatever compresses well.
+var invalidKeys = []struct{ source, id, field string }{
 	{"", "e", "source"},
 	{"s", "", "event id"},
 	{"s\x00", "e", "source"},
@@ -33,12 +33,12 @@ var badKeys = []struct{ source, id, field string }{
 }
 
 // Every function that takes a key refuses a bad one, and says no more of it than which field it is.
-func TestInvalidKeysAreRefusedBeforeAnySQL(t *testing.T) {
+func TestInvalidKeysAreRejectedBeforeAnySQL(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, sent := openWired(t, setup{})
-		for _, key := range badKeys {
-			result, err := idempotency.Do(db, key.source, key.id, nil, unwanted(t))
+		db, sent := openTraced(t, dbOptions{})
+		for _, key := range invalidKeys {
+			result, err := idempotency.Do(db, key.source, key.id, nil, mustNotRun(t))
 			found, errOfLookup := idempotency.Lookup(t.Context(), db, key.source, key.id)
 			if result != nil || found != nil {
 				t.Errorf("%.20q: a result beside the error", key)
@@ -51,7 +51,7 @@ func TestInvalidKeysAreRefusedBeforeAnySQL(t *testing.T) {
 				}
 			}
 		}
-		sent.requireSilent(t)
+		sent.assertNoStatements(t)
 	})
 }
 
@@ -60,7 +60,7 @@ func TestInvalidKeysAreRefusedBeforeAnySQL(t *testing.T) {
 func TestKeysAreComparedByteForByte(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		keys := [][2]string{
 			{"s", "e"}, {"S", "e"}, {"s", "E"}, {"s", "e "}, {"s", " e"}, {"s ", "e"}, {"se", "e"}, {"s", "ee"},
 			{"s", "é"}, {"s", "e\u0301"}, {"s", "É"}, {"s", "ß"}, {"s", "ss"}, {"s", "ｅ"}, {"s", "\U0010ffff"},
@@ -74,11 +74,11 @@ func TestKeysAreComparedByteForByte(t *testing.T) {
 					t.Errorf("%q: got %+v, %v", key, result, err)
 				}
 			}
-			if got := read[int](t, db, `SELECT count(*) FROM idempotency_keys WHERE source = ? AND event_id = ?`, key[0], key[1]); got != 1 {
+			if got := queryValue[int](t, db, `SELECT count(*) FROM idempotency_keys WHERE source = ? AND event_id = ?`, key[0], key[1]); got != 1 {
 				t.Errorf("%q is stored as another key", key)
 			}
 		}
-		requireEffects(t, db, "one", int64(len(keys)))
+		assertOrderCount(t, db, "one", int64(len(keys)))
 	})
 }
 
@@ -94,13 +94,13 @@ func incompressible(n int) string {
 
 // What is accepted as a key can be stored, and what cannot be stored, or is a slip, is not accepted.
 func FuzzKey(f *testing.F) {
-	for _, key := range badKeys {
+	for _, key := range invalidKeys {
 		f.Add(key.source, key.id)
 	}
 	f.Add("s", "e")
-	wires := map[*gorm.DB]*wire{}
+	wires := map[*gorm.DB]*sqlTrace{}
 	for _, view := range testdb.All(f) {
-		db, sent := openWired(view, setup{})
+		db, sent := openTraced(view, dbOptions{})
 		wires[db] = sent
 	}
 	f.Fuzz(func(t *testing.T, source, id string) {
@@ -108,24 +108,24 @@ func FuzzKey(f *testing.F) {
 			return text != "" && len(text) <= limit && utf8.ValidString(text) && !regexp.MustCompile("[\\p{Cc}\ufeff]").MatchString(text)
 		}
 		for db, sent := range wires {
-			sent.take()
-			_, err := idempotency.Do(db, source, id, nil, nothing)
+			sent.drain()
+			_, err := idempotency.Do(db, source, id, nil, noopHandler)
 			if storable(source, 255) && storable(id, 1024) {
 				requireError(t, err, nil)
 				continue
 			}
 			requireError(t, err, idempotency.ErrInvalidKey)
-			sent.requireSilent(t)
+			sent.assertNoStatements(t)
 		}
 	})
 }
 
 // Lookup gives the row of a key, committed or in the handle's own transaction.
-func TestLookupGivesTheRow(t *testing.T) {
+func TestLookupReturnsStoredKey(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
-		result, err := idempotency.Do(db, "s", "raw", []byte("x"), rawAnswer(418, map[string][]string{"A": {"b"}}, []byte(`{"b": 1,"a":2}`)))
+		db := openDB(t, dbOptions{})
+		result, err := idempotency.Do(db, "s", "raw", []byte("x"), respondRaw(418, map[string][]string{"A": {"b"}}, []byte(`{"b": 1,"a":2}`)))
 		requireError(t, err, nil)
 		key, err := idempotency.Lookup(t.Context(), db, "s", "raw")
 		requireError(t, err, nil)
@@ -150,13 +150,13 @@ func TestLookupGivesTheRow(t *testing.T) {
 
 // Forget lets the next delivery take effect again, in the handle's transaction if it is in one. A handler may forget
 // another event, but not the one that it is working on, by whatever handle.
-func TestForgetLetsTheEventTakeEffectAgain(t *testing.T) {
+func TestForgetAllowsReprocessing(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		ctx := t.Context()
 		requireError(t, idempotency.Forget(ctx, db, "s", "e"), idempotency.ErrKeyNotFound)
-		execute(t, db, "e")
+		requireProcessed(t, db, "e")
 		failure := errors.New("undone")
 		requireError(t, db.Transaction(func(tx *gorm.DB) error { return errors.Join(idempotency.Forget(ctx, tx, "s", "e"), failure) }), failure)
 		requireReplay(t, db, "e")
@@ -167,16 +167,16 @@ func TestForgetLetsTheEventTakeEffectAgain(t *testing.T) {
 			return idempotency.Forget(inside, db, "s", "e")
 		})
 		requireError(t, err, nil)
-		execute(t, db, "e")
-		requireEffects(t, db, "e", 2)
+		requireProcessed(t, db, "e")
+		assertOrderCount(t, db, "e", 2)
 	})
 }
 
 // An ended context is the error of everything that takes one, and says nothing of the key or the table.
-func TestEndedContextIsTheError(t *testing.T) {
+func TestKeyOperationsReturnContextError(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
 		_, err := idempotency.Lookup(ctx, db, "s", "e")

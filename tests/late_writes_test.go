@@ -20,17 +20,17 @@ import (
 
 // lateWrites are ways to write one order without a handler's context.
 var lateWrites = map[string]func(db *gorm.DB) error{
-	"Create":      write,
+	"Create":      writeOrder,
 	"Exec":        func(db *gorm.DB) error { return db.Exec("INSERT INTO orders (event) VALUES ('e')").Error },
-	"Transaction": func(db *gorm.DB) error { return db.Transaction(write) },
+	"Transaction": func(db *gorm.DB) error { return db.Transaction(writeOrder) },
 	"two transactions": func(db *gorm.DB) error {
-		return db.Transaction(func(*gorm.DB) error { return db.Transaction(write) })
+		return db.Transaction(func(*gorm.DB) error { return db.Transaction(writeOrder) })
 	},
 }
 
 // handlerHandles returns the handles in kept, and the handler's own tx.
 func handlerHandles() map[string]func(db, tx *gorm.DB) *gorm.DB {
-	handles := maps.Clone(kept)
+	handles := maps.Clone(globalHandles)
 	handles["tx"] = func(_, tx *gorm.DB) *gorm.DB { return tx }
 	return handles
 }
@@ -63,12 +63,12 @@ func workerOfFailedDelivery(t *testing.T, db *gorm.DB) worker {
 	var w worker
 	requireError(t, viaDo(db, "inner", func(*gorm.DB) error {
 		w = startWorker(t)
-		return errUndone
-	}), errUndone)
+		return errRollback
+	}), errRollback)
 	return w
 }
 
-func requireRejectedFor(t *testing.T, err error, eventID string) {
+func assertRejectedFor(t *testing.T, err error, eventID string) {
 	t.Helper()
 	var rejected *idempotency.RefusedError
 	if !errors.As(err, &rejected) || rejected.EventID != eventID {
@@ -89,20 +89,20 @@ func readInTransaction(db *gorm.DB) error {
 func TestGoroutineOfAFailedInnerDeliveryIsRejectedOnce(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		for name, lateWrite := range lateWrites {
 			requireFailure(t, enter(db, name, func(tx *gorm.DB) error {
 				w := workerOfFailedDelivery(t, tx)
 				requireError(t, w.run(readInTransaction, db), nil)
-				requireRejectedFor(t, w.run(lateWrite, db), "inner")
-				requireEffects(t, tx, "e", 0)
+				assertRejectedFor(t, w.run(lateWrite, db), "inner")
+				assertOrderCount(t, tx, "e", 0)
 
 				// It may be a shared worker, so its later writes belong to the outer handler.
 				requireError(t, w.run(lateWrite, db), nil)
-				requireEffects(t, tx, "e", 1)
-				return errUndone
-			}), errUndone)
-			requireEffects(t, db, "e", 0)
+				assertOrderCount(t, tx, "e", 1)
+				return errRollback
+			}), errRollback)
+			assertOrderCount(t, db, "e", 0)
 		}
 	})
 }
@@ -110,27 +110,27 @@ func TestGoroutineOfAFailedInnerDeliveryIsRejectedOnce(t *testing.T) {
 func TestRejectedInnerWriteDoesNotFailTheOuterDelivery(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		var early, late worker
 		requireError(t, enter(db, "outer", func(tx *gorm.DB) error {
 			early = workerOfFailedDelivery(t, db)
 			late = workerOfFailedDelivery(t, db)
-			requireRejectedFor(t, early.run(write, db), "inner")
-			return placeOrderWithoutAnswer(tx, "outer")
+			assertRejectedFor(t, early.run(writeOrder, db), "inner")
+			return insertOrder(tx, "outer")
 		}), nil)
-		requireEffects(t, db, "outer", 1)
+		assertOrderCount(t, db, "outer", 1)
 
-		requireRejectedFor(t, late.run(write, db), "inner")
-		requireEffects(t, db, "e", 0)
-		requireError(t, early.run(write, db), nil)
-		requireError(t, late.run(write, db), nil)
+		assertRejectedFor(t, late.run(writeOrder, db), "inner")
+		assertOrderCount(t, db, "e", 0)
+		requireError(t, early.run(writeOrder, db), nil)
+		requireError(t, late.run(writeOrder, db), nil)
 	})
 }
 
 func TestGoroutineOfADeliveryInsideAFailedOneIsRejected(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		requireError(t, viaDo(db, "outer", func(*gorm.DB) error {
 			var w worker
 			requireError(t, viaDo(db, "middle", func(*gorm.DB) error {
@@ -138,26 +138,26 @@ func TestGoroutineOfADeliveryInsideAFailedOneIsRejected(t *testing.T) {
 					w = startWorker(t)
 					return nil
 				}), nil)
-				return errUndone
-			}), errUndone)
-			requireError(t, w.run(write, db), idempotency.ErrRefused)
+				return errRollback
+			}), errRollback)
+			requireError(t, w.run(writeOrder, db), idempotency.ErrRefused)
 			return nil
 		}), nil)
-		requireEffects(t, db, "e", 0)
+		assertOrderCount(t, db, "e", 0)
 	})
 }
 
 func TestGoroutineOfAFailedInnerDeliveryMayServeTheOuterHandler(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
-		requireError(t, viaDo(db.WithContext(traced(context.Background())), "outer", func(tx *gorm.DB) error {
+		db := openDB(t, dbOptions{})
+		requireError(t, viaDo(db.WithContext(withTraceID(context.Background())), "outer", func(tx *gorm.DB) error {
 			w := workerOfFailedDelivery(t, tx)
-			requireError(t, w.run(write, tx), nil)
-			requireError(t, w.run(write, db.WithContext(tx.Statement.Context)), nil)
+			requireError(t, w.run(writeOrder, tx), nil)
+			requireError(t, w.run(writeOrder, db.WithContext(tx.Statement.Context)), nil)
 			return nil
 		}), nil)
-		requireEffects(t, db, "e", 2)
+		assertOrderCount(t, db, "e", 2)
 	})
 }
 
@@ -165,29 +165,29 @@ func TestGoroutineOfAFailedInnerDeliveryMayServeTheOuterHandler(t *testing.T) {
 func TestOpenTransactionOfAFailedInnerDeliveryCannotCommit(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		requireError(t, enter(db, "outer", func(tx *gorm.DB) error {
 			var left *gorm.DB
 			requireError(t, viaDo(tx, "inner", func(*gorm.DB) error {
 				requireError(t, onGoroutine(func() error {
 					left = db.Begin()
-					return write(left)
+					return writeOrder(left)
 				}), nil)
-				return errUndone
-			}), errUndone)
-			requireRejectedFor(t, write(left), "inner")
-			requireRejectedFor(t, left.Commit().Error, "inner")
-			return placeOrderWithoutAnswer(tx, "outer")
+				return errRollback
+			}), errRollback)
+			assertRejectedFor(t, writeOrder(left), "inner")
+			assertRejectedFor(t, left.Commit().Error, "inner")
+			return insertOrder(tx, "outer")
 		}), nil)
-		requireEffects(t, db, "e", 0)
-		requireEffects(t, db, "outer", 1)
+		assertOrderCount(t, db, "e", 0)
+		assertOrderCount(t, db, "outer", 1)
 	})
 }
 
 func TestWorkerInATransactionIsRejectedOnlyOnce(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		// openTransaction leaves a worker of a failed delivery in a transaction that has only read.
 		openTransaction := func() (w worker, left *gorm.DB) {
 			requireError(t, viaDo(db, "inner", func(*gorm.DB) error {
@@ -196,8 +196,8 @@ func TestWorkerInATransactionIsRejectedOnlyOnce(t *testing.T) {
 					left = db.Begin()
 					return left.Find(&[]order{}).Error
 				}, db), nil)
-				return errUndone
-			}), errUndone)
+				return errRollback
+			}), errRollback)
 			return w, left
 		}
 		requireError(t, viaDo(db, "outer", func(*gorm.DB) error {
@@ -205,26 +205,26 @@ func TestWorkerInATransactionIsRejectedOnlyOnce(t *testing.T) {
 			requireError(t, reader.run(func(tx *gorm.DB) error { return tx.Commit().Error }, left), nil)
 
 			writer, left := openTransaction()
-			requireRejectedFor(t, writer.run(write, left), "inner")
+			assertRejectedFor(t, writer.run(writeOrder, left), "inner")
 			requireError(t, writer.run(func(tx *gorm.DB) error { return tx.Rollback().Error }, left), nil)
-			return writer.run(write, db)
+			return writer.run(writeOrder, db)
 		}), nil)
-		requireEffects(t, db, "e", 1)
+		assertOrderCount(t, db, "e", 1)
 	})
 }
 
 func TestWorkerOfAFailedDeliveryWritesThroughAnotherHandlersTx(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		withTx := []string{"Do", "joined", "nested", "DoBatch", "Handler"} // Middleware passes only a context.
 		for _, name := range withTx {
 			w := workerOfFailedDelivery(t, db)
 			requireError(t, entryPoints[name](db, name, func(tx *gorm.DB) error {
-				return w.run(write, tx.WithContext(context.Background()))
+				return w.run(writeOrder, tx.WithContext(context.Background()))
 			}), nil)
 		}
-		requireEffects(t, db, "e", int64(len(withTx)))
+		assertOrderCount(t, db, "e", int64(len(withTx)))
 	})
 }
 
@@ -232,27 +232,27 @@ func TestWorkerOfAFailedDeliveryWritesThroughAnotherHandlersTx(t *testing.T) {
 func TestWorkerOfAFailedAttemptServesTheNextOne(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		lazyWorker := sync.OnceValue(func() worker { return startWorker(t) })
 		requireError(t, viaDo(db, "outer", func(outer *gorm.DB) error {
 			_, err := idempotency.DoBatch(outer, "s", eventsOf("good", "bad"), func(tx *gorm.DB, fresh []idempotency.Event) error {
-				requireError(t, lazyWorker().run(write, tx.WithContext(context.Background())), nil)
+				requireError(t, lazyWorker().run(writeOrder, tx.WithContext(context.Background())), nil)
 				if fresh[len(fresh)-1].ID == "bad" {
-					return errUndone
+					return errRollback
 				}
 				return nil
 			})
-			requireError(t, err, errUndone)
+			requireError(t, err, errRollback)
 			return nil
 		}), nil)
-		requireEffects(t, db, "e", 1)
+		assertOrderCount(t, db, "e", 1)
 	})
 }
 
 func TestWorkerOfAFailedInnerDeliveryGetsATxTheSecondTime(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		requireError(t, viaDo(db, "outer", func(tx *gorm.DB) error {
 			w := workerOfFailedDelivery(t, tx)
 			requireError(t, w.run(getTx, db), idempotency.ErrNoScope)
@@ -264,7 +264,7 @@ func TestWorkerOfAFailedInnerDeliveryGetsATxTheSecondTime(t *testing.T) {
 func TestGoroutineFromATransactionOfAFailedInnerDeliveryIsRejected(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		requireError(t, viaDo(db, "outer", func(*gorm.DB) error {
 			var w worker
 			requireError(t, viaDo(db, "inner", func(*gorm.DB) error {
@@ -272,9 +272,9 @@ func TestGoroutineFromATransactionOfAFailedInnerDeliveryIsRejected(t *testing.T)
 					w = startWorker(t)
 					return nil
 				}), nil)
-				return errUndone
-			}), errUndone)
-			requireRejectedFor(t, w.run(write, db), "inner")
+				return errRollback
+			}), errRollback)
+			assertRejectedFor(t, w.run(writeOrder, db), "inner")
 			return nil
 		}), nil)
 	})
@@ -283,17 +283,17 @@ func TestGoroutineFromATransactionOfAFailedInnerDeliveryIsRejected(t *testing.T)
 func TestOuterHandlerWritesAfterProfilingWithAFailedContext(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		requireError(t, viaDo(db, "outer", func(*gorm.DB) error {
 			var failed *gorm.DB
 			requireError(t, viaDo(db, "inner", func(tx *gorm.DB) error {
 				failed = tx
-				return errUndone
-			}), errUndone)
+				return errRollback
+			}), errRollback)
 			pprof.Do(failed.Statement.Context, pprof.Labels("step", "cleanup"), func(context.Context) {})
-			return write(db)
+			return writeOrder(db)
 		}), nil)
-		requireEffects(t, db, "e", 1)
+		assertOrderCount(t, db, "e", 1)
 	})
 }
 
@@ -301,7 +301,7 @@ func TestOuterHandlerWritesAfterProfilingWithAFailedContext(t *testing.T) {
 func TestTxOfAnInnerTransactionEndsWithIt(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		requireError(t, enter(db, "e", func(*gorm.DB) error {
 			var raw *sql.Tx
 			if err := db.Transaction(func(tx *gorm.DB) (err error) {
@@ -321,25 +321,25 @@ func TestTxOfAnInnerTransactionEndsWithIt(t *testing.T) {
 func TestRejectedWriteOfAWorkerFailsTheRunningInnerDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		requireError(t, viaDo(db, "outer", func(tx *gorm.DB) error {
 			w := workerOfFailedDelivery(t, tx)
 			requireError(t, viaDo(tx, "next", func(*gorm.DB) error {
-				_ = w.run(write, db)
+				_ = w.run(writeOrder, db)
 				return nil
 			}), idempotency.ErrRefused)
 			return nil
 		}), nil)
-		requireNoKey(t, db, "s", "next")
+		assertNoKey(t, db, "s", "next")
 	})
 }
 
 func TestLateWriteAfterTheOuterHandlerRollsBackAnInnerKey(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		for outerName, outerHandle := range handlerHandles() {
-			for name, handle := range kept {
+			for name, handle := range globalHandles {
 				requireError(t, viaDo(db, outerName+name, func(outer *gorm.DB) error {
 					var w worker
 					var late *gorm.DB
@@ -349,14 +349,14 @@ func TestLateWriteAfterTheOuterHandlerRollsBackAnInnerKey(t *testing.T) {
 							late = handle(db, tx)
 							return nil
 						}), nil)
-						return errUndone
-					}), errUndone)
-					requireRejectedFor(t, w.run(write, late), "inner")
+						return errRollback
+					}), errRollback)
+					assertRejectedFor(t, w.run(writeOrder, late), "inner")
 					return nil
 				}), nil)
 			}
 		}
-		requireEffects(t, db, "e", 0)
+		assertOrderCount(t, db, "e", 0)
 	})
 }
 
@@ -368,7 +368,7 @@ func TestFailedInnerHandlerCannotActOnTheOuterOne(t *testing.T) {
 		getTx,
 	}
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		for name, handle := range handlerHandles() {
 			requireError(t, enter(db, name, func(outer *gorm.DB) error {
 				for _, call := range calls {
@@ -377,8 +377,8 @@ func TestFailedInnerHandlerCannotActOnTheOuterOne(t *testing.T) {
 					requireError(t, viaDo(outer, "inner", func(tx *gorm.DB) error {
 						w = startWorker(t)
 						late = handle(db, tx)
-						return errUndone
-					}), errUndone)
+						return errRollback
+					}), errRollback)
 					requireError(t, w.run(call, late), idempotency.ErrNoScope)
 				}
 				return nil
@@ -391,7 +391,7 @@ func TestFailedInnerHandlerCannotActOnTheOuterOne(t *testing.T) {
 func TestNestedCallThatOutlivesAFailedHandlerFails(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		running := make(chan struct{})
 		resume := make(chan struct{})
 		done := make(chan error)
@@ -400,18 +400,18 @@ func TestNestedCallThatOutlivesAFailedHandlerFails(t *testing.T) {
 				done <- viaDo(tx, "item", func(tx *gorm.DB) error {
 					close(running)
 					<-resume
-					return write(tx)
+					return writeOrder(tx)
 				})
 			}()
 			<-running
-			return errUndone
-		}), errUndone)
+			return errRollback
+		}), errRollback)
 		close(resume)
 		if err := <-done; err == nil {
 			t.Error("the nested call has succeeded")
 		}
-		requireEffects(t, db, "e", 0)
-		requireKeys(t, db, "s", 0)
+		assertOrderCount(t, db, "e", 0)
+		assertKeyCount(t, db, "s", 0)
 	})
 }
 
@@ -430,7 +430,7 @@ func failWhileWriting(write func(tx *gorm.DB) error, stopped chan<- struct{}) fu
 			}
 		}()
 		<-wrote
-		return errUndone
+		return errRollback
 	}
 }
 
@@ -442,7 +442,7 @@ func TestWriteDuringAnInnerRollbackDoesNotCommit(t *testing.T) {
 		"transaction": func(db *gorm.DB, _ string, fn func(*gorm.DB) error) error { return db.Transaction(fn) },
 	}
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		for surrounding, around := range surroundings {
 			for handleName, handle := range handlerHandles() {
 				for writeName, lateWrite := range lateWrites {
@@ -451,7 +451,7 @@ func TestWriteDuringAnInnerRollbackDoesNotCommit(t *testing.T) {
 						requireError(t, around(db, fmt.Sprint(name, round), func(outer *gorm.DB) error {
 							stopped := make(chan struct{})
 							handler := failWhileWriting(func(tx *gorm.DB) error { return lateWrite(handle(db, tx)) }, stopped)
-							requireError(t, viaDo(outer, "inner", handler), errUndone)
+							requireError(t, viaDo(outer, "inner", handler), errRollback)
 							<-stopped
 							return nil
 						}), nil)
@@ -469,7 +469,7 @@ func TestWriteDuringAnInnerRollbackDoesNotCommit(t *testing.T) {
 func TestWritesRacingOnTheCallersTxNeitherCommitNorEndIt(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		for range 100 {
 			requireError(t, db.Transaction(func(outer *gorm.DB) error {
 				var writers sync.WaitGroup
@@ -482,12 +482,12 @@ func TestWritesRacingOnTheCallersTxNeitherCommitNorEndIt(t *testing.T) {
 							}
 						})
 					}
-					return errUndone
-				}), errUndone)
+					return errRollback
+				}), errRollback)
 				return nil
 			}), nil)
 		}
-		requireEffects(t, db, "e", 0)
+		assertOrderCount(t, db, "e", 0)
 	})
 }
 
@@ -495,18 +495,18 @@ func TestWritesRacingOnTheCallersTxNeitherCommitNorEndIt(t *testing.T) {
 func TestMiddlewareClaimsTheKeyAgainWithAFailedHandlersContext(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		for _, name := range []string{"EventID", "IdempotencyKey"} {
 			enter := entryPoints[name]
 			var failed *gorm.DB
 			requireFailure(t, enter(db, name, func(tx *gorm.DB) error {
 				failed = db.WithContext(context.WithoutCancel(tx.Statement.Context))
-				return errUndone
-			}), errUndone)
+				return errRollback
+			}), errRollback)
 			for range 2 {
-				requireError(t, enter(failed, name, func(*gorm.DB) error { return placeOrderWithoutAnswer(db, name) }), nil)
+				requireError(t, enter(failed, name, func(*gorm.DB) error { return insertOrder(db, name) }), nil)
 			}
-			requireEffects(t, db, name, 1)
+			assertOrderCount(t, db, name, 1)
 		}
 	})
 }

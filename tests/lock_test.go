@@ -35,8 +35,8 @@ func (s *walletStore) unlocked() bool {
 func TestLockLosesNoUpdates(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		store := &walletStore{db: openWallets(t, setup{})}
-		requireError(t, together(4, func(worker int) error {
+		store := &walletStore{db: openWallets(t, dbOptions{})}
+		requireError(t, runConcurrently(4, func(worker int) error {
 			for i := range 25 {
 				if err := enter(store.db, fmt.Sprint(worker, "-", i), func(tx *gorm.DB) error {
 					return errors.Join(store.credit(tx.Statement.Context), store.credit(context.Background()))
@@ -46,7 +46,7 @@ func TestLockLosesNoUpdates(t *testing.T) {
 			}
 			return nil
 		}), nil)
-		requireWallet(t, store.db, 1, 200)
+		assertBalance(t, store.db, 1, 200)
 	})
 }
 
@@ -54,8 +54,8 @@ func TestLockLosesNoUpdates(t *testing.T) {
 func TestLockFindsAContextOnlyHandlerByItsGoroutine(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		store := &walletStore{db: openWallets(t, setup{config: idempotency.Config{ContextOnly: true}})}
-		caller := traced(t.Context())
+		store := &walletStore{db: openWallets(t, dbOptions{config: idempotency.Config{ContextOnly: true}})}
+		caller := withTraceID(t.Context())
 		requireError(t, enter(store.db.WithContext(caller), "e", func(tx *gorm.DB) error {
 			unlock := idempotency.Lock(caller, &store.mu)
 			err := creditWallet(tx, 1)
@@ -66,18 +66,18 @@ func TestLockFindsAContextOnlyHandlerByItsGoroutine(t *testing.T) {
 			return err
 		}), nil)
 		eventually(t, "the mutex is unlocked", store.unlocked)
-		requireWallet(t, store.db, 1, 1)
+		assertBalance(t, store.db, 1, 1)
 	})
 }
 
 func TestLockIsHeldUntilTheTransactionEnds(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		store := &walletStore{db: openWallets(t, setup{})}
+		store := &walletStore{db: openWallets(t, dbOptions{})}
 		for name, end := range map[string]func() error{
 			"commit":   func() error { return nil },
-			"rollback": func() error { return errUndone },
-			"panic":    func() error { panic(errUndone) },
+			"rollback": func() error { return errRollback },
+			"panic":    func() error { panic(errRollback) },
 		} {
 			func() {
 				defer func() { _ = recover() }()
@@ -92,29 +92,29 @@ func TestLockIsHeldUntilTheTransactionEnds(t *testing.T) {
 			}()
 			eventually(t, "the mutex is unlocked after a "+name, store.unlocked)
 		}
-		requireWallet(t, store.db, 1, 1)
+		assertBalance(t, store.db, 1, 1)
 	})
 }
 
 func TestLockExcludesGoroutinesOfOneHandler(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		store := &walletStore{db: openWallets(t, setup{})}
+		store := &walletStore{db: openWallets(t, dbOptions{})}
 		requireError(t, viaDo(store.db, "e", func(tx *gorm.DB) error {
 			requireError(t, idempotency.AfterCommit(tx, func(ctx context.Context) { requireError(t, store.credit(ctx), nil) }), nil)
-			return together(20, func(int) error {
+			return runConcurrently(20, func(int) error {
 				defer idempotency.Lock(tx.Statement.Context, &store.mu)()
 				return store.credit(tx.Statement.Context)
 			})
 		}), nil)
-		requireWallet(t, store.db, 1, 21)
+		assertBalance(t, store.db, 1, 21)
 	})
 }
 
 func TestLockLastsForTheCallersTransaction(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		store := &walletStore{db: openWallets(t, setup{})}
+		store := &walletStore{db: openWallets(t, dbOptions{})}
 		outsider := make(chan error, 1)
 		requireError(t, store.db.Transaction(func(tx *gorm.DB) error {
 			for _, id := range []string{"a", "b"} {
@@ -128,7 +128,7 @@ func TestLockLastsForTheCallersTransaction(t *testing.T) {
 			return creditWallet(tx, 1)
 		}), nil)
 		requireError(t, <-outsider, nil)
-		requireWallet(t, store.db, 1, 4)
+		assertBalance(t, store.db, 1, 4)
 	})
 }
 
@@ -136,33 +136,33 @@ func TestLockLastsForTheCallersTransaction(t *testing.T) {
 func TestLockAroundTheDeliveryKeepsLockOrder(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		store := &walletStore{db: openWallets(t, setup{conns: 1})}
-		requireError(t, together(20, func(i int) error {
+		store := &walletStore{db: openWallets(t, dbOptions{maxConns: 1})}
+		requireError(t, runConcurrently(20, func(i int) error {
 			if i%2 == 0 {
 				return store.credit(t.Context())
 			}
 			defer idempotency.Lock(t.Context(), &store.mu)()
 			return enter(store.db, fmt.Sprint(i), func(tx *gorm.DB) error { return store.credit(tx.Statement.Context) })
 		}), nil)
-		requireWallet(t, store.db, 1, 20)
+		assertBalance(t, store.db, 1, 20)
 	})
 }
 
 func TestLockLosesNoUpdateToAnOldSnapshot(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db, commit := openRepeatableRead(t, setup{config: idempotency.Config{Isolation: idempotency.ConnectionIsolation}})
+		db, commit := openRepeatableRead(t, dbOptions{config: idempotency.Config{Isolation: idempotency.ConnectionIsolation}})
 		store := &walletStore{db: db}
 		commit = sync.OnceFunc(commit)
 		handler := func(tx *gorm.DB) error {
-			requireWallet(t, tx, 2, 0)
+			assertBalance(t, tx, 2, 0)
 			commit()
 			return store.credit(tx.Statement.Context)
 		}
 		if enter(db, "e", handler) != nil { // PostgreSQL reports a serialization failure.
 			requireError(t, enter(db, "e", handler), nil)
 		}
-		requireWallet(t, db, 1, 101)
+		assertBalance(t, db, 1, 101)
 	}, testdb.RowLocks)
 }
 
@@ -170,16 +170,16 @@ func TestLockEndsWithABrokenTransactionOfTheCaller(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		admin := open(t, setup{dsn: dsn})
-		store := &walletStore{db: openWallets(t, setup{dsn: dsn})}
+		admin := openDB(t, dbOptions{dsn: dsn})
+		store := &walletStore{db: openWallets(t, dbOptions{dsn: dsn})}
 		session := "SELECT pg_backend_pid()"
 		if testdb.Of(t).Has(testdb.MySQL) {
 			session = "SELECT CONNECTION_ID()"
 		}
-		for _, result := range []error{nil, errUndone} {
+		for _, result := range []error{nil, errRollback} {
 			err := store.db.Transaction(func(tx *gorm.DB) error {
 				requireError(t, viaDo(tx, "e", func(tx *gorm.DB) error { return store.credit(tx.Statement.Context) }), nil)
-				kill(t, admin, read[uint32](t, tx, session))
+				killSession(t, admin, queryValue[uint32](t, tx, session))
 				return result
 			})
 			if err == nil || !store.unlocked() {

@@ -14,14 +14,14 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-type marker struct{}
+type testContextKey struct{}
 
 // Every call that has a key is observed once, with what became of it.
 func TestEveryCallIsObservedOnce(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		seen := &observations{}
-		db := open(t, setup{config: idempotency.Config{Observe: seen.add}})
+		seen := &observationRecorder{}
+		db := openDB(t, dbOptions{config: idempotency.Config{Observe: seen.add}})
 		failure := errors.New("not today")
 		failing := func(*gorm.DB) error { return failure }
 		ended, cancel := context.WithCancel(t.Context())
@@ -41,32 +41,32 @@ func TestEveryCallIsObservedOnce(t *testing.T) {
 			err      error // nil: any, where the kind is an error's
 		}{
 			{db, "e", "", placeOrder("e"), idempotency.Executed, nil},
-			{db, "e", "", unwanted(t), idempotency.Replayed, nil},
-			{db, "e", "x", unwanted(t), idempotency.Mismatch, idempotency.ErrDigestMismatch},
-			{db, "held", "", unwanted(t), idempotency.InFlight, idempotency.ErrInFlight},
+			{db, "e", "", mustNotRun(t), idempotency.Replayed, nil},
+			{db, "e", "x", mustNotRun(t), idempotency.Mismatch, idempotency.ErrDigestMismatch},
+			{db, "held", "", mustNotRun(t), idempotency.InFlight, idempotency.ErrInFlight},
 			{db, "f", "", failing, idempotency.Failed, failure},
-			{db.WithContext(ended), "f", "", unwanted(t), idempotency.Failed, context.Canceled},
+			{db.WithContext(ended), "f", "", mustNotRun(t), idempotency.Failed, context.Canceled},
 			{db, "f", "", func(*gorm.DB) error { panic(secret) }, idempotency.Failed, nil},
 			{db, "late", "", failAtCommit, idempotency.Failed, nil},
 			{db, "u", "", func(tx *gorm.DB) error { return tx.Commit().Error }, idempotency.OutcomeUnknown, idempotency.ErrOutcomeUnknown},
 			{tx, "j", "", placeOrder("j"), idempotency.Executed, nil},
-			{tx, "j", "", unwanted(t), idempotency.Replayed, nil},
+			{tx, "j", "", mustNotRun(t), idempotency.Replayed, nil},
 			{tx, "k", "", failing, idempotency.Failed, failure},
-			{tx, "held", "", unwanted(t), idempotency.InFlight, idempotency.ErrInFlight},
+			{tx, "held", "", mustNotRun(t), idempotency.InFlight, idempotency.ErrInFlight},
 		} {
 			if test.kind == idempotency.OutcomeUnknown && !testdb.Of(t).Has(testdb.PostgreSQL) {
 				continue // See TestHandlerThatEndsItsTransaction.
 			}
-			var held *holder
+			var held *keyHolder
 			if test.kind == idempotency.InFlight {
 				if test.db == tx && !testdb.Of(t).Has(testdb.RowLocks) {
 					continue // tx is the only writer.
 				}
-				held = hold(t, db, "s", test.id, nil)
+				held = holdKey(t, db, "s", test.id, nil)
 			}
 			// A stall also counts as waiting, so a call that must not wait gets a limit that no stall approaches.
 			waited := test.kind == idempotency.InFlight && test.db == db
-			wait := never
+			wait := longTimeout
 			if waited {
 				wait = 20 * time.Millisecond
 			}
@@ -76,7 +76,7 @@ func TestEveryCallIsObservedOnce(t *testing.T) {
 				defer func() { _ = recover() }()
 				_, err := idempotency.Do(test.db, "s", test.id, []byte(test.body), test.handler, idempotency.WithWait(wait))
 				if test.err != nil {
-					requireErrorIs(t, err, test.err)
+					assertError(t, err, test.err)
 				}
 			}()
 			took := time.Since(began)
@@ -85,7 +85,7 @@ func TestEveryCallIsObservedOnce(t *testing.T) {
 			}
 			got := seen.all[0]
 			if held != nil {
-				held.end(failure)
+				held.release(failure)
 			}
 			if got.Kind != test.kind || got.Source != "s" || got.EventID != test.id || got.Provisional != (test.db == tx) || got.Count != 0 ||
 				(got.Err == nil) != (test.kind == idempotency.Executed || test.kind == idempotency.Replayed) || test.err != nil && !errors.Is(got.Err, test.err) {
@@ -96,7 +96,7 @@ func TestEveryCallIsObservedOnce(t *testing.T) {
 			}
 		}
 		seen.all = nil
-		_, err := idempotency.Do(db, "", "e", nil, nothing)
+		_, err := idempotency.Do(db, "", "e", nil, noopHandler)
 		if requireError(t, err, idempotency.ErrInvalidKey); len(seen.all) > 0 {
 			t.Errorf("a call without a key is observed as %+v", seen.all)
 		}
@@ -108,26 +108,26 @@ func TestEveryCallIsObservedOnce(t *testing.T) {
 func TestObserveRunsAfterTheTransaction(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		log := &journal{}
+		log := &logRecorder{}
 		var db *gorm.DB
 		observe := func(ctx context.Context, o idempotency.Observation) {
-			if ctx.Value(marker{}) != "mine" {
+			if ctx.Value(testContextKey{}) != "mine" {
 				t.Error("the context is not the call's")
 			}
-			requireEffects(t, db, o.EventID, map[idempotency.Kind]int64{idempotency.Executed: 1}[o.Kind])
-			requireErrorIs(t, db.WithContext(ctx).Create(&order{Event: "observed"}).Error, nil)
+			assertOrderCount(t, db, o.EventID, map[idempotency.Kind]int64{idempotency.Executed: 1}[o.Kind])
+			assertError(t, db.WithContext(ctx).Create(&order{Event: "observed"}).Error, nil)
 			panic(errors.New(secret))
 		}
-		db = open(t, setup{conns: 1, gorm: gorm.Config{Logger: log}, config: config{Observe: observe}})
+		db = openDB(t, dbOptions{maxConns: 1, gorm: gorm.Config{Logger: log}, config: pluginConfig{Observe: observe}})
 		failure := errors.New("undone")
 		for id, err := range map[string]error{"e": nil, "f": failure} {
-			_, got := idempotency.Do(db.WithContext(context.WithValue(t.Context(), marker{}, "mine")), "s", id, nil, func(tx *gorm.DB) error {
+			_, got := idempotency.Do(db.WithContext(context.WithValue(t.Context(), testContextKey{}, "mine")), "s", id, nil, func(tx *gorm.DB) error {
 				return errors.Join(placeOrder(id)(tx), err)
 			})
 			requireError(t, got, err)
 		}
-		requireEffects(t, db, "observed", 2)
-		lines := log.of("error")
+		assertOrderCount(t, db, "observed", 2)
+		lines := log.linesAt("error")
 		if len(lines) != 2 || !strings.Contains(lines[0], "Config.Observe") || strings.Contains(strings.Join(lines, ""), secret) {
 			t.Errorf("the log says %q, want a line for each panic, without its text", lines)
 		}

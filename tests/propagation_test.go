@@ -15,23 +15,23 @@ import (
 
 type traceKey struct{}
 
-func traced(parent context.Context) context.Context {
+func withTraceID(parent context.Context) context.Context {
 	return context.WithValue(parent, traceKey{}, "id")
 }
 
 func onGoroutine(fn func() error) error {
-	return together(1, func(int) error { return fn() })
+	return runConcurrently(1, func(int) error { return fn() })
 }
 
 func TestSharedWorkerKeepsWritesOfOtherRequests(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := open(t, setup{})
-		otherRequest := db.WithContext(traced(context.Background()))
+		db := openDB(t, dbOptions{})
+		otherRequest := db.WithContext(withTraceID(context.Background()))
 		failed := make(chan struct{})
 		done := make(chan error)
-		requireFailure(t, enter(db.WithContext(traced(t.Context())), "e", func(tx *gorm.DB) error {
-			requireError(t, placeOrderWithoutAnswer(tx, "uncommitted"), nil)
+		requireFailure(t, enter(db.WithContext(withTraceID(t.Context())), "e", func(tx *gorm.DB) error {
+			requireError(t, insertOrder(tx, "uncommitted"), nil)
 			mayFail := make(chan struct{})
 			go func() {
 				if visible := otherRequest.Find(&[]order{}); visible.Error != nil || visible.RowsAffected > 0 {
@@ -41,56 +41,56 @@ func TestSharedWorkerKeepsWritesOfOtherRequests(t *testing.T) {
 				if !concurrentWriters {
 					close(mayFail)
 				}
-				err := errors.Join(write(otherRequest), otherRequest.Transaction(write))
+				err := errors.Join(writeOrder(otherRequest), otherRequest.Transaction(writeOrder))
 				if concurrentWriters {
 					close(mayFail)
 				}
 				<-failed
-				done <- errors.Join(err, write(otherRequest))
+				done <- errors.Join(err, writeOrder(otherRequest))
 			}()
 			<-mayFail
-			return errUndone
-		}), errUndone)
+			return errRollback
+		}), errRollback)
 		close(failed)
 		requireError(t, <-done, nil)
-		requireEffects(t, db, "e", 3)
+		assertOrderCount(t, db, "e", 3)
 	})
 }
 
 func TestGoroutineJoinsUnlessItsContextIsUnrelated(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := open(t, setup{})
-		startSpan := func(db *gorm.DB) { db.Statement.Context = traced(db.Statement.Context) }
+		db := openDB(t, dbOptions{})
+		startSpan := func(db *gorm.DB) { db.Statement.Context = withTraceID(db.Statement.Context) }
 		requireError(t, db.Callback().Create().Before("gorm:begin_transaction").Before("idempotency:handler:begin").Register("tracer", startSpan), nil)
-		caller := traced(context.Background())
-		limited, cancel := context.WithTimeout(context.Background(), never)
+		caller := withTraceID(context.Background())
+		limited, cancel := context.WithTimeout(context.Background(), longTimeout)
 		defer cancel()
 		requireFailure(t, enter(db.WithContext(caller), "e", func(*gorm.DB) error {
-			for _, ctx := range []context.Context{context.Background(), limited, caller, traced(caller), context.WithoutCancel(caller)} {
-				requireError(t, onGoroutine(func() error { return write(db.WithContext(ctx)) }), nil)
+			for _, ctx := range []context.Context{context.Background(), limited, caller, withTraceID(caller), context.WithoutCancel(caller)} {
+				requireError(t, onGoroutine(func() error { return writeOrder(db.WithContext(ctx)) }), nil)
 			}
-			requireError(t, write(db.WithContext(traced(context.Background()))), nil) // The handler's own goroutine always joins.
-			return errUndone
-		}), errUndone)
-		requireEffects(t, db, "e", 0)
+			requireError(t, writeOrder(db.WithContext(withTraceID(context.Background()))), nil) // The handler's own goroutine always joins.
+			return errRollback
+		}), errRollback)
+		assertOrderCount(t, db, "e", 0)
 	})
 }
 
 func TestDiscardedWriteOfAGoroutineIsLogged(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		log := &journal{}
-		db := open(t, setup{gorm: gorm.Config{Logger: log}})
-		requireError(t, enter(db, "commits", func(*gorm.DB) error { return onGoroutine(func() error { return write(db) }) }), nil)
+		log := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: log}})
+		requireError(t, enter(db, "commits", func(*gorm.DB) error { return onGoroutine(func() error { return writeOrder(db) }) }), nil)
 		requireFailure(t, enter(db, "fails", func(tx *gorm.DB) error {
-			requireError(t, write(db), nil)
+			requireError(t, writeOrder(db), nil)
 			requireError(t, onGoroutine(func() error {
-				return errors.Join(write(tx), db.Find(&[]order{}).Error, db.Create(&order{}).Error)
+				return errors.Join(writeOrder(tx), db.Find(&[]order{}).Error, db.Create(&order{}).Error)
 			}), nil)
-			return errUndone
-		}), errUndone)
-		warnings := strings.Join(log.of("warn"), "\n")
+			return errRollback
+		}), errRollback)
+		warnings := strings.Join(log.linesAt("warn"), "\n")
 		if strings.Count(warnings, "_test.go:") != 1 || !strings.Contains(warnings, "propagation_test.go:") {
 			t.Errorf("want one call site in this file: %s", warnings)
 		}
@@ -101,7 +101,7 @@ func TestWriteWithAFailedHandlersContextIsRejected(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		for _, contextOnly := range []bool{false, true} {
-			db := open(t, setup{config: idempotency.Config{ContextOnly: contextOnly}})
+			db := openDB(t, dbOptions{config: idempotency.Config{ContextOnly: contextOnly}})
 			var late *gorm.DB
 			deliver := func(result error) error {
 				return enter(db, "e", func(tx *gorm.DB) error {
@@ -109,14 +109,14 @@ func TestWriteWithAFailedHandlersContextIsRejected(t *testing.T) {
 					return result
 				})
 			}
-			requireFailure(t, deliver(errUndone), errUndone)
-			requireError(t, write(late), idempotency.ErrRefused)
-			requireError(t, late.Transaction(write), idempotency.ErrRefused)
+			requireFailure(t, deliver(errRollback), errRollback)
+			requireError(t, writeOrder(late), idempotency.ErrRefused)
+			requireError(t, late.Transaction(writeOrder), idempotency.ErrRefused)
 			requireError(t, late.Find(&[]order{}).Error, nil)
-			requireError(t, write(db.WithContext(idempotency.WithoutScope(late.Statement.Context))), nil)
+			requireError(t, writeOrder(db.WithContext(idempotency.WithoutScope(late.Statement.Context))), nil)
 			requireError(t, deliver(nil), nil)
-			requireError(t, write(late), nil)
-			requireEffects(t, db, "e", 2)
+			requireError(t, writeOrder(late), nil)
+			assertOrderCount(t, db, "e", 2)
 		}
 	})
 }
@@ -125,41 +125,41 @@ func TestWriteWithAFailedHandlersContextIsRejected(t *testing.T) {
 func TestContextOnlyIgnoresTheStackAlongsideAnotherPlugin(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		other := open(t, setup{})
-		db := open(t, setup{config: idempotency.Config{ContextOnly: true}})
+		other := openDB(t, dbOptions{})
+		db := openDB(t, dbOptions{config: idempotency.Config{ContextOnly: true}})
 		requireError(t, viaDo(other, "running", func(*gorm.DB) error {
 			return onGoroutine(func() error {
 				return viaDo(db, "e", func(tx *gorm.DB) error {
-					requireError(t, write(tx), nil)
-					requireEffects(t, db, "e", 0)
+					requireError(t, writeOrder(tx), nil)
+					assertOrderCount(t, db, "e", 0)
 					return nil
 				})
 			})
 		}), nil)
-		requireEffects(t, db, "e", 1)
+		assertOrderCount(t, db, "e", 1)
 	})
 }
 
 func TestContextOnlyIgnoresGoroutines(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := open(t, setup{config: idempotency.Config{ContextOnly: true}})
+		db := openDB(t, dbOptions{config: idempotency.Config{ContextOnly: true}})
 		requireFailure(t, enter(db, "e", func(tx *gorm.DB) error {
 			ctx := tx.Statement.Context
 			if _, labelled := pprof.Label(ctx, "idempotency"); labelled {
 				t.Error("the handler has a profiler label")
 			}
-			requireError(t, onGoroutine(func() error { return write(db.WithContext(ctx)) }), nil)
+			requireError(t, onGoroutine(func() error { return writeOrder(db.WithContext(ctx)) }), nil)
 			requireError(t, db.WithContext(ctx).Transaction(func(tx *gorm.DB) error {
-				requireEffects(t, tx, "e", 1)
-				requireEffects(t, db, "e", 0)
+				assertOrderCount(t, tx, "e", 1)
+				assertOrderCount(t, db, "e", 0)
 				return onGoroutine(func() error {
-					requireEffects(t, db, "e", 0)
-					return write(tx)
+					assertOrderCount(t, db, "e", 0)
+					return writeOrder(tx)
 				})
 			}), nil)
-			return errUndone
-		}), errUndone)
-		requireEffects(t, db, "e", 0)
+			return errRollback
+		}), errRollback)
+		assertOrderCount(t, db, "e", 0)
 	})
 }

@@ -38,7 +38,7 @@ func (o *auditedOrder) BeforeCreate(tx *gorm.DB) error {
 func TestHooksSeeTheApplicationsContext(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		create := func() error {
 			return db.WithContext(&frameworkContext{Context: context.Background(), user: "ann"}).Create(&auditedOrder{}).Error
 		}
@@ -46,7 +46,7 @@ func TestHooksSeeTheApplicationsContext(t *testing.T) {
 			requireError(t, create(), nil)
 			return onGoroutine(create)
 		}), nil)
-		requireEffects(t, db, "ann", 2)
+		assertOrderCount(t, db, "ann", 2)
 	})
 }
 
@@ -54,18 +54,18 @@ func TestHooksSeeTheApplicationsContext(t *testing.T) {
 func TestTracedGoroutineWithACustomContextJoins(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := open(t, setup{})
-		startSpan := func(db *gorm.DB) { db.Statement.Context = traced(db.Statement.Context) }
+		db := openDB(t, dbOptions{})
+		startSpan := func(db *gorm.DB) { db.Statement.Context = withTraceID(db.Statement.Context) }
 		requireError(t, db.Callback().Create().Before("idempotency:handler:begin").Register("tracer", startSpan), nil)
 		requireError(t, db.Callback().Raw().Before("idempotency:handler").Register("tracer", startSpan), nil)
 		application := &frameworkContext{Context: context.Background()}
-		requireFailure(t, enter(db.WithContext(traced(application)), "e", func(*gorm.DB) error {
+		requireFailure(t, enter(db.WithContext(withTraceID(application)), "e", func(*gorm.DB) error {
 			for _, name := range []string{"Create", "Exec"} {
 				requireError(t, onGoroutine(func() error { return lateWrites[name](db.WithContext(application)) }), nil)
 			}
-			return errUndone
-		}), errUndone)
-		requireEffects(t, db, "e", 0)
+			return errRollback
+		}), errRollback)
+		assertOrderCount(t, db, "e", 0)
 	})
 }
 
@@ -79,7 +79,7 @@ func serveOverHTTP(t *testing.T, handler http.HandlerFunc, http2 bool) (get func
 	t.Cleanup(server.Close)
 	return func(path string) {
 		request, err := http.NewRequestWithContext(t.Context(), http.MethodGet, server.URL+path, nil)
-		requireErrorIs(t, err, nil)
+		assertError(t, err, nil)
 		response, err := server.Client().Do(request)
 		if err != nil {
 			t.Error(err)
@@ -93,24 +93,24 @@ func serveOverHTTP(t *testing.T, handler http.HandlerFunc, http2 bool) (get func
 func TestGoroutineWithTheCallersRequestJoins(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		handler := func(_ http.ResponseWriter, r *http.Request) {
-			requireErrorIs(t, viaDo(db, "e", func(*gorm.DB) error {
-				requireErrorIs(t, onGoroutine(func() error { return write(db.WithContext(r.Context())) }), nil)
-				return errUndone
-			}), errUndone)
+			assertError(t, viaDo(db, "e", func(*gorm.DB) error {
+				assertError(t, onGoroutine(func() error { return writeOrder(db.WithContext(r.Context())) }), nil)
+				return errRollback
+			}), errRollback)
 		}
 		for _, http2 := range []bool{false, true} {
 			serveOverHTTP(t, handler, http2)("/")
 		}
-		requireEffects(t, db, "e", 0)
+		assertOrderCount(t, db, "e", 0)
 	})
 }
 
 func TestWorkerKeepsWritesOfOtherHTTPRequests(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		for _, http2 := range []bool{false, true} {
 			jobs := make(chan context.Context)
 			written := make(chan error)
@@ -118,36 +118,36 @@ func TestWorkerKeepsWritesOfOtherHTTPRequests(t *testing.T) {
 			get = serveOverHTTP(t, func(_ http.ResponseWriter, r *http.Request) {
 				if r.URL.Path == "/other" {
 					jobs <- r.Context()
-					requireErrorIs(t, <-written, nil)
+					assertError(t, <-written, nil)
 					return
 				}
-				requireErrorIs(t, viaDo(db.WithContext(r.Context()), "e", func(*gorm.DB) error {
-					go func() { written <- write(db.WithContext(<-jobs)) }()
+				assertError(t, viaDo(db.WithContext(r.Context()), "e", func(*gorm.DB) error {
+					go func() { written <- writeOrder(db.WithContext(<-jobs)) }()
 					get("/other")
-					return errUndone
-				}), errUndone)
+					return errRollback
+				}), errRollback)
 			}, http2)
 			get("/event")
 		}
-		requireEffects(t, db, "e", 2)
+		assertOrderCount(t, db, "e", 2)
 	}, testdb.RowLocks)
 }
 
 func TestAmbiguousWriteIsLoggedOnce(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		log := &journal{}
-		db := open(t, setup{gorm: gorm.Config{Logger: log}})
+		log := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: log}})
 		handler := func(*gorm.DB) error {
-			return onGoroutine(func() error { return write(db.WithContext(traced(context.Background()))) })
+			return onGoroutine(func() error { return writeOrder(db.WithContext(withTraceID(context.Background()))) })
 		}
-		requireError(t, viaDo(db.WithContext(traced(t.Context())), "with a context", handler), nil)
-		if warnings := log.of("warn"); len(warnings) > 0 {
+		requireError(t, viaDo(db.WithContext(withTraceID(t.Context())), "with a context", handler), nil)
+		if warnings := log.linesAt("warn"); len(warnings) > 0 {
 			t.Errorf("with a context: %q", warnings)
 		}
 		requireError(t, viaDo(db, "first", handler), nil)
 		requireError(t, viaDo(db, "second", handler), nil)
-		if warnings := log.of("warn"); len(warnings) != 1 || !strings.Contains(warnings[0], "db.WithContext") {
+		if warnings := log.linesAt("warn"); len(warnings) != 1 || !strings.Contains(warnings[0], "db.WithContext") {
 			t.Errorf("without a context: %q", warnings)
 		}
 	}, testdb.RowLocks)
@@ -157,16 +157,16 @@ func TestAmbiguousWriteIsLoggedOnce(t *testing.T) {
 func TestContextOnlyFindsTheHandlerInTheCallersTransaction(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{config: idempotency.Config{ContextOnly: true}})
+		db := openDB(t, dbOptions{config: idempotency.Config{ContextOnly: true}})
 		requireError(t, db.Transaction(func(caller *gorm.DB) error {
 			requireError(t, viaDo(caller, "e", func(tx *gorm.DB) error {
-				requireError(t, write(caller.WithContext(tx.Statement.Context)), nil)
-				return errUndone
-			}), errUndone)
-			return placeOrderWithoutAnswer(caller, "caller")
+				requireError(t, writeOrder(caller.WithContext(tx.Statement.Context)), nil)
+				return errRollback
+			}), errRollback)
+			return insertOrder(caller, "caller")
 		}), nil)
-		requireEffects(t, db, "e", 0)
-		requireEffects(t, db, "caller", 1)
+		assertOrderCount(t, db, "e", 0)
+		assertOrderCount(t, db, "caller", 1)
 	})
 }
 
@@ -174,16 +174,16 @@ func TestContextOnlyFindsTheHandlerInTheCallersTransaction(t *testing.T) {
 func TestWriteWithATracedStatementsContextJoins(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
-		startSpan := func(db *gorm.DB) { db.Statement.Context = traced(db.Statement.Context) }
-		audit := func(statement *gorm.DB) { requireErrorIs(t, write(db.WithContext(statement.Statement.Context)), nil) }
+		db := openDB(t, dbOptions{})
+		startSpan := func(db *gorm.DB) { db.Statement.Context = withTraceID(db.Statement.Context) }
+		audit := func(statement *gorm.DB) { assertError(t, writeOrder(db.WithContext(statement.Statement.Context)), nil) }
 		requireError(t, db.Callback().Query().Before("gorm:query").Register("tracer", startSpan), nil)
 		requireError(t, db.Callback().Query().After("gorm:after_query").Register("audit", audit), nil)
-		requireError(t, viaDo(db.WithContext(traced(t.Context())), "e", func(*gorm.DB) error {
+		requireError(t, viaDo(db.WithContext(withTraceID(t.Context())), "e", func(*gorm.DB) error {
 			requireError(t, onGoroutine(func() error { return db.Find(&[]order{}).Error }), nil)
-			return errUndone
-		}), errUndone)
+			return errRollback
+		}), errRollback)
 		requireError(t, db.Callback().Query().Remove("audit"), nil)
-		requireEffects(t, db, "e", 0)
+		assertOrderCount(t, db, "e", 0)
 	})
 }

@@ -14,9 +14,9 @@ import (
 func TestSweeperRunContinuesWithBacklog(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		for n := range 7 {
-			execute(t, db, strconv.Itoa(n))
+			requireProcessed(t, db, strconv.Itoa(n))
 		}
 		mustExec(t, db, "UPDATE idempotency_keys SET claimed_at = '2020-01-01 00:00:00', expires_at = '2020-01-02 00:00:00'")
 		sweeper := newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 2, MaxBatches: 1, Pause: time.Millisecond, Interval: time.Hour})
@@ -25,9 +25,9 @@ func TestSweeperRunContinuesWithBacklog(t *testing.T) {
 		defer running.Wait()
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		running.Go(func() { requireErrorIs(t, sweeper.Run(ctx), nil) })
+		running.Go(func() { assertError(t, sweeper.Run(ctx), nil) })
 		eventually(t, "the backlog is deleted", func() bool {
-			return read[int64](t, db, "SELECT count(*) FROM idempotency_keys") == 0
+			return queryValue[int64](t, db, "SELECT count(*) FROM idempotency_keys") == 0
 		})
 	})
 }

@@ -57,26 +57,26 @@ func insertKeys(t testing.TB, db *gorm.DB, source string, count int, oldest, you
 	requireError(t, db.Table("idempotency_keys").CreateInBatches(rows, 100).Error, nil)
 }
 
-func requireKeys(t testing.TB, db *gorm.DB, source string, want int) {
+func assertKeyCount(t testing.TB, db *gorm.DB, source string, want int) {
 	t.Helper()
-	if got := read[int](t, db, "SELECT count(*) FROM idempotency_keys WHERE source = ?", source); got != want {
+	if got := queryValue[int](t, db, "SELECT count(*) FROM idempotency_keys WHERE source = ?", source); got != want {
 		t.Errorf("%d keys of %s are left, want %d", got, source, want)
 	}
 }
 
 // What is over goes, and nothing else, even if the sweeper's retention is shorter. So services that share a table do
 // not delete each other's keys.
-func TestASweepGoesByEachKeysOwnRetention(t *testing.T) {
+func TestSweepUsesPerKeyExpiry(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for _, sweepersRetention := range []time.Duration{0, time.Hour} {
 			dsn := testdb.Of(t).DSN(t)
-			long := open(t, setup{dsn: dsn, config: idempotency.Config{Sources: map[string]idempotency.SourceConfig{"adyen": {Retention: 60 * day}}}})
-			short := open(t, setup{dsn: dsn, config: idempotency.Config{Retention: time.Hour}})
-			sweeping := open(t, setup{dsn: dsn, config: idempotency.Config{Retention: sweepersRetention}})
+			long := openDB(t, dbOptions{dsn: dsn, config: idempotency.Config{Sources: map[string]idempotency.SourceConfig{"adyen": {Retention: 60 * day}}}})
+			short := openDB(t, dbOptions{dsn: dsn, config: idempotency.Config{Retention: time.Hour}})
+			sweeping := openDB(t, dbOptions{dsn: dsn, config: idempotency.Config{Retention: sweepersRetention}})
 			for _, db := range []*gorm.DB{long, short} {
 				for _, source := range []string{"adyen", "other"} {
-					_, err := idempotency.Do(db, source, fmt.Sprint(db == long), nil, nothing)
+					_, err := idempotency.Do(db, source, fmt.Sprint(db == long), nil, noopHandler)
 					requireError(t, err, nil)
 				}
 			}
@@ -93,10 +93,10 @@ func TestASweepGoesByEachKeysOwnRetention(t *testing.T) {
 
 // Keys that processes of an earlier version have claimed have no end. They go by the sweeper's Config, batch by batch,
 // and nothing else does. The database's clock alone decides.
-func TestSweepDeletesWhatIsExpiredAndNothingElse(t *testing.T) {
+func TestSweepAppliesRetentionToKeysWithoutExpiry(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{
+		db := openDB(t, dbOptions{
 			config: idempotency.Config{Sources: map[string]idempotency.SourceConfig{
 				"short": {Retention: time.Hour}, "also short": {Retention: time.Hour}, "long": {Retention: 90 * day},
 			}},
@@ -110,29 +110,29 @@ func TestSweepDeletesWhatIsExpiredAndNothingElse(t *testing.T) {
 		mustExec(t, db, "UPDATE idempotency_keys SET expires_at = NULL")
 		requireSwept(t, newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 50}), 600)
 		for source := range retentions {
-			requireKeys(t, db, source, 80)
+			assertKeyCount(t, db, source, 80)
 		}
 	}, testdb.LegacySchemas)
 }
 
 // A sweep never deletes a live key, whatever plan the planner chooses, also where places are per partition.
-func TestNoPlanMakesASweepDeleteLiveKeys(t *testing.T) {
+func TestSweepKeepsLiveKeysUnderEveryQueryPlan(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for _, plan := range []string{"enable_bitmapscan", "enable_indexscan", "enable_tidscan", "enable_nestloop", "enable_hashjoin"} {
 			t.Run(plan, func(t *testing.T) {
 				t.Parallel()
 				dsn := testdb.Of(t).DSN(t)
-				mustExec(t, open(t, setup{dsn: dsn}), `ALTER TABLE idempotency_keys RENAME TO plain;
+				mustExec(t, openDB(t, dbOptions{dsn: dsn}), `ALTER TABLE idempotency_keys RENAME TO plain;
 					CREATE TABLE idempotency_keys (LIKE plain INCLUDING DEFAULTS, PRIMARY KEY (source, event_id)) PARTITION BY HASH (source, event_id);
 					CREATE TABLE part_0 PARTITION OF idempotency_keys FOR VALUES WITH (MODULUS 2, REMAINDER 0);
 					CREATE TABLE part_1 PARTITION OF idempotency_keys FOR VALUES WITH (MODULUS 2, REMAINDER 1);
 					CREATE INDEX ON idempotency_keys (expires_at, claimed_at)`)
-				db := open(t, setup{dsn: withParameter(dsn, plan, "off")})
+				db := openDB(t, dbOptions{dsn: withParameter(dsn, plan, "off")})
 				insertKeys(t, db, "old", 750, 60*day, 31*day)
 				insertKeys(t, db, "live", 2000, day, 0)
 				requireSwept(t, newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 100}), 750)
-				requireKeys(t, db, "live", 2000)
+				assertKeyCount(t, db, "live", 2000)
 			})
 		}
 	}, testdb.PostgreSQL)
@@ -142,7 +142,7 @@ func TestNoPlanMakesASweepDeleteLiveKeys(t *testing.T) {
 func TestSweepIsBounded(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		insertKeys(t, db, "s", 120, 60*day, 31*day)
 		sweeper := newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 10, MaxBatches: 3})
 		if deleted, err := sweeper.SweepOnce(t.Context()); err != nil || deleted != 10 {
@@ -161,12 +161,12 @@ func TestSweepIsBounded(t *testing.T) {
 func TestBackfillIsBounded(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{config: idempotency.Config{Sources: map[string]idempotency.SourceConfig{"short": {Retention: time.Hour}}}})
+		db := openDB(t, dbOptions{config: idempotency.Config{Sources: map[string]idempotency.SourceConfig{"short": {Retention: time.Hour}}}})
 		insertKeys(t, db, "live", 100, 20*day, 10*day)
 		insertKeys(t, db, "short", 15, 2*day, day)
 		mustExec(t, db, "UPDATE idempotency_keys SET expires_at = NULL")
 		backfilled := func() int {
-			return read[int](t, db, "SELECT count(*) FROM idempotency_keys WHERE expires_at = claimed_at + interval '720 hours'")
+			return queryValue[int](t, db, "SELECT count(*) FROM idempotency_keys WHERE expires_at = claimed_at + interval '720 hours'")
 		}
 		sweeper := newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 10, MaxBatches: 5})
 
@@ -191,10 +191,10 @@ func TestBackfillIsBounded(t *testing.T) {
 }
 
 // A run leaves a table alone on which another sweeper is at work, and has then not caught up.
-func TestSweepLeavesABusyTableAlone(t *testing.T) {
+func TestSweepSkipsBusyTable(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		insertKeys(t, db, "s", 10, 60*day, 31*day)
 		other := db.Begin()
 		defer other.Rollback()
@@ -208,10 +208,10 @@ func TestSweepLeavesABusyTableAlone(t *testing.T) {
 
 // A row that another transaction has locked is left alone. So is one that is renewed between the sweep's snapshot and
 // its deletion: the statement's trigger waits there, before the keys are chosen.
-func TestSweepLeavesLockedRowsAlone(t *testing.T) {
+func TestSweepSkipsLockedRows(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		insertKeys(t, db, "s", 20, 60*day, 31*day)
 		const lock = 1732
 		mustExec(t, db, fmt.Sprintf(`CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
@@ -235,19 +235,19 @@ func TestSweepLeavesLockedRowsAlone(t *testing.T) {
 			swept <- err
 		}()
 		eventually(t, "the sweep has begun", func() bool {
-			return read[bool](t, db, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND objid = ? AND NOT granted)", lock)
+			return queryValue[bool](t, db, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND objid = ? AND NOT granted)", lock)
 		})
 		renew(db, "DESC")
 		requireError(t, gate.Commit().Error, nil)
 		requireError(t, <-swept, nil)
-		requireKeys(t, db, "s", 10)
+		assertKeyCount(t, db, "s", 10)
 	}, testdb.PostgreSQL)
 }
 
 // A key that other rows refer to stays, and keeps no other from being swept: not by a foreign key that is checked by
 // the end of the transaction, nor by one whose own rows may not go. What goes with its key is the application's choice.
 // On MySQL and SQLite the sweep reports the violation instead.
-func TestReferencedKeysKeepNoOthers(t *testing.T) {
+func TestReferencedKeysDoNotBlockSweep(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		text := perDatabase[string]{postgres: "text", mysql: "varbinary(255)", sqlite: "text"}.of(t)
@@ -268,7 +268,7 @@ func TestReferencedKeysKeepNoOthers(t *testing.T) {
 		for create, left := range keysLeft {
 			t.Run(create, func(t *testing.T) {
 				t.Parallel()
-				db := open(t, setup{})
+				db := openDB(t, dbOptions{})
 				insertKeys(t, db, "s", 20, 60*day, 40*day)
 				for statement := range strings.SplitSeq(refers+create, "; ") {
 					mustExec(t, db, statement)
@@ -282,34 +282,34 @@ func TestReferencedKeysKeepNoOthers(t *testing.T) {
 					if report, err := sweeper.Sweep(t.Context()); driverErrorCode(err) == "" || report.CaughtUp {
 						t.Errorf("got %+v, %v; want the foreign key violation", report, err)
 					}
-					requireKeys(t, db, "s", 20)
+					assertKeyCount(t, db, "s", 20)
 					return
 				}
 				requireSwept(t, sweeper, int64(20-left))
-				requireKeys(t, db, "s", left)
+				assertKeyCount(t, db, "s", left)
 			})
 		}
 	})
 }
 
 // Run sweeps until its context ends, which is no error, and outlives an outage, however many sweeps fail in it.
-func TestRunOutlivesAnOutage(t *testing.T) {
+func TestSweeperRunSurvivesOutage(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		var seen observations
-		db := open(t, setup{config: idempotency.Config{Observe: seen.add}})
+		var seen observationRecorder
+		db := openDB(t, dbOptions{config: idempotency.Config{Observe: seen.add}})
 		insertKeys(t, db, "s", 30, 60*day, 31*day)
 		mustExec(t, db, "ALTER TABLE idempotency_keys RENAME TO elsewhere")
 		ctx, cancel := context.WithCancel(t.Context())
 		ended := make(chan error)
 		go func() { ended <- newSweeper(t, db, idempotency.SweeperConfig{Interval: time.Millisecond}).Run(ctx) }()
 		// A pause that doubled each time would have overflowed.
-		eventually(t, "a hundred sweeps fail", func() bool { return len(seen.of(idempotency.Swept)) >= 100 })
-		requireError(t, seen.of(idempotency.Swept)[99].Err, idempotency.ErrSchema)
+		eventually(t, "a hundred sweeps fail", func() bool { return len(seen.ofKind(idempotency.Swept)) >= 100 })
+		requireError(t, seen.ofKind(idempotency.Swept)[99].Err, idempotency.ErrSchema)
 		mustExec(t, db, "ALTER TABLE elsewhere RENAME TO idempotency_keys")
 		eventually(t, "30 keys are observed as swept", func() bool {
 			var swept int64
-			for _, o := range seen.of(idempotency.Swept) {
+			for _, o := range seen.ofKind(idempotency.Swept) {
 				swept += o.Count
 			}
 			return swept == 30
@@ -321,10 +321,10 @@ func TestRunOutlivesAnOutage(t *testing.T) {
 
 // Nothing in a sweeper's configuration means "delete everything", and a table that is not ours is refused before
 // anything is deleted.
-func TestBadSweepersAreRefused(t *testing.T) {
+func TestSweeperRejectsInvalidConfigAndSchema(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		for _, config := range []idempotency.SweeperConfig{{BatchSize: -1}, {BatchSize: 1 << 31}, {MaxBatches: -1}, {Pause: -1}, {Interval: -1}} {
 			_, err := idempotency.NewSweeper(db, config)
 			requireError(t, err, idempotency.ErrInvalidConfig)
@@ -344,19 +344,19 @@ func TestBadSweepersAreRefused(t *testing.T) {
 		mustExec(t, db, dropPrimaryKey.of(t))
 		_, err := newSweeper(t, db, idempotency.SweeperConfig{}).Sweep(t.Context())
 		requireError(t, err, idempotency.ErrSchema)
-		requireKeys(t, db, "s", 10)
+		assertKeyCount(t, db, "s", 10)
 	})
 }
 
 // A test may make keys older between two sweeps.
-func TestSweeperThatHasSwept(t *testing.T) {
+func TestReusedSweeperFindsBackdatedKeys(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{})
 		requireError(t, err, nil)
 		for _, id := range []string{"one", "two"} {
-			execute(t, db, id)
+			requireProcessed(t, db, id)
 			if report, err := sweeper.Sweep(t.Context()); err != nil || report.Deleted != 0 || !report.CaughtUp {
 				t.Fatalf("live: %+v, %v", report, err)
 			}

@@ -33,19 +33,19 @@ func eachEntryPointConcurrently(t *testing.T, test func(t *testing.T, enter entr
 func TestHandlerTimeoutBreaksADeadlock(t *testing.T) {
 	t.Parallel()
 	eachEntryPointConcurrently(t, func(t *testing.T, enter entryPoint) {
-		store := &walletStore{db: openWallets(t, setup{conns: 1, config: withHandlerTimeout})}
+		store := &walletStore{db: openWallets(t, dbOptions{maxConns: 1, config: withHandlerTimeout})}
 		blocked := make(chan struct{})
 		worked := make(chan struct{})
 		go func() {
 			defer close(worked)
 			<-blocked
-			requireErrorIs(t, store.credit(t.Context()), nil)
+			assertError(t, store.credit(t.Context()), nil)
 		}()
 		err := enter(store.db, "e", func(tx *gorm.DB) error {
 			_ = store.credit(tx.Statement.Context)
 			close(blocked)
 			requireClosed(t, worked, "the worker gets the connection")
-			if write(store.db) == nil {
+			if writeOrder(store.db) == nil {
 				t.Error("a write succeeded after the timeout")
 			}
 			return nil
@@ -54,16 +54,16 @@ func TestHandlerTimeoutBreaksADeadlock(t *testing.T) {
 		if idempotency.Transient(err) || !idempotency.Retryable(err) {
 			t.Errorf("%v must be retryable, but not immediately", err)
 		}
-		requireWallet(t, store.db, 1, 1)
-		requireEffects(t, store.db, "e", 0)
-		requireKeys(t, store.db, "s", 0)
+		assertBalance(t, store.db, 1, 1)
+		assertOrderCount(t, store.db, "e", 0)
+		assertKeyCount(t, store.db, "s", 0)
 	})
 }
 
 func TestHandlerTimeoutInterruptsStatementsWithoutItsContext(t *testing.T) {
 	t.Parallel()
 	eachEntryPointConcurrently(t, func(t *testing.T, enter entryPoint) {
-		db, _ := openLockedWallet(t, setup{config: withHandlerTimeout})
+		db, _ := openLockedWallet(t, dbOptions{config: withHandlerTimeout})
 		requireFailure(t, enter(db, "e", func(tx *gorm.DB) error {
 			err := creditWallet(tx.WithContext(context.Background()), 1)
 			if !errors.Is(err, context.DeadlineExceeded) {
@@ -71,36 +71,36 @@ func TestHandlerTimeoutInterruptsStatementsWithoutItsContext(t *testing.T) {
 			}
 			return err
 		}), idempotency.ErrHandlerTimeout)
-		requireIdle(t, db)
+		requirePoolIdle(t, db)
 	}, testdb.RowLocks)
 }
 
 func TestRedeliveryOvertakesAHandlerThatTimedOut(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{config: withHandlerTimeout})
-		stuck := hold(t, db, "s", "e", nil)
-		_, err := idempotency.Do(db, "s", "e", nil, write, idempotency.WithWait(never))
+		db := openDB(t, dbOptions{config: withHandlerTimeout})
+		stuck := holdKey(t, db, "s", "e", nil)
+		_, err := idempotency.Do(db, "s", "e", nil, writeOrder, idempotency.WithWait(longTimeout))
 		requireError(t, err, nil)
-		stuck.end(nil)
+		stuck.release(nil)
 		requireError(t, stuck.err, idempotency.ErrHandlerTimeout)
-		requireEffects(t, db, "e", 1)
+		assertOrderCount(t, db, "e", 1)
 	})
 }
 
 func TestSlowHandlerIsLoggedOnce(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		log := &journal{}
-		db := open(t, setup{gorm: gorm.Config{Logger: log}, config: idempotency.Config{SlowHandlerThreshold: time.Millisecond}})
+		log := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: log}, config: idempotency.Config{SlowHandlerThreshold: time.Millisecond}})
 		requireError(t, viaDo(db, "slow", func(tx *gorm.DB) error {
-			eventually(t, "a warning is logged", func() bool { return len(log.of("warn")) > 0 })
-			return write(tx)
+			eventually(t, "a warning is logged", func() bool { return len(log.linesAt("warn")) > 0 })
+			return writeOrder(tx)
 		}), nil)
-		if warnings := log.of("warn"); len(warnings) != 1 || !strings.Contains(warnings[0], `"slow"`) {
+		if warnings := log.linesAt("warn"); len(warnings) != 1 || !strings.Contains(warnings[0], `"slow"`) {
 			t.Errorf("warnings: %q", warnings)
 		}
-		defaults, err := idempotency.ConfigOf(open(t, setup{}))
+		defaults, err := idempotency.ConfigOf(openDB(t, dbOptions{}))
 		requireError(t, err, nil)
 		if defaults.SlowHandlerThreshold != 30*time.Second {
 			t.Errorf("the default threshold is %v", defaults.SlowHandlerThreshold)
@@ -111,6 +111,6 @@ func TestSlowHandlerIsLoggedOnce(t *testing.T) {
 func TestInvalidHandlerSettings(t *testing.T) {
 	t.Parallel()
 	for _, config := range []idempotency.Config{{HandlerTimeout: 30}, {HandlerTimeout: -1}, {SlowHandlerThreshold: 30}, {Isolation: 99}} {
-		requireError(t, offline(t).Use(idempotency.New(config)), idempotency.ErrInvalidConfig)
+		requireError(t, openOffline(t).Use(idempotency.New(config)), idempotency.ErrInvalidConfig)
 	}
 }

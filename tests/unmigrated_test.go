@@ -28,7 +28,7 @@ func TestDeliveriesWorkAcrossAMigration(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		var logged strings.Builder
 		warnings := logger.New(log.New(&logged, "", 0), logger.Config{LogLevel: logger.Warn})
-		db := open(t, setup{conns: 1, gorm: gorm.Config{Logger: warnings}})
+		db := openDB(t, dbOptions{maxConns: 1, gorm: gorm.Config{Logger: warnings}})
 		revertToFirstMigration(t, db)
 		hasExpiry := func(id string) bool {
 			key, err := idempotency.Lookup(t.Context(), db, "s", id)
@@ -37,7 +37,7 @@ func TestDeliveriesWorkAcrossAMigration(t *testing.T) {
 		}
 
 		for _, id := range []string{"before", "größe"} {
-			execute(t, db, id)
+			requireProcessed(t, db, id)
 			requireReplay(t, db, id)
 			if hasExpiry(id) {
 				t.Errorf("%s has an expiry time without the column", id)
@@ -55,7 +55,7 @@ func TestDeliveriesWorkAcrossAMigration(t *testing.T) {
 		requireError(t, err, nil)
 		requireError(t, migrations.Up(t.Context(), pool), nil)
 		requireReplay(t, db, "before")
-		execute(t, db, "after")
+		requireProcessed(t, db, "after")
 		if !hasExpiry("after") {
 			t.Error("a key claimed after the migration has no expiry time")
 		}
@@ -66,10 +66,10 @@ func TestDeliveriesWorkAcrossAMigration(t *testing.T) {
 func TestNestedCallsWorkBeforeAMigration(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		revertToFirstMigration(t, db)
 		const rounds = 70
-		write := func(tx *gorm.DB) error { return placeOrderWithoutAnswer(tx, "nested") }
+		write := func(tx *gorm.DB) error { return insertOrder(tx, "nested") }
 		writeBatch := func(tx *gorm.DB, _ []idempotency.Event) error { return write(tx) }
 
 		_, err := idempotency.Do(db, "s", "outer", nil, func(tx *gorm.DB) error {
@@ -85,8 +85,8 @@ func TestNestedCallsWorkBeforeAMigration(t *testing.T) {
 			return nil
 		})
 		requireError(t, err, nil)
-		requireEffects(t, db, "nested", 3*rounds)
-		requireKeys(t, db, "single", rounds)
-		requireKeys(t, db, "batch", rounds)
+		assertOrderCount(t, db, "nested", 3*rounds)
+		assertKeyCount(t, db, "single", rounds)
+		assertKeyCount(t, db, "batch", rounds)
 	}, testdb.LegacySchemas)
 }

@@ -15,7 +15,7 @@ import (
 // What a delivery is told depends on what becomes of the one before it: that one's answer, its own turn after a
 // failure, or in flight if it lasts. Nothing takes a key over because of its age. Deliveries meet in the database, or
 // in one process.
-func TestDuplicateIsToldWhatBecameOfTheWinner(t *testing.T) {
+func TestDuplicateOutcomeDependsOnFirstDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for _, name := range []string{"same process", "another process"} {
@@ -25,26 +25,26 @@ func TestDuplicateIsToldWhatBecameOfTheWinner(t *testing.T) {
 				replayed bool
 				err      error
 			}{
-				"commits": {never, nil, true, nil},
-				"fails":   {never, errors.New("failure"), false, nil},
+				"commits": {longTimeout, nil, true, nil},
+				"fails":   {longTimeout, errors.New("failure"), false, nil},
 				"lasts":   {1100 * time.Millisecond, nil, false, idempotency.ErrInFlight},
 			} {
 				t.Run(name+" "+outcome, func(t *testing.T) {
 					t.Parallel()
-					shared := setup{dsn: withShortBusyTimeout(testdb.Of(t).DSN(t)), config: idempotency.Config{Retention: time.Second}}
-					db := open(t, shared)
+					shared := dbOptions{dsn: withShortBusyTimeout(testdb.Of(t).DSN(t)), config: idempotency.Config{Retention: time.Second}}
+					db := openDB(t, shared)
 					duplicates := db
 					if name == "another process" {
-						duplicates = open(t, shared)
+						duplicates = openDB(t, shared)
 					}
 					id := name + outcome
-					winner := hold(t, db, "s", id, nil)
-					duplicate := deliver(duplicates, id, idempotency.WithWait(test.wait))
+					winner := holdKey(t, db, "s", id, nil)
+					duplicate := startOrderCall(duplicates, id, idempotency.WithWait(test.wait))
 					if test.err != nil {
 						requireClosed(t, duplicate.done, "the wait is over")
 					}
-					winner.end(test.winner)
-					result, err := duplicate.end(t)
+					winner.release(test.winner)
+					result, err := duplicate.wait(t)
 					if test.err != nil && duplicates != db {
 						requireHeldElsewhere(t, err)
 					} else {
@@ -54,7 +54,7 @@ func TestDuplicateIsToldWhatBecameOfTheWinner(t *testing.T) {
 						t.Errorf("got %+v", result)
 					}
 					requireReplay(t, duplicates, id)
-					requireEffects(t, db, id, 1)
+					assertOrderCount(t, db, id, 1)
 				})
 			}
 		}
@@ -66,15 +66,15 @@ func TestWaitingHoldsNoConnection(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		db, w := openWired(t, setup{dsn: dsn, conns: 1})
-		holder := hold(t, open(t, setup{dsn: dsn}), "s", "evt", nil)
-		duplicate := deliver(db, "evt", idempotency.WithWait(never))
+		db, w := openTraced(t, dbOptions{dsn: dsn, maxConns: 1})
+		holder := holdKey(t, openDB(t, dbOptions{dsn: dsn}), "s", "evt", nil)
+		duplicate := startOrderCall(db, "evt", idempotency.WithWait(longTimeout))
 		for rounds := 1; rounds <= 5; rounds++ {
-			eventually(t, "the duplicate asks again", func() bool { return w.seen("rollback") >= rounds })
-			requireEffects(t, db, "evt", 0)
+			eventually(t, "the duplicate asks again", func() bool { return w.count("rollback") >= rounds })
+			assertOrderCount(t, db, "evt", 0)
 		}
-		holder.end(nil)
-		if result, err := duplicate.end(t); err != nil || !result.Replayed {
+		holder.release(nil)
+		if result, err := duplicate.wait(t); err != nil || !result.Replayed {
 			t.Errorf("%+v, %v", result, err)
 		}
 	}, testdb.RowLocks)
@@ -82,17 +82,17 @@ func TestWaitingHoldsNoConnection(t *testing.T) {
 
 // A storm of duplicates queues in memory until there is an answer: it takes one connection, however large it is, and
 // none beside its holder's if that is in the same process.
-func TestStormOnOneKeyTakesOneConnection(t *testing.T) {
+func TestBurstOfDuplicatesUsesOneConnection(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for name, sameProcess := range map[string]bool{"holder in this process": true, "holder in another": false} {
 			t.Run(name, func(t *testing.T) {
 				t.Parallel()
 				dsn := testdb.Of(t).DSN(t)
-				db, w := openWired(t, setup{dsn: withShortBusyTimeout(dsn)})
+				db, w := openTraced(t, dbOptions{dsn: withShortBusyTimeout(dsn)})
 				var mu sync.Mutex
 				var busy, most int // the connections that are in a transaction
-				w.watch(func(_ *pgx.Conn, text string) {
+				w.beforeEach(func(_ *pgx.Conn, text string) {
 					mu.Lock()
 					defer mu.Unlock()
 					switch stepOf(text) {
@@ -107,28 +107,28 @@ func TestStormOnOneKeyTakesOneConnection(t *testing.T) {
 				})
 				holding := db
 				if !sameProcess {
-					holding = open(t, setup{dsn: dsn})
+					holding = openDB(t, dbOptions{dsn: dsn})
 				}
-				holder := hold(t, holding, "s", "evt", nil)
-				var storm []*delivery
+				holder := holdKey(t, holding, "s", "evt", nil)
+				var storm []*asyncCall
 				for range 100 {
-					storm = append(storm, deliver(db, "evt", idempotency.WithWait(never)))
+					storm = append(storm, startOrderCall(db, "evt", idempotency.WithWait(longTimeout)))
 				}
 				if !sameProcess {
-					eventually(t, "one of them asks a few times", func() bool { return w.seen("rollback") >= 5 })
+					eventually(t, "one of them asks a few times", func() bool { return w.count("rollback") >= 5 })
 				}
 				mu.Lock()
 				if most != 1 {
 					t.Errorf("%d connections at once, want 1", most)
 				}
 				mu.Unlock()
-				holder.end(nil)
+				holder.release(nil)
 				for _, d := range storm {
-					if result, err := d.end(t); err != nil || !result.Replayed {
+					if result, err := d.wait(t); err != nil || !result.Replayed {
 						t.Errorf("%+v, %v", result, err)
 					}
 				}
-				w.watch(nil)
+				w.beforeEach(nil)
 				if most > 16 {
 					t.Errorf("%d connections at once look for the answer, want 16 at most", most)
 				}
@@ -139,18 +139,18 @@ func TestStormOnOneKeyTakesOneConnection(t *testing.T) {
 
 // Duplicates of an event that was answered long ago don't wait for each other: nobody is told that the event is in
 // flight, though the database is far away.
-func TestDuplicatesOfAnAnsweredEventAreNotInFlight(t *testing.T) {
+func TestDuplicatesOfCompletedEventAreNotInFlight(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, w := openWired(t, setup{conns: 40})
-		execute(t, db, "evt")
-		w.watch(func(*pgx.Conn, string) { time.Sleep(10 * time.Millisecond) }) // the network
-		var storm []*delivery
+		db, w := openTraced(t, dbOptions{maxConns: 40})
+		requireProcessed(t, db, "evt")
+		w.beforeEach(func(*pgx.Conn, string) { time.Sleep(10 * time.Millisecond) }) // the network
+		var storm []*asyncCall
 		for range 200 {
-			storm = append(storm, deliver(db, "evt", idempotency.WithWait(500*time.Millisecond)))
+			storm = append(storm, startOrderCall(db, "evt", idempotency.WithWait(500*time.Millisecond)))
 		}
 		for _, d := range storm {
-			if result, err := d.end(t); err != nil || !result.Replayed {
+			if result, err := d.wait(t); err != nil || !result.Replayed {
 				t.Errorf("%+v, %v", result, err)
 			}
 		}
@@ -158,14 +158,14 @@ func TestDuplicatesOfAnAnsweredEventAreNotInFlight(t *testing.T) {
 }
 
 // A call that does not wait is told from memory that another call of its process has won the key.
-func TestCallThatDoesNotWaitIsToldAtOnce(t *testing.T) {
+func TestZeroWaitReturnsInFlightWithoutSQL(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, w := openWired(t, setup{})
-		hold(t, db, "s", "evt", nil)
-		w.take()
-		_, err := idempotency.Do(db, "s", "evt", nil, unwanted(t), idempotency.WithWait(0))
+		db, w := openTraced(t, dbOptions{})
+		holdKey(t, db, "s", "evt", nil)
+		w.drain()
+		_, err := idempotency.Do(db, "s", "evt", nil, mustNotRun(t), idempotency.WithWait(0))
 		requireError(t, err, idempotency.ErrInFlight)
-		w.requireSilent(t)
+		w.assertNoStatements(t)
 	})
 }

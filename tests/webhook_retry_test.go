@@ -18,8 +18,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// fromGitHub delivers an event once, as GitHub does, and returns the status. The key's id is id + " 1".
-func fromGitHub(db *gorm.DB, id string, handle func(tx *gorm.DB) error) int {
+// deliverFromGitHub delivers an event once, as GitHub does, and returns the status. The key's id is id + " 1".
+func deliverFromGitHub(db *gorm.DB, id string, handle func(tx *gorm.DB) error) int {
 	r, w := gormtest.GitHub(1).Request("secret"), httptest.NewRecorder()
 	r.Header.Set("X-Github-Delivery", id)
 	r.Header.Set("X-Github-Hook-Id", "1")
@@ -28,14 +28,14 @@ func fromGitHub(db *gorm.DB, id string, handle func(tx *gorm.DB) error) int {
 }
 
 // Wherever the link to the database breaks, and however the handler writes, the only delivery has one effect.
-func TestEndpointMendsALinkThatBreaksAnywhere(t *testing.T) {
+func TestEndpointRetriesConnectionLossAtEveryStep(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		insert := rawOrderInsert.of(t)
 		for way, write := range map[string]func(db, tx *gorm.DB, id string) error{
 			"tx": func(_, tx *gorm.DB, id string) error { return placeOrder(id)(tx) },
 			"a store": func(db, _ *gorm.DB, id string) error {
-				return db.Transaction(func(tx *gorm.DB) error { return placeOrderWithoutAnswer(tx, id) })
+				return db.Transaction(func(tx *gorm.DB) error { return insertOrder(tx, id) })
 			},
 			"a row": func(_, tx *gorm.DB, id string) error {
 				if testdb.Of(t).Has(testdb.MySQL) { // MySQL has no RETURNING.
@@ -59,7 +59,7 @@ func TestEndpointMendsALinkThatBreaksAnywhere(t *testing.T) {
 				t.Run(way+", "+name, func(t *testing.T) {
 					t.Parallel()
 					dsn := testdb.Of(t).DSN(t)
-					direct := open(t, setup{dsn: dsn})
+					direct := openDB(t, dbOptions{dsn: dsn})
 					db, proxy := openFaulty(t, dsn)
 					for step, reached := int32(1), true; reached; step++ {
 						for _, fault := range []faultproxy.Fault{faultproxy.CutBefore, faultproxy.CutAfter} {
@@ -73,8 +73,8 @@ func TestEndpointMendsALinkThatBreaksAnywhere(t *testing.T) {
 								return fault
 							})
 							id := fmt.Sprint(step, "-", fault)
-							status := fromGitHub(db, id, func(tx *gorm.DB) error { return write(db, tx, id) })
-							if got := effects(t, direct, id); status/100 != 2 || got != 1 {
+							status := deliverFromGitHub(db, id, func(tx *gorm.DB) error { return write(db, tx, id) })
+							if got := countOrders(t, direct, id); status/100 != 2 || got != 1 {
 								t.Errorf("cut at %.40q: answered %d, %d effects", cut.Load(), status, got)
 							}
 							reached = cut.Load() != nil
@@ -91,16 +91,16 @@ func TestEndpointWaitsForItsOwnLostAttempt(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		var lost *holder
-		other := open(t, setup{dsn: dsn})
-		db := open(t, setup{dsn: dsn, config: idempotency.Config{Wait: -1, Observe: func(_ context.Context, o idempotency.Observation) {
+		var lost *keyHolder
+		other := openDB(t, dbOptions{dsn: dsn})
+		db := openDB(t, dbOptions{dsn: dsn, config: idempotency.Config{Wait: -1, Observe: func(_ context.Context, o idempotency.Observation) {
 			if o.Kind == idempotency.Failed {
-				lost = hold(t, other, o.Source, o.EventID, nil)
+				lost = holdKey(t, other, o.Source, o.EventID, nil)
 			} else {
-				lost.end(errUndone)
+				lost.release(errRollback)
 			}
 		}}})
-		status := fromGitHub(db, "e", func(tx *gorm.DB) error {
+		status := deliverFromGitHub(db, "e", func(tx *gorm.DB) error {
 			if lost == nil {
 				connectionLost := perDatabase[string]{
 					postgres: "DO $$ BEGIN RAISE SQLSTATE '08006'; END $$",
@@ -113,6 +113,6 @@ func TestEndpointWaitsForItsOwnLostAttempt(t *testing.T) {
 		if status != http.StatusCreated {
 			t.Errorf("answered %d", status)
 		}
-		requireEffects(t, db, "e", 1)
+		assertOrderCount(t, db, "e", 1)
 	}, testdb.Server)
 }

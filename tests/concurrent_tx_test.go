@@ -27,19 +27,19 @@ func (stock) TableName() string { return "stock" }
 
 func openStock(t *testing.T) *gorm.DB {
 	t.Helper()
-	db := open(t, setup{})
+	db := openDB(t, dbOptions{})
 	mustExec(t, db, "CREATE TABLE stock (id "+testdb.Of(t).SerialKey+", pieces int NOT NULL, taken boolean NOT NULL DEFAULT false)")
 	mustExec(t, db, "INSERT INTO stock (pieces) VALUES (100)"+strings.Repeat(", (100)", 19))
 	return db
 }
 
-func pieces(t *testing.T, db *gorm.DB, id int) int {
+func piecesInStock(t *testing.T, db *gorm.DB, id int) int {
 	t.Helper()
-	return read[int](t, db, "SELECT pieces FROM stock WHERE id = ?", id)
+	return queryValue[int](t, db, "SELECT pieces FROM stock WHERE id = ?", id)
 }
 
-// together runs fn in several goroutines, and waits for them.
-func together(n int, fn func(i int) error) error {
+// runConcurrently runs fn in several goroutines, and waits for them.
+func runConcurrently(n int, fn func(i int) error) error {
 	errs := make([]error, n)
 	var all sync.WaitGroup
 	for i := range n {
@@ -51,9 +51,9 @@ func together(n int, fn func(i int) error) error {
 
 var forUpdate = clause.Locking{Strength: "UPDATE"}
 
-// takers take a piece from the first row, and look at how many there are before. Each of them is right outside of a
+// stockDecrements take a piece from the first row, and look at how many there are before. Each of them is right outside of a
 // handler.
-var takers = map[string]func(db *gorm.DB) error{
+var stockDecrements = map[string]func(db *gorm.DB) error{
 	"FOR UPDATE": func(db *gorm.DB) error {
 		return db.Transaction(func(tx *gorm.DB) error {
 			var s stock
@@ -81,30 +81,30 @@ var takers = map[string]func(db *gorm.DB) error{
 }
 
 // Transactions of a handler's goroutines wait for each other's locks, as they do outside.
-func TestGoroutinesThatLock(t *testing.T) {
+func TestGoroutineTransactionsWaitForLocks(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openStock(t)
-		for name, take := range takers {
+		for name, take := range stockDecrements {
 			if name == "an advisory lock" && !testdb.Of(t).Has(testdb.PostgreSQL) {
 				continue
 			}
-			for how, handle := range kept {
+			for how, handle := range globalHandles {
 				if how == "no context" && name == "a single statement" {
 					continue
 				}
 				mustExec(t, db, "UPDATE stock SET pieces = 100")
 				_, err := idempotency.Do(db, "s", name+how, nil, func(tx *gorm.DB) error {
 					db := handle(db, tx)
-					return together(16, func(i int) error {
+					return runConcurrently(16, func(i int) error {
 						if i%4 == 3 {
-							return takers["a single statement"](db)
+							return stockDecrements["a single statement"](db)
 						}
 						return take(db)
 					})
 				})
 				requireError(t, err, nil)
-				if got := pieces(t, db, 1); got != 84 {
+				if got := piecesInStock(t, db, 1); got != 84 {
 					t.Errorf("%s, %s: %d pieces are left, want 84", name, how, got)
 				}
 			}
@@ -126,23 +126,23 @@ func TestSerializableGoroutinesLoseNoUpdate(t *testing.T) {
 		}
 		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
 			db := db.WithContext(tx.Statement.Context)
-			return together(8, func(int) error { return db.Transaction(takePiece, serializable) })
+			return runConcurrently(8, func(int) error { return db.Transaction(takePiece, serializable) })
 		}, idempotency.WithTxOptions(serializable))
 		requireError(t, err, nil)
-		if got := pieces(t, db, 1); got != 92 {
+		if got := piecesInStock(t, db, 1); got != 92 {
 			t.Errorf("%d pieces are left, want 92", got)
 		}
 	})
 }
 
 // SKIP LOCKED cannot skip what another transaction of the handler has locked: these wait, and find the next row.
-func TestGoroutinesThatSkipLockedRows(t *testing.T) {
+func TestGoroutineTransactionsWithSkipLocked(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openStock(t)
 		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
 			db := db.WithContext(tx.Statement.Context)
-			return together(8, func(int) error {
+			return runConcurrently(8, func(int) error {
 				return db.Transaction(func(tx *gorm.DB) error {
 					var s stock
 					err := tx.Clauses(clause.Locking{Strength: "UPDATE", Options: "SKIP LOCKED"}).Where("NOT taken").Order("id").Take(&s).Error
@@ -152,68 +152,68 @@ func TestGoroutinesThatSkipLockedRows(t *testing.T) {
 			})
 		})
 		requireError(t, err, nil)
-		if taken := read[int](t, db, "SELECT count(*) FROM stock WHERE taken"); taken != 8 {
+		if taken := queryValue[int](t, db, "SELECT count(*) FROM stock WHERE taken"); taken != 8 {
 			t.Errorf("%d seats are taken, want 8", taken)
 		}
 	})
 }
 
 // A transaction that is rolled back undoes only itself, also while other goroutines write.
-func TestGoroutinesThatRollBack(t *testing.T) {
+func TestGoroutineTransactionsRollBackIndependently(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openStock(t)
 		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
 			db := db.WithContext(tx.Statement.Context)
-			return together(16, func(i int) error {
+			return runConcurrently(16, func(i int) error {
 				err := db.Transaction(func(tx *gorm.DB) error {
-					err := takers["a single statement"](tx)
+					err := stockDecrements["a single statement"](tx)
 					time.Sleep(time.Millisecond)
 					if i%2 == 0 {
-						return errors.Join(err, errUndone)
+						return errors.Join(err, errRollback)
 					}
 					return err
 				})
-				if i%2 == 0 && errors.Is(err, errUndone) {
+				if i%2 == 0 && errors.Is(err, errRollback) {
 					return nil
 				}
 				return err
 			})
 		})
 		requireError(t, err, nil)
-		if got := pieces(t, db, 1); got != 92 {
+		if got := piecesInStock(t, db, 1); got != 92 {
 			t.Errorf("%d pieces are left, want 92", got)
 		}
 	})
 }
 
 // A transaction may wait for the goroutines that were started in it, and use other handles itself.
-func TestTransactionThatWaitsForItsGoroutines(t *testing.T) {
+func TestTransactionCanWaitForItsGoroutines(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openStock(t)
 		began := time.Now()
-		for how, handle := range kept {
+		for how, handle := range globalHandles {
 			mustExec(t, db, "UPDATE stock SET pieces = 100")
 			_, err := idempotency.Do(db, "s", how, nil, func(tx *gorm.DB) error {
 				db := handle(db, tx)
-				return together(4, func(n int) error {
+				return runConcurrently(4, func(n int) error {
 					return db.Transaction(func(tx *gorm.DB) error {
 						var s stock
 						err := tx.Clauses(forUpdate).Take(&s, 1).Error
-						err = errors.Join(err, db.Exec("UPDATE stock SET pieces = 7 WHERE id = ?", 10+n).Error, together(8, func(i int) error {
-							return errors.Join(write(db), db.Transaction(write))
-						}), db.Transaction(write))
+						err = errors.Join(err, db.Exec("UPDATE stock SET pieces = 7 WHERE id = ?", 10+n).Error, runConcurrently(8, func(i int) error {
+							return errors.Join(writeOrder(db), db.Transaction(writeOrder))
+						}), db.Transaction(writeOrder))
 						return errors.Join(err, tx.Model(&s).Update("pieces", s.Pieces-1).Error)
 					})
 				})
 			})
 			requireError(t, err, nil)
-			if got := pieces(t, db, 1); got != 96 {
+			if got := piecesInStock(t, db, 1); got != 96 {
 				t.Errorf("%s: %d pieces are left, want 96", how, got)
 			}
 		}
-		requireEffects(t, db, "e", 2*4*17)
+		assertOrderCount(t, db, "e", 2*4*17)
 		if took := time.Since(began); took > 8*time.Second {
 			t.Errorf("it took %v", took)
 		}
@@ -221,16 +221,16 @@ func TestTransactionThatWaitsForItsGoroutines(t *testing.T) {
 }
 
 // Somebody may take all labels off a goroutine. The handler's own does not wait for itself then.
-func TestGoroutineWhoseLabelsAreTakenOff(t *testing.T) {
+func TestClearingProfilerLabelsDoesNotDeadlock(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openStock(t)
 		began := time.Now()
 		_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
 			return db.Transaction(func(tx *gorm.DB) error {
-				err := takers["a single statement"](tx)
+				err := stockDecrements["a single statement"](tx)
 				pprof.SetGoroutineLabels(context.Background())
-				return errors.Join(err, write(db), db.Transaction(write))
+				return errors.Join(err, writeOrder(db), db.Transaction(writeOrder))
 			})
 		})
 		requireError(t, err, nil)
@@ -250,7 +250,7 @@ func TestReadsDoNotWaitForATransaction(t *testing.T) {
 			all := make(chan error)
 			go func() {
 				all <- db.Transaction(func(tx *gorm.DB) error {
-					err := takers["a single statement"](tx)
+					err := stockDecrements["a single statement"](tx)
 					locked <- tx
 					<-looked
 					return err
@@ -265,11 +265,11 @@ func TestReadsDoNotWaitForATransaction(t *testing.T) {
 			if err := take(ctx); !errors.Is(err, context.DeadlineExceeded) {
 				t.Errorf("a write beside the transaction: %v", err)
 			}
-			err := errors.Join(db.Take(&stock{}, 1).Error, tx.Take(&stock{}, 1).Error, write(inner))
+			err := errors.Join(db.Take(&stock{}, 1).Error, tx.Take(&stock{}, 1).Error, writeOrder(inner))
 			close(looked)
 			return errors.Join(err, <-all, take(tx.Statement.Context)) // Without a retry, the expired write fails the delivery.
 		})
 		requireError(t, err, nil)
-		requireEffects(t, db, "e", 1)
+		assertOrderCount(t, db, "e", 1)
 	})
 }

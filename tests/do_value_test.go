@@ -25,8 +25,8 @@ type receipt struct {
 	Cache  string `json:"-"`
 }
 
-// valueTwice delivers an event twice and fails unless both deliveries get the value want.
-func valueTwice[T any](t *testing.T, db *gorm.DB, id string, returned, want T, body string) {
+// deliverValueTwice delivers an event twice and fails unless both deliveries get the value want.
+func deliverValueTwice[T any](t *testing.T, db *gorm.DB, id string, returned, want T, body string) {
 	t.Helper()
 	for i := range 2 {
 		got, result, err := idempotency.DoValue(db, "value", id, nil, func(tx *gorm.DB) (T, error) {
@@ -42,78 +42,78 @@ func valueTwice[T any](t *testing.T, db *gorm.DB, id string, returned, want T, b
 			t.Errorf("%s, delivery %d: got %#v, want %#v", id, i, got, want)
 		}
 	}
-	requireEffects(t, db, id, 1)
+	assertOrderCount(t, db, id, 1)
 }
 
 // The first caller and every duplicate get the same value: the one that the stored JSON decodes to.
-func TestDoValueGivesEveryDeliveryTheSameValue(t *testing.T) {
+func TestDoValueReturnsSameValueToEveryDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		at := time.Date(2025, 3, 30, 1, 59, 59, 1, time.UTC)
-		valueTwice(t, db, "struct", &receipt{Order: "<ż>\x00", Lines: []string{}, At: at, hidden: 1, Cache: "x"}, &receipt{Order: "<ż>\x00", Lines: []string{}, At: at},
+		deliverValueTwice(t, db, "struct", &receipt{Order: "<ż>\x00", Lines: []string{}, At: at, hidden: 1, Cache: "x"}, &receipt{Order: "<ż>\x00", Lines: []string{}, At: at},
 			`{"Order":"\u003cż\u003e\u0000","Total":0,"Lines":[],"At":"2025-03-30T01:59:59.000000001Z"}`)
-		valueTwice[*receipt](t, db, "nil pointer", nil, nil, `null`)
-		valueTwice[any](t, db, "nil interface", nil, nil, ``)
-		valueTwice[any](t, db, "int in an interface", 1, 1.0, `1`)
-		valueTwice(t, db, "nothing", struct{}{}, struct{}{}, `{}`)
-		valueTwice(t, db, "message", json.RawMessage(` {"a": 1e400}`), json.RawMessage(`{"a": 1e400}`), ` {"a": 1e400}`)
-		valueTwice[json.RawMessage](t, db, "nil message", nil, nil, ``)
-		valueTwice(t, db, "named bytes", named{1, 2}, named{1, 2}, `"AQI="`)
+		deliverValueTwice[*receipt](t, db, "nil pointer", nil, nil, `null`)
+		deliverValueTwice[any](t, db, "nil interface", nil, nil, ``)
+		deliverValueTwice[any](t, db, "int in an interface", 1, 1.0, `1`)
+		deliverValueTwice(t, db, "nothing", struct{}{}, struct{}{}, `{}`)
+		deliverValueTwice(t, db, "message", json.RawMessage(` {"a": 1e400}`), json.RawMessage(`{"a": 1e400}`), ` {"a": 1e400}`)
+		deliverValueTwice[json.RawMessage](t, db, "nil message", nil, nil, ``)
+		deliverValueTwice(t, db, "named bytes", namedBytes{1, 2}, namedBytes{1, 2}, `"AQI="`)
 	})
 }
 
-type named []byte
+type namedBytes []byte
 
 // A value that cannot be stored, or that no duplicate could be given, is refused before anything is committed. The zero
 // value comes with every error, whatever the handler has returned beside it.
-func TestDoValueRefusesWhatNoDuplicateCouldGet(t *testing.T) {
+func TestDoValueRejectsUnreplayableValues(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{config: idempotency.Config{MaxResponseBytes: 1000}})
-		refuseValue(t, db, func() {}, nil, idempotency.ErrInvalidResponse)
-		refuseValue(t, db, fmt.Stringer(time.Second), nil, idempotency.ErrInvalidResponse)
-		refuseValue(t, db, oneWay{}, nil, idempotency.ErrInvalidResponse)
-		refuseValue(t, db, unmarshalable{}, nil, idempotency.ErrInvalidResponse)
-		refuseValue(t, db, any([]byte("x")), nil, idempotency.ErrInvalidResponse)
-		refuseValue(t, db, []byte("x"), nil, idempotency.ErrInvalidResponse)
-		refuseValue(t, db, json.RawMessage("{"), nil, idempotency.ErrInvalidResponse)
-		refuseValue(t, db, strings.Repeat("x", 1000), nil, idempotency.ErrResponseTooLarge)
-		refuseValue(t, db, 1, errUndone, errUndone)
+		db := openDB(t, dbOptions{config: idempotency.Config{MaxResponseBytes: 1000}})
+		requireValueRejected(t, db, func() {}, nil, idempotency.ErrInvalidResponse)
+		requireValueRejected(t, db, fmt.Stringer(time.Second), nil, idempotency.ErrInvalidResponse)
+		requireValueRejected(t, db, undecodableValue{}, nil, idempotency.ErrInvalidResponse)
+		requireValueRejected(t, db, unmarshalable{}, nil, idempotency.ErrInvalidResponse)
+		requireValueRejected(t, db, any([]byte("x")), nil, idempotency.ErrInvalidResponse)
+		requireValueRejected(t, db, []byte("x"), nil, idempotency.ErrInvalidResponse)
+		requireValueRejected(t, db, json.RawMessage("{"), nil, idempotency.ErrInvalidResponse)
+		requireValueRejected(t, db, strings.Repeat("x", 1000), nil, idempotency.ErrResponseTooLarge)
+		requireValueRejected(t, db, 1, errRollback, errRollback)
 	})
 }
 
-func refuseValue[T any](t *testing.T, db *gorm.DB, returned T, failure, want error) {
+func requireValueRejected[T any](t *testing.T, db *gorm.DB, returned T, failure, want error) {
 	t.Helper()
 	var zero T
-	got, result, err := idempotency.DoValue(db, "s", "e", nil, func(tx *gorm.DB) (T, error) { return returned, errors.Join(write(tx), failure) })
+	got, result, err := idempotency.DoValue(db, "s", "e", nil, func(tx *gorm.DB) (T, error) { return returned, errors.Join(writeOrder(tx), failure) })
 	requireError(t, err, want)
 	if result != nil || !reflect.DeepEqual(any(got), any(zero)) || strings.Contains(err.Error(), "SECRET") {
 		t.Errorf("got %#v and %+v beside the error %v", got, result, err)
 	}
-	requireNoKey(t, db, "s", "e")
-	requireEffects(t, db, "e", 0)
+	assertNoKey(t, db, "s", "e")
+	assertOrderCount(t, db, "e", 0)
 }
 
-// oneWay is written as what it cannot be read from.
-type oneWay struct{ N int }
+// undecodableValue is written as what it cannot be read from.
+type undecodableValue struct{ N int }
 
-func (oneWay) MarshalJSON() ([]byte, error) { return []byte(`{"N":"SECRET"}`), nil }
+func (undecodableValue) MarshalJSON() ([]byte, error) { return []byte(`{"N":"SECRET"}`), nil }
 
 // A stored body of another shape is an error of its own beside the Result: the event has taken effect, and comes back
 // for nothing.
-func TestDoValueOfAnotherShape(t *testing.T) {
+func TestDoValueWithUndecodableStoredResponse(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		for id, respond := range map[string]func(*gorm.DB) error{
-			"another type": jsonAnswer(map[string]string{"Order": "SECRET", "Total": "SECRET"}),
-			"no JSON":      rawAnswer(200, nil, []byte("SECRET")),
-			"empty":        rawAnswer(200, nil, []byte{}),
+			"another type": respondJSON(map[string]string{"Order": "SECRET", "Total": "SECRET"}),
+			"no JSON":      respondRaw(200, nil, []byte("SECRET")),
+			"empty":        respondRaw(200, nil, []byte{}),
 		} {
 			_, err := idempotency.Do(db, "s", id, nil, respond)
 			requireError(t, err, nil)
-			value, result, err := idempotency.DoValue(db, "s", id, nil, func(tx *gorm.DB) (receipt, error) { return receipt{}, unwanted(t)(tx) })
+			value, result, err := idempotency.DoValue(db, "s", id, nil, func(tx *gorm.DB) (receipt, error) { return receipt{}, mustNotRun(t)(tx) })
 			if err == nil || result == nil || !result.Replayed || !reflect.DeepEqual(value, receipt{}) || idempotency.Retryable(err) {
 				t.Fatalf("%s: got %+v, %+v, %v; want a Result and an error", id, value, result, err)
 			}
@@ -128,10 +128,10 @@ func TestDoValueOfAnotherShape(t *testing.T) {
 func TestRespondInsideDoValue(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		value, _, err := idempotency.DoValue(db, "s", "e", nil, func(tx *gorm.DB) (string, error) {
 			requireError(t, idempotency.Respond(tx, 201, "answer"), idempotency.ErrAlreadyResponded)
-			_, err := idempotency.Do(tx, "s", "inner", nil, jsonAnswer("inner")) // a handler inside answers for itself
+			_, err := idempotency.Do(tx, "s", "inner", nil, respondJSON("inner")) // a handler inside answers for itself
 			return "value", err
 		})
 		if value != "value" || err != nil {
@@ -141,13 +141,13 @@ func TestRespondInsideDoValue(t *testing.T) {
 }
 
 // An answer that a goroutine gives while the commit is on its way is refused, and not dropped in silence.
-func TestLateAnswersAreRefused(t *testing.T) {
+func TestResponseDuringCommitIsRejected(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, w := openWired(t, setup{})
+		db, w := openTraced(t, dbOptions{})
 		var left *gorm.DB
 		var late error
-		w.at("commit", func(*pgx.Conn) { late = idempotency.Respond(left, 500, "late") })
+		w.beforeStep("commit", func(*pgx.Conn) { late = idempotency.Respond(left, 500, "late") })
 		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { left = tx; return nil })
 		requireError(t, err, nil)
 		requireError(t, late, idempotency.ErrAlreadyResponded)

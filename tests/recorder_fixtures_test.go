@@ -17,31 +17,33 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// journal is a GORM logger that keeps every line: messages with their level, statements with their text and error.
-type journal struct {
+// logRecorder is a GORM logger that keeps every line: messages with their level, statements with their text and error.
+type logRecorder struct {
 	mu    sync.Mutex
 	lines []string
 }
 
-func (j *journal) LogMode(logger.LogLevel) logger.Interface { return j }
+func (j *logRecorder) LogMode(logger.LogLevel) logger.Interface { return j }
 
-func (j *journal) Info(_ context.Context, text string, args ...any)  { j.write("info", text, args) }
-func (j *journal) Warn(_ context.Context, text string, args ...any)  { j.write("warn", text, args) }
-func (j *journal) Error(_ context.Context, text string, args ...any) { j.write("error", text, args) }
-
-func (j *journal) Trace(_ context.Context, _ time.Time, statement func() (string, int64), err error) {
-	text, _ := statement()
-	j.write("trace", "%s: %v", []any{text, err})
+func (j *logRecorder) Info(_ context.Context, text string, args ...any) { j.record("info", text, args) }
+func (j *logRecorder) Warn(_ context.Context, text string, args ...any) { j.record("warn", text, args) }
+func (j *logRecorder) Error(_ context.Context, text string, args ...any) {
+	j.record("error", text, args)
 }
 
-func (j *journal) write(level, format string, args []any) {
+func (j *logRecorder) Trace(_ context.Context, _ time.Time, statement func() (string, int64), err error) {
+	text, _ := statement()
+	j.record("trace", "%s: %v", []any{text, err})
+}
+
+func (j *logRecorder) record(level, format string, args []any) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	j.lines = append(j.lines, level+" "+fmt.Sprintf(format, args...))
 }
 
-// of returns the lines that start with one of these levels.
-func (j *journal) of(levels ...string) []string {
+// linesAt returns the lines that start with one of these levels.
+func (j *logRecorder) linesAt(levels ...string) []string {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	return slices.DeleteFunc(slices.Clone(j.lines), func(line string) bool {
@@ -49,45 +51,45 @@ func (j *journal) of(levels ...string) []string {
 	})
 }
 
-// observations keeps what Config.Observe is told.
-type observations struct {
+// observationRecorder keeps what Config.Observe is told.
+type observationRecorder struct {
 	mu  sync.Mutex
 	all []idempotency.Observation
 }
 
-func (o *observations) add(_ context.Context, observation idempotency.Observation) {
+func (o *observationRecorder) add(_ context.Context, observation idempotency.Observation) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.all = append(o.all, observation)
 }
 
-func (o *observations) of(kind idempotency.Kind) []idempotency.Observation {
+func (o *observationRecorder) ofKind(kind idempotency.Kind) []idempotency.Observation {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return slices.DeleteFunc(slices.Clone(o.all), func(o idempotency.Observation) bool { return o.Kind != kind })
 }
 
-// wire keeps every statement that reaches the driver, whoever sends it: GORM, database/sql or the library.
-type wire struct {
+// sqlTrace keeps every statement that reaches the driver, whoever sends it: GORM, database/sql or the library.
+type sqlTrace struct {
 	mu         sync.Mutex
 	statements []string
 	before     func(*pgx.Conn, string)
 }
 
-// watch calls before with each statement to come, ahead of the server. It may block, and use other connections. The
+// beforeEach calls before with each statement to come, ahead of the server. It may block, and use other connections. The
 // connection is nil on MySQL and SQLite.
-func (w *wire) watch(before func(*pgx.Conn, string)) {
+func (w *sqlTrace) beforeEach(before func(*pgx.Conn, string)) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.before = before
 }
 
-func (w *wire) TraceQueryStart(ctx context.Context, conn *pgx.Conn, data pgx.TraceQueryStartData) context.Context {
+func (w *sqlTrace) TraceQueryStart(ctx context.Context, conn *pgx.Conn, data pgx.TraceQueryStartData) context.Context {
 	w.record(conn, data.SQL)
 	return ctx
 }
 
-func (w *wire) record(conn *pgx.Conn, text string) {
+func (w *sqlTrace) record(conn *pgx.Conn, text string) {
 	w.mu.Lock()
 	w.statements = append(w.statements, text)
 	before := w.before
@@ -97,10 +99,10 @@ func (w *wire) record(conn *pgx.Conn, text string) {
 	}
 }
 
-func (w *wire) TraceQueryEnd(context.Context, *pgx.Conn, pgx.TraceQueryEndData) {}
+func (w *sqlTrace) TraceQueryEnd(context.Context, *pgx.Conn, pgx.TraceQueryEndData) {}
 
-// take returns the statements since the last take.
-func (w *wire) take() []string {
+// drain returns the statements since the last take.
+func (w *sqlTrace) drain() []string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	taken := w.statements
@@ -108,24 +110,24 @@ func (w *wire) take() []string {
 	return taken
 }
 
-// requireSilent fails if a statement has reached the driver since the last take.
-func (w *wire) requireSilent(t testing.TB) {
+// assertNoStatements fails if a statement has reached the driver since the last take.
+func (w *sqlTrace) assertNoStatements(t testing.TB) {
 	t.Helper()
-	for _, text := range w.take() {
+	for _, text := range w.drain() {
 		t.Errorf("a statement ran: %s", text)
 	}
 }
 
-// openWired is open with a record of what reaches the driver. It begins empty.
-func openWired(t testing.TB, s setup) (*gorm.DB, *wire) {
+// openTraced is open with a record of what reaches the driver. It begins empty.
+func openTraced(t testing.TB, s dbOptions) (*gorm.DB, *sqlTrace) {
 	t.Helper()
 	if s.dsn == "" {
 		s.dsn = testdb.Of(t).DSN(t)
 	}
-	w := &wire{}
-	s.driver = testdb.Of(t).PoolDialector(wiredPool(t, s.dsn, w))
-	db := open(t, s)
-	w.take()
+	w := &sqlTrace{}
+	s.dialector = testdb.Of(t).PoolDialector(tracedPool(t, s.dsn, w))
+	db := openDB(t, s)
+	w.drain()
 	return db, w
 }
 
@@ -153,23 +155,23 @@ func stepOf(text string) string {
 	return text
 }
 
-// steps are the protocol's steps since the last look at the wire.
-func (w *wire) steps() (steps []string) {
-	for _, s := range w.take() {
+// drainSteps are the protocol's steps since the last look at the wire.
+func (w *sqlTrace) drainSteps() (steps []string) {
+	for _, s := range w.drain() {
 		steps = append(steps, stepOf(s))
 	}
 	return steps
 }
 
-func (w *wire) requireSteps(t testing.TB, want ...string) {
+func (w *sqlTrace) assertSteps(t testing.TB, want ...string) {
 	t.Helper()
-	if got := w.steps(); !slices.Equal(got, want) {
+	if got := w.drainSteps(); !slices.Equal(got, want) {
 		t.Errorf("statements %q, want %q", got, want)
 	}
 }
 
-// seen counts a step so far, without taking it off the wire.
-func (w *wire) seen(step string) (n int) {
+// count counts a step so far, without taking it off the wire.
+func (w *sqlTrace) count(step string) (n int) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, s := range w.statements {
@@ -180,27 +182,27 @@ func (w *wire) seen(step string) (n int) {
 	return n
 }
 
-// at calls do once, at the next statement of this step, ahead of the server.
-func (w *wire) at(step string, do func(*pgx.Conn)) {
+// beforeStep calls do once, at the next statement of this step, ahead of the server.
+func (w *sqlTrace) beforeStep(step string, do func(*pgx.Conn)) {
 	var once sync.Once
-	w.watch(func(conn *pgx.Conn, text string) {
+	w.beforeEach(func(conn *pgx.Conn, text string) {
 		if stepOf(text) == step {
 			once.Do(func() { do(conn) })
 		}
 	})
 }
 
-// afterStatements is a logger that is told each step of the protocol when the server has carried it out.
-type afterStatements struct {
+// stepLogger is a logger that is told each step of the protocol when the server has carried it out.
+type stepLogger struct {
 	logger.Interface
-	do func(step string)
+	afterStep func(step string)
 }
 
-func (l afterStatements) LogMode(logger.LogLevel) logger.Interface { return l }
+func (l stepLogger) LogMode(logger.LogLevel) logger.Interface { return l }
 
-func (l afterStatements) Trace(_ context.Context, _ time.Time, statement func() (string, int64), _ error) {
+func (l stepLogger) Trace(_ context.Context, _ time.Time, statement func() (string, int64), _ error) {
 	text, _ := statement()
-	l.do(stepOf(text))
+	l.afterStep(stepOf(text))
 }
 
 // mustExec runs a statement of a test's own, outside of everything.
@@ -211,8 +213,8 @@ func mustExec(t testing.TB, db *gorm.DB, statement string, args ...any) {
 	}
 }
 
-// read gives the first column of a query's first row.
-func read[T any](t testing.TB, db *gorm.DB, query string, args ...any) T {
+// queryValue gives the first column of a query's first row.
+func queryValue[T any](t testing.TB, db *gorm.DB, query string, args ...any) T {
 	t.Helper()
 	var values []T
 	if err := db.Raw(query, args...).Scan(&values).Error; err != nil {

@@ -15,107 +15,107 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// ownPool is a pool of the application's own type, whose transactions are of its own type too.
-type ownPool struct {
+// customPool is a pool of the application's own type, whose transactions are of its own type too.
+type customPool struct {
 	*sql.DB
-	begin func(*sql.Tx) gorm.ConnPool
+	wrapTx func(*sql.Tx) gorm.ConnPool
 }
 
-func (p ownPool) BeginTx(ctx context.Context, opts *sql.TxOptions) (gorm.ConnPool, error) {
+func (p customPool) BeginTx(ctx context.Context, opts *sql.TxOptions) (gorm.ConnPool, error) {
 	tx, err := p.DB.BeginTx(ctx, opts)
-	return p.begin(tx), err
+	return p.wrapTx(tx), err
 }
-func (p ownPool) GetDBConn() (*sql.DB, error) { return p.DB, nil }
+func (p customPool) GetDBConn() (*sql.DB, error) { return p.DB, nil }
 
-// openOwn is open on such a pool, and plain a handle on the same database.
-func openOwn(t *testing.T, begin func(*sql.Tx) gorm.ConnPool) (db, plain *gorm.DB) {
+// openCustomPool is open on such a pool, and plain a handle on the same database.
+func openCustomPool(t *testing.T, begin func(*sql.Tx) gorm.ConnPool) (db, plain *gorm.DB) {
 	t.Helper()
-	plain = open(t, setup{})
+	plain = openDB(t, dbOptions{})
 	pool, err := plain.DB()
 	requireError(t, err, nil)
-	return open(t, setup{driver: testdb.Of(t).PoolDialector(&ownPool{pool, begin})}), plain
+	return openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(&customPool{pool, begin})}), plain
 }
 
 // What a handler writes by another handle is undone with the handler, also where the application has its own type of
 // pool.
-func TestHandlerOnAPoolOfTheApplicationsOwn(t *testing.T) {
+func TestHandlerOnCustomPool(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, _ := openOwn(t, func(tx *sql.Tx) gorm.ConnPool { return tx })
-		for name, handle := range kept {
-			for _, failure := range []error{errUndone, nil} {
+		db, _ := openCustomPool(t, func(tx *sql.Tx) gorm.ConnPool { return tx })
+		for name, handle := range globalHandles {
+			for _, failure := range []error{errRollback, nil} {
 				_, err := idempotency.Do(db, "s", name, nil, func(tx *gorm.DB) error {
 					db := handle(db, tx)
 					return errors.Join(db.Exec("INSERT INTO orders (event) VALUES (?)", name).Error, db.Create(&order{Event: name}).Error, failure)
 				})
 				requireError(t, err, failure)
-				requireEffects(t, db, name, map[error]int64{nil: 2}[failure])
+				assertOrderCount(t, db, name, map[error]int64{nil: 2}[failure])
 			}
 		}
 	})
 }
 
-// stubborn is a transaction whose Commit fails before it reaches the server.
-type stubborn struct{ *sql.Tx }
+// failingCommitTx is a transaction whose Commit fails before it reaches the server.
+type failingCommitTx struct{ *sql.Tx }
 
-func (stubborn) Commit() error { return errUndone }
+func (failingCommitTx) Commit() error { return errRollback }
 
 // A commit that fails without ending its transaction leaves no connection behind, and no key held.
-func TestCommitThatDoesNotEndTheTransaction(t *testing.T) {
+func TestFailedCommitReleasesConnectionAndKey(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, plain := openOwn(t, func(tx *sql.Tx) gorm.ConnPool { return stubborn{tx} })
-		_, err := idempotency.Do(db, "s", "e", nil, write)
-		requireError(t, err, errUndone)
-		requireIdle(t, plain)
+		db, plain := openCustomPool(t, func(tx *sql.Tx) gorm.ConnPool { return failingCommitTx{tx} })
+		_, err := idempotency.Do(db, "s", "e", nil, writeOrder)
+		requireError(t, err, errRollback)
+		requirePoolIdle(t, plain)
 		if testdb.Of(t).Has(testdb.SQLite) { // The library sends COMMIT before it calls the method.
 			requireError(t, err, idempotency.ErrOutcomeUnknown)
 			requireReplay(t, plain, "e")
 		} else {
-			execute(t, plain, "e")
+			requireProcessed(t, plain, "e")
 		}
-		requireEffects(t, plain, "e", 1)
+		assertOrderCount(t, plain, "e", 1)
 	})
 }
 
 // A pool that is no key of a map cannot be told apart from others.
-func TestPoolThatCannotBeComparedIsRefused(t *testing.T) {
+func TestUncomparablePoolIsRejected(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		plain := open(t, setup{})
+		plain := openDB(t, dbOptions{})
 		pool, err := plain.DB()
 		requireError(t, err, nil)
-		db := open(t, setup{driver: testdb.Of(t).PoolDialector(ownPool{pool, nil})})
-		_, err = idempotency.Do(db, "s", "e", nil, unwanted(t))
+		db := openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(customPool{pool, nil})})
+		_, err = idempotency.Do(db, "s", "e", nil, mustNotRun(t))
 		requireUnsupported(t, err)
 		// Inside a handler it is another connection than the handler's.
-		_, err = idempotency.Do(plain, "s", "e", nil, func(tx *gorm.DB) error { return write(db.WithContext(tx.Statement.Context)) })
+		_, err = idempotency.Do(plain, "s", "e", nil, func(tx *gorm.DB) error { return writeOrder(db.WithContext(tx.Statement.Context)) })
 		requireError(t, err, idempotency.ErrRefused)
 	})
 }
 
 // A *sql.Conn begins a second transaction on the connection that a handler's runs on, and ends both at once.
-func TestSingleConnectionIsTheHandlersAlone(t *testing.T) {
+func TestHandlerHasExclusiveUseOfSingleConnection(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
-		execute(t, db, "known")
+		db := openDB(t, dbOptions{})
+		requireProcessed(t, db, "known")
 		err := db.Connection(func(conn *gorm.DB) error {
 			conn = conn.Session(&gorm.Session{NewDB: true}) // GORM's own carries conditions and errors along
 			sweeper := newSweeper(t, conn, idempotency.SweeperConfig{})
 			_, err := idempotency.Do(conn, "s", "e", nil, func(tx *gorm.DB) error {
 				slip := make(chan error)
-				go func() { slip <- write(conn.WithContext(idempotency.WithoutScope(t.Context()))) }()
+				go func() { slip <- writeOrder(conn.WithContext(idempotency.WithoutScope(t.Context()))) }()
 				requireUnsupported(t, <-slip)
 				_, err := sweeper.Sweep(tx.Statement.Context)
 				requireUnsupported(t, err)
-				_, err = idempotency.Do(conn, "s", "inner", nil, write)
+				_, err = idempotency.Do(conn, "s", "inner", nil, writeOrder)
 				_, lookup := idempotency.Lookup(t.Context(), conn, "s", "known")
-				return errors.Join(err, lookup, write(conn), conn.Take(&order{}).Error, errUndone)
+				return errors.Join(err, lookup, writeOrder(conn), conn.Take(&order{}).Error, errRollback)
 			})
-			requireError(t, err, errUndone)
-			requireEffects(t, db, "e", 0)
-			execute(t, conn, "e")
+			requireError(t, err, errRollback)
+			assertOrderCount(t, db, "e", 0)
+			requireProcessed(t, conn, "e")
 			return nil
 		})
 		requireError(t, err, nil)
@@ -123,64 +123,66 @@ func TestSingleConnectionIsTheHandlersAlone(t *testing.T) {
 }
 
 // Two handles with a plugin each share a pool: what is in one's handler is in the other's too.
-func TestSecondPluginOnThePoolKnowsTheScope(t *testing.T) {
+func TestPluginsOnOnePoolShareHandlerScope(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		pool, err := db.DB()
 		requireError(t, err, nil)
-		second := open(t, setup{driver: testdb.Of(t).PoolDialector(pool)})
+		second := openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(pool)})
 		_, err = idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
 			ctx := tx.Statement.Context
-			_, err := idempotency.Do(second.WithContext(ctx), "s", "e", nil, unwanted(t))
+			_, err := idempotency.Do(second.WithContext(ctx), "s", "e", nil, mustNotRun(t))
 			requireError(t, err, idempotency.ErrReentrant)
 			requireError(t, idempotency.Forget(ctx, second, "s", "e"), idempotency.ErrReentrant)
-			return errors.Join(write(second.WithContext(ctx)), idempotency.Respond(second.WithContext(ctx), 201, nil), errUndone)
+			return errors.Join(writeOrder(second.WithContext(ctx)), idempotency.Respond(second.WithContext(ctx), 201, nil), errRollback)
 		})
-		requireError(t, err, errUndone)
-		requireEffects(t, db, "e", 0)
+		requireError(t, err, errRollback)
+		assertOrderCount(t, db, "e", 0)
 	})
 }
 
-// wrapper is a plugin that puts a connection of its own around each statement's, as gorm.io/sharding does.
-type wrapper struct{ statements atomic.Int32 }
+// wrappingPlugin is a plugin that puts a connection of its own around each statement's, as gorm.io/sharding does.
+type wrappingPlugin struct{ statements atomic.Int32 }
 
-type wrapped struct {
+type wrappedConnPool struct {
 	gorm.ConnPool
 
-	plugin *wrapper
+	plugin *wrappingPlugin
 }
 
-func (*wrapper) Name() string { return "wrapper" }
+func (*wrappingPlugin) Name() string { return "wrapper" }
 
-func (w *wrapper) Initialize(db *gorm.DB) error {
-	wrap := func(db *gorm.DB) { db.Statement.ConnPool = &wrapped{db.Statement.ConnPool, w} }
+func (w *wrappingPlugin) Initialize(db *gorm.DB) error {
+	wrap := func(db *gorm.DB) { db.Statement.ConnPool = &wrappedConnPool{db.Statement.ConnPool, w} }
 	c := db.Callback()
 	return errors.Join(c.Create().Before("*").Register("wrap", wrap), c.Query().Before("*").Register("wrap", wrap), c.Raw().Before("*").Register("wrap", wrap))
 }
 
-func (w *wrapped) BeginTx(context.Context, *sql.TxOptions) (gorm.ConnPool, error) { return w, nil }
-func (w *wrapped) Commit() error                                                  { return nil }
-func (w *wrapped) Rollback() error                                                { return nil }
+func (w *wrappedConnPool) BeginTx(context.Context, *sql.TxOptions) (gorm.ConnPool, error) {
+	return w, nil
+}
+func (w *wrappedConnPool) Commit() error   { return nil }
+func (w *wrappedConnPool) Rollback() error { return nil }
 
-func (w *wrapped) QueryContext(ctx context.Context, query string, args ...any) (*sql.Rows, error) {
+func (w *wrappedConnPool) QueryContext(ctx context.Context, query string, args ...any) (*sql.Rows, error) {
 	w.plugin.statements.Add(1)
 	return w.ConnPool.QueryContext(ctx, query, args...)
 }
 
-func (w *wrapped) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
+func (w *wrappedConnPool) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
 	w.plugin.statements.Add(1)
 	return w.ConnPool.ExecContext(ctx, query, args...)
 }
 
 // A plugin that wraps the connection stays around the handler's statements, whichever was registered first.
-func TestBesideAPluginThatWrapsTheConnection(t *testing.T) {
+func TestConnectionWrappingPluginSeesHandlerStatements(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for _, first := range []bool{true, false} {
-			w := &wrapper{}
+			w := &wrappingPlugin{}
 			dsn := testdb.Of(t).DSN(t)
-			open(t, setup{dsn: dsn}) // which makes the tables
+			openDB(t, dbOptions{dsn: dsn}) // which makes the tables
 			db, err := gorm.Open(testdb.Of(t).Dialector(dsn), &gorm.Config{Logger: logger.Discard})
 			requireError(t, err, nil)
 			plugins := []gorm.Plugin{w, idempotency.New(idempotency.Config{})}
@@ -190,24 +192,24 @@ func TestBesideAPluginThatWrapsTheConnection(t *testing.T) {
 			for _, plugin := range plugins {
 				requireError(t, db.Use(plugin), nil)
 			}
-			for _, failure := range []error{errUndone, nil} {
+			for _, failure := range []error{errRollback, nil} {
 				before := w.statements.Load()
 				_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-					return errors.Join(write(tx), write(db.WithContext(tx.Statement.Context)), write(db), write(tx), failure)
+					return errors.Join(writeOrder(tx), writeOrder(db.WithContext(tx.Statement.Context)), writeOrder(db), writeOrder(tx), failure)
 				})
 				requireError(t, err, failure)
 				if got := w.statements.Load() - before; got != 4 {
 					t.Errorf("registered first %t: the plugin has seen %d of 4 statements", first, got)
 				}
 			}
-			requireEffects(t, db, "e", 4)
+			assertOrderCount(t, db, "e", 4)
 			for _, shared := range []bool{false, true} {
 				_, err := idempotency.Do(db, "s", "savepoint", nil, func(tx *gorm.DB) error {
 					if shared {
-						effects(t, db, "e")
+						countOrders(t, db, "e")
 					}
 					// The rollback to tx's savepoint undoes what the other handle has written.
-					requireError(t, tx.Transaction(func(tx *gorm.DB) error { return errors.Join(write(tx), write(db), errUndone) }), errUndone)
+					requireError(t, tx.Transaction(func(tx *gorm.DB) error { return errors.Join(writeOrder(tx), writeOrder(db), errRollback) }), errRollback)
 					return nil
 				})
 				if err == nil {

@@ -15,8 +15,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// refused are statements that a handler must not make, by a handle on its database and by one on another.
-var refused = []struct {
+// forbiddenStatements are statements that a handler must not make, by a handle on its database and by one on another.
+var forbiddenStatements = []struct {
 	name, operation, table string
 	run                    func(db, other *gorm.DB) error
 }{
@@ -43,7 +43,7 @@ var refused = []struct {
 	{"keys, by SQL", "raw", "idempotency_keys", func(db, _ *gorm.DB) error { return db.Exec("DELETE FROM idempotency_keys").Error }},
 
 	// Writes that would not be undone with the handler.
-	{"Create", "create", "orders", func(_, other *gorm.DB) error { return write(other) }},
+	{"Create", "create", "orders", func(_, other *gorm.DB) error { return writeOrder(other) }},
 	{"Update", "update", "orders", func(_, other *gorm.DB) error { return other.Model(&order{ID: 1000}).Update("event", "e").Error }},
 	{"Delete", "delete", "orders", func(_, other *gorm.DB) error { return other.Delete(&order{ID: 1000}).Error }},
 	{"Exec", "raw", "orders", func(_, other *gorm.DB) error { return other.Exec("DELETE FROM orders").Error }},
@@ -53,14 +53,14 @@ var refused = []struct {
 	{"locking read", "query", "orders", func(_, other *gorm.DB) error {
 		return other.Clauses(clause.Locking{Strength: "UPDATE"}).Find(&[]order{}).Error
 	}},
-	{"transaction", "create", "orders", func(_, other *gorm.DB) error { return other.Transaction(write) }},
+	{"transaction", "create", "orders", func(_, other *gorm.DB) error { return other.Transaction(writeOrder) }},
 	{"the same key", "idempotent", "idempotency_keys", func(_, other *gorm.DB) error {
-		_, err := idempotency.Do(other, "s", "e", nil, write)
+		_, err := idempotency.Do(other, "s", "e", nil, writeOrder)
 		return err
 	}},
 	{"another key in a transaction", "idempotent", "idempotency_keys", func(db, other *gorm.DB) error {
 		return other.Transaction(func(tx *gorm.DB) error {
-			_, err := idempotency.Do(tx.WithContext(db.Statement.Context), "s", "another", nil, write)
+			_, err := idempotency.Do(tx.WithContext(db.Statement.Context), "s", "another", nil, writeOrder)
 			return err
 		})
 	}},
@@ -71,27 +71,27 @@ var refused = []struct {
 
 // What a handler must not do is refused, with an error that names the operation, the table and the line. Nothing of the
 // event is written then, also if the handler drops the error and returns nil.
-func TestRefusedStatementFailsTheDelivery(t *testing.T) {
+func TestRejectedStatementFailsDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, other := open(t, setup{}), open(t, setup{})
+		db, other := openDB(t, dbOptions{}), openDB(t, dbOptions{})
 		mustExec(t, other, "INSERT INTO orders (id, event) VALUES (1000, 'before')")
 		needs := map[string][]testdb.Capability{
 			"search path for the next event": {testdb.PostgreSQL},
 			"locking read":                   {testdb.RowLocks},
 		}
-		for _, statement := range refused {
+		for _, statement := range forbiddenStatements {
 			if !testdb.Of(t).Has(needs[statement.name]...) {
 				continue
 			}
 			for which, handle := range map[string]func(db, tx *gorm.DB) *gorm.DB{
-				"handler's context": kept["handler's context"], "no context": kept["no context"], "tx": func(_, tx *gorm.DB) *gorm.DB { return tx },
+				"handler's context": globalHandles["handler's context"], "no context": globalHandles["no context"], "tx": func(_, tx *gorm.DB) *gorm.DB { return tx },
 			} {
 				_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-					requireError(t, write(tx), nil)
+					requireError(t, writeOrder(tx), nil)
 					handle := handle(db, tx)
 					_ = statement.run(handle, other.WithContext(handle.Statement.Context))
-					_ = write(handle) // it goes on
+					_ = writeOrder(handle) // it goes on
 					return nil
 				})
 				var refused *idempotency.RefusedError
@@ -103,31 +103,31 @@ func TestRefusedStatementFailsTheDelivery(t *testing.T) {
 					!strings.Contains(refused.Caller, "_test.go:") || !strings.Contains(err.Error(), refused.Caller) {
 					t.Errorf("%s, %s: got %+v", statement.name, which, refused)
 				}
-				requireNoKey(t, db, "s", "e")
+				assertNoKey(t, db, "s", "e")
 			}
 		}
-		requireEffects(t, db, "e", 0)
+		assertOrderCount(t, db, "e", 0)
 		var got []string
 		requireError(t, other.Model(&order{}).Pluck("event", &got).Error, nil)
 		if !slices.Equal(got, []string{"before"}) {
 			t.Errorf("the other database has the orders %s", got)
 		}
-		requireIdle(t, db)
-		requireIdle(t, other)
+		requirePoolIdle(t, db)
+		requirePoolIdle(t, other)
 	})
 }
 
 // An application may have a table or a column that is called like the table of keys, and a search path, where
 // Config.Table names a schema.
-func TestOwnTableOfTheSameName(t *testing.T) {
+func TestSameTableNameInAnotherSchemaIsWritable(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		mustExec(t, db, "CREATE SCHEMA lib")
 		mustExec(t, db, "ALTER TABLE idempotency_keys SET SCHEMA lib")
 		mustExec(t, db, "CREATE TABLE idempotency_keys (id int, idempotency_keys int)")
-		db = open(t, setup{driver: db.Dialector, config: idempotency.Config{Table: "lib.idempotency_keys"}})
-		for which, handle := range kept {
+		db = openDB(t, dbOptions{dialector: db.Dialector, config: idempotency.Config{Table: "lib.idempotency_keys"}})
+		for which, handle := range globalHandles {
 			for n, statement := range []func(db *gorm.DB) error{
 				func(db *gorm.DB) error { return db.Exec("INSERT INTO idempotency_keys VALUES (1, 1)").Error },
 				func(db *gorm.DB) error {
@@ -153,7 +153,7 @@ func TestOwnTableOfTheSameName(t *testing.T) {
 func TestHandlerReadsAnotherDatabase(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, other := open(t, setup{}), open(t, setup{})
+		db, other := openDB(t, dbOptions{}), openDB(t, dbOptions{})
 		mustExec(t, other, "INSERT INTO orders (event) VALUES ('there')")
 		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
 			ctx := tx.Statement.Context

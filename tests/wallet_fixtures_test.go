@@ -17,24 +17,24 @@ type wallet struct {
 }
 
 // openWallets opens a database with the empty wallets 1 and 2.
-func openWallets(t *testing.T, s setup) *gorm.DB {
+func openWallets(t *testing.T, s dbOptions) *gorm.DB {
 	t.Helper()
-	db := open(t, s)
+	db := openDB(t, s)
 	requireError(t, db.Migrator().CreateTable(&wallet{}), nil)
 	requireError(t, db.Create([]wallet{{ID: 1}, {ID: 2}}).Error, nil)
 	return db
 }
 
 // openLockedWallet is openWallets on one connection, while another process holds wallet 1. commit adds 100 to it.
-func openLockedWallet(t *testing.T, s setup) (db *gorm.DB, commit func()) {
+func openLockedWallet(t *testing.T, s dbOptions) (db *gorm.DB, commit func()) {
 	t.Helper()
 	s.dsn = testdb.Of(t).DSN(t)
-	s.conns = 1
+	s.maxConns = 1
 	db = openWallets(t, s)
-	holder := open(t, setup{dsn: s.dsn}).Begin()
+	holder := openDB(t, dbOptions{dsn: s.dsn}).Begin()
 	t.Cleanup(func() { holder.Rollback() })
 	mustExec(t, holder, "UPDATE wallets SET balance = balance + 100 WHERE id = 1")
-	return db, func() { requireErrorIs(t, holder.Commit().Error, nil) }
+	return db, func() { assertError(t, holder.Commit().Error, nil) }
 }
 
 // creditWallet reads a balance and writes it back, so it loses updates unless the caller holds a lock.
@@ -46,9 +46,9 @@ func creditWallet(db *gorm.DB, id int) error {
 	return db.Model(&w).Update("balance", w.Balance+1).Error
 }
 
-func requireWallet(t *testing.T, db *gorm.DB, id, want int) {
+func assertBalance(t *testing.T, db *gorm.DB, id, want int) {
 	t.Helper()
-	if got := read[int](t, db, "SELECT balance FROM wallets WHERE id = ?", id); got != want {
+	if got := queryValue[int](t, db, "SELECT balance FROM wallets WHERE id = ?", id); got != want {
 		t.Errorf("wallet %d has %d, want %d", id, got, want)
 	}
 }

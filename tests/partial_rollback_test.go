@@ -18,8 +18,8 @@ import (
 
 var sleepFunction = perDatabase[string]{postgres: "pg_sleep", mysql: "SLEEP"}
 
-// parts are handlers of which a part fails or is rolled back. db is the handle that the application keeps.
-var parts = map[string]struct {
+// partialFailures are handlers of which a part fails or is rolled back. db is the handle that the application keeps.
+var partialFailures = map[string]struct {
 	handler func(t *testing.T, db, tx *gorm.DB) error
 	effects int64  // that stay
 	err     string // a part of the delivery's error, if all of the handler has to be undone
@@ -28,13 +28,13 @@ var parts = map[string]struct {
 	// What is undone alone.
 	"rows that fail behind the last one read": {needs: testdb.Server, effects: 2, handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
-		requireError(t, write(db), nil)
+		requireError(t, writeOrder(db), nil)
 		rows, err := db.Raw("SELECT 9223372036854775805 + n FROM numbers").Rows() // The third row overflows.
 		requireError(t, err, nil)
 		if !rows.Next() || rows.Close() == nil {
 			t.Error("no row, or no error behind it")
 		}
-		return write(db)
+		return writeOrder(db)
 	}},
 	"rows that are left open": {effects: 2, handler: func(_ *testing.T, db, tx *gorm.DB) error {
 		for _, handle := range []*gorm.DB{tx, db} {
@@ -42,7 +42,7 @@ var parts = map[string]struct {
 			if err != nil || !rows.Next() {
 				return fmt.Errorf("no row: %w", err)
 			}
-			if err := write(tx); err != nil {
+			if err := writeOrder(tx); err != nil {
 				return err
 			}
 		}
@@ -51,10 +51,10 @@ var parts = map[string]struct {
 	"transaction around another handler": {handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
 		requireError(t, db.Transaction(func(tx *gorm.DB) error {
-			_, err := idempotency.Do(tx, "s", "inner", nil, write)
-			return errors.Join(err, errUndone)
-		}), errUndone)
-		requireNoKey(t, db, "s", "inner")
+			_, err := idempotency.Do(tx, "s", "inner", nil, writeOrder)
+			return errors.Join(err, errRollback)
+		}), errRollback)
+		assertNoKey(t, db, "s", "inner")
 		return nil
 	}},
 	// GORM before 1.26.0 gives the savepoints of one function one name.
@@ -63,14 +63,14 @@ var parts = map[string]struct {
 		var nest func(db *gorm.DB, depth int) error
 		nest = func(db *gorm.DB, depth int) error {
 			return db.Transaction(func(tx *gorm.DB) error {
-				if err := write(tx); err != nil || depth == 0 {
+				if err := writeOrder(tx); err != nil || depth == 0 {
 					return err
 				}
-				return errors.Join(nest(tx, depth-1), errUndone)
+				return errors.Join(nest(tx, depth-1), errRollback)
 			})
 		}
 		for _, handle := range []*gorm.DB{tx, db} {
-			requireError(t, nest(handle, 1), errUndone)
+			requireError(t, nest(handle, 1), errRollback)
 		}
 		return nil
 	}},
@@ -79,9 +79,9 @@ var parts = map[string]struct {
 		for range 20 {
 			ctx, cancel := context.WithCancel(tx.Statement.Context)
 			ended := db.WithContext(ctx).Begin()
-			requireError(t, write(ended), nil)
+			requireError(t, writeOrder(ended), nil)
 			cancel() // which rolls back, a moment later
-			if err := write(db); err != nil || ended.Commit().Error == nil {
+			if err := writeOrder(db); err != nil || ended.Commit().Error == nil {
 				return fmt.Errorf("a write: %w, and a commit", err)
 			}
 		}
@@ -90,10 +90,10 @@ var parts = map[string]struct {
 	"transaction that goes on after an error": {needs: testdb.AbortOnError, handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
 		if db.Transaction(func(tx *gorm.DB) error {
-			requireError(t, write(tx), nil)
+			requireError(t, writeOrder(tx), nil)
 			_ = tx.Exec(invalidQuery).Error
-			requireState(t, write(tx), "25P02")
-			_ = tx.Transaction(func(*gorm.DB) error { return errUndone }) // goes back to a savepoint that there is not
+			requireSQLState(t, writeOrder(tx), "25P02")
+			_ = tx.Transaction(func(*gorm.DB) error { return errRollback }) // goes back to a savepoint that there is not
 			return nil
 		}) == nil {
 			t.Error("the transaction was committed after an error")
@@ -102,20 +102,20 @@ var parts = map[string]struct {
 	}},
 	"savepoint around another": {effects: 1, handler: func(_ *testing.T, db, _ *gorm.DB) error {
 		return db.Transaction(func(tx *gorm.DB) error {
-			return errors.Join(tx.SavePoint("outer").Error, write(tx), tx.SavePoint("inner").Error, write(tx), tx.RollbackTo("outer").Error, write(tx))
+			return errors.Join(tx.SavePoint("outer").Error, writeOrder(tx), tx.SavePoint("inner").Error, writeOrder(tx), tx.RollbackTo("outer").Error, writeOrder(tx))
 		})
 	}},
 	"savepoint from before others used the transaction": {effects: 1, handler: func(t *testing.T, db, tx *gorm.DB) error {
 		t.Helper()
-		requireError(t, errors.Join(tx.SavePoint("first").Error, write(tx)), nil)
-		effects(t, db, "e") // sets a savepoint, which goes with the next statement
+		requireError(t, errors.Join(tx.SavePoint("first").Error, writeOrder(tx)), nil)
+		countOrders(t, db, "e") // sets a savepoint, which goes with the next statement
 		requireError(t, tx.RollbackTo("first").Error, nil)
 		_ = db.Exec(invalidInsert).Error
-		return write(db)
+		return writeOrder(db)
 	}},
 	"transaction that is read-only": {handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
-		if db.Transaction(write, &sql.TxOptions{ReadOnly: true}) == nil {
+		if db.Transaction(writeOrder, &sql.TxOptions{ReadOnly: true}) == nil {
 			t.Error("it has written")
 		}
 		return nil
@@ -124,13 +124,13 @@ var parts = map[string]struct {
 		for range 70 {
 			_ = db.Exec(invalidInsert).Error
 		}
-		return write(db)
+		return writeOrder(db)
 	}},
 	"failed call behind 60 others": {effects: 60, handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
 		for n := range 61 {
-			failure := map[bool]error{true: errUndone}[n == 60]
-			_, err := idempotency.Do(db, "s", fmt.Sprint(n), nil, func(tx *gorm.DB) error { return errors.Join(write(tx), failure) })
+			failure := map[bool]error{true: errRollback}[n == 60]
+			_, err := idempotency.Do(db, "s", fmt.Sprint(n), nil, func(tx *gorm.DB) error { return errors.Join(writeOrder(tx), failure) })
 			requireError(t, err, failure)
 		}
 		return nil
@@ -149,22 +149,22 @@ var parts = map[string]struct {
 		}()
 		outside := db.WithContext(idempotency.WithoutScope(t.Context()))
 		// MySQL lists the read only while it runs, so a stalled poll can miss it.
-		eventually(t, "the read begins", func() bool { return len(ended) > 0 || read[bool](t, outside, begun) })
-		return errors.Join(write(db), <-ended)
+		eventually(t, "the read begins", func() bool { return len(ended) > 0 || queryValue[bool](t, outside, begun) })
+		return errors.Join(writeOrder(db), <-ended)
 	}},
 
 	// What cannot be undone alone.
 	"error of the handler's tx": {needs: testdb.AbortOnError, err: "an error of the handler's tx", handler: func(t *testing.T, db, tx *gorm.DB) error {
 		t.Helper()
-		effects(t, db, "e") // sets a savepoint, to which nobody may go back now
+		countOrders(t, db, "e") // sets a savepoint, to which nobody may go back now
 		_ = tx.Exec("SELECT nonsense").Error
-		_, _ = write(db), write(db)
+		_, _ = writeOrder(db), writeOrder(db)
 		return nil
 	}},
 	"error of the handler's tx, behind a savepoint": {needs: testdb.AbortOnError, err: "an earlier error has aborted", handler: func(t *testing.T, db, tx *gorm.DB) error {
 		t.Helper()
-		effects(t, db, "e") // others use the transaction
-		requireError(t, tx.Transaction(write), nil)
+		countOrders(t, db, "e") // others use the transaction
+		requireError(t, tx.Transaction(writeOrder), nil)
 		_ = tx.Exec("SELECT nonsense").Error
 		return nil
 	}},
@@ -173,7 +173,7 @@ var parts = map[string]struct {
 		rows, err := tx.Statement.ConnPool.QueryContext(t.Context(), largeQuery)
 		requireError(t, err, nil)
 		defer rows.Close()
-		_ = write(db)
+		_ = writeOrder(db)
 		return rows.Err()
 	}},
 	"statement that runs into its deadline":         {needs: testdb.PostgreSQL, err: "the connection was lost", handler: ignoreStatementDeadline},
@@ -181,18 +181,18 @@ var parts = map[string]struct {
 	"rollback behind 60 writes": {needs: testdb.PostgreSQL, err: "60 writes", handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
 		for range 60 {
-			requireError(t, write(db), nil)
+			requireError(t, writeOrder(db), nil)
 		}
-		_ = db.Transaction(func(tx *gorm.DB) error { return errors.Join(write(tx), errUndone) })
+		_ = db.Transaction(func(tx *gorm.DB) error { return errors.Join(writeOrder(tx), errRollback) })
 		return nil
 	}},
 	"failed write behind 60 others": {needs: testdb.AbortOnError, err: "60 writes", handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
 		for range 59 {
-			requireError(t, write(db), nil)
+			requireError(t, writeOrder(db), nil)
 		}
 		first := db.Begin()
-		requireError(t, errors.Join(write(first), write(db)), nil)
+		requireError(t, errors.Join(writeOrder(first), writeOrder(db)), nil)
 		_ = first.Exec(invalidInsert).Error // its savepoint is from before the other's write
 		_ = first.Rollback().Error
 		return nil
@@ -200,24 +200,24 @@ var parts = map[string]struct {
 	"rollback around what others wrote": {err: "undone what others had written", handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
 		first := db.Begin()
-		requireError(t, errors.Join(write(first), write(db), write(first)), nil)
+		requireError(t, errors.Join(writeOrder(first), writeOrder(db), writeOrder(first)), nil)
 		_ = first.Rollback().Error
 		return nil
 	}},
-	"rollback around a log of failures": {err: "undone_test.go:", handler: func(t *testing.T, db, _ *gorm.DB) error {
+	"rollback around a log of failures": {err: "partial_rollback_test.go:", handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
 		_ = db.Transaction(func(tx *gorm.DB) error {
-			return errors.Join(write(tx), db.Create(&order{Event: "log"}).Error, errUndone)
+			return errors.Join(writeOrder(tx), db.Create(&order{Event: "log"}).Error, errRollback)
 		})
 		return nil
 	}},
 	"rollback around what others wrote, behind many writes": {err: "undone what others had written", handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
 		for range 59 { // of the sixtieth it is known, too, who has written since
-			requireError(t, write(db), nil)
+			requireError(t, writeOrder(db), nil)
 		}
 		first, second := db.Begin(), db.Begin()
-		requireError(t, errors.Join(write(first), second.SavePoint("mine").Error, write(first), write(db)), nil)
+		requireError(t, errors.Join(writeOrder(first), second.SavePoint("mine").Error, writeOrder(first), writeOrder(db)), nil)
 		_ = first.Rollback().Error
 		_ = second.Commit().Error
 		return nil
@@ -229,13 +229,13 @@ var parts = map[string]struct {
 	}},
 	"Rollback of the handler's own transaction": {err: "its own transaction", handler: func(_ *testing.T, db, tx *gorm.DB) error {
 		own, err := idempotency.Tx(db)
-		err = errors.Join(err, write(tx))
+		err = errors.Join(err, writeOrder(tx))
 		_ = own.Rollback()
 		return err
 	}},
-	"transaction that is left open": {err: "still open", handler: func(_ *testing.T, db, _ *gorm.DB) error { return write(db.Begin()) }},
+	"transaction that is left open": {err: "still open", handler: func(_ *testing.T, db, _ *gorm.DB) error { return writeOrder(db.Begin()) }},
 	"another isolation level": {needs: testdb.IsolationLevels, err: "isolation level", handler: func(_ *testing.T, db, _ *gorm.DB) error {
-		_ = db.Transaction(write, &sql.TxOptions{Isolation: sql.LevelSerializable})
+		_ = db.Transaction(writeOrder, &sql.TxOptions{Isolation: sql.LevelSerializable})
 		return nil
 	}},
 }
@@ -244,7 +244,7 @@ var parts = map[string]struct {
 // waits for a row lock in the server.
 func ignoreStatementDeadline(t *testing.T, db, tx *gorm.DB) error {
 	t.Helper()
-	requireError(t, write(db), nil)
+	requireError(t, writeOrder(db), nil)
 	outside := db.WithContext(idempotency.WithoutScope(t.Context()))
 	locker := outside.Begin()
 	defer locker.Rollback()
@@ -258,38 +258,38 @@ func ignoreStatementDeadline(t *testing.T, db, tx *gorm.DB) error {
 	ctx := manualDeadline{Context: tx.Statement.Context, done: make(chan struct{})}
 	go func() {
 		defer close(ctx.done)
-		eventually(t, "the write is blocked", func() bool { return read[int](t, outside, countBlocked, blockedWrite) > 0 })
+		eventually(t, "the write is blocked", func() bool { return queryValue[int](t, outside, countBlocked, blockedWrite) > 0 })
 	}()
 	_ = db.WithContext(ctx).Exec(blockedWrite).Error
 	<-ctx.done
-	_ = write(db)
+	_ = writeOrder(db)
 	return nil
 }
 
 // A part of a handler that fails is undone alone, as it would be outside of a handler. Where that cannot be, the
 // delivery fails, also if the handler drops the error and returns nil.
-func TestPartOfAHandlerIsUndoneAlone(t *testing.T) {
+func TestPartialRollbackInsideHandler(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		for name, part := range parts {
+		for name, part := range partialFailures {
 			if part.needs != "" && !testdb.Of(t).Has(part.needs) {
 				continue
 			}
 			t.Run(name, func(t *testing.T) {
 				t.Parallel()
-				db := open(t, setup{})
+				db := openDB(t, dbOptions{})
 				mustExec(t, db, "CREATE TABLE numbers (n int)")
 				mustExec(t, db, "INSERT INTO numbers VALUES (1), (2), (3), (4), (5)")
 				_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return part.handler(t, db, tx) })
 				if part.err == "" {
 					requireError(t, err, nil)
-					requireEffects(t, db, "e", part.effects)
+					assertOrderCount(t, db, "e", part.effects)
 					return
 				}
 				if err == nil || !strings.Contains(err.Error(), part.err) {
 					t.Errorf("error %v does not say %q", err, part.err)
 				}
-				requireUndone(t, db, err)
+				requireRolledBack(t, db, err)
 			})
 		}
 	})
@@ -299,13 +299,13 @@ func TestPartOfAHandlerIsUndoneAlone(t *testing.T) {
 func TestSavepointsOfOtherHandles(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, w := openWired(t, setup{})
+		db, w := openTraced(t, dbOptions{})
 		_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
-			w.take()
+			w.drain()
 			for _, statement := range []string{"DELETE FROM orders", "TABLE orders", "TABLE orders", "DELETE FROM orders", "DELETE FROM orders"} {
 				requireError(t, db.Exec(statement).Error, nil)
 			}
-			w.requireSteps(t, "SAVEPOINT idempotency_1", "DELETE FROM orders", "RELEASE SAVEPOINT idempotency_1; SAVEPOINT idempotency_1",
+			w.assertSteps(t, "SAVEPOINT idempotency_1", "DELETE FROM orders", "RELEASE SAVEPOINT idempotency_1; SAVEPOINT idempotency_1",
 				"TABLE orders", "TABLE orders", "DELETE FROM orders", "RELEASE SAVEPOINT idempotency_1; SAVEPOINT idempotency_1", "DELETE FROM orders")
 			return nil
 		})
@@ -315,11 +315,11 @@ func TestSavepointsOfOtherHandles(t *testing.T) {
 
 // PostgreSQL keeps 64 transaction numbers of a transaction in memory. A store that looks before it writes does with
 // those too, and a read that fails undoes only itself.
-func TestStoreThatLooksBeforeItWrites(t *testing.T) {
+func TestReadThenWriteStaysWithinSubtransactionLimit(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		for name, driver := range map[string]func(string) gorm.Dialector{"pgx": dialector, "pipeline": pipeline.Open} {
-			db := open(t, setup{driver: driver(testdb.Of(t).DSN(t))})
+		for name, driver := range map[string]func(string) gorm.Dialector{"pgx": pgxDialector, "pipeline": pipeline.Open} {
+			db := openDB(t, dbOptions{dialector: driver(testdb.Of(t).DSN(t))})
 			const writes = 300
 			_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
 				for n := range writes {
@@ -330,37 +330,37 @@ func TestStoreThatLooksBeforeItWrites(t *testing.T) {
 						t.Error("a read should fail")
 					}
 				}
-				if used := read[int](t, tx, "SELECT count(DISTINCT xmin::text) FROM orders"); used > 64 {
+				if used := queryValue[int](t, tx, "SELECT count(DISTINCT xmin::text) FROM orders"); used > 64 {
 					t.Errorf("%s: %d writes used %d transaction numbers", name, writes, used)
 				}
 				return nil
 			})
 			requireError(t, err, nil)
-			if got := read[int](t, db, "SELECT count(DISTINCT event) FROM orders"); got != writes {
+			if got := queryValue[int](t, db, "SELECT count(DISTINCT event) FROM orders"); got != writes {
 				t.Errorf("%s: %d writes are there, want %d", name, got, writes)
 			}
 		}
 	}, testdb.PostgreSQL)
 }
 
-// requireUndone fails unless the delivery of the event "e" failed and left nothing: the next one has its effect, once.
-func requireUndone(t testing.TB, db *gorm.DB, err error) {
+// requireRolledBack fails unless the delivery of the event "e" failed and left nothing: the next one has its effect, once.
+func requireRolledBack(t testing.TB, db *gorm.DB, err error) {
 	t.Helper()
 	if err == nil || errors.Is(err, idempotency.ErrOutcomeUnknown) {
 		t.Errorf("the delivery ends with %v, want an error, and a known outcome", err)
 	}
-	requireEffects(t, db, "e", 0)
-	requireNoKey(t, db, "s", "e")
-	execute(t, db, "e")
-	requireEffects(t, db, "e", 1)
-	requireIdle(t, db)
+	assertOrderCount(t, db, "e", 0)
+	assertNoKey(t, db, "s", "e")
+	requireProcessed(t, db, "e")
+	assertOrderCount(t, db, "e", 1)
+	requirePoolIdle(t, db)
 }
 
 // A write whose context ends in its middle is undone if its error says so, or the delivery fails.
-func TestWriteWhoseContextEnds(t *testing.T) {
+func TestInterruptedWriteMatchesItsReportedOutcome(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		for n := range 150 {
 			id := fmt.Sprint(n)
 			write := func(tx *gorm.DB) error { return tx.Create(&order{Event: id}).Error }
@@ -370,7 +370,7 @@ func TestWriteWhoseContextEnds(t *testing.T) {
 			}
 			var told int64
 			_, err := idempotency.Do(db, "s", id, nil, func(tx *gorm.DB) error {
-				effects(t, db, id) // sets a savepoint
+				countOrders(t, db, id) // sets a savepoint
 				for i := range 4 {
 					ctx, cancel := context.WithTimeout(tx.Statement.Context, time.Duration(n*8)*time.Microsecond)
 					db := db.WithContext(ctx)
@@ -382,7 +382,7 @@ func TestWriteWhoseContextEnds(t *testing.T) {
 				return nil
 			})
 			if err == nil {
-				requireEffects(t, db, id, told)
+				assertOrderCount(t, db, id, told)
 			}
 		}
 	})

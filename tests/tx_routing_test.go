@@ -24,30 +24,30 @@ import (
 // The tests below are of existing code that a handler calls. The module tests/compat shows for each driver that such
 // code leaves the rows that it leaves outside of a handler.
 
-var errUndone = errors.New("undone")
+var errRollback = errors.New("undone")
 
-// write is the effect of the event "e".
-func write(db *gorm.DB) error { return db.Create(&order{Event: "e"}).Error }
+// writeOrder is the effect of the event "e".
+func writeOrder(db *gorm.DB) error { return db.Create(&order{Event: "e"}).Error }
 
-// kept are the handles that an application's code has inside a handler: the one that it keeps, with the handler's
+// globalHandles are the handles that an application's code has inside a handler: the one that it keeps, with the handler's
 // context or without any.
-var kept = map[string]func(db, tx *gorm.DB) *gorm.DB{
+var globalHandles = map[string]func(db, tx *gorm.DB) *gorm.DB{
 	"handler's context": func(db, tx *gorm.DB) *gorm.DB { return db.WithContext(tx.Statement.Context) },
 	"no context":        func(db, _ *gorm.DB) *gorm.DB { return db },
 }
 
-// backend is the server process that a handle's statements run in. SQLite has none, and returns 0.
-func backend(t testing.TB, db *gorm.DB) int {
+// sessionID is the server process that a handle's statements run in. SQLite has none, and returns 0.
+func sessionID(t testing.TB, db *gorm.DB) int {
 	t.Helper()
 	query := perDatabase[string]{postgres: "SELECT pg_backend_pid()", mysql: "SELECT CONNECTION_ID()", sqlite: "SELECT 0"}
-	return read[int](t, db, query.of(t))
+	return queryValue[int](t, db, query.of(t))
 }
 
 // Whatever handle a handler uses, the handle's statements run in the handler's transaction, and are undone with it.
-func TestContextLeadsIntoTheTransaction(t *testing.T) {
+func TestEveryHandleJoinsHandlerTx(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		prepared := &gorm.Session{PrepareStmt: true}
 		for kind, deliver := range map[string]func(func(*gorm.DB) error) error{
 			"standalone": func(fc func(*gorm.DB) error) error { _, err := idempotency.Do(db, "s", "e", nil, fc); return err },
@@ -64,7 +64,7 @@ func TestContextLeadsIntoTheTransaction(t *testing.T) {
 			},
 		} {
 			err := deliver(func(tx *gorm.DB) error {
-				pid := backend(t, tx)
+				pid := sessionID(t, tx)
 				for name, handle := range map[string]*gorm.DB{
 					"the handler's own":             tx,
 					"its prepared session":          tx.Session(prepared),
@@ -73,30 +73,30 @@ func TestContextLeadsIntoTheTransaction(t *testing.T) {
 					"the application's":             db.WithContext(tx.Statement.Context),
 					"the application's, prepared":   db.Session(&gorm.Session{PrepareStmt: true, Context: tx.Statement.Context}),
 				} {
-					if got := backend(t, handle); got != pid {
+					if got := sessionID(t, handle); got != pid {
 						t.Errorf("%s, %s: backend %d, want %d", kind, name, got, pid)
 					}
 					found, err := idempotency.Tx(handle) // for other libraries, which know no GORM
 					requireError(t, err, nil)
 					_, err = found.ExecContext(t.Context(), "INSERT INTO orders (event) VALUES ('e')")
-					requireError(t, errors.Join(err, write(handle), handle.Transaction(write)), nil)
+					requireError(t, errors.Join(err, writeOrder(handle), handle.Transaction(writeOrder)), nil)
 				}
-				requireEffects(t, tx, "e", 6*3)
-				return errUndone
+				assertOrderCount(t, tx, "e", 6*3)
+				return errRollback
 			})
-			requireError(t, err, errUndone)
-			requireEffects(t, db, "e", 0)
+			requireError(t, err, errRollback)
+			assertOrderCount(t, db, "e", 0)
 		}
-		requireIdle(t, db)
+		requirePoolIdle(t, db)
 	})
 }
 
 // A tenant's handle stays a tenant's handle: the handler's carries what GORM's Transaction would hand on, and the
 // library's own statements carry nothing of that.
-func TestHandlersHandleKeepsWhatTransactionKeeps(t *testing.T) {
+func TestHandlerTxInheritsSessionState(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		mustExec(t, db, "INSERT INTO orders (id, event) VALUES (1001, 'ours'), (1002, 'theirs')")
 		ours := db.Where("event = ?", "ours")
 		for name, handle := range map[string]*gorm.DB{
@@ -131,17 +131,17 @@ func TestHandlersHandleKeepsWhatTransactionKeeps(t *testing.T) {
 func TestPoolOfOneIsEnoughForAHandler(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{conns: 1})
-		for name, handle := range kept {
+		db := openDB(t, dbOptions{maxConns: 1})
+		for name, handle := range globalHandles {
 			_, err := idempotency.Do(db, "s", name, nil, func(tx *gorm.DB) error {
 				db := handle(db, tx)
-				_, inner := idempotency.Do(db, "s", name+", inside", nil, write)
-				return errors.Join(inner, write(db), db.Connection(write), db.Transaction(write), write(db.Session(&gorm.Session{PrepareStmt: true})),
-					write(tx), db.Where("event = 'e'").Take(&order{}).Error)
+				_, inner := idempotency.Do(db, "s", name+", inside", nil, writeOrder)
+				return errors.Join(inner, writeOrder(db), db.Connection(writeOrder), db.Transaction(writeOrder), writeOrder(db.Session(&gorm.Session{PrepareStmt: true})),
+					writeOrder(tx), db.Where("event = 'e'").Take(&order{}).Error)
 			})
 			requireError(t, err, nil)
 		}
-		requireEffects(t, db, "e", 2*6)
+		assertOrderCount(t, db, "e", 2*6)
 	})
 }
 
@@ -149,47 +149,47 @@ func TestPoolOfOneIsEnoughForAHandler(t *testing.T) {
 func TestWithoutScopeKeepsADeliberateWrite(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
-		ctx, cancel := context.WithCancel(context.WithValue(t.Context(), marker{}, "mine"))
+		db := openDB(t, dbOptions{})
+		ctx, cancel := context.WithCancel(context.WithValue(t.Context(), testContextKey{}, "mine"))
 		defer cancel()
 		_, err := idempotency.Do(db.WithContext(ctx), "s", "e", nil, func(tx *gorm.DB) error {
 			outside := idempotency.WithoutScope(tx.Statement.Context)
 			_, err := idempotency.Do(db.WithContext(outside), "s", "another", nil, placeOrder("outside"))
 			requireError(t, errors.Join(err, db.WithContext(outside).Create(&order{Event: "outside"}).Error), nil)
-			requireError(t, write(tx.WithContext(outside)), nil) // it is the context that is unmarked, not the transaction
+			requireError(t, writeOrder(tx.WithContext(outside)), nil) // it is the context that is unmarked, not the transaction
 			cancel()
-			if outside.Value(marker{}) != "mine" || outside.Err() == nil {
+			if outside.Value(testContextKey{}) != "mine" || outside.Err() == nil {
 				t.Error("the context has lost its value or its end")
 			}
-			return errUndone
+			return errRollback
 		})
-		requireError(t, err, errUndone)
-		requireEffects(t, db, "outside", 2)
-		requireEffects(t, db, "e", 0)
+		requireError(t, err, errRollback)
+		assertOrderCount(t, db, "outside", 2)
+		assertOrderCount(t, db, "e", 0)
 	}, testdb.RowLocks)
 }
 
-// asking is a value that reads the database when it is sent.
-type asking struct{ db *gorm.DB }
+// readingValuer is a value that reads the database when it is sent.
+type readingValuer struct{ db *gorm.DB }
 
-func (a asking) Value() (driver.Value, error) { return "e", a.db.Take(&order{}).Error }
+func (a readingValuer) Value() (driver.Value, error) { return "e", a.db.Take(&order{}).Error }
 
-// sealed is an order whose serializer reads the database, for a key perhaps, when the event is sent and when it is
+// encryptedOrder is an order whose serializer reads the database, for a key perhaps, when the event is sent and when it is
 // read.
-type sealed struct {
+type encryptedOrder struct {
 	ID    uint
 	Event string `gorm:"serializer:sealed"`
 }
 
-func (sealed) TableName() string { return "orders" }
+func (encryptedOrder) TableName() string { return "orders" }
 
-type sealer struct{}
+type queryingSerializer struct{}
 
-func (sealer) Value(ctx context.Context, _ *schema.Field, _ reflect.Value, value any) (any, error) {
-	return value, ctx.Value(sealer{}).(*gorm.DB).WithContext(ctx).Take(&order{}).Error
+func (queryingSerializer) Value(ctx context.Context, _ *schema.Field, _ reflect.Value, value any) (any, error) {
+	return value, ctx.Value(queryingSerializer{}).(*gorm.DB).WithContext(ctx).Take(&order{}).Error
 }
 
-func (s sealer) Scan(ctx context.Context, field *schema.Field, of reflect.Value, value any) error {
+func (s queryingSerializer) Scan(ctx context.Context, field *schema.Field, of reflect.Value, value any) error {
 	_, err := s.Value(ctx, field, of, value)
 	return err
 }
@@ -198,12 +198,12 @@ func (s sealer) Scan(ctx context.Context, field *schema.Field, of reflect.Value,
 func TestColumnTypesInsideAHandler(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		mustExec(t, db, "CREATE TABLE typed (name varchar(7), price numeric(5, 2), quantity int)")
 		mustExec(t, db, "INSERT INTO typed VALUES ('text', 1.5, 1)")
 		columns := func(db *gorm.DB) (told []string) {
 			rows, err := db.Raw("SELECT name, price, quantity FROM typed").Rows()
-			requireError(t, errors.Join(err, write(db)), nil)
+			requireError(t, errors.Join(err, writeOrder(db)), nil)
 			defer rows.Close()
 			types, err := rows.ColumnTypes()
 			requireError(t, err, nil)
@@ -227,54 +227,54 @@ func TestColumnTypesInsideAHandler(t *testing.T) {
 }
 
 // Values and serializers read the database while another statement has the handler's connection.
-func TestValuesThatReadTheDatabase(t *testing.T) {
+func TestValuersAndSerializersCanQuery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		schema.RegisterSerializer("sealed", sealer{})
+		schema.RegisterSerializer("sealed", queryingSerializer{})
 		for _, prepared := range []bool{false, true} {
-			db := open(t, setup{gorm: gorm.Config{PrepareStmt: prepared}})
+			db := openDB(t, dbOptions{gorm: gorm.Config{PrepareStmt: prepared}})
 			mustExec(t, db, "INSERT INTO orders (event) VALUES ('key')")
-			db = db.WithContext(context.WithValue(t.Context(), sealer{}, db))
+			db = db.WithContext(context.WithValue(t.Context(), queryingSerializer{}, db))
 			use := func(handle *gorm.DB) error {
-				return errors.Join(handle.Exec("INSERT INTO orders (event) VALUES (?)", asking{db}).Error, handle.Create(&sealed{Event: "e"}).Error,
-					handle.Find(&[]sealed{}).Error)
+				return errors.Join(handle.Exec("INSERT INTO orders (event) VALUES (?)", readingValuer{db}).Error, handle.Create(&encryptedOrder{Event: "e"}).Error,
+					handle.Find(&[]encryptedOrder{}).Error)
 			}
-			for name, handle := range kept {
+			for name, handle := range globalHandles {
 				_, err := idempotency.Do(db, "s", name, nil, func(tx *gorm.DB) error {
 					db := handle(db, tx)
 					return errors.Join(use(tx), use(db), db.Transaction(use), use(tx))
 				})
 				requireError(t, err, nil)
 			}
-			requireEffects(t, db, "e", 2*4*2)
+			assertOrderCount(t, db, "e", 2*4*2)
 		}
 	})
 }
 
-// writing is a value that writes when it is sent.
-type writing struct{ db *gorm.DB }
+// writingValuer is a value that writes when it is sent.
+type writingValuer struct{ db *gorm.DB }
 
-func (w writing) Value() (driver.Value, error) { return "e", write(w.db) }
+func (w writingValuer) Value() (driver.Value, error) { return "e", writeOrder(w.db) }
 
 // What a value writes would be beside the handler's transaction.
-func TestValueThatWritesIsRefused(t *testing.T) {
+func TestValuerWriteIsRejected(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-			_ = tx.Exec("INSERT INTO orders (event) VALUES (?)", writing{db}).Error
+			_ = tx.Exec("INSERT INTO orders (event) VALUES (?)", writingValuer{db}).Error
 			return nil
 		})
 		requireError(t, err, idempotency.ErrRefused)
-		requireUndone(t, db, err)
+		requireRolledBack(t, db, err)
 	})
 }
 
 // What a goroutine writes beside its handler is in the transaction, also while the handler's tx is at work.
-func TestGoroutineBesideTheHandlersTx(t *testing.T) {
+func TestGoroutinesWriteConcurrentlyWithHandlerTx(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		const rounds = 200
 		for n := range rounds {
 			_, err := idempotency.Do(db, "s", fmt.Sprint(n), nil, func(tx *gorm.DB) error {
@@ -283,16 +283,16 @@ func TestGoroutineBesideTheHandlersTx(t *testing.T) {
 				for i := range errs {
 					all.Go(func() {
 						time.Sleep(time.Duration(n*i) * time.Microsecond)
-						errs[i] = write(db.WithContext(tx.Statement.Context))
+						errs[i] = writeOrder(db.WithContext(tx.Statement.Context))
 					})
 				}
-				err := errors.Join(write(tx), write(tx), write(tx))
+				err := errors.Join(writeOrder(tx), writeOrder(tx), writeOrder(tx))
 				all.Wait()
 				return errors.Join(err, errors.Join(errs...))
 			})
 			requireError(t, err, nil)
 		}
-		requireEffects(t, db, "e", 6*rounds)
+		assertOrderCount(t, db, "e", 6*rounds)
 	})
 }
 
@@ -301,8 +301,8 @@ func TestGoroutineBesideTheHandlersTx(t *testing.T) {
 func TestGoroutineThatOutlivesItsHandler(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
-		hold(t, open(t, setup{}), "s", "another", nil) // while no handler runs, the library looks at nothing
+		db := openDB(t, dbOptions{})
+		holdKey(t, openDB(t, dbOptions{}), "s", "another", nil) // while no handler runs, the library looks at nothing
 		for n := range 20 {
 			id := fmt.Sprint(n)
 			ended, stopped := make(chan struct{}), make(chan struct{})
@@ -325,28 +325,28 @@ func TestGoroutineThatOutlivesItsHandler(t *testing.T) {
 					}
 				}()
 				eventually(t, "the goroutine writes", func() bool { return told.Load() > 0 })
-				return map[bool]error{true: errUndone}[n%4 == 0]
+				return map[bool]error{true: errRollback}[n%4 == 0]
 			})
 			close(ended)
 			<-stopped
 			if err == nil {
 				requireError(t, lastErr, nil)
-				requireEffects(t, db, id, told.Load())
+				assertOrderCount(t, db, id, told.Load())
 			} else {
 				requireError(t, lastErr, idempotency.ErrRefused)
-				requireNoKey(t, db, "s", id)
-				requireEffects(t, db, id, 0)
+				assertNoKey(t, db, "s", id)
+				assertOrderCount(t, db, id, 0)
 			}
 		}
 	})
 }
 
 // What a goroutine writes between its handler's return and COMMIT is rejected if there is no COMMIT.
-func TestGoroutineBesideTheEndOfTheTransaction(t *testing.T) {
+func TestWriteBetweenHandlerAndFailedCommitIsRejected(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		completed := func() {}
-		db := open(t, setup{driver: unpipelinedDialector(t, testdb.Of(t).DSN(t)), gorm: gorm.Config{Logger: afterStatements{logger.Discard, func(step string) {
+		db := openDB(t, dbOptions{dialector: unpipelinedDialector(t, testdb.Of(t).DSN(t)), gorm: gorm.Config{Logger: stepLogger{logger.Discard, func(step string) {
 			if step == "complete" {
 				completed()
 			}
@@ -357,7 +357,7 @@ func TestGoroutineBesideTheEndOfTheTransaction(t *testing.T) {
 		_, err := idempotency.Do(db.WithContext(ctx), "s", "e", nil, func(tx *gorm.DB) error {
 			db := db.WithContext(context.WithoutCancel(tx.Statement.Context))
 			completed = func() {
-				go func() { written <- write(db) }()
+				go func() { written <- writeOrder(db) }()
 				time.Sleep(50 * time.Millisecond) // enough for a write that does not wait
 				cancel()
 			}
@@ -365,16 +365,16 @@ func TestGoroutineBesideTheEndOfTheTransaction(t *testing.T) {
 		})
 		requireError(t, err, context.Canceled)
 		requireError(t, <-written, idempotency.ErrRefused)
-		requireEffects(t, db, "undone", 0)
-		requireEffects(t, db, "e", 0)
+		assertOrderCount(t, db, "undone", 0)
+		assertOrderCount(t, db, "e", 0)
 	})
 }
 
 // A context that was kept beyond the end of its handler keeps neither the payload nor what the handler had.
-func TestKeptContextKeepsNoPayload(t *testing.T) {
+func TestRetainedContextDoesNotPinPayload(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		var left context.Context
 		var freed atomic.Int32
 		func() {
@@ -398,25 +398,25 @@ func TestKeptContextKeepsNoPayload(t *testing.T) {
 
 // A handler whose transaction others have used leaves no goroutine behind. This test is not parallel, because it counts
 // all of them.
-func TestHandlerLeavesNoGoroutine(t *testing.T) { //nolint:paralleltest // see above
+func TestHandlerLeaksNoGoroutines(t *testing.T) { //nolint:paralleltest // see above
 	var oneDatabase sync.Mutex
 	testdb.Each(t, func(t *testing.T) {
 		oneDatabase.Lock()
 		t.Cleanup(oneDatabase.Unlock)
-		db := open(t, setup{conns: 1})
-		execute(t, db, "first")
+		db := openDB(t, dbOptions{maxConns: 1})
+		requireProcessed(t, db, "first")
 		before := runtime.NumGoroutine()
 		for n := range 20 {
 			id := fmt.Sprint(n)
 			handler := func(*gorm.DB) error {
 				_, err := idempotency.Tx(db)
-				return errors.Join(err, write(db))
+				return errors.Join(err, writeOrder(db))
 			}
 			_, err := idempotency.Do(db, "s", id, nil, handler)
 			requireError(t, err, nil)
 			requireError(t, db.Transaction(func(tx *gorm.DB) error {
 				_, err := idempotency.Do(tx, "s", "joined "+id, nil, func(*gorm.DB) error {
-					_, err := idempotency.Do(tx, "s", "joined "+id, nil, unwanted(t))
+					_, err := idempotency.Do(tx, "s", "joined "+id, nil, mustNotRun(t))
 					requireError(t, err, idempotency.ErrReentrant)
 					return handler(tx)
 				})
@@ -431,18 +431,18 @@ func TestHandlerLeavesNoGoroutine(t *testing.T) { //nolint:paralleltest // see a
 func TestHandlerOnADeepStack(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		var descend func(depth int) error
 		descend = func(depth int) error {
 			if depth > 0 {
 				return descend(depth - 1)
 			}
-			return write(db)
+			return writeOrder(db)
 		}
 		began := time.Now()
-		_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error { return errors.Join(descend(100_000), errUndone) })
-		requireError(t, err, errUndone)
-		requireEffects(t, db, "e", 0)
+		_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error { return errors.Join(descend(100_000), errRollback) })
+		requireError(t, err, errRollback)
+		assertOrderCount(t, db, "e", 0)
 		if took := time.Since(began); took > 10*time.Second {
 			t.Errorf("it took %v", took)
 		}
@@ -450,10 +450,10 @@ func TestHandlerOnADeepStack(t *testing.T) {
 }
 
 // Goroutines that share the handler's tx take turns. On a plain transaction the driver would panic.
-func TestTxInSeveralGoroutines(t *testing.T) {
+func TestHandlerTxIsSafeForConcurrentUse(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		_, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
 			written := make(chan error)
 			for range 20 {
@@ -466,6 +466,6 @@ func TestTxInSeveralGoroutines(t *testing.T) {
 			return err
 		})
 		requireError(t, err, nil)
-		requireEffects(t, db, "evt", 20)
+		assertOrderCount(t, db, "evt", 20)
 	})
 }

@@ -119,5 +119,5 @@ func databaseClock(t testing.TB, db *gorm.DB) time.Time {
 		return time.Now().Truncate(time.Microsecond)
 	}
 	query := perDatabase[string]{postgres: "SELECT clock_timestamp()", mysql: "SELECT UTC_TIMESTAMP(6)"}
-	return read[time.Time](t, db, query.of(t))
+	return queryValue[time.Time](t, db, query.of(t))
 }

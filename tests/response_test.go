@@ -21,7 +21,7 @@ func deliverTwice(t testing.TB, db *gorm.DB, source, id string, respond func(*go
 	t.Helper()
 	first, err := idempotency.Do(db, source, id, nil, respond)
 	requireError(t, err, nil)
-	again, err := idempotency.Do(db, source, id, nil, unwanted(t))
+	again, err := idempotency.Do(db, source, id, nil, mustNotRun(t))
 	requireError(t, err, nil)
 	unflagged := *again
 	unflagged.Replayed = false
@@ -31,36 +31,36 @@ func deliverTwice(t testing.TB, db *gorm.DB, source, id string, respond func(*go
 	return again
 }
 
-func nothing(*gorm.DB) error { return nil }
+func noopHandler(*gorm.DB) error { return nil }
 
-func answer(status int, body any) func(*gorm.DB) error {
+func respondWith(status int, body any) func(*gorm.DB) error {
 	return func(tx *gorm.DB) error { return idempotency.Respond(tx, status, body) }
 }
 
-func jsonAnswer(body any) func(*gorm.DB) error { return answer(200, body) }
+func respondJSON(body any) func(*gorm.DB) error { return respondWith(200, body) }
 
-func rawAnswer(status int, header map[string][]string, body []byte) func(*gorm.DB) error {
+func respondRaw(status int, header map[string][]string, body []byte) func(*gorm.DB) error {
 	return func(tx *gorm.DB) error { return idempotency.RespondRaw(tx, status, header, body) }
 }
 
 // Status, headers and body of every kind of answer come back as they were. TestConformance has more bodies.
-func TestAnswersAreReplayedWhole(t *testing.T) {
+func TestResponsesAreReplayedExactly(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		type headers = map[string][]string
 		typed := headers{"Content-Type": {"application/json"}}
 		for name, test := range map[string]struct {
 			respond func(*gorm.DB) error
 			want    idempotency.Result
 		}{
-			"no answer":      {nothing, idempotency.Result{Status: 200}},
-			"lowest status":  {answer(100, nil), idempotency.Result{Status: 100}},
-			"highest status": {answer(599, nil), idempotency.Result{Status: 599}},
-			"JSON":           {answer(422, "no"), idempotency.Result{Status: 422, Header: typed, Body: []byte(`"no"`)}},
-			"bytes":          {rawAnswer(200, nil, []byte("\x1f\x8b\x00")), idempotency.Result{Status: 200, Body: []byte("\x1f\x8b\x00")}},
+			"no answer":      {noopHandler, idempotency.Result{Status: 200}},
+			"lowest status":  {respondWith(100, nil), idempotency.Result{Status: 100}},
+			"highest status": {respondWith(599, nil), idempotency.Result{Status: 599}},
+			"JSON":           {respondWith(422, "no"), idempotency.Result{Status: 422, Header: typed, Body: []byte(`"no"`)}},
+			"bytes":          {respondRaw(200, nil, []byte("\x1f\x8b\x00")), idempotency.Result{Status: 200, Body: []byte("\x1f\x8b\x00")}},
 			"headers as written, in their order": {
-				rawAnswer(302, headers{"Set-Cookie": {"b=2", "a=1", "a=1"}, "x-lower": {""}, "X-None": {}, "X-Text": {"żółw \\u0041 \t"}}, nil),
+				respondRaw(302, headers{"Set-Cookie": {"b=2", "a=1", "a=1"}, "x-lower": {""}, "X-None": {}, "X-Text": {"żółw \\u0041 \t"}}, nil),
 				idempotency.Result{Status: 302, Header: headers{"Set-Cookie": {"b=2", "a=1", "a=1"}, "x-lower": {""}, "X-None": {}, "X-Text": {"żółw \\u0041 \t"}}},
 			},
 		} {
@@ -79,36 +79,36 @@ func (unmarshalable) MarshalJSON() ([]byte, error) { return nil, errors.New(secr
 
 // A bad answer is refused before anything is written. A handler that ignores that goes on in a good transaction, and
 // one that returns the error undoes everything, at every delivery.
-func TestBadAnswersAreRefusedBeforeAnySQL(t *testing.T) {
+func TestInvalidResponsesAreRejectedBeforeAnySQL(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, sent := openWired(t, setup{config: idempotency.Config{MaxResponseBytes: 100}})
+		db, sent := openTraced(t, dbOptions{config: idempotency.Config{MaxResponseBytes: 100}})
 		header := func(name, value string) func(*gorm.DB) error {
-			return rawAnswer(200, map[string][]string{name: {"fine", value}}, make([]byte, 50))
+			return respondRaw(200, map[string][]string{name: {"fine", value}}, make([]byte, 50))
 		}
 		refused := map[error][]func(*gorm.DB) error{
 			idempotency.ErrInvalidResponse: {
-				jsonAnswer(func() {}), jsonAnswer(math.NaN()), jsonAnswer([]byte(`{}`)), jsonAnswer(unmarshalable{}),
-				jsonAnswer(json.RawMessage("{")), jsonAnswer(json.RawMessage{}), jsonAnswer(json.RawMessage("1 2")),
+				respondJSON(func() {}), respondJSON(math.NaN()), respondJSON([]byte(`{}`)), respondJSON(unmarshalable{}),
+				respondJSON(json.RawMessage("{")), respondJSON(json.RawMessage{}), respondJSON(json.RawMessage("1 2")),
 				header("", "v"), header("A B", "v"), header("A:", "v"), header("Ж", "v"),
 				header("A", "v\x00"), header("A", "v\nB: c"), header("A", "\r"), header("A", "\xff"),
 			},
 			idempotency.ErrResponseTooLarge: {
-				jsonAnswer(strings.Repeat("x", 99)), rawAnswer(200, nil, make([]byte, 101)), header("A", strings.Repeat("v", 50)),
+				respondJSON(strings.Repeat("x", 99)), respondRaw(200, nil, make([]byte, 101)), header("A", strings.Repeat("v", 50)),
 			},
 		}
 		for _, status := range []int{math.MinInt, 0, 99, 600, 32768, 65536 + 200} {
-			refused[idempotency.ErrInvalidResponse] = append(refused[idempotency.ErrInvalidResponse], answer(status, "x"), rawAnswer(status, nil, nil))
+			refused[idempotency.ErrInvalidResponse] = append(refused[idempotency.ErrInvalidResponse], respondWith(status, "x"), respondRaw(status, nil, nil))
 		}
 		for want, answers := range refused {
 			for i, answer := range answers {
 				id := fmt.Sprint(want, i)
 				_, err := idempotency.Do(db, "ignores", id, nil, func(tx *gorm.DB) error {
-					sent.take()
+					sent.drain()
 					if err := answer(tx); !errors.Is(err, want) {
 						t.Errorf("%s: error %v", id, err)
 					}
-					sent.requireSilent(t)
+					sent.assertNoStatements(t)
 					return idempotency.Respond(tx, 202, "fine")
 				})
 				requireError(t, err, nil)
@@ -118,18 +118,18 @@ func TestBadAnswersAreRefusedBeforeAnySQL(t *testing.T) {
 				if result != nil || !errors.Is(err, want) || idempotency.Retryable(err) {
 					t.Errorf("%s: got %+v, %v", id, result, err)
 				}
-				requireNoKey(t, db, "returns", id)
+				assertNoKey(t, db, "returns", id)
 			}
 		}
-		requireEffects(t, db, "undone", 0)
+		assertOrderCount(t, db, "undone", 0)
 	})
 }
 
 // The handler answers once, and not after its end.
-func TestSecondAnswerIsRefused(t *testing.T) {
+func TestSecondResponseIsRejected(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		var left *gorm.DB
 		got := deliverTwice(t, db, "s", "e", func(tx *gorm.DB) error {
 			left = tx
@@ -152,10 +152,10 @@ func TestSecondAnswerIsRefused(t *testing.T) {
 }
 
 // What happens to an answer's bytes and headers behind Respond changes nothing.
-func TestAnswersAreCopied(t *testing.T) {
+func TestRespondCopiesBodyAndHeaders(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		for name, respond := range map[string]func(tx *gorm.DB, body []byte, header map[string][]string) error{
 			"raw": func(tx *gorm.DB, body []byte, header map[string][]string) error {
 				return idempotency.RespondRaw(tx, 200, header, body)
@@ -179,12 +179,12 @@ func TestAnswersAreCopied(t *testing.T) {
 
 // Large answers are replayed exactly, or refused before anything is written. What is stored is replayed whatever the
 // limit is now.
-func TestLargeAnswers(t *testing.T) {
+func TestResponseSizeLimit(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		limited := open(t, setup{dsn: dsn})
-		unlimited := open(t, setup{dsn: dsn, config: idempotency.Config{MaxResponseBytes: -1}})
+		limited := openDB(t, dbOptions{dsn: dsn})
+		unlimited := openDB(t, dbOptions{dsn: dsn, config: idempotency.Config{MaxResponseBytes: -1}})
 		// MariaDB's max_allowed_packet is 16 MiB by default.
 		large := perDatabase[int]{postgres: 64 << 20, mysql: 8 << 20, sqlite: 64 << 20}.of(t)
 		for _, test := range []struct {
@@ -196,10 +196,10 @@ func TestLargeAnswers(t *testing.T) {
 			{unlimited, large, nil}, {unlimited, 300 << 20, idempotency.ErrResponseTooLarge},
 		} {
 			id, body := fmt.Sprint(test.size), bytes.Repeat([]byte{0x5c}, test.size)
-			_, err := idempotency.Do(test.db, "s", id, nil, rawAnswer(200, nil, body))
+			_, err := idempotency.Do(test.db, "s", id, nil, respondRaw(200, nil, body))
 			requireError(t, err, test.want)
 			if err != nil {
-				requireNoKey(t, test.db, "s", id)
+				assertNoKey(t, test.db, "s", id)
 			} else if again := requireReplay(t, limited, id); !bytes.Equal(again.Body, body) {
 				t.Errorf("%s bytes came back as %d other ones", id, len(again.Body))
 			}
@@ -208,10 +208,10 @@ func TestLargeAnswers(t *testing.T) {
 }
 
 // An error stores nothing and is returned as it is. An answer with a nil error is stored whatever its status.
-func TestErrorsAreNotStoredAndAnswersAre(t *testing.T) {
+func TestErrorResponsesAreStoredButHandlerErrorsAreNot(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		failure := errors.New("not today")
 		for range 2 {
 			result, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
@@ -221,12 +221,12 @@ func TestErrorsAreNotStoredAndAnswersAre(t *testing.T) {
 			if result != nil || err != failure { //nolint:errorlint // it is returned as it is
 				t.Errorf("got %+v, %v", result, err)
 			}
-			requireNoKey(t, db, "s", "evt")
+			assertNoKey(t, db, "s", "evt")
 		}
-		if got := deliverTwice(t, db, "s", "evt", answer(500, nil)); got.Status != 500 {
+		if got := deliverTwice(t, db, "s", "evt", respondWith(500, nil)); got.Status != 500 {
 			t.Errorf("got %d", got.Status)
 		}
-		requireEffects(t, db, "evt", 0)
+		assertOrderCount(t, db, "evt", 0)
 	})
 }
 
@@ -241,14 +241,14 @@ func FuzzResponse(f *testing.F) {
 	}
 	var handles []*gorm.DB
 	for _, view := range testdb.All(f) {
-		handles = append(handles, open(view, setup{}))
+		handles = append(handles, openDB(view, dbOptions{}))
 	}
 	event := 0
 	f.Fuzz(func(t *testing.T, status int, name, value string, body []byte, raw bool) {
 		event++
-		respond := jsonAnswer(json.RawMessage(body))
+		respond := respondJSON(json.RawMessage(body))
 		if raw {
-			respond = rawAnswer(status, map[string][]string{name: {value, value}}, body)
+			respond = respondRaw(status, map[string][]string{name: {value, value}}, body)
 		}
 		for _, db := range handles {
 			_, err := idempotency.Do(db, "s", fmt.Sprint("first", event), nil, respond)

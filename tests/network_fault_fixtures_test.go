@@ -48,7 +48,7 @@ func openFaultyMySQL(t *testing.T, dsn string) (*gorm.DB, faultyLink) {
 	requireError(t, err, nil)
 	pool := sql.OpenDB(connector)
 	pool.SetMaxIdleConns(-1)
-	return open(t, setup{driver: testdb.Of(t).PoolDialector(pool)}), link
+	return openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(pool)}), link
 }
 
 // mysqlLink is a faultyLink for the MySQL protocol.

@@ -19,7 +19,7 @@ import (
 
 // A handler that panics, or that runtime.Goexit ends as t.FailNow does, leaves nothing behind: no effect, no key, no
 // lock and no connection. The panic goes on unchanged.
-func TestAbandonedHandlerLeavesNothing(t *testing.T) {
+func TestPanicOrGoexitRollsBackDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		type panicked struct{ value any }
@@ -42,14 +42,14 @@ func TestAbandonedHandlerLeavesNothing(t *testing.T) {
 			},
 		} {
 			for name, leave := range abandon {
-				told := &observations{}
-				db := open(t, setup{config: idempotency.Config{Observe: told.add}})
+				told := &observationRecorder{}
+				db := openDB(t, dbOptions{config: idempotency.Config{Observe: told.add}})
 				recovered := make(chan any, 1)
 				go func() {
 					defer func() { recovered <- recover() }()
 					err := deliver(db, func(tx *gorm.DB) error {
 						_ = idempotency.AfterCommit(tx, func(context.Context) { t.Error("announced") })
-						requireErrorIs(t, write(tx), nil)
+						assertError(t, writeOrder(tx), nil)
 						leave()
 						return nil
 					})
@@ -58,36 +58,36 @@ func TestAbandonedHandlerLeavesNothing(t *testing.T) {
 				if value := <-recovered; name == "panic" && value != any(panicked{"value"}) || name != "panic" && value != nil {
 					t.Errorf("%s, %s: recovered %v", name, depth, value)
 				}
-				if failed := told.of(idempotency.Failed); len(failed) == 0 || len(failed) != len(told.all) {
+				if failed := told.ofKind(idempotency.Failed); len(failed) == 0 || len(failed) != len(told.all) {
 					t.Errorf("%s, %s: observed %+v", name, depth, told.all)
 				}
-				requireNoKey(t, db, "s", "outer")
-				requireUndone(t, db, errUndone)
+				assertNoKey(t, db, "s", "outer")
+				requireRolledBack(t, db, errRollback)
 			}
 		}
 	})
 }
 
 // A caller that recovers from the panic of a joined call finds their transaction usable, and free of the call's writes.
-func TestCallerRecoversFromThePanicOfAJoinedCall(t *testing.T) {
+func TestCallerTxIsUsableAfterJoinedCallPanics(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		err := db.Transaction(func(tx *gorm.DB) error {
 			func() {
 				defer func() { _ = recover() }()
-				_, _ = idempotency.Do(tx, "s", "e", nil, func(tx *gorm.DB) error { panic(errors.Join(write(tx), tx.Exec(invalidQuery).Error)) })
+				_, _ = idempotency.Do(tx, "s", "e", nil, func(tx *gorm.DB) error { panic(errors.Join(writeOrder(tx), tx.Exec(invalidQuery).Error)) })
 			}()
-			return placeOrderWithoutAnswer(tx, "caller")
+			return insertOrder(tx, "caller")
 		})
 		requireError(t, err, nil)
-		requireEffects(t, db, "caller", 1)
-		requireUndone(t, db, errUndone)
+		assertOrderCount(t, db, "caller", 1)
+		requireRolledBack(t, db, errRollback)
 	})
 }
 
 // Wherever a delivery is when its context is cancelled, it says so, and leaves nothing behind.
-func TestCancelledDeliveryLeavesNothing(t *testing.T) {
+func TestCancelledDeliveryRollsBack(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for id, run := range map[string]struct {
@@ -97,21 +97,21 @@ func TestCancelledDeliveryLeavesNothing(t *testing.T) {
 			"held":      {}, // waits for another process
 			"held here": {}, // waits in the gate
 			"blocked":   {}, // waits in the server, for a holder that is not this library
-			"noticed":   {handler: func(tx *gorm.DB, cancel func()) error { cancel(); return write(tx) }},
-			"unnoticed": {handler: func(tx *gorm.DB, cancel func()) error { defer cancel(); return write(tx) }},
-			"reworded":  {handler: func(_ *gorm.DB, cancel func()) error { cancel(); return errUndone }},
-			"joined":    {handler: func(tx *gorm.DB, cancel func()) error { defer cancel(); return write(tx) }, joined: true}, // the caller has another context
+			"noticed":   {handler: func(tx *gorm.DB, cancel func()) error { cancel(); return writeOrder(tx) }},
+			"unnoticed": {handler: func(tx *gorm.DB, cancel func()) error { defer cancel(); return writeOrder(tx) }},
+			"reworded":  {handler: func(_ *gorm.DB, cancel func()) error { cancel(); return errRollback }},
+			"joined":    {handler: func(tx *gorm.DB, cancel func()) error { defer cancel(); return writeOrder(tx) }, joined: true}, // the caller has another context
 		} {
 			t.Run(id, func(t *testing.T) {
 				dsn := testdb.Of(t).DSN(t)
-				db := open(t, setup{dsn: withShortBusyTimeout(dsn), conns: 4})
-				other := open(t, setup{dsn: dsn})
-				t.Cleanup(func() { requireIdle(t, db) }) // Runs after the holder has ended.
+				db := openDB(t, dbOptions{dsn: withShortBusyTimeout(dsn), maxConns: 4})
+				other := openDB(t, dbOptions{dsn: dsn})
+				t.Cleanup(func() { requirePoolIdle(t, db) }) // Runs after the holder has ended.
 				switch id {
 				case "held":
-					hold(t, other, "s", id, nil)
+					holdKey(t, other, "s", id, nil)
 				case "held here":
-					hold(t, db, "s", id, nil)
+					holdKey(t, db, "s", id, nil)
 				case "blocked":
 					foreign := other.Begin()
 					defer foreign.Rollback()
@@ -124,7 +124,7 @@ func TestCancelledDeliveryLeavesNothing(t *testing.T) {
 						time.AfterFunc(rand.N(3*time.Millisecond), cancel)
 					}
 					deliver := func(db *gorm.DB) error {
-						_, err := idempotency.Do(db.WithContext(ctx), "s", id, nil, func(tx *gorm.DB) error { return run.handler(tx, cancel) }, idempotency.WithWait(never))
+						_, err := idempotency.Do(db.WithContext(ctx), "s", id, nil, func(tx *gorm.DB) error { return run.handler(tx, cancel) }, idempotency.WithWait(longTimeout))
 						if !errors.Is(err, context.Canceled) || errors.Is(err, idempotency.ErrInFlight) {
 							t.Errorf("%s: error %v", id, err)
 						}
@@ -136,9 +136,9 @@ func TestCancelledDeliveryLeavesNothing(t *testing.T) {
 						_ = deliver(db)
 					}
 					cancel()
-					requireNoKey(t, other, "s", id)
+					assertNoKey(t, other, "s", id)
 				}
-				requireEffects(t, other, "e", 0)
+				assertOrderCount(t, other, "e", 0)
 			})
 		}
 	})
@@ -146,34 +146,34 @@ func TestCancelledDeliveryLeavesNothing(t *testing.T) {
 
 // A cancellation between the completion and the end of the commit leaves all or nothing. Only what was cancelled while
 // COMMIT was on its way is unknown; before that it is certain.
-func TestCancelAroundTheCommitIsAllOrNothing(t *testing.T) {
+func TestCancellationDuringCommitIsAtomic(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		completed := func() {}
-		db, w := openWired(t, setup{dsn: dsn, gorm: gorm.Config{Logger: afterStatements{logger.Discard, func(step string) {
+		db, w := openTraced(t, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: stepLogger{logger.Discard, func(step string) {
 			if step == "complete" {
 				completed()
 			}
 		}}}})
-		other := open(t, setup{dsn: dsn})
+		other := openDB(t, dbOptions{dsn: dsn})
 		for round := range 3 * 50 {
 			id := fmt.Sprintf("e%d", round)
 			ctx, cancel := context.WithCancel(t.Context())
 			completed = func() {}
-			w.watch(nil)
+			w.beforeEach(nil)
 			switch round % 3 {
 			case 0:
 				completed = cancel
 			case 1:
 				completed = func() { time.AfterFunc(rand.N(2*time.Millisecond), cancel) }
 			case 2:
-				w.at("commit", func(*pgx.Conn) { cancel() })
+				w.beforeStep("commit", func(*pgx.Conn) { cancel() })
 			}
 			_, err := idempotency.Do(db.WithContext(ctx), "s", id, nil, placeOrder(id))
 			cancel()
 			// In one statement: the server may still be at the commit.
-			rows := read[int](t, other, `SELECT (SELECT count(*) FROM idempotency_keys WHERE event_id = ?) +
+			rows := queryValue[int](t, other, `SELECT (SELECT count(*) FROM idempotency_keys WHERE event_id = ?) +
 				(SELECT count(*) FROM orders WHERE event = ?)`, id, id)
 			unknown := errors.Is(err, idempotency.ErrOutcomeUnknown)
 			committed := rows == 2 && (err == nil || unknown)
@@ -184,10 +184,10 @@ func TestCancelAroundTheCommitIsAllOrNothing(t *testing.T) {
 			if err != nil && !errors.Is(err, context.Canceled) || round%3 == 0 && (err == nil || unknown) {
 				t.Errorf("round %d: error %v", round, err)
 			}
-			_, err = idempotency.Do(other, "s", id, nil, placeOrder(id), idempotency.WithWait(never))
+			_, err = idempotency.Do(other, "s", id, nil, placeOrder(id), idempotency.WithWait(longTimeout))
 			requireError(t, err, nil)
-			requireEffects(t, other, id, 1)
+			assertOrderCount(t, other, id, 1)
 		}
-		requireIdle(t, db)
+		requirePoolIdle(t, db)
 	})
 }

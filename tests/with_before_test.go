@@ -15,26 +15,26 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// bank charges once for each key, as banks do.
-type bank struct {
+// paymentGateway charges once for each key, as banks do.
+type paymentGateway struct {
 	mu       sync.Mutex
 	requests int
 	charges  map[string]string
-	fail     error
-	open     chan struct{} // closed when it answers; nil: at once
+	err      error
+	proceed  chan struct{} // closed when it answers; nil: at once
 }
 
-func (b *bank) charge(_ context.Context, key string) (string, error) {
+func (b *paymentGateway) charge(_ context.Context, key string) (string, error) {
 	b.mu.Lock()
 	b.requests++
 	b.mu.Unlock()
-	if b.open != nil {
-		<-b.open
+	if b.proceed != nil {
+		<-b.proceed
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.fail != nil {
-		return "", b.fail
+	if b.err != nil {
+		return "", b.err
 	}
 	if b.charges == nil {
 		b.charges = make(map[string]string)
@@ -45,7 +45,7 @@ func (b *bank) charge(_ context.Context, key string) (string, error) {
 	return b.charges[key], nil
 }
 
-func (b *bank) require(t testing.TB, requests, charges int) {
+func (b *paymentGateway) assertCounts(t testing.TB, requests, charges int) {
 	t.Helper()
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -55,10 +55,10 @@ func (b *bank) require(t testing.TB, requests, charges int) {
 }
 
 // pay delivers an event that charges a card, and records that.
-func pay(db *gorm.DB, b *bank, id string, end error, opts ...idempotency.Option) (string, *idempotency.Result, error) {
+func pay(db *gorm.DB, b *paymentGateway, id string, end error, opts ...idempotency.Option) (string, *idempotency.Result, error) {
 	var charge string
 	return idempotency.DoValue(db, "s", id, nil, func(tx *gorm.DB) (string, error) {
-		return charge, errors.Join(placeOrderWithoutAnswer(tx, id), end)
+		return charge, errors.Join(insertOrder(tx, id), end)
 	}, append(opts, idempotency.WithBefore(func(ctx context.Context, key string) (err error) {
 		charge, err = b.charge(ctx, key)
 		return err
@@ -67,32 +67,32 @@ func pay(db *gorm.DB, b *bank, id string, end error, opts ...idempotency.Option)
 
 // The work before the transaction holds no connection, has the same key at each attempt, and is not done for an event
 // that has taken effect.
-func TestWorkBeforeTheTransaction(t *testing.T) {
+func TestWithBeforeRunsOnlyForUnprocessedEvents(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, b := open(t, setup{}), &bank{fail: errUndone}
+		db, b := openDB(t, dbOptions{}), &paymentGateway{err: errRollback}
 		_, _, err := pay(db, b, "e", nil)
-		requireErrorIs(t, err, errUndone)
-		b.fail = nil
-		_, _, err = pay(db, b, "e", errUndone)
-		requireErrorIs(t, err, errUndone)
-		requireEffects(t, db, "e", 0)
+		assertError(t, err, errRollback)
+		b.err = nil
+		_, _, err = pay(db, b, "e", errRollback)
+		assertError(t, err, errRollback)
+		assertOrderCount(t, db, "e", 0)
 		for range 2 {
 			charge, _, err := pay(db, b, "e", nil)
 			if charge != "charge 1" || err != nil {
 				t.Errorf("told %q, %v", charge, err)
 			}
 		}
-		b.require(t, 3, 1)
-		requireEffects(t, db, "e", 1)
-		_, err = idempotency.Do(db, "s", "e", []byte("other"), unwanted(t), idempotency.WithBefore(func(context.Context, string) error {
+		b.assertCounts(t, 3, 1)
+		assertOrderCount(t, db, "e", 1)
+		_, err = idempotency.Do(db, "s", "e", []byte("other"), mustNotRun(t), idempotency.WithBefore(func(context.Context, string) error {
 			t.Error("it runs for another payload")
 			return nil
 		}))
-		requireErrorIs(t, err, idempotency.ErrDigestMismatch)
+		assertError(t, err, idempotency.ErrDigestMismatch)
 		if testdb.Of(t).Has(testdb.FailureLog) { // The writer of the failures table uses a connection too.
 			awaitFailureRows(t, db, "times = 3", 1)
-			requireIdle(t, db)
+			requirePoolIdle(t, db)
 		}
 		pool, _ := db.DB()
 		_, err = idempotency.Do(db, "s", "keys", nil, placeOrder("keys"), idempotency.WithBefore(func(_ context.Context, key string) error {
@@ -101,7 +101,7 @@ func TestWorkBeforeTheTransaction(t *testing.T) {
 			}
 			return nil
 		}))
-		requireErrorIs(t, err, nil)
+		assertError(t, err, nil)
 		if _, err := idempotency.Replay(db, "s", "new", nil, idempotency.WithBefore(func(context.Context, string) error {
 			t.Error("it runs for a replay")
 			return nil
@@ -113,15 +113,15 @@ func TestWorkBeforeTheTransaction(t *testing.T) {
 
 // Deliveries of one process wait for the one that is at the bank. Those that do not wait are told at once. Another
 // process asks the bank too.
-func TestDuplicatesWaitForTheWorkBefore(t *testing.T) {
+func TestDuplicatesWaitForWithBefore(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		dsn, b := testdb.Of(t).DSN(t), &bank{open: make(chan struct{})}
-		processes := []*gorm.DB{open(t, setup{dsn: dsn, conns: 4}), open(t, setup{dsn: dsn, conns: 4})}
+		dsn, b := testdb.Of(t).DSN(t), &paymentGateway{proceed: make(chan struct{})}
+		processes := []*gorm.DB{openDB(t, dbOptions{dsn: dsn, maxConns: 4}), openDB(t, dbOptions{dsn: dsn, maxConns: 4})}
 		var storm sync.WaitGroup
 		for n := range 20 {
 			storm.Go(func() {
-				if charge, _, err := pay(processes[n%2], b, "e", nil, idempotency.WithWait(never)); charge != "charge 1" || err != nil {
+				if charge, _, err := pay(processes[n%2], b, "e", nil, idempotency.WithWait(longTimeout)); charge != "charge 1" || err != nil {
 					t.Errorf("told %q, %v", charge, err)
 				}
 			})
@@ -133,30 +133,30 @@ func TestDuplicatesWaitForTheWorkBefore(t *testing.T) {
 		})
 		for _, db := range processes {
 			_, _, err := pay(db, b, "e", nil, idempotency.WithWait(0))
-			requireErrorIs(t, err, idempotency.ErrInFlight)
+			assertError(t, err, idempotency.ErrInFlight)
 		}
-		close(b.open)
+		close(b.proceed)
 		storm.Wait()
-		b.require(t, 2, 1)
-		requireEffects(t, processes[0], "e", 1)
+		b.assertCounts(t, 2, 1)
+		assertOrderCount(t, processes[0], "e", 1)
 	})
 }
 
 // What would happen again with the work before the transaction is refused, and so is that work where the transaction
 // has begun.
-func TestWorkBeforeTheTransactionIsRefused(t *testing.T) {
+func TestWithBeforeRejectsWritesAndUnsupportedCalls(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		for name, test := range map[string]struct {
 			do   func(ctx context.Context) error
 			want error
 		}{
-			"write":                    {func(ctx context.Context) error { return placeOrderWithoutAnswer(db.WithContext(ctx), "x") }, idempotency.ErrRefused},
-			"write, context forgotten": {func(context.Context) error { return placeOrderWithoutAnswer(db, "x") }, idempotency.ErrRefused},
-			"write, error swallowed":   {func(context.Context) error { _ = placeOrderWithoutAnswer(db, "x"); return nil }, idempotency.ErrRefused},
+			"write":                    {func(ctx context.Context) error { return insertOrder(db.WithContext(ctx), "x") }, idempotency.ErrRefused},
+			"write, context forgotten": {func(context.Context) error { return insertOrder(db, "x") }, idempotency.ErrRefused},
+			"write, error swallowed":   {func(context.Context) error { _ = insertOrder(db, "x"); return nil }, idempotency.ErrRefused},
 			"write in a transaction": {func(ctx context.Context) error {
-				return db.WithContext(ctx).Transaction(func(tx *gorm.DB) error { return placeOrderWithoutAnswer(tx, "x") })
+				return db.WithContext(ctx).Transaction(func(tx *gorm.DB) error { return insertOrder(tx, "x") })
 			}, idempotency.ErrRefused},
 			"the same key": {func(ctx context.Context) error {
 				_, err := idempotency.Do(db.WithContext(ctx), "s", "e", nil, placeOrder("x"))
@@ -164,7 +164,7 @@ func TestWorkBeforeTheTransactionIsRefused(t *testing.T) {
 			}, idempotency.ErrRefused},
 			"a read": {func(ctx context.Context) error { return db.WithContext(ctx).Find(&[]order{}).Error }, nil},
 			"a write outside, as meant": {func(ctx context.Context) error {
-				return placeOrderWithoutAnswer(db.WithContext(idempotency.WithoutScope(ctx)), "outside")
+				return insertOrder(db.WithContext(idempotency.WithoutScope(ctx)), "outside")
 			}, nil},
 		} {
 			_, err := idempotency.Do(db, "s", name, nil, placeOrder(name), idempotency.WithBefore(func(ctx context.Context, _ string) error { return test.do(ctx) }))
@@ -172,54 +172,54 @@ func TestWorkBeforeTheTransactionIsRefused(t *testing.T) {
 				t.Errorf("%s: %v, want %v", name, err, test.want)
 			}
 		}
-		requireEffects(t, db, "x", 0)
-		requireEffects(t, db, "outside", 1)
+		assertOrderCount(t, db, "x", 0)
+		assertOrderCount(t, db, "outside", 1)
 
 		option := idempotency.WithBefore(func(context.Context, string) error { t.Error("it runs"); return nil })
-		requireErrorIs(t, db.Transaction(func(tx *gorm.DB) error {
-			_, err := idempotency.Do(tx, "s", "joined", nil, unwanted(t), option)
+		assertError(t, db.Transaction(func(tx *gorm.DB) error {
+			_, err := idempotency.Do(tx, "s", "joined", nil, mustNotRun(t), option)
 			return err
 		}), idempotency.ErrUnsupported)
 		_, err := idempotency.DoBatch(db, "s", eventsOf("a"), placeOrders, option)
-		requireErrorIs(t, err, idempotency.ErrUnsupported)
+		assertError(t, err, idempotency.ErrUnsupported)
 	})
 }
 
 // After a panic before the transaction the next delivery goes on.
-func TestWorkBeforeTheTransactionPanics(t *testing.T) {
+func TestPanicInWithBeforeReleasesKey(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		seen := &observations{}
-		db := open(t, setup{config: idempotency.Config{Observe: seen.add}})
+		seen := &observationRecorder{}
+		db := openDB(t, dbOptions{config: idempotency.Config{Observe: seen.add}})
 		func() {
 			defer func() {
 				if recover() != secret {
 					t.Error("the panic is lost")
 				}
 			}()
-			_, _ = idempotency.Do(db, "s", "e", nil, unwanted(t), idempotency.WithBefore(func(context.Context, string) error { panic(secret) }))
+			_, _ = idempotency.Do(db, "s", "e", nil, mustNotRun(t), idempotency.WithBefore(func(context.Context, string) error { panic(secret) }))
 		}()
 		if len(seen.all) != 1 || seen.all[0].Kind != idempotency.Failed {
 			t.Errorf("observed %+v", seen.all)
 		}
-		execute(t, db, "e")
+		requireProcessed(t, db, "e")
 	})
 }
 
-func TestResultOfWithBeforeIsRecordedAfterTheCallerHasGone(t *testing.T) {
+func TestResultOfWithBeforeIsRecordedAfterDisconnect(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		for name, deliver := range map[string]func(ctx context.Context, id string, before idempotency.Option) error{
 			"Do": func(ctx context.Context, id string, before idempotency.Option) error {
-				_, err := idempotency.Do(db.WithContext(ctx), "s", id, nil, write, before)
+				_, err := idempotency.Do(db.WithContext(ctx), "s", id, nil, writeOrder, before)
 				return err
 			},
 			"Handler": func(ctx context.Context, id string, before idempotency.Option) error {
-				return postEvent(ctx, id, webhook.Handler(db, trustedSender, func(tx *gorm.DB, _ webhook.Event) error { return write(tx) }, before))
+				return postEvent(ctx, id, webhook.Handler(db, trustedSender, func(tx *gorm.DB, _ webhook.Event) error { return writeOrder(tx) }, before))
 			},
 			"EventID": func(ctx context.Context, id string, before idempotency.Option) error {
-				return postEvent(ctx, id, webhook.EventID(db, trustedSender, before)(asHTTPHandler(db, write)))
+				return postEvent(ctx, id, webhook.EventID(db, trustedSender, before)(asHTTPHandler(db, writeOrder)))
 			},
 		} {
 			ctx, disconnect := context.WithCancel(t.Context())
@@ -229,17 +229,17 @@ func TestResultOfWithBeforeIsRecordedAfterTheCallerHasGone(t *testing.T) {
 				return nil
 			})), nil)
 		}
-		requireEffects(t, db, "e", 3)
+		assertOrderCount(t, db, "e", 3)
 	})
 }
 
 func TestWaitForTheWriterRestartsAfterWithBefore(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, commit := openLockedWallet(t, setup{})
+		db, commit := openLockedWallet(t, dbOptions{})
 		mustExec(t, db, "PRAGMA busy_timeout = 0")
 		const wait = 2 * time.Second
-		_, err := idempotency.Do(db, "s", "e", nil, write, idempotency.WithWait(wait), idempotency.WithBefore(func(context.Context, string) error {
+		_, err := idempotency.Do(db, "s", "e", nil, writeOrder, idempotency.WithWait(wait), idempotency.WithBefore(func(context.Context, string) error {
 			time.Sleep(wait)
 			time.AfterFunc(50*time.Millisecond, commit)
 			return nil

@@ -14,7 +14,7 @@ import (
 
 // AutoMigrate and the goose migrations make the same table under whatever name, storage parameters aside. Each leaves
 // the other's alone, and a second run changes nothing.
-func TestAutoMigrateAndTheMigrationsMakeTheSameTable(t *testing.T) {
+func TestAutoMigrateMatchesMigrations(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		autoMigrate := func(t *testing.T, db *gorm.DB, _ string) {
@@ -36,7 +36,7 @@ func TestAutoMigrateAndTheMigrationsMakeTheSameTable(t *testing.T) {
 			for name, steps := range map[string][]func(*testing.T, *gorm.DB, string){
 				"goose first": {up, autoMigrate}, "GORM first": {autoMigrate, autoMigrate, up, autoMigrate},
 			} {
-				db := open(t, setup{config: idempotency.Config{Table: table}})
+				db := openDB(t, dbOptions{config: idempotency.Config{Table: table}})
 				mustExec(t, db, "DROP TABLE idempotency_keys")
 				mustExec(t, db, "DROP TABLE IF EXISTS idempotency_goose_version")
 				if schema, _, qualified := strings.Cut(table, "."); qualified {
@@ -53,7 +53,7 @@ func TestAutoMigrateAndTheMigrationsMakeTheSameTable(t *testing.T) {
 					}
 				}
 				requireError(t, idempotency.CheckSchema(t.Context(), db), nil)
-				execute(t, db, "e")
+				requireProcessed(t, db, "e")
 				requireReplay(t, db, "e")
 			}
 		}
@@ -64,7 +64,7 @@ func TestAutoMigrateAndTheMigrationsMakeTheSameTable(t *testing.T) {
 func describeKeysTable(t *testing.T, db *gorm.DB, table string) string {
 	t.Helper()
 	if testdb.Of(t).Has(testdb.PostgreSQL) {
-		return catalogue(t, db, `"`+strings.ReplaceAll(table, ".", `"."`)+`"`)
+		return describePostgresTable(t, db, `"`+strings.ReplaceAll(table, ".", `"."`)+`"`)
 	}
 	query := perDatabase[string]{
 		mysql: `SELECT CONCAT_WS(' ', column_name, column_type, is_nullable, column_default)
@@ -81,10 +81,10 @@ func describeKeysTable(t *testing.T, db *gorm.DB, table string) string {
 	return strings.Join(lines, "\n")
 }
 
-// catalogue is what pg_catalog says of a table's columns, constraints and indexes.
-func catalogue(t *testing.T, db *gorm.DB, table string) string {
+// describePostgresTable is what pg_catalog says of a table's columns, constraints and indexes.
+func describePostgresTable(t *testing.T, db *gorm.DB, table string) string {
 	t.Helper()
-	return read[string](t, db, `SELECT string_agg(line, E'\n' ORDER BY line) FROM (
+	return queryValue[string](t, db, `SELECT string_agg(line, E'\n' ORDER BY line) FROM (
 		SELECT format('column %s %s %s collation %s not null %s default %s', a.attnum, a.attname, format_type(a.atttypid, a.atttypmod),
 		              a.attcollation, a.attnotnull, pg_get_expr(d.adbin, d.adrelid))
 		FROM pg_attribute a LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
@@ -96,7 +96,7 @@ func catalogue(t *testing.T, db *gorm.DB, table string) string {
 
 // A table that is missing or unusable is ErrSchema, by the probe and by every call that could not do without what is
 // wrong, and says what to run. A caller's transaction stays usable. CheckSchema's own test has more tables.
-func TestWrongTablesAreErrSchema(t *testing.T) {
+func TestUnusableTableReturnsErrSchema(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		const create = `CREATE TABLE idempotency_keys (LIKE old INCLUDING ALL EXCLUDING INDEXES)`
@@ -114,13 +114,13 @@ func TestWrongTablesAreErrSchema(t *testing.T) {
 		}}
 		for change, says := range changes.of(t) {
 			advice := perDatabase[string]{postgres: "run the migrations", mysql: says, sqlite: says}.of(t)
-			db := open(t, setup{})
+			db := openDB(t, dbOptions{})
 			mustExec(t, db, `ALTER TABLE idempotency_keys RENAME TO old`)
 			for statement := range strings.SplitSeq(change, "; ") {
 				mustExec(t, db, statement)
 			}
 			deliver := func(db *gorm.DB) error {
-				_, err := idempotency.Do(db, "s", "e", nil, unwanted(t))
+				_, err := idempotency.Do(db, "s", "e", nil, mustNotRun(t))
 				return err
 			}
 			joined := db.Begin()
@@ -134,7 +134,7 @@ func TestWrongTablesAreErrSchema(t *testing.T) {
 			}
 			requireError(t, joined.Create(&order{Event: "afterwards"}).Error, nil)
 			requireError(t, joined.Commit().Error, nil)
-			requireIdle(t, db)
+			requirePoolIdle(t, db)
 		}
 	})
 }

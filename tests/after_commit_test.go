@@ -14,21 +14,21 @@ import (
 )
 
 // AfterCommit's functions run once, in order, when the effect is there for everybody and the connection is free.
-func TestAfterCommitRunsInOrderOnceTheEffectIsDurable(t *testing.T) {
+func TestAfterCommitCallbacksRunInOrder(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		log := &journal{}
-		db := open(t, setup{conns: 1, gorm: gorm.Config{Logger: log}})
-		ctx, cancel := context.WithCancel(context.WithValue(t.Context(), marker{}, "mine"))
+		log := &logRecorder{}
+		db := openDB(t, dbOptions{maxConns: 1, gorm: gorm.Config{Logger: log}})
+		ctx, cancel := context.WithCancel(context.WithValue(t.Context(), testContextKey{}, "mine"))
 		defer cancel()
 		var ran []string
 		register := func(tx *gorm.DB, name string) error {
 			return idempotency.AfterCommit(tx, func(ctx context.Context) {
 				ran = append(ran, name)
-				if ctx.Value(marker{}) != "mine" || ctx.Err() != nil {
+				if ctx.Value(testContextKey{}) != "mine" || ctx.Err() != nil {
 					t.Errorf("%s: the context is another one, or has ended: %v", name, ctx.Err())
 				}
-				requireEffects(t, db, "e", 1)
+				assertOrderCount(t, db, "e", 1)
 				requireReplay(t, db.WithContext(ctx), "e") // the key is free to ask for
 				requireError(t, db.WithContext(ctx).Create(&order{Event: "after"}).Error, nil)
 			})
@@ -38,14 +38,14 @@ func TestAfterCommitRunsInOrderOnceTheEffectIsDurable(t *testing.T) {
 				register(tx, "first"),
 				idempotency.AfterCommit(tx.WithContext(context.Background()), func(context.Context) { cancel(); panic("SECRET") }),
 				tx.Transaction(func(tx *gorm.DB) error { return register(tx, "second") }),
-				write(tx),
+				writeOrder(tx),
 			)
 		})
 		requireError(t, err, nil) // a panic after the commit changes nothing
 		if !slices.Equal(ran, []string{"first", "second"}) {
 			t.Errorf("%q ran", ran)
 		}
-		lines := log.of("error")
+		lines := log.linesAt("error")
 		if len(lines) != 1 || !strings.Contains(lines[0], "AfterCommit") || strings.Contains(lines[0], "SECRET") {
 			t.Errorf("the log says %q, want one line about the panic, without its text", lines)
 		}
@@ -54,10 +54,10 @@ func TestAfterCommitRunsInOrderOnceTheEffectIsDurable(t *testing.T) {
 
 // What a handler wants to do after the commit, and what it answers, is forgotten with the work that it belongs to: a
 // transaction inside, an inner call or all of the delivery.
-func TestAfterCommitIsForgottenWithTheRollback(t *testing.T) {
+func TestRollbackDiscardsAfterCommitCallbacks(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		var ran []string
 		register := func(tx *gorm.DB, name string) {
 			t.Helper()
@@ -66,19 +66,19 @@ func TestAfterCommitIsForgottenWithTheRollback(t *testing.T) {
 		undone := func(tx *gorm.DB) error {
 			register(tx, "undone")
 			_, err := idempotency.Do(tx, "s", "inner", nil, func(tx *gorm.DB) error { register(tx, "undone inner"); return nil })
-			return errors.Join(err, errUndone)
+			return errors.Join(err, errRollback)
 		}
-		for _, failure := range []error{errUndone, nil} {
+		for _, failure := range []error{errRollback, nil} {
 			result, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
 				register(tx, "outer")
-				requireError(t, tx.Transaction(func(tx *gorm.DB) error { register(tx, "undone alone"); return errUndone }), errUndone)
+				requireError(t, tx.Transaction(func(tx *gorm.DB) error { register(tx, "undone alone"); return errRollback }), errRollback)
 				for _, handle := range []*gorm.DB{tx, db, tx} { // also after others have used the transaction
 					requireError(t, handle.Transaction(func(tx *gorm.DB) error {
 						return errors.Join(idempotency.Respond(tx, 500, nil), undone(tx))
-					}), errUndone)
+					}), errRollback)
 				}
 				_, err := idempotency.Do(tx, "s", "failed", nil, undone)
-				requireError(t, err, errUndone)
+				requireError(t, err, errRollback)
 				_, err = idempotency.Do(tx, "s", "kept", nil, func(tx *gorm.DB) error { register(tx, "kept"); return nil })
 				if len(ran) > 0 {
 					t.Errorf("%q ran before the commit", ran)
@@ -95,10 +95,10 @@ func TestAfterCommitIsForgottenWithTheRollback(t *testing.T) {
 
 // Nobody tells the library when the caller's transaction commits, so AfterCommit is refused there; and so is what is no
 // handler.
-func TestAfterCommitIsRefusedWhereItCannotBeKept(t *testing.T) {
+func TestAfterCommitRequiresStandaloneHandler(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		never := func(context.Context) { t.Error("it ran") }
 		err := db.Transaction(func(tx *gorm.DB) error {
 			requireError(t, idempotency.AfterCommit(tx, never), idempotency.ErrNoScope)

@@ -23,7 +23,7 @@ func TestExactlyOneDeliveryWins(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		pools := []*gorm.DB{open(t, setup{dsn: dsn, conns: 4}), open(t, setup{dsn: dsn, conns: 4}), open(t, setup{dsn: dsn, conns: 4})}
+		pools := []*gorm.DB{openDB(t, dbOptions{dsn: dsn, maxConns: 4}), openDB(t, dbOptions{dsn: dsn, maxConns: 4}), openDB(t, dbOptions{dsn: dsn, maxConns: 4})}
 		const events, copies, workers = 40, 9, 12
 		var attempts, wins [events]atomic.Int32
 		var storm sync.WaitGroup
@@ -39,7 +39,7 @@ func TestExactlyOneDeliveryWins(t *testing.T) {
 							return errors.Join(placeOrder(id)(tx), failure)
 						}
 						return placeOrder(id)(tx)
-					}, idempotency.WithWait(never))
+					}, idempotency.WithWait(longTimeout))
 					switch {
 					case err != nil && !errors.Is(err, failure):
 						t.Error(err)
@@ -56,18 +56,18 @@ func TestExactlyOneDeliveryWins(t *testing.T) {
 			if n := wins[event].Load(); n != 1 {
 				t.Errorf("%d deliveries of event %d won", n, event)
 			}
-			requireEffects(t, pools[0], fmt.Sprintf("evt%d", event), 1)
+			assertOrderCount(t, pools[0], fmt.Sprintf("evt%d", event), 1)
 		}
-		requireIdle(t, pools[0])
+		requirePoolIdle(t, pools[0])
 	})
 }
 
 // The claim and the look-up are two statements, so that the loser of a race between processes learns who has won.
-func TestLoserOfARaceLearnsWhoWon(t *testing.T) {
+func TestRaceBetweenProcessesHasOneWinner(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		racers := []*gorm.DB{open(t, setup{dsn: dsn}), open(t, setup{dsn: dsn})}
+		racers := []*gorm.DB{openDB(t, dbOptions{dsn: dsn}), openDB(t, dbOptions{dsn: dsn})}
 		for round := range 200 {
 			id := fmt.Sprintf("evt%d", round)
 			start := make(chan struct{})
@@ -103,19 +103,19 @@ func TestStatementsOfEachPath(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		db, w := openWired(t, setup{dsn: dsn})
-		w.watch(func(conn *pgx.Conn, text string) {
+		db, w := openTraced(t, dbOptions{dsn: dsn})
+		w.beforeEach(func(conn *pgx.Conn, text string) {
 			if strings.Contains(text, `"idempotency_keys"`) && conn.PgConn().TxStatus() != 'T' {
 				t.Errorf("outside of a transaction: %s", text)
 			}
 		})
-		elsewhere := open(t, setup{dsn: dsn})
-		held := hold(t, elsewhere, "s", "held", nil)
+		elsewhere := openDB(t, dbOptions{dsn: dsn})
+		held := holdKey(t, elsewhere, "s", "held", nil)
 		failure := errors.New("handler")
 		silent := func(tx *gorm.DB) error { return tx.Create(&order{Event: "silent"}).Error }
 		tx := db.Begin()
 		defer tx.Rollback()
-		w.take()
+		w.drain()
 		for i, in := range []struct {
 			db                      *gorm.DB
 			begin, commit, rollback string
@@ -123,8 +123,8 @@ func TestStatementsOfEachPath(t *testing.T) {
 			{db, "begin", "commit", "rollback"},
 			{tx, "SAVEPOINT idempotency_1", "RELEASE SAVEPOINT idempotency_1", "ROLLBACK TO SAVEPOINT idempotency_1, RELEASE SAVEPOINT idempotency_1"},
 		} {
-			execute(t, elsewhere, fmt.Sprint("answered", i))
-			execute(t, elsewhere, fmt.Sprint("mistaken", i))
+			requireProcessed(t, elsewhere, fmt.Sprint("answered", i))
+			requireProcessed(t, elsewhere, fmt.Sprint("mistaken", i))
 			for name, test := range map[string]struct {
 				id, body string // "": a new event
 				handler  func(*gorm.DB) error
@@ -134,9 +134,9 @@ func TestStatementsOfEachPath(t *testing.T) {
 				"fresh":     {"", "", placeOrder("fresh"), nil, "claim, order, complete"},
 				"no answer": {"", "", silent, nil, "claim, order"},
 				"failed":    {"", "", func(tx *gorm.DB) error { return errors.Join(silent(tx), failure) }, failure, "claim, order"},
-				"duplicate": {fmt.Sprint("answered", i), "", unwanted(t), nil, "claim, look up"},
-				"mismatch":  {fmt.Sprint("mistaken", i), "changed", unwanted(t), idempotency.ErrDigestMismatch, "claim, look up"},
-				"in flight": {"held", "", unwanted(t), idempotency.ErrInFlight, "claim, look up, claim, look up"},
+				"duplicate": {fmt.Sprint("answered", i), "", mustNotRun(t), nil, "claim, look up"},
+				"mismatch":  {fmt.Sprint("mistaken", i), "changed", mustNotRun(t), idempotency.ErrDigestMismatch, "claim, look up"},
+				"in flight": {"held", "", mustNotRun(t), idempotency.ErrInFlight, "claim, look up, claim, look up"},
 			} {
 				end := in.rollback
 				if test.id == "" {
@@ -149,23 +149,23 @@ func TestStatementsOfEachPath(t *testing.T) {
 				requireError(t, err, test.err)
 				if in.db == db && (name == "failed" || name == "mismatch") {
 					end += ", failure"
-					eventually(t, "the failure is written", func() bool { return w.seen("failure") > 0 })
+					eventually(t, "the failure is written", func() bool { return w.count("failure") > 0 })
 				}
-				if got, want := strings.Join(w.steps(), ", "), in.begin+", "+test.steps+", "+end; got != want {
+				if got, want := strings.Join(w.drainSteps(), ", "), in.begin+", "+test.steps+", "+end; got != want {
 					t.Errorf("%s: the statements are\n%s\nand should be\n%s", name, got, want)
 				}
 			}
 		}
-		held.end(nil)
+		held.release(nil)
 		requireReplay(t, db, "fresh0") // which this process has answered itself
-		if got := strings.Join(w.steps(), ", "); got != "begin, look up, rollback" {
+		if got := strings.Join(w.drainSteps(), ", "); got != "begin, look up, rollback" {
 			t.Errorf("a duplicate of one's own answer: %s", got)
 		}
 	}, testdb.PostgreSQL)
 }
 
 // The effect is undone if the answer cannot be stored, whatever the reason.
-func TestEffectIsUndoneIfTheAnswerCannotBeStored(t *testing.T) {
+func TestFailureToStoreResponseRollsBack(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		code := perDatabase[string]{postgres: "42501", mysql: "1142", sqlite: sqliteTriggerError}.of(t)
@@ -187,7 +187,7 @@ func TestEffectIsUndoneIfTheAnswerCannotBeStored(t *testing.T) {
 		} {
 			t.Run(name, func(t *testing.T) {
 				t.Parallel()
-				db := open(t, setup{})
+				db := openDB(t, dbOptions{})
 				if test.trigger != "" {
 					createRowTrigger(t, db, "UPDATE ON idempotency_keys", test.trigger)
 				}
@@ -203,42 +203,42 @@ func TestEffectIsUndoneIfTheAnswerCannotBeStored(t *testing.T) {
 					if result != nil {
 						t.Errorf("got %+v", result)
 					}
-					requireNoVerdict(t, err)
+					requireUnclassifiedError(t, err)
 					requireDriverErrorCode(t, err, test.code)
 					return nil
 				}
 				requireError(t, errors.Join(deliver(db), db.Transaction(deliver)), nil)
-				requireEffects(t, db, "evt", 0)
-				requireNoKey(t, db, "s", "evt")
+				assertOrderCount(t, db, "evt", 0)
+				assertNoKey(t, db, "s", "evt")
 			})
 		}
 	})
 }
 
 // The table of one name in two schemas is two tables, whose keys and locks have nothing to do with each other.
-func TestSearchPathsKeepTheirKeysApart(t *testing.T) {
+func TestSearchPathsIsolateKeys(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		public := open(t, setup{dsn: dsn})
+		public := openDB(t, dbOptions{dsn: dsn})
 		mustExec(t, public, "CREATE SCHEMA app; CREATE TABLE app.idempotency_keys (LIKE idempotency_keys INCLUDING ALL)")
-		app := open(t, setup{dsn: withParameter(dsn, "search_path", "app")})
-		holder := hold(t, public, "s", "evt", nil)
-		execute(t, app, "evt")
-		holder.end(nil)
+		app := openDB(t, dbOptions{dsn: withParameter(dsn, "search_path", "app")})
+		holder := holdKey(t, public, "s", "evt", nil)
+		requireProcessed(t, app, "evt")
+		holder.release(nil)
 		requireError(t, holder.err, nil)
 	}, testdb.PostgreSQL)
 }
 
 // Nothing but the key says what an event is: neither its age nor its payload.
-func TestNothingButTheKeyIdentifiesAnEvent(t *testing.T) {
+func TestOnlyTheKeyIdentifiesAnEvent(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
-		execute(t, db, "one")
+		db := openDB(t, dbOptions{})
+		requireProcessed(t, db, "one")
 		gormtest.AgeKeys(t, db, 100*day)
 		requireReplay(t, db, "one")
-		execute(t, db, "the same payload under another id")
+		requireProcessed(t, db, "the same payload under another id")
 	})
 }
 
@@ -246,12 +246,12 @@ func TestNothingButTheKeyIdentifiesAnEvent(t *testing.T) {
 func TestReplay(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		for range 2 {
 			_, err := idempotency.Replay(db, "s", "e", nil)
 			requireError(t, err, idempotency.ErrKeyNotFound)
 		}
-		first, err := idempotency.Do(db, "s", "e", nil, answer(201, "a"))
+		first, err := idempotency.Do(db, "s", "e", nil, respondWith(201, "a"))
 		requireError(t, err, nil)
 		again, err := idempotency.Replay(db, "s", "e", nil)
 		requireError(t, err, nil)

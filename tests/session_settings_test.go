@@ -16,20 +16,20 @@ import (
 
 // Keys, answers and times are the same whatever the session has set, in each mode of the driver. With some
 // settings it cannot read bytes or times itself.
-func TestSettingsOfTheSessionChangeNothing(t *testing.T) {
+func TestSessionSettingsDoNotAffectKeys(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		db := open(t, setup{dsn: dsn})
+		db := openDB(t, dbOptions{dsn: dsn})
 		for name, variant := range sessionVariants(t, dsn) {
-			own := open(t, setup{
+			own := openDB(t, dbOptions{
 				dsn:  variant,
 				gorm: gorm.Config{NowFunc: func() time.Time { return time.Now().AddDate(1, 0, 0) }}, // nor does GORM's clock matter
 			})
 			id := name + ` "é"\ 订单 🎉`
 			body := "\x00\xff\\x é"
 			before := databaseClock(t, db)
-			first, err := idempotency.Do(own, "s", id, nil, rawAnswer(200, map[string][]string{"A": {id}}, []byte(body)))
+			first, err := idempotency.Do(own, "s", id, nil, respondRaw(200, map[string][]string{"A": {id}}, []byte(body)))
 			requireError(t, err, nil)
 			if first.ClaimedAt.Before(before) || first.ClaimedAt.After(databaseClock(t, db)) {
 				t.Errorf("%s: claimed at %v, and it was %v", id, first.ClaimedAt, before)
@@ -44,7 +44,7 @@ func TestSettingsOfTheSessionChangeNothing(t *testing.T) {
 				}
 			}
 			requireError(t, idempotency.Forget(t.Context(), own, "s", id), nil)
-			requireNoKey(t, db, "s", id)
+			assertNoKey(t, db, "s", id)
 		}
 	})
 }
@@ -82,14 +82,14 @@ func sessionVariants(t testing.TB, dsn string) map[string]string {
 }
 
 // A handler that goes to another tenant and does not come back has left its key behind.
-func TestAnswerGoesToNoOtherTenantsKey(t *testing.T) {
+func TestResponseIsNotStoredInAnotherTenantsKey(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		db := open(t, setup{dsn: dsn})
+		db := openDB(t, dbOptions{dsn: dsn})
 		mustExec(t, db, "CREATE SCHEMA tenant; CREATE TABLE tenant.idempotency_keys (LIKE idempotency_keys INCLUDING ALL); CREATE SCHEMA empty")
-		tenant := open(t, setup{dsn: withParameter(dsn, "search_path", "tenant,public")})
-		_, err := idempotency.Do(tenant, "s", "evt", nil, nothing)
+		tenant := openDB(t, dbOptions{dsn: withParameter(dsn, "search_path", "tenant,public")})
+		_, err := idempotency.Do(tenant, "s", "evt", nil, noopHandler)
 		requireError(t, err, nil)
 
 		for _, path := range []string{"tenant, public", "empty"} {
@@ -99,8 +99,8 @@ func TestAnswerGoesToNoOtherTenantsKey(t *testing.T) {
 			if err == nil || !strings.Contains(err.Error(), "search_path") || errors.Is(err, idempotency.ErrSchema) {
 				t.Errorf("%s: error %v, want one about the search_path", path, err)
 			}
-			requireEffects(t, db, "evt", 0)
-			requireNoKey(t, db, "s", "evt")
+			assertOrderCount(t, db, "evt", 0)
+			assertNoKey(t, db, "s", "evt")
 		}
 		if again := requireReplay(t, tenant, "evt"); again.Status != 200 || again.Body != nil {
 			t.Errorf("the other tenant's event is answered %d %s", again.Status, again.Body)
@@ -118,9 +118,9 @@ func TestRetentionHoldsInEachEncoding(t *testing.T) {
 			Retention: 24 * time.Hour, Sources: map[string]idempotency.SourceConfig{"zürich": {Retention: 72 * time.Hour}},
 		}
 		encoding := perDatabase[string]{postgres: "client_encoding", mysql: "charset"}
-		db := open(t, setup{dsn: dsn, config: idempotency.Config{Retention: day}})
-		latin := open(t, setup{dsn: withParameter(dsn, encoding.of(t), "latin1"), config: config})
-		_, err := idempotency.Do(db, "zürich", "evt", nil, nothing)
+		db := openDB(t, dbOptions{dsn: dsn, config: idempotency.Config{Retention: day}})
+		latin := openDB(t, dbOptions{dsn: withParameter(dsn, encoding.of(t), "latin1"), config: config})
+		_, err := idempotency.Do(db, "zürich", "evt", nil, noopHandler)
 		requireError(t, err, nil)
 		gormtest.AgeKeys(t, db, 2*day)
 		report, err := newSweeper(t, latin, idempotency.SweeperConfig{}).Sweep(t.Context())
@@ -131,10 +131,10 @@ func TestRetentionHoldsInEachEncoding(t *testing.T) {
 }
 
 // A role that the handler has taken on may not store the answer. The error says what to do.
-func TestHandlerHasToLeaveItsRole(t *testing.T) {
+func TestHandlerMustResetRole(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t, setup{})
+		db := openDB(t, dbOptions{})
 		role := newRole(t, db)
 		mustExec(t, db, "GRANT INSERT ON orders TO "+role+"; GRANT USAGE ON SEQUENCE orders_id_seq TO "+role+"; GRANT SELECT ON orders TO "+role)
 		as := func(after string) func(tx *gorm.DB) error {
@@ -143,13 +143,13 @@ func TestHandlerHasToLeaveItsRole(t *testing.T) {
 			}
 		}
 		_, err := idempotency.Do(db, "s", "evt", nil, as("SELECT 1"))
-		requireState(t, err, "42501")
+		requireSQLState(t, err, "42501")
 		if !strings.Contains(err.Error(), "RESET ROLE") {
 			t.Errorf("error %v does not say what to do", err)
 		}
-		requireEffects(t, db, "evt", 0)
+		assertOrderCount(t, db, "evt", 0)
 		_, err = idempotency.Do(db, "s", "evt", nil, as("RESET ROLE"))
 		requireError(t, err, nil)
-		requireEffects(t, db, "evt", 1)
+		assertOrderCount(t, db, "evt", 1)
 	}, testdb.PostgreSQL)
 }
