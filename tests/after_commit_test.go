@@ -17,8 +17,8 @@ import (
 func TestAfterCommitCallbacksRunInOrder(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		log := &logRecorder{}
-		db := openDB(t, dbOptions{maxConns: 1, gorm: gorm.Config{Logger: log}})
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{maxConns: 1, gorm: gorm.Config{Logger: logs}})
 		ctx, cancel := context.WithCancel(context.WithValue(t.Context(), testContextKey{}, "mine"))
 		defer cancel()
 		var ran []string
@@ -30,7 +30,7 @@ func TestAfterCommitCallbacksRunInOrder(t *testing.T) {
 				}
 				assertOrderCount(t, db, "e", 1)
 				requireReplay(t, db.WithContext(ctx), "e") // the key is free to ask for
-				requireError(t, db.WithContext(ctx).Create(&order{Event: "after"}).Error, nil)
+				requireNoError(t, db.WithContext(ctx).Create(&order{Event: "after"}).Error)
 			})
 		}
 		_, err := idempotency.Do(db.WithContext(ctx), "s", "e", nil, func(tx *gorm.DB) error {
@@ -41,11 +41,11 @@ func TestAfterCommitCallbacksRunInOrder(t *testing.T) {
 				writeOrder(tx),
 			)
 		})
-		requireError(t, err, nil) // a panic after the commit changes nothing
+		requireNoError(t, err) // a panic after the commit changes nothing
 		if !slices.Equal(ran, []string{"first", "second"}) {
 			t.Errorf("%q ran", ran)
 		}
-		lines := log.linesAt("error")
+		lines := logs.linesAt("error")
 		if len(lines) != 1 || !strings.Contains(lines[0], "AfterCommit") || strings.Contains(lines[0], "SECRET") {
 			t.Errorf("the log says %q, want one line about the panic, without its text", lines)
 		}
@@ -61,9 +61,9 @@ func TestRollbackDiscardsAfterCommitCallbacks(t *testing.T) {
 		var ran []string
 		register := func(tx *gorm.DB, name string) {
 			t.Helper()
-			requireError(t, idempotency.AfterCommit(tx, func(context.Context) { ran = append(ran, name) }), nil)
+			requireNoError(t, idempotency.AfterCommit(tx, func(context.Context) { ran = append(ran, name) }))
 		}
-		undone := func(tx *gorm.DB) error {
+		registerAndFail := func(tx *gorm.DB) error {
 			register(tx, "undone")
 			_, err := idempotency.Do(tx, "s", "inner", nil, func(tx *gorm.DB) error { register(tx, "undone inner"); return nil })
 			return errors.Join(err, errRollback)
@@ -74,10 +74,10 @@ func TestRollbackDiscardsAfterCommitCallbacks(t *testing.T) {
 				requireError(t, tx.Transaction(func(tx *gorm.DB) error { register(tx, "undone alone"); return errRollback }), errRollback)
 				for _, handle := range []*gorm.DB{tx, db, tx} { // also after others have used the transaction
 					requireError(t, handle.Transaction(func(tx *gorm.DB) error {
-						return errors.Join(idempotency.Respond(tx, 500, nil), undone(tx))
+						return errors.Join(idempotency.Respond(tx, 500, nil), registerAndFail(tx))
 					}), errRollback)
 				}
-				_, err := idempotency.Do(tx, "s", "failed", nil, undone)
+				_, err := idempotency.Do(tx, "s", "failed", nil, registerAndFail)
 				requireError(t, err, errRollback)
 				_, err = idempotency.Do(tx, "s", "kept", nil, func(tx *gorm.DB) error { register(tx, "kept"); return nil })
 				if len(ran) > 0 {
@@ -99,31 +99,31 @@ func TestAfterCommitRequiresStandaloneHandler(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		never := func(context.Context) { t.Error("it ran") }
+		mustNotBeCalled := func(context.Context) { t.Error("it ran") }
 		err := db.Transaction(func(tx *gorm.DB) error {
-			requireError(t, idempotency.AfterCommit(tx, never), idempotency.ErrNoScope)
+			requireError(t, idempotency.AfterCommit(tx, mustNotBeCalled), idempotency.ErrNoScope)
 			_, err := idempotency.Do(tx, "s", "joined", nil, func(tx *gorm.DB) error {
-				requireUnsupported(t, idempotency.AfterCommit(tx, never))
+				requireUnsupported(t, idempotency.AfterCommit(tx, mustNotBeCalled))
 				_, err := idempotency.Do(tx, "s", "inner", nil, func(tx *gorm.DB) error {
-					requireUnsupported(t, idempotency.AfterCommit(tx, never))
+					requireUnsupported(t, idempotency.AfterCommit(tx, mustNotBeCalled))
 					return nil
 				})
 				return err
 			})
 			return err
 		})
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		_, err = idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
 			requireUnsupported(t, idempotency.AfterCommit(tx, nil))
 			outside := db.WithContext(idempotency.WithoutScope(t.Context()))
-			requireError(t, idempotency.AfterCommit(outside, never), idempotency.ErrNoScope)
+			requireError(t, idempotency.AfterCommit(outside, mustNotBeCalled), idempotency.ErrNoScope)
 			own := outside.Begin()
 			defer own.Rollback()
-			requireError(t, idempotency.AfterCommit(own.WithContext(tx.Statement.Context), never), idempotency.ErrNoScope)
+			requireError(t, idempotency.AfterCommit(own.WithContext(tx.Statement.Context), mustNotBeCalled), idempotency.ErrNoScope)
 			_, err := idempotency.Tx(outside)
 			requireError(t, err, idempotency.ErrNoScope)
 			return nil
 		})
-		requireError(t, err, nil)
+		requireNoError(t, err)
 	})
 }

@@ -81,7 +81,7 @@ func TestBatchRetriesBrieflyLockedRowInOrder(t *testing.T) {
 			}
 			return tx.Exec("SELECT n FROM stock FOR UPDATE NOWAIT").Error
 		}, idempotency.WithWait(longTimeout))
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		requireAppliedInOrder(t, db, events)
 	}, testdb.RowLocks)
 }
@@ -158,8 +158,8 @@ func TestBatchReportsEveryFailure(t *testing.T) {
 			},
 		} {
 			t.Run(name, func(t *testing.T) {
-				seen := &observationRecorder{}
-				db := openDB(t, dbOptions{config: idempotency.Config{Observe: seen.add}})
+				observed := &observationRecorder{}
+				db := openDB(t, dbOptions{config: idempotency.Config{Observe: observed.add}})
 				ctx, cancel := context.WithCancel(t.Context())
 				defer cancel()
 				func() {
@@ -168,8 +168,8 @@ func TestBatchReportsEveryFailure(t *testing.T) {
 						return fault(tx, cancel)
 					}, idempotency.WithWait(0))
 				}()
-				if len(seen.ofKind(idempotency.Failed)) != 9 {
-					t.Errorf("observed %+v", seen.all)
+				if len(observed.ofKind(idempotency.Failed)) != 9 {
+					t.Errorf("observed %+v", observed.all)
 				}
 				if testdb.Of(t).Has(testdb.FailureLog) {
 					eventually(t, "all failures are listed", func() bool { return len(listFailures(t, db)) == 9 })
@@ -182,8 +182,8 @@ func TestBatchReportsEveryFailure(t *testing.T) {
 func TestBatchCancelledWhileWaiting(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		seen := &observationRecorder{}
-		db := openDB(t, dbOptions{config: idempotency.Config{Observe: seen.add}})
+		observed := &observationRecorder{}
+		db := openDB(t, dbOptions{config: idempotency.Config{Observe: observed.add}})
 		holdBatchKey(t, db, "held")
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
@@ -192,8 +192,8 @@ func TestBatchCancelledWhileWaiting(t *testing.T) {
 		}, idempotency.WithWait(longTimeout))
 		requireError(t, err, context.Canceled)
 		assertOutcomes(t, results, "failed new")
-		if len(seen.ofKind(idempotency.Failed)) != 1 {
-			t.Errorf("observed %+v", seen.all)
+		if len(observed.ofKind(idempotency.Failed)) != 1 {
+			t.Errorf("observed %+v", observed.all)
 		}
 	})
 }
@@ -228,17 +228,17 @@ func TestBatchDialsUnreachableServerOnce(t *testing.T) {
 		dialect := mysql.New(mysql.Config{Conn: pool, SkipInitializeWithVersion: true})
 		if testdb.Of(t).Has(testdb.PostgreSQL) {
 			silent, err := net.Listen("tcp", "127.0.0.1:0")
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			defer silent.Close()
 			config, err := pgx.ParseConfig("postgres://test@" + silent.Addr().String() + "?sslmode=disable")
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			config.ConnectTimeout = 20 * time.Millisecond
 			connector.Connector = stdlib.GetConnector(*config)
 			dialect = postgres.New(postgres.Config{Conn: pool})
 		}
 		db, err := gorm.Open(dialect, &gorm.Config{Logger: logger.Discard, DisableAutomaticPing: true})
-		requireError(t, err, nil)
-		requireError(t, db.Use(idempotency.New(idempotency.Config{})), nil)
+		requireNoError(t, err)
+		requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
 		ctx, cancel := context.WithDeadline(t.Context(), connector.deadline)
 		defer cancel()
 		results, _ := idempotency.DoBatch(db.WithContext(ctx), "s", numberedEvents(store.MaxBatch+1), placeOrders)

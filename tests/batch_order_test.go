@@ -15,62 +15,13 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// descendingEvents returns events whose input order is the reverse of their ID order.
-func descendingEvents(n int) []idempotency.Event {
-	events := numberedEvents(n)
-	slices.Reverse(events)
-	return events
-}
-
-func containsEvent(events []idempotency.Event, wanted idempotency.Event) bool {
-	return slices.ContainsFunc(events, func(event idempotency.Event) bool { return event.ID == wanted.ID })
-}
-
-// appliedEvents returns the event IDs of the orders, oldest first.
-func appliedEvents(t testing.TB, db *gorm.DB) []string {
-	t.Helper()
-	var ids []string
-	requireError(t, db.Raw("SELECT event FROM orders ORDER BY id").Scan(&ids).Error, nil)
-	return ids
-}
-
-func requireAppliedInOrder(t testing.TB, db *gorm.DB, want []idempotency.Event) {
-	t.Helper()
-	got := appliedEvents(t, db)
-	if len(got) != len(want) {
-		t.Fatalf("%d events were applied, want %d", len(got), len(want))
-	}
-	for i, event := range want {
-		if got[i] != event.ID {
-			t.Fatalf("position %d: applied %s, want %s", i, got[i], event.ID)
-		}
-	}
-}
-
-// batchConflict returns a function that fails with the driver's error for a deadlock, or on SQLite for a busy database.
-func batchConflict(t *testing.T) func(*gorm.DB) error {
-	t.Helper()
-	switch database := testdb.Of(t); {
-	case database.Has(testdb.PostgreSQL):
-		return func(tx *gorm.DB) error { return tx.Exec("DO $$ BEGIN RAISE SQLSTATE '40P01'; END $$").Error }
-	case database.Has(testdb.MySQL):
-		return func(tx *gorm.DB) error { return tx.Exec("SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213").Error }
-	}
-	db := openDB(t, dbOptions{})
-	writer := db.Begin()
-	defer writer.Rollback()
-	requireError(t, insertOrder(writer, "writer"), nil)
-	busy := db.Exec("PRAGMA busy_timeout = 0; DELETE FROM orders").Error
-	return func(*gorm.DB) error { return busy }
-}
-
 func TestBatchKeepsInputOrder(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		events := descendingEvents(store.MaxBatch + 20)
 		db := openDB(t, dbOptions{})
 		_, err := idempotency.DoBatch(db, "s", events, placeOrders)
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		requireAppliedInOrder(t, db, events)
 
 		db = openDB(t, dbOptions{})
@@ -105,7 +56,7 @@ func TestRetriedChunkKeepsInputOrder(t *testing.T) {
 					}
 					return placeOrders(tx, fresh)
 				}, idempotency.WithWait(longTimeout))
-				requireError(t, err, nil)
+				requireNoError(t, err)
 				requireAppliedInOrder(t, db, events)
 			})
 		}
@@ -135,7 +86,7 @@ func TestBatchWaitsForItsInterruptedTransaction(t *testing.T) {
 			}
 			return placeOrders(tx, fresh)
 		}, idempotency.WithWait(longTimeout))
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		requireAppliedInOrder(t, db, events)
 	}, testdb.RowLocks)
 }

@@ -23,105 +23,15 @@ import (
 // invalidBatchWrite violates a constraint on every database.
 const invalidBatchWrite = "INSERT INTO orders (event) VALUES (NULL)"
 
-// holdBatchKey puts a key in flight. With a single writer, an open transaction would block the whole batch, so the key
-// is an incomplete row there. finish completes the delivery.
-func holdBatchKey(t *testing.T, db *gorm.DB, id string) (finish func()) {
-	t.Helper()
-	if testdb.Of(t).Has(testdb.RowLocks) {
-		holder := holdKey(t, db, "s", id, nil)
-		return func() { holder.release(nil) }
-	}
-	_, err := idempotency.Do(db, "s", id, nil, func(*gorm.DB) error { return nil })
-	requireError(t, err, nil)
-	requireError(t, db.Exec("UPDATE idempotency_keys SET completed_at = NULL WHERE event_id = ?", id).Error, nil)
-	return func() {
-		requireError(t, db.Exec("UPDATE idempotency_keys SET completed_at = claimed_at WHERE event_id = ?", id).Error, nil)
-	}
-}
-
-// eventsOf are events with these ids. What follows a colon is the body.
-func eventsOf(ids ...string) []idempotency.Event {
-	events := make([]idempotency.Event, len(ids))
-	for i, id := range ids {
-		id, body, _ := strings.Cut(id, ":")
-		events[i] = idempotency.Event{ID: id, Body: []byte(body)}
-	}
-	return events
-}
-
-func numberedEvents(n int) []idempotency.Event {
-	ids := make([]string, n)
-	for i := range ids {
-		ids[i] = fmt.Sprintf("e%04d", i)
-	}
-	return eventsOf(ids...)
-}
-
-// placeOrders is the handler of a batch.
-func placeOrders(tx *gorm.DB, fresh []idempotency.Event) error {
-	orders := make([]order, len(fresh))
-	for i, event := range fresh {
-		orders[i].Event = event.ID
-	}
-	return tx.CreateInBatches(orders, 1000).Error
-}
-
-// batchOutcomes are the results of a batch, in words.
-func batchOutcomes(results []idempotency.BatchResult) string {
-	words := make([]string, len(results))
-	for i, result := range results {
-		switch err := result.Err; {
-		case errors.Is(err, idempotency.ErrInFlight):
-			words[i] = "held"
-		case errors.Is(err, idempotency.ErrDigestMismatch):
-			words[i] = "mismatch"
-		case errors.Is(err, idempotency.ErrInvalidKey):
-			words[i] = "invalid"
-		case errors.Is(err, idempotency.ErrReentrant):
-			words[i] = "reentrant"
-		case err != nil:
-			words[i] = "failed"
-		case result.Replayed:
-			words[i] = "replayed"
-		default:
-			words[i] = "new"
-		}
-	}
-	return strings.Join(words, " ")
-}
-
-func assertOutcomes(t testing.TB, results []idempotency.BatchResult, want string) {
-	t.Helper()
-	if got := batchOutcomes(results); got != want {
-		t.Errorf("told %s\nwant %s", got, want)
-	}
-}
-
-// assertAppliedOnce fails unless exactly these events have an order, and each has one.
-func assertAppliedOnce(t testing.TB, db *gorm.DB, events []idempotency.Event) {
-	t.Helper()
-	applied := appliedEvents(t, db)
-	slices.Sort(applied)
-	got := strings.Join(applied, " ")
-	ids := make([]string, len(events))
-	for i, event := range events {
-		ids[i] = event.ID
-	}
-	slices.Sort(ids)
-	if want := strings.Join(slices.Compact(ids), " "); got != want {
-		t.Errorf("orders of %s\nwant %s", got, want)
-	}
-}
-
 // No event of a batch stops the others, and the handler gets those that are new, in their order.
 func TestBatchReportsOutcomePerEvent(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		seen := &observationRecorder{}
-		db := openDB(t, dbOptions{config: idempotency.Config{Observe: seen.add}})
+		observed := &observationRecorder{}
+		db := openDB(t, dbOptions{config: idempotency.Config{Observe: observed.add}})
 		requireProcessed(t, db, "known")
 		holdBatchKey(t, db, "held")
-		seen.all = nil
+		observed.all = nil
 		events := eventsOf("z", "known", "held", "ß日本", "", "a:1", "known:other", "a:1", "a:2", "z")
 		var fresh []idempotency.Event
 		results, err := idempotency.DoBatch(db, "s", events, func(tx *gorm.DB, events []idempotency.Event) error {
@@ -136,7 +46,7 @@ func TestBatchReportsOutcomePerEvent(t *testing.T) {
 			t.Errorf("the handler got %s", ids)
 		}
 		var kinds []string
-		for _, o := range seen.all {
+		for _, o := range observed.all {
 			kinds = append(kinds, string(o.Kind))
 		}
 		if got := strings.Join(kinds, " "); got != "executed replayed in_flight executed failed executed mismatch replayed mismatch replayed" {
@@ -145,7 +55,7 @@ func TestBatchReportsOutcomePerEvent(t *testing.T) {
 		assertAppliedOnce(t, db, eventsOf("z", "known", "ß日本", "a"))
 
 		key, err := idempotency.Lookup(t.Context(), db, "s", "ß日本")
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		if !key.ClaimedAt.Equal(results[3].ClaimedAt) {
 			t.Errorf("claimed at %v, and the result says %v", key.ClaimedAt, results[3].ClaimedAt)
 		}
@@ -153,7 +63,7 @@ func TestBatchReportsOutcomePerEvent(t *testing.T) {
 			t.Errorf("the key is kept for %v", kept)
 		}
 		result, err := idempotency.Do(db, "s", "a", []byte("1"), mustNotRun(t))
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		if !result.Replayed || result.Status != 200 {
 			t.Errorf("a single delivery after the batch: %+v", result)
 		}
@@ -226,9 +136,9 @@ func TestOverlappingBatches(t *testing.T) {
 			for range 2 {
 				senders.Go(func() {
 					for range 3 {
-						mixed := slices.Clone(events)
-						rand.Shuffle(len(mixed), func(i, j int) { mixed[i], mixed[j] = mixed[j], mixed[i] })
-						_, err := idempotency.DoBatch(db, "s", mixed[:700], func(tx *gorm.DB, fresh []idempotency.Event) error {
+						shuffled := slices.Clone(events)
+						rand.Shuffle(len(shuffled), func(i, j int) { shuffled[i], shuffled[j] = shuffled[j], shuffled[i] })
+						_, err := idempotency.DoBatch(db, "s", shuffled[:700], func(tx *gorm.DB, fresh []idempotency.Event) error {
 							err := placeOrders(tx, fresh)
 							if rand.IntN(20) == 0 {
 								err = errors.Join(err, errRollback)
@@ -253,7 +163,7 @@ func TestOverlappingBatches(t *testing.T) {
 						return nil
 					})
 					if !isDeadlock(err) {
-						assertError(t, err, nil)
+						assertNoError(t, err)
 					}
 				}
 			})
@@ -387,8 +297,8 @@ func TestInvalidBatchCallFailsEveryEvent(t *testing.T) {
 func TestBatchPanicRollsBackAndPropagates(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		seen := &observationRecorder{}
-		db := openDB(t, dbOptions{config: idempotency.Config{Observe: seen.add}, maxConns: 1})
+		observed := &observationRecorder{}
+		db := openDB(t, dbOptions{config: idempotency.Config{Observe: observed.add}, maxConns: 1})
 		func() {
 			defer func() {
 				if recover() != secret {
@@ -400,8 +310,8 @@ func TestBatchPanicRollsBackAndPropagates(t *testing.T) {
 				panic(secret)
 			})
 		}()
-		if len(seen.all) != 1 || seen.all[0].Kind != idempotency.Failed || seen.all[0].Err == nil {
-			t.Errorf("observed %+v", seen.all)
+		if len(observed.all) != 1 || observed.all[0].Kind != idempotency.Failed || observed.all[0].Err == nil {
+			t.Errorf("observed %+v", observed.all)
 		}
 		assertAppliedOnce(t, db, nil)
 		results, _ := idempotency.DoBatch(db, "s", eventsOf("a"), placeOrders)
@@ -461,15 +371,15 @@ func TestBatchRetriesOnlyDatabaseErrors(t *testing.T) {
 func TestBatchFallsBackWhenLockTableIsFull(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		log := &logRecorder{}
-		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: log}})
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
 		mustExec(t, db, `CREATE FUNCTION no_locks() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
 		IF EXISTS (SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'advisory') THEN RAISE out_of_memory; END IF; RETURN NULL; END $$;
 		CREATE TRIGGER no_locks AFTER INSERT ON idempotency_keys EXECUTE FUNCTION no_locks()`)
 		_, err := idempotency.DoBatch(db, "s", []idempotency.Event{{ID: "a"}, {ID: "b"}}, func(*gorm.DB, []idempotency.Event) error { return nil },
 			idempotency.WithWait(0))
-		if said := log.linesAt("warn"); err != nil || len(said) != 1 {
-			t.Errorf("got %v, and the warnings %q", err, said)
+		if logged := logs.linesAt("warn"); err != nil || len(logged) != 1 {
+			t.Errorf("got %v, and the warnings %q", err, logged)
 		}
 	}, testdb.PostgreSQL)
 }

@@ -48,20 +48,20 @@ func citusDSN(t *testing.T) string {
 	schema := fmt.Sprintf("test_%d", time.Now().UnixNano())
 	dsn := withParameter(os.Getenv("IDEMPOTENCY_TEST_CITUS_DSN"), "search_path", schema)
 	pool, err := sql.Open("pgx", dsn)
-	requireError(t, err, nil)
-	execute := func(statement string) {
+	requireNoError(t, err)
+	exec := func(statement string) {
 		_, err := pool.Exec(statement)
-		requireError(t, err, nil)
+		requireNoError(t, err)
 	}
-	execute("CREATE SCHEMA " + schema)
+	exec("CREATE SCHEMA " + schema)
 	t.Cleanup(func() {
 		defer pool.Close()
-		execute("DROP SCHEMA " + schema + " CASCADE")
+		exec("DROP SCHEMA " + schema + " CASCADE")
 	})
-	requireError(t, migrations.Up(t.Context(), pool), nil)
-	execute("SELECT create_distributed_table('idempotency_keys', 'event_id', shard_count => 4)")
-	requireError(t, migrations.Up(t.Context(), pool), nil)
-	requireError(t, migrations.Validate(t.Context(), pool), nil)
+	requireNoError(t, migrations.Up(t.Context(), pool))
+	exec("SELECT create_distributed_table('idempotency_keys', 'event_id', shard_count => 4)")
+	requireNoError(t, migrations.Up(t.Context(), pool))
+	requireNoError(t, migrations.Validate(t.Context(), pool))
 	return dsn
 }
 
@@ -87,7 +87,7 @@ func commitOnCitus(t *testing.T) {
 			for _, each := range []*gorm.DB{tx, other} {
 				mustExec(t, each, "INSERT INTO orders (event) VALUES ('either')")
 			}
-			requireError(t, change(tx), nil)
+			requireNoError(t, change(tx))
 			return other.Commit().Error
 		}, strict)
 		if sqlState(err) != "40001" {
@@ -120,10 +120,10 @@ func sweepOnCitus(t *testing.T) {
 // Keys in an ordinary table beside distributed ones are the same danger the other way round, and are found.
 func inspectOnCitus(t *testing.T) {
 	db := openDB(t, dbOptions{dialector: postgres.Open(citusDSN(t))})
-	require := func(want bool) {
+	assertFinding := func(want bool) {
 		t.Helper()
 		report, err := doctor.Inspect(t.Context(), db)
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		if found := slices.ContainsFunc(report.Findings, func(f doctor.Finding) bool { return f.Check == "undistributed" }); found != want {
 			t.Errorf("undistributed keys are found: %t, want %t, in %+v", found, want, report)
 		}
@@ -132,7 +132,7 @@ func inspectOnCitus(t *testing.T) {
 		t.Errorf("distributed keys cannot be looked at from here: %+v, %v", report, err)
 	}
 	mustExec(t, db, "SELECT undistribute_table('idempotency_keys')")
-	require(false)
+	assertFinding(false)
 	mustExec(t, db, "SELECT create_distributed_table('orders', 'id', shard_count => 4)")
-	require(true)
+	assertFinding(true)
 }

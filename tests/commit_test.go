@@ -1,18 +1,12 @@
 package tests
 
 import (
-	"database/sql"
-	"database/sql/driver"
 	"errors"
 	"fmt"
 	"strings"
 	"sync/atomic"
 	"testing"
 
-	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgconn"
-	"github.com/jackc/pgx/v5/stdlib"
-	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
@@ -30,16 +24,16 @@ func TestHandlerThatEndsItsTransaction(t *testing.T) {
 		failure := errors.New("handler")
 		intercepted := !testdb.Of(t).Has(testdb.PostgreSQL)
 		for committed, end := range []func(*gorm.DB) *gorm.DB{(*gorm.DB).Rollback, (*gorm.DB).Commit} {
-			for _, answers := range []bool{false, true} {
+			for _, responds := range []bool{false, true} {
 				for _, returns := range []error{nil, failure} {
-					id := fmt.Sprintf("%d %t %v", committed, answers, returns)
+					id := fmt.Sprintf("%d %t %v", committed, responds, returns)
 					result, err := idempotency.Do(db, "s", id, nil, func(tx *gorm.DB) error {
-						requireError(t, tx.Create(&order{Event: id}).Error, nil)
-						if answers {
-							requireError(t, idempotency.Respond(tx, 200, nil), nil)
+						requireNoError(t, tx.Create(&order{Event: id}).Error)
+						if responds {
+							requireNoError(t, idempotency.Respond(tx, 200, nil))
 						}
 						if err := end(tx).Error; !intercepted {
-							requireError(t, err, nil)
+							requireNoError(t, err)
 						}
 						return returns
 					})
@@ -54,9 +48,9 @@ func TestHandlerThatEndsItsTransaction(t *testing.T) {
 					}
 					requireError(t, err, idempotency.ErrOutcomeUnknown)
 					assertOrderCount(t, db, id, int64(committed))
-					again, err := idempotency.Do(db, "s", id, nil, placeOrder(id))
-					if err != nil || again.Replayed != (committed == 1) {
-						t.Errorf("%s: the next delivery: %+v, %v", id, again, err)
+					replay, err := idempotency.Do(db, "s", id, nil, placeOrder(id))
+					if err != nil || replay.Replayed != (committed == 1) {
+						t.Errorf("%s: the next delivery: %+v, %v", id, replay, err)
 					}
 					assertOrderCount(t, db, id, 1)
 				}
@@ -113,7 +107,7 @@ func TestConnectionLossAtEveryStep(t *testing.T) {
 							if err != nil && !idempotency.Retryable(err) {
 								t.Errorf("request %d: not retryable: %v", step, err)
 							}
-							requireError(t, deliver(direct), nil)
+							requireNoError(t, deliver(direct))
 							assertOrderCount(t, direct, id, 1)
 							return sent.Load()
 						}
@@ -130,18 +124,4 @@ func TestConnectionLossAtEveryStep(t *testing.T) {
 			}
 		}
 	}, testdb.Server)
-}
-
-// openThroughProxy opens a handle whose every transaction has a connection of its own, through a proxy that breaks it.
-func openThroughProxy(t *testing.T, dsn string, pool func(driver.Connector) *sql.DB) (*gorm.DB, *faultproxy.Proxy) {
-	t.Helper()
-	config, err := pgx.ParseConfig(dsn)
-	requireError(t, err, nil)
-	proxy, err := faultproxy.Start(pgconn.NetworkAddress(config.Host, config.Port))
-	requireError(t, err, nil)
-	t.Cleanup(func() { _ = proxy.Close() })
-	config.Host, config.Port, config.TLSConfig, config.Fallbacks = "127.0.0.1", proxy.Port(), nil, nil
-	opened := pool(stdlib.GetConnector(*config))
-	opened.SetMaxIdleConns(-1)
-	return openDB(t, dbOptions{dialector: postgres.New(postgres.Config{Conn: opened})}), proxy
 }

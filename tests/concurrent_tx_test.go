@@ -6,7 +6,6 @@ import (
 	"errors"
 	"runtime/pprof"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
@@ -37,19 +36,6 @@ func piecesInStock(t *testing.T, db *gorm.DB, id int) int {
 	t.Helper()
 	return queryValue[int](t, db, "SELECT pieces FROM stock WHERE id = ?", id)
 }
-
-// runConcurrently runs fn in several goroutines, and waits for them.
-func runConcurrently(n int, fn func(i int) error) error {
-	errs := make([]error, n)
-	var all sync.WaitGroup
-	for i := range n {
-		all.Go(func() { errs[i] = fn(i) })
-	}
-	all.Wait()
-	return errors.Join(errs...)
-}
-
-var forUpdate = clause.Locking{Strength: "UPDATE"}
 
 // stockDecrements take a piece from the first row, and look at how many there are before. Each of them is right outside of a
 // handler.
@@ -85,7 +71,7 @@ func TestGoroutineTransactionsWaitForLocks(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openStock(t)
-		for name, take := range stockDecrements {
+		for name, update := range stockDecrements {
 			if name == "an advisory lock" && !testdb.Of(t).Has(testdb.PostgreSQL) {
 				continue
 			}
@@ -100,10 +86,10 @@ func TestGoroutineTransactionsWaitForLocks(t *testing.T) {
 						if i%4 == 3 {
 							return stockDecrements["a single statement"](db)
 						}
-						return take(db)
+						return update(db)
 					})
 				})
-				requireError(t, err, nil)
+				requireNoError(t, err)
 				if got := piecesInStock(t, db, 1); got != 84 {
 					t.Errorf("%s, %s: %d pieces are left, want 84", name, how, got)
 				}
@@ -128,7 +114,7 @@ func TestSerializableGoroutinesLoseNoUpdate(t *testing.T) {
 			db := db.WithContext(tx.Statement.Context)
 			return runConcurrently(8, func(int) error { return db.Transaction(takePiece, serializable) })
 		}, idempotency.WithTxOptions(serializable))
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		if got := piecesInStock(t, db, 1); got != 92 {
 			t.Errorf("%d pieces are left, want 92", got)
 		}
@@ -151,7 +137,7 @@ func TestGoroutineTransactionsWithSkipLocked(t *testing.T) {
 				})
 			})
 		})
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		if taken := queryValue[int](t, db, "SELECT count(*) FROM stock WHERE taken"); taken != 8 {
 			t.Errorf("%d seats are taken, want 8", taken)
 		}
@@ -180,7 +166,7 @@ func TestGoroutineTransactionsRollBackIndependently(t *testing.T) {
 				return err
 			})
 		})
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		if got := piecesInStock(t, db, 1); got != 92 {
 			t.Errorf("%d pieces are left, want 92", got)
 		}
@@ -208,7 +194,7 @@ func TestTransactionCanWaitForItsGoroutines(t *testing.T) {
 					})
 				})
 			})
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			if got := piecesInStock(t, db, 1); got != 96 {
 				t.Errorf("%s: %d pieces are left, want 96", how, got)
 			}
@@ -233,7 +219,7 @@ func TestClearingProfilerLabelsDoesNotDeadlock(t *testing.T) {
 				return errors.Join(err, writeOrder(db), db.Transaction(writeOrder))
 			})
 		})
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		if took := time.Since(began); took > 8*time.Second {
 			t.Errorf("it took %v", took)
 		}
@@ -246,30 +232,30 @@ func TestReadsDoNotWaitForATransaction(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db := openStock(t)
 		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-			locked, looked := make(chan *gorm.DB), make(chan struct{})
+			locked, readsDone := make(chan *gorm.DB), make(chan struct{})
 			all := make(chan error)
 			go func() {
 				all <- db.Transaction(func(tx *gorm.DB) error {
 					err := stockDecrements["a single statement"](tx)
 					locked <- tx
-					<-looked
+					<-readsDone
 					return err
 				})
 			}()
 			inner := <-locked
 			ctx, cancel := context.WithTimeout(tx.Statement.Context, 50*time.Millisecond)
 			defer cancel()
-			take := func(ctx context.Context) error {
+			update := func(ctx context.Context) error {
 				return db.WithContext(ctx).Exec("UPDATE stock SET taken = true WHERE id = 2").Error
 			}
-			if err := take(ctx); !errors.Is(err, context.DeadlineExceeded) {
+			if err := update(ctx); !errors.Is(err, context.DeadlineExceeded) {
 				t.Errorf("a write beside the transaction: %v", err)
 			}
 			err := errors.Join(db.Take(&stock{}, 1).Error, tx.Take(&stock{}, 1).Error, writeOrder(inner))
-			close(looked)
-			return errors.Join(err, <-all, take(tx.Statement.Context)) // Without a retry, the expired write fails the delivery.
+			close(readsDone)
+			return errors.Join(err, <-all, update(tx.Statement.Context)) // Without a retry, the expired write fails the delivery.
 		})
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		assertOrderCount(t, db, "e", 1)
 	})
 }

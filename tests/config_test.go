@@ -9,7 +9,6 @@ import (
 	"testing"
 	"time"
 
-	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 	"gorm.io/gorm/utils/tests"
@@ -23,28 +22,17 @@ type (
 	sourceConfigs = map[string]idempotency.SourceConfig
 )
 
-// openOffline is a handle with everything but a server. Registering the plugin does no I/O.
-func openOffline(t testing.TB) *gorm.DB {
-	t.Helper()
-	pool, err := sql.Open("pgx", "postgres://nobody@127.0.0.1:1/nothing")
-	requireError(t, err, nil)
-	t.Cleanup(func() { _ = pool.Close() })
-	db, err := gorm.Open(postgres.New(postgres.Config{Conn: pool}), &gorm.Config{Logger: logger.Discard, DisableAutomaticPing: true})
-	requireError(t, err, nil)
-	return db
-}
-
 // A value that means nothing, or that would lose keys, is refused by its field's name, and never taken for "unset".
 func TestInitializeNamesInvalidField(t *testing.T) {
 	t.Parallel()
-	own := idempotency.Digest{Name: "own", Sum: idempotency.SHA256().Sum}
+	custom := idempotency.Digest{Name: "own", Sum: idempotency.SHA256().Sum}
 	db := openOffline(t)
 	for field, configs := range map[string][]pluginConfig{
 		"Retention": {{Retention: -1}, {Retention: time.Second - 1}, {Retention: math.MinInt64}},
 		"Digest": {
-			{Digest: idempotency.Digest{Sum: own.Sum}}, {Digest: idempotency.Digest{Name: "mine"}},
-			{Digest: idempotency.Digest{Name: "sha256", Sum: sumByLength}}, {Digest: idempotency.Digest{Name: `json["/a"]`, Sum: own.Sum}},
-			{Digest: idempotency.Digest{Name: strings.Repeat("n", 1025), Sum: own.Sum}},
+			{Digest: idempotency.Digest{Sum: custom.Sum}}, {Digest: idempotency.Digest{Name: "mine"}},
+			{Digest: idempotency.Digest{Name: "sha256", Sum: sumByLength}}, {Digest: idempotency.Digest{Name: `json["/a"]`, Sum: custom.Sum}},
+			{Digest: idempotency.Digest{Name: strings.Repeat("n", 1025), Sum: custom.Sum}},
 			{Digest: idempotency.JSONDigest("data")}, {Digest: idempotency.JSONDigest("/a", "")},
 			{Digest: idempotency.JSONDigest("/a~2")}, {Digest: idempotency.JSONDigest("/\xff")},
 		},
@@ -61,18 +49,18 @@ func TestInitializeNamesInvalidField(t *testing.T) {
 		},
 		`Sources["a"].Digest`: {
 			{Sources: sourceConfigs{"a": {Digest: idempotency.Digest{Name: "x"}}}},
-			{Digest: own, Sources: sourceConfigs{"a": {Digest: idempotency.Digest{Name: "own", Sum: sumByLength}}}},
+			{Digest: custom, Sources: sourceConfigs{"a": {Digest: idempotency.Digest{Name: "own", Sum: sumByLength}}}},
 		},
 	} {
 		for _, c := range configs {
 			err := db.Use(idempotency.New(c))
-			var problem *idempotency.ConfigError
-			if !errors.As(err, &problem) || problem.Field != field || !strings.Contains(err.Error(), field) || problem.Reason == "" || len(err.Error()) > 400 {
+			var configErr *idempotency.ConfigError
+			if !errors.As(err, &configErr) || configErr.Field != field || !strings.Contains(err.Error(), field) || configErr.Reason == "" || len(err.Error()) > 400 {
 				t.Errorf("%.100v: got %v, want the field %s and a reason", c, err, field)
 			}
 		}
 	}
-	requireError(t, db.Use(idempotency.New(pluginConfig{})), nil) // a refusal leaves nothing behind
+	requireNoError(t, db.Use(idempotency.New(pluginConfig{}))) // a refusal leaves nothing behind
 }
 
 // What is left out is the default, and the extremes that make sense are taken.
@@ -84,7 +72,7 @@ func TestInitializeAcceptsBoundaryValues(t *testing.T) {
 		{Digest: idempotency.JSONDigest("/b~1c/0", "/a~0", "/")},
 		{Sources: sourceConfigs{"stripe": {RetryHorizon: 3 * day, Retention: 3*day + 1, Wait: -1}, "shop": {}}},
 	} {
-		requireError(t, openOffline(t).Use(idempotency.New(c)), nil)
+		requireNoError(t, openOffline(t).Use(idempotency.New(c)))
 	}
 }
 
@@ -98,15 +86,15 @@ func TestKeysAreScopedToDatabaseNotPlugin(t *testing.T) {
 		retentions["s"] = idempotency.SourceConfig{}
 		openShared := func() *gorm.DB {
 			db, err := gorm.Open(testdb.Of(t).Dialector(testdb.Of(t).DSN(t)), &gorm.Config{Logger: logger.Discard, Plugins: map[string]gorm.Plugin{"keys": plugin}})
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			pool, err := db.DB()
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			t.Cleanup(func() { _ = pool.Close() })
 			return db
 		}
 		first, second := openShared(), openShared()
 		pool, err := first.DB()
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		twin := openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(pool), config: pluginConfig{Sources: sourceConfigs{"s": {Digest: idempotency.JSONDigest()}}}})
 		for i, test := range []struct {
 			db       *gorm.DB
@@ -125,7 +113,7 @@ func TestPluginIsRegisteredOnce(t *testing.T) {
 	t.Parallel()
 	db := openOffline(t)
 	plugin := idempotency.New(pluginConfig{})
-	requireError(t, db.Use(plugin), nil)
+	requireNoError(t, db.Use(plugin))
 	for _, err := range []error{db.Use(plugin), plugin.Initialize(db), db.Use(idempotency.New(pluginConfig{Table: "other"})), db.Use(renamedPlugin{plugin})} {
 		requireError(t, err, gorm.ErrRegistered)
 	}
@@ -136,23 +124,17 @@ type renamedPlugin struct{ *idempotency.Plugin }
 
 func (renamedPlugin) Name() string { return "another" }
 
-func requireUnsupported(t testing.TB, err error) {
-	t.Helper()
-	requireError(t, err, idempotency.ErrUnsupported)
-	requireError(t, err, errors.ErrUnsupported)
-}
-
 // A handle that no promise can be kept on is refused before any SQL, by everything that takes one, and so is a nil
 // handler.
 func TestUnusableHandlesAreRejectedBeforeAnySQL(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, sent := openTraced(t, dbOptions{})
+		db, trace := openTraced(t, dbOptions{})
 		sticky := errors.New("from before")
 		failed := db.Session(&gorm.Session{})
 		_ = failed.AddError(sticky)
-		another, err := gorm.Open(tests.DummyDialector{}, &gorm.Config{Logger: logger.Discard})
-		requireError(t, err, nil)
+		otherDialect, err := gorm.Open(tests.DummyDialector{}, &gorm.Config{Logger: logger.Discard})
+		requireNoError(t, err)
 		noPool := db.Session(&gorm.Session{NewDB: true, Context: t.Context()})
 		noPool.Statement.ConnPool = nil
 		for name, test := range map[string]struct {
@@ -164,7 +146,7 @@ func TestUnusableHandlesAreRejectedBeforeAnySQL(t *testing.T) {
 			"zero configuration": {&gorm.DB{Config: &gorm.Config{}}, idempotency.ErrUnsupported},
 			"not opened":         {&gorm.DB{Config: &gorm.Config{}, Statement: &gorm.Statement{}}, idempotency.ErrNotRegistered},
 			"no plugin":          {openOffline(t), idempotency.ErrNotRegistered},
-			"another dialect":    {another, idempotency.ErrNotRegistered},
+			"another dialect":    {otherDialect, idempotency.ErrNotRegistered},
 			"with an error":      {failed, sticky},
 			"dry run":            {db.Session(&gorm.Session{DryRun: true}), idempotency.ErrUnsupported},
 			"no connection":      {noPool, idempotency.ErrUnsupported},
@@ -185,12 +167,12 @@ func TestUnusableHandlesAreRejectedBeforeAnySQL(t *testing.T) {
 		_, _, noValue := idempotency.DoValue[string](db, "s", "e", nil, nil)
 		for _, err := range []error{
 			noHandler, noValue, idempotency.Respond(nil, 200, nil), idempotency.AfterCommit(&gorm.DB{}, nil),
-			plugin.Initialize(nil), plugin.Initialize(&gorm.DB{}), another.Use(plugin),
+			plugin.Initialize(nil), plugin.Initialize(&gorm.DB{}), otherDialect.Use(plugin),
 			openOffline(t).Use(&idempotency.Plugin{}), openOffline(t).Use((*idempotency.Plugin)(nil)),
 		} {
 			requireUnsupported(t, err)
 		}
-		sent.assertNoStatements(t)
+		trace.assertNoStatements(t)
 	})
 }
 
@@ -199,11 +181,11 @@ func TestUnusableHandlesAreRejectedBeforeAnySQL(t *testing.T) {
 func TestOptions(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, sent := openTraced(t, dbOptions{})
+		db, trace := openTraced(t, dbOptions{})
 		at := func(level sql.IsolationLevel) idempotency.Option {
 			return idempotency.WithTxOptions(&sql.TxOptions{Isolation: level})
 		}
-		for field, refused := range map[string][]idempotency.Option{
+		for field, invalid := range map[string][]idempotency.Option{
 			"WithWait":   {idempotency.WithWait(-1), idempotency.WithWait(math.MinInt64)},
 			"WithDigest": {idempotency.WithDigest(idempotency.Digest{Name: "no sum"}), idempotency.WithDigest(idempotency.Digest{Sum: idempotency.SHA256().Sum})},
 			"WithTxOptions": {
@@ -211,33 +193,33 @@ func TestOptions(t *testing.T) {
 				at(sql.LevelSnapshot), at(sql.LevelLinearizable), at(sql.LevelWriteCommitted), at(99), at(-1),
 			},
 		} {
-			for i, option := range refused {
+			for i, option := range invalid {
 				_, err := idempotency.Do(db, "s", "e", nil, mustNotRun(t), idempotency.WithWait(time.Second), option)
-				var problem *idempotency.ConfigError
-				if !errors.As(err, &problem) || problem.Field != field {
+				var configErr *idempotency.ConfigError
+				if !errors.As(err, &configErr) || configErr.Field != field {
 					t.Errorf("%s, option %d: got %v", field, i, err)
 				}
 			}
 		}
-		sent.assertNoStatements(t)
+		trace.assertNoStatements(t)
 		for level, options := range map[string][]idempotency.Option{
 			"read committed":  {{}, idempotency.WithTxOptions(nil), at(sql.LevelSerializable), at(sql.LevelDefault)},
 			"serializable":    {idempotency.WithTxOptions(nil), at(sql.LevelSerializable), {}, idempotency.WithWait(-1), idempotency.WithWait(0)},
 			"repeatable read": {at(sql.LevelRepeatableRead), idempotency.WithWait(math.MaxInt64)},
 		} {
 			_, err := idempotency.Do(db, "s", level, nil, func(tx *gorm.DB) error {
-				if testdb.Of(t).Has(testdb.IsolationLevels) && !slices.Contains(sent.drain(), "begin isolation level "+level) {
+				if testdb.Of(t).Has(testdb.IsolationLevels) && !slices.Contains(trace.drain(), "begin isolation level "+level) {
 					t.Errorf("the transaction did not begin at %s", level)
 				}
 				return nil
 			}, options...)
-			requireError(t, err, nil)
+			requireNoError(t, err)
 		}
 		// A joined call cannot choose the level of a transaction that has begun.
-		requireError(t, db.Transaction(func(tx *gorm.DB) error {
+		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
 			_, err := idempotency.Do(tx, "s", "joined", nil, mustNotRun(t), at(sql.LevelSerializable))
 			requireUnsupported(t, err)
 			return tx.Create(&order{Event: "joined"}).Error
-		}), nil)
+		}))
 	})
 }

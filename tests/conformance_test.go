@@ -1,7 +1,6 @@
 package tests
 
 import (
-	"strings"
 	"testing"
 
 	"gorm.io/gorm"
@@ -56,16 +55,4 @@ func TestScenarios(t *testing.T) {
 			})
 		}
 	})
-}
-
-// withParameter adds a parameter to a DSN: a URL, a DSN with a query, or PostgreSQL keywords.
-func withParameter(dsn, name, value string) string {
-	if !strings.Contains(dsn, "://") && !strings.Contains(dsn, "?") {
-		return dsn + " " + name + "=" + value
-	}
-	value = strings.ReplaceAll(value, " ", "%20")
-	if strings.Contains(dsn, "?") {
-		return dsn + "&" + name + "=" + value
-	}
-	return dsn + "?" + name + "=" + value
 }

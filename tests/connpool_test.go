@@ -31,23 +31,23 @@ func TestCallbackWritesOnConnPoolRollBack(t *testing.T) {
 						}
 					}
 					c := db.Callback()
-					requireError(t, errors.Join(
+					requireNoError(t, errors.Join(
 						c.Create().Before("gorm:begin_transaction").Register("audit:1", audit("audit")),
 						c.Create().Before("gorm:create").Register("audit:2", audit("audit")),
 						c.Create().After("gorm:create").Register("audit:3", audit("audit")),
 						c.Create().Register("audit:4", audit("audit")),
 						c.Query().Before("gorm:query").Register("audit:5", audit("audit")),
 						c.Query().After("gorm:query").Register("audit:6", audit("audit")),
-					), nil)
+					))
 					use := func(db *gorm.DB) error { return errors.Join(writeOrder(db), db.Take(&order{}).Error) }
 					if outside {
-						requireError(t, use(db), nil)
+						requireNoError(t, use(db))
 					}
 					before := queryValue[int64](t, db, "SELECT count(*) FROM orders WHERE event = 'audit'")
 					for how, handle := range globalHandles {
 						sent = 0
 						_, err := idempotency.Do(db, "s", how, nil, func(tx *gorm.DB) error {
-							requireError(t, errors.Join(use(tx), use(handle(db, tx)), handle(db, tx).Transaction(use)), nil)
+							requireNoError(t, errors.Join(use(tx), use(handle(db, tx)), handle(db, tx).Transaction(use)))
 							return errRollback
 						})
 						requireError(t, err, errRollback)
@@ -55,7 +55,7 @@ func TestCallbackWritesOnConnPoolRollBack(t *testing.T) {
 							t.Errorf("PrepareStmt %t, SkipDefaultTransaction %t, known %t, %s: of %d rows %d are left", prepared, skip, outside, how, sent, left)
 						}
 					}
-					requireError(t, errors.Join(use(db), db.Transaction(use)), nil) // GORM's cache has kept nothing of a handler's
+					requireNoError(t, errors.Join(use(db), db.Transaction(use))) // GORM's cache has kept nothing of a handler's
 				}
 			}
 		}
@@ -76,19 +76,19 @@ func TestSQLDBMethodsOfConnPoolJoinHandler(t *testing.T) {
 				Prepare(query string) (*sql.Stmt, error)
 			})
 			begun, err := pool.Begin()
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			_, err = begun.Exec(insert)
-			requireError(t, errors.Join(err, begun.Commit()), nil)
+			requireNoError(t, errors.Join(err, begun.Commit()))
 			conn, err := pool.Conn(tx.Statement.Context)
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			_, err = conn.ExecContext(t.Context(), insert)
-			requireError(t, errors.Join(err, conn.Close()), nil)
+			requireNoError(t, errors.Join(err, conn.Close()))
 			_, err = pool.Exec(insert)
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			stmt, err := pool.Prepare(insert)
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			_, err = stmt.Exec()
-			requireError(t, errors.Join(err, stmt.Close()), nil)
+			requireNoError(t, errors.Join(err, stmt.Close()))
 			assertOrderCount(t, tx, "e", 4)
 			return errRollback
 		})
@@ -122,6 +122,6 @@ func TestStatementCacheRetainsNoHandlerStatements(t *testing.T) {
 		}
 		_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error { return db.Transaction(use) })
 		t.Logf("in a handler: %v", err)
-		requireError(t, db.Transaction(use), nil)
+		requireNoError(t, db.Transaction(use))
 	})
 }

@@ -47,13 +47,13 @@ func spawnChild(t *testing.T, dsn, role string) *childProcess {
 	command := osexec.Command(os.Args[0], "-test.run=^"+test+"$", "-test.count=1", "-test.timeout=2m")
 	command.Env = append(os.Environ(), childDSNEnv+"="+dsn, childRoleEnv+"="+role, "IDEMPOTENCY_TEST_DATABASES="+testdb.Of(t).Name)
 	command.Stderr = os.Stderr
-	say, err := command.StdinPipe()
-	requireError(t, err, nil)
-	hear, err := command.StdoutPipe()
-	requireError(t, err, nil)
-	requireError(t, command.Start(), nil)
+	stdin, err := command.StdinPipe()
+	requireNoError(t, err)
+	stdout, err := command.StdoutPipe()
+	requireNoError(t, err)
+	requireNoError(t, command.Start())
 	t.Cleanup(func() { _ = command.Process.Kill(); _ = command.Wait() })
-	return &childProcess{t, command, say, bufio.NewScanner(hear)}
+	return &childProcess{t, command, stdin, bufio.NewScanner(stdout)}
 }
 
 // reportToParent says a line to the parent. The test framework writes to the same pipe.
@@ -73,7 +73,7 @@ func (c *childProcess) readLine() string {
 
 func (c *childProcess) signal(signal syscall.Signal) {
 	c.t.Helper()
-	requireError(c.t, c.command.Process.Signal(signal), nil)
+	requireNoError(c.t, c.command.Process.Signal(signal))
 }
 
 // Fifty goroutines in each of four processes deliver one event whose handler is slow. It runs once, and everybody who
@@ -112,7 +112,7 @@ func TestFourProcessesDeliverOneEvent(t *testing.T) {
 		}
 		for _, c := range children {
 			_, err := io.WriteString(c.stdin, "go\n")
-			requireError(t, err, nil)
+			requireNoError(t, err)
 		}
 		var runs []string
 		for _, c := range children {
@@ -172,7 +172,7 @@ func TestKilledProcessLeavesNoKeyStuck(t *testing.T) {
 				_, err := idempotency.Do(db, "s", role, nil, mustNotRun(t), idempotency.WithWait(0))
 				requireHeldElsewhere(t, err)
 				c.signal(syscall.SIGKILL)
-				requireError(t, gate.Commit().Error, nil)
+				requireNoError(t, gate.Commit().Error)
 				result, err := idempotency.Do(db, "s", role, nil, placeOrder(role), idempotency.WithWait(longTimeout))
 				if err != nil || result.Replayed != (role == "in the commit") {
 					t.Errorf("got %+v, %v", result, err)
@@ -196,8 +196,8 @@ func TestFrozenProcessLosesItsKey(t *testing.T) {
 					postgres: "SET idle_in_transaction_session_timeout = '1s'",
 					mysql:    "SET wait_timeout = 2",
 				}
-				requireError(t, placeOrder("evt")(tx), nil)
-				requireError(t, tx.Exec(setIdleTimeout.of(t)).Error, nil)
+				requireNoError(t, placeOrder("evt")(tx))
+				requireNoError(t, tx.Exec(setIdleTimeout.of(t)).Error)
 				reportToParent("holding")
 				_, _ = bufio.NewReader(os.Stdin).ReadString('\n')
 				return nil
@@ -216,7 +216,7 @@ func TestFrozenProcessLosesItsKey(t *testing.T) {
 		}
 		c.signal(syscall.SIGCONT)
 		_, err = io.WriteString(c.stdin, "go\n")
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		if c.readLine() != "false" {
 			t.Error("the frozen process was told that its event took effect")
 		}
@@ -232,7 +232,7 @@ func TestServerCrashLosesKeyAndEffectTogether(t *testing.T) {
 		startServer := perDatabase[func(*testing.T) (string, func())]{postgres: startCrashablePostgres, mysql: startCrashableMySQL}
 		dsn, crash := startServer.of(t)(t)
 		db := openDB(t, dbOptions{dsn: dsn})
-		requireError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}), nil)
+		requireNoError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}))
 		mustExec(t, db, perDatabase[string]{postgres: "CHECKPOINT", mysql: "FLUSH ENGINE LOGS"}.of(t))
 		const events = 20
 		for i := range events {
@@ -257,14 +257,14 @@ func startCrashablePostgres(t *testing.T) (dsn string, crash func()) {
 	server, err := pgserver.Start(t.Context(), pgserver.Options{Settings: map[string]string{
 		"synchronous_commit": "off", "wal_writer_delay": "10s", "restart_after_crash": "on",
 	}})
-	requireError(t, err, nil)
-	t.Cleanup(func() { assertError(t, server.Stop(), nil) })
+	requireNoError(t, err)
+	t.Cleanup(func() { assertNoError(t, server.Stop()) })
 	return server.DSN("postgres"), func() {
 		db := openDB(t, dbOptions{dsn: server.DSN("postgres")})
 		bystander, err := pgx.Connect(t.Context(), server.DSN("postgres"))
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		// When a backend dies, the server starts over from its log. It takes connections until it has ended all others.
-		requireError(t, syscall.Kill(queryValue[int](t, db, "SELECT pg_backend_pid()"), syscall.SIGKILL), nil)
+		requireNoError(t, syscall.Kill(queryValue[int](t, db, "SELECT pg_backend_pid()"), syscall.SIGKILL))
 		eventually(t, "the server ends all others", func() bool { return bystander.Ping(t.Context()) != nil })
 		eventually(t, "the server is back", func() bool {
 			conn, err := pgx.Connect(t.Context(), server.DSN("postgres"))
@@ -276,9 +276,9 @@ func startCrashablePostgres(t *testing.T) (dsn string, crash func()) {
 // startCrashableMySQL is startCrashablePostgres for MySQL and MariaDB.
 func startCrashableMySQL(t *testing.T) (dsn string, crash func()) {
 	server, err := mysqlserver.Start("--innodb-flush-method=nosync", "--innodb-flush-log-at-trx-commit=0", "--skip-log-bin")
-	requireError(t, err, nil)
-	t.Cleanup(func() { assertError(t, server.Stop(), nil) })
+	requireNoError(t, err)
+	t.Cleanup(func() { assertNoError(t, server.Stop()) })
 	dsn, err = server.Create()
-	requireError(t, err, nil)
-	return dsn, func() { requireError(t, server.Crash(), nil) }
+	requireNoError(t, err)
+	return dsn, func() { requireNoError(t, server.Crash()) }
 }

@@ -32,7 +32,7 @@ func openCustomPool(t *testing.T, begin func(*sql.Tx) gorm.ConnPool) (db, plain 
 	t.Helper()
 	plain = openDB(t, dbOptions{})
 	pool, err := plain.DB()
-	requireError(t, err, nil)
+	requireNoError(t, err)
 	return openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(&customPool{pool, begin})}), plain
 }
 
@@ -84,7 +84,7 @@ func TestUncomparablePoolIsRejected(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		plain := openDB(t, dbOptions{})
 		pool, err := plain.DB()
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		db := openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(customPool{pool, nil})})
 		_, err = idempotency.Do(db, "s", "e", nil, mustNotRun(t))
 		requireUnsupported(t, err)
@@ -104,9 +104,9 @@ func TestHandlerHasExclusiveUseOfSingleConnection(t *testing.T) {
 			conn = conn.Session(&gorm.Session{NewDB: true}) // GORM's own carries conditions and errors along
 			sweeper := newSweeper(t, conn, idempotency.SweeperConfig{})
 			_, err := idempotency.Do(conn, "s", "e", nil, func(tx *gorm.DB) error {
-				slip := make(chan error)
-				go func() { slip <- writeOrder(conn.WithContext(idempotency.WithoutScope(t.Context()))) }()
-				requireUnsupported(t, <-slip)
+				written := make(chan error)
+				go func() { written <- writeOrder(conn.WithContext(idempotency.WithoutScope(t.Context()))) }()
+				requireUnsupported(t, <-written)
 				_, err := sweeper.Sweep(tx.Statement.Context)
 				requireUnsupported(t, err)
 				_, err = idempotency.Do(conn, "s", "inner", nil, writeOrder)
@@ -118,7 +118,7 @@ func TestHandlerHasExclusiveUseOfSingleConnection(t *testing.T) {
 			requireProcessed(t, conn, "e")
 			return nil
 		})
-		requireError(t, err, nil)
+		requireNoError(t, err)
 	})
 }
 
@@ -128,7 +128,7 @@ func TestPluginsOnOnePoolShareHandlerScope(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		pool, err := db.DB()
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		second := openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(pool)})
 		_, err = idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
 			ctx := tx.Statement.Context
@@ -184,13 +184,13 @@ func TestConnectionWrappingPluginSeesHandlerStatements(t *testing.T) {
 			dsn := testdb.Of(t).DSN(t)
 			openDB(t, dbOptions{dsn: dsn}) // which makes the tables
 			db, err := gorm.Open(testdb.Of(t).Dialector(dsn), &gorm.Config{Logger: logger.Discard})
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			plugins := []gorm.Plugin{w, idempotency.New(idempotency.Config{})}
 			if !first {
 				slices.Reverse(plugins)
 			}
 			for _, plugin := range plugins {
-				requireError(t, db.Use(plugin), nil)
+				requireNoError(t, db.Use(plugin))
 			}
 			for _, failure := range []error{errRollback, nil} {
 				before := w.statements.Load()

@@ -21,12 +21,12 @@ func TestRoleDefaultIsolationIsOverridden(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		db, w := openTraced(t, dbOptions{dsn: withParameter(dsn, "default_transaction_isolation", "serializable")})
+		db, trace := openTraced(t, dbOptions{dsn: withParameter(dsn, "default_transaction_isolation", "serializable")})
 		holder := holdKey(t, openDB(t, dbOptions{dsn: dsn}), "s", "e", nil)
-		w.beforeStep("look up", func(*pgx.Conn) { holder.release(nil) }) // the holder commits between the duplicate's claim and its lookup
-		w.drain()
+		trace.beforeStep("look up", func(*pgx.Conn) { holder.release(nil) }) // the holder commits between the duplicate's claim and its lookup
+		trace.drain()
 		requireReplay(t, db, "e")
-		w.assertSteps(t, "begin", "claim", "look up", "rollback")
+		trace.assertSteps(t, "begin", "claim", "look up", "rollback")
 	}, testdb.PostgreSQL)
 }
 
@@ -37,16 +37,16 @@ func TestDuplicateWithStaleSnapshotRetries(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		for _, level := range []sql.IsolationLevel{sql.LevelRepeatableRead, sql.LevelSerializable} {
 			dsn := testdb.Of(t).DSN(t)
-			db, w := openTraced(t, dbOptions{dsn: dsn})
+			db, trace := openTraced(t, dbOptions{dsn: dsn})
 			holder := holdKey(t, openDB(t, dbOptions{dsn: dsn}), "s", "e", nil)
-			w.beforeStep("look up", func(*pgx.Conn) { holder.release(nil) })
+			trace.beforeStep("look up", func(*pgx.Conn) { holder.release(nil) })
 			opts := &sql.TxOptions{Isolation: level}
 			result, err := idempotency.Do(db, "s", "e", nil, mustNotRun(t), idempotency.WithTxOptions(opts), idempotency.WithWait(0))
 			if err != nil || !result.Replayed {
 				t.Errorf("%v: %+v, %v", level, result, err)
 			}
 			begin := "begin isolation level " + strings.ToLower(level.String())
-			w.assertSteps(t, begin, "claim", "look up", "claim", "rollback", begin, "claim", "look up", "rollback")
+			trace.assertSteps(t, begin, "claim", "look up", "claim", "rollback", begin, "claim", "look up", "rollback")
 
 			err = db.Transaction(func(tx *gorm.DB) error {
 				countOrders(t, tx, "e") // the snapshot
@@ -71,7 +71,7 @@ func TestClaimIsRetriedThreeTimes(t *testing.T) {
 		createCounter := perDatabase[string]{postgres: "CREATE SEQUENCE attempts", mysql: "SET @attempts = 0"}
 		nextAttempt := perDatabase[string]{postgres: "nextval('attempts')", mysql: "(@attempts := @attempts + 1)"}
 		protocol := []string{"begin", "claim", "order", "complete", "commit", "rollback"}
-		lost := []string{"begin", "claim", "rollback"}
+		failedAttempt := []string{"begin", "claim", "rollback"}
 		for _, code := range codes.of(t) {
 			for name, test := range map[string]struct {
 				table    string
@@ -79,27 +79,27 @@ func TestClaimIsRetriedThreeTimes(t *testing.T) {
 				fails    bool
 				want     []string
 			}{
-				"three": {"idempotency_keys", 3, false, append(slices.Repeat(lost, 3), "begin", "claim", "order", "complete", "commit")},
-				"four":  {"idempotency_keys", 4, true, slices.Repeat(lost, 4)},
+				"three": {"idempotency_keys", 3, false, append(slices.Repeat(failedAttempt, 3), "begin", "claim", "order", "complete", "commit")},
+				"four":  {"idempotency_keys", 4, true, slices.Repeat(failedAttempt, 4)},
 				"order": {"orders", 1, true, []string{"begin", "claim", "order", "rollback"}},
 			} {
-				db, w := openTraced(t, dbOptions{maxConns: 1})
+				db, trace := openTraced(t, dbOptions{maxConns: 1})
 				mustExec(t, db, createCounter.of(t))
 				createRowTrigger(t, db, "INSERT ON "+test.table,
 					fmt.Sprintf("IF %s <= %d THEN %s; END IF", nextAttempt.of(t), test.failures, raiseStatement(t, code)))
-				w.drain()
+				trace.drain()
 				_, err := idempotency.Do(db, "s", name, nil, placeOrder(name))
 				if test.fails && testdb.Of(t).Has(testdb.FailureLog) {
-					eventually(t, "the failure is recorded once", func() bool { return w.count("failure") == 1 })
+					eventually(t, "the failure is recorded once", func() bool { return trace.count("failure") == 1 })
 				}
-				got := slices.DeleteFunc(w.drainSteps(), func(step string) bool { return !slices.Contains(protocol, step) })
+				got := slices.DeleteFunc(trace.drainSteps(), func(step string) bool { return !slices.Contains(protocol, step) })
 				if !slices.Equal(got, test.want) {
 					t.Errorf("%s, %s: statements %q, want %q", code, name, got, test.want)
 				}
 				if test.fails {
 					requireDriverErrorCode(t, err, code)
 				} else {
-					requireError(t, err, nil)
+					requireNoError(t, err)
 				}
 			}
 		}
@@ -131,7 +131,7 @@ func TestTranslateErrorPreservesDatabaseErrors(t *testing.T) {
 						return nil
 					}
 					_ = deliver(db)
-					requireError(t, db.Transaction(deliver), nil) // which is usable
+					requireNoError(t, db.Transaction(deliver)) // which is usable
 					assertNoKey(t, db, "s", id)
 					dropTrigger()
 				}

@@ -19,12 +19,12 @@ func TestFromContextIsInTheHandlersTransaction(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		undone := errors.New("undone")
+		failure := errors.New("undone")
 		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-			requireError(t, writeOrder(idempotency.FromContext(tx.Statement.Context, db)), nil)
-			return undone
+			requireNoError(t, writeOrder(idempotency.FromContext(tx.Statement.Context, db)))
+			return failure
 		})
-		requireError(t, err, undone)
+		requireError(t, err, failure)
 		assertOrderCount(t, db, "e", 0)
 	})
 }
@@ -40,7 +40,7 @@ func TestForeignWrites(t *testing.T) {
 			db, other := openDB(t, dbOptions{config: idempotency.Config{ForeignWrites: policy}}), openDB(t, dbOptions{})
 			_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return writeOrder(other.WithContext(tx.Statement.Context)) })
 			if allowed {
-				requireError(t, err, nil)
+				requireNoError(t, err)
 				assertOrderCount(t, other, "e", 1)
 				continue
 			}
@@ -83,7 +83,7 @@ func TestDeprecatedInspect(t *testing.T) {
 		}()
 		inspect := func() *idempotency.Report {
 			report, err := idempotency.Inspect(t.Context(), db)
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			return report
 		}
 		eventually(t, "the insert waits", func() bool { return inspect().Waiting == 1 })
@@ -107,17 +107,17 @@ func TestResponseBody(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{gorm: gorm.Config{QueryFields: true}})
 		mustExec(t, db, "DROP TABLE idempotency_keys")
-		requireError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}), nil)
-		for id, answer := range map[string]string{"json": `{"n": 1}`, "text": "paid"} {
+		requireNoError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}))
+		for id, response := range map[string]string{"json": `{"n": 1}`, "text": "paid"} {
 			_, err := idempotency.Do(db, "s", id, nil, func(tx *gorm.DB) error {
-				return idempotency.RespondRaw(tx, 200, nil, []byte(answer))
+				return idempotency.RespondRaw(tx, 200, nil, []byte(response))
 			})
-			requireError(t, err, nil)
-			want := strings.TrimPrefix(answer, "paid")
+			requireNoError(t, err)
+			want := strings.TrimPrefix(response, "paid")
 			found, err := idempotency.Lookup(t.Context(), db, "s", id)
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			var row idempotency.IdempotencyKey
-			requireError(t, db.Take(&row, "event_id = ?", id).Error, nil)
+			requireNoError(t, db.Take(&row, "event_id = ?", id).Error)
 			if string(found.ResponseBody) != want || string(row.ResponseBody) != want {
 				t.Errorf("%s: Lookup has %q, and GORM %q", id, found.ResponseBody, row.ResponseBody)
 			}
@@ -125,7 +125,7 @@ func TestResponseBody(t *testing.T) {
 		if !testdb.Of(t).Has(testdb.LegacySchemas) {
 			return // The column does not exist.
 		}
-		requireError(t, db.Create(&idempotency.IdempotencyKey{Source: "s", EventID: "made", ResponseBody: []byte("1"), PayloadDigest: []byte{}}).Error, nil)
+		requireNoError(t, db.Create(&idempotency.IdempotencyKey{Source: "s", EventID: "made", ResponseBody: []byte("1"), PayloadDigest: []byte{}}).Error)
 		if written := queryValue[int](t, db, "SELECT count(response_body) FROM idempotency_keys"); written != 0 {
 			t.Errorf("response_body was written to in %d rows", written)
 		}

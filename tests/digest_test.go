@@ -60,7 +60,7 @@ func TestDigestDeterminesPayloadEquality(t *testing.T) {
 			for _, source := range []string{"raw", "json", "stripe", "reapit", "length"} {
 				id := fmt.Sprint(i)
 				_, err := idempotency.Do(db, source, id, []byte(test.first), noopHandler)
-				requireError(t, err, nil)
+				requireNoError(t, err)
 				result, err := idempotency.Do(db, source, id, []byte(test.second), mustNotRun(t))
 				var want error
 				if !strings.Contains(test.duplicateFor, source) {
@@ -85,13 +85,13 @@ func TestChangingDigestKeepsExistingKeysValid(t *testing.T) {
 		for from, before := range schemes {
 			for to, after := range schemes {
 				old := openDB(t, dbOptions{dsn: dsn, config: pluginConfig{Digest: before}})
-				renewed := openDB(t, dbOptions{dsn: dsn, config: pluginConfig{Digest: after, Sources: known}})
+				upgraded := openDB(t, dbOptions{dsn: dsn, config: pluginConfig{Digest: after, Sources: known}})
 				id := fmt.Sprint(from, to)
 				claimed, err := idempotency.Do(old, "s", id, []byte(`{"a":1}`), noopHandler)
-				requireError(t, err, nil)
-				_, err = idempotency.Do(renewed, "s", id, []byte(`{"a":1}`), mustNotRun(t))
-				requireError(t, err, nil)
-				_, err = idempotency.Do(renewed, "s", id, []byte(`{"a":"`+secret+`"}`), mustNotRun(t))
+				requireNoError(t, err)
+				_, err = idempotency.Do(upgraded, "s", id, []byte(`{"a":1}`), mustNotRun(t))
+				requireNoError(t, err)
+				_, err = idempotency.Do(upgraded, "s", id, []byte(`{"a":"`+secret+`"}`), mustNotRun(t))
 				var mismatch *idempotency.DigestMismatchError
 				want := idempotency.DigestMismatchError{Source: "s", EventID: id, Scheme: before.Name, ClaimedAt: claimed.ClaimedAt}
 				if !errors.As(err, &mismatch) || *mismatch != want ||
@@ -109,13 +109,13 @@ func TestUnknownDigestIsReplayedWithOneWarning(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		old := openDB(t, dbOptions{dsn: dsn, config: idempotency.Config{Digest: idempotency.Digest{Name: "forgotten%d", Sum: sumByLength}}})
-		log := &logRecorder{}
-		db := openDB(t, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: log}})
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: logs}})
 		for _, id := range []string{"a", "b"} {
 			requireProcessed(t, old, id)
 			requireReplay(t, db, id)
 		}
-		if lines := log.linesAt("warn", "error"); len(lines) != 1 || !strings.Contains(lines[0], `"forgotten%d"`) {
+		if lines := logs.linesAt("warn", "error"); len(lines) != 1 || !strings.Contains(lines[0], `"forgotten%d"`) {
 			t.Errorf("the log says %q, want one warning that names the digest", lines)
 		}
 	})
@@ -129,7 +129,7 @@ func TestStoredDigest(t *testing.T) {
 		sum := sha256.Sum256([]byte(`{"c":1}`))
 		for source, want := range map[string]string{"raw": string(sum[:]), "json": `json["/a","/b"]:` + string(sum[:])} {
 			_, err := idempotency.Do(db, source, "e", []byte(`{"c":1}`), noopHandler)
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			key, err := idempotency.Lookup(t.Context(), db, source, "e")
 			if err != nil || string(key.PayloadDigest) != want {
 				t.Errorf("%s: got %+v, %v; want %q", source, key, err, want)

@@ -112,7 +112,7 @@ func TestDoValueWithUndecodableStoredResponse(t *testing.T) {
 			"empty":        respondRaw(200, nil, []byte{}),
 		} {
 			_, err := idempotency.Do(db, "s", id, nil, respond)
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			value, result, err := idempotency.DoValue(db, "s", id, nil, func(tx *gorm.DB) (receipt, error) { return receipt{}, mustNotRun(t)(tx) })
 			if err == nil || result == nil || !result.Replayed || !reflect.DeepEqual(value, receipt{}) || idempotency.Retryable(err) {
 				t.Fatalf("%s: got %+v, %+v, %v; want a Result and an error", id, value, result, err)
@@ -144,12 +144,12 @@ func TestRespondInsideDoValue(t *testing.T) {
 func TestResponseDuringCommitIsRejected(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, w := openTraced(t, dbOptions{})
-		var left *gorm.DB
+		db, trace := openTraced(t, dbOptions{})
+		var retained *gorm.DB
 		var late error
-		w.beforeStep("commit", func(*pgx.Conn) { late = idempotency.Respond(left, 500, "late") })
-		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { left = tx; return nil })
-		requireError(t, err, nil)
+		trace.beforeStep("commit", func(*pgx.Conn) { late = idempotency.Respond(retained, 500, "late") })
+		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { retained = tx; return nil })
+		requireNoError(t, err)
 		requireError(t, late, idempotency.ErrAlreadyResponded)
 	})
 }

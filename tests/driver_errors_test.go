@@ -24,12 +24,12 @@ func TestDriverErrorIsFoundAnywhereInTheTree(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		const insert = "INSERT INTO orders (id, event) VALUES (1, 'e')"
 		writer := db.Begin()
-		requireError(t, writer.Exec(insert).Error, nil)
+		requireNoError(t, writer.Exec(insert).Error)
 		timeout := db.Connection(func(conn *gorm.DB) error {
-			requireError(t, conn.Exec(testdb.Of(t).ShortLockWait).Error, nil)
+			requireNoError(t, conn.Exec(testdb.Of(t).ShortLockWait).Error)
 			return conn.Exec(insert).Error
 		})
-		requireError(t, writer.Commit().Error, nil)
+		requireNoError(t, writer.Commit().Error)
 		duplicate := db.Exec(insert).Error
 
 		for name, test := range map[string]struct {

@@ -52,8 +52,8 @@ func TestExpectedMissesAreNotLogged(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		lines := &logRecorder{}
-		db := openDB(t, dbOptions{dsn: withShortBusyTimeout(dsn), gorm: gorm.Config{Logger: lines}})
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{dsn: withShortBusyTimeout(dsn), gorm: gorm.Config{Logger: logs}})
 		requireProcessed(t, db, "evt")
 		requireReplay(t, db, "evt")
 		assertNoKey(t, db, "s", "none")
@@ -63,7 +63,7 @@ func TestExpectedMissesAreNotLogged(t *testing.T) {
 		requireHeldElsewhere(t, err)
 		_, err = idempotency.Do(db, "s", "evt", []byte("changed"), mustNotRun(t))
 		requireError(t, err, idempotency.ErrDigestMismatch)
-		for _, line := range lines.linesAt("warn", "error", "trace") { // GORM's logger makes an error of a statement that has one
+		for _, line := range logs.linesAt("warn", "error", "trace") { // GORM's logger makes an error of a statement that has one
 			if !strings.HasPrefix(line, "trace") || !strings.HasSuffix(line, ": <nil>") {
 				t.Errorf("logged: %s", line)
 			}
@@ -77,10 +77,10 @@ func TestIgnoredStatementErrorIsExplained(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		for event, answer := range map[string]func(*gorm.DB) error{"answer": respondJSON("paid"), "none": noopHandler} {
+		for event, respond := range map[string]func(*gorm.DB) error{"answer": respondJSON("paid"), "none": noopHandler} {
 			_, err := idempotency.Do(db, "s", event, nil, func(tx *gorm.DB) error {
 				_ = tx.Exec(invalidQuery).Error
-				return answer(tx)
+				return respond(tx)
 			})
 			if err == nil || !strings.Contains(err.Error(), "return that statement's error") {
 				t.Errorf("%s: %v", event, err)
@@ -88,8 +88,6 @@ func TestIgnoredStatementErrorIsExplained(t *testing.T) {
 		}
 	}, testdb.AbortOnError)
 }
-
-const secret = "SECRET"
 
 // leakyValue marshals to an error that quotes it, and so does reading it.
 type leakyValue struct{ Text string }
@@ -105,14 +103,14 @@ func (l *leakyValue) UnmarshalJSON(text []byte) error { return fmt.Errorf("canno
 func TestPayloadsAndResponsesDoNotLeak(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		log, seen := &logRecorder{}, &observationRecorder{}
-		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: log}, config: idempotency.Config{
-			MaxResponseBytes: 1000, Observe: seen.add, Sources: map[string]idempotency.SourceConfig{"json": {Digest: idempotency.JSONDigest("/x")}},
+		logs, observed := &logRecorder{}, &observationRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}, config: idempotency.Config{
+			MaxResponseBytes: 1000, Observe: observed.add, Sources: map[string]idempotency.SourceConfig{"json": {Digest: idempotency.JSONDigest("/x")}},
 		}})
 		header := func(name, value string) func(*gorm.DB) error {
 			return respondRaw(200, map[string][]string{name: {value}}, []byte(secret))
 		}
-		behind := func(statement string) func(*gorm.DB) error { // an answer that the database refuses
+		respondThenExec := func(statement string) func(*gorm.DB) error { // an answer that the database refuses
 			return func(tx *gorm.DB) error {
 				return errors.Join(header(secret, secret)(tx), tx.Exec(statement).Error)
 			}
@@ -123,12 +121,12 @@ func TestPayloadsAndResponsesDoNotLeak(t *testing.T) {
 			respondJSON(map[string]any{secret: func() {}}), respondJSON(json.Number(secret)),
 			header("A", secret+"\n"), header(secret+" ", "v"), header("A", secret+"\xff"), respondRaw(999, nil, []byte(secret)),
 			respondRaw(200, nil, []byte(strings.Repeat(secret, 1000))),
-			behind(invalidQuery), header(secret, secret),
+			respondThenExec(invalidQuery), header(secret, secret),
 		}
 		if testdb.Of(t).Has(testdb.PostgreSQL) { // Its errors quote the rejected row or value.
 			responders = append(responders,
-				behind("ALTER TABLE idempotency_keys ADD CONSTRAINT tiny CHECK (response_status IS NULL) NOT VALID"),
-				behind("ALTER TABLE idempotency_keys ALTER COLUMN response_raw TYPE int USING 1"),
+				respondThenExec("ALTER TABLE idempotency_keys ADD CONSTRAINT tiny CHECK (response_status IS NULL) NOT VALID"),
+				respondThenExec("ALTER TABLE idempotency_keys ALTER COLUMN response_raw TYPE int USING 1"),
 			)
 		}
 		rejectResponse := perDatabase[string]{
@@ -147,7 +145,7 @@ func TestPayloadsAndResponsesDoNotLeak(t *testing.T) {
 		}
 		payload := []byte(`{"` + secret + `":1}`)
 		_, err := idempotency.Do(db, "json", "stored", payload, respondJSON(secret))
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		_, mismatch := idempotency.Do(db, "json", "stored", []byte(`{"`+secret+`":2}`), noopHandler)
 		_, _, value := idempotency.DoValue(db, "json", "stored", payload, func(*gorm.DB) (leakyValue, error) { return leakyValue{}, nil })
 		decode := (&idempotency.Result{Body: payload}).Decode(&leakyValue{})
@@ -155,17 +153,17 @@ func TestPayloadsAndResponsesDoNotLeak(t *testing.T) {
 		invalidHeader := perDatabase[string]{postgres: "to_jsonb('SEC' || 'RET'::text)", mysql: "CONCAT('SEC', 'RET')", sqlite: "'SEC' || 'RET'"}
 		mustExec(t, db, "UPDATE idempotency_keys SET response_header = "+invalidHeader.of(t))
 		_, unreadable := idempotency.Do(db, "json", "stored", payload, noopHandler)
-		said := log.linesAt("info", "warn", "error", "trace")
+		logged := logs.linesAt("info", "warn", "error", "trace")
 		for _, err := range append(errs, mismatch, value, decode, unreadable) {
 			if err == nil {
 				t.Error("an error has not happened")
 			}
-			said = append(said, fmt.Sprintf("%v %+v %q", err, err, err))
+			logged = append(logged, fmt.Sprintf("%v %+v %q", err, err, err))
 		}
-		for _, observation := range seen.all {
-			said = append(said, fmt.Sprintf("%+v", observation))
+		for _, observation := range observed.all {
+			logged = append(logged, fmt.Sprintf("%+v", observation))
 		}
-		for _, line := range said {
+		for _, line := range logged {
 			if strings.Contains(line, secret) || strings.Contains(line, fmt.Sprintf("%x", secret)) {
 				t.Errorf("said: %.300s", line)
 			}

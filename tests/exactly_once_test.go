@@ -26,11 +26,11 @@ func TestExactlyOneDeliveryWins(t *testing.T) {
 		pools := []*gorm.DB{openDB(t, dbOptions{dsn: dsn, maxConns: 4}), openDB(t, dbOptions{dsn: dsn, maxConns: 4}), openDB(t, dbOptions{dsn: dsn, maxConns: 4})}
 		const events, copies, workers = 40, 9, 12
 		var attempts, wins [events]atomic.Int32
-		var storm sync.WaitGroup
+		var callers sync.WaitGroup
 		queue := rand.Perm(events * copies)
 		failure := errors.New("the first attempt of every third event fails")
 		for worker := range workers {
-			storm.Go(func() {
+			callers.Go(func() {
 				for i := worker; i < len(queue); i += workers {
 					event := queue[i] % events
 					id := fmt.Sprintf("evt%d", event)
@@ -51,7 +51,7 @@ func TestExactlyOneDeliveryWins(t *testing.T) {
 				}
 			})
 		}
-		storm.Wait()
+		callers.Wait()
 		for event := range events {
 			if n := wins[event].Load(); n != 1 {
 				t.Errorf("%d deliveries of event %d won", n, event)
@@ -103,8 +103,8 @@ func TestStatementsOfEachPath(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		db, w := openTraced(t, dbOptions{dsn: dsn})
-		w.beforeEach(func(conn *pgx.Conn, text string) {
+		db, trace := openTraced(t, dbOptions{dsn: dsn})
+		trace.beforeEach(func(conn *pgx.Conn, text string) {
 			if strings.Contains(text, `"idempotency_keys"`) && conn.PgConn().TxStatus() != 'T' {
 				t.Errorf("outside of a transaction: %s", text)
 			}
@@ -115,7 +115,7 @@ func TestStatementsOfEachPath(t *testing.T) {
 		silent := func(tx *gorm.DB) error { return tx.Create(&order{Event: "silent"}).Error }
 		tx := db.Begin()
 		defer tx.Rollback()
-		w.drain()
+		trace.drain()
 		for i, in := range []struct {
 			db                      *gorm.DB
 			begin, commit, rollback string
@@ -149,16 +149,16 @@ func TestStatementsOfEachPath(t *testing.T) {
 				requireError(t, err, test.err)
 				if in.db == db && (name == "failed" || name == "mismatch") {
 					end += ", failure"
-					eventually(t, "the failure is written", func() bool { return w.count("failure") > 0 })
+					eventually(t, "the failure is written", func() bool { return trace.count("failure") > 0 })
 				}
-				if got, want := strings.Join(w.drainSteps(), ", "), in.begin+", "+test.steps+", "+end; got != want {
+				if got, want := strings.Join(trace.drainSteps(), ", "), in.begin+", "+test.steps+", "+end; got != want {
 					t.Errorf("%s: the statements are\n%s\nand should be\n%s", name, got, want)
 				}
 			}
 		}
 		held.release(nil)
 		requireReplay(t, db, "fresh0") // which this process has answered itself
-		if got := strings.Join(w.drainSteps(), ", "); got != "begin, look up, rollback" {
+		if got := strings.Join(trace.drainSteps(), ", "); got != "begin, look up, rollback" {
 			t.Errorf("a duplicate of one's own answer: %s", got)
 		}
 	}, testdb.PostgreSQL)
@@ -207,7 +207,7 @@ func TestFailureToStoreResponseRollsBack(t *testing.T) {
 					requireDriverErrorCode(t, err, test.code)
 					return nil
 				}
-				requireError(t, errors.Join(deliver(db), db.Transaction(deliver)), nil)
+				requireNoError(t, errors.Join(deliver(db), db.Transaction(deliver)))
 				assertOrderCount(t, db, "evt", 0)
 				assertNoKey(t, db, "s", "evt")
 			})
@@ -226,7 +226,7 @@ func TestSearchPathsIsolateKeys(t *testing.T) {
 		holder := holdKey(t, public, "s", "evt", nil)
 		requireProcessed(t, app, "evt")
 		holder.release(nil)
-		requireError(t, holder.err, nil)
+		requireNoError(t, holder.err)
 	}, testdb.PostgreSQL)
 }
 
@@ -252,11 +252,11 @@ func TestReplay(t *testing.T) {
 			requireError(t, err, idempotency.ErrKeyNotFound)
 		}
 		first, err := idempotency.Do(db, "s", "e", nil, respondWith(201, "a"))
-		requireError(t, err, nil)
-		again, err := idempotency.Replay(db, "s", "e", nil)
-		requireError(t, err, nil)
-		if string(again.Body) != string(first.Body) || !again.Replayed {
-			t.Errorf("%+v", again)
+		requireNoError(t, err)
+		replay, err := idempotency.Replay(db, "s", "e", nil)
+		requireNoError(t, err)
+		if string(replay.Body) != string(first.Body) || !replay.Replayed {
+			t.Errorf("%+v", replay)
 		}
 		_, err = idempotency.Replay(db, "s", "e", []byte("another"))
 		requireError(t, err, idempotency.ErrDigestMismatch)

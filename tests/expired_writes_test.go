@@ -79,10 +79,10 @@ func TestExpiredWriteCommitsOnlyAfterRetry(t *testing.T) {
 				_ = failToWrite(tx)
 				return db.Create(&order{Event: "a different write"}).Error
 			}), context.DeadlineExceeded)
-			requireError(t, enter(db, name, func(tx *gorm.DB) error {
+			requireNoError(t, enter(db, name, func(tx *gorm.DB) error {
 				_ = failToWrite(tx)
 				return expiringWrite(db.WithContext(tx.Statement.Context), func() {})
-			}), nil)
+			}))
 		}
 		assertOrderCount(t, db, "e", int64(len(expiringWrites)))
 	})
@@ -92,7 +92,7 @@ func TestCancelledWriteAndExpiredReadCommit(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		db := openDB(t, dbOptions{})
-		requireError(t, enter(db, "e", func(tx *gorm.DB) error {
+		requireNoError(t, enter(db, "e", func(tx *gorm.DB) error {
 			cancelled, cancel := context.WithCancel(tx.Statement.Context)
 			cancel()
 			requireError(t, writeOrder(db.WithContext(cancelled)), context.Canceled)
@@ -100,7 +100,7 @@ func TestCancelledWriteAndExpiredReadCommit(t *testing.T) {
 			defer cancel()
 			requireError(t, db.WithContext(expired).Find(&[]order{}).Error, context.DeadlineExceeded)
 			return writeOrder(db)
-		}), nil)
+		}))
 		assertOrderCount(t, db, "e", 1)
 	})
 }
@@ -172,14 +172,14 @@ func TestRetryOfAnExpiredNestedTransactionCommits(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		db := openDB(t, dbOptions{})
-		requireError(t, enter(db, "e", func(tx *gorm.DB) (err error) {
+		requireNoError(t, enter(db, "e", func(tx *gorm.DB) (err error) {
 			for _, timeout := range []time.Duration{0, longTimeout} {
 				ctx, cancel := context.WithTimeout(tx.Statement.Context, timeout)
 				err = tx.WithContext(ctx).Transaction(writeOrder)
 				cancel()
 			}
 			return err
-		}), nil)
+		}))
 		assertOrderCount(t, db, "e", 1)
 	})
 }
@@ -189,15 +189,15 @@ func TestRetryOfAnExpiredWriteCommitsWithAWrappedPool(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		requireError(t, db.Use(&wrappingPlugin{}), nil)
+		requireNoError(t, db.Use(&wrappingPlugin{}))
 		for name, expiringWrite := range expiringWrites {
-			requireError(t, viaDo(db, name, func(tx *gorm.DB) error {
+			requireNoError(t, viaDo(db, name, func(tx *gorm.DB) error {
 				ctx := manualDeadline{Context: tx.Statement.Context, done: make(chan struct{})}
 				if expiringWrite(db.WithContext(ctx), func() { close(ctx.done) }) == nil {
 					t.Errorf("%s: the write succeeded", name)
 				}
 				return expiringWrite(db.WithContext(tx.Statement.Context), func() {})
-			}), nil)
+			}))
 		}
 		assertOrderCount(t, db, "e", int64(len(expiringWrites)))
 	})

@@ -92,7 +92,7 @@ func TestConcurrentFailuresAreAllListed(t *testing.T) {
 		for _, conns := range []int{16, 1} {
 			db := openDB(t, dbOptions{maxConns: conns})
 			pool, err := db.DB()
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			pool.SetMaxIdleConns(conns)
 			failFromWorkers(t, 2000, func(n int) (*gorm.DB, string) { return db, strconv.Itoa(n) })
 			awaitFailureRows(t, db, "times = 1", 2000)
@@ -113,7 +113,7 @@ func TestQueuedFailuresOutliveTheirCalls(t *testing.T) {
 		if took := time.Since(began); took < time.Second {
 			t.Errorf("the calls waited %v for their failures to be written, want a second", took)
 		}
-		requireError(t, lock.Rollback().Error, nil)
+		requireNoError(t, lock.Rollback().Error)
 		awaitFailureRows(t, db, "times = 2", 8)
 		if writes := queryValue[int64](t, db, "SELECT count(DISTINCT xmin::text) FROM idempotency_keys_failures"); writes != 1 {
 			t.Errorf("the queued failures took %d statements, want 1", writes)
@@ -169,12 +169,12 @@ func TestFailuresStayWithTheirTenant(t *testing.T) {
 				CREATE TABLE %[1]s.idempotency_keys_failures (LIKE idempotency_keys_failures INCLUDING ALL)`, tenant))
 			handles[tenant] = openDB(t, dbOptions{dsn: withParameter(dsn, "search_path", tenant), maxConns: 2})
 			pool, err := handles[tenant].DB()
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			router.tenants[tenant] = pool
 		}
 
 		config, err := pgx.ParseConfig(dsn)
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		config.DefaultQueryExecMode = pgx.QueryExecModeSimpleProtocol
 		chooseSchema := func(ctx context.Context, conn *pgx.Conn) error {
 			_, err := conn.Exec(ctx, fmt.Sprint("SET search_path = ", ctx.Value(failureTenantKey{})))
@@ -193,8 +193,8 @@ func TestFailuresStayWithTheirTenant(t *testing.T) {
 			var dbs []*gorm.DB
 			for n, pool := range pools {
 				db, err := gorm.Open(postgres.New(postgres.Config{Conn: pool}), &gorm.Config{DisableAutomaticPing: true})
-				requireError(t, err, nil)
-				requireError(t, db.Use(plugin), nil)
+				requireNoError(t, err)
+				requireNoError(t, db.Use(plugin))
 				dbs = append(dbs, db.WithContext(context.WithValue(t.Context(), failureTenantKey{}, tenants[n])))
 			}
 			failFromWorkers(t, 160, func(n int) (*gorm.DB, string) { return dbs[n%2], fmt.Sprint(name, tenants[n%2], n) })
@@ -209,10 +209,10 @@ func TestFailureOnASingleConnectionIsListed(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{maxConns: 1})
-		requireError(t, db.Connection(func(conn *gorm.DB) error {
+		requireNoError(t, db.Connection(func(conn *gorm.DB) error {
 			failDelivery(t, conn, "e", reasonError("declined"))
 			return nil
-		}), nil)
+		}))
 		assertListedFailures(t, db, "s e 1: declined")
 	}, testdb.FailureLog)
 }
@@ -220,26 +220,26 @@ func TestFailureOnASingleConnectionIsListed(t *testing.T) {
 func TestBlockedFailureWriteKeepsASingleConnectionUsable(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		log := &logRecorder{}
-		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: log}})
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
 		lock := db.Begin()
 		defer lock.Rollback()
 		mustExec(t, lock, "LOCK TABLE idempotency_keys_failures")
-		requireError(t, db.Connection(func(conn *gorm.DB) error {
+		requireNoError(t, db.Connection(func(conn *gorm.DB) error {
 			conn = conn.Session(&gorm.Session{NewDB: true})
 			mustExec(t, conn, "SET lock_timeout = '1h'")
 			failDelivery(t, conn, "dropped", reasonError("declined"))
-			requireError(t, lock.Rollback().Error, nil)
+			requireNoError(t, lock.Rollback().Error)
 			failDelivery(t, conn, "listed", reasonError("declined"))
 			var timeout string
-			requireError(t, conn.Raw("SHOW lock_timeout").Scan(&timeout).Error, nil)
+			requireNoError(t, conn.Raw("SHOW lock_timeout").Scan(&timeout).Error)
 			if timeout != "1h" {
 				t.Errorf("the session's lock_timeout is %q, want 1h", timeout)
 			}
 			return nil
-		}), nil)
+		}))
 		assertListedFailures(t, db, "s listed 1: declined")
-		if warnings := strings.Join(log.linesAt("warn"), "\n"); !strings.Contains(warnings, "(1 dropped)") {
+		if warnings := strings.Join(logs.linesAt("warn"), "\n"); !strings.Contains(warnings, "(1 dropped)") {
 			t.Errorf("want a warning about the dropped failure: %s", warnings)
 		}
 	}, testdb.FailureLog, testdb.PostgreSQL)
@@ -263,14 +263,14 @@ func TestFailureReasons(t *testing.T) {
 func TestDroppedFailuresAreLogged(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		log := &logRecorder{}
-		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: log}})
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
 		mustExec(t, db, "ALTER TABLE idempotency_keys_failures ADD CHECK (times < 0)")
 		_, err := idempotency.DoBatch(db, "s", []idempotency.Event{{ID: "a"}, {ID: "b"}},
 			func(*gorm.DB, []idempotency.Event) error { return declinedError{} })
 		requireError(t, err, declinedError{})
-		eventually(t, "a warning is logged", func() bool { return len(log.linesAt("warn")) > 0 })
-		if lines := log.linesAt("warn"); len(lines) != 1 || !strings.Contains(lines[0], "(2 dropped)") {
+		eventually(t, "a warning is logged", func() bool { return len(logs.linesAt("warn")) > 0 })
+		if lines := logs.linesAt("warn"); len(lines) != 1 || !strings.Contains(lines[0], "(2 dropped)") {
 			t.Errorf("logged %q", lines)
 		}
 	}, testdb.FailureLog)
@@ -288,7 +288,7 @@ func TestProcessedEventIsNotListedAsFailed(t *testing.T) {
 		}
 		sweep := func() {
 			_, err := newSweeper(t, db, idempotency.SweeperConfig{}).Sweep(t.Context())
-			requireError(t, err, nil)
+			requireNoError(t, err)
 		}
 		first := holdKey(t, db, "s", "e", nil)
 		cancelDuplicate()
@@ -307,7 +307,7 @@ func TestProcessedEventIsNotListedAsFailed(t *testing.T) {
 		assertListedFailures(t, db, "s e 2: event id reused with another payload")
 
 		// Without the key, the mismatch is obsolete.
-		requireError(t, idempotency.Forget(t.Context(), db, "s", "e"), nil)
+		requireNoError(t, idempotency.Forget(t.Context(), db, "s", "e"))
 		failDelivery(t, db, "e", reasonError("declined"))
 		awaitListedFailures(t, db, "s e 3: declined")
 		requireProcessed(t, db, "e")
@@ -323,7 +323,7 @@ func TestResolvedFailuresDoNotReturnWhenKeysExpire(t *testing.T) {
 			INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, expires_at)
 			SELECT source, event_id, '', now(), now(), now() FROM idempotency_keys_failures`)
 		_, err := newSweeper(t, db, idempotency.SweeperConfig{Pause: time.Millisecond}).Sweep(t.Context())
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		assertListedFailures(t, db)
 	}, testdb.PostgreSQL)
 }
@@ -337,7 +337,7 @@ func TestFailureIsListedDespiteDeadConnections(t *testing.T) {
 		admin := openDB(t, dbOptions{dsn: dsn, maxConns: 1})
 		db := openDB(t, dbOptions{dsn: dsn, maxConns: conns})
 		pool, err := db.DB()
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		pool.SetMaxIdleConns(conns)
 		for range 2 { // pgx does not check a connection that was reused recently.
 			var transactions []*gorm.DB
@@ -345,7 +345,7 @@ func TestFailureIsListedDespiteDeadConnections(t *testing.T) {
 				transactions = append(transactions, db.Begin())
 			}
 			for _, tx := range transactions {
-				requireError(t, tx.Rollback().Error, nil)
+				requireNoError(t, tx.Rollback().Error)
 			}
 		}
 		requireError(t, viaDo(db, "e", func(*gorm.DB) error {

@@ -26,13 +26,13 @@ func (declinedError) Reason() string { return "the card was declined" }
 // listFailures lists the events that failed, as a line each.
 func listFailures(t testing.TB, db *gorm.DB) (lines []string) {
 	t.Helper()
-	requireError(t, postgres.ReadOnly(context.Background(), db, func(q store.Querier) error {
+	requireNoError(t, postgres.ReadOnly(context.Background(), db, func(q store.Querier) error {
 		list, err := postgres.ListFailures(context.Background(), q, store.Table{Name: store.DefaultTable}, postgres.Search{Limit: 100})
 		for _, f := range list {
 			lines = append(lines, fmt.Sprintf("%s %s %d: %s", f.Source, f.EventID, f.Times, f.Reason))
 		}
 		return err
-	}), nil)
+	}))
 	return lines
 }
 
@@ -42,7 +42,7 @@ func TestFailedEventsAreListed(t *testing.T) {
 	t.Parallel()
 	db := openDB(t, dbOptions{})
 	mustExec(t, db, "CREATE UNIQUE INDEX one_order ON orders (event); INSERT INTO orders (event) VALUES ('taken')")
-	ended, cancel := context.WithCancel(t.Context())
+	cancelled, cancel := context.WithCancel(t.Context())
 	cancel()
 	fail := func(err error) func(*gorm.DB) error { return func(*gorm.DB) error { return err } }
 	for _, c := range []struct {
@@ -57,7 +57,7 @@ func TestFailedEventsAreListed(t *testing.T) {
 		{db, placeOrder("taken"), "the database refused a statement: unique violation, constraint one_order, table orders"},
 		{db, func(tx *gorm.DB) error { return tx.Exec("SELECT '" + secret + "'::int").Error }, "the database refused a statement: SQLSTATE 22P02"},
 		{db, func(*gorm.DB) error { panic(secret) }, "the handler panicked or left its goroutine"},
-		{db.WithContext(ended), mustNotRun(t), "context canceled"},
+		{db.WithContext(cancelled), mustNotRun(t), "context canceled"},
 	} {
 		id := "سفارش '\\" + strings.Repeat("é", 20)
 		func() {
@@ -68,7 +68,7 @@ func TestFailedEventsAreListed(t *testing.T) {
 		_, _ = idempotency.Do(db, "s", id, []byte(secret), fail(declinedError{}))
 		awaitListedFailures(t, db, "s "+id+" 2: the card was declined")
 		_, err := idempotency.Do(db, "s", id, []byte(secret), placeOrder("placed "+c.reason))
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		if got := listFailures(t, db); got != nil {
 			t.Errorf("an event that took effect is listed: %s", got)
 		}
@@ -114,14 +114,14 @@ func TestUnwritableFailureLogDoesNotAffectDelivery(t *testing.T) {
 	mustExec(t, admin, "GRANT SELECT, INSERT ON idempotency_keys TO "+role)
 	without := openDB(t, dbOptions{gorm: gorm.Config{Logger: missing}})
 	mustExec(t, without, "DROP TABLE idempotency_keys_failures")
-	for db, log := range map[*gorm.DB]*logRecorder{without: missing, openAsRole(t, role, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: forbidden}}): forbidden} {
+	for db, logs := range map[*gorm.DB]*logRecorder{without: missing, openAsRole(t, role, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: forbidden}}): forbidden} {
 		for range 3 {
 			_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error { return failure })
 			assertError(t, err, failure)
 		}
-		eventually(t, "a warning is logged", func() bool { return len(log.linesAt("warn")) > 0 })
-		if said := log.linesAt("warn"); len(said) != 1 || !strings.Contains(said[0], "events that fail are not listed") {
-			t.Errorf("said %q", said)
+		eventually(t, "a warning is logged", func() bool { return len(logs.linesAt("warn")) > 0 })
+		if logged := logs.linesAt("warn"); len(logged) != 1 || !strings.Contains(logged[0], "events that fail are not listed") {
+			t.Errorf("said %q", logged)
 		}
 	}
 
@@ -136,7 +136,7 @@ func TestUnwritableFailureLogDoesNotAffectDelivery(t *testing.T) {
 		})
 	}
 	deliveries.Wait()
-	requireError(t, locks.Rollback().Error, nil)
+	requireNoError(t, locks.Rollback().Error)
 }
 
 // The table keeps the newest events, and a sweep deletes those that are over.
@@ -148,11 +148,11 @@ func TestFailuresAreSwept(t *testing.T) {
 		INSERT INTO idempotency_keys_failures VALUES ('s', 'old', 1, now(), now() - interval '31 days', ''), ('s', 'over', 1, now(), now(), ''), ('s', 'new', 1, now(), now(), '');
 		INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at) VALUES ('s', 'over', '', now())`)
 	sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{})
-	requireError(t, err, nil)
+	requireNoError(t, err)
 	_, err = sweeper.Sweep(t.Context())
-	requireError(t, err, nil)
+	requireNoError(t, err)
 	var left []string
-	requireError(t, db.Raw(`SELECT event_id FROM idempotency_keys_failures ORDER BY last_at OFFSET 99997`).Scan(&left).Error, nil)
+	requireNoError(t, db.Raw(`SELECT event_id FROM idempotency_keys_failures ORDER BY last_at OFFSET 99997`).Scan(&left).Error)
 	if fmt.Sprint(left) != "[e1 new]" {
 		t.Errorf("left are %s", left)
 	}

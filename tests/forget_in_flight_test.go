@@ -21,12 +21,12 @@ func TestForgetDoesNotFindAnInFlightKey(t *testing.T) {
 		first.release(nil)
 		requireReplay(t, db, "e")
 
-		requireError(t, forget(db), nil)
+		requireNoError(t, forget(db))
 		requireProcessed(t, db, "e")
-		requireError(t, db.Transaction(forget), nil)
+		requireNoError(t, db.Transaction(forget))
 		requireProcessed(t, db, "e")
 		_, err := idempotency.Do(db, "s", "refund", nil, func(*gorm.DB) error { return forget(db) })
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		assertNoKey(t, db, "s", "e")
 	})
 }
@@ -40,11 +40,11 @@ func TestForgetInATransactionWaitsForOtherWriters(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		requireProcessed(t, db, "forgotten while waiting")
 		other := db.Begin()
-		requireError(t, writeOrder(other), nil)
+		requireNoError(t, writeOrder(other))
 		time.AfterFunc(blockedFor, func() { other.Commit() })
-		requireError(t, db.Transaction(func(tx *gorm.DB) error {
+		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
 			return idempotency.Forget(t.Context(), tx, "s", "forgotten while waiting")
-		}), nil)
+		}))
 		assertNoKey(t, db, "s", "forgotten while waiting")
 	})
 }
@@ -56,9 +56,9 @@ func TestForgetWaitsForALockedKey(t *testing.T) {
 		requireProcessed(t, db, "locked")
 		forget := func(tx *gorm.DB) error { return idempotency.Forget(t.Context(), tx, "s", "locked") }
 		other := db.Begin()
-		requireError(t, forget(other), nil)
+		requireNoError(t, forget(other))
 		time.AfterFunc(blockedFor, func() { other.Rollback() })
-		requireError(t, db.Transaction(forget), nil)
+		requireNoError(t, db.Transaction(forget))
 		assertNoKey(t, db, "s", "locked")
 	})
 }

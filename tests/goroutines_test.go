@@ -51,7 +51,7 @@ func TestGoroutineWithoutHandlerContextJoinsTx(t *testing.T) {
 				written := make(chan error)
 				for _, ctx := range []context.Context{context.Background(), t.Context()} {
 					start(db, func() { written <- db.WithContext(ctx).Create(&order{Event: name}).Error })
-					requireError(t, <-written, nil)
+					requireNoError(t, <-written)
 				}
 				assertOrderCount(t, tx, name, 2)
 				return errRollback
@@ -81,7 +81,7 @@ func TestPreexistingWorkerJoinsOnlyWithHandlerContext(t *testing.T) {
 		} {
 			_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
 				jobs <- ctx(tx)
-				requireError(t, <-done, nil)
+				requireNoError(t, <-done)
 				return errRollback
 			})
 			requireError(t, err, errRollback)
@@ -115,11 +115,11 @@ func TestGoroutineIsDetachedAfterHandlerCommits(t *testing.T) {
 			go func() { write <- struct{}{} }()
 			return nil
 		})
-		requireError(t, errors.Join(err, <-written), nil)
+		requireNoError(t, errors.Join(err, <-written))
 		assertOrderCount(t, db, "middle", 2)
 		_, err = idempotency.Do(db, "s", "second", nil, func(*gorm.DB) error {
 			write <- struct{}{}
-			requireError(t, <-written, nil)
+			requireNoError(t, <-written)
 			return errRollback
 		})
 		requireError(t, err, errRollback)
@@ -133,10 +133,13 @@ func TestGoroutineOfRolledBackHandlerIsRejected(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		written := make(chan error)
-		deliver := map[string]func(fc func(*gorm.DB) error) error{
-			"standalone": func(fc func(*gorm.DB) error) error { _, err := idempotency.Do(db, "s", "e", nil, fc); return err },
-			"joined": func(fc func(*gorm.DB) error) error {
-				return db.Transaction(func(tx *gorm.DB) error { _, err := idempotency.Do(tx, "s", "e", nil, fc); return err })
+		deliver := map[string]func(handler func(*gorm.DB) error) error{
+			"standalone": func(handler func(*gorm.DB) error) error {
+				_, err := idempotency.Do(db, "s", "e", nil, handler)
+				return err
+			},
+			"joined": func(handler func(*gorm.DB) error) error {
+				return db.Transaction(func(tx *gorm.DB) error { _, err := idempotency.Do(tx, "s", "e", nil, handler); return err })
 			},
 		}
 		for name, deliver := range deliver {
@@ -151,11 +154,11 @@ func TestGoroutineOfRolledBackHandlerIsRejected(t *testing.T) {
 			})
 			close(ended)
 			requireError(t, err, errRollback)
-			var refused *idempotency.RefusedError
-			if err := <-written; !errors.As(err, &refused) || refused.EventID != "e" || refused.Caller == "" {
+			var rejected *idempotency.RefusedError
+			if err := <-written; !errors.As(err, &rejected) || rejected.EventID != "e" || rejected.Caller == "" {
 				t.Errorf("%s: the goroutine's error is %v", name, err)
 			}
-			requireError(t, <-written, nil)
+			requireNoError(t, <-written)
 		}
 		assertOrderCount(t, db, "e", int64(len(deliver)))
 	})
@@ -167,22 +170,22 @@ func TestGoroutineCanRunIndependentDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for _, prepared := range []bool{false, true} {
-			db, another := openDB(t, dbOptions{gorm: gorm.Config{PrepareStmt: prepared}}), openDB(t, dbOptions{})
+			db, otherDB := openDB(t, dbOptions{gorm: gorm.Config{PrepareStmt: prepared}}), openDB(t, dbOptions{})
 			_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
 				done := make(chan error)
 				go func() {
 					_, err := idempotency.Do(db, "s", "own", nil, writeOrder)
-					done <- errors.Join(err, writeOrder(another), another.Transaction(func(tx *gorm.DB) error {
+					done <- errors.Join(err, writeOrder(otherDB), otherDB.Transaction(func(tx *gorm.DB) error {
 						_, err := idempotency.Do(tx, "s", "e", nil, writeOrder)
 						return err
 					}))
 				}()
-				requireError(t, <-done, nil)
+				requireNoError(t, <-done)
 				return errRollback
 			})
 			requireError(t, err, errRollback)
 			assertOrderCount(t, db, "e", 1)
-			assertOrderCount(t, another, "e", 2)
+			assertOrderCount(t, otherDB, "e", 2)
 		}
 	}, testdb.RowLocks)
 }

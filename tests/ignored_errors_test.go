@@ -31,7 +31,7 @@ func TestIgnoredLockTimeoutRollsBack(t *testing.T) {
 			requireError(t, err, errNotAcknowledged)
 		}
 		commit()
-		requireError(t, enter(db, "e", handler), nil)
+		requireNoError(t, enter(db, "e", handler))
 		assertBalance(t, db, 1, 101)
 		assertBalance(t, db, 2, 1)
 	}, testdb.RowLocks)
@@ -74,13 +74,13 @@ func TestLockTimeoutCommitsOnlyAfterRetry(t *testing.T) {
 				if !idempotency.Transient(err) {
 					t.Fatalf("without a retry: got %v, want a transient error", err)
 				}
-				requireError(t, viaDo(db, "e", func(tx *gorm.DB) error {
+				requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {
 					if credit(db, tx) == nil {
 						t.Error("the first attempt succeeded")
 					}
 					commit()
 					return credit(db, tx)
-				}), nil)
+				}))
 				assertBalance(t, db, 1, 101)
 			})
 		}
@@ -110,13 +110,13 @@ func TestFailedLockProbeCommits(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		db, _ := openLockedWallet(t, dbOptions{})
-		requireError(t, enter(db, "e", func(*gorm.DB) error {
+		requireNoError(t, enter(db, "e", func(*gorm.DB) error {
 			err := db.Clauses(clause.Locking{Strength: "UPDATE", Options: "NOWAIT"}).Take(&wallet{}, 1).Error
 			if !idempotency.Transient(err) {
 				t.Errorf("the probe returned %v", err)
 			}
 			return creditWallet(db, 2)
-		}), nil)
+		}))
 		assertBalance(t, db, 2, 1)
 	}, testdb.RowLocks)
 }
@@ -125,12 +125,12 @@ func TestIgnoredConstraintViolationCommits(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		db := openWallets(t, dbOptions{})
-		requireError(t, enter(db, "e", func(*gorm.DB) error {
+		requireNoError(t, enter(db, "e", func(*gorm.DB) error {
 			if db.Create(&wallet{ID: 1}).Error == nil {
 				t.Error("a duplicate wallet was accepted")
 			}
 			return creditWallet(db, 1)
-		}), nil)
+		}))
 		assertBalance(t, db, 1, 1)
 	})
 }
@@ -164,7 +164,7 @@ func TestIgnoredBusyDatabaseRollsBack(t *testing.T) {
 			requireError(t, err, errNotAcknowledged)
 		}
 		commit()
-		requireError(t, enter(db, "e", handler), nil)
+		requireNoError(t, enter(db, "e", handler))
 		assertBalance(t, db, 1, 101)
 	}, testdb.SQLite)
 }
@@ -180,18 +180,18 @@ func TestLaterResultSetsReachTheHandler(t *testing.T) {
 			t.Fatal("the error of the second statement was lost")
 		}
 		var first, second, third int
-		requireError(t, viaDo(db, "e", func(tx *gorm.DB) error {
+		requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {
 			rows, err := tx.Raw("SELECT 1; SELECT 2, 3").Rows()
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			defer rows.Close()
 			for rows.Next() {
-				requireError(t, rows.Scan(&first), nil)
+				requireNoError(t, rows.Scan(&first))
 			}
 			if rows.NextResultSet() && rows.Next() {
-				requireError(t, rows.Scan(&second, &third), nil)
+				requireNoError(t, rows.Scan(&second, &third))
 			}
 			return rows.Err()
-		}), nil)
+		}))
 		if first != 1 || second != 2 || third != 3 {
 			t.Errorf("read %d, %d and %d", first, second, third)
 		}
@@ -225,7 +225,7 @@ func TestLaterEventOfABatchIsNotARetry(t *testing.T) {
 			}
 			return nil
 		})
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		assertBalance(t, db, 1, 102)
 	}, testdb.RowLocks)
 }

@@ -23,34 +23,34 @@ func TestPanicOrGoexitRollsBackDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		type panicked struct{ value any }
-		abandon := map[string]func(){"panic": func() { panic(panicked{"value"}) }, "Goexit": runtime.Goexit}
-		for depth, deliver := range map[string]func(db *gorm.DB, fc func(*gorm.DB) error) error{
-			"standalone": func(db *gorm.DB, fc func(*gorm.DB) error) error {
-				_, err := idempotency.Do(db, "s", "e", nil, fc)
+		exits := map[string]func(){"panic": func() { panic(panicked{"value"}) }, "Goexit": runtime.Goexit}
+		for depth, deliver := range map[string]func(db *gorm.DB, handler func(*gorm.DB) error) error{
+			"standalone": func(db *gorm.DB, handler func(*gorm.DB) error) error {
+				_, err := idempotency.Do(db, "s", "e", nil, handler)
 				return err
 			},
-			"nested": func(db *gorm.DB, fc func(*gorm.DB) error) error {
-				_, err := idempotency.Do(db, "s", "outer", nil, func(tx *gorm.DB) error { _, err := idempotency.Do(tx, "s", "e", nil, fc); return err })
+			"nested": func(db *gorm.DB, handler func(*gorm.DB) error) error {
+				_, err := idempotency.Do(db, "s", "outer", nil, func(tx *gorm.DB) error { _, err := idempotency.Do(tx, "s", "e", nil, handler); return err })
 				return err
 			},
-			"in a transaction inside": func(db *gorm.DB, fc func(*gorm.DB) error) error {
-				_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return tx.Transaction(fc) })
+			"in a transaction inside": func(db *gorm.DB, handler func(*gorm.DB) error) error {
+				_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return tx.Transaction(handler) })
 				return err
 			},
-			"joined": func(db *gorm.DB, fc func(*gorm.DB) error) error {
-				return db.Transaction(func(tx *gorm.DB) error { _, err := idempotency.Do(tx, "s", "e", nil, fc); return err })
+			"joined": func(db *gorm.DB, handler func(*gorm.DB) error) error {
+				return db.Transaction(func(tx *gorm.DB) error { _, err := idempotency.Do(tx, "s", "e", nil, handler); return err })
 			},
 		} {
-			for name, leave := range abandon {
-				told := &observationRecorder{}
-				db := openDB(t, dbOptions{config: idempotency.Config{Observe: told.add}})
+			for name, exit := range exits {
+				observed := &observationRecorder{}
+				db := openDB(t, dbOptions{config: idempotency.Config{Observe: observed.add}})
 				recovered := make(chan any, 1)
 				go func() {
 					defer func() { recovered <- recover() }()
 					err := deliver(db, func(tx *gorm.DB) error {
 						_ = idempotency.AfterCommit(tx, func(context.Context) { t.Error("announced") })
-						assertError(t, writeOrder(tx), nil)
-						leave()
+						assertNoError(t, writeOrder(tx))
+						exit()
 						return nil
 					})
 					t.Errorf("%s, %s: the call returned %v", name, depth, err)
@@ -58,8 +58,8 @@ func TestPanicOrGoexitRollsBackDelivery(t *testing.T) {
 				if value := <-recovered; name == "panic" && value != any(panicked{"value"}) || name != "panic" && value != nil {
 					t.Errorf("%s, %s: recovered %v", name, depth, value)
 				}
-				if failed := told.ofKind(idempotency.Failed); len(failed) == 0 || len(failed) != len(told.all) {
-					t.Errorf("%s, %s: observed %+v", name, depth, told.all)
+				if failed := observed.ofKind(idempotency.Failed); len(failed) == 0 || len(failed) != len(observed.all) {
+					t.Errorf("%s, %s: observed %+v", name, depth, observed.all)
 				}
 				assertNoKey(t, db, "s", "outer")
 				requireRolledBack(t, db, errRollback)
@@ -80,7 +80,7 @@ func TestCallerTxIsUsableAfterJoinedCallPanics(t *testing.T) {
 			}()
 			return insertOrder(tx, "caller")
 		})
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		assertOrderCount(t, db, "caller", 1)
 		requireRolledBack(t, db, errRollback)
 	})
@@ -131,7 +131,7 @@ func TestCancelledDeliveryRollsBack(t *testing.T) {
 						return nil
 					}
 					if run.joined {
-						requireError(t, other.Transaction(deliver), nil)
+						requireNoError(t, other.Transaction(deliver))
 					} else {
 						_ = deliver(db)
 					}
@@ -151,7 +151,7 @@ func TestCancellationDuringCommitIsAtomic(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		completed := func() {}
-		db, w := openTraced(t, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: stepLogger{logger.Discard, func(step string) {
+		db, trace := openTraced(t, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: stepLogger{logger.Discard, func(step string) {
 			if step == "complete" {
 				completed()
 			}
@@ -161,14 +161,14 @@ func TestCancellationDuringCommitIsAtomic(t *testing.T) {
 			id := fmt.Sprintf("e%d", round)
 			ctx, cancel := context.WithCancel(t.Context())
 			completed = func() {}
-			w.beforeEach(nil)
+			trace.beforeEach(nil)
 			switch round % 3 {
 			case 0:
 				completed = cancel
 			case 1:
 				completed = func() { time.AfterFunc(rand.N(2*time.Millisecond), cancel) }
 			case 2:
-				w.beforeStep("commit", func(*pgx.Conn) { cancel() })
+				trace.beforeStep("commit", func(*pgx.Conn) { cancel() })
 			}
 			_, err := idempotency.Do(db.WithContext(ctx), "s", id, nil, placeOrder(id))
 			cancel()
@@ -185,7 +185,7 @@ func TestCancellationDuringCommitIsAtomic(t *testing.T) {
 				t.Errorf("round %d: error %v", round, err)
 			}
 			_, err = idempotency.Do(other, "s", id, nil, placeOrder(id), idempotency.WithWait(longTimeout))
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			assertOrderCount(t, other, id, 1)
 		}
 		requirePoolIdle(t, db)

@@ -14,9 +14,9 @@ import (
 )
 
 // openRepeatableRead opens one connection whose own isolation level is REPEATABLE READ, as is MySQL's default.
-func openRepeatableRead(t *testing.T, s dbOptions) (db *gorm.DB, commit func()) {
+func openRepeatableRead(t *testing.T, options dbOptions) (db *gorm.DB, commit func()) {
 	t.Helper()
-	db, commit = openLockedWallet(t, s)
+	db, commit = openLockedWallet(t, options)
 	if testdb.Of(t).Has(testdb.PostgreSQL) {
 		mustExec(t, db, "SET default_transaction_isolation = 'repeatable read'")
 	}
@@ -28,13 +28,13 @@ func TestConfiguredIsolationAppliesToEveryEntryPoint(t *testing.T) {
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		for _, level := range []sql.IsolationLevel{idempotency.ConnectionIsolation, sql.LevelRepeatableRead} {
 			db, commit := openRepeatableRead(t, dbOptions{config: idempotency.Config{Isolation: level}})
-			requireError(t, enter(db, "e", func(tx *gorm.DB) error {
+			requireNoError(t, enter(db, "e", func(tx *gorm.DB) error {
 				assertBalance(t, tx, 1, 0)
 				commit()
 				assertBalance(t, tx, 1, 0)
 				return nil
-			}), nil)
-			requireError(t, enter(db, "e", mustNotRun(t)), nil)
+			}))
+			requireNoError(t, enter(db, "e", mustNotRun(t)))
 		}
 	}, testdb.RowLocks)
 }
@@ -67,15 +67,15 @@ func TestLoweredIsolationIsLoggedOnce(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		lockingRead := func(tx *gorm.DB) error { return tx.Clauses(forUpdate).Take(&wallet{}, 2).Error }
 		for level, want := range map[sql.IsolationLevel]int{sql.LevelDefault: 1, sql.LevelReadCommitted: 0, idempotency.ConnectionIsolation: 0} {
-			log := &logRecorder{}
-			db, _ := openRepeatableRead(t, dbOptions{gorm: gorm.Config{Logger: log}, config: idempotency.Config{Isolation: level}})
-			requireError(t, viaDo(db, "plain", func(tx *gorm.DB) error { return viaDo(tx, "inner", writeOrder) }), nil)
-			if warnings := log.linesAt("warn"); len(warnings) > 0 {
+			logs := &logRecorder{}
+			db, _ := openRepeatableRead(t, dbOptions{gorm: gorm.Config{Logger: logs}, config: idempotency.Config{Isolation: level}})
+			requireNoError(t, viaDo(db, "plain", func(tx *gorm.DB) error { return viaDo(tx, "inner", writeOrder) }))
+			if warnings := logs.linesAt("warn"); len(warnings) > 0 {
 				t.Errorf("without a locking read: %q", warnings)
 			}
-			requireError(t, viaDo(db, "first", lockingRead), nil)
-			requireError(t, viaDo(db, "second", lockingRead), nil)
-			if warnings := log.linesAt("warn"); strings.Count(fmt.Sprint(warnings), "Config.Isolation") != want {
+			requireNoError(t, viaDo(db, "first", lockingRead))
+			requireNoError(t, viaDo(db, "second", lockingRead))
+			if warnings := logs.linesAt("warn"); strings.Count(fmt.Sprint(warnings), "Config.Isolation") != want {
 				t.Errorf("%v: got %q, want %d warnings", level, warnings, want)
 			}
 		}
@@ -87,11 +87,11 @@ func TestConnectionIsolationProtectsInnerTransactions(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db, _ := openRepeatableRead(t, dbOptions{config: idempotency.Config{Isolation: idempotency.ConnectionIsolation}})
-		requireError(t, viaDo(db, "e", func(*gorm.DB) error {
+		requireNoError(t, viaDo(db, "e", func(*gorm.DB) error {
 			return runConcurrently(20, func(int) error {
 				return db.Transaction(func(tx *gorm.DB) error { return creditWallet(tx, 2) })
 			})
-		}), nil)
+		}))
 		assertBalance(t, db, 2, 20)
 	}, testdb.RowLocks)
 }

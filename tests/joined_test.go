@@ -72,7 +72,7 @@ func TestCallersTransactionSurvivesEveryOutcome(t *testing.T) {
 					requireError(t, err, test.want)
 					return insertOrder(tx, event)
 				})
-				requireError(t, err, nil)
+				requireNoError(t, err)
 				assertOrderCount(t, db, event, 1)
 				_ = idempotency.Forget(t.Context(), db, "s", "outer")
 			}
@@ -104,15 +104,15 @@ func TestJoinedSuccessIsProvisional(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for kind, transaction := range enclosingTransactions {
-			told := &observationRecorder{}
-			db := openDB(t, dbOptions{config: idempotency.Config{Observe: told.add}})
+			observed := &observationRecorder{}
+			db := openDB(t, dbOptions{config: idempotency.Config{Observe: observed.add}})
 			err := transaction(db, func(tx *gorm.DB) error {
-				first, again := requireProcessed(t, tx, "e"), requireReplay(t, tx, "e")
-				if !first.Provisional || !again.Provisional {
-					t.Errorf("%s: %+v, and again %+v", kind, first, again)
+				first, replay := requireProcessed(t, tx, "e"), requireReplay(t, tx, "e")
+				if !first.Provisional || !replay.Provisional {
+					t.Errorf("%s: %+v, and again %+v", kind, first, replay)
 				}
-				if len(told.all) != 2 || !told.all[0].Provisional || !told.all[1].Provisional {
-					t.Errorf("%s: observed %+v", kind, told.all)
+				if len(observed.all) != 2 || !observed.all[0].Provisional || !observed.all[1].Provisional {
+					t.Errorf("%s: observed %+v", kind, observed.all)
 				}
 				return errRollback
 			})
@@ -132,8 +132,8 @@ func TestSavepointReleaseOrRollbackFailureIsReported(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		told := &observationRecorder{}
-		db, w := openTraced(t, dbOptions{dsn: dsn, config: idempotency.Config{Observe: told.add}})
+		observed := &observationRecorder{}
+		db, trace := openTraced(t, dbOptions{dsn: dsn, config: idempotency.Config{Observe: observed.add}})
 		admin := openDB(t, dbOptions{dsn: dsn})
 		requireProcessed(t, admin, "duplicate")
 		for id, returned := range map[string]error{"duplicate": nil, "failed": errRollback, "executed": nil} {
@@ -143,7 +143,7 @@ func TestSavepointReleaseOrRollbackFailureIsReported(t *testing.T) {
 			}
 			err := db.Transaction(func(tx *gorm.DB) error {
 				session := uint32(sessionID(t, tx))
-				w.beforeStep(step, func(*pgx.Conn) { killSession(t, admin, session) })
+				trace.beforeStep(step, func(*pgx.Conn) { killSession(t, admin, session) })
 				result, err := idempotency.Do(tx, "s", id, nil, func(*gorm.DB) error { return returned })
 				if result != nil || err == nil || !errors.Is(err, returned) && returned != nil {
 					t.Errorf("%s: %+v, %v", id, result, err)
@@ -154,7 +154,7 @@ func TestSavepointReleaseOrRollbackFailureIsReported(t *testing.T) {
 				t.Errorf("%s: the caller's transaction was committed", id)
 			}
 		}
-		if n := len(told.ofKind(idempotency.Failed)); n != 3 {
+		if n := len(observed.ofKind(idempotency.Failed)); n != 3 {
 			t.Errorf("%d of 3 calls are observed as failed", n)
 		}
 	}, testdb.Server)
@@ -173,10 +173,10 @@ func TestKeysClaimedInOppositeOrderDoNotDeadlock(t *testing.T) {
 			_, err := idempotency.Do(tx, "s", id, nil, placeOrder(id), idempotency.WithWait(longTimeout))
 			return err
 		}
-		requireError(t, errors.Join(claim(first, "a"), claim(second, "b")), nil)
+		requireNoError(t, errors.Join(claim(first, "a"), claim(second, "b")))
 		requireError(t, claim(first, "b"), idempotency.ErrInFlight)
 		requireError(t, claim(second, "a"), idempotency.ErrInFlight)
-		requireError(t, errors.Join(first.Commit().Error, claim(second, "a"), second.Commit().Error), nil)
+		requireNoError(t, errors.Join(first.Commit().Error, claim(second, "a"), second.Commit().Error))
 		assertOrderCount(t, db, "a", 1)
 		assertOrderCount(t, db, "b", 1)
 	}, testdb.RowLocks)
@@ -190,8 +190,8 @@ func TestConcurrentJoinedCallsDoNotLoseWritesSilently(t *testing.T) {
 		failedIn, otherIn, failedOut := make(chan struct{}), make(chan struct{}), make(chan struct{})
 		var failed, other error
 		err := db.Transaction(func(tx *gorm.DB) error {
-			var together sync.WaitGroup
-			together.Go(func() {
+			var calls sync.WaitGroup
+			calls.Go(func() {
 				defer close(failedOut)
 				_, failed = idempotency.Do(tx, "s", "fails", nil, func(tx *gorm.DB) error {
 					err := writeOrder(tx)
@@ -200,7 +200,7 @@ func TestConcurrentJoinedCallsDoNotLoseWritesSilently(t *testing.T) {
 					return errors.Join(err, errRollback)
 				})
 			})
-			together.Go(func() {
+			calls.Go(func() {
 				<-failedIn
 				_, other = idempotency.Do(tx, "s", "other", nil, func(tx *gorm.DB) error {
 					err := writeOrder(tx)
@@ -209,7 +209,7 @@ func TestConcurrentJoinedCallsDoNotLoseWritesSilently(t *testing.T) {
 					return err
 				})
 			})
-			together.Wait()
+			calls.Wait()
 			return nil
 		})
 		requireError(t, failed, errRollback)
@@ -225,7 +225,7 @@ func TestClaimedAtIsNotTransactionStartTime(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		requireError(t, db.Transaction(func(tx *gorm.DB) error {
+		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
 			began := databaseClock(t, tx)
 			eventually(t, "the transaction is not new any more", func() bool {
 				return databaseClock(t, tx).Sub(began) > 10*time.Millisecond
@@ -235,7 +235,7 @@ func TestClaimedAtIsNotTransactionStartTime(t *testing.T) {
 				t.Errorf("claimed at %v, and it was %v before", result.ClaimedAt, before)
 			}
 			return nil
-		}), nil)
+		}))
 	})
 }
 
@@ -264,7 +264,7 @@ func TestKeyInsideItsOwnHandlerIsReentrant(t *testing.T) {
 				})
 				return err
 			})
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			assertOrderCount(t, db, kind, 1)
 			requireReplay(t, db, kind)
 		}
@@ -284,7 +284,7 @@ func TestNestedCallsRollBackIndependently(t *testing.T) {
 				_, err := idempotency.Do(handle(db, outer), "s", "kept", nil, func(tx *gorm.DB) error {
 					return errors.Join(idempotency.Respond(outer, 201, "outer"), placeOrder("kept")(tx)) // each answers its own event
 				})
-				requireError(t, err, nil)
+				requireNoError(t, err)
 				_, err = idempotency.Do(handle(db, outer), "s", "undone", nil, func(tx *gorm.DB) error {
 					requireProcessed(t, handle(db, tx), "nested")
 					requireProcessed(t, outer, "on the outer handle")
@@ -296,9 +296,9 @@ func TestNestedCallsRollBackIndependently(t *testing.T) {
 			if err != nil || result.Provisional || string(result.Body) != `"outer"` {
 				t.Errorf("%s: %+v, %v", which, result, err)
 			}
-			for id, answer := range map[string]string{"outer": `"outer"`, "kept": `{"order":"kept"}`} {
+			for id, response := range map[string]string{"outer": `"outer"`, "kept": `{"order":"kept"}`} {
 				assertOrderCount(t, db, id, 1)
-				if replay := requireReplay(t, db, id); string(replay.Body) != answer {
+				if replay := requireReplay(t, db, id); string(replay.Body) != response {
 					t.Errorf("%s, %s is replayed with %s", which, id, replay.Body)
 				}
 			}
@@ -316,7 +316,7 @@ func TestJoinedClaimsLimitAdvisoryLocks(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		db, w := openTraced(t, dbOptions{dsn: dsn})
+		db, trace := openTraced(t, dbOptions{dsn: dsn})
 		other := openDB(t, dbOptions{dsn: dsn})
 		err := db.Transaction(func(tx *gorm.DB) error {
 			for n := -10; n < 1010; n++ {
@@ -327,7 +327,7 @@ func TestJoinedClaimsLimitAdvisoryLocks(t *testing.T) {
 			if n := queryValue[int](t, tx, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"); n != 2*1000 { // two for each key
 				t.Errorf("%d locks after 1,010 claims", n)
 			}
-			if n := w.count("claim without lock"); n != 10 {
+			if n := trace.count("claim without lock"); n != 10 {
 				t.Errorf("%d claims without a lock, want 10", n)
 			}
 			_, err := idempotency.Do(other, "s", "999", nil, mustNotRun(t), idempotency.WithWait(0))
@@ -338,10 +338,10 @@ func TestJoinedClaimsLimitAdvisoryLocks(t *testing.T) {
 			requireError(t, err, context.DeadlineExceeded)
 			return nil
 		})
-		requireError(t, err, nil)
-		w.drain() // another transaction has its own share
-		requireError(t, db.Transaction(func(tx *gorm.DB) error { requireProcessed(t, tx, "next"); return nil }), nil)
-		if w.count("claim") != 1 {
+		requireNoError(t, err)
+		trace.drain() // another transaction has its own share
+		requireNoError(t, db.Transaction(func(tx *gorm.DB) error { requireProcessed(t, tx, "next"); return nil }))
+		if trace.count("claim") != 1 {
 			t.Error("the next transaction claims without a lock")
 		}
 	}, testdb.PostgreSQL)
@@ -352,7 +352,7 @@ func TestJoinedClaimsLimitAdvisoryLocks(t *testing.T) {
 func TestSavepointsOfAJoinedCall(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, w := openTraced(t, dbOptions{})
+		db, trace := openTraced(t, dbOptions{})
 		for name, test := range map[string]struct {
 			handler func(tx *gorm.DB) error
 			state   string // of the call's error
@@ -369,15 +369,15 @@ func TestSavepointsOfAJoinedCall(t *testing.T) {
 				"RELEASE SAVEPOINT idempotency_1",
 			}},
 		} {
-			requireError(t, db.Transaction(func(tx *gorm.DB) error {
-				w.drain()
+			requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
+				trace.drain()
 				_, err := idempotency.Do(tx, "s", name, nil, test.handler)
 				requireSQLState(t, err, test.state)
-				if got := w.drainSteps(); !slices.Equal(got, test.want) {
+				if got := trace.drainSteps(); !slices.Equal(got, test.want) {
 					t.Errorf("%s: statements\n%q, want\n%q", name, got, test.want)
 				}
 				return nil
-			}), nil)
+			}))
 		}
 	}, testdb.PostgreSQL)
 }
@@ -390,7 +390,7 @@ func TestUncommittedForgetDoesNotBlockDelivery(t *testing.T) {
 		requireProcessed(t, db, "e")
 		tx := db.Begin()
 		defer tx.Rollback()
-		requireError(t, idempotency.Forget(t.Context(), tx, "s", "e"), nil)
+		requireNoError(t, idempotency.Forget(t.Context(), tx, "s", "e"))
 		requireReplay(t, db, "e") // the row is deleted and not gone. Blocked, the call would wait for this very test
 	})
 }

@@ -36,7 +36,7 @@ var invalidKeys = []struct{ source, id, field string }{
 func TestInvalidKeysAreRejectedBeforeAnySQL(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, sent := openTraced(t, dbOptions{})
+		db, trace := openTraced(t, dbOptions{})
 		for _, key := range invalidKeys {
 			result, err := idempotency.Do(db, key.source, key.id, nil, mustNotRun(t))
 			found, errOfLookup := idempotency.Lookup(t.Context(), db, key.source, key.id)
@@ -45,13 +45,13 @@ func TestInvalidKeysAreRejectedBeforeAnySQL(t *testing.T) {
 			}
 			for _, err := range []error{err, errOfLookup, idempotency.Forget(t.Context(), db, key.source, key.id)} {
 				requireError(t, err, idempotency.ErrInvalidKey)
-				var problem *idempotency.InvalidKeyError
-				if !errors.As(err, &problem) || problem.Field != key.field || problem.Reason == "" || len(err.Error()) > 200 {
-					t.Errorf("%.20q: got %#v, want the field %s", key, problem, key.field)
+				var keyErr *idempotency.InvalidKeyError
+				if !errors.As(err, &keyErr) || keyErr.Field != key.field || keyErr.Reason == "" || len(err.Error()) > 200 {
+					t.Errorf("%.20q: got %#v, want the field %s", key, keyErr, key.field)
 				}
 			}
 		}
-		sent.assertNoStatements(t)
+		trace.assertNoStatements(t)
 	})
 }
 
@@ -98,24 +98,24 @@ func FuzzKey(f *testing.F) {
 		f.Add(key.source, key.id)
 	}
 	f.Add("s", "e")
-	wires := map[*gorm.DB]*sqlTrace{}
+	traces := map[*gorm.DB]*sqlTrace{}
 	for _, view := range testdb.All(f) {
-		db, sent := openTraced(view, dbOptions{})
-		wires[db] = sent
+		db, trace := openTraced(view, dbOptions{})
+		traces[db] = trace
 	}
 	f.Fuzz(func(t *testing.T, source, id string) {
 		storable := func(text string, limit int) bool {
 			return text != "" && len(text) <= limit && utf8.ValidString(text) && !regexp.MustCompile("[\\p{Cc}\ufeff]").MatchString(text)
 		}
-		for db, sent := range wires {
-			sent.drain()
+		for db, trace := range traces {
+			trace.drain()
 			_, err := idempotency.Do(db, source, id, nil, noopHandler)
 			if storable(source, 255) && storable(id, 1024) {
-				requireError(t, err, nil)
+				requireNoError(t, err)
 				continue
 			}
 			requireError(t, err, idempotency.ErrInvalidKey)
-			sent.assertNoStatements(t)
+			trace.assertNoStatements(t)
 		}
 	})
 }
@@ -126,9 +126,9 @@ func TestLookupReturnsStoredKey(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		result, err := idempotency.Do(db, "s", "raw", []byte("x"), respondRaw(418, map[string][]string{"A": {"b"}}, []byte(`{"b": 1,"a":2}`)))
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		key, err := idempotency.Lookup(t.Context(), db, "s", "raw")
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		header := strings.ReplaceAll(string(key.ResponseHeader), " ", "") // jsonb adds spaces.
 		if key.Source != "s" || key.EventID != "raw" || *key.ResponseStatus != 418 || header != `{"A":["b"]}` ||
 			string(key.ResponseRaw) != `{"b": 1,"a":2}` || len(key.PayloadDigest) != 32 ||
@@ -144,7 +144,7 @@ func TestLookupReturnsStoredKey(t *testing.T) {
 			}
 			return err
 		})
-		requireError(t, err, nil)
+		requireNoError(t, err)
 	})
 }
 
@@ -166,7 +166,7 @@ func TestForgetAllowsReprocessing(t *testing.T) {
 			requireError(t, idempotency.Forget(inside, db, "s", "f"), idempotency.ErrReentrant)
 			return idempotency.Forget(inside, db, "s", "e")
 		})
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		requireProcessed(t, db, "e")
 		assertOrderCount(t, db, "e", 2)
 	})

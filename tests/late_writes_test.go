@@ -5,7 +5,6 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
-	"maps"
 	"runtime"
 	"runtime/pprof"
 	"strings"
@@ -26,13 +25,6 @@ var lateWrites = map[string]func(db *gorm.DB) error{
 	"two transactions": func(db *gorm.DB) error {
 		return db.Transaction(func(*gorm.DB) error { return db.Transaction(writeOrder) })
 	},
-}
-
-// handlerHandles returns the handles in kept, and the handler's own tx.
-func handlerHandles() map[string]func(db, tx *gorm.DB) *gorm.DB {
-	handles := maps.Clone(globalHandles)
-	handles["tx"] = func(_, tx *gorm.DB) *gorm.DB { return tx }
-	return handles
 }
 
 // worker runs functions on the goroutine that startWorker has started.
@@ -93,12 +85,12 @@ func TestGoroutineOfAFailedInnerDeliveryIsRejectedOnce(t *testing.T) {
 		for name, lateWrite := range lateWrites {
 			requireFailure(t, enter(db, name, func(tx *gorm.DB) error {
 				w := workerOfFailedDelivery(t, tx)
-				requireError(t, w.run(readInTransaction, db), nil)
+				requireNoError(t, w.run(readInTransaction, db))
 				assertRejectedFor(t, w.run(lateWrite, db), "inner")
 				assertOrderCount(t, tx, "e", 0)
 
 				// It may be a shared worker, so its later writes belong to the outer handler.
-				requireError(t, w.run(lateWrite, db), nil)
+				requireNoError(t, w.run(lateWrite, db))
 				assertOrderCount(t, tx, "e", 1)
 				return errRollback
 			}), errRollback)
@@ -112,18 +104,18 @@ func TestRejectedInnerWriteDoesNotFailTheOuterDelivery(t *testing.T) {
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		db := openDB(t, dbOptions{})
 		var early, late worker
-		requireError(t, enter(db, "outer", func(tx *gorm.DB) error {
+		requireNoError(t, enter(db, "outer", func(tx *gorm.DB) error {
 			early = workerOfFailedDelivery(t, db)
 			late = workerOfFailedDelivery(t, db)
 			assertRejectedFor(t, early.run(writeOrder, db), "inner")
 			return insertOrder(tx, "outer")
-		}), nil)
+		}))
 		assertOrderCount(t, db, "outer", 1)
 
 		assertRejectedFor(t, late.run(writeOrder, db), "inner")
 		assertOrderCount(t, db, "e", 0)
-		requireError(t, early.run(writeOrder, db), nil)
-		requireError(t, late.run(writeOrder, db), nil)
+		requireNoError(t, early.run(writeOrder, db))
+		requireNoError(t, late.run(writeOrder, db))
 	})
 }
 
@@ -131,18 +123,18 @@ func TestGoroutineOfADeliveryInsideAFailedOneIsRejected(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		requireError(t, viaDo(db, "outer", func(*gorm.DB) error {
+		requireNoError(t, viaDo(db, "outer", func(*gorm.DB) error {
 			var w worker
 			requireError(t, viaDo(db, "middle", func(*gorm.DB) error {
-				requireError(t, viaDo(db, "inner", func(*gorm.DB) error {
+				requireNoError(t, viaDo(db, "inner", func(*gorm.DB) error {
 					w = startWorker(t)
 					return nil
-				}), nil)
+				}))
 				return errRollback
 			}), errRollback)
 			requireError(t, w.run(writeOrder, db), idempotency.ErrRefused)
 			return nil
-		}), nil)
+		}))
 		assertOrderCount(t, db, "e", 0)
 	})
 }
@@ -151,12 +143,12 @@ func TestGoroutineOfAFailedInnerDeliveryMayServeTheOuterHandler(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		requireError(t, viaDo(db.WithContext(withTraceID(context.Background())), "outer", func(tx *gorm.DB) error {
+		requireNoError(t, viaDo(db.WithContext(withTraceID(context.Background())), "outer", func(tx *gorm.DB) error {
 			w := workerOfFailedDelivery(t, tx)
-			requireError(t, w.run(writeOrder, tx), nil)
-			requireError(t, w.run(writeOrder, db.WithContext(tx.Statement.Context)), nil)
+			requireNoError(t, w.run(writeOrder, tx))
+			requireNoError(t, w.run(writeOrder, db.WithContext(tx.Statement.Context)))
 			return nil
-		}), nil)
+		}))
 		assertOrderCount(t, db, "e", 2)
 	})
 }
@@ -166,19 +158,19 @@ func TestOpenTransactionOfAFailedInnerDeliveryCannotCommit(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		db := openDB(t, dbOptions{})
-		requireError(t, enter(db, "outer", func(tx *gorm.DB) error {
-			var left *gorm.DB
+		requireNoError(t, enter(db, "outer", func(tx *gorm.DB) error {
+			var retained *gorm.DB
 			requireError(t, viaDo(tx, "inner", func(*gorm.DB) error {
-				requireError(t, onGoroutine(func() error {
-					left = db.Begin()
-					return writeOrder(left)
-				}), nil)
+				requireNoError(t, onGoroutine(func() error {
+					retained = db.Begin()
+					return writeOrder(retained)
+				}))
 				return errRollback
 			}), errRollback)
-			assertRejectedFor(t, writeOrder(left), "inner")
-			assertRejectedFor(t, left.Commit().Error, "inner")
+			assertRejectedFor(t, writeOrder(retained), "inner")
+			assertRejectedFor(t, retained.Commit().Error, "inner")
 			return insertOrder(tx, "outer")
-		}), nil)
+		}))
 		assertOrderCount(t, db, "e", 0)
 		assertOrderCount(t, db, "outer", 1)
 	})
@@ -189,26 +181,26 @@ func TestWorkerInATransactionIsRejectedOnlyOnce(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		// openTransaction leaves a worker of a failed delivery in a transaction that has only read.
-		openTransaction := func() (w worker, left *gorm.DB) {
+		openTransaction := func() (w worker, retained *gorm.DB) {
 			requireError(t, viaDo(db, "inner", func(*gorm.DB) error {
 				w = startWorker(t)
-				requireError(t, w.run(func(db *gorm.DB) error {
-					left = db.Begin()
-					return left.Find(&[]order{}).Error
-				}, db), nil)
+				requireNoError(t, w.run(func(db *gorm.DB) error {
+					retained = db.Begin()
+					return retained.Find(&[]order{}).Error
+				}, db))
 				return errRollback
 			}), errRollback)
-			return w, left
+			return w, retained
 		}
-		requireError(t, viaDo(db, "outer", func(*gorm.DB) error {
-			reader, left := openTransaction()
-			requireError(t, reader.run(func(tx *gorm.DB) error { return tx.Commit().Error }, left), nil)
+		requireNoError(t, viaDo(db, "outer", func(*gorm.DB) error {
+			reader, retained := openTransaction()
+			requireNoError(t, reader.run(func(tx *gorm.DB) error { return tx.Commit().Error }, retained))
 
-			writer, left := openTransaction()
-			assertRejectedFor(t, writer.run(writeOrder, left), "inner")
-			requireError(t, writer.run(func(tx *gorm.DB) error { return tx.Rollback().Error }, left), nil)
+			writer, retained := openTransaction()
+			assertRejectedFor(t, writer.run(writeOrder, retained), "inner")
+			requireNoError(t, writer.run(func(tx *gorm.DB) error { return tx.Rollback().Error }, retained))
 			return writer.run(writeOrder, db)
-		}), nil)
+		}))
 		assertOrderCount(t, db, "e", 1)
 	})
 }
@@ -220,9 +212,9 @@ func TestWorkerOfAFailedDeliveryWritesThroughAnotherHandlersTx(t *testing.T) {
 		withTx := []string{"Do", "joined", "nested", "DoBatch", "Handler"} // Middleware passes only a context.
 		for _, name := range withTx {
 			w := workerOfFailedDelivery(t, db)
-			requireError(t, entryPoints[name](db, name, func(tx *gorm.DB) error {
+			requireNoError(t, entryPoints[name](db, name, func(tx *gorm.DB) error {
 				return w.run(writeOrder, tx.WithContext(context.Background()))
-			}), nil)
+			}))
 		}
 		assertOrderCount(t, db, "e", int64(len(withTx)))
 	})
@@ -234,9 +226,9 @@ func TestWorkerOfAFailedAttemptServesTheNextOne(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		lazyWorker := sync.OnceValue(func() worker { return startWorker(t) })
-		requireError(t, viaDo(db, "outer", func(outer *gorm.DB) error {
+		requireNoError(t, viaDo(db, "outer", func(outer *gorm.DB) error {
 			_, err := idempotency.DoBatch(outer, "s", eventsOf("good", "bad"), func(tx *gorm.DB, fresh []idempotency.Event) error {
-				requireError(t, lazyWorker().run(writeOrder, tx.WithContext(context.Background())), nil)
+				requireNoError(t, lazyWorker().run(writeOrder, tx.WithContext(context.Background())))
 				if fresh[len(fresh)-1].ID == "bad" {
 					return errRollback
 				}
@@ -244,7 +236,7 @@ func TestWorkerOfAFailedAttemptServesTheNextOne(t *testing.T) {
 			})
 			requireError(t, err, errRollback)
 			return nil
-		}), nil)
+		}))
 		assertOrderCount(t, db, "e", 1)
 	})
 }
@@ -253,11 +245,11 @@ func TestWorkerOfAFailedInnerDeliveryGetsATxTheSecondTime(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		requireError(t, viaDo(db, "outer", func(tx *gorm.DB) error {
+		requireNoError(t, viaDo(db, "outer", func(tx *gorm.DB) error {
 			w := workerOfFailedDelivery(t, tx)
 			requireError(t, w.run(getTx, db), idempotency.ErrNoScope)
 			return w.run(getTx, db)
-		}), nil)
+		}))
 	})
 }
 
@@ -265,18 +257,18 @@ func TestGoroutineFromATransactionOfAFailedInnerDeliveryIsRejected(t *testing.T)
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		requireError(t, viaDo(db, "outer", func(*gorm.DB) error {
+		requireNoError(t, viaDo(db, "outer", func(*gorm.DB) error {
 			var w worker
 			requireError(t, viaDo(db, "inner", func(*gorm.DB) error {
-				requireError(t, db.Transaction(func(*gorm.DB) error {
+				requireNoError(t, db.Transaction(func(*gorm.DB) error {
 					w = startWorker(t)
 					return nil
-				}), nil)
+				}))
 				return errRollback
 			}), errRollback)
 			assertRejectedFor(t, w.run(writeOrder, db), "inner")
 			return nil
-		}), nil)
+		}))
 	})
 }
 
@@ -284,7 +276,7 @@ func TestOuterHandlerWritesAfterProfilingWithAFailedContext(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		requireError(t, viaDo(db, "outer", func(*gorm.DB) error {
+		requireNoError(t, viaDo(db, "outer", func(*gorm.DB) error {
 			var failed *gorm.DB
 			requireError(t, viaDo(db, "inner", func(tx *gorm.DB) error {
 				failed = tx
@@ -292,7 +284,7 @@ func TestOuterHandlerWritesAfterProfilingWithAFailedContext(t *testing.T) {
 			}), errRollback)
 			pprof.Do(failed.Statement.Context, pprof.Labels("step", "cleanup"), func(context.Context) {})
 			return writeOrder(db)
-		}), nil)
+		}))
 		assertOrderCount(t, db, "e", 1)
 	})
 }
@@ -302,7 +294,7 @@ func TestTxOfAnInnerTransactionEndsWithIt(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		db := openDB(t, dbOptions{})
-		requireError(t, enter(db, "e", func(*gorm.DB) error {
+		requireNoError(t, enter(db, "e", func(*gorm.DB) error {
 			var raw *sql.Tx
 			if err := db.Transaction(func(tx *gorm.DB) (err error) {
 				raw, err = idempotency.Tx(tx)
@@ -313,7 +305,7 @@ func TestTxOfAnInnerTransactionEndsWithIt(t *testing.T) {
 			_, err := raw.ExecContext(t.Context(), "SELECT 1")
 			requireError(t, err, sql.ErrTxDone)
 			return nil
-		}), nil)
+		}))
 	})
 }
 
@@ -322,14 +314,14 @@ func TestRejectedWriteOfAWorkerFailsTheRunningInnerDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		requireError(t, viaDo(db, "outer", func(tx *gorm.DB) error {
+		requireNoError(t, viaDo(db, "outer", func(tx *gorm.DB) error {
 			w := workerOfFailedDelivery(t, tx)
 			requireError(t, viaDo(tx, "next", func(*gorm.DB) error {
 				_ = w.run(writeOrder, db)
 				return nil
 			}), idempotency.ErrRefused)
 			return nil
-		}), nil)
+		}))
 		assertNoKey(t, db, "s", "next")
 	})
 }
@@ -340,20 +332,20 @@ func TestLateWriteAfterTheOuterHandlerRollsBackAnInnerKey(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		for outerName, outerHandle := range handlerHandles() {
 			for name, handle := range globalHandles {
-				requireError(t, viaDo(db, outerName+name, func(outer *gorm.DB) error {
+				requireNoError(t, viaDo(db, outerName+name, func(outer *gorm.DB) error {
 					var w worker
 					var late *gorm.DB
 					requireError(t, outerHandle(db, outer).Transaction(func(tx *gorm.DB) error {
-						requireError(t, viaDo(tx, "inner", func(tx *gorm.DB) error {
+						requireNoError(t, viaDo(tx, "inner", func(tx *gorm.DB) error {
 							w = startWorker(t)
 							late = handle(db, tx)
 							return nil
-						}), nil)
+						}))
 						return errRollback
 					}), errRollback)
 					assertRejectedFor(t, w.run(writeOrder, late), "inner")
 					return nil
-				}), nil)
+				}))
 			}
 		}
 		assertOrderCount(t, db, "e", 0)
@@ -370,7 +362,7 @@ func TestFailedInnerHandlerCannotActOnTheOuterOne(t *testing.T) {
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		db := openDB(t, dbOptions{})
 		for name, handle := range handlerHandles() {
-			requireError(t, enter(db, name, func(outer *gorm.DB) error {
+			requireNoError(t, enter(db, name, func(outer *gorm.DB) error {
 				for _, call := range calls {
 					var w worker
 					var late *gorm.DB
@@ -382,7 +374,7 @@ func TestFailedInnerHandlerCannotActOnTheOuterOne(t *testing.T) {
 					requireError(t, w.run(call, late), idempotency.ErrNoScope)
 				}
 				return nil
-			}), nil)
+			}))
 		}
 	})
 }
@@ -448,13 +440,13 @@ func TestWriteDuringAnInnerRollbackDoesNotCommit(t *testing.T) {
 				for writeName, lateWrite := range lateWrites {
 					name := strings.Join([]string{surrounding, handleName, writeName}, ", ")
 					for round := range 5 {
-						requireError(t, around(db, fmt.Sprint(name, round), func(outer *gorm.DB) error {
+						requireNoError(t, around(db, fmt.Sprint(name, round), func(outer *gorm.DB) error {
 							stopped := make(chan struct{})
 							handler := failWhileWriting(func(tx *gorm.DB) error { return lateWrite(handle(db, tx)) }, stopped)
 							requireError(t, viaDo(outer, "inner", handler), errRollback)
 							<-stopped
 							return nil
-						}), nil)
+						}))
 					}
 					if committed := db.Where("event = 'e'").Delete(&order{}); committed.Error != nil || committed.RowsAffected > 0 {
 						t.Errorf("%s: %d writes have committed: %v", name, committed.RowsAffected, committed.Error)
@@ -471,7 +463,7 @@ func TestWritesRacingOnTheCallersTxNeitherCommitNorEndIt(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		for range 100 {
-			requireError(t, db.Transaction(func(outer *gorm.DB) error {
+			requireNoError(t, db.Transaction(func(outer *gorm.DB) error {
 				var writers sync.WaitGroup
 				defer writers.Wait()
 				requireError(t, viaDo(outer, "inner", func(*gorm.DB) error {
@@ -485,7 +477,7 @@ func TestWritesRacingOnTheCallersTxNeitherCommitNorEndIt(t *testing.T) {
 					return errRollback
 				}), errRollback)
 				return nil
-			}), nil)
+			}))
 		}
 		assertOrderCount(t, db, "e", 0)
 	})
@@ -504,7 +496,7 @@ func TestMiddlewareClaimsTheKeyAgainWithAFailedHandlersContext(t *testing.T) {
 				return errRollback
 			}), errRollback)
 			for range 2 {
-				requireError(t, enter(failed, name, func(*gorm.DB) error { return insertOrder(db, name) }), nil)
+				requireNoError(t, enter(failed, name, func(*gorm.DB) error { return insertOrder(db, name) }))
 			}
 			assertOrderCount(t, db, name, 1)
 		}

@@ -36,7 +36,7 @@ func TestLockLosesNoUpdates(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		store := &walletStore{db: openWallets(t, dbOptions{})}
-		requireError(t, runConcurrently(4, func(worker int) error {
+		requireNoError(t, runConcurrently(4, func(worker int) error {
 			for i := range 25 {
 				if err := enter(store.db, fmt.Sprint(worker, "-", i), func(tx *gorm.DB) error {
 					return errors.Join(store.credit(tx.Statement.Context), store.credit(context.Background()))
@@ -45,7 +45,7 @@ func TestLockLosesNoUpdates(t *testing.T) {
 				}
 			}
 			return nil
-		}), nil)
+		}))
 		assertBalance(t, store.db, 1, 200)
 	})
 }
@@ -56,7 +56,7 @@ func TestLockFindsAContextOnlyHandlerByItsGoroutine(t *testing.T) {
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		store := &walletStore{db: openWallets(t, dbOptions{config: idempotency.Config{ContextOnly: true}})}
 		caller := withTraceID(t.Context())
-		requireError(t, enter(store.db.WithContext(caller), "e", func(tx *gorm.DB) error {
+		requireNoError(t, enter(store.db.WithContext(caller), "e", func(tx *gorm.DB) error {
 			unlock := idempotency.Lock(caller, &store.mu)
 			err := creditWallet(tx, 1)
 			unlock()
@@ -64,7 +64,7 @@ func TestLockFindsAContextOnlyHandlerByItsGoroutine(t *testing.T) {
 				t.Error("the mutex is unlocked before the transaction has ended")
 			}
 			return err
-		}), nil)
+		}))
 		eventually(t, "the mutex is unlocked", store.unlocked)
 		assertBalance(t, store.db, 1, 1)
 	})
@@ -83,7 +83,7 @@ func TestLockIsHeldUntilTheTransactionEnds(t *testing.T) {
 				defer func() { _ = recover() }()
 				_ = enter(store.db, name, func(tx *gorm.DB) error {
 					idempotency.Lock(tx.Statement.Context, store.mu.RLocker())()
-					requireError(t, store.credit(tx.Statement.Context), nil)
+					requireNoError(t, store.credit(tx.Statement.Context))
 					if store.unlocked() {
 						t.Error("the mutex is unlocked before the transaction has ended")
 					}
@@ -100,13 +100,13 @@ func TestLockExcludesGoroutinesOfOneHandler(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		store := &walletStore{db: openWallets(t, dbOptions{})}
-		requireError(t, viaDo(store.db, "e", func(tx *gorm.DB) error {
-			requireError(t, idempotency.AfterCommit(tx, func(ctx context.Context) { requireError(t, store.credit(ctx), nil) }), nil)
+		requireNoError(t, viaDo(store.db, "e", func(tx *gorm.DB) error {
+			requireNoError(t, idempotency.AfterCommit(tx, func(ctx context.Context) { requireNoError(t, store.credit(ctx)) }))
 			return runConcurrently(20, func(int) error {
 				defer idempotency.Lock(tx.Statement.Context, &store.mu)()
 				return store.credit(tx.Statement.Context)
 			})
-		}), nil)
+		}))
 		assertBalance(t, store.db, 1, 21)
 	})
 }
@@ -116,9 +116,9 @@ func TestLockLastsForTheCallersTransaction(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		store := &walletStore{db: openWallets(t, dbOptions{})}
 		outsider := make(chan error, 1)
-		requireError(t, store.db.Transaction(func(tx *gorm.DB) error {
+		requireNoError(t, store.db.Transaction(func(tx *gorm.DB) error {
 			for _, id := range []string{"a", "b"} {
-				requireError(t, viaDo(tx, id, func(tx *gorm.DB) error { return store.credit(tx.Statement.Context) }), nil)
+				requireNoError(t, viaDo(tx, id, func(tx *gorm.DB) error { return store.credit(tx.Statement.Context) }))
 			}
 			if store.unlocked() {
 				t.Error("the mutex is unlocked before the caller has committed")
@@ -126,8 +126,8 @@ func TestLockLastsForTheCallersTransaction(t *testing.T) {
 			go func() { outsider <- store.credit(t.Context()) }()
 			defer idempotency.Lock(t.Context(), &store.mu)()
 			return creditWallet(tx, 1)
-		}), nil)
-		requireError(t, <-outsider, nil)
+		}))
+		requireNoError(t, <-outsider)
 		assertBalance(t, store.db, 1, 4)
 	})
 }
@@ -137,13 +137,13 @@ func TestLockAroundTheDeliveryKeepsLockOrder(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		store := &walletStore{db: openWallets(t, dbOptions{maxConns: 1})}
-		requireError(t, runConcurrently(20, func(i int) error {
+		requireNoError(t, runConcurrently(20, func(i int) error {
 			if i%2 == 0 {
 				return store.credit(t.Context())
 			}
 			defer idempotency.Lock(t.Context(), &store.mu)()
 			return enter(store.db, fmt.Sprint(i), func(tx *gorm.DB) error { return store.credit(tx.Statement.Context) })
-		}), nil)
+		}))
 		assertBalance(t, store.db, 1, 20)
 	})
 }
@@ -160,7 +160,7 @@ func TestLockLosesNoUpdateToAnOldSnapshot(t *testing.T) {
 			return store.credit(tx.Statement.Context)
 		}
 		if enter(db, "e", handler) != nil { // PostgreSQL reports a serialization failure.
-			requireError(t, enter(db, "e", handler), nil)
+			requireNoError(t, enter(db, "e", handler))
 		}
 		assertBalance(t, db, 1, 101)
 	}, testdb.RowLocks)
@@ -178,7 +178,7 @@ func TestLockEndsWithABrokenTransactionOfTheCaller(t *testing.T) {
 		}
 		for _, result := range []error{nil, errRollback} {
 			err := store.db.Transaction(func(tx *gorm.DB) error {
-				requireError(t, viaDo(tx, "e", func(tx *gorm.DB) error { return store.credit(tx.Statement.Context) }), nil)
+				requireNoError(t, viaDo(tx, "e", func(tx *gorm.DB) error { return store.credit(tx.Statement.Context) }))
 				killSession(t, admin, queryValue[uint32](t, tx, session))
 				return result
 			})

@@ -3,6 +3,7 @@ package tests
 import (
 	"context"
 	"database/sql"
+	"database/sql/driver"
 	"errors"
 	"net"
 	"strings"
@@ -10,6 +11,10 @@ import (
 	"testing"
 
 	mysqldriver "github.com/go-sql-driver/mysql"
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/stdlib"
+	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"
@@ -40,12 +45,12 @@ func openFaultyMySQL(t *testing.T, dsn string) (*gorm.DB, faultyLink) {
 	t.Helper()
 	link := &mysqlLink{}
 	config, err := mysqldriver.ParseDSN(dsn)
-	requireError(t, err, nil)
+	requireNoError(t, err)
 	config.InterpolateParams = true // Each statement is then one packet that contains its text.
 	config.Logger = &mysqldriver.NopLogger{}
 	config.DialFunc = link.dial
 	connector, err := mysqldriver.NewConnector(config)
-	requireError(t, err, nil)
+	requireNoError(t, err)
 	pool := sql.OpenDB(connector)
 	pool.SetMaxIdleConns(-1)
 	return openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(pool)}), link
@@ -90,4 +95,18 @@ func (c mysqlLinkConn) Write(packet []byte) (int, error) {
 	default:
 		return c.Conn.Write(packet)
 	}
+}
+
+// openThroughProxy opens a handle whose every transaction has a connection of its own, through a proxy that breaks it.
+func openThroughProxy(t *testing.T, dsn string, pool func(driver.Connector) *sql.DB) (*gorm.DB, *faultproxy.Proxy) {
+	t.Helper()
+	config, err := pgx.ParseConfig(dsn)
+	requireNoError(t, err)
+	proxy, err := faultproxy.Start(pgconn.NetworkAddress(config.Host, config.Port))
+	requireNoError(t, err)
+	t.Cleanup(func() { _ = proxy.Close() })
+	config.Host, config.Port, config.TLSConfig, config.Fallbacks = "127.0.0.1", proxy.Port(), nil, nil
+	opened := pool(stdlib.GetConnector(*config))
+	opened.SetMaxIdleConns(-1)
+	return openDB(t, dbOptions{dialector: postgres.New(postgres.Config{Conn: opened})}), proxy
 }

@@ -14,17 +14,15 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-type testContextKey struct{}
-
 // Every call that has a key is observed once, with what became of it.
 func TestEveryCallIsObservedOnce(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		seen := &observationRecorder{}
-		db := openDB(t, dbOptions{config: idempotency.Config{Observe: seen.add}})
+		observed := &observationRecorder{}
+		db := openDB(t, dbOptions{config: idempotency.Config{Observe: observed.add}})
 		failure := errors.New("not today")
 		failing := func(*gorm.DB) error { return failure }
-		ended, cancel := context.WithCancel(t.Context())
+		cancelled, cancel := context.WithCancel(t.Context())
 		cancel()
 		failAtCommit := failing
 		if testdb.Of(t).Has(testdb.DeferredConstraints) {
@@ -45,7 +43,7 @@ func TestEveryCallIsObservedOnce(t *testing.T) {
 			{db, "e", "x", mustNotRun(t), idempotency.Mismatch, idempotency.ErrDigestMismatch},
 			{db, "held", "", mustNotRun(t), idempotency.InFlight, idempotency.ErrInFlight},
 			{db, "f", "", failing, idempotency.Failed, failure},
-			{db.WithContext(ended), "f", "", mustNotRun(t), idempotency.Failed, context.Canceled},
+			{db.WithContext(cancelled), "f", "", mustNotRun(t), idempotency.Failed, context.Canceled},
 			{db, "f", "", func(*gorm.DB) error { panic(secret) }, idempotency.Failed, nil},
 			{db, "late", "", failAtCommit, idempotency.Failed, nil},
 			{db, "u", "", func(tx *gorm.DB) error { return tx.Commit().Error }, idempotency.OutcomeUnknown, idempotency.ErrOutcomeUnknown},
@@ -70,7 +68,7 @@ func TestEveryCallIsObservedOnce(t *testing.T) {
 			if waited {
 				wait = 20 * time.Millisecond
 			}
-			seen.all = nil
+			observed.all = nil
 			began := time.Now()
 			func() {
 				defer func() { _ = recover() }()
@@ -80,10 +78,10 @@ func TestEveryCallIsObservedOnce(t *testing.T) {
 				}
 			}()
 			took := time.Since(began)
-			if len(seen.all) != 1 {
-				t.Fatalf("%s: %d observations, want one: %+v", test.kind, len(seen.all), seen.all)
+			if len(observed.all) != 1 {
+				t.Fatalf("%s: %d observations, want one: %+v", test.kind, len(observed.all), observed.all)
 			}
-			got := seen.all[0]
+			got := observed.all[0]
 			if held != nil {
 				held.release(failure)
 			}
@@ -95,10 +93,10 @@ func TestEveryCallIsObservedOnce(t *testing.T) {
 				t.Errorf("%s %s: observed %v, of which waiting %v, of %v", test.kind, test.id, got.Duration, got.Waited, took)
 			}
 		}
-		seen.all = nil
+		observed.all = nil
 		_, err := idempotency.Do(db, "", "e", nil, noopHandler)
-		if requireError(t, err, idempotency.ErrInvalidKey); len(seen.all) > 0 {
-			t.Errorf("a call without a key is observed as %+v", seen.all)
+		if requireError(t, err, idempotency.ErrInvalidKey); len(observed.all) > 0 {
+			t.Errorf("a call without a key is observed as %+v", observed.all)
 		}
 	})
 }
@@ -108,17 +106,17 @@ func TestEveryCallIsObservedOnce(t *testing.T) {
 func TestObserveRunsAfterTheTransaction(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		log := &logRecorder{}
+		logs := &logRecorder{}
 		var db *gorm.DB
 		observe := func(ctx context.Context, o idempotency.Observation) {
 			if ctx.Value(testContextKey{}) != "mine" {
 				t.Error("the context is not the call's")
 			}
 			assertOrderCount(t, db, o.EventID, map[idempotency.Kind]int64{idempotency.Executed: 1}[o.Kind])
-			assertError(t, db.WithContext(ctx).Create(&order{Event: "observed"}).Error, nil)
+			assertNoError(t, db.WithContext(ctx).Create(&order{Event: "observed"}).Error)
 			panic(errors.New(secret))
 		}
-		db = openDB(t, dbOptions{maxConns: 1, gorm: gorm.Config{Logger: log}, config: pluginConfig{Observe: observe}})
+		db = openDB(t, dbOptions{maxConns: 1, gorm: gorm.Config{Logger: logs}, config: pluginConfig{Observe: observe}})
 		failure := errors.New("undone")
 		for id, err := range map[string]error{"e": nil, "f": failure} {
 			_, got := idempotency.Do(db.WithContext(context.WithValue(t.Context(), testContextKey{}, "mine")), "s", id, nil, func(tx *gorm.DB) error {
@@ -127,7 +125,7 @@ func TestObserveRunsAfterTheTransaction(t *testing.T) {
 			requireError(t, got, err)
 		}
 		assertOrderCount(t, db, "observed", 2)
-		lines := log.linesAt("error")
+		lines := logs.linesAt("error")
 		if len(lines) != 2 || !strings.Contains(lines[0], "Config.Observe") || strings.Contains(strings.Join(lines, ""), secret) {
 			t.Errorf("the log says %q, want a line for each panic, without its text", lines)
 		}

@@ -28,9 +28,9 @@ var partialFailures = map[string]struct {
 	// What is undone alone.
 	"rows that fail behind the last one read": {needs: testdb.Server, effects: 2, handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
-		requireError(t, writeOrder(db), nil)
+		requireNoError(t, writeOrder(db))
 		rows, err := db.Raw("SELECT 9223372036854775805 + n FROM numbers").Rows() // The third row overflows.
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		if !rows.Next() || rows.Close() == nil {
 			t.Error("no row, or no error behind it")
 		}
@@ -79,7 +79,7 @@ var partialFailures = map[string]struct {
 		for range 20 {
 			ctx, cancel := context.WithCancel(tx.Statement.Context)
 			ended := db.WithContext(ctx).Begin()
-			requireError(t, writeOrder(ended), nil)
+			requireNoError(t, writeOrder(ended))
 			cancel() // which rolls back, a moment later
 			if err := writeOrder(db); err != nil || ended.Commit().Error == nil {
 				return fmt.Errorf("a write: %w, and a commit", err)
@@ -90,7 +90,7 @@ var partialFailures = map[string]struct {
 	"transaction that goes on after an error": {needs: testdb.AbortOnError, handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
 		if db.Transaction(func(tx *gorm.DB) error {
-			requireError(t, writeOrder(tx), nil)
+			requireNoError(t, writeOrder(tx))
 			_ = tx.Exec(invalidQuery).Error
 			requireSQLState(t, writeOrder(tx), "25P02")
 			_ = tx.Transaction(func(*gorm.DB) error { return errRollback }) // goes back to a savepoint that there is not
@@ -107,9 +107,9 @@ var partialFailures = map[string]struct {
 	}},
 	"savepoint from before others used the transaction": {effects: 1, handler: func(t *testing.T, db, tx *gorm.DB) error {
 		t.Helper()
-		requireError(t, errors.Join(tx.SavePoint("first").Error, writeOrder(tx)), nil)
+		requireNoError(t, errors.Join(tx.SavePoint("first").Error, writeOrder(tx)))
 		countOrders(t, db, "e") // sets a savepoint, which goes with the next statement
-		requireError(t, tx.RollbackTo("first").Error, nil)
+		requireNoError(t, tx.RollbackTo("first").Error)
 		_ = db.Exec(invalidInsert).Error
 		return writeOrder(db)
 	}},
@@ -164,14 +164,14 @@ var partialFailures = map[string]struct {
 	"error of the handler's tx, behind a savepoint": {needs: testdb.AbortOnError, err: "an earlier error has aborted", handler: func(t *testing.T, db, tx *gorm.DB) error {
 		t.Helper()
 		countOrders(t, db, "e") // others use the transaction
-		requireError(t, tx.Transaction(writeOrder), nil)
+		requireNoError(t, tx.Transaction(writeOrder))
 		_ = tx.Exec("SELECT nonsense").Error
 		return nil
 	}},
 	"rows left open beside the library": {needs: testdb.PostgreSQL, err: "has left rows open", handler: func(t *testing.T, db, tx *gorm.DB) error {
 		t.Helper()
 		rows, err := tx.Statement.ConnPool.QueryContext(t.Context(), largeQuery)
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		defer rows.Close()
 		_ = writeOrder(db)
 		return rows.Err()
@@ -181,7 +181,7 @@ var partialFailures = map[string]struct {
 	"rollback behind 60 writes": {needs: testdb.PostgreSQL, err: "60 writes", handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
 		for range 60 {
-			requireError(t, writeOrder(db), nil)
+			requireNoError(t, writeOrder(db))
 		}
 		_ = db.Transaction(func(tx *gorm.DB) error { return errors.Join(writeOrder(tx), errRollback) })
 		return nil
@@ -189,10 +189,10 @@ var partialFailures = map[string]struct {
 	"failed write behind 60 others": {needs: testdb.AbortOnError, err: "60 writes", handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
 		for range 59 {
-			requireError(t, writeOrder(db), nil)
+			requireNoError(t, writeOrder(db))
 		}
 		first := db.Begin()
-		requireError(t, errors.Join(writeOrder(first), writeOrder(db)), nil)
+		requireNoError(t, errors.Join(writeOrder(first), writeOrder(db)))
 		_ = first.Exec(invalidInsert).Error // its savepoint is from before the other's write
 		_ = first.Rollback().Error
 		return nil
@@ -200,7 +200,7 @@ var partialFailures = map[string]struct {
 	"rollback around what others wrote": {err: "undone what others had written", handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
 		first := db.Begin()
-		requireError(t, errors.Join(writeOrder(first), writeOrder(db), writeOrder(first)), nil)
+		requireNoError(t, errors.Join(writeOrder(first), writeOrder(db), writeOrder(first)))
 		_ = first.Rollback().Error
 		return nil
 	}},
@@ -214,10 +214,10 @@ var partialFailures = map[string]struct {
 	"rollback around what others wrote, behind many writes": {err: "undone what others had written", handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
 		for range 59 { // of the sixtieth it is known, too, who has written since
-			requireError(t, writeOrder(db), nil)
+			requireNoError(t, writeOrder(db))
 		}
 		first, second := db.Begin(), db.Begin()
-		requireError(t, errors.Join(writeOrder(first), second.SavePoint("mine").Error, writeOrder(first), writeOrder(db)), nil)
+		requireNoError(t, errors.Join(writeOrder(first), second.SavePoint("mine").Error, writeOrder(first), writeOrder(db)))
 		_ = first.Rollback().Error
 		_ = second.Commit().Error
 		return nil
@@ -244,7 +244,7 @@ var partialFailures = map[string]struct {
 // waits for a row lock in the server.
 func ignoreStatementDeadline(t *testing.T, db, tx *gorm.DB) error {
 	t.Helper()
-	requireError(t, writeOrder(db), nil)
+	requireNoError(t, writeOrder(db))
 	outside := db.WithContext(idempotency.WithoutScope(t.Context()))
 	locker := outside.Begin()
 	defer locker.Rollback()
@@ -282,7 +282,7 @@ func TestPartialRollbackInsideHandler(t *testing.T) {
 				mustExec(t, db, "INSERT INTO numbers VALUES (1), (2), (3), (4), (5)")
 				_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return part.handler(t, db, tx) })
 				if part.err == "" {
-					requireError(t, err, nil)
+					requireNoError(t, err)
 					assertOrderCount(t, db, "e", part.effects)
 					return
 				}
@@ -299,17 +299,17 @@ func TestPartialRollbackInsideHandler(t *testing.T) {
 func TestSavepointsOfOtherHandles(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, w := openTraced(t, dbOptions{})
+		db, trace := openTraced(t, dbOptions{})
 		_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
-			w.drain()
+			trace.drain()
 			for _, statement := range []string{"DELETE FROM orders", "TABLE orders", "TABLE orders", "DELETE FROM orders", "DELETE FROM orders"} {
-				requireError(t, db.Exec(statement).Error, nil)
+				requireNoError(t, db.Exec(statement).Error)
 			}
-			w.assertSteps(t, "SAVEPOINT idempotency_1", "DELETE FROM orders", "RELEASE SAVEPOINT idempotency_1; SAVEPOINT idempotency_1",
+			trace.assertSteps(t, "SAVEPOINT idempotency_1", "DELETE FROM orders", "RELEASE SAVEPOINT idempotency_1; SAVEPOINT idempotency_1",
 				"TABLE orders", "TABLE orders", "DELETE FROM orders", "RELEASE SAVEPOINT idempotency_1; SAVEPOINT idempotency_1", "DELETE FROM orders")
 			return nil
 		})
-		requireError(t, err, nil)
+		requireNoError(t, err)
 	}, testdb.AbortOnError)
 }
 
@@ -335,25 +335,12 @@ func TestReadThenWriteStaysWithinSubtransactionLimit(t *testing.T) {
 				}
 				return nil
 			})
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			if got := queryValue[int](t, db, "SELECT count(DISTINCT event) FROM orders"); got != writes {
 				t.Errorf("%s: %d writes are there, want %d", name, got, writes)
 			}
 		}
 	}, testdb.PostgreSQL)
-}
-
-// requireRolledBack fails unless the delivery of the event "e" failed and left nothing: the next one has its effect, once.
-func requireRolledBack(t testing.TB, db *gorm.DB, err error) {
-	t.Helper()
-	if err == nil || errors.Is(err, idempotency.ErrOutcomeUnknown) {
-		t.Errorf("the delivery ends with %v, want an error, and a known outcome", err)
-	}
-	assertOrderCount(t, db, "e", 0)
-	assertNoKey(t, db, "s", "e")
-	requireProcessed(t, db, "e")
-	assertOrderCount(t, db, "e", 1)
-	requirePoolIdle(t, db)
 }
 
 // A write whose context ends in its middle is undone if its error says so, or the delivery fails.
@@ -368,21 +355,21 @@ func TestInterruptedWriteMatchesItsReportedOutcome(t *testing.T) {
 				// Create uses RETURNING. modernc.org/sqlite v1.38.2 leaks the rows of a cancelled query, and their lock.
 				write = func(tx *gorm.DB) error { return tx.Exec("INSERT INTO orders (event) VALUES (?)", id).Error }
 			}
-			var told int64
+			var succeeded int64
 			_, err := idempotency.Do(db, "s", id, nil, func(tx *gorm.DB) error {
 				countOrders(t, db, id) // sets a savepoint
 				for i := range 4 {
 					ctx, cancel := context.WithTimeout(tx.Statement.Context, time.Duration(n*8)*time.Microsecond)
 					db := db.WithContext(ctx)
 					if i%2 == 0 && write(db) == nil || i%2 == 1 && db.Transaction(write) == nil {
-						told++
+						succeeded++
 					}
 					cancel()
 				}
 				return nil
 			})
 			if err == nil {
-				assertOrderCount(t, db, id, told)
+				assertOrderCount(t, db, id, succeeded)
 			}
 		}
 	})

@@ -19,10 +19,6 @@ func withTraceID(parent context.Context) context.Context {
 	return context.WithValue(parent, traceKey{}, "id")
 }
 
-func onGoroutine(fn func() error) error {
-	return runConcurrently(1, func(int) error { return fn() })
-}
-
 func TestSharedWorkerKeepsWritesOfOtherRequests(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
@@ -31,7 +27,7 @@ func TestSharedWorkerKeepsWritesOfOtherRequests(t *testing.T) {
 		failed := make(chan struct{})
 		done := make(chan error)
 		requireFailure(t, enter(db.WithContext(withTraceID(t.Context())), "e", func(tx *gorm.DB) error {
-			requireError(t, insertOrder(tx, "uncommitted"), nil)
+			requireNoError(t, insertOrder(tx, "uncommitted"))
 			mayFail := make(chan struct{})
 			go func() {
 				if visible := otherRequest.Find(&[]order{}); visible.Error != nil || visible.RowsAffected > 0 {
@@ -52,7 +48,7 @@ func TestSharedWorkerKeepsWritesOfOtherRequests(t *testing.T) {
 			return errRollback
 		}), errRollback)
 		close(failed)
-		requireError(t, <-done, nil)
+		requireNoError(t, <-done)
 		assertOrderCount(t, db, "e", 3)
 	})
 }
@@ -62,15 +58,15 @@ func TestGoroutineJoinsUnlessItsContextIsUnrelated(t *testing.T) {
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		db := openDB(t, dbOptions{})
 		startSpan := func(db *gorm.DB) { db.Statement.Context = withTraceID(db.Statement.Context) }
-		requireError(t, db.Callback().Create().Before("gorm:begin_transaction").Before("idempotency:handler:begin").Register("tracer", startSpan), nil)
+		requireNoError(t, db.Callback().Create().Before("gorm:begin_transaction").Before("idempotency:handler:begin").Register("tracer", startSpan))
 		caller := withTraceID(context.Background())
 		limited, cancel := context.WithTimeout(context.Background(), longTimeout)
 		defer cancel()
 		requireFailure(t, enter(db.WithContext(caller), "e", func(*gorm.DB) error {
 			for _, ctx := range []context.Context{context.Background(), limited, caller, withTraceID(caller), context.WithoutCancel(caller)} {
-				requireError(t, onGoroutine(func() error { return writeOrder(db.WithContext(ctx)) }), nil)
+				requireNoError(t, onGoroutine(func() error { return writeOrder(db.WithContext(ctx)) }))
 			}
-			requireError(t, writeOrder(db.WithContext(withTraceID(context.Background()))), nil) // The handler's own goroutine always joins.
+			requireNoError(t, writeOrder(db.WithContext(withTraceID(context.Background())))) // The handler's own goroutine always joins.
 			return errRollback
 		}), errRollback)
 		assertOrderCount(t, db, "e", 0)
@@ -80,17 +76,17 @@ func TestGoroutineJoinsUnlessItsContextIsUnrelated(t *testing.T) {
 func TestDiscardedWriteOfAGoroutineIsLogged(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		log := &logRecorder{}
-		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: log}})
-		requireError(t, enter(db, "commits", func(*gorm.DB) error { return onGoroutine(func() error { return writeOrder(db) }) }), nil)
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
+		requireNoError(t, enter(db, "commits", func(*gorm.DB) error { return onGoroutine(func() error { return writeOrder(db) }) }))
 		requireFailure(t, enter(db, "fails", func(tx *gorm.DB) error {
-			requireError(t, writeOrder(db), nil)
-			requireError(t, onGoroutine(func() error {
+			requireNoError(t, writeOrder(db))
+			requireNoError(t, onGoroutine(func() error {
 				return errors.Join(writeOrder(tx), db.Find(&[]order{}).Error, db.Create(&order{}).Error)
-			}), nil)
+			}))
 			return errRollback
 		}), errRollback)
-		warnings := strings.Join(log.linesAt("warn"), "\n")
+		warnings := strings.Join(logs.linesAt("warn"), "\n")
 		if strings.Count(warnings, "_test.go:") != 1 || !strings.Contains(warnings, "propagation_test.go:") {
 			t.Errorf("want one call site in this file: %s", warnings)
 		}
@@ -112,10 +108,10 @@ func TestWriteWithAFailedHandlersContextIsRejected(t *testing.T) {
 			requireFailure(t, deliver(errRollback), errRollback)
 			requireError(t, writeOrder(late), idempotency.ErrRefused)
 			requireError(t, late.Transaction(writeOrder), idempotency.ErrRefused)
-			requireError(t, late.Find(&[]order{}).Error, nil)
-			requireError(t, writeOrder(db.WithContext(idempotency.WithoutScope(late.Statement.Context))), nil)
-			requireError(t, deliver(nil), nil)
-			requireError(t, writeOrder(late), nil)
+			requireNoError(t, late.Find(&[]order{}).Error)
+			requireNoError(t, writeOrder(db.WithContext(idempotency.WithoutScope(late.Statement.Context))))
+			requireNoError(t, deliver(nil))
+			requireNoError(t, writeOrder(late))
 			assertOrderCount(t, db, "e", 2)
 		}
 	})
@@ -127,15 +123,15 @@ func TestContextOnlyIgnoresTheStackAlongsideAnotherPlugin(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		other := openDB(t, dbOptions{})
 		db := openDB(t, dbOptions{config: idempotency.Config{ContextOnly: true}})
-		requireError(t, viaDo(other, "running", func(*gorm.DB) error {
+		requireNoError(t, viaDo(other, "running", func(*gorm.DB) error {
 			return onGoroutine(func() error {
 				return viaDo(db, "e", func(tx *gorm.DB) error {
-					requireError(t, writeOrder(tx), nil)
+					requireNoError(t, writeOrder(tx))
 					assertOrderCount(t, db, "e", 0)
 					return nil
 				})
 			})
-		}), nil)
+		}))
 		assertOrderCount(t, db, "e", 1)
 	})
 }
@@ -149,15 +145,15 @@ func TestContextOnlyIgnoresGoroutines(t *testing.T) {
 			if _, labelled := pprof.Label(ctx, "idempotency"); labelled {
 				t.Error("the handler has a profiler label")
 			}
-			requireError(t, onGoroutine(func() error { return writeOrder(db.WithContext(ctx)) }), nil)
-			requireError(t, db.WithContext(ctx).Transaction(func(tx *gorm.DB) error {
+			requireNoError(t, onGoroutine(func() error { return writeOrder(db.WithContext(ctx)) }))
+			requireNoError(t, db.WithContext(ctx).Transaction(func(tx *gorm.DB) error {
 				assertOrderCount(t, tx, "e", 1)
 				assertOrderCount(t, db, "e", 0)
 				return onGoroutine(func() error {
 					assertOrderCount(t, db, "e", 0)
 					return writeOrder(tx)
 				})
-			}), nil)
+			}))
 			return errRollback
 		}), errRollback)
 		assertOrderCount(t, db, "e", 0)

@@ -88,27 +88,27 @@ func TestRejectedStatementFailsDelivery(t *testing.T) {
 				"handler's context": globalHandles["handler's context"], "no context": globalHandles["no context"], "tx": func(_, tx *gorm.DB) *gorm.DB { return tx },
 			} {
 				_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-					requireError(t, writeOrder(tx), nil)
+					requireNoError(t, writeOrder(tx))
 					handle := handle(db, tx)
 					_ = statement.run(handle, other.WithContext(handle.Statement.Context))
 					_ = writeOrder(handle) // it goes on
 					return nil
 				})
-				var refused *idempotency.RefusedError
-				if !errors.As(err, &refused) || !errors.Is(err, idempotency.ErrRefused) {
+				var rejected *idempotency.RefusedError
+				if !errors.As(err, &rejected) || !errors.Is(err, idempotency.ErrRefused) {
 					t.Errorf("%s, %s: got %v, want ErrRefused", statement.name, which, err)
 					continue
 				}
-				if refused.Operation != statement.operation || refused.Table != statement.table || refused.Source != "s" || refused.EventID != "e" ||
-					!strings.Contains(refused.Caller, "_test.go:") || !strings.Contains(err.Error(), refused.Caller) {
-					t.Errorf("%s, %s: got %+v", statement.name, which, refused)
+				if rejected.Operation != statement.operation || rejected.Table != statement.table || rejected.Source != "s" || rejected.EventID != "e" ||
+					!strings.Contains(rejected.Caller, "_test.go:") || !strings.Contains(err.Error(), rejected.Caller) {
+					t.Errorf("%s, %s: got %+v", statement.name, which, rejected)
 				}
 				assertNoKey(t, db, "s", "e")
 			}
 		}
 		assertOrderCount(t, db, "e", 0)
 		var got []string
-		requireError(t, other.Model(&order{}).Pluck("event", &got).Error, nil)
+		requireNoError(t, other.Model(&order{}).Pluck("event", &got).Error)
 		if !slices.Equal(got, []string{"before"}) {
 			t.Errorf("the other database has the orders %s", got)
 		}
@@ -139,7 +139,7 @@ func TestSameTableNameInAnotherSchemaIsWritable(t *testing.T) {
 				func(db *gorm.DB) error { return db.Exec("SET search_path TO public").Error },
 			} {
 				_, err := idempotency.Do(db, "s", fmt.Sprint(which, n), nil, func(tx *gorm.DB) error { return statement(handle(db, tx)) })
-				requireError(t, err, nil)
+				requireNoError(t, err)
 			}
 			for n, statement := range []string{"DELETE FROM lib.idempotency_keys", "WITH x AS (DELETE FROM ONLY \"lib\".idempotency_keys) SELECT 1", "TRUNCATE orders, lib.idempotency_keys"} {
 				_, err := idempotency.Do(db, "s", fmt.Sprint("keys", n), nil, func(tx *gorm.DB) error { return handle(db, tx).Exec(statement).Error })
@@ -170,6 +170,6 @@ func TestHandlerReadsAnotherDatabase(t *testing.T) {
 				other.WithContext(context.Background()).Take(&order{}).Error,
 			)
 		})
-		requireError(t, err, nil)
+		requireNoError(t, err)
 	})
 }

@@ -42,10 +42,10 @@ func TestHooksSeeTheApplicationsContext(t *testing.T) {
 		create := func() error {
 			return db.WithContext(&frameworkContext{Context: context.Background(), user: "ann"}).Create(&auditedOrder{}).Error
 		}
-		requireError(t, enter(db, "e", func(*gorm.DB) error {
-			requireError(t, create(), nil)
+		requireNoError(t, enter(db, "e", func(*gorm.DB) error {
+			requireNoError(t, create())
 			return onGoroutine(create)
-		}), nil)
+		}))
 		assertOrderCount(t, db, "ann", 2)
 	})
 }
@@ -56,12 +56,12 @@ func TestTracedGoroutineWithACustomContextJoins(t *testing.T) {
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		db := openDB(t, dbOptions{})
 		startSpan := func(db *gorm.DB) { db.Statement.Context = withTraceID(db.Statement.Context) }
-		requireError(t, db.Callback().Create().Before("idempotency:handler:begin").Register("tracer", startSpan), nil)
-		requireError(t, db.Callback().Raw().Before("idempotency:handler").Register("tracer", startSpan), nil)
+		requireNoError(t, db.Callback().Create().Before("idempotency:handler:begin").Register("tracer", startSpan))
+		requireNoError(t, db.Callback().Raw().Before("idempotency:handler").Register("tracer", startSpan))
 		application := &frameworkContext{Context: context.Background()}
 		requireFailure(t, enter(db.WithContext(withTraceID(application)), "e", func(*gorm.DB) error {
 			for _, name := range []string{"Create", "Exec"} {
-				requireError(t, onGoroutine(func() error { return lateWrites[name](db.WithContext(application)) }), nil)
+				requireNoError(t, onGoroutine(func() error { return lateWrites[name](db.WithContext(application)) }))
 			}
 			return errRollback
 		}), errRollback)
@@ -79,7 +79,7 @@ func serveOverHTTP(t *testing.T, handler http.HandlerFunc, http2 bool) (get func
 	t.Cleanup(server.Close)
 	return func(path string) {
 		request, err := http.NewRequestWithContext(t.Context(), http.MethodGet, server.URL+path, nil)
-		assertError(t, err, nil)
+		assertNoError(t, err)
 		response, err := server.Client().Do(request)
 		if err != nil {
 			t.Error(err)
@@ -96,7 +96,7 @@ func TestGoroutineWithTheCallersRequestJoins(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		handler := func(_ http.ResponseWriter, r *http.Request) {
 			assertError(t, viaDo(db, "e", func(*gorm.DB) error {
-				assertError(t, onGoroutine(func() error { return writeOrder(db.WithContext(r.Context())) }), nil)
+				assertNoError(t, onGoroutine(func() error { return writeOrder(db.WithContext(r.Context())) }))
 				return errRollback
 			}), errRollback)
 		}
@@ -118,7 +118,7 @@ func TestWorkerKeepsWritesOfOtherHTTPRequests(t *testing.T) {
 			get = serveOverHTTP(t, func(_ http.ResponseWriter, r *http.Request) {
 				if r.URL.Path == "/other" {
 					jobs <- r.Context()
-					assertError(t, <-written, nil)
+					assertNoError(t, <-written)
 					return
 				}
 				assertError(t, viaDo(db.WithContext(r.Context()), "e", func(*gorm.DB) error {
@@ -136,18 +136,18 @@ func TestWorkerKeepsWritesOfOtherHTTPRequests(t *testing.T) {
 func TestAmbiguousWriteIsLoggedOnce(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		log := &logRecorder{}
-		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: log}})
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
 		handler := func(*gorm.DB) error {
 			return onGoroutine(func() error { return writeOrder(db.WithContext(withTraceID(context.Background()))) })
 		}
-		requireError(t, viaDo(db.WithContext(withTraceID(t.Context())), "with a context", handler), nil)
-		if warnings := log.linesAt("warn"); len(warnings) > 0 {
+		requireNoError(t, viaDo(db.WithContext(withTraceID(t.Context())), "with a context", handler))
+		if warnings := logs.linesAt("warn"); len(warnings) > 0 {
 			t.Errorf("with a context: %q", warnings)
 		}
-		requireError(t, viaDo(db, "first", handler), nil)
-		requireError(t, viaDo(db, "second", handler), nil)
-		if warnings := log.linesAt("warn"); len(warnings) != 1 || !strings.Contains(warnings[0], "db.WithContext") {
+		requireNoError(t, viaDo(db, "first", handler))
+		requireNoError(t, viaDo(db, "second", handler))
+		if warnings := logs.linesAt("warn"); len(warnings) != 1 || !strings.Contains(warnings[0], "db.WithContext") {
 			t.Errorf("without a context: %q", warnings)
 		}
 	}, testdb.RowLocks)
@@ -158,13 +158,13 @@ func TestContextOnlyFindsTheHandlerInTheCallersTransaction(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{config: idempotency.Config{ContextOnly: true}})
-		requireError(t, db.Transaction(func(caller *gorm.DB) error {
+		requireNoError(t, db.Transaction(func(caller *gorm.DB) error {
 			requireError(t, viaDo(caller, "e", func(tx *gorm.DB) error {
-				requireError(t, writeOrder(caller.WithContext(tx.Statement.Context)), nil)
+				requireNoError(t, writeOrder(caller.WithContext(tx.Statement.Context)))
 				return errRollback
 			}), errRollback)
 			return insertOrder(caller, "caller")
-		}), nil)
+		}))
 		assertOrderCount(t, db, "e", 0)
 		assertOrderCount(t, db, "caller", 1)
 	})
@@ -176,14 +176,14 @@ func TestWriteWithATracedStatementsContextJoins(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		startSpan := func(db *gorm.DB) { db.Statement.Context = withTraceID(db.Statement.Context) }
-		audit := func(statement *gorm.DB) { assertError(t, writeOrder(db.WithContext(statement.Statement.Context)), nil) }
-		requireError(t, db.Callback().Query().Before("gorm:query").Register("tracer", startSpan), nil)
-		requireError(t, db.Callback().Query().After("gorm:after_query").Register("audit", audit), nil)
+		audit := func(statement *gorm.DB) { assertNoError(t, writeOrder(db.WithContext(statement.Statement.Context))) }
+		requireNoError(t, db.Callback().Query().Before("gorm:query").Register("tracer", startSpan))
+		requireNoError(t, db.Callback().Query().After("gorm:after_query").Register("audit", audit))
 		requireError(t, viaDo(db.WithContext(withTraceID(t.Context())), "e", func(*gorm.DB) error {
-			requireError(t, onGoroutine(func() error { return db.Find(&[]order{}).Error }), nil)
+			requireNoError(t, onGoroutine(func() error { return db.Find(&[]order{}).Error }))
 			return errRollback
 		}), errRollback)
-		requireError(t, db.Callback().Query().Remove("audit"), nil)
+		requireNoError(t, db.Callback().Query().Remove("audit"))
 		assertOrderCount(t, db, "e", 0)
 	})
 }

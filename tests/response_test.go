@@ -20,27 +20,15 @@ import (
 func deliverTwice(t testing.TB, db *gorm.DB, source, id string, respond func(*gorm.DB) error) *idempotency.Result {
 	t.Helper()
 	first, err := idempotency.Do(db, source, id, nil, respond)
-	requireError(t, err, nil)
-	again, err := idempotency.Do(db, source, id, nil, mustNotRun(t))
-	requireError(t, err, nil)
-	unflagged := *again
+	requireNoError(t, err)
+	replay, err := idempotency.Do(db, source, id, nil, mustNotRun(t))
+	requireNoError(t, err)
+	unflagged := *replay
 	unflagged.Replayed = false
-	if !again.Replayed || !reflect.DeepEqual(*first, unflagged) {
-		t.Errorf("%s: first\n%#v, replay\n%#v", id, *first, *again)
+	if !replay.Replayed || !reflect.DeepEqual(*first, unflagged) {
+		t.Errorf("%s: first\n%#v, replay\n%#v", id, *first, *replay)
 	}
-	return again
-}
-
-func noopHandler(*gorm.DB) error { return nil }
-
-func respondWith(status int, body any) func(*gorm.DB) error {
-	return func(tx *gorm.DB) error { return idempotency.Respond(tx, status, body) }
-}
-
-func respondJSON(body any) func(*gorm.DB) error { return respondWith(200, body) }
-
-func respondRaw(status int, header map[string][]string, body []byte) func(*gorm.DB) error {
-	return func(tx *gorm.DB) error { return idempotency.RespondRaw(tx, status, header, body) }
+	return replay
 }
 
 // Status, headers and body of every kind of answer come back as they were. TestConformance has more bodies.
@@ -82,11 +70,11 @@ func (unmarshalable) MarshalJSON() ([]byte, error) { return nil, errors.New(secr
 func TestInvalidResponsesAreRejectedBeforeAnySQL(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, sent := openTraced(t, dbOptions{config: idempotency.Config{MaxResponseBytes: 100}})
+		db, trace := openTraced(t, dbOptions{config: idempotency.Config{MaxResponseBytes: 100}})
 		header := func(name, value string) func(*gorm.DB) error {
 			return respondRaw(200, map[string][]string{name: {"fine", value}}, make([]byte, 50))
 		}
-		refused := map[error][]func(*gorm.DB) error{
+		invalid := map[error][]func(*gorm.DB) error{
 			idempotency.ErrInvalidResponse: {
 				respondJSON(func() {}), respondJSON(math.NaN()), respondJSON([]byte(`{}`)), respondJSON(unmarshalable{}),
 				respondJSON(json.RawMessage("{")), respondJSON(json.RawMessage{}), respondJSON(json.RawMessage("1 2")),
@@ -98,22 +86,22 @@ func TestInvalidResponsesAreRejectedBeforeAnySQL(t *testing.T) {
 			},
 		}
 		for _, status := range []int{math.MinInt, 0, 99, 600, 32768, 65536 + 200} {
-			refused[idempotency.ErrInvalidResponse] = append(refused[idempotency.ErrInvalidResponse], respondWith(status, "x"), respondRaw(status, nil, nil))
+			invalid[idempotency.ErrInvalidResponse] = append(invalid[idempotency.ErrInvalidResponse], respondWith(status, "x"), respondRaw(status, nil, nil))
 		}
-		for want, answers := range refused {
-			for i, answer := range answers {
+		for want, responders := range invalid {
+			for i, respond := range responders {
 				id := fmt.Sprint(want, i)
 				_, err := idempotency.Do(db, "ignores", id, nil, func(tx *gorm.DB) error {
-					sent.drain()
-					if err := answer(tx); !errors.Is(err, want) {
+					trace.drain()
+					if err := respond(tx); !errors.Is(err, want) {
 						t.Errorf("%s: error %v", id, err)
 					}
-					sent.assertNoStatements(t)
+					trace.assertNoStatements(t)
 					return idempotency.Respond(tx, 202, "fine")
 				})
-				requireError(t, err, nil)
+				requireNoError(t, err)
 				result, err := idempotency.Do(db, "returns", id, nil, func(tx *gorm.DB) error {
-					return errors.Join(tx.Create(&order{Event: "undone"}).Error, answer(tx))
+					return errors.Join(tx.Create(&order{Event: "undone"}).Error, respond(tx))
 				})
 				if result != nil || !errors.Is(err, want) || idempotency.Retryable(err) {
 					t.Errorf("%s: got %+v, %v", id, result, err)
@@ -130,10 +118,10 @@ func TestSecondResponseIsRejected(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		var left *gorm.DB
+		var retained *gorm.DB
 		got := deliverTwice(t, db, "s", "e", func(tx *gorm.DB) error {
-			left = tx
-			requireError(t, idempotency.Respond(tx, 201, "first"), nil)
+			retained = tx
+			requireNoError(t, idempotency.Respond(tx, 201, "first"))
 			requireError(t, idempotency.Respond(tx, 202, "second"), idempotency.ErrAlreadyResponded)
 			requireError(t, idempotency.RespondRaw(tx, 203, nil, nil), idempotency.ErrAlreadyResponded)
 			return nil
@@ -141,13 +129,13 @@ func TestSecondResponseIsRejected(t *testing.T) {
 		if got.Status != 201 || string(got.Body) != `"first"` {
 			t.Errorf("got %d %s, want the first answer", got.Status, got.Body)
 		}
-		requireError(t, db.Transaction(func(tx *gorm.DB) error {
-			for _, handle := range []*gorm.DB{db, left, tx} {
+		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
+			for _, handle := range []*gorm.DB{db, retained, tx} {
 				requireError(t, idempotency.Respond(handle, 200, nil), idempotency.ErrNoScope)
 				requireError(t, idempotency.RespondRaw(handle, 200, nil, nil), idempotency.ErrNoScope)
 			}
 			return nil
-		}), nil)
+		}))
 	})
 }
 
@@ -200,8 +188,8 @@ func TestResponseSizeLimit(t *testing.T) {
 			requireError(t, err, test.want)
 			if err != nil {
 				assertNoKey(t, test.db, "s", id)
-			} else if again := requireReplay(t, limited, id); !bytes.Equal(again.Body, body) {
-				t.Errorf("%s bytes came back as %d other ones", id, len(again.Body))
+			} else if replay := requireReplay(t, limited, id); !bytes.Equal(replay.Body, body) {
+				t.Errorf("%s bytes came back as %d other ones", id, len(replay.Body))
 			}
 		}
 	})

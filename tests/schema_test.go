@@ -19,13 +19,13 @@ func TestAutoMigrateMatchesMigrations(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		autoMigrate := func(t *testing.T, db *gorm.DB, _ string) {
 			t.Helper()
-			requireError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}), nil)
+			requireNoError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}))
 		}
 		up := func(t *testing.T, db *gorm.DB, table string) {
 			t.Helper()
 			pool, err := db.DB()
-			requireError(t, err, nil)
-			requireError(t, migrations.Up(t.Context(), pool, migrations.WithTable(table)), nil)
+			requireNoError(t, err)
+			requireNoError(t, migrations.Up(t.Context(), pool, migrations.WithTable(table)))
 		}
 		tables := []string{"idempotency_keys", "Keys_2"}
 		if testdb.Of(t).Has(testdb.PostgreSQL) {
@@ -52,7 +52,7 @@ func TestAutoMigrateMatchesMigrations(t *testing.T) {
 						t.Errorf("%s, %s, after step %d the table is\n%s\nand another way made it\n%s", table, name, i, got, first)
 					}
 				}
-				requireError(t, idempotency.CheckSchema(t.Context(), db), nil)
+				requireNoError(t, idempotency.CheckSchema(t.Context(), db))
 				requireProcessed(t, db, "e")
 				requireReplay(t, db, "e")
 			}
@@ -76,7 +76,7 @@ func describeKeysTable(t *testing.T, db *gorm.DB, table string) string {
 			FROM pragma_index_list(?) AS l, pragma_index_info(l.name) AS i`,
 	}
 	var lines []string
-	requireError(t, db.Raw(query.of(t), table, table).Scan(&lines).Error, nil)
+	requireNoError(t, db.Raw(query.of(t), table, table).Scan(&lines).Error)
 	slices.Sort(lines)
 	return strings.Join(lines, "\n")
 }
@@ -112,8 +112,8 @@ func TestUnusableTableReturnsErrSchema(t *testing.T) {
 			create + `; ALTER TABLE idempotency_keys ADD PRIMARY KEY (source, event_id) DEFERRABLE`:                   "deferrable",
 			create + `; ALTER TABLE idempotency_keys ADD PRIMARY KEY (source, event_id), DROP COLUMN completed_at`:    "completed_at",
 		}}
-		for change, says := range changes.of(t) {
-			advice := perDatabase[string]{postgres: "run the migrations", mysql: says, sqlite: says}.of(t)
+		for change, wantText := range changes.of(t) {
+			advice := perDatabase[string]{postgres: "run the migrations", mysql: wantText, sqlite: wantText}.of(t)
 			db := openDB(t, dbOptions{})
 			mustExec(t, db, `ALTER TABLE idempotency_keys RENAME TO old`)
 			for statement := range strings.SplitSeq(change, "; ") {
@@ -124,16 +124,16 @@ func TestUnusableTableReturnsErrSchema(t *testing.T) {
 				return err
 			}
 			joined := db.Begin()
-			for err, words := range map[error]string{
-				idempotency.CheckSchema(t.Context(), db): says, deliver(db): advice, deliver(joined): advice,
+			for err, want := range map[error]string{
+				idempotency.CheckSchema(t.Context(), db): wantText, deliver(db): advice, deliver(joined): advice,
 			} {
 				requireError(t, err, idempotency.ErrSchema)
-				if !strings.Contains(err.Error(), words) || !idempotency.Retryable(err) {
-					t.Errorf("%q does not say %q, or that a migration mends it", err, words)
+				if !strings.Contains(err.Error(), want) || !idempotency.Retryable(err) {
+					t.Errorf("%q does not say %q, or that a migration mends it", err, want)
 				}
 			}
-			requireError(t, joined.Create(&order{Event: "afterwards"}).Error, nil)
-			requireError(t, joined.Commit().Error, nil)
+			requireNoError(t, joined.Create(&order{Event: "afterwards"}).Error)
+			requireNoError(t, joined.Commit().Error)
 			requirePoolIdle(t, db)
 		}
 	})

@@ -22,28 +22,28 @@ func TestSessionSettingsDoNotAffectKeys(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		db := openDB(t, dbOptions{dsn: dsn})
 		for name, variant := range sessionVariants(t, dsn) {
-			own := openDB(t, dbOptions{
+			variantDB := openDB(t, dbOptions{
 				dsn:  variant,
 				gorm: gorm.Config{NowFunc: func() time.Time { return time.Now().AddDate(1, 0, 0) }}, // nor does GORM's clock matter
 			})
 			id := name + ` "é"\ 订单 🎉`
 			body := "\x00\xff\\x é"
 			before := databaseClock(t, db)
-			first, err := idempotency.Do(own, "s", id, nil, respondRaw(200, map[string][]string{"A": {id}}, []byte(body)))
-			requireError(t, err, nil)
+			first, err := idempotency.Do(variantDB, "s", id, nil, respondRaw(200, map[string][]string{"A": {id}}, []byte(body)))
+			requireNoError(t, err)
 			if first.ClaimedAt.Before(before) || first.ClaimedAt.After(databaseClock(t, db)) {
 				t.Errorf("%s: claimed at %v, and it was %v", id, first.ClaimedAt, before)
 			}
-			for _, each := range []*gorm.DB{own, db} {
-				again := requireReplay(t, each, id)
+			for _, each := range []*gorm.DB{variantDB, db} {
+				replay := requireReplay(t, each, id)
 				key, err := idempotency.Lookup(t.Context(), each, "s", id)
-				requireError(t, err, nil)
-				if string(again.Body) != body || string(key.ResponseRaw) != body || again.Header["A"][0] != id ||
-					!again.ClaimedAt.Equal(first.ClaimedAt) || !key.ClaimedAt.Equal(first.ClaimedAt) || !key.CompletedAt.Equal(first.ClaimedAt) {
-					t.Errorf("%s: %+v is now %+v, in %+v", id, first, again, key)
+				requireNoError(t, err)
+				if string(replay.Body) != body || string(key.ResponseRaw) != body || replay.Header["A"][0] != id ||
+					!replay.ClaimedAt.Equal(first.ClaimedAt) || !key.ClaimedAt.Equal(first.ClaimedAt) || !key.CompletedAt.Equal(first.ClaimedAt) {
+					t.Errorf("%s: %+v is now %+v, in %+v", id, first, replay, key)
 				}
 			}
-			requireError(t, idempotency.Forget(t.Context(), own, "s", id), nil)
+			requireNoError(t, idempotency.Forget(t.Context(), variantDB, "s", id))
 			assertNoKey(t, db, "s", id)
 		}
 	})
@@ -90,7 +90,7 @@ func TestResponseIsNotStoredInAnotherTenantsKey(t *testing.T) {
 		mustExec(t, db, "CREATE SCHEMA tenant; CREATE TABLE tenant.idempotency_keys (LIKE idempotency_keys INCLUDING ALL); CREATE SCHEMA empty")
 		tenant := openDB(t, dbOptions{dsn: withParameter(dsn, "search_path", "tenant,public")})
 		_, err := idempotency.Do(tenant, "s", "evt", nil, noopHandler)
-		requireError(t, err, nil)
+		requireNoError(t, err)
 
 		for _, path := range []string{"tenant, public", "empty"} {
 			_, err = idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
@@ -102,8 +102,8 @@ func TestResponseIsNotStoredInAnotherTenantsKey(t *testing.T) {
 			assertOrderCount(t, db, "evt", 0)
 			assertNoKey(t, db, "s", "evt")
 		}
-		if again := requireReplay(t, tenant, "evt"); again.Status != 200 || again.Body != nil {
-			t.Errorf("the other tenant's event is answered %d %s", again.Status, again.Body)
+		if replay := requireReplay(t, tenant, "evt"); replay.Status != 200 || replay.Body != nil {
+			t.Errorf("the other tenant's event is answered %d %s", replay.Status, replay.Body)
 		}
 	}, testdb.PostgreSQL)
 }
@@ -121,7 +121,7 @@ func TestRetentionHoldsInEachEncoding(t *testing.T) {
 		db := openDB(t, dbOptions{dsn: dsn, config: idempotency.Config{Retention: day}})
 		latin := openDB(t, dbOptions{dsn: withParameter(dsn, encoding.of(t), "latin1"), config: config})
 		_, err := idempotency.Do(db, "zürich", "evt", nil, noopHandler)
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		gormtest.AgeKeys(t, db, 2*day)
 		report, err := newSweeper(t, latin, idempotency.SweeperConfig{}).Sweep(t.Context())
 		if err != nil || report.Deleted != 0 {
@@ -137,19 +137,19 @@ func TestHandlerMustResetRole(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		role := newRole(t, db)
 		mustExec(t, db, "GRANT INSERT ON orders TO "+role+"; GRANT USAGE ON SEQUENCE orders_id_seq TO "+role+"; GRANT SELECT ON orders TO "+role)
-		as := func(after string) func(tx *gorm.DB) error {
+		asRoleThen := func(after string) func(tx *gorm.DB) error {
 			return func(tx *gorm.DB) error {
 				return errors.Join(tx.Exec("SET LOCAL ROLE "+role).Error, placeOrder("evt")(tx), tx.Exec(after).Error)
 			}
 		}
-		_, err := idempotency.Do(db, "s", "evt", nil, as("SELECT 1"))
+		_, err := idempotency.Do(db, "s", "evt", nil, asRoleThen("SELECT 1"))
 		requireSQLState(t, err, "42501")
 		if !strings.Contains(err.Error(), "RESET ROLE") {
 			t.Errorf("error %v does not say what to do", err)
 		}
 		assertOrderCount(t, db, "evt", 0)
-		_, err = idempotency.Do(db, "s", "evt", nil, as("RESET ROLE"))
-		requireError(t, err, nil)
+		_, err = idempotency.Do(db, "s", "evt", nil, asRoleThen("RESET ROLE"))
+		requireNoError(t, err)
 		assertOrderCount(t, db, "evt", 1)
 	}, testdb.PostgreSQL)
 }

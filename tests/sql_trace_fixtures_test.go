@@ -4,8 +4,14 @@ import (
 	"context"
 	"database/sql"
 	"database/sql/driver"
+	"slices"
 	"strings"
+	"sync"
 	"testing"
+	"time"
+
+	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/stdlib"
@@ -13,19 +19,155 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
+// sqlTrace keeps every statement that reaches the driver, whoever sends it: GORM, database/sql or the library.
+type sqlTrace struct {
+	mu         sync.Mutex
+	statements []string
+	before     func(*pgx.Conn, string)
+}
+
+// openTraced is open with a record of what reaches the driver. It begins empty.
+func openTraced(t testing.TB, options dbOptions) (*gorm.DB, *sqlTrace) {
+	t.Helper()
+	if options.dsn == "" {
+		options.dsn = testdb.Of(t).DSN(t)
+	}
+	trace := &sqlTrace{}
+	options.dialector = testdb.Of(t).PoolDialector(tracedPool(t, options.dsn, trace))
+	db := openDB(t, options)
+	trace.drain()
+	return db, trace
+}
+
+// beforeEach calls before with each statement to come, ahead of the server. It may block, and use other connections. The
+// connection is nil on MySQL and SQLite.
+func (trace *sqlTrace) beforeEach(before func(*pgx.Conn, string)) {
+	trace.mu.Lock()
+	defer trace.mu.Unlock()
+	trace.before = before
+}
+
+func (trace *sqlTrace) TraceQueryStart(ctx context.Context, conn *pgx.Conn, data pgx.TraceQueryStartData) context.Context {
+	trace.record(conn, data.SQL)
+	return ctx
+}
+
+func (trace *sqlTrace) record(conn *pgx.Conn, text string) {
+	trace.mu.Lock()
+	trace.statements = append(trace.statements, text)
+	before := trace.before
+	trace.mu.Unlock()
+	if before != nil {
+		before(conn, text)
+	}
+}
+
+func (trace *sqlTrace) TraceQueryEnd(context.Context, *pgx.Conn, pgx.TraceQueryEndData) {}
+
+// drain returns the statements since the last take.
+func (trace *sqlTrace) drain() []string {
+	trace.mu.Lock()
+	defer trace.mu.Unlock()
+	taken := trace.statements
+	trace.statements = nil
+	return taken
+}
+
+// assertNoStatements fails if a statement has reached the driver since the last take.
+func (trace *sqlTrace) assertNoStatements(t testing.TB) {
+	t.Helper()
+	for _, text := range trace.drain() {
+		t.Errorf("a statement ran: %s", text)
+	}
+}
+
+// drainSteps are the protocol's steps since the last look at the wire.
+func (trace *sqlTrace) drainSteps() (steps []string) {
+	for _, s := range trace.drain() {
+		steps = append(steps, stepOf(s))
+	}
+	return steps
+}
+
+func (trace *sqlTrace) assertSteps(t testing.TB, want ...string) {
+	t.Helper()
+	if got := trace.drainSteps(); !slices.Equal(got, want) {
+		t.Errorf("statements %q, want %q", got, want)
+	}
+}
+
+// count counts a step so far, without taking it off the wire.
+func (trace *sqlTrace) count(step string) (n int) {
+	trace.mu.Lock()
+	defer trace.mu.Unlock()
+	for _, s := range trace.statements {
+		if stepOf(s) == step {
+			n++
+		}
+	}
+	return n
+}
+
+// beforeStep calls do once, at the next statement of this step, ahead of the server.
+func (trace *sqlTrace) beforeStep(step string, do func(*pgx.Conn)) {
+	var once sync.Once
+	trace.beforeEach(func(conn *pgx.Conn, text string) {
+		if stepOf(text) == step {
+			once.Do(func() { do(conn) })
+		}
+	})
+}
+
+// stepOf is what a statement does in the protocol, or its text.
+func stepOf(text string) string {
+	normalized := strings.ReplaceAll(text, "`", `"`)
+	for _, known := range []struct{ name, prefix, part string }{
+		{"claim", `INSERT INTO "idempotency_keys"`, "pg_try_advisory_xact_lock"},
+		{"claim", `INSERT INTO "idempotency_keys"`, "UTC_TIMESTAMP"},
+		{"claim", "SET STATEMENT", `INSERT INTO "idempotency_keys"`},
+		{"claim", `INSERT OR ABORT INTO "idempotency_keys"`, ""},
+		{"claim without lock", `INSERT INTO "idempotency_keys"`, ""},
+		{"look up", `SELECT encode(payload_digest`, "IS NOT NULL"},
+		{"look up", "SELECT payload_digest", "event_id"},
+		{"commit", "COMMIT; BEGIN", ""},
+		{"failure", `INSERT INTO "idempotency_keys_failures"`, ""},
+		{"complete", `UPDATE "idempotency_keys"`, ""},
+		{"order", `INSERT INTO "orders"`, ""},
+		{"begin", "begin isolation level read committed", ""},
+	} {
+		if strings.HasPrefix(normalized, known.prefix) && strings.Contains(normalized, known.part) {
+			return known.name
+		}
+	}
+	return text
+}
+
+// stepLogger is a logger that is told each step of the protocol when the server has carried it out.
+type stepLogger struct {
+	logger.Interface
+	afterStep func(step string)
+}
+
+func (l stepLogger) LogMode(logger.LogLevel) logger.Interface { return l }
+
+func (l stepLogger) Trace(_ context.Context, _ time.Time, statement func() (string, int64), _ error) {
+	text, _ := statement()
+	l.afterStep(stepOf(text))
+}
+
 // tracedPool opens a pool that reports its statements to w.
-func tracedPool(t testing.TB, dsn string, w *sqlTrace) *sql.DB {
+func tracedPool(t testing.TB, dsn string, trace *sqlTrace) *sql.DB {
 	t.Helper()
 	if testdb.Of(t).Has(testdb.PostgreSQL) {
 		config, err := pgx.ParseConfig(dsn)
-		requireError(t, err, nil)
-		config.Tracer = w
+		requireNoError(t, err)
+		config.Tracer = trace
 		return stdlib.OpenDB(*config)
 	}
 	plain, err := sql.Open(testdb.Of(t).Name, dsn)
-	requireError(t, err, nil)
+	requireNoError(t, err)
 	defer plain.Close()
-	return sql.OpenDB(tracedConnector{driver: plain.Driver(), dsn: dsn, trace: w})
+	return sql.OpenDB(tracedConnector{driver: plain.Driver(), dsn: dsn, trace: trace})
 }
 
 // tracedConnector traces the MySQL and SQLite drivers, which have no tracing hook.

@@ -25,7 +25,7 @@ func TestSweeperRunContinuesWithBacklog(t *testing.T) {
 		defer running.Wait()
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		running.Go(func() { assertError(t, sweeper.Run(ctx), nil) })
+		running.Go(func() { assertNoError(t, sweeper.Run(ctx)) })
 		eventually(t, "the backlog is deleted", func() bool {
 			return queryValue[int64](t, db, "SELECT count(*) FROM idempotency_keys") == 0
 		})

@@ -15,14 +15,12 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-const day = 24 * time.Hour
-
 // newSweeper makes a sweeper that does not dawdle.
 func newSweeper(t testing.TB, db *gorm.DB, config idempotency.SweeperConfig) *idempotency.Sweeper {
 	t.Helper()
 	config.Pause = time.Nanosecond
 	s, err := idempotency.NewSweeper(db, config)
-	requireError(t, err, nil)
+	requireNoError(t, err)
 	return s
 }
 
@@ -54,14 +52,7 @@ func insertKeys(t testing.TB, db *gorm.DB, source string, count int, oldest, you
 			"expires_at":     claimedAt.Add(30 * day).Format(layout),
 		}
 	}
-	requireError(t, db.Table("idempotency_keys").CreateInBatches(rows, 100).Error, nil)
-}
-
-func assertKeyCount(t testing.TB, db *gorm.DB, source string, want int) {
-	t.Helper()
-	if got := queryValue[int](t, db, "SELECT count(*) FROM idempotency_keys WHERE source = ?", source); got != want {
-		t.Errorf("%d keys of %s are left, want %d", got, source, want)
-	}
+	requireNoError(t, db.Table("idempotency_keys").CreateInBatches(rows, 100).Error)
 }
 
 // What is over goes, and nothing else, even if the sweeper's retention is shorter. So services that share a table do
@@ -77,15 +68,15 @@ func TestSweepUsesPerKeyExpiry(t *testing.T) {
 			for _, db := range []*gorm.DB{long, short} {
 				for _, source := range []string{"adyen", "other"} {
 					_, err := idempotency.Do(db, source, fmt.Sprint(db == long), nil, noopHandler)
-					requireError(t, err, nil)
+					requireNoError(t, err)
 				}
 			}
-			for _, passes := range []struct {
+			for _, step := range []struct {
 				age  time.Duration
 				over int64
 			}{{59 * time.Minute, 0}, {2 * time.Minute, 2}, {29 * day, 0}, {day, 1}, {29 * day, 0}, {day, 1}} {
-				gormtest.AgeKeys(t, long, passes.age)
-				requireSwept(t, newSweeper(t, sweeping, idempotency.SweeperConfig{}), passes.over)
+				gormtest.AgeKeys(t, long, step.age)
+				requireSwept(t, newSweeper(t, sweeping, idempotency.SweeperConfig{}), step.over)
 			}
 		}
 	})
@@ -238,8 +229,8 @@ func TestSweepSkipsLockedRows(t *testing.T) {
 			return queryValue[bool](t, db, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND objid = ? AND NOT granted)", lock)
 		})
 		renew(db, "DESC")
-		requireError(t, gate.Commit().Error, nil)
-		requireError(t, <-swept, nil)
+		requireNoError(t, gate.Commit().Error)
+		requireNoError(t, <-swept)
 		assertKeyCount(t, db, "s", 10)
 	}, testdb.PostgreSQL)
 }
@@ -251,13 +242,13 @@ func TestReferencedKeysDoNotBlockSweep(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		text := perDatabase[string]{postgres: "text", mysql: "varbinary(255)", sqlite: "text"}.of(t)
-		refers := "CREATE TABLE refers (s " + text + ", e " + text + ", FOREIGN KEY (s, e) REFERENCES idempotency_keys (source, event_id) "
-		further := "CREATE TABLE further (e " + text + ", FOREIGN KEY (e) REFERENCES refers (e))"
+		createReferrer := "CREATE TABLE refers (s " + text + ", e " + text + ", FOREIGN KEY (s, e) REFERENCES idempotency_keys (source, event_id) "
+		createSecondReferrer := "CREATE TABLE further (e " + text + ", FOREIGN KEY (e) REFERENCES refers (e))"
 		keysLeft := map[string]int{
 			")":                   1,
 			"ON DELETE RESTRICT)": 1,
 			"ON DELETE CASCADE)":  0,
-			"ON DELETE CASCADE, UNIQUE (e)); " + further: 1,
+			"ON DELETE CASCADE, UNIQUE (e)); " + createSecondReferrer: 1,
 		}
 		if testdb.Of(t).Has(testdb.DeferredConstraints) {
 			keysLeft["DEFERRABLE INITIALLY DEFERRED)"] = 1
@@ -270,7 +261,7 @@ func TestReferencedKeysDoNotBlockSweep(t *testing.T) {
 				t.Parallel()
 				db := openDB(t, dbOptions{})
 				insertKeys(t, db, "s", 20, 60*day, 40*day)
-				for statement := range strings.SplitSeq(refers+create, "; ") {
+				for statement := range strings.SplitSeq(createReferrer+create, "; ") {
 					mustExec(t, db, statement)
 				}
 				mustExec(t, db, "INSERT INTO refers SELECT source, event_id FROM idempotency_keys ORDER BY claimed_at LIMIT 1")
@@ -296,26 +287,26 @@ func TestReferencedKeysDoNotBlockSweep(t *testing.T) {
 func TestSweeperRunSurvivesOutage(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		var seen observationRecorder
-		db := openDB(t, dbOptions{config: idempotency.Config{Observe: seen.add}})
+		var observed observationRecorder
+		db := openDB(t, dbOptions{config: idempotency.Config{Observe: observed.add}})
 		insertKeys(t, db, "s", 30, 60*day, 31*day)
 		mustExec(t, db, "ALTER TABLE idempotency_keys RENAME TO elsewhere")
 		ctx, cancel := context.WithCancel(t.Context())
 		ended := make(chan error)
 		go func() { ended <- newSweeper(t, db, idempotency.SweeperConfig{Interval: time.Millisecond}).Run(ctx) }()
 		// A pause that doubled each time would have overflowed.
-		eventually(t, "a hundred sweeps fail", func() bool { return len(seen.ofKind(idempotency.Swept)) >= 100 })
-		requireError(t, seen.ofKind(idempotency.Swept)[99].Err, idempotency.ErrSchema)
+		eventually(t, "a hundred sweeps fail", func() bool { return len(observed.ofKind(idempotency.Swept)) >= 100 })
+		requireError(t, observed.ofKind(idempotency.Swept)[99].Err, idempotency.ErrSchema)
 		mustExec(t, db, "ALTER TABLE elsewhere RENAME TO idempotency_keys")
 		eventually(t, "30 keys are observed as swept", func() bool {
 			var swept int64
-			for _, o := range seen.ofKind(idempotency.Swept) {
+			for _, o := range observed.ofKind(idempotency.Swept) {
 				swept += o.Count
 			}
 			return swept == 30
 		})
 		cancel()
-		requireError(t, <-ended, nil)
+		requireNoError(t, <-ended)
 	})
 }
 
@@ -354,7 +345,7 @@ func TestReusedSweeperFindsBackdatedKeys(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{})
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		for _, id := range []string{"one", "two"} {
 			requireProcessed(t, db, id)
 			if report, err := sweeper.Sweep(t.Context()); err != nil || report.Deleted != 0 || !report.CaughtUp {

@@ -39,7 +39,7 @@ func TestHandlerTimeoutBreaksADeadlock(t *testing.T) {
 		go func() {
 			defer close(worked)
 			<-blocked
-			assertError(t, store.credit(t.Context()), nil)
+			assertNoError(t, store.credit(t.Context()))
 		}()
 		err := enter(store.db, "e", func(tx *gorm.DB) error {
 			_ = store.credit(tx.Statement.Context)
@@ -81,7 +81,7 @@ func TestRedeliveryOvertakesAHandlerThatTimedOut(t *testing.T) {
 		db := openDB(t, dbOptions{config: withHandlerTimeout})
 		stuck := holdKey(t, db, "s", "e", nil)
 		_, err := idempotency.Do(db, "s", "e", nil, writeOrder, idempotency.WithWait(longTimeout))
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		stuck.release(nil)
 		requireError(t, stuck.err, idempotency.ErrHandlerTimeout)
 		assertOrderCount(t, db, "e", 1)
@@ -91,17 +91,17 @@ func TestRedeliveryOvertakesAHandlerThatTimedOut(t *testing.T) {
 func TestSlowHandlerIsLoggedOnce(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		log := &logRecorder{}
-		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: log}, config: idempotency.Config{SlowHandlerThreshold: time.Millisecond}})
-		requireError(t, viaDo(db, "slow", func(tx *gorm.DB) error {
-			eventually(t, "a warning is logged", func() bool { return len(log.linesAt("warn")) > 0 })
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}, config: idempotency.Config{SlowHandlerThreshold: time.Millisecond}})
+		requireNoError(t, viaDo(db, "slow", func(tx *gorm.DB) error {
+			eventually(t, "a warning is logged", func() bool { return len(logs.linesAt("warn")) > 0 })
 			return writeOrder(tx)
-		}), nil)
-		if warnings := log.linesAt("warn"); len(warnings) != 1 || !strings.Contains(warnings[0], `"slow"`) {
+		}))
+		if warnings := logs.linesAt("warn"); len(warnings) != 1 || !strings.Contains(warnings[0], `"slow"`) {
 			t.Errorf("warnings: %q", warnings)
 		}
 		defaults, err := idempotency.ConfigOf(openDB(t, dbOptions{}))
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		if defaults.SlowHandlerThreshold != 30*time.Second {
 			t.Errorf("the default threshold is %v", defaults.SlowHandlerThreshold)
 		}

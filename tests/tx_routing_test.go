@@ -24,25 +24,6 @@ import (
 // The tests below are of existing code that a handler calls. The module tests/compat shows for each driver that such
 // code leaves the rows that it leaves outside of a handler.
 
-var errRollback = errors.New("undone")
-
-// writeOrder is the effect of the event "e".
-func writeOrder(db *gorm.DB) error { return db.Create(&order{Event: "e"}).Error }
-
-// globalHandles are the handles that an application's code has inside a handler: the one that it keeps, with the handler's
-// context or without any.
-var globalHandles = map[string]func(db, tx *gorm.DB) *gorm.DB{
-	"handler's context": func(db, tx *gorm.DB) *gorm.DB { return db.WithContext(tx.Statement.Context) },
-	"no context":        func(db, _ *gorm.DB) *gorm.DB { return db },
-}
-
-// sessionID is the server process that a handle's statements run in. SQLite has none, and returns 0.
-func sessionID(t testing.TB, db *gorm.DB) int {
-	t.Helper()
-	query := perDatabase[string]{postgres: "SELECT pg_backend_pid()", mysql: "SELECT CONNECTION_ID()", sqlite: "SELECT 0"}
-	return queryValue[int](t, db, query.of(t))
-}
-
 // Whatever handle a handler uses, the handle's statements run in the handler's transaction, and are undone with it.
 func TestEveryHandleJoinsHandlerTx(t *testing.T) {
 	t.Parallel()
@@ -50,16 +31,22 @@ func TestEveryHandleJoinsHandlerTx(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		prepared := &gorm.Session{PrepareStmt: true}
 		for kind, deliver := range map[string]func(func(*gorm.DB) error) error{
-			"standalone": func(fc func(*gorm.DB) error) error { _, err := idempotency.Do(db, "s", "e", nil, fc); return err },
-			"of a prepared handle": func(fc func(*gorm.DB) error) error {
-				_, err := idempotency.Do(db.Session(prepared), "s", "e", nil, fc)
+			"standalone": func(handler func(*gorm.DB) error) error {
+				_, err := idempotency.Do(db, "s", "e", nil, handler)
 				return err
 			},
-			"joined to a prepared session": func(fc func(*gorm.DB) error) error {
-				return db.Transaction(func(tx *gorm.DB) error { _, err := idempotency.Do(tx.Session(prepared), "s", "e", nil, fc); return err })
+			"of a prepared handle": func(handler func(*gorm.DB) error) error {
+				_, err := idempotency.Do(db.Session(prepared), "s", "e", nil, handler)
+				return err
 			},
-			"inside another handler": func(fc func(*gorm.DB) error) error {
-				_, err := idempotency.Do(db, "s", "outer", nil, func(tx *gorm.DB) error { _, err := idempotency.Do(tx, "s", "e", nil, fc); return err })
+			"joined to a prepared session": func(handler func(*gorm.DB) error) error {
+				return db.Transaction(func(tx *gorm.DB) error {
+					_, err := idempotency.Do(tx.Session(prepared), "s", "e", nil, handler)
+					return err
+				})
+			},
+			"inside another handler": func(handler func(*gorm.DB) error) error {
+				_, err := idempotency.Do(db, "s", "outer", nil, func(tx *gorm.DB) error { _, err := idempotency.Do(tx, "s", "e", nil, handler); return err })
 				return err
 			},
 		} {
@@ -77,9 +64,9 @@ func TestEveryHandleJoinsHandlerTx(t *testing.T) {
 						t.Errorf("%s, %s: backend %d, want %d", kind, name, got, pid)
 					}
 					found, err := idempotency.Tx(handle) // for other libraries, which know no GORM
-					requireError(t, err, nil)
+					requireNoError(t, err)
 					_, err = found.ExecContext(t.Context(), "INSERT INTO orders (event) VALUES ('e')")
-					requireError(t, errors.Join(err, writeOrder(handle), handle.Transaction(writeOrder)), nil)
+					requireNoError(t, errors.Join(err, writeOrder(handle), handle.Transaction(writeOrder)))
 				}
 				assertOrderCount(t, tx, "e", 6*3)
 				return errRollback
@@ -110,15 +97,15 @@ func TestHandlerTxInheritsSessionState(t *testing.T) {
 		} {
 			var found [2][]string
 			var tenant [2]any
-			look := func(n int) func(*gorm.DB) error {
+			inspect := func(n int) func(*gorm.DB) error {
 				return func(tx *gorm.DB) error {
 					tenant[n], _ = tx.Get("tenant")
 					return tx.Model(&order{}).Order("id").Pluck("event", &found[n]).Error
 				}
 			}
-			requireError(t, handle.Transaction(look(0)), nil)
-			_, err := idempotency.Do(handle, "s", name, nil, look(1))
-			requireError(t, err, nil)
+			requireNoError(t, handle.Transaction(inspect(0)))
+			_, err := idempotency.Do(handle, "s", name, nil, inspect(1))
+			requireNoError(t, err)
 			if !slices.Equal(found[0], found[1]) || tenant[0] != tenant[1] {
 				t.Errorf("%s: in GORM's Transaction and in the handler there are %q, and the tenants %v", name, found, tenant)
 			}
@@ -139,7 +126,7 @@ func TestPoolOfOneIsEnoughForAHandler(t *testing.T) {
 				return errors.Join(inner, writeOrder(db), db.Connection(writeOrder), db.Transaction(writeOrder), writeOrder(db.Session(&gorm.Session{PrepareStmt: true})),
 					writeOrder(tx), db.Where("event = 'e'").Take(&order{}).Error)
 			})
-			requireError(t, err, nil)
+			requireNoError(t, err)
 		}
 		assertOrderCount(t, db, "e", 2*6)
 	})
@@ -155,8 +142,8 @@ func TestWithoutScopeKeepsADeliberateWrite(t *testing.T) {
 		_, err := idempotency.Do(db.WithContext(ctx), "s", "e", nil, func(tx *gorm.DB) error {
 			outside := idempotency.WithoutScope(tx.Statement.Context)
 			_, err := idempotency.Do(db.WithContext(outside), "s", "another", nil, placeOrder("outside"))
-			requireError(t, errors.Join(err, db.WithContext(outside).Create(&order{Event: "outside"}).Error), nil)
-			requireError(t, writeOrder(tx.WithContext(outside)), nil) // it is the context that is unmarked, not the transaction
+			requireNoError(t, errors.Join(err, db.WithContext(outside).Create(&order{Event: "outside"}).Error))
+			requireNoError(t, writeOrder(tx.WithContext(outside))) // it is the context that is unmarked, not the transaction
 			cancel()
 			if outside.Value(testContextKey{}) != "mine" || outside.Err() == nil {
 				t.Error("the context has lost its value or its end")
@@ -201,19 +188,19 @@ func TestColumnTypesInsideAHandler(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		mustExec(t, db, "CREATE TABLE typed (name varchar(7), price numeric(5, 2), quantity int)")
 		mustExec(t, db, "INSERT INTO typed VALUES ('text', 1.5, 1)")
-		columns := func(db *gorm.DB) (told []string) {
+		columns := func(db *gorm.DB) (descriptions []string) {
 			rows, err := db.Raw("SELECT name, price, quantity FROM typed").Rows()
-			requireError(t, errors.Join(err, writeOrder(db)), nil)
+			requireNoError(t, errors.Join(err, writeOrder(db)))
 			defer rows.Close()
 			types, err := rows.ColumnTypes()
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			for _, c := range types {
 				length, hasLength := c.Length()
 				precision, scale, isDecimal := c.DecimalSize()
 				nullable, known := c.Nullable()
-				told = append(told, fmt.Sprint(c.DatabaseTypeName(), c.ScanType(), length, hasLength, precision, scale, isDecimal, nullable, known))
+				descriptions = append(descriptions, fmt.Sprint(c.DatabaseTypeName(), c.ScanType(), length, hasLength, precision, scale, isDecimal, nullable, known))
 			}
-			return told
+			return descriptions
 		}
 		want := columns(db)
 		_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
@@ -222,7 +209,7 @@ func TestColumnTypesInsideAHandler(t *testing.T) {
 			}
 			return nil
 		})
-		requireError(t, err, nil)
+		requireNoError(t, err)
 	})
 }
 
@@ -244,7 +231,7 @@ func TestValuersAndSerializersCanQuery(t *testing.T) {
 					db := handle(db, tx)
 					return errors.Join(use(tx), use(db), db.Transaction(use), use(tx))
 				})
-				requireError(t, err, nil)
+				requireNoError(t, err)
 			}
 			assertOrderCount(t, db, "e", 2*4*2)
 		}
@@ -279,18 +266,18 @@ func TestGoroutinesWriteConcurrentlyWithHandlerTx(t *testing.T) {
 		for n := range rounds {
 			_, err := idempotency.Do(db, "s", fmt.Sprint(n), nil, func(tx *gorm.DB) error {
 				errs := make([]error, 3)
-				var all sync.WaitGroup
+				var goroutines sync.WaitGroup
 				for i := range errs {
-					all.Go(func() {
+					goroutines.Go(func() {
 						time.Sleep(time.Duration(n*i) * time.Microsecond)
 						errs[i] = writeOrder(db.WithContext(tx.Statement.Context))
 					})
 				}
 				err := errors.Join(writeOrder(tx), writeOrder(tx), writeOrder(tx))
-				all.Wait()
+				goroutines.Wait()
 				return errors.Join(err, errors.Join(errs...))
 			})
-			requireError(t, err, nil)
+			requireNoError(t, err)
 		}
 		assertOrderCount(t, db, "e", 6*rounds)
 	})
@@ -306,7 +293,7 @@ func TestGoroutineThatOutlivesItsHandler(t *testing.T) {
 		for n := range 20 {
 			id := fmt.Sprint(n)
 			ended, stopped := make(chan struct{}), make(chan struct{})
-			var told atomic.Int64
+			var succeeded atomic.Int64
 			var lastErr error
 			_, err := idempotency.Do(db, "s", id, nil, func(tx *gorm.DB) error {
 				db := db.WithContext(tx.Statement.Context)
@@ -320,18 +307,18 @@ func TestGoroutineThatOutlivesItsHandler(t *testing.T) {
 						}
 						lastErr = db.Create(&order{Event: id}).Error
 						if lastErr == nil {
-							told.Add(1)
+							succeeded.Add(1)
 						}
 					}
 				}()
-				eventually(t, "the goroutine writes", func() bool { return told.Load() > 0 })
+				eventually(t, "the goroutine writes", func() bool { return succeeded.Load() > 0 })
 				return map[bool]error{true: errRollback}[n%4 == 0]
 			})
 			close(ended)
 			<-stopped
 			if err == nil {
-				requireError(t, lastErr, nil)
-				assertOrderCount(t, db, id, told.Load())
+				requireNoError(t, lastErr)
+				assertOrderCount(t, db, id, succeeded.Load())
 			} else {
 				requireError(t, lastErr, idempotency.ErrRefused)
 				assertNoKey(t, db, "s", id)
@@ -375,24 +362,24 @@ func TestRetainedContextDoesNotPinPayload(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		var left context.Context
+		var retained context.Context
 		var freed atomic.Int32
 		func() {
 			payload, event := make([]byte, 1<<20), new([1 << 20]byte)
 			runtime.AddCleanup(&payload[0], func(int) { freed.Add(1) }, 0)
 			runtime.AddCleanup(event, func(int) { freed.Add(1) }, 0)
 			_, err := idempotency.Do(db, "s", "e", payload, func(tx *gorm.DB) error {
-				left = tx.Statement.Context //nolint:fatcontext // kept beyond its end on purpose
+				retained = tx.Statement.Context //nolint:fatcontext // kept beyond its end on purpose
 				event[0]++
 				return nil
 			})
-			requireError(t, err, nil)
+			requireNoError(t, err)
 		}()
 		eventually(t, "payload and event are freed", func() bool {
 			runtime.GC()
 			return freed.Load() == 2
 		})
-		runtime.KeepAlive(left)
+		runtime.KeepAlive(retained)
 	})
 }
 
@@ -413,15 +400,15 @@ func TestHandlerLeaksNoGoroutines(t *testing.T) { //nolint:paralleltest // see a
 				return errors.Join(err, writeOrder(db))
 			}
 			_, err := idempotency.Do(db, "s", id, nil, handler)
-			requireError(t, err, nil)
-			requireError(t, db.Transaction(func(tx *gorm.DB) error {
+			requireNoError(t, err)
+			requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
 				_, err := idempotency.Do(tx, "s", "joined "+id, nil, func(*gorm.DB) error {
 					_, err := idempotency.Do(tx, "s", "joined "+id, nil, mustNotRun(t))
 					requireError(t, err, idempotency.ErrReentrant)
 					return handler(tx)
 				})
 				return err
-			}), nil)
+			}))
 		}
 		eventually(t, "the goroutines end", func() bool { return runtime.NumGoroutine() < before+20 })
 	})
@@ -465,7 +452,7 @@ func TestHandlerTxIsSafeForConcurrentUse(t *testing.T) {
 			}
 			return err
 		})
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		assertOrderCount(t, db, "evt", 20)
 	})
 }

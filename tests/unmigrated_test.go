@@ -32,7 +32,7 @@ func TestDeliveriesWorkAcrossAMigration(t *testing.T) {
 		revertToFirstMigration(t, db)
 		hasExpiry := func(id string) bool {
 			key, err := idempotency.Lookup(t.Context(), db, "s", id)
-			requireError(t, err, nil)
+			requireNoError(t, err)
 			return key.ExpiresAt != nil
 		}
 
@@ -52,8 +52,8 @@ func TestDeliveriesWorkAcrossAMigration(t *testing.T) {
 		}
 
 		pool, err := db.DB()
-		requireError(t, err, nil)
-		requireError(t, migrations.Up(t.Context(), pool), nil)
+		requireNoError(t, err)
+		requireNoError(t, migrations.Up(t.Context(), pool))
 		requireReplay(t, db, "before")
 		requireProcessed(t, db, "after")
 		if !hasExpiry("after") {
@@ -84,7 +84,7 @@ func TestNestedCallsWorkBeforeAMigration(t *testing.T) {
 			}
 			return nil
 		})
-		requireError(t, err, nil)
+		requireNoError(t, err)
 		assertOrderCount(t, db, "nested", 3*rounds)
 		assertKeyCount(t, db, "single", rounds)
 		assertKeyCount(t, db, "batch", rounds)

@@ -66,11 +66,11 @@ func TestWaitingHoldsNoConnection(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		db, w := openTraced(t, dbOptions{dsn: dsn, maxConns: 1})
+		db, trace := openTraced(t, dbOptions{dsn: dsn, maxConns: 1})
 		holder := holdKey(t, openDB(t, dbOptions{dsn: dsn}), "s", "evt", nil)
 		duplicate := startOrderCall(db, "evt", idempotency.WithWait(longTimeout))
 		for rounds := 1; rounds <= 5; rounds++ {
-			eventually(t, "the duplicate asks again", func() bool { return w.count("rollback") >= rounds })
+			eventually(t, "the duplicate asks again", func() bool { return trace.count("rollback") >= rounds })
 			assertOrderCount(t, db, "evt", 0)
 		}
 		holder.release(nil)
@@ -89,10 +89,10 @@ func TestBurstOfDuplicatesUsesOneConnection(t *testing.T) {
 			t.Run(name, func(t *testing.T) {
 				t.Parallel()
 				dsn := testdb.Of(t).DSN(t)
-				db, w := openTraced(t, dbOptions{dsn: withShortBusyTimeout(dsn)})
+				db, trace := openTraced(t, dbOptions{dsn: withShortBusyTimeout(dsn)})
 				var mu sync.Mutex
 				var busy, most int // the connections that are in a transaction
-				w.beforeEach(func(_ *pgx.Conn, text string) {
+				trace.beforeEach(func(_ *pgx.Conn, text string) {
 					mu.Lock()
 					defer mu.Unlock()
 					switch stepOf(text) {
@@ -110,12 +110,12 @@ func TestBurstOfDuplicatesUsesOneConnection(t *testing.T) {
 					holding = openDB(t, dbOptions{dsn: dsn})
 				}
 				holder := holdKey(t, holding, "s", "evt", nil)
-				var storm []*asyncCall
+				var duplicates []*asyncCall
 				for range 100 {
-					storm = append(storm, startOrderCall(db, "evt", idempotency.WithWait(longTimeout)))
+					duplicates = append(duplicates, startOrderCall(db, "evt", idempotency.WithWait(longTimeout)))
 				}
 				if !sameProcess {
-					eventually(t, "one of them asks a few times", func() bool { return w.count("rollback") >= 5 })
+					eventually(t, "one of them asks a few times", func() bool { return trace.count("rollback") >= 5 })
 				}
 				mu.Lock()
 				if most != 1 {
@@ -123,12 +123,12 @@ func TestBurstOfDuplicatesUsesOneConnection(t *testing.T) {
 				}
 				mu.Unlock()
 				holder.release(nil)
-				for _, d := range storm {
-					if result, err := d.wait(t); err != nil || !result.Replayed {
+				for _, call := range duplicates {
+					if result, err := call.wait(t); err != nil || !result.Replayed {
 						t.Errorf("%+v, %v", result, err)
 					}
 				}
-				w.beforeEach(nil)
+				trace.beforeEach(nil)
 				if most > 16 {
 					t.Errorf("%d connections at once look for the answer, want 16 at most", most)
 				}
@@ -142,15 +142,15 @@ func TestBurstOfDuplicatesUsesOneConnection(t *testing.T) {
 func TestDuplicatesOfCompletedEventAreNotInFlight(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, w := openTraced(t, dbOptions{maxConns: 40})
+		db, trace := openTraced(t, dbOptions{maxConns: 40})
 		requireProcessed(t, db, "evt")
-		w.beforeEach(func(*pgx.Conn, string) { time.Sleep(10 * time.Millisecond) }) // the network
-		var storm []*asyncCall
+		trace.beforeEach(func(*pgx.Conn, string) { time.Sleep(10 * time.Millisecond) }) // the network
+		var duplicates []*asyncCall
 		for range 200 {
-			storm = append(storm, startOrderCall(db, "evt", idempotency.WithWait(500*time.Millisecond)))
+			duplicates = append(duplicates, startOrderCall(db, "evt", idempotency.WithWait(500*time.Millisecond)))
 		}
-		for _, d := range storm {
-			if result, err := d.wait(t); err != nil || !result.Replayed {
+		for _, call := range duplicates {
+			if result, err := call.wait(t); err != nil || !result.Replayed {
 				t.Errorf("%+v, %v", result, err)
 			}
 		}
@@ -161,11 +161,11 @@ func TestDuplicatesOfCompletedEventAreNotInFlight(t *testing.T) {
 func TestZeroWaitReturnsInFlightWithoutSQL(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, w := openTraced(t, dbOptions{})
+		db, trace := openTraced(t, dbOptions{})
 		holdKey(t, db, "s", "evt", nil)
-		w.drain()
+		trace.drain()
 		_, err := idempotency.Do(db, "s", "evt", nil, mustNotRun(t), idempotency.WithWait(0))
 		requireError(t, err, idempotency.ErrInFlight)
-		w.assertNoStatements(t)
+		trace.assertNoStatements(t)
 	})
 }

@@ -17,24 +17,24 @@ type wallet struct {
 }
 
 // openWallets opens a database with the empty wallets 1 and 2.
-func openWallets(t *testing.T, s dbOptions) *gorm.DB {
+func openWallets(t *testing.T, options dbOptions) *gorm.DB {
 	t.Helper()
-	db := openDB(t, s)
-	requireError(t, db.Migrator().CreateTable(&wallet{}), nil)
-	requireError(t, db.Create([]wallet{{ID: 1}, {ID: 2}}).Error, nil)
+	db := openDB(t, options)
+	requireNoError(t, db.Migrator().CreateTable(&wallet{}))
+	requireNoError(t, db.Create([]wallet{{ID: 1}, {ID: 2}}).Error)
 	return db
 }
 
 // openLockedWallet is openWallets on one connection, while another process holds wallet 1. commit adds 100 to it.
-func openLockedWallet(t *testing.T, s dbOptions) (db *gorm.DB, commit func()) {
+func openLockedWallet(t *testing.T, options dbOptions) (db *gorm.DB, commit func()) {
 	t.Helper()
-	s.dsn = testdb.Of(t).DSN(t)
-	s.maxConns = 1
-	db = openWallets(t, s)
-	holder := openDB(t, dbOptions{dsn: s.dsn}).Begin()
+	options.dsn = testdb.Of(t).DSN(t)
+	options.maxConns = 1
+	db = openWallets(t, options)
+	holder := openDB(t, dbOptions{dsn: options.dsn}).Begin()
 	t.Cleanup(func() { holder.Rollback() })
 	mustExec(t, holder, "UPDATE wallets SET balance = balance + 100 WHERE id = 1")
-	return db, func() { assertError(t, holder.Commit().Error, nil) }
+	return db, func() { assertNoError(t, holder.Commit().Error) }
 }
 
 // creditWallet reads a balance and writes it back, so it loses updates unless the caller holds a lock.

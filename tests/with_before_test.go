@@ -24,43 +24,43 @@ type paymentGateway struct {
 	proceed  chan struct{} // closed when it answers; nil: at once
 }
 
-func (b *paymentGateway) charge(_ context.Context, key string) (string, error) {
-	b.mu.Lock()
-	b.requests++
-	b.mu.Unlock()
-	if b.proceed != nil {
-		<-b.proceed
+func (gateway *paymentGateway) charge(_ context.Context, key string) (string, error) {
+	gateway.mu.Lock()
+	gateway.requests++
+	gateway.mu.Unlock()
+	if gateway.proceed != nil {
+		<-gateway.proceed
 	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if b.err != nil {
-		return "", b.err
+	gateway.mu.Lock()
+	defer gateway.mu.Unlock()
+	if gateway.err != nil {
+		return "", gateway.err
 	}
-	if b.charges == nil {
-		b.charges = make(map[string]string)
+	if gateway.charges == nil {
+		gateway.charges = make(map[string]string)
 	}
-	if b.charges[key] == "" {
-		b.charges[key] = fmt.Sprint("charge ", len(b.charges)+1)
+	if gateway.charges[key] == "" {
+		gateway.charges[key] = fmt.Sprint("charge ", len(gateway.charges)+1)
 	}
-	return b.charges[key], nil
+	return gateway.charges[key], nil
 }
 
-func (b *paymentGateway) assertCounts(t testing.TB, requests, charges int) {
+func (gateway *paymentGateway) assertCounts(t testing.TB, requests, charges int) {
 	t.Helper()
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if b.requests != requests || len(b.charges) != charges {
-		t.Errorf("%d requests and %d charges, want %d and %d", b.requests, len(b.charges), requests, charges)
+	gateway.mu.Lock()
+	defer gateway.mu.Unlock()
+	if gateway.requests != requests || len(gateway.charges) != charges {
+		t.Errorf("%d requests and %d charges, want %d and %d", gateway.requests, len(gateway.charges), requests, charges)
 	}
 }
 
 // pay delivers an event that charges a card, and records that.
-func pay(db *gorm.DB, b *paymentGateway, id string, end error, opts ...idempotency.Option) (string, *idempotency.Result, error) {
+func pay(db *gorm.DB, gateway *paymentGateway, id string, end error, opts ...idempotency.Option) (string, *idempotency.Result, error) {
 	var charge string
 	return idempotency.DoValue(db, "s", id, nil, func(tx *gorm.DB) (string, error) {
 		return charge, errors.Join(insertOrder(tx, id), end)
 	}, append(opts, idempotency.WithBefore(func(ctx context.Context, key string) (err error) {
-		charge, err = b.charge(ctx, key)
+		charge, err = gateway.charge(ctx, key)
 		return err
 	}))...)
 }
@@ -70,20 +70,20 @@ func pay(db *gorm.DB, b *paymentGateway, id string, end error, opts ...idempoten
 func TestWithBeforeRunsOnlyForUnprocessedEvents(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, b := openDB(t, dbOptions{}), &paymentGateway{err: errRollback}
-		_, _, err := pay(db, b, "e", nil)
+		db, gateway := openDB(t, dbOptions{}), &paymentGateway{err: errRollback}
+		_, _, err := pay(db, gateway, "e", nil)
 		assertError(t, err, errRollback)
-		b.err = nil
-		_, _, err = pay(db, b, "e", errRollback)
+		gateway.err = nil
+		_, _, err = pay(db, gateway, "e", errRollback)
 		assertError(t, err, errRollback)
 		assertOrderCount(t, db, "e", 0)
 		for range 2 {
-			charge, _, err := pay(db, b, "e", nil)
+			charge, _, err := pay(db, gateway, "e", nil)
 			if charge != "charge 1" || err != nil {
 				t.Errorf("told %q, %v", charge, err)
 			}
 		}
-		b.assertCounts(t, 3, 1)
+		gateway.assertCounts(t, 3, 1)
 		assertOrderCount(t, db, "e", 1)
 		_, err = idempotency.Do(db, "s", "e", []byte("other"), mustNotRun(t), idempotency.WithBefore(func(context.Context, string) error {
 			t.Error("it runs for another payload")
@@ -101,7 +101,7 @@ func TestWithBeforeRunsOnlyForUnprocessedEvents(t *testing.T) {
 			}
 			return nil
 		}))
-		assertError(t, err, nil)
+		assertNoError(t, err)
 		if _, err := idempotency.Replay(db, "s", "new", nil, idempotency.WithBefore(func(context.Context, string) error {
 			t.Error("it runs for a replay")
 			return nil
@@ -116,28 +116,28 @@ func TestWithBeforeRunsOnlyForUnprocessedEvents(t *testing.T) {
 func TestDuplicatesWaitForWithBefore(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		dsn, b := testdb.Of(t).DSN(t), &paymentGateway{proceed: make(chan struct{})}
+		dsn, gateway := testdb.Of(t).DSN(t), &paymentGateway{proceed: make(chan struct{})}
 		processes := []*gorm.DB{openDB(t, dbOptions{dsn: dsn, maxConns: 4}), openDB(t, dbOptions{dsn: dsn, maxConns: 4})}
-		var storm sync.WaitGroup
+		var callers sync.WaitGroup
 		for n := range 20 {
-			storm.Go(func() {
-				if charge, _, err := pay(processes[n%2], b, "e", nil, idempotency.WithWait(longTimeout)); charge != "charge 1" || err != nil {
+			callers.Go(func() {
+				if charge, _, err := pay(processes[n%2], gateway, "e", nil, idempotency.WithWait(longTimeout)); charge != "charge 1" || err != nil {
 					t.Errorf("told %q, %v", charge, err)
 				}
 			})
 		}
 		eventually(t, "both processes are at the bank", func() bool {
-			b.mu.Lock()
-			defer b.mu.Unlock()
-			return b.requests == 2
+			gateway.mu.Lock()
+			defer gateway.mu.Unlock()
+			return gateway.requests == 2
 		})
 		for _, db := range processes {
-			_, _, err := pay(db, b, "e", nil, idempotency.WithWait(0))
+			_, _, err := pay(db, gateway, "e", nil, idempotency.WithWait(0))
 			assertError(t, err, idempotency.ErrInFlight)
 		}
-		close(b.proceed)
-		storm.Wait()
-		b.assertCounts(t, 2, 1)
+		close(gateway.proceed)
+		callers.Wait()
+		gateway.assertCounts(t, 2, 1)
 		assertOrderCount(t, processes[0], "e", 1)
 	})
 }
@@ -189,8 +189,8 @@ func TestWithBeforeRejectsWritesAndUnsupportedCalls(t *testing.T) {
 func TestPanicInWithBeforeReleasesKey(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		seen := &observationRecorder{}
-		db := openDB(t, dbOptions{config: idempotency.Config{Observe: seen.add}})
+		observed := &observationRecorder{}
+		db := openDB(t, dbOptions{config: idempotency.Config{Observe: observed.add}})
 		func() {
 			defer func() {
 				if recover() != secret {
@@ -199,8 +199,8 @@ func TestPanicInWithBeforeReleasesKey(t *testing.T) {
 			}()
 			_, _ = idempotency.Do(db, "s", "e", nil, mustNotRun(t), idempotency.WithBefore(func(context.Context, string) error { panic(secret) }))
 		}()
-		if len(seen.all) != 1 || seen.all[0].Kind != idempotency.Failed {
-			t.Errorf("observed %+v", seen.all)
+		if len(observed.all) != 1 || observed.all[0].Kind != idempotency.Failed {
+			t.Errorf("observed %+v", observed.all)
 		}
 		requireProcessed(t, db, "e")
 	})
@@ -223,11 +223,11 @@ func TestResultOfWithBeforeIsRecordedAfterDisconnect(t *testing.T) {
 			},
 		} {
 			ctx, disconnect := context.WithCancel(t.Context())
-			requireError(t, deliver(ctx, name, idempotency.WithBefore(func(ctx context.Context, _ string) error {
+			requireNoError(t, deliver(ctx, name, idempotency.WithBefore(func(ctx context.Context, _ string) error {
 				disconnect()
 				<-ctx.Done()
 				return nil
-			})), nil)
+			})))
 		}
 		assertOrderCount(t, db, "e", 3)
 	})
@@ -244,6 +244,6 @@ func TestWaitForTheWriterRestartsAfterWithBefore(t *testing.T) {
 			time.AfterFunc(50*time.Millisecond, commit)
 			return nil
 		}))
-		requireError(t, err, nil)
+		requireNoError(t, err)
 	}, testdb.SQLite)
 }

@@ -1,0 +1,90 @@
+package tests
+
+import (
+	"errors"
+	"sync"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+)
+
+// asyncCall is a call under way in a goroutine of its own.
+type asyncCall struct {
+	done   chan struct{}
+	result *idempotency.Result
+	err    error
+}
+
+func startCall(db *gorm.DB, source, id string, body []byte, handler func(*gorm.DB) error, opts ...idempotency.Option) *asyncCall {
+	call := &asyncCall{done: make(chan struct{})}
+	go func() {
+		defer close(call.done)
+		call.result, call.err = idempotency.Do(db, source, id, body, handler, opts...)
+	}()
+	return call
+}
+
+// startOrderCall starts a delivery of an event of the source "s", whose handler places an order.
+func startOrderCall(db *gorm.DB, id string, opts ...idempotency.Option) *asyncCall {
+	return startCall(db, "s", id, nil, placeOrder(id), opts...)
+}
+
+// wait waits for the call to return.
+func (call *asyncCall) wait(t testing.TB) (*idempotency.Result, error) {
+	t.Helper()
+	requireClosed(t, call.done, "the delivery ends")
+	return call.result, call.err
+}
+
+// keyHolder is a delivery whose handler runs until it is told to finish.
+type keyHolder struct {
+	*asyncCall
+
+	handlerErr chan error // what the handler returns
+}
+
+// holdKey starts a delivery that claims the key, and returns once it has.
+func holdKey(t testing.TB, db *gorm.DB, source, id string, body []byte) *keyHolder {
+	t.Helper()
+	running, finish := make(chan struct{}), make(chan error, 1)
+	h := &keyHolder{handlerErr: finish, asyncCall: startCall(db, source, id, body, func(tx *gorm.DB) error {
+		close(running)
+		if err := <-finish; err != nil {
+			return err
+		}
+		return placeOrder(id)(tx)
+	})}
+	select {
+	case <-running:
+	case <-h.done:
+		t.Fatalf("the holder's call returned early: %v, %v", h.result, h.err)
+	}
+	t.Cleanup(func() { h.release(errors.New("the test is over")) })
+	return h
+}
+
+// release lets the handler return err, and waits for the call to return.
+func (h *keyHolder) release(err error) {
+	select {
+	case h.handlerErr <- err:
+	default: // told already
+	}
+	<-h.done
+}
+
+// runConcurrently runs fn in several goroutines, and waits for them.
+func runConcurrently(n int, fn func(i int) error) error {
+	errs := make([]error, n)
+	var goroutines sync.WaitGroup
+	for i := range n {
+		goroutines.Go(func() { errs[i] = fn(i) })
+	}
+	goroutines.Wait()
+	return errors.Join(errs...)
+}
+
+func onGoroutine(fn func() error) error {
+	return runConcurrently(1, func(int) error { return fn() })
+}
