@@ -36,7 +36,10 @@ func TestAfterCommitCallbacksRunInOrder(t *testing.T) {
 		_, err := idempotency.Do(db.WithContext(ctx), "s", "e", nil, func(tx *gorm.DB) error {
 			return errors.Join(
 				register(tx, "first"),
-				idempotency.AfterCommit(tx.WithContext(context.Background()), func(context.Context) { cancel(); panic("SECRET") }),
+				idempotency.AfterCommit(tx.WithContext(context.Background()), func(context.Context) {
+					cancel()
+					panic("SECRET")
+				}),
 				tx.Transaction(func(tx *gorm.DB) error { return register(tx, "second") }),
 				writeOrder(tx),
 			)
@@ -65,13 +68,19 @@ func TestRollbackDiscardsAfterCommitCallbacks(t *testing.T) {
 		}
 		registerAndFail := func(tx *gorm.DB) error {
 			register(tx, "undone")
-			_, err := idempotency.Do(tx, "s", "inner", nil, func(tx *gorm.DB) error { register(tx, "undone inner"); return nil })
+			_, err := idempotency.Do(tx, "s", "inner", nil, func(tx *gorm.DB) error {
+				register(tx, "undone inner")
+				return nil
+			})
 			return errors.Join(err, errRollback)
 		}
 		for _, failure := range []error{errRollback, nil} {
 			result, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
 				register(tx, "outer")
-				requireError(t, tx.Transaction(func(tx *gorm.DB) error { register(tx, "undone alone"); return errRollback }), errRollback)
+				requireError(t, tx.Transaction(func(tx *gorm.DB) error {
+					register(tx, "undone alone")
+					return errRollback
+				}), errRollback)
 				for _, handle := range []*gorm.DB{tx, db, tx} { // also after others have used the transaction
 					requireError(t, handle.Transaction(func(tx *gorm.DB) error {
 						return errors.Join(idempotency.Respond(tx, 500, nil), registerAndFail(tx))
@@ -79,7 +88,10 @@ func TestRollbackDiscardsAfterCommitCallbacks(t *testing.T) {
 				}
 				_, err := idempotency.Do(tx, "s", "failed", nil, registerAndFail)
 				requireError(t, err, errRollback)
-				_, err = idempotency.Do(tx, "s", "kept", nil, func(tx *gorm.DB) error { register(tx, "kept"); return nil })
+				_, err = idempotency.Do(tx, "s", "kept", nil, func(tx *gorm.DB) error {
+					register(tx, "kept")
+					return nil
+				})
 				if len(ran) > 0 {
 					t.Errorf("%q ran before the commit", ran)
 				}

@@ -40,7 +40,10 @@ func TestRetriedChunkKeepsInputOrder(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		faults := map[string]func(*gorm.DB) error{"conflict": batchConflict(t)}
-		disconnects := map[string]string{"postgres": "SELECT pg_terminate_backend(pg_backend_pid())", "mysql": "KILL CONNECTION_ID()"}
+		disconnects := map[string]string{
+			"postgres": "SELECT pg_terminate_backend(pg_backend_pid())",
+			"mysql":    "KILL CONNECTION_ID()",
+		}
 		if disconnect, ok := disconnects[testdb.Of(t).Name]; ok {
 			faults["lost connection"] = func(tx *gorm.DB) error { return errors.Join(tx.Exec(disconnect).Error, tx.Exec("SELECT 1").Error) }
 		}

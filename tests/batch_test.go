@@ -84,7 +84,8 @@ func TestBatchIsolatesFailingEvents(t *testing.T) {
 				bad[events[min(begin+n, len(events)-1)].ID] = true
 			}
 			bad[events[random.IntN(len(events))].ID] = true
-			db, calls := openDB(t, dbOptions{}), 0
+			db := openDB(t, dbOptions{})
+			calls := 0
 			handler := func(tx *gorm.DB, fresh []idempotency.Event) error {
 				calls++
 				if err := placeOrders(tx, fresh); err != nil {
@@ -124,7 +125,8 @@ func TestBatchIsolatesFailingEvents(t *testing.T) {
 func TestOverlappingBatches(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		dsn, events := testdb.Of(t).DSN(t), numberedEvents(1200)
+		dsn := testdb.Of(t).DSN(t)
+		events := numberedEvents(1200)
 		// On MySQL, a claim can wait in the server, so transactions that claim several keys can deadlock.
 		isDeadlock := func(err error) bool {
 			var server *mysql.MySQLError
@@ -273,13 +275,24 @@ func TestInvalidBatchCallFailsEveryEvent(t *testing.T) {
 			option  idempotency.Option
 			want    error
 		}{
-			"nil handle":  {nil, "s", placeOrders, idempotency.Option{}, idempotency.ErrUnsupported},
-			"no source":   {db, "", placeOrders, idempotency.Option{}, idempotency.ErrInvalidKey},
-			"nil handler": {db, "s", nil, idempotency.Option{}, idempotency.ErrUnsupported},
-			"option":      {db, "s", placeOrders, idempotency.WithWait(-1), idempotency.ErrInvalidConfig},
-			"an answer": {db, "s", func(tx *gorm.DB, _ []idempotency.Event) error {
-				return idempotency.Respond(tx, 200, nil)
-			}, idempotency.Option{}, idempotency.ErrAlreadyResponded},
+			"nil handle":  {db: nil, source: "s", handler: placeOrders, want: idempotency.ErrUnsupported},
+			"no source":   {db: db, handler: placeOrders, want: idempotency.ErrInvalidKey},
+			"nil handler": {db: db, source: "s", handler: nil, want: idempotency.ErrUnsupported},
+			"option": {
+				db:      db,
+				source:  "s",
+				handler: placeOrders,
+				option:  idempotency.WithWait(-1),
+				want:    idempotency.ErrInvalidConfig,
+			},
+			"an answer": {
+				db:     db,
+				source: "s",
+				handler: func(tx *gorm.DB, _ []idempotency.Event) error {
+					return idempotency.Respond(tx, 200, nil)
+				},
+				want: idempotency.ErrAlreadyResponded,
+			},
 		} {
 			results, err := idempotency.DoBatch(test.db, test.source, eventsOf("a", "b"), test.handler, test.option)
 			if !errors.Is(err, test.want) || len(results) != 2 || !errors.Is(results[0].Err, test.want) || !errors.Is(results[1].Err, test.want) {
@@ -349,9 +362,13 @@ func TestBatchRetriesOnlyDatabaseErrors(t *testing.T) {
 			runs  int
 			told  string
 		}{
-			{batchConflict(t), 2, "new"},
-			{func(*gorm.DB) error { return &net.OpError{Op: "read", Err: errors.New("connection reset")} }, 1, "failed"},
-			{func(*gorm.DB) error { return store.ErrRetryTx }, 1, "failed"},
+			{fails: batchConflict(t), runs: 2, told: "new"},
+			{
+				fails: func(*gorm.DB) error { return &net.OpError{Op: "read", Err: errors.New("connection reset")} },
+				runs:  1,
+				told:  "failed",
+			},
+			{fails: func(*gorm.DB) error { return store.ErrRetryTx }, runs: 1, told: "failed"},
 		} {
 			runs := 0
 			results, _ := idempotency.DoBatch(db, "s", eventsOf(c.told), func(tx *gorm.DB, fresh []idempotency.Event) error {

@@ -100,9 +100,15 @@ func commitOnCitus(t *testing.T) {
 
 // Keys are swept by key, since rows have no ctid, and each source by its own retention.
 func sweepOnCitus(t *testing.T) {
-	db := openDB(t, dbOptions{dialector: postgres.Open(citusDSN(t)), config: idempotency.Config{
-		Sources: map[string]idempotency.SourceConfig{"short": {Retention: time.Hour}, "long": {Retention: 60 * 24 * time.Hour}},
-	}})
+	db := openDB(t, dbOptions{
+		dialector: postgres.Open(citusDSN(t)),
+		config: idempotency.Config{
+			Sources: map[string]idempotency.SourceConfig{
+				"short": {Retention: time.Hour},
+				"long":  {Retention: 60 * 24 * time.Hour},
+			},
+		},
+	})
 	mustExec(t, db, `INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at)
 		SELECT source, days || ' ' || n, '\x00', at, at FROM generate_series(1, 500) AS n, unnest(ARRAY['short', 'long', 'other']) AS source,
 		unnest(ARRAY[0, 1, 31]) AS days, LATERAL (SELECT now() - days * interval '1 day' AS at) AS age`)

@@ -48,14 +48,18 @@ type keyHolder struct {
 // holdKey starts a delivery that claims the key, and returns once it has.
 func holdKey(t testing.TB, db *gorm.DB, source, id string, body []byte) *keyHolder {
 	t.Helper()
-	running, finish := make(chan struct{}), make(chan error, 1)
-	h := &keyHolder{handlerErr: finish, asyncCall: startCall(db, source, id, body, func(tx *gorm.DB) error {
-		close(running)
-		if err := <-finish; err != nil {
-			return err
-		}
-		return placeOrder(id)(tx)
-	})}
+	running := make(chan struct{})
+	finish := make(chan error, 1)
+	h := &keyHolder{
+		handlerErr: finish,
+		asyncCall: startCall(db, source, id, body, func(tx *gorm.DB) error {
+			close(running)
+			if err := <-finish; err != nil {
+				return err
+			}
+			return placeOrder(id)(tx)
+		}),
+	}
 	select {
 	case <-running:
 	case <-h.done:

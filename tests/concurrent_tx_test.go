@@ -131,7 +131,10 @@ func TestGoroutineTransactionsWithSkipLocked(t *testing.T) {
 			return runConcurrently(8, func(int) error {
 				return db.Transaction(func(tx *gorm.DB) error {
 					var s stock
-					err := tx.Clauses(clause.Locking{Strength: "UPDATE", Options: "SKIP LOCKED"}).Where("NOT taken").Order("id").Take(&s).Error
+					err := tx.Clauses(clause.Locking{
+						Strength: "UPDATE",
+						Options:  "SKIP LOCKED",
+					}).Where("NOT taken").Order("id").Take(&s).Error
 					time.Sleep(5 * time.Millisecond) // the others look meanwhile
 					return errors.Join(err, tx.Model(&s).Update("taken", true).Error)
 				})
@@ -232,7 +235,8 @@ func TestReadsDoNotWaitForATransaction(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db := openStock(t)
 		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-			locked, readsDone := make(chan *gorm.DB), make(chan struct{})
+			locked := make(chan *gorm.DB)
+			readsDone := make(chan struct{})
 			all := make(chan error)
 			go func() {
 				all <- db.Transaction(func(tx *gorm.DB) error {

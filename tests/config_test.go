@@ -68,7 +68,12 @@ func TestInitializeAcceptsBoundaryValues(t *testing.T) {
 	t.Parallel()
 	for _, c := range []pluginConfig{
 		{Retention: time.Second, Wait: -1, MaxResponseBytes: -1, Table: "Keys_2", Digest: lengthDigest},
-		{Retention: math.MaxInt64, Wait: math.MaxInt64, MaxResponseBytes: 1, Table: strings.Repeat("s", 63) + "." + strings.Repeat("t", 63)},
+		{
+			Retention:        math.MaxInt64,
+			Wait:             math.MaxInt64,
+			MaxResponseBytes: 1,
+			Table:            strings.Repeat("s", 63) + "." + strings.Repeat("t", 63),
+		},
 		{Digest: idempotency.JSONDigest("/b~1c/0", "/a~0", "/")},
 		{Sources: sourceConfigs{"stripe": {RetryHorizon: 3 * day, Retention: 3*day + 1, Wait: -1}, "shop": {}}},
 	} {
@@ -85,22 +90,34 @@ func TestKeysAreScopedToDatabaseNotPlugin(t *testing.T) {
 		plugin := idempotency.New(pluginConfig{Sources: retentions})
 		retentions["s"] = idempotency.SourceConfig{}
 		openShared := func() *gorm.DB {
-			db, err := gorm.Open(testdb.Of(t).Dialector(testdb.Of(t).DSN(t)), &gorm.Config{Logger: logger.Discard, Plugins: map[string]gorm.Plugin{"keys": plugin}})
+			db, err := gorm.Open(testdb.Of(t).Dialector(testdb.Of(t).DSN(t)), &gorm.Config{
+				Logger:  logger.Discard,
+				Plugins: map[string]gorm.Plugin{"keys": plugin},
+			})
 			requireNoError(t, err)
 			pool, err := db.DB()
 			requireNoError(t, err)
 			t.Cleanup(func() { _ = pool.Close() })
 			return db
 		}
-		first, second := openShared(), openShared()
+		first := openShared()
+		second := openShared()
 		pool, err := first.DB()
 		requireNoError(t, err)
-		twin := openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(pool), config: pluginConfig{Sources: sourceConfigs{"s": {Digest: idempotency.JSONDigest()}}}})
+		twin := openDB(t, dbOptions{
+			dialector: testdb.Of(t).PoolDialector(pool),
+			config:    pluginConfig{Sources: sourceConfigs{"s": {Digest: idempotency.JSONDigest()}}},
+		})
 		for i, test := range []struct {
 			db       *gorm.DB
 			body     string
 			replayed bool
-		}{{first, `{"a":1}`, false}, {second, `{"a":1}`, false}, {first, `{ "a": 1 }`, true}, {twin, `{"a":1}`, true}} {
+		}{
+			{db: first, body: `{"a":1}`, replayed: false},
+			{db: second, body: `{"a":1}`, replayed: false},
+			{db: first, body: `{ "a": 1 }`, replayed: true},
+			{db: twin, body: `{"a":1}`, replayed: true},
+		} {
 			if result, err := idempotency.Do(test.db, "s", "e", []byte(test.body), noopHandler); err != nil || result.Replayed != test.replayed {
 				t.Errorf("delivery %d: got %+v, %v", i, result, err)
 			}
@@ -114,7 +131,7 @@ func TestPluginIsRegisteredOnce(t *testing.T) {
 	db := openOffline(t)
 	plugin := idempotency.New(pluginConfig{})
 	requireNoError(t, db.Use(plugin))
-	for _, err := range []error{db.Use(plugin), plugin.Initialize(db), db.Use(idempotency.New(pluginConfig{Table: "other"})), db.Use(renamedPlugin{plugin})} {
+	for _, err := range []error{db.Use(plugin), plugin.Initialize(db), db.Use(idempotency.New(pluginConfig{Table: "other"})), db.Use(renamedPlugin{Plugin: plugin})} {
 		requireError(t, err, gorm.ErrRegistered)
 	}
 }
@@ -141,21 +158,25 @@ func TestUnusableHandlesAreRejectedBeforeAnySQL(t *testing.T) {
 			db   *gorm.DB
 			want error
 		}{
-			"nil":                {nil, idempotency.ErrUnsupported},
-			"zero":               {&gorm.DB{}, idempotency.ErrUnsupported},
-			"zero configuration": {&gorm.DB{Config: &gorm.Config{}}, idempotency.ErrUnsupported},
-			"not opened":         {&gorm.DB{Config: &gorm.Config{}, Statement: &gorm.Statement{}}, idempotency.ErrNotRegistered},
-			"no plugin":          {openOffline(t), idempotency.ErrNotRegistered},
-			"another dialect":    {otherDialect, idempotency.ErrNotRegistered},
-			"with an error":      {failed, sticky},
-			"dry run":            {db.Session(&gorm.Session{DryRun: true}), idempotency.ErrUnsupported},
-			"no connection":      {noPool, idempotency.ErrUnsupported},
+			"nil":                {db: nil, want: idempotency.ErrUnsupported},
+			"zero":               {db: &gorm.DB{}, want: idempotency.ErrUnsupported},
+			"zero configuration": {db: &gorm.DB{Config: &gorm.Config{}}, want: idempotency.ErrUnsupported},
+			"not opened": {
+				db:   &gorm.DB{Config: &gorm.Config{}, Statement: &gorm.Statement{}},
+				want: idempotency.ErrNotRegistered,
+			},
+			"no plugin":       {db: openOffline(t), want: idempotency.ErrNotRegistered},
+			"another dialect": {db: otherDialect, want: idempotency.ErrNotRegistered},
+			"with an error":   {db: failed, want: sticky},
+			"dry run":         {db: db.Session(&gorm.Session{DryRun: true}), want: idempotency.ErrUnsupported},
+			"no connection":   {db: noPool, want: idempotency.ErrUnsupported},
 		} {
 			_, do := idempotency.Do(test.db, "s", "e", nil, mustNotRun(t))
 			_, wrapped := idempotency.Wrap(test.db).WithContext(t.Context()).Idempotent("s", "e", nil, mustNotRun(t))
 			_, _, value := idempotency.DoValue(test.db, "s", "e", nil, func(*gorm.DB) (int, error) { return 0, mustNotRun(t)(nil) })
 			_, lookup := idempotency.Lookup(t.Context(), test.db, "s", "e")
-			forget, check := idempotency.Forget(t.Context(), test.db, "s", "e"), idempotency.CheckSchema(t.Context(), test.db)
+			forget := idempotency.Forget(t.Context(), test.db, "s", "e")
+			check := idempotency.CheckSchema(t.Context(), test.db)
 			for i, err := range []error{do, wrapped, value, lookup, forget, check} {
 				if !errors.Is(err, test.want) || !strings.HasPrefix(err.Error(), "idempotency: ") {
 					t.Errorf("%s, call %d: got %v, want %v", name, i, err, test.want)

@@ -52,8 +52,11 @@ func spawnChild(t *testing.T, dsn, role string) *childProcess {
 	stdout, err := command.StdoutPipe()
 	requireNoError(t, err)
 	requireNoError(t, command.Start())
-	t.Cleanup(func() { _ = command.Process.Kill(); _ = command.Wait() })
-	return &childProcess{t, command, stdin, bufio.NewScanner(stdout)}
+	t.Cleanup(func() {
+		_ = command.Process.Kill()
+		_ = command.Wait()
+	})
+	return &childProcess{t: t, command: command, stdin: stdin, stdout: bufio.NewScanner(stdout)}
 }
 
 // reportToParent says a line to the parent. The test framework writes to the same pipe.
@@ -132,16 +135,28 @@ func TestKilledProcessLeavesNoKeyStuck(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		role := os.Getenv(childRoleEnv)
 		if dsn := os.Getenv(childDSNEnv); dsn != "" {
-			db := openDB(t, dbOptions{dialector: unpipelinedDialector(t, dsn), gorm: gorm.Config{Logger: stepLogger{logger.Discard, func(step string) {
-				if step == role {
-					reportToParent("reached")
-					select {} // until the parent kills us
-				}
-			}}}})
+			db := openDB(t, dbOptions{
+				dialector: unpipelinedDialector(t, dsn),
+				gorm: gorm.Config{Logger: stepLogger{
+					Interface: logger.Discard,
+					afterStep: func(step string) {
+						if step == role {
+							reportToParent("reached")
+							select {} // until the parent kills us
+						}
+					},
+				}},
+			})
 			_, err := idempotency.Do(db, "s", role, nil, placeOrder(role))
 			t.Fatalf("the child went on: %v", err)
 		}
-		for role, serverWaits := range map[string]bool{"claim": false, "order": false, "complete": false, "in the completion": true, "in the commit": true} {
+		for role, serverWaits := range map[string]bool{
+			"claim":             false,
+			"order":             false,
+			"complete":          false,
+			"in the completion": true,
+			"in the commit":     true,
+		} {
 			if serverWaits && !testdb.Of(t).Has(testdb.PostgreSQL) {
 				continue // Pausing the server takes advisory locks and a deferred trigger.
 			}
@@ -229,7 +244,10 @@ func TestFrozenProcessLosesItsKey(t *testing.T) {
 func TestServerCrashLosesKeyAndEffectTogether(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		startServer := perDatabase[func(*testing.T) (string, func())]{postgres: startCrashablePostgres, mysql: startCrashableMySQL}
+		startServer := perDatabase[func(*testing.T) (string, func())]{
+			postgres: startCrashablePostgres,
+			mysql:    startCrashableMySQL,
+		}
 		dsn, crash := startServer.of(t)(t)
 		db := openDB(t, dbOptions{dsn: dsn})
 		requireNoError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}))
@@ -255,7 +273,9 @@ func TestServerCrashLosesKeyAndEffectTogether(t *testing.T) {
 // startCrashablePostgres starts a server with asynchronous commits. crash returns once the server has recovered.
 func startCrashablePostgres(t *testing.T) (dsn string, crash func()) {
 	server, err := pgserver.Start(t.Context(), pgserver.Options{Settings: map[string]string{
-		"synchronous_commit": "off", "wal_writer_delay": "10s", "restart_after_crash": "on",
+		"synchronous_commit":  "off",
+		"wal_writer_delay":    "10s",
+		"restart_after_crash": "on",
 	}})
 	requireNoError(t, err)
 	t.Cleanup(func() { assertNoError(t, server.Stop()) })

@@ -33,7 +33,7 @@ func openCustomPool(t *testing.T, begin func(*sql.Tx) gorm.ConnPool) (db, plain 
 	plain = openDB(t, dbOptions{})
 	pool, err := plain.DB()
 	requireNoError(t, err)
-	return openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(&customPool{pool, begin})}), plain
+	return openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(&customPool{DB: pool, wrapTx: begin})}), plain
 }
 
 // What a handler writes by another handle is undone with the handler, also where the application has its own type of
@@ -64,7 +64,7 @@ func (failingCommitTx) Commit() error { return errRollback }
 func TestFailedCommitReleasesConnectionAndKey(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, plain := openCustomPool(t, func(tx *sql.Tx) gorm.ConnPool { return failingCommitTx{tx} })
+		db, plain := openCustomPool(t, func(tx *sql.Tx) gorm.ConnPool { return failingCommitTx{Tx: tx} })
 		_, err := idempotency.Do(db, "s", "e", nil, writeOrder)
 		requireError(t, err, errRollback)
 		requirePoolIdle(t, plain)
@@ -85,7 +85,7 @@ func TestUncomparablePoolIsRejected(t *testing.T) {
 		plain := openDB(t, dbOptions{})
 		pool, err := plain.DB()
 		requireNoError(t, err)
-		db := openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(customPool{pool, nil})})
+		db := openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(customPool{DB: pool, wrapTx: nil})})
 		_, err = idempotency.Do(db, "s", "e", nil, mustNotRun(t))
 		requireUnsupported(t, err)
 		// Inside a handler it is another connection than the handler's.
@@ -154,7 +154,9 @@ type wrappedConnPool struct {
 func (*wrappingPlugin) Name() string { return "wrapper" }
 
 func (w *wrappingPlugin) Initialize(db *gorm.DB) error {
-	wrap := func(db *gorm.DB) { db.Statement.ConnPool = &wrappedConnPool{db.Statement.ConnPool, w} }
+	wrap := func(db *gorm.DB) {
+		db.Statement.ConnPool = &wrappedConnPool{ConnPool: db.Statement.ConnPool, plugin: w}
+	}
 	c := db.Callback()
 	return errors.Join(c.Create().Before("*").Register("wrap", wrap), c.Query().Before("*").Register("wrap", wrap), c.Raw().Before("*").Register("wrap", wrap))
 }

@@ -79,9 +79,14 @@ func TestClaimIsRetriedThreeTimes(t *testing.T) {
 				fails    bool
 				want     []string
 			}{
-				"three": {"idempotency_keys", 3, false, append(slices.Repeat(failedAttempt, 3), "begin", "claim", "order", "complete", "commit")},
-				"four":  {"idempotency_keys", 4, true, slices.Repeat(failedAttempt, 4)},
-				"order": {"orders", 1, true, []string{"begin", "claim", "order", "rollback"}},
+				"three": {
+					table:    "idempotency_keys",
+					failures: 3,
+					fails:    false,
+					want:     append(slices.Repeat(failedAttempt, 3), "begin", "claim", "order", "complete", "commit"),
+				},
+				"four":  {table: "idempotency_keys", failures: 4, fails: true, want: slices.Repeat(failedAttempt, 4)},
+				"order": {table: "orders", failures: 1, fails: true, want: []string{"begin", "claim", "order", "rollback"}},
 			} {
 				db, trace := openTraced(t, dbOptions{maxConns: 1})
 				mustExec(t, db, createCounter.of(t))

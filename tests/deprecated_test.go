@@ -35,9 +35,12 @@ func TestForeignWrites(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for policy, allowed := range map[idempotency.ForeignWritePolicy]bool{
-			idempotency.RejectForeignWrites: false, idempotency.WarnForeignWrites: true, idempotency.AllowForeignWrites: true,
+			idempotency.RejectForeignWrites: false,
+			idempotency.WarnForeignWrites:   true,
+			idempotency.AllowForeignWrites:  true,
 		} {
-			db, other := openDB(t, dbOptions{config: idempotency.Config{ForeignWrites: policy}}), openDB(t, dbOptions{})
+			db := openDB(t, dbOptions{config: idempotency.Config{ForeignWrites: policy}})
+			other := openDB(t, dbOptions{})
 			_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return writeOrder(other.WithContext(tx.Statement.Context)) })
 			if allowed {
 				requireNoError(t, err)
@@ -77,7 +80,10 @@ func TestDeprecatedInspect(t *testing.T) {
 		holdKey(t, db, "s", "held", nil)
 		waiting := make(chan error, 1)
 		ctx, cancel := context.WithCancel(t.Context())
-		defer func() { cancel(); <-waiting }()
+		defer func() {
+			cancel()
+			<-waiting
+		}()
 		go func() {
 			waiting <- db.WithContext(ctx).Exec("INSERT INTO idempotency_keys (source, event_id, payload_digest) VALUES ('s', 'held', '')").Error
 		}()
@@ -125,7 +131,12 @@ func TestResponseBody(t *testing.T) {
 		if !testdb.Of(t).Has(testdb.LegacySchemas) {
 			return // The column does not exist.
 		}
-		requireNoError(t, db.Create(&idempotency.IdempotencyKey{Source: "s", EventID: "made", ResponseBody: []byte("1"), PayloadDigest: []byte{}}).Error)
+		requireNoError(t, db.Create(&idempotency.IdempotencyKey{
+			Source:        "s",
+			EventID:       "made",
+			ResponseBody:  []byte("1"),
+			PayloadDigest: []byte{},
+		}).Error)
 		if written := queryValue[int](t, db, "SELECT count(response_body) FROM idempotency_keys"); written != 0 {
 			t.Errorf("response_body was written to in %d rows", written)
 		}

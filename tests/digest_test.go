@@ -33,29 +33,37 @@ func TestDigestDeterminesPayloadEquality(t *testing.T) {
 		}}})
 		const event = `{"id":"evt_1","api_version":"2024-06-20","pending_webhooks":2,"data":{"amount":100,"previous_attributes":{"amount":90}}}`
 		for i, test := range []struct{ first, second, duplicateFor string }{
-			{event, event, "raw json stripe reapit length"},
-			{"", "", "raw json stripe reapit length"},
-			{`{"a":1,"b":2}`, `{"b":2,"a":1}`, "json stripe reapit length"},
-			{`{"a":1}`, " {\n\t\"a\" : 1 }\r\n", "json stripe reapit"},
-			{`{"a":"é/"}`, `{"\u0061":"\u00e9\/"}`, "json stripe reapit"},
-			{`[{"b":{"d":1,"c":2}}]`, `[{"b":{"c":2,"d":1}}]`, "json stripe reapit length"},
-			{`{"a":1}`, `{"a":1.0}`, ""},
-			{`9007199254740993`, `9007199254740992`, "length"},
-			{`{"a":1}`, `{"a":"1"}`, ""},
-			{`{"a":null}`, `{}`, ""},
-			{`[1,2]`, `[2,1]`, "length"},
-			{`{"a":1,"a":2}`, `{"a":2,"a":1}`, "length"},
-			{`{"a":1,"a":2}`, `{"a":2}`, ""},
-			{`a=1&b=2`, `b=2&a=1`, "length"},
-			{`"é"`, `"e\u0301"`, ""},
-			{`"\ud800"`, `"\ud801"`, "length"},
-			{event, strings.Replace(event, `webhooks":2`, `webhooks":1`, 1), "stripe length"},
-			{event, strings.Replace(event, `"amount":90`, `"amount":1`, 1), "stripe"},
-			{event, strings.NewReplacer(`100`, `999`, `webhooks":2`, `webhooks":1`).Replace(event), "length"},
-			{`{"id":1,"attempts":1}`, `{"id":1}`, "reapit"},
-			{`{"a":{"attempts":1}}`, `{"a":{"attempts":2}}`, "length"},
-			{`{"items":[{"try":1},{"try":1}]}`, `{"items":[{"try":2},{"try":1}]}`, "reapit length"},
-			{`{"items":[{"try":1},{"try":1}]}`, `{"items":[{"try":1},{"try":2}]}`, "length"},
+			{first: event, second: event, duplicateFor: "raw json stripe reapit length"},
+			{first: "", second: "", duplicateFor: "raw json stripe reapit length"},
+			{first: `{"a":1,"b":2}`, second: `{"b":2,"a":1}`, duplicateFor: "json stripe reapit length"},
+			{first: `{"a":1}`, second: " {\n\t\"a\" : 1 }\r\n", duplicateFor: "json stripe reapit"},
+			{first: `{"a":"é/"}`, second: `{"\u0061":"\u00e9\/"}`, duplicateFor: "json stripe reapit"},
+			{first: `[{"b":{"d":1,"c":2}}]`, second: `[{"b":{"c":2,"d":1}}]`, duplicateFor: "json stripe reapit length"},
+			{first: `{"a":1}`, second: `{"a":1.0}`},
+			{first: `9007199254740993`, second: `9007199254740992`, duplicateFor: "length"},
+			{first: `{"a":1}`, second: `{"a":"1"}`},
+			{first: `{"a":null}`, second: `{}`},
+			{first: `[1,2]`, second: `[2,1]`, duplicateFor: "length"},
+			{first: `{"a":1,"a":2}`, second: `{"a":2,"a":1}`, duplicateFor: "length"},
+			{first: `{"a":1,"a":2}`, second: `{"a":2}`},
+			{first: `a=1&b=2`, second: `b=2&a=1`, duplicateFor: "length"},
+			{first: `"é"`, second: `"e\u0301"`},
+			{first: `"\ud800"`, second: `"\ud801"`, duplicateFor: "length"},
+			{first: event, second: strings.Replace(event, `webhooks":2`, `webhooks":1`, 1), duplicateFor: "stripe length"},
+			{first: event, second: strings.Replace(event, `"amount":90`, `"amount":1`, 1), duplicateFor: "stripe"},
+			{
+				first:        event,
+				second:       strings.NewReplacer(`100`, `999`, `webhooks":2`, `webhooks":1`).Replace(event),
+				duplicateFor: "length",
+			},
+			{first: `{"id":1,"attempts":1}`, second: `{"id":1}`, duplicateFor: "reapit"},
+			{first: `{"a":{"attempts":1}}`, second: `{"a":{"attempts":2}}`, duplicateFor: "length"},
+			{
+				first:        `{"items":[{"try":1},{"try":1}]}`,
+				second:       `{"items":[{"try":2},{"try":1}]}`,
+				duplicateFor: "reapit length",
+			},
+			{first: `{"items":[{"try":1},{"try":1}]}`, second: `{"items":[{"try":1},{"try":2}]}`, duplicateFor: "length"},
 		} {
 			for _, source := range []string{"raw", "json", "stripe", "reapit", "length"} {
 				id := fmt.Sprint(i)
@@ -93,7 +101,12 @@ func TestChangingDigestKeepsExistingKeysValid(t *testing.T) {
 				requireNoError(t, err)
 				_, err = idempotency.Do(upgraded, "s", id, []byte(`{"a":"`+secret+`"}`), mustNotRun(t))
 				var mismatch *idempotency.DigestMismatchError
-				want := idempotency.DigestMismatchError{Source: "s", EventID: id, Scheme: before.Name, ClaimedAt: claimed.ClaimedAt}
+				want := idempotency.DigestMismatchError{
+					Source:    "s",
+					EventID:   id,
+					Scheme:    before.Name,
+					ClaimedAt: claimed.ClaimedAt,
+				}
 				if !errors.As(err, &mismatch) || *mismatch != want ||
 					!strings.Contains(err.Error(), "SourceConfig.Digest") || strings.Contains(err.Error(), secret) {
 					t.Errorf("%s to %s: a changed payload gives %v", before.Name, after.Name, err)
@@ -108,7 +121,10 @@ func TestUnknownDigestIsReplayedWithOneWarning(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		old := openDB(t, dbOptions{dsn: dsn, config: idempotency.Config{Digest: idempotency.Digest{Name: "forgotten%d", Sum: sumByLength}}})
+		old := openDB(t, dbOptions{
+			dsn:    dsn,
+			config: idempotency.Config{Digest: idempotency.Digest{Name: "forgotten%d", Sum: sumByLength}},
+		})
 		logs := &logRecorder{}
 		db := openDB(t, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: logs}})
 		for _, id := range []string{"a", "b"} {

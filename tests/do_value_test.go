@@ -51,7 +51,13 @@ func TestDoValueReturnsSameValueToEveryDelivery(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		at := time.Date(2025, 3, 30, 1, 59, 59, 1, time.UTC)
-		deliverValueTwice(t, db, "struct", &receipt{Order: "<ż>\x00", Lines: []string{}, At: at, hidden: 1, Cache: "x"}, &receipt{Order: "<ż>\x00", Lines: []string{}, At: at},
+		deliverValueTwice(t, db, "struct", &receipt{
+			Order:  "<ż>\x00",
+			Lines:  []string{},
+			At:     at,
+			hidden: 1,
+			Cache:  "x",
+		}, &receipt{Order: "<ż>\x00", Lines: []string{}, At: at},
 			`{"Order":"\u003cż\u003e\u0000","Total":0,"Lines":[],"At":"2025-03-30T01:59:59.000000001Z"}`)
 		deliverValueTwice[*receipt](t, db, "nil pointer", nil, nil, `null`)
 		deliverValueTwice[any](t, db, "nil interface", nil, nil, ``)
@@ -148,7 +154,10 @@ func TestResponseDuringCommitIsRejected(t *testing.T) {
 		var retained *gorm.DB
 		var late error
 		trace.beforeStep("commit", func(*pgx.Conn) { late = idempotency.Respond(retained, 500, "late") })
-		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { retained = tx; return nil })
+		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
+			retained = tx
+			return nil
+		})
 		requireNoError(t, err)
 		requireError(t, late, idempotency.ErrAlreadyResponded)
 	})

@@ -36,15 +36,21 @@ func TestDriverErrorIsFoundAnywhereInTheTree(t *testing.T) {
 			err  error
 			want bool
 		}{
-			"plain":                 {timeout, true},
-			"hidden":                {messageHidingError{timeout}, true},
-			"after another error":   {fmt.Errorf("save: %w", errors.Join(duplicate, messageHidingError{timeout})), true},
-			"permanent":             {messageHidingError{duplicate}, false},
-			"same text":             {errors.New(timeout.Error()), false},
-			"quoted by a wrapper":   {fmt.Errorf("status %q: %w", timeout.Error(), duplicate), false},
-			"quoted by the server":  {db.Exec("SELECT * FROM " + db.Statement.Quote("database is locked")).Error, false},
-			"another service":       {errors.New("mail: invalid connection"), false},
-			"another service's SQL": {errors.New("mail: Error 1213 (40001): Deadlock found"), false},
+			"plain":  {err: timeout, want: true},
+			"hidden": {err: messageHidingError{cause: timeout}, want: true},
+			"after another error": {
+				err:  fmt.Errorf("save: %w", errors.Join(duplicate, messageHidingError{cause: timeout})),
+				want: true,
+			},
+			"permanent":           {err: messageHidingError{cause: duplicate}, want: false},
+			"same text":           {err: errors.New(timeout.Error()), want: false},
+			"quoted by a wrapper": {err: fmt.Errorf("status %q: %w", timeout.Error(), duplicate), want: false},
+			"quoted by the server": {
+				err:  db.Exec("SELECT * FROM " + db.Statement.Quote("database is locked")).Error,
+				want: false,
+			},
+			"another service":       {err: errors.New("mail: invalid connection"), want: false},
+			"another service's SQL": {err: errors.New("mail: Error 1213 (40001): Deadlock found"), want: false},
 		} {
 			if got := idempotency.Transient(test.err); got != test.want {
 				t.Errorf("%s: Transient(%v) = %t", name, test.err, got)

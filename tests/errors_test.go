@@ -103,10 +103,16 @@ func (l *leakyValue) UnmarshalJSON(text []byte) error { return fmt.Errorf("canno
 func TestPayloadsAndResponsesDoNotLeak(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		logs, observed := &logRecorder{}, &observationRecorder{}
-		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}, config: idempotency.Config{
-			MaxResponseBytes: 1000, Observe: observed.add, Sources: map[string]idempotency.SourceConfig{"json": {Digest: idempotency.JSONDigest("/x")}},
-		}})
+		logs := &logRecorder{}
+		observed := &observationRecorder{}
+		db := openDB(t, dbOptions{
+			gorm: gorm.Config{Logger: logs},
+			config: idempotency.Config{
+				MaxResponseBytes: 1000,
+				Observe:          observed.add,
+				Sources:          map[string]idempotency.SourceConfig{"json": {Digest: idempotency.JSONDigest("/x")}},
+			},
+		})
 		header := func(name, value string) func(*gorm.DB) error {
 			return respondRaw(200, map[string][]string{name: {value}}, []byte(secret))
 		}
@@ -117,7 +123,7 @@ func TestPayloadsAndResponsesDoNotLeak(t *testing.T) {
 		}
 		var errs []error
 		responders := []func(*gorm.DB) error{
-			respondJSON(leakyValue{secret}), respondJSON(json.RawMessage(secret)), respondJSON([]byte(secret)),
+			respondJSON(leakyValue{Text: secret}), respondJSON(json.RawMessage(secret)), respondJSON([]byte(secret)),
 			respondJSON(map[string]any{secret: func() {}}), respondJSON(json.Number(secret)),
 			header("A", secret+"\n"), header(secret+" ", "v"), header("A", secret+"\xff"), respondRaw(999, nil, []byte(secret)),
 			respondRaw(200, nil, []byte(strings.Repeat(secret, 1000))),
@@ -150,7 +156,11 @@ func TestPayloadsAndResponsesDoNotLeak(t *testing.T) {
 		_, _, value := idempotency.DoValue(db, "json", "stored", payload, func(*gorm.DB) (leakyValue, error) { return leakyValue{}, nil })
 		decode := (&idempotency.Result{Body: payload}).Decode(&leakyValue{})
 		// The statement is logged, so it must not contain the secret in one piece.
-		invalidHeader := perDatabase[string]{postgres: "to_jsonb('SEC' || 'RET'::text)", mysql: "CONCAT('SEC', 'RET')", sqlite: "'SEC' || 'RET'"}
+		invalidHeader := perDatabase[string]{
+			postgres: "to_jsonb('SEC' || 'RET'::text)",
+			mysql:    "CONCAT('SEC', 'RET')",
+			sqlite:   "'SEC' || 'RET'",
+		}
 		mustExec(t, db, "UPDATE idempotency_keys SET response_header = "+invalidHeader.of(t))
 		_, unreadable := idempotency.Do(db, "json", "stored", payload, noopHandler)
 		logged := logs.linesAt("info", "warn", "error", "trace")

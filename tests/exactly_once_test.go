@@ -120,8 +120,13 @@ func TestStatementsOfEachPath(t *testing.T) {
 			db                      *gorm.DB
 			begin, commit, rollback string
 		}{
-			{db, "begin", "commit", "rollback"},
-			{tx, "SAVEPOINT idempotency_1", "RELEASE SAVEPOINT idempotency_1", "ROLLBACK TO SAVEPOINT idempotency_1, RELEASE SAVEPOINT idempotency_1"},
+			{db: db, begin: "begin", commit: "commit", rollback: "rollback"},
+			{
+				db:       tx,
+				begin:    "SAVEPOINT idempotency_1",
+				commit:   "RELEASE SAVEPOINT idempotency_1",
+				rollback: "ROLLBACK TO SAVEPOINT idempotency_1, RELEASE SAVEPOINT idempotency_1",
+			},
 		} {
 			requireProcessed(t, elsewhere, fmt.Sprint("answered", i))
 			requireProcessed(t, elsewhere, fmt.Sprint("mistaken", i))
@@ -131,12 +136,28 @@ func TestStatementsOfEachPath(t *testing.T) {
 				err      error
 				steps    string
 			}{
-				"fresh":     {"", "", placeOrder("fresh"), nil, "claim, order, complete"},
-				"no answer": {"", "", silent, nil, "claim, order"},
-				"failed":    {"", "", func(tx *gorm.DB) error { return errors.Join(silent(tx), failure) }, failure, "claim, order"},
-				"duplicate": {fmt.Sprint("answered", i), "", mustNotRun(t), nil, "claim, look up"},
-				"mismatch":  {fmt.Sprint("mistaken", i), "changed", mustNotRun(t), idempotency.ErrDigestMismatch, "claim, look up"},
-				"in flight": {"held", "", mustNotRun(t), idempotency.ErrInFlight, "claim, look up, claim, look up"},
+				"fresh":     {id: "", handler: placeOrder("fresh"), steps: "claim, order, complete"},
+				"no answer": {id: "", handler: silent, steps: "claim, order"},
+				"failed": {
+					id:      "",
+					handler: func(tx *gorm.DB) error { return errors.Join(silent(tx), failure) },
+					err:     failure,
+					steps:   "claim, order",
+				},
+				"duplicate": {id: fmt.Sprint("answered", i), handler: mustNotRun(t), steps: "claim, look up"},
+				"mismatch": {
+					id:      fmt.Sprint("mistaken", i),
+					body:    "changed",
+					handler: mustNotRun(t),
+					err:     idempotency.ErrDigestMismatch,
+					steps:   "claim, look up",
+				},
+				"in flight": {
+					id:      "held",
+					handler: mustNotRun(t),
+					err:     idempotency.ErrInFlight,
+					steps:   "claim, look up, claim, look up",
+				},
 			} {
 				end := in.rollback
 				if test.id == "" {

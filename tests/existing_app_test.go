@@ -37,13 +37,19 @@ func TestExistingApplicationProcessesEventsOnce(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		deliver := func(ctx context.Context, db *gorm.DB, event int) (any, error) {
 			return idempotency.Do(db.WithContext(ctx), "payments", fmt.Sprint(event), nil, func(tx *gorm.DB) error {
-				shop{db}.place(tx.Statement.Context, "Ada", fmt.Sprint(event))
+				shop{db: db}.place(tx.Statement.Context, "Ada", fmt.Sprint(event))
 				return nil
 			})
 		}
 		for _, try := range []func(testing.TB, *gorm.DB){
-			func(t testing.TB, db *gorm.DB) { t.Helper(); gormtest.Hammer(t, db, deliver) },
-			func(t testing.TB, db *gorm.DB) { t.Helper(); gormtest.CrashPoints(t, db, deliver) },
+			func(t testing.TB, db *gorm.DB) {
+				t.Helper()
+				gormtest.Hammer(t, db, deliver)
+			},
+			func(t testing.TB, db *gorm.DB) {
+				t.Helper()
+				gormtest.CrashPoints(t, db, deliver)
+			},
 		} {
 			db := openDB(t, dbOptions{})
 			mustExec(t, db, "CREATE TABLE customers (name varchar(100) PRIMARY KEY, orders int)")

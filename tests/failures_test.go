@@ -50,14 +50,30 @@ func TestFailedEventsAreListed(t *testing.T) {
 		handler func(*gorm.DB) error
 		reason  string
 	}{
-		{db, fail(errors.New(secret)), "an error, whose text is not stored; implement Reason() string to show it"},
-		{db, fail(fmt.Errorf("%s: %w", secret, &time.ParseError{Value: secret})), "a *time.ParseError, whose text is not stored; implement Reason() string to show it"},
-		{db, fail(fmt.Errorf("%s: %w", secret, declinedError{})), "the card was declined"},
-		{db, fail(fmt.Errorf("%s: %w", secret, gorm.ErrRecordNotFound)), "record not found"},
-		{db, placeOrder("taken"), "the database refused a statement: unique violation, constraint one_order, table orders"},
-		{db, func(tx *gorm.DB) error { return tx.Exec("SELECT '" + secret + "'::int").Error }, "the database refused a statement: SQLSTATE 22P02"},
-		{db, func(*gorm.DB) error { panic(secret) }, "the handler panicked or left its goroutine"},
-		{db.WithContext(cancelled), mustNotRun(t), "context canceled"},
+		{
+			db:      db,
+			handler: fail(errors.New(secret)),
+			reason:  "an error, whose text is not stored; implement Reason() string to show it",
+		},
+		{
+			db:      db,
+			handler: fail(fmt.Errorf("%s: %w", secret, &time.ParseError{Value: secret})),
+			reason:  "a *time.ParseError, whose text is not stored; implement Reason() string to show it",
+		},
+		{db: db, handler: fail(fmt.Errorf("%s: %w", secret, declinedError{})), reason: "the card was declined"},
+		{db: db, handler: fail(fmt.Errorf("%s: %w", secret, gorm.ErrRecordNotFound)), reason: "record not found"},
+		{
+			db:      db,
+			handler: placeOrder("taken"),
+			reason:  "the database refused a statement: unique violation, constraint one_order, table orders",
+		},
+		{
+			db:      db,
+			handler: func(tx *gorm.DB) error { return tx.Exec("SELECT '" + secret + "'::int").Error },
+			reason:  "the database refused a statement: SQLSTATE 22P02",
+		},
+		{db: db, handler: func(*gorm.DB) error { panic(secret) }, reason: "the handler panicked or left its goroutine"},
+		{db: db.WithContext(cancelled), handler: mustNotRun(t), reason: "context canceled"},
 	} {
 		id := "سفارش '\\" + strings.Repeat("é", 20)
 		func() {
@@ -107,14 +123,18 @@ func TestInFlightJoinedAndSkippedCallsAreNotListed(t *testing.T) {
 func TestUnwritableFailureLogDoesNotAffectDelivery(t *testing.T) {
 	t.Parallel()
 	failure := errors.New("no")
-	missing, forbidden := &logRecorder{}, &logRecorder{}
+	missing := &logRecorder{}
+	forbidden := &logRecorder{}
 	dsn := gormtest.DSN(t)
 	admin := openDB(t, dbOptions{dsn: dsn})
 	role := newRole(t, admin)
 	mustExec(t, admin, "GRANT SELECT, INSERT ON idempotency_keys TO "+role)
 	without := openDB(t, dbOptions{gorm: gorm.Config{Logger: missing}})
 	mustExec(t, without, "DROP TABLE idempotency_keys_failures")
-	for db, logs := range map[*gorm.DB]*logRecorder{without: missing, openAsRole(t, role, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: forbidden}}): forbidden} {
+	for db, logs := range map[*gorm.DB]*logRecorder{
+		without: missing,
+		openAsRole(t, role, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: forbidden}}): forbidden,
+	} {
 		for range 3 {
 			_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error { return failure })
 			assertError(t, err, failure)

@@ -103,7 +103,10 @@ func openOffline(t testing.TB) *gorm.DB {
 	pool, err := sql.Open("pgx", "postgres://nobody@127.0.0.1:1/nothing")
 	requireNoError(t, err)
 	t.Cleanup(func() { _ = pool.Close() })
-	db, err := gorm.Open(postgres.New(postgres.Config{Conn: pool}), &gorm.Config{Logger: logger.Discard, DisableAutomaticPing: true})
+	db, err := gorm.Open(postgres.New(postgres.Config{Conn: pool}), &gorm.Config{
+		Logger:               logger.Discard,
+		DisableAutomaticPing: true,
+	})
 	requireNoError(t, err)
 	return db
 }

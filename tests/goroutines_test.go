@@ -20,14 +20,20 @@ var goroutineStarters = map[string]func(db *gorm.DB, fn func()){
 		ended := make(chan struct{})
 		go func() {
 			defer close(ended)
-			go func() { <-ended; fn() }()
+			go func() {
+				<-ended
+				fn()
+			}()
 		}()
 	},
 	"in a transaction that has ended": func(db *gorm.DB, fn func()) {
 		ended := make(chan struct{})
 		defer close(ended)
 		_ = db.Transaction(func(*gorm.DB) error {
-			go func() { <-ended; fn() }()
+			go func() {
+				<-ended
+				fn()
+			}()
 			return errRollback
 		})
 	},
@@ -35,7 +41,10 @@ var goroutineStarters = map[string]func(db *gorm.DB, fn func()){
 		ended := make(chan struct{})
 		defer close(ended)
 		_, _ = idempotency.Do(db, "s", rand.Text(), nil, func(*gorm.DB) error {
-			go func() { <-ended; fn() }()
+			go func() {
+				<-ended
+				fn()
+			}()
 			return nil
 		})
 	},
@@ -68,7 +77,8 @@ func TestPreexistingWorkerJoinsOnlyWithHandlerContext(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		jobs, done := make(chan context.Context), make(chan error)
+		jobs := make(chan context.Context)
+		done := make(chan error)
 		defer close(jobs)
 		go func() {
 			for ctx := range jobs {
@@ -96,7 +106,8 @@ func TestGoroutineIsDetachedAfterHandlerCommits(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		write, written := make(chan struct{}), make(chan error)
+		write := make(chan struct{})
+		written := make(chan error)
 		defer close(write)
 		_, err := idempotency.Do(db, "s", "first", nil, func(*gorm.DB) error {
 			begun := make(chan struct{})
@@ -139,7 +150,10 @@ func TestGoroutineOfRolledBackHandlerIsRejected(t *testing.T) {
 				return err
 			},
 			"joined": func(handler func(*gorm.DB) error) error {
-				return db.Transaction(func(tx *gorm.DB) error { _, err := idempotency.Do(tx, "s", "e", nil, handler); return err })
+				return db.Transaction(func(tx *gorm.DB) error {
+					_, err := idempotency.Do(tx, "s", "e", nil, handler)
+					return err
+				})
 			},
 		}
 		for name, deliver := range deliver {
@@ -170,7 +184,8 @@ func TestGoroutineCanRunIndependentDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for _, prepared := range []bool{false, true} {
-			db, otherDB := openDB(t, dbOptions{gorm: gorm.Config{PrepareStmt: prepared}}), openDB(t, dbOptions{})
+			db := openDB(t, dbOptions{gorm: gorm.Config{PrepareStmt: prepared}})
+			otherDB := openDB(t, dbOptions{})
 			_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
 				done := make(chan error)
 				go func() {

@@ -23,14 +23,17 @@ func TestPanicOrGoexitRollsBackDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		type panicked struct{ value any }
-		exits := map[string]func(){"panic": func() { panic(panicked{"value"}) }, "Goexit": runtime.Goexit}
+		exits := map[string]func(){"panic": func() { panic(panicked{value: "value"}) }, "Goexit": runtime.Goexit}
 		for depth, deliver := range map[string]func(db *gorm.DB, handler func(*gorm.DB) error) error{
 			"standalone": func(db *gorm.DB, handler func(*gorm.DB) error) error {
 				_, err := idempotency.Do(db, "s", "e", nil, handler)
 				return err
 			},
 			"nested": func(db *gorm.DB, handler func(*gorm.DB) error) error {
-				_, err := idempotency.Do(db, "s", "outer", nil, func(tx *gorm.DB) error { _, err := idempotency.Do(tx, "s", "e", nil, handler); return err })
+				_, err := idempotency.Do(db, "s", "outer", nil, func(tx *gorm.DB) error {
+					_, err := idempotency.Do(tx, "s", "e", nil, handler)
+					return err
+				})
 				return err
 			},
 			"in a transaction inside": func(db *gorm.DB, handler func(*gorm.DB) error) error {
@@ -38,7 +41,10 @@ func TestPanicOrGoexitRollsBackDelivery(t *testing.T) {
 				return err
 			},
 			"joined": func(db *gorm.DB, handler func(*gorm.DB) error) error {
-				return db.Transaction(func(tx *gorm.DB) error { _, err := idempotency.Do(tx, "s", "e", nil, handler); return err })
+				return db.Transaction(func(tx *gorm.DB) error {
+					_, err := idempotency.Do(tx, "s", "e", nil, handler)
+					return err
+				})
 			},
 		} {
 			for name, exit := range exits {
@@ -55,7 +61,7 @@ func TestPanicOrGoexitRollsBackDelivery(t *testing.T) {
 					})
 					t.Errorf("%s, %s: the call returned %v", name, depth, err)
 				}()
-				if value := <-recovered; name == "panic" && value != any(panicked{"value"}) || name != "panic" && value != nil {
+				if value := <-recovered; name == "panic" && value != any(panicked{value: "value"}) || name != "panic" && value != nil {
 					t.Errorf("%s, %s: recovered %v", name, depth, value)
 				}
 				if failed := observed.ofKind(idempotency.Failed); len(failed) == 0 || len(failed) != len(observed.all) {
@@ -97,10 +103,25 @@ func TestCancelledDeliveryRollsBack(t *testing.T) {
 			"held":      {}, // waits for another process
 			"held here": {}, // waits in the gate
 			"blocked":   {}, // waits in the server, for a holder that is not this library
-			"noticed":   {handler: func(tx *gorm.DB, cancel func()) error { cancel(); return writeOrder(tx) }},
-			"unnoticed": {handler: func(tx *gorm.DB, cancel func()) error { defer cancel(); return writeOrder(tx) }},
-			"reworded":  {handler: func(_ *gorm.DB, cancel func()) error { cancel(); return errRollback }},
-			"joined":    {handler: func(tx *gorm.DB, cancel func()) error { defer cancel(); return writeOrder(tx) }, joined: true}, // the caller has another context
+			"noticed": {handler: func(tx *gorm.DB, cancel func()) error {
+				cancel()
+				return writeOrder(tx)
+			}},
+			"unnoticed": {handler: func(tx *gorm.DB, cancel func()) error {
+				defer cancel()
+				return writeOrder(tx)
+			}},
+			"reworded": {handler: func(_ *gorm.DB, cancel func()) error {
+				cancel()
+				return errRollback
+			}},
+			"joined": {
+				handler: func(tx *gorm.DB, cancel func()) error {
+					defer cancel()
+					return writeOrder(tx)
+				},
+				joined: true,
+			}, // the caller has another context
 		} {
 			t.Run(id, func(t *testing.T) {
 				dsn := testdb.Of(t).DSN(t)
@@ -151,11 +172,17 @@ func TestCancellationDuringCommitIsAtomic(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		completed := func() {}
-		db, trace := openTraced(t, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: stepLogger{logger.Discard, func(step string) {
-			if step == "complete" {
-				completed()
-			}
-		}}}})
+		db, trace := openTraced(t, dbOptions{
+			dsn: dsn,
+			gorm: gorm.Config{Logger: stepLogger{
+				Interface: logger.Discard,
+				afterStep: func(step string) {
+					if step == "complete" {
+						completed()
+					}
+				},
+			}},
+		})
 		other := openDB(t, dbOptions{dsn: dsn})
 		for round := range 3 * 50 {
 			id := fmt.Sprintf("e%d", round)

@@ -66,9 +66,16 @@ func TestLoweredIsolationIsLoggedOnce(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		lockingRead := func(tx *gorm.DB) error { return tx.Clauses(forUpdate).Take(&wallet{}, 2).Error }
-		for level, want := range map[sql.IsolationLevel]int{sql.LevelDefault: 1, sql.LevelReadCommitted: 0, idempotency.ConnectionIsolation: 0} {
+		for level, want := range map[sql.IsolationLevel]int{
+			sql.LevelDefault:                1,
+			sql.LevelReadCommitted:          0,
+			idempotency.ConnectionIsolation: 0,
+		} {
 			logs := &logRecorder{}
-			db, _ := openRepeatableRead(t, dbOptions{gorm: gorm.Config{Logger: logs}, config: idempotency.Config{Isolation: level}})
+			db, _ := openRepeatableRead(t, dbOptions{
+				gorm:   gorm.Config{Logger: logs},
+				config: idempotency.Config{Isolation: level},
+			})
 			requireNoError(t, viaDo(db, "plain", func(tx *gorm.DB) error { return viaDo(tx, "inner", writeOrder) }))
 			if warnings := logs.linesAt("warn"); len(warnings) > 0 {
 				t.Errorf("without a locking read: %q", warnings)

@@ -35,7 +35,8 @@ func TestCallersTransactionSurvivesEveryOutcome(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		db, other := openDB(t, dbOptions{dsn: dsn}), openDB(t, dbOptions{dsn: dsn})
+		db := openDB(t, dbOptions{dsn: dsn})
+		other := openDB(t, dbOptions{dsn: dsn})
 		requireProcessed(t, db, "known")
 		// With a single writer, the caller cannot write while another transaction holds a key.
 		concurrent := testdb.Of(t).Has(testdb.RowLocks)
@@ -49,19 +50,36 @@ func TestCallersTransactionSurvivesEveryOutcome(t *testing.T) {
 				handler func(*gorm.DB) error
 				want    error
 			}{
-				"duplicate":   {"known", nil, mustNotRun(t), nil},
-				"mismatch":    {"known", []byte("changed"), mustNotRun(t), idempotency.ErrDigestMismatch},
-				"in flight":   {"held", nil, mustNotRun(t), idempotency.ErrInFlight},
-				"invalid key": {"\x00", nil, mustNotRun(t), idempotency.ErrInvalidKey},
-				"failure":     {"new", nil, func(tx *gorm.DB) error { return errors.Join(writeOrder(tx), tx.Exec(invalidQuery).Error, errRollback) }, errRollback},
-				"Begin":       {"new", nil, func(tx *gorm.DB) error { return errors.Join(writeOrder(tx), tx.Begin().Error) }, gorm.ErrInvalidTransaction},
-				"rows left open": {"new", nil, func(tx *gorm.DB) error {
-					rows, err := tx.Raw(largeQuery).Rows()
-					if err == nil {
-						rows.Next()
-					}
-					return errors.Join(err, writeOrder(tx), errRollback)
-				}, errRollback},
+				"duplicate": {id: "known", handler: mustNotRun(t)},
+				"mismatch": {
+					id:      "known",
+					body:    []byte("changed"),
+					handler: mustNotRun(t),
+					want:    idempotency.ErrDigestMismatch,
+				},
+				"in flight":   {id: "held", handler: mustNotRun(t), want: idempotency.ErrInFlight},
+				"invalid key": {id: "\x00", handler: mustNotRun(t), want: idempotency.ErrInvalidKey},
+				"failure": {
+					id:      "new",
+					handler: func(tx *gorm.DB) error { return errors.Join(writeOrder(tx), tx.Exec(invalidQuery).Error, errRollback) },
+					want:    errRollback,
+				},
+				"Begin": {
+					id:      "new",
+					handler: func(tx *gorm.DB) error { return errors.Join(writeOrder(tx), tx.Begin().Error) },
+					want:    gorm.ErrInvalidTransaction,
+				},
+				"rows left open": {
+					id: "new",
+					handler: func(tx *gorm.DB) error {
+						rows, err := tx.Raw(largeQuery).Rows()
+						if err == nil {
+							rows.Next()
+						}
+						return errors.Join(err, writeOrder(tx), errRollback)
+					},
+					want: errRollback,
+				},
 			} {
 				if test.id == "held" && !concurrent {
 					continue
@@ -107,7 +125,8 @@ func TestJoinedSuccessIsProvisional(t *testing.T) {
 			observed := &observationRecorder{}
 			db := openDB(t, dbOptions{config: idempotency.Config{Observe: observed.add}})
 			err := transaction(db, func(tx *gorm.DB) error {
-				first, replay := requireProcessed(t, tx, "e"), requireReplay(t, tx, "e")
+				first := requireProcessed(t, tx, "e")
+				replay := requireReplay(t, tx, "e")
 				if !first.Provisional || !replay.Provisional {
 					t.Errorf("%s: %+v, and again %+v", kind, first, replay)
 				}
@@ -166,7 +185,8 @@ func TestKeysClaimedInOppositeOrderDoNotDeadlock(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{config: idempotency.Config{Wait: longTimeout}}) // which a joined call never does
-		first, second := db.Begin(), db.Begin()
+		first := db.Begin()
+		second := db.Begin()
 		defer first.Rollback()
 		defer second.Rollback()
 		claim := func(tx *gorm.DB, id string) error {
@@ -187,7 +207,9 @@ func TestConcurrentJoinedCallsDoNotLoseWritesSilently(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		failedIn, otherIn, failedOut := make(chan struct{}), make(chan struct{}), make(chan struct{})
+		failedIn := make(chan struct{})
+		otherIn := make(chan struct{})
+		failedOut := make(chan struct{})
 		var failed, other error
 		err := db.Transaction(func(tx *gorm.DB) error {
 			var calls sync.WaitGroup
@@ -277,7 +299,9 @@ func TestNestedCallsRollBackIndependently(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for which, handle := range map[string]func(db, tx *gorm.DB) *gorm.DB{
-			"tx": func(_, tx *gorm.DB) *gorm.DB { return tx }, "handler's context": globalHandles["handler's context"], "no context": globalHandles["no context"],
+			"tx":                func(_, tx *gorm.DB) *gorm.DB { return tx },
+			"handler's context": globalHandles["handler's context"],
+			"no context":        globalHandles["no context"],
 		} {
 			db := openDB(t, dbOptions{})
 			result, err := idempotency.Do(db, "s", "outer", nil, func(outer *gorm.DB) error {
@@ -340,7 +364,10 @@ func TestJoinedClaimsLimitAdvisoryLocks(t *testing.T) {
 		})
 		requireNoError(t, err)
 		trace.drain() // another transaction has its own share
-		requireNoError(t, db.Transaction(func(tx *gorm.DB) error { requireProcessed(t, tx, "next"); return nil }))
+		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
+			requireProcessed(t, tx, "next")
+			return nil
+		}))
 		if trace.count("claim") != 1 {
 			t.Error("the next transaction claims without a lock")
 		}
@@ -358,16 +385,26 @@ func TestSavepointsOfAJoinedCall(t *testing.T) {
 			state   string // of the call's error
 			want    []string
 		}{
-			"dropped error": {func(tx *gorm.DB) error { _ = tx.Exec(invalidQuery).Error; return nil }, "25P02", []string{
-				"SAVEPOINT idempotency_1", "claim", invalidQuery, "ROLLBACK TO SAVEPOINT idempotency_1", "RELEASE SAVEPOINT idempotency_1",
-			}},
-			"write behind an inner call": {func(tx *gorm.DB) error {
-				_, err := idempotency.Do(tx, "s", "inner", nil, noopHandler)
-				return errors.Join(err, tx.Exec("DELETE FROM orders").Error)
-			}, "", []string{
-				"SAVEPOINT idempotency_1", "claim", "SAVEPOINT idempotency_2", "claim", "RELEASE SAVEPOINT idempotency_2", "DELETE FROM orders",
-				"RELEASE SAVEPOINT idempotency_1",
-			}},
+			"dropped error": {
+				handler: func(tx *gorm.DB) error {
+					_ = tx.Exec(invalidQuery).Error
+					return nil
+				},
+				state: "25P02",
+				want: []string{
+					"SAVEPOINT idempotency_1", "claim", invalidQuery, "ROLLBACK TO SAVEPOINT idempotency_1", "RELEASE SAVEPOINT idempotency_1",
+				},
+			},
+			"write behind an inner call": {
+				handler: func(tx *gorm.DB) error {
+					_, err := idempotency.Do(tx, "s", "inner", nil, noopHandler)
+					return errors.Join(err, tx.Exec("DELETE FROM orders").Error)
+				},
+				want: []string{
+					"SAVEPOINT idempotency_1", "claim", "SAVEPOINT idempotency_2", "claim", "RELEASE SAVEPOINT idempotency_2", "DELETE FROM orders",
+					"RELEASE SAVEPOINT idempotency_1",
+				},
+			},
 		} {
 			requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
 				trace.drain()

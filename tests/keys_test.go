@@ -16,20 +16,20 @@ import (
 
 // invalidKeys are keys that no table can hold, or that are a slip. The limits are in bytes, whatever compresses well.
 var invalidKeys = []struct{ source, id, field string }{
-	{"", "e", "source"},
-	{"s", "", "event id"},
-	{"s\x00", "e", "source"},
-	{"\xff", "e", "source"},
-	{"s\r\n", "e", "source"},
-	{"s", "\xed\xa0\x80", "event id"}, // a surrogate in UTF-8
-	{"s", "\xc0\x80", "event id"},     // an overlong NUL
-	{"s", "e\t1", "event id"},
-	{"s", "e\u0085", "event id"}, // a C1 control
-	{"s", "\ufeffe", "event id"}, // a byte-order mark
-	{strings.Repeat("s", 256), "e", "source"},
-	{strings.Repeat("ж", 128), "e", "source"},
-	{"s", strings.Repeat("e", 1025), "event id"},
-	{"s", strings.Repeat("😀", 257), "event id"},
+	{source: "", id: "e", field: "source"},
+	{source: "s", id: "", field: "event id"},
+	{source: "s\x00", id: "e", field: "source"},
+	{source: "\xff", id: "e", field: "source"},
+	{source: "s\r\n", id: "e", field: "source"},
+	{source: "s", id: "\xed\xa0\x80", field: "event id"}, // a surrogate in UTF-8
+	{source: "s", id: "\xc0\x80", field: "event id"},     // an overlong NUL
+	{source: "s", id: "e\t1", field: "event id"},
+	{source: "s", id: "e\u0085", field: "event id"}, // a C1 control
+	{source: "s", id: "\ufeffe", field: "event id"}, // a byte-order mark
+	{source: strings.Repeat("s", 256), id: "e", field: "source"},
+	{source: strings.Repeat("ж", 128), id: "e", field: "source"},
+	{source: "s", id: strings.Repeat("e", 1025), field: "event id"},
+	{source: "s", id: strings.Repeat("😀", 257), field: "event id"},
 }
 
 // Every function that takes a key refuses a bad one, and says no more of it than which field it is.

@@ -68,7 +68,7 @@ func (l *mysqlLink) dial(ctx context.Context, network, address string) (net.Conn
 	if err != nil {
 		return nil, err
 	}
-	return mysqlLinkConn{conn, l}, nil
+	return mysqlLinkConn{Conn: conn, link: l}, nil
 }
 
 type mysqlLinkConn struct {
@@ -105,7 +105,10 @@ func openThroughProxy(t *testing.T, dsn string, pool func(driver.Connector) *sql
 	proxy, err := faultproxy.Start(pgconn.NetworkAddress(config.Host, config.Port))
 	requireNoError(t, err)
 	t.Cleanup(func() { _ = proxy.Close() })
-	config.Host, config.Port, config.TLSConfig, config.Fallbacks = "127.0.0.1", proxy.Port(), nil, nil
+	config.Host = "127.0.0.1"
+	config.Port = proxy.Port()
+	config.TLSConfig = nil
+	config.Fallbacks = nil
 	opened := pool(stdlib.GetConnector(*config))
 	opened.SetMaxIdleConns(-1)
 	return openDB(t, dbOptions{dialector: postgres.New(postgres.Config{Conn: opened})}), proxy

@@ -38,19 +38,38 @@ func TestEveryCallIsObservedOnce(t *testing.T) {
 			kind     idempotency.Kind
 			err      error // nil: any, where the kind is an error's
 		}{
-			{db, "e", "", placeOrder("e"), idempotency.Executed, nil},
-			{db, "e", "", mustNotRun(t), idempotency.Replayed, nil},
-			{db, "e", "x", mustNotRun(t), idempotency.Mismatch, idempotency.ErrDigestMismatch},
-			{db, "held", "", mustNotRun(t), idempotency.InFlight, idempotency.ErrInFlight},
-			{db, "f", "", failing, idempotency.Failed, failure},
-			{db.WithContext(cancelled), "f", "", mustNotRun(t), idempotency.Failed, context.Canceled},
-			{db, "f", "", func(*gorm.DB) error { panic(secret) }, idempotency.Failed, nil},
-			{db, "late", "", failAtCommit, idempotency.Failed, nil},
-			{db, "u", "", func(tx *gorm.DB) error { return tx.Commit().Error }, idempotency.OutcomeUnknown, idempotency.ErrOutcomeUnknown},
-			{tx, "j", "", placeOrder("j"), idempotency.Executed, nil},
-			{tx, "j", "", mustNotRun(t), idempotency.Replayed, nil},
-			{tx, "k", "", failing, idempotency.Failed, failure},
-			{tx, "held", "", mustNotRun(t), idempotency.InFlight, idempotency.ErrInFlight},
+			{db: db, id: "e", handler: placeOrder("e"), kind: idempotency.Executed},
+			{db: db, id: "e", handler: mustNotRun(t), kind: idempotency.Replayed},
+			{
+				db:      db,
+				id:      "e",
+				body:    "x",
+				handler: mustNotRun(t),
+				kind:    idempotency.Mismatch,
+				err:     idempotency.ErrDigestMismatch,
+			},
+			{db: db, id: "held", handler: mustNotRun(t), kind: idempotency.InFlight, err: idempotency.ErrInFlight},
+			{db: db, id: "f", handler: failing, kind: idempotency.Failed, err: failure},
+			{
+				db:      db.WithContext(cancelled),
+				id:      "f",
+				handler: mustNotRun(t),
+				kind:    idempotency.Failed,
+				err:     context.Canceled,
+			},
+			{db: db, id: "f", handler: func(*gorm.DB) error { panic(secret) }, kind: idempotency.Failed},
+			{db: db, id: "late", handler: failAtCommit, kind: idempotency.Failed},
+			{
+				db:      db,
+				id:      "u",
+				handler: func(tx *gorm.DB) error { return tx.Commit().Error },
+				kind:    idempotency.OutcomeUnknown,
+				err:     idempotency.ErrOutcomeUnknown,
+			},
+			{db: tx, id: "j", handler: placeOrder("j"), kind: idempotency.Executed},
+			{db: tx, id: "j", handler: mustNotRun(t), kind: idempotency.Replayed},
+			{db: tx, id: "k", handler: failing, kind: idempotency.Failed, err: failure},
+			{db: tx, id: "held", handler: mustNotRun(t), kind: idempotency.InFlight, err: idempotency.ErrInFlight},
 		} {
 			if test.kind == idempotency.OutcomeUnknown && !testdb.Of(t).Has(testdb.PostgreSQL) {
 				continue // See TestHandlerThatEndsItsTransaction.

@@ -26,28 +26,35 @@ var partialFailures = map[string]struct {
 	needs   testdb.Capability
 }{
 	// What is undone alone.
-	"rows that fail behind the last one read": {needs: testdb.Server, effects: 2, handler: func(t *testing.T, db, _ *gorm.DB) error {
-		t.Helper()
-		requireNoError(t, writeOrder(db))
-		rows, err := db.Raw("SELECT 9223372036854775805 + n FROM numbers").Rows() // The third row overflows.
-		requireNoError(t, err)
-		if !rows.Next() || rows.Close() == nil {
-			t.Error("no row, or no error behind it")
-		}
-		return writeOrder(db)
-	}},
-	"rows that are left open": {effects: 2, handler: func(_ *testing.T, db, tx *gorm.DB) error {
-		for _, handle := range []*gorm.DB{tx, db} {
-			rows, err := handle.Raw("SELECT n FROM numbers").Rows()
-			if err != nil || !rows.Next() {
-				return fmt.Errorf("no row: %w", err)
+	"rows that fail behind the last one read": {
+		needs:   testdb.Server,
+		effects: 2,
+		handler: func(t *testing.T, db, _ *gorm.DB) error {
+			t.Helper()
+			requireNoError(t, writeOrder(db))
+			rows, err := db.Raw("SELECT 9223372036854775805 + n FROM numbers").Rows() // The third row overflows.
+			requireNoError(t, err)
+			if !rows.Next() || rows.Close() == nil {
+				t.Error("no row, or no error behind it")
 			}
-			if err := writeOrder(tx); err != nil {
-				return err
+			return writeOrder(db)
+		},
+	},
+	"rows that are left open": {
+		effects: 2,
+		handler: func(_ *testing.T, db, tx *gorm.DB) error {
+			for _, handle := range []*gorm.DB{tx, db} {
+				rows, err := handle.Raw("SELECT n FROM numbers").Rows()
+				if err != nil || !rows.Next() {
+					return fmt.Errorf("no row: %w", err)
+				}
+				if err := writeOrder(tx); err != nil {
+					return err
+				}
 			}
-		}
-		return nil
-	}},
+			return nil
+		},
+	},
 	"transaction around another handler": {handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
 		requireError(t, db.Transaction(func(tx *gorm.DB) error {
@@ -74,45 +81,57 @@ var partialFailures = map[string]struct {
 		}
 		return nil
 	}},
-	"transaction whose context ends": {effects: 20, handler: func(t *testing.T, db, tx *gorm.DB) error {
-		t.Helper()
-		for range 20 {
-			ctx, cancel := context.WithCancel(tx.Statement.Context)
-			ended := db.WithContext(ctx).Begin()
-			requireNoError(t, writeOrder(ended))
-			cancel() // which rolls back, a moment later
-			if err := writeOrder(db); err != nil || ended.Commit().Error == nil {
-				return fmt.Errorf("a write: %w, and a commit", err)
+	"transaction whose context ends": {
+		effects: 20,
+		handler: func(t *testing.T, db, tx *gorm.DB) error {
+			t.Helper()
+			for range 20 {
+				ctx, cancel := context.WithCancel(tx.Statement.Context)
+				ended := db.WithContext(ctx).Begin()
+				requireNoError(t, writeOrder(ended))
+				cancel() // which rolls back, a moment later
+				if err := writeOrder(db); err != nil || ended.Commit().Error == nil {
+					return fmt.Errorf("a write: %w, and a commit", err)
+				}
 			}
-		}
-		return nil
-	}},
-	"transaction that goes on after an error": {needs: testdb.AbortOnError, handler: func(t *testing.T, db, _ *gorm.DB) error {
-		t.Helper()
-		if db.Transaction(func(tx *gorm.DB) error {
-			requireNoError(t, writeOrder(tx))
-			_ = tx.Exec(invalidQuery).Error
-			requireSQLState(t, writeOrder(tx), "25P02")
-			_ = tx.Transaction(func(*gorm.DB) error { return errRollback }) // goes back to a savepoint that there is not
 			return nil
-		}) == nil {
-			t.Error("the transaction was committed after an error")
-		}
-		return nil
-	}},
-	"savepoint around another": {effects: 1, handler: func(_ *testing.T, db, _ *gorm.DB) error {
-		return db.Transaction(func(tx *gorm.DB) error {
-			return errors.Join(tx.SavePoint("outer").Error, writeOrder(tx), tx.SavePoint("inner").Error, writeOrder(tx), tx.RollbackTo("outer").Error, writeOrder(tx))
-		})
-	}},
-	"savepoint from before others used the transaction": {effects: 1, handler: func(t *testing.T, db, tx *gorm.DB) error {
-		t.Helper()
-		requireNoError(t, errors.Join(tx.SavePoint("first").Error, writeOrder(tx)))
-		countOrders(t, db, "e") // sets a savepoint, which goes with the next statement
-		requireNoError(t, tx.RollbackTo("first").Error)
-		_ = db.Exec(invalidInsert).Error
-		return writeOrder(db)
-	}},
+		},
+	},
+	"transaction that goes on after an error": {
+		needs: testdb.AbortOnError,
+		handler: func(t *testing.T, db, _ *gorm.DB) error {
+			t.Helper()
+			if db.Transaction(func(tx *gorm.DB) error {
+				requireNoError(t, writeOrder(tx))
+				_ = tx.Exec(invalidQuery).Error
+				requireSQLState(t, writeOrder(tx), "25P02")
+				_ = tx.Transaction(func(*gorm.DB) error { return errRollback }) // goes back to a savepoint that there is not
+				return nil
+			}) == nil {
+				t.Error("the transaction was committed after an error")
+			}
+			return nil
+		},
+	},
+	"savepoint around another": {
+		effects: 1,
+		handler: func(_ *testing.T, db, _ *gorm.DB) error {
+			return db.Transaction(func(tx *gorm.DB) error {
+				return errors.Join(tx.SavePoint("outer").Error, writeOrder(tx), tx.SavePoint("inner").Error, writeOrder(tx), tx.RollbackTo("outer").Error, writeOrder(tx))
+			})
+		},
+	},
+	"savepoint from before others used the transaction": {
+		effects: 1,
+		handler: func(t *testing.T, db, tx *gorm.DB) error {
+			t.Helper()
+			requireNoError(t, errors.Join(tx.SavePoint("first").Error, writeOrder(tx)))
+			countOrders(t, db, "e") // sets a savepoint, which goes with the next statement
+			requireNoError(t, tx.RollbackTo("first").Error)
+			_ = db.Exec(invalidInsert).Error
+			return writeOrder(db)
+		},
+	},
 	"transaction that is read-only": {handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
 		if db.Transaction(writeOrder, &sql.TxOptions{ReadOnly: true}) == nil {
@@ -120,124 +139,186 @@ var partialFailures = map[string]struct {
 		}
 		return nil
 	}},
-	"70 writes that fail": {effects: 1, handler: func(_ *testing.T, db, _ *gorm.DB) error {
-		for range 70 {
-			_ = db.Exec(invalidInsert).Error
-		}
-		return writeOrder(db)
-	}},
-	"failed call behind 60 others": {effects: 60, handler: func(t *testing.T, db, _ *gorm.DB) error {
-		t.Helper()
-		for n := range 61 {
-			failure := map[bool]error{true: errRollback}[n == 60]
-			_, err := idempotency.Do(db, "s", fmt.Sprint(n), nil, func(tx *gorm.DB) error { return errors.Join(writeOrder(tx), failure) })
-			requireError(t, err, failure)
-		}
-		return nil
-	}},
-	"write beside a slow read of the handler's tx": {needs: testdb.Server, effects: 1, handler: func(t *testing.T, db, tx *gorm.DB) error {
-		t.Helper()
-		begun := perDatabase[string]{
-			postgres: `SELECT EXISTS (SELECT FROM pg_stat_activity
+	"70 writes that fail": {
+		effects: 1,
+		handler: func(_ *testing.T, db, _ *gorm.DB) error {
+			for range 70 {
+				_ = db.Exec(invalidInsert).Error
+			}
+			return writeOrder(db)
+		},
+	},
+	"failed call behind 60 others": {
+		effects: 60,
+		handler: func(t *testing.T, db, _ *gorm.DB) error {
+			t.Helper()
+			for n := range 61 {
+				failure := map[bool]error{true: errRollback}[n == 60]
+				_, err := idempotency.Do(db, "s", fmt.Sprint(n), nil, func(tx *gorm.DB) error { return errors.Join(writeOrder(tx), failure) })
+				requireError(t, err, failure)
+			}
+			return nil
+		},
+	},
+	"write beside a slow read of the handler's tx": {
+		needs:   testdb.Server,
+		effects: 1,
+		handler: func(t *testing.T, db, tx *gorm.DB) error {
+			t.Helper()
+			begun := perDatabase[string]{
+				postgres: `SELECT EXISTS (SELECT FROM pg_stat_activity
 			WHERE query LIKE '%slow%' AND datname = current_database() AND pid <> pg_backend_pid())`,
-			mysql: `SELECT count(*) > 0 FROM information_schema.processlist
+				mysql: `SELECT count(*) > 0 FROM information_schema.processlist
 			WHERE info LIKE '%slow%' AND db = DATABASE() AND id <> CONNECTION_ID()`,
-		}.of(t)
-		ended := make(chan error, 1)
-		go func() {
-			ended <- tx.Table("numbers").Select("repeat('slow', 10000), " + sleepFunction.of(t) + "(0.1)").Find(&[]map[string]any{}).Error
-		}()
-		outside := db.WithContext(idempotency.WithoutScope(t.Context()))
-		// MySQL lists the read only while it runs, so a stalled poll can miss it.
-		eventually(t, "the read begins", func() bool { return len(ended) > 0 || queryValue[bool](t, outside, begun) })
-		return errors.Join(writeOrder(db), <-ended)
-	}},
+			}.of(t)
+			ended := make(chan error, 1)
+			go func() {
+				ended <- tx.Table("numbers").Select("repeat('slow', 10000), " + sleepFunction.of(t) + "(0.1)").Find(&[]map[string]any{}).Error
+			}()
+			outside := db.WithContext(idempotency.WithoutScope(t.Context()))
+			// MySQL lists the read only while it runs, so a stalled poll can miss it.
+			eventually(t, "the read begins", func() bool { return len(ended) > 0 || queryValue[bool](t, outside, begun) })
+			return errors.Join(writeOrder(db), <-ended)
+		},
+	},
 
 	// What cannot be undone alone.
-	"error of the handler's tx": {needs: testdb.AbortOnError, err: "an error of the handler's tx", handler: func(t *testing.T, db, tx *gorm.DB) error {
-		t.Helper()
-		countOrders(t, db, "e") // sets a savepoint, to which nobody may go back now
-		_ = tx.Exec("SELECT nonsense").Error
-		_, _ = writeOrder(db), writeOrder(db)
-		return nil
-	}},
-	"error of the handler's tx, behind a savepoint": {needs: testdb.AbortOnError, err: "an earlier error has aborted", handler: func(t *testing.T, db, tx *gorm.DB) error {
-		t.Helper()
-		countOrders(t, db, "e") // others use the transaction
-		requireNoError(t, tx.Transaction(writeOrder))
-		_ = tx.Exec("SELECT nonsense").Error
-		return nil
-	}},
-	"rows left open beside the library": {needs: testdb.PostgreSQL, err: "has left rows open", handler: func(t *testing.T, db, tx *gorm.DB) error {
-		t.Helper()
-		rows, err := tx.Statement.ConnPool.QueryContext(t.Context(), largeQuery)
-		requireNoError(t, err)
-		defer rows.Close()
-		_ = writeOrder(db)
-		return rows.Err()
-	}},
-	"statement that runs into its deadline":         {needs: testdb.PostgreSQL, err: "the connection was lost", handler: ignoreStatementDeadline},
-	"statement whose deadline ends the transaction": {needs: testdb.MySQL, err: "an error has ended it", handler: ignoreStatementDeadline},
-	"rollback behind 60 writes": {needs: testdb.PostgreSQL, err: "60 writes", handler: func(t *testing.T, db, _ *gorm.DB) error {
-		t.Helper()
-		for range 60 {
-			requireNoError(t, writeOrder(db))
-		}
-		_ = db.Transaction(func(tx *gorm.DB) error { return errors.Join(writeOrder(tx), errRollback) })
-		return nil
-	}},
-	"failed write behind 60 others": {needs: testdb.AbortOnError, err: "60 writes", handler: func(t *testing.T, db, _ *gorm.DB) error {
-		t.Helper()
-		for range 59 {
-			requireNoError(t, writeOrder(db))
-		}
-		first := db.Begin()
-		requireNoError(t, errors.Join(writeOrder(first), writeOrder(db)))
-		_ = first.Exec(invalidInsert).Error // its savepoint is from before the other's write
-		_ = first.Rollback().Error
-		return nil
-	}},
-	"rollback around what others wrote": {err: "undone what others had written", handler: func(t *testing.T, db, _ *gorm.DB) error {
-		t.Helper()
-		first := db.Begin()
-		requireNoError(t, errors.Join(writeOrder(first), writeOrder(db), writeOrder(first)))
-		_ = first.Rollback().Error
-		return nil
-	}},
-	"rollback around a log of failures": {err: "partial_rollback_test.go:", handler: func(t *testing.T, db, _ *gorm.DB) error {
-		t.Helper()
-		_ = db.Transaction(func(tx *gorm.DB) error {
-			return errors.Join(writeOrder(tx), db.Create(&order{Event: "log"}).Error, errRollback)
-		})
-		return nil
-	}},
-	"rollback around what others wrote, behind many writes": {err: "undone what others had written", handler: func(t *testing.T, db, _ *gorm.DB) error {
-		t.Helper()
-		for range 59 { // of the sixtieth it is known, too, who has written since
-			requireNoError(t, writeOrder(db))
-		}
-		first, second := db.Begin(), db.Begin()
-		requireNoError(t, errors.Join(writeOrder(first), second.SavePoint("mine").Error, writeOrder(first), writeOrder(db)))
-		_ = first.Rollback().Error
-		_ = second.Commit().Error
-		return nil
-	}},
-	"COMMIT by database/sql": {err: "COMMIT inside a handler", handler: func(_ *testing.T, db, _ *gorm.DB) error {
-		tx, err := idempotency.Tx(db)
-		_, _ = tx.Exec("COMMIT")
-		return err
-	}},
-	"Rollback of the handler's own transaction": {err: "its own transaction", handler: func(_ *testing.T, db, tx *gorm.DB) error {
-		own, err := idempotency.Tx(db)
-		err = errors.Join(err, writeOrder(tx))
-		_ = own.Rollback()
-		return err
-	}},
-	"transaction that is left open": {err: "still open", handler: func(_ *testing.T, db, _ *gorm.DB) error { return writeOrder(db.Begin()) }},
-	"another isolation level": {needs: testdb.IsolationLevels, err: "isolation level", handler: func(_ *testing.T, db, _ *gorm.DB) error {
-		_ = db.Transaction(writeOrder, &sql.TxOptions{Isolation: sql.LevelSerializable})
-		return nil
-	}},
+	"error of the handler's tx": {
+		needs: testdb.AbortOnError,
+		err:   "an error of the handler's tx",
+		handler: func(t *testing.T, db, tx *gorm.DB) error {
+			t.Helper()
+			countOrders(t, db, "e") // sets a savepoint, to which nobody may go back now
+			_ = tx.Exec("SELECT nonsense").Error
+			_ = writeOrder(db)
+			_ = writeOrder(db)
+			return nil
+		},
+	},
+	"error of the handler's tx, behind a savepoint": {
+		needs: testdb.AbortOnError,
+		err:   "an earlier error has aborted",
+		handler: func(t *testing.T, db, tx *gorm.DB) error {
+			t.Helper()
+			countOrders(t, db, "e") // others use the transaction
+			requireNoError(t, tx.Transaction(writeOrder))
+			_ = tx.Exec("SELECT nonsense").Error
+			return nil
+		},
+	},
+	"rows left open beside the library": {
+		needs: testdb.PostgreSQL,
+		err:   "has left rows open",
+		handler: func(t *testing.T, db, tx *gorm.DB) error {
+			t.Helper()
+			rows, err := tx.Statement.ConnPool.QueryContext(t.Context(), largeQuery)
+			requireNoError(t, err)
+			defer rows.Close()
+			_ = writeOrder(db)
+			return rows.Err()
+		},
+	},
+	"statement that runs into its deadline": {
+		needs:   testdb.PostgreSQL,
+		err:     "the connection was lost",
+		handler: ignoreStatementDeadline,
+	},
+	"statement whose deadline ends the transaction": {
+		needs:   testdb.MySQL,
+		err:     "an error has ended it",
+		handler: ignoreStatementDeadline,
+	},
+	"rollback behind 60 writes": {
+		needs: testdb.PostgreSQL,
+		err:   "60 writes",
+		handler: func(t *testing.T, db, _ *gorm.DB) error {
+			t.Helper()
+			for range 60 {
+				requireNoError(t, writeOrder(db))
+			}
+			_ = db.Transaction(func(tx *gorm.DB) error { return errors.Join(writeOrder(tx), errRollback) })
+			return nil
+		},
+	},
+	"failed write behind 60 others": {
+		needs: testdb.AbortOnError,
+		err:   "60 writes",
+		handler: func(t *testing.T, db, _ *gorm.DB) error {
+			t.Helper()
+			for range 59 {
+				requireNoError(t, writeOrder(db))
+			}
+			first := db.Begin()
+			requireNoError(t, errors.Join(writeOrder(first), writeOrder(db)))
+			_ = first.Exec(invalidInsert).Error // its savepoint is from before the other's write
+			_ = first.Rollback().Error
+			return nil
+		},
+	},
+	"rollback around what others wrote": {
+		err: "undone what others had written",
+		handler: func(t *testing.T, db, _ *gorm.DB) error {
+			t.Helper()
+			first := db.Begin()
+			requireNoError(t, errors.Join(writeOrder(first), writeOrder(db), writeOrder(first)))
+			_ = first.Rollback().Error
+			return nil
+		},
+	},
+	"rollback around a log of failures": {
+		err: "partial_rollback_test.go:",
+		handler: func(t *testing.T, db, _ *gorm.DB) error {
+			t.Helper()
+			_ = db.Transaction(func(tx *gorm.DB) error {
+				return errors.Join(writeOrder(tx), db.Create(&order{Event: "log"}).Error, errRollback)
+			})
+			return nil
+		},
+	},
+	"rollback around what others wrote, behind many writes": {
+		err: "undone what others had written",
+		handler: func(t *testing.T, db, _ *gorm.DB) error {
+			t.Helper()
+			for range 59 { // of the sixtieth it is known, too, who has written since
+				requireNoError(t, writeOrder(db))
+			}
+			first := db.Begin()
+			second := db.Begin()
+			requireNoError(t, errors.Join(writeOrder(first), second.SavePoint("mine").Error, writeOrder(first), writeOrder(db)))
+			_ = first.Rollback().Error
+			_ = second.Commit().Error
+			return nil
+		},
+	},
+	"COMMIT by database/sql": {
+		err: "COMMIT inside a handler",
+		handler: func(_ *testing.T, db, _ *gorm.DB) error {
+			tx, err := idempotency.Tx(db)
+			_, _ = tx.Exec("COMMIT")
+			return err
+		},
+	},
+	"Rollback of the handler's own transaction": {
+		err: "its own transaction",
+		handler: func(_ *testing.T, db, tx *gorm.DB) error {
+			own, err := idempotency.Tx(db)
+			err = errors.Join(err, writeOrder(tx))
+			_ = own.Rollback()
+			return err
+		},
+	},
+	"transaction that is left open": {
+		err:     "still open",
+		handler: func(_ *testing.T, db, _ *gorm.DB) error { return writeOrder(db.Begin()) },
+	},
+	"another isolation level": {
+		needs: testdb.IsolationLevels,
+		err:   "isolation level",
+		handler: func(_ *testing.T, db, _ *gorm.DB) error {
+			_ = db.Transaction(writeOrder, &sql.TxOptions{Isolation: sql.LevelSerializable})
+			return nil
+		},
+	},
 }
 
 // ignoreStatementDeadline continues after a write has exceeded its own deadline. The deadline passes while the write

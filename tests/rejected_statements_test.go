@@ -21,52 +21,124 @@ var forbiddenStatements = []struct {
 	run                    func(db, other *gorm.DB) error
 }{
 	// What would end the transaction, or change where keys are looked for.
-	{"ROLLBACK", "raw", "", func(db, _ *gorm.DB) error { return db.Exec("ROLLBACK").Error }},
-	{"COMMIT by Raw", "row", "", func(db, _ *gorm.DB) error { return db.Raw("COMMIT").Scan(&[]int{}).Error }},
-	{"COMMIT in a transaction", "raw", "", func(db, _ *gorm.DB) error {
-		return db.Transaction(func(tx *gorm.DB) error { return tx.Exec("COMMIT").Error })
-	}},
-	{"search path for the next event", "raw", "", func(db, _ *gorm.DB) error { return db.Exec("SET search_path TO public").Error }},
+	{name: "ROLLBACK", operation: "raw", run: func(db, _ *gorm.DB) error { return db.Exec("ROLLBACK").Error }},
+	{
+		name:      "COMMIT by Raw",
+		operation: "row",
+		run:       func(db, _ *gorm.DB) error { return db.Raw("COMMIT").Scan(&[]int{}).Error },
+	},
+	{
+		name:      "COMMIT in a transaction",
+		operation: "raw",
+		run: func(db, _ *gorm.DB) error {
+			return db.Transaction(func(tx *gorm.DB) error { return tx.Exec("COMMIT").Error })
+		},
+	},
+	{
+		name:      "search path for the next event",
+		operation: "raw",
+		run:       func(db, _ *gorm.DB) error { return db.Exec("SET search_path TO public").Error },
+	},
 
 	// Writes to the table of keys. A handler that answers nothing has no completion that would notice that its key is
 	// gone.
-	{"keys, by the model", "delete", "k", func(db, _ *gorm.DB) error {
-		return db.Table("idempotency_keys AS k").Where("true").Delete(&idempotency.IdempotencyKey{}).Error
-	}},
-	{"keys, by the table", "delete", "idempotency_keys", func(db, _ *gorm.DB) error {
-		schema := "public"
-		if db.Name() != "postgres" {
-			schema = db.Migrator().CurrentDatabase()
-		}
-		return db.Table(schema + ".idempotency_keys").Where("true").Delete(map[string]any{}).Error
-	}},
-	{"keys, by SQL", "raw", "idempotency_keys", func(db, _ *gorm.DB) error { return db.Exec("DELETE FROM idempotency_keys").Error }},
+	{
+		name:      "keys, by the model",
+		operation: "delete",
+		table:     "k",
+		run: func(db, _ *gorm.DB) error {
+			return db.Table("idempotency_keys AS k").Where("true").Delete(&idempotency.IdempotencyKey{}).Error
+		},
+	},
+	{
+		name:      "keys, by the table",
+		operation: "delete",
+		table:     "idempotency_keys",
+		run: func(db, _ *gorm.DB) error {
+			schema := "public"
+			if db.Name() != "postgres" {
+				schema = db.Migrator().CurrentDatabase()
+			}
+			return db.Table(schema + ".idempotency_keys").Where("true").Delete(map[string]any{}).Error
+		},
+	},
+	{
+		name:      "keys, by SQL",
+		operation: "raw",
+		table:     "idempotency_keys",
+		run:       func(db, _ *gorm.DB) error { return db.Exec("DELETE FROM idempotency_keys").Error },
+	},
 
 	// Writes that would not be undone with the handler.
-	{"Create", "create", "orders", func(_, other *gorm.DB) error { return writeOrder(other) }},
-	{"Update", "update", "orders", func(_, other *gorm.DB) error { return other.Model(&order{ID: 1000}).Update("event", "e").Error }},
-	{"Delete", "delete", "orders", func(_, other *gorm.DB) error { return other.Delete(&order{ID: 1000}).Error }},
-	{"Exec", "raw", "orders", func(_, other *gorm.DB) error { return other.Exec("DELETE FROM orders").Error }},
-	{"Raw", "row", "orders", func(_, other *gorm.DB) error {
-		return other.Raw("INSERT INTO orders (event) VALUES ('e') RETURNING id").Scan(new(int)).Error
-	}},
-	{"locking read", "query", "orders", func(_, other *gorm.DB) error {
-		return other.Clauses(clause.Locking{Strength: "UPDATE"}).Find(&[]order{}).Error
-	}},
-	{"transaction", "create", "orders", func(_, other *gorm.DB) error { return other.Transaction(writeOrder) }},
-	{"the same key", "idempotent", "idempotency_keys", func(_, other *gorm.DB) error {
-		_, err := idempotency.Do(other, "s", "e", nil, writeOrder)
-		return err
-	}},
-	{"another key in a transaction", "idempotent", "idempotency_keys", func(db, other *gorm.DB) error {
-		return other.Transaction(func(tx *gorm.DB) error {
-			_, err := idempotency.Do(tx.WithContext(db.Statement.Context), "s", "another", nil, writeOrder)
+	{name: "Create", operation: "create", table: "orders", run: func(_, other *gorm.DB) error { return writeOrder(other) }},
+	{
+		name:      "Update",
+		operation: "update",
+		table:     "orders",
+		run:       func(_, other *gorm.DB) error { return other.Model(&order{ID: 1000}).Update("event", "e").Error },
+	},
+	{
+		name:      "Delete",
+		operation: "delete",
+		table:     "orders",
+		run:       func(_, other *gorm.DB) error { return other.Delete(&order{ID: 1000}).Error },
+	},
+	{
+		name:      "Exec",
+		operation: "raw",
+		table:     "orders",
+		run:       func(_, other *gorm.DB) error { return other.Exec("DELETE FROM orders").Error },
+	},
+	{
+		name:      "Raw",
+		operation: "row",
+		table:     "orders",
+		run: func(_, other *gorm.DB) error {
+			return other.Raw("INSERT INTO orders (event) VALUES ('e') RETURNING id").Scan(new(int)).Error
+		},
+	},
+	{
+		name:      "locking read",
+		operation: "query",
+		table:     "orders",
+		run: func(_, other *gorm.DB) error {
+			return other.Clauses(clause.Locking{Strength: "UPDATE"}).Find(&[]order{}).Error
+		},
+	},
+	{
+		name:      "transaction",
+		operation: "create",
+		table:     "orders",
+		run:       func(_, other *gorm.DB) error { return other.Transaction(writeOrder) },
+	},
+	{
+		name:      "the same key",
+		operation: "idempotent",
+		table:     "idempotency_keys",
+		run: func(_, other *gorm.DB) error {
+			_, err := idempotency.Do(other, "s", "e", nil, writeOrder)
 			return err
-		})
-	}},
-	{"forgetting a key", "idempotent", "idempotency_keys", func(db, other *gorm.DB) error {
-		return idempotency.Forget(db.Statement.Context, other, "s", "another")
-	}},
+		},
+	},
+	{
+		name:      "another key in a transaction",
+		operation: "idempotent",
+		table:     "idempotency_keys",
+		run: func(db, other *gorm.DB) error {
+			return other.Transaction(func(tx *gorm.DB) error {
+				_, err := idempotency.Do(tx.WithContext(db.Statement.Context), "s", "another", nil, writeOrder)
+				return err
+			})
+		},
+	},
+	{
+		name:      "forgetting a key",
+		operation: "idempotent",
+		table:     "idempotency_keys",
+		run: func(db, other *gorm.DB) error {
+			return idempotency.Forget(db.Statement.Context, other, "s", "another")
+		},
+	},
 }
 
 // What a handler must not do is refused, with an error that names the operation, the table and the line. Nothing of the
@@ -74,7 +146,8 @@ var forbiddenStatements = []struct {
 func TestRejectedStatementFailsDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, other := openDB(t, dbOptions{}), openDB(t, dbOptions{})
+		db := openDB(t, dbOptions{})
+		other := openDB(t, dbOptions{})
 		mustExec(t, other, "INSERT INTO orders (id, event) VALUES (1000, 'before')")
 		needs := map[string][]testdb.Capability{
 			"search path for the next event": {testdb.PostgreSQL},
@@ -85,7 +158,9 @@ func TestRejectedStatementFailsDelivery(t *testing.T) {
 				continue
 			}
 			for which, handle := range map[string]func(db, tx *gorm.DB) *gorm.DB{
-				"handler's context": globalHandles["handler's context"], "no context": globalHandles["no context"], "tx": func(_, tx *gorm.DB) *gorm.DB { return tx },
+				"handler's context": globalHandles["handler's context"],
+				"no context":        globalHandles["no context"],
+				"tx":                func(_, tx *gorm.DB) *gorm.DB { return tx },
 			} {
 				_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
 					requireNoError(t, writeOrder(tx))
@@ -153,7 +228,8 @@ func TestSameTableNameInAnotherSchemaIsWritable(t *testing.T) {
 func TestHandlerReadsAnotherDatabase(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, other := openDB(t, dbOptions{}), openDB(t, dbOptions{})
+		db := openDB(t, dbOptions{})
+		other := openDB(t, dbOptions{})
 		mustExec(t, other, "INSERT INTO orders (event) VALUES ('there')")
 		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
 			ctx := tx.Statement.Context

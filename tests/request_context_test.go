@@ -40,7 +40,10 @@ func TestHooksSeeTheApplicationsContext(t *testing.T) {
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		db := openDB(t, dbOptions{})
 		create := func() error {
-			return db.WithContext(&frameworkContext{Context: context.Background(), user: "ann"}).Create(&auditedOrder{}).Error
+			return db.WithContext(&frameworkContext{
+				Context: context.Background(),
+				user:    "ann",
+			}).Create(&auditedOrder{}).Error
 		}
 		requireNoError(t, enter(db, "e", func(*gorm.DB) error {
 			requireNoError(t, create())

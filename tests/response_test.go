@@ -42,18 +42,38 @@ func TestResponsesAreReplayedExactly(t *testing.T) {
 			respond func(*gorm.DB) error
 			want    idempotency.Result
 		}{
-			"no answer":      {noopHandler, idempotency.Result{Status: 200}},
-			"lowest status":  {respondWith(100, nil), idempotency.Result{Status: 100}},
-			"highest status": {respondWith(599, nil), idempotency.Result{Status: 599}},
-			"JSON":           {respondWith(422, "no"), idempotency.Result{Status: 422, Header: typed, Body: []byte(`"no"`)}},
-			"bytes":          {respondRaw(200, nil, []byte("\x1f\x8b\x00")), idempotency.Result{Status: 200, Body: []byte("\x1f\x8b\x00")}},
+			"no answer":      {respond: noopHandler, want: idempotency.Result{Status: 200}},
+			"lowest status":  {respond: respondWith(100, nil), want: idempotency.Result{Status: 100}},
+			"highest status": {respond: respondWith(599, nil), want: idempotency.Result{Status: 599}},
+			"JSON": {
+				respond: respondWith(422, "no"),
+				want:    idempotency.Result{Status: 422, Header: typed, Body: []byte(`"no"`)},
+			},
+			"bytes": {
+				respond: respondRaw(200, nil, []byte("\x1f\x8b\x00")),
+				want:    idempotency.Result{Status: 200, Body: []byte("\x1f\x8b\x00")},
+			},
 			"headers as written, in their order": {
-				respondRaw(302, headers{"Set-Cookie": {"b=2", "a=1", "a=1"}, "x-lower": {""}, "X-None": {}, "X-Text": {"żółw \\u0041 \t"}}, nil),
-				idempotency.Result{Status: 302, Header: headers{"Set-Cookie": {"b=2", "a=1", "a=1"}, "x-lower": {""}, "X-None": {}, "X-Text": {"żółw \\u0041 \t"}}},
+				respond: respondRaw(302, headers{
+					"Set-Cookie": {"b=2", "a=1", "a=1"},
+					"x-lower":    {""},
+					"X-None":     {},
+					"X-Text":     {"żółw \\u0041 \t"},
+				}, nil),
+				want: idempotency.Result{
+					Status: 302,
+					Header: headers{
+						"Set-Cookie": {"b=2", "a=1", "a=1"},
+						"x-lower":    {""},
+						"X-None":     {},
+						"X-Text":     {"żółw \\u0041 \t"},
+					},
+				},
 			},
 		} {
 			got := deliverTwice(t, db, "s", name, test.respond)
-			test.want.Replayed, test.want.ClaimedAt = true, got.ClaimedAt
+			test.want.Replayed = true
+			test.want.ClaimedAt = got.ClaimedAt
 			if !reflect.DeepEqual(*got, test.want) {
 				t.Errorf("%s: got\n%#v, want\n%#v", name, *got, test.want)
 			}
@@ -152,10 +172,13 @@ func TestRespondCopiesBodyAndHeaders(t *testing.T) {
 				return idempotency.Respond(tx, 200, json.RawMessage(body))
 			},
 		} {
-			body, header := []byte(`[1]`), map[string][]string{"A": {"b"}}
+			body := []byte(`[1]`)
+			header := map[string][]string{"A": {"b"}}
 			got := deliverTwice(t, db, "s", name, func(tx *gorm.DB) error {
 				err := respond(tx, body, header)
-				body[1], header["A"][0], header["C"] = '2', "d", []string{"e"}
+				body[1] = '2'
+				header["A"][0] = "d"
+				header["C"] = []string{"e"}
 				return err
 			})
 			if string(got.Body) != `[1]` || name == "raw" && !reflect.DeepEqual(got.Header, map[string][]string{"A": {"b"}}) {
@@ -180,10 +203,13 @@ func TestResponseSizeLimit(t *testing.T) {
 			size int
 			want error
 		}{
-			{limited, 1 << 20, nil}, {limited, 1<<20 + 1, idempotency.ErrResponseTooLarge},
-			{unlimited, large, nil}, {unlimited, 300 << 20, idempotency.ErrResponseTooLarge},
+			{db: limited, size: 1 << 20},
+			{db: limited, size: 1<<20 + 1, want: idempotency.ErrResponseTooLarge},
+			{db: unlimited, size: large},
+			{db: unlimited, size: 300 << 20, want: idempotency.ErrResponseTooLarge},
 		} {
-			id, body := fmt.Sprint(test.size), bytes.Repeat([]byte{0x5c}, test.size)
+			id := fmt.Sprint(test.size)
+			body := bytes.Repeat([]byte{0x5c}, test.size)
 			_, err := idempotency.Do(test.db, "s", id, nil, respondRaw(200, nil, body))
 			requireError(t, err, test.want)
 			if err != nil {

@@ -34,7 +34,8 @@ func TestAutoMigrateMatchesMigrations(t *testing.T) {
 		for _, table := range tables {
 			var first string
 			for name, steps := range map[string][]func(*testing.T, *gorm.DB, string){
-				"goose first": {up, autoMigrate}, "GORM first": {autoMigrate, autoMigrate, up, autoMigrate},
+				"goose first": {up, autoMigrate},
+				"GORM first":  {autoMigrate, autoMigrate, up, autoMigrate},
 			} {
 				db := openDB(t, dbOptions{config: idempotency.Config{Table: table}})
 				mustExec(t, db, "DROP TABLE idempotency_keys")
@@ -105,13 +106,17 @@ func TestUnusableTableReturnsErrSchema(t *testing.T) {
 			"CREATE TABLE idempotency_keys AS SELECT * FROM old":                                                "primary key (source, event_id)",
 			"ALTER TABLE old RENAME TO idempotency_keys; ALTER TABLE idempotency_keys DROP COLUMN completed_at": "completed_at",
 		}
-		changes := perDatabase[map[string]string]{mysql: portable, sqlite: portable, postgres: map[string]string{
-			`SELECT 1`: "migrations.Up",
-			create:     "ADD PRIMARY KEY (source, event_id)",
-			create + `; CREATE UNIQUE INDEX k ON idempotency_keys (source, event_id) WHERE claimed_at > '2020-01-01'`: "partial",
-			create + `; ALTER TABLE idempotency_keys ADD PRIMARY KEY (source, event_id) DEFERRABLE`:                   "deferrable",
-			create + `; ALTER TABLE idempotency_keys ADD PRIMARY KEY (source, event_id), DROP COLUMN completed_at`:    "completed_at",
-		}}
+		changes := perDatabase[map[string]string]{
+			mysql:  portable,
+			sqlite: portable,
+			postgres: map[string]string{
+				`SELECT 1`: "migrations.Up",
+				create:     "ADD PRIMARY KEY (source, event_id)",
+				create + `; CREATE UNIQUE INDEX k ON idempotency_keys (source, event_id) WHERE claimed_at > '2020-01-01'`: "partial",
+				create + `; ALTER TABLE idempotency_keys ADD PRIMARY KEY (source, event_id) DEFERRABLE`:                   "deferrable",
+				create + `; ALTER TABLE idempotency_keys ADD PRIMARY KEY (source, event_id), DROP COLUMN completed_at`:    "completed_at",
+			},
+		}
 		for change, wantText := range changes.of(t) {
 			advice := perDatabase[string]{postgres: "run the migrations", mysql: wantText, sqlite: wantText}.of(t)
 			db := openDB(t, dbOptions{})
@@ -125,7 +130,9 @@ func TestUnusableTableReturnsErrSchema(t *testing.T) {
 			}
 			joined := db.Begin()
 			for err, want := range map[error]string{
-				idempotency.CheckSchema(t.Context(), db): wantText, deliver(db): advice, deliver(joined): advice,
+				idempotency.CheckSchema(t.Context(), db): wantText,
+				deliver(db):                              advice,
+				deliver(joined):                          advice,
 			} {
 				requireError(t, err, idempotency.ErrSchema)
 				if !strings.Contains(err.Error(), want) || !idempotency.Retryable(err) {

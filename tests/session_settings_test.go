@@ -54,20 +54,30 @@ func sessionVariants(t testing.TB, dsn string) map[string]string {
 	type parameter struct{ name, value string }
 	const execMode = "default_query_exec_mode"
 	modes := perDatabase[[]parameter]{
-		postgres: []parameter{{execMode, "cache_statement"}, {execMode, "exec"}, {execMode, "simple_protocol"}},
-		mysql:    []parameter{{"interpolateParams", "false"}, {"interpolateParams", "true"}},
-		sqlite:   []parameter{{"_txlock", "deferred"}, {"_txlock", "immediate"}},
+		postgres: []parameter{
+			{name: execMode, value: "cache_statement"},
+			{name: execMode, value: "exec"},
+			{name: execMode, value: "simple_protocol"},
+		},
+		mysql:  []parameter{{name: "interpolateParams", value: "false"}, {name: "interpolateParams", value: "true"}},
+		sqlite: []parameter{{name: "_txlock", value: "deferred"}, {name: "_txlock", value: "immediate"}},
 	}
 	settings := perDatabase[[]parameter]{
 		postgres: []parameter{
-			{"bytea_output", "escape"}, {"datestyle", "German"}, {"datestyle", "SQL, DMY"},
-			{"timezone", "America/St_Johns"}, {"client_encoding", "LATIN1"},
+			{name: "bytea_output", value: "escape"},
+			{name: "datestyle", value: "German"},
+			{name: "datestyle", value: "SQL, DMY"},
+			{name: "timezone", value: "America/St_Johns"},
+			{name: "client_encoding", value: "LATIN1"},
 		},
 		mysql: []parameter{
-			{"time_zone", "'-03:30'"}, {"loc", "America%2FSt_Johns"}, {"parseTime", "false"},
-			{"charset", "latin1"}, {"sql_mode", "'ANSI,NO_BACKSLASH_ESCAPES'"},
+			{name: "time_zone", value: "'-03:30'"},
+			{name: "loc", value: "America%2FSt_Johns"},
+			{name: "parseTime", value: "false"},
+			{name: "charset", value: "latin1"},
+			{name: "sql_mode", value: "'ANSI,NO_BACKSLASH_ESCAPES'"},
 		},
-		sqlite: []parameter{{"_time_format", "sqlite"}, {"_pragma", "case_sensitive_like(on)"}},
+		sqlite: []parameter{{name: "_time_format", value: "sqlite"}, {name: "_pragma", value: "case_sensitive_like(on)"}},
 	}
 	variants := map[string]string{}
 	for _, mode := range modes.of(t) {
@@ -115,7 +125,8 @@ func TestRetentionHoldsInEachEncoding(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		config := idempotency.Config{
-			Retention: 24 * time.Hour, Sources: map[string]idempotency.SourceConfig{"zürich": {Retention: 72 * time.Hour}},
+			Retention: 24 * time.Hour,
+			Sources:   map[string]idempotency.SourceConfig{"zürich": {Retention: 72 * time.Hour}},
 		}
 		encoding := perDatabase[string]{postgres: "client_encoding", mysql: "charset"}
 		db := openDB(t, dbOptions{dsn: dsn, config: idempotency.Config{Retention: day}})

@@ -122,18 +122,18 @@ func (trace *sqlTrace) beforeStep(step string, do func(*pgx.Conn)) {
 func stepOf(text string) string {
 	normalized := strings.ReplaceAll(text, "`", `"`)
 	for _, known := range []struct{ name, prefix, part string }{
-		{"claim", `INSERT INTO "idempotency_keys"`, "pg_try_advisory_xact_lock"},
-		{"claim", `INSERT INTO "idempotency_keys"`, "UTC_TIMESTAMP"},
-		{"claim", "SET STATEMENT", `INSERT INTO "idempotency_keys"`},
-		{"claim", `INSERT OR ABORT INTO "idempotency_keys"`, ""},
-		{"claim without lock", `INSERT INTO "idempotency_keys"`, ""},
-		{"look up", `SELECT encode(payload_digest`, "IS NOT NULL"},
-		{"look up", "SELECT payload_digest", "event_id"},
-		{"commit", "COMMIT; BEGIN", ""},
-		{"failure", `INSERT INTO "idempotency_keys_failures"`, ""},
-		{"complete", `UPDATE "idempotency_keys"`, ""},
-		{"order", `INSERT INTO "orders"`, ""},
-		{"begin", "begin isolation level read committed", ""},
+		{name: "claim", prefix: `INSERT INTO "idempotency_keys"`, part: "pg_try_advisory_xact_lock"},
+		{name: "claim", prefix: `INSERT INTO "idempotency_keys"`, part: "UTC_TIMESTAMP"},
+		{name: "claim", prefix: "SET STATEMENT", part: `INSERT INTO "idempotency_keys"`},
+		{name: "claim", prefix: `INSERT OR ABORT INTO "idempotency_keys"`},
+		{name: "claim without lock", prefix: `INSERT INTO "idempotency_keys"`},
+		{name: "look up", prefix: `SELECT encode(payload_digest`, part: "IS NOT NULL"},
+		{name: "look up", prefix: "SELECT payload_digest", part: "event_id"},
+		{name: "commit", prefix: "COMMIT; BEGIN"},
+		{name: "failure", prefix: `INSERT INTO "idempotency_keys_failures"`},
+		{name: "complete", prefix: `UPDATE "idempotency_keys"`},
+		{name: "order", prefix: `INSERT INTO "orders"`},
+		{name: "begin", prefix: "begin isolation level read committed"},
 	} {
 		if strings.HasPrefix(normalized, known.prefix) && strings.Contains(normalized, known.part) {
 			return known.name
@@ -184,7 +184,7 @@ func (c tracedConnector) Connect(context.Context) (driver.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return tracedConn{conn.(contextualConn), c.trace}, nil
+	return tracedConn{contextualConn: conn.(contextualConn), trace: c.trace}, nil
 }
 
 type contextualConn interface {
@@ -222,7 +222,7 @@ func (c tracedConn) BeginTx(ctx context.Context, options driver.TxOptions) (driv
 	if err != nil {
 		return nil, err
 	}
-	return tracedTx{tx, c.trace}, nil
+	return tracedTx{Tx: tx, trace: c.trace}, nil
 }
 
 func (c tracedConn) IsValid() bool {

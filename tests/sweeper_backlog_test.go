@@ -19,7 +19,12 @@ func TestSweeperRunContinuesWithBacklog(t *testing.T) {
 			requireProcessed(t, db, strconv.Itoa(n))
 		}
 		mustExec(t, db, "UPDATE idempotency_keys SET claimed_at = '2020-01-01 00:00:00', expires_at = '2020-01-02 00:00:00'")
-		sweeper := newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 2, MaxBatches: 1, Pause: time.Millisecond, Interval: time.Hour})
+		sweeper := newSweeper(t, db, idempotency.SweeperConfig{
+			BatchSize:  2,
+			MaxBatches: 1,
+			Pause:      time.Millisecond,
+			Interval:   time.Hour,
+		})
 
 		var running sync.WaitGroup
 		defer running.Wait()

@@ -62,7 +62,10 @@ func TestSweepUsesPerKeyExpiry(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		for _, sweepersRetention := range []time.Duration{0, time.Hour} {
 			dsn := testdb.Of(t).DSN(t)
-			long := openDB(t, dbOptions{dsn: dsn, config: idempotency.Config{Sources: map[string]idempotency.SourceConfig{"adyen": {Retention: 60 * day}}}})
+			long := openDB(t, dbOptions{
+				dsn:    dsn,
+				config: idempotency.Config{Sources: map[string]idempotency.SourceConfig{"adyen": {Retention: 60 * day}}},
+			})
 			short := openDB(t, dbOptions{dsn: dsn, config: idempotency.Config{Retention: time.Hour}})
 			sweeping := openDB(t, dbOptions{dsn: dsn, config: idempotency.Config{Retention: sweepersRetention}})
 			for _, db := range []*gorm.DB{long, short} {
@@ -74,7 +77,14 @@ func TestSweepUsesPerKeyExpiry(t *testing.T) {
 			for _, step := range []struct {
 				age  time.Duration
 				over int64
-			}{{59 * time.Minute, 0}, {2 * time.Minute, 2}, {29 * day, 0}, {day, 1}, {29 * day, 0}, {day, 1}} {
+			}{
+				{age: 59 * time.Minute, over: 0},
+				{age: 2 * time.Minute, over: 2},
+				{age: 29 * day, over: 0},
+				{age: day, over: 1},
+				{age: 29 * day, over: 0},
+				{age: day, over: 1},
+			} {
 				gormtest.AgeKeys(t, long, step.age)
 				requireSwept(t, newSweeper(t, sweeping, idempotency.SweeperConfig{}), step.over)
 			}
@@ -89,11 +99,19 @@ func TestSweepAppliesRetentionToKeysWithoutExpiry(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{
 			config: idempotency.Config{Sources: map[string]idempotency.SourceConfig{
-				"short": {Retention: time.Hour}, "also short": {Retention: time.Hour}, "long": {Retention: 90 * day},
+				"short":      {Retention: time.Hour},
+				"also short": {Retention: time.Hour},
+				"long":       {Retention: 90 * day},
 			}},
 			gorm: gorm.Config{NowFunc: func() time.Time { return time.Now().AddDate(1, 0, 0) }},
 		})
-		retentions := map[string]time.Duration{"short": time.Hour, "also short": time.Hour, "long": 90 * day, "default": 30 * day, `it's "quoted"`: 30 * day}
+		retentions := map[string]time.Duration{
+			"short":         time.Hour,
+			"also short":    time.Hour,
+			"long":          90 * day,
+			"default":       30 * day,
+			`it's "quoted"`: 30 * day,
+		}
 		for source, retention := range retentions {
 			insertKeys(t, db, source, 120, 2*retention, retention+time.Minute)
 			insertKeys(t, db, source, 80, retention-time.Minute, 0)
@@ -164,7 +182,7 @@ func TestBackfillIsBounded(t *testing.T) {
 		for _, want := range []struct {
 			deleted    int64
 			backfilled int
-		}{{10, 0}, {5, 5}, {0, 15}} {
+		}{{deleted: 10, backfilled: 0}, {deleted: 5, backfilled: 5}, {deleted: 0, backfilled: 15}} {
 			deleted, err := sweeper.SweepOnce(t.Context())
 			if err != nil || deleted != want.deleted || backfilled() != want.backfilled {
 				t.Fatalf("SweepOnce: %d deleted, %d backfilled, %v; want %+v", deleted, backfilled(), err, want)
@@ -212,7 +230,8 @@ func TestSweepSkipsLockedRows(t *testing.T) {
 			mustExec(t, db, `UPDATE idempotency_keys SET expires_at = now() + interval '1 day'
 				WHERE event_id IN (SELECT event_id FROM idempotency_keys ORDER BY event_id `+order+` LIMIT 5)`)
 		}
-		locked, gate := db.Begin(), db.Begin()
+		locked := db.Begin()
+		gate := db.Begin()
 		defer gate.Rollback()
 		defer locked.Rollback()
 		renew(locked, "ASC")

@@ -92,7 +92,10 @@ func TestSlowHandlerIsLoggedOnce(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		logs := &logRecorder{}
-		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}, config: idempotency.Config{SlowHandlerThreshold: time.Millisecond}})
+		db := openDB(t, dbOptions{
+			gorm:   gorm.Config{Logger: logs},
+			config: idempotency.Config{SlowHandlerThreshold: time.Millisecond},
+		})
 		requireNoError(t, viaDo(db, "slow", func(tx *gorm.DB) error {
 			eventually(t, "a warning is logged", func() bool { return len(logs.linesAt("warn")) > 0 })
 			return writeOrder(tx)

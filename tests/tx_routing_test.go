@@ -46,7 +46,10 @@ func TestEveryHandleJoinsHandlerTx(t *testing.T) {
 				})
 			},
 			"inside another handler": func(handler func(*gorm.DB) error) error {
-				_, err := idempotency.Do(db, "s", "outer", nil, func(tx *gorm.DB) error { _, err := idempotency.Do(tx, "s", "e", nil, handler); return err })
+				_, err := idempotency.Do(db, "s", "outer", nil, func(tx *gorm.DB) error {
+					_, err := idempotency.Do(tx, "s", "e", nil, handler)
+					return err
+				})
 				return err
 			},
 		} {
@@ -58,7 +61,10 @@ func TestEveryHandleJoinsHandlerTx(t *testing.T) {
 					"its session, another context":  tx.Session(&gorm.Session{NewDB: true, Context: context.Background()}),
 					"the application's, no context": db,
 					"the application's":             db.WithContext(tx.Statement.Context),
-					"the application's, prepared":   db.Session(&gorm.Session{PrepareStmt: true, Context: tx.Statement.Context}),
+					"the application's, prepared": db.Session(&gorm.Session{
+						PrepareStmt: true,
+						Context:     tx.Statement.Context,
+					}),
 				} {
 					if got := sessionID(t, handle); got != pid {
 						t.Errorf("%s, %s: backend %d, want %d", kind, name, got, pid)
@@ -223,7 +229,7 @@ func TestValuersAndSerializersCanQuery(t *testing.T) {
 			mustExec(t, db, "INSERT INTO orders (event) VALUES ('key')")
 			db = db.WithContext(context.WithValue(t.Context(), queryingSerializer{}, db))
 			use := func(handle *gorm.DB) error {
-				return errors.Join(handle.Exec("INSERT INTO orders (event) VALUES (?)", readingValuer{db}).Error, handle.Create(&encryptedOrder{Event: "e"}).Error,
+				return errors.Join(handle.Exec("INSERT INTO orders (event) VALUES (?)", readingValuer{db: db}).Error, handle.Create(&encryptedOrder{Event: "e"}).Error,
 					handle.Find(&[]encryptedOrder{}).Error)
 			}
 			for name, handle := range globalHandles {
@@ -249,7 +255,7 @@ func TestValuerWriteIsRejected(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-			_ = tx.Exec("INSERT INTO orders (event) VALUES (?)", writingValuer{db}).Error
+			_ = tx.Exec("INSERT INTO orders (event) VALUES (?)", writingValuer{db: db}).Error
 			return nil
 		})
 		requireError(t, err, idempotency.ErrRefused)
@@ -292,7 +298,8 @@ func TestGoroutineThatOutlivesItsHandler(t *testing.T) {
 		holdKey(t, openDB(t, dbOptions{}), "s", "another", nil) // while no handler runs, the library looks at nothing
 		for n := range 20 {
 			id := fmt.Sprint(n)
-			ended, stopped := make(chan struct{}), make(chan struct{})
+			ended := make(chan struct{})
+			stopped := make(chan struct{})
 			var succeeded atomic.Int64
 			var lastErr error
 			_, err := idempotency.Do(db, "s", id, nil, func(tx *gorm.DB) error {
@@ -333,11 +340,17 @@ func TestWriteBetweenHandlerAndFailedCommitIsRejected(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		completed := func() {}
-		db := openDB(t, dbOptions{dialector: unpipelinedDialector(t, testdb.Of(t).DSN(t)), gorm: gorm.Config{Logger: stepLogger{logger.Discard, func(step string) {
-			if step == "complete" {
-				completed()
-			}
-		}}}})
+		db := openDB(t, dbOptions{
+			dialector: unpipelinedDialector(t, testdb.Of(t).DSN(t)),
+			gorm: gorm.Config{Logger: stepLogger{
+				Interface: logger.Discard,
+				afterStep: func(step string) {
+					if step == "complete" {
+						completed()
+					}
+				},
+			}},
+		})
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		written := make(chan error, 1)
@@ -365,7 +378,8 @@ func TestRetainedContextDoesNotPinPayload(t *testing.T) {
 		var retained context.Context
 		var freed atomic.Int32
 		func() {
-			payload, event := make([]byte, 1<<20), new([1 << 20]byte)
+			payload := make([]byte, 1<<20)
+			event := new([1 << 20]byte)
 			runtime.AddCleanup(&payload[0], func(int) { freed.Add(1) }, 0)
 			runtime.AddCleanup(event, func(int) { freed.Add(1) }, 0)
 			_, err := idempotency.Do(db, "s", "e", payload, func(tx *gorm.DB) error {

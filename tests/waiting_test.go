@@ -25,13 +25,16 @@ func TestDuplicateOutcomeDependsOnFirstDelivery(t *testing.T) {
 				replayed bool
 				err      error
 			}{
-				"commits": {longTimeout, nil, true, nil},
-				"fails":   {longTimeout, errors.New("failure"), false, nil},
-				"lasts":   {1100 * time.Millisecond, nil, false, idempotency.ErrInFlight},
+				"commits": {wait: longTimeout, replayed: true},
+				"fails":   {wait: longTimeout, winner: errors.New("failure"), replayed: false},
+				"lasts":   {wait: 1100 * time.Millisecond, replayed: false, err: idempotency.ErrInFlight},
 			} {
 				t.Run(name+" "+outcome, func(t *testing.T) {
 					t.Parallel()
-					shared := dbOptions{dsn: withShortBusyTimeout(testdb.Of(t).DSN(t)), config: idempotency.Config{Retention: time.Second}}
+					shared := dbOptions{
+						dsn:    withShortBusyTimeout(testdb.Of(t).DSN(t)),
+						config: idempotency.Config{Retention: time.Second},
+					}
 					db := openDB(t, shared)
 					duplicates := db
 					if name == "another process" {

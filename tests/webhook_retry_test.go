@@ -20,7 +20,8 @@ import (
 
 // deliverFromGitHub delivers an event once, as GitHub does, and returns the status. The key's id is id + " 1".
 func deliverFromGitHub(db *gorm.DB, id string, handle func(tx *gorm.DB) error) int {
-	r, w := gormtest.GitHub(1).Request("secret"), httptest.NewRecorder()
+	r := gormtest.GitHub(1).Request("secret")
+	w := httptest.NewRecorder()
 	r.Header.Set("X-Github-Delivery", id)
 	r.Header.Set("X-Github-Hook-Id", "1")
 	webhook.Handler(db, webhook.GitHub("secret"), func(tx *gorm.DB, _ webhook.Event) error { return handle(tx) }).ServeHTTP(w, r)
@@ -93,13 +94,19 @@ func TestEndpointWaitsForItsOwnLostAttempt(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		var lost *keyHolder
 		other := openDB(t, dbOptions{dsn: dsn})
-		db := openDB(t, dbOptions{dsn: dsn, config: idempotency.Config{Wait: -1, Observe: func(_ context.Context, o idempotency.Observation) {
-			if o.Kind == idempotency.Failed {
-				lost = holdKey(t, other, o.Source, o.EventID, nil)
-			} else {
-				lost.release(errRollback)
-			}
-		}}})
+		db := openDB(t, dbOptions{
+			dsn: dsn,
+			config: idempotency.Config{
+				Wait: -1,
+				Observe: func(_ context.Context, o idempotency.Observation) {
+					if o.Kind == idempotency.Failed {
+						lost = holdKey(t, other, o.Source, o.EventID, nil)
+					} else {
+						lost.release(errRollback)
+					}
+				},
+			},
+		})
 		status := deliverFromGitHub(db, "e", func(tx *gorm.DB) error {
 			if lost == nil {
 				connectionLost := perDatabase[string]{

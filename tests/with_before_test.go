@@ -70,7 +70,8 @@ func pay(db *gorm.DB, gateway *paymentGateway, id string, end error, opts ...ide
 func TestWithBeforeRunsOnlyForUnprocessedEvents(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, gateway := openDB(t, dbOptions{}), &paymentGateway{err: errRollback}
+		db := openDB(t, dbOptions{})
+		gateway := &paymentGateway{err: errRollback}
 		_, _, err := pay(db, gateway, "e", nil)
 		assertError(t, err, errRollback)
 		gateway.err = nil
@@ -116,7 +117,8 @@ func TestWithBeforeRunsOnlyForUnprocessedEvents(t *testing.T) {
 func TestDuplicatesWaitForWithBefore(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		dsn, gateway := testdb.Of(t).DSN(t), &paymentGateway{proceed: make(chan struct{})}
+		dsn := testdb.Of(t).DSN(t)
+		gateway := &paymentGateway{proceed: make(chan struct{})}
 		processes := []*gorm.DB{openDB(t, dbOptions{dsn: dsn, maxConns: 4}), openDB(t, dbOptions{dsn: dsn, maxConns: 4})}
 		var callers sync.WaitGroup
 		for n := range 20 {
@@ -152,20 +154,38 @@ func TestWithBeforeRejectsWritesAndUnsupportedCalls(t *testing.T) {
 			do   func(ctx context.Context) error
 			want error
 		}{
-			"write":                    {func(ctx context.Context) error { return insertOrder(db.WithContext(ctx), "x") }, idempotency.ErrRefused},
-			"write, context forgotten": {func(context.Context) error { return insertOrder(db, "x") }, idempotency.ErrRefused},
-			"write, error swallowed":   {func(context.Context) error { _ = insertOrder(db, "x"); return nil }, idempotency.ErrRefused},
-			"write in a transaction": {func(ctx context.Context) error {
-				return db.WithContext(ctx).Transaction(func(tx *gorm.DB) error { return insertOrder(tx, "x") })
-			}, idempotency.ErrRefused},
-			"the same key": {func(ctx context.Context) error {
-				_, err := idempotency.Do(db.WithContext(ctx), "s", "e", nil, placeOrder("x"))
-				return err
-			}, idempotency.ErrRefused},
-			"a read": {func(ctx context.Context) error { return db.WithContext(ctx).Find(&[]order{}).Error }, nil},
-			"a write outside, as meant": {func(ctx context.Context) error {
+			"write": {
+				do:   func(ctx context.Context) error { return insertOrder(db.WithContext(ctx), "x") },
+				want: idempotency.ErrRefused,
+			},
+			"write, context forgotten": {
+				do:   func(context.Context) error { return insertOrder(db, "x") },
+				want: idempotency.ErrRefused,
+			},
+			"write, error swallowed": {
+				do: func(context.Context) error {
+					_ = insertOrder(db, "x")
+					return nil
+				},
+				want: idempotency.ErrRefused,
+			},
+			"write in a transaction": {
+				do: func(ctx context.Context) error {
+					return db.WithContext(ctx).Transaction(func(tx *gorm.DB) error { return insertOrder(tx, "x") })
+				},
+				want: idempotency.ErrRefused,
+			},
+			"the same key": {
+				do: func(ctx context.Context) error {
+					_, err := idempotency.Do(db.WithContext(ctx), "s", "e", nil, placeOrder("x"))
+					return err
+				},
+				want: idempotency.ErrRefused,
+			},
+			"a read": {do: func(ctx context.Context) error { return db.WithContext(ctx).Find(&[]order{}).Error }},
+			"a write outside, as meant": {do: func(ctx context.Context) error {
 				return insertOrder(db.WithContext(idempotency.WithoutScope(ctx)), "outside")
-			}, nil},
+			}},
 		} {
 			_, err := idempotency.Do(db, "s", name, nil, placeOrder(name), idempotency.WithBefore(func(ctx context.Context, _ string) error { return test.do(ctx) }))
 			if !errors.Is(err, test.want) {
@@ -175,7 +195,10 @@ func TestWithBeforeRejectsWritesAndUnsupportedCalls(t *testing.T) {
 		assertOrderCount(t, db, "x", 0)
 		assertOrderCount(t, db, "outside", 1)
 
-		option := idempotency.WithBefore(func(context.Context, string) error { t.Error("it runs"); return nil })
+		option := idempotency.WithBefore(func(context.Context, string) error {
+			t.Error("it runs")
+			return nil
+		})
 		assertError(t, db.Transaction(func(tx *gorm.DB) error {
 			_, err := idempotency.Do(tx, "s", "joined", nil, mustNotRun(t), option)
 			return err
