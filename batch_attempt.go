@@ -107,7 +107,7 @@ func (a *batchAttempt) run() (err error) {
 func (a *batchAttempt) transact() (err error) {
 	b := a.batch
 	c := a.call
-	tx, err := c.Store.Begin(c.ctx)
+	tx, err := c.Store.Begin(c.ctx, b.waitDeadline())
 	if err != nil {
 		return err
 	}
@@ -161,21 +161,23 @@ func (a *batchAttempt) handle(tx *gorm.DB) error {
 func (a *batchAttempt) claim(tx store.Tx) (map[string]time.Time, error) {
 	sorted := slices.Clone(a.keys) // Claims in ID order cannot deadlock with each other.
 	slices.SortFunc(sorted, func(x, y batchKey) int { return strings.Compare(x.id, y.id) })
-	ids := make([]string, len(sorted))
-	var digests []byte
+	keys := make([]store.BatchKey, len(sorted))
 	for i, key := range sorted {
-		ids[i] = key.id
-		digests = append(digests, a.batch.digest(key.events[0])...)
+		keys[i] = store.BatchKey{EventID: key.id, Digest: a.batch.digest(key.events[0])}
 	}
-	won := make(map[string]time.Time, len(ids))
-	err := tx.ClaimBatch(a.batch.source, ids, digests, func(id string, at time.Time) { won[id] = at })
-	if err != nil || len(won) == len(ids) {
-		return won, err
+	states, err := tx.ClaimBatch(a.batch.source, keys)
+	if err != nil {
+		return nil, err
 	}
+	won := make(map[string]time.Time, len(keys))
 	rows := make(map[string]store.Row) // A key without a row is held.
-	ids = slices.DeleteFunc(ids, func(id string) bool { return !won[id].IsZero() })
-	if err := tx.FindBatch(a.batch.source, ids, func(id string, row store.Row) { rows[id] = row }); err != nil {
-		return won, err
+	for i, state := range states {
+		switch state.Status {
+		case store.Claimed:
+			won[keys[i].EventID] = state.Row.ClaimedAt
+		case store.Stored:
+			rows[keys[i].EventID] = state.Row
+		}
 	}
 	for _, key := range a.keys {
 		held := won[key.id].IsZero() && !rows[key.id].Complete

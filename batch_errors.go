@@ -76,13 +76,13 @@ func (a *batchAttempt) classifyAfterHandler() batchFailureKind {
 	switch {
 	case errors.Is(a.err, context.DeadlineExceeded): // Includes store.ErrHandlerTimeout. Fewer events may finish in time.
 		return suspectFailure
-	case on.IsLockTimeout(transient) && hasRowLocks(on):
+	case on.IsLockTimeout(transient) && on.HasRowLocks():
 		return rowLocked
 	case a.handlerLostConnection() && a.lostConnectionBefore(): // The claim succeeded, so the statement may be too large.
 		return suspectFailure
 	case transient != nil:
 		return transientFailure
-	case on.IsInterrupted(a.err), isMissingObject(on, a.err):
+	case on.IsInterrupted(a.err), on.IsMissingObject(a.err):
 		return suspectFailure
 	}
 	return eventFailure
@@ -128,16 +128,6 @@ func (a *batchAttempt) mayStillHoldKeys() bool {
 	return a.kind == transientFailure || errors.Is(a.err, context.DeadlineExceeded) || c.scope.Standalone.RollbackCause() != nil
 }
 
-func hasRowLocks(on database) bool {
-	dialect, ok := on.(interface{ OneWriter() bool })
-	return !ok || !dialect.OneWriter()
-}
-
-func isMissingObject(on database, err error) bool {
-	dialect, ok := on.(interface{ MissingObject(err error) bool })
-	return ok && dialect.MissingObject(err)
-}
-
 // sharedError returns the error for the events of an attempt that is not bisected.
 func (a *batchAttempt) sharedError() error {
 	if len(a.keys) > 1 && rejectsEvent(a.err) {
@@ -151,7 +141,7 @@ func (a *batchAttempt) sharedError() error {
 func (a *batchAttempt) errorForLaterEvents() error {
 	cause := a.err
 	if rejectsEvent(cause) || errors.Is(cause, ErrOutcomeUnknown) {
-		cause = withContextError(a.call.ctx, errors.New(cause.Error()))
+		cause = store.WithContextError(a.call.ctx, errors.New(cause.Error()))
 	}
 	return fmt.Errorf("idempotency: not processed because other events of the batch failed; redeliver this event: %w", cause)
 }

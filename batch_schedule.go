@@ -105,7 +105,7 @@ func (b *batch) attemptWithRetries(keys []batchKey) *batchAttempt {
 			retry = len(keys) == 1 && b.pause(b.waitDeadline())
 		}
 		if !retry {
-			a.err = withContextError(b.call.ctx, a.err)
+			a.err = store.WithContextError(b.call.ctx, a.err)
 			return a
 		}
 	}
@@ -169,7 +169,7 @@ func (b *batch) giveUpHeld() {
 				b.setResult(i, delivery.Failed, BatchResult{Err: err})
 				continue
 			}
-			b.results[i].Err = withContextError(ctx, b.results[i].Err)
+			b.results[i].Err = store.WithContextError(ctx, b.results[i].Err)
 		}
 	}
 }

@@ -47,7 +47,6 @@ func (c *call) before(ctx context.Context) (context.Context, error) {
 	if err != nil {
 		return nil, c.attributeToService(err)
 	}
-	c.waitUntil = time.Now().Add(c.options.wait)
 	if ctx.Done() == nil {
 		return ctx, nil
 	}

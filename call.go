@@ -31,14 +31,11 @@ type call struct {
 	body    []byte
 	options options
 	handler func(tx *gorm.DB) error
-	asks    bool // for the answer, and must not take effect
-
-	waitUntil time.Time // when the store stops waiting for other writers
 
 	// afterBefore replaces ctx once the function of WithBefore has succeeded.
 	afterBefore *grace.Context
 
-	store database
+	store store.Store
 	scope txscope.Scope // where the call is made, and what the handler works in
 	tx    store.Tx      // the delivery's transaction, for its handler
 
@@ -61,7 +58,7 @@ func newCall(db *gorm.DB, source, id string, body []byte, opts []Option) (*call,
 	if err != nil {
 		return nil, err
 	}
-	on, err := p.databaseOf(db)
+	on, err := p.stores.For(db.Name())
 	if err != nil {
 		return nil, err
 	}
@@ -100,7 +97,7 @@ func (c *call) run() (result *Result, err error) {
 	}()
 
 	if result, err = c.deliver(); err != nil {
-		err = withContextError(c.ctx, err)
+		err = store.WithContextError(c.ctx, err)
 	}
 	observed = err
 	c.runAfterCommit()
@@ -143,7 +140,7 @@ func (c *call) misplaced(err error) error {
 // never waits, since that would hold the caller's locks: two callers that wait for each other's key would both fail,
 // after the whole wait.
 func (c *call) prepare() error {
-	given := store.Call{Logger: c.db.Logger, Retention: c.plugin.config.retention(c.Key.Source), Asks: c.asks, Pool: gormconn.PoolOf(c.db)}
+	given := store.ClaimParams{Logger: c.db.Logger, Retention: c.plugin.config.retention(c.Key.Source), Pool: gormconn.PoolOf(c.db)}
 	if c.joined() {
 		if c.options.txOptions != nil {
 			return store.Unsupported("WithTxOptions in a transaction that has begun; pass the options to db.Transaction")
@@ -152,32 +149,32 @@ func (c *call) prepare() error {
 			return store.Unsupported("WithBefore in a transaction that has begun; call Do outside that transaction")
 		}
 		around := c.scope.Parent.Transaction()
-		given.Conn, given.Level, given.Open = around.Conn, around.Isolation, c.scope.Begin
-		c.Store = c.store.Part(given)
+		given.Conn = around.Conn
+		given.Isolation = around.Isolation
+		c.Store = c.store.Joined(store.JoinedParams{ClaimParams: given, Savepoint: c.scope.Begin})
 		return nil
 	}
 	if err := c.ctx.Err(); err != nil {
 		return fmt.Errorf("idempotency: before the claim: %w", err)
 	}
-	if c.options.before != nil && !c.asks {
+	if c.options.before != nil && !c.ReadOnly {
 		c.Before = c.before
 	}
+	pipelined := false
 	pool, isPool := c.scope.Conn.(*sql.DB)
 	if isPool {
 		var driver pipehint.Driver
-		if driver, given.Pipelined = pool.Driver().(pipehint.Driver); given.Pipelined {
+		if driver, pipelined = pool.Driver().(pipehint.Driver); pipelined {
 			c.scope.Standalone.Pipelined = true
 			c.Share = driver.Uniform() && gormconn.IsUnwrapped(c.db.Statement.ConnPool)
 		}
 	}
 	given.Conn = c.db.Statement.ConnPool
-	given.Limit = transactionTimeout(c.db)
-	c.waitUntil = c.Began.Add(c.options.wait)
-	given.Until = &c.waitUntil
-	given.Level = c.isolation()
+	given.Isolation = c.isolation()
 	c.scope.WatchLockingReads = c.mayLowerIsolation()
-	c.scope.Standalone.Isolation = given.Level
-	c.Store, c.Wait = c.store.Own(given), c.options.wait
+	c.scope.Standalone.Isolation = given.Isolation
+	c.Store = c.store.Standalone(store.StandaloneParams{ClaimParams: given, Timeout: transactionTimeout(c.db), Pipelined: pipelined})
+	c.Wait = c.options.wait
 	if !isPool { // the application's own type of pool may choose a database by the context, so its deliveries cannot queue
 		return nil
 	}
@@ -191,10 +188,7 @@ func (c *call) prepare() error {
 // Handle implements delivery.Handler.
 func (c *call) Handle(tx store.Tx) (store.Response, error) {
 	c.tx = tx
-	if c.asks {
-		return store.Response{}, c.handler(nil)
-	}
-	conn := tx.Connection()
+	conn := tx.Conn()
 	if !c.joined() {
 		c.scope.Standalone.Conn = gormconn.Unwrap(conn) // by which the handler's statements find the scope
 	}
@@ -359,7 +353,7 @@ var kinds = map[delivery.Outcome]Kind{
 }
 
 func (c *call) observe(err error) {
-	if c.asks {
+	if c.ReadOnly {
 		return
 	}
 	kind := kinds[c.Outcome]

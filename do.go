@@ -116,18 +116,7 @@ func Replay(db *gorm.DB, source, id string, body []byte, opts ...Option) (*Resul
 	if err != nil {
 		return nil, err
 	}
-	c.asks = true
 	c.ReadOnly = true
-	c.handler = func(*gorm.DB) error {
-		row, err := c.tx.Find(c.Key)
-		switch {
-		case err != nil:
-			return err
-		case row != nil: // its transaction has ended while the key was asked for
-			return store.ErrRetryTx
-		}
-		return ErrKeyNotFound
-	}
 	return c.run()
 }
 

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/backends"
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
@@ -73,7 +74,7 @@ var (
 	ErrHandlerTimeout = store.ErrHandlerTimeout
 
 	// ErrKeyNotFound: no committed row has this key.
-	ErrKeyNotFound = errors.New("idempotency: key not found")
+	ErrKeyNotFound = store.ErrKeyNotFound
 )
 
 // DigestMismatchError says which event came back with another payload. It never contains either payload.
@@ -186,7 +187,7 @@ func Transient(err error) bool {
 	if errors.As(err, new(serviceError)) {
 		return false
 	}
-	return errors.Is(err, ErrOutcomeUnknown) || slices.ContainsFunc(servers, func(s store.Dialect) bool { return s.IsTransient(err) })
+	return errors.Is(err, ErrOutcomeUnknown) || slices.ContainsFunc(backends.Dialects(), func(s store.Dialect) bool { return s.IsTransient(err) })
 }
 
 // TransientError returns the transient database error that made the handler of ctx fail with err, or nil. It knows the
@@ -194,7 +195,7 @@ func Transient(err error) bool {
 // or a lost connection to another service, does not count: that service's work must not be repeated immediately.
 func TransientError(ctx context.Context, err error) error {
 	s := txscope.FromContext(ctx)
-	candidates := servers
+	candidates := backends.Dialects()
 	if s != nil {
 		candidates = []store.Dialect{s.Dialect}
 	}
@@ -220,13 +221,3 @@ type quietError struct {
 func quiet(err, cause error) error { return quietError{err, cause} }
 
 func (e quietError) Unwrap() []error { return []error{e.error, e.cause} }
-
-// withContextError lets errors.Is find the context's end in an error that it caused under another name: a driver's
-// own, or sql.ErrTxDone once database/sql has rolled back.
-func withContextError(ctx context.Context, err error) error {
-	ended := ctx.Err()
-	if err == nil || ended == nil || errors.Is(err, ended) {
-		return err
-	}
-	return fmt.Errorf("%w: %w", err, ended)
-}

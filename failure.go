@@ -25,8 +25,8 @@ func (c *call) recordFailure(key store.Key, outcome delivery.Outcome, err error)
 	if err == nil || errors.Is(err, ErrSkip) || outcome == delivery.InFlight {
 		return
 	}
-	list, supported := c.store.(failureList)
-	if !supported || !c.ownsOutcome() || validateKey(key) != nil {
+	list := c.store.Failures()
+	if list == nil || !c.ownsOutcome() || validateKey(key) != nil {
 		return
 	}
 	mismatched := outcome == delivery.Mismatch
@@ -50,7 +50,7 @@ func (c *call) recordFailure(key store.Key, outcome delivery.Outcome, err error)
 func (c *call) ownsOutcome() bool {
 	misplaced := c.Store == nil && c.ctx.Err() == nil
 	inTransaction := c.joined() || gormconn.InTransaction(gormconn.ConnOf(c.db))
-	return !c.asks && !misplaced && !inTransaction
+	return !c.ReadOnly && !misplaced && !inTransaction
 }
 
 // flushFailures queues the failures recorded on this call, and waits up to a second for them to be written. The call
@@ -60,7 +60,7 @@ func (c *call) flushFailures() {
 		return
 	}
 	c.plugin.failures.Submit(WithoutScope(c.ctx), failurelog.Report{
-		Table:    c.store.(failureList),
+		Table:    c.store.Failures(),
 		Conn:     gormconn.ConnOf(c.db),
 		Logger:   c.db.Logger,
 		Failures: c.failures,
@@ -71,13 +71,13 @@ func (c *call) flushFailures() {
 // sweepFailures deletes expired and resolved failures. It deletes all of them, because a resolved failure would be
 // listed again once its key is swept. Errors are only logged.
 func (s *Sweeper) sweepFailures(ctx context.Context) {
-	list, supported := s.store.(failureList)
-	if !supported {
+	list := s.store.Failures()
+	if list == nil {
 		return
 	}
 	var err error
 	for more := true; more && err == nil; {
-		err = s.plugin.withTx(ctx, s.db, false, func(_ database, e store.Executor) (err error) {
+		err = s.plugin.withTx(ctx, s.db, store.ReadWrite, func(_ store.Store, e store.Executor) (err error) {
 			more, err = list.SweepFailures(ctx, e.Conn, s.plugin.config.Retention)
 			return err
 		})
@@ -89,7 +89,7 @@ func (s *Sweeper) sweepFailures(ctx context.Context) {
 
 // reasonOf says why a delivery failed, without any text that may quote a payload. It uses only the names in a database
 // error, and only known texts of other errors.
-func reasonOf(list failureList, err error) string {
+func reasonOf(list store.FailureLog, err error) string {
 	if errors.Is(err, store.ErrHandlerTimeout) { // The handler's own error is only a consequence.
 		return "the handler exceeded Config.HandlerTimeout"
 	}

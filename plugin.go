@@ -17,6 +17,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/delivery/failurelog"
 	"github.com/gorm-idempotency/idempotency/internal/delivery/gate"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/backends"
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
@@ -115,7 +116,7 @@ type Plugin struct {
 
 	retention store.RetentionPolicy
 
-	databases map[string]database
+	stores backends.Set
 
 	gate   gate.Gate[delivery.Place, store.Row]
 	warned sync.Map // names of digests that nobody knows, once each
@@ -132,7 +133,7 @@ type Plugin struct {
 func New(config Config) *Plugin {
 	p := &Plugin{config: withDefaults(config), retention: retentionPolicy(config)}
 	p.table, p.invalid = validate(p.config)
-	p.databases = databases(p.table)
+	p.stores = backends.New(p.table)
 	return p
 }
 
@@ -251,7 +252,7 @@ func (p *Plugin) Initialize(db *gorm.DB) error {
 	if db == nil || db.Config == nil || db.Dialector == nil || db.Callback() == nil {
 		return store.Unsupported("a *gorm.DB that is nil, or that gorm.Open did not make")
 	}
-	on, err := p.databaseOf(db)
+	on, err := p.stores.For(db.Name())
 	if err != nil {
 		return err
 	}
@@ -267,13 +268,13 @@ func (p *Plugin) Initialize(db *gorm.DB) error {
 
 // registerModel gives the model the configured table. A static TableName method could not, and a naming strategy must
 // not: the statements say Config.Table, whatever prefix or plural GORM would choose.
-func (p *Plugin) registerModel(db *gorm.DB, on database) error {
+func (p *Plugin) registerModel(db *gorm.DB, on store.Store) error {
 	statement := &gorm.Statement{DB: db}
 	if err := statement.Parse(&IdempotencyKey{}); err != nil {
 		return fmt.Errorf("idempotency: register the model: %w", err)
 	}
 	statement.Schema.Table = p.table.String()
-	on.Adopt(db, statement.Schema)
+	on.ConfigureModel(db, statement.Schema)
 	return nil
 }
 

@@ -53,7 +53,7 @@ type Sweeper struct {
 	db     *gorm.DB
 	config SweeperConfig
 	turn   chan struct{} // one run at a time in this Sweeper
-	store  database
+	store  store.Store
 	sweep  store.Sweep
 }
 
@@ -84,13 +84,11 @@ func NewSweeper(db *gorm.DB, config SweeperConfig) (*Sweeper, error) {
 		return nil, err
 	}
 	db = db.Session(&gorm.Session{NewDB: true})
-	on, err := p.databaseOf(db)
+	on, err := p.stores.For(db.Name())
 	if err != nil {
 		return nil, err
 	}
-	sweep := on.Sweep(p.retention, func(ctx context.Context, readOnly bool, fc func(store.Executor) error) error {
-		return p.withTx(ctx, db, readOnly, func(_ database, e store.Executor) error { return fc(e) })
-	})
+	sweep := on.NewSweep(p.retention, p.txRunner(db))
 	return &Sweeper{plugin: p, db: db, config: config, turn: make(chan struct{}, 1), store: on, sweep: sweep}, nil
 }
 
@@ -187,7 +185,7 @@ func (s *Sweeper) run(ctx context.Context, batches int, goesOn bool) (report Swe
 	began := time.Now()
 	defer func() {
 		report.Duration = time.Since(began)
-		err = withContextError(ctx, err)
+		err = store.WithContextError(ctx, err)
 		s.plugin.observe(ctx, s.db, Observation{Kind: Swept, Count: report.Deleted, Duration: report.Duration, Err: err})
 	}()
 
@@ -199,16 +197,16 @@ func (s *Sweeper) run(ctx context.Context, batches int, goesOn bool) (report Swe
 		if err := ctx.Err(); err != nil {
 			return report, fmt.Errorf("idempotency: sweep: %w", err)
 		}
-		deleted, more, free, err := s.sweep.Delete(ctx, int64(s.config.BatchSize))
-		if err != nil || !free {
+		result, err := s.sweep.Delete(ctx, int64(s.config.BatchSize))
+		if err != nil || result.Busy {
 			report.Busy = err == nil
 			return report, err
 		}
-		report.Deleted += deleted
-		if deleted > 0 {
+		report.Deleted += result.Deleted
+		if result.Deleted > 0 {
 			report.Batches++
 		}
-		if !more {
+		if !result.More {
 			report.CaughtUp = true
 			if !goesOn {
 				s.sweep.ResetCursor()

@@ -132,7 +132,7 @@ func (d *Delivery) LeaveQueue() { d.admitted.Leave(0, nil) }
 func (d *Delivery) poll(ctx context.Context, pass *pass) (store.Row, error) {
 	deadline := d.Began.Add(d.Wait)
 	for pause := firstPause; ; pause = min(2*pause, longestPause) {
-		row, err := d.restart(ctx, pass)
+		row, err := d.restart(ctx, pass, deadline)
 		if d.Outcome == unprepared {
 			if ctx, err = d.prepare(ctx, pass); err != nil {
 				return store.Row{}, err
@@ -174,9 +174,9 @@ func (d *Delivery) sleep(ctx context.Context, pause time.Duration) bool {
 
 // restart makes an attempt, and makes it again, a few times, if the claim failed in a way that a new transaction can
 // mend, such as a deadlock. It never restarts after the handler has run, whose error may come from another claim.
-func (d *Delivery) restart(ctx context.Context, pass *pass) (store.Row, error) {
+func (d *Delivery) restart(ctx context.Context, pass *pass, deadline time.Time) (store.Row, error) {
 	for restarts := 0; ; restarts++ {
-		row, err := d.attempt(ctx, pass)
+		row, err := d.attempt(ctx, pass, deadline)
 		if d.handlerRan || restarts == maxRestarts || !errors.Is(err, store.ErrRetryTx) {
 			return row, err
 		}
@@ -184,10 +184,10 @@ func (d *Delivery) restart(ctx context.Context, pass *pass) (store.Row, error) {
 }
 
 // attempt is the protocol in one transaction: claim the key and run the handler, or find out who has the key.
-func (d *Delivery) attempt(ctx context.Context, pass *pass) (row store.Row, err error) {
+func (d *Delivery) attempt(ctx context.Context, pass *pass, deadline time.Time) (row store.Row, err error) {
 	d.Outcome = Failed
 	pass.MarkRequest()
-	tx, err := d.Store.Begin(ctx)
+	tx, err := d.Store.Begin(ctx, deadline)
 	if err != nil {
 		return store.Row{}, err
 	}
@@ -230,21 +230,27 @@ func (d *Delivery) claimOrFind(tx store.Tx, answered bool) (claimedAt time.Time,
 			return claimedAt, false, earlier, err
 		}
 	}
-	for range 2 {
-		if claimedAt, won, err = tx.Claim(d.Key, d.Digest); err != nil || won {
-			return claimedAt, won, nil, err
-		}
-		if earlier, err = tx.Find(d.Key); err != nil || earlier != nil {
-			return claimedAt, false, earlier, err
-		}
-		// No row: the holder has not committed, or a sweep has just deleted the row. The second claim finds out.
+	var state store.KeyState
+	if d.ReadOnly {
+		state, err = tx.Peek(d.Key)
+	} else {
+		state, err = tx.Claim(d.Key, d.Digest)
 	}
-	return claimedAt, false, nil, nil
+	switch {
+	case err != nil:
+		return claimedAt, false, nil, err
+	case state.Status == store.Free:
+		return claimedAt, false, nil, store.ErrKeyNotFound
+	case state.Status == store.Stored:
+		row := state.Row
+		return claimedAt, false, &row, nil
+	}
+	return state.Row.ClaimedAt, state.Status == store.Claimed, nil, nil
 }
 
 // execute runs the handler, and keeps what it did. Nobody is answered before that is sure.
 func (d *Delivery) execute(tx store.Tx, pass *pass, claimedAt time.Time) (store.Row, error) {
-	d.handlerRan = !d.ReadOnly
+	d.handlerRan = true
 	answer, err := d.Handler.Handle(tx)
 	if err != nil {
 		return store.Row{}, err

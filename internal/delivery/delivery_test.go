@@ -47,7 +47,7 @@ func (m *memory) step(name string) error {
 	return m.fail(name)
 }
 
-func (m *memory) Begin(context.Context) (store.Tx, error) {
+func (m *memory) Begin(context.Context, time.Time) (store.Tx, error) {
 	if err := m.step("begin"); err != nil {
 		return nil, err
 	}
@@ -58,17 +58,20 @@ func (m *memory) Begin(context.Context) (store.Tx, error) {
 	return &tx{db: m}, nil
 }
 
-func (t *tx) Claim(_ store.Key, digest []byte) (time.Time, bool, error) {
+func (t *tx) Claim(_ store.Key, digest []byte) (store.KeyState, error) {
 	if err := t.db.step("claim"); err != nil {
-		return time.Time{}, false, err
+		return store.KeyState{}, err
 	}
 	t.db.mu.Lock()
 	defer t.db.mu.Unlock()
-	if t.db.holder != nil || t.db.row != nil {
-		return time.Time{}, false, nil
+	if t.db.row != nil {
+		return store.StoredAs(*t.db.row), nil
+	}
+	if t.db.holder != nil {
+		return store.KeyState{Status: store.Locked}, nil
 	}
 	t.db.holder, t.row = t, store.Row{Digest: digest, ClaimedAt: time.Now(), Complete: true}
-	return t.row.ClaimedAt, true, nil
+	return store.ClaimedAt(t.row.ClaimedAt), nil
 }
 
 func (t *tx) Find(store.Key) (*store.Row, error) {
@@ -183,24 +186,6 @@ func TestOutcomes(t *testing.T) {
 			})
 		})
 	}
-}
-
-// A key that is swept between the claim and the look-up is claimed again.
-func TestSweptKey(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		db := &memory{row: &store.Row{}}
-		db.fail = func(step string) error {
-			if step == "find" {
-				db.row = nil
-			}
-			return nil
-		}
-		if d, _, err := (&process{db: db}).deliver(t.Context(), payload, 0); d.Outcome != delivery.Executed || err != nil {
-			t.Errorf("outcome %d, %v", d.Outcome, err)
-		}
-		db.require(t, 1)
-	})
 }
 
 // The same key in two databases is two keys, which do not wait for each other.

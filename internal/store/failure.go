@@ -1,6 +1,39 @@
 package store
 
-import "time"
+import (
+	"context"
+	"time"
+)
+
+// FailureLog is the table of failed deliveries. A failed delivery leaves no key, so it is recorded there.
+type FailureLog interface {
+	FailureWriter
+
+	// SweepFailures deletes one batch of expired and resolved failures, and reports whether more may be left.
+	SweepFailures(ctx context.Context, q Querier, retention time.Duration) (more bool, err error)
+
+	// Reason describes an error of the database server without any text that may quote a payload. It returns "" for
+	// other errors.
+	Reason(err error) string
+}
+
+// FailureWriter is the part of a [FailureLog] that adds failures.
+type FailureWriter interface {
+	// WriteFailures adds failures with distinct keys, in the given order, with one statement.
+	WriteFailures(ctx context.Context, q Querier, failures []Failure) error
+
+	// TrimFailures deletes the oldest rows if the table is over its limit, and returns their number.
+	TrimFailures(ctx context.Context, q Querier) (int64, error)
+
+	// WithLockTimeout returns q with a limit, enforced by the server, on the lock waits of the two methods above.
+	WithLockTimeout(q Querier, timeout time.Duration) Querier
+
+	// IsTableInaccessible reports whether a statement failed because the table or a privilege is missing.
+	IsTableInaccessible(err error) bool
+
+	// IsTransient reports whether a statement failed for a transient reason, such as a lost connection.
+	IsTransient(err error) bool
+}
 
 // MismatchReason is the reason that is stored for a digest mismatch. Queries compare stored rows with it, so it must
 // never change.

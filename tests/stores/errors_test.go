@@ -73,7 +73,7 @@ func TestOwnStatementsOnUnknownDriversAreClassifiedByText(t *testing.T) {
 		t.Cleanup(func() { pool.Close() })
 		mock.ExpectQuery("SELECT").WillReturnError(cause)
 		database := sqlbase.New(dialect, store.Table{Name: store.DefaultTable})
-		_, err = database.Lookup(t.Context(), store.Executor{Conn: pool, Logger: logger.Discard}, store.Key{})
+		_, err = database.Get(t.Context(), store.Executor{Conn: pool, Logger: logger.Discard}, store.Key{})
 		if !errors.Is(err, cause) || !idempotency.Transient(err) {
 			t.Errorf("got %v, want a transient error that wraps %v", err, cause)
 		}

@@ -36,23 +36,9 @@ const (
 
 var errQueueFull = errors.New("the queue is full; check for an exhausted connection pool or a locked failures table")
 
-// Table is a database's failures table.
-type Table interface {
-	// WriteFailures adds failures with distinct keys, in the given order, with one statement.
-	WriteFailures(ctx context.Context, q store.Querier, failures []store.Failure) error
-	// TrimFailures deletes the oldest rows if the table is over its limit, and returns their number.
-	TrimFailures(ctx context.Context, q store.Querier) (int64, error)
-	// WithLockTimeout returns q with a limit, enforced by the server, on the lock waits of the two methods above.
-	WithLockTimeout(q store.Querier, timeout time.Duration) store.Querier
-	// IsTableInaccessible reports whether a statement failed because the table or a privilege is missing.
-	IsTableInaccessible(err error) bool
-	// IsTransient reports whether a statement failed for a transient reason, such as a lost connection.
-	IsTransient(err error) bool
-}
-
 // Report holds the failures of one call, and where to write them.
 type Report struct {
-	Table    Table
+	Table    store.FailureWriter
 	Conn     gorm.ConnPool
 	Logger   logger.Interface
 	Failures []store.Failure

@@ -3,8 +3,10 @@ package postgres
 import (
 	"cmp"
 	"context"
+	"database/sql"
 	"database/sql/driver"
 	"errors"
+	"fmt"
 	"reflect"
 	"slices"
 	"strings"
@@ -206,3 +208,24 @@ func leavesOutcomeOpen(state string) bool {
 	}
 	return false
 }
+
+// CommitError says what an error of COMMIT means: nothing was kept, or nobody knows, which is ErrOutcomeUnknown.
+func (Dialect) CommitError(err error) error {
+	switch {
+	case err == nil:
+		return nil
+	case CertainlyRolledBack(err) && SQLState(err) == "":
+		return fmt.Errorf("idempotency: commit: %s: %w", droppedError, err)
+	case CertainlyRolledBack(err):
+		return fmt.Errorf("idempotency: commit: %w", err)
+	case errors.Is(err, sql.ErrTxDone):
+		return fmt.Errorf("%w: before the commit the handler, other code or the context's end had ended the transaction: %w", store.ErrOutcomeUnknown, err)
+	}
+	return fmt.Errorf("%w: %w", store.ErrOutcomeUnknown, err)
+}
+
+// SessionIsolationQuery implements store.Dialect.
+func (Dialect) SessionIsolationQuery() string { return "SHOW default_transaction_isolation" }
+
+// CurrentRead implements store.Dialect. PostgreSQL cannot read past a snapshot; it rejects the update of a stale row.
+func (Dialect) CurrentRead(query string) string { return query }

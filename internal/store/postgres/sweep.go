@@ -40,7 +40,7 @@ func (s *Sweep) Prepare(ctx context.Context) error {
 	if time.Since(s.began) > fromTheBeginning {
 		s.reached, s.began = make(map[place]time.Time), time.Now()
 	}
-	return s.RunInTx(ctx, true, func(e store.Executor) error {
+	return s.RunInTx(ctx, store.ReadOnly, func(e store.Executor) error {
 		err := CheckSchema(ctx, e.Conn, s.Table)
 		if err != nil {
 			return err
@@ -57,33 +57,39 @@ func (s *Sweep) Prepare(ctx context.Context) error {
 }
 
 // Delete implements store.Sweep.
-func (s *Sweep) Delete(ctx context.Context, limit int64) (deleted int64, more, free bool, err error) {
+func (s *Sweep) Delete(ctx context.Context, limit int64) (store.SweepResult, error) {
+	var result store.SweepResult
 	reached := make(map[place]time.Time)
-	err = s.RunInTx(ctx, false, func(plain store.Executor) error {
+	err := s.RunInTx(ctx, store.ReadWrite, func(plain store.Executor) error {
 		e := Executor{plain}
+		var gotLock bool
 		err := e.Query(ctx, "lock the table for a sweep", func(rows *sql.Rows) error {
 			var planner string
-			return rows.Scan(&free, &planner)
+			return rows.Scan(&gotLock, &planner)
 		}, sweepLock, s.Table.Quoted())
-		if err != nil || !free {
-			return err
-		}
-		// Deletions come first, so that a batch that deletes nothing means that nothing is left to delete.
-		deleted, err = s.apply(ctx, e, limit, reached, deleteWithoutExpiry(s.Retention.Fallback), deleteExpired(s.Retention.Minimum))
 		if err != nil {
 			return err
 		}
-		backfilled, err := s.apply(ctx, e, limit-deleted, reached, backfillExpiry(s.Retention.Fallback))
-		more = deleted+backfilled == limit
+		if !gotLock {
+			result.Busy = true
+			return nil
+		}
+		// Deletions come first, so that a batch that deletes nothing means that nothing is left to delete.
+		result.Deleted, err = s.apply(ctx, e, limit, reached, deleteWithoutExpiry(s.Retention.Fallback), deleteExpired(s.Retention.Minimum))
+		if err != nil {
+			return err
+		}
+		backfilled, err := s.apply(ctx, e, limit-result.Deleted, reached, backfillExpiry(s.Retention.Fallback))
+		result.More = result.Deleted+backfilled == limit
 		return err
 	})
 	if err != nil {
-		return 0, false, false, err
+		return store.SweepResult{}, err
 	}
 	for place, at := range reached { // only now is it committed
 		s.reached[place] = at
 	}
-	return deleted, more, free, nil
+	return result, nil
 }
 
 // apply makes the changes in order, to at most limit rows in total, and returns how many rows it changed.

@@ -43,7 +43,7 @@ func TestABatchGoesOnWhereTheLastOneEnded(t *testing.T) {
 		return pages
 	}
 	sweep := Sweep{Table: store.Table{Name: "keys"}, Retention: store.RetentionPolicy{Fallback: store.Retentions{"": time.Hour}}}
-	sweep.RunInTx = func(ctx context.Context, _ bool, fc func(store.Executor) error) error {
+	sweep.RunInTx = func(ctx context.Context, _ store.Access, fc func(store.Executor) error) error {
 		tx, err := pool.BeginTx(ctx, nil)
 		must(err)
 		defer tx.Rollback()
@@ -55,10 +55,10 @@ func TestABatchGoesOnWhereTheLastOneEnded(t *testing.T) {
 	remove := func(want int64) int64 {
 		t.Helper()
 		must(sweep.Prepare(t.Context()))
-		deleted, _, _, err := sweep.Delete(t.Context(), 1000)
+		result, err := sweep.Delete(t.Context(), 1000)
 		must(err)
-		if deleted != want {
-			t.Fatalf("%d keys were deleted, want %d", deleted, want)
+		if result.Deleted != want {
+			t.Fatalf("%d keys were deleted, want %d", result.Deleted, want)
 		}
 		return read
 	}

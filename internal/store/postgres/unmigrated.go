@@ -13,28 +13,28 @@ import (
 // that the same pool reaches.
 
 // claimStatements returns the variant of the statements that fits the table, as far as this delivery knows.
-func (k *Keys) claimStatements(statements *Statements) *Statements {
-	if k.unmigrated {
+func (t *baseTx) claimStatements(statements *Statements) *Statements {
+	if t.unmigrated {
 		return statements.WithoutExpiry
 	}
 	return statements
 }
 
 // queryClaim runs a statement from claimStatements. It returns store.ErrStartOver if the other variant is needed.
-func (k *Keys) queryClaim(operation string, scan func(*sql.Rows) error, query string, args ...any) error {
-	if k.unmigrated {
-		err := k.Query(k.ctx, operation, scan, query, args...)
-		if err == nil && !k.warnedUnmigrated.Swap(true) {
-			k.Logger.Warn(k.ctx, "idempotency: the table has no column expires_at, so deliveries are slower and keys do not expire: %s", store.MigrateHint)
+func (t *baseTx) queryClaim(operation string, scan func(*sql.Rows) error, query string, args ...any) error {
+	if t.unmigrated {
+		err := t.executor.Query(t.ctx, operation, scan, query, args...)
+		if err == nil && !t.store.warnedUnmigrated.Swap(true) {
+			t.executor.Logger.Warn(t.ctx, "idempotency: the table has no column expires_at, so deliveries are slower and keys do not expire: %s", store.MigrateHint)
 		}
 		return err
 	}
 
-	executor := k.Executor
+	executor := t.executor
 	executor.Expected = undefinedColumn
-	err := executor.Query(k.ctx, operation, scan, query, args...)
+	err := executor.Query(t.ctx, operation, scan, query, args...)
 	if undefinedColumn(err) {
-		k.unmigrated = true
+		t.unmigrated = true
 		return store.RetryTx(err)
 	}
 	return err

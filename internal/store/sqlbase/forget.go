@@ -13,8 +13,29 @@ import (
 // claimID tells successive claims of one key apart. It is hex-encoded because some drivers reformat times.
 const claimID = "HEX(CAST(claimed_at AS CHAR))"
 
-// Forget deletes a key inside an existing transaction, and reports whether it was there.
-func (d *Database) Forget(ctx context.Context, e store.Executor, key store.Key) (bool, error) {
+// Delete implements store.Store.
+func (d *Database) Delete(ctx context.Context, runInTx store.TxRunner, key store.Key) error {
+	return requireFound(d.forgetStandalone(ctx, runInTx, key))
+}
+
+// DeleteJoined implements store.Store.
+func (d *Database) DeleteJoined(ctx context.Context, e store.Executor, p store.DeleteParams) error {
+	// After a read, an SQLite transaction can no longer wait for another writer. Skip the read if possible.
+	if d.OneWriter() && !p.ClaimedInProcess {
+		return requireFound(d.deleteAnyClaim(ctx, e, p.Key))
+	}
+	return requireFound(d.forget(ctx, e, p.Key))
+}
+
+func requireFound(found bool, err error) error {
+	if err == nil && !found {
+		return store.ErrKeyNotFound
+	}
+	return err
+}
+
+// forget deletes a key inside an existing transaction, and reports whether it was there.
+func (d *Database) forget(ctx context.Context, e store.Executor, key store.Key) (bool, error) {
 	claim, err := d.findClaim(ctx, e, key, d.Newest("SKIP LOCKED"))
 	if err == nil && claim == "" { // The key may be committed, and locked by another transaction.
 		claim, err = d.findClaim(ctx, e, key, d.OnlyCommitted(d.name))
@@ -25,24 +46,24 @@ func (d *Database) Forget(ctx context.Context, e store.Executor, key store.Key) 
 	return d.deleteClaim(ctx, e, key, claim)
 }
 
-// Delete is Forget without the read, so it also deletes a key that commits while it waits.
-func (d *Database) Delete(ctx context.Context, e store.Executor, key store.Key) (bool, error) {
+// deleteAnyClaim is forget without the read, so it also deletes a key that commits while it waits.
+func (d *Database) deleteAnyClaim(ctx context.Context, e store.Executor, key store.Key) (bool, error) {
 	deleted, err := e.Exec(ctx, "DELETE FROM "+d.name+thisKey, key.Source, key.EventID)
 	return deleted > 0, d.explain("forget key", err)
 }
 
-// ForgetStandalone is Forget outside a transaction. It reads before the write transaction begins, because an SQLite
+// forgetStandalone is Forget outside a transaction. It reads before the write transaction begins, because an SQLite
 // transaction can wait for another writer only until its first read.
-func (d *Database) ForgetStandalone(ctx context.Context, together store.TxRunner, key store.Key) (found bool, err error) {
+func (d *Database) forgetStandalone(ctx context.Context, together store.TxRunner, key store.Key) (found bool, err error) {
 	var claim string
-	err = together(ctx, true, func(e store.Executor) (err error) {
+	err = together(ctx, store.ReadOnly, func(e store.Executor) (err error) {
 		claim, err = d.findClaim(ctx, e, key, "")
 		return err
 	})
 	if err != nil || claim == "" {
 		return false, err
 	}
-	err = together(ctx, false, func(e store.Executor) (err error) {
+	err = together(ctx, store.ReadWrite, func(e store.Executor) (err error) {
 		found, err = d.deleteClaim(ctx, e, key, claim)
 		return err
 	})

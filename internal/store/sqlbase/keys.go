@@ -24,7 +24,73 @@ type Claim struct {
 }
 
 // Claim implements store.Tx.
-func (t *transaction) Claim(key store.Key, digest []byte) (claimedAt time.Time, won bool, err error) {
+func (t *transaction) Claim(key store.Key, digest []byte) (store.KeyState, error) {
+	for range 2 { // A sweep can delete the row between the INSERT and the SELECT.
+		claimedAt, won, err := t.claim(key, digest)
+		if err != nil {
+			return store.KeyState{}, err
+		}
+		if won {
+			return store.ClaimedAt(claimedAt), nil
+		}
+		row, err := t.Find(key)
+		if err != nil {
+			return store.KeyState{}, err
+		}
+		if row != nil {
+			return store.StoredAs(*row), nil
+		}
+	}
+	return store.KeyState{Status: store.Locked}, nil
+}
+
+// Peek implements store.Tx.
+func (t *transaction) Peek(key store.Key) (store.KeyState, error) {
+	t.call.Asks = true
+	state, err := t.Claim(key, nil)
+	if err != nil || state.Status != store.Claimed {
+		return state, err
+	}
+	row, err := t.Find(key)
+	if err != nil {
+		return store.KeyState{}, err
+	}
+	if row != nil {
+		return store.StoredAs(*row), nil
+	}
+	return store.KeyState{Status: store.Free}, nil
+}
+
+// ClaimBatch implements store.Tx.
+func (t *transaction) ClaimBatch(source string, keys []store.BatchKey) ([]store.KeyState, error) {
+	ids := make([]string, len(keys))
+	var digests []byte
+	for i, key := range keys {
+		ids[i] = key.EventID
+		digests = append(digests, key.Digest...)
+	}
+	states := make([]store.KeyState, len(keys))
+	set := func(id string, state store.KeyState) {
+		if i, found := slices.BinarySearch(ids, id); found {
+			states[i] = state
+		}
+	}
+	if err := t.claimBatch(source, ids, digests, func(id string, at time.Time) { set(id, store.ClaimedAt(at)) }); err != nil {
+		return nil, err
+	}
+	var unclaimed []string
+	for i, id := range ids {
+		if states[i].Status != store.Claimed {
+			unclaimed = append(unclaimed, id)
+		}
+	}
+	if len(unclaimed) == 0 {
+		return states, nil
+	}
+	return states, t.findBatch(source, unclaimed, func(id string, row store.Row) { set(id, store.StoredAs(row)) })
+}
+
+func (t *transaction) claim(key store.Key, digest []byte) (claimedAt time.Time, won bool, err error) {
 	if t.call.Asks {
 		if err := t.begin(); err != nil {
 			return claimedAt, false, err
@@ -100,8 +166,8 @@ func (t *transaction) lookupSuffix() string {
 // searchTime bounds the search for the keys of a batch that others hold. The rest counts as held.
 const searchTime = 5 * time.Second
 
-// ClaimBatch implements store.Tx. It leaves out the keys that have a row, and finds held ones by halves.
-func (t *transaction) ClaimBatch(source string, ids []string, digests []byte, won func(id string, claimedAt time.Time)) (err error) {
+// claimBatch leaves out the keys that have a row, and finds held ones by halves.
+func (t *transaction) claimBatch(source string, ids []string, digests []byte, won func(id string, claimedAt time.Time)) (err error) {
 	c, size := Claim{Source: source, Digests: make(map[string][]byte, len(ids))}, len(digests)/len(ids)
 	for i, id := range ids {
 		c.Digests[id] = digests[i*size:][:size]
@@ -143,8 +209,7 @@ func (t *transaction) withoutRow(source string, ids []string) ([]string, error) 
 	return slices.DeleteFunc(slices.Clone(ids), func(id string) bool { return stored[id] }), err
 }
 
-// FindBatch implements store.Tx.
-func (t *transaction) FindBatch(source string, ids []string, found func(id string, row store.Row)) error {
+func (t *transaction) findBatch(source string, ids []string, found func(id string, row store.Row)) error {
 	return t.findAll(source, ids, t.on.Newest("SKIP LOCKED"), found)
 }
 

@@ -113,8 +113,8 @@ func (d *Database) LookupStatement() string {
 		"CAST(claimed_at AS CHAR), CAST(completed_at AS CHAR), CAST(expires_at AS CHAR) FROM " + d.name + thisKey
 }
 
-// Lookup is the row of a key, or nil.
-func (d *Database) Lookup(ctx context.Context, e store.Executor, key store.Key) (*store.Record, error) {
+// Get is the row of a key, or nil.
+func (d *Database) Get(ctx context.Context, e store.Executor, key store.Key) (*store.Record, error) {
 	return d.lookup(ctx, e, key, "")
 }
 
@@ -138,7 +138,7 @@ func (d *Database) lookup(ctx context.Context, e store.Executor, key store.Key, 
 
 // CheckSchema says what is wrong with the table.
 func (d *Database) CheckSchema(ctx context.Context, e store.Executor) error {
-	if _, err := d.Lookup(ctx, e, store.Key{}); err != nil { // the columns
+	if _, err := d.Get(ctx, e, store.Key{}); err != nil { // the columns
 		return err
 	}
 	var problems []string
@@ -160,8 +160,8 @@ func (d *Database) CheckSchema(ctx context.Context, e store.Executor) error {
 // initialization, to learn the handle's dialect.
 var OnAdopt = func(*gorm.DB, *Database) {}
 
-// Adopt gives the columns of the table's model their types. GORM reads indexes from a field's tag alone.
-func (d *Database) Adopt(db *gorm.DB, s *schema.Schema) {
+// ConfigureModel gives the columns of the table's model their types. GORM reads indexes from a field's tag alone.
+func (d *Database) ConfigureModel(db *gorm.DB, s *schema.Schema) {
 	OnAdopt(db, d)
 	if pool, err := db.DB(); err == nil && d.OneConnection(db.Dialector) {
 		pool.SetMaxOpenConns(1)

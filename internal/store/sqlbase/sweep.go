@@ -20,8 +20,8 @@ type sweep struct {
 	remaining Condition // the expiry times that this pass has not finished
 }
 
-// Sweep returns a sweep of the table. It needs no fallback retention, because every key has an expiry time.
-func (d *Database) Sweep(retention store.RetentionPolicy, together store.TxRunner) store.Sweep {
+// NewSweep returns a sweep of the table. It needs no fallback retention, because every key has an expiry time.
+func (d *Database) NewSweep(retention store.RetentionPolicy, together store.TxRunner) store.Sweep {
 	s := &sweep{on: d, runInTx: together, deletable: d.Deletable(retention.Minimum, 0)}
 	s.ResetCursor()
 	return s
@@ -32,11 +32,12 @@ func (s *sweep) ResetCursor() { s.remaining = Condition{SQL: "TRUE"} }
 
 // Prepare implements store.Sweep.
 func (s *sweep) Prepare(ctx context.Context) error {
-	return s.runInTx(ctx, true, func(e store.Executor) error { return s.on.CheckSchema(ctx, e) })
+	return s.runInTx(ctx, store.ReadOnly, func(e store.Executor) error { return s.on.CheckSchema(ctx, e) })
 }
 
 // Delete implements store.Sweep.
-func (s *sweep) Delete(ctx context.Context, limit int64) (deleted int64, more, free bool, err error) {
+func (s *sweep) Delete(ctx context.Context, limit int64) (store.SweepResult, error) {
+	var deleted int64
 	size := limit + maxSkipped
 	next, err := s.nextWindow(ctx, size)
 	if err == nil && next.keys > 0 {
@@ -44,18 +45,18 @@ func (s *sweep) Delete(ctx context.Context, limit int64) (deleted int64, more, f
 	}
 	switch {
 	case s.on.Meaning(err) == Locked:
-		return 0, false, false, nil
+		return store.SweepResult{Busy: true}, nil
 	case err != nil:
-		return 0, false, false, s.on.explain("sweep", err)
+		return store.SweepResult{}, s.on.explain("sweep", err)
 	case deleted == limit: // The window may have more.
 		s.remaining = expiry(">=", next.first)
 	case next.keys == size: // More expired keys may follow the window.
 		s.remaining = expiry(">", next.last)
 	default:
 		s.ResetCursor()
-		return deleted, false, true, nil
+		return store.SweepResult{Deleted: deleted}, nil
 	}
-	return deleted, true, true, nil
+	return store.SweepResult{Deleted: deleted, More: true}, nil
 }
 
 // window is a range of expiry times that starts at a deletable key. It is zero if there is no such key.
@@ -66,7 +67,7 @@ type window struct {
 }
 
 func (s *sweep) nextWindow(ctx context.Context, size int64) (found window, err error) {
-	err = s.runInTx(ctx, true, func(e store.Executor) error {
+	err = s.runInTx(ctx, store.ReadOnly, func(e store.Executor) error {
 		start, err := s.span(ctx, e, s.remaining.and(s.deletable), 1)
 		if err != nil || start.keys == 0 {
 			return err
@@ -91,7 +92,7 @@ func (s *sweep) span(ctx context.Context, e store.Executor, where Condition, siz
 func (s *sweep) deleteWithin(ctx context.Context, w window, limit int64) (deleted int64, err error) {
 	// The window comes first, so that SQLite uses it to bound the index scan.
 	where := expiry(">=", w.first).and(expiry("<=", w.last)).and(s.deletable)
-	err = s.runInTx(ctx, false, func(e store.Executor) (err error) {
+	err = s.runInTx(ctx, store.ReadWrite, func(e store.Executor) (err error) {
 		deleted, err = e.Exec(ctx, s.on.DeleteOldest(s.on.name, where.SQL), where.ArgsWith(limit)...)
 		return err
 	})

@@ -18,7 +18,7 @@ import (
 // transaction is that of one call: its own, or a part of one that other code has begun. It is a store.Store too.
 type transaction struct {
 	on   *Database
-	call store.Call
+	call call
 	ctx  context.Context
 	stop context.CancelFunc
 	tx   gorm.ConnPool // nil before it has begun, and behind its end
@@ -27,25 +27,58 @@ type transaction struct {
 	held    bool     // a statement has met another transaction
 }
 
-// Own begins the transactions of a standalone call.
-func (d *Database) Own(c store.Call) store.Beginner {
-	c.Logger = quiet{c.Logger, d}
-	return &transaction{on: d, call: c}
+type call struct {
+	store.ClaimParams
+
+	Asks  bool
+	Limit time.Duration
+	Until time.Time
+	Open  func() (*sql.Tx, error)
 }
 
-// Part begins a part of a transaction that other code has begun.
-func (d *Database) Part(c store.Call) store.Beginner { return d.Own(c) }
+// Standalone implements store.Store.
+func (d *Database) Standalone(p store.StandaloneParams) store.Beginner {
+	p.Logger = quiet{p.Logger, d}
+	return &transaction{on: d, call: call{ClaimParams: p.ClaimParams, Limit: p.Timeout}}
+}
+
+// Joined implements store.Store.
+func (d *Database) Joined(p store.JoinedParams) store.Beginner {
+	p.Logger = quiet{p.Logger, d}
+	return &transaction{on: d, call: call{ClaimParams: p.ClaimParams, Open: p.Savepoint}}
+}
+
+// RunInTx implements store.Store.
+func (d *Database) RunInTx(ctx context.Context, pool gorm.ConnPool, access store.Access, fn func(gorm.ConnPool) error) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	tx, err := d.Begin(ctx, pool, access.TxOptions())
+	if err != nil {
+		return err
+	}
+	defer func() { _ = gormconn.Rollback(tx) }()
+	if err := fn(tx); err != nil {
+		d.DiscardIfReadOnly(pool, tx, err)
+		return err
+	}
+	if access == store.ReadOnly {
+		return nil
+	}
+	return d.Commit(tx)
+}
 
 func (t *transaction) joined() bool { return t.call.Open != nil }
 
 // locksGaps reports whether a locking read of a key that is not there may keep the claims of its neighbours waiting.
 func (t *transaction) locksGaps() bool {
-	return t.call.Level == sql.LevelDefault || t.call.Level > sql.LevelReadCommitted
+	return t.call.Isolation == sql.LevelDefault || t.call.Isolation > sql.LevelReadCommitted
 }
 
 // Begin implements store.Store. A standalone call begins with its claim: a look-up before that needs no transaction.
-func (t *transaction) Begin(ctx context.Context) (store.Tx, error) {
+func (t *transaction) Begin(ctx context.Context, waitUntil time.Time) (store.Tx, error) {
 	*t = transaction{on: t.on, call: t.call}
+	t.call.Asks = false
+	t.call.Until = waitUntil
 	if t.joined() {
 		tx, err := t.call.Open()
 		if err != nil {
@@ -64,7 +97,7 @@ func (t *transaction) Begin(ctx context.Context) (store.Tx, error) {
 func (t *transaction) begin() (err error) {
 	if t.tx == nil {
 		skipsWriteLock := t.call.Asks && t.on.OneWriter()
-		t.tx, err = t.on.Begin(t.ctx, t.call.Conn, &sql.TxOptions{Isolation: t.call.Level, ReadOnly: skipsWriteLock})
+		t.tx, err = t.on.Begin(t.ctx, t.call.Conn, &sql.TxOptions{Isolation: t.call.Isolation, ReadOnly: skipsWriteLock})
 	}
 	return err
 }
@@ -117,7 +150,7 @@ func (t *transaction) try(step func() error) error {
 			return nil
 		case !held && !t.joined() && t.on.IsTransient(err) && !isDialError(err):
 			return store.RetryTx(err)
-		case !held || t.joined() || time.Now().After(*t.call.Until):
+		case !held || t.joined() || time.Now().After(t.call.Until):
 			return err
 		case t.tx != nil:
 			_ = gormconn.Rollback(t.tx)
@@ -133,8 +166,8 @@ func isDialError(err error) bool {
 	return errors.As(err, &network) && network.Op == "dial"
 }
 
-// Connection implements store.Tx.
-func (t *transaction) Connection() gorm.ConnPool { return t.tx }
+// Conn implements store.Tx.
+func (t *transaction) Conn() gorm.ConnPool { return t.tx }
 
 // Commit implements store.Tx.
 func (t *transaction) Commit(key store.Key, answer store.Response) error {

@@ -27,11 +27,12 @@ func (*broken) QueryContext(context.Context, string, ...any) (*sql.Rows, error) 
 // The context that limits a transaction ends with the transaction, and not when the limit is reached.
 func TestLimitEndsWithTheTransaction(t *testing.T) {
 	t.Parallel()
-	statements := Render(store.Table{Name: store.DefaultTable})
-	tx := &Pipelined{Standalone{
-		Keys: Keys{Executor: Executor{store.Executor{Logger: logger.Discard}}, Table: &statements}, Pool: &broken{}, Limit: time.Hour,
-	}}
-	if _, err := tx.Begin(t.Context()); err != nil {
+	tx := New(store.Table{Name: store.DefaultTable}).Standalone(store.StandaloneParams{
+		ClaimParams: store.ClaimParams{Logger: logger.Discard, Conn: &broken{}},
+		Timeout:     time.Hour,
+		Pipelined:   true,
+	}).(*pipelinedTx)
+	if _, err := tx.Begin(t.Context(), time.Time{}); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := tx.Find(store.Key{Source: "s", EventID: "e"}); err == nil {

@@ -1,0 +1,58 @@
+package store
+
+import (
+	"context"
+	"errors"
+	"fmt"
+)
+
+// The root package exports these errors, and documents them for users.
+var (
+	// ErrSchema is wrapped by every error about a missing or unusable table.
+	ErrSchema = errors.New("idempotency: the table of keys is missing or unusable")
+
+	// ErrKeyNotFound means that a key has no committed row.
+	ErrKeyNotFound = errors.New("idempotency: key not found")
+
+	// ErrOutcomeUnknown means that COMMIT was sent, and may or may not have succeeded.
+	ErrOutcomeUnknown = errors.New("idempotency: outcome of commit unknown")
+
+	// ErrHandlerTimeout means that a handler ran too long and its transaction was rolled back.
+	ErrHandlerTimeout = fmt.Errorf("idempotency: the handler exceeded Config.HandlerTimeout and was rolled back: %w", context.DeadlineExceeded)
+
+	// ErrUnsupported is wrapped by the errors of [Unsupported]. It wraps errors.ErrUnsupported.
+	ErrUnsupported error = unsupported{}
+)
+
+// MigrateHint ends every message about a missing or outdated table.
+const MigrateHint = `run the migrations ("idempotency migrate export DIR" and "goose up", or "idempotency migrate up", or migrations.Up)`
+
+// ErrRetryTx is wrapped by the error of a claim or a lookup that may succeed in a new transaction, such as a
+// serialization failure.
+var ErrRetryTx = errors.New("retry the transaction")
+
+// RetryTx marks an error as [ErrRetryTx] without changing its text.
+func RetryTx(err error) error { return retryTxError{err} }
+
+type retryTxError struct{ error }
+
+func (e retryTxError) Unwrap() error      { return e.error }
+func (retryTxError) Is(target error) bool { return target == ErrRetryTx }
+
+// Unsupported returns an error for a handle or a request with which the library cannot keep its guarantee.
+func Unsupported(reason string) error { return fmt.Errorf("%w: %s", ErrUnsupported, reason) }
+
+type unsupported struct{}
+
+func (unsupported) Error() string { return "idempotency: unsupported" }
+func (unsupported) Unwrap() error { return errors.ErrUnsupported }
+
+// WithContextError adds the error of a context that has ended to err, so that errors.Is finds it. A driver may report
+// the same cause with an error of its own, and database/sql with sql.ErrTxDone once it has rolled back.
+func WithContextError(ctx context.Context, err error) error {
+	ctxErr := ctx.Err()
+	if err == nil || ctxErr == nil || errors.Is(err, ctxErr) {
+		return err
+	}
+	return fmt.Errorf("%w: %w", err, ctxErr)
+}

@@ -1,0 +1,140 @@
+// Package postgres implements store.Store for PostgreSQL. It holds every statement that the library sends there, apart
+// from the migrations, and interprets the server's SQLSTATEs.
+//
+// Start with tx.go, which claims a key, and statement.go, which has its SQL.
+//
+// The package may import package store, and the helpers under internal/store and internal/sqlconn. It imports no driver.
+package postgres
+
+import (
+	"context"
+	"database/sql"
+	"sync/atomic"
+	"time"
+
+	"gorm.io/gorm"
+	"gorm.io/gorm/schema"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// Store is the key table in PostgreSQL.
+type Store struct {
+	Dialect
+
+	table store.Table
+	sql   Statements
+	locks Locks
+
+	warnedUnmigrated atomic.Bool
+}
+
+var _ store.Store = (*Store)(nil)
+
+// New returns the store for a table.
+func New(table store.Table) *Store { return &Store{table: table, sql: Render(table)} }
+
+// Standalone implements store.Store.
+func (s *Store) Standalone(params store.StandaloneParams) store.Beginner {
+	tx := standaloneTx{
+		baseTx:  s.newBaseTx(params.ClaimParams),
+		pool:    params.Conn,
+		options: sql.TxOptions{Isolation: params.Isolation},
+		timeout: params.Timeout,
+	}
+	pipelined := &pipelinedTx{standaloneTx: tx} // One allocation serves both kinds.
+	if params.Pipelined {
+		return pipelined
+	}
+	return &pipelined.standaloneTx
+}
+
+// Joined implements store.Store.
+func (s *Store) Joined(params store.JoinedParams) store.Beginner {
+	return &joinedTx{baseTx: s.newBaseTx(params.ClaimParams), parent: params.Conn, savepoint: params.Savepoint}
+}
+
+// RunInTx implements store.Store.
+func (s *Store) RunInTx(ctx context.Context, pool gorm.ConnPool, access store.Access, fn func(gorm.ConnPool) error) error {
+	tx, err := gormconn.BeginTx(ctx, pool, access.TxOptions())
+	if err != nil {
+		return err
+	}
+	defer func() { _ = gormconn.Rollback(tx) }()
+	if err := fn(tx); err != nil {
+		return err
+	}
+	if access == store.ReadOnly {
+		return nil
+	}
+	return s.CommitError(gormconn.Commit(tx))
+}
+
+// Get implements store.Store.
+func (s *Store) Get(ctx context.Context, e store.Executor, key store.Key) (*store.Record, error) {
+	var found *store.Record
+	scan := func(rows *sql.Rows) error {
+		var record store.Record
+		var completedAt, expiresAt *Time
+		err := rows.Scan((*Bytes)(&record.Digest), &record.Status, (*Bytes)(&record.Header), &record.Body, (*Bytes)(&record.Body),
+			(*Time)(&record.ClaimedAt), &completedAt, &expiresAt)
+		if err != nil {
+			return err
+		}
+		record.CompletedAt = (*time.Time)(completedAt)
+		record.ExpiresAt = (*time.Time)(expiresAt)
+		found = &record
+		return nil
+	}
+	statements, source, eventID := s.sql.For(key.Source, key.EventID)
+	if err := (Executor{e}).Query(ctx, "look up key", scan, statements.Key, source, eventID); err != nil {
+		return nil, err
+	}
+	return found, nil
+}
+
+// Delete implements store.Store.
+func (s *Store) Delete(ctx context.Context, runInTx store.TxRunner, key store.Key) error {
+	return runInTx(ctx, store.ReadWrite, func(e store.Executor) error {
+		return s.DeleteJoined(ctx, e, store.DeleteParams{Key: key})
+	})
+}
+
+// DeleteJoined implements store.Store.
+func (s *Store) DeleteJoined(ctx context.Context, e store.Executor, params store.DeleteParams) error {
+	key := params.Key
+	statements, source, eventID := s.sql.For(key.Source, key.EventID)
+	deleted, err := Executor{e}.Exec(ctx, "forget key", statements.Forget, source, eventID, LockNumber(key.Source, key.EventID))
+	if err != nil {
+		return err
+	}
+	if deleted == 0 {
+		return store.ErrKeyNotFound
+	}
+	return nil
+}
+
+// CheckSchema implements store.Store.
+func (s *Store) CheckSchema(ctx context.Context, e store.Executor) error {
+	return CheckSchema(ctx, e.Conn, s.table)
+}
+
+// NewSweep implements store.Store.
+func (s *Store) NewSweep(retention store.RetentionPolicy, runInTx store.TxRunner) store.Sweep {
+	return &Sweep{Table: s.table, Retention: retention, RunInTx: runInTx}
+}
+
+// ConfigureModel implements store.Store. The model's tags already have PostgreSQL's types.
+func (*Store) ConfigureModel(*gorm.DB, *schema.Schema) {}
+
+// Failures implements store.Store.
+func (s *Store) Failures() store.FailureLog { return s }
+
+// IsMissingObject implements store.Store.
+func (s *Store) IsMissingObject(err error) bool {
+	return s.IsTableInaccessible(err) || undefinedColumn(err)
+}
+
+// HasRowLocks implements store.Store.
+func (*Store) HasRowLocks() bool { return true }

@@ -1,0 +1,248 @@
+package postgres
+
+import (
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// There are three kinds of store.Tx: standaloneTx, pipelinedTx and joinedTx. They differ in how they begin and end. This
+// file has what they share: the sequence of a claim, and its statements.
+
+// keySteps are the statements that claim and peek consist of.
+type keySteps interface {
+	// insert inserts the key unless it has a row or a holder, and reports whether it did.
+	insert(key store.Key, digest []byte) (claimedAt time.Time, inserted bool, err error)
+
+	// isFree reports whether the key has neither a row nor a holder.
+	isFree(key store.Key) (bool, error)
+
+	Find(key store.Key) (*store.Row, error)
+}
+
+// claimRounds is how often a key is tried before it counts as locked. If an insert fails and the lookup then finds no
+// row, either the holder has not committed or a sweep has just deleted the row. The second round tells them apart.
+const claimRounds = 2
+
+// claim implements store.Tx.Claim.
+func claim(tx keySteps, key store.Key, digest []byte) (store.KeyState, error) {
+	for range claimRounds {
+		claimedAt, inserted, err := tx.insert(key, digest)
+		if err != nil {
+			return store.KeyState{}, err
+		}
+		if inserted {
+			return store.ClaimedAt(claimedAt), nil
+		}
+		row, err := tx.Find(key)
+		if err != nil {
+			return store.KeyState{}, err
+		}
+		if row != nil {
+			return store.StoredAs(*row), nil
+		}
+	}
+	return store.KeyState{Status: store.Locked}, nil
+}
+
+// peek implements store.Tx.Peek.
+func peek(tx keySteps, key store.Key) (store.KeyState, error) {
+	for range claimRounds {
+		free, err := tx.isFree(key)
+		if err != nil {
+			return store.KeyState{}, err
+		}
+		// A key that seemed free needs the lookup too: its holder may have committed after that statement's snapshot.
+		row, err := tx.Find(key)
+		if err != nil {
+			return store.KeyState{}, err
+		}
+		if row != nil {
+			return store.StoredAs(*row), nil
+		}
+		if free {
+			return store.KeyState{Status: store.Free}, nil
+		}
+	}
+	return store.KeyState{Status: store.Locked}, nil
+}
+
+// baseTx sends the statements of one call.
+type baseTx struct {
+	store     *Store
+	retention time.Duration
+	ctx       context.Context
+
+	// executor uses the connection underneath GORM's statement cache. The cache would prepare the statements again in
+	// every transaction, and can deadlock a small pool.
+	executor Executor
+
+	// handlerConn is the same transaction, wrapped in GORM's statement cache if the pool has one.
+	handlerConn gorm.ConnPool
+
+	// statements is the variant that fits the key's encoding.
+	statements *Statements
+
+	// claimArgs holds the source, event ID, digest, retention and lock number.
+	claimArgs [5]any
+
+	// completeArgs is separate from claimArgs, which an application's own connection type may have retained.
+	completeArgs [6]any
+
+	// claimID is the claim time as the INSERT returned it. It identifies the claimed row, and is nil if there is none.
+	claimID any
+
+	// batchSize is the number of keys in the last ClaimBatch.
+	batchSize int
+
+	// skipLocks reports that the transaction has used up its share of the server's locks.
+	skipLocks bool
+
+	// unmigrated reports that a claim of this call found a column missing.
+	unmigrated bool
+}
+
+func (s *Store) newBaseTx(params store.ClaimParams) baseTx {
+	return baseTx{store: s, retention: params.Retention, executor: Executor{store.Executor{Logger: params.Logger}}}
+}
+
+// Conn implements store.Tx.
+func (t *baseTx) Conn() gorm.ConnPool { return t.handlerConn }
+
+// bindKey chooses the statements for a key, and sets their first two arguments. A call has only one key.
+func (t *baseTx) bindKey(key store.Key) {
+	if t.statements == nil {
+		t.statements, t.claimArgs[0], t.claimArgs[1] = t.store.sql.For(key.Source, key.EventID)
+	}
+}
+
+func (t *baseTx) insert(key store.Key, digest []byte) (claimedAt time.Time, inserted bool, err error) {
+	t.bindKey(key)
+	t.claimArgs[2] = digest
+	t.claimArgs[3] = t.retention.Microseconds()
+	statements := t.claimStatements(t.statements)
+	query := statements.ClaimUnlocked
+	args := t.claimArgs[:4]
+	if !t.skipLocks {
+		t.claimArgs[4] = LockNumber(key.Source, key.EventID)
+		query = statements.Claim
+		args = t.claimArgs[:]
+	}
+
+	t.claimID = nil
+	scan := func(rows *sql.Rows) error { return rows.Scan(&t.claimID) }
+	if err := t.queryClaim("claim key", scan, query, args...); err != nil {
+		return time.Time{}, false, err
+	}
+	if t.claimID == nil {
+		return time.Time{}, false, nil
+	}
+	if err := (*Time)(&claimedAt).Scan(t.claimID); err != nil {
+		return time.Time{}, false, err
+	}
+	return claimedAt, true, nil
+}
+
+func (t *baseTx) isFree(key store.Key) (bool, error) {
+	t.bindKey(key)
+	t.claimArgs[2] = LockNumber(key.Source, key.EventID)
+	free := false
+	returnedRow := func(*sql.Rows) error {
+		free = true
+		return nil
+	}
+	err := t.executor.Query(t.ctx, "claim key", returnedRow, t.statements.Ask, t.claimArgs[:3]...)
+	return free, err
+}
+
+// Find implements store.Tx.
+func (t *baseTx) Find(key store.Key) (*store.Row, error) { return t.find(t.ctx, key) }
+
+func (t *baseTx) find(ctx context.Context, key store.Key) (*store.Row, error) {
+	t.bindKey(key)
+	var found *store.Row
+	scan := func(rows *sql.Rows) (err error) {
+		found, err = scanRow(rows)
+		return err
+	}
+	if err := t.executor.Query(ctx, "look up key", scan, t.statements.Lookup, t.claimArgs[:2:2]...); err != nil {
+		return nil, err
+	}
+	return found, nil
+}
+
+// scanRow reads a row of Statements.Lookup.
+func scanRow(rows *sql.Rows) (*store.Row, error) {
+	var (
+		row    store.Row
+		status *int
+		header []byte
+	)
+	err := rows.Scan((*Bytes)(&row.Digest), &status, (*Bytes)(&header),
+		&row.Response.Body, (*Bytes)(&row.Response.Body), (*Time)(&row.ClaimedAt), &row.Complete)
+	if err != nil {
+		return nil, err
+	}
+	if status != nil {
+		row.Response.Status = *status
+	}
+	if header != nil && json.Unmarshal(header, &row.Response.Header) != nil {
+		// The decoder's error is dropped because it could quote the response.
+		return nil, errors.New("the stored headers are not an object of arrays of strings")
+	}
+	return &row, nil
+}
+
+// storeResponse stores the handler's response, if there is one. The statement must change exactly one row: a handler
+// that deleted or completed its own key no longer has a claim, and its event would be reprocessed.
+func (t *baseTx) storeResponse(response store.Response) error {
+	if response.Status == 0 {
+		return nil
+	}
+	updated, err := t.executor.Exec(t.ctx, storing, t.statements.Complete, t.bindResponse(response)...)
+	switch {
+	case errors.Is(err, driver.ErrBadConn):
+		return fmt.Errorf("%w: the connection is busy or broken; a handler has to close the rows that it reads", err)
+	case err != nil:
+		return err
+	case updated != 1:
+		return errNotOneRow(fmt.Errorf("%d rows match the claimed key, want 1", updated))
+	}
+	return nil
+}
+
+func errNotOneRow(cause error) error {
+	return fmt.Errorf("idempotency: %s: the handler, or a trigger, deleted the claimed key or answered it, "+
+		"or the handler set a search_path that leads to another table of keys, and did not set it back: %w", storing, cause)
+}
+
+// bindResponse returns the arguments of Statements.Complete: the key, status, headers, body and claim ID. The headers
+// are a string rather than bytes, and NULL is an untyped nil, so that both mean the same in every driver and mode.
+func (t *baseTx) bindResponse(response store.Response) []any {
+	var header, body any
+	if response.Header != nil {
+		header = JSON(response.Header)
+	}
+	if response.Body != nil {
+		body = response.Body
+	}
+	t.completeArgs = [...]any{t.claimArgs[0], t.claimArgs[1], response.Status, header, body, t.claimID}
+	return t.completeArgs[:]
+}
+
+// endedEarly returns the error for a transaction that other code has ended. database/sql rolls back when the context
+// ends, which is not an error. Otherwise the handler has committed or rolled back, and there is no way to tell which.
+func (t *baseTx) endedEarly(err error) error {
+	if t.ctx.Err() != nil {
+		return nil //nolint:nilerr // The transaction was rolled back, as requested.
+	}
+	return fmt.Errorf("%w: the handler, or other code, ended the transaction: %w", store.ErrOutcomeUnknown, err)
+}

@@ -1,0 +1,79 @@
+package postgres
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// joinedTx is a savepoint in a transaction that other code has begun. It is also the call's store.Beginner.
+type joinedTx struct {
+	baseTx
+
+	parent    gorm.ConnPool
+	savepoint func() (*sql.Tx, error)
+
+	tx          *sql.Tx
+	releaseSent bool
+}
+
+// Begin implements store.Beginner.
+func (t *joinedTx) Begin(ctx context.Context, _ time.Time) (store.Tx, error) {
+	t.ctx = ctx
+	t.skipLocks = t.store.locks.spent(t.parent)
+	tx, err := t.savepoint()
+	if err != nil {
+		return nil, fmt.Errorf("idempotency: begin: %w", err)
+	}
+	t.tx = tx
+	t.executor.Conn = tx
+	t.handlerConn = tx
+	return t, nil
+}
+
+// Claim implements store.Tx.
+func (t *joinedTx) Claim(key store.Key, digest []byte) (store.KeyState, error) {
+	return claim(t, key, digest)
+}
+
+// Peek implements store.Tx.
+func (t *joinedTx) Peek(key store.Key) (store.KeyState, error) { return peek(t, key) }
+
+// Commit implements store.Tx.
+func (t *joinedTx) Commit(_ store.Key, response store.Response) error {
+	if err := t.storeResponse(response); err != nil {
+		return err
+	}
+	if err := t.ctx.Err(); err != nil {
+		return fmt.Errorf("idempotency: before the savepoint's release: %w", err)
+	}
+	t.releaseSent = true
+	err := t.tx.Commit()
+	if errors.Is(err, sql.ErrTxDone) {
+		return t.endedEarly(err)
+	}
+	if err != nil {
+		return fmt.Errorf("idempotency: release the savepoint: %w", err)
+	}
+	t.store.locks.spend(t.parent, max(1, t.batchSize))
+	return nil
+}
+
+// Rollback implements store.Tx. It rolls back even if the delivery's context has ended. The caller's context may not
+// have, and the handler's writes must not commit with the caller's transaction.
+func (t *joinedTx) Rollback() error {
+	if t.releaseSent {
+		return nil
+	}
+	err := t.tx.Rollback()
+	if errors.Is(err, sql.ErrTxDone) {
+		return t.endedEarly(sql.ErrTxDone)
+	}
+	return err
+}

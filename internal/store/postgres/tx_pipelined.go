@@ -1,0 +1,105 @@
+package postgres
+
+import (
+	"context"
+	"database/sql/driver"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/pipehint"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// pipelinedTx is a standaloneTx on a connection of package pipeline. BEGIN is sent with the claim and COMMIT with the
+// response. ROLLBACK is sent with the lookup, because a duplicate has nothing more to do in the transaction.
+type pipelinedTx struct{ standaloneTx }
+
+// Begin implements store.Beginner.
+func (t *pipelinedTx) Begin(ctx context.Context, _ time.Time) (store.Tx, error) {
+	t.setContext(ctx)
+	if err := t.begin(pipehint.WithClaim(t.ctx)); err != nil {
+		return nil, retryIfUnsent(err)
+	}
+	return t, nil
+}
+
+// ensureBegun begins another transaction if a lookup has ended the previous one.
+func (t *pipelinedTx) ensureBegun() error {
+	if t.executor.Conn != nil {
+		return nil
+	}
+	return t.begin(pipehint.WithClaim(t.ctx))
+}
+
+// Claim implements store.Tx.
+func (t *pipelinedTx) Claim(key store.Key, digest []byte) (store.KeyState, error) {
+	return claim(t, key, digest)
+}
+
+// Peek implements store.Tx.
+func (t *pipelinedTx) Peek(key store.Key) (store.KeyState, error) { return peek(t, key) }
+
+func (t *pipelinedTx) insert(key store.Key, digest []byte) (claimedAt time.Time, inserted bool, err error) {
+	if err := t.ensureBegun(); err != nil {
+		return time.Time{}, false, retryIfUnsent(err)
+	}
+	claimedAt, inserted, err = t.baseTx.insert(key, digest)
+	return claimedAt, inserted, retryIfUnsent(err)
+}
+
+func (t *pipelinedTx) isFree(key store.Key) (bool, error) {
+	if err := t.ensureBegun(); err != nil {
+		return false, retryIfUnsent(err)
+	}
+	free, err := t.baseTx.isFree(key)
+	return free, retryIfUnsent(err)
+}
+
+// Find implements store.Tx. It ends the transaction.
+func (t *pipelinedTx) Find(key store.Key) (*store.Row, error) {
+	row, err := t.find(pipehint.WithRollback(t.ctx), key)
+	_ = t.committer().Rollback() // This only returns the connection to the pool.
+	t.executor.Conn = nil
+	return row, retryIfUnsent(err)
+}
+
+// Commit implements store.Tx. The UPDATE is sent with COMMIT, before its row count can be checked. It is therefore
+// written to fail unless it changes exactly one row.
+func (t *pipelinedTx) Commit(key store.Key, response store.Response) error {
+	if response.Status == 0 {
+		return t.standaloneTx.Commit(key, response)
+	}
+	began := time.Now()
+	query := t.statements.CompleteOne
+	_, err := t.executor.Conn.ExecContext(pipehint.WithCommit(t.ctx), query, t.bindResponse(response)...)
+	if err == nil {
+		if err := t.ctx.Err(); err != nil {
+			return fmt.Errorf("idempotency: before the commit: %w", err)
+		}
+		err = t.sendCommit()
+	}
+	if err == nil {
+		t.executor.Trace(t.ctx, began, query, 1, nil)
+		return nil
+	}
+
+	t.executor.Trace(t.ctx, began, query, 0, err)
+	commitFailed := t.commitSent && !errors.Is(err, pipehint.ErrLastStatement)
+	switch {
+	case commitFailed:
+		return t.store.CommitError(err)
+	case notOneRow(err):
+		return errNotOneRow(errors.New("other than 1 row matches the claimed key"))
+	}
+	return statementError(storing, err)
+}
+
+// retryIfUnsent is retryOnConflict that also retries after a broken connection. BEGIN is delayed until the first
+// statement, so database/sql cannot switch to another connection by itself.
+func retryIfUnsent(err error) error {
+	if errors.Is(err, driver.ErrBadConn) {
+		return store.RetryTx(err)
+	}
+	return retryOnConflict(err)
+}

@@ -1,0 +1,60 @@
+package store
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+)
+
+// Key identifies an event. It is compared byte for byte, without trimming, case folding or normalization.
+type Key struct {
+	Source  string
+	EventID string
+}
+
+func (k Key) String() string { return fmt.Sprintf("event %q of source %q", k.EventID, k.Source) }
+
+// Response is a handler's response, as it is stored and replayed.
+type Response struct {
+	// Status is zero if the handler did not respond.
+	Status int
+
+	// Header is nil if the body implies it: a body without headers is JSON.
+	Header map[string][]string
+
+	Body []byte
+}
+
+// Row is the part of a key's row that a delivery needs.
+type Row struct {
+	Digest    []byte
+	Response  Response
+	ClaimedAt time.Time
+
+	// Complete is false if code other than this library wrote the row and left completed_at NULL.
+	Complete bool
+}
+
+// Clone returns a copy whose response the caller may modify.
+func (r Row) Clone() *Row {
+	r.Response.Body = bytes.Clone(r.Response.Body)
+	r.Response.Header = maps.Clone(r.Response.Header)
+	for name, values := range r.Response.Header {
+		r.Response.Header[name] = slices.Clone(values)
+	}
+	return &r
+}
+
+// Record is a key's whole row. Nil fields are NULL columns.
+type Record struct {
+	Digest      []byte
+	Status      *int16
+	Header      json.RawMessage
+	Body        []byte
+	ClaimedAt   time.Time
+	CompletedAt *time.Time
+	ExpiresAt   *time.Time
+}

@@ -1,0 +1,92 @@
+package store
+
+import (
+	"context"
+	"time"
+
+	"gorm.io/gorm"
+)
+
+// MaxBatch is the number of keys that a batch claims in one transaction. On PostgreSQL each key takes two locks, and a
+// server with default settings has room for about 12,000.
+const MaxBatch = 500
+
+// Beginner begins the transactions of one call, one after the other.
+type Beginner interface {
+	// Begin begins a transaction, or a savepoint for a joined call. A claim or a lookup follows immediately, so the
+	// store may delay BEGIN until then.
+	//
+	// A lock on the whole table or database says nothing about a key, so a store never reports it as [Locked]. It may
+	// retry until waitUntil, and then returns the database's error.
+	Begin(ctx context.Context, waitUntil time.Time) (Tx, error)
+}
+
+// Tx is one attempt to process one or more events. How many statements a method needs is up to the store. An error of
+// a claim or a lookup wraps [ErrRetryTx] if a new transaction may succeed.
+type Tx interface {
+	// Claim inserts the key if it is free, and reports Claimed, Stored or Locked. It does not wait for the holder of a
+	// key where the database can avoid that. A key that a concurrent sweep deletes counts as free.
+	Claim(key Key, digest []byte) (KeyState, error)
+
+	// ClaimBatch is Claim for 1 to MaxBatch distinct keys of a source, sorted by event ID, whose digests have the same
+	// length. It returns one state per key, in the same order. The rows have no Response.
+	ClaimBatch(source string, keys []BatchKey) ([]KeyState, error)
+
+	// Peek reports Free, Stored or Locked, and writes nothing. A database that cannot see the holder of a key reports
+	// Free.
+	Peek(key Key) (KeyState, error)
+
+	// Find returns the committed row of a key, or nil, and ignores locks. It is only called first in a standalone
+	// transaction, to avoid a claim.
+	Find(key Key) (*Row, error)
+
+	// Conn returns the transaction for the handler's statements. It is valid after a successful claim.
+	Conn() gorm.ConnPool
+
+	// Commit stores the response for the claimed keys and ends the transaction. A batch passes any of its keys, and no
+	// response. A failed commit had no effect, unless its error wraps [ErrOutcomeUnknown].
+	Commit(key Key, response Response) error
+
+	// Rollback rolls the transaction back. It is called unless Commit has succeeded. An error means that other code
+	// has ended the transaction, or that its writes may still be there.
+	Rollback() error
+}
+
+// BatchKey is one key of [Tx.ClaimBatch].
+type BatchKey struct {
+	EventID string
+	Digest  []byte
+}
+
+// KeyStatus is what a transaction found out about a key.
+type KeyStatus int
+
+// The statuses of a key. The zero value never runs a handler.
+const (
+	// Locked means that another transaction has claimed the key and has not committed.
+	Locked KeyStatus = iota
+	// Claimed means that this transaction holds the key.
+	Claimed
+	// Stored means that the key has a committed row.
+	Stored
+	// Free means that the key has neither a row nor a holder. Only [Tx.Peek] reports it.
+	Free
+)
+
+func (s KeyStatus) String() string {
+	return [...]string{Locked: "locked", Claimed: "claimed", Stored: "stored", Free: "free"}[s]
+}
+
+// KeyState is the result of a claim.
+type KeyState struct {
+	Status KeyStatus
+
+	// Row is the key's row if Status is Stored. If Status is Claimed, only its ClaimedAt is set.
+	Row Row
+}
+
+// ClaimedAt returns the state of a key that was claimed at the given time.
+func ClaimedAt(at time.Time) KeyState { return KeyState{Status: Claimed, Row: Row{ClaimedAt: at}} }
+
+// StoredAs returns the state of a key that has the given committed row.
+func StoredAs(row Row) KeyState { return KeyState{Status: Stored, Row: row} }
