@@ -11,7 +11,6 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/mysql"
-	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlite"
 )
 
@@ -20,7 +19,7 @@ import (
 type onOther struct {
 	*target
 	versionStatements
-	sqlbase.Dialect
+	store.Store
 
 	counted, ignore, seconds string // how the database says these
 	indexedColumns           string // a query for the first column of each index
@@ -43,7 +42,7 @@ func (t *target) choose(name string) error {
 		return store.Unsupported("partitions need PostgreSQL")
 	case dialect == "mysql":
 		t.on = onOther{
-			target: t, Dialect: mysql.Dialect{}, counted: "AUTO_INCREMENT", ignore: "IGNORE", seconds: "UNIX_TIMESTAMP(tstamp)",
+			target: t, Store: mysql.New(t.table), counted: "AUTO_INCREMENT", ignore: "IGNORE", seconds: "UNIX_TIMESTAMP(tstamp)",
 			indexedColumns: mysqlCatalog{}.indexedColumns(t.table),
 		}
 		t.catalog = mysqlCatalog{}
@@ -51,7 +50,7 @@ func (t *target) choose(name string) error {
 		return store.Unsupported("a table with a schema on SQLite: name the table alone")
 	default:
 		t.on = onOther{
-			target: t, Dialect: sqlite.Dialect{}, counted: "AUTOINCREMENT", ignore: "OR IGNORE", seconds: "0 + strftime('%s', tstamp)",
+			target: t, Store: sqlite.New(t.table), counted: "AUTOINCREMENT", ignore: "OR IGNORE", seconds: "0 + strftime('%s', tstamp)",
 			indexedColumns: sqliteCatalog{}.indexedColumns(t.table),
 		}
 		t.catalog = sqliteCatalog{}
@@ -96,14 +95,14 @@ func (t onOther) script() string {
 func (onOther) split(script string) []string { return strings.Split(strings.TrimSpace(script), ";\n") }
 
 func (t onOther) look(ctx context.Context, db *sql.DB) error {
-	if err := t.readVersions(ctx, db); t.Meaning(err) != sqlbase.Missing {
+	if err := t.readVersions(ctx, db); !t.IsMissingObject(err) {
 		return mayNot(err)
 	}
 	return nil
 }
 
 func (t onOther) check(ctx context.Context, db *sql.DB) error {
-	return sqlbase.New(t.Dialect, t.table).CheckSchema(ctx, store.Executor{Conn: db, Logger: logger.Discard})
+	return t.CheckSchema(ctx, store.Executor{Conn: db, Logger: logger.Discard})
 }
 
 // buildIndexes has nothing to do: they come with the table.
