@@ -55,13 +55,15 @@ git -C ../../.. archive --output "$source.tar" "$name" || {
 tar -x -f "$source.tar" -C "$source"
 `
 
-// building compiles the worker and the command. The go.mod of this module serves each version, with another folder in
-// the place of the checkout, so that what they depend on is compiled once.
+// building compiles the worker and the CLI. Every version is built with a copy of this module's go.mod that points to
+// the version's sources, so their dependencies are compiled only once. -mod=mod raises the requirements of the copy
+// for a version that needs newer ones.
 const building = `
 mkdir -p "$programs"
-sed "s#\.\./\.\./#$source#" go.mod > "$programs.mod"
-cat go.sum "$source/go.sum" > "$programs.sum"
-go build -modfile "$programs.mod" -tags "$tags" -ldflags "-s -w" -o "$programs" ./worker ` + module + `/cmd/idempotency
+cp ../go.mod "$programs.mod"
+cat ../go.sum "$source/go.sum" > "$programs.sum"
+go mod edit -replace "` + module + `=$source" "$programs.mod"
+go build -mod=mod -modfile "$programs.mod" -tags "$tags" -ldflags "-s -w" -o "$programs" ./worker ` + module + `/cmd/idempotency
 `
 
 func build(folder string) error {
