@@ -1,4 +1,5 @@
-// The benchmarks, with what only they need. It is not published.
+// The benchmarks. The module is not published. Keep shared dependencies at the library's versions, so that they are
+// compiled only once.
 module github.com/gorm-idempotency/idempotency/bench
 
 go 1.26.0
@@ -8,10 +9,10 @@ require (
 	github.com/jackc/pgx/v5 v5.9.2
 	golang.org/x/sync v0.17.0
 	golang.org/x/sys v0.34.0
-	gorm.io/driver/mysql v1.6.0
-	gorm.io/driver/postgres v1.6.0
-	gorm.io/driver/sqlite v1.6.0
-	gorm.io/gorm v1.30.0
+	gorm.io/driver/mysql v1.5.7
+	gorm.io/driver/postgres v1.5.11
+	gorm.io/driver/sqlite v1.5.7
+	gorm.io/gorm v1.26.1
 )
 
 require (
