@@ -1,6 +1,8 @@
 // The system tests: the stress test, the tests of released versions, and the comparison with the webhook providers' SDKs.
-// The module keeps their dependencies out of the library's, and is not published. Keep shared dependencies at the
-// library's versions, so that they are compiled only once.
+// The module keeps their dependencies out of the library's, and is not published.
+//
+// The stress test needs GORM 1.30 for DefaultTransactionTimeout. Keep GORM and its drivers at the versions of
+// tests/compat/go.mod, so that they are compiled only once.
 module github.com/gorm-idempotency/idempotency/tests/system
 
 go 1.26.0
@@ -20,9 +22,9 @@ require (
 	golang.org/x/sync v0.17.0
 	google.golang.org/protobuf v1.34.2
 	gorm.io/driver/mysql v1.5.7
-	gorm.io/driver/postgres v1.5.11
+	gorm.io/driver/postgres v1.6.0
 	gorm.io/driver/sqlite v1.5.7
-	gorm.io/gorm v1.26.1
+	gorm.io/gorm v1.30.0
 	pgregory.net/rapid v1.3.0
 )
 

@@ -51,7 +51,8 @@ func imports(t *testing.T, v version, others ...string) (compiled types.Importer
 		must(t, err)
 		return listed
 	}
-	exported = strings.Fields(list("-f", `{{if and .GoFiles (ne .Name "main")}}{{.ImportPath}}{{end}}`, module+"/..."))
+	// The pattern also matches this module's commands. -find ignores their imports, which an old version may lack.
+	exported = strings.Fields(list("-find", "-f", `{{if and .GoFiles (ne .Name "main")}}{{.ImportPath}}{{end}}`, module+"/..."))
 	exported = slices.DeleteFunc(exported, func(name string) bool { return strings.Contains(name, "/internal/") })
 	files := make(map[string]string)
 	for line := range strings.Lines(list(slices.Concat([]string{"-export", "-deps", "-f", "{{.ImportPath}} {{.Export}}"}, exported, others)...)) {
