@@ -129,6 +129,8 @@ linters:
         linters: [gosec, goprintffuncname, musttag]
       - path: ^cmd/|^bench/|^examples/|^tests/system/storm/
         linters: [forbidigo] # a command prints
+      - path: ^tests/mutants/
+        linters: [gosec]
       - path: ^examples/metrics/
         linters: [gosec] # its traffic is drawn by lot
 

@@ -147,7 +147,7 @@ func imports(t *testing.T, files *token.FileSet) types.Importer {
 
 // notRun are the commands that take minutes, ask the network or run this test. .ci/run runs the demo, the tests and the
 // benchmark, and TestReadmeMainPath in tests/stores runs the migration commands.
-var notRun = regexp.MustCompile(`^(go get|go install|go tool idempotency|go test|go -C bench|go -C tests/system/storm|goose|\.ci/run|go run ./cmd/idempotency demo)\b`)
+var notRun = regexp.MustCompile(`^(go get|go install|go tool idempotency|go test|go -C bench|go -C tests/system/storm|go run ./tests/mutants|goose|\.ci/run|go run ./cmd/idempotency demo)\b`)
 
 func TestDocsCommandsRun(t *testing.T) {
 	t.Parallel()
