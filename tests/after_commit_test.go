@@ -13,7 +13,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// AfterCommit's functions run once, in order, when the effect is there for everybody and the connection is free.
+// AfterCommit callbacks run once, in order, after the writes are visible to other sessions and the connection has been
+// released.
 func TestAfterCommitCallbacksRunInOrder(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -26,10 +27,10 @@ func TestAfterCommitCallbacksRunInOrder(t *testing.T) {
 			return idempotency.AfterCommit(tx, func(ctx context.Context) {
 				ran = append(ran, name)
 				if ctx.Value(testContextKey{}) != "mine" || ctx.Err() != nil {
-					t.Errorf("%s: the context is another one, or has ended: %v", name, ctx.Err())
+					t.Errorf("%s: got a different or cancelled context (error %v), want a live one with the caller's values", name, ctx.Err())
 				}
 				assertOrderCount(t, db, "e", 1)
-				requireReplay(t, db.WithContext(ctx), "e") // the key is free to ask for
+				requireReplay(t, db.WithContext(ctx), "e") // The key is no longer locked.
 				requireNoError(t, db.WithContext(ctx).Create(&order{Event: "after"}).Error)
 			})
 		}
@@ -44,19 +45,19 @@ func TestAfterCommitCallbacksRunInOrder(t *testing.T) {
 				writeOrder(tx),
 			)
 		})
-		requireNoError(t, err) // a panic after the commit changes nothing
+		requireNoError(t, err) // A panic after the commit does not fail the call.
 		if !slices.Equal(ran, []string{"first", "second"}) {
-			t.Errorf("%q ran", ran)
+			t.Errorf("got callbacks %q, want first and second", ran)
 		}
 		lines := logs.linesAt("error")
 		if len(lines) != 1 || !strings.Contains(lines[0], "AfterCommit") || strings.Contains(lines[0], "SECRET") {
-			t.Errorf("the log says %q, want one line about the panic, without its text", lines)
+			t.Errorf("got log %q, want one line about the panic, without its text", lines)
 		}
 	})
 }
 
-// What a handler wants to do after the commit, and what it answers, is forgotten with the work that it belongs to: a
-// transaction inside, an inner call or all of the delivery.
+// Callbacks and responses are discarded when the work that registered them is rolled back, whether that is a nested
+// transaction, a nested call or the whole delivery.
 func TestRollbackDiscardsAfterCommitCallbacks(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -67,9 +68,9 @@ func TestRollbackDiscardsAfterCommitCallbacks(t *testing.T) {
 			requireNoError(t, idempotency.AfterCommit(tx, func(context.Context) { ran = append(ran, name) }))
 		}
 		registerAndFail := func(tx *gorm.DB) error {
-			register(tx, "undone")
+			register(tx, "rolled back")
 			_, err := idempotency.Do(tx, "s", "inner", nil, func(tx *gorm.DB) error {
-				register(tx, "undone inner")
+				register(tx, "rolled back inner")
 				return nil
 			})
 			return errors.Join(err, errRollback)
@@ -78,10 +79,11 @@ func TestRollbackDiscardsAfterCommitCallbacks(t *testing.T) {
 			result, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
 				register(tx, "outer")
 				requireError(t, tx.Transaction(func(tx *gorm.DB) error {
-					register(tx, "undone alone")
+					register(tx, "rolled back individually")
 					return errRollback
 				}), errRollback)
-				for _, handle := range []*gorm.DB{tx, db, tx} { // also after others have used the transaction
+				// tx is repeated to cover the case that another handle has already used the transaction.
+				for _, handle := range []*gorm.DB{tx, db, tx} {
 					requireError(t, handle.Transaction(func(tx *gorm.DB) error {
 						return errors.Join(idempotency.Respond(tx, 500, nil), registerAndFail(tx))
 					}), errRollback)
@@ -93,25 +95,25 @@ func TestRollbackDiscardsAfterCommitCallbacks(t *testing.T) {
 					return nil
 				})
 				if len(ran) > 0 {
-					t.Errorf("%q ran before the commit", ran)
+					t.Errorf("got callbacks %q before the commit, want none", ran)
 				}
 				return errors.Join(err, idempotency.Respond(tx, 201, nil), failure)
 			})
 			requireError(t, err, failure)
 			if failure == nil && (result.Status != 201 || !slices.Equal(ran, []string{"outer", "kept"})) {
-				t.Errorf("answered %d, and %q ran", result.Status, ran)
+				t.Errorf("got status %d and callbacks %q, want 201 and outer, kept", result.Status, ran)
 			}
 		}
 	})
 }
 
-// Nobody tells the library when the caller's transaction commits, so AfterCommit is refused there; and so is what is no
-// handler.
+// The library cannot observe the commit of a caller's transaction, so AfterCommit is rejected in a joined call. It is
+// also rejected outside a handler.
 func TestAfterCommitRequiresStandaloneHandler(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		mustNotBeCalled := func(context.Context) { t.Error("it ran") }
+		mustNotBeCalled := func(context.Context) { t.Error("the rejected callback ran") }
 		err := db.Transaction(func(tx *gorm.DB) error {
 			requireError(t, idempotency.AfterCommit(tx, mustNotBeCalled), idempotency.ErrNoScope)
 			_, err := idempotency.Do(tx, "s", "joined", nil, func(tx *gorm.DB) error {

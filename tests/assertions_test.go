@@ -11,7 +11,8 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// requireNoError stops the test if err is not nil.
+// requireNoError stops the test if err is not nil. In this package, helpers named require can stop the test. Those
+// named assert report a mismatch and let it continue.
 func requireNoError(t testing.TB, err error) {
 	t.Helper()
 	if err != nil {
@@ -27,30 +28,30 @@ func assertNoError(t testing.TB, err error) {
 	}
 }
 
-// requireError fails unless err is want.
+// requireError stops the test unless err matches want.
 func requireError(t testing.TB, err, want error) {
 	t.Helper()
 	if !errors.Is(err, want) {
-		t.Fatalf("error %v, want %v", err, want)
+		t.Fatalf("got error %v, want %v", err, want)
 	}
 }
 
-// assertError is requireError for goroutines, which must not end the test.
+// assertError is like requireError, but lets the test continue, so it is safe to call from any goroutine.
 func assertError(t testing.TB, err, want error) {
 	t.Helper()
 	if !errors.Is(err, want) {
-		t.Errorf("error %v, want %v", err, want)
+		t.Errorf("got error %v, want %v", err, want)
 	}
 }
 
 func assertOrderCount(t testing.TB, db *gorm.DB, event string, want int64) {
 	t.Helper()
 	if got := countOrders(t, db, event); got != want {
-		t.Errorf("the effect of %s happened %d times, want %d", event, got, want)
+		t.Errorf("event %s: got %d orders, want %d", event, got, want)
 	}
 }
 
-// assertNoKey fails unless the key is free.
+// assertNoKey checks that the key is not stored.
 func assertNoKey(t testing.TB, db *gorm.DB, source, id string) {
 	t.Helper()
 	if key, err := idempotency.Lookup(context.Background(), db, source, id); !errors.Is(err, idempotency.ErrKeyNotFound) {
@@ -61,20 +62,20 @@ func assertNoKey(t testing.TB, db *gorm.DB, source, id string) {
 func assertKeyCount(t testing.TB, db *gorm.DB, source string, want int) {
 	t.Helper()
 	if got := queryValue[int](t, db, "SELECT count(*) FROM idempotency_keys WHERE source = ?", source); got != want {
-		t.Errorf("%d keys of %s are left, want %d", got, source, want)
+		t.Errorf("source %s: got %d keys, want %d", source, got, want)
 	}
 }
 
-// requirePoolIdle fails unless all connections of the pool come back. database/sql gives back the connection of a cancelled
-// transaction in a goroutine of its own, so this waits, with a limit.
+// requirePoolIdle checks that every connection is returned to the pool. It polls, because database/sql releases the
+// connection of a cancelled transaction asynchronously.
 func requirePoolIdle(t testing.TB, db *gorm.DB) {
 	t.Helper()
 	pool, err := db.DB()
 	requireNoError(t, err)
-	eventually(t, "the pool's connections come back", func() bool { return pool.Stats().InUse == 0 })
+	eventually(t, "all connections are returned to the pool", func() bool { return pool.Stats().InUse == 0 })
 }
 
-// requireProcessed delivers an event that must take effect.
+// requireProcessed delivers a new event of the source "s" with placeOrder, and checks that it is processed.
 func requireProcessed(t testing.TB, db *gorm.DB, id string) *idempotency.Result {
 	t.Helper()
 	result, err := idempotency.Do(db, "s", id, nil, placeOrder(id))
@@ -82,12 +83,12 @@ func requireProcessed(t testing.TB, db *gorm.DB, id string) *idempotency.Result 
 		t.Fatalf("delivery of %s: %v", id, err)
 	}
 	if result.Replayed {
-		t.Fatalf("the delivery of %s was a replay", id)
+		t.Fatalf("delivery of %s: got a replay, want it to be processed", id)
 	}
 	return result
 }
 
-// requireReplay delivers an event that took effect earlier.
+// requireReplay redelivers an event of the source "s", and checks that the stored response is replayed.
 func requireReplay(t testing.TB, db *gorm.DB, id string) *idempotency.Result {
 	t.Helper()
 	result, err := idempotency.Do(db, "s", id, nil, mustNotRun(t))
@@ -95,16 +96,17 @@ func requireReplay(t testing.TB, db *gorm.DB, id string) *idempotency.Result {
 		t.Fatalf("redelivery of %s: %v", id, err)
 	}
 	if !result.Replayed {
-		t.Fatalf("the redelivery of %s was no replay", id)
+		t.Fatalf("redelivery of %s: got Replayed false, want true", id)
 	}
 	return result
 }
 
-// requireRolledBack fails unless the delivery of the event "e" failed and left nothing: the next one has its effect, once.
+// requireRolledBack checks that the delivery of the event "e" failed with err and left no key, order or connection
+// behind, and that a retry processes the event once.
 func requireRolledBack(t testing.TB, db *gorm.DB, err error) {
 	t.Helper()
 	if err == nil || errors.Is(err, idempotency.ErrOutcomeUnknown) {
-		t.Errorf("the delivery ends with %v, want an error, and a known outcome", err)
+		t.Errorf("got error %v, want an error other than ErrOutcomeUnknown", err)
 	}
 	assertOrderCount(t, db, "e", 0)
 	assertNoKey(t, db, "s", "e")
@@ -119,21 +121,21 @@ func requireUnsupported(t testing.TB, err error) {
 	requireError(t, err, errors.ErrUnsupported)
 }
 
-// requireUnclassifiedError fails unless err is one of the database's or the driver's, and none that says what became of the
+// requireUnclassifiedError checks that err is a plain database or driver error, which does not report the state of the
 // key.
 func requireUnclassifiedError(t testing.TB, err error) {
 	t.Helper()
 	if err == nil {
-		t.Fatal("no error")
+		t.Fatal("got nil, want an error")
 	}
 	for _, outcome := range []error{idempotency.ErrInFlight, idempotency.ErrDigestMismatch, idempotency.ErrOutcomeUnknown} {
 		if errors.Is(err, outcome) {
-			t.Fatalf("error %v is %q, which nobody knows", err, outcome)
+			t.Fatalf("got error %v, want one that does not match %q", err, outcome)
 		}
 	}
 }
 
-// sqlState is an error's SQLSTATE.
+// sqlState returns the SQLSTATE in err's chain, or "".
 func sqlState(err error) string {
 	var coded interface{ SQLState() string }
 	if errors.As(err, &coded) {
@@ -145,11 +147,11 @@ func sqlState(err error) string {
 func requireSQLState(t testing.TB, err error, want string) {
 	t.Helper()
 	if got := sqlState(err); got != want {
-		t.Fatalf("error %v has SQLSTATE %q, want %q", err, got, want)
+		t.Fatalf("got error %v with SQLSTATE %q, want %q", err, got, want)
 	}
 }
 
-// eventually polls until ok, and fails the test if that takes longer than anything here should.
+// eventually polls until ok returns true, and stops the test after a generous timeout.
 func eventually(t testing.TB, what string, ok func() bool) {
 	t.Helper()
 	for deadline := time.Now().Add(20 * time.Second); time.Now().Before(deadline); time.Sleep(2 * time.Millisecond) {
@@ -157,7 +159,7 @@ func eventually(t testing.TB, what string, ok func() bool) {
 			return
 		}
 	}
-	t.Fatalf("did not happen: %s", what)
+	t.Fatalf("timed out waiting until %s", what)
 }
 
 func requireClosed(t testing.TB, done <-chan struct{}, what string) {
@@ -165,6 +167,6 @@ func requireClosed(t testing.TB, done <-chan struct{}, what string) {
 	select {
 	case <-done:
 	case <-time.After(longTimeout):
-		t.Fatalf("did not happen: %s", what)
+		t.Fatalf("timed out waiting until %s", what)
 	}
 }

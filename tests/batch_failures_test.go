@@ -128,7 +128,7 @@ func TestSystemicFailureBoundsBisection(t *testing.T) {
 				}
 				results, _ := idempotency.DoBatch(db, "s", events, handler)
 				if calls > 20 {
-					t.Errorf("the handler was called %d times", calls)
+					t.Errorf("got %d handler calls, want at most 20", calls)
 				}
 				for i, result := range results {
 					if !idempotency.Retryable(result.Err) {
@@ -169,7 +169,7 @@ func TestBatchReportsEveryFailure(t *testing.T) {
 					}, idempotency.WithWait(0))
 				}()
 				if len(observed.ofKind(idempotency.Failed)) != 9 {
-					t.Errorf("observed %+v", observed.all)
+					t.Errorf("got observations %+v, want 9 failures", observed.all)
 				}
 				if testdb.Of(t).Has(testdb.FailureLog) {
 					eventually(t, "all failures are listed", func() bool { return len(listFailures(t, db)) == 9 })
@@ -193,7 +193,7 @@ func TestBatchCancelledWhileWaiting(t *testing.T) {
 		requireError(t, err, context.Canceled)
 		assertOutcomes(t, results, "failed new")
 		if len(observed.ofKind(idempotency.Failed)) != 1 {
-			t.Errorf("observed %+v", observed.all)
+			t.Errorf("got observations %+v, want 1 failure", observed.all)
 		}
 	})
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// eventsOf are events with these ids. What follows a colon is the body.
+// eventsOf returns one event per argument, which has the form "id" or "id:body".
 func eventsOf(ids ...string) []idempotency.Event {
 	events := make([]idempotency.Event, len(ids))
 	for i, id := range ids {
@@ -42,7 +42,7 @@ func containsEvent(events []idempotency.Event, wanted idempotency.Event) bool {
 	return slices.ContainsFunc(events, func(event idempotency.Event) bool { return event.ID == wanted.ID })
 }
 
-// placeOrders is the handler of a batch.
+// placeOrders is a batch handler that inserts one order per event.
 func placeOrders(tx *gorm.DB, fresh []idempotency.Event) error {
 	orders := make([]order, len(fresh))
 	for i, event := range fresh {
@@ -84,7 +84,7 @@ func batchConflict(t *testing.T) func(*gorm.DB) error {
 	return func(*gorm.DB) error { return busy }
 }
 
-// batchOutcomes are the results of a batch, in words.
+// batchOutcomes describes the results of a batch with one word per event.
 func batchOutcomes(results []idempotency.BatchResult) string {
 	outcomes := make([]string, len(results))
 	for i, result := range results {
@@ -111,7 +111,7 @@ func batchOutcomes(results []idempotency.BatchResult) string {
 func assertOutcomes(t testing.TB, results []idempotency.BatchResult, want string) {
 	t.Helper()
 	if got := batchOutcomes(results); got != want {
-		t.Errorf("told %s\nwant %s", got, want)
+		t.Errorf("got outcomes %q, want %q", got, want)
 	}
 }
 
@@ -123,7 +123,7 @@ func appliedEvents(t testing.TB, db *gorm.DB) []string {
 	return ids
 }
 
-// assertAppliedOnce fails unless exactly these events have an order, and each has one.
+// assertAppliedOnce checks that each of the events has exactly one order, and that there are no other orders.
 func assertAppliedOnce(t testing.TB, db *gorm.DB, events []idempotency.Event) {
 	t.Helper()
 	applied := appliedEvents(t, db)
@@ -135,7 +135,7 @@ func assertAppliedOnce(t testing.TB, db *gorm.DB, events []idempotency.Event) {
 	}
 	slices.Sort(ids)
 	if want := strings.Join(slices.Compact(ids), " "); got != want {
-		t.Errorf("orders of %s\nwant %s", got, want)
+		t.Errorf("got orders %q, want %q", got, want)
 	}
 }
 
@@ -143,11 +143,11 @@ func requireAppliedInOrder(t testing.TB, db *gorm.DB, want []idempotency.Event) 
 	t.Helper()
 	got := appliedEvents(t, db)
 	if len(got) != len(want) {
-		t.Fatalf("%d events were applied, want %d", len(got), len(want))
+		t.Fatalf("got %d orders, want %d", len(got), len(want))
 	}
 	for i, event := range want {
 		if got[i] != event.ID {
-			t.Fatalf("position %d: applied %s, want %s", i, got[i], event.ID)
+			t.Fatalf("position %d: got event %s, want %s", i, got[i], event.ID)
 		}
 	}
 }

@@ -23,7 +23,7 @@ import (
 // invalidBatchWrite violates a constraint on every database.
 const invalidBatchWrite = "INSERT INTO orders (event) VALUES (NULL)"
 
-// No event of a batch stops the others, and the handler gets those that are new, in their order.
+// No event of a batch blocks the others, and the handler receives only the new events, in input order.
 func TestBatchReportsOutcomePerEvent(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -40,37 +40,38 @@ func TestBatchReportsOutcomePerEvent(t *testing.T) {
 		}, idempotency.WithWait(time.Millisecond))
 		assertOutcomes(t, results, "new replayed held new invalid new mismatch replayed mismatch replayed")
 		if !errors.Is(err, idempotency.ErrInFlight) || !idempotency.Retryable(err) || !strings.Contains(err.Error(), "4 of 10 events") {
-			t.Errorf("the error of the batch is %v", err)
+			t.Errorf("got error %v, want a retryable ErrInFlight that counts 4 of 10 events", err)
 		}
 		if ids := fmt.Sprintf("%s", fresh); ids != "[{z } {ß日本 } {a 1}]" {
-			t.Errorf("the handler got %s", ids)
+			t.Errorf("the handler got %s, want z, ß日本 and a", ids)
 		}
 		var kinds []string
 		for _, o := range observed.all {
 			kinds = append(kinds, string(o.Kind))
 		}
-		if got := strings.Join(kinds, " "); got != "executed replayed in_flight executed failed executed mismatch replayed mismatch replayed" {
-			t.Errorf("observed %s", got)
+		const wantKinds = "executed replayed in_flight executed failed executed mismatch replayed mismatch replayed"
+		if got := strings.Join(kinds, " "); got != wantKinds {
+			t.Errorf("got observations %q, want %q", got, wantKinds)
 		}
 		assertAppliedOnce(t, db, eventsOf("z", "known", "ß日本", "a"))
 
 		key, err := idempotency.Lookup(t.Context(), db, "s", "ß日本")
 		requireNoError(t, err)
 		if !key.ClaimedAt.Equal(results[3].ClaimedAt) {
-			t.Errorf("claimed at %v, and the result says %v", key.ClaimedAt, results[3].ClaimedAt)
+			t.Errorf("got ClaimedAt %v in the result, want %v as stored", results[3].ClaimedAt, key.ClaimedAt)
 		}
-		if kept := key.ExpiresAt.Sub(key.ClaimedAt); kept != 30*24*time.Hour {
-			t.Errorf("the key is kept for %v", kept)
+		if retention := key.ExpiresAt.Sub(key.ClaimedAt); retention != 30*24*time.Hour {
+			t.Errorf("got retention %v, want 30 days", retention)
 		}
 		result, err := idempotency.Do(db, "s", "a", []byte("1"), mustNotRun(t))
 		requireNoError(t, err)
 		if !result.Replayed || result.Status != 200 {
-			t.Errorf("a single delivery after the batch: %+v", result)
+			t.Errorf("Do after the batch: got %+v, want a replay with status 200", result)
 		}
 	})
 }
 
-// An event for which the handler fails does not send the others back, however many there are of its kind, and wherever.
+// Events for which the handler fails do not fail the others, regardless of their number and position.
 func TestBatchIsolatesFailingEvents(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -102,26 +103,26 @@ func TestBatchIsolatesFailingEvents(t *testing.T) {
 			}
 			results, err := idempotency.DoBatch(db, "s", events, handler)
 			if err == nil || calls > 2*len(events)-1 {
-				t.Errorf("error %v after %d calls for %d events", err, calls, len(events))
+				t.Errorf("got error %v after %d handler calls, want an error after at most %d", err, calls, 2*len(events)-1)
 			}
 			for i, event := range events {
 				if failed := results[i].Err != nil; failed != bad[event.ID] {
-					t.Errorf("event %s: %v", event.ID, results[i].Err)
+					t.Errorf("event %s: got error %v, want failure %t", event.ID, results[i].Err, bad[event.ID])
 				}
 			}
 			assertAppliedOnce(t, db, slices.DeleteFunc(slices.Clone(events), func(event idempotency.Event) bool { return bad[event.ID] }))
 
 			clear(bad)
-			results, err = idempotency.DoBatch(db, "s", events, handler) // as the queue does
+			results, err = idempotency.DoBatch(db, "s", events, handler) // The queue redelivers the batch.
 			if err != nil || strings.Contains(batchOutcomes(results), "failed") {
-				t.Errorf("delivered again: %v", err)
+				t.Errorf("redelivery: got %s, %v; want no failures", batchOutcomes(results), err)
 			}
 			assertAppliedOnce(t, db, events)
 		}
 	})
 }
 
-// Batches, single and joined calls deliver the same events at the same time, and some handlers fail.
+// Batches, standalone calls and joined calls deliver the same events concurrently, and some handlers fail.
 func TestOverlappingBatches(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -134,7 +135,7 @@ func TestOverlappingBatches(t *testing.T) {
 		}
 		var senders sync.WaitGroup
 		for range 3 {
-			db := openDB(t, dbOptions{dsn: dsn, maxConns: 4}) // as a process has it
+			db := openDB(t, dbOptions{dsn: dsn, maxConns: 4}) // Each pool simulates a process.
 			for range 2 {
 				senders.Go(func() {
 					for range 3 {
@@ -174,13 +175,13 @@ func TestOverlappingBatches(t *testing.T) {
 		db := openDB(t, dbOptions{dsn: dsn})
 		results, err := idempotency.DoBatch(db, "s", events, placeOrders)
 		if err != nil || len(results) != len(events) {
-			t.Errorf("the last delivery: %v", err)
+			t.Errorf("final delivery: got %d results, %v; want %d", len(results), err, len(events))
 		}
 		assertAppliedOnce(t, db, events)
 	})
 }
 
-// A batch waits for those who hold some of its events, and holds nothing meanwhile.
+// A batch waits for events that are in flight elsewhere, and holds no locks while it waits.
 func TestBatchWaitsForInFlightEvents(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -191,23 +192,23 @@ func TestBatchWaitsForInFlightEvents(t *testing.T) {
 			results, _ := idempotency.DoBatch(db, "s", eventsOf("held", "new"), placeOrders, idempotency.WithWait(longTimeout))
 			done <- batchOutcomes(results)
 		}()
-		eventually(t, "the other event takes effect", func() bool { return countOrders(t, db, "new") == 1 })
+		eventually(t, "the other event is processed", func() bool { return countOrders(t, db, "new") == 1 })
 		finish()
 		if got := <-done; got != "replayed new" {
-			t.Errorf("told %s", got)
+			t.Errorf("got outcomes %q, want replayed new", got)
 		}
 
-		holdBatchKey(t, db, "held for ever")
+		holdBatchKey(t, db, "held forever")
 		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 		defer cancel()
-		results, _ := idempotency.DoBatch(db.WithContext(ctx), "s", eventsOf("held for ever"), placeOrders, idempotency.WithWait(longTimeout))
+		results, _ := idempotency.DoBatch(db.WithContext(ctx), "s", eventsOf("held forever"), placeOrders, idempotency.WithWait(longTimeout))
 		if err := results[0].Err; !errors.Is(err, idempotency.ErrInFlight) && !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("after the deadline: %v", err)
+			t.Errorf("got error %v, want ErrInFlight or DeadlineExceeded", err)
 		}
 	})
 }
 
-// A joined batch is a part of the caller's transaction, which goes on whatever becomes of the events.
+// A joined batch runs in the caller's transaction, which stays usable whatever the outcome of each event.
 func TestJoinedBatch(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -230,7 +231,7 @@ func TestJoinedBatch(t *testing.T) {
 						}
 						assertOutcomes(t, results, want)
 						if !results[0].Provisional || !results[5].Provisional {
-							t.Error("the results are not provisional")
+							t.Error("got final results, want provisional ones")
 						}
 						return errors.Join(insertOrder(tx, "caller"), end)
 					})
@@ -245,7 +246,7 @@ func TestJoinedBatch(t *testing.T) {
 	})
 }
 
-// The handler of a batch holds the keys of all its events: a call for one of them is no replay.
+// A batch handler holds the keys of all its events, so a nested call for one of them is not a replay.
 func TestCallForKeyOfRunningBatchIsReentrant(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -263,7 +264,7 @@ func TestCallForKeyOfRunningBatchIsReentrant(t *testing.T) {
 	})
 }
 
-// What is wrong with the call is the error of each event, and no SQL runs.
+// An invalid call returns its error for every event. Invalid arguments are rejected before any SQL runs.
 func TestInvalidBatchCallFailsEveryEvent(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -285,7 +286,7 @@ func TestInvalidBatchCallFailsEveryEvent(t *testing.T) {
 				option:  idempotency.WithWait(-1),
 				want:    idempotency.ErrInvalidConfig,
 			},
-			"an answer": {
+			"Respond in the handler": {
 				db:     db,
 				source: "s",
 				handler: func(tx *gorm.DB, _ []idempotency.Event) error {
@@ -296,17 +297,17 @@ func TestInvalidBatchCallFailsEveryEvent(t *testing.T) {
 		} {
 			results, err := idempotency.DoBatch(test.db, test.source, eventsOf("a", "b"), test.handler, test.option)
 			if !errors.Is(err, test.want) || len(results) != 2 || !errors.Is(results[0].Err, test.want) || !errors.Is(results[1].Err, test.want) {
-				t.Errorf("%s: %v, %v", name, results, err)
+				t.Errorf("%s: got %v, %v; want %v for the batch and both events", name, results, err, test.want)
 			}
 		}
 		results, err := idempotency.DoBatch(db, "s", nil, func(*gorm.DB, []idempotency.Event) error { return errRollback })
 		if err != nil || len(results) != 0 {
-			t.Errorf("an empty batch: %v, %v", results, err)
+			t.Errorf("empty batch: got %v, %v; want no results and no error", results, err)
 		}
 	})
 }
 
-// A panic undoes the transaction, and goes on.
+// A panic rolls back the transaction and propagates to the caller.
 func TestBatchPanicRollsBackAndPropagates(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -315,7 +316,7 @@ func TestBatchPanicRollsBackAndPropagates(t *testing.T) {
 		func() {
 			defer func() {
 				if recover() != secret {
-					t.Error("the panic is lost")
+					t.Error("the panic did not reach the caller")
 				}
 			}()
 			_, _ = idempotency.DoBatch(db, "s", eventsOf("a"), func(tx *gorm.DB, fresh []idempotency.Event) error {
@@ -324,7 +325,7 @@ func TestBatchPanicRollsBackAndPropagates(t *testing.T) {
 			})
 		}()
 		if len(observed.all) != 1 || observed.all[0].Kind != idempotency.Failed || observed.all[0].Err == nil {
-			t.Errorf("observed %+v", observed.all)
+			t.Errorf("got observations %+v, want 1 failure with an error", observed.all)
 		}
 		assertAppliedOnce(t, db, nil)
 		results, _ := idempotency.DoBatch(db, "s", eventsOf("a"), placeOrders)
@@ -332,7 +333,7 @@ func TestBatchPanicRollsBackAndPropagates(t *testing.T) {
 	})
 }
 
-// The events for which the handler fails can be found, and no others.
+// Only the events for which the handler fails appear in the failure log.
 func TestFailedEventsOfABatchAreListed(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -346,13 +347,13 @@ func TestFailedEventsOfABatchAreListed(t *testing.T) {
 		assertOutcomes(t, results, "new failed new")
 		eventually(t, "the failure is listed", func() bool { return len(listFailures(t, db)) > 0 })
 		if got := fmt.Sprint(listFailures(t, db)); got != "[s bad 1: the card was declined]" {
-			t.Errorf("listed %s", got)
+			t.Errorf("got failures %s, want only the event bad", got)
 		}
 	}, testdb.FailureLog)
 }
 
-// What the database has failed is tried again. What another service has done must not be done again at once, though its
-// lost connection looks the same.
+// Transient database errors are retried. A lost connection to another service looks similar, but must not be retried
+// immediately, because that could repeat an external side effect.
 func TestBatchRetriesOnlyDatabaseErrors(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -360,31 +361,31 @@ func TestBatchRetriesOnlyDatabaseErrors(t *testing.T) {
 		for _, c := range []struct {
 			fails func(tx *gorm.DB) error
 			runs  int
-			told  string
+			want  string
 		}{
-			{fails: batchConflict(t), runs: 2, told: "new"},
+			{fails: batchConflict(t), runs: 2, want: "new"},
 			{
 				fails: func(*gorm.DB) error { return &net.OpError{Op: "read", Err: errors.New("connection reset")} },
 				runs:  1,
-				told:  "failed",
+				want:  "failed",
 			},
-			{fails: func(*gorm.DB) error { return store.ErrRetryTx }, runs: 1, told: "failed"},
+			{fails: func(*gorm.DB) error { return store.ErrRetryTx }, runs: 1, want: "failed"},
 		} {
 			runs := 0
-			results, _ := idempotency.DoBatch(db, "s", eventsOf(c.told), func(tx *gorm.DB, fresh []idempotency.Event) error {
+			results, _ := idempotency.DoBatch(db, "s", eventsOf(c.want), func(tx *gorm.DB, fresh []idempotency.Event) error {
 				if runs++; runs == 1 {
 					return c.fails(tx)
 				}
 				return placeOrders(tx, fresh)
 			})
-			if got := batchOutcomes(results); got != c.told || runs != c.runs {
-				t.Errorf("%s after %d runs, want %s after %d", got, runs, c.told, c.runs)
+			if got := batchOutcomes(results); got != c.want || runs != c.runs {
+				t.Errorf("got %s after %d runs, want %s after %d", got, runs, c.want, c.runs)
 			}
 		}
 	})
 }
 
-// The trigger stands in for a server without locks, which all other tests would meet too.
+// The trigger simulates a full lock table. Actually filling it would affect every other test on the server.
 func TestBatchFallsBackWhenLockTableIsFull(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -396,7 +397,7 @@ func TestBatchFallsBackWhenLockTableIsFull(t *testing.T) {
 		_, err := idempotency.DoBatch(db, "s", []idempotency.Event{{ID: "a"}, {ID: "b"}}, func(*gorm.DB, []idempotency.Event) error { return nil },
 			idempotency.WithWait(0))
 		if logged := logs.linesAt("warn"); err != nil || len(logged) != 1 {
-			t.Errorf("got %v, and the warnings %q", err, logged)
+			t.Errorf("got error %v and warnings %q, want no error and 1 warning", err, logged)
 		}
 	}, testdb.PostgreSQL)
 }

@@ -19,8 +19,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
-// On a Citus cluster a table that is distributed by event_id keeps the promise. IDEMPOTENCY_TEST_CITUS_DSN names the
-// coordinator, whose database has the extension.
+// The guarantees hold on a Citus cluster if the table is distributed by event_id. IDEMPOTENCY_TEST_CITUS_DSN is the DSN
+// of the coordinator, whose database must have the extension.
 func TestCitus(t *testing.T) {
 	t.Parallel()
 	if os.Getenv("IDEMPOTENCY_TEST_CITUS_DSN") == "" {
@@ -42,7 +42,7 @@ func TestCitus(t *testing.T) {
 	t.Run("inspect", inspectOnCitus)
 }
 
-// citusDSN is the DSN of a schema of the test's own, with a distributed table of keys.
+// citusDSN creates a schema with a distributed key table for the test, and returns its DSN.
 func citusDSN(t *testing.T) string {
 	t.Helper()
 	schema := fmt.Sprintf("test_%d", time.Now().UnixNano())
@@ -65,8 +65,8 @@ func citusDSN(t *testing.T) string {
 	return dsn
 }
 
-// The servers that have the keys must not commit before the coordinator, which has the orders. A serialization failure
-// is what a COMMIT there can still end with; a crash at that moment would be the same.
+// commitOnCitus checks that the workers, which store the keys, do not commit before the coordinator, which stores the
+// orders. A serialization failure makes the coordinator's COMMIT fail, as a crash at that moment would.
 func commitOnCitus(t *testing.T) {
 	db := openDB(t, dbOptions{dialector: postgres.Open(citusDSN(t))})
 	requireProcessed(t, db, "forgotten")
@@ -81,7 +81,7 @@ func commitOnCitus(t *testing.T) {
 		err := db.Transaction(func(tx *gorm.DB) error {
 			other := db.Begin(strict)
 			defer other.Rollback()
-			for _, each := range []*gorm.DB{tx, other} { // which each miss the other's order
+			for _, each := range []*gorm.DB{tx, other} { // Neither transaction sees the other's order.
 				mustExec(t, each, "SELECT count(*) FROM orders")
 			}
 			for _, each := range []*gorm.DB{tx, other} {
@@ -91,14 +91,15 @@ func commitOnCitus(t *testing.T) {
 			return other.Commit().Error
 		}, strict)
 		if sqlState(err) != "40001" {
-			t.Errorf("%s: the commit's error is %v, want 40001", name, err)
+			t.Errorf("%s: got commit error %v, want SQLSTATE 40001", name, err)
 		}
 	}
 	assertNoKey(t, db, "s", "claimed")
 	requireReplay(t, db, "forgotten")
 }
 
-// Keys are swept by key, since rows have no ctid, and each source by its own retention.
+// sweepOnCitus checks that each source is swept according to its own retention. Distributed rows have no ctid, so they
+// are deleted by key.
 func sweepOnCitus(t *testing.T) {
 	db := openDB(t, dbOptions{
 		dialector: postgres.Open(citusDSN(t)),
@@ -114,16 +115,17 @@ func sweepOnCitus(t *testing.T) {
 		unnest(ARRAY[0, 1, 31]) AS days, LATERAL (SELECT now() - days * interval '1 day' AS at) AS age`)
 	report, err := newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 300, Pause: time.Millisecond}).Sweep(t.Context())
 	if err != nil || report.Deleted != 1500 || !report.CaughtUp {
-		t.Errorf("swept %+v, %v", report, err)
+		t.Errorf("got %+v, %v; want 1500 deleted and CaughtUp", report, err)
 	}
 	const left = `SELECT string_agg(source || ' ' || n, ', ' ORDER BY source)
 		FROM (SELECT source, count(*) AS n FROM idempotency_keys GROUP BY source) AS each`
 	if got := queryValue[string](t, db, left); got != "long 1500, other 1000, short 500" {
-		t.Errorf("left are %s", got)
+		t.Errorf("got remaining keys %q, want long 1500, other 1000, short 500", got)
 	}
 }
 
-// Keys in an ordinary table beside distributed ones are the same danger the other way round, and are found.
+// inspectOnCitus checks that doctor reports an ordinary key table alongside distributed application tables, which
+// carries the same risk in the opposite direction.
 func inspectOnCitus(t *testing.T) {
 	db := openDB(t, dbOptions{dialector: postgres.Open(citusDSN(t))})
 	assertFinding := func(want bool) {
@@ -131,11 +133,11 @@ func inspectOnCitus(t *testing.T) {
 		report, err := doctor.Inspect(t.Context(), db)
 		requireNoError(t, err)
 		if found := slices.ContainsFunc(report.Findings, func(f doctor.Finding) bool { return f.Check == "undistributed" }); found != want {
-			t.Errorf("undistributed keys are found: %t, want %t, in %+v", found, want, report)
+			t.Errorf("got undistributed finding %t, want %t; report: %+v", found, want, report)
 		}
 	}
 	if report, err := doctor.Inspect(t.Context(), db); err == nil || !strings.Contains(err.Error(), "citus_shards") {
-		t.Errorf("distributed keys cannot be looked at from here: %+v, %v", report, err)
+		t.Errorf("distributed keys: got %+v, %v; want an error that mentions citus_shards", report, err)
 	}
 	mustExec(t, db, "SELECT undistribute_table('idempotency_keys')")
 	assertFinding(false)

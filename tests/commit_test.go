@@ -14,9 +14,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// A handler that ends the transaction itself has kept or lost its effect without the library. Nobody is told that it is
-// final, and the next delivery goes by what is in the database. On MySQL and SQLite the library intercepts the call,
-// so the delivery is rolled back instead.
+// A handler that ends the transaction itself commits or discards its writes without the library's knowledge. The call
+// reports an unknown outcome, and the next delivery relies on the state of the database. On MySQL and SQLite the
+// library intercepts the call, so the delivery is rolled back instead.
 func TestHandlerThatEndsItsTransaction(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -38,7 +38,7 @@ func TestHandlerThatEndsItsTransaction(t *testing.T) {
 						return returns
 					})
 					if result != nil || returns != nil && !errors.Is(err, returns) {
-						t.Errorf("%s: got %+v, %v", id, result, err)
+						t.Errorf("%s: got %+v, %v; want no result and the handler's error, if any", id, result, err)
 					}
 					if intercepted {
 						requireUnclassifiedError(t, err)
@@ -50,7 +50,7 @@ func TestHandlerThatEndsItsTransaction(t *testing.T) {
 					assertOrderCount(t, db, id, int64(committed))
 					replay, err := idempotency.Do(db, "s", id, nil, placeOrder(id))
 					if err != nil || replay.Replayed != (committed == 1) {
-						t.Errorf("%s: the next delivery: %+v, %v", id, replay, err)
+						t.Errorf("%s: redelivery: got %+v, %v; want Replayed %t", id, replay, err, committed == 1)
 					}
 					assertOrderCount(t, db, id, 1)
 				}
@@ -60,9 +60,9 @@ func TestHandlerThatEndsItsTransaction(t *testing.T) {
 	})
 }
 
-// The link breaks at each request of the protocol in turn, before the server has it or after, of fresh events and of
-// duplicates, in calls that own their transaction and in others. What the call returned is true: where COMMIT was on
-// its way, that nobody knows. After the next delivery the effect has happened once.
+// The connection is cut at each request of the protocol in turn, before or after the server receives it. This covers
+// new events and duplicates, in standalone and joined calls. The call's result must be accurate, which means
+// ErrOutcomeUnknown if COMMIT was in transit. After a redelivery, the event has been processed exactly once.
 func TestConnectionLossAtEveryStep(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -99,13 +99,13 @@ func TestConnectionLossAtEveryStep(t *testing.T) {
 							err := begin(db)
 							happened := countOrders(t, direct, id) == 1
 							if err == nil && !happened {
-								t.Errorf("request %d: reported, but there is no effect", step)
+								t.Errorf("request %d: got no error, but the order was not committed", step)
 							}
 							if !joined && !known && err != nil && (committing.Load() || happened) && !errors.Is(err, idempotency.ErrOutcomeUnknown) {
-								t.Errorf("request %d: the error claims to know: %v", step, err)
+								t.Errorf("request %d: got %v, want ErrOutcomeUnknown", step, err)
 							}
 							if err != nil && !idempotency.Retryable(err) {
-								t.Errorf("request %d: not retryable: %v", step, err)
+								t.Errorf("request %d: got %v, want a retryable error", step, err)
 							}
 							requireNoError(t, deliver(direct))
 							assertOrderCount(t, direct, id, 1)
@@ -113,7 +113,7 @@ func TestConnectionLossAtEveryStep(t *testing.T) {
 						}
 						steps := run(0, faultproxy.None)
 						if steps < 3 {
-							t.Errorf("the protocol takes %d requests", steps)
+							t.Errorf("got %d requests, want at least 3", steps)
 						}
 						for step := int32(1); step <= steps; step++ {
 							run(step, faultproxy.CutBefore)

@@ -10,7 +10,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// asyncCall is a call under way in a goroutine of its own.
+// asyncCall is a call to Do that runs in its own goroutine.
 type asyncCall struct {
 	done   chan struct{}
 	result *idempotency.Result
@@ -26,7 +26,7 @@ func startCall(db *gorm.DB, source, id string, body []byte, handler func(*gorm.D
 	return call
 }
 
-// startOrderCall starts a delivery of an event of the source "s", whose handler places an order.
+// startOrderCall starts a delivery of an event of the source "s", with placeOrder as its handler.
 func startOrderCall(db *gorm.DB, id string, opts ...idempotency.Option) *asyncCall {
 	return startCall(db, "s", id, nil, placeOrder(id), opts...)
 }
@@ -38,14 +38,15 @@ func (call *asyncCall) wait(t testing.TB) (*idempotency.Result, error) {
 	return call.result, call.err
 }
 
-// keyHolder is a delivery whose handler runs until it is told to finish.
+// keyHolder is a delivery that keeps its key in flight until release is called.
 type keyHolder struct {
 	*asyncCall
 
-	handlerErr chan error // what the handler returns
+	// handlerErr receives the error that the handler returns.
+	handlerErr chan error
 }
 
-// holdKey starts a delivery that claims the key, and returns once it has.
+// holdKey starts a delivery, and returns once it has claimed the key.
 func holdKey(t testing.TB, db *gorm.DB, source, id string, body []byte) *keyHolder {
 	t.Helper()
 	running := make(chan struct{})
@@ -63,17 +64,17 @@ func holdKey(t testing.TB, db *gorm.DB, source, id string, body []byte) *keyHold
 	select {
 	case <-running:
 	case <-h.done:
-		t.Fatalf("the holder's call returned early: %v, %v", h.result, h.err)
+		t.Fatalf("the holder returned before its handler ran: %v, %v", h.result, h.err)
 	}
 	t.Cleanup(func() { h.release(errors.New("the test is over")) })
 	return h
 }
 
-// release lets the handler return err, and waits for the call to return.
+// release makes the handler return err, or place an order if err is nil, and waits for the call to return.
 func (h *keyHolder) release(err error) {
 	select {
 	case h.handlerErr <- err:
-	default: // told already
+	default: // Already released.
 	}
 	<-h.done
 }

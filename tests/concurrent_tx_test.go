@@ -37,8 +37,7 @@ func piecesInStock(t *testing.T, db *gorm.DB, id int) int {
 	return queryValue[int](t, db, "SELECT pieces FROM stock WHERE id = ?", id)
 }
 
-// stockDecrements take a piece from the first row, and look at how many there are before. Each of them is right outside of a
-// handler.
+// stockDecrements are ways to decrement the first row of stock. None of them loses updates outside a handler.
 var stockDecrements = map[string]func(db *gorm.DB) error{
 	"FOR UPDATE": func(db *gorm.DB) error {
 		return db.Transaction(func(tx *gorm.DB) error {
@@ -54,7 +53,7 @@ var stockDecrements = map[string]func(db *gorm.DB) error{
 			return errors.Join(err, tx.Model(&s).Update("pieces", s.Pieces-1).Error)
 		})
 	},
-	"a write that locks": func(db *gorm.DB) error {
+	"a locking write": func(db *gorm.DB) error {
 		return db.Transaction(func(tx *gorm.DB) error {
 			var s stock
 			err := errors.Join(tx.Exec("UPDATE stock SET taken = true WHERE id = 1").Error, tx.Take(&s, 1).Error)
@@ -66,7 +65,7 @@ var stockDecrements = map[string]func(db *gorm.DB) error{
 	},
 }
 
-// Transactions of a handler's goroutines wait for each other's locks, as they do outside.
+// Transactions in a handler's goroutines wait for each other's locks, as they do outside a handler.
 func TestGoroutineTransactionsWaitForLocks(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -91,7 +90,7 @@ func TestGoroutineTransactionsWaitForLocks(t *testing.T) {
 				})
 				requireNoError(t, err)
 				if got := piecesInStock(t, db, 1); got != 84 {
-					t.Errorf("%s, %s: %d pieces are left, want 84", name, how, got)
+					t.Errorf("%s, %s: got %d pieces, want 84", name, how, got)
 				}
 			}
 		}
@@ -116,12 +115,13 @@ func TestSerializableGoroutinesLoseNoUpdate(t *testing.T) {
 		}, idempotency.WithTxOptions(serializable))
 		requireNoError(t, err)
 		if got := piecesInStock(t, db, 1); got != 92 {
-			t.Errorf("%d pieces are left, want 92", got)
+			t.Errorf("got %d pieces, want 92", got)
 		}
 	})
 }
 
-// SKIP LOCKED cannot skip what another transaction of the handler has locked: these wait, and find the next row.
+// SKIP LOCKED cannot skip rows locked by another transaction of the same handler, so each transaction waits for the
+// previous one and then finds the next row.
 func TestGoroutineTransactionsWithSkipLocked(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -135,19 +135,19 @@ func TestGoroutineTransactionsWithSkipLocked(t *testing.T) {
 						Strength: "UPDATE",
 						Options:  "SKIP LOCKED",
 					}).Where("NOT taken").Order("id").Take(&s).Error
-					time.Sleep(5 * time.Millisecond) // the others look meanwhile
+					time.Sleep(5 * time.Millisecond) // Gives the other goroutines a chance to read.
 					return errors.Join(err, tx.Model(&s).Update("taken", true).Error)
 				})
 			})
 		})
 		requireNoError(t, err)
 		if taken := queryValue[int](t, db, "SELECT count(*) FROM stock WHERE taken"); taken != 8 {
-			t.Errorf("%d seats are taken, want 8", taken)
+			t.Errorf("got %d taken rows, want 8", taken)
 		}
 	})
 }
 
-// A transaction that is rolled back undoes only itself, also while other goroutines write.
+// A rollback discards only the writes of its own transaction, even while other goroutines are writing.
 func TestGoroutineTransactionsRollBackIndependently(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -171,12 +171,12 @@ func TestGoroutineTransactionsRollBackIndependently(t *testing.T) {
 		})
 		requireNoError(t, err)
 		if got := piecesInStock(t, db, 1); got != 92 {
-			t.Errorf("%d pieces are left, want 92", got)
+			t.Errorf("got %d pieces, want 92", got)
 		}
 	})
 }
 
-// A transaction may wait for the goroutines that were started in it, and use other handles itself.
+// A transaction can wait for goroutines that it started, and can use other handles itself.
 func TestTransactionCanWaitForItsGoroutines(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -199,17 +199,17 @@ func TestTransactionCanWaitForItsGoroutines(t *testing.T) {
 			})
 			requireNoError(t, err)
 			if got := piecesInStock(t, db, 1); got != 96 {
-				t.Errorf("%s: %d pieces are left, want 96", how, got)
+				t.Errorf("%s: got %d pieces, want 96", how, got)
 			}
 		}
 		assertOrderCount(t, db, "e", 2*4*17)
 		if took := time.Since(began); took > 8*time.Second {
-			t.Errorf("it took %v", took)
+			t.Errorf("took %v, want at most 8s", took)
 		}
 	})
 }
 
-// Somebody may take all labels off a goroutine. The handler's own does not wait for itself then.
+// Application code can clear a goroutine's profiler labels. The handler's goroutine must not wait for itself then.
 func TestClearingProfilerLabelsDoesNotDeadlock(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -224,12 +224,12 @@ func TestClearingProfilerLabelsDoesNotDeadlock(t *testing.T) {
 		})
 		requireNoError(t, err)
 		if took := time.Since(began); took > 8*time.Second {
-			t.Errorf("it took %v", took)
+			t.Errorf("took %v, want at most 8s", took)
 		}
 	})
 }
 
-// Reads do not wait, and neither do writes of the transaction's own handle in another goroutine.
+// Reads do not wait for an open transaction. Neither do writes through that transaction's handle in another goroutine.
 func TestReadsDoNotWaitForATransaction(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -253,7 +253,7 @@ func TestReadsDoNotWaitForATransaction(t *testing.T) {
 				return db.WithContext(ctx).Exec("UPDATE stock SET taken = true WHERE id = 2").Error
 			}
 			if err := update(ctx); !errors.Is(err, context.DeadlineExceeded) {
-				t.Errorf("a write beside the transaction: %v", err)
+				t.Errorf("write outside the open transaction: got %v, want DeadlineExceeded", err)
 			}
 			err := errors.Join(db.Take(&stock{}, 1).Error, tx.Take(&stock{}, 1).Error, writeOrder(inner))
 			close(readsDone)

@@ -22,7 +22,8 @@ type (
 	sourceConfigs = map[string]idempotency.SourceConfig
 )
 
-// A value that means nothing, or that would lose keys, is refused by its field's name, and never taken for "unset".
+// A value that is meaningless, or would lose keys, is rejected with the name of its field. It is never treated as
+// unset.
 func TestInitializeNamesInvalidField(t *testing.T) {
 	t.Parallel()
 	custom := idempotency.Digest{Name: "own", Sum: idempotency.SHA256().Sum}
@@ -60,10 +61,10 @@ func TestInitializeNamesInvalidField(t *testing.T) {
 			}
 		}
 	}
-	requireNoError(t, db.Use(idempotency.New(pluginConfig{}))) // a refusal leaves nothing behind
+	requireNoError(t, db.Use(idempotency.New(pluginConfig{}))) // A failed registration leaves no state behind.
 }
 
-// What is left out is the default, and the extremes that make sense are taken.
+// Omitted fields use their defaults, and meaningful boundary values are accepted.
 func TestInitializeAcceptsBoundaryValues(t *testing.T) {
 	t.Parallel()
 	for _, c := range []pluginConfig{
@@ -81,8 +82,8 @@ func TestInitializeAcceptsBoundaryValues(t *testing.T) {
 	}
 }
 
-// New copies the map of sources. One plugin serves two databases and keeps their keys apart, and two handles on one
-// pool know one another's keys.
+// New copies the map of sources. One plugin can serve two databases and keeps their keys separate, while two handles on
+// one pool share their keys.
 func TestKeysAreScopedToDatabaseNotPlugin(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -119,13 +120,13 @@ func TestKeysAreScopedToDatabaseNotPlugin(t *testing.T) {
 			{db: twin, body: `{"a":1}`, replayed: true},
 		} {
 			if result, err := idempotency.Do(test.db, "s", "e", []byte(test.body), noopHandler); err != nil || result.Replayed != test.replayed {
-				t.Errorf("delivery %d: got %+v, %v", i, result, err)
+				t.Errorf("delivery %d: got %+v, %v; want Replayed %t", i, result, err, test.replayed)
 			}
 		}
 	})
 }
 
-// A database takes one plugin, however and how often it is offered.
+// A database accepts only one plugin, however the second one is registered.
 func TestPluginIsRegisteredOnce(t *testing.T) {
 	t.Parallel()
 	db := openOffline(t)
@@ -136,13 +137,12 @@ func TestPluginIsRegisteredOnce(t *testing.T) {
 	}
 }
 
-// renamedPlugin is a plugin under another name, which db.Use does not recognise.
+// renamedPlugin has a different name, so db.Use does not recognize it as a duplicate.
 type renamedPlugin struct{ *idempotency.Plugin }
 
 func (renamedPlugin) Name() string { return "another" }
 
-// A handle that no promise can be kept on is refused before any SQL, by everything that takes one, and so is a nil
-// handler.
+// Every function that takes a handle rejects an unusable one before any SQL runs. A nil handler is rejected too.
 func TestUnusableHandlesAreRejectedBeforeAnySQL(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -197,8 +197,8 @@ func TestUnusableHandlesAreRejectedBeforeAnySQL(t *testing.T) {
 	})
 }
 
-// An option of one call is refused before any SQL, whatever else is right. The zero Option does nothing, and the last
-// of several wins.
+// An invalid option is rejected before any SQL runs, even alongside valid ones. The zero Option has no effect, and a
+// later option overrides an earlier one.
 func TestOptions(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -218,7 +218,7 @@ func TestOptions(t *testing.T) {
 				_, err := idempotency.Do(db, "s", "e", nil, mustNotRun(t), idempotency.WithWait(time.Second), option)
 				var configErr *idempotency.ConfigError
 				if !errors.As(err, &configErr) || configErr.Field != field {
-					t.Errorf("%s, option %d: got %v", field, i, err)
+					t.Errorf("option %d: got %v, want a ConfigError for %s", i, err, field)
 				}
 			}
 		}
@@ -236,7 +236,7 @@ func TestOptions(t *testing.T) {
 			}, options...)
 			requireNoError(t, err)
 		}
-		// A joined call cannot choose the level of a transaction that has begun.
+		// A joined call cannot change the isolation level of the caller's transaction.
 		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
 			_, err := idempotency.Do(tx, "s", "joined", nil, mustNotRun(t), at(sql.LevelSerializable))
 			requireUnsupported(t, err)

@@ -12,13 +12,14 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// What a callback sends on the statement's own connection is undone with the handler, wherever the callback stands.
+// Statements that a callback sends through Statement.ConnPool are rolled back with the handler, at any position in the
+// callback chain.
 func TestCallbackWritesOnConnPoolRollBack(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for _, prepared := range []bool{false, true} {
 			for _, skip := range []bool{false, true} {
-				for _, outside := range []bool{false, true} { // the cache has the statement, or not
+				for _, outside := range []bool{false, true} { // Whether the statement is already cached.
 					db := openDB(t, dbOptions{gorm: gorm.Config{PrepareStmt: prepared, SkipDefaultTransaction: skip}})
 					sent := 0
 					audit := func(place string) func(*gorm.DB) {
@@ -52,17 +53,18 @@ func TestCallbackWritesOnConnPoolRollBack(t *testing.T) {
 						})
 						requireError(t, err, errRollback)
 						if left := queryValue[int64](t, db, "SELECT count(*) FROM orders WHERE event = 'audit'") - before; left != 0 || sent != 18 {
-							t.Errorf("PrepareStmt %t, SkipDefaultTransaction %t, known %t, %s: of %d rows %d are left", prepared, skip, outside, how, sent, left)
+							t.Errorf("PrepareStmt %t, SkipDefaultTransaction %t, cached %t, %s: got %d rows sent and %d committed, want 18 and 0", prepared, skip, outside, how, sent, left)
 						}
 					}
-					requireNoError(t, errors.Join(use(db), db.Transaction(use))) // GORM's cache has kept nothing of a handler's
+					// GORM's statement cache must not retain a handler's statements.
+					requireNoError(t, errors.Join(use(db), db.Transaction(use)))
 				}
 			}
 		}
 	})
 }
 
-// What asks a connection for more than GORM does finds the handler too.
+// Methods of *sql.DB that GORM itself does not call also run in the handler's transaction.
 func TestSQLDBMethodsOfConnPoolJoinHandler(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -97,7 +99,8 @@ func TestSQLDBMethodsOfConnPoolJoinHandler(t *testing.T) {
 	})
 }
 
-// A handle's cache of prepared statements leads past the handler. Its first use is refused.
+// Using a handle's prepared statement cache directly would bypass the handler's transaction, so the first use is
+// rejected.
 func TestDirectUseOfStatementCacheIsRejected(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -111,7 +114,7 @@ func TestDirectUseOfStatementCacheIsRejected(t *testing.T) {
 	})
 }
 
-// GORM's cache of prepared statements keeps nothing of a handler's, which others could not use.
+// GORM's prepared statement cache must not retain a handler's statements, because other callers could not use them.
 func TestStatementCacheRetainsNoHandlerStatements(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -25,14 +25,13 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
 )
 
-// These tell a test that it runs in a process of its own, which its parent has started: with which database, and to
-// play which role.
+// These environment variables mark a test process as a child, and pass it the database and the role to play.
 const (
 	childDSNEnv  = "IDEMPOTENCY_TEST_CHILD_DSN"
 	childRoleEnv = "IDEMPOTENCY_TEST_CHILD_ROLE"
 )
 
-// childProcess is a process that runs one test of this binary again.
+// childProcess is a subprocess that reruns one test of this binary.
 type childProcess struct {
 	t       *testing.T
 	command *osexec.Cmd
@@ -40,7 +39,7 @@ type childProcess struct {
 	stdout  *bufio.Scanner
 }
 
-// spawnChild starts this test again in another process, as a child that is to play a role.
+// spawnChild reruns the current test in a subprocess with the given role.
 func spawnChild(t *testing.T, dsn, role string) *childProcess {
 	t.Helper()
 	test, _, _ := strings.Cut(t.Name(), "/")
@@ -59,10 +58,10 @@ func spawnChild(t *testing.T, dsn, role string) *childProcess {
 	return &childProcess{t: t, command: command, stdin: stdin, stdout: bufio.NewScanner(stdout)}
 }
 
-// reportToParent says a line to the parent. The test framework writes to the same pipe.
+// reportToParent sends a line to the parent. It adds a prefix, because the test framework writes to the same pipe.
 func reportToParent(line string) { fmt.Printf("\nchild: %s\n", line) }
 
-// readLine waits for the child's next line.
+// readLine waits for the next line that the child sends with reportToParent.
 func (c *childProcess) readLine() string {
 	c.t.Helper()
 	for c.stdout.Scan() {
@@ -70,7 +69,7 @@ func (c *childProcess) readLine() string {
 			return line
 		}
 	}
-	c.t.Fatal("the child has ended")
+	c.t.Fatal("the child process exited unexpectedly")
 	return ""
 }
 
@@ -79,8 +78,8 @@ func (c *childProcess) signal(signal syscall.Signal) {
 	requireNoError(c.t, c.command.Process.Signal(signal))
 }
 
-// Fifty goroutines in each of four processes deliver one event whose handler is slow. It runs once, and everybody who
-// waits gets its answer.
+// Fifty goroutines in each of four processes deliver one event with a slow handler. The handler runs once, and every
+// waiting caller receives its response.
 func TestFourProcessesDeliverOneEvent(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -94,7 +93,7 @@ func TestFourProcessesDeliverOneEvent(t *testing.T) {
 				callers.Go(func() {
 					result, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
 						runs.Add(1)
-						time.Sleep(300 * time.Millisecond) // so that the others come meanwhile; nothing depends on it
+						time.Sleep(300 * time.Millisecond) // Lets the duplicates arrive. Correctness does not depend on it.
 						return placeOrder("evt")(tx)
 					}, idempotency.WithWait(longTimeout))
 					if err != nil || string(result.Body) != `{"order":"evt"}` {
@@ -122,14 +121,14 @@ func TestFourProcessesDeliverOneEvent(t *testing.T) {
 			runs = append(runs, c.readLine())
 		}
 		if text := strings.Join(runs, " "); strings.Trim(text, "0 ") != "1" {
-			t.Errorf("the handler's runs in each process: %s", text)
+			t.Errorf("got handler runs per process %s, want 1 in total", text)
 		}
 		assertOrderCount(t, db, "evt", 1)
 	})
 }
 
-// A process that is killed in its handler, in the completion, before COMMIT or during it leaves no key stuck. Whoever
-// comes next runs, or gets the answer of a commit that the server has carried out for nobody.
+// Killing a process in its handler, while it stores the response, or before or during COMMIT does not leave the key
+// locked. The next delivery runs its handler, or replays the response if the server completed the commit.
 func TestKilledProcessLeavesNoKeyStuck(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -142,13 +141,13 @@ func TestKilledProcessLeavesNoKeyStuck(t *testing.T) {
 					afterStep: func(step string) {
 						if step == role {
 							reportToParent("reached")
-							select {} // until the parent kills us
+							select {} // Blocks until the parent kills this process.
 						}
 					},
 				}},
 			})
 			_, err := idempotency.Do(db, "s", role, nil, placeOrder(role))
-			t.Fatalf("the child went on: %v", err)
+			t.Fatalf("the child was not killed; Do returned %v", err)
 		}
 		for role, serverWaits := range map[string]bool{
 			"claim":             false,
@@ -190,7 +189,7 @@ func TestKilledProcessLeavesNoKeyStuck(t *testing.T) {
 				requireNoError(t, gate.Commit().Error)
 				result, err := idempotency.Do(db, "s", role, nil, placeOrder(role), idempotency.WithWait(longTimeout))
 				if err != nil || result.Replayed != (role == "in the commit") {
-					t.Errorf("got %+v, %v", result, err)
+					t.Errorf("got %+v, %v; want a replay only if the child was killed in the commit", result, err)
 				}
 				assertOrderCount(t, db, role, 1)
 			})
@@ -198,8 +197,8 @@ func TestKilledProcessLeavesNoKeyStuck(t *testing.T) {
 	})
 }
 
-// A process that is frozen, with its connection up, holds its key until the session's idle timeout: the server
-// cannot tell it from a slow handler. When it thaws, its commit fails.
+// A frozen process with an open connection holds its key until the session's idle timeout, because the server cannot
+// distinguish it from a slow handler. When the process resumes, its commit fails.
 func TestFrozenProcessLosesItsKey(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -227,20 +226,20 @@ func TestFrozenProcessLosesItsKey(t *testing.T) {
 		c.signal(syscall.SIGSTOP)
 		result, err := idempotency.Do(db, "s", "evt", nil, placeOrder("evt"), idempotency.WithWait(longTimeout))
 		if err != nil || result.Replayed {
-			t.Errorf("after the timeout: %+v, %v", result, err)
+			t.Errorf("after the timeout: got %+v, %v; want the event to be processed", result, err)
 		}
 		c.signal(syscall.SIGCONT)
 		_, err = io.WriteString(c.stdin, "go\n")
 		requireNoError(t, err)
 		if c.readLine() != "false" {
-			t.Error("the frozen process was told that its event took effect")
+			t.Error("the frozen process got a result, want an error")
 		}
 		assertOrderCount(t, db, "evt", 1)
 	}, testdb.Server)
 }
 
-// With asynchronous commits a crash of the server may lose what was acknowledged a moment ago, but never the key
-// without the effect, or the effect without the key. Then the delivery runs again.
+// With asynchronous commits, a server crash can lose recently acknowledged transactions. The key and the handler's
+// writes are then lost together, so a redelivery reprocesses the event.
 func TestServerCrashLosesKeyAndEffectTogether(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -263,7 +262,7 @@ func TestServerCrashLosesKeyAndEffectTogether(t *testing.T) {
 			before := countOrders(t, db, id)
 			result, err := idempotency.Do(db, "s", id, nil, placeOrder(id))
 			if err != nil || result.Replayed != (before == 1) {
-				t.Errorf("%s had %d effects, and the next delivery got %+v, %v", id, before, result, err)
+				t.Errorf("%s: with %d orders after the crash, got %+v, %v; want a replay only if the order survived", id, before, result, err)
 			}
 			assertOrderCount(t, db, id, 1)
 		}
@@ -283,10 +282,11 @@ func startCrashablePostgres(t *testing.T) (dsn string, crash func()) {
 		db := openDB(t, dbOptions{dsn: server.DSN("postgres")})
 		bystander, err := pgx.Connect(t.Context(), server.DSN("postgres"))
 		requireNoError(t, err)
-		// When a backend dies, the server starts over from its log. It takes connections until it has ended all others.
+		// When a backend dies, the server recovers from its WAL. It accepts connections until all other backends have
+		// exited.
 		requireNoError(t, syscall.Kill(queryValue[int](t, db, "SELECT pg_backend_pid()"), syscall.SIGKILL))
-		eventually(t, "the server ends all others", func() bool { return bystander.Ping(t.Context()) != nil })
-		eventually(t, "the server is back", func() bool {
+		eventually(t, "the server terminates the other backends", func() bool { return bystander.Ping(t.Context()) != nil })
+		eventually(t, "the server has recovered", func() bool {
 			conn, err := pgx.Connect(t.Context(), server.DSN("postgres"))
 			return err == nil && conn.Close(t.Context()) == nil
 		})

@@ -15,7 +15,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// customPool is a pool of the application's own type, whose transactions are of its own type too.
+// customPool is an application-defined pool that also returns application-defined transactions.
 type customPool struct {
 	*sql.DB
 	wrapTx func(*sql.Tx) gorm.ConnPool
@@ -27,7 +27,7 @@ func (p customPool) BeginTx(ctx context.Context, opts *sql.TxOptions) (gorm.Conn
 }
 func (p customPool) GetDBConn() (*sql.DB, error) { return p.DB, nil }
 
-// openCustomPool is open on such a pool, and plain a handle on the same database.
+// openCustomPool opens a database through a customPool. plain is an ordinary handle on the same database.
 func openCustomPool(t *testing.T, begin func(*sql.Tx) gorm.ConnPool) (db, plain *gorm.DB) {
 	t.Helper()
 	plain = openDB(t, dbOptions{})
@@ -36,8 +36,7 @@ func openCustomPool(t *testing.T, begin func(*sql.Tx) gorm.ConnPool) (db, plain 
 	return openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(&customPool{DB: pool, wrapTx: begin})}), plain
 }
 
-// What a handler writes by another handle is undone with the handler, also where the application has its own type of
-// pool.
+// Writes through another handle are rolled back with the handler, even on an application-defined pool.
 func TestHandlerOnCustomPool(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -60,7 +59,7 @@ type failingCommitTx struct{ *sql.Tx }
 
 func (failingCommitTx) Commit() error { return errRollback }
 
-// A commit that fails without ending its transaction leaves no connection behind, and no key held.
+// A commit that fails without ending its transaction neither leaks the connection nor leaves the key locked.
 func TestFailedCommitReleasesConnectionAndKey(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -78,7 +77,7 @@ func TestFailedCommitReleasesConnectionAndKey(t *testing.T) {
 	})
 }
 
-// A pool that is no key of a map cannot be told apart from others.
+// A pool that cannot be used as a map key cannot be distinguished from other pools.
 func TestUncomparablePoolIsRejected(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -88,20 +87,21 @@ func TestUncomparablePoolIsRejected(t *testing.T) {
 		db := openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(customPool{DB: pool, wrapTx: nil})})
 		_, err = idempotency.Do(db, "s", "e", nil, mustNotRun(t))
 		requireUnsupported(t, err)
-		// Inside a handler it is another connection than the handler's.
+		// Inside a handler, it counts as a connection other than the handler's.
 		_, err = idempotency.Do(plain, "s", "e", nil, func(tx *gorm.DB) error { return writeOrder(db.WithContext(tx.Statement.Context)) })
 		requireError(t, err, idempotency.ErrRefused)
 	})
 }
 
-// A *sql.Conn begins a second transaction on the connection that a handler's runs on, and ends both at once.
+// A second transaction on the *sql.Conn that runs a handler would end both transactions, so it is rejected.
 func TestHandlerHasExclusiveUseOfSingleConnection(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		requireProcessed(t, db, "known")
 		err := db.Connection(func(conn *gorm.DB) error {
-			conn = conn.Session(&gorm.Session{NewDB: true}) // GORM's own carries conditions and errors along
+			// The handle that Connection passes accumulates conditions and errors.
+			conn = conn.Session(&gorm.Session{NewDB: true})
 			sweeper := newSweeper(t, conn, idempotency.SweeperConfig{})
 			_, err := idempotency.Do(conn, "s", "e", nil, func(tx *gorm.DB) error {
 				written := make(chan error)
@@ -122,7 +122,7 @@ func TestHandlerHasExclusiveUseOfSingleConnection(t *testing.T) {
 	})
 }
 
-// Two handles with a plugin each share a pool: what is in one's handler is in the other's too.
+// If two handles with separate plugins share a pool, both join a handler that either of them started.
 func TestPluginsOnOnePoolShareHandlerScope(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -142,7 +142,7 @@ func TestPluginsOnOnePoolShareHandlerScope(t *testing.T) {
 	})
 }
 
-// wrappingPlugin is a plugin that puts a connection of its own around each statement's, as gorm.io/sharding does.
+// wrappingPlugin wraps the connection of each statement, as gorm.io/sharding does.
 type wrappingPlugin struct{ statements atomic.Int32 }
 
 type wrappedConnPool struct {
@@ -177,14 +177,14 @@ func (w *wrappedConnPool) ExecContext(ctx context.Context, query string, args ..
 	return w.ConnPool.ExecContext(ctx, query, args...)
 }
 
-// A plugin that wraps the connection stays around the handler's statements, whichever was registered first.
+// A plugin that wraps the connection still sees the handler's statements, in either registration order.
 func TestConnectionWrappingPluginSeesHandlerStatements(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for _, first := range []bool{true, false} {
 			w := &wrappingPlugin{}
 			dsn := testdb.Of(t).DSN(t)
-			openDB(t, dbOptions{dsn: dsn}) // which makes the tables
+			openDB(t, dbOptions{dsn: dsn}) // Creates the tables.
 			db, err := gorm.Open(testdb.Of(t).Dialector(dsn), &gorm.Config{Logger: logger.Discard})
 			requireNoError(t, err)
 			plugins := []gorm.Plugin{w, idempotency.New(idempotency.Config{})}
@@ -201,7 +201,7 @@ func TestConnectionWrappingPluginSeesHandlerStatements(t *testing.T) {
 				})
 				requireError(t, err, failure)
 				if got := w.statements.Load() - before; got != 4 {
-					t.Errorf("registered first %t: the plugin has seen %d of 4 statements", first, got)
+					t.Errorf("registered first %t: the plugin got %d statements, want 4", first, got)
 				}
 			}
 			assertOrderCount(t, db, "e", 4)
@@ -210,12 +210,12 @@ func TestConnectionWrappingPluginSeesHandlerStatements(t *testing.T) {
 					if shared {
 						countOrders(t, db, "e")
 					}
-					// The rollback to tx's savepoint undoes what the other handle has written.
+					// Rolling back to tx's savepoint also discards the other handle's write.
 					requireError(t, tx.Transaction(func(tx *gorm.DB) error { return errors.Join(writeOrder(tx), writeOrder(db), errRollback) }), errRollback)
 					return nil
 				})
 				if err == nil {
-					t.Errorf("a write was undone, and nobody knows: others had used the transaction before: %t", shared)
+					t.Errorf("shared %t: got nil, want an error for the discarded write", shared)
 				}
 			}
 		}

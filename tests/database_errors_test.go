@@ -15,23 +15,25 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// A role's default level does not change the protocol. READ COMMITTED is asked for, so that the lookup sees what was
-// committed after the claim.
+// A role's default isolation level does not affect the protocol. The library requests READ COMMITTED, so that the
+// lookup sees rows committed after the claim.
 func TestRoleDefaultIsolationIsOverridden(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		db, trace := openTraced(t, dbOptions{dsn: withParameter(dsn, "default_transaction_isolation", "serializable")})
 		holder := holdKey(t, openDB(t, dbOptions{dsn: dsn}), "s", "e", nil)
-		trace.beforeStep("look up", func(*pgx.Conn) { holder.release(nil) }) // the holder commits between the duplicate's claim and its lookup
+		// The holder commits between the duplicate's claim and its lookup.
+		trace.beforeStep("look up", func(*pgx.Conn) { holder.release(nil) })
 		trace.drain()
 		requireReplay(t, db, "e")
 		trace.assertSteps(t, "begin", "claim", "look up", "rollback")
 	}, testdb.PostgreSQL)
 }
 
-// At the strict levels a duplicate whose snapshot is older than the holder's commit starts over, without the handler,
-// and then gets the answer. In a caller's transaction only the caller can start over, and the error says so.
+// At REPEATABLE READ and SERIALIZABLE, a duplicate whose snapshot predates the holder's commit restarts its transaction
+// and replays the response, without running the handler. In a joined call only the caller can restart, so the call
+// returns the serialization failure.
 func TestDuplicateWithStaleSnapshotRetries(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -43,16 +45,16 @@ func TestDuplicateWithStaleSnapshotRetries(t *testing.T) {
 			opts := &sql.TxOptions{Isolation: level}
 			result, err := idempotency.Do(db, "s", "e", nil, mustNotRun(t), idempotency.WithTxOptions(opts), idempotency.WithWait(0))
 			if err != nil || !result.Replayed {
-				t.Errorf("%v: %+v, %v", level, result, err)
+				t.Errorf("%v: got %+v, %v; want a replay", level, result, err)
 			}
 			begin := "begin isolation level " + strings.ToLower(level.String())
 			trace.assertSteps(t, begin, "claim", "look up", "claim", "rollback", begin, "claim", "look up", "rollback")
 
 			err = db.Transaction(func(tx *gorm.DB) error {
-				countOrders(t, tx, "e") // the snapshot
+				countOrders(t, tx, "e") // Takes the snapshot.
 				requireProcessed(t, db.WithContext(t.Context()), "later")
 				_, err := idempotency.Do(tx, "s", "later", nil, mustNotRun(t))
-				countOrders(t, tx, "e") // the transaction is usable
+				countOrders(t, tx, "e") // The transaction is still usable.
 				return err
 			}, opts)
 			requireSQLState(t, err, "40001")
@@ -61,8 +63,8 @@ func TestDuplicateWithStaleSnapshotRetries(t *testing.T) {
 	}, testdb.PostgreSQL)
 }
 
-// A claim that meets a serialization failure or a deadlock starts its transaction over three times, and the handler has
-// not run before it succeeds. What fails after that, or in the handler, is the sender's to repeat.
+// After a serialization failure or a deadlock, the claim is retried up to three times in a new transaction. The handler
+// runs only after a successful claim. Further failures, and failures in the handler, are left for the sender to retry.
 func TestClaimIsRetriedThreeTimes(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -99,7 +101,7 @@ func TestClaimIsRetriedThreeTimes(t *testing.T) {
 				}
 				got := slices.DeleteFunc(trace.drainSteps(), func(step string) bool { return !slices.Contains(protocol, step) })
 				if !slices.Equal(got, test.want) {
-					t.Errorf("%s, %s: statements %q, want %q", code, name, got, test.want)
+					t.Errorf("%s, %s: got statements %q, want %q", code, name, got, test.want)
 				}
 				if test.fails {
 					requireDriverErrorCode(t, err, code)
@@ -111,8 +113,8 @@ func TestClaimIsRetriedThreeTimes(t *testing.T) {
 	}, testdb.RowLocks)
 }
 
-// A database error at whatever step is the same to the caller with TranslateError on and off: the original is found
-// with its code, it is none of our verdicts, nothing is written, and it may go better next time.
+// TranslateError does not change how a database error in any step is reported. The error wraps the driver's error and
+// code, does not report the state of the key, and is retryable. Nothing is committed.
 func TestTranslateErrorPreservesDatabaseErrors(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -130,25 +132,25 @@ func TestTranslateErrorPreservesDatabaseErrors(t *testing.T) {
 					deliver := func(db *gorm.DB) error {
 						_, err := idempotency.Do(db, "s", id, nil, placeOrder("e"))
 						if driverErrorCode(err) != code || errors.Is(err, idempotency.ErrSchema) || !idempotency.Retryable(err) {
-							t.Errorf("%s, translated %t: got %v", id, translated, err)
+							t.Errorf("%s, translated %t: got %v, want a retryable driver error with that code", id, translated, err)
 						}
 						requireUnclassifiedError(t, err)
 						return nil
 					}
 					_ = deliver(db)
-					requireNoError(t, db.Transaction(deliver)) // which is usable
+					requireNoError(t, db.Transaction(deliver)) // The caller's transaction stays usable.
 					assertNoKey(t, db, "s", id)
 					dropTrigger()
 				}
 			}
-			// What fails in the handler is the handler's, as GORM gave it.
+			// A handler's error is returned as GORM reported it.
 			_, err := idempotency.Do(db, "s", "handler", nil, func(tx *gorm.DB) error {
 				return errors.Join(tx.Create(&order{ID: 1, Event: "e"}).Error, tx.Create(&order{ID: 1, Event: "e"}).Error)
 			})
 			// GORM's SQLite dialector does not translate the errors of modernc.org/sqlite.
 			wantTranslated := translated && !testdb.Of(t).Has(testdb.SQLite)
 			if err == nil || errors.Is(err, gorm.ErrDuplicatedKey) != wantTranslated {
-				t.Errorf("translated %t: got %v", translated, err)
+				t.Errorf("translated %t: got %v, want an error with ErrDuplicatedKey match %t", translated, err, wantTranslated)
 			}
 			assertOrderCount(t, db, "e", 0)
 		}

@@ -1,4 +1,4 @@
-//nolint:staticcheck // what is deprecated is tested too
+//nolint:staticcheck // this file tests the deprecated API
 package tests
 
 import (
@@ -14,12 +14,12 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// A repository of an earlier version's program, which finds the handler's transaction by FromContext.
+// Repositories written for earlier versions use FromContext to find the handler's transaction.
 func TestFromContextIsInTheHandlersTransaction(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		failure := errors.New("undone")
+		failure := errors.New("rollback")
 		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
 			requireNoError(t, writeOrder(idempotency.FromContext(tx.Statement.Context, db)))
 			return failure
@@ -29,8 +29,8 @@ func TestFromContextIsInTheHandlersTransaction(t *testing.T) {
 	})
 }
 
-// What a program allowed goes on: its write to another database outlives the handler. Any other program's is refused,
-// under both names.
+// If the policy allows it, a write to another database survives the handler. Otherwise it is rejected with an error
+// that matches the deprecated names too.
 func TestForeignWrites(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -49,14 +49,14 @@ func TestForeignWrites(t *testing.T) {
 			}
 			var refused *idempotency.ForeignWriteError
 			if !errors.As(err, &refused) || !errors.Is(err, idempotency.ErrForeignWrite) || errors.Is(err, idempotency.ErrUnsupported) {
-				t.Errorf("got %v, want ErrForeignWrite alone", err)
+				t.Errorf("got %v, want ErrForeignWrite and not ErrUnsupported", err)
 			}
 			assertOrderCount(t, other, "e", 0)
 		}
 	})
 }
 
-// What else a handler must not do was called unsupported.
+// Earlier versions reported other forbidden statements as ErrUnsupported.
 func TestRejectedStatementMatchesErrUnsupported(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -69,7 +69,7 @@ func TestRejectedStatementMatchesErrUnsupported(t *testing.T) {
 	})
 }
 
-// A dashboard of an earlier version's program still gets its numbers, and who holds keys.
+// Dashboards written for earlier versions still get their statistics, and the sessions that hold keys.
 func TestDeprecatedInspect(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -95,19 +95,19 @@ func TestDeprecatedInspect(t *testing.T) {
 		eventually(t, "the insert waits", func() bool { return inspect().Waiting == 1 })
 		report := inspect() // The previous report may have read the session's start times before the insert began.
 		if report.Healthy() || len(report.Findings) != 1 || report.Findings[0].Severity < idempotency.Warning || report.Findings[0].Check != "overdue-keys" {
-			t.Errorf("found %+v", report.Findings)
+			t.Errorf("got findings %+v, want one overdue-keys warning", report.Findings)
 		}
 		if report.Waiting != 1 || report.Holding != 2 || len(report.Holders) != 2 || report.Holders[0].PID == 0 || report.Holders[0].Held <= 0 || report.Waiters[0].Waited <= 0 {
-			t.Errorf("holders %+v, waiters %+v", report.Holders, report.Waiters)
+			t.Errorf("got holders %+v and waiters %+v, want 2 and 1, with PIDs and durations", report.Holders, report.Waiters)
 		}
 		if report.Keys != 100 || report.Overdue != 100 || report.SampledPages != report.Pages || report.OldestClaim < 59*24*time.Hour || report.TableBytes == 0 || report.IndexBytes == 0 {
-			t.Errorf("numbers %+v", report)
+			t.Errorf("got report %+v, want 100 expired keys, about 60 days old, with sizes", report)
 		}
 	}, testdb.PostgreSQL)
 }
 
-// Support pages read an answer that is JSON from ResponseBody, however the row was found. Processes of earlier versions
-// write to its column, also in a table that AutoMigrate has made, and today's never do.
+// Support pages read a JSON response from ResponseBody, whether the row came from Lookup or from GORM. Earlier versions
+// write to its column, even in a table created by AutoMigrate. The current version never does.
 func TestResponseBody(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -125,7 +125,7 @@ func TestResponseBody(t *testing.T) {
 			var row idempotency.IdempotencyKey
 			requireNoError(t, db.Take(&row, "event_id = ?", id).Error)
 			if string(found.ResponseBody) != want || string(row.ResponseBody) != want {
-				t.Errorf("%s: Lookup has %q, and GORM %q", id, found.ResponseBody, row.ResponseBody)
+				t.Errorf("%s: got %q from Lookup and %q from GORM, want %q", id, found.ResponseBody, row.ResponseBody, want)
 			}
 		}
 		if !testdb.Of(t).Has(testdb.LegacySchemas) {
@@ -138,7 +138,7 @@ func TestResponseBody(t *testing.T) {
 			PayloadDigest: []byte{},
 		}).Error)
 		if written := queryValue[int](t, db, "SELECT count(response_body) FROM idempotency_keys"); written != 0 {
-			t.Errorf("response_body was written to in %d rows", written)
+			t.Errorf("got %d rows with a response_body, want 0", written)
 		}
 	})
 }

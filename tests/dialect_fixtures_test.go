@@ -60,7 +60,7 @@ func isHeldElsewhere(t testing.TB, err error) bool {
 func requireHeldElsewhere(t testing.TB, err error) {
 	t.Helper()
 	if !isHeldElsewhere(t, err) {
-		t.Fatalf("error %v, want the error for a key that another process holds", err)
+		t.Fatalf("got error %v, want the error for a key that another process holds", err)
 	}
 }
 
@@ -83,7 +83,7 @@ func driverErrorCode(err error) string {
 func requireDriverErrorCode(t testing.TB, err error, want string) {
 	t.Helper()
 	if got := driverErrorCode(err); got != want {
-		t.Fatalf("error %v has code %q, want %q", err, got, want)
+		t.Fatalf("got error %v with code %q, want %q", err, got, want)
 	}
 }
 

@@ -15,13 +15,13 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// sumByLength is a digest of one's own: payloads of one length are equal.
+// sumByLength is a custom digest function that treats payloads of the same length as equal.
 func sumByLength(body []byte) [32]byte { return [32]byte{byte(len(body))} }
 
 var lengthDigest = idempotency.Digest{Name: "length", Sum: sumByLength}
 
-// The raw digest takes every byte for meant. JSONDigest takes white space, order and escapes for meaningless and leaves
-// out what it is told to. A function of one's own decides as it likes.
+// The default digest compares every byte. JSONDigest ignores white space, member order, escapes and the given paths. A
+// custom function defines its own equality.
 func TestDigestDeterminesPayloadEquality(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -75,20 +75,21 @@ func TestDigestDeterminesPayloadEquality(t *testing.T) {
 					want = idempotency.ErrDigestMismatch
 				}
 				if !errors.Is(err, want) {
-					t.Errorf("%s: %s after %s gives %+v, %v; want the error %v", source, test.second, test.first, result, err, want)
+					t.Errorf("%s: %s after %s: got %+v, %v; want error %v", source, test.second, test.first, result, err, want)
 				}
 			}
 		}
 	})
 }
 
-// A stored digest is compared under the scheme that wrote it, so that changing a source's digest turns no live key into
-// a mismatch, and lets no changed payload through. The error names the event and the digest, and no payload.
+// A stored digest is compared using the scheme that wrote it. Changing a source's digest therefore neither turns live
+// keys into mismatches nor accepts changed payloads. The error names the event and the digest, but not the payload.
 func TestChangingDigestKeepsExistingKeysValid(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		schemes := []idempotency.Digest{idempotency.SHA256(), idempotency.JSONDigest(), idempotency.JSONDigest("/b", "/a~1<", "/é"), lengthDigest}
-		known := sourceConfigs{"another": {Digest: lengthDigest}} // a digest of one's own is known as long as some source has it
+		// A custom digest stays known as long as any source uses it.
+		known := sourceConfigs{"another": {Digest: lengthDigest}}
 		dsn := testdb.Of(t).DSN(t)
 		for from, before := range schemes {
 			for to, after := range schemes {
@@ -109,14 +110,14 @@ func TestChangingDigestKeepsExistingKeysValid(t *testing.T) {
 				}
 				if !errors.As(err, &mismatch) || *mismatch != want ||
 					!strings.Contains(err.Error(), "SourceConfig.Digest") || strings.Contains(err.Error(), secret) {
-					t.Errorf("%s to %s: a changed payload gives %v", before.Name, after.Name, err)
+					t.Errorf("%s to %s: got %v, want %+v with advice and without the payload", before.Name, after.Name, err, want)
 				}
 			}
 		}
 	})
 }
 
-// A row whose digest nobody knows any more is replayed, with one warning that names it.
+// A row with an unknown digest scheme is replayed, and one warning names the scheme.
 func TestUnknownDigestIsReplayedWithOneWarning(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -132,12 +133,13 @@ func TestUnknownDigestIsReplayedWithOneWarning(t *testing.T) {
 			requireReplay(t, db, id)
 		}
 		if lines := logs.linesAt("warn", "error"); len(lines) != 1 || !strings.Contains(lines[0], `"forgotten%d"`) {
-			t.Errorf("the log says %q, want one warning that names the digest", lines)
+			t.Errorf("got log %q, want one warning that names the digest", lines)
 		}
 	})
 }
 
-// The row holds 32 bytes for SHA256, and the name, a colon and 32 bytes for another digest: rows outlive a release.
+// The stored format must stay stable across releases: 32 bytes for SHA256, and the name, a colon and 32 bytes for any
+// other digest.
 func TestStoredDigest(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -154,7 +156,7 @@ func TestStoredDigest(t *testing.T) {
 	})
 }
 
-// Texts of one value have one digest, and another value has another one.
+// Different encodings of one JSON value have the same digest, and different values have different digests.
 func FuzzJSONDigest(f *testing.F) {
 	for _, body := range []string{
 		`{"b":[1,{"d":2,"c":3}],"a":"x"}`, `[1.0,1e0,1]`, `"\u0000"`, `9007199254740993`, `"\ud800"`, "\"\xff\"", `-0`, `1E400`, ` null `, "not json", "",
@@ -165,8 +167,8 @@ func FuzzJSONDigest(f *testing.F) {
 	digest := idempotency.JSONDigest("/ignored", "/ignored/deeper")
 	f.Fuzz(func(t *testing.T, body []byte, n int64) {
 		digest.Sum(body)
-		// From here on only what certainly has a canonical form: shallow, in UTF-8, and without escapes that could be
-		// half of a surrogate pair, or objects, whose names could repeat.
+		// Continue only with input that certainly has a canonical form: shallow, valid UTF-8, without escapes (which
+		// could be half of a surrogate pair) and without objects (whose names could repeat).
 		text := string(body)
 		if !json.Valid(body) || strings.ToValidUTF8(text, "") != text || strings.ContainsAny(text, `\{`) || strings.Count(text, "[") > 500 {
 			return
@@ -174,11 +176,11 @@ func FuzzJSONDigest(f *testing.F) {
 		next := new(big.Int).Add(big.NewInt(n), big.NewInt(1))
 		value := digest.Sum(fmt.Appendf(nil, `{"a":%s,"b":%d,"ignored":1}`, body, n))
 		if value != digest.Sum(fmt.Appendf(nil, "\n{ \"b\" :\t%d , \"ignored\":%s, \"\\u0061\":\r%s }", n, body, body)) {
-			t.Errorf("two texts of %q differ", body)
+			t.Errorf("got different digests for two encodings of %q, want the same", body)
 		}
 		for _, another := range []string{`{"a":%s,"b":%s}`, `{"b":%s,"a":%s}`, `{"a":[%s],"b":%s}`, `[%s,%s]`} {
 			if value == digest.Sum(fmt.Appendf(nil, another, body, next)) {
-				t.Errorf("%s of %q counts as equal", another, body)
+				t.Errorf("got the same digest for %s with %q, want a different one", another, body)
 			}
 		}
 	})

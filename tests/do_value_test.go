@@ -25,7 +25,7 @@ type receipt struct {
 	Cache  string `json:"-"`
 }
 
-// deliverValueTwice delivers an event twice and fails unless both deliveries get the value want.
+// deliverValueTwice delivers an event twice with DoValue, and checks that both deliveries return want and body.
 func deliverValueTwice[T any](t *testing.T, db *gorm.DB, id string, returned, want T, body string) {
 	t.Helper()
 	for i := range 2 {
@@ -45,7 +45,7 @@ func deliverValueTwice[T any](t *testing.T, db *gorm.DB, id string, returned, wa
 	assertOrderCount(t, db, id, 1)
 }
 
-// The first caller and every duplicate get the same value: the one that the stored JSON decodes to.
+// The first delivery and every duplicate return the same value: the one decoded from the stored JSON.
 func TestDoValueReturnsSameValueToEveryDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -71,8 +71,8 @@ func TestDoValueReturnsSameValueToEveryDelivery(t *testing.T) {
 
 type namedBytes []byte
 
-// A value that cannot be stored, or that no duplicate could be given, is refused before anything is committed. The zero
-// value comes with every error, whatever the handler has returned beside it.
+// A value that cannot be stored, or cannot be decoded for a duplicate, is rejected before anything is committed. With
+// any error DoValue returns the zero value, whatever the handler returned.
 func TestDoValueRejectsUnreplayableValues(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -95,26 +95,26 @@ func requireValueRejected[T any](t *testing.T, db *gorm.DB, returned T, failure,
 	got, result, err := idempotency.DoValue(db, "s", "e", nil, func(tx *gorm.DB) (T, error) { return returned, errors.Join(writeOrder(tx), failure) })
 	requireError(t, err, want)
 	if result != nil || !reflect.DeepEqual(any(got), any(zero)) || strings.Contains(err.Error(), "SECRET") {
-		t.Errorf("got %#v and %+v beside the error %v", got, result, err)
+		t.Errorf("got %#v, %+v, %v; want the zero value, no result and an error without the secret", got, result, err)
 	}
 	assertNoKey(t, db, "s", "e")
 	assertOrderCount(t, db, "e", 0)
 }
 
-// undecodableValue is written as what it cannot be read from.
+// undecodableValue marshals to JSON that it cannot be unmarshaled from.
 type undecodableValue struct{ N int }
 
 func (undecodableValue) MarshalJSON() ([]byte, error) { return []byte(`{"N":"SECRET"}`), nil }
 
-// A stored body of another shape is an error of its own beside the Result: the event has taken effect, and comes back
-// for nothing.
+// If the stored body does not decode into the type, DoValue returns both the Result and an error. The event has been
+// processed, so the error is not retryable.
 func TestDoValueWithUndecodableStoredResponse(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		for id, respond := range map[string]func(*gorm.DB) error{
 			"another type": respondJSON(map[string]string{"Order": "SECRET", "Total": "SECRET"}),
-			"no JSON":      respondRaw(200, nil, []byte("SECRET")),
+			"invalid JSON": respondRaw(200, nil, []byte("SECRET")),
 			"empty":        respondRaw(200, nil, []byte{}),
 		} {
 			_, err := idempotency.Do(db, "s", id, nil, respond)
@@ -124,29 +124,30 @@ func TestDoValueWithUndecodableStoredResponse(t *testing.T) {
 				t.Fatalf("%s: got %+v, %+v, %v; want a Result and an error", id, value, result, err)
 			}
 			if strings.Contains(err.Error(), "SECRET") || !strings.Contains(err.Error(), "receipt") {
-				t.Errorf("%s: %q should name the type and not the answer", id, err)
+				t.Errorf("%s: got error %q, want one that names the type and omits the response", id, err)
 			}
 		}
 	})
 }
 
-// The value is the answer: Respond beside it is refused, and changes nothing.
+// DoValue uses the returned value as the response, so Respond is rejected and has no effect.
 func TestRespondInsideDoValue(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		value, _, err := idempotency.DoValue(db, "s", "e", nil, func(tx *gorm.DB) (string, error) {
-			requireError(t, idempotency.Respond(tx, 201, "answer"), idempotency.ErrAlreadyResponded)
-			_, err := idempotency.Do(tx, "s", "inner", nil, respondJSON("inner")) // a handler inside answers for itself
+			requireError(t, idempotency.Respond(tx, 201, "response"), idempotency.ErrAlreadyResponded)
+			// A nested handler has its own response.
+			_, err := idempotency.Do(tx, "s", "inner", nil, respondJSON("inner"))
 			return "value", err
 		})
 		if value != "value" || err != nil {
-			t.Errorf("got %q, %v", value, err)
+			t.Errorf("got %q, %v; want the handler's value", value, err)
 		}
 	})
 }
 
-// An answer that a goroutine gives while the commit is on its way is refused, and not dropped in silence.
+// A response that a goroutine sets during the commit is rejected, not silently dropped.
 func TestResponseDuringCommitIsRejected(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -53,7 +53,7 @@ func TestDriverErrorIsFoundAnywhereInTheTree(t *testing.T) {
 			"another service's SQL": {err: errors.New("mail: Error 1213 (40001): Deadlock found"), want: false},
 		} {
 			if got := idempotency.Transient(test.err); got != test.want {
-				t.Errorf("%s: Transient(%v) = %t", name, test.err, got)
+				t.Errorf("%s: Transient(%v) = %t, want %t", name, test.err, got, test.want)
 			}
 		}
 	})

@@ -56,7 +56,7 @@ var trustedSender = webhook.Sender{
 	ID:     webhook.HeaderID("Idempotency-Key"),
 }
 
-// errNotAcknowledged stands for any error behind an HTTP entry point.
+// errNotAcknowledged represents any error response from an HTTP entry point.
 var errNotAcknowledged = errors.New("not acknowledged")
 
 func viaDo(db *gorm.DB, id string, handler func(*gorm.DB) error) error {
@@ -98,7 +98,7 @@ func eachEntryPoint(t *testing.T, test func(t *testing.T, enter entryPoint), nee
 	}, needs...)
 }
 
-// requireFailure fails unless an entry point has returned want, or has responded with an error.
+// requireFailure checks that an entry point returned want, or sent an HTTP error response.
 func requireFailure(t *testing.T, err, want error) {
 	t.Helper()
 	if !errors.Is(err, errNotAcknowledged) {

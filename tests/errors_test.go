@@ -15,7 +15,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// Retryable tells a consumer what may go better next time. Each typed error is its sentinel, and no other.
+// Retryable reports whether a redelivery could succeed. Each typed error matches its own sentinel and no other.
 func TestRetryable(t *testing.T) {
 	t.Parallel()
 	for want, all := range map[bool][]error{
@@ -31,7 +31,7 @@ func TestRetryable(t *testing.T) {
 	} {
 		for _, err := range all {
 			if idempotency.Retryable(err) != want || err != nil && idempotency.Retryable(fmt.Errorf("wrapped: %w", err)) != want {
-				t.Errorf("Retryable(%v) is %t", err, !want)
+				t.Errorf("Retryable(%v) = %t, want %t", err, !want, want)
 			}
 		}
 	}
@@ -41,13 +41,13 @@ func TestRetryable(t *testing.T) {
 	} {
 		for j, sentinel := range sentinels {
 			if errors.Is(err, sentinel) != (i == j) {
-				t.Errorf("%T is %v: %t", err, sentinel, i != j)
+				t.Errorf("errors.Is(%T, %v) = %t, want %t", err, sentinel, i != j, i == j)
 			}
 		}
 	}
 }
 
-// What happens every day is no warning and no error in the log.
+// Routine outcomes are not logged as warnings or errors.
 func TestExpectedMissesAreNotLogged(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -63,33 +63,34 @@ func TestExpectedMissesAreNotLogged(t *testing.T) {
 		requireHeldElsewhere(t, err)
 		_, err = idempotency.Do(db, "s", "evt", []byte("changed"), mustNotRun(t))
 		requireError(t, err, idempotency.ErrDigestMismatch)
-		for _, line := range logs.linesAt("warn", "error", "trace") { // GORM's logger makes an error of a statement that has one
+		// GORM's logger reports any statement that returns an error at the error level.
+		for _, line := range logs.linesAt("warn", "error", "trace") {
 			if !strings.HasPrefix(line, "trace") || !strings.HasSuffix(line, ": <nil>") {
-				t.Errorf("logged: %s", line)
+				t.Errorf("unexpected log line: %s", line)
 			}
 		}
 	})
 }
 
-// A handler that drops an error of its tx is told to return it, whether the delivery notices at the answer or at
-// COMMIT.
+// If a handler ignores an error from its tx, the delivery's error advises returning it, whether the library notices
+// while storing the response or at COMMIT.
 func TestIgnoredStatementErrorIsExplained(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		for event, respond := range map[string]func(*gorm.DB) error{"answer": respondJSON("paid"), "none": noopHandler} {
+		for event, respond := range map[string]func(*gorm.DB) error{"with a response": respondJSON("paid"), "without a response": noopHandler} {
 			_, err := idempotency.Do(db, "s", event, nil, func(tx *gorm.DB) error {
 				_ = tx.Exec(invalidQuery).Error
 				return respond(tx)
 			})
 			if err == nil || !strings.Contains(err.Error(), "return that statement's error") {
-				t.Errorf("%s: %v", event, err)
+				t.Errorf("%s: got %v, want advice to return the statement's error", event, err)
 			}
 		}
 	}, testdb.AbortOnError)
 }
 
-// leakyValue marshals to an error that quotes it, and so does reading it.
+// leakyValue fails to marshal and unmarshal, with errors that quote the data.
 type leakyValue struct{ Text string }
 
 func (l leakyValue) MarshalJSON() ([]byte, error) {
@@ -98,8 +99,8 @@ func (l leakyValue) MarshalJSON() ([]byte, error) {
 
 func (l *leakyValue) UnmarshalJSON(text []byte) error { return fmt.Errorf("cannot unmarshal %s", text) }
 
-// Whatever fails: no error, no observation and no line of a log that has every statement contains a payload or an
-// answer.
+// Whatever fails, payloads and responses never appear in errors, observations or logs, even if every statement is
+// logged.
 func TestPayloadsAndResponsesDoNotLeak(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -116,7 +117,8 @@ func TestPayloadsAndResponsesDoNotLeak(t *testing.T) {
 		header := func(name, value string) func(*gorm.DB) error {
 			return respondRaw(200, map[string][]string{name: {value}}, []byte(secret))
 		}
-		respondThenExec := func(statement string) func(*gorm.DB) error { // an answer that the database refuses
+		// The statement makes the database reject the response.
+		respondThenExec := func(statement string) func(*gorm.DB) error {
 			return func(tx *gorm.DB) error {
 				return errors.Join(header(secret, secret)(tx), tx.Exec(statement).Error)
 			}
@@ -166,7 +168,7 @@ func TestPayloadsAndResponsesDoNotLeak(t *testing.T) {
 		logged := logs.linesAt("info", "warn", "error", "trace")
 		for _, err := range append(errs, mismatch, value, decode, unreadable) {
 			if err == nil {
-				t.Error("an error has not happened")
+				t.Error("got nil, want an error")
 			}
 			logged = append(logged, fmt.Sprintf("%v %+v %q", err, err, err))
 		}
@@ -175,7 +177,7 @@ func TestPayloadsAndResponsesDoNotLeak(t *testing.T) {
 		}
 		for _, line := range logged {
 			if strings.Contains(line, secret) || strings.Contains(line, fmt.Sprintf("%x", secret)) {
-				t.Errorf("said: %.300s", line)
+				t.Errorf("the secret leaked: %.300s", line)
 			}
 		}
 	})

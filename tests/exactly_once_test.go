@@ -17,8 +17,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// Of many events, each delivered many times by several processes, each takes effect once, though the first attempt of
-// some fails.
+// Several processes deliver many events many times each. Every event is processed once, although the first attempt
+// fails for some of them.
 func TestExactlyOneDeliveryWins(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -44,7 +44,7 @@ func TestExactlyOneDeliveryWins(t *testing.T) {
 					case err != nil && !errors.Is(err, failure):
 						t.Error(err)
 					case err == nil && string(result.Body) != `{"order":"`+id+`"}`:
-						t.Errorf("%s is answered %s", id, result.Body)
+						t.Errorf("%s: got response %s, want the event's own order", id, result.Body)
 					case err == nil && !result.Replayed:
 						wins[event].Add(1)
 					}
@@ -54,7 +54,7 @@ func TestExactlyOneDeliveryWins(t *testing.T) {
 		callers.Wait()
 		for event := range events {
 			if n := wins[event].Load(); n != 1 {
-				t.Errorf("%d deliveries of event %d won", n, event)
+				t.Errorf("event %d: got %d winning deliveries, want 1", event, n)
 			}
 			assertOrderCount(t, pools[0], fmt.Sprintf("evt%d", event), 1)
 		}
@@ -62,7 +62,8 @@ func TestExactlyOneDeliveryWins(t *testing.T) {
 	})
 }
 
-// The claim and the look-up are two statements, so that the loser of a race between processes learns who has won.
+// The claim and the lookup are separate statements, so that the loser of a race between processes sees the winner's
+// row.
 func TestRaceBetweenProcessesHasOneWinner(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -74,7 +75,7 @@ func TestRaceBetweenProcessesHasOneWinner(t *testing.T) {
 			var race sync.WaitGroup
 			var won, lost atomic.Int32
 			for i, db := range racers {
-				body := make([]byte, i*(round%2)) // in every other round the payloads differ
+				body := make([]byte, i*(round%2)) // The payloads differ in odd rounds.
 				race.Go(func() {
 					<-start
 					result, err := idempotency.Do(db, "s", id, body, placeOrder(id), idempotency.WithWait(0))
@@ -84,21 +85,21 @@ func TestRaceBetweenProcessesHasOneWinner(t *testing.T) {
 					case errors.Is(err, idempotency.ErrInFlight), err == nil && round%2 == 0, errors.Is(err, idempotency.ErrDigestMismatch) && round%2 == 1:
 						lost.Add(1)
 					default:
-						t.Errorf("round %d: %+v, %v", round, result, err)
+						t.Errorf("round %d: unexpected outcome %+v, %v", round, result, err)
 					}
 				})
 			}
 			close(start)
 			race.Wait()
 			if won.Load() != 1 || lost.Load() != 1 {
-				t.Errorf("round %d: %d won and %d lost", round, won.Load(), lost.Load())
+				t.Errorf("round %d: got %d winners and %d losers, want 1 each", round, won.Load(), lost.Load())
 			}
 		}
 	})
 }
 
-// Each path through the protocol takes these statements and no others. Each is inside of a transaction: database/sql
-// may repeat one outside after a broken connection, and so claim twice.
+// Each path through the protocol runs exactly these statements. All of them run in a transaction, because database/sql
+// can retry any other statement after a broken connection, which would claim the key twice.
 func TestStatementsOfEachPath(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -106,13 +107,13 @@ func TestStatementsOfEachPath(t *testing.T) {
 		db, trace := openTraced(t, dbOptions{dsn: dsn})
 		trace.beforeEach(func(conn *pgx.Conn, text string) {
 			if strings.Contains(text, `"idempotency_keys"`) && conn.PgConn().TxStatus() != 'T' {
-				t.Errorf("outside of a transaction: %s", text)
+				t.Errorf("statement ran outside a transaction: %s", text)
 			}
 		})
-		elsewhere := openDB(t, dbOptions{dsn: dsn})
-		held := holdKey(t, elsewhere, "s", "held", nil)
+		otherProcess := openDB(t, dbOptions{dsn: dsn})
+		held := holdKey(t, otherProcess, "s", "held", nil)
 		failure := errors.New("handler")
-		silent := func(tx *gorm.DB) error { return tx.Create(&order{Event: "silent"}).Error }
+		withoutResponse := func(tx *gorm.DB) error { return tx.Create(&order{Event: "silent"}).Error }
 		tx := db.Begin()
 		defer tx.Rollback()
 		trace.drain()
@@ -128,25 +129,25 @@ func TestStatementsOfEachPath(t *testing.T) {
 				rollback: "ROLLBACK TO SAVEPOINT idempotency_1, RELEASE SAVEPOINT idempotency_1",
 			},
 		} {
-			requireProcessed(t, elsewhere, fmt.Sprint("answered", i))
-			requireProcessed(t, elsewhere, fmt.Sprint("mistaken", i))
+			requireProcessed(t, otherProcess, fmt.Sprint("completed", i))
+			requireProcessed(t, otherProcess, fmt.Sprint("changed", i))
 			for name, test := range map[string]struct {
-				id, body string // "": a new event
+				id, body string // An empty id stands for a new event.
 				handler  func(*gorm.DB) error
 				err      error
 				steps    string
 			}{
-				"fresh":     {id: "", handler: placeOrder("fresh"), steps: "claim, order, complete"},
-				"no answer": {id: "", handler: silent, steps: "claim, order"},
+				"fresh":       {id: "", handler: placeOrder("fresh"), steps: "claim, order, complete"},
+				"no response": {id: "", handler: withoutResponse, steps: "claim, order"},
 				"failed": {
 					id:      "",
-					handler: func(tx *gorm.DB) error { return errors.Join(silent(tx), failure) },
+					handler: func(tx *gorm.DB) error { return errors.Join(withoutResponse(tx), failure) },
 					err:     failure,
 					steps:   "claim, order",
 				},
-				"duplicate": {id: fmt.Sprint("answered", i), handler: mustNotRun(t), steps: "claim, look up"},
+				"duplicate": {id: fmt.Sprint("completed", i), handler: mustNotRun(t), steps: "claim, look up"},
 				"mismatch": {
-					id:      fmt.Sprint("mistaken", i),
+					id:      fmt.Sprint("changed", i),
 					body:    "changed",
 					handler: mustNotRun(t),
 					err:     idempotency.ErrDigestMismatch,
@@ -173,19 +174,19 @@ func TestStatementsOfEachPath(t *testing.T) {
 					eventually(t, "the failure is written", func() bool { return trace.count("failure") > 0 })
 				}
 				if got, want := strings.Join(trace.drainSteps(), ", "), in.begin+", "+test.steps+", "+end; got != want {
-					t.Errorf("%s: the statements are\n%s\nand should be\n%s", name, got, want)
+					t.Errorf("%s: got statements\n%s\nwant\n%s", name, got, want)
 				}
 			}
 		}
 		held.release(nil)
-		requireReplay(t, db, "fresh0") // which this process has answered itself
+		requireReplay(t, db, "fresh0") // This process stored the response itself.
 		if got := strings.Join(trace.drainSteps(), ", "); got != "begin, look up, rollback" {
-			t.Errorf("a duplicate of one's own answer: %s", got)
+			t.Errorf("duplicate of a recent local delivery: got statements %q, want begin, look up, rollback", got)
 		}
 	}, testdb.PostgreSQL)
 }
 
-// The effect is undone if the answer cannot be stored, whatever the reason.
+// The handler's writes are rolled back if the response cannot be stored, whatever the reason.
 func TestFailureToStoreResponseRollsBack(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -196,14 +197,16 @@ func TestFailureToStoreResponseRollsBack(t *testing.T) {
 			sqlite:   "SELECT RAISE(IGNORE)",
 		}
 		for name, test := range map[string]struct {
-			trigger string // of the completion
-			handler string // what the handler does to its own key
+			// trigger is a statement that runs when the response is stored.
+			trigger string
+			// handler is a statement that the handler runs against its own key.
+			handler string
 			code    string
 		}{
 			"a trigger fails":                   {trigger: raiseStatement(t, code), code: code},
 			"a trigger skips":                   {trigger: skipRow.of(t)},
 			"the handler has deleted its key":   {handler: `DELETE FROM idempotency_keys`},
-			"the handler has answered its key":  {handler: `UPDATE idempotency_keys SET response_status = 200, completed_at = claimed_at`},
+			"the handler has completed its key": {handler: `UPDATE idempotency_keys SET response_status = 200, completed_at = claimed_at`},
 			"the handler has renamed its event": {handler: `UPDATE idempotency_keys SET event_id = 'else'`},
 		} {
 			t.Run(name, func(t *testing.T) {
@@ -217,12 +220,12 @@ func TestFailureToStoreResponseRollsBack(t *testing.T) {
 						if test.handler == "" {
 							return placeOrder("evt")(tx)
 						}
-						// Past the guard, as code on a *sql.Tx goes.
+						// This bypasses the statement guard, as code that uses a *sql.Tx does.
 						_, err := tx.Statement.ConnPool.ExecContext(tx.Statement.Context, test.handler)
 						return errors.Join(err, placeOrder("evt")(tx))
 					})
 					if result != nil {
-						t.Errorf("got %+v", result)
+						t.Errorf("got result %+v, want nil", result)
 					}
 					requireUnclassifiedError(t, err)
 					requireDriverErrorCode(t, err, test.code)
@@ -236,7 +239,7 @@ func TestFailureToStoreResponseRollsBack(t *testing.T) {
 	})
 }
 
-// The table of one name in two schemas is two tables, whose keys and locks have nothing to do with each other.
+// Tables with the same name in different schemas have independent keys and locks.
 func TestSearchPathsIsolateKeys(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -251,7 +254,7 @@ func TestSearchPathsIsolateKeys(t *testing.T) {
 	}, testdb.PostgreSQL)
 }
 
-// Nothing but the key says what an event is: neither its age nor its payload.
+// Only the key identifies an event. Its age and its payload do not.
 func TestOnlyTheKeyIdentifiesAnEvent(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -263,7 +266,7 @@ func TestOnlyTheKeyIdentifiesAnEvent(t *testing.T) {
 	})
 }
 
-// Replay tells what an event was answered, and lets it take effect later if nothing was.
+// Replay returns the stored response. If there is none, it leaves the event free to be processed later.
 func TestReplay(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -277,7 +280,7 @@ func TestReplay(t *testing.T) {
 		replay, err := idempotency.Replay(db, "s", "e", nil)
 		requireNoError(t, err)
 		if string(replay.Body) != string(first.Body) || !replay.Replayed {
-			t.Errorf("%+v", replay)
+			t.Errorf("got %+v, want a replay of the first response", replay)
 		}
 		_, err = idempotency.Replay(db, "s", "e", []byte("another"))
 		requireError(t, err, idempotency.ErrDigestMismatch)

@@ -13,25 +13,19 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// Order is what the README's first example writes.
-type Order struct {
-	ID string `gorm:"primaryKey"`
-}
-
-// shop is an application that is older than the library: it keeps a handle, has transactions, and goes on after what
-// fails.
+// shop is an application that predates the library. It keeps a global handle, uses transactions and ignores errors.
 type shop struct{ db *gorm.DB }
 
 func (s shop) place(ctx context.Context, customer, event string) {
 	db := s.db.WithContext(ctx)
-	_ = db.Exec("INSERT INTO customers VALUES (?, 0)", customer).Error // perhaps known
+	_ = db.Exec("INSERT INTO customers VALUES (?, 0)", customer).Error // The customer may already exist.
 	_ = db.Transaction(func(tx *gorm.DB) error {
 		return errors.Join(tx.Create(&order{Event: event}).Error, tx.Exec("UPDATE customers SET orders = orders + 1 WHERE name = ?", customer).Error)
 	})
 }
 
-// Only its receiver is new. By the handler's context all of the above is in one transaction with the event's key,
-// through a storm of duplicates and a crash at any point.
+// Only the webhook receiver is new. The handler's context puts all of shop's writes in one transaction with the key,
+// even with a burst of duplicates or a crash at any point.
 func TestExistingApplicationProcessesEventsOnce(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -55,7 +49,7 @@ func TestExistingApplicationProcessesEventsOnce(t *testing.T) {
 			mustExec(t, db, "CREATE TABLE customers (name varchar(100) PRIMARY KEY, orders int)")
 			try(t, db)
 			if !queryValue[bool](t, db, "SELECT sum(orders) = (SELECT count(*) FROM orders) FROM customers") {
-				t.Error("the orders are not as many as their count")
+				t.Error("the customer's order count does not match the number of orders")
 			}
 		}
 	})

@@ -71,7 +71,7 @@ func TestExpiredWriteCommitsOnlyAfterRetry(t *testing.T) {
 			failToWrite := func(tx *gorm.DB) error {
 				ctx := manualDeadline{Context: tx.Statement.Context, done: make(chan struct{})}
 				if expiringWrite(db.WithContext(ctx), func() { close(ctx.done) }) == nil {
-					t.Errorf("%s: the write succeeded", name)
+					t.Errorf("%s: the expired write succeeded, want an error", name)
 				}
 				return nil
 			}
@@ -194,7 +194,7 @@ func TestRetryOfAnExpiredWriteCommitsWithAWrappedPool(t *testing.T) {
 			requireNoError(t, viaDo(db, name, func(tx *gorm.DB) error {
 				ctx := manualDeadline{Context: tx.Statement.Context, done: make(chan struct{})}
 				if expiringWrite(db.WithContext(ctx), func() { close(ctx.done) }) == nil {
-					t.Errorf("%s: the write succeeded", name)
+					t.Errorf("%s: the expired write succeeded, want an error", name)
 				}
 				return expiringWrite(db.WithContext(tx.Statement.Context), func() {})
 			}))

@@ -82,7 +82,7 @@ func awaitListedFailures(t *testing.T, db *gorm.DB, want ...string) {
 func assertListedFailures(t *testing.T, db *gorm.DB, want ...string) {
 	t.Helper()
 	if got := listFailures(t, db); !slices.Equal(got, want) {
-		t.Errorf("listed %q, want %q", got, want)
+		t.Errorf("got failures %q, want %q", got, want)
 	}
 }
 
@@ -240,7 +240,7 @@ func TestBlockedFailureWriteKeepsASingleConnectionUsable(t *testing.T) {
 		}))
 		assertListedFailures(t, db, "s listed 1: declined")
 		if warnings := strings.Join(logs.linesAt("warn"), "\n"); !strings.Contains(warnings, "(1 dropped)") {
-			t.Errorf("want a warning about the dropped failure: %s", warnings)
+			t.Errorf("got warnings %q, want one about the dropped failure", warnings)
 		}
 	}, testdb.FailureLog, testdb.PostgreSQL)
 }
@@ -271,7 +271,7 @@ func TestDroppedFailuresAreLogged(t *testing.T) {
 		requireError(t, err, declinedError{})
 		eventually(t, "a warning is logged", func() bool { return len(logs.linesAt("warn")) > 0 })
 		if lines := logs.linesAt("warn"); len(lines) != 1 || !strings.Contains(lines[0], "(2 dropped)") {
-			t.Errorf("logged %q", lines)
+			t.Errorf("got warnings %q, want one about 2 dropped failures", lines)
 		}
 	}, testdb.FailureLog)
 }

@@ -17,13 +17,13 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
-// declinedError is an error that says what people may read of it.
+// declinedError has a Reason that is safe to show, and an error text that is not.
 type declinedError struct{}
 
 func (declinedError) Error() string  { return "declined: " + secret }
 func (declinedError) Reason() string { return "the card was declined" }
 
-// listFailures lists the events that failed, as a line each.
+// listFailures returns the failure log, with one line per event.
 func listFailures(t testing.TB, db *gorm.DB) (lines []string) {
 	t.Helper()
 	requireNoError(t, postgres.ReadOnly(context.Background(), db, func(q store.Querier) error {
@@ -36,8 +36,8 @@ func listFailures(t testing.TB, db *gorm.DB) (lines []string) {
 	return lines
 }
 
-// An event that failed can be found, with a reason and without what its payload or its handler's error said, until it
-// takes effect.
+// A failed event is listed until it is processed. The entry has a reason, but contains neither the payload nor the text
+// of the handler's error.
 func TestFailedEventsAreListed(t *testing.T) {
 	t.Parallel()
 	db := openDB(t, dbOptions{})
@@ -86,7 +86,7 @@ func TestFailedEventsAreListed(t *testing.T) {
 		_, err := idempotency.Do(db, "s", id, []byte(secret), placeOrder("placed "+c.reason))
 		requireNoError(t, err)
 		if got := listFailures(t, db); got != nil {
-			t.Errorf("an event that took effect is listed: %s", got)
+			t.Errorf("got failures %s after the event was processed, want none", got)
 		}
 		_, err = idempotency.Do(db, "s", id, []byte("another"), mustNotRun(t))
 		requireError(t, err, idempotency.ErrDigestMismatch)
@@ -95,8 +95,8 @@ func TestFailedEventsAreListed(t *testing.T) {
 	}
 }
 
-// What a caller's transaction decides, another delivery, or a question leaves no row. Nor does an event that is
-// somebody else's.
+// Nothing is listed for a joined call, whose outcome the caller decides, for a duplicate in flight, for Replay, or for
+// an event that is skipped because it belongs to another consumer.
 func TestInFlightJoinedAndSkippedCallsAreNotListed(t *testing.T) {
 	t.Parallel()
 	db := openDB(t, dbOptions{})
@@ -114,12 +114,12 @@ func TestInFlightJoinedAndSkippedCallsAreNotListed(t *testing.T) {
 	_, err = idempotency.Do(db, "s", "another's", nil, func(*gorm.DB) error { return idempotency.ErrSkip })
 	assertError(t, err, idempotency.ErrSkip)
 	if got := listFailures(t, db); got != nil {
-		t.Errorf("listed: %s", got)
+		t.Errorf("got failures %s, want none", got)
 	}
 }
 
-// Without the table, without rights on it, and while it is locked, a delivery returns what it would have returned. It
-// is said once.
+// A delivery returns the same error if the failures table is missing, inaccessible or locked. The problem is logged
+// once.
 func TestUnwritableFailureLogDoesNotAffectDelivery(t *testing.T) {
 	t.Parallel()
 	failure := errors.New("no")
@@ -141,7 +141,7 @@ func TestUnwritableFailureLogDoesNotAffectDelivery(t *testing.T) {
 		}
 		eventually(t, "a warning is logged", func() bool { return len(logs.linesAt("warn")) > 0 })
 		if logged := logs.linesAt("warn"); len(logged) != 1 || !strings.Contains(logged[0], "events that fail are not listed") {
-			t.Errorf("said %q", logged)
+			t.Errorf("got warnings %q, want one that failures are not listed", logged)
 		}
 	}
 
@@ -159,7 +159,7 @@ func TestUnwritableFailureLogDoesNotAffectDelivery(t *testing.T) {
 	requireNoError(t, locks.Rollback().Error)
 }
 
-// The table keeps the newest events, and a sweep deletes those that are over.
+// The table keeps only the newest failures, and a sweep deletes those that have expired or been resolved.
 func TestFailuresAreSwept(t *testing.T) {
 	t.Parallel()
 	db := gormtest.Open(t)
@@ -174,7 +174,7 @@ func TestFailuresAreSwept(t *testing.T) {
 	var left []string
 	requireNoError(t, db.Raw(`SELECT event_id FROM idempotency_keys_failures ORDER BY last_at OFFSET 99997`).Scan(&left).Error)
 	if fmt.Sprint(left) != "[e1 new]" {
-		t.Errorf("left are %s", left)
+		t.Errorf("got newest failures %s, want [e1 new]", left)
 	}
 }
 

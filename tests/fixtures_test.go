@@ -20,19 +20,22 @@ import (
 	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
-// longTimeout is longer than any wait here lasts: whoever is still waiting then waits for ever.
+// longTimeout is longer than any legitimate wait in these tests. Reaching it means that something hangs.
 const longTimeout = time.Minute
 
-// dbOptions is what a test may want different from the defaults.
+// dbOptions overrides the defaults of openDB.
 type dbOptions struct {
-	dsn       string         // a database of the test's own by default
-	dialector gorm.Dialector // the test database's driver on dsn by default
+	// dsn defaults to a new database for the test.
+	dsn string
+	// dialector defaults to the test database's driver, opened on dsn.
+	dialector gorm.Dialector
 	config    idempotency.Config
 	gorm      gorm.Config
-	maxConns  int // the pool's size; 0: no limit
+	// maxConns limits the pool's size. Zero means no limit.
+	maxConns int
 }
 
-// openDB gives a handle on a database of the test's own, with the plugin and the table of orders.
+// openDB opens a database for the test, registers the plugin and creates the orders table.
 func openDB(t testing.TB, options dbOptions) *gorm.DB {
 	t.Helper()
 	if options.dialector == nil {
@@ -63,7 +66,8 @@ func unpipelinedDialector(t testing.TB, dsn string) gorm.Dialector {
 	return testdb.Of(t).Dialector(dsn)
 }
 
-// pgxDialector is pgx on a DSN. With IDEMPOTENCY_TEST_PIPELINE=on it pipelines, and everything must be as without it.
+// pgxDialector returns a pgx dialector. With IDEMPOTENCY_TEST_PIPELINE=on it uses pipelining, which must not change any
+// result.
 func pgxDialector(dsn string) gorm.Dialector {
 	if os.Getenv("IDEMPOTENCY_TEST_PIPELINE") != "on" {
 		return postgres.Open(dsn)
@@ -71,16 +75,17 @@ func pgxDialector(dsn string) gorm.Dialector {
 	return pipeline.Open(dsn)
 }
 
-// newRole makes a role without rights, for the time of the test.
+// newRole creates a role without privileges, and drops it when the test ends.
 func newRole(t testing.TB, db *gorm.DB) string {
 	t.Helper()
-	role := fmt.Sprintf("role_%d", rand.Uint64()) // roles are the server's: other databases' tests make some too
+	// Roles are shared by all databases on the server, so the name must be unique across tests.
+	role := fmt.Sprintf("role_%d", rand.Uint64())
 	mustExec(t, db, "CREATE ROLE "+role)
 	t.Cleanup(func() { mustExec(t, db.WithContext(context.Background()), "DROP OWNED BY "+role+"; DROP ROLE "+role) })
 	return role
 }
 
-// openAsRole is open for a role, on a pool of one connection.
+// openAsRole is like openDB, but uses a single connection that has switched to role.
 func openAsRole(t testing.TB, role string, options dbOptions) *gorm.DB {
 	t.Helper()
 	options.maxConns = 1
@@ -91,13 +96,15 @@ func openAsRole(t testing.TB, role string, options dbOptions) *gorm.DB {
 
 const day = 24 * time.Hour
 
+// secret marks data that must not appear in errors, logs or observations.
 const secret = "SECRET"
 
+// testContextKey is the key of a value that identifies the caller's context.
 type testContextKey struct{}
 
 var forUpdate = clause.Locking{Strength: "UPDATE"}
 
-// openOffline is a handle with everything but a server. Registering the plugin does no I/O.
+// openOffline returns a handle without a server. That is enough to register the plugin, which does no I/O.
 func openOffline(t testing.TB) *gorm.DB {
 	t.Helper()
 	pool, err := sql.Open("pgx", "postgres://nobody@127.0.0.1:1/nothing")
@@ -123,7 +130,7 @@ func withParameter(dsn, name, value string) string {
 	return dsn + "?" + name + "=" + value
 }
 
-// mustExec runs a statement of a test's own, outside of everything.
+// mustExec runs a statement, and stops the test if it fails.
 func mustExec(t testing.TB, db *gorm.DB, statement string, args ...any) {
 	t.Helper()
 	if err := db.Exec(statement, args...).Error; err != nil {
@@ -131,7 +138,7 @@ func mustExec(t testing.TB, db *gorm.DB, statement string, args ...any) {
 	}
 }
 
-// queryValue gives the first column of a query's first row.
+// queryValue returns the first column of a query's first row.
 func queryValue[T any](t testing.TB, db *gorm.DB, query string, args ...any) T {
 	t.Helper()
 	var values []T
@@ -139,19 +146,19 @@ func queryValue[T any](t testing.TB, db *gorm.DB, query string, args ...any) T {
 		t.Fatalf("%s: %v", query, err)
 	}
 	if len(values) == 0 {
-		t.Fatalf("%s: no row", query)
+		t.Fatalf("%s: got no rows, want one", query)
 	}
 	return values[0]
 }
 
-// sessionID is the server process that a handle's statements run in. SQLite has none, and returns 0.
+// sessionID returns the ID of the server session that runs a handle's statements. SQLite has none, and returns 0.
 func sessionID(t testing.TB, db *gorm.DB) int {
 	t.Helper()
 	query := perDatabase[string]{postgres: "SELECT pg_backend_pid()", mysql: "SELECT CONNECTION_ID()", sqlite: "SELECT 0"}
 	return queryValue[int](t, db, query.of(t))
 }
 
-// killSession ends the backend of a connection, and returns when it is gone.
+// killSession terminates a server session, and waits until it is gone.
 func killSession(t testing.TB, admin *gorm.DB, pid uint32) {
 	t.Helper()
 	if testdb.Of(t).Has(testdb.MySQL) {
@@ -162,7 +169,7 @@ func killSession(t testing.TB, admin *gorm.DB, pid uint32) {
 		return
 	}
 	if !queryValue[bool](t, admin, "SELECT pg_terminate_backend(?)", pid) {
-		t.Errorf("backend %d does not end", pid)
+		t.Errorf("could not terminate backend %d", pid)
 	}
 	eventually(t, "the backend is gone", func() bool {
 		return !queryValue[bool](t, admin, "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE pid = ?)", pid)

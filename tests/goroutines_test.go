@@ -13,10 +13,10 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// goroutineStarters are ways in which a handler's code starts goroutines that know nothing of the handler.
+// goroutineStarters are ways for handler code to start a goroutine without passing it the handler's context.
 var goroutineStarters = map[string]func(db *gorm.DB, fn func()){
 	"by the handler": func(_ *gorm.DB, fn func()) { go fn() },
-	"by a goroutine that has ended": func(_ *gorm.DB, fn func()) {
+	"by a goroutine that has exited": func(_ *gorm.DB, fn func()) {
 		ended := make(chan struct{})
 		go func() {
 			defer close(ended)
@@ -50,7 +50,7 @@ var goroutineStarters = map[string]func(db *gorm.DB, fn func()){
 	},
 }
 
-// What a goroutine writes that the handler has started is rolled back with the handler.
+// Writes from a goroutine that the handler started are rolled back with the handler.
 func TestGoroutineWithoutHandlerContextJoinsTx(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -71,8 +71,8 @@ func TestGoroutineWithoutHandlerContextJoinsTx(t *testing.T) {
 	})
 }
 
-// Workers that were there before the handler write for others too: without the handler's context, outside of its
-// transaction.
+// A worker that predates the handler also serves other callers. Without the handler's context, it writes outside the
+// handler's transaction.
 func TestPreexistingWorkerJoinsOnlyWithHandlerContext(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -100,8 +100,8 @@ func TestPreexistingWorkerJoinsOnlyWithHandlerContext(t *testing.T) {
 	}, testdb.RowLocks)
 }
 
-// A handler that returns waits for what its goroutines are in the middle of. Afterwards they are on their own, and
-// belong to none of the next handlers.
+// When a handler returns, the delivery waits for transactions that its goroutines have in progress. Afterwards those
+// goroutines are independent, and do not join later handlers.
 func TestGoroutineIsDetachedAfterHandlerCommits(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -138,7 +138,7 @@ func TestGoroutineIsDetachedAfterHandlerCommits(t *testing.T) {
 	}, testdb.RowLocks)
 }
 
-// A goroutine whose handler was undone comes again with the next delivery, and so must not write now.
+// A redelivery starts the goroutine of a rolled-back handler again, so the original goroutine's write is rejected.
 func TestGoroutineOfRolledBackHandlerIsRejected(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -162,7 +162,9 @@ func TestGoroutineOfRolledBackHandlerIsRejected(t *testing.T) {
 				go func() {
 					<-ended
 					written <- db.Transaction(writeOrder)
-					written <- db.Transaction(writeOrder) // a worker for everybody, which this handler was the first to need
+					// Only the first write is rejected, because this may be a shared worker that the handler started
+					// lazily.
+					written <- db.Transaction(writeOrder)
 				}()
 				return errRollback
 			})
@@ -170,7 +172,7 @@ func TestGoroutineOfRolledBackHandlerIsRejected(t *testing.T) {
 			requireError(t, err, errRollback)
 			var rejected *idempotency.RefusedError
 			if err := <-written; !errors.As(err, &rejected) || rejected.EventID != "e" || rejected.Caller == "" {
-				t.Errorf("%s: the goroutine's error is %v", name, err)
+				t.Errorf("%s: got %v, want a RefusedError with the event and the caller", name, err)
 			}
 			requireNoError(t, <-written)
 		}
@@ -178,8 +180,8 @@ func TestGoroutineOfRolledBackHandlerIsRejected(t *testing.T) {
 	})
 }
 
-// A goroutine that the handler has merely started may mean another database, and a delivery of its own stands for
-// itself.
+// A goroutine that the handler only started can write to another database, and a delivery that it makes is independent
+// of the handler.
 func TestGoroutineCanRunIndependentDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -205,7 +207,7 @@ func TestGoroutineCanRunIndependentDelivery(t *testing.T) {
 	}, testdb.RowLocks)
 }
 
-// Labels that the application has set for its profiles stay its own, inside the handler and afterwards.
+// The application's profiler labels are preserved, inside the handler and afterwards.
 func TestProfilerLabelsArePreserved(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -215,7 +217,7 @@ func TestProfilerLabelsArePreserved(t *testing.T) {
 			_, err := idempotency.Do(db.WithContext(ctx), "s", "e", nil, func(tx *gorm.DB) error {
 				ctx := tx.Statement.Context
 				if tenant, _ := pprof.Label(ctx, "tenant"); tenant != "7" {
-					t.Errorf("the tenant is %q", tenant)
+					t.Errorf("got tenant label %q, want 7", tenant)
 				}
 				pprof.Do(ctx, pprof.Labels("route", "/orders"), func(context.Context) {})
 				written := make(chan error)

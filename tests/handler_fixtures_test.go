@@ -11,15 +11,16 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-var errRollback = errors.New("undone")
+// errRollback is returned by a handler or a transaction to roll it back.
+var errRollback = errors.New("rollback requested by the test")
 
-// order is the effect that the tests' handlers have. Nothing but the library keeps it from happening twice.
+// order is the row that the test handlers write. It has no unique constraint, so only the library prevents duplicates.
 type order struct {
 	ID    uint `gorm:"primaryKey"`
 	Event string
 }
 
-// placeOrder is a handler that writes one order and answers 201 with it.
+// placeOrder returns a handler that inserts one order and responds with it and status 201.
 func placeOrder(event string) func(*gorm.DB) error {
 	return func(tx *gorm.DB) error {
 		if err := tx.Create(&order{Event: event}).Error; err != nil {
@@ -29,15 +30,15 @@ func placeOrder(event string) func(*gorm.DB) error {
 	}
 }
 
-// insertOrder is what a caller writes outside of any handler.
+// insertOrder inserts an order without responding, so it also works outside a handler.
 func insertOrder(tx *gorm.DB, event string) error {
 	return tx.Create(&order{Event: event}).Error
 }
 
-// writeOrder is the effect of the event "e".
+// writeOrder inserts an order for the event "e".
 func writeOrder(db *gorm.DB) error { return db.Create(&order{Event: "e"}).Error }
 
-// countOrders counts the orders of an event that are committed.
+// countOrders counts the orders of an event that are visible through db.
 func countOrders(t testing.TB, db *gorm.DB, event string) int64 {
 	t.Helper()
 	var count int64
@@ -48,34 +49,38 @@ func countOrders(t testing.TB, db *gorm.DB, event string) int64 {
 	return count
 }
 
+// noopHandler succeeds without writing or responding.
 func noopHandler(*gorm.DB) error { return nil }
 
-// mustNotRun is a handler that must not run.
+// mustNotRun returns a handler that fails the test if it is called.
 func mustNotRun(t testing.TB) func(*gorm.DB) error {
 	return func(*gorm.DB) error {
-		t.Error("the handler ran")
+		t.Error("the handler ran, want it to be skipped")
 		return nil
 	}
 }
 
+// respondWith returns a handler that only calls Respond.
 func respondWith(status int, body any) func(*gorm.DB) error {
 	return func(tx *gorm.DB) error { return idempotency.Respond(tx, status, body) }
 }
 
+// respondJSON is respondWith for status 200.
 func respondJSON(body any) func(*gorm.DB) error { return respondWith(200, body) }
 
+// respondRaw returns a handler that only calls RespondRaw.
 func respondRaw(status int, header map[string][]string, body []byte) func(*gorm.DB) error {
 	return func(tx *gorm.DB) error { return idempotency.RespondRaw(tx, status, header, body) }
 }
 
-// globalHandles are the handles that an application's code has inside a handler: the one that it keeps, with the handler's
-// context or without any.
+// globalHandles are the ways for application code to use its global handle inside a handler: with the handler's
+// context, or without any.
 var globalHandles = map[string]func(db, tx *gorm.DB) *gorm.DB{
 	"handler's context": func(db, tx *gorm.DB) *gorm.DB { return db.WithContext(tx.Statement.Context) },
 	"no context":        func(db, _ *gorm.DB) *gorm.DB { return db },
 }
 
-// handlerHandles returns the handles in kept, and the handler's own tx.
+// handlerHandles returns globalHandles plus the handler's own tx.
 func handlerHandles() map[string]func(db, tx *gorm.DB) *gorm.DB {
 	handles := maps.Clone(globalHandles)
 	handles["tx"] = func(_, tx *gorm.DB) *gorm.DB { return tx }

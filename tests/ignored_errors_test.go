@@ -76,7 +76,7 @@ func TestLockTimeoutCommitsOnlyAfterRetry(t *testing.T) {
 				}
 				requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {
 					if credit(db, tx) == nil {
-						t.Error("the first attempt succeeded")
+						t.Error("the first attempt succeeded, want a lock timeout")
 					}
 					commit()
 					return credit(db, tx)
@@ -113,7 +113,7 @@ func TestFailedLockProbeCommits(t *testing.T) {
 		requireNoError(t, enter(db, "e", func(*gorm.DB) error {
 			err := db.Clauses(clause.Locking{Strength: "UPDATE", Options: "NOWAIT"}).Take(&wallet{}, 1).Error
 			if !idempotency.Transient(err) {
-				t.Errorf("the probe returned %v", err)
+				t.Errorf("NOWAIT probe: got %v, want a transient error", err)
 			}
 			return creditWallet(db, 2)
 		}))
@@ -193,12 +193,12 @@ func TestLaterResultSetsReachTheHandler(t *testing.T) {
 			return rows.Err()
 		}))
 		if first != 1 || second != 2 || third != 3 {
-			t.Errorf("read %d, %d and %d", first, second, third)
+			t.Errorf("got %d, %d and %d, want 1, 2 and 3", first, second, third)
 		}
 	}, testdb.MySQL)
 }
 
-// The error of a claim asks for a restart. Returned by a handler, it must not restart that handler's delivery.
+// A claim returns ErrRetryTx to request a restart. If a handler returns it, the delivery must not restart.
 func TestDeliveryNeverRestartsAfterItsHandler(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
@@ -208,7 +208,7 @@ func TestDeliveryNeverRestartsAfterItsHandler(t *testing.T) {
 			return store.ErrRetryTx
 		}), store.ErrRetryTx)
 		if runs != 1 {
-			t.Errorf("the handler ran %d times", runs)
+			t.Errorf("got %d handler runs, want 1", runs)
 		}
 	})
 }

@@ -17,8 +17,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// A handler that panics, or that runtime.Goexit ends as t.FailNow does, leaves nothing behind: no effect, no key, no
-// lock and no connection. The panic goes on unchanged.
+// A handler that panics, or exits through runtime.Goexit as t.FailNow does, leaves no write, key, lock or connection
+// behind. The panic propagates unchanged.
 func TestPanicOrGoexitRollsBackDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -36,7 +36,7 @@ func TestPanicOrGoexitRollsBackDelivery(t *testing.T) {
 				})
 				return err
 			},
-			"in a transaction inside": func(db *gorm.DB, handler func(*gorm.DB) error) error {
+			"in a nested transaction": func(db *gorm.DB, handler func(*gorm.DB) error) error {
 				_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return tx.Transaction(handler) })
 				return err
 			},
@@ -54,18 +54,22 @@ func TestPanicOrGoexitRollsBackDelivery(t *testing.T) {
 				go func() {
 					defer func() { recovered <- recover() }()
 					err := deliver(db, func(tx *gorm.DB) error {
-						_ = idempotency.AfterCommit(tx, func(context.Context) { t.Error("announced") })
+						_ = idempotency.AfterCommit(tx, func(context.Context) { t.Error("the AfterCommit callback ran") })
 						assertNoError(t, writeOrder(tx))
 						exit()
 						return nil
 					})
-					t.Errorf("%s, %s: the call returned %v", name, depth, err)
+					t.Errorf("%s, %s: the call returned %v, want it not to return", name, depth, err)
 				}()
-				if value := <-recovered; name == "panic" && value != any(panicked{value: "value"}) || name != "panic" && value != nil {
-					t.Errorf("%s, %s: recovered %v", name, depth, value)
+				var want any
+				if name == "panic" {
+					want = panicked{value: "value"}
+				}
+				if value := <-recovered; value != want {
+					t.Errorf("%s, %s: recovered %v, want %v", name, depth, value, want)
 				}
 				if failed := observed.ofKind(idempotency.Failed); len(failed) == 0 || len(failed) != len(observed.all) {
-					t.Errorf("%s, %s: observed %+v", name, depth, observed.all)
+					t.Errorf("%s, %s: got observations %+v, want only failures", name, depth, observed.all)
 				}
 				assertNoKey(t, db, "s", "outer")
 				requireRolledBack(t, db, errRollback)
@@ -74,7 +78,8 @@ func TestPanicOrGoexitRollsBackDelivery(t *testing.T) {
 	})
 }
 
-// A caller that recovers from the panic of a joined call finds their transaction usable, and free of the call's writes.
+// After recovering from a panic in a joined call, the caller can still use its transaction, and the call's writes are
+// gone.
 func TestCallerTxIsUsableAfterJoinedCallPanics(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -92,26 +97,27 @@ func TestCallerTxIsUsableAfterJoinedCallPanics(t *testing.T) {
 	})
 }
 
-// Wherever a delivery is when its context is cancelled, it says so, and leaves nothing behind.
+// At whatever point its context is cancelled, a delivery returns context.Canceled and leaves nothing behind.
 func TestCancelledDeliveryRollsBack(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for id, run := range map[string]struct {
-			handler func(tx *gorm.DB, cancel func()) error // nil: cancelled from outside, soon
+			// If handler is nil, a timer cancels the context while the delivery waits.
+			handler func(tx *gorm.DB, cancel func()) error
 			joined  bool
 		}{
-			"held":      {}, // waits for another process
-			"held here": {}, // waits in the gate
-			"blocked":   {}, // waits in the server, for a holder that is not this library
-			"noticed": {handler: func(tx *gorm.DB, cancel func()) error {
+			"held":                 {}, // Waits for another process.
+			"held in this process": {}, // Waits in the in-process queue.
+			"blocked":              {}, // Waits in the server, for a transaction that does not use this library.
+			"seen by the handler": {handler: func(tx *gorm.DB, cancel func()) error {
 				cancel()
 				return writeOrder(tx)
 			}},
-			"unnoticed": {handler: func(tx *gorm.DB, cancel func()) error {
+			"unseen by the handler": {handler: func(tx *gorm.DB, cancel func()) error {
 				defer cancel()
 				return writeOrder(tx)
 			}},
-			"reworded": {handler: func(_ *gorm.DB, cancel func()) error {
+			"replaced by another error": {handler: func(_ *gorm.DB, cancel func()) error {
 				cancel()
 				return errRollback
 			}},
@@ -121,7 +127,7 @@ func TestCancelledDeliveryRollsBack(t *testing.T) {
 					return writeOrder(tx)
 				},
 				joined: true,
-			}, // the caller has another context
+			}, // The caller's transaction has a different context.
 		} {
 			t.Run(id, func(t *testing.T) {
 				dsn := testdb.Of(t).DSN(t)
@@ -131,7 +137,7 @@ func TestCancelledDeliveryRollsBack(t *testing.T) {
 				switch id {
 				case "held":
 					holdKey(t, other, "s", id, nil)
-				case "held here":
+				case "held in this process":
 					holdKey(t, db, "s", id, nil)
 				case "blocked":
 					foreign := other.Begin()
@@ -147,7 +153,7 @@ func TestCancelledDeliveryRollsBack(t *testing.T) {
 					deliver := func(db *gorm.DB) error {
 						_, err := idempotency.Do(db.WithContext(ctx), "s", id, nil, func(tx *gorm.DB) error { return run.handler(tx, cancel) }, idempotency.WithWait(longTimeout))
 						if !errors.Is(err, context.Canceled) || errors.Is(err, idempotency.ErrInFlight) {
-							t.Errorf("%s: error %v", id, err)
+							t.Errorf("%s: got %v, want context.Canceled and not ErrInFlight", id, err)
 						}
 						return nil
 					}
@@ -165,8 +171,8 @@ func TestCancelledDeliveryRollsBack(t *testing.T) {
 	})
 }
 
-// A cancellation between the completion and the end of the commit leaves all or nothing. Only what was cancelled while
-// COMMIT was on its way is unknown; before that it is certain.
+// A cancellation between storing the response and the end of the commit keeps the delivery atomic. The outcome is
+// unknown only if COMMIT was already in transit.
 func TestCancellationDuringCommitIsAtomic(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -199,17 +205,17 @@ func TestCancellationDuringCommitIsAtomic(t *testing.T) {
 			}
 			_, err := idempotency.Do(db.WithContext(ctx), "s", id, nil, placeOrder(id))
 			cancel()
-			// In one statement: the server may still be at the commit.
+			// Use one statement, because the server may still be committing.
 			rows := queryValue[int](t, other, `SELECT (SELECT count(*) FROM idempotency_keys WHERE event_id = ?) +
 				(SELECT count(*) FROM orders WHERE event = ?)`, id, id)
 			unknown := errors.Is(err, idempotency.ErrOutcomeUnknown)
 			committed := rows == 2 && (err == nil || unknown)
 			rolledBack := rows == 0 && err != nil
 			if !committed && !rolledBack {
-				t.Errorf("round %d: key and effect have %d rows, and the error is %v", round, rows, err)
+				t.Errorf("round %d: got %d rows and error %v, want both rows or neither, consistent with the error", round, rows, err)
 			}
 			if err != nil && !errors.Is(err, context.Canceled) || round%3 == 0 && (err == nil || unknown) {
-				t.Errorf("round %d: error %v", round, err)
+				t.Errorf("round %d: got %v, want context.Canceled, or nil if the commit had begun", round, err)
 			}
 			_, err = idempotency.Do(other, "s", id, nil, placeOrder(id), idempotency.WithWait(longTimeout))
 			requireNoError(t, err)

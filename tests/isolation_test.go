@@ -78,7 +78,7 @@ func TestLoweredIsolationIsLoggedOnce(t *testing.T) {
 			})
 			requireNoError(t, viaDo(db, "plain", func(tx *gorm.DB) error { return viaDo(tx, "inner", writeOrder) }))
 			if warnings := logs.linesAt("warn"); len(warnings) > 0 {
-				t.Errorf("without a locking read: %q", warnings)
+				t.Errorf("without a locking read: got warnings %q, want none", warnings)
 			}
 			requireNoError(t, viaDo(db, "first", lockingRead))
 			requireNoError(t, viaDo(db, "second", lockingRead))

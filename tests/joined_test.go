@@ -16,7 +16,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// enclosingTransactions are the ways to be in one. The module tests/compat runs the whole suite on such handles.
+// enclosingTransactions are the kinds of transaction that a call can join. The module tests/compat runs the whole suite
+// on such handles.
 var enclosingTransactions = map[string]func(db *gorm.DB, use func(*gorm.DB) error) error{
 	"Transaction": func(db *gorm.DB, use func(*gorm.DB) error) error { return db.Transaction(use) },
 	"prepared session of a transaction, with conditions": func(db *gorm.DB, use func(*gorm.DB) error) error {
@@ -30,7 +31,7 @@ var enclosingTransactions = map[string]func(db *gorm.DB, use func(*gorm.DB) erro
 	},
 }
 
-// Whatever becomes of a call, the caller's transaction can be written in and committed.
+// Whatever the outcome of a joined call, the caller can still write in its transaction and commit it.
 func TestCallersTransactionSurvivesEveryOutcome(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -100,8 +101,8 @@ func TestCallersTransactionSurvivesEveryOutcome(t *testing.T) {
 	})
 }
 
-// In an aborted transaction the handler does not run. GORM's own savepoint would swallow the error, and its cache of
-// statements panics.
+// The handler does not run in an aborted transaction. GORM's own savepoint would swallow the error, and its statement
+// cache would panic.
 func TestAbortedTransactionIsAnError(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -116,8 +117,8 @@ func TestAbortedTransactionIsAnError(t *testing.T) {
 	}, testdb.AbortOnError)
 }
 
-// What a joined call returns and observes is provisional. If the caller rolls back, nothing has happened and the next
-// delivery runs.
+// The result and the observation of a joined call are provisional. If the caller rolls back, nothing is stored and the
+// next delivery runs its handler.
 func TestJoinedSuccessIsProvisional(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -128,10 +129,10 @@ func TestJoinedSuccessIsProvisional(t *testing.T) {
 				first := requireProcessed(t, tx, "e")
 				replay := requireReplay(t, tx, "e")
 				if !first.Provisional || !replay.Provisional {
-					t.Errorf("%s: %+v, and again %+v", kind, first, replay)
+					t.Errorf("%s: got %+v and %+v, want both to be provisional", kind, first, replay)
 				}
 				if len(observed.all) != 2 || !observed.all[0].Provisional || !observed.all[1].Provisional {
-					t.Errorf("%s: observed %+v", kind, observed.all)
+					t.Errorf("%s: got observations %+v, want 2 provisional ones", kind, observed.all)
 				}
 				return errRollback
 			})
@@ -139,14 +140,13 @@ func TestJoinedSuccessIsProvisional(t *testing.T) {
 			assertNoKey(t, db, "s", "e")
 			assertOrderCount(t, db, "e", 0)
 			if result := requireProcessed(t, db, "e"); result.Provisional {
-				t.Error("a standalone call is provisional")
+				t.Error("got a provisional result from a standalone call, want a final one")
 			}
 		}
 	})
 }
 
-// It is not silent when the savepoint's release or the way back to it fails, whatever the call would have said
-// otherwise.
+// A failure to release or roll back to the savepoint is reported, whatever the call would otherwise have returned.
 func TestSavepointReleaseOrRollbackFailureIsReported(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -165,7 +165,7 @@ func TestSavepointReleaseOrRollbackFailureIsReported(t *testing.T) {
 				trace.beforeStep(step, func(*pgx.Conn) { killSession(t, admin, session) })
 				result, err := idempotency.Do(tx, "s", id, nil, func(*gorm.DB) error { return returned })
 				if result != nil || err == nil || !errors.Is(err, returned) && returned != nil {
-					t.Errorf("%s: %+v, %v", id, result, err)
+					t.Errorf("%s: got %+v, %v; want an error that includes the handler's, if any", id, result, err)
 				}
 				return nil
 			})
@@ -174,17 +174,17 @@ func TestSavepointReleaseOrRollbackFailureIsReported(t *testing.T) {
 			}
 		}
 		if n := len(observed.ofKind(idempotency.Failed)); n != 3 {
-			t.Errorf("%d of 3 calls are observed as failed", n)
+			t.Errorf("got %d observed failures, want 3", n)
 		}
 	}, testdb.Server)
 }
 
-// Two transactions that claim two keys in opposite order never wait for each other. Who comes second is in flight at
-// once, can go on, and can ask again later.
+// Two transactions that claim two keys in opposite order never wait for each other. The second claim returns
+// ErrInFlight immediately, and its transaction can continue and retry later.
 func TestKeysClaimedInOppositeOrderDoNotDeadlock(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := openDB(t, dbOptions{config: idempotency.Config{Wait: longTimeout}}) // which a joined call never does
+		db := openDB(t, dbOptions{config: idempotency.Config{Wait: longTimeout}}) // A joined call ignores Wait.
 		first := db.Begin()
 		second := db.Begin()
 		defer first.Rollback()
@@ -202,7 +202,7 @@ func TestKeysClaimedInOppositeOrderDoNotDeadlock(t *testing.T) {
 	}, testdb.RowLocks)
 }
 
-// Joined calls in two goroutines on one transaction are a mistake. The failed one must not undo the other in silence.
+// Concurrent joined calls on one transaction are a misuse. The failing call must not silently roll back the other.
 func TestConcurrentJoinedCallsDoNotLoseWritesSilently(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -236,33 +236,33 @@ func TestConcurrentJoinedCallsDoNotLoseWritesSilently(t *testing.T) {
 		})
 		requireError(t, failed, errRollback)
 		if other == nil || err == nil {
-			t.Errorf("the other call is undone, and its error is %v, that of the caller's commit %v", other, err)
+			t.Errorf("got %v from the rolled-back call and %v from the commit, want two errors", other, err)
 		}
 		assertOrderCount(t, db, "e", 0)
 	})
 }
 
-// A claim is as old as the claim and not as the caller's transaction, so retention counts from it.
+// ClaimedAt is the time of the claim, not the start of the caller's transaction, because retention counts from it.
 func TestClaimedAtIsNotTransactionStartTime(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
 			began := databaseClock(t, tx)
-			eventually(t, "the transaction is not new any more", func() bool {
+			eventually(t, "the transaction is 10ms old", func() bool {
 				return databaseClock(t, tx).Sub(began) > 10*time.Millisecond
 			})
 			before := databaseClock(t, tx)
 			if result := requireProcessed(t, tx, "e"); result.ClaimedAt.Before(before) {
-				t.Errorf("claimed at %v, and it was %v before", result.ClaimedAt, before)
+				t.Errorf("got ClaimedAt %v, want %v or later", result.ClaimedAt, before)
 			}
 			return nil
 		}))
 	})
 }
 
-// A handler that delivers the very key it holds is told so at once, on its transaction's handle and on the pool's,
-// which would wait for itself. On the transaction the key would otherwise replay its own unfinished row.
+// A handler that delivers its own key gets ErrReentrant immediately. Otherwise the pool's handle would wait for the
+// handler itself, and the transaction's handle would replay the unfinished row.
 func TestKeyInsideItsOwnHandlerIsReentrant(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -293,8 +293,8 @@ func TestKeyInsideItsOwnHandlerIsReentrant(t *testing.T) {
 	})
 }
 
-// Inside a handler, other keys are joined calls, to any depth and by any handle. One that fails takes its own effect
-// with it, and what was nested in it.
+// Inside a handler, calls for other keys are joined calls, at any depth and through any handle. A failed call rolls
+// back its own writes and those of the calls nested in it.
 func TestNestedCallsRollBackIndependently(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -306,27 +306,28 @@ func TestNestedCallsRollBackIndependently(t *testing.T) {
 			db := openDB(t, dbOptions{})
 			result, err := idempotency.Do(db, "s", "outer", nil, func(outer *gorm.DB) error {
 				_, err := idempotency.Do(handle(db, outer), "s", "kept", nil, func(tx *gorm.DB) error {
-					return errors.Join(idempotency.Respond(outer, 201, "outer"), placeOrder("kept")(tx)) // each answers its own event
+					// Each handle responds for its own event.
+					return errors.Join(idempotency.Respond(outer, 201, "outer"), placeOrder("kept")(tx))
 				})
 				requireNoError(t, err)
-				_, err = idempotency.Do(handle(db, outer), "s", "undone", nil, func(tx *gorm.DB) error {
+				_, err = idempotency.Do(handle(db, outer), "s", "rolled back", nil, func(tx *gorm.DB) error {
 					requireProcessed(t, handle(db, tx), "nested")
 					requireProcessed(t, outer, "on the outer handle")
-					return errors.Join(placeOrder("undone")(tx), insertOrder(outer, "undone"), errRollback)
+					return errors.Join(placeOrder("rolled back")(tx), insertOrder(outer, "rolled back"), errRollback)
 				})
 				requireError(t, err, errRollback)
 				return insertOrder(outer, "outer")
 			})
 			if err != nil || result.Provisional || string(result.Body) != `"outer"` {
-				t.Errorf("%s: %+v, %v", which, result, err)
+				t.Errorf("%s: got %+v, %v; want a final result with the outer response", which, result, err)
 			}
 			for id, response := range map[string]string{"outer": `"outer"`, "kept": `{"order":"kept"}`} {
 				assertOrderCount(t, db, id, 1)
 				if replay := requireReplay(t, db, id); string(replay.Body) != response {
-					t.Errorf("%s, %s is replayed with %s", which, id, replay.Body)
+					t.Errorf("%s, %s: got replayed body %s, want %s", which, id, replay.Body, response)
 				}
 			}
-			for _, id := range []string{"undone", "nested", "on the outer handle"} {
+			for _, id := range []string{"rolled back", "nested", "on the outer handle"} {
 				assertOrderCount(t, db, id, 0)
 				assertNoKey(t, db, "s", id)
 			}
@@ -334,8 +335,8 @@ func TestNestedCallsRollBackIndependently(t *testing.T) {
 	})
 }
 
-// A batch of joined claims takes at most a thousand of the server's locks, and works all the same beyond. A duplicate
-// of a claim without a lock waits in the server, as long as its context allows.
+// At most a thousand joined claims in one transaction take advisory locks. Further claims still work, but their
+// duplicates wait in the server for as long as their context allows.
 func TestJoinedClaimsLimitAdvisoryLocks(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -344,15 +345,17 @@ func TestJoinedClaimsLimitAdvisoryLocks(t *testing.T) {
 		other := openDB(t, dbOptions{dsn: dsn})
 		err := db.Transaction(func(tx *gorm.DB) error {
 			for n := -10; n < 1010; n++ {
-				failure := map[bool]error{true: errRollback}[n < 0] // whose locks go with their savepoints
+				// Failed calls release their locks with their savepoints.
+				failure := map[bool]error{true: errRollback}[n < 0]
 				_, err := idempotency.Do(tx, "s", fmt.Sprint(n), nil, func(*gorm.DB) error { return failure })
 				requireError(t, err, failure)
 			}
-			if n := queryValue[int](t, tx, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"); n != 2*1000 { // two for each key
-				t.Errorf("%d locks after 1,010 claims", n)
+			// Each key takes two locks.
+			if n := queryValue[int](t, tx, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"); n != 2*1000 {
+				t.Errorf("got %d locks after 1010 claims, want 2000", n)
 			}
 			if n := trace.count("claim without lock"); n != 10 {
-				t.Errorf("%d claims without a lock, want 10", n)
+				t.Errorf("got %d claims without a lock, want 10", n)
 			}
 			_, err := idempotency.Do(other, "s", "999", nil, mustNotRun(t), idempotency.WithWait(0))
 			requireError(t, err, idempotency.ErrInFlight)
@@ -363,29 +366,30 @@ func TestJoinedClaimsLimitAdvisoryLocks(t *testing.T) {
 			return nil
 		})
 		requireNoError(t, err)
-		trace.drain() // another transaction has its own share
+		trace.drain() // The limit applies per transaction.
 		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
 			requireProcessed(t, tx, "next")
 			return nil
 		}))
 		if trace.count("claim") != 1 {
-			t.Error("the next transaction claims without a lock")
+			t.Error("the next transaction claimed without a lock, want a lock")
 		}
 	}, testdb.PostgreSQL)
 }
 
-// A joined call leaves no savepoint open, since a batch would pile them up, and its handler's writes need none: they
-// fail as a whole.
+// A joined call releases its savepoint, because many calls would otherwise accumulate them. The handler's writes need
+// no savepoints of their own, since they fail as a whole.
 func TestSavepointsOfAJoinedCall(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db, trace := openTraced(t, dbOptions{})
 		for name, test := range map[string]struct {
 			handler func(tx *gorm.DB) error
-			state   string // of the call's error
-			want    []string
+			// state is the SQLSTATE of the call's error.
+			state string
+			want  []string
 		}{
-			"dropped error": {
+			"ignored error": {
 				handler: func(tx *gorm.DB) error {
 					_ = tx.Exec(invalidQuery).Error
 					return nil
@@ -395,7 +399,7 @@ func TestSavepointsOfAJoinedCall(t *testing.T) {
 					"SAVEPOINT idempotency_1", "claim", invalidQuery, "ROLLBACK TO SAVEPOINT idempotency_1", "RELEASE SAVEPOINT idempotency_1",
 				},
 			},
-			"write behind an inner call": {
+			"write after an inner call": {
 				handler: func(tx *gorm.DB) error {
 					_, err := idempotency.Do(tx, "s", "inner", nil, noopHandler)
 					return errors.Join(err, tx.Exec("DELETE FROM orders").Error)
@@ -411,7 +415,7 @@ func TestSavepointsOfAJoinedCall(t *testing.T) {
 				_, err := idempotency.Do(tx, "s", name, nil, test.handler)
 				requireSQLState(t, err, test.state)
 				if got := trace.drainSteps(); !slices.Equal(got, test.want) {
-					t.Errorf("%s: statements\n%q, want\n%q", name, got, test.want)
+					t.Errorf("%s: got statements\n%q, want\n%q", name, got, test.want)
 				}
 				return nil
 			}))
@@ -419,7 +423,7 @@ func TestSavepointsOfAJoinedCall(t *testing.T) {
 	}, testdb.PostgreSQL)
 }
 
-// A key that is being forgotten does not make its next delivery block inside the server.
+// An uncommitted Forget does not make the next delivery of that key block in the server.
 func TestUncommittedForgetDoesNotBlockDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -428,6 +432,7 @@ func TestUncommittedForgetDoesNotBlockDelivery(t *testing.T) {
 		tx := db.Begin()
 		defer tx.Rollback()
 		requireNoError(t, idempotency.Forget(t.Context(), tx, "s", "e"))
-		requireReplay(t, db, "e") // the row is deleted and not gone. Blocked, the call would wait for this very test
+		// The deletion is not committed. If the call blocked, it would deadlock with this test.
+		requireReplay(t, db, "e")
 	})
 }

@@ -21,7 +21,7 @@ func TestKeyModelInQueriesThatListColumns(t *testing.T) {
 		} {
 			var keys []idempotency.IdempotencyKey
 			if err := query.Find(&keys).Error; err != nil || len(keys) != 1 || keys[0].ResponseRaw == nil {
-				t.Errorf("%s: got %+v, %v", name, keys, err)
+				t.Errorf("%s: got %+v, %v; want one key with its response", name, keys, err)
 			}
 		}
 	})

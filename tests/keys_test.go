@@ -14,36 +14,37 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// invalidKeys are keys that no table can hold, or that are a slip. The limits are in bytes, whatever compresses well.
+// invalidKeys are keys that cannot be stored, or are probably a mistake. The length limits are in bytes, however well a
+// key compresses.
 var invalidKeys = []struct{ source, id, field string }{
 	{source: "", id: "e", field: "source"},
 	{source: "s", id: "", field: "event id"},
 	{source: "s\x00", id: "e", field: "source"},
 	{source: "\xff", id: "e", field: "source"},
 	{source: "s\r\n", id: "e", field: "source"},
-	{source: "s", id: "\xed\xa0\x80", field: "event id"}, // a surrogate in UTF-8
-	{source: "s", id: "\xc0\x80", field: "event id"},     // an overlong NUL
+	{source: "s", id: "\xed\xa0\x80", field: "event id"}, // A surrogate encoded as UTF-8.
+	{source: "s", id: "\xc0\x80", field: "event id"},     // An overlong NUL.
 	{source: "s", id: "e\t1", field: "event id"},
-	{source: "s", id: "e\u0085", field: "event id"}, // a C1 control
-	{source: "s", id: "\ufeffe", field: "event id"}, // a byte-order mark
+	{source: "s", id: "e\u0085", field: "event id"}, // A C1 control character.
+	{source: "s", id: "\ufeffe", field: "event id"}, // A byte order mark.
 	{source: strings.Repeat("s", 256), id: "e", field: "source"},
 	{source: strings.Repeat("ж", 128), id: "e", field: "source"},
 	{source: "s", id: strings.Repeat("e", 1025), field: "event id"},
 	{source: "s", id: strings.Repeat("😀", 257), field: "event id"},
 }
 
-// Every function that takes a key refuses a bad one, and says no more of it than which field it is.
+// Every function that takes a key rejects an invalid one. The error names the field, but does not quote the key.
 func TestInvalidKeysAreRejectedBeforeAnySQL(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db, trace := openTraced(t, dbOptions{})
 		for _, key := range invalidKeys {
 			result, err := idempotency.Do(db, key.source, key.id, nil, mustNotRun(t))
-			found, errOfLookup := idempotency.Lookup(t.Context(), db, key.source, key.id)
+			found, lookupErr := idempotency.Lookup(t.Context(), db, key.source, key.id)
 			if result != nil || found != nil {
-				t.Errorf("%.20q: a result beside the error", key)
+				t.Errorf("%.20q: got a result, want only an error", key)
 			}
-			for _, err := range []error{err, errOfLookup, idempotency.Forget(t.Context(), db, key.source, key.id)} {
+			for _, err := range []error{err, lookupErr, idempotency.Forget(t.Context(), db, key.source, key.id)} {
 				requireError(t, err, idempotency.ErrInvalidKey)
 				var keyErr *idempotency.InvalidKeyError
 				if !errors.As(err, &keyErr) || keyErr.Field != key.field || keyErr.Reason == "" || len(err.Error()) > 200 {
@@ -55,8 +56,8 @@ func TestInvalidKeysAreRejectedBeforeAnySQL(t *testing.T) {
 	})
 }
 
-// Keys are equal when their bytes are. Nothing is trimmed, folded or normalised, and the longest keys fit, however
-// badly they compress.
+// Keys are compared byte for byte, without trimming, case folding or normalization. The longest keys fit even if they
+// do not compress.
 func TestKeysAreComparedByteForByte(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -64,25 +65,25 @@ func TestKeysAreComparedByteForByte(t *testing.T) {
 		keys := [][2]string{
 			{"s", "e"}, {"S", "e"}, {"s", "E"}, {"s", "e "}, {"s", " e"}, {"s ", "e"}, {"se", "e"}, {"s", "ee"},
 			{"s", "é"}, {"s", "e\u0301"}, {"s", "É"}, {"s", "ß"}, {"s", "ss"}, {"s", "ｅ"}, {"s", "\U0010ffff"},
-			{"s", "\u00ad"}, {"s", "\u200b"}, // which collations ignore
+			{"s", "\u00ad"}, {"s", "\u200b"}, // Collations ignore these characters.
 			{"s", "'; DROP TABLE idempotency_keys; --"}, {"s", `\x65`}, {"s", "%"}, {"s", "?"}, {"s", "$1"}, {"s", "@name"}, {"s", "1"}, {"s", "01"},
 			{strings.Repeat("s", 255), incompressible(1024)}, {strings.Repeat("s", 255), incompressible(1023)},
 		}
 		for _, key := range keys {
 			for _, replayed := range []bool{false, true} {
 				if result, err := idempotency.Do(db, key[0], key[1], nil, placeOrder("one")); err != nil || result.Replayed != replayed {
-					t.Errorf("%q: got %+v, %v", key, result, err)
+					t.Errorf("%q: got %+v, %v; want Replayed %t", key, result, err, replayed)
 				}
 			}
 			if got := queryValue[int](t, db, `SELECT count(*) FROM idempotency_keys WHERE source = ? AND event_id = ?`, key[0], key[1]); got != 1 {
-				t.Errorf("%q is stored as another key", key)
+				t.Errorf("%q: got %d rows, want 1", key, got)
 			}
 		}
 		assertOrderCount(t, db, "one", int64(len(keys)))
 	})
 }
 
-// incompressible is a text of n bytes that PostgreSQL cannot compress.
+// incompressible returns n bytes of text that PostgreSQL cannot compress.
 func incompressible(n int) string {
 	text := make([]byte, 0, n)
 	for state := uint64(1); len(text) < n; {
@@ -92,7 +93,7 @@ func incompressible(n int) string {
 	return string(text)
 }
 
-// What is accepted as a key can be stored, and what cannot be stored, or is a slip, is not accepted.
+// Every accepted key can be stored. Keys that cannot be stored, or are probably a mistake, are rejected.
 func FuzzKey(f *testing.F) {
 	for _, key := range invalidKeys {
 		f.Add(key.source, key.id)
@@ -120,7 +121,7 @@ func FuzzKey(f *testing.F) {
 	})
 }
 
-// Lookup gives the row of a key, committed or in the handle's own transaction.
+// Lookup returns a key's row if it is committed, or was written by the handle's own transaction.
 func TestLookupReturnsStoredKey(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -133,14 +134,14 @@ func TestLookupReturnsStoredKey(t *testing.T) {
 		if key.Source != "s" || key.EventID != "raw" || *key.ResponseStatus != 418 || header != `{"A":["b"]}` ||
 			string(key.ResponseRaw) != `{"b": 1,"a":2}` || len(key.PayloadDigest) != 32 ||
 			!key.ClaimedAt.Equal(result.ClaimedAt) || !key.CompletedAt.Equal(result.ClaimedAt) {
-			t.Errorf("got %+v", key)
+			t.Errorf("got %+v, want the key, response and claim time of the delivery", key)
 		}
 		_, err = idempotency.Do(db, "s", "claiming", nil, func(tx *gorm.DB) error {
 			_, err := idempotency.Lookup(idempotency.WithoutScope(t.Context()), db, "s", "claiming")
 			requireError(t, err, idempotency.ErrKeyNotFound)
 			key, err := idempotency.Lookup(t.Context(), tx, "s", "claiming")
 			if err == nil && (key.ResponseStatus != nil || key.ResponseHeader != nil || key.ResponseRaw != nil) {
-				t.Errorf("got %+v, want a row without an answer", key)
+				t.Errorf("got %+v, want a row without a response", key)
 			}
 			return err
 		})
@@ -148,8 +149,8 @@ func TestLookupReturnsStoredKey(t *testing.T) {
 	})
 }
 
-// Forget lets the next delivery take effect again, in the handle's transaction if it is in one. A handler may forget
-// another event, but not the one that it is working on, by whatever handle.
+// After Forget, the next delivery is reprocessed. Forget runs in the handle's transaction, if it has one. A handler can
+// forget another event, but not its own, through any handle.
 func TestForgetAllowsReprocessing(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -157,7 +158,7 @@ func TestForgetAllowsReprocessing(t *testing.T) {
 		ctx := t.Context()
 		requireError(t, idempotency.Forget(ctx, db, "s", "e"), idempotency.ErrKeyNotFound)
 		requireProcessed(t, db, "e")
-		failure := errors.New("undone")
+		failure := errors.New("rollback")
 		requireError(t, db.Transaction(func(tx *gorm.DB) error { return errors.Join(idempotency.Forget(ctx, tx, "s", "e"), failure) }), failure)
 		requireReplay(t, db, "e")
 		_, err := idempotency.Do(db, "s", "f", nil, func(tx *gorm.DB) error {
@@ -172,7 +173,7 @@ func TestForgetAllowsReprocessing(t *testing.T) {
 	})
 }
 
-// An ended context is the error of everything that takes one, and says nothing of the key or the table.
+// Each function returns the error of a cancelled context, and does not report it as a missing key or a schema problem.
 func TestKeyOperationsReturnContextError(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -183,7 +184,7 @@ func TestKeyOperationsReturnContextError(t *testing.T) {
 		for _, err := range []error{err, idempotency.Forget(ctx, db, "s", "e"), idempotency.CheckSchema(ctx, db)} {
 			requireError(t, err, context.Canceled)
 			if errors.Is(err, idempotency.ErrKeyNotFound) || errors.Is(err, idempotency.ErrSchema) {
-				t.Errorf("%v claims to know", err)
+				t.Errorf("got %v, want neither ErrKeyNotFound nor ErrSchema", err)
 			}
 		}
 	})

@@ -400,7 +400,7 @@ func TestNestedCallThatOutlivesAFailedHandlerFails(t *testing.T) {
 		}), errRollback)
 		close(resume)
 		if err := <-done; err == nil {
-			t.Error("the nested call has succeeded")
+			t.Error("the nested call succeeded, want an error")
 		}
 		assertOrderCount(t, db, "e", 0)
 		assertKeyCount(t, db, "s", 0)
@@ -449,7 +449,7 @@ func TestWriteDuringAnInnerRollbackDoesNotCommit(t *testing.T) {
 						}))
 					}
 					if committed := db.Where("event = 'e'").Delete(&order{}); committed.Error != nil || committed.RowsAffected > 0 {
-						t.Errorf("%s: %d writes have committed: %v", name, committed.RowsAffected, committed.Error)
+						t.Errorf("%s: got %d committed writes, %v; want none", name, committed.RowsAffected, committed.Error)
 					}
 				}
 			}

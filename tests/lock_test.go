@@ -183,7 +183,7 @@ func TestLockEndsWithABrokenTransactionOfTheCaller(t *testing.T) {
 				return result
 			})
 			if err == nil || !store.unlocked() {
-				t.Fatalf("the transaction returned %v; unlocked: %v", err, store.unlocked())
+				t.Fatalf("got error %v and unlocked %t, want an error and true", err, store.unlocked())
 			}
 		}
 	}, testdb.Server)

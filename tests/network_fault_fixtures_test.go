@@ -97,7 +97,7 @@ func (c mysqlLinkConn) Write(packet []byte) (int, error) {
 	}
 }
 
-// openThroughProxy opens a handle whose every transaction has a connection of its own, through a proxy that breaks it.
+// openThroughProxy opens a handle that uses a new connection for each transaction, through a proxy that can cut it.
 func openThroughProxy(t *testing.T, dsn string, pool func(driver.Connector) *sql.DB) (*gorm.DB, *faultproxy.Proxy) {
 	t.Helper()
 	config, err := pgx.ParseConfig(dsn)

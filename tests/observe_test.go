@@ -14,7 +14,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// Every call that has a key is observed once, with what became of it.
+// Every call with a valid key is observed once, with its outcome.
 func TestEveryCallIsObservedOnce(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -36,7 +36,8 @@ func TestEveryCallIsObservedOnce(t *testing.T) {
 			id, body string
 			handler  func(*gorm.DB) error
 			kind     idempotency.Kind
-			err      error // nil: any, where the kind is an error's
+			// err is the expected error. If it is nil and kind is a failure, any error is accepted.
+			err error
 		}{
 			{db: db, id: "e", handler: placeOrder("e"), kind: idempotency.Executed},
 			{db: db, id: "e", handler: mustNotRun(t), kind: idempotency.Replayed},
@@ -98,7 +99,7 @@ func TestEveryCallIsObservedOnce(t *testing.T) {
 			}()
 			took := time.Since(began)
 			if len(observed.all) != 1 {
-				t.Fatalf("%s: %d observations, want one: %+v", test.kind, len(observed.all), observed.all)
+				t.Fatalf("%s: got %d observations, want 1: %+v", test.kind, len(observed.all), observed.all)
 			}
 			got := observed.all[0]
 			if held != nil {
@@ -106,22 +107,23 @@ func TestEveryCallIsObservedOnce(t *testing.T) {
 			}
 			if got.Kind != test.kind || got.Source != "s" || got.EventID != test.id || got.Provisional != (test.db == tx) || got.Count != 0 ||
 				(got.Err == nil) != (test.kind == idempotency.Executed || test.kind == idempotency.Replayed) || test.err != nil && !errors.Is(got.Err, test.err) {
-				t.Errorf("%s %s: observed %+v", test.kind, test.id, got)
+				t.Errorf("%s %s: got observation %+v, want one that matches the call", test.kind, test.id, got)
 			}
 			if got.Duration <= 0 || got.Duration > took || got.Waited > got.Duration || waited != (got.Waited > wait/2) {
-				t.Errorf("%s %s: observed %v, of which waiting %v, of %v", test.kind, test.id, got.Duration, got.Waited, took)
+				t.Errorf("%s %s: got Duration %v and Waited %v, inconsistent with a call of %v", test.kind, test.id, got.Duration, got.Waited, took)
 			}
 		}
 		observed.all = nil
 		_, err := idempotency.Do(db, "", "e", nil, noopHandler)
 		if requireError(t, err, idempotency.ErrInvalidKey); len(observed.all) > 0 {
-			t.Errorf("a call without a key is observed as %+v", observed.all)
+			t.Errorf("invalid key: got observations %+v, want none", observed.all)
 		}
 	})
 }
 
-// Observe runs once the transaction has ended: the effect can be seen, the only connection is free, and a write is one
-// of its own, also inside of another handler. A panic is logged, without its text, and changes nothing.
+// Observe runs after the transaction has ended: the writes are visible, the only connection is free, and a write from
+// Observe is independent, even inside another handler. A panic is logged without its text, and does not affect the
+// result.
 func TestObserveRunsAfterTheTransaction(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -129,14 +131,14 @@ func TestObserveRunsAfterTheTransaction(t *testing.T) {
 		var db *gorm.DB
 		observe := func(ctx context.Context, o idempotency.Observation) {
 			if ctx.Value(testContextKey{}) != "mine" {
-				t.Error("the context is not the call's")
+				t.Error("got a context without the caller's value")
 			}
 			assertOrderCount(t, db, o.EventID, map[idempotency.Kind]int64{idempotency.Executed: 1}[o.Kind])
 			assertNoError(t, db.WithContext(ctx).Create(&order{Event: "observed"}).Error)
 			panic(errors.New(secret))
 		}
 		db = openDB(t, dbOptions{maxConns: 1, gorm: gorm.Config{Logger: logs}, config: pluginConfig{Observe: observe}})
-		failure := errors.New("undone")
+		failure := errors.New("rollback")
 		for id, err := range map[string]error{"e": nil, "f": failure} {
 			_, got := idempotency.Do(db.WithContext(context.WithValue(t.Context(), testContextKey{}, "mine")), "s", id, nil, func(tx *gorm.DB) error {
 				return errors.Join(placeOrder(id)(tx), err)
@@ -146,7 +148,7 @@ func TestObserveRunsAfterTheTransaction(t *testing.T) {
 		assertOrderCount(t, db, "observed", 2)
 		lines := logs.linesAt("error")
 		if len(lines) != 2 || !strings.Contains(lines[0], "Config.Observe") || strings.Contains(strings.Join(lines, ""), secret) {
-			t.Errorf("the log says %q, want a line for each panic, without its text", lines)
+			t.Errorf("got log %q, want a line for each panic, without its text", lines)
 		}
 	})
 }

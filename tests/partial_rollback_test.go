@@ -18,30 +18,33 @@ import (
 
 var sleepFunction = perDatabase[string]{postgres: "pg_sleep", mysql: "SLEEP"}
 
-// partialFailures are handlers of which a part fails or is rolled back. db is the handle that the application keeps.
+// partialFailures are handlers in which some of the work fails or is rolled back. db is the application's global
+// handle.
 var partialFailures = map[string]struct {
 	handler func(t *testing.T, db, tx *gorm.DB) error
-	effects int64  // that stay
-	err     string // a part of the delivery's error, if all of the handler has to be undone
-	needs   testdb.Capability
+	// orders is the number of orders that are committed.
+	orders int64
+	// err is a substring of the delivery's error, if the whole handler must be rolled back.
+	err   string
+	needs testdb.Capability
 }{
-	// What is undone alone.
-	"rows that fail behind the last one read": {
-		needs:   testdb.Server,
-		effects: 2,
+	// Failures that can be rolled back individually.
+	"rows that fail after the last one read": {
+		needs:  testdb.Server,
+		orders: 2,
 		handler: func(t *testing.T, db, _ *gorm.DB) error {
 			t.Helper()
 			requireNoError(t, writeOrder(db))
 			rows, err := db.Raw("SELECT 9223372036854775805 + n FROM numbers").Rows() // The third row overflows.
 			requireNoError(t, err)
 			if !rows.Next() || rows.Close() == nil {
-				t.Error("no row, or no error behind it")
+				t.Error("want a first row, and then an error from Close")
 			}
 			return writeOrder(db)
 		},
 	},
 	"rows that are left open": {
-		effects: 2,
+		orders: 2,
 		handler: func(_ *testing.T, db, tx *gorm.DB) error {
 			for _, handle := range []*gorm.DB{tx, db} {
 				rows, err := handle.Raw("SELECT n FROM numbers").Rows()
@@ -64,8 +67,8 @@ var partialFailures = map[string]struct {
 		assertNoKey(t, db, "s", "inner")
 		return nil
 	}},
-	// GORM before 1.26.0 gives the savepoints of one function one name.
-	"transactions of one function inside each other": {handler: func(t *testing.T, db, tx *gorm.DB) error {
+	// Before v1.26.0, GORM gives all savepoints of one function the same name.
+	"recursively nested transactions": {handler: func(t *testing.T, db, tx *gorm.DB) error {
 		t.Helper()
 		var nest func(db *gorm.DB, depth int) error
 		nest = func(db *gorm.DB, depth int) error {
@@ -82,22 +85,22 @@ var partialFailures = map[string]struct {
 		return nil
 	}},
 	"transaction whose context ends": {
-		effects: 20,
+		orders: 20,
 		handler: func(t *testing.T, db, tx *gorm.DB) error {
 			t.Helper()
 			for range 20 {
 				ctx, cancel := context.WithCancel(tx.Statement.Context)
 				ended := db.WithContext(ctx).Begin()
 				requireNoError(t, writeOrder(ended))
-				cancel() // which rolls back, a moment later
+				cancel() // Triggers an asynchronous rollback.
 				if err := writeOrder(db); err != nil || ended.Commit().Error == nil {
-					return fmt.Errorf("a write: %w, and a commit", err)
+					return fmt.Errorf("the write failed (%w), or the cancelled transaction committed", err)
 				}
 			}
 			return nil
 		},
 	},
-	"transaction that goes on after an error": {
+	"transaction that continues after an error": {
 		needs: testdb.AbortOnError,
 		handler: func(t *testing.T, db, _ *gorm.DB) error {
 			t.Helper()
@@ -105,7 +108,8 @@ var partialFailures = map[string]struct {
 				requireNoError(t, writeOrder(tx))
 				_ = tx.Exec(invalidQuery).Error
 				requireSQLState(t, writeOrder(tx), "25P02")
-				_ = tx.Transaction(func(*gorm.DB) error { return errRollback }) // goes back to a savepoint that there is not
+				// This rolls back to a savepoint that does not exist.
+				_ = tx.Transaction(func(*gorm.DB) error { return errRollback })
 				return nil
 			}) == nil {
 				t.Error("the transaction was committed after an error")
@@ -114,19 +118,19 @@ var partialFailures = map[string]struct {
 		},
 	},
 	"savepoint around another": {
-		effects: 1,
+		orders: 1,
 		handler: func(_ *testing.T, db, _ *gorm.DB) error {
 			return db.Transaction(func(tx *gorm.DB) error {
 				return errors.Join(tx.SavePoint("outer").Error, writeOrder(tx), tx.SavePoint("inner").Error, writeOrder(tx), tx.RollbackTo("outer").Error, writeOrder(tx))
 			})
 		},
 	},
-	"savepoint from before others used the transaction": {
-		effects: 1,
+	"savepoint from before other handles used the transaction": {
+		orders: 1,
 		handler: func(t *testing.T, db, tx *gorm.DB) error {
 			t.Helper()
 			requireNoError(t, errors.Join(tx.SavePoint("first").Error, writeOrder(tx)))
-			countOrders(t, db, "e") // sets a savepoint, which goes with the next statement
+			countOrders(t, db, "e") // Sets a savepoint, which the next statement destroys.
 			requireNoError(t, tx.RollbackTo("first").Error)
 			_ = db.Exec(invalidInsert).Error
 			return writeOrder(db)
@@ -135,12 +139,12 @@ var partialFailures = map[string]struct {
 	"transaction that is read-only": {handler: func(t *testing.T, db, _ *gorm.DB) error {
 		t.Helper()
 		if db.Transaction(writeOrder, &sql.TxOptions{ReadOnly: true}) == nil {
-			t.Error("it has written")
+			t.Error("a read-only transaction wrote a row, want an error")
 		}
 		return nil
 	}},
 	"70 writes that fail": {
-		effects: 1,
+		orders: 1,
 		handler: func(_ *testing.T, db, _ *gorm.DB) error {
 			for range 70 {
 				_ = db.Exec(invalidInsert).Error
@@ -148,8 +152,8 @@ var partialFailures = map[string]struct {
 			return writeOrder(db)
 		},
 	},
-	"failed call behind 60 others": {
-		effects: 60,
+	"failed call after 60 others": {
+		orders: 60,
 		handler: func(t *testing.T, db, _ *gorm.DB) error {
 			t.Helper()
 			for n := range 61 {
@@ -160,9 +164,9 @@ var partialFailures = map[string]struct {
 			return nil
 		},
 	},
-	"write beside a slow read of the handler's tx": {
-		needs:   testdb.Server,
-		effects: 1,
+	"write during a slow read of the handler's tx": {
+		needs:  testdb.Server,
+		orders: 1,
 		handler: func(t *testing.T, db, tx *gorm.DB) error {
 			t.Helper()
 			begun := perDatabase[string]{
@@ -182,31 +186,31 @@ var partialFailures = map[string]struct {
 		},
 	},
 
-	// What cannot be undone alone.
+	// Failures that roll back the whole delivery.
 	"error of the handler's tx": {
 		needs: testdb.AbortOnError,
 		err:   "an error of the handler's tx",
 		handler: func(t *testing.T, db, tx *gorm.DB) error {
 			t.Helper()
-			countOrders(t, db, "e") // sets a savepoint, to which nobody may go back now
+			countOrders(t, db, "e") // Sets a savepoint, which must not be used to recover from the next error.
 			_ = tx.Exec("SELECT nonsense").Error
 			_ = writeOrder(db)
 			_ = writeOrder(db)
 			return nil
 		},
 	},
-	"error of the handler's tx, behind a savepoint": {
+	"error of the handler's tx, after a savepoint": {
 		needs: testdb.AbortOnError,
 		err:   "an earlier error has aborted",
 		handler: func(t *testing.T, db, tx *gorm.DB) error {
 			t.Helper()
-			countOrders(t, db, "e") // others use the transaction
+			countOrders(t, db, "e") // Another handle uses the transaction.
 			requireNoError(t, tx.Transaction(writeOrder))
 			_ = tx.Exec("SELECT nonsense").Error
 			return nil
 		},
 	},
-	"rows left open beside the library": {
+	"rows left open on the underlying connection": {
 		needs: testdb.PostgreSQL,
 		err:   "has left rows open",
 		handler: func(t *testing.T, db, tx *gorm.DB) error {
@@ -228,7 +232,7 @@ var partialFailures = map[string]struct {
 		err:     "an error has ended it",
 		handler: ignoreStatementDeadline,
 	},
-	"rollback behind 60 writes": {
+	"rollback after 60 writes": {
 		needs: testdb.PostgreSQL,
 		err:   "60 writes",
 		handler: func(t *testing.T, db, _ *gorm.DB) error {
@@ -240,7 +244,7 @@ var partialFailures = map[string]struct {
 			return nil
 		},
 	},
-	"failed write behind 60 others": {
+	"failed write after 60 others": {
 		needs: testdb.AbortOnError,
 		err:   "60 writes",
 		handler: func(t *testing.T, db, _ *gorm.DB) error {
@@ -250,12 +254,12 @@ var partialFailures = map[string]struct {
 			}
 			first := db.Begin()
 			requireNoError(t, errors.Join(writeOrder(first), writeOrder(db)))
-			_ = first.Exec(invalidInsert).Error // its savepoint is from before the other's write
+			_ = first.Exec(invalidInsert).Error // Its savepoint predates the other handle's write.
 			_ = first.Rollback().Error
 			return nil
 		},
 	},
-	"rollback around what others wrote": {
+	"rollback across another handle's write": {
 		err: "undone what others had written",
 		handler: func(t *testing.T, db, _ *gorm.DB) error {
 			t.Helper()
@@ -265,7 +269,7 @@ var partialFailures = map[string]struct {
 			return nil
 		},
 	},
-	"rollback around a log of failures": {
+	"rollback across a write to a log table": {
 		err: "partial_rollback_test.go:",
 		handler: func(t *testing.T, db, _ *gorm.DB) error {
 			t.Helper()
@@ -275,11 +279,11 @@ var partialFailures = map[string]struct {
 			return nil
 		},
 	},
-	"rollback around what others wrote, behind many writes": {
+	"rollback across another handle's write, after many writes": {
 		err: "undone what others had written",
 		handler: func(t *testing.T, db, _ *gorm.DB) error {
 			t.Helper()
-			for range 59 { // of the sixtieth it is known, too, who has written since
+			for range 59 { // Later writers are tracked for the 60th write too.
 				requireNoError(t, writeOrder(db))
 			}
 			first := db.Begin()
@@ -290,7 +294,7 @@ var partialFailures = map[string]struct {
 			return nil
 		},
 	},
-	"COMMIT by database/sql": {
+	"COMMIT through database/sql": {
 		err: "COMMIT inside a handler",
 		handler: func(_ *testing.T, db, _ *gorm.DB) error {
 			tx, err := idempotency.Tx(db)
@@ -347,8 +351,8 @@ func ignoreStatementDeadline(t *testing.T, db, tx *gorm.DB) error {
 	return nil
 }
 
-// A part of a handler that fails is undone alone, as it would be outside of a handler. Where that cannot be, the
-// delivery fails, also if the handler drops the error and returns nil.
+// A failed part of a handler is rolled back individually, as it would be outside a handler. If that is impossible, the
+// delivery fails, even if the handler ignores the error and returns nil.
 func TestPartialRollbackInsideHandler(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -364,11 +368,11 @@ func TestPartialRollbackInsideHandler(t *testing.T) {
 				_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return part.handler(t, db, tx) })
 				if part.err == "" {
 					requireNoError(t, err)
-					assertOrderCount(t, db, "e", part.effects)
+					assertOrderCount(t, db, "e", part.orders)
 					return
 				}
 				if err == nil || !strings.Contains(err.Error(), part.err) {
-					t.Errorf("error %v does not say %q", err, part.err)
+					t.Errorf("got error %v, want one that contains %q", err, part.err)
 				}
 				requireRolledBack(t, db, err)
 			})
@@ -376,7 +380,7 @@ func TestPartialRollbackInsideHandler(t *testing.T) {
 	})
 }
 
-// One savepoint serves until something has been written. So reads need none.
+// A savepoint is reused until something has been written, so reads need no new one.
 func TestSavepointsOfOtherHandles(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -394,8 +398,8 @@ func TestSavepointsOfOtherHandles(t *testing.T) {
 	}, testdb.AbortOnError)
 }
 
-// PostgreSQL keeps 64 transaction numbers of a transaction in memory. A store that looks before it writes does with
-// those too, and a read that fails undoes only itself.
+// PostgreSQL caches 64 subtransaction IDs per transaction. A store that reads before each write stays within that
+// limit, and a failed read is still rolled back individually.
 func TestReadThenWriteStaysWithinSubtransactionLimit(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -408,23 +412,23 @@ func TestReadThenWriteStaysWithinSubtransactionLimit(t *testing.T) {
 						return err
 					}
 					if n%50 == 0 && db.Exec("SELECT 1 / (count(*) - count(*)) FROM orders").Error == nil {
-						t.Error("a read should fail")
+						t.Error("the invalid read succeeded, want an error")
 					}
 				}
 				if used := queryValue[int](t, tx, "SELECT count(DISTINCT xmin::text) FROM orders"); used > 64 {
-					t.Errorf("%s: %d writes used %d transaction numbers", name, writes, used)
+					t.Errorf("%s: %d writes used %d transaction IDs, want at most 64", name, writes, used)
 				}
 				return nil
 			})
 			requireNoError(t, err)
 			if got := queryValue[int](t, db, "SELECT count(DISTINCT event) FROM orders"); got != writes {
-				t.Errorf("%s: %d writes are there, want %d", name, got, writes)
+				t.Errorf("%s: got %d committed writes, want %d", name, got, writes)
 			}
 		}
 	}, testdb.PostgreSQL)
 }
 
-// A write whose context ends in its middle is undone if its error says so, or the delivery fails.
+// If a write is interrupted by its context and returns an error, either the write is rolled back or the delivery fails.
 func TestInterruptedWriteMatchesItsReportedOutcome(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -438,7 +442,7 @@ func TestInterruptedWriteMatchesItsReportedOutcome(t *testing.T) {
 			}
 			var succeeded int64
 			_, err := idempotency.Do(db, "s", id, nil, func(tx *gorm.DB) error {
-				countOrders(t, db, id) // sets a savepoint
+				countOrders(t, db, id) // Sets a savepoint.
 				for i := range 4 {
 					ctx, cancel := context.WithTimeout(tx.Statement.Context, time.Duration(n*8)*time.Microsecond)
 					db := db.WithContext(ctx)

@@ -88,7 +88,7 @@ func TestDiscardedWriteOfAGoroutineIsLogged(t *testing.T) {
 		}), errRollback)
 		warnings := strings.Join(logs.linesAt("warn"), "\n")
 		if strings.Count(warnings, "_test.go:") != 1 || !strings.Contains(warnings, "propagation_test.go:") {
-			t.Errorf("want one call site in this file: %s", warnings)
+			t.Errorf("got warnings %q, want one call site in this file", warnings)
 		}
 	})
 }

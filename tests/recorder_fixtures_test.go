@@ -13,7 +13,8 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// logRecorder is a GORM logger that keeps every line: messages with their level, statements with their text and error.
+// logRecorder is a GORM logger that records every line: messages with their level, and statements with their text and
+// error.
 type logRecorder struct {
 	mu    sync.Mutex
 	lines []string
@@ -47,7 +48,7 @@ func (r *logRecorder) linesAt(levels ...string) []string {
 	})
 }
 
-// observationRecorder keeps what Config.Observe is told.
+// observationRecorder records the calls to Config.Observe.
 type observationRecorder struct {
 	mu  sync.Mutex
 	all []idempotency.Observation

@@ -15,15 +15,16 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// forbiddenStatements are statements that a handler must not make, by a handle on its database and by one on another.
+// forbiddenStatements are statements that a handler must not run. db is a handle on the handler's database, and other
+// is a handle on a different one.
 var forbiddenStatements = []struct {
 	name, operation, table string
 	run                    func(db, other *gorm.DB) error
 }{
-	// What would end the transaction, or change where keys are looked for.
+	// Statements that would end the transaction, or change which key table is used.
 	{name: "ROLLBACK", operation: "raw", run: func(db, _ *gorm.DB) error { return db.Exec("ROLLBACK").Error }},
 	{
-		name:      "COMMIT by Raw",
+		name:      "COMMIT with Raw",
 		operation: "row",
 		run:       func(db, _ *gorm.DB) error { return db.Raw("COMMIT").Scan(&[]int{}).Error },
 	},
@@ -40,10 +41,9 @@ var forbiddenStatements = []struct {
 		run:       func(db, _ *gorm.DB) error { return db.Exec("SET search_path TO public").Error },
 	},
 
-	// Writes to the table of keys. A handler that answers nothing has no completion that would notice that its key is
-	// gone.
+	// Writes to the key table. If a handler sets no response, there is no final UPDATE to detect that its key is gone.
 	{
-		name:      "keys, by the model",
+		name:      "keys, with the model",
 		operation: "delete",
 		table:     "k",
 		run: func(db, _ *gorm.DB) error {
@@ -51,7 +51,7 @@ var forbiddenStatements = []struct {
 		},
 	},
 	{
-		name:      "keys, by the table",
+		name:      "keys, with the table name",
 		operation: "delete",
 		table:     "idempotency_keys",
 		run: func(db, _ *gorm.DB) error {
@@ -63,13 +63,13 @@ var forbiddenStatements = []struct {
 		},
 	},
 	{
-		name:      "keys, by SQL",
+		name:      "keys, with raw SQL",
 		operation: "raw",
 		table:     "idempotency_keys",
 		run:       func(db, _ *gorm.DB) error { return db.Exec("DELETE FROM idempotency_keys").Error },
 	},
 
-	// Writes that would not be undone with the handler.
+	// Writes that would not be rolled back with the handler.
 	{name: "Create", operation: "create", table: "orders", run: func(_, other *gorm.DB) error { return writeOrder(other) }},
 	{
 		name:      "Update",
@@ -141,8 +141,8 @@ var forbiddenStatements = []struct {
 	},
 }
 
-// What a handler must not do is refused, with an error that names the operation, the table and the line. Nothing of the
-// event is written then, also if the handler drops the error and returns nil.
+// A forbidden statement is rejected with an error that names the operation, the table and the call site. Nothing is
+// committed, even if the handler ignores the error and returns nil.
 func TestRejectedStatementFailsDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -166,7 +166,7 @@ func TestRejectedStatementFailsDelivery(t *testing.T) {
 					requireNoError(t, writeOrder(tx))
 					handle := handle(db, tx)
 					_ = statement.run(handle, other.WithContext(handle.Statement.Context))
-					_ = writeOrder(handle) // it goes on
+					_ = writeOrder(handle) // The handler continues after the error.
 					return nil
 				})
 				var rejected *idempotency.RefusedError
@@ -176,7 +176,7 @@ func TestRejectedStatementFailsDelivery(t *testing.T) {
 				}
 				if rejected.Operation != statement.operation || rejected.Table != statement.table || rejected.Source != "s" || rejected.EventID != "e" ||
 					!strings.Contains(rejected.Caller, "_test.go:") || !strings.Contains(err.Error(), rejected.Caller) {
-					t.Errorf("%s, %s: got %+v", statement.name, which, rejected)
+					t.Errorf("%s, %s: got %+v, want operation %q and table %q, with the key and the call site", statement.name, which, rejected, statement.operation, statement.table)
 				}
 				assertNoKey(t, db, "s", "e")
 			}
@@ -185,15 +185,15 @@ func TestRejectedStatementFailsDelivery(t *testing.T) {
 		var got []string
 		requireNoError(t, other.Model(&order{}).Pluck("event", &got).Error)
 		if !slices.Equal(got, []string{"before"}) {
-			t.Errorf("the other database has the orders %s", got)
+			t.Errorf("got orders %s in the other database, want [before]", got)
 		}
 		requirePoolIdle(t, db)
 		requirePoolIdle(t, other)
 	})
 }
 
-// An application may have a table or a column that is called like the table of keys, and a search path, where
-// Config.Table names a schema.
+// If Config.Table names a schema, an application can have a table or a column with the key table's name, and can set
+// its search path.
 func TestSameTableNameInAnotherSchemaIsWritable(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -224,7 +224,7 @@ func TestSameTableNameInAnotherSchemaIsWritable(t *testing.T) {
 	}, testdb.PostgreSQL)
 }
 
-// A handler may read anywhere.
+// A handler can read from any database.
 func TestHandlerReadsAnotherDatabase(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -241,7 +241,8 @@ func TestHandlerReadsAnotherDatabase(t *testing.T) {
 				idempotency.CheckSchema(ctx, other), tx.Find(&[]idempotency.IdempotencyKey{}).Error,
 				other.Raw("SELECT event FROM orders").Scan(new(string)).Error,
 				other.Transaction(func(tx *gorm.DB) error {
-					return tx.Transaction(func(tx *gorm.DB) error { return tx.Where("event = 'there'").Take(&order{}).Error }) // behind a savepoint
+					// The nested transaction sets a savepoint.
+					return tx.Transaction(func(tx *gorm.DB) error { return tx.Where("event = 'there'").Take(&order{}).Error })
 				}),
 				other.WithContext(context.Background()).Take(&order{}).Error,
 			)

@@ -72,8 +72,8 @@ func TestTracedGoroutineWithACustomContextJoins(t *testing.T) {
 	})
 }
 
-// serveOverHTTP starts a server, and returns a function that sends it a request. All requests share one connection if
-// http2 is true.
+// serveOverHTTP starts a server, and returns a function that sends it a request. With HTTP/2, all requests share one
+// connection.
 func serveOverHTTP(t *testing.T, handler http.HandlerFunc, http2 bool) (get func(path string)) {
 	t.Helper()
 	server := httptest.NewUnstartedServer(handler)
@@ -146,12 +146,12 @@ func TestAmbiguousWriteIsLoggedOnce(t *testing.T) {
 		}
 		requireNoError(t, viaDo(db.WithContext(withTraceID(t.Context())), "with a context", handler))
 		if warnings := logs.linesAt("warn"); len(warnings) > 0 {
-			t.Errorf("with a context: %q", warnings)
+			t.Errorf("with a context: got warnings %q, want none", warnings)
 		}
 		requireNoError(t, viaDo(db, "first", handler))
 		requireNoError(t, viaDo(db, "second", handler))
 		if warnings := logs.linesAt("warn"); len(warnings) != 1 || !strings.Contains(warnings[0], "db.WithContext") {
-			t.Errorf("without a context: %q", warnings)
+			t.Errorf("without a context: got warnings %q, want one that suggests db.WithContext", warnings)
 		}
 	}, testdb.RowLocks)
 }

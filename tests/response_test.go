@@ -16,7 +16,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// deliverTwice delivers an event twice and fails unless the second answer is the first one's replay, to the byte.
+// deliverTwice delivers an event twice, and checks that the second result is an exact replay of the first.
 func deliverTwice(t testing.TB, db *gorm.DB, source, id string, respond func(*gorm.DB) error) *idempotency.Result {
 	t.Helper()
 	first, err := idempotency.Do(db, source, id, nil, respond)
@@ -26,12 +26,12 @@ func deliverTwice(t testing.TB, db *gorm.DB, source, id string, respond func(*go
 	unflagged := *replay
 	unflagged.Replayed = false
 	if !replay.Replayed || !reflect.DeepEqual(*first, unflagged) {
-		t.Errorf("%s: first\n%#v, replay\n%#v", id, *first, *replay)
+		t.Errorf("%s: got\n%#v, want a replay of\n%#v", id, *replay, *first)
 	}
 	return replay
 }
 
-// Status, headers and body of every kind of answer come back as they were. TestConformance has more bodies.
+// The status, headers and body of every kind of response are replayed unchanged. TestConformance covers more bodies.
 func TestResponsesAreReplayedExactly(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -42,7 +42,7 @@ func TestResponsesAreReplayedExactly(t *testing.T) {
 			respond func(*gorm.DB) error
 			want    idempotency.Result
 		}{
-			"no answer":      {respond: noopHandler, want: idempotency.Result{Status: 200}},
+			"no response":    {respond: noopHandler, want: idempotency.Result{Status: 200}},
 			"lowest status":  {respond: respondWith(100, nil), want: idempotency.Result{Status: 100}},
 			"highest status": {respond: respondWith(599, nil), want: idempotency.Result{Status: 599}},
 			"JSON": {
@@ -85,8 +85,8 @@ type unmarshalable struct{}
 
 func (unmarshalable) MarshalJSON() ([]byte, error) { return nil, errors.New(secret) }
 
-// A bad answer is refused before anything is written. A handler that ignores that goes on in a good transaction, and
-// one that returns the error undoes everything, at every delivery.
+// An invalid response is rejected before anything is written. If the handler ignores the error, its transaction stays
+// usable. If it returns the error, everything is rolled back, on every delivery.
 func TestInvalidResponsesAreRejectedBeforeAnySQL(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -114,26 +114,26 @@ func TestInvalidResponsesAreRejectedBeforeAnySQL(t *testing.T) {
 				_, err := idempotency.Do(db, "ignores", id, nil, func(tx *gorm.DB) error {
 					trace.drain()
 					if err := respond(tx); !errors.Is(err, want) {
-						t.Errorf("%s: error %v", id, err)
+						t.Errorf("%s: got error %v, want %v", id, err, want)
 					}
 					trace.assertNoStatements(t)
 					return idempotency.Respond(tx, 202, "fine")
 				})
 				requireNoError(t, err)
 				result, err := idempotency.Do(db, "returns", id, nil, func(tx *gorm.DB) error {
-					return errors.Join(tx.Create(&order{Event: "undone"}).Error, respond(tx))
+					return errors.Join(tx.Create(&order{Event: "rolled back"}).Error, respond(tx))
 				})
 				if result != nil || !errors.Is(err, want) || idempotency.Retryable(err) {
-					t.Errorf("%s: got %+v, %v", id, result, err)
+					t.Errorf("%s: got %+v, %v; want only %v, not retryable", id, result, err, want)
 				}
 				assertNoKey(t, db, "returns", id)
 			}
 		}
-		assertOrderCount(t, db, "undone", 0)
+		assertOrderCount(t, db, "rolled back", 0)
 	})
 }
 
-// The handler answers once, and not after its end.
+// A handler can respond only once, and not after it has returned.
 func TestSecondResponseIsRejected(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -147,7 +147,7 @@ func TestSecondResponseIsRejected(t *testing.T) {
 			return nil
 		})
 		if got.Status != 201 || string(got.Body) != `"first"` {
-			t.Errorf("got %d %s, want the first answer", got.Status, got.Body)
+			t.Errorf("got %d %s, want the first response", got.Status, got.Body)
 		}
 		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
 			for _, handle := range []*gorm.DB{db, retained, tx} {
@@ -159,7 +159,7 @@ func TestSecondResponseIsRejected(t *testing.T) {
 	})
 }
 
-// What happens to an answer's bytes and headers behind Respond changes nothing.
+// Modifying the body or the headers after Respond does not change the stored response.
 func TestRespondCopiesBodyAndHeaders(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -182,14 +182,14 @@ func TestRespondCopiesBodyAndHeaders(t *testing.T) {
 				return err
 			})
 			if string(got.Body) != `[1]` || name == "raw" && !reflect.DeepEqual(got.Header, map[string][]string{"A": {"b"}}) {
-				t.Errorf("%s: got %s %v", name, got.Body, got.Header)
+				t.Errorf("%s: got %s %v, want the original body and headers", name, got.Body, got.Header)
 			}
 		}
 	})
 }
 
-// Large answers are replayed exactly, or refused before anything is written. What is stored is replayed whatever the
-// limit is now.
+// A large response is either replayed exactly, or rejected before anything is written. A stored response is replayed
+// regardless of the current limit.
 func TestResponseSizeLimit(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -215,13 +215,14 @@ func TestResponseSizeLimit(t *testing.T) {
 			if err != nil {
 				assertNoKey(t, test.db, "s", id)
 			} else if replay := requireReplay(t, limited, id); !bytes.Equal(replay.Body, body) {
-				t.Errorf("%s bytes came back as %d other ones", id, len(replay.Body))
+				t.Errorf("got a different body of %d bytes, want the original %s bytes", len(replay.Body), id)
 			}
 		}
 	})
 }
 
-// An error stores nothing and is returned as it is. An answer with a nil error is stored whatever its status.
+// A handler's error is returned unchanged, and nothing is stored. If the handler returns nil, its response is stored
+// whatever its status.
 func TestErrorResponsesAreStoredButHandlerErrorsAreNot(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -232,19 +233,19 @@ func TestErrorResponsesAreStoredButHandlerErrorsAreNot(t *testing.T) {
 				_ = placeOrder("evt")(tx)
 				return failure
 			})
-			if result != nil || err != failure { //nolint:errorlint // it is returned as it is
-				t.Errorf("got %+v, %v", result, err)
+			if result != nil || err != failure { //nolint:errorlint // the error must not be wrapped
+				t.Errorf("got %+v, %v; want only the handler's error, unwrapped", result, err)
 			}
 			assertNoKey(t, db, "s", "evt")
 		}
 		if got := deliverTwice(t, db, "s", "evt", respondWith(500, nil)); got.Status != 500 {
-			t.Errorf("got %d", got.Status)
+			t.Errorf("got status %d, want 500", got.Status)
 		}
 		assertOrderCount(t, db, "evt", 0)
 	})
 }
 
-// Whatever a handler answers is refused as such, or replayed to the byte.
+// Any response is either rejected as invalid or too large, or replayed byte for byte.
 func FuzzResponse(f *testing.F) {
 	for _, body := range []string{
 		"", "null", `"\u0000"`, `"\udc00\ud800"`, "\"\xff\"", "\xef\xbb\xbf1", `{"a":1,"a":2}`, `1e400`, `-0`, `1e999999`,
@@ -270,7 +271,7 @@ func FuzzResponse(f *testing.F) {
 				continue
 			}
 			if got := deliverTwice(t, db, "s", fmt.Sprint(event), respond); !bytes.Equal(got.Body, body) {
-				t.Errorf("%s: %q came back as %q", db.Name(), body, got.Body)
+				t.Errorf("%s: got body %q, want %q", db.Name(), got.Body, body)
 			}
 		}
 	})

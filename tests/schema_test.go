@@ -12,8 +12,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-// AutoMigrate and the goose migrations make the same table under whatever name, storage parameters aside. Each leaves
-// the other's alone, and a second run changes nothing.
+// AutoMigrate and the goose migrations create the same table under any name, apart from storage parameters. Neither
+// changes a table that the other created, and a second run is a no-op.
 func TestAutoMigrateMatchesMigrations(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -50,7 +50,7 @@ func TestAutoMigrateMatchesMigrations(t *testing.T) {
 						first = got
 					}
 					if got != first {
-						t.Errorf("%s, %s, after step %d the table is\n%s\nand another way made it\n%s", table, name, i, got, first)
+						t.Errorf("%s, %s, after step %d: got table\n%s\nwant\n%s", table, name, i, got, first)
 					}
 				}
 				requireNoError(t, idempotency.CheckSchema(t.Context(), db))
@@ -82,7 +82,7 @@ func describeKeysTable(t *testing.T, db *gorm.DB, table string) string {
 	return strings.Join(lines, "\n")
 }
 
-// describePostgresTable is what pg_catalog says of a table's columns, constraints and indexes.
+// describePostgresTable lists a table's columns, constraints and indexes from pg_catalog.
 func describePostgresTable(t *testing.T, db *gorm.DB, table string) string {
 	t.Helper()
 	return queryValue[string](t, db, `SELECT string_agg(line, E'\n' ORDER BY line) FROM (
@@ -95,8 +95,8 @@ func describePostgresTable(t *testing.T, db *gorm.DB, table string) string {
 		UNION ALL SELECT pg_get_indexdef(indexrelid) FROM pg_index WHERE indrelid = ?::text::regclass) AS t (line)`, table, table, table)
 }
 
-// A table that is missing or unusable is ErrSchema, by the probe and by every call that could not do without what is
-// wrong, and says what to run. A caller's transaction stays usable. CheckSchema's own test has more tables.
+// If the table is missing or unusable, CheckSchema and every call that depends on the broken part return ErrSchema,
+// with the command to run. A caller's transaction stays usable. CheckSchema's own test covers more tables.
 func TestUnusableTableReturnsErrSchema(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -136,7 +136,7 @@ func TestUnusableTableReturnsErrSchema(t *testing.T) {
 			} {
 				requireError(t, err, idempotency.ErrSchema)
 				if !strings.Contains(err.Error(), want) || !idempotency.Retryable(err) {
-					t.Errorf("%q does not say %q, or that a migration mends it", err, want)
+					t.Errorf("got error %q, want a retryable one that contains %q", err, want)
 				}
 			}
 			requireNoError(t, joined.Create(&order{Event: "afterwards"}).Error)

@@ -14,8 +14,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// Keys, answers and times are the same whatever the session has set, in each mode of the driver. With some
-// settings it cannot read bytes or times itself.
+// Session settings do not affect keys, responses or times, in any mode of the driver. With some settings, the driver
+// cannot decode bytes or times itself.
 func TestSessionSettingsDoNotAffectKeys(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -23,8 +23,9 @@ func TestSessionSettingsDoNotAffectKeys(t *testing.T) {
 		db := openDB(t, dbOptions{dsn: dsn})
 		for name, variant := range sessionVariants(t, dsn) {
 			variantDB := openDB(t, dbOptions{
-				dsn:  variant,
-				gorm: gorm.Config{NowFunc: func() time.Time { return time.Now().AddDate(1, 0, 0) }}, // nor does GORM's clock matter
+				dsn: variant,
+				// GORM's clock must not matter either.
+				gorm: gorm.Config{NowFunc: func() time.Time { return time.Now().AddDate(1, 0, 0) }},
 			})
 			id := name + ` "é"\ 订单 🎉`
 			body := "\x00\xff\\x é"
@@ -32,7 +33,7 @@ func TestSessionSettingsDoNotAffectKeys(t *testing.T) {
 			first, err := idempotency.Do(variantDB, "s", id, nil, respondRaw(200, map[string][]string{"A": {id}}, []byte(body)))
 			requireNoError(t, err)
 			if first.ClaimedAt.Before(before) || first.ClaimedAt.After(databaseClock(t, db)) {
-				t.Errorf("%s: claimed at %v, and it was %v", id, first.ClaimedAt, before)
+				t.Errorf("%s: got ClaimedAt %v, want between %v and now", id, first.ClaimedAt, before)
 			}
 			for _, each := range []*gorm.DB{variantDB, db} {
 				replay := requireReplay(t, each, id)
@@ -40,7 +41,7 @@ func TestSessionSettingsDoNotAffectKeys(t *testing.T) {
 				requireNoError(t, err)
 				if string(replay.Body) != body || string(key.ResponseRaw) != body || replay.Header["A"][0] != id ||
 					!replay.ClaimedAt.Equal(first.ClaimedAt) || !key.ClaimedAt.Equal(first.ClaimedAt) || !key.CompletedAt.Equal(first.ClaimedAt) {
-					t.Errorf("%s: %+v is now %+v, in %+v", id, first, replay, key)
+					t.Errorf("%s: got replay %+v and row %+v, want both to match %+v", id, replay, key, first)
 				}
 			}
 			requireNoError(t, idempotency.Forget(t.Context(), variantDB, "s", id))
@@ -91,7 +92,7 @@ func sessionVariants(t testing.TB, dsn string) map[string]string {
 	return variants
 }
 
-// A handler that goes to another tenant and does not come back has left its key behind.
+// A handler that switches to another tenant's schema and does not switch back can no longer reach its key.
 func TestResponseIsNotStoredInAnotherTenantsKey(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -107,19 +108,19 @@ func TestResponseIsNotStoredInAnotherTenantsKey(t *testing.T) {
 				return errors.Join(placeOrder("evt")(tx), tx.Exec("SET LOCAL search_path TO "+path).Error)
 			})
 			if err == nil || !strings.Contains(err.Error(), "search_path") || errors.Is(err, idempotency.ErrSchema) {
-				t.Errorf("%s: error %v, want one about the search_path", path, err)
+				t.Errorf("%s: got error %v, want one about the search_path", path, err)
 			}
 			assertOrderCount(t, db, "evt", 0)
 			assertNoKey(t, db, "s", "evt")
 		}
 		if replay := requireReplay(t, tenant, "evt"); replay.Status != 200 || replay.Body != nil {
-			t.Errorf("the other tenant's event is answered %d %s", replay.Status, replay.Body)
+			t.Errorf("other tenant: got response %d %s, want 200 without a body", replay.Status, replay.Body)
 		}
 	}, testdb.PostgreSQL)
 }
 
-// A source that the server misreads would lose its keys after the default's retention, and its events take effect
-// again.
+// If the server misread a source's name, its keys would expire after the default retention, and its events would be
+// reprocessed.
 func TestRetentionHoldsInEachEncoding(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -136,12 +137,12 @@ func TestRetentionHoldsInEachEncoding(t *testing.T) {
 		gormtest.AgeKeys(t, db, 2*day)
 		report, err := newSweeper(t, latin, idempotency.SweeperConfig{}).Sweep(t.Context())
 		if err != nil || report.Deleted != 0 {
-			t.Errorf("swept %+v, %v", report, err)
+			t.Errorf("got %+v, %v; want nothing deleted", report, err)
 		}
 	}, testdb.Server)
 }
 
-// A role that the handler has taken on may not store the answer. The error says what to do.
+// A role that the handler has switched to may lack the privilege to store the response. The error explains the fix.
 func TestHandlerMustResetRole(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -156,7 +157,7 @@ func TestHandlerMustResetRole(t *testing.T) {
 		_, err := idempotency.Do(db, "s", "evt", nil, asRoleThen("SELECT 1"))
 		requireSQLState(t, err, "42501")
 		if !strings.Contains(err.Error(), "RESET ROLE") {
-			t.Errorf("error %v does not say what to do", err)
+			t.Errorf("got error %v, want one that suggests RESET ROLE", err)
 		}
 		assertOrderCount(t, db, "evt", 0)
 		_, err = idempotency.Do(db, "s", "evt", nil, asRoleThen("RESET ROLE"))

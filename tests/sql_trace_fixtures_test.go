@@ -19,14 +19,14 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// sqlTrace keeps every statement that reaches the driver, whoever sends it: GORM, database/sql or the library.
+// sqlTrace records every statement that reaches the driver, whether from GORM, database/sql or the library.
 type sqlTrace struct {
 	mu         sync.Mutex
 	statements []string
 	before     func(*pgx.Conn, string)
 }
 
-// openTraced is open with a record of what reaches the driver. It begins empty.
+// openTraced is like openDB, but also returns a trace of the statements that reach the driver. The trace starts empty.
 func openTraced(t testing.TB, options dbOptions) (*gorm.DB, *sqlTrace) {
 	t.Helper()
 	if options.dsn == "" {
@@ -39,8 +39,8 @@ func openTraced(t testing.TB, options dbOptions) (*gorm.DB, *sqlTrace) {
 	return db, trace
 }
 
-// beforeEach calls before with each statement to come, ahead of the server. It may block, and use other connections. The
-// connection is nil on MySQL and SQLite.
+// beforeEach sets a function to call before each statement is sent to the server. It may block, and may use other
+// connections. Its conn is nil on MySQL and SQLite.
 func (trace *sqlTrace) beforeEach(before func(*pgx.Conn, string)) {
 	trace.mu.Lock()
 	defer trace.mu.Unlock()
@@ -64,7 +64,7 @@ func (trace *sqlTrace) record(conn *pgx.Conn, text string) {
 
 func (trace *sqlTrace) TraceQueryEnd(context.Context, *pgx.Conn, pgx.TraceQueryEndData) {}
 
-// drain returns the statements since the last take.
+// drain returns the recorded statements, and clears the trace.
 func (trace *sqlTrace) drain() []string {
 	trace.mu.Lock()
 	defer trace.mu.Unlock()
@@ -73,15 +73,15 @@ func (trace *sqlTrace) drain() []string {
 	return taken
 }
 
-// assertNoStatements fails if a statement has reached the driver since the last take.
+// assertNoStatements drains the trace, and checks that it was empty.
 func (trace *sqlTrace) assertNoStatements(t testing.TB) {
 	t.Helper()
 	for _, text := range trace.drain() {
-		t.Errorf("a statement ran: %s", text)
+		t.Errorf("unexpected statement: %s", text)
 	}
 }
 
-// drainSteps are the protocol's steps since the last look at the wire.
+// drainSteps is like drain, but converts each statement with stepOf.
 func (trace *sqlTrace) drainSteps() (steps []string) {
 	for _, s := range trace.drain() {
 		steps = append(steps, stepOf(s))
@@ -92,11 +92,11 @@ func (trace *sqlTrace) drainSteps() (steps []string) {
 func (trace *sqlTrace) assertSteps(t testing.TB, want ...string) {
 	t.Helper()
 	if got := trace.drainSteps(); !slices.Equal(got, want) {
-		t.Errorf("statements %q, want %q", got, want)
+		t.Errorf("got statements %q, want %q", got, want)
 	}
 }
 
-// count counts a step so far, without taking it off the wire.
+// count returns how often a step has been recorded, without clearing the trace.
 func (trace *sqlTrace) count(step string) (n int) {
 	trace.mu.Lock()
 	defer trace.mu.Unlock()
@@ -108,7 +108,7 @@ func (trace *sqlTrace) count(step string) (n int) {
 	return n
 }
 
-// beforeStep calls do once, at the next statement of this step, ahead of the server.
+// beforeStep calls do once, before the next statement of the given step is sent to the server.
 func (trace *sqlTrace) beforeStep(step string, do func(*pgx.Conn)) {
 	var once sync.Once
 	trace.beforeEach(func(conn *pgx.Conn, text string) {
@@ -118,7 +118,7 @@ func (trace *sqlTrace) beforeStep(step string, do func(*pgx.Conn)) {
 	})
 }
 
-// stepOf is what a statement does in the protocol, or its text.
+// stepOf returns the name of the protocol step that a statement performs, or its text if it is not one.
 func stepOf(text string) string {
 	normalized := strings.ReplaceAll(text, "`", `"`)
 	for _, known := range []struct{ name, prefix, part string }{
@@ -142,7 +142,7 @@ func stepOf(text string) string {
 	return text
 }
 
-// stepLogger is a logger that is told each step of the protocol when the server has carried it out.
+// stepLogger is a GORM logger that calls afterStep when the server has executed a step of the protocol.
 type stepLogger struct {
 	logger.Interface
 	afterStep func(step string)
@@ -155,7 +155,7 @@ func (l stepLogger) Trace(_ context.Context, _ time.Time, statement func() (stri
 	l.afterStep(stepOf(text))
 }
 
-// tracedPool opens a pool that reports its statements to w.
+// tracedPool opens a pool that records its statements in trace.
 func tracedPool(t testing.TB, dsn string, trace *sqlTrace) *sql.DB {
 	t.Helper()
 	if testdb.Of(t).Has(testdb.PostgreSQL) {

@@ -15,7 +15,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// newSweeper makes a sweeper that does not dawdle.
+// newSweeper returns a sweeper that does not pause between batches.
 func newSweeper(t testing.TB, db *gorm.DB, config idempotency.SweeperConfig) *idempotency.Sweeper {
 	t.Helper()
 	config.Pause = time.Nanosecond
@@ -24,7 +24,7 @@ func newSweeper(t testing.TB, db *gorm.DB, config idempotency.SweeperConfig) *id
 	return s
 }
 
-// requireSwept sweeps, and fails unless so many keys were deleted and nothing is left to do.
+// requireSwept runs a sweep, and checks that it deleted the given number of keys and caught up.
 func requireSwept(t *testing.T, sweeper *idempotency.Sweeper, deleted int64) {
 	t.Helper()
 	if report, err := sweeper.Sweep(t.Context()); err != nil || !report.CaughtUp || report.Deleted != deleted {
@@ -32,8 +32,8 @@ func requireSwept(t *testing.T, sweeper *idempotency.Sweeper, deleted int64) {
 	}
 }
 
-// insertKeys writes keys of a source that are kept for 30 days, and whose ages are spread evenly between two ages, the
-// oldest first.
+// insertKeys inserts keys with a retention of 30 days, oldest first. Their ages are spread evenly between oldest and
+// youngest.
 func insertKeys(t testing.TB, db *gorm.DB, source string, count int, oldest, youngest time.Duration) {
 	t.Helper()
 	const utc = "2006-01-02 15:04:05.000000"
@@ -55,8 +55,8 @@ func insertKeys(t testing.TB, db *gorm.DB, source string, count int, oldest, you
 	requireNoError(t, db.Table("idempotency_keys").CreateInBatches(rows, 100).Error)
 }
 
-// What is over goes, and nothing else, even if the sweeper's retention is shorter. So services that share a table do
-// not delete each other's keys.
+// A sweep deletes only keys whose own expiry time has passed, even if the sweeper's retention is shorter. Services that
+// share a table therefore do not delete each other's keys.
 func TestSweepUsesPerKeyExpiry(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -75,25 +75,25 @@ func TestSweepUsesPerKeyExpiry(t *testing.T) {
 				}
 			}
 			for _, step := range []struct {
-				age  time.Duration
-				over int64
+				age     time.Duration
+				expired int64
 			}{
-				{age: 59 * time.Minute, over: 0},
-				{age: 2 * time.Minute, over: 2},
-				{age: 29 * day, over: 0},
-				{age: day, over: 1},
-				{age: 29 * day, over: 0},
-				{age: day, over: 1},
+				{age: 59 * time.Minute, expired: 0},
+				{age: 2 * time.Minute, expired: 2},
+				{age: 29 * day, expired: 0},
+				{age: day, expired: 1},
+				{age: 29 * day, expired: 0},
+				{age: day, expired: 1},
 			} {
 				gormtest.AgeKeys(t, long, step.age)
-				requireSwept(t, newSweeper(t, sweeping, idempotency.SweeperConfig{}), step.over)
+				requireSwept(t, newSweeper(t, sweeping, idempotency.SweeperConfig{}), step.expired)
 			}
 		}
 	})
 }
 
-// Keys that processes of an earlier version have claimed have no end. They go by the sweeper's Config, batch by batch,
-// and nothing else does. The database's clock alone decides.
+// Keys claimed by earlier versions have no expiry time. They are deleted in batches, according to the retention in the
+// sweeper's Config, and no other keys are. Only the database's clock matters.
 func TestSweepAppliesRetentionToKeysWithoutExpiry(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -124,7 +124,8 @@ func TestSweepAppliesRetentionToKeysWithoutExpiry(t *testing.T) {
 	}, testdb.LegacySchemas)
 }
 
-// A sweep never deletes a live key, whatever plan the planner chooses, also where places are per partition.
+// A sweep never deletes a live key under any query plan, even in a partitioned table, where a ctid is unique only
+// within its partition.
 func TestSweepKeepsLiveKeysUnderEveryQueryPlan(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -147,7 +148,7 @@ func TestSweepKeepsLiveKeysUnderEveryQueryPlan(t *testing.T) {
 	}, testdb.PostgreSQL)
 }
 
-// A batch is bounded, and so is a run, which comes back to its backlog.
+// Both a batch and a run are bounded. The next run continues with the backlog.
 func TestSweepIsBounded(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -155,11 +156,11 @@ func TestSweepIsBounded(t *testing.T) {
 		insertKeys(t, db, "s", 120, 60*day, 31*day)
 		sweeper := newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 10, MaxBatches: 3})
 		if deleted, err := sweeper.SweepOnce(t.Context()); err != nil || deleted != 10 {
-			t.Errorf("once: %d, %v", deleted, err)
+			t.Errorf("SweepOnce: got %d, %v; want 10", deleted, err)
 		}
 		for range 3 {
 			if report, err := sweeper.Sweep(t.Context()); err != nil || report.Deleted != 30 || report.Batches != 3 || report.CaughtUp {
-				t.Errorf("a run: %+v, %v", report, err)
+				t.Errorf("Sweep: got %+v, %v; want 30 deleted in 3 batches, not caught up", report, err)
 			}
 		}
 		requireSwept(t, sweeper, 20)
@@ -199,7 +200,7 @@ func TestBackfillIsBounded(t *testing.T) {
 	}, testdb.LegacySchemas)
 }
 
-// A run leaves a table alone on which another sweeper is at work, and has then not caught up.
+// A run skips a table that another sweeper is working on, and reports that it has not caught up.
 func TestSweepSkipsBusyTable(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -215,8 +216,8 @@ func TestSweepSkipsBusyTable(t *testing.T) {
 	}, testdb.PostgreSQL)
 }
 
-// A row that another transaction has locked is left alone. So is one that is renewed between the sweep's snapshot and
-// its deletion: the statement's trigger waits there, before the keys are chosen.
+// A sweep skips rows that another transaction has locked, and rows that are renewed between its snapshot and its
+// deletion. The statement trigger pauses the sweep at that point, before the keys are selected.
 func TestSweepSkipsLockedRows(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -254,9 +255,9 @@ func TestSweepSkipsLockedRows(t *testing.T) {
 	}, testdb.PostgreSQL)
 }
 
-// A key that other rows refer to stays, and keeps no other from being swept: not by a foreign key that is checked by
-// the end of the transaction, nor by one whose own rows may not go. What goes with its key is the application's choice.
-// On MySQL and SQLite the sweep reports the violation instead.
+// A key that other rows reference is kept, and does not block the deletion of other keys. That includes deferred
+// foreign keys, and cascades to rows that cannot be deleted themselves. The application decides which rows are deleted
+// with their key. On MySQL and SQLite the sweep reports the violation instead.
 func TestReferencedKeysDoNotBlockSweep(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -302,7 +303,7 @@ func TestReferencedKeysDoNotBlockSweep(t *testing.T) {
 	})
 }
 
-// Run sweeps until its context ends, which is no error, and outlives an outage, however many sweeps fail in it.
+// Run sweeps until its context ends, and then returns nil. It survives an outage, however many sweeps fail.
 func TestSweeperRunSurvivesOutage(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -329,8 +330,8 @@ func TestSweeperRunSurvivesOutage(t *testing.T) {
 	})
 }
 
-// Nothing in a sweeper's configuration means "delete everything", and a table that is not ours is refused before
-// anything is deleted.
+// No sweeper configuration can mean "delete everything", and a table with the wrong schema is rejected before anything
+// is deleted.
 func TestSweeperRejectsInvalidConfigAndSchema(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -358,7 +359,7 @@ func TestSweeperRejectsInvalidConfigAndSchema(t *testing.T) {
 	})
 }
 
-// A test may make keys older between two sweeps.
+// A test can backdate keys between two sweeps of the same sweeper.
 func TestReusedSweeperFindsBackdatedKeys(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -368,11 +369,11 @@ func TestReusedSweeperFindsBackdatedKeys(t *testing.T) {
 		for _, id := range []string{"one", "two"} {
 			requireProcessed(t, db, id)
 			if report, err := sweeper.Sweep(t.Context()); err != nil || report.Deleted != 0 || !report.CaughtUp {
-				t.Fatalf("live: %+v, %v", report, err)
+				t.Fatalf("live key: got %+v, %v; want nothing deleted and CaughtUp", report, err)
 			}
 			gormtest.AgeKeys(t, db, 31*24*time.Hour)
 			if report, err := sweeper.Sweep(t.Context()); err != nil || report.Deleted != 1 {
-				t.Errorf("over: %+v, %v", report, err)
+				t.Errorf("expired key: got %+v, %v; want 1 deleted", report, err)
 			}
 		}
 	})

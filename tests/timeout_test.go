@@ -52,7 +52,7 @@ func TestHandlerTimeoutBreaksADeadlock(t *testing.T) {
 		})
 		requireFailure(t, err, idempotency.ErrHandlerTimeout)
 		if idempotency.Transient(err) || !idempotency.Retryable(err) {
-			t.Errorf("%v must be retryable, but not immediately", err)
+			t.Errorf("got %v, want an error that is retryable but not transient", err)
 		}
 		assertBalance(t, store.db, 1, 1)
 		assertOrderCount(t, store.db, "e", 0)
@@ -67,7 +67,7 @@ func TestHandlerTimeoutInterruptsStatementsWithoutItsContext(t *testing.T) {
 		requireFailure(t, enter(db, "e", func(tx *gorm.DB) error {
 			err := creditWallet(tx.WithContext(context.Background()), 1)
 			if !errors.Is(err, context.DeadlineExceeded) {
-				t.Errorf("the statement returned %v", err)
+				t.Errorf("the statement returned %v, want DeadlineExceeded", err)
 			}
 			return err
 		}), idempotency.ErrHandlerTimeout)
@@ -101,12 +101,12 @@ func TestSlowHandlerIsLoggedOnce(t *testing.T) {
 			return writeOrder(tx)
 		}))
 		if warnings := logs.linesAt("warn"); len(warnings) != 1 || !strings.Contains(warnings[0], `"slow"`) {
-			t.Errorf("warnings: %q", warnings)
+			t.Errorf("got warnings %q, want one that names the event", warnings)
 		}
 		defaults, err := idempotency.ConfigOf(openDB(t, dbOptions{}))
 		requireNoError(t, err)
 		if defaults.SlowHandlerThreshold != 30*time.Second {
-			t.Errorf("the default threshold is %v", defaults.SlowHandlerThreshold)
+			t.Errorf("got default threshold %v, want 30s", defaults.SlowHandlerThreshold)
 		}
 	})
 }

@@ -21,10 +21,10 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// The tests below are of existing code that a handler calls. The module tests/compat shows for each driver that such
-// code leaves the rows that it leaves outside of a handler.
+// These tests cover existing code that a handler calls. The module tests/compat checks for each driver that such code
+// writes the same rows as it does outside a handler.
 
-// Whatever handle a handler uses, the handle's statements run in the handler's transaction, and are undone with it.
+// Whichever handle a handler uses, its statements run in the handler's transaction and are rolled back with it.
 func TestEveryHandleJoinsHandlerTx(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -67,9 +67,9 @@ func TestEveryHandleJoinsHandlerTx(t *testing.T) {
 					}),
 				} {
 					if got := sessionID(t, handle); got != pid {
-						t.Errorf("%s, %s: backend %d, want %d", kind, name, got, pid)
+						t.Errorf("%s, %s: got session %d, want %d", kind, name, got, pid)
 					}
-					found, err := idempotency.Tx(handle) // for other libraries, which know no GORM
+					found, err := idempotency.Tx(handle) // Tx serves libraries that do not use GORM.
 					requireNoError(t, err)
 					_, err = found.ExecContext(t.Context(), "INSERT INTO orders (event) VALUES ('e')")
 					requireNoError(t, errors.Join(err, writeOrder(handle), handle.Transaction(writeOrder)))
@@ -84,8 +84,8 @@ func TestEveryHandleJoinsHandlerTx(t *testing.T) {
 	})
 }
 
-// A tenant's handle stays a tenant's handle: the handler's carries what GORM's Transaction would hand on, and the
-// library's own statements carry nothing of that.
+// The handler's tx inherits the same conditions and settings as the tx of GORM's Transaction, so a tenant's handle
+// stays scoped to that tenant. The library's own statements inherit none of them.
 func TestHandlerTxInheritsSessionState(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -93,13 +93,13 @@ func TestHandlerTxInheritsSessionState(t *testing.T) {
 		mustExec(t, db, "INSERT INTO orders (id, event) VALUES (1001, 'ours'), (1002, 'theirs')")
 		ours := db.Where("event = ?", "ours")
 		for name, handle := range map[string]*gorm.DB{
-			"nothing":         db,
-			"Where":           ours,
-			"Where, again":    ours,
-			"Where, for good": db.Where("event = ?", "ours").Session(&gorm.Session{}),
-			"Where, dropped":  db.Where("event = ?", "ours").Session(&gorm.Session{NewDB: true}),
-			"Scopes":          db.Scopes(func(db *gorm.DB) *gorm.DB { return db.Where("event = 'ours'") }),
-			"Set":             db.Set("tenant", 7).Session(&gorm.Session{}),
+			"nothing":             db,
+			"Where":               ours,
+			"Where, again":        ours,
+			"Where, in a session": db.Where("event = ?", "ours").Session(&gorm.Session{}),
+			"Where, dropped":      db.Where("event = ?", "ours").Session(&gorm.Session{NewDB: true}),
+			"Scopes":              db.Scopes(func(db *gorm.DB) *gorm.DB { return db.Where("event = 'ours'") }),
+			"Set":                 db.Set("tenant", 7).Session(&gorm.Session{}),
 		} {
 			var found [2][]string
 			var tenant [2]any
@@ -113,7 +113,7 @@ func TestHandlerTxInheritsSessionState(t *testing.T) {
 			_, err := idempotency.Do(handle, "s", name, nil, inspect(1))
 			requireNoError(t, err)
 			if !slices.Equal(found[0], found[1]) || tenant[0] != tenant[1] {
-				t.Errorf("%s: in GORM's Transaction and in the handler there are %q, and the tenants %v", name, found, tenant)
+				t.Errorf("%s: got rows %q and tenant %v, want %q and %v as in Transaction", name, found[1], tenant[1], found[0], tenant[0])
 			}
 			requireReplay(t, handle, name)
 		}
@@ -138,7 +138,8 @@ func TestPoolOfOneIsEnoughForAHandler(t *testing.T) {
 	})
 }
 
-// WithoutScope marks a write that is meant to survive the handler's rollback. It keeps the context's values and end.
+// WithoutScope marks a write that should survive the handler's rollback. It keeps the context's values and
+// cancellation.
 func TestWithoutScopeKeepsADeliberateWrite(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -149,10 +150,11 @@ func TestWithoutScopeKeepsADeliberateWrite(t *testing.T) {
 			outside := idempotency.WithoutScope(tx.Statement.Context)
 			_, err := idempotency.Do(db.WithContext(outside), "s", "another", nil, placeOrder("outside"))
 			requireNoError(t, errors.Join(err, db.WithContext(outside).Create(&order{Event: "outside"}).Error))
-			requireNoError(t, writeOrder(tx.WithContext(outside))) // it is the context that is unmarked, not the transaction
+			// WithoutScope detaches the context, not the handle: tx still writes in the transaction.
+			requireNoError(t, writeOrder(tx.WithContext(outside)))
 			cancel()
 			if outside.Value(testContextKey{}) != "mine" || outside.Err() == nil {
-				t.Error("the context has lost its value or its end")
+				t.Error("the context lost its value or its cancellation")
 			}
 			return errRollback
 		})
@@ -162,13 +164,13 @@ func TestWithoutScopeKeepsADeliberateWrite(t *testing.T) {
 	}, testdb.RowLocks)
 }
 
-// readingValuer is a value that reads the database when it is sent.
+// readingValuer is a driver.Valuer that queries the database.
 type readingValuer struct{ db *gorm.DB }
 
 func (a readingValuer) Value() (driver.Value, error) { return "e", a.db.Take(&order{}).Error }
 
-// encryptedOrder is an order whose serializer reads the database, for a key perhaps, when the event is sent and when it is
-// read.
+// encryptedOrder is an order whose serializer queries the database on both writes and reads, as it might to fetch an
+// encryption key.
 type encryptedOrder struct {
 	ID    uint
 	Event string `gorm:"serializer:sealed"`
@@ -187,7 +189,7 @@ func (s queryingSerializer) Scan(ctx context.Context, field *schema.Field, of re
 	return err
 }
 
-// What the driver tells of columns is the same inside a handler, also when another statement has taken the connection.
+// Column types are the same inside a handler as outside, even after another statement has taken over the connection.
 func TestColumnTypesInsideAHandler(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -211,7 +213,7 @@ func TestColumnTypesInsideAHandler(t *testing.T) {
 		want := columns(db)
 		_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
 			if got := columns(db); !slices.Equal(got, want) {
-				t.Errorf("the columns are %q, and outside of a handler %q", got, want)
+				t.Errorf("got columns %q, want %q as outside a handler", got, want)
 			}
 			return nil
 		})
@@ -219,7 +221,7 @@ func TestColumnTypesInsideAHandler(t *testing.T) {
 	})
 }
 
-// Values and serializers read the database while another statement has the handler's connection.
+// Valuers and serializers can query the database while another statement is using the handler's connection.
 func TestValuersAndSerializersCanQuery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -244,12 +246,12 @@ func TestValuersAndSerializersCanQuery(t *testing.T) {
 	})
 }
 
-// writingValuer is a value that writes when it is sent.
+// writingValuer is a driver.Valuer that writes to the database.
 type writingValuer struct{ db *gorm.DB }
 
 func (w writingValuer) Value() (driver.Value, error) { return "e", writeOrder(w.db) }
 
-// What a value writes would be beside the handler's transaction.
+// A write from a Valuer would run outside the handler's transaction.
 func TestValuerWriteIsRejected(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -263,7 +265,7 @@ func TestValuerWriteIsRejected(t *testing.T) {
 	})
 }
 
-// What a goroutine writes beside its handler is in the transaction, also while the handler's tx is at work.
+// A goroutine's writes join the transaction, even while the handler is using its tx.
 func TestGoroutinesWriteConcurrentlyWithHandlerTx(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -289,13 +291,15 @@ func TestGoroutinesWriteConcurrentlyWithHandlerTx(t *testing.T) {
 	})
 }
 
-// A goroutine that outlives its handler writes in the transaction as long as there is one, and on its own afterwards.
-// What it was told is written is there, or the delivery fails. After a failed delivery its writes are rejected.
+// A goroutine that outlives its handler writes in the transaction while it is open, and independently afterwards. Every
+// write that reported success is committed, unless the delivery fails. After a failed delivery, the goroutine's writes
+// are rejected.
 func TestGoroutineThatOutlivesItsHandler(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		holdKey(t, openDB(t, dbOptions{}), "s", "another", nil) // while no handler runs, the library looks at nothing
+		// The library inspects statements only while some handler is running.
+		holdKey(t, openDB(t, dbOptions{}), "s", "another", nil)
 		for n := range 20 {
 			id := fmt.Sprint(n)
 			ended := make(chan struct{})
@@ -335,7 +339,7 @@ func TestGoroutineThatOutlivesItsHandler(t *testing.T) {
 	})
 }
 
-// What a goroutine writes between its handler's return and COMMIT is rejected if there is no COMMIT.
+// A goroutine's write between the handler's return and COMMIT is rejected if the transaction does not commit.
 func TestWriteBetweenHandlerAndFailedCommitIsRejected(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -358,19 +362,19 @@ func TestWriteBetweenHandlerAndFailedCommitIsRejected(t *testing.T) {
 			db := db.WithContext(context.WithoutCancel(tx.Statement.Context))
 			completed = func() {
 				go func() { written <- writeOrder(db) }()
-				time.Sleep(50 * time.Millisecond) // enough for a write that does not wait
+				time.Sleep(50 * time.Millisecond) // Long enough for a write that does not wait.
 				cancel()
 			}
-			return placeOrder("undone")(tx)
+			return placeOrder("rolled back")(tx)
 		})
 		requireError(t, err, context.Canceled)
 		requireError(t, <-written, idempotency.ErrRefused)
-		assertOrderCount(t, db, "undone", 0)
+		assertOrderCount(t, db, "rolled back", 0)
 		assertOrderCount(t, db, "e", 0)
 	})
 }
 
-// A context that was kept beyond the end of its handler keeps neither the payload nor what the handler had.
+// A context that is retained after its handler returns keeps neither the payload nor the handler's closure alive.
 func TestRetainedContextDoesNotPinPayload(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -383,7 +387,7 @@ func TestRetainedContextDoesNotPinPayload(t *testing.T) {
 			runtime.AddCleanup(&payload[0], func(int) { freed.Add(1) }, 0)
 			runtime.AddCleanup(event, func(int) { freed.Add(1) }, 0)
 			_, err := idempotency.Do(db, "s", "e", payload, func(tx *gorm.DB) error {
-				retained = tx.Statement.Context //nolint:fatcontext // kept beyond its end on purpose
+				retained = tx.Statement.Context //nolint:fatcontext // the context is retained on purpose
 				event[0]++
 				return nil
 			})
@@ -397,8 +401,8 @@ func TestRetainedContextDoesNotPinPayload(t *testing.T) {
 	})
 }
 
-// A handler whose transaction others have used leaves no goroutine behind. This test is not parallel, because it counts
-// all of them.
+// A handler whose transaction was used by other handles leaks no goroutines. This test is not parallel, because it
+// counts all goroutines.
 func TestHandlerLeaksNoGoroutines(t *testing.T) { //nolint:paralleltest // see above
 	var oneDatabase sync.Mutex
 	testdb.Each(t, func(t *testing.T) {
@@ -428,7 +432,7 @@ func TestHandlerLeaksNoGoroutines(t *testing.T) { //nolint:paralleltest // see a
 	})
 }
 
-// A handler is found on a deep stack, in time that grows with the depth.
+// The handler is found on a deep stack, in time proportional to the depth.
 func TestHandlerOnADeepStack(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -445,12 +449,12 @@ func TestHandlerOnADeepStack(t *testing.T) {
 		requireError(t, err, errRollback)
 		assertOrderCount(t, db, "e", 0)
 		if took := time.Since(began); took > 10*time.Second {
-			t.Errorf("it took %v", took)
+			t.Errorf("took %v, want at most 10s", took)
 		}
 	})
 }
 
-// Goroutines that share the handler's tx take turns. On a plain transaction the driver would panic.
+// Statements from goroutines that share the handler's tx are serialized. On a plain transaction the driver would panic.
 func TestHandlerTxIsSafeForConcurrentUse(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

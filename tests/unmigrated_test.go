@@ -44,7 +44,7 @@ func TestDeliveriesWorkAcrossAMigration(t *testing.T) {
 			}
 		}
 		if strings.Count(logged.String(), "expires_at") != 1 || !strings.Contains(logged.String(), "goose up") {
-			t.Errorf("want one warning that names the command, got:\n%s", &logged)
+			t.Errorf("got log %q, want one warning that names the command", logged.String())
 		}
 		err := idempotency.CheckSchema(t.Context(), db)
 		if !errors.Is(err, idempotency.ErrSchema) || strings.Count(err.Error(), "idempotency migrate up") != 1 {

@@ -12,9 +12,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// What a delivery is told depends on what becomes of the one before it: that one's answer, its own turn after a
-// failure, or in flight if it lasts. Nothing takes a key over because of its age. Deliveries meet in the database, or
-// in one process.
+// A duplicate's outcome depends on the first delivery: a replay if that commits, its own attempt if that fails, and
+// ErrInFlight if that is still running. A key is never taken over because of its age. The deliveries meet either in the
+// database or within one process.
 func TestDuplicateOutcomeDependsOnFirstDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -25,9 +25,9 @@ func TestDuplicateOutcomeDependsOnFirstDelivery(t *testing.T) {
 				replayed bool
 				err      error
 			}{
-				"commits": {wait: longTimeout, replayed: true},
-				"fails":   {wait: longTimeout, winner: errors.New("failure"), replayed: false},
-				"lasts":   {wait: 1100 * time.Millisecond, replayed: false, err: idempotency.ErrInFlight},
+				"commits":       {wait: longTimeout, replayed: true},
+				"fails":         {wait: longTimeout, winner: errors.New("failure"), replayed: false},
+				"keeps running": {wait: 1100 * time.Millisecond, replayed: false, err: idempotency.ErrInFlight},
 			} {
 				t.Run(name+" "+outcome, func(t *testing.T) {
 					t.Parallel()
@@ -54,7 +54,7 @@ func TestDuplicateOutcomeDependsOnFirstDelivery(t *testing.T) {
 						requireError(t, err, test.err)
 					}
 					if err == nil && result.Replayed != test.replayed {
-						t.Errorf("got %+v", result)
+						t.Errorf("got %+v, want Replayed %t", result, test.replayed)
 					}
 					requireReplay(t, duplicates, id)
 					assertOrderCount(t, db, id, 1)
@@ -73,18 +73,18 @@ func TestWaitingHoldsNoConnection(t *testing.T) {
 		holder := holdKey(t, openDB(t, dbOptions{dsn: dsn}), "s", "evt", nil)
 		duplicate := startOrderCall(db, "evt", idempotency.WithWait(longTimeout))
 		for rounds := 1; rounds <= 5; rounds++ {
-			eventually(t, "the duplicate asks again", func() bool { return trace.count("rollback") >= rounds })
+			eventually(t, "the duplicate polls again", func() bool { return trace.count("rollback") >= rounds })
 			assertOrderCount(t, db, "evt", 0)
 		}
 		holder.release(nil)
 		if result, err := duplicate.wait(t); err != nil || !result.Replayed {
-			t.Errorf("%+v, %v", result, err)
+			t.Errorf("got %+v, %v; want a replay", result, err)
 		}
 	}, testdb.RowLocks)
 }
 
-// A storm of duplicates queues in memory until there is an answer: it takes one connection, however large it is, and
-// none beside its holder's if that is in the same process.
+// A burst of duplicates queues in memory until there is a response. It uses one connection whatever its size, and none
+// besides the holder's if that is in the same process.
 func TestBurstOfDuplicatesUsesOneConnection(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -94,14 +94,14 @@ func TestBurstOfDuplicatesUsesOneConnection(t *testing.T) {
 				dsn := testdb.Of(t).DSN(t)
 				db, trace := openTraced(t, dbOptions{dsn: withShortBusyTimeout(dsn)})
 				var mu sync.Mutex
-				var busy, most int // the connections that are in a transaction
+				var busy, peak int // These count the connections that are in a transaction.
 				trace.beforeEach(func(_ *pgx.Conn, text string) {
 					mu.Lock()
 					defer mu.Unlock()
 					switch stepOf(text) {
 					case "begin":
 						busy++
-						most = max(most, busy)
+						peak = max(peak, busy)
 					case "commit", "rollback":
 						if text != "COMMIT; BEGIN" { // SQLite keeps the connection until the rollback that follows.
 							busy--
@@ -118,49 +118,50 @@ func TestBurstOfDuplicatesUsesOneConnection(t *testing.T) {
 					duplicates = append(duplicates, startOrderCall(db, "evt", idempotency.WithWait(longTimeout)))
 				}
 				if !sameProcess {
-					eventually(t, "one of them asks a few times", func() bool { return trace.count("rollback") >= 5 })
+					eventually(t, "one duplicate has polled five times", func() bool { return trace.count("rollback") >= 5 })
 				}
 				mu.Lock()
-				if most != 1 {
-					t.Errorf("%d connections at once, want 1", most)
+				if peak != 1 {
+					t.Errorf("got %d concurrent transactions, want 1", peak)
 				}
 				mu.Unlock()
 				holder.release(nil)
 				for _, call := range duplicates {
 					if result, err := call.wait(t); err != nil || !result.Replayed {
-						t.Errorf("%+v, %v", result, err)
+						t.Errorf("got %+v, %v; want a replay", result, err)
 					}
 				}
 				trace.beforeEach(nil)
-				if most > 16 {
-					t.Errorf("%d connections at once look for the answer, want 16 at most", most)
+				if peak > 16 {
+					t.Errorf("got %d concurrent lookups of the response, want at most 16", peak)
 				}
 			})
 		}
 	})
 }
 
-// Duplicates of an event that was answered long ago don't wait for each other: nobody is told that the event is in
-// flight, though the database is far away.
+// Duplicates of an event that completed long ago do not wait for each other, so none gets ErrInFlight even with high
+// network latency.
 func TestDuplicatesOfCompletedEventAreNotInFlight(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db, trace := openTraced(t, dbOptions{maxConns: 40})
 		requireProcessed(t, db, "evt")
-		trace.beforeEach(func(*pgx.Conn, string) { time.Sleep(10 * time.Millisecond) }) // the network
+		// Simulate network latency.
+		trace.beforeEach(func(*pgx.Conn, string) { time.Sleep(10 * time.Millisecond) })
 		var duplicates []*asyncCall
 		for range 200 {
 			duplicates = append(duplicates, startOrderCall(db, "evt", idempotency.WithWait(500*time.Millisecond)))
 		}
 		for _, call := range duplicates {
 			if result, err := call.wait(t); err != nil || !result.Replayed {
-				t.Errorf("%+v, %v", result, err)
+				t.Errorf("got %+v, %v; want a replay", result, err)
 			}
 		}
 	})
 }
 
-// A call that does not wait is told from memory that another call of its process has won the key.
+// With a wait of zero, a call learns from memory that another call in its process holds the key.
 func TestZeroWaitReturnsInFlightWithoutSQL(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

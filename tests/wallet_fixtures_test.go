@@ -49,6 +49,6 @@ func creditWallet(db *gorm.DB, id int) error {
 func assertBalance(t *testing.T, db *gorm.DB, id, want int) {
 	t.Helper()
 	if got := queryValue[int](t, db, "SELECT balance FROM wallets WHERE id = ?", id); got != want {
-		t.Errorf("wallet %d has %d, want %d", id, got, want)
+		t.Errorf("wallet %d: got balance %d, want %d", id, got, want)
 	}
 }

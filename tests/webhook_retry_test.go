@@ -28,7 +28,8 @@ func deliverFromGitHub(db *gorm.DB, id string, handle func(tx *gorm.DB) error) i
 	return w.Code
 }
 
-// Wherever the link to the database breaks, and however the handler writes, the only delivery has one effect.
+// GitHub does not redeliver, so the endpoint retries. Wherever the database connection is cut, and however the handler
+// writes, the event is processed exactly once.
 func TestEndpointRetriesConnectionLossAtEveryStep(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -76,7 +77,7 @@ func TestEndpointRetriesConnectionLossAtEveryStep(t *testing.T) {
 							id := fmt.Sprint(step, "-", fault)
 							status := deliverFromGitHub(db, id, func(tx *gorm.DB) error { return write(db, tx, id) })
 							if got := countOrders(t, direct, id); status/100 != 2 || got != 1 {
-								t.Errorf("cut at %.40q: answered %d, %d effects", cut.Load(), status, got)
+								t.Errorf("cut at %.40q: got status %d and %d orders, want 2xx and 1", cut.Load(), status, got)
 							}
 							reached = cut.Load() != nil
 						}
@@ -87,7 +88,7 @@ func TestEndpointRetriesConnectionLossAtEveryStep(t *testing.T) {
 	}, testdb.Server)
 }
 
-// The server may learn of a lost connection later than the client. Until then the failed attempt holds the key.
+// The server may detect a lost connection later than the client. Until then the failed attempt holds the key.
 func TestEndpointWaitsForItsOwnLostAttempt(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -118,7 +119,7 @@ func TestEndpointWaitsForItsOwnLostAttempt(t *testing.T) {
 			return placeOrder("e")(tx)
 		})
 		if status != http.StatusCreated {
-			t.Errorf("answered %d", status)
+			t.Errorf("got status %d, want 201", status)
 		}
 		assertOrderCount(t, db, "e", 1)
 	}, testdb.Server)

@@ -15,13 +15,14 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// paymentGateway charges once for each key, as banks do.
+// paymentGateway is a fake payment provider that charges once per idempotency key.
 type paymentGateway struct {
 	mu       sync.Mutex
 	requests int
 	charges  map[string]string
 	err      error
-	proceed  chan struct{} // closed when it answers; nil: at once
+	// If proceed is not nil, charge blocks until it is closed.
+	proceed chan struct{}
 }
 
 func (gateway *paymentGateway) charge(_ context.Context, key string) (string, error) {
@@ -50,11 +51,11 @@ func (gateway *paymentGateway) assertCounts(t testing.TB, requests, charges int)
 	gateway.mu.Lock()
 	defer gateway.mu.Unlock()
 	if gateway.requests != requests || len(gateway.charges) != charges {
-		t.Errorf("%d requests and %d charges, want %d and %d", gateway.requests, len(gateway.charges), requests, charges)
+		t.Errorf("got %d requests and %d charges, want %d and %d", gateway.requests, len(gateway.charges), requests, charges)
 	}
 }
 
-// pay delivers an event that charges a card, and records that.
+// pay delivers an event that charges a card in WithBefore, and records the charge in its handler.
 func pay(db *gorm.DB, gateway *paymentGateway, id string, end error, opts ...idempotency.Option) (string, *idempotency.Result, error) {
 	var charge string
 	return idempotency.DoValue(db, "s", id, nil, func(tx *gorm.DB) (string, error) {
@@ -65,8 +66,8 @@ func pay(db *gorm.DB, gateway *paymentGateway, id string, end error, opts ...ide
 	}))...)
 }
 
-// The work before the transaction holds no connection, has the same key at each attempt, and is not done for an event
-// that has taken effect.
+// The WithBefore function holds no connection, receives the same key on every attempt, and does not run for an event
+// that has been processed.
 func TestWithBeforeRunsOnlyForUnprocessedEvents(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -81,13 +82,13 @@ func TestWithBeforeRunsOnlyForUnprocessedEvents(t *testing.T) {
 		for range 2 {
 			charge, _, err := pay(db, gateway, "e", nil)
 			if charge != "charge 1" || err != nil {
-				t.Errorf("told %q, %v", charge, err)
+				t.Errorf("got %q, %v; want charge 1", charge, err)
 			}
 		}
 		gateway.assertCounts(t, 3, 1)
 		assertOrderCount(t, db, "e", 1)
 		_, err = idempotency.Do(db, "s", "e", []byte("other"), mustNotRun(t), idempotency.WithBefore(func(context.Context, string) error {
-			t.Error("it runs for another payload")
+			t.Error("WithBefore ran for a different payload")
 			return nil
 		}))
 		assertError(t, err, idempotency.ErrDigestMismatch)
@@ -98,22 +99,22 @@ func TestWithBeforeRunsOnlyForUnprocessedEvents(t *testing.T) {
 		pool, _ := db.DB()
 		_, err = idempotency.Do(db, "s", "keys", nil, placeOrder("keys"), idempotency.WithBefore(func(_ context.Context, key string) error {
 			if used := pool.Stats().InUse; used != 0 || len(key) != 36 {
-				t.Errorf("%d connections are in use, and the key is %q", used, key)
+				t.Errorf("got %d connections in use and key %q, want 0 and a key of 36 characters", used, key)
 			}
 			return nil
 		}))
 		assertNoError(t, err)
 		if _, err := idempotency.Replay(db, "s", "new", nil, idempotency.WithBefore(func(context.Context, string) error {
-			t.Error("it runs for a replay")
+			t.Error("WithBefore ran for Replay")
 			return nil
 		})); !errors.Is(err, idempotency.ErrKeyNotFound) {
-			t.Errorf("replay: %v", err)
+			t.Errorf("Replay: got %v, want ErrKeyNotFound", err)
 		}
 	})
 }
 
-// Deliveries of one process wait for the one that is at the bank. Those that do not wait are told at once. Another
-// process asks the bank too.
+// Duplicates in one process wait for the delivery that is calling the gateway, or get ErrInFlight immediately if their
+// wait is zero. Another process calls the gateway too.
 func TestDuplicatesWaitForWithBefore(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -124,11 +125,11 @@ func TestDuplicatesWaitForWithBefore(t *testing.T) {
 		for n := range 20 {
 			callers.Go(func() {
 				if charge, _, err := pay(processes[n%2], gateway, "e", nil, idempotency.WithWait(longTimeout)); charge != "charge 1" || err != nil {
-					t.Errorf("told %q, %v", charge, err)
+					t.Errorf("got %q, %v; want charge 1", charge, err)
 				}
 			})
 		}
-		eventually(t, "both processes are at the bank", func() bool {
+		eventually(t, "both processes are calling the gateway", func() bool {
 			gateway.mu.Lock()
 			defer gateway.mu.Unlock()
 			return gateway.requests == 2
@@ -144,8 +145,8 @@ func TestDuplicatesWaitForWithBefore(t *testing.T) {
 	})
 }
 
-// What would happen again with the work before the transaction is refused, and so is that work where the transaction
-// has begun.
+// Writes in a WithBefore function are rejected, because a retry would repeat them. WithBefore itself is rejected in
+// joined calls and batches.
 func TestWithBeforeRejectsWritesAndUnsupportedCalls(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -183,20 +184,20 @@ func TestWithBeforeRejectsWritesAndUnsupportedCalls(t *testing.T) {
 				want: idempotency.ErrRefused,
 			},
 			"a read": {do: func(ctx context.Context) error { return db.WithContext(ctx).Find(&[]order{}).Error }},
-			"a write outside, as meant": {do: func(ctx context.Context) error {
+			"a write with WithoutScope": {do: func(ctx context.Context) error {
 				return insertOrder(db.WithContext(idempotency.WithoutScope(ctx)), "outside")
 			}},
 		} {
 			_, err := idempotency.Do(db, "s", name, nil, placeOrder(name), idempotency.WithBefore(func(ctx context.Context, _ string) error { return test.do(ctx) }))
 			if !errors.Is(err, test.want) {
-				t.Errorf("%s: %v, want %v", name, err, test.want)
+				t.Errorf("%s: got %v, want %v", name, err, test.want)
 			}
 		}
 		assertOrderCount(t, db, "x", 0)
 		assertOrderCount(t, db, "outside", 1)
 
 		option := idempotency.WithBefore(func(context.Context, string) error {
-			t.Error("it runs")
+			t.Error("WithBefore ran, want it to be rejected")
 			return nil
 		})
 		assertError(t, db.Transaction(func(tx *gorm.DB) error {
@@ -208,7 +209,7 @@ func TestWithBeforeRejectsWritesAndUnsupportedCalls(t *testing.T) {
 	})
 }
 
-// After a panic before the transaction the next delivery goes on.
+// After a panic in the WithBefore function, the next delivery is processed.
 func TestPanicInWithBeforeReleasesKey(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -217,13 +218,13 @@ func TestPanicInWithBeforeReleasesKey(t *testing.T) {
 		func() {
 			defer func() {
 				if recover() != secret {
-					t.Error("the panic is lost")
+					t.Error("the panic did not reach the caller")
 				}
 			}()
 			_, _ = idempotency.Do(db, "s", "e", nil, mustNotRun(t), idempotency.WithBefore(func(context.Context, string) error { panic(secret) }))
 		}()
 		if len(observed.all) != 1 || observed.all[0].Kind != idempotency.Failed {
-			t.Errorf("observed %+v", observed.all)
+			t.Errorf("got observations %+v, want 1 failure", observed.all)
 		}
 		requireProcessed(t, db, "e")
 	})
