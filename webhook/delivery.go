@@ -11,21 +11,21 @@ import (
 
 // delivery is a request that takes effect once.
 type delivery struct {
-	source, id string
-	earlier    string // id under which an earlier version has stored the event; "" or id: none
-	shared     bool   // the earlier id, by events of different payloads
-	body       []byte // that the handler reads
-	payload    []byte // that has to be the same each time
-	redacted   bool   // the payload cannot match a stored digest of the original
-	opts       []idempotency.Option
-	single     bool // the handler can run once: some routers go on behind it, and would run nothing the second time
+	source, id      string
+	earlierID       string // id under which an earlier version has stored the event; "" or id: none
+	earlierIDShared bool   // the earlier id, by events of different payloads
+	body            []byte // that the handler reads
+	payload         []byte // that has to be the same each time
+	redacted        bool   // the payload cannot match a stored digest of the original
+	opts            []idempotency.Option
+	handlerRunsOnce bool // the handler can run once: some routers go on behind it, and would run nothing the second time
 }
 
 // run makes a delivery whose event handle handles, once.
 type run func(handle func(tx *gorm.DB) error) (*idempotency.Result, error)
 
 // errEarlier: an earlier version works on the event at this moment.
-var errEarlier = fmt.Errorf("%w under its earlier id", idempotency.ErrInFlight)
+var errEarlierInFlight = fmt.Errorf("%w under its earlier id", idempotency.ErrInFlight)
 
 // do claims the delivery's id and runs handle, as [idempotency.Do] does. An event that an earlier version has stored
 // under another id has the answer that was given then: before is that.
@@ -34,17 +34,17 @@ func (d delivery) do(db *gorm.DB, handle func(tx *gorm.DB) error) (result *idemp
 	claimed := false
 	result, err = idempotency.Do(db, d.source, d.id, d.payload, func(tx *gorm.DB) error {
 		claimed = true
-		if d.earlier == "" || d.earlier == d.id {
+		if d.earlierID == "" || d.earlierID == d.id {
 			return handle(tx)
 		}
-		before, err = idempotency.Replay(tx, d.source, d.earlier, d.payload, d.opts...)
+		before, err = idempotency.Replay(tx, d.source, d.earlierID, d.payload, d.opts...)
 		switch {
 		case err == nil:
 			return idempotency.RespondRaw(tx, before.Status, before.Header, before.Body)
-		case errors.Is(err, idempotency.ErrKeyNotFound), d.shared && errors.Is(err, idempotency.ErrDigestMismatch):
+		case errors.Is(err, idempotency.ErrKeyNotFound), d.earlierIDShared && errors.Is(err, idempotency.ErrDigestMismatch):
 			return handle(tx)
 		case errors.Is(err, idempotency.ErrInFlight):
-			return errEarlier
+			return errEarlierInFlight
 		}
 		return err
 	}, d.opts...)

@@ -15,9 +15,9 @@ import (
 
 // endpoint is where requests arrive. It tells clients, operators and metrics what did not take effect.
 type endpoint struct {
-	db       *gorm.DB
-	config   idempotency.Config
-	inFlight int // the status while another delivery of the event is being worked on
+	db             *gorm.DB
+	config         idempotency.Config
+	inFlightStatus int // the status while another delivery of the event is being worked on
 
 	emptySuccess *Reply // see Sender
 }
@@ -35,30 +35,30 @@ func newEndpoint(db *gorm.DB, s Sender) endpoint {
 	if warning != "" {
 		db.Logger.Warn(context.Background(), "%s", warning)
 	}
-	return endpoint{db: db, config: config, inFlight: http.StatusServiceUnavailable, emptySuccess: s.emptySuccess}
+	return endpoint{db: db, config: config, inFlightStatus: http.StatusServiceUnavailable, emptySuccess: s.emptySuccess}
 }
 
 // maxResponseBytes applies if Config.MaxResponseBytes sets no limit.
 const maxResponseBytes = 256 << 20
 
-// answerLimit is the size of an answer that can be stored.
-func (e endpoint) answerLimit() int {
+// responseLimit is the size of an answer that can be stored.
+func (e endpoint) responseLimit() int {
 	if e.config.MaxResponseBytes < 0 {
 		return maxResponseBytes
 	}
 	return e.config.MaxResponseBytes
 }
 
-// reply answers what is no event.
-func (e endpoint) reply(w http.ResponseWriter, r *http.Request, reply *Reply) {
+// writeReply answers what is no event.
+func (e endpoint) writeReply(w http.ResponseWriter, r *http.Request, reply *Reply) {
 	if reply.Warning != "" {
 		e.db.Logger.Warn(r.Context(), "webhook: %s %s: %s", r.Method, r.URL.EscapedPath(), reply.Warning)
 	}
-	write(w, cmp.Or(reply.Status, http.StatusOK), reply.Header, reply.Body)
+	writeResponse(w, cmp.Or(reply.Status, http.StatusOK), reply.Header, reply.Body)
 }
 
-// respondWith writes the result of a delivery.
-func (e endpoint) respondWith(w http.ResponseWriter, result *idempotency.Result) {
+// respondWithResult writes the result of a delivery.
+func (e endpoint) respondWithResult(w http.ResponseWriter, result *idempotency.Result) {
 	if result.Replayed {
 		w.Header().Set("Idempotent-Replayed", "true")
 	}
@@ -71,25 +71,25 @@ func (e endpoint) respond(w http.ResponseWriter, status int, header http.Header,
 	expectsContent := e.emptySuccess != nil && status >= http.StatusOK && status < http.StatusNoContent
 	hasContent := len(body) > 0 || header.Get("Content-Type") != "" || w.Header().Get("Content-Type") != ""
 	if !expectsContent || hasContent {
-		write(w, status, header, body)
+		writeResponse(w, status, header, body)
 		return
 	}
 	completed := http.Header{}
 	maps.Copy(completed, header)
 	maps.Copy(completed, e.emptySuccess.Header.Clone())
 	completed.Del("Content-Length")
-	write(w, status, completed, e.emptySuccess.Body)
+	writeResponse(w, status, completed, e.emptySuccess.Body)
 }
 
 // errAbandoned: the server closes the connection then.
-var errAbandoned = errors.New("the handler has panicked, or ended its goroutine")
+var errHandlerAborted = errors.New("the handler has panicked, or ended its goroutine")
 
 // watch makes a delivery, and leaves a line in the log if the handler does not come back.
 func (e endpoint) watch(r *http.Request, event Event, do run, handle func(tx *gorm.DB) error) (*idempotency.Result, error) {
 	returned := false
 	defer func() {
 		if !returned {
-			e.log(r, event, 0, errAbandoned)
+			e.logFailure(r, event, 0, errHandlerAborted)
 		}
 	}()
 	result, err := do(handle)
@@ -99,15 +99,15 @@ func (e endpoint) watch(r *http.Request, event Event, do run, handle func(tx *go
 
 // fail answers a request that had no effect.
 func (e endpoint) fail(w http.ResponseWriter, r *http.Request, event Event, err error) {
-	e.log(r, event, problem(w, err, e.inFlight), err)
-	if refused(err) {
+	e.logFailure(r, event, writeProblem(w, err, e.inFlightStatus), err)
+	if isRejection(err) {
 		e.observe(r.Context(), idempotency.Observation{Kind: idempotency.Refused, Source: event.Source, EventID: event.ID, Err: err})
 	}
 }
 
-// log leaves a line for an event that had no effect, by which an operator finds it. It has no payload. Status 0 is no
+// logFailure leaves a line for an event that had no effect, by which an operator finds it. It has no payload. Status 0 is no
 // answer.
-func (e endpoint) log(r *http.Request, event Event, status int, err error) {
+func (e endpoint) logFailure(r *http.Request, event Event, status int, err error) {
 	gone := r.Context().Err() != nil && errors.Is(err, context.Canceled)
 	line := fmt.Sprintf("webhook: %s %s: ", r.Method, r.URL.EscapedPath())
 	if event.ID != "" {
@@ -120,7 +120,7 @@ func (e endpoint) log(r *http.Request, event Event, status int, err error) {
 	switch {
 	case errors.Is(err, idempotency.ErrInFlight):
 		e.db.Logger.Info(r.Context(), "%s", line)
-	case gone && e.inFlight == http.StatusConflict: // the client of an API knows that it went away
+	case gone && e.inFlightStatus == http.StatusConflict: // the client of an API knows that it went away
 	case status/100 == 4:
 		e.db.Logger.Warn(r.Context(), "%s", line)
 	default:

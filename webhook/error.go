@@ -32,7 +32,7 @@ func Error(w http.ResponseWriter, r *http.Request, err error) {
 	if r.Header.Get(keyHeader) != "" {
 		inFlight = http.StatusConflict
 	}
-	problem(w, err, inFlight)
+	writeProblem(w, err, inFlight)
 }
 
 // problems are the errors that a client is told of, the first one that fits.
@@ -44,26 +44,26 @@ var problems = []struct {
 	{idempotency.ErrInFlight, 0, "The first delivery or request with this id is still being worked on."},
 	{ErrBody, http.StatusBadRequest, "The body is incomplete, or is no JSON: a webhook needs the content type application/json."},
 	{idempotency.ErrResponseTooLarge, http.StatusInternalServerError, "The answer is too large: see Config.MaxResponseBytes."},
-	{errElsewhere, http.StatusInternalServerError, "The handler's answer did not come through the middleware, so all is undone: see the log."},
+	{errResponseBypassed, http.StatusInternalServerError, "The handler's answer did not come through the middleware, so all is undone: see the log."},
 	{errHandler, http.StatusInternalServerError, ""}, // what follows is about the request, and not about what its handler has tried
 	{idempotency.ErrDigestMismatch, http.StatusUnprocessableEntity, "This id came before with another payload, or for another request."},
 	{idempotency.ErrInvalidKey, http.StatusBadRequest, "The event ID or the Idempotency-Key header is missing or malformed."},
 	{ErrSignature, http.StatusUnauthorized, "The signature is missing, wrong or too old: compare the secrets on both sides."},
-	{errOwner, http.StatusUnauthorized, "The request is not authenticated: it has no owner."},
-	{errRead, http.StatusInternalServerError, "Other code has read the request's body before, and has to put it back."},
-	{errSlow, http.StatusServiceUnavailable, "The body did not arrive in time."},
+	{errNoOwner, http.StatusUnauthorized, "The request is not authenticated: it has no owner."},
+	{errBodyConsumed, http.StatusInternalServerError, "Other code has read the request's body before, and has to put it back."},
+	{errBodyTimeout, http.StatusServiceUnavailable, "The body did not arrive in time."},
 	{errBodyTooLarge, http.StatusRequestEntityTooLarge, "The body is too large: see Sender.MaxBody and webhook.MaxBody."},
 }
 
 var (
 	errHandler      = errors.New("webhook: the handler failed")
-	errOwner        = errors.New("webhook: the request has no owner")
-	errRead         = errors.New("webhook: other code has read the request's body before, and has to put it back: r.Body = io.NopCloser(bytes.NewReader(body))")
-	errSlow         = errors.New("webhook: the body did not arrive in time")
+	errNoOwner      = errors.New("webhook: the request has no owner")
+	errBodyConsumed = errors.New("webhook: other code has read the request's body before, and has to put it back: r.Body = io.NopCloser(bytes.NewReader(body))")
+	errBodyTimeout  = errors.New("webhook: the body did not arrive in time")
 	errBodyTooLarge = errors.New("webhook: the body is too large")
 )
 
-func problem(w http.ResponseWriter, err error, inFlight int) (status int) {
+func writeProblem(w http.ResponseWriter, err error, inFlight int) (status int) {
 	status = http.StatusInternalServerError
 	detail := ""
 	for _, known := range problems {
@@ -86,12 +86,12 @@ func problem(w http.ResponseWriter, err error, inFlight int) (status int) {
 	return status
 }
 
-// refused reports whether a request was refused before any database work.
-func refused(err error) bool {
+// isRejection reports whether a request was refused before any database work.
+func isRejection(err error) bool {
 	if errors.Is(err, errHandler) {
 		return false
 	}
-	for _, early := range []error{ErrBody, idempotency.ErrInvalidKey, ErrSignature, errOwner, errRead, errSlow, errBodyTooLarge} {
+	for _, early := range []error{ErrBody, idempotency.ErrInvalidKey, ErrSignature, errNoOwner, errBodyConsumed, errBodyTimeout, errBodyTooLarge} {
 		if errors.Is(err, early) {
 			return true
 		}
@@ -116,9 +116,9 @@ func readBody(w http.ResponseWriter, r *http.Request, limit int64) ([]byte, erro
 	case errors.As(err, &tooLarge):
 		return nil, errBodyTooLarge
 	case errors.Is(err, os.ErrDeadlineExceeded):
-		return nil, errSlow
+		return nil, errBodyTimeout
 	case errors.Is(err, http.ErrBodyReadAfterClose) || err == nil && (short || parsed):
-		return nil, errRead
+		return nil, errBodyConsumed
 	case err != nil:
 		return nil, ErrBody
 	}

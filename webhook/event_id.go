@@ -42,32 +42,32 @@ func EventID(db *gorm.DB, sender Sender, opts ...idempotency.Option) func(http.H
 		sender.Verify = func(http.Header, []byte) error { return nil }
 	}
 	e := newEndpoint(db, sender)
-	around := around{endpoint: e, commit: sender.Commit, commitsByDefault: func(status int) bool { return status >= 200 && status <= 299 }}
+	around := middleware{endpoint: e, commit: sender.Commit, commitsByDefault: func(status int) bool { return status >= 200 && status <= 299 }}
 	options := sender.options(e.config, opts)
 	warnedOfProbe := new(atomic.Bool) // shared, because router adapters apply the middleware for each request
 	return func(next http.Handler) http.Handler {
-		mounted := &eventMount{mount: mount{around: around, next: next}, sender: sender, options: options, warnedOfProbe: warnedOfProbe}
+		mounted := &eventHandler{wrappedHandler: wrappedHandler{middleware: around, next: next}, sender: sender, options: options, warnedOfProbe: warnedOfProbe}
 		return http.HandlerFunc(mounted.serveRequest)
 	}
 }
 
-// eventMount is EventID applied to one handler.
-type eventMount struct {
-	mount
+// eventHandler is EventID applied to one handler.
+type eventHandler struct {
+	wrappedHandler
 
 	sender        Sender
 	options       eventOptions
 	warnedOfProbe *atomic.Bool
 }
 
-func (m *eventMount) serveRequest(w http.ResponseWriter, r *http.Request) {
+func (m *eventHandler) serveRequest(w http.ResponseWriter, r *http.Request) {
 	body, err := readBody(w, r, m.sender.MaxBody)
 	if err != nil {
 		m.fail(w, r, Event{Source: m.sender.Source}, err)
 		return
 	}
 	if m.sender.isDeclaredHandshake(r, body) {
-		pass(w, r, body, m.next)
+		forward(w, r, body, m.next)
 		return
 	}
 	event, reply, err := m.sender.parse(r, body)
@@ -75,48 +75,48 @@ func (m *eventMount) serveRequest(w http.ResponseWriter, r *http.Request) {
 	case err != nil:
 		m.serveInvalid(w, r, event, err)
 	case reply != nil && reply.Unsigned: // which the handler could take for an event
-		m.reply(w, r, reply)
+		m.writeReply(w, r, reply)
 	case reply != nil:
-		pass(w, r, body, m.next)
+		forward(w, r, body, m.next)
 	case m.sender.looksLikeHandshake(r, body): // An ID function that hashes the body accepts any request.
 		m.serveHandshake(w, r)
 	default:
 		event.ID = strings.Clone(event.ID) // Fiber uses a request's memory again, while others wait for this id
 		d := m.sender.delivery(event, m.options)
-		d.single = true
-		m.serve(w, r, d, d.withRetries(r.Context(), m.db))
+		d.handlerRunsOnce = true
+		m.serve(w, r, d, d.withRetry(r.Context(), m.db))
 	}
 }
 
 // serveInvalid handles a request that failed verification or has no event ID.
-func (m *eventMount) serveInvalid(w http.ResponseWriter, r *http.Request, event Event, err error) {
+func (m *eventHandler) serveInvalid(w http.ResponseWriter, r *http.Request, event Event, err error) {
 	verified := !errors.Is(err, ErrSignature)
 	requiresID := m.sender.RequestID != nil || m.sender.Handshake != nil
 	switch {
-	case slices.Contains(changing, r.Method):
+	case slices.Contains(mutatingMethods, r.Method):
 		m.fail(w, r, event, err)
 	case m.sender.looksLikeHandshake(r, event.Body):
 		m.serveHandshake(w, r)
 	case verified && !requiresID:
 		m.warnUnprotected(r)
-		pass(w, r, event.Body, m.next)
+		forward(w, r, event.Body, m.next)
 	default:
 		m.fail(w, r, event, fmt.Errorf("%w; if this request is a handshake, accept it in Sender.Handshake", err))
 	}
 }
 
 // serveHandshake passes on a request that the default rule takes for a handshake, and warns if it could be an event.
-func (m *eventMount) serveHandshake(w http.ResponseWriter, r *http.Request) {
+func (m *eventHandler) serveHandshake(w http.ResponseWriter, r *http.Request) {
 	// A plain GET is usually a periodic probe, but could be a callback that has its ID in the path.
 	plainGet := r.Method == http.MethodGet && !hasChallenge(r)
 	firstPlainGet := plainGet && !m.warnedOfProbe.Swap(true)
 	if firstPlainGet || !hasOnlyHandshakeParameters(r.URL.Query()) {
 		m.warnUnprotected(r)
 	}
-	pass(w, r, nil, m.next)
+	forward(w, r, nil, m.next)
 }
 
-func (m *eventMount) warnUnprotected(r *http.Request) {
+func (m *eventHandler) warnUnprotected(r *http.Request) {
 	m.db.Logger.Warn(r.Context(), "webhook: %s %s: a request for source %q has no event ID and reaches the handler unprotected: "+
 		"set Sender.RequestID if it is an event, or Sender.Handshake if it is not", r.Method, r.URL.EscapedPath(), m.sender.Source)
 }

@@ -22,7 +22,7 @@ import (
 // GitLab does not retry. [Handler] retries transient database failures while GitLab waits. An event can be resent
 // manually for seven days. A resent event has [REDACTED] in place of email addresses, so payloads are not compared.
 func GitLab(tokens ...string) Sender {
-	need("GitLab", tokens)
+	requireSecrets("GitLab", tokens)
 	keys := standardKeys(slices.DeleteFunc(slices.Clone(tokens), func(token string) bool { return !strings.HasPrefix(token, "whsec_") }))
 	return Sender{
 		Source:     "gitlab",

@@ -112,5 +112,5 @@ func (s Sender) probeID(r *http.Request, body []byte) (id string, err error) {
 			err = errIDPanicked
 		}
 	}()
-	return s.id(r, body)
+	return s.eventID(r, body)
 }

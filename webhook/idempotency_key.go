@@ -79,22 +79,22 @@ func IdempotencyKey(db *gorm.DB, owner func(*http.Request) string, opts ...Optio
 	for _, opt := range opts {
 		opt(&s)
 	}
-	around := around{
-		endpoint:         endpoint{db: db, config: config, inFlight: http.StatusConflict},
+	around := middleware{
+		endpoint:         endpoint{db: db, config: config, inFlightStatus: http.StatusConflict},
 		commit:           *s.commit,
-		commitsByDefault: func(status int) bool { return !slices.Contains(givenBack, status) },
+		commitsByDefault: func(status int) bool { return !slices.Contains(retryableStatuses, status) },
 	}
 	return func(next http.Handler) http.Handler {
-		mounted := &mount{around: around, next: next}
+		mounted := &wrappedHandler{middleware: around, next: next}
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			keys := r.Header.Values(keyHeader)
-			if !slices.Contains(changing, r.Method) || len(keys) == 0 && s.optional {
+			if !slices.Contains(mutatingMethods, r.Method) || len(keys) == 0 && s.optional {
 				next.ServeHTTP(w, r)
 				return
 			}
-			d, err := keyed(w, r, owner(r), keys, s.maxBody, around.config.Sources[source].Digest)
+			d, err := keyed(w, r, owner(r), keys, s.maxBody, around.config.Sources[apiSource].Digest)
 			if err != nil {
-				around.fail(w, r, Event{Source: source}, err)
+				around.fail(w, r, Event{Source: apiSource}, err)
 				return
 			}
 			mounted.serve(w, r, d, func(handle func(*gorm.DB) error) (*idempotency.Result, error) {
@@ -104,21 +104,21 @@ func IdempotencyKey(db *gorm.DB, owner func(*http.Request) string, opts ...Optio
 	}
 }
 
-// source is that of the middleware's requests in the table of keys.
-const source = "http"
+// apiSource is that of the middleware's requests in the table of keys.
+const apiSource = "http"
 
-// changing are the methods that have an effect.
-var changing = []string{http.MethodPost, http.MethodPut, http.MethodPatch, http.MethodDelete}
+// mutatingMethods are the methods that have an effect.
+var mutatingMethods = []string{http.MethodPost, http.MethodPut, http.MethodPatch, http.MethodDelete}
 
-// givenBack are the statuses below 500 that another request may not meet.
-var givenBack = []int{
+// retryableStatuses are the statuses below 500 that another request may not meet.
+var retryableStatuses = []int{
 	http.StatusUnauthorized, http.StatusForbidden, http.StatusRequestTimeout, http.StatusTooEarly, http.StatusTooManyRequests,
 }
 
 // keyed is the delivery that a request with a key is.
 func keyed(w http.ResponseWriter, r *http.Request, owner string, keys []string, maxBody int64, configured idempotency.Digest) (d delivery, err error) {
 	if owner == "" {
-		return d, errOwner
+		return d, errNoOwner
 	}
 	key, err := readKey(keys)
 	if err != nil {
@@ -133,7 +133,7 @@ func keyed(w http.ResponseWriter, r *http.Request, owner string, keys []string, 
 	if len(place) > 512 { // an id has at most 1,024 bytes
 		place = fmt.Sprintf("%x", sha256.Sum256([]byte(place)))
 	}
-	d.source, d.id, d.earlier = source, place+" "+key, place+" "+keys[0]
+	d.source, d.id, d.earlierID = apiSource, place+" "+key, place+" "+keys[0]
 	d.payload = append([]byte(r.URL.RawQuery+"\n"), d.body...)
 	if digest, ok := digestOf(r, configured); ok {
 		d.opts = []idempotency.Option{idempotency.WithDigest(digest)}
@@ -147,9 +147,9 @@ func readKey(lines []string) (string, error) {
 	if len(lines) != 1 {
 		return "", fmt.Errorf("%w: the header %s comes %d times", idempotency.ErrInvalidKey, keyHeader, len(lines))
 	}
-	key := single(lines[0])
+	key := undoubleHeader(lines[0])
 	if quoted, err := strconv.QuotedPrefix(key); err == nil && key[0] == '"' && (quoted == key || key[len(quoted)] == ';') {
-		key = unescape.Replace(quoted[1 : len(quoted)-1])
+		key = keyUnescaper.Replace(quoted[1 : len(quoted)-1])
 	}
 	if key == "" {
 		return "", fmt.Errorf("%w: the header %s is empty", idempotency.ErrInvalidKey, keyHeader)
@@ -157,12 +157,12 @@ func readKey(lines []string) (string, error) {
 	return key, nil
 }
 
-// unescape reads the two escapes that a string in a header can have (RFC 9651).
-var unescape = strings.NewReplacer(`\\`, `\`, `\"`, `"`)
+// keyUnescaper reads the two escapes that a string in a header can have (RFC 9651).
+var keyUnescaper = strings.NewReplacer(`\\`, `\`, `\"`, `"`)
 
-// single is a header's value, of which a proxy may have joined several equal lines by commas. A line may have commas
+// undoubleHeader is a header's value, of which a proxy may have joined several equal lines by commas. A line may have commas
 // of its own.
-func single(value string) string {
+func undoubleHeader(value string) string {
 	parts := strings.Split(value, ",")
 	same := func(a, b string) bool { return strings.TrimSpace(a) == strings.TrimSpace(b) }
 	n := 1 // parts of a line

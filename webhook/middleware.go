@@ -16,24 +16,24 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// around is what the middlewares have in common: an ordinary handler runs in the transaction of a delivery, and its
+// middleware is what the middlewares have in common: an ordinary handler runs in the transaction of a delivery, and its
 // answer waits for the commit.
-type around struct {
+type middleware struct {
 	endpoint
 
 	commit           CommitRule            // the application's rule, or nil
 	commitsByDefault func(status int) bool // for statuses below 500
 }
 
-// errUndone is returned by a handler whose answer is given, and not kept.
-var errUndone error = undone{}
+// errRolledBack is returned by a handler whose answer is given, and not kept.
+var errRolledBack error = rolledBackError{}
 
-type undone struct{}
+type rolledBackError struct{}
 
-func (undone) Error() string { return "webhook: " + undone{}.Reason() }
+func (rolledBackError) Error() string { return "webhook: " + rolledBackError{}.Reason() }
 
 // Reason is what the list of failed events says: see docs/tickets.md.
-func (undone) Reason() string {
+func (rolledBackError) Reason() string {
 	return "rolled back because of the handler's response: its status, RPC status or commit rule"
 }
 
@@ -50,9 +50,9 @@ type handlerState struct {
 	returned atomic.Bool
 }
 
-// mount is a middleware applied to one handler.
-type mount struct {
-	around
+// wrappedHandler is a middleware applied to one handler.
+type wrappedHandler struct {
+	middleware
 
 	next http.Handler
 }
@@ -60,18 +60,18 @@ type mount struct {
 // visit identifies a call of a mount's handler. It includes the path because a handler may rewrite the path and
 // dispatch the request through its router a second time.
 type visit struct {
-	mount *mount
+	mount *wrappedHandler
 	path  string
 }
 
-// pass hands a request on whose body was read.
-func pass(w http.ResponseWriter, r *http.Request, body []byte, next http.Handler) {
+// forward hands a request on whose body was read.
+func forward(w http.ResponseWriter, r *http.Request, body []byte, next http.Handler) {
 	r.Body = io.NopCloser(bytes.NewReader(body))
 	next.ServeHTTP(w, r)
 }
 
 // serveNested handles a request whose key is held by an enclosing call. It rejects a handler that calls itself.
-func (m *mount) serveNested(w http.ResponseWriter, r *http.Request, d delivery, state *handlerState) {
+func (m *wrappedHandler) serveNested(w http.ResponseWriter, r *http.Request, d delivery, state *handlerState) {
 	current := visit{m, r.URL.Path}
 	if _, recursive := state.visits.LoadOrStore(current, true); recursive {
 		m.fail(w, r, Event{Source: d.source, ID: d.id}, idempotency.ErrReentrant)
@@ -79,11 +79,11 @@ func (m *mount) serveNested(w http.ResponseWriter, r *http.Request, d delivery, 
 	}
 	defer state.visits.Delete(current)
 	state.rules.add(m.commit)
-	pass(w, r, d.body, m.next)
+	forward(w, r, d.body, m.next)
 }
 
 // serve runs the handler for the first request of a delivery, and answers all of them. do makes the delivery.
-func (m *mount) serve(w http.ResponseWriter, r *http.Request, d delivery, do run) {
+func (m *wrappedHandler) serve(w http.ResponseWriter, r *http.Request, d delivery, do run) {
 	mine, event := protected{d.source, d.id}, Event{Source: d.source, ID: d.id}
 	if state, nested := r.Context().Value(mine).(*handlerState); nested && !state.returned.Load() {
 		m.serveNested(w, r, d, state)
@@ -93,7 +93,7 @@ func (m *mount) serve(w http.ResponseWriter, r *http.Request, d delivery, do run
 	end := func() {}
 	defer func() { end() }() // as the server does, so that nobody writes by the handler's context from now on
 	result, err := m.watch(r, event, do, func(tx *gorm.DB) error {
-		given = newRecorder(w, m.answerLimit())
+		given = newRecorder(w, m.responseLimit())
 		defer given.leave()
 		end()
 		state := new(handlerState)
@@ -112,26 +112,26 @@ func (m *mount) serve(w http.ResponseWriter, r *http.Request, d delivery, do run
 			}
 		}()
 		m.next.ServeHTTP(given, inner)
-		given.end()
+		given.finish()
 		switch {
 		case !given.touched && r.Context().Value(mark) != nil: // Fiber has copied inner's context, and is about to run the handler
-			m.db.Logger.Error(r.Context(), "%s", errLater.Error()) // Fiber does not say why somebody panicked
-			panic(errLater)                                        // nothing else keeps Fiber from running the handler
-		case given.elsewhere(), given.unanswered():
-			return errElsewhere
+			m.db.Logger.Error(r.Context(), "%s", errHandlerDeferred.Error()) // Fiber does not say why somebody panicked
+			panic(errHandlerDeferred)                                        // nothing else keeps Fiber from running the handler
+		case given.bypassed(), given.leftToRouter():
+			return errResponseBypassed
 		}
 		return m.storeOrRollBack(tx, r, given, &state.rules)
 	})
 	switch {
 	case result != nil && result.Replayed:
-		m.respondWith(w, result)
+		m.respondWithResult(w, result)
 	case given != nil && err == nil:
 		m.respond(w, given.status, given.sent, given.body.Bytes())
-	case given != nil && errors.Is(err, errUndone):
-		write(w, given.status, given.sent, given.body.Bytes())
-		m.log(r, event, given.status, err)
+	case given != nil && errors.Is(err, errRolledBack):
+		writeResponse(w, given.status, given.sent, given.body.Bytes())
+		m.logFailure(r, event, given.status, err)
 	default:
-		if errors.Is(err, errElsewhere) && given.elsewhere() {
+		if errors.Is(err, errResponseBypassed) && given.bypassed() {
 			_ = http.NewResponseController(w).SetWriteDeadline(time.Unix(1, 0)) // the client must not hear of an effect that is undone
 		}
 		m.fail(w, r, event, err)
@@ -139,7 +139,7 @@ func (m *mount) serve(w http.ResponseWriter, r *http.Request, d delivery, do run
 }
 
 // storeOrRollBack stores a response that commits. For any other it returns an error, which rolls the delivery back.
-func (m *mount) storeOrRollBack(tx *gorm.DB, r *http.Request, response *recorder, rules *commitRules) error {
+func (m *wrappedHandler) storeOrRollBack(tx *gorm.DB, r *http.Request, response *recorder, rules *commitRules) error {
 	// A truncated body cannot be judged, and must not be sent as a success.
 	if response.tooLarge && response.status < http.StatusMultipleChoices {
 		return idempotency.ErrResponseTooLarge
@@ -149,10 +149,10 @@ func (m *mount) storeOrRollBack(tx *gorm.DB, r *http.Request, response *recorder
 		return err
 	}
 	if !failed && rules.accept(response, m.commitsByDefault) {
-		return response.keep(tx)
+		return response.store(tx)
 	}
 	if err := idempotency.TransientError(tx.Statement.Context, nil); err != nil {
-		return fmt.Errorf("%w: %w", errUndone, err)
+		return fmt.Errorf("%w: %w", errRolledBack, err)
 	}
-	return errUndone
+	return errRolledBack
 }

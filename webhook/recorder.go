@@ -117,14 +117,14 @@ func (a *recorder) EnableFullDuplex() error {
 	return http.NewResponseController(a.w).EnableFullDuplex()
 }
 
-// equal compares headers.
-func equal(a, b http.Header) bool { return maps.EqualFunc(a, b, slices.Equal) }
+// equalHeaders compares headers.
+func equalHeaders(a, b http.Header) bool { return maps.EqualFunc(a, b, slices.Equal) }
 
-// end closes the answer.
-func (a *recorder) end() {
+// finish closes the answer.
+func (a *recorder) finish() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.touched = a.status != 0 || !equal(a.header, a.outer)
+	a.touched = a.status != 0 || !equalHeaders(a.header, a.outer)
 	a.send()
 	a.ended = true
 	a.collectTrailers()
@@ -137,7 +137,7 @@ func (a *recorder) end() {
 		}
 	}
 	for name, values := range a.sent {
-		if mended, ok := mend(name, values); ok {
+		if mended, ok := sanitizeHeader(name, values); ok {
 			a.sent[name] = mended
 		} else {
 			delete(a.sent, name)
@@ -150,7 +150,7 @@ const shadowedPrefix = "Idempotent-Header-"
 
 // collectTrailers copies the trailers into sent, and declares all of them in its Trailer header.
 func (a *recorder) collectTrailers() {
-	names := declared(a.sent)
+	names := declaredTrailers(a.sent)
 	for _, name := range names {
 		if values, set := a.header[name]; set {
 			a.sent[name] = values
@@ -176,9 +176,9 @@ func (a *recorder) collectTrailers() {
 	}
 }
 
-// mend makes of a header what a client can read and a row can hold. net/http does the same with line breaks and names,
+// sanitizeHeader makes of a header what a client can read and a row can hold. net/http does the same with line breaks and names,
 // but at the very last, when the answer would have been refused.
-func mend(name string, values []string) (mended []string, ok bool) {
+func sanitizeHeader(name string, values []string) (mended []string, ok bool) {
 	for _, c := range []byte(name) {
 		if c <= ' ' || c >= 0x7f || strings.IndexByte(`()<>@,;:\"/[]?={}`, c) >= 0 {
 			return nil, false
@@ -211,9 +211,9 @@ func (a *recorder) leave() {
 	a.ended = true
 }
 
-// keep stores the answer with the handler's rows: the headers that the handler has changed, and none that are about one
+// store stores the answer with the handler's rows: the headers that the handler has changed, and none that are about one
 // connection or client.
-func (a *recorder) keep(tx *gorm.DB) error {
+func (a *recorder) store(tx *gorm.DB) error {
 	if a.tooLarge {
 		return idempotency.ErrResponseTooLarge
 	}
@@ -230,8 +230,8 @@ func (a *recorder) keep(tx *gorm.DB) error {
 	return idempotency.RespondRaw(tx, a.status, kept, a.body.Bytes())
 }
 
-func write(w http.ResponseWriter, status int, header http.Header, body []byte) {
-	trailers := declared(header)
+func writeResponse(w http.ResponseWriter, status int, header http.Header, body []byte) {
+	trailers := declaredTrailers(header)
 	for name, values := range header {
 		if !slices.Contains(trailers, name) {
 			w.Header()[strings.TrimPrefix(name, shadowedPrefix)] = values
@@ -246,8 +246,8 @@ func write(w http.ResponseWriter, status int, header http.Header, body []byte) {
 	}
 }
 
-// declared are the names of the headers that come behind the body.
-func declared(header http.Header) (names []string) {
+// declaredTrailers are the names of the headers that come behind the body.
+func declaredTrailers(header http.Header) (names []string) {
 	for _, list := range header["Trailer"] {
 		for name := range strings.SplitSeq(list, ",") {
 			names = append(names, http.CanonicalHeaderKey(strings.TrimSpace(name)))

@@ -11,13 +11,13 @@ import (
 )
 
 const (
-	// retryWindow is how long a delivery is retried. GitHub waits for 10 seconds, and never redelivers.
-	retryWindow = 8 * time.Second
-	firstPause  = 50 * time.Millisecond
+	// retryTimeout is how long a delivery is retried. GitHub waits for 10 seconds, and never redelivers.
+	retryTimeout    = 8 * time.Second
+	firstRetryDelay = 50 * time.Millisecond
 )
 
-// attempt is the outcome of one try of a delivery.
-type attempt struct {
+// attemptResult is the outcome of one try of a delivery.
+type attemptResult struct {
 	result *idempotency.Result
 	err    error
 
@@ -25,15 +25,15 @@ type attempt struct {
 	ownFailure bool // the handler failed, and not because of a transient failure of its database
 }
 
-// withRetries retries the delivery after transient database failures, while the provider waits. A delivery inside
+// withRetry retries the delivery after transient database failures, while the provider waits. A delivery inside
 // another's transaction cannot be retried.
-func (d delivery) withRetries(ctx context.Context, db *gorm.DB) run {
+func (d delivery) withRetry(ctx context.Context, db *gorm.DB) run {
 	return func(handle func(tx *gorm.DB) error) (*idempotency.Result, error) {
-		deadline := time.Now().Add(retryWindow)
+		deadline := time.Now().Add(retryTimeout)
 		joined := ctx.Value(protected{}) != nil
 		for retries := 0; ; retries++ {
-			last := d.try(ctx, db, handle)
-			pause := firstPause << retries
+			last := d.attempt(ctx, db, handle)
+			pause := firstRetryDelay << retries
 			if joined || !d.shouldRetry(last, retries) || time.Until(deadline) < pause {
 				return last.result, last.err
 			}
@@ -48,9 +48,9 @@ func (d delivery) withRetries(ctx context.Context, db *gorm.DB) run {
 	}
 }
 
-// try makes one attempt. ctx cancels it only until the handler starts: abandoned requests do not queue for a stuck
+// attempt makes one attempt. ctx cancels it only until the handler starts: abandoned requests do not queue for a stuck
 // database, and a slow handler still completes.
-func (d delivery) try(ctx context.Context, db *gorm.DB, handle func(tx *gorm.DB) error) (a attempt) {
+func (d delivery) attempt(ctx context.Context, db *gorm.DB, handle func(tx *gorm.DB) error) (a attemptResult) {
 	attemptCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	detach := context.AfterFunc(ctx, cancel)
 	defer detach()
@@ -64,12 +64,12 @@ func (d delivery) try(ctx context.Context, db *gorm.DB, handle func(tx *gorm.DB)
 	return a
 }
 
-func (d delivery) shouldRetry(last attempt, retries int) bool {
+func (d delivery) shouldRetry(last attemptResult, retries int) bool {
 	timedOut := errors.Is(last.err, context.DeadlineExceeded) // as after Config.HandlerTimeout
 	switch {
 	case last.handlerRan:
-		return !d.single && !last.ownFailure && !timedOut && idempotency.Transient(last.err)
-	case errors.Is(last.err, errEarlier):
+		return !d.handlerRunsOnce && !last.ownFailure && !timedOut && idempotency.Transient(last.err)
+	case errors.Is(last.err, errEarlierInFlight):
 		return true
 	case errors.Is(last.err, idempotency.ErrInFlight):
 		return retries > 0 // an attempt that lost its connection holds the key until the server notices

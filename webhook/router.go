@@ -12,20 +12,20 @@ import (
 // an effect would be kept without its answer, or an answer without its effect. So all is undone at the first request,
 // with a sentence that names the cure.
 
-const cure = `; gin, Echo and Fiber need the lines of docs/handlers.md, "Routers"`
+const routerAdvice = `; gin, Echo and Fiber need the lines of docs/handlers.md, "Routers"`
 
 var (
-	errElsewhere = errors.New("webhook: the handler's answer did not come through the middleware, so all is undone" + cure)
-	errLater     = errors.New("webhook: the router runs the handler when the middleware has returned, outside of the transaction" + cure)
+	errResponseBypassed = errors.New("webhook: the handler's answer did not come through the middleware, so all is undone" + routerAdvice)
+	errHandlerDeferred  = errors.New("webhook: the router runs the handler when the middleware has returned, outside of the transaction" + routerAdvice)
 )
 
-// elsewhere reports whether a handler that has returned has answered past the recorder.
-func (a *recorder) elsewhere() bool {
-	return written(a.w) && !a.written || !a.touched && !equal(a.w.Header(), a.outer)
+// bypassed reports whether a handler that has returned has answered past the recorder.
+func (a *recorder) bypassed() bool {
+	return written(a.w) && !a.written || !a.touched && !equalHeaders(a.w.Header(), a.outer)
 }
 
-// unanswered reports whether a router may still answer for the handler.
-func (a *recorder) unanswered() bool { return !a.touched && a.router && !wrapsHandler() }
+// leftToRouter reports whether a router may still answer for the handler.
+func (a *recorder) leftToRouter() bool { return !a.touched && a.router && !wrapsHandler() }
 
 // written reports whether an answer has begun, as far as gin's writer and similar ones tell.
 func written(w http.ResponseWriter) bool {

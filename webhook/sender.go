@@ -110,7 +110,7 @@ func (s Sender) parse(r *http.Request, body []byte) (event Event, reply *Reply, 
 	}
 	if reply == nil || !reply.Unsigned {
 		err := s.verify(r, event.Body)
-		if err != nil && len(event.Body) == 0 && slices.Contains(changing, r.Method) {
+		if err != nil && len(event.Body) == 0 && slices.Contains(mutatingMethods, r.Method) {
 			err = fmt.Errorf("%w; the body is empty, or other code has read it before", err)
 		}
 		if err != nil {
@@ -125,14 +125,14 @@ func (s Sender) parse(r *http.Request, body []byte) (event Event, reply *Reply, 
 	if reply != nil {
 		return event, reply, nil
 	}
-	event.ID, err = s.id(r, event.Body)
+	event.ID, err = s.eventID(r, event.Body)
 	if err != nil && !errors.Is(err, ErrBody) {
 		err = fmt.Errorf("%w: %w", idempotency.ErrInvalidKey, err)
 	}
 	return event, nil, err
 }
 
-func (s Sender) id(r *http.Request, body []byte) (string, error) {
+func (s Sender) eventID(r *http.Request, body []byte) (string, error) {
 	if s.RequestID == nil {
 		return s.ID(r.Header, body)
 	}
@@ -169,10 +169,10 @@ func (s Sender) providerIDOf(event Event) string {
 
 // delivery is the event as one that takes effect once.
 func (s Sender) delivery(event Event, options eventOptions) delivery {
-	d := delivery{source: s.Source, id: event.ID, shared: true, body: event.Body, payload: event.Body, opts: options(event)}
+	d := delivery{source: s.Source, id: event.ID, earlierIDShared: true, body: event.Body, payload: event.Body, opts: options(event)}
 	d.redacted = s.isRedactedResend(event)
 	if s.EarlierID != nil {
-		d.earlier, _ = s.EarlierID(event.Header, event.Body) // an event that had no id before was not stored
+		d.earlierID, _ = s.EarlierID(event.Header, event.Body) // an event that had no id before was not stored
 	}
 	return d
 }
@@ -230,7 +230,7 @@ func (s Sender) check(config idempotency.Config) (warning string, err error) {
 func HeaderID(name string) func(http.Header, []byte) (string, error) {
 	return func(header http.Header, _ []byte) (string, error) {
 		if values := header.Values(name); len(values) == 1 && values[0] != "" {
-			return single(values[0]), nil
+			return undoubleHeader(values[0]), nil
 		}
 		return "", fmt.Errorf("the request needs one header %s", name)
 	}
@@ -241,7 +241,7 @@ func FieldID(name string) func(http.Header, []byte) (string, error) {
 	return func(header http.Header, body []byte) (string, error) {
 		var fields map[string]json.RawMessage
 		if err := json.Unmarshal(body, &fields); err != nil {
-			return "", fmt.Errorf("%w: it %s", ErrBody, unreadable(header, body))
+			return "", fmt.Errorf("%w: it %s", ErrBody, describeInvalidJSON(header, body))
 		}
 		var text string
 		if json.Unmarshal(fields[name], &text) == nil && text != "" {
@@ -255,8 +255,8 @@ func FieldID(name string) func(http.Header, []byte) (string, error) {
 	}
 }
 
-// unreadable says why a body is no JSON object, as far as its first bytes show. They are no payload yet.
-func unreadable(header http.Header, body []byte) string {
+// describeInvalidJSON says why a body is no JSON object, as far as its first bytes show. They are no payload yet.
+func describeInvalidJSON(header http.Header, body []byte) string {
 	for _, known := range []struct{ start, what string }{
 		{"\xef\xbb\xbf", "begins with a byte-order mark"},
 		{"\xff\xfe", "is in UTF-16"},
@@ -273,9 +273,9 @@ func unreadable(header http.Header, body []byte) string {
 	return fmt.Sprintf("has %d bytes of the Content-Type %.100q", len(body), header.Get("Content-Type"))
 }
 
-// withReceiver makes an id of two: the event's, and that of the receiver, which several of one event have. A request
+// withReceiverID makes an id of two: the event's, and that of the receiver, which several of one event have. A request
 // that names no receiver has the event's id alone.
-func withReceiver(event, receiver func(http.Header, []byte) (string, error)) func(http.Header, []byte) (string, error) {
+func withReceiverID(event, receiver func(http.Header, []byte) (string, error)) func(http.Header, []byte) (string, error) {
 	return func(header http.Header, body []byte) (string, error) {
 		id, err := event(header, body)
 		if to, missing := receiver(header, body); err == nil && missing == nil {

@@ -18,15 +18,15 @@ const day = 24 * time.Hour
 // Two endpoints of different API versions get each event, with one id and two bodies: give each a Source of its own,
 // and let the handler that is not in charge return [Skip].
 func Stripe(secrets ...string) Sender {
-	need("Stripe", secrets)
+	requireSecrets("Stripe", secrets)
 	id := FieldID("id")
 	return Sender{
 		Source:     "stripe",
 		ID:         id,
 		providerID: id,
 		Verify: func(header http.Header, body []byte) error {
-			timestamp, parts := signatureParts(header.Get("Stripe-Signature"), ",", "t=")
-			return verifyTimed(timestamp, timestamp+".", body, "v1=", parts, secrets)
+			timestamp, parts := parseSignatureHeader(header.Get("Stripe-Signature"), ",", "t=")
+			return verifyTimestamped(timestamp, timestamp+".", body, "v1=", parts, secrets)
 		},
 		Ignore:        []string{"/pending_webhooks"},
 		RetryHorizon:  3 * day,
@@ -45,11 +45,11 @@ func Stripe(secrets ...string) Sender {
 //
 // A ping, which GitHub sends for each new webhook, is answered and is no event.
 func GitHub(secrets ...string) Sender {
-	need("GitHub", secrets)
+	requireSecrets("GitHub", secrets)
 	id := HeaderID("X-GitHub-Delivery")
 	return Sender{
 		Source:     "github",
-		ID:         withReceiver(id, HeaderID("X-GitHub-Hook-ID")),
+		ID:         withReceiverID(id, HeaderID("X-GitHub-Hook-ID")),
 		EarlierID:  id,
 		providerID: id,
 		Verify:     HMAC("X-Hub-Signature-256", "sha256=", hex.EncodeToString, secrets...),
@@ -70,16 +70,16 @@ func GitHub(secrets ...string) Sender {
 // The url_verification by which Slack makes sure of an endpoint is answered, and is no event. Nor is app_rate_limited,
 // which leaves a warning in the log.
 func Slack(secrets ...string) Sender {
-	need("Slack", secrets)
+	requireSecrets("Slack", secrets)
 	id := FieldID("event_id")
 	return Sender{
 		Source:     "slack",
-		ID:         withReceiver(id, FieldID("api_app_id")),
+		ID:         withReceiverID(id, FieldID("api_app_id")),
 		EarlierID:  id,
 		providerID: id,
 		Verify: func(header http.Header, body []byte) error {
 			timestamp := header.Get("X-Slack-Request-Timestamp")
-			return verifyTimed(timestamp, "v0:"+timestamp+":", body, "v0=", []string{header.Get("X-Slack-Signature")}, secrets)
+			return verifyTimestamped(timestamp, "v0:"+timestamp+":", body, "v0=", []string{header.Get("X-Slack-Signature")}, secrets)
 		},
 		Reply: func(_ http.Header, body []byte) *Reply {
 			var sent struct {
@@ -102,15 +102,15 @@ func Slack(secrets ...string) Sender {
 
 // Paddle verifies the header Paddle-Signature, no older than five minutes. It takes the id from the body.
 func Paddle(secrets ...string) Sender {
-	need("Paddle", secrets)
+	requireSecrets("Paddle", secrets)
 	id := FieldID("event_id")
 	return Sender{
 		Source:     "paddle",
 		ID:         id,
 		providerID: id,
 		Verify: func(header http.Header, body []byte) error {
-			timestamp, parts := signatureParts(header.Get("Paddle-Signature"), ";", "ts=")
-			return verifyTimed(timestamp, timestamp+":", body, "h1=", parts, secrets)
+			timestamp, parts := parseSignatureHeader(header.Get("Paddle-Signature"), ";", "ts=")
+			return verifyTimestamped(timestamp, timestamp+":", body, "h1=", parts, secrets)
 		},
 		Ignore:        []string{"/notification_id"},
 		RetryHorizon:  3 * day,
@@ -121,14 +121,14 @@ func Paddle(secrets ...string) Sender {
 // Square verifies the header X-Square-HmacSha256-Signature, which covers the address too: the notification URL, as it
 // is written at Square. It takes the id from the body. A test notification is answered, and is no event.
 func Square(address string, secrets ...string) Sender {
-	need("Square", secrets)
-	needAddress("Square", address)
+	requireSecrets("Square", secrets)
+	requireURL("Square", address)
 	id := FieldID("event_id")
 	return Sender{
 		Source:     "square",
 		ID:         id,
 		providerID: id,
-		Verify:     addressedHMAC(address, "X-Square-HmacSha256-Signature", "", base64.StdEncoding.EncodeToString, secrets),
+		Verify:     urlHMAC(address, "X-Square-HmacSha256-Signature", "", base64.StdEncoding.EncodeToString, secrets),
 		Reply: func(header http.Header, body []byte) *Reply {
 			if kind, _ := FieldID("type")(header, body); kind == "webhooks.test_notification" {
 				return &Reply{}

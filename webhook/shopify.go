@@ -26,7 +26,7 @@ const (
 // Each subscription has its own webhook IDs. An application that subscribes to a topic twice, for example in its
 // configuration and via the API, processes each event twice.
 func Shopify(secrets ...string) Sender {
-	need("Shopify", secrets)
+	requireSecrets("Shopify", secrets)
 	return Sender{
 		Source:     "shopify",
 		ID:         shopifyKey,
@@ -34,7 +34,7 @@ func Shopify(secrets ...string) Sender {
 		providerID: shopifyProviderID,
 		Verify: func(header http.Header, body []byte) error {
 			name := shopifyName(header, shopifySignature)
-			return addressedHMAC("", name, "", base64.StdEncoding.EncodeToString, secrets)(header, body)
+			return urlHMAC("", name, "", base64.StdEncoding.EncodeToString, secrets)(header, body)
 		},
 		RetryHorizon: 4 * time.Hour,
 		MaxBody:      10 << 20, // a product may have 2,048 variants

@@ -16,7 +16,7 @@ import (
 // The request by which a sender makes sure of an endpoint, with the header Webhook-Challenge, is answered, and is no
 // event.
 func StandardWebhooks(source string, secrets ...string) Sender {
-	need("StandardWebhooks", secrets)
+	requireSecrets("StandardWebhooks", secrets)
 	keys := standardKeys(secrets)
 	id := func(header http.Header, body []byte) (string, error) {
 		return HeaderID(standardwebhooks.HeaderWebhookID)(standardHeader(header), body)

@@ -25,8 +25,8 @@ import (
 //
 // By default Twilio does not retry after an error response. To enable that, append #rc=3&rp=ct,rt,5xx to the URL.
 func Twilio(address string, tokens ...string) Sender {
-	need("Twilio", tokens)
-	configured := needAddress("Twilio", address)
+	requireSecrets("Twilio", tokens)
+	configured := requireURL("Twilio", address)
 	id := HeaderID("I-Twilio-Idempotency-Token")
 	return Sender{
 		Source:        "twilio",
@@ -63,7 +63,7 @@ func verifyTwilio(configured *url.URL, tokens []string, r *http.Request, body []
 			}
 		}
 	}
-	return mismatch(r.Header, "X-Twilio-Signature", configured.Redacted())
+	return mismatchError(r.Header, "X-Twilio-Signature", configured.Redacted())
 }
 
 // twilioURLs returns the spellings of a request's URL that Twilio may have signed.

@@ -56,7 +56,7 @@ type Event struct {
 func (e Event) Decode(v any) error {
 	if err := json.Unmarshal(e.Body, v); err != nil {
 		if !json.Valid(e.Body) {
-			return fmt.Errorf("%w: it %s", ErrBody, unreadable(e.Header, e.Body))
+			return fmt.Errorf("%w: it %s", ErrBody, describeInvalidJSON(e.Header, e.Body))
 		}
 		return fmt.Errorf("webhook: the body does not decode into a %T: %w", v, err)
 	}
@@ -96,13 +96,13 @@ func Handler(db *gorm.DB, sender Sender, handle func(tx *gorm.DB, event Event) e
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		event, reply, err := sender.read(w, r)
 		if reply != nil {
-			e.reply(w, r, reply)
+			e.writeReply(w, r, reply)
 			return
 		}
 		var result *idempotency.Result
 		if err == nil {
 			event.ProviderID = sender.providerIDOf(event)
-			result, err = e.watch(r, event, sender.delivery(event, options).withRetries(r.Context(), db), func(tx *gorm.DB) error {
+			result, err = e.watch(r, event, sender.delivery(event, options).withRetry(r.Context(), db), func(tx *gorm.DB) error {
 				if err := handle(tx, event); err != nil {
 					return fmt.Errorf("%w: %w", errHandler, err)
 				}
@@ -115,7 +115,7 @@ func Handler(db *gorm.DB, sender Sender, handle func(tx *gorm.DB, event Event) e
 		case err != nil:
 			e.fail(w, r, event, err)
 		default:
-			e.respondWith(w, result)
+			e.respondWithResult(w, result)
 		}
 	})
 }
