@@ -16,12 +16,13 @@ type CommitRule func(status int, header http.Header, body []byte) bool
 // CommitIf sets the rule for which responses commit.
 func CommitIf(rule CommitRule) Option { return func(s *settings) { s.commit = &rule } }
 
-// commitRules are the application's rules for one request. A middleware that is mounted twice can contribute two.
+// commitRules are the application's rules for one request. A middleware that is applied twice can contribute two.
 type commitRules struct {
 	mu    sync.Mutex
 	rules []CommitRule
 }
 
+// add appends rule, unless it is nil.
 func (c *commitRules) add(rule CommitRule) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -1,6 +1,7 @@
 package webhook
 
 import (
+	"context"
 	"errors"
 	"fmt"
 
@@ -9,50 +10,93 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// delivery is a request that takes effect once.
+// delivery is a webhook event or API request, together with its idempotency key.
 type delivery struct {
-	source, id      string
-	earlierID       string // id under which an earlier version has stored the event; "" or id: none
-	earlierIDShared bool   // the earlier id, by events of different payloads
-	body            []byte // that the handler reads
-	payload         []byte // that has to be the same each time
-	redacted        bool   // the payload cannot match a stored digest of the original
-	opts            []idempotency.Option
-	handlerRunsOnce bool // the handler can run once: some routers go on behind it, and would run nothing the second time
+	source string
+	id     string
+
+	// earlierID is the ID under which an earlier version of the application may have stored the event. It is ignored if
+	// it is empty or equal to id.
+	earlierID string
+
+	// earlierIDShared is true if events with different payloads can have the same earlierID.
+	earlierIDShared bool
+
+	// body is what the handler reads.
+	body []byte
+
+	// payload is the part of the request that must be equal between duplicates.
+	payload []byte
+
+	// redacted is true if the provider removed data from the payload, so that it cannot match the original's digest.
+	redacted bool
+
+	// handlerRunsOnce prevents a retry once the handler has run. Some routers advance past a handler when they call it,
+	// and would run nothing the second time.
+	handlerRunsOnce bool
+
+	opts []idempotency.Option
 }
 
-// run makes a delivery whose event handle handles, once.
-type run func(handle func(tx *gorm.DB) error) (*idempotency.Result, error)
+// txFunc handles a delivery inside its transaction.
+type txFunc func(tx *gorm.DB) error
 
-// errEarlier: an earlier version works on the event at this moment.
+// deliverFunc processes a delivery on behalf of the request that ctx belongs to. It is withRetry or withoutRetry.
+type deliverFunc func(ctx context.Context, db *gorm.DB, d delivery, handle txFunc) (*idempotency.Result, error)
+
+// errEarlierInFlight means that an earlier version of the application is processing the event.
 var errEarlierInFlight = fmt.Errorf("%w under its earlier id", idempotency.ErrInFlight)
 
-// do claims the delivery's id and runs handle, as [idempotency.Do] does. An event that an earlier version has stored
-// under another id has the answer that was given then: before is that.
-func (d delivery) do(db *gorm.DB, handle func(tx *gorm.DB) error) (result *idempotency.Result, err error) {
-	var before *idempotency.Result
+// event returns the fields that identify the delivery in logs and observations.
+func (d delivery) event() Event {
+	return Event{Source: d.source, ID: d.id}
+}
+
+// do claims the delivery's key and runs handle, like [idempotency.Do]. If the event is already stored under its earlier
+// ID, do skips handle, copies that response to the new key, and returns it.
+func (d delivery) do(db *gorm.DB, handle txFunc) (*idempotency.Result, error) {
 	claimed := false
-	result, err = idempotency.Do(db, d.source, d.id, d.payload, func(tx *gorm.DB) error {
+	var earlier *idempotency.Result
+	result, err := idempotency.Do(db, d.source, d.id, d.payload, func(tx *gorm.DB) (err error) {
 		claimed = true
-		if d.earlierID == "" || d.earlierID == d.id {
-			return handle(tx)
+		earlier, err = d.findEarlier(tx)
+		if err != nil {
+			return err
 		}
-		before, err = idempotency.Replay(tx, d.source, d.earlierID, d.payload, d.opts...)
-		switch {
-		case err == nil:
-			return idempotency.RespondRaw(tx, before.Status, before.Header, before.Body)
-		case errors.Is(err, idempotency.ErrKeyNotFound), d.earlierIDShared && errors.Is(err, idempotency.ErrDigestMismatch):
-			return handle(tx)
-		case errors.Is(err, idempotency.ErrInFlight):
-			return errEarlierInFlight
+		if earlier != nil {
+			return idempotency.RespondRaw(tx, earlier.Status, earlier.Header, earlier.Body)
 		}
-		return err
+		return handle(tx)
 	}, d.opts...)
-	if d.redacted && !claimed && errors.Is(err, idempotency.ErrDigestMismatch) {
+
+	// After a successful claim, a mismatch comes from the handler or the earlier ID instead of this key.
+	keyMismatch := !claimed && errors.Is(err, idempotency.ErrDigestMismatch)
+	switch {
+	case keyMismatch && d.redacted:
 		return replayUnchecked(db, d.source, d.id)
+	case err != nil:
+		return nil, err
+	case earlier != nil:
+		return earlier, nil
 	}
-	if err == nil && before != nil {
-		return before, nil
+	return result, nil
+}
+
+// findEarlier returns the response stored under the event's earlier ID, or nil if there is none.
+func (d delivery) findEarlier(tx *gorm.DB) (*idempotency.Result, error) {
+	if d.earlierID == "" || d.earlierID == d.id {
+		return nil, nil
 	}
-	return result, err
+	result, err := idempotency.Replay(tx, d.source, d.earlierID, d.payload, d.opts...)
+	switch {
+	case err == nil:
+		return result, nil
+	case errors.Is(err, idempotency.ErrKeyNotFound):
+		return nil, nil
+	case d.earlierIDShared && errors.Is(err, idempotency.ErrDigestMismatch):
+		return nil, nil // The key belongs to a different event.
+	case errors.Is(err, idempotency.ErrInFlight):
+		return nil, errEarlierInFlight
+	}
+	return nil, err
 }

@@ -7,41 +7,73 @@ import (
 	"fmt"
 	"maps"
 	"net/http"
+	"slices"
+	"strings"
 
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// endpoint is where requests arrive. It tells clients, operators and metrics what did not take effect.
+// endpoint is the part that Handler, EventID and IdempotencyKey share. It processes deliveries, writes responses, and
+// reports failures to the client, the log and Config.Observe.
 type endpoint struct {
-	db             *gorm.DB
-	config         idempotency.Config
-	inFlightStatus int // the status while another delivery of the event is being worked on
+	db      *gorm.DB
+	config  idempotency.Config
+	deliver deliverFunc
 
-	emptySuccess *Reply // see Sender
+	// inFlightStatus is the response status while another delivery of the event is being processed.
+	inFlightStatus int
+
+	// logsDisconnects is true if a request that its client cancelled is logged as a failure.
+	logsDisconnects bool
+
+	// emptySuccess is Sender.emptySuccess. It may be nil.
+	emptySuccess *Reply
 }
 
-// newEndpoint is where a sender delivers. It panics if that could never work.
-func newEndpoint(db *gorm.DB, s Sender) endpoint {
+// newWebhookEndpoint returns the endpoint for a webhook provider. It panics if the configuration is invalid.
+func newWebhookEndpoint(db *gorm.DB, sender Sender) endpoint {
 	config, err := idempotency.ConfigOf(db)
 	if err != nil {
 		panic(fmt.Errorf("webhook: %w", err))
 	}
-	warning, err := s.check(config)
+	warning, err := sender.validate(config)
 	if err != nil {
 		panic(err)
 	}
 	if warning != "" {
 		db.Logger.Warn(context.Background(), "%s", warning)
 	}
-	return endpoint{db: db, config: config, inFlightStatus: http.StatusServiceUnavailable, emptySuccess: s.emptySuccess}
+	return endpoint{
+		db:              db,
+		config:          config,
+		deliver:         withRetry,
+		inFlightStatus:  http.StatusServiceUnavailable,
+		logsDisconnects: true,
+		emptySuccess:    sender.emptySuccess,
+	}
+}
+
+// newAPIEndpoint returns the endpoint for API clients. It panics if db does not have the plugin.
+func newAPIEndpoint(db *gorm.DB) endpoint {
+	config, err := idempotency.ConfigOf(db)
+	if err != nil {
+		panic(err)
+	}
+	return endpoint{
+		db:              db,
+		config:          config,
+		deliver:         withoutRetry,
+		inFlightStatus:  http.StatusConflict,
+		logsDisconnects: false, // An API client knows that it cancelled its request.
+	}
 }
 
 // maxResponseBytes applies if Config.MaxResponseBytes sets no limit.
 const maxResponseBytes = 256 << 20
 
-// responseLimit is the size of an answer that can be stored.
+// responseLimit returns the maximum size of a stored response body, in bytes.
 func (e endpoint) responseLimit() int {
 	if e.config.MaxResponseBytes < 0 {
 		return maxResponseBytes
@@ -49,7 +81,26 @@ func (e endpoint) responseLimit() int {
 	return e.config.MaxResponseBytes
 }
 
-// writeReply answers what is no event.
+// errHandlerAborted is logged for a handler that did not return. The server then closes the connection.
+var errHandlerAborted = errors.New("the handler has panicked, or ended its goroutine")
+
+// noResponse is the status that is logged if no response was written.
+const noResponse = 0
+
+// process runs handle for a delivery, unless it is a duplicate. It logs a panic or runtime.Goexit without stopping it.
+func (e endpoint) process(r *http.Request, d delivery, handle txFunc) (*idempotency.Result, error) {
+	returned := false
+	defer func() {
+		if !returned {
+			e.logFailure(r, d.event(), noResponse, errHandlerAborted)
+		}
+	}()
+	result, err := e.deliver(r.Context(), e.db, d, handle)
+	returned = true
+	return result, err
+}
+
+// writeReply responds to a request that is not an event.
 func (e endpoint) writeReply(w http.ResponseWriter, r *http.Request, reply *Reply) {
 	if reply.Warning != "" {
 		e.db.Logger.Warn(r.Context(), "webhook: %s %s: %s", r.Method, r.URL.EscapedPath(), reply.Warning)
@@ -81,34 +132,51 @@ func (e endpoint) respond(w http.ResponseWriter, status int, header http.Header,
 	writeResponse(w, status, completed, e.emptySuccess.Body)
 }
 
-// errAbandoned: the server closes the connection then.
-var errHandlerAborted = errors.New("the handler has panicked, or ended its goroutine")
-
-// watch makes a delivery, and leaves a line in the log if the handler does not come back.
-func (e endpoint) watch(r *http.Request, event Event, do run, handle func(tx *gorm.DB) error) (*idempotency.Result, error) {
-	returned := false
-	defer func() {
-		if !returned {
-			e.logFailure(r, event, 0, errHandlerAborted)
+// writeResponse writes a response to w. header includes the trailers.
+func writeResponse(w http.ResponseWriter, status int, header http.Header, body []byte) {
+	trailers := declaredTrailers(header)
+	for name, values := range header {
+		if !slices.Contains(trailers, name) {
+			w.Header()[strings.TrimPrefix(name, shadowedPrefix)] = values
 		}
-	}()
-	result, err := do(handle)
-	returned = true
-	return result, err
+	}
+	w.WriteHeader(status)
+	if len(body) > 0 { // Until the first Write, gin middleware can still respond with the handler's error.
+		_, _ = w.Write(body) //nolint:gosec,nolintlint // The handler's own response and Content-Type. gosec flags it intermittently.
+	}
+	for _, name := range trailers {
+		w.Header()[name] = header[name]
+	}
 }
 
-// fail answers a request that had no effect.
+// fail responds to a request that failed or was rejected, and reports it.
 func (e endpoint) fail(w http.ResponseWriter, r *http.Request, event Event, err error) {
-	e.logFailure(r, event, writeProblem(w, err, e.inFlightStatus), err)
+	status := writeProblem(w, err, e.inFlightStatus)
+	e.logFailure(r, event, status, err)
 	if isRejection(err) {
 		e.observe(r.Context(), idempotency.Observation{Kind: idempotency.Refused, Source: event.Source, EventID: event.ID, Err: err})
 	}
 }
 
-// logFailure leaves a line for an event that had no effect, by which an operator finds it. It has no payload. Status 0 is no
-// answer.
+// logFailure logs an event that was not committed, so that an operator can find it. It never logs the payload.
 func (e endpoint) logFailure(r *http.Request, event Event, status int, err error) {
-	gone := r.Context().Err() != nil && errors.Is(err, context.Canceled)
+	ctx := r.Context()
+	line := failureLine(r, event, status, err)
+	disconnected := ctx.Err() != nil && errors.Is(err, context.Canceled)
+	isClientError := status/100 == 4
+	switch {
+	case errors.Is(err, idempotency.ErrInFlight):
+		e.db.Logger.Info(ctx, "%s", line)
+	case disconnected && !e.logsDisconnects:
+		return
+	case isClientError:
+		e.db.Logger.Warn(ctx, "%s", line)
+	default:
+		e.db.Logger.Error(ctx, "%s", line)
+	}
+}
+
+func failureLine(r *http.Request, event Event, status int, err error) string {
 	line := fmt.Sprintf("webhook: %s %s: ", r.Method, r.URL.EscapedPath())
 	if event.ID != "" {
 		line += fmt.Sprintf("event %.255q of ", event.ID)
@@ -117,24 +185,18 @@ func (e endpoint) logFailure(r *http.Request, event Event, status int, err error
 	if errors.Is(err, idempotency.ErrReentrant) {
 		line += ": the event is protected twice, by two of Handler, EventID and Do, or the handler calls itself"
 	}
-	switch {
-	case errors.Is(err, idempotency.ErrInFlight):
-		e.db.Logger.Info(r.Context(), "%s", line)
-	case gone && e.inFlightStatus == http.StatusConflict: // the client of an API knows that it went away
-	case status/100 == 4:
-		e.db.Logger.Warn(r.Context(), "%s", line)
-	default:
-		e.db.Logger.Error(r.Context(), "%s", line)
-	}
+	return line
 }
 
-// observe tells Config.Observe what [idempotency.Do] never heard of. A panic there changes nothing, as in Do.
+// observe calls Config.Observe for a request that [idempotency.Do] did not observe. Like Do, it recovers from a panic in
+// the callback.
 func (e endpoint) observe(ctx context.Context, observation idempotency.Observation) {
 	if e.config.Observe == nil {
 		return
 	}
 	defer func() {
-		if panicked := recover(); panicked != nil {
+		panicked := recover()
+		if panicked != nil {
 			e.db.Logger.Error(ctx, "webhook: Config.Observe panicked with a %T", panicked)
 		}
 	}()

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"slices"
 	"strings"
 	"sync/atomic"
 
@@ -13,19 +12,20 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// EventID is a middleware for a webhook endpoint that exists already. An event takes effect once, and when it comes
-// again the sender gets the first answer, with the header Idempotent-Replayed: true:
+// EventID returns middleware for an existing webhook endpoint. Each event is processed once. Duplicates skip the handler
+// and receive the stored response, with the header Idempotent-Replayed: true:
 //
 //	mux.Handle("POST /webhooks/stripe", webhook.EventID(db, webhook.Stripe(secret))(existing))
 //
-// The wrapped handler is an ordinary one. It verifies, decodes, writes through db.WithContext(r.Context()) and answers
-// by itself, as before. What it writes is committed with its answer, and the sender is answered after that. What
-// [IdempotencyKey] says of handlers and of routers is true here too.
+// The wrapped handler is an ordinary http.Handler. It still verifies and decodes the request, writes through
+// db.WithContext(r.Context()), and responds. Its writes commit together with its response, which is sent after the
+// commit. The notes on handlers and routers in [IdempotencyKey] apply here too.
 //
-//   - An answer of 2xx is kept, and so are the handler's rows.
-//   - Any other answer undoes everything, because senders deliver again after it. So does a panic.
+//   - A 2xx response commits the handler's writes and is stored.
+//   - Any other response rolls back, because providers redeliver after it. So does a panic.
 //   - Set Sender.Commit if the handler reports failures with a 2xx status.
-//   - Work that goes on after the answer needs the context of idempotency.WithoutScope, and is outside of the promise.
+//   - Work that continues after the response needs a context from idempotency.WithoutScope, and is not covered by the
+//     guarantee.
 //
 // A request that fails verification gets 401, and one without an ID gets 400, before any database work. If only the
 // handler has the secrets, leave Sender.Verify nil; anyone who knows an event's ID can then get its stored response.
@@ -34,89 +34,112 @@ import (
 // an ID, with a warning in the log, unless Sender.RequestID or Sender.Handshake is set. To deduplicate callbacks that
 // have their ID in the URL, set Sender.RequestID.
 //
-// A sender that stops waiting does not stop the handler: its next delivery gets the answer. What the database fails is
-// mended until the handler begins. The handler runs once for a request: if the sender never delivers again, as GitHub,
-// take [Handler]. EventID panics as Handler does.
+// The handler keeps running if the provider stops waiting, and the next delivery receives the stored response. Transient
+// database failures are retried only until the handler starts, because it runs at most once per request. For a provider
+// that never redelivers, such as GitHub, use [Handler].
+//
+// EventID panics for an invalid configuration, like Handler.
 func EventID(db *gorm.DB, sender Sender, opts ...idempotency.Option) func(http.Handler) http.Handler {
 	if sender.Verify == nil && sender.VerifyRequest == nil {
 		sender.Verify = func(http.Header, []byte) error { return nil }
 	}
-	e := newEndpoint(db, sender)
-	around := middleware{endpoint: e, commit: sender.Commit, commitsByDefault: func(status int) bool { return status >= 200 && status <= 299 }}
-	options := sender.options(e.config, opts)
-	warnedOfProbe := new(atomic.Bool) // shared, because router adapters apply the middleware for each request
-	return func(next http.Handler) http.Handler {
-		mounted := &eventHandler{wrappedHandler: wrappedHandler{middleware: around, next: next}, sender: sender, options: options, warnedOfProbe: warnedOfProbe}
-		return http.HandlerFunc(mounted.serveRequest)
+	m := middleware{
+		endpoint:         newWebhookEndpoint(db, sender),
+		commit:           sender.Commit,
+		commitsByDefault: isSuccess,
 	}
+	options := sender.options(m.config, opts)
+	warnedOfProbe := new(atomic.Bool)
+	return func(next http.Handler) http.Handler {
+		h := &eventHandler{
+			wrappedHandler: wrappedHandler{middleware: m, next: next},
+			sender:         sender,
+			options:        options,
+			warnedOfProbe:  warnedOfProbe,
+		}
+		return http.HandlerFunc(h.serveRequest)
+	}
+}
+
+// isSuccess reports whether status is 2xx.
+func isSuccess(status int) bool {
+	return status >= http.StatusOK && status < http.StatusMultipleChoices
 }
 
 // eventHandler is EventID applied to one handler.
 type eventHandler struct {
 	wrappedHandler
 
-	sender        Sender
-	options       eventOptions
+	sender  Sender
+	options eventOptions
+
+	// warnedOfProbe is true once a plain GET has been logged. All handlers of one middleware share it, because router
+	// adapters apply the middleware for each request.
 	warnedOfProbe *atomic.Bool
 }
 
-func (m *eventHandler) serveRequest(w http.ResponseWriter, r *http.Request) {
-	body, err := readBody(w, r, m.sender.MaxBody)
+func (h *eventHandler) serveRequest(w http.ResponseWriter, r *http.Request) {
+	body, err := readBody(w, r, h.sender.MaxBody)
 	if err != nil {
-		m.fail(w, r, Event{Source: m.sender.Source}, err)
+		h.fail(w, r, Event{Source: h.sender.Source}, err)
 		return
 	}
-	if m.sender.isDeclaredHandshake(r, body) {
-		forward(w, r, body, m.next)
+	if h.sender.isDeclaredHandshake(r, body) {
+		forward(w, r, body, h.next)
 		return
 	}
-	event, reply, err := m.sender.parse(r, body)
+	event, reply, err := h.sender.parse(r, body)
 	switch {
 	case err != nil:
-		m.serveInvalid(w, r, event, err)
-	case reply != nil && reply.Unsigned: // which the handler could take for an event
-		m.writeReply(w, r, reply)
+		h.serveInvalid(w, r, event, err)
+	case reply != nil && reply.Unsigned: // The handler could mistake this unverified request for an event.
+		h.writeReply(w, r, reply)
 	case reply != nil:
-		forward(w, r, body, m.next)
-	case m.sender.looksLikeHandshake(r, body): // An ID function that hashes the body accepts any request.
-		m.serveHandshake(w, r)
+		forward(w, r, body, h.next)
+	case h.sender.looksLikeHandshake(r, body): // An ID function that hashes the body accepts any request.
+		h.serveHandshake(w, r)
 	default:
-		event.ID = strings.Clone(event.ID) // Fiber uses a request's memory again, while others wait for this id
-		d := m.sender.delivery(event, m.options)
-		d.handlerRunsOnce = true
-		m.serve(w, r, d, d.withRetry(r.Context(), m.db))
+		h.serveEvent(w, r, event)
 	}
+}
+
+func (h *eventHandler) serveEvent(w http.ResponseWriter, r *http.Request, event Event) {
+	// Fiber reuses a request's memory, while duplicates may still be waiting on this ID.
+	event.ID = strings.Clone(event.ID)
+	d := h.sender.delivery(event, h.options)
+	d.handlerRunsOnce = true
+	h.serve(w, r, d)
 }
 
 // serveInvalid handles a request that failed verification or has no event ID.
-func (m *eventHandler) serveInvalid(w http.ResponseWriter, r *http.Request, event Event, err error) {
+func (h *eventHandler) serveInvalid(w http.ResponseWriter, r *http.Request, event Event, err error) {
 	verified := !errors.Is(err, ErrSignature)
-	requiresID := m.sender.RequestID != nil || m.sender.Handshake != nil
+	requiresID := h.sender.RequestID != nil || h.sender.Handshake != nil
 	switch {
-	case slices.Contains(mutatingMethods, r.Method):
-		m.fail(w, r, event, err)
-	case m.sender.looksLikeHandshake(r, event.Body):
-		m.serveHandshake(w, r)
+	case isMutating(r.Method):
+		h.fail(w, r, event, err)
+	case h.sender.looksLikeHandshake(r, event.Body):
+		h.serveHandshake(w, r)
 	case verified && !requiresID:
-		m.warnUnprotected(r)
-		forward(w, r, event.Body, m.next)
+		h.warnUnprotected(r)
+		forward(w, r, event.Body, h.next)
 	default:
-		m.fail(w, r, event, fmt.Errorf("%w; if this request is a handshake, accept it in Sender.Handshake", err))
+		h.fail(w, r, event, fmt.Errorf("%w; if this request is a handshake, accept it in Sender.Handshake", err))
 	}
 }
 
-// serveHandshake passes on a request that the default rule takes for a handshake, and warns if it could be an event.
-func (m *eventHandler) serveHandshake(w http.ResponseWriter, r *http.Request) {
+// serveHandshake forwards a request that the default rule classifies as a handshake, and warns if it could be an event.
+func (h *eventHandler) serveHandshake(w http.ResponseWriter, r *http.Request) {
 	// A plain GET is usually a periodic probe, but could be a callback that has its ID in the path.
 	plainGet := r.Method == http.MethodGet && !hasChallenge(r)
-	firstPlainGet := plainGet && !m.warnedOfProbe.Swap(true)
+	firstPlainGet := plainGet && !h.warnedOfProbe.Swap(true)
 	if firstPlainGet || !hasOnlyHandshakeParameters(r.URL.Query()) {
-		m.warnUnprotected(r)
+		h.warnUnprotected(r)
 	}
-	forward(w, r, nil, m.next)
+	forward(w, r, nil, h.next)
 }
 
-func (m *eventHandler) warnUnprotected(r *http.Request) {
-	m.db.Logger.Warn(r.Context(), "webhook: %s %s: a request for source %q has no event ID and reaches the handler unprotected: "+
-		"set Sender.RequestID if it is an event, or Sender.Handshake if it is not", r.Method, r.URL.EscapedPath(), m.sender.Source)
+func (h *eventHandler) warnUnprotected(r *http.Request) {
+	h.db.Logger.Warn(r.Context(), "webhook: %s %s: a request for source %q has no event ID and reaches the handler unprotected: "+
+		"set Sender.RequestID if it is an event, or Sender.Handshake if it is not", r.Method, r.URL.EscapedPath(), h.sender.Source)
 }

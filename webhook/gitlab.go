@@ -2,12 +2,10 @@ package webhook
 
 import (
 	"bytes"
-	"crypto/hmac"
 	"crypto/sha256"
 	"encoding/json"
 	"fmt"
 	"net/http"
-	"slices"
 	"strings"
 
 	standardwebhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
@@ -23,14 +21,19 @@ import (
 // manually for seven days. A resent event has [REDACTED] in place of email addresses, so payloads are not compared.
 func GitLab(tokens ...string) Sender {
 	requireSecrets("GitLab", tokens)
-	keys := standardKeys(slices.DeleteFunc(slices.Clone(tokens), func(token string) bool { return !strings.HasPrefix(token, "whsec_") }))
+	var signingTokens []string
+	for _, token := range tokens {
+		if strings.HasPrefix(token, "whsec_") {
+			signingTokens = append(signingTokens, token)
+		}
+	}
+	keys := standardKeys(signingTokens)
 	return Sender{
 		Source:     "gitlab",
 		ID:         gitLabID,
 		providerID: gitLabID,
 		Verify: func(header http.Header, body []byte) error {
-			given := header.Get("X-Gitlab-Token")
-			if slices.ContainsFunc(tokens, func(token string) bool { return hmac.Equal([]byte(given), []byte(token)) }) {
+			if containsConstantTime(tokens, header.Get("X-Gitlab-Token")) {
 				return nil
 			}
 			return verifyStandard(keys, header, body)
@@ -42,7 +45,7 @@ func GitLab(tokens ...string) Sender {
 }
 
 func gitLabID(header http.Header, body []byte) (string, error) {
-	if header.Get(standardwebhooks.HeaderWebhookID) != "" { // since GitLab 19.0
+	if header.Get(standardwebhooks.HeaderWebhookID) != "" { // GitLab sends it since version 19.0.
 		return HeaderID(standardwebhooks.HeaderWebhookID)(header, body)
 	}
 	id, err := HeaderID(keyHeader)(header, body)
@@ -53,7 +56,10 @@ func gitLabID(header http.Header, body []byte) (string, error) {
 }
 
 // anyPayload is the digest under which all payloads are equal.
-var anyPayload = idempotency.Digest{Name: "any-payload", Sum: func([]byte) [sha256.Size]byte { return [sha256.Size]byte{} }}
+var anyPayload = idempotency.Digest{
+	Name: "any-payload",
+	Sum:  func([]byte) [sha256.Size]byte { return [sha256.Size]byte{} },
+}
 
 // payloadMayChange reports whether the key identifies the event regardless of its payload. An ID that the application
 // derives may be shared by different events, so their payloads are still compared.

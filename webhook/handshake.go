@@ -10,7 +10,7 @@ import (
 )
 
 // Many providers check an endpoint with an unsigned request that the application's own handler responds to. Anyone can
-// send such a request, so it is passed to the handler only if it has no room for an event.
+// send such a request, so it is passed to the handler only if it cannot carry an event.
 
 var (
 	handshakeMethods = []string{http.MethodGet, http.MethodHead, http.MethodOptions}
@@ -29,7 +29,10 @@ func (s Sender) isDeclaredHandshake(r *http.Request, body []byte) bool {
 
 // looksLikeHandshake is the rule that applies if Sender.Handshake is nil.
 func (s Sender) looksLikeHandshake(r *http.Request, body []byte) bool {
-	if s.Handshake != nil || len(body) > 0 || !slices.Contains(handshakeMethods, r.Method) {
+	if s.Handshake != nil {
+		return false
+	}
+	if len(body) > 0 || !slices.Contains(handshakeMethods, r.Method) {
 		return false
 	}
 	query, err := url.ParseQuery(r.URL.RawQuery)
@@ -47,6 +50,7 @@ func (s Sender) looksLikeHandshake(r *http.Request, body []byte) bool {
 	return false
 }
 
+// hasChallenge reports whether a query parameter or a header has the name of a challenge.
 func hasChallenge(r *http.Request) bool {
 	for _, fields := range []map[string][]string{r.URL.Query(), r.Header} {
 		for name := range fields {
@@ -74,13 +78,14 @@ func (s Sender) carriesID(r *http.Request) bool {
 	if err != nil {
 		return false
 	}
+	// The blank request must not have the context of r, in which routers keep path variables.
 	blank := &http.Request{Method: r.Method, URL: &url.URL{}, Header: http.Header{}}
-	blankID, _ := s.probeID(blank, nil) // Without the context of r, in which routers keep path variables.
+	blankID, _ := s.probeID(blank, nil)
 	return id != blankID
 }
 
-// isUnrelatedToEvents reports whether a query can be taken for the application's own, as in ?tenant=7: the sender does
-// not look at URLs, its events are JSON bodies, and no parameter has the name of their ID field.
+// isUnrelatedToEvents reports whether a query is safe to treat as the application's own, as in ?tenant=7: the sender
+// does not look at URLs, its events are JSON bodies, and no parameter has the name of their ID field.
 func (s Sender) isUnrelatedToEvents(r *http.Request, query url.Values) bool {
 	if s.VerifyRequest != nil || s.RequestID != nil {
 		return false

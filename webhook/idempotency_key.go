@@ -3,9 +3,7 @@ package webhook
 import (
 	"crypto/sha256"
 	"fmt"
-	"mime"
 	"net/http"
-	"slices"
 	"strconv"
 	"strings"
 
@@ -14,172 +12,211 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// keyHeader names a request, so that the request takes effect once however often it comes.
-const keyHeader = "Idempotency-Key"
+const (
+	// keyHeader is the request header that carries a client's idempotency key.
+	keyHeader = "Idempotency-Key"
 
-// Option changes what [IdempotencyKey] does.
+	// apiSource is the source under which IdempotencyKey stores its keys.
+	apiSource = "http"
+
+	// maxNamespaceBytes leaves room for the client's key within the 1,024 bytes that an ID may have.
+	maxNamespaceBytes = 512
+)
+
+// Option configures [IdempotencyKey].
 type Option func(*settings)
 
 type settings struct {
 	optional bool
 	maxBody  int64
-	commit   *CommitRule // a pointer keeps the struct comparable
+
+	// commit is a pointer to keep the struct comparable.
+	commit *CommitRule
 }
 
-// Optional lets a request without the header Idempotency-Key pass, unprotected. By default it is refused with 400.
+// Optional passes requests without an Idempotency-Key header to the handler, without deduplication. By default they are
+// rejected with 400.
 func Optional() Option { return func(s *settings) { s.optional = true } }
 
-// MaxBody limits a request's body, in bytes. 1 MiB by default.
+// MaxBody limits the size of a request body, in bytes. The default is 1 MiB.
 func MaxBody(limit int64) Option { return func(s *settings) { s.maxBody = limit } }
 
-// IdempotencyKey is a middleware for APIs. A request with the header Idempotency-Key takes effect once, and when it
-// comes again gets the first answer, with the header Idempotent-Replayed: true. It concerns POST, PUT, PATCH and
-// DELETE.
+// IdempotencyKey returns middleware for APIs. A request with an Idempotency-Key header is processed once. Retries skip
+// the handler and receive the stored response, with the header Idempotent-Replayed: true. The middleware applies to
+// POST, PUT, PATCH and DELETE.
 //
-// The price: the request holds a database connection, and the locks of the rows that it has written, until the handler
-// returns. Keep slow calls of other services out of it.
+// A request holds a database connection, and the locks on the rows it has written, until the handler returns. Avoid
+// slow calls to other services in the handler.
 //
-// The wrapped handler is an ordinary one that writes through db.WithContext(r.Context()). What it writes is committed
-// with its answer, and the client is answered after that. So the handler cannot stream, and cannot take the connection
-// over. What it writes past GORM, or by a worker that was there before and does not get the context, is outside of the
-// promise: gormtest.Record finds that.
+// The wrapped handler is an ordinary http.Handler that writes through db.WithContext(r.Context()). Its writes commit
+// together with its response, which is sent after the commit, so it cannot stream or hijack the connection. The
+// guarantee does not cover writes that bypass GORM, or writes by an existing worker goroutine that does not receive the
+// context. gormtest.Record detects those.
 //
-// net/http, chi and gorilla/mux take the middleware as any other. gin, Echo and Fiber need an adapter that hands the
-// handler's answer over: see docs/handlers.md. Behind another one the first request is undone, and the log says why.
+// net/http, chi and gorilla/mux use it like any other middleware. gin, Echo and Fiber need an adapter that passes the
+// handler's response to the middleware: see docs/handlers.md. With any other adapter the first request is rolled back,
+// and the log explains why.
 //
-//   - An answer below 500 is kept, and so are the handler's rows.
-//   - 401, 403, 408, 425 and 429 undo the rows and give the key back, so that a new token is not answered with an old
-//     refusal.
-//   - A 5xx, a panic, and a client that goes away undo everything. The next request runs the handler again.
+//   - A response below 500 commits the handler's writes and is stored.
+//   - 401, 403, 408, 425 and 429 roll back and release the key, so that a retry with a new token does not receive the old
+//     rejection.
+//   - A 5xx response, a panic or a client disconnect rolls back. A retry runs the handler.
 //   - A failed gRPC, gRPC-Web or Connect streaming call is rolled back, although its HTTP status is 200.
 //   - [CommitIf] replaces the first two rules.
 //
-// The first answer and each replay have the headers, trailers and length that the client would get without the
-// middleware. A cookie that the handler sets is not replayed, since it may be a session's.
+// The first response and each replay have the headers, trailers and length that the client would get without the
+// middleware. Cookies set by the handler are not replayed, because they may be session cookies.
 //
-// A request is the same if its query and body are: the fields and files of a form, whatever separates them, and else
-// the bytes. For clients that write their JSON anew, set a JSONDigest for the source "http" in Config.Sources.
-// Protobuf has no stable encoding, notably of map fields: clients must resend the same bytes, or marshal
-// deterministically.
+// A retry must have the same query and body. Multipart forms are compared by their fields and files, regardless of the
+// boundary, and other bodies byte for byte. If clients serialize their JSON differently for a retry, set a JSONDigest for
+// the source "http" in Config.Sources. Protobuf has no stable encoding, notably of map fields: clients must resend the
+// same bytes, or marshal deterministically.
 //
-// owner names the caller, such as a customer's id: a key belongs to its owner, method and path, so that nobody gets
-// another's answer. A token is no name, because it changes, and an admin and a customer need two. So the middleware's
-// place is behind authentication, next to the handler. A request whose owner is "" is refused with 401.
+// owner returns a stable identifier of the caller, such as a customer ID. Keys are scoped to their owner, method and
+// path, so that one caller never receives another's response. Do not use an access token, because it changes, and make
+// sure that an admin and a customer get different identifiers. Install the middleware after authentication, next to the
+// handler. A request whose owner is "" is rejected with 401.
 //
-// It panics if db has no plugin, or without an owner function. What it answers by itself is [Error]'s.
+// The middleware's own error responses are those of [Error]. IdempotencyKey panics if db does not have the plugin or
+// owner is nil.
 func IdempotencyKey(db *gorm.DB, owner func(*http.Request) string, opts ...Option) func(http.Handler) http.Handler {
 	if owner == nil {
 		panic("webhook: IdempotencyKey needs a function that names the owner of a request")
 	}
-	config, err := idempotency.ConfigOf(db)
-	if err != nil {
-		panic(err)
-	}
+	e := newAPIEndpoint(db)
 	s := settings{commit: new(CommitRule)}
 	for _, opt := range opts {
 		opt(&s)
 	}
-	around := middleware{
-		endpoint:         endpoint{db: db, config: config, inFlightStatus: http.StatusConflict},
-		commit:           *s.commit,
-		commitsByDefault: func(status int) bool { return !slices.Contains(retryableStatuses, status) },
-	}
+	m := middleware{endpoint: e, commit: *s.commit, commitsByDefault: isFinalStatus}
 	return func(next http.Handler) http.Handler {
-		mounted := &wrappedHandler{middleware: around, next: next}
-		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			keys := r.Header.Values(keyHeader)
-			if !slices.Contains(mutatingMethods, r.Method) || len(keys) == 0 && s.optional {
-				next.ServeHTTP(w, r)
-				return
-			}
-			d, err := keyed(w, r, owner(r), keys, s.maxBody, around.config.Sources[apiSource].Digest)
-			if err != nil {
-				around.fail(w, r, Event{Source: apiSource}, err)
-				return
-			}
-			mounted.serve(w, r, d, func(handle func(*gorm.DB) error) (*idempotency.Result, error) {
-				return d.do(db.WithContext(r.Context()), handle)
-			})
-		})
+		h := &keyHandler{
+			wrappedHandler: wrappedHandler{middleware: m, next: next},
+			owner:          owner,
+			settings:       s,
+		}
+		return http.HandlerFunc(h.serveRequest)
 	}
 }
 
-// apiSource is that of the middleware's requests in the table of keys.
-const apiSource = "http"
+// keyHandler is IdempotencyKey applied to one handler.
+type keyHandler struct {
+	wrappedHandler
 
-// mutatingMethods are the methods that have an effect.
-var mutatingMethods = []string{http.MethodPost, http.MethodPut, http.MethodPatch, http.MethodDelete}
-
-// retryableStatuses are the statuses below 500 that another request may not meet.
-var retryableStatuses = []int{
-	http.StatusUnauthorized, http.StatusForbidden, http.StatusRequestTimeout, http.StatusTooEarly, http.StatusTooManyRequests,
+	owner    func(*http.Request) string
+	settings settings
 }
 
-// keyed is the delivery that a request with a key is.
-func keyed(w http.ResponseWriter, r *http.Request, owner string, keys []string, maxBody int64, configured idempotency.Digest) (d delivery, err error) {
-	if owner == "" {
-		return d, errNoOwner
+func (h *keyHandler) serveRequest(w http.ResponseWriter, r *http.Request) {
+	lines := r.Header.Values(keyHeader)
+	optedOut := len(lines) == 0 && h.settings.optional
+	if !isMutating(r.Method) || optedOut {
+		h.next.ServeHTTP(w, r)
+		return
 	}
-	key, err := readKey(keys)
+	d, err := h.readDelivery(w, r, lines)
 	if err != nil {
-		return d, err
+		h.fail(w, r, Event{Source: apiSource}, err)
+		return
 	}
-	if d.body, err = readBody(w, r, maxBody); err != nil {
-		return d, err
-	}
-	// Neither a method nor an escaped path has a space, and a quoted owner ends at its second quotation mark: no two
-	// requests have one id.
-	place := r.Method + " " + receivedURL(r).EscapedPath() + " " + strconv.Quote(owner)
-	if len(place) > 512 { // an id has at most 1,024 bytes
-		place = fmt.Sprintf("%x", sha256.Sum256([]byte(place)))
-	}
-	d.source, d.id, d.earlierID = apiSource, place+" "+key, place+" "+keys[0]
-	d.payload = append([]byte(r.URL.RawQuery+"\n"), d.body...)
-	if digest, ok := digestOf(r, configured); ok {
-		d.opts = []idempotency.Option{idempotency.WithDigest(digest)}
-	}
-	return d, nil
+	h.serve(w, r, d)
 }
 
-// readKey reads the header as the draft of the IETF has it, a string in quotation marks, and as most clients send it,
-// without them. A proxy may have joined two equal lines to one.
-func readKey(lines []string) (string, error) {
+// readDelivery reads a request whose Idempotency-Key header has the given lines.
+func (h *keyHandler) readDelivery(w http.ResponseWriter, r *http.Request, lines []string) (delivery, error) {
+	owner := h.owner(r)
+	if owner == "" {
+		return delivery{}, errNoOwner
+	}
+	key, err := parseKey(lines)
+	if err != nil {
+		return delivery{}, err
+	}
+	body, err := readBody(w, r, h.settings.maxBody)
+	if err != nil {
+		return delivery{}, err
+	}
+	namespace := keyNamespace(r, owner)
+	return delivery{
+		source:    apiSource,
+		id:        namespace + " " + key,
+		earlierID: namespace + " " + lines[0], // Earlier versions stored the header without parsing it.
+		body:      body,
+		payload:   append([]byte(r.URL.RawQuery+"\n"), body...),
+		opts:      requestDigestOptions(r, h.config.Sources[apiSource].Digest),
+	}, nil
+}
+
+// keyNamespace returns the prefix that scopes a client's key to its method, path and owner. The prefix is unambiguous:
+// neither a method nor an escaped path contains a space, and a quoted owner ends at its closing quotation mark.
+func keyNamespace(r *http.Request, owner string) string {
+	namespace := r.Method + " " + receivedURL(r).EscapedPath() + " " + strconv.Quote(owner)
+	if len(namespace) > maxNamespaceBytes {
+		return fmt.Sprintf("%x", sha256.Sum256([]byte(namespace)))
+	}
+	return namespace
+}
+
+// parseKey returns the key in an Idempotency-Key header. It accepts a quoted string, as the IETF draft specifies, and an
+// unquoted one, as most clients send. A proxy may have joined identical lines into one.
+func parseKey(lines []string) (string, error) {
 	if len(lines) != 1 {
 		return "", fmt.Errorf("%w: the header %s comes %d times", idempotency.ErrInvalidKey, keyHeader, len(lines))
 	}
-	key := undoubleHeader(lines[0])
-	if quoted, err := strconv.QuotedPrefix(key); err == nil && key[0] == '"' && (quoted == key || key[len(quoted)] == ';') {
-		key = keyUnescaper.Replace(quoted[1 : len(quoted)-1])
-	}
+	key := unquoteKey(undoubleHeader(lines[0]))
 	if key == "" {
 		return "", fmt.Errorf("%w: the header %s is empty", idempotency.ErrInvalidKey, keyHeader)
 	}
 	return key, nil
 }
 
-// keyUnescaper reads the two escapes that a string in a header can have (RFC 9651).
-var keyUnescaper = strings.NewReplacer(`\\`, `\`, `\"`, `"`)
-
-// undoubleHeader is a header's value, of which a proxy may have joined several equal lines by commas. A line may have commas
-// of its own.
-func undoubleHeader(value string) string {
-	parts := strings.Split(value, ",")
-	same := func(a, b string) bool { return strings.TrimSpace(a) == strings.TrimSpace(b) }
-	n := 1 // parts of a line
-	for len(parts)%n != 0 || !slices.EqualFunc(parts[n:], parts[:len(parts)-n], same) {
-		n++
+// unquoteKey returns the content of a quoted string, and drops any parameters after it. It returns any other value
+// unchanged.
+func unquoteKey(value string) string {
+	if !strings.HasPrefix(value, `"`) {
+		return value
 	}
-	return strings.TrimSpace(strings.Join(parts[:n], ","))
+	quoted, err := strconv.QuotedPrefix(value)
+	if err != nil {
+		return value
+	}
+	rest := value[len(quoted):]
+	if rest != "" && !strings.HasPrefix(rest, ";") {
+		return value
+	}
+	return keyUnescaper.Replace(quoted[1 : len(quoted)-1])
 }
 
-// digestOf says what of a request has to be the same where that is not all of it.
-func digestOf(r *http.Request, configured idempotency.Digest) (idempotency.Digest, bool) {
-	kind, _, _ := mime.ParseMediaType(r.Header.Get("Content-Type"))
+// keyUnescaper decodes the two escapes that a string in a header can have (RFC 9651).
+var keyUnescaper = strings.NewReplacer(`\\`, `\`, `\"`, `"`)
+
+// requestDigestOptions selects the digest for a request that is not compared byte for byte. It returns nil if the
+// configured digest applies as it is.
+func requestDigestOptions(r *http.Request, configured idempotency.Digest) []idempotency.Option {
 	switch {
-	case kind == "multipart/form-data":
-		return idempotency.FormDigest(), true
-	case strings.HasPrefix(configured.Name, "json"): // query and body together are no JSON
-		return configured.WithQuery(), true
+	case mediaType(r.Header) == "multipart/form-data":
+		return []idempotency.Option{idempotency.WithDigest(idempotency.FormDigest())}
+	case strings.HasPrefix(configured.Name, "json"):
+		// The payload is the query followed by the body, which is not valid JSON.
+		return []idempotency.Option{idempotency.WithDigest(configured.WithQuery())}
 	}
-	return idempotency.Digest{}, false
+	return nil
+}
+
+// isMutating reports whether requests with the HTTP method change state.
+func isMutating(method string) bool {
+	switch method {
+	case http.MethodPost, http.MethodPut, http.MethodPatch, http.MethodDelete:
+		return true
+	}
+	return false
+}
+
+// isFinalStatus reports whether a status below 500 also applies to retries of the request.
+func isFinalStatus(status int) bool {
+	switch status {
+	case http.StatusUnauthorized, http.StatusForbidden, http.StatusRequestTimeout, http.StatusTooEarly, http.StatusTooManyRequests:
+		return false
+	}
+	return true
 }

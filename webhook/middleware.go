@@ -7,8 +7,6 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"sync"
-	"sync/atomic"
 	"time"
 
 	"gorm.io/gorm"
@@ -16,38 +14,16 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// middleware is what the middlewares have in common: an ordinary handler runs in the transaction of a delivery, and its
-// answer waits for the commit.
+// middleware is the part that EventID and IdempotencyKey share. It runs an ordinary http.Handler in the transaction of
+// a delivery, and buffers the response until the transaction has ended.
 type middleware struct {
 	endpoint
 
-	commit           CommitRule            // the application's rule, or nil
-	commitsByDefault func(status int) bool // for statuses below 500
-}
+	// commit is the application's rule. It may be nil.
+	commit CommitRule
 
-// errRolledBack is returned by a handler whose answer is given, and not kept.
-var errRolledBack error = rolledBackError{}
-
-type rolledBackError struct{}
-
-func (rolledBackError) Error() string { return "webhook: " + rolledBackError{}.Reason() }
-
-// Reason is what the list of failed events says: see docs/tickets.md.
-func (rolledBackError) Reason() string {
-	return "rolled back because of the handler's response: its status, RPC status or commit rule"
-}
-
-// protected marks the context of the handler of a delivery, so that the same middleware further inside lets the request
-// pass. Its value is a *handlerState. The zero protected marks the context of any delivery.
-type protected struct{ source, id string }
-
-// handlerState is shared by the mounts that one run of a handler passes through.
-type handlerState struct {
-	visits sync.Map // in progress
-	rules  commitRules
-
-	// returned reports that the handler no longer holds the key. Its context may still be in use.
-	returned atomic.Bool
+	// commitsByDefault decides for statuses below 500 if the application has no rule.
+	commitsByDefault func(status int) bool
 }
 
 // wrappedHandler is a middleware applied to one handler.
@@ -57,102 +33,138 @@ type wrappedHandler struct {
 	next http.Handler
 }
 
-// visit identifies a call of a mount's handler. It includes the path because a handler may rewrite the path and
-// dispatch the request through its router a second time.
-type visit struct {
-	mount *wrappedHandler
-	path  string
+// serve runs the handler for the first request of a delivery, and replays the stored response to its duplicates.
+func (h *wrappedHandler) serve(w http.ResponseWriter, r *http.Request, d delivery) {
+	if state := enclosingState(r.Context(), d); state != nil {
+		h.serveNested(w, r, d, state)
+		return
+	}
+	x := &exchange{handler: h, w: w, r: r, delivery: d}
+	// Like http.Server, cancel the handler's context after the response, so that it cannot be used for further writes.
+	defer x.cancelHandlerContext()
+	result, err := h.process(r, d, x.runHandler)
+	x.reply(result, err)
 }
 
-// forward hands a request on whose body was read.
+// forward passes a request whose body has been read to next.
 func forward(w http.ResponseWriter, r *http.Request, body []byte, next http.Handler) {
 	r.Body = io.NopCloser(bytes.NewReader(body))
 	next.ServeHTTP(w, r)
 }
 
-// serveNested handles a request whose key is held by an enclosing call. It rejects a handler that calls itself.
-func (m *wrappedHandler) serveNested(w http.ResponseWriter, r *http.Request, d delivery, state *handlerState) {
-	current := visit{m, r.URL.Path}
-	if _, recursive := state.visits.LoadOrStore(current, true); recursive {
-		m.fail(w, r, Event{Source: d.source, ID: d.id}, idempotency.ErrReentrant)
-		return
-	}
-	defer state.visits.Delete(current)
-	state.rules.add(m.commit)
-	forward(w, r, d.body, m.next)
+// exchange is the state of one request and its response.
+type exchange struct {
+	handler  *wrappedHandler
+	w        http.ResponseWriter
+	r        *http.Request
+	delivery delivery
+
+	// response holds what the handler wrote. It is nil if the handler has not run.
+	response *recorder
+
+	// cancel cancels the handler's context. It is nil if the handler has not run.
+	cancel context.CancelFunc
 }
 
-// serve runs the handler for the first request of a delivery, and answers all of them. do makes the delivery.
-func (m *wrappedHandler) serve(w http.ResponseWriter, r *http.Request, d delivery, do run) {
-	mine, event := protected{d.source, d.id}, Event{Source: d.source, ID: d.id}
-	if state, nested := r.Context().Value(mine).(*handlerState); nested && !state.returned.Load() {
-		m.serveNested(w, r, d, state)
-		return
+// runHandler calls the handler inside the delivery's transaction. An error rolls the transaction back.
+func (x *exchange) runHandler(tx *gorm.DB) error {
+	x.response = newRecorder(x.w, x.handler.responseLimit())
+	defer x.response.close()
+
+	state := newHandlerState(x.handler, x.r)
+	defer state.returned.Store(true)
+
+	inner := x.handlerRequest(tx.Statement.Context, state)
+	defer removeUploads(inner) // The server cleans up only the original request.
+
+	x.handler.next.ServeHTTP(x.response, inner)
+	x.response.finish()
+
+	if err := x.checkRouter(state); err != nil {
+		return err
 	}
-	var given *recorder
-	end := func() {}
-	defer func() { end() }() // as the server does, so that nobody writes by the handler's context from now on
-	result, err := m.watch(r, event, do, func(tx *gorm.DB) error {
-		given = newRecorder(w, m.responseLimit())
-		defer given.leave()
-		end()
-		state := new(handlerState)
-		defer state.returned.Store(true)
-		state.rules.add(m.commit)
-		state.visits.Store(visit{m, r.URL.Path}, true)
-		var ctx context.Context
-		ctx, end = context.WithCancel(context.WithValue(context.WithValue(tx.Statement.Context, protected{}, true), mine, state))
-		mark := new(byte) // of this run alone
-		inner := r.Clone(context.WithValue(ctx, mark, true))
-		inner.Body = io.NopCloser(bytes.NewReader(d.body))
-		limitRPCCompression(inner.Header)
-		defer func() {
-			if inner.MultipartForm != nil {
-				_ = inner.MultipartForm.RemoveAll() // the server does not know of inner
-			}
-		}()
-		m.next.ServeHTTP(given, inner)
-		given.finish()
-		switch {
-		case !given.touched && r.Context().Value(mark) != nil: // Fiber has copied inner's context, and is about to run the handler
-			m.db.Logger.Error(r.Context(), "%s", errHandlerDeferred.Error()) // Fiber does not say why somebody panicked
-			panic(errHandlerDeferred)                                        // nothing else keeps Fiber from running the handler
-		case given.bypassed(), given.leftToRouter():
-			return errResponseBypassed
-		}
-		return m.storeOrRollBack(tx, r, given, &state.rules)
-	})
-	switch {
-	case result != nil && result.Replayed:
-		m.respondWithResult(w, result)
-	case given != nil && err == nil:
-		m.respond(w, given.status, given.sent, given.body.Bytes())
-	case given != nil && errors.Is(err, errRolledBack):
-		writeResponse(w, given.status, given.sent, given.body.Bytes())
-		m.logFailure(r, event, given.status, err)
-	default:
-		if errors.Is(err, errResponseBypassed) && given.bypassed() {
-			_ = http.NewResponseController(w).SetWriteDeadline(time.Unix(1, 0)) // the client must not hear of an effect that is undone
-		}
-		m.fail(w, r, event, err)
+	if err := x.verdict(tx.Statement.Context, state); err != nil {
+		return err
+	}
+	return x.response.store(tx)
+}
+
+// handlerRequest returns the copy of the request that the handler receives. Its context is derived from txCtx, which
+// routes the handler's statements to the transaction.
+func (x *exchange) handlerRequest(txCtx context.Context, state *handlerState) *http.Request {
+	x.cancelHandlerContext() // Only the latest run's context stays usable.
+	ctx, cancel := context.WithCancel(withHandlerState(txCtx, x.delivery, state))
+	x.cancel = cancel
+
+	inner := x.r.Clone(context.WithValue(ctx, runKey{state: state}, true))
+	inner.Body = io.NopCloser(bytes.NewReader(x.delivery.body))
+	limitRPCCompression(inner.Header)
+	return inner
+}
+
+func (x *exchange) cancelHandlerContext() {
+	if x.cancel != nil {
+		x.cancel()
 	}
 }
 
-// storeOrRollBack stores a response that commits. For any other it returns an error, which rolls the delivery back.
-func (m *wrappedHandler) storeOrRollBack(tx *gorm.DB, r *http.Request, response *recorder, rules *commitRules) error {
-	// A truncated body cannot be judged, and must not be sent as a success.
-	if response.tooLarge && response.status < http.StatusMultipleChoices {
+// verdict returns nil if the handler's response commits the transaction, and otherwise the reason for rolling back.
+func (x *exchange) verdict(txCtx context.Context, state *handlerState) error {
+	// A truncated body cannot be checked, and must not be sent as a success.
+	if x.response.tooLarge && x.response.status < http.StatusMultipleChoices {
 		return idempotency.ErrResponseTooLarge
 	}
-	failed, err := rpcFailed(r.Header, response)
+	failed, err := rpcFailed(x.r.Header, x.response)
 	if err != nil {
 		return err
 	}
-	if !failed && rules.accept(response, m.commitsByDefault) {
-		return response.store(tx)
+	if !failed && state.rules.accept(x.response, x.handler.commitsByDefault) {
+		return nil
 	}
-	if err := idempotency.TransientError(tx.Statement.Context, nil); err != nil {
+	// An http.Handler cannot return its error. Include a transient database failure, if there was one, for the log.
+	if err := idempotency.TransientError(txCtx, nil); err != nil {
 		return fmt.Errorf("%w: %w", errRolledBack, err)
 	}
 	return errRolledBack
+}
+
+// reply writes the response to the client once the transaction has ended.
+func (x *exchange) reply(result *idempotency.Result, err error) {
+	response := x.response
+	handlerRan := response != nil
+	switch {
+	case err == nil && result.Replayed:
+		x.handler.respondWithResult(x.w, result)
+	case err == nil && handlerRan:
+		x.handler.respond(x.w, response.status, response.sent, response.body.Bytes())
+	case errors.Is(err, errRolledBack) && handlerRan:
+		writeResponse(x.w, response.status, response.sent, response.body.Bytes())
+		x.handler.logFailure(x.r, x.delivery.event(), response.status, err)
+	case errors.Is(err, errResponseBypassed) && response.bypassed():
+		// The handler has written directly to the client, which must not see a success that was rolled back. A deadline
+		// in the past makes the pending writes fail.
+		_ = http.NewResponseController(x.w).SetWriteDeadline(time.Unix(1, 0))
+		x.handler.fail(x.w, x.r, x.delivery.event(), err)
+	default:
+		x.handler.fail(x.w, x.r, x.delivery.event(), err)
+	}
+}
+
+// removeUploads deletes the temporary files of a request's multipart form, if it was parsed.
+func removeUploads(r *http.Request) {
+	if r.MultipartForm != nil {
+		_ = r.MultipartForm.RemoveAll()
+	}
+}
+
+// errRolledBack rolls back a delivery whose response is sent to the client but not stored.
+var errRolledBack error = rolledBackError{}
+
+type rolledBackError struct{}
+
+func (e rolledBackError) Error() string { return "webhook: " + e.Reason() }
+
+// Reason returns the text for the list of failed events: see docs/tickets.md.
+func (rolledBackError) Reason() string {
+	return "rolled back because of the handler's response: its status, RPC status or commit rule"
 }

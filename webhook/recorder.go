@@ -10,248 +10,220 @@ import (
 	"strings"
 	"sync"
 	"time"
-	"unicode/utf8"
 
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// recorder keeps an answer until the transaction has ended.
+// recorder is an http.ResponseWriter that buffers a response until the transaction has ended.
 type recorder struct {
-	w       http.ResponseWriter // that the answer will go to
-	outer   http.Header         // what middleware had set there
-	written bool                // whether it had been answered
-	router  bool                // w is gin's or Echo's
-	header  http.Header         // begins as outer
-	limit   int                 // of the body, in bytes
+	// w is the underlying writer, which receives the response after the transaction.
+	w http.ResponseWriter
 
-	mu       sync.Mutex
-	status   int         // 0: not yet written
-	sent     http.Header // as it was then
-	body     bytes.Buffer
+	// outer is a copy of the headers that outer middleware had set on w before the handler ran.
+	outer http.Header
+
+	// startedBefore is true if a response had been written to w before the handler ran.
+	startedBefore bool
+
+	// ginOrEcho is true if w belongs to gin or Echo.
+	ginOrEcho bool
+
+	// header is the map that the handler modifies. It starts as a copy of outer.
+	header http.Header
+
+	// limit is the maximum size of the body, in bytes.
+	limit int
+
+	// mu guards the fields below.
+	mu sync.Mutex
+
+	// status is 0 until the handler writes a status or a body.
+	status int
+
+	// sent is the snapshot of header taken when net/http would have sent it. finish adds the trailers.
+	sent http.Header
+
+	body bytes.Buffer
+
+	// tooLarge is true if a write was dropped because it exceeded limit.
 	tooLarge bool
-	ended    bool
-	touched  bool // the handler has answered here
-	panicked bool
+
+	// closed is true once the handler has returned or panicked. Later writes are not recorded.
+	closed bool
+
+	// touched is true if the handler wrote a status, a header or a body to the recorder. finish sets it.
+	touched bool
+
+	// passThrough is true if writes go directly to w. See close.
+	passThrough bool
 }
 
 func newRecorder(w http.ResponseWriter, limit int) *recorder {
-	outer := w.Header()
-	a := &recorder{w: w, outer: make(http.Header, len(outer)), written: written(w), router: answersErrors(w), limit: limit}
-	maps.Copy(a.outer, outer.Clone())
-	a.header = a.outer.Clone()
-	return a
+	outer := w.Header().Clone()
+	if outer == nil {
+		outer = http.Header{}
+	}
+	return &recorder{
+		w:             w,
+		outer:         outer,
+		startedBefore: responseStarted(w),
+		ginOrEcho:     isGinOrEcho(w),
+		header:        outer.Clone(),
+		limit:         limit,
+	}
 }
 
 // Header implements http.ResponseWriter.
-func (a *recorder) Header() http.Header { return a.header }
+func (rec *recorder) Header() http.Header { return rec.header }
 
 // WriteHeader implements http.ResponseWriter.
-func (a *recorder) WriteHeader(status int) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	switch {
-	case a.panicked:
-		maps.Copy(a.w.Header(), a.header)
-		a.w.WriteHeader(status)
-	case a.status != 0 || a.ended:
-	case status < 100 || status > 999:
-		panic(fmt.Sprintf("webhook: invalid status %d", status)) // as net/http does
-	case status >= 200: // what comes before is about a connection that waits
-		a.status = status
-		if !a.router { // gin sets the Content-Type after the status
-			a.send()
-		}
+func (rec *recorder) WriteHeader(status int) {
+	rec.mu.Lock()
+	defer rec.mu.Unlock()
+	if rec.passThrough {
+		maps.Copy(rec.w.Header(), rec.header)
+		rec.w.WriteHeader(status)
+		return
+	}
+	if rec.status != 0 || rec.closed {
+		return
+	}
+	if status < 100 || status > 999 {
+		panic(fmt.Sprintf("webhook: invalid status %d", status)) // net/http panics too.
+	}
+	if status < http.StatusOK {
+		return // An informational response concerns only the waiting connection.
+	}
+	rec.status = status
+	if !rec.ginOrEcho { // gin sets the Content-Type after the status.
+		rec.freezeHeader()
 	}
 }
 
 // Write implements http.ResponseWriter.
-func (a *recorder) Write(text []byte) (int, error) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	switch {
-	case a.panicked:
-		return a.w.Write(text)
-	case a.ended:
+func (rec *recorder) Write(data []byte) (int, error) {
+	rec.mu.Lock()
+	defer rec.mu.Unlock()
+	if rec.passThrough {
+		return rec.w.Write(data)
+	}
+	if rec.closed {
 		return 0, http.ErrHandlerTimeout
 	}
-	a.send()
-	if a.body.Len()+len(text) > a.limit {
-		a.tooLarge = true
+	rec.freezeHeader()
+	if rec.body.Len()+len(data) > rec.limit {
+		rec.tooLarge = true
 		return 0, idempotency.ErrResponseTooLarge
 	}
-	return a.body.Write(text)
+	return rec.body.Write(data)
 }
 
-// send fixes the status and the headers.
-func (a *recorder) send() {
-	if a.status == 0 {
-		a.status = http.StatusOK
+// Flush implements http.Flusher, for handlers that require one. Nothing is sent before the commit.
+func (rec *recorder) Flush() { rec.WriteHeader(http.StatusOK) }
+
+// CloseNotify implements http.CloseNotifier, without which gin's Stream panics. The channel never receives a value,
+// because a buffered response has no connection to lose.
+func (rec *recorder) CloseNotify() <-chan bool { return make(chan bool) }
+
+// SetReadDeadline supports http.ResponseController, as do SetWriteDeadline and EnableFullDuplex. The recorder has no
+// Unwrap method, because that would expose Hijack too.
+func (rec *recorder) SetReadDeadline(deadline time.Time) error {
+	return http.NewResponseController(rec.w).SetReadDeadline(deadline)
+}
+
+// SetWriteDeadline sets the deadline for writing the response after the commit.
+func (rec *recorder) SetWriteDeadline(deadline time.Time) error {
+	return http.NewResponseController(rec.w).SetWriteDeadline(deadline)
+}
+
+// EnableFullDuplex lets a handler read the request body after it has started to respond.
+func (rec *recorder) EnableFullDuplex() error {
+	return http.NewResponseController(rec.w).EnableFullDuplex()
+}
+
+// freezeHeader fixes the status and the headers, unless they are already fixed. The caller must hold mu.
+func (rec *recorder) freezeHeader() {
+	if rec.status == 0 {
+		rec.status = http.StatusOK
 	}
-	if a.sent == nil {
-		a.sent = a.header.Clone()
+	if rec.sent == nil {
+		rec.sent = rec.header.Clone()
 	}
 }
 
-// Flush implements http.Flusher, for handlers that insist on one. Nothing is sent before the commit.
-func (a *recorder) Flush() { a.WriteHeader(http.StatusOK) }
-
-// CloseNotify implements http.CloseNotifier, without which gin's Stream panics. Nobody goes away from an answer that
-// waits.
-func (a *recorder) CloseNotify() <-chan bool { return make(chan bool) }
-
-// SetReadDeadline, SetWriteDeadline and EnableFullDuplex are for http.ResponseController. An Unwrap would lend Hijack
-// too.
-func (a *recorder) SetReadDeadline(deadline time.Time) error {
-	return http.NewResponseController(a.w).SetReadDeadline(deadline)
-}
-
-// SetWriteDeadline sets the deadline for the answer that follows the commit.
-func (a *recorder) SetWriteDeadline(deadline time.Time) error {
-	return http.NewResponseController(a.w).SetWriteDeadline(deadline)
-}
-
-// EnableFullDuplex lets a handler read the body after it has begun to answer.
-func (a *recorder) EnableFullDuplex() error {
-	return http.NewResponseController(a.w).EnableFullDuplex()
-}
-
-// equalHeaders compares headers.
-func equalHeaders(a, b http.Header) bool { return maps.EqualFunc(a, b, slices.Equal) }
-
-// finish closes the answer.
-func (a *recorder) finish() {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	a.touched = a.status != 0 || !equalHeaders(a.header, a.outer)
-	a.send()
-	a.ended = true
-	a.collectTrailers()
-	if a.sent.Get("Content-Length") != "" {
-		a.sent.Set("Content-Length", strconv.Itoa(a.body.Len()))
+// finish completes the response after the handler has returned.
+func (rec *recorder) finish() {
+	rec.mu.Lock()
+	defer rec.mu.Unlock()
+	rec.touched = rec.status != 0 || !equalHeaders(rec.header, rec.outer)
+	rec.closed = true
+	rec.freezeHeader()
+	rec.collectTrailers()
+	if rec.sent.Get("Content-Length") != "" {
+		rec.sent.Set("Content-Length", strconv.Itoa(rec.body.Len()))
 	}
-	for name := range a.outer {
-		if _, ok := a.sent[name]; !ok {
-			a.sent[name] = nil // deleted, also for those who ask again
+	for name := range rec.outer {
+		if _, ok := rec.sent[name]; !ok {
+			rec.sent[name] = nil // The handler deleted this header. The empty entry deletes it from replays too.
 		}
 	}
-	for name, values := range a.sent {
-		if mended, ok := sanitizeHeader(name, values); ok {
-			a.sent[name] = mended
-		} else {
-			delete(a.sent, name)
-		}
-	}
+	sanitizeHeader(rec.sent)
 }
 
-// shadowedPrefix is prepended to the stored name of a header if a trailer has the same name, as RPC metadata may.
-const shadowedPrefix = "Idempotent-Header-"
-
-// collectTrailers copies the trailers into sent, and declares all of them in its Trailer header.
-func (a *recorder) collectTrailers() {
-	names := declaredTrailers(a.sent)
+// collectTrailers copies the trailers into sent, and declares all of them in its Trailer header. The caller must hold
+// mu.
+func (rec *recorder) collectTrailers() {
+	names := declaredTrailers(rec.sent)
 	for _, name := range names {
-		if values, set := a.header[name]; set {
-			a.sent[name] = values
+		if values, ok := rec.header[name]; ok {
+			rec.sent[name] = values
 		}
 	}
-	for key, values := range a.header {
+	for key, values := range rec.header {
 		name, isTrailer := strings.CutPrefix(key, http.TrailerPrefix)
 		if !isTrailer {
 			continue
 		}
-		name = http.CanonicalHeaderKey(name) // Header.Add leaves a key with the prefix as it is
+		name = http.CanonicalHeaderKey(name) // Header.Add does not canonicalize a key that has the prefix.
 		if !slices.Contains(names, name) {
 			names = append(names, name)
-			if shadowed, set := a.sent[name]; set {
-				a.sent[shadowedPrefix+name] = shadowed
+			if shadowed, ok := rec.sent[name]; ok {
+				rec.sent[shadowedPrefix+name] = shadowed
 			}
 		}
-		a.sent[name] = values
-		delete(a.sent, key)
+		rec.sent[name] = values
+		delete(rec.sent, key)
 	}
 	if len(names) > 0 {
-		a.sent["Trailer"] = names
+		rec.sent["Trailer"] = names
 	}
 }
 
-// sanitizeHeader makes of a header what a client can read and a row can hold. net/http does the same with line breaks and names,
-// but at the very last, when the answer would have been refused.
-func sanitizeHeader(name string, values []string) (mended []string, ok bool) {
-	for _, c := range []byte(name) {
-		if c <= ' ' || c >= 0x7f || strings.IndexByte(`()<>@,;:\"/[]?={}`, c) >= 0 {
-			return nil, false
-		}
-	}
-	mended = make([]string, len(values))
-	for i, value := range values {
-		if !utf8.ValidString(value) { // Latin-1, as HTTP once had it
-			letters := make([]rune, len(value))
-			for at := range len(value) {
-				letters[at] = rune(value[at])
-			}
-			value = string(letters)
-		}
-		mended[i] = strings.TrimSpace(strings.Map(func(c rune) rune {
-			if c < ' ' && c != '\t' || c == 0x7f {
-				return ' '
-			}
-			return c
-		}, value))
-	}
-	return mended, true
+// close stops recording. If finish was not called, the handler has panicked. Echo responds to a panic through the writer
+// that the middleware gave it, so its writes are then passed through to the underlying writer.
+func (rec *recorder) close() {
+	rec.mu.Lock()
+	defer rec.mu.Unlock()
+	panicked := !rec.closed
+	rec.passThrough = panicked && rec.ginOrEcho
+	rec.closed = true
 }
 
-// leave hands the answer over to Echo, which answers a panic by the writer that the middleware gave to it.
-func (a *recorder) leave() {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	a.panicked = !a.ended && a.router
-	a.ended = true
-}
-
-// store stores the answer with the handler's rows: the headers that the handler has changed, and none that are about one
-// connection or client.
-func (a *recorder) store(tx *gorm.DB) error {
-	if a.tooLarge {
+// store saves the response in the handler's transaction. It includes only the headers that the handler changed, and
+// none of unstoredHeaders.
+func (rec *recorder) store(tx *gorm.DB) error {
+	if rec.tooLarge {
 		return idempotency.ErrResponseTooLarge
 	}
-	kept := a.sent.Clone()
-	maps.DeleteFunc(kept, func(name string, values []string) bool {
-		earlier, set := a.outer[name]
-		return set && slices.Equal(earlier, values)
+	header := rec.sent.Clone()
+	maps.DeleteFunc(header, func(name string, values []string) bool {
+		outerValues, ok := rec.outer[name]
+		return ok && slices.Equal(outerValues, values)
 	})
-	for _, name := range []string{
-		"Set-Cookie", "Date", "Connection", "Keep-Alive", "Proxy-Authenticate", "Proxy-Connection", "Te", "Transfer-Encoding", "Upgrade",
-	} {
-		kept.Del(name)
+	for _, name := range unstoredHeaders {
+		header.Del(name)
 	}
-	return idempotency.RespondRaw(tx, a.status, kept, a.body.Bytes())
-}
-
-func writeResponse(w http.ResponseWriter, status int, header http.Header, body []byte) {
-	trailers := declaredTrailers(header)
-	for name, values := range header {
-		if !slices.Contains(trailers, name) {
-			w.Header()[strings.TrimPrefix(name, shadowedPrefix)] = values
-		}
-	}
-	w.WriteHeader(status)
-	if len(body) > 0 { // gin's middleware may still answer the handler's error
-		_, _ = w.Write(body) //nolint:gosec,nolintlint // what the handler has answered, with its Content-Type; gosec sees it now and then
-	}
-	for _, name := range trailers {
-		w.Header()[name] = header[name]
-	}
-}
-
-// declaredTrailers are the names of the headers that come behind the body.
-func declaredTrailers(header http.Header) (names []string) {
-	for _, list := range header["Trailer"] {
-		for name := range strings.SplitSeq(list, ",") {
-			names = append(names, http.CanonicalHeaderKey(strings.TrimSpace(name)))
-		}
-	}
-	return names
+	return idempotency.RespondRaw(tx, rec.status, header, rec.body.Bytes())
 }

@@ -12,67 +12,84 @@ import (
 
 const (
 	// retryTimeout is how long a delivery is retried. GitHub waits for 10 seconds, and never redelivers.
-	retryTimeout    = 8 * time.Second
+	retryTimeout = 8 * time.Second
+
+	// firstRetryDelay is the delay before the first retry. It doubles with each further one.
 	firstRetryDelay = 50 * time.Millisecond
 )
 
-// attemptResult is the outcome of one try of a delivery.
+// withoutRetry processes a delivery in a single attempt, which ctx can cancel at any point.
+func withoutRetry(ctx context.Context, db *gorm.DB, d delivery, handle txFunc) (*idempotency.Result, error) {
+	return d.do(db.WithContext(ctx), handle)
+}
+
+// withRetry processes a delivery, and retries it after transient database failures until ctx is done or retryTimeout
+// expires.
+func withRetry(ctx context.Context, db *gorm.DB, d delivery, handle txFunc) (*idempotency.Result, error) {
+	deadline := time.Now().Add(retryTimeout)
+	joined := ctx.Value(inDeliveryKey{}) != nil // A delivery inside another's transaction cannot be retried.
+	for retries := 0; ; retries++ {
+		last := d.attempt(ctx, db, handle)
+		if last.err == nil {
+			return last.result, nil
+		}
+		if joined || !d.shouldRetry(last, retries) {
+			return nil, last.err
+		}
+		delay := firstRetryDelay << retries
+		if time.Until(deadline) < delay {
+			return nil, last.err
+		}
+		if err := sleep(ctx, delay); err != nil {
+			return nil, last.err // The provider has stopped waiting.
+		}
+	}
+}
+
+// attemptResult is the outcome of one attempt at a delivery.
 type attemptResult struct {
 	result *idempotency.Result
 	err    error
 
 	handlerRan bool
-	ownFailure bool // the handler failed, and not because of a transient failure of its database
+
+	// applicationError is true if the handler returned an error other than a transient failure of its own database.
+	applicationError bool
 }
 
-// withRetry retries the delivery after transient database failures, while the provider waits. A delivery inside
-// another's transaction cannot be retried.
-func (d delivery) withRetry(ctx context.Context, db *gorm.DB) run {
-	return func(handle func(tx *gorm.DB) error) (*idempotency.Result, error) {
-		deadline := time.Now().Add(retryTimeout)
-		joined := ctx.Value(protected{}) != nil
-		for retries := 0; ; retries++ {
-			last := d.attempt(ctx, db, handle)
-			pause := firstRetryDelay << retries
-			if joined || !d.shouldRetry(last, retries) || time.Until(deadline) < pause {
-				return last.result, last.err
-			}
-			select {
-			case <-time.After(pause):
-			case <-ctx.Done():
-			}
-			if ctx.Err() != nil { // Both cases may have been ready.
-				return last.result, last.err
-			}
-		}
-	}
-}
-
-// attempt makes one attempt. ctx cancels it only until the handler starts: abandoned requests do not queue for a stuck
-// database, and a slow handler still completes.
-func (d delivery) attempt(ctx context.Context, db *gorm.DB, handle func(tx *gorm.DB) error) (a attemptResult) {
+// attempt tries the delivery once. ctx cancels it only until the handler starts, so that abandoned requests do not
+// queue for a stuck database, and a slow handler still completes.
+func (d delivery) attempt(ctx context.Context, db *gorm.DB, handle txFunc) attemptResult {
 	attemptCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	detach := context.AfterFunc(ctx, cancel)
 	defer detach()
-	a.result, a.err = d.do(db.WithContext(attemptCtx), func(tx *gorm.DB) error {
+
+	var outcome attemptResult
+	outcome.result, outcome.err = d.do(db.WithContext(attemptCtx), func(tx *gorm.DB) error {
 		detach()
-		a.handlerRan = true
+		outcome.handlerRan = true
 		err := handle(tx)
-		a.ownFailure = err != nil && !causedByDatabase(tx, err)
+		outcome.applicationError = err != nil && !causedByDatabase(tx, err)
 		return err
 	})
-	return a
+	return outcome
 }
 
+// shouldRetry reports whether a failed attempt is worth repeating. retries is the number of attempts before it.
 func (d delivery) shouldRetry(last attemptResult, retries int) bool {
-	timedOut := errors.Is(last.err, context.DeadlineExceeded) // as after Config.HandlerTimeout
+	if last.handlerRan {
+		timedOut := errors.Is(last.err, context.DeadlineExceeded) // For example, Config.HandlerTimeout expired.
+		if d.handlerRunsOnce || last.applicationError || timedOut {
+			return false
+		}
+		return idempotency.Transient(last.err)
+	}
 	switch {
-	case last.handlerRan:
-		return !d.handlerRunsOnce && !last.ownFailure && !timedOut && idempotency.Transient(last.err)
 	case errors.Is(last.err, errEarlierInFlight):
 		return true
 	case errors.Is(last.err, idempotency.ErrInFlight):
-		return retries > 0 // an attempt that lost its connection holds the key until the server notices
+		// A previous attempt that lost its connection holds the key until the server notices.
+		return retries > 0
 	}
 	return idempotency.Transient(last.err)
 }
@@ -86,7 +103,19 @@ func causedByDatabase(tx *gorm.DB, err error) bool {
 	if cause == nil {
 		return false
 	}
+	if errors.Is(err, cause) {
+		return true
+	}
 	// The handler may have recovered from cause, and then lost its connection to another service. In that case the
 	// transaction still works.
-	return errors.Is(err, cause) || tx.Exec("SELECT 1").Error != nil
+	return tx.Exec("SELECT 1").Error != nil
+}
+
+// sleep waits for delay. It returns the context's error if ctx is done, even if the delay has elapsed too.
+func sleep(ctx context.Context, delay time.Duration) error {
+	select {
+	case <-time.After(delay):
+	case <-ctx.Done():
+	}
+	return ctx.Err()
 }

@@ -7,10 +7,10 @@ import (
 	"strings"
 )
 
-// A middleware keeps the answer that the handler gives to its http.ResponseWriter. The usual lines by which people put
-// middleware of net/http into gin, Echo and Fiber let the answer, or the handler's failure, pass that writer by. Then
-// an effect would be kept without its answer, or an answer without its effect. So all is undone at the first request,
-// with a sentence that names the cure.
+// The middleware stores the response that the handler writes to its http.ResponseWriter. The usual adapters for
+// net/http middleware in gin, Echo and Fiber let the response, or the handler's error, bypass that writer. The handler's
+// writes could then be committed without their response, or a response stored without its writes. This file detects
+// those adapters, so that the first request is rolled back with an error that explains the fix.
 
 const routerAdvice = `; gin, Echo and Fiber need the lines of docs/handlers.md, "Routers"`
 
@@ -19,40 +19,71 @@ var (
 	errHandlerDeferred  = errors.New("webhook: the router runs the handler when the middleware has returned, outside of the transaction" + routerAdvice)
 )
 
-// bypassed reports whether a handler that has returned has answered past the recorder.
-func (a *recorder) bypassed() bool {
-	return written(a.w) && !a.written || !a.touched && !equalHeaders(a.w.Header(), a.outer)
+// runKey is a context key that is unique to one run of a handler. It is set only on the handler's copy of the request.
+type runKey struct {
+	state *handlerState
 }
 
-// leftToRouter reports whether a router may still answer for the handler.
-func (a *recorder) leftToRouter() bool { return !a.touched && a.router && !wrapsHandler() }
-
-// written reports whether an answer has begun, as far as gin's writer and similar ones tell.
-func written(w http.ResponseWriter) bool {
-	router, ok := w.(interface{ Written() bool })
-	return ok && router.Written()
+// checkRouter returns an error if the router kept the handler's outcome from the recorder. It panics if the router has
+// not run the handler yet. It must be called on the request's goroutine, after the handler has returned.
+func (x *exchange) checkRouter(state *handlerState) error {
+	// Fiber's adapter copies the inner request's context to the outer request, and runs the handler afterwards.
+	handlerDeferred := !x.response.touched && x.r.Context().Value(runKey{state: state}) != nil
+	if handlerDeferred {
+		// Only a panic keeps Fiber from running the handler. Fiber does not report the panic's value, so log it too.
+		x.handler.db.Logger.Error(x.r.Context(), "%s", errHandlerDeferred.Error())
+		panic(errHandlerDeferred)
+	}
+	if x.response.bypassed() || x.response.leftToRouter() {
+		return errResponseBypassed
+	}
+	return nil
 }
 
-// answersErrors reports whether a writer is of gin or Echo, which answer a handler's error when all middleware has
-// returned. There a handler that has written nothing may have failed.
-func answersErrors(w http.ResponseWriter) bool {
-	_, gin := w.(interface{ WriteHeaderNow() })
-	_, echo := w.(interface {
+// bypassed reports whether a handler that has returned wrote to the underlying writer instead of the recorder.
+func (rec *recorder) bypassed() bool {
+	if responseStarted(rec.w) && !rec.startedBefore {
+		return true
+	}
+	return !rec.touched && !equalHeaders(rec.w.Header(), rec.outer)
+}
+
+// leftToRouter reports whether the handler wrote nothing, and its router may still respond with the handler's error.
+func (rec *recorder) leftToRouter() bool {
+	return !rec.touched && rec.ginOrEcho && !calledViaHandlerWrapper()
+}
+
+// responseStarted reports whether a response has been written to w. Only gin's writer and similar ones expose that.
+func responseStarted(w http.ResponseWriter) bool {
+	writer, ok := w.(interface{ Written() bool })
+	return ok && writer.Written()
+}
+
+// isGinOrEcho reports whether w belongs to gin or Echo. Both respond to a handler's error after all middleware has
+// returned, so a handler that wrote nothing may have failed.
+func isGinOrEcho(w http.ResponseWriter) bool {
+	_, isGin := w.(interface{ WriteHeaderNow() })
+	_, isEcho := w.(interface {
 		Before(fn func())
 		After(fn func())
 	})
-	return gin || echo
+	return isGin || isEcho
 }
 
-// wrapsHandler reports whether gin or Echo has called the middleware by WrapH, WrapF or WrapHandler. Then the handler
-// is one for net/http, and its silence is a 200. Should these functions get other names, it is refused, and nothing is
-// lost.
-func wrapsHandler() bool {
+// handlerWrappers are the functions with which gin and Echo wrap an http.Handler. The names omit the package, because
+// an inlined function has the prefix of its caller's package.
+var handlerWrappers = []string{".WrapH.", ".WrapF.", ".WrapHandler."}
+
+// calledViaHandlerWrapper reports whether one of handlerWrappers is on the call stack. The handler is then a plain
+// http.Handler, for which writing nothing means 200. If those functions are renamed, such a request is rejected and
+// rolled back, so no data is lost.
+func calledViaHandlerWrapper() bool {
 	callers := make([]uintptr, 64)
-	frames := runtime.CallersFrames(callers[:runtime.Callers(1, callers)])
+	count := runtime.Callers(1, callers)
+	frames := runtime.CallersFrames(callers[:count])
 	for {
 		frame, more := frames.Next()
-		for _, name := range []string{".WrapH.", ".WrapF.", ".WrapHandler."} { // behind another package if it was inlined there
+		for _, name := range handlerWrappers {
 			if strings.Contains(frame.Function, name) {
 				return true
 			}

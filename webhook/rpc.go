@@ -22,7 +22,8 @@ const (
 	grpcWebTextType   = "application/grpc-web-text"
 	connectStreamType = "application/connect"
 
-	frameHeaderSize = 5 // flags and a 32-bit length
+	// A frame starts with one byte of flags and a 32-bit length.
+	frameHeaderSize = 5
 	compressedFlag  = 0x01
 	connectEndFlag  = 0x02
 	grpcWebEndFlag  = 0x80
@@ -31,11 +32,12 @@ const (
 var errRPCStatus = errors.New("webhook: the RPC response has no readable status, so the call was rolled back: " +
 	"end the response with a status, and use gzip or no compression")
 
-// rpcType returns the content type without its codec, or "" if it is none of the above.
+// rpcType returns the content type without its codec, or "" if it is not one of the types above.
 func rpcType(header http.Header) string {
 	kind, _, _ := strings.Cut(header.Get("Content-Type"), ";")
 	kind, _, _ = strings.Cut(kind, "+")
-	switch kind = strings.ToLower(strings.TrimSpace(kind)); kind {
+	kind = strings.ToLower(strings.TrimSpace(kind))
+	switch kind {
 	case grpcType, grpcWebType, grpcWebTextType, connectStreamType:
 		return kind
 	}
@@ -44,11 +46,13 @@ func rpcType(header http.Header) string {
 
 // limitRPCCompression removes the algorithms that rpcFailed cannot decode from those that a request accepts.
 func limitRPCCompression(request http.Header) {
-	if kind := rpcType(request); kind == "" || kind == grpcType { // HTTP trailers are not compressed
+	kind := rpcType(request)
+	if kind == "" || kind == grpcType { // Plain gRPC uses HTTP trailers, which are not compressed.
 		return
 	}
 	for _, name := range []string{"Accept-Encoding", "Grpc-Accept-Encoding", "Connect-Accept-Encoding"} {
-		accepted := strings.Fields(strings.ReplaceAll(strings.Join(request.Values(name), " "), ",", " "))
+		list := strings.Join(request.Values(name), ",")
+		accepted := strings.Fields(strings.ReplaceAll(list, ",", " "))
 		request.Del(name)
 		if slices.Contains(accepted, "gzip") {
 			request.Set(name, "gzip")
@@ -66,13 +70,7 @@ func rpcFailed(request http.Header, response *recorder) (bool, error) {
 		return true, nil
 	}
 	if kind == connectStreamType {
-		var end struct {
-			Error any `json:"error"`
-		}
-		if json.Unmarshal(endFrame(response, kind, connectEndFlag), &end) != nil {
-			return false, errRPCStatus
-		}
-		return end.Error != nil, nil
+		return connectStreamFailed(response)
 	}
 	status := grpcStatus(response, kind)
 	if status == "" {
@@ -81,11 +79,23 @@ func rpcFailed(request http.Header, response *recorder) (bool, error) {
 	return status != "0", nil
 }
 
+// connectStreamFailed reports whether the last frame of a Connect stream contains an error.
+func connectStreamFailed(response *recorder) (bool, error) {
+	var end struct {
+		Error any `json:"error"`
+	}
+	if err := json.Unmarshal(endFrame(response, connectStreamType, connectEndFlag), &end); err != nil {
+		return false, errRPCStatus
+	}
+	return end.Error != nil, nil
+}
+
 // grpcStatus returns the status code of a gRPC or gRPC-Web response, or "".
 func grpcStatus(response *recorder, kind string) string {
 	if kind != grpcType {
 		for line := range strings.Lines(string(endFrame(response, kind, grpcWebEndFlag))) {
-			if name, value, _ := strings.Cut(line, ":"); strings.EqualFold(name, "grpc-status") {
+			name, value, _ := strings.Cut(line, ":")
+			if strings.EqualFold(name, "grpc-status") {
 				return strings.TrimSpace(value)
 			}
 		}
@@ -101,7 +111,8 @@ func grpcStatus(response *recorder, kind string) string {
 // endFrame returns the content of the frame that has endFlag, or nil if it is missing or cannot be decoded.
 func endFrame(response *recorder, kind string, endFlag byte) []byte {
 	frames := response.body.Bytes()
-	if response.sent.Get("Content-Encoding") == "gzip" && response.outer.Get("Content-Encoding") == "" {
+	gzippedByHandler := response.sent.Get("Content-Encoding") == "gzip" && response.outer.Get("Content-Encoding") == ""
+	if gzippedByHandler {
 		frames = gunzip(frames)
 	}
 	if kind == grpcWebTextType {
@@ -126,17 +137,19 @@ func endFrame(response *recorder, kind string, endFlag byte) []byte {
 }
 
 // decodeBase64Chunks decodes concatenated base64 strings, each with its own padding. It returns nil for invalid input.
-func decodeBase64Chunks(text []byte) (decoded []byte) {
+func decodeBase64Chunks(text []byte) []byte {
+	var decoded []byte
 	for chunk := range bytes.SplitSeq(text, []byte("=")) {
 		var err error
-		if decoded, err = base64.RawStdEncoding.AppendDecode(decoded, chunk); err != nil {
+		decoded, err = base64.RawStdEncoding.AppendDecode(decoded, chunk)
+		if err != nil {
 			return nil
 		}
 	}
 	return decoded
 }
 
-// gunzip returns nil for invalid input.
+// gunzip decompresses at most maxResponseBytes. It returns nil for invalid input.
 func gunzip(compressed []byte) []byte {
 	reader, err := gzip.NewReader(bytes.NewReader(compressed))
 	if err != nil {

@@ -2,59 +2,60 @@ package webhook
 
 import (
 	"bytes"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"net/http"
-	"slices"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// Sender is what has to be known of a service that sends webhooks. Those below are ready to use, and can be changed:
+// Sender describes a webhook provider. Presets such as [Stripe] are ready to use, and can be modified:
 //
 //	sender := webhook.Stripe(secret)
 //	sender.Source = "stripe-test"
 type Sender struct {
-	// Source is the sender's name in the table of keys. Two accounts whose ids may be the same need two names.
+	// Source is the provider's name in the idempotency_keys table. Two accounts whose event IDs can collide need
+	// different names.
 	Source string
 
-	// ID finds the event's id, which is the same at each delivery. See [HeaderID] and [FieldID]. It returns an
-	// [ErrBody] if the body is to blame.
+	// ID returns the event's ID, which must be the same for each delivery. See [HeaderID] and [FieldID]. If the body is
+	// malformed, its error should wrap [ErrBody].
 	ID func(header http.Header, body []byte) (string, error)
 
-	// Verify returns an error unless the sender has sent the request. See [HMAC].
+	// Verify returns an error unless the request comes from the provider. See [HMAC].
 	Verify func(header http.Header, body []byte) error
 
-	// Ignore are JSON Pointers of the fields that the sender changes between deliveries of an event, such as a counter.
-	// They also apply to the fields of a URL-encoded form, as in "/timestamp".
+	// Ignore lists the JSON Pointers of fields that the provider changes between deliveries of an event, such as a
+	// counter. They also apply to the fields of a URL-encoded form, as in "/timestamp".
 	Ignore []string
 
-	// RetryHorizon is how long the sender keeps delivering by itself. Keys have to be kept for longer. 0: not known.
+	// RetryHorizon is how long the provider retries automatically. The retention of keys must be longer. Zero means
+	// unknown.
 	RetryHorizon time.Duration
 
-	// MaxBody limits a request's body, in bytes. 0: 1 MiB.
+	// MaxBody limits the size of a request body, in bytes. Zero means 1 MiB.
 	MaxBody int64
 
-	// Challenge answers a request that is no event but a question whether somebody is there. nil: there are none.
-	Challenge func(body []byte) (answer []byte, ok bool)
+	// Challenge recognizes a request with which the provider checks the endpoint, and returns the response body for it.
+	// It may be nil.
+	Challenge func(body []byte) (response []byte, ok bool)
 
-	// VerifyRequest takes the place of Verify for a sender that signs the request's address too.
+	// VerifyRequest replaces Verify for a provider that also signs the request's URL.
 	VerifyRequest func(r *http.Request, body []byte) error
 
-	// Reply answers any request that is no event: a question that comes in headers, a ping, a notice. It returns nil
-	// for an event.
+	// Reply returns the response to any request that is not an event, such as a challenge in headers, a ping or a
+	// notice. It returns nil for an event.
 	Reply func(header http.Header, body []byte) *Reply
 
-	// EarlierID finds the id under which earlier versions of the program have stored the event, so that their keys
-	// count. Events of different payloads may share it. It costs each new event a look-up: set it to nil once those
-	// keys have expired. nil: there is none.
+	// EarlierID returns the ID under which earlier versions of the application stored the event, so that their keys
+	// still deduplicate it. Events with different payloads may share that ID. It adds a lookup to each new event, so set
+	// it to nil once those keys have expired. Nil means that there is no earlier ID.
 	EarlierID func(header http.Header, body []byte) (string, error)
 
-	// ResendHorizon is how long somebody can ask the sender to deliver an event again, or switch on that it does. If
-	// keys are kept for less, the log says so. 0: not known.
+	// ResendHorizon is how long an event can be resent manually, or by a provider feature that is off by default. A
+	// warning is logged if the retention of keys is shorter. Zero means unknown.
 	ResendHorizon time.Duration
 
 	// RequestID replaces ID for a provider that sends the event's ID in the URL. See [QueryID]. The function may also
@@ -74,8 +75,8 @@ type Sender struct {
 	// function returns decides.
 	Commit CommitRule
 
-	// providerID finds Event.ProviderID. Every preset sets it, because the caller may replace ID and EarlierID.
-	providerID func(header http.Header, body []byte) (string, error)
+	// providerID returns Event.ProviderID. Every preset sets it, because the caller may replace ID and EarlierID.
+	providerID idFunc
 
 	// redactsResends is true for a provider that removes data from the events that it resends.
 	redactsResends bool
@@ -84,72 +85,58 @@ type Sender struct {
 	emptySuccess *Reply
 }
 
-// Reply is the answer to a request that is no event.
+// Reply is the response to a request that is not an event.
 type Reply struct {
-	Status   int // 0: 200
-	Header   http.Header
-	Body     []byte
-	Unsigned bool   // the sender does not sign such a request
-	Warning  string // for the log, such as that the sender holds events back
+	// Status is the HTTP status. Zero means 200.
+	Status int
+
+	// Header holds the response headers.
+	Header http.Header
+
+	// Body is the response body.
+	Body []byte
+
+	// Unsigned skips verification, for a kind of request that the provider does not sign.
+	Unsigned bool
+
+	// Warning is logged if it is not empty, for example to report that the provider is throttling events.
+	Warning string
 }
 
-// read is what the sender has delivered: an event, or else a reply to what is none.
-func (s Sender) read(w http.ResponseWriter, r *http.Request) (event Event, reply *Reply, err error) {
-	body, err := readBody(w, r, s.MaxBody)
-	if err != nil {
-		return Event{Source: s.Source}, nil, err
-	}
-	return s.parse(r, body)
-}
-
-// parse verifies a request and finds its event ID, or the reply if it is not an event.
-func (s Sender) parse(r *http.Request, body []byte) (event Event, reply *Reply, err error) {
-	event = Event{Source: s.Source, Header: r.Header, Body: body, URL: r.URL}
+// parse verifies a request and finds its event ID, or the reply if it is not an event. It returns the event even with an
+// error, so that the failure can be logged.
+func (s Sender) parse(r *http.Request, body []byte) (Event, *Reply, error) {
+	event := Event{Source: s.Source, Header: r.Header, Body: body, URL: r.URL}
+	var reply *Reply
 	if s.Reply != nil {
-		reply = s.Reply(r.Header, event.Body)
+		reply = s.Reply(r.Header, body)
 	}
-	if reply == nil || !reply.Unsigned {
-		err := s.verify(r, event.Body)
-		if err != nil && len(event.Body) == 0 && slices.Contains(mutatingMethods, r.Method) {
-			err = fmt.Errorf("%w; the body is empty, or other code has read it before", err)
-		}
-		if err != nil {
-			return event, nil, fmt.Errorf("%w: %w", ErrSignature, err)
-		}
+	if reply != nil && reply.Unsigned {
+		return event, reply, nil
 	}
-	if s.Challenge != nil && reply == nil {
-		if answer, ok := s.Challenge(event.Body); ok {
-			reply = &Reply{Body: answer}
-		}
+
+	err := s.verify(r, event.Body)
+	if err != nil {
+		return event, nil, signatureError(r, body, err)
 	}
+
 	if reply != nil {
 		return event, reply, nil
 	}
-	event.ID, err = s.eventID(r, event.Body)
+	if s.Challenge != nil {
+		if response, ok := s.Challenge(body); ok {
+			return event, &Reply{Body: response}, nil
+		}
+	}
+
+	event.ID, err = s.eventID(r, body)
 	if err != nil && !errors.Is(err, ErrBody) {
 		err = fmt.Errorf("%w: %w", idempotency.ErrInvalidKey, err)
 	}
 	return event, nil, err
 }
 
-func (s Sender) eventID(r *http.Request, body []byte) (string, error) {
-	if s.RequestID == nil {
-		return s.ID(r.Header, body)
-	}
-	clone := r.Clone(r.Context()) // parsing a form must not affect the handler's request
-	clone.Body = io.NopCloser(bytes.NewReader(body))
-	defer func() {
-		if clone.MultipartForm != nil && r.MultipartForm == nil {
-			_ = clone.MultipartForm.RemoveAll()
-		}
-	}()
-	id, err := s.RequestID(clone, body)
-	if err == nil && id == "" {
-		return "", errors.New("the RequestID function returned an empty ID")
-	}
-	return id, err
-}
-
+// verify calls VerifyRequest if it is set, and Verify otherwise.
 func (s Sender) verify(r *http.Request, body []byte) error {
 	if s.VerifyRequest != nil {
 		r.Body = io.NopCloser(bytes.NewReader(body)) // Otherwise r.FormValue would cache an empty form for the handler.
@@ -158,129 +145,83 @@ func (s Sender) verify(r *http.Request, body []byte) error {
 	return s.Verify(r.Header, body)
 }
 
+// signatureError wraps the error of a failed verification in ErrSignature.
+func signatureError(r *http.Request, body []byte, err error) error {
+	if len(body) == 0 && isMutating(r.Method) {
+		err = fmt.Errorf("%w; the body is empty, or other code has read it before", err)
+	}
+	return fmt.Errorf("%w: %w", ErrSignature, err)
+}
+
+// eventID calls RequestID if it is set, and ID otherwise.
+func (s Sender) eventID(r *http.Request, body []byte) (string, error) {
+	if s.RequestID == nil {
+		return s.ID(r.Header, body)
+	}
+	clone := r.Clone(r.Context()) // Parsing a form must not affect the handler's request.
+	clone.Body = io.NopCloser(bytes.NewReader(body))
+	if r.MultipartForm == nil { // Otherwise the clone shares its files with r.
+		defer removeUploads(clone)
+	}
+	id, err := s.RequestID(clone, body)
+	if err == nil && id == "" {
+		return "", errors.New("the RequestID function returned an empty ID")
+	}
+	return id, err
+}
+
 // providerIDOf returns the value of Event.ProviderID.
 func (s Sender) providerIDOf(event Event) string {
 	if s.providerID == nil {
 		return event.ID
 	}
-	id, _ := s.providerID(event.Header, event.Body) // a replaced Sender.ID may accept requests that have none
+	id, err := s.providerID(event.Header, event.Body)
+	if err != nil {
+		return "" // A replaced Sender.ID may accept requests that have no provider ID.
+	}
 	return id
 }
 
-// delivery is the event as one that takes effect once.
+// delivery returns the delivery of an event.
 func (s Sender) delivery(event Event, options eventOptions) delivery {
-	d := delivery{source: s.Source, id: event.ID, earlierIDShared: true, body: event.Body, payload: event.Body, opts: options(event)}
-	d.redacted = s.isRedactedResend(event)
+	d := delivery{
+		source:          s.Source,
+		id:              event.ID,
+		earlierIDShared: true,
+		body:            event.Body,
+		payload:         event.Body,
+		redacted:        s.isRedactedResend(event),
+		opts:            options(event),
+	}
 	if s.EarlierID != nil {
-		d.earlierID, _ = s.EarlierID(event.Header, event.Body) // an event that had no id before was not stored
+		// An error needs no handling: an earlier version cannot have stored an event for which it found no ID.
+		d.earlierID, _ = s.EarlierID(event.Header, event.Body)
 	}
 	return d
 }
 
-// eventOptions returns the options of Do for an event.
-type eventOptions func(Event) []idempotency.Option
-
-// options adds the sender's digest to opts. A digest in opts, or one configured for the source, takes precedence.
-func (s Sender) options(config idempotency.Config, opts []idempotency.Option) eventOptions {
-	if configured, ok := config.Sources[s.Source]; ok && configured.Digest.Name != config.Digest.Name {
-		return func(Event) []idempotency.Option { return opts }
+// validate returns an error if the sender cannot work with config, and a warning if it may reprocess a resent event.
+func (s Sender) validate(config idempotency.Config) (warning string, err error) {
+	hasID := s.ID != nil || s.RequestID != nil
+	hasVerify := s.Verify != nil || s.VerifyRequest != nil
+	if s.Source == "" || !hasID || !hasVerify {
+		return "", errors.New("webhook: a Sender needs Source, ID and Verify")
 	}
-	with := func(digest idempotency.Digest) []idempotency.Option {
-		return append([]idempotency.Option{idempotency.WithDigest(digest)}, opts...)
-	}
-	ignoring := with(idempotency.JSONDigest(s.Ignore...))
-	return func(event Event) []idempotency.Option {
-		switch {
-		case s.RequestID != nil && len(event.Body) == 0:
-			return with(queryDigest(event.URL.RawQuery, s.Ignore))
-		case len(s.Ignore) > 0 && isForm(event):
-			return with(queryDigest(string(event.Body), s.Ignore))
-		case len(s.Ignore) > 0:
-			return ignoring
-		case s.payloadMayChange(event):
-			return with(anyPayload)
-		}
-		return opts
-	}
-}
-
-// check says why a sender could never be served, and what may go wrong later.
-func (s Sender) check(config idempotency.Config) (warning string, err error) {
 	retention := config.Retention
 	if source, ok := config.Sources[s.Source]; ok {
 		retention = source.Retention
 	}
-	keep := func(horizon time.Duration) string {
-		return fmt.Sprintf("webhook: %s may deliver an event again after %.3g days, and its key is kept for %.3g, so that it takes effect again: "+
-			"set Retention in idempotency.Config, or in its Sources[%q], to more than %.3[2]g days",
-			s.Source, horizon.Hours()/24, retention.Hours()/24, s.Source)
-	}
 	switch {
-	case s.Source == "" || s.ID == nil && s.RequestID == nil || s.Verify == nil && s.VerifyRequest == nil:
-		return "", errors.New("webhook: a Sender needs Source, ID and Verify")
 	case retention <= s.RetryHorizon:
-		return "", errors.New(keep(s.RetryHorizon))
+		return "", errors.New(shortRetentionMessage(s.Source, retention, s.RetryHorizon))
 	case retention < s.ResendHorizon:
-		return keep(s.ResendHorizon), nil
+		return shortRetentionMessage(s.Source, retention, s.ResendHorizon), nil
 	}
 	return "", nil
 }
 
-// HeaderID takes the id from a header. One that is missing, or comes twice, is an error.
-func HeaderID(name string) func(http.Header, []byte) (string, error) {
-	return func(header http.Header, _ []byte) (string, error) {
-		if values := header.Values(name); len(values) == 1 && values[0] != "" {
-			return undoubleHeader(values[0]), nil
-		}
-		return "", fmt.Errorf("the request needs one header %s", name)
-	}
-}
-
-// FieldID takes the id from a field of the JSON body: a string or a number.
-func FieldID(name string) func(http.Header, []byte) (string, error) {
-	return func(header http.Header, body []byte) (string, error) {
-		var fields map[string]json.RawMessage
-		if err := json.Unmarshal(body, &fields); err != nil {
-			return "", fmt.Errorf("%w: it %s", ErrBody, describeInvalidJSON(header, body))
-		}
-		var text string
-		if json.Unmarshal(fields[name], &text) == nil && text != "" {
-			return text, nil
-		}
-		var number json.Number
-		if json.Unmarshal(fields[name], &number) == nil && number != "" {
-			return number.String(), nil
-		}
-		return "", fmt.Errorf("the body has no field %s that is a text or a number", name)
-	}
-}
-
-// describeInvalidJSON says why a body is no JSON object, as far as its first bytes show. They are no payload yet.
-func describeInvalidJSON(header http.Header, body []byte) string {
-	for _, known := range []struct{ start, what string }{
-		{"\xef\xbb\xbf", "begins with a byte-order mark"},
-		{"\xff\xfe", "is in UTF-16"},
-		{"\xfe\xff", "is in UTF-16"},
-		{"{\x00", "is in UTF-16"},
-		{"\x00{", "is in UTF-16"},
-		{"\x1f\x8b", "is compressed"},
-		{"{", "begins as JSON, and has a mistake or ends too early"},
-	} {
-		if bytes.HasPrefix(body, []byte(known.start)) {
-			return known.what
-		}
-	}
-	return fmt.Sprintf("has %d bytes of the Content-Type %.100q", len(body), header.Get("Content-Type"))
-}
-
-// withReceiverID makes an id of two: the event's, and that of the receiver, which several of one event have. A request
-// that names no receiver has the event's id alone.
-func withReceiverID(event, receiver func(http.Header, []byte) (string, error)) func(http.Header, []byte) (string, error) {
-	return func(header http.Header, body []byte) (string, error) {
-		id, err := event(header, body)
-		if to, missing := receiver(header, body); err == nil && missing == nil {
-			id += " " + to
-		}
-		return id, err
-	}
+func shortRetentionMessage(source string, retention, horizon time.Duration) string {
+	return fmt.Sprintf("webhook: %s may deliver an event again after %.3g days, and its key is kept for %.3g, so that it takes effect again: "+
+		"set Retention in idempotency.Config, or in its Sources[%q], to more than %.3[2]g days",
+		source, horizon.Hours()/24, retention.Hours()/24, source)
 }

@@ -8,15 +8,15 @@ import (
 	"time"
 )
 
-// What each sender does is in its own documents. docs/senders.md compares them, and says what to mind.
+// The presets follow each provider's own documentation. docs/senders.md compares them and lists their caveats.
 
 const day = 24 * time.Hour
 
-// Stripe verifies the header Stripe-Signature, no older than five minutes. It takes the id from the body. The secrets
-// are those of the endpoint, one or, while one replaces another, several.
+// Stripe verifies the Stripe-Signature header, which must be at most five minutes old, and takes the ID from the body.
+// secrets are the endpoint's signing secrets: one, or several during a rotation.
 //
-// Two endpoints of different API versions get each event, with one id and two bodies: give each a Source of its own,
-// and let the handler that is not in charge return [Skip].
+// Two endpoints with different API versions both receive each event, with the same ID and different bodies. Give each
+// its own Source, and return [Skip] from the handler that should not process the event.
 func Stripe(secrets ...string) Sender {
 	requireSecrets("Stripe", secrets)
 	id := FieldID("id")
@@ -26,7 +26,13 @@ func Stripe(secrets ...string) Sender {
 		providerID: id,
 		Verify: func(header http.Header, body []byte) error {
 			timestamp, parts := parseSignatureHeader(header.Get("Stripe-Signature"), ",", "t=")
-			return verifyTimestamped(timestamp, timestamp+".", body, "v1=", parts, secrets)
+			signature := timestampedSignature{
+				timestamp:    timestamp,
+				signedPrefix: timestamp + ".",
+				scheme:       "v1=",
+				candidates:   parts,
+			}
+			return signature.verify(body, secrets)
 		},
 		Ignore:        []string{"/pending_webhooks"},
 		RetryHorizon:  3 * day,
@@ -34,41 +40,45 @@ func Stripe(secrets ...string) Sender {
 	}
 }
 
-// GitHub verifies the header X-Hub-Signature-256, which covers the body alone. The id is in the headers
-// X-GitHub-Delivery, which all webhooks share that an event has, and X-GitHub-Hook-ID. They are not signed: who has got
-// hold of a signed body can send it again under another id, and it takes effect again. Serve the endpoint over TLS, and
-// where that matters let a unique constraint of your own table guard the effect. At GitHub, choose the content type
-// application/json.
+// GitHub verifies the X-Hub-Signature-256 header, which covers only the body. Configure the webhook at GitHub with the
+// content type application/json.
 //
-// GitHub never delivers again by itself. [Handler] mends what the database has caused, while GitHub waits. What your
-// handler refuses has to be delivered again by hand, or by GitHub's API, within three days.
+// The ID combines the headers X-GitHub-Delivery, which is the same for all webhooks that receive an event, and
+// X-GitHub-Hook-ID. These headers are not signed: an attacker who obtains a signed body can resend it with a different
+// ID, and it is reprocessed. Serve the endpoint over TLS and, where that risk matters, also protect the write with a
+// unique constraint on your own table.
 //
-// A ping, which GitHub sends for each new webhook, is answered and is no event.
+// GitHub never redelivers automatically. [Handler] retries transient database failures while GitHub waits. If your
+// handler returns an error, redeliver the event within three days, manually or via GitHub's API.
+//
+// The ping that GitHub sends for each new webhook is acknowledged, and is not treated as an event.
 func GitHub(secrets ...string) Sender {
 	requireSecrets("GitHub", secrets)
 	id := HeaderID("X-GitHub-Delivery")
 	return Sender{
-		Source:     "github",
-		ID:         withReceiverID(id, HeaderID("X-GitHub-Hook-ID")),
-		EarlierID:  id,
-		providerID: id,
-		Verify:     HMAC("X-Hub-Signature-256", "sha256=", hex.EncodeToString, secrets...),
-		Reply: func(header http.Header, _ []byte) *Reply {
-			if header.Get("X-GitHub-Event") == "ping" { //nolint:canonicalheader // as GitHub writes it
-				return &Reply{}
-			}
-			return nil
-		},
+		Source:        "github",
+		ID:            withReceiverID(id, HeaderID("X-GitHub-Hook-ID")),
+		EarlierID:     id,
+		providerID:    id,
+		Verify:        HMAC("X-Hub-Signature-256", "sha256=", hex.EncodeToString, secrets...),
+		Reply:         gitHubReply,
 		ResendHorizon: 3 * day,
 		MaxBody:       25 << 20,
 	}
 }
 
-// Slack verifies the header X-Slack-Signature, no older than five minutes, for the Events API. The id is that of the
-// event and of the app, both from the body: a message that names two apps is one event.
+func gitHubReply(header http.Header, _ []byte) *Reply {
+	if header.Get("X-GitHub-Event") == "ping" { //nolint:canonicalheader // This is GitHub's spelling.
+		return &Reply{}
+	}
+	return nil
+}
+
+// Slack verifies the X-Slack-Signature header of the Events API, which must be at most five minutes old. The ID combines
+// the event ID and the app ID from the body, because a message that mentions two apps has one event ID.
 //
-// The url_verification by which Slack makes sure of an endpoint is answered, and is no event. Nor is app_rate_limited,
-// which leaves a warning in the log.
+// Slack's url_verification challenge gets its response, and is not treated as an event. Neither is app_rate_limited,
+// which logs a warning.
 func Slack(secrets ...string) Sender {
 	requireSecrets("Slack", secrets)
 	id := FieldID("event_id")
@@ -79,28 +89,36 @@ func Slack(secrets ...string) Sender {
 		providerID: id,
 		Verify: func(header http.Header, body []byte) error {
 			timestamp := header.Get("X-Slack-Request-Timestamp")
-			return verifyTimestamped(timestamp, "v0:"+timestamp+":", body, "v0=", []string{header.Get("X-Slack-Signature")}, secrets)
-		},
-		Reply: func(_ http.Header, body []byte) *Reply {
-			var sent struct {
-				Type      string `json:"type"`
-				Challenge string `json:"challenge"`
+			signature := timestampedSignature{
+				timestamp:    timestamp,
+				signedPrefix: "v0:" + timestamp + ":",
+				scheme:       "v0=",
+				candidates:   []string{header.Get("X-Slack-Signature")},
 			}
-			_ = json.Unmarshal(body, &sent)
-			switch sent.Type {
-			case "url_verification":
-				return &Reply{Body: []byte(sent.Challenge)}
-			case "app_rate_limited":
-				return &Reply{Warning: "Slack holds events back (app_rate_limited): there are too many, or too few were answered 2xx"}
-			}
-			return nil
+			return signature.verify(body, secrets)
 		},
+		Reply:         slackReply,
 		RetryHorizon:  10 * time.Minute,
-		ResendHorizon: 25 * time.Hour, // by Delayed Events
+		ResendHorizon: 25 * time.Hour, // This applies if Delayed Events is enabled.
 	}
 }
 
-// Paddle verifies the header Paddle-Signature, no older than five minutes. It takes the id from the body.
+func slackReply(_ http.Header, body []byte) *Reply {
+	var request struct {
+		Type      string `json:"type"`
+		Challenge string `json:"challenge"`
+	}
+	_ = json.Unmarshal(body, &request) // The ID function reports a malformed body.
+	switch request.Type {
+	case "url_verification":
+		return &Reply{Body: []byte(request.Challenge)}
+	case "app_rate_limited":
+		return &Reply{Warning: "Slack holds events back (app_rate_limited): there are too many, or too few were answered 2xx"}
+	}
+	return nil
+}
+
+// Paddle verifies the Paddle-Signature header, which must be at most five minutes old, and takes the ID from the body.
 func Paddle(secrets ...string) Sender {
 	requireSecrets("Paddle", secrets)
 	id := FieldID("event_id")
@@ -110,7 +128,13 @@ func Paddle(secrets ...string) Sender {
 		providerID: id,
 		Verify: func(header http.Header, body []byte) error {
 			timestamp, parts := parseSignatureHeader(header.Get("Paddle-Signature"), ";", "ts=")
-			return verifyTimestamped(timestamp, timestamp+":", body, "h1=", parts, secrets)
+			signature := timestampedSignature{
+				timestamp:    timestamp,
+				signedPrefix: timestamp + ":",
+				scheme:       "h1=",
+				candidates:   parts,
+			}
+			return signature.verify(body, secrets)
 		},
 		Ignore:        []string{"/notification_id"},
 		RetryHorizon:  3 * day,
@@ -118,23 +142,33 @@ func Paddle(secrets ...string) Sender {
 	}
 }
 
-// Square verifies the header X-Square-HmacSha256-Signature, which covers the address too: the notification URL, as it
-// is written at Square. It takes the id from the body. A test notification is answered, and is no event.
+// Square verifies the X-Square-HmacSha256-Signature header, which covers the URL and the body, and takes the ID from the
+// body. address is the notification URL, exactly as configured at Square. A test notification is acknowledged, and is
+// not treated as an event.
 func Square(address string, secrets ...string) Sender {
 	requireSecrets("Square", secrets)
 	requireURL("Square", address)
 	id := FieldID("event_id")
+	verifier := hmacVerifier{
+		headerName: "X-Square-HmacSha256-Signature",
+		signedURL:  address,
+		encode:     base64.StdEncoding.EncodeToString,
+		secrets:    secrets,
+	}
 	return Sender{
-		Source:     "square",
-		ID:         id,
-		providerID: id,
-		Verify:     urlHMAC(address, "X-Square-HmacSha256-Signature", "", base64.StdEncoding.EncodeToString, secrets),
-		Reply: func(header http.Header, body []byte) *Reply {
-			if kind, _ := FieldID("type")(header, body); kind == "webhooks.test_notification" {
-				return &Reply{}
-			}
-			return nil
-		},
+		Source:       "square",
+		ID:           id,
+		providerID:   id,
+		Verify:       verifier.verify,
+		Reply:        squareReply,
 		RetryHorizon: day,
 	}
+}
+
+func squareReply(header http.Header, body []byte) *Reply {
+	eventType, err := FieldID("type")(header, body)
+	if err == nil && eventType == "webhooks.test_notification" {
+		return &Reply{}
+	}
+	return nil
 }

@@ -33,11 +33,15 @@ func Shopify(secrets ...string) Sender {
 		EarlierID:  shopifyEarlierKey,
 		providerID: shopifyProviderID,
 		Verify: func(header http.Header, body []byte) error {
-			name := shopifyName(header, shopifySignature)
-			return urlHMAC("", name, "", base64.StdEncoding.EncodeToString, secrets)(header, body)
+			verifier := hmacVerifier{
+				headerName: shopifyName(header, shopifySignature),
+				encode:     base64.StdEncoding.EncodeToString,
+				secrets:    secrets,
+			}
+			return verifier.verify(header, body)
 		},
 		RetryHorizon: 4 * time.Hour,
-		MaxBody:      10 << 20, // a product may have 2,048 variants
+		MaxBody:      10 << 20, // A product may have 2,048 variants.
 	}
 }
 
@@ -47,9 +51,12 @@ func shopifyKey(header http.Header, _ []byte) (string, error) {
 	if hasShopifyWebhookID(header) {
 		return shopifyValue(header, shopifyWebhookID)
 	}
-	event, eventErr := shopifyValue(header, shopifyEventID)
-	topic, topicErr := shopifyValue(header, shopifyTopic)
-	if eventErr != nil || topicErr != nil {
+	event, err := shopifyValue(header, shopifyEventID)
+	if err != nil {
+		return "", errShopifyID
+	}
+	topic, err := shopifyValue(header, shopifyTopic)
+	if err != nil {
 		return "", errShopifyID
 	}
 	return topic + " " + event, nil
@@ -88,10 +95,13 @@ func hasShopifyWebhookID(header http.Header) bool {
 func shopifyValue(header http.Header, name string) (string, error) {
 	name = shopifyName(header, name)
 	value, err := HeaderID(name)(header, nil)
-	if err == nil && value == "" { // a proxy joined empty lines
+	if err != nil {
+		return "", err
+	}
+	if value == "" { // A proxy joined empty lines.
 		return "", fmt.Errorf("the header %s is empty", name)
 	}
-	return value, err
+	return value, nil
 }
 
 // shopifyName returns the spelling of a header to read. The X- spelling takes precedence, because existing keys were

@@ -9,11 +9,11 @@ import (
 	standardwebhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
 )
 
-// StandardWebhooks is for the many senders that follow the Standard Webhooks specification, with its headers or with
-// those of Svix, such as Svix-Id. source tells them apart. A secret is as the sender shows it, with or without whsec_.
-// While one replaces another, the new one comes first.
+// StandardWebhooks verifies requests from any provider that follows the Standard Webhooks specification, with either
+// its header names or those of Svix, such as Svix-Id. source names the provider. Pass each secret as the provider shows
+// it, with or without the whsec_ prefix. During a rotation, pass the new secret first.
 //
-// The request by which a sender makes sure of an endpoint, with the header Webhook-Challenge, is answered, and is no
+// An endpoint verification request, which has the Webhook-Challenge header, gets its response and is not treated as an
 // event.
 func StandardWebhooks(source string, secrets ...string) Sender {
 	requireSecrets("StandardWebhooks", secrets)
@@ -33,18 +33,20 @@ func StandardWebhooks(source string, secrets ...string) Sender {
 			}
 			response := http.Header{}
 			response.Set(standardwebhooks.HeaderWebhookChallengeResponse, keys[0].EndpointVerificationResponse(challenge))
-			return &Reply{Header: response, Unsigned: true} // to be answered even if the request's signature is wrong
+			return &Reply{Header: response, Unsigned: true} // A challenge needs a response even if its signature is wrong.
 		},
 	}
 }
 
-func standardKeys(secrets []string) (keys []*standardwebhooks.Webhook) {
+// standardKeys decodes secrets. It panics if one is invalid.
+func standardKeys(secrets []string) []*standardwebhooks.Webhook {
+	var keys []*standardwebhooks.Webhook
 	for i, secret := range secrets {
-		key, err := standardwebhooks.NewWebhook(secret)
-		switch {
-		case strings.HasPrefix(secret, "whpk_"):
+		if strings.HasPrefix(secret, "whpk_") {
 			panic(fmt.Sprintf("webhook: secret %d is a public key (whpk_). Asymmetric signatures are not supported: ask the sender for a secret (whsec_)", i+1))
-		case err != nil:
+		}
+		key, err := standardwebhooks.NewWebhook(secret)
+		if err != nil {
 			panic(fmt.Sprintf("webhook: secret %d is not in base64", i+1))
 		}
 		keys = append(keys, key)
@@ -52,17 +54,19 @@ func standardKeys(secrets []string) (keys []*standardwebhooks.Webhook) {
 	return keys
 }
 
+// verifyStandard returns nil if the request is signed with one of keys, and otherwise the error for the last key.
 func verifyStandard(keys []*standardwebhooks.Webhook, header http.Header, body []byte) error {
 	err := errors.New("no token matches")
 	for _, key := range keys {
-		if err = key.Verify(body, standardHeader(header)); err == nil {
+		err = key.Verify(body, standardHeader(header))
+		if err == nil {
 			return nil
 		}
 	}
 	return err
 }
 
-// standardHeader has the specification's names for Svix's.
+// standardHeader returns the signature headers under the specification's names, renaming those of Svix if necessary.
 func standardHeader(header http.Header) http.Header {
 	if header.Get(standardwebhooks.HeaderWebhookID) != "" {
 		return header

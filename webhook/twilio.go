@@ -2,7 +2,7 @@ package webhook
 
 import (
 	"crypto/hmac"
-	"crypto/sha1" //nolint:gosec // Twilio signs by it, and an HMAC needs no more
+	"crypto/sha1" //nolint:gosec // Twilio signs with SHA-1, which is still secure in an HMAC.
 	"crypto/sha256"
 	"encoding/base64"
 	"encoding/hex"
@@ -33,7 +33,7 @@ func Twilio(address string, tokens ...string) Sender {
 		ID:            id,
 		providerID:    id,
 		VerifyRequest: func(r *http.Request, body []byte) error { return verifyTwilio(configured, tokens, r, body) },
-		Handshake:     func(*http.Request) bool { return false }, // a GET from Twilio is an event
+		Handshake:     func(*http.Request) bool { return false }, // A GET from Twilio is an event.
 		RetryHorizon:  15 * time.Second,
 		emptySuccess: &Reply{
 			Header: http.Header{"Content-Type": {"text/xml"}},
@@ -52,13 +52,13 @@ func verifyTwilio(configured *url.URL, tokens []string, r *http.Request, body []
 		algorithm = sha256.New
 	}
 	signedFields := []byte(fields)
-	given := []byte(r.Header.Get("X-Twilio-Signature"))
-	for _, address := range twilioURLs(configured, r) {
+	got := []byte(r.Header.Get("X-Twilio-Signature"))
+	for _, signedURL := range twilioURLs(configured, r) {
 		for _, token := range tokens {
 			hash := hmac.New(algorithm, []byte(token))
-			hash.Write([]byte(address))
+			hash.Write([]byte(signedURL))
 			hash.Write(signedFields)
-			if hmac.Equal(given, base64.StdEncoding.AppendEncode(nil, hash.Sum(nil))) {
+			if hmac.Equal(got, base64.StdEncoding.AppendEncode(nil, hash.Sum(nil))) {
 				return nil
 			}
 		}
@@ -67,7 +67,8 @@ func verifyTwilio(configured *url.URL, tokens []string, r *http.Request, body []
 }
 
 // twilioURLs returns the spellings of a request's URL that Twilio may have signed.
-func twilioURLs(configured *url.URL, r *http.Request) (urls []string) {
+func twilioURLs(configured *url.URL, r *http.Request) []string {
+	var urls []string
 	users := slices.Compact([]*url.Userinfo{nil, configured.User})
 	paths := slices.Compact([]string{configured.EscapedPath(), receivedURL(r).EscapedPath()})
 	queries := slices.Compact([]string{r.URL.RawQuery, restoreQuery(configured.RawQuery, r.URL.RawQuery)})
@@ -87,7 +88,7 @@ func twilioURLs(configured *url.URL, r *http.Request) (urls []string) {
 	return urls
 }
 
-// restoreQuery undoes reordering and re-encoding of the configured parameters: it returns the configured query followed
+// restoreQuery reverses reordering and re-encoding of the configured parameters: it returns the configured query followed
 // by the parameters that Twilio added. It returns received if the result would have a different meaning.
 func restoreQuery(configured, received string) string {
 	own, err := url.ParseQuery(configured)
@@ -97,24 +98,40 @@ func restoreQuery(configured, received string) string {
 	pairs := []string{configured}
 	for pair := range strings.SplitSeq(received, "&") {
 		escaped, _, _ := strings.Cut(pair, "=")
-		if name, _ := url.QueryUnescape(escaped); !own.Has(name) {
+		name, err := url.QueryUnescape(escaped)
+		if err != nil {
+			return received
+		}
+		if !own.Has(name) {
 			pairs = append(pairs, pair)
 		}
 	}
 	restored := strings.Join(pairs, "&")
-	restoredValues, restoredErr := url.ParseQuery(restored)
-	receivedValues, receivedErr := url.ParseQuery(received)
-	if restoredErr != nil || receivedErr != nil || !maps.EqualFunc(restoredValues, receivedValues, slices.Equal) {
+	if !equivalentQueries(restored, received) {
 		return received
 	}
 	return restored
 }
 
-// twilioFields is what is signed of a body: each field of a form, sorted, and nothing of JSON, whose hash is in the
-// address.
-func twilioFields(hash string, body []byte) (string, error) {
-	if hash != "" {
-		if sum := sha256.Sum256(body); hex.EncodeToString(sum[:]) != hash {
+// equivalentQueries reports whether two queries are valid and have the same values.
+func equivalentQueries(a, b string) bool {
+	aValues, err := url.ParseQuery(a)
+	if err != nil {
+		return false
+	}
+	bValues, err := url.ParseQuery(b)
+	if err != nil {
+		return false
+	}
+	return maps.EqualFunc(aValues, bValues, slices.Equal)
+}
+
+// twilioFields returns the part of a body that Twilio signs. For a form, that is its sorted fields. For JSON it is
+// nothing, because the signed URL contains bodyHash.
+func twilioFields(bodyHash string, body []byte) (string, error) {
+	if bodyHash != "" {
+		sum := sha256.Sum256(body)
+		if hex.EncodeToString(sum[:]) != bodyHash {
 			return "", errors.New("the body does not match bodySHA256 in the address")
 		}
 		return "", nil
@@ -125,17 +142,25 @@ func twilioFields(hash string, body []byte) (string, error) {
 	}
 	var text strings.Builder
 	for _, name := range slices.Sorted(maps.Keys(fields)) {
-		for _, value := range slices.Compact(slices.Sorted(slices.Values(fields[name]))) {
+		values := slices.Sorted(slices.Values(fields[name]))
+		for _, value := range slices.Compact(values) {
 			text.WriteString(name + value)
 		}
 	}
 	return text.String(), nil
 }
 
-// twilioHosts are the spellings of a host: Twilio signs some requests with the port, and others without.
-func twilioHosts(address *url.URL) []string {
-	if port := address.Port(); port != "" {
-		return []string{address.Host, address.Host[:len(address.Host)-len(":"+port)]}
+// twilioHosts returns the spellings of a host. Twilio signs some requests with the port, and others without.
+func twilioHosts(configured *url.URL) []string {
+	host := configured.Host
+	port := configured.Port()
+	switch {
+	case port != "":
+		return []string{host, strings.TrimSuffix(host, ":"+port)}
+	case configured.Scheme == "https":
+		return []string{host, host + ":443"}
+	case configured.Scheme == "http":
+		return []string{host, host + ":80"}
 	}
-	return []string{address.Host, address.Host + map[string]string{"https": ":443", "http": ":80"}[address.Scheme]}
+	return []string{host}
 }

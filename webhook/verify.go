@@ -14,70 +14,104 @@ import (
 	"time"
 )
 
-// HMAC verifies that a header has the body's HMAC-SHA256 under one of the secrets, behind a prefix and in an encoding
-// such as hex.EncodeToString.
+// HMAC returns a function for Sender.Verify. It checks that the header name contains prefix followed by the body's
+// HMAC-SHA256 under one of the secrets, in an encoding such as hex.EncodeToString.
 func HMAC(name, prefix string, encode func([]byte) string, secrets ...string) func(http.Header, []byte) error {
 	requireSecrets("HMAC", secrets)
-	return urlHMAC("", name, prefix, encode, secrets)
+	return hmacVerifier{headerName: name, prefix: prefix, encode: encode, secrets: secrets}.verify
 }
 
-// urlHMAC is an HMAC of the address and the body.
-func urlHMAC(address, name, prefix string, encode func([]byte) string, secrets []string) func(http.Header, []byte) error {
-	return func(header http.Header, body []byte) error {
-		given := header.Get(name)
-		for _, secret := range secrets {
-			if hmac.Equal([]byte(given), []byte(prefix+encode(hmacSHA256(secret, address, body)))) {
-				return nil
-			}
+// hmacVerifier verifies a header that holds one HMAC-SHA256 signature.
+type hmacVerifier struct {
+	headerName string
+
+	// prefix precedes the encoded signature in the header.
+	prefix string
+
+	// signedURL precedes the body in the signed data. It is empty if the provider signs only the body.
+	signedURL string
+
+	encode  func([]byte) string
+	secrets []string
+}
+
+func (v hmacVerifier) verify(header http.Header, body []byte) error {
+	got := header.Get(v.headerName)
+	for _, secret := range v.secrets {
+		want := v.prefix + v.encode(hmacSHA256(secret, v.signedURL, body))
+		if hmac.Equal([]byte(got), []byte(want)) {
+			return nil
 		}
-		return mismatchError(header, name, address)
 	}
+	return mismatchError(header, v.headerName, v.signedURL)
 }
 
-// mismatchError says what is wrong with the signature in a header.
-func mismatchError(header http.Header, name, address string) error {
+// mismatchError explains why the signature in the header name was rejected. signedURL is empty if no URL is signed.
+func mismatchError(header http.Header, name, signedURL string) error {
 	switch {
 	case header.Get(name) == "":
 		return fmt.Errorf("the request has no header %s", name)
-	case address != "":
+	case signedURL != "":
 		return fmt.Errorf("the header %s does not match: compare the secrets, and the address with the one at the sender", name)
 	}
 	return fmt.Errorf("the header %s does not match", name)
 }
 
-// timestampTolerance is how old a request may be, or how far ahead its sender's clock. A sender signs each delivery anew.
+// timestampTolerance is how far a signature's timestamp may be in the past or the future. Providers sign each
+// redelivery with a new timestamp.
 const timestampTolerance = 5 * time.Minute
 
-// verifyTimestamped verifies that one of the signatures is that of a prefix, which has the time in it, and the body: a scheme
-// such as v1= and hexadecimal digits.
-func verifyTimestamped(timestamp, prefix string, body []byte, scheme string, signatures, secrets []string) error {
-	seconds, err := strconv.ParseInt(timestamp, 10, 64)
+// timestampedSignature is a request's hexadecimal HMAC-SHA256 of a timestamp and the body.
+type timestampedSignature struct {
+	// timestamp is the time of signing, in Unix seconds.
+	timestamp string
+
+	// signedPrefix precedes the body in the signed data. It contains the timestamp.
+	signedPrefix string
+
+	// scheme precedes the hexadecimal digits of a signature, for example "v1=".
+	scheme string
+
+	// candidates are the values from the request. One of them must be a valid signature.
+	candidates []string
+}
+
+func (s timestampedSignature) verify(body []byte, secrets []string) error {
+	seconds, err := strconv.ParseInt(s.timestamp, 10, 64)
 	if err != nil {
 		return errors.New("the request has no signature, or one without a time")
 	}
-	if age := time.Since(time.Unix(seconds, 0)); age.Abs() > timestampTolerance {
+	age := time.Since(time.Unix(seconds, 0))
+	if age.Abs() > timestampTolerance {
 		return fmt.Errorf("the signature is %v old: compare the clocks", age.Round(time.Second))
 	}
 	for _, secret := range secrets {
-		want := scheme + hex.EncodeToString(hmacSHA256(secret, prefix, body))
-		if slices.ContainsFunc(signatures, func(given string) bool { return hmac.Equal([]byte(given), []byte(want)) }) {
+		want := s.scheme + hex.EncodeToString(hmacSHA256(secret, s.signedPrefix, body))
+		if containsConstantTime(s.candidates, want) {
 			return nil
 		}
 	}
 	return errors.New("no signature matches")
 }
 
-// parseSignatureHeader reads a header such as t=1,v1=a,v1=b: its time, and all parts, of which some are signatures.
-func parseSignatureHeader(header, separator, timePrefix string) (timestamp string, parts []string) {
+// parseSignatureHeader splits a header such as "t=1,v1=a,v1=b". It returns the timestamp and all parts, some of which
+// are signatures.
+func parseSignatureHeader(header, separator, timestampPrefix string) (timestamp string, parts []string) {
 	parts = strings.Split(header, separator)
 	for _, part := range parts {
-		if value, ok := strings.CutPrefix(part, timePrefix); ok {
+		if value, ok := strings.CutPrefix(part, timestampPrefix); ok {
 			timestamp = value
 		}
 	}
 	return timestamp, parts
 }
 
+// containsConstantTime reports whether values contains target, comparing each value in constant time.
+func containsConstantTime(values []string, target string) bool {
+	return slices.ContainsFunc(values, func(value string) bool { return hmac.Equal([]byte(value), []byte(target)) })
+}
+
+// hmacSHA256 signs prefix followed by body.
 func hmacSHA256(secret, prefix string, body []byte) []byte {
 	hash := hmac.New(sha256.New, []byte(secret))
 	hash.Write([]byte(prefix))
@@ -85,20 +119,29 @@ func hmacSHA256(secret, prefix string, body []byte) []byte {
 	return hash.Sum(nil)
 }
 
-// requireSecrets refuses a secret that is missing, perhaps from the environment, since everybody could sign with it; and a file's
-// last line break.
-func requireSecrets(what string, secrets []string) {
-	bad := func(secret string) bool { return secret == "" || strings.TrimSpace(secret) != secret }
-	if len(secrets) == 0 || slices.ContainsFunc(secrets, bad) {
-		panic("webhook: " + what + " needs a secret that is not empty, and has no white space around it")
+// requireSecrets panics if there is no secret, or if one is empty or has surrounding white space. An empty secret, as
+// from an unset environment variable, would let anyone sign. White space is usually the trailing newline of a file.
+func requireSecrets(caller string, secrets []string) {
+	isInvalid := func(secret string) bool { return secret == "" || strings.TrimSpace(secret) != secret }
+	if len(secrets) == 0 || slices.ContainsFunc(secrets, isInvalid) {
+		panic("webhook: " + caller + " needs a secret that is not empty, and has no white space around it")
 	}
 }
 
-// requireURL refuses what cannot be the address that a sender signs.
-func requireURL(what, address string) *url.URL {
-	parsed, err := url.Parse(address)
+// requireURL parses the URL that a provider signs. It panics unless the URL is absolute.
+func requireURL(caller, rawURL string) *url.URL {
+	parsed, err := url.Parse(rawURL)
 	if err != nil || parsed.Scheme == "" || parsed.Host == "" {
-		panic("webhook: " + what + " needs the address that it delivers to, such as https://example.com/webhooks")
+		panic("webhook: " + caller + " needs the address that it delivers to, such as https://example.com/webhooks")
 	}
 	return parsed
+}
+
+// receivedURL returns the request's URL as the server received it, before middleware such as http.StripPrefix.
+func receivedURL(r *http.Request) *url.URL {
+	received, err := url.ParseRequestURI(r.RequestURI)
+	if err != nil {
+		return r.URL
+	}
+	return received
 }

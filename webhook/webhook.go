@@ -1,6 +1,7 @@
-// Package webhook answers webhooks and API requests over HTTP, each of which takes effect once.
+// Package webhook deduplicates webhooks and API requests over HTTP: each is processed once, and its duplicates receive
+// the stored response.
 //
-// [Handler] is a webhook endpoint:
+// [Handler] creates a webhook endpoint:
 //
 //	endpoint := webhook.Handler(db, webhook.Stripe(secret), func(tx *gorm.DB, event webhook.Event) error {
 //		var sent struct{ Type string }
@@ -15,8 +16,13 @@
 //	})
 //	mux.Handle("POST /webhooks/stripe", endpoint)
 //
-// [IdempotencyKey] protects the handlers of an API, without a change to them. Both work with any router that takes an
-// http.Handler.
+// [EventID] is middleware for an existing webhook endpoint, and [IdempotencyKey] for the handlers of an API. Neither
+// requires changes to the handlers. All three work with any router that accepts an http.Handler.
+//
+// A [Sender] describes a webhook provider: how to verify its requests, and where to find the event ID.
+//
+// The package imports only the public API of package idempotency, GORM, the Standard Webhooks library and the standard
+// library.
 package webhook
 
 import (
@@ -31,12 +37,19 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// Event is what a sender has delivered.
+// Event is a webhook event, as delivered by its provider.
 type Event struct {
-	Source string      // the sender's name
-	ID     string      // the idempotency key, as returned by Sender.ID
-	Header http.Header // of this delivery: a duplicate's may differ
-	Body   []byte      // not to be changed: the digest of the event is made of it
+	// Source is the provider's name, from Sender.Source.
+	Source string
+
+	// ID is the idempotency key, as returned by Sender.ID.
+	ID string
+
+	// Header holds the headers of this delivery. Those of a duplicate may differ.
+	Header http.Header
+
+	// Body is the request body. Do not modify it: the event's digest is computed from it.
+	Body []byte
 
 	// ProviderID is the webhook provider's own ID, to store or to pass to the provider's API. Unlike ID, it never
 	// includes GitHub's hook ID, Slack's app ID or Shopify's topic, so events with different IDs can share it. For
@@ -51,39 +64,41 @@ type Event struct {
 	URL *url.URL
 }
 
-// Decode reads the JSON body into v, as json.Unmarshal. A handler that returns its error undoes everything. If the body
-// is no JSON the sender is answered 400, and else 500, since a corrected program may read the body.
+// Decode unmarshals the JSON body into v, like json.Unmarshal. If a handler returns Decode's error, its transaction is
+// rolled back. The response is then 400 if the body is not valid JSON, and otherwise 500, because a corrected version of
+// the application may be able to decode a redelivery.
 func (e Event) Decode(v any) error {
-	if err := json.Unmarshal(e.Body, v); err != nil {
-		if !json.Valid(e.Body) {
-			return fmt.Errorf("%w: it %s", ErrBody, describeInvalidJSON(e.Header, e.Body))
-		}
-		return fmt.Errorf("webhook: the body does not decode into a %T: %w", v, err)
+	err := json.Unmarshal(e.Body, v)
+	if err == nil {
+		return nil
 	}
-	return nil
+	if !json.Valid(e.Body) {
+		return invalidJSONError(e.Header, e.Body)
+	}
+	return fmt.Errorf("webhook: the body does not decode into a %T: %w", v, err)
 }
 
-// Handler is a webhook endpoint. It reads a request's body, verifies that the sender has sent it, and runs handle once
-// for each event, as [idempotency.Do] does: all that handle writes through tx, or with tx.Statement.Context, is
-// committed together or not at all. Then it answers 200, or what handle has given to [idempotency.Respond]. Every
-// duplicate gets the same answer, with the header Idempotent-Replayed: true.
+// Handler returns a webhook endpoint. It reads the request body, verifies that the request comes from the provider, and
+// runs handle once per event, like [idempotency.Do]. Everything that handle writes through tx, or with
+// tx.Statement.Context, commits atomically. The response is 200, or what handle passed to [idempotency.Respond].
+// Duplicates receive the same response, with the header Idempotent-Replayed: true.
 //
-// If handle returns an error, nothing is stored, and the sender is answered by [Error], so that it delivers again. What
-// the database has caused, such as a deadlock or a lost connection, Handler mends by itself: it runs handle again, for
-// up to 8 seconds and while the sender waits. Some senders, such as GitHub, never deliver again. A request that the
-// sender did not send, or that is no event, opens no transaction.
+// If handle returns an error, nothing is stored, and the provider receives the response of [Error] so that it
+// redelivers the event. Some providers, such as GitHub, never redeliver, so Handler itself retries handle after a
+// transient database failure such as a deadlock or a lost connection. It retries for up to 8 seconds, and only while the
+// provider is waiting. A request that fails verification or is not an event opens no transaction.
 //
-// Each event that failed or was refused leaves a line in db's logger, with its source, id, status and reason.
+// Each failed or rejected event is logged to db's logger, with its source, ID, status and reason.
 //
-// A sender that stops waiting does not stop handle: its next delivery gets the answer. So give what handle may wait for
-// a limit of its own.
+// handle keeps running if the provider stops waiting, and the next delivery receives the stored response. Set your own
+// timeout on anything that handle waits for.
 //
-// opts are for the call of Do. An event whose payload differs only in Sender.Ignore is a duplicate, unless opts or
-// Config.Sources have a digest for the source.
+// opts are passed to Do. An event whose payload differs only in the fields of Sender.Ignore is a duplicate, unless opts
+// or Config.Sources set a digest for the source.
 //
-// Handler panics if it could never work: with an incomplete sender, no handle, or a db without the plugin; or if keys
-// are deleted while the sender still delivers again by itself. It warns if they are deleted while somebody can ask the
-// sender for another delivery.
+// Handler panics if sender is incomplete, handle is nil, db does not have the plugin, or keys would expire while the
+// provider still retries automatically (Sender.RetryHorizon). It logs a warning if they would expire while an event can
+// still be resent manually (Sender.ResendHorizon).
 func Handler(db *gorm.DB, sender Sender, handle func(tx *gorm.DB, event Event) error, opts ...idempotency.Option) http.Handler {
 	if handle == nil {
 		panic("webhook: Handler needs a function that handles the events")
@@ -91,41 +106,62 @@ func Handler(db *gorm.DB, sender Sender, handle func(tx *gorm.DB, event Event) e
 	if sender.Commit != nil {
 		panic("webhook: Sender.Commit applies only to EventID: with Handler, return an error to roll back")
 	}
-	e := newEndpoint(db, sender)
-	options := sender.options(e.config, opts)
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		event, reply, err := sender.read(w, r)
-		if reply != nil {
-			e.writeReply(w, r, reply)
-			return
-		}
-		var result *idempotency.Result
-		if err == nil {
-			event.ProviderID = sender.providerIDOf(event)
-			result, err = e.watch(r, event, sender.delivery(event, options).withRetry(r.Context(), db), func(tx *gorm.DB) error {
-				if err := handle(tx, event); err != nil {
-					return fmt.Errorf("%w: %w", errHandler, err)
-				}
-				return nil
-			})
-		}
-		switch {
-		case errors.Is(err, Skip):
-			e.respond(w, http.StatusOK, nil, nil)
-		case err != nil:
-			e.fail(w, r, event, err)
-		default:
-			e.respondWithResult(w, result)
-		}
-	})
+	e := newWebhookEndpoint(db, sender)
+	h := &webhookHandler{
+		endpoint: e,
+		sender:   sender,
+		options:  sender.options(e.config, opts),
+		handle:   handle,
+	}
+	return http.HandlerFunc(h.serveRequest)
 }
 
-// Skip is returned by a handler for an event that is not for it, such as one of another version of the sender's API.
-// The sender is answered 200, and nothing is stored: another delivery of the event may still take effect.
-var Skip = idempotency.ErrSkip //nolint:errname,revive // as fs.SkipDir
+// webhookHandler implements Handler.
+type webhookHandler struct {
+	endpoint
 
-// ErrBody: the request's body is not what was announced, or is no JSON where JSON is expected.
-var ErrBody = errors.New("webhook: the body is incomplete, or is no JSON")
+	sender  Sender
+	options eventOptions
+	handle  func(tx *gorm.DB, event Event) error
+}
 
-// ErrSignature: the request was not sent by the sender, or too long ago.
-var ErrSignature = errors.New("webhook: the signature is missing, wrong or too old")
+func (h *webhookHandler) serveRequest(w http.ResponseWriter, r *http.Request) {
+	body, err := readBody(w, r, h.sender.MaxBody)
+	if err != nil {
+		h.fail(w, r, Event{Source: h.sender.Source}, err)
+		return
+	}
+	event, reply, err := h.sender.parse(r, body)
+	switch {
+	case err != nil:
+		h.skipOrFail(w, r, event, err)
+	case reply != nil:
+		h.writeReply(w, r, reply)
+	default:
+		h.serveEvent(w, r, event)
+	}
+}
+
+func (h *webhookHandler) serveEvent(w http.ResponseWriter, r *http.Request, event Event) {
+	event.ProviderID = h.sender.providerIDOf(event)
+	result, err := h.process(r, h.sender.delivery(event, h.options), func(tx *gorm.DB) error {
+		if err := h.handle(tx, event); err != nil {
+			return fmt.Errorf("%w: %w", errHandler, err)
+		}
+		return nil
+	})
+	if err != nil {
+		h.skipOrFail(w, r, event, err)
+		return
+	}
+	h.respondWithResult(w, result)
+}
+
+// skipOrFail responds with 200 if err is Skip, and reports a failure otherwise.
+func (h *webhookHandler) skipOrFail(w http.ResponseWriter, r *http.Request, event Event, err error) {
+	if errors.Is(err, Skip) {
+		h.respond(w, http.StatusOK, nil, nil)
+		return
+	}
+	h.fail(w, r, event, err)
+}

@@ -1,0 +1,64 @@
+package webhook
+
+import (
+	"crypto/sha256"
+	"encoding/json"
+	"fmt"
+	"net/url"
+	"slices"
+	"strings"
+
+	"github.com/gorm-idempotency/idempotency"
+)
+
+// eventOptions returns the options of Do for an event.
+type eventOptions func(Event) []idempotency.Option
+
+// options adds the sender's digest to opts. A digest in opts, or one configured for the source, takes precedence.
+func (s Sender) options(config idempotency.Config, opts []idempotency.Option) eventOptions {
+	source, ok := config.Sources[s.Source]
+	hasOwnDigest := ok && source.Digest.Name != config.Digest.Name
+	if hasOwnDigest {
+		return func(Event) []idempotency.Option { return opts }
+	}
+	jsonOptions := withDefaultDigest(idempotency.JSONDigest(s.Ignore...), opts)
+	return func(event Event) []idempotency.Option {
+		switch {
+		case s.RequestID != nil && len(event.Body) == 0:
+			return withDefaultDigest(queryDigest(event.URL.RawQuery, s.Ignore), opts)
+		case len(s.Ignore) > 0 && isForm(event):
+			return withDefaultDigest(queryDigest(string(event.Body), s.Ignore), opts)
+		case len(s.Ignore) > 0:
+			return jsonOptions
+		case s.payloadMayChange(event):
+			return withDefaultDigest(anyPayload, opts)
+		}
+		return opts
+	}
+}
+
+// withDefaultDigest returns a copy of opts that uses digest, unless opts set their own.
+func withDefaultDigest(digest idempotency.Digest, opts []idempotency.Option) []idempotency.Option {
+	return append([]idempotency.Option{idempotency.WithDigest(digest)}, opts...)
+}
+
+// isForm reports whether an event's body is a URL-encoded form. Some clients send JSON with that content type.
+func isForm(event Event) bool {
+	return mediaType(event.Header) == "application/x-www-form-urlencoded" && !json.Valid(event.Body)
+}
+
+// queryDigest returns the digest for one request whose event is in its query or form. ignore is Sender.Ignore.
+//
+// The query is not passed as the payload, so that a key stored with the digest of the empty body still matches.
+func queryDigest(query string, ignore []string) idempotency.Digest {
+	if values, err := url.ParseQuery(query); err == nil {
+		for _, pointer := range ignore {
+			values.Del(strings.TrimPrefix(pointer, "/"))
+		}
+		query = values.Encode()
+	}
+	return idempotency.Digest{
+		Name: fmt.Sprintf("url-query%q", slices.Sorted(slices.Values(ignore))),
+		Sum:  func([]byte) [sha256.Size]byte { return sha256.Sum256([]byte(query)) },
+	}
+}

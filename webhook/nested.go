@@ -1,0 +1,76 @@
+package webhook
+
+import (
+	"context"
+	"net/http"
+	"sync"
+	"sync/atomic"
+
+	"github.com/gorm-idempotency/idempotency"
+)
+
+// A request can pass through a middleware more than once, for example if it wraps both the router and a route. The
+// outermost call claims the key. Inner calls find its handlerState in the context, and forward the request.
+
+// inDeliveryKey is the context key that marks the context of any handler run by a middleware.
+type inDeliveryKey struct{}
+
+// handlerStateKey is the context key for the *handlerState of one delivery.
+type handlerStateKey struct {
+	source string
+	id     string
+}
+
+// handlerState is shared by the wrapped handlers that one run of a delivery passes through.
+type handlerState struct {
+	// visits is the set of visits in progress.
+	visits sync.Map
+
+	rules commitRules
+
+	// returned is true once the handler no longer holds the key. Its context may still be in use.
+	returned atomic.Bool
+}
+
+// visit identifies a call of a wrapped handler. It includes the path because a handler may rewrite the path and
+// dispatch the request through its router a second time.
+type visit struct {
+	handler *wrappedHandler
+	path    string
+}
+
+// newHandlerState returns the state of a run that starts at h.
+func newHandlerState(h *wrappedHandler, r *http.Request) *handlerState {
+	state := &handlerState{}
+	state.rules.add(h.commit)
+	state.visits.Store(visit{handler: h, path: r.URL.Path}, true)
+	return state
+}
+
+// withHandlerState marks ctx as belonging to the handler of d.
+func withHandlerState(ctx context.Context, d delivery, state *handlerState) context.Context {
+	ctx = context.WithValue(ctx, inDeliveryKey{}, true)
+	return context.WithValue(ctx, handlerStateKey{source: d.source, id: d.id}, state)
+}
+
+// enclosingState returns the state of the enclosing call that holds the key of d, or nil if there is none.
+func enclosingState(ctx context.Context, d delivery) *handlerState {
+	state, ok := ctx.Value(handlerStateKey{source: d.source, id: d.id}).(*handlerState)
+	if !ok || state.returned.Load() {
+		return nil
+	}
+	return state
+}
+
+// serveNested handles a request whose key is held by an enclosing call. It rejects a handler that calls itself.
+func (h *wrappedHandler) serveNested(w http.ResponseWriter, r *http.Request, d delivery, state *handlerState) {
+	current := visit{handler: h, path: r.URL.Path}
+	_, recursive := state.visits.LoadOrStore(current, true)
+	if recursive {
+		h.fail(w, r, d.event(), idempotency.ErrReentrant)
+		return
+	}
+	defer state.visits.Delete(current)
+	state.rules.add(h.commit)
+	forward(w, r, d.body, h.next)
+}
