@@ -100,7 +100,10 @@ func TestRollbackDiscardsAfterCommitCallbacks(t *testing.T) {
 				return errors.Join(err, idempotency.Respond(tx, 201, nil), failure)
 			})
 			requireError(t, err, failure)
-			if failure == nil && (result.Status != 201 || !slices.Equal(ran, []string{"outer", "kept"})) {
+			if failure != nil {
+				continue
+			}
+			if result.Status != 201 || !slices.Equal(ran, []string{"outer", "kept"}) {
 				t.Errorf("got status %d and callbacks %q, want 201 and outer, kept", result.Status, ran)
 			}
 		}

@@ -20,9 +20,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// invalidBatchWrite violates a constraint on every database.
-const invalidBatchWrite = "INSERT INTO orders (event) VALUES (NULL)"
-
 // No event of a batch blocks the others, and the handler receives only the new events, in input order.
 func TestBatchReportsOutcomePerEvent(t *testing.T) {
 	t.Parallel()
@@ -81,7 +78,8 @@ func TestBatchIsolatesFailingEvents(t *testing.T) {
 		for range 8 {
 			events := numberedEvents(1 + random.IntN(60))
 			bad := make(map[string]bool)
-			for begin, n := random.IntN(len(events)), random.IntN(20); n > 0; n-- {
+			begin := random.IntN(len(events))
+			for n := random.IntN(20); n > 0; n-- {
 				bad[events[min(begin+n, len(events)-1)].ID] = true
 			}
 			bad[events[random.IntN(len(events))].ID] = true
@@ -93,11 +91,13 @@ func TestBatchIsolatesFailingEvents(t *testing.T) {
 					return err
 				}
 				for _, event := range fresh {
-					if bad[event.ID] && event.ID[len(event.ID)-1]%2 == 0 {
-						return errRollback
-					} else if bad[event.ID] {
-						return tx.Exec(invalidBatchWrite).Error
+					if !bad[event.ID] {
+						continue
 					}
+					if event.ID[len(event.ID)-1]%2 == 0 {
+						return errRollback
+					}
+					return tx.Exec(invalidInsert).Error
 				}
 				return nil
 			}
@@ -148,7 +148,8 @@ func TestOverlappingBatches(t *testing.T) {
 							}
 							return err
 						})
-						if err != nil && !errors.Is(err, idempotency.ErrInFlight) && !errors.Is(err, errRollback) && !isDeadlock(err) {
+						expected := errors.Is(err, idempotency.ErrInFlight) || errors.Is(err, errRollback) || isDeadlock(err)
+						if err != nil && !expected {
 							t.Error(err)
 						}
 					}
@@ -220,8 +221,8 @@ func TestJoinedBatch(t *testing.T) {
 				for _, end := range []error{errRollback, nil} {
 					err := transaction(db, func(tx *gorm.DB) error {
 						results, _ := idempotency.DoBatch(tx, "s", eventsOf("a", "bad", "b", "held", "outer", "a"), func(tx *gorm.DB, fresh []idempotency.Event) error {
-							if slices.ContainsFunc(fresh, func(event idempotency.Event) bool { return event.ID == "bad" }) {
-								return errors.Join(placeOrders(tx, fresh), tx.Exec(invalidBatchWrite).Error)
+							if containsEvent(fresh, idempotency.Event{ID: "bad"}) {
+								return errors.Join(placeOrders(tx, fresh), tx.Exec(invalidInsert).Error)
 							}
 							return placeOrders(tx, fresh)
 						})
@@ -277,7 +278,7 @@ func TestInvalidBatchCallFailsEveryEvent(t *testing.T) {
 			want    error
 		}{
 			"nil handle":  {db: nil, source: "s", handler: placeOrders, want: idempotency.ErrUnsupported},
-			"no source":   {db: db, handler: placeOrders, want: idempotency.ErrInvalidKey},
+			"no source":   {db: db, source: "", handler: placeOrders, want: idempotency.ErrInvalidKey},
 			"nil handler": {db: db, source: "s", handler: nil, want: idempotency.ErrUnsupported},
 			"option": {
 				db:      db,
@@ -296,7 +297,8 @@ func TestInvalidBatchCallFailsEveryEvent(t *testing.T) {
 			},
 		} {
 			results, err := idempotency.DoBatch(test.db, test.source, eventsOf("a", "b"), test.handler, test.option)
-			if !errors.Is(err, test.want) || len(results) != 2 || !errors.Is(results[0].Err, test.want) || !errors.Is(results[1].Err, test.want) {
+			eventsFailed := len(results) == 2 && errors.Is(results[0].Err, test.want) && errors.Is(results[1].Err, test.want)
+			if !errors.Is(err, test.want) || !eventsFailed {
 				t.Errorf("%s: got %v, %v; want %v for the batch and both events", name, results, err, test.want)
 			}
 		}
@@ -339,7 +341,7 @@ func TestFailedEventsOfABatchAreListed(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{maxConns: 1})
 		results, _ := idempotency.DoBatch(db, "s", eventsOf("a", "bad", "c"), func(tx *gorm.DB, fresh []idempotency.Event) error {
-			if slices.ContainsFunc(fresh, func(event idempotency.Event) bool { return event.ID == "bad" }) {
+			if containsEvent(fresh, idempotency.Event{ID: "bad"}) {
 				return declinedError{}
 			}
 			return placeOrders(tx, fresh)
@@ -373,7 +375,8 @@ func TestBatchRetriesOnlyDatabaseErrors(t *testing.T) {
 		} {
 			runs := 0
 			results, _ := idempotency.DoBatch(db, "s", eventsOf(c.want), func(tx *gorm.DB, fresh []idempotency.Event) error {
-				if runs++; runs == 1 {
+				runs++
+				if runs == 1 {
 					return c.fails(tx)
 				}
 				return placeOrders(tx, fresh)

@@ -37,7 +37,8 @@ func TestHandlerThatEndsItsTransaction(t *testing.T) {
 						}
 						return returns
 					})
-					if result != nil || returns != nil && !errors.Is(err, returns) {
+					lostHandlerErr := returns != nil && !errors.Is(err, returns)
+					if result != nil || lostHandlerErr {
 						t.Errorf("%s: got %+v, %v; want no result and the handler's error, if any", id, result, err)
 					}
 					if intercepted {
@@ -68,15 +69,15 @@ func TestConnectionLossAtEveryStep(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		for name, openFaulty := range faultyOpeners.of(t) {
 			for _, joined := range []bool{false, true} {
-				for _, known := range []bool{false, true} {
-					t.Run(fmt.Sprintf("%s, joined %t, duplicate %t", name, joined, known), func(t *testing.T) {
+				for _, duplicate := range []bool{false, true} {
+					t.Run(fmt.Sprintf("%s, joined %t, duplicate %t", name, joined, duplicate), func(t *testing.T) {
 						t.Parallel()
 						dsn := testdb.Of(t).DSN(t)
 						direct := openDB(t, dbOptions{dsn: dsn})
 						db, proxy := openFaulty(t, dsn)
 						run := func(step int32, fault faultproxy.Fault) (requests int32) {
 							id := fmt.Sprint(step, fault)
-							if known {
+							if duplicate {
 								requireProcessed(t, direct, id)
 							}
 							var sent atomic.Int32
@@ -101,7 +102,9 @@ func TestConnectionLossAtEveryStep(t *testing.T) {
 							if err == nil && !happened {
 								t.Errorf("request %d: got no error, but the order was not committed", step)
 							}
-							if !joined && !known && err != nil && (committing.Load() || happened) && !errors.Is(err, idempotency.ErrOutcomeUnknown) {
+							commitsEvent := !joined && !duplicate
+							mayHaveCommitted := commitsEvent && (committing.Load() || happened)
+							if mayHaveCommitted && err != nil && !errors.Is(err, idempotency.ErrOutcomeUnknown) {
 								t.Errorf("request %d: got %v, want ErrOutcomeUnknown", step, err)
 							}
 							if err != nil && !idempotency.Retryable(err) {

@@ -17,6 +17,7 @@ type asyncCall struct {
 	err    error
 }
 
+// startCall calls Do in a new goroutine.
 func startCall(db *gorm.DB, source, id string, body []byte, handler func(*gorm.DB) error, opts ...idempotency.Option) *asyncCall {
 	call := &asyncCall{done: make(chan struct{})}
 	go func() {
@@ -50,12 +51,12 @@ type keyHolder struct {
 func holdKey(t testing.TB, db *gorm.DB, source, id string, body []byte) *keyHolder {
 	t.Helper()
 	running := make(chan struct{})
-	finish := make(chan error, 1)
+	handlerErr := make(chan error, 1)
 	h := &keyHolder{
-		handlerErr: finish,
+		handlerErr: handlerErr,
 		asyncCall: startCall(db, source, id, body, func(tx *gorm.DB) error {
 			close(running)
-			if err := <-finish; err != nil {
+			if err := <-handlerErr; err != nil {
 				return err
 			}
 			return placeOrder(id)(tx)
@@ -90,6 +91,7 @@ func runConcurrently(n int, fn func(i int) error) error {
 	return errors.Join(errs...)
 }
 
+// onGoroutine runs fn in a new goroutine, and waits for it.
 func onGoroutine(fn func() error) error {
 	return runConcurrently(1, func(int) error { return fn() })
 }

@@ -56,7 +56,8 @@ func TestInitializeNamesInvalidField(t *testing.T) {
 		for _, c := range configs {
 			err := db.Use(idempotency.New(c))
 			var configErr *idempotency.ConfigError
-			if !errors.As(err, &configErr) || configErr.Field != field || !strings.Contains(err.Error(), field) || configErr.Reason == "" || len(err.Error()) > 400 {
+			isExplained := errors.As(err, &configErr) && configErr.Field == field && configErr.Reason != ""
+			if !isExplained || !strings.Contains(err.Error(), field) || len(err.Error()) > 400 {
 				t.Errorf("%.100v: got %v, want the field %s and a reason", c, err, field)
 			}
 		}
@@ -132,7 +133,12 @@ func TestPluginIsRegisteredOnce(t *testing.T) {
 	db := openOffline(t)
 	plugin := idempotency.New(pluginConfig{})
 	requireNoError(t, db.Use(plugin))
-	for _, err := range []error{db.Use(plugin), plugin.Initialize(db), db.Use(idempotency.New(pluginConfig{Table: "other"})), db.Use(renamedPlugin{Plugin: plugin})} {
+	for _, err := range []error{
+		db.Use(plugin),
+		plugin.Initialize(db),
+		db.Use(idempotency.New(pluginConfig{Table: "other"})),
+		db.Use(renamedPlugin{Plugin: plugin}),
+	} {
 		requireError(t, err, gorm.ErrRegistered)
 	}
 }

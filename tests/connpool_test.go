@@ -19,12 +19,13 @@ func TestCallbackWritesOnConnPoolRollBack(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		for _, prepared := range []bool{false, true} {
 			for _, skip := range []bool{false, true} {
-				for _, outside := range []bool{false, true} { // Whether the statement is already cached.
+				for _, cached := range []bool{false, true} {
 					db := openDB(t, dbOptions{gorm: gorm.Config{PrepareStmt: prepared, SkipDefaultTransaction: skip}})
 					sent := 0
 					audit := func(place string) func(*gorm.DB) {
 						return func(db *gorm.DB) {
-							if db.Statement.Table == "orders" || db.Statement.Table == "" && db.Statement.SQL.String() == "" {
+							isEmpty := db.Statement.Table == "" && db.Statement.SQL.String() == ""
+							if db.Statement.Table == "orders" || isEmpty {
 								sent++
 								_, err := db.Statement.ConnPool.ExecContext(db.Statement.Context, rawOrderInsert.of(t), place)
 								_ = db.AddError(err)
@@ -41,7 +42,7 @@ func TestCallbackWritesOnConnPoolRollBack(t *testing.T) {
 						c.Query().After("gorm:query").Register("audit:6", audit("audit")),
 					))
 					use := func(db *gorm.DB) error { return errors.Join(writeOrder(db), db.Take(&order{}).Error) }
-					if outside {
+					if cached {
 						requireNoError(t, use(db))
 					}
 					before := queryValue[int64](t, db, "SELECT count(*) FROM orders WHERE event = 'audit'")
@@ -53,7 +54,7 @@ func TestCallbackWritesOnConnPoolRollBack(t *testing.T) {
 						})
 						requireError(t, err, errRollback)
 						if left := queryValue[int64](t, db, "SELECT count(*) FROM orders WHERE event = 'audit'") - before; left != 0 || sent != 18 {
-							t.Errorf("PrepareStmt %t, SkipDefaultTransaction %t, cached %t, %s: got %d rows sent and %d committed, want 18 and 0", prepared, skip, outside, how, sent, left)
+							t.Errorf("PrepareStmt %t, SkipDefaultTransaction %t, cached %t, %s: got %d rows sent and %d committed, want 18 and 0", prepared, skip, cached, how, sent, left)
 						}
 					}
 					// GORM's statement cache must not retain a handler's statements.

@@ -23,8 +23,12 @@ type customPool struct {
 
 func (p customPool) BeginTx(ctx context.Context, opts *sql.TxOptions) (gorm.ConnPool, error) {
 	tx, err := p.DB.BeginTx(ctx, opts)
-	return p.wrapTx(tx), err
+	if err != nil {
+		return nil, err
+	}
+	return p.wrapTx(tx), nil
 }
+
 func (p customPool) GetDBConn() (*sql.DB, error) { return p.DB, nil }
 
 // openCustomPool opens a database through a customPool. plain is an ordinary handle on the same database.
@@ -48,7 +52,11 @@ func TestHandlerOnCustomPool(t *testing.T) {
 					return errors.Join(db.Exec("INSERT INTO orders (event) VALUES (?)", name).Error, db.Create(&order{Event: name}).Error, failure)
 				})
 				requireError(t, err, failure)
-				assertOrderCount(t, db, name, map[error]int64{nil: 2}[failure])
+				if failure != nil {
+					assertOrderCount(t, db, name, 0)
+				} else {
+					assertOrderCount(t, db, name, 2)
+				}
 			}
 		}
 	})

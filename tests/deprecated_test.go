@@ -6,7 +6,6 @@ import (
 	"errors"
 	"strings"
 	"testing"
-	"time"
 
 	"gorm.io/gorm"
 
@@ -94,13 +93,19 @@ func TestDeprecatedInspect(t *testing.T) {
 		}
 		eventually(t, "the insert waits", func() bool { return inspect().Waiting == 1 })
 		report := inspect() // The previous report may have read the session's start times before the insert began.
-		if report.Healthy() || len(report.Findings) != 1 || report.Findings[0].Severity < idempotency.Warning || report.Findings[0].Check != "overdue-keys" {
+		hasOnlyOverdueWarning := len(report.Findings) == 1 &&
+			report.Findings[0].Check == "overdue-keys" && report.Findings[0].Severity >= idempotency.Warning
+		if report.Healthy() || !hasOnlyOverdueWarning {
 			t.Errorf("got findings %+v, want one overdue-keys warning", report.Findings)
 		}
-		if report.Waiting != 1 || report.Holding != 2 || len(report.Holders) != 2 || report.Holders[0].PID == 0 || report.Holders[0].Held <= 0 || report.Waiters[0].Waited <= 0 {
+		hasHolders := report.Holding == 2 && len(report.Holders) == 2 && report.Holders[0].PID != 0 && report.Holders[0].Held > 0
+		hasWaiter := report.Waiting == 1 && report.Waiters[0].Waited > 0
+		if !hasHolders || !hasWaiter {
 			t.Errorf("got holders %+v and waiters %+v, want 2 and 1, with PIDs and durations", report.Holders, report.Waiters)
 		}
-		if report.Keys != 100 || report.Overdue != 100 || report.SampledPages != report.Pages || report.OldestClaim < 59*24*time.Hour || report.TableBytes == 0 || report.IndexBytes == 0 {
+		countsAllKeys := report.Keys == 100 && report.Overdue == 100 && report.SampledPages == report.Pages
+		hasSizes := report.TableBytes != 0 && report.IndexBytes != 0
+		if !countsAllKeys || !hasSizes || report.OldestClaim < 59*day {
 			t.Errorf("got report %+v, want 100 expired keys, about 60 days old, with sizes", report)
 		}
 	}, testdb.PostgreSQL)

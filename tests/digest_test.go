@@ -108,8 +108,8 @@ func TestChangingDigestKeepsExistingKeysValid(t *testing.T) {
 					Scheme:    before.Name,
 					ClaimedAt: claimed.ClaimedAt,
 				}
-				if !errors.As(err, &mismatch) || *mismatch != want ||
-					!strings.Contains(err.Error(), "SourceConfig.Digest") || strings.Contains(err.Error(), secret) {
+				isMismatch := errors.As(err, &mismatch) && *mismatch == want
+				if !isMismatch || !strings.Contains(err.Error(), "SourceConfig.Digest") || strings.Contains(err.Error(), secret) {
 					t.Errorf("%s to %s: got %v, want %+v with advice and without the payload", before.Name, after.Name, err, want)
 				}
 			}
@@ -170,7 +170,9 @@ func FuzzJSONDigest(f *testing.F) {
 		// Continue only with input that certainly has a canonical form: shallow, valid UTF-8, without escapes (which
 		// could be half of a surrogate pair) and without objects (whose names could repeat).
 		text := string(body)
-		if !json.Valid(body) || strings.ToValidUTF8(text, "") != text || strings.ContainsAny(text, `\{`) || strings.Count(text, "[") > 500 {
+		isValid := json.Valid(body) && strings.ToValidUTF8(text, "") == text
+		isSimple := !strings.ContainsAny(text, `\{`) && strings.Count(text, "[") <= 500
+		if !isValid || !isSimple {
 			return
 		}
 		next := new(big.Int).Add(big.NewInt(n), big.NewInt(1))

@@ -35,7 +35,8 @@ func deliverValueTwice[T any](t *testing.T, db *gorm.DB, id string, returned, wa
 		if err != nil {
 			t.Fatalf("%s, delivery %d: %v", id, i, err)
 		}
-		if result.Replayed != (i == 1) || result.Status != 200 || string(result.Body) != body || (result.Body == nil) != (body == "") {
+		bodyMatches := string(result.Body) == body && (result.Body == nil) == (body == "")
+		if result.Replayed != (i == 1) || result.Status != 200 || !bodyMatches {
 			t.Errorf("%s, delivery %d: got %+v, want the body %s", id, i, result, body)
 		}
 		if !reflect.DeepEqual(got, want) {
@@ -120,7 +121,9 @@ func TestDoValueWithUndecodableStoredResponse(t *testing.T) {
 			_, err := idempotency.Do(db, "s", id, nil, respond)
 			requireNoError(t, err)
 			value, result, err := idempotency.DoValue(db, "s", id, nil, func(tx *gorm.DB) (receipt, error) { return receipt{}, mustNotRun(t)(tx) })
-			if err == nil || result == nil || !result.Replayed || !reflect.DeepEqual(value, receipt{}) || idempotency.Retryable(err) {
+			isReplay := result != nil && result.Replayed
+			isPermanentErr := err != nil && !idempotency.Retryable(err)
+			if !isReplay || !isPermanentErr || !reflect.DeepEqual(value, receipt{}) {
 				t.Fatalf("%s: got %+v, %+v, %v; want a Result and an error", id, value, result, err)
 			}
 			if strings.Contains(err.Error(), "SECRET") || !strings.Contains(err.Error(), "receipt") {

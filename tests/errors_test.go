@@ -30,7 +30,8 @@ func TestRetryable(t *testing.T) {
 		},
 	} {
 		for _, err := range all {
-			if idempotency.Retryable(err) != want || err != nil && idempotency.Retryable(fmt.Errorf("wrapped: %w", err)) != want {
+			wrappedDiffers := err != nil && idempotency.Retryable(fmt.Errorf("wrapped: %w", err)) != want
+			if idempotency.Retryable(err) != want || wrappedDiffers {
 				t.Errorf("Retryable(%v) = %t, want %t", err, !want, want)
 			}
 		}

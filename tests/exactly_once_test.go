@@ -24,7 +24,11 @@ func TestExactlyOneDeliveryWins(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		pools := []*gorm.DB{openDB(t, dbOptions{dsn: dsn, maxConns: 4}), openDB(t, dbOptions{dsn: dsn, maxConns: 4}), openDB(t, dbOptions{dsn: dsn, maxConns: 4})}
-		const events, copies, workers = 40, 9, 12
+		const (
+			events  = 40
+			copies  = 9
+			workers = 12
+		)
 		var attempts, wins [events]atomic.Int32
 		var callers sync.WaitGroup
 		queue := rand.Perm(events * copies)
@@ -72,6 +76,7 @@ func TestRaceBetweenProcessesHasOneWinner(t *testing.T) {
 		for round := range 200 {
 			id := fmt.Sprintf("evt%d", round)
 			start := make(chan struct{})
+			samePayload := round%2 == 0
 			var race sync.WaitGroup
 			var won, lost atomic.Int32
 			for i, db := range racers {
@@ -82,7 +87,9 @@ func TestRaceBetweenProcessesHasOneWinner(t *testing.T) {
 					switch {
 					case err == nil && !result.Replayed:
 						won.Add(1)
-					case errors.Is(err, idempotency.ErrInFlight), err == nil && round%2 == 0, errors.Is(err, idempotency.ErrDigestMismatch) && round%2 == 1:
+					case errors.Is(err, idempotency.ErrInFlight),
+						samePayload && err == nil,
+						!samePayload && errors.Is(err, idempotency.ErrDigestMismatch):
 						lost.Add(1)
 					default:
 						t.Errorf("round %d: unexpected outcome %+v, %v", round, result, err)
@@ -169,11 +176,13 @@ func TestStatementsOfEachPath(t *testing.T) {
 				}
 				_, err := idempotency.Do(in.db, "s", test.id, []byte(test.body), test.handler, idempotency.WithWait(0))
 				requireError(t, err, test.err)
-				if in.db == db && (name == "failed" || name == "mismatch") {
+				isFailure := name == "failed" || name == "mismatch"
+				if in.db == db && isFailure {
 					end += ", failure"
 					eventually(t, "the failure is written", func() bool { return trace.count("failure") > 0 })
 				}
-				if got, want := strings.Join(trace.drainSteps(), ", "), in.begin+", "+test.steps+", "+end; got != want {
+				want := in.begin + ", " + test.steps + ", " + end
+				if got := strings.Join(trace.drainSteps(), ", "); got != want {
 					t.Errorf("%s: got statements\n%s\nwant\n%s", name, got, want)
 				}
 			}

@@ -87,7 +87,9 @@ func TestCallerTxIsUsableAfterJoinedCallPanics(t *testing.T) {
 		err := db.Transaction(func(tx *gorm.DB) error {
 			func() {
 				defer func() { _ = recover() }()
-				_, _ = idempotency.Do(tx, "s", "e", nil, func(tx *gorm.DB) error { panic(errors.Join(writeOrder(tx), tx.Exec(invalidQuery).Error)) })
+				_, _ = idempotency.Do(tx, "s", "e", nil, func(tx *gorm.DB) error {
+					panic(errors.Join(writeOrder(tx), tx.Exec(invalidQuery).Error))
+				})
 			}()
 			return insertOrder(tx, "caller")
 		})
@@ -126,8 +128,8 @@ func TestCancelledDeliveryRollsBack(t *testing.T) {
 					defer cancel()
 					return writeOrder(tx)
 				},
-				joined: true,
-			}, // The caller's transaction has a different context.
+				joined: true, // The caller's transaction has a different context.
+			},
 		} {
 			t.Run(id, func(t *testing.T) {
 				dsn := testdb.Of(t).DSN(t)
@@ -214,8 +216,12 @@ func TestCancellationDuringCommitIsAtomic(t *testing.T) {
 			if !committed && !rolledBack {
 				t.Errorf("round %d: got %d rows and error %v, want both rows or neither, consistent with the error", round, rows, err)
 			}
-			if err != nil && !errors.Is(err, context.Canceled) || round%3 == 0 && (err == nil || unknown) {
-				t.Errorf("round %d: got %v, want context.Canceled, or nil if the commit had begun", round, err)
+			if err != nil && !errors.Is(err, context.Canceled) {
+				t.Errorf("round %d: got %v, want nil or context.Canceled", round, err)
+			}
+			cancelledBeforeCommit := round%3 == 0
+			if cancelledBeforeCommit && (err == nil || unknown) {
+				t.Errorf("round %d: got %v, want a rollback with a known outcome", round, err)
 			}
 			_, err = idempotency.Do(other, "s", id, nil, placeOrder(id), idempotency.WithWait(longTimeout))
 			requireNoError(t, err)

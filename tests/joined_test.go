@@ -164,7 +164,8 @@ func TestSavepointReleaseOrRollbackFailureIsReported(t *testing.T) {
 				session := uint32(sessionID(t, tx))
 				trace.beforeStep(step, func(*pgx.Conn) { killSession(t, admin, session) })
 				result, err := idempotency.Do(tx, "s", id, nil, func(*gorm.DB) error { return returned })
-				if result != nil || err == nil || !errors.Is(err, returned) && returned != nil {
+				lostHandlerErr := returned != nil && !errors.Is(err, returned)
+				if result != nil || err == nil || lostHandlerErr {
 					t.Errorf("%s: got %+v, %v; want an error that includes the handler's, if any", id, result, err)
 				}
 				return nil
@@ -298,11 +299,7 @@ func TestKeyInsideItsOwnHandlerIsReentrant(t *testing.T) {
 func TestNestedCallsRollBackIndependently(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		for which, handle := range map[string]func(db, tx *gorm.DB) *gorm.DB{
-			"tx":                func(_, tx *gorm.DB) *gorm.DB { return tx },
-			"handler's context": globalHandles["handler's context"],
-			"no context":        globalHandles["no context"],
-		} {
+		for which, handle := range handlerHandles() {
 			db := openDB(t, dbOptions{})
 			result, err := idempotency.Do(db, "s", "outer", nil, func(outer *gorm.DB) error {
 				_, err := idempotency.Do(handle(db, outer), "s", "kept", nil, func(tx *gorm.DB) error {
@@ -346,7 +343,10 @@ func TestJoinedClaimsLimitAdvisoryLocks(t *testing.T) {
 		err := db.Transaction(func(tx *gorm.DB) error {
 			for n := -10; n < 1010; n++ {
 				// Failed calls release their locks with their savepoints.
-				failure := map[bool]error{true: errRollback}[n < 0]
+				var failure error
+				if n < 0 {
+					failure = errRollback
+				}
 				_, err := idempotency.Do(tx, "s", fmt.Sprint(n), nil, func(*gorm.DB) error { return failure })
 				requireError(t, err, failure)
 			}

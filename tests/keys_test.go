@@ -47,7 +47,8 @@ func TestInvalidKeysAreRejectedBeforeAnySQL(t *testing.T) {
 			for _, err := range []error{err, lookupErr, idempotency.Forget(t.Context(), db, key.source, key.id)} {
 				requireError(t, err, idempotency.ErrInvalidKey)
 				var keyErr *idempotency.InvalidKeyError
-				if !errors.As(err, &keyErr) || keyErr.Field != key.field || keyErr.Reason == "" || len(err.Error()) > 200 {
+				isExplained := errors.As(err, &keyErr) && keyErr.Field == key.field && keyErr.Reason != ""
+				if !isExplained || len(err.Error()) > 200 {
 					t.Errorf("%.20q: got %#v, want the field %s", key, keyErr, key.field)
 				}
 			}
@@ -131,19 +132,23 @@ func TestLookupReturnsStoredKey(t *testing.T) {
 		key, err := idempotency.Lookup(t.Context(), db, "s", "raw")
 		requireNoError(t, err)
 		header := strings.ReplaceAll(string(key.ResponseHeader), " ", "") // jsonb adds spaces.
-		if key.Source != "s" || key.EventID != "raw" || *key.ResponseStatus != 418 || header != `{"A":["b"]}` ||
-			string(key.ResponseRaw) != `{"b": 1,"a":2}` || len(key.PayloadDigest) != 32 ||
-			!key.ClaimedAt.Equal(result.ClaimedAt) || !key.CompletedAt.Equal(result.ClaimedAt) {
+		keyMatches := key.Source == "s" && key.EventID == "raw" && len(key.PayloadDigest) == 32
+		responseMatches := *key.ResponseStatus == 418 && header == `{"A":["b"]}` && string(key.ResponseRaw) == `{"b": 1,"a":2}`
+		timesMatch := key.ClaimedAt.Equal(result.ClaimedAt) && key.CompletedAt.Equal(result.ClaimedAt)
+		if !keyMatches || !responseMatches || !timesMatch {
 			t.Errorf("got %+v, want the key, response and claim time of the delivery", key)
 		}
 		_, err = idempotency.Do(db, "s", "claiming", nil, func(tx *gorm.DB) error {
 			_, err := idempotency.Lookup(idempotency.WithoutScope(t.Context()), db, "s", "claiming")
 			requireError(t, err, idempotency.ErrKeyNotFound)
 			key, err := idempotency.Lookup(t.Context(), tx, "s", "claiming")
-			if err == nil && (key.ResponseStatus != nil || key.ResponseHeader != nil || key.ResponseRaw != nil) {
+			if err != nil {
+				return err
+			}
+			if key.ResponseStatus != nil || key.ResponseHeader != nil || key.ResponseRaw != nil {
 				t.Errorf("got %+v, want a row without a response", key)
 			}
-			return err
+			return nil
 		})
 		requireNoError(t, err)
 	})

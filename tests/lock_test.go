@@ -172,14 +172,11 @@ func TestLockEndsWithABrokenTransactionOfTheCaller(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		admin := openDB(t, dbOptions{dsn: dsn})
 		store := &walletStore{db: openWallets(t, dbOptions{dsn: dsn})}
-		session := "SELECT pg_backend_pid()"
-		if testdb.Of(t).Has(testdb.MySQL) {
-			session = "SELECT CONNECTION_ID()"
-		}
+
 		for _, result := range []error{nil, errRollback} {
 			err := store.db.Transaction(func(tx *gorm.DB) error {
 				requireNoError(t, viaDo(tx, "e", func(tx *gorm.DB) error { return store.credit(tx.Statement.Context) }))
-				killSession(t, admin, queryValue[uint32](t, tx, session))
+				killSession(t, admin, uint32(sessionID(t, tx)))
 				return result
 			})
 			if err == nil || !store.unlocked() {

@@ -105,17 +105,25 @@ func TestEveryCallIsObservedOnce(t *testing.T) {
 			if held != nil {
 				held.release(failure)
 			}
-			if got.Kind != test.kind || got.Source != "s" || got.EventID != test.id || got.Provisional != (test.db == tx) || got.Count != 0 ||
-				(got.Err == nil) != (test.kind == idempotency.Executed || test.kind == idempotency.Replayed) || test.err != nil && !errors.Is(got.Err, test.err) {
+			callMatches := got.Source == "s" && got.EventID == test.id && got.Provisional == (test.db == tx)
+			wantSuccess := test.kind == idempotency.Executed || test.kind == idempotency.Replayed
+			errMatches := (got.Err == nil) == wantSuccess
+			if test.err != nil {
+				errMatches = errMatches && errors.Is(got.Err, test.err)
+			}
+			if got.Kind != test.kind || got.Count != 0 || !callMatches || !errMatches {
 				t.Errorf("%s %s: got observation %+v, want one that matches the call", test.kind, test.id, got)
 			}
-			if got.Duration <= 0 || got.Duration > took || got.Waited > got.Duration || waited != (got.Waited > wait/2) {
+			durationMatches := got.Duration > 0 && got.Duration <= took
+			waitMatches := got.Waited <= got.Duration && waited == (got.Waited > wait/2)
+			if !durationMatches || !waitMatches {
 				t.Errorf("%s %s: got Duration %v and Waited %v, inconsistent with a call of %v", test.kind, test.id, got.Duration, got.Waited, took)
 			}
 		}
 		observed.all = nil
 		_, err := idempotency.Do(db, "", "e", nil, noopHandler)
-		if requireError(t, err, idempotency.ErrInvalidKey); len(observed.all) > 0 {
+		requireError(t, err, idempotency.ErrInvalidKey)
+		if len(observed.all) > 0 {
 			t.Errorf("invalid key: got observations %+v, want none", observed.all)
 		}
 	})
@@ -133,7 +141,11 @@ func TestObserveRunsAfterTheTransaction(t *testing.T) {
 			if ctx.Value(testContextKey{}) != "mine" {
 				t.Error("got a context without the caller's value")
 			}
-			assertOrderCount(t, db, o.EventID, map[idempotency.Kind]int64{idempotency.Executed: 1}[o.Kind])
+			if o.Kind == idempotency.Executed {
+				assertOrderCount(t, db, o.EventID, 1)
+			} else {
+				assertOrderCount(t, db, o.EventID, 0)
+			}
 			assertNoError(t, db.WithContext(ctx).Create(&order{Event: "observed"}).Error)
 			panic(errors.New(secret))
 		}

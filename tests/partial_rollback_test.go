@@ -157,7 +157,10 @@ var partialFailures = map[string]struct {
 		handler: func(t *testing.T, db, _ *gorm.DB) error {
 			t.Helper()
 			for n := range 61 {
-				failure := map[bool]error{true: errRollback}[n == 60]
+				var failure error
+				if n == 60 {
+					failure = errRollback
+				}
 				_, err := idempotency.Do(db, "s", fmt.Sprint(n), nil, func(tx *gorm.DB) error { return errors.Join(writeOrder(tx), failure) })
 				requireError(t, err, failure)
 			}
@@ -446,7 +449,13 @@ func TestInterruptedWriteMatchesItsReportedOutcome(t *testing.T) {
 				for i := range 4 {
 					ctx, cancel := context.WithTimeout(tx.Statement.Context, time.Duration(n*8)*time.Microsecond)
 					db := db.WithContext(ctx)
-					if i%2 == 0 && write(db) == nil || i%2 == 1 && db.Transaction(write) == nil {
+					var err error
+					if i%2 == 0 {
+						err = write(db)
+					} else {
+						err = db.Transaction(write)
+					}
+					if err == nil {
 						succeeded++
 					}
 					cancel()

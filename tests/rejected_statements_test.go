@@ -157,11 +157,7 @@ func TestRejectedStatementFailsDelivery(t *testing.T) {
 			if !testdb.Of(t).Has(needs[statement.name]...) {
 				continue
 			}
-			for which, handle := range map[string]func(db, tx *gorm.DB) *gorm.DB{
-				"handler's context": globalHandles["handler's context"],
-				"no context":        globalHandles["no context"],
-				"tx":                func(_, tx *gorm.DB) *gorm.DB { return tx },
-			} {
+			for which, handle := range handlerHandles() {
 				_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
 					requireNoError(t, writeOrder(tx))
 					handle := handle(db, tx)
@@ -174,8 +170,10 @@ func TestRejectedStatementFailsDelivery(t *testing.T) {
 					t.Errorf("%s, %s: got %v, want ErrRefused", statement.name, which, err)
 					continue
 				}
-				if rejected.Operation != statement.operation || rejected.Table != statement.table || rejected.Source != "s" || rejected.EventID != "e" ||
-					!strings.Contains(rejected.Caller, "_test.go:") || !strings.Contains(err.Error(), rejected.Caller) {
+				namesStatement := rejected.Operation == statement.operation && rejected.Table == statement.table
+				namesKey := rejected.Source == "s" && rejected.EventID == "e"
+				namesCaller := strings.Contains(rejected.Caller, "_test.go:") && strings.Contains(err.Error(), rejected.Caller)
+				if !namesStatement || !namesKey || !namesCaller {
 					t.Errorf("%s, %s: got %+v, want operation %q and table %q, with the key and the call site", statement.name, which, rejected, statement.operation, statement.table)
 				}
 				assertNoKey(t, db, "s", "e")

@@ -72,12 +72,20 @@ func TestTracedGoroutineWithACustomContextJoins(t *testing.T) {
 	})
 }
 
+// httpVersion is the protocol of a test server.
+type httpVersion int
+
+const (
+	http1 httpVersion = iota + 1
+	http2
+)
+
 // serveOverHTTP starts a server, and returns a function that sends it a request. With HTTP/2, all requests share one
 // connection.
-func serveOverHTTP(t *testing.T, handler http.HandlerFunc, http2 bool) (get func(path string)) {
+func serveOverHTTP(t *testing.T, handler http.HandlerFunc, version httpVersion) (get func(path string)) {
 	t.Helper()
 	server := httptest.NewUnstartedServer(handler)
-	server.EnableHTTP2 = http2
+	server.EnableHTTP2 = version == http2
 	server.StartTLS()
 	t.Cleanup(server.Close)
 	return func(path string) {
@@ -103,8 +111,8 @@ func TestGoroutineWithTheCallersRequestJoins(t *testing.T) {
 				return errRollback
 			}), errRollback)
 		}
-		for _, http2 := range []bool{false, true} {
-			serveOverHTTP(t, handler, http2)("/")
+		for _, version := range []httpVersion{http1, http2} {
+			serveOverHTTP(t, handler, version)("/")
 		}
 		assertOrderCount(t, db, "e", 0)
 	})
@@ -114,7 +122,7 @@ func TestWorkerKeepsWritesOfOtherHTTPRequests(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		for _, http2 := range []bool{false, true} {
+		for _, version := range []httpVersion{http1, http2} {
 			jobs := make(chan context.Context)
 			written := make(chan error)
 			var get func(path string)
@@ -129,7 +137,7 @@ func TestWorkerKeepsWritesOfOtherHTTPRequests(t *testing.T) {
 					get("/other")
 					return errRollback
 				}), errRollback)
-			}, http2)
+			}, version)
 			get("/event")
 		}
 		assertOrderCount(t, db, "e", 2)

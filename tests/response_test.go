@@ -181,7 +181,8 @@ func TestRespondCopiesBodyAndHeaders(t *testing.T) {
 				header["C"] = []string{"e"}
 				return err
 			})
-			if string(got.Body) != `[1]` || name == "raw" && !reflect.DeepEqual(got.Header, map[string][]string{"A": {"b"}}) {
+			headerChanged := name == "raw" && !reflect.DeepEqual(got.Header, map[string][]string{"A": {"b"}})
+			if string(got.Body) != `[1]` || headerChanged {
 				t.Errorf("%s: got %s %v, want the original body and headers", name, got.Body, got.Header)
 			}
 		}

@@ -39,8 +39,10 @@ func TestSessionSettingsDoNotAffectKeys(t *testing.T) {
 				replay := requireReplay(t, each, id)
 				key, err := idempotency.Lookup(t.Context(), each, "s", id)
 				requireNoError(t, err)
-				if string(replay.Body) != body || string(key.ResponseRaw) != body || replay.Header["A"][0] != id ||
-					!replay.ClaimedAt.Equal(first.ClaimedAt) || !key.ClaimedAt.Equal(first.ClaimedAt) || !key.CompletedAt.Equal(first.ClaimedAt) {
+				responseMatches := string(replay.Body) == body && string(key.ResponseRaw) == body && replay.Header["A"][0] == id
+				timesMatch := replay.ClaimedAt.Equal(first.ClaimedAt) &&
+					key.ClaimedAt.Equal(first.ClaimedAt) && key.CompletedAt.Equal(first.ClaimedAt)
+				if !responseMatches || !timesMatch {
 					t.Errorf("%s: got replay %+v and row %+v, want both to match %+v", id, replay, key, first)
 				}
 			}

@@ -323,7 +323,10 @@ func TestGoroutineThatOutlivesItsHandler(t *testing.T) {
 					}
 				}()
 				eventually(t, "the goroutine writes", func() bool { return succeeded.Load() > 0 })
-				return map[bool]error{true: errRollback}[n%4 == 0]
+				if n%4 == 0 {
+					return errRollback
+				}
+				return nil
 			})
 			close(ended)
 			<-stopped

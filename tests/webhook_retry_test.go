@@ -63,7 +63,8 @@ func TestEndpointRetriesConnectionLossAtEveryStep(t *testing.T) {
 					dsn := testdb.Of(t).DSN(t)
 					direct := openDB(t, dbOptions{dsn: dsn})
 					db, proxy := openFaulty(t, dsn)
-					for step, reached := int32(1), true; reached; step++ {
+					reached := true
+					for step := int32(1); reached; step++ {
 						for _, fault := range []faultproxy.Fault{faultproxy.CutBefore, faultproxy.CutAfter} {
 							var sent atomic.Int32
 							var cut atomic.Value

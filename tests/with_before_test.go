@@ -56,14 +56,16 @@ func (gateway *paymentGateway) assertCounts(t testing.TB, requests, charges int)
 }
 
 // pay delivers an event that charges a card in WithBefore, and records the charge in its handler.
-func pay(db *gorm.DB, gateway *paymentGateway, id string, end error, opts ...idempotency.Option) (string, *idempotency.Result, error) {
+func pay(db *gorm.DB, gateway *paymentGateway, id string, handlerErr error, opts ...idempotency.Option) (string, *idempotency.Result, error) {
 	var charge string
-	return idempotency.DoValue(db, "s", id, nil, func(tx *gorm.DB) (string, error) {
-		return charge, errors.Join(insertOrder(tx, id), end)
-	}, append(opts, idempotency.WithBefore(func(ctx context.Context, key string) (err error) {
+	chargeCard := idempotency.WithBefore(func(ctx context.Context, key string) (err error) {
 		charge, err = gateway.charge(ctx, key)
 		return err
-	}))...)
+	})
+	recordCharge := func(tx *gorm.DB) (string, error) {
+		return charge, errors.Join(insertOrder(tx, id), handlerErr)
+	}
+	return idempotency.DoValue(db, "s", id, nil, recordCharge, append(opts, chargeCard)...)
 }
 
 // The WithBefore function holds no connection, receives the same key on every attempt, and does not run for an event
