@@ -27,7 +27,8 @@ func TestAfterCommitCallbacksRunInOrder(t *testing.T) {
 			return idempotency.AfterCommit(tx, func(ctx context.Context) {
 				ran = append(ran, name)
 				if ctx.Value(testContextKey{}) != "mine" || ctx.Err() != nil {
-					t.Errorf("%s: got a different or cancelled context (error %v), want a live one with the caller's values", name, ctx.Err())
+					t.Errorf("%s: got a different or cancelled context (error %v), want a live one with the caller's values",
+						name, ctx.Err())
 				}
 				assertOrderCount(t, db, "e", 1)
 				requireReplay(t, db.WithContext(ctx), "e") // The key is no longer locked.

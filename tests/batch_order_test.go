@@ -45,7 +45,9 @@ func TestRetriedChunkKeepsInputOrder(t *testing.T) {
 			"mysql":    "KILL CONNECTION_ID()",
 		}
 		if disconnect, ok := disconnects[testdb.Of(t).Name]; ok {
-			faults["lost connection"] = func(tx *gorm.DB) error { return errors.Join(tx.Exec(disconnect).Error, tx.Exec("SELECT 1").Error) }
+			faults["lost connection"] = func(tx *gorm.DB) error {
+				return errors.Join(tx.Exec(disconnect).Error, tx.Exec("SELECT 1").Error)
+			}
 		}
 		for name, fault := range faults {
 			t.Run(name, func(t *testing.T) {

@@ -110,7 +110,9 @@ func TestBatchIsolatesFailingEvents(t *testing.T) {
 					t.Errorf("event %s: got error %v, want failure %t", event.ID, results[i].Err, bad[event.ID])
 				}
 			}
-			assertAppliedOnce(t, db, slices.DeleteFunc(slices.Clone(events), func(event idempotency.Event) bool { return bad[event.ID] }))
+			assertAppliedOnce(t, db, slices.DeleteFunc(slices.Clone(events), func(event idempotency.Event) bool {
+				return bad[event.ID]
+			}))
 
 			clear(bad)
 			results, err = idempotency.DoBatch(db, "s", events, handler) // The queue redelivers the batch.
@@ -397,8 +399,9 @@ func TestBatchFallsBackWhenLockTableIsFull(t *testing.T) {
 		mustExec(t, db, `CREATE FUNCTION no_locks() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
 		IF EXISTS (SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'advisory') THEN RAISE out_of_memory; END IF; RETURN NULL; END $$;
 		CREATE TRIGGER no_locks AFTER INSERT ON idempotency_keys EXECUTE FUNCTION no_locks()`)
-		_, err := idempotency.DoBatch(db, "s", []idempotency.Event{{ID: "a"}, {ID: "b"}}, func(*gorm.DB, []idempotency.Event) error { return nil },
-			idempotency.WithWait(0))
+		_, err := idempotency.DoBatch(db, "s", []idempotency.Event{{ID: "a"}, {ID: "b"}}, func(*gorm.DB, []idempotency.Event) error {
+			return nil
+		}, idempotency.WithWait(0))
 		if logged := logs.linesAt("warn"); err != nil || len(logged) != 1 {
 			t.Errorf("got error %v and warnings %q, want no error and 1 warning", err, logged)
 		}

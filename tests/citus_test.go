@@ -132,7 +132,8 @@ func inspectOnCitus(t *testing.T) {
 		t.Helper()
 		report, err := doctor.Inspect(t.Context(), db)
 		requireNoError(t, err)
-		if found := slices.ContainsFunc(report.Findings, func(f doctor.Finding) bool { return f.Check == "undistributed" }); found != want {
+		found := slices.ContainsFunc(report.Findings, func(f doctor.Finding) bool { return f.Check == "undistributed" })
+		if found != want {
 			t.Errorf("got undistributed finding %t, want %t; report: %+v", found, want, report)
 		}
 	}

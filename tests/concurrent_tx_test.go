@@ -190,9 +190,14 @@ func TestTransactionCanWaitForItsGoroutines(t *testing.T) {
 					return db.Transaction(func(tx *gorm.DB) error {
 						var s stock
 						err := tx.Clauses(forUpdate).Take(&s, 1).Error
-						err = errors.Join(err, db.Exec("UPDATE stock SET pieces = 7 WHERE id = ?", 10+n).Error, runConcurrently(8, func(i int) error {
-							return errors.Join(writeOrder(db), db.Transaction(writeOrder))
-						}), db.Transaction(writeOrder))
+						err = errors.Join(
+							err,
+							db.Exec("UPDATE stock SET pieces = 7 WHERE id = ?", 10+n).Error,
+							runConcurrently(8, func(i int) error {
+								return errors.Join(writeOrder(db), db.Transaction(writeOrder))
+							}),
+							db.Transaction(writeOrder),
+						)
 						return errors.Join(err, tx.Model(&s).Update("pieces", s.Pieces-1).Error)
 					})
 				})

@@ -179,7 +179,9 @@ func TestUnusableHandlesAreRejectedBeforeAnySQL(t *testing.T) {
 		} {
 			_, do := idempotency.Do(test.db, "s", "e", nil, mustNotRun(t))
 			_, wrapped := idempotency.Wrap(test.db).WithContext(t.Context()).Idempotent("s", "e", nil, mustNotRun(t))
-			_, _, value := idempotency.DoValue(test.db, "s", "e", nil, func(*gorm.DB) (int, error) { return 0, mustNotRun(t)(nil) })
+			_, _, value := idempotency.DoValue(test.db, "s", "e", nil, func(*gorm.DB) (int, error) {
+				return 0, mustNotRun(t)(nil)
+			})
 			_, lookup := idempotency.Lookup(t.Context(), test.db, "s", "e")
 			forget := idempotency.Forget(t.Context(), test.db, "s", "e")
 			check := idempotency.CheckSchema(t.Context(), test.db)
@@ -213,8 +215,11 @@ func TestOptions(t *testing.T) {
 			return idempotency.WithTxOptions(&sql.TxOptions{Isolation: level})
 		}
 		for field, invalid := range map[string][]idempotency.Option{
-			"WithWait":   {idempotency.WithWait(-1), idempotency.WithWait(math.MinInt64)},
-			"WithDigest": {idempotency.WithDigest(idempotency.Digest{Name: "no sum"}), idempotency.WithDigest(idempotency.Digest{Sum: idempotency.SHA256().Sum})},
+			"WithWait": {idempotency.WithWait(-1), idempotency.WithWait(math.MinInt64)},
+			"WithDigest": {
+				idempotency.WithDigest(idempotency.Digest{Name: "no sum"}),
+				idempotency.WithDigest(idempotency.Digest{Sum: idempotency.SHA256().Sum}),
+			},
 			"WithTxOptions": {
 				idempotency.WithTxOptions(&sql.TxOptions{ReadOnly: true}),
 				at(sql.LevelSnapshot), at(sql.LevelLinearizable), at(sql.LevelWriteCommitted), at(99), at(-1),
@@ -230,8 +235,14 @@ func TestOptions(t *testing.T) {
 		}
 		trace.assertNoStatements(t)
 		for level, options := range map[string][]idempotency.Option{
-			"read committed":  {{}, idempotency.WithTxOptions(nil), at(sql.LevelSerializable), at(sql.LevelDefault)},
-			"serializable":    {idempotency.WithTxOptions(nil), at(sql.LevelSerializable), {}, idempotency.WithWait(-1), idempotency.WithWait(0)},
+			"read committed": {{}, idempotency.WithTxOptions(nil), at(sql.LevelSerializable), at(sql.LevelDefault)},
+			"serializable": {
+				idempotency.WithTxOptions(nil),
+				at(sql.LevelSerializable),
+				{},
+				idempotency.WithWait(-1),
+				idempotency.WithWait(0),
+			},
 			"repeatable read": {at(sql.LevelRepeatableRead), idempotency.WithWait(math.MaxInt64)},
 		} {
 			_, err := idempotency.Do(db, "s", level, nil, func(tx *gorm.DB) error {

@@ -54,7 +54,8 @@ func TestCallbackWritesOnConnPoolRollBack(t *testing.T) {
 						})
 						requireError(t, err, errRollback)
 						if left := queryValue[int64](t, db, "SELECT count(*) FROM orders WHERE event = 'audit'") - before; left != 0 || sent != 18 {
-							t.Errorf("PrepareStmt %t, SkipDefaultTransaction %t, cached %t, %s: got %d rows sent and %d committed, want 18 and 0", prepared, skip, cached, how, sent, left)
+							t.Errorf("PrepareStmt %t, SkipDefaultTransaction %t, cached %t, %s: got %d rows sent and %d committed, want 18 and 0",
+								prepared, skip, cached, how, sent, left)
 						}
 					}
 					// GORM's statement cache must not retain a handler's statements.

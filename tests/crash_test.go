@@ -262,7 +262,8 @@ func TestServerCrashLosesKeyAndEffectTogether(t *testing.T) {
 			before := countOrders(t, db, id)
 			result, err := idempotency.Do(db, "s", id, nil, placeOrder(id))
 			if err != nil || result.Replayed != (before == 1) {
-				t.Errorf("%s: with %d orders after the crash, got %+v, %v; want a replay only if the order survived", id, before, result, err)
+				t.Errorf("%s: with %d orders after the crash, got %+v, %v; want a replay only if the order survived",
+					id, before, result, err)
 			}
 			assertOrderCount(t, db, id, 1)
 		}

@@ -49,7 +49,11 @@ func TestHandlerOnCustomPool(t *testing.T) {
 			for _, failure := range []error{errRollback, nil} {
 				_, err := idempotency.Do(db, "s", name, nil, func(tx *gorm.DB) error {
 					db := handle(db, tx)
-					return errors.Join(db.Exec("INSERT INTO orders (event) VALUES (?)", name).Error, db.Create(&order{Event: name}).Error, failure)
+					return errors.Join(
+						db.Exec("INSERT INTO orders (event) VALUES (?)", name).Error,
+						db.Create(&order{Event: name}).Error,
+						failure,
+					)
 				})
 				requireError(t, err, failure)
 				if failure != nil {
@@ -96,7 +100,9 @@ func TestUncomparablePoolIsRejected(t *testing.T) {
 		_, err = idempotency.Do(db, "s", "e", nil, mustNotRun(t))
 		requireUnsupported(t, err)
 		// Inside a handler, it counts as a connection other than the handler's.
-		_, err = idempotency.Do(plain, "s", "e", nil, func(tx *gorm.DB) error { return writeOrder(db.WithContext(tx.Statement.Context)) })
+		_, err = idempotency.Do(plain, "s", "e", nil, func(tx *gorm.DB) error {
+			return writeOrder(db.WithContext(tx.Statement.Context))
+		})
 		requireError(t, err, idempotency.ErrRefused)
 	})
 }
@@ -143,7 +149,11 @@ func TestPluginsOnOnePoolShareHandlerScope(t *testing.T) {
 			_, err := idempotency.Do(second.WithContext(ctx), "s", "e", nil, mustNotRun(t))
 			requireError(t, err, idempotency.ErrReentrant)
 			requireError(t, idempotency.Forget(ctx, second, "s", "e"), idempotency.ErrReentrant)
-			return errors.Join(writeOrder(second.WithContext(ctx)), idempotency.Respond(second.WithContext(ctx), 201, nil), errRollback)
+			return errors.Join(
+				writeOrder(second.WithContext(ctx)),
+				idempotency.Respond(second.WithContext(ctx), 201, nil),
+				errRollback,
+			)
 		})
 		requireError(t, err, errRollback)
 		assertOrderCount(t, db, "e", 0)
@@ -166,7 +176,11 @@ func (w *wrappingPlugin) Initialize(db *gorm.DB) error {
 		db.Statement.ConnPool = &wrappedConnPool{ConnPool: db.Statement.ConnPool, plugin: w}
 	}
 	c := db.Callback()
-	return errors.Join(c.Create().Before("*").Register("wrap", wrap), c.Query().Before("*").Register("wrap", wrap), c.Raw().Before("*").Register("wrap", wrap))
+	return errors.Join(
+		c.Create().Before("*").Register("wrap", wrap),
+		c.Query().Before("*").Register("wrap", wrap),
+		c.Raw().Before("*").Register("wrap", wrap),
+	)
 }
 
 func (w *wrappedConnPool) BeginTx(context.Context, *sql.TxOptions) (gorm.ConnPool, error) {
@@ -205,7 +219,13 @@ func TestConnectionWrappingPluginSeesHandlerStatements(t *testing.T) {
 			for _, failure := range []error{errRollback, nil} {
 				before := w.statements.Load()
 				_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-					return errors.Join(writeOrder(tx), writeOrder(db.WithContext(tx.Statement.Context)), writeOrder(db), writeOrder(tx), failure)
+					return errors.Join(
+						writeOrder(tx),
+						writeOrder(db.WithContext(tx.Statement.Context)),
+						writeOrder(db),
+						writeOrder(tx),
+						failure,
+					)
 				})
 				requireError(t, err, failure)
 				if got := w.statements.Load() - before; got != 4 {
@@ -219,7 +239,9 @@ func TestConnectionWrappingPluginSeesHandlerStatements(t *testing.T) {
 						countOrders(t, db, "e")
 					}
 					// Rolling back to tx's savepoint also discards the other handle's write.
-					requireError(t, tx.Transaction(func(tx *gorm.DB) error { return errors.Join(writeOrder(tx), writeOrder(db), errRollback) }), errRollback)
+					requireError(t, tx.Transaction(func(tx *gorm.DB) error {
+						return errors.Join(writeOrder(tx), writeOrder(db), errRollback)
+					}), errRollback)
 					return nil
 				})
 				if err == nil {

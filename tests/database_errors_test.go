@@ -132,7 +132,8 @@ func TestTranslateErrorPreservesDatabaseErrors(t *testing.T) {
 					deliver := func(db *gorm.DB) error {
 						_, err := idempotency.Do(db, "s", id, nil, placeOrder("e"))
 						if driverErrorCode(err) != code || errors.Is(err, idempotency.ErrSchema) || !idempotency.Retryable(err) {
-							t.Errorf("%s, translated %t: got %v, want a retryable driver error with that code", id, translated, err)
+							t.Errorf("%s, translated %t: got %v, want a retryable driver error with that code",
+								id, translated, err)
 						}
 						requireUnclassifiedError(t, err)
 						return nil

@@ -40,7 +40,9 @@ func TestForeignWrites(t *testing.T) {
 		} {
 			db := openDB(t, dbOptions{config: idempotency.Config{ForeignWrites: policy}})
 			other := openDB(t, dbOptions{})
-			_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return writeOrder(other.WithContext(tx.Statement.Context)) })
+			_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
+				return writeOrder(other.WithContext(tx.Statement.Context))
+			})
 			if allowed {
 				requireNoError(t, err)
 				assertOrderCount(t, other, "e", 1)

@@ -87,7 +87,12 @@ func TestDigestDeterminesPayloadEquality(t *testing.T) {
 func TestChangingDigestKeepsExistingKeysValid(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		schemes := []idempotency.Digest{idempotency.SHA256(), idempotency.JSONDigest(), idempotency.JSONDigest("/b", "/a~1<", "/é"), lengthDigest}
+		schemes := []idempotency.Digest{
+			idempotency.SHA256(),
+			idempotency.JSONDigest(),
+			idempotency.JSONDigest("/b", "/a~1<", "/é"),
+			lengthDigest,
+		}
 		// A custom digest stays known as long as any source uses it.
 		known := sourceConfigs{"another": {Digest: lengthDigest}}
 		dsn := testdb.Of(t).DSN(t)

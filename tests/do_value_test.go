@@ -93,7 +93,9 @@ func TestDoValueRejectsUnreplayableValues(t *testing.T) {
 func requireValueRejected[T any](t *testing.T, db *gorm.DB, returned T, failure, want error) {
 	t.Helper()
 	var zero T
-	got, result, err := idempotency.DoValue(db, "s", "e", nil, func(tx *gorm.DB) (T, error) { return returned, errors.Join(writeOrder(tx), failure) })
+	got, result, err := idempotency.DoValue(db, "s", "e", nil, func(tx *gorm.DB) (T, error) {
+		return returned, errors.Join(writeOrder(tx), failure)
+	})
 	requireError(t, err, want)
 	if result != nil || !reflect.DeepEqual(any(got), any(zero)) || strings.Contains(err.Error(), "SECRET") {
 		t.Errorf("got %#v, %+v, %v; want the zero value, no result and an error without the secret", got, result, err)
@@ -120,7 +122,9 @@ func TestDoValueWithUndecodableStoredResponse(t *testing.T) {
 		} {
 			_, err := idempotency.Do(db, "s", id, nil, respond)
 			requireNoError(t, err)
-			value, result, err := idempotency.DoValue(db, "s", id, nil, func(tx *gorm.DB) (receipt, error) { return receipt{}, mustNotRun(t)(tx) })
+			value, result, err := idempotency.DoValue(db, "s", id, nil, func(tx *gorm.DB) (receipt, error) {
+				return receipt{}, mustNotRun(t)(tx)
+			})
 			isReplay := result != nil && result.Replayed
 			isPermanentErr := err != nil && !idempotency.Retryable(err)
 			if !isReplay || !isPermanentErr || !reflect.DeepEqual(value, receipt{}) {

@@ -156,7 +156,9 @@ func TestPayloadsAndResponsesDoNotLeak(t *testing.T) {
 		_, err := idempotency.Do(db, "json", "stored", payload, respondJSON(secret))
 		requireNoError(t, err)
 		_, mismatch := idempotency.Do(db, "json", "stored", []byte(`{"`+secret+`":2}`), noopHandler)
-		_, _, value := idempotency.DoValue(db, "json", "stored", payload, func(*gorm.DB) (leakyValue, error) { return leakyValue{}, nil })
+		_, _, value := idempotency.DoValue(db, "json", "stored", payload, func(*gorm.DB) (leakyValue, error) {
+			return leakyValue{}, nil
+		})
 		decode := (&idempotency.Result{Body: payload}).Decode(&leakyValue{})
 		// The statement is logged, so it must not contain the secret in one piece.
 		invalidHeader := perDatabase[string]{

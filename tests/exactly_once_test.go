@@ -23,7 +23,11 @@ func TestExactlyOneDeliveryWins(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		pools := []*gorm.DB{openDB(t, dbOptions{dsn: dsn, maxConns: 4}), openDB(t, dbOptions{dsn: dsn, maxConns: 4}), openDB(t, dbOptions{dsn: dsn, maxConns: 4})}
+		pools := []*gorm.DB{
+			openDB(t, dbOptions{dsn: dsn, maxConns: 4}),
+			openDB(t, dbOptions{dsn: dsn, maxConns: 4}),
+			openDB(t, dbOptions{dsn: dsn, maxConns: 4}),
+		}
 		const (
 			events  = 40
 			copies  = 9

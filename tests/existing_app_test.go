@@ -20,7 +20,10 @@ func (s shop) place(ctx context.Context, customer, event string) {
 	db := s.db.WithContext(ctx)
 	_ = db.Exec("INSERT INTO customers VALUES (?, 0)", customer).Error // The customer may already exist.
 	_ = db.Transaction(func(tx *gorm.DB) error {
-		return errors.Join(tx.Create(&order{Event: event}).Error, tx.Exec("UPDATE customers SET orders = orders + 1 WHERE name = ?", customer).Error)
+		return errors.Join(
+			tx.Create(&order{Event: event}).Error,
+			tx.Exec("UPDATE customers SET orders = orders + 1 WHERE name = ?", customer).Error,
+		)
 	})
 }
 

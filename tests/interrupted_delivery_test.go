@@ -153,7 +153,9 @@ func TestCancelledDeliveryRollsBack(t *testing.T) {
 						time.AfterFunc(rand.N(3*time.Millisecond), cancel)
 					}
 					deliver := func(db *gorm.DB) error {
-						_, err := idempotency.Do(db.WithContext(ctx), "s", id, nil, func(tx *gorm.DB) error { return run.handler(tx, cancel) }, idempotency.WithWait(longTimeout))
+						_, err := idempotency.Do(db.WithContext(ctx), "s", id, nil, func(tx *gorm.DB) error {
+							return run.handler(tx, cancel)
+						}, idempotency.WithWait(longTimeout))
 						if !errors.Is(err, context.Canceled) || errors.Is(err, idempotency.ErrInFlight) {
 							t.Errorf("%s: got %v, want context.Canceled and not ErrInFlight", id, err)
 						}
@@ -214,7 +216,8 @@ func TestCancellationDuringCommitIsAtomic(t *testing.T) {
 			committed := rows == 2 && (err == nil || unknown)
 			rolledBack := rows == 0 && err != nil
 			if !committed && !rolledBack {
-				t.Errorf("round %d: got %d rows and error %v, want both rows or neither, consistent with the error", round, rows, err)
+				t.Errorf("round %d: got %d rows and error %v, want both rows or neither, consistent with the error",
+					round, rows, err)
 			}
 			if err != nil && !errors.Is(err, context.Canceled) {
 				t.Errorf("round %d: got %v, want nil or context.Canceled", round, err)

@@ -61,9 +61,11 @@ func TestCallersTransactionSurvivesEveryOutcome(t *testing.T) {
 				"in flight":   {id: "held", handler: mustNotRun(t), want: idempotency.ErrInFlight},
 				"invalid key": {id: "\x00", handler: mustNotRun(t), want: idempotency.ErrInvalidKey},
 				"failure": {
-					id:      "new",
-					handler: func(tx *gorm.DB) error { return errors.Join(writeOrder(tx), tx.Exec(invalidQuery).Error, errRollback) },
-					want:    errRollback,
+					id: "new",
+					handler: func(tx *gorm.DB) error {
+						return errors.Join(writeOrder(tx), tx.Exec(invalidQuery).Error, errRollback)
+					},
+					want: errRollback,
 				},
 				"Begin": {
 					id:      "new",

@@ -164,7 +164,9 @@ func TestForgetAllowsReprocessing(t *testing.T) {
 		requireError(t, idempotency.Forget(ctx, db, "s", "e"), idempotency.ErrKeyNotFound)
 		requireProcessed(t, db, "e")
 		failure := errors.New("rollback")
-		requireError(t, db.Transaction(func(tx *gorm.DB) error { return errors.Join(idempotency.Forget(ctx, tx, "s", "e"), failure) }), failure)
+		requireError(t, db.Transaction(func(tx *gorm.DB) error {
+			return errors.Join(idempotency.Forget(ctx, tx, "s", "e"), failure)
+		}), failure)
 		requireReplay(t, db, "e")
 		_, err := idempotency.Do(db, "s", "f", nil, func(tx *gorm.DB) error {
 			inside := tx.Statement.Context

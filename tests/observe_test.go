@@ -117,7 +117,8 @@ func TestEveryCallIsObservedOnce(t *testing.T) {
 			durationMatches := got.Duration > 0 && got.Duration <= took
 			waitMatches := got.Waited <= got.Duration && waited == (got.Waited > wait/2)
 			if !durationMatches || !waitMatches {
-				t.Errorf("%s %s: got Duration %v and Waited %v, inconsistent with a call of %v", test.kind, test.id, got.Duration, got.Waited, took)
+				t.Errorf("%s %s: got Duration %v and Waited %v, inconsistent with a call of %v",
+					test.kind, test.id, got.Duration, got.Waited, took)
 			}
 		}
 		observed.all = nil

@@ -121,7 +121,14 @@ var partialFailures = map[string]struct {
 		orders: 1,
 		handler: func(_ *testing.T, db, _ *gorm.DB) error {
 			return db.Transaction(func(tx *gorm.DB) error {
-				return errors.Join(tx.SavePoint("outer").Error, writeOrder(tx), tx.SavePoint("inner").Error, writeOrder(tx), tx.RollbackTo("outer").Error, writeOrder(tx))
+				return errors.Join(
+					tx.SavePoint("outer").Error,
+					writeOrder(tx),
+					tx.SavePoint("inner").Error,
+					writeOrder(tx),
+					tx.RollbackTo("outer").Error,
+					writeOrder(tx),
+				)
 			})
 		},
 	},
@@ -161,7 +168,9 @@ var partialFailures = map[string]struct {
 				if n == 60 {
 					failure = errRollback
 				}
-				_, err := idempotency.Do(db, "s", fmt.Sprint(n), nil, func(tx *gorm.DB) error { return errors.Join(writeOrder(tx), failure) })
+				_, err := idempotency.Do(db, "s", fmt.Sprint(n), nil, func(tx *gorm.DB) error {
+					return errors.Join(writeOrder(tx), failure)
+				})
 				requireError(t, err, failure)
 			}
 			return nil
@@ -390,7 +399,13 @@ func TestSavepointsOfOtherHandles(t *testing.T) {
 		db, trace := openTraced(t, dbOptions{})
 		_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
 			trace.drain()
-			for _, statement := range []string{"DELETE FROM orders", "TABLE orders", "TABLE orders", "DELETE FROM orders", "DELETE FROM orders"} {
+			for _, statement := range []string{
+				"DELETE FROM orders",
+				"TABLE orders",
+				"TABLE orders",
+				"DELETE FROM orders",
+				"DELETE FROM orders",
+			} {
 				requireNoError(t, db.Exec(statement).Error)
 			}
 			trace.assertSteps(t, "SAVEPOINT idempotency_1", "DELETE FROM orders", "RELEASE SAVEPOINT idempotency_1; SAVEPOINT idempotency_1",

@@ -63,7 +63,13 @@ func TestGoroutineJoinsUnlessItsContextIsUnrelated(t *testing.T) {
 		limited, cancel := context.WithTimeout(context.Background(), longTimeout)
 		defer cancel()
 		requireFailure(t, enter(db.WithContext(caller), "e", func(*gorm.DB) error {
-			for _, ctx := range []context.Context{context.Background(), limited, caller, withTraceID(caller), context.WithoutCancel(caller)} {
+			for _, ctx := range []context.Context{
+				context.Background(),
+				limited,
+				caller,
+				withTraceID(caller),
+				context.WithoutCancel(caller),
+			} {
 				requireNoError(t, onGoroutine(func() error { return writeOrder(db.WithContext(ctx)) }))
 			}
 			requireNoError(t, writeOrder(db.WithContext(withTraceID(context.Background())))) // The handler's own goroutine always joins.
@@ -78,7 +84,9 @@ func TestDiscardedWriteOfAGoroutineIsLogged(t *testing.T) {
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		logs := &logRecorder{}
 		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
-		requireNoError(t, enter(db, "commits", func(*gorm.DB) error { return onGoroutine(func() error { return writeOrder(db) }) }))
+		requireNoError(t, enter(db, "commits", func(*gorm.DB) error {
+			return onGoroutine(func() error { return writeOrder(db) })
+		}))
 		requireFailure(t, enter(db, "fails", func(tx *gorm.DB) error {
 			requireNoError(t, writeOrder(db))
 			requireNoError(t, onGoroutine(func() error {

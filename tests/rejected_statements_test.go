@@ -174,7 +174,8 @@ func TestRejectedStatementFailsDelivery(t *testing.T) {
 				namesKey := rejected.Source == "s" && rejected.EventID == "e"
 				namesCaller := strings.Contains(rejected.Caller, "_test.go:") && strings.Contains(err.Error(), rejected.Caller)
 				if !namesStatement || !namesKey || !namesCaller {
-					t.Errorf("%s, %s: got %+v, want operation %q and table %q, with the key and the call site", statement.name, which, rejected, statement.operation, statement.table)
+					t.Errorf("%s, %s: got %+v, want operation %q and table %q, with the key and the call site",
+						statement.name, which, rejected, statement.operation, statement.table)
 				}
 				assertNoKey(t, db, "s", "e")
 			}
@@ -211,11 +212,19 @@ func TestSameTableNameInAnotherSchemaIsWritable(t *testing.T) {
 				},
 				func(db *gorm.DB) error { return db.Exec("SET search_path TO public").Error },
 			} {
-				_, err := idempotency.Do(db, "s", fmt.Sprint(which, n), nil, func(tx *gorm.DB) error { return statement(handle(db, tx)) })
+				_, err := idempotency.Do(db, "s", fmt.Sprint(which, n), nil, func(tx *gorm.DB) error {
+					return statement(handle(db, tx))
+				})
 				requireNoError(t, err)
 			}
-			for n, statement := range []string{"DELETE FROM lib.idempotency_keys", "WITH x AS (DELETE FROM ONLY \"lib\".idempotency_keys) SELECT 1", "TRUNCATE orders, lib.idempotency_keys"} {
-				_, err := idempotency.Do(db, "s", fmt.Sprint("keys", n), nil, func(tx *gorm.DB) error { return handle(db, tx).Exec(statement).Error })
+			for n, statement := range []string{
+				"DELETE FROM lib.idempotency_keys",
+				"WITH x AS (DELETE FROM ONLY \"lib\".idempotency_keys) SELECT 1",
+				"TRUNCATE orders, lib.idempotency_keys",
+			} {
+				_, err := idempotency.Do(db, "s", fmt.Sprint("keys", n), nil, func(tx *gorm.DB) error {
+					return handle(db, tx).Exec(statement).Error
+				})
 				requireError(t, err, idempotency.ErrRefused)
 			}
 		}

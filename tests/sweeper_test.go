@@ -336,7 +336,13 @@ func TestSweeperRejectsInvalidConfigAndSchema(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		for _, config := range []idempotency.SweeperConfig{{BatchSize: -1}, {BatchSize: 1 << 31}, {MaxBatches: -1}, {Pause: -1}, {Interval: -1}} {
+		for _, config := range []idempotency.SweeperConfig{
+			{BatchSize: -1},
+			{BatchSize: 1 << 31},
+			{MaxBatches: -1},
+			{Pause: -1},
+			{Interval: -1},
+		} {
 			_, err := idempotency.NewSweeper(db, config)
 			requireError(t, err, idempotency.ErrInvalidConfig)
 		}

@@ -113,7 +113,8 @@ func TestHandlerTxInheritsSessionState(t *testing.T) {
 			_, err := idempotency.Do(handle, "s", name, nil, inspect(1))
 			requireNoError(t, err)
 			if !slices.Equal(found[0], found[1]) || tenant[0] != tenant[1] {
-				t.Errorf("%s: got rows %q and tenant %v, want %q and %v as in Transaction", name, found[1], tenant[1], found[0], tenant[0])
+				t.Errorf("%s: got rows %q and tenant %v, want %q and %v as in Transaction",
+					name, found[1], tenant[1], found[0], tenant[0])
 			}
 			requireReplay(t, handle, name)
 		}
@@ -129,8 +130,15 @@ func TestPoolOfOneIsEnoughForAHandler(t *testing.T) {
 			_, err := idempotency.Do(db, "s", name, nil, func(tx *gorm.DB) error {
 				db := handle(db, tx)
 				_, inner := idempotency.Do(db, "s", name+", inside", nil, writeOrder)
-				return errors.Join(inner, writeOrder(db), db.Connection(writeOrder), db.Transaction(writeOrder), writeOrder(db.Session(&gorm.Session{PrepareStmt: true})),
-					writeOrder(tx), db.Where("event = 'e'").Take(&order{}).Error)
+				return errors.Join(
+					inner,
+					writeOrder(db),
+					db.Connection(writeOrder),
+					db.Transaction(writeOrder),
+					writeOrder(db.Session(&gorm.Session{PrepareStmt: true})),
+					writeOrder(tx),
+					db.Where("event = 'e'").Take(&order{}).Error,
+				)
 			})
 			requireNoError(t, err)
 		}
@@ -231,8 +239,11 @@ func TestValuersAndSerializersCanQuery(t *testing.T) {
 			mustExec(t, db, "INSERT INTO orders (event) VALUES ('key')")
 			db = db.WithContext(context.WithValue(t.Context(), queryingSerializer{}, db))
 			use := func(handle *gorm.DB) error {
-				return errors.Join(handle.Exec("INSERT INTO orders (event) VALUES (?)", readingValuer{db: db}).Error, handle.Create(&encryptedOrder{Event: "e"}).Error,
-					handle.Find(&[]encryptedOrder{}).Error)
+				return errors.Join(
+					handle.Exec("INSERT INTO orders (event) VALUES (?)", readingValuer{db: db}).Error,
+					handle.Create(&encryptedOrder{Event: "e"}).Error,
+					handle.Find(&[]encryptedOrder{}).Error,
+				)
 			}
 			for name, handle := range globalHandles {
 				_, err := idempotency.Do(db, "s", name, nil, func(tx *gorm.DB) error {

@@ -190,7 +190,9 @@ func TestWithBeforeRejectsWritesAndUnsupportedCalls(t *testing.T) {
 				return insertOrder(db.WithContext(idempotency.WithoutScope(ctx)), "outside")
 			}},
 		} {
-			_, err := idempotency.Do(db, "s", name, nil, placeOrder(name), idempotency.WithBefore(func(ctx context.Context, _ string) error { return test.do(ctx) }))
+			_, err := idempotency.Do(db, "s", name, nil, placeOrder(name), idempotency.WithBefore(func(ctx context.Context, _ string) error {
+				return test.do(ctx)
+			}))
 			if !errors.Is(err, test.want) {
 				t.Errorf("%s: got %v, want %v", name, err, test.want)
 			}
@@ -223,7 +225,9 @@ func TestPanicInWithBeforeReleasesKey(t *testing.T) {
 					t.Error("the panic did not reach the caller")
 				}
 			}()
-			_, _ = idempotency.Do(db, "s", "e", nil, mustNotRun(t), idempotency.WithBefore(func(context.Context, string) error { panic(secret) }))
+			_, _ = idempotency.Do(db, "s", "e", nil, mustNotRun(t), idempotency.WithBefore(func(context.Context, string) error {
+				panic(secret)
+			}))
 		}()
 		if len(observed.all) != 1 || observed.all[0].Kind != idempotency.Failed {
 			t.Errorf("got observations %+v, want 1 failure", observed.all)
@@ -242,7 +246,9 @@ func TestResultOfWithBeforeIsRecordedAfterDisconnect(t *testing.T) {
 				return err
 			},
 			"Handler": func(ctx context.Context, id string, before idempotency.Option) error {
-				return postEvent(ctx, id, webhook.Handler(db, trustedSender, func(tx *gorm.DB, _ webhook.Event) error { return writeOrder(tx) }, before))
+				return postEvent(ctx, id, webhook.Handler(db, trustedSender, func(tx *gorm.DB, _ webhook.Event) error {
+					return writeOrder(tx)
+				}, before))
 			},
 			"EventID": func(ctx context.Context, id string, before idempotency.Option) error {
 				return postEvent(ctx, id, webhook.EventID(db, trustedSender, before)(asHTTPHandler(db, writeOrder)))
