@@ -26,13 +26,16 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// The pool is closed, so that whoever asks for a transaction is answered 500 without a detail, as the two good requests
-// are.
+// The pool is closed, so any request that opens a transaction gets 500 without a detail, as the two valid requests do.
 func TestBadRequestsOpenNoTransaction(t *testing.T) {
 	t.Parallel()
 	db := open(t)
-	if pool, err := db.DB(); err != nil || pool.Close() != nil {
-		t.Fatal("the pool is open", err)
+	pool, err := db.DB()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := pool.Close(); err != nil {
+		t.Fatal(err)
 	}
 	mux := http.NewServeMux()
 	mux.Handle("/github", webhook.Handler(db, webhook.GitHub(secret), store))
@@ -53,11 +56,12 @@ func TestBadRequestsOpenNoTransaction(t *testing.T) {
 	server.Config.ReadTimeout = time.Minute
 	server.Start()
 	defer server.Close()
+	// A request is its path and its raw lines, with | in place of CRLF.
 	signed := fmt.Sprintf("/github|X-Hub-Signature-256: sha256=%x|", sign("", "{}"))
-	const api1 = "/api|Owner: me|Idempotency-Key: 1|"
+	const keyed = "/api|Owner: me|Idempotency-Key: 1|"
 	const form = "/form|Owner: me|Idempotency-Key: 1|Content-Type: application/x-www-form-urlencoded|"
-	for _, c := range []struct{ what, request, answer string }{
-		{"a good event", signed + "X-GitHub-Delivery: 1|Content-Length: 2||{}", `500}`},
+	for _, c := range []struct{ name, request, want string }{
+		{"a valid event", signed + "X-GitHub-Delivery: 1|Content-Length: 2||{}", `500}`},
 		{"forged", signed + "X-GitHub-Delivery: 1|Content-Length: 2||[]", "401"},
 		{"no id", signed + "Content-Length: 2||{}", "400"},
 		{"two ids", signed + "X-GitHub-Delivery: 1|X-GitHub-Delivery: 2|Content-Length: 2||{}", "400"},
@@ -65,11 +69,11 @@ func TestBadRequestsOpenNoTransaction(t *testing.T) {
 		{"an id with a NUL", signed + "X-GitHub-Delivery: 1\x00|Content-Length: 2||{}", "400"},
 		{"a slow body", signed + "X-GitHub-Delivery: 1|Slow: yes|Content-Length: 3||{}", "503"},
 		{"malformed chunks", signed + "X-GitHub-Delivery: 1|Transfer-Encoding: chunked||two|", "400"},
-		{"a good request", api1 + "Content-Length: 0||", `500}`},
+		{"a valid request", keyed + "Content-Length: 0||", `500}`},
 		{"no key", "/api|Owner: me|Content-Length: 0||", "400"},
-		{"two keys", api1 + "Idempotency-Key: 2|Content-Length: 0||", "400"},
+		{"two keys", keyed + "Idempotency-Key: 2|Content-Length: 0||", "400"},
 		{"no owner", "/api|Idempotency-Key: 1|Content-Length: 0||", "not authenticated"},
-		{"a large body", api1 + "Transfer-Encoding: chunked||100001|" + strings.Repeat("1", 1<<20+1), "413"},
+		{"a large body", keyed + "Transfer-Encoding: chunked||100001|" + strings.Repeat("1", 1<<20+1), "413"},
 		{"a body that was read", form + "Content-Length: 3||a=1", "put it back"},
 		{"chunks that were read", form + "Transfer-Encoding: chunked||3|a=1|0||", "put it back"},
 	} {
@@ -82,29 +86,32 @@ func TestBadRequestsOpenNoTransaction(t *testing.T) {
 		// After an incomplete body, the server keeps the connection open until its ReadTimeout.
 		response, err := http.ReadResponse(bufio.NewReader(conn), nil)
 		if err != nil {
-			t.Errorf("%s: %v", c.what, err)
-		} else if answer, _ := httputil.DumpResponse(response, true); !strings.Contains(string(answer), c.answer) {
-			t.Errorf("%s: %s", c.what, answer)
+			t.Errorf("%s: %v", c.name, err)
+		} else {
+			got, _ := httputil.DumpResponse(response, true)
+			if !strings.Contains(string(got), c.want) {
+				t.Errorf("%s: got response %q, want it to contain %q", c.name, got, c.want)
+			}
 		}
 		_ = conn.Close()
 	}
 }
 
-// Each handler writes a row without the request's context. Then it does something to its ResponseWriter. Its client
-// asks twice.
-func TestHandlersOfEveryKind(t *testing.T) {
+// Each handler inserts a row without the request's context, and then uses its ResponseWriter in an unusual way. The
+// client sends each request twice.
+func TestUnusualResponseWriterUse(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := open(t)
 		const form = "--a\r\nContent-Disposition: form-data; name=f; filename=f\r\n\r\ntext\r\n--a--\r\n"
 		var handler http.Handler
-		var leave context.CancelFunc
+		var disconnect context.CancelFunc
 		var file string
 		var late sync.WaitGroup
 		for _, c := range []struct {
-			what   string
+			name   string
 			handle http.HandlerFunc
-			answer string // a 2xx is kept
+			want   string // The status and body, or "none" for no response. A 2xx commits.
 		}{
 			{"flushes", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, http.NewResponseController(w).Flush()) }, "200 <nil>"},
 			{"hijacks", func(w http.ResponseWriter, _ *http.Request) {
@@ -113,32 +120,38 @@ func TestHandlersOfEveryKind(t *testing.T) {
 			}, "200 feature not supported"},
 			{"sends 103", func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusEarlyHints) }, "200 "},
 			{"sends 0", func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(0) }, "none"},
-			{"answers twice", func(w http.ResponseWriter, _ *http.Request) {
+			{"writes two statuses", func(w http.ResponseWriter, _ *http.Request) {
 				w.WriteHeader(http.StatusCreated)
 				w.WriteHeader(http.StatusBadGateway)
 			}, "201 "},
-			{"has a body for 204", func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusNoContent); fmt.Fprint(w, "a") }, "204 "},
-			{"counts wrongly", func(w http.ResponseWriter, _ *http.Request) {
+			{"has a body for 204", func(w http.ResponseWriter, _ *http.Request) {
+				w.WriteHeader(http.StatusNoContent)
+				fmt.Fprint(w, "a")
+			}, "204 "},
+			{"sets a wrong length", func(w http.ResponseWriter, _ *http.Request) {
 				w.Header().Set("Content-Length", "1")
 				fmt.Fprint(w, "ab")
 			}, "200 ab"},
 			{"aborts", func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }, "none"},
-			{"loses its client", func(_ http.ResponseWriter, r *http.Request) { leave(); <-r.Context().Done() }, "none"},
-			{"is behind the middleware twice", func(w http.ResponseWriter, r *http.Request) {
-				webhook.IdempotencyKey(db, func(*http.Request) string { return "me" })(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			{"loses its client", func(_ http.ResponseWriter, r *http.Request) {
+				disconnect()
+				<-r.Context().Done()
+			}, "none"},
+			{"is wrapped twice", func(w http.ResponseWriter, r *http.Request) {
+				webhook.IdempotencyKey(db, sameOwner)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 					w.WriteHeader(http.StatusCreated)
 				})).ServeHTTP(w, r)
 			}, "201 "},
 			{"is too slow", http.TimeoutHandler(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
-				<-t.Context().Done() // one that returns at the timeout may count as in time
+				<-t.Context().Done() // A handler that returns at the timeout may count as on time.
 			}), time.Millisecond, "slow").ServeHTTP, "503 slow"},
-			{"says too much", func(w http.ResponseWriter, _ *http.Request) {
+			{"writes too much", func(w http.ResponseWriter, _ *http.Request) {
 				for range 100 {
 					if _, err := w.Write(make([]byte, 1<<20-1)); err != nil {
 						return
 					}
 				}
-				t.Error("100 MiB are in memory")
+				t.Error("buffered 100 MiB, want a write error")
 			}, `500 {"title":"Internal Server Error","status":500,"detail":"The answer is too large: see Config.MaxResponseBytes."}`},
 			{"writes after it has returned", func(w http.ResponseWriter, r *http.Request) {
 				w.WriteHeader(http.StatusCreated)
@@ -146,7 +159,7 @@ func TestHandlersOfEveryKind(t *testing.T) {
 					<-r.Context().Done()
 					w.Header().Set("Idempotent-Replayed", "late")
 					if _, err := w.Write([]byte("late")); !errors.Is(err, http.ErrHandlerTimeout) {
-						t.Error("a write after the answer:", err)
+						t.Errorf("write after the response: got error %v, want %v", err, http.ErrHandlerTimeout)
 					}
 				})
 			}, "201 "},
@@ -159,54 +172,61 @@ func TestHandlersOfEveryKind(t *testing.T) {
 		} {
 			handler = webhook.IdempotencyKey(db, func(*http.Request) string { return strings.Repeat("long ", 300) })(
 				http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-					if err := db.Create(&payment{ID: c.what + r.Proto}).Error; err != nil {
-						t.Error(c.what, err)
+					if err := db.Create(&payment{ID: c.name + r.Proto}).Error; err != nil {
+						t.Error(c.name, err)
 					}
 					c.handle(w, r)
 				}))
-			for _, protocol := range []string{"HTTP/1.1", "HTTP/2.0"} { // a path of its own for each, which the handler does not see
+			for _, protocol := range []string{"HTTP/1.1", "HTTP/2.0"} {
+				// Each protocol has its own path prefix, which the handler does not see.
 				server := httptest.NewUnstartedServer(http.StripPrefix("/"+protocol, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 					_, _ = io.Copy(io.Discard, r.Body)
-					r.Body = io.NopCloser(strings.NewReader(form)) // "decompressed"
+					r.Body = io.NopCloser(strings.NewReader(form)) // This simulates decompression.
 					handler.ServeHTTP(w, r)
 				})))
 				server.Config.ErrorLog = log.New(io.Discard, "", 0)
 				server.EnableHTTP2 = protocol == "HTTP/2.0"
 				server.StartTLS()
-				kept := c.answer[0] == '2'
-				for _, replayed := range []bool{false, kept} {
+				committed := c.want[0] == '2'
+				for _, replayed := range []bool{false, committed} {
 					var ctx context.Context
-					ctx, leave = context.WithCancel(t.Context())
+					ctx, disconnect = context.WithCancel(t.Context())
 					r, _ := http.NewRequestWithContext(ctx, http.MethodPost, server.URL+"/"+protocol+"/%C3%A9/%2F", strings.NewReader(form+"compressed"))
-					r.Header = http.Header{"Idempotency-Key": {c.what + ` "é`}, "Content-Encoding": {"gzip"}, "Content-Type": {"multipart/form-data; boundary=a"}}
-					got, header := "none", http.Header{}
-					if answer, err := server.Client().Do(r); err == nil {
-						body, _ := io.ReadAll(answer.Body)
-						got, header = fmt.Sprint(answer.StatusCode, " ", strings.TrimSpace(string(body))), answer.Header
+					r.Header = http.Header{"Idempotency-Key": {c.name + ` "é`}, "Content-Encoding": {"gzip"}, "Content-Type": {"multipart/form-data; boundary=a"}}
+					got := "none"
+					header := http.Header{}
+					if response, err := server.Client().Do(r); err == nil {
+						body, _ := io.ReadAll(response.Body)
+						got = fmt.Sprint(response.StatusCode, " ", strings.TrimSpace(string(body)))
+						header = response.Header
 					}
 					if ctx.Err() != nil && strings.HasPrefix(got, "500 ") { // It can arrive while the client is closing its connection.
 						got = "none"
 					}
-					if want := map[bool]string{true: "true"}[replayed]; got != c.answer || header.Get("Idempotent-Replayed") != want {
-						t.Errorf("%s, %s, replayed %v: %s %v", c.what, protocol, replayed, got, header)
+					wantReplayed := ""
+					if replayed {
+						wantReplayed = "true"
 					}
-					leave()
+					if got != c.want || header.Get("Idempotent-Replayed") != wantReplayed {
+						t.Errorf("%s, %s: got %q with headers %v, want %q with Idempotent-Replayed %q", c.name, protocol, got, header, c.want, wantReplayed)
+					}
+					disconnect()
 				}
 				server.Close()
 				var rows int64
-				if err := db.Model(&payment{}).Where("id = ?", c.what+protocol).Count(&rows).Error; err != nil || (rows == 1) != kept {
-					t.Errorf("%s, %s: %d rows: %v", c.what, protocol, rows, err)
+				if err := db.Model(&payment{}).Where("id = ?", c.name+protocol).Count(&rows).Error; err != nil || (rows == 1) != committed {
+					t.Errorf("%s, %s: got %d rows (error %v), want committed=%v", c.name, protocol, rows, err, committed)
 				}
 			}
 		}
 		late.Wait()
 		if _, err := os.Stat(file); file == "" || !errors.Is(err, os.ErrNotExist) {
-			t.Errorf("the file %q is still there: %v", file, err)
+			t.Errorf("stat of the uploaded file %q: got error %v, want os.ErrNotExist", file, err)
 		}
 	})
 }
 
-func TestAnAnswerWithoutALimitHasOne(t *testing.T) {
+func TestUnlimitedResponseSizeIsCapped(t *testing.T) {
 	t.Parallel()
 	plugin := idempotency.New(idempotency.Config{MaxResponseBytes: -1})
 	db, err := gorm.Open(postgres.Open(gormtest.DSN(t)), &gorm.Config{Plugins: map[string]gorm.Plugin{plugin.Name(): plugin}})
@@ -215,63 +235,66 @@ func TestAnAnswerWithoutALimitHasOne(t *testing.T) {
 	}
 	r := httptest.NewRequest(http.MethodPost, "/", nil)
 	r.Header.Set("Idempotency-Key", "1")
-	webhook.IdempotencyKey(db, func(*http.Request) string { return "me" })(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	webhook.IdempotencyKey(db, sameOwner)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		if _, err := w.Write(make([]byte, 256<<20+1)); err == nil {
-			t.Error("256 MiB are in memory")
+			t.Error("buffered more than 256 MiB, want a write error")
 		}
 	})).ServeHTTP(httptest.NewRecorder(), r)
 }
 
-// A sender may drop an event that is answered 4xx, though another delivery could succeed.
-func TestOnlyTheRequestIsToBlame(t *testing.T) {
+// A provider may drop an event after a 4xx, although a redelivery could succeed.
+func TestHandlerErrorsAreNotClientErrors(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := open(t)
 		for err, status := range map[error]int{
-			webhook.ErrBody: 400, webhook.ErrSignature: 500, idempotency.ErrInvalidKey: 500, idempotency.ErrDigestMismatch: 500, idempotency.ErrInFlight: 503,
+			webhook.ErrBody:               400,
+			webhook.ErrSignature:          500,
+			idempotency.ErrInvalidKey:     500,
+			idempotency.ErrDigestMismatch: 500,
+			idempotency.ErrInFlight:       503,
 		} {
 			r := httptest.NewRequest(http.MethodPost, "/", strings.NewReader("{}"))
 			senders["github"].sign(r, "1", "{}", time.Now())
 			w := httptest.NewRecorder()
 			webhook.Handler(db, webhook.GitHub(secret), func(*gorm.DB, webhook.Event) error { return err }).ServeHTTP(w, r)
 			if w.Code != status {
-				t.Errorf("%v: %d %s", err, w.Code, w.Body)
+				t.Errorf("%v: got %d %s, want %d", err, w.Code, w.Body, status)
 			}
 		}
 	})
 }
 
-// What could never work is refused when the service starts, and not at the first delivery.
-func TestMistakesAreRefusedAtTheStart(t *testing.T) {
+// An invalid configuration fails at startup instead of at the first delivery.
+func TestInvalidConfigurationPanics(t *testing.T) {
 	t.Parallel()
 	db := open(t)
-	for name, make := range map[string]func(){
-		"a secret with a file's line break": func() { webhook.GitHub(secret + "\n") },
-		"no handler":                        func() { webhook.Handler(db, webhook.GitHub(secret), nil) },
-		"no owner":                          func() { webhook.IdempotencyKey(db, nil) },
+	for name, construct := range map[string]func(){
+		"a secret with a trailing newline": func() { webhook.GitHub(secret + "\n") },
+		"no handler":                       func() { webhook.Handler(db, webhook.GitHub(secret), nil) },
+		"no owner":                         func() { webhook.IdempotencyKey(db, nil) },
 	} {
-		func() {
-			defer func() {
-				if recover() == nil {
-					t.Errorf("%s is taken", name)
-				}
-			}()
-			make()
-		}()
+		if recovered(construct) == nil {
+			t.Errorf("%s: got no panic, want one", name)
+		}
 	}
 }
 
-// Other middleware may have decompressed a body, which is shorter then than the client has said. One that has read the
-// body and left nothing is a mistake in the program, and not the client's.
-func TestBodyThatOthersHaveRead(t *testing.T) {
+// A body that earlier middleware has decompressed may be shorter than the client declared. A body that it has consumed
+// is a bug in the application, so the client does not get a 4xx.
+func TestBodyReadByEarlierMiddleware(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := open(t)
 		for _, c := range []struct {
 			body   string
-			header string // Content-Length, which who decompresses takes away
+			header string // The Content-Length header, which decompressing middleware removes.
 			status int
-		}{{`{"id":"1"}`, "", 200}, {`{"id":"2"}`, "999", 500}, {"", "", 500}} {
+		}{
+			{`{"id":"1"}`, "", 200},
+			{`{"id":"2"}`, "999", 500},
+			{body: "", status: 500},
+		} {
 			r := httptest.NewRequest(http.MethodPost, "/", strings.NewReader(c.body))
 			senders["stripe"].sign(r, "", c.body, time.Now())
 			r.ContentLength = 999
@@ -281,7 +304,7 @@ func TestBodyThatOthersHaveRead(t *testing.T) {
 			w := httptest.NewRecorder()
 			webhook.Handler(db, webhook.Stripe(secret), store).ServeHTTP(w, r)
 			if w.Code != c.status {
-				t.Errorf("%+v: %d %s", c, w.Code, w.Body)
+				t.Errorf("body %q, Content-Length %q: got %d %s, want %d", c.body, c.header, w.Code, w.Body, c.status)
 			}
 		}
 	})

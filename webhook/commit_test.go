@@ -10,8 +10,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-func sameOwner(*http.Request) string { return "me" }
-
 func unlessFail(_ int, _ http.Header, body []byte) bool { return string(body) != "fail" }
 
 func TestCommitRule(t *testing.T) {
@@ -39,8 +37,9 @@ func TestCommitRule(t *testing.T) {
 					fmt.Fprint(w, c.body)
 				}))
 				w := send(handler, http.MethodPost, "/", "", "Idempotency-Key", name)
-				if got := fmt.Sprint(w.Code, w.Body); got != c.want {
-					t.Errorf("%s, request %d: %q, want %q", name, i, got, c.want)
+				got := fmt.Sprint(w.Code, w.Body)
+				if got != c.want {
+					t.Errorf("%s, request %d: got %q, want %q", name, i, got, c.want)
 				}
 			}
 		}
@@ -48,12 +47,11 @@ func TestCommitRule(t *testing.T) {
 	})
 }
 
-func TestHandlerRejectsACommitRule(t *testing.T) {
+func TestHandlerRejectsCommitRule(t *testing.T) {
 	t.Parallel()
-	defer func() {
-		if message := fmt.Sprint(recover()); !strings.Contains(message, "only to EventID") {
-			t.Errorf("panic: %s", message)
-		}
-	}()
-	webhook.Handler(nil, webhook.Sender{Commit: unlessFail}, store)
+	const want = "only to EventID"
+	got := fmt.Sprint(recovered(func() { webhook.Handler(nil, webhook.Sender{Commit: unlessFail}, store) }))
+	if !strings.Contains(got, want) {
+		t.Errorf("got panic %q, want it to contain %q", got, want)
+	}
 }

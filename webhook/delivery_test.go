@@ -9,6 +9,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -22,55 +23,54 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// GitHub never delivers again by itself, so what the database fails for a moment is mended while GitHub waits.
-func TestWhatTheDatabaseFailsIsMended(t *testing.T) {
+// GitHub never redelivers automatically, so transient database failures are retried while it waits.
+func TestTransientDatabaseFailuresAreRetried(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
-		fails func(tx *gorm.DB) error
-		runs  int
-		gone  bool // the sender
+		fails       func(tx *gorm.DB) error
+		runs        int
+		disconnects bool // The provider stops waiting during the first run.
 	}{
-		"a deadlock":        {func(tx *gorm.DB) error { return tx.Exec("DO $$ BEGIN RAISE SQLSTATE '40P01'; END $$").Error }, 2, false},
-		"a restart":         {func(tx *gorm.DB) error { return tx.Exec("SELECT pg_terminate_backend(pg_backend_pid())").Error }, 2, false},
-		"nobody waits":      {func(tx *gorm.DB) error { return tx.Exec("DO $$ BEGIN RAISE SQLSTATE '40P01'; END $$").Error }, 1, true},
-		"the handler's own": {func(*gorm.DB) error { return errors.New("the bank is closed") }, 1, false},
-		"another service":   {func(*gorm.DB) error { return &net.OpError{Op: "read", Err: errors.New("connection reset")} }, 1, false},
-		"a mistake":         {func(tx *gorm.DB) error { return tx.Exec("SELECT nonsense").Error }, 1, false},
+		"a deadlock":           {func(tx *gorm.DB) error { return tx.Exec("DO $$ BEGIN RAISE SQLSTATE '40P01'; END $$").Error }, 2, false},
+		"a restart":            {func(tx *gorm.DB) error { return tx.Exec("SELECT pg_terminate_backend(pg_backend_pid())").Error }, 2, false},
+		"a disconnect":         {func(tx *gorm.DB) error { return tx.Exec("DO $$ BEGIN RAISE SQLSTATE '40P01'; END $$").Error }, 1, true},
+		"an application error": {func(*gorm.DB) error { return errors.New("the bank is closed") }, 1, false},
+		"another service":      {func(*gorm.DB) error { return &net.OpError{Op: "read", Err: errors.New("connection reset")} }, 1, false},
+		"invalid SQL":          {func(tx *gorm.DB) error { return tx.Exec("SELECT nonsense").Error }, 1, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			db := open(t)
-			ctx, leave := context.WithCancel(t.Context())
-			defer leave()
+			ctx, disconnect := context.WithCancel(t.Context())
+			defer disconnect()
 			runs := 0
 			handler := webhook.Handler(db, webhook.GitHub(secret), func(tx *gorm.DB, event webhook.Event) error {
 				if err := tx.Create(&payment{ID: event.ID}).Error; err != nil {
 					return err
 				}
-				if runs++; runs > 1 {
+				runs++
+				if runs > 1 {
 					return nil
 				}
-				if c.gone {
-					leave()
+				if c.disconnects {
+					disconnect()
 				}
 				return c.fails(tx)
 			})
 			w := httptest.NewRecorder()
 			handler.ServeHTTP(w, gormtest.GitHub(1).Request(secret).WithContext(ctx))
-			var payments int64
-			if err := db.Model(&payment{}).Count(&payments).Error; err != nil || payments != int64(c.runs-1) {
-				t.Errorf("%d payments: %v", payments, err)
-			}
-			if mended := w.Code == http.StatusOK; runs != c.runs || mended != (c.runs > 1) {
-				t.Errorf("%d runs, answered %d", runs, w.Code)
+			requirePaymentCount(t, db, c.runs-1)
+			succeeded := w.Code == http.StatusOK
+			wantSuccess := c.runs > 1
+			if runs != c.runs || succeeded != wantSuccess {
+				t.Errorf("got status %d after %d runs, want success=%v after %d", w.Code, runs, wantSuccess, c.runs)
 			}
 		})
 	}
 }
 
-// While the database is stuck, a delivery ends with its sender's patience, and holds neither memory nor a connection
-// any longer.
-func TestDeliveriesEndWithTheirSenders(t *testing.T) {
+// While the database is stuck, a delivery ends when its provider disconnects, and releases its memory and connection.
+func TestDisconnectCancelsBlockedDelivery(t *testing.T) {
 	t.Parallel()
 	db := open(t)
 	stuck := db.Begin()
@@ -80,7 +80,7 @@ func TestDeliveriesEndWithTheirSenders(t *testing.T) {
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	free := time.AfterFunc(30*time.Second, func() { stuck.Rollback() })
+	unlockTimer := time.AfterFunc(30*time.Second, func() { stuck.Rollback() })
 	w := httptest.NewRecorder()
 	responded := make(chan struct{})
 	go func() {
@@ -90,8 +90,11 @@ func TestDeliveriesEndWithTheirSenders(t *testing.T) {
 	awaitLockWaiter(t, db)
 	cancel()
 	<-responded
-	if !free.Stop() || w.Code != http.StatusInternalServerError {
-		t.Errorf("the delivery has waited for the database, or was answered %d", w.Code)
+	if !unlockTimer.Stop() {
+		t.Error("the delivery waited for the table lock, want it cancelled")
+	}
+	if w.Code != http.StatusInternalServerError {
+		t.Errorf("got status %d, want 500", w.Code)
 	}
 }
 
@@ -100,14 +103,20 @@ func awaitLockWaiter(t *testing.T, db *gorm.DB) {
 	t.Helper()
 	const query = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock')"
 	deadline := time.Now().Add(20 * time.Second)
-	for waiting := false; !waiting; time.Sleep(2 * time.Millisecond) {
-		if err := db.Raw(query).Scan(&waiting).Error; err != nil || time.Now().After(deadline) {
-			t.Fatalf("no session is waiting for a lock: %v", err)
+	for time.Now().Before(deadline) {
+		var waiting bool
+		if err := db.Raw(query).Scan(&waiting).Error; err != nil {
+			t.Fatal(err)
 		}
+		if waiting {
+			return
+		}
+		time.Sleep(2 * time.Millisecond)
 	}
+	t.Fatal("no session is waiting for a lock")
 }
 
-// Skip answers an event and does not store it, so that another endpoint's delivery can take effect.
+// Skip acknowledges an event without storing it, so that its delivery to another endpoint can still be processed.
 func TestSkip(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -121,22 +130,20 @@ func TestSkip(t *testing.T) {
 				return tx.Create(&payment{ID: event.ID}).Error
 			}).ServeHTTP(w, gormtest.GitHub(1).Request(secret))
 			if w.Code != http.StatusOK || w.Body.Len() > 0 {
-				t.Errorf("skips: %v: %d %s", skips, w.Code, w.Body)
+				t.Errorf("skips=%v: got %d %q, want an empty 200", skips, w.Code, w.Body)
 			}
 		}
-		var payments int64
-		if err := db.Model(&payment{}).Count(&payments).Error; err != nil || payments != 1 {
-			t.Errorf("%d payments: %v", payments, err)
-		}
+		requirePaymentCount(t, db, 1)
 		w := httptest.NewRecorder()
-		if webhook.Error(w, gormtest.GitHub(1).Request(secret), webhook.Skip); w.Code != http.StatusOK || w.Body.Len() > 0 {
-			t.Errorf("by Error: %d %s", w.Code, w.Body)
+		webhook.Error(w, gormtest.GitHub(1).Request(secret), webhook.Skip)
+		if w.Code != http.StatusOK || w.Body.Len() > 0 {
+			t.Errorf("webhook.Error: got %d %q, want an empty 200", w.Code, w.Body)
 		}
 	})
 }
 
-// Each event that failed or was refused leaves one line, by which an operator finds it, and is observed.
-func TestEachFailureLeavesALine(t *testing.T) {
+// Each failed or rejected event is observed, and is logged in one line with which an operator can find it.
+func TestFailuresAreLoggedAndObserved(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		var observed []idempotency.Kind
@@ -154,22 +161,22 @@ func TestEachFailureLeavesALine(t *testing.T) {
 				return errors.New("the bank is closed")
 			case "panics":
 				panic(http.ErrAbortHandler)
-			case "another's":
+			case "skipped":
 				return webhook.Skip
 			}
 			return nil
 		})
 		for _, c := range []struct {
 			id, body, signed string
-			status           int
-			says             string
+			status           int // 0 means that the handler panics.
+			log              string
 			kind             idempotency.Kind
 		}{
 			{"fine", "{}", "{}", 200, "", idempotency.Executed},
 			{"fine", "[]", "[]", 422, `event "fine" of source "github" was answered 422: `, idempotency.Mismatch},
 			{"fails", "{}", "{}", 500, `event "fails" of source "github" was answered 500: webhook: the handler failed: the bank is closed`, idempotency.Failed},
 			{"panics", "{}", "{}", 0, `event "panics" of source "github" was answered 0: the handler has panicked`, idempotency.Failed},
-			{"another's", "{}", "{}", 200, "", idempotency.Declined},
+			{"skipped", "{}", "{}", 200, "", idempotency.Declined},
 			{"forged", "{}", "[]", 401, `source "github" was answered 401: webhook: the signature`, idempotency.Refused},
 			{"", "{}", "{}", 400, `source "github" was answered 400: `, idempotency.Refused},
 			{strings.Repeat("long", 300), "{}", "{}", 400, "was answered 400: ", idempotency.Refused},
@@ -180,19 +187,19 @@ func TestEachFailureLeavesALine(t *testing.T) {
 			r.Header.Set("X-Github-Delivery", c.id)
 			r.Header.Set("X-Hub-Signature-256", fmt.Sprintf("sha256=%x", sign("", c.signed)))
 			w := httptest.NewRecorder()
-			func() {
-				defer func() {
-					if recover() != nil {
-						w.Code = 0
-					}
-				}()
-				handler.ServeHTTP(w, r)
-			}()
-			if w.Code != c.status || fmt.Sprint(observed) != fmt.Sprint([]idempotency.Kind{c.kind}) {
-				t.Errorf("%.9s: %d, observed %v", c.id, w.Code, observed)
+			if recovered(func() { handler.ServeHTTP(w, r) }) != nil {
+				w.Code = 0
 			}
-			if got := lines.String(); !strings.Contains(got, c.says) || strings.Count(got, "webhook: POST /hook: ") != min(len(c.says), 1) {
-				t.Errorf("%.9s: the log has %q", c.id, got)
+			if w.Code != c.status || !slices.Equal(observed, []idempotency.Kind{c.kind}) {
+				t.Errorf("%.9s: got status %d and observations %v, want %d and [%v]", c.id, w.Code, observed, c.status, c.kind)
+			}
+			wantLines := 1
+			if c.log == "" {
+				wantLines = 0
+			}
+			got := lines.String()
+			if !strings.Contains(got, c.log) || strings.Count(got, "webhook: POST /hook: ") != wantLines {
+				t.Errorf("%.9s: got log %q, want %d lines with %q", c.id, got, wantLines, c.log)
 			}
 		}
 	})

@@ -22,7 +22,7 @@ type movement struct {
 	Amount int
 }
 
-// accounts and movements are stores with a handle each, which know of no transaction.
+// accounts and movements are repositories that each hold their own *gorm.DB, and are unaware of transactions.
 type accounts struct{ db *gorm.DB }
 
 func (a accounts) pay(ctx context.Context, p payment) error {
@@ -31,13 +31,14 @@ func (a accounts) pay(ctx context.Context, p payment) error {
 
 type movements struct{ db *gorm.DB }
 
-func (m movements) note(ctx context.Context, amount int) error {
+func (m movements) record(ctx context.Context, amount int) error {
 	return m.db.WithContext(ctx).Create(&movement{Amount: amount}).Error
 }
 
-// existing is an endpoint as an application has it: it verifies, decodes, writes by its stores, and answers.
+// existing is a typical application endpoint: it verifies, decodes, writes through its repositories, and responds.
 func existing(db *gorm.DB) http.Handler {
-	accounts, movements := accounts{db}, movements{db}
+	accounts := accounts{db: db}
+	movements := movements{db: db}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		body, err := io.ReadAll(r.Body)
 		if err := errors.Join(err, webhook.Stripe(secret).Verify(r.Header, body)); err != nil {
@@ -49,7 +50,7 @@ func existing(db *gorm.DB) http.Handler {
 			http.Error(w, err.Error(), http.StatusBadRequest)
 			return
 		}
-		if err := errors.Join(accounts.pay(r.Context(), p), movements.note(r.Context(), p.Amount)); err != nil {
+		if err := errors.Join(accounts.pay(r.Context(), p), movements.record(r.Context(), p.Amount)); err != nil {
 			http.Error(w, "try again", http.StatusInternalServerError)
 			return
 		}
@@ -57,11 +58,11 @@ func existing(db *gorm.DB) http.Handler {
 	})
 }
 
-// One line gives an endpoint with two stores the promise. Another one around all routes does no harm.
-func TestExistingEndpoint(t *testing.T) {
+// EventID deduplicates an endpoint that writes through two repositories. Wrapping it twice is harmless.
+func TestEventIDPassesHammerAndCrashPoints(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		for name, times := range map[string]int{"once": 1, "mounted twice": 2} {
+		for name, times := range map[string]int{"once": 1, "twice": 2} {
 			t.Run(name, func(t *testing.T) {
 				t.Parallel()
 				deliver := gormtest.Serve(
@@ -88,8 +89,8 @@ func TestExistingEndpoint(t *testing.T) {
 	})
 }
 
-// A 2xx is kept. After any other answer senders deliver again, so everything is undone.
-func TestAnswersOfAnExistingEndpoint(t *testing.T) {
+// Providers redeliver after any response other than a 2xx, so those responses roll back.
+func TestEventIDCommitsOnly2xx(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := open(t)
@@ -122,7 +123,7 @@ func TestAnswersOfAnExistingEndpoint(t *testing.T) {
 		}))
 		for i, c := range []struct {
 			body     string
-			status   int // 0: cut off
+			status   int // 0 means that the handler panics.
 			replayed string
 			runs     int
 		}{
@@ -144,66 +145,64 @@ func TestAnswersOfAnExistingEndpoint(t *testing.T) {
 				r.Header.Set("Forged", "yes")
 			}
 			w := httptest.NewRecorder()
-			func() {
-				defer func() {
-					if recover() != nil {
-						w.Code = 0
-					}
-				}()
-				handler.ServeHTTP(w, r)
-			}()
+			if recovered(func() { handler.ServeHTTP(w, r) }) != nil {
+				w.Code = 0
+			}
 			if w.Code != c.status || w.Header().Get("Idempotent-Replayed") != c.replayed || runs != c.runs {
-				t.Errorf("request %d: %d %v %s after %d runs", i, w.Code, w.Header(), w.Body, runs)
+				t.Errorf("request %d: got %d %v %s after %d runs, want %d with Idempotent-Replayed %q after %d",
+					i, w.Code, w.Header(), w.Body, runs, c.status, c.replayed, c.runs)
 			}
 			if c.body == "anybody there?" && w.Body.String() != "yes, to "+c.body {
-				t.Errorf("the handler read %q", w.Body)
+				t.Errorf("request %d: got body %q, want %q", i, w.Body, "yes, to "+c.body)
 			}
 		}
 		for _, method := range []string{http.MethodGet, http.MethodHead} {
 			w := httptest.NewRecorder()
 			handler.ServeHTTP(w, httptest.NewRequest(method, "/?challenge=1", http.NoBody))
 			if w.Code != http.StatusOK {
-				t.Errorf("the question by %s is answered %d", method, w.Code)
+				t.Errorf("%s challenge: got status %d, want 200", method, w.Code)
 			}
 		}
-		var kept []int
-		if err := db.Model(&payment{}).Pluck("amount", &kept).Error; err != nil || fmt.Sprint(kept) != "[204]" {
-			t.Errorf("kept %v: %v", kept, err)
-		}
+		requireAmounts(t, db, 204)
 	})
 }
 
-// Nobody gets past the verification: neither by a question that is not signed, nor by another middleware around.
-func TestRequestsThatNobodySigned(t *testing.T) {
+// Neither an unsigned challenge nor an enclosing IdempotencyKey middleware lets a request bypass verification.
+func TestUnsignedRequestsSkipHandler(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := open(t)
 		router := http.NewServeMux()
 		for path, sender := range map[string]webhook.Sender{"/clerk": webhook.StandardWebhooks("clerk", secret), "/stripe": webhook.Stripe(secret)} {
-			router.Handle(path, webhook.EventID(db, sender)(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { t.Error("it runs") })))
+			router.Handle(path, webhook.EventID(db, sender)(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { t.Error("the handler ran, want it skipped") })))
 		}
 		everywhere := webhook.IdempotencyKey(db, func(*http.Request) string { return "anybody" }, webhook.Optional())(router)
 		for path, c := range map[string]struct {
 			header string
 			status int
-		}{"/clerk": {"Webhook-Challenge", 200}, "/stripe": {"Idempotency-Key", 401}} {
+		}{
+			"/clerk":  {"Webhook-Challenge", 200},
+			"/stripe": {"Idempotency-Key", 401},
+		} {
 			r := httptest.NewRequest(http.MethodPost, path, strings.NewReader(`{"id":"forged"}`))
 			r.Header.Set(c.header, "x")
 			w := httptest.NewRecorder()
 			everywhere.ServeHTTP(w, r)
-			if w.Code != c.status || (w.Header().Get("Webhook-Challenge-Response") == "") != (path == "/stripe") {
-				t.Errorf("%s: %d %v", path, w.Code, w.Header())
+			gotChallengeResponse := w.Header().Get("Webhook-Challenge-Response") != ""
+			wantChallengeResponse := path == "/clerk"
+			if w.Code != c.status || gotChallengeResponse != wantChallengeResponse {
+				t.Errorf("%s: got %d %v, want %d and a challenge response: %v", path, w.Code, w.Header(), c.status, wantChallengeResponse)
 			}
 		}
 	})
 }
 
-// A batch endpoint asks its own router for each order. Each takes effect once, and with the batch.
-func TestRequestsInsideARequest(t *testing.T) {
+// A batch endpoint calls its own router for each order. Each order is processed once, and commits with the batch.
+func TestNestedRequests(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := open(t)
-		once := webhook.IdempotencyKey(db, func(*http.Request) string { return "me" })
+		once := webhook.IdempotencyKey(db, sameOwner)
 		router := http.NewServeMux()
 		runs := 0
 		router.Handle("POST /orders", once(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -226,19 +225,21 @@ func TestRequestsInsideARequest(t *testing.T) {
 			}
 		})))
 		for _, want := range []string{"121", "121"} {
-			if got := post(t.Context(), "/batch", "batch"); got != want {
-				t.Errorf("the batch is answered %q", got)
+			got := post(t.Context(), "/batch", "batch")
+			if got != want {
+				t.Errorf("batch: got body %q, want %q", got, want)
 			}
 		}
-		if got := post(t.Context(), "/orders", "b"); got != "2" || runs != 2 {
-			t.Errorf("order b is answered %q after %d runs", got, runs)
+		got := post(t.Context(), "/orders", "b")
+		if got != "2" || runs != 2 {
+			t.Errorf(`order b: got body %q after %d runs, want "2" after 2`, got, runs)
 		}
 	})
 }
 
-// Some routers go on behind the handler, and would run nothing the second time. So it runs once for each request, and
-// the log says what the database has failed.
-func TestAnExistingHandlerRunsOnceForARequest(t *testing.T) {
+// Some routers advance past a handler when they call it, and would run nothing the second time. So the handler runs
+// once per request, and the database error is logged.
+func TestEventIDDoesNotRetryHandler(t *testing.T) {
 	t.Parallel()
 	db, logs := logged(open(t))
 	runs := 0
@@ -250,7 +251,12 @@ func TestAnExistingHandlerRunsOnceForARequest(t *testing.T) {
 	}))
 	w := httptest.NewRecorder()
 	handler.ServeHTTP(w, gormtest.GitHub(1).Request(secret))
-	if runs != 1 || w.Code != http.StatusInternalServerError || !strings.Contains(logs.String(), "40P01") || !strings.Contains(logs.String(), "was answered 500") {
-		t.Errorf("%d runs, answered %d, log %q", runs, w.Code, logs)
+	if w.Code != http.StatusInternalServerError || runs != 1 {
+		t.Errorf("got status %d after %d runs, want 500 after 1", w.Code, runs)
+	}
+	for _, want := range []string{"40P01", "was answered 500"} {
+		if !strings.Contains(logs.String(), want) {
+			t.Errorf("got log %q, want it to contain %q", logs, want)
+		}
 	}
 }

@@ -44,8 +44,9 @@ func TestGitLabResendsAreReplayed(t *testing.T) {
 				want := fmt.Sprint(first.Code, first.Header(), first.Body)
 				for _, body := range []string{gitLabPush, gitLabResend} {
 					w := deliver(handler, "gitlab", id, body)
-					if got := fmt.Sprint(w.Code, w.Header(), w.Body); got != want {
-						t.Errorf("%s, %s: %s, want %s", id, body, got, want)
+					got := fmt.Sprint(w.Code, w.Header(), w.Body)
+					if got != want {
+						t.Errorf("%s, %s: got %s, want %s", id, body, got, want)
 					}
 				}
 			}
@@ -62,12 +63,14 @@ func TestGitLabWithoutAnIDHeader(t *testing.T) {
 			handler := webhook.Handler(db, sender, func(*gorm.DB, webhook.Event) error { return nil })
 			return send(handler, http.MethodPost, "/", body, "X-Gitlab-Token", "token").Code
 		}
-		if status := post(gitLabPush); status != http.StatusBadRequest || !strings.Contains(logs.String(), "version 17.4") {
-			t.Errorf("status %d, log %q", status, logs)
+		status := post(gitLabPush)
+		if status != http.StatusBadRequest || !strings.Contains(logs.String(), "version 17.4") {
+			t.Errorf("got status %d and log %q, want 400 and a mention of version 17.4", status, logs)
 		}
 		sender.ID = customID
-		if got := fmt.Sprint(post(gitLabPush), post(gitLabResend)); got != "200 422" {
-			t.Errorf("two payloads with one custom ID: %s", got)
+		got := fmt.Sprint(post(gitLabPush), post(gitLabResend))
+		if got != "200 422" {
+			t.Errorf("two payloads with one custom ID: got statuses %s, want 200 422", got)
 		}
 	})
 }

@@ -8,24 +8,12 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"net/http/httptest"
 	"strings"
 	"testing"
 
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
-
-// send serves one request. headers alternates names and values.
-func send(handler http.Handler, method, target, body string, headers ...string) *httptest.ResponseRecorder {
-	r := httptest.NewRequest(method, target, strings.NewReader(body))
-	for i := 0; i+1 < len(headers); i += 2 {
-		r.Header.Set(headers[i], headers[i+1])
-	}
-	w := httptest.NewRecorder()
-	handler.ServeHTTP(w, r)
-	return w
-}
 
 func TestOnlyHandshakesBypassVerification(t *testing.T) {
 	t.Parallel()
@@ -85,7 +73,7 @@ func TestOnlyHandshakesBypassVerification(t *testing.T) {
 			handler := webhook.EventID(db, sender)(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { ran = true }))
 			w := send(handler, c.method, c.target, c.body, c.header, "1")
 			if w.Code != c.status || ran != (c.status == http.StatusOK) {
-				t.Errorf("%s, %s %s: status %d, want %d; handler ran: %v", c.sender, c.method, c.target, w.Code, c.status, ran)
+				t.Errorf("%s, %s %s: got status %d, want %d; handler ran: %v", c.sender, c.method, c.target, w.Code, c.status, ran)
 			}
 		}
 	})
@@ -103,7 +91,7 @@ func TestUnprotectedCallbacksAreLogged(t *testing.T) {
 			w := send(handler, http.MethodGet, target, "")
 			warnings := strings.Count(logs.String(), "Sender.RequestID")
 			if w.Code != http.StatusOK || warnings != want || strings.Contains(logs.String(), "id=private") {
-				t.Errorf("%s: status %d, log %q, want %d warnings", target, w.Code, logs, want)
+				t.Errorf("%s: got status %d and log %q, want 200 and %d warnings", target, w.Code, logs, want)
 			}
 		}
 	})
@@ -130,8 +118,9 @@ func TestCallbackWithItsIDInThePathIsNotAHandshake(t *testing.T) {
 			id := strings.TrimPrefix(r.URL.Path, "/paid/")
 			protected.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), routeVariableKey{}, id)))
 		})
-		if w := send(router, http.MethodGet, "/paid/7", ""); w.Code != http.StatusUnauthorized {
-			t.Errorf("status %d, want 401", w.Code)
+		w := send(router, http.MethodGet, "/paid/7", "")
+		if w.Code != http.StatusUnauthorized {
+			t.Errorf("got status %d, want 401", w.Code)
 		}
 	})
 }
@@ -149,7 +138,7 @@ func TestHandshakeIsNotStoredUnderTheHashOfItsBody(t *testing.T) {
 		for _, challenge := range []string{"111", "222"} {
 			w := send(handler, http.MethodGet, "/?hub.mode=subscribe&hub.verify_token=t&hub.challenge="+challenge, "")
 			if w.Body.String() != challenge {
-				t.Errorf("challenge %s got %d %q", challenge, w.Code, w.Body)
+				t.Errorf("got %d %q, want the challenge %q", w.Code, w.Body, challenge)
 			}
 		}
 	})

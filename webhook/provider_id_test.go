@@ -27,7 +27,7 @@ func TestProviderIDOfEachPreset(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := open(t)
-		const id = "a b" // splitting the key at a space would truncate it
+		const id = "a b" // Splitting the key at a space would truncate this ID.
 		compositeKeys := map[string]string{"github": "a b 1", "slack": "a b A1"}
 		for name, s := range senders {
 			key := cmp.Or(compositeKeys[name], id)
@@ -45,7 +45,7 @@ func TestProviderIDOfEachPreset(t *testing.T) {
 				var got webhook.Event
 				deliver(capture(db, sender, &got), name, id, `{"id":"a b","event_id":"a b","api_app_id":"A1"}`)
 				if got.ID != c.key || got.ProviderID != id {
-					t.Errorf("%s, %s: ID %q, ProviderID %q; want %q, %q", name, variant, got.ID, got.ProviderID, c.key, id)
+					t.Errorf("%s, %s: got ID %q, ProviderID %q; want %q, %q", name, variant, got.ID, got.ProviderID, c.key, id)
 				}
 			}
 		}
@@ -77,7 +77,7 @@ func TestProviderIDFallbacks(t *testing.T) {
 			var got webhook.Event
 			capture(db, c.sender, &got).ServeHTTP(httptest.NewRecorder(), fixture.Request(secret))
 			if got.ID != c.key || got.ProviderID != c.id {
-				t.Errorf("%s: ID %q, ProviderID %q; want %q, %q", name, got.ID, got.ProviderID, c.key, c.id)
+				t.Errorf("%s: got ID %q, ProviderID %q; want %q, %q", name, got.ID, got.ProviderID, c.key, c.id)
 			}
 		}
 	})

@@ -12,7 +12,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// Signatures that the senders have published verify here, at their time, and do not for another body.
+// Each signature that a provider has published is valid at its timestamp, and invalid for a different body.
 func TestPublishedSignatures(t *testing.T) {
 	t.Parallel()
 	const twilio = "https://mycompany.com/myapp.php"
@@ -20,7 +20,7 @@ func TestPublishedSignatures(t *testing.T) {
 		"CallSid": {"CA1234567890ABCDE"}, "Caller": {"+14158675309"}, "Digits": {"1234"}, "From": {"+14158675309"}, "To": {"+18005551212"},
 	}.Encode()
 	for _, c := range []struct {
-		source string // of the values
+		source string // Where the values were published.
 		sender webhook.Sender
 		at     int64
 		query  string
@@ -85,28 +85,28 @@ func TestPublishedSignatures(t *testing.T) {
 			header: map[string]string{"X-Twilio-Signature": "RSOYDt4T1cUTdK1PDd93/VVr8B8="},
 		},
 		{
-			source: "the same, signed with the port that the address lacks",
+			source: "the same, signed with the port that the URL lacks",
 			sender: webhook.Twilio(twilio, "12345"),
 			query:  "foo=1&bar=2",
 			body:   twilioForm,
 			header: map[string]string{"X-Twilio-Signature": "kvajT1Ptam85bY51eRf/AJRuM3w="},
 		},
 		{
-			source: "the same, signed without the port that the address has",
+			source: "the same, signed without the port that the URL has",
 			sender: webhook.Twilio("https://mycompany.com:1234/myapp.php", "12345"),
 			query:  "foo=1&bar=2",
 			body:   twilioForm,
 			header: map[string]string{"X-Twilio-Signature": "RSOYDt4T1cUTdK1PDd93/VVr8B8="},
 		},
 		{
-			source: "the same, with a name and a password in the address",
+			source: "the same, with credentials in the URL",
 			sender: webhook.Twilio("https://user:pass@mycompany.com/myapp.php", "12345"),
 			query:  "foo=1&bar=2",
 			body:   twilioForm,
 			header: map[string]string{"X-Twilio-Signature": "CukzLTc1tT5dXEDIHm/tKBanW10="},
 		},
 		{
-			source: "the same, with fields that come twice",
+			source: "the same, with repeated fields",
 			sender: webhook.Twilio(twilio, "12345"),
 			query:  "foo=1&bar=2",
 			body:   "Sid=CA123&SidAccount=AC123&Digits=5678&Digits=1234&Digits=1234",
@@ -129,8 +129,9 @@ func TestPublishedSignatures(t *testing.T) {
 				for name, value := range c.header {
 					r.Header.Set(name, value)
 				}
-				if id, _ := c.sender.ID(r.Header, []byte(body)); id != c.id {
-					t.Errorf("%s: the id is %q", c.source, id)
+				id, _ := c.sender.ID(r.Header, []byte(body)) // Some examples have no ID.
+				if id != c.id {
+					t.Errorf("%s: got ID %q, want %q", c.source, id, c.id)
 				}
 				if c.sender.VerifyRequest != nil {
 					return c.sender.VerifyRequest(r, []byte(body))
@@ -141,7 +142,7 @@ func TestPublishedSignatures(t *testing.T) {
 				t.Errorf("%s: %v", c.source, err)
 			}
 			if verify(c.body+" ") == nil {
-				t.Errorf("%s: verifies for another body", c.source)
+				t.Errorf("%s: got no error for a different body, want one", c.source)
 			}
 		})
 	}

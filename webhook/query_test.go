@@ -2,7 +2,6 @@ package webhook_test
 
 import (
 	"errors"
-	"fmt"
 	"net/http"
 	"testing"
 
@@ -12,23 +11,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
-
-// requirePayments checks the IDs of the committed payments.
-func requirePayments(t *testing.T, db *gorm.DB, want ...string) {
-	t.Helper()
-	var got []string
-	if err := db.Model(&payment{}).Order("id").Pluck("id", &got).Error; err != nil || fmt.Sprint(got) != fmt.Sprint(want) {
-		t.Errorf("payments %q, want %q: %v", got, want, err)
-	}
-}
-
-// storeKey stores a key with the default digest and no response.
-func storeKey(t *testing.T, db *gorm.DB, source, id, body string) {
-	t.Helper()
-	if _, err := idempotency.Do(db, source, id, []byte(body), func(*gorm.DB) error { return nil }); err != nil {
-		t.Fatal(err)
-	}
-}
 
 func TestGetCallbacksAreDeduplicated(t *testing.T) {
 	t.Parallel()
@@ -62,8 +44,9 @@ func TestGetCallbacksAreDeduplicated(t *testing.T) {
 				{"id=8&id=9&attempt=5", 400},
 				{"id=stored&attempt=6", 200},
 			} {
-				if w := send(handler, http.MethodGet, "/notify?"+c.query, ""); w.Code != c.status {
-					t.Errorf("%s, %s: status %d, want %d", source, c.query, w.Code, c.status)
+				w := send(handler, http.MethodGet, "/notify?"+c.query, "")
+				if w.Code != c.status {
+					t.Errorf("%s, %s: got status %d, want %d", source, c.query, w.Code, c.status)
 				}
 			}
 		}
@@ -130,8 +113,9 @@ func TestIgnoreAppliesToForms(t *testing.T) {
 			{"json", `{"order":7,"timestamp":2}`, http.StatusOK},
 			{"json", `{"order":8,"timestamp":1}`, http.StatusUnprocessableEntity},
 		} {
-			if w := send(handler, http.MethodPost, "/?id="+c.id, c.body, "Content-Type", formType); w.Code != c.status {
-				t.Errorf("%s: status %d, want %d", c.body, w.Code, c.status)
+			w := send(handler, http.MethodPost, "/?id="+c.id, c.body, "Content-Type", formType)
+			if w.Code != c.status {
+				t.Errorf("%s: got status %d, want %d", c.body, w.Code, c.status)
 			}
 		}
 	})

@@ -18,20 +18,21 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// zipped answers in gzip, as a router's middleware does.
-type zipped struct {
+// gzipWriter compresses a response with gzip, like a router's compression middleware.
+type gzipWriter struct {
 	http.ResponseWriter
 
-	to *gzip.Writer // nil before the answer has begun
+	// compressor is nil until the response starts.
+	compressor *gzip.Writer
 }
 
-func (z *zipped) Write(text []byte) (int, error) {
+func (z *gzipWriter) Write(text []byte) (int, error) {
 	z.WriteHeader(http.StatusOK)
-	return z.to.Write(text)
+	return z.compressor.Write(text)
 }
 
-func (z *zipped) WriteHeader(status int) {
-	if z.to != nil {
+func (z *gzipWriter) WriteHeader(status int) {
+	if z.compressor != nil {
 		return
 	}
 	if z.Header().Get("Content-Type") == "" {
@@ -40,17 +41,17 @@ func (z *zipped) WriteHeader(status int) {
 	z.Header().Del("Content-Length")
 	z.Header().Set("Content-Encoding", "gzip")
 	z.ResponseWriter.WriteHeader(status)
-	z.to = gzip.NewWriter(z.ResponseWriter)
+	z.compressor = gzip.NewWriter(z.ResponseWriter)
 }
 
-func (z *zipped) Close() {
-	if z.to != nil {
-		_ = z.to.Close()
+func (z *gzipWriter) Close() {
+	if z.compressor != nil {
+		_ = z.compressor.Close()
 	}
 }
 
-// answers are what handlers do to their http.ResponseWriter.
-var answers = map[string]http.HandlerFunc{
+// responders are handlers that use their http.ResponseWriter in different ways.
+var responders = map[string]http.HandlerFunc{
 	"text":       func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "<p>sold</p>") },
 	"large text": func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, strings.Repeat("sold", 5000)) },
 	"a length": func(w http.ResponseWriter, _ *http.Request) {
@@ -81,59 +82,60 @@ var answers = map[string]http.HandlerFunc{
 	"http.ServeContent": func(w http.ResponseWriter, r *http.Request) {
 		http.ServeContent(w, r, "a.txt", time.Unix(1e9, 0), strings.NewReader("sold"))
 	},
-	"http.TimeoutHandler": http.TimeoutHandler(header(func(h http.Header) { h.Set("X-Name", "a") }), time.Minute, "").ServeHTTP,
+	"http.TimeoutHandler": http.TimeoutHandler(withHeaders(func(h http.Header) { h.Set("X-Name", "a") }), time.Minute, "").ServeHTTP,
 	"http.CloseNotifier": func(w http.ResponseWriter, _ *http.Request) {
-		_ = w.(http.CloseNotifier).CloseNotify() //nolint:staticcheck // gin's Stream asks for it
+		_ = w.(http.CloseNotifier).CloseNotify() //nolint:staticcheck // gin's Stream calls it.
 		fmt.Fprint(w, "sold")
 	},
 	"http.NewResponseController": func(w http.ResponseWriter, _ *http.Request) {
-		c, later := http.NewResponseController(w), time.Now().Add(time.Minute)
+		c := http.NewResponseController(w)
+		later := time.Now().Add(time.Minute)
 		fmt.Fprint(w, errors.Join(c.SetReadDeadline(later), c.SetWriteDeadline(later)))
 	},
-	"no type":          header(func(h http.Header) { h["Content-Type"] = nil }),
-	"a deleted header": header(func(h http.Header) { h.Del("X-Outer") }),
-	"several values": header(func(h http.Header) {
+	"no type":          withHeaders(func(h http.Header) { h["Content-Type"] = nil }),
+	"a deleted header": withHeaders(func(h http.Header) { h.Del("X-Outer") }),
+	"several values": withHeaders(func(h http.Header) {
 		h["Link"] = []string{"<a>", "<b>"}
 		h.Add("Vary", "Accept")
 		h.Add("X-Outer", "more")
 	}),
-	"a wrong name":   header(func(h http.Header) { h["X Name"] = []string{"a"} }),
-	"an empty value": header(func(h http.Header) { h.Set("X-Name", "") }),
-	"UTF-8":          header(func(h http.Header) { h.Set("X-Name", "café\tau lait") }),
-	"a cookie":       header(func(h http.Header) { h.Add("Set-Cookie", "mine=1") }),
-	"a last answer":  header(func(h http.Header) { h.Set("Connection", "close") }),
+	"an invalid name":     withHeaders(func(h http.Header) { h["X Name"] = []string{"a"} }),
+	"an empty value":      withHeaders(func(h http.Header) { h.Set("X-Name", "") }),
+	"UTF-8":               withHeaders(func(h http.Header) { h.Set("X-Name", "café\tau lait") }),
+	"a cookie":            withHeaders(func(h http.Header) { h.Add("Set-Cookie", "mine=1") }),
+	"a closed connection": withHeaders(func(h http.Header) { h.Set("Connection", "close") }),
 	"trailers": func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Trailer", "Grpc-Status, X-Sum")
 		fmt.Fprint(w, "sold")
 		w.Header().Set("Grpc-Status", "0")
 		w.Header().Set("X-Sum", "4")
 	},
-	"trailers without notice": func(w http.ResponseWriter, _ *http.Request) {
+	"undeclared trailers": func(w http.ResponseWriter, _ *http.Request) {
 		fmt.Fprint(w, strings.Repeat("sold", 5000))
 		w.Header().Set(http.TrailerPrefix+"X-Sum", "4")
 	},
 }
 
-// header is a handler that sets headers and answers a text.
-func header(set func(http.Header)) http.HandlerFunc {
+// withHeaders returns a handler that sets headers and writes a short body.
+func withHeaders(set func(http.Header)) http.HandlerFunc {
 	return func(w http.ResponseWriter, _ *http.Request) {
 		set(w.Header())
 		fmt.Fprint(w, "sold")
 	}
 }
 
-// Clients get what they would without the middleware, at first and when they ask again. Only the handler's own cookies
-// are not given twice.
-func TestAnswersArriveAsWithoutTheMiddleware(t *testing.T) {
+// The first response and its replay are what the client would get without the middleware. The only exception is that
+// the handler's own cookies are not replayed.
+func TestMiddlewarePreservesResponses(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := open(t)
-		once := webhook.IdempotencyKey(db, func(*http.Request) string { return "me" })
-		outside := map[string]func(http.Handler) http.Handler{
+		once := webhook.IdempotencyKey(db, sameOwner)
+		outerMiddleware := map[string]func(http.Handler) http.Handler{
 			"nothing": func(next http.Handler) http.Handler { return next },
 			"gzip": func(next http.Handler) http.Handler {
 				return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-					z := &zipped{ResponseWriter: w}
+					z := &gzipWriter{ResponseWriter: w}
 					defer z.Close()
 					next.ServeHTTP(z, r)
 				})
@@ -141,10 +143,10 @@ func TestAnswersArriveAsWithoutTheMiddleware(t *testing.T) {
 			"http.TimeoutHandler": func(next http.Handler) http.Handler { return http.TimeoutHandler(next, time.Minute, "") },
 		}
 		mux := http.NewServeMux()
-		for what, handle := range answers {
-			for around, outer := range outside {
+		for name, handle := range responders {
+			for outerName, outer := range outerMiddleware {
 				for path, next := range map[string]http.Handler{"/plain": handle, "/once": once(handle)} {
-					mux.HandleFunc(path+"/"+url.PathEscape(what)+"/"+around, func(w http.ResponseWriter, r *http.Request) {
+					mux.HandleFunc(path+"/"+url.PathEscape(name)+"/"+outerName, func(w http.ResponseWriter, r *http.Request) {
 						w.Header().Set("Set-Cookie", "session=1")
 						w.Header().Set("Vary", "Origin")
 						w.Header().Set("X-Outer", "here")
@@ -161,42 +163,47 @@ func TestAnswersArriveAsWithoutTheMiddleware(t *testing.T) {
 			defer server.Close()
 			client := server.Client()
 			client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
-			ask := func(path string) *http.Response {
+			post := func(path string) *http.Response {
 				r, _ := http.NewRequest(http.MethodPost, server.URL+path, strings.NewReader("a body"))
 				r.Header.Set("Idempotency-Key", protocol)
-				answer, err := client.Do(r)
+				response, err := client.Do(r)
 				if err != nil {
 					t.Fatal(path, err)
 				}
-				defer answer.Body.Close()
-				body, err := io.ReadAll(answer.Body)
+				defer response.Body.Close()
+				body, err := io.ReadAll(response.Body)
 				if err != nil {
 					t.Error(path, err)
 				}
-				answer.Header.Del("Date")
-				answer.Header.Set("Body", string(body))
-				if strings.Contains(path, "flushed") { // the middleware knows the length, since it sends nothing earlier
-					answer.ContentLength, answer.TransferEncoding = 0, nil
-					answer.Header.Del("Content-Length")
+				response.Header.Del("Date")
+				response.Header.Set("Body", string(body))
+				if strings.Contains(path, "flushed") { // The middleware knows the length, because it buffers the response.
+					response.ContentLength = 0
+					response.TransferEncoding = nil
+					response.Header.Del("Content-Length")
 				}
-				answer.Request, answer.TLS, answer.Body = nil, nil, nil
-				answer.Close = false // is about one connection
-				return answer
+				response.Request = nil
+				response.TLS = nil
+				response.Body = nil
+				response.Close = false // This is specific to one connection.
+				return response
 			}
-			for what := range answers {
-				for around := range outside {
-					if around != "nothing" && (what == "trailers without notice" || what == "http.CloseNotifier") {
-						continue // these do not work there without the middleware
+			for name := range responders {
+				for outerName := range outerMiddleware {
+					needsServerWriter := name == "undeclared trailers" || name == "http.CloseNotifier"
+					if needsServerWriter && outerName != "nothing" {
+						continue // These combinations do not work without the middleware either.
 					}
-					path := "/" + url.PathEscape(what) + "/" + around
-					want := ask("/plain" + path)
+					path := "/" + url.PathEscape(name) + "/" + outerName
+					want := post("/plain" + path)
 					for _, replayed := range []bool{false, true} {
 						if replayed {
 							want.Header.Set("Idempotent-Replayed", "true")
 							want.Header.Set("Set-Cookie", "session=1")
 						}
-						if got := ask("/once" + path); !reflect.DeepEqual(got, want) {
-							t.Errorf("%s %s, replayed %v:\n%.500q\nand without the middleware\n%.500q", protocol, path, replayed, fmt.Sprint(got), fmt.Sprint(want))
+						got := post("/once" + path)
+						if !reflect.DeepEqual(got, want) {
+							t.Errorf("%s %s, replayed=%v:\ngot  %.500q\nwant %.500q", protocol, path, replayed, fmt.Sprint(got), fmt.Sprint(want))
 						}
 					}
 				}
@@ -205,22 +212,23 @@ func TestAnswersArriveAsWithoutTheMiddleware(t *testing.T) {
 	})
 }
 
-// What net/http sends by one protocol alone, or sends and no client reads, arrives by both.
-func TestHeadersAreMended(t *testing.T) {
+// A header value that net/http would send over only one protocol, or that clients cannot parse, is made valid for both.
+func TestHeadersAreSanitized(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := open(t)
 		for value, want := range map[string]string{
 			" two\r\nlines ": "two  lines", "a NUL\x00": "a NUL", "caf\xe9": "café",
 		} {
-			handler := webhook.IdempotencyKey(db, func(*http.Request) string { return "me" })(header(func(h http.Header) { h.Set("X-Name", value) }))
+			handler := webhook.IdempotencyKey(db, sameOwner)(withHeaders(func(h http.Header) { h.Set("X-Name", value) }))
 			for range 2 {
 				r := httptest.NewRequest(http.MethodPost, "/", http.NoBody)
 				r.Header.Set("Idempotency-Key", want)
 				w := httptest.NewRecorder()
 				handler.ServeHTTP(w, r)
-				if got := w.Header().Get("X-Name"); w.Code != http.StatusOK || got != want {
-					t.Errorf("%q arrives as %q: %d %s", value, got, w.Code, w.Body)
+				got := w.Header().Get("X-Name")
+				if w.Code != http.StatusOK || got != want {
+					t.Errorf("%q: got %d %s with header %q, want 200 with %q", value, w.Code, w.Body, got, want)
 				}
 			}
 		}

@@ -45,8 +45,9 @@ func TestHandlerIsRetriedOnlyForItsDatabase(t *testing.T) {
 				}
 				return c.fail(tx.Transaction(lock))
 			})
-			if w := deliver(handler, "github", name, "{}"); w.Code != c.status || runs != c.runs {
-				t.Errorf("%s: status %d after %d runs", name, w.Code, runs)
+			w := deliver(handler, "github", name, "{}")
+			if w.Code != c.status || runs != c.runs {
+				t.Errorf("%s: got status %d after %d runs, want %d after %d", name, w.Code, runs, c.status, c.runs)
 			}
 		}
 	}, testdb.RowLocks)
@@ -62,8 +63,9 @@ func TestWithBeforeIsNotRetriedForAnotherService(t *testing.T) {
 		})
 		sender := webhook.Sender{Source: "shop", ID: webhook.FieldID("id"), Verify: func(http.Header, []byte) error { return nil }}
 		endpoint := webhook.Handler(open(t), sender, func(*gorm.DB, webhook.Event) error { return nil }, charge)
-		if w := send(endpoint, http.MethodPost, "/", `{"id":1}`); w.Code != http.StatusInternalServerError || calls != 1 {
-			t.Errorf("status %d after %d calls, want 500 after 1", w.Code, calls)
+		w := send(endpoint, http.MethodPost, "/", `{"id":1}`)
+		if w.Code != http.StatusInternalServerError || calls != 1 {
+			t.Errorf("got status %d after %d calls, want 500 after 1", w.Code, calls)
 		}
 	})
 }

@@ -13,14 +13,14 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// A framework whose handlers have a writer of their own answers past the middleware. The client must not read of an
-// effect that is undone. examples/routers_test.go has the same for gin, Echo and Fiber.
-func TestAnswerPastTheMiddleware(t *testing.T) {
+// A framework that gives handlers its own writer bypasses the middleware. The client must not see a success that was
+// rolled back. examples/routers_test.go has the same test for gin, Echo and Fiber.
+func TestResponseThatBypassesMiddlewareRollsBack(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		logs := &errorLog{Interface: logger.Discard}
 		db := open(t).Session(&gorm.Session{Logger: logs})
-		once := webhook.IdempotencyKey(db, func(*http.Request) string { return "me" })
+		once := webhook.IdempotencyKey(db, sameOwner)
 		server := httptest.NewServer(http.HandlerFunc(func(own http.ResponseWriter, r *http.Request) {
 			once(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 				if err := db.WithContext(r.Context()).Create(&payment{ID: "1"}).Error; err != nil {
@@ -31,16 +31,14 @@ func TestAnswerPastTheMiddleware(t *testing.T) {
 		}))
 		r, _ := http.NewRequest(http.MethodPost, server.URL, http.NoBody)
 		r.Header.Set("Idempotency-Key", "1")
-		if answer, err := http.DefaultClient.Do(r); err == nil {
-			t.Error("the client was told", answer.Status)
+		if response, err := http.DefaultClient.Do(r); err == nil {
+			t.Errorf("got response %s, want a connection error", response.Status)
 		}
-		server.Close() // it waits for the handler, which logs after its answer
-		var rows int64
-		if err := db.Model(&payment{}).Count(&rows).Error; err != nil || rows != 0 {
-			t.Errorf("%d rows: %v", rows, err)
-		}
-		if log := strings.Join(logs.lines, "\n"); !strings.Contains(log, "docs/handlers.md") {
-			t.Errorf("the log names no cure: %s", log)
+		server.Close() // Close waits for the middleware, which logs after the response.
+		requirePaymentCount(t, db, 0)
+		log := strings.Join(logs.lines, "\n")
+		if !strings.Contains(log, "docs/handlers.md") {
+			t.Errorf("got log %q, want a reference to docs/handlers.md", log)
 		}
 	})
 }

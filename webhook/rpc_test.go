@@ -73,7 +73,7 @@ func TestOnlySuccessfulRPCsCommit(t *testing.T) {
 					respond(w, code)
 				})))
 				if got != want {
-					t.Errorf("%s, call %d: %q, want %q", kind, i, got, want)
+					t.Errorf("%s, call %d: got %q, want %q", kind, i, got, want)
 				}
 			}
 			requirePayments(t, db, "1")
@@ -104,7 +104,7 @@ func TestRPCsWithoutAStatusRollBack(t *testing.T) {
 			}))
 			w := send(handler, http.MethodPost, "/", "", "Idempotency-Key", fmt.Sprint(i), "Content-Type", "application/"+c.kind)
 			if w.Code != c.want {
-				t.Errorf("%s %q: status %d, want %d", c.kind, c.body, w.Code, c.want)
+				t.Errorf("%s %q: got status %d, want %d", c.kind, c.body, w.Code, c.want)
 			}
 		}
 		requirePayments(t, db)

@@ -8,7 +8,6 @@ import (
 	"encoding/hex"
 	"fmt"
 	"io"
-	"log"
 	"net/http"
 	"net/http/httptest"
 	"runtime"
@@ -20,7 +19,6 @@ import (
 	standardwebhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
 	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
-	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
@@ -28,13 +26,14 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
+// sign returns the HMAC-SHA256 of prefix and body under secret.
 func sign(prefix, body string) []byte {
 	hash := hmac.New(sha256.New, []byte(secret))
 	_, _ = io.WriteString(hash, prefix+body)
 	return hash.Sum(nil)
 }
 
-// signStandard signs by the headers of the specification or, behind another prefix, by those of Svix.
+// signStandard returns a signer for Standard Webhooks. prefix selects the specification's header names or those of Svix.
 func signStandard(prefix string) func(r *http.Request, id, body string, at time.Time) {
 	return func(r *http.Request, id, body string, at time.Time) {
 		key, _ := standardwebhooks.NewWebhook(secret)
@@ -47,10 +46,10 @@ func signStandard(prefix string) func(r *http.Request, id, body string, at time.
 
 const address = "https://example.com/webhooks"
 
-// senders are how each sender signs a body, and whether it signs the time.
+// senders lists each preset with a function that signs a request as its provider does.
 var senders = map[string]struct {
 	sender webhook.Sender
-	timed  bool
+	timed  bool // The signature covers a timestamp.
 	sign   func(r *http.Request, id, body string, at time.Time)
 }{
 	"stripe": {webhook.Stripe("another", secret), true, func(r *http.Request, _, body string, at time.Time) {
@@ -62,7 +61,7 @@ var senders = map[string]struct {
 		r.Header.Set("X-Hub-Signature-256", "sha256="+hex.EncodeToString(sign("", body)))
 	}},
 	"shopify": {webhook.Shopify("another", secret), false, func(r *http.Request, id, body string, _ time.Time) {
-		r.Header.Set("X-Shopify-Webhook-Id", id) // without an event id, as the compliance webhooks
+		r.Header.Set("X-Shopify-Webhook-Id", id) // There is no event ID, as in compliance webhooks.
 		r.Header.Set("X-Shopify-Hmac-Sha256", base64.StdEncoding.EncodeToString(sign("", body)))
 	}},
 	"slack": {webhook.Slack("another", secret), true, func(r *http.Request, _, body string, at time.Time) {
@@ -104,7 +103,7 @@ func TestEachSender(t *testing.T) {
 			handler := webhook.Handler(db, s.sender, store, options...)
 			another := s.sender
 			another.Ignore = []string{"/amount"}
-			webhook.Handler(db, another, store, options...) // must not change the first
+			webhook.Handler(db, another, store, options...) // This must not affect the first handler.
 			deliver := func(body string, at time.Time, change func(*http.Request)) *httptest.ResponseRecorder {
 				r := httptest.NewRequest(http.MethodPost, "/", strings.NewReader(body))
 				s.sign(r, name, body, at)
@@ -113,13 +112,14 @@ func TestEachSender(t *testing.T) {
 				handler.ServeHTTP(w, r)
 				return w
 			}
+			// The provider changes this field between deliveries.
 			changes := map[string]string{"stripe": "pending_webhooks", "paddle": "notification_id"}[name]
 			body := func(attempt int) string {
 				return fmt.Sprintf(`{"id":%q,"event_id":%[1]q,"amount":42,%q:%d}`, name, changes, attempt*len(changes))
 			}
 			same := func(*http.Request) {}
 			for _, c := range []struct {
-				what   string
+				name   string
 				body   string
 				at     time.Duration
 				change func(*http.Request)
@@ -129,43 +129,38 @@ func TestEachSender(t *testing.T) {
 					r.Body = io.NopCloser(strings.NewReader(strings.Replace(body(1), "42", "43", 1)))
 				}, 401},
 				{"unsigned", body(1), 0, func(r *http.Request) { clear(r.Header) }, 401},
-				{"no JSON", "amount=42", 0, same, 400},
+				{"invalid JSON", "amount=42", 0, same, 400},
 				{"old", body(1), -time.Hour, same, 401},
 				{"from the future", body(1), time.Hour, same, 401},
 				{"first", body(1), 0, same, 200},
-				{"again", body(2), -time.Minute, same, 200},
-				{"another payload", strings.Replace(body(1), "42", "43", 1), 0, same, 422},
+				{"duplicate", body(2), -time.Minute, same, 200},
+				{"different payload", strings.Replace(body(1), "42", "43", 1), 0, same, 422},
 			} {
-				if c.at.Abs() == time.Hour && !s.timed || c.what == "forged" && name == "gitlab's secret token" {
+				timeIsUnsigned := c.at.Abs() == time.Hour && !s.timed
+				bodyIsUnsigned := c.name == "forged" && name == "gitlab's secret token"
+				if timeIsUnsigned || bodyIsUnsigned {
 					continue
 				}
-				if c.what == "another payload" && strings.HasPrefix(name, "gitlab") {
-					continue // see TestGitLabResendsAreReplayed
+				if c.name == "different payload" && strings.HasPrefix(name, "gitlab") {
+					continue // See TestGitLabResendsAreReplayed.
 				}
 				w := deliver(c.body, time.Now().Add(c.at), c.change)
-				if w.Code != c.status || (w.Header().Get("Idempotent-Replayed") == "true") != (c.what == "again") {
-					t.Errorf("%s, %s: %d %v %s", name, c.what, w.Code, w.Header(), w.Body)
+				replayed := w.Header().Get("Idempotent-Replayed") == "true"
+				wantReplayed := c.name == "duplicate"
+				if w.Code != c.status || replayed != wantReplayed {
+					t.Errorf("%s, %s: got %d %v %s, want %d and replayed=%v", name, c.name, w.Code, w.Header(), w.Body, c.status, wantReplayed)
 				}
 			}
 		}
-		var payments int64
-		if err := db.Model(&payment{}).Count(&payments).Error; err != nil || payments != int64(len(senders)) {
-			t.Errorf("%d payments of %d senders: %v", payments, len(senders), err)
-		}
+		requirePaymentCount(t, db, len(senders))
 	})
 }
 
-// logged is db with a logger whose warnings and errors are in text.
-func logged(db *gorm.DB) (session *gorm.DB, text *strings.Builder) {
-	text = &strings.Builder{}
-	return db.Session(&gorm.Session{Logger: logger.New(log.New(text, "", 0), logger.Config{LogLevel: logger.Warn})}), text
-}
-
-// deliver has a sender deliver a body with some headers to a handler.
+// deliver serves one request, signed as the named entry of senders does. headers alternates names and values.
 func deliver(handler http.Handler, sender, id, body string, headers ...string) *httptest.ResponseRecorder {
 	r := httptest.NewRequest(http.MethodPost, "/", strings.NewReader(body))
 	if body == "" {
-		r.Body = nil // as some adapters have it
+		r.Body = nil // Some adapters leave it nil.
 	}
 	senders[sender].sign(r, id, body, time.Now())
 	for i := 0; i < len(headers); i += 2 {
@@ -176,26 +171,26 @@ func deliver(handler http.Handler, sender, id, body string, headers ...string) *
 	return w
 }
 
-// What is no event does not reach the handler, and is answered as the sender wants it.
-func TestWhatIsNoEvent(t *testing.T) {
+// Pings, challenges and notices do not reach the handler, and get the response that the provider expects.
+func TestNonEventsSkipHandler(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db, logs := logged(open(t))
 		for _, c := range []struct {
-			sender, body                  string
-			headers                       []string
-			answer, answerHeader, warning string
+			sender, body                      string
+			headers                           []string
+			response, responseHeader, warning string
 		}{
 			{sender: "github", body: `{"zen":"Design for failure."}`, headers: []string{"X-Github-Event", "ping"}},
-			{sender: "slack", body: `{"type":"url_verification","challenge":"3eZbrw1a"}`, answer: "3eZbrw1a"},
+			{sender: "slack", body: `{"type":"url_verification","challenge":"3eZbrw1a"}`, response: "3eZbrw1a"},
 			{sender: "slack", body: `{"type":"app_rate_limited","team_id":"T1","api_app_id":"A1"}`, warning: "app_rate_limited"},
 			{sender: "square", body: `{"type":"webhooks.test_notification","event_id":"1"}`},
-			// The values of the specification, spec/extensions/endpoint-verification.md in
+			// These values are from the specification, spec/extensions/endpoint-verification.md in
 			// standard-webhooks/standard-webhooks.
 			{
-				sender:       "standard",
-				headers:      []string{"Webhook-Challenge", "0njH7N3kV5eXPB+/eh+eoA2Ahvz2JgNp0iC/BLOl6yM=", "Webhook-Signature", "v1,wrong"},
-				answerHeader: "v1,2WoO4Z1kjgoudcvk4PX/8LDD6FNJDEUHMtYqZpNx/FA=",
+				sender:         "standard",
+				headers:        []string{"Webhook-Challenge", "0njH7N3kV5eXPB+/eh+eoA2Ahvz2JgNp0iC/BLOl6yM=", "Webhook-Signature", "v1,wrong"},
+				responseHeader: "v1,2WoO4Z1kjgoudcvk4PX/8LDD6FNJDEUHMtYqZpNx/FA=",
 			},
 		} {
 			sender := senders[c.sender].sender
@@ -204,28 +199,29 @@ func TestWhatIsNoEvent(t *testing.T) {
 			}
 			logs.Reset()
 			w := deliver(webhook.Handler(db, sender, func(*gorm.DB, webhook.Event) error {
-				t.Error("the handler of", c.sender, "runs for", c.body)
+				t.Errorf("%s %s: the handler ran, want it skipped", c.sender, c.body)
 				return nil
 			}), c.sender, "1", c.body, c.headers...)
-			if w.Code != http.StatusOK || w.Body.String() != c.answer || w.Header().Get("Webhook-Challenge-Response") != c.answerHeader {
-				t.Errorf("%s %s: %d %v %s", c.sender, c.body, w.Code, w.Header(), w.Body)
+			if w.Code != http.StatusOK || w.Body.String() != c.response || w.Header().Get("Webhook-Challenge-Response") != c.responseHeader {
+				t.Errorf("%s %s: got %d %v %q, want 200 %q with challenge response %q", c.sender, c.body, w.Code, w.Header(), w.Body, c.response, c.responseHeader)
 			}
-			if (c.warning == "") != (logs.Len() == 0) || !strings.Contains(logs.String(), c.warning) {
-				t.Errorf("%s %s: logged %q", c.sender, c.body, logs)
+			unexpectedLog := c.warning == "" && logs.Len() > 0
+			if unexpectedLog || !strings.Contains(logs.String(), c.warning) {
+				t.Errorf("%s %s: got log %q, want %q", c.sender, c.body, logs, c.warning)
 			}
 		}
 	})
 }
 
-// A sender has several receivers of one event, or several events of one action. Each takes effect, and once. The key of
-// an earlier version still counts for the event that it was stored for.
-func TestOneIDForSeveralEvents(t *testing.T) {
+// A provider may send one event to several receivers, or several events for one action. Each is processed once. A key
+// stored by an earlier version still deduplicates the event that it was stored for.
+func TestEventsSharingAnEarlierID(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := open(t)
 		for _, c := range []struct {
 			sender, earlier string
-			events          [][]string // id, body, headers
+			events          [][]string // Each is an ID, a body, and alternating header names and values.
 		}{
 			{"github", "72d3162e", [][]string{
 				{"72d3162e", `{"id":"g1"}`, "X-Github-Hook-Id", "1"},
@@ -252,34 +248,36 @@ func TestOneIDForSeveralEvents(t *testing.T) {
 			for _, replayed := range []string{"", "true"} {
 				for i, event := range c.events {
 					w := deliver(handler, c.sender, event[0], event[1], event[2:]...)
-					want, answer := replayed, "200 "
+					want := "200 "
+					wantReplayed := replayed
 					if i == 0 {
-						want, answer = "true", "202 before"
+						want = "202 before"
+						wantReplayed = "true"
 					}
-					if got := fmt.Sprint(w.Code, " ", w.Body); got != answer || w.Header().Get("Idempotent-Replayed") != want {
-						t.Errorf("%s, event %d, replayed %q: %s %v", c.sender, i, replayed, got, w.Header())
+					got := fmt.Sprint(w.Code, " ", w.Body)
+					if got != want || w.Header().Get("Idempotent-Replayed") != wantReplayed {
+						t.Errorf("%s, event %d: got %q with headers %v, want %q with Idempotent-Replayed %q", c.sender, i, got, w.Header(), want, wantReplayed)
 					}
 				}
 			}
 		}
-		var payments int64
-		if err := db.Model(&payment{}).Count(&payments).Error; err != nil || payments != 6 {
-			t.Errorf("%d payments of 6 new events: %v", payments, err)
-		}
+		requirePaymentCount(t, db, 6)
 	})
 }
 
-// Events that share an earlier id do not hinder each other: GitHub would not deliver again.
-func TestOneIDAtTheSameMoment(t *testing.T) {
+// Events that share an earlier ID must not fail each other, because GitHub does not redeliver.
+func TestConcurrentEventsSharingAnEarlierID(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		handler := webhook.Handler(open(t), webhook.GitHub(secret), store)
 		var hooks sync.WaitGroup
 		for i := range 100 {
 			hooks.Go(func() {
-				id, hook := fmt.Sprint(i/5), fmt.Sprint(i%5)
-				if w := deliver(handler, "github", id, fmt.Sprintf(`{"id":"%s %s"}`, id, hook), "X-Github-Hook-Id", hook); w.Code != http.StatusOK {
-					t.Errorf("event %s, webhook %s: %d %s", id, hook, w.Code, w.Body)
+				id := fmt.Sprint(i / 5)
+				hook := fmt.Sprint(i % 5)
+				w := deliver(handler, "github", id, fmt.Sprintf(`{"id":"%s %s"}`, id, hook), "X-Github-Hook-Id", hook)
+				if w.Code != http.StatusOK {
+					t.Errorf("event %s, webhook %s: got %d %s, want 200", id, hook, w.Code, w.Body)
 				}
 			})
 		}
@@ -287,9 +285,9 @@ func TestOneIDAtTheSameMoment(t *testing.T) {
 	})
 }
 
-// Whoever runs an endpoint finds in its log what is wrong with the requests, and each is answered so that the sender
-// does not give up. None has an effect.
-func TestRequestsThatAreRefused(t *testing.T) {
+// The log explains what is wrong with each rejected request, and the status does not make the provider give up. No such
+// request writes anything.
+func TestRejectedRequestsAreLogged(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db, logs := logged(open(t))
@@ -320,43 +318,42 @@ func TestRequestsThatAreRefused(t *testing.T) {
 			logs.Reset()
 			w := deliver(webhook.Handler(db, senders[c.sender].sender, store), c.sender, "1", c.body, c.headers...)
 			if w.Code != c.status || !strings.Contains(logs.String(), c.logged) || !strings.Contains(logs.String(), c.sender) {
-				t.Errorf("%s, %.40q: %d %s, logged %q, want %d and %q", c.sender, c.body, w.Code, w.Body, logs, c.status, c.logged)
+				t.Errorf("%s, %.40q: got %d %s and log %q, want %d and %q", c.sender, c.body, w.Code, w.Body, logs, c.status, c.logged)
 			}
 		}
-		var payments int64
-		if err := db.Model(&payment{}).Count(&payments).Error; err != nil || payments != 0 {
-			t.Errorf("%d payments: %v", payments, err)
-		}
+		requirePaymentCount(t, db, 0)
 	})
 }
 
-// A proxy may write two equal headers as one.
-func TestAHeaderThatIsDoubled(t *testing.T) {
+// A proxy may join two identical header lines into one.
+func TestIDHeaderDoubledByProxy(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		handler := webhook.Handler(open(t), webhook.Shopify(secret), store)
 		deliver(handler, "shopify", "w1", `{"id":"1"}`)
-		if w := deliver(handler, "shopify", "w1, w1", `{"id":"1"}`); w.Header().Get("Idempotent-Replayed") != "true" {
-			t.Errorf("the doubled id is another event's: %d %s", w.Code, w.Body)
+		w := deliver(handler, "shopify", "w1, w1", `{"id":"1"}`)
+		if w.Header().Get("Idempotent-Replayed") != "true" {
+			t.Errorf("got %d %s without Idempotent-Replayed, want a replay", w.Code, w.Body)
 		}
 	})
 }
 
-// A product of 2,048 variants has more than a megabyte.
-func TestALargeProduct(t *testing.T) {
+// A product with 2,048 variants is larger than a megabyte.
+func TestShopifyAcceptsLargeBody(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		body := `{"id":"1","variants":"` + strings.Repeat("a", 2<<20) + `"}`
-		if w := deliver(webhook.Handler(open(t), webhook.Shopify(secret), store), "shopify", "w1", body); w.Code != http.StatusOK {
-			t.Errorf("%d %s", w.Code, w.Body)
+		w := deliver(webhook.Handler(open(t), webhook.Shopify(secret), store), "shopify", "w1", body)
+		if w.Code != http.StatusOK {
+			t.Errorf("got %d %s, want 200", w.Code, w.Body)
 		}
 	})
 }
 
-// The program does not start, and says what is wrong with a secret or an address.
-func TestSendersThatCouldNeverBeServed(t *testing.T) {
+// An invalid secret or URL stops the application at startup, with a message that explains the problem.
+func TestInvalidSenderPanics(t *testing.T) {
 	t.Parallel()
-	for says, make := range map[string]func(){
+	for want, construct := range map[string]func(){
 		"secret 2 is a public key":   func() { webhook.StandardWebhooks("a", secret, "whpk_uWKK13PfwqyOgrqT0OrWKcS2uVD7e89+oUKnkoPjx7w=") },
 		"secret 1 is not in base64":  func() { webhook.GitLab("whsec_?") },
 		"Square needs the address":   func() { webhook.Square("/webhooks", secret) },
@@ -364,28 +361,24 @@ func TestSendersThatCouldNeverBeServed(t *testing.T) {
 		"no white space around it":   func() { webhook.Paddle(secret + "\n") },
 		"needs a secret that is not": func() { webhook.GitLab("") },
 	} {
-		func() {
-			defer func() {
-				if said := fmt.Sprint(recover()); !strings.Contains(said, says) {
-					t.Errorf("said %q, want %q", said, says)
-				}
-			}()
-			make()
-		}()
+		got := fmt.Sprint(recovered(construct))
+		if !strings.Contains(got, want) {
+			t.Errorf("got panic %q, want it to contain %q", got, want)
+		}
 	}
 }
 
-// Keys that are deleted while the sender delivers by itself let events take effect twice: that is refused. Where
-// somebody has to ask for the delivery, the log says which retention is needed.
-func TestKeysOutliveTheirSender(t *testing.T) {
+// If keys expire while the provider still retries automatically, events are reprocessed, so Handler panics. If only a
+// manual resend is affected, it logs the retention that is needed.
+func TestRetentionMustExceedRetryHorizon(t *testing.T) {
 	t.Parallel()
 	const day = 24 * time.Hour
 	dsn := gormtest.DSN(t)
 	for _, c := range []struct {
 		sender    webhook.Sender
 		retention time.Duration
-		says      string
-		refused   bool
+		needs     string // The retention that the message asks for, or "" for no message.
+		panics    bool
 	}{
 		{webhook.Stripe(secret), 0, "", false},
 		{webhook.Stripe(secret), 7 * day, "30 days", false},
@@ -399,25 +392,26 @@ func TestKeysOutliveTheirSender(t *testing.T) {
 			t.Fatal(err)
 		}
 		db, logs := logged(db)
-		func() {
-			defer func() {
-				said := logs.String()
-				panicked := recover()
-				if panicked != nil {
-					said = fmt.Sprint(panicked)
-				}
-				if (panicked != nil) != c.refused || (said == "") != (c.says == "") || !strings.Contains(said, "more than "+c.says) && c.says != "" {
-					t.Errorf("%s, keys for %v: refused %v, says %q", c.sender.Source, c.retention, panicked != nil, said)
-				}
-			}()
-			webhook.Handler(db, c.sender, store)
-		}()
+		panicked := recovered(func() { webhook.Handler(db, c.sender, store) })
+		message := logs.String()
+		if panicked != nil {
+			message = fmt.Sprint(panicked)
+		}
+		if (panicked != nil) != c.panics {
+			t.Errorf("%s, retention %v: got panic %v, want a panic: %v", c.sender.Source, c.retention, panicked, c.panics)
+		}
+		if c.needs == "" && message != "" {
+			t.Errorf("%s, retention %v: got message %q, want none", c.sender.Source, c.retention, message)
+		}
+		if c.needs != "" && !strings.Contains(message, "more than "+c.needs) {
+			t.Errorf("%s, retention %v: got message %q, want it to ask for more than %s", c.sender.Source, c.retention, message, c.needs)
+		}
 	}
 }
 
-// A form is read before its signature is known to be right, so the work must grow with its size alone. The test counts
-// what the whole process allocates, and is not parallel.
-func TestALargeFormOfTwilio(t *testing.T) {
+// A form is parsed before its signature is verified, so the cost must be linear in its size. The test measures the
+// allocations of the whole process, so it is not parallel.
+func TestTwilioLargeFormAllocations(t *testing.T) {
 	var form []byte
 	for n := range 2000 {
 		form = fmt.Appendf(form, "field%d=%0100d&", n, n)
@@ -426,7 +420,12 @@ func TestALargeFormOfTwilio(t *testing.T) {
 	runtime.ReadMemStats(&before)
 	err := webhook.Twilio(address, secret).VerifyRequest(httptest.NewRequest(http.MethodPost, "/", http.NoBody), form)
 	runtime.ReadMemStats(&after)
-	if used := after.TotalAlloc - before.TotalAlloc; err == nil || used > 100*uint64(len(form)) {
-		t.Errorf("%d bytes for a form of %d: %v", used, len(form), err)
+	if err == nil {
+		t.Error("got no error for an unsigned form, want one")
+	}
+	allocated := after.TotalAlloc - before.TotalAlloc
+	limit := 100 * uint64(len(form))
+	if allocated > limit {
+		t.Errorf("allocated %d bytes for a form of %d, want at most %d", allocated, len(form), limit)
 	}
 }

@@ -94,14 +94,15 @@ func TestShopifyKeys(t *testing.T) {
 		} {
 			for _, e := range shopifyEndpoints(db, name) {
 				for _, want := range []string{"processed", "replayed"} {
-					if got := e.post(c.headers, "{}"); got != want {
-						t.Errorf("%s: %s, want %s", e.source, got, want)
+					got := e.post(c.headers, "{}")
+					if got != want {
+						t.Errorf("%s: got %s, want %s", e.source, got, want)
 					}
 				}
 				var keys []string
 				err := db.Model(&idempotency.IdempotencyKey{}).Where("source = ?", e.source).Pluck("event_id", &keys).Error
 				if err != nil || !slices.Equal(keys, []string{c.key}) {
-					t.Errorf("%s: keys %q, want %q: %v", e.source, keys, c.key, err)
+					t.Errorf("%s: got keys %q (error %v), want %q", e.source, keys, err, c.key)
 				}
 			}
 		}
@@ -127,8 +128,9 @@ func TestShopifyRejectsMalformedHeaders(t *testing.T) {
 			"wrong X- signature":     {newWebhook + newSignature + "X-Shopify-Hmac-Sha256:wrong", "401"},
 		} {
 			for _, e := range shopifyEndpoints(db, name) {
-				if got := e.post(c.headers, "{}"); got != c.status {
-					t.Errorf("%s: %s, want %s", e.source, got, c.status)
+				got := e.post(c.headers, "{}")
+				if got != c.status {
+					t.Errorf("%s: got %s, want %s", e.source, got, c.status)
 				}
 			}
 		}
@@ -157,8 +159,9 @@ func TestShopifyWithAStoredKey(t *testing.T) {
 				if _, err := idempotency.Do(db, e.source, c.stored, []byte("{}"), func(*gorm.DB) error { return nil }); err != nil {
 					t.Fatal(err)
 				}
-				if got := e.post(xSignature+c.headers, c.body); got != c.want {
-					t.Errorf("%s: %s, want %s", e.source, got, c.want)
+				got := e.post(xSignature+c.headers, c.body)
+				if got != c.want {
+					t.Errorf("%s: got %s, want %s", e.source, got, c.want)
 				}
 			}
 		}

@@ -17,10 +17,10 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// For each sender: 1,000 deliveries, 20 of an event, a tenth of the handlers failing, and every connection to the
-// database ended in between. Each event has one effect and one answer. GitHub delivers each of 1,000 events once, and
-// never again.
-func TestStormOfEachSender(t *testing.T) {
+// Each provider makes 1,000 deliveries, 20 per event. A tenth of the handler runs fail, and all database connections are
+// terminated midway. Each event must insert one row and always get the same final status. GitHub instead delivers each
+// of 1,000 events once, and never redelivers.
+func TestStressEachSender(t *testing.T) {
 	t.Parallel()
 	const deliveries = 1000
 	for name, s := range senders {
@@ -32,28 +32,34 @@ func TestStormOfEachSender(t *testing.T) {
 				t.Fatal(err)
 			}
 			pool.SetMaxOpenConns(8)
-			if err := db.Exec("ALTER TABLE payments DROP CONSTRAINT payments_pkey").Error; err != nil { // it would hide a second effect
+			// The primary key would hide an event that is processed twice.
+			if err := db.Exec("ALTER TABLE payments DROP CONSTRAINT payments_pkey").Error; err != nil {
 				t.Fatal(err)
 			}
-			events, redelivers := 50, true
+			events := 50
+			redelivers := true
 			if name == "github" {
-				events, redelivers = deliveries, false
+				events = deliveries
+				redelivers = false
 			}
 			var runs atomic.Int32
 			handler := webhook.Handler(db, s.sender, func(tx *gorm.DB, event webhook.Event) error {
-				if runs.Add(1) == 30 { // the storm is under way
+				if runs.Add(1) == 30 { // By this run, all workers are busy.
 					return tx.Exec("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = current_database()").Error
 				}
-				if err := store(tx, event); err != nil || rand.N(10) > 0 {
+				if err := store(tx, event); err != nil {
 					return err
+				}
+				if rand.N(10) > 0 {
+					return nil
 				}
 				if redelivers {
 					return errors.New("the bank is closed")
 				}
 				return tx.Exec("DO $$ BEGIN RAISE SQLSTATE '40P01'; END $$").Error
 			})
-			var senders sync.WaitGroup
-			var answers sync.Map
+			var workers sync.WaitGroup
+			var outcomes sync.Map
 			deliver := func(event int) {
 				id := fmt.Sprintf("%s-%d", strings.ReplaceAll(name, " ", "-"), event)
 				body := fmt.Sprintf(`{"id":%q,"event_id":%[1]q,"amount":42}`, id)
@@ -63,26 +69,23 @@ func TestStormOfEachSender(t *testing.T) {
 					w := httptest.NewRecorder()
 					handler.ServeHTTP(w, r)
 					if w.Code < 500 || !redelivers {
-						answers.Store(fmt.Sprint(event, " ", w.Code), true)
+						outcomes.Store(fmt.Sprint(event, " ", w.Code), true)
 						return
 					}
 				}
 			}
 			for worker := range 20 {
-				senders.Go(func() {
+				workers.Go(func() {
 					for n := worker; n < deliveries; n += 20 {
 						deliver(n % events)
 					}
 				})
 			}
-			senders.Wait()
-			var payments int64
-			if err := db.Model(&payment{}).Count(&payments).Error; err != nil || int(payments) != events {
-				t.Errorf("%d effects of %d events: %v", payments, events, err)
-			}
-			answers.Range(func(answer, _ any) bool {
-				if !strings.HasSuffix(answer.(string), " 200") {
-					t.Errorf("event %s", answer)
+			workers.Wait()
+			requirePaymentCount(t, db, events)
+			outcomes.Range(func(outcome, _ any) bool {
+				if !strings.HasSuffix(outcome.(string), " 200") {
+					t.Errorf("got event and status %q, want status 200", outcome)
 				}
 				return true
 			})

@@ -24,8 +24,9 @@ func TestHandlerIsNotRetriedAfterItsTimeout(t *testing.T) {
 			<-tx.Statement.Context.Done()
 			return errors.Join(err, tx.Create(&payment{ID: "late"}).Error)
 		})
-		if w := deliver(handler, "stripe", "", `{"id":"1"}`); w.Code != http.StatusInternalServerError || runs != 1 {
-			t.Errorf("status %d after %d runs", w.Code, runs)
+		w := deliver(handler, "stripe", "", `{"id":"1"}`)
+		if w.Code != http.StatusInternalServerError || runs != 1 {
+			t.Errorf("got status %d after %d runs, want 500 after 1", w.Code, runs)
 		}
 		requirePayments(t, db)
 	})
@@ -41,8 +42,9 @@ func TestHandlerIsNotRetriedForQuotedDatabaseErrors(t *testing.T) {
 				runs++
 				return errors.New(text)
 			})
-			if w := deliver(handler, "stripe", "", `{"id":"1"}`); w.Code != http.StatusInternalServerError || runs != 1 {
-				t.Errorf("%q: status %d after %d runs", text, w.Code, runs)
+			w := deliver(handler, "stripe", "", `{"id":"1"}`)
+			if w.Code != http.StatusInternalServerError || runs != 1 {
+				t.Errorf("%q: got status %d after %d runs, want 500 after 1", text, w.Code, runs)
 			}
 		}
 	})

@@ -49,8 +49,9 @@ func TestTwilioURLs(t *testing.T) {
 			once := webhook.EventID(db, webhook.Twilio(c.configured, secret))
 			handler := http.StripPrefix("/sms", once(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { runs++ })))
 			for range 2 {
-				if w := getFromTwilio(handler, name, c.signed, c.received); w.Code != c.status || runs != c.runs {
-					t.Errorf("%s: status %d after %d runs", name, w.Code, runs)
+				w := getFromTwilio(handler, name, c.signed, c.received)
+				if w.Code != c.status || runs != c.runs {
+					t.Errorf("%s: got status %d after %d runs, want %d after %d", name, w.Code, runs, c.status, c.runs)
 				}
 			}
 		}
@@ -64,7 +65,7 @@ func TestTwilioSharedKey(t *testing.T) {
 	r.Header.Set("X-Twilio-Signature", base64.StdEncoding.EncodeToString(sign(address, "BodyYES")))
 	for body, valid := range map[string]bool{"Body=YES": true, "Body=NO": false} {
 		if err := webhook.Twilio(address, "token", secret).VerifyRequest(r, []byte(body)); (err == nil) != valid {
-			t.Errorf("%s: %v", body, err)
+			t.Errorf("%s: got error %v, want valid=%v", body, err, valid)
 		}
 	}
 }
@@ -101,8 +102,9 @@ func TestTwilioGetsTwiMLForAnEmptySuccess(t *testing.T) {
 		} {
 			for range 2 {
 				w := getFromTwilio(c.handler, id, address+"?Body=STOP", "/?Body=STOP")
-				if got := fmt.Sprintf("%d %s %s", w.Code, w.Header().Get("Content-Type"), w.Body); got != c.want {
-					t.Errorf("%s: %q, want %q", id, got, c.want)
+				got := fmt.Sprintf("%d %s %s", w.Code, w.Header().Get("Content-Type"), w.Body)
+				if got != c.want {
+					t.Errorf("%s: got %q, want %q", id, got, c.want)
 				}
 			}
 		}

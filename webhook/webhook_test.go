@@ -3,7 +3,6 @@ package webhook_test
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
@@ -13,56 +12,13 @@ import (
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
-	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-const secret = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
-
-type payment struct {
-	ID     string `gorm:"primaryKey"`
-	Amount int
-}
-
-// open returns a new database of the kind that the enclosing testdb.Each selects.
-func open(t testing.TB) *gorm.DB {
-	t.Helper()
-	return openWith(t, idempotency.Config{})
-}
-
-func openWith(t testing.TB, config idempotency.Config) *gorm.DB {
-	t.Helper()
-	database := testdb.Of(t)
-	db, err := gorm.Open(database.Dialector(database.DSN(t)), &gorm.Config{Logger: logger.Discard})
-	if err != nil {
-		t.Fatal(err)
-	}
-	pool, err := db.DB()
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = pool.Close() })
-	if err := db.Use(idempotency.New(config)); err != nil {
-		t.Fatal(err)
-	}
-	if err := db.AutoMigrate(&payment{}); err != nil {
-		t.Fatal(err)
-	}
-	return db
-}
-
-func store(tx *gorm.DB, event webhook.Event) error {
-	var p payment
-	if err := event.Decode(&p); err != nil {
-		return err
-	}
-	return tx.Create(&p).Error
-}
-
-// Both keep the promise under the tests that gormtest has for anybody's handler.
-func TestHandlersKeepThePromise(t *testing.T) {
+// Handler and IdempotencyKey pass the checks that gormtest offers for an application's handlers.
+func TestHandlersPassHammerAndCrashPoints(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for name, deliver := range map[string]gormtest.Deliver{
@@ -72,7 +28,7 @@ func TestHandlersKeepThePromise(t *testing.T) {
 			),
 			"middleware": gormtest.Serve(
 				func(db *gorm.DB) http.Handler {
-					return webhook.IdempotencyKey(db, func(*http.Request) string { return "me" })(http.HandlerFunc(
+					return webhook.IdempotencyKey(db, sameOwner)(http.HandlerFunc(
 						func(w http.ResponseWriter, r *http.Request) {
 							if db.WithContext(r.Context()).Create(&payment{ID: r.FormValue("id")}).Error != nil {
 								w.WriteHeader(http.StatusInternalServerError)
@@ -100,8 +56,8 @@ func TestHandlersKeepThePromise(t *testing.T) {
 	})
 }
 
-// A handler that is always slower than its sender waits takes effect at the first delivery.
-func TestSenderThatStopsWaiting(t *testing.T) {
+// Even a handler that is always slower than the provider's timeout commits on the first delivery.
+func TestHandlerCommitsAfterProviderDisconnects(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := open(t)
@@ -115,37 +71,27 @@ func TestSenderThatStopsWaiting(t *testing.T) {
 	})
 }
 
-// errorLog keeps what a logger is told by Error.
-type errorLog struct {
-	logger.Interface
-
-	lines []string
-}
-
-func (l *errorLog) Error(_ context.Context, _ string, about ...any) {
-	l.lines = append(l.lines, fmt.Sprint(about...))
-}
-
-// An operator is told why a request failed, and not that a client went away.
-func TestWhatIsLogged(t *testing.T) {
+func TestAPILogsFailuresButNotDisconnects(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		logs := &errorLog{Interface: logger.Discard}
 		db := open(t).Session(&gorm.Session{Logger: logs})
-		for _, goesAway := range []bool{true, false} {
+		for _, disconnects := range []bool{true, false} {
 			ctx, cancel := context.WithCancel(t.Context())
 			defer cancel()
 			r := httptest.NewRequest(http.MethodPost, "/", http.NoBody).WithContext(ctx)
 			r.Header.Set("Idempotency-Key", "1")
-			webhook.IdempotencyKey(db, func(*http.Request) string { return "me" })(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-				if goesAway {
+			webhook.IdempotencyKey(db, sameOwner)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+				if disconnects {
 					cancel()
 					return
 				}
-				_, _ = w.Write(make([]byte, 2<<20)) // more than can be stored
+				_, _ = w.Write(make([]byte, 2<<20)) // This exceeds the limit for stored responses.
 			})).ServeHTTP(httptest.NewRecorder(), r)
-			if logged := len(logs.lines) > 0; logged == goesAway {
-				t.Errorf("the client goes away: %v; logged: %q", goesAway, logs.lines)
+			wantLog := !disconnects
+			gotLog := len(logs.lines) > 0
+			if gotLog != wantLog {
+				t.Errorf("client disconnects=%v: got log %q, want an entry: %v", disconnects, logs.lines, wantLog)
 			}
 		}
 	})
@@ -160,8 +106,10 @@ func TestAPI(t *testing.T) {
 			http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				runs++
 				var status int
-				err := json.NewDecoder(r.Body).Decode(&status)
-				if err := errors.Join(err, db.WithContext(r.Context()).Create(&payment{ID: fmt.Sprint(runs), Amount: status}).Error); err != nil {
+				if err := json.NewDecoder(r.Body).Decode(&status); err != nil {
+					t.Error(err)
+				}
+				if err := db.WithContext(r.Context()).Create(&payment{ID: fmt.Sprint(runs), Amount: status}).Error; err != nil {
 					t.Error(err)
 				}
 				w.Header().Set("Set-Cookie", "a=b")
@@ -170,14 +118,6 @@ func TestAPI(t *testing.T) {
 				fmt.Fprint(w, "run ", runs)
 			}),
 		)
-		send := func(method, path, owner, key, body string) (status int, text string) {
-			r := httptest.NewRequest(method, path, strings.NewReader(body))
-			r.Header.Set("Authorization", owner)
-			r.Header.Set("Idempotency-Key", key)
-			w := httptest.NewRecorder()
-			handler.ServeHTTP(w, r)
-			return w.Code, strings.TrimSpace(w.Body.String() + " " + w.Header().Get("X-Run") + w.Header().Get("Set-Cookie") + w.Header().Get("Idempotent-Replayed"))
-		}
 		for i, c := range []struct {
 			method, path, owner, key, body string
 			status                         int
@@ -193,13 +133,13 @@ func TestAPI(t *testing.T) {
 			{"POST", "/a", "me", "2", "401", 401, "run 6 6a=b"},
 			{"POST", "/a", "me", "1", "202", 422, `{"title":"Unprocessable Entity","status":422,"detail":"This id came before with another payload, or for another request."}`},
 		} {
-			if status, text := send(c.method, c.path, c.owner, c.key, c.body); status != c.status || text != c.text {
-				t.Errorf("request %d: %d %q, want %d %q", i, status, text, c.status, c.text)
+			w := send(handler, c.method, c.path, c.body, "Authorization", c.owner, "Idempotency-Key", c.key)
+			headers := w.Header().Get("X-Run") + w.Header().Get("Set-Cookie") + w.Header().Get("Idempotent-Replayed")
+			text := strings.TrimSpace(w.Body.String() + " " + headers)
+			if w.Code != c.status || text != c.text {
+				t.Errorf("request %d: got %d %q, want %d %q", i, w.Code, text, c.status, c.text)
 			}
 		}
-		var kept []int
-		if err := db.Model(&payment{}).Order("id").Pluck("amount", &kept).Error; err != nil || fmt.Sprint(kept) != "[201 201 201 404]" {
-			t.Errorf("kept %v: %v", kept, err)
-		}
+		requireAmounts(t, db, 201, 201, 201, 404)
 	})
 }
