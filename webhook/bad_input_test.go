@@ -61,21 +61,21 @@ func TestBadRequestsOpenNoTransaction(t *testing.T) {
 	const keyed = "/api|Owner: me|Idempotency-Key: 1|"
 	const form = "/form|Owner: me|Idempotency-Key: 1|Content-Type: application/x-www-form-urlencoded|"
 	for _, c := range []struct{ name, request, want string }{
-		{"a valid event", signed + "X-GitHub-Delivery: 1|Content-Length: 2||{}", `500}`},
-		{"forged", signed + "X-GitHub-Delivery: 1|Content-Length: 2||[]", "401"},
-		{"no id", signed + "Content-Length: 2||{}", "400"},
-		{"two ids", signed + "X-GitHub-Delivery: 1|X-GitHub-Delivery: 2|Content-Length: 2||{}", "400"},
-		{"a long id", signed + "X-GitHub-Delivery: " + strings.Repeat("1", 10_000) + "|Content-Length: 2||{}", "400"},
-		{"an id with a NUL", signed + "X-GitHub-Delivery: 1\x00|Content-Length: 2||{}", "400"},
-		{"a slow body", signed + "X-GitHub-Delivery: 1|Slow: yes|Content-Length: 3||{}", "503"},
-		{"malformed chunks", signed + "X-GitHub-Delivery: 1|Transfer-Encoding: chunked||two|", "400"},
-		{"a valid request", keyed + "Content-Length: 0||", `500}`},
-		{"no key", "/api|Owner: me|Content-Length: 0||", "400"},
-		{"two keys", keyed + "Idempotency-Key: 2|Content-Length: 0||", "400"},
-		{"no owner", "/api|Idempotency-Key: 1|Content-Length: 0||", "not authenticated"},
-		{"a large body", keyed + "Transfer-Encoding: chunked||100001|" + strings.Repeat("1", 1<<20+1), "413"},
-		{"a body that was read", form + "Content-Length: 3||a=1", "put it back"},
-		{"chunks that were read", form + "Transfer-Encoding: chunked||3|a=1|0||", "put it back"},
+		{name: "a valid event", request: signed + "X-GitHub-Delivery: 1|Content-Length: 2||{}", want: `500}`},
+		{name: "forged", request: signed + "X-GitHub-Delivery: 1|Content-Length: 2||[]", want: "401"},
+		{name: "no id", request: signed + "Content-Length: 2||{}", want: "400"},
+		{name: "two ids", request: signed + "X-GitHub-Delivery: 1|X-GitHub-Delivery: 2|Content-Length: 2||{}", want: "400"},
+		{name: "a long id", request: signed + "X-GitHub-Delivery: " + strings.Repeat("1", 10_000) + "|Content-Length: 2||{}", want: "400"},
+		{name: "an id with a NUL", request: signed + "X-GitHub-Delivery: 1\x00|Content-Length: 2||{}", want: "400"},
+		{name: "a slow body", request: signed + "X-GitHub-Delivery: 1|Slow: yes|Content-Length: 3||{}", want: "503"},
+		{name: "malformed chunks", request: signed + "X-GitHub-Delivery: 1|Transfer-Encoding: chunked||two|", want: "400"},
+		{name: "a valid request", request: keyed + "Content-Length: 0||", want: `500}`},
+		{name: "no key", request: "/api|Owner: me|Content-Length: 0||", want: "400"},
+		{name: "two keys", request: keyed + "Idempotency-Key: 2|Content-Length: 0||", want: "400"},
+		{name: "no owner", request: "/api|Idempotency-Key: 1|Content-Length: 0||", want: "not authenticated"},
+		{name: "a large body", request: keyed + "Transfer-Encoding: chunked||100001|" + strings.Repeat("1", 1<<20+1), want: "413"},
+		{name: "a body that was read", request: form + "Content-Length: 3||a=1", want: "put it back"},
+		{name: "chunks that were read", request: form + "Transfer-Encoding: chunked||3|a=1|0||", want: "put it back"},
 	} {
 		conn, err := net.Dial("tcp", server.Listener.Addr().String())
 		if err != nil {
@@ -113,62 +113,106 @@ func TestUnusualResponseWriterUse(t *testing.T) {
 			handle http.HandlerFunc
 			want   string // The status and body, or "none" for no response. A 2xx commits.
 		}{
-			{"flushes", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, http.NewResponseController(w).Flush()) }, "200 <nil>"},
-			{"hijacks", func(w http.ResponseWriter, _ *http.Request) {
-				_, _, err := http.NewResponseController(w).Hijack()
-				fmt.Fprint(w, err)
-			}, "200 feature not supported"},
-			{"sends 103", func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusEarlyHints) }, "200 "},
-			{"sends 0", func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(0) }, "none"},
-			{"writes two statuses", func(w http.ResponseWriter, _ *http.Request) {
-				w.WriteHeader(http.StatusCreated)
-				w.WriteHeader(http.StatusBadGateway)
-			}, "201 "},
-			{"has a body for 204", func(w http.ResponseWriter, _ *http.Request) {
-				w.WriteHeader(http.StatusNoContent)
-				fmt.Fprint(w, "a")
-			}, "204 "},
-			{"sets a wrong length", func(w http.ResponseWriter, _ *http.Request) {
-				w.Header().Set("Content-Length", "1")
-				fmt.Fprint(w, "ab")
-			}, "200 ab"},
-			{"aborts", func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }, "none"},
-			{"loses its client", func(_ http.ResponseWriter, r *http.Request) {
-				disconnect()
-				<-r.Context().Done()
-			}, "none"},
-			{"is wrapped twice", func(w http.ResponseWriter, r *http.Request) {
-				webhook.IdempotencyKey(db, sameOwner)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			{
+				name:   "flushes",
+				handle: func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, http.NewResponseController(w).Flush()) },
+				want:   "200 <nil>",
+			},
+			{
+				name: "hijacks",
+				handle: func(w http.ResponseWriter, _ *http.Request) {
+					_, _, err := http.NewResponseController(w).Hijack()
+					fmt.Fprint(w, err)
+				},
+				want: "200 feature not supported",
+			},
+			{name: "sends 103", handle: func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusEarlyHints) }, want: "200 "},
+			{name: "sends 0", handle: func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(0) }, want: "none"},
+			{
+				name: "writes two statuses",
+				handle: func(w http.ResponseWriter, _ *http.Request) {
 					w.WriteHeader(http.StatusCreated)
-				})).ServeHTTP(w, r)
-			}, "201 "},
-			{"is too slow", http.TimeoutHandler(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
-				<-t.Context().Done() // A handler that returns at the timeout may count as on time.
-			}), time.Millisecond, "slow").ServeHTTP, "503 slow"},
-			{"writes too much", func(w http.ResponseWriter, _ *http.Request) {
-				for range 100 {
-					if _, err := w.Write(make([]byte, 1<<20-1)); err != nil {
-						return
-					}
-				}
-				t.Error("buffered 100 MiB, want a write error")
-			}, `500 {"title":"Internal Server Error","status":500,"detail":"The answer is too large: see Config.MaxResponseBytes."}`},
-			{"writes after it has returned", func(w http.ResponseWriter, r *http.Request) {
-				w.WriteHeader(http.StatusCreated)
-				late.Go(func() {
+					w.WriteHeader(http.StatusBadGateway)
+				},
+				want: "201 ",
+			},
+			{
+				name: "has a body for 204",
+				handle: func(w http.ResponseWriter, _ *http.Request) {
+					w.WriteHeader(http.StatusNoContent)
+					fmt.Fprint(w, "a")
+				},
+				want: "204 ",
+			},
+			{
+				name: "sets a wrong length",
+				handle: func(w http.ResponseWriter, _ *http.Request) {
+					w.Header().Set("Content-Length", "1")
+					fmt.Fprint(w, "ab")
+				},
+				want: "200 ab",
+			},
+			{name: "aborts", handle: func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }, want: "none"},
+			{
+				name: "loses its client",
+				handle: func(_ http.ResponseWriter, r *http.Request) {
+					disconnect()
 					<-r.Context().Done()
-					w.Header().Set("Idempotent-Replayed", "late")
-					if _, err := w.Write([]byte("late")); !errors.Is(err, http.ErrHandlerTimeout) {
-						t.Errorf("write after the response: got error %v, want %v", err, http.ErrHandlerTimeout)
+				},
+				want: "none",
+			},
+			{
+				name: "is wrapped twice",
+				handle: func(w http.ResponseWriter, r *http.Request) {
+					webhook.IdempotencyKey(db, sameOwner)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+						w.WriteHeader(http.StatusCreated)
+					})).ServeHTTP(w, r)
+				},
+				want: "201 ",
+			},
+			{
+				name: "is too slow",
+				handle: http.TimeoutHandler(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+					<-t.Context().Done() // A handler that returns at the timeout may count as on time.
+				}), time.Millisecond, "slow").ServeHTTP,
+				want: "503 slow",
+			},
+			{
+				name: "writes too much",
+				handle: func(w http.ResponseWriter, _ *http.Request) {
+					for range 100 {
+						if _, err := w.Write(make([]byte, 1<<20-1)); err != nil {
+							return
+						}
 					}
-				})
-			}, "201 "},
-			{"stores a file", func(_ http.ResponseWriter, r *http.Request) {
-				_ = r.ParseMultipartForm(0)
-				f, _, _ := r.FormFile("f")
-				file = f.(*os.File).Name()
-				_ = f.Close()
-			}, "200 "},
+					t.Error("buffered 100 MiB, want a write error")
+				},
+				want: `500 {"title":"Internal Server Error","status":500,"detail":"The answer is too large: see Config.MaxResponseBytes."}`,
+			},
+			{
+				name: "writes after it has returned",
+				handle: func(w http.ResponseWriter, r *http.Request) {
+					w.WriteHeader(http.StatusCreated)
+					late.Go(func() {
+						<-r.Context().Done()
+						w.Header().Set("Idempotent-Replayed", "late")
+						if _, err := w.Write([]byte("late")); !errors.Is(err, http.ErrHandlerTimeout) {
+							t.Errorf("write after the response: got error %v, want %v", err, http.ErrHandlerTimeout)
+						}
+					})
+				},
+				want: "201 ",
+			},
+			{
+				name: "stores a file",
+				handle: func(_ http.ResponseWriter, r *http.Request) {
+					_ = r.ParseMultipartForm(0)
+					f, _, _ := r.FormFile("f")
+					file = f.(*os.File).Name()
+					_ = f.Close()
+				},
+				want: "200 ",
+			},
 		} {
 			handler = webhook.IdempotencyKey(db, func(*http.Request) string { return strings.Repeat("long ", 300) })(
 				http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -291,8 +335,8 @@ func TestBodyReadByEarlierMiddleware(t *testing.T) {
 			header string // The Content-Length header, which decompressing middleware removes.
 			status int
 		}{
-			{`{"id":"1"}`, "", 200},
-			{`{"id":"2"}`, "999", 500},
+			{body: `{"id":"1"}`, status: 200},
+			{body: `{"id":"2"}`, header: "999", status: 500},
 			{body: "", status: 500},
 		} {
 			r := httptest.NewRequest(http.MethodPost, "/", strings.NewReader(c.body))

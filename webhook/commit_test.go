@@ -26,10 +26,10 @@ func TestCommitRule(t *testing.T) {
 				status     int
 				body, want string
 			}{
-				{200, "fail", "200 fail"},
-				{500, "error", "500 error"},
-				{403, "final", "403 final"},
-				{200, "duplicate", "403 final"},
+				{status: 200, body: "fail", want: "200 fail"},
+				{status: 500, body: "error", want: "500 error"},
+				{status: 403, body: "final", want: "403 final"},
+				{status: 200, body: "duplicate", want: "403 final"},
 			} {
 				handler := middleware(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 					db.WithContext(r.Context()).Create(&payment{ID: fmt.Sprint(name, i)})

@@ -31,12 +31,16 @@ func TestTransientDatabaseFailuresAreRetried(t *testing.T) {
 		runs        int
 		disconnects bool // The provider stops waiting during the first run.
 	}{
-		"a deadlock":           {func(tx *gorm.DB) error { return tx.Exec("DO $$ BEGIN RAISE SQLSTATE '40P01'; END $$").Error }, 2, false},
-		"a restart":            {func(tx *gorm.DB) error { return tx.Exec("SELECT pg_terminate_backend(pg_backend_pid())").Error }, 2, false},
-		"a disconnect":         {func(tx *gorm.DB) error { return tx.Exec("DO $$ BEGIN RAISE SQLSTATE '40P01'; END $$").Error }, 1, true},
-		"an application error": {func(*gorm.DB) error { return errors.New("the bank is closed") }, 1, false},
-		"another service":      {func(*gorm.DB) error { return &net.OpError{Op: "read", Err: errors.New("connection reset")} }, 1, false},
-		"invalid SQL":          {func(tx *gorm.DB) error { return tx.Exec("SELECT nonsense").Error }, 1, false},
+		"a deadlock": {fails: func(tx *gorm.DB) error { return tx.Exec("DO $$ BEGIN RAISE SQLSTATE '40P01'; END $$").Error }, runs: 2},
+		"a restart":  {fails: func(tx *gorm.DB) error { return tx.Exec("SELECT pg_terminate_backend(pg_backend_pid())").Error }, runs: 2},
+		"a disconnect": {
+			fails:       func(tx *gorm.DB) error { return tx.Exec("DO $$ BEGIN RAISE SQLSTATE '40P01'; END $$").Error },
+			runs:        1,
+			disconnects: true,
+		},
+		"an application error": {fails: func(*gorm.DB) error { return errors.New("the bank is closed") }, runs: 1},
+		"another service":      {fails: func(*gorm.DB) error { return &net.OpError{Op: "read", Err: errors.New("connection reset")} }, runs: 1},
+		"invalid SQL":          {fails: func(tx *gorm.DB) error { return tx.Exec("SELECT nonsense").Error }, runs: 1},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -172,14 +176,42 @@ func TestFailuresAreLoggedAndObserved(t *testing.T) {
 			log              string
 			kind             idempotency.Kind
 		}{
-			{"fine", "{}", "{}", 200, "", idempotency.Executed},
-			{"fine", "[]", "[]", 422, `event "fine" of source "github" was answered 422: `, idempotency.Mismatch},
-			{"fails", "{}", "{}", 500, `event "fails" of source "github" was answered 500: webhook: the handler failed: the bank is closed`, idempotency.Failed},
-			{"panics", "{}", "{}", 0, `event "panics" of source "github" was answered 0: the handler has panicked`, idempotency.Failed},
-			{"skipped", "{}", "{}", 200, "", idempotency.Declined},
-			{"forged", "{}", "[]", 401, `source "github" was answered 401: webhook: the signature`, idempotency.Refused},
-			{"", "{}", "{}", 400, `source "github" was answered 400: `, idempotency.Refused},
-			{strings.Repeat("long", 300), "{}", "{}", 400, "was answered 400: ", idempotency.Refused},
+			{id: "fine", body: "{}", signed: "{}", status: 200, kind: idempotency.Executed},
+			{
+				id:     "fine",
+				body:   "[]",
+				signed: "[]",
+				status: 422,
+				log:    `event "fine" of source "github" was answered 422: `,
+				kind:   idempotency.Mismatch,
+			},
+			{
+				id:     "fails",
+				body:   "{}",
+				signed: "{}",
+				status: 500,
+				log:    `event "fails" of source "github" was answered 500: webhook: the handler failed: the bank is closed`,
+				kind:   idempotency.Failed,
+			},
+			{
+				id:     "panics",
+				body:   "{}",
+				signed: "{}",
+				status: 0,
+				log:    `event "panics" of source "github" was answered 0: the handler has panicked`,
+				kind:   idempotency.Failed,
+			},
+			{id: "skipped", body: "{}", signed: "{}", status: 200, kind: idempotency.Declined},
+			{
+				id:     "forged",
+				body:   "{}",
+				signed: "[]",
+				status: 401,
+				log:    `source "github" was answered 401: webhook: the signature`,
+				kind:   idempotency.Refused,
+			},
+			{body: "{}", signed: "{}", status: 400, log: `source "github" was answered 400: `, kind: idempotency.Refused},
+			{id: strings.Repeat("long", 300), body: "{}", signed: "{}", status: 400, log: "was answered 400: ", kind: idempotency.Refused},
 		} {
 			lines.Reset()
 			observed = nil

@@ -127,18 +127,18 @@ func TestEventIDCommitsOnly2xx(t *testing.T) {
 			replayed string
 			runs     int
 		}{
-			{`{"id":1,"status":204,"attempt":1}`, 204, "", 1},
-			{`{"id":1,"status":204,"attempt":2}`, 204, "true", 1},
-			{`{"id":1,"status":200,"attempt":3}`, 422, "", 1},
-			{`{"id":2,"status":404}`, 404, "", 2},
-			{`{"id":2,"status":404}`, 404, "", 3},
-			{`{"id":3,"status":302}`, 302, "", 4},
-			{`{"id":4,"status":0}`, 0, "", 5},
-			{`{"id":4,"status":0}`, 0, "", 6},
-			{`{"status":200}`, 400, "", 6},
-			{`forged`, 401, "", 6},
-			{"anybody there?", 200, "", 7},
-			{"anybody there?", 200, "", 8},
+			{body: `{"id":1,"status":204,"attempt":1}`, status: 204, runs: 1},
+			{body: `{"id":1,"status":204,"attempt":2}`, status: 204, replayed: "true", runs: 1},
+			{body: `{"id":1,"status":200,"attempt":3}`, status: 422, runs: 1},
+			{body: `{"id":2,"status":404}`, status: 404, runs: 2},
+			{body: `{"id":2,"status":404}`, status: 404, runs: 3},
+			{body: `{"id":3,"status":302}`, status: 302, runs: 4},
+			{body: `{"id":4,"status":0}`, status: 0, runs: 5},
+			{body: `{"id":4,"status":0}`, status: 0, runs: 6},
+			{body: `{"status":200}`, status: 400, runs: 6},
+			{body: `forged`, status: 401, runs: 6},
+			{body: "anybody there?", status: 200, runs: 7},
+			{body: "anybody there?", status: 200, runs: 8},
 		} {
 			r := httptest.NewRequest(http.MethodPost, "/", strings.NewReader(c.body))
 			if c.body == "forged" {
@@ -181,8 +181,8 @@ func TestUnsignedRequestsSkipHandler(t *testing.T) {
 			header string
 			status int
 		}{
-			"/clerk":  {"Webhook-Challenge", 200},
-			"/stripe": {"Idempotency-Key", 401},
+			"/clerk":  {header: "Webhook-Challenge", status: 200},
+			"/stripe": {header: "Idempotency-Key", status: 401},
 		} {
 			r := httptest.NewRequest(http.MethodPost, path, strings.NewReader(`{"id":"forged"}`))
 			r.Header.Set(c.header, "x")

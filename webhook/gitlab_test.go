@@ -35,9 +35,9 @@ func TestGitLabResendsAreReplayed(t *testing.T) {
 				first http.Handler
 				body  string
 			}{
-				name + " original first": {handler, gitLabPush},
-				name + " resend first":   {handler, gitLabResend},
-				name + " stored SHA-256": {comparing, gitLabPush},
+				name + " original first": {first: handler, body: gitLabPush},
+				name + " resend first":   {first: handler, body: gitLabResend},
+				name + " stored SHA-256": {first: comparing, body: gitLabPush},
 			} {
 				first := deliver(c.first, "gitlab", id, c.body)
 				first.Header().Set("Idempotent-Replayed", "true")

@@ -46,9 +46,27 @@ func TestEquivalentRequestsAreDeduplicated(t *testing.T) {
 			"another form":                       {first: form("a1", "x"), second: form("b2", "y"), status: 422, runs: 1},
 			"a form, and then none":              {first: form("a1", "x"), second: request{key: "1", body: "x"}, status: 422, runs: 1},
 			"another query":                      {first: request{key: "1", query: "a=1"}, second: request{key: "1", query: "a=2"}, status: 422, runs: 1},
-			"reserialized JSON":                  {config, request{key: "1", query: "a=1", body: `{"a":1,"b":2}`}, request{key: "1", query: "a=1", body: `{"b": 2, "a": 1}`}, 200, 1},
-			"other JSON":                         {config, request{key: "1", query: "a=1", body: `{"a":1}`}, request{key: "1", query: "a=1", body: `{"a":2}`}, 422, 1},
-			"JSON and another query":             {config, request{key: "1", query: "a=1", body: `{"a":1}`}, request{key: "1", body: `{"a":1}`}, 422, 1},
+			"reserialized JSON": {
+				config: config,
+				first:  request{key: "1", query: "a=1", body: `{"a":1,"b":2}`},
+				second: request{key: "1", query: "a=1", body: `{"b": 2, "a": 1}`},
+				status: 200,
+				runs:   1,
+			},
+			"other JSON": {
+				config: config,
+				first:  request{key: "1", query: "a=1", body: `{"a":1}`},
+				second: request{key: "1", query: "a=1", body: `{"a":2}`},
+				status: 422,
+				runs:   1,
+			},
+			"JSON and another query": {
+				config: config,
+				first:  request{key: "1", query: "a=1", body: `{"a":1}`},
+				second: request{key: "1", body: `{"a":1}`},
+				status: 422,
+				runs:   1,
+			},
 		} {
 			t.Run(name, func(t *testing.T) {
 				t.Parallel()

@@ -35,10 +35,10 @@ func TestProviderIDOfEachPreset(t *testing.T) {
 				change func(*webhook.Sender)
 				key    string
 			}{
-				"unchanged":          {func(*webhook.Sender) {}, key},
-				"ID replaced":        {func(s *webhook.Sender) { s.ID = customID }, "custom"},
-				"EarlierID replaced": {func(s *webhook.Sender) { s.EarlierID = customID }, key},
-				"EarlierID nil":      {func(s *webhook.Sender) { s.EarlierID = nil }, key},
+				"unchanged":          {change: func(*webhook.Sender) {}, key: key},
+				"ID replaced":        {change: func(s *webhook.Sender) { s.ID = customID }, key: "custom"},
+				"EarlierID replaced": {change: func(s *webhook.Sender) { s.EarlierID = customID }, key: key},
+				"EarlierID nil":      {change: func(s *webhook.Sender) { s.EarlierID = nil }, key: key},
 			} {
 				sender := s.sender
 				c.change(&sender)
@@ -67,10 +67,10 @@ func TestProviderIDFallbacks(t *testing.T) {
 			header  http.Header
 			key, id string
 		}{
-			"webhook ID":     {shopify, bothIDs, "w", "w"},
-			"only event ID":  {shopify, eventID, "t e", "e"},
-			"no provider ID": {replaced, http.Header{}, "custom", ""},
-			"custom sender":  {custom, bothIDs, "custom", "custom"},
+			"webhook ID":     {sender: shopify, header: bothIDs, key: "w", id: "w"},
+			"only event ID":  {sender: shopify, header: eventID, key: "t e", id: "e"},
+			"no provider ID": {sender: replaced, header: http.Header{}, key: "custom"},
+			"custom sender":  {sender: custom, header: bothIDs, key: "custom", id: "custom"},
 		} {
 			fixture := gormtest.Shopify(1)
 			fixture.Header = c.header

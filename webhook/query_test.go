@@ -37,12 +37,12 @@ func TestGetCallbacksAreDeduplicated(t *testing.T) {
 				query  string
 				status int
 			}{
-				{"id=7&state=paid&attempt=1", 200},
-				{"attempt=2&state=paid&id=7", 200},
-				{"id=7&state=refunded&attempt=3", 422},
-				{"state=paid&attempt=4", 400},
-				{"id=8&id=9&attempt=5", 400},
-				{"id=stored&attempt=6", 200},
+				{query: "id=7&state=paid&attempt=1", status: 200},
+				{query: "attempt=2&state=paid&id=7", status: 200},
+				{query: "id=7&state=refunded&attempt=3", status: 422},
+				{query: "state=paid&attempt=4", status: 400},
+				{query: "id=8&id=9&attempt=5", status: 400},
+				{query: "id=stored&attempt=6", status: 200},
 			} {
 				w := send(handler, http.MethodGet, "/notify?"+c.query, "")
 				if w.Code != c.status {
@@ -106,12 +106,12 @@ func TestIgnoreAppliesToForms(t *testing.T) {
 			id, body string
 			status   int
 		}{
-			{"form", "order=7&timestamp=1", http.StatusOK},
-			{"form", "timestamp=2&order=7", http.StatusOK},
-			{"form", "order=8&timestamp=1", http.StatusUnprocessableEntity},
-			{"json", `{"order":7,"timestamp":1}`, http.StatusOK},
-			{"json", `{"order":7,"timestamp":2}`, http.StatusOK},
-			{"json", `{"order":8,"timestamp":1}`, http.StatusUnprocessableEntity},
+			{id: "form", body: "order=7&timestamp=1", status: http.StatusOK},
+			{id: "form", body: "timestamp=2&order=7", status: http.StatusOK},
+			{id: "form", body: "order=8&timestamp=1", status: http.StatusUnprocessableEntity},
+			{id: "json", body: `{"order":7,"timestamp":1}`, status: http.StatusOK},
+			{id: "json", body: `{"order":7,"timestamp":2}`, status: http.StatusOK},
+			{id: "json", body: `{"order":8,"timestamp":1}`, status: http.StatusUnprocessableEntity},
 		} {
 			w := send(handler, http.MethodPost, "/?id="+c.id, c.body, "Content-Type", formType)
 			if w.Code != c.status {

@@ -33,9 +33,13 @@ func TestHandlerIsRetriedOnlyForItsDatabase(t *testing.T) {
 			fail         func(lockErr error) error
 			status, runs int
 		}{
-			"lock error":      {func(err error) error { return err }, http.StatusOK, 2},
-			"another service": {func(error) error { return mailErr }, http.StatusInternalServerError, 1},
-			"timeout":         {func(err error) error { return errors.Join(context.DeadlineExceeded, err) }, http.StatusInternalServerError, 1},
+			"lock error":      {fail: func(err error) error { return err }, status: http.StatusOK, runs: 2},
+			"another service": {fail: func(error) error { return mailErr }, status: http.StatusInternalServerError, runs: 1},
+			"timeout": {
+				fail:   func(err error) error { return errors.Join(context.DeadlineExceeded, err) },
+				status: http.StatusInternalServerError,
+				runs:   1,
+			},
 		} {
 			runs := 0
 			handler := webhook.Handler(db, webhook.GitHub(secret), func(tx *gorm.DB, _ webhook.Event) error {

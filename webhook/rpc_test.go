@@ -90,12 +90,12 @@ func TestRPCsWithoutAStatusRollBack(t *testing.T) {
 			kind, body   string
 			status, want int
 		}{
-			{"grpc", frame(0, "message"), 200, 500},
-			{"grpc", "not found", 404, 404},
-			{"grpc-web", frame(0x80, "grpc-status: 0")[:9], 200, 500},
-			{"grpc-web", frame(0x81, "unknown compression"), 200, 500},
-			{"grpc-web-text", "not base64", 200, 500},
-			{"connect+proto", frame(0, "{}"), 200, 500},
+			{kind: "grpc", body: frame(0, "message"), status: 200, want: 500},
+			{kind: "grpc", body: "not found", status: 404, want: 404},
+			{kind: "grpc-web", body: frame(0x80, "grpc-status: 0")[:9], status: 200, want: 500},
+			{kind: "grpc-web", body: frame(0x81, "unknown compression"), status: 200, want: 500},
+			{kind: "grpc-web-text", body: "not base64", status: 200, want: 500},
+			{kind: "connect+proto", body: frame(0, "{}"), status: 200, want: 500},
 		} {
 			handler := webhook.IdempotencyKey(db, sameOwner)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				db.WithContext(r.Context()).Create(&payment{ID: fmt.Sprint(i)})

@@ -52,46 +52,73 @@ var senders = map[string]struct {
 	timed  bool // The signature covers a timestamp.
 	sign   func(r *http.Request, id, body string, at time.Time)
 }{
-	"stripe": {webhook.Stripe("another", secret), true, func(r *http.Request, _, body string, at time.Time) {
-		r.Header.Set("Stripe-Signature", fmt.Sprintf("t=%d,v0=old,v1=wrong,v1=%x", at.Unix(), sign(fmt.Sprint(at.Unix(), "."), body)))
-	}},
-	"github": {webhook.GitHub("another", secret), false, func(r *http.Request, id, body string, _ time.Time) {
-		r.Header.Set("X-Github-Delivery", id)
-		r.Header.Set("X-Github-Hook-Id", "1")
-		r.Header.Set("X-Hub-Signature-256", "sha256="+hex.EncodeToString(sign("", body)))
-	}},
-	"shopify": {webhook.Shopify("another", secret), false, func(r *http.Request, id, body string, _ time.Time) {
-		r.Header.Set("X-Shopify-Webhook-Id", id) // There is no event ID, as in compliance webhooks.
-		r.Header.Set("X-Shopify-Hmac-Sha256", base64.StdEncoding.EncodeToString(sign("", body)))
-	}},
-	"slack": {webhook.Slack("another", secret), true, func(r *http.Request, _, body string, at time.Time) {
-		r.Header.Set("X-Slack-Request-Timestamp", fmt.Sprint(at.Unix()))
-		r.Header.Set("X-Slack-Signature", fmt.Sprintf("v0=%x", sign(fmt.Sprintf("v0:%d:", at.Unix()), body)))
-	}},
-	"paddle": {webhook.Paddle("another", secret), true, func(r *http.Request, _, body string, at time.Time) {
-		r.Header.Set("Paddle-Signature", fmt.Sprintf("ts=%d;h1=wrong;h1=%x", at.Unix(), sign(fmt.Sprint(at.Unix(), ":"), body)))
-	}},
-	"square": {webhook.Square(address, "another", secret), false, func(r *http.Request, _, body string, _ time.Time) {
-		r.Header.Set("X-Square-Hmacsha256-Signature", base64.StdEncoding.EncodeToString(sign(address, body)))
-	}},
-	"twilio": {webhook.Twilio(address+"#rc=5", "another", secret), false, func(r *http.Request, id, body string, _ time.Time) {
-		r.URL.RawQuery = fmt.Sprintf("bodySHA256=%x", sha256.Sum256([]byte(body)))
-		hash := hmac.New(sha1.New, []byte(secret))
-		_, _ = io.WriteString(hash, address+"?"+r.URL.RawQuery)
-		r.Header.Set("X-Twilio-Signature", base64.StdEncoding.EncodeToString(hash.Sum(nil)))
-		r.Header.Set("I-Twilio-Idempotency-Token", id)
-	}},
-	"gitlab":   {webhook.GitLab("another", secret), true, signStandard("Webhook-")},
-	"standard": {webhook.StandardWebhooks("standard", "YW5vdGhlcg==", secret), true, signStandard("Webhook-")},
-	"svix":     {webhook.StandardWebhooks("svix", "YW5vdGhlcg==", secret), true, signStandard("Svix-")},
-	"gitlab's secret token": {func() webhook.Sender {
-		sender := webhook.GitLab("another", "token")
-		sender.Source = "gitlab 2"
-		return sender
-	}(), false, func(r *http.Request, id, _ string, _ time.Time) {
-		r.Header.Set("Idempotency-Key", id)
-		r.Header.Set("X-Gitlab-Token", "token")
-	}},
+	"stripe": {
+		sender: webhook.Stripe("another", secret),
+		timed:  true,
+		sign: func(r *http.Request, _, body string, at time.Time) {
+			r.Header.Set("Stripe-Signature", fmt.Sprintf("t=%d,v0=old,v1=wrong,v1=%x", at.Unix(), sign(fmt.Sprint(at.Unix(), "."), body)))
+		},
+	},
+	"github": {
+		sender: webhook.GitHub("another", secret),
+		sign: func(r *http.Request, id, body string, _ time.Time) {
+			r.Header.Set("X-Github-Delivery", id)
+			r.Header.Set("X-Github-Hook-Id", "1")
+			r.Header.Set("X-Hub-Signature-256", "sha256="+hex.EncodeToString(sign("", body)))
+		},
+	},
+	"shopify": {
+		sender: webhook.Shopify("another", secret),
+		sign: func(r *http.Request, id, body string, _ time.Time) {
+			r.Header.Set("X-Shopify-Webhook-Id", id) // There is no event ID, as in compliance webhooks.
+			r.Header.Set("X-Shopify-Hmac-Sha256", base64.StdEncoding.EncodeToString(sign("", body)))
+		},
+	},
+	"slack": {
+		sender: webhook.Slack("another", secret),
+		timed:  true,
+		sign: func(r *http.Request, _, body string, at time.Time) {
+			r.Header.Set("X-Slack-Request-Timestamp", fmt.Sprint(at.Unix()))
+			r.Header.Set("X-Slack-Signature", fmt.Sprintf("v0=%x", sign(fmt.Sprintf("v0:%d:", at.Unix()), body)))
+		},
+	},
+	"paddle": {
+		sender: webhook.Paddle("another", secret),
+		timed:  true,
+		sign: func(r *http.Request, _, body string, at time.Time) {
+			r.Header.Set("Paddle-Signature", fmt.Sprintf("ts=%d;h1=wrong;h1=%x", at.Unix(), sign(fmt.Sprint(at.Unix(), ":"), body)))
+		},
+	},
+	"square": {
+		sender: webhook.Square(address, "another", secret),
+		sign: func(r *http.Request, _, body string, _ time.Time) {
+			r.Header.Set("X-Square-Hmacsha256-Signature", base64.StdEncoding.EncodeToString(sign(address, body)))
+		},
+	},
+	"twilio": {
+		sender: webhook.Twilio(address+"#rc=5", "another", secret),
+		sign: func(r *http.Request, id, body string, _ time.Time) {
+			r.URL.RawQuery = fmt.Sprintf("bodySHA256=%x", sha256.Sum256([]byte(body)))
+			hash := hmac.New(sha1.New, []byte(secret))
+			_, _ = io.WriteString(hash, address+"?"+r.URL.RawQuery)
+			r.Header.Set("X-Twilio-Signature", base64.StdEncoding.EncodeToString(hash.Sum(nil)))
+			r.Header.Set("I-Twilio-Idempotency-Token", id)
+		},
+	},
+	"gitlab":   {sender: webhook.GitLab("another", secret), timed: true, sign: signStandard("Webhook-")},
+	"standard": {sender: webhook.StandardWebhooks("standard", "YW5vdGhlcg==", secret), timed: true, sign: signStandard("Webhook-")},
+	"svix":     {sender: webhook.StandardWebhooks("svix", "YW5vdGhlcg==", secret), timed: true, sign: signStandard("Svix-")},
+	"gitlab's secret token": {
+		sender: func() webhook.Sender {
+			sender := webhook.GitLab("another", "token")
+			sender.Source = "gitlab 2"
+			return sender
+		}(),
+		sign: func(r *http.Request, id, _ string, _ time.Time) {
+			r.Header.Set("Idempotency-Key", id)
+			r.Header.Set("X-Gitlab-Token", "token")
+		},
+	},
 }
 
 func TestEachSender(t *testing.T) {
@@ -125,16 +152,22 @@ func TestEachSender(t *testing.T) {
 				change func(*http.Request)
 				status int
 			}{
-				{"forged", body(1), 0, func(r *http.Request) {
-					r.Body = io.NopCloser(strings.NewReader(strings.Replace(body(1), "42", "43", 1)))
-				}, 401},
-				{"unsigned", body(1), 0, func(r *http.Request) { clear(r.Header) }, 401},
-				{"invalid JSON", "amount=42", 0, same, 400},
-				{"old", body(1), -time.Hour, same, 401},
-				{"from the future", body(1), time.Hour, same, 401},
-				{"first", body(1), 0, same, 200},
-				{"duplicate", body(2), -time.Minute, same, 200},
-				{"different payload", strings.Replace(body(1), "42", "43", 1), 0, same, 422},
+				{
+					name: "forged",
+					body: body(1),
+					at:   0,
+					change: func(r *http.Request) {
+						r.Body = io.NopCloser(strings.NewReader(strings.Replace(body(1), "42", "43", 1)))
+					},
+					status: 401,
+				},
+				{name: "unsigned", body: body(1), at: 0, change: func(r *http.Request) { clear(r.Header) }, status: 401},
+				{name: "invalid JSON", body: "amount=42", at: 0, change: same, status: 400},
+				{name: "old", body: body(1), at: -time.Hour, change: same, status: 401},
+				{name: "from the future", body: body(1), at: time.Hour, change: same, status: 401},
+				{name: "first", body: body(1), at: 0, change: same, status: 200},
+				{name: "duplicate", body: body(2), at: -time.Minute, change: same, status: 200},
+				{name: "different payload", body: strings.Replace(body(1), "42", "43", 1), at: 0, change: same, status: 422},
 			} {
 				timeIsUnsigned := c.at.Abs() == time.Hour && !s.timed
 				bodyIsUnsigned := c.name == "forged" && name == "gitlab's secret token"
@@ -223,21 +256,33 @@ func TestEventsSharingAnEarlierID(t *testing.T) {
 			sender, earlier string
 			events          [][]string // Each is an ID, a body, and alternating header names and values.
 		}{
-			{"github", "72d3162e", [][]string{
-				{"72d3162e", `{"id":"g1"}`, "X-Github-Hook-Id", "1"},
-				{"72d3162e", `{"id":"g2"}`, "X-Github-Hook-Id", "2"},
-				{"72d3162e", `{"id":"g3"}`, "X-Github-Hook-Id", "3"},
-			}},
-			{"shopify", "products/update 98880550", [][]string{
-				{"w1", `{"id":"s1"}`, "X-Shopify-Topic", "products/update", "X-Shopify-Event-Id", "98880550"},
-				{"w2", `{"id":"s2"}`, "X-Shopify-Topic", "products/update", "X-Shopify-Event-Id", "98880550"},
-				{"w3", `{"id":"s3"}`, "X-Shopify-Topic", "products/update", "X-Shopify-Event-Id", "98880550"},
-			}},
-			{"slack", "Ev1", [][]string{
-				{"", `{"event_id":"Ev1","api_app_id":"A1","id":"a1"}`},
-				{"", `{"event_id":"Ev1","api_app_id":"A2","id":"a2"}`},
-				{"", `{"event_id":"Ev1","api_app_id":"A3","id":"a3"}`},
-			}},
+			{
+				sender:  "github",
+				earlier: "72d3162e",
+				events: [][]string{
+					{"72d3162e", `{"id":"g1"}`, "X-Github-Hook-Id", "1"},
+					{"72d3162e", `{"id":"g2"}`, "X-Github-Hook-Id", "2"},
+					{"72d3162e", `{"id":"g3"}`, "X-Github-Hook-Id", "3"},
+				},
+			},
+			{
+				sender:  "shopify",
+				earlier: "products/update 98880550",
+				events: [][]string{
+					{"w1", `{"id":"s1"}`, "X-Shopify-Topic", "products/update", "X-Shopify-Event-Id", "98880550"},
+					{"w2", `{"id":"s2"}`, "X-Shopify-Topic", "products/update", "X-Shopify-Event-Id", "98880550"},
+					{"w3", `{"id":"s3"}`, "X-Shopify-Topic", "products/update", "X-Shopify-Event-Id", "98880550"},
+				},
+			},
+			{
+				sender:  "slack",
+				earlier: "Ev1",
+				events: [][]string{
+					{"", `{"event_id":"Ev1","api_app_id":"A1","id":"a1"}`},
+					{"", `{"event_id":"Ev1","api_app_id":"A2","id":"a2"}`},
+					{"", `{"event_id":"Ev1","api_app_id":"A3","id":"a3"}`},
+				},
+			},
 		} {
 			if _, err := idempotency.Do(db, c.sender, c.earlier, []byte(c.events[0][1]), func(tx *gorm.DB) error {
 				return idempotency.RespondRaw(tx, http.StatusAccepted, nil, []byte("before"))
@@ -297,23 +342,59 @@ func TestRejectedRequestsAreLogged(t *testing.T) {
 			status       int
 			logged       string
 		}{
-			{"stripe", "", nil, 400, "answered 400: webhook: the body is incomplete, or is no JSON: it has 0 bytes"},
-			{"stripe", "\xef\xbb\xbf{}", nil, 400, "byte-order mark"},
-			{"stripe", "\xff\xfe{\x00}\x00", nil, 400, "UTF-16"},
-			{"stripe", "{\x00}\x00", nil, 400, "UTF-16"},
-			{"stripe", "\x1f\x8b\x08", nil, 400, "compressed"},
-			{"stripe", "id=1", []string{"Content-Type", "application/x-www-form-urlencoded"}, 400, "application/x-www-form-urlencoded"},
-			{"stripe", `{"id":"1"`, nil, 400, "ends too early"},
-			{"stripe", `{"amount":1}`, nil, 400, "no field id"},
-			{"stripe", `{"id":"` + strings.Repeat("1", 1<<20) + `"}`, nil, 413, "too large"},
-			{"stripe", "{}", []string{"Stripe-Signature", "t=1,v1=00"}, 401, "compare the clocks"},
-			{"stripe", "{}", []string{"Stripe-Signature", ""}, 401, "one without a time"},
-			{"github", "{}", []string{"X-Hub-Signature-256", ""}, 401, "no header X-Hub-Signature-256"},
-			{"github", "{}", []string{"X-Hub-Signature-256", "sha256=00"}, 401, "X-Hub-Signature-256 does not match"},
-			{"github", "payload=%7B%7D", []string{"Content-Type", "application/x-www-form-urlencoded"}, 400, "application/x-www-form-urlencoded"},
-			{"square", "{}", []string{"X-Square-Hmacsha256-Signature", "00"}, 401, "compare the secrets, and the address"},
-			{"twilio", "{}", []string{"X-Twilio-Signature", "00"}, 401, "compare the secrets, and the address"},
-			{"twilio", "{}", []string{"I-Twilio-Idempotency-Token", ""}, 400, "one header I-Twilio-Idempotency-Token"},
+			{sender: "stripe", status: 400, logged: "answered 400: webhook: the body is incomplete, or is no JSON: it has 0 bytes"},
+			{sender: "stripe", body: "\xef\xbb\xbf{}", status: 400, logged: "byte-order mark"},
+			{sender: "stripe", body: "\xff\xfe{\x00}\x00", status: 400, logged: "UTF-16"},
+			{sender: "stripe", body: "{\x00}\x00", status: 400, logged: "UTF-16"},
+			{sender: "stripe", body: "\x1f\x8b\x08", status: 400, logged: "compressed"},
+			{
+				sender:  "stripe",
+				body:    "id=1",
+				headers: []string{"Content-Type", "application/x-www-form-urlencoded"},
+				status:  400,
+				logged:  "application/x-www-form-urlencoded",
+			},
+			{sender: "stripe", body: `{"id":"1"`, status: 400, logged: "ends too early"},
+			{sender: "stripe", body: `{"amount":1}`, status: 400, logged: "no field id"},
+			{sender: "stripe", body: `{"id":"` + strings.Repeat("1", 1<<20) + `"}`, status: 413, logged: "too large"},
+			{sender: "stripe", body: "{}", headers: []string{"Stripe-Signature", "t=1,v1=00"}, status: 401, logged: "compare the clocks"},
+			{sender: "stripe", body: "{}", headers: []string{"Stripe-Signature", ""}, status: 401, logged: "one without a time"},
+			{sender: "github", body: "{}", headers: []string{"X-Hub-Signature-256", ""}, status: 401, logged: "no header X-Hub-Signature-256"},
+			{
+				sender:  "github",
+				body:    "{}",
+				headers: []string{"X-Hub-Signature-256", "sha256=00"},
+				status:  401,
+				logged:  "X-Hub-Signature-256 does not match",
+			},
+			{
+				sender:  "github",
+				body:    "payload=%7B%7D",
+				headers: []string{"Content-Type", "application/x-www-form-urlencoded"},
+				status:  400,
+				logged:  "application/x-www-form-urlencoded",
+			},
+			{
+				sender:  "square",
+				body:    "{}",
+				headers: []string{"X-Square-Hmacsha256-Signature", "00"},
+				status:  401,
+				logged:  "compare the secrets, and the address",
+			},
+			{
+				sender:  "twilio",
+				body:    "{}",
+				headers: []string{"X-Twilio-Signature", "00"},
+				status:  401,
+				logged:  "compare the secrets, and the address",
+			},
+			{
+				sender:  "twilio",
+				body:    "{}",
+				headers: []string{"I-Twilio-Idempotency-Token", ""},
+				status:  400,
+				logged:  "one header I-Twilio-Idempotency-Token",
+			},
 		} {
 			logs.Reset()
 			w := deliver(webhook.Handler(db, senders[c.sender].sender, store), c.sender, "1", c.body, c.headers...)
@@ -380,11 +461,11 @@ func TestRetentionMustExceedRetryHorizon(t *testing.T) {
 		needs     string // The retention that the message asks for, or "" for no message.
 		panics    bool
 	}{
-		{webhook.Stripe(secret), 0, "", false},
-		{webhook.Stripe(secret), 7 * day, "30 days", false},
-		{webhook.Stripe(secret), 3 * day, "3 days", true},
-		{webhook.Paddle(secret), 0, "90 days", false},
-		{webhook.GitHub(secret), day, "3 days", false},
+		{sender: webhook.Stripe(secret), retention: 0},
+		{sender: webhook.Stripe(secret), retention: 7 * day, needs: "30 days"},
+		{sender: webhook.Stripe(secret), retention: 3 * day, needs: "3 days", panics: true},
+		{sender: webhook.Paddle(secret), retention: 0, needs: "90 days"},
+		{sender: webhook.GitHub(secret), retention: day, needs: "3 days"},
 	} {
 		plugin := idempotency.New(idempotency.Config{Retention: c.retention})
 		db, err := gorm.Open(postgres.Open(dsn), &gorm.Config{Plugins: map[string]gorm.Plugin{plugin.Name(): plugin}})

@@ -79,18 +79,18 @@ func TestShopifyKeys(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db := open(t)
 		for name, c := range map[string]struct{ headers, key string }{
-			"X- names":               {xSignature + xWebhook + xEvent + xTopic, "w"},
-			"new names":              {newSignature + newWebhook + newEvent + newTopic, "w"},
-			"event ID":               {xSignature + xEvent + xTopic, "t e"},
-			"new event ID":           {newSignature + newEvent + newTopic, "t e"},
-			"mixed names":            {newSignature + xEvent + newTopic, "t e"},
-			"new webhook ID":         {xSignature + newWebhook + xEvent + xTopic, "w"},
-			"conflicting webhook ID": {xSignature + xWebhook + "Shopify-Webhook-Id:other", "w"},
-			"conflicting event ID":   {xSignature + xEvent + xTopic + "Shopify-Event-Id:other\nShopify-Topic:other", "t e"},
-			"conflicting signature":  {xSignature + xWebhook + "Shopify-Hmac-Sha256:wrong", "w"},
-			"unused headers repeat":  {xSignature + xWebhook + newWebhook + newWebhook + xEvent + xEvent, "w"},
-			"empty X- headers":       {newSignature + newWebhook + "X-Shopify-Webhook-Id:\nX-Shopify-Hmac-Sha256:", "w"},
-			"joined by a proxy":      {xSignature + "X-Shopify-Event-Id:e, e\nX-Shopify-Topic:t, t", "t e"},
+			"X- names":               {headers: xSignature + xWebhook + xEvent + xTopic, key: "w"},
+			"new names":              {headers: newSignature + newWebhook + newEvent + newTopic, key: "w"},
+			"event ID":               {headers: xSignature + xEvent + xTopic, key: "t e"},
+			"new event ID":           {headers: newSignature + newEvent + newTopic, key: "t e"},
+			"mixed names":            {headers: newSignature + xEvent + newTopic, key: "t e"},
+			"new webhook ID":         {headers: xSignature + newWebhook + xEvent + xTopic, key: "w"},
+			"conflicting webhook ID": {headers: xSignature + xWebhook + "Shopify-Webhook-Id:other", key: "w"},
+			"conflicting event ID":   {headers: xSignature + xEvent + xTopic + "Shopify-Event-Id:other\nShopify-Topic:other", key: "t e"},
+			"conflicting signature":  {headers: xSignature + xWebhook + "Shopify-Hmac-Sha256:wrong", key: "w"},
+			"unused headers repeat":  {headers: xSignature + xWebhook + newWebhook + newWebhook + xEvent + xEvent, key: "w"},
+			"empty X- headers":       {headers: newSignature + newWebhook + "X-Shopify-Webhook-Id:\nX-Shopify-Hmac-Sha256:", key: "w"},
+			"joined by a proxy":      {headers: xSignature + "X-Shopify-Event-Id:e, e\nX-Shopify-Topic:t, t", key: "t e"},
 		} {
 			for _, e := range shopifyEndpoints(db, name) {
 				for _, want := range []string{"processed", "replayed"} {
@@ -114,18 +114,18 @@ func TestShopifyRejectsMalformedHeaders(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db, _ := logged(open(t))
 		for name, c := range map[string]struct{ headers, status string }{
-			"no ID":                  {xSignature + xTopic, "400"},
-			"no topic":               {xSignature + xEvent, "400"},
-			"empty webhook ID":       {xSignature + xEvent + xTopic + "X-Shopify-Webhook-Id:", "400"},
-			"empty new webhook ID":   {xSignature + xEvent + xTopic + "Shopify-Webhook-Id:", "400"},
-			"repeated webhook ID":    {xSignature + xEvent + xTopic + xWebhook + xWebhook + newWebhook, "400"},
-			"empty, then a value":    {xSignature + "X-Shopify-Webhook-Id:\n" + xWebhook + newWebhook, "400"},
-			"repeated event ID":      {xSignature + xEvent + xEvent + xTopic, "400"},
-			"repeated topic":         {xSignature + xEvent + xTopic + xTopic, "400"},
-			"joined empty event IDs": {xSignature + xTopic + "X-Shopify-Event-Id:,", "400"},
-			"no signature":           {newWebhook, "401"},
-			"wrong new signature":    {newWebhook + "Shopify-Hmac-Sha256:wrong", "401"},
-			"wrong X- signature":     {newWebhook + newSignature + "X-Shopify-Hmac-Sha256:wrong", "401"},
+			"no ID":                  {headers: xSignature + xTopic, status: "400"},
+			"no topic":               {headers: xSignature + xEvent, status: "400"},
+			"empty webhook ID":       {headers: xSignature + xEvent + xTopic + "X-Shopify-Webhook-Id:", status: "400"},
+			"empty new webhook ID":   {headers: xSignature + xEvent + xTopic + "Shopify-Webhook-Id:", status: "400"},
+			"repeated webhook ID":    {headers: xSignature + xEvent + xTopic + xWebhook + xWebhook + newWebhook, status: "400"},
+			"empty, then a value":    {headers: xSignature + "X-Shopify-Webhook-Id:\n" + xWebhook + newWebhook, status: "400"},
+			"repeated event ID":      {headers: xSignature + xEvent + xEvent + xTopic, status: "400"},
+			"repeated topic":         {headers: xSignature + xEvent + xTopic + xTopic, status: "400"},
+			"joined empty event IDs": {headers: xSignature + xTopic + "X-Shopify-Event-Id:,", status: "400"},
+			"no signature":           {headers: newWebhook, status: "401"},
+			"wrong new signature":    {headers: newWebhook + "Shopify-Hmac-Sha256:wrong", status: "401"},
+			"wrong X- signature":     {headers: newWebhook + newSignature + "X-Shopify-Hmac-Sha256:wrong", status: "401"},
 		} {
 			for _, e := range shopifyEndpoints(db, name) {
 				got := e.post(c.headers, "{}")
@@ -142,18 +142,18 @@ func TestShopifyWithAStoredKey(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db, _ := logged(open(t))
 		for name, c := range map[string]struct{ stored, headers, body, want string }{
-			"webhook ID, new name":   {"w", newWebhook + newEvent + newTopic, "{}", "replayed"},
-			"event ID":               {"t e", xEvent + xTopic, "{}", "replayed"},
-			"event ID, new name":     {"t e", newEvent + newTopic, "{}", "replayed"},
-			"gains a webhook ID":     {"t e", xWebhook + xEvent + xTopic, "{}", "replayed"},
-			"gains a new webhook ID": {"t e", newWebhook + newEvent + newTopic, "{}", "replayed"},
-			"stored doubled":         {"t e, e", xTopic + "X-Shopify-Event-Id:e, e", "{}", "replayed"},
-			"arrives doubled":        {"t e", xWebhook + xTopic + "X-Shopify-Event-Id:e, e", "{}", "replayed"},
-			"different topic":        {"other e", xEvent + xTopic, "{}", "processed"},
-			"different body":         {"t e", xEvent + xTopic, "[]", "422"},
-			"different body and ID":  {"t e", newWebhook + newEvent + newTopic, "[]", "processed"},
+			"webhook ID, new name":   {stored: "w", headers: newWebhook + newEvent + newTopic, body: "{}", want: "replayed"},
+			"event ID":               {stored: "t e", headers: xEvent + xTopic, body: "{}", want: "replayed"},
+			"event ID, new name":     {stored: "t e", headers: newEvent + newTopic, body: "{}", want: "replayed"},
+			"gains a webhook ID":     {stored: "t e", headers: xWebhook + xEvent + xTopic, body: "{}", want: "replayed"},
+			"gains a new webhook ID": {stored: "t e", headers: newWebhook + newEvent + newTopic, body: "{}", want: "replayed"},
+			"stored doubled":         {stored: "t e, e", headers: xTopic + "X-Shopify-Event-Id:e, e", body: "{}", want: "replayed"},
+			"arrives doubled":        {stored: "t e", headers: xWebhook + xTopic + "X-Shopify-Event-Id:e, e", body: "{}", want: "replayed"},
+			"different topic":        {stored: "other e", headers: xEvent + xTopic, body: "{}", want: "processed"},
+			"different body":         {stored: "t e", headers: xEvent + xTopic, body: "[]", want: "422"},
+			"different body and ID":  {stored: "t e", headers: newWebhook + newEvent + newTopic, body: "[]", want: "processed"},
 			// A documented limitation: the stored key does not contain the event ID.
-			"loses its webhook ID": {"w", xEvent + xTopic, "{}", "processed"},
+			"loses its webhook ID": {stored: "w", headers: xEvent + xTopic, body: "{}", want: "processed"},
 		} {
 			for _, e := range shopifyEndpoints(db, name) {
 				if _, err := idempotency.Do(db, e.source, c.stored, []byte("{}"), func(*gorm.DB) error { return nil }); err != nil {

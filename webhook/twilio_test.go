@@ -32,18 +32,24 @@ func TestTwilioURLs(t *testing.T) {
 			configured, signed, received string
 			status, runs                 int
 		}{
-			"fields":           {sms, sms + "?Body=YES", "/sms?Body=YES", 200, 1},
-			"retry policy":     {sms + "#rc=3&rp=ct,rt,5xx", sms, "/sms", 200, 1},
-			"credentials":      {"https://ann:pw@shop.example/sms", sms, "/sms", 200, 1},
-			"sorted":           {sms + "?t=7&k=otp", sms + "?t=7&k=otp", "/sms?k=otp&t=7", 200, 1},
-			"sorted, fields":   {sms + "?t=a%20b&k=1", sms + "?t=a%20b&k=1&Body=YES", "/sms?Body=YES&k=1&t=a+b", 200, 1},
-			"tenant":           {sms + "/{tenant}", sms + "/42", "/sms/42", 200, 1},
-			"different tenant": {sms + "/{tenant}", sms + "/42", "/sms/43", 401, 0},
-			"different value":  {sms + "?t=7&k=1", sms + "?t=7&k=1", "/sms?k=1&t=8", 401, 0},
-			"added value":      {sms + "?t=7", sms + "?t=7", "/sms?t=7&t=8", 401, 0},
-			"added field":      {sms + "?t=7", sms + "?t=7", "/sms?t=7&Body=YES", 401, 0},
-			"removed query":    {sms + "?t=7", sms + "?t=7", "/sms", 401, 0},
-			"different scheme": {"http://shop.example/sms", sms + "?Body=YES", "/sms?Body=YES", 401, 0},
+			"fields":       {configured: sms, signed: sms + "?Body=YES", received: "/sms?Body=YES", status: 200, runs: 1},
+			"retry policy": {configured: sms + "#rc=3&rp=ct,rt,5xx", signed: sms, received: "/sms", status: 200, runs: 1},
+			"credentials":  {configured: "https://ann:pw@shop.example/sms", signed: sms, received: "/sms", status: 200, runs: 1},
+			"sorted":       {configured: sms + "?t=7&k=otp", signed: sms + "?t=7&k=otp", received: "/sms?k=otp&t=7", status: 200, runs: 1},
+			"sorted, fields": {
+				configured: sms + "?t=a%20b&k=1",
+				signed:     sms + "?t=a%20b&k=1&Body=YES",
+				received:   "/sms?Body=YES&k=1&t=a+b",
+				status:     200,
+				runs:       1,
+			},
+			"tenant":           {configured: sms + "/{tenant}", signed: sms + "/42", received: "/sms/42", status: 200, runs: 1},
+			"different tenant": {configured: sms + "/{tenant}", signed: sms + "/42", received: "/sms/43", status: 401, runs: 0},
+			"different value":  {configured: sms + "?t=7&k=1", signed: sms + "?t=7&k=1", received: "/sms?k=1&t=8", status: 401, runs: 0},
+			"added value":      {configured: sms + "?t=7", signed: sms + "?t=7", received: "/sms?t=7&t=8", status: 401, runs: 0},
+			"added field":      {configured: sms + "?t=7", signed: sms + "?t=7", received: "/sms?t=7&Body=YES", status: 401, runs: 0},
+			"removed query":    {configured: sms + "?t=7", signed: sms + "?t=7", received: "/sms", status: 401, runs: 0},
+			"different scheme": {configured: "http://shop.example/sms", signed: sms + "?Body=YES", received: "/sms?Body=YES", status: 401, runs: 0},
 		} {
 			runs := 0
 			once := webhook.EventID(db, webhook.Twilio(c.configured, secret))
@@ -93,12 +99,12 @@ func TestTwilioGetsTwiMLForAnEmptySuccess(t *testing.T) {
 			handler http.Handler
 			want    string
 		}{
-			"nil":        {endpoint, empty},
-			"skipped":    {endpoint, empty},
-			"stored":     {endpoint, empty},
-			"middleware": {middleware, empty},
-			"no content": {endpoint, "204  "},
-			"content":    {endpoint, `200 application/json "STOP"`},
+			"nil":        {handler: endpoint, want: empty},
+			"skipped":    {handler: endpoint, want: empty},
+			"stored":     {handler: endpoint, want: empty},
+			"middleware": {handler: middleware, want: empty},
+			"no content": {handler: endpoint, want: "204  "},
+			"content":    {handler: endpoint, want: `200 application/json "STOP"`},
 		} {
 			for range 2 {
 				w := getFromTwilio(c.handler, id, address+"?Body=STOP", "/?Body=STOP")

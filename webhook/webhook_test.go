@@ -123,15 +123,23 @@ func TestAPI(t *testing.T) {
 			status                         int
 			text                           string
 		}{
-			{"POST", "/a", "me", "1", "201", 201, "run 1 1a=b"},
-			{"POST", "/a", "me", "1", "201", 201, "run 1 1true"},
-			{"POST", "/a", "you", "1", "201", 201, "run 2 2a=b"},
-			{"POST", "/b", "me", "1", "201", 201, "run 3 3a=b"},
-			{"PUT", "/a", "me", "1", "404", 404, "run 4 4a=b"},
-			{"PUT", "/a", "me", "1", "404", 404, "run 4 4true"},
-			{"POST", "/a", "me", "2", "401", 401, "run 5 5a=b"},
-			{"POST", "/a", "me", "2", "401", 401, "run 6 6a=b"},
-			{"POST", "/a", "me", "1", "202", 422, `{"title":"Unprocessable Entity","status":422,"detail":"This id came before with another payload, or for another request."}`},
+			{method: "POST", path: "/a", owner: "me", key: "1", body: "201", status: 201, text: "run 1 1a=b"},
+			{method: "POST", path: "/a", owner: "me", key: "1", body: "201", status: 201, text: "run 1 1true"},
+			{method: "POST", path: "/a", owner: "you", key: "1", body: "201", status: 201, text: "run 2 2a=b"},
+			{method: "POST", path: "/b", owner: "me", key: "1", body: "201", status: 201, text: "run 3 3a=b"},
+			{method: "PUT", path: "/a", owner: "me", key: "1", body: "404", status: 404, text: "run 4 4a=b"},
+			{method: "PUT", path: "/a", owner: "me", key: "1", body: "404", status: 404, text: "run 4 4true"},
+			{method: "POST", path: "/a", owner: "me", key: "2", body: "401", status: 401, text: "run 5 5a=b"},
+			{method: "POST", path: "/a", owner: "me", key: "2", body: "401", status: 401, text: "run 6 6a=b"},
+			{
+				method: "POST",
+				path:   "/a",
+				owner:  "me",
+				key:    "1",
+				body:   "202",
+				status: 422,
+				text:   `{"title":"Unprocessable Entity","status":422,"detail":"This id came before with another payload, or for another request."}`,
+			},
 		} {
 			w := send(handler, c.method, c.path, c.body, "Authorization", c.owner, "Idempotency-Key", c.key)
 			headers := w.Header().Get("X-Run") + w.Header().Get("Set-Cookie") + w.Header().Get("Idempotent-Replayed")
