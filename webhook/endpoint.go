@@ -188,8 +188,8 @@ func failureLine(r *http.Request, event Event, status int, err error) string {
 	return line
 }
 
-// observe calls Config.Observe for a request that [idempotency.Do] did not observe. Like Do, it recovers from a panic in
-// the callback.
+// observe calls Config.Observe for a request that [idempotency.Do] did not observe. Like Do, it recovers from a panic
+// in the callback.
 func (e endpoint) observe(ctx context.Context, observation idempotency.Observation) {
 	if e.config.Observe == nil {
 		return

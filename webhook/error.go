@@ -27,8 +27,8 @@ var (
 )
 
 // Error responds to a failed request with problem details (RFC 9457). It is for handlers that call [idempotency.Do]
-// directly. Any error for which a retry could succeed gets a 5xx status, because several webhook providers drop an event
-// after a 4xx:
+// directly. Any error for which a retry could succeed gets a 5xx status, because several webhook providers drop an
+// event after a 4xx:
 //
 //   - 503 with Retry-After while another delivery of the event is in flight, or 409 if the request has an
 //     Idempotency-Key header

@@ -12,8 +12,8 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// EventID returns middleware for an existing webhook endpoint. Each event is processed once. Duplicates skip the handler
-// and receive the stored response, with the header Idempotent-Replayed: true:
+// EventID returns middleware for an existing webhook endpoint. Each event is processed once. Duplicates skip the
+// handler and receive the stored response, with the header Idempotent-Replayed: true:
 //
 //	mux.Handle("POST /webhooks/stripe", webhook.EventID(db, webhook.Stripe(secret))(existing))
 //
@@ -34,9 +34,9 @@ import (
 // an ID, with a warning in the log, unless Sender.RequestID or Sender.Handshake is set. To deduplicate callbacks that
 // have their ID in the URL, set Sender.RequestID.
 //
-// The handler keeps running if the provider stops waiting, and the next delivery receives the stored response. Transient
-// database failures are retried only until the handler starts, because it runs at most once per request. For a provider
-// that never redelivers, such as GitHub, use [Handler].
+// The handler keeps running if the provider stops waiting, and the next delivery receives the stored response.
+// Transient database failures are retried only until the handler starts, because it runs at most once per request. For
+// a provider that never redelivers, such as GitHub, use [Handler].
 //
 // EventID panics for an invalid configuration, like Handler.
 func EventID(db *gorm.DB, sender Sender, opts ...idempotency.Option) func(http.Handler) http.Handler {

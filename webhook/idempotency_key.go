@@ -58,8 +58,8 @@ func MaxBody(limit int64) Option { return func(s *settings) { s.maxBody = limit 
 // and the log explains why.
 //
 //   - A response below 500 commits the handler's writes and is stored.
-//   - 401, 403, 408, 425 and 429 roll back and release the key, so that a retry with a new token does not receive the old
-//     rejection.
+//   - 401, 403, 408, 425 and 429 roll back and release the key, so that a retry with a new token does not receive the
+//     old rejection.
 //   - A 5xx response, a panic or a client disconnect rolls back. A retry runs the handler.
 //   - A failed gRPC, gRPC-Web or Connect streaming call is rolled back, although its HTTP status is 200.
 //   - [CommitIf] replaces the first two rules.
@@ -68,9 +68,9 @@ func MaxBody(limit int64) Option { return func(s *settings) { s.maxBody = limit 
 // middleware. Cookies set by the handler are not replayed, because they may be session cookies.
 //
 // A retry must have the same query and body. Multipart forms are compared by their fields and files, regardless of the
-// boundary, and other bodies byte for byte. If clients serialize their JSON differently for a retry, set a JSONDigest for
-// the source "http" in Config.Sources. Protobuf has no stable encoding, notably of map fields: clients must resend the
-// same bytes, or marshal deterministically.
+// boundary, and other bodies byte for byte. If clients serialize their JSON differently for a retry, set a JSONDigest
+// for the source "http" in Config.Sources. Protobuf has no stable encoding, notably of map fields: clients must resend
+// the same bytes, or marshal deterministically.
 //
 // owner returns a stable identifier of the caller, such as a customer ID. Keys are scoped to their owner, method and
 // path, so that one caller never receives another's response. Do not use an access token, because it changes, and make
@@ -157,8 +157,8 @@ func keyNamespace(r *http.Request, owner string) string {
 	return namespace
 }
 
-// parseKey returns the key in an Idempotency-Key header. It accepts a quoted string, as the IETF draft specifies, and an
-// unquoted one, as most clients send. A proxy may have joined identical lines into one.
+// parseKey returns the key in an Idempotency-Key header. It accepts a quoted string, as the IETF draft specifies, and
+// an unquoted one, as most clients send. A proxy may have joined identical lines into one.
 func parseKey(lines []string) (string, error) {
 	if len(lines) != 1 {
 		return "", fmt.Errorf("%w: the header %s comes %d times", idempotency.ErrInvalidKey, keyHeader, len(lines))

@@ -35,7 +35,8 @@ type wrappedHandler struct {
 
 // serve runs the handler for the first request of a delivery, and replays the stored response to its duplicates.
 func (h *wrappedHandler) serve(w http.ResponseWriter, r *http.Request, d delivery) {
-	if state := enclosingState(r.Context(), d); state != nil {
+	state := enclosingState(r.Context(), d)
+	if state != nil {
 		h.serveNested(w, r, d, state)
 		return
 	}

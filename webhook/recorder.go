@@ -201,8 +201,8 @@ func (rec *recorder) collectTrailers() {
 	}
 }
 
-// close stops recording. If finish was not called, the handler has panicked. Echo responds to a panic through the writer
-// that the middleware gave it, so its writes are then passed through to the underlying writer.
+// close stops recording. If finish was not called, the handler has panicked. Echo responds to a panic through the
+// writer that the middleware gave it, so its writes are then passed through to the underlying writer.
 func (rec *recorder) close() {
 	rec.mu.Lock()
 	defer rec.mu.Unlock()

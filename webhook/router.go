@@ -8,9 +8,9 @@ import (
 )
 
 // The middleware stores the response that the handler writes to its http.ResponseWriter. The usual adapters for
-// net/http middleware in gin, Echo and Fiber let the response, or the handler's error, bypass that writer. The handler's
-// writes could then be committed without their response, or a response stored without its writes. This file detects
-// those adapters, so that the first request is rolled back with an error that explains the fix.
+// net/http middleware in gin, Echo and Fiber let the response, or the handler's error, bypass that writer. The
+// handler's writes could then be committed without their response, or a response stored without its writes. This file
+// detects those adapters, so that the first request is rolled back with an error that explains the fix.
 
 const routerAdvice = `; gin, Echo and Fiber need the lines of docs/handlers.md, "Routers"`
 

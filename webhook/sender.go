@@ -103,8 +103,8 @@ type Reply struct {
 	Warning string
 }
 
-// parse verifies a request and finds its event ID, or the reply if it is not an event. It returns the event even with an
-// error, so that the failure can be logged.
+// parse verifies a request and finds its event ID, or the reply if it is not an event. It returns the event even with
+// an error, so that the failure can be logged.
 func (s Sender) parse(r *http.Request, body []byte) (Event, *Reply, error) {
 	event := Event{Source: s.Source, Header: r.Header, Body: body, URL: r.URL}
 	var reply *Reply

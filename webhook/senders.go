@@ -74,8 +74,8 @@ func gitHubReply(header http.Header, _ []byte) *Reply {
 	return nil
 }
 
-// Slack verifies the X-Slack-Signature header of the Events API, which must be at most five minutes old. The ID combines
-// the event ID and the app ID from the body, because a message that mentions two apps has one event ID.
+// Slack verifies the X-Slack-Signature header of the Events API, which must be at most five minutes old. The ID
+// combines the event ID and the app ID from the body, because a message that mentions two apps has one event ID.
 //
 // Slack's url_verification challenge gets its response, and is not treated as an event. Neither is app_rate_limited,
 // which logs a warning.
@@ -142,9 +142,9 @@ func Paddle(secrets ...string) Sender {
 	}
 }
 
-// Square verifies the X-Square-HmacSha256-Signature header, which covers the URL and the body, and takes the ID from the
-// body. address is the notification URL, exactly as configured at Square. A test notification is acknowledged, and is
-// not treated as an event.
+// Square verifies the X-Square-HmacSha256-Signature header, which covers the URL and the body, and takes the ID from
+// the body. address is the notification URL, exactly as configured at Square. A test notification is acknowledged, and
+// is not treated as an event.
 func Square(address string, secrets ...string) Sender {
 	requireSecrets("Square", secrets)
 	requireURL("Square", address)

@@ -33,7 +33,8 @@ func sign(prefix, body string) []byte {
 	return hash.Sum(nil)
 }
 
-// signStandard returns a signer for Standard Webhooks. prefix selects the specification's header names or those of Svix.
+// signStandard returns a signer for Standard Webhooks. prefix selects the specification's header names or those of
+// Svix.
 func signStandard(prefix string) func(r *http.Request, id, body string, at time.Time) {
 	return func(r *http.Request, id, body string, at time.Time) {
 		key, _ := standardwebhooks.NewWebhook(secret)

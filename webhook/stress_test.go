@@ -17,9 +17,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// Each provider makes 1,000 deliveries, 20 per event. A tenth of the handler runs fail, and all database connections are
-// terminated midway. Each event must insert one row and always get the same final status. GitHub instead delivers each
-// of 1,000 events once, and never redelivers.
+// Each provider makes 1,000 deliveries, 20 per event. A tenth of the handler runs fail, and all database connections
+// are terminated midway. Each event must insert one row and always get the same final status. GitHub instead delivers
+// each of 1,000 events once, and never redelivers.
 func TestStressEachSender(t *testing.T) {
 	t.Parallel()
 	const deliveries = 1000

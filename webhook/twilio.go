@@ -88,8 +88,8 @@ func twilioURLs(configured *url.URL, r *http.Request) []string {
 	return urls
 }
 
-// restoreQuery reverses reordering and re-encoding of the configured parameters: it returns the configured query followed
-// by the parameters that Twilio added. It returns received if the result would have a different meaning.
+// restoreQuery reverses reordering and re-encoding of the configured parameters: it returns the configured query
+// followed by the parameters that Twilio added. It returns received if the result would have a different meaning.
 func restoreQuery(configured, received string) string {
 	own, err := url.ParseQuery(configured)
 	if err != nil || len(own) == 0 {

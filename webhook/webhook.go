@@ -65,8 +65,8 @@ type Event struct {
 }
 
 // Decode unmarshals the JSON body into v, like json.Unmarshal. If a handler returns Decode's error, its transaction is
-// rolled back. The response is then 400 if the body is not valid JSON, and otherwise 500, because a corrected version of
-// the application may be able to decode a redelivery.
+// rolled back. The response is then 400 if the body is not valid JSON, and otherwise 500, because a corrected version
+// of the application may be able to decode a redelivery.
 func (e Event) Decode(v any) error {
 	err := json.Unmarshal(e.Body, v)
 	if err == nil {
@@ -85,8 +85,8 @@ func (e Event) Decode(v any) error {
 //
 // If handle returns an error, nothing is stored, and the provider receives the response of [Error] so that it
 // redelivers the event. Some providers, such as GitHub, never redeliver, so Handler itself retries handle after a
-// transient database failure such as a deadlock or a lost connection. It retries for up to 8 seconds, and only while the
-// provider is waiting. A request that fails verification or is not an event opens no transaction.
+// transient database failure such as a deadlock or a lost connection. It retries for up to 8 seconds, and only while
+// the provider is waiting. A request that fails verification or is not an event opens no transaction.
 //
 // Each failed or rejected event is logged to db's logger, with its source, ID, status and reason.
 //
