@@ -25,17 +25,17 @@ func (s *Scope) WriteExpired(err error, callers []uintptr) {
 	}
 }
 
-// noteExpiredStatement records a GORM write of a handler that has failed, and whose context has ended.
-func noteExpiredStatement(db *gorm.DB, operation string) {
+// recordExpiredStatement records a GORM write of a handler that has failed, and whose context has ended.
+func recordExpiredStatement(db *gorm.DB, operation string) {
 	ctx := db.Statement.Context
 	if db.Error == nil || Idle() || db.DryRun || ctx == nil || ctx.Err() == nil {
 		return
 	}
 	beginsTransaction := sqltext.SyntaxOf(db.Name()).IsSavepoint(db.Statement.SQL.String())
-	if reads(db, operation) && !beginsTransaction {
+	if isRead(db, operation) && !beginsTransaction {
 		return
 	}
-	part, _ := find(db)
+	part, _ := findSubtx(db)
 	if part == nil {
 		return
 	}
@@ -44,9 +44,9 @@ func noteExpiredStatement(db *gorm.DB, operation string) {
 	}
 }
 
-// noteBegin is called after a transaction has begun in the handler. If one has expired at the same line, this may be its
+// recordBegin is called after a transaction has begun in the handler. If one has expired at the same line, this may be its
 // retry. tx is nil for a savepoint on the handler's own handle.
-func (s *Scope) noteBegin(tx *sql.Tx) {
+func (s *Scope) recordBegin(tx *sql.Tx) {
 	if !s.hasExpiredWrites() {
 		return
 	}
@@ -54,7 +54,7 @@ func (s *Scope) noteBegin(tx *sql.Tx) {
 	part := sharedtx.SubtxOf(tx)
 	s.failed.update(func(failed *failedStatement) {
 		if failed.site == site {
-			failed.begunAgain = true
+			failed.restarted = true
 			failed.retryTx = part
 		}
 	})
@@ -68,7 +68,7 @@ func (s *Scope) forgetExpiredWrites(statement sharedtx.Statement) {
 	}
 	syntax := s.Dialect.Syntax()
 	if syntax.IsSavepoint(statement.Query) {
-		s.noteBegin(nil)
+		s.recordBegin(nil)
 		return
 	}
 	if syntax.IsRead(statement.Query) {
@@ -77,7 +77,7 @@ func (s *Scope) forgetExpiredWrites(statement sharedtx.Statement) {
 	lines := gormconn.CallLines(gormconn.Callers())
 	s.failed.remove(func(failed failedStatement) bool {
 		depth := slices.Index(lines, failed.site)
-		inRetriedFunction := failed.begunAgain && depth > 0
+		inRetriedFunction := failed.restarted && depth > 0
 		inRetriedTx := failed.retryTx != nil && statement.Subtx.Within(failed.retryTx)
 		return depth == 0 || inRetriedFunction || inRetriedTx
 	})

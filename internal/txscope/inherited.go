@@ -22,19 +22,19 @@ import (
 func scopeByGoroutine(ctx context.Context) *Scope {
 	inherited := OwnerOf(sharedtx.Current())
 	if inherited == nil {
-		return onStack()
+		return scopeOnStack()
 	}
-	if isOtherWork(ctx, inherited.callers()) && onStack() == nil {
+	if isOtherWork(ctx, inherited.callerLineages()) && scopeOnStack() == nil {
 		return nil
 	}
 	return inherited
 }
 
-// callers returns the contexts with which this delivery and those around it were called.
-func (s *Scope) callers() []lineage.Lineage {
+// callerLineages returns the contexts with which this delivery and those around it were called.
+func (s *Scope) callerLineages() []lineage.Lineage {
 	s.lineagesOnce.Do(func() {
 		for scope := s; scope != nil; scope = scope.Outer() {
-			caller := lineage.Of(scope.caller)
+			caller := lineage.Of(scope.callerCtx)
 			caller.ServesRequest = scope.callerOrigin.ServesRequest()
 			s.lineages = append(s.lineages, caller)
 		}
@@ -60,7 +60,7 @@ func warnOfAmbiguousWrite(db *gorm.DB, operation string) {
 	if s == nil || s.Returned() || db.Statement.Context.Value(scopeKey{}) != nil {
 		return
 	}
-	if s.Database() != gormconn.ConnOf(db) || reads(db, operation) || slices.ContainsFunc(s.callers(), lineage.Lineage.HasValues) {
+	if s.Database() != gormconn.ConnOf(db) || isRead(db, operation) || slices.ContainsFunc(s.callerLineages(), lineage.Lineage.HasValues) {
 		return
 	}
 	s.Owner.WarnAmbiguousWrite(gormconn.Line(gormconn.Callers()))
@@ -95,7 +95,7 @@ func (w *writeSites) all() []string {
 	return slices.Clone(w.lines)
 }
 
-func (s *Scope) noteInheritedWrite(ctx context.Context, statement sharedtx.Statement) {
+func (s *Scope) recordInheritedWrite(ctx context.Context, statement sharedtx.Statement) {
 	if !statement.ViaOtherHandle || ctx.Value(scopeKey{}) != nil {
 		return
 	}
@@ -103,13 +103,13 @@ func (s *Scope) noteInheritedWrite(ctx context.Context, statement sharedtx.State
 	if s.Dialect.Syntax().IsRead(query) || sqltext.IsLockingRead(query) || s.Dialect.Syntax().IsSavepoint(query) {
 		return
 	}
-	if merelyStarted(ctx) {
+	if inheritedFromGoroutine(ctx) {
 		s.inheritedWrites.add(gormconn.Line(gormconn.Callers()))
 	}
 }
 
-// passOnInheritedWrites leaves the writes of a successful handler to the handler around it, which may still fail.
-func (s *Scope) passOnInheritedWrites() {
+// propagateInheritedWrites leaves the writes of a successful handler to the handler around it, which may still fail.
+func (s *Scope) propagateInheritedWrites() {
 	if outer := s.Outer(); outer != nil {
 		for _, line := range s.inheritedWrites.all() {
 			outer.inheritedWrites.add(line)
@@ -122,7 +122,7 @@ func (s *Scope) logDiscardedWrites() {
 	if len(lines) == 0 {
 		return
 	}
-	s.Tx.Logger.Warn(Detach(s.caller), "idempotency: the rollback of %v discarded writes at %s, which joined its transaction "+
+	s.Tx.Logger.Warn(Detach(s.callerCtx), "idempotency: the rollback of %v discarded writes at %s, which joined its transaction "+
 		"only because the handler started their goroutine; if they belong to other work, use WithoutScope or Config.ContextOnly",
 		s.Key.Key, strings.Join(lines, ", "))
 }

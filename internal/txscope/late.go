@@ -12,10 +12,12 @@ import (
 // A failed handler runs again with the next delivery, and so does the work that it left behind. A write that arrives
 // after the rollback would therefore happen twice.
 
-const lateWrite = "the handler has failed and was rolled back, and the next delivery repeats this write; " +
+const reasonLateWrite = "the handler has failed and was rolled back, and the next delivery repeats this write; " +
 	"use idempotency.WithoutScope for a write that must survive the failure"
 
-func (s *Scope) asFailed() failedHandler { return failedHandler{key: s.Key.Key, callers: s.callers()} }
+func (s *Scope) asFailed() failedHandler {
+	return failedHandler{key: s.Key.Key, callers: s.callerLineages()}
+}
 
 // failOnLaterRollback treats a nested handler that has succeeded as failed once the outer one rolls its key back.
 func (s *Scope) failOnLaterRollback() {
@@ -30,7 +32,7 @@ func (s *Scope) failOnLaterRollback() {
 
 // RejectLateWrite implements sharedtx.Supervisor.
 func (s *Scope) RejectLateWrite(query string) error {
-	return s.Owner.RejectionError("raw", sqltext.WrittenTable(query), lateWrite)
+	return s.Owner.RejectionError("raw", sqltext.WrittenTable(query), reasonLateWrite)
 }
 
 // RejectLate returns err if a handle comes from a handler that has failed. part is the handle's, as Find has returned
@@ -51,8 +53,8 @@ func (r Router) rejectFailedContext(db *gorm.DB, operation string) {
 	if db.Error != nil || db.Statement.Context == nil {
 		return
 	}
-	if s := failedScope(db.Statement.Context); s != nil && !reads(db, operation) {
-		_ = db.AddError(r.RejectionError(s.Key.Key, operation, tableOf(db), lateWrite))
+	if s := failedScope(db.Statement.Context); s != nil && !isRead(db, operation) {
+		_ = db.AddError(r.RejectionError(s.Key.Key, operation, tableOf(db), reasonLateWrite))
 	}
 }
 
@@ -71,10 +73,10 @@ func failedScope(ctx context.Context) *Scope {
 // target is where the statement would run, or nil. Determine it first: the goroutine's handler may fail meanwhile.
 func (r Router) rejectOrphan(db *gorm.DB, operation string, target *sharedtx.Subtx) {
 	failed, orphan := orphanOf(db, target)
-	if !orphan || db.Error != nil || reads(db, operation) {
+	if !orphan || db.Error != nil || isRead(db, operation) {
 		return
 	}
-	err := r.RejectionError(failed.key, operation, tableOf(db), lateWrite)
+	err := r.RejectionError(failed.key, operation, tableOf(db), reasonLateWrite)
 	detachOrphan(target, err)
 	_ = db.AddError(err)
 }
@@ -91,7 +93,7 @@ func orphanOf(db *gorm.DB, target *sharedtx.Subtx) (_ failedHandler, orphan bool
 	}
 	owner := OwnerOf(target)
 	hasAnotherHandlersHandle := owner != nil && !target.RolledBack() && !sharedtx.Current().Within(owner.Subtx)
-	runsAHandler := onStack() != nil // pprof.Do with the failed handler's context leaves its labels behind.
+	runsAHandler := scopeOnStack() != nil // pprof.Do with the failed handler's context leaves its labels behind.
 	return failed, !hasAnotherHandlersHandle && !runsAHandler
 }
 
@@ -103,6 +105,6 @@ func detachOrphan(target *sharedtx.Subtx, err error) {
 		return
 	}
 	for _, s := range running.handlersOutside(target) {
-		s.refused.CompareAndSwap(nil, &err)
+		s.rejection.CompareAndSwap(nil, &err)
 	}
 }

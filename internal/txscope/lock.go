@@ -20,7 +20,7 @@ func Lock(ctx context.Context, locker sync.Locker) (unlock func()) {
 	if s == nil {
 		// Despite WithoutScope or ContextOnly, the handler's goroutine may write through its tx, and must not wait for
 		// its own delivery.
-		s = anyOnStack()
+		s = anyScopeOnStack()
 	}
 	if s == nil || s.Tx == nil {
 		return applock.Lock(locker, sharedtx.GoroutineID())
@@ -42,8 +42,8 @@ func (s *Scope) NeedsCurrentReads() bool {
 	return maybeRepeatableRead && s.Tx != nil && s.outermost().criticalSections.Load() > 0
 }
 
-// noteCallerGoroutine records the calling goroutine if Lock may need it. Finding its number is too slow to do always.
-func (s *Scope) noteCallerGoroutine() {
+// recordCallerGoroutine records the calling goroutine if Lock may need it. Finding its number is too slow to do always.
+func (s *Scope) recordCallerGoroutine() {
 	s.callerGoroutine = s.Subtx.BeginGoroutine()
 	if s.callerGoroutine == 0 && applock.HeldOutsideHandlers() {
 		s.callerGoroutine = sharedtx.GoroutineID()
@@ -67,7 +67,7 @@ func (s *Scope) locks() *applock.Transaction {
 	}
 	if err := t.AfterEnd(release); err != nil {
 		err = fmt.Errorf("idempotency: Lock cannot hold the mutex until the caller's transaction ends; call Do outside that transaction: %w", err)
-		s.refused.CompareAndSwap(nil, &err)
+		s.rejection.CompareAndSwap(nil, &err)
 		release()
 	}
 	return locks

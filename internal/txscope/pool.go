@@ -16,10 +16,10 @@ import (
 func WrapPool(db *gorm.DB) {
 	switch conns := db.ConnPool.(type) {
 	case *sql.DB:
-		db.ConnPool = &gormconn.Pool{DB: conns, Home: home, BeginTxFunc: beginTx, Prepared: prepared}
+		db.ConnPool = &gormconn.Pool{DB: conns, ResolveFunc: resolvePool, BeginTxFunc: beginTx, PrepareFunc: prepare}
 	case *gorm.PreparedStmtDB:
 		if plain, ok := conns.ConnPool.(*sql.DB); ok {
-			conns.ConnPool = &gormconn.Pool{DB: plain, Home: home, BeginTxFunc: beginTx, Prepared: prepared}
+			conns.ConnPool = &gormconn.Pool{DB: plain, ResolveFunc: resolvePool, BeginTxFunc: beginTx, PrepareFunc: prepare}
 		}
 	}
 	if db.Statement != nil {
@@ -27,9 +27,9 @@ func WrapPool(db *gorm.DB) {
 	}
 }
 
-// home is where a call on the application's pool belongs. In a handler, db.Connection gets a connection that is the
+// resolvePool is where a call on the application's pool belongs. In a handler, db.Connection gets a connection that is the
 // handler's transaction: in a pool of one it would wait for its own caller.
-func home(ctx context.Context, pool *sql.DB) (at *sql.DB, done func()) {
+func resolvePool(ctx context.Context, pool *sql.DB) (at *sql.DB, done func()) {
 	if ctx == nil { // asked by GORM for the pool itself
 		if Idle() || !gormconn.CalledBy(8, "gorm.io/gorm.(*DB).Connection") {
 			return pool, func() {}
@@ -37,7 +37,7 @@ func home(ctx context.Context, pool *sql.DB) (at *sql.DB, done func()) {
 		ctx = context.Background()
 	}
 	for s := FromContext(ctx); s != nil && s.Database() == gorm.ConnPool(pool) && !s.InStatement(); s = FromContext(ctx) {
-		if at := s.admit(); at != nil {
+		if at := s.acquirePool(); at != nil {
 			return at, s.Subtx.Release
 		}
 	}
@@ -46,7 +46,7 @@ func home(ctx context.Context, pool *sql.DB) (at *sql.DB, done func()) {
 
 // beginTx begins a transaction where it belongs, and tells a handler if that fails because ctx has ended.
 func beginTx(ctx context.Context, pool *sql.DB, options *sql.TxOptions) (*sql.Tx, error) {
-	at, done := home(ctx, pool)
+	at, done := resolvePool(ctx, pool)
 	defer done()
 	tx, err := at.BeginTx(ctx, options)
 	readOnly := options != nil && options.ReadOnly
@@ -55,59 +55,59 @@ func beginTx(ctx context.Context, pool *sql.DB, options *sql.TxOptions) (*sql.Tx
 	}
 	switch s := OwnerOf(sharedtx.SubtxOf(at)); {
 	case err == nil:
-		s.noteBegin(tx)
+		s.recordBegin(tx)
 	case ctx.Err() != nil:
 		s.WriteExpired(ctx.Err(), gormconn.Callers())
 	}
 	return tx, err
 }
 
-// admit is the handler's transaction as a pool, for one statement. If the handler has returned a moment ago, it waits
+// acquirePool is the handler's transaction as a pool, for one statement. If the handler has returned a moment ago, it waits
 // for the end of the transaction, and is nil: the statement has to look again where it belongs.
-func (s *Scope) admit() *sql.DB {
+func (s *Scope) acquirePool() *sql.DB {
 	at := s.Subtx.Acquire()
 	if at == nil {
-		s.open.Wait()
+		s.txOpen.Wait()
 	}
 	return at
 }
 
-// admission is the key, in the settings of a GORM statement, of the part that has admitted it.
-type admission struct{ of *gorm.Statement }
+// attachmentKey is the key, in the settings of a GORM statement, of the part that has admitted it.
+type attachmentKey struct{ of *gorm.Statement }
 
-// admissions counts them, since a look into empty settings allocates.
-var admissions atomic.Int32
+// attachedStatements counts them, since a look into empty settings allocates.
+var attachedStatements atomic.Int32
 
-// take is admit for a GORM statement, until dismiss.
-func (s *Scope) take(db *gorm.DB) bool {
-	at := s.admit()
+// attachStatement is admit for a GORM statement, until dismiss.
+func (s *Scope) attachStatement(db *gorm.DB) bool {
+	at := s.acquirePool()
 	if at != nil {
-		dismiss(db)
-		admissions.Add(1)
+		releaseStatement(db)
+		attachedStatements.Add(1)
 		db.Statement.ConnPool = at
-		db.Statement.Settings.Store(admission{db.Statement}, s.Subtx)
+		db.Statement.Settings.Store(attachmentKey{db.Statement}, s.Subtx)
 	}
 	return at != nil
 }
 
-func dismiss(db *gorm.DB) {
-	if admissions.Load() == 0 {
+func releaseStatement(db *gorm.DB) {
+	if attachedStatements.Load() == 0 {
 		return
 	}
-	if part, admitted := db.Statement.Settings.LoadAndDelete(admission{db.Statement}); admitted {
-		admissions.Add(-1)
+	if part, admitted := db.Statement.Settings.LoadAndDelete(attachmentKey{db.Statement}); admitted {
+		attachedStatements.Add(-1)
 		part.(*sharedtx.Subtx).Release()
 	}
 }
 
-// prepared prepares a statement on the application's pool. What GORM's cache asks for is kept for everybody, and must
+// prepare prepares a statement on the application's pool. What GORM's cache asks for is kept for everybody, and must
 // not be the handler's: whoever runs it in a handler writes outside. GORM does not ask again for what it has, so not
 // all of that is found.
-func prepared(ctx context.Context, pool *sql.DB, query string) (*sql.Stmt, error) {
+func prepare(ctx context.Context, pool *sql.DB, query string) (*sql.Stmt, error) {
 	if Idle() {
 		return pool.PrepareContext(ctx, query)
 	}
-	at, done := home(ctx, pool)
+	at, done := resolvePool(ctx, pool)
 	defer done()
 	if at == pool || !gormconn.CachesStatement() {
 		return at.PrepareContext(ctx, query)
@@ -118,9 +118,9 @@ func prepared(ctx context.Context, pool *sql.DB, query string) (*sql.Stmt, error
 	return nil, FromContext(ctx).Reject("raw", sqltext.WrittenTable(query), gormconn.ReasonBypassesTx)
 }
 
-// leadOutOfCache puts the handler's transaction in the place of GORM's cache of prepared statements, for callbacks that
+// bypassStatementCache puts the handler's transaction in the place of GORM's cache of prepared statements, for callbacks that
 // use a statement's connection themselves. Without a cache, the pool itself finds the handler.
-func leadOutOfCache(db *gorm.DB) {
+func bypassStatementCache(db *gorm.DB) {
 	if Idle() || db.DryRun || !gormconn.IsUnwrapped(db.Statement.ConnPool) {
 		return
 	}
@@ -130,7 +130,7 @@ func leadOutOfCache(db *gorm.DB) {
 		if sharedtx.SubtxOf(conn) != nil {
 			db.Statement.ConnPool = conn
 		} else if s := FromContext(db.Statement.Context); s != nil && s.Database() == conn && !s.InStatement() {
-			s.take(db)
+			s.attachStatement(db)
 		}
 	}
 }

@@ -42,16 +42,16 @@ func Idle() bool { return running.count.Load() == 0 }
 func (r *registry) add(s *Scope) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if s.number = 1 + slices.Index(r.handlers[1:], nil); s.number == 0 {
-		s.number = len(r.handlers)
+	if s.stackID = 1 + slices.Index(r.handlers[1:], nil); s.stackID == 0 {
+		s.stackID = len(r.handlers)
 		r.handlers = append(r.handlers, nil)
 	}
-	r.handlers[s.number] = s
+	r.handlers[s.stackID] = s
 	if s.Standalone.Conn != nil {
 		s.Standalone.calls = 1
 		r.transactions[s.Standalone.Conn] = &s.Standalone
 	}
-	s.open.Add(1)
+	s.txOpen.Add(1)
 	r.count.Add(1)
 	if !s.ContextOnly {
 		r.byGoroutine.Add(1)
@@ -62,7 +62,7 @@ func (r *registry) add(s *Scope) {
 func (r *registry) remove(s *Scope) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.handlers[s.number] = nil
+	r.handlers[s.stackID] = nil
 	if s.Standalone.Conn != nil {
 		delete(r.transactions, s.Standalone.Conn)
 	}
@@ -101,8 +101,8 @@ func transactionOf(conn gorm.ConnPool) *transaction {
 	return running.transactions[conn]
 }
 
-// lend is the transaction that a caller has begun, for as long as there are calls in it.
-func (r *registry) lend(conn gorm.ConnPool, server store.Dialect) *transaction {
+// acquireTx is the transaction that a caller has begun, for as long as there are calls in it.
+func (r *registry) acquireTx(conn gorm.ConnPool, server store.Dialect) *transaction {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	t := r.transactions[conn]
@@ -115,8 +115,8 @@ func (r *registry) lend(conn gorm.ConnPool, server store.Dialect) *transaction {
 	return t
 }
 
-// giveBack reports whether that was the last call in the transaction.
-func (r *registry) giveBack(t *transaction) bool {
+// releaseTx reports whether that was the last call in the transaction.
+func (r *registry) releaseTx(t *transaction) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	t.calls--
@@ -126,8 +126,8 @@ func (r *registry) giveBack(t *transaction) bool {
 	return t.calls == 0
 }
 
-// hold notes that a call in a transaction has a key. It returns false if a handler in the transaction has it already.
-func hold(part *sharedtx.Subtx, key Key) bool {
+// lockKey notes that a call in a transaction has a key. It returns false if a handler in the transaction has it already.
+func lockKey(part *sharedtx.Subtx, key Key) bool {
 	if Holds(part, key) {
 		return false
 	}
@@ -135,7 +135,7 @@ func hold(part *sharedtx.Subtx, key Key) bool {
 	return !taken
 }
 
-func letGo(part *sharedtx.Subtx, key Key) { joinedKeys(part).Delete(key) }
+func unlockKey(part *sharedtx.Subtx, key Key) { joinedKeys(part).Delete(key) }
 
 // joinedKeys returns the keys that calls hold in part's transaction. It may have ended: a call on another goroutine can
 // outlive the handler around it.

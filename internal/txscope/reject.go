@@ -10,29 +10,29 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
-// forbids says why a statement must not run in a part of a handler's work: it would end the transaction, or change the
+// checkAllowed says why a statement must not run in a part of a handler's work: it would end the transaction, or change the
 // keys. A handler that deletes its own key has its effect again at the next delivery.
-func (r Router) forbids(part *sharedtx.Subtx, db *gorm.DB, operation string) error {
+func (r Router) checkAllowed(part *sharedtx.Subtx, db *gorm.DB, operation string) error {
 	s := OwnerOf(part)
 	if s == nil {
 		return nil
 	}
 	if text := db.Statement.SQL.String(); text != "" {
 		if word, ends := s.Dialect.TxControl(text); ends {
-			return s.refuse(db, operation, word+" inside a handler, whose transaction begins and ends with the handler")
+			return s.rejectStatement(db, operation, word+" inside a handler, whose transaction begins and ends with the handler")
 		}
 		if schema, _ := splitTable(s.Key.Table); schema == "" && sqltext.SetsSearchPath(text) {
-			return s.refuse(db, operation, "the connection's next event would look for its key in another table; use SET LOCAL, or name the schema in Config.Table")
+			return s.rejectStatement(db, operation, "the connection's next event would look for its key in another table; use SET LOCAL, or name the schema in Config.Table")
 		}
 	}
-	if !reads(db, operation) && r.writesKeys(s.Key.Table, db) {
-		return s.refuse(db, operation, "the table of keys holds the handler's own key")
+	if !isRead(db, operation) && r.writesKeyTable(s.Key.Table, db) {
+		return s.rejectStatement(db, operation, "the table of keys holds the handler's own key")
 	}
 	return nil
 }
 
-// refuse keeps a statement from running.
-func (s *Scope) refuse(db *gorm.DB, operation, reason string) error {
+// rejectStatement keeps a statement from running.
+func (s *Scope) rejectStatement(db *gorm.DB, operation, reason string) error {
 	return s.Reject(operation, tableOf(db), reason)
 }
 
@@ -44,9 +44,9 @@ func tableOf(db *gorm.DB) string {
 	return db.Statement.Table
 }
 
-// reads reports whether a statement changes and locks nothing. A SELECT that calls a function that writes is invisible
+// isRead reports whether a statement changes and locks nothing. A SELECT that calls a function that writes is invisible
 // here.
-func reads(db *gorm.DB, operation string) bool {
+func isRead(db *gorm.DB, operation string) bool {
 	if text := db.Statement.SQL.String(); text != "" { // of raw SQL: GORM has not built the text of others yet
 		return sqltext.SyntaxOf(db.Name()).IsRead(text) || sqltext.SyntaxOf(db.Name()).IsSavepoint(text)
 	}
@@ -54,8 +54,8 @@ func reads(db *gorm.DB, operation string) bool {
 	return !locks && (operation == "query" || operation == "row")
 }
 
-// writesKeys reports whether a write is one to the table of keys, as far as its name tells.
-func (r Router) writesKeys(keys string, db *gorm.DB) bool {
+// writesKeyTable reports whether a write is one to the table of keys, as far as its name tells.
+func (r Router) writesKeyTable(keys string, db *gorm.DB) bool {
 	schema, table := splitTable(keys)
 	if text := db.Statement.SQL.String(); text != "" {
 		return sqltext.SyntaxOf(db.Name()).WritesTo(text, schema, table)

@@ -18,14 +18,14 @@ import (
 // Find decides whose transaction the statements of a handle run in: that of part, if it is not nil. handler is where
 // the call comes from, unless the connection alone has decided.
 func Find(db *gorm.DB) (part *sharedtx.Subtx, handler *Scope) {
-	part, handler = find(db)
-	if part == nil && handler != nil && merelyStarted(db.Statement.Context) {
+	part, handler = findSubtx(db)
+	if part == nil && handler != nil && inheritedFromGoroutine(db.Statement.Context) {
 		handler = nil
 	}
 	return part, handler
 }
 
-func find(db *gorm.DB) (part *sharedtx.Subtx, handler *Scope) {
+func findSubtx(db *gorm.DB) (part *sharedtx.Subtx, handler *Scope) {
 	conn := gormconn.ConnOf(db)
 
 	// The handle is in a transaction in which handlers work: it is the handler's own tx, or a transaction inside the
@@ -59,7 +59,7 @@ func FromContext(ctx context.Context) *Scope {
 	if !marked {
 		s = scopeByGoroutine(ctx)
 	}
-	for s != nil && s.over() {
+	for s != nil && s.waitIfEnding() {
 		s = s.Outer()
 	}
 	return s
@@ -71,7 +71,7 @@ func innermost(ctx context.Context, part *sharedtx.Subtx) *sharedtx.Subtx {
 	if s, _ := ctx.Value(scopeKey{}).(*Scope); s != nil && !s.Subtx.Ended() && s.Subtx.Within(part) {
 		part = s.Subtx
 	}
-	if s := here(); s != nil && s.Subtx.Within(part) {
+	if s := goroutineScope(); s != nil && s.Subtx.Within(part) {
 		part = s.Subtx
 	}
 	return part
@@ -115,11 +115,11 @@ func (r Router) Register(db *gorm.DB) error {
 	hooks = append(
 		hooks,
 		hook{":first", c.Create().Before("*").Register, first},
-		hook{":last", c.Create().After("gorm:commit_or_rollback_transaction").Register, leadOutOfCache},
+		hook{":last", c.Create().After("gorm:commit_or_rollback_transaction").Register, bypassStatementCache},
 		hook{":first", c.Update().Before("*").Register, first},
-		hook{":last", c.Update().After("gorm:commit_or_rollback_transaction").Register, leadOutOfCache},
+		hook{":last", c.Update().After("gorm:commit_or_rollback_transaction").Register, bypassStatementCache},
 		hook{":first", c.Delete().Before("*").Register, first},
-		hook{":last", c.Delete().After("gorm:commit_or_rollback_transaction").Register, leadOutOfCache},
+		hook{":last", c.Delete().After("gorm:commit_or_rollback_transaction").Register, bypassStatementCache},
 		hook{":first", c.Query().Before("*").Register, first},
 		hook{":first", c.Row().Before("*").Register, first},
 		hook{":first", c.Raw().Before("*").Register, first},
@@ -152,14 +152,14 @@ func Registered(db *gorm.DB) bool { return db.Callback().Raw().Get(hookName) != 
 // first runs before all other callbacks.
 func first(db *gorm.DB) {
 	pinContext(db)
-	leadOutOfCache(db)
+	bypassStatementCache(db)
 }
 
 // last returns the hook that runs after all other callbacks.
 func last(operation string) func(*gorm.DB) {
 	return func(db *gorm.DB) {
-		dismiss(db)
-		noteExpiredStatement(db, operation)
+		releaseStatement(db)
+		recordExpiredStatement(db, operation)
 	}
 }
 
@@ -185,9 +185,9 @@ func (r Router) beforeTransaction(operation string) func(*gorm.DB) {
 
 // route sends a statement to the transaction that it belongs to, or adds an error to it.
 func (r Router) route(db *gorm.DB, operation string) {
-	part, handler := find(db)
-	if part == nil && handler != nil && leadToSource(db) {
-		part, handler = find(db)
+	part, handler := findSubtx(db)
+	if part == nil && handler != nil && useResolverSource(db) {
+		part, handler = findSubtx(db)
 	}
 	if part == nil && handler == nil {
 		warnOfAmbiguousWrite(db, operation)
@@ -197,17 +197,17 @@ func (r Router) route(db *gorm.DB, operation string) {
 	}
 	switch {
 	case part != nil && part.Transaction().Conn == gormconn.ConnOf(db): // by the handler's own tx
-		r.direct(db, operation, part)
+		r.runInRootTx(db, operation, part)
 	case db.Error != nil: // GORM sends nothing
 	case part != nil && handler == nil: // by a transaction inside the handler
-		r.stay(db, operation, part)
+		r.runInNestedTx(db, operation, part)
 	case part != nil: // by the application's handle, from a handler
-		r.lead(db, operation, handler)
+		r.runInHandlerTx(db, operation, handler)
 	case handler != nil: // from a handler, to another database or transaction
-		if !handler.AllowForeignWrites && !reads(db, operation) && !merelyStarted(db.Statement.Context) {
-			_ = db.AddError(handler.refuse(db, operation, handler.ForeignWriteReason()))
+		if !handler.AllowForeignWrites && !isRead(db, operation) && !inheritedFromGoroutine(db.Statement.Context) {
+			_ = db.AddError(handler.rejectStatement(db, operation, handler.ForeignWriteReason()))
 		}
-	case ConnReserved(gormconn.ConnOf(db)) && !reads(db, operation):
+	case ConnReserved(gormconn.ConnOf(db)) && !isRead(db, operation):
 		_ = db.AddError(store.Unsupported("a write on the connection of a handler's transaction, beside that"))
 	}
 }
@@ -223,16 +223,16 @@ func (s *Scope) ForeignWriteReason() string {
 // ReasonForeignWrite is why a write to another database is refused.
 const ReasonForeignWrite = "it goes to another pool or transaction than the handler's, and would not be undone with the handler; share one pool, or use the context of idempotency.WithoutScope if that is meant"
 
-// direct is for a statement on the handle of whoever has begun the transaction. The statement goes straight to the
+// runInRootTx is for a statement on the handle of whoever has begun the transaction. The statement goes straight to the
 // connection, as long as nobody else uses the transaction.
-func (r Router) direct(db *gorm.DB, operation string, part *sharedtx.Subtx) {
+func (r Router) runInRootTx(db *gorm.DB, operation string, part *sharedtx.Subtx) {
 	t := part.Transaction()
 	if t.Shared() {
 		part = innermost(db.Statement.Context, part)
 	}
 	r.rejectOrphan(db, operation, part)
 	if db.Error == nil {
-		_ = db.AddError(cmp.Or(t.StopCause(), r.forbids(part, db, operation)))
+		_ = db.AddError(cmp.Or(t.StopCause(), r.checkAllowed(part, db, operation)))
 	}
 	text := db.Statement.SQL.String()
 	// What a plugin has wrapped stays on its connection, but for a savepoint: that may undo what others do, who have to
@@ -245,7 +245,7 @@ func (r Router) direct(db *gorm.DB, operation string, part *sharedtx.Subtx) {
 		}
 		return
 	}
-	use(db, part)
+	useSubtx(db, part)
 }
 
 // after accounts for a statement that went straight to the connection.
@@ -272,25 +272,25 @@ func after(db *gorm.DB) {
 	}
 }
 
-// stay is for a statement on a handle that is in a part of the handler's work already.
-func (r Router) stay(db *gorm.DB, operation string, part *sharedtx.Subtx) {
+// runInNestedTx is for a statement on a handle that is in a part of the handler's work already.
+func (r Router) runInNestedTx(db *gorm.DB, operation string, part *sharedtx.Subtx) {
 	inner := innermost(db.Statement.Context, part)
 	r.rejectOrphan(db, operation, inner)
 	if db.Error == nil {
-		_ = db.AddError(r.forbids(part, db, operation))
+		_ = db.AddError(r.checkAllowed(part, db, operation))
 	}
 	if db.Error != nil || !gormconn.IsUnwrapped(db.Statement.ConnPool) {
 		return
 	}
 	if inner != part {
-		use(db, inner)
+		useSubtx(db, inner)
 		return
 	}
 	db.Statement.ConnPool = gormconn.ConnOf(db) // without GORM's prepared statements, which belong to the pool
 }
 
-// use has a statement run on a part's own handle.
-func use(db *gorm.DB, part *sharedtx.Subtx) {
+// useSubtx has a statement run on a part's own handle.
+func useSubtx(db *gorm.DB, part *sharedtx.Subtx) {
 	switch tx, err := part.Tx(); {
 	case err == nil:
 		db.Statement.ConnPool = tx
@@ -300,30 +300,30 @@ func use(db *gorm.DB, part *sharedtx.Subtx) {
 	}
 }
 
-// lead is for a statement on a handle of the application's own.
-func (r Router) lead(db *gorm.DB, operation string, handler *Scope) {
+// runInHandlerTx is for a statement on a handle of the application's own.
+func (r Router) runInHandlerTx(db *gorm.DB, operation string, handler *Scope) {
 	r.rejectOrphan(db, operation, handler.Subtx)
 	if db.Error != nil {
 		return
 	}
 	if handler.InStatement() { // a read stays outside: the connection is taken
-		if !reads(db, operation) {
-			_ = db.AddError(handler.refuse(db, operation, "it comes from a Valuer, Scanner or serializer of another statement, which has not ended"))
+		if !isRead(db, operation) {
+			_ = db.AddError(handler.rejectStatement(db, operation, "it comes from a Valuer, Scanner or serializer of another statement, which has not ended"))
 		}
 		return
 	}
-	_ = db.AddError(r.forbids(handler.Subtx, db, operation))
+	_ = db.AddError(r.checkAllowed(handler.Subtx, db, operation))
 	if _, pool := gormconn.ConnOf(db).(*sql.DB); pool && !gormconn.IsUnwrapped(db.Statement.ConnPool) {
 		return // a plugin has wrapped the pool, which finds the handler by itself
 	}
-	if !handler.take(db) {
+	if !handler.attachStatement(db) {
 		r.route(db, operation)
 	}
 }
 
-// leadToSource leads a statement to the pool to which gorm.io/plugin/dbresolver sends the writes of its table. What a
+// useResolverSource leads a statement to the pool to which gorm.io/plugin/dbresolver sends the writes of its table. What a
 // handler reads has to come from there: a replica does not have what the handler has written.
-func leadToSource(db *gorm.DB) bool {
+func useResolverSource(db *gorm.DB) bool {
 	resolve := db.Callback().Query().Get("gorm:db_resolver")
 	if resolve == nil || gormconn.InTransaction(gormconn.ConnOf(db)) {
 		return false

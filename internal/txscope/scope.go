@@ -57,16 +57,16 @@ type Scope struct {
 	Subtx      *sharedtx.Subtx // what the handler does
 	Tx         *gorm.DB        // the handler's handle
 
-	back  func()       // to where the call's goroutine was started, or nil
-	more  []Key        // that the handler holds, if it is for several events
-	apart bool         // the call was made by another handle than that of Around
-	lent  *transaction // the transaction of Around, if the caller has begun it outside of any handler
+	resumeLabels   func()       // to where the call's goroutine was started, or nil
+	extraKeys      []Key        // that the handler holds, if it is for several events
+	viaOtherHandle bool         // the call was made by another handle than that of Around
+	callerTx       *transaction // the transaction of Around, if the caller has begun it outside of any handler
 
-	handler  func(*gorm.DB) error
-	number   int                   // by which the stack of the handler's goroutine names the scope; 0: no handler has run
-	returned atomic.Bool           // the handler has returned
-	open     sync.WaitGroup        // done once the transaction, or the handler's part of it, has ended
-	refused  atomic.Pointer[error] // of the first statement that the library kept from running
+	handler   func(*gorm.DB) error
+	stackID   int                   // by which the stack of the handler's goroutine names the scope; 0: no handler has run
+	returned  atomic.Bool           // the handler has returned
+	txOpen    sync.WaitGroup        // done once the transaction, or the handler's part of it, has ended
+	rejection atomic.Pointer[error] // of the first statement that the library kept from running
 
 	started     time.Time
 	timeout     *timeout
@@ -74,8 +74,8 @@ type Scope struct {
 	lockingRead atomic.Bool
 	failed      failedStatements
 
-	// caller is the context that the handler's context was derived from.
-	caller          context.Context
+	// callerCtx is the context that the handler's context was derived from.
+	callerCtx       context.Context
 	callerOrigin    lineage.Origin
 	lineages        []lineage.Lineage
 	lineagesOnce    sync.Once
@@ -101,14 +101,14 @@ type Owner interface {
 // StatementDone implements sharedtx.Supervisor.
 func (s *Scope) StatementDone(ctx context.Context, statement sharedtx.Statement, err error) {
 	if err != nil {
-		s.noteFailure(statement, err)
+		s.recordFailure(statement, err)
 		return
 	}
-	s.noteSuccess(statement)
+	s.recordSuccess(statement)
 	if s.Tx == nil { // The statement is the claim of a joined call.
 		return
 	}
-	s.noteInheritedWrite(ctx, statement)
+	s.recordInheritedWrite(ctx, statement)
 	if outermost := s.outermost(); outermost.WatchLockingReads && sqltext.IsLockingRead(statement.Query) {
 		outermost.lockingRead.Store(true)
 	}
@@ -186,11 +186,11 @@ func (s *Scope) Enter(db *gorm.DB) (err error) {
 	if err := gormconn.CheckComparable(s.Conn); err != nil {
 		return err
 	}
-	started := merelyStarted(db.Statement.Context)
+	started := inheritedFromGoroutine(db.Statement.Context)
 	if started && !gormconn.InTransaction(s.Conn) { // a delivery has a key, and stands for itself
 		err := ReserveConn(s.Conn)
 		if err == nil {
-			s.back = sharedtx.Suspend()
+			s.resumeLabels = sharedtx.Suspend()
 		}
 		return err
 	}
@@ -202,15 +202,15 @@ func (s *Scope) Enter(db *gorm.DB) (err error) {
 		return &ForeignCallError{from}
 	}
 	if part == nil || part.Transaction().Conn == s.Conn {
-		s.lent = running.lend(s.Conn, s.Dialect)
-		part = s.lent.Root()
+		s.callerTx = running.acquireTx(s.Conn, s.Dialect)
+		part = s.callerTx.Root()
 	}
-	s.Parent, s.apart = part, !gormconn.InTransaction(s.Conn)
-	if !s.apart {
+	s.Parent, s.viaOtherHandle = part, !gormconn.InTransaction(s.Conn)
+	if !s.viaOtherHandle {
 		s.Parent = innermost(db.Statement.Context, part)
 	}
-	if !hold(part, s.Key) {
-		return errors.Join(ErrReentrant, s.giveBack())
+	if !lockKey(part, s.Key) {
+		return errors.Join(ErrReentrant, s.releaseCallerTx())
 	}
 	return nil
 }
@@ -222,16 +222,16 @@ func (s *Scope) Hold(key Key) bool {
 		s.Standalone.keys.Store(key, true)
 		return true
 	}
-	if !hold(s.Parent, key) {
+	if !lockKey(s.Parent, key) {
 		return false
 	}
-	s.more = append(s.more, key)
+	s.extraKeys = append(s.extraKeys, key)
 	return true
 }
 
 // Begin begins the handler's work in the transaction around the call.
 func (s *Scope) Begin() (tx *sql.Tx, err error) {
-	s.Subtx, tx, err = s.Parent.Begin(s, s.apart)
+	s.Subtx, tx, err = s.Parent.Begin(s, s.viaOtherHandle)
 	return tx, err
 }
 
@@ -252,9 +252,9 @@ func (s *Scope) Run(ctx context.Context, tx *gorm.DB, handler func(*gorm.DB) err
 	}
 	s.Tx = tx
 	s.handler = handler
-	s.caller = ctx
+	s.callerCtx = ctx
 	s.started = time.Now()
-	s.noteCallerGoroutine()
+	s.recordCallerGoroutine()
 	if !s.ContextOnly {
 		s.callerOrigin = lineage.CurrentOrigin()
 	}
@@ -265,7 +265,7 @@ func (s *Scope) Run(ctx context.Context, tx *gorm.DB, handler func(*gorm.DB) err
 	s.Context = s.Subtx.Enter(ctx)
 	defer s.Subtx.Leave()
 	running.add(s)
-	err := runNumbered(s.number, s)
+	err := runWithStackID(s.stackID, s)
 	if err == nil {
 		err = s.Subtx.End()
 	}
@@ -276,7 +276,7 @@ func (s *Scope) Run(ctx context.Context, tx *gorm.DB, handler func(*gorm.DB) err
 		return err
 	}
 	s.returned.Store(true)
-	if refused := s.refused.Load(); refused != nil {
+	if refused := s.rejection.Load(); refused != nil {
 		return fmt.Errorf("idempotency: the handler went on after a statement that was refused: %w", *refused)
 	}
 	if ignored := s.ignoredError(); ignored != nil {
@@ -296,20 +296,20 @@ func (s *Scope) RunBefore(ctx context.Context, fn func(context.Context) error) e
 // error: it may log it and return nil, and the key would be committed without the effect.
 func (s *Scope) Reject(operation, table, reason string) error {
 	err := s.Owner.RejectionError(operation, table, reason)
-	s.refused.CompareAndSwap(nil, &err)
+	s.rejection.CompareAndSwap(nil, &err)
 	return err
 }
 
 // Returned reports whether the handler has.
 func (s *Scope) Returned() bool { return s.returned.Load() }
 
-// over reports whether the scope has ended. Between the handler's return and the end of the transaction it waits: a
+// waitIfEnding reports whether the scope has ended. Between the handler's return and the end of the transaction it waits: a
 // goroutine that the handler left behind writes either in the transaction, or after it.
-func (s *Scope) over() bool {
+func (s *Scope) waitIfEnding() bool {
 	if !s.returned.Load() {
 		return false
 	}
-	s.open.Wait()
+	s.txOpen.Wait()
 	return true
 }
 
@@ -317,8 +317,8 @@ func (s *Scope) over() bool {
 // ended: until then the handler's goroutines can still write. An error says why the caller's transaction could not be
 // kept, and was rolled back.
 func (s *Scope) Leave(kept bool) error {
-	if s.back != nil {
-		defer s.back()
+	if s.resumeLabels != nil {
+		defer s.resumeLabels()
 	}
 	s.end(kept)
 	if s.Parent == nil {
@@ -327,19 +327,19 @@ func (s *Scope) Leave(kept bool) error {
 		}
 		return nil
 	}
-	for _, key := range append(s.more, s.Key) {
-		letGo(s.Parent, key)
+	for _, key := range append(s.extraKeys, s.Key) {
+		unlockKey(s.Parent, key)
 	}
-	return s.giveBack()
+	return s.releaseCallerTx()
 }
 
 // end says that the handler's transaction is over, if a handler has run.
 func (s *Scope) end(kept bool) {
-	if s.number == 0 {
+	if s.stackID == 0 {
 		return
 	}
 	if kept {
-		s.passOnInheritedWrites()
+		s.propagateInheritedWrites()
 		s.Subtx.Finish(nil)
 		s.failOnLaterRollback()
 	} else {
@@ -355,16 +355,16 @@ func (s *Scope) end(kept bool) {
 	s.handler = nil // whoever keeps the handler's context keeps the scope
 	s.Subtx.Close()
 	s.returned.Store(true)
-	s.open.Done()
+	s.txOpen.Done()
 }
 
-// giveBack ends the use of a transaction that the caller has begun.
-func (s *Scope) giveBack() error {
-	if s.lent == nil || !running.giveBack(s.lent) {
+// releaseCallerTx ends the use of a transaction that the caller has begun.
+func (s *Scope) releaseCallerTx() error {
+	if s.callerTx == nil || !running.releaseTx(s.callerTx) {
 		return nil
 	}
-	s.lent.Root().Close()
-	lost := s.lent.RollbackCause()
+	s.callerTx.Root().Close()
+	lost := s.callerTx.RollbackCause()
 	if lost != nil {
 		_ = s.Conn.(gorm.TxCommitter).Rollback()
 	}

@@ -13,60 +13,60 @@ import (
 // handler's number, in binary digits. That costs a delivery next to nothing, and only a statement that has lost its
 // context has the stack read.
 
-// runNumbered runs the handler of a scope. The number is at least 1.
+// runWithStackID runs the handler of a scope. The number is at least 1.
 //
 //go:noinline
-func runNumbered(number int, s *Scope) error { return spell(number, s) }
+func runWithStackID(number int, s *Scope) error { return encodeID(number, s) }
 
 //go:noinline
-func spell(rest int, s *Scope) error {
+func encodeID(rest int, s *Scope) error {
 	switch {
 	case rest == 1:
 		return s.handler(s.Tx)
 	case rest%2 == 0:
-		return zero(rest/2, s)
+		return encodeZero(rest/2, s)
 	}
-	return one(rest/2, s)
+	return encodeOne(rest/2, s)
 }
 
 //go:noinline
-func zero(rest int, s *Scope) error { return spell(rest, s) }
+func encodeZero(rest int, s *Scope) error { return encodeID(rest, s) }
 
 //go:noinline
-func one(rest int, s *Scope) error { return spell(rest, s) }
+func encodeOne(rest int, s *Scope) error { return encodeID(rest, s) }
 
 // These functions, as frames of a stack are told apart.
-var startFrame, zeroFrame, oneFrame = frameOf(runNumbered), frameOf(zero), frameOf(one)
+var startFrame, zeroFrame, oneFrame = frameOf(runWithStackID), frameOf(encodeZero), frameOf(encodeOne)
 
 func frameOf(function any) *runtime.Func {
 	return runtime.FuncForPC(reflect.ValueOf(function).Pointer())
 }
 
-// here is the scope of the innermost handler that this goroutine runs, or was started in, or nil.
-func here() *Scope {
+// goroutineScope is the scope of the innermost handler that this goroutine runs, or was started in, or nil.
+func goroutineScope() *Scope {
 	if part := sharedtx.Current(); part != nil {
 		return OwnerOf(part)
 	}
-	return onStack()
+	return scopeOnStack()
 }
 
-// merelyStarted reports whether a call belongs to a handler only because that has started the goroutine. Then it may
+// inheritedFromGoroutine reports whether a call belongs to a handler only because that has started the goroutine. Then it may
 // mean another database, or be a delivery of its own.
-func merelyStarted(ctx context.Context) bool {
+func inheritedFromGoroutine(ctx context.Context) bool {
 	_, marked := ctx.Value(scopeKey{}).(*Scope)
-	return !marked && sharedtx.Current() != nil && onStack() == nil
+	return !marked && sharedtx.Current() != nil && scopeOnStack() == nil
 }
 
-// onStack returns the innermost handler that this goroutine runs and that statements may find that way, or nil.
-func onStack() *Scope {
+// scopeOnStack returns the innermost handler that this goroutine runs and that statements may find that way, or nil.
+func scopeOnStack() *Scope {
 	if running.byGoroutine.Load() == 0 {
 		return nil
 	}
 	return searchStack(func(s *Scope) bool { return !s.ContextOnly })
 }
 
-// anyOnStack is like onStack, but includes handlers with ContextOnly.
-func anyOnStack() *Scope {
+// anyScopeOnStack is like onStack, but includes handlers with ContextOnly.
+func anyScopeOnStack() *Scope {
 	if Idle() {
 		return nil
 	}

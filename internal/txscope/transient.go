@@ -26,17 +26,17 @@ type failedStatement struct {
 	identity []any
 	// site replaces query and identity for a write whose context had ended: see expired.go.
 	site string
-	// begunAgain reports that a transaction has begun at site since the failure. retryTx is that transaction, if known.
-	begunAgain bool
-	retryTx    *sharedtx.Subtx
+	// restarted reports that a transaction has begun at site since the failure. retryTx is that transaction, if known.
+	restarted bool
+	retryTx   *sharedtx.Subtx
 
 	err error
 	// probe reports that the statement asked for the failure with NOWAIT.
 	probe bool
 }
 
-// noteFailure records a statement's error, if it is temporary, with this handler and those around it.
-func (s *Scope) noteFailure(statement sharedtx.Statement, err error) {
+// recordFailure records a statement's error, if it is temporary, with this handler and those around it.
+func (s *Scope) recordFailure(statement sharedtx.Statement, err error) {
 	interruptedWrite := s.Dialect.IsInterrupted(err) && !s.Dialect.Syntax().IsRead(statement.Query)
 	if !s.Dialect.IsTransient(err) && !interruptedWrite {
 		return
@@ -58,8 +58,8 @@ func (s *Scope) noteFailure(statement sharedtx.Statement, err error) {
 	}
 }
 
-// noteSuccess forgets the failures of which a statement is a retry.
-func (s *Scope) noteSuccess(statement sharedtx.Statement) {
+// recordSuccess forgets the failures of which a statement is a retry.
+func (s *Scope) recordSuccess(statement sharedtx.Statement) {
 	s.forgetExpiredWrites(statement)
 	sameQuery := func(failed failedStatement) bool { return failed.query == statement.Query }
 	for ; s != nil; s = s.Outer() {

@@ -8,8 +8,8 @@ import (
 	"strings"
 )
 
-// ours are the packages whose frames stand between a statement and the line that asked for it.
-var ours = []string{
+// libraryPrefixes are the packages whose frames stand between a statement and the line that asked for it.
+var libraryPrefixes = []string{
 	"runtime.", "database/sql.", "gorm.io/gorm.", "gorm.io/gorm/", "gorm.io/driver/",
 	"github.com/gorm-idempotency/idempotency.", "github.com/gorm-idempotency/idempotency/internal/txscope.",
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx.", "github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn.",
@@ -24,15 +24,15 @@ func Callers() []uintptr {
 // Line is the line outside of GORM and this library that a statement comes from.
 func Line(callers []uintptr) string {
 	for frame := range framesOf(callers) {
-		if !isOurs(frame) {
+		if !isLibraryFrame(frame) {
 			return position(frame)
 		}
 	}
 	return ""
 }
 
-// gormCalls are the functions through which GORM sends every statement and begins every transaction.
-var gormCalls = []string{"gorm.io/gorm.(*processor).Execute", "gorm.io/gorm.(*DB).Begin"}
+// gormEntryPoints are the functions through which GORM sends every statement and begins every transaction.
+var gormEntryPoints = []string{"gorm.io/gorm.(*processor).Execute", "gorm.io/gorm.(*DB).Begin"}
 
 // CallLines returns the application's lines on a statement's stack, innermost first. They start at the call of GORM, if
 // there is one, so plugins that wrap its callbacks or its pool do not change them.
@@ -40,10 +40,10 @@ func CallLines(callers []uintptr) (lines []string) {
 	passedGORM := false
 	for frame := range framesOf(callers) {
 		switch {
-		case !passedGORM && slices.Contains(gormCalls, frame.Function):
+		case !passedGORM && slices.Contains(gormEntryPoints, frame.Function):
 			passedGORM = true
 			lines = nil
-		case !isOurs(frame):
+		case !isLibraryFrame(frame):
 			lines = append(lines, position(frame))
 		}
 	}
@@ -73,9 +73,9 @@ func framesOf(callers []uintptr) iter.Seq[runtime.Frame] {
 
 func position(frame runtime.Frame) string { return fmt.Sprintf("%s:%d", frame.File, frame.Line) }
 
-func isOurs(frame runtime.Frame) bool {
+func isLibraryFrame(frame runtime.Frame) bool {
 	return !strings.HasSuffix(frame.File, "_test.go") &&
-		slices.ContainsFunc(ours, func(prefix string) bool { return strings.HasPrefix(frame.Function, prefix) })
+		slices.ContainsFunc(libraryPrefixes, func(prefix string) bool { return strings.HasPrefix(frame.Function, prefix) })
 }
 
 // CalledBy reports whether one of functions is among the nearest callers.

@@ -39,7 +39,7 @@ func Unwrap(conn gorm.ConnPool) gorm.ConnPool {
 		case *Pool:
 			return wrapped.DB
 		default:
-			inner := embedded(conn)
+			inner := embeddedConnPool(conn)
 			if inner == nil {
 				return conn
 			}
@@ -48,7 +48,7 @@ func Unwrap(conn gorm.ConnPool) gorm.ConnPool {
 	}
 }
 
-func embedded(conn gorm.ConnPool) gorm.ConnPool {
+func embeddedConnPool(conn gorm.ConnPool) gorm.ConnPool {
 	wrapper := reflect.Indirect(reflect.ValueOf(conn))
 	if wrapper.Kind() != reflect.Struct {
 		return nil

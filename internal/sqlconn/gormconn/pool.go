@@ -10,19 +10,19 @@ import (
 type Pool struct {
 	*sql.DB
 
-	// Home is where a call belongs. Without a context, GORM asks for the pool itself.
-	Home func(ctx context.Context, pool *sql.DB) (at *sql.DB, done func())
+	// ResolveFunc is where a call belongs. Without a context, GORM asks for the pool itself.
+	ResolveFunc func(ctx context.Context, pool *sql.DB) (at *sql.DB, done func())
 
 	// BeginTxFunc begins a transaction where it belongs.
 	BeginTxFunc func(ctx context.Context, pool *sql.DB, opts *sql.TxOptions) (*sql.Tx, error)
 
-	// Prepared prepares a statement where it belongs.
-	Prepared func(ctx context.Context, pool *sql.DB, query string) (*sql.Stmt, error)
+	// PrepareFunc prepares a statement where it belongs.
+	PrepareFunc func(ctx context.Context, pool *sql.DB, query string) (*sql.Stmt, error)
 }
 
 // PrepareContext implements gorm.ConnPool.
 func (p *Pool) PrepareContext(ctx context.Context, query string) (*sql.Stmt, error) {
-	return p.Prepared(ctx, p.DB, query)
+	return p.PrepareFunc(ctx, p.DB, query)
 }
 
 // BeginTx implements gorm.TxBeginner.
@@ -32,28 +32,28 @@ func (p *Pool) BeginTx(ctx context.Context, opts *sql.TxOptions) (*sql.Tx, error
 
 // ExecContext implements gorm.ConnPool.
 func (p *Pool) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
-	at, done := p.Home(ctx, p.DB)
+	at, done := p.ResolveFunc(ctx, p.DB)
 	defer done()
 	return at.ExecContext(ctx, query, args...)
 }
 
 // QueryContext implements gorm.ConnPool.
 func (p *Pool) QueryContext(ctx context.Context, query string, args ...any) (*sql.Rows, error) {
-	at, done := p.Home(ctx, p.DB)
+	at, done := p.ResolveFunc(ctx, p.DB)
 	defer done()
 	return at.QueryContext(ctx, query, args...)
 }
 
 // QueryRowContext implements gorm.ConnPool.
 func (p *Pool) QueryRowContext(ctx context.Context, query string, args ...any) *sql.Row {
-	at, done := p.Home(ctx, p.DB)
+	at, done := p.ResolveFunc(ctx, p.DB)
 	defer done()
 	return at.QueryRowContext(ctx, query, args...)
 }
 
 // GetDBConn implements gorm.GetDBConnector, by which db.DB finds the *sql.DB.
 func (p *Pool) GetDBConn() (*sql.DB, error) {
-	at, done := p.Home(nil, p.DB)
+	at, done := p.ResolveFunc(nil, p.DB)
 	defer done()
 	return at, nil
 }
@@ -64,7 +64,7 @@ func (p *Pool) GetDBConn() (*sql.DB, error) {
 func (p *Pool) Begin() (*sql.Tx, error) { return p.BeginTx(context.Background(), nil) }
 
 func (p *Pool) Conn(ctx context.Context) (*sql.Conn, error) {
-	at, done := p.Home(ctx, p.DB)
+	at, done := p.ResolveFunc(ctx, p.DB)
 	defer done()
 	return at.Conn(ctx)
 }

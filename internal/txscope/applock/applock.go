@@ -16,8 +16,8 @@ var (
 	mu    sync.Mutex
 	holds = make(map[sync.Locker]*hold)
 
-	// plainSections counts the critical sections outside handlers.
-	plainSections atomic.Int32
+	// outsideSections counts the critical sections outside handlers.
+	outsideSections atomic.Int32
 )
 
 // hold is a locked mutex.
@@ -25,8 +25,8 @@ type hold struct {
 	locker sync.Locker
 	// owner is the goroutine that locked the mutex outside a handler, or that called the delivery. It is 0 if unknown.
 	owner int
-	// plain reports that the owner is in a critical section outside a handler.
-	plain bool
+	// heldOutside reports that the owner is in a critical section outside a handler.
+	heldOutside bool
 	// sections are the critical sections inside handlers, and waiting counts those that have yet to start.
 	sections []section
 	waiting  int
@@ -52,7 +52,7 @@ func (h *hold) usedByHandlers() bool { return len(h.sections) > 0 || h.waiting >
 
 func (h *hold) unlockIfUnused() {
 	h.changed.Broadcast()
-	if h.plain || h.transactions > 0 || h.usedByHandlers() {
+	if h.heldOutside || h.transactions > 0 || h.usedByHandlers() {
 		return
 	}
 	delete(holds, h.locker)

@@ -37,7 +37,7 @@ func (t *Transaction) Lock(locker sync.Locker, goroutine, caller int) (unlock fu
 }
 
 func (t *Transaction) acquire(mutex sync.Locker, caller int) *hold {
-	if h := holds[mutex]; h != nil && h.plain && h.owner == caller {
+	if h := holds[mutex]; h != nil && h.heldOutside && h.owner == caller {
 		return h
 	}
 	acquired := make(chan struct{})

@@ -15,7 +15,7 @@ func Lock(locker sync.Locker, goroutine int) (unlock func()) {
 	}
 	mu.Lock()
 	defer mu.Unlock()
-	return newHold(mutex, goroutine).enterPlain()
+	return newHold(mutex, goroutine).enterOutside()
 }
 
 // lockRetained shares a mutex that the goroutine's own open transaction retains from a joined call. Waiting for it
@@ -25,27 +25,27 @@ func lockRetained(mutex sync.Locker, goroutine int) (unlock func()) {
 	defer mu.Unlock()
 	for {
 		h := holds[mutex]
-		if h == nil || h.owner != goroutine || h.plain {
+		if h == nil || h.owner != goroutine || h.heldOutside {
 			return nil
 		}
 		if !h.usedByHandlers() {
-			return h.enterPlain()
+			return h.enterOutside()
 		}
 		h.changed.Wait()
 	}
 }
 
-func (h *hold) enterPlain() (leave func()) {
-	h.plain = true
-	plainSections.Add(1)
+func (h *hold) enterOutside() (leave func()) {
+	h.heldOutside = true
+	outsideSections.Add(1)
 	return sync.OnceFunc(func() {
 		mu.Lock()
 		defer mu.Unlock()
-		h.plain = false
-		plainSections.Add(-1)
+		h.heldOutside = false
+		outsideSections.Add(-1)
 		h.unlockIfUnused()
 	})
 }
 
 // HeldOutsideHandlers reports whether any goroutine holds a mutex from [Lock].
-func HeldOutsideHandlers() bool { return plainSections.Load() > 0 }
+func HeldOutsideHandlers() bool { return outsideSections.Load() > 0 }
