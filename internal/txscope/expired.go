@@ -16,52 +16,55 @@ import (
 // A write that fails because its own context has ended is a transient failure too: a redelivery gets a new context.
 // database/sql rejects such a write before it has SQL or reaches the transaction, so its call site identifies it.
 
-// WriteExpired implements sharedtx.Supervisor. Cancellation counts only once the caller has gone. Before that, the handler
-// has cancelled the write itself, and would do so in every delivery.
+// WriteExpired implements sharedtx.Supervisor. A cancellation counts only if the caller's context has ended too.
+// Otherwise the handler cancelled the write itself, and would do so in every delivery.
 func (s *Scope) WriteExpired(err error, callers []uintptr) {
-	callerHasGone := s.CallerErr != nil && s.CallerErr() != nil
-	if callerHasGone || errors.Is(err, context.DeadlineExceeded) {
+	callerEnded := s.CallerErr != nil && s.CallerErr() != nil
+	if callerEnded || errors.Is(err, context.DeadlineExceeded) {
 		s.failed.add(failedStatement{site: gormconn.CallLine(callers), err: err})
 	}
 }
 
-// recordExpiredStatement records a GORM write of a handler that has failed, and whose context has ended.
-func recordExpiredStatement(db *gorm.DB, operation string) {
+// recordExpiredStatement records a handler's GORM write if it failed and its context has ended.
+func recordExpiredStatement(db *gorm.DB, op operation) {
 	ctx := db.Statement.Context
-	if db.Error == nil || Idle() || db.DryRun || ctx == nil || ctx.Err() == nil {
+	if db.Error == nil || Idle() || db.DryRun {
+		return
+	}
+	if ctx == nil || ctx.Err() == nil {
 		return
 	}
 	beginsTransaction := sqltext.SyntaxOf(db.Name()).IsSavepoint(db.Statement.SQL.String())
-	if isRead(db, operation) && !beginsTransaction {
+	if isRead(db, op) && !beginsTransaction {
 		return
 	}
-	part, _ := findSubtx(db)
-	if part == nil {
+	subtx, _ := findSubtx(db)
+	if subtx == nil {
 		return
 	}
-	if s := OwnerOf(innermost(ctx, part)); s != nil {
+	if s := OwnerOf(innermost(ctx, subtx)); s != nil {
 		s.WriteExpired(ctx.Err(), gormconn.Callers())
 	}
 }
 
-// recordBegin is called after a transaction has begun in the handler. If one has expired at the same line, this may be its
-// retry. tx is nil for a savepoint on the handler's own handle.
+// recordBegin is called after the handler has begun a transaction. If an earlier one expired at the same line, this may
+// be its retry. tx is nil for a savepoint on the handler's own handle.
 func (s *Scope) recordBegin(tx *sql.Tx) {
 	if !s.hasExpiredWrites() {
 		return
 	}
 	site := gormconn.CallLine(gormconn.Callers())
-	part := sharedtx.SubtxOf(tx)
+	subtx := sharedtx.SubtxOf(tx)
 	s.failed.update(func(failed *failedStatement) {
 		if failed.site == site {
 			failed.restarted = true
-			failed.retryTx = part
+			failed.retryTx = subtx
 		}
 	})
 }
 
-// forgetExpiredWrites is called after a statement has succeeded. A write is the retry of those that expired at its own
-// line, and of transactions that have begun again around it.
+// forgetExpiredWrites is called after a statement has succeeded. A write counts as the retry of the writes that expired
+// at the same line, and of an expired transaction that was restarted and encloses it.
 func (s *Scope) forgetExpiredWrites(statement sharedtx.Statement) {
 	if !s.hasExpiredWrites() {
 		return
@@ -77,9 +80,10 @@ func (s *Scope) forgetExpiredWrites(statement sharedtx.Statement) {
 	lines := gormconn.CallLines(gormconn.Callers())
 	s.failed.remove(func(failed failedStatement) bool {
 		depth := slices.Index(lines, failed.site)
+		atSameLine := depth == 0
 		inRetriedFunction := failed.restarted && depth > 0
 		inRetriedTx := failed.retryTx != nil && statement.Subtx.Within(failed.retryTx)
-		return depth == 0 || inRetriedFunction || inRetriedTx
+		return atSameLine || inRetriedFunction || inRetriedTx
 	})
 }
 

@@ -10,7 +10,6 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
-	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/txscope/lineage"
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
@@ -18,7 +17,7 @@ import (
 // A goroutine inherits the handler that started it. That is a guess: it may be a shared worker that also serves other
 // requests. This file checks the guess against the statement's context, and reports writes that relied on it.
 
-// scopeByGoroutine returns the handler of a call whose context does not name one, or nil.
+// scopeByGoroutine returns the handler of a call whose context is unmarked, or nil.
 func scopeByGoroutine(ctx context.Context) *Scope {
 	inherited := OwnerOf(sharedtx.Current())
 	if inherited == nil {
@@ -30,7 +29,22 @@ func scopeByGoroutine(ctx context.Context) *Scope {
 	return inherited
 }
 
-// callerLineages returns the contexts with which this delivery and those around it were called.
+// goroutineScope returns the innermost handler that this goroutine is running or was started by, or nil. Unlike
+// scopeByGoroutine, it does not check the result against a context.
+func goroutineScope() *Scope {
+	if subtx := sharedtx.Current(); subtx != nil {
+		return OwnerOf(subtx)
+	}
+	return scopeOnStack()
+}
+
+// inheritedFromGoroutine reports whether the only link between a call and a handler is that the handler started the
+// call's goroutine. Such a call may be meant for another database, or be an independent delivery.
+func inheritedFromGoroutine(ctx context.Context) bool {
+	return !isMarked(ctx) && sharedtx.Current() != nil && scopeOnStack() == nil
+}
+
+// callerLineages returns the lineages of the contexts that this call and the enclosing calls were made with.
 func (s *Scope) callerLineages() []lineage.Lineage {
 	s.lineagesOnce.Do(func() {
 		for scope := s; scope != nil; scope = scope.Outer() {
@@ -53,23 +67,19 @@ func isOtherWork(ctx context.Context, callers []lineage.Lineage) bool {
 	return true
 }
 
-// warnOfAmbiguousWrite is for a statement that runs outside all handlers. If its goroutine comes from a delivery whose
-// context has no values, the statement's context may be one that the caller had and did not pass on.
-func warnOfAmbiguousWrite(db *gorm.DB, operation string) {
+// warnOfAmbiguousWrite checks a statement that runs outside all handlers. It warns if a handler started the goroutine
+// and the delivery's context has no values: the statement's context may then be one that the caller had but did not
+// pass to the delivery, rather than that of other work.
+func warnOfAmbiguousWrite(db *gorm.DB, op operation) {
 	s := OwnerOf(sharedtx.Current())
-	if s == nil || s.Returned() || db.Statement.Context.Value(scopeKey{}) != nil {
+	if s == nil || s.Returned() || isMarked(db.Statement.Context) {
 		return
 	}
-	if s.Database() != gormconn.ConnOf(db) || isRead(db, operation) || slices.ContainsFunc(s.callerLineages(), lineage.Lineage.HasValues) {
+	writesToHandlerPool := s.Database() == gormconn.ConnOf(db) && !isRead(db, op)
+	if !writesToHandlerPool || slices.ContainsFunc(s.callerLineages(), lineage.Lineage.HasValues) {
 		return
 	}
 	s.Owner.WarnAmbiguousWrite(gormconn.Line(gormconn.Callers()))
-}
-
-// failedHandler is what the goroutines of a failed handler remember of it. It must not refer to their labels.
-type failedHandler struct {
-	key     store.Key
-	callers []lineage.Lineage
 }
 
 // maxWriteSites limits the call sites in one warning.
@@ -95,20 +105,20 @@ func (w *writeSites) all() []string {
 	return slices.Clone(w.lines)
 }
 
+// recordInheritedWrite records the call site of a write that joined the transaction only through its goroutine.
 func (s *Scope) recordInheritedWrite(ctx context.Context, statement sharedtx.Statement) {
-	if !statement.ViaOtherHandle || ctx.Value(scopeKey{}) != nil {
+	if !statement.ViaOtherHandle || isMarked(ctx) {
 		return
 	}
 	query := statement.Query
-	if s.Dialect.Syntax().IsRead(query) || sqltext.IsLockingRead(query) || s.Dialect.Syntax().IsSavepoint(query) {
-		return
-	}
-	if inheritedFromGoroutine(ctx) {
+	syntax := s.Dialect.Syntax()
+	modifiesNothing := syntax.IsRead(query) || sqltext.IsLockingRead(query) || syntax.IsSavepoint(query)
+	if !modifiesNothing && inheritedFromGoroutine(ctx) {
 		s.inheritedWrites.add(gormconn.Line(gormconn.Callers()))
 	}
 }
 
-// propagateInheritedWrites leaves the writes of a successful handler to the handler around it, which may still fail.
+// propagateInheritedWrites passes the writes of a successful handler to the enclosing one, which may still fail.
 func (s *Scope) propagateInheritedWrites() {
 	if outer := s.Outer(); outer != nil {
 		for _, line := range s.inheritedWrites.all() {
@@ -117,6 +127,7 @@ func (s *Scope) propagateInheritedWrites() {
 	}
 }
 
+// logDiscardedWrites warns that a rollback has discarded inherited writes, which may have belonged to other work.
 func (s *Scope) logDiscardedWrites() {
 	lines := s.inheritedWrites.all()
 	if len(lines) == 0 {

@@ -6,20 +6,29 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/txscope/lineage"
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
-// A failed handler runs again with the next delivery, and so does the work that it left behind. A write that arrives
-// after the rollback would therefore happen twice.
+// The next delivery retries a failed handler, including the work that it left running. A write that arrives after the
+// rollback would therefore happen twice, so it is rejected. A goroutine that a failed handler started is an orphan.
 
 const reasonLateWrite = "the handler has failed and was rolled back, and the next delivery repeats this write; " +
 	"use idempotency.WithoutScope for a write that must survive the failure"
+
+// failedHandler is what orphans retain of their handler. It must not refer to their profiler labels, because sharedtx
+// keeps it until those are garbage collected.
+type failedHandler struct {
+	key     store.Key
+	callers []lineage.Lineage
+}
 
 func (s *Scope) asFailed() failedHandler {
 	return failedHandler{key: s.Key.Key, callers: s.callerLineages()}
 }
 
-// failOnLaterRollback treats a nested handler that has succeeded as failed once the outer one rolls its key back.
+// failOnLaterRollback marks a successful nested handler as failed if the enclosing handler later rolls its key back.
 func (s *Scope) failOnLaterRollback() {
 	if s.Outer() == nil {
 		return
@@ -32,35 +41,36 @@ func (s *Scope) failOnLaterRollback() {
 
 // RejectLateWrite implements sharedtx.Supervisor.
 func (s *Scope) RejectLateWrite(query string) error {
-	return s.Owner.RejectionError("raw", sqltext.WrittenTable(query), reasonLateWrite)
+	return s.Owner.RejectionError(string(opRaw), sqltext.WrittenTable(query), reasonLateWrite)
 }
 
-// RejectLate returns err if a handle comes from a handler that has failed. part is the handle's, as Find has returned
-// it. Like a write, only the first call of a goroutine is rejected if nothing else connects it to that handler.
-func RejectLate(db *gorm.DB, part *sharedtx.Subtx, err error) error {
-	if failedScope(db.Statement.Context) != nil || part.RolledBack() {
+// RejectLate returns err if db comes from a handler that has failed, and nil otherwise. subtx is the result of Find for
+// db. If only the goroutine links the call to that handler, only its first call is rejected, as with writes.
+func RejectLate(db *gorm.DB, subtx *sharedtx.Subtx, err error) error {
+	if failedScope(db.Statement.Context) != nil || subtx.RolledBack() {
 		return err
 	}
-	if _, orphan := orphanOf(db, part); orphan && OwnerOf(part) != nil {
-		detachOrphan(part, err)
+	_, isOrphan := orphanOf(db, subtx)
+	if isOrphan && OwnerOf(subtx) != nil {
+		detachOrphan(subtx, err)
 		return err
 	}
 	return nil
 }
 
 // rejectFailedContext rejects every write that has the context of a failed handler.
-func (r Router) rejectFailedContext(db *gorm.DB, operation string) {
+func (r Router) rejectFailedContext(db *gorm.DB, op operation) {
 	if db.Error != nil || db.Statement.Context == nil {
 		return
 	}
-	if s := failedScope(db.Statement.Context); s != nil && !isRead(db, operation) {
-		_ = db.AddError(r.RejectionError(s.Key.Key, operation, tableOf(db), reasonLateWrite))
+	if s := failedScope(db.Statement.Context); s != nil && !isRead(db, op) {
+		_ = db.AddError(r.RejectionError(s.Key.Key, string(op), tableOf(db), reasonLateWrite))
 	}
 }
 
 // failedScope returns the innermost failed handler that ctx belongs to, or nil.
 func failedScope(ctx context.Context) *Scope {
-	s, _ := ctx.Value(scopeKey{}).(*Scope)
+	s, _ := markedScope(ctx)
 	for s != nil && !s.rolledBack.Load() {
 		s = s.Outer()
 	}
@@ -71,40 +81,40 @@ func failedScope(ctx context.Context) *Scope {
 // because the goroutine may be a shared worker.
 //
 // target is where the statement would run, or nil. Determine it first: the goroutine's handler may fail meanwhile.
-func (r Router) rejectOrphan(db *gorm.DB, operation string, target *sharedtx.Subtx) {
-	failed, orphan := orphanOf(db, target)
-	if !orphan || db.Error != nil || isRead(db, operation) {
+func (r Router) rejectOrphan(db *gorm.DB, op operation, target *sharedtx.Subtx) {
+	failed, isOrphan := orphanOf(db, target)
+	if !isOrphan || db.Error != nil || isRead(db, op) {
 		return
 	}
-	err := r.RejectionError(failed.key, operation, tableOf(db), reasonLateWrite)
+	err := r.RejectionError(failed.key, string(op), tableOf(db), reasonLateWrite)
 	detachOrphan(target, err)
 	_ = db.AddError(err)
 }
 
 // orphanOf returns the failed handler that started this goroutine, unless the statement is recognisably not its work.
-func orphanOf(db *gorm.DB, target *sharedtx.Subtx) (_ failedHandler, orphan bool) {
-	failed, orphan := sharedtx.Orphan().(failedHandler)
-	if !orphan {
+func orphanOf(db *gorm.DB, target *sharedtx.Subtx) (failed failedHandler, isOrphan bool) {
+	failed, ok := sharedtx.Orphan().(failedHandler)
+	if !ok {
 		return failedHandler{}, false
 	}
 	ctx := contextOf(db)
-	if ctx.Value(scopeKey{}) != nil || isOtherWork(ctx, failed.callers) {
+	if isMarked(ctx) || isOtherWork(ctx, failed.callers) {
 		return failedHandler{}, false
 	}
 	owner := OwnerOf(target)
-	hasAnotherHandlersHandle := owner != nil && !target.RolledBack() && !sharedtx.Current().Within(owner.Subtx)
-	runsAHandler := scopeOnStack() != nil // pprof.Do with the failed handler's context leaves its labels behind.
-	return failed, !hasAnotherHandlersHandle && !runsAHandler
+	usesOtherHandlersTx := owner != nil && !target.RolledBack() && !sharedtx.Current().Within(owner.Subtx)
+	runsHandler := scopeOnStack() != nil // pprof.Do with the failed handler's context leaves its labels behind.
+	return failed, !usesOtherHandlersTx && !runsHandler
 }
 
-// detachOrphan is called when a call of this goroutine is rejected with err. The goroutine may be a worker that serves
-// the next delivery in target's transaction, which must not commit without that work.
+// detachOrphan makes this goroutine an ordinary one after its call was rejected with err. The goroutine may be a worker
+// that serves the next delivery in target's transaction. That must not commit without the work, so it fails too.
 func detachOrphan(target *sharedtx.Subtx, err error) {
 	sharedtx.Detach()
 	if target == nil {
 		return
 	}
 	for _, s := range running.handlersOutside(target) {
-		s.rejection.CompareAndSwap(nil, &err)
+		s.recordRejection(err)
 	}
 }

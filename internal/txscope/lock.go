@@ -14,7 +14,8 @@ import (
 // *applock.Transaction. The entry outlives the joined call.
 var callerLocks sync.Map
 
-// Lock locks a mutex until unlock has been called and the transaction of the handler that ctx belongs to has ended.
+// Lock locks a mutex until unlock has been called and, if the call comes from a handler, the handler's transaction has
+// ended.
 func Lock(ctx context.Context, locker sync.Locker) (unlock func()) {
 	s := FromContext(ctx)
 	if s == nil {
@@ -26,11 +27,11 @@ func Lock(ctx context.Context, locker sync.Locker) (unlock func()) {
 		return applock.Lock(locker, sharedtx.GoroutineID())
 	}
 	outermost := s.outermost()
-	leave := s.locks().Lock(locker, sharedtx.GoroutineID(), outermost.callerGoroutine)
+	endSection := s.locks().Lock(locker, sharedtx.GoroutineID(), outermost.callerGoroutine)
 	outermost.criticalSections.Add(1)
 	return sync.OnceFunc(func() {
 		outermost.criticalSections.Add(-1)
-		leave()
+		endSection()
 	})
 }
 
@@ -42,7 +43,7 @@ func (s *Scope) NeedsCurrentReads() bool {
 	return maybeRepeatableRead && s.Tx != nil && s.outermost().criticalSections.Load() > 0
 }
 
-// recordCallerGoroutine records the calling goroutine if Lock may need it. Finding its number is too slow to do always.
+// recordCallerGoroutine records the calling goroutine if Lock may need it. Finding its ID is too slow to do for every call.
 func (s *Scope) recordCallerGoroutine() {
 	s.callerGoroutine = s.Subtx.BeginGoroutine()
 	if s.callerGoroutine == 0 && applock.HeldOutsideHandlers() {
@@ -50,15 +51,17 @@ func (s *Scope) recordCallerGoroutine() {
 	}
 }
 
-// locks returns the locks of the handler's transaction. If the end of that cannot be detected, the delivery fails.
+// locks returns the locks of the handler's transaction. If the end of that transaction cannot be detected, it makes
+// the delivery fail.
 func (s *Scope) locks() *applock.Transaction {
-	if outermost := s.outermost(); outermost.Parent == nil {
+	outermost := s.outermost()
+	if outermost.Parent == nil {
 		return &outermost.ownLocks
 	}
 	t := s.Subtx.Transaction()
-	stored, known := callerLocks.LoadOrStore(t.Conn, new(applock.Transaction))
+	stored, loaded := callerLocks.LoadOrStore(t.Conn, new(applock.Transaction))
 	locks := stored.(*applock.Transaction)
-	if known {
+	if loaded {
 		return locks
 	}
 	release := func() {
@@ -67,7 +70,7 @@ func (s *Scope) locks() *applock.Transaction {
 	}
 	if err := t.AfterEnd(release); err != nil {
 		err = fmt.Errorf("idempotency: Lock cannot hold the mutex until the caller's transaction ends; call Do outside that transaction: %w", err)
-		s.rejection.CompareAndSwap(nil, &err)
+		s.recordRejection(err)
 		release()
 	}
 	return locks

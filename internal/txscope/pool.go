@@ -12,14 +12,15 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
-// WrapPool puts a pool that leads into handlers' transactions in the place of the application's.
+// WrapPool replaces db's *sql.DB with a pool that routes a handler's calls into the handler's transaction. This covers
+// the calls for which GORM has no callback, such as Begin.
 func WrapPool(db *gorm.DB) {
-	switch conns := db.ConnPool.(type) {
+	switch conn := db.ConnPool.(type) {
 	case *sql.DB:
-		db.ConnPool = &gormconn.Pool{DB: conns, ResolveFunc: resolvePool, BeginTxFunc: beginTx, PrepareFunc: prepare}
+		db.ConnPool = newRoutingPool(conn)
 	case *gorm.PreparedStmtDB:
-		if plain, ok := conns.ConnPool.(*sql.DB); ok {
-			conns.ConnPool = &gormconn.Pool{DB: plain, ResolveFunc: resolvePool, BeginTxFunc: beginTx, PrepareFunc: prepare}
+		if pool, ok := conn.ConnPool.(*sql.DB); ok {
+			conn.ConnPool = newRoutingPool(pool)
 		}
 	}
 	if db.Statement != nil {
@@ -27,119 +28,159 @@ func WrapPool(db *gorm.DB) {
 	}
 }
 
-// resolvePool is where a call on the application's pool belongs. In a handler, db.Connection gets a connection that is the
-// handler's transaction: in a pool of one it would wait for its own caller.
-func resolvePool(ctx context.Context, pool *sql.DB) (at *sql.DB, done func()) {
-	if ctx == nil { // asked by GORM for the pool itself
+func newRoutingPool(pool *sql.DB) *gormconn.Pool {
+	return &gormconn.Pool{DB: pool, ResolveFunc: resolvePool, BeginTxFunc: beginTx, PrepareFunc: prepare}
+}
+
+// resolvePool returns the pool that a call on the application's pool must run on: the handler's transaction if the call
+// comes from a handler on that pool, and otherwise pool itself. The caller must call release afterwards.
+//
+// ctx is nil when GORM asks for the underlying *sql.DB. It gets the real pool, except in db.Connection: a handler that
+// took a second connection from a pool of one would deadlock.
+func resolvePool(ctx context.Context, pool *sql.DB) (target *sql.DB, release func()) {
+	if ctx == nil {
 		if Idle() || !gormconn.CalledBy(8, "gorm.io/gorm.(*DB).Connection") {
 			return pool, func() {}
 		}
 		ctx = context.Background()
 	}
-	for s := FromContext(ctx); s != nil && s.Database() == gorm.ConnPool(pool) && !s.InStatement(); s = FromContext(ctx) {
-		if at := s.acquirePool(); at != nil {
-			return at, s.Subtx.Release
+	for {
+		s := FromContext(ctx)
+		if !s.canJoinFrom(pool) {
+			return pool, func() {}
 		}
+		if handlerPool := s.acquirePool(); handlerPool != nil {
+			return handlerPool, s.Subtx.Release
+		}
+		// The handler has just ended, so the call belongs elsewhere.
 	}
-	return pool, func() {}
 }
 
-// beginTx begins a transaction where it belongs, and tells a handler if that fails because ctx has ended.
-func beginTx(ctx context.Context, pool *sql.DB, options *sql.TxOptions) (*sql.Tx, error) {
-	at, done := resolvePool(ctx, pool)
-	defer done()
-	tx, err := at.BeginTx(ctx, options)
-	readOnly := options != nil && options.ReadOnly
-	if at == pool || readOnly {
-		return tx, err
-	}
-	switch s := OwnerOf(sharedtx.SubtxOf(at)); {
-	case err == nil:
-		s.recordBegin(tx)
-	case ctx.Err() != nil:
-		s.WriteExpired(ctx.Err(), gormconn.Callers())
-	}
-	return tx, err
+// canJoinFrom reports whether a call on conn can run in the transaction of s, which may be nil.
+func (s *Scope) canJoinFrom(conn gorm.ConnPool) bool {
+	return s != nil && s.Database() == conn && !s.InStatement()
 }
 
-// acquirePool is the handler's transaction as a pool, for one statement. If the handler has returned a moment ago, it waits
-// for the end of the transaction, and is nil: the statement has to look again where it belongs.
+// InStatement reports whether the call comes from within one of the handler's statements: from a Valuer, a Scanner or a
+// serializer. The connection is busy until that statement ends, so the call would deadlock in the handler's
+// transaction. A read runs outside it instead.
+func (s *Scope) InStatement() bool {
+	if !s.Subtx.Transaction().Busy() {
+		return false
+	}
+	return gormconn.CalledBy(256,
+		"database/sql.withLock",
+		"database/sql.resultFromStatement",
+		"database/sql.rowsiFromStatement",
+		"gorm.io/gorm.Scan",
+	)
+}
+
+// acquirePool returns the handler's transaction as a pool, for one statement. The caller must call s.Subtx.Release.
+//
+// If the handler has just returned, acquirePool waits for the transaction to end and returns nil. The statement must
+// then be routed again.
 func (s *Scope) acquirePool() *sql.DB {
-	at := s.Subtx.Acquire()
-	if at == nil {
+	pool := s.Subtx.Acquire()
+	if pool == nil {
 		s.txOpen.Wait()
 	}
-	return at
+	return pool
 }
 
-// attachmentKey is the key, in the settings of a GORM statement, of the part that has admitted it.
-type attachmentKey struct{ of *gorm.Statement }
-
-// attachedStatements counts them, since a look into empty settings allocates.
-var attachedStatements atomic.Int32
-
-// attachStatement is admit for a GORM statement, until dismiss.
-func (s *Scope) attachStatement(db *gorm.DB) bool {
-	at := s.acquirePool()
-	if at != nil {
-		releaseStatement(db)
-		attachedStatements.Add(1)
-		db.Statement.ConnPool = at
-		db.Statement.Settings.Store(attachmentKey{db.Statement}, s.Subtx)
+// beginTx begins a transaction on the pool that resolvePool selects. In a handler it reports the attempt, so that a
+// transaction whose context has ended counts as an expired write.
+func beginTx(ctx context.Context, pool *sql.DB, options *sql.TxOptions) (*sql.Tx, error) {
+	target, release := resolvePool(ctx, pool)
+	defer release()
+	readOnly := options != nil && options.ReadOnly
+	if target == pool || readOnly {
+		return target.BeginTx(ctx, options)
 	}
-	return at != nil
+
+	s := OwnerOf(sharedtx.SubtxOf(target))
+	tx, err := target.BeginTx(ctx, options)
+	if err != nil {
+		if ctx.Err() != nil {
+			s.WriteExpired(ctx.Err(), gormconn.Callers())
+		}
+		return nil, err
+	}
+	s.recordBegin(tx)
+	return tx, nil
 }
 
-func releaseStatement(db *gorm.DB) {
-	if attachedStatements.Load() == 0 {
-		return
-	}
-	if part, admitted := db.Statement.Settings.LoadAndDelete(attachmentKey{db.Statement}); admitted {
-		attachedStatements.Add(-1)
-		part.(*sharedtx.Subtx).Release()
-	}
-}
-
-// prepare prepares a statement on the application's pool. What GORM's cache asks for is kept for everybody, and must
-// not be the handler's: whoever runs it in a handler writes outside. GORM does not ask again for what it has, so not
-// all of that is found.
+// prepare prepares a statement on the pool that resolvePool selects.
+//
+// GORM's statement cache is shared by all callers, so its statements must not belong to a handler's transaction. A read
+// is prepared on the application's pool instead. A write is rejected, since it would run outside the transaction. This
+// does not catch every such write, because GORM does not prepare a statement that it has already cached.
 func prepare(ctx context.Context, pool *sql.DB, query string) (*sql.Stmt, error) {
 	if Idle() {
 		return pool.PrepareContext(ctx, query)
 	}
-	at, done := resolvePool(ctx, pool)
-	defer done()
-	if at == pool || !gormconn.CachesStatement() {
-		return at.PrepareContext(ctx, query)
+	target, release := resolvePool(ctx, pool)
+	defer release()
+	if target == pool || !gormconn.CachesStatement() {
+		return target.PrepareContext(ctx, query)
 	}
-	if sharedtx.SubtxOf(at).Transaction().Dialect.Syntax().IsRead(query) {
+	dialect := sharedtx.SubtxOf(target).Transaction().Dialect
+	if dialect.Syntax().IsRead(query) {
 		return pool.PrepareContext(ctx, query)
 	}
-	return nil, FromContext(ctx).Reject("raw", sqltext.WrittenTable(query), gormconn.ReasonBypassesTx)
+	return nil, FromContext(ctx).Reject(string(opRaw), sqltext.WrittenTable(query), gormconn.ReasonBypassesTx)
 }
 
-// bypassStatementCache puts the handler's transaction in the place of GORM's cache of prepared statements, for callbacks that
-// use a statement's connection themselves. Without a cache, the pool itself finds the handler.
+// bypassStatementCache replaces GORM's prepared statement cache with the handler's transaction, for callbacks that use
+// a statement's connection directly. Without a cache, the pool finds the handler with resolvePool.
 func bypassStatementCache(db *gorm.DB) {
 	if Idle() || db.DryRun || !gormconn.IsUnwrapped(db.Statement.ConnPool) {
 		return
 	}
 	switch db.Statement.ConnPool.(type) {
 	case *gorm.PreparedStmtDB, *gorm.PreparedStmtTX:
-		conn := gormconn.ConnOf(db)
-		if sharedtx.SubtxOf(conn) != nil {
-			db.Statement.ConnPool = conn
-		} else if s := FromContext(db.Statement.Context); s != nil && s.Database() == conn && !s.InStatement() {
-			s.attachStatement(db)
-		}
+	default:
+		return
+	}
+
+	conn := gormconn.ConnOf(db)
+	if sharedtx.SubtxOf(conn) != nil {
+		db.Statement.ConnPool = conn
+		return
+	}
+	if s := FromContext(db.Statement.Context); s.canJoinFrom(conn) {
+		s.attachStatement(db)
 	}
 }
 
-// InStatement reports whether a call comes from within a statement of the handler's: from a Valuer, a Scanner or a
-// serializer. The connection is taken until that statement has ended, so that the call would wait for itself. It reads
-// outside of the handler's transaction.
-func (s *Scope) InStatement() bool {
-	return s.Subtx.Transaction().Busy() && gormconn.CalledBy(
-		256, "database/sql.withLock", "database/sql.resultFromStatement", "database/sql.rowsiFromStatement", "gorm.io/gorm.Scan",
-	)
+// attachmentKey is the key, in a GORM statement's settings, of the subtransaction that the statement is attached to. It
+// includes the statement because GORM copies the settings to derived statements.
+type attachmentKey struct{ statement *gorm.Statement }
+
+// attachedStatements counts the attached statements, because even a lookup in empty settings allocates.
+var attachedStatements atomic.Int32
+
+// attachStatement points a GORM statement at the handler's transaction until releaseStatement. It returns false if the
+// handler has just ended: see acquirePool.
+func (s *Scope) attachStatement(db *gorm.DB) bool {
+	pool := s.acquirePool()
+	if pool == nil {
+		return false
+	}
+	releaseStatement(db) // An earlier callback may have attached it already.
+	attachedStatements.Add(1)
+	db.Statement.ConnPool = pool
+	db.Statement.Settings.Store(attachmentKey{statement: db.Statement}, s.Subtx)
+	return true
+}
+
+// releaseStatement releases the subtransaction that a statement is attached to, if any.
+func releaseStatement(db *gorm.DB) {
+	if attachedStatements.Load() == 0 {
+		return
+	}
+	if subtx, ok := db.Statement.Settings.LoadAndDelete(attachmentKey{statement: db.Statement}); ok {
+		attachedStatements.Add(-1)
+		subtx.(*sharedtx.Subtx).Release()
+	}
 }

@@ -12,40 +12,46 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
-// registry knows the handlers that run, and the transactions that they run in.
+// running tracks the handlers of all plugin instances in this process. It is global because two handles, each with its
+// own plugin, can share a pool and therefore a transaction.
+var running = registry{
+	handlers:     make([]*Scope, 1),
+	transactions: make(map[gorm.ConnPool]*transaction),
+}
+
+// registry tracks running handlers and the transactions that they run in.
 type registry struct {
+	// count is the number of running handlers.
 	count atomic.Int32
 	// byGoroutine counts the handlers without ContextOnly, which statements may find on their stack.
 	byGoroutine atomic.Int32
 
-	mu           sync.RWMutex
-	handlers     []*Scope // by the number on a goroutine's stack, which is never 0
+	// mu guards the fields below, and the calls field of every transaction.
+	mu sync.RWMutex
+	// handlers is indexed by Scope.stackID. Free slots are nil, and slot 0 is never used.
+	handlers []*Scope
+	// transactions is keyed by each transaction's unwrapped connection.
 	transactions map[gorm.ConnPool]*transaction
 }
 
-// running are the handlers of this process, of all plugins: two handles with a plugin each can share a pool, and so a
-// transaction.
-var running = registry{handlers: make([]*Scope, 1), transactions: make(map[gorm.ConnPool]*transaction)}
-
-// transaction is one that handlers run in.
+// transaction is a database transaction that handlers run in.
 type transaction struct {
 	sharedtx.Transaction
 
-	calls int      // in it, also that which has begun it
-	keys  sync.Map // that the calls hold which have joined
+	// calls counts the calls that were made directly on the transaction, and the call that began it, if any.
+	calls int
+	// keys is the set of Keys that are held by joined calls, or with Scope.Hold.
+	keys sync.Map
 }
 
-// Idle reports whether no handler runs in this process. Then every statement passes at once.
+// Idle reports whether no handler is running in this process. Statements then take a fast path.
 func Idle() bool { return running.count.Load() == 0 }
 
-// add makes a handler known, before it runs.
+// add registers a handler before it runs, and assigns its stack ID.
 func (r *registry) add(s *Scope) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if s.stackID = 1 + slices.Index(r.handlers[1:], nil); s.stackID == 0 {
-		s.stackID = len(r.handlers)
-		r.handlers = append(r.handlers, nil)
-	}
+	s.stackID = r.freeSlot()
 	r.handlers[s.stackID] = s
 	if s.Standalone.Conn != nil {
 		s.Standalone.calls = 1
@@ -58,7 +64,16 @@ func (r *registry) add(s *Scope) {
 	}
 }
 
-// remove forgets the handler, after its transaction has ended.
+// freeSlot returns the lowest unused index of r.handlers other than 0, growing it if necessary. The caller holds r.mu.
+func (r *registry) freeSlot() int {
+	if index := slices.Index(r.handlers[1:], nil); index >= 0 {
+		return index + 1
+	}
+	r.handlers = append(r.handlers, nil)
+	return len(r.handlers) - 1
+}
+
+// remove unregisters a handler after its transaction has ended.
 func (r *registry) remove(s *Scope) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -72,26 +87,28 @@ func (r *registry) remove(s *Scope) {
 	}
 }
 
-// handler returns the running handler that has a number, or nil.
-func (r *registry) handler(number int) *Scope {
+// handler returns the running handler with the given stack ID, or nil.
+func (r *registry) handler(stackID int) *Scope {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	return r.handlers[number]
+	return r.handlers[stackID]
 }
 
-// handlersOutside returns the running handlers in part's transaction that do not contain part.
-func (r *registry) handlersOutside(part *sharedtx.Subtx) (found []*Scope) {
+// handlersOutside returns the running handlers in subtx's transaction that do not contain subtx.
+func (r *registry) handlersOutside(subtx *sharedtx.Subtx) []*Scope {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
+	var found []*Scope
 	for _, s := range r.handlers {
-		if s != nil && s.Subtx.Transaction() == part.Transaction() && !part.Within(s.Subtx) {
+		sameTransaction := s != nil && s.Subtx.Transaction() == subtx.Transaction()
+		if sameTransaction && !subtx.Within(s.Subtx) {
 			found = append(found, s)
 		}
 	}
 	return found
 }
 
-// transactionOf is the transaction that a connection is, if handlers run in it, or nil.
+// transactionOf returns the registered transaction whose connection is conn, or nil.
 func transactionOf(conn gorm.ConnPool) *transaction {
 	if gormconn.CheckComparable(conn) != nil {
 		return nil
@@ -101,68 +118,29 @@ func transactionOf(conn gorm.ConnPool) *transaction {
 	return running.transactions[conn]
 }
 
-// acquireTx is the transaction that a caller has begun, for as long as there are calls in it.
-func (r *registry) acquireTx(conn gorm.ConnPool, server store.Dialect) *transaction {
+// acquireTx counts a call in the transaction conn, and registers the transaction if the call is its first. It stays
+// registered until each call has called releaseTx.
+func (r *registry) acquireTx(conn gorm.ConnPool, dialect store.Dialect) *transaction {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	t := r.transactions[conn]
 	if t == nil {
-		t = &transaction{Transaction: sharedtx.Transaction{Conn: conn, Dialect: server}}
-		t.Root()
+		t = &transaction{Transaction: sharedtx.Transaction{Conn: conn, Dialect: dialect}}
+		t.Root() // The first call initializes the root, which must happen before other goroutines can see t.
 		r.transactions[conn] = t
 	}
 	t.calls++
 	return t
 }
 
-// releaseTx reports whether that was the last call in the transaction.
-func (r *registry) releaseTx(t *transaction) bool {
+// releaseTx reverses acquireTx, and reports whether the call was the last one in the transaction.
+func (r *registry) releaseTx(t *transaction) (wasLast bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	t.calls--
-	if t.calls == 0 {
-		delete(r.transactions, t.Conn)
-	}
-	return t.calls == 0
-}
-
-// lockKey notes that a call in a transaction has a key. It returns false if a handler in the transaction has it already.
-func lockKey(part *sharedtx.Subtx, key Key) bool {
-	if Holds(part, key) {
+	if t.calls > 0 {
 		return false
 	}
-	_, taken := joinedKeys(part).LoadOrStore(key, true)
-	return !taken
-}
-
-func unlockKey(part *sharedtx.Subtx, key Key) { joinedKeys(part).Delete(key) }
-
-// joinedKeys returns the keys that calls hold in part's transaction. It may have ended: a call on another goroutine can
-// outlive the handler around it.
-func joinedKeys(part *sharedtx.Subtx) *sync.Map {
-	if t := transactionOf(part.Transaction().Conn); t != nil {
-		return &t.keys
-	}
-	return new(sync.Map)
-}
-
-// Holds reports whether a handler in part's transaction holds a key.
-func Holds(part *sharedtx.Subtx, key Key) bool {
-	if s := OwnerOf(part.Transaction().Root()); s != nil && s.Key == key {
-		return true
-	}
-	_, joined := joinedKeys(part).Load(key)
-	return joined
-}
-
-// InFlight reports whether any handler of this process holds a key, on any database.
-func InFlight(key Key) bool {
-	running.mu.RLock()
-	defer running.mu.RUnlock()
-	for _, t := range running.transactions {
-		if _, held := t.keys.Load(key); held {
-			return true
-		}
-	}
-	return slices.ContainsFunc(running.handlers, func(s *Scope) bool { return s != nil && s.Key == key })
+	delete(r.transactions, t.Conn)
+	return true
 }

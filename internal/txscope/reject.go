@@ -10,64 +10,104 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
-// checkAllowed says why a statement must not run in a part of a handler's work: it would end the transaction, or change the
-// keys. A handler that deletes its own key has its effect again at the next delivery.
-func (r Router) checkAllowed(part *sharedtx.Subtx, db *gorm.DB, operation string) error {
-	s := OwnerOf(part)
+// ReasonForeignWrite explains why a handler's write to another pool or transaction is rejected.
+const ReasonForeignWrite = "it goes to another pool or transaction than the handler's, and would not be undone with the handler; share one pool, or use the context of idempotency.WithoutScope if that is meant"
+
+// The other reasons for rejecting a statement.
+const (
+	reasonWriteInBefore = "it comes from a function of WithBefore, which may run again, and no rollback would undo it; write in the handler, or use the context of idempotency.WithoutScope if that is meant"
+	reasonInStatement   = "it comes from a Valuer, Scanner or serializer of another statement, which has not ended"
+	reasonSearchPath    = "the connection's next event would look for its key in another table; use SET LOCAL, or name the schema in Config.Table"
+	reasonKeyTableWrite = "the table of keys holds the handler's own key"
+)
+
+// ForeignWriteReason explains why a write from s that does not go to its transaction is rejected.
+func (s *Scope) ForeignWriteReason() string {
+	if s.Tx == nil {
+		return reasonWriteInBefore
+	}
+	return ReasonForeignWrite
+}
+
+// Reject returns the error for a rejected statement, and makes the delivery fail whatever the handler does with that
+// error. Otherwise a handler could log it and return nil, and the key would be committed without the write.
+func (s *Scope) Reject(operation, table, reason string) error {
+	err := s.Owner.RejectionError(operation, table, reason)
+	s.recordRejection(err)
+	return err
+}
+
+// rejectStatement is Reject for a GORM statement.
+func (s *Scope) rejectStatement(db *gorm.DB, op operation, reason string) error {
+	return s.Reject(string(op), tableOf(db), reason)
+}
+
+// recordRejection makes the delivery fail with err, unless an earlier rejection was recorded.
+func (s *Scope) recordRejection(err error) { s.rejection.CompareAndSwap(nil, &err) }
+
+// checkAllowed rejects a statement in a handler's subtransaction that would end the transaction, change which table the
+// connection finds the keys in, or modify the keys. If a handler deleted its own key, the next delivery would be
+// reprocessed.
+func (r Router) checkAllowed(db *gorm.DB, op operation, subtx *sharedtx.Subtx) error {
+	s := OwnerOf(subtx)
 	if s == nil {
 		return nil
 	}
-	if text := db.Statement.SQL.String(); text != "" {
-		if word, ends := s.Dialect.TxControl(text); ends {
-			return s.rejectStatement(db, operation, word+" inside a handler, whose transaction begins and ends with the handler")
+	if query := db.Statement.SQL.String(); query != "" {
+		if keyword, found := s.Dialect.TxControl(query); found {
+			return s.rejectStatement(db, op, keyword+" inside a handler, whose transaction begins and ends with the handler")
 		}
-		if schema, _ := splitTable(s.Key.Table); schema == "" && sqltext.SetsSearchPath(text) {
-			return s.rejectStatement(db, operation, "the connection's next event would look for its key in another table; use SET LOCAL, or name the schema in Config.Table")
+		keySchema, _ := splitTable(s.Key.Table)
+		if keySchema == "" && sqltext.SetsSearchPath(query) {
+			return s.rejectStatement(db, op, reasonSearchPath)
 		}
 	}
-	if !isRead(db, operation) && r.writesKeyTable(s.Key.Table, db) {
-		return s.rejectStatement(db, operation, "the table of keys holds the handler's own key")
+	if !isRead(db, op) && r.writesKeyTable(db, s.Key.Table) {
+		return s.rejectStatement(db, op, reasonKeyTableWrite)
 	}
 	return nil
 }
 
-// rejectStatement keeps a statement from running.
-func (s *Scope) rejectStatement(db *gorm.DB, operation, reason string) error {
-	return s.Reject(operation, tableOf(db), reason)
+// writesKeyTable reports whether a write targets keyTable, judging by its table name or model.
+func (r Router) writesKeyTable(db *gorm.DB, keyTable string) bool {
+	keySchema, keyName := splitTable(keyTable)
+	if query := db.Statement.SQL.String(); query != "" {
+		return sqltext.SyntaxOf(db.Name()).WritesTo(query, keySchema, keyName)
+	}
+	if model := db.Statement.Schema; model != nil && model.ModelType == r.KeyModel {
+		return true
+	}
+	schema, name := splitTable(db.Statement.Table)
+	schemaMatches := keySchema == "" || schema == keySchema
+	return schemaMatches && name == keyName
 }
 
-// tableOf is the table that a statement writes to, for a message.
+// isRead reports whether a statement neither modifies nor locks anything. Savepoint statements count as reads. So does a
+// SELECT that calls a function that writes, because that cannot be detected.
+func isRead(db *gorm.DB, op operation) bool {
+	// Before a statement is sent, only raw SQL has text. GORM builds that of other statements later.
+	if query := db.Statement.SQL.String(); query != "" {
+		syntax := sqltext.SyntaxOf(db.Name())
+		return syntax.IsRead(query) || syntax.IsSavepoint(query)
+	}
+	_, locksRows := db.Statement.Clauses[clause.Locking{}.Name()]
+	isSelect := op == opQuery || op == opRow
+	return isSelect && !locksRows
+}
+
+// tableOf returns the table that a statement writes to, for use in an error message.
 func tableOf(db *gorm.DB) string {
-	if text := db.Statement.SQL.String(); text != "" {
-		return sqltext.WrittenTable(text)
+	if query := db.Statement.SQL.String(); query != "" {
+		return sqltext.WrittenTable(query)
 	}
 	return db.Statement.Table
 }
 
-// isRead reports whether a statement changes and locks nothing. A SELECT that calls a function that writes is invisible
-// here.
-func isRead(db *gorm.DB, operation string) bool {
-	if text := db.Statement.SQL.String(); text != "" { // of raw SQL: GORM has not built the text of others yet
-		return sqltext.SyntaxOf(db.Name()).IsRead(text) || sqltext.SyntaxOf(db.Name()).IsSavepoint(text)
-	}
-	_, locks := db.Statement.Clauses[clause.Locking{}.Name()]
-	return !locks && (operation == "query" || operation == "row")
-}
-
-// writesKeyTable reports whether a write is one to the table of keys, as far as its name tells.
-func (r Router) writesKeyTable(keys string, db *gorm.DB) bool {
-	schema, table := splitTable(keys)
-	if text := db.Statement.SQL.String(); text != "" {
-		return sqltext.SyntaxOf(db.Name()).WritesTo(text, schema, table)
-	}
-	if s := db.Statement.Schema; s != nil && s.ModelType == r.KeyModel {
-		return true
-	}
-	in, name := splitTable(db.Statement.Table)
-	return name == table && (schema == "" || in == schema)
-}
-
+// splitTable splits a table name at its last dot. schema is empty if the name is unqualified.
 func splitTable(name string) (schema, table string) {
 	dot := strings.LastIndexByte(name, '.')
-	return name[:max(dot, 0)], name[dot+1:]
+	if dot < 0 {
+		return "", name
+	}
+	return name[:dot], name[dot+1:]
 }

@@ -9,31 +9,31 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// reservedConns are the single connections, of type *sql.Conn, on which the library has begun a transaction of its own.
-// Unlike a pool's handle, a *sql.Conn would begin a second transaction on the same connection, whose COMMIT or ROLLBACK
-// is the first one's.
+// reservedConns is the set of single connections (*sql.Conn) on which the library has begun a transaction. Unlike a
+// pool, a *sql.Conn would begin a second transaction on the same connection, whose COMMIT or ROLLBACK would end the
+// first.
 var reservedConns sync.Map
 
-// ReserveConn takes a single connection for a transaction, until it is freed.
+// ReserveConn reserves a *sql.Conn for one transaction until ReleaseConn, and returns an error if it is already
+// reserved. It does nothing for other kinds of connection.
 func ReserveConn(conn gorm.ConnPool) error {
-	if _, single := conn.(*sql.Conn); !single {
+	if _, isSingleConn := conn.(*sql.Conn); !isSingleConn {
 		return nil
 	}
-	if _, taken := reservedConns.LoadOrStore(conn, true); taken {
+	if _, reserved := reservedConns.LoadOrStore(conn, true); reserved {
 		return store.Unsupported("a single connection on which another call's transaction has begun")
 	}
 	return nil
 }
 
-// ReleaseConn gives a connection back that Occupy has taken.
+// ReleaseConn ends a reservation made by ReserveConn.
 func ReleaseConn(conn gorm.ConnPool) { reservedConns.Delete(conn) }
 
-// ConnReserved reports whether a transaction of the library runs on a single connection.
+// ConnReserved reports whether conn is a *sql.Conn on which a transaction of the library is open.
 func ConnReserved(conn gorm.ConnPool) bool {
-	_, single := conn.(*sql.Conn)
-	if !single {
+	if _, isSingleConn := conn.(*sql.Conn); !isSingleConn {
 		return false
 	}
-	_, taken := reservedConns.Load(conn)
-	return taken
+	_, reserved := reservedConns.Load(conn)
+	return reserved
 }

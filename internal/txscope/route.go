@@ -5,8 +5,6 @@ import (
 	"context"
 	"database/sql"
 	"errors"
-	"fmt"
-	"reflect"
 
 	"gorm.io/gorm"
 
@@ -15,241 +13,140 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
-// Find decides whose transaction the statements of a handle run in: that of part, if it is not nil. handler is where
-// the call comes from, unless the connection alone has decided.
-func Find(db *gorm.DB) (part *sharedtx.Subtx, handler *Scope) {
-	part, handler = findSubtx(db)
-	if part == nil && handler != nil && inheritedFromGoroutine(db.Statement.Context) {
-		handler = nil
+// This file decides which transaction a statement runs in. The rule numbers refer to the package comment.
+
+// route points a statement at the transaction that it belongs to, or rejects it by adding an error to db. It is called
+// just before GORM sends the statement.
+func (r Router) route(db *gorm.DB, op operation) {
+	subtx, handler := findSubtx(db)
+	if subtx == nil && handler != nil && useResolverSource(db) {
+		subtx, handler = findSubtx(db) // The statement may have been on a replica of the handler's database.
 	}
-	return part, handler
+
+	switch {
+	case subtx != nil && subtx.Transaction().Conn == gormconn.ConnOf(db):
+		r.runInRootTx(db, op, subtx) // Rule 1: the handler's own tx.
+	case subtx != nil && handler == nil:
+		r.runInNestedTx(db, op, subtx) // Rule 1: a transaction nested in the handler's.
+	case subtx != nil:
+		r.runInHandlerTx(db, op, handler) // Rule 4: another handle on the handler's pool.
+	case handler != nil:
+		r.checkForeign(db, op, handler) // Rule 5: another pool or transaction.
+	default:
+		r.checkOutside(db, op) // Rule 6: no handler.
+	}
 }
 
-func findSubtx(db *gorm.DB) (part *sharedtx.Subtx, handler *Scope) {
+// findSubtx returns the subtransaction that db's statements run in, and the handler that they come from:
+//
+//	subtx  handler
+//	set    nil      The connection decided, so no handler was looked up (rule 1).
+//	set    set      The statement joins the handler's transaction (rule 4).
+//	nil    set      The statement comes from a handler, but cannot join it (rule 5).
+//	nil    nil      The statement comes from no handler (rule 6).
+func findSubtx(db *gorm.DB) (subtx *sharedtx.Subtx, handler *Scope) {
+	// Rule 1.
 	conn := gormconn.ConnOf(db)
-
-	// The handle is in a transaction in which handlers work: it is the handler's own tx, or a transaction inside the
-	// handler.
 	if t := transactionOf(conn); t != nil {
 		return t.Root(), nil
 	}
-	if part := sharedtx.SubtxOf(conn); part != nil {
-		return part, nil
+	if nested := sharedtx.SubtxOf(conn); nested != nil {
+		return nested, nil
 	}
 
-	// The handle is the application's own, and the call comes from a handler. On another database, or in another
-	// transaction, the handler cannot have the statement.
+	// Rules 2 and 3.
 	handler = FromContext(contextOf(db))
-	if _, single := conn.(*sql.Conn); single {
+	if handler == nil {
+		return nil, nil
+	}
+
+	// Rules 4 and 5. A single connection counts as the pool that its handle was opened with.
+	if _, isSingleConn := conn.(*sql.Conn); isSingleConn {
 		conn = gormconn.PoolOf(db)
 	}
-	if handler == nil || conn != handler.Database() {
+	if conn != handler.Database() {
 		return nil, handler
 	}
 	return handler.Subtx, handler
 }
 
-// FromContext is the scope of the handler that a call comes from, or nil: by the context, or, where the handler's context
-// was forgotten, by the goroutine. The context of a handler that has ended is an ordinary one.
+// Find returns the subtransaction that db's statements run in, or nil if they run in no handler's transaction. It also
+// returns the handler that the call comes from. That is nil if the connection decided, and if the call cannot join a
+// handler that merely started its goroutine.
+func Find(db *gorm.DB) (subtx *sharedtx.Subtx, handler *Scope) {
+	subtx, handler = findSubtx(db)
+	isForeign := subtx == nil && handler != nil
+	if isForeign && inheritedFromGoroutine(db.Statement.Context) {
+		return nil, nil
+	}
+	return subtx, handler
+}
+
+// FromContext returns the handler that a call comes from, or nil. It uses the context (rule 2), and falls back on the
+// goroutine if the application did not pass the handler's context on (rule 3).
+//
+// A handler that has ended is skipped in favour of the enclosing one, so its context becomes an ordinary context.
 func FromContext(ctx context.Context) *Scope {
 	if Idle() {
 		return nil
 	}
-	s, marked := ctx.Value(scopeKey{}).(*Scope)
+	s, marked := markedScope(ctx)
 	if !marked {
 		s = scopeByGoroutine(ctx)
 	}
-	for s != nil && s.waitIfEnding() {
+	for s != nil && s.Returned() {
+		// A goroutine that outlives the handler writes either in the transaction or after it, never alongside it.
+		s.txOpen.Wait()
 		s = s.Outer()
 	}
 	return s
 }
 
-// innermost is the part that a statement on part's handle belongs to: that of a handler inside, which uses the outer
-// handle. The statement's context names that handler, or this goroutine runs it.
-func innermost(ctx context.Context, part *sharedtx.Subtx) *sharedtx.Subtx {
-	if s, _ := ctx.Value(scopeKey{}).(*Scope); s != nil && !s.Subtx.Ended() && s.Subtx.Within(part) {
-		part = s.Subtx
+// innermost returns the subtransaction that a statement on subtx's handle belongs to. That is subtx itself, unless a
+// nested handler uses the outer handle, and either ctx or the calling goroutine identifies that handler.
+func innermost(ctx context.Context, subtx *sharedtx.Subtx) *sharedtx.Subtx {
+	byContext, _ := markedScope(ctx)
+	if byContext != nil && !byContext.Subtx.Ended() && byContext.Subtx.Within(subtx) {
+		subtx = byContext.Subtx
 	}
-	if s := goroutineScope(); s != nil && s.Subtx.Within(part) {
-		part = s.Subtx
+	byGoroutine := goroutineScope()
+	if byGoroutine != nil && byGoroutine.Subtx.Within(subtx) {
+		subtx = byGoroutine.Subtx
 	}
-	return part
+	return subtx
 }
 
-// Router sends each GORM statement to the transaction that it belongs to, or refuses it.
-type Router struct {
-	KeyModel reflect.Type // of the table of keys
-
-	// RejectionError is what the user is told of a statement that did not run, of the handler that had a key.
-	RejectionError func(key store.Key, operation, table, reason string) error
-}
-
-const hookName = "idempotency:handler"
-
-// Register puts a hook right before and right after the place at which GORM sends a statement: behind whatever other
-// plugins do to the statement's connection, and with none of the application's own hooks in between. GORM begins a
-// transaction around a write before that, which takes a hook of its own.
-func (r Router) Register(db *gorm.DB) error {
-	type hook struct {
-		name     string
-		register func(string, func(*gorm.DB)) error
-		run      func(*gorm.DB)
-	}
-	c := db.Callback()
-	hooks := []hook{
-		{"", c.Create().Before("gorm:create").Register, r.before("create")},
-		{":sent", c.Create().Before("gorm:save_after_associations").Register, after},
-		{"", c.Update().Before("gorm:update").Register, r.before("update")},
-		{":sent", c.Update().Before("gorm:save_after_associations").Register, after},
-		{"", c.Delete().Before("gorm:delete").Register, r.before("delete")},
-		{":sent", c.Delete().Before("gorm:after_delete").Register, after},
-		{"", c.Query().Before("gorm:query").Register, r.before("query")},
-		{":sent", c.Query().Before("gorm:preload").Register, after},
-		{"", c.Row().Before("gorm:row").Register, r.before("row")},
-		{":sent", c.Row().After("gorm:row").Register, after},
-		{"", c.Raw().Before("gorm:raw").Register, r.before("raw")},
-		{":sent", c.Raw().After("gorm:raw").Register, after},
-	}
-	// Before all callbacks, and after GORM has ended a write's transaction, the statement is on GORM's own connection.
-	hooks = append(
-		hooks,
-		hook{":first", c.Create().Before("*").Register, first},
-		hook{":last", c.Create().After("gorm:commit_or_rollback_transaction").Register, bypassStatementCache},
-		hook{":first", c.Update().Before("*").Register, first},
-		hook{":last", c.Update().After("gorm:commit_or_rollback_transaction").Register, bypassStatementCache},
-		hook{":first", c.Delete().Before("*").Register, first},
-		hook{":last", c.Delete().After("gorm:commit_or_rollback_transaction").Register, bypassStatementCache},
-		hook{":first", c.Query().Before("*").Register, first},
-		hook{":first", c.Row().Before("*").Register, first},
-		hook{":first", c.Raw().Before("*").Register, first},
-		hook{":done", c.Create().After("*").Register, last("create")},
-		hook{":done", c.Update().After("*").Register, last("update")},
-		hook{":done", c.Delete().After("*").Register, last("delete")},
-		hook{":done", c.Query().After("*").Register, last("query")},
-		hook{":done", c.Row().After("*").Register, last("row")},
-		hook{":done", c.Raw().After("*").Register, last("raw")},
-	)
-	if !db.SkipDefaultTransaction {
-		hooks = append(
-			hooks,
-			hook{":begin", c.Create().Before("gorm:begin_transaction").Register, r.beforeTransaction("create")},
-			hook{":begin", c.Update().Before("gorm:begin_transaction").Register, r.beforeTransaction("update")},
-			hook{":begin", c.Delete().Before("gorm:begin_transaction").Register, r.beforeTransaction("delete")},
-		)
-	}
-	for _, h := range hooks {
-		if err := h.register(hookName+h.name, h.run); err != nil {
-			return fmt.Errorf("idempotency: register the hook %s: %w", hookName+h.name, err)
-		}
-	}
-	return nil
-}
-
-// Registered reports whether a database has a Router.
-func Registered(db *gorm.DB) bool { return db.Callback().Raw().Get(hookName) != nil }
-
-// first runs before all other callbacks.
-func first(db *gorm.DB) {
-	pinContext(db)
-	bypassStatementCache(db)
-}
-
-// last returns the hook that runs after all other callbacks.
-func last(operation string) func(*gorm.DB) {
-	return func(db *gorm.DB) {
-		releaseStatement(db)
-		recordExpiredStatement(db, operation)
-	}
-}
-
-func (r Router) before(operation string) func(*gorm.DB) {
-	return func(db *gorm.DB) {
-		if db.DryRun {
-			return
-		}
-		if !Idle() || sharedtx.HasOrphans() { // else no handler is near, and nothing is looked at any closer
-			r.route(db, operation)
-		}
-		r.rejectFailedContext(db, operation) // After route, which waits for a transaction that is ending.
-	}
-}
-
-func (r Router) beforeTransaction(operation string) func(*gorm.DB) {
-	return func(db *gorm.DB) {
-		if (!Idle() || sharedtx.HasOrphans()) && !db.DryRun && !gormconn.InTransaction(db.Statement.ConnPool) {
-			r.route(db, operation)
-		}
-	}
-}
-
-// route sends a statement to the transaction that it belongs to, or adds an error to it.
-func (r Router) route(db *gorm.DB, operation string) {
-	part, handler := findSubtx(db)
-	if part == nil && handler != nil && useResolverSource(db) {
-		part, handler = findSubtx(db)
-	}
-	if part == nil && handler == nil {
-		warnOfAmbiguousWrite(db, operation)
-	}
-	if part == nil {
-		r.rejectOrphan(db, operation, nil)
-	}
-	switch {
-	case part != nil && part.Transaction().Conn == gormconn.ConnOf(db): // by the handler's own tx
-		r.runInRootTx(db, operation, part)
-	case db.Error != nil: // GORM sends nothing
-	case part != nil && handler == nil: // by a transaction inside the handler
-		r.runInNestedTx(db, operation, part)
-	case part != nil: // by the application's handle, from a handler
-		r.runInHandlerTx(db, operation, handler)
-	case handler != nil: // from a handler, to another database or transaction
-		if !handler.AllowForeignWrites && !isRead(db, operation) && !inheritedFromGoroutine(db.Statement.Context) {
-			_ = db.AddError(handler.rejectStatement(db, operation, handler.ForeignWriteReason()))
-		}
-	case ConnReserved(gormconn.ConnOf(db)) && !isRead(db, operation):
-		_ = db.AddError(store.Unsupported("a write on the connection of a handler's transaction, beside that"))
-	}
-}
-
-// ForeignWriteReason is why a write that does not go to the handler's transaction is refused.
-func (s *Scope) ForeignWriteReason() string {
-	if s.Tx == nil {
-		return "it comes from a function of WithBefore, which may run again, and no rollback would undo it; write in the handler, or use the context of idempotency.WithoutScope if that is meant"
-	}
-	return ReasonForeignWrite
-}
-
-// ReasonForeignWrite is why a write to another database is refused.
-const ReasonForeignWrite = "it goes to another pool or transaction than the handler's, and would not be undone with the handler; share one pool, or use the context of idempotency.WithoutScope if that is meant"
-
-// runInRootTx is for a statement on the handle of whoever has begun the transaction. The statement goes straight to the
-// connection, as long as nobody else uses the transaction.
-func (r Router) runInRootTx(db *gorm.DB, operation string, part *sharedtx.Subtx) {
-	t := part.Transaction()
-	if t.Shared() {
-		part = innermost(db.Statement.Context, part)
-	}
-	r.rejectOrphan(db, operation, part)
+// runInRootTx handles a statement on the handle that began the database transaction. As long as no other handle uses
+// the transaction, the statement goes directly to the connection and bypasses package sharedtx.
+//
+// It runs even if the statement has already failed, because finishDirect calls EndDirect for every statement that stays
+// on the connection.
+func (r Router) runInRootTx(db *gorm.DB, op operation, root *sharedtx.Subtx) {
+	t := root.Transaction()
+	subtx := subtxOfRootStatement(db, root)
+	r.rejectOrphan(db, op, subtx)
 	if db.Error == nil {
-		_ = db.AddError(cmp.Or(t.StopCause(), r.checkAllowed(part, db, operation)))
+		_ = db.AddError(cmp.Or(t.StopCause(), r.checkAllowed(db, op, subtx)))
 	}
-	text := db.Statement.SQL.String()
-	// What a plugin has wrapped stays on its connection, but for a savepoint: that may undo what others do, who have to
-	// know. Rows are read after the statement, maybe while others write.
-	free := gormconn.IsUnwrapped(db.Statement.ConnPool) || t.Dialect.Syntax().IsSavepoint(text)
-	needsPool := operation == "row" || escapesTimeout(OwnerOf(part), db)
-	if (!free || !needsPool) && t.BeginDirect(!free) {
-		if text != "" {
-			part.RecordSavepoint(text)
-		}
+
+	query := db.Statement.SQL.String()
+	// A connection that a plugin has wrapped must not be replaced. Savepoint statements are the exception: they may roll
+	// back the work of other handles, which sharedtx must know about.
+	mustBeDirect := !gormconn.IsUnwrapped(db.Statement.ConnPool) && !t.Dialect.Syntax().IsSavepoint(query)
+	// The result of Row and Rows is read after the callbacks, possibly while other handles write.
+	needsSharedTx := op == opRow || escapesTimeout(OwnerOf(subtx), db)
+	mayBeDirect := mustBeDirect || !needsSharedTx
+	if !mayBeDirect || !t.BeginDirect(mustBeDirect) {
+		useSubtx(db, subtx)
 		return
 	}
-	useSubtx(db, part)
+	if query != "" {
+		subtx.RecordSavepoint(query)
+	}
 }
 
-// after accounts for a statement that went straight to the connection.
-func after(db *gorm.DB) {
+// finishDirect records the result of a statement that runInRootTx left on the connection.
+func finishDirect(db *gorm.DB) {
 	if Idle() || db.DryRun {
 		return
 	}
@@ -258,71 +155,110 @@ func after(db *gorm.DB) {
 		return
 	}
 	query := db.Statement.SQL.String()
-	t.EndDirect(t.Shared() && (db.Error != nil || !t.Dialect.Syntax().IsRead(query)), db.Error)
-	part := t.Root()
-	if t.Shared() {
-		part = innermost(db.Statement.Context, part)
+	wroteWhileShared := t.Shared() && (db.Error != nil || !t.Dialect.Syntax().IsRead(query))
+	t.EndDirect(wroteWhileShared, db.Error)
+
+	s := OwnerOf(subtxOfRootStatement(db, t.Root()))
+	if s == nil || query == "" { // Without SQL, an error comes from a hook and not from the database.
+		return
 	}
-	if s := OwnerOf(part); s != nil && query != "" { // Without SQL, an error comes from a hook and not from the database.
-		err := db.Error
-		if errors.Is(err, gorm.ErrRecordNotFound) {
-			err = nil
-		}
-		s.StatementDone(db.Statement.Context, sharedtx.Statement{Query: query, Args: db.Statement.Vars}, err)
+	err := db.Error
+	if errors.Is(err, gorm.ErrRecordNotFound) {
+		err = nil
 	}
+	s.StatementDone(db.Statement.Context, sharedtx.Statement{Query: query, Args: db.Statement.Vars}, err)
 }
 
-// runInNestedTx is for a statement on a handle that is in a part of the handler's work already.
-func (r Router) runInNestedTx(db *gorm.DB, operation string, part *sharedtx.Subtx) {
-	inner := innermost(db.Statement.Context, part)
-	r.rejectOrphan(db, operation, inner)
+// subtxOfRootStatement is innermost for the handle that began the transaction. It skips the lookup while the
+// transaction is not shared, since there can be no nested handler then.
+func subtxOfRootStatement(db *gorm.DB, root *sharedtx.Subtx) *sharedtx.Subtx {
+	if !root.Transaction().Shared() {
+		return root
+	}
+	return innermost(db.Statement.Context, root)
+}
+
+// runInNestedTx handles a statement on a handle that is already in a subtransaction.
+func (r Router) runInNestedTx(db *gorm.DB, op operation, subtx *sharedtx.Subtx) {
+	if db.Error != nil {
+		return
+	}
+	inner := innermost(db.Statement.Context, subtx)
+	r.rejectOrphan(db, op, inner)
 	if db.Error == nil {
-		_ = db.AddError(r.checkAllowed(part, db, operation))
+		_ = db.AddError(r.checkAllowed(db, op, subtx))
 	}
 	if db.Error != nil || !gormconn.IsUnwrapped(db.Statement.ConnPool) {
 		return
 	}
-	if inner != part {
+	if inner != subtx {
 		useSubtx(db, inner)
 		return
 	}
-	db.Statement.ConnPool = gormconn.ConnOf(db) // without GORM's prepared statements, which belong to the pool
+	db.Statement.ConnPool = gormconn.ConnOf(db) // Bypass GORM's prepared statements, which belong to the pool.
 }
 
-// useSubtx has a statement run on a part's own handle.
-func useSubtx(db *gorm.DB, part *sharedtx.Subtx) {
-	switch tx, err := part.Tx(); {
-	case err == nil:
+// useSubtx makes a statement run on subtx's own *sql.Tx.
+func useSubtx(db *gorm.DB, subtx *sharedtx.Subtx) {
+	tx, err := subtx.Tx()
+	if err == nil {
 		db.Statement.ConnPool = tx
-	case OwnerOf(part) == nil: // The last call in the caller's transaction has just returned, so the statement stays on that.
-	default:
-		_ = db.AddError(err)
+		return
 	}
+	if OwnerOf(subtx) == nil {
+		return // The last call in the caller's transaction has just returned, so the statement stays on that transaction.
+	}
+	_ = db.AddError(err)
 }
 
-// runInHandlerTx is for a statement on a handle of the application's own.
-func (r Router) runInHandlerTx(db *gorm.DB, operation string, handler *Scope) {
-	r.rejectOrphan(db, operation, handler.Subtx)
+// runInHandlerTx moves a statement from one of the application's own handles into the handler's transaction.
+func (r Router) runInHandlerTx(db *gorm.DB, op operation, handler *Scope) {
+	r.rejectOrphan(db, op, handler.Subtx)
 	if db.Error != nil {
 		return
 	}
-	if handler.InStatement() { // a read stays outside: the connection is taken
-		if !isRead(db, operation) {
-			_ = db.AddError(handler.rejectStatement(db, operation, "it comes from a Valuer, Scanner or serializer of another statement, which has not ended"))
+	if handler.InStatement() { // The connection is busy, so a read stays outside the transaction.
+		if !isRead(db, op) {
+			_ = db.AddError(handler.rejectStatement(db, op, reasonInStatement))
 		}
 		return
 	}
-	_ = db.AddError(r.checkAllowed(handler.Subtx, db, operation))
-	if _, pool := gormconn.ConnOf(db).(*sql.DB); pool && !gormconn.IsUnwrapped(db.Statement.ConnPool) {
-		return // a plugin has wrapped the pool, which finds the handler by itself
+	_ = db.AddError(r.checkAllowed(db, op, handler.Subtx))
+
+	_, isPool := gormconn.ConnOf(db).(*sql.DB)
+	if isPool && !gormconn.IsUnwrapped(db.Statement.ConnPool) {
+		return // A plugin's wrapper must stay in place. The pool underneath finds the handler with resolvePool.
 	}
 	if !handler.attachStatement(db) {
-		r.route(db, operation)
+		r.route(db, op) // The handler has just ended, so the statement belongs elsewhere.
 	}
 }
 
-// useResolverSource leads a statement to the pool to which gorm.io/plugin/dbresolver sends the writes of its table. What a
-// handler reads has to come from there: a replica does not have what the handler has written.
+// checkForeign handles a statement that comes from a handler, but goes to another pool or transaction. It rejects a
+// write, which would not be rolled back with the handler.
+func (r Router) checkForeign(db *gorm.DB, op operation, handler *Scope) {
+	r.rejectOrphan(db, op, nil)
+	if db.Error != nil || handler.AllowForeignWrites || isRead(db, op) {
+		return
+	}
+	if inheritedFromGoroutine(db.Statement.Context) {
+		return // The goroutine may be a shared worker, for which the other database is the right one.
+	}
+	_ = db.AddError(handler.rejectStatement(db, op, handler.ForeignWriteReason()))
+}
+
+// checkOutside handles a statement that comes from no running handler, and leaves it on its own connection. It rejects
+// a write that a failed handler left behind, or that would land in a handler's transaction on a single connection.
+func (r Router) checkOutside(db *gorm.DB, op operation) {
+	warnOfAmbiguousWrite(db, op)
+	r.rejectOrphan(db, op, nil)
+	if db.Error == nil && ConnReserved(gormconn.ConnOf(db)) && !isRead(db, op) {
+		_ = db.AddError(store.Unsupported("a write on the connection of a handler's transaction, beside that"))
+	}
+}
+
+// useResolverSource points a statement at the pool to which gorm.io/plugin/dbresolver sends the writes of its table, and
+// reports whether it did. A handler must read from that pool, because a replica does not have the handler's writes.
 func useResolverSource(db *gorm.DB) bool {
 	resolve := db.Callback().Query().Get("gorm:db_resolver")
 	if resolve == nil || gormconn.InTransaction(gormconn.ConnOf(db)) {

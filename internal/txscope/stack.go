@@ -1,63 +1,59 @@
 package txscope
 
 import (
-	"context"
 	"reflect"
 	"runtime"
-
-	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
-// A goroutine knows the handler that it was started in: see sharedtx.Here. The handler's own may have lost that to
-// somebody else's labels, but its stack can be asked: the functions below call each other in an order that spells the
-// handler's number, in binary digits. That costs a delivery next to nothing, and only a statement that has lost its
-// context has the stack read.
+// A goroutine's profiler labels identify the handler that runs on it or started it: see sharedtx.Current. Other code may
+// replace those labels, so the handler's own goroutine also records the handler on its call stack.
+//
+// Each running handler has a stack ID. runWithStackID calls the handler through one call of encodeZero or encodeOne per
+// binary digit of that ID, and searchStack reads the digits back from the frames. The leading 1 is implicit. For the
+// ID 6, or binary 110, the calls are:
+//
+//	runWithStackID -> encodeZero -> encodeOne -> handler
+//
+// The overhead for a delivery is negligible, and the stack is read only for a statement that its context and labels do
+// not account for.
 
-// runWithStackID runs the handler of a scope. The number is at least 1.
+// runWithStackID runs the handler of s with id encoded on the stack. id must be at least 1.
 //
 //go:noinline
-func runWithStackID(number int, s *Scope) error { return encodeID(number, s) }
+func runWithStackID(id int, s *Scope) error { return encodeID(id, s) }
 
+// encodeID adds a frame for the lowest of the remaining digits, or calls the handler if only the leading 1 remains.
+//
 //go:noinline
-func encodeID(rest int, s *Scope) error {
+func encodeID(digits int, s *Scope) error {
 	switch {
-	case rest == 1:
+	case digits == 1:
 		return s.handler(s.Tx)
-	case rest%2 == 0:
-		return encodeZero(rest/2, s)
+	case digits%2 == 0:
+		return encodeZero(digits/2, s)
+	default:
+		return encodeOne(digits/2, s)
 	}
-	return encodeOne(rest/2, s)
 }
 
 //go:noinline
-func encodeZero(rest int, s *Scope) error { return encodeID(rest, s) }
+func encodeZero(digits int, s *Scope) error { return encodeID(digits, s) }
 
 //go:noinline
-func encodeOne(rest int, s *Scope) error { return encodeID(rest, s) }
+func encodeOne(digits int, s *Scope) error { return encodeID(digits, s) }
 
-// These functions, as frames of a stack are told apart.
-var startFrame, zeroFrame, oneFrame = frameOf(runWithStackID), frameOf(encodeZero), frameOf(encodeOne)
+// The functions that searchStack looks for.
+var (
+	startFrame = frameOf(runWithStackID)
+	zeroFrame  = frameOf(encodeZero)
+	oneFrame   = frameOf(encodeOne)
+)
 
 func frameOf(function any) *runtime.Func {
 	return runtime.FuncForPC(reflect.ValueOf(function).Pointer())
 }
 
-// goroutineScope is the scope of the innermost handler that this goroutine runs, or was started in, or nil.
-func goroutineScope() *Scope {
-	if part := sharedtx.Current(); part != nil {
-		return OwnerOf(part)
-	}
-	return scopeOnStack()
-}
-
-// inheritedFromGoroutine reports whether a call belongs to a handler only because that has started the goroutine. Then it may
-// mean another database, or be a delivery of its own.
-func inheritedFromGoroutine(ctx context.Context) bool {
-	_, marked := ctx.Value(scopeKey{}).(*Scope)
-	return !marked && sharedtx.Current() != nil && scopeOnStack() == nil
-}
-
-// scopeOnStack returns the innermost handler that this goroutine runs and that statements may find that way, or nil.
+// scopeOnStack returns the innermost handler without ContextOnly that this goroutine is running, or nil.
 func scopeOnStack() *Scope {
 	if running.byGoroutine.Load() == 0 {
 		return nil
@@ -65,7 +61,7 @@ func scopeOnStack() *Scope {
 	return searchStack(func(s *Scope) bool { return !s.ContextOnly })
 }
 
-// anyScopeOnStack is like onStack, but includes handlers with ContextOnly.
+// anyScopeOnStack is like scopeOnStack, but includes handlers with ContextOnly.
 func anyScopeOnStack() *Scope {
 	if Idle() {
 		return nil
@@ -73,26 +69,27 @@ func anyScopeOnStack() *Scope {
 	return searchStack(func(*Scope) bool { return true })
 }
 
-// searchStack returns the innermost matching handler that this goroutine runs, or nil.
+// searchStack returns the innermost matching handler that this goroutine is running, or nil.
 func searchStack(matches func(*Scope) bool) *Scope {
 	for size := 64; ; size *= 4 {
 		stack := make([]uintptr, size)
 		depth := runtime.Callers(0, stack)
-		number := 1 // the leading digit, which stands next to the handler
-		for _, frame := range stack[:depth] {
-			switch runtime.FuncForPC(frame - 1) {
+		id := 1 // The frames start at the innermost call, so the digits come most significant first.
+		for _, pc := range stack[:depth] {
+			switch runtime.FuncForPC(pc - 1) {
 			case zeroFrame:
-				number *= 2
+				id *= 2
 			case oneFrame:
-				number = 2*number + 1
+				id = 2*id + 1
 			case startFrame:
-				if s := running.handler(number); s != nil && matches(s) {
+				if s := running.handler(id); s != nil && matches(s) {
 					return s
 				}
-				number = 1
+				id = 1
 			}
 		}
-		if depth < size {
+		sawWholeStack := depth < size
+		if sawWholeStack {
 			return nil
 		}
 	}

@@ -16,7 +16,7 @@ type timeout struct {
 	deadline time.Time
 	timer    *time.Timer
 	cancel   context.CancelFunc
-	// abort runs once. Concurrent callers wait for it.
+	// abort rolls the transaction back. It runs once, and concurrent callers wait for it.
 	abort func()
 }
 
@@ -34,12 +34,13 @@ func (s *Scope) startTimeout(ctx context.Context) context.Context {
 	return ctx
 }
 
-// stopTimeout reports whether this handler, or another one in its transaction, has timed out.
+// stopTimeout stops the timer, and reports whether this handler, or another one in its transaction, has timed out.
 func (s *Scope) stopTimeout() (expired bool) {
-	if t := s.timeout; t != nil {
-		t.timer.Stop()
-		if !time.Now().Before(t.deadline) {
-			t.abort()
+	if s.timeout != nil {
+		s.timeout.timer.Stop()
+		deadlinePassed := !time.Now().Before(s.timeout.deadline)
+		if deadlinePassed {
+			s.timeout.abort()
 		}
 	}
 	return errors.Is(s.Subtx.Transaction().RollbackCause(), store.ErrHandlerTimeout)
@@ -48,12 +49,12 @@ func (s *Scope) stopTimeout() (expired bool) {
 // StatementDeadline implements sharedtx.Supervisor. A rollback waits for running statements, so the timeout must also
 // interrupt those that do not have the handler's context.
 func (s *Scope) StatementDeadline() (earliest time.Time) {
-	for ; s != nil; s = s.Outer() {
-		if s.timeout == nil || s.Returned() {
+	for scope := s; scope != nil; scope = scope.Outer() {
+		if scope.timeout == nil || scope.Returned() {
 			continue
 		}
-		if earliest.IsZero() || s.timeout.deadline.Before(earliest) {
-			earliest = s.timeout.deadline
+		if earliest.IsZero() || scope.timeout.deadline.Before(earliest) {
+			earliest = scope.timeout.deadline
 		}
 	}
 	return earliest
@@ -64,6 +65,6 @@ func escapesTimeout(s *Scope, db *gorm.DB) bool {
 	if s == nil || s.timeout == nil {
 		return false
 	}
-	deadline, limited := db.Statement.Context.Deadline()
-	return !limited || deadline.After(s.timeout.deadline)
+	deadline, hasDeadline := db.Statement.Context.Deadline()
+	return !hasDeadline || deadline.After(s.timeout.deadline)
 }

@@ -13,8 +13,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
-// failedStatements lists the statements of a handler that failed for a temporary reason and have not succeeded since.
-// If the delivery committed, every redelivery would be a replay, and they would never run.
+// failedStatements lists the statements of a handler that failed transiently and have not succeeded since.
+// If the delivery committed, every redelivery would be a replay, and those statements would never run.
 type failedStatements struct {
 	mu   sync.Mutex
 	list []failedStatement
@@ -26,49 +26,52 @@ type failedStatement struct {
 	identity []any
 	// site replaces query and identity for a write whose context had ended: see expired.go.
 	site string
-	// restarted reports that a transaction has begun at site since the failure. retryTx is that transaction, if known.
+	// restarted reports that a transaction has begun at site since the failure.
 	restarted bool
-	retryTx   *sharedtx.Subtx
+	// retryTx is that transaction, if it is known.
+	retryTx *sharedtx.Subtx
 
 	err error
-	// probe reports that the statement asked for the failure with NOWAIT.
+	// probe reports that the statement tested a lock with NOWAIT, so the handler expected the failure.
 	probe bool
 }
 
-// recordFailure records a statement's error, if it is temporary, with this handler and those around it.
+// recordFailure records a statement's error with this handler and the enclosing ones, if a redelivery may succeed.
 func (s *Scope) recordFailure(statement sharedtx.Statement, err error) {
 	interruptedWrite := s.Dialect.IsInterrupted(err) && !s.Dialect.Syntax().IsRead(statement.Query)
 	if !s.Dialect.IsTransient(err) && !interruptedWrite {
 		return
 	}
 	lockTimeout := s.Dialect.IsLockTimeout(err)
+	first := s
 	if s.Tx == nil { // The statement is the claim of a joined call.
 		if lockTimeout { // The call reports ErrInFlight.
 			return
 		}
-		s = s.Outer()
+		first = s.Outer()
 	}
-	for ; s != nil; s = s.Outer() {
-		s.failed.add(failedStatement{
+	for scope := first; scope != nil; scope = scope.Outer() {
+		scope.failed.add(failedStatement{
 			query:    statement.Query,
-			identity: identity(statement, s.started),
+			identity: identity(statement, scope.started),
 			err:      err,
 			probe:    lockTimeout && sqltext.IsLockProbe(statement.Query),
 		})
 	}
 }
 
-// recordSuccess forgets the failures of which a statement is a retry.
+// recordSuccess forgets the failures that a successful statement has retried.
 func (s *Scope) recordSuccess(statement sharedtx.Statement) {
 	s.forgetExpiredWrites(statement)
 	sameQuery := func(failed failedStatement) bool { return failed.query == statement.Query }
-	for ; s != nil; s = s.Outer() {
-		if !s.MultipleEvents && s.failed.find(sameQuery) != nil {
-			retried := identity(statement, s.started)
-			s.failed.remove(func(failed failedStatement) bool {
-				return sameQuery(failed) && reflect.DeepEqual(failed.identity, retried)
-			})
+	for scope := s; scope != nil; scope = scope.Outer() {
+		if scope.MultipleEvents || scope.failed.find(sameQuery) == nil {
+			continue
 		}
+		retried := identity(statement, scope.started)
+		scope.failed.remove(func(failed failedStatement) bool {
+			return sameQuery(failed) && reflect.DeepEqual(failed.identity, retried)
+		})
 	}
 }
 
@@ -123,7 +126,8 @@ func identity(statement sharedtx.Statement, started time.Time) []any {
 		if slices.Contains(assigned, i) {
 			continue
 		}
-		if value := snapshot(arg); !isClockReading(value, started) {
+		value := snapshot(arg)
+		if !isClockReading(value, started) {
 			values[i] = value
 		}
 	}
@@ -145,7 +149,7 @@ func snapshot(arg any) any {
 	return value
 }
 
-// isClockReading allows for times that were rounded to seconds.
+// isClockReading reports whether value is a time between started and now. It allows for rounding to seconds.
 func isClockReading(value any, started time.Time) bool {
 	at, isTime := value.(time.Time)
 	return isTime && at.After(started.Add(-time.Second)) && time.Until(at) < time.Second

@@ -1,0 +1,33 @@
+package txscope
+
+import "context"
+
+// scopeKey is the context key of a handler's *Scope. The value is a nil *Scope in a context from Detach.
+type scopeKey struct{}
+
+// Value implements context.Context. It marks every context that derives from s as belonging to s.
+func (s *Scope) Value(key any) any {
+	if key == (scopeKey{}) {
+		return s
+	}
+	return s.Context.Value(key)
+}
+
+// Detach returns a copy of ctx that is marked as belonging to no handler.
+func Detach(ctx context.Context) context.Context {
+	return context.WithValue(ctx, scopeKey{}, (*Scope)(nil))
+}
+
+// markedScope returns the handler that ctx is marked with, which may have ended. For a context from Detach, s is nil and
+// marked is true.
+func markedScope(ctx context.Context) (s *Scope, marked bool) {
+	s, marked = ctx.Value(scopeKey{}).(*Scope)
+	return s, marked
+}
+
+// isMarked reports whether ctx derives from a handler's context or from Detach. Only an unmarked context leaves it to
+// the goroutine to identify the handler.
+func isMarked(ctx context.Context) bool {
+	_, marked := markedScope(ctx)
+	return marked
+}

@@ -1,0 +1,58 @@
+// Package txscope routes GORM statements to the transaction of the handler that they come from, so that code with a
+// *gorm.DB of its own, such as a global one, commits and rolls back with the handler.
+//
+// A [Scope] is one call of Do and its handler. A [sharedtx.Subtx] is a unit of work that commits or rolls back as a
+// whole: a handler's work, or a transaction nested in it. A handle is a *gorm.DB.
+//
+// # Which transaction does a statement run in?
+//
+// The first rule that applies decides. findSubtx, in route.go, applies rules 1 to 5 in this order.
+//
+//  1. Connection. If the handle is in a handler's transaction, like the handler's tx, or in a transaction nested in
+//     that, the statement stays in that transaction. If it comes from a nested handler that uses the outer handle, it
+//     counts as the nested handler's work (innermost).
+//  2. Context. If the statement's context derives from a handler's, the statement comes from that handler. If it derives
+//     from [Detach], which implements WithoutScope, the statement comes from no handler ([FromContext]).
+//  3. Goroutine. If a handler started the goroutine, the statement comes from that handler, unless its context
+//     recognisably belongs to other work (scopeByGoroutine). If the goroutine is running a handler, the statement comes
+//     from it whatever the context (scopeOnStack). Config.ContextOnly disables this rule.
+//  4. Same pool. If rule 2 or 3 found a handler, and the handle uses that handler's pool, the statement runs in the
+//     handler's transaction (Router.runInHandlerTx).
+//  5. Another pool or transaction. If rule 2 or 3 found a handler, but the handle uses another pool or is in an
+//     unrelated transaction, the statement cannot join. A read runs on its own connection. A write is rejected, unless
+//     foreign writes are allowed or the handler merely started the goroutine (Router.checkForeign).
+//  6. No handler. The statement runs as it would without the plugin (Router.checkOutside).
+//
+// There are three exceptions:
+//
+//   - After a handler has returned, its statements wait for its transaction to end. They then belong to the enclosing
+//     handler, or to none ([FromContext]). If the handler was rolled back, late writes are rejected (late.go).
+//   - A handler must not end its transaction or write to the idempotency_keys table (Router.checkAllowed).
+//   - A statement from a Valuer, Scanner or serializer cannot join, because the connection is busy with the statement
+//     that called it. A read runs outside the transaction, and a write is rejected ([Scope.InStatement]).
+//
+// Begin, and other direct calls on the pool, follow the same rules to find a handler (resolvePool). So does a call of
+// Do, except that it is standalone if a handler merely started its goroutine (placeCall).
+//
+// # Files
+//
+// Routing:
+//
+//   - route.go applies the rules above. Read it first.
+//   - callbacks.go registers the GORM callbacks that call it, and pool.go handles the calls for which GORM has none.
+//   - context.go has the context keys of rule 2. inherited.go, original_context.go and stack.go implement rule 3.
+//   - reject.go rejects what a handler must not do, and late.go rejects writes after a handler has failed.
+//
+// The life of a call:
+//
+//   - enter.go decides where a call runs, and scope.go runs its handler.
+//   - registry.go tracks the running handlers and their transactions, keys.go the idempotency keys that they hold, and
+//     reserved_conn.go the single connections that they use.
+//   - transient.go and expired.go keep a handler that ignored a transient error from committing.
+//   - lock.go holds the application's mutexes until the transaction ends, and timeout.go limits a handler's run time.
+//
+// # Imports
+//
+// The package may import GORM, its own subpackages, store, gormconn and sqltext, but not the root package or the store
+// of a particular database.
+package txscope
