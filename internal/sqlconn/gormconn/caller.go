@@ -8,20 +8,27 @@ import (
 	"strings"
 )
 
-// libraryPrefixes are the packages whose frames stand between a statement and the line that asked for it.
+// libraryPrefixes are the function name prefixes of the frames between a statement and the application code that issued
+// it. They must be updated when a package moves.
 var libraryPrefixes = []string{
-	"runtime.", "database/sql.", "gorm.io/gorm.", "gorm.io/gorm/", "gorm.io/driver/",
-	"github.com/gorm-idempotency/idempotency.", "github.com/gorm-idempotency/idempotency/internal/txscope.",
-	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx.", "github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn.",
+	"runtime.",
+	"database/sql.",
+	"gorm.io/gorm.",
+	"gorm.io/gorm/",
+	"gorm.io/driver/",
+	"github.com/gorm-idempotency/idempotency.",
+	"github.com/gorm-idempotency/idempotency/internal/txscope.",
+	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx.",
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn.",
 }
 
-// Callers is the stack of the current statement, for Line.
+// Callers returns the caller's stack, up to 64 frames, for use with Line, CallLine and CallLines.
 func Callers() []uintptr {
-	counters := make([]uintptr, 64)
-	return counters[:runtime.Callers(2, counters)]
+	pcs := make([]uintptr, 64)
+	return pcs[:runtime.Callers(2, pcs)]
 }
 
-// Line is the line outside of GORM and this library that a statement comes from.
+// Line returns the innermost position on a stack that is outside GORM and this library, as "file:line", or "".
 func Line(callers []uintptr) string {
 	for frame := range framesOf(callers) {
 		if !isLibraryFrame(frame) {
@@ -58,6 +65,7 @@ func CallLine(callers []uintptr) string {
 	return ""
 }
 
+// framesOf iterates over the frames of a stack that have a source position, innermost first.
 func framesOf(callers []uintptr) iter.Seq[runtime.Frame] {
 	return func(yield func(runtime.Frame) bool) {
 		frames := runtime.CallersFrames(callers)
@@ -73,15 +81,19 @@ func framesOf(callers []uintptr) iter.Seq[runtime.Frame] {
 
 func position(frame runtime.Frame) string { return fmt.Sprintf("%s:%d", frame.File, frame.Line) }
 
+// isLibraryFrame reports whether a frame matches libraryPrefixes. Tests in those packages count as application code.
 func isLibraryFrame(frame runtime.Frame) bool {
-	return !strings.HasSuffix(frame.File, "_test.go") &&
-		slices.ContainsFunc(libraryPrefixes, func(prefix string) bool { return strings.HasPrefix(frame.Function, prefix) })
+	if strings.HasSuffix(frame.File, "_test.go") {
+		return false
+	}
+	return slices.ContainsFunc(libraryPrefixes, func(prefix string) bool { return strings.HasPrefix(frame.Function, prefix) })
 }
 
-// CalledBy reports whether one of functions is among the nearest callers.
+// CalledBy reports whether one of the named functions is within depth frames above the function that calls CalledBy.
+// Names are fully qualified, as in runtime.Frame.Function.
 func CalledBy(depth int, functions ...string) bool {
-	counters := make([]uintptr, depth)
-	frames := runtime.CallersFrames(counters[:runtime.Callers(3, counters)])
+	pcs := make([]uintptr, depth)
+	frames := runtime.CallersFrames(pcs[:runtime.Callers(3, pcs)])
 	for {
 		frame, more := frames.Next()
 		if slices.Contains(functions, frame.Function) {
@@ -93,8 +105,8 @@ func CalledBy(depth int, functions ...string) bool {
 	}
 }
 
-// CachesStatement reports whether a statement is prepared for GORM's cache, which keeps it for everybody.
+// CachesStatement reports whether the current call prepares a statement for GORM's cache, which all callers share.
 func CachesStatement() bool { return CalledBy(24, "gorm.io/gorm.(*PreparedStmtDB).prepare") }
 
-// ReasonBypassesTx is why such a statement is refused in a handler.
+// ReasonBypassesTx explains why preparing a statement for GORM's cache is rejected in a handler.
 const ReasonBypassesTx = "with PrepareStmt, Statement.ConnPool leads past the handler's transaction; use tx.Exec, or idempotency.Tx(tx)"

@@ -1,8 +1,8 @@
-// Package gormconn knows what GORM and its plugins put around a connection.
+// Package gormconn unwraps the connections that GORM and its plugins have wrapped, begins and ends transactions on
+// them, and finds the application code that issued a statement. It may import GORM and package store.
 package gormconn
 
 import (
-	"context"
 	"database/sql"
 	"fmt"
 	"reflect"
@@ -12,12 +12,13 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// ConnOf is what a handle's statements run on, without what is around it.
+// ConnOf returns the unwrapped pool, connection or transaction that db's statements run on.
 func ConnOf(db *gorm.DB) gorm.ConnPool { return Unwrap(db.Statement.ConnPool) }
 
-// PoolOf is the pool that a handle was opened with, also for a handle inside a transaction: it stands in the handle's
-// Config, and the transaction in its Statement. But Session{PrepareStmt: true} on a transaction puts that into the
-// Config too; its statement cache still knows the pool.
+// PoolOf returns the unwrapped pool that db was opened with, even if db is in a transaction.
+//
+// GORM keeps the pool in db.Config and the transaction in db.Statement. Session{PrepareStmt: true} on a transaction puts
+// the transaction in db.Config too, but its statement cache still refers to the pool.
 func PoolOf(db *gorm.DB) gorm.ConnPool {
 	if prepared, ok := db.ConnPool.(*gorm.PreparedStmtTX); ok {
 		return Unwrap(prepared.PreparedStmtDB)
@@ -25,8 +26,8 @@ func PoolOf(db *gorm.DB) gorm.ConnPool {
 	return Unwrap(db.ConnPool)
 }
 
-// Unwrap takes off what GORM and plugins put around a pool or transaction: GORM's statement caches, of which there may
-// be several, and wrappers that embed a gorm.ConnPool, such as gorm.io/sharding's.
+// Unwrap removes the wrappers around a pool or transaction: GORM's statement caches, of which there may be several,
+// [Pool], and plugin wrappers that embed a gorm.ConnPool, such as that of gorm.io/sharding.
 func Unwrap(conn gorm.ConnPool) gorm.ConnPool {
 	for {
 		switch wrapped := conn.(type) {
@@ -48,13 +49,15 @@ func Unwrap(conn gorm.ConnPool) gorm.ConnPool {
 	}
 }
 
+// embeddedConnPool returns the gorm.ConnPool that conn embeds, or nil.
 func embeddedConnPool(conn gorm.ConnPool) gorm.ConnPool {
 	wrapper := reflect.Indirect(reflect.ValueOf(conn))
 	if wrapper.Kind() != reflect.Struct {
 		return nil
 	}
 	field, ok := wrapper.Type().FieldByName("ConnPool")
-	if !ok || !field.Anonymous || field.Type != reflect.TypeFor[gorm.ConnPool]() {
+	embedsConnPool := ok && field.Anonymous && field.Type == reflect.TypeFor[gorm.ConnPool]()
+	if !embedsConnPool {
 		return nil
 	}
 	inner, _ := wrapper.FieldByIndex(field.Index).Interface().(gorm.ConnPool)
@@ -67,8 +70,8 @@ func InTransaction(conn gorm.ConnPool) bool {
 	return ok
 }
 
-// IsUnwrapped reports whether nobody but GORM has put something around a statement's connection, which then may be another
-// one.
+// IsUnwrapped reports whether conn has no wrappers other than GORM's own and [Pool]. Only then can a statement's
+// connection be replaced without bypassing another plugin.
 func IsUnwrapped(conn gorm.ConnPool) bool {
 	switch wrapped := conn.(type) {
 	case *sql.DB, *sql.Tx, *sql.Conn, *Pool:
@@ -81,11 +84,11 @@ func IsUnwrapped(conn gorm.ConnPool) bool {
 	return false
 }
 
-// CheckComparable refuses a connection that cannot be told apart from others. An application's own may be a struct that
-// holds a slice: as a key of a map it would panic.
+// CheckComparable returns an error if conn is nil or not comparable. A custom connection may be a struct that contains a
+// slice, which would cause a panic when used as a map key.
 func CheckComparable(conn gorm.ConnPool) error {
 	switch conn.(type) {
-	case *sql.DB, *sql.Tx, *sql.Conn: // nearly always
+	case *sql.DB, *sql.Tx, *sql.Conn: // The common cases need no reflection.
 		return nil
 	}
 	if conn == nil || !reflect.ValueOf(conn).Comparable() {
@@ -93,38 +96,3 @@ func CheckComparable(conn gorm.ConnPool) error {
 	}
 	return nil
 }
-
-// BeginTx begins a transaction on a pool or connection. It keeps GORM's statement cache around it, and returns nil with
-// an error.
-func BeginTx(ctx context.Context, pool gorm.ConnPool, opts *sql.TxOptions) (gorm.ConnPool, error) {
-	if around, ok := pool.(*Pool); ok {
-		pool = around.DB // the caller knows already that it is in no handler
-	}
-	var begun gorm.ConnPool
-	var err error
-	switch beginner := pool.(type) {
-	case gorm.TxBeginner:
-		// Assigned only when it succeeded: a nil *sql.Tx in an interface is not nil.
-		var tx *sql.Tx
-		if tx, err = beginner.BeginTx(ctx, opts); err == nil {
-			begun = tx
-		}
-	case gorm.ConnPoolBeginner:
-		begun, err = beginner.BeginTx(ctx, opts)
-		if err == nil && !InTransaction(Unwrap(begun)) {
-			err = store.Unsupported(fmt.Sprintf("a transaction of type %T, which cannot commit", Unwrap(begun)))
-		}
-	default:
-		err = store.Unsupported(fmt.Sprintf("a connection of type %T, which cannot begin a transaction", beginner))
-	}
-	if err != nil {
-		return nil, fmt.Errorf("idempotency: begin: %w", err)
-	}
-	return begun, nil
-}
-
-// Commit commits a transaction of BeginTx.
-func Commit(tx gorm.ConnPool) error { return Unwrap(tx).(gorm.TxCommitter).Commit() }
-
-// Rollback rolls it back.
-func Rollback(tx gorm.ConnPool) error { return Unwrap(tx).(gorm.TxCommitter).Rollback() }

@@ -5,18 +5,20 @@ import (
 	"database/sql"
 )
 
-// Pool takes the place of the application's *sql.DB in its *gorm.DB, and differs in one thing: a context of a handler,
-// or a call from its goroutine, leads into the handler's transaction. GORM has no hook for Begin.
+// Pool replaces the application's *sql.DB in its *gorm.DB, because GORM has no callback for Begin. It behaves like the
+// *sql.DB, except that a call with a handler's context, or from its goroutine, runs in the handler's transaction.
+// Package txscope provides the functions that do the routing.
 type Pool struct {
 	*sql.DB
 
-	// ResolveFunc is where a call belongs. Without a context, GORM asks for the pool itself.
-	ResolveFunc func(ctx context.Context, pool *sql.DB) (at *sql.DB, done func())
+	// ResolveFunc returns the pool that a call must run on, and a function to call afterwards. ctx is nil when GORM asks
+	// for the underlying *sql.DB.
+	ResolveFunc func(ctx context.Context, pool *sql.DB) (target *sql.DB, release func())
 
-	// BeginTxFunc begins a transaction where it belongs.
+	// BeginTxFunc routes and begins a transaction.
 	BeginTxFunc func(ctx context.Context, pool *sql.DB, opts *sql.TxOptions) (*sql.Tx, error)
 
-	// PrepareFunc prepares a statement where it belongs.
+	// PrepareFunc routes and prepares a statement.
 	PrepareFunc func(ctx context.Context, pool *sql.DB, query string) (*sql.Stmt, error)
 }
 
@@ -32,41 +34,41 @@ func (p *Pool) BeginTx(ctx context.Context, opts *sql.TxOptions) (*sql.Tx, error
 
 // ExecContext implements gorm.ConnPool.
 func (p *Pool) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
-	at, done := p.ResolveFunc(ctx, p.DB)
-	defer done()
-	return at.ExecContext(ctx, query, args...)
+	target, release := p.ResolveFunc(ctx, p.DB)
+	defer release()
+	return target.ExecContext(ctx, query, args...)
 }
 
 // QueryContext implements gorm.ConnPool.
 func (p *Pool) QueryContext(ctx context.Context, query string, args ...any) (*sql.Rows, error) {
-	at, done := p.ResolveFunc(ctx, p.DB)
-	defer done()
-	return at.QueryContext(ctx, query, args...)
+	target, release := p.ResolveFunc(ctx, p.DB)
+	defer release()
+	return target.QueryContext(ctx, query, args...)
 }
 
 // QueryRowContext implements gorm.ConnPool.
 func (p *Pool) QueryRowContext(ctx context.Context, query string, args ...any) *sql.Row {
-	at, done := p.ResolveFunc(ctx, p.DB)
-	defer done()
-	return at.QueryRowContext(ctx, query, args...)
+	target, release := p.ResolveFunc(ctx, p.DB)
+	defer release()
+	return target.QueryRowContext(ctx, query, args...)
 }
 
-// GetDBConn implements gorm.GetDBConnector, by which db.DB finds the *sql.DB.
+// GetDBConn implements gorm.GetDBConnector, which gorm.DB.DB uses to find the *sql.DB.
 func (p *Pool) GetDBConn() (*sql.DB, error) {
-	at, done := p.ResolveFunc(nil, p.DB)
-	defer done()
-	return at, nil
+	target, release := p.ResolveFunc(nil, p.DB)
+	defer release()
+	return target, nil
 }
 
-// The methods below are those of *sql.DB that GORM does not ask for. Without them, whoever does would pass by the
-// handler.
+// GORM does not call the methods below. They override those of the embedded *sql.DB, which would let other callers
+// bypass the handler's transaction.
 
 func (p *Pool) Begin() (*sql.Tx, error) { return p.BeginTx(context.Background(), nil) }
 
 func (p *Pool) Conn(ctx context.Context) (*sql.Conn, error) {
-	at, done := p.ResolveFunc(ctx, p.DB)
-	defer done()
-	return at.Conn(ctx)
+	target, release := p.ResolveFunc(ctx, p.DB)
+	defer release()
+	return target.Conn(ctx)
 }
 
 func (p *Pool) Exec(query string, args ...any) (sql.Result, error) {

@@ -1,7 +1,7 @@
 // Package applock holds an application's mutexes until a transaction ends. It imports only the standard library.
 //
 // A mutex is locked once, which creates a hold. Transactions and critical sections then share the hold, and the last
-// of them unlocks the mutex. Goroutines are identified by their number.
+// of them unlocks the mutex. Goroutines are identified by their ID.
 package applock
 
 import (
@@ -20,27 +20,30 @@ var (
 	outsideSections atomic.Int32
 )
 
-// hold is a locked mutex.
+// hold is a locked mutex and its current users.
 type hold struct {
 	locker sync.Locker
 	// owner is the goroutine that locked the mutex outside a handler, or that called the delivery. It is 0 if unknown.
 	owner int
 	// heldOutside reports that the owner is in a critical section outside a handler.
 	heldOutside bool
-	// sections are the critical sections inside handlers, and waiting counts those that have yet to start.
+	// sections are the critical sections that are running inside handlers.
 	sections []section
-	waiting  int
+	// waiting counts the critical sections inside handlers that have yet to start.
+	waiting int
 	// transactions counts the open transactions that retain the hold.
 	transactions int
-	changed      sync.Cond
+	// changed is signalled when a user of the hold releases it.
+	changed sync.Cond
 }
 
+// section is a critical section inside a handler.
 type section struct {
 	goroutine int
 	readOnly  bool
 }
 
-// newHold records a mutex that was just locked.
+// newHold records a mutex that was just locked. The caller holds mu, as it does for every method of hold.
 func newHold(locker sync.Locker, owner int) *hold {
 	h := &hold{locker: locker, owner: owner}
 	h.changed.L = &mu
@@ -50,9 +53,11 @@ func newHold(locker sync.Locker, owner int) *hold {
 
 func (h *hold) usedByHandlers() bool { return len(h.sections) > 0 || h.waiting > 0 }
 
+// unlockIfUnused wakes the goroutines that wait for the hold, and unlocks the mutex if no user remains.
 func (h *hold) unlockIfUnused() {
 	h.changed.Broadcast()
-	if h.heldOutside || h.transactions > 0 || h.usedByHandlers() {
+	inUse := h.heldOutside || h.transactions > 0 || h.usedByHandlers()
+	if inUse {
 		return
 	}
 	delete(holds, h.locker)

@@ -25,7 +25,8 @@ func lockRetained(mutex sync.Locker, goroutine int) (unlock func()) {
 	defer mu.Unlock()
 	for {
 		h := holds[mutex]
-		if h == nil || h.owner != goroutine || h.heldOutside {
+		retainedForGoroutine := h != nil && h.owner == goroutine && !h.heldOutside
+		if !retainedForGoroutine {
 			return nil
 		}
 		if !h.usedByHandlers() {
@@ -35,6 +36,7 @@ func lockRetained(mutex sync.Locker, goroutine int) (unlock func()) {
 	}
 }
 
+// enterOutside starts the owner's critical section outside a handler.
 func (h *hold) enterOutside() (leave func()) {
 	h.heldOutside = true
 	outsideSections.Add(1)

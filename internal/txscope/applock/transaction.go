@@ -10,7 +10,8 @@ type Transaction struct {
 	acquiring map[sync.Locker]chan struct{}
 }
 
-// Lock starts a critical section on goroutine, for a delivery that the goroutine caller made.
+// Lock starts a critical section on goroutine, and retains the mutex until End. caller is the goroutine that called the
+// delivery.
 //
 // A read lock takes its RWMutex exclusively: a retained read lock would deadlock with a later write lock.
 func (t *Transaction) Lock(locker sync.Locker, goroutine, caller int) (unlock func()) {
@@ -36,9 +37,13 @@ func (t *Transaction) Lock(locker sync.Locker, goroutine, caller int) (unlock fu
 	return h.enter(section{goroutine: goroutine, readOnly: readOnly})
 }
 
+// acquire returns a hold on mutex. It shares the hold if the goroutine caller locked the mutex before it called the
+// delivery, and otherwise waits for the mutex. It is called with mu held, and releases mu while it waits.
 func (t *Transaction) acquire(mutex sync.Locker, caller int) *hold {
-	if h := holds[mutex]; h != nil && h.heldOutside && h.owner == caller {
-		return h
+	existing := holds[mutex]
+	heldByCaller := existing != nil && existing.heldOutside && existing.owner == caller
+	if heldByCaller {
+		return existing
 	}
 	acquired := make(chan struct{})
 	t.acquiring[mutex] = acquired
@@ -48,6 +53,7 @@ func (t *Transaction) acquire(mutex sync.Locker, caller int) *hold {
 	return newHold(mutex, caller)
 }
 
+// withoutGlobalMutex releases mu for the duration of wait, like sync.Cond.Wait.
 func withoutGlobalMutex(wait func()) {
 	mu.Unlock()
 	defer mu.Lock()

@@ -1,4 +1,5 @@
-// Package lineage decides whether a context recognisably belongs to other work than a delivery's.
+// Package lineage decides whether a context recognisably belongs to other work than a delivery's. It imports only the
+// standard library.
 //
 // The context package does not expose parents, so they are read using reflection. A context of an unknown type yields
 // no evidence, and is never reported as unrelated.
@@ -22,13 +23,17 @@ type Lineage struct {
 	complete bool
 }
 
+// node is one context in a lineage.
 type node struct {
-	id       weak.Pointer[byte]
+	// id is the address of the context.
+	id weak.Pointer[byte]
+	// hasValue reports that context.WithValue created the context.
 	hasValue bool
 	// fromServer reports that net/http added the value, which it does for each server and connection.
 	fromServer bool
 }
 
+// probeKey is used only to obtain the type of a value context.
 type probeKey struct{}
 
 var (
@@ -80,6 +85,7 @@ func parent(ctx reflect.Value) reflect.Value {
 	return wrapped.Elem()
 }
 
+// hasServerKey reports whether the key of a value context has a type from net/http.
 func hasServerKey(valueContext reflect.Value) bool {
 	field := valueContext.Elem().FieldByName("key")
 	if field.Kind() != reflect.Interface {
@@ -92,6 +98,7 @@ func hasServerKey(valueContext reflect.Value) bool {
 // HasValues reports whether the context carries values, or may do so.
 func (l Lineage) HasValues() bool { return !l.complete || slices.ContainsFunc(l.nodes, node.isValue) }
 
+// isRequest reports whether the context derives from one that an HTTP server created.
 func (l Lineage) isRequest() bool {
 	return slices.ContainsFunc(l.nodes, func(n node) bool { return n.fromServer })
 }
@@ -108,19 +115,22 @@ func (l Lineage) UnrelatedTo(caller Lineage) bool {
 	if !l.complete || !caller.complete {
 		return false
 	}
-	if caller.ServesRequest && !caller.HasValues() && l.isRequest() {
+	callerDroppedRequestContext := caller.ServesRequest && !caller.HasValues()
+	if callerDroppedRequestContext && l.isRequest() {
 		return false
 	}
 	hasOwnValues := false
 	for i, n := range l.nodes {
-		shared := slices.Index(caller.nodes, n)
-		sharesOnlyConnection := n.fromServer && i > 0 && shared > 0
+		callerIndex := slices.Index(caller.nodes, n)
+		isCommonAncestor := callerIndex >= 0
+		sharesOnlyConnection := n.fromServer && i > 0 && callerIndex > 0
 		switch {
 		case sharesOnlyConnection:
 			return true
-		case shared >= 0:
-			return hasOwnValues && slices.ContainsFunc(caller.nodes[:shared], node.isValue)
-		case n.fromServer:
+		case isCommonAncestor:
+			callerHasOwnValues := slices.ContainsFunc(caller.nodes[:callerIndex], node.isValue)
+			return hasOwnValues && callerHasOwnValues
+		case n.fromServer: // The context belongs to a server or connection that the caller's does not.
 			return true
 		}
 		hasOwnValues = hasOwnValues || n.hasValue

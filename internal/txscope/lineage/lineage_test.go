@@ -8,9 +8,11 @@ import (
 )
 
 type (
+	// embedding is a custom context whose parent can be found.
 	embedding struct{ context.Context }
 
 	hidden = context.Context
+	// opaque is a custom context whose parent cannot be found, because its field is not named Context.
 	opaque struct{ hidden }
 )
 
@@ -30,27 +32,28 @@ func TestUnrelatedTo(t *testing.T) {
 	shared := connection(app)
 	request := timeout(shared)
 	for name, test := range map[string]struct {
-		caller, statement context.Context
-		want              bool
+		caller    context.Context
+		statement context.Context
+		want      bool
 	}{
-		"Background":                      {request, background, false},
-		"TODO with a timeout":             {request, timeout(context.TODO()), false},
-		"the caller's":                    {request, request, false},
-		"derived from the caller's":       {request, value(context.WithoutCancel(request)), false},
-		"ancestor of the caller's":        {value(request), timeout(request), false},
-		"sibling of the caller's timeout": {timeout(request), value(request), false},
-		"unknown type":                    {request, value(opaque{request}), false},
-		"caller of an unknown type":       {opaque{request}, request, false},
-		"own values":                      {request, value(background), true},
-		"caller without a context":        {background, value(background), true},
-		"sibling with own values":         {value(app), value(app), true},
-		"another connection":              {request, timeout(connection(app)), true},
-		"another stream":                  {request, timeout(shared), true},
-		"request on the caller's base":    {app, request, true},
-		"wrapped":                         {&embedding{request}, context.WithoutCancel(embedding{value(background)}), true},
+		"Background":                      {caller: request, statement: background, want: false},
+		"TODO with a timeout":             {caller: request, statement: timeout(context.TODO()), want: false},
+		"the caller's":                    {caller: request, statement: request, want: false},
+		"derived from the caller's":       {caller: request, statement: value(context.WithoutCancel(request)), want: false},
+		"ancestor of the caller's":        {caller: value(request), statement: timeout(request), want: false},
+		"sibling of the caller's timeout": {caller: timeout(request), statement: value(request), want: false},
+		"unknown type":                    {caller: request, statement: value(opaque{request}), want: false},
+		"caller of an unknown type":       {caller: opaque{request}, statement: request, want: false},
+		"own values":                      {caller: request, statement: value(background), want: true},
+		"caller without a context":        {caller: background, statement: value(background), want: true},
+		"sibling with own values":         {caller: value(app), statement: value(app), want: true},
+		"another connection":              {caller: request, statement: timeout(connection(app)), want: true},
+		"another stream":                  {caller: request, statement: timeout(shared), want: true},
+		"request on the caller's base":    {caller: app, statement: request, want: true},
+		"wrapped":                         {caller: &embedding{request}, statement: context.WithoutCancel(embedding{value(background)}), want: true},
 	} {
 		if got := Of(test.statement).UnrelatedTo(Of(test.caller)); got != test.want {
-			t.Errorf("%s: got %v", name, got)
+			t.Errorf("%s: UnrelatedTo: got %v, want %v", name, got, test.want)
 		}
 	}
 }

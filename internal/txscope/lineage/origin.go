@@ -12,7 +12,7 @@ type Origin uintptr
 func CurrentOrigin() Origin {
 	var frames [256]uintptr
 	depth := runtime.Callers(0, frames[:])
-	if depth == len(frames) {
+	if depth == len(frames) { // The stack may be truncated.
 		return 0
 	}
 	return Origin(frames[depth-2]) // The last frame is runtime.goexit.
@@ -21,5 +21,7 @@ func CurrentOrigin() Origin {
 // ServesRequest reports whether an HTTP server started the goroutine.
 func (o Origin) ServesRequest() bool {
 	name := runtime.FuncForPC(uintptr(o) - 1).Name()
-	return strings.HasPrefix(name, "net/http.") || strings.HasPrefix(name, "net/http/") || strings.HasPrefix(name, "golang.org/x/net/http2.")
+	return strings.HasPrefix(name, "net/http.") ||
+		strings.HasPrefix(name, "net/http/") ||
+		strings.HasPrefix(name, "golang.org/x/net/http2.")
 }
