@@ -108,6 +108,9 @@ func placeCall(db *gorm.DB) placement {
 		}
 	}
 
+	if subtx == nil && !inTransaction { // The handler that Find returned has ended in the meantime.
+		return placement{kind: standalone}
+	}
 	if subtx == nil || subtx.Transaction().Conn == conn {
 		return placement{kind: inRootTx}
 	}
