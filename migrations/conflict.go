@@ -8,8 +8,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// An application may already have a table with the name of ours. CREATE TABLE IF NOT EXISTS would accept that table,
-// and rolling the migration back would drop it.
+// An application may already have a table with the key table's name. CREATE TABLE IF NOT EXISTS would accept that
+// table, and rolling the migration back would drop it.
 
 // checkNameConflict returns an error if the table exists and belongs to the application.
 func (t *target) checkNameConflict(ctx context.Context, db *sql.DB) error {
@@ -30,15 +30,15 @@ func (nameConflictError) Unwrap() error   { return store.ErrSchema }
 
 // conflictGuard returns checkNameConflict as SQL, for migrations that another tool runs.
 func (t *target) conflictGuard() string {
-	return "-- Fails if the application has its own table with this name.\n" + t.catalog.failIf(t.conflictQuery(), t.conflictMessage())
+	return "-- Fails if the application has its own table with this name.\n" + t.backend.failIf(t.conflictQuery(), t.conflictMessage())
 }
 
 func (t *target) conflictQuery() string {
 	return "SELECT COUNT(*) > 0 AND COUNT(CASE WHEN name IN ('source', 'event_id', 'payload_digest', 'claimed_at') THEN 1 END) < 4\n" +
-		"  FROM (" + t.catalog.columns(t.table) + ") AS existing"
+		"  FROM (" + t.backend.columnsQuery() + ") AS existing"
 }
 
-// conflictMessage stays within the limits of [mysqlCatalog.failIf].
+// conflictMessage stays within the limits of [mysqlBackend.failIf].
 func (t *target) conflictMessage() string {
 	return fmt.Sprintf("the application already has a table %s: "+
 		"choose another name with migrations.WithTable (--table) and Config.Table; delete old exported files", t.table)

@@ -9,11 +9,10 @@
 //
 // # From Go
 //
-// [Up], [Down] and [Status] run the package's goose migrations on a pool of the caller's. They share nothing with an
-// application that migrates with goose itself: the versions are kept in a table of their own, no package-level setting
-// of goose is read or written, and the advisory lock is another one. [Validate] needs no migration to have run: it
-// reads the catalogue, and so judges a table that AutoMigrate or somebody's own tool has made just as well.
-// [WithPartitions] makes hash partitions of the table.
+// [Up], [Down] and [Status] run the package's goose migrations on the caller's pool. They are independent of an
+// application's own use of goose: they have their own version table and advisory lock, and neither read nor write
+// goose's package-level settings. [Validate] only reads the system catalog, so it also checks a table that AutoMigrate
+// or another tool created. [WithPartitions] creates the table with hash partitions.
 //
 //	db, err := sql.Open("pgx", dsn)
 //	if err != nil {
@@ -27,10 +26,14 @@
 // [SQL] returns the migrations as one script, for tools such as Atlas or golang-migrate. [FS] has the goose files for
 // the default table: idempotency_keys in the first schema of the search path, without partitions.
 //
-// # Several processes at once
+// # Concurrent runs
 //
 // Every replica of a service may call [Up] when it starts. Each migration is one transaction that first takes a
-// transaction-level advisory lock, so replicas take turns, and every migration tolerates that another one was faster.
-// There is no session-level lock, hence nothing that a crash or a pooler such as PgBouncer in transaction mode could
-// leave locked, and one connection is enough. MySQL and SQLite make statements take turns by themselves.
+// transaction-level advisory lock, so concurrent runs are serialized and later runs are no-ops. There is no
+// session-level lock that a crash, or a pooler such as PgBouncer in transaction mode, could leave held. One connection
+// is enough. MySQL and SQLite serialize the statements themselves.
+//
+// # Dependencies
+//
+// The package imports goose, GORM and the library's internal stores, but no database driver.
 package migrations

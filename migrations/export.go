@@ -27,8 +27,8 @@ import (
 // The application's goose runs and records the files, so [WithVersionTable] has no effect and [Up] is not needed. A
 // table name without a schema means the first schema of the search path.
 func Export(dir string, opts ...Option) (written []string, err error) {
-	defer explain(&err, "export migrations")
-	t, err := newTarget(gather(opts))
+	defer wrapError(&err, "export migrations")
+	t, err := newTarget(newOptions(opts))
 	if err != nil {
 		return nil, err
 	}
@@ -39,9 +39,9 @@ func Export(dir string, opts ...Option) (written []string, err error) {
 	if err != nil {
 		return nil, err
 	}
-	if created, exported := t.exportedPartitions(existing); exported {
-		t.partitions = cmp.Or(t.partitions, created)
-		t.repartitioned = t.partitions != created
+	if previous, ok := t.exportedPartitions(existing); ok {
+		t.partitions = cmp.Or(t.partitions, previous)
+		t.repartitioned = t.partitions != previous
 	}
 	pending, err := t.notExported(existing)
 	if err != nil {
@@ -65,7 +65,9 @@ type gooseFile struct {
 	path    string
 	text    string
 	version int64
-	digits  int // in the version, including leading zeros
+
+	// digits is the length of the version in the file's name, including leading zeros.
+	digits int
 }
 
 // readGooseFiles returns the migrations in dir, ordered by version.
@@ -85,22 +87,28 @@ func readGooseFiles(dir string) ([]gooseFile, error) {
 		if err != nil {
 			return nil, err
 		}
-		files = append(files, gooseFile{path: path, text: string(text), version: version, digits: strings.Index(entry.Name(), "_")})
+		files = append(files, gooseFile{
+			path:    path,
+			text:    string(text),
+			version: version,
+			digits:  strings.Index(entry.Name(), "_"),
+		})
 	}
 	slices.SortFunc(files, func(a, b gooseFile) int { return cmp.Compare(a.version, b.version) })
 	return files, nil
 }
 
+// exportedText returns the content of a migration's exported file.
 func (t *target) exportedText(m migration) string {
 	const up = "-- +goose Up\n"
 	text := m.text
 	switch {
 	case m.version == 1:
-		text = strings.Replace(text, up, up+"\n"+t.catalog.dialectGuard()+"\n"+t.conflictGuard(), 1)
+		text = strings.Replace(text, up, up+"\n"+t.backend.dialectGuard()+"\n"+t.conflictGuard(), 1)
 	case m.concurrent && t.repartitioned:
-		text = t.render(indexCheck)
+		text = t.render(indexCheckMigration)
 	}
-	return t.marker(m) + t.markerDialect() + "\n" + text
+	return t.marker(m) + t.backend.markerSuffix() + "\n" + text
 }
 
 // marker identifies an exported migration, since the application may rename the file.
@@ -108,17 +116,15 @@ func (t *target) marker(m migration) string {
 	return fmt.Sprintf("-- gorm-idempotency %s for %s", m.name, t.table.Quoted())
 }
 
-// markerDialect follows the marker. PostgreSQL has none, and its oldest files state their partitions there.
-func (t *target) markerDialect() string {
-	if t.folder == "." {
-		return ""
-	}
-	return " on " + t.folder
+// wrongDialectLiteral returns the message of a dialect guard as a SQL literal. The flag is in parentheses because goose
+// treats a word that starts with two dashes as a comment.
+func wrongDialectLiteral(database string) string {
+	return quoteLiteral("These files are for " + database + ". For another database, delete them and export again with its dialect (--dialect).")
 }
 
 var (
-	markedDialect    = regexp.MustCompile(`^ on \w+`)
-	partitionModulus = regexp.MustCompile(`\(MODULUS (\d{1,3}),`)
+	markerSuffixPattern     = regexp.MustCompile(`^ on \w+`)
+	partitionModulusPattern = regexp.MustCompile(`\(MODULUS (\d{1,3}),`)
 )
 
 // findExported returns the file that contains a migration, with its text from the marker on.
@@ -132,17 +138,20 @@ func (t *target) findExported(files []gooseFile, m migration) (gooseFile, bool) 
 	return gooseFile{}, false
 }
 
+// notExported returns the migrations that are not among the files. It rejects files for a different database.
 func (t *target) notExported(files []gooseFile) ([]migration, error) {
 	var pending []migration
 	for _, m := range t.migrations() {
 		file, found := t.findExported(files, m)
-		dialect := markedDialect.FindString(file.text)
-		switch {
-		case !found:
+		if !found {
 			pending = append(pending, m)
-		case dialect != t.markerDialect():
+			continue
+		}
+		suffix := markerSuffixPattern.FindString(file.text)
+		if suffix != t.backend.markerSuffix() {
+			dialect := cmp.Or(strings.TrimPrefix(suffix, " on "), defaultDialect)
 			return nil, fmt.Errorf("%s was exported for another database: specify the dialect %s, or delete the exported files",
-				file.path, cmp.Or(strings.TrimPrefix(dialect, " on "), "postgres"))
+				file.path, dialect)
 		}
 	}
 	return pending, nil
@@ -151,8 +160,12 @@ func (t *target) notExported(files []gooseFile) ([]migration, error) {
 // exportedPartitions returns how many partitions the first migration creates, if that has been exported.
 func (t *target) exportedPartitions(files []gooseFile) (partitions int, exported bool) {
 	first, exported := t.findExported(files, t.migrations()[0])
-	if match := partitionModulus.FindStringSubmatch(first.text); match != nil {
+	if !exported {
+		return 0, false
+	}
+	match := partitionModulusPattern.FindStringSubmatch(first.text)
+	if match != nil {
 		partitions, _ = strconv.Atoi(match[1]) // The pattern matches only digits.
 	}
-	return partitions, exported
+	return partitions, true
 }

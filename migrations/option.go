@@ -6,7 +6,7 @@ import (
 	"github.com/pressly/goose/v3"
 )
 
-// An Option changes what the package's functions work on. The last one of a kind wins.
+// An Option configures the functions of this package. If an option is repeated, the last one applies.
 type Option func(*options)
 
 type options struct {
@@ -17,6 +17,14 @@ type options struct {
 	observe      func(Change)
 }
 
+func newOptions(opts []Option) options {
+	var o options
+	for _, opt := range opts {
+		opt(&o)
+	}
+	return o
+}
+
 // WithDialect selects the database that [SQL] and [Export] write for: "postgres" (the default), "mysql" or "sqlite", as
 // GORM's db.Name() returns them. It also accepts "postgresql", "pgx", "mariadb" and "sqlite3", in any case. The other
 // functions detect the database.
@@ -24,68 +32,68 @@ func WithDialect(name string) Option {
 	return func(o *options) { o.dialect = name }
 }
 
-// WithTable names the table of keys, "table" or "schema.table", as the plugin's Config.Table does. The default, also
-// for an empty name, is idempotency_keys.
+// WithTable sets the name of the key table, "table" or "schema.table", like the plugin's Config.Table. An empty name
+// selects the default, idempotency_keys.
 //
-// Names are letters, digits and underscores, and keep their case. A name is at most 48 bytes long, schema and dot
-// included, since the names of the indexes are made of it. A name without a schema means the table that the
-// connection's search path leads to, and a new table in the path's first schema.
+// Names consist of letters, digits and underscores, and are case-sensitive. A name is at most 48 bytes long, including
+// the schema and the dot, because index names are derived from it. A name without a schema is resolved through the
+// connection's search path, and a new table is created in the path's first schema.
 func WithTable(name string) Option {
 	return func(o *options) { o.table = name }
 }
 
-// WithVersionTable names the table in which applied migrations are recorded, "table" or "schema.table"; without a
-// schema it is beside the table of keys. It is created when it is missing.
+// WithVersionTable sets the name of the table that records applied migrations, "table" or "schema.table". Without a
+// schema, it is in the key table's schema. It is created if it is missing.
 //
-// The default, also for an empty name, is [DefaultVersionTable] for a table called idempotency_keys and the table's
-// name followed by "_goose_versions" for any other, so that two tables of keys in one database never share their
-// versions: what is recorded for the first would be skipped for the second.
+// An empty name selects the default: [DefaultVersionTable] for a table called idempotency_keys, and otherwise the key
+// table's name followed by "_goose_versions". Two key tables must not share a version table, because a migration that is
+// recorded for the first would be skipped for the second.
 func WithVersionTable(name string) Option {
 	return func(o *options) { o.versionTable = name }
 }
 
-// WithPartitions has [Up] create the table as n hash partitions on (source, event_id), called like the table with
-// "_p0", "_p1" and so on behind its name, each with its own indexes and fill factor. A key has one place in one
+// WithPartitions makes [Up] create the table with n hash partitions on (source, event_id). Their names are the table's
+// name followed by "_p0", "_p1" and so on, and each has its own indexes and fill factor. A key always maps to the same
 // partition, so it is as unique as in an ordinary table, and nothing else changes for the application.
 //
-// n is 0, the default, for an ordinary table, or from 2 to 256. A power of two is easier to grow later: when 16 become
-// 32, each old partition's rows go to two new ones and no row moves anywhere else, while 16 to 20 moves nearly all of
-// them.
+// n is from 2 to 256, or 0 (the default) for an ordinary table. A power of two is easier to grow later. Going from 16 to
+// 32 partitions splits each partition into two, whereas going from 16 to 20 moves nearly every row.
 //
-// A table that exists stays as it is. Told n, Up refuses one that has another number of partitions, whatever their
-// names, before it changes anything: it never converts a table. Told nothing, it takes over either kind, so that a
-// version of the application from before a switch can still start after it. [Down], [Status] and [Validate] need no
-// WithPartitions.
+// Up never converts an existing table. With this option, it rejects a table that has a different number of partitions,
+// whatever their names, before it changes anything. Without the option it accepts either kind of table, so that an older
+// version of the application can still start after a switch to partitions. [Down], [Status] and [Validate] do not need
+// the option.
 func WithPartitions(n int) Option {
 	return func(o *options) { o.partitions = n }
 }
 
 // A Change is a migration that [Up] has applied, or [Down] has rolled back.
 type Change struct {
+	// Version is the migration's number.
 	Version int64
-	Name    string // the file's name in FS
-	Took    time.Duration
+
+	// Name is the name of its file in [FS].
+	Name string
+
+	// Took is how long it ran.
+	Took time.Duration
 }
 
-// WithObserve has fn called for each migration that [Up] applies or [Down] rolls back, once it is committed, in order
-// and in the calling goroutine. If a later one fails, fn is called for those before it all the same. A nil fn is never
-// called.
+// WithObserve sets a function that is called for each migration that [Up] applies or [Down] rolls back. It is called
+// after the commit, in order, and in the calling goroutine. If a migration fails, fn is still called for those before
+// it. fn may be nil.
 func WithObserve(fn func(Change)) Option {
 	return func(o *options) { o.observe = fn }
 }
 
-func gather(opts []Option) (o options) {
-	for _, opt := range opts {
-		opt(&o)
+// notify calls the function of [WithObserve] for each result.
+func (o options) notify(migrations []migration, results ...*goose.MigrationResult) {
+	if o.observe == nil {
+		return
 	}
-	return o
-}
-
-// tell calls the function of [WithObserve].
-func (o options) tell(list []migration, results ...*goose.MigrationResult) {
 	for _, result := range results {
-		for _, m := range list {
-			if o.observe != nil && m.version == result.Source.Version {
+		for _, m := range migrations {
+			if m.version == result.Source.Version {
 				o.observe(Change{Version: m.version, Name: m.name, Took: result.Duration})
 			}
 		}

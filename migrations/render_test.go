@@ -9,12 +9,17 @@ import (
 // lose something.
 func TestLineEndsChangeNothing(t *testing.T) {
 	t.Parallel()
-	made := &target{partitions: 4, on: onPostgres{}}
+	partitioned, err := newTarget(options{partitions: 4})
+	if err != nil {
+		t.Fatal(err)
+	}
 	text, err := FS.ReadFile("00001_create_idempotency_keys.sql")
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got, want := made.render(strings.ReplaceAll(string(text), "\n", "\r\n")), made.render(string(text)); got != want {
+	got := partitioned.render(strings.ReplaceAll(string(text), "\n", "\r\n"))
+	want := partitioned.render(string(text))
+	if got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
 }

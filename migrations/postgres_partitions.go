@@ -4,49 +4,70 @@ import (
 	"fmt"
 	"regexp"
 	"strings"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 var (
-	tableStorage    = regexp.MustCompile(`(?m)^\) (WITH \(.*\));$`) // the end of the CREATE TABLE
-	concurrentIndex = regexp.MustCompile(`(?m)^CREATE INDEX CONCURRENTLY .*;$`)
+	tableStoragePattern    = regexp.MustCompile(`(?m)^\) (WITH \(.*\));$`) // It matches the last line of a CREATE TABLE.
+	concurrentIndexPattern = regexp.MustCompile(`(?m)^CREATE INDEX CONCURRENTLY .*;$`)
 )
 
-// partitionTable rewrites the CREATE TABLE in a migration, if there is one, to create hash partitions.
-func (t *target) partitionTable(text string) string {
-	end := tableStorage.FindStringSubmatch(text)
-	if end == nil || t.existing.Valid { // An existing table has its partitions, whatever their names.
+// partition returns the name of the partition with remainder i.
+func (b *postgresBackend) partition(i int) store.Table {
+	return store.Table{Schema: b.table.Schema, Name: fmt.Sprintf("%s_p%d", b.table.Name, i)}
+}
+
+func (b *postgresBackend) applyPartitions(text string) string {
+	if b.partitions == 0 {
 		return text
 	}
+	return b.partitionIndex(b.partitionTable(text))
+}
+
+// partitionTable rewrites the CREATE TABLE in a migration, if there is one, to create hash partitions.
+func (b *postgresBackend) partitionTable(text string) string {
+	if b.existingPartitions.Valid {
+		return text // An existing table already has its partitions, whatever their names.
+	}
+	match := tableStoragePattern.FindStringSubmatch(text)
+	if match == nil {
+		return text
+	}
+	lastLine := match[0]
+	storageParams := match[1]
+
 	// Storage parameters belong to the partitions. PostgreSQL applies later changes of the table to each partition.
 	partitioned := ") PARTITION BY HASH (source, event_id);"
-	for i := range t.partitions {
+	for i := range b.partitions {
 		partitioned += fmt.Sprintf("\nCREATE TABLE IF NOT EXISTS %s PARTITION OF %s\n  FOR VALUES WITH (MODULUS %d, REMAINDER %d) %s;",
-			t.partition(i).Quoted(), t.table.Quoted(), t.partitions, i, end[1])
+			b.partition(i).Quoted(), b.table.Quoted(), b.partitions, i, storageParams)
 	}
-	return strings.Replace(text, end[0], partitioned, 1)
+	return strings.Replace(text, lastLine, partitioned, 1)
 }
 
 // partitionIndex rewrites the concurrent index build in a migration, if there is one, to run on each partition.
-func (t *target) partitionIndex(text string) string {
+func (b *postgresBackend) partitionIndex(text string) string {
 	var builds strings.Builder
-	for i := range t.partitions {
-		partition := t.partition(i)
+	for i := range b.partitions {
+		partition := b.partition(i)
 		fmt.Fprintf(&builds, "CREATE INDEX CONCURRENTLY IF NOT EXISTS %s ON %s (expires_at, claimed_at);\n",
-			t.on.QuoteIdent(partition.Name+"_expires"), partition.Quoted())
+			b.quoteIdent(partition.Name+"_expires"), partition.Quoted())
 	}
 	statements := strings.NewReplacer(
-		"{table}", t.table.Quoted(),
-		"{table literal}", literal(t.table.Quoted()),
-		"{index}", t.on.QuoteIdent(t.indexes+"_expires_at"),
+		"{table}", b.table.Quoted(),
+		"{table literal}", quoteLiteral(b.table.Quoted()),
+		"{index}", b.quoteIdent(b.indexPrefix+"_expires_at"),
 		"{builds}", builds.String(),
-	).Replace(partitionedIndex)
+	).Replace(partitionedIndexTemplate)
 
 	const declaration = "expected constant integer := %d;"
-	text = strings.Replace(text, fmt.Sprintf(declaration, 0), fmt.Sprintf(declaration, t.partitions), 1)
-	return concurrentIndex.ReplaceAllLiteralString(text, statements)
+	text = strings.Replace(text, fmt.Sprintf(declaration, 0), fmt.Sprintf(declaration, b.partitions), 1)
+	return concurrentIndexPattern.ReplaceAllLiteralString(text, statements)
 }
 
-const partitionedIndex = `-- IF NOT EXISTS compares names, so indexes that PostgreSQL has named get the names used below.
+// partitionedIndexTemplate replaces the concurrent index build of an ordinary table.
+const partitionedIndexTemplate = `-- IF NOT EXISTS compares names, so indexes that PostgreSQL has named get the names used below.
 -- +goose StatementBegin
 DO $migration$
 DECLARE
@@ -81,9 +102,9 @@ BEGIN
 END $migration$;
 -- +goose StatementEnd`
 
-// indexCheck replaces the concurrent build for a table that was repartitioned by hand. New databases then differ from
-// production, and no concurrent build is valid for both.
-const indexCheck = `-- +goose Up
+// indexCheckMigration replaces the concurrent build for a table that was repartitioned by hand. New databases then
+// differ from production, and no concurrent build is valid for both.
+const indexCheckMigration = `-- +goose Up
 
 -- The table's partitions may differ between databases, so this only checks that the index on expires_at exists.
 -- +goose StatementBegin

@@ -1,0 +1,105 @@
+package migrations
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"strings"
+
+	"github.com/pressly/goose/v3/database/dialect"
+)
+
+// backend implements the parts of the migrations that differ between databases, for one target.
+type backend interface { //nolint:interfacebloat // It lists everything that a database has to implement.
+	// Querier supplies the statements that goose runs on the version table. The table's name is already quoted.
+	dialect.Querier
+
+	guardWriter
+
+	// quoteIdent quotes an identifier.
+	quoteIdent(name string) string
+
+	// sourceDir returns the directory in [FS] that has the database's files.
+	sourceDir() string
+
+	// markerSuffix returns the text that identifies the database after the marker of an exported file.
+	markerSuffix() string
+
+	// applyPartitions rewrites the text of a migration for the target's partitions, if it has any.
+	applyPartitions(text string) string
+
+	// lockSQL returns the statements that begin each migration to serialize concurrent runs, or "" if none are needed.
+	lockSQL() string
+
+	// createVersionTableSQL returns statements that create the version table, with the version 0 that goose expects.
+	createVersionTableSQL() string
+
+	// script returns the result of [SQL].
+	script() string
+
+	// splitScript splits a script into the parts that the driver can send in one call.
+	splitScript(script string) []string
+
+	// inspect reads what already exists in the database, and sets the target's hasVersions.
+	inspect(ctx context.Context, db *sql.DB) error
+
+	// checkLayout returns an error if inspect found objects that differ from those the migrations create. The
+	// migrations use IF NOT EXISTS, so they would silently accept them.
+	checkLayout() error
+
+	// checkSchema returns an error that wraps store.ErrSchema if the table is missing or unusable.
+	checkSchema(ctx context.Context, db *sql.DB) error
+
+	// warnings returns the result of [Warnings] for a usable table.
+	warnings(ctx context.Context, db *sql.DB) ([]string, error)
+
+	// buildIndexes creates the indexes that the migrations skip on a large table. It reports whether all indexes exist.
+	buildIndexes(ctx context.Context, db *sql.DB) (complete bool)
+
+	// isTriggerWarning reports whether an error of checkSchema is only about triggers, which may be harmless.
+	isTriggerWarning(err error) bool
+
+	// isPermissionDenied reports whether a statement failed because the role lacks a privilege.
+	isPermissionDenied(err error) bool
+}
+
+// guardWriter writes the SQL that checks a schema before a migration. Names are literals and not parameters, because
+// the SQL also goes into exported files.
+type guardWriter interface {
+	// columnsQuery returns a query for the columns of the target's table, with the result column "name".
+	columnsQuery() string
+
+	// failIf returns statements that fail with the message if the query returns true.
+	failIf(query, message string) string
+
+	// dialectGuard returns a statement that fails on every other database. Its text explains why, since goose prints it.
+	dialectGuard() string
+}
+
+// defaultDialect applies without [WithDialect].
+const defaultDialect = "postgres"
+
+// backends maps the name of a GORM dialect to the constructor of its backend. A constructor returns an error if the
+// target needs a feature that the database lacks.
+var backends = map[string]func(*target) (backend, error){
+	"postgres": newPostgresBackend,
+	"mysql":    newMySQLBackend,
+	"sqlite":   newSQLiteBackend,
+}
+
+// detectDialect queries the database and returns its key in backends. The driver's type is unreliable, since tracers
+// wrap it.
+func detectDialect(ctx context.Context, db *sql.DB) (string, error) {
+	var version string
+	err := db.QueryRowContext(ctx, "SELECT version()").Scan(&version)
+	switch {
+	case err != nil && strings.Contains(err.Error(), "no such function"):
+		return "sqlite", nil
+	case err != nil:
+		return "", fmt.Errorf("ask the database for its version: %w", err)
+	case strings.IndexAny(version, "0123456789") == 0:
+		return "mysql", nil
+	default:
+		return "postgres", nil
+	}
+}

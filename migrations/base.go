@@ -1,0 +1,116 @@
+package migrations
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"strings"
+
+	"gorm.io/gorm/logger"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+var errPartitionsUnsupported = store.Unsupported("partitions need PostgreSQL")
+
+// baseBackend is the part of a backend that is identical for MySQL and SQLite. Concurrent runs need no advisory lock:
+// every statement uses IF NOT EXISTS, and versions are unique in the version table.
+type baseBackend struct {
+	*target
+	commonVersionQueries
+
+	store store.Store
+
+	// autoIncrement is the keyword for a column that the database numbers.
+	autoIncrement string
+
+	// insertIgnore is the verb of an INSERT that skips duplicates.
+	insertIgnore string
+
+	// unixTimestamp is an expression for the column tstamp in seconds since 1970.
+	unixTimestamp string
+
+	// indexedColumnsQuery selects the first column of each index of the table, as the result column "name".
+	indexedColumnsQuery string
+}
+
+// CreateTable implements dialect.Querier.
+func (b baseBackend) CreateTable(name string) string {
+	return `CREATE TABLE IF NOT EXISTS ` + name + ` (id INTEGER PRIMARY KEY ` + b.autoIncrement + `,
+  version_id BIGINT NOT NULL UNIQUE, is_applied BOOLEAN NOT NULL, tstamp TIMESTAMP NOT NULL DEFAULT CURRENT_TIMESTAMP)`
+}
+
+// InsertVersion implements dialect.Querier.
+func (b baseBackend) InsertVersion(string) string { return b.insertVersionSQL("?, ?") }
+
+// DeleteVersion implements dialect.Querier.
+func (baseBackend) DeleteVersion(name string) string {
+	return "DELETE FROM " + name + " WHERE version_id = ?"
+}
+
+// GetMigrationByVersion implements dialect.Querier. It selects seconds since 1970, which depend on neither the time zone
+// nor the DSN's parseTime.
+func (b baseBackend) GetMigrationByVersion(name string) string {
+	return "SELECT " + b.unixTimestamp + ", is_applied FROM " + name + " WHERE version_id = ?"
+}
+
+func (b baseBackend) insertVersionSQL(values string) string {
+	return fmt.Sprintf("%s INTO %s (version_id, is_applied) VALUES (%s)", b.insertIgnore, b.quoteTable(b.versionTable), values)
+}
+
+// recordVersionSQL returns a statement that records a version as applied.
+func (b baseBackend) recordVersionSQL(version int64) string {
+	return b.insertVersionSQL(fmt.Sprintf("%d, true", version)) + ";\n"
+}
+
+func (b baseBackend) createVersionTableSQL() string {
+	return b.CreateTable(b.quoteTable(b.versionTable)) + ";\n" + b.recordVersionSQL(0)
+}
+
+func (b baseBackend) script() string {
+	parts := []string{b.conflictGuard(), b.createVersionTableSQL()}
+	for _, m := range b.migrations() {
+		parts = append(parts, m.up, b.recordVersionSQL(m.version))
+	}
+	return strings.Join(parts, "")
+}
+
+func (baseBackend) splitScript(script string) []string {
+	return strings.Split(strings.TrimSpace(script), ";\n")
+}
+
+func (b baseBackend) quoteIdent(name string) string { return b.store.QuoteIdent(name) }
+
+func (b baseBackend) inspect(ctx context.Context, db *sql.DB) error {
+	err := b.readHasVersions(ctx, db)
+	if b.store.IsMissingObject(err) {
+		return nil // The version table has not been created yet.
+	}
+	return b.withPrivilegeHint(err)
+}
+
+func (b baseBackend) checkSchema(ctx context.Context, db *sql.DB) error {
+	return b.store.CheckSchema(ctx, store.Executor{Conn: db, Logger: logger.Discard})
+}
+
+func (b baseBackend) warnings(ctx context.Context, db *sql.DB) ([]string, error) {
+	query := "SELECT COUNT(*) > 0 FROM (" + b.indexedColumnsQuery + ") AS existing WHERE name = ?"
+	var warnings []string
+	for _, column := range []string{"claimed_at", "expires_at"} {
+		var indexed bool
+		if err := db.QueryRowContext(ctx, query, column).Scan(&indexed); err != nil {
+			return nil, fmt.Errorf("read the indexes of %s: %w", b.table, err)
+		}
+		if !indexed {
+			warnings = append(warnings, indexWarning+b.createIndexSQL(column, b.table, column))
+		}
+	}
+	return warnings, nil
+}
+
+// buildIndexes has nothing to do, because the indexes are created with the table.
+func (baseBackend) buildIndexes(context.Context, *sql.DB) (complete bool) { return true }
+
+func (baseBackend) applyPartitions(text string) string { return text }
+func (baseBackend) checkLayout() error                 { return nil }
+func (baseBackend) isTriggerWarning(error) bool        { return false }

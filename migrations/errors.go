@@ -1,0 +1,18 @@
+package migrations
+
+import "fmt"
+
+// wrapError prefixes a non-nil error with the name of the operation. Exported functions defer it.
+func wrapError(err *error, operation string) {
+	if *err != nil {
+		*err = fmt.Errorf("idempotency: %s: %w", operation, *err)
+	}
+}
+
+// withPrivilegeHint adds advice to an error that a missing privilege caused. It returns other errors, and nil, unchanged.
+func (t *target) withPrivilegeHint(err error) error {
+	if !t.backend.isPermissionDenied(err) {
+		return err
+	}
+	return fmt.Errorf("%w: let a role migrate that owns the table and may create in its schema; the service's role needs no more than docs/migrations.md grants", err)
+}

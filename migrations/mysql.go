@@ -1,0 +1,61 @@
+package migrations
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/mysql"
+)
+
+// mysqlBackend is the backend for MySQL and MariaDB.
+type mysqlBackend struct{ baseBackend }
+
+func newMySQLBackend(t *target) (backend, error) {
+	if t.partitions != 0 {
+		return nil, errPartitionsUnsupported
+	}
+	base := baseBackend{
+		target:        t,
+		store:         mysql.New(t.table),
+		autoIncrement: "AUTO_INCREMENT",
+		insertIgnore:  "INSERT IGNORE",
+		unixTimestamp: "UNIX_TIMESTAMP(tstamp)",
+		indexedColumnsQuery: "SELECT COLUMN_NAME AS name FROM information_schema.STATISTICS" + mysqlWhereTable(t.table) +
+			" AND SEQ_IN_INDEX = 1",
+	}
+	return mysqlBackend{baseBackend: base}, nil
+}
+
+func (mysqlBackend) sourceDir() string    { return "mysql" }
+func (mysqlBackend) markerSuffix() string { return " on mysql" }
+
+// lockSQL is empty, because the server serializes the statements itself.
+func (mysqlBackend) lockSQL() string { return "" }
+
+func (mysqlBackend) isPermissionDenied(err error) bool {
+	return strings.Contains(fmt.Sprint(err), "Error 1142") // ER_TABLEACCESS_DENIED_ERROR
+}
+
+func (mysqlBackend) dialectGuard() string {
+	return "DO " + wrongDialectLiteral("MySQL") + ";\n"
+}
+
+func (b mysqlBackend) columnsQuery() string {
+	return "SELECT COLUMN_NAME AS name FROM information_schema.COLUMNS" + mysqlWhereTable(b.table)
+}
+
+// failIf needs a message of at most 200 characters, without a comma. MySQL would truncate any other.
+func (mysqlBackend) failIf(query, message string) string {
+	return "-- MySQL has no conditional SIGNAL outside stored programs, so an invalid sql_mode carries the message.\n" +
+		"SET SESSION sql_mode = IF((" + query + "),\n  " + quoteLiteral(message) + ",\n  @@SESSION.sql_mode);\n"
+}
+
+// mysqlWhereTable returns the WHERE clause that selects a table's rows in information_schema.
+func mysqlWhereTable(table store.Table) string {
+	schema := "DATABASE()"
+	if table.Schema != "" {
+		schema = quoteLiteral(table.Schema)
+	}
+	return " WHERE TABLE_SCHEMA = " + schema + " AND TABLE_NAME = " + quoteLiteral(table.Name)
+}

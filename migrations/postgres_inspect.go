@@ -1,0 +1,129 @@
+package migrations
+
+import (
+	"cmp"
+	"context"
+	"database/sql"
+	"fmt"
+	"strings"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
+)
+
+func (b *postgresBackend) inspect(ctx context.Context, db *sql.DB) error {
+	if err := b.resolveSchema(ctx, db); err != nil {
+		return err
+	}
+	var versionTableExists bool
+	names := strings.Join(b.relationNames(), ",") // Drivers differ in how they send arrays, and the names have no commas.
+	row := db.QueryRowContext(ctx, postgresLayoutQuery, b.versionTable.Quoted(), b.table.Quoted(), b.table.Schema, names)
+	if err := row.Scan(&versionTableExists, &b.existingPartitions, &b.conflictingNames); err != nil {
+		return fmt.Errorf("read the catalogue: %w", err)
+	}
+	if !versionTableExists {
+		b.hasVersions = false
+		return nil
+	}
+	return b.readHasVersions(ctx, db)
+}
+
+// postgresLayoutQuery selects whether the version table $1 exists, how many partitions the table $2 has, and which of the
+// names $4 in the schema $3 belong to relations other than that table's indexes and partitions.
+const postgresLayoutQuery = `
+SELECT pg_catalog.to_regclass($1::text) IS NOT NULL,
+       (SELECT CASE relkind WHEN 'p' THEN (SELECT count(*) FROM pg_catalog.pg_partition_tree(oid) WHERE isleaf) ELSE 0 END
+        FROM pg_catalog.pg_class WHERE oid = pg_catalog.to_regclass($2::text)),
+       coalesce((SELECT string_agg(c.relname, ', ')
+                 FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+                 LEFT JOIN pg_catalog.pg_index i ON i.indexrelid = c.oid LEFT JOIN pg_catalog.pg_inherits h ON h.inhrelid = c.oid
+                 WHERE n.nspname = $3::text AND c.relname = ANY (pg_catalog.string_to_array($4::text, ',')::name[])
+                   AND coalesce(i.indrelid, h.inhparent, 0) IS DISTINCT FROM pg_catalog.to_regclass($2::text)), '')`
+
+// resolveSchema qualifies the target's tables with a schema, so that no later statement depends on the search path. The
+// path belongs to the connection, and behind a pooler each transaction may get a different connection.
+//
+// An existing table keeps its schema. A new table in the path's first schema would hide it, and its keys, from every
+// claim.
+func (b *postgresBackend) resolveSchema(ctx context.Context, db *sql.DB) error {
+	if b.table.Schema != "" {
+		return nil
+	}
+	const query = `SELECT coalesce((SELECT n.nspname FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n
+ON n.oid = c.relnamespace WHERE c.oid = pg_catalog.to_regclass($1::text)), current_schema(), '')`
+	if err := db.QueryRowContext(ctx, query, b.table.Quoted()).Scan(&b.table.Schema); err != nil {
+		return fmt.Errorf("read the search path: %w", err)
+	}
+	b.versionTable.Schema = cmp.Or(b.versionTable.Schema, b.table.Schema)
+	return nil
+}
+
+// relationNames returns the names of the indexes and partitions that the migrations create.
+func (b *postgresBackend) relationNames() []string {
+	names := []string{b.indexPrefix + "_claimed_at", b.indexPrefix + "_incomplete", b.indexPrefix + "_expires_at"}
+	for i := range b.partitions {
+		names = append(names, b.partition(i).Name)
+	}
+	return names
+}
+
+func (b *postgresBackend) checkLayout() error {
+	if b.conflictingNames != "" {
+		return fmt.Errorf("an index or a partition of %s needs a name that another relation has: %s", b.table, b.conflictingNames)
+	}
+	tableExists := b.existingPartitions.Valid
+	if !tableExists || b.partitions == 0 {
+		return nil // Without WithPartitions, any layout is accepted.
+	}
+	existing := b.existingPartitions.Int64
+	switch existing {
+	case int64(b.partitions):
+		return nil
+	case 0:
+		return fmt.Errorf("the table %s exists without partitions, and migrations do not convert it: leave WithPartitions "+
+			"out, or move its keys into a partitioned table as docs/migrations.md says", b.table)
+	default:
+		return fmt.Errorf("the table %s exists with %d partitions and not %d, and migrations do not convert it: want "+
+			"WithPartitions(%[2]d)", b.table, existing, b.partitions)
+	}
+}
+
+func (b *postgresBackend) warnings(ctx context.Context, db *sql.DB) ([]string, error) {
+	statements, err := postgres.MissingIndexes(ctx, db, b.table, b.indexPrefix)
+	if err != nil {
+		return nil, err
+	}
+	var warnings []string
+	for _, statement := range statements {
+		warnings = append(warnings, indexWarning+statement)
+	}
+	failuresWarning, err := b.failuresTableWarning(ctx, db)
+	if err != nil {
+		return nil, err
+	}
+	if failuresWarning != "" {
+		warnings = append(warnings, failuresWarning)
+	}
+	return warnings, nil
+}
+
+// failuresTableWarning returns a warning if the failures table or its index is missing, and "" otherwise.
+func (b *postgresBackend) failuresTableWarning(ctx context.Context, db *sql.DB) (string, error) {
+	const query = `SELECT pg_catalog.to_regclass($1::text) IS NOT NULL, EXISTS (
+  SELECT FROM pg_catalog.pg_index JOIN pg_catalog.pg_attribute ON attrelid = indrelid AND attnum = indkey[0]
+  WHERE indrelid = pg_catalog.to_regclass($1::text) AND attname = 'last_at' AND indisvalid)`
+	failures := b.table.Failures()
+	var exists, indexed bool
+	if err := db.QueryRowContext(ctx, query, failures.Quoted()).Scan(&exists, &indexed); err != nil {
+		return "", fmt.Errorf("look for the table %s: %w", failures, err)
+	}
+	switch {
+	case !exists:
+		return fmt.Sprintf("the table %s is missing, so failed events are not recorded: %s; "+
+			`if they are already applied, copy its definition from "idempotency migrate sql"`, failures, store.MigrateHint), nil
+	case !indexed:
+		return indexWarning + b.createIndexSQL("failed_at", failures, "last_at"), nil
+	default:
+		return "", nil
+	}
+}

@@ -1,0 +1,109 @@
+package migrations
+
+import (
+	"io/fs"
+	"path"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/pressly/goose/v3"
+)
+
+// migration is a file of [FS], rendered for one target.
+type migration struct {
+	version int64
+
+	// name is the file's base name.
+	name string
+
+	// text is the whole file.
+	text string
+
+	// up and down are the two sections of text, without goose's annotations.
+	up, down string
+
+	// concurrent marks a file that only builds, outside a transaction, an index that the previous migration skips on
+	// large tables. Only goose runs such a file, so up and down are empty. Up calls buildIndexes instead, which adapts
+	// to any partitions and coordinates with other processes.
+	concurrent bool
+}
+
+var (
+	indexNamePattern  = regexp.MustCompile(`\bidx_idempotency_keys_(\w+)`)
+	tableNamePattern  = regexp.MustCompile(`'?\bidempotency_keys(_failures)?\b'?`) // A quoted name is a literal for ::regclass.
+	annotationPattern = regexp.MustCompile(`(?m)^-- \+goose .*\n`)
+)
+
+// migrations returns the target's migrations in ascending order.
+func (t *target) migrations() []migration {
+	files, err := fs.Glob(FS, path.Join(t.backend.sourceDir(), "*.sql"))
+	if err != nil {
+		panic(err) // The pattern is valid for every backend.
+	}
+	var list []migration
+	for _, file := range files {
+		list = append(list, t.mustLoad(file))
+	}
+	return list
+}
+
+// mustLoad reads and renders a file of [FS]. The files are embedded, so an error is a bug in this package.
+func (t *target) mustLoad(file string) migration {
+	content, err := FS.ReadFile(file)
+	if err != nil {
+		panic(err)
+	}
+	version, err := goose.NumericComponent(file)
+	if err != nil {
+		panic(err)
+	}
+	m := migration{version: version, name: path.Base(file), text: t.render(string(content))}
+	m.concurrent = strings.HasPrefix(m.text, "-- +goose NO TRANSACTION\n")
+	if !m.concurrent {
+		up, down, _ := strings.Cut(m.text, "-- +goose Down\n")
+		m.up = stripAnnotations(up)
+		m.down = stripAnnotations(down)
+	}
+	return m
+}
+
+// render rewrites SQL for the default table into SQL for the target. goose's ENVSUB could do that, but it reads the
+// environment, where an unrelated variable could redirect a migration.
+func (t *target) render(text string) string {
+	text = strings.ReplaceAll(text, "\r\n", "\n") // A vendored copy on Windows may have CRLF line endings.
+	text = indexNamePattern.ReplaceAllString(text, t.backend.quoteIdent(t.indexPrefix+"_$1"))
+	text = tableNamePattern.ReplaceAllStringFunc(text, t.renderTableName)
+	return t.backend.applyPartitions(text)
+}
+
+// renderTableName returns the replacement for a match of tableNamePattern.
+func (t *target) renderTableName(match string) string {
+	switch {
+	case strings.HasSuffix(match, "_failures"):
+		return t.quoteTable(t.table.Failures())
+	case strings.HasPrefix(match, "'"):
+		return quoteLiteral(t.table.Quoted())
+	default:
+		return t.quoteTable(t.table)
+	}
+}
+
+// lastTransactionalVersion returns the version of the newest migration that runs in a transaction.
+func (t *target) lastTransactionalVersion() int64 {
+	var version int64
+	for _, m := range t.migrations() {
+		if !m.concurrent {
+			version = m.version
+		}
+	}
+	return version
+}
+
+func (t *target) isConcurrent(version int64) bool {
+	return slices.ContainsFunc(t.migrations(), func(m migration) bool { return m.version == version && m.concurrent })
+}
+
+func stripAnnotations(text string) string { return annotationPattern.ReplaceAllLiteralString(text, "") }
+
+func quoteLiteral(text string) string { return "'" + strings.ReplaceAll(text, "'", "''") + "'" }

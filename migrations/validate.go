@@ -1,0 +1,61 @@
+package migrations
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// Validate reads the system catalog and rejects a table on which an event could be processed twice or be stuck forever.
+// That is a table that:
+//
+//   - is missing, temporary, unlogged or a view;
+//   - is hidden from this role by row-level security;
+//   - lacks a plain unique key on (source, event_id), or has the wrong columns;
+//   - is partitioned by anything but hash;
+//   - has rules, triggers, child tables or other unique indexes that could cause either problem.
+//
+// The table is resolved as it is for a claim: through the search path, unless its name has a schema.
+//
+// The error lists every problem and satisfies errors.Is(err, idempotency.ErrSchema). Any other error means that the
+// catalog could not be read. Validate does not check which migrations are applied. [Warnings] also reports missing
+// indexes.
+func Validate(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
+	defer wrapError(&err, "validate")
+	t, err := detectTarget(ctx, db, newOptions(opts))
+	if err != nil {
+		return err
+	}
+	return t.validate(ctx, db)
+}
+
+// Warnings runs [Validate], and then lists the missing parts of the schema that deliveries can do without: indexes and,
+// on PostgreSQL, the failures table. Each warning includes what to run. There are none if the schema is complete.
+func Warnings(ctx context.Context, db *sql.DB, opts ...Option) (warnings []string, err error) {
+	defer wrapError(&err, "validate")
+	t, err := detectTarget(ctx, db, newOptions(opts))
+	if err != nil {
+		return nil, err
+	}
+	if err := t.validate(ctx, db); err != nil {
+		return nil, err
+	}
+	return t.backend.warnings(ctx, db)
+}
+
+func (t *target) validate(ctx context.Context, db *sql.DB) error {
+	if err := t.checkNameConflict(ctx, db); err != nil {
+		return err
+	}
+	return t.backend.checkSchema(ctx, db)
+}
+
+// indexWarning begins a warning that ends with a statement.
+const indexWarning = "an index is missing or invalid: run "
+
+func (t *target) createIndexSQL(nameSuffix string, table store.Table, column string) string {
+	name := t.backend.quoteIdent(t.indexPrefix + "_" + nameSuffix)
+	return fmt.Sprintf("CREATE INDEX %s ON %s (%s)", name, t.quoteTable(table), column)
+}
