@@ -10,7 +10,7 @@ import (
 	"strings"
 	"text/tabwriter"
 
-	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 )
 
 // errDuplicates is that an endpoint does not answer duplicates as such.
@@ -89,7 +89,7 @@ func (a answers) print(out io.Writer, id, kind string, asJSON bool) error {
 			says = err.Error()
 		}
 		report := map[string]any{"event_id": id, "ok": err == nil, "says": says, "answers": a}
-		return cmp.Or(printJSON(out, json.RawMessage(postgres.JSON(report))), err) // in ASCII, as what show prints
+		return cmp.Or(printJSON(out, json.RawMessage(canonjson.ASCII(report))), err) // in ASCII, as what show prints
 	}
 	lines := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
 	fmt.Fprintf(lines, "Event %s\n\nanswers\tkind\tstatus\tmilliseconds\tbody\n", strings.TrimSpace(id+" "+kind))

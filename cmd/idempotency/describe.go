@@ -13,6 +13,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
@@ -126,5 +127,5 @@ func (d *description) print(out io.Writer) error { return printASCII(out, d) }
 // printASCII prints JSON without other characters, because a terminal would obey some of those that a sender can
 // choose.
 func printASCII(out io.Writer, result any) error {
-	return printJSON(out, json.RawMessage(postgres.JSON(result)))
+	return printJSON(out, json.RawMessage(canonjson.ASCII(result)))
 }

@@ -3,35 +3,18 @@ package postgres
 import (
 	"database/sql"
 	"encoding/base64"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"math"
 	"strconv"
 	"strings"
 	"time"
-	"unicode/utf16"
 	"unicode/utf8"
+
+	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 )
 
 // How values travel, so that every driver and every setting of the session leaves them as they are.
-
-// JSON is a value of strings as JSON in ASCII, which no encoding that the session has set can change on its way.
-func JSON(value any) string {
-	text, err := json.Marshal(value)
-	if err != nil {
-		panic(err) // strings always marshal
-	}
-	var ascii strings.Builder
-	for _, unit := range utf16.Encode([]rune(string(text))) {
-		if unit < utf8.RuneSelf {
-			ascii.WriteByte(byte(unit))
-		} else {
-			fmt.Fprintf(&ascii, `\u%04x`, unit)
-		}
-	}
-	return ascii.String()
-}
 
 // Bytes is a column of bytes or text that a statement returns by encoded or encodedText. NULL leaves it as it is.
 type Bytes []byte
@@ -81,7 +64,7 @@ func (s *Statements) For(source, eventID string) (statements *Statements, source
 	if isASCII(source) && isASCII(eventID) {
 		return s, source, eventID
 	}
-	return s.Escaped, JSON(source), JSON(eventID)
+	return s.Escaped, canonjson.ASCII(source), canonjson.ASCII(eventID)
 }
 
 func isASCII(text string) bool {

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -74,13 +75,13 @@ func insertFailures(t store.Table, failures []store.Failure) string {
 		}
 	}
 	// A literal, because Citus does not support subqueries in ON CONFLICT.
-	isUnchecked := `(` + asText(JSON(unchecked)) + `::jsonb -> (f.source || chr(10) || f.event_id)) IS NOT NULL`
+	isUnchecked := `(` + asText(canonjson.ASCII(unchecked)) + `::jsonb -> (f.source || chr(10) || f.event_id)) IS NOT NULL`
 	keepMismatch := isMismatch + ` AND ` + isUnchecked
 	return `INSERT INTO ` + t.Failures().Quoted() + ` AS f (source, event_id, times, first_at, last_at, reason)
 SELECT failure ->> 0, failure ->> 1, (failure ->> 2)::bigint,
   statement_timestamp() - interval '1 microsecond' * (failure ->> 3)::bigint,
   statement_timestamp() - interval '1 microsecond' * (failure ->> 4)::bigint, failure ->> 5
-FROM jsonb_array_elements(` + asText(JSON(rows)) + `::jsonb) AS given (failure)
+FROM jsonb_array_elements(` + asText(canonjson.ASCII(rows)) + `::jsonb) AS given (failure)
 ON CONFLICT (source, event_id) DO UPDATE SET times = f.times + excluded.times,
   last_at = CASE WHEN ` + keepMismatch + ` THEN f.last_at ELSE greatest(f.last_at, excluded.last_at) END,
   reason = CASE WHEN ` + keepMismatch + ` THEN f.reason ELSE excluded.reason END`
@@ -141,7 +142,7 @@ func ListFailures(ctx context.Context, q store.Querier, t store.Table, s Search)
 	if s.Whole {
 		like = "event_id = ($3::text::jsonb #>> '{}')"
 	}
-	args := []any{timeText(s.Since, farPast), JSON(s.Source), JSON(s.ID), strconv.Itoa(s.Limit)}
+	args := []any{timeText(s.Since, farPast), canonjson.ASCII(s.Source), canonjson.ASCII(s.ID), strconv.Itoa(s.Limit)}
 	afterCursor, args := s.Before.condition("last_at", args)
 	query := `SELECT ` + encodedText(`json_build_object('source', source, 'event_id', event_id, 'times', times, 'first', `+asMicros("first_at")+`,
   'last', `+asMicros("last_at")+`, 'reason', reason)::text`) + `

@@ -11,6 +11,7 @@ import (
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -37,7 +38,7 @@ func (c Cursor) condition(timeColumn string, args []any) (string, []any) {
 	const format = `%[1]s <= $%[2]d::text::timestamptz
   AND (%[1]s, source, event_id) < ($%[2]d::text::timestamptz, $%[3]d::text::jsonb #>> '{}', $%[4]d::text::jsonb #>> '{}')`
 	condition := fmt.Sprintf(format, timeColumn, len(args)+1, len(args)+2, len(args)+3)
-	return condition, append(args, timeText(c.Time, farFuture), JSON(c.Key.Source), JSON(c.Key.EventID))
+	return condition, append(args, timeText(c.Time, farFuture), canonjson.ASCII(c.Key.Source), canonjson.ASCII(c.Key.EventID))
 }
 
 const newestKeysFirst = "ORDER BY claimed_at DESC, source DESC, event_id DESC"
@@ -130,7 +131,7 @@ func listByKey(ctx context.Context, q store.Querier, t store.Table, s Search) (k
 		}
 	}
 	var count int
-	args := []any{jsonArray(sources), JSON(s.ID), timeText(s.Since, farPast), strconv.Itoa(s.Limit)}
+	args := []any{jsonArray(sources), canonjson.ASCII(s.ID), timeText(s.Since, farPast), strconv.Itoa(s.Limit)}
 	afterCursor, args := s.Before.condition("claimed_at", args)
 	query := `WITH near AS MATERIALIZED (
   SELECT source, event_id, claimed_at FROM ` + t.Quoted() + `
@@ -157,11 +158,11 @@ func listByTime(ctx context.Context, q store.Querier, t store.Table, s Search) (
 	query := `SELECT ` + listed + ` FROM (SELECT ` + listedColumns + ` FROM ` + t.Quoted() + `
   WHERE claimed_at >= $1::text::timestamptz AND ` + afterCursor
 	if s.Source != "" {
-		args = append(args, JSON(s.Source))
+		args = append(args, canonjson.ASCII(s.Source))
 		query += fmt.Sprintf(" AND source = ($%d::text::jsonb #>> '{}')", len(args))
 	}
 	if s.ID != "" {
-		args = append(args, JSON(s.ID))
+		args = append(args, canonjson.ASCII(s.ID))
 		query += fmt.Sprintf(" AND strpos(event_id, $%d::text::jsonb #>> '{}') > 0", len(args))
 	}
 	query += ` ` + newestKeysFirst + ` LIMIT $2::text::bigint) AS chosen ` + newestKeysFirst
@@ -258,7 +259,7 @@ LATERAL (SELECT EXISTS (SELECT FROM ` + t.Quoted() + ` k WHERE k.source = asked.
     FROM pg_catalog.pg_locks l WHERE l.granted AND l.locktype = 'advisory' AND l.objsubid = 1
       AND l.database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())) AS locked) AS state
 WHERE ` + condition + ` ORDER BY source`
-	args := []any{t.Quoted(), jsonArray(slices.Concat(all, known)), JSON(id)}
+	args := []any{t.Quoted(), jsonArray(slices.Concat(all, known)), canonjson.ASCII(id)}
 	err = eachRowOf(ctx, q, query, args, func(scan func(...any) error) error {
 		var source Bytes
 		err := scan(&source)
@@ -276,5 +277,5 @@ func jsonArray(values []string) string {
 	if values == nil {
 		return "[]"
 	}
-	return JSON(values)
+	return canonjson.ASCII(values)
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -27,7 +28,7 @@ func RetentionApplies(ctx context.Context, q store.Querier, t store.Table, reten
 	const first = ` ORDER BY expires_at, claimed_at LIMIT 1`
 	query := `SELECT coalesce((` + keys + `expires_at IS NULL` + first + `),
   (` + keys + `expires_at <= now() AND claimed_at > now() - ` + retention + first + `)) IS NOT NULL`
-	err = eachRow(ctx, q, query, JSON(retentions), func(scan func(...any) error) error { return scan(&applies) })
+	err = eachRow(ctx, q, query, canonjson.ASCII(retentions), func(scan func(...any) error) error { return scan(&applies) })
 	return applies, statementError("look for keys that the retention applies to", err)
 }
 
@@ -43,7 +44,7 @@ func Retain(ctx context.Context, q store.Querier, t store.Table, source string, 
   AND event_id <= (SELECT last FROM part) AND expires_at IS DISTINCT FROM ` + end + ` RETURNING 1
 )
 SELECT (SELECT count(*) FROM changed), ` + encodedText("last") + ` FROM part`
-	args := []any{JSON(source), JSON(after), retention.Microseconds(), limit}
+	args := []any{canonjson.ASCII(source), canonjson.ASCII(after), retention.Microseconds(), limit}
 	err = eachRowOf(ctx, q, query, args, func(scan func(...any) error) error {
 		var id Bytes
 		err := scan(&changed, &id)

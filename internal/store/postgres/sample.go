@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -62,7 +63,7 @@ func ReadSample(ctx context.Context, q store.Querier, t store.Table, pages int64
 	part := min(1, float64(pages)/float64(max(s.Pages, 1)))
 	hours := make(map[int64]int64)
 	whole := func(sampled int64) int64 { return int64(float64(sampled) / part) }
-	args := []any{fmt.Sprint(100 * part), JSON(policy.Fallback), late.String(), JSON(policy.Minimum)}
+	args := []any{fmt.Sprint(100 * part), canonjson.ASCII(policy.Fallback), late.String(), canonjson.ASCII(policy.Minimum)}
 	err = eachRowOf(ctx, q, sampleQuery(t), args, func(scan func(...any) error) error {
 		var of Source
 		var oldest, newest *time.Time

@@ -3,7 +3,8 @@
 //
 // Start with tx.go, which claims a key, and statement.go, which has its SQL.
 //
-// The package may import package store, and the helpers under internal/store and internal/sqlconn. It imports no driver.
+// The package may import packages store and canonjson, and the helpers under internal/store and internal/sqlconn. It
+// imports no driver.
 package postgres
 
 import (

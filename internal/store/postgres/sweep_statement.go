@@ -3,6 +3,7 @@ package postgres
 import (
 	"fmt"
 
+	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -26,7 +27,7 @@ var (
 )
 
 func retentionArgs(retentions store.Retentions) []any {
-	return []any{retentions.Shortest().Seconds(), JSON(retentions)}
+	return []any{retentions.Shortest().Seconds(), canonjson.ASCII(retentions)}
 }
 
 // retentionOf returns an expression for the retention of a row's source, given store.Retentions as JSON.

@@ -11,6 +11,7 @@ import (
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -229,7 +230,7 @@ func errNotOneRow(cause error) error {
 func (t *baseTx) bindResponse(response store.Response) []any {
 	var header, body any
 	if response.Header != nil {
-		header = JSON(response.Header)
+		header = canonjson.ASCII(response.Header)
 	}
 	if response.Body != nil {
 		body = response.Body
