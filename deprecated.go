@@ -10,7 +10,7 @@ import (
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/inspection"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
@@ -209,44 +209,80 @@ func (w Waiter) MarshalJSON() ([]byte, error) {
 	}{plain(w), w.Waited.Seconds()})
 }
 
-// Inspect looks at the table of keys.
+// Inspect checks the health of the key table.
 //
 // Deprecated: call doctor.Inspect.
 func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
-	p, err := usable(db)
+	config, err := ConfigOf(db)
 	if err != nil {
 		return nil, err
 	}
-	found, err := inspection.Inspect(ctx, db, p.config.Table)
+	target, err := inspectionTarget(db)
 	if err != nil {
 		return nil, err
 	}
+	health, err := target.Health(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return newReport(config.Table, health), nil
+}
+
+func newReport(table string, health *store.HealthReport) *Report {
 	r := &Report{
-		Table: p.config.Table, Findings: []Finding{}, Skipped: []Skipped{}, Holders: []Holder{}, Waiters: []Waiter{},
-		Keys: found.Keys, Overdue: found.Overdue, Pages: found.Pages, SampledPages: min(found.Sampled, found.Pages),
-		TableBytes: found.TableBytes, IndexBytes: found.IndexBytes, Updates: found.Updates, HOTUpdates: found.HOTUpdates, DeadRows: found.DeadRows,
+		Table:        table,
+		Findings:     []Finding{},
+		Skipped:      []Skipped{},
+		Keys:         health.Keys,
+		Overdue:      health.Overdue,
+		Pages:        health.Storage.Pages,
+		SampledPages: min(health.MaxSampledPages, health.Storage.Pages),
+		TableBytes:   health.Storage.TableBytes,
+		IndexBytes:   health.Storage.IndexBytes,
+		Updates:      health.Storage.Updates,
+		HOTUpdates:   health.Storage.HOTUpdates,
+		DeadRows:     health.Storage.DeadRows,
+		Holders:      []Holder{},
+		Waiters:      []Waiter{},
 	}
-	if !found.Oldest.IsZero() {
-		r.OldestClaim = time.Since(found.Oldest)
+	if !health.Oldest.IsZero() {
+		r.OldestClaim = time.Since(health.Oldest)
 	}
-	for _, f := range found.Findings {
-		r.Findings = append(r.Findings, Finding{f.Check, Severity(slices.Index(severities, f.Severity)), f.Message, f.Remedy})
+	for _, f := range health.Findings {
+		severity := Severity(slices.Index(severities, string(f.Severity)))
+		r.Findings = append(r.Findings, Finding{Check: f.Check, Severity: severity, Message: f.Message, Remedy: f.Remedy})
 	}
-	const listed = 20
-	for _, s := range found.Sessions {
-		if s.Holds && s.Held == 0 && len(r.Skipped) == 0 {
-			r.Skipped = append(r.Skipped, Skipped{"long-holder", "This role may not see for how long others have held keys: GRANT pg_read_all_stats to it."})
+	for _, session := range health.Sessions {
+		if session.HoldsKeys {
+			r.addHolder(session)
 		}
-		if s.Holds {
-			if r.Holding++; r.Holding <= listed {
-				r.Holders = append(r.Holders, Holder{PID: s.PID, User: s.User, Application: s.Application, State: s.State, Held: s.Held, Locks: []string{}})
-			}
-		}
-		if s.Waits {
-			if r.Waiting++; r.Waiting <= listed {
-				r.Waiters = append(r.Waiters, Waiter{PID: s.PID, User: s.User, Application: s.Application, Waited: s.Waited, BlockedBy: []int{}})
-			}
+		if session.Waiting {
+			r.addWaiter(session)
 		}
 	}
-	return r, nil
+	return r
+}
+
+// maxReportedSessions limits the lengths of Report.Holders and Report.Waiters.
+const maxReportedSessions = 20
+
+func (r *Report) addHolder(s store.Session) {
+	ageHidden := s.TxAge == 0
+	if ageHidden && len(r.Skipped) == 0 {
+		r.Skipped = append(r.Skipped, Skipped{
+			Check:  "long-holder",
+			Reason: "This role may not see for how long others have held keys: GRANT pg_read_all_stats to it.",
+		})
+	}
+	r.Holding++
+	if r.Holding <= maxReportedSessions {
+		r.Holders = append(r.Holders, Holder{PID: s.PID, User: s.User, Application: s.Application, State: s.State, Held: s.TxAge, Locks: []string{}})
+	}
+}
+
+func (r *Report) addWaiter(s store.Session) {
+	r.Waiting++
+	if r.Waiting <= maxReportedSessions {
+		r.Waiters = append(r.Waiters, Waiter{PID: s.PID, User: s.User, Application: s.Application, Waited: s.StatementAge, BlockedBy: []int{}})
+	}
 }

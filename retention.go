@@ -39,13 +39,18 @@ func retentionPolicy(given Config) store.RetentionPolicy {
 	return policy
 }
 
-//nolint:gochecknoinits // see inspection.RetentionOf
-func init() {
-	inspection.RetentionOf = func(db *gorm.DB) (store.RetentionPolicy, error) {
-		p, err := pluginOf(db)
-		if err != nil {
-			return store.RetentionPolicy{}, err
-		}
-		return p.retention, nil
+//nolint:gochecknoinits // See inspection.TargetOf.
+func init() { inspection.TargetOf = inspectionTarget }
+
+// inspectionTarget returns the operator queries and the retention policy of the plugin that is registered on db.
+func inspectionTarget(db *gorm.DB) (inspection.Target, error) {
+	p, err := usable(db)
+	if err != nil {
+		return inspection.Target{}, err
 	}
+	keyStore, err := p.stores.For(db.Name())
+	if err != nil {
+		return inspection.Target{}, err
+	}
+	return inspection.Target{Admin: keyStore.Admin(db), Retention: p.retention}, nil
 }

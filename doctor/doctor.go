@@ -1,5 +1,7 @@
-// Package doctor says what is wrong with the table of keys, and what to do about it. It looks at what only this library
-// knows of; dead rows and the size of indexes are in every monitoring of PostgreSQL.
+// Package doctor checks the health of the idempotency key table, and suggests a fix for each problem. It covers only
+// what is specific to this library; general PostgreSQL monitoring already reports dead rows and index sizes.
+//
+// It imports the root package and GORM, and no database driver.
 package doctor
 
 import (
@@ -11,55 +13,75 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/inspection"
 )
 
-// Severity says how soon somebody has to look at a [Finding].
+// Severity is the urgency of a [Finding].
 type Severity string
 
 // The severities.
 const (
-	Critical Severity = "critical" // deliveries fail, or events take effect again: look at it now
-	Warning  Severity = "warning"  // works, and will not for ever: look at it within a day
+	// Critical means that deliveries fail, or that events are reprocessed. Investigate immediately.
+	Critical Severity = "critical"
+
+	// Warning means that the table works, but will not keep working. Investigate within a day.
+	Warning Severity = "warning"
 )
 
-// Finding is something about the table that is not as it should be. A report has at most one of each Check.
+// Finding is a problem with the table. A report has at most one finding per Check.
 type Finding struct {
-	Check    string   `json:"check"` // a word that stays the same from version to version, for alerts: "overdue-keys"
+	// Check identifies the problem, such as "overdue-keys". It is stable across versions, so alerts can rely on it.
+	Check string `json:"check"`
+
 	Severity Severity `json:"severity"`
-	Message  string   `json:"message"` // what is wrong, with numbers and their units
-	Remedy   string   `json:"remedy"`  // what to run or to change
+
+	// Message describes the problem, with numbers and their units.
+	Message string `json:"message"`
+
+	// Remedy is what to run or change.
+	Remedy string `json:"remedy"`
 }
 
-// Report is what [Inspect] found. The numbers of keys are estimates if the table is larger than the sample.
+// Report is the result of [Inspect]. The counts are estimates if the table is larger than the sample.
 type Report struct {
-	Table    string    `json:"table"`    // as in idempotency.Config.Table
-	Findings []Finding `json:"findings"` // never nil; empty if all is well
-	Keys     int64     `json:"keys"`
-	Overdue  int64     `json:"overdue_keys"` // whose end came more than a day ago
+	// Table is the table's name, as in idempotency.Config.Table.
+	Table string `json:"table"`
+
+	// Findings is empty if the table is healthy. It is never nil.
+	Findings []Finding `json:"findings"`
+
+	// Keys is the number of keys in the table.
+	Keys int64 `json:"keys"`
+
+	// Overdue is the number of keys that expired more than a day ago.
+	Overdue int64 `json:"overdue_keys"`
 }
 
-// Inspect looks at the table of keys. It goes by the idempotency.Config of the plugin that db is registered with: its
-// retentions and sources.
+// Inspect checks the key table, using the retentions and sources of the plugin that is registered on db. It writes
+// nothing.
 //
-// It is cheap enough for every minute, however large the table is: it reads catalogues, the index of incomplete claims,
-// and about 256 pages of the table, chosen at random; 16,384 before it says that keys were deleted early. It writes
-// nothing. Each statement gives up after waiting 500 ms for a lock, and after 5 s in all. On MySQL and SQLite it
-// reads the 100,000 keys that end first, for as long as ctx lets it, and counts these; beyond them Keys is MySQL's
-// estimate. It also reads any expired keys that a longer retention protects.
+// It is cheap enough to run every minute on a table of any size. On PostgreSQL it reads the system catalogs, the index
+// of incomplete claims, and about 256 randomly chosen pages of the table, or 16,384 before it reports that keys were
+// deleted early. Each statement waits at most 500 ms for a lock, and runs for at most 5 s.
 //
-// What is wrong with the table is a finding and no error. An error means that something could not be looked at, and
-// comes without a report: a bad handle, one in a transaction, a table that Citus has distributed, the context's end, or
-// what the database says.
+// On MySQL and SQLite it counts the 100,000 keys that expire first, and only ctx limits its duration. If there are more,
+// Keys is MySQL's estimate. It also reads any expired keys that a longer retention protects.
+//
+// A problem with the table is a finding, not an error. Inspect returns an error, and no report, if a check could not run:
+// db is invalid or in a transaction, Citus has distributed the table, ctx has ended, or the database returned an error.
 func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
 	config, err := idempotency.ConfigOf(db)
 	if err != nil {
 		return nil, err
 	}
-	found, err := inspection.Inspect(ctx, db, config.Table)
+	target, err := inspection.TargetOf(db)
 	if err != nil {
 		return nil, err
 	}
-	report := &Report{Table: config.Table, Findings: []Finding{}, Keys: found.Keys, Overdue: found.Overdue}
-	for _, f := range found.Findings {
-		report.Findings = append(report.Findings, Finding{f.Check, Severity(f.Severity), f.Message, f.Remedy})
+	health, err := target.Health(ctx)
+	if err != nil {
+		return nil, err
+	}
+	report := &Report{Table: config.Table, Findings: []Finding{}, Keys: health.Keys, Overdue: health.Overdue}
+	for _, f := range health.Findings {
+		report.Findings = append(report.Findings, Finding{Check: f.Check, Severity: Severity(f.Severity), Message: f.Message, Remedy: f.Remedy})
 	}
 	return report, nil
 }

@@ -26,13 +26,12 @@ func (declinedError) Reason() string { return "the card was declined" }
 // listFailures returns the failure log, with one line per event.
 func listFailures(t testing.TB, db *gorm.DB) (lines []string) {
 	t.Helper()
-	requireNoError(t, postgres.ReadOnly(context.Background(), db, func(q store.Querier) error {
-		list, err := postgres.ListFailures(context.Background(), q, store.Table{Name: store.DefaultTable}, postgres.Search{Limit: 100})
-		for _, f := range list {
-			lines = append(lines, fmt.Sprintf("%s %s %d: %s", f.Source, f.EventID, f.Times, f.Reason))
-		}
-		return err
-	}))
+	admin := postgres.New(store.Table{Name: store.DefaultTable}).Admin(db)
+	failures, err := admin.ListFailures(context.Background(), store.Filter{Limit: 100})
+	requireNoError(t, err)
+	for _, f := range failures {
+		lines = append(lines, fmt.Sprintf("%s %s %d: %s", f.Key.Source, f.Key.EventID, f.Times, f.Reason))
+	}
 	return lines
 }
 

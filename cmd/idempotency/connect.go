@@ -2,24 +2,18 @@ package main
 
 import (
 	"context"
-	"database/sql"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"os"
-	"slices"
 
-	"github.com/jackc/pgx/v5/stdlib"
 	"github.com/spf13/cobra"
-	gormpostgres "gorm.io/driver/postgres"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 )
 
 // dsnVariable names the application's database where --dsn does not.
@@ -31,33 +25,10 @@ type application struct {
 	config idempotency.Config
 	table  store.Table // that Config.Table names, once connected
 	json   bool        // the result is printed as JSON
-	on     database    // once connected
-}
 
-// database is what the commands ask in another way on each kind of database.
-type database interface {
-	open(dsn string) (*sql.DB, gorm.Dialector, error)
-	count(db *gorm.DB) (postgres.Sample, error)                   // all keys, and the overdue ones
-	endless(db *gorm.DB) (bool, error)                            // are there keys without an end?
-	claimed(db *gorm.DB, id string) (sources []string, err error) // committed or held
-	retentionApplies(db *gorm.DB, retentions store.Retentions) (bool, error)
-	holderOf(db *gorm.DB, source, id string) (text string, holder json.RawMessage, err error)
-	failures(db *gorm.DB, source, id string) ([]postgres.Failure, error)
-}
-
-// onPostgres is an application on PostgreSQL.
-type onPostgres struct{ *application }
-
-func (onPostgres) open(text string) (*sql.DB, gorm.Dialector, error) {
-	server, err := dsn.Parse(text)
-	if err != nil {
-		return nil, nil, err
-	}
-	if server.RuntimeParams["application_name"] == "" {
-		server.RuntimeParams["application_name"] = "idempotency" // what an operator sees in pg_stat_activity
-	}
-	pool := stdlib.OpenDB(*server)
-	return pool, gormpostgres.New(gormpostgres.Config{Conn: pool}), nil
+	// These are set once the command has connected.
+	admin     store.Admin
+	retention store.RetentionPolicy
 }
 
 // addFlags gives a command, and those below it, the flags --dsn and --table.
@@ -87,17 +58,7 @@ func (a *application) connected(do func(command *cobra.Command, args []string, d
 		if text == "" {
 			return fmt.Errorf("which database? Name it with --dsn, or in the environment variable %s", dsnVariable)
 		}
-		switch dialect := dsn.Dialect(text); {
-		case dialect == "postgres":
-			a.on = onPostgres{a}
-		case dialect == "sqlite":
-			return errors.New("the command cannot open SQLite: call migrations.Up, a Sweeper and doctor.Inspect in the application")
-		case slices.Contains([]string{"list", "retain", "serve", "stats"}, command.Name()):
-			return fmt.Errorf("%s needs PostgreSQL: on MySQL and MariaDB there are migrate, sweep, show, forget and doctor", command.Name())
-		default:
-			a.on = onMySQL{a}
-		}
-		pool, dialector, err := a.on.open(text)
+		pool, dialector, err := openDriver(text, command.Name())
 		if err != nil {
 			return err
 		}
@@ -109,6 +70,12 @@ func (a *application) connected(do func(command *cobra.Command, args []string, d
 		if err := db.Use(idempotency.New(a.config)); err != nil {
 			return err
 		}
+		target, err := inspection.TargetOf(db)
+		if err != nil {
+			return err
+		}
+		a.admin = target.Admin
+		a.retention = target.Retention
 		if err := pool.PingContext(command.Context()); err != nil {
 			return fmt.Errorf("connect to the database: %w", err)
 		}

@@ -14,22 +14,47 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/canonjson"
-	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
 // description is a key as show and forget print it with --json.
 type description struct {
-	Source         string          `json:"source"`
-	EventID        string          `json:"event_id"`
-	ClaimedAt      *time.Time      `json:"claimed_at"` // null: a delivery holds the key
-	CompletedAt    *time.Time      `json:"completed_at"`
-	SweptAfter     *time.Time      `json:"swept_after"` // null for a key of an earlier version, without --retention
-	Digest         *digest         `json:"digest"`
-	Answer         *answer         `json:"answer"` // null: the handler gave none
-	Holder         json.RawMessage `json:"holder"`
-	PayloadMatches *bool           `json:"payload_matches"` // null without --body
-	Failure        *failure        `json:"failure"`         // null: no delivery has failed since the event took effect
+	Source         string     `json:"source"`
+	EventID        string     `json:"event_id"`
+	ClaimedAt      *time.Time `json:"claimed_at"` // null: a delivery holds the key
+	CompletedAt    *time.Time `json:"completed_at"`
+	SweptAfter     *time.Time `json:"swept_after"` // null for a key of an earlier version, without --retention
+	Digest         *digest    `json:"digest"`
+	Answer         *answer    `json:"answer"` // null: the handler gave none
+	Holder         *holder    `json:"holder"`
+	PayloadMatches *bool      `json:"payload_matches"` // null without --body
+	Failure        *failure   `json:"failure"`         // null: no delivery has failed since the event took effect
+}
+
+// holder is the transaction that holds a key. It is an empty object if the database cannot identify the transaction.
+type holder struct{ *holderBackend }
+
+type holderBackend struct {
+	PID         int     `json:"pid"`
+	User        string  `json:"user"`
+	Application string  `json:"application"`
+	State       string  `json:"state"`
+	Since       *string `json:"since"` // It is null if the role may not see it.
+	Prepared    string  `json:"prepared"`
+}
+
+func describeHolder(h *store.Holder) *holder {
+	b := h.Backend
+	if b == nil {
+		return &holder{}
+	}
+	backend := &holderBackend{PID: b.PID, User: b.User, Application: b.Application, State: b.State, Prepared: b.PreparedID}
+	if !b.TxStart.IsZero() {
+		since := b.TxStart.UTC().Format("2006-01-02T15:04:05.000000Z")
+		backend.Since = &since
+	}
+	return &holder{holderBackend: backend}
 }
 
 // failure is what became of an event's deliveries that had no effect.
@@ -40,8 +65,8 @@ type failure struct {
 	Reason  string    `json:"reason"` // of the last one
 }
 
-func describeFailure(f postgres.Failure) *failure {
-	return &failure{f.Times, f.First.Time(), f.Last.Time(), f.Reason}
+func describeFailure(f store.Failure) *failure {
+	return &failure{Times: f.Times, FirstAt: f.First, LastAt: f.Last, Reason: f.Reason}
 }
 
 func (f *failure) String() string {

@@ -14,6 +14,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 func newDoctor() *cobra.Command {
@@ -38,8 +39,8 @@ nor for overdue ones that an earlier version has claimed.`,
 			if err != nil {
 				return err
 			}
-			if a.config.Retention == forever && db.Name() == "postgres" { // the others have no such check
-				withhold(report, "deleted-early")
+			if a.config.Retention == forever && a.admin.DetectsEarlyDeletion() {
+				withhold(report, store.CheckDeletedEarly)
 			}
 			out := command.OutOrStdout()
 			if a.json {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -18,7 +19,6 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
@@ -26,7 +26,7 @@ func newList(stdout io.Writer) *cobra.Command {
 	var a application
 	var since time.Duration
 	var failed bool
-	var search postgres.Search
+	var filter store.Filter
 	command := &cobra.Command{
 		Use:   "list [ID]",
 		Short: "List the newest events, or those whose id begins so, and what they were answered",
@@ -43,18 +43,18 @@ far back that was is said at the end. With --since it goes on to that time.`,
   # what to ask a sender for again, if it does not deliver again by itself
   idempotency list --failed --source github -n 100000 --json | jq -r '.[].event_id'`,
 		Args: cobra.MaximumNArgs(1),
-		RunE: a.connected(func(command *cobra.Command, args []string, db *gorm.DB) error {
-			if search.Limit < 0 {
+		RunE: a.connected(func(command *cobra.Command, args []string, _ *gorm.DB) error {
+			if filter.Limit < 0 {
 				return errors.New("--limit must not be negative")
 			}
-			search.ID = strings.Join(args, "")
+			filter.EventID = strings.Join(args, "")
 			if since > 0 {
-				search.Since = time.Now().Add(-since)
+				filter.Since = time.Now().Add(-since)
 			}
 			if failed {
-				return a.listFailures(command, db, columnsOf(stdout), search)
+				return a.listFailures(command, columnsOf(stdout), filter)
 			}
-			keys, back, err := a.list(db, search)
+			keys, back, err := a.list(command.Context(), filter)
 			if err != nil {
 				return err
 			}
@@ -64,12 +64,12 @@ far back that was is said at the end. With --since it goes on to that time.`,
 			} else {
 				printTable(out, columnsOf(stdout), keys)
 			}
-			failures, _ := a.findFailures(db, search) // for a hint alone
+			failures, _ := a.admin.ListFailures(command.Context(), filter) // for a hint alone
 			if len(failures) > 0 {
 				fmt.Fprintln(messages, "Such events have failed: --failed lists them.")
 			}
 			switch {
-			case len(keys) == search.Limit:
+			case len(keys) == filter.Limit:
 				fmt.Fprintf(messages, "There may be more: --limit says how many are listed.\n")
 			case !back.IsZero():
 				fmt.Fprintf(messages, "These are the events since %s. For older ones say --since, such as --since 30d.\n", back.Format(time.RFC3339))
@@ -82,55 +82,46 @@ far back that was is said at the end. With --since it goes on to that time.`,
 	a.addFlags(command)
 	a.addJSON(command)
 	flags := command.Flags()
-	flags.StringVar(&search.Source, "source", "", "list the events of this source alone")
+	flags.StringVar(&filter.Source, "source", "", "list the events of this source alone")
 	flags.Func("since", "list the events since an `AGE` such as 1h or 7d", func(text string) (err error) {
 		since, err = parseAge(text)
 		return err
 	})
 	flags.BoolVar(&failed, "failed", false, "list the events that failed and have not taken effect since, and why")
-	flags.IntVarP(&search.Limit, "limit", "n", 50, "list so many events at most")
+	flags.IntVarP(&filter.Limit, "limit", "n", 50, "list so many events at most")
 	return command
 }
 
-// list goes on to the time that somebody has asked for, in one short transaction after the other.
-func (a *application) list(db *gorm.DB, search postgres.Search) (keys []postgres.Listed, back time.Time, err error) {
-	wanted := search.Limit
+// list searches back to filter.Since, with one short transaction after another.
+func (a *application) list(ctx context.Context, filter store.Filter) (keys []store.KeySummary, back time.Time, err error) {
+	wanted := filter.Limit
 	for {
-		var found []postgres.Listed
-		err := postgres.ReadOnly(db.Statement.Context, db, func(q store.Querier) (err error) {
-			found, back, err = postgres.List(db.Statement.Context, q, a.table, search)
-			return err
-		})
-		keys = append(keys, found...)
-		if err != nil || back.IsZero() || search.Since.IsZero() || len(keys) >= wanted {
-			return keys, back, err
+		page, err := a.admin.ListKeys(ctx, filter)
+		if err != nil {
+			return nil, time.Time{}, err
 		}
-		search.Before = postgres.Cursor{Time: back} // The page is not full, so it has every key at that time.
-		search.Limit = wanted - len(keys)
+		keys = append(keys, page.Keys...)
+		if page.SearchedBackTo.IsZero() || filter.Since.IsZero() || len(keys) >= wanted {
+			return keys, page.SearchedBackTo, nil
+		}
+		filter.Before = store.Cursor{Time: page.SearchedBackTo} // The page is not full, so it has every key at that time.
+		filter.Limit = wanted - len(keys)
 	}
 }
 
-func (a *application) findFailures(db *gorm.DB, search postgres.Search) (failures []postgres.Failure, err error) {
-	err = postgres.ReadOnly(db.Statement.Context, db, func(q store.Querier) (err error) {
-		failures, err = postgres.ListFailures(db.Statement.Context, q, a.table, search)
-		return err
-	})
-	return failures, err
-}
-
 // listFailures lists what [idempotency.Do] has written of deliveries that failed.
-func (a *application) listFailures(command *cobra.Command, db *gorm.DB, columns int, search postgres.Search) error {
-	failures, err := a.findFailures(db, search)
+func (a *application) listFailures(command *cobra.Command, columns int, filter store.Filter) error {
+	failures, err := a.admin.ListFailures(command.Context(), filter)
 	if err != nil {
 		return err
 	}
 	list, rows := []failedEvent{}, [][]string{{"failed", "source", "event", "times, and why the last time"}}
 	for _, f := range failures {
-		list = append(list, failedEvent{f.Source, f.EventID, describeFailure(f)})
-		rows = append(rows, []string{clock(f.Last.Time()), sanitize.Line(f.Source), sanitize.Line(f.EventID), fmt.Sprintf("%d: %s", f.Times, sanitize.Line(f.Reason))})
+		list = append(list, failedEvent{f.Key.Source, f.Key.EventID, describeFailure(f)})
+		rows = append(rows, []string{clock(f.Last), sanitize.Line(f.Key.Source), sanitize.Line(f.Key.EventID), fmt.Sprintf("%d: %s", f.Times, sanitize.Line(f.Reason))})
 	}
 	switch {
-	case len(failures) == search.Limit:
+	case len(failures) == filter.Limit:
 		fmt.Fprintf(command.ErrOrStderr(), "There may be more: --limit says how many are listed.\n")
 	case len(failures) == 0:
 		fmt.Fprintln(command.ErrOrStderr(), "No such event has failed, or it has taken effect since.")
@@ -164,22 +155,22 @@ type listedAnswer struct {
 	Bytes  int64 `json:"bytes"`
 }
 
-func printListed(out io.Writer, keys []postgres.Listed) error {
+func printListed(out io.Writer, keys []store.KeySummary) error {
 	list := []listed{}
 	for _, key := range keys {
-		l := listed{Source: key.Source, EventID: key.EventID, ClaimedAt: key.Claimed.Time()}
+		l := listed{Source: key.Key.Source, EventID: key.Key.EventID, ClaimedAt: key.ClaimedAt}
 		if key.Status != nil {
-			l.Answer = &listedAnswer{*key.Status, key.Bytes}
+			l.Answer = &listedAnswer{*key.Status, key.BodySize}
 		}
 		list = append(list, l)
 	}
 	return printASCII(out, list)
 }
 
-func printTable(out io.Writer, columns int, keys []postgres.Listed) {
+func printTable(out io.Writer, columns int, keys []store.KeySummary) {
 	rows := [][]string{{"claimed", "source", "event", "answer"}}
 	for _, key := range keys {
-		rows = append(rows, []string{clock(key.Claimed.Time()), sanitize.Line(key.Source), sanitize.Line(key.EventID), answerOf(key.Complete, key.Status, key.Begins)})
+		rows = append(rows, []string{clock(key.ClaimedAt), sanitize.Line(key.Key.Source), sanitize.Line(key.Key.EventID), answerOf(key.Complete, key.Status, key.BodyPrefix)})
 	}
 	if len(rows) > 1 {
 		printRows(out, columns, rows)

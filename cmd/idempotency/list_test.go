@@ -2,13 +2,12 @@ package main
 
 import (
 	"bytes"
-	"fmt"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/gormtest"
-	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // Support has a part of an id, a time or a sender, and finds the event by it.
@@ -84,11 +83,16 @@ func TestFold(t *testing.T) {
 func TestListFitsTheTerminal(t *testing.T) {
 	t.Parallel()
 	status := int16(200)
-	at := time.Date(2026, time.January, 2, 3, 4, 5, 0, time.UTC).UnixMicro()
-	keys := make([]postgres.Listed, 3)
+	at := time.Date(2026, time.January, 2, 3, 4, 5, 0, time.UTC)
+	keys := make([]store.KeySummary, 3)
 	for i, id := range []string{"evt_1", "سفارش\u200cها", "\x1b[2J注文"} {
-		keys[i] = postgres.Listed{Source: "shop", EventID: id, Complete: true, Status: &status, Begins: []byte("a\tb\r\n" + strings.Repeat("注", 100))}
-		fmt.Sscan(fmt.Sprint(at), &keys[i].Claimed)
+		keys[i] = store.KeySummary{
+			Key:        store.Key{Source: "shop", EventID: id},
+			ClaimedAt:  at,
+			Complete:   true,
+			Status:     &status,
+			BodyPrefix: []byte("a\tb\r\n" + strings.Repeat("注", 100)),
+		}
 	}
 	for _, columns := range []int{40, 60, 80, 200} {
 		var out bytes.Buffer

@@ -9,7 +9,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 func newRetain() *cobra.Command {
@@ -38,17 +38,18 @@ works in small batches, and may be interrupted and repeated.`,
 				}
 			}
 			var all int64
-			for last, more := "", true; more; {
-				changed, id, err := postgres.Retain(ctx, db.Statement.ConnPool, a.table, source, a.config.Sources[source].Retention, last, 5000)
+			params := store.RetentionParams{Source: source, Retention: a.config.Sources[source].Retention, Limit: 5000}
+			for more := true; more; {
+				batch, err := a.admin.SetRetention(ctx, params)
 				if err != nil {
 					return fmt.Errorf("%s keys changed, and then: %w", humanize.Comma(all), err)
 				}
-				if last == "" && id == "" {
+				if params.AfterEventID == "" && batch.LastEventID == "" {
 					return fmt.Errorf("the source %q has no keys: idempotency stats names those that have", source)
 				}
-				all += changed
-				last = id
-				more = id != "" && wait(ctx, 100*time.Millisecond) // for deliveries and VACUUM to get ahead
+				all += batch.Changed
+				params.AfterEventID = batch.LastEventID
+				more = batch.LastEventID != "" && wait(ctx, 100*time.Millisecond) // for deliveries and VACUUM to get ahead
 			}
 			fmt.Fprintf(command.OutOrStdout(), "%s keys of %q changed.\n", humanize.Comma(all), source)
 			return ctx.Err()

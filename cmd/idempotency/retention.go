@@ -16,7 +16,6 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
 // forever is the retention where none was given. Keys have their own, but for those of earlier versions, which then
@@ -72,29 +71,29 @@ func (a *application) confirmRetention(command *cobra.Command, db *gorm.DB, all 
 	if shortest == forever {
 		return nil
 	}
-	ctx, conn := command.Context(), db.Statement.ConnPool
+	ctx := command.Context()
 	if err := idempotency.CheckSchema(ctx, db); err != nil {
 		return err
 	}
 	if !all {
-		if endless, err := a.on.endless(db); err != nil || !endless {
+		if endless, err := a.admin.HasKeysWithoutExpiry(ctx); err != nil || !endless {
 			return err
 		}
 	}
 	if shortest < 24*time.Hour {
 		return confirm(command, fmt.Sprintf("A retention of %v is less than a day: m stands for minutes, and a month is 30d. Is it meant?", shortest))
 	}
-	if distributed, _, err := postgres.Distributed(ctx, conn, a.table); err != nil || distributed { // there is no sample of it
-		return err
+	sample, err := a.admin.Stats(ctx, store.StatsParams{MaxPages: 256, Retention: a.retention})
+	if errors.Is(err, store.ErrCannotSample) {
+		return nil
 	}
-	sample, err := a.sample(db, 256)
 	if err != nil {
 		return err
 	}
 	for _, of := range sample.Sources {
-		if given := cmp.Or(a.config.Sources[of.Name].Retention, a.config.Retention); given < of.Retention {
+		if given := cmp.Or(a.config.Sources[of.Source].Retention, a.config.Retention); given < of.LongestRetention {
 			return confirm(command, fmt.Sprintf("Keys of %q were claimed for %.3g days, and this retention is %.3g days. "+
-				"An event takes effect again once its key is deleted. Is it meant?", of.Name, of.Retention.Hours()/24, given.Hours()/24))
+				"An event takes effect again once its key is deleted. Is it meant?", of.Source, of.LongestRetention.Hours()/24, given.Hours()/24))
 		}
 	}
 	return nil
@@ -111,7 +110,7 @@ func (a *application) reportUnusedRetentions(messages io.Writer, db *gorm.DB) er
 	given := a.retentions()
 	var unused []string
 	for _, source := range slices.Sorted(maps.Keys(given)) {
-		applies, err := a.on.retentionApplies(db, onlyFor(source, given))
+		applies, err := a.admin.RetentionApplies(db.Statement.Context, onlyFor(source, given))
 		switch {
 		case err != nil:
 			return err
@@ -138,10 +137,6 @@ func onlyFor(source string, retentions store.Retentions) store.Retentions {
 	}
 	only[source] = retentions[source]
 	return only
-}
-
-func (a onPostgres) retentionApplies(db *gorm.DB, retentions store.Retentions) (bool, error) {
-	return postgres.RetentionApplies(db.Statement.Context, db.Statement.ConnPool, a.table, retentions)
 }
 
 // retentions are what the flags say.

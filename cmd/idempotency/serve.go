@@ -15,6 +15,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/doctor"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/webui"
 )
 
@@ -61,7 +62,7 @@ the login of your application's admin area: it is the package tickets.`,
 func (a *application) inspect(ctx context.Context, db *gorm.DB) (*doctor.Report, error) {
 	report, err := doctor.Inspect(ctx, db)
 	if err == nil && a.config.Retention == forever {
-		report.Findings = slices.DeleteFunc(report.Findings, func(f doctor.Finding) bool { return f.Check == "deleted-early" })
+		report.Findings = slices.DeleteFunc(report.Findings, func(f doctor.Finding) bool { return f.Check == store.CheckDeletedEarly })
 	}
 	return report, err
 }

@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -19,7 +20,6 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
@@ -54,7 +54,7 @@ the status is 2 if the event first came with another payload.`,
 			id, sources := args[len(args)-1], args[:len(args)-1]
 			if len(sources) == 0 {
 				var err error
-				if sources, err = a.sourcesOf(db, id); err != nil {
+				if sources, err = a.sourcesOf(command.Context(), id); err != nil {
 					return err
 				}
 			}
@@ -86,7 +86,7 @@ func (a *application) show(command *cobra.Command, db *gorm.DB, source, id, file
 		return err
 	}
 	d := a.describe(key)
-	if d.Failure, err = a.failureOf(db, source, id); err != nil {
+	if d.Failure, err = a.failureOf(command.Context(), source, id); err != nil {
 		return err
 	}
 	if file != "" {
@@ -105,28 +105,20 @@ func (a *application) show(command *cobra.Command, db *gorm.DB, source, id, file
 	return err
 }
 
-func (a onPostgres) claimed(db *gorm.DB, id string) (sources []string, err error) {
-	ctx := db.Statement.Context
-	err = postgres.ReadOnly(ctx, db, func(q store.Querier) error {
-		sources, err = postgres.SourcesOf(ctx, q, a.table, id, slices.Collect(maps.Keys(a.config.Sources)))
-		return err
-	})
-	return sources, err
-}
-
-func (a onPostgres) holderOf(db *gorm.DB, source, id string) (string, json.RawMessage, error) {
-	return postgres.HolderOf(db.Statement.Context, db.Statement.ConnPool, a.table, source, id)
+// claimedSources returns the sources in which an event is committed or in flight.
+func (a *application) claimedSources(ctx context.Context, id string) ([]string, error) {
+	return a.admin.SourcesOf(ctx, id, slices.Collect(maps.Keys(a.config.Sources)))
 }
 
 // sourcesOf are those that have an event of this id, at least one.
-func (a *application) sourcesOf(db *gorm.DB, id string) (sources []string, err error) {
-	if sources, err = a.on.claimed(db, id); err != nil {
+func (a *application) sourcesOf(ctx context.Context, id string) (sources []string, err error) {
+	if sources, err = a.claimedSources(ctx, id); err != nil {
 		return nil, err
 	}
-	failures, err := a.on.failures(db, "", id)
+	failures, err := a.admin.FindFailures(ctx, store.Key{EventID: id})
 	for _, f := range failures {
-		if !slices.Contains(sources, f.Source) {
-			sources = append(sources, f.Source)
+		if !slices.Contains(sources, f.Key.Source) {
+			sources = append(sources, f.Key.Source)
 		}
 	}
 	if err == nil && len(sources) == 0 {
@@ -212,42 +204,33 @@ func (a *application) find(db *gorm.DB, source, id string) (*idempotency.Idempot
 		return key, err
 	}
 	known := description{Source: source, EventID: id}
-	var text string
-	if text, known.Holder, err = a.on.holderOf(db, source, id); err != nil {
+	holder, err := a.admin.Holder(ctx, store.Key{Source: source, EventID: id})
+	if err != nil {
 		return nil, err
 	}
-	if known.Failure, err = a.failureOf(db, source, id); err != nil {
+	if known.Failure, err = a.failureOf(ctx, source, id); err != nil {
 		return nil, err
 	}
 	switch {
-	case known.Holder != nil:
-		return nil, &noKeyError{known, "is in flight: its key is held by " + text}
+	case holder != nil:
+		known.Holder = describeHolder(holder)
+		return nil, &noKeyError{known, "is in flight: its key is held by " + holder.Description}
 	case known.Failure != nil:
 		return nil, &noKeyError{known, "has not taken effect: it failed " + known.Failure.String()}
 	}
-	if others, _ := a.on.claimed(db, id); len(others) > 0 { // for a hint alone
+	if others, _ := a.claimedSources(ctx, id); len(others) > 0 { // for a hint alone
 		return nil, fmt.Errorf("there is no key of event %q of source %q in %s, but these sources have one: %q", id, source, a.table, others)
 	}
 	return nil, fmt.Errorf("there is no key of event %q of source %q in %s: it was never claimed, or it was deleted since", id, source, a.table)
 }
 
 // failureOf is nil if no delivery of the event has failed since it took effect.
-func (a *application) failureOf(db *gorm.DB, source, id string) (*failure, error) {
-	failures, err := a.on.failures(db, source, id)
+func (a *application) failureOf(ctx context.Context, source, id string) (*failure, error) {
+	failures, err := a.admin.FindFailures(ctx, store.Key{Source: source, EventID: id})
 	if err != nil || len(failures) == 0 {
 		return nil, err
 	}
 	return describeFailure(failures[0]), nil
-}
-
-// failures are of one event, or of one in each source. There are none in a database of an earlier version, nor for a
-// role that may not read them.
-func (a onPostgres) failures(db *gorm.DB, source, id string) ([]postgres.Failure, error) {
-	failures, err := a.findFailures(db, postgres.Search{Source: source, ID: id, Whole: true, Limit: 100})
-	if (postgres.Dialect{}).IsTableInaccessible(err) {
-		return nil, nil
-	}
-	return failures, err
 }
 
 func printable(text []byte) string { return sanitize.Text(string(text)) }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"text/tabwriter"
@@ -11,8 +12,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/inspection"
-	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 func newStats() *cobra.Command {
@@ -28,13 +28,17 @@ are estimates, and a source with few keys may be missing.`,
 		Example: `  idempotency stats --dsn postgres://user@localhost:5432/shop`,
 		Args:    cobra.NoArgs,
 		RunE: a.connected(func(command *cobra.Command, _ []string, db *gorm.DB) error {
-			s, err := a.sample(db, samplePages)
+			ctx := command.Context()
+			if err := idempotency.CheckSchema(ctx, db); err != nil {
+				return err
+			}
+			s, err := a.admin.Stats(ctx, store.StatsParams{MaxPages: samplePages, Retention: a.retention})
 			if err != nil {
 				return err
 			}
 			out, about := command.OutOrStdout(), ""
 			if a.json {
-				return a.printStats(out, db, s)
+				return a.printStats(ctx, out, s)
 			}
 			if !s.Exact {
 				about = "about "
@@ -52,7 +56,7 @@ are estimates, and a source with few keys may be missing.`,
 			fmt.Fprintln(columns, "keys\tlast 24 h\toldest\tnewest\t  source")
 			for _, of := range s.Sources {
 				fmt.Fprintf(columns, "%s\t%s\t%s\t%s\t  %q\n", humanize.Comma(of.Keys), humanize.Comma(of.LastDay),
-					of.Oldest.UTC().Format(time.DateOnly), humanize.Time(of.Newest), of.Name)
+					of.Oldest.UTC().Format(time.DateOnly), humanize.Time(of.Newest), of.Source)
 			}
 			return columns.Flush()
 		}),
@@ -62,35 +66,74 @@ are estimates, and a source with few keys may be missing.`,
 	return command
 }
 
-// printStats adds what only scripts ask for.
-func (a *application) printStats(out io.Writer, db *gorm.DB, s postgres.Sample) error {
-	numbers, err := postgres.ReadNumbers(db.Statement.Context, db.Statement.ConnPool, a.table)
+// statsJSON is what stats prints with --json.
+type statsJSON struct {
+	Table         string            `json:"table"`
+	At            time.Time         `json:"at"`
+	Keys          int64             `json:"keys"`
+	Exact         bool              `json:"exact"`
+	Pages         int64             `json:"pages"`
+	PagesRead     int64             `json:"pages_read"`
+	Bytes         int64             `json:"bytes"`
+	Oldest        time.Time         `json:"oldest,omitzero"`
+	Responses     int64             `json:"answered"`
+	ResponseBytes int64             `json:"answer_bytes"`
+	Sources       []sourceStatsJSON `json:"sources"`
+	Hours         []hourCountJSON   `json:"hours"`
+	Updates       int64             `json:"updates"`
+	HOTShare      *float64          `json:"hot_share"` // It is null if there were no updates.
+}
+
+type sourceStatsJSON struct {
+	Source  string    `json:"source"`
+	Keys    int64     `json:"keys"`
+	Share   float64   `json:"share"` // It is the source's fraction of all keys.
+	LastDay int64     `json:"last_24_hours"`
+	Oldest  time.Time `json:"oldest,omitzero"`
+	Newest  time.Time `json:"newest,omitzero"`
+}
+
+type hourCountJSON struct {
+	Hour time.Time `json:"hour"`
+	Keys int64     `json:"keys"`
+}
+
+// printStats prints stats as JSON, with the server's update counters added.
+func (a *application) printStats(ctx context.Context, out io.Writer, stats store.Stats) error {
+	storage, err := a.admin.Storage(ctx)
 	if err != nil {
 		return err
 	}
-	printed := struct {
-		Table string `json:"table"`
-		postgres.Sample
-
-		Updates  int64    `json:"updates"`
-		HOTShare *float64 `json:"hot_share"` // null: there were no updates
-	}{a.table.String(), s, numbers.Updates, nil}
-	if numbers.Updates > 0 {
-		share := float64(numbers.HOTUpdates) / float64(numbers.Updates)
+	printed := statsJSON{
+		Table:         a.table.String(),
+		At:            stats.At,
+		Keys:          stats.Keys,
+		Exact:         stats.Exact,
+		Pages:         stats.Pages,
+		PagesRead:     stats.PagesRead,
+		Bytes:         stats.Bytes,
+		Oldest:        stats.Oldest,
+		Responses:     stats.Responses,
+		ResponseBytes: stats.ResponseBytes,
+		Sources:       []sourceStatsJSON{},
+		Updates:       storage.Updates,
+	}
+	for _, source := range stats.Sources {
+		printed.Sources = append(printed.Sources, sourceStatsJSON{
+			Source:  source.Source,
+			Keys:    source.Keys,
+			Share:   float64(source.Keys) / float64(stats.Keys),
+			LastDay: source.LastDay,
+			Oldest:  source.Oldest,
+			Newest:  source.Newest,
+		})
+	}
+	for _, hour := range stats.Hours {
+		printed.Hours = append(printed.Hours, hourCountJSON(hour))
+	}
+	if storage.Updates > 0 {
+		share := float64(storage.HOTUpdates) / float64(storage.Updates)
 		printed.HOTShare = &share
 	}
 	return printJSON(out, printed)
-}
-
-// sample reads so many pages of the table, after making sure that it is one of keys.
-func (a *application) sample(db *gorm.DB, pages int64) (postgres.Sample, error) {
-	ctx := db.Statement.Context
-	if err := idempotency.CheckSchema(ctx, db); err != nil {
-		return postgres.Sample{}, err
-	}
-	policy, err := inspection.RetentionOf(db)
-	if err != nil {
-		return postgres.Sample{}, err
-	}
-	return postgres.ReadSample(ctx, db.Statement.ConnPool, a.table, pages, policy, 0)
 }

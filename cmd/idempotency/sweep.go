@@ -14,7 +14,6 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
 func newSweep(out *bufio.Writer) *cobra.Command {
@@ -78,7 +77,7 @@ status 0 when it is told to. A table that is not one of keys ends it too.`,
 			for {
 				err := a.sweep(ctx, sweeper, limited, out, messages)
 				if err == nil && a.config.Retention == forever {
-					err = a.allSwept(db)
+					err = a.allSwept(ctx)
 				}
 				if !watch || errors.Is(err, idempotency.ErrSchema) {
 					return err
@@ -159,16 +158,12 @@ func (a *application) sweep(ctx context.Context, sweeper *idempotency.Sweeper, l
 }
 
 // allSwept is an error if there are keys that only a given retention could sweep.
-func (a *application) allSwept(db *gorm.DB) error {
-	endless, err := a.on.endless(db)
+func (a *application) allSwept(ctx context.Context) error {
+	endless, err := a.admin.HasKeysWithoutExpiry(ctx)
 	if err == nil && endless {
 		err = errors.New("there are keys of an earlier version, which do not say how long they are kept: sweep them with --retention, as in the application's Config")
 	}
 	return err
-}
-
-func (a onPostgres) endless(db *gorm.DB) (bool, error) {
-	return postgres.HasKeysWithoutExpiry(db.Statement.Context, db.Statement.ConnPool, a.table)
 }
 
 // wait reports whether the context has lasted for so long.

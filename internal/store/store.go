@@ -47,6 +47,9 @@ type Store interface { //nolint:interfacebloat // It lists everything that a dat
 	// Failures returns the log of failed deliveries, or nil if the database has no table for it.
 	Failures() FailureLog
 
+	// Admin returns the operator queries for a handle. It does no I/O.
+	Admin(db *gorm.DB) Admin
+
 	// IsMissingObject reports whether a statement needs a table or column that does not exist or is not accessible.
 	IsMissingObject(err error) bool
 

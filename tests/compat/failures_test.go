@@ -35,16 +35,17 @@ func TestFailuresAreListedWithEveryDriver(t *testing.T) {
 
 			events := []idempotency.Event{{ID: `a'\ $1 ?`}, {ID: `b"é`}, {ID: "c"}}
 			_, _ = idempotency.DoBatch(db, "s", events, func(*gorm.DB, []idempotency.Event) error { return errors.New("declined") })
-			var failures []pg.Failure
+			admin := pg.New(store.Table{Name: store.DefaultTable}).Admin(db)
+			var failures []store.Failure
 			for deadline := time.Now().Add(20 * time.Second); len(failures) == 0 && time.Now().Before(deadline); {
-				failures, err = pg.ListFailures(t.Context(), pool, store.Table{Name: store.DefaultTable}, pg.Search{Limit: 10})
+				failures, err = admin.ListFailures(t.Context(), store.Filter{Limit: 10})
 				if err != nil {
 					t.Fatal(err)
 				}
 			}
 			listed := make(map[string]bool)
 			for _, failure := range failures {
-				listed[failure.EventID] = true
+				listed[failure.Key.EventID] = true
 			}
 			for _, event := range events {
 				if !listed[event.ID] {

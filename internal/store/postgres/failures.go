@@ -3,7 +3,6 @@ package postgres
 import (
 	"context"
 	"database/sql"
-	"encoding/json"
 	"fmt"
 	"strconv"
 	"strings"
@@ -12,16 +11,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
-
-// Failure is an event that has not taken effect, though it was delivered. It is a row of the table beside the keys.
-type Failure struct {
-	Source  string `json:"source"`
-	EventID string `json:"event_id"`
-	Times   int64  `json:"times"`
-	First   micros `json:"first"` // delivery that failed
-	Last    micros `json:"last"`
-	Reason  string `json:"reason"` // of the last one
-}
 
 const (
 	// maxFailures is how many events the table keeps. The oldest are deleted first.
@@ -134,33 +123,4 @@ func deleteFailures(ctx context.Context, q store.Querier, t store.Table, queries
 func pending(t store.Table) string {
 	return `NOT EXISTS (SELECT FROM ` + t.Quoted() + ` k WHERE k.source = f.source AND k.event_id = f.event_id
   AND NOT (` + isMismatch + ` AND k.claimed_at < f.last_at))`
-}
-
-// ListFailures finds events that failed and have not taken effect since, the newest first.
-func ListFailures(ctx context.Context, q store.Querier, t store.Table, s Search) (failures []Failure, err error) {
-	like := "strpos(event_id, $3::text::jsonb #>> '{}') > 0"
-	if s.Whole {
-		like = "event_id = ($3::text::jsonb #>> '{}')"
-	}
-	args := []any{timeText(s.Since, farPast), canonjson.ASCII(s.Source), canonjson.ASCII(s.ID), strconv.Itoa(s.Limit)}
-	afterCursor, args := s.Before.condition("last_at", args)
-	query := `SELECT ` + encodedText(`json_build_object('source', source, 'event_id', event_id, 'times', times, 'first', `+asMicros("first_at")+`,
-  'last', `+asMicros("last_at")+`, 'reason', reason)::text`) + `
-FROM ` + t.Failures().Quoted() + ` f
-WHERE last_at >= $1::text::timestamptz AND ` + afterCursor + ` AND ($2::text::jsonb #>> '{}') IN ('', source)
-  AND ` + like + ` AND ` + pending(t) + `
-ORDER BY last_at DESC, source DESC, event_id DESC LIMIT $4::text::bigint`
-	err = eachRowOf(ctx, q, query, args, func(scan func(...any) error) error {
-		var text Bytes
-		var f Failure
-		if err := scan(&text); err != nil {
-			return err
-		}
-		if err := json.Unmarshal(text, &f); err != nil {
-			return fmt.Errorf("read a failure: %w", err)
-		}
-		failures = append(failures, f)
-		return nil
-	})
-	return failures, statementError("list the events that failed", err)
 }

@@ -7,6 +7,15 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
+// relations is a CTE for the table $1 and its partitions at every level, each with its kind. Unlike pg_partition_tree it
+// takes no locks, so it works while another transaction holds the table for an ALTER.
+const relations = `relations AS (
+  SELECT c.oid, c.relkind FROM pg_catalog.pg_class c WHERE c.oid = pg_catalog.to_regclass($1::text)
+  UNION ALL
+  SELECT c.oid, c.relkind FROM relations r
+  JOIN pg_catalog.pg_inherits i ON i.inhparent = r.oid AND r.relkind = 'p' JOIN pg_catalog.pg_class c ON c.oid = i.inhrelid
+)`
+
 // Leaf is a relation that rows are stored in: the table itself, or one of its partitions.
 type Leaf struct {
 	Relation string // quoted and qualified
@@ -62,23 +71,3 @@ const blocking = `pg_catalog.pg_constraint f
   JOIN pg_catalog.pg_class c ON c.oid = f.conrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
     AND f.contype = 'f' AND ` + enforced + ` AND NOT (c.relispartition AND f.conparentid <> 0) AND (f.confdeltype IN ('a', 'r', 'd')
       OR f.confdeltype = 'c' AND EXISTS (SELECT FROM pg_catalog.pg_constraint g WHERE g.contype = 'f' AND g.confrelid = f.conrelid))`
-
-// Distributed reports whether Citus has spread the table over several machines, and whether it has others, but for
-// those of which each machine has a copy.
-func Distributed(ctx context.Context, q store.Querier, table store.Table) (distributed, others bool, err error) {
-	var citus bool
-	read := func(into ...any) func(func(...any) error) error {
-		return func(scan func(...any) error) error { return scan(into...) }
-	}
-	err = eachRow(ctx, q, `SELECT pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL AND $1::text <> ''`,
-		table.Quoted(), read(&citus))
-	if err == nil && citus {
-		err = eachRow(ctx, q, `SELECT coalesce(bool_or(logicalrelid = pg_catalog.to_regclass($1::text)), false),
-  coalesce(bool_or(colocationid > 0 AND repmodel <> 't'), false) FROM pg_catalog.pg_dist_partition`,
-			table.Quoted(), read(&distributed, &others))
-	}
-	if err != nil {
-		return false, false, fmt.Errorf("ask whether the table is distributed: %w", err)
-	}
-	return distributed, others, nil
-}

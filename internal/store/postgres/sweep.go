@@ -45,9 +45,11 @@ func (s *Sweep) Prepare(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if s.distributed, _, err = Distributed(ctx, e.Conn, s.Table); err != nil {
+		citus, err := readDistribution(ctx, e.Conn, s.Table)
+		if err != nil {
 			return err
 		}
+		s.distributed = citus.keyTable
 		s.leaves = []Leaf{{Relation: s.Table.Quoted()}}
 		if !s.distributed {
 			s.leaves, err = Leaves(ctx, e.Conn, s.Table)

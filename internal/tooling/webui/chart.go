@@ -2,86 +2,140 @@ package webui
 
 import (
 	"cmp"
-	"maps"
 	"slices"
 	"time"
 
-	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// The picture's measures, in its own units.
+// The dimensions of the chart, in SVG units.
 const (
-	chartWidth, chartHeight = 720, 140
-	bar, step               = 24, 30
-	colours                 = 5 // for the sources with the most keys; the others share one
+	chartWidth   = 720
+	chartHeight  = 140
+	maxBarHeight = chartHeight - 4
+	barWidth     = 24
+	hourWidth    = 30
 )
 
-// chart is keys an hour by source, as bars on top of each other.
+// otherColor is shared by all but the largest sources, which each have one of the lower color numbers.
+const otherColor = 5
+
+// chart is a stacked bar chart of the keys claimed in each of the last 24 hours, by source.
 type chart struct {
-	Width, Height int
-	Bars          []chartBar
-	Hours         []chartHour
-	Legend        []chartSource
-	Keys          int64
-	Most          int64 // keys in an hour
-	Exact         bool
+	Width  int
+	Height int
+	Bars   []chartBar
+	Hours  []chartHour
+	Legend []legendEntry
+
+	// Keys is the total, and PeakKeys the count of the busiest hour. They are estimates unless Exact is set.
+	Keys     int64
+	PeakKeys int64
+	Exact    bool
 }
 
-type chartBar struct{ X, Y, Width, Height, Colour int }
+// chartBar is the part of an hour's bar that has one color.
+type chartBar struct {
+	X      int
+	Y      int
+	Width  int
+	Height int
+	Color  int
+}
 
 type chartHour struct {
-	X     int
-	At    time.Time
-	Label bool
+	X        int
+	At       time.Time
+	HasLabel bool
+	Keys     int64
+}
+
+type legendEntry struct {
+	Name  string
 	Keys  int64
+	Color int
 }
 
-type chartSource struct {
-	Name   string
-	Keys   int64
-	Colour int
-}
+// keysByColor is the number of keys in each part of a bar.
+type keysByColor [otherColor + 1]int64
 
-func draw(counted []postgres.SourceHour, exact bool, now time.Time) *chart {
-	c := &chart{Width: chartWidth, Height: chartHeight, Exact: exact}
-	bySource, byHour := make(map[string]int64), make(map[time.Time]int64)
-	for _, of := range counted {
-		bySource[of.Source] += of.Keys
-		byHour[of.Hour] += of.Keys
-		c.Keys += of.Keys
-		c.Most = max(c.Most, byHour[of.Hour])
+func newChart(hourly store.HourlyCounts, now time.Time) *chart {
+	c := &chart{Width: chartWidth, Height: chartHeight, Exact: hourly.Exact}
+	sources := rankSources(hourly.Counts)
+	c.Legend = newLegend(sources)
+	colors := make(map[string]int)
+	for _, source := range sources {
+		colors[source.Name] = source.Color
 	}
-	colour := make(map[string]int)
-	for i, name := range slices.SortedFunc(maps.Keys(bySource), func(a, b string) int {
-		return cmp.Or(cmp.Compare(bySource[b], bySource[a]), cmp.Compare(a, b))
-	}) {
-		if colour[name] = min(i, colours); i <= colours {
-			c.Legend = append(c.Legend, chartSource{name, bySource[name], colour[name]})
-			continue
-		}
-		others := &c.Legend[colours]
-		others.Name, others.Keys = "others", others.Keys+bySource[name]
+
+	totals := make(map[time.Time]int64)
+	stacks := make(map[time.Time]keysByColor)
+	for _, count := range hourly.Counts {
+		stack := stacks[count.Hour]
+		stack[colors[count.Source]] += count.Keys
+		stacks[count.Hour] = stack
+
+		totals[count.Hour] += count.Keys
+		c.Keys += count.Keys
+		c.PeakKeys = max(c.PeakKeys, totals[count.Hour])
 	}
-	first := now.UTC().Truncate(time.Hour).Add(-23 * time.Hour)
+
+	firstHour := now.UTC().Truncate(time.Hour).Add(-23 * time.Hour)
 	for i := range 24 {
-		hour := first.Add(time.Duration(i) * time.Hour)
-		x := i * step
-		c.Hours = append(c.Hours, chartHour{x, hour, hour.Hour()%6 == 0, byHour[hour]})
-		y := float64(chartHeight)
-		var stack [colours + 1]int64
-		for _, of := range counted {
-			if of.Hour.Equal(hour) {
-				stack[colour[of.Source]] += of.Keys
-			}
-		}
-		for colour, keys := range stack {
-			if keys == 0 {
-				continue
-			}
-			height := max(1, float64(keys)/float64(c.Most)*(chartHeight-4))
-			y -= height
-			c.Bars = append(c.Bars, chartBar{x + (step-bar)/2, int(y), bar, int(y+height) - int(y), colour})
-		}
+		hour := firstHour.Add(time.Duration(i) * time.Hour)
+		x := i * hourWidth
+		c.Hours = append(c.Hours, chartHour{X: x, At: hour, HasLabel: hour.Hour()%6 == 0, Keys: totals[hour]})
+		c.addBars(x, stacks[hour])
 	}
 	return c
+}
+
+// rankSources returns the total and the color of each source, largest first.
+func rankSources(counts []store.SourceHour) []legendEntry {
+	totals := make(map[string]int64)
+	for _, count := range counts {
+		totals[count.Source] += count.Keys
+	}
+	var sources []legendEntry
+	for name, keys := range totals {
+		sources = append(sources, legendEntry{Name: name, Keys: keys})
+	}
+	slices.SortFunc(sources, func(a, b legendEntry) int {
+		return cmp.Or(cmp.Compare(b.Keys, a.Keys), cmp.Compare(a.Name, b.Name))
+	})
+	for rank := range sources {
+		sources[rank].Color = min(rank, otherColor)
+	}
+	return sources
+}
+
+// newLegend merges the ranked sources that share otherColor into one entry, if there are several.
+func newLegend(sources []legendEntry) []legendEntry {
+	if len(sources) <= otherColor+1 {
+		return sources
+	}
+	others := legendEntry{Name: "others", Color: otherColor}
+	for _, source := range sources[otherColor:] {
+		others.Keys += source.Keys
+	}
+	return append(slices.Clone(sources[:otherColor]), others)
+}
+
+// addBars stacks the bars of the hour that starts at x, from the bottom up.
+func (c *chart) addBars(x int, stack keysByColor) {
+	y := float64(chartHeight)
+	for color, keys := range stack {
+		if keys == 0 {
+			continue
+		}
+		height := max(1, float64(keys)/float64(c.PeakKeys)*maxBarHeight)
+		y -= height
+		c.Bars = append(c.Bars, chartBar{
+			X:      x + (hourWidth-barWidth)/2,
+			Y:      int(y),
+			Width:  barWidth,
+			Height: int(y+height) - int(y),
+			Color:  color,
+		})
+	}
 }

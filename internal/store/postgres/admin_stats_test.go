@@ -5,7 +5,6 @@ import (
 	"testing"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
 // A larger table does not take longer: of its pages only so many are read, and none of the answers.
@@ -26,7 +25,7 @@ func TestSampleReadsABoundedPartOfTheTable(t *testing.T) {
 
 	const pages = 50
 	keysBefore, answersBefore := fetched()
-	sample, err := postgres.ReadSample(t.Context(), tx, store.Table{Name: "keys"}, pages, store.RetentionPolicy{}, 0)
+	sample, err := newAdmin(t, tx, "keys").Stats(t.Context(), store.StatsParams{MaxPages: pages})
 	ok(t, err)
 	keys, answers := fetched()
 	// Give or take 7: eight times that is no bad luck any more.

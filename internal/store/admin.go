@@ -1,0 +1,316 @@
+package store
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"time"
+
+	"gorm.io/gorm"
+)
+
+// Admin runs the operator queries of the CLI, the web UI and package doctor on one database handle, which must not be in
+// a transaction. Each method sets its own transaction and limits. Only SetRetention writes.
+//
+// Methods that are documented as bounded serve a person who is waiting, often while the database is in trouble. They
+// add little load on a table of any size, and fail instead of waiting long for a lock.
+//
+// Any method may return an error of the database or of ctx, and returns [ErrNotImplemented] if the store lacks it.
+// Every store implements CountOverdue, FindFailures, HasKeysWithoutExpiry, RetentionApplies and Health.
+type Admin interface { //nolint:interfacebloat // It lists every operator query that a database has to implement.
+	// ListKeys returns the keys that match a filter, newest first. It is bounded, so it may stop before the page is
+	// full. It returns an error that wraps ErrSchema if the table is missing.
+	//
+	// Filter.EventID is first treated as a prefix, which finds keys of any age. If no key has that prefix, or too many
+	// do, the newest keys are searched for it as a substring.
+	ListKeys(ctx context.Context, filter Filter) (KeyPage, error)
+
+	// ListFailures returns the unresolved failures that match a filter, newest first. Filter.EventID is a substring. It
+	// is bounded. It returns an error that wraps ErrFailuresInaccessible if the failures table is missing or the role
+	// may not read it, and that also wraps ErrSchema in the first case.
+	ListFailures(ctx context.Context, filter Filter) ([]Failure, error)
+
+	// FindFailures returns the unresolved failure of an event. If key.Source is empty, it returns those of up to 100
+	// sources, newest first. It is bounded. A missing or inaccessible failures table is not an error: it has no rows.
+	FindFailures(ctx context.Context, key Key) ([]Failure, error)
+
+	// Sources returns the first 1000 sources that have keys, in order. It is bounded. It returns an error that wraps
+	// ErrSchema if the table is missing.
+	Sources(ctx context.Context) ([]string, error)
+
+	// SourcesOf returns the sources, in order, in which an event ID is committed or in flight. It checks the sources
+	// that have keys, and the known ones. It ignores failures. It returns an error that wraps ErrSchema if the table is
+	// missing.
+	SourcesOf(ctx context.Context, eventID string, known []string) ([]string, error)
+
+	// SourcesInFlight is like SourcesOf, but omits the sources in which the event is committed. It is bounded.
+	SourcesInFlight(ctx context.Context, eventID string, known []string) ([]string, error)
+
+	// Holder returns the transaction that holds a key, or nil. The caller must have found that the key has no committed
+	// row. It may return an error that wraps ErrSchema if the table is missing.
+	Holder(ctx context.Context, key Key) (*Holder, error)
+
+	// CountByHour counts the keys claimed in each of the last 24 UTC hours, including the current one. It is bounded.
+	// It returns an error that wraps ErrSchema if the table is missing.
+	CountByHour(ctx context.Context) (HourlyCounts, error)
+
+	// Stats estimates the contents of the table from a random sample. Only the size of the sample limits it. It returns
+	// an error that wraps ErrCannotSample if the table is spread over several servers. It does not check the schema.
+	Stats(ctx context.Context, params StatsParams) (Stats, error)
+
+	// Storage returns the size of the table and the server's counters for it. It does not check the schema.
+	Storage(ctx context.Context) (Storage, error)
+
+	// CountOverdue counts the keys of each source, largest first, and those that a sweep would delete. It reads the
+	// whole table, without a time limit. Its errors are those of Stats.
+	CountOverdue(ctx context.Context, retention RetentionPolicy) ([]SourceCount, error)
+
+	// HasKeysWithoutExpiry reports whether any key has no expiry time, like those claimed by earlier versions. It has
+	// no time limit, and does not check the schema.
+	HasKeysWithoutExpiry(ctx context.Context) (bool, error)
+
+	// RetentionApplies reports whether a sweep would treat any key differently because of the non-zero retentions: a
+	// key without an expiry time, or an expired one that is younger than its retention. It has no time limit. It
+	// returns an error that wraps ErrSchema if the table is missing.
+	RetentionApplies(ctx context.Context, retentions Retentions) (bool, error)
+
+	// SetRetention rewrites the expiry times of one batch of keys, atomically. It returns an error that wraps ErrSchema
+	// if the table is missing.
+	SetRetention(ctx context.Context, params RetentionParams) (RetentionResult, error)
+
+	// Health runs the store's health checks. A problem with the table, including a missing one, is a finding. An error
+	// means that a check could not run.
+	Health(ctx context.Context, retention RetentionPolicy) (*HealthReport, error)
+
+	// DetectsEarlyDeletion reports whether Health includes the check CheckDeletedEarly. It does no I/O.
+	DetectsEarlyDeletion() bool
+}
+
+// The errors of [Admin].
+var (
+	// ErrNotImplemented means that the store lacks an operator query. It wraps ErrUnsupported.
+	ErrNotImplemented = Unsupported("this query needs PostgreSQL")
+
+	// ErrFailuresInaccessible means that the failures table is missing, or that the role may not read it.
+	ErrFailuresInaccessible = errors.New("the failures table is inaccessible")
+
+	// ErrCannotSample means that the database cannot read a sample of the table.
+	ErrCannotSample = errors.New("the table cannot be sampled")
+)
+
+// Mark returns an error with the text of err that wraps both err and sentinel.
+func Mark(err, sentinel error) error { return markedError{error: err, sentinel: sentinel} }
+
+type markedError struct {
+	error
+
+	sentinel error
+}
+
+func (e markedError) Unwrap() []error { return []error{e.error, e.sentinel} }
+
+// RunAdminTx calls fn in a new read-only transaction on db, which it then rolls back.
+func RunAdminTx(ctx context.Context, db *gorm.DB, isolation sql.IsolationLevel, fn func(tx gorm.ConnPool) error) error {
+	session := db.Session(&gorm.Session{NewDB: true, Context: ctx})
+	tx := session.Begin(&sql.TxOptions{Isolation: isolation, ReadOnly: true})
+	if tx.Error != nil {
+		return tx.Error
+	}
+	defer tx.Rollback()
+	return fn(tx.Statement.ConnPool)
+}
+
+// Filter selects one page of keys or failures. Zero fields other than Limit match everything.
+type Filter struct {
+	Source string
+
+	// EventID is an event ID or a part of one.
+	EventID string
+
+	// Since is the earliest time of a claim, or of an event's last failure.
+	Since time.Time
+
+	// Before is where the previous page ended.
+	Before Cursor
+
+	Limit int
+}
+
+// Cursor is a position in a list, which is in descending order of time, source and event ID. The time is not enough,
+// because the events of a batch share one. A cursor without a key selects the events before its time.
+type Cursor struct {
+	Time time.Time
+	Key  Key
+}
+
+// IsZero reports whether the cursor selects the first page.
+func (c Cursor) IsZero() bool { return c.Time.IsZero() }
+
+// KeyPage is the result of [Admin.ListKeys].
+type KeyPage struct {
+	Keys []KeySummary
+
+	// SearchedBackTo is the claim time at which the search stopped. It is zero if the search covered all keys.
+	SearchedBackTo time.Time
+}
+
+// KeySummary is the part of a key's row that a list shows.
+type KeySummary struct {
+	Key       Key
+	ClaimedAt time.Time
+
+	// Complete is false if code other than this library wrote the row and left completed_at NULL.
+	Complete bool
+
+	// Status is nil if the handler did not respond.
+	Status *int16
+
+	// BodySize is the length of the response body, and BodyPrefix its first 240 bytes.
+	BodySize   int64
+	BodyPrefix []byte
+}
+
+// Holder is a transaction that has claimed a key and has not committed.
+type Holder struct {
+	// Description is one line for a person to read.
+	Description string
+
+	// Backend is nil if the database cannot identify the transaction.
+	Backend *Backend
+}
+
+// Backend identifies a transaction on the server. Fields that the role may not see are zero.
+type Backend struct {
+	// PID is zero for a prepared transaction, which has a PreparedID instead.
+	PID        int
+	PreparedID string
+
+	User        string
+	Application string
+	State       string
+	TxStart     time.Time
+}
+
+// HourlyCounts is the result of [Admin.CountByHour].
+type HourlyCounts struct {
+	// Counts has one element for each source and hour that has keys.
+	Counts []SourceHour
+
+	// Exact is false if the counts are estimates.
+	Exact bool
+}
+
+// SourceHour is the number of keys that a source claimed in one hour.
+type SourceHour struct {
+	Source string
+	Hour   time.Time
+	Keys   int64
+}
+
+// StatsParams are the parameters of [Admin.Stats].
+type StatsParams struct {
+	// MaxPages is roughly how many pages of the table are read.
+	MaxPages int64
+
+	// A key counts as overdue if Retention has allowed its deletion for longer than Grace.
+	Retention RetentionPolicy
+	Grace     time.Duration
+}
+
+// Stats describes the contents of the table. Its times ignore values that no claim can have written, such as infinity.
+type Stats struct {
+	// At is the time on the server's clock.
+	At time.Time
+
+	// Exact is false if the counts are estimates from a sample.
+	Exact bool
+
+	// Pages is the size of the table without indexes, and PagesRead the approximate size of the sample.
+	Pages     int64
+	PagesRead int64
+
+	// Bytes includes indexes and out-of-line values. It is always exact.
+	Bytes int64
+
+	Keys   int64
+	Oldest time.Time
+
+	// Responses is the number of keys that have a response, and ResponseBytes their total size.
+	Responses     int64
+	ResponseBytes int64
+
+	// Sources has the source with the most keys first.
+	Sources []SourceStats
+
+	// Hours has the last 24 hours in order, including the current one.
+	Hours []HourCount
+}
+
+// SourceCounts returns the counts of Sources.
+func (s Stats) SourceCounts() []SourceCount {
+	counts := make([]SourceCount, len(s.Sources))
+	for i, source := range s.Sources {
+		counts[i] = source.SourceCount
+	}
+	return counts
+}
+
+// SourceCount is how many keys a source has, and how many of them are overdue for deletion.
+type SourceCount struct {
+	Source  string
+	Keys    int64
+	Overdue int64
+}
+
+// SourceStats is one source's part of [Stats].
+type SourceStats struct {
+	SourceCount
+
+	// LastDay is the number of keys claimed in the last 24 hours.
+	LastDay int64
+
+	Oldest time.Time
+	Newest time.Time
+
+	// LongestRetention is that of the unexpired keys. It is zero if none of them has an expiry time.
+	LongestRetention time.Duration
+}
+
+// HourCount is the number of keys that were claimed in one hour and still exist.
+type HourCount struct {
+	Hour time.Time
+	Keys int64
+}
+
+// Storage is what the server reports about the table and its partitions.
+type Storage struct {
+	// Pages counts the pages that hold rows.
+	Pages      int64
+	TableBytes int64
+	IndexBytes int64
+
+	// These counters start at the last reset of the server's statistics.
+	Updates    int64
+	HOTUpdates int64
+	DeadRows   int64
+}
+
+// RetentionParams select one batch of [Admin.SetRetention]: the first Limit keys of Source, in the order of their event
+// IDs, that follow AfterEventID.
+type RetentionParams struct {
+	Source       string
+	AfterEventID string
+	Limit        int
+
+	// Retention is added to each key's claim time.
+	Retention time.Duration
+}
+
+// RetentionResult is the result of [Admin.SetRetention].
+type RetentionResult struct {
+	// Changed omits the keys that already had the new expiry time.
+	Changed int64
+
+	// LastEventID is the last key of the batch. It is empty if no keys were left.
+	LastEventID string
+}

@@ -1,0 +1,135 @@
+package store
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strconv"
+	"time"
+)
+
+// OverdueGrace is how long a key may be deletable before a health check counts it as overdue. It allows for a job that
+// sweeps once a night.
+const OverdueGrace = 24 * time.Hour
+
+// CheckDeletedEarly is the ID of the finding that keys were deleted before their retention ended.
+const CheckDeletedEarly = "deleted-early"
+
+// Severity is the urgency of a [Finding]. Package doctor documents the values for users.
+type Severity string
+
+// The severities.
+const (
+	Critical Severity = "critical"
+	Warning  Severity = "warning"
+)
+
+// Finding is a problem that a health check found.
+type Finding struct {
+	// Check is a stable ID. docs/operations.md has a heading for each one.
+	Check string
+
+	Severity Severity
+	Message  string
+	Remedy   string
+}
+
+// HealthReport is the result of [Admin.Health]. Fields that a database cannot provide are zero.
+type HealthReport struct {
+	Findings []Finding
+
+	// Keys and Overdue are estimates if the table is larger than the sample.
+	Keys    int64
+	Overdue int64
+
+	// Oldest is the oldest claim time in the sample.
+	Oldest time.Time
+
+	// MaxSampledPages is the limit on the size of the sample.
+	MaxSampledPages int64
+
+	Storage Storage
+
+	// Sessions has the oldest transaction first.
+	Sessions []Session
+}
+
+// Session is a transaction that holds keys or waits for a lock, or both. Fields that the role may not see are zero.
+type Session struct {
+	// PID is zero for a prepared transaction.
+	PID int
+
+	User        string
+	Application string
+	State       string
+
+	// TxAge and StatementAge are the times since the transaction and its current statement began.
+	TxAge        time.Duration
+	StatementAge time.Duration
+
+	HoldsKeys bool
+
+	// Waiting means that the transaction waits for a lock on the table, or for any lock while it holds keys.
+	Waiting bool
+}
+
+// HealthCheck adds findings and figures to a report.
+type HealthCheck func(ctx context.Context, report *HealthReport) error
+
+// RunHealthChecks runs checks in order, until one fails. The first one must check the schema: an error that wraps
+// ErrSchema becomes a finding, and the remaining checks are skipped because they need the table.
+func RunHealthChecks(ctx context.Context, checks ...HealthCheck) (*HealthReport, error) {
+	report := &HealthReport{}
+	for _, check := range checks {
+		err := check(ctx, report)
+		if errors.Is(err, ErrSchema) {
+			report.Add(Finding{
+				Check:    "schema",
+				Severity: Critical,
+				Message:  err.Error(),
+				Remedy: "Run the migrations: migrations.Up, or the command idempotency migrate up. Mend by hand what is wrong after them. " +
+					"If the table has another name, correct Config.Table, or --table.",
+			})
+			return report, nil
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	return report, nil
+}
+
+// Add appends a finding.
+func (r *HealthReport) Add(finding Finding) { r.Findings = append(r.Findings, finding) }
+
+// AddKeyCounts records the total number of keys and the overdue keys of each source, and adds a finding if there are any.
+func (r *HealthReport) AddKeyCounts(total int64, sources []SourceCount) {
+	r.Keys = total
+	var worst SourceCount
+	for _, source := range sources {
+		r.Overdue += source.Overdue
+		if source.Overdue > worst.Overdue {
+			worst = source
+		}
+	}
+	if r.Overdue == 0 {
+		return
+	}
+	r.Add(Finding{
+		Check:    "overdue-keys",
+		Severity: Warning,
+		Message: fmt.Sprintf("Keys that are overdue: %s of %s, most of them of the source %q. "+
+			"Sweeps have stalled, or do not keep up, or a foreign key refers to these keys.", withCommas(r.Overdue), withCommas(total), worst.Source),
+		Remedy: "Let each process run a Sweeper (Sweeper.Run), or a job the command idempotency sweep. If they do, look for their errors in the log, and " +
+			"lower SweeperConfig.Pause if they never catch up.",
+	})
+}
+
+// withCommas formats a non-negative number with thousands separators.
+func withCommas(n int64) string {
+	text := strconv.FormatInt(n, 10)
+	for i := len(text) - 3; i > 0; i -= 3 {
+		text = text[:i] + "," + text[i:]
+	}
+	return text
+}

@@ -1,0 +1,41 @@
+package postgres
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// admin implements store.Admin. Its methods are in the files admin_*.go.
+type admin struct {
+	db    *gorm.DB
+	table store.Table
+}
+
+// Admin implements store.Store.
+func (s *Store) Admin(db *gorm.DB) store.Admin { return admin{db: db, table: s.table} }
+
+// pool returns the connection pool, for statements that need neither a transaction nor limits.
+func (a admin) pool() store.Querier { return a.db.Statement.ConnPool }
+
+// setLimits limits the lock waits and the cost of a transaction's statements. Operators run them when the database is
+// in trouble, and must not add to it. Sequential scans are disabled for the queries that must use an index. That makes
+// plans look expensive enough for JIT, so it is disabled too.
+const setLimits = `SELECT set_config('lock_timeout', '500ms', true), set_config('statement_timeout', '5s', true),
+  set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true), set_config('max_parallel_workers_per_gather', '0', true)`
+
+// bounded calls query in a read-only transaction with the limits of setLimits.
+func bounded[T any](ctx context.Context, db *gorm.DB, query func(store.Querier) (T, error)) (result T, err error) {
+	err = store.RunAdminTx(ctx, db, sql.LevelReadCommitted, func(tx gorm.ConnPool) error {
+		if _, err := tx.ExecContext(ctx, setLimits); err != nil {
+			return fmt.Errorf("limit the transaction: %w", err)
+		}
+		result, err = query(tx)
+		return err
+	})
+	return result, err
+}

@@ -1,0 +1,196 @@
+package postgres
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+const (
+	// smallSample is how many pages a health check normally reads. Where most of the table is empty, they may miss the
+	// oldest keys, so early deletion is confirmed with largeSample.
+	smallSample = 256
+	largeSample = 16384
+
+	// deletedEarlyThreshold is the fraction of keys that must have been deleted early for a finding.
+	deletedEarlyThreshold = 0.1
+)
+
+// DetectsEarlyDeletion implements store.Admin.
+func (admin) DetectsEarlyDeletion() bool { return true }
+
+// Health implements store.Admin.
+func (a admin) Health(ctx context.Context, retention store.RetentionPolicy) (*store.HealthReport, error) {
+	return bounded(ctx, a.db, func(q store.Querier) (*store.HealthReport, error) {
+		h := health{q: q, table: a.table, retention: retention}
+		return store.RunHealthChecks(ctx, h.checkSchema, h.checkKeyAges, h.checkDistribution, h.checkLongHolder, h.checkIndexes, h.readActivity)
+	})
+}
+
+// health runs the health checks in one transaction.
+type health struct {
+	q         store.Querier
+	table     store.Table
+	retention store.RetentionPolicy
+}
+
+func (h health) checkSchema(ctx context.Context, _ *store.HealthReport) error {
+	return CheckSchema(ctx, h.q, h.table)
+}
+
+// checkKeyAges looks for keys that were deleted too early, and for keys that are overdue.
+func (h health) checkKeyAges(ctx context.Context, report *store.HealthReport) error {
+	var stats store.Stats
+	var deletedEarly float64
+	for _, pages := range []int64{smallSample, largeSample} {
+		report.MaxSampledPages = pages
+		var err error
+		stats, err = readStats(ctx, h.q, h.table, store.StatsParams{MaxPages: pages, Retention: h.retention, Grace: store.OverdueGrace})
+		if err != nil {
+			return err
+		}
+		if stats.Keys == 0 {
+			return nil
+		}
+		deletedEarly, err = h.fractionDeletedEarly(ctx, stats.Oldest)
+		if err != nil {
+			return err
+		}
+		if deletedEarly < deletedEarlyThreshold {
+			break
+		}
+	}
+
+	if deletedEarly >= deletedEarlyThreshold {
+		days := h.retention.Fallback.Shortest().Hours() / 24
+		report.Add(store.Finding{
+			Check:    store.CheckDeletedEarly,
+			Severity: store.Critical,
+			Message: fmt.Sprintf("Keys are deleted before their time: of the keys that the table's statistics saw, %.0f %% are gone, "+
+				"though each is kept for %.3g days at least. A redelivery of these events takes effect again.", 100*deletedEarly, days),
+			Remedy: "Look for whatever else deletes from the table: a job with a shorter retention, a process with another Config, TRUNCATE, " +
+				"a backup that was restored. If it was on purpose, ANALYZE the table.",
+		})
+	}
+	report.Oldest = stats.Oldest
+	report.AddKeyCounts(stats.Keys, stats.SourceCounts())
+	return nil
+}
+
+// deletedEarlyQuery uses the planner's histograms of claimed_at, whose bounds divide the keys that ANALYZE saw into
+// equal parts. The server's counter of deletions would prove nothing, since it does not record the age of the rows.
+const deletedEarlyQuery = `
+WITH RECURSIVE ` + relations + `
+SELECT coalesce(avg((claimed_at > now() - interval '1 second' * $3::text::double precision
+  AND claimed_at < $2::text::timestamptz)::int), 0)::double precision
+FROM relations r JOIN pg_catalog.pg_class c ON c.oid = r.oid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+JOIN pg_catalog.pg_stats s ON s.schemaname = n.nspname AND s.tablename = c.relname
+CROSS JOIN LATERAL unnest(s.histogram_bounds::text::timestamptz[]) AS claimed_at
+WHERE r.relkind = 'r' AND s.attname = 'claimed_at' AND NOT s.inherited`
+
+// fractionDeletedEarly returns the fraction of the keys seen by ANALYZE that are younger than the shortest retention,
+// but older than the oldest remaining key. It is 0 for a table that was never analyzed.
+func (h health) fractionDeletedEarly(ctx context.Context, oldestRemaining time.Time) (float64, error) {
+	shortest := h.retention.Fallback.Shortest()
+	args := []any{h.table.Quoted(), oldestRemaining.Format(time.RFC3339Nano), strconv.FormatFloat(shortest.Seconds(), 'f', -1, 64)}
+	var fraction float64
+	if err := forEachRow(ctx, h.q, scanInto(&fraction), deletedEarlyQuery, args...); err != nil {
+		return 0, fmt.Errorf("read the statistics of claimed_at: %w", err)
+	}
+	return fraction, nil
+}
+
+// checkDistribution runs after checkKeyAges, which fails if the key table itself is distributed.
+func (h health) checkDistribution(ctx context.Context, report *store.HealthReport) error {
+	citus, err := readDistribution(ctx, h.q, h.table)
+	if err != nil {
+		return err
+	}
+	if citus.anyTable {
+		report.Add(store.Finding{
+			Check:    "undistributed",
+			Severity: store.Warning,
+			Message: "Citus has spread tables of this database over other servers, and the keys are in an ordinary table. The other servers commit first. " +
+				"If this server fails in between, an effect in those tables stays without its key, and happens again.",
+			Remedy: fmt.Sprintf("Distribute the keys too: SELECT create_distributed_table('%s', 'event_id', shard_count => 4).", h.table.Quoted()),
+		})
+	}
+	return nil
+}
+
+func (h health) checkLongHolder(ctx context.Context, report *store.HealthReport) error {
+	holder, err := queryHolder(ctx, h.q, longHolderQuery, h.table.Quoted())
+	if err != nil {
+		return err
+	}
+	if holder != nil {
+		report.Add(store.Finding{
+			Check:    "long-holder",
+			Severity: store.Warning,
+			Message: "A transaction that is older than a minute holds keys: " + holder.Description +
+				". Duplicates of their events wait, or are told that the event is in flight.",
+			Remedy: "See in pg_stat_activity what it does. You can end it by pg_terminate_backend: its effect is undone with its claims, and the next " +
+				"delivery runs the handler again. Then give handlers a deadline, and call other services outside of them.",
+		})
+	}
+	return nil
+}
+
+// checkIndexes looks for missing indexes. If there are none, it looks for incomplete claims, which needs one of them.
+func (h health) checkIndexes(ctx context.Context, report *store.HealthReport) error {
+	statements, err := MissingIndexes(ctx, h.q, h.table, h.table.IndexPrefix())
+	if err != nil {
+		return err
+	}
+	if len(statements) == 0 {
+		return h.checkIncompleteClaims(ctx, report)
+	}
+	report.Add(store.Finding{
+		Check:    "missing-index",
+		Severity: store.Warning,
+		Message: "The table lacks an index, or it is invalid. Without it a sweep reads the whole table, " +
+			"and claims that were never completed are not looked for.",
+		Remedy: "Run, each by itself: " + strings.Join(statements, "; "),
+	})
+	return nil
+}
+
+// checkIncompleteClaims uses the partial index to find the oldest key that was committed but never completed.
+func (h health) checkIncompleteClaims(ctx context.Context, report *store.HealthReport) error {
+	query := `SELECT source, event_id FROM ` + h.table.Quoted() + ` WHERE completed_at IS NULL ORDER BY claimed_at LIMIT 1`
+	scan := func(rows *sql.Rows) (store.Key, error) {
+		var key store.Key
+		err := rows.Scan(&key.Source, &key.EventID)
+		return key, err
+	}
+	keys, err := collectRows(ctx, h.q, scan, query)
+	if err != nil {
+		return fmt.Errorf("look for keys that were never completed: %w", err)
+	}
+	if len(keys) > 0 {
+		report.Add(store.Finding{
+			Check:    "incomplete-claims",
+			Severity: store.Warning,
+			Message: fmt.Sprintf("There are claims that were committed and never completed, first of all %s. "+
+				"Deliveries of these events are in flight for ever. Code other than this library has written them.", keys[0]),
+			Remedy: fmt.Sprintf("Find out who writes them: SELECT source, event_id, claimed_at FROM %s WHERE completed_at IS NULL. "+
+				"If their effect happened, set completed_at; if not, forget them: idempotency forget.", h.table.Quoted()),
+		})
+	}
+	return nil
+}
+
+// readActivity adds the table's size, its counters and the sessions that use it. It adds no findings.
+func (h health) readActivity(ctx context.Context, report *store.HealthReport) (err error) {
+	report.Storage, err = readStorage(ctx, h.q, h.table)
+	if err != nil {
+		return err
+	}
+	report.Sessions, err = listSessions(ctx, h.q, h.table)
+	return err
+}

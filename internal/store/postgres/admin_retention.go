@@ -1,0 +1,54 @@
+package postgres
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/gorm-idempotency/idempotency/internal/canonjson"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// HasKeysWithoutExpiry implements store.Admin.
+func (a admin) HasKeysWithoutExpiry(ctx context.Context) (bool, error) {
+	query := `SELECT EXISTS (SELECT 1 FROM ` + a.table.Quoted() + ` WHERE expires_at IS NULL)`
+	var found bool
+	if err := forEachRow(ctx, a.pool(), scanInto(&found), query); err != nil {
+		return false, fmt.Errorf("look for keys without an end: %w", err)
+	}
+	return found, nil
+}
+
+// RetentionApplies implements store.Admin.
+func (a admin) RetentionApplies(ctx context.Context, retentions store.Retentions) (bool, error) {
+	retention := retentionOf("$1::text::jsonb")
+	keys := `SELECT 1 FROM ` + a.table.Quoted() + ` WHERE ` + retention + ` > '0' AND `
+	// ORDER BY keeps the planner on the index, instead of scanning the table in the hope of an early match.
+	const first = ` ORDER BY expires_at, claimed_at LIMIT 1`
+	query := `SELECT coalesce((` + keys + `expires_at IS NULL` + first + `),
+  (` + keys + `expires_at <= now() AND claimed_at > now() - ` + retention + first + `)) IS NOT NULL`
+
+	var applies bool
+	err := forEachRow(ctx, a.pool(), scanInto(&applies), query, canonjson.ASCII(retentions))
+	return applies, statementError("look for keys that the retention applies to", err)
+}
+
+// SetRetention implements store.Admin.
+func (a admin) SetRetention(ctx context.Context, params store.RetentionParams) (store.RetentionResult, error) {
+	const expiry = `claimed_at + $3::bigint * interval '1 microsecond'`
+	const remaining = ` WHERE source = ($1::text::jsonb #>> '{}') AND event_id > ($2::text::jsonb #>> '{}') `
+	query := `WITH part AS (
+  SELECT max(event_id) AS last FROM (SELECT event_id FROM ` + a.table.Quoted() + remaining + `ORDER BY event_id LIMIT $4::bigint) AS keys
+), changed AS (
+  UPDATE ` + a.table.Quoted() + ` SET expires_at = ` + expiry + remaining + `
+  AND event_id <= (SELECT last FROM part) AND expires_at IS DISTINCT FROM ` + expiry + ` RETURNING 1
+)
+SELECT (SELECT count(*) FROM changed), ` + encodedText("last") + ` FROM part`
+	args := []any{canonjson.ASCII(params.Source), canonjson.ASCII(params.AfterEventID), params.Retention.Microseconds(), params.Limit}
+
+	var changed int64
+	var lastEventID Bytes
+	if err := forEachRow(ctx, a.pool(), scanInto(&changed, &lastEventID), query, args...); err != nil {
+		return store.RetentionResult{}, statementError("change the retention of keys", err)
+	}
+	return store.RetentionResult{Changed: changed, LastEventID: string(lastEventID)}, nil
+}

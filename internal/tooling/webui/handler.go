@@ -1,0 +1,112 @@
+// Package webui is the event lookup page of package tickets and of the command "idempotency serve".
+//
+// It may import the root package, doctor, inspection, sanitize and package store, but no implementation of a store.
+package webui
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	_ "embed" // For the template and the style sheet.
+	"encoding/base64"
+	"errors"
+	"html/template"
+	"net/http"
+	"time"
+
+	"github.com/dustin/go-humanize"
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/doctor"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
+)
+
+//go:embed page.html
+var pageHTML string
+
+//go:embed page.css
+var pageCSS string
+
+var pageTemplate = template.Must(template.New("").Funcs(template.FuncMap{
+	"clock": func(at time.Time) string { return at.UTC().Format("2006-01-02 15:04:05") },
+	"iso":   func(at time.Time) string { return at.UTC().Format(time.RFC3339) },
+	"ago":   humanize.Time,
+	"comma": humanize.Comma,
+	"bytes": func(n int64) string { return humanize.Bytes(uint64(max(n, 0))) },
+	"line":  sanitize.Line,
+	"text":  http.StatusText,
+}).Parse(pageHTML))
+
+// contentSecurityPolicy prevents the page from loading resources and running scripts.
+var contentSecurityPolicy = func() string {
+	sum := sha256.Sum256([]byte(pageCSS))
+	return "default-src 'none'; style-src 'sha256-" + base64.StdEncoding.EncodeToString(sum[:]) +
+		"'; img-src data:; form-action 'self'; base-uri 'none'; frame-ancestors 'self'"
+}()
+
+// InspectFunc checks the health of the table, as [doctor.Inspect] does.
+type InspectFunc func(ctx context.Context, db *gorm.DB) (*doctor.Report, error)
+
+type handler struct {
+	db      *gorm.DB
+	inspect InspectFunc
+}
+
+// New returns the page for the table of the plugin that is registered on db.
+func New(db *gorm.DB, inspect InspectFunc) http.Handler {
+	return handler{db: db, inspect: inspect}
+}
+
+func (h handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	if r.Method != http.MethodGet && r.Method != http.MethodHead {
+		w.Header().Set("Allow", "GET, HEAD")
+		http.Error(w, "This page only reads.", http.StatusMethodNotAllowed)
+		return
+	}
+
+	ctx := r.Context()
+	p := &page{
+		db:      h.db.WithContext(ctx),
+		inspect: h.inspect,
+		Styles:  template.CSS(pageCSS), //nolint:gosec // The style sheet is embedded.
+		Now:     time.Now(),
+	}
+	err := p.load(ctx, r.URL.Query())
+	switch {
+	case errors.Is(err, store.ErrNotImplemented):
+		http.Error(w, "This page needs PostgreSQL.", http.StatusNotImplemented)
+	case err != nil:
+		h.db.Logger.Error(ctx, "tickets: %v", err)
+		p.Problem = describeError(err)
+		h.render(ctx, w, http.StatusInternalServerError, p)
+	default:
+		h.render(ctx, w, http.StatusOK, p)
+	}
+}
+
+// describeError returns a message for the page. The text of the error belongs only in the log.
+func describeError(err error) string {
+	if errors.Is(err, idempotency.ErrSchema) {
+		return "The table of keys is missing, or not as the library needs it. Run the migrations: idempotency migrate up."
+	}
+	return "The database did not answer as it should. The log says why."
+}
+
+func (h handler) render(ctx context.Context, w http.ResponseWriter, status int, p *page) {
+	var body bytes.Buffer
+	if err := pageTemplate.Execute(&body, p); err != nil {
+		h.db.Logger.Error(ctx, "tickets: %v", err)
+		http.Error(w, http.StatusText(http.StatusInternalServerError), http.StatusInternalServerError)
+		return
+	}
+	header := w.Header()
+	header.Set("Content-Type", "text/html; charset=utf-8")
+	header.Set("Content-Security-Policy", contentSecurityPolicy)
+	header.Set("X-Content-Type-Options", "nosniff")
+	header.Set("Referrer-Policy", "same-origin") // The URLs contain event IDs.
+	header.Set("Cache-Control", "no-store")
+	w.WriteHeader(status)
+	_, _ = w.Write(body.Bytes())
+}
