@@ -41,16 +41,24 @@ func (s Syntax) IsSavepoint(query string) bool {
 	return savepoint && !l.broken
 }
 
-// ParseSavepoint takes a statement about a savepoint apart: its verb is SAVEPOINT, RELEASE or ROLLBACK.
+// The verbs that ParseSavepoint returns.
+const (
+	VerbSavepoint = "SAVEPOINT"
+	VerbRelease   = "RELEASE"
+	VerbRollback  = "ROLLBACK"
+)
+
+// ParseSavepoint returns the verb of a savepoint statement and the savepoint's name. ok is false unless query consists
+// of exactly one such statement.
 func (s Syntax) ParseSavepoint(query string) (verb, name string, ok bool) {
 	l := s.lexer(query)
 	verb = strings.ToUpper(l.next().text)
 	switch verb {
-	case "SAVEPOINT":
+	case VerbSavepoint:
 		name = l.next().folded()
-	case "RELEASE":
+	case VerbRelease:
 		name = l.savepoint(l.next())
-	case "ROLLBACK":
+	case VerbRollback:
 		if !l.rollsBackTo() {
 			return "", "", false
 		}

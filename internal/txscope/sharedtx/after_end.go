@@ -12,7 +12,7 @@ import (
 func (t *Transaction) AfterEnd(fn func()) error {
 	ctx, cancel := context.WithTimeout(context.Background(), internalTimeout)
 	defer cancel()
-	if err := t.lock(ctx); err != nil { // Calls of sqltx must not be concurrent.
+	if err := t.lock(ctx); err != nil { // Calls to sqltx must not be concurrent.
 		return err
 	}
 	defer t.unlock()

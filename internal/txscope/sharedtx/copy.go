@@ -7,60 +7,83 @@ import (
 	"database/sql/driver"
 	"errors"
 	"sync"
+
+	"gorm.io/gorm"
 )
 
-// copyIn is lib/pq's COPY: a prepared statement that takes a row each time that it is run, and ends without one. The
-// rows are kept until then, since the connection takes no other statement in the middle of a COPY.
+// errCopyPending fails a handler that has passed rows to a COPY without sending them.
+var errCopyPending = errors.New("idempotency: a COPY has not ended: run its statement once without values, before the handler returns")
+
+// copyIn supports lib/pq's COPY, a prepared statement that is executed once per row and then once without arguments. It
+// buffers the rows until that last call, because the connection accepts no other statement during a COPY.
 type copyIn struct {
 	stmt
 
-	rows     [][]any
+	rows [][]any
+	// markSent is the result of trackCopy. It is set when the first row is buffered.
 	markSent func()
 }
 
-// CheckNamedValue copies a value: the caller may use its memory for the next row.
-func (*copyIn) CheckNamedValue(arg *driver.NamedValue) (err error) {
-	arg.Value, err = driver.DefaultParameterConverter.ConvertValue(arg.Value)
-	if shared, ok := arg.Value.([]byte); ok {
-		arg.Value = bytes.Clone(shared)
+// CheckNamedValue implements driver.NamedValueChecker. It copies the value, because the caller may reuse its memory for
+// the next row.
+func (*copyIn) CheckNamedValue(arg *driver.NamedValue) error {
+	value, err := driver.DefaultParameterConverter.ConvertValue(arg.Value)
+	if err != nil {
+		return err
 	}
-	return err
+	if data, ok := value.([]byte); ok {
+		value = bytes.Clone(data)
+	}
+	arg.Value = value
+	return nil
 }
 
-func (s *copyIn) ExecContext(ctx context.Context, args []driver.NamedValue) (result driver.Result, err error) {
-	if len(args) > 0 {
-		if s.rows = append(s.rows, sqlArgs(args)); len(s.rows) == 1 {
-			s.markSent = s.conn.trackCopy()
-		}
-		return driver.RowsAffected(0), nil
+// ExecContext implements driver.StmtExecContext. It buffers args as a row or, if there are none, sends all rows.
+func (s *copyIn) ExecContext(ctx context.Context, args []driver.NamedValue) (driver.Result, error) {
+	if len(args) == 0 {
+		return s.flush(ctx)
 	}
-	rows := s.rows
-	if s.rows = nil; len(rows) > 0 {
+	if len(s.rows) == 0 {
+		s.markSent = s.conn.trackCopy()
+	}
+	s.rows = append(s.rows, sqlArgs(args))
+	return driver.RowsAffected(0), nil
+}
+
+// flush runs the entire COPY as one statement.
+func (s *copyIn) flush(ctx context.Context) (driver.Result, error) {
+	buffered := s.rows
+	s.rows = nil
+	if len(buffered) > 0 {
 		s.markSent()
 	}
-	err = s.conn.run(ctx, s.query, func(p *Subtx, _ bool) (err error) {
-		prepared, err := p.t.Conn.PrepareContext(ctx, s.query)
-		if err != nil {
-			return err
-		}
-		defer func() { err = errors.Join(err, prepared.Close()) }()
-		for _, row := range append(rows, nil) {
-			if result, err = prepared.ExecContext(ctx, row...); err != nil {
-				return err
-			}
-		}
-		return nil
+	var result driver.Result
+	err := s.conn.run(ctx, s.query, func(sub *Subtx, _ access) (err error) {
+		result, err = sendCopy(ctx, sub.t.Conn, s.query, buffered)
+		return err
 	})
 	return result, err
 }
 
-// trackCopy keeps the handler from succeeding until a COPY has ended, or its transaction is undone.
-func (c *conn) trackCopy() (ended func()) {
-	c.subtx.t.pendingCopies.Add(1)
-	ended = sync.OnceFunc(func() { c.subtx.t.pendingCopies.Add(-1) })
-	cmp.Or(c.begun, c.subtx).OnRollback(ended)
-	return ended
+func sendCopy(ctx context.Context, tx gorm.ConnPool, query string, rows [][]any) (_ driver.Result, err error) {
+	prepared, err := tx.PrepareContext(ctx, query)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, prepared.Close()) }()
+	for _, row := range rows {
+		if _, err := prepared.ExecContext(ctx, row...); err != nil {
+			return nil, err
+		}
+	}
+	return prepared.ExecContext(ctx)
 }
 
-// errCopying: rows were given to a COPY, and never sent.
-var errCopyPending = errors.New("idempotency: a COPY has not ended: run its statement once without values, before the handler returns")
+// trackCopy makes the handler fail unless markSent is called or the COPY's transaction is rolled back.
+func (c *conn) trackCopy() (markSent func()) {
+	t := c.subtx.t
+	t.pendingCopies.Add(1)
+	markSent = sync.OnceFunc(func() { t.pendingCopies.Add(-1) })
+	cmp.Or(c.begun, c.subtx).OnRollback(markSent)
+	return markSent
+}

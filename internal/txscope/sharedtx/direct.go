@@ -6,56 +6,80 @@ import (
 	"time"
 )
 
-// directStatements are the statements on the handler's own handle. They run past this package, at full speed, until somebody else
-// uses the transaction; those that are on their way at that moment are accounted for here.
+const (
+	// directGracePeriod is longer than GORM needs to get from its callbacks to sending a statement.
+	directGracePeriod = 5 * time.Millisecond
+
+	// directPollInterval is how often awaitDirect checks whether the direct statements have finished.
+	directPollInterval = 100 * time.Microsecond
+)
+
+// directStatements tracks the statements on the handler's own handle. For speed, they bypass the driver until the
+// transaction becomes shared, and some may still be running at that moment.
 type directStatements struct {
 	running atomic.Int32
-	wrote   atomic.Bool // since somebody else has used the transaction
+	// wrote is set when a direct statement has written in a shared transaction, until savepoints has recorded that.
+	wrote atomic.Bool
 }
 
-// Shared reports whether others than the handler's own handle have used the transaction.
+// Shared reports whether a handle other than the handler's own has used the transaction.
 func (t *Transaction) Shared() bool { return t.shared.Load() }
 
-// BeginDirect is called right before a statement on the handler's own handle is sent, and reports whether the statement
-// goes straight to the connection: if it has to, or if nobody shares the transaction. Else it belongs on [Part.Tx].
-func (t *Transaction) BeginDirect(hasTo bool) bool {
-	if !hasTo && t.shared.Load() {
+// BeginDirect must be called just before a statement is sent on the handler's own handle. It reports whether the
+// statement goes directly to the connection, which it does if force is set or the transaction is not shared. The caller
+// must then call EndDirect. Otherwise it must send the statement through [Subtx.Tx].
+func (t *Transaction) BeginDirect(force bool) bool {
+	if force {
+		t.direct.running.Add(1)
+		return true
+	}
+	if t.shared.Load() {
 		return false
 	}
-	first := t.direct.running.Add(1) == 1
-	if !hasTo && (t.shared.Load() || !first) { // since a moment ago, or another goroutine is at work on the same handle
+	handleInUse := t.direct.running.Add(1) > 1 // Another goroutine is using the same handle.
+	becameShared := t.shared.Load()
+	if handleInUse || becameShared {
 		t.direct.running.Add(-1)
 		return false
 	}
 	return true
 }
 
-// EndDirect is called right after a statement that went straight to the connection.
+// EndDirect must be called just after a direct statement, with its error. wrote reports that the statement may have
+// written while the transaction was shared.
 func (t *Transaction) EndDirect(wrote bool, err error) {
 	if wrote {
 		t.direct.wrote.Store(true)
 	}
 	t.direct.running.Add(-1)
-	if err != nil && !t.Dialect.ErrorAbortsTx() && t.Shared() && t.lock(context.Background()) == nil {
-		defer t.unlock()
-		t.checkAfterStatementRollback(&t.root, err)
+
+	mayHaveEndedTx := err != nil && !t.Dialect.ErrorAbortsTx()
+	if !mayHaveEndedTx || !t.Shared() {
+		return
 	}
+	if lockErr := t.lock(context.Background()); lockErr != nil {
+		return // The transaction already rejects further statements.
+	}
+	defer t.unlock()
+	t.recoverWithoutAbort(&t.root, err)
 }
 
-// directGracePeriod is longer than GORM takes from its callbacks to sending a statement.
-const directGracePeriod = 5 * time.Millisecond
-
-// awaitDirect lets those end that were on their way when others began to use the transaction: pgx spoils rows that are
-// being read when more is sent. If the connection answers after a moment, this call comes from a plugin's callback, in
-// the middle of such a statement.
+// awaitDirect waits for the direct statements that were running when the transaction became shared. pgx corrupts rows
+// that are being read if another statement is sent.
+//
+// The caller may be a plugin's callback in the middle of such a statement, which would then never finish. awaitDirect
+// assumes that, and returns, if the connection responds after directGracePeriod.
 func (t *Transaction) awaitDirect(ctx context.Context) {
-	for began := time.Now(); t.direct.running.Load() > 0; time.Sleep(directGracePeriod / 50) {
-		if time.Since(began) < directGracePeriod {
-			continue
+	started := time.Now()
+	for t.direct.running.Load() > 0 {
+		if time.Since(started) >= directGracePeriod {
+			if t.responds(ctx) {
+				return
+			}
+			if ctx.Err() != nil || time.Since(started) > internalTimeout {
+				return
+			}
 		}
-		_, err := t.Conn.ExecContext(ctx, "SELECT 1")
-		if err == nil || t.Dialect.IsFromServer(err) || ctx.Err() != nil || time.Since(began) > internalTimeout {
-			return
-		}
+		time.Sleep(directPollInterval)
 	}
 }

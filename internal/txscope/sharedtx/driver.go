@@ -6,8 +6,6 @@ import (
 	"database/sql/driver"
 	"errors"
 	"fmt"
-	"slices"
-	"strings"
 
 	"gorm.io/gorm"
 
@@ -15,145 +13,74 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 )
 
-// connector makes connections that are a part of the transaction. It is their driver too, by which they are recognised.
+// connector opens connections that lead to a subtransaction. It is also their driver.Driver, which is how SubtxOf
+// recognises the pool.
 type connector struct{ subtx *Subtx }
 
 func (c connector) Connect(context.Context) (driver.Conn, error) { return &conn{subtx: c.subtx}, nil }
 func (c connector) Driver() driver.Driver                        { return c }
 func (c connector) Open(string) (driver.Conn, error)             { return &conn{subtx: c.subtx}, nil }
 
-// SubtxOf is the part that a connection stands for: one of [Part.DB], or a transaction on that. It is nil for any other.
-func SubtxOf(conn gorm.ConnPool) *Subtx {
-	tx, begun := conn.(*sql.Tx)
-	db, _ := conn.(*sql.DB)
-	if begun && tx != nil {
-		db, _ = (&gorm.DB{Config: &gorm.Config{ConnPool: tx}}).DB() // GORM finds the pool of a *sql.Tx
+// SubtxOf returns the subtransaction that handle leads to, if handle is a [Subtx.DB] or a transaction on one. It returns
+// nil for any other handle.
+func SubtxOf(handle gorm.ConnPool) *Subtx {
+	switch handle := handle.(type) {
+	case *sql.DB:
+		return subtxOfPool(handle)
+	case *sql.Tx:
+		return subtxOfTx(handle)
+	default:
+		return nil
 	}
+}
+
+func subtxOfPool(db *sql.DB) *Subtx {
 	if db == nil {
 		return nil
 	}
-	pool, ours := db.Driver().(connector)
-	if !ours || !begun {
-		return pool.subtx
-	}
-	asked := subtxProbe(pool) // the answer where the transaction has ended
-	_, _ = tx.ExecContext(context.Background(), "", &asked)
-	return asked.subtx
-}
-
-// subtxProbe is an argument that the driver answers, instead of sending a statement.
-type subtxProbe struct{ subtx *Subtx }
-
-// conn is a connection of the pool: the transaction, as one user sees it.
-type conn struct {
-	subtx *Subtx // whose pool this is
-	begun *Subtx // the transaction that was begun on this connection, if one was
-}
-
-func (c *conn) Close() error              { return nil }
-func (c *conn) Begin() (driver.Tx, error) { return c.BeginTx(context.Background(), driver.TxOptions{}) }
-
-// CheckNamedValue leaves all values to the driver underneath.
-func (c *conn) CheckNamedValue(*driver.NamedValue) error { return nil }
-
-// BeginTx sends nothing: the first statement that writes sets a savepoint.
-func (c *conn) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, error) {
-	t := c.subtx.t
-	p, known := ctx.Value(subtxKey{}).(*Subtx)
-	switch {
-	case !known:
-		p = &Subtx{Owner: c.subtx.Owner, SkipLabels: c.subtx.SkipLabels, t: t, parent: c.subtx, viaOtherHandle: true, ctx: ctx, readOnly: opts.ReadOnly}
-	case p == c.subtx:
-		c.begun = p
-		return handlerTx{p}, nil
-	}
-	if err := t.lock(ctx); err != nil {
-		return nil, err
-	}
-	defer t.unlock()
-	if c.subtx.Owner == nil && !t.Dialect.ErrorAbortsTx() && t.endedOnServer() { // nobody has seen the errors of a caller's own statements
-		t.markRollbackOnly("an error before the call has ended it", nil)
-		return nil, t.RollbackCause()
-	}
-	if err := t.checkIsolation(ctx, sql.IsolationLevel(opts.Isolation)); err != nil {
-		return nil, err
-	}
-	p.goroutine = GoroutineID()
-	t.open = append(t.open, p)
-	c.begun = p
-	if !known {
-		p.Enter(ctx)
-	}
-	return nestedTx{c}, nil
-}
-
-// checkIsolation refuses an isolation level that the transaction around does not have.
-func (t *Transaction) checkIsolation(ctx context.Context, level sql.IsolationLevel) error {
-	if level == sql.LevelDefault || t.Dialect.IsolationQuery() == "" {
+	c, ok := db.Driver().(connector)
+	if !ok {
 		return nil
 	}
-	var err error
-	has := strings.ToLower(t.Isolation.String())
-	if t.Isolation == sql.LevelDefault {
-		err = t.Conn.QueryRowContext(ctx, t.Dialect.IsolationQuery()).Scan(&has)
-	}
-	if err == nil && !strings.EqualFold(has, level.String()) {
-		err = fmt.Errorf("idempotency: a transaction inside a handler has the handler's isolation level, %s, and not %v: see Config.Isolation and WithTxOptions", has, level)
-		t.markRollbackOnly("a transaction was refused", err)
-	}
-	return err
+	return c.subtx
 }
 
-// nestedTx is one inside the transaction.
-type nestedTx struct{ conn *conn }
-
-func (tx nestedTx) Commit() error { return tx.end((*Subtx).commit) }
-
-func (tx nestedTx) Rollback() error {
-	return tx.end(func(p *Subtx) error { p.rollback(); return p.t.RollbackCause() })
+func subtxOfTx(tx *sql.Tx) *Subtx {
+	if tx == nil {
+		return nil
+	}
+	db, _ := (&gorm.DB{Config: &gorm.Config{ConnPool: tx}}).DB() // GORM can find the pool of a *sql.Tx.
+	poolSubtx := subtxOfPool(db)
+	if poolSubtx == nil {
+		return nil
+	}
+	// If tx has ended, the probe does not reach the driver and keeps the pool's subtransaction.
+	probe := subtxProbe{subtx: poolSubtx}
+	_, _ = tx.ExecContext(context.Background(), "", &probe)
+	return probe.subtx
 }
 
-func (tx nestedTx) end(how func(*Subtx) error) error {
-	p := tx.conn.begun
-	tx.conn.begun = nil
-	if !p.isHandler {
-		p.Leave()
-		p.Finish(nil)
-		defer p.Close() // After the connection is given back: Close waits for p's running statements.
-	}
-	t := p.t
-	if err := t.lock(context.Background()); err != nil {
-		return err
-	}
-	defer t.unlock()
-	if !slices.Contains(t.open, p) {
-		return sql.ErrTxDone // its context has ended, and the transaction with it
-	}
-	err := how(p)
-	if !p.isHandler || t.RollbackCause() != nil {
-		return err
-	}
-	return errors.Join(err, t.releaseUnowned(context.Background())) // a batch of calls must not pile up savepoints
+// subtxProbe is a special argument for ExecContext. Instead of sending a statement, the driver stores the connection's
+// open transaction in it.
+type subtxProbe struct{ subtx *Subtx }
+
+// conn is a connection of a subtransaction's pool: one user's view of the shared transaction.
+type conn struct {
+	// subtx is the subtransaction that the pool belongs to.
+	subtx *Subtx
+	// begun is the transaction that is open on this connection, or nil.
+	begun *Subtx
 }
 
-// handlerTx is a part's own transaction, which ends with the handler.
-type handlerTx struct{ subtx *Subtx }
+// Close implements driver.Conn.
+func (c *conn) Close() error { return nil }
 
-func (tx handlerTx) Commit() error { return tx.Rollback() }
+// CheckNamedValue implements driver.NamedValueChecker. It leaves all conversions to the underlying driver.
+func (c *conn) CheckNamedValue(*driver.NamedValue) error { return nil }
 
-func (tx handlerTx) Rollback() error {
-	p := tx.subtx
-	p.t.mu.Lock()
-	defer p.t.mu.Unlock()
-	if p.tx == nil {
-		return nil // the handler has returned
-	}
-	p.t.markRollbackOnly("the handler has committed or rolled back its own transaction, which ends when the handler returns", nil)
-	return p.t.RollbackCause()
-}
-
-// Prepare implements driver.Conn. Nothing is prepared: the driver underneath has its own way with statements. GORM's
-// cache would keep the statement for others, who could not use it.
+// Prepare implements driver.Conn. It prepares nothing on the server, and leaves that to the underlying driver.
+//
+// It rejects statements for GORM's prepared statement cache, which would hand them to callers outside the transaction.
 func (c *conn) Prepare(query string) (driver.Stmt, error) {
 	if gormconn.CachesStatement() {
 		err := errors.New("idempotency: " + gormconn.ReasonBypassesTx)
@@ -166,8 +93,10 @@ func (c *conn) Prepare(query string) (driver.Stmt, error) {
 	return stmt{conn: c, query: query}, nil
 }
 
+// stmt is a prepared statement that sends its text again on each execution.
 type stmt struct {
-	driver.Stmt // nil: its Exec and Query are for callers that have no contexts
+	// Stmt is nil. It supplies Exec and Query, which database/sql does not call when the context variants exist.
+	driver.Stmt
 
 	conn  *conn
 	query string
@@ -185,46 +114,46 @@ func (s stmt) QueryContext(ctx context.Context, args []driver.NamedValue) (drive
 }
 
 // ExecContext implements driver.ExecerContext.
-func (c *conn) ExecContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
-	if len(args) == 1 {
-		if asked, ok := args[0].Value.(*subtxProbe); ok {
-			asked.subtx = c.begun
+func (c *conn) ExecContext(ctx context.Context, query string, namedArgs []driver.NamedValue) (driver.Result, error) {
+	if len(namedArgs) == 1 {
+		if probe, ok := namedArgs[0].Value.(*subtxProbe); ok {
+			probe.subtx = c.begun
 			return driver.ResultNoRows, nil
 		}
 	}
-	var result sql.Result = driver.RowsAffected(0) // of a savepoint
-	arguments := sqlArgs(args)
-	ctx, done := c.supervise(ctx, query, arguments)
-	err := c.run(ctx, query, func(p *Subtx, reads bool) (err error) {
-		result, err = p.t.Conn.ExecContext(ctx, query, arguments...)
+	args := sqlArgs(namedArgs)
+	ctx, done := c.supervise(ctx, query, args)
+	var result sql.Result = driver.RowsAffected(0) // This is the result of a savepoint statement.
+	err := c.run(ctx, query, func(sub *Subtx, _ access) (err error) {
+		result, err = sub.t.Conn.ExecContext(ctx, query, args...)
 		return err
 	})
 	done(err)
 	return result, err
 }
 
-// QueryContext implements driver.QueryerContext. What a statement that writes returns is read at once: only then is it
-// known to have succeeded.
-func (c *conn) QueryContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
-	arguments := sqlArgs(args)
-	ctx, done := c.supervise(ctx, query, arguments)
-	answer := &rows{}
+// QueryContext implements driver.QueryerContext. The rows of a read are streamed. Those of a write are buffered
+// immediately, because only then is the write known to have succeeded.
+func (c *conn) QueryContext(ctx context.Context, query string, namedArgs []driver.NamedValue) (driver.Rows, error) {
+	args := sqlArgs(namedArgs)
+	ctx, done := c.supervise(ctx, query, args)
+	result := &rows{}
 	streaming := false
-	err := c.run(ctx, query, func(p *Subtx, reads bool) error {
-		found, err := p.t.Conn.QueryContext(ctx, c.queryToSend(query), arguments...)
+	err := c.run(ctx, query, func(sub *Subtx, mode access) error {
+		source, err := sub.t.Conn.QueryContext(ctx, c.queryToSend(query), args...)
 		if err != nil {
 			return err
 		}
-		if err := answer.open(p, found); err != nil {
+		if err := result.open(sub, source); err != nil {
 			return err
 		}
-		if reads {
-			streaming = true
-			answer.done = done
-			p.t.streaming = answer
-			return nil
+		if mode == writeAccess {
+			return result.bufferAll()
 		}
-		return answer.bufferAll()
+		streaming = true
+		result.done = done
+		sub.t.streaming = result
+		return nil
 	})
 	if !streaming {
 		done(err)
@@ -232,56 +161,73 @@ func (c *conn) QueryContext(ctx context.Context, query string, args []driver.Nam
 	if err != nil {
 		return nil, err
 	}
-	return answer, nil
+	return result, nil
 }
 
-// run runs a statement in the transaction of this connection, or as a part of its own.
-func (c *conn) run(ctx context.Context, query string, send func(p *Subtx, reads bool) error) error {
-	p := c.begun
-	if p == nil {
-		p = &Subtx{Owner: c.subtx.Owner, t: c.subtx.t, parent: c.subtx, viaOtherHandle: true, isStatement: true}
+// run runs query in the connection's open transaction or, if there is none, as a subtransaction of its own. It calls
+// send with the connection lock held, unless it rejects the query or handles it as a savepoint statement.
+func (c *conn) run(ctx context.Context, query string, send func(sub *Subtx, mode access) error) error {
+	sub := c.begun
+	if sub == nil {
+		sub = &Subtx{Owner: c.subtx.Owner, t: c.subtx.t, parent: c.subtx, viaOtherHandle: true, isStatement: true}
 	}
-	t := p.t
+	t := sub.t
 	if err := t.lock(ctx); err != nil {
 		return err
 	}
-	verb, name, savepoint := t.Dialect.Syntax().ParseSavepoint(query)
-	reads := savepoint || t.Dialect.Syntax().ChangesNothing(query)
-	if !reads || !savepoint && t.treatsReadAsLock(p) {
-		if err := t.acquireWriteAccess(ctx, p, query); err != nil {
+	defer t.unlock()
+
+	syntax := t.Dialect.Syntax()
+	verb, label, isSavepoint := syntax.ParseSavepoint(query)
+	if isSavepoint && !sub.isStatement {
+		return sub.execSavepoint(ctx, verb, label)
+	}
+	mode := writeAccess
+	if isSavepoint || syntax.ChangesNothing(query) {
+		mode = readAccess
+	}
+
+	if mode == writeAccess || t.treatsReadAsLock(sub) {
+		if err := t.acquireWriteAccess(ctx, sub, query); err != nil {
 			return err
 		}
 	}
-	defer t.unlock()
-	if savepoint && !p.isStatement {
-		return p.execSavepoint(ctx, verb, name)
-	}
-	if word, ends := t.Dialect.TxControl(query); ends {
-		err := fmt.Errorf("idempotency: %s inside a handler, whose transaction ends when it returns", word)
-		t.markRollbackOnly("a statement was refused", err)
+	if err := sub.checkAllowed(query, mode); err != nil {
 		return err
 	}
-	if p.readOnly && !t.Dialect.Syntax().IsRead(query) {
-		return errors.New("idempotency: a write in a transaction that was begun as read-only")
-	}
-	if !reads {
-		if err := p.rejectIfLate(query); err != nil {
-			return err
-		}
-	}
-	err := t.run(ctx, p, reads, func() error { return send(p, reads) })
-	if p.isStatement {
-		t.savepoints.disown(p)
+	err := t.runStatement(ctx, sub, mode, func() error { return send(sub, mode) })
+	if sub.isStatement {
+		t.savepoints.disown(sub)
 	}
 	return err
 }
 
-func sqlArgs(args []driver.NamedValue) []any {
-	values := make([]any, len(args))
-	for i, arg := range args {
-		if values[i] = arg.Value; arg.Name != "" {
-			values[i] = sql.Named(arg.Name, arg.Value)
+// checkAllowed returns an error if query must not run in s.
+func (s *Subtx) checkAllowed(query string, mode access) error {
+	t := s.t
+	if keyword, found := t.Dialect.TxControl(query); found {
+		err := fmt.Errorf("idempotency: %s inside a handler, whose transaction ends when it returns", keyword)
+		t.markRollbackOnly("a statement was refused", err)
+		return err
+	}
+	if s.readOnly && !t.Dialect.Syntax().IsRead(query) {
+		return errors.New("idempotency: a write in a transaction that was begun as read-only")
+	}
+	if mode == writeAccess {
+		return s.rejectIfLate(query)
+	}
+	return nil
+}
+
+// sqlArgs converts a driver's arguments back to those of database/sql.
+func sqlArgs(namedArgs []driver.NamedValue) []any {
+	args := make([]any, len(namedArgs))
+	for i, arg := range namedArgs {
+		if arg.Name == "" {
+			args[i] = arg.Value
+		} else {
+			args[i] = sql.Named(arg.Name, arg.Value)
 		}
 	}
-	return values
+	return args
 }

@@ -11,15 +11,15 @@ import (
 // send receives the underlying transaction. No other goroutine's statement runs in between, and send can still clean up
 // after an error that has ended the transaction on the server.
 func Exclusive(ctx context.Context, tx gorm.ConnPool, query string, args []any, send func(context.Context, gorm.ConnPool) error) error {
-	part := SubtxOf(tx)
-	if part == nil {
+	sub := SubtxOf(tx)
+	if sub == nil {
 		return send(ctx, tx)
 	}
-	c := conn{subtx: part, begun: part}
+	c := conn{subtx: sub, begun: sub}
 	ctx, done := c.supervise(ctx, query, args)
-	err := c.run(ctx, query, func(*Subtx, bool) error {
-		part.t.savepoints.recordWrite(part) // A sequence that fails may have run in part.
-		return send(ctx, part.t.Conn)
+	err := c.run(ctx, query, func(*Subtx, access) error {
+		sub.t.savepoints.recordWrite(sub) // A sequence that fails may have run partially.
+		return send(ctx, sub.t.Conn)
 	})
 	done(err)
 	return err

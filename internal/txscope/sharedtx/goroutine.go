@@ -2,118 +2,140 @@ package sharedtx
 
 import (
 	"context"
+	"runtime"
 	"runtime/pprof"
+	"strconv"
+	"strings"
 	"sync"
 	"unsafe"
 )
 
-// A goroutine is in the part that it has begun, or that it was started in. The runtime hands a goroutine's profiler
-// labels on to those that it starts, and each part that a goroutine enters is a set of labels of its own: the address
-// says which one.
+// A goroutine is "in" the subtransaction that it has entered, or that its creator was in when it was started. This is
+// tracked with profiler labels, which the runtime passes on to new goroutines. Enter allocates a new label set for each
+// subtransaction, so the address of the set identifies the subtransaction.
 
-// goroutines knows the parts by the labels of the goroutines in them.
+// goroutines maps the address of a label set to the subtransaction of the goroutines that have it.
 var goroutines = struct {
-	mu    sync.RWMutex
-	parts map[unsafe.Pointer]*Subtx
-}{parts: make(map[unsafe.Pointer]*Subtx)}
+	mu       sync.RWMutex
+	byLabels map[unsafe.Pointer]*Subtx
+}{byLabels: make(map[unsafe.Pointer]*Subtx)}
 
-// profileLabel is what profiles show.
+// profileLabel is the label that appears in profiles.
 var profileLabel = pprof.Labels("idempotency", "handler")
 
-// Current is the part that this goroutine is in, or nil.
+// GoroutineID returns the ID of the calling goroutine.
+func GoroutineID() int {
+	var buffer [32]byte
+	length := runtime.Stack(buffer[:], false) // The trace starts with "goroutine 123 [running]:".
+	_, rest, _ := strings.Cut(string(buffer[:length]), " ")
+	digits, _, _ := strings.Cut(rest, " ")
+	id, _ := strconv.Atoi(digits)
+	return id
+}
+
+// Current returns the subtransaction that the calling goroutine is in, or nil.
 func Current() *Subtx {
 	labels := goroutineLabels()
 	if labels == nil {
 		return nil
 	}
 	goroutines.mu.RLock()
-	p := goroutines.parts[labels]
+	sub := goroutines.byLabels[labels]
 	goroutines.mu.RUnlock()
-	return p.orRunningOuter()
+	return sub.orRunningOuter()
 }
 
-// orRunningOuter returns p, or if that has ended the nearest part that was entered before and has not. Both may be nil.
-func (p *Subtx) orRunningOuter() *Subtx {
-	for p != nil && p.ended.Load() {
-		p = p.outer
+// orRunningOuter returns s or, if s has ended, the nearest outer subtransaction that has not. Both may be nil.
+func (s *Subtx) orRunningOuter() *Subtx {
+	for s != nil && s.ended.Load() {
+		s = s.outer
 	}
-	return p
+	return s
 }
 
-// entered reports whether a goroutine that is in p is in other too.
-func (p *Subtx) entered(other *Subtx) bool {
-	return p != nil && (p == other || p.outer.entered(other))
+// entered reports whether a goroutine that is in s is also in other. s may be nil.
+func (s *Subtx) entered(other *Subtx) bool {
+	for ; s != nil; s = s.outer {
+		if s == other {
+			return true
+		}
+	}
+	return false
 }
 
-// Enter puts this goroutine into p, and all that it starts until it leaves. Whoever goes back to the labels of the
-// context stays in p.
-func (p *Subtx) Enter(ctx context.Context) context.Context {
-	if p.SkipLabels {
+// Enter puts the calling goroutine in s, along with the goroutines that it starts before it calls Leave. The returned
+// context has the same labels, so code that restores its labels from that context stays in s.
+func (s *Subtx) Enter(ctx context.Context) context.Context {
+	if s.SkipLabels {
 		return ctx
 	}
-	p.previousLabels = goroutineLabels()
-	if outer := Current(); outer != nil && outer.t == p.t {
-		p.outer = outer
+	s.previousLabels = goroutineLabels()
+	if outer := Current(); outer != nil && outer.t == s.t {
+		s.outer = outer
 	}
 	ctx = pprof.WithLabels(ctx, profileLabel)
 	pprof.SetGoroutineLabels(ctx)
-	p.labels = goroutineLabels()
-	if p.labels == nil {
-		return ctx
+	s.labels = goroutineLabels()
+	if s.labels == nil {
+		return ctx // The compiler is not supported. See labels_other.go.
 	}
+
 	goroutines.mu.Lock()
 	defer goroutines.mu.Unlock()
-	goroutines.parts[p.labels] = p
-	for outer := p.outer; outer != nil; outer = outer.outer {
-		outer.innerLabels = append(outer.innerLabels, p.labels)
+	goroutines.byLabels[s.labels] = s
+	for outer := s.outer; outer != nil; outer = outer.outer {
+		outer.innerLabels = append(outer.innerLabels, s.labels)
 	}
 	return ctx
 }
 
-// Leave gives this goroutine back the labels that it had.
-func (p *Subtx) Leave() {
-	if Current().entered(p) {
-		setGoroutineLabels(p.loadPreviousLabels())
+// Leave restores the labels that preceded Enter, if the calling goroutine is in s.
+func (s *Subtx) Leave() {
+	if Current().entered(s) {
+		setGoroutineLabels(s.loadPreviousLabels())
 	}
 }
 
-func (p *Subtx) loadPreviousLabels() unsafe.Pointer {
+// loadPreviousLabels reads previousLabels, which Detach may change concurrently.
+func (s *Subtx) loadPreviousLabels() unsafe.Pointer {
 	goroutines.mu.RLock()
 	defer goroutines.mu.RUnlock()
-	return p.previousLabels
+	return s.previousLabels
 }
 
-// Suspend takes this goroutine out of all parts, until it calls back.
-func Suspend() (back func()) {
-	before := goroutineLabels()
+// Suspend takes the calling goroutine out of all subtransactions until it calls resume.
+func Suspend() (resume func()) {
+	labels := goroutineLabels()
 	setGoroutineLabels(nil)
-	return func() { setGoroutineLabels(before) }
+	return func() { setGoroutineLabels(labels) }
 }
 
-// Finish leaves the goroutines in p to the part that was entered before, or on their own. If p was rolled back, by is
-// not nil, and they become orphans.
-func (p *Subtx) Finish(by any) {
-	if p.labels == nil {
-		p.ended.Store(true)
+// Finish marks s as ended. The goroutines that are still in s move to the outer subtransaction, if there is one.
+//
+// orphanCause must be non-nil if s was rolled back. The goroutines then become orphans, and [Orphan] returns it.
+func (s *Subtx) Finish(orphanCause any) {
+	if s.labels == nil {
+		s.ended.Store(true)
 		return
 	}
 	goroutines.mu.Lock()
 	defer goroutines.mu.Unlock()
-	inner := p.innerLabels
-	p.innerLabels = nil
-	if by != nil {
-		orphans.add(p.labels, by)
-		for _, labels := range inner {
-			orphans.add(labels, by)
+	innerLabels := s.innerLabels
+	s.innerLabels = nil
+	if orphanCause != nil {
+		orphans.add(s.labels, orphanCause)
+		for _, labels := range innerLabels {
+			orphans.add(labels, orphanCause)
 		}
 	}
-	p.ended.Store(true) // Only now, so that no goroutine leaves p before it is an orphan.
-	if p.outer != nil {
-		goroutines.parts[p.labels] = p.outer
+	s.ended.Store(true) // This comes second, so that no goroutine leaves s before it is an orphan.
+
+	if s.outer != nil {
+		goroutines.byLabels[s.labels] = s.outer
 		return
 	}
-	delete(goroutines.parts, p.labels)
-	for _, labels := range inner {
-		delete(goroutines.parts, labels)
+	delete(goroutines.byLabels, s.labels)
+	for _, labels := range innerLabels {
+		delete(goroutines.byLabels, labels)
 	}
 }

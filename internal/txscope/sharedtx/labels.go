@@ -4,8 +4,8 @@ package sharedtx
 
 import "unsafe"
 
-// The runtime keeps these two for others than itself: see go.dev/issue/67401. What is behind the pointer is not looked
-// at.
+// The runtime keeps these two functions available to external packages: see go.dev/issue/67401. This package only
+// compares the pointer, and never dereferences it.
 
 //go:linkname goroutineLabels runtime/pprof.runtime_getProfLabel
 func goroutineLabels() unsafe.Pointer

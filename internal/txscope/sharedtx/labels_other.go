@@ -4,7 +4,7 @@ package sharedtx
 
 import "unsafe"
 
-// Another compiler's runtime has no labels to compare: goroutines are not followed.
+// Other compilers' runtimes do not expose profiler labels, so goroutines are not tracked.
 
 func goroutineLabels() unsafe.Pointer { return nil }
 

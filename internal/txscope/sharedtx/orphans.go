@@ -8,87 +8,90 @@ import (
 	"weak"
 )
 
-// An orphan is a goroutine that was started in a part that has been rolled back. If that part was inside another, the
-// orphan is in the outer part from then on.
+// An orphan is a goroutine that was started in a subtransaction that has since been rolled back. If that was inside
+// another subtransaction, the orphan is in the outer one from then on.
 
-// orphans knows the labels of orphans, for as long as a goroutine has them.
 var orphans orphanRegistry
 
+// orphanRegistry holds the label sets of orphans for as long as any goroutine has them.
 type orphanRegistry struct {
-	count  atomic.Int32
-	causes sync.Map // by labels, as a weak.Pointer[byte]
+	count atomic.Int32
+	// causes maps a label set, as a weak.Pointer[byte], to the cause that Orphan returns.
+	causes sync.Map
 }
 
-// add keeps the first cause, which is that of the innermost part.
-func (f *orphanRegistry) add(labels unsafe.Pointer, by any) {
-	known := weak.Make((*byte)(labels))
-	if _, exists := f.causes.LoadOrStore(known, by); exists {
+// add registers a label set. The first cause is kept, which is that of the innermost subtransaction.
+func (r *orphanRegistry) add(labels unsafe.Pointer, cause any) {
+	key := weak.Make((*byte)(labels))
+	_, exists := r.causes.LoadOrStore(key, cause)
+	if exists {
 		return
 	}
-	f.count.Add(1)
-	runtime.AddCleanup((*byte)(labels), func(known weak.Pointer[byte]) {
-		f.causes.Delete(known)
-		f.count.Add(-1)
-	}, known)
+	r.count.Add(1)
+	runtime.AddCleanup((*byte)(labels), r.remove, key)
 }
 
-func (f *orphanRegistry) cause(labels unsafe.Pointer) any {
+func (r *orphanRegistry) remove(key weak.Pointer[byte]) {
+	r.causes.Delete(key)
+	r.count.Add(-1)
+}
+
+// cause returns the cause that was registered for a label set, or nil.
+func (r *orphanRegistry) cause(labels unsafe.Pointer) any {
 	if labels == nil {
 		return nil
 	}
-	by, _ := f.causes.Load(weak.Make((*byte)(labels)))
-	return by
+	cause, _ := r.causes.Load(weak.Make((*byte)(labels)))
+	return cause
 }
 
-// OrphanGoroutines makes orphans of the goroutines of a finished part, whose work has been rolled back since.
-func (p *Subtx) OrphanGoroutines(by any) {
-	if p.labels != nil {
-		orphans.add(p.labels, by)
+// OrphanGoroutines turns the goroutines of s into orphans. Use it if the work of s is rolled back after Finish.
+func (s *Subtx) OrphanGoroutines(cause any) {
+	if s.labels != nil {
+		orphans.add(s.labels, cause)
 	}
 }
 
-// HasOrphans reports whether there may be any.
+// HasOrphans reports whether any goroutine may be an orphan.
 func HasOrphans() bool { return orphans.count.Load() > 0 }
 
-// Orphan returns the argument of Finish if this goroutine is an orphan, or nil.
+// Orphan returns the cause that was passed to Finish or OrphanGoroutines if the calling goroutine is an orphan, and nil
+// otherwise.
 func Orphan() any {
 	if !HasOrphans() {
 		return nil
 	}
-	if by := orphans.cause(goroutineLabels()); by != nil {
-		return by
+	if cause := orphans.cause(goroutineLabels()); cause != nil {
+		return cause
 	}
-	// A transaction that an orphan begins in an outer part replaces the orphan's labels until it ends.
-	for p := Current(); p.isApplicationTransaction(); p = p.outer {
-		if by := orphans.cause(p.loadPreviousLabels()); by != nil {
-			return by
+	// A transaction that an orphan begins in an outer subtransaction replaces the orphan's labels until it ends.
+	for sub := Current(); sub.isApplicationTransaction(); sub = sub.outer {
+		if cause := orphans.cause(sub.loadPreviousLabels()); cause != nil {
+			return cause
 		}
 	}
 	return nil
 }
 
-// Detach makes an orphan an ordinary goroutine of the part that it is in, if it is in any.
+// Detach turns the calling orphan into an ordinary goroutine of its current subtransaction, if it has one.
 func Detach() {
-	here := Current()
-	setGoroutineLabels(here.labelsOrNil())
+	current := Current()
+	setGoroutineLabels(current.labelsOrNil())
+
+	// Keep Leave from restoring the orphan's labels when a transaction that the orphan began ends.
 	goroutines.mu.Lock()
 	defer goroutines.mu.Unlock()
-	for p := here; p.isApplicationTransaction(); p = p.outer {
-		if orphans.cause(p.previousLabels) != nil {
-			p.previousLabels = p.outer.orRunningOuter().labelsOrNil()
+	for sub := current; sub.isApplicationTransaction(); sub = sub.outer {
+		if orphans.cause(sub.previousLabels) != nil {
+			sub.previousLabels = sub.outer.orRunningOuter().labelsOrNil()
 		}
 	}
 }
 
-// isApplicationTransaction reports whether p is a transaction that a handler's code has begun. p may be nil.
-func (p *Subtx) isApplicationTransaction() bool {
-	return p != nil && p.parent != nil && !p.isHandler
-}
-
-// labelsOrNil returns the labels of the goroutines in p, which may be nil.
-func (p *Subtx) labelsOrNil() unsafe.Pointer {
-	if p == nil {
+// labelsOrNil returns the labels of the goroutines in s, or nil if s is nil.
+func (s *Subtx) labelsOrNil() unsafe.Pointer {
+	if s == nil {
 		return nil
 	}
-	return p.labels
+	return s.labels
 }

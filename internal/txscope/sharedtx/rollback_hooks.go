@@ -6,62 +6,79 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 )
 
-// logEntry is a savepoint on a part's own handle, or what to call if the part is undone from there on.
+// logEntry is an entry of a subtransaction's rollback log, which lists its savepoints and rollback hooks in order.
+// Exactly one field is set.
 type logEntry struct {
-	savepoint  string
+	// savepoint is the name of a savepoint that was created on the subtransaction's own handle.
+	savepoint string
+	// onRollback is called if the subtransaction is rolled back past this entry.
 	onRollback func()
 }
 
-// OnRollback has fn called if what p does at this moment is undone.
-func (p *Subtx) OnRollback(fn func()) { p.appendLog(logEntry{onRollback: fn}) }
+// fromBeginning is the savepoint name that stands for the beginning of a subtransaction.
+const fromBeginning = ""
 
-// HasSavepoints reports whether a part of what p does may be undone.
-func (p *Subtx) HasSavepoints() bool {
-	p.t.mu.Lock()
-	defer p.t.mu.Unlock()
-	return len(p.rollbackLog) > 0
+// OnRollback registers fn to be called if the work that s is doing now is rolled back.
+func (s *Subtx) OnRollback(fn func()) { s.appendLog(logEntry{onRollback: fn}) }
+
+// HasSavepoints reports whether s has recorded a savepoint or a rollback hook, so that some of its work may be rolled
+// back separately.
+func (s *Subtx) HasSavepoints() bool {
+	s.t.mu.Lock()
+	defer s.t.mu.Unlock()
+	return len(s.rollbackLog) > 0
 }
 
-// RecordSavepoint notes a statement about a savepoint that goes straight to the connection.
-func (p *Subtx) RecordSavepoint(statement string) {
-	switch verb, name, _ := sqltext.ParseSavepoint(statement); verb {
-	case "SAVEPOINT":
-		p.appendLog(logEntry{savepoint: name})
-	case "ROLLBACK":
-		p.runRollbackHooks(name)
+// RecordSavepoint records a savepoint statement that is sent directly to the connection. It ignores other statements.
+func (s *Subtx) RecordSavepoint(statement string) {
+	verb, name, _ := sqltext.ParseSavepoint(statement)
+	switch verb {
+	case sqltext.VerbSavepoint:
+		s.appendLog(logEntry{savepoint: name})
+	case sqltext.VerbRollback:
+		s.runRollbackHooks(name)
 	}
 }
 
-func (p *Subtx) appendLog(s logEntry) {
-	p.t.mu.Lock()
-	defer p.t.mu.Unlock()
-	p.rollbackLog = append(p.rollbackLog, s)
+func (s *Subtx) appendLog(entry logEntry) {
+	s.t.mu.Lock()
+	defer s.t.mu.Unlock()
+	s.rollbackLog = append(s.rollbackLog, entry)
 }
 
-// passHooksToParent leaves it to the part around to go back.
-func (p *Subtx) passHooksToParent() {
-	p.t.mu.Lock()
-	defer p.t.mu.Unlock()
-	for _, step := range p.rollbackLog {
-		if step.onRollback != nil {
-			p.parent.rollbackLog = append(p.parent.rollbackLog, step)
+// passHooksToParent is called when s commits. From then on, only a rollback of the parent can remove its work.
+func (s *Subtx) passHooksToParent() {
+	s.t.mu.Lock()
+	defer s.t.mu.Unlock()
+	for _, entry := range s.rollbackLog {
+		if entry.onRollback != nil {
+			s.parent.rollbackLog = append(s.parent.rollbackLog, entry)
 		}
 	}
 }
 
-// runRollbackHooks tells those who asked that p goes back to a savepoint on its own handle, or to its beginning.
-func (p *Subtx) runRollbackHooks(savepoint string) {
-	p.t.mu.Lock()
-	since := len(p.rollbackLog)
-	for since > 0 && (savepoint == "" || p.rollbackLog[since-1].savepoint != savepoint) {
-		since--
-	}
-	undone := p.rollbackLog[since:]
-	p.rollbackLog = p.rollbackLog[:since:since]
-	p.t.mu.Unlock()
-	for _, step := range slices.Backward(undone) {
-		if step.onRollback != nil {
-			step.onRollback()
+// runRollbackHooks removes and calls the hooks that were registered after a savepoint, newest first.
+func (s *Subtx) runRollbackHooks(savepoint string) {
+	for _, entry := range slices.Backward(s.truncateLog(savepoint)) {
+		if entry.onRollback != nil {
+			entry.onRollback()
 		}
 	}
+}
+
+// truncateLog removes and returns the entries after the newest savepoint with that name. It removes all entries if the
+// name is fromBeginning or unknown.
+func (s *Subtx) truncateLog(savepoint string) []logEntry {
+	s.t.mu.Lock()
+	defer s.t.mu.Unlock()
+	length := 0
+	if savepoint != fromBeginning {
+		length = len(s.rollbackLog)
+		for length > 0 && s.rollbackLog[length-1].savepoint != savepoint {
+			length--
+		}
+	}
+	removed := s.rollbackLog[length:]
+	s.rollbackLog = slices.Clip(s.rollbackLog[:length]) // A later append must not overwrite removed.
+	return removed
 }

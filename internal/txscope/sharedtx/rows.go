@@ -9,23 +9,34 @@ import (
 	"sync"
 )
 
-// rows are read from the connection one by one, until another statement needs the connection: then the rest is kept in
-// memory.
+// rows streams a result from the connection. When another statement needs the connection, the remaining rows are
+// buffered in memory.
 type rows struct {
 	subtx   *Subtx
 	columns []*sql.ColumnType
 
-	mu        sync.Mutex
-	source    *sql.Rows // nil once everything was read
-	buffered  [][]driver.Value
-	scanArgs  []any // of a row, for Scan
-	err       error
-	laterSets []resultSet // that follow the current one
-	done      func(error) // called with the result of a streamed query; may be nil
+	mu sync.Mutex
+	// source is the underlying result. It is nil once it has been read completely or closed.
+	source *sql.Rows
+	// buffered holds the rows that have been read from source but not returned yet.
+	buffered [][]driver.Value
+	// laterSets holds the result sets that follow the current one.
+	laterSets []resultSet
+	// scanArgs is reused for each call to source.Scan.
+	scanArgs []any
+	// err is the error that ended source, if any.
+	err error
+	// done is called with the result of a streamed query. It may be nil.
+	done func(error)
 
-	atRow   bool           // the source is at a row that is not kept
-	current []driver.Value // the row that is being scanned, once that is kept
-	dests   []any          //nolint:unused // where it is scanned into, since Go 1.27
+	// The following fields are for NextRow and ScanColumn, which database/sql uses since Go 1.27.
+
+	// atRow reports that source is positioned on the current row, which has not been buffered.
+	atRow bool
+	// current is the current row once it has been buffered.
+	current []driver.Value
+	// dests collects the destinations of the current row's columns.
+	dests []any //nolint:unused // Only rows_go1.27.go uses it.
 }
 
 // resultSet is the result of a later statement in the same query.
@@ -34,18 +45,20 @@ type resultSet struct {
 	rows    [][]driver.Value
 }
 
-func (r *rows) open(p *Subtx, source *sql.Rows) (err error) {
-	r.subtx, r.source = p, source
+func (r *rows) open(sub *Subtx, source *sql.Rows) (err error) {
+	r.subtx = sub
+	r.source = source
 	r.columns, err = source.ColumnTypes()
 	return err
 }
 
-// bufferAll reads the rest into memory, and reports what went wrong on the way.
+// bufferAll reads the remaining rows into memory, and returns the result's error.
 func (r *rows) bufferAll() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.atRow {
-		r.current, r.atRow = make([]driver.Value, len(r.columns)), false
+		r.atRow = false
+		r.current = make([]driver.Value, len(r.columns))
 		r.scan(r.current)
 	}
 	for r.source != nil {
@@ -57,10 +70,10 @@ func (r *rows) bufferAll() error {
 	return r.err
 }
 
-// read reads a row from the connection, or notes the end.
+// read reads the next row from source. It returns false if the result has ended.
 func (r *rows) read(row []driver.Value) bool { return r.advance() && r.scan(row) }
 
-// advance goes to the next row on the connection, or notes the end.
+// advance moves source to its next row. If there is none, it ends the result and returns false.
 func (r *rows) advance() bool {
 	if r.source.Next() {
 		return true
@@ -112,6 +125,7 @@ func (r *rows) NextResultSet() error {
 	return nil
 }
 
+// scan copies the current row of source into row. On an error, it ends the result and returns false.
 func (r *rows) scan(row []driver.Value) bool {
 	if err := r.scanInto(row); err != nil {
 		r.end(err)
@@ -130,6 +144,7 @@ func (r *rows) scanInto(row []driver.Value) error {
 	return r.source.Scan(r.scanArgs...)
 }
 
+// end closes source and records the result's error.
 func (r *rows) end(err error) {
 	r.err = cmp.Or(err, r.source.Close())
 	r.source = nil
@@ -145,7 +160,8 @@ func (r *rows) Next(row []driver.Value) error {
 	switch {
 	case len(r.buffered) > 0:
 		copy(row, r.buffered[0])
-		r.buffered[0], r.buffered = nil, r.buffered[1:]
+		r.buffered[0] = nil // Let the garbage collector free the row.
+		r.buffered = r.buffered[1:]
 		return nil
 	case r.source != nil && r.read(row):
 		return nil
@@ -155,8 +171,8 @@ func (r *rows) Next(row []driver.Value) error {
 	return io.EOF
 }
 
-// Close implements driver.Rows. The server may have failed at a row that nobody has read: the transaction is aborted
-// then.
+// Close implements driver.Rows. It returns an error if the query failed at a row that was never read, because that
+// aborts the transaction.
 func (r *rows) Close() (err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -164,11 +180,12 @@ func (r *rows) Close() (err error) {
 		r.end(nil)
 		err = r.err
 	}
-	r.source, r.buffered, r.atRow = nil, nil, false
+	r.buffered = nil
+	r.atRow = false
 	return err
 }
 
-// Columns implements driver.Rows. The methods below it are optional.
+// Columns implements driver.Rows. The ColumnType methods below implement its optional interfaces.
 func (r *rows) Columns() []string {
 	names := make([]string, len(r.columns))
 	for i, column := range r.columns {
@@ -185,8 +202,8 @@ func (r *rows) ColumnTypePrecisionScale(i int) (precision, scale int64, ok bool)
 }
 
 func (r *rows) ColumnTypeScanType(i int) reflect.Type {
-	if scanned := r.columns[i].ScanType(); scanned != nil {
-		return scanned
+	if scanType := r.columns[i].ScanType(); scanType != nil {
+		return scanType
 	}
 	return reflect.TypeFor[any]()
 }

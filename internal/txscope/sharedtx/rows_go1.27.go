@@ -8,14 +8,17 @@ import (
 	"io"
 )
 
-// NextRow implements driver.RowsColumnScanner. By that, pgx reads arrays and ranges straight into the user's variables.
+// NextRow implements driver.RowsColumnScanner. That interface lets pgx scan arrays and ranges directly into the
+// caller's variables.
 func (r *rows) NextRow() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.current, r.atRow = nil, false
+	r.current = nil
+	r.atRow = false
 	switch {
 	case len(r.buffered) > 0:
-		r.current, r.buffered = r.buffered[0], r.buffered[1:]
+		r.current = r.buffered[0]
+		r.buffered = r.buffered[1:]
 		return nil
 	case r.source != nil && r.advance():
 		r.atRow = true
@@ -26,23 +29,31 @@ func (r *rows) NextRow() error {
 	return io.EOF
 }
 
-// ScanColumn implements driver.RowsColumnScanner. The row is scanned as a whole, with its last column: the connection
-// may be needed for another statement in between.
+// ScanColumn implements driver.RowsColumnScanner. It collects the destinations and scans the whole row when it is called
+// for the last column, because another statement may need the connection between two calls.
 func (r *rows) ScanColumn(ctx driver.ScanContext, index int, dest any) error {
-	if r.dests = append(r.dests[:index], dest); len(r.dests) < len(r.columns) {
+	r.dests = append(r.dests[:index], dest)
+	if len(r.dests) < len(r.columns) {
 		return nil
 	}
-	values, err := r.scanRow()
-	for i, value := range values {
-		if err == nil && value != nil {
-			err = sql.ConvertAssign(ctx, r.dests[i], *value)
+	unassigned, err := r.scanRow()
+	if err != nil {
+		return err
+	}
+	for i, value := range unassigned {
+		if value == nil {
+			continue
+		}
+		if err := sql.ConvertAssign(ctx, r.dests[i], *value); err != nil {
+			return err
 		}
 	}
-	return err
+	return nil
 }
 
-// scanRow returns the values that are not yet where they are wanted. A sql.Scanner may use the database itself, and
-// must not be called with the connection taken.
+// scanRow scans the current row into dests where it can. It returns the values that the caller must still assign, with
+// nil for the other columns. A sql.Scanner is always left to the caller: it may use the database itself, so it must not
+// run while the connection is in use.
 func (r *rows) scanRow() ([]*driver.Value, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -53,13 +64,13 @@ func (r *rows) scanRow() ([]*driver.Value, error) {
 		}
 		return values, r.err
 	}
-	into := make([]any, len(r.dests))
+	scanArgs := make([]any, len(r.dests))
 	for i, dest := range r.dests {
-		into[i] = dest
-		if _, scanner := dest.(sql.Scanner); scanner {
+		scanArgs[i] = dest
+		if _, ok := dest.(sql.Scanner); ok {
 			values[i] = new(driver.Value)
-			into[i] = (*any)(values[i])
+			scanArgs[i] = (*any)(values[i])
 		}
 	}
-	return values, r.source.Scan(into...)
+	return values, r.source.Scan(scanArgs...)
 }

@@ -1,42 +1,69 @@
 package sharedtx
 
-import (
-	"slices"
-	"strconv"
-)
+import "slices"
 
-// The library's savepoints have a number each, counted from 1: by a common name, those that overlap would undo each
-// other.
-
-// Savepoint begins a savepoint.
-func Savepoint(number int) string { return "SAVEPOINT " + savepointName(number) }
-
-// ReleaseSavepoint ends it, and keeps what was done since.
-func ReleaseSavepoint(number int) string { return "RELEASE SAVEPOINT " + savepointName(number) }
-
-// RollbackToSavepoint undoes what was done since.
-func RollbackToSavepoint(number int) string { return "ROLLBACK TO SAVEPOINT " + savepointName(number) }
-
-func savepointName(number int) string { return "idempotency_" + strconv.Itoa(number) }
-
-// maxSavepoints is how many writes can be undone by themselves. PostgreSQL keeps 64 subtransactions of a backend in
-// shared memory; with more, every snapshot on the server gets slower.
+// maxSavepoints limits the number of writes that can be rolled back individually. PostgreSQL caches 64 subtransactions
+// per backend in shared memory. Beyond that, every snapshot on the server becomes slower.
 const maxSavepoints = 60
 
-// savepoints are those of a transaction, and who has written since each of them. Nothing here sends anything.
+// savepoints mirrors a transaction's savepoints, and records who has written after each. It sends no statements.
 type savepoints struct {
-	base       savepoint   // what was written before there was any
-	stack      []savepoint // outermost first
-	writeCount int         // of those that were set for a write, and that the server remembers
+	// base records the writes that precede the first savepoint.
+	base savepoint
+	// stack holds the savepoints, outermost first.
+	stack []savepoint
+	// writeCount counts the savepoints that were used for a write and that the server still tracks.
+	writeCount int
 }
 
 type savepoint struct {
-	label     string   // what its owner calls it
-	owner     *Subtx   // who may go back to it; nil: nobody any more
-	writtenBy []*Subtx // who has written since, up to the next savepoint
+	// label is the owner's name for the savepoint. It is empty unless the owner sent SAVEPOINT itself.
+	label string
+	// owner may roll back to the savepoint. If it is nil, the savepoint can be released.
+	owner *Subtx
+	// writtenBy lists the subtransactions that wrote between this savepoint and the next.
+	writtenBy []*Subtx
 }
 
-// top is where a write is noted.
+// savepointAction is what must be done before a statement is sent, so that it can be rolled back if it fails.
+type savepointAction int
+
+const (
+	reuseTop         savepointAction = iota // The top savepoint is suitable as it is.
+	createForRead                           // Create an unowned savepoint, which serves all reads until the next write.
+	adoptTop                                // Take ownership of the top savepoint, which is unowned and has no writes.
+	createForWrite                          // Create a savepoint that the subtransaction owns.
+	writeUnprotected                        // Write without a savepoint, because maxSavepoints is reached.
+)
+
+// actionFor returns the action that a statement of sub needs. It changes nothing.
+func (s *savepoints) actionFor(sub *Subtx, mode access) savepointAction {
+	top := s.top()
+	if top.owner == sub && !top.hasWriteOutsideScopeOf(sub) {
+		return reuseTop // An error aborts all of sub, so its earlier writes may be rolled back too.
+	}
+	topIsUnused := len(s.stack) > 0 && len(top.writtenBy) == 0
+	if mode == readAccess {
+		if topIsUnused {
+			return reuseTop
+		}
+		return createForRead
+	}
+	if s.writeCount >= maxSavepoints && !sub.isHandler {
+		return writeUnprotected
+	}
+	if topIsUnused && top.owner == nil {
+		return adoptTop
+	}
+	return createForWrite
+}
+
+// hasWriteOutsideScopeOf reports whether the savepoint is followed by a write that sub's savepoints must not roll back.
+func (point *savepoint) hasWriteOutsideScopeOf(sub *Subtx) bool {
+	return slices.ContainsFunc(point.writtenBy, func(author *Subtx) bool { return !author.inSavepointScopeOf(sub) })
+}
+
+// top returns the entry in which writes are recorded: the innermost savepoint, or base if there is none.
 func (s *savepoints) top() *savepoint {
 	if len(s.stack) == 0 {
 		return &s.base
@@ -44,93 +71,82 @@ func (s *savepoints) top() *savepoint {
 	return &s.stack[len(s.stack)-1]
 }
 
-// need says what a statement of p needs before it is sent. covered: if it fails, it can be undone without what anybody
-// else has done. missing: for that a savepoint has to be set first, which is owner's.
-func (s *savepoints) need(p *Subtx, reads bool) (covered, missing bool, owner *Subtx) {
-	last := s.top()
-	unused := len(s.stack) > 0 && len(last.writtenBy) == 0
-	switch {
-	case last.owner == p && !slices.ContainsFunc(last.writtenBy, func(by *Subtx) bool { return !by.inSavepointScopeOf(p) }):
-		return true, false, nil // nobody else has written since, and p fails as a whole
-	case reads:
-		return true, !unused, nil // one savepoint serves all reads until something is written
-	case s.writeCount >= maxSavepoints && !p.isHandler:
-		p.hasUnprotectedWrite = p.hasUnprotectedWrite || !s.hasOwner(p)
-		return false, false, nil
-	}
-	s.writeCount++
-	if unused && last.owner == nil {
-		last.owner = p
-		return true, false, nil
-	}
-	return true, true, p
-}
-
-// recordWrite notes that p has written.
-func (s *savepoints) recordWrite(p *Subtx) {
-	last := s.top()
-	if n := len(last.writtenBy); n == 0 || last.writtenBy[n-1] != p {
-		last.writtenBy = append(last.writtenBy, p)
-	}
-}
-
-// neededDepth is how many savepoints have to stay, because somebody may go back to the last of them.
+// neededDepth returns how many savepoints must remain: all up to the innermost one that has an owner.
 func (s *savepoints) neededDepth() int {
-	kept := len(s.stack)
-	for kept > 0 && s.stack[kept-1].owner == nil {
-		kept--
+	depth := len(s.stack)
+	for depth > 0 && s.stack[depth-1].owner == nil {
+		depth--
 	}
-	return kept
+	return depth
 }
 
-// recordRelease forgets all savepoints but for the first ones. What was written since is there all the same.
-func (s *savepoints) recordRelease(kept int) {
-	released := s.stack[kept:]
-	s.stack = s.stack[:kept]
+// recordWrite records that sub has written.
+func (s *savepoints) recordWrite(sub *Subtx) {
+	top := s.top()
+	count := len(top.writtenBy)
+	if count == 0 || top.writtenBy[count-1] != sub {
+		top.writtenBy = append(top.writtenBy, sub)
+	}
+}
+
+// recordRelease truncates the stack to depth savepoints. The writes of the released ones move to the new top.
+func (s *savepoints) recordRelease(depth int) {
+	released := s.stack[depth:]
+	s.stack = s.stack[:depth]
 	for _, point := range released {
-		for _, by := range point.writtenBy {
-			s.recordWrite(by)
+		for _, author := range point.writtenBy {
+			s.recordWrite(author)
 		}
 	}
 }
 
-// recordRollback forgets what the transaction has gone back from: all since a savepoint, which stays.
+// recordRollback drops the writes and savepoints that follow the savepoint at index. That savepoint remains.
 func (s *savepoints) recordRollback(index int) {
 	s.stack = s.stack[:index+1]
 	s.stack[index].writtenBy = nil
 }
 
-// writers reports who has written behind some savepoints: own, and others.
-func writers(points []savepoint, own func(*Subtx) bool) (mine, theirs bool) {
-	for _, point := range points {
-		for _, by := range point.writtenBy {
-			mine, theirs = mine || own(by), theirs || !own(by)
-		}
-	}
-	return mine, theirs
+// firstOwnedBy returns the index of the outermost savepoint that sub owns, or -1.
+func (s *savepoints) firstOwnedBy(sub *Subtx) int {
+	return slices.IndexFunc(s.stack, func(point savepoint) bool { return point.owner == sub })
 }
 
-// firstOwnedBy is the index of the first savepoint that p may go back to, or -1.
-func (s *savepoints) firstOwnedBy(p *Subtx) int {
-	return slices.IndexFunc(s.stack, func(point savepoint) bool { return point.owner == p })
-}
+// hasOwner reports whether sub owns a savepoint.
+func (s *savepoints) hasOwner(sub *Subtx) bool { return s.firstOwnedBy(sub) >= 0 }
 
-func (s *savepoints) hasOwner(p *Subtx) bool { return s.firstOwnedBy(p) >= 0 }
-
-// disown says that p goes back no more.
-func (s *savepoints) disown(p *Subtx) {
+// disown gives up all of sub's savepoints.
+func (s *savepoints) disown(sub *Subtx) {
 	for i := range s.stack {
-		if s.stack[i].owner == p {
+		if s.stack[i].owner == sub {
 			s.stack[i].owner = nil
 		}
 	}
 }
 
-// passToParent leaves p's first savepoint to the transaction around p, if that has none before: it may have done nothing but
-// begin p.
-func (s *savepoints) passToParent(p *Subtx) {
-	first, around := s.firstOwnedBy(p), s.firstOwnedBy(p.parent)
-	if first >= 0 && (around < 0 || first < around) {
-		s.stack[first].owner, s.stack[first].label = p.parent, ""
+// passToParent gives sub's outermost savepoint to its parent, unless the parent owns an earlier one. A parent that has
+// done nothing except begin sub has no savepoint, but must still be able to roll back sub's writes.
+func (s *savepoints) passToParent(sub *Subtx) {
+	index := s.firstOwnedBy(sub)
+	if index < 0 {
+		return
 	}
+	parentIndex := s.firstOwnedBy(sub.parent)
+	if parentIndex < 0 || index < parentIndex {
+		s.stack[index].owner = sub.parent
+		s.stack[index].label = ""
+	}
+}
+
+// findWrites reports whether points have recorded any writes for which isOwn is true, and any for which it is false.
+func findWrites(points []savepoint, isOwn func(*Subtx) bool) (hasOwn, hasForeign bool) {
+	for _, point := range points {
+		for _, author := range point.writtenBy {
+			if isOwn(author) {
+				hasOwn = true
+			} else {
+				hasForeign = true
+			}
+		}
+	}
+	return hasOwn, hasForeign
 }

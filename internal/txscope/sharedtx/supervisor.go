@@ -4,11 +4,9 @@ import (
 	"context"
 	"errors"
 	"time"
-
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 )
 
-// Supervisor is implemented by a Part's Owner that follows the statements of its handler.
+// Supervisor is implemented by a [Subtx.Owner] that monitors the statements of its handler.
 type Supervisor interface {
 	// StatementDone is called once the result of a statement is known. For a write, it runs on the sending goroutine.
 	StatementDone(ctx context.Context, statement Statement, err error)
@@ -33,10 +31,12 @@ type Statement struct {
 	Args  []any
 	// ViaOtherHandle reports that the statement was not sent through the handler's tx.
 	ViaOtherHandle bool
-	// Subtx is the transaction that the statement was sent in, or nil if it was not sent in one of this package.
+	// Subtx is the transaction that the statement was sent in, or nil if it was not sent in one of this
+	// package's transactions.
 	Subtx *Subtx
 }
 
+// owner returns the handler that the connection's statements belong to, or nil.
 func (c *conn) owner() any {
 	if c.begun != nil {
 		return c.begun.Owner
@@ -46,7 +46,7 @@ func (c *conn) owner() any {
 
 // queryToSend applies Supervisor.NeedsCurrentReads.
 func (c *conn) queryToSend(query string) string {
-	if supervisor, supervised := c.owner().(Supervisor); supervised && supervisor.NeedsCurrentReads() {
+	if supervisor, ok := c.owner().(Supervisor); ok && supervisor.NeedsCurrentReads() {
 		return c.subtx.t.Dialect.CurrentRead(query)
 	}
 	return query
@@ -58,16 +58,16 @@ func (c *conn) supervise(ctx context.Context, query string, args []any) (_ conte
 	if c.begun != nil {
 		statement.ViaOtherHandle = c.begun.viaOtherHandle && !c.begun.isHandler
 	}
-	supervisor, supervised := c.owner().(Supervisor)
-	if !supervised {
+	supervisor, ok := c.owner().(Supervisor)
+	if !ok {
 		return ctx, func(error) {}
 	}
-	limited := ctx
+	sendCtx := ctx
 	cancel := func() {}
 	if deadline := supervisor.StatementDeadline(); !deadline.IsZero() {
-		limited, cancel = context.WithDeadline(ctx, deadline)
+		sendCtx, cancel = context.WithDeadline(ctx, deadline)
 	}
-	return limited, func(err error) {
+	return sendCtx, func(err error) {
 		cancel()
 		repeatsEarlierError := err != nil && errors.As(err, new(abortedError))
 		if !repeatsEarlierError {
@@ -76,37 +76,38 @@ func (c *conn) supervise(ctx context.Context, query string, args []any) (_ conte
 	}
 }
 
-// reportExpiry is called when p is rolled back.
-func (p *Subtx) reportExpiry() {
-	supervisor, supervised := p.Owner.(Supervisor)
-	if supervised && p.firstWriteCallers != nil && p.ctx != nil && p.ctx.Err() != nil {
-		supervisor.WriteExpired(p.ctx.Err(), p.firstWriteCallers)
+// reportExpiry is called when s is rolled back. It calls Supervisor.WriteExpired if s has written and its context has
+// ended.
+func (s *Subtx) reportExpiry() {
+	supervisor, ok := s.Owner.(Supervisor)
+	hasWritten := s.firstWriteCallers != nil
+	expired := s.ctx != nil && s.ctx.Err() != nil
+	if ok && hasWritten && expired {
+		supervisor.WriteExpired(s.ctx.Err(), s.firstWriteCallers)
 	}
 }
 
-// RolledBack reports whether p belongs to a handler whose work was rolled back to its savepoint.
-func (p *Subtx) RolledBack() bool { return p.rolledBackHandler() != nil }
+// RolledBack reports whether s belongs to a handler whose work was rolled back to its savepoint.
+func (s *Subtx) RolledBack() bool { return s.rolledBackHandler() != nil }
 
-func (p *Subtx) rolledBackHandler() Supervisor {
-	for ; p != nil; p = p.parent {
-		if supervisor, supervised := p.Owner.(Supervisor); supervised && p.isHandler && p.rolledBack.Load() {
+// rolledBackHandler returns the innermost handler that s belongs to whose work was rolled back, or nil.
+func (s *Subtx) rolledBackHandler() Supervisor {
+	for ; s != nil; s = s.parent {
+		if !s.isHandler || !s.rolledBack.Load() {
+			continue
+		}
+		if supervisor, ok := s.Owner.(Supervisor); ok {
 			return supervisor
 		}
 	}
 	return nil
 }
 
-// rejectIfLate returns an error if p is discarded. The transaction continues, and would commit the write without the
-// handler's key.
-func (p *Subtx) rejectIfLate(query string) error {
-	if handler := p.rolledBackHandler(); handler != nil {
+// rejectIfLate returns an error if the handler of s was rolled back. The enclosing transaction continues, and would
+// commit the write without the handler's key.
+func (s *Subtx) rejectIfLate(query string) error {
+	if handler := s.rolledBackHandler(); handler != nil {
 		return handler.RejectLateWrite(query)
 	}
 	return nil
-}
-
-// Abort rolls the whole transaction back while its handler is still running. Later statements fail.
-func (t *Transaction) Abort(cause error) {
-	t.rollbackCause.Store(&cause)
-	_ = gormconn.Rollback(t.Conn) // If this fails, the transaction has ended already or ends with its connection.
 }

@@ -4,152 +4,176 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
-	"runtime"
 	"slices"
-	"strconv"
-	"strings"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 )
 
-// The server's locks belong to the whole transaction, so that the transactions inside it do not wait for each other
-// there. They do here: from its first write or lock until its end, each keeps the writes and locks of other goroutines
-// waiting. It may itself wait for a goroutine that was started in it, so that this one does not wait.
+// The server's locks belong to the whole transaction, so nested transactions never block each other there. This file
+// serializes them instead: from its first write or lock until it ends, a nested transaction blocks the writes and locks
+// of other goroutines. Goroutines that were started inside it are exempt, because it may be waiting for them.
+//
+// The methods of Transaction in this file require the connection lock, and hold it when they return.
 
-// writer is a transaction inside that has written or locked, and not ended.
+// writer is an open nested transaction that has written or locked rows.
 type writer struct {
-	*Subtx
-
-	firstQuery string // statement
+	tx *Subtx
+	// firstQuery is the first statement that did so. Error messages name its table.
+	firstQuery string
 }
 
-// waiter is a write that waits for writers.
+// waiter is a write that is blocked by a writer.
 type waiter struct {
-	*Subtx // the transaction that the write belongs to
-
+	// tx is the logical transaction that the write belongs to.
+	tx *Subtx
+	// current is the subtransaction that the writing goroutine is in, or nil.
 	current   *Subtx
 	goroutine int
-	ready     chan struct{} // nobody is in the way any more
+	// ready is signalled when no writer blocks the write any more.
+	ready chan struct{}
 }
 
-// logicalTx is what p is a part of for the application: parts on one handle are one transaction.
-func (p *Subtx) logicalTx() *Subtx {
-	for p.parent != nil && !p.viaOtherHandle {
-		p = p.parent
+// isBlockedBy reports whether the write must wait for tx to end.
+func (w *waiter) isBlockedBy(tx *Subtx) bool {
+	belongsToTx := w.tx.Within(tx)
+	startedInTx := w.current.entered(tx)
+	beganTx := w.goroutine == tx.goroutine
+	return !belongsToTx && !startedInTx && !beganTx
+}
+
+// signal wakes the waiter. It never blocks.
+func (w *waiter) signal() {
+	select {
+	case w.ready <- struct{}{}:
+	default: // A signal is already pending.
 	}
-	return p
 }
 
-// acquireWriteAccess lets a write of p wait until no other goroutine's transaction is in the way. It is called with the
-// connection taken, which it gives back with an error.
-func (t *Transaction) acquireWriteAccess(ctx context.Context, p *Subtx, query string) error {
-	own := p.logicalTx()
+// acquireWriteAccess waits until no other goroutine's transaction blocks a write of sub, and then registers sub's
+// transaction as a writer. It releases the connection lock while it waits.
+func (t *Transaction) acquireWriteAccess(ctx context.Context, sub *Subtx, query string) error {
+	tx := sub.logicalTx()
 	if len(t.writers) > 0 {
-		if err := t.wait(ctx, &waiter{own, Current(), GoroutineID(), make(chan struct{}, 1)}); err != nil {
+		w := &waiter{tx: tx, current: Current(), goroutine: GoroutineID(), ready: make(chan struct{}, 1)}
+		if err := t.wait(ctx, w); err != nil {
 			return err
 		}
 	}
-	if slices.Contains(t.open, own) && !slices.ContainsFunc(t.writers, func(w writer) bool { return w.Subtx == own }) {
-		t.writers = append(t.writers, writer{own, query})
+	if t.isOpen(tx) && !t.isWriter(tx) {
+		t.writers = append(t.writers, writer{tx: tx, firstQuery: query})
 	}
-	t.wakeNextWaiter() // a single statement is in nobody's way
+	t.wakeNextWaiter() // A single statement does not become a writer, so the next waiter may be able to proceed.
 	return nil
 }
 
+// wait returns when no writer blocks w. It fails if ctx ends, if the transaction stops accepting statements, or if the
+// same writer blocks w for internalTimeout.
 func (t *Transaction) wait(ctx context.Context, w *waiter) error {
-	var before *Subtx
+	t.waiters = append(t.waiters, w)
+
+	var previousBlocker *Subtx
 	var timeout <-chan time.Time
-	for late := false; ; {
-		other := t.blockerOf(w)
-		if other == nil {
+	timedOut := false
+	for {
+		blocker := t.blockerOf(w)
+		switch {
+		case blocker == nil:
 			t.removeWaiter(w)
 			return nil
-		}
-		if late && other.Subtx == before {
-			err := waitTimeoutError{sqltext.WrittenTable(other.firstQuery)}
-			t.markRollbackOnly("a write did not run", err)
+		case blocker.tx != previousBlocker:
+			// The timeout restarts for each blocker: a long queue that advances is not a deadlock.
+			previousBlocker = blocker.tx
+			timeout = time.After(internalTimeout)
+		case timedOut:
 			t.removeWaiter(w)
-			t.unlock()
+			err := waitTimeoutError{table: sqltext.WrittenTable(blocker.firstQuery)}
+			t.markRollbackOnly("a write did not run", err)
 			return err
 		}
-		if other.Subtx != before { // whoever waits in a long line is not stuck
-			before, late, timeout = other.Subtx, false, time.After(internalTimeout)
+
+		timedOut = t.sleepUnlocked(ctx, w, timeout)
+
+		err := ctx.Err()
+		if err == nil {
+			err = t.prepareConn(ctx)
 		}
-		if !slices.Contains(t.waiters, w) {
-			t.waiters = append(t.waiters, w)
-		}
-		t.unlock()
-		select {
-		case <-w.ready:
-		case <-timeout:
-			late = true
-		case <-ctx.Done():
-		}
-		if err := t.lock(ctx); err != nil {
-			t.connLock <- struct{}{}
+		if err != nil {
 			t.removeWaiter(w)
-			t.wakeNextWaiter() // the waiter may have been told that it is next
-			t.unlock()
+			t.wakeNextWaiter() // w may have received the signal that the next waiter now needs.
 			return err
 		}
 	}
 }
 
-// treatsReadAsLock reports whether a plain read of p counts as a lock. Outside a handler, the isolation level would keep
-// p's transaction from overwriting a concurrent change to the rows that it has read.
-func (t *Transaction) treatsReadAsLock(p *Subtx) bool {
-	own := p.logicalTx()
-	mayWrite := slices.Contains(t.open, own) && !own.readOnly
-	alwaysSerializable := t.Dialect.IsolationQuery() == ""
-	hasConnectionsLevel := t.Isolation == sql.LevelDefault && t.root.Owner != nil // which may be any
-	return mayWrite && (alwaysSerializable || hasConnectionsLevel || t.Isolation >= sql.LevelRepeatableRead)
+// sleepUnlocked releases the connection lock until w is signalled, timeout fires or ctx ends. Like [sync.Cond.Wait], it
+// always reacquires the lock before it returns.
+func (t *Transaction) sleepUnlocked(ctx context.Context, w *waiter, timeout <-chan time.Time) (timedOut bool) {
+	t.unlock()
+	defer t.relock()
+	select {
+	case <-timeout:
+		return true
+	case <-w.ready:
+		return false
+	case <-ctx.Done():
+		return false
+	}
 }
 
-func (t *Transaction) removeWaiter(w *waiter) {
-	t.waiters = slices.DeleteFunc(t.waiters, func(other *waiter) bool { return other == w })
-}
-
-// blockerOf is the transaction that a write has to wait for, or nil.
+// blockerOf returns the first writer that w must wait for, or nil.
 func (t *Transaction) blockerOf(w *waiter) *writer {
-	for i, other := range t.writers {
-		if !w.Within(other.Subtx) && !w.current.entered(other.Subtx) && w.goroutine != other.goroutine {
+	for i := range t.writers {
+		if w.isBlockedBy(t.writers[i].tx) {
 			return &t.writers[i]
 		}
 	}
 	return nil
 }
 
-// wakeNextWaiter tells the first write that nobody is in the way of any more.
+// wakeNextWaiter signals the first waiter that is no longer blocked.
 func (t *Transaction) wakeNextWaiter() {
 	for _, w := range t.waiters {
 		if t.blockerOf(w) == nil {
-			select {
-			case w.ready <- struct{}{}:
-			default: // it knows
-			}
+			w.signal()
 			return
 		}
 	}
 }
 
-// GoroutineID is this goroutine's number.
-func GoroutineID() int {
-	var text [32]byte
-	_, number, _ := strings.Cut(string(text[:runtime.Stack(text[:], false)]), " ")
-	number, _, _ = strings.Cut(number, " ")
-	n, _ := strconv.Atoi(number)
-	return n
+func (t *Transaction) removeWaiter(w *waiter) {
+	t.waiters = slices.DeleteFunc(t.waiters, func(other *waiter) bool { return other == w })
 }
 
-// waitTimeoutError is the error of a write whose turn did not come.
-type waitTimeoutError struct{ table string }
+// isOpen reports whether sub is a nested transaction that has not ended.
+func (t *Transaction) isOpen(sub *Subtx) bool { return slices.Contains(t.open, sub) }
+
+func (t *Transaction) isWriter(tx *Subtx) bool {
+	return slices.ContainsFunc(t.writers, func(w writer) bool { return w.tx == tx })
+}
+
+// treatsReadAsLock reports whether a plain read of sub counts as a lock. Outside a handler, the isolation level would
+// keep sub's transaction from overwriting a concurrent change to the rows that it has read.
+func (t *Transaction) treatsReadAsLock(sub *Subtx) bool {
+	tx := sub.logicalTx()
+	mayWrite := t.isOpen(tx) && !tx.readOnly
+	alwaysSerializable := t.Dialect.IsolationQuery() == ""
+	usesSessionLevel := t.Isolation == sql.LevelDefault && t.root.Owner != nil // That can be any level.
+	readsAreRepeatable := alwaysSerializable || usesSessionLevel || t.Isolation >= sql.LevelRepeatableRead
+	return mayWrite && readsAreRepeatable
+}
+
+// waitTimeoutError is returned for a write that one transaction has blocked for too long.
+type waitTimeoutError struct {
+	// table is the first table that the blocking transaction wrote to. It is empty if that is unknown.
+	table string
+}
 
 func (e waitTimeoutError) Error() string {
-	about := "something"
+	table := "something"
 	if e.table != "" {
-		about = e.table
+		table = e.table
 	}
 	return fmt.Sprintf("idempotency: a write has waited %v for another goroutine's transaction in the same handler, which has written to or locked %s and does not end; "+
-		"if that one waits for this write, send the write by its tx, or start this goroutine in it", internalTimeout, about)
+		"if that one waits for this write, send the write by its tx, or start this goroutine in it", internalTimeout, table)
 }

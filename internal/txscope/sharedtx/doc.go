@@ -1,0 +1,32 @@
+// Package sharedtx lets several database handles and goroutines share one transaction. It is a database/sql driver
+// whose connections all lead to that transaction: BEGIN maps to a savepoint, and a failed statement rolls back only
+// itself.
+//
+// Of this module it may import only internal/store and the packages in internal/sqlconn.
+//
+// # Concepts
+//
+// A [Transaction] is the real database transaction. It sends one statement at a time, under its connection lock.
+//
+// A [Subtx] is a unit of work that is committed or rolled back as a whole. Subtransactions form a tree, whose root
+// stands for the entire transaction.
+//
+// Savepoints form a stack, but subtransactions can interleave, so a rollback may also remove the writes of another
+// subtransaction. The package records who has written after each savepoint. If a rollback loses writes that were
+// reported as successful, it marks the transaction rollback-only: see [Transaction.RollbackCause].
+//
+// # Files
+//
+//   - transaction.go has the shared state and the connection lock. statement.go runs one statement, and rolls it back
+//     if it fails.
+//   - subtx.go has the tree, subtx_pool.go the handles of a subtransaction, and subtx_end.go its commit and rollback.
+//     rollback_hooks.go runs callbacks after a rollback.
+//   - savepoints.go does the bookkeeping for savepoints, and savepoint_sql.go sends their statements.
+//   - driver.go, driver_tx.go, rows.go and copy.go implement the database/sql driver.
+//   - write_queue.go serializes the writing transactions of different goroutines. exclusive.go runs several statements
+//     as one write.
+//   - goroutine.go tracks which subtransaction a goroutine was started in, and orphans.go the goroutines whose
+//     subtransaction was rolled back.
+//   - supervisor.go reports each statement to its handler, and after_end.go detects the end of a caller's transaction.
+//   - direct.go is the fast path for the handle that began the transaction, which bypasses the driver.
+package sharedtx

@@ -1,0 +1,79 @@
+package sharedtx
+
+import (
+	"context"
+	"strconv"
+)
+
+// Savepoint returns the statement that creates one of the library's savepoints. They are numbered from 1: with a common
+// name, overlapping savepoints would roll each other back.
+func Savepoint(number int) string { return "SAVEPOINT " + savepointName(number) }
+
+// ReleaseSavepoint returns the statement that removes a savepoint and keeps the work done after it.
+func ReleaseSavepoint(number int) string { return "RELEASE SAVEPOINT " + savepointName(number) }
+
+// RollbackToSavepoint returns the statement that rolls back the work done after a savepoint.
+func RollbackToSavepoint(number int) string { return "ROLLBACK TO SAVEPOINT " + savepointName(number) }
+
+func savepointName(number int) string { return "idempotency_" + strconv.Itoa(number) }
+
+// The methods below require the connection lock. The savepoint at index i of the stack has the number i+1.
+
+// setSavepoint creates a savepoint. It first releases the unowned savepoints at the top of the stack, so that they do
+// not accumulate.
+func (t *Transaction) setSavepoint(ctx context.Context, owner *Subtx, label string) error {
+	depth := t.savepoints.neededDepth()
+	statement := Savepoint(depth + 1)
+	if depth < len(t.savepoints.stack) {
+		// Only PostgreSQL's drivers all accept two statements in one call.
+		if t.Dialect.ErrorAbortsTx() {
+			statement = ReleaseSavepoint(depth+1) + "; " + statement
+		} else if err := t.releaseUnowned(ctx); err != nil {
+			return err
+		}
+	}
+	if err := t.execControl(ctx, statement); err != nil {
+		return err
+	}
+	t.savepoints.recordRelease(depth)
+	t.savepoints.stack = append(t.savepoints.stack, savepoint{label: label, owner: owner})
+	return nil
+}
+
+// releaseUnowned releases the unowned savepoints at the top of the stack.
+func (t *Transaction) releaseUnowned(ctx context.Context) error {
+	depth := t.savepoints.neededDepth()
+	if depth == len(t.savepoints.stack) {
+		return nil
+	}
+	if err := t.execControl(ctx, ReleaseSavepoint(depth+1)); err != nil {
+		return err
+	}
+	t.savepoints.recordRelease(depth)
+	return nil
+}
+
+// rollbackTo rolls back to the savepoint at index, which remains on the stack.
+func (t *Transaction) rollbackTo(index int) {
+	if err := t.execControl(context.Background(), RollbackToSavepoint(index+1)); err != nil {
+		return // execControl has marked the transaction rollback-only.
+	}
+	// Direct statements do not take the connection lock, so one may have written after the savepoint.
+	if t.direct.running.Load() > 0 || t.direct.wrote.Load() {
+		t.markRollbackOnly(reasonForeignWritesLost, nil)
+	}
+	t.savepoints.recordRollback(index)
+}
+
+// execControl sends a savepoint statement. It ignores the cancellation of ctx, because cancelled work must still be
+// rolled back. A failure marks the transaction rollback-only: work that is assumed to be done did not run, or work
+// cannot be rolled back.
+func (t *Transaction) execControl(ctx context.Context, statement string) error {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), internalTimeout)
+	defer cancel()
+	_, err := t.Conn.ExecContext(ctx, statement)
+	if err != nil {
+		t.markRollbackOnly("a savepoint could not be set or left; if the connection is busy, the handler has left rows open", err)
+	}
+	return err
+}

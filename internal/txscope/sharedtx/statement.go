@@ -1,0 +1,179 @@
+package sharedtx
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/pipehint"
+)
+
+// The methods in this file require the connection lock.
+
+// access is what a statement may do to the data.
+type access int
+
+const (
+	readAccess  access = iota // The statement is known to change nothing.
+	writeAccess               // The statement may write or lock rows.
+)
+
+// protection is whether a statement can be rolled back without affecting other subtransactions.
+type protection int
+
+const (
+	unprotected protection = iota // The statement has no suitable savepoint.
+	protected                     // The top savepoint is followed only by work that may fail with the statement.
+)
+
+// reasonTooManySavepoints is a reason for markRollbackOnly. See maxSavepoints.
+const reasonTooManySavepoints = "behind 60 writes by other handles than the handler's tx, a write that fails cannot be undone alone: use tx for large batches"
+
+// runStatement calls send to run one statement of sub. If the server rejects the statement, the transaction returns to
+// its previous state.
+func (t *Transaction) runStatement(ctx context.Context, sub *Subtx, mode access, send func() error) error {
+	if sub.abortCause != nil {
+		return abortedError{cause: sub.abortCause}
+	}
+	guard, err := t.ensureSavepoint(ctx, sub, mode)
+	if err != nil {
+		return err
+	}
+
+	err = send()
+
+	// Only an error from the server proves that nothing was written. The context may have ended while the response to
+	// a successful write was being read.
+	mayHaveWritten := mode == writeAccess && !t.Dialect.IsFromServer(err)
+	if mayHaveWritten {
+		// The rollback of an open writer could remove this write too, and the error would then point to it.
+		if sub.firstWriteCallers == nil && len(t.writers) > 0 {
+			sub.firstWriteCallers = gormconn.Callers()
+		}
+		t.savepoints.recordWrite(sub)
+	}
+	if err != nil {
+		t.recoverFromError(sub, guard, err)
+	}
+	return err
+}
+
+// ensureSavepoint provides a savepoint to which sub's next statement can be rolled back without losing the work of
+// other subtransactions. It returns unprotected if the statement needs none, or cannot have one.
+func (t *Transaction) ensureSavepoint(ctx context.Context, sub *Subtx, mode access) (protection, error) {
+	if sub.isUnprotectedRoot() {
+		return unprotected, nil
+	}
+	if !t.Dialect.ErrorAbortsTx() {
+		if mode == readAccess {
+			return unprotected, nil // A failed read leaves nothing to roll back.
+		}
+		t.savepoints.writeCount = 0 // maxSavepoints applies only to PostgreSQL.
+	}
+
+	switch t.savepoints.actionFor(sub, mode) {
+	case reuseTop:
+		return protected, nil
+	case createForRead:
+		return protected, t.setSavepoint(ctx, nil, "")
+	case adoptTop:
+		t.savepoints.writeCount++
+		t.savepoints.top().owner = sub
+		return protected, nil
+	case createForWrite:
+		t.savepoints.writeCount++
+		if t.Pipelined {
+			ctx = pipehint.WithSavepoint(ctx)
+		}
+		return protected, t.setSavepoint(ctx, sub, "")
+	default: // writeUnprotected
+		if !t.savepoints.hasOwner(sub) {
+			sub.hasUnprotectedWrite = true
+		}
+		// Inside the savepoint of an earlier read, the write would use up another subtransaction ID.
+		return unprotected, t.releaseUnowned(ctx)
+	}
+}
+
+// recoverFromError returns the transaction to its state before a failed statement of sub. If that is needed but not
+// possible, it marks the transaction rollback-only.
+func (t *Transaction) recoverFromError(sub *Subtx, guard protection, cause error) {
+	if !t.Dialect.ErrorAbortsTx() {
+		t.recoverWithoutAbort(sub, cause)
+		return
+	}
+	if !t.Dialect.IsFromServer(cause) {
+		t.checkConnection(cause)
+		if !sub.isStatement {
+			return // Any transaction continues after a client-side error.
+		}
+	}
+	if sub.isUnprotectedRoot() {
+		return // The server rejects all further statements.
+	}
+	// A nested handler is exempt, because its event will be redelivered.
+	if t.Dialect.IsTxAborted(cause) && !sub.isHandler {
+		t.markRollbackOnly("an error of the handler's tx had aborted the transaction, so that the statement of another handle did not run", nil)
+		return
+	}
+	if !sub.isStatement {
+		sub.abortCause = cause
+	}
+	if guard == unprotected {
+		t.markRollbackOnly(reasonTooManySavepoints, cause)
+		return
+	}
+	top := t.savepoints.top()
+	if top.owner == sub && len(top.writtenBy) == 0 {
+		t.savepoints.writeCount-- // The server forgets a subtransaction that was rolled back.
+	}
+	t.rollbackTo(len(t.savepoints.stack) - 1)
+}
+
+// recoverWithoutAbort is recoverFromError for databases that roll back only the failed statement.
+func (t *Transaction) recoverWithoutAbort(sub *Subtx, cause error) {
+	if t.endedOnServer() {
+		t.markRollbackOnly("an error has ended it, and undone everything", cause)
+		return
+	}
+	// The statement may have succeeded despite the error, if its context ended after the server ran it.
+	if sub.isStatement && t.savepoints.top().owner == sub {
+		t.rollbackTo(len(t.savepoints.stack) - 1)
+	}
+}
+
+// endedOnServer reports whether an error has ended the transaction.
+func (t *Transaction) endedOnServer() bool {
+	ctx, cancel := context.WithTimeout(context.Background(), internalTimeout)
+	defer cancel()
+	return t.Dialect.TxEnded(ctx, t.Conn)
+}
+
+// checkConnection marks the transaction rollback-only if the connection did not survive a client-side error. pgx closes
+// the connection when a statement's context ends.
+func (t *Transaction) checkConnection(cause error) {
+	ctx, cancel := context.WithTimeout(context.Background(), internalTimeout)
+	defer cancel()
+	if !t.responds(ctx) {
+		t.markRollbackOnly("the connection was lost during a statement; if that had its own deadline or an errgroup's context, "+
+			"use the handler's context instead", cause)
+	}
+}
+
+// responds reports whether a trivial query reaches the server. An error from the server counts as a response.
+func (t *Transaction) responds(ctx context.Context) bool {
+	_, err := t.Conn.ExecContext(ctx, "SELECT 1")
+	return err == nil || t.Dialect.IsFromServer(err)
+}
+
+// abortedError is returned for the statements that follow a failed one, until the subtransaction is rolled back.
+type abortedError struct{ cause error }
+
+func (e abortedError) Error() string {
+	return fmt.Sprintf("idempotency: an earlier error has aborted this transaction, which can only be rolled back: %v", e.cause)
+}
+
+func (e abortedError) Unwrap() error { return e.cause }
+
+// SQLState returns PostgreSQL's code for this condition, in_failed_sql_transaction.
+func (abortedError) SQLState() string { return "25P02" }

@@ -1,0 +1,235 @@
+package sharedtx
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+)
+
+const (
+	// endPollInterval is how often End checks whether other goroutines have finished.
+	endPollInterval = 500 * time.Microsecond
+
+	// drainTimeout limits how long End waits for acquired statements. Busy goroutines may never all be idle.
+	drainTimeout = time.Second
+)
+
+// reasonForeignWritesLost is a reason for markRollbackOnly.
+const reasonForeignWritesLost = "a rollback inside the handler has undone what others had written meanwhile"
+
+// errTxStillOpen fails a handler that leaves a transaction open, because it may have meant to commit it.
+var errTxStillOpen = errors.New("idempotency: a transaction that was begun with the handler's context is still open: commit it, or roll it back, before the handler returns")
+
+// End must be called when the handler of s has returned. It returns an error if the handler's work must not be
+// committed.
+//
+// End first waits for the statements and transactions of other goroutines. A transaction whose context has ended is
+// rolled back, as it would be outside a handler.
+func (s *Subtx) End() error {
+	if s.drainIf(func() bool { return !s.t.Shared() }) {
+		return nil // Only the handler's own handle has used the transaction.
+	}
+	current := Current()
+	started := time.Now()
+	for {
+		done, err := s.tryEnd(current, started)
+		if err != nil {
+			return err
+		}
+		if done {
+			return nil
+		}
+		time.Sleep(endPollInterval)
+	}
+}
+
+// tryEnd is one attempt of End. It returns false and no error if End must keep waiting. current is the subtransaction
+// that the calling goroutine is in.
+func (s *Subtx) tryEnd(current *Subtx, started time.Time) (done bool, err error) {
+	t := s.t
+	if err := t.lock(context.Background()); err != nil {
+		return false, err
+	}
+	defer t.unlock()
+
+	if open := s.firstOpenDescendant(); open != nil {
+		// Waiting is pointless for a transaction that this goroutine began.
+		if open.begunByCaller(current) || time.Since(started) > internalTimeout {
+			open.rollback()
+			return false, errTxStillOpen
+		}
+		return false, nil
+	}
+	if !s.drainIf(func() bool { return s.acquired == 0 || time.Since(started) > drainTimeout }) {
+		return false, nil
+	}
+
+	t.ended = s == &t.root
+	if t.pendingCopies.Load() > 0 {
+		return false, errCopyPending
+	}
+	if s.abortCause != nil {
+		// The rollback of the failed statement also removed the earlier work since its savepoint.
+		return false, abortedError{cause: s.abortCause}
+	}
+	if err := t.RollbackCause(); err != nil {
+		return false, err
+	}
+	return true, nil
+}
+
+// The methods below require the connection lock.
+
+// firstOpenDescendant returns the oldest open transaction inside s, or nil.
+func (s *Subtx) firstOpenDescendant() *Subtx {
+	for _, open := range s.t.open {
+		if open != s && open.Within(s) {
+			return open
+		}
+	}
+	return nil
+}
+
+// begunByCaller reports whether the calling goroutine, which is in the subtransaction current, began s.
+func (s *Subtx) begunByCaller(current *Subtx) bool {
+	if s.SkipLabels {
+		return s.goroutine == GoroutineID()
+	}
+	return current.entered(s)
+}
+
+// commit merges the work of s into its parent, which can still roll it back. It sends no statement unless it fails.
+func (s *Subtx) commit() error {
+	hasWritten := s.isHandler || s.firstWriteCallers != nil
+	if err := s.rejectIfLate("COMMIT"); err != nil && hasWritten {
+		s.rollback()
+		return err
+	}
+	if s.abortCause != nil {
+		err := abortedError{cause: s.abortCause}
+		s.rollback()
+		return err
+	}
+	if s.t.isOpen(s.parent) {
+		s.t.savepoints.passToParent(s)
+	}
+	s.unregister()
+	s.passHooksToParent()
+	return nil
+}
+
+// rollback rolls back the work of s and its descendants.
+func (s *Subtx) rollback() {
+	s.rolledBack.Store(true)
+	s.reportExpiry()
+	if s.hasUnprotectedWrite {
+		s.t.markRollbackOnly(reasonTooManySavepoints, nil)
+	}
+	if index := s.t.savepoints.firstOwnedBy(s); index >= 0 {
+		s.t.rollbackWritesSince(index, func(author *Subtx) bool { return author.Within(s) })
+	}
+	s.unregister()
+	s.runRollbackHooks(fromBeginning)
+}
+
+// unregister removes s from the transaction's bookkeeping, and wakes a write that s has blocked.
+func (s *Subtx) unregister() {
+	t := s.t
+	t.savepoints.disown(s)
+	t.open = slices.DeleteFunc(t.open, func(other *Subtx) bool { return other == s })
+	t.writers = slices.DeleteFunc(t.writers, func(w writer) bool { return w.tx == s })
+	t.wakeNextWaiter()
+}
+
+// execSavepoint handles a savepoint statement that the application sent on the own handle of s.
+func (s *Subtx) execSavepoint(ctx context.Context, verb, label string) error {
+	switch verb {
+	case sqltext.VerbRollback:
+		return s.rollbackToLabel(ctx, label)
+	case sqltext.VerbRelease:
+		return nil // The savepoint is kept, because a rollback of all of s may need it.
+	}
+	if s.abortCause != nil {
+		return abortedError{cause: s.abortCause}
+	}
+	if err := s.t.setSavepoint(ctx, s, label); err != nil {
+		return err
+	}
+	s.appendLog(logEntry{savepoint: label})
+	return nil
+}
+
+// rollbackToLabel rolls back to the innermost savepoint that the application created on s with that name.
+func (s *Subtx) rollbackToLabel(ctx context.Context, label string) error {
+	t := s.t
+	isOwn := func(author *Subtx) bool { return author.inSavepointScopeOf(s) }
+	for index, point := range slices.Backward(t.savepoints.stack) {
+		if point.owner == s && point.label == label {
+			t.rollbackWritesSince(index, isOwn)
+			s.abortCause = nil
+			s.runRollbackHooks(label)
+			return t.RollbackCause()
+		}
+	}
+	if s != &t.root {
+		return fmt.Errorf("idempotency: savepoint %q does not exist in this transaction", label)
+	}
+	if err := t.rollbackToDirectSavepoint(ctx, label, isOwn); err != nil {
+		return err
+	}
+	s.runRollbackHooks(label)
+	return t.RollbackCause()
+}
+
+// rollbackToDirectSavepoint rolls back to a savepoint that the root created before the transaction was shared. Such a
+// savepoint is not on the stack, and precedes all recorded writes.
+func (t *Transaction) rollbackToDirectSavepoint(ctx context.Context, label string, isOwn func(*Subtx) bool) error {
+	all := slices.Concat(t.savepoints.stack, []savepoint{t.savepoints.base})
+	_, hasForeign := findWrites(all, isOwn)
+	if hasForeign {
+		t.markForeignWritesLost(all, isOwn)
+	}
+	if err := t.execControl(ctx, "ROLLBACK TO SAVEPOINT "+t.Dialect.QuoteIdent(label)); err != nil {
+		return err
+	}
+	t.savepoints.stack = nil
+	t.savepoints.base.writtenBy = nil
+	return nil
+}
+
+// rollbackWritesSince rolls back to the savepoint at index, if isOwn accepts any of the writes that follow it. That also
+// removes the other writes, without their authors' knowledge, so it makes the transaction rollback-only if there are
+// any.
+func (t *Transaction) rollbackWritesSince(index int, isOwn func(*Subtx) bool) {
+	points := t.savepoints.stack[index:]
+	hasOwn, hasForeign := findWrites(points, isOwn)
+	if !hasOwn {
+		return
+	}
+	if hasForeign {
+		t.markForeignWritesLost(points, isOwn)
+	}
+	t.rollbackTo(index)
+}
+
+// markForeignWritesLost marks the transaction rollback-only. The error points to the first foreign write in points whose
+// source line is known.
+func (t *Transaction) markForeignWritesLost(points []savepoint, isOwn func(*Subtx) bool) {
+	for _, point := range points {
+		for _, author := range point.writtenBy {
+			if isOwn(author) {
+				continue
+			}
+			if line := gormconn.Line(author.firstWriteCallers); line != "" {
+				t.markRollbackOnly(reasonForeignWritesLost+", at "+line+"; use the context of idempotency.WithoutScope for a log of failures", nil)
+				return
+			}
+		}
+	}
+	t.markRollbackOnly(reasonForeignWritesLost, nil)
+}
