@@ -34,7 +34,7 @@ func AssignedParameters(query string) []int {
 	return assigned
 }
 
-func endsSetList(t token) bool { return t.ends() || t.is("WHERE", "FROM", "RETURNING") }
+func endsSetList(t token) bool { return t.endsStatement() || t.is("WHERE", "FROM", "RETURNING") }
 
 func (l *lexer) atEndOfAssignment() bool {
 	ahead := *l

@@ -5,35 +5,35 @@ import (
 	"strings"
 )
 
-// kind is what a token is, as far as the predicates care.
-type kind int
+// tokenKind is what a token is, as far as the predicates care.
+type tokenKind int
 
 const (
-	end       kind = iota // of the text
-	semicolon             // between two statements
-	word                  // a keyword or a name
-	quoted                // a name in double quotes
-	other                 // a literal, a number, or a byte of anything else
+	tokenEOF         tokenKind = iota // of the text
+	tokenSemicolon                    // between two statements
+	tokenWord                         // a keyword or a name
+	tokenQuotedIdent                  // a name in double quotes
+	tokenOther                        // a literal, a number, or a byte of anything else
 )
 
 // token is a piece of SQL text, as written.
 type token struct {
-	kind kind
+	kind tokenKind
 	text string
 }
 
 // is reports whether the token is one of these keywords, which are given in capitals.
 func (t token) is(keywords ...string) bool {
 	for _, keyword := range keywords {
-		if len(t.text) == len(keyword) && foldsTo(t.text, keyword) {
+		if len(t.text) == len(keyword) && equalFoldASCII(t.text, keyword) {
 			return true
 		}
 	}
 	return false
 }
 
-// foldsTo compares letters as the server does, in ASCII alone: strings.EqualFold takes U+017F for an S.
-func foldsTo(text, capitals string) bool {
+// equalFoldASCII compares letters as the server does, in ASCII alone: strings.EqualFold takes U+017F for an S.
+func equalFoldASCII(text, capitals string) bool {
 	for i := range len(text) {
 		c := text[i]
 		if 'a' <= c && c <= 'z' {
@@ -46,12 +46,12 @@ func foldsTo(text, capitals string) bool {
 	return true
 }
 
-// ends reports whether the token ends its statement.
-func (t token) ends() bool { return t.kind == end || t.kind == semicolon }
+// endsStatement reports whether the token ends its statement.
+func (t token) endsStatement() bool { return t.kind == tokenEOF || t.kind == tokenSemicolon }
 
 // unquoted is the name that the token stands for.
 func (t token) unquoted() string {
-	if t.kind != quoted {
+	if t.kind != tokenQuotedIdent {
 		return t.text
 	}
 	quote := t.text[:1]
@@ -61,7 +61,7 @@ func (t token) unquoted() string {
 
 // folded is the name that the server takes the token for.
 func (t token) folded() string {
-	if t.kind == word {
+	if t.kind == tokenWord {
 		return strings.ToLower(t.text)
 	}
 	return t.unquoted()
@@ -69,30 +69,30 @@ func (t token) folded() string {
 
 // lexer cuts SQL text into tokens, by the rules of PostgreSQL's scan.l, in linear time.
 type lexer struct {
-	text   string
-	mysql  bool // by the rules of MySQL instead: see mysql.go
-	pos    int
-	depth  int   // of parentheses
-	last   token // the latest one read
-	broken bool  // something was left open, or closed that was not: the server refuses such a text as a whole
+	text      string
+	mysql     bool // by the rules of MySQL instead: see mysql.go
+	pos       int
+	depth     int   // of parentheses
+	last      token // the latest one read
+	malformed bool  // something was left open, or closed that was not: the server refuses such a text as a whole
 
-	tracksVersioned bool // if false, the end of a versioned comment is read as tokens, which a rewrite must keep
-	versioned       bool // inside a comment whose text MySQL runs
-	plainBackslash  bool // MySQL's NO_BACKSLASH_ESCAPES applies
+	tracksVersioned    bool // if false, the end of a versioned comment is read as tokens, which a rewrite must keep
+	inVersionedComment bool // inside a comment whose text MySQL runs
+	noBackslashEscapes bool // MySQL's NO_BACKSLASH_ESCAPES applies
 }
 
 // statements yields the first token of each statement, without leading parentheses. The loop's body may read on, up to
 // the statement's end.
 func (l *lexer) statements() iter.Seq[token] {
 	return func(yield func(token) bool) {
-		for l.next().kind != end {
-			if l.last.kind == semicolon || l.last.text == "(" {
+		for l.next().kind != tokenEOF {
+			if l.last.kind == tokenSemicolon || l.last.text == "(" {
 				continue
 			}
 			if !yield(l.last) {
 				return
 			}
-			for !l.last.ends() {
+			for !l.last.endsStatement() {
 				l.next()
 			}
 		}
@@ -101,7 +101,7 @@ func (l *lexer) statements() iter.Seq[token] {
 
 // next reads a token. Behind the end there are only more ends.
 func (l *lexer) next() token {
-	l.skipBlank()
+	l.skipSpaceAndComments()
 	start := l.pos
 	kind := l.scan()
 	l.last = token{kind, l.text[start:l.pos]}
@@ -109,63 +109,63 @@ func (l *lexer) next() token {
 }
 
 // scan moves behind the token that starts here.
-func (l *lexer) scan() kind {
+func (l *lexer) scan() tokenKind {
 	c := l.peek(0)
 	switch {
 	case l.pos == len(l.text):
-		l.broken = l.broken || l.depth > 0
-		return end
+		l.malformed = l.malformed || l.depth > 0
+		return tokenEOF
 	case c == '\'':
-		l.skipQuoted(c, l.mysql && !l.plainBackslash)
-		return other
+		l.skipQuoted(c, l.mysql && !l.noBackslashEscapes)
+		return tokenOther
 	case c == '"' && l.mysql: // a literal, or a name with ANSI_QUOTES
-		l.skipQuoted(c, !l.plainBackslash)
-		return quoted
+		l.skipQuoted(c, !l.noBackslashEscapes)
+		return tokenQuotedIdent
 	case c == '"', c == '`': // as MySQL quotes names. PostgreSQL has no operator with it
 		l.skipQuoted(c, false)
-		return quoted
+		return tokenQuotedIdent
 	case c == '$' && !l.mysql:
 		l.skipDollar()
-		return other
+		return tokenOther
 	case isDigit(c):
 		l.skipWhile(isDigit) // no further: in 1E'\'' the number ends before the E
-		return other
+		return tokenOther
 	case isLetter(c):
 		return l.scanWord()
 	}
 	l.pos++
 	switch c {
 	case ';':
-		return semicolon // in parentheses, too: CREATE RULE has statements there
+		return tokenSemicolon // in parentheses, too: CREATE RULE has statements there
 	case '(':
 		l.depth++
 	case ')':
 		l.depth--
-		l.broken = l.broken || l.depth < 0
+		l.malformed = l.malformed || l.depth < 0
 	}
-	return other
+	return tokenOther
 }
 
 // scanWord moves behind a word, or behind a literal in which the backslash escapes. Other prefixes (B, N, U&, X) don't
 // change where a literal ends.
-func (l *lexer) scanWord() kind {
+func (l *lexer) scanWord() tokenKind {
 	start := l.pos
 	l.skipWhile(func(c byte) bool { return isLetter(c) || isDigit(c) || c == '$' })
 	if l.peek(0) != '\'' || !(token{text: l.text[start:l.pos]}).is("E") {
-		return word
+		return tokenWord
 	}
 	// Continued on another line, a literal keeps its kind: without its E, the quote in E'a' \n '\'' would seem to close
 	// it.
 	for {
 		l.skipQuoted('\'', true)
-		if !l.continued() {
-			return other
+		if !l.skipToContinuation() {
+			return tokenOther
 		}
 	}
 }
 
-// continued moves to the literal that continues the one before: only blanks, among them a newline, are between them.
-func (l *lexer) continued() bool {
+// skipToContinuation moves to the literal that continues the one before: only blanks, among them a newline, are between them.
+func (l *lexer) skipToContinuation() bool {
 	after := *l
 	for after.skipSpace() || after.skipLineComment() {
 	}
@@ -187,7 +187,7 @@ func (l *lexer) skipQuoted(quote byte, escapes bool) {
 			l.pos++
 		}
 	}
-	l.giveUp()
+	l.markUnterminated()
 }
 
 // skipDollar moves behind a literal between $tag$ and $tag$, or behind the dollar sign of a parameter.
@@ -205,15 +205,15 @@ func (l *lexer) skipDollar() {
 	tag := l.text[start:l.pos]
 	length := strings.Index(l.text[l.pos:], tag)
 	if length < 0 {
-		l.giveUp()
+		l.markUnterminated()
 		return
 	}
 	l.pos += length + len(tag)
 }
 
-// skipBlank moves behind white space and comments.
-func (l *lexer) skipBlank() {
-	for l.skipSpace() || l.mysql && l.skipMySQLComment() || !l.mysql && (l.skipLineComment() || l.skipComment()) {
+// skipSpaceAndComments moves behind white space and comments.
+func (l *lexer) skipSpaceAndComments() {
+	for l.skipSpace() || l.mysql && l.skipMySQLComment() || !l.mysql && (l.skipLineComment() || l.skipBlockComment()) {
 	}
 }
 
@@ -233,8 +233,8 @@ func (l *lexer) skipLineComment() bool {
 	return true
 }
 
-// skipComment moves behind a comment in /* */, which may hold others.
-func (l *lexer) skipComment() bool {
+// skipBlockComment moves behind a comment in /* */, which may hold others.
+func (l *lexer) skipBlockComment() bool {
 	if l.peek(0) != '/' || l.peek(1) != '*' {
 		return false
 	}
@@ -252,7 +252,7 @@ func (l *lexer) skipComment() bool {
 			return true
 		}
 	}
-	l.giveUp()
+	l.markUnterminated()
 	return true
 }
 
@@ -263,9 +263,9 @@ func (l *lexer) skipWhile(class func(byte) bool) {
 	}
 }
 
-// giveUp goes to the end of a text that has left something open.
-func (l *lexer) giveUp() {
-	l.pos, l.broken = len(l.text), true
+// markUnterminated goes to the end of a text that has left something open.
+func (l *lexer) markUnterminated() {
+	l.pos, l.malformed = len(l.text), true
 }
 
 // peek is the byte n further on, or 0.

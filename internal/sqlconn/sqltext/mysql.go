@@ -18,7 +18,7 @@ func MayCommit(query string) (keyword string, ok bool) {
 // keepsTransaction reports whether the statement that begins with first is known to leave the transaction open.
 func (l *lexer) keepsTransaction(first token) bool {
 	for first.is("SET") && l.accept("STATEMENT") { // MariaDB's SET STATEMENT variable = value FOR statement
-		if l.find("FOR").ends() {
+		if l.find("FOR").endsStatement() {
 			return false
 		}
 		for l.accept("(") {
@@ -31,7 +31,7 @@ func (l *lexer) keepsTransaction(first token) bool {
 	case first.is("SHOW", "EXPLAIN", "DESCRIBE", "DESC", "SIGNAL", "SAVEPOINT", "RELEASE"):
 		return true
 	case first.is("ROLLBACK"):
-		return l.rollsBackTo()
+		return l.isRollbackToSavepoint()
 	case first.is("CREATE"):
 		l.accept("OR")
 		l.accept("REPLACE")
@@ -49,7 +49,7 @@ func (l *lexer) keepsTransaction(first token) bool {
 // assignsAutocommit reports whether the rest of a SET statement assigns the system variable autocommit.
 func (l *lexer) assignsAutocommit() bool {
 	atSigns := 0
-	for t := l.next(); !t.ends(); t = l.next() {
+	for t := l.next(); !t.endsStatement(); t = l.next() {
 		if t.text == "@" {
 			atSigns++
 			continue
@@ -82,10 +82,10 @@ func (l *lexer) skipMySQLComment() bool {
 	case strings.HasPrefix(rest, "/*!"), strings.HasPrefix(rest, "/*M!"):
 		l.pos += strings.IndexByte(rest, '!') + 1
 		l.skipWhile(isDigit)
-		l.versioned = l.tracksVersioned
-	case l.versioned && strings.HasPrefix(rest, "*/"):
+		l.inVersionedComment = l.tracksVersioned
+	case l.inVersionedComment && strings.HasPrefix(rest, "*/"):
 		l.pos += len("*/")
-		l.versioned = false
+		l.inVersionedComment = false
 	case strings.HasPrefix(rest, "/*"):
 		_, behind, _ := strings.Cut(rest[2:], "*/")
 		l.pos = len(l.text) - len(behind)

@@ -14,11 +14,11 @@ import "strings"
 func (s Syntax) IsRead(query string) bool {
 	l := s.lexer(query)
 	for first := range l.statements() {
-		if !l.reads(first) {
+		if !l.isRead(first) {
 			return false
 		}
 	}
-	return !l.broken
+	return !l.malformed
 }
 
 // IsCopy reports whether query begins with COPY.
@@ -32,13 +32,13 @@ func (s Syntax) IsSavepoint(query string) bool {
 	for first := range l.statements() {
 		switch {
 		case first.is("SAVEPOINT", "RELEASE"):
-		case first.is("ROLLBACK") && l.rollsBackTo():
+		case first.is("ROLLBACK") && l.isRollbackToSavepoint():
 		default:
 			return false
 		}
 		savepoint = true
 	}
-	return savepoint && !l.broken
+	return savepoint && !l.malformed
 }
 
 // The verbs that ParseSavepoint returns.
@@ -57,18 +57,18 @@ func (s Syntax) ParseSavepoint(query string) (verb, name string, ok bool) {
 	case VerbSavepoint:
 		name = l.next().folded()
 	case VerbRelease:
-		name = l.savepoint(l.next())
+		name = l.savepointName(l.next())
 	case VerbRollback:
-		if !l.rollsBackTo() {
+		if !l.isRollbackToSavepoint() {
 			return "", "", false
 		}
-		name = l.savepoint(l.next())
+		name = l.savepointName(l.next())
 	default:
 		return "", "", false
 	}
-	for l.next().kind == semicolon {
+	for l.next().kind == tokenSemicolon {
 	}
-	return verb, name, l.last.kind == end && !l.broken
+	return verb, name, l.last.kind == tokenEOF && !l.malformed
 }
 
 // ChangesNothing reports whether query only reads, and calls no function that might do more.
@@ -78,8 +78,8 @@ func (s Syntax) ChangesNothing(query string) bool {
 	}
 	l := s.lexer(query)
 	before := l.next()
-	for t := before; t.kind != end; t = l.next() {
-		if t.text == "(" && (before.kind == quoted || before.kind == word && !before.is(harmless...)) {
+	for t := before; t.kind != tokenEOF; t = l.next() {
+		if t.text == "(" && (before.kind == tokenQuotedIdent || before.kind == tokenWord && !before.is(safeBeforeParen...)) {
 			return false
 		}
 		before = t
@@ -87,9 +87,9 @@ func (s Syntax) ChangesNothing(query string) bool {
 	return true
 }
 
-// harmless are the words that stand in front of a parenthesis in most reads: keywords, and functions that change
+// safeBeforeParen are the words that stand in front of a parenthesis in most reads: keywords, and functions that change
 // nothing.
-var harmless = []string{
+var safeBeforeParen = []string{
 	"ALL", "AND", "ANY", "ARRAY", "AS", "BETWEEN", "BY", "CASE", "DISTINCT", "ELSE", "EXCEPT", "EXISTS", "FILTER", "FROM", "HAVING", "ILIKE", "IN",
 	"INTERSECT", "IS", "JOIN", "LATERAL", "LIKE", "LIMIT", "NOT", "OFFSET", "ON", "OR", "OVER", "SELECT", "SOME", "THEN", "UNION", "USING", "VALUES",
 	"WHEN", "WHERE", "ABS", "AVG", "CAST", "COALESCE", "COUNT", "DATE_TRUNC", "EXTRACT", "LENGTH", "LOWER", "MAX", "MIN", "NOW", "NULLIF", "ROUND",
@@ -108,7 +108,7 @@ func EndsTransaction(query string) (keyword string, ok bool) {
 				return "PREPARE TRANSACTION", true
 			}
 		case first.is("ROLLBACK"):
-			if !l.rollsBackTo() {
+			if !l.isRollbackToSavepoint() {
 				return "ROLLBACK", true
 			}
 		case first.is("BEGIN", "START", "COMMIT", "END", "ABORT"):
@@ -146,7 +146,7 @@ func WrittenTable(query string) string {
 			first = l.find("INSERT", "UPDATE", "DELETE", "MERGE")
 		}
 		if first.is("INSERT", "UPDATE", "DELETE", "MERGE", "TRUNCATE", "COPY") {
-			return l.name()
+			return l.tableName()
 		}
 	}
 	return ""
@@ -157,7 +157,7 @@ func WrittenTable(query string) string {
 func (s Syntax) WritesTo(query, schema, table string) bool {
 	l := s.lexer(query)
 	for t := range l.statements() {
-		for !t.ends() {
+		for !t.endsStatement() {
 			if !t.is("INSERT", "UPDATE", "DELETE", "MERGE", "TRUNCATE", "COPY", "ALTER", "DROP") {
 				t = l.next()
 				continue
@@ -181,8 +181,8 @@ func (s Syntax) WritesTo(query, schema, table string) bool {
 	return false
 }
 
-// reads reports whether the statement that first begins only reads.
-func (l *lexer) reads(first token) bool {
+// isRead reports whether the statement that first begins only reads.
+func (l *lexer) isRead(first token) bool {
 	var writing []string
 	switch {
 	case first.is("SHOW"):
@@ -196,10 +196,10 @@ func (l *lexer) reads(first token) bool {
 		return false
 	}
 	var before token
-	for t := l.next(); !t.ends(); t = l.next() {
+	for t := l.next(); !t.endsStatement(); t = l.next() {
 		locks := before.is("FOR") && t.is("UPDATE", "SHARE", "NO", "KEY") || before.is("IN") && t.is("SHARE")
 		// The library's own lookups have their locking clauses in versioned comments, and need no savepoint.
-		if t.is(writing...) || locks && !l.versioned {
+		if t.is(writing...) || locks && !l.inVersionedComment {
 			return false
 		}
 		before = t
@@ -213,15 +213,15 @@ func (l *lexer) find(words ...string) token {
 	locks := false
 	for {
 		t := l.next()
-		if t.ends() || t.is(words...) && (!locks || !t.is("UPDATE")) {
+		if t.endsStatement() || t.is(words...) && (!locks || !t.is("UPDATE")) {
 			return t
 		}
 		locks = t.is("FOR") || locks && t.is("NO", "KEY")
 	}
 }
 
-// rollsBackTo reports whether the ROLLBACK just read goes back to a savepoint only.
-func (l *lexer) rollsBackTo() bool {
+// isRollbackToSavepoint reports whether the ROLLBACK just read goes back to a savepoint only.
+func (l *lexer) isRollbackToSavepoint() bool {
 	t := l.next()
 	if t.is("WORK", "TRANSACTION") {
 		t = l.next()
@@ -229,22 +229,22 @@ func (l *lexer) rollsBackTo() bool {
 	return t.is("TO")
 }
 
-// savepoint is the name behind RELEASE or ROLLBACK TO, where the word SAVEPOINT may be left out.
-func (l *lexer) savepoint(t token) string {
+// savepointName is the name behind RELEASE or ROLLBACK TO, where the word SAVEPOINT may be left out.
+func (l *lexer) savepointName(t token) string {
 	if t.is("SAVEPOINT") {
 		t = l.next()
 	}
 	return t.folded()
 }
 
-// name reads a table's name behind the verb that writes to it.
-func (l *lexer) name() string {
+// tableName reads a table's name behind the verb that writes to it.
+func (l *lexer) tableName() string {
 	t := l.next()
 	for t.is("INTO", "FROM", "TABLE", "ONLY") {
 		t = l.next()
 	}
 	var name strings.Builder
-	for t.kind == word || t.kind == quoted {
+	for t.kind == tokenWord || t.kind == tokenQuotedIdent {
 		name.WriteString(t.unquoted())
 		if t = l.next(); t.text != "." {
 			break

@@ -206,12 +206,12 @@ func FuzzText(f *testing.F) {
 			t.Errorf("%q: read %v, savepoint %v, ends its transaction %v", query, read, savepoint, ends)
 		}
 		l := lexer{text: query}
-		for l.next().kind != end {
+		for l.next().kind != tokenEOF {
 			if l.last.text == "" {
 				t.Fatalf("%q: an empty token at %d", query, l.pos)
 			}
 		}
-		if l.broken {
+		if l.malformed {
 			return
 		}
 		// What is whole on its own can hide nothing that follows it, and is hidden by nothing that precedes it.

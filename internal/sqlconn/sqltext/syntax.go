@@ -24,9 +24,9 @@ func (s Syntax) lexer(query string) lexer {
 	if l.mysql && strings.Contains(query, `\`) {
 		// If backslash escapes leave a literal open, the text is valid only with NO_BACKSLASH_ESCAPES.
 		trial := l
-		for trial.next().kind != end {
+		for trial.next().kind != tokenEOF {
 		}
-		l.plainBackslash = trial.broken
+		l.noBackslashEscapes = trial.malformed
 	}
 	return l
 }
