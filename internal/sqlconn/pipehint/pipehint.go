@@ -1,6 +1,10 @@
-// Package pipehint is how the protocol and a driver agree to send two statements in one round trip. The protocol marks
-// the context of a call to database/sql, which hands it to the driver; a driver that knows nothing of marks ignores
-// them.
+// Package pipehint lets the library ask a driver to send two statements in one round trip.
+//
+// The library attaches a hint to the context of a database/sql call, which passes it on to the driver. Drivers that do
+// not support hints ignore them. Each hint has a With function for the library, and a Follows function with which the
+// driver consumes it.
+//
+// The package may import only the standard library.
 package pipehint
 
 import (
@@ -10,77 +14,86 @@ import (
 	"sync/atomic"
 )
 
-// Driver is a driver whose connections heed the marks. The protocol asks before it marks anything, since a mark costs
-// an allocation.
+// Driver is a driver whose connections support hints. The library checks for it first, because a hint costs an
+// allocation.
 type Driver interface {
 	driver.Driver
 
-	// Uniform reports whether all callers see the same tables. An application's own connector may choose a schema by
-	// the caller's context.
+	// Uniform reports whether all callers see the same tables. An application's own connector may select a schema
+	// based on the caller's context.
 	Uniform() bool
 }
 
-// ErrLastStatement is wrapped by the error of a Commit that the server has not executed: it refused the statement that waited
-// for it, or got neither.
+// ErrLastStatement is wrapped by the error of a Commit that the server did not execute: either it rejected the statement
+// that was deferred until the commit, or it received neither.
 var ErrLastStatement = errors.New("the transaction's last statement failed")
 
-// mark is a context for one call. The driver takes the mark away: loggers and tracers are given the context too, and
-// what they do with it is not what was marked.
-type mark struct {
-	context.Context
-
-	of    kind
-	taken atomic.Bool
-}
-
-type kind int
+type hintKind int
 
 const (
-	claim kind = iota
-	last
-	rollback
-	savepoint
+	claimHint hintKind = iota
+	commitHint
+	rollbackHint
+	savepointHint
 )
 
-type markKey struct{}
+// hintContext carries a hint for one call. The hint can be consumed only once, because loggers and tracers also receive
+// the context, and it does not apply to their statements.
+type hintContext struct {
+	context.Context
+
+	kind     hintKind
+	consumed atomic.Bool
+}
+
+type hintKey struct{}
 
 // Value implements context.Context.
-func (m *mark) Value(key any) any {
-	if key == (markKey{}) {
-		return m
+func (h *hintContext) Value(key any) any {
+	if key == (hintKey{}) {
+		return h
 	}
-	return m.Context.Value(key)
+	return h.Context.Value(key)
 }
 
-func take(ctx context.Context, of kind) bool {
-	m, marked := ctx.Value(markKey{}).(*mark)
-	return marked && m.of == of && m.taken.CompareAndSwap(false, true)
+func withHint(ctx context.Context, kind hintKind) context.Context {
+	return &hintContext{Context: ctx, kind: kind}
 }
 
-// WithClaim marks a BeginTx: a statement follows at once, and BEGIN may wait for it.
-func WithClaim(ctx context.Context) context.Context { return &mark{Context: ctx, of: claim} }
+// consume reports whether ctx has an unused hint of that kind, and marks it as used.
+func consume(ctx context.Context, kind hintKind) bool {
+	hint, ok := ctx.Value(hintKey{}).(*hintContext)
+	if !ok || hint.kind != kind {
+		return false
+	}
+	return hint.consumed.CompareAndSwap(false, true)
+}
 
-// ClaimFollows takes the mark of a BeginTx, and reports whether there was one.
-func ClaimFollows(ctx context.Context) bool { return take(ctx, claim) }
+// WithClaim is the hint for a BeginTx that is immediately followed by a statement. The driver may defer BEGIN until
+// then.
+func WithClaim(ctx context.Context) context.Context { return withHint(ctx, claimHint) }
 
-// WithCommit marks a transaction's last ExecContext: Commit follows at once, and the statement may wait for it. It must
-// fail unless it changes one row: the driver says that it did, without having asked. A driver in between may lose the
-// mark, and no harm is done.
-func WithCommit(ctx context.Context) context.Context { return &mark{Context: ctx, of: last} }
+// ClaimFollows consumes the hint of WithClaim, and reports whether there was one.
+func ClaimFollows(ctx context.Context) bool { return consume(ctx, claimHint) }
 
-// CommitFollows takes the mark of an ExecContext, and reports whether there was one.
-func CommitFollows(ctx context.Context) bool { return take(ctx, last) }
+// WithCommit is the hint for an ExecContext that is immediately followed by Commit. The driver may defer the statement
+// until then. It reports one affected row without asking the server, so the statement must fail unless it changes
+// exactly one row. It is harmless if a wrapping driver drops the hint.
+func WithCommit(ctx context.Context) context.Context { return withHint(ctx, commitHint) }
 
-// WithRollback marks a transaction's last QueryContext: Rollback follows at once, and ROLLBACK may travel with the
-// statement.
-func WithRollback(ctx context.Context) context.Context { return &mark{Context: ctx, of: rollback} }
+// CommitFollows consumes the hint of WithCommit, and reports whether there was one.
+func CommitFollows(ctx context.Context) bool { return consume(ctx, commitHint) }
 
-// RollbackFollows takes the mark of a QueryContext, and reports whether there was one.
-func RollbackFollows(ctx context.Context) bool { return take(ctx, rollback) }
+// WithRollback is the hint for a QueryContext that is immediately followed by Rollback. The driver may send ROLLBACK
+// together with the query.
+func WithRollback(ctx context.Context) context.Context { return withHint(ctx, rollbackHint) }
 
-// WithSavepoint marks an ExecContext of savepoint statements, which "; " divides: a statement that writes follows at
-// once, and they may wait for it. Whatever comes next on the connection, they go before it.
-func WithSavepoint(ctx context.Context) context.Context { return &mark{Context: ctx, of: savepoint} }
+// RollbackFollows consumes the hint of WithRollback, and reports whether there was one.
+func RollbackFollows(ctx context.Context) bool { return consume(ctx, rollbackHint) }
 
-// WriteFollows takes the mark of an ExecContext, and reports whether there was one.
-func WriteFollows(ctx context.Context) bool { return take(ctx, savepoint) }
+// WithSavepoint is the hint for an ExecContext of savepoint statements, separated by "; ", that is immediately followed
+// by a write. The driver may defer them, but must send them before whatever comes next on the connection.
+func WithSavepoint(ctx context.Context) context.Context { return withHint(ctx, savepointHint) }
+
+// WriteFollows consumes the hint of WithSavepoint, and reports whether there was one.
+func WriteFollows(ctx context.Context) bool { return consume(ctx, savepointHint) }

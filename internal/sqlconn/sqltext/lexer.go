@@ -5,84 +5,30 @@ import (
 	"strings"
 )
 
-// tokenKind is what a token is, as far as the predicates care.
-type tokenKind int
-
-const (
-	tokenEOF         tokenKind = iota // of the text
-	tokenSemicolon                    // between two statements
-	tokenWord                         // a keyword or a name
-	tokenQuotedIdent                  // a name in double quotes
-	tokenOther                        // a literal, a number, or a byte of anything else
-)
-
-// token is a piece of SQL text, as written.
-type token struct {
-	kind tokenKind
-	text string
-}
-
-// is reports whether the token is one of these keywords, which are given in capitals.
-func (t token) is(keywords ...string) bool {
-	for _, keyword := range keywords {
-		if len(t.text) == len(keyword) && equalFoldASCII(t.text, keyword) {
-			return true
-		}
-	}
-	return false
-}
-
-// equalFoldASCII compares letters as the server does, in ASCII alone: strings.EqualFold takes U+017F for an S.
-func equalFoldASCII(text, capitals string) bool {
-	for i := range len(text) {
-		c := text[i]
-		if 'a' <= c && c <= 'z' {
-			c -= 'a' - 'A'
-		}
-		if c != capitals[i] {
-			return false
-		}
-	}
-	return true
-}
-
-// endsStatement reports whether the token ends its statement.
-func (t token) endsStatement() bool { return t.kind == tokenEOF || t.kind == tokenSemicolon }
-
-// unquoted is the name that the token stands for.
-func (t token) unquoted() string {
-	if t.kind != tokenQuotedIdent {
-		return t.text
-	}
-	quote := t.text[:1]
-	name := strings.TrimSuffix(t.text[1:], quote)
-	return strings.ReplaceAll(name, quote+quote, quote)
-}
-
-// folded is the name that the server takes the token for.
-func (t token) folded() string {
-	if t.kind == tokenWord {
-		return strings.ToLower(t.text)
-	}
-	return t.unquoted()
-}
-
-// lexer cuts SQL text into tokens, by the rules of PostgreSQL's scan.l, in linear time.
+// lexer splits SQL text into tokens in linear time. It follows the rules of PostgreSQL's scan.l. Copy it to look ahead.
 type lexer struct {
-	text      string
-	mysql     bool // by the rules of MySQL instead: see mysql.go
-	pos       int
-	depth     int   // of parentheses
-	last      token // the latest one read
-	malformed bool  // something was left open, or closed that was not: the server refuses such a text as a whole
+	text string
+	// mysql selects MySQL's rules for comments and literals instead. See mysql.go.
+	mysql bool
+	// noBackslashEscapes applies MySQL's NO_BACKSLASH_ESCAPES mode.
+	noBackslashEscapes bool
+	// tracksVersioned skips the end of a versioned comment. Otherwise it is read as tokens, which a rewrite must keep.
+	tracksVersioned bool
 
-	tracksVersioned    bool // if false, the end of a versioned comment is read as tokens, which a rewrite must keep
-	inVersionedComment bool // inside a comment whose text MySQL runs
-	noBackslashEscapes bool // MySQL's NO_BACKSLASH_ESCAPES applies
+	pos int
+	// depth is the number of open parentheses.
+	depth int
+	// last is the most recently read token.
+	last token
+	// inVersionedComment reports that pos is inside a comment whose text MySQL executes.
+	inVersionedComment bool
+	// malformed is set by an unterminated quote or comment, or by unbalanced parentheses. The server rejects such a
+	// text as a whole.
+	malformed bool
 }
 
-// statements yields the first token of each statement, without leading parentheses. The loop's body may read on, up to
-// the statement's end.
+// statements yields the first token of each statement, skipping leading parentheses. The loop body may read further
+// tokens, up to the end of the statement.
 func (l *lexer) statements() iter.Seq[token] {
 	return func(yield func(token) bool) {
 		for l.next().kind != tokenEOF {
@@ -99,36 +45,38 @@ func (l *lexer) statements() iter.Seq[token] {
 	}
 }
 
-// next reads a token. Behind the end there are only more ends.
+// next reads a token. At the end of the text it keeps returning tokenEOF.
 func (l *lexer) next() token {
 	l.skipSpaceAndComments()
 	start := l.pos
 	kind := l.scan()
-	l.last = token{kind, l.text[start:l.pos]}
+	l.last = token{kind: kind, text: l.text[start:l.pos]}
 	return l.last
 }
 
-// scan moves behind the token that starts here.
+// scan consumes the token at pos and returns its kind.
 func (l *lexer) scan() tokenKind {
 	c := l.peek(0)
 	switch {
 	case l.pos == len(l.text):
-		l.malformed = l.malformed || l.depth > 0
+		if l.depth > 0 {
+			l.malformed = true
+		}
 		return tokenEOF
 	case c == '\'':
-		l.skipQuoted(c, l.mysql && !l.noBackslashEscapes)
+		l.skipQuoted(c, l.literalEscapes())
 		return tokenOther
-	case c == '"' && l.mysql: // a literal, or a name with ANSI_QUOTES
-		l.skipQuoted(c, !l.noBackslashEscapes)
+	case c == '"' && l.mysql: // This is a literal or, with ANSI_QUOTES, an identifier.
+		l.skipQuoted(c, l.literalEscapes())
 		return tokenQuotedIdent
-	case c == '"', c == '`': // as MySQL quotes names. PostgreSQL has no operator with it
-		l.skipQuoted(c, false)
+	case c == '"', c == '`': // Backticks are MySQL's identifier quotes. No PostgreSQL operator contains one.
+		l.skipQuoted(c, plainBackslash)
 		return tokenQuotedIdent
 	case c == '$' && !l.mysql:
 		l.skipDollar()
 		return tokenOther
 	case isDigit(c):
-		l.skipWhile(isDigit) // no further: in 1E'\'' the number ends before the E
+		l.skipWhile(isDigit) // Only digits: in 1E'\'' the number ends before the E.
 		return tokenOther
 	case isLetter(c):
 		return l.scanWord()
@@ -136,65 +84,87 @@ func (l *lexer) scan() tokenKind {
 	l.pos++
 	switch c {
 	case ';':
-		return tokenSemicolon // in parentheses, too: CREATE RULE has statements there
+		return tokenSemicolon // Even inside parentheses, where CREATE RULE has statements.
 	case '(':
 		l.depth++
 	case ')':
 		l.depth--
-		l.malformed = l.malformed || l.depth < 0
+		if l.depth < 0 {
+			l.malformed = true
+		}
 	}
 	return tokenOther
 }
 
-// scanWord moves behind a word, or behind a literal in which the backslash escapes. Other prefixes (B, N, U&, X) don't
-// change where a literal ends.
+// scanWord consumes a word, or an escape string (E'...'). The other prefixes of literals (B, N, U&, X) do not change
+// where a literal ends.
 func (l *lexer) scanWord() tokenKind {
 	start := l.pos
 	l.skipWhile(func(c byte) bool { return isLetter(c) || isDigit(c) || c == '$' })
-	if l.peek(0) != '\'' || !(token{text: l.text[start:l.pos]}).is("E") {
+	word := token{text: l.text[start:l.pos]}
+	startsEscapeString := l.peek(0) == '\'' && word.is("E")
+	if !startsEscapeString {
 		return tokenWord
 	}
-	// Continued on another line, a literal keeps its kind: without its E, the quote in E'a' \n '\'' would seem to close
-	// it.
+	// A continuation on another line is an escape string too. Otherwise the escaped quote in E'a' \n '\'' would seem
+	// to close it.
 	for {
-		l.skipQuoted('\'', true)
+		l.skipQuoted('\'', backslashEscapes)
 		if !l.skipToContinuation() {
 			return tokenOther
 		}
 	}
 }
 
-// skipToContinuation moves to the literal that continues the one before: only blanks, among them a newline, are between them.
+// skipToContinuation moves to the literal that continues the previous one, and reports whether there is one. Only white
+// space and line comments may separate them, including at least one newline.
 func (l *lexer) skipToContinuation() bool {
-	after := *l
-	for after.skipSpace() || after.skipLineComment() {
+	ahead := *l
+	for ahead.skipSpace() || ahead.skipLineComment() {
 	}
-	if after.peek(0) != '\'' || !strings.ContainsAny(l.text[l.pos:after.pos], "\n\r") {
+	isContinuation := ahead.peek(0) == '\'' && strings.ContainsAny(l.text[l.pos:ahead.pos], "\n\r")
+	if !isContinuation {
 		return false
 	}
-	l.pos = after.pos
+	l.pos = ahead.pos
 	return true
 }
 
-// skipQuoted moves behind a closing quote. A doubled one does not close.
-func (l *lexer) skipQuoted(quote byte, escapes bool) {
+// escapeMode is how a backslash is interpreted between quotes.
+type escapeMode int
+
+const (
+	plainBackslash   escapeMode = iota // A backslash is an ordinary character.
+	backslashEscapes                   // A backslash escapes the next byte.
+)
+
+// literalEscapes returns the mode for a string literal without a prefix.
+func (l *lexer) literalEscapes() escapeMode {
+	if l.mysql && !l.noBackslashEscapes {
+		return backslashEscapes
+	}
+	return plainBackslash
+}
+
+// skipQuoted consumes a quoted literal or identifier. A doubled quote does not close it.
+func (l *lexer) skipQuoted(quote byte, escapes escapeMode) {
 	for l.pos++; l.pos < len(l.text); l.pos++ {
 		switch c := l.text[l.pos]; {
 		case c == quote && l.peek(1) != quote:
 			l.pos++
 			return
-		case c == quote, c == '\\' && escapes:
+		case c == quote, c == '\\' && escapes == backslashEscapes:
 			l.pos++
 		}
 	}
 	l.markUnterminated()
 }
 
-// skipDollar moves behind a literal between $tag$ and $tag$, or behind the dollar sign of a parameter.
+// skipDollar consumes a dollar-quoted literal ($tag$...$tag$), or the dollar sign of a parameter.
 func (l *lexer) skipDollar() {
 	start := l.pos
 	l.pos++
-	if isDigit(l.peek(0)) { // in $1$$ a literal opens behind the parameter
+	if isDigit(l.peek(0)) { // In $1$$, a literal starts after the parameter.
 		return
 	}
 	l.skipWhile(func(c byte) bool { return isLetter(c) || isDigit(c) })
@@ -211,20 +181,27 @@ func (l *lexer) skipDollar() {
 	l.pos += length + len(tag)
 }
 
-// skipSpaceAndComments moves behind white space and comments.
 func (l *lexer) skipSpaceAndComments() {
-	for l.skipSpace() || l.mysql && l.skipMySQLComment() || !l.mysql && (l.skipLineComment() || l.skipBlockComment()) {
+	for l.skipSpace() || l.skipComment() {
 	}
 }
 
-// skipSpace moves behind white space and reports whether there was any.
+// skipComment consumes one comment, and reports whether there was one.
+func (l *lexer) skipComment() bool {
+	if l.mysql {
+		return l.skipMySQLComment()
+	}
+	return l.skipLineComment() || l.skipBlockComment()
+}
+
+// skipSpace consumes white space, and reports whether there was any.
 func (l *lexer) skipSpace() bool {
 	start := l.pos
 	l.skipWhile(func(c byte) bool { return strings.IndexByte(" \t\n\r\f\v", c) >= 0 })
 	return l.pos > start
 }
 
-// skipLineComment moves behind -- and what follows on the line.
+// skipLineComment consumes a -- comment, and reports whether there was one.
 func (l *lexer) skipLineComment() bool {
 	if l.peek(0) != '-' || l.peek(1) != '-' {
 		return false
@@ -233,7 +210,7 @@ func (l *lexer) skipLineComment() bool {
 	return true
 }
 
-// skipBlockComment moves behind a comment in /* */, which may hold others.
+// skipBlockComment consumes a /* */ comment, which may be nested, and reports whether there was one.
 func (l *lexer) skipBlockComment() bool {
 	if l.peek(0) != '/' || l.peek(1) != '*' {
 		return false
@@ -256,19 +233,20 @@ func (l *lexer) skipBlockComment() bool {
 	return true
 }
 
-// skipWhile moves on as long as the bytes are in class.
-func (l *lexer) skipWhile(class func(byte) bool) {
-	for l.pos < len(l.text) && class(l.text[l.pos]) {
+// skipWhile consumes bytes as long as they match.
+func (l *lexer) skipWhile(matches func(byte) bool) {
+	for l.pos < len(l.text) && matches(l.text[l.pos]) {
 		l.pos++
 	}
 }
 
-// markUnterminated goes to the end of a text that has left something open.
+// markUnterminated consumes the rest of a text that ends inside a quote or comment.
 func (l *lexer) markUnterminated() {
-	l.pos, l.malformed = len(l.text), true
+	l.pos = len(l.text)
+	l.malformed = true
 }
 
-// peek is the byte n further on, or 0.
+// peek returns the byte at pos+n, or 0 after the end of the text.
 func (l *lexer) peek(n int) byte {
 	if l.pos+n >= len(l.text) {
 		return 0
@@ -278,7 +256,7 @@ func (l *lexer) peek(n int) byte {
 
 func isDigit(c byte) bool { return '0' <= c && c <= '9' }
 
-// isLetter reports whether a name may start with c. Every byte beyond ASCII counts, in whatever encoding.
+// isLetter reports whether an identifier may start with c. That includes every non-ASCII byte, in any encoding.
 func isLetter(c byte) bool {
 	return 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || c == '_' || c >= 0x80
 }

@@ -8,9 +8,7 @@ func IsLockingRead(query string) bool {
 			return false
 		}
 		for t := l.next(); !t.endsStatement(); t = l.next() {
-			forClause := previous.is("FOR") && t.is("UPDATE", "SHARE", "NO", "KEY")
-			inShareMode := previous.is("IN") && t.is("SHARE")
-			if forClause || inShareMode {
+			if startsLockingClause(previous, t) {
 				return true
 			}
 			previous = t
@@ -19,7 +17,15 @@ func IsLockingRead(query string) bool {
 	return false
 }
 
-// IsLockProbe reports whether query asks for a lock with NOWAIT, so that its author expects it to fail.
+// startsLockingClause reports whether two consecutive tokens belong to FOR UPDATE, one of its variants, or MySQL's LOCK
+// IN SHARE MODE.
+func startsLockingClause(previous, t token) bool {
+	forClause := previous.is("FOR") && t.is("UPDATE", "SHARE", "NO", "KEY")
+	inShareMode := previous.is("IN") && t.is("SHARE")
+	return forClause || inShareMode
+}
+
+// IsLockProbe reports whether query requests a lock with NOWAIT, which means that the caller expects it may fail.
 func IsLockProbe(query string) bool {
 	l := lexer{text: query}
 	return !l.find("NOWAIT").endsStatement()
@@ -33,18 +39,20 @@ func WithShareLock(query string) string {
 	if !first.is("SELECT", "WITH") || !ahead.isRead(first) {
 		return query
 	}
-	length := l.pos
+	insertAt := l.pos
 	afterSetOperator := false
 	for t := l.next(); !t.endsStatement(); t = l.next() {
 		if afterSetOperator && t.text == "(" { // MariaDB accepts no locking clause after an operand in parentheses.
 			return query
 		}
 		isSetOperator := l.depth == 0 && t.is("UNION", "INTERSECT", "EXCEPT")
-		afterSetOperator = isSetOperator || afterSetOperator && t.is("ALL", "DISTINCT")
-		length = l.pos
+		isSetQuantifier := afterSetOperator && t.is("ALL", "DISTINCT")
+		afterSetOperator = isSetOperator || isSetQuantifier
+		insertAt = l.pos
 	}
-	if l.next().kind != tokenEOF || l.malformed {
+	hasMoreStatements := l.next().kind != tokenEOF
+	if hasMoreStatements || l.malformed {
 		return query
 	}
-	return query[:length] + " LOCK IN SHARE MODE" + query[length:]
+	return query[:insertAt] + " LOCK IN SHARE MODE" + query[insertAt:]
 }

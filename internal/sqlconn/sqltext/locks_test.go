@@ -16,8 +16,9 @@ func TestWithShareLock(t *testing.T) {
 		"SELECT 1 UNION ALL (SELECT 2)": "",
 		"SHOW TABLES":                   "",
 	} {
-		if got := WithShareLock(query); got != cmp.Or(want, query) {
-			t.Errorf("%s: got %s", query, got)
+		want = cmp.Or(want, query) // An empty string means that the query is unchanged.
+		if got := WithShareLock(query); got != want {
+			t.Errorf("WithShareLock(%q) = %q, want %q", query, got, want)
 		}
 	}
 }

@@ -2,10 +2,10 @@ package sqltext
 
 import "strings"
 
-// MayCommit finds the first statement in query by which MySQL or MariaDB may end a transaction, and returns its
-// keyword. Dozens of statements commit without saying so, and a procedure can. So each counts that is not known to be
-// harmless.
-func MayCommit(query string) (keyword string, ok bool) {
+// MayCommit returns the keyword of the first statement in query that may end a transaction on MySQL or MariaDB. Dozens
+// of statements commit implicitly, and a stored procedure can too, so every statement counts unless it is known to be
+// safe.
+func MayCommit(query string) (keyword string, found bool) {
 	l := MySQL.lexer(query)
 	for first := range l.statements() {
 		if !l.keepsTransaction(first) {
@@ -17,7 +17,7 @@ func MayCommit(query string) (keyword string, ok bool) {
 
 // keepsTransaction reports whether the statement that begins with first is known to leave the transaction open.
 func (l *lexer) keepsTransaction(first token) bool {
-	for first.is("SET") && l.accept("STATEMENT") { // MariaDB's SET STATEMENT variable = value FOR statement
+	for first.is("SET") && l.accept("STATEMENT") { // MariaDB has SET STATEMENT variable = value FOR statement.
 		if l.find("FOR").endsStatement() {
 			return false
 		}
@@ -74,7 +74,8 @@ func (l *lexer) accept(keywords ...string) bool {
 	return true
 }
 
-// skipMySQLComment moves behind a comment, or into one whose text the server runs.
+// skipMySQLComment consumes one comment, and reports whether there was one. The server executes the text of a versioned
+// comment (/*! or /*M!), so only its delimiters are consumed.
 func (l *lexer) skipMySQLComment() bool {
 	switch rest := l.text[l.pos:]; {
 	case strings.HasPrefix(rest, "#"), strings.HasPrefix(rest, "--") && l.peek(2) <= ' ':
@@ -87,8 +88,8 @@ func (l *lexer) skipMySQLComment() bool {
 		l.pos += len("*/")
 		l.inVersionedComment = false
 	case strings.HasPrefix(rest, "/*"):
-		_, behind, _ := strings.Cut(rest[2:], "*/")
-		l.pos = len(l.text) - len(behind)
+		_, afterComment, _ := strings.Cut(rest[2:], "*/")
+		l.pos = len(l.text) - len(afterComment)
 	default:
 		return false
 	}

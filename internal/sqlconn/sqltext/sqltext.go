@@ -1,16 +1,17 @@
-// Package sqltext says what a text of SQL does that others wrote: whether it reads, writes, or ends a transaction.
+// Package sqltext classifies an application's SQL text: whether it reads, writes, or ends a transaction.
 //
-// It looks no further than the first words of each statement and a few reserved words behind them; a function that
-// writes looks like any other. A text that does not end properly (an open quote, comment or parenthesis) is never a
-// read. String literals are read as with standard_conforming_strings on, PostgreSQL's default. Placeholders that GORM
-// has yet to replace, ? and @name, may be there.
+// It examines only the first words of each statement and a few reserved words after them, so it cannot tell whether a
+// function writes. Malformed text (an unterminated quote, comment or parenthesis) is never a read. String literals are
+// parsed as with standard_conforming_strings on, which is PostgreSQL's default. The text may contain placeholders that
+// GORM has not replaced yet (? and @name).
+//
+// The package may import only the standard library.
 package sqltext
 
 import "strings"
 
-// IsRead reports whether every statement in query only reads. EXPLAIN counts if it does not run its statement, and
-// SELECT does not if it locks rows: it can wait as a write does. A text without statements is a read: it changes
-// nothing.
+// IsRead reports whether every statement in query only reads. EXPLAIN is a read unless it executes its statement. A
+// SELECT that locks rows is not, because it can block like a write. A query without statements is a read.
 func (s Syntax) IsRead(query string) bool {
 	l := s.lexer(query)
 	for first := range l.statements() {
@@ -22,13 +23,16 @@ func (s Syntax) IsRead(query string) bool {
 }
 
 // IsCopy reports whether query begins with COPY.
-func IsCopy(query string) bool { return (&lexer{text: query}).next().is("COPY") }
+func IsCopy(query string) bool {
+	l := lexer{text: query}
+	return l.next().is("COPY")
+}
 
-// IsSavepoint reports whether query consists of SAVEPOINT, RELEASE and ROLLBACK TO alone: it neither reads nor writes,
-// nor ends a transaction.
+// IsSavepoint reports whether query consists only of SAVEPOINT, RELEASE and ROLLBACK TO statements. Those do not read,
+// write, or end a transaction.
 func (s Syntax) IsSavepoint(query string) bool {
 	l := s.lexer(query)
-	savepoint := false
+	found := false
 	for first := range l.statements() {
 		switch {
 		case first.is("SAVEPOINT", "RELEASE"):
@@ -36,9 +40,9 @@ func (s Syntax) IsSavepoint(query string) bool {
 		default:
 			return false
 		}
-		savepoint = true
+		found = true
 	}
-	return savepoint && !l.malformed
+	return found && !l.malformed
 }
 
 // The verbs that ParseSavepoint returns.
@@ -57,12 +61,12 @@ func (s Syntax) ParseSavepoint(query string) (verb, name string, ok bool) {
 	case VerbSavepoint:
 		name = l.next().folded()
 	case VerbRelease:
-		name = l.savepointName(l.next())
+		name = l.savepointName()
 	case VerbRollback:
 		if !l.isRollbackToSavepoint() {
 			return "", "", false
 		}
-		name = l.savepointName(l.next())
+		name = l.savepointName()
 	default:
 		return "", "", false
 	}
@@ -71,24 +75,32 @@ func (s Syntax) ParseSavepoint(query string) (verb, name string, ok bool) {
 	return verb, name, l.last.kind == tokenEOF && !l.malformed
 }
 
-// ChangesNothing reports whether query only reads, and calls no function that might do more.
+// ChangesNothing reports whether query only reads, and calls no function that might have side effects.
 func (s Syntax) ChangesNothing(query string) bool {
 	if !s.IsRead(query) {
 		return false
 	}
 	l := s.lexer(query)
-	before := l.next()
-	for t := before; t.kind != tokenEOF; t = l.next() {
-		if t.text == "(" && (before.kind == tokenQuotedIdent || before.kind == tokenWord && !before.is(safeBeforeParen...)) {
+	var previous token
+	for t := l.next(); t.kind != tokenEOF; t = l.next() {
+		if t.text == "(" && mayNameUnsafeFunction(previous) {
 			return false
 		}
-		before = t
+		previous = t
 	}
 	return true
 }
 
-// safeBeforeParen are the words that stand in front of a parenthesis in most reads: keywords, and functions that change
-// nothing.
+// mayNameUnsafeFunction reports whether t, if followed by a parenthesis, may call a function with side effects.
+func mayNameUnsafeFunction(t token) bool {
+	if t.kind == tokenWord {
+		return !t.is(safeBeforeParen...)
+	}
+	return t.kind == tokenQuotedIdent
+}
+
+// safeBeforeParen lists the words that precede a parenthesis in most reads: keywords, and functions without side
+// effects.
 var safeBeforeParen = []string{
 	"ALL", "AND", "ANY", "ARRAY", "AS", "BETWEEN", "BY", "CASE", "DISTINCT", "ELSE", "EXCEPT", "EXISTS", "FILTER", "FROM", "HAVING", "ILIKE", "IN",
 	"INTERSECT", "IS", "JOIN", "LATERAL", "LIKE", "LIMIT", "NOT", "OFFSET", "ON", "OR", "OVER", "SELECT", "SOME", "THEN", "UNION", "USING", "VALUES",
@@ -96,15 +108,15 @@ var safeBeforeParen = []string{
 	"SUM", "UPPER",
 }
 
-// EndsTransaction finds the first statement in query that begins or ends a transaction, and returns its keyword.
-// ROLLBACK TO a savepoint does neither. The END of a function body (BEGIN ATOMIC) is mistaken for one: better than the
-// reverse.
-func EndsTransaction(query string) (keyword string, ok bool) {
+// EndsTransaction returns the keyword of the first statement in query that begins or ends a transaction. ROLLBACK TO a
+// savepoint does neither. The END of a function body (BEGIN ATOMIC) is a false positive, which is safer than missing a
+// real one.
+func EndsTransaction(query string) (keyword string, found bool) {
 	l := lexer{text: query}
 	for first := range l.statements() {
 		switch {
 		case first.is("PREPARE"):
-			if l.next().is("TRANSACTION") { // PREPARE name AS is a prepared statement
+			if l.next().is("TRANSACTION") { // PREPARE name AS only prepares a statement.
 				return "PREPARE TRANSACTION", true
 			}
 		case first.is("ROLLBACK"):
@@ -118,8 +130,8 @@ func EndsTransaction(query string) (keyword string, ok bool) {
 	return "", false
 }
 
-// SetsSearchPath reports whether query sets the search path for longer than its transaction: the connection's next user
-// would find other tables.
+// SetsSearchPath reports whether query changes the search path beyond its transaction. The connection's next user would
+// then see different tables.
 func SetsSearchPath(query string) bool {
 	l := lexer{text: query}
 	for first := range l.statements() {
@@ -137,8 +149,8 @@ func SetsSearchPath(query string) bool {
 	return false
 }
 
-// WrittenTable is the name of the table that query writes to first, without quotes, for a message: "" if that cannot be
-// told at a glance.
+// WrittenTable returns the unquoted name of the first table that query writes to, for use in messages. It returns "" if
+// the name is not evident.
 func WrittenTable(query string) string {
 	l := lexer{text: query}
 	for first := range l.statements() {
@@ -152,75 +164,99 @@ func WrittenTable(query string) string {
 	return ""
 }
 
-// WritesTo reports whether query writes to a table, or changes it, in whatever part. Without a schema the table may be
-// in any.
+// WritesTo reports whether any part of query writes to a table, alters it or drops it. An empty schema matches any.
 func (s Syntax) WritesTo(query, schema, table string) bool {
 	l := s.lexer(query)
-	for t := range l.statements() {
-		for !t.endsStatement() {
-			if !t.is("INSERT", "UPDATE", "DELETE", "MERGE", "TRUNCATE", "COPY", "ALTER", "DROP") {
-				t = l.next()
+	for range l.statements() {
+		for !l.last.endsStatement() {
+			if !l.last.is("INSERT", "UPDATE", "DELETE", "MERGE", "TRUNCATE", "COPY", "ALTER", "DROP") {
+				l.next()
 				continue
 			}
-			for list := true; list; list = t.text == "," { // TRUNCATE and DROP take several tables
-				t = l.next()
-				for t.is("INTO", "FROM", "TABLE", "ONLY", "IF", "EXISTS") {
-					t = l.next()
-				}
-				in, name := "", t
-				if t = l.next(); t.text == "." {
-					in, name = name.folded(), l.next()
-					t = l.next()
-				}
-				if name.folded() == table && (schema == "" || in == schema) {
-					return true
-				}
+			if l.targetsInclude(schema, table) {
+				return true
 			}
 		}
 	}
 	return false
 }
 
-// isRead reports whether the statement that first begins only reads.
+// targetsInclude reads the tables after a writing keyword, and reports whether one of them matches. TRUNCATE and DROP
+// accept a list. If none matches, l.last is the token after the list.
+func (l *lexer) targetsInclude(schema, table string) bool {
+	for {
+		targetSchema, targetTable := l.qualifiedName()
+		schemaMatches := schema == "" || targetSchema == schema
+		if schemaMatches && targetTable == table {
+			return true
+		}
+		if l.last.text != "," {
+			return false
+		}
+	}
+}
+
+// qualifiedName reads a table's name, its optional schema, and the token after them.
+func (l *lexer) qualifiedName() (schema, table string) {
+	first := l.next()
+	for first.is("INTO", "FROM", "TABLE", "ONLY", "IF", "EXISTS") {
+		first = l.next()
+	}
+	if l.next().text != "." {
+		return "", first.folded()
+	}
+	second := l.next()
+	l.next()
+	return first.folded(), second.folded()
+}
+
+// isRead reports whether the statement that begins with first only reads.
 func (l *lexer) isRead(first token) bool {
-	var writing []string
+	var writeKeywords []string
 	switch {
 	case first.is("SHOW"):
 	case first.is("SELECT", "VALUES", "TABLE"):
-		writing = []string{"INTO"} // creates the table
+		writeKeywords = []string{"INTO"} // SELECT INTO creates a table.
 	case first.is("WITH"):
-		writing = []string{"INTO", "INSERT", "UPDATE", "DELETE", "MERGE"}
+		writeKeywords = []string{"INTO", "INSERT", "UPDATE", "DELETE", "MERGE"}
 	case first.is("EXPLAIN"), l.mysql && first.is("DESCRIBE", "DESC"):
-		writing = []string{"ANALYZE", "ANALYSE", `"ANALYZE"`} // runs it; an option may stand in quotes
+		writeKeywords = []string{"ANALYZE", "ANALYSE", `"ANALYZE"`} // This option executes the statement. It may be quoted.
 	default:
 		return false
 	}
-	var before token
+	var previous token
 	for t := l.next(); !t.endsStatement(); t = l.next() {
-		locks := before.is("FOR") && t.is("UPDATE", "SHARE", "NO", "KEY") || before.is("IN") && t.is("SHARE")
 		// The library's own lookups have their locking clauses in versioned comments, and need no savepoint.
-		if t.is(writing...) || locks && !l.inVersionedComment {
+		locksRows := startsLockingClause(previous, t) && !l.inVersionedComment
+		if locksRows || t.is(writeKeywords...) {
 			return false
 		}
-		before = t
+		previous = t
 	}
 	return true
 }
 
-// find skips to the first of words in the rest of the statement. It passes over FOR UPDATE and FOR NO KEY UPDATE, which
-// write to no table. FOR is reserved: it cannot be the name of something in front of an UPDATE that writes.
-func (l *lexer) find(words ...string) token {
-	locks := false
+// find returns the first of keywords in the rest of the statement, or the token that ends the statement.
+//
+// It skips the UPDATE of FOR UPDATE and FOR NO KEY UPDATE, which write nothing. FOR is reserved, so it cannot be an
+// identifier that precedes a real UPDATE.
+func (l *lexer) find(keywords ...string) token {
+	inLockingClause := false
 	for {
 		t := l.next()
-		if t.endsStatement() || t.is(words...) && (!locks || !t.is("UPDATE")) {
+		if t.endsStatement() {
 			return t
 		}
-		locks = t.is("FOR") || locks && t.is("NO", "KEY")
+		isLockStrength := inLockingClause && t.is("UPDATE")
+		if t.is(keywords...) && !isLockStrength {
+			return t
+		}
+		continuesClause := inLockingClause && t.is("NO", "KEY")
+		inLockingClause = t.is("FOR") || continuesClause
 	}
 }
 
-// isRollbackToSavepoint reports whether the ROLLBACK just read goes back to a savepoint only.
+// isRollbackToSavepoint reports whether the ROLLBACK that was just read is a ROLLBACK TO. It consumes the TO.
 func (l *lexer) isRollbackToSavepoint() bool {
 	t := l.next()
 	if t.is("WORK", "TRANSACTION") {
@@ -229,15 +265,16 @@ func (l *lexer) isRollbackToSavepoint() bool {
 	return t.is("TO")
 }
 
-// savepointName is the name behind RELEASE or ROLLBACK TO, where the word SAVEPOINT may be left out.
-func (l *lexer) savepointName(t token) string {
+// savepointName reads the name after RELEASE or ROLLBACK TO, where the keyword SAVEPOINT is optional.
+func (l *lexer) savepointName() string {
+	t := l.next()
 	if t.is("SAVEPOINT") {
 		t = l.next()
 	}
 	return t.folded()
 }
 
-// tableName reads a table's name behind the verb that writes to it.
+// tableName reads the unquoted, possibly qualified name of the table after a writing keyword.
 func (l *lexer) tableName() string {
 	t := l.next()
 	for t.is("INTO", "FROM", "TABLE", "ONLY") {
@@ -246,7 +283,7 @@ func (l *lexer) tableName() string {
 	var name strings.Builder
 	for t.kind == tokenWord || t.kind == tokenQuotedIdent {
 		name.WriteString(t.unquoted())
-		if t = l.next(); t.text != "." {
+		if l.next().text != "." {
 			break
 		}
 		name.WriteByte('.')

@@ -50,7 +50,7 @@ func TestIsRead(t *testing.T) {
 	for want, queries := range cases {
 		for _, query := range queries {
 			if got := IsRead(query); got != want {
-				t.Errorf("IsRead(%q) = %v", query, got)
+				t.Errorf("IsRead(%q) = %t, want %t", query, got, want)
 			}
 		}
 	}
@@ -71,7 +71,7 @@ func TestIsSavepoint(t *testing.T) {
 	for want, queries := range cases {
 		for _, query := range queries {
 			if got := IsSavepoint(query); got != want {
-				t.Errorf("IsSavepoint(%q) = %v", query, got)
+				t.Errorf("IsSavepoint(%q) = %t, want %t", query, got, want)
 			}
 		}
 	}
@@ -108,15 +108,23 @@ func TestEndsTransaction(t *testing.T) {
 
 func TestParseSavepoint(t *testing.T) {
 	t.Parallel()
-	for text, want := range map[string]string{
-		"SAVEPOINT sp1": "SAVEPOINT sp1", "savepoint Mine;": "SAVEPOINT mine", `SAVEPOINT "a ""b"`: `SAVEPOINT a "b`,
-		"RELEASE SAVEPOINT a": "RELEASE a", "release a": "RELEASE a",
-		"ROLLBACK TO SAVEPOINT a": "ROLLBACK a", "rollback work to a": "ROLLBACK a",
-		"ROLLBACK": " ", "SELECT 1": " ", "SAVEPOINT a; DELETE FROM b": " ", "": " ",
+	for _, test := range []struct{ query, verb, name string }{
+		{query: "SAVEPOINT sp1", verb: "SAVEPOINT", name: "sp1"},
+		{query: "savepoint Mine;", verb: "SAVEPOINT", name: "mine"},
+		{query: `SAVEPOINT "a ""b"`, verb: "SAVEPOINT", name: `a "b`},
+		{query: "RELEASE SAVEPOINT a", verb: "RELEASE", name: "a"},
+		{query: "release a", verb: "RELEASE", name: "a"},
+		{query: "ROLLBACK TO SAVEPOINT a", verb: "ROLLBACK", name: "a"},
+		{query: "rollback work to a", verb: "ROLLBACK", name: "a"},
 	} {
-		verb, name, ok := ParseSavepoint(text)
-		if got := verb + " " + name; got != want && (ok || want != " ") || ok != (want != " ") {
-			t.Errorf("%q is %q, %t; want %q", text, got, ok, want)
+		verb, name, ok := ParseSavepoint(test.query)
+		if !ok || verb != test.verb || name != test.name {
+			t.Errorf("ParseSavepoint(%q) = %q, %q, %t, want %q, %q, true", test.query, verb, name, ok, test.verb, test.name)
+		}
+	}
+	for _, query := range []string{"ROLLBACK", "SELECT 1", "SAVEPOINT a; DELETE FROM b", ""} {
+		if _, _, ok := ParseSavepoint(query); ok {
+			t.Errorf("ParseSavepoint(%q): got ok, want not ok", query)
 		}
 	}
 }
@@ -129,7 +137,7 @@ func TestChangesNothing(t *testing.T) {
 		"SELECT pay(1)": false, "SELECT app.pay (1)": false, `SELECT "count"(1)`: false, "DELETE FROM b": false, "SELECT 1 FOR UPDATE": false,
 	} {
 		if got := ChangesNothing(text); got != want {
-			t.Errorf("%s: %t", text, got)
+			t.Errorf("ChangesNothing(%q) = %t, want %t", text, got, want)
 		}
 	}
 }
@@ -141,7 +149,7 @@ func TestSetsSearchPath(t *testing.T) {
 		"SET LOCAL search_path TO a": false, "SET statement_timeout = 1": false, "UPDATE a SET search_path = 1": false,
 	} {
 		if got := SetsSearchPath(text); got != want {
-			t.Errorf("%s: %t", text, got)
+			t.Errorf("SetsSearchPath(%q) = %t, want %t", text, got, want)
 		}
 	}
 }
@@ -174,8 +182,8 @@ func TestWrittenTable(t *testing.T) {
 	}
 }
 
-// A long text takes milliseconds, whatever it tries: with a step per pair of bytes it would take a minute.
-func TestTextIsReadInLinearTime(t *testing.T) {
+// Any long text is parsed in milliseconds. A quadratic algorithm would take about a minute.
+func TestLexerRunsInLinearTime(t *testing.T) {
 	t.Parallel()
 	for _, unit := range []string{"(", ")", "$", "$a", "$a$", "'", `"`, "/*", "*/", "-", "--\n", "E'a'\n", "E'a' ", "E", ";", "\\", "FOR ", "1", " ", "(;"} {
 		query := "SELECT " + strings.Repeat(unit, 1<<18/len(unit))
@@ -184,8 +192,8 @@ func TestTextIsReadInLinearTime(t *testing.T) {
 		IsSavepoint(query)
 		EndsTransaction(query)
 		WrittenTable(query)
-		if took := time.Since(start); took > 5*time.Second {
-			t.Errorf("256 KiB of %q took %v", unit, took)
+		if elapsed := time.Since(start); elapsed > 5*time.Second {
+			t.Errorf("256 KiB of %q took %v, want at most 5s", unit, elapsed)
 		}
 	}
 }
@@ -198,35 +206,37 @@ func FuzzText(f *testing.F) {
 		f.Add(seed)
 	}
 	f.Fuzz(func(t *testing.T, query string) {
-		read, savepoint := IsRead(query), IsSavepoint(query)
+		read := IsRead(query)
+		savepoint := IsSavepoint(query)
 		_, ends := EndsTransaction(query)
 		WrittenTable(query)
 
-		if read && savepoint || (read || savepoint) && ends {
-			t.Errorf("%q: read %v, savepoint %v, ends its transaction %v", query, read, savepoint, ends)
+		overlaps := (read && savepoint) || (read && ends) || (savepoint && ends)
+		if overlaps {
+			t.Errorf("%q: got IsRead %t, IsSavepoint %t, EndsTransaction %t, want at most one true", query, read, savepoint, ends)
 		}
 		l := lexer{text: query}
 		for l.next().kind != tokenEOF {
 			if l.last.text == "" {
-				t.Fatalf("%q: an empty token at %d", query, l.pos)
+				t.Fatalf("%q: got an empty token at offset %d", query, l.pos)
 			}
 		}
 		if l.malformed {
 			return
 		}
-		// What is whole on its own can hide nothing that follows it, and is hidden by nothing that precedes it.
-		const apart = "\n;\n"
-		if IsRead(query+apart+"DELETE FROM t") || IsRead("DELETE FROM t"+apart+query) {
+		// Well-formed text neither hides an adjacent statement nor changes its meaning next to one.
+		const separator = "\n;\n"
+		if IsRead(query+separator+"DELETE FROM t") || IsRead("DELETE FROM t"+separator+query) {
 			t.Errorf("%q hides a DELETE", query)
 		}
-		if _, ok := EndsTransaction(query + apart + "COMMIT"); !ok {
+		if _, ok := EndsTransaction(query + separator + "COMMIT"); !ok {
 			t.Errorf("%q hides a COMMIT", query)
 		}
-		if got := IsRead("SELECT 1" + apart + query + apart + "SELECT 1"); got != read {
-			t.Errorf("%q: a read is %v, between two others %v", query, read, got)
+		if got := IsRead("SELECT 1" + separator + query + separator + "SELECT 1"); got != read {
+			t.Errorf("IsRead(%q between two reads) = %t, want %t", query, got, read)
 		}
-		if got := IsRead("/* ' */ " + query + apart + " -- '"); got != read {
-			t.Errorf("%q: a read is %v, between comments %v", query, read, got)
+		if got := IsRead("/* ' */ " + query + separator + " -- '"); got != read {
+			t.Errorf("IsRead(%q between comments) = %t, want %t", query, got, read)
 		}
 	})
 }
@@ -237,7 +247,7 @@ func BenchmarkIsRead(b *testing.B) {
 	b.SetBytes(int64(len(query)))
 	for b.Loop() {
 		if !IsRead(query) {
-			b.Fatal("not a read")
+			b.Fatal("IsRead = false, want true")
 		}
 	}
 }
@@ -256,10 +266,10 @@ func TestWritesTo(t *testing.T) {
 		"TRUNCATE":                                                           false,
 	} {
 		if got := WritesTo(query, "lib", "keys"); got != want {
-			t.Errorf("%s: %t", query, got)
+			t.Errorf("WritesTo(%q) = %t, want %t", query, got, want)
 		}
 	}
 	if !WritesTo("DELETE FROM any.keys", "", "keys") {
-		t.Error("without a schema the table may be in any")
+		t.Error("WritesTo with an empty schema = false, want true for a table in any schema")
 	}
 }

@@ -5,7 +5,7 @@ import "strings"
 // Syntax selects a database's rules for comments and literals.
 type Syntax int
 
-// The syntaxes.
+// The supported syntaxes.
 const (
 	Standard Syntax = iota // PostgreSQL and SQLite
 	MySQL                  // MySQL and MariaDB

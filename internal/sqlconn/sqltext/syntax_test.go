@@ -21,7 +21,7 @@ func TestReadsInMySQLSyntax(t *testing.T) {
 		"SELECT 1--1; DELETE FROM t":                     false,
 	} {
 		if got := sqltext.MySQL.IsRead(query); got != want {
-			t.Errorf("IsRead(%q) = %t", query, got)
+			t.Errorf("IsRead(%q) = %t, want %t", query, got, want)
 		}
 	}
 }
@@ -33,7 +33,7 @@ func TestShareLockKeepsVersionedComments(t *testing.T) {
 		"SELECT 1 FROM t /*! LIMIT 1*/":        " LOCK IN SHARE MODE",
 	} {
 		if got := sqltext.WithShareLock(query); got != query+added {
-			t.Errorf("WithShareLock(%q) = %q", query, got)
+			t.Errorf("WithShareLock(%q) = %q, want %q", query, got, query+added)
 		}
 	}
 }

@@ -7,6 +7,8 @@
 // differ; its tests fail there.
 //
 // Its functions accept a *sql.Tx or a struct that embeds one. Calls for one transaction must not be concurrent.
+//
+// The package may import only the standard library.
 package sqltx
 
 import (
@@ -57,7 +59,7 @@ type readLocker interface {
 
 // txFields points into a sql.Tx.
 type txFields struct {
-	closing readLocker
+	closeMu readLocker
 	done    *atomic.Bool
 	release *func(error)
 }
@@ -65,24 +67,29 @@ type txFields struct {
 // ifOpen runs change unless the transaction has ended. It synchronizes as a statement does: Commit and Rollback set
 // done and wait for the lock before they release the connection.
 func (f txFields) ifOpen(change func()) {
-	f.closing.RLock()
-	defer f.closing.RUnlock()
+	f.closeMu.RLock()
+	defer f.closeMu.RUnlock()
 	if !f.done.Load() {
 		change()
 	}
 }
 
+// fieldsOf returns false if conn is not a transaction, or sql.Tx does not have the expected fields.
 func fieldsOf(conn any) (txFields, bool) {
 	tx := unwrap(conn)
 	if tx == nil {
 		return txFields{}, false
 	}
-	closing, hasClosing := address(tx, "closemu").(readLocker)
-	done, hasDone := address(tx, "done").(*atomic.Bool)
-	release, hasRelease := address(tx, "releaseConn").(*func(error))
-	return txFields{closing: closing, done: done, release: release}, hasClosing && hasDone && hasRelease
+	closeMu, hasCloseMu := fieldPointer(tx, "closemu").(readLocker)
+	done, hasDone := fieldPointer(tx, "done").(*atomic.Bool)
+	release, hasRelease := fieldPointer(tx, "releaseConn").(*func(error))
+	if !hasCloseMu || !hasDone || !hasRelease {
+		return txFields{}, false
+	}
+	return txFields{closeMu: closeMu, done: done, release: release}, true
 }
 
+// unwrap returns the *sql.Tx that conn is or embeds, or nil.
 func unwrap(conn any) *sql.Tx {
 	if tx, ok := conn.(*sql.Tx); ok {
 		return tx
@@ -98,8 +105,8 @@ func unwrap(conn any) *sql.Tx {
 	return unwrap(embedded.Interface())
 }
 
-// address returns a pointer to a field of tx, or nil if there is no such field.
-func address(tx *sql.Tx, name string) any {
+// fieldPointer returns a pointer to a field of tx, or nil if there is no such field.
+func fieldPointer(tx *sql.Tx, name string) any {
 	field := reflect.ValueOf(tx).Elem().FieldByName(name)
 	if !field.IsValid() {
 		return nil

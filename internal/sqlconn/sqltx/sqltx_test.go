@@ -15,13 +15,13 @@ func TestDiscardOnEnd(t *testing.T) {
 		use      func(*sql.Tx)
 		wantOpen int
 	}{
-		"discarded":     {func(tx *sql.Tx) { sqltx.DiscardOnEnd(tx) }, 0},
-		"embedded":      {func(tx *sql.Tx) { sqltx.DiscardOnEnd(&struct{ *sql.Tx }{tx}) }, 0},
-		"kept":          {func(tx *sql.Tx) { sqltx.DiscardOnEnd(tx)() }, 1},
-		"one of two":    {func(tx *sql.Tx) { sqltx.DiscardOnEnd(tx); sqltx.DiscardOnEnd(tx)() }, 0},
-		"kept too late": {func(tx *sql.Tx) { defer sqltx.DiscardOnEnd(tx)(); _ = tx.Commit() }, 0},
-		"already ended": {func(tx *sql.Tx) { _ = tx.Commit(); sqltx.DiscardOnEnd(tx) }, 1},
-		"unknown type":  {func(*sql.Tx) { sqltx.DiscardOnEnd(struct{}{})() }, 1},
+		"discarded":     {use: func(tx *sql.Tx) { sqltx.DiscardOnEnd(tx) }, wantOpen: 0},
+		"embedded":      {use: func(tx *sql.Tx) { sqltx.DiscardOnEnd(&struct{ *sql.Tx }{tx}) }, wantOpen: 0},
+		"kept":          {use: func(tx *sql.Tx) { sqltx.DiscardOnEnd(tx)() }, wantOpen: 1},
+		"one of two":    {use: func(tx *sql.Tx) { sqltx.DiscardOnEnd(tx); sqltx.DiscardOnEnd(tx)() }, wantOpen: 0},
+		"kept too late": {use: func(tx *sql.Tx) { defer sqltx.DiscardOnEnd(tx)(); _ = tx.Commit() }, wantOpen: 0},
+		"already ended": {use: func(tx *sql.Tx) { _ = tx.Commit(); sqltx.DiscardOnEnd(tx) }, wantOpen: 1},
+		"unknown type":  {use: func(*sql.Tx) { sqltx.DiscardOnEnd(struct{}{})() }, wantOpen: 1},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -29,7 +29,7 @@ func TestDiscardOnEnd(t *testing.T) {
 			test.use(tx)
 			_ = tx.Rollback()
 			if open := pool.Stats().OpenConnections; open != test.wantOpen {
-				t.Errorf("%d open connections, want %d", open, test.wantOpen)
+				t.Errorf("got %d open connections, want %d", open, test.wantOpen)
 			}
 		})
 	}
@@ -43,14 +43,23 @@ func TestAfterEnd(t *testing.T) {
 			_, tx := begin(t)
 			calls := 0
 			count := func() { calls++ }
-			if !sqltx.AfterEnd(tx, count) || calls != 0 {
-				t.Fatalf("not registered, or called %d times too early", calls)
+			if !sqltx.AfterEnd(tx, count) {
+				t.Fatal("AfterEnd(open transaction) = false, want true")
 			}
-			if err := end(tx); err != nil || calls != 1 {
-				t.Errorf("called %d times: %v", calls, err)
+			if calls != 0 {
+				t.Fatalf("got %d calls before the transaction ended, want 0", calls)
 			}
-			if sqltx.AfterEnd(tx, count) || sqltx.AfterEnd(struct{}{}, count) {
-				t.Error("registered for an ended or unknown transaction")
+			if err := end(tx); err != nil {
+				t.Fatal(err)
+			}
+			if calls != 1 {
+				t.Errorf("got %d calls, want 1", calls)
+			}
+			if sqltx.AfterEnd(tx, count) {
+				t.Error("AfterEnd(ended transaction) = true, want false")
+			}
+			if sqltx.AfterEnd(struct{}{}, count) {
+				t.Error("AfterEnd(unknown type) = true, want false")
 			}
 		})
 	}
