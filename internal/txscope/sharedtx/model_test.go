@@ -1,279 +1,277 @@
 package sharedtx
 
 import (
-	"context"
 	"database/sql"
-	"database/sql/driver"
-	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
-
-	"gorm.io/gorm"
-
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
-	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// memory is a connection in a transaction: rows, savepoints, and errors that abort everything until somebody goes back.
-type memory struct {
-	gorm.ConnPool
+// user is a participant in the transaction: the root, a nested handler, or a transaction of the application. It tracks
+// the state that it would have on a connection of its own.
+type user struct {
+	name   string
+	parent *user
+	// via is the handle of the parent through which the user began.
+	via handle
+	// tx is the user's own handle.
+	tx *sql.Tx
+	// pool is where other handles lead. It is nil for an application's transaction, which they bypass.
+	pool         *sql.DB
+	openChildren int
 
-	rows    []int
-	points  []point
+	rows []row
+	// savepoints holds the number of rows at each savepoint.
+	savepoints []int
+	// aborted reports that an error has aborted the user's transaction.
 	aborted bool
 }
 
-type point struct {
-	name string
-	rows int // that were there
-}
+// handle is the way by which a user sends a statement or begins a child.
+type handle string
 
-// The errors of the connection, and how a Transaction tells them apart.
-var (
-	errRefused = errors.New("duplicate key")
-	errAborted = errors.New("current transaction is aborted")
+const (
+	ownHandle   handle = "own handle"
+	otherHandle handle = "other handle" // The savepoints on the user's own handle must not roll back this work.
 )
 
-type postgres struct{ store.Dialect }
-
-func (postgres) IsFromServer(err error) bool {
-	return errors.Is(err, errRefused) || errors.Is(err, errAborted)
-}
-func (postgres) IsTxAborted(err error) bool    { return errors.Is(err, errAborted) }
-func (postgres) QuoteIdent(name string) string { return name }
-func (postgres) Syntax() sqltext.Syntax        { return sqltext.Standard }
-func (postgres) ErrorAbortsTx() bool           { return true }
-func (postgres) IsolationQuery() string        { return "SHOW transaction_isolation" }
-func (postgres) TxControl(query string) (keyword string, ok bool) {
-	return sqltext.EndsTransaction(query)
-}
-
-func (m *memory) ExecContext(_ context.Context, query string, args ...any) (sql.Result, error) {
-	for statement := range strings.SplitSeq(query, "; ") {
-		if err := m.execute(statement, args); err != nil {
-			return nil, err
-		}
-	}
-	return driver.RowsAffected(1), nil
-}
-
-func (m *memory) execute(statement string, args []any) error {
-	name := statement[strings.LastIndexByte(statement, ' ')+1:]
-	at := len(m.points) - 1
-	for at >= 0 && m.points[at].name != name {
-		at--
-	}
-	back := strings.HasPrefix(statement, "ROLLBACK TO SAVEPOINT ")
-	switch {
-	case m.aborted && !back:
-		return errAborted
-	case strings.HasPrefix(statement, "SAVEPOINT "):
-		m.points = append(m.points, point{name, len(m.rows)})
-	case strings.HasPrefix(statement, "INSERT"):
-		m.rows = append(m.rows, args[0].(int))
-	case strings.HasPrefix(statement, "SELECT"):
-	case at < 0:
-		m.aborted = true
-		return errRefused
-	case back:
-		m.rows, m.points, m.aborted = m.rows[:m.points[at].rows], m.points[:at+1], false
-	default: // RELEASE
-		m.points = m.points[:at]
-	}
-	switch {
-	case strings.HasSuffix(statement, "refused"):
-		m.aborted = true
-		return errRefused
-	case strings.HasSuffix(statement, "unanswered"):
-		return context.DeadlineExceeded
-	}
-	return nil
-}
-
-// user is somebody who works in the transaction: whoever has begun it, a handler, or a transaction of the
-// application's.
-type user struct {
-	name   string
-	around *user
-	apart  bool    // has another handle than around
-	tx     *sql.Tx // the user's own handle
-	pool   *sql.DB // what other handles lead to; nil: they lead around this transaction
-	inside int     // how many have begun in this one, and not ended
-
-	rows   []row
-	points []int // how many rows there were at each savepoint
-	failed bool  // an error has aborted the transaction
-}
-
-// row is one that is there if the user commits, and all around them.
+// row is a row that must exist at the end if its user and all of that user's ancestors commit.
 type row struct {
 	number int
-	apart  bool // written by another handle than the user's own: a savepoint of that does not undo it
+	via    handle
 }
 
-// model is a transaction, and what its users think of it.
+// model runs a random sequence of operations on a Transaction, and tracks what its users expect.
 type model struct {
-	memory memory
-	tx     Transaction
-	root   *user
-	open   []*user // who may do something, the root first
+	conn fakeConn
+	tx   Transaction
+	root *user
+	// open lists the users that have not ended, starting with the root.
+	open   []*user
 	random *rand.Rand
-	rows   int
+	// interleaved lets any open user act, through any handle. Otherwise only the newest acts, through its own.
+	interleaved bool
+	lastRow     int
+	// script lists the operations so far, for the failure message.
 	script []string
-	mixed  bool // somebody may have undone what others have written
+	// mayLoseWrites reports that a rollback may have removed another user's writes.
+	mayLoseWrites bool
 }
 
+// newModel returns a model that is interleaved for odd seeds. Some of those start close to maxSavepoints.
 func newModel(seed uint64) *model {
-	m := &model{random: rand.New(rand.NewPCG(seed, 0))}
-	m.tx.Conn, m.tx.Dialect = &m.memory, postgres{}
+	m := &model{random: rand.New(rand.NewPCG(seed, 0)), interleaved: seed%2 == 1}
+	m.mayLoseWrites = m.interleaved
+	m.tx.Conn = &m.conn
+	m.tx.Dialect = fakePostgres{}
 	m.root = &user{name: "root", pool: m.tx.Root().DB()}
 	m.root.tx, _ = m.tx.Root().Tx()
 	m.open = []*user{m.root}
+	if m.interleaved && seed%5 == 0 {
+		m.tx.savepoints.writeCount = maxSavepoints - m.random.IntN(4)
+	}
 	return m
 }
 
-func (m *model) say(u *user, what string, err error) error {
-	m.script = append(m.script, fmt.Sprintf("%s: %s: %v", u.name, what, err))
-	return err
+func (m *model) record(u *user, operation string, err error) {
+	m.script = append(m.script, fmt.Sprintf("%s: %s: %v", u.name, operation, err))
 }
 
-// begin begins a handler inside, or a transaction of the application's.
-func (m *model) begin(around *user, handler, apart bool) {
-	u := &user{name: fmt.Sprint("user ", len(m.script)), around: around, apart: apart || !handler}
-	var err error
-	if handler {
-		var part *Subtx
-		part, u.tx, err = SubtxOf(around.tx).Begin(nil, apart)
-		u.pool = part.DB()
-	} else {
-		u.tx, err = around.pool.Begin()
-	}
-	if m.say(u, fmt.Sprintf("begin in %s, handler %t, apart %t", around.name, handler, u.apart), err) == nil {
-		around.inside++
-		m.open = append(m.open, u)
-		if handler {
-			m.statement(u, "INSERT", false) // its key
-		}
-	}
+func (m *model) newUser(parent *user, via handle) *user {
+	return &user{name: fmt.Sprint("user ", len(m.script)), parent: parent, via: via}
 }
 
-// statement runs one of the user's own handle, or by another one.
-func (m *model) statement(u *user, text string, other bool) {
-	m.rows++
-	var err error
-	if other {
-		_, err = u.pool.Exec(text, m.rows)
-	} else {
-		_, err = u.tx.Exec(text, m.rows)
-	}
-	_ = m.say(u, fmt.Sprintf("%s %d, by another handle %t", text, m.rows, other), err)
-	unanswered := strings.HasSuffix(text, "unanswered") && !other && !u.failed // a transaction goes on with what was perhaps done
-	if strings.HasPrefix(text, "INSERT") && (err == nil || unanswered) {
-		u.rows = append(u.rows, row{m.rows, other})
-	}
-	u.failed = u.failed || !other && strings.HasSuffix(text, "refused")
+func (m *model) addUser(u *user) {
+	u.parent.openChildren++
+	m.open = append(m.open, u)
 }
 
-func (m *model) savepoint(u *user) {
-	if _, err := u.tx.Exec(fmt.Sprint("SAVEPOINT p", len(u.points))); m.say(u, "SAVEPOINT", err) == nil {
-		u.points = append(u.points, len(u.rows))
-	}
-}
-
-func (m *model) goBack(u *user) {
-	to := m.random.IntN(len(u.points))
-	m.mixed = m.mixed || slices.ContainsFunc(u.rows[u.points[to]:], func(r row) bool { return r.apart })
-	if _, err := u.tx.Exec(fmt.Sprint("ROLLBACK TO SAVEPOINT p", to)); m.say(u, fmt.Sprint("ROLLBACK TO p", to), err) == nil {
-		since := u.points[to]
-		others := slices.DeleteFunc(u.rows[since:], func(r row) bool { return !r.apart })
-		u.rows, u.points, u.failed = u.rows[:since+len(others)], u.points[:to+1], false
-	}
-}
-
-func (m *model) end(u *user, commit bool) {
-	if !commit {
-		_ = m.say(u, "rollback", u.tx.Rollback())
-	} else if m.say(u, "commit", u.tx.Commit()) == nil {
-		for _, r := range u.rows {
-			u.around.rows = append(u.around.rows, row{r.number, u.apart})
-		}
-	}
-	u.around.inside--
+func (m *model) removeUser(u *user) {
+	u.parent.openChildren--
 	m.open = slices.DeleteFunc(m.open, func(other *user) bool { return other == u })
 }
 
-var statements = []string{"INSERT", "INSERT", "INSERT", "INSERT refused", "INSERT unanswered", "SELECT", "SELECT refused"}
-
-// step does something that is allowed on a connection of one's own. In order, everybody uses the handle that was
-// begun last.
-func (m *model) step(inOrder bool) {
-	u := m.open[len(m.open)-1]
-	if !inOrder {
-		u = m.open[m.random.IntN(len(m.open))]
+func (m *model) beginHandler(parent *user, via handle) {
+	u := m.newUser(parent, via)
+	sub, tx, err := SubtxOf(parent.tx).Begin(nil, via == otherHandle)
+	m.record(u, fmt.Sprintf("begin a handler in %s via %s", parent.name, via), err)
+	if err != nil {
+		return
 	}
-	text := statements[m.random.IntN(len(statements))]
-	switch action := m.random.IntN(12); {
-	case action < 6:
-		if u != m.root || !strings.HasSuffix(text, "refused") || len(u.points) > 0 { // that would be the end of it all
-			m.statement(u, text, !inOrder && u.pool != nil && m.random.IntN(2) == 0)
-		}
-	case action < 8 && len(m.open) < 5 && !u.failed:
-		handler := u.pool == nil || m.random.IntN(2) == 0
-		m.begin(u, handler, !inOrder && u.pool != nil && m.random.IntN(2) == 0)
-	case u.inside > 0: // whoever works inside ends first
-	case action == 8:
-		m.savepoint(u)
-	case action == 9 && len(u.points) > 0:
-		m.goBack(u)
-	case action > 9 && u != m.root:
-		m.end(u, action == 10)
+	u.tx = tx
+	u.pool = sub.DB()
+	m.addUser(u)
+	m.exec(u, "INSERT", ownHandle) // This claims the handler's key.
+}
+
+func (m *model) beginApplicationTx(parent *user) {
+	u := m.newUser(parent, otherHandle)
+	tx, err := parent.pool.Begin()
+	m.record(u, "begin a transaction in "+parent.name, err)
+	if err != nil {
+		return
+	}
+	u.tx = tx
+	m.addUser(u)
+}
+
+func (m *model) exec(u *user, query string, via handle) {
+	m.lastRow++
+	var err error
+	if via == otherHandle {
+		_, err = u.pool.Exec(query, m.lastRow)
+	} else {
+		_, err = u.tx.Exec(query, m.lastRow)
+	}
+	m.record(u, fmt.Sprintf("%s %d via %s", query, m.lastRow, via), err)
+
+	// A transaction continues after a timeout, and keeps whatever the statement did.
+	keptDespiteError := strings.HasSuffix(query, timedOutSuffix) && via == ownHandle && !u.aborted
+	if strings.HasPrefix(query, "INSERT") && (err == nil || keptDespiteError) {
+		u.rows = append(u.rows, row{number: m.lastRow, via: via})
+	}
+	if via == ownHandle && strings.HasSuffix(query, rejectedSuffix) {
+		u.aborted = true
 	}
 }
 
-// finish ends what is open, and reports whether the transaction may be committed.
+func (m *model) savepoint(u *user) {
+	query := fmt.Sprint("SAVEPOINT p", len(u.savepoints))
+	_, err := u.tx.Exec(query)
+	m.record(u, query, err)
+	if err == nil {
+		u.savepoints = append(u.savepoints, len(u.rows))
+	}
+}
+
+func (m *model) rollbackToSavepoint(u *user) {
+	index := m.random.IntN(len(u.savepoints))
+	rowCount := u.savepoints[index]
+	if slices.ContainsFunc(u.rows[rowCount:], func(r row) bool { return r.via == otherHandle }) {
+		m.mayLoseWrites = true
+	}
+	query := fmt.Sprint("ROLLBACK TO SAVEPOINT p", index)
+	_, err := u.tx.Exec(query)
+	m.record(u, query, err)
+	if err != nil {
+		return
+	}
+	survivors := slices.DeleteFunc(u.rows[rowCount:], func(r row) bool { return r.via == ownHandle })
+	u.rows = u.rows[:rowCount+len(survivors)]
+	u.savepoints = u.savepoints[:index+1]
+	u.aborted = false
+}
+
+func (m *model) commit(u *user) {
+	err := u.tx.Commit()
+	m.record(u, "commit", err)
+	m.removeUser(u)
+	if err != nil {
+		return
+	}
+	for _, r := range u.rows {
+		u.parent.rows = append(u.parent.rows, row{number: r.number, via: u.via})
+	}
+}
+
+func (m *model) rollback(u *user) {
+	m.record(u, "rollback", u.tx.Rollback())
+	m.removeUser(u)
+}
+
+func (m *model) randomHandle(u *user) handle {
+	if m.interleaved && u.pool != nil && m.random.IntN(2) == 0 {
+		return otherHandle
+	}
+	return ownHandle
+}
+
+var queries = []string{
+	"INSERT", "INSERT", "INSERT", "INSERT" + rejectedSuffix, "INSERT" + timedOutSuffix, "SELECT", "SELECT" + rejectedSuffix,
+}
+
+// step performs a random operation that would be valid on a dedicated connection.
+func (m *model) step() {
+	u := m.open[len(m.open)-1]
+	if m.interleaved {
+		u = m.open[m.random.IntN(len(m.open))]
+	}
+	query := queries[m.random.IntN(len(queries))]
+	mayBegin := len(m.open) < 5 && !u.aborted
+	action := m.random.IntN(12)
+	switch {
+	case action < 6:
+		abortsEverything := u == m.root && len(u.savepoints) == 0 && strings.HasSuffix(query, rejectedSuffix)
+		if !abortsEverything {
+			m.exec(u, query, m.randomHandle(u))
+		}
+	case action < 8 && mayBegin:
+		isHandler := u.pool == nil || m.random.IntN(2) == 0
+		via := m.randomHandle(u)
+		if isHandler {
+			m.beginHandler(u, via)
+		} else {
+			m.beginApplicationTx(u)
+		}
+	case u.openChildren > 0: // The children must end first.
+	case action == 8:
+		m.savepoint(u)
+	case action == 9 && len(u.savepoints) > 0:
+		m.rollbackToSavepoint(u)
+	case action == 10 && u != m.root:
+		m.commit(u)
+	case action == 11 && u != m.root:
+		m.rollback(u)
+	}
+}
+
+// finish rolls back the open users except the root, and reports whether the transaction may be committed.
 func (m *model) finish() bool {
 	for _, u := range slices.Backward(m.open) {
 		if u != m.root {
-			m.end(u, false)
+			m.rollback(u)
 		}
 	}
-	err := m.say(m.root, "end", m.tx.Root().End())
+	err := m.tx.Root().End()
+	m.record(m.root, "end", err)
 	m.tx.Root().Close()
-	return err == nil && !m.memory.aborted
+	return err == nil && !m.conn.aborted
 }
 
-// Whoever works in a handler's transaction finds in the end what they would find with a connection of their own, or the
-// transaction is not committed. That happens only if several are at work at the same time.
-func TestTransactionIsWhatItsUsersThink(t *testing.T) {
+// expectedRows returns the numbers of the rows that the users expect to be committed, in order.
+func (m *model) expectedRows() []int {
+	var numbers []int
+	for _, r := range m.root.rows {
+		numbers = append(numbers, r.number)
+	}
+	slices.Sort(numbers)
+	return numbers
+}
+
+// Either the transaction contains exactly the rows that its users would have with dedicated connections, or it cannot
+// be committed. The latter is allowed only if their work was interleaved, or an error has aborted the root.
+func TestTransactionMatchesModel(t *testing.T) {
 	t.Parallel()
-	kept := 0
+	committed := 0
 	for seed := range uint64(sequences) {
 		m := newModel(seed)
-		inOrder := seed%2 == 0
-		m.mixed = !inOrder
-		if !inOrder && seed%5 == 0 {
-			m.tx.savepoints.writeCount = maxSavepoints - m.random.IntN(4)
-		}
 		for range 4 + m.random.IntN(20) {
-			m.step(inOrder)
+			m.step()
 		}
-		commits := m.finish()
-		var want []int
-		for _, r := range m.root.rows {
-			want = append(want, r.number)
+		if !m.finish() {
+			if !m.mayLoseWrites && !m.root.aborted {
+				t.Fatalf("seed %d: got a transaction that cannot be committed, want a commit\n%s", seed, strings.Join(m.script, "\n"))
+			}
+			continue
 		}
-		slices.Sort(want)
-		if commits && !slices.Equal(m.memory.rows, want) || !commits && !m.mixed && !m.root.failed {
-			t.Fatalf("seed %d: the rows are %v, want %v, committed: %t\n%s", seed, m.memory.rows, want, commits, strings.Join(m.script, "\n"))
-		}
-		if commits {
-			kept++
+		committed++
+		if want := m.expectedRows(); !slices.Equal(m.conn.rows, want) {
+			t.Fatalf("seed %d: got rows %v, want %v\n%s", seed, m.conn.rows, want, strings.Join(m.script, "\n"))
 		}
 	}
-	if kept < sequences*6/10 {
-		t.Errorf("only %d of %d transactions were committed", kept, sequences)
+	if want := sequences * 6 / 10; committed < want {
+		t.Errorf("got %d commits in %d transactions, want at least %d", committed, sequences, want)
 	}
 }

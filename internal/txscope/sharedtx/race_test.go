@@ -2,5 +2,5 @@
 
 package sharedtx
 
-// sequences is how many the model test runs. The race detector makes each of them ten times as long.
+// sequences is the number of random sequences that the model test runs. The race detector makes each ten times slower.
 const sequences = 2_000

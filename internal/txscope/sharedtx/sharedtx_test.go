@@ -3,29 +3,21 @@ package sharedtx
 import (
 	"context"
 	"database/sql"
-	"database/sql/driver"
 	"errors"
 	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
-
-	"gorm.io/gorm"
 )
 
-// connection is one whose statements a function answers.
-type connection struct {
-	gorm.ConnPool
-
-	answer func(query string) error
+// newStubTransaction returns a transaction in which every statement succeeds.
+func newStubTransaction() *Transaction {
+	return &Transaction{Dialect: fakePostgres{}, Conn: stubConn{exec: func(string) error { return nil }}}
 }
 
-func (c connection) ExecContext(_ context.Context, query string, _ ...any) (sql.Result, error) {
-	return driver.RowsAffected(1), c.answer(query)
-}
-
-// A goroutine may be on its way to BEGIN when its handler returns. COMMIT would tear that transaction apart.
-func TestNothingBeginsOnceTheHandlerHasReturned(t *testing.T) {
+// A goroutine may be about to send BEGIN when its handler returns. The handler's COMMIT would then include only part of
+// that transaction.
+func TestBeginFailsAfterHandlerReturns(t *testing.T) {
 	t.Parallel()
 	tx := &Transaction{}
 	db := tx.Root().DB()
@@ -34,65 +26,71 @@ func TestNothingBeginsOnceTheHandlerHasReturned(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := db.Begin(); !errors.Is(err, errEnded) {
-		t.Errorf("error %v, want %v", err, errEnded)
+		t.Errorf("got error %v, want %v", err, errEnded)
 	}
 }
 
-// Another plugin may have wrapped the handler's tx: then the statements of tx do not take turns with those of other
-// handles. If one of these fails, the way back to its savepoint may undo what tx has just written.
-func TestWriteThatIsUndoneWithAnotherIsNoticed(t *testing.T) {
+// If another plugin has wrapped the handler's tx, its statements are not serialized with those of other handles. When
+// one of those fails, the rollback to its savepoint may remove what tx has just written.
+func TestLostDirectWritePreventsCommit(t *testing.T) {
 	t.Parallel()
-	tx := &Transaction{Dialect: postgres{}}
-	tx.Conn = connection{answer: func(query string) error {
+	tx := &Transaction{Dialect: fakePostgres{}}
+	tx.Conn = stubConn{exec: func(query string) error {
 		if query != "INSERT" {
 			return nil
 		}
 		tx.BeginDirect(true)
 		tx.EndDirect(true, nil)
-		return errRefused
+		return errRejected
 	}}
 	db := (&Subtx{t: tx, parent: tx.Root()}).DB()
 	defer db.Close()
-	if _, err := db.Exec("INSERT"); !errors.Is(err, errRefused) || tx.RollbackCause() == nil {
-		t.Errorf("error %v, and the transaction may be committed", err)
+	if _, err := db.Exec("INSERT"); !errors.Is(err, errRejected) {
+		t.Errorf("got error %v, want %v", err, errRejected)
+	}
+	if tx.RollbackCause() == nil {
+		t.Error("got no rollback cause, want one")
 	}
 }
 
-// Two goroutines that wait for each other are told so, and the handler's transaction is not kept. Whoever waits in a
-// long line is not stuck.
-func TestWriteWhoseTurnDoesNotCome(t *testing.T) {
+// A write that one transaction blocks for too long, as in a deadlock, fails and prevents the commit. A write in a long
+// queue that keeps advancing does not.
+func TestBlockedWriteTimeout(t *testing.T) {
 	t.Parallel()
-	for name, c := range map[string]struct {
-		lasts time.Duration // each of three transactions before the write
-		stuck bool
-	}{"long line": {9 * time.Second, false}, "stuck": {11 * time.Second, true}} {
+	const blockers = 3
+	for name, test := range map[string]struct {
+		// duration is how long each blocking transaction stays open.
+		duration    time.Duration
+		wantTimeout bool
+	}{
+		"long queue": {duration: 9 * time.Second, wantTimeout: false},
+		"stuck":      {duration: 11 * time.Second, wantTimeout: true},
+	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
-				tx := &Transaction{Dialect: postgres{}, Conn: connection{answer: func(string) error { return nil }}}
+				tx := newStubTransaction()
 				db := tx.Root().DB()
 				defer db.Close()
-				all := make(chan error, 3)
-				for range cap(all) {
-					go func() {
-						inner, err := db.Begin()
-						if err != nil {
-							all <- err
-							return
-						}
-						_, err = inner.Exec(`UPDATE "stock" SET pieces = 1`)
-						time.Sleep(c.lasts)
-						all <- errors.Join(err, inner.Commit())
-					}()
+				errs := make(chan error, blockers)
+				for range blockers {
+					go func() { errs <- writeAndHold(db, test.duration) }()
 				}
 				synctest.Wait()
+
 				_, err := db.Exec("UPDATE state")
-				stuck := errors.As(err, new(waitTimeoutError))
-				if stuck != c.stuck || stuck && !strings.Contains(err.Error(), "stock") || (tx.RollbackCause() != nil) != c.stuck {
-					t.Errorf("error %v, and lost is %v", err, tx.RollbackCause())
+				timedOut := errors.As(err, new(waitTimeoutError))
+				if timedOut != test.wantTimeout {
+					t.Errorf("got error %v, want a timeout: %t", err, test.wantTimeout)
 				}
-				for range cap(all) {
-					if err := <-all; err != nil && !c.stuck {
+				if timedOut && !strings.Contains(err.Error(), "stock") {
+					t.Errorf("got error %q, want it to name the table stock", err)
+				}
+				if cause := tx.RollbackCause(); (cause != nil) != test.wantTimeout {
+					t.Errorf("got rollback cause %v, want one: %t", cause, test.wantTimeout)
+				}
+				for range blockers {
+					if err := <-errs; err != nil && !test.wantTimeout {
 						t.Error(err)
 					}
 				}
@@ -101,31 +99,48 @@ func TestWriteWhoseTurnDoesNotCome(t *testing.T) {
 	}
 }
 
-// A write that gives up does not keep the others from their turn.
-func TestWriteThatGivesUpItsTurn(t *testing.T) {
+// A write whose context ends leaves the queue, and does not block the writes after it.
+func TestCancelledWriteLeavesQueue(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		tx := &Transaction{Dialect: postgres{}, Conn: connection{answer: func(string) error { return nil }}}
+		tx := newStubTransaction()
 		db := tx.Root().DB()
 		defer db.Close()
-		go func() {
-			inner, _ := db.Begin()
-			_, _ = inner.Exec("UPDATE stock")
-			time.Sleep(2 * time.Second)
-			_ = inner.Commit()
-		}()
+		go func() { _ = writeAndHold(db, 2*time.Second) }()
 		synctest.Wait()
+
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		errs := make(chan error)
-		go func() { _, err := db.ExecContext(ctx, "UPDATE first"); errs <- err }()
+		go func() {
+			_, err := db.ExecContext(ctx, "UPDATE first")
+			errs <- err
+		}()
 		synctest.Wait()
-		go func() { _, err := db.Exec("UPDATE second"); errs <- err }()
+		go func() {
+			_, err := db.Exec("UPDATE second")
+			errs <- err
+		}()
+
 		if err := <-errs; !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("error %v", err)
+			t.Errorf("first write: got error %v, want %v", err, context.DeadlineExceeded)
 		}
-		if err := <-errs; err != nil || len(tx.waiters) > 0 {
-			t.Errorf("error %v, and %d still wait", err, len(tx.waiters))
+		if err := <-errs; err != nil {
+			t.Errorf("second write: got error %v, want nil", err)
+		}
+		if len(tx.waiters) > 0 {
+			t.Errorf("got %d waiters, want 0", len(tx.waiters))
 		}
 	})
+}
+
+// writeAndHold writes to the table stock in a transaction, which it commits after duration.
+func writeAndHold(db *sql.DB, duration time.Duration) error {
+	tx, err := db.Begin()
+	if err != nil {
+		return err
+	}
+	_, err = tx.Exec(`UPDATE "stock" SET pieces = 1`)
+	time.Sleep(duration)
+	return errors.Join(err, tx.Commit())
 }
