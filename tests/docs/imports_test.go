@@ -1,28 +1,29 @@
 package docs
 
 import (
-	osexec "os/exec"
+	"os/exec"
 	"regexp"
 	"strings"
 	"testing"
 )
 
-// An application that registers the plugin links GORM, what that needs, and our internal packages: no driver, no
-// migration tool, no web server.
-func TestRootPackageImportsGormAlone(t *testing.T) {
+// An application that registers the plugin links only GORM, its dependencies and the library's core packages. It links no
+// driver, migration tool or web server.
+func TestRootPackageImportsOnlyGorm(t *testing.T) {
 	t.Parallel()
-	const named = `{{if or (not .Standard) (eq .ImportPath "net/http" "testing")}}{{.ImportPath}}{{end}}`
-	output, err := osexec.CommandContext(t.Context(), "go", "list", "-deps", "-f", named, root).Output()
+	const format = `{{if or (not .Standard) (eq .ImportPath "net/http" "testing")}}{{.ImportPath}}{{end}}`
+	output, err := exec.CommandContext(t.Context(), "go", "list", "-deps", "-f", format, root).Output()
 	requireNoError(t, err)
 	allowed := regexp.MustCompile(`^(gorm\.io/gorm|github\.com/jinzhu/(inflection|now)|golang\.org/x/text|` +
 		`github\.com/gorm-idempotency/idempotency(/internal/.*)?)(/|$)`)
 	paths := strings.Fields(string(output))
 	for _, path := range paths {
-		if !allowed.MatchString(path) || strings.Contains(path, "/internal/tooling/") || strings.Contains(path, "/internal/testrig/") {
+		isTool := strings.Contains(path, "/internal/tooling/") || strings.Contains(path, "/internal/testrig/")
+		if isTool || !allowed.MatchString(path) {
 			t.Errorf("the root package depends on %s", path)
 		}
 	}
 	if len(paths) < 5 {
-		t.Errorf("go list names %q", paths)
+		t.Errorf("got dependencies %q, want at least 5", paths)
 	}
 }

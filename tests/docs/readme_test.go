@@ -3,7 +3,7 @@ package docs
 import (
 	"net"
 	"os"
-	osexec "os/exec"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -38,25 +38,30 @@ func TestDocsFirstProgram(t *testing.T) {
 	endpoint := strings.ReplaceAll(regexp.MustCompile(`(?s)\tendpoint := .*?, endpoint\)\n`).FindString(program), "\n\t", "\n")[1:]
 	requireInComment(t, root+"/webhook/webhook.go", endpoint)
 
-	free, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "localhost:0")
+	listener, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "localhost:0")
 	requireNoError(t, err)
-	address := free.Addr().String()
-	requireNoError(t, free.Close())
-	folder, dsn := t.TempDir(), gormtest.DSN(t)
+	address := listener.Addr().String()
+	requireNoError(t, listener.Close())
+	dir := t.TempDir()
+	dsn := gormtest.DSN(t)
 	db := openDB(t, dsn)
 	mustExec(t, db, "DROP TABLE idempotency_keys, idempotency_keys_failures, idempotency_goose_version")
-	file := filepath.Join(folder, "main.go")
+	file := filepath.Join(dir, "main.go")
 	requireNoError(t, os.WriteFile(file, []byte(strings.ReplaceAll(program, "localhost:8080", address)), 0o600))
-	command := func(name string, args ...string) *osexec.Cmd {
-		c := osexec.CommandContext(t.Context(), name, args...)
-		c.Dir, c.Stderr = root, os.Stderr
+	command := func(name string, args ...string) *exec.Cmd {
+		c := exec.CommandContext(t.Context(), name, args...)
+		c.Dir = root
+		c.Stderr = os.Stderr
 		c.Env = append(os.Environ(), "DATABASE_URL="+dsn, "IDEMPOTENCY_SECRET=whsec_1")
 		return c
 	}
-	requireNoError(t, command("go", "build", "-o", filepath.Join(folder, "payments"), file).Run())
-	server := command(filepath.Join(folder, "payments"))
+	requireNoError(t, command("go", "build", "-o", filepath.Join(dir, "payments"), file).Run())
+	server := command(filepath.Join(dir, "payments"))
 	requireNoError(t, server.Start())
-	defer func() { _, _ = server.Process.Kill(), server.Wait() }()
+	defer func() {
+		_ = server.Process.Kill()
+		_ = server.Wait()
+	}()
 	waitForListener(t, address)
 	delivered, err := command("go", "run", "./cmd/idempotency", "deliver", "http://"+address+"/webhooks/stripe", "--sender", "stripe").Output()
 	if err != nil {

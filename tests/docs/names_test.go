@@ -1,0 +1,182 @@
+package docs
+
+import (
+	"go/token"
+	"go/types"
+	"os"
+	"path"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+var (
+	codeSpan = regexp.MustCompile("`[^`\n]+`")
+	link     = regexp.MustCompile(`\]\(([^)\s#]*)#?([^)\s]*)\)`)
+	fileName = regexp.MustCompile(`^[\w./-]+(\.go|\.sql|\.md|\.yml|[a-z]/)$`)
+	testName = regexp.MustCompile(`^(Test|Fuzz|Benchmark|Example)[A-Z]\w*$`)
+	goName   = regexp.MustCompile(`^(\w+\.)*[A-Z]\w*[a-z]\w*(\(.*\))?$`)
+	testFunc = regexp.MustCompile(`(?m)^func ([A-Z]\w+)\(`)
+)
+
+// Every file, heading, test and exported name that the documents mention exists.
+func TestDocsNamesExist(t *testing.T) {
+	t.Parallel()
+	if !fileExists("examples") {
+		t.Skip("the published module lacks the nested modules")
+	}
+	texts := documents(t)
+	names := exportedNames(t)
+	for file, text := range texts {
+		prose := fencedBlock.ReplaceAllString(text, "")
+		for _, match := range link.FindAllStringSubmatch(codeSpan.ReplaceAllString(prose, ""), -1) {
+			if !linkResolves(texts, file, match[1], match[2]) {
+				t.Errorf("%s: broken link %s", file, match[0])
+			}
+		}
+		for _, code := range codeSpan.FindAllString(prose, -1) {
+			code = strings.Trim(code, "`")
+			switch {
+			case fileName.MatchString(code) && !fileExists(code) && !fileExists(path.Join(path.Dir(file), code)):
+				t.Errorf("%s: no file %s", file, code)
+			case testName.MatchString(code) || goName.MatchString(code):
+				name, _, _ := strings.Cut(code, "(")
+				if !names.resolves(name) {
+					t.Errorf("%s: no exported name %s", file, name)
+				}
+			}
+		}
+	}
+}
+
+// The documents mention every exported error, configuration field and option, except the deprecated ones.
+func TestDocsAreComplete(t *testing.T) {
+	t.Parallel()
+	texts := documents(t)
+	required := map[string]*regexp.Regexp{
+		"docs/handlers.md":      regexp.MustCompile(`^idempotency\.(Err\w+|\w+Error)$`),
+		"docs/configuration.md": regexp.MustCompile(`^idempotency\.(?:(?:Config|SourceConfig|Observation|Digest)\.([A-Z]\w+)|(With[A-Z]\w+))$`),
+	}
+	for name := range exportedNames(t) {
+		if strings.Contains(name, "ForeignWrite") { // deprecated
+			continue
+		}
+		unqualified := name[strings.LastIndex(name, ".")+1:]
+		for file, pattern := range required {
+			if pattern.MatchString(name) && !strings.Contains(texts[file], "`"+unqualified+"`") {
+				t.Errorf("%s does not mention %s", file, name)
+			}
+		}
+	}
+}
+
+// fileExists reports whether the repository has a file or directory.
+func fileExists(name string) bool {
+	_, err := os.Stat(path.Join(root, name))
+	return err == nil
+}
+
+// linkResolves reports whether a link in file leads to an existing file and heading. It accepts any external link.
+func linkResolves(texts map[string]string, file, target, anchor string) bool {
+	if strings.HasPrefix(target, "https://") {
+		return true
+	}
+	if target != "" {
+		file = path.Join(path.Dir(file), target)
+	}
+	if !fileExists(file) {
+		return false
+	}
+	return anchor == "" || slices.Contains(anchors(texts[file]), anchor)
+}
+
+// nameSet is a set of Go names, qualified or not.
+type nameSet map[string]bool
+
+// add adds a name if it is exported, both unqualified and with each qualifier.
+func (s nameSet) add(name string, qualifiers ...string) {
+	if !token.IsExported(name) {
+		return
+	}
+	s[name] = true
+	for _, qualifier := range qualifiers {
+		s[qualifier+"."+name] = true
+	}
+}
+
+// resolves reports whether the name is in the set, or selects a known field or method of a variable, as in tx.Create.
+func (s nameSet) resolves(name string) bool {
+	if s[name] {
+		return true
+	}
+	qualifier, member, _ := strings.Cut(name, ".")
+	isVariable := !s[qualifier]
+	return isVariable && s[member]
+}
+
+// exportedNames returns the names of all tests, and the exported names of the packages that the documents refer to.
+func exportedNames(t *testing.T) nameSet {
+	t.Helper()
+	names := nameSet{"DefaultTransactionTimeout": true} // GORM added it after the version in go.mod.
+	compiled := newImporter(t, token.NewFileSet())
+	const module = "github.com/gorm-idempotency/idempotency"
+	for _, importPath := range []string{
+		module, module + "/doctor", module + "/gormtest", module + "/migrations", module + "/pipeline", module + "/tickets", module + "/webhook",
+		module + "/internal/delivery", module + "/internal/txscope", module + "/internal/store/postgres", module + "/internal/store",
+		"context", "database/sql/driver", "errors", "net/http", "sync", "time",
+		"gorm.io/driver/postgres", "gorm.io/gorm", "github.com/DATA-DOG/go-sqlmock",
+	} {
+		pkg, err := compiled.Import(importPath)
+		requireNoError(t, err)
+		names[pkg.Name()] = true
+		for _, name := range pkg.Scope().Names() {
+			names.add(name, pkg.Name())
+			for _, member := range members(pkg.Scope().Lookup(name).Type()) {
+				names.add(member, name, pkg.Name()+"."+name)
+			}
+		}
+	}
+	for _, name := range testNames(t) {
+		names.add(name)
+	}
+	return names
+}
+
+// testNames returns the exported functions of the test files in all modules.
+func testNames(t *testing.T) []string {
+	t.Helper()
+	var names []string
+	requireNoError(t, filepath.WalkDir(root, func(file string, _ os.DirEntry, err error) error {
+		if err != nil || !strings.HasSuffix(file, "_test.go") {
+			return err
+		}
+		source, err := os.ReadFile(file)
+		if err != nil {
+			return err
+		}
+		for _, match := range testFunc.FindAllSubmatch(source, -1) {
+			names = append(names, string(match[1]))
+		}
+		return nil
+	}))
+	return names
+}
+
+// members returns the names of a type's fields and methods.
+func members(typ types.Type) []string {
+	var names []string
+	if fields, ok := typ.Underlying().(*types.Struct); ok {
+		for field := range fields.Fields() {
+			names = append(names, field.Name())
+		}
+	}
+	if !types.IsInterface(typ) {
+		typ = types.NewPointer(typ)
+	}
+	for method := range types.NewMethodSet(typ).Methods() {
+		names = append(names, method.Obj().Name())
+	}
+	return names
+}
