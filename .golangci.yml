@@ -1,56 +1,55 @@
-# Every linter is on but for those below, each with the reason why it does more harm than good here.
+# All linters are enabled, except those listed below with the reason.
 version: "2"
 
 run:
-  timeout: 10m
-  build-tags: [mysql]
+  build-tags: [mysql, browser]
 
 linters:
   default: all
   disable:
-    # Style that contradicts ours.
-    - exhaustruct       # zero values are meaningful throughout: "the zero Config is ready to use"
-    - exhaustruct_v5    # the same
-    - wsl               # blank lines separate thoughts, not kinds of statement
-    - wsl_v5            # the same
-    - nlreturn          # the same
-    - varnamelen        # t, p, c and s in functions of ten lines are clear
-    - mnd               # a number beside the words that explain it needs no name
-    - noinlineerr       # if err := f(); err != nil is idiomatic
-    - godot             # ends comments in a full stop that end in code or a list
-    - lll               # prose and SQL wrap at 120, error texts stay in one piece
-    - funcorder         # files read top-down, from the public API into the protocol
-    - nonamedreturns    # deferred functions set the error
-    - ireturn           # the seam between protocol and transaction is an interface
-    - testpackage       # unexported concepts (gate, scanner) are tested from inside
-    - paralleltest      # reports subtests of tests that are parallel in another way
-    - tparallel         # the same
-    - gosmopolitan      # time zones and scripts are test data
-    - godoclint         # wants names first where a sentence reads better
-    - embeddedstructfieldcheck # an embedded mutex or kit goes where it is explained
-    - tagliatelle       # senders name their fields
-    - dupword           # finds SQL and test data
+    # These conflict with the project's style.
+    - exhaustruct       # Zero values are meaningful: for example, the zero Config is ready to use.
+    - exhaustruct_v5    # Same as exhaustruct.
+    - wsl               # Blank lines separate logical steps, not kinds of statement.
+    - wsl_v5            # Same as wsl.
+    - nlreturn          # Same as wsl.
+    - varnamelen        # Short names are clear in short functions.
+    - mnd               # A number that its context explains needs no name.
+    - noinlineerr       # "if err := f(); err != nil" is idiomatic.
+    - godot             # It demands a period after comments that end in code or a list.
+    - lll               # Comments and SQL wrap at 120 columns, but error messages stay on one line.
+    - funcorder         # Files read top-down, from the public API to the protocol.
+    - nonamedreturns    # Deferred functions set the returned error.
+    - ireturn           # The protocol reaches transactions through an interface.
+    - testpackage       # Unexported code, such as the gate and the scanner, has internal tests.
+    - paralleltest      # It reports subtests that a helper makes parallel.
+    - tparallel         # Same as paralleltest.
+    - gosmopolitan      # Time zones and non-Latin scripts are test data.
+    - godoclint         # It demands that a comment start with the name, even where a sentence reads better.
+    - embeddedstructfieldcheck # An embedded mutex or fixture goes next to the comment that explains it.
+    - tagliatelle       # Webhook providers choose their own field names.
+    - dupword           # It reports SQL and test data.
 
-    # Checks whose findings here are the design.
-    - gochecknoglobals  # sentinels, compiled patterns and lookup tables
-    - err113            # errors with a reason wrap a sentinel; the reason is the message
-    - wrapcheck         # the handler's error is returned unchanged, which is a promise
-    - contextcheck      # undoing must survive the caller's context
-    - containedctx      # a call carries the context that it was made with
-    - nilnil            # "no row, no error" is an answer of the protocol
-    - forcetypeassert   # after inTransaction has tested the same type
-    - errchkjson        # maps of strings marshal
-    - gomoddirectives   # the modules for compatibility and benchmarks use replace
-    - prealloc          # a guess at a size is no improvement
-    - perfsprint        # Sprintf in errors reads better and is not hot
-    - testableexamples  # an example without output is compiled, and says why it isn't run
-    - usetesting        # a killed process's folders must not be under t.TempDir
-    - noctx             # tests and examples ask without a deadline where the test's own is enough
-    - modernize         # go.mod's Go is older than the toolchain's suggestions
-    - exhaustive        # a default is an answer
-    - revive            # its defaults overlap staticcheck's; the rest is taste
+    # These report deliberate design decisions.
+    - gochecknoglobals  # Sentinel errors, compiled patterns and lookup tables are global.
+    - err113            # Errors wrap a sentinel, and give the details in their message.
+    - wrapcheck         # The library guarantees to return a handler's error unchanged.
+    - contextcheck      # A rollback must outlive the caller's context.
+    - containedctx      # A call stores the context that it was made with.
+    - nilnil            # A nil row with a nil error means that there is no row.
+    - forcetypeassert   # Unchecked assertions follow an earlier check of the same type.
+    - errchkjson        # Marshaling a map of strings cannot fail.
+    - gomoddirectives   # The unpublished modules use replace directives.
+    - prealloc          # Guessing a capacity is no improvement.
+    - perfsprint        # Sprintf reads better in errors, which are not on the hot path.
+    - testableexamples  # An example without output is still compiled, and explains why it is not run.
+    - usetesting        # The directories of a killed process must not be under t.TempDir.
+    - noctx             # Tests and examples rely on the test's own timeout.
+    - modernize         # It suggests features that are newer than the Go version in go.mod.
+    - exhaustive        # A default case is enough.
+    - revive            # Its defaults overlap with staticcheck, and the rest is a matter of taste.
 
-    # Size and shape: readers judge, not counters.
+    # Size, complexity and repetition are left to code review.
     - cyclop
     - funlen
     - gocognit
@@ -61,41 +60,70 @@ linters:
     - goconst
 
   settings:
-    depguard: # tests/imports_test.go has the rule of the root, indirect imports included
+    # The import rules. A pkg is a prefix unless it ends in $. tests/docs/imports_test.go checks what the root package
+    # depends on, including indirectly.
+    depguard:
       rules:
-        protocol:
-          files: ["**/internal/delivery/*.go", "!$test"]
-          deny:
-            - {pkg: database/sql, desc: the protocol speaks to a database through internal/store}
-            - {pkg: github.com/gorm-idempotency/idempotency/internal/store/postgres, desc: the protocol knows no SQL}
-            - {pkg: github.com/gorm-idempotency/idempotency/internal/txscope, desc: the protocol does not know what handlers do}
-        inwards:
+        concrete-stores:
           files:
-            - "**/internal/delivery/*.go"
-            - "**/internal/delivery/gate/*.go"
-            - "**/internal/sqlconn/gormconn/*.go"
-            - "**/internal/txscope/*.go"
-            - "**/internal/store/mysql/*.go"
-            - "**/internal/store/sqlbase/*.go"
-            - "**/internal/store/postgres/*.go"
-            - "**/internal/store/sqlite/*.go"
-            - "**/internal/sqlconn/sqltext/*.go"
-            - "**/internal/store/*.go"
-            - "**/internal/txscope/sharedtx/*.go"
+            - $all
             - "!$test"
+            - "!${base-path}/{tests,internal/testrig,internal/store/storetest}/**"
+            - "!${base-path}/internal/store/{backends,postgres,mysql,sqlite,sqlbase}/**"
+            # These are database-specific by nature.
+            - "!${base-path}/pipeline/**"
+            - "!${base-path}/gormtest/*postgres*.go"
+            - "!${base-path}/gormtest/*mysql*.go"
+            - "!${base-path}/gormtest/*sqlite*.go"
+            - "!${base-path}/gormtest/*sqlbase*.go"
+            - "!${base-path}/migrations/postgres*.go"
+            - "!${base-path}/migrations/mysql*.go"
+            - "!${base-path}/migrations/sqlite*.go"
           deny:
-            - {pkg: github.com/gorm-idempotency/idempotency$, desc: the root makes its errors and results of what these packages return}
-        pool:
-          files: ["**/internal/txscope/sharedtx/*.go", "!$test"]
+            - {pkg: github.com/gorm-idempotency/idempotency/internal/store/postgres, desc: &use-backends get a store.Store from package backends}
+            - {pkg: github.com/gorm-idempotency/idempotency/internal/store/mysql, desc: *use-backends}
+            - {pkg: github.com/gorm-idempotency/idempotency/internal/store/sqlite, desc: *use-backends}
+            - {pkg: github.com/gorm-idempotency/idempotency/internal/store/sqlbase, desc: *use-backends}
+        delivery:
+          files: ["${base-path}/internal/delivery/**", "!$test"]
           deny:
-            - {pkg: github.com/gorm-idempotency/idempotency/internal/txscope, desc: a transaction as a pool does not know whose it is}
-            - {pkg: github.com/gorm-idempotency/idempotency/internal/store/postgres, desc: "what a database says, store.Dialect says"}
-        outwards:
-          files: ["**/webhook/*.go", "!$test"]
+            - {pkg: github.com/gorm-idempotency/idempotency/internal/store/backends, desc: the protocol uses only the interfaces of package store}
+            - {pkg: github.com/gorm-idempotency/idempotency/internal/txscope, desc: the protocol is independent of what handlers do}
+        delivery-without-sql:
+          files: ["${base-path}/internal/delivery/**", "!${base-path}/internal/delivery/failurelog/**", "!$test"]
           deny:
-            - {pkg: github.com/gorm-idempotency/idempotency/internal, desc: "what webhook needs, users need too"}
+            - {pkg: database/sql, desc: the protocol reaches the database through package store}
+        store-interfaces:
+          files: ["${base-path}/internal/store/*.go", "!$test"]
+          deny:
+            - {pkg: github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx, desc: only the store implementations may use sharedtx}
+        stores:
+          files: ["${base-path}/internal/store/**", "!${base-path}/internal/store/storetest/**", "!$test"]
+          list-mode: lax
+          allow: [github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx]
+          deny:
+            - {pkg: github.com/gorm-idempotency/idempotency/internal/delivery, desc: a store must not depend on its callers}
+            - {pkg: github.com/gorm-idempotency/idempotency/internal/txscope, desc: a store must not depend on its callers}
+        sharedtx:
+          files: ["${base-path}/internal/txscope/sharedtx/**", "!$test"]
+          deny:
+            - {pkg: github.com/gorm-idempotency/idempotency/internal/txscope, desc: a shared transaction is independent of the handler that owns it}
+        core:
+          files: ["${base-path}/internal/{delivery,store,txscope,sqlconn,canonjson}/**", "!${base-path}/internal/store/storetest/**", "!$test"]
+          deny:
+            - {pkg: github.com/gorm-idempotency/idempotency$, desc: the root package builds its results and errors from what these packages return}
+            - {pkg: github.com/gorm-idempotency/idempotency/internal/tooling, desc: applications must not link the tooling}
+        test-helpers:
+          files: [$all, "!$test", "!${base-path}/{tests,bench,internal/testrig,internal/store/storetest}/**"]
+          deny:
+            - {pkg: github.com/gorm-idempotency/idempotency/internal/testrig, desc: shipped code must not import test helpers}
+            - {pkg: github.com/gorm-idempotency/idempotency/internal/store/storetest, desc: shipped code must not import test helpers}
+        webhook:
+          files: ["${base-path}/webhook/**", "!$test"]
+          deny:
+            - {pkg: github.com/gorm-idempotency/idempotency/internal, desc: "webhook uses only the public API, so that users can write their own equivalent"}
     errcheck:
-      exclude-functions: # after the error that matters, or of what was only read
+      exclude-functions: # Their errors follow a more important one, or concern something that was only read.
         - (*database/sql.DB).Close
         - (*database/sql.Conn).Close
         - (*database/sql.Rows).Close
@@ -121,18 +149,18 @@ linters:
     rules:
       - path: _test\.go
         linters: [gosec, gocritic, forbidigo, thelper, testifylint, unparam, unqueryvet, predeclared, wastedassign, errcheck, bodyclose, sqlclosecheck, rowserrcheck, gochecknoinits]
-      - path: ^internal/(tooling/pg|testrig/mysql)server/ # starting programs that were found at run time is what it is for
+      - path: ^internal/(tooling/pg|testrig/mysql)server/ # These packages exist to start programs that they find at run time.
         linters: [gosec]
-      - path: ^internal/(sqlconn/gormconn|txscope)/pool\.go # rows and statements are handed on to whoever asks
+      - path: ^internal/(sqlconn/gormconn|txscope)/pool\.go # Rows and statements are returned to the caller.
         linters: [sqlclosecheck]
-      - path: ^tests/system/storm/ # chance is what it is made of, and it starts its own program
+      - path: ^tests/system/storm/ # The stress test uses weak randomness, and starts its own executable.
         linters: [gosec, goprintffuncname, musttag]
-      - path: ^cmd/|^bench/|^examples/|^tests/system/storm/
-        linters: [forbidigo] # a command prints
-      - path: ^tests/mutants/
+      - path: ^cmd/|^bench/|^examples/|^tests/system/storm/ # Commands print to standard output.
+        linters: [forbidigo]
+      - path: ^tests/mutants/ # It runs go and git, and reads the repository's files.
         linters: [gosec]
-      - path: ^examples/metrics/
-        linters: [gosec] # its traffic is drawn by lot
+      - path: ^examples/metrics/ # The example generates random traffic.
+        linters: [gosec]
 
 formatters:
   enable: [gofmt, goimports]
