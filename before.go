@@ -35,23 +35,23 @@ import (
 // A call that is joined, and [DoBatch], fail with [ErrUnsupported]: there the transaction has begun, or there is more
 // than one event.
 func WithBefore(fn func(ctx context.Context, key string) error) Option {
-	return Option{apply: func(o *options) { o.before = fn }}
+	return Option{set: func(o *options) { o.before = fn }}
 }
 
 // beforeGrace is how long a delivery outlasts its caller's context to record the result of WithBefore.
 const beforeGrace = 10 * time.Second
 
 // before runs the function of WithBefore, and returns the context in which its result is recorded.
-func (c *call) before(ctx context.Context) (context.Context, error) {
-	err := c.scope.RunBefore(ctx, func(ctx context.Context) error { return c.options.before(ctx, outsideKey(c.Key)) })
+func (c *eventCall) before(ctx context.Context) (context.Context, error) {
+	err := c.scope.RunBefore(ctx, func(ctx context.Context) error { return c.options.before(ctx, externalKey(c.delivery.Key)) })
 	if err != nil {
 		return nil, c.attributeToService(err)
 	}
 	if ctx.Done() == nil {
 		return ctx, nil
 	}
-	c.afterBefore = grace.New(ctx, beforeGrace)
-	return c.afterBefore, nil
+	c.graceCtx = grace.New(ctx, beforeGrace)
+	return c.graceCtx, nil
 }
 
 // serviceError is an error of a WithBefore function that only looks like a transient database failure.
@@ -60,7 +60,7 @@ type serviceError struct{ error }
 func (e serviceError) Unwrap() error { return e.error }
 
 // attributeToService keeps a lost connection to another service from being retried as one to the database would be.
-func (c *call) attributeToService(err error) error {
+func (c *eventCall) attributeToService(err error) error {
 	fromDatabase := c.store.IsFromServer(err) && c.store.IsTransient(err)
 	if Transient(err) && !fromDatabase {
 		return serviceError{err}
@@ -68,14 +68,14 @@ func (c *call) attributeToService(err error) error {
 	return err
 }
 
-func (c *call) endGrace() {
-	if c.afterBefore != nil {
-		c.afterBefore.End()
+func (c *eventCall) endGrace() {
+	if c.graceCtx != nil {
+		c.graceCtx.End()
 	}
 }
 
-// outsideKey is a key for other services, which take fewer characters than an event's id may have.
-func outsideKey(k store.Key) string {
+// externalKey is a key for other services, which take fewer characters than an event's id may have.
+func externalKey(k store.Key) string {
 	sum := sha256.Sum256([]byte(k.Source + "\x00" + k.EventID)) // neither has a NUL
 	sum[6], sum[8] = sum[6]&0x0f|0x80, sum[8]&0x3f|0x80         // a UUID of version 8: whoever makes it says how
 	return fmt.Sprintf("%x-%x-%x-%x-%x", sum[:4], sum[4:6], sum[6:8], sum[8:10], sum[10:16])

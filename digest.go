@@ -10,6 +10,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/gorm-idempotency/idempotency/internal/canonjson"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // Digest is what of a payload must be equal between deliveries of one event. Two deliveries whose sums differ are not
@@ -190,15 +191,38 @@ func schemeOf(stored []byte) string {
 	return string(stored[:named-1])
 }
 
-// matches compares the call's payload with a stored digest under the scheme that wrote it, so that changing a source's
-// digest does not turn its live keys into mismatches. known is false where nobody knows that scheme any more.
-func (c *call) matches(stored []byte) (equal, known bool) {
-	scheme := schemeOf(stored)
-	if scheme == schemeOf(c.Digest) {
-		return bytes.Equal(stored, c.Digest), true
+// payload is the body of an event, and its digest in stored form.
+type payload struct {
+	body   []byte
+	digest []byte
+}
+
+// checkDigest returns a DigestMismatchError if a stored row belongs to a different payload. It uses the scheme that
+// wrote the row, so that changing a source's digest does not turn its existing keys into mismatches. A row whose scheme
+// is no longer known is accepted, with one warning.
+func (r *request) checkDigest(key store.Key, delivered payload, stored store.Row) error {
+	scheme := schemeOf(stored.Digest)
+	digest := delivered.digest
+	if scheme != schemeOf(digest) {
+		earlier, known := r.plugin.digestNamed(scheme)
+		if !known {
+			r.warnOfUnknownDigest(scheme)
+			return nil
+		}
+		digest = earlier.appendStored(nil, delivered.body)
 	}
-	earlier, known := c.plugin.digestNamed(scheme)
-	return known && bytes.Equal(stored, earlier.appendStored(nil, c.body)), known
+	if bytes.Equal(stored.Digest, digest) {
+		return nil
+	}
+	return &DigestMismatchError{Source: key.Source, EventID: key.EventID, Scheme: scheme, ClaimedAt: stored.ClaimedAt.UTC()}
+}
+
+func (r *request) warnOfUnknownDigest(scheme string) {
+	if _, warned := r.plugin.warnedOfDigests.LoadOrStore(scheme, true); warned {
+		return
+	}
+	r.db.Logger.Warn(r.ctx,
+		"idempotency: keys were claimed with the digest %.128q, which no source is configured with: their duplicates are replayed unchecked", scheme)
 }
 
 // digestNamed finds a digest among this library's own and the configured ones.

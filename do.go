@@ -46,15 +46,14 @@ import (
 //   - a transient database error, such as a lock timeout, that fc ignored without retrying the statement.
 //   - the context's error, fc's, and the database's.
 func Do(db *gorm.DB, source, id string, body []byte, fc func(tx *gorm.DB) error, opts ...Option) (*Result, error) {
-	c, err := newCall(db, source, id, body, opts)
+	c, err := newEventCall(db, source, id, body, opts)
 	if err != nil {
 		return nil, err
 	}
 	if fc == nil {
-		return nil, store.Unsupported("a nil handler")
+		return nil, errNilHandler()
 	}
-	c.handler = fc
-	return c.run()
+	return c.run(fc)
 }
 
 // DoValue is [Do] for a handler whose answer is a value: it is stored as JSON with status 200, and a duplicate gets it
@@ -67,18 +66,18 @@ func Do(db *gorm.DB, source, id string, body []byte, fc func(tx *gorm.DB) error,
 // decode into a T. The event has taken effect, and the Result holds its answer.
 func DoValue[T any](db *gorm.DB, source, id string, body []byte, fc func(tx *gorm.DB) (T, error), opts ...Option) (T, *Result, error) {
 	var value, zero T
-	c, err := newCall(db, source, id, body, opts)
+	c, err := newEventCall(db, source, id, body, opts)
 	if err != nil {
 		return zero, nil, err
 	}
 	if fc == nil {
-		return zero, nil, store.Unsupported("a nil handler")
+		return zero, nil, errNilHandler()
 	}
 	if _, isBytes := any(zero).([]byte); isBytes {
 		return zero, nil, fmt.Errorf("%w: a value of type []byte: use Do with RespondRaw", ErrInvalidResponse)
 	}
-	c.answered = true
-	c.handler = func(tx *gorm.DB) error {
+	c.responseClosed = true
+	handler := func(tx *gorm.DB) error {
 		returned, err := fc(tx)
 		if err != nil {
 			return err
@@ -90,10 +89,10 @@ func DoValue[T any](db *gorm.DB, source, id string, body []byte, fc func(tx *gor
 		if err := decodeValue(&Result{Body: text}, &value); err != nil {
 			return quiet(fmt.Errorf("%w: the JSON of a %T does not decode into one", ErrInvalidResponse, returned), err)
 		}
-		c.answer = store.Response{Status: 200, Body: text}
-		return c.validate(c.answer)
+		c.response = store.Response{Status: 200, Body: text}
+		return c.validateResponse(c.response)
 	}
-	result, err := c.run()
+	result, err := c.run(handler)
 	if err != nil {
 		return zero, nil, err
 	}
@@ -112,13 +111,14 @@ func DoValue[T any](db *gorm.DB, source, id string, body []byte, fc func(tx *gor
 //
 // It does not see a holder in another process on SQLite, nor from a transaction of yours on MySQL.
 func Replay(db *gorm.DB, source, id string, body []byte, opts ...Option) (*Result, error) {
-	c, err := newCall(db, source, id, body, opts)
+	c, err := newEventCall(db, source, id, body, opts)
 	if err != nil {
 		return nil, err
 	}
-	c.ReadOnly = true
-	return c.run()
+	return c.replay()
 }
+
+func errNilHandler() error { return store.Unsupported("a nil handler") }
 
 func decodeValue(result *Result, value any) error {
 	if result.Body == nil {

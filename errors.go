@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gorm-idempotency/idempotency/internal/delivery"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/backends"
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
@@ -18,7 +19,7 @@ import (
 var (
 	// ErrInFlight: another delivery of this event holds its key and has not committed. Let the sender deliver again
 	// later: answer 503 with Retry-After to a webhook, 409 to a client that sent an Idempotency-Key.
-	ErrInFlight = errors.New("idempotency: another delivery of this event is in flight")
+	ErrInFlight = delivery.ErrInFlight
 
 	// ErrSkip is for a handler to return, if the event is somebody else's. Nothing is stored, so that another delivery
 	// can take effect.
@@ -49,7 +50,7 @@ var (
 	ErrRefused = errors.New("idempotency: statement refused inside a handler")
 
 	// ErrReentrant: the handler called Do or Forget for the very key it is holding.
-	ErrReentrant = errors.New("idempotency: the key is held by the handler that asks for it")
+	ErrReentrant = delivery.ErrReentrant
 
 	// ErrNoScope: the handle is not inside a handler, so there is nothing to respond to or to commit.
 	ErrNoScope = errors.New("idempotency: not inside a handler: use the tx that the handler was given")
@@ -147,7 +148,7 @@ func (e *RefusedError) Error() string {
 // Is makes errors.Is(err, ErrRefused) true.
 func (e *RefusedError) Is(target error) bool { return target == ErrRefused || e.wasUnsupported(target) }
 
-func reentrant(k store.Key) error { return fmt.Errorf("%w: %v", ErrReentrant, k) }
+func reentrantError(k store.Key) error { return fmt.Errorf("%w: %v", ErrReentrant, k) }
 
 // permanent are the errors that are about the event itself, or its answer, and not about the program or the database.
 var permanent = []error{ErrDigestMismatch, ErrInvalidKey, ErrInvalidResponse, ErrResponseTooLarge, errUndecodable}

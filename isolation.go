@@ -72,5 +72,5 @@ func (c *call) warnOfLoweredIsolation(ctx context.Context) {
 	}
 	c.db.Logger.Warn(WithoutScope(ctx), "idempotency: the handler of %v made a locking read at READ COMMITTED, but the connection's isolation level is %s; "+
 		"at READ COMMITTED, a read that finds no row does not prevent a concurrent insert; set Config.Isolation to "+
-		"idempotency.ConnectionIsolation to keep the connection's level, or to sql.LevelReadCommitted to silence this warning", c.Key, level)
+		"idempotency.ConnectionIsolation to keep the connection's level, or to sql.LevelReadCommitted to silence this warning", c.scope.Key.Key, level)
 }

@@ -21,10 +21,21 @@ const byteOrderMark = '\ufeff'
 // and its index refuses a long key only if it does not compress well. It also refuses what only a slip can put into an
 // id: the line break or byte-order mark of a file or header that was not parsed, which would make two keys of one.
 func validateKey(k store.Key) error {
-	if reason := unusable(k.Source, maxSourceBytes); reason != "" {
+	if err := validateSource(k.Source); err != nil {
+		return err
+	}
+	return validateEventID(k.EventID)
+}
+
+func validateSource(source string) error {
+	if reason := unusable(source, maxSourceBytes); reason != "" {
 		return &InvalidKeyError{Field: "source", Reason: reason}
 	}
-	if reason := unusable(k.EventID, maxEventIDBytes); reason != "" {
+	return nil
+}
+
+func validateEventID(id string) error {
+	if reason := unusable(id, maxEventIDBytes); reason != "" {
 		return &InvalidKeyError{Field: "event id", Reason: reason}
 	}
 	return nil

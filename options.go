@@ -9,7 +9,7 @@ import (
 
 // Option changes one call of [Do]. Its zero value does nothing; of two that set the same thing the last one wins.
 type Option struct {
-	apply func(*options)
+	set func(*options)
 }
 
 type options struct {
@@ -24,7 +24,7 @@ type options struct {
 // or SourceConfig.Wait. The value is literal: 0 does not wait. A negative one makes the call fail with a [ConfigError].
 // A joined call never waits, whatever it says.
 func WithWait(wait time.Duration) Option {
-	return Option{apply: func(o *options) { o.wait = wait }}
+	return Option{set: func(o *options) { o.wait = wait }}
 }
 
 // WithDigest sets what of this call's payload must be equal between deliveries of the event, instead of Config.Digest
@@ -36,7 +36,7 @@ func WithDigest(digest Digest) Option {
 	if problem := digest.problem(); problem != "" {
 		invalid = &ConfigError{Field: "WithDigest", Reason: problem}
 	}
-	return Option{apply: func(o *options) { o.digest, o.invalid = digest, invalid }}
+	return Option{set: func(o *options) { o.digest, o.invalid = digest, invalid }}
 }
 
 // WithTxOptions sets the isolation level of the call's own transaction, instead of Config.Isolation. nil and
@@ -45,13 +45,13 @@ func WithDigest(digest Digest) Option {
 // that the database does not have, makes the call fail with a [ConfigError]; a joined call, whose transaction has
 // begun, fails with [ErrUnsupported].
 func WithTxOptions(txOptions *sql.TxOptions) Option {
-	return Option{apply: func(o *options) { o.txOptions = txOptions }}
+	return Option{set: func(o *options) { o.txOptions = txOptions }}
 }
 
-func (o *options) collect(opts []Option) error {
+func (o *options) apply(opts []Option) error {
 	for _, opt := range opts {
-		if opt.apply != nil {
-			opt.apply(o)
+		if opt.set != nil {
+			opt.set(o)
 		}
 	}
 	return o.validate()

@@ -15,7 +15,6 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
 	"github.com/gorm-idempotency/idempotency/internal/delivery/failurelog"
-	"github.com/gorm-idempotency/idempotency/internal/delivery/gate"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/backends"
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
@@ -118,8 +117,8 @@ type Plugin struct {
 
 	stores backends.Set
 
-	gate   gate.Gate[delivery.Place, store.Row]
-	warned sync.Map // names of digests that nobody knows, once each
+	gate            delivery.Gate
+	warnedOfDigests sync.Map // names of digests that nobody knows, once each
 
 	// isolationChecked holds the pools whose isolation level has been compared with the default.
 	isolationChecked sync.Map
@@ -170,6 +169,14 @@ func withDefaults(config Config) Config {
 		config.Sources[name] = source
 	}
 	return config
+}
+
+// source returns the settings of a source. The defaults of c must be filled in.
+func (c Config) source(name string) SourceConfig {
+	if own, configured := c.Sources[name]; configured {
+		return own
+	}
+	return SourceConfig{Retention: c.Retention, Wait: c.Wait, Digest: c.Digest}
 }
 
 // validate looks at a Config whose defaults are filled in, and names the first field that is wrong.
@@ -295,6 +302,23 @@ func usable(db *gorm.DB) (*Plugin, error) {
 		return nil, store.Unsupported("a handle in dry-run mode")
 	}
 	return p, nil
+}
+
+// storeOf returns the plugin and the store of a handle that statements can run on.
+func storeOf(db *gorm.DB) (*Plugin, store.Store, error) {
+	p, err := usable(db)
+	if err != nil {
+		return nil, nil, err
+	}
+	keys, err := p.stores.For(db.Name())
+	if err != nil {
+		return nil, nil, err
+	}
+	return p, keys, nil
+}
+
+func (p *Plugin) scopeKey(key store.Key) txscope.Key {
+	return txscope.Key{Table: p.config.Table, Key: key}
 }
 
 // pluginOf finds the plugin of a handle.

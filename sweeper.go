@@ -72,7 +72,7 @@ type SweepReport struct {
 // Errors: [ConfigError]; [ErrUnsupported] for a handle in a transaction, which would keep every deleted row until it
 // ends; those of [Do] for a bad handle.
 func NewSweeper(db *gorm.DB, config SweeperConfig) (*Sweeper, error) {
-	p, err := usable(db)
+	p, on, err := storeOf(db)
 	if err != nil {
 		return nil, err
 	}
@@ -84,11 +84,7 @@ func NewSweeper(db *gorm.DB, config SweeperConfig) (*Sweeper, error) {
 		return nil, err
 	}
 	db = db.Session(&gorm.Session{NewDB: true})
-	on, err := p.stores.For(db.Name())
-	if err != nil {
-		return nil, err
-	}
-	sweep := on.NewSweep(p.retention, p.txRunner(db))
+	sweep := on.NewSweep(p.retention, txRunner(db, on))
 	return &Sweeper{plugin: p, db: db, config: config, turn: make(chan struct{}, 1), store: on, sweep: sweep}, nil
 }
 
@@ -218,4 +214,23 @@ func (s *Sweeper) run(ctx context.Context, batches int, goesOn bool) (report Swe
 		}
 	}
 	return report, nil
+}
+
+// sweepFailures deletes expired and resolved failures. It deletes all of them, because a resolved failure would be
+// listed again once its key is swept. Errors are only logged.
+func (s *Sweeper) sweepFailures(ctx context.Context) {
+	list := s.store.Failures()
+	if list == nil {
+		return
+	}
+	var err error
+	for more := true; more && err == nil; {
+		err = txRunner(s.db, s.store)(ctx, store.ReadWrite, func(e store.Executor) (err error) {
+			more, err = list.SweepFailures(ctx, e.Conn, s.plugin.config.Retention)
+			return err
+		})
+	}
+	if err != nil && ctx.Err() == nil && !list.IsTableInaccessible(err) {
+		s.db.Logger.Warn(ctx, "idempotency: sweep the events that failed: %v", err)
+	}
 }

@@ -1,7 +1,9 @@
-// Package gate queues the deliveries of one key inside one process, before they take a database connection.
+// Package gate queues the deliveries of one key within a process, before they take a database connection.
 //
-// A retry storm then costs one connection per key, not one per delivery. Once the key has an answer, the duplicates go
-// on side by side.
+// A burst of duplicates then costs one connection per key instead of one per delivery. Once the key has a stored
+// result, the duplicates proceed concurrently.
+//
+// The package imports only the standard library.
 package gate
 
 import (
@@ -13,103 +15,132 @@ import (
 	"time"
 )
 
-// ErrLocked says that somebody holds the key, as the database has told the occupant.
+// ErrLocked means that the key is known to be held, by the admitted caller or by another process.
 var ErrLocked = errors.New("gate: the key is held")
 
-// Gate lets one caller per key in at a time, first come, first served. An A is the answer that they come for. The zero
-// value is ready to use.
-type Gate[K comparable, A any] struct {
-	mu       sync.Mutex
-	queues   map[K]*queue[K, A] // of the keys that somebody is inside of
-	answered [remembered]uint64 // hashes of keys that have lately had an answer, each where its last digits say
-	seed     maphash.Seed
+// Gate admits one caller per key at a time, in order of arrival. R is the result that the callers want. The zero value
+// is ready to use.
+type Gate[K comparable, R any] struct {
+	mu sync.Mutex
+
+	// queues has the keys for which a caller is admitted.
+	queues map[K]*queue[K, R]
+
+	// recent holds the hashes of keys that recently had a stored result, indexed by their low bits.
+	recent [recentKeys]uint64
+	seed   maphash.Seed
 }
 
-// remembered is how many answered keys the gate remembers, in 128 KiB.
-const remembered = 1 << 14
+// recentKeys is the number of stored keys that a gate remembers. They take 128 KiB.
+const recentKeys = 1 << 14
 
-// queue is who is inside of a key, and who waits for that. The gate's mutex guards it.
-type queue[K comparable, A any] struct {
-	inside  int
-	width   int // how many may be inside: one, until there is an answer
-	waiting []*Pass[K, A]
-	came    int  // how many have ever waited
-	won     bool // the occupant holds the key
-	held    bool // somebody else did when the occupant last asked
+// queue is the admitted and the waiting callers of one key. Gate.mu guards it.
+type queue[K comparable, R any] struct {
+	admitted int
+
+	// limit is how many callers may be admitted. It is one until there is a stored result.
+	limit int
+
+	waiting []*Pass[K, R]
+
+	// arrivals counts the callers that have ever waited.
+	arrivals int
+
+	// claimed reports that the admitted caller holds the key.
+	claimed bool
+
+	// locked reports that another transaction held the key when the admitted caller last tried.
+	locked bool
 }
 
-// Pass is a place at the gate. Its methods may be called from any goroutine; on a nil Pass they do nothing.
-type Pass[K comparable, A any] struct {
-	// Answered: somebody in this process left an answer before. That is no more than a hint: it may be gone by now.
-	RecentlyStored bool
-
-	// AcceptsShared is set before Enter: the caller takes an Answer, and asks nobody then.
+// Pass is one caller's place at a gate. Its methods may be called from any goroutine. Except for Enter, they do nothing
+// on a nil Pass.
+type Pass[K comparable, R any] struct {
+	// AcceptsShared is set before Enter if the caller can use Shared instead of querying the database.
 	AcceptsShared bool
 
-	// Shared is what somebody inside was told who asked for it while this pass waited. It is shared: nobody may change
-	// it.
-	Shared *A
+	// Shared is a result that another caller requested while this pass waited, or nil. It must not be modified.
+	Shared *R
 
-	gate  *Gate[K, A]
-	key   K
-	hash  uint64        // of the key
-	queue *queue[K, A]  // nil once it was left
-	first queue[K, A]   // the queue, if this pass began it
-	turn  chan struct{} // closed when a waiting pass is let in; nil for one that found the gate open
-	place int           // how many had waited before this pass did
-	asked int           // how many had waited when this pass asked for the answer
+	// RecentlyStored reports that a caller in this process has seen a stored result for the key. It is only a hint: the
+	// key may have been deleted since.
+	RecentlyStored bool
+
+	gate *Gate[K, R]
+	key  K
+	hash uint64
+
+	// queue is nil once the pass has left. It points to ownQueue if this pass created it.
+	queue    *queue[K, R]
+	ownQueue queue[K, R]
+
+	// turn is closed when a waiting pass is admitted. It is nil if the pass did not have to wait.
+	turn chan struct{}
+
+	// position is the value of queue.arrivals when this pass started waiting.
+	position int
+
+	// requestedAt is the value of queue.arrivals at the last MarkRequest.
+	requestedAt int
 }
 
-// Enter takes the zero Pass through a gate, for a key.
+// Enter takes an unused Pass through the gate for a key. With a positive wait, it blocks until the pass is admitted, the
+// wait is over, or ctx ends. It returns one of:
 //
-// With a positive wait it queues until it is let in, the wait runs out or ctx ends (its error). It returns a pass (go
-// on), ErrHeld (the key is known to be held), or nil and nil: the caller asks the database without occupying the gate.
-//
-// A non-nil error comes with a nil Pass. Whoever gets no error goes on, and calls Leave when its transaction has ended.
-func (p *Pass[K, A]) Enter(ctx context.Context, g *Gate[K, A], key K, wait time.Duration) (*Pass[K, A], error) {
+//   - p, which is admitted. The caller must leave once its transaction has ended.
+//   - nil and nil. The caller queries the database without being admitted.
+//   - nil and ErrLocked or the context's error.
+func (p *Pass[K, R]) Enter(ctx context.Context, g *Gate[K, R], key K, wait time.Duration) (*Pass[K, R], error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
-	pass, err := p.queueUp(g, key, wait > 0)
+	pass, err := p.enqueue(g, key, wait)
+	if err != nil {
+		return nil, err
+	}
 	if pass == nil || pass.turn == nil {
-		return pass, err
+		return pass, nil
 	}
 	return pass.await(ctx, wait)
 }
 
-// queueUp lets the caller in, or gives it a place in the queue if it may queue.
-func (p *Pass[K, A]) queueUp(g *Gate[K, A], key K, mayQueue bool) (*Pass[K, A], error) {
+// enqueue admits the pass, or adds it to the queue if it may wait.
+func (p *Pass[K, R]) enqueue(g *Gate[K, R], key K, wait time.Duration) (*Pass[K, R], error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
 	if g.queues == nil {
-		g.queues, g.seed = make(map[K]*queue[K, A]), maphash.MakeSeed()
+		g.queues = make(map[K]*queue[K, R])
+		g.seed = maphash.MakeSeed()
 	}
-	p.gate, p.key, p.first.width = g, key, 1
-	p.hash = maphash.Comparable(g.seed, key)
 	q := g.queues[key]
 	if q == nil {
-		q = &p.first
+		q = &p.ownQueue
+		q.limit = 1
 		g.queues[key] = q
 	}
+	p.gate = g
+	p.key = key
+	p.hash = maphash.Comparable(g.seed, key)
 	p.queue = q
 	switch {
-	case q.inside < q.width:
-		p.letIn()
+	case q.admitted < q.limit:
+		p.admit()
 		return p, nil
-	case mayQueue:
-		p.turn, p.place = make(chan struct{}), q.came
-		q.came++
+	case wait > 0:
+		p.turn = make(chan struct{})
+		p.position = q.arrivals
+		q.arrivals++
 		q.waiting = append(q.waiting, p)
 		return p, nil
-	case q.won:
+	case q.claimed:
 		return nil, ErrLocked
 	}
 	return nil, nil
 }
 
-// await blocks until the pass is let in, or gives it up.
-func (p *Pass[K, A]) await(ctx context.Context, wait time.Duration) (*Pass[K, A], error) {
+// await blocks until the pass is admitted, or removes it from the queue.
+func (p *Pass[K, R]) await(ctx context.Context, wait time.Duration) (*Pass[K, R], error) {
 	timer := time.NewTimer(wait)
 	defer timer.Stop()
 
@@ -120,9 +151,9 @@ func (p *Pass[K, A]) await(ctx context.Context, wait time.Duration) (*Pass[K, A]
 	case <-timer.C:
 		expired = true
 	}
-	// Several may have happened at the same moment, of which select picks any. A context that has ended always counts.
+	// If several cases are ready, select picks any. A context that has ended always takes precedence.
 	if err := ctx.Err(); err != nil {
-		p.Leave(0, nil) // hands on the admission, if that came at the same moment: lost, it would close the gate for ever
+		p.Leave() // This passes on a simultaneous admission, which would otherwise block the key forever.
 		return nil, err
 	}
 	if expired {
@@ -132,84 +163,105 @@ func (p *Pass[K, A]) await(ctx context.Context, wait time.Duration) (*Pass[K, A]
 }
 
 // expire ends a wait in the queue.
-func (p *Pass[K, A]) expire() (*Pass[K, A], error) {
+func (p *Pass[K, R]) expire() (*Pass[K, R], error) {
 	p.gate.mu.Lock()
 	defer p.gate.mu.Unlock()
-	at := slices.Index(p.queue.waiting, p)
-	if at < 0 {
-		return p, nil // let in at the same moment
+	if !p.queue.remove(p) {
+		return p, nil // It was admitted at the same moment.
 	}
-	p.queue.waiting = slices.Delete(p.queue.waiting, at, at+1)
-	if p.queue.won || p.queue.held {
+	if p.queue.claimed || p.queue.locked {
 		return nil, ErrLocked
 	}
 	return nil, nil
 }
 
-// tell notes something about the key, as long as the pass is inside.
-func (p *Pass[K, A]) tell(note func(*queue[K, A])) {
+// remove reports whether p was waiting.
+func (q *queue[K, R]) remove(p *Pass[K, R]) bool {
+	i := slices.Index(q.waiting, p)
+	if i < 0 {
+		return false
+	}
+	q.waiting = slices.Delete(q.waiting, i, i+1)
+	return true
+}
+
+func (p *Pass[K, R]) admit() {
+	p.queue.admitted++
+	p.RecentlyStored = p.gate.recent[p.hash%recentKeys] == p.hash
+}
+
+// withQueue calls fn under the gate's lock, unless the pass is nil or has left.
+func (p *Pass[K, R]) withQueue(fn func(*queue[K, R])) {
 	if p == nil {
 		return
 	}
 	p.gate.mu.Lock()
 	defer p.gate.mu.Unlock()
 	if p.queue != nil {
-		note(p.queue)
+		fn(p.queue)
 	}
 }
 
-// MarkClaimed marks the occupant as the holder of the key: it has claimed, so that callers that don't wait are told ErrHeld.
-// The mark goes when the occupant leaves.
-func (p *Pass[K, A]) MarkClaimed() { p.tell(func(q *queue[K, A]) { q.won = true }) }
+// MarkClaimed records that the caller holds the key, until it leaves. Callers that do not wait then get ErrLocked.
+func (p *Pass[K, R]) MarkClaimed() { p.withQueue(func(q *queue[K, R]) { q.claimed = true }) }
 
-// MarkLocked notes that the database says of somebody else that they hold the key. Who waits in the queue need not ask again.
-func (p *Pass[K, A]) MarkLocked() { p.tell(func(q *queue[K, A]) { q.held = true }) }
+// MarkLocked records that another transaction holds the key, so that waiting callers need not query the database too.
+func (p *Pass[K, R]) MarkLocked() { p.withQueue(func(q *queue[K, R]) { q.locked = true }) }
 
-// MarkRequest notes that the occupant is about to ask for the answer, or to commit it. Deliveries that wait now may share
-// that. Later ones may not, because Forget may have been called in between.
-func (p *Pass[K, A]) MarkRequest() { p.tell(func(q *queue[K, A]) { p.asked = q.came }) }
+// MarkRequest records that the caller is about to look up the result, or to commit it. Callers that are waiting now
+// may share that result. Later ones may not, because Forget may have been called in between.
+func (p *Pass[K, R]) MarkRequest() { p.withQueue(func(q *queue[K, R]) { p.requestedAt = q.arrivals }) }
 
-// HasSharers reports whether somebody waits who can share the answer that the occupant asked for.
-func (p *Pass[K, A]) HasSharers() (awaited bool) {
-	p.tell(func(q *queue[K, A]) { awaited = len(q.waiting) > 0 && q.waiting[0].place < p.asked })
-	return awaited
+// HasSharers reports whether a caller is waiting that may share the result of the last request.
+func (p *Pass[K, R]) HasSharers() (found bool) {
+	p.withQueue(func(q *queue[K, R]) { found = len(q.waiting) > 0 && q.waiting[0].position < p.requestedAt })
+	return found
 }
 
-// letIn moves the pass inside.
-func (p *Pass[K, A]) letIn() {
-	p.queue.inside++
-	p.RecentlyStored = p.gate.answered[p.hash%remembered] == p.hash
-}
-
-// Leave gives up the place and lets the next in line in, after an answer as many at once as width; 0: there was none.
-// Who can share the answer, if it comes with the call, is let in at once. Only the first call does anything.
-func (p *Pass[K, A]) Leave(width int, answer *A) {
-	p.tell(func(q *queue[K, A]) {
-		p.queue = nil
-		if at := slices.Index(q.waiting, p); at >= 0 {
-			q.waiting = slices.Delete(q.waiting, at, at+1)
+// Leave gives up the pass's place and admits the next caller. Only the first call of Leave or LeaveStored has an effect.
+func (p *Pass[K, R]) Leave() {
+	p.withQueue(func(q *queue[K, R]) {
+		if q.remove(p) {
+			p.queue = nil
 			return
 		}
-		q.inside--
-		q.won, q.held = false, false
-		if width > 0 {
-			q.width = max(width, 2)
-			p.gate.answered[p.hash%remembered] = p.hash
-		}
-		in := 0
-		for ; in < len(q.waiting); in++ {
-			next := q.waiting[in]
-			if answer != nil && next.AcceptsShared && next.place < p.asked {
-				next.Shared = answer
-			} else if q.inside >= q.width {
-				break
-			}
-			next.letIn()
-			close(next.turn)
-		}
-		q.waiting = slices.Delete(q.waiting, 0, in) // which forgets them: the queue lives as long as the call that began it
-		if q.inside == 0 {
-			delete(p.gate.queues, p.key)
-		}
+		p.release(q, nil)
 	})
+}
+
+// LeaveStored is Leave for an admitted caller that has seen a stored result. From then on, up to limit callers are
+// admitted concurrently, and at least two. If result is not nil, callers that may share it are admitted immediately.
+func (p *Pass[K, R]) LeaveStored(limit int, result *R) {
+	p.withQueue(func(q *queue[K, R]) {
+		q.limit = max(limit, 2)
+		p.gate.recent[p.hash%recentKeys] = p.hash
+		p.release(q, result)
+	})
+}
+
+// release ends the pass's admission, and admits the callers at the head of the queue that can proceed.
+func (p *Pass[K, R]) release(q *queue[K, R], result *R) {
+	p.queue = nil
+	q.admitted--
+	q.claimed = false
+	q.locked = false
+
+	woken := 0
+	for _, next := range q.waiting {
+		mayShare := result != nil && next.AcceptsShared && next.position < p.requestedAt
+		if !mayShare && q.admitted >= q.limit {
+			break
+		}
+		if mayShare {
+			next.Shared = result
+		}
+		next.admit()
+		close(next.turn)
+		woken++
+	}
+	// Delete clears the pointers. That matters because the queue lives as long as the call that created it.
+	q.waiting = slices.Delete(q.waiting, 0, woken)
+	if q.admitted == 0 {
+		delete(p.gate.queues, p.key)
+	}
 }

@@ -54,7 +54,7 @@ func TestOneAtATimeFirstComeFirstServed(t *testing.T) {
 				if pass != nil {
 					order = append(order, i)
 				}
-				pass.Leave(0, nil)
+				pass.Leave()
 			}()
 			synctest.Wait() // it has queued
 		}
@@ -64,9 +64,9 @@ func TestOneAtATimeFirstComeFirstServed(t *testing.T) {
 		if other, err := new(Pass[string, int]).Enter(t.Context(), g, "stripe/evt_2", 0); other == nil || err != nil {
 			t.Errorf("another key: Enter = %v, %v", other, err)
 		} else {
-			other.Leave(0, nil)
+			other.Leave()
 		}
-		occupant.Leave(0, nil)
+		occupant.Leave()
 		synctest.Wait()
 		if want := []int{0, 2, 4, 6, 8, 10, 12, 14, 16, 18}; !slices.Equal(order, want) {
 			t.Errorf("let in %v, want %v", order, want)
@@ -86,7 +86,7 @@ func TestManyAtOnce(t *testing.T) {
 				t.Error(err)
 			}
 			visits[i%len(visits)]++
-			pass.Leave(0, nil)
+			pass.Leave()
 		})
 	}
 	callers.Wait()
@@ -120,12 +120,12 @@ func TestWhoIsNotLetIn(t *testing.T) {
 					t.Errorf("%s: Enter = %v, %v, want %v", c.name, pass, err, c.want)
 				}
 				pass.MarkClaimed() // none of ours: it may not touch the occupant's place
-				pass.Leave(0, nil)
+				pass.Leave()
 			}
 			if waited := time.Since(start); waited != 2*max(c.wait, 0) {
 				t.Errorf("%s: waited %v", c.name, waited)
 			}
-			occupant.Leave(0, nil)
+			occupant.Leave()
 		})
 	}
 }
@@ -141,7 +141,7 @@ func TestEndedContext(t *testing.T) {
 				t.Errorf("%s: Enter = %v, %v", situation, pass, err)
 			}
 			if situation == "before it" {
-				occupant.Leave(0, nil)
+				occupant.Leave()
 			}
 		}
 	})
@@ -154,9 +154,9 @@ func TestWaitEndsAtTheAdmission(t *testing.T) {
 	for range 50 { // select picks either
 		bubble(t, func(t *testing.T, g *Gate[string, int]) {
 			occupant := enter(t, g)
-			waiter, _ := new(Pass[string, int]).queueUp(g, key, true)
+			waiter, _ := new(Pass[string, int]).enqueue(g, key, time.Minute)
 			ctx, cancel := context.WithCancel(t.Context())
-			occupant.Leave(0, nil)
+			occupant.Leave()
 			if pass, err := waiter.expire(); pass != waiter || err != nil {
 				t.Errorf("expire = %v, %v, want the pass", pass, err)
 			}
@@ -173,14 +173,14 @@ func TestWhoHasLeftHasNoSay(t *testing.T) {
 	bubble(t, func(t *testing.T, g *Gate[string, int]) {
 		first := enter(t, g)
 		first.MarkClaimed()
-		second, _ := new(Pass[string, int]).queueUp(g, key, true)
-		first.Leave(0, nil)
-		first.Leave(0, nil) // does not let a third in
+		second, _ := new(Pass[string, int]).enqueue(g, key, time.Minute)
+		first.Leave()
+		first.Leave() // does not let a third in
 		first.MarkClaimed()
 		if pass, err := new(Pass[string, int]).Enter(t.Context(), g, key, 0); pass != nil || err != nil {
 			t.Errorf("Enter = %v, %v, want neither: the second is inside, and has not won", pass, err)
 		}
-		second.Leave(0, nil)
+		second.Leave()
 	})
 }
 
@@ -191,27 +191,27 @@ func TestAnAnswerEndsTheQueue(t *testing.T) {
 		first := enter(t, g)
 		var queue []*Pass[string, int]
 		for range 4 {
-			pass, _ := new(Pass[string, int]).queueUp(g, key, true)
+			pass, _ := new(Pass[string, int]).enqueue(g, key, time.Minute)
 			queue = append(queue, pass)
 		}
 		if first.RecentlyStored {
 			t.Error("the first one is told of an answer")
 		}
-		first.Leave(3, nil)
-		if inside, waiting := g.queues[key].inside, g.queues[key].waiting; inside != 3 || !slices.Equal(waiting, queue[3:]) {
+		first.LeaveStored(3, nil)
+		if inside, waiting := g.queues[key].admitted, g.queues[key].waiting; inside != 3 || !slices.Equal(waiting, queue[3:]) {
 			t.Errorf("%d are inside, and %d wait; want three, and the last one", inside, len(waiting))
 		}
 		for _, pass := range queue {
 			if !pass.RecentlyStored {
 				t.Error("one in the queue is not told")
 			}
-			pass.Leave(0, nil)
+			pass.Leave()
 		}
 		late := enter(t, g)
 		if !late.RecentlyStored {
 			t.Error("one that comes later is not told")
 		}
-		late.Leave(0, nil)
+		late.Leave()
 	})
 }
 
@@ -221,7 +221,7 @@ func TestAnAnswerIsShared(t *testing.T) {
 	t.Parallel()
 	bubble(t, func(t *testing.T, g *Gate[string, int]) {
 		queue := func() *Pass[string, int] {
-			pass, _ := (&Pass[string, int]{AcceptsShared: true}).queueUp(g, key, true)
+			pass, _ := (&Pass[string, int]{AcceptsShared: true}).enqueue(g, key, time.Minute)
 			return pass
 		}
 		requireAnswers := func(want []int, passes ...*Pass[string, int]) {
@@ -238,7 +238,7 @@ func TestAnAnswerIsShared(t *testing.T) {
 		}
 		holder := enter(t, g)
 		a, b, c := queue(), queue(), queue()
-		alone, _ := new(Pass[string, int]).queueUp(g, key, true)
+		alone, _ := new(Pass[string, int]).enqueue(g, key, time.Minute)
 		if holder.HasSharers() {
 			t.Error("nobody has asked for an answer, and somebody shares it")
 		}
@@ -247,24 +247,24 @@ func TestAnAnswerIsShared(t *testing.T) {
 		if !holder.HasSharers() {
 			t.Error("three share the answer, and nobody is said to")
 		}
-		holder.Leave(2, pointerTo(1))
+		holder.LeaveStored(2, pointerTo(1))
 		requireAnswers([]int{1, 1, 1, 0, 0, 0, 0}, a, b, c, alone, d, e, f)
-		if inside := g.queues[key].inside; inside != 3 {
+		if inside := g.queues[key].admitted; inside != 3 {
 			t.Errorf("%d are inside, want the three that share", inside)
 		}
 		for _, pass := range []*Pass[string, int]{a, b, c, alone} {
-			pass.Leave(2, nil)
+			pass.LeaveStored(2, nil)
 		}
 
 		d.MarkRequest() // side by side with e, which asks later
 		late := queue()
 		e.MarkRequest()
-		d.Leave(2, pointerTo(2))
+		d.LeaveStored(2, pointerTo(2))
 		requireAnswers([]int{2, 0}, f, late)
-		e.Leave(2, pointerTo(3))
+		e.LeaveStored(2, pointerTo(3))
 		requireAnswers([]int{3}, late)
-		f.Leave(0, nil)
-		late.Leave(0, nil)
+		f.Leave()
+		late.Leave()
 	})
 }
 

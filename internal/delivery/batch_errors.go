@@ -1,4 +1,4 @@
-package idempotency
+package delivery
 
 import (
 	"context"
@@ -8,11 +8,11 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// batchFailureKind determines how a batch continues after an attempt.
-type batchFailureKind int
+// failureKind determines how a batch continues after an attempt.
+type failureKind int
 
 const (
-	noFailure batchFailureKind = iota
+	noFailure failureKind = iota
 
 	// These may concern only some of the events, so the attempt is bisected.
 	eventFailure   // Any error that is not listed below.
@@ -25,34 +25,34 @@ const (
 	fatalFailure     // Not retried.
 )
 
-func (k batchFailureKind) stopsBatch() bool {
+func (k failureKind) stopsBatch() bool {
 	return k == claimConflict || k == transientFailure || k == fatalFailure
 }
 
 // maybeSystemic reports whether such a failure often affects every event, as a locked or missing table does.
-func (k batchFailureKind) maybeSystemic() bool { return k == rowLocked || k == suspectFailure }
+func (k failureKind) maybeSystemic() bool { return k == rowLocked || k == suspectFailure }
 
-func (a *batchAttempt) classify() batchFailureKind {
+func (a *attempt) classify() failureKind {
 	switch {
 	case a.err == nil:
 		return noFailure
-	case a.call.ctx.Err() != nil, errors.Is(a.err, ErrOutcomeUnknown), a.transactionLost():
+	case a.batch.ctx.Err() != nil, errors.Is(a.err, store.ErrOutcomeUnknown), a.transactionLost():
 		return fatalFailure
-	case a.handlerRan:
+	case a.report.HandlerRan:
 		return a.classifyAfterHandler()
 	}
 	return a.classifyBeforeHandler()
 }
 
 // transactionLost reports whether no further attempt can run where this one did.
-func (a *batchAttempt) transactionLost() bool {
-	if a.lost || !a.call.joined() {
-		return a.lost
+func (a *attempt) transactionLost() bool {
+	if a.report.CallerTxLost {
+		return true
 	}
-	return errors.Is(a.err, store.ErrHandlerTimeout) || a.call.scope.Parent.Transaction().RollbackCause() != nil
+	return a.report.Joined && (a.rollbackFailed || errors.Is(a.err, store.ErrHandlerTimeout))
 }
 
-func (a *batchAttempt) classifyBeforeHandler() batchFailureKind {
+func (a *attempt) classifyBeforeHandler() failureKind {
 	var network interface{ Timeout() bool }
 	timedOut := errors.As(a.err, &network) && network.Timeout()
 	switch {
@@ -60,54 +60,50 @@ func (a *batchAttempt) classifyBeforeHandler() batchFailureKind {
 		return transientFailure
 	case errors.Is(a.err, ErrReentrant):
 		return eventFailure
-	case timedOut && !a.call.store.IsLockTimeout(a.err): // Each retry would cost another connect timeout.
+	case timedOut && !a.batch.Database.IsLockTimeout(a.err): // Each retry would cost another connect timeout.
 		return fatalFailure
 	case errors.Is(a.err, store.ErrRetryTx):
 		return claimConflict
-	case a.call.store.IsTransient(a.err):
+	case a.batch.Database.IsTransient(a.err):
 		return transientFailure
 	}
 	return fatalFailure
 }
 
-func (a *batchAttempt) classifyAfterHandler() batchFailureKind {
-	on := a.call.store
+func (a *attempt) classifyAfterHandler() failureKind {
+	database := a.batch.Database
 	transient := a.transientCause()
 	switch {
 	case errors.Is(a.err, context.DeadlineExceeded): // Includes store.ErrHandlerTimeout. Fewer events may finish in time.
 		return suspectFailure
-	case on.IsLockTimeout(transient) && on.HasRowLocks():
+	case database.IsLockTimeout(transient) && database.HasRowLocks():
 		return rowLocked
-	case a.handlerLostConnection() && a.lostConnectionBefore(): // The claim succeeded, so the statement may be too large.
+	case a.handlerLostConnection() && a.keys[0].lostConnection: // The claim succeeded, so the statement may be too large.
 		return suspectFailure
 	case transient != nil:
 		return transientFailure
-	case on.IsInterrupted(a.err), on.IsMissingObject(a.err):
+	case database.IsInterrupted(a.err), database.IsMissingObject(a.err):
 		return suspectFailure
 	}
 	return eventFailure
 }
 
 // transientCause returns the transient error of the handle's own database that failed the attempt, or nil.
-func (a *batchAttempt) transientCause() error {
+func (a *attempt) transientCause() error {
 	cause := a.err
-	if a.handlerErr != nil { // It may hide the database's error, or come from another service.
-		cause = a.handlerTransient
+	if a.report.HandlerErr != nil { // It may hide the database's error, or come from another service.
+		cause = a.report.TransientErr
 	}
-	if !a.call.store.IsTransient(cause) {
+	if !a.batch.Database.IsTransient(cause) {
 		return nil
 	}
 	return cause
 }
 
 // handlerLostConnection reports whether the connection of a standalone attempt broke after its claim.
-func (a *batchAttempt) handlerLostConnection() bool {
+func (a *attempt) handlerLostConnection() bool {
 	cause := a.transientCause()
-	return a.handlerRan && !a.call.joined() && cause != nil && !a.call.store.IsFromServer(cause)
-}
-
-func (a *batchAttempt) lostConnectionBefore() bool {
-	return a.batch.progress[a.keys[0].events[0]].lostConnection
+	return a.report.HandlerRan && !a.report.Joined && cause != nil && !a.batch.Database.IsFromServer(cause)
 }
 
 // errStillHeld means that a retry may have met the batch's own earlier transaction. Postponing such keys like those of
@@ -115,22 +111,22 @@ func (a *batchAttempt) lostConnectionBefore() bool {
 var errStillHeld = errors.New("idempotency: the keys of an interrupted transaction are still held; redeliver the events")
 
 // mayStillHoldKeys reports whether the attempt may have lost its connection. The server then rolls back later.
-func (a *batchAttempt) mayStillHoldKeys() bool {
-	c := a.call
+func (a *attempt) mayStillHoldKeys() bool {
+	database := a.batch.Database
 	switch {
 	case a.handlerLostConnection():
 		return true
-	case a.err == nil, c.joined(), errors.Is(a.err, errStillHeld), c.store.IsLockTimeout(a.err):
+	case a.err == nil, a.report.Joined, errors.Is(a.err, errStillHeld), database.IsLockTimeout(a.err):
 		return false
 	case a.kind == claimConflict:
-		return !c.store.IsFromServer(a.err)
+		return !database.IsFromServer(a.err)
 	}
-	return a.kind == transientFailure || errors.Is(a.err, context.DeadlineExceeded) || c.scope.Standalone.RollbackCause() != nil
+	return a.kind == transientFailure || errors.Is(a.err, context.DeadlineExceeded) || a.report.RollbackOnly
 }
 
 // sharedError returns the error for the events of an attempt that is not bisected.
-func (a *batchAttempt) sharedError() error {
-	if len(a.keys) > 1 && rejectsEvent(a.err) {
+func (a *attempt) sharedError() error {
+	if len(a.keys) > 1 && a.batch.Handler.IsRejection(a.err) {
 		return a.errorForLaterEvents()
 	}
 	return a.err
@@ -138,13 +134,10 @@ func (a *batchAttempt) sharedError() error {
 
 // errorForLaterEvents returns the error for events that are given up because of this attempt. It does not wrap an error
 // that would be untrue of them.
-func (a *batchAttempt) errorForLaterEvents() error {
+func (a *attempt) errorForLaterEvents() error {
 	cause := a.err
-	if rejectsEvent(cause) || errors.Is(cause, ErrOutcomeUnknown) {
-		cause = store.WithContextError(a.call.ctx, errors.New(cause.Error()))
+	if a.batch.Handler.IsRejection(cause) || errors.Is(cause, store.ErrOutcomeUnknown) {
+		cause = store.WithContextError(a.batch.ctx, errors.New(cause.Error()))
 	}
 	return fmt.Errorf("idempotency: not processed because other events of the batch failed; redeliver this event: %w", cause)
 }
-
-// rejectsEvent reports whether a consumer would discard an event that has this error.
-func rejectsEvent(err error) bool { return !Retryable(err) || errors.Is(err, ErrSkip) }

@@ -1,0 +1,101 @@
+package delivery
+
+import (
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+var (
+	// ErrInFlight is wrapped by the error of every InFlight result.
+	ErrInFlight = errors.New("idempotency: another delivery of this event is in flight")
+
+	// ErrReentrant means that a handler in the same transaction holds the key.
+	ErrReentrant = errors.New("idempotency: the key is held by the handler that asks for it")
+
+	// ErrAbandoned is the error of an event whose handler panicked or called runtime.Goexit.
+	ErrAbandoned = errors.New("idempotency: the handler panicked or left its goroutine")
+)
+
+// Outcome is how the delivery of an event ended.
+type Outcome int
+
+const (
+	// Failed means that nothing was committed, unless the error wraps store.ErrOutcomeUnknown.
+	Failed Outcome = iota
+	// Executed means that the handler ran, and its writes were committed with the key.
+	Executed
+	// Replayed means that an earlier delivery has stored a response.
+	Replayed
+	// Mismatch means that an earlier delivery had a different payload.
+	Mismatch
+	// InFlight means that another delivery holds the key.
+	InFlight
+	// NotFound means that a lookup found no row.
+	NotFound
+)
+
+func (o Outcome) String() string {
+	return [...]string{Failed: "failed", Executed: "executed", Replayed: "replayed", Mismatch: "mismatch", InFlight: "in flight", NotFound: "not found"}[o]
+}
+
+// Result is the result of delivering one event.
+type Result struct {
+	Outcome Outcome
+
+	// Row is the key's row if Outcome is Executed, Replayed or Mismatch.
+	Row store.Row
+
+	// Err is nil if, and only if, Outcome is Executed or Replayed.
+	Err error
+}
+
+// Progress is how far a delivery got. Unlike a Result, it is also known after a panic.
+type Progress struct {
+	// Waited is the time spent waiting for another delivery of the event.
+	Waited time.Duration
+
+	// Claimed reports that the delivery has held the key.
+	Claimed bool
+}
+
+// Failure returns the result of a delivery that failed with err.
+func Failure(err error) Result { return Result{Outcome: Failed, Err: err} }
+
+func executed(digest []byte, claimedAt time.Time, response store.Response) Result {
+	return Result{Outcome: Executed, Row: store.Row{Digest: digest, Response: response, ClaimedAt: claimedAt, Complete: true}}
+}
+
+func inFlight(key store.Key) Result {
+	return Result{Outcome: InFlight, Err: fmt.Errorf("%w: %v", ErrInFlight, key)}
+}
+
+func notFound() Result { return Result{Outcome: NotFound, Err: store.ErrKeyNotFound} }
+
+// duplicateOf returns the result of a delivery that found the row of an earlier one. mismatch is the error of comparing
+// their digests. A different payload is rejected whether or not the row is complete.
+func duplicateOf(key store.Key, row store.Row, mismatch error) Result {
+	switch {
+	case mismatch != nil:
+		return Result{Outcome: Mismatch, Row: row, Err: mismatch}
+	case !row.Complete:
+		return inFlight(key)
+	}
+	return Result{Outcome: Replayed, Row: row}
+}
+
+// RollbackFailure returns the result of a delivery whose rollback failed. That overrides whatever it found out about
+// its key. err is its earlier error, or nil.
+func RollbackFailure(rollbackErr, err error) Result {
+	alreadyRolledBack := errors.Is(err, store.ErrHandlerTimeout)
+	if alreadyRolledBack || errors.Is(err, rollbackErr) {
+		return Failure(err)
+	}
+	bothUnknown := errors.Is(err, store.ErrOutcomeUnknown) && errors.Is(rollbackErr, store.ErrOutcomeUnknown)
+	if err == nil || bothUnknown || errors.Is(rollbackErr, err) {
+		return Failure(rollbackErr)
+	}
+	return Failure(fmt.Errorf("%w: %w", rollbackErr, err))
+}

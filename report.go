@@ -1,0 +1,127 @@
+package idempotency
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/delivery"
+	"github.com/gorm-idempotency/idempotency/internal/delivery/failurelog"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// reporter reports the results of a finished request to Config.Observe and to the failures table. A failed delivery
+// leaves no key, so that table is its only trace: see docs/tickets.md. Reporting never changes a result.
+type reporter struct {
+	*request
+
+	provisional bool
+
+	// failureLog is nil if failures are not to be recorded.
+	failureLog store.FailureLog
+	failures   []store.Failure
+}
+
+// newReporter returns the reporter for a call that has finished. Only a standalone call records failures: the outcome
+// of one inside an existing transaction depends on that transaction.
+func (c *call) newReporter() reporter {
+	r := reporter{request: &c.request, provisional: c.joined()}
+	misplaced := !c.prepared && c.ctx.Err() == nil
+	inTransaction := c.joined() || gormconn.InTransaction(gormconn.ConnOf(c.db))
+	if !misplaced && !inTransaction {
+		r.failureLog = c.store.Failures()
+	}
+	return r
+}
+
+// observe passes the result of one event to Config.Observe.
+func (r *reporter) observe(key store.Key, result delivery.Result, progress delivery.Progress) {
+	r.plugin.observe(r.ctx, r.db, Observation{
+		Kind:        kindOf(result),
+		Source:      key.Source,
+		EventID:     key.EventID,
+		Duration:    time.Since(r.began),
+		Waited:      progress.Waited,
+		Provisional: r.provisional,
+		Err:         result.Err,
+	})
+}
+
+func kindOf(result delivery.Result) Kind {
+	switch {
+	case errors.Is(result.Err, ErrOutcomeUnknown):
+		return OutcomeUnknown
+	case errors.Is(result.Err, ErrSkip):
+		return Declined
+	}
+	switch result.Outcome {
+	case delivery.Executed:
+		return Executed
+	case delivery.Replayed:
+		return Replayed
+	case delivery.Mismatch:
+		return Mismatch
+	case delivery.InFlight:
+		return InFlight
+	}
+	return Failed
+}
+
+// recordFailure adds the event to those that flush writes, if it has failed. It does no I/O.
+func (r *reporter) recordFailure(key store.Key, result delivery.Result, progress delivery.Progress) {
+	// The outcome of an event in flight depends on the delivery that holds its key.
+	failed := result.Err != nil && result.Outcome != delivery.InFlight && !errors.Is(result.Err, ErrSkip)
+	if !failed || r.failureLog == nil || validateKey(key) != nil {
+		return
+	}
+	mismatched := result.Outcome == delivery.Mismatch
+	at := r.began
+	if mismatched {
+		at = time.Now() // It must be later than the claim, for which this call may have waited.
+	}
+	r.failures = append(r.failures, store.Failure{
+		Key:        key,
+		Times:      1,
+		First:      at,
+		Last:       at,
+		Reason:     failureReason(r.failureLog, result.Err),
+		KeyChecked: progress.Claimed || mismatched,
+	})
+}
+
+// flush queues the recorded failures, and waits up to a second for them to be written. The call must have released its
+// connection.
+func (r *reporter) flush() {
+	if len(r.failures) == 0 {
+		return
+	}
+	r.plugin.failures.Submit(WithoutScope(r.ctx), failurelog.Report{
+		Table:    r.failureLog,
+		Conn:     gormconn.ConnOf(r.db),
+		Logger:   r.db.Logger,
+		Failures: r.failures,
+	})
+}
+
+// observe calls Config.Observe after a transaction has ended. Its writes do not belong to any handler.
+func (p *Plugin) observe(ctx context.Context, db *gorm.DB, observation Observation) {
+	if p.config.Observe == nil {
+		return
+	}
+	ctx = WithoutScope(ctx)
+	logPanics(ctx, db, "Config.Observe", func() { p.config.Observe(ctx, observation) })
+}
+
+// logPanics calls a user's function that can no longer change the outcome, and logs a panic instead of propagating it.
+func logPanics(ctx context.Context, db *gorm.DB, name string, fn func()) {
+	defer func() {
+		if panicked := recover(); panicked != nil {
+			// Only the type is logged, because the text may contain a payload.
+			db.Logger.Error(ctx, "idempotency: %s panicked with a %T", name, panicked)
+		}
+	}()
+	fn()
+}
