@@ -4,8 +4,6 @@ import (
 	"github.com/DATA-DOG/go-sqlmock"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/store/mysql"
-	"github.com/gorm-idempotency/idempotency/internal/store/sqlite"
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
@@ -64,11 +62,11 @@ func (c call) key() store.Key { return store.Key{Source: c.source, EventID: c.ev
 // start expects everything before the claim, and returns the script for the rest of the call.
 func (c call) start() script {
 	var s script
-	switch dialect := pluginOn(c.on.mock).dialect().(type) {
-	case mysql.Dialect:
-		s = newMySQLScript(c, dialect)
-	case sqlite.Dialect:
-		s = newSQLiteScript(c, dialect)
+	switch pluginOn(c.on.mock).dialect {
+	case "mysql":
+		s = newMySQLScript(c)
+	case "sqlite":
+		s = newSQLiteScript(c)
 	default:
 		s = newPostgresScript(c)
 	}

@@ -6,15 +6,22 @@ import (
 	"github.com/DATA-DOG/go-sqlmock"
 
 	"github.com/gorm-idempotency/idempotency/internal/store/mysql"
-	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
 // mysqlScript is the script of a call on MySQL or MariaDB.
-type mysqlScript struct{ portableScript }
+type mysqlScript struct{ sqlbaseScript }
 
-func newMySQLScript(c call, dialect mysql.Dialect) *mysqlScript {
+func newMySQLScript(c call) *mysqlScript {
+	table := mysql.New(c.on.table).QuotedTable()
 	s := &mysqlScript{}
-	s.portableScript = portableScript{call: c, database: sqlbase.New(dialect, c.on.table), steps: s}
+	s.sqlbaseScript = sqlbaseScript{
+		call:            c,
+		steps:           s,
+		table:           table,
+		problemsQuery:   mysql.ProblemsQuery(),
+		committedSuffix: mysql.OnlyCommitted(table),
+		latestSuffix:    mysql.ForShareNoWait,
+	}
 	return s
 }
 
@@ -27,27 +34,27 @@ func (s *mysqlScript) begin() {
 	s.join()
 	if s.firstCall() {
 		s.checkColumns()
-		s.setSavepoint() // txpool treats the next query as a possible write
+		s.setSavepoint() // Package sharedtx treats the next query as a possible write.
 		s.checkProblems()
 	} else {
 		s.setSavepoint()
 	}
-	s.on.exec(mysql.BeforeClaim)
+	s.on.exec(mysql.ShortenLockWait)
 }
 
 func (s *mysqlScript) win() {
-	s.claim(sqlmock.AnyArg()).WillReturnResult(sqlmock.NewResult(portableClaimedAt.UnixMicro(), 1))
-	s.afterClaim()
+	s.claim(sqlmock.AnyArg()).WillReturnResult(sqlmock.NewResult(sqlbaseClaimedAt.UnixMicro(), 1))
+	s.restoreSession()
 }
 
 func (s *mysqlScript) lose(digest sqlmock.Argument) {
 	s.claim(digest)
-	s.afterClaim()
+	s.restoreSession()
 }
 
 func (s *mysqlScript) failClaim(err error) {
 	s.claim(sqlmock.AnyArg()).WillReturnError(err)
-	s.afterClaim()
+	s.restoreSession()
 	if s.joined() {
 		s.checkAlive()
 	}
@@ -56,23 +63,22 @@ func (s *mysqlScript) failClaim(err error) {
 // claim expects a claim, which inserts no row by default. It probes for a holder only in a transaction that the plugin
 // began, because that is known to be READ COMMITTED.
 func (s *mysqlScript) claim(digest sqlmock.Argument) *sqlmock.ExpectedExec {
-	pluginBegan := s.on.depth == s.on.handlers
-	claim := sqlbase.Claim{IDs: []string{s.eventID}, Probe: pluginBegan}
-	statement, _ := mysql.Dialect{}.ClaimStatement(s.database.QuotedTable(), claim)
 	args := []driver.Value{s.source, sqlmock.AnyArg(), s.eventID, s.digestArgument(digest)}
-	if claim.Probe {
-		args = append(args, s.source, s.eventID)
+	pluginBegan := s.on.depth == s.on.handlers
+	if !pluginBegan {
+		return s.on.exec(mysql.InsertStatement(s.table, 1)).WithArgs(args...)
 	}
-	return s.on.exec(statement).WithArgs(args...)
+	args = append(args, s.source, s.eventID)
+	return s.on.exec(mysql.ProbingInsertStatement(s.table, 1)).WithArgs(args...)
 }
 
-func (s *mysqlScript) afterClaim() {
+func (s *mysqlScript) restoreSession() {
 	if s.joined() {
-		s.on.exec(mysql.AfterClaim)
+		s.on.exec(mysql.RestoreSession)
 	}
 }
 
 func (s *mysqlScript) checkAlive() {
-	s.on.exec(mysql.SetAlive)
-	s.on.exec(mysql.ReleaseAlive)
+	s.on.exec(mysql.SetProbeSavepoint)
+	s.on.exec(mysql.ReleaseProbeSavepoint)
 }

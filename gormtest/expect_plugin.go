@@ -10,14 +10,21 @@ import (
 	"github.com/DATA-DOG/go-sqlmock"
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // mockedPlugin is the state that a mock's plugin will have once the queued calls have run.
 type mockedPlugin struct {
-	database  *sqlbase.Database // nil: PostgreSQL
-	completed sync.Map          // each store.Key that has a response
-	checked   sync.Map          // each store.Table whose schema was checked
+	// dialect is GORM's name for the handle's database, and store is the plugin's store for it. Both are zero for
+	// PostgreSQL.
+	dialect string
+	store   store.Store
+
+	// completed has each store.Key that has a response.
+	completed sync.Map
+
+	// checked has each store.Table whose schema was checked.
+	checked sync.Map
 }
 
 // mockedPlugins maps each sqlmock.Sqlmock to its *mockedPlugin.
@@ -28,19 +35,9 @@ func pluginOn(mock sqlmock.Sqlmock) *mockedPlugin {
 	return plugin.(*mockedPlugin)
 }
 
-func (p *mockedPlugin) dialect() sqlbase.Dialect {
-	if p.database == nil {
-		return nil
-	}
-	return p.database.Dialect
-}
-
-//nolint:gochecknoinits // a test registers the plugin before its first call to this package
-func init() { sqlbase.OnAdopt = recordPlugin }
-
 // recordPlugin records that a plugin is being registered on a MySQL or SQLite handle, if that handle uses a mock. A
 // mock has no reference to its handle, so Expect could not find the dialect otherwise.
-func recordPlugin(db *gorm.DB, database *sqlbase.Database) {
+func recordPlugin(db *gorm.DB, pluginStore store.Store) {
 	pool, err := db.DB()
 	if err != nil {
 		return
@@ -51,16 +48,16 @@ func recordPlugin(db *gorm.DB, database *sqlbase.Database) {
 	}
 	if stored, known := mockedPlugins.Load(mock); known {
 		previous := stored.(*mockedPlugin)
-		if previous.database == database {
+		if previous.store == pluginStore {
 			return
 		}
-		expectsPostgres := previous.database == nil && mock.ExpectationsWereMet() != nil
+		expectsPostgres := previous.store == nil && mock.ExpectationsWereMet() != nil
 		if expectsPostgres {
 			panic("gormtest: Expect has queued PostgreSQL statements, but the dialect is " + db.Name() +
 				": register the plugin with db.Use before calling gormtest.Expect")
 		}
 	}
-	mockedPlugins.Store(mock, &mockedPlugin{database: database})
+	mockedPlugins.Store(mock, &mockedPlugin{dialect: db.Name(), store: pluginStore})
 }
 
 // mockOf returns the mock that serves a pool, or nil. It never connects to a real database.
@@ -70,7 +67,7 @@ func mockOf(pool *sql.DB) (mock sqlmock.Sqlmock) {
 	if !mocked {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second) // the pool may be exhausted
+	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second) // The pool may be exhausted.
 	defer cancel()
 	conn, err := pool.Conn(ctx)
 	if err != nil {

@@ -7,7 +7,6 @@ import (
 
 	"github.com/DATA-DOG/go-sqlmock"
 
-	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlite"
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
@@ -21,14 +20,20 @@ var (
 
 // sqliteScript is the script of a call on SQLite.
 type sqliteScript struct {
-	portableScript
+	sqlbaseScript
 
-	wrote bool // a call that did not win its claim may have written since its savepoint
+	// wrote reports that a call that did not win its claim may have written since its savepoint.
+	wrote bool
 }
 
-func newSQLiteScript(c call, dialect sqlite.Dialect) *sqliteScript {
+func newSQLiteScript(c call) *sqliteScript {
 	s := &sqliteScript{}
-	s.portableScript = portableScript{call: c, database: sqlbase.New(dialect, c.on.table), steps: s}
+	s.sqlbaseScript = sqlbaseScript{
+		call:          c,
+		steps:         s,
+		table:         sqlite.New(c.on.table).QuotedTable(),
+		problemsQuery: sqlite.ProblemsQuery,
+	}
 	return s
 }
 
@@ -42,7 +47,7 @@ func (s *sqliteScript) begin() {
 	s.join()
 	s.setSavepoint()
 	if s.firstCall() {
-		s.on.exec(s.database.WriteLockStatement())
+		s.on.exec(sqlite.WriteLockStatement(s.table))
 		s.wrote = true
 		s.checkSchema()
 	}
@@ -56,7 +61,7 @@ func (s *sqliteScript) failClaim(err error) { s.rejectClaim(sqlmock.AnyArg(), er
 
 func (s *sqliteScript) rejectClaim(digest sqlmock.Argument, err error) {
 	s.claim(digest).WillReturnError(err)
-	if !s.database.IsFromServer(err) {
+	if !(sqlite.Dialect{}).IsFromServer(err) {
 		s.wrote = true
 	}
 	if s.joined() {
@@ -65,12 +70,12 @@ func (s *sqliteScript) rejectClaim(digest sqlmock.Argument, err error) {
 }
 
 func (s *sqliteScript) claim(digest sqlmock.Argument) *sqlmock.ExpectedExec {
-	return s.on.exec(sqlite.ClaimStatement(s.database.QuotedTable(), 1)).
+	return s.on.exec(sqlite.InsertStatement(s.table, 1)).
 		WithArgs(s.source, s.eventID, s.digestArgument(digest), sqlmock.AnyArg(), sqlmock.AnyArg())
 }
 
 func (s *sqliteScript) checkAlive() {
-	s.on.exec(sqlite.AliveStatement).WillReturnError(errSQLiteInTransaction)
+	s.on.exec(sqlite.TxProbeStatement).WillReturnError(errSQLiteInTransaction)
 }
 
 func (s *sqliteScript) rollBack() {
@@ -93,7 +98,7 @@ func (s *sqliteScript) commit() {
 func (s *sqliteScript) failCommit(err error) {
 	s.on.exec(sqlite.CommitStatement).WillReturnError(err)
 	rollback := s.on.mock.ExpectRollback()
-	staysOpen := s.database.Meaning(err) == sqlbase.Locked || strings.Contains(fmt.Sprint(err), "constraint failed")
+	staysOpen := sqlite.IsLocked(err) || strings.Contains(fmt.Sprint(err), "constraint failed")
 	if !staysOpen {
 		rollback.WillReturnError(errSQLiteNoTransaction)
 	}

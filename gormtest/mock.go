@@ -55,9 +55,7 @@ func NewMockWith(t testing.TB, dialector func(conn gorm.ConnPool) gorm.Dialector
 	if err != nil {
 		t.Fatalf("gormtest: open the mock: %v", err)
 	}
-	if database := pluginOn(mock).database; database != nil {
-		db.Logger = newRollbackGuard(t, db.Logger, database)
-	}
+	db.Logger = withRollbackGuard(t, db.Logger, pluginOn(mock).store)
 	t.Cleanup(func() {
 		if err := mock.ExpectationsWereMet(); err != nil {
 			t.Errorf("gormtest: the code under test did not do all that the test expects: %v", err)

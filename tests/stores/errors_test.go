@@ -14,7 +14,6 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/mysql"
-	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlite"
 )
 
@@ -64,16 +63,16 @@ func TestSQLiteErrorsAreClassifiedByCode(t *testing.T) {
 
 func TestOwnStatementsOnUnknownDriversAreClassifiedByText(t *testing.T) {
 	t.Parallel()
-	for dialect, cause := range map[sqlbase.Dialect]error{
-		mysql.Dialect{}:  errors.New("Error 1205 (HY000): Lock wait timeout exceeded"),
-		sqlite.Dialect{}: errors.New("database is locked"),
+	table := store.Table{Name: store.DefaultTable}
+	for keys, cause := range map[store.Store]error{
+		mysql.New(table):  errors.New("Error 1205 (HY000): Lock wait timeout exceeded"),
+		sqlite.New(table): errors.New("database is locked"),
 	} {
 		pool, mock, err := sqlmock.New()
 		ok(t, err)
 		t.Cleanup(func() { pool.Close() })
 		mock.ExpectQuery("SELECT").WillReturnError(cause)
-		database := sqlbase.New(dialect, store.Table{Name: store.DefaultTable})
-		_, err = database.Get(t.Context(), store.Executor{Conn: pool, Logger: logger.Discard}, store.Key{})
+		_, err = keys.Get(t.Context(), store.Executor{Conn: pool, Logger: logger.Discard}, store.Key{})
 		if !errors.Is(err, cause) || !idempotency.Transient(err) {
 			t.Errorf("got %v, want a transient error that wraps %v", err, cause)
 		}

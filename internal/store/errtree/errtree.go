@@ -1,4 +1,4 @@
-// Package errtree searches an error and everything that it wraps.
+// Package errtree searches an error and everything that it wraps. It may import only the standard library.
 package errtree
 
 import (

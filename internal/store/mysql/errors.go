@@ -3,26 +3,56 @@ package mysql
 import (
 	"database/sql/driver"
 	"errors"
+	"fmt"
+	"net"
 	"reflect"
 	"regexp"
 	"slices"
 	"strconv"
 
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
+// errorNumber is one of the server's error numbers.
+type errorNumber uint64
+
 const (
-	deadlock        = 1213
-	lockWaitTimeout = 1205 // also MariaDB's error for NOWAIT
-	lockNotFree     = 3572
-	refusedByGroup  = 3101 // Group Replication has found a conflict
+	erRecordChanged        errorNumber = 1020 // This is MariaDB's serialization failure.
+	erDiskFull             errorNumber = 1021
+	erTooManyConnections   errorNumber = 1040
+	erServerShutdown       errorNumber = 1053
+	erUnknownColumn        errorNumber = 1054
+	erDuplicateEntry       errorNumber = 1062
+	erTableFull            errorNumber = 1114
+	erNoSuchTable          errorNumber = 1146
+	erUserConnectionLimit  errorNumber = 1203
+	erLockWaitTimeout      errorNumber = 1205 // MariaDB also uses it for NOWAIT.
+	erDeadlock             errorNumber = 1213
+	erOptionPrevents       errorNumber = 1290 // The option is usually read_only.
+	erQueryInterrupted     errorNumber = 1317 // KILL QUERY causes it.
+	erReadOnlyTransaction  errorNumber = 1792
+	erReadOnlyMode         errorNumber = 1836
+	erConnectionKilled     errorNumber = 1927
+	erMariaDBQueryTimeout  errorNumber = 1969
+	erServerGone           errorNumber = 2006 // A proxy reports this and the next when it loses the server.
+	erServerLost           errorNumber = 2013
+	erMySQLQueryTimeout    errorNumber = 3024
+	erGroupConflict        errorNumber = 3101 // Group Replication has found a conflict.
+	erLockNoWait           errorNumber = 3572
+	erIdleConnectionClosed errorNumber = 4031 // MySQL has closed the connection after wait_timeout.
 )
 
+// IsFromServer implements store.ErrorClassifier.
 func (Dialect) IsFromServer(err error) bool {
 	return errtree.Any(err, func(err error) bool { return numberOf(err) != 0 })
 }
 
+// IsTxAborted implements store.ErrorClassifier. MySQL has no aborted state.
+func (Dialect) IsTxAborted(error) bool { return false }
+
+// IsTransient implements store.ErrorClassifier.
 func (d Dialect) IsTransient(err error) bool {
 	if errors.Is(err, driver.ErrBadConn) || errtree.Any(err, isInvalidConn) {
 		return true
@@ -32,45 +62,77 @@ func (d Dialect) IsTransient(err error) bool {
 	}
 	return hasNumber(
 		err,
-		deadlock, lockWaitTimeout, lockNotFree, refusedByGroup,
-		1020,       // MariaDB's serialization failure
-		1040, 1203, // too many connections
-		1053, 1927, // the server is stopping, or has killed the connection
-		2006, 2013, // a proxy has lost its connection to the server
-		4031, // MySQL has closed the connection after wait_timeout
+		erDeadlock, erLockWaitTimeout, erLockNoWait, erGroupConflict, erRecordChanged,
+		erTooManyConnections, erUserConnectionLimit,
+		erServerShutdown, erConnectionKilled, erServerGone, erServerLost, erIdleConnectionClosed,
 	)
 }
 
-func (Dialect) IsLockTimeout(err error) bool { return hasNumber(err, lockWaitTimeout, lockNotFree) }
+// IsLockTimeout implements store.ErrorClassifier.
+func (Dialect) IsLockTimeout(err error) bool { return hasNumber(err, erLockWaitTimeout, erLockNoWait) }
 
+// IsInterrupted implements store.ErrorClassifier.
 func (Dialect) IsInterrupted(err error) bool {
-	return hasNumber(
-		err,
-		1021, 1114, // the disk or the table is full
-		1317,       // KILL QUERY
-		1969, 3024, // the statement timeouts of MariaDB and MySQL
-	)
+	return hasNumber(err, erDiskFull, erTableFull, erQueryInterrupted, erMariaDBQueryTimeout, erMySQLQueryTimeout)
 }
 
-func (d Dialect) Meaning(err error) sqlbase.Meaning {
-	err = d.Recognize(err)
-	switch {
-	case d.IsLockTimeout(err):
-		return sqlbase.Locked
-	case hasNumber(err, 1062):
-		return sqlbase.DuplicateKey
-	case hasNumber(err, 1054, 1146):
-		return sqlbase.Missing
-	case hasNumber(err, 1290, 1792, 1836):
-		return sqlbase.ReadOnly
+// The functions from here to wrapError use recognize, so they are only for errors of the library's own statements.
+
+// isLocked reports whether a statement met another transaction's lock, on a row or on the whole table.
+func isLocked(err error) bool { return Dialect{}.IsLockTimeout(recognize(err)) }
+
+func isDuplicate(err error) bool { return hasNumber(recognize(err), erDuplicateEntry) }
+
+func isMissingObject(err error) bool {
+	return hasNumber(recognize(err), erUnknownColumn, erNoSuchTable)
+}
+
+func isReadOnly(err error) bool {
+	return hasNumber(recognize(err), erOptionPrevents, erReadOnlyTransaction, erReadOnlyMode)
+}
+
+// isContention reports whether an error is how the server reports that a key is taken. That is not logged as an error.
+func isContention(err error) bool { return isLocked(err) || isDuplicate(err) }
+
+// commitError wraps the error of a COMMIT in store.ErrOutcomeUnknown, unless it proves that nothing was committed.
+func commitError(err error) error {
+	if err == nil {
+		return nil
 	}
-	return 0
+	err = recognize(err)
+	rolledBack := hasNumber(err, erDeadlock, erLockWaitTimeout, erGroupConflict) || isReadOnly(err)
+	if rolledBack {
+		return fmt.Errorf("idempotency: commit: %w", err)
+	}
+	return fmt.Errorf("%w: %w", store.ErrOutcomeUnknown, err)
+}
+
+// wrapError implements sqlbase.Table.WrapError.
+func wrapError(operation string, err error) error {
+	err = recognize(err)
+	switch {
+	case err == nil:
+		return nil
+	case isMissingObject(err):
+		return sqlbase.MissingObjectError(operation, err)
+	case isReadOnly(err):
+		return sqlbase.ReadOnlyError(operation, err)
+	}
+	return fmt.Errorf("idempotency: %s: %w", operation, err)
+}
+
+// isDialError reports whether the server is unreachable.
+func isDialError(err error) bool {
+	var network *net.OpError
+	return errors.As(err, &network) && network.Op == "dial"
 }
 
 var numberInText = regexp.MustCompile(`\bError (\d{4})(?: \(\w{5}\))?: `)
 
-func (d Dialect) Recognize(err error) error {
-	if err == nil || d.IsFromServer(err) {
+// recognize makes the error of an unknown driver or a mock classifiable, by reading its number from its text. It is
+// only for errors of the library's own statements: any other text may quote a payload.
+func recognize(err error) error {
+	if err == nil || (Dialect{}).IsFromServer(err) {
 		return err
 	}
 	found := numberInText.FindStringSubmatch(err.Error())
@@ -78,25 +140,25 @@ func (d Dialect) Recognize(err error) error {
 		return err
 	}
 	number, _ := strconv.ParseUint(found[1], 10, 16)
-	return recognizedError{error: err, number: number}
+	return recognizedError{error: err, number: errorNumber(number)}
 }
 
 // recognizedError is an error whose number was read from its text.
 type recognizedError struct {
 	error
 
-	number uint64
+	number errorNumber
 }
 
 func (e recognizedError) Unwrap() error { return e.error }
 
-func hasNumber(err error, numbers ...uint64) bool {
+func hasNumber(err error, numbers ...errorNumber) bool {
 	return errtree.Any(err, func(err error) bool { return slices.Contains(numbers, numberOf(err)) })
 }
 
 // numberOf returns the server's error number, or 0. It does not unwrap. It uses reflection because the library imports
 // no driver, and ignores the package path so that forks of go-sql-driver/mysql work.
-func numberOf(err any) uint64 {
+func numberOf(err any) errorNumber {
 	if recognized, ok := err.(recognizedError); ok {
 		return recognized.number
 	}
@@ -105,7 +167,7 @@ func numberOf(err any) uint64 {
 		return 0
 	}
 	if number := value.FieldByName("Number"); number.CanUint() {
-		return number.Uint()
+		return errorNumber(number.Uint())
 	}
 	return 0
 }

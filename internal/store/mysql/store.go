@@ -1,20 +1,122 @@
+// Package mysql implements store.Store for MySQL 8 and MariaDB 10.6 or later.
+//
+// A claim is an INSERT in the handler's transaction. The primary key lets only one transaction insert a key, and
+// InnoDB locks the new row until that transaction ends. The INSERT has three results:
+//
+//   - It inserts the row: the key is claimed.
+//   - It finds a committed row: a locking read fetches the stored response.
+//   - It meets the lock of a row that is not committed: the key is in flight.
+//
+// The difficulty is the third case, because an INSERT waits for a lock and has no NOWAIT. So the INSERT probes for the
+// key with a NOWAIT subquery, or runs with a shortened innodb_lock_wait_timeout, or both.
+//
+// Start with tx.go, which claims a key, and statement.go, which has its SQL. Where the two servers need different SQL,
+// it is in comments that only one of them executes: /*!80000 */ for MySQL, and /*M! */ for MariaDB.
+//
+// The package may import package store, the helpers under internal/store and internal/sqlconn, and package sharedtx. It
+// imports no driver.
 package mysql
 
 import (
+	"context"
+	"database/sql"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltx"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
 // Store is the key table in MySQL or MariaDB.
 type Store struct {
-	*sqlbase.Database
+	Dialect
 
-	table store.Table
+	table   store.Table
+	keys    sqlbase.Table
+	checked sqlbase.CheckedPools
 }
 
 var _ store.Store = (*Store)(nil)
 
 // New returns the store for a table.
 func New(table store.Table) *Store {
-	return &Store{Database: sqlbase.New(Dialect{}, table), table: table}
+	name := sqlbase.QuoteTable(table, Dialect{}.QuoteIdent)
+	return &Store{table: table, keys: sqlbase.Table{Name: name, WrapError: wrapError}}
 }
+
+// QuotedTable returns the table's name as it appears in a statement.
+func (s *Store) QuotedTable() string { return s.keys.Name }
+
+// Standalone implements store.Store.
+func (s *Store) Standalone(params store.StandaloneParams) store.Beginner {
+	return &call{store: s, params: params.ClaimParams, timeout: params.Timeout}
+}
+
+// Joined implements store.Store.
+func (s *Store) Joined(params store.JoinedParams) store.Beginner {
+	return &call{store: s, params: params.ClaimParams, savepoint: params.Savepoint}
+}
+
+// RunInTx implements store.Store.
+func (*Store) RunInTx(ctx context.Context, pool gorm.ConnPool, access store.Access, fn func(gorm.ConnPool) error) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	conn, err := gormconn.BeginTx(ctx, pool, access.TxOptions())
+	if err != nil {
+		return err
+	}
+	defer func() { _ = gormconn.Rollback(conn) }()
+	if err := fn(conn); err != nil {
+		discardIfReadOnly(pool, conn, err)
+		return err
+	}
+	if access == store.ReadOnly {
+		return nil
+	}
+	return commitError(gormconn.Commit(conn))
+}
+
+// discardIfReadOnly keeps the connection of a transaction from returning to pool if err shows that its server is
+// read-only. After a failover, only a new connection reaches the new primary. An application's *sql.Conn stays open.
+func discardIfReadOnly(pool, tx gorm.ConnPool, err error) {
+	_, isSingleConn := gormconn.Unwrap(pool).(*sql.Conn)
+	if !isSingleConn && isReadOnly(err) {
+		sqltx.DiscardOnEnd(gormconn.Unwrap(tx))
+	}
+}
+
+// Get implements store.Store.
+func (s *Store) Get(ctx context.Context, e store.Executor, key store.Key) (*store.Record, error) {
+	return s.keys.Get(ctx, e, key)
+}
+
+// Delete implements store.Store.
+func (s *Store) Delete(ctx context.Context, runInTx store.TxRunner, key store.Key) error {
+	return s.keys.Delete(ctx, runInTx, key)
+}
+
+// DeleteJoined implements store.Store.
+func (s *Store) DeleteJoined(ctx context.Context, e store.Executor, params store.DeleteParams) error {
+	claim, err := s.keys.FindClaim(ctx, e, params.Key, forShareSkipLocked)
+	if err == nil && claim == "" { // The key may be committed, and locked by another transaction.
+		claim, err = s.keys.FindClaim(ctx, e, params.Key, OnlyCommitted(s.keys.Name))
+	}
+	if err != nil {
+		return err
+	}
+	if claim == "" {
+		return store.ErrKeyNotFound
+	}
+	return s.keys.DeleteClaim(ctx, e, params.Key, claim)
+}
+
+// Failures implements store.Store. There is no table of failed deliveries.
+func (*Store) Failures() store.FailureLog { return nil }
+
+// IsMissingObject implements store.Store.
+func (*Store) IsMissingObject(err error) bool { return isMissingObject(err) }
+
+// HasRowLocks implements store.Store.
+func (*Store) HasRowLocks() bool { return true }

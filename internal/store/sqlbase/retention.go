@@ -23,32 +23,44 @@ func (c Condition) and(other Condition) Condition {
 	return Condition{SQL: c.SQL + " AND " + other.SQL, args: c.ArgsWith(other.args...)}
 }
 
+// Clock returns an SQL expression for the database's current time, less a duration.
+type Clock func(ago time.Duration) string
+
+// expired matches the keys that have been past their expiry time for at least grace.
+func expired(clock Clock, grace time.Duration) Condition {
+	return Condition{SQL: "expires_at <= " + clock(grace)}
+}
+
 // Deletable matches the keys that have been past both their expiry time and their minimum retention for at least grace.
-func (d *Database) Deletable(minimum store.Retentions, grace time.Duration) Condition {
-	expired := Condition{SQL: "expires_at <= " + d.Ago(grace)}
+func Deletable(clock Clock, minimum store.Retentions, grace time.Duration) Condition {
+	deletable := expired(clock, grace)
 	if minimum.IsZero() {
-		return expired
+		return deletable
 	}
 	pastMinimum := func(source string) string {
 		if minimum[source] == 0 {
 			return "TRUE"
 		}
 		age := max(minimum[source], minimum[source]+grace) // The sum may overflow.
-		return "claimed_at <= " + d.Ago(age)
+		return "claimed_at <= " + clock(age)
 	}
-	expired.SQL += " AND CASE source"
+	deletable.SQL += " AND CASE source"
 	for _, source := range slices.Sorted(maps.Keys(minimum)) {
-		expired.SQL += " WHEN ? THEN " + pastMinimum(source)
-		expired.args = append(expired.args, source)
+		deletable.SQL += " WHEN ? THEN " + pastMinimum(source)
+		deletable.args = append(deletable.args, source)
 	}
-	expired.SQL += " ELSE " + pastMinimum("") + " END"
-	return expired
+	deletable.SQL += " ELSE " + pastMinimum("") + " END"
+	return deletable
 }
 
 // RetentionApplies reports whether any expired key is younger than its retention.
-func (d *Database) RetentionApplies(ctx context.Context, e store.Executor, retentions store.Retentions) (applies bool, err error) {
-	deletable := d.Deletable(retentions, 0)
-	query := "SELECT EXISTS (SELECT 1 FROM " + d.name + " WHERE expires_at <= " + d.Ago(0) + " AND NOT (" + deletable.SQL + "))"
-	err = e.Query(ctx, func(rows *sql.Rows) error { return rows.Scan(&applies) }, query, deletable.args...)
-	return applies, d.explain("look for keys that the retention applies to", err)
+func (t Table) RetentionApplies(ctx context.Context, e store.Executor, clock Clock, retentions store.Retentions) (bool, error) {
+	deletable := Deletable(clock, retentions, 0)
+	query := "SELECT EXISTS (SELECT 1 FROM " + t.Name + " WHERE " + expired(clock, 0).SQL + " AND NOT (" + deletable.SQL + "))"
+	var applies bool
+	scan := func(rows *sql.Rows) error { return rows.Scan(&applies) }
+	if err := e.Query(ctx, scan, query, deletable.args...); err != nil {
+		return false, t.WrapError("look for keys that the retention applies to", err)
+	}
+	return applies, nil
 }

@@ -11,18 +11,40 @@ import (
 // maxSkipped is how many expired keys a batch may skip, because they are protected or locked.
 const maxSkipped = 10_000
 
+// SweepParams are the parameters of [Table.NewSweep].
+type SweepParams struct {
+	// Minimum keeps keys past their expiry time. There is no fallback retention, because every key has an expiry time.
+	Minimum store.Retentions
+
+	RunInTx store.TxRunner
+	Clock   Clock
+
+	// DeleteOldest returns a statement that deletes the keys that match a condition and expire first. Its last argument
+	// is the maximum number of keys.
+	DeleteOldest func(table, condition string) string
+
+	// CheckSchema is store.Store.CheckSchema.
+	CheckSchema func(ctx context.Context, e store.Executor) error
+
+	// IsLocked reports whether a statement failed because of another transaction's lock.
+	IsLocked func(err error) bool
+}
+
 // sweep deletes expired keys in the order of their expiry times. A minimum retention may protect any number of them. So
 // reads, which take no locks, first find a window of limited size, and the write transaction scans only that.
 type sweep struct {
-	on        *Database
-	runInTx   store.TxRunner
+	SweepParams
+
+	table     Table
 	deletable Condition
-	remaining Condition // the expiry times that this pass has not finished
+
+	// remaining matches the expiry times that this pass has not finished.
+	remaining Condition
 }
 
-// NewSweep returns a sweep of the table. It needs no fallback retention, because every key has an expiry time.
-func (d *Database) NewSweep(retention store.RetentionPolicy, together store.TxRunner) store.Sweep {
-	s := &sweep{on: d, runInTx: together, deletable: d.Deletable(retention.Minimum, 0)}
+// NewSweep returns a sweep of the table.
+func (t Table) NewSweep(params SweepParams) store.Sweep {
+	s := &sweep{SweepParams: params, table: t, deletable: Deletable(params.Clock, params.Minimum, 0)}
 	s.ResetCursor()
 	return s
 }
@@ -32,7 +54,7 @@ func (s *sweep) ResetCursor() { s.remaining = Condition{SQL: "TRUE"} }
 
 // Prepare implements store.Sweep.
 func (s *sweep) Prepare(ctx context.Context) error {
-	return s.runInTx(ctx, store.ReadOnly, func(e store.Executor) error { return s.on.CheckSchema(ctx, e) })
+	return s.RunInTx(ctx, store.ReadOnly, func(e store.Executor) error { return s.CheckSchema(ctx, e) })
 }
 
 // Delete implements store.Sweep.
@@ -44,14 +66,14 @@ func (s *sweep) Delete(ctx context.Context, limit int64) (store.SweepResult, err
 		deleted, err = s.deleteWithin(ctx, next, limit)
 	}
 	switch {
-	case s.on.Meaning(err) == Locked:
+	case s.IsLocked(err):
 		return store.SweepResult{Busy: true}, nil
 	case err != nil:
-		return store.SweepResult{}, s.on.explain("sweep", err)
+		return store.SweepResult{}, s.table.WrapError("sweep", err)
 	case deleted == limit: // The window may have more.
-		s.remaining = expiry(">=", next.first)
+		s.remaining = expiresAt(">=", next.first)
 	case next.keys == size: // More expired keys may follow the window.
-		s.remaining = expiry(">", next.last)
+		s.remaining = expiresAt(">", next.last)
 	default:
 		s.ResetCursor()
 		return store.SweepResult{Deleted: deleted}, nil
@@ -61,29 +83,30 @@ func (s *sweep) Delete(ctx context.Context, limit int64) (store.SweepResult, err
 
 // window is a range of expiry times that starts at a deletable key. It is zero if there is no such key.
 type window struct {
-	keys  int64 // including protected ones
+	// keys is the number of keys in the window, including protected ones.
+	keys int64
+
 	first hexText
 	last  hexText
 }
 
 func (s *sweep) nextWindow(ctx context.Context, size int64) (found window, err error) {
-	err = s.runInTx(ctx, store.ReadOnly, func(e store.Executor) error {
-		start, err := s.span(ctx, e, s.remaining.and(s.deletable), 1)
+	err = s.RunInTx(ctx, store.ReadOnly, func(e store.Executor) error {
+		start, err := s.firstKeys(ctx, e, s.remaining.and(s.deletable), 1)
 		if err != nil || start.keys == 0 {
 			return err
 		}
-		expired := s.on.Deletable(nil, 0)
-		found, err = s.span(ctx, e, expiry(">=", start.first).and(expired), size)
+		found, err = s.firstKeys(ctx, e, expiresAt(">=", start.first).and(expired(s.Clock, 0)), size)
 		return err
 	})
 	return found, err
 }
 
-// span returns the window of the first keys that match a condition. The times are hex-encoded because SQLite compares
+// firstKeys returns the window of the first keys that match a condition. The times are hex-encoded because SQLite compares
 // them as text, and some drivers reformat text that looks like a time.
-func (s *sweep) span(ctx context.Context, e store.Executor, where Condition, size int64) (found window, err error) {
+func (s *sweep) firstKeys(ctx context.Context, e store.Executor, where Condition, size int64) (found window, err error) {
 	query := "SELECT COUNT(*), HEX(CAST(MIN(expires_at) AS CHAR)), HEX(CAST(MAX(expires_at) AS CHAR)) FROM (SELECT expires_at FROM " +
-		s.on.name + " WHERE " + where.SQL + " ORDER BY expires_at LIMIT ?) AS oldest"
+		s.table.Name + " WHERE " + where.SQL + " ORDER BY expires_at LIMIT ?) AS oldest"
 	scan := func(rows *sql.Rows) error { return rows.Scan(&found.keys, &found.first, &found.last) }
 	err = e.Query(ctx, scan, query, where.ArgsWith(size)...)
 	return found, err
@@ -91,15 +114,15 @@ func (s *sweep) span(ctx context.Context, e store.Executor, where Condition, siz
 
 func (s *sweep) deleteWithin(ctx context.Context, w window, limit int64) (deleted int64, err error) {
 	// The window comes first, so that SQLite uses it to bound the index scan.
-	where := expiry(">=", w.first).and(expiry("<=", w.last)).and(s.deletable)
-	err = s.runInTx(ctx, store.ReadWrite, func(e store.Executor) (err error) {
-		deleted, err = e.Exec(ctx, s.on.DeleteOldest(s.on.name, where.SQL), where.ArgsWith(limit)...)
+	where := expiresAt(">=", w.first).and(expiresAt("<=", w.last)).and(s.deletable)
+	err = s.RunInTx(ctx, store.ReadWrite, func(e store.Executor) (err error) {
+		deleted, err = e.Exec(ctx, s.DeleteOldest(s.table.Name, where.SQL), where.ArgsWith(limit)...)
 		return err
 	})
 	return deleted, err
 }
 
-func expiry(operator string, at hexText) Condition {
+func expiresAt(operator string, at hexText) Condition {
 	return Condition{SQL: "expires_at " + operator + " ?", args: []any{string(at)}}
 }
 

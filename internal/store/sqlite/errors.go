@@ -3,6 +3,7 @@ package sqlite
 import (
 	"context"
 	"errors"
+	"fmt"
 	"reflect"
 	"regexp"
 	"slices"
@@ -24,45 +25,71 @@ const (
 	codeFull      resultCode = 13
 )
 
-// IsFromServer is true of a statement's error unless the statement was cancelled: there is no connection that could break.
-// It accepts errors of any type, so it does not tell the driver's errors from the application's.
+// IsFromServer implements store.ErrorClassifier. It is true unless the statement was cancelled, because there is no
+// connection that could break. It accepts errors of any type, so it does not tell the driver's from the application's.
 func (Dialect) IsFromServer(err error) bool {
 	cancelled := errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) || hasCode(err, codeInterrupt)
 	return err != nil && !cancelled
 }
 
+// IsTxAborted implements store.ErrorClassifier. SQLite has no aborted state.
+func (Dialect) IsTxAborted(error) bool { return false }
+
+// IsTransient implements store.ErrorClassifier.
 func (d Dialect) IsTransient(err error) bool { return d.IsLockTimeout(err) }
 
+// IsLockTimeout implements store.ErrorClassifier.
 func (Dialect) IsLockTimeout(err error) bool { return hasCode(err, codeBusy, codeLocked) }
 
+// IsInterrupted implements store.ErrorClassifier.
 func (Dialect) IsInterrupted(err error) bool {
 	return hasCode(err, codeInterrupt, codeFull, codeNoMemory)
 }
 
-func (d Dialect) Meaning(err error) sqlbase.Meaning {
-	err = d.Recognize(err)
-	switch {
-	case d.IsLockTimeout(err):
-		return sqlbase.Locked
-	case hasCode(err, codeReadOnly):
-		return sqlbase.ReadOnly
-	case says(err, "UNIQUE constraint failed"):
-		return sqlbase.DuplicateKey
-	case says(err, "no such table", "no such column", "has no column named"): // These have no code of their own.
-		return sqlbase.Missing
-	}
-	return 0
+// The functions from here to recognize read an error's text, so they are only for errors of the library's own
+// statements: any other text may quote a payload.
+
+// IsLocked reports whether a statement met another connection's lock, which always covers a whole table or database.
+func IsLocked(err error) bool { return Dialect{}.IsLockTimeout(recognize(err)) }
+
+func isDuplicate(err error) bool { return containsText(err, "UNIQUE constraint failed") }
+
+// isMissingObject needs the text because these errors have no result code of their own.
+func isMissingObject(err error) bool {
+	return containsText(err, "no such table", "no such column", "has no column named")
 }
 
-func (Dialect) Recognize(err error) error {
+// isContention reports whether an error is how SQLite reports that a key or the write lock is taken. That is not logged
+// as an error.
+func isContention(err error) bool { return IsLocked(err) || isDuplicate(err) }
+
+// wrapError implements sqlbase.Table.WrapError.
+func wrapError(operation string, err error) error {
+	err = recognize(err)
+	switch {
+	case err == nil:
+		return nil
+	case IsLocked(err):
+		return fmt.Errorf("idempotency: %s: %w; the database has one writer at a time: "+
+			"keep transactions short, raise busy_timeout, and begin your own with _txlock=immediate", operation, err)
+	case hasCode(err, codeReadOnly):
+		return sqlbase.ReadOnlyError(operation, err)
+	case isMissingObject(err):
+		return sqlbase.MissingObjectError(operation, err)
+	}
+	return fmt.Errorf("idempotency: %s: %w", operation, err)
+}
+
+// recognize makes the error of an unknown driver or a mock classifiable, by inferring its result code from its text.
+func recognize(err error) error {
 	switch {
 	case errtree.Any(err, func(err error) bool { return codeOf(err) != 0 }):
 		return err
-	case says(err, "database is locked", "database table is locked", "database schema is locked"):
+	case containsText(err, "database is locked", "database table is locked", "database schema is locked"):
 		return recognizedError{error: err, code: codeBusy}
-	case says(err, "readonly database"):
+	case containsText(err, "readonly database"):
 		return recognizedError{error: err, code: codeReadOnly}
-	case says(err, "database or disk is full"):
+	case containsText(err, "database or disk is full"):
 		return recognizedError{error: err, code: codeFull}
 	}
 	return err
@@ -77,8 +104,8 @@ type recognizedError struct {
 
 func (e recognizedError) Unwrap() error { return e.error }
 
-// says reports whether an error contains any of texts. It is only for errors of the library's own statements.
-func says(err error, texts ...string) bool {
+// containsText reports whether an error contains any of texts. It is only for errors of the library's own statements.
+func containsText(err error, texts ...string) bool {
 	return err != nil && slices.ContainsFunc(texts, func(text string) bool { return strings.Contains(err.Error(), text) })
 }
 

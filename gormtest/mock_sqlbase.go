@@ -8,6 +8,7 @@ import (
 
 	"gorm.io/gorm/logger"
 
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
@@ -20,10 +21,14 @@ type rollbackGuard struct {
 	completion string
 }
 
-func newRollbackGuard(t testing.TB, inner logger.Interface, database *sqlbase.Database) rollbackGuard {
+// withRollbackGuard wraps a logger in a rollbackGuard if pluginStore is that of MySQL or SQLite.
+func withRollbackGuard(t testing.TB, inner logger.Interface, pluginStore store.Store) logger.Interface {
 	t.Helper()
-	oneKey, _ := sqlbase.Where("", []string{""})
-	return rollbackGuard{Interface: inner, t: t, completion: database.CompleteStatement(oneKey)}
+	table, usesSQLBase := pluginStore.(interface{ QuotedTable() string })
+	if !usesSQLBase {
+		return inner
+	}
+	return rollbackGuard{Interface: inner, t: t, completion: sqlbase.CompleteStatement(table.QuotedTable(), 1)}
 }
 
 // LogMode implements logger.Interface.

@@ -1,0 +1,144 @@
+package gormtest
+
+import (
+	"database/sql/driver"
+	"time"
+
+	"github.com/DATA-DOG/go-sqlmock"
+
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
+)
+
+//nolint:gochecknoinits // A test registers the plugin before its first call to this package.
+func init() { sqlbase.RegisterHook = recordPlugin }
+
+var sqlbaseClaimedAt = time.Date(2000, time.January, 1, 0, 0, 0, 0, time.UTC)
+
+var sqlbaseColumns = []string{
+	"payload_digest", "response_status", "response_header", "has_body", "response_raw",
+	"claimed_at", "completed_at", "expires_at",
+}
+
+// sqlbaseScript is the part of a script that MySQL and SQLite share.
+type sqlbaseScript struct {
+	call
+
+	steps sqlbaseSteps
+
+	// table is the quoted name of the key table.
+	table string
+
+	// problemsQuery is the second statement of the schema check.
+	problemsQuery string
+
+	// committedSuffix ends a lookup that precedes the transaction, and latestSuffix one that follows a lost claim.
+	committedSuffix string
+	latestSuffix    string
+
+	// completed reports that the UPDATE that completes the key is queued.
+	completed bool
+}
+
+// sqlbaseSteps are the dialect's steps that the shared part needs.
+type sqlbaseSteps interface {
+	// lose expects a claim of a key that exists.
+	lose(digest sqlmock.Argument)
+
+	// checkAlive expects the plugin to check that the transaction is still open, which it is.
+	checkAlive()
+}
+
+// firstCall reports, once per table, that the plugin has yet to check the schema.
+func (s *sqlbaseScript) firstCall() bool {
+	_, checked := pluginOn(s.on.mock).checked.LoadOrStore(s.on.table, true)
+	return !checked
+}
+
+func (s *sqlbaseScript) checkSchema() {
+	s.checkColumns()
+	s.checkProblems()
+}
+
+func (s *sqlbaseScript) checkColumns() {
+	s.on.query(sqlbase.LookupStatement(s.table)).WithArgs("", "").WillReturnRows(sqlmock.NewRows(sqlbaseColumns))
+}
+
+func (s *sqlbaseScript) checkProblems() {
+	s.on.query(s.problemsQuery).WillReturnRows(sqlmock.NewRows([]string{"problem"}))
+}
+
+// prepare expects the reads that precede the transaction of a standalone call.
+func (s *sqlbaseScript) prepare() {
+	if s.firstCall() {
+		s.checkSchema()
+	}
+	if s.remembered() {
+		s.lookUp(s.committedSuffix)
+	}
+}
+
+// join expects the start of a joined call. The plugin sees the errors of a handler's statements but not those of other
+// callers, so it always checks their transactions.
+func (s *sqlbaseScript) join() {
+	if s.on.handlers > 0 {
+		s.afterHandlerStatement()
+		return
+	}
+	s.steps.checkAlive()
+}
+
+// afterHandlerStatement expects the check that follows if the test makes the handler's last statement fail.
+func (s *sqlbaseScript) afterHandlerStatement() {
+	if s.on.lastFails() {
+		s.steps.checkAlive()
+	}
+}
+
+// lookUp expects a lookup with a suffix, such as a locking clause. It returns no row by default.
+func (s *sqlbaseScript) lookUp(suffix string) *sqlmock.ExpectedQuery {
+	return s.on.query(sqlbase.LookupStatement(s.table)+suffix).
+		WithArgs(s.source, s.eventID).
+		WillReturnRows(sqlmock.NewRows(sqlbaseColumns))
+}
+
+func (s *sqlbaseScript) findKey(key storedKey) { s.find(key, sqlbaseClaimedAt) }
+
+// findHolder returns an incomplete row, which is in flight on both databases.
+func (s *sqlbaseScript) findHolder() { s.find(storedKey{}, nil) }
+
+// find returns the row only after a lost claim, because no other statement reveals the call's digest.
+func (s *sqlbaseScript) find(key storedKey, completedAt driver.Value) {
+	digest := &digestOfCall{}
+	s.steps.lose(digest)
+	lookup := s.lookUp(s.latestSuffix)
+	digest.arrives = func(claimed []byte) {
+		lookup.WillReturnRows(sqlmock.NewRows(sqlbaseColumns).AddRow(
+			key.digestOr(claimed), key.status, nullable(key.header), key.body != nil, nullable(key.body),
+			sqlbaseClaimedAt, completedAt, nil,
+		))
+	}
+}
+
+func (s *sqlbaseScript) failHandler() {
+	s.afterHandlerStatement()
+	s.rollBack()
+}
+
+func (s *sqlbaseScript) storeResponse(status int, header []byte, body expectedBody) {
+	s.update(status, nullable(header), body)
+}
+
+// complete expects the completion of a handler that did not respond.
+func (s *sqlbaseScript) complete() {
+	if !s.completed {
+		s.update(nil, nil, nil)
+	}
+}
+
+func (s *sqlbaseScript) update(status, header, body driver.Value) {
+	s.afterHandlerStatement()
+	s.on.exec(sqlbase.CompleteStatement(s.table, 1)).
+		WithArgs(status, header, body, s.source, s.eventID).
+		WillReturnResult(sqlmock.NewResult(0, 1))
+	s.completed = true
+}

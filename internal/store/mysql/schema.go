@@ -1,0 +1,66 @@
+package mysql
+
+import (
+	"context"
+	"database/sql"
+	"slices"
+
+	"gorm.io/gorm"
+	"gorm.io/gorm/schema"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
+)
+
+// columnTypes has the type of each column. Strings are stored as bytes: a text type would treat evt_A as evt_a, or
+// "a " as "a", and its contents would depend on the connection's character set.
+var columnTypes = map[string]string{
+	"source":          "varbinary(255)",
+	"event_id":        "varbinary(1024)",
+	"payload_digest":  "varbinary(1100)",
+	"response_status": "smallint",
+	"response_header": "longblob",
+	"response_raw":    "longblob",
+	"claimed_at":      "datetime(6)",
+	"completed_at":    "datetime(6)",
+	"expires_at":      "datetime(6)",
+}
+
+// ConfigureModel implements store.Store.
+func (s *Store) ConfigureModel(db *gorm.DB, model *schema.Schema) {
+	sqlbase.RegisterHook(db, s)
+	sqlbase.SetColumnTypes(model, columnTypes)
+}
+
+// CheckSchema implements store.Store. It also checks the server's version and the session's settings.
+func (s *Store) CheckSchema(ctx context.Context, e store.Executor) error {
+	database := sql.NullString{String: s.table.Schema, Valid: s.table.Schema != ""}
+	args := slices.Repeat([]any{database, s.table.Name}, 3)
+	problems, err := s.keys.FindProblems(ctx, e, ProblemsQuery(), args...)
+	if err != nil {
+		return err
+	}
+	return sqlbase.ProblemsError(s.table, problems)
+}
+
+// ProblemsQuery returns the query that yields one sentence for each reason that a table cannot be used. Its arguments
+// are the table's database, or NULL for the current one, and its name, three times over.
+func ProblemsQuery() string {
+	const whereTable = " WHERE TABLE_SCHEMA = COALESCE(?, DATABASE()) AND TABLE_NAME = ?"
+	wantedType := "CASE COLUMN_NAME"
+	for _, column := range []string{"source", "event_id", "payload_digest", "response_header", "response_raw"} {
+		wantedType += " WHEN '" + column + "' THEN '" + columnTypes[column] + "'"
+	}
+	wantedType += " END"
+	return `SELECT CAST('the server is too old: want MySQL 8 or MariaDB 10.6' AS BINARY) FROM DUAL WHERE 1 /*!80000 - 1*/ /*M!100600 - 1*/
+UNION ALL SELECT 'its connections need the defaults of autocommit and completion_type' FROM DUAL WHERE NOT @@autocommit OR @@completion_type <> 'NO_CHAIN'
+UNION ALL SELECT 'character_set_connection is not that of the client, which changes ids: set charset in the DSN instead'
+  FROM DUAL WHERE @@character_set_connection <> @@character_set_client
+UNION ALL SELECT CAST(CONCAT('its engine is ', COALESCE(ENGINE, 'none'), ': want InnoDB') AS BINARY)
+  FROM information_schema.TABLES` + whereTable + ` AND NOT ENGINE <=> 'InnoDB'
+UNION ALL SELECT CONCAT('its column ', CAST(COLUMN_NAME AS BINARY), ' is ', COLUMN_TYPE, ': want ', ` + wantedType + `)
+  FROM information_schema.COLUMNS` + whereTable + ` AND CAST(COLUMN_TYPE AS BINARY) <> ` + wantedType + `
+UNION ALL SELECT 'it needs the primary key (source, event_id), and no other unique index'
+  FROM information_schema.STATISTICS` + whereTable + ` AND NON_UNIQUE = 0
+  HAVING COUNT(*) <> 2 OR SUM(INDEX_NAME = 'PRIMARY' AND COLUMN_NAME IN ('source', 'event_id') AND SUB_PART IS NULL) <> 2`
+}

@@ -1,0 +1,44 @@
+package mysql
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
+)
+
+// NewSweep implements store.Store.
+func (s *Store) NewSweep(retention store.RetentionPolicy, runInTx store.TxRunner) store.Sweep {
+	return s.keys.NewSweep(sqlbase.SweepParams{
+		Minimum:      retention.Minimum,
+		RunInTx:      runInTx,
+		Clock:        timeAgo,
+		DeleteOldest: deleteOldest,
+		CheckSchema:  s.CheckSchema,
+		IsLocked:     isLocked,
+	})
+}
+
+// Deletable matches the keys that have been past both their expiry time and their minimum retention for at least grace.
+func (*Store) Deletable(minimum store.Retentions, grace time.Duration) sqlbase.Condition {
+	return sqlbase.Deletable(timeAgo, minimum, grace)
+}
+
+// RetentionApplies reports whether any expired key is younger than its retention.
+func (s *Store) RetentionApplies(ctx context.Context, e store.Executor, retentions store.Retentions) (bool, error) {
+	return s.keys.RetentionApplies(ctx, e, timeAgo, retentions)
+}
+
+// timeAgo implements sqlbase.Clock.
+func timeAgo(duration time.Duration) string {
+	return fmt.Sprintf("UTC_TIMESTAMP(6) - INTERVAL %d MICROSECOND", duration.Microseconds())
+}
+
+// deleteOldest implements sqlbase.SweepParams.DeleteOldest. It skips locked keys, so that a batch never waits.
+func deleteOldest(table, condition string) string {
+	due := "SELECT source, event_id FROM " + table + " WHERE " + condition + " ORDER BY expires_at LIMIT ?\n  FOR UPDATE SKIP LOCKED"
+	return "DELETE k FROM (" + due + ") AS due STRAIGHT_JOIN " + table + " AS k FORCE INDEX (PRIMARY)" +
+		" ON k.source = due.source AND k.event_id = due.event_id"
+}

@@ -1,0 +1,26 @@
+package sqlbase
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// MissingObjectError returns the error of an operation that found the table or a column missing.
+func MissingObjectError(operation string, cause error) error {
+	return fmt.Errorf("%w: %s: %w; %s", store.ErrSchema, operation, cause, store.MigrateHint)
+}
+
+// ReadOnlyError returns the error of an operation that a read-only database rejected.
+func ReadOnlyError(operation string, cause error) error {
+	return fmt.Errorf("idempotency: %s: %w; connect to the primary, for writing", operation, cause)
+}
+
+// ProblemsError returns the error for the result of [Table.FindProblems], or nil if there are no problems.
+func ProblemsError(table store.Table, problems []string) error {
+	if len(problems) == 0 {
+		return nil
+	}
+	return fmt.Errorf("%w: the table %s cannot be used: %s", store.ErrSchema, table, strings.Join(problems, "; "))
+}

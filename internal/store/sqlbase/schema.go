@@ -1,0 +1,55 @@
+package sqlbase
+
+import (
+	"context"
+	"database/sql"
+	"sync"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// FindProblems returns an error unless the table has all columns. It then runs query, which returns one sentence for
+// each reason that the table cannot be used.
+func (t Table) FindProblems(ctx context.Context, e store.Executor, query string, args ...any) ([]string, error) {
+	if _, err := t.Get(ctx, e, store.Key{}); err != nil {
+		return nil, err
+	}
+	var problems []string
+	scan := func(rows *sql.Rows) error {
+		var problem string
+		if err := rows.Scan(&problem); err != nil {
+			return err
+		}
+		problems = append(problems, problem)
+		return nil
+	}
+	if err := e.Query(ctx, scan, query, args...); err != nil {
+		return nil, t.WrapError("check the schema", err)
+	}
+	return problems, nil
+}
+
+// CheckedPools remembers the pools whose table has passed the schema check. The check has to precede the first claim,
+// because these databases also accept a claim that guarantees nothing: in an engine without transactions, or under a
+// collation that treats two event IDs as equal.
+//
+// The zero value is ready for use. It is safe for concurrent use.
+type CheckedPools struct{ pools sync.Map }
+
+// Ensure calls check unless that has already succeeded for pool.
+func (c *CheckedPools) Ensure(pool gorm.ConnPool, check func() error) error {
+	if err := gormconn.CheckComparable(pool); err != nil {
+		return err
+	}
+	if _, checked := c.pools.Load(pool); checked {
+		return nil
+	}
+	if err := check(); err != nil {
+		return err
+	}
+	c.pools.Store(pool, true)
+	return nil
+}

@@ -1,0 +1,70 @@
+package sqlite
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// call implements store.Beginner. It has the settings that all attempts of one call share.
+type call struct {
+	store  *Store
+	params store.ClaimParams
+
+	// timeout limits a transaction whose context has no deadline. Zero means no limit.
+	timeout time.Duration
+
+	// savepoint begins a subtransaction of the caller's transaction. It is nil for a standalone call.
+	savepoint func() (*sql.Tx, error)
+}
+
+func (c *call) isJoined() bool { return c.savepoint != nil }
+
+// Begin implements store.Beginner. A standalone call delays BEGIN until tx.open, because a lookup needs no transaction.
+func (c *call) Begin(ctx context.Context, waitUntil time.Time) (store.Tx, error) {
+	t := &tx{call: c, waitUntil: waitUntil}
+	if c.isJoined() {
+		conn, err := c.savepoint()
+		if err != nil {
+			return nil, fmt.Errorf("idempotency: begin: %w", err)
+		}
+		t.conn = conn
+	}
+	if _, hasDeadline := ctx.Deadline(); c.timeout > 0 && !hasDeadline {
+		t.ctx, t.cancel = context.WithTimeout(ctx, c.timeout)
+	} else {
+		t.ctx, t.cancel = context.WithCancel(ctx)
+	}
+	return t, nil
+}
+
+// open begins the transaction unless it is open.
+func (t *tx) open() error {
+	if t.conn != nil {
+		return nil
+	}
+	conn, err := beginWrite(t.ctx, t.params.Conn)
+	if err != nil {
+		return err
+	}
+	t.conn = conn
+	return nil
+}
+
+// executor runs statements in the transaction if it is open, and otherwise on the pool.
+func (t *tx) executor() store.Executor {
+	conn := t.conn
+	if conn == nil {
+		conn = t.params.Conn
+	}
+	return store.Executor{Conn: gormconn.Unwrap(conn), Logger: t.params.Logger, Expected: isContention}
+}
+
+// checkSchema checks the table, once per pool.
+func (t *tx) checkSchema() error {
+	return t.store.checked.Ensure(t.params.Pool, func() error { return t.store.CheckSchema(t.ctx, t.executor()) })
+}

@@ -1,0 +1,88 @@
+package sqlite
+
+import (
+	"context"
+	"errors"
+	"os"
+	"reflect"
+	"slices"
+	"strings"
+
+	"gorm.io/gorm"
+	"gorm.io/gorm/schema"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
+)
+
+// columnTypes has the type of each column.
+var columnTypes = map[string]string{
+	"source":          "text",
+	"event_id":        "text",
+	"payload_digest":  "blob",
+	"response_status": "integer",
+	"response_header": "blob",
+	"response_raw":    "blob",
+	"claimed_at":      "datetime",
+	"completed_at":    "datetime",
+	"expires_at":      "datetime",
+}
+
+// ConfigureModel implements store.Store. It also limits the pool to one connection if each would have its own database.
+func (s *Store) ConfigureModel(db *gorm.DB, model *schema.Schema) {
+	sqlbase.RegisterHook(db, s)
+	if pool, err := db.DB(); err == nil && hasDatabasePerConn(db.Dialector) {
+		pool.SetMaxOpenConns(1)
+	}
+	sqlbase.SetColumnTypes(model, columnTypes)
+}
+
+// hasDatabasePerConn reports whether each connection of a dialector opens a database of its own. It reads the field
+// DSN, which the dialectors of all drivers have.
+func hasDatabasePerConn(dialector gorm.Dialector) bool {
+	settings := reflect.Indirect(reflect.ValueOf(dialector))
+	if settings.Kind() != reflect.Struct {
+		return false
+	}
+	dsn := settings.FieldByName("DSN").String()
+	if dsn == "" { // This is a temporary database, unless the application has opened the pool itself.
+		conn := settings.FieldByName("Conn")
+		return conn.IsValid() && conn.IsZero()
+	}
+	inMemory := strings.Contains(dsn, ":memory:") || strings.Contains(dsn, "mode=memory")
+	shared := strings.HasPrefix(dsn, "file:") && strings.Contains(dsn, "cache=shared")
+	return inMemory && !shared
+}
+
+// CheckSchema implements store.Store. It also checks the journal mode.
+func (s *Store) CheckSchema(ctx context.Context, e store.Executor) error {
+	problems, err := s.keys.FindProblems(ctx, e, ProblemsQuery, s.table.Name, s.table.Name)
+	if err != nil {
+		return err
+	}
+	return sqlbase.ProblemsError(s.table, slices.DeleteFunc(problems, isHarmless))
+}
+
+// ProblemsQuery yields one sentence for each reason that a table cannot be used. Its arguments are the table's name,
+// twice. It requires the type TEXT for the key, because a column of another type may treat "007" as "7".
+const ProblemsQuery = `SELECT 'it needs the primary key (source, event_id), of type TEXT without a collation, and no other unique index' FROM (
+  SELECT group_concat(upper(x.name || ' ' || c.type || ' ' || x.coll)) AS found
+  FROM pragma_index_list(?) l, pragma_index_xinfo(l.name) x JOIN pragma_table_info(?) c ON c.name = x.name WHERE l."unique" AND x.key
+) WHERE found IS NOT 'SOURCE TEXT BINARY,EVENT_ID TEXT BINARY'
+UNION ALL SELECT 'with journal_mode OFF nothing can be rolled back: use WAL' FROM pragma_journal_mode WHERE journal_mode = 'off'
+UNION ALL SELECT '` + memoryJournalProblem + `' || file FROM pragma_journal_mode, pragma_database_list
+  WHERE journal_mode = 'memory' AND name = 'main' AND file <> ''`
+
+// memoryJournalProblem is followed by the name of the database file.
+const memoryJournalProblem = "with journal_mode MEMORY a crash can corrupt the database: use WAL for "
+
+// isHarmless reports whether a row of ProblemsQuery can be ignored, for a reason that SQL cannot check. A MEMORY journal
+// is harmless if the database file does not exist: an in-memory VFS, such as ncruces's memdb, reports a name too.
+func isHarmless(problem string) bool {
+	file, found := strings.CutPrefix(problem, memoryJournalProblem)
+	if !found {
+		return false
+	}
+	_, err := os.Stat(file)
+	return errors.Is(err, os.ErrNotExist)
+}

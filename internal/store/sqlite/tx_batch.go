@@ -1,0 +1,53 @@
+package sqlite
+
+import (
+	"errors"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
+)
+
+// ClaimBatch implements store.Tx. It tries to insert all keys that are not known to have a row. If one has, the failed
+// INSERT keeps the write lock, so a lookup finds exactly the keys to leave out of a second one.
+func (t *tx) ClaimBatch(source string, keys []store.BatchKey) ([]store.KeyState, error) {
+	batch := sqlbase.NewBatch(source, keys)
+	if err := t.prepareBatch(batch); err != nil {
+		return nil, err
+	}
+	err := t.insertUnresolved(batch, source)
+	if errors.Is(err, errDuplicate) {
+		if err := t.store.keys.FindBatch(t.ctx, t.executor(), batch, ""); err != nil {
+			return nil, err
+		}
+		err = t.insertUnresolved(batch, source)
+	}
+	if err != nil && !errors.Is(err, errDuplicate) { // As in insertOrFind, a duplicate without a row counts as locked.
+		return nil, err
+	}
+	return batch.States(), nil
+}
+
+// prepareBatch checks the schema. A standalone call also looks the keys up before its transaction begins, so that a
+// batch of duplicates does not wait for the writer. A joined call must not read before it writes.
+func (t *tx) prepareBatch(batch *sqlbase.Batch) error {
+	if t.isJoined() {
+		return t.lockAndCheckSchema()
+	}
+	if err := t.checkSchema(); err != nil {
+		return err
+	}
+	return t.store.keys.FindBatch(t.ctx, t.executor(), batch, "")
+}
+
+func (t *tx) insertUnresolved(batch *sqlbase.Batch, source string) error {
+	keys := batch.Unresolved()
+	if len(keys) == 0 {
+		return nil
+	}
+	claimedAt, err := t.insert(source, keys)
+	if err != nil {
+		return err
+	}
+	batch.MarkClaimed(keys, claimedAt)
+	return nil
+}
