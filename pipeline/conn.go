@@ -14,22 +14,27 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/pipehint"
 )
 
-// conn is a connection of pgx that sends BEGIN with the statement after it, and COMMIT or ROLLBACK with the one before
-// it, where the library asks for that. Everything else is the connection's own.
+// conn is a pgx connection that follows the hints of package pipehint. It sends BEGIN or a savepoint together with the
+// next statement, and COMMIT or ROLLBACK together with the previous one. Calls without a hint are passed to pgx.
 type conn struct {
 	*pgxConn
 
-	open    *transaction    // the one that is under way, if it is the library's
-	waiting []string        // for the next statement in it: its BEGIN, or savepoints
-	known   map[string]bool // statements that were executed by themselves, and whether a batch returns the same rows
+	// tx is the current transaction if the library began it, and nil otherwise.
+	tx *transaction
+
+	// pending holds the BEGIN or savepoint statements that must be sent before the next statement of tx.
+	pending []string
+
+	// executed holds the statements that have run outside a batch. The value reports whether a batch would return the
+	// same rows.
+	executed map[string]bool
 }
 
-// pgxConn by another name: embedded as Conn, it would hide its method Conn, which code that uses sql.Conn.Raw looks
-// for.
+// pgxConn is an alias for embedding. A field named Conn would hide the method Conn, which callers of sql.Conn.Raw use.
 type pgxConn = stdlib.Conn
 
-// beginnings are the transactions whose BEGIN can wait: those that the library begins.
-var beginnings = map[sql.IsolationLevel]string{
+// beginStatements has the BEGIN statement for each isolation level that the library uses. Only these can be deferred.
+var beginStatements = map[sql.IsolationLevel]string{
 	sql.LevelDefault:         "begin",
 	sql.LevelReadUncommitted: "begin isolation level read uncommitted",
 	sql.LevelReadCommitted:   "begin isolation level read committed",
@@ -37,156 +42,104 @@ var beginnings = map[sql.IsolationLevel]string{
 	sql.LevelSerializable:    "begin isolation level serializable",
 }
 
-// BeginTx implements driver.ConnBeginTx.
+// BeginTx implements driver.ConnBeginTx. If a claim follows, it defers BEGIN until the first statement.
 func (c *conn) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, error) {
-	begin, known := beginnings[sql.IsolationLevel(opts.Isolation)]
-	if !known || opts.ReadOnly || !pipehint.ClaimFollows(ctx) {
+	begin, supported := beginStatements[sql.IsolationLevel(opts.Isolation)]
+	deferBegin := supported && !opts.ReadOnly && pipehint.ClaimFollows(ctx)
+	if !deferBegin {
 		return c.pgxConn.BeginTx(ctx, opts)
 	}
-	c.waiting, c.open = []string{begin}, &transaction{ctx: ctx, conn: c}
-	return c.open, nil
+	c.pending = []string{begin}
+	c.tx = &transaction{ctx: ctx, conn: c}
+	return c.tx, nil
 }
 
-// QueryContext implements driver.QueryerContext. What waits travels with it, and ROLLBACK if it is marked with that.
+// QueryContext implements driver.QueryerContext. Where possible, it sends the query in one batch with the pending
+// statements, and with ROLLBACK if the context has that hint.
 func (c *conn) QueryContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
-	last := c.open != nil && pipehint.RollbackFollows(ctx)
-	if len(c.waiting) == 0 && !last {
+	if c.tx != nil && pipehint.RollbackFollows(ctx) {
+		return c.queryAndRollBack(ctx, query, args)
+	}
+	if len(c.pending) == 0 {
 		return c.pgxConn.QueryContext(ctx, query, args)
 	}
-	if last && c.open.status() == idle && c.Conn().Config().DefaultQueryExecMode != pgx.QueryExecModeDescribeExec {
-		c.waiting = nil // alone it is a transaction by itself; but that mode has two steps, which a pooler may send to two servers
-		found, err := c.pgxConn.QueryContext(ctx, query, args)
-		return found, c.renewed(err)
+	beginIsPending := c.isIdle()
+	canFollowSavepoint := c.executed[query] && isBatchable(query, args)
+	if beginIsPending || canFollowSavepoint {
+		return c.queryBatch(ctx, c.newBatch(query, args), query)
 	}
-	travels := last || c.open.status() == idle || c.known[query] && batches(query, args)
-	if !travels {
-		if err := c.sendWaiting(ctx); err != nil {
-			return nil, err
-		}
-		found, err := c.pgxConn.QueryContext(ctx, query, args)
-		if err == nil {
-			c.know(query, readable(found))
-		}
-		return found, err
+
+	if err := c.flush(ctx); err != nil {
+		return nil, err
 	}
-	found, err := c.sendTogether(ctx, query, args, last)
+	rows, err := c.pgxConn.QueryContext(ctx, query, args)
 	if err != nil {
 		return nil, err
 	}
-	return found, nil
+	c.markExecuted(query)
+	if hasBatchableColumns(rows) {
+		c.executed[query] = true
+	}
+	return rows, nil
 }
 
-// sendTogether sends what waits and a statement in one round trip, and ROLLBACK if that comes last. What was not
-// executed goes on waiting: nothing may run without it.
-func (c *conn) sendTogether(ctx context.Context, query string, args []driver.NamedValue, last bool) (found *rows, err error) {
-	if c.Conn().IsClosed() {
-		return nil, driver.ErrBadConn
-	}
-	batch := &pgx.Batch{}
-	for _, before := range c.waiting {
-		batch.Queue(before)
-	}
-	batch.Queue(query, values(args)...)
-	if last {
-		batch.Queue("rollback")
-	}
-	results := c.Conn().SendBatch(ctx, batch)
-	for len(c.waiting) > 0 && err == nil {
-		if _, err = results.Exec(); err == nil {
-			c.waiting = c.waiting[1:]
+// queryAndRollBack runs the last query of a transaction that is about to be rolled back.
+func (c *conn) queryAndRollBack(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
+	// If BEGIN has not been sent, the query can run as an implicit transaction. The exception is describe_exec, whose
+	// two steps a connection pooler could send to different servers.
+	if c.isIdle() && c.Conn().Config().DefaultQueryExecMode != pgx.QueryExecModeDescribeExec {
+		c.pending = nil
+		rows, err := c.pgxConn.QueryContext(ctx, query, args)
+		if err != nil {
+			return nil, c.handleError(err)
 		}
+		return rows, nil
 	}
-	if err == nil {
-		found, err = readAll(c.Conn().TypeMap(), results)
-	}
-	if err = c.ended(results, err); err != nil {
-		delete(c.known, query)
-	}
-	return found, err
+	batch := c.newBatch(query, args)
+	batch.Queue("rollback")
+	return c.queryBatch(ctx, batch, query)
 }
 
-// know notes a statement that was executed by itself. Only then may it travel with a savepoint: a batch is prepared
-// before any of it is executed, and what the server refuses to prepare aborts the transaction without the savepoint.
-func (c *conn) know(query string, readable bool) {
-	if c.known == nil || len(c.known) == maxKnown {
-		c.known = make(map[string]bool)
-	}
-	c.known[query] = c.known[query] || readable
-}
-
-const maxKnown = 512 // as many as pgx keeps prepared
-
-// batches reports whether a batch takes a statement: it has to be a single command, without pgx's options for it.
-func batches(query string, args []driver.NamedValue) bool {
-	if len(args) > 0 {
-		switch args[0].Value.(type) {
-		case pgx.QueryExecMode, pgx.QueryResultFormats, pgx.QueryResultFormatsByOID:
-			return false
-		}
-	}
-	return !strings.Contains(query, ";")
-}
-
-// ended ends a batch, so that the connection can be used again. It takes two calls: after rows that ended with an error
-// the first one of pgx 5.7 returns that error and leaves the connection busy.
-func (c *conn) ended(results pgx.BatchResults, err error) error {
-	_ = results.Close()
-	if closed := results.Close(); err == nil {
-		err = closed
-	}
-	return c.renewed(err)
-}
-
-// renewed closes a connection on which pgx would go on with a statement that the server no longer has, or whose table
-// has changed. The pool opens another, also for a statement that was not sent.
-func (c *conn) renewed(err error) error {
-	var refused *pgconn.PgError
-	if errors.As(err, &refused) && (refused.Code == "26000" || refused.Routine == "RevalidateCachedQuery") {
-		c.discard()
-	}
-	if err != nil && pgconn.SafeToRetry(err) {
-		return driver.ErrBadConn
-	}
-	return err
-}
-
-// discard closes the connection without waiting for the server, which rolls back.
-func (c *conn) discard() {
-	ctx, cancel := context.WithCancel(context.Background())
-	cancel()
-	_ = c.Conn().Close(ctx)
-}
-
-// ExecContext implements driver.ExecerContext. One that is marked waits: for Commit, since from then on database/sql
-// lets nobody else use the transaction, and what a goroutine that the handler left behind executes after COMMIT would
-// be a transaction of its own; or for the next statement.
+// ExecContext implements driver.ExecerContext. A hint defers the statement until Commit, or until the next statement.
 func (c *conn) ExecContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
-	_, known := c.known[query]
-	switch {
-	case c.open == nil:
+	if c.tx == nil {
 		return c.pgxConn.ExecContext(ctx, query, args)
-	case len(c.waiting) == 0 && pipehint.CommitFollows(ctx):
-		c.open.last = &statement{query, values(args)}
+	}
+	if len(c.pending) == 0 && pipehint.CommitFollows(ctx) {
+		// COMMIT cannot be sent yet: database/sql accepts statements on the transaction until Commit is called. One from
+		// a goroutine that outlived the handler would run after COMMIT, as a separate transaction.
+		c.tx.last = &statement{query: query, args: values(args)}
 		return driver.RowsAffected(1), nil
-	case !c.Conn().PgConn().IsBusy() && pipehint.WriteFollows(ctx):
-		c.waiting = append(c.waiting, strings.Split(query, "; ")...)
+	}
+	if !c.Conn().PgConn().IsBusy() && pipehint.WriteFollows(ctx) {
+		c.pending = append(c.pending, strings.Split(query, "; ")...)
 		return driver.RowsAffected(0), nil
-	case len(c.waiting) > 0 && known && batches(query, args):
-		found, err := c.sendTogether(ctx, query, args, false)
+	}
+	if len(c.pending) == 0 {
+		return c.pgxConn.ExecContext(ctx, query, args)
+	}
+	return c.execAfterPending(ctx, query, args)
+}
+
+// execAfterPending executes the pending statements and then query, in one batch if possible.
+func (c *conn) execAfterPending(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
+	if _, ok := c.executed[query]; ok && isBatchable(query, args) {
+		rows, err := c.sendBatch(ctx, c.newBatch(query, args), query)
 		if err != nil {
 			return nil, err
 		}
-		return driver.RowsAffected(found.affected), nil
+		return driver.RowsAffected(rows.affected), nil
 	}
-	waited := len(c.waiting) > 0
-	if err := c.sendWaiting(ctx); err != nil {
+
+	if err := c.flush(ctx); err != nil {
 		return nil, err
 	}
 	result, err := c.pgxConn.ExecContext(ctx, query, args)
-	if err == nil && waited {
-		c.know(query, false)
+	if err != nil {
+		return nil, err
 	}
-	return result, err
+	c.markExecuted(query)
+	return result, nil
 }
 
 // Prepare implements driver.Conn.
@@ -196,28 +149,69 @@ func (c *conn) Prepare(query string) (driver.Stmt, error) {
 
 // PrepareContext implements driver.ConnPrepareContext.
 func (c *conn) PrepareContext(ctx context.Context, query string) (driver.Stmt, error) {
-	if err := c.sendWaiting(ctx); err != nil {
+	if err := c.flush(ctx); err != nil {
 		return nil, err
 	}
 	return c.pgxConn.PrepareContext(ctx, query)
 }
 
-// sendWaiting sends by itself what has waited for another statement than this.
-func (c *conn) sendWaiting(ctx context.Context) error {
-	if len(c.waiting) == 0 {
+// flush sends the pending statements in a round trip of their own.
+func (c *conn) flush(ctx context.Context) error {
+	if len(c.pending) == 0 {
 		return nil
 	}
-	_, err := c.pgxConn.ExecContext(ctx, strings.Join(c.waiting, "; "), nil)
-	if err == nil {
-		c.waiting = nil
+	if _, err := c.pgxConn.ExecContext(ctx, strings.Join(c.pending, "; "), nil); err != nil {
+		return err
+	}
+	c.pending = nil
+	return nil
+}
+
+// maxExecuted limits the size of conn.executed. It equals the default capacity of pgx's statement cache.
+const maxExecuted = 512
+
+// markExecuted records that query has run outside a batch. Only then may it share a batch with a savepoint: pgx prepares
+// the whole batch before it executes anything, so a statement that fails to prepare would abort the transaction before
+// the savepoint exists.
+func (c *conn) markExecuted(query string) {
+	if c.executed == nil || len(c.executed) == maxExecuted {
+		c.executed = make(map[string]bool)
+	}
+	if _, ok := c.executed[query]; !ok {
+		c.executed[query] = false
+	}
+}
+
+// isIdle reports whether the server has no open transaction on the connection.
+func (c *conn) isIdle() bool { return c.Conn().PgConn().TxStatus() == 'I' }
+
+// handleError returns the error to report to database/sql for a non-nil err.
+//
+// If a cached statement no longer exists on the server, or its table has changed, pgx would keep using it. The
+// connection is then closed, and the pool opens a new one. If nothing was sent, the result is driver.ErrBadConn, which
+// also makes the pool replace the connection.
+func (c *conn) handleError(err error) error {
+	if isStaleStatement(err) {
+		c.discard()
+	}
+	if pgconn.SafeToRetry(err) {
+		return driver.ErrBadConn
 	}
 	return err
 }
 
-func values(args []driver.NamedValue) []any {
-	values := make([]any, len(args))
-	for i, arg := range args {
-		values[i] = arg.Value
+func isStaleStatement(err error) bool {
+	const invalidStatementName = "26000"
+	var pgErr *pgconn.PgError
+	if !errors.As(err, &pgErr) {
+		return false
 	}
-	return values
+	return pgErr.Code == invalidStatementName || pgErr.Routine == "RevalidateCachedQuery"
+}
+
+// discard closes the connection without waiting for the server, which rolls back any open transaction.
+func (c *conn) discard() {
+	ctx, cancel := context.WithCancel(context.Background())
+	cancel()
+	_ = c.Conn().Close(ctx)
 }

@@ -10,65 +10,76 @@ import (
 	"gorm.io/gorm"
 )
 
-// Open is postgres.Open of gorm.io/driver/postgres, on connections that pipeline.
+// Open is like Open in gorm.io/driver/postgres, but its connections pipeline.
 func Open(dsn string) gorm.Dialector { return New(postgres.Config{DSN: dsn}) }
 
-// New is postgres.New of gorm.io/driver/postgres, on connections that pipeline. Each setting means what it means there.
-// A pool that is given as Conn is used as it is: [OpenDB] makes one that pipelines. So is one of a DriverName that
-// isn't pgx's.
+// New is like New in gorm.io/driver/postgres, with the same settings, but its connections pipeline.
+//
+// A pool in config.Conn is used unchanged; create it with [OpenDB] to enable pipelining. A pool whose DriverName is not
+// pgx's is also used unchanged.
 func New(config postgres.Config) gorm.Dialector {
-	return dialector{postgres.Dialector{Config: &config}}
+	return dialector{Dialector: postgres.Dialector{Config: &config}}
 }
 
 type dialector struct{ postgres.Dialector }
 
-// Initialize implements gorm.Dialector. GORM's driver opens its pool, and the connections come from there: whatever it
-// does to them, for time zones and modes and in later versions too, it has done.
+// Initialize implements gorm.Dialector. It lets GORM's driver open its usual pool, and borrows connections from that
+// pool. They therefore have everything that the driver configures, in any version, such as the time zone and query
+// mode.
 func (d dialector) Initialize(db *gorm.DB) error {
-	if err := d.Dialector.Initialize(db); err != nil || d.Conn != nil {
+	if err := d.Dialector.Initialize(db); err != nil {
 		return err
 	}
-	if pool, ok := db.ConnPool.(*sql.DB); ok {
-		if _, ok := pool.Driver().(*stdlib.Driver); ok {
-			db.ConnPool = OpenDB(lender{pool, d.DriverName == ""})
-		}
+	if d.Conn != nil {
+		return nil
+	}
+	pool, ok := db.ConnPool.(*sql.DB)
+	if !ok {
+		return nil
+	}
+	if _, ok := pool.Driver().(*stdlib.Driver); ok {
+		db.ConnPool = OpenDB(poolConnector{DB: pool, uniform: d.DriverName == ""})
 	}
 	return nil
 }
 
-// lender is a connector that takes its connections from a pool of pgx's, and closes that pool with its own.
-type lender struct {
+// poolConnector is a connector that borrows its connections from a pool of pgx connections. Closing it closes that
+// pool.
+type poolConnector struct {
 	*sql.DB
 
-	uniform bool // made of a DSN alone, so that no hook of the application chooses a schema by the caller's context
+	// uniform reports whether the pool was opened from only a DSN. No application hook can then choose a schema based on
+	// the caller's context.
+	uniform bool
 }
 
-// Connect implements driver.Connector. database/sql lends a connection for as long as a function runs, so that one runs
-// until the connection is closed.
-func (l lender) Connect(ctx context.Context) (driver.Conn, error) {
-	single, err := l.Conn(ctx)
+// Connect implements driver.Connector. sql.Conn.Raw exposes a connection only while its callback runs, so the callback
+// blocks in a goroutine until the connection is closed.
+func (c poolConnector) Connect(ctx context.Context) (driver.Conn, error) {
+	borrowed, err := c.Conn(ctx)
 	if err != nil {
 		return nil, err
 	}
-	connected := make(chan *lent)
-	go single.Raw(func(raw any) error { //nolint:errcheck // there is none but the one below
-		closed, end := context.WithCancel(context.Background())
-		connected <- &lent{&conn{pgxConn: raw.(*stdlib.Conn)}, end}
+	connected := make(chan *borrowedConn)
+	go borrowed.Raw(func(raw any) error { //nolint:errcheck // It only returns the error below.
+		closed, release := context.WithCancel(context.Background())
+		connected <- &borrowedConn{conn: &conn{pgxConn: raw.(*stdlib.Conn)}, release: release}
 		<-closed.Done()
-		return driver.ErrBadConn // the pool forgets the connection
+		return driver.ErrBadConn // This removes the connection from the pool.
 	})
 	return <-connected, nil
 }
 
-// lent is a connection that a function waits for.
-type lent struct {
+// borrowedConn is a connection from a poolConnector.
+type borrowedConn struct {
 	*conn
 
-	end func()
+	// release unblocks the callback of sql.Conn.Raw.
+	release func()
 }
 
 // Close implements driver.Conn.
-func (l *lent) Close() error {
-	defer l.end()
-	return l.conn.Close()
+func (c *borrowedConn) Close() error {
+	defer c.release()
+	return c.conn.Close()
 }

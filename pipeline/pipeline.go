@@ -1,19 +1,23 @@
-// Package pipeline makes idempotency cost no round trip of its own, on pgx.
+// Package pipeline removes the extra round trips of idempotency keys, for applications that use pgx.
 //
-// A delivery's claim travels with BEGIN, the statement that stores its answer with COMMIT, and a duplicate's look-up
-// with ROLLBACK. A transaction that claims a key and stores an answer then takes as many round trips to the server as
-// one without the library, which on a network is nearly all that the library costs.
+// It sends the claim of a key together with BEGIN, the statement that stores the response together with COMMIT, and the
+// lookup of a duplicate together with ROLLBACK. A transaction that claims a key and stores a response then takes as
+// many round trips as one without the library. Over a network, those round trips are nearly all of the library's
+// overhead.
 //
-// It is switched on by [Open], in the place of the one in gorm.io/driver/postgres:
+// To enable it, use [Open] instead of the function of that name in gorm.io/driver/postgres:
 //
 //	db, err := gorm.Open(pipeline.Open(dsn), &gorm.Config{})
 //	err = db.Use(idempotency.New(idempotency.Config{}))
 //
-// In pgx's mode describe_exec each pair takes two round trips, as any statement does there, which is still two less
-// than without this package.
+// In pgx's describe_exec mode, each pair takes two round trips, like any statement in that mode. That is still two
+// fewer than without this package.
 //
-// Nothing else changes. A handler's transaction is a *sql.Tx of that pool, so prepared statements, nested transactions
-// and code that asks for the *sql.Tx work as before. Statements of other code are sent as pgx sends them.
+// Nothing else changes. A handler's transaction is a *sql.Tx of the pool, so prepared statements, nested transactions
+// and code that needs the *sql.Tx keep working. Statements from other code are passed to pgx unchanged.
+//
+// The package imports pgx, GORM and its PostgreSQL driver, and of the library only the pipelining hints and the
+// PostgreSQL store.
 package pipeline
 
 import (
@@ -25,25 +29,27 @@ import (
 	"github.com/jackc/pgx/v5/stdlib"
 )
 
-// OpenDB is for an application that has a connector or a pgxpool of its own; others use [Open]. It opens a pool over
-// connections of pgx, as sql.OpenDB does, on which the library pipelines its statements. The connector is one of
-// stdlib.GetConnector or stdlib.GetPoolConnector, or one around those that hands out their connections; connections of
-// any other driver work as they did, without pipelining. For a pgxpool, set the *sql.DB's maximum of idle connections
-// to zero, as stdlib.OpenDBFromPool does.
+// OpenDB is like sql.OpenDB, but returns a pool on which the library pipelines its statements. Use it if you already
+// have a connector or a pgxpool; otherwise use [Open].
 //
-// GORM is given the pool as the Conn of a postgres.Config, and then reads each timestamp without a time zone in UTC,
-// whatever the TimeZone in the DSN: its driver sees to time zones only on pools that it opens.
+// The connector should come from stdlib.GetConnector or stdlib.GetPoolConnector, or wrap one of them and return its
+// connections. Connections of any other driver work normally, without pipelining. With a pgxpool, call
+// SetMaxIdleConns(0) on the result, as stdlib.OpenDBFromPool does.
 //
-// OpenDB connects to nothing yet. What [database/sql.Conn.Raw] gives on the pool has a method Conn that returns the
-// *pgx.Conn, as a *stdlib.Conn has, but is of another type.
+// Pass the pool to GORM as postgres.Config.Conn. GORM then reads timestamps without a time zone as UTC, regardless of
+// the TimeZone in the DSN, because its driver configures time zones only for pools that it opens itself.
+//
+// OpenDB does not connect to the database. The value that [database/sql.Conn.Raw] provides is not a *stdlib.Conn, but
+// has the same Conn method, which returns the *pgx.Conn.
 func OpenDB(connector driver.Connector) *sql.DB {
-	return sql.OpenDB(pipelining{connector})
+	return sql.OpenDB(pipeliningConnector{Connector: connector})
 }
 
-// pipelining is a connector whose connections pipeline.
-type pipelining struct{ driver.Connector }
+// pipeliningConnector wraps the pgx connections of another connector in a conn.
+type pipeliningConnector struct{ driver.Connector }
 
-func (p pipelining) Connect(ctx context.Context) (driver.Conn, error) {
+// Connect implements driver.Connector.
+func (p pipeliningConnector) Connect(ctx context.Context) (driver.Conn, error) {
 	inner, err := p.Connector.Connect(ctx)
 	if err != nil {
 		return nil, err
@@ -54,17 +60,19 @@ func (p pipelining) Connect(ctx context.Context) (driver.Conn, error) {
 	return inner, nil
 }
 
-// Driver tells the library that the connections pipeline, if they are pgx's.
-func (p pipelining) Driver() driver.Driver {
-	if pgx, ok := p.Connector.Driver().(*stdlib.Driver); ok {
-		lender, _ := p.Connector.(lender)
-		return pipeliningDriver{pgx, lender.uniform}
+// Driver implements driver.Connector. For pgx it returns a pipehint.Driver, from which the library learns that the
+// connections pipeline.
+func (p pipeliningConnector) Driver() driver.Driver {
+	pgx, ok := p.Connector.Driver().(*stdlib.Driver)
+	if !ok {
+		return p.Connector.Driver()
 	}
-	return p.Connector.Driver()
+	pool, fromPool := p.Connector.(poolConnector)
+	return pipeliningDriver{Driver: pgx, uniform: fromPool && pool.uniform}
 }
 
-// Close closes the connector with the pool, if it can be closed.
-func (p pipelining) Close() error {
+// Close closes the wrapped connector if it is an io.Closer. database/sql calls it when the pool is closed.
+func (p pipeliningConnector) Close() error {
 	if closer, ok := p.Connector.(io.Closer); ok {
 		return closer.Close()
 	}
@@ -77,5 +85,5 @@ type pipeliningDriver struct {
 	uniform bool
 }
 
-// Uniform implements pipelined.Driver.
+// Uniform implements pipehint.Driver.
 func (d pipeliningDriver) Uniform() bool { return d.uniform }

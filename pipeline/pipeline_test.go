@@ -28,14 +28,14 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"
 )
 
-// What the tests of the whole library show is not repeated here: .ci/run makes them pass on connections that pipeline.
+// These tests cover only what is specific to pipelining. .ci/run also runs the library's main suite with pipelining.
 
 type order struct {
 	ID      uint
 	EventID string
 }
 
-// open returns a handle that pipelines, and its pool, on a database of the test's own.
+// open returns a pipelining handle and its pool, on a new database.
 func open(t *testing.T, configure func(*pgx.ConnConfig)) (*gorm.DB, *sql.DB) {
 	t.Helper()
 	config, err := pgx.ParseConfig(gormtest.DSN(t))
@@ -45,10 +45,10 @@ func open(t *testing.T, configure func(*pgx.ConnConfig)) (*gorm.DB, *sql.DB) {
 	}
 	dsn := stdlib.RegisterConnConfig(config)
 	t.Cleanup(func() { stdlib.UnregisterConnConfig(dsn) })
-	return use(t, New(postgres.Config{DriverName: "pgx", DSN: dsn}))
+	return openDialector(t, New(postgres.Config{DriverName: "pgx", DSN: dsn}))
 }
 
-func use(t *testing.T, dialector gorm.Dialector) (*gorm.DB, *sql.DB) {
+func openDialector(t *testing.T, dialector gorm.Dialector) (*gorm.DB, *sql.DB) {
 	t.Helper()
 	db, err := gorm.Open(dialector, &gorm.Config{Logger: logger.Discard})
 	must(t, err)
@@ -60,15 +60,15 @@ func use(t *testing.T, dialector gorm.Dialector) (*gorm.DB, *sql.DB) {
 	return db, pool
 }
 
-// inEachMode runs a test on one connection in each of pgx's ways to send a statement, because each batches in a way of
-// its own.
+// inEachMode runs test on a single connection in each of pgx's query modes, because each mode batches differently.
 func inEachMode(t *testing.T, test func(t *testing.T, db *gorm.DB, pool *sql.DB)) {
 	t.Helper()
 	for mode := pgx.QueryExecModeCacheStatement; mode <= pgx.QueryExecModeSimpleProtocol; mode++ {
 		t.Run(mode.String(), func(t *testing.T) {
 			t.Parallel()
 			db, pool := open(t, func(config *pgx.ConnConfig) {
-				config.DefaultQueryExecMode, config.RuntimeParams["timezone"] = mode, "Asia/Kolkata"
+				config.DefaultQueryExecMode = mode
+				config.RuntimeParams["timezone"] = "Asia/Kolkata"
 			})
 			pool.SetMaxOpenConns(1)
 			test(t, db, pool)
@@ -76,7 +76,7 @@ func inEachMode(t *testing.T, test func(t *testing.T, db *gorm.DB, pool *sql.DB)
 	}
 }
 
-// deliver delivers an event whose handler places an order and answers.
+// deliver delivers an event whose handler creates an order and stores a response.
 func deliver(db *gorm.DB, event string) error {
 	_, err := idempotency.Do(db, "s", event, nil, func(tx *gorm.DB) error {
 		return errors.Join(tx.Create(&order{EventID: event}).Error, idempotency.Respond(tx, 201, event))
@@ -89,7 +89,7 @@ func requireOrders(t *testing.T, db *gorm.DB, event string, want int64) {
 	var count int64
 	must(t, db.Model(&order{}).Where("event_id = ?", event).Count(&count).Error)
 	if count != want {
-		t.Errorf("%s has %d orders, want %d", event, count, want)
+		t.Errorf("%s: got %d orders, want %d", event, count, want)
 	}
 }
 
@@ -100,9 +100,9 @@ func must(t *testing.T, err error) {
 	}
 }
 
-// The promise: once its statements are prepared, a transaction that claims a key and stores an answer takes as many
-// round trips as one without the library. But for describe_exec, which asks for a description before each batch.
-func TestDeliveryTakesNoRoundTripOfItsOwn(t *testing.T) {
+// Once its statements are prepared, a transaction that claims a key and stores a response takes as many round trips as
+// one without the library. describe_exec is excluded, because it requests a description before each batch.
+func TestDeliveryAddsNoRoundTrips(t *testing.T) {
 	t.Parallel()
 	for _, mode := range []pgx.QueryExecMode{
 		pgx.QueryExecModeCacheStatement, pgx.QueryExecModeCacheDescribe, pgx.QueryExecModeExec, pgx.QueryExecModeSimpleProtocol,
@@ -120,11 +120,14 @@ func TestDeliveryTakesNoRoundTripOfItsOwn(t *testing.T) {
 					}
 					return faultproxy.None
 				})
-				config.Host, config.Port, config.TLSConfig, config.Fallbacks = "127.0.0.1", proxy.Port(), nil, nil
+				config.Host = "127.0.0.1"
+				config.Port = proxy.Port()
+				config.TLSConfig = nil
+				config.Fallbacks = nil
 				config.DefaultQueryExecMode = mode
 			})
-			// count does something three times, so that its statements are known and prepared, and counts the last
-			// time.
+			// count calls do three times, so that its statements are prepared and can be batched. It returns the round
+			// trips of the last call.
 			count := func(do func(event string) error) (took int64) {
 				for range 3 {
 					before := trips.Load()
@@ -133,7 +136,7 @@ func TestDeliveryTakesNoRoundTripOfItsOwn(t *testing.T) {
 				}
 				return took
 			}
-			writes := func(db *gorm.DB) error { // an order, its change and its end
+			writes := func(db *gorm.DB) error { // Create, update and delete an order.
 				o := order{EventID: "three writes"}
 				return errors.Join(db.Create(&o).Error, db.Model(&o).Update("event_id", "changed").Error, db.Delete(&o).Error)
 			}
@@ -141,52 +144,54 @@ func TestDeliveryTakesNoRoundTripOfItsOwn(t *testing.T) {
 				return func(event string) error { _, err := idempotency.Do(db, "s", event, nil, handler); return err }
 			}
 			place := func(tx *gorm.DB) error { return tx.Create(&order{}).Error }
-			bare := count(func(string) error { return db.Transaction(place) })
+			baseline := count(func(string) error { return db.Transaction(place) })
 			for name, trips := range map[string][2]int64{
-				"without an answer": {count(handled(place)), bare},
-				"with an answer":    {count(func(event string) error { return deliver(db, event) }), bare},
-				"a duplicate":       {count(func(string) error { return deliver(db, "the same") }), 1},
+				"without a response": {count(handled(place)), baseline},
+				"with a response":    {count(func(event string) error { return deliver(db, event) }), baseline},
+				"a duplicate":        {count(func(string) error { return deliver(db, "the same") }), 1},
 				"writes of a store": {
 					count(handled(func(tx *gorm.DB) error { return writes(db.WithContext(tx.Statement.Context)) })),
 					count(handled(writes)),
 				},
 			} {
 				if trips[0] != trips[1] {
-					t.Errorf("%s: %d round trips, want %d", name, trips[0], trips[1])
+					t.Errorf("%s: got %d round trips, want %d", name, trips[0], trips[1])
 				}
 			}
 		})
 	}
 }
 
-// Whatever the server refuses, nothing is kept, the error says what it was, and the connection is as good as before.
-func TestWhatTheServerRefusesIsUndone(t *testing.T) {
+// Whichever statement the server rejects, nothing is committed, the error names the step, and the connection stays
+// usable.
+func TestRejectedStatementRollsBack(t *testing.T) {
 	t.Parallel()
 	inEachMode(t, func(t *testing.T, db *gorm.DB, _ *sql.DB) {
 		backend := func() (pid int) {
 			must(t, db.Raw("SELECT pg_backend_pid()").Scan(&pid).Error)
 			return pid
 		}
-		for _, test := range []struct{ trigger, does, want, logged string }{
+		for _, test := range []struct{ trigger, action, want, logged string }{
 			{"TRIGGER refuse BEFORE INSERT ON idempotency_keys", "RAISE 'no'", "claim key: ", "[]"},
 			{"TRIGGER refuse BEFORE UPDATE ON idempotency_keys", "RAISE 'no'", "store the answer: ", "[0 failed]"},
 			{"TRIGGER refuse BEFORE UPDATE ON idempotency_keys", "RETURN NULL", "deleted the claimed key or answered it", "[0 failed]"},
 			{"CONSTRAINT TRIGGER refuse AFTER INSERT ON orders DEFERRABLE INITIALLY DEFERRED", "PERFORM 1 / 0", "commit: ", "[0 failed]"},
 		} {
-			must(t, db.Exec("CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN "+test.does+"; END $$").Error)
+			must(t, db.Exec("CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN "+test.action+"; END $$").Error)
 			must(t, db.Exec("CREATE "+test.trigger+" FOR EACH ROW EXECUTE FUNCTION refuse()").Error)
-			before, answers := backend(), []string{}
-			logged := db.Session(&gorm.Session{Logger: tracing{logger.Discard, func(_ context.Context, statement string, rows int64, err error) {
+			before := backend()
+			responses := []string{}
+			logged := db.Session(&gorm.Session{Logger: traceLogger{Interface: logger.Discard, trace: func(_ context.Context, statement string, rows int64, err error) {
 				if strings.HasPrefix(statement, "WITH completed") {
-					answers = append(answers, fmt.Sprint(rows, map[bool]string{true: " failed"}[err != nil]))
+					responses = append(responses, fmt.Sprint(rows, map[bool]string{true: " failed"}[err != nil]))
 				}
 			}}})
 			err := deliver(logged, test.want)
 			if err == nil || !strings.Contains(err.Error(), test.want) || errors.Is(err, idempotency.ErrOutcomeUnknown) {
-				t.Errorf("error %v, want %q", err, test.want)
+				t.Errorf("got error %v, want %q", err, test.want)
 			}
-			if got := fmt.Sprint(answers); got != test.logged {
-				t.Errorf("%s: the answer was logged as %s, want %s", test.want, got, test.logged)
+			if got := fmt.Sprint(responses); got != test.logged {
+				t.Errorf("%s: got log entries %s for the response, want %s", test.want, got, test.logged)
 			}
 			if backend() != before {
 				t.Errorf("%s: the connection was lost", test.want)
@@ -198,89 +203,91 @@ func TestWhatTheServerRefusesIsUndone(t *testing.T) {
 	})
 }
 
-// tracing is a logger that shows its statements to a function.
-type tracing struct {
+// traceLogger is a GORM logger that passes each statement to a function.
+type traceLogger struct {
 	logger.Interface
 
 	trace func(ctx context.Context, statement string, rows int64, err error)
 }
 
-func (l tracing) Trace(ctx context.Context, _ time.Time, statement func() (string, int64), err error) {
+func (l traceLogger) Trace(ctx context.Context, _ time.Time, statement func() (string, int64), err error) {
 	text, rows := statement()
 	l.trace(ctx, text, rows, err)
 }
 
-// A pooler whose connection to the server breaks tells its client so in the place of the first answer. The server may
-// have committed, and nobody must say that it did not.
-func TestPoolerThatLosesTheServer(t *testing.T) {
+// A pooler that loses its server connection sends an error instead of the first result. The server may have committed,
+// so the error must not claim a rollback.
+func TestPoolerErrorLeavesOutcomeUnknown(t *testing.T) {
 	t.Parallel()
 	for code, certain := range map[string]bool{"08P01": false, "22012": true} {
-		if _, err := readEnd(refusing{err: &pgconn.PgError{Code: code}}); errors.Is(err, pipehint.ErrLastStatement) != certain {
-			t.Errorf("%s: %v", code, err)
+		_, err := readCommit(failingResults{err: &pgconn.PgError{Code: code}})
+		if got := errors.Is(err, pipehint.ErrLastStatement); got != certain {
+			t.Errorf("%s: errors.Is(%v, ErrLastStatement) = %t, want %t", code, err, got, certain)
 		}
 	}
 }
 
-type refusing struct {
+type failingResults struct {
 	pgx.BatchResults
 	err error
 }
 
-func (r refusing) Exec() (pgconn.CommandTag, error) { return pgconn.CommandTag{}, r.err }
+func (r failingResults) Exec() (pgconn.CommandTag, error) { return pgconn.CommandTag{}, r.err }
 
-// What a goroutine executes that the handler left behind belongs to the transaction or fails: once COMMIT is on its way
-// it would be a transaction of its own, which stays when the delivery's is rolled back.
-func TestNothingFollowsTheCommit(t *testing.T) {
+// A statement from a goroutine that outlives the handler must be part of the transaction, or fail. After COMMIT it
+// would be a separate transaction, and would persist even if the delivery is rolled back.
+func TestNoStatementRunsAfterCommit(t *testing.T) {
 	t.Parallel()
 	db, _ := open(t, nil)
 	must(t, db.Exec(`ALTER TABLE orders ADD UNIQUE (event_id) DEFERRABLE INITIALLY DEFERRED`).Error)
 	must(t, db.Create(&order{EventID: "taken"}).Error)
 	for round := range 30 {
-		var left sync.WaitGroup
+		var leaked sync.WaitGroup
 		_, err := idempotency.Do(db, "s", fmt.Sprint(round), nil, func(tx *gorm.DB) error {
-			conn, ctx := tx.Statement.ConnPool, context.WithoutCancel(tx.Statement.Context)
-			left.Go(func() {
+			conn := tx.Statement.ConnPool
+			ctx := context.WithoutCancel(tx.Statement.Context)
+			leaked.Go(func() {
 				for err := error(nil); !errors.Is(err, sql.ErrTxDone); {
 					_, err = conn.ExecContext(ctx, "INSERT INTO orders (event_id) VALUES ('left behind' || random())")
 				}
 			})
-			return errors.Join(tx.Create(&order{EventID: "taken"}).Error, idempotency.Respond(tx, 201, nil)) // COMMIT finds that it is there twice
+			return errors.Join(tx.Create(&order{EventID: "taken"}).Error, idempotency.Respond(tx, 201, nil)) // The duplicate fails at COMMIT.
 		})
-		left.Wait()
+		leaked.Wait()
 		if err == nil {
-			t.Error("the commit should fail")
+			t.Error("got no error, want the commit to fail")
 		}
 	}
 	var orders int64
 	must(t, db.Model(&order{}).Count(&orders).Error)
 	if orders != 1 {
-		t.Errorf("%d orders are left of deliveries that were rolled back", orders-1)
+		t.Errorf("got %d orders from rolled-back deliveries, want 0", orders-1)
 	}
 }
 
-// A connection that cannot be written to any more, and a statement that the server no longer has or whose table has
-// changed, cost one delivery at most, and not every one that the connection is given.
-func TestWhatIsStaleIsReplaced(t *testing.T) {
+// A broken connection, a deallocated statement or a changed table fails at most one delivery, rather than every
+// delivery on that connection.
+func TestStaleConnectionIsReplaced(t *testing.T) {
 	t.Parallel()
 	for _, change := range []string{
 		"ALTER TABLE idempotency_keys ALTER response_status TYPE integer", "DEALLOCATE ALL", "the connection breaks",
 	} {
 		t.Run(change, func(t *testing.T) {
 			t.Parallel()
-			var link atomic.Pointer[net.Conn] // the newest
+			var lastConn atomic.Pointer[net.Conn]
 			db, pool := open(t, func(config *pgx.ConnConfig) {
 				dial := config.DialFunc
 				config.DialFunc = func(ctx context.Context, network, address string) (net.Conn, error) {
 					conn, err := dial(ctx, network, address)
-					link.Store(&conn)
+					lastConn.Store(&conn)
 					return conn, err
 				}
 			})
 			pool.SetMaxOpenConns(1)
 			must(t, deliver(db, "evt"))
-			must(t, deliver(db, "evt")) // prepares a duplicate's statements
+			must(t, deliver(db, "evt")) // Prepare the statements for duplicates.
 			if change == "the connection breaks" {
-				must(t, (*link.Load()).Close())
+				must(t, (*lastConn.Load()).Close())
 				must(t, deliver(db, "evt"))
 			} else {
 				must(t, db.Exec(change).Error)
@@ -292,26 +299,27 @@ func TestWhatIsStaleIsReplaced(t *testing.T) {
 	}
 }
 
-// A logger is given the context of the call. What it does with that is not what the library had marked.
-func TestLoggerThatDeliversOnThePool(t *testing.T) {
+// A logger receives the context of the call. The library's hints must not apply to statements that the logger runs with
+// it.
+func TestHintsDoNotLeakThroughLogger(t *testing.T) {
 	t.Parallel()
 	db, _ := open(t, nil)
 	lines := 0
-	delivering := db.Session(&gorm.Session{Logger: tracing{logger.Discard, func(ctx context.Context, _ string, _ int64, _ error) {
+	delivering := db.Session(&gorm.Session{Logger: traceLogger{Interface: logger.Discard, trace: func(ctx context.Context, _ string, _ int64, _ error) {
 		lines++
 		must(t, deliver(db.WithContext(ctx), fmt.Sprint("line ", lines)))
 	}}})
-	for range 2 { // the second one is a duplicate
+	for range 2 { // The second delivery is a duplicate.
 		must(t, deliver(delivering, "evt"))
 	}
 	var orders int
 	must(t, db.Raw("SELECT count(*) FROM orders WHERE event_id LIKE 'line %'").Scan(&orders).Error)
-	if lines < 4 || orders != lines { // a claim, an order and an answer; a look-up
-		t.Errorf("%d statements were logged, with %d orders", lines, orders)
+	if lines < 4 || orders != lines { // A claim, an order, a response and a lookup.
+		t.Errorf("got %d logged statements and %d orders, want the same number, at least 4", lines, orders)
 	}
 }
 
-// begin begins a transaction as the library does: BEGIN waits for the first statement.
+// begin starts a transaction as the library does, with BEGIN deferred until the first statement.
 func begin(t *testing.T, pool *sql.DB) *sql.Tx {
 	t.Helper()
 	tx, err := pool.BeginTx(pipehint.WithClaim(t.Context()), &sql.TxOptions{Isolation: sql.LevelReadCommitted})
@@ -320,9 +328,9 @@ func begin(t *testing.T, pool *sql.DB) *sql.Tx {
 	return tx
 }
 
-// What waits goes before whatever comes first, and as long as it cannot be sent nothing runs: it would be a transaction
-// of its own. A savepoint that still waits when its transaction ends is not the next one's.
-func TestNothingRunsBeforeWhatWaits(t *testing.T) {
+// Pending statements are sent before any other. While they cannot be sent, nothing else runs, because it would be a
+// separate transaction. A savepoint that is still pending when its transaction ends does not carry over to the next.
+func TestPendingStatementsRunFirst(t *testing.T) {
 	t.Parallel()
 	db, pool := open(t, nil)
 	pool.SetMaxOpenConns(1)
@@ -343,7 +351,7 @@ func TestNothingRunsBeforeWhatWaits(t *testing.T) {
 		},
 		"after what cannot be prepared": func(tx *sql.Tx) error {
 			if tx.QueryRow("SELECT nothing").Scan(nil) == nil {
-				t.Error("there is a column without a table")
+				t.Error("got no error for an unknown column, want one")
 			}
 			return execute(tx)
 		},
@@ -352,31 +360,33 @@ func TestNothingRunsBeforeWhatWaits(t *testing.T) {
 		tx := begin(t, pool)
 		must(t, first(tx))
 		must(t, tx.Rollback())
-		if requireOrders(t, db, "evt", 0); t.Failed() {
+		requireOrders(t, db, "evt", 0)
+		if t.Failed() {
 			t.Fatal(name)
 		}
 	}
 	tx := begin(t, pool)
 	must(t, errors.Join(execute(tx), savepoint(tx), tx.Commit()))
 	requireOrders(t, db, "evt", 1)
-	// While rows are read it is refused at once: the write behind it would find the connection busy.
+	// While rows are being read, a savepoint fails immediately, because the write after it would find the connection
+	// busy.
 	tx = begin(t, pool)
 	must(t, execute(tx))
 	rows, err := tx.Query("SELECT generate_series(1, 10000)")
 	must(t, err)
 	defer rows.Close()
 	if savepoint(tx) == nil {
-		t.Error("a savepoint waits for a busy connection")
+		t.Error("got no error for a savepoint on a busy connection, want one")
 	}
 }
 
-// What a statement returns that has travelled with a savepoint is what pgx gives database/sql.
-func TestRowsAreThoseOfPgx(t *testing.T) {
+// A statement that is batched with a savepoint returns the same values as with pgx's database/sql driver.
+func TestBatchedRowsMatchPgx(t *testing.T) {
 	t.Parallel()
 	inEachMode(t, func(t *testing.T, _ *gorm.DB, pool *sql.DB) {
 		pool.SetMaxOpenConns(2)
 		got := begin(t, pool)
-		want, err := pool.BeginTx(t.Context(), nil) // not the library's: nothing waits
+		want, err := pool.BeginTx(t.Context(), nil) // Without a hint, nothing is deferred.
 		must(t, err)
 		defer func() { _ = want.Rollback() }()
 		for _, value := range []string{
@@ -387,19 +397,21 @@ func TestRowsAreThoseOfPgx(t *testing.T) {
 			"'-infinity'::timestamptz", "'12:00'::time", "'1 month 2 days 3 hours'::interval", "'{1,NULL}'::int8[]", "'{a,\"b c\"}'::text[]",
 			"'10.0.0.1'::inet", "'[1,5)'::int4range", "ROW(1, 'a')", "NULL::text", "NULL::int8", "NULL::uuid", "NULL::timestamptz", "NULL::bytea", "NULL",
 		} {
-			for range 3 { // it travels once it is known
+			for range 3 { // A statement is batched only after it has run once.
 				_, err := got.ExecContext(pipehint.WithSavepoint(t.Context()), "SAVEPOINT one")
 				must(t, err)
-				if got, want := returned(t, got, value), returned(t, want, value); got != want {
-					t.Errorf("%s is %s, want %s", value, got, want)
+				gotValue := describeReturning(t, got, value)
+				wantValue := describeReturning(t, want, value)
+				if gotValue != wantValue {
+					t.Errorf("%s: got %s, want %s", value, gotValue, wantValue)
 				}
 			}
 		}
 	})
 }
 
-// returned describes what an insert returns.
-func returned(t *testing.T, tx *sql.Tx, value string) string {
+// describeReturning returns the value, type and column metadata of an expression in a RETURNING clause.
+func describeReturning(t *testing.T, tx *sql.Tx, value string) string {
 	t.Helper()
 	rows, err := tx.QueryContext(t.Context(), "INSERT INTO orders (event_id) VALUES ($1) RETURNING "+value, "evt")
 	must(t, err)
@@ -414,16 +426,16 @@ func returned(t *testing.T, tx *sql.Tx, value string) string {
 	return fmt.Sprintf("%T %#v of %s for %v in %s", got, got, types[0].DatabaseTypeName(), types[0].ScanType(), types[0].Name())
 }
 
-// A write of a store that fails undoes itself and nothing else, whether the server has refused it or never got it. One
-// exception: what the server refuses to prepare has no savepoint, if the statement was known before. That delivery
-// fails as a whole, and the next does not.
-func TestWriteThatFailsBehindItsSavepoint(t *testing.T) {
+// A failed write through the application's own handle rolls back only itself, whether the server rejected it or never
+// received it. The exception is a statement that ran before and later fails to prepare: its savepoint does not exist
+// yet, so that delivery fails as a whole. The next delivery succeeds.
+func TestFailedWriteRollsBackToSavepoint(t *testing.T) {
 	t.Parallel()
 	inEachMode(t, func(t *testing.T, db *gorm.DB, _ *sql.DB) {
 		must(t, db.Exec(`ALTER TABLE orders ADD UNIQUE (event_id)`).Error)
 		must(t, db.Exec(`CREATE TABLE optional (event_id text)`).Error)
 		const insert = "INSERT INTO orders (event_id) VALUES (?)"
-		for _, event := range []string{"first", "second", "third", "without a table", "last"} { // a statement travels once it is known
+		for _, event := range []string{"first", "second", "third", "without a table", "last"} { // A statement is batched only after it has run once.
 			if event == "without a table" {
 				must(t, db.Exec(`DROP TABLE optional`).Error)
 			}
@@ -433,24 +445,25 @@ func TestWriteThatFailsBehindItsSavepoint(t *testing.T) {
 				cancel()
 				must(t, store.Exec("DELETE FROM orders WHERE id = 0; DELETE FROM orders WHERE id = 0").Error)
 				if first := store.Exec(insert, event); first.Error != nil || first.RowsAffected != 1 {
-					t.Errorf("%d rows, %v", first.RowsAffected, first.Error)
+					t.Errorf("got %d rows and error %v, want 1 row", first.RowsAffected, first.Error)
 				}
 				_ = store.Exec("INSERT INTO optional VALUES (?)", event).Error
 				for name, failure := range map[string]error{
-					"refused":     store.Create(&order{EventID: event}).Error,
-					"refused too": store.Exec(insert, event).Error,
-					"not encoded": store.Exec(insert, make(chan int)).Error,
-					"out of time": store.WithContext(ended).Exec(insert, "out of time").Error,
+					"rejected Create": store.Create(&order{EventID: event}).Error,
+					"rejected Exec":   store.Exec(insert, event).Error,
+					"not encoded":     store.Exec(insert, make(chan int)).Error,
+					"out of time":     store.WithContext(ended).Exec(insert, "out of time").Error,
 				} {
 					if failure == nil {
-						t.Errorf("%s: no error", name)
+						t.Errorf("%s: got no error, want one", name)
 					}
 				}
 				return store.Create(&order{EventID: event + ", too"}).Error
 			})
 			orders := int64(1)
 			if err != nil && event == "without a table" {
-				orders, err = 0, nil
+				orders = 0
+				err = nil
 			}
 			must(t, err)
 			requireOrders(t, db, event, orders)
@@ -459,40 +472,41 @@ func TestWriteThatFailsBehindItsSavepoint(t *testing.T) {
 	})
 }
 
-// connector is one whose driver is another than its connections', which perhaps are not pgx's own either.
-type connector struct {
+// fakeConnector reports the given driver instead of that of its connections. With wrapConns, the connections are not of
+// pgx's type either.
+type fakeConnector struct {
 	driver.Connector
 	driver    driver.Driver
-	disguised bool
+	wrapConns bool
 }
 
-func (c connector) Driver() driver.Driver { return c.driver }
+func (c fakeConnector) Driver() driver.Driver { return c.driver }
 
-func (c connector) Connect(ctx context.Context) (driver.Conn, error) {
+func (c fakeConnector) Connect(ctx context.Context) (driver.Conn, error) {
 	conn, err := c.Connector.Connect(ctx)
-	if err == nil && c.disguised {
+	if err == nil && c.wrapConns {
 		return struct{ *pgxConn }{conn.(*stdlib.Conn)}, nil
 	}
 	return conn, err
 }
 
-// A pool over a pgxpool pipelines too. Connections of another driver work as they did. So do those of a wrapper that
-// loses the marks of a context: the library then commits by itself, and believes nothing but that.
+// A pool over a pgxpool also pipelines. Connections of another driver work normally. So do those of a wrapper that
+// drops context hints: the library then relies only on the result of its own Commit call.
 func TestOtherPools(t *testing.T) {
 	t.Parallel()
 	shared, err := pgxpool.New(t.Context(), gormtest.DSN(t))
 	must(t, err)
 	t.Cleanup(shared.Close)
-	pgxs := stdlib.GetConnector(*shared.Config().ConnConfig)
+	pgxConnector := stdlib.GetConnector(*shared.Config().ConnConfig)
 	for name, pool := range map[string]*sql.DB{
 		"pgxpool":        OpenDB(stdlib.GetPoolConnector(shared)),
-		"another driver": OpenDB(connector{pgxs, struct{ driver.Driver }{pgxs.Driver()}, true}),
-		"lost marks":     sql.OpenDB(connector{pgxs, pipelining{pgxs}.Driver(), false}),
+		"another driver": OpenDB(fakeConnector{Connector: pgxConnector, driver: struct{ driver.Driver }{pgxConnector.Driver()}, wrapConns: true}),
+		"dropped hints":  sql.OpenDB(fakeConnector{Connector: pgxConnector, driver: pipeliningConnector{Connector: pgxConnector}.Driver()}),
 	} {
 		pool.SetMaxIdleConns(0)
-		db, _ := use(t, New(postgres.Config{Conn: pool}))
-		if uniform(pool) {
-			t.Errorf("%s: the connector may choose a schema by the caller's context, so that one tenant could share another's answer", name)
+		db, _ := openDialector(t, New(postgres.Config{Conn: pool}))
+		if isUniform(pool) {
+			t.Errorf("%s: got a uniform pool, want none: a connector can choose a schema per context, so tenants could share responses", name)
 		}
 		single, err := pool.Conn(t.Context())
 		must(t, err)
@@ -500,7 +514,7 @@ func TestOtherPools(t *testing.T) {
 			if _, pipelines := raw.(*conn); pipelines != (name == "pgxpool") {
 				t.Errorf("%s: the connection is a %T", name, raw)
 			}
-			return raw.(interface{ Conn() *pgx.Conn }).Conn().Ping(t.Context()) // as on pgx's own pools
+			return raw.(interface{ Conn() *pgx.Conn }).Conn().Ping(t.Context()) // This works as on a plain pgx pool.
 		}))
 		must(t, single.Close())
 		must(t, deliver(db, name))
@@ -509,33 +523,34 @@ func TestOtherPools(t *testing.T) {
 		must(t, db.Exec(`ALTER TABLE orders ADD CONSTRAINT once UNIQUE (event_id) DEFERRABLE INITIALLY DEFERRED`).Error)
 		must(t, db.Exec(`DELETE FROM idempotency_keys`).Error)
 		if deliver(db, name) == nil {
-			t.Errorf("%s: a commit that failed is reported as done", name)
+			t.Errorf("%s: got no error, want the commit to fail", name)
 		}
 		must(t, db.Exec(`ALTER TABLE orders DROP CONSTRAINT once`).Error)
 		must(t, pool.Close())
 	}
 }
 
-// uniform reports whether callers of the pool that wait for an event may share its answer.
-func uniform(pool *sql.DB) bool {
+// isUniform reports whether callers that wait for the same event on pool may share its response.
+func isUniform(pool *sql.DB) bool {
 	driver, pipelines := pool.Driver().(pipehint.Driver)
 	return pipelines && driver.Uniform()
 }
 
-// Who waits for an event has its answer without a statement, on a pool that the package has opened itself. With an
-// application's type around it, which may choose a schema by the context, each delivery asks the server.
-func TestWhoWaitsSharesTheAnswer(t *testing.T) {
+// On a pool that this package opened, a waiting duplicate receives the response without running a statement. If the
+// application wraps the pool, the wrapper could choose a schema per context, so each delivery queries the server.
+func TestWaitingDuplicateSharesResponse(t *testing.T) {
 	t.Parallel()
-	db, pool := use(t, Open(gormtest.DSN(t)))
-	if _, hooked := open(t, nil); !uniform(pool) || uniform(hooked) { // a registered configuration of pgx may have hooks
-		t.Error("want the pool of a DSN alone to be uniform")
+	db, pool := openDialector(t, Open(gormtest.DSN(t)))
+	_, hooked := open(t, nil) // A registered pgx configuration may have hooks.
+	if !isUniform(pool) || isUniform(hooked) {
+		t.Error("want only the pool opened from a plain DSN to be uniform")
 	}
 	for name, wrapped := range map[string]bool{"the package's pool": false, "another type around it": true} {
 		statements := 0
-		waiter := waiting{t.Context(), make(chan struct{}), new(sync.Once)}
-		duplicates := db.Session(&gorm.Session{Context: waiter, Logger: tracing{logger.Discard, func(context.Context, string, int64, error) { statements++ }}})
+		waiter := notifyingContext{Context: t.Context(), waits: make(chan struct{}), once: new(sync.Once)}
+		duplicates := db.Session(&gorm.Session{Context: waiter, Logger: traceLogger{Interface: logger.Discard, trace: func(context.Context, string, int64, error) { statements++ }}})
 		if wrapped {
-			duplicates.Statement.ConnPool = around{duplicates.Statement.ConnPool}
+			duplicates.Statement.ConnPool = wrappedPool{ConnPool: duplicates.Statement.ConnPool}
 		}
 		duplicate := make(chan error, 1)
 		_, err := idempotency.Do(db, "s", name, nil, func(*gorm.DB) error {
@@ -545,62 +560,65 @@ func TestWhoWaitsSharesTheAnswer(t *testing.T) {
 		})
 		must(t, err)
 		must(t, <-duplicate)
-		if asked := statements > 0; asked != wrapped {
-			t.Errorf("%s: the duplicate made %d statements", name, statements)
+		queried := statements > 0
+		if queried != wrapped {
+			t.Errorf("%s: got %d statements from the duplicate, want any: %t", name, statements, wrapped)
 		}
-		requireOrders(t, db, name, 0) // the duplicate's
+		requireOrders(t, db, name, 0) // Only the duplicate's handler would create an order.
 	}
 }
 
-// around is an application's type of pool.
-type around struct{ gorm.ConnPool }
+// wrappedPool is an application's own pool type.
+type wrappedPool struct{ gorm.ConnPool }
 
 // BeginTx implements gorm.TxBeginner.
-func (a around) BeginTx(ctx context.Context, options *sql.TxOptions) (*sql.Tx, error) {
+func (a wrappedPool) BeginTx(ctx context.Context, options *sql.TxOptions) (*sql.Tx, error) {
 	return a.ConnPool.(gorm.TxBeginner).BeginTx(ctx, options)
 }
 
-// waiting is a context that tells when somebody first waits for its end, which a delivery does in the queue.
-type waiting struct {
+// notifyingContext closes waits on the first call of Done, which a delivery makes when it enters the queue.
+type notifyingContext struct {
 	context.Context
 
 	waits chan struct{}
 	once  *sync.Once
 }
 
-func (w waiting) Done() <-chan struct{} {
+func (w notifyingContext) Done() <-chan struct{} {
 	w.once.Do(func() { close(w.waits) })
 	return w.Context.Done()
 }
 
-// A connection that is closed is gone from the pool that lent it, and that pool is closed with the other.
-func TestLentConnections(t *testing.T) {
+// Closing a borrowed connection removes it from the inner pool, and closing the outer pool closes the inner one.
+func TestBorrowedConnections(t *testing.T) {
 	t.Parallel()
 	inner, err := sql.Open("pgx", gormtest.DSN(t))
 	must(t, err)
-	pool := OpenDB(lender{inner, false})
-	if must(t, pool.Ping()); inner.Stats().InUse != 1 {
-		t.Errorf("%d connections are lent", inner.Stats().InUse)
+	pool := OpenDB(poolConnector{DB: inner})
+	must(t, pool.Ping())
+	if inner.Stats().InUse != 1 {
+		t.Errorf("got %d borrowed connections, want 1", inner.Stats().InUse)
 	}
 	pool.SetMaxIdleConns(-1)
-	for inner.Stats().OpenConnections > 0 { // until the test's timeout
+	for inner.Stats().OpenConnections > 0 { // The test's timeout limits this loop.
 		time.Sleep(time.Millisecond)
 	}
-	if _, used := use(t, New(postgres.Config{Conn: inner})); used != inner {
-		t.Error("a pool that is given is not used as it is")
+	if _, used := openDialector(t, New(postgres.Config{Conn: inner})); used != inner {
+		t.Error("got a different pool, want the one in Config.Conn")
 	}
-	if must(t, pool.Close()); inner.Ping() == nil {
-		t.Error("the pool that lends is open")
+	must(t, pool.Close())
+	if inner.Ping() == nil {
+		t.Error("the inner pool is open, want it closed")
 	}
 }
 
-// Deliveries that end with their context leave no goroutine behind. pgx before 5.9 left them. Others' would count, so
-// the test is not parallel.
-func TestCancelledDeliveriesLeaveNoGoroutines(t *testing.T) {
+// Cancelled deliveries must not leak goroutines, as they did with pgx before 5.9. The test is not parallel, because it
+// would count the goroutines of other tests.
+func TestCancelledDeliveriesLeakNoGoroutines(t *testing.T) {
 	db, _ := open(t, nil)
 	holder := db.Begin()
 	defer holder.Rollback()
-	must(t, holder.Exec("LOCK TABLE idempotency_keys").Error) // claims wait for it
+	must(t, holder.Exec("LOCK TABLE idempotency_keys").Error) // Claims block on this lock.
 	const deliveries = 30
 	for n := range deliveries {
 		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
@@ -610,13 +628,13 @@ func TestCancelledDeliveriesLeaveNoGoroutines(t *testing.T) {
 			t.Fatal("a delivery outlived its context")
 		}
 	}
-	watching := func() int {
+	countWatchers := func() int {
 		stacks := make([]byte, 1<<22)
 		return strings.Count(string(stacks[:runtime.Stack(stacks, true)]), "ctxwatch.(*ContextWatcher).Watch.func1(")
 	}
-	for deadline := time.Now().Add(10 * time.Second); watching() > deliveries/3; time.Sleep(10 * time.Millisecond) {
+	for deadline := time.Now().Add(10 * time.Second); countWatchers() > deliveries/3; time.Sleep(10 * time.Millisecond) {
 		if time.Now().After(deadline) {
-			t.Fatalf("after %d deliveries %d goroutines of pgx are left", deliveries, watching())
+			t.Fatalf("got %d pgx goroutines after %d deliveries, want at most %d", countWatchers(), deliveries, deliveries/3)
 		}
 	}
 }

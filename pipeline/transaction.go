@@ -13,11 +13,15 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
-// transaction is one of the library's own. It ends as pgx's do, which cannot be had without sending a BEGIN.
+// transaction is a transaction that the library began. It commits and rolls back like a pgx transaction, which cannot
+// be used here because creating one sends BEGIN immediately.
 type transaction struct {
-	ctx  context.Context // of BeginTx, which is the one that pgx too ends a transaction with
+	// ctx is the context of BeginTx. As in pgx, it also applies to COMMIT and ROLLBACK.
+	ctx  context.Context
 	conn *conn
-	last *statement // waits for Commit
+
+	// last is the statement to send together with COMMIT, if any.
+	last *statement
 }
 
 type statement struct {
@@ -27,15 +31,16 @@ type statement struct {
 
 // Commit implements driver.Tx.
 func (t *transaction) Commit() error {
-	defer t.leave()
-	ended, err := t.sendCommit()
-	switch {
-	case err == nil && ended.String() == "ROLLBACK":
-		return pgx.ErrTxCommitRollback
-	case err != nil:
-		_ = t.Rollback() // unless it has ended
+	defer t.detach()
+	tag, err := t.sendCommit()
+	if err != nil {
+		_ = t.Rollback() // This does nothing if the transaction has already ended.
+		return err
 	}
-	return err
+	if tag.String() == "ROLLBACK" {
+		return pgx.ErrTxCommitRollback
+	}
+	return nil
 }
 
 func (t *transaction) sendCommit() (pgconn.CommandTag, error) {
@@ -50,14 +55,16 @@ func (t *transaction) sendCommit() (pgconn.CommandTag, error) {
 	batch.Queue(t.last.query, t.last.args...)
 	batch.Queue("commit")
 	results := pgxConn.SendBatch(t.ctx, batch)
-	ended, err := readEnd(results)
-	return ended, t.conn.ended(results, err)
+	tag, err := readCommit(results)
+	return tag, t.conn.closeBatch(results, err)
 }
 
-// readEnd reads what became of the last statement and of COMMIT. If the server refuses the statement it skips whatever
-// came with it, and leaves the transaction to be rolled back. But not every answer is the server's: a pooler whose own
-// connection breaks says so by an error in the place of the first answer, and the server may have executed both.
-func readEnd(results pgx.BatchResults) (pgconn.CommandTag, error) {
+// readCommit reads the results of the last statement and of COMMIT.
+//
+// If the server rejects the statement, it skips the rest of the batch and the transaction can only be rolled back. But
+// an error does not always come from the server: a connection pooler that loses its server connection sends an error
+// instead of the first result, even though the server may have executed both statements.
+func readCommit(results pgx.BatchResults) (pgconn.CommandTag, error) {
 	_, err := results.Exec()
 	if err == nil {
 		return results.Exec()
@@ -69,10 +76,10 @@ func readEnd(results pgx.BatchResults) (pgconn.CommandTag, error) {
 	return pgconn.CommandTag{}, err
 }
 
-// Rollback implements driver.Tx. A connection that cannot be rolled back is closed, and the server rolls back.
+// Rollback implements driver.Tx. If ROLLBACK fails, it closes the connection, which makes the server roll back.
 func (t *transaction) Rollback() error {
-	defer t.leave()
-	if t.status() == idle {
+	defer t.detach()
+	if t.conn.isIdle() {
 		return nil
 	}
 	if _, err := t.conn.Conn().Exec(t.ctx, "rollback"); err != nil {
@@ -82,9 +89,8 @@ func (t *transaction) Rollback() error {
 	return nil
 }
 
-func (t *transaction) leave() { t.conn.waiting, t.conn.open = nil, nil }
-
-// idle is the status of a connection that is in no transaction.
-const idle = 'I'
-
-func (t *transaction) status() byte { return t.conn.Conn().PgConn().TxStatus() }
+// detach clears the connection's transaction state.
+func (t *transaction) detach() {
+	t.conn.pending = nil
+	t.conn.tx = nil
+}

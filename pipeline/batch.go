@@ -1,0 +1,89 @@
+package pipeline
+
+import (
+	"context"
+	"database/sql/driver"
+	"strings"
+
+	"github.com/jackc/pgx/v5"
+)
+
+// isBatchable reports whether a statement can be queued in a batch: it must be a single command, without pgx's
+// per-query options.
+func isBatchable(query string, args []driver.NamedValue) bool {
+	if len(args) > 0 {
+		switch args[0].Value.(type) {
+		case pgx.QueryExecMode, pgx.QueryResultFormats, pgx.QueryResultFormatsByOID:
+			return false
+		}
+	}
+	return !strings.Contains(query, ";")
+}
+
+// newBatch returns a batch of the pending statements followed by query.
+func (c *conn) newBatch(query string, args []driver.NamedValue) *pgx.Batch {
+	batch := &pgx.Batch{}
+	for _, pending := range c.pending {
+		batch.Queue(pending)
+	}
+	batch.Queue(query, values(args)...)
+	return batch
+}
+
+// queryBatch is sendBatch for callers that return driver.Rows, which must be a nil interface after an error.
+func (c *conn) queryBatch(ctx context.Context, batch *pgx.Batch, query string) (driver.Rows, error) {
+	rows, err := c.sendBatch(ctx, batch, query)
+	if err != nil {
+		return nil, err
+	}
+	return rows, nil
+}
+
+// sendBatch sends a batch from newBatch in one round trip, and returns the rows of its query.
+func (c *conn) sendBatch(ctx context.Context, batch *pgx.Batch, query string) (*bufferedRows, error) {
+	if c.Conn().IsClosed() {
+		return nil, driver.ErrBadConn
+	}
+	results := c.Conn().SendBatch(ctx, batch)
+	rows, readErr := c.readBatch(results)
+	if err := c.closeBatch(results, readErr); err != nil {
+		delete(c.executed, query)
+		return nil, err
+	}
+	return rows, nil
+}
+
+// readBatch reads the results of the pending statements, and then the rows of the query. A statement that was not
+// executed remains pending, because nothing may run without it.
+func (c *conn) readBatch(results pgx.BatchResults) (*bufferedRows, error) {
+	for len(c.pending) > 0 {
+		if _, err := results.Exec(); err != nil {
+			return nil, err
+		}
+		c.pending = c.pending[1:]
+	}
+	return readRows(c.Conn().TypeMap(), results)
+}
+
+// closeBatch makes the connection usable again after a batch. It returns the error to report, for which readErr takes
+// precedence over an error from closing.
+func (c *conn) closeBatch(results pgx.BatchResults, readErr error) error {
+	// In pgx 5.7, after rows that ended with an error, the first Close returns that error and leaves the connection busy.
+	_ = results.Close()
+	closeErr := results.Close()
+	if readErr != nil {
+		return c.handleError(readErr)
+	}
+	if closeErr != nil {
+		return c.handleError(closeErr)
+	}
+	return nil
+}
+
+func values(args []driver.NamedValue) []any {
+	values := make([]any, len(args))
+	for i, arg := range args {
+		values[i] = arg.Value
+	}
+	return values
+}
