@@ -8,22 +8,23 @@ import (
 	"strings"
 )
 
-// Canonical returns the JSON value in body in the one form that all texts of the same value share, for a digest:
+// Canonical returns the canonical form of the JSON value in body, for use in a digest. All encodings of a value have
+// the same canonical form:
 //
-//   - members in the order of their decoded names' bytes, no white space,
-//   - strings with the escapes that they need: \", \\, and \u0000 to \u001f,
-//   - numbers as written: 1, 1.0 and 1e0 differ, as do 9007199254740993 and 9007199254740992.
+//   - Members are sorted by the bytes of their decoded names, and there is no white space.
+//   - Strings use only the required escapes: \", \\, and \u0000 to \u001f.
+//   - Numbers are kept as written: 1, 1.0 and 1e0 differ, as do 9007199254740993 and 9007199254740992.
 //
-// Databases hold digests of this form, so it must stay as it is, to the byte.
+// Stored digests depend on this form, so not a byte of it may change.
 //
-// The values at the pointers in ignore are left out, members with their names. The elements of an array are numbered as
-// they stand in body.
+// The values at the pointers in ignore are omitted, along with their member names. Array indexes refer to positions in
+// body.
 //
-// Canonical refuses what parsers disagree on, in ignored places too: repeated names, invalid UTF-8, lone surrogates. It
-// also refuses what is not one JSON value, or is nested more than 512 deep. What it refuses it never returns, so a
-// digest may fall back on the raw bytes without a new collision.
+// Canonical rejects input that parsers disagree on, even inside ignored values: duplicate names, invalid UTF-8 and lone
+// surrogates. It also rejects input that is not exactly one JSON value, or is nested more than 512 levels deep. Its
+// output is never something that it would reject, so a digest can fall back to the raw bytes without adding collisions.
 func Canonical(body []byte, ignore []Pointer) ([]byte, error) {
-	tokens, err := tokensOf(body)
+	tokens, err := tokenize(body)
 	if err != nil {
 		return nil, err
 	}
@@ -34,57 +35,62 @@ func Canonical(body []byte, ignore []Pointer) ([]byte, error) {
 	return w.text, nil
 }
 
-// writer writes each token once, however deep it stands: joining the texts of parts would copy them at each level.
+// writer appends each token to a single buffer. Concatenating nested results instead would copy them at every level.
 type writer struct {
-	tokens  []token
-	text    []byte
-	members []member // of the objects that are being written, the innermost last
+	tokens []token
+	text   []byte
+
+	// members is a stack of the members of the objects being written, with the innermost object last.
+	members []member
 }
 
 type member struct {
 	name  string
-	value int // its token
+	value int // This is the index of the value's token.
 }
 
-func (w *writer) value(at int, ignore []Pointer) error {
-	switch text := w.tokens[at].text; {
+func (w *writer) value(index int, ignore []Pointer) error {
+	text := w.tokens[index].text
+	switch {
 	case text == "[":
-		return w.array(at, ignore)
+		return w.array(index, ignore)
 	case text == "{":
-		return w.object(at, ignore)
+		return w.object(index, ignore)
 	case strings.Contains(text, `\`):
-		said, err := unquote(text)
-		w.quote(said)
+		decoded, err := unquote(text)
+		w.quote(decoded)
 		return err
-	default: // what has one spelling, or keeps its own
+	default: // The token is already canonical, or is a number.
 		w.text = append(w.text, text...)
 		return nil
 	}
 }
 
-func (w *writer) array(at int, ignore []Pointer) error {
+func (w *writer) array(index int, ignore []Pointer) error {
 	w.text = append(w.text, '[')
-	for i, element := 0, at+1; element < w.tokens[at].next; i, element = i+1, w.tokens[element].next {
+	position := 0
+	for element := index + 1; element < w.tokens[index].next; element = w.tokens[element].next {
 		var name string
-		if len(ignore) > 0 { // or else a long array costs a string for each element
-			name = strconv.Itoa(i)
+		if len(ignore) > 0 { // Otherwise, avoid allocating a string for each element.
+			name = strconv.Itoa(position)
 		}
-		if err := w.part(len(w.text), name, element, ignore); err != nil {
+		if err := w.entry(len(w.text), name, element, ignore); err != nil {
 			return err
 		}
+		position++
 	}
 	w.end(']')
 	return nil
 }
 
-func (w *writer) object(at int, ignore []Pointer) error {
+func (w *writer) object(index int, ignore []Pointer) error {
 	outer := len(w.members)
-	for name := at + 1; name < w.tokens[at].next; name = w.tokens[name+1].next {
-		said, err := unquote(w.tokens[name].text)
+	for name := index + 1; name < w.tokens[index].next; name = w.tokens[name+1].next {
+		decoded, err := unquote(w.tokens[name].text)
 		if err != nil {
 			return err
 		}
-		w.members = append(w.members, member{said, name + 1})
+		w.members = append(w.members, member{name: decoded, value: name + 1})
 	}
 	members := w.members[outer:]
 	slices.SortFunc(members, func(a, b member) int { return strings.Compare(a.name, b.name) })
@@ -96,7 +102,7 @@ func (w *writer) object(at int, ignore []Pointer) error {
 		start := len(w.text)
 		w.quote(member.name)
 		w.text = append(w.text, ':')
-		if err := w.part(start, member.name, member.value, ignore); err != nil {
+		if err := w.entry(start, member.name, member.value, ignore); err != nil {
 			return err
 		}
 	}
@@ -105,11 +111,11 @@ func (w *writer) object(at int, ignore []Pointer) error {
 	return nil
 }
 
-// part ends a member or element that begins at start. An ignored one is written too, since it may be refused, and
-// taken back.
-func (w *writer) part(start int, name string, value int, ignore []Pointer) error {
-	below, ignored := enter(ignore, name)
-	err := w.value(value, below)
+// entry writes the value of a member or element whose output begins at offset start. An ignored entry is written too,
+// so that it is validated, and is then truncated.
+func (w *writer) entry(start int, name string, value int, ignore []Pointer) error {
+	nested, ignored := descend(ignore, name)
+	err := w.value(value, nested)
 	w.text = append(w.text, ',')
 	if ignored {
 		w.text = w.text[:start]
@@ -121,11 +127,11 @@ func (w *writer) end(bracket byte) {
 	w.text = append(bytes.TrimSuffix(w.text, []byte(",")), bracket)
 }
 
-// quote writes a string with the escapes that JSON demands.
-func (w *writer) quote(said string) {
+// quote writes a string literal with only the escapes that JSON requires.
+func (w *writer) quote(decoded string) {
 	const hex = "0123456789abcdef"
 	w.text = append(w.text, '"')
-	for _, char := range []byte(said) {
+	for _, char := range []byte(decoded) {
 		switch {
 		case char < ' ':
 			w.text = append(w.text, '\\', 'u', '0', '0', hex[char>>4], hex[char&15])

@@ -31,14 +31,14 @@ func canonical(t *testing.T, body string, ignore ...string) (string, error) {
 	return string(text), err
 }
 
-// The sums of these forms are in databases. A form that changes makes mismatches of duplicates.
-func TestCanonicalFormsStayAsTheyAre(t *testing.T) {
+// Digests of these forms are stored in databases. If a form changed, duplicates would be reported as mismatches.
+func TestCanonicalFormIsStable(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct{ ignore, body, want string }{
 		{"", " { \"a\" :\t[ 1 , true,false, null ]\r\n} \n", `{"a":[1,true,false,null]}`},
 		{"", `{"b":1,"\u0061":2,"aa":3,"":4,"A":{"d":1,"c":2}}`, `{"":4,"A":{"c":2,"d":1},"a":2,"aa":3,"b":1}`},
-		{"", "{\"😀\":1,\"\uFB01\":2}", "{\"\uFB01\":2,\"😀\":1}"},                             // by bytes, not by UTF-16
-		{"", `{"#":1,"\\":2,"]":3,"\"":4,"\n":5}`, `{"\u000a":5,"\"":4,"#":1,"\\":2,"]":3}`}, // by what they say, not as written
+		{"", "{\"😀\":1,\"\uFB01\":2}", "{\"\uFB01\":2,\"😀\":1}"},                             // Sorted by bytes, not by UTF-16.
+		{"", `{"#":1,"\\":2,"]":3,"\"":4,"\n":5}`, `{"\u000a":5,"\"":4,"#":1,"\\":2,"]":3}`}, // Sorted by decoded name.
 		{"", `[3,1,{},[],"",[[]],{"a":{"a":1}}]`, `[3,1,{},[],"",[[]],{"a":{"a":1}}]`},
 		{"", `[1,1.0,1e0,1E+0,-0,9007199254740993,1e999999999999]`, `[1,1.0,1e0,1E+0,-0,9007199254740993,1e999999999999]`},
 		{"", `"\u0041\/\u00e4\u20AC\uD83D\uDE00\u2028<>&\ufffd\u007f"`, "\"A/ä€😀\u2028<>&\uFFFD\u007f\""},
@@ -59,8 +59,8 @@ func TestCanonicalFormsStayAsTheyAre(t *testing.T) {
 	}
 }
 
-// However a value is written, its form is the same.
-func TestEverySpellingHasOneForm(t *testing.T) {
+// Every encoding of a value has the same canonical form.
+func TestEquivalentEncodingsHaveOneForm(t *testing.T) {
 	t.Parallel()
 	const want = `{"":[{"a":"\u000a\"\\/é😀","b":{"x":[],"y":{"":{}}}},true],"\"":12,"#":[[null],-3],"ﬁ":"","😀":"]},:[{"}`
 	var value any
@@ -69,27 +69,27 @@ func TestEverySpellingHasOneForm(t *testing.T) {
 	}
 	random := rand.New(rand.NewPCG(1, 2))
 	for range 1000 {
-		body := spell(random, value)
+		body := encodeRandomly(random, value)
 		if got, err := canonical(t, body); err != nil || got != want {
 			t.Fatalf("%s\n got %s, %v\nwant %s", body, got, err, want)
 		}
 	}
 }
 
-// spell writes a value with its members, white space and escapes as chance has it.
-func spell(random *rand.Rand, value any) string {
+// encodeRandomly encodes a value with random member order, white space and escapes.
+func encodeRandomly(random *rand.Rand, value any) string {
 	space := " \t\r\n"[random.IntN(5):]
 	var parts []string
 	switch value := value.(type) {
 	case map[string]any:
 		for _, name := range slices.Sorted(maps.Keys(value)) {
-			parts = append(parts, spell(random, name)+":"+spell(random, value[name]))
+			parts = append(parts, encodeRandomly(random, name)+":"+encodeRandomly(random, value[name]))
 		}
 		random.Shuffle(len(parts), func(i, j int) { parts[i], parts[j] = parts[j], parts[i] })
 		return space + "{" + strings.Join(parts, ",") + "}" + space
 	case []any:
 		for _, element := range value {
-			parts = append(parts, spell(random, element))
+			parts = append(parts, encodeRandomly(random, element))
 		}
 		return space + "[" + strings.Join(parts, ",") + "]" + space
 	case string:
@@ -104,8 +104,9 @@ func spell(random *rand.Rand, value any) string {
 	return space + string(text) + space
 }
 
-// Without a canonical form the raw bytes are digested. So texts that are not equal must not become equal here.
-func TestWhatHasNoCanonicalForm(t *testing.T) {
+// Input without a canonical form is digested as raw bytes. Accepting it here could give different inputs the same
+// digest.
+func TestCanonicalRejectsAmbiguousInput(t *testing.T) {
 	t.Parallel()
 	for problem, bodies := range map[string][]string{
 		"not one JSON value": {``, ` `, `nul`, `01`, `[1,]`, `[1 2]`, `{"a" 1}`, `{a:1}`, `"a`, "\"\n\"", "\ufeff1", `1 2`, `{}{}`, `[]]`, "1\x00"},
@@ -118,10 +119,10 @@ func TestWhatHasNoCanonicalForm(t *testing.T) {
 	} {
 		for _, body := range bodies {
 			if got, err := canonical(t, body); err == nil {
-				t.Errorf("%s: %.80q becomes %.80q", problem, body, got)
+				t.Errorf("%s: %.80q: got %.80q, want an error", problem, body, got)
 			}
 			if got, err := canonical(t, `{"ignored":`+body+`}`, "/ignored"); err == nil {
-				t.Errorf("%s: an ignored %.80q is taken, and gives %.80q", problem, body, got)
+				t.Errorf("%s: ignored value %.80q: got %.80q, want an error", problem, body, got)
 			}
 		}
 	}
@@ -131,12 +132,12 @@ func TestParsePointer(t *testing.T) {
 	t.Parallel()
 	for _, text := range []string{"", "a", "a/b", "#/a", "$.a", " /a", "/~", "/a~", "/~2", "/~~", "/~a/b", "/a/~"} {
 		if pointer, err := canonjson.ParsePointer(text); err == nil {
-			t.Errorf("%q is taken for the pointer %q", text, pointer)
+			t.Errorf("ParsePointer(%q) = %q, want an error", text, pointer)
 		}
 	}
 }
 
-// Canonical should take no longer than json.Unmarshal, however long and deep the payload is.
+// Canonical should be no slower than json.Unmarshal, at any payload size and depth.
 func BenchmarkCanonical(b *testing.B) {
 	const event = `{"id": "evt_1", "created": 1718900000, "livemode": false, "pending_webhooks": 2, "api_version": "2024-06-20",
 		"data": {"object": {"id": "pi_1", "amount": 2000, "customer": null, "description": "5 \"caf\u00e9s\"\n"}}}`

@@ -1,5 +1,8 @@
-// Package canonjson reads JSON, and refuses what encoding/json changes silently: invalid UTF-8 and lone surrogates,
-// which become U+FFFD, and repeated names, of which only the last one remains.
+// Package canonjson converts JSON to a canonical form for digests, and to ASCII for storage. It imports only the
+// standard library.
+//
+// [Canonical] rejects input that encoding/json would silently change: invalid UTF-8 and lone surrogates, which become
+// U+FFFD, and duplicate names, of which only the last is kept.
 package canonjson
 
 import (
@@ -11,27 +14,30 @@ import (
 	"unicode/utf8"
 )
 
-// maxDepth is how many arrays and objects may stand inside one another. Real payloads need a few dozen levels.
-// Databases hold digests by this bound, so it must stay as it is.
+// maxDepth is the maximum nesting depth of arrays and objects. Real payloads need a few dozen levels. Stored digests
+// depend on this limit, so it must not change.
 const maxDepth = 512
 
-// token is a name or a value.
+// token is a member name or a value.
 type token struct {
-	text string // as written; of an array or object the bracket that opens it
-	next int    // the token after it and all that it holds
+	// text is the source text. For an array or object, it is the opening bracket.
+	text string
+
+	// next is the index of the first token after this one and its contents.
+	next int
 }
 
-// tokensOf lists the tokens of a text that is one JSON value, in their order. No error of this package contains the
-// text, because a payload does not belong in a log.
-func tokensOf(body []byte) ([]token, error) {
+// tokenize returns the tokens of a single JSON value, in order. Errors from this package never include the input,
+// because payloads must not appear in logs.
+func tokenize(body []byte) ([]token, error) {
 	if !utf8.Valid(body) || !json.Valid(body) {
 		return nil, errors.New("jsontext: not one JSON value in UTF-8")
 	}
-	text := string(body) // whose grammar is known to hold from here on
+	text := string(body) // The code below relies on the syntax being valid.
 
-	// Mostly there are a name and a value for each comma.
+	// A typical document has one name and one value per comma.
 	tokens := make([]token, 0, 2*strings.Count(text, ",")+8)
-	var open []int // the arrays and objects around
+	var open []int // These are the indexes of the enclosing arrays and objects.
 	var end int
 	for start := 0; start < len(text); start = end {
 		end = start + 1
@@ -54,54 +60,57 @@ func tokensOf(body []byte) ([]token, error) {
 				}
 			}
 			end++
-		default: // a number, true, false or null
+		default: // A number, true, false or null.
 			for end < len(text) && text[end] > ' ' && text[end] != ',' && text[end] != ']' && text[end] != '}' {
 				end++
 			}
 		}
-		tokens = append(tokens, token{text[start:end], len(tokens) + 1})
+		tokens = append(tokens, token{text: text[start:end], next: len(tokens) + 1})
 	}
 	return tokens, nil
 }
 
-// unquote returns what a string says.
+// unquote decodes a JSON string literal.
 func unquote(quoted string) (string, error) {
 	text := quoted[1 : len(quoted)-1]
 	if !strings.Contains(text, `\`) {
 		return text, nil
 	}
-	var said strings.Builder
-	said.Grow(len(text))
+	var decoded strings.Builder
+	decoded.Grow(len(text))
 	for {
-		plain, _, escaped := strings.Cut(text, `\`)
-		said.WriteString(plain)
+		literal, _, escaped := strings.Cut(text, `\`)
+		decoded.WriteString(literal)
 		if !escaped {
-			return said.String(), nil
+			return decoded.String(), nil
 		}
-		text = text[len(plain):]
-		char, size := rune(text[1]), 2 // ", \ and / stand for themselves
+		text = text[len(literal):]
+		char := rune(text[1])
+		size := 2 // The escapes \", \\ and \/ stand for their second character.
 		switch char {
 		case 'b', 'f', 'n', 'r', 't':
 			char = rune("\b\f\n\r\t"[strings.IndexRune("bfnrt", char)])
 		case 'u':
-			char, size = unit(text), 6
+			char = codeUnit(text)
+			size = 6
 			if utf16.IsSurrogate(char) {
-				char, size = utf16.DecodeRune(char, unit(text[6:])), 12
+				char = utf16.DecodeRune(char, codeUnit(text[6:]))
+				size = 12
 				if char == utf8.RuneError {
 					return "", errors.New("jsontext: half of a surrogate pair")
 				}
 			}
 		}
-		said.WriteRune(char)
+		decoded.WriteRune(char)
 		text = text[size:]
 	}
 }
 
-// unit is the UTF-16 code unit that a text begins with, or 0.
-func unit(text string) rune {
+// codeUnit returns the UTF-16 code unit of the \u escape at the start of text, or 0 if there is none.
+func codeUnit(text string) rune {
 	if !strings.HasPrefix(text, `\u`) {
 		return 0
 	}
-	value, _ := strconv.ParseUint(text[2:6], 16, 16) // json.Valid has seen four digits
+	value, _ := strconv.ParseUint(text[2:6], 16, 16) // json.Valid has checked the four digits.
 	return rune(value)
 }

@@ -6,40 +6,40 @@ import (
 	"strings"
 )
 
-// Pointer names a place below the root of a JSON document (RFC 6901), such as "/data/attempt". The empty one names
-// none.
+// Pointer is a JSON Pointer (RFC 6901) to a value below the root of a document, such as "/data/attempt". The empty
+// Pointer matches nothing.
 type Pointer string
 
-// RFC 6901 has one spelling for each place: / in a name is ~1, and ~ is ~0.
+// RFC 6901 has exactly one encoding for each location: in a name, / is written as ~1 and ~ as ~0.
 var (
-	pointerForm   = regexp.MustCompile(`^(/([^/~]|~[01])*)+$`)
-	pointerEscape = strings.NewReplacer("~", "~0", "/", "~1")
+	pointerSyntax  = regexp.MustCompile(`^(/([^/~]|~[01])*)+$`)
+	pointerEscaper = strings.NewReplacer("~", "~0", "/", "~1")
 )
 
-// ParsePointer checks a pointer. The whole document, "", is refused: nothing would remain.
+// ParsePointer validates a pointer. It rejects "", the whole document, because ignoring that would leave nothing.
 func ParsePointer(text string) (Pointer, error) {
-	if !pointerForm.MatchString(text) {
+	if !pointerSyntax.MatchString(text) {
 		return "", fmt.Errorf("%q is not a JSON Pointer to a place in a document: want /name/name, with ~0 for ~ and ~1 for / in a name", text)
 	}
 	return Pointer(text), nil
 }
 
-// enter returns the pointers as they are seen from the member or element of this name, and whether one of them names
-// it.
-func enter(pointers []Pointer, name string) (below []Pointer, named bool) {
+// descend returns the pointers that lead into the named member or element, relative to it. It also reports whether a
+// pointer refers to that member or element itself.
+func descend(pointers []Pointer, name string) (nested []Pointer, matched bool) {
 	if len(pointers) == 0 {
 		return nil, false
 	}
-	prefix := "/" + pointerEscape.Replace(name)
+	prefix := "/" + pointerEscaper.Replace(name)
 	for _, pointer := range pointers {
 		rest, found := strings.CutPrefix(string(pointer), prefix)
 		switch {
 		case !found:
 		case rest == "":
-			named = true
+			matched = true
 		case rest[0] == '/':
-			below = append(below, Pointer(rest))
+			nested = append(nested, Pointer(rest))
 		}
 	}
-	return below, named
+	return nested, matched
 }
