@@ -6,14 +6,14 @@ import (
 	"time"
 )
 
-// A password that should have been escaped is taken for other parts of a URL. None of it may get into a message.
-func TestParseRefusesWhatItWouldMisread(t *testing.T) {
+// The parser can mistake an unescaped password for other parts of the DSN. No part of it may appear in an error.
+func TestParseRejectsUnescapedPasswords(t *testing.T) {
 	t.Parallel()
 	for _, text := range []string{
 		"nonsense",
 		"postgres://someone:se%cret@localhost/db",
 		"postgres://someone:secret/word@localhost/db",
-		"postgres://someone:12/34secret@localhost/db", // the host is someone, and the port 12
+		"postgres://someone:12/34secret@localhost/db", // This parses as host "someone" and port 12.
 		"postgres://someone:12#34secret@localhost/db",
 		"postgres://someone:12?34secret@localhost/db",
 		"postgres://someone:secret@localhost:port/db",
@@ -23,7 +23,7 @@ func TestParseRefusesWhatItWouldMisread(t *testing.T) {
 	} {
 		config, err := Parse(text)
 		if err == nil {
-			t.Errorf("%s: is taken, with the host %q and the database %q", text, config.Host, config.Database)
+			t.Errorf("%s: got host %q and database %q, want an error", text, config.Host, config.Database)
 			continue
 		}
 		for _, part := range []string{"12", "34", "se%cret", "secret", "sec ret", "someone"} {
@@ -34,7 +34,7 @@ func TestParseRefusesWhatItWouldMisread(t *testing.T) {
 	}
 }
 
-func TestParseTakesBothForms(t *testing.T) {
+func TestParseAcceptsBothFormats(t *testing.T) {
 	t.Parallel()
 	for text, timeout := range map[string]time.Duration{
 		" postgres://u:p%40ss%2Fword@db.example.com:5433/orders%40home\n":                                        5 * time.Second,
@@ -48,8 +48,8 @@ func TestParseTakesBothForms(t *testing.T) {
 		}
 		if config.Host != "db.example.com" || config.Port != 5433 || config.User != "u" || config.Password != "p@ss/word" ||
 			config.Database != "orders@home" || config.ConnectTimeout != timeout {
-			t.Errorf("%s: read as %s:%d, user %s, database %s, timeout %v",
-				text, config.Host, config.Port, config.User, config.Database, config.ConnectTimeout)
+			t.Errorf("%s: got %s:%d, user %s, database %s, timeout %v; want db.example.com:5433, u, orders@home, %v",
+				text, config.Host, config.Port, config.User, config.Database, config.ConnectTimeout, timeout)
 		}
 	}
 }

@@ -5,15 +5,23 @@ import (
 	"syscall"
 )
 
-// memoryFolder returns a folder whose files are in memory, or "" if there is no room for a server's. Measured, copying
-// a database takes 15 ms there and 70 on a disk, though nothing is synced: it is the hundreds of small files.
-//
-// Who sets TMPDIR has said where temporary files go. A container's /dev/shm has 64 MB unless somebody wants more.
-func memoryFolder() string {
-	const folder, room = "/dev/shm", 2 << 30
-	var system syscall.Statfs_t
-	if os.Getenv("TMPDIR") != "" || syscall.Statfs(folder, &system) != nil || system.Bavail < room/uint64(system.Bsize) {
+// memoryDir returns a directory on an in-memory file system, or "" if there is none with enough space for a server.
+// Copying a database was measured at 15 ms there and 70 ms on disk, even without fsync, because it has hundreds of small
+// files.
+func memoryDir() string {
+	const (
+		dir          = "/dev/shm"
+		minFreeBytes = 2 << 30 // A container has only 64 MB by default.
+	)
+	if os.Getenv("TMPDIR") != "" {
+		return "" // The user has chosen where temporary files go.
+	}
+	var stat syscall.Statfs_t
+	if err := syscall.Statfs(dir, &stat); err != nil {
 		return ""
 	}
-	return folder
+	if stat.Bavail < minFreeBytes/uint64(stat.Bsize) {
+		return ""
+	}
+	return dir
 }

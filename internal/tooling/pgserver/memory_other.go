@@ -2,5 +2,5 @@
 
 package pgserver
 
-// memoryFolder knows of none.
-func memoryFolder() string { return "" }
+// memoryDir returns "", because no in-memory file system is known on this platform.
+func memoryDir() string { return "" }

@@ -23,56 +23,56 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-// childVariable is set for this test binary when a test starts it again, as a process that can be killed.
-const childVariable = "PGLOCAL_TEST_CHILD"
+// childEnv is set when a test runs this binary as a child process that it can kill.
+const childEnv = "PGLOCAL_TEST_CHILD"
 
 func TestMain(m *testing.M) {
-	if os.Getenv(childVariable) == "" {
+	if os.Getenv(childEnv) == "" {
 		os.Exit(m.Run())
 	}
 	server, err := Start(context.Background(), Options{})
 	if err != nil {
 		panic(err)
 	}
-	address := server.DSN("postgres")
-	server = nil // nobody refers to it, and it must stay nevertheless
+	dsn := server.DSN("postgres")
+	server = nil // The server must keep running without a reference to it.
 	for range 3 {
-		runtime.GC() // finalizers run after one, what they held goes with the next
+		runtime.GC() // One cycle runs finalizers, and the next frees what they referenced.
 		time.Sleep(10 * time.Millisecond)
 	}
-	fmt.Println(address)
-	if os.Getenv(childVariable) == "exit" {
+	fmt.Println(dsn)
+	if os.Getenv(childEnv) == "exit" {
 		os.Exit(0)
 	}
-	select {} // until a signal comes
+	select {} // Wait for a signal.
 }
 
 func TestServerEndsWithItsProcess(t *testing.T) {
 	t.Parallel()
-	for death, kill := range map[string]func(pid int) error{
+	for cause, kill := range map[string]func(pid int) error{
 		"exit":    func(int) error { return nil },
 		"SIGKILL": func(pid int) error { return syscall.Kill(pid, syscall.SIGKILL) },
 		"an interrupt of the whole group, as from a terminal": func(pid int) error { return syscall.Kill(-pid, syscall.SIGINT) },
 	} {
-		t.Run(death, func(t *testing.T) {
+		t.Run(cause, func(t *testing.T) {
 			t.Parallel()
 			child := exec.Command(os.Args[0])
-			child.Env = append(os.Environ(), childVariable+"="+death)
-			child.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // a group that can be signalled without us
+			child.Env = append(os.Environ(), childEnv+"="+cause)
+			child.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // Signals to the child's group must not reach the test.
 			output, err := child.StdoutPipe()
-			ok(t, err)
-			ok(t, child.Start())
+			must(t, err)
+			must(t, child.Start())
 			t.Cleanup(func() { _ = child.Process.Kill() })
-			address, err := bufio.NewReader(output).ReadString('\n')
-			ok(t, err)
-			address = strings.TrimSpace(address)
-			var files string
-			if death != "exit" {
-				files = ask(t, address, "data_directory")
+			dsn, err := bufio.NewReader(output).ReadString('\n')
+			must(t, err)
+			dsn = strings.TrimSpace(dsn)
+			var dataDir string
+			if cause != "exit" {
+				dataDir = showSetting(t, dsn, "data_directory")
 			}
-			ok(t, kill(child.Process.Pid))
-			_ = child.Wait() // an error in most cases
-			requireGone(t, address, files)
+			must(t, kill(child.Process.Pid))
+			_ = child.Wait() // This usually returns an error.
+			requireGone(t, dsn, dataDir)
 		})
 	}
 }
@@ -80,101 +80,102 @@ func TestServerEndsWithItsProcess(t *testing.T) {
 func TestStop(t *testing.T) {
 	t.Parallel()
 	server, err := Start(t.Context(), Options{Settings: map[string]string{"work_mem": "5MB"}})
-	ok(t, err)
-	address := server.DSN("postgres")
+	must(t, err)
+	dsn := server.DSN("postgres")
 	for name, want := range map[string]string{"work_mem": "5MB", "fsync": "off", "max_connections": "200"} {
-		if got := ask(t, address, name); got != want {
-			t.Errorf("%s is %s, want %s", name, got, want)
+		if got := showSetting(t, dsn, name); got != want {
+			t.Errorf("%s: got %s, want %s", name, got, want)
 		}
 	}
-	// Without a password any local user could be superuser, and run programs as the server's account.
-	other, err := url.Parse(address)
-	ok(t, err)
+	// Without a random password, any local user could become superuser and run programs as the server's account.
+	other, err := url.Parse(dsn)
+	must(t, err)
 	other.User = url.UserPassword("postgres", "postgres")
 	if conn, err := pgx.Connect(t.Context(), other.String()); err == nil {
 		_ = conn.Close(t.Context())
-		t.Error("anybody may connect")
+		t.Error("connected with a guessed password, want an error")
 	}
-	files := ask(t, address, "data_directory")
-	conn, err := pgx.Connect(t.Context(), address)
-	ok(t, err)
+	dataDir := showSetting(t, dsn, "data_directory")
+	conn, err := pgx.Connect(t.Context(), dsn)
+	must(t, err)
 	defer conn.Close(context.Background())
-	_, err = conn.Begin(t.Context()) // which does not keep the server
-	ok(t, err)
-	ok(t, errors.Join(server.Stop(), server.Stop()))
-	requireGone(t, address, files)
+	_, err = conn.Begin(t.Context()) // An open transaction must not keep the server running.
+	must(t, err)
+	must(t, errors.Join(server.Stop(), server.Stop()))
+	requireGone(t, dsn, dataDir)
 }
 
-func TestStartGivesUpWithItsContext(t *testing.T) {
+func TestStartHonorsContext(t *testing.T) {
 	silent := filepath.Join(t.TempDir(), "silent")
-	ok(t, os.WriteFile(silent, []byte("#!/bin/sh\nexec cat\n"), 0o700))
-	t.Setenv(embeddedVariable, silent)
+	must(t, os.WriteFile(silent, []byte("#!/bin/sh\nexec cat\n"), 0o700))
+	t.Setenv(supervisorEnv, silent)
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 	defer cancel()
 	if _, err := Start(ctx, Options{}); !errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("got %v", err)
+		t.Errorf("got %v, want context.DeadlineExceeded", err)
 	}
 }
 
-func TestWithoutProgramsTheyAreDownloaded(t *testing.T) {
-	asked := make(chan string, 1)
+func TestMissingBinariesAreDownloaded(t *testing.T) {
+	requests := make(chan string, 1)
 	mirror := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		asked <- r.URL.Path
+		requests <- r.URL.Path
 		http.NotFound(w, r)
 	}))
 	defer mirror.Close()
-	program, err := supervisor(t.Context(), func(string) {})
-	ok(t, err)
-	t.Setenv(embeddedVariable, program)
+	program, err := findSupervisor(t.Context(), func(string) {})
+	must(t, err)
+	t.Setenv(supervisorEnv, program)
 	t.Setenv("EP_MIRROR", mirror.URL)
 	t.Setenv("EP_CACHE_DIR", t.TempDir())
 	t.Setenv("PATH", "/bin")
-	defer func(original []string) { usualPrograms = original }(usualPrograms)
-	usualPrograms = nil
-	var told string
-	_, err = Start(t.Context(), Options{Tell: func(what string) { told = what }})
-	if !errors.Is(err, ErrNoPrograms) || !strings.Contains(err.Error(), "404") || !strings.Contains(told, "downloads") {
-		t.Errorf("got %v, and was told %q", err, told)
+	defer func(original []string) { binaryPatterns = original }(binaryPatterns)
+	binaryPatterns = nil
+	var progress string
+	_, err = Start(t.Context(), Options{Tell: func(what string) { progress = what }})
+	if !errors.Is(err, ErrNoPrograms) || !strings.Contains(err.Error(), "404") || !strings.Contains(progress, "downloads") {
+		t.Errorf("got %v and progress %q, want ErrNoPrograms with a 404 and a download notice", err, progress)
 	}
-	if path := <-asked; !strings.Contains(path, "postgresql-18") {
-		t.Errorf("asked for %s", path)
+	if path := <-requests; !strings.Contains(path, "postgresql-18") {
+		t.Errorf("got a request for %s, want postgresql-18", path)
 	}
-	t.Setenv("IDEMPOTENCY_POSTGRES_REPOSITORY", "off") // as earlier versions called EP_OFFLINE
-	if _, err = Start(t.Context(), Options{}); !errors.Is(err, ErrNoPrograms) || len(asked) > 0 {
-		t.Errorf("got %v, and asked %d times", err, len(asked))
+	t.Setenv("IDEMPOTENCY_POSTGRES_REPOSITORY", "off") // This is the legacy name of EP_OFFLINE.
+	_, err = Start(t.Context(), Options{})
+	if !errors.Is(err, ErrNoPrograms) || len(requests) > 0 {
+		t.Errorf("got %v and %d requests, want ErrNoPrograms and none", err, len(requests))
 	}
 }
 
-// requireGone waits until nothing listens at the address and the files are gone.
-func requireGone(t *testing.T, address, files string) {
+// requireGone waits until the server has stopped listening and its data directory has been removed.
+func requireGone(t *testing.T, dsn, dataDir string) {
 	t.Helper()
-	parsed, err := url.Parse(address)
-	ok(t, err)
+	parsed, err := url.Parse(dsn)
+	must(t, err)
 	for deadline := time.Now().Add(time.Minute); ; time.Sleep(10 * time.Millisecond) {
-		conn, refused := net.Dial("tcp", parsed.Host)
-		if refused == nil {
+		conn, dialErr := net.Dial("tcp", parsed.Host)
+		if dialErr == nil {
 			_ = conn.Close()
 		}
-		_, missing := os.Stat(files)
-		if refused != nil && missing != nil {
+		_, statErr := os.Stat(dataDir)
+		if dialErr != nil && statErr != nil {
 			return
 		}
 		if time.Now().After(deadline) {
-			t.Fatalf("the server listens: %t; its files are there: %t", refused == nil, missing == nil)
+			t.Fatalf("got listening = %t and files exist = %t, want neither", dialErr == nil, statErr == nil)
 		}
 	}
 }
 
-func ask(t *testing.T, address, setting string) (value string) {
+func showSetting(t *testing.T, dsn, setting string) (value string) {
 	t.Helper()
-	conn, err := pgx.Connect(t.Context(), address)
-	ok(t, err)
+	conn, err := pgx.Connect(t.Context(), dsn)
+	must(t, err)
 	defer conn.Close(context.Background())
-	ok(t, conn.QueryRow(t.Context(), "SELECT current_setting($1)", setting).Scan(&value))
+	must(t, conn.QueryRow(t.Context(), "SELECT current_setting($1)", setting).Scan(&value))
 	return value
 }
 
-func ok(t *testing.T, err error) {
+func must(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)

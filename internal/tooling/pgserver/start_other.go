@@ -4,5 +4,5 @@ package pgserver
 
 import "context"
 
-// Start returns [ErrUnsupported]: what takes care that no server is left behind needs process groups.
+// Start returns [ErrUnsupported]. Guaranteeing that no server outlives its parent requires process groups.
 func Start(context.Context, Options) (*Server, error) { return nil, ErrUnsupported }

@@ -22,92 +22,117 @@ import (
 	"syscall"
 )
 
-// embedded-postgres runs as a process of its own, which ends the server when its standard input does. As a library it
-// would leave the server's files behind a killed process, and goroutines, which users look for in their tests.
+// embedded-postgres runs as a separate supervisor process, which stops the server when its standard input is closed.
+// Used as a library, it would leave the server's files behind when the process is killed, and would start goroutines
+// that users' leak checks report.
 const (
 	embeddedModule  = "github.com/fergusstrange/embedded-postgres/v2"
 	embeddedVersion = "v2.0.1"
 
-	// embeddedVariable names the program, for machines without Go. embedded-postgres knows it too.
-	embeddedVariable = "EP_SUPERVISOR"
+	// supervisorEnv holds the path of the supervisor binary, for machines without Go. embedded-postgres reads it too.
+	supervisorEnv = "EP_SUPERVISOR"
 )
 
-const oldestMajor = 12
+const minMajorVersion = 12
 
-// usualPrograms are where packages put the server without adding it to PATH.
-var usualPrograms = []string{
+// binaryPatterns lists where packages install the server without adding it to PATH.
+var binaryPatterns = []string{
 	"/usr/lib/postgresql/*/bin/postgres",                          // Debian, Ubuntu
-	"/usr/pgsql-*/bin/postgres",                                   // Fedora and its kin, from the PostgreSQL project
+	"/usr/pgsql-*/bin/postgres",                                   // Fedora and derivatives, from the PostgreSQL project
 	"/opt/homebrew/opt/postgresql*/bin/postgres",                  // Homebrew on Apple silicon
 	"/usr/local/opt/postgresql*/bin/postgres",                     // Homebrew on Intel
 	"/Applications/Postgres.app/Contents/Versions/*/bin/postgres", // Postgres.app
 	"/usr/local/pgsql/bin/postgres",                               // built from source
 }
 
-// running keeps started servers reachable. The pipe of a server that nobody refers to any more would be closed by the
-// garbage collector, and the server stopped under its users.
+// running keeps the standard input of each started server reachable. Otherwise the garbage collector would close the
+// pipe of an unreferenced Server, and stop it while it is in use.
 var running sync.Map
 
-// Start starts a server and returns when it accepts connections, or when ctx ends. ctx has no say in how long the
-// server runs.
+// Start starts a server, and returns when it accepts connections or ctx is done. ctx does not limit the lifetime of the
+// server.
 func Start(ctx context.Context, options Options) (*Server, error) {
 	if options.Tell == nil {
 		options.Tell = func(string) {}
 	}
-	program, err := supervisor(ctx, options.Tell)
+	supervisor, err := findSupervisor(ctx, options.Tell)
 	if err != nil {
 		return nil, err
 	}
-	account, err := account()
+	account, err := serverAccount()
 	if err != nil {
 		return nil, err
 	}
-	folder := cmp.Or(options.Folder, os.TempDir())
-	if memory := memoryFolder(); memory != "" && options.Folder == "" && options.Settings["fsync"] != "on" {
-		folder = memory
+	workDir := options.workDir()
+	args := []string{"run", "--json", "--parent-stdin", "--port=0", "--start-timeout=5m", "--user=" + account, "--work-dir=" + workDir}
+	for name, value := range options.serverSettings() {
+		args = append(args, "--set="+name+"="+value)
 	}
-	arguments := []string{"run", "--json", "--parent-stdin", "--port=0", "--start-timeout=5m", "--user=" + account, "--work-dir=" + folder}
-	settings := map[string]string{
-		"max_connections": "200", "fsync": "off", "synchronous_commit": "off", "full_page_writes": "off",
-		// Shared memory in files of the server's folder, not in /dev/shm, where it would outlive a killed server.
-		"dynamic_shared_memory_type": "mmap",
-	}
-	maps.Copy(settings, options.Settings)
-	for name, value := range settings {
-		arguments = append(arguments, "--set="+name+"="+value)
-	}
-	programs, major := installed(ctx)
-	if major > 0 {
-		arguments = append(arguments, "--binaries="+programs, fmt.Sprintf("--postgres-version=%d.0.0", major))
+	installDir, major := findInstalled(ctx)
+	installed := major > 0
+	if installed {
+		args = append(args, "--binaries="+installDir, fmt.Sprintf("--postgres-version=%d.0.0", major))
 	} else {
 		options.Tell("PostgreSQL is not installed here: embedded-postgres downloads it, once")
 	}
-	command := exec.Command(program, arguments...)
-	command.Env = slices.Concat(earlierVariables(), os.Environ(), []string{"TZ=UTC"}, options.Environment)
+
+	command := exec.Command(supervisor, args...)
+	command.Env = slices.Concat(legacyEnv(), os.Environ(), []string{"TZ=UTC"}, options.Environment)
 	if options.Primary != nil {
-		files, err := os.MkdirTemp(folder, "standby-")
+		standbyDir, err := os.MkdirTemp(workDir, "standby-")
 		if err != nil {
 			return nil, err
 		}
-		primary := *options.Primary.address
-		password, _ := primary.User.Password()
-		primary.User = url.User(primary.User.Username())
-		command.Path = "/bin/sh"
-		command.Args = append([]string{"sh", "-c", standby, programs + "/bin/pg_basebackup", primary.String(), files, account}, command.Args...)
-		command.Env = append(command.Env, "EP_PASSWORD="+password)
+		wrapAsStandby(command, options.Primary, installDir, standbyDir, account)
 	}
 	server, err := launch(ctx, command)
-	if err != nil && major == 0 && ctx.Err() == nil {
+	if err != nil && !installed && ctx.Err() == nil {
 		return nil, fmt.Errorf("PostgreSQL is not installed here, and embedded-postgres has none: %w: %w", err, ErrNoPrograms)
 	}
 	return server, err
 }
 
-// earlierVariables are the variables of earlier versions under the names that embedded-postgres knows. A repository
-// cannot be passed on, because that was one of Maven.
-func earlierVariables() (variables []string) {
-	if folder := os.Getenv("IDEMPOTENCY_CACHE_DIR"); folder != "" {
-		variables = append(variables, "EP_CACHE_DIR="+folder)
+// workDir returns the directory under which the server's files are created.
+func (o Options) workDir() string {
+	if o.Folder != "" {
+		return o.Folder
+	}
+	if o.Settings["fsync"] == "on" {
+		return os.TempDir()
+	}
+	return cmp.Or(memoryDir(), os.TempDir())
+}
+
+// serverSettings returns the default settings, overridden by o.Settings.
+func (o Options) serverSettings() map[string]string {
+	settings := map[string]string{
+		"max_connections":    "200",
+		"fsync":              "off",
+		"synchronous_commit": "off",
+		"full_page_writes":   "off",
+		// Keep shared memory in the server's directory. In /dev/shm it would outlive a killed server.
+		"dynamic_shared_memory_type": "mmap",
+	}
+	maps.Copy(settings, o.Settings)
+	return settings
+}
+
+// wrapAsStandby changes command to run under standbyScript, on a copy of primary's files in standbyDir.
+func wrapAsStandby(command *exec.Cmd, primary *Server, installDir, standbyDir, account string) {
+	primaryURL := *primary.url
+	password, _ := primaryURL.User.Password()
+	primaryURL.User = url.User(primaryURL.User.Username())
+	shellArgs := []string{"sh", "-c", standbyScript, installDir + "/bin/pg_basebackup", primaryURL.String(), standbyDir, account}
+	command.Path = "/bin/sh"
+	command.Args = slices.Concat(shellArgs, command.Args)
+	command.Env = append(command.Env, "EP_PASSWORD="+password)
+}
+
+// legacyEnv translates the environment variables of earlier versions to those of embedded-postgres. A repository URL
+// cannot be translated, because it refers to a Maven repository.
+func legacyEnv() (variables []string) {
+	if dir := os.Getenv("IDEMPOTENCY_CACHE_DIR"); dir != "" {
+		variables = append(variables, "EP_CACHE_DIR="+dir)
 	}
 	if os.Getenv("IDEMPOTENCY_POSTGRES_REPOSITORY") == "off" {
 		variables = append(variables, "EP_OFFLINE=true")
@@ -115,15 +140,16 @@ func earlierVariables() (variables []string) {
 	return variables
 }
 
-// standby is a script that copies a primary's files, runs a server on them, and removes them.
-const standby = `primary=$1 files=$2 account=$3; shift 3
+// standbyScript copies a primary's files, runs a server on the copy, and then removes it.
+const standbyScript = `primary=$1 files=$2 account=$3; shift 3
 PGPASSWORD=$EP_PASSWORD "$0" --dbname="$primary" --pgdata="$files/data" --write-recovery-conf --checkpoint=fast --no-sync &&
 	chown -R "$account" "$files" && "$@" --data-dir="$files/data"
 status=$?; rm -r "$files"; exit $status`
 
-// supervisor returns embedded-postgres's program, and builds it with Go when the user's cache does not have it yet.
-func supervisor(ctx context.Context, tell func(string)) (string, error) {
-	if program := os.Getenv(embeddedVariable); program != "" {
+// findSupervisor returns the path of the embedded-postgres binary. It builds the binary with Go if it is not yet in the
+// user's cache directory.
+func findSupervisor(ctx context.Context, progress func(string)) (string, error) {
+	if program := os.Getenv(supervisorEnv); program != "" {
 		return program, nil
 	}
 	cache, err := os.UserCacheDir()
@@ -135,26 +161,26 @@ func supervisor(ctx context.Context, tell func(string)) (string, error) {
 	if _, err := os.Stat(program); err == nil {
 		return program, nil
 	}
-	tell("building embedded-postgres, once")
+	progress("building embedded-postgres, once")
 	if err := os.MkdirAll(cache, 0o755); err != nil {
 		return "", err
 	}
-	built := fmt.Sprintf("%s.%d", program, os.Getpid()) // another process may be at it too
-	if err := build(ctx, built); err != nil {
-		return "", fmt.Errorf("build embedded-postgres: %w (or name its program in %s)", err, embeddedVariable)
+	built := fmt.Sprintf("%s.%d", program, os.Getpid()) // Another process may be building it concurrently.
+	if err := buildSupervisor(ctx, built); err != nil {
+		return "", fmt.Errorf("build embedded-postgres: %w (or name its program in %s)", err, supervisorEnv)
 	}
 	return program, os.Rename(built, program)
 }
 
-// build builds in the module's own folder, whatever module the caller's folder belongs to. Unlike "go install", that
-// works offline when the module is there.
-func build(ctx context.Context, program string) error {
+// buildSupervisor builds in the module's own directory, so the module of the working directory does not matter. Unlike
+// "go install", this works offline if the module is in the module cache.
+func buildSupervisor(ctx context.Context, program string) error {
 	var module struct {
 		Dir   string `json:"Dir"`
 		Error string `json:"Error"`
 	}
-	answer, err := exec.CommandContext(ctx, "go", "mod", "download", "-json", embeddedModule+"@"+embeddedVersion).Output()
-	if err := errors.Join(json.Unmarshal(answer, &module), err); err != nil {
+	output, err := exec.CommandContext(ctx, "go", "mod", "download", "-json", embeddedModule+"@"+embeddedVersion).Output()
+	if err := errors.Join(json.Unmarshal(output, &module), err); err != nil {
 		return fmt.Errorf("%w: %s", err, module.Error)
 	}
 	command := exec.CommandContext(ctx, "go", "build", "-C", module.Dir, "-mod=mod", "-o", program, "./cmd/embedded-postgres")
@@ -165,8 +191,9 @@ func build(ctx context.Context, program string) error {
 	return nil
 }
 
-// account is who runs the programs for root, whom they refuse, as UID:GID. initdb fails for a user that has no name.
-func account() (string, error) {
+// serverAccount returns the UID:GID to run the server as when this process is root, and "" otherwise. PostgreSQL does
+// not run as root, and initdb fails for a user without a name.
+func serverAccount() (string, error) {
 	if os.Geteuid() != 0 {
 		return "", nil
 	}
@@ -179,40 +206,42 @@ func account() (string, error) {
 		"add one of them, or run this as another user")
 }
 
-// installed returns the folder above the programs, and their major version, or 0 if nothing on this machine will do.
-func installed(ctx context.Context) (folder string, major int) {
+// findInstalled returns the installation directory (the parent of bin) and major version of a usable PostgreSQL. The
+// version is 0 if there is none.
+func findInstalled(ctx context.Context) (dir string, major int) {
 	var programs []string
 	if program, err := exec.LookPath("postgres"); err == nil {
 		programs = append(programs, program)
 	}
-	for _, pattern := range usualPrograms {
-		found, _ := filepath.Glob(pattern) // the patterns are well formed
-		slices.Reverse(found)              // the newest first
+	for _, pattern := range binaryPatterns {
+		found, _ := filepath.Glob(pattern) // The patterns are valid.
+		slices.Reverse(found)              // Try the newest first.
 		programs = append(programs, found...)
 	}
 	for _, program := range programs {
-		program, err := filepath.EvalSymlinks(program) // what PATH has may be a link
+		program, err := filepath.EvalSymlinks(program) // The entry in PATH may be a symbolic link.
 		if err != nil {
 			continue
 		}
-		folder := filepath.Dir(filepath.Dir(program))
-		if folder == "/usr" && os.Geteuid() == 0 {
-			continue // embedded-postgres would copy all of it for the other account
+		dir := filepath.Dir(filepath.Dir(program))
+		if dir == "/usr" && os.Geteuid() == 0 {
+			continue // embedded-postgres would copy all of /usr for the server's account.
 		}
-		answer, _ := exec.CommandContext(ctx, program, "--version").Output() // programs of another machine say nothing
-		if _, err := fmt.Sscanf(string(answer), "postgres (PostgreSQL) %d.", &major); err == nil && major >= oldestMajor {
-			return folder, major
+		output, _ := exec.CommandContext(ctx, program, "--version").Output() // A binary for another platform prints nothing.
+		_, err = fmt.Sscanf(string(output), "postgres (PostgreSQL) %d.", &major)
+		if err == nil && major >= minMajorVersion {
+			return dir, major
 		}
 	}
 	return "", 0
 }
 
-// launch starts the command and waits for what it says first: where the server is, or why there is none.
+// launch starts the supervisor and waits for its first message, which has either the server's URL or an error.
 func launch(ctx context.Context, command *exec.Cmd) (*Server, error) {
-	command.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // an interrupt from the terminal passes it by
-	var complaint strings.Builder
-	command.Stderr = &complaint
-	owner, err := command.StdinPipe()
+	command.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // Do not receive the terminal's interrupts.
+	var stderr strings.Builder
+	command.Stderr = &stderr
+	stdin, err := command.StdinPipe()
 	if err != nil {
 		return nil, err
 	}
@@ -223,33 +252,33 @@ func launch(ctx context.Context, command *exec.Cmd) (*Server, error) {
 	if err := command.Start(); err != nil {
 		return nil, err
 	}
-	end := sync.OnceValue(func() error {
-		_ = owner.Close()
-		_, _ = io.Copy(io.Discard, output) // ends with the process
+	stop := sync.OnceValue(func() error {
+		_ = stdin.Close()
+		_, _ = io.Copy(io.Discard, output) // This returns when the process exits.
 		if err := command.Wait(); err != nil {
-			return fmt.Errorf("embedded-postgres: %w: %s", err, complaint.String())
+			return fmt.Errorf("embedded-postgres: %w: %s", err, stderr.String())
 		}
 		return nil
 	})
-	forget := context.AfterFunc(ctx, func() { _ = owner.Close() })
+	stopWatching := context.AfterFunc(ctx, func() { _ = stdin.Close() })
 	var event struct {
-		Error   string `json:"error"`
-		Address string `json:"connection_url"`
+		Error string `json:"error"`
+		URL   string `json:"connection_url"`
 	}
 	err = json.NewDecoder(output).Decode(&event)
 	if event.Error != "" {
 		err = errors.New(event.Error)
 	}
-	if !forget() {
+	if !stopWatching() {
 		err = ctx.Err()
 	}
 	if err != nil {
-		return nil, fmt.Errorf("start PostgreSQL: %w", errors.Join(err, end()))
+		return nil, fmt.Errorf("start PostgreSQL: %w", errors.Join(err, stop()))
 	}
-	address, err := url.Parse(event.Address)
+	serverURL, err := url.Parse(event.URL)
 	if err != nil {
-		return nil, errors.Join(err, end())
+		return nil, errors.Join(err, stop())
 	}
-	running.Store(address, owner)
-	return &Server{address: address, stop: end}, nil
+	running.Store(serverURL, stdin)
+	return &Server{url: serverURL, stop: stop}, nil
 }

@@ -1,4 +1,4 @@
-// Package sanitize makes texts of others harmless to look at.
+// Package sanitize makes untrusted text safe to display. It imports only the standard library.
 package sanitize
 
 import (
@@ -6,8 +6,8 @@ import (
 	"unicode"
 )
 
-// Text keeps a screen from obeying what somebody else wrote: to move the cursor, or to turn the text around. Tabs stay,
-// and the joiners and marks that Persian, Hebrew and emoji are written with.
+// Text replaces characters that could move a terminal's cursor or reverse the text direction. It keeps newlines, tabs,
+// and the joiners and direction marks that Persian, Hebrew and emoji need.
 func Text(text string) string {
 	return strings.Map(func(r rune) rune {
 		if unicode.IsGraphic(r) || strings.ContainsRune("\n\t\u200c\u200d\u200e\u200f", r) {
@@ -17,5 +17,5 @@ func Text(text string) string {
 	}, strings.ReplaceAll(text, "\r\n", "\n"))
 }
 
-// Line is a text on one line.
+// Line is like [Text], but also collapses white space so that the result is a single line.
 func Line(text string) string { return strings.Join(strings.Fields(Text(text)), " ") }

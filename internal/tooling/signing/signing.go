@@ -1,10 +1,10 @@
-// Package signing signs requests as the senders of webhooks do. It is written from their documentation and shares
-// nothing with package webhook, so that each of the two tests the other.
+// Package signing signs requests the way webhook providers do. It follows their documentation and shares no code with
+// package webhook, so that each package tests the other. It imports only the standard library.
 package signing
 
 import (
 	"crypto/hmac"
-	"crypto/sha1" //nolint:gosec // Twilio's choice
+	"crypto/sha1" //nolint:gosec // Twilio signs with SHA-1.
 	"crypto/sha256"
 	"encoding/base64"
 	"errors"
@@ -18,40 +18,37 @@ import (
 	"time"
 )
 
-// Sign gives a request the headers by which its sender proves that it sends this body at this time. What else the
-// sender signs has to be there before: the header Webhook-Id of Standard Webhooks and GitLab, the address of Square and
-// Twilio. The sender api is a client of an API, whose secret is a bearer token.
+// Sign sets the headers that authenticate r as sent by sender with the given body at the given time.
+//
+// Everything else that the signature covers must already be set: the Webhook-Id header for Standard Webhooks and
+// GitLab, and the URL for Square and Twilio. The sender "api" is an API client, whose secret is a bearer token.
 func Sign(r *http.Request, sender, secret string, body []byte, at time.Time) error {
-	text, now := string(body), fmt.Sprint(at.Unix())
-	address, _, _ := strings.Cut(r.URL.String(), "#")
+	payload := string(body)
+	timestamp := fmt.Sprint(at.Unix())
+	endpoint, _, _ := strings.Cut(r.URL.String(), "#")
 	switch sender {
 	case "stripe":
-		r.Header.Set("Stripe-Signature", fmt.Sprintf("t=%s,v1=%x", now, sum(sha256.New, secret, now+"."+text)))
+		r.Header.Set("Stripe-Signature", fmt.Sprintf("t=%s,v1=%x", timestamp, hmacSum(sha256.New, secret, timestamp+"."+payload)))
 	case "github":
-		r.Header.Set("X-Hub-Signature-256", fmt.Sprintf("sha256=%x", sum(sha256.New, secret, text)))
+		r.Header.Set("X-Hub-Signature-256", fmt.Sprintf("sha256=%x", hmacSum(sha256.New, secret, payload)))
 	case "shopify":
-		r.Header.Set("X-Shopify-Hmac-Sha256", inBase64(sum(sha256.New, secret, text)))
+		r.Header.Set("X-Shopify-Hmac-Sha256", encodeBase64(hmacSum(sha256.New, secret, payload)))
 	case "slack":
-		r.Header.Set("X-Slack-Request-Timestamp", now)
-		r.Header.Set("X-Slack-Signature", fmt.Sprintf("v0=%x", sum(sha256.New, secret, "v0:"+now+":"+text)))
+		r.Header.Set("X-Slack-Request-Timestamp", timestamp)
+		r.Header.Set("X-Slack-Signature", fmt.Sprintf("v0=%x", hmacSum(sha256.New, secret, "v0:"+timestamp+":"+payload)))
 	case "paddle":
-		r.Header.Set("Paddle-Signature", fmt.Sprintf("ts=%s;h1=%x", now, sum(sha256.New, secret, now+":"+text)))
+		r.Header.Set("Paddle-Signature", fmt.Sprintf("ts=%s;h1=%x", timestamp, hmacSum(sha256.New, secret, timestamp+":"+payload)))
 	case "square":
-		r.Header.Set("X-Square-Hmacsha256-Signature", inBase64(sum(sha256.New, secret, address+text)))
+		r.Header.Set("X-Square-Hmacsha256-Signature", encodeBase64(hmacSum(sha256.New, secret, endpoint+payload)))
 	case "twilio":
-		r.Header.Set("X-Twilio-Signature", inBase64(sum(sha1.New, secret, address+fields(text))))
-	case "gitlab", "standard":
-		encoded, isKey := strings.CutPrefix(secret, "whsec_")
-		if sender == "gitlab" && !isKey { // the older kind, which signs nothing
-			r.Header.Set("X-Gitlab-Token", secret)
-			return nil
+		r.Header.Set("X-Twilio-Signature", encodeBase64(hmacSum(sha1.New, secret, endpoint+twilioFields(payload))))
+	case "gitlab":
+		if strings.HasPrefix(secret, standardSecretPrefix) {
+			return signStandard(r, secret, timestamp, payload)
 		}
-		key, err := base64.StdEncoding.DecodeString(encoded)
-		if err != nil {
-			return errors.New("the secret is not in base64")
-		}
-		r.Header.Set("Webhook-Timestamp", now)
-		r.Header.Set("Webhook-Signature", "v1,"+inBase64(sum(sha256.New, string(key), r.Header.Get("Webhook-Id")+"."+now+"."+text)))
+		r.Header.Set("X-Gitlab-Token", secret) // The legacy token is sent as is, without a signature.
+	case "standard":
+		return signStandard(r, secret, timestamp, payload)
 	case "api":
 		if secret != "" {
 			r.Header.Set("Authorization", "Bearer "+secret)
@@ -62,21 +59,35 @@ func Sign(r *http.Request, sender, secret string, body []byte, at time.Time) err
 	return nil
 }
 
-// fields are a form's names and values as Twilio signs them: sorted, and with nothing between.
-func fields(form string) (text string) {
+const standardSecretPrefix = "whsec_"
+
+// signStandard signs r according to the Standard Webhooks specification.
+func signStandard(r *http.Request, secret, timestamp, payload string) error {
+	key, err := base64.StdEncoding.DecodeString(strings.TrimPrefix(secret, standardSecretPrefix))
+	if err != nil {
+		return errors.New("the secret is not in base64")
+	}
+	signed := r.Header.Get("Webhook-Id") + "." + timestamp + "." + payload
+	r.Header.Set("Webhook-Timestamp", timestamp)
+	r.Header.Set("Webhook-Signature", "v1,"+encodeBase64(hmacSum(sha256.New, string(key), signed)))
+	return nil
+}
+
+// twilioFields returns a form's names and values as Twilio signs them: sorted, and concatenated without separators.
+func twilioFields(form string) (payload string) {
 	values, _ := url.ParseQuery(form)
 	for _, name := range slices.Sorted(maps.Keys(values)) {
 		for _, value := range slices.Compact(slices.Sorted(slices.Values(values[name]))) {
-			text += name + value
+			payload += name + value
 		}
 	}
-	return text
+	return payload
 }
 
-func sum(algorithm func() hash.Hash, secret, text string) []byte {
+func hmacSum(algorithm func() hash.Hash, secret, payload string) []byte {
 	mac := hmac.New(algorithm, []byte(secret))
-	mac.Write([]byte(text))
+	mac.Write([]byte(payload))
 	return mac.Sum(nil)
 }
 
-func inBase64(sum []byte) string { return base64.StdEncoding.EncodeToString(sum) }
+func encodeBase64(sum []byte) string { return base64.StdEncoding.EncodeToString(sum) }

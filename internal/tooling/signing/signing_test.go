@@ -9,14 +9,14 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/tooling/signing"
 )
 
-// The signatures are those that the senders publish with their SDKs and documentation.
+// The expected signatures come from the providers' SDKs and documentation.
 func TestPublishedSignatures(t *testing.T) {
 	t.Parallel()
 	const form = "Digits=1234&CallSid=CA1234567890ABCDE&To=%2B18005551212&Caller=%2B14158675309&From=%2B14158675309"
 	for _, c := range []struct {
-		sender, secret, address, body string
-		at                            int64
-		header, signature             string
+		sender, secret, url, body string
+		at                        int64
+		header, signature         string
 	}{
 		{"github", "It's a Secret to Everybody", "/", "Hello, World!", 0,
 			"X-Hub-Signature-256", "sha256=757107ea0eb2509fc211221cce984b8a37570b6d7586c22c46f4379c8b043e17"},
@@ -35,11 +35,11 @@ func TestPublishedSignatures(t *testing.T) {
 			"X-Square-Hmacsha256-Signature", "W3FlCNk5IA3ZQ2LHTWoajvzfaDu/OwY2tNHIHC3IUOA="},
 		{"twilio", "12345", "https://mycompany.com/myapp.php?foo=1&bar=2", form, 0, "X-Twilio-Signature", "RSOYDt4T1cUTdK1PDd93/VVr8B8="},
 	} {
-		r := httptest.NewRequest(http.MethodPost, c.address, nil)
+		r := httptest.NewRequest(http.MethodPost, c.url, nil)
 		r.Header.Set("Webhook-Id", "msg_p5jXN8AQM9LWM0D4loKWxJek")
 		err := signing.Sign(r, c.sender, c.secret, []byte(c.body), time.Unix(c.at, 0))
 		if got := r.Header.Get(c.header); err != nil || got != c.signature {
-			t.Errorf("%s: %q, want %q: %v", c.sender, got, c.signature, err)
+			t.Errorf("%s: got %q, %v; want %q", c.sender, got, err, c.signature)
 		}
 	}
 }
