@@ -110,7 +110,7 @@ func orphanOf(db *gorm.DB, target *sharedtx.Subtx) (failed failedHandler, isOrph
 // detachOrphan makes this goroutine an ordinary one after its call was rejected with err. The goroutine may be a worker
 // that serves the next delivery in target's transaction. That must not commit without the work, so it fails too.
 func detachOrphan(target *sharedtx.Subtx, err error) {
-	sharedtx.Detach()
+	sharedtx.ClearOrphan()
 	if target == nil {
 		return
 	}

@@ -135,8 +135,9 @@ func (r Router) runInRootTx(db *gorm.DB, op operation, root *sharedtx.Subtx) {
 	mustBeDirect := !gormconn.IsUnwrapped(db.Statement.ConnPool) && !t.Dialect.Syntax().IsSavepoint(query)
 	// The result of Row and Rows is read after the callbacks, possibly while other handles write.
 	needsSharedTx := op == opRow || escapesTimeout(OwnerOf(subtx), db)
-	mayBeDirect := mustBeDirect || !needsSharedTx
-	if !mayBeDirect || !t.BeginDirect(mustBeDirect) {
+	if mustBeDirect {
+		t.BeginDirect()
+	} else if needsSharedTx || !t.TryBeginDirect() {
 		useSubtx(db, subtx)
 		return
 	}
@@ -156,7 +157,10 @@ func finishDirect(db *gorm.DB) {
 	}
 	query := db.Statement.SQL.String()
 	wroteWhileShared := t.Shared() && (db.Error != nil || !t.Dialect.Syntax().IsRead(query))
-	t.EndDirect(wroteWhileShared, db.Error)
+	if wroteWhileShared {
+		t.RecordDirectWrite()
+	}
+	t.EndDirect(db.Error)
 
 	s := OwnerOf(subtxOfRootStatement(db, t.Root()))
 	if s == nil || query == "" { // Without SQL, an error comes from a hook and not from the database.

@@ -258,7 +258,7 @@ func (s *Scope) endCommitted() {
 		return
 	}
 	s.propagateInheritedWrites()
-	s.Subtx.Finish(nil)
+	s.Subtx.Finish()
 	s.failOnLaterRollback()
 	s.releaseHandler()
 }
@@ -270,7 +270,7 @@ func (s *Scope) endRolledBack() {
 	}
 	defer s.logDiscardedWrites() // This runs last, because a logger may use the database.
 	s.rolledBack.Store(true)
-	s.Subtx.Finish(s.asFailed())
+	s.Subtx.FinishRolledBack(s.asFailed())
 	s.releaseHandler()
 }
 

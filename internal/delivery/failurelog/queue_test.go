@@ -119,7 +119,7 @@ func TestWriterIsOutsideHandlers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		part := new(sharedtx.Transaction).Root()
 		ctx := part.Enter(t.Context())
-		defer part.Finish(nil)
+		defer part.Finish()
 		f := &fake{onWrite: func(context.Context) error {
 			if sharedtx.Current() != nil {
 				t.Error("the writer inherited the handler's scope")

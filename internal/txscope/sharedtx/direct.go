@@ -25,14 +25,13 @@ type directStatements struct {
 // Shared reports whether a handle other than the handler's own has used the transaction.
 func (t *Transaction) Shared() bool { return t.shared.Load() }
 
-// BeginDirect must be called just before a statement is sent on the handler's own handle. It reports whether the
-// statement goes directly to the connection, which it does if force is set or the transaction is not shared. The caller
-// must then call EndDirect. Otherwise it must send the statement through [Subtx.Tx].
-func (t *Transaction) BeginDirect(force bool) bool {
-	if force {
-		t.direct.running.Add(1)
-		return true
-	}
+// BeginDirect must be called just before a statement of the handler's own handle is sent directly to the connection.
+// The caller must then call EndDirect.
+func (t *Transaction) BeginDirect() { t.direct.running.Add(1) }
+
+// TryBeginDirect is BeginDirect for a statement that can also be sent through [Subtx.Tx]. It returns false if it has to
+// be, because the transaction is shared.
+func (t *Transaction) TryBeginDirect() bool {
 	if t.shared.Load() {
 		return false
 	}
@@ -45,12 +44,11 @@ func (t *Transaction) BeginDirect(force bool) bool {
 	return true
 }
 
-// EndDirect must be called just after a direct statement, with its error. wrote reports that the statement may have
-// written while the transaction was shared.
-func (t *Transaction) EndDirect(wrote bool, err error) {
-	if wrote {
-		t.direct.wrote.Store(true)
-	}
+// RecordDirectWrite must be called before EndDirect if the statement may have written while the transaction was shared.
+func (t *Transaction) RecordDirectWrite() { t.direct.wrote.Store(true) }
+
+// EndDirect must be called just after a direct statement, with its error.
+func (t *Transaction) EndDirect(err error) {
 	t.direct.running.Add(-1)
 
 	mayHaveEndedTx := err != nil && !t.Dialect.ErrorAbortsTx()

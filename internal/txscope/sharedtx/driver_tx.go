@@ -104,7 +104,7 @@ func (tx nestedTx) end(commitOrRollback func(*Subtx) error) error {
 	tx.conn.begun = nil
 	if !sub.isHandler {
 		sub.Leave()
-		sub.Finish(nil)
+		sub.Finish()
 		defer sub.Close() // This must run after unlock, because Close waits for the running statements of sub.
 	}
 

@@ -111,9 +111,13 @@ func Suspend() (resume func()) {
 }
 
 // Finish marks s as ended. The goroutines that are still in s move to the outer subtransaction, if there is one.
-//
-// orphanCause must be non-nil if s was rolled back. The goroutines then become orphans, and [Orphan] returns it.
-func (s *Subtx) Finish(orphanCause any) {
+func (s *Subtx) Finish() { s.finish(nil) }
+
+// FinishRolledBack is Finish for a subtransaction that was rolled back. Its goroutines also become orphans, for which
+// [Orphan] returns cause.
+func (s *Subtx) FinishRolledBack(cause any) { s.finish(cause) }
+
+func (s *Subtx) finish(orphanCause any) {
 	if s.labels == nil {
 		s.ended.Store(true)
 		return

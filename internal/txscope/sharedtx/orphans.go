@@ -73,8 +73,8 @@ func Orphan() any {
 	return nil
 }
 
-// Detach turns the calling orphan into an ordinary goroutine of its current subtransaction, if it has one.
-func Detach() {
+// ClearOrphan turns the calling orphan into an ordinary goroutine of its current subtransaction, if it has one.
+func ClearOrphan() {
 	current := Current()
 	setGoroutineLabels(current.labelsOrNil())
 

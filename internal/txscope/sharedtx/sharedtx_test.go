@@ -39,8 +39,9 @@ func TestLostDirectWritePreventsCommit(t *testing.T) {
 		if query != "INSERT" {
 			return nil
 		}
-		tx.BeginDirect(true)
-		tx.EndDirect(true, nil)
+		tx.BeginDirect()
+		tx.RecordDirectWrite()
+		tx.EndDirect(nil)
 		return errRejected
 	}}
 	db := (&Subtx{t: tx, parent: tx.Root()}).DB()
