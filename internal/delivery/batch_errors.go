@@ -121,7 +121,8 @@ func (a *attempt) mayStillHoldKeys() bool {
 	case a.kind == claimConflict:
 		return !database.IsFromServer(a.err)
 	}
-	return a.kind == transientFailure || errors.Is(a.err, context.DeadlineExceeded) || a.report.RollbackOnly
+	timedOut := errors.Is(a.err, context.DeadlineExceeded)
+	return a.kind == transientFailure || timedOut || a.report.RollbackOnly
 }
 
 // sharedError returns the error for the events of an attempt that is not bisected.

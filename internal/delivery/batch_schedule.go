@@ -74,8 +74,11 @@ func (b *Batch) runChunk(chunk []*batchKey) error {
 				continue
 			}
 			suspects++
-			if suspects == systemicThreshold && b.sampleFails(slices.Concat(pending...)) {
-				b.setResult(Failure(a.errorForLaterEvents()), slices.Concat(pending...)...)
+			if suspects != systemicThreshold {
+				continue
+			}
+			if remaining := slices.Concat(pending...); b.sampleFails(remaining) {
+				b.setResult(Failure(a.errorForLaterEvents()), remaining...)
 				return nil
 			}
 		}

@@ -18,10 +18,11 @@ type RetentionPolicy struct {
 	Minimum Retentions
 }
 
-// Retentions are how long the keys of each source are kept. "", which is no source's name, is for all others.
+// Retentions maps each source to how long its keys are kept. The entry "", which is not a valid source, applies to
+// all other sources.
 type Retentions map[string]time.Duration
 
-// Shortest is the shortest of them.
+// Shortest returns the shortest retention.
 func (r Retentions) Shortest() time.Duration {
 	shortest := r[""]
 	for _, retention := range r {
@@ -30,7 +31,7 @@ func (r Retentions) Shortest() time.Duration {
 	return shortest
 }
 
-// IsZero reports whether all of them are zero.
+// IsZero reports whether all retentions are zero.
 func (r Retentions) IsZero() bool {
 	for _, retention := range r {
 		if retention != 0 {

@@ -1,6 +1,8 @@
 // Package failurelog writes failed deliveries to the failures table through a bounded queue.
 //
 // Each pool has its own queue and a few writer goroutines, which exit when the queue is empty.
+//
+// The package may import GORM, gormconn and package store, but no implementation of a store.
 package failurelog
 
 import (

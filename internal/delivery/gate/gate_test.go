@@ -12,8 +12,8 @@ import (
 
 const key = "stripe/evt_1"
 
-// bubble runs a test on a gate, in which nothing may be left: over months that would be every event's key.
-func bubble(t *testing.T, test func(t *testing.T, g *Gate[string, int])) {
+// withGate runs a test on virtual time, and checks that no key remains in the gate. A leak would grow with every event.
+func withGate(t *testing.T, test func(t *testing.T, g *Gate[string, int])) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		var g Gate[string, int]
@@ -25,27 +25,28 @@ func bubble(t *testing.T, test func(t *testing.T, g *Gate[string, int])) {
 	})
 }
 
-// enter goes through an open gate.
+// enter returns a pass that is admitted without waiting.
 func enter(t *testing.T, g *Gate[string, int]) *Pass[string, int] {
 	t.Helper()
 	pass, err := new(Pass[string, int]).Enter(t.Context(), g, key, 0)
 	if pass == nil || err != nil {
-		t.Fatalf("Enter = %v, %v, want to be let in", pass, err)
+		t.Fatalf("Enter = %v, %v, want an admitted pass", pass, err)
 	}
 	return pass
 }
 
-func TestOneAtATimeFirstComeFirstServed(t *testing.T) {
+func TestAdmitsOneCallerAtATimeInOrder(t *testing.T) {
 	t.Parallel()
-	bubble(t, func(t *testing.T, g *Gate[string, int]) {
+	withGate(t, func(t *testing.T, g *Gate[string, int]) {
 		occupant := enter(t, g)
 		ctx, cancel := context.WithCancel(t.Context())
-		var order []int // guarded by the gate alone: the race detector notices two at once
+		var order []int // Only the gate guards this, so the race detector finds concurrent admissions.
 		for i := range 20 {
-			ctx, wait := ctx, time.Minute
+			ctx := ctx
+			wait := time.Minute
 			switch i % 4 {
 			case 1:
-				wait = time.Second // is over before the occupant leaves
+				wait = time.Second // This ends before the occupant leaves.
 			case 0, 2:
 				ctx = t.Context()
 			}
@@ -56,7 +57,7 @@ func TestOneAtATimeFirstComeFirstServed(t *testing.T) {
 				}
 				pass.Leave()
 			}()
-			synctest.Wait() // it has queued
+			synctest.Wait() // The caller has queued.
 		}
 		time.Sleep(2 * time.Second)
 		cancel()
@@ -69,15 +70,15 @@ func TestOneAtATimeFirstComeFirstServed(t *testing.T) {
 		occupant.Leave()
 		synctest.Wait()
 		if want := []int{0, 2, 4, 6, 8, 10, 12, 14, 16, 18}; !slices.Equal(order, want) {
-			t.Errorf("let in %v, want %v", order, want)
+			t.Errorf("admitted %v, want %v", order, want)
 		}
 	})
 }
 
-func TestManyAtOnce(t *testing.T) {
+func TestManyConcurrentCallers(t *testing.T) {
 	t.Parallel()
 	var g Gate[int, int]
-	var visits [10]int // guarded by the gate alone
+	var visits [10]int // Only the gate guards this.
 	var callers sync.WaitGroup
 	for i := range 1000 {
 		callers.Go(func() {
@@ -95,31 +96,31 @@ func TestManyAtOnce(t *testing.T) {
 	}
 }
 
-// Who is not let in asks the database, unless the gate knows that the key is held.
-func TestWhoIsNotLetIn(t *testing.T) {
+// A caller that is not admitted queries the database, unless the gate knows that the key is held.
+func TestCallerThatIsNotAdmitted(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {
 		name string
-		tell func(occupant *Pass[string, int])
+		mark func(occupant *Pass[string, int])
 		wait time.Duration
 		want error
 	}{
 		{"nothing is known", func(*Pass[string, int]) {}, 0, nil},
 		{"nothing is known after a wait", func(*Pass[string, int]) {}, time.Second, nil},
-		{"the occupant has won", (*Pass[string, int]).MarkClaimed, -time.Second, ErrLocked},
-		{"the occupant has won after a wait", (*Pass[string, int]).MarkClaimed, time.Second, ErrLocked},
+		{"the occupant has claimed", (*Pass[string, int]).MarkClaimed, -time.Second, ErrLocked},
+		{"the occupant has claimed after a wait", (*Pass[string, int]).MarkClaimed, time.Second, ErrLocked},
 		{"another process holds the key", (*Pass[string, int]).MarkLocked, time.Second, ErrLocked},
 	} {
-		bubble(t, func(t *testing.T, g *Gate[string, int]) {
+		withGate(t, func(t *testing.T, g *Gate[string, int]) {
 			occupant := enter(t, g)
-			c.tell(occupant)
+			c.mark(occupant)
 			start := time.Now()
 			for range 2 {
 				pass, err := new(Pass[string, int]).Enter(t.Context(), g, key, c.wait)
 				if pass != nil || !errors.Is(err, c.want) {
 					t.Errorf("%s: Enter = %v, %v, want %v", c.name, pass, err, c.want)
 				}
-				pass.MarkClaimed() // none of ours: it may not touch the occupant's place
+				pass.MarkClaimed() // A nil pass must not affect the occupant.
 				pass.Leave()
 			}
 			if waited := time.Since(start); waited != 2*max(c.wait, 0) {
@@ -132,7 +133,7 @@ func TestWhoIsNotLetIn(t *testing.T) {
 
 func TestEndedContext(t *testing.T) {
 	t.Parallel()
-	bubble(t, func(t *testing.T, g *Gate[string, int]) {
+	withGate(t, func(t *testing.T, g *Gate[string, int]) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		occupant := enter(t, g)
@@ -147,12 +148,12 @@ func TestEndedContext(t *testing.T) {
 	})
 }
 
-// A waiter whose wait ends while it is let in goes on. One whose context ends then hands the admission on. Lost, the
-// admission would close the gate for ever.
+// A caller whose wait ends as it is admitted proceeds. One whose context ends at that moment passes the admission on;
+// otherwise the key would be blocked forever.
 func TestWaitEndsAtTheAdmission(t *testing.T) {
 	t.Parallel()
-	for range 50 { // select picks either
-		bubble(t, func(t *testing.T, g *Gate[string, int]) {
+	for range 50 { // select picks a case at random.
+		withGate(t, func(t *testing.T, g *Gate[string, int]) {
 			occupant := enter(t, g)
 			waiter, _ := new(Pass[string, int]).enqueue(g, key, time.Minute)
 			ctx, cancel := context.WithCancel(t.Context())
@@ -168,26 +169,26 @@ func TestWaitEndsAtTheAdmission(t *testing.T) {
 	}
 }
 
-func TestWhoHasLeftHasNoSay(t *testing.T) {
+func TestPassHasNoEffectAfterLeaving(t *testing.T) {
 	t.Parallel()
-	bubble(t, func(t *testing.T, g *Gate[string, int]) {
+	withGate(t, func(t *testing.T, g *Gate[string, int]) {
 		first := enter(t, g)
 		first.MarkClaimed()
 		second, _ := new(Pass[string, int]).enqueue(g, key, time.Minute)
 		first.Leave()
-		first.Leave() // does not let a third in
+		first.Leave() // This must not admit a third caller.
 		first.MarkClaimed()
 		if pass, err := new(Pass[string, int]).Enter(t.Context(), g, key, 0); pass != nil || err != nil {
-			t.Errorf("Enter = %v, %v, want neither: the second is inside, and has not won", pass, err)
+			t.Errorf("Enter = %v, %v, want neither: the second is admitted, and has not claimed", pass, err)
 		}
 		second.Leave()
 	})
 }
 
-// Behind an answer the queue goes on side by side, and is told of the answer. So is who comes later.
-func TestAnAnswerEndsTheQueue(t *testing.T) {
+// After a stored result, the queue proceeds concurrently. Waiting and later callers get the hint.
+func TestStoredResultAdmitsSeveralCallers(t *testing.T) {
 	t.Parallel()
-	bubble(t, func(t *testing.T, g *Gate[string, int]) {
+	withGate(t, func(t *testing.T, g *Gate[string, int]) {
 		first := enter(t, g)
 		var queue []*Pass[string, int]
 		for range 4 {
@@ -195,36 +196,36 @@ func TestAnAnswerEndsTheQueue(t *testing.T) {
 			queue = append(queue, pass)
 		}
 		if first.RecentlyStored {
-			t.Error("the first one is told of an answer")
+			t.Error("the first caller got RecentlyStored")
 		}
 		first.LeaveStored(3, nil)
-		if inside, waiting := g.queues[key].admitted, g.queues[key].waiting; inside != 3 || !slices.Equal(waiting, queue[3:]) {
-			t.Errorf("%d are inside, and %d wait; want three, and the last one", inside, len(waiting))
+		if q := g.queues[key]; q.admitted != 3 || !slices.Equal(q.waiting, queue[3:]) {
+			t.Errorf("got %d admitted and %d waiting, want 3 and the last caller", q.admitted, len(q.waiting))
 		}
 		for _, pass := range queue {
 			if !pass.RecentlyStored {
-				t.Error("one in the queue is not told")
+				t.Error("a waiting caller did not get RecentlyStored")
 			}
 			pass.Leave()
 		}
 		late := enter(t, g)
 		if !late.RecentlyStored {
-			t.Error("one that comes later is not told")
+			t.Error("a later caller did not get RecentlyStored")
 		}
 		late.Leave()
 	})
 }
 
-// An answer is shared by who waited when it was asked for, however few may be inside. Whoever came later may know that
-// it was forgotten since. Who does not share waits for a place, since it will ask the database.
-func TestAnAnswerIsShared(t *testing.T) {
+// Callers that were waiting when a result was requested share it, regardless of the limit. A later caller may know that
+// the key has been deleted since. A caller that does not share waits for its turn, because it will query the database.
+func TestResultIsShared(t *testing.T) {
 	t.Parallel()
-	bubble(t, func(t *testing.T, g *Gate[string, int]) {
+	withGate(t, func(t *testing.T, g *Gate[string, int]) {
 		queue := func() *Pass[string, int] {
 			pass, _ := (&Pass[string, int]{AcceptsShared: true}).enqueue(g, key, time.Minute)
 			return pass
 		}
-		requireAnswers := func(want []int, passes ...*Pass[string, int]) {
+		requireShared := func(want []int, passes ...*Pass[string, int]) {
 			t.Helper()
 			for i, pass := range passes {
 				got := 0
@@ -232,37 +233,41 @@ func TestAnAnswerIsShared(t *testing.T) {
 					got = *pass.Shared
 				}
 				if got != want[i] {
-					t.Errorf("pass %d has the answer %d, want %d", i, got, want[i])
+					t.Errorf("pass %d got the result %d, want %d", i, got, want[i])
 				}
 			}
 		}
 		holder := enter(t, g)
-		a, b, c := queue(), queue(), queue()
+		a := queue()
+		b := queue()
+		c := queue()
 		alone, _ := new(Pass[string, int]).enqueue(g, key, time.Minute)
 		if holder.HasSharers() {
-			t.Error("nobody has asked for an answer, and somebody shares it")
+			t.Error("HasSharers is true before any request")
 		}
 		holder.MarkRequest()
-		d, e, f := queue(), queue(), queue()
+		d := queue()
+		e := queue()
+		f := queue()
 		if !holder.HasSharers() {
-			t.Error("three share the answer, and nobody is said to")
+			t.Error("HasSharers is false, although three callers may share")
 		}
 		holder.LeaveStored(2, pointerTo(1))
-		requireAnswers([]int{1, 1, 1, 0, 0, 0, 0}, a, b, c, alone, d, e, f)
-		if inside := g.queues[key].admitted; inside != 3 {
-			t.Errorf("%d are inside, want the three that share", inside)
+		requireShared([]int{1, 1, 1, 0, 0, 0, 0}, a, b, c, alone, d, e, f)
+		if admitted := g.queues[key].admitted; admitted != 3 {
+			t.Errorf("got %d admitted, want the three that share", admitted)
 		}
 		for _, pass := range []*Pass[string, int]{a, b, c, alone} {
 			pass.LeaveStored(2, nil)
 		}
 
-		d.MarkRequest() // side by side with e, which asks later
+		d.MarkRequest() // d runs concurrently with e, whose request comes later.
 		late := queue()
 		e.MarkRequest()
 		d.LeaveStored(2, pointerTo(2))
-		requireAnswers([]int{2, 0}, f, late)
+		requireShared([]int{2, 0}, f, late)
 		e.LeaveStored(2, pointerTo(3))
-		requireAnswers([]int{3}, late)
+		requireShared([]int{3}, late)
 		f.Leave()
 		late.Leave()
 	})

@@ -1,4 +1,4 @@
-// Package grace provides a context that outlasts its parent by a limited time.
+// Package grace provides a context that outlasts its parent by a limited time. It imports only the standard library.
 package grace
 
 import (
