@@ -9,35 +9,44 @@ import (
 	"strings"
 )
 
-// others are the packages, with those below them, that stand between a request and the line of the user's code that
-// asked for it.
-var others = []string{
+// infrastructurePackages, and their subpackages, may be on the stack between the user's code and a request that it makes.
+var infrastructurePackages = []string{
 	"runtime", "internal", "sync", "syscall", "time", "io", "os", "net", "context", "testing", "database/sql", "encoding", "reflect", "regexp",
 	"gorm.io/gorm", "gorm.io/driver", "github.com/jackc",
 	"github.com/go-sql-driver", "github.com/mattn/go-sqlite3", "modernc.org", "github.com/libtnb/sqlite", "github.com/glebarez", "github.com/ncruces",
 }
 
-// library is the folder of this module. The module's code is told by its files, because a function literal that the
-// compiler has copied into the user's function has a name of the user's package.
-var library = func() string {
+// moduleDir is the directory of this module. Its frames are recognized by file and not by function, because a function
+// literal that the compiler inlines into the user's code is named after the user's package.
+var moduleDir = func() string {
 	_, file, _, _ := runtime.Caller(0)
 	return strings.TrimSuffix(file, "gormtest/caller.go")
 }()
 
-func isTheirs(function, file string) bool {
-	return strings.Contains(file, "_test.go") || !strings.HasPrefix(file, library) && !slices.ContainsFunc(others, func(name string) bool {
-		rest, found := strings.CutPrefix(function, name)
-		return found && (rest[0] == '.' || rest[0] == '/')
-	})
+// isUserFrame reports whether a stack frame belongs to the user's code. A test file always does.
+func isUserFrame(function, file string) bool {
+	if strings.Contains(file, "_test.go") {
+		return true
+	}
+	return !strings.HasPrefix(file, moduleDir) && !isInfrastructure(function)
 }
 
-// caller is the innermost line of the user's code, "" if there is none.
-func caller() string {
-	counters := make([]uintptr, 96)
-	frames := runtime.CallersFrames(counters[:runtime.Callers(2, counters)])
+func isInfrastructure(function string) bool {
+	for _, pkg := range infrastructurePackages {
+		if strings.HasPrefix(function, pkg+".") || strings.HasPrefix(function, pkg+"/") {
+			return true
+		}
+	}
+	return false
+}
+
+// userCaller returns the innermost position in the user's code on the current stack, as file:line, or "" if there is none.
+func userCaller() string {
+	pcs := make([]uintptr, 96)
+	frames := runtime.CallersFrames(pcs[:runtime.Callers(2, pcs)])
 	for {
 		frame, more := frames.Next()
-		if frame.File != "" && isTheirs(frame.Function, frame.File) {
+		if frame.File != "" && isUserFrame(frame.Function, frame.File) {
 			return fmt.Sprintf("%s:%d", frame.File, frame.Line)
 		}
 		if !more {
@@ -46,26 +55,29 @@ func caller() string {
 	}
 }
 
-// profileFrame is a line of a goroutine profile: an address, a function with an offset, a file and a line.
-var profileFrame = regexp.MustCompile(`(?m)^#\s+0x[0-9a-f]+\s+(\S+)\+0x[0-9a-f]+\s+(.+:\d+)$`)
+// profileFramePattern matches a frame in a goroutine profile: an address, a function with an offset, and file:line.
+var profileFramePattern = regexp.MustCompile(`(?m)^#\s+0x[0-9a-f]+\s+(\S+)\+0x[0-9a-f]+\s+(.+:\d+)$`)
 
-// running finds the goroutines with this label, and returns the innermost lines of the user's code. Goroutines inherit
-// the labels of the one that starts them. One without such a line is a driver's or an HTTP client's, for its
-// connections.
-func running(label string) (lines []string) {
+// goroutinePositions returns the innermost position in the user's code of each goroutine with a pprof label, without
+// duplicates. A goroutine inherits the labels of the one that starts it. Goroutines without such a position are skipped:
+// they serve the connections of a driver or an HTTP client.
+func goroutinePositions(label string) []string {
 	var profile strings.Builder
-	_ = pprof.Lookup("goroutine").WriteTo(&profile, 1) // a Builder takes everything
+	_ = pprof.Lookup("goroutine").WriteTo(&profile, 1) // Writing to a Builder cannot fail.
+	var positions []string
 	for goroutine := range strings.SplitSeq(profile.String(), "\n\n") {
 		if !strings.Contains(goroutine, label) {
 			continue
 		}
-		for _, frame := range profileFrame.FindAllStringSubmatch(goroutine, -1) {
-			if isTheirs(frame[1], frame[2]) {
-				lines = append(lines, frame[2])
+		for _, match := range profileFramePattern.FindAllStringSubmatch(goroutine, -1) {
+			function := match[1]
+			position := match[2]
+			if isUserFrame(function, position) {
+				positions = append(positions, position)
 				break
 			}
 		}
 	}
-	slices.Sort(lines)
-	return slices.Compact(lines)
+	slices.Sort(positions)
+	return slices.Compact(positions)
 }

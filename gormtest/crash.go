@@ -1,196 +1,162 @@
 package gormtest
 
 import (
-	"encoding/binary"
+	"cmp"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
 	"slices"
-	"strings"
 	"testing"
 
-	"github.com/jackc/pgx/v5/pgproto3"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 )
 
-// CrashPoints delivers events whose connection breaks on the way, at each request to the database in turn: before the
-// server sees it, and after the server has carried it out, when its reply is lost. So the transaction ends before and
-// after the claim, after each statement of the handler, before the answer is stored, before COMMIT, and after COMMIT
-// when nobody knows. Each event is then delivered again, as its sender would, and the test fails unless
+// maxRequests limits the database requests of one delivery. More indicate a loop, or would make the test too slow.
+const maxRequests = 200
+
+// CrashPoints breaks the connection at each database request of a delivery in turn: once before the server receives the
+// request, and once after the server has executed it, so that the reply is lost. The transaction therefore ends before
+// and after the claim, after each statement of the handler, before the response is stored, before COMMIT, and after
+// COMMIT with an unknown outcome. Each event is then redelivered, and the test fails unless:
 //
-//   - the delivery that met the crash returned an error, or its key was committed;
-//   - the next one succeeds, and the one after that gets the same answer and changes nothing;
-//   - some event changes a row or gets an answer by Respond, unless [WithoutRows] says that none is meant to;
-//   - the same number of rows changed as for an event without a crash, together with the key and outside of its
-//     transaction.
+//   - the interrupted delivery returned an error, or its key was committed;
+//   - the next delivery succeeds, and the one after that gets the same response and changes nothing;
+//   - some event changes a row or stores a response with Respond, or [WithoutRows] is set;
+//   - the event changed as many rows as an event without a crash, both inside and outside the key's transaction.
 //
-// So it finds what survives a rollback, such as a write on another connection, and what is lost after the commit, such
-// as a write that only the first delivery makes. If that may be lost, name its table by [WithExempt]. Everything else
-// is as for [Hammer].
+// This finds writes that survive a rollback, such as those on another connection. It also finds writes that are lost
+// after the commit, such as those that only the first delivery makes. If that loss is acceptable, pass the table to
+// [WithExempt]. Everything else works as for [Hammer].
 func CrashPoints(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option) {
 	t.Helper()
-	tr := newTrial(t, db, deliver, opts)
-	defer tr.close()
-	var whole effect
-	for event := range 2 { // the second one is what others are compared with, since the first may find tables empty
-		var answer string
-		answer, whole = tr.first(event)
-		tr.again(event, answer)
-		if event == 1 {
-			tr.requireChange(answer)
-		}
-	}
-	const most = 200 // requests of a delivery: more are a loop, or a test that takes too long
-	event := 2
-	for request := 1; request <= most; request++ {
-		for _, after := range []bool{false, true} {
-			if !tr.survives(event, &crash{in: request, after: after}, whole.counts()) {
-				t.Logf("gormtest: %d crashes, and one effect each", event-2)
+	h := newHarness(t, db, deliver, opts)
+	defer h.close()
+
+	// Event 1 is the baseline for the others, because event 0 may behave differently on empty tables.
+	response, _ := h.deliverNew(0)
+	h.requireReplay(0, response)
+	response, baseline := h.deliverNew(1)
+	h.requireReplay(1, response)
+	h.requireSomeChange(response)
+
+	const firstCrashedEvent = 2
+	crashes := 0
+	for request := 1; request <= maxRequests; request++ {
+		for _, timing := range []crashTiming{crashBefore, crashAfter} {
+			plan := &crashPlan{requestsLeft: request, timing: timing}
+			if !h.checkCrash(firstCrashedEvent+crashes, plan, baseline) {
+				t.Logf("gormtest: %d crashes, and one effect each", crashes)
 				return
 			}
-			event++
+			crashes++
 		}
 	}
-	t.Fatalf("gormtest: a delivery makes more than %d requests to the database", most)
+	t.Fatalf("gormtest: a delivery makes more than %d requests to the database", maxRequests)
 }
 
-// crash is a plan to break a connection, once.
-type crash struct {
-	in    int    // so many requests
-	after bool   // the server has carried the request out
-	at    string // the request that it happened to
-}
-
-// survives delivers one event with a crash and then without. reached is false if the delivery has no such request.
-func (tr *trial) survives(event int, c *crash, whole map[string]int) (reached bool) {
-	tr.t.Helper()
-	tr.plan(c)
-	// What GORM says about a crash would bury what the test says.
-	answer, err := tr.deliver(tr.db.Session(&gorm.Session{Logger: logger.Discard}), event)
-	tr.plan(nil)
-	if isFault(err) {
-		tr.t.Fatalf("gormtest: the delivery of event %d failed, whose connection broke %s: %v", event, c.at, err)
+// checkCrash delivers an event with a crash, redelivers it, and compares its changes with the baseline. It returns false
+// if the delivery ended before the planned request.
+func (h *harness) checkCrash(event int, plan *crashPlan, baseline changeSet) (crashed bool) {
+	h.t.Helper()
+	h.setCrashPlan(plan)
+	quiet := h.db.Session(&gorm.Session{Logger: logger.Discard}) // GORM's errors would bury the test's own output.
+	response, err := h.deliver(quiet, event)
+	h.setCrashPlan(nil)
+	if isFatal(err) {
+		h.t.Fatalf("gormtest: the delivery of event %d failed, whose connection broke %s: %v", event, plan.location, err)
 	}
-	if c.at == "" {
+	if plan.location == "" {
 		return false
 	}
-	done := tr.effect()
-	if err == nil && len(done.keys()) == 0 {
-		tr.t.Fatalf("gormtest: event %d was answered as a success, and nothing of it is committed, since the connection broke %s: "+
-			"answer only when Do has returned without an error", event, c.at)
+
+	succeeded := err == nil
+	changes := h.collectChanges()
+	if succeeded && changes.claims() == 0 {
+		h.t.Fatalf("gormtest: event %d was answered as a success, and nothing of it is committed, since the connection broke %s: "+
+			"answer only when Do has returned without an error", event, plan.location)
 	}
-	next := tr.mustDeliver(event, "delivered again after the connection had broken "+c.at)
-	if err == nil {
-		tr.requireSame(event, answer, next)
+	retryResponse := h.mustDeliver(event, "delivered again after the connection had broken "+plan.location)
+	if succeeded {
+		h.requireSameResponse(event, response, retryResponse)
 	}
-	done = append(done, tr.effect()...)
-	got := done.counts()
-	for _, what := range slices.Sorted(maps.Keys(merged(got, whole))) {
-		if got[what] != whole[what] {
-			tr.t.Fatalf("gormtest: event %d, whose connection broke %s and which was delivered again, changed %d %s, and an event without a crash %d: %s%s",
-				event, c.at, got[what], what, whole[what], advice(what, got[what] > whole[what]), tr.describe(done))
-		}
-	}
-	tr.again(event, next)
+	changes = append(changes, h.collectChanges()...)
+	h.requireBaselineCounts(event, plan, changes, baseline)
+	h.requireReplay(event, retryResponse)
 	return true
 }
 
-func merged(a, b map[string]int) map[string]int {
-	all := maps.Clone(a)
-	maps.Copy(all, b)
-	return all
+// requireBaselineCounts fails the test unless a crashed event has as many changes of each kind as the baseline.
+func (h *harness) requireBaselineCounts(event int, plan *crashPlan, changes, baseline changeSet) {
+	h.t.Helper()
+	got := changes.counts()
+	want := baseline.counts()
+	kinds := slices.Collect(maps.Keys(slices.Concat(changes, baseline).counts()))
+	slices.SortFunc(kinds, func(a, b changeKind) int { return cmp.Compare(a.String(), b.String()) })
+	for _, kind := range kinds {
+		if got[kind] != want[kind] {
+			h.t.Fatalf("gormtest: event %d, whose connection broke %s and which was delivered again, changed %d %s, and an event without a crash %d: %s%s",
+				event, plan.location, got[kind], kind, want[kind], crashAdvice(kind, got[kind], want[kind]), h.describeOutsideWrites(changes))
+		}
+	}
 }
 
-func advice(what string, more bool) string {
+// crashAdvice explains the likely cause of a count that differs from the baseline.
+func crashAdvice(kind changeKind, got, want int) string {
 	switch {
-	case !strings.HasSuffix(what, outside):
+	case !kind.outsideClaimTx:
 		return "a handler must not remember outside of the database what it has done, and events must find all that they need, such as stock"
-	case more:
+	case got > want:
 		return "the rollback did not undo it: write inside the handler, by GORM and with the handler's context"
+	default:
+		return "what follows the commit is lost in a crash, since the event is a replay from then on: write it inside the handler; a table for which " +
+			"that may be so is for WithExempt"
 	}
-	return "what follows the commit is lost in a crash, since the event is a replay from then on: write it inside the handler; a table for which " +
-		"that may be so is for WithExempt"
 }
 
-func (r *Recorder) plan(c *crash) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.crash = c
-}
-
-// crashes reports whether this request is the one at which the connection is to break.
-func (r *Recorder) crashes() *crash {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if r.crash == nil {
-		return nil
-	}
-	if r.crash.in--; r.crash.in != 0 {
-		return nil
-	}
-	when, last := "before", r.statements[len(r.statements)-1]
-	if r.crash.after {
-		when = "after"
-	}
-	r.crash.at = fmt.Sprintf("%s %s (%s)", when, shorten(last.Text), last.Caller)
-	return r.crash
-}
-
-// wire is what pgx sends to the server and reads from it, in the clear.
-type wire struct {
-	io.Reader
-	io.Writer
-
-	recorder *Recorder
-	lost     bool // the next reply does not arrive
-}
-
-func (r *Recorder) frontend(from io.Reader, to io.Writer) *pgproto3.Frontend {
-	w := &wire{Reader: from, Writer: to, recorder: r}
-	return pgproto3.NewFrontend(w, w)
-}
-
+// errBroken is what a request returns at a crash.
 var errBroken = errors.New("gormtest broke the connection")
 
-func (w *wire) Write(messages []byte) (int, error) {
-	if executes(messages) {
-		if c := w.recorder.crashes(); c != nil {
-			if !c.after {
-				return 0, errBroken
-			}
-			w.lost = true
-		}
-	}
-	return w.Writer.Write(messages)
+// crashTiming is when a connection breaks, relative to a request.
+type crashTiming string
+
+const (
+	noCrash     crashTiming = ""
+	crashBefore crashTiming = "before" // The server does not receive the request.
+	crashAfter  crashTiming = "after"  // The server executes the request, and its reply is lost.
+)
+
+// crashPlan is a plan to break a connection once.
+type crashPlan struct {
+	// requestsLeft counts down with each request. The one that takes it to zero crashes.
+	requestsLeft int
+
+	timing crashTiming
+
+	// location describes the request that crashed. It is "" until then.
+	location string
 }
 
-func (w *wire) Read(p []byte) (int, error) {
-	if !w.lost {
-		return w.Reader.Read(p)
-	}
-	// The server has carried the request out when it says that it is ready for the next one: Z, the length, and a byte.
-	var end []byte
-	for !strings.HasPrefix(string(end), "Z\x00\x00\x00\x05") {
-		n, err := w.Reader.Read(p)
-		if err != nil {
-			return 0, err
-		}
-		end = append(end, p[:n]...)
-		end = end[max(0, len(end)-6):]
-	}
-	return 0, errBroken
+func (r *Recorder) setCrashPlan(plan *crashPlan) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.crashPlan = plan
 }
 
-// executes reports whether messages carry a statement out, as Query and Execute do. Preparing one is no step of a
-// delivery.
-func executes(messages []byte) bool {
-	for len(messages) > 5 && messages[0] != 0 { // the first message of a connection has no type
-		if messages[0] == 'Q' || messages[0] == 'E' {
-			return true
-		}
-		messages = messages[min(len(messages), 1+int(binary.BigEndian.Uint32(messages[1:]))):]
+// countRequest counts the most recently recorded statement towards the planned crash. It returns when the connection
+// must break, or noCrash.
+func (r *Recorder) countRequest() crashTiming {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	plan := r.crashPlan
+	if plan == nil {
+		return noCrash
 	}
-	return false
+	plan.requestsLeft--
+	if plan.requestsLeft != 0 {
+		return noCrash
+	}
+	last := r.statements[len(r.statements)-1]
+	plan.location = fmt.Sprintf("%s %s (%s)", plan.timing, abbreviate(last.Text), last.Caller)
+	return plan.timing
 }

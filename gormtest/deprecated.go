@@ -14,68 +14,81 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// What earlier versions offered. It stays, so that tests that were written for them compile and work.
+// This file keeps the API of earlier versions, so that tests written for them still compile and pass.
 
-// HammerReport says what a storm came to.
+// HammerReport summarizes a run of [Hammer].
 //
-// Deprecated: [Hammer] fails the test if anything is wrong. For what an event has done call [RequireKey].
+// Deprecated: [Hammer] fails the test if anything is wrong. Use [RequireKey] to inspect an event.
 type HammerReport struct {
-	Deliveries int // how many were made
-	Ran        int // how often a handler ran: once for each event, and once more for each run that failed
-	Keys       int // how many keys were claimed and committed
-	Refused    int // deliveries that returned an error and were made again
+	// Deliveries is the total number of deliveries.
+	Deliveries int
+
+	// Ran is how often a handler ran: once per event, plus once for each run that failed.
+	Ran int
+
+	// Keys is the number of keys that were claimed and committed.
+	Keys int
+
+	// Refused is the number of deliveries that returned an error and were retried.
+	Refused int
 }
 
-// count returns a Deliver that notes each delivery in the report.
-func (r *HammerReport) count(deliver Deliver) Deliver {
+// countDeliveries wraps deliver to count each delivery in the report.
+func (r *HammerReport) countDeliveries(deliver Deliver) Deliver {
 	var mu sync.Mutex
 	return func(ctx context.Context, db *gorm.DB, event int) (any, error) {
-		answer, err := deliver(ctx, db, event)
+		response, err := deliver(ctx, db, event)
 		mu.Lock()
 		defer mu.Unlock()
 		r.Deliveries++
 		if err != nil {
 			r.Refused++
 		}
-		return answer, err
+		return response, err
 	}
 }
 
-// WithDeliveries is how often [Hammer] delivers each event during the storm, at least 2. 10 by default.
+// WithDeliveries sets how often [Hammer] delivers each event in its burst of duplicates. The minimum is 2, and the
+// default is 10.
 //
-// Deprecated: make a storm larger by [WithEvents].
-func WithDeliveries(n int) Option { return func(s *settings) { s.deliveries = max(n, 2) } }
+// Deprecated: Use [WithEvents] to increase the load.
+func WithDeliveries(n int) Option { return func(s *settings) { s.deliveriesPerEvent = max(n, 2) } }
 
-// WithConcurrency is how many deliveries [Hammer] makes at a time, at least 2. 50 by default.
+// WithConcurrency sets how many deliveries [Hammer] makes concurrently. The minimum is 2, and the default is 50.
 //
-// Deprecated: make a storm larger by [WithEvents].
-func WithConcurrency(n int) Option { return func(s *settings) { s.senders = max(n, 2) } }
+// Deprecated: Use [WithEvents] to increase the load.
+func WithConcurrency(n int) Option { return func(s *settings) { s.concurrency = max(n, 2) } }
 
-// WithExemptHeaders names headers of the answer that differ between deliveries on purpose.
+// WithExemptHeaders names response headers that may differ between deliveries.
 //
-// Deprecated: call [WithExempt].
+// Deprecated: Use [WithExempt].
 func WithExemptHeaders(names ...string) Option { return WithExempt(names...) }
 
-// WithExemptHosts names hosts that a handler calls on purpose.
+// WithExemptHosts names hosts that a handler may call.
 //
-// Deprecated: call [WithExempt].
+// Deprecated: Use [WithExempt].
 func WithExemptHosts(hosts ...string) Option { return WithExempt(hosts...) }
 
-// Call is a call out of the process that was made while a handler held a key.
+// Call is an HTTP call that was made while a handler held a key.
 //
-// Deprecated: it is a [Statement] too.
+// Deprecated: Use [Statement], which also represents HTTP calls.
 type Call struct {
-	Method, URL string   // without the query, which may hold secrets
-	Caller      string   // the line that made it
-	Keys        []string // the key that was held, as "source id"
+	// Method and URL identify the request. The URL omits the query, which may contain secrets.
+	Method, URL string
+
+	// Caller is the position in the user's code that made the call.
+	Caller string
+
+	// Keys has the key that was held, as "source id".
+	Keys []string
 }
 
-// Calls returns the calls out of the process that were made while a handler held a key.
+// Calls returns the HTTP calls that were made while a handler held a key.
 //
-// Deprecated: call [Recorder.Statements].
+// Deprecated: Use [Recorder.Statements].
 func (r *Recorder) Calls() (calls []Call) {
 	for _, s := range r.Statements() {
-		if s.Conn == 0 && s.Beside != "" {
+		if s.isHTTPCall() && s.Beside != "" {
 			method, url, _ := strings.Cut(s.Text, " ")
 			calls = append(calls, Call{Method: method, URL: url, Caller: s.Caller, Keys: []string{s.Beside}})
 		}
@@ -85,35 +98,42 @@ func (r *Recorder) Calls() (calls []Call) {
 
 // WithConfig expects the statements of a plugin with this configuration.
 //
-// Deprecated: call [Expectations.WithTable] if the table of keys has another name.
+// Deprecated: Use [Expectations.WithTable] if the key table has a different name.
 func (e Expectations) WithConfig(config idempotency.Config) Expectations {
 	e = e.WithTable(cmp.Or(config.Table, store.DefaultTable))
 	e.config = &config
 	return e
 }
 
-// WithBody expects this payload, or one of the same digest.
+// WithBody expects this payload, or one with the same digest.
 //
-// Deprecated: [Expectations.Claim] expects any payload, and [ExpectedClaim.Mismatch] one that differs from the first.
+// Deprecated: [Expectations.Claim] accepts any payload. Use [ExpectedClaim.Mismatch] for one that differs from the first.
 func (c ExpectedClaim) WithBody(body []byte) ExpectedClaim {
-	digest := idempotency.SHA256()
-	if config := c.on.config; config != nil {
-		for _, configured := range []idempotency.Digest{config.Digest, config.Sources[c.source].Digest} {
-			if configured.Sum != nil {
-				digest = configured
-			}
-		}
-	}
-	sum := digest.Sum(body)
+	sum := configuredDigest(c.on.config, c.source).Sum(body)
 	c.sum = string(sum[:])
 	return c
+}
+
+// configuredDigest returns the digest that a plugin uses for a source. config may be nil.
+func configuredDigest(config *idempotency.Config, source string) idempotency.Digest {
+	switch {
+	case config == nil:
+		return idempotency.SHA256()
+	case config.Sources[source].Digest.Sum != nil:
+		return config.Sources[source].Digest
+	case config.Digest.Sum != nil:
+		return config.Digest
+	default:
+		return idempotency.SHA256()
+	}
 }
 
 // payload matches the digest that a call claims its key with.
 type payload struct {
 	sqlmock.Argument
 
-	sum string // what the digest ends with, behind its name; "": any will do
+	// sum is the expected end of the digest, after the algorithm's name. If it is empty, any digest matches.
+	sum string
 }
 
 // Match implements sqlmock.Argument.

@@ -2,104 +2,131 @@ package gormtest
 
 import (
 	"math/rand/v2"
-	"strings"
 	"sync"
 	"testing"
 
 	"gorm.io/gorm"
 )
 
-// Hammer delivers events as senders at their worst do, and fails the test where the effect of one did not happen
-// exactly once:
+// Hammer stress-tests a handler with duplicates, and fails the test unless each event is processed exactly once:
 //
-//  1. event 0 alone, twice: the second delivery must change nothing and get the first one's answer;
-//  2. a storm: each event 10 times, in random order, 50 deliveries at a time, after which there have to be as many
-//     keys as events;
-//  3. each event once more: again nothing may change, and the answer has to be the one that was given in the storm.
+//  1. It delivers event 0 twice. The second delivery must change nothing and get the same response.
+//  2. It delivers each event 10 times, in random order and 50 deliveries at a time. There must then be as many keys as
+//     events.
+//  3. It delivers each event once more. Nothing may change, and the response must be the one from step 2.
 //
-// db is a handle on a database of the test's own, with the plugin and the application's tables: that of [Open], one
-// opened on [DSN], or one on SQLite or MySQL. While Hammer works it needs the right to create a schema or table, and
-// triggers, by which it notes each row that changes. They are gone afterwards, and the events' rows and keys stay.
+// db is a handle on a database that only this test uses, with the plugin and the application's tables. It may come from
+// [Open], be opened on [DSN], or use SQLite or MySQL. Hammer logs changed rows with triggers, so it needs the privileges
+// to create those and a schema or table. It removes them afterwards, and leaves the events' rows and keys.
 //
-// It also fails if no event has changed a row or got an answer by Respond, unless [WithoutRows] says that this is
-// meant.
+// The test also fails if no event changes a row or stores a response with Respond, unless [WithoutRows] is set.
 //
-// A delivery that is refused during the storm is made again. One that panics, leaves its goroutine, does not return
-// within [WithTimeout] or leaves goroutines running fails the test.
+// An event whose deliveries in step 2 are all rejected is retried. The test fails if a delivery panics, exits its
+// goroutine, does not return within [WithTimeout], or leaves goroutines running.
 //
-// Hammer does not see a write that leaves the handler's transaction and is made once: [CrashPoints] and [Record] do.
+// Hammer does not detect a write outside the handler's transaction that happens only once. [CrashPoints] and [Record] do.
 func Hammer(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option) (report HammerReport) {
 	t.Helper()
-	tr := newTrial(t, db, report.count(deliver), opts)
-	defer tr.close()
-	answer, alone := tr.first(0)
-	tr.again(0, answer)
-	answers := tr.storm()
-	for event := range tr.events {
-		if _, answered := answers[event]; !answered {
-			answers[event] = tr.mustDeliver(event, "delivered once more after the storm")
-		}
-	}
-	answers[0] = answer
+	h := newHarness(t, db, report.countDeliveries(deliver), opts)
+	defer h.close()
 
-	done := tr.effect()
-	tr.requireChange(answer)
-	if report.Keys = len(alone.keys()) + len(done.keys()); report.Keys < tr.events {
-		t.Fatalf("gormtest: %d events claimed %d keys: each has to claim a key of its own: take source and id from the event",
-			tr.events, report.Keys)
-	}
-	once := alone.counts()
-	for what, n := range done.counts() {
-		if strings.HasSuffix(what, outside) && n > once[what]*(tr.events-1) {
-			t.Fatalf("gormtest: a storm of %d events changed %d %s, and event 0 alone %d: write inside the handler%s",
-				tr.events, n, what, once[what], tr.describe(done))
+	firstResponse, baseline := h.deliverNew(0)
+	h.requireReplay(0, firstResponse)
+
+	responses := h.deliverBurst()
+	for event := range h.events {
+		if _, ok := responses[event]; !ok {
+			responses[event] = h.mustDeliver(event, "delivered once more after the storm")
 		}
 	}
-	for event := range tr.events {
-		tr.again(event, answers[event])
+	responses[0] = firstResponse
+	changes := h.collectChanges()
+	h.requireSomeChange(firstResponse)
+	report.Keys = baseline.claims() + changes.claims()
+	if report.Keys < h.events {
+		t.Fatalf("gormtest: %d events claimed %d keys: each has to claim a key of its own: take source and id from the event",
+			h.events, report.Keys)
 	}
-	report.Ran = int(tr.claimed.Load())
+	h.requireNoRepeatedOutsideWrites(changes, baseline)
+
+	for event := range h.events {
+		h.requireReplay(event, responses[event])
+	}
+	report.Ran = int(h.claimCount.Load())
 	return report
 }
 
-// storm delivers every event many times, all of them mixed, and returns the first answer that each was given.
-func (tr *trial) storm() map[int]string {
-	tr.t.Helper()
-	next := make(chan int, tr.events*tr.deliveries)
-	for _, delivery := range rand.Perm(cap(next)) { //nolint:gosec // an order is no secret
-		next <- delivery % tr.events
-	}
-	close(next)
-	var (
-		mu      sync.Mutex
-		answers = make(map[int]string)
-		broken  error
-		group   sync.WaitGroup
-	)
-	send := func(event int) (goOn bool) {
-		answer, err := tr.deliver(tr.db, event)
-		mu.Lock()
-		defer mu.Unlock()
-		if _, known := answers[event]; err == nil && !known {
-			answers[event] = answer
+// requireNoRepeatedOutsideWrites fails the test if the burst wrote more rows per event outside the handler's transaction
+// than event 0 did by itself.
+func (h *harness) requireNoRepeatedOutsideWrites(burst, baseline changeSet) {
+	h.t.Helper()
+	newEvents := h.events - 1 // Event 0 was processed before the burst.
+	perEvent := baseline.counts()
+	for kind, count := range burst.counts() {
+		if kind.outsideClaimTx && count > perEvent[kind]*newEvents {
+			h.t.Fatalf("gormtest: a storm of %d events changed %d %s, and event 0 alone %d: write inside the handler%s",
+				h.events, count, kind, perEvent[kind], h.describeOutsideWrites(burst))
 		}
-		if isFault(err) {
-			broken = err
-		}
-		return broken == nil
 	}
-	for range tr.senders {
-		group.Go(func() {
-			for event := range next {
-				if !send(event) {
+}
+
+// deliverBurst delivers every event many times, concurrently and in random order. It returns each event's first response.
+func (h *harness) deliverBurst() map[int]string {
+	h.t.Helper()
+	total := h.events * h.deliveriesPerEvent
+	queue := make(chan int, total)
+	for _, delivery := range rand.Perm(total) { //nolint:gosec // The order need not be unpredictable.
+		queue <- delivery % h.events
+	}
+	close(queue)
+
+	results := &burstResults{responses: make(map[int]string)}
+	var workers sync.WaitGroup
+	for range h.concurrency {
+		workers.Go(func() {
+			for event := range queue {
+				response, err := h.deliver(h.db, event)
+				results.add(event, response, err)
+				if results.failed() {
 					return
 				}
 			}
 		})
 	}
-	group.Wait()
-	if broken != nil {
-		tr.t.Fatalf("gormtest: a delivery in the storm failed: %v", broken)
+	workers.Wait()
+	if results.failed() {
+		h.t.Fatalf("gormtest: a delivery in the storm failed: %v", results.fatalErr)
 	}
-	return answers
+	return results.responses
+}
+
+// burstResults collects the outcomes of concurrent deliveries.
+type burstResults struct {
+	mu sync.Mutex
+
+	// responses has the first response of each event.
+	responses map[int]string
+
+	// fatalErr is the latest [fatalError], which ends the burst.
+	fatalErr error
+}
+
+func (b *burstResults) add(event int, response string, err error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if isFatal(err) {
+		b.fatalErr = err
+	}
+	if err != nil {
+		return
+	}
+	if _, ok := b.responses[event]; !ok {
+		b.responses[event] = response
+	}
+}
+
+func (b *burstResults) failed() bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.fatalErr != nil
 }

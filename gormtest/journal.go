@@ -1,173 +1,134 @@
 package gormtest
 
 import (
-	"cmp"
 	"context"
+	"database/sql"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
-
-	"gorm.io/gorm"
-
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
-	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
-// The journal notes every row of the user's tables that changes, and every key that is claimed, in the transaction that
-// does it. So what was rolled back is not in it, and nothing escapes it, whichever connection, function or trigger made
-// the change. Comparing the tables' contents before and after would mistake a counter that was changed twice for one
-// that was changed by two events.
+// journal is a table in which triggers log each changed row of the user's tables, and each claimed key.
 //
-// The function runs with the rights of whoever made it: a handler may write under a role that knows nothing of the
-// schema. An update that changes nothing is harmless to repeat. A partition is watched through its parent.
-const journal = `
-SET LOCAL lock_timeout = '5s';
-CREATE SCHEMA gormtest;
-CREATE TABLE gormtest.journal (id bigserial, tx bigint DEFAULT txid_current(), changed text, statement text DEFAULT current_query());
-CREATE FUNCTION gormtest.note() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$ BEGIN
-	INSERT INTO gormtest.journal (changed) SELECT TG_ARGV[0] WHERE OLD::text IS DISTINCT FROM NEW::text;
-	RETURN NULL;
-END $$;
-CREATE TRIGGER gormtest AFTER INSERT ON %[1]s FOR EACH ROW EXECUTE FUNCTION gormtest.note('');
-DO $$ DECLARE name text; BEGIN
-	FOR name IN SELECT oid::regclass FROM pg_class c
-		WHERE relkind IN ('r', 'p') AND NOT relispartition AND relpersistence <> 't' AND oid >= 16384 -- the system's own are below
-		AND oid NOT IN ('gormtest.journal'::regclass, '%[1]s'::regclass, coalesce(to_regclass('%[2]s'), 0)) -- of what failed, which no rollback undoes
-		AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e') -- an extension's
-	LOOP
-		EXECUTE format('CREATE TRIGGER gormtest AFTER INSERT OR UPDATE OR DELETE ON %%s FOR EACH ROW EXECUTE FUNCTION gormtest.note(%%L)', name, name);
-	END LOOP;
-END $$;`
+// An entry is written in the transaction that makes the change. So the journal omits what was rolled back, and includes
+// everything else, whichever connection, function or trigger made the change. Comparing the tables before and after
+// could not distinguish a counter that one event changed twice from one that two events changed.
+type journal struct {
+	// busyQuery selects whether a session of the code under test may still add entries.
+	busyQuery string
 
-func (tr *trial) postgresJournal(db *gorm.DB) error {
-	_, err := tr.theirs.ExecContext(db.Statement.Context, fmt.Sprintf(journal, tr.keys, tr.failures))
-	if postgres.SQLState(err) == "42P06" { // the schema exists
-		return fmt.Errorf("another test is at work on this database, or was killed: give each test its own, by Open or DSN (%w)", err)
-	}
-	sessions := "FROM pg_stat_activity WHERE application_name = '" + tr.name + "'"
-	tr.notes = `WITH taken AS (DELETE FROM gormtest.journal RETURNING *)
-		SELECT changed, statement, bool_or(changed = '') OVER (PARTITION BY tx) FROM taken ORDER BY id`
-	tr.busy = "SELECT EXISTS (SELECT " + sessions + " AND state <> 'idle')"
-	if err == nil { // the locks of code that still runs would be in the way
-		tr.drop = []string{"DROP SCHEMA gormtest CASCADE", "SELECT pg_terminate_backend(pid) " + sessions}
-	}
-	return err
+	// changesQuery selects the fields of a [change] for each entry, in order.
+	changesQuery string
+
+	// clearStatement empties the journal. It is "" if changesQuery does that.
+	clearStatement string
+
+	// dropStatements remove the journal and its triggers. They run in reverse order.
+	dropStatements []string
 }
 
-// change is a row that changed, or a key that was claimed.
-type change struct {
-	table     string // "" for a key
-	statement string // that the client sent
-	held      bool   // in a transaction that claimed a key
-}
-
-// effect is what was committed.
-type effect []change
-
-// effect waits until the code under test has ended, and returns what it has committed since the last time.
-func (tr *trial) effect() effect {
-	tr.t.Helper()
-	ctx, cancel := setupContext()
-	defer cancel()
-	tr.awaitGoroutines()
-	changes, err := tr.take(ctx)
+// drain returns the journal's entries and removes them.
+func (j journal) drain(ctx context.Context, pool *sql.DB) (changeSet, error) {
+	if err := j.waitUntilIdle(ctx, pool); err != nil {
+		return nil, err
+	}
+	changes, err := j.read(ctx, pool)
 	if err != nil {
-		tr.t.Fatalf("gormtest: read what has changed: %v", err)
+		return nil, err
 	}
-	return changes
-}
-
-// awaitGoroutines is for goroutines that the code under test has left behind.
-func (tr *trial) awaitGoroutines() {
-	tr.t.Helper()
-	for deadline := time.Now().Add(5 * time.Second); ; time.Sleep(time.Millisecond) {
-		lines := running(tr.name)
-		if len(lines) == 0 {
-			return
-		}
-		if time.Now().After(deadline) {
-			tr.t.Fatalf("gormtest: a goroutine of the delivery is still running, at %s: wait for it before the handler returns, or give it a context "+
-				"that ends", strings.Join(lines, ", "))
-		}
-	}
-}
-
-func (tr *trial) take(ctx context.Context) (changes effect, err error) {
-	// The server may not have noticed yet that a connection broke. Its keys are free once it has.
-	for busy := true; busy; time.Sleep(time.Millisecond) {
-		if err := tr.theirs.QueryRowContext(ctx, tr.busy).Scan(&busy); err != nil {
+	if j.clearStatement != "" {
+		if _, err := pool.ExecContext(ctx, j.clearStatement); err != nil {
 			return nil, err
 		}
 	}
-	rows, err := tr.theirs.QueryContext(ctx, tr.notes)
+	return changes, nil
+}
+
+// waitUntilIdle waits for the server to notice broken connections. Their keys stay locked until it does.
+func (j journal) waitUntilIdle(ctx context.Context, pool *sql.DB) error {
+	for busy := true; busy; time.Sleep(time.Millisecond) {
+		if err := pool.QueryRowContext(ctx, j.busyQuery).Scan(&busy); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (j journal) read(ctx context.Context, pool *sql.DB) (changeSet, error) {
+	rows, err := pool.QueryContext(ctx, j.changesQuery)
 	if err != nil {
 		return nil, err
 	}
 	defer rows.Close()
+	var changes changeSet
 	for rows.Next() {
 		var c change
-		if err := rows.Scan(&c.table, &c.statement, &c.held); err != nil {
+		if err := rows.Scan(&c.table, &c.statement, &c.inClaimTx); err != nil {
 			return nil, err
 		}
-		tr.changed = tr.changed || c.table != ""
-		if !tr.isExempt(c.table) {
-			changes = append(changes, c)
-		}
+		changes = append(changes, c)
 	}
-	if err = rows.Err(); err == nil && tr.empty != "" {
-		_, err = tr.theirs.ExecContext(ctx, tr.empty)
-	}
-	return changes, err
+	return changes, rows.Err()
 }
 
-func (e effect) keys() (keys effect) {
-	for _, c := range e {
-		if c.table == "" {
-			keys = append(keys, c)
+func (j journal) drop(ctx context.Context, pool *sql.DB) error {
+	for _, statement := range slices.Backward(j.dropStatements) {
+		if _, err := pool.ExecContext(ctx, statement); err != nil {
+			return fmt.Errorf("%s: %w", statement, err)
 		}
 	}
-	return keys
+	return nil
 }
 
-// outside is how an effect's count is told that was not committed with a key.
-const outside = " outside of the transaction that holds the key"
+// change is an entry of the journal: a changed row, or a claimed key.
+type change struct {
+	// table is the row's table, or "" for a claim.
+	table string
 
-// counts says how many rows changed of what.
-func (e effect) counts() map[string]int {
-	counts := make(map[string]int)
-	for _, c := range e {
-		switch {
-		case c.table == "":
-			counts["keys"]++
-		case c.held:
-			counts["rows of "+c.table]++
-		default:
-			counts["rows of "+c.table+outside]++
-		}
+	// statement is the SQL that the client sent, or "" if the database's triggers cannot see it.
+	statement string
+
+	// inClaimTx reports whether the change was made in a transaction that claimed a key.
+	inClaimTx bool
+}
+
+func (c change) isClaim() bool { return c.table == "" }
+
+func (c change) kind() changeKind {
+	if c.isClaim() {
+		return changeKind{}
+	}
+	return changeKind{table: c.table, outsideClaimTx: !c.inClaimTx}
+}
+
+// changeKind groups changes for counting. The zero value stands for claims.
+type changeKind struct {
+	table          string
+	outsideClaimTx bool
+}
+
+// String returns the noun that follows a count in a failure message.
+func (k changeKind) String() string {
+	switch {
+	case k.table == "":
+		return "keys"
+	case k.outsideClaimTx:
+		return "rows of " + k.table + " outside of the transaction that holds the key"
+	default:
+		return "rows of " + k.table
+	}
+}
+
+// changeSet is a list of committed changes, in order.
+type changeSet []change
+
+// claims returns the number of claimed keys.
+func (s changeSet) claims() int { return s.counts()[changeKind{}] }
+
+func (s changeSet) counts() map[changeKind]int {
+	counts := make(map[changeKind]int)
+	for _, c := range s {
+		counts[c.kind()]++
 	}
 	return counts
-}
-
-// describe names the tables that changed outside of handlers, with the statements and lines, up to five.
-func (tr *trial) describe(e effect) string {
-	var causes []string
-	for _, c := range e {
-		cause := "\n\t" + c.table + ", by " + tr.causeOf(c)
-		if !c.held && !slices.Contains(causes, cause) {
-			causes = append(causes, cause)
-		}
-	}
-	return strings.Join(causes[:min(len(causes), 5)], "")
-}
-
-// causeOf finds the line that sent a statement outside of all handlers, which may send the same text. Where the journal
-// knows no text, it is the first statement that writes to the table.
-func (tr *trial) causeOf(c change) string {
-	for _, s := range tr.Statements() {
-		if !s.holds && s.Caller != "" && (s.Text == c.statement || c.statement == "" && sqltext.WrittenTable(s.Text) == c.table) {
-			return shorten(s.Text) + "\n\t\tat " + s.Caller
-		}
-	}
-	return cmp.Or(shorten(c.statement), "a trigger or another handle")
 }

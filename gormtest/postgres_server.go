@@ -21,52 +21,58 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-// dsnVariable names the server. Without it one is started.
+// dsnVariable is the environment variable that selects the server. If it is empty, a local server is started.
 const dsnVariable = "IDEMPOTENCY_TEST_DSN"
 
-// server is where databases for tests are made.
-type server struct {
-	dsn      string
-	config   *pgx.ConnConfig // what the DSN says
-	template string          // a migrated database that is copied for each test
-	strategy string          // how it is copied
+// testServer is a PostgreSQL server on which the tests' databases are created.
+type testServer struct {
+	dsn string
+
+	// config is the parsed dsn.
+	config *pgx.ConnConfig
+
+	// template is the name of a migrated database that is copied for each test.
+	template string
+
+	// copyStrategy is the STRATEGY clause for CREATE DATABASE, or "" for the server's default.
+	copyStrategy string
 }
 
-// theServer returns the process's server, or why there is none: every test fails with the same sentence.
-var theServer = sync.OnceValues(func() (*server, error) {
-	if text := os.Getenv(dsnVariable); text != "" {
-		return newServer(text)
+// sharedServer returns the server for all tests in the process. If there is none, every test gets the same error.
+var sharedServer = sync.OnceValues(func() (*testServer, error) {
+	configured := os.Getenv(dsnVariable)
+	if configured != "" {
+		return newTestServer(configured)
 	}
 	local, err := pgserver.Start(context.Background(), pgserver.Options{
 		Tell: func(what string) { fmt.Fprintln(os.Stderr, "gormtest:", what) },
 	})
 	switch {
 	case errors.Is(err, pgserver.ErrNoPrograms), errors.Is(err, pgserver.ErrUnsupported):
-		return nil, fmt.Errorf("%w in %s", err, dsnVariable) // which completes their sentence
+		return nil, fmt.Errorf("%w in %s", err, dsnVariable) // This completes the text of those errors.
 	case err != nil:
 		return nil, err
 	}
-	return newServer(local.DSN("postgres"))
+	return newTestServer(local.DSN("postgres"))
 })
 
-func newServer(text string) (*server, error) {
+func newTestServer(text string) (*testServer, error) {
 	config, err := dsn.Parse(text)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", dsnVariable, err)
 	}
-	s := &server{dsn: strings.TrimSpace(text), config: config}
+	s := &testServer{dsn: strings.TrimSpace(text), config: config}
 	if err := s.prepare(); err != nil {
 		return nil, fmt.Errorf("the server of %s: %w", dsnVariable, err)
 	}
 	return s, nil
 }
 
-// prepare makes the template, unless another process has.
+// prepare chooses the copy strategy, drops stale databases, and creates the template unless another process has.
 //
-// Copying files costs a quarter of the processor's time that writing the copy through the log does, which is the
-// default from PostgreSQL 15 on. But it takes two checkpoints, which are cheap only on a server that does not wait for
-// its disk.
-func (s *server) prepare() error {
+// file_copy needs a quarter of the CPU time of copying through the WAL, the default since PostgreSQL 15. But it forces
+// two checkpoints, which are cheap only with fsync off.
+func (s *testServer) prepare() error {
 	ctx, cancel := setupContext()
 	defer cancel()
 	conn, err := pgx.ConnectConfig(ctx, s.config)
@@ -76,69 +82,82 @@ func (s *server) prepare() error {
 	defer conn.Close(ctx)
 	var role string
 	err = conn.QueryRow(ctx, `SELECT current_user, CASE WHEN current_setting('server_version_num')::int >= 150000
-		AND current_setting('fsync') = 'off' THEN ' STRATEGY file_copy' ELSE '' END`).Scan(&role, &s.strategy)
+		AND current_setting('fsync') = 'off' THEN ' STRATEGY file_copy' ELSE '' END`).Scan(&role, &s.copyStrategy)
 	if err != nil {
 		return err
 	}
-	if err := dropLeftovers(ctx, conn); err != nil {
+	if err := dropStaleDatabases(ctx, conn); err != nil {
 		return err
 	}
-	if s.template, err = templateName(role); err != nil {
+	s.template, err = templateName(role)
+	if err != nil {
 		return err
 	}
-	if exists, err := s.hasTemplate(ctx, conn); err != nil || exists {
+	exists, err := s.hasTemplate(ctx, conn)
+	if err != nil {
 		return err
 	}
-	return s.makeTemplate(ctx, conn)
+	if exists {
+		return nil
+	}
+	return s.createTemplate(ctx, conn)
 }
 
-func (s *server) hasTemplate(ctx context.Context, conn *pgx.Conn) (exists bool, err error) {
+func (s *testServer) hasTemplate(ctx context.Context, conn *pgx.Conn) (exists bool, err error) {
 	err = conn.QueryRow(ctx, "SELECT EXISTS (SELECT FROM pg_database WHERE datname = $1)", s.template).Scan(&exists)
 	return exists, err
 }
 
-// makeTemplate makes it under another name, and gives it its own when it is finished. So whoever is killed meanwhile
-// leaves no half of one. Nobody can connect to it, which would keep others from copying it.
-func (s *server) makeTemplate(ctx context.Context, conn *pgx.Conn) error {
-	draft := newName()
+// createTemplate builds the template under a temporary name and then renames it, so a killed process cannot leave an
+// incomplete one. Connections to it are disallowed, because an open connection would prevent copying it.
+func (s *testServer) createTemplate(ctx context.Context, conn *pgx.Conn) error {
+	draft := newDatabaseName()
 	if _, err := conn.Exec(ctx, "CREATE DATABASE "+draft+" TEMPLATE template0"); err != nil {
 		return err
 	}
-	config := s.config.Copy()
-	config.Database = draft
-	pool := stdlib.OpenDB(*config)
-	err := migrations.Up(ctx, pool)
-	_ = pool.Close()
-	if err != nil {
+	if err := s.migrate(ctx, draft); err != nil {
 		return err
 	}
 	if _, err := conn.Exec(ctx, "ALTER DATABASE "+draft+" ALLOW_CONNECTIONS false"); err != nil {
 		return err
 	}
-	if _, err = conn.Exec(ctx, "ALTER DATABASE "+draft+" RENAME TO "+s.template); err == nil {
+	_, renameErr := conn.Exec(ctx, "ALTER DATABASE "+draft+" RENAME TO "+s.template)
+	if renameErr == nil {
 		return nil
 	}
-	if exists, _ := s.hasTemplate(ctx, conn); exists { // another process was faster
-		return s.drop(draft)
+	createdConcurrently, _ := s.hasTemplate(ctx, conn)
+	if createdConcurrently {
+		return s.dropDatabase(draft)
 	}
-	return err
+	return renameErr
 }
 
-// templateName depends on the migrations, and on the role, which owns the tables.
+func (s *testServer) migrate(ctx context.Context, database string) error {
+	config := s.config.Copy()
+	config.Database = database
+	pool := stdlib.OpenDB(*config)
+	defer pool.Close()
+	return migrations.Up(ctx, pool)
+}
+
+// templateName derives a name from the migrations and from the role, which owns the tables.
 func templateName(role string) (string, error) {
-	text, err := migrations.SQL()
-	sum := sha256.Sum256([]byte(role + text))
-	return "gormtest_template_" + hex.EncodeToString(sum[:8]), err
+	script, err := migrations.SQL()
+	if err != nil {
+		return "", err
+	}
+	sum := sha256.Sum256([]byte(role + script))
+	return "gormtest_template_" + hex.EncodeToString(sum[:8]), nil
 }
 
-// newName is gormtest_<unix time>_<random>. By the time a later process can tell what a killed one has left behind.
-func newName() string {
+// newDatabaseName returns gormtest_<unix time>_<random>. The time lets a later process recognize a stale database.
+func newDatabaseName() string {
 	return fmt.Sprintf("gormtest_%d_%s", time.Now().Unix(), strings.ToLower(rand.Text()))
 }
 
-// dropLeftovers drops what processes have left that were killed a day ago or longer: what is the role's own, and nobody
-// is connected to.
-func dropLeftovers(ctx context.Context, conn *pgx.Conn) error {
+// dropStaleDatabases drops the test databases that killed processes have left: those that are more than a day old,
+// belong to the current role, and have no connections.
+func dropStaleDatabases(ctx context.Context, conn *pgx.Conn) error {
 	rows, err := conn.Query(ctx, `SELECT datname FROM pg_database
 		WHERE datname ~ '^gormtest_[0-9]{10}_[0-9a-z]{26}$' AND pg_get_userbyid(datdba) = current_user
 		AND to_timestamp(split_part(datname, '_', 2)::bigint) < now() - interval '1 day'`)
@@ -146,15 +165,18 @@ func dropLeftovers(ctx context.Context, conn *pgx.Conn) error {
 		return err
 	}
 	names, err := pgx.CollectRows(rows, pgx.RowTo[string])
-	for _, name := range names {
-		_, _ = conn.Exec(ctx, "DROP DATABASE IF EXISTS "+name) // one that is in use is for a later process
+	if err != nil {
+		return err
 	}
-	return err
+	for _, name := range names {
+		_, _ = conn.Exec(ctx, "DROP DATABASE IF EXISTS "+name) // If it is in use, a later process retries.
+	}
+	return nil
 }
 
-// execute runs statements, each by itself, on a connection of their own. A pool would have goroutines, and users look
-// for leaked ones in their tests.
-func (s *server) execute(statements ...string) error {
+// exec runs statements one by one on a new connection. A pool would have goroutines, which users' leak checks would
+// report.
+func (s *testServer) exec(statements ...string) error {
 	ctx, cancel := setupContext()
 	defer cancel()
 	conn, err := pgx.ConnectConfig(ctx, s.config)
@@ -170,22 +192,22 @@ func (s *server) execute(statements ...string) error {
 	return nil
 }
 
-// drop drops a database, whoever is connected to it. PostgreSQL 12 has no FORCE that would do both.
-func (s *server) drop(name string) error {
-	return s.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '"+name+"' AND backend_type = 'client backend'",
+// dropDatabase terminates a database's sessions and drops it. PostgreSQL 12 does not have DROP DATABASE WITH (FORCE).
+func (s *testServer) dropDatabase(name string) error {
+	return s.exec("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '"+name+"' AND backend_type = 'client backend'",
 		"DROP DATABASE IF EXISTS "+name)
 }
 
-// dsnOf returns the DSN of another database on the server. Names here need no quoting.
-func (s *server) dsnOf(database string) string {
-	changed, err := url.Parse(s.dsn)
-	if err != nil || changed.Scheme == "" {
-		return s.dsn + " dbname=" + database // the last one of a keyword wins
+// dsnFor returns the DSN of another database on the server. The name must not need quoting.
+func (s *testServer) dsnFor(database string) string {
+	parsed, err := url.Parse(s.dsn)
+	if err != nil || parsed.Scheme == "" {
+		return s.dsn + " dbname=" + database // The last value of a keyword applies.
 	}
-	changed.Path = "/" + database
-	query := changed.Query()
-	query.Del("dbname") // which would win over the path
+	parsed.Path = "/" + database
+	query := parsed.Query()
+	query.Del("dbname") // These parameters would override the path.
 	query.Del("database")
-	changed.RawQuery = strings.ReplaceAll(query.Encode(), "+", "%20") // libpq reads no + as a space
-	return changed.String()
+	parsed.RawQuery = strings.ReplaceAll(query.Encode(), "+", "%20") // libpq does not decode + as a space.
+	return parsed.String()
 }

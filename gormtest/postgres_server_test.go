@@ -92,7 +92,7 @@ func TestServersAtOnce(t *testing.T) {
 	}
 	old := fmt.Sprintf("gormtest_%d_", time.Now().Add(-25*time.Hour).Unix())
 	random := strings.Repeat("a", 25)
-	kept := []string{newName(), old + "mine", "my_" + old + random + "a", old + random + "b", old + random + "c"}
+	kept := []string{newDatabaseName(), old + "mine", "my_" + old + random + "a", old + random + "b", old + random + "c"}
 	for _, name := range append(kept, old+random+"d") {
 		if _, err := db.Exec("CREATE DATABASE " + name); err != nil {
 			t.Fatal(err)
@@ -105,7 +105,7 @@ func TestServersAtOnce(t *testing.T) {
 	var group sync.WaitGroup
 	for range 4 {
 		group.Go(func() {
-			s, err := newServer(local.DSN("postgres"))
+			s, err := newTestServer(local.DSN("postgres"))
 			if err != nil {
 				t.Error(err)
 				return
@@ -128,9 +128,9 @@ func TestServersAtOnce(t *testing.T) {
 
 // A test without a server is not skipped.
 func TestNoServerFailsTheTest(t *testing.T) { //nolint:paralleltest // it replaces the server of all tests
-	original := theServer
-	defer func() { theServer = original }()
-	theServer = func() (*server, error) { return nil, errTry }
+	original := sharedServer
+	defer func() { sharedServer = original }()
+	sharedServer = func() (*testServer, error) { return nil, errTry }
 	requireFailure(t, "try again", func(test *fakeTest) { DSN(test) })
 }
 
@@ -141,7 +141,7 @@ func TestBadServers(t *testing.T) {
 		"postgres://someone:hush-hush@127.0.0.1:1/postgres":    "refused",
 		"postgres://someone:hush-hush/12@127.0.0.1:1/postgres": "percent-encoded",
 	} {
-		_, err := newServer(dsn)
+		_, err := newTestServer(dsn)
 		text := fmt.Sprint(err)
 		if !strings.Contains(text, want) || !strings.Contains(text, dsnVariable) || strings.Contains(text, "hush") {
 			t.Errorf("the error is %q, want %q", text, want)
@@ -158,7 +158,7 @@ func TestDSNOfAnotherDatabase(t *testing.T) {
 		"postgres://u@h1:1,h2:2/main":                 "postgres://u@h1:1,h2:2/other",
 		"host=h user=u dbname=main password='p w'":    "host=h user=u dbname=main password='p w' dbname=other",
 	} {
-		got := (&server{dsn: dsn}).dsnOf("other")
+		got := (&testServer{dsn: dsn}).dsnFor("other")
 		if config, err := pgx.ParseConfig(got); got != want || err != nil || config.Database != "other" {
 			t.Errorf("%s becomes %s, want %s; %v", dsn, got, want, err)
 		}

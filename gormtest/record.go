@@ -14,128 +14,147 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 )
 
-// Recorder logs what code under test sends to the database: see [Record].
+// Recorder logs the statements that the code under test sends to the database. See [Record].
 type Recorder struct {
 	settings
-	dialect
 
-	t        testing.TB
-	db       *gorm.DB
-	pool     *sql.DB
-	theirs   *sql.DB // the pool of the user's handle
-	name     string  // of its sessions
-	keys     string  // the table of keys, quoted
-	failures string  // the table of what failed, quoted
+	t       testing.TB
+	dialect dialect
 
-	claimed atomic.Int64  // keys, whatever became of the transaction
-	links   atomic.Uint32 // that a relay has made
+	// id is a random name that labels the recorder's database sessions and goroutines.
+	id string
 
+	// db is the handle for the code under test. It runs on pool, which reports each statement.
+	db   *gorm.DB
+	pool *sql.DB
+
+	// userPool is the pool of the user's own handle. Its statements are not recorded.
+	userPool *sql.DB
+
+	// keyTable and failuresTable are the quoted names of the library's tables.
+	keyTable, failuresTable string
+
+	// claimCount is the number of successful claims, including those that were rolled back.
+	claimCount atomic.Int64
+
+	// mu guards the fields below.
 	mu         sync.Mutex
 	statements []Statement
-	holding    map[uint32]string // the keys that transactions hold, by connection
-	crash      *crash            // one that is to happen
+
+	// heldKeys maps a connection to the key that its open transaction has claimed.
+	heldKeys map[uint32]string
+
+	// crashPlan is nil unless [CrashPoints] is making a delivery that it will interrupt.
+	crashPlan *crashPlan
 }
 
-// Statement is what the code under test has sent to the database, or a call that it made by [Recorder.Transport].
+// Statement is a statement that the code under test sent to the database, or an HTTP call that it made through
+// [Recorder.Transport].
 type Statement struct {
-	Text   string // BEGIN, COMMIT and ROLLBACK for transactions; method and URL for calls
-	Caller string // the line that it comes from, as file:line
-	Conn   uint32 // a number for its connection, on PostgreSQL the server's process; 0 for calls
-	Beside string // the key that a transaction on another connection holds meanwhile, as "source id"
+	// Text is the SQL. It is BEGIN, COMMIT or ROLLBACK for transaction control, and the method and URL for an HTTP call.
+	Text string
 
-	holds bool // its own transaction holds a key
+	// Caller is the position in the user's code that sent it, as file:line.
+	Caller string
+
+	// Conn identifies the connection. It is the server's process ID on PostgreSQL, and 0 for an HTTP call.
+	Conn uint32
+
+	// Beside is the key that a transaction on another connection held at the time, as "source id", or "" if none did.
+	Beside string
+
+	// inClaimTx reports whether the statement's own transaction held a key.
+	inClaimTx bool
 }
 
-// Record gives code under test a handle, [Recorder.DB], that logs every statement, whoever sends it. When the test
-// ends, it fails if
+func (s Statement) isHTTPCall() bool { return s.Conn == 0 }
+
+// Record returns a recorder whose handle, [Recorder.DB], logs every statement that is sent through it or its pool. When
+// the test ends, it fails if either of these happened while a handler's transaction held a key:
 //
-//   - something was written, or locked, on another connection while a handler's transaction held a key: it survives the
-//     handler's rollback, and happens again at the next delivery. It comes from a *sql.DB, from a goroutine without the
-//     handler's context, or from a context of idempotency.WithoutScope;
-//   - a call was made through [Recorder.Transport] while a key was held: no rollback undoes it, and it is made again at
-//     each run of the handler.
+//   - A write or a lock on another connection. It survives the handler's rollback, and is repeated by the next delivery.
+//     The usual causes are a *sql.DB, a goroutine without the handler's context, and idempotency.WithoutScope.
+//   - An HTTP call through [Recorder.Transport]. It cannot be rolled back, and is repeated by each run of the handler.
 //
-// [WithExempt] names tables and hosts for which it is meant to be so.
+// Use [WithExempt] for tables and hosts where this is intended.
 //
-// Deliver one event at a time: of deliveries that overlap it cannot tell whose a write outside of all handlers is. What
-// it cannot know is a function in the database that a SELECT calls.
+// Deliver one event at a time. If deliveries overlap, Record cannot attribute a write outside a handler to one of them.
+// It also cannot detect writes by a database function that a SELECT calls.
 func Record(t testing.TB, db *gorm.DB, opts ...Option) *Recorder {
 	t.Helper()
 	r := newRecorder(t, db, opts)
 	t.Cleanup(func() {
 		_ = r.pool.Close()
-		r.report()
+		r.reportSideEffects()
 	})
 	return r
 }
 
-// DB is the handle to give to the code under test. It is like the one that Record was given, callbacks and plugins
-// included.
+// DB returns the handle for the code under test. It has the configuration, callbacks and plugins of the handle that was
+// passed to [Record].
 func (r *Recorder) DB() *gorm.DB { return r.db }
 
-// Statements returns what was logged so far, in order.
+// Statements returns the statements logged so far, in order.
 func (r *Recorder) Statements() []Statement {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return slices.Clone(r.statements)
 }
 
-// Transport is an http.RoundTripper for the client of the code under test. It makes the calls by next, or by
-// http.DefaultTransport if that is nil.
+// Transport returns an http.RoundTripper for the HTTP client of the code under test. It logs each call and passes it to
+// next, or to http.DefaultTransport if next is nil.
 func (r *Recorder) Transport(next http.RoundTripper) http.RoundTripper {
 	if next == nil {
 		next = http.DefaultTransport
 	}
-	return transport(func(request *http.Request) (*http.Response, error) {
-		to := *request.URL
-		to.RawQuery, to.User = "", nil // which may hold secrets
-		r.log(Statement{Text: request.Method + " " + to.String()})
+	return roundTripperFunc(func(request *http.Request) (*http.Response, error) {
+		redacted := *request.URL // The query and the user information may contain secrets.
+		redacted.RawQuery = ""
+		redacted.User = nil
+		r.record(Statement{Text: request.Method + " " + redacted.String()})
 		return next.RoundTrip(request)
 	})
 }
 
-type transport func(*http.Request) (*http.Response, error)
+type roundTripperFunc func(*http.Request) (*http.Response, error)
 
 // RoundTrip implements http.RoundTripper.
-func (t transport) RoundTrip(request *http.Request) (*http.Response, error) { return t(request) }
+func (f roundTripperFunc) RoundTrip(request *http.Request) (*http.Response, error) { return f(request) }
 
-// log completes an entry, and appends it.
-func (r *Recorder) log(s Statement) {
-	s.Caller = caller()
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if _, s.holds = r.holding[s.Conn]; !s.holds {
-		for _, key := range r.holding {
-			s.Beside = key
-		}
-	}
-	r.statements = append(r.statements, s)
-}
-
-// report fails the test for what was done beside a handler, once for each line.
-func (r *Recorder) report() {
+// reportSideEffects fails the test for side effects outside a handler's transaction, once per source line.
+func (r *Recorder) reportSideEffects() {
 	r.t.Helper()
-	said := make(map[string]bool)
+	reported := make(map[string]bool)
 	for _, s := range r.Statements() {
-		if s.Beside == "" || said[s.Caller] || r.isHarmless(s) {
+		if s.Beside == "" || reported[s.Caller] || r.isHarmless(s) {
 			continue
 		}
-		said[s.Caller] = true
+		reported[s.Caller] = true
 		advice := "write by GORM and with the handler's context"
-		if s.Conn == 0 {
+		if s.isHTTPCall() {
 			advice = "make the call after the commit, by AfterCommit or from a row that a worker reads"
 		}
 		r.t.Errorf("gormtest: %s, at %s, is not in the transaction of the handler of %s: no rollback undoes it, and each run of the handler does it "+
-			"again: %s", shorten(s.Text), s.Caller, s.Beside, advice)
+			"again: %s", abbreviate(s.Text), s.Caller, s.Beside, advice)
 	}
 }
 
+// isHarmless reports whether a statement may run outside a handler's transaction.
 func (r *Recorder) isHarmless(s Statement) bool {
-	if s.Conn == 0 {
-		host := strings.Split(s.Text, "/")[2] // of METHOD scheme://host/path
-		return r.isExempt(host) || r.isExempt(strings.Split(host, ":")[0])
+	if s.isHTTPCall() {
+		hostPort := strings.Split(s.Text, "/")[2] // The text is "METHOD scheme://host:port/path".
+		host, _, _ := strings.Cut(hostPort, ":")
+		return r.isExempt(hostPort) || r.isExempt(host)
 	}
-	ours := strings.Contains(s.Text, r.keys) // another delivery claims its key
-	return ours || s.Text == begin || s.Text == commit || s.Text == rollback || r.syntax.IsRead(s.Text) || r.syntax.IsSavepoint(s.Text) ||
-		r.isExempt(sqltext.WrittenTable(s.Text))
+	syntax := r.dialect.syntax()
+	switch {
+	case strings.Contains(s.Text, r.keyTable): // Another delivery is claiming its key.
+		return true
+	case s.Text == textBegin, s.Text == textCommit, s.Text == textRollback:
+		return true
+	case syntax.IsRead(s.Text), syntax.IsSavepoint(s.Text):
+		return true
+	default:
+		return r.isExempt(sqltext.WrittenTable(s.Text))
+	}
 }

@@ -8,160 +8,233 @@ import (
 	"io"
 	"reflect"
 	"sync"
+	"sync/atomic"
 )
 
-// relay is a driver that tells the recorder each request, and breaks where that says. Its connections are borrowed from
-// the user's pool: a new one to a SQLite in memory would be another database.
-type relay struct {
-	*Recorder
-
-	closed context.Context
-	close  context.CancelFunc
+// openRelayPool returns a pool that forwards each request to the user's pool, reports it to the recorder, and simulates
+// the planned crash. It borrows the user's connections, because a new connection to an in-memory SQLite database would
+// open a different database.
+//
+// crashErr is reported to the user's pool for a connection that has crashed. driver.ErrBadConn discards the connection,
+// and nil keeps it.
+func openRelayPool(r *Recorder, crashErr error) *sql.DB {
+	ctx, cancel := context.WithCancel(context.Background())
+	pool := sql.OpenDB(&relayConnector{recorder: r, crashErr: crashErr, lifetime: ctx, cancel: cancel})
+	pool.SetMaxIdleConns(0) // The journal may need the user's only connection.
+	return pool
 }
 
-func (r *Recorder) byRelay() error {
-	closed, cancel := context.WithCancel(context.Background())
-	r.pool = sql.OpenDB(relay{r, closed, cancel})
-	r.pool.SetMaxIdleConns(0) // the journal may need the only connection
-	return nil
+// relayConnector is the driver.Connector of [openRelayPool].
+type relayConnector struct {
+	recorder   *Recorder
+	crashErr   error
+	lastConnID atomic.Uint32
+
+	// lifetime ends when the pool is closed.
+	lifetime context.Context
+	cancel   context.CancelFunc
 }
 
-func (r relay) Driver() driver.Driver { return r.theirs.Driver() }
+// Driver implements driver.Connector.
+func (c *relayConnector) Driver() driver.Driver { return c.recorder.userPool.Driver() }
 
-// Close takes the connections from code that still runs, whose locks would be in the way.
-func (r relay) Close() error { r.close(); return nil }
-
-func (r relay) Connect(ctx context.Context) (driver.Conn, error) {
-	conn, err := r.theirs.Conn(ctx)
+// Connect implements driver.Connector.
+func (c *relayConnector) Connect(ctx context.Context) (driver.Conn, error) {
+	borrowed, err := c.recorder.userPool.Conn(ctx)
 	if err != nil {
 		return nil, err
 	}
-	l := &link{recorder: r.Recorder, conn: conn, id: r.links.Add(1)}
-	context.AfterFunc(r.closed, func() { _ = l.Close() })
-	return l, nil
+	conn := &relayConn{recorder: c.recorder, crashErr: c.crashErr, id: c.lastConnID.Add(1), borrowed: borrowed}
+	context.AfterFunc(c.lifetime, func() { _ = conn.Close() })
+	return conn, nil
 }
 
-// link is a connection, and its transaction.
-type link struct {
-	driver.Conn // nil: its Begin is for callers that have no contexts
+// Close also closes the connections of code that is still running, whose locks would block the cleanup.
+func (c *relayConnector) Close() error {
+	c.cancel()
+	return nil
+}
+
+// relayConn is a borrowed connection. It is also the driver.Tx of its current transaction.
+type relayConn struct {
+	// Conn is nil. It only supplies Begin, which database/sql does not call if there is a BeginTx.
+	driver.Conn
 
 	recorder *Recorder
+	crashErr error
 	id       uint32
 
-	mu   sync.Mutex // the relay may be closed at any time
-	conn *sql.Conn
-	rows []*sql.Rows // which keep conn from being closed
-	tx   *sql.Tx
+	// mu guards the fields below, because the connector may close the connection at any time.
+	mu       sync.Mutex
+	borrowed *sql.Conn
+	tx       *sql.Tx
+
+	// results are the rows of all queries so far. Open ones would keep borrowed from closing.
+	results []*sql.Rows
 }
 
-func (l *link) CheckNamedValue(*driver.NamedValue) error { return nil }
-func (l *link) IsValid() bool                            { return false } // so nobody gets one that is broken
-func (l *link) Prepare(text string) (driver.Stmt, error) { return prepared{link: l, text: text}, nil }
-func (l *link) Commit() error                            { return l.send("commit", l.tx.Commit) }
-func (l *link) Rollback() error                          { return l.send("rollback", l.tx.Rollback) }
+// CheckNamedValue implements driver.NamedValueChecker. It leaves the conversion of arguments to the user's driver.
+func (c *relayConn) CheckNamedValue(*driver.NamedValue) error { return nil }
 
-func (l *link) Close() error {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.cut(nil)
+// IsValid implements driver.Validator. No connection is reused, so a broken one is never handed out.
+func (c *relayConn) IsValid() bool { return false }
+
+// Prepare implements driver.Conn. It sends nothing to the database.
+func (c *relayConn) Prepare(query string) (driver.Stmt, error) {
+	return relayStmt{conn: c, query: query}, nil
 }
 
-// cut undoes what is not committed, as a server does when a connection breaks.
-func (l *link) cut(discard error) error {
-	for _, open := range l.rows {
-		open.Next() // only now SQLite carries a query out
-		_ = open.Close()
-	}
-	if l.tx != nil {
-		_ = l.tx.Rollback()
-	}
-	_, _ = l.conn.ExecContext(context.Background(), rollback)
-	l.recorder.release(l.id)
-	_ = l.conn.Raw(func(any) error { return discard })
-	return l.conn.Close()
-}
-
-func (l *link) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, error) {
-	return l, l.send(begin, func() error {
-		tx, err := l.conn.BeginTx(context.WithoutCancel(ctx), &sql.TxOptions{Isolation: sql.IsolationLevel(opts.Isolation), ReadOnly: opts.ReadOnly})
-		l.tx = tx
+// BeginTx implements driver.ConnBeginTx.
+func (c *relayConn) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, error) {
+	txOptions := &sql.TxOptions{Isolation: sql.IsolationLevel(opts.Isolation), ReadOnly: opts.ReadOnly}
+	err := c.send(textBegin, func() (err error) {
+		c.tx, err = c.borrowed.BeginTx(context.WithoutCancel(ctx), txOptions)
 		return err
 	})
+	if err != nil {
+		return nil, err
+	}
+	return c, nil
 }
 
-func (l *link) send(text string, request func() error) error {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.recorder.sent(l.id, text)
-	c := l.recorder.crashes()
-	if c == nil {
+// Commit implements driver.Tx.
+func (c *relayConn) Commit() error { return c.send("commit", c.tx.Commit) }
+
+// Rollback implements driver.Tx.
+func (c *relayConn) Rollback() error { return c.send("rollback", c.tx.Rollback) }
+
+// Close implements driver.Conn.
+func (c *relayConn) Close() error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.abortLocked()
+	return c.borrowed.Close()
+}
+
+// send records a request and runs it. At the planned crash it breaks the connection, before or after the request.
+func (c *relayConn) send(text string, request func() error) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.recorder.recordSQL(c.id, text)
+	timing := c.recorder.countRequest()
+	if timing == noCrash {
 		return request()
 	}
-	if c.after {
+	if timing == crashAfter {
 		_ = request()
 	}
-	_ = l.cut(l.recorder.discard)
+	c.abortLocked()
+	_ = c.borrowed.Raw(func(any) error { return c.crashErr })
+	_ = c.borrowed.Close()
 	return errBroken
 }
 
-type prepared struct {
-	driver.Stmt // nil, as a link's Conn
-
-	link *link
-	text string
-}
-
-func (p prepared) Close() error  { return nil }
-func (p prepared) NumInput() int { return -1 }
-
-func (p prepared) ExecContext(ctx context.Context, args []driver.NamedValue) (result driver.Result, err error) {
-	err = p.link.send(p.text, func() error { result, err = p.link.conn.ExecContext(ctx, p.text, values(args)...); return err })
-	if err == nil && p.link.recorder.claims(Statement{Text: p.text}) {
-		won, _ := result.RowsAffected()
-		p.link.recorder.hold(p.link.id, keyOf(values(args)), won)
+// abortLocked rolls back everything uncommitted, as a server does when a connection breaks. The caller must hold c.mu.
+func (c *relayConn) abortLocked() {
+	for _, rows := range c.results {
+		rows.Next() // SQLite executes a query only when its first row is read.
+		_ = rows.Close()
 	}
-	return result, err
+	if c.tx != nil {
+		_ = c.tx.Rollback()
+	}
+	_, _ = c.borrowed.ExecContext(context.Background(), "ROLLBACK")
+	c.recorder.releaseKey(c.id)
 }
 
-func (p prepared) QueryContext(ctx context.Context, args []driver.NamedValue) (_ driver.Rows, err error) {
-	var r rows
-	err = p.link.send(p.text, func() error {
-		if r.Rows, err = p.link.conn.QueryContext(ctx, p.text, values(args)...); err == nil { //nolint:rowserrcheck // Next does
-			p.link.rows = append(p.link.rows, r.Rows)
-			r.types, err = r.ColumnTypes()
-		}
+// relayStmt is a statement of a relayConn.
+type relayStmt struct {
+	// Stmt is nil. It only supplies Exec and Query, for which database/sql calls the variants with a context.
+	driver.Stmt
+
+	conn  *relayConn
+	query string
+}
+
+// Close implements driver.Stmt.
+func (relayStmt) Close() error { return nil }
+
+// NumInput implements driver.Stmt. The number is unknown.
+func (relayStmt) NumInput() int { return -1 }
+
+// ExecContext implements driver.StmtExecContext.
+func (s relayStmt) ExecContext(ctx context.Context, named []driver.NamedValue) (driver.Result, error) {
+	args := sqlArgs(named)
+	var result sql.Result
+	err := s.conn.send(s.query, func() (err error) {
+		result, err = s.conn.borrowed.ExecContext(ctx, s.query, args...)
 		return err
 	})
-	return r, err
-}
-
-func values(args []driver.NamedValue) (all []any) {
-	for _, arg := range args {
-		if arg.Name != "" {
-			arg.Value = sql.Named(arg.Name, arg.Value)
-		}
-		all = append(all, arg.Value)
+	if err != nil {
+		return nil, err
 	}
-	return all
+	if s.conn.recorder.isClaim(s.query) {
+		inserted, _ := result.RowsAffected()
+		if inserted > 0 {
+			s.conn.recorder.recordClaim(s.conn.id, claimedKeyOf(args))
+		}
+	}
+	return result, nil
 }
 
-type rows struct {
+// QueryContext implements driver.StmtQueryContext.
+func (s relayStmt) QueryContext(ctx context.Context, named []driver.NamedValue) (driver.Rows, error) {
+	var result relayRows
+	err := s.conn.send(s.query, func() (err error) {
+		result.Rows, err = s.conn.borrowed.QueryContext(ctx, s.query, sqlArgs(named)...) //nolint:rowserrcheck // relayRows.Next checks it.
+		if err != nil {
+			return err
+		}
+		s.conn.results = append(s.conn.results, result.Rows)
+		result.types, err = result.Rows.ColumnTypes()
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	return result, nil
+}
+
+// sqlArgs converts a driver's arguments back to those of database/sql.
+func sqlArgs(named []driver.NamedValue) []any {
+	var args []any
+	for _, arg := range named {
+		if arg.Name == "" {
+			args = append(args, arg.Value)
+		} else {
+			args = append(args, sql.Named(arg.Name, arg.Value))
+		}
+	}
+	return args
+}
+
+// relayRows adapts sql.Rows to driver.Rows.
+type relayRows struct {
 	*sql.Rows
 
 	types []*sql.ColumnType
 }
 
-func (r rows) Columns() []string                       { names, _ := r.Rows.Columns(); return names }
-func (r rows) ColumnTypeScanType(i int) reflect.Type   { return r.types[i].ScanType() }
-func (r rows) ColumnTypeDatabaseTypeName(i int) string { return r.types[i].DatabaseTypeName() }
+// Columns implements driver.Rows.
+func (r relayRows) Columns() []string {
+	names, _ := r.Rows.Columns()
+	return names
+}
 
-func (r rows) Next(row []driver.Value) error {
+// ColumnTypeScanType implements driver.RowsColumnTypeScanType.
+func (r relayRows) ColumnTypeScanType(i int) reflect.Type { return r.types[i].ScanType() }
+
+// ColumnTypeDatabaseTypeName implements driver.RowsColumnTypeDatabaseTypeName.
+func (r relayRows) ColumnTypeDatabaseTypeName(i int) string { return r.types[i].DatabaseTypeName() }
+
+// Next implements driver.Rows.
+func (r relayRows) Next(row []driver.Value) error {
 	if !r.Rows.Next() {
 		return cmp.Or(r.Err(), io.EOF)
 	}
-	into := make([]any, len(row))
+	dest := make([]any, len(row))
 	for i := range row {
-		into[i] = (*any)(&row[i])
+		dest[i] = (*any)(&row[i])
 	}
-	return r.Scan(into...)
+	return r.Scan(dest...)
 }

@@ -3,7 +3,6 @@ package gormtest
 import (
 	"context"
 	"errors"
-	"fmt"
 	"testing"
 	"time"
 
@@ -12,8 +11,8 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// RequireKey returns a key's row, and fails the test if the key has not been claimed, or its claim is not committed. db
-// may be in a transaction, whose own claims it sees.
+// RequireKey returns a key's row. It fails the test if the key is not claimed, or if its claim is not committed. If db is
+// in a transaction, that transaction's own claims count too.
 func RequireKey(t testing.TB, db *gorm.DB, source, id string) *idempotency.IdempotencyKey {
 	t.Helper()
 	key, err := idempotency.Lookup(t.Context(), db, source, id)
@@ -23,16 +22,17 @@ func RequireKey(t testing.TB, db *gorm.DB, source, id string) *idempotency.Idemp
 	return key
 }
 
-// RequireNoKey fails the test unless a key is free: nobody has claimed it, or whoever did has not committed.
+// RequireNoKey fails the test unless the key is unclaimed, or its claim is not committed.
 func RequireNoKey(t testing.TB, db *gorm.DB, source, id string) {
 	t.Helper()
-	if key, err := idempotency.Lookup(t.Context(), db, source, id); !errors.Is(err, idempotency.ErrKeyNotFound) {
+	key, err := idempotency.Lookup(t.Context(), db, source, id)
+	if !errors.Is(err, idempotency.ErrKeyNotFound) {
 		t.Fatalf("gormtest: the key %s %s should be free: %+v, %v", source, id, key, err)
 	}
 }
 
-// RequireReplayed fails the test unless a call of Do was answered from the stored row, without running its handler. It
-// takes what the call returned.
+// RequireReplayed takes the results of a call of Do. It fails the test unless the call returned the stored response
+// without running its handler.
 func RequireReplayed(t testing.TB, result *idempotency.Result, err error) {
 	t.Helper()
 	if err != nil || !result.Replayed {
@@ -40,52 +40,66 @@ func RequireReplayed(t testing.TB, result *idempotency.Result, err error) {
 	}
 }
 
-// AgeKeys makes every key older by age, as if that much time had passed since its claim, for tests of what happens
-// after the retention. It returns how many keys there are.
+// AgeKeys moves the timestamps of every key back by age, as if that much time had passed. Use it to test expiry. It
+// returns the number of keys.
 func AgeKeys(t testing.TB, db *gorm.DB, age time.Duration) int64 {
 	t.Helper()
-	earlier := func(column string) any {
-		return gorm.Expr(fmt.Sprintf(dialects[db.Name()].earlier, column), age.Seconds())
+	d, err := dialectOf(db)
+	if err != nil {
+		t.Fatalf("gormtest: age the keys: %v", err)
 	}
-	aged := db.Session(&gorm.Session{NewDB: true, Context: t.Context(), AllowGlobalUpdate: true}).
+	updates := make(map[string]any)
+	for _, column := range []string{"claimed_at", "completed_at", "expires_at"} {
+		updates[column] = gorm.Expr(d.subtractSeconds(column), age.Seconds())
+	}
+	result := db.Session(&gorm.Session{NewDB: true, Context: t.Context(), AllowGlobalUpdate: true}).
 		Model(&idempotency.IdempotencyKey{}).
-		UpdateColumns(map[string]any{
-			"claimed_at": earlier("claimed_at"), "completed_at": earlier("completed_at"), "expires_at": earlier("expires_at"),
-		})
-	if aged.Error != nil {
-		t.Fatalf("gormtest: age the keys: %v", aged.Error)
+		UpdateColumns(updates)
+	if result.Error != nil {
+		t.Fatalf("gormtest: age the keys: %v", result.Error)
 	}
-	return aged.RowsAffected
+	return result.RowsAffected
 }
 
-// RequireSingleConn fails the test if code uses a second connection while its transaction is open on a first one, be it
-// to read. In a pool that is used up such code waits for a connection that nobody gives back, and what it reads there
-// does not see what its own transaction wrote.
+// RequireSingleConn fails the test if code uses a second connection, even to read, while it has a transaction open on the
+// first. Such code deadlocks when the pool is exhausted, and its reads do not see its own transaction's writes.
 //
-// The code gets a handle like db, whose context ends after [WithTimeout]. Run one delivery in it: of two at a time,
-// each would be the other's second connection.
+// code gets a handle like db, whose context ends after [WithTimeout]. Run only one delivery in it: concurrent deliveries
+// would count as each other's second connection.
 func RequireSingleConn(t testing.TB, db *gorm.DB, code func(db *gorm.DB) error, opts ...Option) {
 	t.Helper()
 	r := newRecorder(t, db, opts)
 	defer r.pool.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), r.timeout)
 	defer cancel()
-	waits := r.theirs.Stats().WaitCount
-	if err := code(r.db.WithContext(ctx)); ctx.Err() != nil && r.theirs.Stats().WaitCount > waits {
+
+	waitsBefore := r.userPool.Stats().WaitCount
+	err := code(r.db.WithContext(ctx))
+	waitedForConn := r.userPool.Stats().WaitCount > waitsBefore
+	if ctx.Err() != nil && waitedForConn {
 		t.Fatalf("gormtest: the code has waited for a second connection, and the pool has no more: use the transaction's handle")
-	} else if err != nil {
+	}
+	if err != nil {
 		t.Fatalf("gormtest: the code failed: %v", err)
 	}
-	var first uint32 // the connection with a transaction
-	for _, s := range r.Statements() {
+	if s, ok := findSecondConn(r.Statements()); ok {
+		t.Fatalf("gormtest: while a transaction is open on one connection, a second one is used for %s, at %s: use the transaction's handle",
+			abbreviate(s.Text), s.Caller)
+	}
+}
+
+// findSecondConn returns the first statement that was sent while another connection had a transaction open.
+func findSecondConn(statements []Statement) (Statement, bool) {
+	var txConn uint32 // It is 0 outside a transaction.
+	for _, s := range statements {
 		switch {
-		case first != 0 && s.Conn != first:
-			t.Fatalf("gormtest: while a transaction is open on one connection, a second one is used for %s, at %s: use the transaction's handle",
-				shorten(s.Text), s.Caller)
-		case s.Text == begin:
-			first = s.Conn
-		case s.Text == commit, s.Text == rollback:
-			first = 0
+		case txConn != 0 && s.Conn != txConn:
+			return s, true
+		case s.Text == textBegin:
+			txConn = s.Conn
+		case s.Text == textCommit, s.Text == textRollback:
+			txConn = 0
 		}
 	}
+	return Statement{}, false
 }

@@ -87,8 +87,8 @@ func TestJournalNotesEveryChange(t *testing.T) {
 		CREATE TABLE parts (id int, text text) PARTITION BY LIST (id);
 		CREATE TABLE parts_1 PARTITION OF parts FOR VALUES IN (1);
 		CREATE FUNCTION quietly() RETURNS int LANGUAGE sql AS $$ INSERT INTO audits (id, text) VALUES (9, 'quiet') RETURNING id $$`)
-	tr := newTrial(t, db, nil, nil)
-	defer tr.close()
+	h := newHarness(t, db, nil, nil)
+	defer h.close()
 	for _, test := range [][2]string{ // a statement, and what is noted: counts
 		{"INSERT INTO audits (id, text) VALUES (7, 'a'), (8, 'b')", "map[rows of audits outside of the transaction that holds the key:2]"},
 		{"UPDATE audits SET text = text", "map[]"},
@@ -101,7 +101,7 @@ func TestJournalNotesEveryChange(t *testing.T) {
 		{"UPDATE idempotency_keys SET response_status = 200", "map[]"},
 	} {
 		execute(test[0])
-		if got := fmt.Sprint(tr.effect().counts()); got != test[1] {
+		if got := fmt.Sprint(h.collectChanges().counts()); got != test[1] {
 			t.Errorf("%s: noted %s, want %s", test[0], got, test[1])
 		}
 	}
@@ -176,7 +176,7 @@ func TestMessagesNameTheLineThatIsWrong(t *testing.T) {
 	test.run(func() {
 		CrashPoints(test, openShop(t), before(func(ctx context.Context, db, tx *gorm.DB, _ int) (err error) {
 			right := tx.Exec(insert).Error
-			wrongLine, err = caller(), db.WithContext(idempotency.WithoutScope(ctx)).Exec(insert).Error
+			wrongLine, err = userCaller(), db.WithContext(idempotency.WithoutScope(ctx)).Exec(insert).Error
 			return errors.Join(right, err)
 		}))
 	})
@@ -257,8 +257,8 @@ func TestFixturesAreEvents(t *testing.T) {
 // The compiler copies small functions into their caller, and names the function literals in them after the caller.
 func TestLibraryIsNoCaller(t *testing.T) {
 	t.Parallel()
-	for file, want := range map[string]bool{library + "gormtest/record.go": false, "/shop/pay.go": true} {
-		if got := isTheirs("example.org/shop.Pay.(*Recorder).Transport.func1", file); got != want {
+	for file, want := range map[string]bool{moduleDir + "gormtest/record.go": false, "/shop/pay.go": true} {
+		if got := isUserFrame("example.org/shop.Pay.(*Recorder).Transport.func1", file); got != want {
 			t.Errorf("%s is the user's: %t", file, got)
 		}
 	}

@@ -1,0 +1,231 @@
+package gormtest
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"runtime/pprof"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+)
+
+const (
+	// cancelGrace is how long a delivery that has timed out gets to return after its context is cancelled.
+	cancelGrace = 2 * time.Second
+
+	// goroutineGrace is how long the goroutines that a delivery started may outlive it.
+	goroutineGrace = 5 * time.Second
+)
+
+// harness runs the code under test for [Hammer] and [CrashPoints]. Its recorder logs what the code sends, and its journal
+// what changes in the database.
+type harness struct {
+	*Recorder
+
+	codeUnderTest Deliver
+	journal       journal
+
+	// sawRowChange is set once any event has changed a row, even in an exempt table.
+	sawRowChange bool
+}
+
+func newHarness(t testing.TB, db *gorm.DB, codeUnderTest Deliver, opts []Option) *harness {
+	t.Helper()
+	h := &harness{Recorder: newRecorder(t, db, opts), codeUnderTest: codeUnderTest}
+	ctx, cancel := setupContext()
+	defer cancel()
+	var err error
+	h.journal, err = h.dialect.createJournal(h.Recorder, db.Session(&gorm.Session{NewDB: true, Context: ctx}))
+	if err != nil {
+		h.close()
+		t.Fatalf("gormtest: %v", err)
+	}
+	return h
+}
+
+// close removes the journal's triggers. It also ends the recorder's sessions, so that code that is still running cannot
+// use them.
+func (h *harness) close() {
+	h.t.Helper()
+	_ = h.pool.Close()
+	ctx, cancel := setupContext()
+	defer cancel()
+	if err := h.journal.drop(ctx, h.userPool); err != nil {
+		h.t.Errorf("gormtest: %v", err)
+	}
+}
+
+// fatalError reports a delivery that panicked, exited its goroutine or timed out, which ends the test. Any other error is
+// a rejection that the sender would retry.
+type fatalError string
+
+func (e fatalError) Error() string { return string(e) }
+
+func isFatal(err error) bool {
+	var fatal fatalError
+	return errors.As(err, &fatal)
+}
+
+// deliveryResult is the outcome of one delivery.
+type deliveryResult struct {
+	response string
+	err      error
+}
+
+// deliver makes one delivery and returns its encoded response. The code under test runs in its own goroutine, because it
+// may call runtime.Goexit or never return.
+func (h *harness) deliver(db *gorm.DB, event int) (response string, err error) {
+	ctx, cancel := context.WithCancel(h.t.Context())
+	defer cancel()
+	done := make(chan deliveryResult, 1)
+	go pprof.Do(ctx, pprof.Labels("gormtest", h.id), func(ctx context.Context) { h.run(ctx, db, event, done) })
+	select {
+	case result := <-done:
+		return result.response, result.err
+	case <-time.After(h.timeout):
+	}
+
+	positions := strings.Join(goroutinePositions(h.id), ", ")
+	cancel()
+	select {
+	case <-done: // Code that respects its context ends before the test does.
+	case <-time.After(cancelGrace):
+	}
+	return "", fatalError(fmt.Sprintf("it had not returned after %v, and was at %s", h.timeout, positions))
+}
+
+// run calls the code under test and sends one result to done, however the call ends.
+func (h *harness) run(ctx context.Context, db *gorm.DB, event int, done chan<- deliveryResult) {
+	result := deliveryResult{err: fatalError("it left its goroutine, by t.FailNow or runtime.Goexit: return an error")}
+	defer func() {
+		if reason := recover(); reason != nil {
+			result.err = fatalError(fmt.Sprintf("it panicked at %s: %v", userCaller(), reason))
+		}
+		done <- result
+	}()
+	value, err := h.codeUnderTest(ctx, db.WithContext(ctx), event)
+	if err != nil {
+		result.err = err
+		return
+	}
+	result.response, result.err = h.encodeResponse(value)
+}
+
+// encodeResponse returns what the sender sees of a response, as comparable text. That excludes whether it is a replay.
+func (h *harness) encodeResponse(value any) (string, error) {
+	if result, ok := value.(*idempotency.Result); ok && result != nil {
+		header := maps.Clone(result.Header)
+		maps.DeleteFunc(header, func(name string, _ []string) bool { return h.isExempt(name) })
+		return fmt.Sprintf("%d %q %s", result.Status, header, result.Body), nil
+	}
+	text, err := json.Marshal(value)
+	return string(text), err
+}
+
+// mustDeliver makes a delivery that must succeed. description identifies it in the failure message.
+func (h *harness) mustDeliver(event int, description string) (response string) {
+	h.t.Helper()
+	response, err := h.deliver(h.db, event)
+	if err != nil {
+		h.t.Fatalf("gormtest: event %d, %s, failed: %v", event, description, err)
+	}
+	return response
+}
+
+// deliverNew delivers an event for the first time, and fails the test unless it claims a key through the recorder.
+func (h *harness) deliverNew(event int) (response string, changes changeSet) {
+	h.t.Helper()
+	response = h.mustDeliver(event, "delivered for the first time")
+	changes = h.collectChanges()
+	if changes.claims() == 0 {
+		h.t.Fatalf("gormtest: event %d was answered, and claimed no key: give each tool a new database, call idempotency.Do, return its error, "+
+			"and take source and id from the event; the answer was %s%s", event, abbreviate(response), h.describeOutsideWrites(changes))
+	}
+	claimRecorded := slices.ContainsFunc(h.Statements(), func(s Statement) bool { return h.isClaim(s.Text) })
+	if !claimRecorded {
+		h.t.Fatalf("gormtest: event %d went past the handle that the Deliver was given: build the code under test on that handle", event)
+	}
+	return response, changes
+}
+
+// requireReplay redelivers a processed event, and fails the test unless it changes nothing and gets the same response.
+func (h *harness) requireReplay(event int, wantResponse string) {
+	h.t.Helper()
+	response := h.mustDeliver(event, "delivered again")
+	changes := h.collectChanges()
+	if len(changes) > 0 {
+		h.t.Fatalf("gormtest: event %d, delivered again, changed the database again: write inside the handler, and take source and id from what is "+
+			"the same in each delivery; a table that is meant to change at each delivery is for WithExempt%s", event, h.describeOutsideWrites(changes))
+	}
+	h.requireSameResponse(event, wantResponse, response)
+}
+
+func (h *harness) requireSameResponse(event int, first, second string) {
+	h.t.Helper()
+	if first != second {
+		h.t.Fatalf("gormtest: event %d was answered differently when it was delivered again: %s: answer with what the handler stored by "+
+			"Respond or DoValue; a header that is meant to differ is for WithExempt", event, describeDifference(first, second))
+	}
+}
+
+// requireSomeChange fails the test if none of the events so far has changed a row or stored a response with a status below
+// 400. sampleResponse is shown in the failure message.
+func (h *harness) requireSomeChange(sampleResponse string) {
+	h.t.Helper()
+	if h.sawRowChange || h.allowNoChanges {
+		return
+	}
+	ctx, cancel := setupContext()
+	defer cancel()
+	query := "SELECT EXISTS (SELECT 1 FROM " + h.keyTable + " WHERE response_status < 400 AND response_raw IS NOT NULL)"
+	var responseStored bool
+	if err := h.userPool.QueryRowContext(ctx, query).Scan(&responseStored); err != nil {
+		h.t.Fatalf("gormtest: look for answers: %v", err)
+	}
+	if !responseStored {
+		h.t.Fatalf("gormtest: no event has changed a row: look for a wrong type of event, a wrong path, or data that is missing; the answer was %s; "+
+			"if that is meant, use WithoutRows", abbreviate(sampleResponse))
+	}
+}
+
+// collectChanges waits for the code under test to finish, and returns what it has committed since the previous call,
+// except in exempt tables.
+func (h *harness) collectChanges() changeSet {
+	h.t.Helper()
+	ctx, cancel := setupContext()
+	defer cancel()
+	h.waitForGoroutines()
+	changes, err := h.journal.drain(ctx, h.userPool)
+	if err != nil {
+		h.t.Fatalf("gormtest: read what has changed: %v", err)
+	}
+	if len(changes) > changes.claims() {
+		h.sawRowChange = true
+	}
+	return slices.DeleteFunc(changes, func(c change) bool { return h.isExempt(c.table) })
+}
+
+// waitForGoroutines fails the test unless the goroutines that the code under test started end within goroutineGrace.
+func (h *harness) waitForGoroutines() {
+	h.t.Helper()
+	deadline := time.Now().Add(goroutineGrace)
+	for {
+		positions := goroutinePositions(h.id)
+		if len(positions) == 0 {
+			return
+		}
+		if time.Now().After(deadline) {
+			h.t.Fatalf("gormtest: a goroutine of the delivery is still running, at %s: wait for it before the handler returns, or give it a context "+
+				"that ends", strings.Join(positions, ", "))
+		}
+		time.Sleep(time.Millisecond)
+	}
+}

@@ -1,0 +1,39 @@
+package gormtest
+
+import (
+	"database/sql"
+	"database/sql/driver"
+	"strings"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+)
+
+// mysqlDialect is the dialect of MySQL and MariaDB.
+type mysqlDialect struct{}
+
+func (mysqlDialect) syntax() sqltext.Syntax { return sqltext.MySQL }
+
+func (mysqlDialect) quoteIdent(name string) string {
+	return "`" + strings.ReplaceAll(name, "`", "``") + "`"
+}
+
+func (mysqlDialect) subtractSeconds(column string) string {
+	return column + " - INTERVAL ROUND(? * 1000000) MICROSECOND"
+}
+
+// openPool discards a connection after a crash, because the interrupted call may have changed its session's settings.
+func (mysqlDialect) openPool(r *Recorder) (*sql.DB, error) {
+	return openRelayPool(r, driver.ErrBadConn), nil
+}
+
+func (mysqlDialect) createJournal(r *Recorder, db *gorm.DB) (journal, error) {
+	return createRowJournal(r, db, rowJournalSQL{
+		tablesQuery:  "SELECT TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA = DATABASE() AND TABLE_TYPE NOT IN ('VIEW', 'SEQUENCE')",
+		columnsQuery: "SELECT COLUMN_NAME FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = ?",
+		idType:       "BIGINT UNSIGNED",
+		nextID:       "UUID_SHORT()",
+		connectionID: "CONNECTION_ID()",
+	})
+}

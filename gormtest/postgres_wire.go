@@ -1,0 +1,78 @@
+package gormtest
+
+import (
+	"bytes"
+	"encoding/binary"
+	"io"
+
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgproto3"
+)
+
+// crashingFrontend returns a constructor for pgx frontends that fail at the recorder's planned crash.
+func crashingFrontend(r *Recorder) pgconn.BuildFrontendFunc {
+	return func(reader io.Reader, writer io.Writer) *pgproto3.Frontend {
+		stream := &pgStream{reader: reader, writer: writer, recorder: r}
+		return pgproto3.NewFrontend(stream, stream)
+	}
+}
+
+// pgStream is the unencrypted byte stream between pgx and the server.
+type pgStream struct {
+	reader   io.Reader
+	writer   io.Writer
+	recorder *Recorder
+
+	// dropReply makes the next read discard the server's reply and fail.
+	dropReply bool
+}
+
+// Write implements io.Writer.
+func (s *pgStream) Write(messages []byte) (int, error) {
+	if executesStatement(messages) {
+		switch s.recorder.countRequest() {
+		case crashBefore:
+			return 0, errBroken
+		case crashAfter:
+			s.dropReply = true
+		}
+	}
+	return s.writer.Write(messages)
+}
+
+// Read implements io.Reader.
+func (s *pgStream) Read(p []byte) (int, error) {
+	if !s.dropReply {
+		return s.reader.Read(p)
+	}
+	// The server has executed the request once it sends ReadyForQuery: a header, followed by one status byte.
+	const readyForQueryHeader = "Z\x00\x00\x00\x05"
+	const readyForQueryLen = len(readyForQueryHeader) + 1
+	var tail []byte
+	for !bytes.HasPrefix(tail, []byte(readyForQueryHeader)) {
+		n, err := s.reader.Read(p)
+		if err != nil {
+			return 0, err
+		}
+		tail = append(tail, p[:n]...)
+		tail = tail[max(0, len(tail)-readyForQueryLen):]
+	}
+	return 0, errBroken
+}
+
+// executesStatement reports whether messages include a Query or an Execute. Preparing a statement does not count as a
+// step of a delivery.
+func executesStatement(messages []byte) bool {
+	const headerLen = 5 // The header has the type in one byte, and the length of the rest in four.
+	for len(messages) > headerLen {
+		switch messages[0] {
+		case 0: // The first message of a connection has no type.
+			return false
+		case 'Q', 'E':
+			return true
+		}
+		messageLen := 1 + int(binary.BigEndian.Uint32(messages[1:]))
+		messages = messages[min(len(messages), messageLen):]
+	}
+	return false
+}

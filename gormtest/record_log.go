@@ -1,0 +1,136 @@
+package gormtest
+
+import (
+	"crypto/rand"
+	"strings"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/txscope"
+)
+
+// The values of Statement.Text for transaction control, whatever the transaction's options.
+const (
+	textBegin    = "BEGIN"
+	textCommit   = "COMMIT"
+	textRollback = "ROLLBACK"
+)
+
+// maxRecorderConns is high enough to provoke races, and low enough for parallel tests to share a server.
+const maxRecorderConns = 20
+
+// newRecorder returns a recorder with its own pool. Its handle shares everything else with db, including callbacks,
+// plugins and the logger.
+func newRecorder(t testing.TB, db *gorm.DB, opts []Option) *Recorder {
+	t.Helper()
+	r := &Recorder{
+		settings: newSettings(opts),
+		t:        t,
+		id:       rand.Text(),
+		heldKeys: make(map[uint32]string),
+	}
+	if err := r.open(db); err != nil {
+		t.Fatalf("gormtest: %v", err)
+	}
+	return r
+}
+
+func (r *Recorder) open(db *gorm.DB) error {
+	config, err := idempotency.ConfigOf(db)
+	if err != nil {
+		return err
+	}
+	table, err := store.ParseTable(config.Table)
+	if err != nil {
+		return err
+	}
+	r.dialect, err = dialectOf(db)
+	if err != nil {
+		return err
+	}
+	r.keyTable = quoteTable(r.dialect, table)
+	r.failuresTable = quoteTable(r.dialect, table.Failures())
+
+	r.userPool, err = db.DB()
+	if err != nil {
+		return err
+	}
+	r.pool, err = r.dialect.openPool(r)
+	if err != nil {
+		return err
+	}
+	r.pool.SetMaxOpenConns(maxRecorderConns)
+
+	r.db = db.Session(&gorm.Session{NewDB: true, Context: r.t.Context()})
+	r.db.ConnPool = r.pool
+	txscope.WrapPool(r.db) // As in the plugin, this lets Begin join the transaction of the handler that calls it.
+	return nil
+}
+
+// recordSQL logs a statement that is about to be sent on a connection. The driver's spellings of transaction control are
+// normalized.
+func (r *Recorder) recordSQL(conn uint32, text string) {
+	switch {
+	case strings.Contains(text, r.failuresTable): // The library is logging a failed delivery.
+		return
+	case strings.HasPrefix(text, "begin"): // pgx appends the transaction's options.
+		text = textBegin
+	case text == "commit", text == "COMMIT; BEGIN": // The library commits with the latter on SQLite.
+		text = textCommit
+		r.releaseKey(conn)
+	case text == "rollback":
+		text = textRollback
+		r.releaseKey(conn)
+	}
+	r.record(Statement{Text: text, Conn: conn})
+}
+
+// record fills in the remaining fields of a statement that has Text and Conn, and appends it to the log.
+func (r *Recorder) record(s Statement) {
+	s.Caller = userCaller()
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	_, s.inClaimTx = r.heldKeys[s.Conn]
+	if !s.inClaimTx {
+		for _, key := range r.heldKeys {
+			s.Beside = key
+		}
+	}
+	r.statements = append(r.statements, s)
+}
+
+// isClaim reports whether a statement tries to claim a key. Only the library inserts into the key table.
+func (r *Recorder) isClaim(text string) bool {
+	plainInsert := strings.Replace(text, " OR ABORT", "", 1)
+	return strings.HasPrefix(plainInsert, "INSERT INTO "+r.keyTable)
+}
+
+// recordClaim notes that the transaction on a connection has claimed a key.
+func (r *Recorder) recordClaim(conn uint32, key string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.heldKeys[conn] = key
+	r.claimCount.Add(1)
+}
+
+// releaseKey notes that the transaction on a connection has ended.
+func (r *Recorder) releaseKey(conn uint32) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	delete(r.heldKeys, conn)
+}
+
+// claimedKeyOf returns "source id" from the first two strings among a claim's arguments. For a batch it uses the first ID.
+func claimedKeyOf(args []any) string {
+	var parts []string
+	for _, arg := range args {
+		if text, ok := arg.(string); ok {
+			firstLine, _, _ := strings.Cut(text, "\n")
+			parts = append(parts, firstLine)
+		}
+	}
+	return strings.Join(parts[:min(len(parts), 2)], " ")
+}

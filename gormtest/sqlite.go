@@ -1,0 +1,37 @@
+package gormtest
+
+import (
+	"database/sql"
+	"fmt"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// sqliteDialect is the dialect of SQLite.
+type sqliteDialect struct{}
+
+func (sqliteDialect) syntax() sqltext.Syntax        { return sqltext.Standard }
+func (sqliteDialect) quoteIdent(name string) string { return store.QuoteName(name) }
+
+// subtractSeconds computes to the millisecond, and keeps the rest of the stored text.
+func (sqliteDialect) subtractSeconds(column string) string {
+	return fmt.Sprintf("strftime('%%Y-%%m-%%d %%H:%%M:%%f', substr(%[1]s, 1, 23), -? || ' seconds') || substr(%[1]s, 24)", column)
+}
+
+// openPool keeps a connection after a crash, because an in-memory database would be lost with it.
+func (sqliteDialect) openPool(r *Recorder) (*sql.DB, error) {
+	return openRelayPool(r, nil), nil
+}
+
+func (sqliteDialect) createJournal(r *Recorder, db *gorm.DB) (journal, error) {
+	return createRowJournal(r, db, rowJournalSQL{
+		tablesQuery:  "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = 'table' AND name NOT GLOB 'sqlite_*'",
+		columnsQuery: "SELECT name FROM pragma_table_info(?)",
+		idType:       "INTEGER",
+		nextID:       "NULL", // SQLite assigns the next rowid.
+		connectionID: "0",    // There is only one writer at a time.
+	})
+}
