@@ -6,7 +6,7 @@
 // To add a database:
 //
 //  1. Implement [Store] (store.go) in a new subpackage. That includes [Tx] for deliveries (tx.go), [Dialect] for the
-//     application's statements (dialect.go), [Sweep] for expiry (sweep.go) and Admin for operators (admin.go).
+//     application's statements (dialect.go), [Sweep] for expiry (sweep.go) and [Admin] for operators (admin.go).
 //  2. Register it in package backends.
 //  3. Add its migrations to package migrations, and a test database to package testdb.
 //  4. Pass the contract tests in package storetest.
