@@ -46,7 +46,7 @@ func jsonArray(values []string) string {
 
 // scanEncodedText scans a row whose only column is the result of encodedText.
 func scanEncodedText(rows *sql.Rows) (string, error) {
-	var text Bytes
+	var text base64Bytes
 	err := rows.Scan(&text)
 	return string(text), err
 }

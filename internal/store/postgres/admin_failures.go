@@ -43,7 +43,7 @@ func (a admin) queryFailures(ctx context.Context, filter store.Filter, eventIDMa
   'last', `+asUnixMicros("last_at")+`, 'reason', reason)::text`) + `
 FROM ` + a.table.Failures().Quoted() + ` f
 WHERE last_at >= $1::text::timestamptz AND ` + afterCursor + ` AND ($2::text::jsonb #>> '{}') IN ('', source)
-  AND ` + eventIDMatches + ` AND ` + pending(a.table) + `
+  AND ` + eventIDMatches + ` AND ` + isUnresolved(a.table) + `
 ORDER BY last_at DESC, source DESC, event_id DESC LIMIT $4::text::bigint`
 
 	failures, err := bounded(ctx, a.db, func(q store.Querier) ([]store.Failure, error) {
@@ -57,7 +57,7 @@ ORDER BY last_at DESC, source DESC, event_id DESC LIMIT $4::text::bigint`
 }
 
 func scanFailure(rows *sql.Rows) (store.Failure, error) {
-	var object Bytes
+	var object base64Bytes
 	if err := rows.Scan(&object); err != nil {
 		return store.Failure{}, err
 	}

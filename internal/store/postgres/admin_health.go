@@ -85,7 +85,7 @@ func (h health) checkKeyAges(ctx context.Context, report *store.HealthReport) er
 // deletedEarlyQuery uses the planner's histograms of claimed_at, whose bounds divide the keys that ANALYZE saw into
 // equal parts. The server's counter of deletions would prove nothing, since it does not record the age of the rows.
 const deletedEarlyQuery = `
-WITH RECURSIVE ` + relations + `
+WITH RECURSIVE ` + relationsCTE + `
 SELECT coalesce(avg((claimed_at > now() - interval '1 second' * $3::text::double precision
   AND claimed_at < $2::text::timestamptz)::int), 0)::double precision
 FROM relations r JOIN pg_catalog.pg_class c ON c.oid = r.oid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace

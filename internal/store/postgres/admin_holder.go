@@ -37,7 +37,7 @@ const longHolderQuery = selectHolder + `l.relation = pg_catalog.to_regclass($1::
 // Holder implements store.Admin.
 func (a admin) Holder(ctx context.Context, key store.Key) (*store.Holder, error) {
 	return bounded(ctx, a.db, func(q store.Querier) (*store.Holder, error) {
-		return queryHolder(ctx, q, keyHolderQuery, a.table.Quoted(), key.Source, key.EventID, LockNumber(key.Source, key.EventID))
+		return queryHolder(ctx, q, keyHolderQuery, a.table.Quoted(), key.Source, key.EventID, lockNumber(key.Source, key.EventID))
 	})
 }
 
@@ -74,7 +74,7 @@ func scanHolder(rows *sql.Rows) (store.Holder, error) {
 }
 
 const sessionsQuery = `
-WITH RECURSIVE ` + relations + `
+WITH RECURSIVE ` + relationsCTE + `
 SELECT coalesce(l.pid, 0), coalesce(a.usename, '')::text, coalesce(a.application_name, ''), coalesce(a.state, ''),
        coalesce(extract(epoch FROM clock_timestamp() - a.xact_start), 0)::double precision,
        coalesce(extract(epoch FROM clock_timestamp() - a.query_start), 0)::double precision,

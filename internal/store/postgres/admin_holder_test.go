@@ -18,7 +18,7 @@ func TestHolder(t *testing.T) {
 	pool, _ := newDatabase(t, "ENCODING 'UTF8'")
 	exec(t, pool, "CREATE TABLE keys ()", "CREATE TABLE others ()")
 	tx, err := pool.BeginTx(t.Context(), nil)
-	ok(t, err)
+	requireNoError(t, err)
 	defer func() { _ = tx.Rollback() }()
 	keys := newAdmin(t, pool, "keys")
 	others := newAdmin(t, pool, "others")
@@ -27,11 +27,11 @@ func TestHolder(t *testing.T) {
 		for _, held := range []bool{false, true} {
 			if held {
 				_, err := tx.ExecContext(t.Context(), "SELECT pg_advisory_xact_lock(hashtextextended($1, hashtextextended('s', 'keys'::regclass::oid::bigint)))", id)
-				ok(t, err)
+				requireNoError(t, err)
 			}
 			key := store.Key{Source: "s", EventID: id}
 			holder, err := keys.Holder(t.Context(), key)
-			ok(t, err)
+			requireNoError(t, err)
 			if (holder != nil) != held {
 				t.Fatalf("%s: got holder %+v, want one: %t", id, holder, held)
 			}
@@ -60,6 +60,6 @@ func checkIdleHolder(t *testing.T, holder *store.Holder) {
 func newAdmin(t *testing.T, conn gorm.ConnPool, table string) store.Admin {
 	t.Helper()
 	db, err := gorm.Open(gormpostgres.New(gormpostgres.Config{Conn: conn}))
-	ok(t, err)
+	requireNoError(t, err)
 	return postgres.New(store.Table{Name: table}).Admin(db)
 }

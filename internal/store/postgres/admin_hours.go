@@ -48,7 +48,7 @@ FROM generate_series(date_trunc('hour', now(), 'UTC') - interval '23 hours', now
 LATERAL (SELECT source, count(*) AS keys FROM ` + a.table.Quoted() + `
   WHERE claimed_at >= hour AND claimed_at < hour + interval '1 minute' * $1::text::integer GROUP BY source) AS counted`
 	scan := func(rows *sql.Rows) (store.SourceHour, error) {
-		var source Bytes
+		var source base64Bytes
 		var hour, keys int64
 		if err := rows.Scan(&source, &hour, &keys); err != nil {
 			return store.SourceHour{}, err

@@ -69,7 +69,7 @@ SELECT (SELECT count(*) FROM near), ` + summaryJSON + ` FROM (SELECT 1) AS one L
 
 	var matches int
 	scan := func(rows *sql.Rows) error {
-		var summary Bytes
+		var summary base64Bytes
 		if err := rows.Scan(&matches, &summary); err != nil {
 			return err
 		}
@@ -159,7 +159,7 @@ var summaryJSON = `CASE WHEN chosen.source IS NOT NULL THEN ` + encodedText(`jso
   'begins', translate(encode(substring(response_raw FROM 1 FOR 240), 'base64'), E'\n', ''))::text`) + ` END`
 
 func scanSummary(rows *sql.Rows) (store.KeySummary, error) {
-	var summary Bytes
+	var summary base64Bytes
 	if err := rows.Scan(&summary); err != nil {
 		return store.KeySummary{}, err
 	}

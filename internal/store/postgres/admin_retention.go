@@ -46,7 +46,7 @@ SELECT (SELECT count(*) FROM changed), ` + encodedText("last") + ` FROM part`
 	args := []any{canonjson.ASCII(params.Source), canonjson.ASCII(params.AfterEventID), params.Retention.Microseconds(), params.Limit}
 
 	var changed int64
-	var lastEventID Bytes
+	var lastEventID base64Bytes
 	if err := forEachRow(ctx, a.pool(), scanInto(&changed, &lastEventID), query, args...); err != nil {
 		return store.RetentionResult{}, statementError("change the retention of keys", err)
 	}

@@ -133,7 +133,7 @@ func earliest(a, b time.Time) time.Time {
 }
 
 const sizeQuery = `
-WITH RECURSIVE ` + relations + `
+WITH RECURSIVE ` + relationsCTE + `
 SELECT now(), coalesce(sum(pg_catalog.pg_relation_size(oid)), 0)::bigint / current_setting('block_size')::bigint,
        coalesce(sum(pg_catalog.pg_total_relation_size(oid)), 0)::bigint
 FROM relations WHERE relkind = 'r'`
@@ -162,7 +162,7 @@ GROUP BY source ORDER BY sum(keys) DESC, source`
 }
 
 const storageQuery = `
-WITH RECURSIVE ` + relations + `
+WITH RECURSIVE ` + relationsCTE + `
 SELECT coalesce(sum(pg_catalog.pg_relation_size(oid)), 0)::bigint / current_setting('block_size')::bigint,
        coalesce(sum(pg_catalog.pg_table_size(oid)), 0)::bigint, coalesce(sum(pg_catalog.pg_indexes_size(oid)), 0)::bigint,
        coalesce(sum(pg_catalog.pg_stat_get_tuples_updated(oid)), 0)::bigint, coalesce(sum(pg_catalog.pg_stat_get_tuples_hot_updated(oid)), 0)::bigint,

@@ -16,11 +16,11 @@ import (
 
 // How values travel, so that every driver and every setting of the session leaves them as they are.
 
-// Bytes is a column of bytes or text that a statement returns by encoded or encodedText. NULL leaves it as it is.
-type Bytes []byte
+// base64Bytes is a column of bytes or text that a statement returns by encoded or encodedText. NULL leaves it as it is.
+type base64Bytes []byte
 
 // Scan implements sql.Scanner.
-func (b *Bytes) Scan(column any) error {
+func (b *base64Bytes) Scan(column any) error {
 	var text sql.NullString
 	if err := text.Scan(column); err != nil || !text.Valid {
 		return err //nolint:wrapcheck // database/sql says which column it is
@@ -33,15 +33,15 @@ func (b *Bytes) Scan(column any) error {
 	return nil
 }
 
-// Time is a column with a time, as a statement returns it by instant: the microseconds since 2000, in hexadecimal
+// hexTime is a column with a time, as a statement returns it by instant: the microseconds since 2000, in hexadecimal
 // digits.
-type Time time.Time
+type hexTime time.Time
 
-// epoch is when PostgreSQL's times begin.
-var epoch = time.Date(2000, time.January, 1, 0, 0, 0, 0, time.UTC)
+// postgresEpoch is when PostgreSQL's times begin.
+var postgresEpoch = time.Date(2000, time.January, 1, 0, 0, 0, 0, time.UTC)
 
 // Scan implements sql.Scanner.
-func (t *Time) Scan(column any) error {
+func (t *hexTime) Scan(column any) error {
 	text, isString := column.(string)
 	if !isString {
 		text = fmt.Sprintf("%s", column) // some drivers give bytes
@@ -54,7 +54,7 @@ func (t *Time) Scan(column any) error {
 	if micros == math.MaxInt64 || micros == math.MinInt64 {
 		return errors.New("a time that is infinite")
 	}
-	*t = Time(time.Unix(epoch.Unix()+micros/1e6, micros%1e6*1e3).UTC())
+	*t = hexTime(time.Unix(postgresEpoch.Unix()+micros/1e6, micros%1e6*1e3).UTC())
 	return nil
 }
 
@@ -64,7 +64,7 @@ func (s *Statements) For(source, eventID string) (statements *Statements, source
 	if isASCII(source) && isASCII(eventID) {
 		return s, source, eventID
 	}
-	return s.Escaped, canonjson.ASCII(source), canonjson.ASCII(eventID)
+	return s.escaped, canonjson.ASCII(source), canonjson.ASCII(eventID)
 }
 
 func isASCII(text string) bool {

@@ -26,7 +26,7 @@ const (
 func (d *Store) WriteFailures(ctx context.Context, q store.Querier, failures []store.Failure) (err error) {
 	for range failureWriteAttempts {
 		_, err = q.ExecContext(ctx, insertFailures(d.table, failures))
-		if !restartable(err) {
+		if !isConflict(err) {
 			break
 		}
 	}
@@ -64,13 +64,13 @@ func insertFailures(t store.Table, failures []store.Failure) string {
 		}
 	}
 	// A literal, because Citus does not support subqueries in ON CONFLICT.
-	isUnchecked := `(` + asText(canonjson.ASCII(unchecked)) + `::jsonb -> (f.source || chr(10) || f.event_id)) IS NOT NULL`
+	isUnchecked := `(` + stringLiteral(canonjson.ASCII(unchecked)) + `::jsonb -> (f.source || chr(10) || f.event_id)) IS NOT NULL`
 	keepMismatch := isMismatch + ` AND ` + isUnchecked
 	return `INSERT INTO ` + t.Failures().Quoted() + ` AS f (source, event_id, times, first_at, last_at, reason)
 SELECT failure ->> 0, failure ->> 1, (failure ->> 2)::bigint,
   statement_timestamp() - interval '1 microsecond' * (failure ->> 3)::bigint,
   statement_timestamp() - interval '1 microsecond' * (failure ->> 4)::bigint, failure ->> 5
-FROM jsonb_array_elements(` + asText(canonjson.ASCII(rows)) + `::jsonb) AS given (failure)
+FROM jsonb_array_elements(` + stringLiteral(canonjson.ASCII(rows)) + `::jsonb) AS given (failure)
 ON CONFLICT (source, event_id) DO UPDATE SET times = f.times + excluded.times,
   last_at = CASE WHEN ` + keepMismatch + ` THEN f.last_at ELSE greatest(f.last_at, excluded.last_at) END,
   reason = CASE WHEN ` + keepMismatch + ` THEN f.reason ELSE excluded.reason END`
@@ -79,14 +79,14 @@ ON CONFLICT (source, event_id) DO UPDATE SET times = f.times + excluded.times,
 // isMismatch is the condition that the failure f is a digest mismatch.
 const isMismatch = "f.reason = '" + store.MismatchReason + "'"
 
-// asText is an ASCII text as it stands in a statement, whatever standard_conforming_strings is.
-func asText(ascii string) string {
+// stringLiteral is an ASCII text as it stands in a statement, whatever standard_conforming_strings is.
+func stringLiteral(ascii string) string {
 	return `E'` + strings.NewReplacer(`\`, `\\`, `'`, `''`).Replace(ascii) + `'`
 }
 
 // TrimFailures implements failurelog.Table.
 func (d *Store) TrimFailures(ctx context.Context, q store.Querier) (int64, error) {
-	return deleteFailures(ctx, q, d.table, tooMany(d.table))
+	return deleteFailures(ctx, q, d.table, excessFailures(d.table))
 }
 
 // SweepFailures deletes one batch of failures that exceed the table's limit, have expired or are resolved. It reports
@@ -98,12 +98,12 @@ func (d *Store) SweepFailures(ctx context.Context, q store.Querier, retention ti
 		return false, err
 	}
 	old := "last_at < now() - interval '1 second' * " + strconv.FormatFloat(retention.Seconds(), 'f', 0, 64)
-	obsolete := fmt.Sprintf("SELECT ctid FROM %s f WHERE %s OR NOT %s LIMIT %d", t.Failures().Quoted(), old, pending(t), failureDeleteLimit)
-	deleted, err := deleteFailures(ctx, q, t, tooMany(t), obsolete)
+	obsolete := fmt.Sprintf("SELECT ctid FROM %s f WHERE %s OR NOT %s LIMIT %d", t.Failures().Quoted(), old, isUnresolved(t), failureDeleteLimit)
+	deleted, err := deleteFailures(ctx, q, t, excessFailures(t), obsolete)
 	return deleted >= failureDeleteLimit, err
 }
 
-func tooMany(t store.Table) string {
+func excessFailures(t store.Table) string {
 	return fmt.Sprintf("SELECT ctid FROM %s ORDER BY last_at DESC OFFSET %d LIMIT %d", t.Failures().Quoted(), maxFailures, failureDeleteLimit)
 }
 
@@ -118,9 +118,9 @@ func deleteFailures(ctx context.Context, q store.Querier, t store.Table, queries
 	return result.RowsAffected()
 }
 
-// pending is the condition that the failure f is unresolved. A committed key resolves every failure of its event,
+// isUnresolved is the condition that the failure f is unresolved. A committed key resolves every failure of its event,
 // except a digest mismatch that happened after the claim.
-func pending(t store.Table) string {
+func isUnresolved(t store.Table) string {
 	return `NOT EXISTS (SELECT FROM ` + t.Quoted() + ` k WHERE k.source = f.source AND k.event_id = f.event_id
   AND NOT (` + isMismatch + ` AND k.claimed_at < f.last_at))`
 }

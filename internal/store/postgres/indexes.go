@@ -11,7 +11,7 @@ import (
 // missingIndexesQuery counts an invalid index, which an interrupted build leaves behind, as missing, and drops it
 // first. It lets the server name the indexes of partitions.
 const missingIndexesQuery = `
-WITH RECURSIVE ` + relations + `,
+WITH RECURSIVE ` + relationsCTE + `,
 wanted (name, method, first, condition, definition) AS (VALUES
   ('_claimed_at', 'brin', 'claimed_at', NULL, 'USING brin (claimed_at) WITH (autosummarize = on)'),
   ('_expires_at', 'btree', 'expires_at', NULL, '(expires_at, claimed_at)'),

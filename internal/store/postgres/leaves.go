@@ -7,33 +7,33 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// relations is a CTE for the table $1 and its partitions at every level, each with its kind. Unlike pg_partition_tree it
+// relationsCTE is a CTE for the table $1 and its partitions at every level, each with its kind. Unlike pg_partition_tree it
 // takes no locks, so it works while another transaction holds the table for an ALTER.
-const relations = `relations AS (
+const relationsCTE = `relations AS (
   SELECT c.oid, c.relkind FROM pg_catalog.pg_class c WHERE c.oid = pg_catalog.to_regclass($1::text)
   UNION ALL
   SELECT c.oid, c.relkind FROM relations r
   JOIN pg_catalog.pg_inherits i ON i.inhparent = r.oid AND r.relkind = 'p' JOIN pg_catalog.pg_class c ON c.oid = i.inhrelid
 )`
 
-// Leaf is a relation that rows are stored in: the table itself, or one of its partitions.
-type Leaf struct {
-	Relation string // quoted and qualified
+// leafRelation is a relation that rows are stored in: the table itself, or one of its partitions.
+type leafRelation struct {
+	name string // quoted and qualified
 
-	// Unreferenced is a condition, with AND before it, that no row of another table refers to the row, so that the
+	// unreferenced is a condition, with AND before it, that no row of another table refers to the row, so that the
 	// server lets it be deleted. It is "" where there is no such foreign key, or where this role may not look. OFFSET 0
 	// keeps the planner from joining the tables, for which it would read all keys; so it looks for references to
 	// expired ones alone.
-	Unreferenced string
+	unreferenced string
 }
 
-// Leaves lists the relations of a table, as the sweeper needs them. ctid is a place in one of them and not in the
+// listLeaves lists the relations of a table, as the sweeper needs them. ctid is a place in one of them and not in the
 // table: a sweep of a partitioned table by ctid would delete live keys that share a place with expired ones.
-func Leaves(ctx context.Context, q store.Querier, table store.Table) ([]Leaf, error) {
-	var leaves []Leaf
+func listLeaves(ctx context.Context, q store.Querier, table store.Table) ([]leafRelation, error) {
+	var leaves []leafRelation
 	err := eachRow(ctx, q, leavesQuery, table.Quoted(), func(scan func(...any) error) error {
-		var leaf Leaf
-		err := scan(&leaf.Relation, &leaf.Unreferenced)
+		var leaf leafRelation
+		err := scan(&leaf.name, &leaf.unreferenced)
 		leaves = append(leaves, leaf)
 		return err
 	})
@@ -44,7 +44,7 @@ func Leaves(ctx context.Context, q store.Querier, table store.Table) ([]Leaf, er
 }
 
 const leavesQuery = `
-WITH RECURSIVE ` + relations + `,
+WITH RECURSIVE ` + relationsCTE + `,
 leaf AS (
   SELECT c.oid, n.nspname, c.relname
   FROM relations r JOIN pg_catalog.pg_class c ON c.oid = r.oid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
@@ -60,14 +60,14 @@ SELECT format('%I.%I', leaf.nspname, leaf.relname),
            FROM unnest(f.conkey, f.confkey) AS pair (referring, referred)
            JOIN pg_catalog.pg_attribute a ON a.attrelid = f.conrelid AND a.attnum = pair.referring
            JOIN pg_catalog.pg_attribute k ON k.attrelid = f.confrelid AND k.attnum = pair.referred)), '' ORDER BY f.oid)
-         FROM ` + blocking + `
+         FROM ` + blockingForeignKeys + `
          WHERE f.confrelid = leaf.oid AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')), '')
 FROM leaf ORDER BY leaf.nspname, leaf.relname`
 
-// blocking are the foreign keys that forbid to delete a row that is referred to, at once or by the end of the
+// blockingForeignKeys are the foreign keys that forbid to delete a row that is referred to, at once or by the end of the
 // transaction. One that deletes the referring rows does so too, where others may refer to these in turn. A partition of
 // a referring table has a copy of each of its foreign keys.
-const blocking = `pg_catalog.pg_constraint f
+const blockingForeignKeys = `pg_catalog.pg_constraint f
   JOIN pg_catalog.pg_class c ON c.oid = f.conrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-    AND f.contype = 'f' AND ` + enforced + ` AND NOT (c.relispartition AND f.conparentid <> 0) AND (f.confdeltype IN ('a', 'r', 'd')
+    AND f.contype = 'f' AND ` + isEnforced + ` AND NOT (c.relispartition AND f.conparentid <> 0) AND (f.confdeltype IN ('a', 'r', 'd')
       OR f.confdeltype = 'c' AND EXISTS (SELECT FROM pg_catalog.pg_constraint g WHERE g.contype = 'f' AND g.confrelid = f.conrelid))`

@@ -32,8 +32,8 @@ func secondLock(table, source, eventID string) string {
 	return `hashtextextended(` + eventID + ` COLLATE "C", hashtextextended(` + source + ` COLLATE "C", ` + table + `::oid::bigint))`
 }
 
-// LockNumber is what the first lock's number is made of. The server would take longer to compute it.
-func LockNumber(source, eventID string) int64 {
+// lockNumber is what the first lock's number is made of. The server would take longer to compute it.
+func lockNumber(source, eventID string) int64 {
 	var room [512]byte // of the stack, for all but unusually long keys
 	text := room[:0]
 	for _, part := range []string{source, eventID} {
@@ -44,52 +44,52 @@ func LockNumber(source, eventID string) int64 {
 	return int64(binary.BigEndian.Uint64(sum[:8])) //nolint:gosec // all 64 bits are meant, the sign included
 }
 
-// maxLocked is how many keys one transaction locks. Locks are a resource of the whole server, held until the
+// maxLockedKeys is how many keys one transaction locks. Locks are a resource of the whole server, held until the
 // transaction ends: a batch of tens of thousands of joined claims would leave nobody else any.
-const maxLocked = 1000
+const maxLockedKeys = 1000
 
-// Locks counts the keys that are locked by transactions that other code began, and whose end nobody tells us: it holds
+// lockBudget counts the keys that are locked by transactions that other code began, and whose end nobody tells us: it holds
 // them weakly.
-type Locks struct {
-	scarce atomic.Int64 // the Unix time until which batches take none, because the server has had no more
+type lockBudget struct {
+	pausedUntil atomic.Int64 // the Unix time until which batches take none, because the server has had no more
 
-	mu    sync.Mutex
-	taken map[weak.Pointer[sql.Tx]]int
+	mu        sync.Mutex
+	locksByTx map[weak.Pointer[sql.Tx]]int
 }
 
-// spent reports whether the transaction has taken its share. Its further claims do without, so that a duplicate of one
+// isExhausted reports whether the transaction has taken its share. Its further claims do without, so that a duplicate of one
 // of them blocks inside the server until this transaction ends, bounded by its context.
-func (b *Locks) spent(conn any) bool {
+func (b *lockBudget) isExhausted(conn any) bool {
 	tx, ok := conn.(*sql.Tx)
 	if !ok {
 		return false
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.taken[weak.Make(tx)] >= maxLocked
+	return b.locksByTx[weak.Make(tx)] >= maxLockedKeys
 }
 
-// spend counts keys whose locks stay until the transaction's end. Locks that were taken after a savepoint which is
+// add counts keys whose locks stay until the transaction's end. Locks that were taken after a savepoint which is
 // rolled back are released with it, and do not count.
-func (b *Locks) spend(conn any, keys int) {
+func (b *lockBudget) add(conn any, keys int) {
 	tx, ok := conn.(*sql.Tx)
 	if !ok {
 		return
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.taken == nil {
-		b.taken = make(map[weak.Pointer[sql.Tx]]int)
+	if b.locksByTx == nil {
+		b.locksByTx = make(map[weak.Pointer[sql.Tx]]int)
 	}
 	w := weak.Make(tx)
-	if b.taken[w] == 0 {
-		runtime.AddCleanup(tx, b.forget, w)
+	if b.locksByTx[w] == 0 {
+		runtime.AddCleanup(tx, b.remove, w)
 	}
-	b.taken[w] += keys
+	b.locksByTx[w] += keys
 }
 
-func (b *Locks) forget(w weak.Pointer[sql.Tx]) {
+func (b *lockBudget) remove(w weak.Pointer[sql.Tx]) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	delete(b.taken, w)
+	delete(b.locksByTx, w)
 }

@@ -11,9 +11,9 @@ import (
 
 // schemaError names everything that is wrong with one table, so that an operator repairs it in one go.
 type schemaError struct {
-	table    store.Table
-	problems []string
-	triggers bool // they are the only problem
+	table        store.Table
+	problems     []string
+	onlyTriggers bool // they are the only problem
 }
 
 func (e *schemaError) Error() string {
@@ -28,7 +28,7 @@ func (e *schemaError) Unwrap() error {
 // catalogue tells them from those that drop a claim.
 func IsTriggerWarning(err error) bool {
 	var e *schemaError
-	return errors.As(err, &e) && e.triggers
+	return errors.As(err, &e) && e.onlyTriggers
 }
 
 // CheckSchema reads the catalogue and refuses a table on which the protocol would not hold. Its errors wrap
@@ -38,40 +38,40 @@ func IsTriggerWarning(err error) bool {
 // It needs no more than the right to use the table's schema. What row-level security hides it judges for the role that
 // asks.
 func CheckSchema(ctx context.Context, q store.Querier, t store.Table) error {
-	if err := checkServer(ctx, q, t); err != nil {
+	if err := checkServerVersion(ctx, q, t); err != nil {
 		return err
 	}
 	var problems []problem
 	err := eachRow(ctx, q, problemsQuery, t.Quoted(), func(scan func(...any) error) error {
 		var p problem
-		err := scan(&p.kind, &p.sentence)
+		err := scan(&p.kind, &p.message)
 		problems = append(problems, p)
 		return err
 	})
 	if err != nil {
 		return fmt.Errorf("read the catalogue: %w", err)
 	}
-	if len(problems) > 0 && problems[0].kind == alone {
-		return &schemaError{table: t, problems: []string{problems[0].sentence}}
+	if len(problems) > 0 && problems[0].kind == problemFatal {
+		return &schemaError{table: t, problems: []string{problems[0].message}}
 	}
-	keys, err := readUniqueKeys(ctx, q, t)
+	keys, err := readUniqueIndexes(ctx, q, t)
 	if err != nil {
 		return fmt.Errorf("read the catalogue's indexes: %w", err)
 	}
 	var sentences []string
 	for _, p := range problems {
-		sentences = append(sentences, p.sentence)
+		sentences = append(sentences, p.message)
 	}
-	if sentences = append(sentences, keyProblems(t, keys)...); len(sentences) > 0 {
-		return &schemaError{t, sentences, len(sentences) == 1 && len(problems) == 1 && problems[0].kind == perhaps}
+	if sentences = append(sentences, uniqueIndexProblems(t, keys)...); len(sentences) > 0 {
+		return &schemaError{t, sentences, len(sentences) == 1 && len(problems) == 1 && problems[0].kind == problemTrigger}
 	}
 	return nil
 }
 
-const oldestServer = 12
+const minServerVersion = 12
 
-// checkServer comes first: an older server does not know what the next query asks.
-func checkServer(ctx context.Context, q store.Querier, t store.Table) error {
+// checkServerVersion comes first: an older server does not know what the next query asks.
+func checkServerVersion(ctx context.Context, q store.Querier, t store.Table) error {
 	var number int
 	var version string
 	err := eachRow(ctx, q, `SELECT pg_catalog.current_setting('server_version_num')::int, pg_catalog.current_setting($1::text)`, "server_version",
@@ -79,19 +79,19 @@ func checkServer(ctx context.Context, q store.Querier, t store.Table) error {
 	if err != nil {
 		return fmt.Errorf("read the server's version: %w", err)
 	}
-	if number < oldestServer*10000 {
-		return &schemaError{table: t, problems: []string{fmt.Sprintf("the server is PostgreSQL %s: want %d or newer", version, oldestServer)}}
+	if number < minServerVersion*10000 {
+		return &schemaError{table: t, problems: []string{fmt.Sprintf("the server is PostgreSQL %s: want %d or newer", version, minServerVersion)}}
 	}
 	return nil
 }
 
 // problem is what is wrong with the table, as a sentence.
-type problem struct{ kind, sentence string }
+type problem struct{ kind, message string }
 
 // The kinds of problems that are not the usual one.
 const (
-	alone   = "alone"   // nobody would repair the table, so that nothing else is worth telling
-	perhaps = "perhaps" // it may be right: see MayBeRight
+	problemFatal   = "alone"   // nobody would repair the table, so that nothing else is worth telling
+	problemTrigger = "perhaps" // it may be right: see MayBeRight
 )
 
 // eachRow calls visit for every row of a query with one parameter.

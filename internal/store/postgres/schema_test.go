@@ -19,9 +19,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
 )
 
-// server tells how to reach the test's server as a superuser. It is started once a process, unless there is one
+// serverConfig tells how to reach the test's server as a superuser. It is started once a process, unless there is one
 // already.
-var server = sync.OnceValues(func() (*pgx.ConnConfig, error) {
+var serverConfig = sync.OnceValues(func() (*pgx.ConnConfig, error) {
 	if dsn := os.Getenv("IDEMPOTENCY_TEST_DSN"); dsn != "" {
 		return pgx.ParseConfig(dsn)
 	}
@@ -35,8 +35,8 @@ var server = sync.OnceValues(func() (*pgx.ConnConfig, error) {
 // newDatabase creates a database and drops it when the test and its parallel subtests have ended.
 func newDatabase(t *testing.T, options string) (*sql.DB, *pgx.ConnConfig) {
 	t.Helper()
-	config, err := server()
-	ok(t, err)
+	config, err := serverConfig()
+	requireNoError(t, err)
 	admin := stdlib.OpenDB(*config)
 	name := fmt.Sprintf("pgsql_%d_%d", os.Getpid(), time.Now().UnixNano())
 	exec(t, admin, "CREATE DATABASE "+name+" TEMPLATE template0 "+options)
@@ -44,9 +44,9 @@ func newDatabase(t *testing.T, options string) (*sql.DB, *pgx.ConnConfig) {
 	config.Database = name
 	pool := stdlib.OpenDB(*config)
 	t.Cleanup(func() {
-		ok(t, pool.Close())
+		requireNoError(t, pool.Close())
 		exec(t, admin, "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '"+name+"'", "DROP DATABASE "+name)
-		ok(t, admin.Close())
+		requireNoError(t, admin.Close())
 	})
 	return pool, config
 }
@@ -60,7 +60,7 @@ func exec(t *testing.T, pool *sql.DB, statements ...string) {
 	}
 }
 
-func ok(t *testing.T, err error) {
+func requireNoError(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)
@@ -80,13 +80,13 @@ const columns = `
   expires_at      TIMESTAMPTZ`
 
 const (
-	primaryKey = ", PRIMARY KEY (source, event_id)"
-	right      = "CREATE TABLE S.keys (" + columns + primaryKey + ")"
-	keyless    = "CREATE TABLE S.keys (" + columns + ")"
+	primaryKey      = ", PRIMARY KEY (source, event_id)"
+	validTable      = "CREATE TABLE S.keys (" + columns + primaryKey + ")"
+	tableWithoutKey = "CREATE TABLE S.keys (" + columns + ")"
 )
 
-// replaced is the right table with another definition of one column, or of none if it is empty.
-func replaced(column, definition string) string {
+// tableWithColumn is the right table with another definition of one column, or of none if it is empty.
+func tableWithColumn(column, definition string) string {
 	var lines []string
 	for line := range strings.SplitSeq(strings.Trim(columns, "\n"), "\n") {
 		if strings.Fields(line)[0] == column {
@@ -100,10 +100,10 @@ func replaced(column, definition string) string {
 	return "CREATE TABLE S.keys (" + strings.Join(lines, ", ") + primaryKey + ")"
 }
 
-const anyCase = `CREATE COLLATION S.any_case (provider = icu, locale = 'und-u-ks-level2', deterministic = false)`
+const caseInsensitiveCollation = `CREATE COLLATION S.any_case (provider = icu, locale = 'und-u-ks-level2', deterministic = false)`
 
 // C40 and C39: every table on which the protocol would fail is refused, and by name.
-func TestCheckSchemaRefusesWrongTables(t *testing.T) {
+func TestCheckSchemaRejectsInvalidTables(t *testing.T) {
 	t.Parallel()
 	pool, _ := newDatabase(t, "ENCODING 'UTF8'")
 	for name, test := range map[string]struct {
@@ -119,118 +119,118 @@ func TestCheckSchemaRefusesWrongTables(t *testing.T) {
 		"foreign table": {[]string{
 			"CREATE FOREIGN DATA WRAPPER S", "CREATE SERVER S FOREIGN DATA WRAPPER S", "CREATE FOREIGN TABLE S.keys (i int) SERVER S",
 		}, []string{"it is a foreign table"}},
-		"unlogged": {[]string{strings.Replace(right, "TABLE", "UNLOGGED TABLE", 1)}, []string{"unlogged", "SET LOGGED"}},
+		"unlogged": {[]string{strings.Replace(validTable, "TABLE", "UNLOGGED TABLE", 1)}, []string{"unlogged", "SET LOGGED"}},
 
-		"no key": {[]string{keyless}, []string{"nothing keeps (source, event_id) unique", "ADD PRIMARY KEY (source, event_id)"}},
-		"index that is not unique": {[]string{keyless, "CREATE INDEX ON S.keys (source, event_id)"},
+		"no key": {[]string{tableWithoutKey}, []string{"nothing keeps (source, event_id) unique", "ADD PRIMARY KEY (source, event_id)"}},
+		"index that is not unique": {[]string{tableWithoutKey, "CREATE INDEX ON S.keys (source, event_id)"},
 			[]string{"nothing keeps (source, event_id) unique"}},
-		"partial": {[]string{keyless, "CREATE UNIQUE INDEX mine ON S.keys (source, event_id) WHERE completed_at IS NOT NULL"},
+		"partial": {[]string{tableWithoutKey, "CREATE UNIQUE INDEX mine ON S.keys (source, event_id) WHERE completed_at IS NOT NULL"},
 			[]string{`"mine" is partial`, "nothing keeps"}},
-		"deferrable": {[]string{keyless, "ALTER TABLE S.keys ADD CONSTRAINT mine PRIMARY KEY (source, event_id) DEFERRABLE"},
+		"deferrable": {[]string{tableWithoutKey, "ALTER TABLE S.keys ADD CONSTRAINT mine PRIMARY KEY (source, event_id) DEFERRABLE"},
 			[]string{`"mine" is deferrable`, "nothing keeps"}},
-		"wider": {[]string{keyless, "ALTER TABLE S.keys ADD CONSTRAINT mine PRIMARY KEY (source, event_id, claimed_at)"},
+		"wider": {[]string{tableWithoutKey, "ALTER TABLE S.keys ADD CONSTRAINT mine PRIMARY KEY (source, event_id, claimed_at)"},
 			[]string{`"mine" is on (claimed_at, event_id, source), which lets the same key in twice`, "nothing keeps"}},
-		"narrower": {[]string{keyless, "ALTER TABLE S.keys ADD CONSTRAINT mine PRIMARY KEY (event_id)"},
+		"narrower": {[]string{tableWithoutKey, "ALTER TABLE S.keys ADD CONSTRAINT mine PRIMARY KEY (event_id)"},
 			[]string{`"mine" is on (event_id) alone, so different keys collide`, "nothing keeps"}},
-		"narrower beside the right one": {[]string{right, "CREATE UNIQUE INDEX mine ON S.keys (event_id)"},
+		"narrower beside the right one": {[]string{validTable, "CREATE UNIQUE INDEX mine ON S.keys (event_id)"},
 			[]string{`"mine" is on (event_id) alone`}},
-		"deferrable beside the right one": {[]string{right, "ALTER TABLE S.keys ADD CONSTRAINT mine UNIQUE (event_id, source) DEFERRABLE"},
+		"deferrable beside the right one": {[]string{validTable, "ALTER TABLE S.keys ADD CONSTRAINT mine UNIQUE (event_id, source) DEFERRABLE"},
 			[]string{`"mine" is deferrable`}},
-		"expression": {[]string{keyless, "CREATE UNIQUE INDEX mine ON S.keys (lower(source), event_id)"},
+		"expression": {[]string{tableWithoutKey, "CREATE UNIQUE INDEX mine ON S.keys (lower(source), event_id)"},
 			[]string{`"mine" is on (event_id, an expression) alone, so different keys collide`, "nothing keeps"}},
-		"other columns": {[]string{keyless, "CREATE UNIQUE INDEX mine ON S.keys (payload_digest)"},
+		"other columns": {[]string{tableWithoutKey, "CREATE UNIQUE INDEX mine ON S.keys (payload_digest)"},
 			[]string{`"mine" is on (payload_digest) alone, so different keys collide`, "nothing keeps"}},
-		"a column that is always another": {[]string{keyless, "ALTER TABLE S.keys ADD id BIGINT GENERATED ALWAYS AS IDENTITY CONSTRAINT mine UNIQUE"},
+		"a column that is always another": {[]string{tableWithoutKey, "ALTER TABLE S.keys ADD id BIGINT GENERATED ALWAYS AS IDENTITY CONSTRAINT mine UNIQUE"},
 			[]string{`"mine" is on (id), not on the key`, "nothing keeps"}},
-		"exclusion constraint": {[]string{keyless, "ALTER TABLE S.keys ADD CONSTRAINT mine EXCLUDE (source WITH =, event_id WITH =)"},
+		"exclusion constraint": {[]string{tableWithoutKey, "ALTER TABLE S.keys ADD CONSTRAINT mine EXCLUDE (source WITH =, event_id WITH =)"},
 			[]string{`"mine" is an exclusion constraint's`, "nothing keeps"}},
-		"invalid": {[]string{right, "UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'S.keys_pkey'::regclass"},
+		"invalid": {[]string{validTable, "UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'S.keys_pkey'::regclass"},
 			[]string{`"keys_pkey" is invalid`, "nothing keeps"}},
-		"nondeterministic column": {[]string{anyCase, replaced("event_id", "event_id TEXT COLLATE S.any_case NOT NULL")},
+		"nondeterministic column": {[]string{caseInsensitiveCollation, tableWithColumn("event_id", "event_id TEXT COLLATE S.any_case NOT NULL")},
 			[]string{"event_id has a nondeterministic collation", `COLLATE "C"`}},
 		"nondeterministic index beside the right one": {
-			[]string{anyCase, right, "CREATE UNIQUE INDEX mine ON S.keys (source COLLATE S.any_case, event_id)"},
+			[]string{caseInsensitiveCollation, validTable, "CREATE UNIQUE INDEX mine ON S.keys (source COLLATE S.any_case, event_id)"},
 			[]string{`"mine" has a nondeterministic collation`}},
 
 		// What somebody has made for a table that is right by itself.
-		"heir": {[]string{right, "CREATE TABLE S.old () INHERITS (S.keys)"}, []string{"other tables inherit from it", "takes effect again", "NO INHERIT"}},
-		"trigger before inserts": {[]string{right, trigger("BEFORE INSERT OR UPDATE", "S.keys")},
+		"heir": {[]string{validTable, "CREATE TABLE S.old () INHERITS (S.keys)"}, []string{"other tables inherit from it", "takes effect again", "NO INHERIT"}},
+		"trigger before inserts": {[]string{validTable, createTrigger("BEFORE INSERT OR UPDATE", "S.keys")},
 			[]string{"a trigger before each insert", "in flight for ever", "in place of mine"}},
 		"trigger on a partition": {[]string{
-			right + " PARTITION BY HASH (source, event_id)",
-			"CREATE TABLE S.p PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)", trigger("BEFORE INSERT", "S.p"),
+			validTable + " PARTITION BY HASH (source, event_id)",
+			"CREATE TABLE S.p PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)", createTrigger("BEFORE INSERT", "S.p"),
 		}, []string{"in place of mine"}},
-		"insert rule": {[]string{right, "CREATE RULE mine AS ON INSERT TO S.keys DO ALSO NOTIFY keys"}, []string{"DROP RULE mine"}},
-		"update rule": {[]string{right, "CREATE RULE mine AS ON UPDATE TO S.keys DO INSTEAD NOTHING"}, []string{"DROP RULE mine"}},
-		"delete rule": {[]string{right, "CREATE RULE mine AS ON DELETE TO S.keys DO INSTEAD NOTHING"}, []string{"DROP RULE mine"}},
-		"digests that are unique": {[]string{right, "CREATE UNIQUE INDEX mine ON S.keys (source, payload_digest)"},
+		"insert rule": {[]string{validTable, "CREATE RULE mine AS ON INSERT TO S.keys DO ALSO NOTIFY keys"}, []string{"DROP RULE mine"}},
+		"update rule": {[]string{validTable, "CREATE RULE mine AS ON UPDATE TO S.keys DO INSTEAD NOTHING"}, []string{"DROP RULE mine"}},
+		"delete rule": {[]string{validTable, "CREATE RULE mine AS ON DELETE TO S.keys DO INSTEAD NOTHING"}, []string{"DROP RULE mine"}},
+		"digests that are unique": {[]string{validTable, "CREATE UNIQUE INDEX mine ON S.keys (source, payload_digest)"},
 			[]string{`"mine" is on (payload_digest, source) alone, so different keys collide`}},
-		"constants that are unique": {[]string{right, "ALTER TABLE S.keys ADD tenant INT DEFAULT 0 CONSTRAINT mine UNIQUE"},
+		"constants that are unique": {[]string{validTable, "ALTER TABLE S.keys ADD tenant INT DEFAULT 0 CONSTRAINT mine UNIQUE"},
 			[]string{`"mine" is on (tenant) alone, so different keys collide`}},
-		"exclusion of other keys": {[]string{right, "ALTER TABLE S.keys ADD CONSTRAINT mine EXCLUDE (event_id WITH =)"},
+		"exclusion of other keys": {[]string{validTable, "ALTER TABLE S.keys ADD CONSTRAINT mine EXCLUDE (event_id WITH =)"},
 			[]string{`"mine" is on (event_id) alone, so different keys collide`}},
 		"unique in a partition": {[]string{
-			right + " PARTITION BY HASH (source, event_id)",
+			validTable + " PARTITION BY HASH (source, event_id)",
 			"CREATE TABLE S.p PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)", "CREATE UNIQUE INDEX mine ON S.p (event_id)",
 		}, []string{`"mine" is on (event_id) alone, so different keys collide`}},
 		"keys that go with other rows": {[]string{
-			right, "CREATE TABLE S.senders (name TEXT PRIMARY KEY)",
+			validTable, "CREATE TABLE S.senders (name TEXT PRIMARY KEY)",
 			"ALTER TABLE S.keys ADD CONSTRAINT mine FOREIGN KEY (source) REFERENCES S.senders ON DELETE CASCADE",
 		}, []string{"a foreign key deletes keys", "take effect again", "mine without ON DELETE CASCADE"}},
 		"a partition by itself": {[]string{
-			strings.Replace(right, "S.keys", "S.whole", 1) + " PARTITION BY HASH (source, event_id)",
+			strings.Replace(validTable, "S.keys", "S.whole", 1) + " PARTITION BY HASH (source, event_id)",
 			"CREATE TABLE S.keys PARTITION OF S.whole FOR VALUES WITH (MODULUS 2, REMAINDER 0)",
 		}, []string{"it is a partition of", "whole", "a part of the keys alone"}},
 
 		"partitioned by time": {[]string{
-			strings.Replace(right, "event_id)", "event_id, claimed_at)", 1) + " PARTITION BY RANGE (claimed_at)",
+			strings.Replace(validTable, "event_id)", "event_id, claimed_at)", 1) + " PARTITION BY RANGE (claimed_at)",
 			"CREATE TABLE S.p PARTITION OF S.keys DEFAULT",
 		}, []string{"partitioned by range", "PARTITION BY HASH", "keys_pkey", "claimed_at", "lets the same key in twice"}},
-		"partitioned by list": {[]string{right + " PARTITION BY LIST (source)", "CREATE TABLE S.p PARTITION OF S.keys DEFAULT"},
+		"partitioned by list": {[]string{validTable + " PARTITION BY LIST (source)", "CREATE TABLE S.p PARTITION OF S.keys DEFAULT"},
 			[]string{"partitioned by list", "PARTITION BY HASH"}},
 		"partitioned with a key of the partitions only": {[]string{
-			keyless + " PARTITION BY HASH (source, event_id)",
+			tableWithoutKey + " PARTITION BY HASH (source, event_id)",
 			"CREATE TABLE S.p PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)", "CREATE UNIQUE INDEX ON S.p (source, event_id)",
 		}, []string{"nothing keeps"}},
 		"partitioned with a key that lacks a partition's": {[]string{
-			keyless + " PARTITION BY HASH (source, event_id)",
+			tableWithoutKey + " PARTITION BY HASH (source, event_id)",
 			"CREATE TABLE S.p PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)",
 			"CREATE UNIQUE INDEX mine ON ONLY S.keys (source, event_id)",
 		}, []string{`"mine" is invalid`, "nothing keeps"}},
 		"a partition is missing": {[]string{
-			right + " PARTITION BY HASH (source, event_id)",
+			validTable + " PARTITION BY HASH (source, event_id)",
 			"CREATE TABLE S.p0 PARTITION OF S.keys FOR VALUES WITH (MODULUS 2, REMAINDER 0)",
 			"CREATE TABLE S.p1 PARTITION OF S.keys FOR VALUES WITH (MODULUS 6, REMAINDER 1)",
 			"CREATE TABLE S.p5 PARTITION OF S.keys FOR VALUES WITH (MODULUS 6, REMAINDER 5)",
 		}, []string{"a partition is missing"}},
-		"no partition": {[]string{right + " PARTITION BY HASH (source, event_id)"}, []string{"no partition"}},
+		"no partition": {[]string{validTable + " PARTITION BY HASH (source, event_id)"}, []string{"no partition"}},
 		"unlogged partition": {[]string{
-			right + " PARTITION BY HASH (source, event_id)",
+			validTable + " PARTITION BY HASH (source, event_id)",
 			"CREATE UNLOGGED TABLE S.lossy PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)",
 		}, []string{"unlogged partitions lossy"}},
 
-		"source missing":          {[]string{replaced("completed_at", "")}, []string{"the column completed_at is missing"}},
-		"source varchar":          {[]string{replaced("source", "source VARCHAR(40)")}, []string{"source is character varying(40): want text"}},
-		"event_id uuid":           {[]string{replaced("event_id", "event_id UUID")}, []string{"event_id is uuid: want text"}},
-		"payload_digest text":     {[]string{replaced("payload_digest", "payload_digest TEXT")}, []string{"payload_digest is text: want bytea"}},
-		"response_status integer": {[]string{replaced("response_status", "response_status INT")}, []string{"response_status is integer: want smallint"}},
-		"response_header json":    {[]string{replaced("response_header", "response_header JSON")}, []string{"response_header is json: want jsonb"}},
-		"response_raw text":       {[]string{replaced("response_raw", "response_raw TEXT")}, []string{"response_raw is text: want bytea"}},
-		"claimed_at timestamp":    {[]string{replaced("claimed_at", "claimed_at TIMESTAMP")}, []string{"claimed_at is timestamp without time zone: want"}},
-		"completed_at date":       {[]string{replaced("completed_at", "completed_at DATE")}, []string{"completed_at is date: want"}},
-		"a type of that name":     {[]string{"CREATE DOMAIN S.text AS varchar", replaced("source", "source S.text")}, []string{"the column source is "}},
-		"answer not null": {[]string{replaced("response_status", "response_status SMALLINT NOT NULL")},
+		"source missing":          {[]string{tableWithColumn("completed_at", "")}, []string{"the column completed_at is missing"}},
+		"source varchar":          {[]string{tableWithColumn("source", "source VARCHAR(40)")}, []string{"source is character varying(40): want text"}},
+		"event_id uuid":           {[]string{tableWithColumn("event_id", "event_id UUID")}, []string{"event_id is uuid: want text"}},
+		"payload_digest text":     {[]string{tableWithColumn("payload_digest", "payload_digest TEXT")}, []string{"payload_digest is text: want bytea"}},
+		"response_status integer": {[]string{tableWithColumn("response_status", "response_status INT")}, []string{"response_status is integer: want smallint"}},
+		"response_header json":    {[]string{tableWithColumn("response_header", "response_header JSON")}, []string{"response_header is json: want jsonb"}},
+		"response_raw text":       {[]string{tableWithColumn("response_raw", "response_raw TEXT")}, []string{"response_raw is text: want bytea"}},
+		"claimed_at timestamp":    {[]string{tableWithColumn("claimed_at", "claimed_at TIMESTAMP")}, []string{"claimed_at is timestamp without time zone: want"}},
+		"completed_at date":       {[]string{tableWithColumn("completed_at", "completed_at DATE")}, []string{"completed_at is date: want"}},
+		"a type of that name":     {[]string{"CREATE DOMAIN S.text AS varchar", tableWithColumn("source", "source S.text")}, []string{"the column source is "}},
+		"answer not null": {[]string{tableWithColumn("response_status", "response_status SMALLINT NOT NULL")},
 			[]string{"response_status is NOT NULL, and a claim leaves it empty"}},
-		"generated": {[]string{replaced("completed_at", "completed_at TIMESTAMPTZ GENERATED ALWAYS AS (claimed_at) STORED")},
+		"generated": {[]string{tableWithColumn("completed_at", "completed_at TIMESTAMPTZ GENERATED ALWAYS AS (claimed_at) STORED")},
 			[]string{"completed_at is generated"}},
-		"more columns": {[]string{replaced("completed_at", "completed_at TIMESTAMPTZ, tenant INT NOT NULL")},
+		"more columns": {[]string{tableWithColumn("completed_at", "completed_at TIMESTAMPTZ, tenant INT NOT NULL")},
 			[]string{"tenant is NOT NULL without a default"}},
 		"everything at once": {[]string{"CREATE UNLOGGED TABLE S.keys (source INT, tenant INT NOT NULL)"},
 			[]string{"unlogged", "source is integer", "event_id is missing", "response_raw is missing", "tenant is NOT NULL", "nothing keeps"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			err := postgres.CheckSchema(context.Background(), pool, create(t, pool, test.create))
+			err := postgres.CheckSchema(context.Background(), pool, createInSchema(t, pool, test.create))
 			if !errors.Is(err, store.ErrSchema) {
 				t.Fatalf("got %v, want an error that wraps ErrSchema", err)
 			}
@@ -246,58 +246,58 @@ func TestCheckSchemaRefusesWrongTables(t *testing.T) {
 	}
 }
 
-// trigger is a trigger for each row that says nothing of what it does.
-func trigger(when, table string) string {
+// createTrigger is a trigger for each row that says nothing of what it does.
+func createTrigger(when, table string) string {
 	return "CREATE TRIGGER mine " + when + " ON " + table + " FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()"
 }
 
 // What somebody has made for the table is let be where no event can take effect twice because of it, or fail without an
 // error.
-func TestCheckSchemaAcceptsRightTables(t *testing.T) {
+func TestCheckSchemaAcceptsValidTables(t *testing.T) {
 	t.Parallel()
 	pool, _ := newDatabase(t, "ENCODING 'UTF8'")
 	for name, statements := range map[string][]string{
-		"the migration's":    {right},
-		"unique index":       {keyless, "CREATE UNIQUE INDEX ON S.keys (source, event_id)"},
-		"other order":        {keyless, "CREATE UNIQUE INDEX ON S.keys (event_id, source)"},
-		"unique constraint":  {keyless, "ALTER TABLE S.keys ADD UNIQUE (source, event_id) INCLUDE (claimed_at)"},
-		"default collation":  {replaced("source", "source TEXT NOT NULL")},
-		"other columns":      {replaced("completed_at", "completed_at TIMESTAMPTZ NOT NULL, id BIGINT GENERATED ALWAYS AS IDENTITY UNIQUE, note TEXT")},
-		"dropped column":     {right, "ALTER TABLE S.keys ADD gone INT NOT NULL", "ALTER TABLE S.keys DROP gone"},
-		"millisecond":        {replaced("claimed_at", "claimed_at TIMESTAMPTZ(3) NOT NULL")},
-		"partial one beside": {right, "CREATE UNIQUE INDEX ON S.keys (source, event_id) WHERE completed_at IS NULL"},
-		"wider one beside":   {right, "CREATE UNIQUE INDEX ON S.keys (source, event_id, claimed_at)"},
-		"unique numbers":     {right, "ALTER TABLE S.keys ADD id TEXT DEFAULT md5(random()::text) UNIQUE, ADD note TEXT UNIQUE"},
-		"exclusion beside":   {right, "ALTER TABLE S.keys ADD EXCLUDE (source WITH =, event_id WITH =)"},
-		"triggers beside": {right, trigger("BEFORE UPDATE", "S.keys"), strings.Replace(trigger("AFTER INSERT", "S.keys"), "mine", "after", 1),
-			strings.Replace(trigger("BEFORE INSERT", "S.keys"), "mine", "off", 1), "ALTER TABLE S.keys DISABLE TRIGGER off"},
-		"foreign key": {right, "CREATE TABLE S.senders (name TEXT PRIMARY KEY)", "ALTER TABLE S.keys ADD FOREIGN KEY (source) REFERENCES S.senders"},
-		"heir itself": {strings.Replace(right, "S.keys", "S.base", 1), "CREATE TABLE S.keys (" + strings.TrimPrefix(primaryKey, ", ") + ") INHERITS (S.base)"},
+		"the migration's":    {validTable},
+		"unique index":       {tableWithoutKey, "CREATE UNIQUE INDEX ON S.keys (source, event_id)"},
+		"other order":        {tableWithoutKey, "CREATE UNIQUE INDEX ON S.keys (event_id, source)"},
+		"unique constraint":  {tableWithoutKey, "ALTER TABLE S.keys ADD UNIQUE (source, event_id) INCLUDE (claimed_at)"},
+		"default collation":  {tableWithColumn("source", "source TEXT NOT NULL")},
+		"other columns":      {tableWithColumn("completed_at", "completed_at TIMESTAMPTZ NOT NULL, id BIGINT GENERATED ALWAYS AS IDENTITY UNIQUE, note TEXT")},
+		"dropped column":     {validTable, "ALTER TABLE S.keys ADD gone INT NOT NULL", "ALTER TABLE S.keys DROP gone"},
+		"millisecond":        {tableWithColumn("claimed_at", "claimed_at TIMESTAMPTZ(3) NOT NULL")},
+		"partial one beside": {validTable, "CREATE UNIQUE INDEX ON S.keys (source, event_id) WHERE completed_at IS NULL"},
+		"wider one beside":   {validTable, "CREATE UNIQUE INDEX ON S.keys (source, event_id, claimed_at)"},
+		"unique numbers":     {validTable, "ALTER TABLE S.keys ADD id TEXT DEFAULT md5(random()::text) UNIQUE, ADD note TEXT UNIQUE"},
+		"exclusion beside":   {validTable, "ALTER TABLE S.keys ADD EXCLUDE (source WITH =, event_id WITH =)"},
+		"triggers beside": {validTable, createTrigger("BEFORE UPDATE", "S.keys"), strings.Replace(createTrigger("AFTER INSERT", "S.keys"), "mine", "after", 1),
+			strings.Replace(createTrigger("BEFORE INSERT", "S.keys"), "mine", "off", 1), "ALTER TABLE S.keys DISABLE TRIGGER off"},
+		"foreign key": {validTable, "CREATE TABLE S.senders (name TEXT PRIMARY KEY)", "ALTER TABLE S.keys ADD FOREIGN KEY (source) REFERENCES S.senders"},
+		"heir itself": {strings.Replace(validTable, "S.keys", "S.base", 1), "CREATE TABLE S.keys (" + strings.TrimPrefix(primaryKey, ", ") + ") INHERITS (S.base)"},
 		"partitioned by hash": {
-			right + " PARTITION BY HASH (source, event_id)",
+			validTable + " PARTITION BY HASH (source, event_id)",
 			"CREATE TABLE S.p0 PARTITION OF S.keys FOR VALUES WITH (MODULUS 2, REMAINDER 0)",
 			"CREATE TABLE S.p1 PARTITION OF S.keys FOR VALUES WITH (MODULUS 2, REMAINDER 1)",
 		},
 		"partitioned by hashes of different moduli": {
-			right + " PARTITION BY HASH (source, event_id)",
+			validTable + " PARTITION BY HASH (source, event_id)",
 			"CREATE TABLE S.p0 PARTITION OF S.keys FOR VALUES WITH (MODULUS 2, REMAINDER 0)",
 			"CREATE TABLE S.p1 PARTITION OF S.keys FOR VALUES WITH (MODULUS 6, REMAINDER 1)",
 			"CREATE TABLE S.p3 PARTITION OF S.keys FOR VALUES WITH (MODULUS 6, REMAINDER 3)",
 			"CREATE TABLE S.p5 PARTITION OF S.keys FOR VALUES WITH (MODULUS 6, REMAINDER 5)",
 		},
 		"partitioned by hash of the event": {
-			right + " PARTITION BY HASH (event_id)", "CREATE TABLE S.p PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)",
+			validTable + " PARTITION BY HASH (event_id)", "CREATE TABLE S.p PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			ok(t, postgres.CheckSchema(context.Background(), pool, create(t, pool, statements)))
+			requireNoError(t, postgres.CheckSchema(context.Background(), pool, createInSchema(t, pool, statements)))
 		})
 	}
 }
 
-// create runs statements in a schema of their own, which they call S, and gives the table keys in it.
-func create(t *testing.T, pool *sql.DB, statements []string) store.Table {
+// createInSchema runs statements in a schema of their own, which they call S, and gives the table keys in it.
+func createInSchema(t *testing.T, pool *sql.DB, statements []string) store.Table {
 	t.Helper()
 	schema := fmt.Sprintf("s_%d", time.Now().UnixNano())
 	exec(t, pool, "CREATE SCHEMA "+schema)
@@ -313,8 +313,8 @@ func TestCheckSchemaFollowsTheSearchPath(t *testing.T) {
 	t.Parallel()
 	ctx := context.Background()
 	pool, config := newDatabase(t, "ENCODING 'UTF8'")
-	exec(t, pool, "CREATE SCHEMA app", `CREATE SCHEMA "App"`, strings.Replace(right, "S.keys", `public.keys`, 1),
-		strings.Replace(keyless, "S.keys", "app.keys", 1), strings.Replace(right, "S.keys", `"App"."Keys"`, 1))
+	exec(t, pool, "CREATE SCHEMA app", `CREATE SCHEMA "App"`, strings.Replace(validTable, "S.keys", `public.keys`, 1),
+		strings.Replace(tableWithoutKey, "S.keys", "app.keys", 1), strings.Replace(validTable, "S.keys", `"App"."Keys"`, 1))
 	config = config.Copy()
 	config.RuntimeParams["search_path"] = `app, "App", public`
 	app := stdlib.OpenDB(*config)
@@ -334,7 +334,7 @@ func TestCheckSchemaFollowsTheSearchPath(t *testing.T) {
 		{pool, "nowhere.keys", false},
 	} {
 		table, err := store.ParseTable(test.table)
-		ok(t, err)
+		requireNoError(t, err)
 		err = postgres.CheckSchema(ctx, test.q, table)
 		if test.usable != (err == nil) || err != nil && !errors.Is(err, store.ErrSchema) {
 			t.Errorf("%s: usable %v, got %v", test.table, test.usable, err)
@@ -343,20 +343,20 @@ func TestCheckSchemaFollowsTheSearchPath(t *testing.T) {
 
 	// A temporary table comes first in every search path.
 	conn, err := pool.Conn(ctx)
-	ok(t, err)
+	requireNoError(t, err)
 	defer conn.Close()
-	_, err = conn.ExecContext(ctx, strings.Replace(strings.Replace(right, "S.keys", "keys", 1), "TABLE", "TEMPORARY TABLE", 1))
-	ok(t, err)
+	_, err = conn.ExecContext(ctx, strings.Replace(strings.Replace(validTable, "S.keys", "keys", 1), "TABLE", "TEMPORARY TABLE", 1))
+	requireNoError(t, err)
 	err = postgres.CheckSchema(ctx, conn, store.Table{Name: "keys"})
 	if !errors.Is(err, store.ErrSchema) || !strings.Contains(err.Error(), "temporary") {
 		t.Errorf("temporary: got %v", err)
 	}
 }
 
-func TestCheckSchemaRefusesOtherEncodings(t *testing.T) {
+func TestCheckSchemaRejectsOtherEncodings(t *testing.T) {
 	t.Parallel()
 	pool, _ := newDatabase(t, "ENCODING 'SQL_ASCII' LC_COLLATE 'C' LC_CTYPE 'C'")
-	exec(t, pool, strings.Replace(right, "S.", "", 1))
+	exec(t, pool, strings.Replace(validTable, "S.", "", 1))
 	err := postgres.CheckSchema(context.Background(), pool, store.Table{Name: "keys"})
 	if !errors.Is(err, store.ErrSchema) || !strings.Contains(err.Error(), "SQL_ASCII") {
 		t.Errorf("got %v", err)
@@ -369,7 +369,7 @@ func TestCheckSchemaAndRowLevelSecurity(t *testing.T) {
 	t.Parallel()
 	pool, config := newDatabase(t, "ENCODING 'UTF8'")
 	role := fmt.Sprintf("role_%d", time.Now().UnixNano())
-	exec(t, pool, strings.Replace(right, "S.", "public.", 1), "CREATE ROLE "+role+" LOGIN PASSWORD 'x'", "GRANT ALL ON keys TO "+role)
+	exec(t, pool, strings.Replace(validTable, "S.", "public.", 1), "CREATE ROLE "+role+" LOGIN PASSWORD 'x'", "GRANT ALL ON keys TO "+role)
 	defer exec(t, pool, "DROP OWNED BY "+role, "DROP ROLE "+role)
 	config = config.Copy()
 	config.User, config.Password = role, "x"
@@ -389,28 +389,28 @@ func TestCheckSchemaAndRowLevelSecurity(t *testing.T) {
 		if (err == nil) != (step.says == "") || err != nil && (!errors.Is(err, store.ErrSchema) || !strings.Contains(err.Error(), step.says)) {
 			t.Errorf("%s: got %v, want %q", step.change, err, step.says)
 		}
-		ok(t, postgres.CheckSchema(t.Context(), pool, store.Table{Name: "keys"})) // the owner sees everything
+		requireNoError(t, postgres.CheckSchema(t.Context(), pool, store.Table{Name: "keys"})) // the owner sees everything
 	}
 }
 
 // What newer servers have is judged there.
-func TestCheckSchemaKnowsNewerServers(t *testing.T) {
+func TestCheckSchemaOnNewerServers(t *testing.T) {
 	t.Parallel()
 	pool, _ := newDatabase(t, "ENCODING 'UTF8'")
 	var version int
-	ok(t, pool.QueryRow("SELECT current_setting('server_version_num')::int / 10000").Scan(&version))
+	requireNoError(t, pool.QueryRow("SELECT current_setting('server_version_num')::int / 10000").Scan(&version))
 	const senders = "CREATE TABLE S.senders (name TEXT PRIMARY KEY)"
 	for since, test := range map[int]struct {
 		create []string
 		says   string
 	}{
-		15: {[]string{right, "ALTER TABLE S.keys ADD tenant INT, ADD CONSTRAINT mine UNIQUE NULLS NOT DISTINCT (tenant)"}, `"mine" is on (tenant) alone`},
-		18: {[]string{right, senders, "ALTER TABLE S.keys ADD FOREIGN KEY (source) REFERENCES S.senders ON DELETE CASCADE NOT ENFORCED"}, ""},
+		15: {[]string{validTable, "ALTER TABLE S.keys ADD tenant INT, ADD CONSTRAINT mine UNIQUE NULLS NOT DISTINCT (tenant)"}, `"mine" is on (tenant) alone`},
+		18: {[]string{validTable, senders, "ALTER TABLE S.keys ADD FOREIGN KEY (source) REFERENCES S.senders ON DELETE CASCADE NOT ENFORCED"}, ""},
 	} {
 		if version < since {
 			continue
 		}
-		err := postgres.CheckSchema(t.Context(), pool, create(t, pool, test.create))
+		err := postgres.CheckSchema(t.Context(), pool, createInSchema(t, pool, test.create))
 		if (err == nil) != (test.says == "") || err != nil && !strings.Contains(err.Error(), test.says) {
 			t.Errorf("PostgreSQL %d: got %v, want %q", since, err, test.says)
 		}
@@ -419,13 +419,13 @@ func TestCheckSchemaKnowsNewerServers(t *testing.T) {
 
 // It works for a role that may do nothing but see the schema, in a transaction, in every one of pgx's modes, and it
 // leaves no rows open: a pool of one would hang.
-func TestCheckSchemaNeedsLittle(t *testing.T) {
+func TestCheckSchemaWithMinimalPrivileges(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
 	pool, config := newDatabase(t, "ENCODING 'UTF8'")
 	role := fmt.Sprintf("role_%d", time.Now().UnixNano())
-	exec(t, pool, "CREATE SCHEMA app", strings.Replace(right, "S.", "app.", 1), "CREATE ROLE "+role+" LOGIN PASSWORD 'x'")
+	exec(t, pool, "CREATE SCHEMA app", strings.Replace(validTable, "S.", "app.", 1), "CREATE ROLE "+role+" LOGIN PASSWORD 'x'")
 	defer exec(t, pool, "DROP OWNED BY "+role, "DROP ROLE "+role)
 	table := store.Table{Schema: "app", Name: "keys"}
 	config = config.Copy()
@@ -443,13 +443,13 @@ func TestCheckSchemaNeedsLittle(t *testing.T) {
 				t.Errorf("%v: without the right to see it: got %v", mode, err)
 			}
 			if granted == 1 {
-				ok(t, err)
+				requireNoError(t, err)
 				tx, err := one.BeginTx(ctx, &sql.TxOptions{ReadOnly: true})
-				ok(t, err)
-				ok(t, postgres.CheckSchema(ctx, tx, table))
-				ok(t, tx.Commit())
+				requireNoError(t, err)
+				requireNoError(t, postgres.CheckSchema(ctx, tx, table))
+				requireNoError(t, tx.Commit())
 			}
-			ok(t, one.Close())
+			requireNoError(t, one.Close())
 		}
 		exec(t, pool, "GRANT USAGE ON SCHEMA app TO "+role)
 	}

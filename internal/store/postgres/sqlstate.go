@@ -43,7 +43,7 @@ func (s Dialect) IsTransient(err error) bool {
 		return true
 	}
 	if !s.IsFromServer(err) {
-		return errtree.HasNetworkError(err) || errtree.Any(err, safeToRetry)
+		return errtree.HasNetworkError(err) || errtree.Any(err, isSafeToRetry)
 	}
 	return hasState(
 		err,
@@ -56,8 +56,8 @@ func (s Dialect) IsTransient(err error) bool {
 	)
 }
 
-// safeToRetry reports whether pgx failed before it sent anything.
-func safeToRetry(err error) bool {
+// isSafeToRetry reports whether pgx failed before it sent anything.
+func isSafeToRetry(err error) bool {
 	var retryable interface{ SafeToRetry() bool }
 	return errors.As(err, &retryable) && retryable.SafeToRetry()
 }
@@ -102,17 +102,17 @@ func (Dialect) Reason(err error) string {
 	if state == "" {
 		return ""
 	}
-	return cmp.Or(conditions[state], "SQLSTATE "+state) + namesIn(err)
+	return cmp.Or(conditionNames[state], "SQLSTATE "+state) + objectNames(err)
 }
 
-// conditions are the SQLSTATEs that handlers meet most.
-var conditions = map[string]string{
+// conditionNames are the SQLSTATEs that handlers meet most.
+var conditionNames = map[string]string{
 	"23502": "not-null violation", "23503": "foreign-key violation", "23505": "unique violation", "23514": "check violation",
 	"40001": "serialization failure", "40P01": "deadlock", "42P01": "undefined table", "42703": "undefined column", "57014": "query cancelled",
 }
 
-// namesIn are the names that the database gives with an error. pgx and lib/pq have them in fields.
-func namesIn(err error) (names string) {
+// objectNames are the names that the database gives with an error. pgx and lib/pq have them in fields.
+func objectNames(err error) (names string) {
 	var coded interface {
 		error
 		SQLState() string
@@ -132,8 +132,8 @@ func namesIn(err error) (names string) {
 	return names
 }
 
-// restartable reports whether err asks for the transaction to be started over: a serialization failure or a deadlock.
-func restartable(err error) bool {
+// isConflict reports whether err asks for the transaction to be started over: a serialization failure or a deadlock.
+func isConflict(err error) bool {
 	switch SQLState(err) {
 	case "40001", "40P01":
 		return true
@@ -141,8 +141,8 @@ func restartable(err error) bool {
 	return false
 }
 
-// notOneRow reports whether Statements.CompleteOne failed by itself, since it did not change exactly one row.
-func notOneRow(err error) bool { return SQLState(err) == "22012" } // division_by_zero
+// isNotOneRow reports whether Statements.CompleteOne failed by itself, since it did not change exactly one row.
+func isNotOneRow(err error) bool { return SQLState(err) == "22012" } // division_by_zero
 
 // IsTableInaccessible reports whether a statement of ours failed because the role may not use the table, or the search path does
 // not lead to it.
@@ -156,9 +156,9 @@ func (Dialect) IsTableInaccessible(err error) bool {
 	return false
 }
 
-// wrongSchema reports whether a statement of ours failed because the table is missing or is not the one that the
+// isSchemaMismatch reports whether a statement of ours failed because the table is missing or is not the one that the
 // migrations create.
-func wrongSchema(err error) bool {
+func isSchemaMismatch(err error) bool {
 	switch SQLState(err) {
 	case "42P01", // undefined_table
 		"42703", // undefined_column
@@ -172,9 +172,9 @@ func wrongSchema(err error) bool {
 	return false
 }
 
-// failedTransaction are the texts of the drivers' own errors for a COMMIT that the server answered with ROLLBACK. They
+// commitRollbackMessages are the texts of the drivers' own errors for a COMMIT that the server answered with ROLLBACK. They
 // have no SQLSTATE, and are certain: pgx's ErrTxCommitRollback and lib/pq's errInFailedTransaction.
-var failedTransaction = []string{
+var commitRollbackMessages = []string{
 	"commit unexpectedly resulted in rollback",
 	"could not complete operation in a failed transaction",
 }
@@ -184,10 +184,10 @@ var failedTransaction = []string{
 // ended while COMMIT was on its way.
 func CertainlyRolledBack(err error) bool {
 	if state := SQLState(err); state != "" {
-		return !leavesOutcomeOpen(state)
+		return !isOutcomeUnknown(state)
 	}
 	text := strings.ToLower(err.Error())
-	for _, certain := range failedTransaction {
+	for _, certain := range commitRollbackMessages {
 		if strings.Contains(text, certain) {
 			return true
 		}
@@ -195,9 +195,9 @@ func CertainlyRolledBack(err error) bool {
 	return false
 }
 
-// leavesOutcomeOpen is true for connection exceptions, operator intervention, system and internal errors, and for
+// isOutcomeUnknown is true for connection exceptions, operator intervention, system and internal errors, and for
 // statement_completion_unknown.
-func leavesOutcomeOpen(state string) bool {
+func isOutcomeUnknown(state string) bool {
 	if state == "40003" {
 		return true
 	}
@@ -215,7 +215,7 @@ func (Dialect) CommitError(err error) error {
 	case err == nil:
 		return nil
 	case CertainlyRolledBack(err) && SQLState(err) == "":
-		return fmt.Errorf("idempotency: commit: %s: %w", droppedError, err)
+		return fmt.Errorf("idempotency: commit: %s: %w", ignoredErrorHint, err)
 	case CertainlyRolledBack(err):
 		return fmt.Errorf("idempotency: commit: %w", err)
 	case errors.Is(err, sql.ErrTxDone):

@@ -6,19 +6,19 @@ import "github.com/gorm-idempotency/idempotency/internal/store"
 type Statements struct {
 	Claim         string
 	ClaimUnlocked string
-	Ask           string
+	Peek          string
 	Lookup        string
 	Complete      string
 	CompleteOne   string
-	Key           string
-	Forget        string
+	Get           string
+	Delete        string
 	ClaimBatch    string
 	LookupBatch   string
 
-	Escaped *Statements // for keys that are not ASCII, of which both halves come as JSON strings that are
+	escaped *Statements // for keys that are not ASCII, of which both halves come as JSON strings that are
 
-	// WithoutExpiry has the same statements, with the same parameters, for a table that lacks the column expires_at.
-	WithoutExpiry *Statements
+	// withoutExpiry has the same statements, with the same parameters, for a table that lacks the column expires_at.
+	withoutExpiry *Statements
 }
 
 // Render writes the statements for one table. Their text does not depend on the key, so that a connection prepares
@@ -26,7 +26,7 @@ type Statements struct {
 func Render(table store.Table) Statements {
 	statements := render(table, "$1::text", "$2::text")
 	escaped := render(table, "($1::text::jsonb #>> '{}')", "($2::text::jsonb #>> '{}')")
-	statements.Escaped = &escaped
+	statements.escaped = &escaped
 	return statements
 }
 
@@ -49,7 +49,7 @@ var (
 func render(table store.Table, source, eventID string) Statements {
 	statements := renderWith(table, source, eventID, timesWithExpiry)
 	withoutExpiry := renderWith(table, source, eventID, timesWithoutExpiry)
-	statements.WithoutExpiry = &withoutExpiry
+	statements.withoutExpiry = &withoutExpiry
 	return statements
 }
 
@@ -67,12 +67,12 @@ func renderWith(table store.Table, source, eventID string, times claimTimes) Sta
 		return `INSERT INTO ` + name + ` (source, event_id, payload_digest, ` + times.columns + `)
 SELECT ` + source + `, ` + eventID + `, ` + digest + `, ` + times.values + `
 ` + from + `ON CONFLICT (source, event_id) DO NOTHING
-RETURNING ` + instant("claimed_at")
+RETURNING ` + encodedTime("claimed_at")
 	}
 	// The last condition is for a handler that sets search_path: the table's name may mean another tenant's by now.
 	complete := `UPDATE ` + name + ` SET response_status = $3::smallint, response_header = $4::text::jsonb, response_raw = $5::bytea
 WHERE ` + key + ` AND response_status IS NULL
-AND ` + instant("claimed_at") + ` = $6::text`
+AND ` + encodedTime("claimed_at") + ` = $6::text`
 	return Statements{
 		// The locks are tried once, before the insert: a duplicate is told at once instead of blocking inside the
 		// server with a pool connection in hand. The unique index still decides.
@@ -83,13 +83,13 @@ AND ` + instant("claimed_at") + ` = $6::text`
 
 		// In the place of a claim, for who asks for an answer: it returns a row if nobody has the key, and inserts
 		// none.
-		Ask: `SELECT ` + instant("statement_timestamp()") + ` WHERE NOT EXISTS (SELECT FROM ` + name + ` WHERE ` + key + `)
+		Peek: `SELECT ` + encodedTime("statement_timestamp()") + ` WHERE NOT EXISTS (SELECT FROM ` + name + ` WHERE ` + key + `)
 AND ` + shareLocks(regclass, "$3::bigint", source, eventID),
 
 		// A statement of its own, and not a CTE around the claim: it needs a newer snapshot than the claim's.
-		Lookup: `SELECT ` + encoded("payload_digest") + `, response_status, ` + encodedText("response_header::text") + `,
+		Lookup: `SELECT ` + encodedBytes("payload_digest") + `, response_status, ` + encodedText("response_header::text") + `,
 ` + plainOrEncoded("response_raw") + `,
-` + instant("claimed_at") + `, completed_at IS NOT NULL
+` + encodedTime("claimed_at") + `, completed_at IS NOT NULL
 FROM ` + name + ` WHERE ` + key,
 
 		Complete: complete,
@@ -99,11 +99,11 @@ FROM ` + name + ` WHERE ` + key,
 SELECT 1 / (count(*) = 1)::int FROM completed`,
 
 		// If the table has no column expires_at yet, the name resolves to the outer NULL.
-		Key: `SELECT digest, status, header, body, encoded_body, claimed_at, completed_at, stored.expires_at
+		Get: `SELECT digest, status, header, body, encoded_body, claimed_at, completed_at, stored.expires_at
 FROM (SELECT NULL::timestamptz AS expires_at) AS fallback, LATERAL (
-SELECT ` + encoded("payload_digest") + `, response_status, ` + encodedText("response_header::text") + `,
+SELECT ` + encodedBytes("payload_digest") + `, response_status, ` + encodedText("response_header::text") + `,
 ` + plainOrEncoded("response_raw") + `,
-` + instant("claimed_at") + `, ` + instant("completed_at") + `, ` + instant("expires_at") + `
+` + encodedTime("claimed_at") + `, ` + encodedTime("completed_at") + `, ` + encodedTime("expires_at") + `
 FROM ` + name + ` WHERE ` + key + `
 ) AS stored (digest, status, header, body, encoded_body, claimed_at, completed_at, expires_at)`,
 
@@ -113,7 +113,7 @@ FROM ` + name + ` WHERE ` + key + `
 		// The event id comes out of the subquery for the sake of Citus. It refuses a volatile function beside a
 		// condition; and with the id in sight it would commit the deletion by itself, before what else the caller's
 		// transaction did.
-		Forget: `DELETE FROM ` + name + ` WHERE source = ` + source + `
+		Delete: `DELETE FROM ` + name + ` WHERE source = ` + source + `
 AND event_id = (SELECT ` + eventID + ` FROM (SELECT ` + tryLocks(regclass, "$3::bigint", source, eventID) + `) AS locked)`,
 
 		// The ids of a batch are one text, with line breaks in between, and its digests one value, since not every
@@ -125,7 +125,7 @@ WHERE given.number IS NULL OR `+tryLocks(regclass, "given.number", source, "give
 ORDER BY given.place
 `) + `, ` + encodedText("event_id"),
 
-		LookupBatch: `SELECT ` + encodedText("event_id") + `, ` + encoded("payload_digest") + `, ` + instant("claimed_at") + `, completed_at IS NOT NULL
+		LookupBatch: `SELECT ` + encodedText("event_id") + `, ` + encodedBytes("payload_digest") + `, ` + encodedTime("claimed_at") + `, completed_at IS NOT NULL
 FROM ` + name + ` WHERE source = ` + source + ` AND event_id = ANY (string_to_array(` + eventID + `, chr(10)))`,
 	}
 }
@@ -134,15 +134,15 @@ FROM ` + name + ` WHERE source = ` + source + ` AND event_id = ANY (string_to_ar
 // in the binary format. And a driver that asks for text gets bytes as bytea_output has them, and times as DateStyle has
 // them, of which pgx reads one form each.
 
-func encoded(column string) string { return "encode(" + column + ", 'base64')" }
+func encodedBytes(column string) string { return "encode(" + column + ", 'base64')" }
 
-func encodedText(column string) string { return encoded("convert_to(" + column + ", 'UTF8')") }
+func encodedText(column string) string { return encodedBytes("convert_to(" + column + ", 'UTF8')") }
 
 // plainOrEncoded are two columns, one of which is NULL: to encode an answer of a megabyte takes longer than all the
 // rest.
 func plainOrEncoded(column string) string {
 	return "CASE current_setting('bytea_output') WHEN 'hex' THEN " + column + " END,\n" +
-		"CASE current_setting('bytea_output') WHEN 'escape' THEN " + encoded(column) + " END"
+		"CASE current_setting('bytea_output') WHEN 'escape' THEN " + encodedBytes(column) + " END"
 }
 
-func instant(column string) string { return "encode(timestamptz_send(" + column + "), 'hex')" }
+func encodedTime(column string) string { return "encode(timestamptz_send(" + column + "), 'hex')" }

@@ -26,7 +26,7 @@ type Store struct {
 
 	table store.Table
 	sql   Statements
-	locks Locks
+	locks lockBudget
 
 	warnedUnmigrated atomic.Bool
 }
@@ -77,9 +77,9 @@ func (s *Store) Get(ctx context.Context, e store.Executor, key store.Key) (*stor
 	var found *store.Record
 	scan := func(rows *sql.Rows) error {
 		var record store.Record
-		var completedAt, expiresAt *Time
-		err := rows.Scan((*Bytes)(&record.Digest), &record.Status, (*Bytes)(&record.Header), &record.Body, (*Bytes)(&record.Body),
-			(*Time)(&record.ClaimedAt), &completedAt, &expiresAt)
+		var completedAt, expiresAt *hexTime
+		err := rows.Scan((*base64Bytes)(&record.Digest), &record.Status, (*base64Bytes)(&record.Header), &record.Body, (*base64Bytes)(&record.Body),
+			(*hexTime)(&record.ClaimedAt), &completedAt, &expiresAt)
 		if err != nil {
 			return err
 		}
@@ -89,7 +89,7 @@ func (s *Store) Get(ctx context.Context, e store.Executor, key store.Key) (*stor
 		return nil
 	}
 	statements, source, eventID := s.sql.For(key.Source, key.EventID)
-	if err := (Executor{e}).Query(ctx, "look up key", scan, statements.Key, source, eventID); err != nil {
+	if err := (operationExecutor{e}).Query(ctx, "look up key", scan, statements.Get, source, eventID); err != nil {
 		return nil, err
 	}
 	return found, nil
@@ -106,7 +106,7 @@ func (s *Store) Delete(ctx context.Context, runInTx store.TxRunner, key store.Ke
 func (s *Store) DeleteJoined(ctx context.Context, e store.Executor, params store.DeleteParams) error {
 	key := params.Key
 	statements, source, eventID := s.sql.For(key.Source, key.EventID)
-	deleted, err := Executor{e}.Exec(ctx, "forget key", statements.Forget, source, eventID, LockNumber(key.Source, key.EventID))
+	deleted, err := operationExecutor{e}.Exec(ctx, "forget key", statements.Delete, source, eventID, lockNumber(key.Source, key.EventID))
 	if err != nil {
 		return err
 	}
@@ -123,7 +123,7 @@ func (s *Store) CheckSchema(ctx context.Context, e store.Executor) error {
 
 // NewSweep implements store.Store.
 func (s *Store) NewSweep(retention store.RetentionPolicy, runInTx store.TxRunner) store.Sweep {
-	return &Sweep{Table: s.table, Retention: retention, RunInTx: runInTx}
+	return &sweep{table: s.table, retention: retention, runInTx: runInTx}
 }
 
 // ConfigureModel implements store.Store. The model's tags already have PostgreSQL's types.
@@ -134,7 +134,7 @@ func (s *Store) Failures() store.FailureLog { return s }
 
 // IsMissingObject implements store.Store.
 func (s *Store) IsMissingObject(err error) bool {
-	return s.IsTableInaccessible(err) || undefinedColumn(err)
+	return s.IsTableInaccessible(err) || isUndefinedColumn(err)
 }
 
 // HasRowLocks implements store.Store.

@@ -70,38 +70,38 @@ func backfillExpiry(fallback store.Retentions) change {
 
 func (c change) deletes() bool { return c.set == "" }
 
-func (c change) head(leaf Leaf) string {
+func (c change) head(leaf leafRelation) string {
 	if c.deletes() {
-		return "DELETE FROM " + leaf.Relation
+		return "DELETE FROM " + leaf.name
 	}
-	return "UPDATE " + leaf.Relation + " SET " + c.set
+	return "UPDATE " + leaf.name + " SET " + c.set
 }
 
 func (c change) where() string { return c.column + " <= " + c.bound + c.filter }
 
-// byPlace renders a query that returns the number of changed rows, and the position in the index where the next batch
+// byCTID renders a query that returns the number of changed rows, and the position in the index where the next batch
 // resumes. This batch starts at the position in the parameter numbered from.
 //
 // The array is evaluated once, so that a batch never exceeds its limit. The condition is checked again outside, on the
 // row's newest version.
-func (c change) byPlace(leaf Leaf, from int) string {
+func (c change) byCTID(leaf leafRelation, from int) string {
 	candidates := fmt.Sprintf("%s AND %s >= $%d::text::timestamptz", c.where(), c.column, from)
 	if c.deletes() {
-		candidates += leaf.Unreferenced
+		candidates += leaf.unreferenced
 	}
 	return `WITH changed AS (
   ` + c.head(leaf) + ` WHERE ctid = ANY(ARRAY(
-    SELECT ctid FROM ` + leaf.Relation + ` WHERE ` + candidates + `
+    SELECT ctid FROM ` + leaf.name + ` WHERE ` + candidates + `
     ORDER BY expires_at, claimed_at LIMIT $1::bigint FOR UPDATE SKIP LOCKED))
   AND ` + c.where() + `
   RETURNING ` + c.column + ` AS place
 )
-SELECT count(*), ` + instant("greatest(coalesce(max(place), "+c.bound+"), 'epoch')") + ` FROM changed`
+SELECT count(*), ` + encodedTime("greatest(coalesce(max(place), "+c.bound+"), 'epoch')") + ` FROM changed`
 }
 
 // byKey renders the statement for Citus, which rejects ctid.
-func (c change) byKey(leaf Leaf) string {
+func (c change) byKey(leaf leafRelation) string {
 	return c.head(leaf) + ` WHERE (source, event_id) IN (
-  SELECT source, event_id FROM ` + leaf.Relation + ` WHERE ` + c.where() + ` LIMIT $1::bigint)
+  SELECT source, event_id FROM ` + leaf.name + ` WHERE ` + c.where() + ` LIMIT $1::bigint)
 AND ` + c.where()
 }

@@ -16,7 +16,7 @@ import (
 // The last batch of a backlog reads as much of the index as the first one, though the entries of all deleted keys are
 // still there: it goes on where the one before it has ended. From time to time a sweep begins at the beginning, for
 // keys that it had to leave.
-func TestABatchGoesOnWhereTheLastOneEnded(t *testing.T) {
+func TestSweepResumesAtCursor(t *testing.T) {
 	t.Parallel()
 	must := func(err error) {
 		t.Helper()
@@ -42,8 +42,8 @@ func TestABatchGoesOnWhereTheLastOneEnded(t *testing.T) {
 		must(tx.QueryRowContext(t.Context(), "SELECT pg_stat_get_xact_blocks_fetched('ends'::regclass)").Scan(&pages))
 		return pages
 	}
-	sweep := Sweep{Table: store.Table{Name: "keys"}, Retention: store.RetentionPolicy{Fallback: store.Retentions{"": time.Hour}}}
-	sweep.RunInTx = func(ctx context.Context, _ store.Access, fc func(store.Executor) error) error {
+	s := sweep{table: store.Table{Name: "keys"}, retention: store.RetentionPolicy{Fallback: store.Retentions{"": time.Hour}}}
+	s.runInTx = func(ctx context.Context, _ store.Access, fc func(store.Executor) error) error {
 		tx, err := pool.BeginTx(ctx, nil)
 		must(err)
 		defer tx.Rollback()
@@ -54,8 +54,8 @@ func TestABatchGoesOnWhereTheLastOneEnded(t *testing.T) {
 	}
 	remove := func(want int64) int64 {
 		t.Helper()
-		must(sweep.Prepare(t.Context()))
-		result, err := sweep.Delete(t.Context(), 1000)
+		must(s.Prepare(t.Context()))
+		result, err := s.Delete(t.Context(), 1000)
 		must(err)
 		if result.Deleted != want {
 			t.Fatalf("%d keys were deleted, want %d", result.Deleted, want)
@@ -73,6 +73,6 @@ func TestABatchGoesOnWhereTheLastOneEnded(t *testing.T) {
 	_, err = pool.ExecContext(t.Context(), `INSERT INTO keys VALUES ('s', 'locked until now', '', NULL, NULL, NULL, now(), now(), now() - interval '20 days')`)
 	must(err)
 	remove(0)
-	sweep.began = sweep.began.Add(-fromTheBeginning)
+	s.cursorsResetAt = s.cursorsResetAt.Add(-cursorResetInterval)
 	remove(1)
 }

@@ -84,7 +84,7 @@ type baseTx struct {
 
 	// executor uses the connection underneath GORM's statement cache. The cache would prepare the statements again in
 	// every transaction, and can deadlock a small pool.
-	executor Executor
+	executor operationExecutor
 
 	// handlerConn is the same transaction, wrapped in GORM's statement cache if the pool has one.
 	handlerConn gorm.ConnPool
@@ -112,7 +112,7 @@ type baseTx struct {
 }
 
 func (s *Store) newBaseTx(params store.ClaimParams) baseTx {
-	return baseTx{store: s, retention: params.Retention, executor: Executor{store.Executor{Logger: params.Logger}}}
+	return baseTx{store: s, retention: params.Retention, executor: operationExecutor{store.Executor{Logger: params.Logger}}}
 }
 
 // Conn implements store.Tx.
@@ -133,7 +133,7 @@ func (t *baseTx) insert(key store.Key, digest []byte) (claimedAt time.Time, inse
 	query := statements.ClaimUnlocked
 	args := t.claimArgs[:4]
 	if !t.skipLocks {
-		t.claimArgs[4] = LockNumber(key.Source, key.EventID)
+		t.claimArgs[4] = lockNumber(key.Source, key.EventID)
 		query = statements.Claim
 		args = t.claimArgs[:]
 	}
@@ -146,7 +146,7 @@ func (t *baseTx) insert(key store.Key, digest []byte) (claimedAt time.Time, inse
 	if t.claimID == nil {
 		return time.Time{}, false, nil
 	}
-	if err := (*Time)(&claimedAt).Scan(t.claimID); err != nil {
+	if err := (*hexTime)(&claimedAt).Scan(t.claimID); err != nil {
 		return time.Time{}, false, err
 	}
 	return claimedAt, true, nil
@@ -154,13 +154,13 @@ func (t *baseTx) insert(key store.Key, digest []byte) (claimedAt time.Time, inse
 
 func (t *baseTx) isFree(key store.Key) (bool, error) {
 	t.bindKey(key)
-	t.claimArgs[2] = LockNumber(key.Source, key.EventID)
+	t.claimArgs[2] = lockNumber(key.Source, key.EventID)
 	free := false
 	returnedRow := func(*sql.Rows) error {
 		free = true
 		return nil
 	}
-	err := t.executor.Query(t.ctx, "claim key", returnedRow, t.statements.Ask, t.claimArgs[:3]...)
+	err := t.executor.Query(t.ctx, "claim key", returnedRow, t.statements.Peek, t.claimArgs[:3]...)
 	return free, err
 }
 
@@ -187,8 +187,8 @@ func scanRow(rows *sql.Rows) (*store.Row, error) {
 		status *int
 		header []byte
 	)
-	err := rows.Scan((*Bytes)(&row.Digest), &status, (*Bytes)(&header),
-		&row.Response.Body, (*Bytes)(&row.Response.Body), (*Time)(&row.ClaimedAt), &row.Complete)
+	err := rows.Scan((*base64Bytes)(&row.Digest), &status, (*base64Bytes)(&header),
+		&row.Response.Body, (*base64Bytes)(&row.Response.Body), (*hexTime)(&row.ClaimedAt), &row.Complete)
 	if err != nil {
 		return nil, err
 	}
@@ -208,7 +208,7 @@ func (t *baseTx) storeResponse(response store.Response) error {
 	if response.Status == 0 {
 		return nil
 	}
-	updated, err := t.executor.Exec(t.ctx, storing, t.statements.Complete, t.bindResponse(response)...)
+	updated, err := t.executor.Exec(t.ctx, opStoreResponse, t.statements.Complete, t.bindResponse(response)...)
 	switch {
 	case errors.Is(err, driver.ErrBadConn):
 		return fmt.Errorf("%w: the connection is busy or broken; a handler has to close the rows that it reads", err)
@@ -222,7 +222,7 @@ func (t *baseTx) storeResponse(response store.Response) error {
 
 func errNotOneRow(cause error) error {
 	return fmt.Errorf("idempotency: %s: the handler, or a trigger, deleted the claimed key or answered it, "+
-		"or the handler set a search_path that leads to another table of keys, and did not set it back: %w", storing, cause)
+		"or the handler set a search_path that leads to another table of keys, and did not set it back: %w", opStoreResponse, cause)
 }
 
 // bindResponse returns the arguments of Statements.Complete: the key, status, headers, body and claim ID. The headers

@@ -72,21 +72,21 @@ func (b keyBatch) lockNumbers() string {
 		if i > 0 {
 			numbers = append(numbers, ' ')
 		}
-		numbers = strconv.AppendInt(numbers, LockNumber(b.source, key.EventID), 10)
+		numbers = strconv.AppendInt(numbers, lockNumber(b.source, key.EventID), 10)
 	}
 	return string(numbers)
 }
 
 func (t *baseTx) insertBatch(batch keyBatch) error {
 	locks := &t.store.locks
-	takesLocks := !t.skipLocks && time.Now().Unix() > locks.scarce.Load()
+	takesLocks := !t.skipLocks && time.Now().Unix() > locks.pausedUntil.Load()
 	lockNumbers := ""
 	if takesLocks {
 		lockNumbers = batch.lockNumbers()
 	}
 	scan := func(rows *sql.Rows) error {
-		var claimedAt Time
-		var eventID Bytes
+		var claimedAt hexTime
+		var eventID base64Bytes
 		if err := rows.Scan(&claimedAt, &eventID); err != nil {
 			return err
 		}
@@ -96,7 +96,7 @@ func (t *baseTx) insertBatch(batch keyBatch) error {
 	err := t.queryClaim("claim keys", scan, t.claimStatements(statements).ClaimBatch,
 		source, ids, batch.digests(), t.retention.Microseconds(), len(batch.keys[0].Digest), lockNumbers)
 	if takesLocks && SQLState(err) == "53200" { // out_of_memory
-		locks.scarce.Store(time.Now().Add(lockShortagePause).Unix())
+		locks.pausedUntil.Store(time.Now().Add(lockShortagePause).Unix())
 		t.executor.Logger.Warn(t.ctx, "idempotency: the server has no locks left, so batches claim without for a minute: raise max_locks_per_transaction")
 		return store.RetryTx(err)
 	}
@@ -110,9 +110,9 @@ func (t *baseTx) findBatch(batch keyBatch) error {
 		return nil
 	}
 	scan := func(rows *sql.Rows) error {
-		var eventID Bytes
+		var eventID base64Bytes
 		var row store.Row
-		if err := rows.Scan(&eventID, (*Bytes)(&row.Digest), (*Time)(&row.ClaimedAt), &row.Complete); err != nil {
+		if err := rows.Scan(&eventID, (*base64Bytes)(&row.Digest), (*hexTime)(&row.ClaimedAt), &row.Complete); err != nil {
 			return err
 		}
 		return batch.set(string(eventID), store.StoredAs(row))

@@ -26,7 +26,7 @@ type joinedTx struct {
 // Begin implements store.Beginner.
 func (t *joinedTx) Begin(ctx context.Context, _ time.Time) (store.Tx, error) {
 	t.ctx = ctx
-	t.skipLocks = t.store.locks.spent(t.parent)
+	t.skipLocks = t.store.locks.isExhausted(t.parent)
 	tx, err := t.savepoint()
 	if err != nil {
 		return nil, fmt.Errorf("idempotency: begin: %w", err)
@@ -61,7 +61,7 @@ func (t *joinedTx) Commit(_ store.Key, response store.Response) error {
 	if err != nil {
 		return fmt.Errorf("idempotency: release the savepoint: %w", err)
 	}
-	t.store.locks.spend(t.parent, max(1, t.batchSize))
+	t.store.locks.add(t.parent, max(1, t.batchSize))
 	return nil
 }
 

@@ -89,10 +89,10 @@ func (t *pipelinedTx) Commit(key store.Key, response store.Response) error {
 	switch {
 	case commitFailed:
 		return t.store.CommitError(err)
-	case notOneRow(err):
+	case isNotOneRow(err):
 		return errNotOneRow(errors.New("other than 1 row matches the claimed key"))
 	}
-	return statementError(storing, err)
+	return statementError(opStoreResponse, err)
 }
 
 // retryIfUnsent is retryOnConflict that also retries after a broken connection. BEGIN is delayed until the first

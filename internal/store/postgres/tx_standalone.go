@@ -119,7 +119,7 @@ func (t *standaloneTx) Rollback() error {
 // retryOnConflict marks a serialization failure or a deadlock as store.ErrRetryTx. Only a standalone call can retry
 // those, because they need a new transaction.
 func retryOnConflict(err error) error {
-	if err != nil && restartable(err) {
+	if err != nil && isConflict(err) {
 		return store.RetryTx(err)
 	}
 	return err

@@ -15,7 +15,7 @@ import (
 // claimStatements returns the variant of the statements that fits the table, as far as this delivery knows.
 func (t *baseTx) claimStatements(statements *Statements) *Statements {
 	if t.unmigrated {
-		return statements.WithoutExpiry
+		return statements.withoutExpiry
 	}
 	return statements
 }
@@ -31,13 +31,13 @@ func (t *baseTx) queryClaim(operation string, scan func(*sql.Rows) error, query 
 	}
 
 	executor := t.executor
-	executor.Expected = undefinedColumn
+	executor.Expected = isUndefinedColumn
 	err := executor.Query(t.ctx, operation, scan, query, args...)
-	if undefinedColumn(err) {
+	if isUndefinedColumn(err) {
 		t.unmigrated = true
 		return store.RetryTx(err)
 	}
 	return err
 }
 
-func undefinedColumn(err error) bool { return err != nil && SQLState(err) == "42703" }
+func isUndefinedColumn(err error) bool { return err != nil && SQLState(err) == "42703" }

@@ -2,16 +2,16 @@ package postgres
 
 import "github.com/gorm-idempotency/idempotency/internal/store"
 
-// enforced says of a foreign key f that it is, which one NOT ENFORCED is not, from PostgreSQL 18 on.
-const enforced = `coalesce((to_jsonb(f) ->> 'conenforced')::boolean, true)`
+// isEnforced says of a foreign key f that it is, which one NOT ENFORCED is not, from PostgreSQL 18 on.
+const isEnforced = `coalesce((to_jsonb(f) ->> 'conenforced')::boolean, true)`
 
 // Any deterministic collation compares by bytes in the end, so the database's default passes. It is COLLATE "C" alone
 // that also survives an upgrade of the collation library, but a table without it works until then, and no check may
 // take a working service down.
-const nondeterministic = `has a nondeterministic collation, under which different keys are equal: want COLLATE "C"`
+const nondeterministicMessage = `has a nondeterministic collation, under which different keys are equal: want COLLATE "C"`
 
-// ourColumns are those that our statements name, as SQL spells their types, and whether a claim leaves them empty.
-const ourColumns = `(VALUES
+// requiredColumns are those that our statements name, as SQL spells their types, and whether a claim leaves them empty.
+const requiredColumns = `(VALUES
   ('source', 'text', false), ('event_id', 'text', false), ('payload_digest', 'bytea', false), ('response_status', 'smallint', true),
   ('response_header', 'jsonb', true), ('response_raw', 'bytea', true), ('claimed_at', 'timestamp with time zone', false),
   ('completed_at', 'timestamp with time zone', false), ('expires_at', 'timestamp with time zone', false)) AS ours (name, type, left_empty)`
@@ -53,7 +53,7 @@ SELECT kind, sentence FROM t, LATERAL (VALUES
     'or correct its name (Config.Table, --table)' END),
   (2, 'alone', 'it is ' || CASE t.relkind WHEN 'r' THEN NULL WHEN 'p' THEN NULL WHEN 'v' THEN 'a view' WHEN 'm' THEN 'a materialized view'
     WHEN 'f' THEN 'a foreign table' WHEN 'S' THEN 'a sequence' WHEN 'c' THEN 'a composite type' ELSE 'an index' END || ': keys need a table'),
-  (3, 'alone', CASE WHEN NOT EXISTS (SELECT FROM theirs JOIN ` + ourColumns + ` USING (name))
+  (3, 'alone', CASE WHEN NOT EXISTS (SELECT FROM theirs JOIN ` + requiredColumns + ` USING (name))
     THEN 'it is not a table of keys, but another one of that name: correct Config.Table' END),
   (4, '', 'the database''s encoding is ' || nullif(pg_catalog.getdatabaseencoding(), 'UTF8') || ', which cannot hold every key and answer: want UTF8'),
   (5, '', CASE t.relpersistence WHEN 't' THEN 'it is temporary, so no other session sees its keys'
@@ -85,7 +85,7 @@ SELECT kind, sentence FROM t, LATERAL (VALUES
       WHERE tgrelid IN (SELECT t.oid UNION ALL SELECT oid FROM leaf) AND tgtype & 7 = 7 AND tgenabled IN ('O', 'A'))),
   (15, '', 'a foreign key deletes keys together with other rows, and their events then take effect again: want ' ||
     (SELECT string_agg(conname, ', ' ORDER BY conname) FROM pg_catalog.pg_constraint f
-     WHERE conrelid = t.oid AND contype = 'f' AND confdeltype = 'c' AND ` + enforced + `) || ' without ON DELETE CASCADE')
+     WHERE conrelid = t.oid AND contype = 'f' AND confdeltype = 'c' AND ` + isEnforced + `) || ' without ON DELETE CASCADE')
 ) AS about (place, kind, sentence) WHERE sentence IS NOT NULL
 UNION ALL
 SELECT '', sentence FROM (SELECT 'the column ' || name || CASE
@@ -95,5 +95,5 @@ SELECT '', sentence FROM (SELECT 'the column ' || name || CASE
     WHEN ours.type <> theirs.plain THEN ' is ' || theirs.type || ': want ' || ours.type
     WHEN generated THEN ' is generated, so a claim cannot set it'
     WHEN left_empty AND attnotnull THEN ' is NOT NULL, and a claim leaves it empty'
-    WHEN NOT collisdeterministic THEN ' ` + nondeterministic + `'
-  END AS sentence FROM ` + ourColumns + ` FULL JOIN theirs USING (name)) AS columns WHERE sentence IS NOT NULL`
+    WHEN NOT collisdeterministic THEN ' ` + nondeterministicMessage + `'
+  END AS sentence FROM ` + requiredColumns + ` FULL JOIN theirs USING (name)) AS columns WHERE sentence IS NOT NULL`

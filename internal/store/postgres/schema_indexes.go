@@ -9,20 +9,20 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// uniqueKey is a unique index, or that of an exclusion constraint.
-type uniqueKey struct {
-	name          string
-	columns       []string // the key's, sorted; "an expression" for one
-	partial       bool
-	deferrable    bool
-	valid         bool
-	deterministic bool // every collation is
-	exclusion     bool
-	partition     bool // it is on a partition alone
-	distinct      bool // a column that a claim leaves to its default keeps any two rows apart
+// uniqueIndex is a unique index, or that of an exclusion constraint.
+type uniqueIndex struct {
+	name           string
+	columns        []string // the key's, sorted; "an expression" for one
+	partial        bool
+	deferrable     bool
+	valid          bool
+	deterministic  bool // every collation is
+	exclusion      bool
+	partitionOnly  bool // it is on a partition alone
+	alwaysDistinct bool // a column that a claim leaves to its default keeps any two rows apart
 }
 
-const uniqueKeysQuery = `
+const uniqueIndexesQuery = `
 SELECT c.relname::text,
        (SELECT string_agg(coalesce(a.attname::text, 'an expression'), ',' ORDER BY a.attname)
         FROM generate_series(0, i.indnkeyatts - 1) AS k
@@ -34,7 +34,7 @@ SELECT c.relname::text,
        EXISTS (SELECT 1 FROM generate_series(0, i.indnkeyatts - 1) AS k
                JOIN pg_catalog.pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[k]
                LEFT JOIN pg_catalog.pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
-               WHERE a.attname NOT IN (SELECT name FROM ` + ourColumns + `) AND a.attgenerated = ''
+               WHERE a.attname NOT IN (SELECT name FROM ` + requiredColumns + `) AND a.attgenerated = ''
                  AND coalesce(pg_catalog.pg_get_expr(d.adbin, d.adrelid) LIKE '%(%',
                    -- a function's value, or none, but no constant; NULLS NOT DISTINCT comes with PostgreSQL 15
                    NOT coalesce((to_jsonb(i) ->> 'indnullsnotdistinct')::boolean, false)))
@@ -44,12 +44,12 @@ WHERE (i.indisunique OR i.indisexclusion) AND (i.indrelid = pg_catalog.to_regcla
   OR NOT c.relispartition AND i.indrelid IN (SELECT relid FROM pg_catalog.pg_partition_tree(pg_catalog.to_regclass($1::text))))
 ORDER BY c.relname`
 
-func readUniqueKeys(ctx context.Context, q store.Querier, t store.Table) ([]uniqueKey, error) {
-	var keys []uniqueKey
-	err := eachRow(ctx, q, uniqueKeysQuery, t.Quoted(), func(scan func(...any) error) error {
-		var k uniqueKey
+func readUniqueIndexes(ctx context.Context, q store.Querier, t store.Table) ([]uniqueIndex, error) {
+	var keys []uniqueIndex
+	err := eachRow(ctx, q, uniqueIndexesQuery, t.Quoted(), func(scan func(...any) error) error {
+		var k uniqueIndex
 		var columns string
-		err := scan(&k.name, &columns, &k.partial, &k.deferrable, &k.valid, &k.deterministic, &k.exclusion, &k.partition, &k.distinct)
+		err := scan(&k.name, &columns, &k.partial, &k.deferrable, &k.valid, &k.deterministic, &k.exclusion, &k.partitionOnly, &k.alwaysDistinct)
 		k.columns = strings.Split(columns, ",")
 		keys = append(keys, k)
 		return err
@@ -57,18 +57,18 @@ func readUniqueKeys(ctx context.Context, q store.Querier, t store.Table) ([]uniq
 	return keys, err
 }
 
-// keyProblems looks for the index that decides whether a delivery is the first one, as ON CONFLICT (source, event_id)
+// uniqueIndexProblems looks for the index that decides whether a delivery is the first one, as ON CONFLICT (source, event_id)
 // infers it: on exactly these columns, in any order. The server takes every index that matches, so one that it cannot
 // use spoils the claim even beside a good one.
-func keyProblems(t store.Table, keys []uniqueKey) []string {
+func uniqueIndexProblems(t store.Table, keys []uniqueIndex) []string {
 	var problems []string
 	usable := false
 	for _, k := range keys {
 		problem := k.problem()
 		switch {
-		case k.decides() && problem == "":
+		case k.isOnKey() && problem == "":
 			usable = true
-		case k.spoils():
+		case k.breaksClaims():
 			problems = append(problems, problem)
 		}
 	}
@@ -76,7 +76,7 @@ func keyProblems(t store.Table, keys []uniqueKey) []string {
 		return problems
 	}
 	for _, k := range keys {
-		if !k.spoils() {
+		if !k.breaksClaims() {
 			problems = append(problems, k.problem())
 		}
 	}
@@ -84,41 +84,41 @@ func keyProblems(t store.Table, keys []uniqueKey) []string {
 		"ALTER TABLE %s ADD PRIMARY KEY (source, event_id)", t.Quoted()))
 }
 
-// has reports whether the key's columns are among the index's, so that it never holds two different keys for equal.
-func (k uniqueKey) has() bool {
+// coversKey reports whether the key's columns are among the index's, so that it never holds two different keys for equal.
+func (k uniqueIndex) coversKey() bool {
 	return slices.Contains(k.columns, "source") && slices.Contains(k.columns, "event_id")
 }
 
-// decides reports whether the index is on the key's columns, and no others.
-func (k uniqueKey) decides() bool {
-	return k.has() && len(k.columns) == 2 && !k.exclusion && !k.partition
+// isOnKey reports whether the index is on the key's columns, and no others.
+func (k uniqueIndex) isOnKey() bool {
+	return k.coversKey() && len(k.columns) == 2 && !k.exclusion && !k.partitionOnly
 }
 
 // collides reports whether the index can hold two different keys for equal. The claim of the second one then always
 // fails.
-func (k uniqueKey) collides() bool {
-	return !k.has() && !k.distinct
+func (k uniqueIndex) collides() bool {
+	return !k.coversKey() && !k.alwaysDistinct
 }
 
-// spoils reports whether claims fail, or miss, because the index exists.
-func (k uniqueKey) spoils() bool {
-	return k.collides() || k.decides() && !k.partial && k.valid && (k.deferrable || !k.deterministic)
+// breaksClaims reports whether claims fail, or miss, because the index exists.
+func (k uniqueIndex) breaksClaims() bool {
+	return k.collides() || k.isOnKey() && !k.partial && k.valid && (k.deferrable || !k.deterministic)
 }
 
 // problem says why the index cannot decide; "" if it can.
-func (k uniqueKey) problem() string {
+func (k uniqueIndex) problem() string {
 	index := fmt.Sprintf("the unique index %q", k.name)
 	on := fmt.Sprintf("%s is on (%s)", index, strings.Join(k.columns, ", "))
 	switch {
 	case k.collides():
 		return on + " alone, so different keys collide"
-	case !k.has():
+	case !k.coversKey():
 		return on + ", not on the key"
 	case k.exclusion:
 		return index + " is an exclusion constraint's, which ON CONFLICT cannot use"
-	case k.partition:
+	case k.partitionOnly:
 		return index + " is on a partition alone"
-	case !k.decides():
+	case !k.isOnKey():
 		return on + ", which lets the same key in twice"
 	case k.partial:
 		return index + " is partial, so it does not cover every row"
@@ -127,7 +127,7 @@ func (k uniqueKey) problem() string {
 	case !k.valid:
 		return index + " is invalid: drop it and create it again, or attach its missing partitions"
 	case !k.deterministic:
-		return index + " " + nondeterministic
+		return index + " " + nondeterministicMessage
 	}
 	return ""
 }
