@@ -7,14 +7,25 @@ import (
 	"fmt"
 	"math"
 	"strconv"
-	"strings"
 	"time"
-	"unicode/utf8"
-
-	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 )
 
-// How values travel, so that every driver and every setting of the session leaves them as they are.
+// What the statements return means the same whatever a session has set. The server writes text in client_encoding, also
+// in the binary format. And a driver that asks for text gets bytes as bytea_output has them, and times as DateStyle has
+// them, of which pgx reads one form each.
+
+func encodedBytes(column string) string { return "encode(" + column + ", 'base64')" }
+
+func encodedText(column string) string { return encodedBytes("convert_to(" + column + ", 'UTF8')") }
+
+// plainOrEncoded are two columns, one of which is NULL: to encode an answer of a megabyte takes longer than all the
+// rest.
+func plainOrEncoded(column string) string {
+	return "CASE current_setting('bytea_output') WHEN 'hex' THEN " + column + " END,\n" +
+		"CASE current_setting('bytea_output') WHEN 'escape' THEN " + encodedBytes(column) + " END"
+}
+
+func encodedTime(column string) string { return "encode(timestamptz_send(" + column + "), 'hex')" }
 
 // base64Bytes is a column of bytes or text that a statement returns by encoded or encodedText. NULL leaves it as it is.
 type base64Bytes []byte
@@ -56,17 +67,4 @@ func (t *hexTime) Scan(column any) error {
 	}
 	*t = hexTime(time.Unix(postgresEpoch.Unix()+micros/1e6, micros%1e6*1e3).UTC())
 	return nil
-}
-
-// For returns the statements for a key, and the two halves as these take them. An encoding that the session has set
-// would make another key of one that is not ASCII, and the event would take effect again.
-func (s *Statements) For(source, eventID string) (statements *Statements, sourceText, eventText string) {
-	if isASCII(source) && isASCII(eventID) {
-		return s, source, eventID
-	}
-	return s.escaped, canonjson.ASCII(source), canonjson.ASCII(eventID)
-}
-
-func isASCII(text string) bool {
-	return !strings.ContainsFunc(text, func(r rune) bool { return r >= utf8.RuneSelf })
 }

@@ -1,6 +1,12 @@
 package postgres
 
-import "github.com/gorm-idempotency/idempotency/internal/store"
+import (
+	"strings"
+	"unicode/utf8"
+
+	"github.com/gorm-idempotency/idempotency/internal/canonjson"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
 
 // Statements are the library's statements on one table, rendered once.
 type Statements struct {
@@ -28,6 +34,19 @@ func Render(table store.Table) Statements {
 	escaped := render(table, "($1::text::jsonb #>> '{}')", "($2::text::jsonb #>> '{}')")
 	statements.escaped = &escaped
 	return statements
+}
+
+// For returns the statements for a key, and the two halves as these take them. An encoding that the session has set
+// would make another key of one that is not ASCII, and the event would take effect again.
+func (s *Statements) For(source, eventID string) (statements *Statements, sourceText, eventText string) {
+	if isASCII(source) && isASCII(eventID) {
+		return s, source, eventID
+	}
+	return s.escaped, canonjson.ASCII(source), canonjson.ASCII(eventID)
+}
+
+func isASCII(text string) bool {
+	return !strings.ContainsFunc(text, func(r rune) bool { return r >= utf8.RuneSelf })
 }
 
 // claimTimes are the timestamp columns that a claim sets, and their values. $4 is the retention.
@@ -129,20 +148,3 @@ ORDER BY given.place
 FROM ` + name + ` WHERE source = ` + source + ` AND event_id = ANY (string_to_array(` + eventID + `, chr(10)))`,
 	}
 }
-
-// What the statements return means the same whatever a session has set. The server writes text in client_encoding, also
-// in the binary format. And a driver that asks for text gets bytes as bytea_output has them, and times as DateStyle has
-// them, of which pgx reads one form each.
-
-func encodedBytes(column string) string { return "encode(" + column + ", 'base64')" }
-
-func encodedText(column string) string { return encodedBytes("convert_to(" + column + ", 'UTF8')") }
-
-// plainOrEncoded are two columns, one of which is NULL: to encode an answer of a megabyte takes longer than all the
-// rest.
-func plainOrEncoded(column string) string {
-	return "CASE current_setting('bytea_output') WHEN 'hex' THEN " + column + " END,\n" +
-		"CASE current_setting('bytea_output') WHEN 'escape' THEN " + encodedBytes(column) + " END"
-}
-
-func encodedTime(column string) string { return "encode(timestamptz_send(" + column + "), 'hex')" }
