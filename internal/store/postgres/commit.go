@@ -20,12 +20,13 @@ var commitRollbackMessages = []string{
 // the server committed and its answer was lost: a connection that broke, a server that was going down, a context that
 // ended while COMMIT was on its way.
 func CertainlyRolledBack(err error) bool {
-	if state := SQLState(err); state != "" {
+	state := SQLState(err)
+	if state != "" {
 		return !isOutcomeUnknown(state)
 	}
 	text := strings.ToLower(err.Error())
-	for _, certain := range commitRollbackMessages {
-		if strings.Contains(text, certain) {
+	for _, message := range commitRollbackMessages {
+		if strings.Contains(text, message) {
 			return true
 		}
 	}
@@ -35,7 +36,7 @@ func CertainlyRolledBack(err error) bool {
 // isOutcomeUnknown is true for connection exceptions, operator intervention, system and internal errors, and for
 // statement_completion_unknown.
 func isOutcomeUnknown(state string) bool {
-	if state == "40003" {
+	if state == "40003" { // statement_completion_unknown
 		return true
 	}
 	for _, class := range []string{"08", "57P", "58", "XX"} {

@@ -28,7 +28,9 @@ func (Dialect) ErrorAbortsTx() bool { return true }
 func (Dialect) TxEnded(context.Context, gorm.ConnPool) bool { return false }
 
 // TxControl implements store.Dialect.
-func (Dialect) TxControl(query string) (word string, ok bool) { return sqltext.EndsTransaction(query) }
+func (Dialect) TxControl(query string) (keyword string, found bool) {
+	return sqltext.EndsTransaction(query)
+}
 
 // SessionIsolationQuery implements store.Dialect.
 func (Dialect) SessionIsolationQuery() string { return "SHOW default_transaction_isolation" }

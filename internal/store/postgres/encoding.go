@@ -33,8 +33,11 @@ type base64Bytes []byte
 // Scan implements sql.Scanner.
 func (b *base64Bytes) Scan(column any) error {
 	var text sql.NullString
-	if err := text.Scan(column); err != nil || !text.Valid {
-		return err //nolint:wrapcheck // database/sql says which column it is
+	if err := text.Scan(column); err != nil {
+		return err //nolint:wrapcheck // database/sql adds the column's name.
+	}
+	if !text.Valid {
+		return nil
 	}
 	decoded, err := base64.StdEncoding.DecodeString(text.String)
 	if err != nil {

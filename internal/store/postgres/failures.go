@@ -23,9 +23,9 @@ const (
 
 // WriteFailures implements failurelog.Table. The statement has no parameters, so it is a single message that needs no
 // transaction behind a pooler and leaves no prepared statement.
-func (d *Store) WriteFailures(ctx context.Context, q store.Querier, failures []store.Failure) (err error) {
+func (s *Store) WriteFailures(ctx context.Context, q store.Querier, failures []store.Failure) (err error) {
 	for range failureWriteAttempts {
-		_, err = q.ExecContext(ctx, insertFailures(d.table, failures))
+		_, err = q.ExecContext(ctx, insertFailures(s.table, failures))
 		if !isConflict(err) {
 			break
 		}
@@ -85,22 +85,29 @@ func stringLiteral(ascii string) string {
 }
 
 // TrimFailures implements failurelog.Table.
-func (d *Store) TrimFailures(ctx context.Context, q store.Querier) (int64, error) {
-	return deleteFailures(ctx, q, d.table, excessFailures(d.table))
+func (s *Store) TrimFailures(ctx context.Context, q store.Querier) (int64, error) {
+	return deleteFailures(ctx, q, s.table, excessFailures(s.table))
 }
 
 // SweepFailures deletes one batch of failures that exceed the table's limit, have expired or are resolved. It reports
 // whether more may be left.
-func (d *Store) SweepFailures(ctx context.Context, q store.Querier, retention time.Duration) (more bool, err error) {
-	t, there := d.table, false
-	err = eachRow(ctx, q, `SELECT pg_catalog.to_regclass($1::text) IS NOT NULL`, t.Failures().Quoted(), func(scan func(...any) error) error { return scan(&there) })
-	if err != nil || !there {
+func (s *Store) SweepFailures(ctx context.Context, q store.Querier, retention time.Duration) (more bool, err error) {
+	name := s.table.Failures().Quoted()
+	var exists bool
+	if err := forEachRow(ctx, q, scanInto(&exists), `SELECT pg_catalog.to_regclass($1::text) IS NOT NULL`, name); err != nil {
 		return false, err
 	}
-	old := "last_at < now() - interval '1 second' * " + strconv.FormatFloat(retention.Seconds(), 'f', 0, 64)
-	obsolete := fmt.Sprintf("SELECT ctid FROM %s f WHERE %s OR NOT %s LIMIT %d", t.Failures().Quoted(), old, isUnresolved(t), failureDeleteLimit)
-	deleted, err := deleteFailures(ctx, q, t, excessFailures(t), obsolete)
-	return deleted >= failureDeleteLimit, err
+	if !exists {
+		return false, nil
+	}
+
+	isExpired := "last_at < now() - interval '1 second' * " + strconv.FormatFloat(retention.Seconds(), 'f', 0, 64)
+	obsolete := fmt.Sprintf("SELECT ctid FROM %s f WHERE %s OR NOT %s LIMIT %d", name, isExpired, isUnresolved(s.table), failureDeleteLimit)
+	deleted, err := deleteFailures(ctx, q, s.table, excessFailures(s.table), obsolete)
+	if err != nil {
+		return false, err
+	}
+	return deleted >= failureDeleteLimit, nil
 }
 
 func excessFailures(t store.Table) string {

@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"context"
+	"database/sql"
 	"fmt"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -30,13 +31,12 @@ type leafRelation struct {
 // listLeaves lists the relations of a table, as the sweeper needs them. ctid is a place in one of them and not in the
 // table: a sweep of a partitioned table by ctid would delete live keys that share a place with expired ones.
 func listLeaves(ctx context.Context, q store.Querier, table store.Table) ([]leafRelation, error) {
-	var leaves []leafRelation
-	err := eachRow(ctx, q, leavesQuery, table.Quoted(), func(scan func(...any) error) error {
+	scan := func(rows *sql.Rows) (leafRelation, error) {
 		var leaf leafRelation
-		err := scan(&leaf.name, &leaf.unreferenced)
-		leaves = append(leaves, leaf)
-		return err
-	})
+		err := rows.Scan(&leaf.name, &leaf.unreferenced)
+		return leaf, err
+	}
+	leaves, err := collectRows(ctx, q, scan, leavesQuery, table.Quoted())
 	if err != nil {
 		return nil, fmt.Errorf("list the table's relations: %w", err)
 	}

@@ -34,8 +34,8 @@ func secondLock(table, source, eventID string) string {
 
 // lockNumber is what the first lock's number is made of. The server would take longer to compute it.
 func lockNumber(source, eventID string) int64 {
-	var room [512]byte // of the stack, for all but unusually long keys
-	text := room[:0]
+	var buffer [512]byte // It keeps all but unusually long keys on the stack.
+	text := buffer[:0]
 	for _, part := range []string{source, eventID} {
 		text = binary.BigEndian.AppendUint64(text, uint64(len(part)))
 		text = append(text, part...)

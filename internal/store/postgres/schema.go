@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"strings"
@@ -14,6 +15,14 @@ type schemaError struct {
 	table        store.Table
 	problems     []string
 	onlyTriggers bool // they are the only problem
+}
+
+func newSchemaError(table store.Table, problems []problem) *schemaError {
+	e := &schemaError{table: table, onlyTriggers: len(problems) == 1 && problems[0].kind == problemTrigger}
+	for _, p := range problems {
+		e.problems = append(e.problems, p.message)
+	}
+	return e
 }
 
 func (e *schemaError) Error() string {
@@ -41,31 +50,25 @@ func CheckSchema(ctx context.Context, q store.Querier, t store.Table) error {
 	if err := checkServerVersion(ctx, q, t); err != nil {
 		return err
 	}
-	var problems []problem
-	err := eachRow(ctx, q, problemsQuery, t.Quoted(), func(scan func(...any) error) error {
-		var p problem
-		err := scan(&p.kind, &p.message)
-		problems = append(problems, p)
-		return err
-	})
+	problems, err := collectRows(ctx, q, scanProblem, problemsQuery, t.Quoted())
 	if err != nil {
 		return fmt.Errorf("read the catalogue: %w", err)
 	}
 	if len(problems) > 0 && problems[0].kind == problemFatal {
 		return &schemaError{table: t, problems: []string{problems[0].message}}
 	}
-	keys, err := readUniqueIndexes(ctx, q, t)
+
+	indexes, err := readUniqueIndexes(ctx, q, t)
 	if err != nil {
 		return fmt.Errorf("read the catalogue's indexes: %w", err)
 	}
-	var sentences []string
-	for _, p := range problems {
-		sentences = append(sentences, p.message)
+	for _, message := range uniqueIndexProblems(t, indexes) {
+		problems = append(problems, problem{message: message})
 	}
-	if sentences = append(sentences, uniqueIndexProblems(t, keys)...); len(sentences) > 0 {
-		return &schemaError{t, sentences, len(sentences) == 1 && len(problems) == 1 && problems[0].kind == problemTrigger}
+	if len(problems) == 0 {
+		return nil
 	}
-	return nil
+	return newSchemaError(t, problems)
 }
 
 const minServerVersion = 12
@@ -74,9 +77,8 @@ const minServerVersion = 12
 func checkServerVersion(ctx context.Context, q store.Querier, t store.Table) error {
 	var number int
 	var version string
-	err := eachRow(ctx, q, `SELECT pg_catalog.current_setting('server_version_num')::int, pg_catalog.current_setting($1::text)`, "server_version",
-		func(scan func(...any) error) error { return scan(&number, &version) })
-	if err != nil {
+	const query = `SELECT pg_catalog.current_setting('server_version_num')::int, pg_catalog.current_setting($1::text)`
+	if err := forEachRow(ctx, q, scanInto(&number, &version), query, "server_version"); err != nil {
 		return fmt.Errorf("read the server's version: %w", err)
 	}
 	if number < minServerVersion*10000 {
@@ -85,34 +87,25 @@ func checkServerVersion(ctx context.Context, q store.Querier, t store.Table) err
 	return nil
 }
 
-// problem is what is wrong with the table, as a sentence.
-type problem struct{ kind, message string }
-
-// The kinds of problems that are not the usual one.
-const (
-	problemFatal   = "alone"   // nobody would repair the table, so that nothing else is worth telling
-	problemTrigger = "perhaps" // it may be right: see MayBeRight
-)
-
-// eachRow calls visit for every row of a query with one parameter.
-func eachRow(ctx context.Context, q store.Querier, query, arg string, visit func(scan func(...any) error) error) error {
-	return eachRowOf(ctx, q, query, []any{arg}, visit)
+// problem is one thing that is wrong with the table.
+type problem struct {
+	kind    problemKind
+	message string
 }
 
-// eachRowOf calls visit for every row of a query. It is not QueryRow: GORM's prepared-statement pools return a Row that
-// panics when the preparation has failed.
-func eachRowOf(ctx context.Context, q store.Querier, query string, args []any, visit func(scan func(...any) error) error) (err error) {
-	rows, err := q.QueryContext(ctx, query, args...)
-	if err != nil {
-		return err
-	}
-	defer func() {
-		err = errors.Join(err, rows.Close())
-	}()
-	for rows.Next() {
-		if err := visit(rows.Scan); err != nil {
-			return err
-		}
-	}
-	return rows.Err()
+// problemKind is the first column of problemsQuery. It is empty for an ordinary problem.
+type problemKind string
+
+const (
+	// problemFatal means that the table is missing or is not a key table, so other problems are not worth reporting.
+	problemFatal problemKind = "alone"
+
+	// problemTrigger may be harmless. See [IsTriggerWarning].
+	problemTrigger problemKind = "perhaps"
+)
+
+func scanProblem(rows *sql.Rows) (problem, error) {
+	var p problem
+	err := rows.Scan(&p.kind, &p.message)
+	return p, err
 }

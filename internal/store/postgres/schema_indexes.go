@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"context"
+	"database/sql"
 	"fmt"
 	"slices"
 	"strings"
@@ -45,39 +46,41 @@ WHERE (i.indisunique OR i.indisexclusion) AND (i.indrelid = pg_catalog.to_regcla
 ORDER BY c.relname`
 
 func readUniqueIndexes(ctx context.Context, q store.Querier, t store.Table) ([]uniqueIndex, error) {
-	var keys []uniqueIndex
-	err := eachRow(ctx, q, uniqueIndexesQuery, t.Quoted(), func(scan func(...any) error) error {
-		var k uniqueIndex
+	scan := func(rows *sql.Rows) (uniqueIndex, error) {
+		var index uniqueIndex
 		var columns string
-		err := scan(&k.name, &columns, &k.partial, &k.deferrable, &k.valid, &k.deterministic, &k.exclusion, &k.partitionOnly, &k.alwaysDistinct)
-		k.columns = strings.Split(columns, ",")
-		keys = append(keys, k)
-		return err
-	})
-	return keys, err
+		err := rows.Scan(&index.name, &columns, &index.partial, &index.deferrable, &index.valid,
+			&index.deterministic, &index.exclusion, &index.partitionOnly, &index.alwaysDistinct)
+		if err != nil {
+			return uniqueIndex{}, err
+		}
+		index.columns = strings.Split(columns, ",")
+		return index, nil
+	}
+	return collectRows(ctx, q, scan, uniqueIndexesQuery, t.Quoted())
 }
 
 // uniqueIndexProblems looks for the index that decides whether a delivery is the first one, as ON CONFLICT (source, event_id)
 // infers it: on exactly these columns, in any order. The server takes every index that matches, so one that it cannot
 // use spoils the claim even beside a good one.
-func uniqueIndexProblems(t store.Table, keys []uniqueIndex) []string {
+func uniqueIndexProblems(t store.Table, indexes []uniqueIndex) []string {
 	var problems []string
 	usable := false
-	for _, k := range keys {
-		problem := k.problem()
+	for _, index := range indexes {
+		problem := index.problem()
 		switch {
-		case k.isOnKey() && problem == "":
+		case index.isOnKey() && problem == "":
 			usable = true
-		case k.breaksClaims():
+		case index.breaksClaims():
 			problems = append(problems, problem)
 		}
 	}
 	if usable {
 		return problems
 	}
-	for _, k := range keys {
-		if !k.breaksClaims() {
-			problems = append(problems, k.problem())
+	for _, index := range indexes {
+		if !index.breaksClaims() {
+			problems = append(problems, index.problem())
 		}
 	}
 	return append(problems, fmt.Sprintf("nothing keeps (source, event_id) unique: "+
@@ -85,49 +88,51 @@ func uniqueIndexProblems(t store.Table, keys []uniqueIndex) []string {
 }
 
 // coversKey reports whether the key's columns are among the index's, so that it never holds two different keys for equal.
-func (k uniqueIndex) coversKey() bool {
-	return slices.Contains(k.columns, "source") && slices.Contains(k.columns, "event_id")
+func (index uniqueIndex) coversKey() bool {
+	return slices.Contains(index.columns, "source") && slices.Contains(index.columns, "event_id")
 }
 
 // isOnKey reports whether the index is on the key's columns, and no others.
-func (k uniqueIndex) isOnKey() bool {
-	return k.coversKey() && len(k.columns) == 2 && !k.exclusion && !k.partitionOnly
+func (index uniqueIndex) isOnKey() bool {
+	return index.coversKey() && len(index.columns) == 2 && !index.exclusion && !index.partitionOnly
 }
 
 // collides reports whether the index can hold two different keys for equal. The claim of the second one then always
 // fails.
-func (k uniqueIndex) collides() bool {
-	return !k.coversKey() && !k.alwaysDistinct
+func (index uniqueIndex) collides() bool {
+	return !index.coversKey() && !index.alwaysDistinct
 }
 
 // breaksClaims reports whether claims fail, or miss, because the index exists.
-func (k uniqueIndex) breaksClaims() bool {
-	return k.collides() || k.isOnKey() && !k.partial && k.valid && (k.deferrable || !k.deterministic)
+func (index uniqueIndex) breaksClaims() bool {
+	inferred := index.isOnKey() && !index.partial && index.valid
+	unusable := index.deferrable || !index.deterministic
+	return index.collides() || (inferred && unusable)
 }
 
 // problem says why the index cannot decide; "" if it can.
-func (k uniqueIndex) problem() string {
-	index := fmt.Sprintf("the unique index %q", k.name)
-	on := fmt.Sprintf("%s is on (%s)", index, strings.Join(k.columns, ", "))
+func (index uniqueIndex) problem() string {
+	subject := fmt.Sprintf("the unique index %q", index.name)
+	withColumns := fmt.Sprintf("%s is on (%s)", subject, strings.Join(index.columns, ", "))
 	switch {
-	case k.collides():
-		return on + " alone, so different keys collide"
-	case !k.coversKey():
-		return on + ", not on the key"
-	case k.exclusion:
-		return index + " is an exclusion constraint's, which ON CONFLICT cannot use"
-	case k.partitionOnly:
-		return index + " is on a partition alone"
-	case !k.isOnKey():
-		return on + ", which lets the same key in twice"
-	case k.partial:
-		return index + " is partial, so it does not cover every row"
-	case k.deferrable:
-		return index + " is deferrable, which ON CONFLICT cannot use"
-	case !k.valid:
-		return index + " is invalid: drop it and create it again, or attach its missing partitions"
-	case !k.deterministic:
-		return index + " " + nondeterministicMessage
+	case index.collides():
+		return withColumns + " alone, so different keys collide"
+	case !index.coversKey():
+		return withColumns + ", not on the key"
+	case index.exclusion:
+		return subject + " is an exclusion constraint's, which ON CONFLICT cannot use"
+	case index.partitionOnly:
+		return subject + " is on a partition alone"
+	case !index.isOnKey():
+		return withColumns + ", which lets the same key in twice"
+	case index.partial:
+		return subject + " is partial, so it does not cover every row"
+	case index.deferrable:
+		return subject + " is deferrable, which ON CONFLICT cannot use"
+	case !index.valid:
+		return subject + " is invalid: drop it and create it again, or attach its missing partitions"
+	case !index.deterministic:
+		return subject + " " + nondeterministicMessage
 	}
 	return ""
 }

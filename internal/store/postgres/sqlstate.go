@@ -26,11 +26,11 @@ func (Dialect) IsFromServer(err error) bool { return SQLState(err) != "" }
 func (Dialect) IsTxAborted(err error) bool { return SQLState(err) == "25P02" } // in_failed_sql_transaction
 
 // IsTransient implements store.Dialect. A lost connection to another service looks the same.
-func (s Dialect) IsTransient(err error) bool {
+func (d Dialect) IsTransient(err error) bool {
 	if errors.Is(err, driver.ErrBadConn) {
 		return true
 	}
-	if !s.IsFromServer(err) {
+	if !d.IsFromServer(err) {
 		return errtree.HasNetworkError(err) || errtree.Any(err, isSafeToRetry)
 	}
 	return hasState(

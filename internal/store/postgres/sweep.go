@@ -2,7 +2,7 @@ package postgres
 
 import (
 	"context"
-	"database/sql"
+	"maps"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -19,9 +19,12 @@ type sweep struct {
 
 	// Where the last batch has ended. Index entries of deleted rows stay until vacuum has come, and a batch that passed
 	// over them would read all that the batches before it have deleted.
-	cursors        map[cursorID]time.Time
+	cursors        cursorSet
 	cursorsResetAt time.Time // at the beginning, last
 }
+
+// cursorSet has the position in the index at which each change resumes.
+type cursorSet map[cursorID]time.Time
 
 // cursorID identifies the progress of one kind of change in one relation.
 type cursorID struct {
@@ -38,11 +41,11 @@ func (s *sweep) ResetCursor() { s.cursorsResetAt = time.Time{} }
 // Prepare implements store.Sweep.
 func (s *sweep) Prepare(ctx context.Context) error {
 	if time.Since(s.cursorsResetAt) > cursorResetInterval {
-		s.cursors, s.cursorsResetAt = make(map[cursorID]time.Time), time.Now()
+		s.cursors = make(cursorSet)
+		s.cursorsResetAt = time.Now()
 	}
 	return s.runInTx(ctx, store.ReadOnly, func(e store.Executor) error {
-		err := CheckSchema(ctx, e.Conn, s.table)
-		if err != nil {
+		if err := CheckSchema(ctx, e.Conn, s.table); err != nil {
 			return err
 		}
 		citus, err := readDistribution(ctx, e.Conn, s.table)
@@ -50,10 +53,11 @@ func (s *sweep) Prepare(ctx context.Context) error {
 			return err
 		}
 		s.distributed = citus.keyTable
-		s.leaves = []leafRelation{{name: s.table.Quoted()}}
-		if !s.distributed {
-			s.leaves, err = listLeaves(ctx, e.Conn, s.table)
+		if s.distributed {
+			s.leaves = []leafRelation{{name: s.table.Quoted()}}
+			return nil
 		}
+		s.leaves, err = listLeaves(ctx, e.Conn, s.table)
 		return err
 	})
 }
@@ -61,48 +65,50 @@ func (s *sweep) Prepare(ctx context.Context) error {
 // Delete implements store.Sweep.
 func (s *sweep) Delete(ctx context.Context, limit int64) (store.SweepResult, error) {
 	var result store.SweepResult
-	reached := make(map[cursorID]time.Time)
-	err := s.runInTx(ctx, store.ReadWrite, func(plain store.Executor) error {
-		e := operationExecutor{plain}
-		var gotLock bool
-		err := e.Query(ctx, "lock the table for a sweep", func(rows *sql.Rows) error {
-			var planner string
-			return rows.Scan(&gotLock, &planner)
-		}, sweepLockQuery, s.table.Quoted())
-		if err != nil {
-			return err
-		}
-		if !gotLock {
-			result.Busy = true
-			return nil
-		}
-		// Deletions come first, so that a batch that deletes nothing means that nothing is left to delete.
-		result.Deleted, err = s.apply(ctx, e, limit, reached, deleteWithoutExpiry(s.retention.Fallback), deleteExpired(s.retention.Minimum))
-		if err != nil {
-			return err
-		}
-		backfilled, err := s.apply(ctx, e, limit-result.Deleted, reached, backfillExpiry(s.retention.Fallback))
-		result.More = result.Deleted+backfilled == limit
+	advanced := make(cursorSet)
+	err := s.runInTx(ctx, store.ReadWrite, func(e store.Executor) (err error) {
+		result, err = s.runBatch(ctx, operationExecutor{Executor: e}, limit, advanced)
 		return err
 	})
 	if err != nil {
 		return store.SweepResult{}, err
 	}
-	for place, at := range reached { // only now is it committed
-		s.cursors[place] = at
-	}
+	maps.Copy(s.cursors, advanced) // The cursors move only after the batch has committed.
 	return result, nil
 }
 
+// runBatch runs the statements of one batch, and records the new cursor positions in advanced.
+func (s *sweep) runBatch(ctx context.Context, e operationExecutor, limit int64, advanced cursorSet) (store.SweepResult, error) {
+	var gotLock bool
+	var settings string
+	if err := e.Query(ctx, "lock the table for a sweep", scanInto(&gotLock, &settings), sweepLockQuery, s.table.Quoted()); err != nil {
+		return store.SweepResult{}, err
+	}
+	if !gotLock {
+		return store.SweepResult{Busy: true}, nil
+	}
+
+	// Deletions come first, so that a batch that deletes nothing means that nothing is left to delete.
+	deleted, err := s.apply(ctx, e, limit, advanced, deleteWithoutExpiry(s.retention.Fallback), deleteExpired(s.retention.Minimum))
+	if err != nil {
+		return store.SweepResult{}, err
+	}
+	backfilled, err := s.apply(ctx, e, limit-deleted, advanced, backfillExpiry(s.retention.Fallback))
+	if err != nil {
+		return store.SweepResult{}, err
+	}
+	return store.SweepResult{Deleted: deleted, More: deleted+backfilled == limit}, nil
+}
+
 // apply makes the changes in order, to at most limit rows in total, and returns how many rows it changed.
-func (s *sweep) apply(ctx context.Context, e operationExecutor, limit int64, reached map[cursorID]time.Time, changes ...change) (int64, error) {
+func (s *sweep) apply(ctx context.Context, e operationExecutor, limit int64, advanced cursorSet, changes ...change) (int64, error) {
 	var total int64
 	for _, c := range changes {
 		for _, leaf := range s.leaves {
 			if total == limit {
 				return total, nil
 			}
-			changed, err := s.applyToLeaf(ctx, e, c, leaf, limit-total, reached)
+			changed, err := s.applyToLeaf(ctx, e, c, leaf, limit-total, advanced)
 			if err != nil {
 				return 0, err
 			}
@@ -112,24 +118,23 @@ func (s *sweep) apply(ctx context.Context, e operationExecutor, limit int64, rea
 	return total, nil
 }
 
-func (s *sweep) applyToLeaf(ctx context.Context, e operationExecutor, c change, leaf leafRelation, limit int64, reached map[cursorID]time.Time) (changed int64, err error) {
+func (s *sweep) applyToLeaf(ctx context.Context, e operationExecutor, c change, leaf leafRelation, limit int64, advanced cursorSet) (changed int64, err error) {
 	args := append([]any{limit}, c.args...)
 	if s.distributed {
 		return e.Exec(ctx, c.name, c.byKey(leaf), args...)
 	}
-	at := cursorID{relation: leaf.name, change: c.name}
+	id := cursorID{relation: leaf.name, change: c.name}
 	from := "-infinity"
-	if last, known := s.cursors[at]; known {
-		from = last.Format(time.RFC3339Nano)
+	if cursor, ok := s.cursors[id]; ok {
+		from = cursor.Format(time.RFC3339Nano)
 	}
 	args = append(args, from)
-	err = e.Query(ctx, c.name, func(rows *sql.Rows) error {
-		var end hexTime
-		err := rows.Scan(&changed, &end)
-		reached[at] = time.Time(end)
-		return err
-	}, c.byCTID(leaf, len(args)), args...)
-	return changed, err
+	var end hexTime
+	if err := e.Query(ctx, c.name, scanInto(&changed, &end), c.byCTID(leaf, len(args)), args...); err != nil {
+		return 0, err
+	}
+	advanced[id] = time.Time(end)
+	return changed, nil
 }
 
 // sweepLockNumber is the number of the advisory lock of a table's sweeps.
