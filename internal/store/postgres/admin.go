@@ -10,7 +10,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// admin implements store.Admin. Its methods are in the files admin_*.go.
+// admin implements store.Admin. Its methods are in the files admin_*.go, by topic.
 type admin struct {
 	db    *gorm.DB
 	table store.Table

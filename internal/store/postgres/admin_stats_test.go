@@ -7,7 +7,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// A larger table does not take longer: of its pages only so many are read, and none of the answers.
+// Stats takes no longer on a larger table: it reads a fixed number of pages, and no responses.
 func TestStatsReadsBoundedSample(t *testing.T) {
 	t.Parallel()
 	pool, _ := newDatabase(t, "ENCODING 'UTF8'")
@@ -17,22 +17,23 @@ func TestStatsReadsBoundedSample(t *testing.T) {
 	tx, err := pool.BeginTx(t.Context(), nil)
 	requireNoError(t, err)
 	defer func() { _ = tx.Rollback() }()
-	fetched := func() (keys, answers int64) {
+	fetched := func() (keys, responses int64) {
 		requireNoError(t, tx.QueryRow(`SELECT pg_stat_get_xact_blocks_fetched(oid), pg_stat_get_xact_blocks_fetched(reltoastrelid)
-			FROM pg_class WHERE oid = 'keys'::regclass`).Scan(&keys, &answers))
-		return keys, answers
+			FROM pg_class WHERE oid = 'keys'::regclass`).Scan(&keys, &responses))
+		return keys, responses
 	}
 
 	const pages = 50
-	keysBefore, answersBefore := fetched()
+	keysBefore, responsesBefore := fetched()
 	sample, err := newAdmin(t, tx, "keys").Stats(t.Context(), store.StatsParams{MaxPages: pages})
 	requireNoError(t, err)
-	keys, answers := fetched()
-	// Give or take 7: eight times that is no bad luck any more.
-	if read := keys - keysBefore; read == 0 || read > pages+56 || answers != answersBefore {
-		t.Errorf("%d pages were read, want about %d, and %d of answers", read, pages, answers-answersBefore)
+	keys, responses := fetched()
+	// The standard deviation is 7 pages, and the limit is eight times that.
+	read := keys - keysBefore
+	if read == 0 || read > pages+56 || responses != responsesBefore {
+		t.Errorf("got %d pages of keys and %d of responses, want about %d and 0", read, responses-responsesBefore, pages)
 	}
 	if sample.Exact || sample.Keys < 10_000 || sample.Keys > 200_000 || len(sample.Sources) != 3 {
-		t.Errorf("60,000 keys of 3 sources are estimated as %+v", sample)
+		t.Errorf("got %+v, want an estimate of 60,000 keys in 3 sources", sample)
 	}
 }

@@ -9,16 +9,16 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// commitRollbackMessages are the texts of the drivers' own errors for a COMMIT that the server answered with ROLLBACK. They
-// have no SQLSTATE, and are certain: pgx's ErrTxCommitRollback and lib/pq's errInFailedTransaction.
+// commitRollbackMessages are the drivers' own errors for a COMMIT to which the server responded with ROLLBACK: pgx's
+// ErrTxCommitRollback and lib/pq's errInFailedTransaction. They have no SQLSTATE, but the outcome is certain.
 var commitRollbackMessages = []string{
 	"commit unexpectedly resulted in rollback",
 	"could not complete operation in a failed transaction",
 }
 
-// CertainlyRolledBack reports whether an error of COMMIT proves that nothing was committed. Anything else may mean that
-// the server committed and its answer was lost: a connection that broke, a server that was going down, a context that
-// ended while COMMIT was on its way.
+// CertainlyRolledBack reports whether an error of COMMIT proves that nothing was committed. After any other error, the
+// server may have committed and its response was lost: the connection broke, the server was shutting down, or the
+// context ended while COMMIT was in progress.
 func CertainlyRolledBack(err error) bool {
 	state := SQLState(err)
 	if state != "" {
@@ -47,7 +47,8 @@ func isOutcomeUnknown(state string) bool {
 	return false
 }
 
-// CommitError says what an error of COMMIT means: nothing was kept, or nobody knows, which is ErrOutcomeUnknown.
+// CommitError wraps an error of COMMIT. The result wraps store.ErrOutcomeUnknown unless the transaction was certainly
+// rolled back.
 func (Dialect) CommitError(err error) error {
 	switch {
 	case err == nil:

@@ -10,16 +10,16 @@ import (
 	"time"
 )
 
-// What the statements return means the same whatever a session has set. The server writes text in client_encoding, also
-// in the binary format. And a driver that asks for text gets bytes as bytea_output has them, and times as DateStyle has
-// them, of which pgx reads one form each.
+// Statements return their columns in encodings that do not depend on the session's settings. The server converts text
+// to client_encoding, even in the binary format. A driver that requests the text format gets bytes according to
+// bytea_output and times according to DateStyle, and pgx parses only one form of each.
 
 func encodedBytes(column string) string { return "encode(" + column + ", 'base64')" }
 
 func encodedText(column string) string { return encodedBytes("convert_to(" + column + ", 'UTF8')") }
 
-// plainOrEncoded are two columns, one of which is NULL: to encode an answer of a megabyte takes longer than all the
-// rest.
+// plainOrEncoded returns two columns, one of which is NULL. It avoids base64 where it can, because encoding a response
+// of a megabyte takes longer than the rest of the statement.
 func plainOrEncoded(column string) string {
 	return "CASE current_setting('bytea_output') WHEN 'hex' THEN " + column + " END,\n" +
 		"CASE current_setting('bytea_output') WHEN 'escape' THEN " + encodedBytes(column) + " END"
@@ -27,7 +27,7 @@ func plainOrEncoded(column string) string {
 
 func encodedTime(column string) string { return "encode(timestamptz_send(" + column + "), 'hex')" }
 
-// base64Bytes is a column of bytes or text that a statement returns by encoded or encodedText. NULL leaves it as it is.
+// base64Bytes scans the result of encodedBytes or encodedText. NULL leaves it unchanged.
 type base64Bytes []byte
 
 // Scan implements sql.Scanner.
@@ -47,24 +47,23 @@ func (b *base64Bytes) Scan(column any) error {
 	return nil
 }
 
-// hexTime is a column with a time, as a statement returns it by instant: the microseconds since 2000, in hexadecimal
-// digits.
+// hexTime scans the result of encodedTime: the microseconds since postgresEpoch, in hexadecimal.
 type hexTime time.Time
 
-// postgresEpoch is when PostgreSQL's times begin.
+// postgresEpoch is the origin of PostgreSQL's binary timestamps.
 var postgresEpoch = time.Date(2000, time.January, 1, 0, 0, 0, 0, time.UTC)
 
 // Scan implements sql.Scanner.
 func (t *hexTime) Scan(column any) error {
 	text, isString := column.(string)
 	if !isString {
-		text = fmt.Sprintf("%s", column) // some drivers give bytes
+		text = fmt.Sprintf("%s", column) // Some drivers return bytes.
 	}
 	bits, err := strconv.ParseUint(text, 16, 64)
 	if err != nil {
 		return fmt.Errorf("a time in hexadecimal digits: %w", err)
 	}
-	micros := int64(bits) //nolint:gosec // of two's complement
+	micros := int64(bits) //nolint:gosec // The value is in two's complement.
 	if micros == math.MaxInt64 || micros == math.MinInt64 {
 		return errors.New("a time that is infinite")
 	}

@@ -8,10 +8,10 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// operationExecutor runs a statement, and says what it is for in an error.
+// operationExecutor runs a statement, and names its operation in any error.
 type operationExecutor struct{ store.Executor }
 
-// Exec returns how many rows a statement has changed.
+// Exec returns the number of rows that a statement changed.
 func (e operationExecutor) Exec(ctx context.Context, operation, query string, args ...any) (int64, error) {
 	rows, err := e.Executor.Exec(ctx, query, args...)
 	return rows, statementError(operation, err)
@@ -22,21 +22,23 @@ func (e operationExecutor) Query(ctx context.Context, operation string, scan fun
 	return statementError(operation, e.Executor.Query(ctx, scan, query, args...))
 }
 
-// opStoreResponse names the statement that comes after the handler, in errors.
+// opStoreResponse is the operation that follows the handler.
 const opStoreResponse = "store the answer"
 
-// ignoredErrorHint is why a transaction is aborted although its handler returned nil.
+// ignoredErrorHint explains why a transaction is aborted although its handler returned nil.
 const ignoredErrorHint = "a statement of the handler failed, and the handler returned nil: return that statement's error"
 
-// statementError says which statement of ours failed, and calls a missing or different table by its name.
+// statementError adds the operation to an error, and wraps store.ErrSchema if the table is missing or differs. It
+// returns nil if err is nil.
 func statementError(operation string, err error) error {
 	switch {
 	case err == nil:
 		return nil
-	case operation == opStoreResponse && (Dialect{}).IsTableInaccessible(err): // the claim has just reached the table, so the handler has changed something
+	case operation == opStoreResponse && (Dialect{}).IsTableInaccessible(err):
+		// The claim has just used the table, so the handler must have changed the session.
 		return fmt.Errorf("idempotency: %s: %w; a handler that sets a role or search_path has to set it back before it returns "+
 			"(RESET ROLE), or that role needs the rights to SELECT from and UPDATE the table of keys", operation, err)
-	case operation == opStoreResponse && SQLState(err) == "25P02": // in_failed_sql_transaction
+	case operation == opStoreResponse && (Dialect{}).IsTxAborted(err):
 		return fmt.Errorf("idempotency: %s: %s: %w", operation, ignoredErrorHint, err)
 	case isSchemaMismatch(err):
 		return fmt.Errorf("%w: %s: %w; %s", store.ErrSchema, operation, err, store.MigrateHint)

@@ -7,7 +7,8 @@ import (
 	"strings"
 )
 
-// Reason says which condition of the server's an error is, without what a payload may have put into the text, or "".
+// Reason implements store.FailureLog. It names the server's error condition and omits the message, which may quote a
+// payload.
 func (Dialect) Reason(err error) string {
 	state := SQLState(err)
 	if state == "" {
@@ -16,7 +17,7 @@ func (Dialect) Reason(err error) string {
 	return cmp.Or(conditionNames[state], "SQLSTATE "+state) + objectNames(err)
 }
 
-// conditionNames are the SQLSTATEs that handlers meet most.
+// conditionNames names the SQLSTATEs that are most common in handlers.
 var conditionNames = map[string]string{
 	"23502": "not-null violation",
 	"23503": "foreign-key violation",
@@ -29,7 +30,8 @@ var conditionNames = map[string]string{
 	"57014": "query cancelled",
 }
 
-// objectNames are the names that the database gives with an error. pgx and lib/pq have them in fields.
+// objectNames returns the names of the constraint, table and column that an error is about. pgx and lib/pq store them
+// in struct fields, which are read by reflection because this package imports no driver.
 func objectNames(err error) (names string) {
 	var coded interface {
 		error

@@ -21,7 +21,7 @@ const (
 	failureWriteAttempts = 10
 )
 
-// WriteFailures implements failurelog.Table. The statement has no parameters, so it is a single message that needs no
+// WriteFailures implements store.FailureLog. The statement has no parameters, so it is a single message that needs no
 // transaction behind a pooler and leaves no prepared statement.
 func (s *Store) WriteFailures(ctx context.Context, q store.Querier, failures []store.Failure) (err error) {
 	for range failureWriteAttempts {
@@ -33,7 +33,7 @@ func (s *Store) WriteFailures(ctx context.Context, q store.Querier, failures []s
 	return err
 }
 
-// WithLockTimeout implements failurelog.Table.
+// WithLockTimeout implements store.FailureLog.
 func (*Store) WithLockTimeout(q store.Querier, timeout time.Duration) store.Querier {
 	return lockTimeoutQuerier{Querier: q, timeout: timeout}
 }
@@ -63,7 +63,7 @@ func insertFailures(t store.Table, failures []store.Failure) string {
 			unchecked[f.Key.Source+"\n"+f.Key.EventID] = true
 		}
 	}
-	// A literal, because Citus does not support subqueries in ON CONFLICT.
+	// This is a literal because Citus does not support subqueries in ON CONFLICT.
 	isUnchecked := `(` + stringLiteral(canonjson.ASCII(unchecked)) + `::jsonb -> (f.source || chr(10) || f.event_id)) IS NOT NULL`
 	keepMismatch := isMismatch + ` AND ` + isUnchecked
 	return `INSERT INTO ` + t.Failures().Quoted() + ` AS f (source, event_id, times, first_at, last_at, reason)
@@ -79,12 +79,12 @@ ON CONFLICT (source, event_id) DO UPDATE SET times = f.times + excluded.times,
 // isMismatch is the condition that the failure f is a digest mismatch.
 const isMismatch = "f.reason = '" + store.MismatchReason + "'"
 
-// stringLiteral is an ASCII text as it stands in a statement, whatever standard_conforming_strings is.
+// stringLiteral quotes ASCII text, for any value of standard_conforming_strings.
 func stringLiteral(ascii string) string {
 	return `E'` + strings.NewReplacer(`\`, `\\`, `'`, `''`).Replace(ascii) + `'`
 }
 
-// TrimFailures implements failurelog.Table.
+// TrimFailures implements store.FailureLog.
 func (s *Store) TrimFailures(ctx context.Context, q store.Querier) (int64, error) {
 	return deleteFailures(ctx, q, s.table, excessFailures(s.table))
 }
@@ -110,6 +110,7 @@ func (s *Store) SweepFailures(ctx context.Context, q store.Querier, retention ti
 	return deleted >= failureDeleteLimit, nil
 }
 
+// excessFailures returns a query for the ctid of the oldest rows beyond maxFailures.
 func excessFailures(t store.Table) string {
 	return fmt.Sprintf("SELECT ctid FROM %s ORDER BY last_at DESC OFFSET %d LIMIT %d", t.Failures().Quoted(), maxFailures, failureDeleteLimit)
 }

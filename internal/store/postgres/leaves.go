@@ -17,19 +17,19 @@ const relationsCTE = `relations AS (
   JOIN pg_catalog.pg_inherits i ON i.inhparent = r.oid AND r.relkind = 'p' JOIN pg_catalog.pg_class c ON c.oid = i.inhrelid
 )`
 
-// leafRelation is a relation that rows are stored in: the table itself, or one of its partitions.
+// leafRelation is a relation that stores rows: the table itself, or one of its partitions.
 type leafRelation struct {
-	name string // quoted and qualified
+	// name is quoted and schema-qualified.
+	name string
 
-	// unreferenced is a condition, with AND before it, that no row of another table refers to the row, so that the
-	// server lets it be deleted. It is "" where there is no such foreign key, or where this role may not look. OFFSET 0
-	// keeps the planner from joining the tables, for which it would read all keys; so it looks for references to
-	// expired ones alone.
+	// unreferenced is a condition, starting with AND, that no row of another table refers to the row and prevents its
+	// deletion. It is empty if there is no such foreign key, or if the role may not read the referring table. Its
+	// OFFSET 0 prevents a join, which would read all keys, so that references are checked only for expired ones.
 	unreferenced string
 }
 
-// listLeaves lists the relations of a table, as the sweeper needs them. ctid is a place in one of them and not in the
-// table: a sweep of a partitioned table by ctid would delete live keys that share a place with expired ones.
+// listLeaves returns the relations that a sweep visits. A ctid is unique only within one of them, so deleting from a
+// partitioned table by ctid would also delete live keys in other partitions.
 func listLeaves(ctx context.Context, q store.Querier, table store.Table) ([]leafRelation, error) {
 	scan := func(rows *sql.Rows) (leafRelation, error) {
 		var leaf leafRelation
@@ -64,9 +64,9 @@ SELECT format('%I.%I', leaf.nspname, leaf.relname),
          WHERE f.confrelid = leaf.oid AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')), '')
 FROM leaf ORDER BY leaf.nspname, leaf.relname`
 
-// blockingForeignKeys are the foreign keys that forbid to delete a row that is referred to, at once or by the end of the
-// transaction. One that deletes the referring rows does so too, where others may refer to these in turn. A partition of
-// a referring table has a copy of each of its foreign keys.
+// blockingForeignKeys selects the foreign keys that prevent deleting a referenced row, immediately or at the end of the
+// transaction. That includes a cascading one if its rows may be referenced in turn. It skips the copies of a foreign
+// key on the partitions of the referring table.
 const blockingForeignKeys = `pg_catalog.pg_constraint f
   JOIN pg_catalog.pg_class c ON c.oid = f.conrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
     AND f.contype = 'f' AND ` + isEnforced + ` AND NOT (c.relispartition AND f.conparentid <> 0) AND (f.confdeltype IN ('a', 'r', 'd')

@@ -11,17 +11,17 @@ import (
 	"weak"
 )
 
-// A key has two advisory locks, by which a duplicate sees at once that a transaction holds the key. Both are taken,
-// since a deploy has processes of several versions, and each version looks at its own: those of commit 33564e8 at the
-// first one, later ones at the second. The table's oid is in the numbers, since one name means different tables under
-// different search paths.
+// A key has two advisory locks, which let a duplicate detect immediately that a transaction holds the key. A claim
+// takes both because several versions run side by side during a deployment, and each checks only its own: commit
+// 33564e8 uses the first, and later versions the second. The lock numbers include the table's OID, because one name can
+// refer to different tables under different search paths.
 
-// tryLocks takes a key's locks if they are free.
+// tryLocks returns an expression that takes a key's locks if they are free.
 func tryLocks(table, number, source, eventID string) string {
 	return "pg_try_advisory_xact_lock(" + firstLock(table, number) + ")\nAND pg_try_advisory_xact_lock(" + secondLock(table, source, eventID) + ")"
 }
 
-// shareLocks takes them if no transaction holds the key. Others can share them.
+// shareLocks is like tryLocks, but takes shared locks, which conflict only with a transaction that holds the key.
 func shareLocks(table, number, source, eventID string) string {
 	return strings.ReplaceAll(tryLocks(table, number, source, eventID), "_xact_lock(", "_xact_lock_shared(")
 }
@@ -32,7 +32,7 @@ func secondLock(table, source, eventID string) string {
 	return `hashtextextended(` + eventID + ` COLLATE "C", hashtextextended(` + source + ` COLLATE "C", ` + table + `::oid::bigint))`
 }
 
-// lockNumber is what the first lock's number is made of. The server would take longer to compute it.
+// lockNumber returns the key's part of the first lock's number. Computing it on the server would be slower.
 func lockNumber(source, eventID string) int64 {
 	var buffer [512]byte // It keeps all but unusually long keys on the stack.
 	text := buffer[:0]
@@ -41,24 +41,25 @@ func lockNumber(source, eventID string) int64 {
 		text = append(text, part...)
 	}
 	sum := sha256.Sum256(text)
-	return int64(binary.BigEndian.Uint64(sum[:8])) //nolint:gosec // all 64 bits are meant, the sign included
+	return int64(binary.BigEndian.Uint64(sum[:8])) //nolint:gosec // All 64 bits are used, including the sign.
 }
 
-// maxLockedKeys is how many keys one transaction locks. Locks are a resource of the whole server, held until the
-// transaction ends: a batch of tens of thousands of joined claims would leave nobody else any.
+// maxLockedKeys is how many keys one transaction locks. Locks are a server-wide resource and are held until the
+// transaction ends, so tens of thousands of joined claims would leave none for other sessions.
 const maxLockedKeys = 1000
 
-// lockBudget counts the keys that are locked by transactions that other code began, and whose end nobody tells us: it holds
-// them weakly.
+// lockBudget counts the keys locked by transactions that other code began. The library is not notified when those end,
+// so it holds them with weak pointers.
 type lockBudget struct {
-	pausedUntil atomic.Int64 // the Unix time until which batches take none, because the server has had no more
+	// pausedUntil is the Unix time until which batches take no locks, because the server ran out of them.
+	pausedUntil atomic.Int64
 
 	mu        sync.Mutex
 	locksByTx map[weak.Pointer[sql.Tx]]int
 }
 
-// isExhausted reports whether the transaction has taken its share. Its further claims do without, so that a duplicate of one
-// of them blocks inside the server until this transaction ends, bounded by its context.
+// isExhausted reports whether a transaction has locked maxLockedKeys keys. Its further claims take no locks, so a
+// duplicate of one of them blocks in the server until the transaction ends or the duplicate's context does.
 func (b *lockBudget) isExhausted(conn any) bool {
 	tx, ok := conn.(*sql.Tx)
 	if !ok {
@@ -69,8 +70,8 @@ func (b *lockBudget) isExhausted(conn any) bool {
 	return b.locksByTx[weak.Make(tx)] >= maxLockedKeys
 }
 
-// add counts keys whose locks stay until the transaction's end. Locks that were taken after a savepoint which is
-// rolled back are released with it, and do not count.
+// add counts keys that stay locked until the transaction ends. Rolling back to a savepoint releases the locks taken
+// after it, so those keys must not be added.
 func (b *lockBudget) add(conn any, keys int) {
 	tx, ok := conn.(*sql.Tx)
 	if !ok {

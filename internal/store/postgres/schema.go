@@ -10,11 +10,13 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// schemaError names everything that is wrong with one table, so that an operator repairs it in one go.
+// schemaError lists everything that is wrong with a table, so that an operator can fix it all in one pass.
 type schemaError struct {
-	table        store.Table
-	problems     []string
-	onlyTriggers bool // they are the only problem
+	table    store.Table
+	problems []string
+
+	// onlyTriggers means that triggers are the only problem.
+	onlyTriggers bool
 }
 
 func newSchemaError(table store.Table, problems []problem) *schemaError {
@@ -33,19 +35,18 @@ func (e *schemaError) Unwrap() error {
 	return store.ErrSchema
 }
 
-// IsTriggerWarning reports whether an error of [CheckSchema] is about triggers alone. Most of them fill a column, and no
-// catalogue tells them from those that drop a claim.
+// IsTriggerWarning reports whether an error of [CheckSchema] is only about triggers. Most triggers just fill in a
+// column, and the catalog cannot distinguish them from those that discard a claim.
 func IsTriggerWarning(err error) bool {
 	var e *schemaError
 	return errors.As(err, &e) && e.onlyTriggers
 }
 
-// CheckSchema reads the catalogue and refuses a table on which the protocol would not hold. Its errors wrap
-// [store.ErrSchema], but for those of reading. The table is found as the claim finds it: through the search path unless
-// it is qualified.
+// CheckSchema reads the catalog and rejects a table on which the guarantees would not hold. Its errors wrap
+// [store.ErrSchema], unless the catalog could not be read. It resolves the name as a claim does: through the search
+// path, unless it is qualified.
 //
-// It needs no more than the right to use the table's schema. What row-level security hides it judges for the role that
-// asks.
+// It needs only the USAGE privilege on the table's schema. It evaluates row-level security for the current role.
 func CheckSchema(ctx context.Context, q store.Querier, t store.Table) error {
 	if err := checkServerVersion(ctx, q, t); err != nil {
 		return err
@@ -73,7 +74,7 @@ func CheckSchema(ctx context.Context, q store.Querier, t store.Table) error {
 
 const minServerVersion = 12
 
-// checkServerVersion comes first: an older server does not know what the next query asks.
+// checkServerVersion must run first, because problemsQuery fails on an older server.
 func checkServerVersion(ctx context.Context, q store.Querier, t store.Table) error {
 	var number int
 	var version string

@@ -10,17 +10,26 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// uniqueIndex is a unique index, or that of an exclusion constraint.
+// uniqueIndex is a unique index, or the index of an exclusion constraint.
 type uniqueIndex struct {
-	name           string
-	columns        []string // the key's, sorted; "an expression" for one
-	partial        bool
-	deferrable     bool
-	valid          bool
-	deterministic  bool // every collation is
-	exclusion      bool
-	partitionOnly  bool // it is on a partition alone
-	alwaysDistinct bool // a column that a claim leaves to its default keeps any two rows apart
+	name string
+
+	// columns are the sorted key columns. An expression is listed as "an expression".
+	columns []string
+
+	partial    bool
+	deferrable bool
+	valid      bool
+	exclusion  bool
+
+	// deterministic means that all of the index's collations are deterministic.
+	deterministic bool
+
+	// partitionOnly means that the index is on one partition, and not on the whole table.
+	partitionOnly bool
+
+	// alwaysDistinct means that the index has a column whose default, which a claim leaves, never equals another row's.
+	alwaysDistinct bool
 }
 
 const uniqueIndexesQuery = `
@@ -60,9 +69,8 @@ func readUniqueIndexes(ctx context.Context, q store.Querier, t store.Table) ([]u
 	return collectRows(ctx, q, scan, uniqueIndexesQuery, t.Quoted())
 }
 
-// uniqueIndexProblems looks for the index that decides whether a delivery is the first one, as ON CONFLICT (source, event_id)
-// infers it: on exactly these columns, in any order. The server takes every index that matches, so one that it cannot
-// use spoils the claim even beside a good one.
+// uniqueIndexProblems checks the index that detects duplicates. ON CONFLICT (source, event_id) infers every index on
+// exactly these columns, in any order, so one unusable index breaks claims even if there is also a usable one.
 func uniqueIndexProblems(t store.Table, indexes []uniqueIndex) []string {
 	var problems []string
 	usable := false
@@ -87,30 +95,29 @@ func uniqueIndexProblems(t store.Table, indexes []uniqueIndex) []string {
 		"ALTER TABLE %s ADD PRIMARY KEY (source, event_id)", t.Quoted()))
 }
 
-// coversKey reports whether the key's columns are among the index's, so that it never holds two different keys for equal.
+// coversKey reports whether the index includes both columns of the key, and so never treats different keys as equal.
 func (index uniqueIndex) coversKey() bool {
 	return slices.Contains(index.columns, "source") && slices.Contains(index.columns, "event_id")
 }
 
-// isOnKey reports whether the index is on the key's columns, and no others.
+// isOnKey reports whether this is a unique index of the whole table on exactly the columns of the key.
 func (index uniqueIndex) isOnKey() bool {
 	return index.coversKey() && len(index.columns) == 2 && !index.exclusion && !index.partitionOnly
 }
 
-// collides reports whether the index can hold two different keys for equal. The claim of the second one then always
-// fails.
+// collides reports whether the index can treat two different keys as equal. Every claim of the second one then fails.
 func (index uniqueIndex) collides() bool {
 	return !index.coversKey() && !index.alwaysDistinct
 }
 
-// breaksClaims reports whether claims fail, or miss, because the index exists.
+// breaksClaims reports whether the index makes claims fail, or conflict with the wrong key.
 func (index uniqueIndex) breaksClaims() bool {
 	inferred := index.isOnKey() && !index.partial && index.valid
 	unusable := index.deferrable || !index.deterministic
 	return index.collides() || (inferred && unusable)
 }
 
-// problem says why the index cannot decide; "" if it can.
+// problem returns why the index cannot detect duplicates, or "" if it can.
 func (index uniqueIndex) problem() string {
 	subject := fmt.Sprintf("the unique index %q", index.name)
 	withColumns := fmt.Sprintf("%s is on (%s)", subject, strings.Join(index.columns, ", "))

@@ -2,27 +2,28 @@ package postgres
 
 import "github.com/gorm-idempotency/idempotency/internal/store"
 
-// isEnforced says of a foreign key f that it is, which one NOT ENFORCED is not, from PostgreSQL 18 on.
+// isEnforced is the condition that the foreign key f is enforced. PostgreSQL 18 added NOT ENFORCED.
 const isEnforced = `coalesce((to_jsonb(f) ->> 'conenforced')::boolean, true)`
 
-// Any deterministic collation compares by bytes in the end, so the database's default passes. It is COLLATE "C" alone
-// that also survives an upgrade of the collation library, but a table without it works until then, and no check may
-// take a working service down.
+// nondeterministicMessage reports the only collations that are rejected. A deterministic collation ultimately compares
+// bytes, so the database's default passes. Only COLLATE "C" also survives an upgrade of the collation library, but a
+// table without it works until then, and a check must not take down a working service.
 const nondeterministicMessage = `has a nondeterministic collation, under which different keys are equal: want COLLATE "C"`
 
-// requiredColumns are those that our statements name, as SQL spells their types, and whether a claim leaves them empty.
+// requiredColumns lists the columns that the library's statements use, with their SQL types and whether a claim leaves
+// them NULL.
 const requiredColumns = `(VALUES
   ('source', 'text', false), ('event_id', 'text', false), ('payload_digest', 'bytea', false), ('response_status', 'smallint', true),
   ('response_header', 'jsonb', true), ('response_raw', 'bytea', true), ('claimed_at', 'timestamp with time zone', false),
   ('completed_at', 'timestamp with time zone', false), ('expires_at', 'timestamp with time zone', false)) AS ours (name, type, left_empty)`
 
-// problemsQuery returns a row for each thing that is wrong with a table and its columns. Each line below is a sentence,
-// or NULL where all is well: what is put together with NULL is NULL.
+// problemsQuery returns a row for each problem with the table or its columns. Each entry evaluates to a message, or to
+// NULL if there is no problem; concatenating with NULL yields NULL.
 //
-// What makes a delivery fail with an error that says so, if it ever does, is no problem: a check constraint, a foreign
-// key, a trigger on updates, which may well do no more than to set a time.
+// It ignores objects that either are harmless or make a delivery fail with a clear error: a check constraint, a foreign
+// key, or an UPDATE trigger, which may only set a timestamp.
 //
-// The parameter is text with a cast, so that every driver in every mode sends it alike.
+// The parameter is cast from text, so that every driver sends it alike in every mode.
 const problemsQuery = `
 WITH t AS (
   SELECT c.oid, c.relkind, c.relpersistence, c.relispartition

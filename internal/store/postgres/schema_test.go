@@ -19,8 +19,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
 )
 
-// serverConfig tells how to reach the test's server as a superuser. It is started once a process, unless there is one
-// already.
+// serverConfig returns a superuser's connection settings. It starts one server per process, unless IDEMPOTENCY_TEST_DSN
+// names one.
 var serverConfig = sync.OnceValues(func() (*pgx.ConnConfig, error) {
 	if dsn := os.Getenv("IDEMPOTENCY_TEST_DSN"); dsn != "" {
 		return pgx.ParseConfig(dsn)
@@ -67,7 +67,15 @@ func requireNoError(t *testing.T, err error) {
 	}
 }
 
-// columns are the table's, as the migration creates them.
+// matchesSchemaError reports whether err wraps ErrSchema and contains want. An empty want matches only nil.
+func matchesSchemaError(err error, want string) bool {
+	if want == "" {
+		return err == nil
+	}
+	return errors.Is(err, store.ErrSchema) && strings.Contains(err.Error(), want)
+}
+
+// columns are the column definitions of the migration.
 const columns = `
   source          TEXT COLLATE "C" NOT NULL,
   event_id        TEXT COLLATE "C" NOT NULL,
@@ -85,7 +93,7 @@ const (
 	tableWithoutKey = "CREATE TABLE S.keys (" + columns + ")"
 )
 
-// tableWithColumn is the right table with another definition of one column, or of none if it is empty.
+// tableWithColumn returns validTable with a different definition of one column. An empty definition omits the column.
 func tableWithColumn(column, definition string) string {
 	var lines []string
 	for line := range strings.SplitSeq(strings.Trim(columns, "\n"), "\n") {
@@ -102,7 +110,7 @@ func tableWithColumn(column, definition string) string {
 
 const caseInsensitiveCollation = `CREATE COLLATION S.any_case (provider = icu, locale = 'und-u-ks-level2', deterministic = false)`
 
-// C40 and C39: every table on which the protocol would fail is refused, and by name.
+// Every table on which the guarantees would not hold is rejected, with an error that names the table and the problem.
 func TestCheckSchemaRejectsInvalidTables(t *testing.T) {
 	t.Parallel()
 	pool, _ := newDatabase(t, "ENCODING 'UTF8'")
@@ -110,123 +118,264 @@ func TestCheckSchemaRejectsInvalidTables(t *testing.T) {
 		create []string
 		want   []string
 	}{
-		"missing":           {nil, []string{"does not exist", "migrations.Up", "idempotency migrate up"}},
-		"view":              {[]string{"CREATE VIEW S.keys AS SELECT 1 AS source"}, []string{"it is a view"}},
-		"materialized view": {[]string{"CREATE MATERIALIZED VIEW S.keys AS SELECT 1 AS source"}, []string{"it is a materialized view"}},
-		"sequence":          {[]string{"CREATE SEQUENCE S.keys"}, []string{"it is a sequence"}},
-		"index":             {[]string{"CREATE TABLE S.t (i int)", "CREATE INDEX keys ON S.t (i)"}, []string{"it is an index"}},
-		"composite type":    {[]string{"CREATE TYPE S.keys AS (i int)"}, []string{"it is a composite type"}},
-		"foreign table": {[]string{
-			"CREATE FOREIGN DATA WRAPPER S", "CREATE SERVER S FOREIGN DATA WRAPPER S", "CREATE FOREIGN TABLE S.keys (i int) SERVER S",
-		}, []string{"it is a foreign table"}},
-		"unlogged": {[]string{strings.Replace(validTable, "TABLE", "UNLOGGED TABLE", 1)}, []string{"unlogged", "SET LOGGED"}},
+		"missing": {want: []string{"does not exist", "migrations.Up", "idempotency migrate up"}},
+		"view": {
+			create: []string{"CREATE VIEW S.keys AS SELECT 1 AS source"},
+			want:   []string{"it is a view"},
+		},
+		"materialized view": {
+			create: []string{"CREATE MATERIALIZED VIEW S.keys AS SELECT 1 AS source"},
+			want:   []string{"it is a materialized view"},
+		},
+		"sequence": {
+			create: []string{"CREATE SEQUENCE S.keys"},
+			want:   []string{"it is a sequence"},
+		},
+		"index": {
+			create: []string{"CREATE TABLE S.t (i int)", "CREATE INDEX keys ON S.t (i)"},
+			want:   []string{"it is an index"},
+		},
+		"composite type": {
+			create: []string{"CREATE TYPE S.keys AS (i int)"},
+			want:   []string{"it is a composite type"},
+		},
+		"foreign table": {
+			create: []string{
+				"CREATE FOREIGN DATA WRAPPER S", "CREATE SERVER S FOREIGN DATA WRAPPER S", "CREATE FOREIGN TABLE S.keys (i int) SERVER S",
+			},
+			want: []string{"it is a foreign table"},
+		},
+		"unlogged": {
+			create: []string{strings.Replace(validTable, "TABLE", "UNLOGGED TABLE", 1)},
+			want:   []string{"unlogged", "SET LOGGED"},
+		},
 
-		"no key": {[]string{tableWithoutKey}, []string{"nothing keeps (source, event_id) unique", "ADD PRIMARY KEY (source, event_id)"}},
-		"index that is not unique": {[]string{tableWithoutKey, "CREATE INDEX ON S.keys (source, event_id)"},
-			[]string{"nothing keeps (source, event_id) unique"}},
-		"partial": {[]string{tableWithoutKey, "CREATE UNIQUE INDEX mine ON S.keys (source, event_id) WHERE completed_at IS NOT NULL"},
-			[]string{`"mine" is partial`, "nothing keeps"}},
-		"deferrable": {[]string{tableWithoutKey, "ALTER TABLE S.keys ADD CONSTRAINT mine PRIMARY KEY (source, event_id) DEFERRABLE"},
-			[]string{`"mine" is deferrable`, "nothing keeps"}},
-		"wider": {[]string{tableWithoutKey, "ALTER TABLE S.keys ADD CONSTRAINT mine PRIMARY KEY (source, event_id, claimed_at)"},
-			[]string{`"mine" is on (claimed_at, event_id, source), which lets the same key in twice`, "nothing keeps"}},
-		"narrower": {[]string{tableWithoutKey, "ALTER TABLE S.keys ADD CONSTRAINT mine PRIMARY KEY (event_id)"},
-			[]string{`"mine" is on (event_id) alone, so different keys collide`, "nothing keeps"}},
-		"narrower beside the right one": {[]string{validTable, "CREATE UNIQUE INDEX mine ON S.keys (event_id)"},
-			[]string{`"mine" is on (event_id) alone`}},
-		"deferrable beside the right one": {[]string{validTable, "ALTER TABLE S.keys ADD CONSTRAINT mine UNIQUE (event_id, source) DEFERRABLE"},
-			[]string{`"mine" is deferrable`}},
-		"expression": {[]string{tableWithoutKey, "CREATE UNIQUE INDEX mine ON S.keys (lower(source), event_id)"},
-			[]string{`"mine" is on (event_id, an expression) alone, so different keys collide`, "nothing keeps"}},
-		"other columns": {[]string{tableWithoutKey, "CREATE UNIQUE INDEX mine ON S.keys (payload_digest)"},
-			[]string{`"mine" is on (payload_digest) alone, so different keys collide`, "nothing keeps"}},
-		"a column that is always another": {[]string{tableWithoutKey, "ALTER TABLE S.keys ADD id BIGINT GENERATED ALWAYS AS IDENTITY CONSTRAINT mine UNIQUE"},
-			[]string{`"mine" is on (id), not on the key`, "nothing keeps"}},
-		"exclusion constraint": {[]string{tableWithoutKey, "ALTER TABLE S.keys ADD CONSTRAINT mine EXCLUDE (source WITH =, event_id WITH =)"},
-			[]string{`"mine" is an exclusion constraint's`, "nothing keeps"}},
-		"invalid": {[]string{validTable, "UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'S.keys_pkey'::regclass"},
-			[]string{`"keys_pkey" is invalid`, "nothing keeps"}},
-		"nondeterministic column": {[]string{caseInsensitiveCollation, tableWithColumn("event_id", "event_id TEXT COLLATE S.any_case NOT NULL")},
-			[]string{"event_id has a nondeterministic collation", `COLLATE "C"`}},
+		"no key": {
+			create: []string{tableWithoutKey},
+			want:   []string{"nothing keeps (source, event_id) unique", "ADD PRIMARY KEY (source, event_id)"},
+		},
+		"index that is not unique": {
+			create: []string{tableWithoutKey, "CREATE INDEX ON S.keys (source, event_id)"},
+			want:   []string{"nothing keeps (source, event_id) unique"},
+		},
+		"partial": {
+			create: []string{tableWithoutKey, "CREATE UNIQUE INDEX mine ON S.keys (source, event_id) WHERE completed_at IS NOT NULL"},
+			want:   []string{`"mine" is partial`, "nothing keeps"},
+		},
+		"deferrable": {
+			create: []string{tableWithoutKey, "ALTER TABLE S.keys ADD CONSTRAINT mine PRIMARY KEY (source, event_id) DEFERRABLE"},
+			want:   []string{`"mine" is deferrable`, "nothing keeps"},
+		},
+		"wider": {
+			create: []string{tableWithoutKey, "ALTER TABLE S.keys ADD CONSTRAINT mine PRIMARY KEY (source, event_id, claimed_at)"},
+			want:   []string{`"mine" is on (claimed_at, event_id, source), which lets the same key in twice`, "nothing keeps"},
+		},
+		"narrower": {
+			create: []string{tableWithoutKey, "ALTER TABLE S.keys ADD CONSTRAINT mine PRIMARY KEY (event_id)"},
+			want:   []string{`"mine" is on (event_id) alone, so different keys collide`, "nothing keeps"},
+		},
+		"narrower beside the right one": {
+			create: []string{validTable, "CREATE UNIQUE INDEX mine ON S.keys (event_id)"},
+			want:   []string{`"mine" is on (event_id) alone`},
+		},
+		"deferrable beside the right one": {
+			create: []string{validTable, "ALTER TABLE S.keys ADD CONSTRAINT mine UNIQUE (event_id, source) DEFERRABLE"},
+			want:   []string{`"mine" is deferrable`},
+		},
+		"expression": {
+			create: []string{tableWithoutKey, "CREATE UNIQUE INDEX mine ON S.keys (lower(source), event_id)"},
+			want:   []string{`"mine" is on (event_id, an expression) alone, so different keys collide`, "nothing keeps"},
+		},
+		"other columns": {
+			create: []string{tableWithoutKey, "CREATE UNIQUE INDEX mine ON S.keys (payload_digest)"},
+			want:   []string{`"mine" is on (payload_digest) alone, so different keys collide`, "nothing keeps"},
+		},
+		"a column that is always another": {
+			create: []string{tableWithoutKey, "ALTER TABLE S.keys ADD id BIGINT GENERATED ALWAYS AS IDENTITY CONSTRAINT mine UNIQUE"},
+			want:   []string{`"mine" is on (id), not on the key`, "nothing keeps"},
+		},
+		"exclusion constraint": {
+			create: []string{tableWithoutKey, "ALTER TABLE S.keys ADD CONSTRAINT mine EXCLUDE (source WITH =, event_id WITH =)"},
+			want:   []string{`"mine" is an exclusion constraint's`, "nothing keeps"},
+		},
+		"invalid": {
+			create: []string{validTable, "UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'S.keys_pkey'::regclass"},
+			want:   []string{`"keys_pkey" is invalid`, "nothing keeps"},
+		},
+		"nondeterministic column": {
+			create: []string{caseInsensitiveCollation, tableWithColumn("event_id", "event_id TEXT COLLATE S.any_case NOT NULL")},
+			want:   []string{"event_id has a nondeterministic collation", `COLLATE "C"`},
+		},
 		"nondeterministic index beside the right one": {
-			[]string{caseInsensitiveCollation, validTable, "CREATE UNIQUE INDEX mine ON S.keys (source COLLATE S.any_case, event_id)"},
-			[]string{`"mine" has a nondeterministic collation`}},
+			create: []string{caseInsensitiveCollation, validTable, "CREATE UNIQUE INDEX mine ON S.keys (source COLLATE S.any_case, event_id)"},
+			want:   []string{`"mine" has a nondeterministic collation`},
+		},
 
-		// What somebody has made for a table that is right by itself.
-		"heir": {[]string{validTable, "CREATE TABLE S.old () INHERITS (S.keys)"}, []string{"other tables inherit from it", "takes effect again", "NO INHERIT"}},
-		"trigger before inserts": {[]string{validTable, createTrigger("BEFORE INSERT OR UPDATE", "S.keys")},
-			[]string{"a trigger before each insert", "in flight for ever", "in place of mine"}},
-		"trigger on a partition": {[]string{
-			validTable + " PARTITION BY HASH (source, event_id)",
-			"CREATE TABLE S.p PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)", createTrigger("BEFORE INSERT", "S.p"),
-		}, []string{"in place of mine"}},
-		"insert rule": {[]string{validTable, "CREATE RULE mine AS ON INSERT TO S.keys DO ALSO NOTIFY keys"}, []string{"DROP RULE mine"}},
-		"update rule": {[]string{validTable, "CREATE RULE mine AS ON UPDATE TO S.keys DO INSTEAD NOTHING"}, []string{"DROP RULE mine"}},
-		"delete rule": {[]string{validTable, "CREATE RULE mine AS ON DELETE TO S.keys DO INSTEAD NOTHING"}, []string{"DROP RULE mine"}},
-		"digests that are unique": {[]string{validTable, "CREATE UNIQUE INDEX mine ON S.keys (source, payload_digest)"},
-			[]string{`"mine" is on (payload_digest, source) alone, so different keys collide`}},
-		"constants that are unique": {[]string{validTable, "ALTER TABLE S.keys ADD tenant INT DEFAULT 0 CONSTRAINT mine UNIQUE"},
-			[]string{`"mine" is on (tenant) alone, so different keys collide`}},
-		"exclusion of other keys": {[]string{validTable, "ALTER TABLE S.keys ADD CONSTRAINT mine EXCLUDE (event_id WITH =)"},
-			[]string{`"mine" is on (event_id) alone, so different keys collide`}},
-		"unique in a partition": {[]string{
-			validTable + " PARTITION BY HASH (source, event_id)",
-			"CREATE TABLE S.p PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)", "CREATE UNIQUE INDEX mine ON S.p (event_id)",
-		}, []string{`"mine" is on (event_id) alone, so different keys collide`}},
-		"keys that go with other rows": {[]string{
-			validTable, "CREATE TABLE S.senders (name TEXT PRIMARY KEY)",
-			"ALTER TABLE S.keys ADD CONSTRAINT mine FOREIGN KEY (source) REFERENCES S.senders ON DELETE CASCADE",
-		}, []string{"a foreign key deletes keys", "take effect again", "mine without ON DELETE CASCADE"}},
-		"a partition by itself": {[]string{
-			strings.Replace(validTable, "S.keys", "S.whole", 1) + " PARTITION BY HASH (source, event_id)",
-			"CREATE TABLE S.keys PARTITION OF S.whole FOR VALUES WITH (MODULUS 2, REMAINDER 0)",
-		}, []string{"it is a partition of", "whole", "a part of the keys alone"}},
+		// The table itself is valid, but an object added to it is not.
+		"heir": {
+			create: []string{validTable, "CREATE TABLE S.old () INHERITS (S.keys)"},
+			want:   []string{"other tables inherit from it", "takes effect again", "NO INHERIT"},
+		},
+		"trigger before inserts": {
+			create: []string{validTable, createTrigger("BEFORE INSERT OR UPDATE", "S.keys")},
+			want:   []string{"a trigger before each insert", "in flight for ever", "in place of mine"},
+		},
+		"trigger on a partition": {
+			create: []string{
+				validTable + " PARTITION BY HASH (source, event_id)",
+				"CREATE TABLE S.p PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)", createTrigger("BEFORE INSERT", "S.p"),
+			},
+			want: []string{"in place of mine"},
+		},
+		"insert rule": {
+			create: []string{validTable, "CREATE RULE mine AS ON INSERT TO S.keys DO ALSO NOTIFY keys"},
+			want:   []string{"DROP RULE mine"},
+		},
+		"update rule": {
+			create: []string{validTable, "CREATE RULE mine AS ON UPDATE TO S.keys DO INSTEAD NOTHING"},
+			want:   []string{"DROP RULE mine"},
+		},
+		"delete rule": {
+			create: []string{validTable, "CREATE RULE mine AS ON DELETE TO S.keys DO INSTEAD NOTHING"},
+			want:   []string{"DROP RULE mine"},
+		},
+		"digests that are unique": {
+			create: []string{validTable, "CREATE UNIQUE INDEX mine ON S.keys (source, payload_digest)"},
+			want:   []string{`"mine" is on (payload_digest, source) alone, so different keys collide`},
+		},
+		"constants that are unique": {
+			create: []string{validTable, "ALTER TABLE S.keys ADD tenant INT DEFAULT 0 CONSTRAINT mine UNIQUE"},
+			want:   []string{`"mine" is on (tenant) alone, so different keys collide`},
+		},
+		"exclusion of other keys": {
+			create: []string{validTable, "ALTER TABLE S.keys ADD CONSTRAINT mine EXCLUDE (event_id WITH =)"},
+			want:   []string{`"mine" is on (event_id) alone, so different keys collide`},
+		},
+		"unique in a partition": {
+			create: []string{
+				validTable + " PARTITION BY HASH (source, event_id)",
+				"CREATE TABLE S.p PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)", "CREATE UNIQUE INDEX mine ON S.p (event_id)",
+			},
+			want: []string{`"mine" is on (event_id) alone, so different keys collide`},
+		},
+		"keys that go with other rows": {
+			create: []string{
+				validTable, "CREATE TABLE S.senders (name TEXT PRIMARY KEY)",
+				"ALTER TABLE S.keys ADD CONSTRAINT mine FOREIGN KEY (source) REFERENCES S.senders ON DELETE CASCADE",
+			},
+			want: []string{"a foreign key deletes keys", "take effect again", "mine without ON DELETE CASCADE"},
+		},
+		"a partition by itself": {
+			create: []string{
+				strings.Replace(validTable, "S.keys", "S.whole", 1) + " PARTITION BY HASH (source, event_id)",
+				"CREATE TABLE S.keys PARTITION OF S.whole FOR VALUES WITH (MODULUS 2, REMAINDER 0)",
+			},
+			want: []string{"it is a partition of", "whole", "a part of the keys alone"},
+		},
 
-		"partitioned by time": {[]string{
-			strings.Replace(validTable, "event_id)", "event_id, claimed_at)", 1) + " PARTITION BY RANGE (claimed_at)",
-			"CREATE TABLE S.p PARTITION OF S.keys DEFAULT",
-		}, []string{"partitioned by range", "PARTITION BY HASH", "keys_pkey", "claimed_at", "lets the same key in twice"}},
-		"partitioned by list": {[]string{validTable + " PARTITION BY LIST (source)", "CREATE TABLE S.p PARTITION OF S.keys DEFAULT"},
-			[]string{"partitioned by list", "PARTITION BY HASH"}},
-		"partitioned with a key of the partitions only": {[]string{
-			tableWithoutKey + " PARTITION BY HASH (source, event_id)",
-			"CREATE TABLE S.p PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)", "CREATE UNIQUE INDEX ON S.p (source, event_id)",
-		}, []string{"nothing keeps"}},
-		"partitioned with a key that lacks a partition's": {[]string{
-			tableWithoutKey + " PARTITION BY HASH (source, event_id)",
-			"CREATE TABLE S.p PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)",
-			"CREATE UNIQUE INDEX mine ON ONLY S.keys (source, event_id)",
-		}, []string{`"mine" is invalid`, "nothing keeps"}},
-		"a partition is missing": {[]string{
-			validTable + " PARTITION BY HASH (source, event_id)",
-			"CREATE TABLE S.p0 PARTITION OF S.keys FOR VALUES WITH (MODULUS 2, REMAINDER 0)",
-			"CREATE TABLE S.p1 PARTITION OF S.keys FOR VALUES WITH (MODULUS 6, REMAINDER 1)",
-			"CREATE TABLE S.p5 PARTITION OF S.keys FOR VALUES WITH (MODULUS 6, REMAINDER 5)",
-		}, []string{"a partition is missing"}},
-		"no partition": {[]string{validTable + " PARTITION BY HASH (source, event_id)"}, []string{"no partition"}},
-		"unlogged partition": {[]string{
-			validTable + " PARTITION BY HASH (source, event_id)",
-			"CREATE UNLOGGED TABLE S.lossy PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)",
-		}, []string{"unlogged partitions lossy"}},
+		"partitioned by time": {
+			create: []string{
+				strings.Replace(validTable, "event_id)", "event_id, claimed_at)", 1) + " PARTITION BY RANGE (claimed_at)",
+				"CREATE TABLE S.p PARTITION OF S.keys DEFAULT",
+			},
+			want: []string{"partitioned by range", "PARTITION BY HASH", "keys_pkey", "claimed_at", "lets the same key in twice"},
+		},
+		"partitioned by list": {
+			create: []string{validTable + " PARTITION BY LIST (source)", "CREATE TABLE S.p PARTITION OF S.keys DEFAULT"},
+			want:   []string{"partitioned by list", "PARTITION BY HASH"},
+		},
+		"partitioned with a key of the partitions only": {
+			create: []string{
+				tableWithoutKey + " PARTITION BY HASH (source, event_id)",
+				"CREATE TABLE S.p PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)", "CREATE UNIQUE INDEX ON S.p (source, event_id)",
+			},
+			want: []string{"nothing keeps"},
+		},
+		"partitioned with a key that lacks a partition's": {
+			create: []string{
+				tableWithoutKey + " PARTITION BY HASH (source, event_id)",
+				"CREATE TABLE S.p PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)",
+				"CREATE UNIQUE INDEX mine ON ONLY S.keys (source, event_id)",
+			},
+			want: []string{`"mine" is invalid`, "nothing keeps"},
+		},
+		"a partition is missing": {
+			create: []string{
+				validTable + " PARTITION BY HASH (source, event_id)",
+				"CREATE TABLE S.p0 PARTITION OF S.keys FOR VALUES WITH (MODULUS 2, REMAINDER 0)",
+				"CREATE TABLE S.p1 PARTITION OF S.keys FOR VALUES WITH (MODULUS 6, REMAINDER 1)",
+				"CREATE TABLE S.p5 PARTITION OF S.keys FOR VALUES WITH (MODULUS 6, REMAINDER 5)",
+			},
+			want: []string{"a partition is missing"},
+		},
+		"no partition": {
+			create: []string{validTable + " PARTITION BY HASH (source, event_id)"},
+			want:   []string{"no partition"},
+		},
+		"unlogged partition": {
+			create: []string{
+				validTable + " PARTITION BY HASH (source, event_id)",
+				"CREATE UNLOGGED TABLE S.lossy PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)",
+			},
+			want: []string{"unlogged partitions lossy"},
+		},
 
-		"source missing":          {[]string{tableWithColumn("completed_at", "")}, []string{"the column completed_at is missing"}},
-		"source varchar":          {[]string{tableWithColumn("source", "source VARCHAR(40)")}, []string{"source is character varying(40): want text"}},
-		"event_id uuid":           {[]string{tableWithColumn("event_id", "event_id UUID")}, []string{"event_id is uuid: want text"}},
-		"payload_digest text":     {[]string{tableWithColumn("payload_digest", "payload_digest TEXT")}, []string{"payload_digest is text: want bytea"}},
-		"response_status integer": {[]string{tableWithColumn("response_status", "response_status INT")}, []string{"response_status is integer: want smallint"}},
-		"response_header json":    {[]string{tableWithColumn("response_header", "response_header JSON")}, []string{"response_header is json: want jsonb"}},
-		"response_raw text":       {[]string{tableWithColumn("response_raw", "response_raw TEXT")}, []string{"response_raw is text: want bytea"}},
-		"claimed_at timestamp":    {[]string{tableWithColumn("claimed_at", "claimed_at TIMESTAMP")}, []string{"claimed_at is timestamp without time zone: want"}},
-		"completed_at date":       {[]string{tableWithColumn("completed_at", "completed_at DATE")}, []string{"completed_at is date: want"}},
-		"a type of that name":     {[]string{"CREATE DOMAIN S.text AS varchar", tableWithColumn("source", "source S.text")}, []string{"the column source is "}},
-		"answer not null": {[]string{tableWithColumn("response_status", "response_status SMALLINT NOT NULL")},
-			[]string{"response_status is NOT NULL, and a claim leaves it empty"}},
-		"generated": {[]string{tableWithColumn("completed_at", "completed_at TIMESTAMPTZ GENERATED ALWAYS AS (claimed_at) STORED")},
-			[]string{"completed_at is generated"}},
-		"more columns": {[]string{tableWithColumn("completed_at", "completed_at TIMESTAMPTZ, tenant INT NOT NULL")},
-			[]string{"tenant is NOT NULL without a default"}},
-		"everything at once": {[]string{"CREATE UNLOGGED TABLE S.keys (source INT, tenant INT NOT NULL)"},
-			[]string{"unlogged", "source is integer", "event_id is missing", "response_raw is missing", "tenant is NOT NULL", "nothing keeps"}},
+		"source missing": {
+			create: []string{tableWithColumn("completed_at", "")},
+			want:   []string{"the column completed_at is missing"},
+		},
+		"source varchar": {
+			create: []string{tableWithColumn("source", "source VARCHAR(40)")},
+			want:   []string{"source is character varying(40): want text"},
+		},
+		"event_id uuid": {
+			create: []string{tableWithColumn("event_id", "event_id UUID")},
+			want:   []string{"event_id is uuid: want text"},
+		},
+		"payload_digest text": {
+			create: []string{tableWithColumn("payload_digest", "payload_digest TEXT")},
+			want:   []string{"payload_digest is text: want bytea"},
+		},
+		"response_status integer": {
+			create: []string{tableWithColumn("response_status", "response_status INT")},
+			want:   []string{"response_status is integer: want smallint"},
+		},
+		"response_header json": {
+			create: []string{tableWithColumn("response_header", "response_header JSON")},
+			want:   []string{"response_header is json: want jsonb"},
+		},
+		"response_raw text": {
+			create: []string{tableWithColumn("response_raw", "response_raw TEXT")},
+			want:   []string{"response_raw is text: want bytea"},
+		},
+		"claimed_at timestamp": {
+			create: []string{tableWithColumn("claimed_at", "claimed_at TIMESTAMP")},
+			want:   []string{"claimed_at is timestamp without time zone: want"},
+		},
+		"completed_at date": {
+			create: []string{tableWithColumn("completed_at", "completed_at DATE")},
+			want:   []string{"completed_at is date: want"},
+		},
+		"a type of that name": {
+			create: []string{"CREATE DOMAIN S.text AS varchar", tableWithColumn("source", "source S.text")},
+			want:   []string{"the column source is "},
+		},
+		"answer not null": {
+			create: []string{tableWithColumn("response_status", "response_status SMALLINT NOT NULL")},
+			want:   []string{"response_status is NOT NULL, and a claim leaves it empty"},
+		},
+		"generated": {
+			create: []string{tableWithColumn("completed_at", "completed_at TIMESTAMPTZ GENERATED ALWAYS AS (claimed_at) STORED")},
+			want:   []string{"completed_at is generated"},
+		},
+		"more columns": {
+			create: []string{tableWithColumn("completed_at", "completed_at TIMESTAMPTZ, tenant INT NOT NULL")},
+			want:   []string{"tenant is NOT NULL without a default"},
+		},
+		"everything at once": {
+			create: []string{"CREATE UNLOGGED TABLE S.keys (source INT, tenant INT NOT NULL)"},
+			want:   []string{"unlogged", "source is integer", "event_id is missing", "response_raw is missing", "tenant is NOT NULL", "nothing keeps"},
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -236,23 +385,22 @@ func TestCheckSchemaRejectsInvalidTables(t *testing.T) {
 			}
 			for _, part := range test.want {
 				if !strings.Contains(err.Error(), part) {
-					t.Errorf("%q: want it to contain %q", err, part)
+					t.Errorf("got %q, want it to contain %q", err, part)
 				}
 			}
 			if !strings.Contains(err.Error(), ".keys ") {
-				t.Errorf("%q does not name the table", err)
+				t.Errorf("got %q, want it to name the table", err)
 			}
 		})
 	}
 }
 
-// createTrigger is a trigger for each row that says nothing of what it does.
+// createTrigger returns the statement for a row trigger whose purpose the catalog does not reveal.
 func createTrigger(when, table string) string {
 	return "CREATE TRIGGER mine " + when + " ON " + table + " FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()"
 }
 
-// What somebody has made for the table is let be where no event can take effect twice because of it, or fail without an
-// error.
+// Objects added to the table are accepted unless they can cause an event to be processed twice, or to fail silently.
 func TestCheckSchemaAcceptsValidTables(t *testing.T) {
 	t.Parallel()
 	pool, _ := newDatabase(t, "ENCODING 'UTF8'")
@@ -296,7 +444,7 @@ func TestCheckSchemaAcceptsValidTables(t *testing.T) {
 	}
 }
 
-// createInSchema runs statements in a schema of their own, which they call S, and gives the table keys in it.
+// createInSchema runs statements in a new schema, which they refer to as S, and returns its table named keys.
 func createInSchema(t *testing.T, pool *sql.DB, statements []string) store.Table {
 	t.Helper()
 	schema := fmt.Sprintf("s_%d", time.Now().UnixNano())
@@ -324,20 +472,24 @@ func TestCheckSchemaFollowsTheSearchPath(t *testing.T) {
 		table  string
 		usable bool
 	}{
-		{pool, "keys", true},
-		{app, "keys", false},
-		{app, "public.keys", true},
-		{pool, "Keys", false},
-		{app, "Keys", true},
-		{pool, "App.Keys", true},
-		{pool, "app.Keys", false},
-		{pool, "nowhere.keys", false},
+		{q: pool, table: "keys", usable: true},
+		{q: app, table: "keys", usable: false},
+		{q: app, table: "public.keys", usable: true},
+		{q: pool, table: "Keys", usable: false},
+		{q: app, table: "Keys", usable: true},
+		{q: pool, table: "App.Keys", usable: true},
+		{q: pool, table: "app.Keys", usable: false},
+		{q: pool, table: "nowhere.keys", usable: false},
 	} {
 		table, err := store.ParseTable(test.table)
 		requireNoError(t, err)
 		err = postgres.CheckSchema(ctx, test.q, table)
-		if test.usable != (err == nil) || err != nil && !errors.Is(err, store.ErrSchema) {
-			t.Errorf("%s: usable %v, got %v", test.table, test.usable, err)
+		want := store.ErrSchema
+		if test.usable {
+			want = nil
+		}
+		if !errors.Is(err, want) {
+			t.Errorf("%s: got %v, want %v", test.table, err, want)
 		}
 	}
 
@@ -348,8 +500,8 @@ func TestCheckSchemaFollowsTheSearchPath(t *testing.T) {
 	_, err = conn.ExecContext(ctx, strings.Replace(strings.Replace(validTable, "S.keys", "keys", 1), "TABLE", "TEMPORARY TABLE", 1))
 	requireNoError(t, err)
 	err = postgres.CheckSchema(ctx, conn, store.Table{Name: "keys"})
-	if !errors.Is(err, store.ErrSchema) || !strings.Contains(err.Error(), "temporary") {
-		t.Errorf("temporary: got %v", err)
+	if !matchesSchemaError(err, "temporary") {
+		t.Errorf("got %v, want ErrSchema for a temporary table", err)
 	}
 }
 
@@ -358,13 +510,13 @@ func TestCheckSchemaRejectsOtherEncodings(t *testing.T) {
 	pool, _ := newDatabase(t, "ENCODING 'SQL_ASCII' LC_COLLATE 'C' LC_CTYPE 'C'")
 	exec(t, pool, strings.Replace(validTable, "S.", "", 1))
 	err := postgres.CheckSchema(context.Background(), pool, store.Table{Name: "keys"})
-	if !errors.Is(err, store.ErrSchema) || !strings.Contains(err.Error(), "SQL_ASCII") {
-		t.Errorf("got %v", err)
+	if !matchesSchemaError(err, "SQL_ASCII") {
+		t.Errorf("got %v, want ErrSchema for the encoding", err)
 	}
 }
 
-// Row-level security is refused where it hides keys from the role that asks, and never switched off by the advice: on
-// some platforms that would show the table to everybody.
+// Row-level security is rejected if it hides keys from the current role. The error never suggests disabling it, which
+// on some platforms would make the table public.
 func TestCheckSchemaAndRowLevelSecurity(t *testing.T) {
 	t.Parallel()
 	pool, config := newDatabase(t, "ENCODING 'UTF8'")
@@ -372,28 +524,29 @@ func TestCheckSchemaAndRowLevelSecurity(t *testing.T) {
 	exec(t, pool, strings.Replace(validTable, "S.", "public.", 1), "CREATE ROLE "+role+" LOGIN PASSWORD 'x'", "GRANT ALL ON keys TO "+role)
 	defer exec(t, pool, "DROP OWNED BY "+role, "DROP ROLE "+role)
 	config = config.Copy()
-	config.User, config.Password = role, "x"
+	config.User = role
+	config.Password = "x"
 	worker := stdlib.OpenDB(*config)
 	defer worker.Close()
 	advice := "CREATE POLICY … TO " + role + " USING (true)"
-	for _, step := range []struct{ change, says string }{
-		{"ALTER TABLE keys ENABLE ROW LEVEL SECURITY", advice},
-		{"CREATE POLICY a_part ON keys TO " + role + " USING (source = 's')", advice},
-		{"CREATE POLICY others ON keys TO pg_monitor USING (true)", advice},
-		{"CREATE POLICY everything ON keys TO " + role + " USING (true)", ""},
-		{"CREATE POLICY fewer ON keys AS RESTRICTIVE USING (source = 's')", advice},
-		{"ALTER ROLE " + role + " BYPASSRLS", ""},
+	for _, step := range []struct{ change, wantError string }{
+		{change: "ALTER TABLE keys ENABLE ROW LEVEL SECURITY", wantError: advice},
+		{change: "CREATE POLICY a_part ON keys TO " + role + " USING (source = 's')", wantError: advice},
+		{change: "CREATE POLICY others ON keys TO pg_monitor USING (true)", wantError: advice},
+		{change: "CREATE POLICY everything ON keys TO " + role + " USING (true)"},
+		{change: "CREATE POLICY fewer ON keys AS RESTRICTIVE USING (source = 's')", wantError: advice},
+		{change: "ALTER ROLE " + role + " BYPASSRLS"},
 	} {
 		exec(t, pool, step.change)
 		err := postgres.CheckSchema(t.Context(), worker, store.Table{Name: "keys"})
-		if (err == nil) != (step.says == "") || err != nil && (!errors.Is(err, store.ErrSchema) || !strings.Contains(err.Error(), step.says)) {
-			t.Errorf("%s: got %v, want %q", step.change, err, step.says)
+		if !matchesSchemaError(err, step.wantError) {
+			t.Errorf("%s: got %v, want %q", step.change, err, step.wantError)
 		}
-		requireNoError(t, postgres.CheckSchema(t.Context(), pool, store.Table{Name: "keys"})) // the owner sees everything
+		requireNoError(t, postgres.CheckSchema(t.Context(), pool, store.Table{Name: "keys"})) // The owner sees every row.
 	}
 }
 
-// What newer servers have is judged there.
+// Features of newer servers are checked on the versions that have them.
 func TestCheckSchemaOnNewerServers(t *testing.T) {
 	t.Parallel()
 	pool, _ := newDatabase(t, "ENCODING 'UTF8'")
@@ -401,24 +554,27 @@ func TestCheckSchemaOnNewerServers(t *testing.T) {
 	requireNoError(t, pool.QueryRow("SELECT current_setting('server_version_num')::int / 10000").Scan(&version))
 	const senders = "CREATE TABLE S.senders (name TEXT PRIMARY KEY)"
 	for since, test := range map[int]struct {
-		create []string
-		says   string
+		create    []string
+		wantError string
 	}{
-		15: {[]string{validTable, "ALTER TABLE S.keys ADD tenant INT, ADD CONSTRAINT mine UNIQUE NULLS NOT DISTINCT (tenant)"}, `"mine" is on (tenant) alone`},
-		18: {[]string{validTable, senders, "ALTER TABLE S.keys ADD FOREIGN KEY (source) REFERENCES S.senders ON DELETE CASCADE NOT ENFORCED"}, ""},
+		15: {
+			create:    []string{validTable, "ALTER TABLE S.keys ADD tenant INT, ADD CONSTRAINT mine UNIQUE NULLS NOT DISTINCT (tenant)"},
+			wantError: `"mine" is on (tenant) alone`,
+		},
+		18: {create: []string{validTable, senders, "ALTER TABLE S.keys ADD FOREIGN KEY (source) REFERENCES S.senders ON DELETE CASCADE NOT ENFORCED"}},
 	} {
 		if version < since {
 			continue
 		}
 		err := postgres.CheckSchema(t.Context(), pool, createInSchema(t, pool, test.create))
-		if (err == nil) != (test.says == "") || err != nil && !strings.Contains(err.Error(), test.says) {
-			t.Errorf("PostgreSQL %d: got %v, want %q", since, err, test.says)
+		if !matchesSchemaError(err, test.wantError) {
+			t.Errorf("PostgreSQL %d: got %v, want %q", since, err, test.wantError)
 		}
 	}
 }
 
-// It works for a role that may do nothing but see the schema, in a transaction, in every one of pgx's modes, and it
-// leaves no rows open: a pool of one would hang.
+// CheckSchema works for a role that may only use the schema, inside a transaction, and in each of pgx's query modes. It
+// leaves no rows open, which would hang a pool of one connection.
 func TestCheckSchemaWithMinimalPrivileges(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
@@ -429,8 +585,9 @@ func TestCheckSchemaWithMinimalPrivileges(t *testing.T) {
 	defer exec(t, pool, "DROP OWNED BY "+role, "DROP ROLE "+role)
 	table := store.Table{Schema: "app", Name: "keys"}
 	config = config.Copy()
-	config.User, config.Password = role, "x"
-	for granted := range 2 {
+	config.User = role
+	config.Password = "x"
+	for _, granted := range []bool{false, true} {
 		for _, mode := range []pgx.QueryExecMode{
 			pgx.QueryExecModeCacheStatement, pgx.QueryExecModeCacheDescribe, pgx.QueryExecModeDescribeExec, pgx.QueryExecModeExec,
 			pgx.QueryExecModeSimpleProtocol,
@@ -439,10 +596,11 @@ func TestCheckSchemaWithMinimalPrivileges(t *testing.T) {
 			one := stdlib.OpenDB(*config)
 			one.SetMaxOpenConns(1)
 			err := postgres.CheckSchema(ctx, one, table)
-			if granted == 0 && (err == nil || errors.Is(err, store.ErrSchema) || !strings.Contains(err.Error(), "permission denied")) {
-				t.Errorf("%v: without the right to see it: got %v", mode, err)
+			denied := err != nil && !errors.Is(err, store.ErrSchema) && strings.Contains(err.Error(), "permission denied")
+			if !granted && !denied {
+				t.Errorf("%v: without USAGE: got %v, want permission denied", mode, err)
 			}
-			if granted == 1 {
+			if granted {
 				requireNoError(t, err)
 				tx, err := one.BeginTx(ctx, &sql.TxOptions{ReadOnly: true})
 				requireNoError(t, err)
@@ -455,6 +613,6 @@ func TestCheckSchemaWithMinimalPrivileges(t *testing.T) {
 	}
 	cancel()
 	if err := postgres.CheckSchema(ctx, pool, table); !errors.Is(err, context.Canceled) || errors.Is(err, store.ErrSchema) {
-		t.Errorf("cancelled: got %v", err)
+		t.Errorf("got %v, want context.Canceled and not ErrSchema", err)
 	}
 }

@@ -9,8 +9,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
 )
 
-// SQLState is err's SQLSTATE, or "". It is read through an interface, so that pgx, lib/pq and errors that wrap theirs all
-// classify alike.
+// SQLState returns the SQLSTATE of err, or "". It uses an interface, so it works for pgx, lib/pq and errors that wrap
+// theirs.
 func SQLState(err error) string {
 	var coded interface{ SQLState() string }
 	if errors.As(err, &coded) {
@@ -37,9 +37,9 @@ func (d Dialect) IsTransient(err error) bool {
 		err,
 		"08",    // connection_exception
 		"40",    // transaction_rollback
-		"57P0",  // the server stops, or starts
+		"57P0",  // the server is shutting down or starting up
 		"55P03", // lock_not_available
-		"53200", // out_of_memory: there are no locks left
+		"53200", // out_of_memory: the lock table is full
 		"53300", // too_many_connections
 	)
 }
@@ -66,7 +66,8 @@ func (Dialect) IsInterrupted(err error) bool {
 	return hasState(err, "57014", "53") // query_canceled, insufficient_resources
 }
 
-// isConflict reports whether err asks for the transaction to be started over: a serialization failure or a deadlock.
+// isConflict reports whether err is a serialization failure or a deadlock, after which the transaction should be
+// retried.
 func isConflict(err error) bool {
 	switch SQLState(err) {
 	case "40001", "40P01":
@@ -75,11 +76,11 @@ func isConflict(err error) bool {
 	return false
 }
 
-// isNotOneRow reports whether Statements.CompleteOne failed by itself, since it did not change exactly one row.
+// isNotOneRow reports whether Statements.CompleteOne failed on purpose, because it did not change exactly one row.
 func isNotOneRow(err error) bool { return SQLState(err) == "22012" } // division_by_zero
 
-// IsTableInaccessible reports whether a statement of ours failed because the role may not use the table, or the search path does
-// not lead to it.
+// IsTableInaccessible reports whether one of the library's statements failed because the role may not use the table, or
+// the search path does not contain it.
 func (Dialect) IsTableInaccessible(err error) bool {
 	switch SQLState(err) {
 	case "42501", // insufficient_privilege
@@ -90,8 +91,8 @@ func (Dialect) IsTableInaccessible(err error) bool {
 	return false
 }
 
-// isSchemaMismatch reports whether a statement of ours failed because the table is missing or is not the one that the
-// migrations create.
+// isSchemaMismatch reports whether one of the library's statements failed because the table is missing, or differs from
+// the one that the migrations create.
 func isSchemaMismatch(err error) bool {
 	switch SQLState(err) {
 	case "42P01", // undefined_table

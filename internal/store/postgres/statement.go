@@ -21,14 +21,15 @@ type Statements struct {
 	ClaimBatch    string
 	LookupBatch   string
 
-	escaped *Statements // for keys that are not ASCII, of which both halves come as JSON strings that are
+	// escaped has the statements for non-ASCII keys. They take the source and the event ID as ASCII-only JSON strings.
+	escaped *Statements
 
 	// withoutExpiry has the same statements, with the same parameters, for a table that lacks the column expires_at.
 	withoutExpiry *Statements
 }
 
-// Render writes the statements for one table. Their text does not depend on the key, so that a connection prepares
-// each of them once.
+// Render returns the statements for a table. Their text does not depend on the key, so a connection prepares each of
+// them once.
 func Render(table store.Table) Statements {
 	statements := render(table, "$1::text", "$2::text")
 	escaped := render(table, "($1::text::jsonb #>> '{}')", "($2::text::jsonb #>> '{}')")
@@ -36,8 +37,8 @@ func Render(table store.Table) Statements {
 	return statements
 }
 
-// For returns the statements for a key, and the two halves as these take them. An encoding that the session has set
-// would make another key of one that is not ASCII, and the event would take effect again.
+// For returns the statements for a key, and the arguments that they take for it. A non-ASCII key is escaped, because
+// the session's client_encoding could otherwise turn it into a different key, and the event would be reprocessed.
 func (s *Statements) For(source, eventID string) (statements *Statements, sourceText, eventText string) {
 	if isASCII(source) && isASCII(eventID) {
 		return s, source, eventID
@@ -76,36 +77,38 @@ func renderWith(table store.Table, source, eventID string, times claimTimes) Sta
 	name := table.Quoted()
 	key := "source = " + source + " AND event_id = " + eventID
 	regclass := `'` + name + `'::regclass`
-	// completed_at is set by the claim: the row is visible to others only once this transaction has committed, and then
-	// it is complete. Setting it later would change a column of the partial index's predicate, which rules out HOT
-	// updates. statement_timestamp() and not now(): a caller's transaction may be old.
+	// The claim sets completed_at, because other transactions see the row only after the commit, when it is complete.
+	// Setting it later would change a column of the partial index's predicate, which rules out HOT updates. It uses
+	// statement_timestamp() instead of now(), because a caller's transaction may be old.
 	//
-	// SELECT and not VALUES: Citus would run that on one server alone, which then commits before the coordinator does.
-	// A crash in between would keep the key and lose the effect.
+	// It uses SELECT instead of VALUES, because Citus would run the latter on a single worker, which then commits
+	// before the coordinator does. A crash in between would keep the key and lose the handler's writes.
 	claim := func(eventID, digest, from string) string {
 		return `INSERT INTO ` + name + ` (source, event_id, payload_digest, ` + times.columns + `)
 SELECT ` + source + `, ` + eventID + `, ` + digest + `, ` + times.values + `
 ` + from + `ON CONFLICT (source, event_id) DO NOTHING
 RETURNING ` + encodedTime("claimed_at")
 	}
-	// The last condition is for a handler that sets search_path: the table's name may mean another tenant's by now.
+	// The last condition guards against a handler that sets search_path, after which the name may refer to another
+	// tenant's table.
 	complete := `UPDATE ` + name + ` SET response_status = $3::smallint, response_header = $4::text::jsonb, response_raw = $5::bytea
 WHERE ` + key + ` AND response_status IS NULL
 AND ` + encodedTime("claimed_at") + ` = $6::text`
 	return Statements{
-		// The locks are tried once, before the insert: a duplicate is told at once instead of blocking inside the
-		// server with a pool connection in hand. The unique index still decides.
+		// The locks are tried once, before the insert, so that a duplicate returns immediately instead of blocking in
+		// the server while it holds a pooled connection. The unique index still guarantees correctness.
 		Claim: claim(eventID, "$3::bytea", "WHERE "+tryLocks(regclass, "$5::bigint", source, eventID)+"\n"),
 
-		// Locks are a resource of the whole server: a transaction that claims thousands of keys goes on without.
+		// Locks are a server-wide resource, so a transaction that claims thousands of keys continues without them.
 		ClaimUnlocked: claim(eventID, "$3::bytea", ""),
 
-		// In the place of a claim, for who asks for an answer: it returns a row if nobody has the key, and inserts
-		// none.
+		// Peek replaces the claim for a caller that only wants a stored response. It returns a row if the key is free,
+		// and inserts nothing.
 		Peek: `SELECT ` + encodedTime("statement_timestamp()") + ` WHERE NOT EXISTS (SELECT FROM ` + name + ` WHERE ` + key + `)
 AND ` + shareLocks(regclass, "$3::bigint", source, eventID),
 
-		// A statement of its own, and not a CTE around the claim: it needs a newer snapshot than the claim's.
+		// Lookup is a separate statement, not a CTE around the claim, because it needs a newer snapshot than the
+		// claim's.
 		Lookup: `SELECT ` + encodedBytes("payload_digest") + `, response_status, ` + encodedText("response_header::text") + `,
 ` + plainOrEncoded("response_raw") + `,
 ` + encodedTime("claimed_at") + `, completed_at IS NOT NULL
@@ -113,7 +116,8 @@ FROM ` + name + ` WHERE ` + key,
 
 		Complete: complete,
 
-		// For where COMMIT is on its way behind it: it divides by zero unless it changed exactly one row.
+		// CompleteOne is for a pipeline that has already sent COMMIT after it. It aborts the transaction, with a
+		// division by zero, unless it changed exactly one row.
 		CompleteOne: `WITH completed AS (` + complete + ` RETURNING 1)
 SELECT 1 / (count(*) = 1)::int FROM completed`,
 
@@ -126,18 +130,17 @@ SELECT ` + encodedBytes("payload_digest") + `, response_status, ` + encodedText(
 FROM ` + name + ` WHERE ` + key + `
 ) AS stored (digest, status, header, body, encoded_body, claimed_at, completed_at, expires_at)`,
 
-		// It takes the claim's locks if they are free, for a transaction that goes on: a delivery that comes meanwhile
-		// is told at once, as beside a claim, instead of blocking on the deleted row.
+		// Delete takes the claim's locks if they are free. If the transaction stays open, a concurrent delivery then
+		// returns immediately, as it does during a claim, instead of blocking on the deleted row.
 		//
-		// The event id comes out of the subquery for the sake of Citus. It refuses a volatile function beside a
-		// condition; and with the id in sight it would commit the deletion by itself, before what else the caller's
-		// transaction did.
+		// The event ID comes from a subquery because of Citus, which rejects a volatile function next to a condition.
+		// With a plain event ID, Citus would also commit the deletion separately, before the rest of the caller's
+		// transaction.
 		Delete: `DELETE FROM ` + name + ` WHERE source = ` + source + `
 AND event_id = (SELECT ` + eventID + ` FROM (SELECT ` + tryLocks(regclass, "$3::bigint", source, eventID) + `) AS locked)`,
 
-		// The ids of a batch are one text, with line breaks in between, and its digests one value, since not every
-		// driver sends arrays. They are in the order of their bytes: two batches that claim without locks never wait
-		// for each other crosswise.
+		// Not every driver can send arrays, so the event IDs of a batch are joined with newlines, and its digests are
+		// concatenated. They are sorted bytewise, so that two batches that claim without locks cannot deadlock.
 		ClaimBatch: claim("given.id", "substring($3::bytea FROM (given.place::int - 1) * $5::int + 1 FOR $5::int)",
 			`FROM unnest(string_to_array(`+eventID+`, chr(10)), string_to_array($6::text, ' ')::bigint[]) WITH ORDINALITY AS given (id, number, place)
 WHERE given.number IS NULL OR `+tryLocks(regclass, "given.number", source, "given.id")+`

@@ -8,19 +8,21 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// sweep deletes the rows of a table whose end has come, batch by batch.
+// sweep implements store.Sweep.
 type sweep struct {
 	table     store.Table
 	retention store.RetentionPolicy
 	runInTx   store.TxRunner
 
-	leaves      []leafRelation
-	distributed bool // Citus has no ctid
+	leaves []leafRelation
 
-	// Where the last batch has ended. Index entries of deleted rows stay until vacuum has come, and a batch that passed
-	// over them would read all that the batches before it have deleted.
+	// distributed means that Citus has distributed the table, which then has no ctid.
+	distributed bool
+
+	// cursors record where the last batch ended. The index entries of deleted rows remain until VACUUM runs, so a batch
+	// that started at the beginning would read everything that earlier batches deleted.
 	cursors        cursorSet
-	cursorsResetAt time.Time // at the beginning, last
+	cursorsResetAt time.Time
 }
 
 // cursorSet has the position in the index at which each change resumes.
@@ -32,7 +34,7 @@ type cursorID struct {
 	change   string
 }
 
-// cursorResetInterval is how often a sweep looks again at rows that were locked, referenced or protected.
+// cursorResetInterval is how often a sweep revisits rows that were locked, referenced or protected.
 const cursorResetInterval = time.Hour
 
 // ResetCursor implements store.Sweep.
@@ -137,13 +139,14 @@ func (s *sweep) applyToLeaf(ctx context.Context, e operationExecutor, c change, 
 	return changed, nil
 }
 
-// sweepLockNumber is the number of the advisory lock of a table's sweeps.
+// sweepLockNumber is the number of the advisory lock that serializes the sweeps of a table.
 const sweepLockNumber = `hashtextextended('idempotency sweep', 0) # pg_catalog.to_regclass($1::text)::oid::bigint`
 
-// sweepLockQuery takes the table's sweep lock for one transaction, if it is free, and keeps the planner on the index there.
-// It would else sort all that is over for the sake of one batch, in a bitmap or behind a sequential scan. Plans then
-// look expensive enough for JIT, which would compile the check of a foreign key to a key anew for each row that is
-// deleted. And a plan for any arguments would read the retentions of all sources anew for each row.
+// sweepLockQuery tries to take the table's sweep lock, and configures the planner for the rest of the transaction.
+//
+// Sequential and bitmap scans are disabled, because they would sort all expired keys for one batch. That makes plans
+// look expensive enough for JIT, which would recompile the check of a referencing foreign key for each deleted row. A
+// generic plan would parse the retentions of all sources again for each row.
 const sweepLockQuery = `SELECT pg_try_advisory_xact_lock(` + sweepLockNumber + `),
   concat(set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true), set_config('jit', 'off', true),
     set_config('plan_cache_mode', 'force_custom_plan', true))`

@@ -10,12 +10,21 @@ import (
 // change is a statement that deletes or updates the first matching rows in the order of the index on (expires_at,
 // claimed_at). $1 is the maximum number of rows.
 type change struct {
-	name   string // for errors
-	set    string // the assignment of an UPDATE; empty for a DELETE
-	column string // that orders the rows
-	bound  string // the highest value of that column
-	filter string // further conditions, each starting with AND
-	args   []any  // from $2 on
+	// name identifies the change in errors and cursors.
+	name string
+
+	// set is the assignment of an UPDATE. It is empty for a DELETE.
+	set string
+
+	// column orders the rows, and bound is an expression for its highest matching value.
+	column string
+	bound  string
+
+	// filter has further conditions, each starting with AND.
+	filter string
+
+	// args are the parameters from $2 on.
+	args []any
 }
 
 // These expressions take the parameters of retentionArgs. The shortest retention lets the index rule out most rows

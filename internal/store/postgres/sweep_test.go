@@ -13,9 +13,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
 )
 
-// The last batch of a backlog reads as much of the index as the first one, though the entries of all deleted keys are
-// still there: it goes on where the one before it has ended. From time to time a sweep begins at the beginning, for
-// keys that it had to leave.
+// The last batch of a backlog reads no more of the index than the first, although the entries of all deleted keys are
+// still there, because it resumes where the previous batch ended. The cursors are reset periodically, to revisit
+// skipped keys.
 func TestSweepResumesAtCursor(t *testing.T) {
 	t.Parallel()
 	must := func(err error) {
@@ -37,42 +37,43 @@ func TestSweepResumesAtCursor(t *testing.T) {
 		FROM generate_series(1, 30000) AS n, LATERAL (SELECT now() - interval '60 days' + n * interval '1 minute') AS claim (at)`)
 	must(err)
 
-	var read int64 // pages of the index, by the last transaction
+	var read int64 // The number of index pages that the last transaction read.
 	fetched := func(tx *sql.Tx) (pages int64) {
 		must(tx.QueryRowContext(t.Context(), "SELECT pg_stat_get_xact_blocks_fetched('ends'::regclass)").Scan(&pages))
 		return pages
 	}
 	s := sweep{table: store.Table{Name: "keys"}, retention: store.RetentionPolicy{Fallback: store.Retentions{"": time.Hour}}}
-	s.runInTx = func(ctx context.Context, _ store.Access, fc func(store.Executor) error) error {
+	s.runInTx = func(ctx context.Context, _ store.Access, fn func(store.Executor) error) error {
 		tx, err := pool.BeginTx(ctx, nil)
 		must(err)
 		defer tx.Rollback()
-		before := fetched(tx) // by earlier transactions, for a while
-		must(fc(store.Executor{Conn: tx, Logger: logger.Discard}))
+		before := fetched(tx) // The counter may still include earlier transactions.
+		must(fn(store.Executor{Conn: tx, Logger: logger.Discard}))
 		read = fetched(tx) - before
 		return tx.Commit()
 	}
-	remove := func(want int64) int64 {
+	deleteBatch := func(want int64) int64 {
 		t.Helper()
 		must(s.Prepare(t.Context()))
 		result, err := s.Delete(t.Context(), 1000)
 		must(err)
 		if result.Deleted != want {
-			t.Fatalf("%d keys were deleted, want %d", result.Deleted, want)
+			t.Fatalf("got %d deleted keys, want %d", result.Deleted, want)
 		}
 		return read
 	}
-	first := remove(1000)
+	first := deleteBatch(1000)
 	for range 28 {
-		remove(1000)
+		deleteBatch(1000)
 	}
-	if last := remove(1000); last > first+3 {
-		t.Errorf("the first batch read %d pages of the index, and the last one %d", first, last)
+	last := deleteBatch(1000)
+	if last > first+3 {
+		t.Errorf("got %d index pages read by the last batch, want about %d like the first", last, first)
 	}
 
 	_, err = pool.ExecContext(t.Context(), `INSERT INTO keys VALUES ('s', 'locked until now', '', NULL, NULL, NULL, now(), now(), now() - interval '20 days')`)
 	must(err)
-	remove(0)
+	deleteBatch(0)
 	s.cursorsResetAt = s.cursorsResetAt.Add(-cursorResetInterval)
-	remove(1)
+	deleteBatch(1)
 }

@@ -7,7 +7,7 @@ import (
 )
 
 // Code may be deployed before its migrations have run. If a claim finds that the column expires_at is missing, the
-// delivery starts over and claims its key without an expiry time, which a sweeper fills in later.
+// delivery retries and claims its key without an expiry time, which a sweeper fills in later.
 //
 // Every delivery finds this out for itself. A cached result would be wrong after the migration, and for other schemas
 // that the same pool reaches.
@@ -20,7 +20,7 @@ func (t *baseTx) claimStatements(statements *Statements) *Statements {
 	return statements
 }
 
-// queryClaim runs a statement from claimStatements. It returns store.ErrStartOver if the other variant is needed.
+// queryClaim runs a statement from claimStatements. It returns store.ErrRetryTx if the other variant is needed.
 func (t *baseTx) queryClaim(operation string, scan func(*sql.Rows) error, query string, args ...any) error {
 	if t.unmigrated {
 		err := t.executor.Query(t.ctx, operation, scan, query, args...)
