@@ -9,13 +9,13 @@ import (
 	"github.com/gorm-idempotency/idempotency/doctor"
 )
 
-// A job inside the application, with the retentions of its own Config.
+// A periodic job in the application checks the table against the retentions of the application's Config.
 func ExampleInspect() {
-	var db *gorm.DB // with the plugin
+	var db *gorm.DB // The plugin must be registered.
 
 	report, err := doctor.Inspect(context.Background(), db)
 	if err != nil {
-		slog.Error("the table of keys was not looked at", "error", err)
+		slog.Error("could not inspect the idempotency keys", "error", err)
 		return
 	}
 	for _, finding := range report.Findings {

@@ -14,7 +14,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/tickets"
 )
 
-// frame shows the page, and writes down what the browser has made of it.
+// frame loads the page in an iframe, and records how the browser rendered it.
 const frame = `<iframe src="%s" width="%d" height="900" onload="
 	const d = this.contentDocument, root = d.documentElement, style = d.defaultView.getComputedStyle(d.querySelector('header'));
 	document.body.append(this.width + ' ' + JSON.stringify({
@@ -22,7 +22,7 @@ const frame = `<iframe src="%s" width="%d" height="900" onload="
 		fits: root.scrollWidth <= root.clientWidth, found: d.body.innerText.includes('document.title = 1'),
 	}))"></iframe>`
 
-// A browser shows what others have written as text, in the page's own style, and in the width of a telephone.
+// A browser shows stored markup as text, applies the page's style sheet, and fits the page on a phone.
 func TestPageInABrowser(t *testing.T) {
 	t.Parallel()
 	var frames string
@@ -43,19 +43,19 @@ func TestPageInABrowser(t *testing.T) {
 	dom := strings.NewReplacer("&lt;", "<", "&gt;", ">").Replace(browse(t, server.URL))
 	for _, line := range want {
 		if !strings.Contains(dom, line) {
-			t.Errorf("want %s in\n%s", line, dom)
+			t.Errorf("got a DOM without %s:\n%s", line, dom)
 		}
 	}
 }
 
-// browse is the document as Chromium has it once all frames are there.
+// browse returns Chromium's DOM after all frames have loaded.
 func browse(t *testing.T, address string) string {
 	t.Helper()
 	args := []string{
 		"--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update",
 		"--disable-sync", "--user-data-dir=" + t.TempDir(), "--virtual-time-budget=5000", "--dump-dom", address,
 	}
-	if os.Geteuid() == 0 { // as root it starts in no other way
+	if os.Geteuid() == 0 { // Chromium does not start as root otherwise.
 		args = append([]string{"--no-sandbox"}, args...)
 	}
 	command := exec.CommandContext(t.Context(), "chromium", args...)

@@ -32,7 +32,7 @@ func countPagedEvents(t *testing.T, h http.Handler, target string) int {
 	for {
 		status, _, body := get(t, h, target)
 		if status != http.StatusOK {
-			t.Fatalf("%s: status %d", target, status)
+			t.Fatalf("%s: got status %d, want 200", target, status)
 		}
 		for _, link := range eventLink.FindAllStringSubmatch(body, -1) {
 			if seen[link[1]] {
@@ -68,7 +68,7 @@ func TestPagingThroughEqualTimestamps(t *testing.T) {
 			"before_source=%00&before_id=%FF": 302,
 		} {
 			if got := countPagedEvents(t, tickets.Handler(db), prefix+query); got != want {
-				t.Errorf("%s: %d events, want %d", prefix+query, got, want)
+				t.Errorf("%s: got %d events, want %d", prefix+query, got, want)
 			}
 		}
 	}
@@ -79,8 +79,9 @@ func TestCommittedEventIsNotShownInFlight(t *testing.T) {
 	db := open(t)
 	execSQL(t, db, `INSERT INTO idempotency_keys_failures VALUES ('stripe', 'evt_1', 1, now(), now(), 'event id reused with another payload')`)
 	for _, target := range []string{"/?failed=on&id=evt_1", "/?id=twice&source=stripe", "/?id=twice&before=2020-01-01T00:00:00Z"} {
-		if status, _, body := get(t, tickets.Handler(db), target); status != http.StatusOK || strings.Contains(body, "in flight") {
-			t.Errorf("%s: status %d\n%s", target, status, body)
+		status, _, body := get(t, tickets.Handler(db), target)
+		if status != http.StatusOK || strings.Contains(body, "in flight") {
+			t.Errorf("%s: got status %d, want 200 and no event in flight:\n%s", target, status, body)
 		}
 	}
 }
@@ -94,7 +95,8 @@ func TestChartIgnoresSessionTimeZone(t *testing.T) {
 	}
 	pool.SetMaxOpenConns(1)
 	execSQL(t, db, "SET TIME ZONE 'Asia/Kolkata'")
-	if _, _, body := get(t, tickets.Handler(db), "/"); !strings.Contains(body, `<rect class="c0"`) {
+	_, _, body := get(t, tickets.Handler(db), "/")
+	if !strings.Contains(body, `<rect class="c0"`) {
 		t.Error("the chart has no bars")
 	}
 }

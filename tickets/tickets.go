@@ -1,8 +1,10 @@
-// Package tickets is a page for the people who answer tickets. It finds an event by a part of its id, and shows when it
-// came, what it was answered or why it failed, and who holds it now. Beside that it has the events of each hour, and
-// what [doctor.Inspect] finds. It needs PostgreSQL.
+// Package tickets is an event lookup page for support staff. It finds an event by a part of its ID, and shows when the
+// event arrived, its response or why it failed, and which transaction is processing it. It also shows the number of
+// events per hour, and the findings of [doctor.Inspect]. It needs PostgreSQL.
 //
 //	mux.Handle("GET /admin/events", requireAdmin(tickets.Handler(db)))
+//
+// It imports package doctor and GORM, and no database driver.
 package tickets
 
 import (
@@ -14,8 +16,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/tooling/webui"
 )
 
-// Handler serves the page on one path, whatever that is. db is a handle with the plugin, whose table the page is about.
+// Handler returns the page for the table of the plugin that is registered on db. It can be mounted at any single path.
 //
-// It shows ids and answers to whoever asks, so put it behind the login of your own admin area. It changes nothing, in
-// transactions that are read-only, and answers GET and HEAD alone. The page runs no script and loads nothing.
+// The page has no authentication of its own and shows event IDs and responses, so protect it with the login of your admin
+// area. It uses read-only transactions, and accepts only GET and HEAD. It runs no scripts and loads no other resources.
 func Handler(db *gorm.DB) http.Handler { return webui.New(db, doctor.Inspect) }

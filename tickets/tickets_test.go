@@ -11,13 +11,14 @@ import (
 	"time"
 
 	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/tickets"
 )
 
-// events are what others have written, markup included.
+// events inserts test data that includes HTML markup.
 const events = `
 INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, response_status, response_header, response_raw) VALUES
   ('stripe', 'evt_1', '', now() - interval '1 hour', now(), 200, NULL, '{"order":1}'),
@@ -71,13 +72,18 @@ func withFrozenClock(t *testing.T, db *gorm.DB, test func(t *testing.T, h http.H
 	})
 }
 
-// Whoever has a part of an id finds the event, and what became of it.
+// A part of an ID is enough to find an event and its outcome.
 func TestPage(t *testing.T) {
 	db := open(t)
-	running, finish := make(chan struct{}), make(chan struct{})
+	running := make(chan struct{})
+	finish := make(chan struct{})
 	delivery := make(chan error, 1)
 	go func() {
-		_, err := idempotency.Do(db, "stripe", "held-1", nil, func(*gorm.DB) error { close(running); <-finish; return nil })
+		_, err := idempotency.Do(db, "stripe", "held-1", nil, func(*gorm.DB) error {
+			close(running)
+			<-finish
+			return nil
+		})
 		delivery <- err
 	}()
 	<-running
@@ -102,15 +108,15 @@ func TestPage(t *testing.T) {
 		} {
 			status, _, body := get(t, h, target)
 			if status != http.StatusOK {
-				t.Errorf("%s: status %d", target, status)
+				t.Errorf("%s: got status %d, want 200", target, status)
 			}
 			for _, part := range want {
 				if !strings.Contains(body, part) {
-					t.Errorf("%s: %q is not in\n%s", target, part, body)
+					t.Errorf("%s: got a page without %q:\n%s", target, part, body)
 				}
 			}
 			if strings.Contains(body, "<script") || strings.Contains(body, "<img") {
-				t.Errorf("%s: markup of others is in\n%s", target, body)
+				t.Errorf("%s: got unescaped markup:\n%s", target, body)
 			}
 		}
 	})
@@ -120,32 +126,34 @@ func TestPage(t *testing.T) {
 	}
 }
 
-// The page loads nothing, changes nothing, and says what is wrong without what only the log should have.
+// The page loads no resources, changes nothing, and reports a problem without the details that belong in the log.
 func TestPageOnlyReads(t *testing.T) {
 	t.Parallel()
 	db := open(t)
 	h := tickets.Handler(db)
 	_, header, _ := get(t, h, "/")
-	if policy := header.Get("Content-Security-Policy"); !strings.Contains(policy, "default-src 'none'") || strings.Contains(policy, "script") {
-		t.Errorf("policy %q", policy)
+	policy := header.Get("Content-Security-Policy")
+	if !strings.Contains(policy, "default-src 'none'") || strings.Contains(policy, "script") {
+		t.Errorf("got policy %q, want one that allows no resources or scripts", policy)
 	}
 	w := httptest.NewRecorder()
 	h.ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/", io.NopCloser(strings.NewReader("id=x"))))
 	if w.Code != http.StatusMethodNotAllowed {
-		t.Errorf("POST: status %d", w.Code)
+		t.Errorf("POST: got status %d, want 405", w.Code)
 	}
-	quiet := db.Session(&gorm.Session{Logger: db.Logger.LogMode(1)})
+	quiet := db.Session(&gorm.Session{Logger: db.Logger.LogMode(logger.Silent)})
 	if err := quiet.Exec("ALTER TABLE idempotency_keys RENAME TO gone").Error; err != nil {
 		t.Fatal(err)
 	}
-	if status, _, body := get(t, tickets.Handler(quiet), "/"); status != http.StatusInternalServerError || !strings.Contains(body, "idempotency migrate up") {
-		t.Errorf("without a table: status %d\n%s", status, body)
+	status, _, body := get(t, tickets.Handler(quiet), "/")
+	if status != http.StatusInternalServerError || !strings.Contains(body, "idempotency migrate up") {
+		t.Errorf("without a table: got status %d, want 500 and a hint to migrate:\n%s", status, body)
 	}
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
 	w = httptest.NewRecorder()
 	tickets.Handler(quiet).ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/", nil).WithContext(ended))
 	if w.Code != http.StatusInternalServerError || strings.Contains(w.Body.String(), "canceled") {
-		t.Errorf("without a database: status %d\n%s", w.Code, w.Body)
+		t.Errorf("without a database: got status %d, want 500 without the error's text:\n%s", w.Code, w.Body)
 	}
 }

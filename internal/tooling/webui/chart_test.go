@@ -1,0 +1,30 @@
+package webui
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+func TestChartMergesSmallSources(t *testing.T) {
+	t.Parallel()
+	hour := time.Date(2026, time.January, 2, 3, 0, 0, 0, time.UTC)
+	for sources, want := range map[int64]legendEntry{
+		6: {Name: "s1", Keys: 1, Color: otherColor},
+		8: {Name: "others", Keys: 1 + 2 + 3, Color: otherColor},
+	} {
+		var hourly store.HourlyCounts
+		for keys := int64(1); keys <= sources; keys++ {
+			hourly.Counts = append(hourly.Counts, store.SourceHour{Source: fmt.Sprint("s", keys), Hour: hour, Keys: keys})
+		}
+		c := newChart(hourly, hour.Add(time.Minute))
+		if len(c.Legend) != 6 || len(c.Bars) != 6 {
+			t.Fatalf("%d sources: got %d legend entries and %d bars, want 6 of each", sources, len(c.Legend), len(c.Bars))
+		}
+		if got := c.Legend[otherColor]; got != want {
+			t.Errorf("%d sources: got last legend entry %+v, want %+v", sources, got, want)
+		}
+	}
+}
