@@ -80,25 +80,25 @@ type ExpectedClaim struct{ call }
 // call with the returned value.
 func (c ExpectedClaim) Won() ExpectedHandler {
 	script := c.start()
-	script.win()
+	script.winClaim()
 	return ExpectedHandler{ExpectedAnswer{call: c.call, script: script}}
 }
 
 // Replayed expects a duplicate, which skips the handler and receives the stored response. status and body are what the
 // first delivery passed to idempotency.Respond: 200 and nil if it did not respond.
 func (c ExpectedClaim) Replayed(status int, body any) {
-	c.duplicate(storedKey{status: status, body: textOf(body)})
+	c.expectDuplicate(storedKey{status: status, body: encodeBody(body)})
 }
 
 // ReplayedRaw is [ExpectedClaim.Replayed] for a response that the first delivery passed to idempotency.RespondRaw.
 func (c ExpectedClaim) ReplayedRaw(status int, header map[string][]string, body []byte) {
-	c.duplicate(storedKey{status: status, header: headerText(header), body: body})
+	c.expectDuplicate(storedKey{status: status, header: encodeHeader(header), body: body})
 }
 
 // Mismatch expects a duplicate with a different payload: the call returns idempotency.ErrDigestMismatch, and the
 // handler does not run.
 func (c ExpectedClaim) Mismatch() {
-	c.duplicate(storedKey{status: http.StatusOK, digest: make([]byte, sha256.Size)})
+	c.expectDuplicate(storedKey{status: http.StatusOK, digest: make([]byte, sha256.Size)})
 }
 
 // InFlight expects another delivery to hold the key: the call returns idempotency.ErrInFlight, and the handler does not
@@ -136,14 +136,14 @@ func (h ExpectedHandler) Claim(source, eventID string) ExpectedClaim {
 // Answers expects the response that the handler passed to idempotency.Respond to be stored or, with status 200, the
 // value of an idempotency.DoValue handler. body is compared as JSON, by value; nil means no body.
 func (h ExpectedHandler) Answers(status int, body any) ExpectedAnswer {
-	h.script.storeResponse(status, nil, expectedBody{text: textOf(body), byValue: true, t: h.on.t})
+	h.script.storeResponse(status, nil, bodyMatcher{text: encodeBody(body), byValue: true, t: h.on.t})
 	return h.ExpectedAnswer
 }
 
 // AnswersRaw expects the response that the handler passed to idempotency.RespondRaw to be stored. body is compared byte
 // for byte; nil means no body.
 func (h ExpectedHandler) AnswersRaw(status int, header map[string][]string, body []byte) ExpectedAnswer {
-	h.script.storeResponse(status, headerText(header), expectedBody{text: body, t: h.on.t})
+	h.script.storeResponse(status, encodeHeader(header), bodyMatcher{text: body, t: h.on.t})
 	return h.ExpectedAnswer
 }
 
@@ -161,12 +161,12 @@ type ExpectedAnswer struct {
 // Commits expects the call's transaction to be committed, or its savepoint to be released.
 func (a ExpectedAnswer) Commits() {
 	a.script.complete()
-	if a.joined() {
+	if a.isJoined() {
 		a.on.exec(sharedtx.ReleaseSavepoint(a.on.depth))
 		return
 	}
 	a.script.commit()
-	a.remember()
+	a.markStored()
 }
 
 // FailsToCommit expects COMMIT to fail with err. The call returns err if that proves that nothing was committed, such
@@ -176,7 +176,7 @@ func (a ExpectedAnswer) Commits() {
 // Inside an existing transaction, releasing the savepoint fails with err, and the whole transaction is rolled back.
 func (a ExpectedAnswer) FailsToCommit(err error) {
 	a.script.complete()
-	if a.joined() {
+	if a.isJoined() {
 		a.on.exec(sharedtx.ReleaseSavepoint(a.on.depth)).WillReturnError(err)
 		a.on.mock.ExpectRollback()
 		return

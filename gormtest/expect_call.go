@@ -16,7 +16,7 @@ type script interface {
 // claimScript covers a call up to its handler: begin, one result of the claim, and rollBack unless the claim was won.
 type claimScript interface {
 	begin()
-	win()
+	winClaim()
 	findKey(key storedKey)
 	findHolder()
 	failClaim(err error)
@@ -26,7 +26,7 @@ type claimScript interface {
 // handlerScript covers a call after the handler's statements. Only standalone calls use commit and failCommit.
 type handlerScript interface {
 	failHandler()
-	storeResponse(status int, header []byte, body expectedBody)
+	storeResponse(status int, header []byte, body bodyMatcher)
 	complete()
 	commit()
 	failCommit(err error)
@@ -55,7 +55,7 @@ type call struct {
 	sum     string // of the expected payload; "" accepts any
 }
 
-func (c call) joined() bool { return c.on.depth > 0 }
+func (c call) isJoined() bool { return c.on.depth > 0 }
 
 func (c call) key() store.Key { return store.Key{Source: c.source, EventID: c.eventID} }
 
@@ -74,23 +74,23 @@ func (c call) start() script {
 	return s
 }
 
-func (c call) duplicate(key storedKey) {
+func (c call) expectDuplicate(key storedKey) {
 	script := c.start()
 	script.findKey(key)
 	script.rollBack()
-	c.remember()
+	c.markStored()
 }
 
-// remember records that the key has a response. The plugin ignores joined calls, which may still be rolled back.
-func (c call) remember() {
-	if !c.joined() {
+// markStored records that the key has a response. The plugin ignores joined calls, which may still be rolled back.
+func (c call) markStored() {
+	if !c.isJoined() {
 		pluginOn(c.on.mock).completed.Store(c.key(), true)
 	}
 }
 
-// remembered reports whether the plugin looks the key up before claiming it. Scripts return no row for that lookup, so
+// recentlyStored reports whether the plugin looks the key up before claiming it. Scripts return no row for that lookup, so
 // the call continues as it would for a new key.
-func (c call) remembered() bool {
+func (c call) recentlyStored() bool {
 	_, completed := pluginOn(c.on.mock).completed.Load(c.key())
 	return completed
 }
@@ -104,7 +104,7 @@ func (c call) commit() { c.on.mock.ExpectCommit() }
 func (c call) failCommit(err error) { c.on.mock.ExpectCommit().WillReturnError(err) }
 
 func (c call) rollBack() {
-	if !c.joined() {
+	if !c.isJoined() {
 		c.on.mock.ExpectRollback()
 		return
 	}

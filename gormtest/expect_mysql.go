@@ -26,13 +26,13 @@ func newMySQLScript(c call) *mysqlScript {
 }
 
 func (s *mysqlScript) begin() {
-	if !s.joined() {
+	if !s.isJoined() {
 		s.prepare()
 		s.on.mock.ExpectBegin()
 		return
 	}
 	s.join()
-	if s.firstCall() {
+	if s.startSchemaCheck() {
 		s.checkColumns()
 		s.setSavepoint() // Package sharedtx treats the next query as a possible write.
 		s.checkProblems()
@@ -42,12 +42,12 @@ func (s *mysqlScript) begin() {
 	s.on.exec(mysql.ShortenLockWait)
 }
 
-func (s *mysqlScript) win() {
+func (s *mysqlScript) winClaim() {
 	s.claim(sqlmock.AnyArg()).WillReturnResult(sqlmock.NewResult(sqlbaseClaimedAt.UnixMicro(), 1))
 	s.restoreSession()
 }
 
-func (s *mysqlScript) lose(digest sqlmock.Argument) {
+func (s *mysqlScript) loseClaim(digest sqlmock.Argument) {
 	s.claim(digest)
 	s.restoreSession()
 }
@@ -55,8 +55,8 @@ func (s *mysqlScript) lose(digest sqlmock.Argument) {
 func (s *mysqlScript) failClaim(err error) {
 	s.claim(sqlmock.AnyArg()).WillReturnError(err)
 	s.restoreSession()
-	if s.joined() {
-		s.checkAlive()
+	if s.isJoined() {
+		s.checkTxOpen()
 	}
 }
 
@@ -73,12 +73,12 @@ func (s *mysqlScript) claim(digest sqlmock.Argument) *sqlmock.ExpectedExec {
 }
 
 func (s *mysqlScript) restoreSession() {
-	if s.joined() {
+	if s.isJoined() {
 		s.on.exec(mysql.RestoreSession)
 	}
 }
 
-func (s *mysqlScript) checkAlive() {
+func (s *mysqlScript) checkTxOpen() {
 	s.on.exec(mysql.SetProbeSavepoint)
 	s.on.exec(mysql.ReleaseProbeSavepoint)
 }

@@ -32,17 +32,17 @@ func newPostgresScript(c call) *postgresScript {
 }
 
 func (s *postgresScript) begin() {
-	if s.joined() {
+	if s.isJoined() {
 		s.setSavepoint()
 		return
 	}
 	s.on.mock.ExpectBegin()
-	if s.remembered() {
+	if s.recentlyStored() {
 		s.lookUp()
 	}
 }
 
-func (s *postgresScript) win() {
+func (s *postgresScript) winClaim() {
 	s.claim(sqlmock.AnyArg()).WillReturnRows(sqlmock.NewRows([]string{"claimed_at"}).AddRow(postgresClaimedAt))
 }
 
@@ -52,10 +52,10 @@ func (s *postgresScript) findKey(key storedKey) {
 	if key.header != nil {
 		header = encode(key.header)
 	}
-	digest := &digestOfCall{}
+	digest := &digestCapture{}
 	s.claim(digest)
 	lookup := s.lookUp()
-	digest.arrives = func(claimed []byte) {
+	digest.onMatch = func(claimed []byte) {
 		lookup.WillReturnRows(sqlmock.NewRows(postgresColumns).
 			AddRow(encode(key.digestOr(claimed)), key.status, header, key.body, nil, postgresClaimedAt, true))
 	}
@@ -70,7 +70,7 @@ func (s *postgresScript) findHolder() {
 
 func (s *postgresScript) failClaim(err error) {
 	s.claim(sqlmock.AnyArg()).WillReturnError(err)
-	checksConnection := s.joined() && postgres.SQLState(err) == ""
+	checksConnection := s.isJoined() && postgres.SQLState(err) == ""
 	if checksConnection {
 		s.on.exec("SELECT 1")
 	}
@@ -78,7 +78,7 @@ func (s *postgresScript) failClaim(err error) {
 
 func (s *postgresScript) failHandler() { s.rollBack() }
 
-func (s *postgresScript) storeResponse(status int, header []byte, body expectedBody) {
+func (s *postgresScript) storeResponse(status int, header []byte, body bodyMatcher) {
 	var text driver.Value
 	if header != nil {
 		text = string(header)

@@ -41,15 +41,15 @@ type sqlbaseScript struct {
 
 // sqlbaseSteps are the dialect's steps that the shared part needs.
 type sqlbaseSteps interface {
-	// lose expects a claim of a key that exists.
-	lose(digest sqlmock.Argument)
+	// loseClaim expects a claim of a key that exists.
+	loseClaim(digest sqlmock.Argument)
 
-	// checkAlive expects the plugin to check that the transaction is still open, which it is.
-	checkAlive()
+	// checkTxOpen expects the plugin to check that the transaction is still open, which it is.
+	checkTxOpen()
 }
 
-// firstCall reports, once per table, that the plugin has yet to check the schema.
-func (s *sqlbaseScript) firstCall() bool {
+// startSchemaCheck reports, once per table, that the plugin has yet to check the schema.
+func (s *sqlbaseScript) startSchemaCheck() bool {
 	_, checked := pluginOn(s.on.mock).checked.LoadOrStore(s.on.table, true)
 	return !checked
 }
@@ -69,10 +69,10 @@ func (s *sqlbaseScript) checkProblems() {
 
 // prepare expects the reads that precede the transaction of a standalone call.
 func (s *sqlbaseScript) prepare() {
-	if s.firstCall() {
+	if s.startSchemaCheck() {
 		s.checkSchema()
 	}
-	if s.remembered() {
+	if s.recentlyStored() {
 		s.lookUp(s.committedSuffix)
 	}
 }
@@ -84,13 +84,13 @@ func (s *sqlbaseScript) join() {
 		s.afterHandlerStatement()
 		return
 	}
-	s.steps.checkAlive()
+	s.steps.checkTxOpen()
 }
 
 // afterHandlerStatement expects the check that follows if the test makes the handler's last statement fail.
 func (s *sqlbaseScript) afterHandlerStatement() {
 	if s.on.lastFails() {
-		s.steps.checkAlive()
+		s.steps.checkTxOpen()
 	}
 }
 
@@ -108,10 +108,10 @@ func (s *sqlbaseScript) findHolder() { s.find(storedKey{}, nil) }
 
 // find returns the row only after a lost claim, because no other statement reveals the call's digest.
 func (s *sqlbaseScript) find(key storedKey, completedAt driver.Value) {
-	digest := &digestOfCall{}
-	s.steps.lose(digest)
+	digest := &digestCapture{}
+	s.steps.loseClaim(digest)
 	lookup := s.lookUp(s.latestSuffix)
-	digest.arrives = func(claimed []byte) {
+	digest.onMatch = func(claimed []byte) {
 		lookup.WillReturnRows(sqlmock.NewRows(sqlbaseColumns).AddRow(
 			key.digestOr(claimed), key.status, nullable(key.header), key.body != nil, nullable(key.body),
 			sqlbaseClaimedAt, completedAt, nil,
@@ -124,7 +124,7 @@ func (s *sqlbaseScript) failHandler() {
 	s.rollBack()
 }
 
-func (s *sqlbaseScript) storeResponse(status int, header []byte, body expectedBody) {
+func (s *sqlbaseScript) storeResponse(status int, header []byte, body bodyMatcher) {
 	s.update(status, nullable(header), body)
 }
 

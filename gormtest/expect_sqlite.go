@@ -38,7 +38,7 @@ func newSQLiteScript(c call) *sqliteScript {
 }
 
 func (s *sqliteScript) begin() {
-	if !s.joined() {
+	if !s.isJoined() {
 		s.prepare()
 		s.lookUp("")
 		s.on.mock.ExpectBegin()
@@ -46,16 +46,18 @@ func (s *sqliteScript) begin() {
 	}
 	s.join()
 	s.setSavepoint()
-	if s.firstCall() {
+	if s.startSchemaCheck() {
 		s.on.exec(sqlite.WriteLockStatement(s.table))
 		s.wrote = true
 		s.checkSchema()
 	}
 }
 
-func (s *sqliteScript) win() { s.claim(sqlmock.AnyArg()).WillReturnResult(sqlmock.NewResult(0, 1)) }
+func (s *sqliteScript) winClaim() {
+	s.claim(sqlmock.AnyArg()).WillReturnResult(sqlmock.NewResult(0, 1))
+}
 
-func (s *sqliteScript) lose(digest sqlmock.Argument) { s.rejectClaim(digest, errSQLiteDuplicate) }
+func (s *sqliteScript) loseClaim(digest sqlmock.Argument) { s.rejectClaim(digest, errSQLiteDuplicate) }
 
 func (s *sqliteScript) failClaim(err error) { s.rejectClaim(sqlmock.AnyArg(), err) }
 
@@ -64,8 +66,8 @@ func (s *sqliteScript) rejectClaim(digest sqlmock.Argument, err error) {
 	if !(sqlite.Dialect{}).IsFromServer(err) {
 		s.wrote = true
 	}
-	if s.joined() {
-		s.checkAlive()
+	if s.isJoined() {
+		s.checkTxOpen()
 	}
 }
 
@@ -74,12 +76,12 @@ func (s *sqliteScript) claim(digest sqlmock.Argument) *sqlmock.ExpectedExec {
 		WithArgs(s.source, s.eventID, s.digestArgument(digest), sqlmock.AnyArg(), sqlmock.AnyArg())
 }
 
-func (s *sqliteScript) checkAlive() {
+func (s *sqliteScript) checkTxOpen() {
 	s.on.exec(sqlite.TxProbeStatement).WillReturnError(errSQLiteInTransaction)
 }
 
 func (s *sqliteScript) rollBack() {
-	emptySavepoint := s.joined() && !s.wrote
+	emptySavepoint := s.isJoined() && !s.wrote
 	if emptySavepoint {
 		s.on.exec(sharedtx.ReleaseSavepoint(s.on.depth))
 		return

@@ -18,8 +18,8 @@ import (
 )
 
 var (
-	errConnection = errors.New("connection reset by peer")
-	errSerialize  = &pgconn.PgError{Code: "40001"}
+	errConnection    = errors.New("connection reset by peer")
+	errSerialization = &pgconn.PgError{Code: "40001"}
 )
 
 func responds(status int, body any) func(tx *gorm.DB) error {
@@ -76,7 +76,7 @@ func TestMockExpectsEveryOutcome(t *testing.T) {
 			return err
 		}, `200 "" false`, ""},
 		{"the handler fails", func(c ExpectedClaim) { c.Won().RollsBack() }, func(*gorm.DB) error { return errTry }, "try again", ""},
-		{"the commit fails", func(c ExpectedClaim) { c.Won().FailsToCommit(errSerialize) }, nothing, "40001", ""},
+		{"the commit fails", func(c ExpectedClaim) { c.Won().FailsToCommit(errSerialization) }, nothing, "40001", ""},
 		{"nobody knows", func(c ExpectedClaim) { c.Won().FailsToCommit(errConnection) }, nothing, idempotency.ErrOutcomeUnknown.Error(), errConnection.Error()},
 		{"replayed", func(c ExpectedClaim) { c.Replayed(201, map[string]string{"id": "o1"}) }, nil, `201 "{\"id\":\"o1\"}" true`, ""},
 		{"replayed, a raw answer", func(c ExpectedClaim) { c.ReplayedRaw(404, header, []byte("\xff")) }, nil, `404 "\xff" true`, ""},
@@ -121,7 +121,7 @@ func TestMockExpectsEveryOutcome(t *testing.T) {
 }
 
 // The library remembers which events were answered, and asks for them in another order.
-func TestMockExpectsEventsAgain(t *testing.T) {
+func TestMockExpectsRedeliveries(t *testing.T) {
 	t.Parallel()
 	db, mock := NewMock(t)
 	db.Logger = logger.Discard
@@ -158,7 +158,7 @@ func TestMockExpectsEventsAgain(t *testing.T) {
 }
 
 // What the code under test does otherwise fails the test, and the failure or the log says what.
-func TestMockFindsDifferences(t *testing.T) {
+func TestMockReportsUnmetExpectations(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		expect  func(e Expectations)

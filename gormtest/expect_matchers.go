@@ -10,28 +10,28 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 )
 
-// digestOfCall reports the digest that a call claims its key with, so that the stored one can be the same.
-type digestOfCall struct{ arrives func(digest []byte) }
+// digestCapture reports the digest that a call claims its key with, so that the stored one can be the same.
+type digestCapture struct{ onMatch func(digest []byte) }
 
 // Match implements sqlmock.Argument.
-func (d *digestOfCall) Match(value driver.Value) bool {
+func (d *digestCapture) Match(value driver.Value) bool {
 	digest, ok := value.([]byte)
 	if ok {
-		d.arrives(digest)
+		d.onMatch(digest)
 	}
 	return ok
 }
 
-// expectedBody is the body of a response. go-sqlmock does not print what differs, so it goes to the log of a [Mock]'s
+// bodyMatcher is the body of a response. go-sqlmock does not print what differs, so it goes to the log of a [Mock]'s
 // test.
-type expectedBody struct {
+type bodyMatcher struct {
 	text    []byte // nil: there is none
 	byValue bool   // it is compared as JSON
 	t       testing.TB
 }
 
 // Match implements sqlmock.Argument.
-func (b expectedBody) Match(value driver.Value) bool {
+func (b bodyMatcher) Match(value driver.Value) bool {
 	got, _ := value.([]byte)
 	if (got == nil) == (b.text == nil) && (bytes.Equal(got, b.text) || b.byValue && equalJSON(got, b.text)) {
 		return true
@@ -49,8 +49,8 @@ func equalJSON(a, b []byte) bool {
 	return errA == nil && errB == nil && bytes.Equal(canonicalA, canonicalB)
 }
 
-// textOf is the text of a body, as idempotency.Respond makes it; nil if there is none.
-func textOf(body any) []byte {
+// encodeBody is the text of a body, as idempotency.Respond makes it; nil if there is none.
+func encodeBody(body any) []byte {
 	switch body := body.(type) {
 	case nil:
 		return nil
@@ -66,8 +66,8 @@ func textOf(body any) []byte {
 	return text
 }
 
-// headerText is the text of a header, as idempotency.RespondRaw makes it: a header is stored even if it is empty.
-func headerText(header map[string][]string) []byte {
+// encodeHeader is the text of a header, as idempotency.RespondRaw makes it: a header is stored even if it is empty.
+func encodeHeader(header map[string][]string) []byte {
 	if len(header) == 0 {
 		return []byte("{}")
 	}
