@@ -1,6 +1,7 @@
 package gormtest
 
 import (
+	"bytes"
 	"crypto/sha256"
 	"net/http"
 	"testing"
@@ -40,13 +41,19 @@ func Expect(mock sqlmock.Sqlmock) Expectations {
 // value can serve all of a test's claims.
 type Expectations struct {
 	mock  sqlmock.Sqlmock
-	t     testing.TB // of a Mock
 	table store.Table
 
-	depth    int // transactions and handlers around the call, which is also the number of its savepoint
-	handlers int // handlers around the call
+	// t is the test of a Mock. It is nil for any other mock.
+	t testing.TB
 
-	config *idempotency.Config // of [Expectations.WithConfig]
+	// depth is the number of transactions and handlers that enclose the call. It is also the number of its savepoint.
+	depth int
+
+	// handlers is the number of handlers that enclose the call.
+	handlers int
+
+	// config is nil unless WithConfig has set it.
+	config *idempotency.Config
 }
 
 // WithTable expects the statements of a plugin with this Config.Table. It panics if the name is invalid.
@@ -70,7 +77,7 @@ func (e Expectations) InTransaction() Expectations {
 //
 // Result.ClaimedAt is 2000-01-01 00:00 UTC, except for a claim that is won on SQLite, which uses the process's clock.
 func (e Expectations) Claim(source, eventID string) ExpectedClaim {
-	return ExpectedClaim{call{on: e, source: source, eventID: eventID}}
+	return ExpectedClaim{call: call{on: e, source: source, eventID: eventID}}
 }
 
 // ExpectedClaim is a delivery whose outcome is not specified yet.
@@ -81,7 +88,7 @@ type ExpectedClaim struct{ call }
 func (c ExpectedClaim) Won() ExpectedHandler {
 	script := c.start()
 	script.winClaim()
-	return ExpectedHandler{ExpectedAnswer{call: c.call, script: script}}
+	return ExpectedHandler{ExpectedAnswer: ExpectedAnswer{call: c.call, script: script}}
 }
 
 // Replayed expects a duplicate, which skips the handler and receives the stored response. status and body are what the
@@ -127,23 +134,23 @@ type ExpectedHandler struct{ ExpectedAnswer }
 
 // Claim expects a delivery of another event inside this handler, on its handle and within a savepoint.
 func (h ExpectedHandler) Claim(source, eventID string) ExpectedClaim {
-	inside := h.on
-	inside.depth++
-	inside.handlers++
-	return inside.Claim(source, eventID)
+	nested := h.on
+	nested.depth++
+	nested.handlers++
+	return nested.Claim(source, eventID)
 }
 
 // Answers expects the response that the handler passed to idempotency.Respond to be stored or, with status 200, the
 // value of an idempotency.DoValue handler. body is compared as JSON, by value; nil means no body.
 func (h ExpectedHandler) Answers(status int, body any) ExpectedAnswer {
-	h.script.storeResponse(status, nil, bodyMatcher{text: encodeBody(body), byValue: true, t: h.on.t})
+	h.script.storeResponse(status, nil, bodyMatcher{want: encodeBody(body), equal: equalJSON, t: h.on.t})
 	return h.ExpectedAnswer
 }
 
 // AnswersRaw expects the response that the handler passed to idempotency.RespondRaw to be stored. body is compared byte
 // for byte; nil means no body.
 func (h ExpectedHandler) AnswersRaw(status int, header map[string][]string, body []byte) ExpectedAnswer {
-	h.script.storeResponse(status, encodeHeader(header), bodyMatcher{text: body, t: h.on.t})
+	h.script.storeResponse(status, encodeHeader(header), bodyMatcher{want: body, equal: bytes.Equal, t: h.on.t})
 	return h.ExpectedAnswer
 }
 

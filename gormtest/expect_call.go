@@ -34,7 +34,9 @@ type handlerScript interface {
 
 // storedKey is the row of an earlier delivery.
 type storedKey struct {
-	digest []byte // nil: the same as the call's
+	// digest is nil if it equals that of the call.
+	digest []byte
+
 	status int
 	header []byte
 	body   []byte
@@ -52,7 +54,9 @@ type call struct {
 	on      Expectations
 	source  string
 	eventID string
-	sum     string // of the expected payload; "" accepts any
+
+	// sum is the checksum of the expected payload, or "" to accept any.
+	sum string
 }
 
 func (c call) isJoined() bool { return c.on.depth > 0 }
@@ -95,7 +99,9 @@ func (c call) recentlyStored() bool {
 	return completed
 }
 
-func (c call) digestArgument(digest sqlmock.Argument) payload { return payload{digest, c.sum} }
+func (c call) digestArgument(digest sqlmock.Argument) sqlmock.Argument {
+	return payload{Argument: digest, sum: c.sum}
+}
 
 func (c call) setSavepoint() { c.on.exec(sharedtx.Savepoint(c.on.depth)) }
 

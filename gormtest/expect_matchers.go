@@ -10,7 +10,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 )
 
-// digestCapture reports the digest that a call claims its key with, so that the stored one can be the same.
+// digestCapture matches any digest and passes it to onMatch, so that the stored row can have the same one.
 type digestCapture struct{ onMatch func(digest []byte) }
 
 // Match implements sqlmock.Argument.
@@ -22,34 +22,43 @@ func (d *digestCapture) Match(value driver.Value) bool {
 	return ok
 }
 
-// bodyMatcher is the body of a response. go-sqlmock does not print what differs, so it goes to the log of a [Mock]'s
-// test.
+// bodyMatcher matches the body of a response.
 type bodyMatcher struct {
-	text    []byte // nil: there is none
-	byValue bool   // it is compared as JSON
-	t       testing.TB
+	// want is nil if the response has no body.
+	want []byte
+
+	// equal compares two bodies.
+	equal func(got, want []byte) bool
+
+	// t logs a mismatch, because go-sqlmock does not print the values. It is nil unless the mock is a Mock.
+	t testing.TB
 }
 
 // Match implements sqlmock.Argument.
 func (b bodyMatcher) Match(value driver.Value) bool {
 	got, _ := value.([]byte)
-	if (got == nil) == (b.text == nil) && (bytes.Equal(got, b.text) || b.byValue && equalJSON(got, b.text)) {
+	samePresence := (got == nil) == (b.want == nil)
+	if samePresence && b.equal(got, b.want) {
 		return true
 	}
 	if b.t != nil {
-		b.t.Logf("gormtest: the response body is %q, want %q", got, b.text)
+		b.t.Logf("gormtest: the response body is %q, want %q", got, b.want)
 	}
 	return false
 }
 
-// equalJSON compares by value. What has no canonical form, such as an object that repeats a name, equals nothing.
+// equalJSON compares JSON by value. Text without a canonical form, such as an object that repeats a name, is equal
+// only to the same bytes.
 func equalJSON(a, b []byte) bool {
+	if bytes.Equal(a, b) {
+		return true
+	}
 	canonicalA, errA := canonjson.Canonical(a, nil)
 	canonicalB, errB := canonjson.Canonical(b, nil)
 	return errA == nil && errB == nil && bytes.Equal(canonicalA, canonicalB)
 }
 
-// encodeBody is the text of a body, as idempotency.Respond makes it; nil if there is none.
+// encodeBody encodes a body as idempotency.Respond does. It returns nil if there is no body.
 func encodeBody(body any) []byte {
 	switch body := body.(type) {
 	case nil:
@@ -66,11 +75,11 @@ func encodeBody(body any) []byte {
 	return text
 }
 
-// encodeHeader is the text of a header, as idempotency.RespondRaw makes it: a header is stored even if it is empty.
+// encodeHeader encodes headers as idempotency.RespondRaw does, which stores them even if they are empty.
 func encodeHeader(header map[string][]string) []byte {
 	if len(header) == 0 {
 		return []byte("{}")
 	}
-	text, _ := json.Marshal(header) // texts always marshal
+	text, _ := json.Marshal(header) // Strings always marshal.
 	return text
 }

@@ -46,7 +46,7 @@ func recordPlugin(db *gorm.DB, pluginStore store.Store) {
 	if mock == nil {
 		return
 	}
-	if stored, known := mockedPlugins.Load(mock); known {
+	if stored, ok := mockedPlugins.Load(mock); ok {
 		previous := stored.(*mockedPlugin)
 		if previous.store == pluginStore {
 			return

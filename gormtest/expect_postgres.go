@@ -20,8 +20,10 @@ var postgresColumns = []string{
 type postgresScript struct {
 	call
 
-	sql        *postgres.Statements
-	sourceText string // the key, encoded for sql
+	sql *postgres.Statements
+
+	// sourceText and eventText are the key, in the encoding that sql expects.
+	sourceText string
 	eventText  string
 }
 
@@ -62,7 +64,7 @@ func (s *postgresScript) findKey(key storedKey) {
 }
 
 func (s *postgresScript) findHolder() {
-	for range 2 { // the plugin retries once, because a sweep may have deleted the row in between
+	for range 2 { // The plugin retries once, because a sweep may have deleted the row in between.
 		s.claim(sqlmock.AnyArg())
 		s.lookUp()
 	}

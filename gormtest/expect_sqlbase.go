@@ -48,7 +48,7 @@ type sqlbaseSteps interface {
 	checkTxOpen()
 }
 
-// startSchemaCheck reports, once per table, that the plugin has yet to check the schema.
+// startSchemaCheck reports whether this call checks the schema, and records that later calls on the table do not.
 func (s *sqlbaseScript) startSchemaCheck() bool {
 	_, checked := pluginOn(s.on.mock).checked.LoadOrStore(s.on.table, true)
 	return !checked

@@ -18,17 +18,21 @@ func (e Expectations) query(statement string) *sqlmock.ExpectedQuery {
 }
 
 // pattern returns a statement in the form that the mock's matcher needs: verbatim, or as an exact regular expression.
-// A mock whose matcher is unknown is assumed to use go-sqlmock's default.
 func (e Expectations) pattern(statement string) string {
-	if matcher := fieldOf(reflect.ValueOf(unwrapMock(e.mock)), "queryMatcher"); matcher.IsValid() {
-		matcher = matcher.Elem()
-		regexpMatcher := reflect.ValueOf(sqlmock.QueryMatcherRegexp)
-		usesRegexp := matcher.Kind() == reflect.Func && matcher.Pointer() == regexpMatcher.Pointer()
-		if !usesRegexp {
-			return statement
-		}
+	if usesRegexp(e.mock) {
+		return "^" + regexp.QuoteMeta(statement) + "$"
 	}
-	return "^" + regexp.QuoteMeta(statement) + "$"
+	return statement
+}
+
+// usesRegexp reports whether a mock has go-sqlmock's default matcher. That is assumed if its matcher is unknown.
+func usesRegexp(mock sqlmock.Sqlmock) bool {
+	field := fieldOf(reflect.ValueOf(unwrapMock(mock)), "queryMatcher")
+	if !field.IsValid() {
+		return true
+	}
+	matcher := field.Elem()
+	return matcher.Kind() == reflect.Func && matcher.Pointer() == reflect.ValueOf(sqlmock.QueryMatcherRegexp).Pointer()
 }
 
 // lastFails reports whether the most recent expectation returns an error.
@@ -43,10 +47,12 @@ func (e Expectations) lastFails() bool {
 
 // unwrapMock returns the mock that a test's own type embeds, or mock itself.
 func unwrapMock(mock sqlmock.Sqlmock) sqlmock.Sqlmock {
-	if field := fieldOf(reflect.ValueOf(mock), "Sqlmock"); field.IsValid() {
-		if embedded, ok := reflect.TypeAssert[sqlmock.Sqlmock](field); ok {
-			return unwrapMock(embedded)
-		}
+	field := fieldOf(reflect.ValueOf(mock), "Sqlmock")
+	if !field.IsValid() {
+		return mock
+	}
+	if embedded, ok := reflect.TypeAssert[sqlmock.Sqlmock](field); ok {
+		return unwrapMock(embedded)
 	}
 	return mock
 }

@@ -49,7 +49,7 @@ func NewMockWith(t testing.TB, dialector func(conn gorm.ConnPool) gorm.Dialector
 	}
 	t.Cleanup(func() {
 		mockedPlugins.Delete(mock)
-		_ = pool.Close() // returns an error, because the mock does not expect it
+		_ = pool.Close() // It returns an error, because the mock does not expect it.
 	})
 	db, err := openMocked(t, pool, mock, dialector(pool))
 	if err != nil {
@@ -61,7 +61,7 @@ func NewMockWith(t testing.TB, dialector func(conn gorm.ConnPool) gorm.Dialector
 			t.Errorf("gormtest: the code under test did not do all that the test expects: %v", err)
 		}
 	})
-	return db, &Mock{mock, t}
+	return db, &Mock{Sqlmock: mock, t: t}
 }
 
 var errNotMocked = errors.New("the dialector does not use the mock: set Conn in its Config to the function's argument")
@@ -80,7 +80,7 @@ func openMocked(t testing.TB, pool *sql.DB, mock sqlmock.Sqlmock, dialector gorm
 		return nil, err
 	}
 	skippedVersion := mock.ExpectationsWereMet() != nil
-	if skippedVersion { // go-sqlmock has no optional expectations
+	if skippedVersion { // go-sqlmock has no optional expectations.
 		if err := pool.QueryRow("SELECT version()").Scan(new(string)); err != nil {
 			return nil, err
 		}

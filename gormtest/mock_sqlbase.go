@@ -17,7 +17,9 @@ import (
 type rollbackGuard struct {
 	logger.Interface
 
-	t          testing.TB
+	t testing.TB
+
+	// completion is the UPDATE that follows a handler that has succeeded.
 	completion string
 }
 
@@ -44,7 +46,8 @@ func (g rollbackGuard) Trace(ctx context.Context, began time.Time, statement fun
 	if !expectedRollback {
 		return
 	}
-	if text, _ := statement(); text == g.completion {
+	text, _ := statement()
+	if text == g.completion {
 		g.t.Errorf("gormtest: the handler succeeded, but the test expects RollsBack")
 	}
 }

@@ -1,6 +1,7 @@
 package gormtest
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -46,81 +47,152 @@ func openMock(t *testing.T, matcher sqlmock.QueryMatcher, config idempotency.Con
 	return db, mock
 }
 
+// outcomeTest is one outcome of a call on a mock.
+type outcomeTest struct {
+	name   string
+	expect func(claim ExpectedClaim)
+
+	// handler is nil if it must not run.
+	handler func(tx *gorm.DB) error
+
+	// want is part of the error, or else the status, the body and whether the response is a replay.
+	want string
+
+	// wantJoined replaces want inside a transaction, if it is set.
+	wantJoined string
+}
+
 // Every outcome can be expected, on a handle and in a transaction, with both of sqlmock's matchers.
 func TestMockExpectsEveryOutcome(t *testing.T) {
 	t.Parallel()
 	header := map[string][]string{"Location": {"/o1"}}
-	for _, test := range []struct {
-		name    string
-		expect  func(claim ExpectedClaim)
-		handler func(tx *gorm.DB) error // nil: it does not run
-		want    string                  // status, body and whether it is a replay; or the error
-		joined  string                  // where it differs
-	}{
-		{"won", func(c ExpectedClaim) { c.Won().Commits() }, nothing, `200 "" false`, ""},
+	tests := []outcomeTest{
 		{
-			"won, with an answer", func(c ExpectedClaim) { c.Won().Answers(201, map[string]int{"b": 1, "a": 9007199254740993}).Commits() },
-			responds(201, json.RawMessage(`{"a": 9007199254740993, "b": 1}`)), `201 "{\"a\": 9007199254740993, \"b\": 1}" false`, "",
+			name:    "won",
+			expect:  func(c ExpectedClaim) { c.Won().Commits() },
+			handler: nothing,
+			want:    `200 "" false`,
 		},
 		{
-			"won, with an answer in bytes", func(c ExpectedClaim) { c.Won().Answers(201, []byte(`{"a":1}`)).Commits() },
-			responds(201, map[string]int{"a": 1}), `201 "{\"a\":1}" false`, "",
+			name:    "won with a response",
+			expect:  func(c ExpectedClaim) { c.Won().Answers(201, map[string]int{"b": 1, "a": 9007199254740993}).Commits() },
+			handler: responds(201, json.RawMessage(`{"a": 9007199254740993, "b": 1}`)),
+			want:    `201 "{\"a\": 9007199254740993, \"b\": 1}" false`,
 		},
-		{"won, with a raw answer", func(c ExpectedClaim) { c.Won().AnswersRaw(202, header, []byte("\xff")).Commits() }, respondsRaw(header, "\xff"), `202 "\xff" false`, ""},
-		{"won, around another event", func(c ExpectedClaim) {
-			won := c.Won()
-			won.Claim("stripe", "inner").Won().Answers(200, 1).Commits()
-			won.Commits()
-		}, func(tx *gorm.DB) error {
-			_, err := idempotency.Do(tx, "stripe", "inner", nil, responds(200, 1))
-			return err
-		}, `200 "" false`, ""},
-		{"the handler fails", func(c ExpectedClaim) { c.Won().RollsBack() }, func(*gorm.DB) error { return errTry }, "try again", ""},
-		{"the commit fails", func(c ExpectedClaim) { c.Won().FailsToCommit(errSerialization) }, nothing, "40001", ""},
-		{"nobody knows", func(c ExpectedClaim) { c.Won().FailsToCommit(errConnection) }, nothing, idempotency.ErrOutcomeUnknown.Error(), errConnection.Error()},
-		{"replayed", func(c ExpectedClaim) { c.Replayed(201, map[string]string{"id": "o1"}) }, nil, `201 "{\"id\":\"o1\"}" true`, ""},
-		{"replayed, a raw answer", func(c ExpectedClaim) { c.ReplayedRaw(404, header, []byte("\xff")) }, nil, `404 "\xff" true`, ""},
-		{"another payload", func(c ExpectedClaim) { c.Mismatch() }, nil, idempotency.ErrDigestMismatch.Error(), ""},
-		{"in flight", func(c ExpectedClaim) { c.InFlight() }, nil, idempotency.ErrInFlight.Error(), ""},
-		{"the claim fails", func(c ExpectedClaim) { c.Fails(errConnection) }, nil, errConnection.Error(), ""},
-	} {
-		for i, matcher := range []sqlmock.QueryMatcher{sqlmock.QueryMatcherRegexp, sqlmock.QueryMatcherEqual} {
-			for _, joined := range []bool{false, true} {
-				t.Run(fmt.Sprint(test.name, i, joined), func(t *testing.T) {
-					t.Parallel()
-					config := idempotency.Config{Table: "app.Keys", Wait: -time.Second, Digest: idempotency.JSONDigest()}
-					db, mock := openMock(t, matcher, config)
-					expect, want := Expect(mock).WithTable(config.Table), test.want
-					if joined {
-						mock.ExpectBegin()
-						db, expect = db.Begin(), expect.InTransaction()
-						if test.joined != "" {
-							want = test.joined
-						}
-					}
-					test.expect(expect.Claim("stripe", "évt_1"))
-					ran := false
-					result, err := idempotency.Do(db, "stripe", "évt_1", []byte("{}"), func(tx *gorm.DB) error {
-						ran = true
-						return test.handler(tx)
-					})
-					got := fmt.Sprint(err)
-					if err == nil {
-						got = fmt.Sprintf("%d %q %t", result.Status, result.Body, result.Replayed)
-					}
-					if !strings.Contains(got, want) || ran != (test.handler != nil) {
-						t.Errorf("got %s, want %s; the handler ran: %t", got, want, ran)
-					}
-					if err := mock.ExpectationsWereMet(); err != nil {
-						t.Error(err)
-					}
-				})
-			}
+		{
+			name:    "won with a response in bytes",
+			expect:  func(c ExpectedClaim) { c.Won().Answers(201, []byte(`{"a":1}`)).Commits() },
+			handler: responds(201, map[string]int{"a": 1}),
+			want:    `201 "{\"a\":1}" false`,
+		},
+		{
+			name:    "won with a raw response",
+			expect:  func(c ExpectedClaim) { c.Won().AnswersRaw(202, header, []byte("\xff")).Commits() },
+			handler: respondsRaw(header, "\xff"),
+			want:    `202 "\xff" false`,
+		},
+		{
+			name: "won with a nested event",
+			expect: func(c ExpectedClaim) {
+				won := c.Won()
+				won.Claim("stripe", "inner").Won().Answers(200, 1).Commits()
+				won.Commits()
+			},
+			handler: func(tx *gorm.DB) error {
+				_, err := idempotency.Do(tx, "stripe", "inner", nil, responds(200, 1))
+				return err
+			},
+			want: `200 "" false`,
+		},
+		{
+			name:    "handler fails",
+			expect:  func(c ExpectedClaim) { c.Won().RollsBack() },
+			handler: func(*gorm.DB) error { return errTry },
+			want:    "try again",
+		},
+		{
+			name:    "commit fails",
+			expect:  func(c ExpectedClaim) { c.Won().FailsToCommit(errSerialization) },
+			handler: nothing,
+			want:    "40001",
+		},
+		{
+			name:       "outcome unknown",
+			expect:     func(c ExpectedClaim) { c.Won().FailsToCommit(errConnection) },
+			handler:    nothing,
+			want:       idempotency.ErrOutcomeUnknown.Error(),
+			wantJoined: errConnection.Error(),
+		},
+		{
+			name:   "replayed",
+			expect: func(c ExpectedClaim) { c.Replayed(201, map[string]string{"id": "o1"}) },
+			want:   `201 "{\"id\":\"o1\"}" true`,
+		},
+		{
+			name:   "replayed with a raw response",
+			expect: func(c ExpectedClaim) { c.ReplayedRaw(404, header, []byte("\xff")) },
+			want:   `404 "\xff" true`,
+		},
+		{
+			name:   "different payload",
+			expect: func(c ExpectedClaim) { c.Mismatch() },
+			want:   idempotency.ErrDigestMismatch.Error(),
+		},
+		{
+			name:   "in flight",
+			expect: func(c ExpectedClaim) { c.InFlight() },
+			want:   idempotency.ErrInFlight.Error(),
+		},
+		{
+			name:   "claim fails",
+			expect: func(c ExpectedClaim) { c.Fails(errConnection) },
+			want:   errConnection.Error(),
+		},
+	}
+	config := idempotency.Config{Table: "app.Keys", Wait: -time.Second, Digest: idempotency.JSONDigest()}
+	matchers := map[string]sqlmock.QueryMatcher{"regexp": sqlmock.QueryMatcherRegexp, "equal": sqlmock.QueryMatcherEqual}
+	for _, test := range tests {
+		for matcherName, matcher := range matchers {
+			t.Run(test.name+"/"+matcherName+"/standalone", func(t *testing.T) {
+				t.Parallel()
+				db, mock := openMock(t, matcher, config)
+				test.run(t, db, Expect(mock).WithTable(config.Table), test.want)
+			})
+			t.Run(test.name+"/"+matcherName+"/joined", func(t *testing.T) {
+				t.Parallel()
+				db, mock := openMock(t, matcher, config)
+				mock.ExpectBegin()
+				test.run(t, db.Begin(), Expect(mock).WithTable(config.Table).InTransaction(), cmp.Or(test.wantJoined, test.want))
+			})
 		}
 	}
 }
 
-// The library remembers which events were answered, and asks for them in another order.
+func (test outcomeTest) run(t *testing.T, db *gorm.DB, expect Expectations, want string) {
+	t.Helper()
+	test.expect(expect.Claim("stripe", "évt_1"))
+	ran := false
+	result, err := idempotency.Do(db, "stripe", "évt_1", []byte("{}"), func(tx *gorm.DB) error {
+		ran = true
+		return test.handler(tx)
+	})
+	got := fmt.Sprint(err)
+	if err == nil {
+		got = fmt.Sprintf("%d %q %t", result.Status, result.Body, result.Replayed)
+	}
+	if !strings.Contains(got, want) {
+		t.Errorf("got %s, want %s", got, want)
+	}
+	wantRan := test.handler != nil
+	if ran != wantRan {
+		t.Errorf("handler ran: got %t, want %t", ran, wantRan)
+	}
+	if err := expect.mock.ExpectationsWereMet(); err != nil {
+		t.Error(err)
+	}
+}
+
+// The plugin remembers which events have a response, and sends their statements in a different order.
 func TestMockExpectsRedeliveries(t *testing.T) {
 	t.Parallel()
 	db, mock := NewMock(t)
@@ -129,13 +201,13 @@ func TestMockExpectsRedeliveries(t *testing.T) {
 		expect func(c ExpectedClaim)
 		want   error
 	}{
-		{func(c ExpectedClaim) { c.Won().Commits() }, nil},
-		{func(c ExpectedClaim) { c.Won().RollsBack() }, errTry},
-		{func(c ExpectedClaim) { c.Won().FailsToCommit(errConnection) }, idempotency.ErrOutcomeUnknown},
-		{func(c ExpectedClaim) { c.Replayed(200, nil) }, nil},
-		{func(c ExpectedClaim) { c.Mismatch() }, idempotency.ErrDigestMismatch},
-		{func(c ExpectedClaim) { c.InFlight() }, idempotency.ErrInFlight},
-		{func(c ExpectedClaim) { c.Fails(errConnection) }, errConnection},
+		{expect: func(c ExpectedClaim) { c.Won().Commits() }, want: nil},
+		{expect: func(c ExpectedClaim) { c.Won().RollsBack() }, want: errTry},
+		{expect: func(c ExpectedClaim) { c.Won().FailsToCommit(errConnection) }, want: idempotency.ErrOutcomeUnknown},
+		{expect: func(c ExpectedClaim) { c.Replayed(200, nil) }, want: nil},
+		{expect: func(c ExpectedClaim) { c.Mismatch() }, want: idempotency.ErrDigestMismatch},
+		{expect: func(c ExpectedClaim) { c.InFlight() }, want: idempotency.ErrInFlight},
+		{expect: func(c ExpectedClaim) { c.Fails(errConnection) }, want: errConnection},
 	}
 	for first := range outcomes {
 		for second := range outcomes {
@@ -157,7 +229,7 @@ func TestMockExpectsRedeliveries(t *testing.T) {
 	}
 }
 
-// What the code under test does otherwise fails the test, and the failure or the log says what.
+// Code that deviates from the expectations fails the test, and the failure or the log shows the difference.
 func TestMockReportsUnmetExpectations(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
@@ -165,26 +237,66 @@ func TestMockReportsUnmetExpectations(t *testing.T) {
 		handler func(tx *gorm.DB) error
 		want    string
 	}{
-		"another event":  {func(e Expectations) { e.Claim("stripe", "evt_2").Won().Commits() }, nothing, "evt_2"},
-		"another source": {func(e Expectations) { e.Claim("github", "evt_1").Won().Commits() }, nothing, "github"},
-		"another table":  {func(e Expectations) { e.WithTable("others").Claim("stripe", "evt_1").Won().Commits() }, nothing, "others"},
-		"another answer": {
-			func(e Expectations) { e.Claim("stripe", "evt_1").Won().Answers(200, 12).Commits() }, responds(200, 13), `the response body is "13", want "12"`,
+		"different event": {
+			expect:  func(e Expectations) { e.Claim("stripe", "evt_2").Won().Commits() },
+			handler: nothing,
+			want:    "evt_2",
 		},
-		"another status": {func(e Expectations) { e.Claim("stripe", "evt_1").Won().Answers(200, 1).Commits() }, responds(201, 1), "UPDATE"},
-		"another header": {
-			func(e Expectations) { e.Claim("stripe", "evt_1").Won().AnswersRaw(202, nil, []byte("1")).Commits() },
-			respondsRaw(map[string][]string{"A": {"1"}}, "1"), "UPDATE",
+		"different source": {
+			expect:  func(e Expectations) { e.Claim("github", "evt_1").Won().Commits() },
+			handler: nothing,
+			want:    "github",
 		},
-		"a raw answer of other bytes": {
-			func(e Expectations) { e.Claim("stripe", "evt_1").Won().AnswersRaw(202, nil, []byte("{ }")).Commits() }, respondsRaw(nil, "{}"),
-			`the response body is "{}", want "{ }"`,
+		"different table": {
+			expect:  func(e Expectations) { e.WithTable("others").Claim("stripe", "evt_1").Won().Commits() },
+			handler: nothing,
+			want:    "others",
 		},
-		"null and no body":       {func(e Expectations) { e.Claim("stripe", "evt_1").Won().Answers(200, nil).Commits() }, responds(200, json.RawMessage("null")), `"null"`},
-		"no answer":              {func(e Expectations) { e.Claim("stripe", "evt_1").Won().Answers(200, 1).Commits() }, nothing, "UPDATE"},
-		"an answer":              {func(e Expectations) { e.Claim("stripe", "evt_1").Won().Commits() }, responds(200, 1), "ExpectedCommit"},
-		"a handler that fails":   {func(e Expectations) { e.Claim("stripe", "evt_1").Won().Commits() }, func(*gorm.DB) error { return errTry }, "ExpectedCommit"},
-		"a write of the handler": {func(e Expectations) { e.Claim("stripe", "evt_1").Won().Commits() }, sell, "ExpectedCommit"},
+		"different body": {
+			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Answers(200, 12).Commits() },
+			handler: responds(200, 13),
+			want:    `the response body is "13", want "12"`,
+		},
+		"different status": {
+			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Answers(200, 1).Commits() },
+			handler: responds(201, 1),
+			want:    "UPDATE",
+		},
+		"different header": {
+			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().AnswersRaw(202, nil, []byte("1")).Commits() },
+			handler: respondsRaw(map[string][]string{"A": {"1"}}, "1"),
+			want:    "UPDATE",
+		},
+		"different raw bytes": {
+			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().AnswersRaw(202, nil, []byte("{ }")).Commits() },
+			handler: respondsRaw(nil, "{}"),
+			want:    `the response body is "{}", want "{ }"`,
+		},
+		"null instead of no body": {
+			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Answers(200, nil).Commits() },
+			handler: responds(200, json.RawMessage("null")),
+			want:    `"null"`,
+		},
+		"missing response": {
+			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Answers(200, 1).Commits() },
+			handler: nothing,
+			want:    "UPDATE",
+		},
+		"unexpected response": {
+			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Commits() },
+			handler: responds(200, 1),
+			want:    "ExpectedCommit",
+		},
+		"unexpected handler error": {
+			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Commits() },
+			handler: func(*gorm.DB) error { return errTry },
+			want:    "ExpectedCommit",
+		},
+		"unexpected write": {
+			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Commits() },
+			handler: sell,
+			want:    "ExpectedCommit",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -194,8 +306,9 @@ func TestMockReportsUnmetExpectations(t *testing.T) {
 				test.expect(Expect(mock))
 				_, _ = idempotency.Do(db, "stripe", "evt_1", nil, test.handler)
 			})
-			if text := strings.Join(append(f.logs, f.errors...), "\n"); len(f.errors) != 1 || !strings.Contains(text, test.want) {
-				t.Errorf("%d failures, want 1 that says %q:\n%s", len(f.errors), test.want, text)
+			text := strings.Join(append(f.logs, f.errors...), "\n")
+			if len(f.errors) != 1 || !strings.Contains(text, test.want) {
+				t.Errorf("got %d failures, want 1 that contains %q:\n%s", len(f.errors), test.want, text)
 			}
 		})
 	}
