@@ -31,7 +31,7 @@ func TestLostMySQLConnectionIsTransient(t *testing.T) {
 		idleOverTCP := &mysqldriver.MySQLError{Number: 4031} // On a Unix socket, the write fails first.
 		for _, err := range []error{order("e")(tx), order("e")(tx), unreachable, idleOverTCP} {
 			if !(mysql.Dialect{}).IsTransient(err) {
-				t.Errorf("not transient: %v", err)
+				t.Errorf("IsTransient(%v): got false, want true", err)
 			}
 		}
 	})
@@ -41,22 +41,23 @@ func TestSQLiteErrorsAreClassifiedByCode(t *testing.T) {
 	each(t, inFile, func(t *testing.T, k kind) {
 		db, _ := k.open(t)
 		dialect := sqlite.Dialect{}
-		quoting := db.Exec(`DELETE FROM "interrupted: database is locked"`).Error
-		if !dialect.IsFromServer(quoting) || dialect.IsInterrupted(quoting) || dialect.IsLockTimeout(quoting) {
-			t.Errorf("classified by its text: %v", quoting)
+		misleading := db.Exec(`DELETE FROM "interrupted: database is locked"`).Error
+		if !dialect.IsFromServer(misleading) || dialect.IsInterrupted(misleading) || dialect.IsLockTimeout(misleading) {
+			t.Errorf("got a classification by text for %v, want an ordinary server error", misleading)
 		}
 
 		tx := db.Begin()
 		holds(t, tx, 0, 0)
 		ok(t, order("e")(db))
-		if staleSnapshot := order("e")(tx); !dialect.IsTransient(staleSnapshot) { // It has an extended code.
-			t.Errorf("not transient: %v", staleSnapshot)
+		staleSnapshot := order("e")(tx) // This error has an extended code.
+		if !dialect.IsTransient(staleSnapshot) {
+			t.Errorf("IsTransient(%v): got false, want true", staleSnapshot)
 		}
 		ok(t, tx.Rollback().Error)
 
 		full := db.Exec("PRAGMA max_page_count = 1; INSERT INTO orders (event) VALUES (zeroblob(100000))").Error
 		if !dialect.IsInterrupted(full) || dialect.IsTransient(full) {
-			t.Errorf("want an interruption that is not transient: %v", full)
+			t.Errorf("got %v, want an interruption that is not transient", full)
 		}
 	})
 }

@@ -166,7 +166,8 @@ func numberOf(err any) errorNumber {
 	if value.Kind() != reflect.Struct || value.Type().Name() != "MySQLError" {
 		return 0
 	}
-	if number := value.FieldByName("Number"); number.CanUint() {
+	number := value.FieldByName("Number")
+	if number.CanUint() {
 		return errorNumber(number.Uint())
 	}
 	return 0

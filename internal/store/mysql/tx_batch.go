@@ -49,7 +49,8 @@ func (t *tx) insertBatch(batch *sqlbase.Batch, source string) error {
 			return err
 		}
 
-		// After the first lock, a probe is worth its gap locks: without it, each further half would wait again.
+		// After the first lock, a probe is worth its gap locks: without it, each further half would wait again. The
+		// short wait is needed either way, because other transactions may be waiting for this one's earlier chunks.
 		newInsert := t.probingInsert
 		if t.locksGaps() && !metLock {
 			newInsert = t.plainInsert

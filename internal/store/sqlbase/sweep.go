@@ -59,17 +59,28 @@ func (s *sweep) Prepare(ctx context.Context) error {
 
 // Delete implements store.Sweep.
 func (s *sweep) Delete(ctx context.Context, limit int64) (store.SweepResult, error) {
-	var deleted int64
+	result, err := s.deleteBatch(ctx, limit)
+	if s.IsLocked(err) {
+		return store.SweepResult{Busy: true}, nil
+	}
+	return result, s.table.WrapError("sweep", err)
+}
+
+// deleteBatch deletes keys from the next window, and moves the cursor.
+func (s *sweep) deleteBatch(ctx context.Context, limit int64) (store.SweepResult, error) {
 	size := limit + maxSkipped
 	next, err := s.nextWindow(ctx, size)
-	if err == nil && next.keys > 0 {
+	if err != nil {
+		return store.SweepResult{}, err
+	}
+	var deleted int64
+	if next.keys > 0 {
 		deleted, err = s.deleteWithin(ctx, next, limit)
+		if err != nil {
+			return store.SweepResult{}, err
+		}
 	}
 	switch {
-	case s.IsLocked(err):
-		return store.SweepResult{Busy: true}, nil
-	case err != nil:
-		return store.SweepResult{}, s.table.WrapError("sweep", err)
 	case deleted == limit: // The window may have more.
 		s.remaining = expiresAt(">=", next.first)
 	case next.keys == size: // More expired keys may follow the window.
@@ -102,8 +113,8 @@ func (s *sweep) nextWindow(ctx context.Context, size int64) (found window, err e
 	return found, err
 }
 
-// firstKeys returns the window of the first keys that match a condition. The times are hex-encoded because SQLite compares
-// them as text, and some drivers reformat text that looks like a time.
+// firstKeys returns the window of the first keys that match a condition. The times are hex-encoded because SQLite
+// compares them as text, and some drivers reformat text that looks like a time.
 func (s *sweep) firstKeys(ctx context.Context, e store.Executor, where Condition, size int64) (found window, err error) {
 	query := "SELECT COUNT(*), HEX(CAST(MIN(expires_at) AS CHAR)), HEX(CAST(MAX(expires_at) AS CHAR)) FROM (SELECT expires_at FROM " +
 		s.table.Name + " WHERE " + where.SQL + " ORDER BY expires_at LIMIT ?) AS oldest"

@@ -12,7 +12,8 @@ func TestMemoryJournalIsHarmlessWithoutAFile(t *testing.T) {
 		memoryJournalProblem + t.TempDir():                             false,
 		"it needs the primary key":                                     false,
 	} {
-		if got := isHarmless(problem); got != want {
+		got := isHarmless(problem)
+		if got != want {
 			t.Errorf("isHarmless(%q): got %t, want %t", problem, got, want)
 		}
 	}
