@@ -1,11 +1,8 @@
 package idempotency
 
 import (
-	"context"
 	"errors"
 	"time"
-
-	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
 	"github.com/gorm-idempotency/idempotency/internal/delivery/failurelog"
@@ -104,24 +101,4 @@ func (r *reporter) flush() {
 		Logger:   r.db.Logger,
 		Failures: r.failures,
 	})
-}
-
-// observe calls Config.Observe after a transaction has ended. Its writes do not belong to any handler.
-func (p *Plugin) observe(ctx context.Context, db *gorm.DB, observation Observation) {
-	if p.config.Observe == nil {
-		return
-	}
-	ctx = WithoutScope(ctx)
-	logPanics(ctx, db, "Config.Observe", func() { p.config.Observe(ctx, observation) })
-}
-
-// logPanics calls a user's function that can no longer change the outcome, and logs a panic instead of propagating it.
-func logPanics(ctx context.Context, db *gorm.DB, name string, fn func()) {
-	defer func() {
-		if panicked := recover(); panicked != nil {
-			// Only the type is logged, because the text may contain a payload.
-			db.Logger.Error(ctx, "idempotency: %s panicked with a %T", name, panicked)
-		}
-	}()
-	fn()
 }

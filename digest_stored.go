@@ -1,0 +1,81 @@
+package idempotency
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"strings"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// appendStored appends the payload's digest as a row holds it.
+func (d Digest) appendStored(to, body []byte) []byte {
+	if d.Name != sha256Name {
+		to = append(append(to, d.Name...), ':')
+	}
+	sum := d.Sum(body)
+	return append(to, sum[:]...)
+}
+
+// schemeOf is the name of the digest that wrote a row. The name may contain colons: the sum's length is what divides.
+func schemeOf(stored []byte) string {
+	named := len(stored) - sha256.Size
+	if named <= 0 || stored[named-1] != ':' {
+		return sha256Name
+	}
+	return string(stored[:named-1])
+}
+
+// payload is the body of an event, and its digest in stored form.
+type payload struct {
+	body   []byte
+	digest []byte
+}
+
+// checkDigest returns a DigestMismatchError if a stored row belongs to a different payload. It uses the scheme that
+// wrote the row, so that changing a source's digest does not turn its existing keys into mismatches. A row whose scheme
+// is no longer known is accepted, with one warning.
+func (r *request) checkDigest(key store.Key, delivered payload, stored store.Row) error {
+	scheme := schemeOf(stored.Digest)
+	digest := delivered.digest
+	if scheme != schemeOf(digest) {
+		earlier, known := r.plugin.digestNamed(scheme)
+		if !known {
+			r.warnOfUnknownDigest(scheme)
+			return nil
+		}
+		digest = earlier.appendStored(nil, delivered.body)
+	}
+	if bytes.Equal(stored.Digest, digest) {
+		return nil
+	}
+	return &DigestMismatchError{Source: key.Source, EventID: key.EventID, Scheme: scheme, ClaimedAt: stored.ClaimedAt.UTC()}
+}
+
+func (r *request) warnOfUnknownDigest(scheme string) {
+	if _, warned := r.plugin.warnedOfDigests.LoadOrStore(scheme, true); warned {
+		return
+	}
+	r.db.Logger.Warn(r.ctx,
+		"idempotency: keys were claimed with the digest %.128q, which no source is configured with: their duplicates are replayed unchecked", scheme)
+}
+
+// digestNamed finds a digest among this library's own and the configured ones.
+func (p *Plugin) digestNamed(name string) (Digest, bool) {
+	if digest, ok := rebuild(name); ok && digest.Sum != nil {
+		return digest, true
+	}
+	if name, found := strings.CutPrefix(name, queryPrefix); found {
+		digest, ok := p.digestNamed(name)
+		return digest.WithQuery(), ok
+	}
+	if p.config.Digest.Name == name {
+		return p.config.Digest, true
+	}
+	for _, source := range p.config.Sources {
+		if source.Digest.Name == name {
+			return source.Digest, true
+		}
+	}
+	return Digest{}, false
+}
