@@ -75,8 +75,8 @@ func (c *eventCall) endGrace() {
 }
 
 // externalKey is a key for other services, which take fewer characters than an event's id may have.
-func externalKey(k store.Key) string {
-	sum := sha256.Sum256([]byte(k.Source + "\x00" + k.EventID)) // neither has a NUL
-	sum[6], sum[8] = sum[6]&0x0f|0x80, sum[8]&0x3f|0x80         // a UUID of version 8: whoever makes it says how
+func externalKey(key store.Key) string {
+	sum := sha256.Sum256([]byte(key.Source + "\x00" + key.EventID)) // neither has a NUL
+	sum[6], sum[8] = sum[6]&0x0f|0x80, sum[8]&0x3f|0x80             // a UUID of version 8: whoever makes it says how
 	return fmt.Sprintf("%x-%x-%x-%x-%x", sum[:4], sum[4:6], sum[6:8], sum[8:10], sum[10:16])
 }

@@ -15,16 +15,16 @@ import (
 
 // Defaults of [Config].
 const (
-	defaultRetention        = 30 * 24 * time.Hour
-	defaultWait             = 2 * time.Second
-	defaultMaxResponseBytes = 1 << 20
-	defaultSlowHandler      = 30 * time.Second
+	defaultRetention            = 30 * 24 * time.Hour
+	defaultWait                 = 2 * time.Second
+	defaultMaxResponseBytes     = 1 << 20
+	defaultSlowHandlerThreshold = 30 * time.Second
 
 	// minRetention is refused from below: nobody redelivers within less, and a slip of the unit would delete live keys.
 	minRetention = time.Second
 
-	// minWait likewise: nobody means a wait of nanoseconds, which is what a bare number is.
-	minWait = time.Millisecond
+	// minDuration likewise: nobody means a wait of nanoseconds, which is what a bare number is.
+	minDuration = time.Millisecond
 )
 
 // Config sets up a [Plugin]. The zero Config is ready to use. In each field 0 means the default, and a negative value
@@ -100,7 +100,7 @@ type SourceConfig struct {
 // ConfigOf returns the Config of the plugin that db is registered with, defaults filled in. It fails where [Do] refuses
 // the handle.
 func ConfigOf(db *gorm.DB) (Config, error) {
-	p, err := usable(db)
+	p, err := pluginForStatements(db)
 	if err != nil {
 		return Config{}, err
 	}
@@ -126,7 +126,7 @@ func withDefaults(config Config) Config {
 		config.MaxResponseBytes = defaultMaxResponseBytes
 	}
 	if config.SlowHandlerThreshold == 0 {
-		config.SlowHandlerThreshold = defaultSlowHandler
+		config.SlowHandlerThreshold = defaultSlowHandlerThreshold
 	}
 	config.Sources = maps.Clone(config.Sources)
 	for name, source := range config.Sources {
@@ -146,14 +146,14 @@ func withDefaults(config Config) Config {
 
 // source returns the settings of a source. The defaults of c must be filled in.
 func (c Config) source(name string) SourceConfig {
-	if own, configured := c.Sources[name]; configured {
-		return own
+	if source, configured := c.Sources[name]; configured {
+		return source
 	}
 	return SourceConfig{Retention: c.Retention, Wait: c.Wait, Digest: c.Digest}
 }
 
-// validate looks at a Config whose defaults are filled in, and names the first field that is wrong.
-func validate(config Config) (store.Table, error) {
+// validateConfig looks at a Config whose defaults are filled in, and names the first field that is wrong.
+func validateConfig(config Config) (store.Table, error) {
 	table, err := store.ParseTable(config.Table)
 	if err != nil {
 		return table, &ConfigError{Field: "Table", Reason: err.Error()}
@@ -167,14 +167,14 @@ func validate(config Config) (store.Table, error) {
 	}
 	digests := map[string]Digest{config.Digest.Name: config.Digest}
 	for _, name := range slices.Sorted(maps.Keys(config.Sources)) {
-		if reason := unusable(name, maxSourceBytes); reason != "" {
+		if reason := keyPartProblem(name, maxSourceBytes); reason != "" {
 			return table, &ConfigError{Field: fmt.Sprintf("Sources[%.64q]", name), Reason: "has a name that " + reason}
 		}
 		if err := config.Sources[name].validate(fmt.Sprintf("Sources[%q].", name)); err != nil {
 			return table, err
 		}
 		digest := config.Sources[name].Digest
-		if namesake, taken := digests[digest.Name]; taken && digest.differs(namesake) {
+		if other, seen := digests[digest.Name]; seen && digest.differs(other) {
 			return table, &ConfigError{Field: fmt.Sprintf("Sources[%q].Digest", name), Reason: fmt.Sprintf(
 				"has the name %q of another digest in this configuration, and gives other sums: their rows could not be told apart", digest.Name)}
 		}
@@ -184,11 +184,11 @@ func validate(config Config) (store.Table, error) {
 }
 
 func validateHandlerSettings(config Config) error {
-	if timeout := config.HandlerTimeout; timeout != 0 && timeout < minWait {
-		return &ConfigError{Field: "HandlerTimeout", Reason: fmt.Sprintf("is %v, and must be at least %v; 0 disables it", timeout, minWait)}
+	if timeout := config.HandlerTimeout; timeout != 0 && timeout < minDuration {
+		return &ConfigError{Field: "HandlerTimeout", Reason: fmt.Sprintf("is %v, and must be at least %v; 0 disables it", timeout, minDuration)}
 	}
-	if threshold := config.SlowHandlerThreshold; threshold > 0 && threshold < minWait {
-		return &ConfigError{Field: "SlowHandlerThreshold", Reason: fmt.Sprintf("is %v, and must be at least %v; a negative value disables it", threshold, minWait)}
+	if threshold := config.SlowHandlerThreshold; threshold > 0 && threshold < minDuration {
+		return &ConfigError{Field: "SlowHandlerThreshold", Reason: fmt.Sprintf("is %v, and must be at least %v; a negative value disables it", threshold, minDuration)}
 	}
 	return validateIsolation("Isolation", config.Isolation)
 }
@@ -197,8 +197,8 @@ func (s SourceConfig) validate(prefix string) error {
 	switch {
 	case s.Retention < minRetention:
 		return &ConfigError{Field: prefix + "Retention", Reason: fmt.Sprintf("is %v, and must be at least %v", s.Retention, minRetention)}
-	case s.Wait > 0 && s.Wait < minWait:
-		return &ConfigError{Field: prefix + "Wait", Reason: fmt.Sprintf("is %v, and must be at least %v; negative: not at all", s.Wait, minWait)}
+	case s.Wait > 0 && s.Wait < minDuration:
+		return &ConfigError{Field: prefix + "Wait", Reason: fmt.Sprintf("is %v, and must be at least %v; negative: not at all", s.Wait, minDuration)}
 	case s.RetryHorizon < 0:
 		return &ConfigError{Field: prefix + "RetryHorizon", Reason: fmt.Sprintf("is %v, and must not be negative", s.RetryHorizon)}
 	case s.Retention <= s.RetryHorizon:

@@ -33,7 +33,7 @@ func (d *DB) Idempotent(source, id string, body []byte, fc func(tx *gorm.DB) err
 
 // WithContext returns a handle that uses ctx, both for [DB.Idempotent] and for ordinary GORM calls.
 func (d *DB) WithContext(ctx context.Context) *DB {
-	if !opened(d.DB) {
+	if !isOpened(d.DB) {
 		return d // Idempotent reports the error.
 	}
 	return Wrap(d.DB.WithContext(ctx))

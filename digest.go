@@ -120,8 +120,8 @@ func (d Digest) WithQuery() Digest {
 	}}
 }
 
-// rebuild finds one of the library's own digests by the name in a row.
-func rebuild(name string) (Digest, bool) {
+// builtinDigest finds one of the library's own digests by the name in a row.
+func builtinDigest(name string) (Digest, bool) {
 	switch name {
 	case sha256Name:
 		return SHA256(), true
@@ -141,27 +141,29 @@ func (d Digest) isZero() bool { return d.Name == "" && d.Sum == nil }
 
 // problem says why the digest cannot be used, or "".
 func (d Digest) problem() string {
-	ours, isOurs := rebuild(d.Name)
+	builtin, isBuiltin := builtinDigest(d.Name)
 	switch {
 	case d.Name == "":
 		return "has no Name, which rows need to tell digests apart"
 	case len(d.Name) > maxDigestNameBytes:
 		return fmt.Sprintf("has a Name of %d bytes, and at most %d are allowed", len(d.Name), maxDigestNameBytes)
-	case isOurs && ours.Sum == nil:
+	case isBuiltin && builtin.Sum == nil:
 		return "ignores what is not a JSON Pointer: " + pointerProblem(d.Name)
 	case d.Sum == nil:
 		return fmt.Sprintf("%q has no Sum; JSONDigest gives none for a pointer that is not valid UTF-8", d.Name)
-	case isOurs && d.differs(ours):
+	case isBuiltin && d.differs(builtin):
 		return fmt.Sprintf("is named %q, which is the name of one of this library's", d.Name)
 	}
 	return ""
 }
 
-// probe is a payload that the library's own digests tell apart.
-const probe = `{"b": 1, "a": 2}`
+// probePayload is a payload that the library's own digests tell apart.
+const probePayload = `{"b": 1, "a": 2}`
 
 // differs reports whether two digests are seen to be different functions.
-func (d Digest) differs(from Digest) bool { return d.Sum([]byte(probe)) != from.Sum([]byte(probe)) }
+func (d Digest) differs(other Digest) bool {
+	return d.Sum([]byte(probePayload)) != other.Sum([]byte(probePayload))
+}
 
 func pointerProblem(name string) string {
 	var pointers []string

@@ -9,21 +9,21 @@ import (
 )
 
 // appendStored appends the payload's digest as a row holds it.
-func (d Digest) appendStored(to, body []byte) []byte {
+func (d Digest) appendStored(dst, body []byte) []byte {
 	if d.Name != sha256Name {
-		to = append(append(to, d.Name...), ':')
+		dst = append(append(dst, d.Name...), ':')
 	}
 	sum := d.Sum(body)
-	return append(to, sum[:]...)
+	return append(dst, sum[:]...)
 }
 
 // schemeOf is the name of the digest that wrote a row. The name may contain colons: the sum's length is what divides.
 func schemeOf(stored []byte) string {
-	named := len(stored) - sha256.Size
-	if named <= 0 || stored[named-1] != ':' {
+	prefixLen := len(stored) - sha256.Size
+	if prefixLen <= 0 || stored[prefixLen-1] != ':' {
 		return sha256Name
 	}
-	return string(stored[:named-1])
+	return string(stored[:prefixLen-1])
 }
 
 // payload is the body of an event, and its digest in stored form.
@@ -62,7 +62,7 @@ func (r *request) warnOfUnknownDigest(scheme string) {
 
 // digestNamed finds a digest among this library's own and the configured ones.
 func (p *Plugin) digestNamed(name string) (Digest, bool) {
-	if digest, ok := rebuild(name); ok && digest.Sum != nil {
+	if digest, ok := builtinDigest(name); ok && digest.Sum != nil {
 		return digest, true
 	}
 	if name, found := strings.CutPrefix(name, queryPrefix); found {

@@ -87,7 +87,7 @@ func DoValue[T any](db *gorm.DB, source, id string, body []byte, fc func(tx *gor
 			return err
 		}
 		if err := decodeValue(&Result{Body: text}, &value); err != nil {
-			return quiet(fmt.Errorf("%w: the JSON of a %T does not decode into one", ErrInvalidResponse, returned), err)
+			return withHiddenCause(fmt.Errorf("%w: the JSON of a %T does not decode into one", ErrInvalidResponse, returned), err)
 		}
 		c.response = store.Response{Status: 200, Body: text}
 		return c.validateResponse(c.response)

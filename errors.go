@@ -146,17 +146,17 @@ func (e *RefusedError) Error() string {
 // Is makes errors.Is(err, ErrRefused) true.
 func (e *RefusedError) Is(target error) bool { return target == ErrRefused || e.wasUnsupported(target) }
 
-func reentrantError(k store.Key) error { return fmt.Errorf("%w: %v", ErrReentrant, k) }
+func reentrantError(key store.Key) error { return fmt.Errorf("%w: %v", ErrReentrant, key) }
 
-// quietError hides a cause whose text may quote an answer: errors.As still finds it, and logs do not show it.
-type quietError struct {
+// hiddenCauseError hides a cause whose text may quote an answer: errors.As still finds it, and logs do not show it.
+type hiddenCauseError struct {
 	error
 	cause error
 }
 
-func quiet(err, cause error) error { return quietError{err, cause} }
+func withHiddenCause(err, cause error) error { return hiddenCauseError{err, cause} }
 
-func (e quietError) Unwrap() []error { return []error{e.error, e.cause} }
+func (e hiddenCauseError) Unwrap() []error { return []error{e.error, e.cause} }
 
 // errUndecodable: a stored body does not decode into what the caller wants, and is the same at every delivery.
 var errUndecodable = errors.New("idempotency: the answer's body does not decode")

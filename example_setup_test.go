@@ -39,7 +39,7 @@ func openDBWith(config idempotency.Config) (db *gorm.DB, done func()) {
 			_ = pool.Close()
 		}
 	})
-	return db, tb.end
+	return db, tb.runCleanups
 }
 
 // exampleTB lets an example, which has no testing.TB, use the tests' kit.
@@ -56,8 +56,8 @@ func (tb *exampleTB) Fatal(args ...any)                 { panic(fmt.Sprint(args.
 func (tb *exampleTB) Fatalf(format string, args ...any) { panic(fmt.Sprintf(format, args...)) }
 func (tb *exampleTB) Errorf(format string, args ...any) { panic(fmt.Sprintf(format, args...)) }
 
-// end runs the cleanups, as a test does: the last one first.
-func (tb *exampleTB) end() {
+// runCleanups runs the cleanups, as a test does: the last one first.
+func (tb *exampleTB) runCleanups() {
 	for len(tb.cleanups) > 0 {
 		last := len(tb.cleanups) - 1
 		cleanup := tb.cleanups[last]

@@ -15,7 +15,7 @@ import (
 
 // failureReason says why a delivery failed, without any text that may quote a payload. It uses only the names in a database
 // error, and only known texts of other errors.
-func failureReason(list store.FailureLog, err error) string {
+func failureReason(failureLog store.FailureLog, err error) string {
 	if errors.Is(err, store.ErrHandlerTimeout) { // The handler's own error is only a consequence.
 		return "the handler exceeded Config.HandlerTimeout"
 	}
@@ -34,7 +34,7 @@ func failureReason(list store.FailureLog, err error) string {
 			return strings.TrimPrefix(known.Error(), "idempotency: ")
 		}
 	}
-	if reason := list.Reason(err); reason != "" {
+	if reason := failureLog.Reason(err); reason != "" {
 		return "the database refused a statement: " + reason
 	}
 	for _, known := range []error{
@@ -45,11 +45,11 @@ func failureReason(list store.FailureLog, err error) string {
 			return known.Error()
 		}
 	}
-	return typeOf(err) + ", whose text is not stored; implement Reason() string to show it"
+	return describeErrorType(err) + ", whose text is not stored; implement Reason() string to show it"
 }
 
-// typeOf is the type of the first error that is more than a text.
-func typeOf(err error) string {
+// describeErrorType is the type of the first error that is more than a text.
+func describeErrorType(err error) string {
 	var service serviceError
 	if errors.As(err, &service) {
 		err = service.error

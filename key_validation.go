@@ -20,28 +20,28 @@ const byteOrderMark = '\ufeff'
 // validateKey refuses, before any SQL, what the table cannot hold: PostgreSQL's text has no NUL and no invalid UTF-8,
 // and its index refuses a long key only if it does not compress well. It also refuses what only a slip can put into an
 // id: the line break or byte-order mark of a file or header that was not parsed, which would make two keys of one.
-func validateKey(k store.Key) error {
-	if err := validateSource(k.Source); err != nil {
+func validateKey(key store.Key) error {
+	if err := validateSource(key.Source); err != nil {
 		return err
 	}
-	return validateEventID(k.EventID)
+	return validateEventID(key.EventID)
 }
 
 func validateSource(source string) error {
-	if reason := unusable(source, maxSourceBytes); reason != "" {
+	if reason := keyPartProblem(source, maxSourceBytes); reason != "" {
 		return &InvalidKeyError{Field: "source", Reason: reason}
 	}
 	return nil
 }
 
 func validateEventID(id string) error {
-	if reason := unusable(id, maxEventIDBytes); reason != "" {
+	if reason := keyPartProblem(id, maxEventIDBytes); reason != "" {
 		return &InvalidKeyError{Field: "event id", Reason: reason}
 	}
 	return nil
 }
 
-func unusable(text string, limit int) string {
+func keyPartProblem(text string, limit int) string {
 	switch {
 	case text == "":
 		return "is empty"

@@ -57,22 +57,22 @@ func Forget(ctx context.Context, db *gorm.DB, source, id string) error {
 	if err != nil {
 		return err
 	}
-	k := store.Key{Source: source, EventID: id}
-	if err := validateKey(k); err != nil {
+	key := store.Key{Source: source, EventID: id}
+	if err := validateKey(key); err != nil {
 		return err
 	}
-	part, handler := txscope.Find(db.WithContext(ctx))
-	standalone := part == nil && !gormconn.InTransaction(gormconn.ConnOf(db))
+	subtx, handler := txscope.Find(db.WithContext(ctx))
+	standalone := subtx == nil && !gormconn.InTransaction(gormconn.ConnOf(db))
 	switch {
 	case standalone && handler != nil:
 		return rejectForeignCall(handler)
-	case part != nil && txscope.Holds(part, p.scopeKey(k)):
-		return reentrantError(k)
+	case subtx != nil && txscope.Holds(subtx, p.scopeKey(key)):
+		return reentrantError(key)
 	}
 	if standalone {
-		return store.WithContextError(ctx, keys.Delete(ctx, txRunner(db, keys), k))
+		return store.WithContextError(ctx, keys.Delete(ctx, txRunner(db, keys), key))
 	}
-	params := store.DeleteParams{Key: k, ClaimedInProcess: txscope.InFlight(p.scopeKey(k))}
+	params := store.DeleteParams{Key: key, ClaimedInProcess: txscope.InFlight(p.scopeKey(key))}
 	err = txRunner(db, keys)(ctx, store.ReadWrite, func(e store.Executor) error { return keys.DeleteJoined(ctx, e, params) })
 	return store.WithContextError(ctx, err)
 }

@@ -17,7 +17,7 @@ type options struct {
 	digest    Digest
 	txOptions *sql.TxOptions
 	before    func(ctx context.Context, key string) error
-	invalid   error // of a digest
+	digestErr error // of a digest
 }
 
 // WithWait sets how long this call waits for another delivery of the event that holds its key, instead of Config.Wait
@@ -32,11 +32,11 @@ func WithWait(wait time.Duration) Option {
 // your own in every call for the event, or put it into the Config. A call without it cannot compare payloads, and gets
 // the stored answer.
 func WithDigest(digest Digest) Option {
-	var invalid error
+	var err error
 	if problem := digest.problem(); problem != "" {
-		invalid = &ConfigError{Field: "WithDigest", Reason: problem}
+		err = &ConfigError{Field: "WithDigest", Reason: problem}
 	}
-	return Option{set: func(o *options) { o.digest, o.invalid = digest, invalid }}
+	return Option{set: func(o *options) { o.digest, o.digestErr = digest, err }}
 }
 
 // WithTxOptions sets the isolation level of the call's own transaction, instead of Config.Isolation. nil and
@@ -58,8 +58,8 @@ func (o *options) apply(opts []Option) error {
 }
 
 func (o *options) validate() error {
-	if o.invalid != nil {
-		return o.invalid
+	if o.digestErr != nil {
+		return o.digestErr
 	}
 	if o.wait < 0 {
 		return &ConfigError{Field: "WithWait", Reason: fmt.Sprintf("is %v, and must not be negative; 0 does not wait", o.wait)}

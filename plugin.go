@@ -20,9 +20,9 @@ const pluginName = "idempotency"
 // Plugin adds idempotency to a *gorm.DB. Make one with [New] and register it with db.Use, once for each database and
 // before its first use, as any GORM plugin. One Plugin can serve several databases.
 type Plugin struct {
-	config  Config // with its defaults filled in
-	invalid error  // why Initialize refuses it
-	table   store.Table
+	config    Config // with its defaults filled in
+	configErr error  // why Initialize refuses it
+	table     store.Table
 
 	retention store.RetentionPolicy
 
@@ -42,7 +42,7 @@ type Plugin struct {
 // New returns a plugin with this configuration. It never fails: Plugin.Initialize validates.
 func New(config Config) *Plugin {
 	p := &Plugin{config: withDefaults(config), retention: retentionPolicy(config)}
-	p.table, p.invalid = validate(p.config)
+	p.table, p.configErr = validateConfig(p.config)
 	p.stores = backends.New(p.table)
 	return p
 }
@@ -62,20 +62,20 @@ func (p *Plugin) Initialize(db *gorm.DB) error {
 	if p == nil || p.config.Table == "" {
 		return store.Unsupported("a Plugin that New did not make")
 	}
-	if p.invalid != nil {
-		return p.invalid
+	if p.configErr != nil {
+		return p.configErr
 	}
 	if db == nil || db.Config == nil || db.Dialector == nil || db.Callback() == nil {
 		return store.Unsupported("a *gorm.DB that is nil, or that gorm.Open did not make")
 	}
-	on, err := p.stores.For(db.Name())
+	keys, err := p.stores.For(db.Name())
 	if err != nil {
 		return err
 	}
 	if txscope.Registered(db) {
 		return fmt.Errorf("idempotency: a database takes one Plugin: %w", gorm.ErrRegistered)
 	}
-	if err := p.registerModel(db, on); err != nil {
+	if err := p.registerModel(db, keys); err != nil {
 		return err
 	}
 	txscope.WrapPool(db)
@@ -84,21 +84,21 @@ func (p *Plugin) Initialize(db *gorm.DB) error {
 
 // registerModel gives the model the configured table. A static TableName method could not, and a naming strategy must
 // not: the statements say Config.Table, whatever prefix or plural GORM would choose.
-func (p *Plugin) registerModel(db *gorm.DB, on store.Store) error {
+func (p *Plugin) registerModel(db *gorm.DB, keys store.Store) error {
 	statement := &gorm.Statement{DB: db}
 	if err := statement.Parse(&IdempotencyKey{}); err != nil {
 		return fmt.Errorf("idempotency: register the model: %w", err)
 	}
 	statement.Schema.Table = p.table.String()
-	on.ConfigureModel(db, statement.Schema)
+	keys.ConfigureModel(db, statement.Schema)
 	return nil
 }
 
-// opened reports whether a handle was made by gorm.Open, as far as can be told.
-func opened(db *gorm.DB) bool { return db != nil && db.Config != nil && db.Statement != nil }
+// isOpened reports whether a handle was made by gorm.Open, as far as can be told.
+func isOpened(db *gorm.DB) bool { return db != nil && db.Config != nil && db.Statement != nil }
 
-// usable finds the plugin of a handle that statements can run on.
-func usable(db *gorm.DB) (*Plugin, error) {
+// pluginForStatements finds the plugin of a handle that statements can run on.
+func pluginForStatements(db *gorm.DB) (*Plugin, error) {
 	p, err := pluginOf(db)
 	if err != nil {
 		return nil, err
@@ -115,7 +115,7 @@ func usable(db *gorm.DB) (*Plugin, error) {
 
 // storeOf returns the plugin and the store of a handle that statements can run on.
 func storeOf(db *gorm.DB) (*Plugin, store.Store, error) {
-	p, err := usable(db)
+	p, err := pluginForStatements(db)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -132,7 +132,7 @@ func (p *Plugin) scopeKey(key store.Key) txscope.Key {
 
 // pluginOf finds the plugin of a handle.
 func pluginOf(db *gorm.DB) (*Plugin, error) {
-	if !opened(db) {
+	if !isOpened(db) {
 		return nil, store.Unsupported("a *gorm.DB that is nil, or that gorm.Open did not make")
 	}
 	if p, ok := db.Plugins[pluginName].(*Plugin); ok {

@@ -44,7 +44,7 @@ func init() { inspection.TargetOf = inspectionTarget }
 
 // inspectionTarget returns the operator queries and the retention policy of the plugin that is registered on db.
 func inspectionTarget(db *gorm.DB) (inspection.Target, error) {
-	p, err := usable(db)
+	p, err := pluginForStatements(db)
 	if err != nil {
 		return inspection.Target{}, err
 	}

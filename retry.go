@@ -10,8 +10,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
-// permanent are the errors that are about the event itself, or its answer, and not about the program or the database.
-var permanent = []error{ErrDigestMismatch, ErrInvalidKey, ErrInvalidResponse, ErrResponseTooLarge, errUndecodable}
+// permanentErrors are the errors that are about the event itself, or its answer, and not about the program or the database.
+var permanentErrors = []error{ErrDigestMismatch, ErrInvalidKey, ErrInvalidResponse, ErrResponseTooLarge, errUndecodable}
 
 // Retryable reports whether a later delivery of the same event has a chance. It is false for nil, and for what is wrong
 // with the event or its answer, which the same event meets each time: [ErrDigestMismatch], [ErrInvalidKey],
@@ -29,8 +29,8 @@ func Retryable(err error) bool {
 	if errors.Is(err, ErrOutcomeUnknown) {
 		return true // whatever else was wrong
 	}
-	for _, lasting := range permanent {
-		if errors.Is(err, lasting) {
+	for _, permanent := range permanentErrors {
+		if errors.Is(err, permanent) {
 			return false
 		}
 	}
@@ -45,27 +45,27 @@ func Transient(err error) bool {
 	if errors.As(err, new(serviceError)) {
 		return false
 	}
-	return errors.Is(err, ErrOutcomeUnknown) || slices.ContainsFunc(backends.Dialects(), func(s store.Dialect) bool { return s.IsTransient(err) })
+	return errors.Is(err, ErrOutcomeUnknown) || slices.ContainsFunc(backends.Dialects(), func(dialect store.Dialect) bool { return dialect.IsTransient(err) })
 }
 
 // TransientError returns the transient database error that made the handler of ctx fail with err, or nil. It knows the
 // errors of the handler's statements, even if the handler has replaced them. An error from another kind of database,
 // or a lost connection to another service, does not count: that service's work must not be repeated immediately.
 func TransientError(ctx context.Context, err error) error {
-	s := txscope.FromContext(ctx)
+	scope := txscope.FromContext(ctx)
 	candidates := backends.Dialects()
-	if s != nil {
-		candidates = []store.Dialect{s.Dialect}
+	if scope != nil {
+		candidates = []store.Dialect{scope.Dialect}
 	}
-	if slices.ContainsFunc(candidates, func(server store.Dialect) bool { return server.IsFromServer(err) && server.IsTransient(err) }) {
+	if slices.ContainsFunc(candidates, func(dialect store.Dialect) bool { return dialect.IsFromServer(err) && dialect.IsTransient(err) }) {
 		return err
 	}
-	if s == nil {
+	if scope == nil {
 		return nil
 	}
 	// A statement may have bypassed GORM. If a connection was lost, one more statement shows whether it is the handler's.
-	if s.TransientError() == nil && s.Tx != nil && Transient(err) {
-		s.Tx.Exec("SELECT 1")
+	if scope.TransientError() == nil && scope.Tx != nil && Transient(err) {
+		scope.Tx.Exec("SELECT 1")
 	}
-	return s.TransientError()
+	return scope.TransientError()
 }

@@ -31,14 +31,14 @@ func WithoutScope(ctx context.Context) context.Context {
 // Errors: [ErrNoScope] for a handle that is in no transaction, or whose handler has failed; [ErrUnsupported] where the
 // transaction is no *sql.Tx.
 func Tx(tx *gorm.DB) (*sql.Tx, error) {
-	_, part, err := callAround(tx)
+	_, subtx, err := enclosingCall(tx)
 	if err == nil {
-		return part.Tx()
+		return subtx.Tx()
 	}
-	if errors.Is(err, errHandlerHasFailed) {
+	if errors.Is(err, errHandlerFailed) {
 		return nil, err
 	}
-	if !opened(tx) {
+	if !isOpened(tx) {
 		return nil, store.Unsupported("a *gorm.DB that is nil, or that gorm.Open did not make")
 	}
 	conn := gormconn.ConnOf(tx)
@@ -51,21 +51,21 @@ func Tx(tx *gorm.DB) (*sql.Tx, error) {
 	return nil, ErrNoScope
 }
 
-var errHandlerHasFailed = fmt.Errorf("%w: the handler has failed and was rolled back; wait for its goroutines before it returns", ErrNoScope)
+var errHandlerFailed = fmt.Errorf("%w: the handler has failed and was rolled back; wait for its goroutines before it returns", ErrNoScope)
 
-// callAround finds the call whose handler a handle belongs to, and the part of the handler's work that the handle's
+// enclosingCall finds the call whose handler a handle belongs to, and the part of the handler's work that the handle's
 // statements are.
-func callAround(tx *gorm.DB) (*call, *sharedtx.Subtx, error) {
+func enclosingCall(tx *gorm.DB) (*call, *sharedtx.Subtx, error) {
 	if _, err := pluginOf(tx); err != nil {
 		return nil, nil, err
 	}
-	part, _ := txscope.Find(tx)
-	if err := txscope.RejectLate(tx, part, errHandlerHasFailed); err != nil {
+	subtx, _ := txscope.Find(tx)
+	if err := txscope.RejectLate(tx, subtx, errHandlerFailed); err != nil {
 		return nil, nil, err
 	}
-	scope := txscope.OwnerOf(part)
+	scope := txscope.OwnerOf(subtx)
 	if scope == nil || scope.Subtx.Ended() {
 		return nil, nil, ErrNoScope
 	}
-	return scope.Owner.(*call), part, nil
+	return scope.Owner.(*call), subtx, nil
 }

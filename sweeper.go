@@ -49,12 +49,12 @@ type SweeperConfig struct {
 // Keys stored before the table had the column expires_at are kept for this plugin's retention. When a batch has nothing
 // more to delete, it backfills their expiry times.
 type Sweeper struct {
-	plugin *Plugin
-	db     *gorm.DB
-	config SweeperConfig
-	turn   chan struct{} // one run at a time in this Sweeper
-	store  store.Store
-	sweep  store.Sweep
+	plugin  *Plugin
+	db      *gorm.DB
+	config  SweeperConfig
+	running chan struct{} // one run at a time in this Sweeper
+	store   store.Store
+	sweep   store.Sweep
 }
 
 // SweepReport is what one run did.
@@ -72,7 +72,7 @@ type SweepReport struct {
 // Errors: [ConfigError]; [ErrUnsupported] for a handle in a transaction, which would keep every deleted row until it
 // ends; those of [Do] for a bad handle.
 func NewSweeper(db *gorm.DB, config SweeperConfig) (*Sweeper, error) {
-	p, on, err := storeOf(db)
+	p, keys, err := storeOf(db)
 	if err != nil {
 		return nil, err
 	}
@@ -84,8 +84,8 @@ func NewSweeper(db *gorm.DB, config SweeperConfig) (*Sweeper, error) {
 		return nil, err
 	}
 	db = db.Session(&gorm.Session{NewDB: true})
-	sweep := on.NewSweep(p.retention, txRunner(db, on))
-	return &Sweeper{plugin: p, db: db, config: config, turn: make(chan struct{}, 1), store: on, sweep: sweep}, nil
+	sweep := keys.NewSweep(p.retention, txRunner(db, keys))
+	return &Sweeper{plugin: p, db: db, config: config, running: make(chan struct{}, 1), store: keys, sweep: sweep}, nil
 }
 
 func (c SweeperConfig) withDefaults() SweeperConfig {
@@ -173,8 +173,8 @@ func (s *Sweeper) Sweep(ctx context.Context) (SweepReport, error) {
 func (s *Sweeper) run(ctx context.Context, batches int, goesOn bool) (report SweepReport, err error) {
 	ctx = WithoutScope(ctx) // each batch commits by itself, also if a handler asks for it
 	select {
-	case s.turn <- struct{}{}:
-		defer func() { <-s.turn }()
+	case s.running <- struct{}{}:
+		defer func() { <-s.running }()
 	case <-ctx.Done():
 		return report, fmt.Errorf("idempotency: sweep: %w", ctx.Err())
 	}
@@ -219,18 +219,18 @@ func (s *Sweeper) run(ctx context.Context, batches int, goesOn bool) (report Swe
 // sweepFailures deletes expired and resolved failures. It deletes all of them, because a resolved failure would be
 // listed again once its key is swept. Errors are only logged.
 func (s *Sweeper) sweepFailures(ctx context.Context) {
-	list := s.store.Failures()
-	if list == nil {
+	failureLog := s.store.Failures()
+	if failureLog == nil {
 		return
 	}
 	var err error
 	for more := true; more && err == nil; {
 		err = txRunner(s.db, s.store)(ctx, store.ReadWrite, func(e store.Executor) (err error) {
-			more, err = list.SweepFailures(ctx, e.Conn, s.plugin.config.Retention)
+			more, err = failureLog.SweepFailures(ctx, e.Conn, s.plugin.config.Retention)
 			return err
 		})
 	}
-	if err != nil && ctx.Err() == nil && !list.IsTableInaccessible(err) {
+	if err != nil && ctx.Err() == nil && !failureLog.IsTableInaccessible(err) {
 		s.db.Logger.Warn(ctx, "idempotency: sweep the events that failed: %v", err)
 	}
 }
