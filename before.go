@@ -63,7 +63,7 @@ func (e serviceError) Unwrap() error { return e.error }
 func (c *eventCall) attributeToService(err error) error {
 	fromDatabase := c.store.IsFromServer(err) && c.store.IsTransient(err)
 	if Transient(err) && !fromDatabase {
-		return serviceError{err}
+		return serviceError{error: err}
 	}
 	return err
 }
@@ -77,6 +77,7 @@ func (c *eventCall) endGrace() {
 // externalKey is a key for other services, which take fewer characters than an event's id may have.
 func externalKey(key store.Key) string {
 	sum := sha256.Sum256([]byte(key.Source + "\x00" + key.EventID)) // neither has a NUL
-	sum[6], sum[8] = sum[6]&0x0f|0x80, sum[8]&0x3f|0x80             // a UUID of version 8: whoever makes it says how
+	sum[6] = sum[6]&0x0f | 0x80                                     // Version 8 is a UUID with a custom layout.
+	sum[8] = sum[8]&0x3f | 0x80                                     // This is the RFC 9562 variant.
 	return fmt.Sprintf("%x-%x-%x-%x-%x", sum[:4], sum[4:6], sum[6:8], sum[8:10], sum[10:16])
 }

@@ -146,9 +146,14 @@ func withDefaults(config Config) Config {
 
 // source returns the settings of a source. The defaults of c must be filled in.
 func (c Config) source(name string) SourceConfig {
-	if source, configured := c.Sources[name]; configured {
+	if source, ok := c.Sources[name]; ok {
 		return source
 	}
+	return c.defaultSource()
+}
+
+// defaultSource returns the settings of a source that has no entry in c.Sources.
+func (c Config) defaultSource() SourceConfig {
 	return SourceConfig{Retention: c.Retention, Wait: c.Wait, Digest: c.Digest}
 }
 
@@ -161,33 +166,40 @@ func validateConfig(config Config) (store.Table, error) {
 	if err := validateHandlerSettings(config); err != nil {
 		return table, err
 	}
-	common := SourceConfig{Retention: config.Retention, Wait: config.Wait, Digest: config.Digest}
-	if err := common.validate(""); err != nil {
+	if err := config.defaultSource().validate(""); err != nil {
 		return table, err
 	}
+	return table, validateSources(config)
+}
+
+// validateSources checks each entry of config.Sources, and that no two different digests share a name.
+func validateSources(config Config) error {
 	digests := map[string]Digest{config.Digest.Name: config.Digest}
 	for _, name := range slices.Sorted(maps.Keys(config.Sources)) {
 		if reason := keyPartProblem(name, maxSourceBytes); reason != "" {
-			return table, &ConfigError{Field: fmt.Sprintf("Sources[%.64q]", name), Reason: "has a name that " + reason}
+			return &ConfigError{Field: fmt.Sprintf("Sources[%.64q]", name), Reason: "has a name that " + reason}
 		}
-		if err := config.Sources[name].validate(fmt.Sprintf("Sources[%q].", name)); err != nil {
-			return table, err
+		source := config.Sources[name]
+		if err := source.validate(fmt.Sprintf("Sources[%q].", name)); err != nil {
+			return err
 		}
-		digest := config.Sources[name].Digest
-		if other, seen := digests[digest.Name]; seen && digest.differs(other) {
-			return table, &ConfigError{Field: fmt.Sprintf("Sources[%q].Digest", name), Reason: fmt.Sprintf(
+		digest := source.Digest
+		if other, ok := digests[digest.Name]; ok && digest.differs(other) {
+			return &ConfigError{Field: fmt.Sprintf("Sources[%q].Digest", name), Reason: fmt.Sprintf(
 				"has the name %q of another digest in this configuration, and gives other sums: their rows could not be told apart", digest.Name)}
 		}
 		digests[digest.Name] = digest
 	}
-	return table, nil
+	return nil
 }
 
 func validateHandlerSettings(config Config) error {
-	if timeout := config.HandlerTimeout; timeout != 0 && timeout < minDuration {
+	timeout := config.HandlerTimeout
+	if timeout != 0 && timeout < minDuration {
 		return &ConfigError{Field: "HandlerTimeout", Reason: fmt.Sprintf("is %v, and must be at least %v; 0 disables it", timeout, minDuration)}
 	}
-	if threshold := config.SlowHandlerThreshold; threshold > 0 && threshold < minDuration {
+	threshold := config.SlowHandlerThreshold
+	if threshold > 0 && threshold < minDuration {
 		return &ConfigError{Field: "SlowHandlerThreshold", Reason: fmt.Sprintf("is %v, and must be at least %v; a negative value disables it", threshold, minDuration)}
 	}
 	return validateIsolation("Isolation", config.Isolation)

@@ -73,8 +73,10 @@ func FormDigest() Digest { return Digest{Name: formName, Sum: sumForm} }
 
 func sumForm(body []byte) [32]byte {
 	for line := range bytes.Lines(body) {
-		// With its dashes, since a value may contain the boundary alone.
-		if boundary := bytes.TrimRight(line, "\r\n"); len(boundary) > 2 && bytes.HasPrefix(boundary, []byte("--")) {
+		// The boundary keeps its leading dashes, because a value may contain it without them.
+		boundary := bytes.TrimRight(line, "\r\n")
+		isBoundary := len(boundary) > 2 && bytes.HasPrefix(boundary, []byte("--"))
+		if isBoundary {
 			return sha256.Sum256(bytes.ReplaceAll(body, boundary, boundary[:2]))
 		}
 	}
@@ -129,8 +131,11 @@ func builtinDigest(name string) (Digest, bool) {
 		return FormDigest(), true
 	}
 	list, found := strings.CutPrefix(name, jsonPrefix)
+	if !found {
+		return Digest{}, false
+	}
 	var pointers []string
-	if !found || json.Unmarshal([]byte(list), &pointers) != nil {
+	if err := json.Unmarshal([]byte(list), &pointers); err != nil {
 		return Digest{}, false
 	}
 	digest := JSONDigest(pointers...)

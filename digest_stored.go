@@ -11,7 +11,8 @@ import (
 // appendStored appends the payload's digest as a row holds it.
 func (d Digest) appendStored(dst, body []byte) []byte {
 	if d.Name != sha256Name {
-		dst = append(append(dst, d.Name...), ':')
+		dst = append(dst, d.Name...)
+		dst = append(dst, ':')
 	}
 	sum := d.Sum(body)
 	return append(dst, sum[:]...)
@@ -65,8 +66,8 @@ func (p *Plugin) digestNamed(name string) (Digest, bool) {
 	if digest, ok := builtinDigest(name); ok && digest.Sum != nil {
 		return digest, true
 	}
-	if name, found := strings.CutPrefix(name, queryPrefix); found {
-		digest, ok := p.digestNamed(name)
+	if bodyName, ok := strings.CutPrefix(name, queryPrefix); ok {
+		digest, ok := p.digestNamed(bodyName)
 		return digest.WithQuery(), ok
 	}
 	if p.config.Digest.Name == name {

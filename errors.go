@@ -154,7 +154,7 @@ type hiddenCauseError struct {
 	cause error
 }
 
-func withHiddenCause(err, cause error) error { return hiddenCauseError{err, cause} }
+func withHiddenCause(err, cause error) error { return hiddenCauseError{error: err, cause: cause} }
 
 func (e hiddenCauseError) Unwrap() []error { return []error{e.error, e.cause} }
 
@@ -163,7 +163,12 @@ var errUndecodable = errors.New("idempotency: the answer's body does not decode"
 
 func rejectionError(key store.Key, operation, table, reason string) error {
 	return &RefusedError{
-		Source: key.Source, EventID: key.EventID, Operation: operation, Table: table, Caller: gormconn.Line(gormconn.Callers()), Reason: reason,
+		Source:    key.Source,
+		EventID:   key.EventID,
+		Operation: operation,
+		Table:     table,
+		Caller:    gormconn.Line(gormconn.Callers()),
+		Reason:    reason,
 	}
 }
 

@@ -25,13 +25,13 @@ func openDB() (db *gorm.DB, done func()) { return openDBWith(idempotency.Config{
 func openDBWith(config idempotency.Config) (db *gorm.DB, done func()) {
 	tb := &exampleTB{}
 	db, err := gorm.Open(postgres.Open(gormtest.DSN(tb)), &gorm.Config{Logger: logger.Discard})
-	if err == nil {
-		err = db.Use(idempotency.New(config))
-	}
-	if err == nil {
-		err = db.AutoMigrate(&Order{})
-	}
 	if err != nil {
+		panic(err)
+	}
+	if err := db.Use(idempotency.New(config)); err != nil {
+		panic(err)
+	}
+	if err := db.AutoMigrate(&Order{}); err != nil {
 		panic(err)
 	}
 	tb.Cleanup(func() {

@@ -219,17 +219,17 @@ func ExampleResult_Decode() {
 }
 
 // orders is a repository with a handle of its own, which is given a context and no transaction.
-type orders struct{ db *gorm.DB }
+type orderRepository struct{ db *gorm.DB }
 
-func (o orders) Place(ctx context.Context, id string) error {
-	return o.db.WithContext(ctx).Create(&Order{ID: id}).Error
+func (r orderRepository) Place(ctx context.Context, id string) error {
+	return r.db.WithContext(ctx).Create(&Order{ID: id}).Error
 }
 
 // A repository with a handle of its own works in the handler's transaction, if it passes the context on.
 func ExampleDo_repository() {
 	db, done := openDB()
 	defer done()
-	repository := orders{db}
+	repository := orderRepository{db: db}
 
 	_, err := idempotency.Do(db, "shop", "evt_1", nil, func(tx *gorm.DB) error {
 		if err := repository.Place(tx.Statement.Context, "A-1"); err != nil {
@@ -382,8 +382,15 @@ func ExampleRetryable() {
 	type message struct{ id, body string }
 	busy := true
 
-	for queue := []message{{"m1", "a"}, {"m2", "b"}, {"m2", "changed"}, {"", "no id"}}; len(queue) > 0; queue = queue[1:] {
+	queue := []message{
+		{id: "m1", body: "a"},
+		{id: "m2", body: "b"},
+		{id: "m2", body: "changed"},
+		{id: "", body: "no id"},
+	}
+	for len(queue) > 0 {
 		m := queue[0]
+		queue = queue[1:]
 		_, err := idempotency.Do(db, "queue", m.id, []byte(m.body), func(tx *gorm.DB) error {
 			if m.id == "m1" && busy {
 				busy = false

@@ -13,6 +13,29 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
+// The texts of these errors cannot quote a payload, so they are safe to store.
+var (
+	libraryErrors = []error{
+		ErrInvalidResponse,
+		ErrResponseTooLarge,
+		ErrAlreadyResponded,
+		ErrRefused,
+		ErrReentrant,
+		ErrSchema,
+		ErrOutcomeUnknown,
+		delivery.ErrAbandoned,
+	}
+	commonErrors = []error{
+		gorm.ErrRecordNotFound,
+		gorm.ErrDuplicatedKey,
+		gorm.ErrForeignKeyViolated,
+		gorm.ErrCheckConstraintViolated,
+		sql.ErrNoRows,
+		context.Canceled,
+		context.DeadlineExceeded,
+	}
+)
+
 // failureReason says why a delivery failed, without any text that may quote a payload. It uses only the names in a database
 // error, and only known texts of other errors.
 func failureReason(failureLog store.FailureLog, err error) string {
@@ -27,9 +50,7 @@ func failureReason(failureLog store.FailureLog, err error) string {
 	if errors.Is(err, ErrDigestMismatch) {
 		return store.MismatchReason
 	}
-	for _, known := range []error{
-		ErrInvalidResponse, ErrResponseTooLarge, ErrAlreadyResponded, ErrRefused, ErrReentrant, ErrSchema, ErrOutcomeUnknown, delivery.ErrAbandoned,
-	} {
+	for _, known := range libraryErrors {
 		if errors.Is(err, known) {
 			return strings.TrimPrefix(known.Error(), "idempotency: ")
 		}
@@ -37,10 +58,7 @@ func failureReason(failureLog store.FailureLog, err error) string {
 	if reason := failureLog.Reason(err); reason != "" {
 		return "the database refused a statement: " + reason
 	}
-	for _, known := range []error{
-		gorm.ErrRecordNotFound, gorm.ErrDuplicatedKey, gorm.ErrForeignKeyViolated, gorm.ErrCheckConstraintViolated, sql.ErrNoRows,
-		context.Canceled, context.DeadlineExceeded,
-	} {
+	for _, known := range commonErrors {
 		if errors.Is(err, known) {
 			return known.Error()
 		}
@@ -55,7 +73,9 @@ func describeErrorType(err error) string {
 		err = service.error
 	}
 	for ; err != nil; err = errors.Unwrap(err) {
-		if name := fmt.Sprintf("%T", err); !strings.HasPrefix(name, "*errors.") && !strings.HasPrefix(name, "*fmt.") {
+		name := fmt.Sprintf("%T", err)
+		isPlainText := strings.HasPrefix(name, "*errors.") || strings.HasPrefix(name, "*fmt.")
+		if !isPlainText {
 			return "a " + name
 		}
 	}

@@ -38,8 +38,15 @@ func Lookup(ctx context.Context, db *gorm.DB, source, id string) (*IdempotencyKe
 		return nil, ErrKeyNotFound
 	}
 	row := &IdempotencyKey{
-		Source: source, EventID: id, PayloadDigest: found.Digest, ResponseStatus: found.Status, ResponseHeader: found.Header, ResponseRaw: found.Body,
-		ClaimedAt: found.ClaimedAt, CompletedAt: found.CompletedAt, ExpiresAt: found.ExpiresAt,
+		Source:         source,
+		EventID:        id,
+		PayloadDigest:  found.Digest,
+		ResponseStatus: found.Status,
+		ResponseHeader: found.Header,
+		ResponseRaw:    found.Body,
+		ClaimedAt:      found.ClaimedAt,
+		CompletedAt:    found.CompletedAt,
+		ExpiresAt:      found.ExpiresAt,
 	}
 	return row, row.AfterFind(nil)
 }

@@ -36,7 +36,10 @@ func WithDigest(digest Digest) Option {
 	if problem := digest.problem(); problem != "" {
 		err = &ConfigError{Field: "WithDigest", Reason: problem}
 	}
-	return Option{set: func(o *options) { o.digest, o.digestErr = digest, err }}
+	return Option{set: func(o *options) {
+		o.digest = digest
+		o.digestErr = err
+	}}
 }
 
 // WithTxOptions sets the isolation level of the call's own transaction, instead of Config.Isolation. nil and

@@ -65,8 +65,9 @@ func (p *Plugin) Initialize(db *gorm.DB) error {
 	if p.configErr != nil {
 		return p.configErr
 	}
-	if db == nil || db.Config == nil || db.Dialector == nil || db.Callback() == nil {
-		return store.Unsupported("a *gorm.DB that is nil, or that gorm.Open did not make")
+	canRegister := db != nil && db.Config != nil && db.Dialector != nil && db.Callback() != nil
+	if !canRegister {
+		return errNotOpened()
 	}
 	keys, err := p.stores.For(db.Name())
 	if err != nil {
@@ -96,6 +97,10 @@ func (p *Plugin) registerModel(db *gorm.DB, keys store.Store) error {
 
 // isOpened reports whether a handle was made by gorm.Open, as far as can be told.
 func isOpened(db *gorm.DB) bool { return db != nil && db.Config != nil && db.Statement != nil }
+
+func errNotOpened() error {
+	return store.Unsupported("a *gorm.DB that is nil, or that gorm.Open did not make")
+}
 
 // pluginForStatements finds the plugin of a handle that statements can run on.
 func pluginForStatements(db *gorm.DB) (*Plugin, error) {
@@ -133,7 +138,7 @@ func (p *Plugin) scopeKey(key store.Key) txscope.Key {
 // pluginOf finds the plugin of a handle.
 func pluginOf(db *gorm.DB) (*Plugin, error) {
 	if !isOpened(db) {
-		return nil, store.Unsupported("a *gorm.DB that is nil, or that gorm.Open did not make")
+		return nil, errNotOpened()
 	}
 	if p, ok := db.Plugins[pluginName].(*Plugin); ok {
 		return p, nil

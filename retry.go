@@ -45,7 +45,10 @@ func Transient(err error) bool {
 	if errors.As(err, new(serviceError)) {
 		return false
 	}
-	return errors.Is(err, ErrOutcomeUnknown) || slices.ContainsFunc(backends.Dialects(), func(dialect store.Dialect) bool { return dialect.IsTransient(err) })
+	if errors.Is(err, ErrOutcomeUnknown) {
+		return true
+	}
+	return slices.ContainsFunc(backends.Dialects(), func(dialect store.Dialect) bool { return dialect.IsTransient(err) })
 }
 
 // TransientError returns the transient database error that made the handler of ctx fail with err, or nil. It knows the
@@ -57,14 +60,16 @@ func TransientError(ctx context.Context, err error) error {
 	if scope != nil {
 		candidates = []store.Dialect{scope.Dialect}
 	}
-	if slices.ContainsFunc(candidates, func(dialect store.Dialect) bool { return dialect.IsFromServer(err) && dialect.IsTransient(err) }) {
+	isTransientServerError := func(dialect store.Dialect) bool { return dialect.IsFromServer(err) && dialect.IsTransient(err) }
+	if slices.ContainsFunc(candidates, isTransientServerError) {
 		return err
 	}
 	if scope == nil {
 		return nil
 	}
 	// A statement may have bypassed GORM. If a connection was lost, one more statement shows whether it is the handler's.
-	if scope.TransientError() == nil && scope.Tx != nil && Transient(err) {
+	needsProbe := scope.TransientError() == nil && scope.Tx != nil && Transient(err)
+	if needsProbe {
 		scope.Tx.Exec("SELECT 1")
 	}
 	return scope.TransientError()

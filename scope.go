@@ -39,7 +39,7 @@ func Tx(tx *gorm.DB) (*sql.Tx, error) {
 		return nil, err
 	}
 	if !isOpened(tx) {
-		return nil, store.Unsupported("a *gorm.DB that is nil, or that gorm.Open did not make")
+		return nil, errNotOpened()
 	}
 	conn := gormconn.ConnOf(tx)
 	if found, ok := conn.(*sql.Tx); ok {

@@ -23,6 +23,9 @@ const (
 	maxBatchSize = 100_000
 )
 
+// firstRetryDelay is how long Run waits after the first of a series of failed sweeps.
+const firstRetryDelay = time.Second
+
 // SweeperConfig sets up a [Sweeper]. The zero value is ready to use; in each field 0 means the default and a negative
 // value is refused. It sets the pace of a sweep, not which keys are deleted.
 type SweeperConfig struct {
@@ -49,12 +52,14 @@ type SweeperConfig struct {
 // Keys stored before the table had the column expires_at are kept for this plugin's retention. When a batch has nothing
 // more to delete, it backfills their expiry times.
 type Sweeper struct {
-	plugin  *Plugin
-	db      *gorm.DB
-	config  SweeperConfig
-	running chan struct{} // one run at a time in this Sweeper
-	store   store.Store
-	sweep   store.Sweep
+	plugin *Plugin
+	db     *gorm.DB
+	config SweeperConfig
+	store  store.Store
+	sweep  store.Sweep
+
+	// running is a lock that allows one run at a time. It is a channel so that a context can cancel the wait.
+	running chan struct{}
 }
 
 // SweepReport is what one run did.
@@ -85,7 +90,14 @@ func NewSweeper(db *gorm.DB, config SweeperConfig) (*Sweeper, error) {
 	}
 	db = db.Session(&gorm.Session{NewDB: true})
 	sweep := keys.NewSweep(p.retention, txRunner(db, keys))
-	return &Sweeper{plugin: p, db: db, config: config, running: make(chan struct{}, 1), store: keys, sweep: sweep}, nil
+	return &Sweeper{
+		plugin:  p,
+		db:      db,
+		config:  config,
+		store:   keys,
+		sweep:   sweep,
+		running: make(chan struct{}, 1),
+	}, nil
 }
 
 func (c SweeperConfig) withDefaults() SweeperConfig {
@@ -122,26 +134,37 @@ func (c SweeperConfig) validate() error {
 // sweep reaches MaxBatches with a backlog left, the next one starts after Pause. A sweep that fails is logged and
 // observed, and retried after a delay that doubles from a second up to Interval.
 func (s *Sweeper) Run(ctx context.Context) error {
-	retry := time.Second
+	retryDelay := firstRetryDelay
 	for ctx.Err() == nil {
-		pause := s.config.Interval
-		report, err := s.run(ctx, s.config.MaxBatches, true)
+		report, err := s.runAndKeepCursor(ctx, s.config.MaxBatches)
 		if err != nil && ctx.Err() == nil {
 			s.db.Logger.Error(ctx, "%s", err.Error())
-			pause = min(retry, s.config.Interval)
-			retry = min(2*retry, s.config.Interval)
-		} else {
-			retry = time.Second
-			if backlog := !report.CaughtUp && !report.Busy; backlog {
-				pause = min(s.config.Pause, s.config.Interval)
-			}
+			sleep(ctx, jitter(min(retryDelay, s.config.Interval)))
+			retryDelay = min(2*retryDelay, s.config.Interval)
+			continue
 		}
-		s.sleep(ctx, pause-pause/20+rand.N(pause/10+1)) //nolint:gosec // jitter is no secret
+		retryDelay = firstRetryDelay
+		sleep(ctx, jitter(s.pauseAfter(report)))
 	}
 	return nil
 }
 
-func (s *Sweeper) sleep(ctx context.Context, pause time.Duration) {
+// pauseAfter returns how long Run waits after a successful sweep.
+func (s *Sweeper) pauseAfter(report SweepReport) time.Duration {
+	hasBacklog := !report.CaughtUp && !report.Busy
+	if hasBacklog {
+		return min(s.config.Pause, s.config.Interval)
+	}
+	return s.config.Interval
+}
+
+// jitter returns a random duration within 5% of d.
+func jitter(d time.Duration) time.Duration {
+	return d - d/20 + rand.N(d/10+1) //nolint:gosec // Jitter need not be unpredictable.
+}
+
+// sleep returns after pause, or when ctx is done.
+func sleep(ctx context.Context, pause time.Duration) {
 	timer := time.NewTimer(pause)
 	defer timer.Stop()
 	select {
@@ -153,7 +176,7 @@ func (s *Sweeper) sleep(ctx context.Context, pause time.Duration) {
 // SweepOnce deletes one batch in a transaction of its own, and returns how many keys it deleted: 0 when nothing is left
 // to delete, or when another sweeper is at work on the table. Errors are those of [Sweeper.Sweep].
 func (s *Sweeper) SweepOnce(ctx context.Context) (int64, error) {
-	report, err := s.run(ctx, 1, false)
+	report, err := s.runAndResetCursor(ctx, 1)
 	return report.Deleted, err
 }
 
@@ -165,19 +188,49 @@ func (s *Sweeper) SweepOnce(ctx context.Context) (int64, error) {
 //
 // Errors: [ErrSchema] for a table that is not ours, before anything is deleted; the context's; the database's.
 func (s *Sweeper) Sweep(ctx context.Context) (SweepReport, error) {
-	return s.run(ctx, s.config.MaxBatches, false)
+	return s.runAndResetCursor(ctx, s.config.MaxBatches)
 }
 
-// run sweeps. If nothing is left, the next run goes on where this one has ended, or begins anew, since keys may have
-// been made older.
-func (s *Sweeper) run(ctx context.Context, batches int, goesOn bool) (report SweepReport, err error) {
-	ctx = WithoutScope(ctx) // each batch commits by itself, also if a handler asks for it
+// runAndKeepCursor sweeps, and lets the next run resume where this one ended.
+func (s *Sweeper) runAndKeepCursor(ctx context.Context, maxBatches int) (SweepReport, error) {
+	if err := s.lock(ctx); err != nil {
+		return SweepReport{}, err
+	}
+	defer s.unlock()
+	return s.run(ctx, maxBatches)
+}
+
+// runAndResetCursor sweeps. If it catches up, the next run starts from the beginning, because keys may be backdated in
+// the meantime.
+func (s *Sweeper) runAndResetCursor(ctx context.Context, maxBatches int) (SweepReport, error) {
+	if err := s.lock(ctx); err != nil {
+		return SweepReport{}, err
+	}
+	defer s.unlock()
+	report, err := s.run(ctx, maxBatches)
+	if err != nil {
+		return report, err
+	}
+	if report.CaughtUp {
+		s.sweep.ResetCursor()
+	}
+	return report, nil
+}
+
+func (s *Sweeper) lock(ctx context.Context) error {
 	select {
 	case s.running <- struct{}{}:
-		defer func() { <-s.running }()
+		return nil
 	case <-ctx.Done():
-		return report, fmt.Errorf("idempotency: sweep: %w", ctx.Err())
+		return fmt.Errorf("idempotency: sweep: %w", ctx.Err())
 	}
+}
+
+func (s *Sweeper) unlock() { <-s.running }
+
+// run deletes up to maxBatches batches, and reports the result to Config.Observe. The caller must hold the lock.
+func (s *Sweeper) run(ctx context.Context, maxBatches int) (report SweepReport, err error) {
+	ctx = WithoutScope(ctx) // Each batch commits separately, even if a handler started the sweep.
 	began := time.Now()
 	defer func() {
 		report.Duration = time.Since(began)
@@ -189,14 +242,17 @@ func (s *Sweeper) run(ctx context.Context, batches int, goesOn bool) (report Swe
 		return report, fmt.Errorf("idempotency: sweep: %w", err)
 	}
 	s.sweepFailures(ctx) // while the keys are there that say which events have taken effect
-	for batch := 1; batch <= batches; batch++ {
+	for batch := 1; batch <= maxBatches; batch++ {
 		if err := ctx.Err(); err != nil {
 			return report, fmt.Errorf("idempotency: sweep: %w", err)
 		}
 		result, err := s.sweep.Delete(ctx, int64(s.config.BatchSize))
-		if err != nil || result.Busy {
-			report.Busy = err == nil
+		if err != nil {
 			return report, err
+		}
+		if result.Busy {
+			report.Busy = true
+			return report, nil
 		}
 		report.Deleted += result.Deleted
 		if result.Deleted > 0 {
@@ -204,13 +260,10 @@ func (s *Sweeper) run(ctx context.Context, batches int, goesOn bool) (report Swe
 		}
 		if !result.More {
 			report.CaughtUp = true
-			if !goesOn {
-				s.sweep.ResetCursor()
-			}
 			return report, nil
 		}
-		if batch < batches {
-			s.sleep(ctx, s.config.Pause)
+		if batch < maxBatches {
+			sleep(ctx, s.config.Pause)
 		}
 	}
 	return report, nil
@@ -223,14 +276,26 @@ func (s *Sweeper) sweepFailures(ctx context.Context) {
 	if failureLog == nil {
 		return
 	}
-	var err error
-	for more := true; more && err == nil; {
-		err = txRunner(s.db, s.store)(ctx, store.ReadWrite, func(e store.Executor) (err error) {
+	err := s.deleteFailures(ctx, failureLog)
+	if err == nil || ctx.Err() != nil {
+		return
+	}
+	if !failureLog.IsTableInaccessible(err) {
+		s.db.Logger.Warn(ctx, "idempotency: sweep the events that failed: %v", err)
+	}
+}
+
+// deleteFailures deletes batches of failures, each in its own transaction, until none is left to delete.
+func (s *Sweeper) deleteFailures(ctx context.Context, failureLog store.FailureLog) error {
+	runInTx := txRunner(s.db, s.store)
+	for more := true; more; {
+		err := runInTx(ctx, store.ReadWrite, func(e store.Executor) (err error) {
 			more, err = failureLog.SweepFailures(ctx, e.Conn, s.plugin.config.Retention)
 			return err
 		})
+		if err != nil {
+			return err
+		}
 	}
-	if err != nil && ctx.Err() == nil && !failureLog.IsTableInaccessible(err) {
-		s.db.Logger.Warn(ctx, "idempotency: sweep the events that failed: %v", err)
-	}
+	return nil
 }
