@@ -254,10 +254,10 @@ func newReport(table string, health *store.HealthReport) *Report {
 	}
 	for _, session := range health.Sessions {
 		if session.HoldsKeys {
-			r.addHolder(session)
+			addHolder(r, session)
 		}
 		if session.Waiting {
-			r.addWaiter(session)
+			addWaiter(r, session)
 		}
 	}
 	return r
@@ -266,7 +266,7 @@ func newReport(table string, health *store.HealthReport) *Report {
 // maxReportedSessions limits the lengths of Report.Holders and Report.Waiters.
 const maxReportedSessions = 20
 
-func (r *Report) addHolder(s store.Session) {
+func addHolder(r *Report, s store.Session) {
 	ageHidden := s.TxAge == 0
 	if ageHidden && len(r.Skipped) == 0 {
 		r.Skipped = append(r.Skipped, Skipped{
@@ -280,7 +280,7 @@ func (r *Report) addHolder(s store.Session) {
 	}
 }
 
-func (r *Report) addWaiter(s store.Session) {
+func addWaiter(r *Report, s store.Session) {
 	r.Waiting++
 	if r.Waiting <= maxReportedSessions {
 		r.Waiters = append(r.Waiters, Waiter{PID: s.PID, User: s.User, Application: s.Application, Waited: s.StatementAge, BlockedBy: []int{}})
