@@ -1,6 +1,7 @@
 package idempotency
 
 import (
+	"crypto/sha256"
 	"errors"
 
 	"gorm.io/gorm"
@@ -50,7 +51,7 @@ func newBatchRequest(db *gorm.DB, source string, events []Event, handler func(*g
 
 func digestEvents(digest Digest, events []Event) []delivery.Event {
 	digested := make([]delivery.Event, len(events))
-	var storage []byte // This saves an allocation per event.
+	storage := make([]byte, 0, len(events)*sha256.Size) // This saves an allocation per event.
 	for i, event := range events {
 		start := len(storage)
 		storage = digest.appendStored(storage, event.Body)
@@ -72,7 +73,7 @@ func (b *batchRequest) run() []BatchResult {
 			results[i] = BatchResult{Err: result.Err}
 			continue
 		}
-		results[i] = BatchResult{Replayed: result.Outcome == delivery.Replayed, Provisional: joined, ClaimedAt: result.Row.ClaimedAt}
+		results[i] = BatchResult{Replayed: result.Outcome == delivery.Replayed, Provisional: joined, ClaimedAt: result.ClaimedAt}
 	}
 	return results
 }

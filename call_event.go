@@ -147,7 +147,7 @@ func (c *eventCall) publicResult(r delivery.Result) (*Result, error) {
 	if r.Err != nil {
 		return nil, r.Err
 	}
-	result := newResult(r.Row)
+	result := newResult(c.delivery.Response(), r.ClaimedAt)
 	result.Replayed = r.Outcome == delivery.Replayed
 	result.Provisional = c.joined()
 	return result, nil

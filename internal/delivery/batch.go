@@ -98,10 +98,13 @@ type Database interface {
 
 // batchKey is a key, and the events of the batch that have it.
 type batchKey struct {
-	store.Key
+	eventID string
 
 	// events is in ascending order. The handler gets the first one, and the others are its duplicates.
 	events []int
+
+	// state is the result of the latest claim.
+	state *store.KeyState
 
 	// interruption is the error of an earlier attempt whose transaction may still hold the key on the server.
 	interruption error
@@ -133,8 +136,8 @@ func (b *Batch) groupByKey() []*batchKey {
 			continue
 		}
 		key := &keyStorage[i]
-		key.Key = store.Key{Source: b.Source, EventID: event.ID}
-		if err := b.Handler.CheckKey(key.Key); err != nil {
+		key.eventID = event.ID
+		if err := b.Handler.CheckKey(b.storeKey(key)); err != nil {
 			event.Result = Failure(err)
 			continue
 		}
@@ -144,6 +147,10 @@ func (b *Batch) groupByKey() []*batchKey {
 		keys = append(keys, key)
 	}
 	return keys
+}
+
+func (b *Batch) storeKey(key *batchKey) store.Key {
+	return store.Key{Source: b.Source, EventID: key.eventID}
 }
 
 // first returns the event of a key that the handler gets.

@@ -70,15 +70,14 @@ func (a *attempt) transact(beginner store.Beginner, finish finishFunc) (result R
 	b := a.batch
 	handled := false
 	step := func(tx store.Tx) Result {
-		states, err := a.claim(tx)
-		if err != nil {
+		if err := a.claim(tx); err != nil {
 			return Failure(err)
 		}
 		if len(a.keys) == 0 {
 			return Result{Outcome: Replayed} // There is nothing to commit.
 		}
 		handled = true
-		return a.handle(tx, states, finish)
+		return a.handle(tx, finish)
 	}
 	result, a.rollbackFailed = withTx(b.ctx, beginner, b.waitDeadline(), step)
 	unmigrated := errors.Is(result.Err, store.ErrRetryTx) && errors.Is(result.Err, store.ErrSchema)
@@ -88,66 +87,57 @@ func (a *attempt) transact(beginner store.Beginner, finish finishFunc) (result R
 	return result
 }
 
-// claim claims the keys, and returns the state of each that it got. It removes the others from a.keys, and sets their
-// results.
-func (a *attempt) claim(tx store.Tx) ([]store.KeyState, error) {
+// claim claims the keys. It removes those that it did not get from a.keys, and sets their results.
+func (a *attempt) claim(tx store.Tx) error {
 	b := a.batch
-	states, err := b.claimSorted(tx, a.keys)
-	if err != nil {
-		return nil, err
+	if err := b.claimSorted(tx, a.keys); err != nil {
+		return err
 	}
-	for i, key := range a.keys {
-		held := states[i].Status != store.Claimed && !states[i].Row.Complete
+	for _, key := range a.keys {
+		held := key.state.Status != store.Claimed && !key.state.Row.Complete
 		if held && key.interruption != nil {
-			return nil, fmt.Errorf("%w: %w", errStillHeld, key.interruption)
+			return fmt.Errorf("%w: %w", errStillHeld, key.interruption)
 		}
 	}
 
-	claimedKeys := make([]*batchKey, 0, len(a.keys))
-	claimedStates := states[:0]
-	for i, key := range a.keys {
-		switch state := states[i]; state.Status {
+	claimed := make([]*batchKey, 0, len(a.keys))
+	for _, key := range a.keys {
+		switch key.state.Status {
 		case store.Claimed:
-			claimedKeys = append(claimedKeys, key)
-			claimedStates = append(claimedStates, state)
+			claimed = append(claimed, key)
 		case store.Stored:
-			if anyInFlight := b.setDuplicateResults(key.Key, key.events, state.Row); anyInFlight {
+			if anyInFlight := b.setDuplicateResults(b.storeKey(key), key.events, key.state.Row); anyInFlight {
 				a.held = append(a.held, key)
 			}
 		default:
-			b.setResult(inFlight(key.Key), key)
+			b.setResult(inFlight(b.storeKey(key)), key)
 			a.held = append(a.held, key)
 		}
 	}
-	a.keys = claimedKeys
-	return claimedStates, nil
+	a.keys = claimed
+	return nil
 }
 
-// claimSorted claims keys in the order of their IDs, so that concurrent claims cannot deadlock. It returns their states
-// in the order of keys.
-func (b *Batch) claimSorted(tx store.Tx, keys []*batchKey) ([]store.KeyState, error) {
-	order := make([]int, len(keys))
-	for i := range order {
-		order[i] = i
+// claimSorted claims keys in the order of their IDs, so that concurrent claims cannot deadlock, and sets their state.
+func (b *Batch) claimSorted(tx store.Tx, keys []*batchKey) error {
+	sorted := slices.Clone(keys)
+	slices.SortFunc(sorted, func(x, y *batchKey) int { return strings.Compare(x.eventID, y.eventID) })
+	claims := make([]store.BatchKey, len(sorted))
+	for i, key := range sorted {
+		claims[i] = store.BatchKey{EventID: key.eventID, Digest: b.first(key).Digest}
 	}
-	slices.SortFunc(order, func(x, y int) int { return strings.Compare(keys[x].EventID, keys[y].EventID) })
-	sorted := make([]store.BatchKey, len(keys))
-	for position, i := range order {
-		sorted[position] = store.BatchKey{EventID: keys[i].EventID, Digest: b.first(keys[i]).Digest}
-	}
-	sortedStates, err := tx.ClaimBatch(b.Source, sorted)
+	states, err := tx.ClaimBatch(b.Source, claims)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	states := make([]store.KeyState, len(keys))
-	for position, i := range order {
-		states[i] = sortedStates[position]
+	for i, key := range sorted {
+		key.state = &states[i]
 	}
-	return states, nil
+	return nil
 }
 
 // handle runs the handler for the claimed keys, and finishes the transaction.
-func (a *attempt) handle(tx store.Tx, states []store.KeyState, finish finishFunc) Result {
+func (a *attempt) handle(tx store.Tx, finish finishFunc) Result {
 	b := a.batch
 	b.setResult(Failure(ErrAbandoned), a.keys...) // This replaces the InFlight of an earlier pass if the handler panics.
 	for _, key := range a.keys {
@@ -156,13 +146,14 @@ func (a *attempt) handle(tx store.Tx, states []store.KeyState, finish finishFunc
 	if err := a.scope.Handle(tx, firstEvents(a.keys)); err != nil {
 		return Failure(err)
 	}
-	if err := finish(tx, a.keys[0].Key); err != nil {
+	if err := finish(tx, b.storeKey(a.keys[0])); err != nil {
 		return Failure(err)
 	}
-	for i, key := range a.keys {
+	for _, key := range a.keys {
 		event := b.first(key)
-		event.Result = executed(event.Digest, states[i].Row.ClaimedAt, store.Response{})
-		b.setDuplicateResults(key.Key, key.events[1:], event.Result.Row)
+		row := store.Row{Digest: event.Digest, ClaimedAt: key.state.Row.ClaimedAt, Complete: true}
+		event.Result = executed(row.ClaimedAt)
+		b.setDuplicateResults(b.storeKey(key), key.events[1:], row)
 	}
 	return Result{Outcome: Executed}
 }

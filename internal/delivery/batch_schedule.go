@@ -163,7 +163,7 @@ func (b *Batch) stopWaitingForHeld() {
 	for _, key := range b.held {
 		for _, i := range key.events {
 			if event := &b.Events[i]; event.Result.Outcome == InFlight {
-				event.Result = stopWaiting(b.ctx, key.Key)
+				event.Result = stopWaiting(b.ctx, b.storeKey(key))
 			}
 		}
 	}

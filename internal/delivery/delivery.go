@@ -43,6 +43,9 @@ type Delivery struct {
 
 	progress Progress
 
+	// row is the key's row, once the delivery has found or committed it.
+	row store.Row
+
 	// pass is the delivery's place in the queue, or nil. It points to ownPass, which saves an allocation.
 	pass    *pass
 	ownPass pass
@@ -55,6 +58,9 @@ func (d *Delivery) Run(ctx context.Context) Result { return d.inQueue(ctx, d.del
 func (d *Delivery) Replay(ctx context.Context) Result {
 	return d.inQueue(ctx, func(ctx context.Context) Result { return d.poll(ctx, d.Began.Add(d.Wait), d.peek) })
 }
+
+// Response returns the response of a delivery whose outcome is Executed or Replayed.
+func (d *Delivery) Response() store.Response { return d.row.Response }
 
 // Progress returns how far Run got, also after a panic.
 func (d *Delivery) Progress() Progress { return d.progress }
@@ -128,7 +134,8 @@ func (d *Delivery) claimAndHandle(tx store.Tx) Result {
 	if err := tx.Commit(d.Key, response); err != nil {
 		return Failure(err)
 	}
-	return executed(d.Digest, state.Row.ClaimedAt, response)
+	d.row = store.Row{Digest: d.Digest, Response: response, ClaimedAt: state.Row.ClaimedAt, Complete: true}
+	return executed(d.row.ClaimedAt)
 }
 
 // peek finds out the state of the key without claiming it.
@@ -168,7 +175,8 @@ func (d *Delivery) find(tx store.Tx) Result {
 func (d *Delivery) resultOf(state store.KeyState) Result {
 	switch state.Status {
 	case store.Stored:
-		return duplicateOf(d.Key, state.Row, d.Handler.CheckDigest(state.Row))
+		d.row = state.Row
+		return duplicateOf(d.Key, d.row, d.Handler.CheckDigest(d.row))
 	case store.Free:
 		return notFound()
 	}

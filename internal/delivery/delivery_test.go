@@ -89,9 +89,9 @@ func TestDuplicateIsReplayed(t *testing.T) {
 	onVirtualTime(t, func(t *testing.T) {
 		p := newProcess()
 		for _, want := range []delivery.Outcome{delivery.Executed, delivery.Replayed} {
-			result := p.deliver(t.Context(), succeeds, 0)
-			requireResult(t, result, want, nil)
-			if status := result.Row.Response.Status; status != 201 {
+			d := p.newDelivery(succeeds, 0)
+			requireResult(t, d.Run(t.Context()), want, nil)
+			if status := d.Response().Status; status != 201 {
 				t.Errorf("%v: got status %d, want 201", want, status)
 			}
 		}
@@ -163,9 +163,9 @@ func TestWaitingDeliveriesShareTheRow(t *testing.T) {
 		p := &process{db: newMemoryStore(), shareRows: true}
 		var burst sync.WaitGroup
 		deliver := func(h handler, outcome delivery.Outcome, err error) {
-			result := p.deliver(t.Context(), h, time.Minute)
-			requireResult(t, result, outcome, err)
-			response := result.Row.Response
+			d := p.newDelivery(h, time.Minute)
+			requireResult(t, d.Run(t.Context()), outcome, err)
+			response := d.Response()
 			if string(response.Body) != "a" || response.Header["A"][0] != "a" {
 				t.Errorf("got response %+v, want the handler's", response)
 			}

@@ -71,8 +71,8 @@ func (d *Delivery) leaveQueueWith(result Result) {
 		return
 	}
 	var shared *store.Row
-	if d.Queue.ShareRows && result.Row.Complete && d.pass.HasSharers() {
-		shared = result.Row.Clone()
+	if d.Queue.ShareRows && d.row.Complete && d.pass.HasSharers() {
+		shared = d.row.Clone()
 	}
 	d.pass.LeaveStored(d.Queue.Concurrency, shared)
 }

@@ -45,8 +45,8 @@ func (o Outcome) String() string {
 type Result struct {
 	Outcome Outcome
 
-	// Row is the key's row if Outcome is Executed, Replayed or Mismatch.
-	Row store.Row
+	// ClaimedAt is when the key was claimed, if Outcome is Executed or Replayed.
+	ClaimedAt time.Time
 
 	// Err is nil if, and only if, Outcome is Executed or Replayed.
 	Err error
@@ -64,9 +64,7 @@ type Progress struct {
 // Failure returns the result of a delivery that failed with err.
 func Failure(err error) Result { return Result{Outcome: Failed, Err: err} }
 
-func executed(digest []byte, claimedAt time.Time, response store.Response) Result {
-	return Result{Outcome: Executed, Row: store.Row{Digest: digest, Response: response, ClaimedAt: claimedAt, Complete: true}}
-}
+func executed(claimedAt time.Time) Result { return Result{Outcome: Executed, ClaimedAt: claimedAt} }
 
 func inFlight(key store.Key) Result {
 	return Result{Outcome: InFlight, Err: fmt.Errorf("%w: %v", ErrInFlight, key)}
@@ -79,11 +77,11 @@ func notFound() Result { return Result{Outcome: NotFound, Err: store.ErrKeyNotFo
 func duplicateOf(key store.Key, row store.Row, mismatch error) Result {
 	switch {
 	case mismatch != nil:
-		return Result{Outcome: Mismatch, Row: row, Err: mismatch}
+		return Result{Outcome: Mismatch, Err: mismatch}
 	case !row.Complete:
 		return inFlight(key)
 	}
-	return Result{Outcome: Replayed, Row: row}
+	return Result{Outcome: Replayed, ClaimedAt: row.ClaimedAt}
 }
 
 // RollbackFailure returns the result of a delivery whose rollback failed. That overrides whatever it found out about

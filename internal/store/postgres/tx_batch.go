@@ -67,7 +67,8 @@ func (b keyBatch) digests() []byte {
 
 // lockNumbers returns the keys' lock numbers, separated by spaces.
 func (b keyBatch) lockNumbers() string {
-	var numbers []byte
+	const longestNumber = len("-9223372036854775808 ")
+	numbers := make([]byte, 0, len(b.keys)*longestNumber)
 	for i, key := range b.keys {
 		if i > 0 {
 			numbers = append(numbers, ' ')
@@ -105,8 +106,8 @@ func (t *baseTx) insertBatch(batch keyBatch) error {
 
 // findBatch looks up the keys that were not claimed, if there are any.
 func (t *baseTx) findBatch(batch keyBatch) error {
-	unclaimed := batch.unclaimedIDs()
-	if unclaimed == "" {
+	isUnclaimed := func(state store.KeyState) bool { return state.Status != store.Claimed }
+	if !slices.ContainsFunc(batch.states, isUnclaimed) {
 		return nil
 	}
 	scan := func(rows *sql.Rows) error {
@@ -117,6 +118,6 @@ func (t *baseTx) findBatch(batch keyBatch) error {
 		}
 		return batch.set(string(eventID), store.StoredAs(row))
 	}
-	statements, source, ids := t.store.sql.For(batch.source, unclaimed)
+	statements, source, ids := t.store.sql.For(batch.source, batch.unclaimedIDs())
 	return t.executor.Query(t.ctx, "look up keys", scan, statements.LookupBatch, source, ids)
 }

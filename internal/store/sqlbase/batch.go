@@ -25,8 +25,12 @@ func NewBatch(source string, keys []store.BatchKey) *Batch {
 // States returns one state per key, in the order of the keys.
 func (b *Batch) States() []store.KeyState { return b.states }
 
-// Unresolved returns the keys that are neither claimed nor known to have a row.
+// Unresolved returns the keys that are neither claimed nor known to have a row. The caller must not modify them.
 func (b *Batch) Unresolved() []store.BatchKey {
+	isResolved := func(state store.KeyState) bool { return state.Status != store.Locked }
+	if !slices.ContainsFunc(b.states, isResolved) {
+		return b.keys
+	}
 	var unresolved []store.BatchKey
 	for i, key := range b.keys {
 		if b.states[i].Status == store.Locked {
