@@ -16,18 +16,18 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-// A deploy starts many pods, and each migrates: whatever the role's isolation level is, and through a pooler that lends
-// a server connection for one transaction, where a session's lock would mean nothing.
-func TestManyMigrateAtOnce(t *testing.T) {
+// A deployment starts many pods, and each of them migrates. That must work at any default isolation level, and through a
+// transaction-mode pooler, where a session-level lock would be useless.
+func TestConcurrentUp(t *testing.T) {
 	t.Parallel()
-	for _, way := range []string{"read committed", "repeatable read", "serializable", "transaction pooler"} {
-		t.Run(way, func(t *testing.T) {
+	for _, mode := range []string{"read committed", "repeatable read", "serializable", "transaction pooler"} {
+		t.Run(mode, func(t *testing.T) {
 			t.Parallel()
 			config := emptyDatabase(t)
-			pool := open(t, config)
-			connector := stdlib.GetConnector(*with(config, "default_transaction_isolation", way))
-			if way == "transaction pooler" {
-				connector = transactionPooler{stdlib.GetConnector(*config)}
+			pool := openPool(t, config)
+			connector := stdlib.GetConnector(*withSetting(config, "default_transaction_isolation", mode))
+			if mode == "transaction pooler" {
+				connector = transactionPooler{Connector: stdlib.GetConnector(*config)}
 			}
 			for range 3 {
 				var pods sync.WaitGroup
@@ -40,25 +40,26 @@ func TestManyMigrateAtOnce(t *testing.T) {
 					})
 				}
 				pods.Wait()
-				equal(t, "versions", query(t, pool, "SELECT version_id::text FROM idempotency_goose_version ORDER BY id"), "0\n1\n2\n3")
+				assertEqual(t, "versions", queryLines(t, pool, "SELECT version_id::text FROM idempotency_goose_version ORDER BY id"), "0\n1\n2\n3")
 				exec(t, pool, "DROP TABLE idempotency_keys, idempotency_goose_version")
 			}
 		})
 	}
 }
 
-// A process that waits for its turn ends with its context. One that then finds a table with other partitions says so.
-func TestWhoComesSecond(t *testing.T) {
+// An Up that waits for the lock returns when its context ends. If it gets the lock and finds that the table was created
+// with different partitions, it reports that.
+func TestUpWaitingForTheMigrationLock(t *testing.T) {
 	t.Parallel()
 	config := emptyDatabase(t)
-	pool := open(t, config)
-	ok(t, migrations.Up(t.Context(), pool))
-	allDown(t, pool)
+	pool := openPool(t, config)
+	noError(t, migrations.Up(t.Context(), pool))
+	rollBackAll(t, pool)
 	first, err := pool.Begin()
-	ok(t, err)
+	noError(t, err)
 	defer first.Rollback()
 	script, err := migrations.SQL(migrations.WithPartitions(8))
-	ok(t, err)
+	noError(t, err)
 	script = strings.TrimSuffix(strings.TrimPrefix(script, "BEGIN;\n"), "COMMIT;\n")
 	if _, err := first.Exec(script); err != nil {
 		t.Fatal(err)
@@ -71,51 +72,51 @@ func TestWhoComesSecond(t *testing.T) {
 	eventually(t, pool, waiting)
 	cancel()
 	if err := <-cancelled; !errors.Is(err, context.Canceled) {
-		t.Errorf("after cancellation: %v", err)
+		t.Errorf("after cancellation: got %v, want context.Canceled", err)
 	}
 	eventually(t, pool, "NOT "+waiting) // The server ends the cancelled statement asynchronously.
 
 	second := make(chan error)
 	go func() { second <- migrations.Up(t.Context(), pool, migrations.WithPartitions(4)) }()
 	eventually(t, pool, waiting)
-	ok(t, first.Commit())
-	says(t, <-second, "exists with 8 partitions and not 4")
+	noError(t, first.Commit())
+	assertErrorContains(t, <-second, "exists with 8 partitions and not 4")
 }
 
-// A process that is killed while it waits for a handler does not keep others waiting.
-func TestAKilledProcessGivesItsTurnBack(t *testing.T) {
+// A process that is killed while it waits for a handler does not block other processes.
+func TestKilledProcessReleasesTheMigrationLock(t *testing.T) {
 	t.Parallel()
 	config := emptyDatabase(t)
-	pool := open(t, config)
-	if query(t, pool, "SELECT (current_setting('server_version_num')::int >= 140000 AND version() LIKE '%linux%')::text") != "true" {
-		t.Skip("this server does not look whether its client is there")
+	pool := openPool(t, config)
+	if queryLines(t, pool, "SELECT (current_setting('server_version_num')::int >= 140000 AND version() LIKE '%linux%')::text") != "true" {
+		t.Skip("this server does not support client_connection_check_interval")
 	}
-	ok(t, migrations.Up(t.Context(), pool))
+	noError(t, migrations.Up(t.Context(), pool))
 	exec(t, pool, "DELETE FROM idempotency_goose_version WHERE version_id = 2")
 	handler, err := pool.Begin()
-	ok(t, err)
+	noError(t, err)
 	defer handler.Rollback()
 	_, err = handler.Exec("LOCK TABLE idempotency_keys IN ROW EXCLUSIVE MODE")
-	ok(t, err)
+	noError(t, err)
 	script, err := migrations.SQL()
-	ok(t, err)
+	noError(t, err)
 	conn, err := pgx.ConnectConfig(t.Context(), config)
-	ok(t, err)
-	killed, err := conn.PgConn().Hijack() // pgx would cancel the statement
-	ok(t, err)
+	noError(t, err)
+	killed, err := conn.PgConn().Hijack() // pgx would cancel the statement on close.
+	noError(t, err)
 	killed.Frontend.SendQuery(&pgproto3.Query{String: script})
-	ok(t, killed.Frontend.Flush())
-	const turn = "EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND database = (SELECT oid FROM pg_database WHERE datname = current_database()))"
-	eventually(t, pool, turn)
-	ok(t, killed.Conn.Close())
-	eventually(t, pool, "NOT "+turn)
+	noError(t, killed.Frontend.Flush())
+	const lockHeld = "EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND database = (SELECT oid FROM pg_database WHERE datname = current_database()))"
+	eventually(t, pool, lockHeld)
+	noError(t, killed.Conn.Close())
+	eventually(t, pool, "NOT "+lockHeld)
 }
 
-// transactionPooler gives each transaction, and each statement outside of one, a server connection of its own.
+// transactionPooler uses a new server connection for each transaction, and for each statement outside a transaction.
 type transactionPooler struct{ driver.Connector }
 
 func (p transactionPooler) Connect(context.Context) (driver.Conn, error) {
-	return &client{pooler: p.Connector}, nil
+	return &pooledClient{pooler: p.Connector}, nil
 }
 
 type serverConn interface {
@@ -125,17 +126,19 @@ type serverConn interface {
 	driver.QueryerContext
 }
 
-type client struct {
+type pooledClient struct {
 	pooler driver.Connector
-	server serverConn // nil outside of a transaction
+
+	// server is nil outside a transaction.
+	server serverConn
 }
 
-func (c *client) Prepare(string) (driver.Stmt, error) { return nil, errors.ErrUnsupported }
-func (c *client) Begin() (driver.Tx, error)           { return nil, errors.ErrUnsupported }
-func (c *client) Close() error                        { return nil }
+func (c *pooledClient) Prepare(string) (driver.Stmt, error) { return nil, errors.ErrUnsupported }
+func (c *pooledClient) Begin() (driver.Tx, error)           { return nil, errors.ErrUnsupported }
+func (c *pooledClient) Close() error                        { return nil }
 
 // borrow returns the transaction's connection, or one for a single statement.
-func (c *client) borrow(ctx context.Context) (server serverConn, giveBack func() error, err error) {
+func (c *pooledClient) borrow(ctx context.Context) (server serverConn, release func() error, err error) {
 	if c.server != nil {
 		return c.server, func() error { return nil }, nil
 	}
@@ -146,51 +149,55 @@ func (c *client) borrow(ctx context.Context) (server serverConn, giveBack func()
 	return conn.(serverConn), conn.Close, nil
 }
 
-func (c *client) ExecContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
-	server, giveBack, err := c.borrow(ctx)
+func (c *pooledClient) ExecContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
+	server, release, err := c.borrow(ctx)
 	if err != nil {
 		return nil, err
 	}
 	result, err := server.ExecContext(ctx, query, args)
-	return result, errors.Join(err, giveBack())
+	return result, errors.Join(err, release())
 }
 
-func (c *client) QueryContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
-	server, giveBack, err := c.borrow(ctx)
+func (c *pooledClient) QueryContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
+	server, release, err := c.borrow(ctx)
 	if err != nil {
 		return nil, err
 	}
 	rows, err := server.QueryContext(ctx, query, args)
 	if err != nil {
-		return nil, errors.Join(err, giveBack())
+		return nil, errors.Join(err, release())
 	}
-	return lentRows{rows, giveBack}, nil
+	return borrowedRows{Rows: rows, release: release}, nil
 }
 
-type lentRows struct {
+type borrowedRows struct {
 	driver.Rows
-	giveBack func() error
+	release func() error
 }
 
-func (r lentRows) Close() error { return errors.Join(r.Rows.Close(), r.giveBack()) }
+func (r borrowedRows) Close() error { return errors.Join(r.Rows.Close(), r.release()) }
 
-func (c *client) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, error) {
-	server, giveBack, err := c.borrow(ctx)
+func (c *pooledClient) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, error) {
+	server, release, err := c.borrow(ctx)
 	if err != nil {
 		return nil, err
 	}
 	tx, err := server.BeginTx(ctx, opts)
 	if err != nil {
-		return nil, errors.Join(err, giveBack())
+		return nil, errors.Join(err, release())
 	}
 	c.server = server
-	return lentTx{tx, func() error { c.server = nil; return giveBack() }}, nil
+	endTx := func() error {
+		c.server = nil
+		return release()
+	}
+	return borrowedTx{Tx: tx, release: endTx}, nil
 }
 
-type lentTx struct {
+type borrowedTx struct {
 	driver.Tx
-	giveBack func() error
+	release func() error
 }
 
-func (tx lentTx) Commit() error   { return errors.Join(tx.Tx.Commit(), tx.giveBack()) }
-func (tx lentTx) Rollback() error { return errors.Join(tx.Tx.Rollback(), tx.giveBack()) }
+func (tx borrowedTx) Commit() error   { return errors.Join(tx.Tx.Commit(), tx.release()) }
+func (tx borrowedTx) Rollback() error { return errors.Join(tx.Tx.Rollback(), tx.release()) }

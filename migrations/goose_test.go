@@ -16,7 +16,7 @@ import (
 func warnings(t *testing.T, pool *sql.DB) string {
 	t.Helper()
 	list, err := migrations.Warnings(t.Context(), pool)
-	ok(t, err)
+	noError(t, err)
 	return strings.Join(list, "\n")
 }
 
@@ -26,18 +26,18 @@ func largeTableWithoutIndex(t *testing.T, pool *sql.DB, partitions int) *goose.P
 	t.Helper()
 	dir := t.TempDir()
 	written, err := migrations.Export(dir, migrations.WithPartitions(partitions))
-	ok(t, err)
-	ok(t, os.Remove(written[2]))
+	noError(t, err)
+	noError(t, os.Remove(written[2]))
 	_, err = migrations.Export(dir)
-	ok(t, err)
+	noError(t, err)
 
-	provider := command(t, pool, os.DirFS(dir), "goose_db_version")
+	provider := gooseProvider(t, pool, os.DirFS(dir), "goose_db_version")
 	_, err = provider.UpByOne(t.Context())
-	ok(t, err)
+	noError(t, err)
 	exec(t, pool, `INSERT INTO idempotency_keys (source, event_id, payload_digest)
 		SELECT 's', n::text, convert_to(repeat('x', 1000), 'UTF8') FROM generate_series(1, 9000) AS n`)
 	_, err = provider.UpByOne(t.Context())
-	ok(t, err)
+	noError(t, err)
 	if !strings.Contains(warnings(t, pool), "(expires_at, claimed_at)") {
 		t.Fatal("the table is too small to need the third migration")
 	}
@@ -51,16 +51,16 @@ func TestGooseIndexesALargeTableConcurrently(t *testing.T) {
 		t.Run(fmt.Sprint(partitions, " partitions"), func(t *testing.T) {
 			t.Parallel()
 			config := emptyDatabase(t)
-			pool := open(t, config)
-			deliveries := open(t, with(config, "lock_timeout", "20s"))
+			pool := openPool(t, config)
+			deliveries := openPool(t, withSetting(config, "lock_timeout", "20s"))
 			provider := largeTableWithoutIndex(t, pool, partitions)
 			const insert = `INSERT INTO idempotency_keys (source, event_id, payload_digest)
 				SELECT 's', md5(random()::text), '' FROM generate_series(1, 100)`
 			handler, err := pool.Begin()
-			ok(t, err)
+			noError(t, err)
 			defer handler.Rollback()
 			_, err = handler.Exec(insert)
-			ok(t, err)
+			noError(t, err)
 			done := make(chan error, 1)
 			up := func() {
 				_, err := provider.Up(t.Context())
@@ -74,38 +74,38 @@ func TestGooseIndexesALargeTableConcurrently(t *testing.T) {
 
 			dir := t.TempDir()
 			_, err = migrations.Export(dir, migrations.WithPartitions(partitions))
-			ok(t, err)
-			second := command(t, pool, os.DirFS(dir), "other_versions")
+			noError(t, err)
+			second := gooseProvider(t, pool, os.DirFS(dir), "other_versions")
 			_, err = second.ApplyVersion(t.Context(), second.ListSources()[2].Version, true)
-			says(t, err, "another session is still building")
+			assertErrorContains(t, err, "another session is still building")
 
 			exec(t, pool, "SELECT pg_cancel_backend(pid) "+building)
-			says(t, <-done, "canceling statement")
+			assertErrorContains(t, <-done, "canceling statement")
 
 			go up()
 			eventually(t, pool, "EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep')")
 			exec(t, deliveries, insert)
-			ok(t, handler.Commit())
-			ok(t, <-done)
-			equal(t, "warnings", warnings(t, pool), "")
-			indexes := query(t, pool, "SELECT count(*)::text FROM pg_indexes WHERE indexdef LIKE '%(expires_at, claimed_at)'")
-			equal(t, "indexes on expires_at", indexes, fmt.Sprint(partitions+1))
+			noError(t, handler.Commit())
+			noError(t, <-done)
+			assertEqual(t, "warnings", warnings(t, pool), "")
+			indexes := queryLines(t, pool, "SELECT count(*)::text FROM pg_indexes WHERE indexdef LIKE '%(expires_at, claimed_at)'")
+			assertEqual(t, "indexes on expires_at", indexes, fmt.Sprint(partitions+1))
 		})
 	}
 }
 
 func TestGooseNamesTheFixForAPartitionedTable(t *testing.T) {
 	t.Parallel()
-	pool := open(t, emptyDatabase(t))
-	ok(t, migrations.Up(t.Context(), pool, migrations.WithPartitions(2)))
+	pool := openPool(t, emptyDatabase(t))
+	noError(t, migrations.Up(t.Context(), pool, migrations.WithPartitions(2)))
 	exec(t, pool, "DELETE FROM idempotency_goose_version WHERE version_id = 3")
-	provider := command(t, pool, migrations.FS, migrations.DefaultVersionTable)
+	provider := gooseProvider(t, pool, migrations.FS, migrations.DefaultVersionTable)
 	_, err := provider.Up(t.Context())
-	says(t, err, "--partitions 2", "idempotency migrate up")
+	assertErrorContains(t, err, "--partitions 2", "idempotency migrate up")
 
-	ok(t, migrations.Up(t.Context(), pool))
+	noError(t, migrations.Up(t.Context(), pool))
 	_, err = provider.Up(t.Context())
-	ok(t, err)
+	noError(t, err)
 }
 
 // Production was partitioned by hand, while new databases get the ordinary table from the first exported migration.
@@ -113,26 +113,26 @@ func TestExportForARepartitionedTableFitsBothLayouts(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	written, err := migrations.Export(dir)
-	ok(t, err)
-	ok(t, os.Remove(written[2]))
+	noError(t, err)
+	noError(t, os.Remove(written[2]))
 	_, err = migrations.Export(dir, migrations.WithPartitions(2))
-	ok(t, err)
+	noError(t, err)
 
-	fresh := open(t, emptyDatabase(t))
-	_, err = command(t, fresh, os.DirFS(dir), "goose_db_version").Up(t.Context())
-	ok(t, err)
+	fresh := openPool(t, emptyDatabase(t))
+	_, err = gooseProvider(t, fresh, os.DirFS(dir), "goose_db_version").Up(t.Context())
+	noError(t, err)
 
-	production := open(t, emptyDatabase(t))
-	ok(t, migrations.Up(t.Context(), production, migrations.WithPartitions(2)))
-	provider := command(t, production, os.DirFS(dir), "goose_db_version")
+	production := openPool(t, emptyDatabase(t))
+	noError(t, migrations.Up(t.Context(), production, migrations.WithPartitions(2)))
+	provider := gooseProvider(t, production, os.DirFS(dir), "goose_db_version")
 	_, err = provider.UpTo(t.Context(), provider.ListSources()[1].Version)
-	ok(t, err)
+	noError(t, err)
 	exec(t, production, "DROP INDEX idx_idempotency_keys_expires_at")
 	_, err = provider.Up(t.Context())
-	says(t, err, "the index on expires_at is missing")
-	ok(t, migrations.Up(t.Context(), production))
+	assertErrorContains(t, err, "the index on expires_at is missing")
+	noError(t, migrations.Up(t.Context(), production))
 	_, err = provider.Up(t.Context())
-	ok(t, err)
+	noError(t, err)
 }
 
 func TestExportAcceptsDialectAliases(t *testing.T) {
@@ -141,13 +141,13 @@ func TestExportAcceptsDialectAliases(t *testing.T) {
 		"postgresql": "USING BRIN", "pgx": "USING BRIN", "MariaDB": "ENGINE=InnoDB", "sqlite3": "payload_digest  BLOB",
 	} {
 		written, err := migrations.Export(filepath.Join(t.TempDir(), "db", "migrations"), migrations.WithDialect(alias))
-		ok(t, err)
+		noError(t, err)
 		text, err := os.ReadFile(written[0])
-		ok(t, err)
+		noError(t, err)
 		if !strings.Contains(string(text), want) {
 			t.Errorf("the file for %s does not contain %q", alias, want)
 		}
 	}
 	_, err := migrations.Export(t.TempDir(), migrations.WithDialect("oracle"))
-	says(t, err, `unknown dialect "oracle"`)
+	assertErrorContains(t, err, `unknown dialect "oracle"`)
 }

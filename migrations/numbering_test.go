@@ -14,12 +14,12 @@ func TestExportedVersionsAreValidTimestamps(t *testing.T) {
 		existing []gooseFile
 		want     string
 	}{
-		"an empty directory":      {nil, "20261231235958 20261231235959 20270101000000"},
-		"an old file":             {newest(20200101000000), "20261231235958 20261231235959 20270101000000"},
-		"a file of second 59":     {newest(20261231235959), "20270101000000 20270101000001 20270101000002"},
-		"a file in the future":    {newest(20270228235958), "20270228235959 20270301000000 20270301000001"},
-		"a file of second 60":     {newest(20270101073160), "20270101073201 20270101073202 20270101073203"},
-		"an old file with no day": {newest(20260000000001), "20261231235958 20261231235959 20270101000000"},
+		"an empty directory":               {existing: nil, want: "20261231235958 20261231235959 20270101000000"},
+		"an old file":                      {existing: newest(20200101000000), want: "20261231235958 20261231235959 20270101000000"},
+		"a file at second 59":              {existing: newest(20261231235959), want: "20270101000000 20270101000001 20270101000002"},
+		"a file in the future":             {existing: newest(20270228235958), want: "20270228235959 20270301000000 20270301000001"},
+		"a file at second 60":              {existing: newest(20270101073160), want: "20270101073201 20270101073202 20270101073203"},
+		"an old file with an invalid date": {existing: newest(20260000000001), want: "20261231235958 20261231235959 20270101000000"},
 	} {
 		if got := strings.Join(nextVersions(test.existing, 3, now), " "); got != test.want {
 			t.Errorf("%s: got %s, want %s", name, got, test.want)

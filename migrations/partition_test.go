@@ -19,7 +19,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-// The whole protocol holds on a partitioned table, also with prepared statements, whose plans are of all partitions.
+// The whole protocol works on a partitioned table, even with prepared statements, whose plans cover all partitions.
 func TestConformanceOnPartitions(t *testing.T) {
 	t.Parallel()
 	conformance.Run(t, conformance.Cell{
@@ -28,115 +28,119 @@ func TestConformanceOnPartitions(t *testing.T) {
 		Setup: func(t *testing.T, dsn string) string {
 			t.Helper()
 			config, err := pgx.ParseConfig(dsn)
-			ok(t, err)
-			pool := open(t, config)
-			allDown(t, pool)
-			ok(t, migrations.Up(t.Context(), pool, migrations.WithPartitions(4)))
+			noError(t, err)
+			pool := openPool(t, config)
+			rollBackAll(t, pool)
+			noError(t, migrations.Up(t.Context(), pool, migrations.WithPartitions(4)))
 			return dsn
 		},
 	})
 }
 
-// growth is what docs/migrations.md tells an operator to run: beforehand, and as the switch's one transaction.
-func growth(t *testing.T) (beforehand, theSwitch string) {
+// partitioningScripts returns the two scripts that docs/migrations.md gives for partitioning an existing table: the
+// preparation, and the transaction that switches tables.
+func partitioningScripts(t *testing.T) (prepareSQL, switchSQL string) {
 	t.Helper()
 	text, err := os.ReadFile("../docs/migrations.md")
-	ok(t, err)
+	noError(t, err)
 	_, block, _ := strings.Cut(string(text), "```sql\n-- 1. Beforehand")
 	block, _, _ = strings.Cut(block, "```")
-	beforehand, theSwitch, found := strings.Cut(block, "-- 2. The switch")
+	prepareSQL, switchSQL, found := strings.Cut(block, "-- 2. The switch")
 	if !found {
-		t.Fatal("the document has no such block")
+		t.Fatal("docs/migrations.md has no SQL block for partitioning a table")
 	}
-	return "--" + beforehand, "BEGIN; --" + strings.ReplaceAll(theSwitch, "app_service", "CURRENT_USER") + "COMMIT"
+	return "--" + prepareSQL, "BEGIN; --" + strings.ReplaceAll(switchSQL, "app_service", "CURRENT_USER") + "COMMIT"
 }
 
-// The table that has grown is the one that Up would have made. It has the keys as they are at the switch, with what has
-// happened to them since they were copied: new keys, forgotten ones, and one that was forgotten and claimed again.
-func TestGrowingATable(t *testing.T) {
+// The converted table equals the one that Up would have created. It has the keys as of the switch, including the changes
+// since they were copied: new keys, deleted keys, and one that was deleted and claimed again.
+func TestPartitioningAnExistingTable(t *testing.T) {
 	t.Parallel()
-	beforehand, theSwitch := growth(t)
-	grown, made := open(t, with(emptyDatabase(t), "search_path", "app")), open(t, with(emptyDatabase(t), "search_path", "app"))
-	exec(t, grown, "CREATE SCHEMA app")
-	exec(t, made, "CREATE SCHEMA app")
-	ok(t, migrations.Up(t.Context(), made, migrations.WithPartitions(16)))
-	ok(t, migrations.Up(t.Context(), grown))
-	insert := func(from, to int, answer string) {
-		exec(t, grown, fmt.Sprintf(`INSERT INTO idempotency_keys
+	prepareSQL, switchSQL := partitioningScripts(t)
+	converted := openPool(t, withSetting(emptyDatabase(t), "search_path", "app"))
+	reference := openPool(t, withSetting(emptyDatabase(t), "search_path", "app"))
+	exec(t, converted, "CREATE SCHEMA app")
+	exec(t, reference, "CREATE SCHEMA app")
+	noError(t, migrations.Up(t.Context(), reference, migrations.WithPartitions(16)))
+	noError(t, migrations.Up(t.Context(), converted))
+	insert := func(from, to int, response string) {
+		exec(t, converted, fmt.Sprintf(`INSERT INTO idempotency_keys
 SELECT 's', i::text, sha256(i::text::bytea), 201, '{"A": ["b"]}', '%s', clock_timestamp(), clock_timestamp() FROM generate_series(%d, %d) i`,
-			answer, from, to))
+			response, from, to))
 	}
 	const keys = `SELECT k::text FROM idempotency_keys k ORDER BY source, event_id`
 	insert(1, 1000, "first")
-	exec(t, grown, beforehand, `DELETE FROM idempotency_keys WHERE event_id IN ('7', '77')`)
+	exec(t, converted, prepareSQL, `DELETE FROM idempotency_keys WHERE event_id IN ('7', '77')`)
 	insert(77, 77, "second")
 	insert(1001, 1100, "third")
-	before := query(t, grown, keys)
-	exec(t, grown, theSwitch)
-	equal(t, "keys", query(t, grown, keys), before)
-	equal(t, "partitions in use", query(t, grown, "SELECT count(DISTINCT tableoid)::text FROM idempotency_keys"), "16")
-	equal(t, "schema", query(t, grown, schema), query(t, made, schema))
-	// Up takes over partitions of any name.
-	exec(t, grown, "ALTER TABLE idempotency_keys_p3 RENAME TO third", "DROP TABLE idempotency_goose_version")
-	ok(t, migrations.Up(t.Context(), grown, migrations.WithPartitions(16)))
+	before := queryLines(t, converted, keys)
+	exec(t, converted, switchSQL)
+	assertEqual(t, "keys", queryLines(t, converted, keys), before)
+	assertEqual(t, "partitions in use", queryLines(t, converted, "SELECT count(DISTINCT tableoid)::text FROM idempotency_keys"), "16")
+	assertEqual(t, "schema", queryLines(t, converted, schemaQuery), queryLines(t, reference, schemaQuery))
+	// Up accepts partitions of any name.
+	exec(t, converted, "ALTER TABLE idempotency_keys_p3 RENAME TO third", "DROP TABLE idempotency_goose_version")
+	noError(t, migrations.Up(t.Context(), converted, migrations.WithPartitions(16)))
 }
 
-// Each event takes effect once, whether it came before the switch, during it or after it. Two processes are under a
-// storm of duplicates, and a handler is running when the switch wants its lock: the switch waits for the handler, and
-// deliveries for the switch. A plan that was prepared before the switch is for a table that is gone after it.
-func TestAStormAcrossTheSwitchTakesEffectOnce(t *testing.T) {
+// Each event is processed once, whether it arrives before, during or after the switch. Two processes receive a stream of
+// duplicates, and a handler is running when the switch requests its lock. The switch then waits for the handler, and
+// deliveries wait for the switch. Plans that were prepared before the switch refer to a table that no longer exists.
+func TestExactlyOnceDuringSwitchToPartitions(t *testing.T) {
 	t.Parallel()
-	beforehand, theSwitch := growth(t)
-	theSwitch = strings.Replace(theSwitch, "'3s'", "'60s'", 1)
-	for name, way := range map[string]struct {
-		mode  pgx.QueryExecMode
-		level sql.IsolationLevel
-		plans string // plan_cache_mode
-		fails error  // what becomes of the handler
+	prepareSQL, switchSQL := partitioningScripts(t)
+	switchSQL = strings.Replace(switchSQL, "'3s'", "'60s'", 1)
+	for name, variant := range map[string]struct {
+		mode          pgx.QueryExecMode
+		level         sql.IsolationLevel
+		planCacheMode string
+		handlerErr    error
 	}{
-		"custom plans":    {mode: pgx.QueryExecModeCacheStatement, plans: "force_custom_plan"},
-		"generic plans":   {mode: pgx.QueryExecModeCacheStatement, plans: "force_generic_plan", fails: errors.New("failed")},
-		"simple protocol": {mode: pgx.QueryExecModeSimpleProtocol, plans: "auto"},
-		"repeatable read": {mode: pgx.QueryExecModeCacheStatement, plans: "force_generic_plan", level: sql.LevelRepeatableRead},
+		"custom plans":    {mode: pgx.QueryExecModeCacheStatement, planCacheMode: "force_custom_plan"},
+		"generic plans":   {mode: pgx.QueryExecModeCacheStatement, planCacheMode: "force_generic_plan", handlerErr: errors.New("failed")},
+		"simple protocol": {mode: pgx.QueryExecModeSimpleProtocol, planCacheMode: "auto"},
+		"repeatable read": {mode: pgx.QueryExecModeCacheStatement, planCacheMode: "force_generic_plan", level: sql.LevelRepeatableRead},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			config := with(emptyDatabase(t), "plan_cache_mode", way.plans)
-			config.DefaultQueryExecMode = way.mode
-			admin := open(t, config)
-			ok(t, migrations.Up(t.Context(), admin))
+			config := withSetting(emptyDatabase(t), "plan_cache_mode", variant.planCacheMode)
+			config.DefaultQueryExecMode = variant.mode
+			admin := openPool(t, config)
+			noError(t, migrations.Up(t.Context(), admin))
 			exec(t, admin, "CREATE TABLE orders (event text)")
-			// deliver sends an event until it is told that the event was received.
+			// deliver retries an event until it succeeds.
 			deliver := func(db *gorm.DB, event string, handle func() error) {
 				err := errors.New("not sent")
 				for tries := 0; err != nil && idempotency.Retryable(err) && tries < 20; tries++ {
 					_, err = idempotency.Do(db, "s", event, nil, func(tx *gorm.DB) error {
 						return errors.Join(tx.Exec("INSERT INTO orders VALUES (?)", event).Error, handle())
-					}, idempotency.WithTxOptions(&sql.TxOptions{Isolation: way.level}))
+					}, idempotency.WithTxOptions(&sql.TxOptions{Isolation: variant.level}))
 				}
 				if err != nil {
 					t.Errorf("%s: %v", event, err)
 				}
 			}
-			processes := []*gorm.DB{process(t, config), process(t, config)}
+			processes := []*gorm.DB{openWithPlugin(t, config), openWithPlugin(t, config)}
 			var all sync.WaitGroup
 			switched := make(chan struct{})
 			for worker := range 8 {
 				all.Go(func() {
-					for i, more := 0, 20; more > 0; i++ {
+					eventsAfterSwitch := 0
+					for i := 0; eventsAfterSwitch < 20; i++ {
 						deliver(processes[worker%2], fmt.Sprint(i), func() error { return nil })
 						select {
 						case <-switched:
-							more--
+							eventsAfterSwitch++
 						default:
 						}
 					}
 				})
 			}
 			eventually(t, admin, "(SELECT count(*) FROM orders) > 20")
-			exec(t, admin, beforehand)
+			exec(t, admin, prepareSQL)
 
-			running, finish := make(chan struct{}), make(chan error, 1)
+			running := make(chan struct{})
+			finish := make(chan error, 1)
 			all.Go(func() {
 				var handled bool
 				deliver(processes[0], "held", func() error {
@@ -151,23 +155,23 @@ func TestAStormAcrossTheSwitchTakesEffectOnce(t *testing.T) {
 			<-running
 			all.Go(func() {
 				defer close(switched)
-				if _, err := admin.Exec(theSwitch); err != nil {
+				if _, err := admin.Exec(switchSQL); err != nil {
 					t.Errorf("the switch: %v", err)
 				}
 			})
 			eventually(t, admin, "(SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock') > 4")
-			finish <- way.fails
+			finish <- variant.handlerErr
 			all.Wait()
-			equal(t, "orders, events, keys", query(t, admin, "SELECT concat(count(*) = count(DISTINCT event), count(*) = (SELECT count(*) FROM idempotency_keys)) FROM orders"), "tt")
-			equal(t, "kind of table", query(t, admin, "SELECT relkind::text FROM pg_class WHERE oid = 'idempotency_keys'::regclass"), "p")
+			assertEqual(t, "orders, events, keys", queryLines(t, admin, "SELECT concat(count(*) = count(DISTINCT event), count(*) = (SELECT count(*) FROM idempotency_keys)) FROM orders"), "tt")
+			assertEqual(t, "kind of table", queryLines(t, admin, "SELECT relkind::text FROM pg_class WHERE oid = 'idempotency_keys'::regclass"), "p")
 		})
 	}
 }
 
-func process(t *testing.T, config *pgx.ConnConfig) *gorm.DB {
+func openWithPlugin(t *testing.T, config *pgx.ConnConfig) *gorm.DB {
 	t.Helper()
-	db, err := gorm.Open(postgres.New(postgres.Config{Conn: open(t, config)}), &gorm.Config{Logger: logger.Discard})
-	ok(t, err)
-	ok(t, db.Use(idempotency.New(idempotency.Config{})))
+	db, err := gorm.Open(postgres.New(postgres.Config{Conn: openPool(t, config)}), &gorm.Config{Logger: logger.Discard})
+	noError(t, err)
+	noError(t, db.Use(idempotency.New(idempotency.Config{})))
 	return db
 }

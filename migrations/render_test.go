@@ -5,9 +5,9 @@ import (
 	"testing"
 )
 
-// A vendored copy may have the line ends of Windows. Without the partitions or the end of the Up part, each Up would
-// lose something.
-func TestLineEndsChangeNothing(t *testing.T) {
+// A vendored copy on Windows may have CRLF line endings. They must not hide the CREATE TABLE that gets the partitions, or
+// the end of the Up section.
+func TestRenderAcceptsCRLF(t *testing.T) {
 	t.Parallel()
 	partitioned, err := newTarget(options{partitions: 4})
 	if err != nil {

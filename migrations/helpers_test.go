@@ -15,37 +15,37 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-// emptyDatabase is a database of the test's own without any table.
+// emptyDatabase creates a database without tables for the test.
 func emptyDatabase(t *testing.T) *pgx.ConnConfig {
 	t.Helper()
 	config, err := pgx.ParseConfig(gormtest.DSN(t))
-	ok(t, err)
-	exec(t, open(t, config), "DROP TABLE idempotency_keys, idempotency_keys_failures, idempotency_goose_version")
+	noError(t, err)
+	exec(t, openPool(t, config), "DROP TABLE idempotency_keys, idempotency_keys_failures, idempotency_goose_version")
 	return config
 }
 
-// files are the migrations, in their order.
-var files = []string{"00001_create_idempotency_keys.sql", "00002_alter_idempotency_keys.sql", "00003_index_idempotency_keys.sql"}
+// migrationFiles are PostgreSQL's migrations, in order.
+var migrationFiles = []string{"00001_create_idempotency_keys.sql", "00002_alter_idempotency_keys.sql", "00003_index_idempotency_keys.sql"}
 
-// allDown rolls back every migration.
-func allDown(t *testing.T, pool *sql.DB, opts ...migrations.Option) {
+// rollBackAll rolls back every migration.
+func rollBackAll(t *testing.T, pool *sql.DB, opts ...migrations.Option) {
 	t.Helper()
-	for range files {
-		ok(t, migrations.Down(t.Context(), pool, opts...))
+	for range migrationFiles {
+		noError(t, migrations.Down(t.Context(), pool, opts...))
 	}
 }
 
-// with is a connection whose sessions begin with a setting of their own.
-func with(config *pgx.ConnConfig, name, value string) *pgx.ConnConfig {
+// withSetting returns a copy of config whose sessions start with a run-time parameter.
+func withSetting(config *pgx.ConnConfig, name, value string) *pgx.ConnConfig {
 	changed := config.Copy()
 	changed.RuntimeParams[name] = value
 	return changed
 }
 
-func open(t *testing.T, config *pgx.ConnConfig) *sql.DB {
+func openPool(t *testing.T, config *pgx.ConnConfig) *sql.DB {
 	t.Helper()
 	pool := stdlib.OpenDB(*config)
-	t.Cleanup(func() { ok(t, pool.Close()) })
+	t.Cleanup(func() { noError(t, pool.Close()) })
 	return pool
 }
 
@@ -58,8 +58,8 @@ func exec(t *testing.T, pool *sql.DB, statements ...string) {
 	}
 }
 
-// query gives the values of a column of text, in lines.
-func query(t *testing.T, pool *sql.DB, statement string) (lines string) {
+// queryLines returns the values of a single text column, one per line.
+func queryLines(t *testing.T, pool *sql.DB, statement string) (lines string) {
 	t.Helper()
 	err := pool.QueryRowContext(context.Background(), "SELECT coalesce(string_agg(line, E'\n'), '') FROM ("+statement+") AS lines (line)").Scan(&lines)
 	if err != nil {
@@ -71,22 +71,24 @@ func query(t *testing.T, pool *sql.DB, statement string) (lines string) {
 // eventually waits until a condition holds.
 func eventually(t *testing.T, pool *sql.DB, condition string) {
 	t.Helper()
-	for deadline := time.Now().Add(20 * time.Second); query(t, pool, "SELECT ("+condition+")::text") != "true"; time.Sleep(2 * time.Millisecond) {
+	deadline := time.Now().Add(20 * time.Second)
+	for queryLines(t, pool, "SELECT ("+condition+")::text") != "true" {
 		if time.Now().After(deadline) {
-			t.Fatalf("did not happen: %s", condition)
+			t.Fatalf("timed out waiting for %s", condition)
 		}
+		time.Sleep(2 * time.Millisecond)
 	}
 }
 
-func equal(t *testing.T, what, got, want string) {
+func assertEqual(t *testing.T, what, got, want string) {
 	t.Helper()
 	if got != want {
 		t.Errorf("%s:\n got %s\nwant %s", what, got, want)
 	}
 }
 
-// says fails unless the error's text has every part.
-func says(t *testing.T, err error, parts ...string) {
+// assertErrorContains fails the test unless the error's text contains every part.
+func assertErrorContains(t *testing.T, err error, parts ...string) {
 	t.Helper()
 	for _, part := range parts {
 		if !strings.Contains(fmt.Sprint(err), part) {
@@ -95,7 +97,7 @@ func says(t *testing.T, err error, parts ...string) {
 	}
 }
 
-func ok(t *testing.T, err error) {
+func noError(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)
