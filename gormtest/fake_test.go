@@ -9,9 +9,9 @@ import (
 	"testing"
 )
 
-// fakeTest is a test whose failures can be looked at.
+// fakeTest is a testing.TB that collects failures instead of reporting them.
 type fakeTest struct {
-	testing.TB // nil: whatever isn't overridden panics
+	testing.TB // It is nil, so a method that is not overridden panics.
 
 	errors   []string
 	logs     []string
@@ -35,7 +35,7 @@ func (f *fakeTest) Fatalf(format string, args ...any) {
 	runtime.Goexit()
 }
 
-// run runs a test's function, which may end its goroutine, and then the cleanups.
+// run calls fn in its own goroutine, which Fatalf may exit, and then runs the cleanups.
 func (f *fakeTest) run(fn func()) {
 	var group sync.WaitGroup
 	group.Go(fn)

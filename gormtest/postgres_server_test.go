@@ -24,7 +24,7 @@ func connect(t *testing.T, dsn string) *sql.DB {
 	return db
 }
 
-func query(t *testing.T, db *sql.DB, statement string, args ...any) (text string) {
+func queryText(t *testing.T, db *sql.DB, statement string, args ...any) (text string) {
 	t.Helper()
 	if err := db.QueryRowContext(t.Context(), "SELECT coalesce(("+statement+")::text, '')", args...).Scan(&text); err != nil {
 		t.Fatalf("%s: %v", statement, err)
@@ -32,11 +32,11 @@ func query(t *testing.T, db *sql.DB, statement string, args ...any) (text string
 	return text
 }
 
-// Each test has a database of its own, which is dropped whoever is connected to it.
+// Each test has its own database, which is dropped even if connections to it are open.
 func TestDatabasesAreIsolated(t *testing.T) {
 	t.Parallel()
 	var names sync.Map
-	var open sync.Map // transactions that nobody ends
+	var openPools sync.Map // Each has a transaction that is never ended.
 	t.Run("group", func(t *testing.T) {
 		for i := range 8 {
 			t.Run("test", func(t *testing.T) {
@@ -45,41 +45,44 @@ func TestDatabasesAreIsolated(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				if _, taken := names.LoadOrStore(query(t, db, "SELECT current_database()"), true); taken {
+				if _, duplicate := names.LoadOrStore(queryText(t, db, "SELECT current_database()"), true); duplicate {
 					t.Error("another test has the same database")
 				}
-				if n := query(t, db, "SELECT count(*) FROM idempotency_keys"); n != "0" {
-					t.Errorf("a fresh database has %s keys", n)
+				if n := queryText(t, db, "SELECT count(*) FROM idempotency_keys"); n != "0" {
+					t.Errorf("got %s keys in a new database, want 0", n)
 				}
 				if _, err := db.Exec("BEGIN; INSERT INTO idempotency_keys (source, event_id, payload_digest) VALUES ('s', 'e', 'd')"); err != nil {
 					t.Error(err)
 				}
-				open.Store(i, db)
+				openPools.Store(i, db)
 			})
 		}
 	})
 	admin := connect(t, DSN(t))
 	names.Range(func(name, _ any) bool {
-		if query(t, admin, "SELECT count(*) FROM pg_database WHERE datname = $1", name) != "0" {
-			t.Errorf("%s is left", name)
+		if queryText(t, admin, "SELECT count(*) FROM pg_database WHERE datname = $1", name) != "0" {
+			t.Errorf("database %s was not dropped", name)
 		}
 		return true
 	})
-	open.Range(func(_, db any) bool { return db.(*sql.DB).Close() == nil || true })
+	openPools.Range(func(_, db any) bool {
+		_ = db.(*sql.DB).Close()
+		return true
+	})
 }
 
-// GORM logs to a test as long as that runs: logging later would panic.
+// GORM logs to a test only while it runs, because logging later would panic.
 func TestLogEndsWithTheTest(t *testing.T) {
 	t.Parallel()
 	var db *gorm.DB
 	t.Run("ends", func(t *testing.T) { db = Open(t) })
 	if err := db.Exec("SELECT 1").Error; err == nil {
-		t.Error("the handle is open")
+		t.Error("got no error after the test ended, want a closed handle")
 	}
 }
 
-// Processes that begin at once agree on one template, and drop what others have left long ago.
-func TestServersAtOnce(t *testing.T) {
+// Processes that start concurrently agree on one template, and drop only the role's own stale, unused test databases.
+func TestConcurrentServerSetup(t *testing.T) {
 	t.Parallel()
 	local, err := pgserver.Start(t.Context(), pgserver.Options{})
 	if err != nil {
@@ -87,7 +90,7 @@ func TestServersAtOnce(t *testing.T) {
 	}
 	t.Cleanup(func() { _ = local.Stop() })
 	db := connect(t, local.DSN("postgres"))
-	if _, err := db.Exec("CREATE ROLE somebody"); err != nil {
+	if _, err := db.Exec("CREATE ROLE other_role"); err != nil {
 		t.Fatal(err)
 	}
 	old := fmt.Sprintf("gormtest_%d_", time.Now().Add(-25*time.Hour).Unix())
@@ -98,8 +101,8 @@ func TestServersAtOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	query(t, connect(t, local.DSN(kept[3])), "SELECT 1") // its pool keeps the connection
-	if _, err := db.Exec("ALTER DATABASE " + kept[4] + " OWNER TO somebody"); err != nil {
+	queryText(t, connect(t, local.DSN(kept[3])), "SELECT 1") // The pool keeps the connection open.
+	if _, err := db.Exec("ALTER DATABASE " + kept[4] + " OWNER TO other_role"); err != nil {
 		t.Fatal(err)
 	}
 	var group sync.WaitGroup
@@ -110,32 +113,32 @@ func TestServersAtOnce(t *testing.T) {
 				t.Error(err)
 				return
 			}
-			if n := query(t, connect(t, local.DSN("postgres")), "SELECT count(*) FROM pg_database WHERE datname = $1", s.template); n != "1" {
+			if n := queryText(t, connect(t, local.DSN("postgres")), "SELECT count(*) FROM pg_database WHERE datname = $1", s.template); n != "1" {
 				t.Errorf("there is no template %s", s.template)
 			}
 		})
 	}
 	group.Wait()
-	if got := query(t, db, "SELECT count(*) FROM pg_database WHERE datname LIKE '%gormtest%'"); got != fmt.Sprint(len(kept)+1) {
-		t.Errorf("%s databases, want one template and %d", got, len(kept))
+	if got := queryText(t, db, "SELECT count(*) FROM pg_database WHERE datname LIKE '%gormtest%'"); got != fmt.Sprint(len(kept)+1) {
+		t.Errorf("got %s databases, want one template and %d", got, len(kept))
 	}
 	for _, name := range kept {
-		if query(t, db, "SELECT count(*) FROM pg_database WHERE datname = $1", name) != "1" {
+		if queryText(t, db, "SELECT count(*) FROM pg_database WHERE datname = $1", name) != "1" {
 			t.Errorf("%s was dropped", name)
 		}
 	}
 }
 
 // A test without a server is not skipped.
-func TestNoServerFailsTheTest(t *testing.T) { //nolint:paralleltest // it replaces the server of all tests
+func TestNoServerFailsTheTest(t *testing.T) { //nolint:paralleltest // It replaces the server that all tests share.
 	original := sharedServer
 	defer func() { sharedServer = original }()
 	sharedServer = func() (*testServer, error) { return nil, errTry }
 	requireFailure(t, "try again", func(test *fakeTest) { DSN(test) })
 }
 
-// The failure says which variable is wrong, and does not tell the password.
-func TestBadServers(t *testing.T) {
+// The error names the environment variable, and does not reveal the password.
+func TestBadServerErrorsHideThePassword(t *testing.T) {
 	t.Parallel()
 	for dsn, want := range map[string]string{
 		"postgres://someone:hush-hush@127.0.0.1:1/postgres":    "refused",
@@ -144,7 +147,7 @@ func TestBadServers(t *testing.T) {
 		_, err := newTestServer(dsn)
 		text := fmt.Sprint(err)
 		if !strings.Contains(text, want) || !strings.Contains(text, dsnVariable) || strings.Contains(text, "hush") {
-			t.Errorf("the error is %q, want %q", text, want)
+			t.Errorf("got error %q, want %q and the variable, without the password", text, want)
 		}
 	}
 }
@@ -160,7 +163,7 @@ func TestDSNOfAnotherDatabase(t *testing.T) {
 	} {
 		got := (&testServer{dsn: dsn}).dsnFor("other")
 		if config, err := pgx.ParseConfig(got); got != want || err != nil || config.Database != "other" {
-			t.Errorf("%s becomes %s, want %s; %v", dsn, got, want, err)
+			t.Errorf("%s: got %s, want %s; parse error: %v", dsn, got, want, err)
 		}
 	}
 }

@@ -186,7 +186,7 @@ func (s relayStmt) QueryContext(ctx context.Context, named []driver.NamedValue) 
 			return err
 		}
 		s.conn.results = append(s.conn.results, result.Rows)
-		result.types, err = result.Rows.ColumnTypes()
+		result.types, err = result.ColumnTypes()
 		return err
 	})
 	if err != nil {

@@ -21,8 +21,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
-// openOn is a handle with settings of its own.
-func openOn(t testing.TB, server postgres.Config, settings gorm.Config, config idempotency.Config) *gorm.DB {
+// openShopWith is openShop with a custom configuration.
+func openShopWith(t testing.TB, server postgres.Config, settings gorm.Config, config idempotency.Config) *gorm.DB {
 	t.Helper()
 	settings.Logger = logger.Discard
 	db, err := gorm.Open(postgres.New(server), &settings)
@@ -36,45 +36,51 @@ func openOn(t testing.TB, server postgres.Config, settings gorm.Config, config i
 	if err := errors.Join(db.Use(idempotency.New(config)), db.AutoMigrate(&idempotency.IdempotencyKey{})); err != nil {
 		t.Fatal(err)
 	}
-	return furnish(t, db)
+	return createShopTables(t, db)
 }
 
-// The tools keep what a handle was opened with, and send statement by statement.
+// The tools keep the handle's configuration, but send each statement separately.
 func TestToolsWorkOnAnyHandle(t *testing.T) {
 	t.Parallel()
 	for name, open := range map[string]func(t testing.TB) *gorm.DB{
 		"prepared statements": func(t testing.TB) *gorm.DB {
-			return openOn(t, postgres.Config{DSN: DSN(t)}, gorm.Config{PrepareStmt: true}, idempotency.Config{Table: "my_keys"})
+			return openShopWith(t, postgres.Config{DSN: DSN(t)}, gorm.Config{PrepareStmt: true}, idempotency.Config{Table: "my_keys"})
 		},
 		"simple protocol": func(t testing.TB) *gorm.DB {
-			return openOn(t, postgres.Config{DSN: DSN(t), PreferSimpleProtocol: true}, gorm.Config{SkipDefaultTransaction: true}, idempotency.Config{})
+			return openShopWith(t, postgres.Config{DSN: DSN(t), PreferSimpleProtocol: true}, gorm.Config{SkipDefaultTransaction: true}, idempotency.Config{})
 		},
 		"pipelined": func(t testing.TB) *gorm.DB {
 			config, err := pgx.ParseConfig(DSN(t))
 			if err != nil {
 				t.Fatal(err)
 			}
-			return openOn(t, postgres.Config{Conn: pipeline.OpenDB(stdlib.GetConnector(*config))}, gorm.Config{}, idempotency.Config{})
+			return openShopWith(t, postgres.Config{Conn: pipeline.OpenDB(stdlib.GetConnector(*config))}, gorm.Config{}, idempotency.Config{})
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			for _, use := range tools {
-				use(t, open(t), deliver, WithEvents(5))
+			for _, tool := range tools {
+				tool(t, open(t), deliver, WithEvents(5))
 				requireFailure(t, "stocks, by UPDATE", func(test *fakeTest) {
-					use(test, open(t), func(ctx context.Context, db *gorm.DB, event int) (any, error) {
-						return nil, errors.Join(sell(db), db.Transaction(func(tx *gorm.DB) error { _, err := deliver(ctx, tx, event); return err }))
+					tool(test, open(t), func(ctx context.Context, db *gorm.DB, event int) (any, error) {
+						return nil, errors.Join(sell(db), db.Transaction(func(tx *gorm.DB) error {
+							_, err := deliver(ctx, tx, event)
+							return err
+						}))
 					})
 				})
 			}
-			RequireSingleConn(t, open(t), func(db *gorm.DB) error { _, err := deliver(t.Context(), db, 0); return err })
+			RequireSingleConn(t, open(t), func(db *gorm.DB) error {
+				_, err := deliver(t.Context(), db, 0)
+				return err
+			})
 		})
 	}
 	mocked, _ := NewMock(t)
 	requireFailure(t, "works on pgx alone", func(test *fakeTest) { Record(test, mocked) })
 }
 
-func TestJournalNotesEveryChange(t *testing.T) {
+func TestJournalLogsEveryChange(t *testing.T) {
 	t.Parallel()
 	db := openShop(t)
 	execute := func(statement string) {
@@ -89,20 +95,20 @@ func TestJournalNotesEveryChange(t *testing.T) {
 		CREATE FUNCTION quietly() RETURNS int LANGUAGE sql AS $$ INSERT INTO audits (id, text) VALUES (9, 'quiet') RETURNING id $$`)
 	h := newHarness(t, db, nil, nil)
 	defer h.close()
-	for _, test := range [][2]string{ // a statement, and what is noted: counts
-		{"INSERT INTO audits (id, text) VALUES (7, 'a'), (8, 'b')", "map[rows of audits outside of the transaction that holds the key:2]"},
-		{"UPDATE audits SET text = text", "map[]"},
-		{"UPDATE audits SET text = 'c' WHERE id = 7", "map[rows of audits outside of the transaction that holds the key:1]"},
-		{"BEGIN; DELETE FROM audits; ROLLBACK", "map[]"},
-		{"SELECT quietly()", "map[rows of audits outside of the transaction that holds the key:1]"},
-		{"UPDATE parts_1 SET id = 1; INSERT INTO parts_1 VALUES (1, 'p')", "map[rows of parts outside of the transaction that holds the key:1]"},
-		{`INSERT INTO "Back office"."it's" VALUES (1, '{}')`, `map[rows of "Back office"."it's" outside of the transaction that holds the key:1]`},
-		{"INSERT INTO idempotency_keys (source, event_id, payload_digest) VALUES ('s', 'e', 'd'); DELETE FROM audits WHERE id = 7", "map[keys:1 rows of audits:1]"},
-		{"UPDATE idempotency_keys SET response_status = 200", "map[]"},
+	for _, test := range []struct{ statement, wantCounts string }{
+		{statement: "INSERT INTO audits (id, text) VALUES (7, 'a'), (8, 'b')", wantCounts: "map[rows of audits outside of the transaction that holds the key:2]"},
+		{statement: "UPDATE audits SET text = text", wantCounts: "map[]"},
+		{statement: "UPDATE audits SET text = 'c' WHERE id = 7", wantCounts: "map[rows of audits outside of the transaction that holds the key:1]"},
+		{statement: "BEGIN; DELETE FROM audits; ROLLBACK", wantCounts: "map[]"},
+		{statement: "SELECT quietly()", wantCounts: "map[rows of audits outside of the transaction that holds the key:1]"},
+		{statement: "UPDATE parts_1 SET id = 1; INSERT INTO parts_1 VALUES (1, 'p')", wantCounts: "map[rows of parts outside of the transaction that holds the key:1]"},
+		{statement: `INSERT INTO "Back office"."it's" VALUES (1, '{}')`, wantCounts: `map[rows of "Back office"."it's" outside of the transaction that holds the key:1]`},
+		{statement: "INSERT INTO idempotency_keys (source, event_id, payload_digest) VALUES ('s', 'e', 'd'); DELETE FROM audits WHERE id = 7", wantCounts: "map[keys:1 rows of audits:1]"},
+		{statement: "UPDATE idempotency_keys SET response_status = 200", wantCounts: "map[]"},
 	} {
-		execute(test[0])
-		if got := fmt.Sprint(h.collectChanges().counts()); got != test[1] {
-			t.Errorf("%s: noted %s, want %s", test[0], got, test[1])
+		execute(test.statement)
+		if got := fmt.Sprint(h.collectChanges().counts()); got != test.wantCounts {
+			t.Errorf("%s: got %s, want %s", test.statement, got, test.wantCounts)
 		}
 	}
 	requireFailure(t, "another test is at work on this database", func(test *fakeTest) { Hammer(test, db, deliver) })
@@ -119,73 +125,83 @@ func startEmptyServer(t *testing.T) *httptest.Server {
 	return server
 }
 
-// What leaves a handler's transaction, and calls out of the process, are told once for each line, and not if they are
-// exempt.
-func TestRecorderFindsWhatLeavesTheTransaction(t *testing.T) {
+// Writes outside a handler's transaction and HTTP calls are reported once per source line, unless they are exempt.
+func TestRecorderFindsSideEffects(t *testing.T) {
 	t.Parallel()
 	server := startEmptyServer(t)
 	call := func(r *Recorder) error {
-		answer, err := (&http.Client{Transport: r.Transport(nil)}).Get(server.URL + "/send?token=secret")
+		response, err := (&http.Client{Transport: r.Transport(nil)}).Get(server.URL + "/send?token=secret")
 		if err != nil {
 			return err
 		}
-		return answer.Body.Close()
+		return response.Body.Close()
 	}
 	for name, test := range map[string]struct {
-		leave func(r *Recorder) error
-		want  string
+		sideEffect func(r *Recorder) error
+		want       string
 	}{
-		"a write on a bare *sql.DB": {func(r *Recorder) error {
-			_, err := r.pool.Exec("INSERT INTO audits (text) VALUES ('paid')")
-			return err
-		}, "INSERT INTO audits .*, at .*tools_test.go:[0-9]+, is not in the transaction of the handler of shop evt_0"},
-		"a write that is kept outside": {func(r *Recorder) error {
-			return writeAudit(r.DB().WithContext(idempotency.WithoutScope(t.Context())), "paid")
-		}, `INSERT INTO "audits" .*, at .*handlers_test.go:[0-9]+, is not in`},
-		"an e-mail": {call, "GET " + server.URL + "/send, at .*tools_test.go:[0-9]+, is not in"},
-		"a read":    {func(r *Recorder) error { return r.pool.QueryRow("SELECT 1").Err() }, ""},
+		"a write on a bare *sql.DB": {
+			sideEffect: func(r *Recorder) error {
+				_, err := r.pool.Exec("INSERT INTO audits (text) VALUES ('paid')")
+				return err
+			},
+			want: "INSERT INTO audits .*, at .*tools_test.go:[0-9]+, is not in the transaction of the handler of shop evt_0",
+		},
+		"a write with WithoutScope": {
+			sideEffect: func(r *Recorder) error {
+				return writeAudit(r.DB().WithContext(idempotency.WithoutScope(t.Context())), "paid")
+			},
+			want: `INSERT INTO "audits" .*, at .*handlers_test.go:[0-9]+, is not in`,
+		},
+		"an e-mail": {sideEffect: call, want: "GET " + server.URL + "/send, at .*tools_test.go:[0-9]+, is not in"},
+		"a read": {
+			sideEffect: func(r *Recorder) error { return r.pool.QueryRow("SELECT 1").Err() },
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			use := func(of testing.TB, opts ...Option) {
-				r := Record(of, openShop(t), opts...)
-				_, err := before(func(_ context.Context, _, tx *gorm.DB, _ int) error {
+			run := func(tb testing.TB, opts ...Option) {
+				r := Record(tb, openShop(t), opts...)
+				_, err := beforePaying(func(_ context.Context, _, tx *gorm.DB, _ int) error {
 					for range 2 {
-						if err := test.leave(r); err != nil {
+						if err := test.sideEffect(r); err != nil {
 							return err
 						}
 					}
-					return idempotency.AfterCommit(tx, func(context.Context) { _ = call(r) }) // the key is not held any more
+					return idempotency.AfterCommit(tx, func(context.Context) { _ = call(r) }) // The key is no longer held.
 				})(t.Context(), r.DB(), 0)
 				if err != nil {
 					t.Error(err)
 				}
 			}
-			requireFailure(t, test.want, func(fake *fakeTest) { use(fake) })
-			use(t, WithExempt("audits", "127.0.0.1"))
+			requireFailure(t, test.want, func(fake *fakeTest) { run(fake) })
+			run(t, WithExempt("audits", "127.0.0.1"))
 		})
 	}
 }
 
-// The handler sends the same text, where it is right.
-func TestMessagesNameTheLineThatIsWrong(t *testing.T) {
+// The handler also sends the same SQL correctly, inside its transaction. The failure must not blame that line.
+func TestFailureNamesTheOffendingLine(t *testing.T) {
 	t.Parallel()
 	const insert = "INSERT INTO audits (text) VALUES ('paid')"
 	var wrongLine string
+	writeOutside := func(db *gorm.DB) (line string, err error) {
+		return userCaller(), db.Exec(insert).Error // Both calls must be on one line.
+	}
 	test := &fakeTest{}
 	test.run(func() {
-		CrashPoints(test, openShop(t), before(func(ctx context.Context, db, tx *gorm.DB, _ int) (err error) {
-			right := tx.Exec(insert).Error
-			wrongLine, err = userCaller(), db.WithContext(idempotency.WithoutScope(ctx)).Exec(insert).Error
-			return errors.Join(right, err)
+		CrashPoints(test, openShop(t), beforePaying(func(ctx context.Context, db, tx *gorm.DB, _ int) (err error) {
+			insideErr := tx.Exec(insert).Error
+			wrongLine, err = writeOutside(db.WithContext(idempotency.WithoutScope(ctx)))
+			return errors.Join(insideErr, err)
 		}))
 	})
 	if len(test.errors) != 1 || !strings.Contains(test.errors[0], "at "+wrongLine) {
-		t.Errorf("%q does not name %s", test.errors, wrongLine)
+		t.Errorf("got failures %q, want one that names %s", test.errors, wrongLine)
 	}
 }
 
-// A recorder logs every statement with its line.
+// A recorder logs every statement with its source line.
 func TestRecorderLogsStatements(t *testing.T) {
 	t.Parallel()
 	r := Record(t, openShop(t))
@@ -196,10 +212,11 @@ func TestRecorderLogsStatements(t *testing.T) {
 	for _, s := range r.Statements() {
 		verbs = append(verbs, strings.Fields(s.Text)[0])
 		if !strings.Contains(s.Caller, "_test.go:") {
-			t.Errorf("%s is said to come from %q", s.Text, s.Caller)
+			t.Errorf("%s: got caller %q, want a test file", s.Text, s.Caller)
 		}
 	}
-	if want := []string{"BEGIN", "INSERT", "INSERT", "UPDATE", "UPDATE", "COMMIT"}; !slices.Equal(verbs, want) {
+	want := []string{"BEGIN", "INSERT", "INSERT", "UPDATE", "UPDATE", "COMMIT"}
+	if !slices.Equal(verbs, want) {
 		t.Errorf("got %q, want %q", verbs, want)
 	}
 }
@@ -222,8 +239,9 @@ func TestAssertions(t *testing.T) {
 
 	claimed := RequireKey(t, db, "shop", "evt_0").ClaimedAt
 	aged := AgeKeys(t, db, time.Hour)
-	if key := RequireKey(t, db, "shop", "evt_0"); aged != 1 || claimed.Sub(key.ClaimedAt) != time.Hour || !key.CompletedAt.Equal(key.ClaimedAt) {
-		t.Errorf("claimed at %v, and an hour older at %v and %v; %d keys", claimed, key.ClaimedAt, key.CompletedAt, aged)
+	key := RequireKey(t, db, "shop", "evt_0")
+	if aged != 1 || claimed.Sub(key.ClaimedAt) != time.Hour || !key.CompletedAt.Equal(key.ClaimedAt) {
+		t.Errorf("got %d keys, claimed at %v and completed at %v; want 1, both an hour before %v", aged, key.ClaimedAt, key.CompletedAt, claimed)
 	}
 	requireFailure(t, `a second one is used for SELECT \* FROM "payments", at .*tools_test.go`, func(test *fakeTest) {
 		RequireSingleConn(test, db, func(db *gorm.DB) error {
@@ -235,10 +253,10 @@ func TestAssertions(t *testing.T) {
 	})
 }
 
-// The same number is the same event, and Stripe's count of outstanding deliveries is no part of that.
+// The same number is the same event, if the digest ignores Stripe's count of pending deliveries.
 func TestFixturesAreEvents(t *testing.T) {
 	t.Parallel()
-	db := openOn(t, postgres.Config{DSN: DSN(t)}, gorm.Config{}, idempotency.Config{Digest: idempotency.JSONDigest("/pending_webhooks")})
+	db := openShopWith(t, postgres.Config{DSN: DSN(t)}, gorm.Config{}, idempotency.Config{Digest: idempotency.JSONDigest("/pending_webhooks")})
 	for _, fixture := range []func(event, attempt int) Fixture{
 		Stripe, func(event, _ int) Fixture { return GitHub(event) }, func(event, _ int) Fixture { return Shopify(event) },
 	} {
@@ -247,19 +265,19 @@ func TestFixturesAreEvents(t *testing.T) {
 				f := fixture(event, attempt+1)
 				result, err := idempotency.Do(db, f.Source, f.EventID, f.Body, nothing)
 				if err != nil || result.Replayed != (attempt == 1) {
-					t.Errorf("%s %s, attempt %d: %+v, %v", f.Source, f.EventID, attempt, result, err)
+					t.Errorf("%s %s, attempt %d: got %+v, %v; want only the second to be a replay", f.Source, f.EventID, attempt, result, err)
 				}
 			}
 		}
 	}
 }
 
-// The compiler copies small functions into their caller, and names the function literals in them after the caller.
-func TestLibraryIsNoCaller(t *testing.T) {
+// The compiler inlines small functions, and names the function literals in them after the caller.
+func TestInlinedLibraryCodeIsNotAUserFrame(t *testing.T) {
 	t.Parallel()
 	for file, want := range map[string]bool{moduleDir + "gormtest/record.go": false, "/shop/pay.go": true} {
 		if got := isUserFrame("example.org/shop.Pay.(*Recorder).Transport.func1", file); got != want {
-			t.Errorf("%s is the user's: %t", file, got)
+			t.Errorf("isUserFrame in %s: got %t, want %t", file, got, want)
 		}
 	}
 }
