@@ -20,49 +20,51 @@ const (
 	defaultMaxResponseBytes     = 1 << 20
 	defaultSlowHandlerThreshold = 30 * time.Second
 
-	// minRetention is refused from below: nobody redelivers within less, and a slip of the unit would delete live keys.
+	// minRetention guards against a wrong unit, which would delete live keys. No provider's retries end sooner.
 	minRetention = time.Second
 
-	// minDuration likewise: nobody means a wait of nanoseconds, which is what a bare number is.
+	// minDuration does the same for waits and timeouts, where a bare number would mean nanoseconds.
 	minDuration = time.Millisecond
 )
 
-// Config sets up a [Plugin]. The zero Config is ready to use. In each field 0 means the default, and a negative value
-// is refused unless the field says otherwise.
+// Config configures a [Plugin]. The zero value is ready to use. In each field, 0 selects the default, and a negative
+// value is rejected unless documented otherwise.
 type Config struct {
-	// Table is the table of keys, as "table" or "schema.table", in letters, digits and underscores. Case matters.
-	// "idempotency_keys" by default, found through the search path.
+	// Table is the name of the table that stores the idempotency keys, as "table" or "schema.table". It is
+	// case-sensitive, and may contain letters, digits and underscores. The default is "idempotency_keys", resolved
+	// using the search path.
 	Table string
 
-	// Retention is how long a key outlives its claim, at least one second. Once a [Sweeper] has deleted the key, a
-	// delivery of the event takes effect again. 30 days by default.
+	// Retention is how long a key is kept after it is claimed, and is at least one second. Once a [Sweeper] has deleted
+	// the key, a redelivery of the event is reprocessed. The default is 30 days.
 	//
 	// Each key stores its expiry time when it is claimed. If Retention is set, it is also the minimum age of the keys
 	// that this plugin's Sweeper deletes. Raising it therefore protects stored keys; lowering it affects only new ones.
 	Retention time.Duration
 
-	// Wait is how long a duplicate waits for the delivery that holds its key, before it is told ErrInFlight, at least a
-	// millisecond. Waiting holds no connection. 2 seconds by default; negative: not at all. A joined call never waits.
+	// Wait is how long a duplicate waits for the delivery that holds its key before it fails with [ErrInFlight], and is
+	// at least a millisecond. Waiting holds no connection. The default is 2 seconds, and a negative value disables
+	// waiting. A call inside an existing transaction never waits.
 	Wait time.Duration
 
-	// Digest is what of a payload must be equal between deliveries of one event. SHA256() by default.
+	// Digest determines how the payloads of an event's deliveries are compared. The default is [SHA256].
 	Digest Digest
 
-	// Sources overrides the above for single sources, by their name. New copies the map.
+	// Sources overrides Retention, Wait and Digest per source name. [New] copies the map.
 	Sources map[string]SourceConfig
 
-	// ForeignWrites says what happens to a handler's write to another database. It is refused by default.
+	// ForeignWrites controls a handler's writes to another database. By default they are rejected.
 	//
-	// Deprecated: make a write that is meant with the context of [WithoutScope].
+	// Deprecated: Use the context from [WithoutScope] for an intentional write.
 	ForeignWrites ForeignWritePolicy
 
-	// MaxResponseBytes limits an answer's headers and body together. 1 MiB by default. Negative: 256 MiB, the
-	// most that can be stored; pgx's simple protocol sends no more than 100 MB.
+	// MaxResponseBytes limits the combined size of a response's headers and body. The default is 1 MiB. A negative
+	// value selects 256 MiB, the most that can be stored; pgx's simple protocol sends at most 100 MB.
 	MaxResponseBytes int
 
-	// Observe is told what became of each delivery, after its transaction has ended; of a joined one, while the
-	// caller's goes on. It runs in the goroutine of the call, so it should be quick, and must not call Do; a panic in
-	// it is logged and changes nothing. nil by default.
+	// Observe, if not nil, is called with the outcome of each delivery after its transaction has ended. For a joined
+	// call, the caller's transaction is still open. Observe runs on the calling goroutine, so it should be fast, and it
+	// must not call Do. A panic in it is logged and does not affect the result.
 	Observe func(context.Context, Observation)
 
 	// Isolation is the isolation level of the transactions that deliveries begin. The default is READ COMMITTED, which
@@ -86,19 +88,24 @@ type Config struct {
 	ContextOnly bool
 }
 
-// SourceConfig overrides Config for one source. A field that is 0 takes Config's value.
+// SourceConfig overrides [Config] for one source. A zero field inherits the value from Config.
 type SourceConfig struct {
-	// RetryHorizon is how long the sender keeps redelivering, manual resends included. Initialize refuses a retention
-	// that does not exceed it: the late redelivery would find no key and take effect again. 0: not known.
+	// RetryHorizon is how long the provider keeps retrying, including manual resends. Plugin.Initialize rejects a
+	// retention that does not exceed it, because a late retry would find no key and be reprocessed. 0 means unknown.
 	RetryHorizon time.Duration
 
-	Retention time.Duration // as Config.Retention
-	Wait      time.Duration // as Config.Wait; negative: not at all
-	Digest    Digest        // as Config.Digest
+	// Retention overrides Config.Retention.
+	Retention time.Duration
+
+	// Wait overrides Config.Wait. A negative value disables waiting.
+	Wait time.Duration
+
+	// Digest overrides Config.Digest.
+	Digest Digest
 }
 
-// ConfigOf returns the Config of the plugin that db is registered with, defaults filled in. It fails where [Do] refuses
-// the handle.
+// ConfigOf returns the Config of the plugin that is registered on db, with defaults filled in. It returns the same
+// errors as [Do] for an invalid handle.
 func ConfigOf(db *gorm.DB) (Config, error) {
 	p, err := pluginForStatements(db)
 	if err != nil {
@@ -157,7 +164,8 @@ func (c Config) defaultSource() SourceConfig {
 	return SourceConfig{Retention: c.Retention, Wait: c.Wait, Digest: c.Digest}
 }
 
-// validateConfig looks at a Config whose defaults are filled in, and names the first field that is wrong.
+// validateConfig returns the parsed table name, and a ConfigError for the first invalid field. The defaults of config
+// must be filled in.
 func validateConfig(config Config) (store.Table, error) {
 	table, err := store.ParseTable(config.Table)
 	if err != nil {

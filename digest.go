@@ -12,14 +12,15 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 )
 
-// Digest is what of a payload must be equal between deliveries of one event. Two deliveries whose sums differ are not
-// the same event: the later one fails with [ErrDigestMismatch]. The zero Digest means the default.
+// Digest determines how the payloads of an event's deliveries are compared. If the sums of two deliveries differ, the
+// later one fails with [ErrDigestMismatch]. The zero Digest selects the default.
 type Digest struct {
-	// Name identifies the function in stored rows, so that keys claimed before a source's digest was changed are
-	// still compared under the one that claimed them. Give a changed function a new name. At most 1,024 bytes.
+	// Name identifies the function in stored rows, and is at most 1,024 bytes. After a source's digest changes,
+	// existing keys are still compared using the digest that they were claimed with. If you change the function, change
+	// its name.
 	Name string
 
-	// Sum digests a payload. It must be deterministic and must not keep or change body.
+	// Sum hashes a payload. It must be deterministic, and must not retain or modify body.
 	Sum func(body []byte) [32]byte
 }
 
@@ -30,22 +31,23 @@ const (
 	maxDigestNameBytes = 1024
 )
 
-// SHA256 is the default: the SHA-256 sum of the payload's bytes.
+// SHA256 returns the default digest, the SHA-256 sum of the payload's bytes.
 func SHA256() Digest { return Digest{Name: sha256Name, Sum: sum256} }
 
 func sum256(body []byte) [32]byte { return sha256.Sum256(body) }
 
-// JSONDigest is the SHA-256 sum of the payload's canonical JSON without the values at these JSON Pointers (RFC 6901),
-// for senders that change an attempt counter or reformat the payload between deliveries:
+// JSONDigest returns a digest that is the SHA-256 sum of the payload's canonical JSON, excluding the values at the
+// given JSON Pointers (RFC 6901). Use it for providers that change an attempt counter or reformat the payload between
+// deliveries:
 //
 //	idempotency.JSONDigest("/data/attempt", "/pending_webhooks")
 //
-// Canonical means sorted names, no insignificant white space and one spelling of each string; numbers stay as written,
-// so that 1 and 1.0 differ, and so do 9007199254740993 and 9007199254740992. A payload that has no canonical form,
-// since it is not JSON, repeats a name in an object, or holds invalid UTF-8 or half a surrogate pair, is digested as
-// its raw bytes.
+// Canonical JSON has sorted member names, no insignificant whitespace, and a single encoding for each string. Numbers
+// are kept as written, so 1 differs from 1.0, and 9007199254740993 from 9007199254740992. A payload without a canonical
+// form is hashed as raw bytes. That applies to invalid JSON, duplicate member names, invalid UTF-8 and unpaired
+// surrogates.
 //
-// A pointer that is not one makes Plugin.Initialize fail with a [ConfigError].
+// An invalid pointer makes [Plugin.Initialize] fail with a [ConfigError].
 func JSONDigest(ignore ...string) Digest {
 	ignored := slices.Clone(ignore)
 	slices.Sort(ignored)
@@ -55,7 +57,7 @@ func JSONDigest(ignore ...string) Digest {
 	digest := Digest{Name: jsonName(ignored)}
 	pointers, err := parsePointers(ignored)
 	if err != nil {
-		return digest // without a Sum: Initialize refuses it, and explains by the name
+		return digest // It has no Sum, so Initialize rejects it, and derives the reason from the name.
 	}
 	digest.Sum = func(body []byte) [32]byte {
 		canonical, err := canonjson.Canonical(body, pointers)
@@ -67,8 +69,8 @@ func JSONDigest(ignore ...string) Digest {
 	return digest
 }
 
-// FormDigest is the SHA-256 sum of a form with files, multipart/form-data, without the boundary between its parts,
-// which clients choose anew for each attempt.
+// FormDigest returns a digest for multipart/form-data payloads, such as file uploads. It is the SHA-256 sum of the form
+// without the boundary between its parts, which clients regenerate for each attempt.
 func FormDigest() Digest { return Digest{Name: formName, Sum: sumForm} }
 
 func sumForm(body []byte) [32]byte {
@@ -89,7 +91,7 @@ func jsonName(pointers []string) string {
 	}
 	list, err := json.Marshal(pointers)
 	if err != nil {
-		panic(err) // strings always marshal
+		panic(err) // Marshaling strings cannot fail.
 	}
 	return jsonPrefix + string(list)
 }
@@ -98,7 +100,7 @@ func parsePointers(texts []string) ([]canonjson.Pointer, error) {
 	pointers := make([]canonjson.Pointer, 0, len(texts))
 	for _, text := range texts {
 		if !utf8.ValidString(text) {
-			return nil, fmt.Errorf("%q is not valid UTF-8", text) // the name could not tell it from others
+			return nil, fmt.Errorf("%q is not valid UTF-8", text) // Different pointers could otherwise produce the same name.
 		}
 		pointer, err := canonjson.ParsePointer(text)
 		if err != nil {
@@ -109,11 +111,11 @@ func parsePointers(texts []string) ([]canonjson.Pointer, error) {
 	return pointers, nil
 }
 
-// queryPrefix stands before the name of the digest of a request's body.
+// queryPrefix precedes the name of the body's digest in the name of a WithQuery digest.
 const queryPrefix = "query+"
 
-// WithQuery is the digest of a request: its query has to be the same, and d says what of its body. The payload is the
-// query, a line break and the body.
+// WithQuery returns a digest for HTTP requests, whose payload is the query, a newline and the body. The query must
+// match exactly, and the body is compared using d.
 func (d Digest) WithQuery() Digest {
 	return Digest{Name: queryPrefix + d.Name, Sum: func(payload []byte) [sha256.Size]byte {
 		query, body, _ := bytes.Cut(payload, []byte("\n"))
@@ -122,7 +124,7 @@ func (d Digest) WithQuery() Digest {
 	}}
 }
 
-// builtinDigest finds one of the library's own digests by the name in a row.
+// builtinDigest reconstructs a built-in digest from its name.
 func builtinDigest(name string) (Digest, bool) {
 	switch name {
 	case sha256Name:
@@ -144,7 +146,7 @@ func builtinDigest(name string) (Digest, bool) {
 
 func (d Digest) isZero() bool { return d.Name == "" && d.Sum == nil }
 
-// problem says why the digest cannot be used, or "".
+// problem returns the reason why the digest is invalid, or "" if it is valid.
 func (d Digest) problem() string {
 	builtin, isBuiltin := builtinDigest(d.Name)
 	switch {
@@ -162,10 +164,10 @@ func (d Digest) problem() string {
 	return ""
 }
 
-// probePayload is a payload that the library's own digests tell apart.
+// probePayload is a payload for which the built-in digests return different sums.
 const probePayload = `{"b": 1, "a": 2}`
 
-// differs reports whether two digests are seen to be different functions.
+// differs reports whether two digests return different sums for probePayload.
 func (d Digest) differs(other Digest) bool {
 	return d.Sum([]byte(probePayload)) != other.Sum([]byte(probePayload))
 }

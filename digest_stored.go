@@ -8,7 +8,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// appendStored appends the payload's digest as a row holds it.
+// appendStored appends the digest of body to dst, in the format of the payload_digest column.
 func (d Digest) appendStored(dst, body []byte) []byte {
 	if d.Name != sha256Name {
 		dst = append(dst, d.Name...)
@@ -18,7 +18,8 @@ func (d Digest) appendStored(dst, body []byte) []byte {
 	return append(dst, sum[:]...)
 }
 
-// schemeOf is the name of the digest that wrote a row. The name may contain colons: the sum's length is what divides.
+// schemeOf returns the name of the digest that produced a stored value. The name may contain colons, so the value is
+// split using the fixed length of the sum.
 func schemeOf(stored []byte) string {
 	prefixLen := len(stored) - sha256.Size
 	if prefixLen <= 0 || stored[prefixLen-1] != ':' {
@@ -61,7 +62,7 @@ func (r *request) warnOfUnknownDigest(scheme string) {
 		"idempotency: keys were claimed with the digest %.128q, which no source is configured with: their duplicates are replayed unchecked", scheme)
 }
 
-// digestNamed finds a digest among this library's own and the configured ones.
+// digestNamed returns the built-in or configured digest with the given name.
 func (p *Plugin) digestNamed(name string) (Digest, bool) {
 	if digest, ok := builtinDigest(name); ok && digest.Sum != nil {
 		return digest, true

@@ -8,43 +8,49 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Do makes fc's database effect happen exactly once for the event (source, id), however often and wherever it is
-// delivered. It claims the key, runs fc in the same transaction, stores the answer that fc gave with [Respond], and
-// commits; a duplicate gets the stored answer and fc does not run. body is the payload as it was received: of it only a
-// digest is stored, and an event that comes back with another payload is refused. It may be nil.
+// Do commits fc's database writes exactly once for the event (source, id), however often and to whichever process the
+// event is delivered. It claims the idempotency key, runs fc in the same transaction, stores the response that fc set
+// with [Respond], and commits. A duplicate skips fc and receives the stored response.
 //
-// Every GORM statement that fc makes on db's database runs in the call's transaction, whatever handle makes the
-// statement, unless Config.ContextOnly is set: see docs/existing-apps.md.
+// body is the payload as received, and may be nil. Only its digest is stored. A duplicate with a different payload is
+// rejected.
 //
-// fc should not wait for anything outside of the database, since it holds the key and a connection. Its error is
-// returned, and rolls everything back: the next delivery runs fc again. A panic continues after the rollback.
+// Every GORM statement that fc runs on db's database joins the call's transaction, whichever handle it uses, unless
+// Config.ContextOnly is set: see docs/existing-apps.md. As with db.Transaction, the handle passed to fc inherits db's
+// conditions, scopes and settings.
 //
-// The transaction commits after fc has returned, so a mutex that protects rows must be taken with [Lock].
+// fc holds the key and a connection, so it should not wait for anything outside the database. If it returns an error,
+// Do rolls everything back and returns that error, and the next delivery runs fc again. A panic propagates after the
+// rollback.
 //
-// The handle that fc is given carries what db.Transaction would hand on: conditions, scopes and settings.
+// The transaction commits after fc has returned, so use [Lock] for a mutex that protects rows.
 //
-// On a handle of a pool or of one connection the call is standalone: it begins and ends its own transaction, at READ
-// COMMITTED unless Config.Isolation or [WithTxOptions] sets a level. While another delivery holds the key it waits,
-// holding no connection, up to Config.Wait, SourceConfig.Wait or [WithWait], or to the context's deadline. When Do
-// returns without an error, the effect is durable.
+// If db uses a pool or a single connection, the call is standalone: it begins and ends its own transaction, at READ
+// COMMITTED unless Config.Isolation or [WithTxOptions] sets a level. While another delivery holds the key, the call
+// waits without holding a connection. The wait is limited by Config.Wait, SourceConfig.Wait or [WithWait], and by the
+// context's deadline. When Do returns without an error, the writes are durable.
 //
-// In a transaction, and inside another handler, the call is joined: it never waits, and the Result is Provisional until
-// that transaction commits. After an error nothing of the call is in the transaction, which you can go on with, unless
-// the connection broke: then your transaction is rolled back too.
+// Inside a transaction or another handler, the call is joined: it never waits, and the Result is Provisional until that
+// transaction commits. After an error, the call's writes are rolled back and your transaction remains usable. If the
+// connection was lost, your transaction is rolled back too.
 //
-// Result is nil exactly when the error is not. Errors, all of which leave nothing written:
-//   - [InvalidKeyError], [ConfigError] for an option, [ErrUnsupported] for a handle or fc that is nil, a handle in
-//     dry-run mode, or WithTxOptions in a joined call; [ErrNotRegistered]; the error that db already carries. No SQL
-//     has run.
-//   - [ErrInFlight] when another delivery holds the key for longer than the wait.
-//   - [DigestMismatchError] when the payload differs from the one that claimed the key.
-//   - [RefusedError] when a statement of fc was refused, whatever fc returned, and for a call inside another database's
-//     handler; [ErrReentrant] when the handler around the call holds this very key.
-//   - [ErrSchema] when the table is missing or different.
-//   - [ErrOutcomeUnknown] when nobody knows whether the commit took place. This one may have taken effect.
-//   - [ErrHandlerTimeout] when fc exceeds Config.HandlerTimeout.
-//   - a transient database error, such as a lock timeout, that fc ignored without retrying the statement.
-//   - the context's error, fc's, and the database's.
+// Do returns either a Result or an error, never both. Except with ErrOutcomeUnknown, an error means that nothing was
+// written. These errors are returned before any SQL runs:
+//   - [InvalidKeyError] for an invalid source or id, and [ConfigError] for an invalid option.
+//   - [ErrUnsupported] for a nil db or fc, a handle in dry-run mode, or WithTxOptions in a joined call.
+//   - [ErrNotRegistered], or the error that db already carries.
+//
+// The other errors are:
+//   - [ErrInFlight] if another delivery holds the key for longer than the wait.
+//   - [DigestMismatchError] if the payload differs from the one that claimed the key.
+//   - [RefusedError] if a statement of fc was rejected, regardless of what fc returned, or if Do is called inside a
+//     handler on another database.
+//   - [ErrReentrant] if an enclosing handler holds the same key.
+//   - [ErrSchema] if the table is missing or has the wrong schema.
+//   - [ErrOutcomeUnknown] if it is unknown whether the commit succeeded. The event may have been processed.
+//   - [ErrHandlerTimeout] if fc exceeds Config.HandlerTimeout.
+//   - A transient database error, such as a lock timeout, that fc ignored without retrying the statement.
+//   - An error from the context, from fc or from the database.
 func Do(db *gorm.DB, source, id string, body []byte, fc func(tx *gorm.DB) error, opts ...Option) (*Result, error) {
 	c, err := newEventCall(db, source, id, body, opts)
 	if err != nil {
@@ -56,14 +62,16 @@ func Do(db *gorm.DB, source, id string, body []byte, fc func(tx *gorm.DB) error,
 	return c.run(fc)
 }
 
-// DoValue is [Do] for a handler whose answer is a value: it is stored as JSON with status 200, and a duplicate gets it
-// decoded. The first caller too gets the value that its JSON decodes to, so that all deliveries get the same. A value
-// whose JSON does not decode into a T is refused with [ErrInvalidResponse] before anything is committed, and so is a T
-// of []byte. A nil interface is stored as no body, which decodes to the zero T.
+// DoValue is [Do] for a handler that returns a value. The value is stored as JSON with status 200, and decoded for each
+// duplicate. The first caller also receives the decoded JSON, so that all deliveries see the same value. A nil
+// interface is stored as no body, which decodes to the zero T.
 //
-// The zero T comes with every error, which are those of Do. [Respond] inside fc is [ErrAlreadyResponded]. One error
-// comes with a non-nil Result: a stored body, written by an earlier version of the handler perhaps, that does not
-// decode into a T. The event has taken effect, and the Result holds its answer.
+// DoValue returns [ErrInvalidResponse], before committing anything, if T is []byte or if the value's JSON does not
+// decode into a T. Inside fc, [Respond] returns [ErrAlreadyResponded]. The other errors are those of Do, and every
+// error comes with the zero T.
+//
+// One error comes with a non-nil Result: a stored body that does not decode into a T, for example because an earlier
+// version of the handler wrote it. The event has been processed, and the Result holds its response.
 func DoValue[T any](db *gorm.DB, source, id string, body []byte, fc func(tx *gorm.DB) (T, error), opts ...Option) (T, *Result, error) {
 	var value, zero T
 	c, err := newEventCall(db, source, id, body, opts)
@@ -105,11 +113,12 @@ func DoValue[T any](db *gorm.DB, source, id string, body []byte, fc func(tx *gor
 	return value, result, nil
 }
 
-// Replay returns the answer that is stored for an event, as a duplicate gets it from [Do], and runs nothing. It fails
-// with [ErrKeyNotFound] if the event has not taken effect, and otherwise as Do does: with [ErrInFlight] while a
-// delivery holds the key, and with a [DigestMismatchError] for another payload. Config.Observe is not told.
+// Replay returns the stored response for an event, as [Do] does for a duplicate, but never runs a handler. It returns
+// [ErrKeyNotFound] if the event has not been processed. Its other errors are those of Do, including [ErrInFlight] while
+// a delivery holds the key, and a [DigestMismatchError] for a different payload. It does not call Config.Observe.
 //
-// It does not see a holder in another process on SQLite, nor from a transaction of yours on MySQL.
+// Replay cannot detect an in-flight delivery in another process on SQLite, or from inside your own transaction on
+// MySQL.
 func Replay(db *gorm.DB, source, id string, body []byte, opts ...Option) (*Result, error) {
 	c, err := newEventCall(db, source, id, body, opts)
 	if err != nil {

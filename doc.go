@@ -38,4 +38,9 @@
 // replay returns the stored response to a duplicate. The digest is the payload hash that a duplicate must match.
 // Retention is how long a key is kept, and the retry horizon is how long a provider keeps retrying. A call is
 // standalone if it owns its transaction, and joined if it runs inside an existing one.
+//
+// # Dependencies
+//
+// Apart from this module's internal packages, the package imports only GORM and the standard library. It imports no
+// database driver, and neither goose nor net/http.
 package idempotency

@@ -11,78 +11,84 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
-// Errors to compare with [errors.Is]. After an error nothing of the call is in the database, unless the error says
-// otherwise. In a transaction of your own you can go on, unless the connection broke: then your transaction is rolled
-// back too.
+// Sentinel errors, for use with [errors.Is]. After an error, none of the call's writes remain in the database, unless
+// documented otherwise. Your own transaction remains usable, unless the connection was lost, which rolls it back too.
 var (
-	// ErrInFlight: another delivery of this event holds its key and has not committed. Let the sender deliver again
-	// later: answer 503 with Retry-After to a webhook, 409 to a client that sent an Idempotency-Key.
+	// ErrInFlight means that another delivery of the event holds its key and has not committed. The caller should retry
+	// later: respond to a webhook with 503 and Retry-After, and to a request with an Idempotency-Key with 409.
 	ErrInFlight = delivery.ErrInFlight
 
-	// ErrSkip is for a handler to return, if the event is somebody else's. Nothing is stored, so that another delivery
-	// can take effect.
+	// ErrSkip can be returned by a handler to leave the event to another consumer. Nothing is stored, so another
+	// delivery can still be processed.
 	ErrSkip = errors.New("idempotency: the handler has left this event to somebody else")
 
-	// ErrDigestMismatch: the event's id was used before with another payload. See [DigestMismatchError].
+	// ErrDigestMismatch means that the event ID was already used with a different payload. See [DigestMismatchError].
 	ErrDigestMismatch = errors.New("idempotency: event id reused with another payload")
 
-	// ErrInvalidKey: the source or event id cannot be a key. See [InvalidKeyError].
+	// ErrInvalidKey means that the source or the event ID is invalid. See [InvalidKeyError].
 	ErrInvalidKey = errors.New("idempotency: invalid key")
 
-	// ErrInvalidConfig: a field of [Config] or [SweeperConfig], or an [Option], cannot be used. See [ConfigError].
+	// ErrInvalidConfig means that an [Option], or a field of [Config] or [SweeperConfig], is invalid. See
+	// [ConfigError].
 	ErrInvalidConfig = errors.New("idempotency: invalid configuration")
 
-	// ErrInvalidResponse: the handler's answer cannot be stored, and nothing of it was.
+	// ErrInvalidResponse means that the handler's response cannot be stored. No part of it was stored.
 	ErrInvalidResponse = errors.New("idempotency: invalid response")
 
-	// ErrResponseTooLarge: the answer exceeds Config.MaxResponseBytes. It will be as large at the next delivery, so
-	// redelivery does not help: store a reference to the data instead, or raise the limit.
+	// ErrResponseTooLarge means that the response exceeds Config.MaxResponseBytes. A retry would fail the same way:
+	// store a reference to the data instead, or raise the limit.
 	ErrResponseTooLarge = errors.New("idempotency: response too large, at every delivery of this event")
 
-	// ErrAlreadyResponded: Respond was called twice in one scope, or inside DoValue, whose value is the answer, or
-	// inside DoBatch, whose events have none.
+	// ErrAlreadyResponded means that Respond was called twice in one handler. Respond also returns it inside DoValue,
+	// whose value is the response, and inside DoBatch, whose events have no responses.
 	ErrAlreadyResponded = errors.New("idempotency: already responded")
 
-	// ErrRefused: a statement inside a handler would have outlived the handler's rollback, or ended its transaction,
-	// and did not run. The delivery fails, whatever the handler returns. See [RefusedError].
+	// ErrRefused means that a statement inside a handler did not run, because it would have survived the handler's
+	// rollback or ended its transaction. The delivery fails regardless of what the handler returns. See [RefusedError].
 	ErrRefused = errors.New("idempotency: statement refused inside a handler")
 
-	// ErrReentrant: the handler called Do or Forget for the very key it is holding.
+	// ErrReentrant means that a handler called Do or Forget for the key that it holds.
 	ErrReentrant = delivery.ErrReentrant
 
-	// ErrNoScope: the handle is not inside a handler, so there is nothing to respond to or to commit.
+	// ErrNoScope means that the handle is not inside a handler, so there is no delivery to respond to or to commit.
 	ErrNoScope = errors.New("idempotency: not inside a handler: use the tx that the handler was given")
 
-	// ErrNotRegistered: the plugin is not registered on this database: db.Use(idempotency.New(idempotency.Config{})).
+	// ErrNotRegistered means that the plugin is not registered on this database. Call
+	// db.Use(idempotency.New(idempotency.Config{})).
 	ErrNotRegistered = errors.New("idempotency: plugin not registered on this database: db.Use(idempotency.New(idempotency.Config{}))")
 
-	// ErrSchema: the table is missing, or is not what the migrations create. The error says what to run.
+	// ErrSchema means that the table is missing, or differs from what the migrations create. The message includes what
+	// to run to fix it.
 	ErrSchema = store.ErrSchema
 
-	// ErrUnsupported: the handle or the request is of a kind that the promise cannot be kept with. It wraps
+	// ErrUnsupported means that the plugin cannot provide its guarantee for this kind of handle or request. It wraps
 	// [errors.ErrUnsupported].
 	ErrUnsupported = store.ErrUnsupported
 
-	// ErrOutcomeUnknown: COMMIT was sent and its answer never came, or the handler ended the transaction itself. The
-	// delivery may have taken effect or not; the next one finds out, and will not repeat it. It is joined with its
-	// cause.
+	// ErrOutcomeUnknown means that COMMIT was sent but never acknowledged, or that the handler ended the transaction
+	// itself. The event may or may not have been processed. A retry finds out, and does not process it twice. The error
+	// is joined with its cause.
 	ErrOutcomeUnknown = store.ErrOutcomeUnknown
 
 	// ErrHandlerTimeout means that the handler exceeded Config.HandlerTimeout. Its transaction was rolled back, also if
 	// it was the caller's. It wraps [context.DeadlineExceeded].
 	ErrHandlerTimeout = store.ErrHandlerTimeout
 
-	// ErrKeyNotFound: no committed row has this key.
+	// ErrKeyNotFound means that no committed row has this key.
 	ErrKeyNotFound = store.ErrKeyNotFound
 )
 
-// DigestMismatchError says which event came back with another payload. It never contains either payload.
-// errors.Is(err, [ErrDigestMismatch]) is true for it.
+// DigestMismatchError identifies an event that was redelivered with a different payload. It never contains either
+// payload. It matches [ErrDigestMismatch] with [errors.Is].
 type DigestMismatchError struct {
-	Source    string
-	EventID   string
-	Scheme    string    // the name of the digest that differs
-	ClaimedAt time.Time // when the first payload was claimed
+	Source  string
+	EventID string
+
+	// Scheme is the name of the digest that was compared.
+	Scheme string
+
+	// ClaimedAt is when the key was claimed with the first payload.
+	ClaimedAt time.Time
 }
 
 func (e *DigestMismatchError) Error() string {
@@ -94,9 +100,9 @@ func (e *DigestMismatchError) Error() string {
 // Is makes errors.Is(err, ErrDigestMismatch) true.
 func (e *DigestMismatchError) Is(target error) bool { return target == ErrDigestMismatch }
 
-// InvalidKeyError says which half of the key is unusable and why. errors.Is(err, [ErrInvalidKey]) is true for it.
+// InvalidKeyError reports which part of a key is invalid, and why. It matches [ErrInvalidKey] with [errors.Is].
 type InvalidKeyError struct {
-	Field  string // "source" or "event id"
+	Field  string // It is "source" or "event id".
 	Reason string
 }
 
@@ -107,10 +113,10 @@ func (e *InvalidKeyError) Error() string {
 // Is makes errors.Is(err, ErrInvalidKey) true.
 func (e *InvalidKeyError) Is(target error) bool { return target == ErrInvalidKey }
 
-// ConfigError names the field of [Config] or [SweeperConfig], or the option, that cannot be used.
-// errors.Is(err, [ErrInvalidConfig]) is true for it.
+// ConfigError identifies an invalid option, or an invalid field of [Config] or [SweeperConfig]. It matches
+// [ErrInvalidConfig] with [errors.Is].
 type ConfigError struct {
-	Field  string // "Retention", "Sources[\"stripe\"].RetryHorizon", "WithWait", …
+	Field  string // Examples are "Retention", `Sources["stripe"].RetryHorizon` and "WithWait".
 	Reason string
 }
 
@@ -121,15 +127,24 @@ func (e *ConfigError) Error() string {
 // Is makes errors.Is(err, ErrInvalidConfig) true.
 func (e *ConfigError) Is(target error) bool { return target == ErrInvalidConfig }
 
-// RefusedError says which statement of a handler was refused, where it stands, and why. errors.Is(err, [ErrRefused]) is
-// true for it.
+// RefusedError reports which statement of a handler was rejected, where it was called, and why. It matches [ErrRefused]
+// with [errors.Is].
 type RefusedError struct {
-	Source    string // of the key that the handler holds
-	EventID   string
-	Operation string // "create", "update", "delete", "raw", "row", "query" or "idempotent"
-	Table     string // "" where it cannot be told
-	Caller    string // file:line outside of GORM and this library, "" where there is none
-	Reason    string
+	// Source and EventID are the key that the handler holds.
+	Source  string
+	EventID string
+
+	// Operation is "create", "update", "delete", "raw", "row", "query" or "idempotent".
+	Operation string
+
+	// Table is the statement's table, or "" if it is unknown.
+	Table string
+
+	// Caller is the file:line of the calling code outside GORM and this library, or "" if there is none.
+	Caller string
+
+	// Reason explains why the statement was rejected.
+	Reason string
 }
 
 func (e *RefusedError) Error() string {
@@ -148,7 +163,8 @@ func (e *RefusedError) Is(target error) bool { return target == ErrRefused || e.
 
 func reentrantError(key store.Key) error { return fmt.Errorf("%w: %v", ErrReentrant, key) }
 
-// hiddenCauseError hides a cause whose text may quote an answer: errors.As still finds it, and logs do not show it.
+// hiddenCauseError wraps a cause whose text may quote a response. errors.As finds the cause, but the message omits it,
+// so that it is not logged.
 type hiddenCauseError struct {
 	error
 	cause error
@@ -158,7 +174,7 @@ func withHiddenCause(err, cause error) error { return hiddenCauseError{error: er
 
 func (e hiddenCauseError) Unwrap() []error { return []error{e.error, e.cause} }
 
-// errUndecodable: a stored body does not decode into what the caller wants, and is the same at every delivery.
+// errUndecodable means that a stored body does not decode into the caller's type. Every retry fails the same way.
 var errUndecodable = errors.New("idempotency: the answer's body does not decode")
 
 func rejectionError(key store.Key, operation, table, reason string) error {
@@ -172,8 +188,7 @@ func rejectionError(key store.Key, operation, table, reason string) error {
 	}
 }
 
-// rejectForeignCall refuses a call of ours on another database, or in another transaction, than the handler's that it
-// comes from.
+// rejectForeignCall rejects a call of this package that a handler makes on another database, or in another transaction.
 func rejectForeignCall(handler *txscope.Scope) error {
 	return handler.Reject("idempotent", handler.Key.Table, handler.ForeignWriteReason())
 }

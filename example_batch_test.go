@@ -10,7 +10,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// A consumer decides for each message by its own result.
+// Each event has its own result, so a consumer can acknowledge messages individually.
 func ExampleDoBatch() {
 	db, done := openDB()
 	defer done()
@@ -38,8 +38,8 @@ func ExampleDoBatch() {
 	// idempotency: 1 of 4 events failed: no order
 }
 
-// The bank is asked outside of the transaction, and again if the handler fails. The key tells the bank that it is the
-// same charge.
+// The bank is called outside the transaction, and called again if the handler fails. The key lets the bank deduplicate
+// the charge.
 func ExampleWithBefore() {
 	db, done := openDB()
 	defer done()

@@ -12,14 +12,14 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// Order is the effect of the examples' handlers.
+// Order is the model that the examples' handlers write.
 type Order struct {
 	ID    string `gorm:"primaryKey" json:"id"`
 	Total int    `json:"total"`
 }
 
-// openDB gives the examples what an application has: a handle with the plugin, the table of keys, and tables of its
-// own. The function returned closes it.
+// openDB returns a handle that is set up like an application's: with the plugin, the idempotency_keys table, and the
+// application's own tables. done closes it.
 func openDB() (db *gorm.DB, done func()) { return openDBWith(idempotency.Config{}) }
 
 func openDBWith(config idempotency.Config) (db *gorm.DB, done func()) {
@@ -42,9 +42,9 @@ func openDBWith(config idempotency.Config) (db *gorm.DB, done func()) {
 	return db, tb.runCleanups
 }
 
-// exampleTB lets an example, which has no testing.TB, use the tests' kit.
+// exampleTB lets an example, which has no testing.TB, use package gormtest.
 type exampleTB struct {
-	testing.TB // nil: only what is below may be called
+	testing.TB // It is nil, so only the methods below may be called.
 
 	cleanups []func()
 }
@@ -56,7 +56,7 @@ func (tb *exampleTB) Fatal(args ...any)                 { panic(fmt.Sprint(args.
 func (tb *exampleTB) Fatalf(format string, args ...any) { panic(fmt.Sprintf(format, args...)) }
 func (tb *exampleTB) Errorf(format string, args ...any) { panic(fmt.Sprintf(format, args...)) }
 
-// runCleanups runs the cleanups, as a test does: the last one first.
+// runCleanups runs the cleanup functions in reverse order, like package testing.
 func (tb *exampleTB) runCleanups() {
 	for len(tb.cleanups) > 0 {
 		last := len(tb.cleanups) - 1

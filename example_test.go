@@ -12,7 +12,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// A duplicate gets the first delivery's answer, and its handler does not run.
+// A duplicate skips the handler and receives the first delivery's response.
 func ExampleDo() {
 	db, done := openDB()
 	defer done()
@@ -37,7 +37,7 @@ func ExampleDo() {
 	// 201 {"order":"A-1"} replayed: true
 }
 
-// An event that comes back with another payload is refused, and changes nothing.
+// A duplicate with a different payload is rejected, and changes nothing.
 func ExampleDo_changedPayload() {
 	db, done := openDB()
 	defer done()
@@ -59,7 +59,7 @@ func ExampleDo_changedPayload() {
 	// refused: shop evt_1 sha256
 }
 
-// A handler that fails leaves nothing behind, and the next delivery runs it again.
+// If the handler fails, its writes are rolled back, and the next delivery runs it again.
 func ExampleDo_failingHandler() {
 	db, done := openDB()
 	defer done()
@@ -89,7 +89,7 @@ func ExampleDo_failingHandler() {
 	// orders: 1
 }
 
-// In a transaction of the caller's the event is a part of it: it takes effect when that commits, and not at all if not.
+// Inside the caller's transaction, the event commits or rolls back with that transaction.
 func ExampleDo_joined() {
 	db, done := openDB()
 	defer done()
@@ -113,7 +113,7 @@ func ExampleDo_joined() {
 	// replayed: false error: <nil>
 }
 
-// The value that the handler returns is the answer; every delivery gets it.
+// The handler's return value is the response, and every delivery receives it.
 func ExampleDoValue() {
 	db, done := openDB()
 	defer done()
@@ -160,7 +160,7 @@ func ExampleDB_Idempotent() {
 	// A-1
 }
 
-// The body is JSON; a json.RawMessage is kept to the byte.
+// The body is JSON. A json.RawMessage is stored byte for byte.
 func ExampleRespond() {
 	db, done := openDB()
 	defer done()
@@ -179,7 +179,7 @@ func ExampleRespond() {
 	// [application/json] {"total": 42.00}
 }
 
-// Headers and any bytes are kept as they are.
+// Headers and arbitrary bytes are stored unchanged.
 func ExampleRespondRaw() {
 	db, done := openDB()
 	defer done()
@@ -199,7 +199,7 @@ func ExampleRespondRaw() {
 	// 201 map[Content-Type:[text/csv] Location:[/orders/A-1]] "id;total\r\nA-1;42\r\n"
 }
 
-// Decode reads the answer, the first one or a replay.
+// Decode works the same for a first response and for a replay.
 func ExampleResult_Decode() {
 	db, done := openDB()
 	defer done()
@@ -218,14 +218,14 @@ func ExampleResult_Decode() {
 	// Output: A-1 42
 }
 
-// orders is a repository with a handle of its own, which is given a context and no transaction.
+// orderRepository has its own handle. Its methods take a context, not a transaction.
 type orderRepository struct{ db *gorm.DB }
 
 func (r orderRepository) Place(ctx context.Context, id string) error {
 	return r.db.WithContext(ctx).Create(&Order{ID: id}).Error
 }
 
-// A repository with a handle of its own works in the handler's transaction, if it passes the context on.
+// A repository with its own handle joins the handler's transaction if it passes the context to GORM.
 func ExampleDo_repository() {
 	db, done := openDB()
 	defer done()
@@ -248,7 +248,7 @@ func ExampleDo_repository() {
 	// [A-2]
 }
 
-// A write that is meant to survive the handler's rollback says so.
+// A write that must survive the handler's rollback opts out of the transaction.
 func ExampleWithoutScope() {
 	db, done := openDB()
 	defer done()
@@ -274,7 +274,7 @@ func ExampleWithoutScope() {
 	// [audit]
 }
 
-// What is outside of the database waits for the commit, and is not repeated by a duplicate.
+// An external side effect runs after the commit, and a duplicate does not repeat it.
 func ExampleAfterCommit() {
 	db, done := openDB()
 	defer done()
@@ -296,7 +296,7 @@ func ExampleAfterCommit() {
 	// mail sent
 }
 
-// Lookup shows what an event was answered.
+// Lookup returns the stored response to an event.
 func ExampleLookup() {
 	db, done := openDB()
 	defer done()
@@ -320,7 +320,7 @@ func ExampleLookup() {
 	// true
 }
 
-// After an effect was undone by hand, the next delivery may have it again.
+// After an event's writes are reverted manually, Forget lets the next delivery be reprocessed.
 func ExampleForget() {
 	db, done := openDB()
 	defer done()
@@ -349,8 +349,8 @@ func ExampleForget() {
 	// replayed: false
 }
 
-// Stripe counts the deliveries still to make inside the payload. A digest without that field, and without regard to
-// order and white space, takes such deliveries for the same event, and none with another amount.
+// Stripe's payloads include the number of pending deliveries. This digest ignores that field, member order and
+// whitespace, so it accepts such duplicates but still rejects a different amount.
 func ExampleJSONDigest() {
 	db, done := openDBWith(idempotency.Config{Sources: map[string]idempotency.SourceConfig{
 		"stripe": {Digest: idempotency.JSONDigest("/pending_webhooks")},
@@ -375,7 +375,7 @@ func ExampleJSONDigest() {
 	// another payload
 }
 
-// A consumer acknowledges what will never go better, and lets the rest come back.
+// A consumer requeues a message after a retryable error, and gives up on it after a permanent one.
 func ExampleRetryable() {
 	db, done := openDB()
 	defer done()
@@ -416,13 +416,13 @@ func ExampleRetryable() {
 	// "a": done
 }
 
-// A call that does not wait is told at once that another delivery is working on the event.
+// Without a wait, a duplicate fails immediately while another delivery is processing the event.
 func ExampleWithWait() {
 	db, done := openDB()
 	defer done()
 
 	_, err := idempotency.Do(db, "shop", "evt_1", nil, func(tx *gorm.DB) error {
-		// While this handler runs, the sender delivers again.
+		// A duplicate arrives while this handler is running.
 		duplicate := make(chan error)
 		go func() {
 			_, err := idempotency.Do(db, "shop", "evt_1", nil, func(tx *gorm.DB) error { return nil }, idempotency.WithWait(0))
@@ -437,7 +437,7 @@ func ExampleWithWait() {
 	// <nil>
 }
 
-// A readiness probe asks whether the table is right before it lets traffic in.
+// A readiness probe validates the table before the application accepts traffic.
 func ExampleCheckSchema() {
 	db, done := openDB()
 	defer done()
@@ -459,7 +459,7 @@ func ExampleCheckSchema() {
 	// 200
 }
 
-// Observe feeds metrics: it is told what became of each delivery.
+// Observe receives the outcome of each delivery, for example to update metrics.
 func ExampleConfig_observe() {
 	counts := map[idempotency.Kind]int{}
 	db, done := openDBWith(idempotency.Config{Observe: func(_ context.Context, o idempotency.Observation) { counts[o.Kind]++ }})
@@ -474,8 +474,8 @@ func ExampleConfig_observe() {
 	// Output: map[executed:1 replayed:2]
 }
 
-// A sweeper deletes the keys whose retention is over. Run one beside the application with Sweeper.Run, or call Sweep
-// from a job.
+// A Sweeper deletes expired keys. Run one alongside the application with Sweeper.Run, or call Sweep from a scheduled
+// job.
 func ExampleSweeper_Sweep() {
 	db, done := openDB()
 	defer done()

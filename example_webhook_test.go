@@ -13,7 +13,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// An endpoint for Stripe, which delivers the same payment twice. Then somebody else tries.
+// A Stripe endpoint receives the same payment twice, and then a request with an invalid signature.
 func Example_webhook() {
 	const secret = "whsec_1"
 	db, done := openDB()
@@ -37,7 +37,7 @@ func Example_webhook() {
 	// 401 [] {"title":"Unauthorized","status":401,"detail":"The signature is missing, wrong or too old: compare the secrets on both sides."}
 }
 
-// An ordinary handler, whose client repeats a request.
+// The middleware wraps an ordinary HTTP handler, and the client retries a request.
 func Example_idempotencyKey() {
 	db, done := openDB()
 	defer done()
@@ -48,7 +48,7 @@ func Example_idempotencyKey() {
 		}
 		w.WriteHeader(http.StatusCreated)
 	})
-	customer := func(*http.Request) string { return "customer 1" } // whoever your authentication has found
+	customer := func(*http.Request) string { return "customer 1" } // Return the authenticated user here.
 	mux := http.NewServeMux()
 	mux.Handle("POST /payments", webhook.IdempotencyKey(db, customer)(pay))
 	for range 2 {

@@ -36,8 +36,8 @@ var (
 	}
 )
 
-// failureReason says why a delivery failed, without any text that may quote a payload. It uses only the names in a database
-// error, and only known texts of other errors.
+// failureReason describes why a delivery failed, without any text that may quote a payload. It uses only the
+// identifiers in a database error, and only known texts of other errors.
 func failureReason(failureLog store.FailureLog, err error) string {
 	if errors.Is(err, store.ErrHandlerTimeout) { // The handler's own error is only a consequence.
 		return "the handler exceeded Config.HandlerTimeout"
@@ -66,7 +66,7 @@ func failureReason(failureLog store.FailureLog, err error) string {
 	return describeErrorType(err) + ", whose text is not stored; implement Reason() string to show it"
 }
 
-// describeErrorType is the type of the first error that is more than a text.
+// describeErrorType names the first type in err's chain that does not come from package errors or fmt.
 func describeErrorType(err error) string {
 	var service serviceError
 	if errors.As(err, &service) {

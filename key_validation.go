@@ -9,7 +9,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Limits of a key, in bytes and not in characters: a row of the primary key's index holds 2,704 bytes.
+// These limits are in bytes, not characters, because an entry of the primary key's index holds at most 2,704 bytes.
 const (
 	maxSourceBytes  = 255
 	maxEventIDBytes = 1024
@@ -17,9 +17,11 @@ const (
 
 const byteOrderMark = '\ufeff'
 
-// validateKey refuses, before any SQL, what the table cannot hold: PostgreSQL's text has no NUL and no invalid UTF-8,
-// and its index refuses a long key only if it does not compress well. It also refuses what only a slip can put into an
-// id: the line break or byte-order mark of a file or header that was not parsed, which would make two keys of one.
+// validateKey rejects a key that the table cannot hold, before any SQL runs. PostgreSQL's text type allows neither NUL
+// nor invalid UTF-8, and its index rejects a long key only if it compresses poorly.
+//
+// It also rejects line breaks and byte-order marks. They get into an ID only by mistake, from an unparsed file or
+// header, and would give one event two keys.
 func validateKey(key store.Key) error {
 	if err := validateSource(key.Source); err != nil {
 		return err
@@ -41,6 +43,7 @@ func validateEventID(id string) error {
 	return nil
 }
 
+// keyPartProblem returns the reason why text is not a valid source or event ID, or "" if it is valid.
 func keyPartProblem(text string, limit int) string {
 	switch {
 	case text == "":

@@ -19,7 +19,7 @@ import (
 // Goroutines of one handler still exclude each other. Use Lock wherever a handler locks mu: a plain mu.Lock would wait
 // for its own delivery. Call unlock on the goroutine that called Lock.
 //
-// On the handler's own goroutine, any ctx will do. On other goroutines, ctx identifies the handler as it does for a
+// On the handler's own goroutine, ctx can be any context. On other goroutines, ctx identifies the handler as it does for a
 // statement. It does not cancel the wait. mu must be comparable, as a pointer is. For a read lock, pass the RLocker of a
 // sync.RWMutex; a delivery holds it exclusively.
 //

@@ -7,35 +7,45 @@ import (
 	"gorm.io/gorm"
 )
 
-// Kind is what became of a delivery, or what else happened that an operator wants to count. It is a word that can
-// serve as a metric's label.
+// Kind is the outcome of a delivery, or another occurrence that is worth counting. Its values are suitable as metric
+// labels.
 type Kind string
 
 // The kinds of [Observation].
 const (
-	Executed       Kind = "executed"        // the handler ran, and its effect is committed (or Provisional)
-	Replayed       Kind = "replayed"        // a duplicate got the stored answer
-	InFlight       Kind = "in_flight"       // another delivery holds the key: ErrInFlight
-	Mismatch       Kind = "mismatch"        // the id came with another payload: ErrDigestMismatch
-	Failed         Kind = "failed"          // any other error, or a panic; nothing was written
-	OutcomeUnknown Kind = "outcome_unknown" // ErrOutcomeUnknown
-	Declined       Kind = "declined"        // ErrSkip: the handler has left the event to somebody else
-	Refused        Kind = "refused"         // a request had no effect before any database work: see the package webhook
-	Swept          Kind = "swept"           // the sweeper deleted Count expired keys
+	Executed       Kind = "executed"        // The handler ran, and its writes are committed (or Provisional).
+	Replayed       Kind = "replayed"        // A duplicate received the stored response.
+	InFlight       Kind = "in_flight"       // Another delivery holds the key: ErrInFlight.
+	Mismatch       Kind = "mismatch"        // The ID was reused with a different payload: ErrDigestMismatch.
+	Failed         Kind = "failed"          // Any other error, or a panic, occurred. Nothing was written.
+	OutcomeUnknown Kind = "outcome_unknown" // The call returned ErrOutcomeUnknown.
+	Declined       Kind = "declined"        // The handler returned ErrSkip, leaving the event to another consumer.
+	Refused        Kind = "refused"         // Package webhook rejected a request before any database work.
+	Swept          Kind = "swept"           // The sweeper deleted Count expired keys.
 )
 
-// Observation is what Config.Observe is told: one for each call of Do that was not refused for its arguments, one for
-// each event of DoBatch, one for each request that the package webhook refuses, and one for each sweep. It contains no
-// payload and no answer.
+// Observation is the argument of Config.Observe. There is one for each call of Do with valid arguments, each event of
+// DoBatch, each request that package webhook rejects, and each sweep. It contains neither payload nor response.
 type Observation struct {
-	Kind        Kind
-	Source      string
-	EventID     string
-	Duration    time.Duration // of the whole call
-	Waited      time.Duration // the part of Duration that was spent waiting for another delivery of the event
-	Provisional bool          // the call was joined: the caller's transaction has not committed yet
-	Count       int64         // keys deleted, for Swept
-	Err         error         // what the call returned, or that its handler panicked; nil for a replay that DoValue could not decode
+	Kind    Kind
+	Source  string
+	EventID string
+
+	// Duration is the duration of the whole call.
+	Duration time.Duration
+
+	// Waited is the part of Duration spent waiting for another delivery of the event.
+	Waited time.Duration
+
+	// Provisional reports that the call joined a transaction, which has not committed yet.
+	Provisional bool
+
+	// Count is the number of deleted keys, if Kind is Swept.
+	Count int64
+
+	// Err is the error that the call returned, or reports that its handler panicked. It is nil for a replay that
+	// DoValue could not decode.
+	Err error
 }
 
 // observe calls Config.Observe after a transaction has ended. Its writes do not belong to any handler.

@@ -11,12 +11,12 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
-// Lookup returns the row of a key: what was answered, and when. Within a transaction it sees that transaction's own
-// claims too; else it reads in a short one of its own, on the handle's own connection or pool, whatever a resolver
-// plugin would choose.
+// Lookup returns the row of a key, including its response and claim time. Inside a transaction, it also sees that
+// transaction's own claims. Otherwise it uses a short transaction on db's own connection or pool, bypassing any
+// resolver plugin.
 //
-// Errors: [ErrKeyNotFound], also for a key whose claim has not committed; those of [Do] for a bad handle or key;
-// [ErrSchema]; the database's.
+// It returns [ErrKeyNotFound] if the key does not exist or its claim has not committed, and the same errors as [Do] for
+// an invalid handle or key. It can also return [ErrSchema] or a database error.
 func Lookup(ctx context.Context, db *gorm.DB, source, id string) (*IdempotencyKey, error) {
 	_, keys, err := storeOf(db)
 	if err != nil {
@@ -51,14 +51,19 @@ func Lookup(ctx context.Context, db *gorm.DB, source, id string) (*IdempotencyKe
 	return row, row.AfterFind(nil)
 }
 
-// Forget deletes a key, so that the next delivery of the event takes effect again. It is for support, after the effect
-// has been undone by hand; an answer that was given stays given. On a handle inside a transaction it is part of it.
+// Forget deletes a key, so that the next delivery of the event is reprocessed. It is intended for support work, after
+// the event's writes have been reverted manually. It cannot retract a response that was already sent. If db is in a
+// transaction, the delete is part of it.
 //
-// An SQLite transaction that waits for another writer sees what that writer commits, and so does Forget inside it.
+// On SQLite, a transaction that waits for another writer sees what that writer commits, and so does Forget inside it.
 //
-// Errors: [ErrKeyNotFound], also for a key whose claim has not committed; [ErrReentrant] for the key that the calling
-// handler holds; [RefusedError] on another database than that handler's; those of [Do] for a bad handle or key;
-// [ErrSchema]; [ErrOutcomeUnknown] when nobody knows whether the key is deleted; the database's.
+// Forget returns:
+//   - [ErrKeyNotFound] if the key does not exist or its claim has not committed.
+//   - [ErrReentrant] if the calling handler holds the key.
+//   - [RefusedError] if db is not the calling handler's database.
+//   - [ErrOutcomeUnknown] if it is unknown whether the key was deleted.
+//   - The same errors as [Do] for an invalid handle or key.
+//   - [ErrSchema] or a database error.
 func Forget(ctx context.Context, db *gorm.DB, source, id string) error {
 	p, keys, err := storeOf(db)
 	if err != nil {
@@ -84,8 +89,8 @@ func Forget(ctx context.Context, db *gorm.DB, source, id string) error {
 	return store.WithContextError(ctx, err)
 }
 
-// CheckSchema looks at the database's catalogue, and returns an [ErrSchema] that says what is wrong with the table and
-// what to run, or nil. It reads no keys, so that a readiness probe can call it.
+// CheckSchema validates the table using the database's catalog. If there is a problem, it returns an [ErrSchema] that
+// describes it and what to run to fix it. It reads no keys, so it is suitable for a readiness probe.
 func CheckSchema(ctx context.Context, db *gorm.DB) error {
 	_, keys, err := storeOf(db)
 	if err != nil {

@@ -7,7 +7,8 @@ import (
 	"time"
 )
 
-// Option changes one call of [Do]. Its zero value does nothing; of two that set the same thing the last one wins.
+// Option configures one call of [Do]. The zero Option does nothing. If two options set the same value, the last one
+// wins.
 type Option struct {
 	set func(*options)
 }
@@ -17,20 +18,21 @@ type options struct {
 	digest    Digest
 	txOptions *sql.TxOptions
 	before    func(ctx context.Context, key string) error
-	digestErr error // of a digest
+	digestErr error // It is set if WithDigest was given an invalid digest.
 }
 
-// WithWait sets how long this call waits for another delivery of the event that holds its key, instead of Config.Wait
-// or SourceConfig.Wait. The value is literal: 0 does not wait. A negative one makes the call fail with a [ConfigError].
-// A joined call never waits, whatever it says.
+// WithWait sets how long the call waits for another delivery that holds its key, overriding Config.Wait and
+// SourceConfig.Wait. Unlike in those fields, 0 disables waiting, and a negative value makes the call fail with a
+// [ConfigError]. A joined call never waits, regardless of this option.
 func WithWait(wait time.Duration) Option {
 	return Option{set: func(o *options) { o.wait = wait }}
 }
 
-// WithDigest sets what of this call's payload must be equal between deliveries of the event, instead of Config.Digest
-// or SourceConfig.Digest. A Digest that Config would refuse makes the call fail with a [ConfigError]. Give a digest of
-// your own in every call for the event, or put it into the Config. A call without it cannot compare payloads, and gets
-// the stored answer.
+// WithDigest sets how the call compares payloads, overriding Config.Digest and SourceConfig.Digest. A digest that is
+// invalid in a Config makes the call fail with a [ConfigError].
+//
+// Pass a custom digest in every call for the event, or add it to the Config. A call without it cannot compare payloads,
+// and returns the stored response unchecked.
 func WithDigest(digest Digest) Option {
 	var err error
 	if problem := digest.problem(); problem != "" {
@@ -42,11 +44,12 @@ func WithDigest(digest Digest) Option {
 	}}
 }
 
-// WithTxOptions sets the isolation level of the call's own transaction, instead of Config.Isolation. nil and
-// sql.LevelDefault leave the level unchanged. Above READ COMMITTED a duplicate may cost a restart of the transaction,
-// and the handler may fail with a serialization failure, as any transaction there. A read-only transaction, or a level
-// that the database does not have, makes the call fail with a [ConfigError]; a joined call, whose transaction has
-// begun, fails with [ErrUnsupported].
+// WithTxOptions sets the isolation level of the call's own transaction, overriding Config.Isolation. nil and
+// sql.LevelDefault leave the level unchanged. Above READ COMMITTED, a duplicate may have to restart its transaction,
+// and the handler may get a serialization failure, like any transaction at that level.
+//
+// A read-only transaction, or a level that the database does not support, makes the call fail with a [ConfigError]. A
+// joined call fails with [ErrUnsupported], because its transaction has already begun.
 func WithTxOptions(txOptions *sql.TxOptions) Option {
 	return Option{set: func(o *options) { o.txOptions = txOptions }}
 }

@@ -17,29 +17,31 @@ import (
 
 const pluginName = "idempotency"
 
-// Plugin adds idempotency to a *gorm.DB. Make one with [New] and register it with db.Use, once for each database and
-// before its first use, as any GORM plugin. One Plugin can serve several databases.
+// Plugin adds idempotency keys to a *gorm.DB. Create one with [New] and register it with db.Use, once per database and
+// before the database is first used, like any GORM plugin. One Plugin can serve several databases.
 type Plugin struct {
-	config    Config // with its defaults filled in
-	configErr error  // why Initialize refuses it
+	// config has its defaults filled in.
+	config Config
+
+	// configErr is the result of validating config. Initialize returns it.
+	configErr error
+
 	table     store.Table
-
 	retention store.RetentionPolicy
+	stores    backends.Set
+	gate      delivery.Gate
+	failures  failurelog.Log
 
-	stores backends.Set
-
-	gate            delivery.Gate
-	warnedOfDigests sync.Map // names of digests that nobody knows, once each
+	// warnedOfDigests holds the names of the unknown digests that have been logged.
+	warnedOfDigests sync.Map
 
 	// isolationChecked holds the pools whose isolation level has been compared with the default.
 	isolationChecked sync.Map
 
 	warnedOfAmbiguousWrite atomic.Bool
-
-	failures failurelog.Log
 }
 
-// New returns a plugin with this configuration. It never fails: Plugin.Initialize validates.
+// New returns a plugin with the given configuration. It never fails: [Plugin.Initialize] reports an invalid one.
 func New(config Config) *Plugin {
 	p := &Plugin{config: withDefaults(config), retention: retentionPolicy(config)}
 	p.table, p.configErr = validateConfig(p.config)
@@ -50,14 +52,15 @@ func New(config Config) *Plugin {
 // Name implements gorm.Plugin.
 func (p *Plugin) Name() string { return pluginName }
 
-// Initialize implements gorm.Plugin; db.Use calls it. It validates the configuration, registers callbacks and the model
-// [IdempotencyKey] under Config.Table, and puts a pool around db's, by which handlers find their transaction; db.DB
-// returns the *sql.DB as before. It does no I/O and starts no goroutines: [CheckSchema] looks at the database.
+// Initialize implements gorm.Plugin, and is called by db.Use. It validates the configuration, registers callbacks, and
+// maps the [IdempotencyKey] model to Config.Table. It also wraps db's connection pool so that a handler's statements
+// reach its transaction; db.DB still returns the same *sql.DB. It does no I/O and starts no goroutines. Use
+// [CheckSchema] to validate the table.
 //
-// SQLite's ":memory:" is another database for each connection, so Initialize limits its pool to one.
+// With SQLite's ":memory:", each connection has a separate database, so Initialize limits the pool to one connection.
 //
-// Errors: [ConfigError]; [ErrUnsupported] for a dialect other than those of PostgreSQL, MySQL and SQLite;
-// gorm.ErrRegistered where a Plugin is registered already, with this configuration or another one.
+// It returns a [ConfigError] for an invalid configuration, and [ErrUnsupported] for a dialect other than PostgreSQL,
+// MySQL or SQLite. It returns gorm.ErrRegistered if db already has a Plugin, regardless of its configuration.
 func (p *Plugin) Initialize(db *gorm.DB) error {
 	if p == nil || p.config.Table == "" {
 		return store.Unsupported("a Plugin that New did not make")
@@ -83,8 +86,8 @@ func (p *Plugin) Initialize(db *gorm.DB) error {
 	return txscope.Router{KeyModel: reflect.TypeFor[IdempotencyKey](), RejectionError: rejectionError}.Register(db)
 }
 
-// registerModel gives the model the configured table. A static TableName method could not, and a naming strategy must
-// not: the statements say Config.Table, whatever prefix or plural GORM would choose.
+// registerModel maps the model to the configured table. A static TableName method cannot do that, and the naming
+// strategy must not apply: the plugin's SQL uses Config.Table, whatever prefix or plural GORM would choose.
 func (p *Plugin) registerModel(db *gorm.DB, keys store.Store) error {
 	statement := &gorm.Statement{DB: db}
 	if err := statement.Parse(&IdempotencyKey{}); err != nil {
@@ -95,21 +98,21 @@ func (p *Plugin) registerModel(db *gorm.DB, keys store.Store) error {
 	return nil
 }
 
-// isOpened reports whether a handle was made by gorm.Open, as far as can be told.
+// isOpened reports whether db appears to come from gorm.Open.
 func isOpened(db *gorm.DB) bool { return db != nil && db.Config != nil && db.Statement != nil }
 
 func errNotOpened() error {
 	return store.Unsupported("a *gorm.DB that is nil, or that gorm.Open did not make")
 }
 
-// pluginForStatements finds the plugin of a handle that statements can run on.
+// pluginForStatements is like pluginOf, but also rejects a handle that cannot run statements.
 func pluginForStatements(db *gorm.DB) (*Plugin, error) {
 	p, err := pluginOf(db)
 	if err != nil {
 		return nil, err
 	}
 	if db.Error != nil {
-		// Begin on such a handle would open a transaction that nobody ends.
+		// Begin on such a handle would open a transaction that is never ended.
 		return nil, fmt.Errorf("idempotency: the handle already carries an error: %w", db.Error)
 	}
 	if db.DryRun {
@@ -118,7 +121,7 @@ func pluginForStatements(db *gorm.DB) (*Plugin, error) {
 	return p, nil
 }
 
-// storeOf returns the plugin and the store of a handle that statements can run on.
+// storeOf returns the plugin and the store of db. It rejects a handle that cannot run statements.
 func storeOf(db *gorm.DB) (*Plugin, store.Store, error) {
 	p, err := pluginForStatements(db)
 	if err != nil {
@@ -135,7 +138,7 @@ func (p *Plugin) scopeKey(key store.Key) txscope.Key {
 	return txscope.Key{Table: p.config.Table, Key: key}
 }
 
-// pluginOf finds the plugin of a handle.
+// pluginOf returns the plugin that is registered on db.
 func pluginOf(db *gorm.DB) (*Plugin, error) {
 	if !isOpened(db) {
 		return nil, errNotOpened()
@@ -143,7 +146,7 @@ func pluginOf(db *gorm.DB) (*Plugin, error) {
 	if p, ok := db.Plugins[pluginName].(*Plugin); ok {
 		return p, nil
 	}
-	// Config.Plugins, given to gorm.Open, is a map whose keys are the application's.
+	// If the plugin was passed to gorm.Open in Config.Plugins, the application chose its map key.
 	for _, plugin := range db.Plugins {
 		if p, ok := plugin.(*Plugin); ok {
 			return p, nil

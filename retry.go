@@ -10,24 +10,27 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
-// permanentErrors are the errors that are about the event itself, or its answer, and not about the program or the database.
+// permanentErrors are caused by the event or its response, rather than by the program or the database.
 var permanentErrors = []error{ErrDigestMismatch, ErrInvalidKey, ErrInvalidResponse, ErrResponseTooLarge, errUndecodable}
 
-// Retryable reports whether a later delivery of the same event has a chance. It is false for nil, and for what is wrong
-// with the event or its answer, which the same event meets each time: [ErrDigestMismatch], [ErrInvalidKey],
-// [ErrInvalidResponse], [ErrResponseTooLarge], and a stored answer that does not decode. It is true for everything
-// else: for [ErrInFlight], [ErrOutcomeUnknown] and an ended context; for the handler's own errors and the database's;
-// and for mistakes in the program, such as [ErrNotRegistered], [ErrRefused] and [ErrSchema], which a deployment or
-// a migration mends, and for which no message should be given up.
+// Retryable reports whether a later delivery of the same event could succeed.
 //
-// A consumer lets a message come back when it is true, and puts it with the dead letters, and an alert, when it is
-// false.
+// It returns false for nil, and for problems with the event or its response, which recur on every delivery:
+// [ErrDigestMismatch], [ErrInvalidKey], [ErrInvalidResponse], [ErrResponseTooLarge], and a stored response that does
+// not decode.
+//
+// It returns true for everything else, including [ErrInFlight], [ErrOutcomeUnknown], and context, handler and database
+// errors. That also covers programming errors such as [ErrNotRegistered], [ErrRefused] and [ErrSchema]: a deployment or
+// a migration fixes them, so they should not cause a message to be dropped.
+//
+// A consumer should requeue a message if its error is retryable. Otherwise it should move the message to a dead-letter
+// queue and raise an alert.
 func Retryable(err error) bool {
 	if err == nil {
 		return false
 	}
 	if errors.Is(err, ErrOutcomeUnknown) {
-		return true // whatever else was wrong
+		return true // This takes precedence over any permanent error in the chain.
 	}
 	for _, permanent := range permanentErrors {
 		if errors.Is(err, permanent) {
@@ -40,7 +43,7 @@ func Retryable(err error) bool {
 // Transient reports whether err is a transient database failure, so that an immediate retry may succeed: a deadlock, a
 // lock timeout, a serialization failure, a lost connection, a restart or an unknown outcome. It looks for a driver's
 // error value anywhere in the chain. It cannot tell whose connection was lost; [TransientError] can. A lost
-// connection in a [WithBefore] function is taken to be another service's.
+// connection in a [WithBefore] function is attributed to another service.
 func Transient(err error) bool {
 	if errors.As(err, new(serviceError)) {
 		return false

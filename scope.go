@@ -14,22 +14,22 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
-// WithoutScope returns a context for what must not be a part of the handler's transaction: a log of failures that
-// survives the handler's rollback, or a goroutine that outlives the handler. Values, deadline and cancellation stay
-// those of ctx. A handle that is in a transaction stays in that.
+// WithoutScope returns a context whose statements run outside the handler's transaction. Use it for a failure log that
+// must survive a rollback, or for a goroutine that outlives the handler. It keeps the values, deadline and cancellation
+// of ctx. A handle that is already in a transaction stays in it.
 func WithoutScope(ctx context.Context) context.Context {
 	return txscope.Detach(ctx)
 }
 
-// Tx returns the transaction that tx's statements run in, for job queues and other libraries that want a *sql.Tx.
-// Inside a handler tx may be any handle on the handler's database, as in [AfterCommit]; outside, one that is in a
-// transaction. The library has to know of statements that others send in the handler's transaction: take the *sql.Tx
-// from here, and not from tx.Statement.ConnPool.
+// Tx returns the transaction that tx's statements run in, for job queues and other libraries that need a *sql.Tx.
+// Inside a handler, tx may be any handle on the handler's database, as in [AfterCommit]. Outside a handler, it must be
+// in a transaction. Always use Tx rather than tx.Statement.ConnPool, because the plugin has to track the statements
+// that other code runs in the handler's transaction.
 //
-// The transaction ends with the handler, or with whoever has begun it: do not commit it or roll it back.
+// Do not commit or roll back the transaction. It ends with the handler, or is ended by the code that began it.
 //
-// Errors: [ErrNoScope] for a handle that is in no transaction, or whose handler has failed; [ErrUnsupported] where the
-// transaction is no *sql.Tx.
+// Tx returns [ErrNoScope] if tx is not in a transaction or its handler has failed, and [ErrUnsupported] if the
+// transaction is not a *sql.Tx.
 func Tx(tx *gorm.DB) (*sql.Tx, error) {
 	_, subtx, err := enclosingCall(tx)
 	if err == nil {
@@ -53,8 +53,7 @@ func Tx(tx *gorm.DB) (*sql.Tx, error) {
 
 var errHandlerFailed = fmt.Errorf("%w: the handler has failed and was rolled back; wait for its goroutines before it returns", ErrNoScope)
 
-// enclosingCall finds the call whose handler a handle belongs to, and the part of the handler's work that the handle's
-// statements are.
+// enclosingCall returns the call whose handler tx belongs to, and the subtransaction that tx's statements run in.
 func enclosingCall(tx *gorm.DB) (*call, *sharedtx.Subtx, error) {
 	if _, err := pluginOf(tx); err != nil {
 		return nil, nil, err

@@ -19,32 +19,34 @@ const (
 	defaultPause      = 200 * time.Millisecond
 	defaultInterval   = 5 * time.Minute
 
-	// maxBatchSize keeps a batch a short transaction: an uncommitted delete blocks a claim of the same key.
+	// maxBatchSize keeps transactions short, because an uncommitted delete blocks a claim of the same key.
 	maxBatchSize = 100_000
 )
 
 // firstRetryDelay is how long Run waits after the first of a series of failed sweeps.
 const firstRetryDelay = time.Second
 
-// SweeperConfig sets up a [Sweeper]. The zero value is ready to use; in each field 0 means the default and a negative
-// value is refused. It sets the pace of a sweep, not which keys are deleted.
+// SweeperConfig configures a [Sweeper]. It controls the pace of a sweep, not which keys are deleted. The zero value is
+// ready to use. In each field, 0 selects the default, and a negative value is rejected.
 type SweeperConfig struct {
-	// BatchSize is how many keys one transaction deletes or backfills at most, up to 100,000. 5,000 by default.
+	// BatchSize is the maximum number of keys that one transaction deletes or backfills. The default is 5,000, and the
+	// limit is 100,000.
 	BatchSize int
 
-	// MaxBatches is how many batches one Sweep runs at most, including those that only backfill. 200 by default.
+	// MaxBatches is the maximum number of batches per sweep, including those that only backfill. The default is 200.
 	MaxBatches int
 
-	// Pause is the time between two batches, for claims and vacuum to get ahead. 200 ms by default.
+	// Pause is the delay between batches, which lets claims and vacuum make progress. The default is 200 ms.
 	Pause time.Duration
 
-	// Interval is how long Run waits once no backlog is left, jittered by a tenth. 5 minutes by default.
+	// Interval is how long Run waits once no backlog is left, with up to 5% of jitter in either direction. The default
+	// is 5 minutes.
 	Interval time.Duration
 }
 
-// Sweeper deletes the keys whose retention is over, by the database's clock, in small transactions. Every process of an
-// application can run one, and so can several applications that share a table: only one at a time sweeps it. Its
-// methods may be called from several goroutines.
+// Sweeper deletes expired keys in small transactions, using the database's clock. Every process of an application can
+// run one, and so can several applications that share a table: only one sweeps it at a time. A Sweeper is safe for
+// concurrent use.
 //
 // A key is deleted after the expiry time that it was claimed with. If this plugin's Config sets a longer retention
 // explicitly, the key is kept for that long.
@@ -62,20 +64,29 @@ type Sweeper struct {
 	running chan struct{}
 }
 
-// SweepReport is what one run did.
+// SweepReport is the result of one sweep.
 type SweepReport struct {
-	Deleted  int64 // keys
-	Batches  int   // transactions that deleted any
-	CaughtUp bool  // nothing is left to do: see Sweep for what may be overdue all the same
-	Busy     bool  // another sweeper was at work on the table, and this run left it alone
+	// Deleted is the number of deleted keys.
+	Deleted int64
+
+	// Batches is the number of transactions that deleted at least one key.
+	Batches int
+
+	// CaughtUp reports that no work is left. See Sweeper.Sweep for the expired keys that may remain.
+	CaughtUp bool
+
+	// Busy reports that the run stopped because another sweeper was working on the table.
+	Busy bool
+
+	// Duration is how long the run took.
 	Duration time.Duration
 }
 
-// NewSweeper returns a sweeper of the table of the plugin that db is registered with. It does no I/O and starts
-// nothing.
+// NewSweeper returns a Sweeper for the table of the plugin that is registered on db. It does no I/O and starts no
+// goroutines.
 //
-// Errors: [ConfigError]; [ErrUnsupported] for a handle in a transaction, which would keep every deleted row until it
-// ends; those of [Do] for a bad handle.
+// It returns a [ConfigError] for an invalid config, and the same errors as [Do] for an invalid handle. It returns
+// [ErrUnsupported] if db is in a transaction, which would retain every deleted row until it ends.
 func NewSweeper(db *gorm.DB, config SweeperConfig) (*Sweeper, error) {
 	p, keys, err := storeOf(db)
 	if err != nil {
@@ -173,20 +184,22 @@ func sleep(ctx context.Context, pause time.Duration) {
 	}
 }
 
-// SweepOnce deletes one batch in a transaction of its own, and returns how many keys it deleted: 0 when nothing is left
-// to delete, or when another sweeper is at work on the table. Errors are those of [Sweeper.Sweep].
+// SweepOnce deletes one batch in its own transaction, and returns the number of deleted keys. That is 0 if nothing is
+// left to delete, or if another sweeper is working on the table. It returns the same errors as [Sweeper.Sweep].
 func (s *Sweeper) SweepOnce(ctx context.Context) (int64, error) {
 	report, err := s.runAndResetCursor(ctx, 1)
 	return report.Deleted, err
 }
 
-// Sweep deletes batches until nothing is left to do, or MaxBatches are done, or ctx ends. Each batch is a transaction
-// of its own: the report says what is deleted, also beside an error. Run goes on where its last sweep has ended, and
-// on PostgreSQL looks again once an hour for the keys that it skipped: those that were locked, protected by
-// Config.Retention, or referenced by a foreign key. On MySQL and SQLite it looks again whenever it has caught up, and
-// such a foreign key fails the sweep unless it has ON DELETE.
+// Sweep deletes batches until no work is left, MaxBatches is reached, or ctx is done. Each batch commits separately, so
+// the report counts the deleted keys even if there is an error.
 //
-// Errors: [ErrSchema] for a table that is not ours, before anything is deleted; the context's; the database's.
+// On PostgreSQL, a sweep skips keys that are locked, protected by Config.Retention, or referenced by a foreign key.
+// [Sweeper.Run] resumes where its last sweep ended, and revisits skipped keys once an hour. On MySQL and SQLite, Run
+// revisits them whenever it has caught up, and such a foreign key fails the sweep unless it has an ON DELETE action.
+//
+// Sweep returns [ErrSchema], before deleting anything, if the table is not an idempotency key table. It also returns
+// context and database errors.
 func (s *Sweeper) Sweep(ctx context.Context) (SweepReport, error) {
 	return s.runAndResetCursor(ctx, s.config.MaxBatches)
 }
@@ -241,7 +254,7 @@ func (s *Sweeper) run(ctx context.Context, maxBatches int) (report SweepReport, 
 	if err := s.sweep.Prepare(ctx); err != nil {
 		return report, fmt.Errorf("idempotency: sweep: %w", err)
 	}
-	s.sweepFailures(ctx) // while the keys are there that say which events have taken effect
+	s.sweepFailures(ctx) // This comes first, because only the keys show which failed events were processed later.
 	for batch := 1; batch <= maxBatches; batch++ {
 		if err := ctx.Err(); err != nil {
 			return report, fmt.Errorf("idempotency: sweep: %w", err)
