@@ -4,9 +4,6 @@ import (
 	"cmp"
 	"time"
 
-	"gorm.io/gorm"
-
-	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -37,20 +34,4 @@ func retentionPolicy(given Config) store.RetentionPolicy {
 		}
 	}
 	return policy
-}
-
-//nolint:gochecknoinits // See inspection.TargetOf.
-func init() { inspection.TargetOf = inspectionTarget }
-
-// inspectionTarget returns the operator queries and the retention policy of the plugin that is registered on db.
-func inspectionTarget(db *gorm.DB) (inspection.Target, error) {
-	p, err := pluginForStatements(db)
-	if err != nil {
-		return inspection.Target{}, err
-	}
-	keyStore, err := p.stores.For(db.Name())
-	if err != nil {
-		return inspection.Target{}, err
-	}
-	return inspection.Target{Admin: keyStore.Admin(db), Retention: p.retention}, nil
 }

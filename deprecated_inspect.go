@@ -1,0 +1,233 @@
+package idempotency
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"slices"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// Severity says how soon somebody has to look at a [Finding].
+//
+// Deprecated: see the package doctor.
+type Severity int
+
+// The severities. No finding is a Note any more.
+//
+// Deprecated: see the package doctor.
+const (
+	Note Severity = iota
+	Warning
+	Critical
+)
+
+var severities = []string{"note", "warning", "critical"}
+
+// String is the severity as a word.
+func (s Severity) String() string {
+	if s < Note || s > Critical {
+		return fmt.Sprintf("severity(%d)", int(s))
+	}
+	return severities[s]
+}
+
+// MarshalText is String, for JSON and logs.
+func (s Severity) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
+
+// UnmarshalText is the inverse of MarshalText.
+func (s *Severity) UnmarshalText(text []byte) error {
+	known := slices.Index(severities, string(text))
+	if known < 0 {
+		return fmt.Errorf("idempotency: %.32q is not a severity: want note, warning or critical", text)
+	}
+	*s = Severity(known)
+	return nil
+}
+
+// Finding is something about the table that is not as it should be.
+//
+// Deprecated: see the package doctor.
+type Finding struct {
+	Check    string   `json:"check"`
+	Severity Severity `json:"severity"`
+	Message  string   `json:"message"`
+	Remedy   string   `json:"remedy"`
+}
+
+// Skipped is a check that could not be made.
+//
+// Deprecated: see the package doctor.
+type Skipped struct {
+	Check  string `json:"check"`
+	Reason string `json:"reason"`
+}
+
+// Report is what [Inspect] found.
+//
+// Deprecated: see the package doctor.
+type Report struct {
+	Table    string    `json:"table"`
+	Findings []Finding `json:"findings"`
+	Skipped  []Skipped `json:"skipped"` // what else cannot be looked at is an error
+
+	Keys         int64         `json:"keys"`
+	Overdue      int64         `json:"overdue_keys"`
+	Pages        int64         `json:"pages"`
+	SampledPages int64         `json:"sampled_pages"`
+	OldestClaim  time.Duration `json:"-"` // "oldest_claim_seconds" in JSON
+
+	TableBytes int64 `json:"table_bytes"`
+	IndexBytes int64 `json:"index_bytes"`
+	Updates    int64 `json:"updates"`
+	HOTUpdates int64 `json:"hot_updates"`
+	DeadRows   int64 `json:"dead_rows"`
+
+	Holding int      `json:"holding"`
+	Waiting int      `json:"waiting"`
+	Holders []Holder `json:"holders"` // the 20 oldest
+	Waiters []Waiter `json:"waiters"` // the 20 oldest
+}
+
+// Holder is a transaction that has written to the table and not ended.
+//
+// Deprecated: see the package doctor.
+type Holder struct {
+	PID         int           `json:"pid"`
+	Prepared    string        `json:"prepared"` // empty: see pg_prepared_xacts for a PID of 0
+	User        string        `json:"user"`
+	Application string        `json:"application"`
+	State       string        `json:"state"`
+	Held        time.Duration `json:"-"`     // "held_seconds" in JSON
+	Keys        int           `json:"keys"`  // 0: see pg_locks
+	Locks       []string      `json:"locks"` // empty: see pg_locks
+}
+
+// Waiter is a backend that waits for a lock, on the table or with a key in hand.
+//
+// Deprecated: see the package doctor.
+type Waiter struct {
+	PID         int           `json:"pid"`
+	User        string        `json:"user"`
+	Application string        `json:"application"`
+	Waited      time.Duration `json:"-"`          // "waited_seconds" in JSON
+	BlockedBy   []int         `json:"blocked_by"` // empty: ask pg_blocking_pids
+}
+
+// Healthy reports whether no finding is a [Warning] or worse.
+func (r Report) Healthy() bool {
+	return !slices.ContainsFunc(r.Findings, func(f Finding) bool { return f.Severity >= Warning })
+}
+
+// MarshalJSON writes durations as seconds.
+func (r Report) MarshalJSON() ([]byte, error) {
+	type plain Report
+	return json.Marshal(struct {
+		plain
+
+		Healthy     bool    `json:"healthy"`
+		OldestClaim float64 `json:"oldest_claim_seconds"`
+	}{plain(r), r.Healthy(), r.OldestClaim.Seconds()})
+}
+
+// MarshalJSON writes durations as seconds.
+func (h Holder) MarshalJSON() ([]byte, error) {
+	type plain Holder
+	return json.Marshal(struct {
+		plain
+
+		Held float64 `json:"held_seconds"`
+	}{plain(h), h.Held.Seconds()})
+}
+
+// MarshalJSON writes durations as seconds.
+func (w Waiter) MarshalJSON() ([]byte, error) {
+	type plain Waiter
+	return json.Marshal(struct {
+		plain
+
+		Waited float64 `json:"waited_seconds"`
+	}{plain(w), w.Waited.Seconds()})
+}
+
+// Inspect checks the health of the key table.
+//
+// Deprecated: call doctor.Inspect.
+func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
+	config, err := ConfigOf(db)
+	if err != nil {
+		return nil, err
+	}
+	target, err := inspectionTarget(db)
+	if err != nil {
+		return nil, err
+	}
+	health, err := target.Health(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return newReport(config.Table, health), nil
+}
+
+func newReport(table string, health *store.HealthReport) *Report {
+	r := &Report{
+		Table:        table,
+		Findings:     []Finding{},
+		Skipped:      []Skipped{},
+		Keys:         health.Keys,
+		Overdue:      health.Overdue,
+		Pages:        health.Storage.Pages,
+		SampledPages: min(health.MaxSampledPages, health.Storage.Pages),
+		TableBytes:   health.Storage.TableBytes,
+		IndexBytes:   health.Storage.IndexBytes,
+		Updates:      health.Storage.Updates,
+		HOTUpdates:   health.Storage.HOTUpdates,
+		DeadRows:     health.Storage.DeadRows,
+		Holders:      []Holder{},
+		Waiters:      []Waiter{},
+	}
+	if !health.Oldest.IsZero() {
+		r.OldestClaim = time.Since(health.Oldest)
+	}
+	for _, f := range health.Findings {
+		severity := Severity(slices.Index(severities, string(f.Severity)))
+		r.Findings = append(r.Findings, Finding{Check: f.Check, Severity: severity, Message: f.Message, Remedy: f.Remedy})
+	}
+	for _, session := range health.Sessions {
+		if session.HoldsKeys {
+			addHolder(r, session)
+		}
+		if session.Waiting {
+			addWaiter(r, session)
+		}
+	}
+	return r
+}
+
+// maxReportedSessions limits the lengths of Report.Holders and Report.Waiters.
+const maxReportedSessions = 20
+
+func addHolder(r *Report, s store.Session) {
+	ageHidden := s.TxAge == 0
+	if ageHidden && len(r.Skipped) == 0 {
+		r.Skipped = append(r.Skipped, Skipped{
+			Check:  "long-holder",
+			Reason: "This role may not see for how long others have held keys: GRANT pg_read_all_stats to it.",
+		})
+	}
+	r.Holding++
+	if r.Holding <= maxReportedSessions {
+		r.Holders = append(r.Holders, Holder{PID: s.PID, User: s.User, Application: s.Application, State: s.State, Held: s.TxAge, Locks: []string{}})
+	}
+}
+
+func addWaiter(r *Report, s store.Session) {
+	r.Waiting++
+	if r.Waiting <= maxReportedSessions {
+		r.Waiters = append(r.Waiters, Waiter{PID: s.PID, User: s.User, Application: s.Application, Waited: s.StatementAge, BlockedBy: []int{}})
+	}
+}
