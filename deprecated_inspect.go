@@ -41,11 +41,11 @@ func (s Severity) MarshalText() ([]byte, error) { return []byte(s.String()), nil
 
 // UnmarshalText is the inverse of MarshalText.
 func (s *Severity) UnmarshalText(text []byte) error {
-	known := slices.Index(severities, string(text))
-	if known < 0 {
+	index := slices.Index(severities, string(text))
+	if index < 0 {
 		return fmt.Errorf("idempotency: %.32q is not a severity: want note, warning or critical", text)
 	}
-	*s = Severity(known)
+	*s = Severity(index)
 	return nil
 }
 
@@ -131,7 +131,7 @@ func (r Report) MarshalJSON() ([]byte, error) {
 
 		Healthy     bool    `json:"healthy"`
 		OldestClaim float64 `json:"oldest_claim_seconds"`
-	}{plain(r), r.Healthy(), r.OldestClaim.Seconds()})
+	}{plain: plain(r), Healthy: r.Healthy(), OldestClaim: r.OldestClaim.Seconds()})
 }
 
 // MarshalJSON writes durations as seconds.
@@ -141,7 +141,7 @@ func (h Holder) MarshalJSON() ([]byte, error) {
 		plain
 
 		Held float64 `json:"held_seconds"`
-	}{plain(h), h.Held.Seconds()})
+	}{plain: plain(h), Held: h.Held.Seconds()})
 }
 
 // MarshalJSON writes durations as seconds.
@@ -151,7 +151,7 @@ func (w Waiter) MarshalJSON() ([]byte, error) {
 		plain
 
 		Waited float64 `json:"waited_seconds"`
-	}{plain(w), w.Waited.Seconds()})
+	}{plain: plain(w), Waited: w.Waited.Seconds()})
 }
 
 // Inspect checks the health of the key table.

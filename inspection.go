@@ -11,13 +11,9 @@ func init() { inspection.TargetOf = inspectionTarget }
 
 // inspectionTarget returns the operator queries and the retention policy of the plugin that is registered on db.
 func inspectionTarget(db *gorm.DB) (inspection.Target, error) {
-	p, err := pluginForStatements(db)
+	p, keys, err := storeOf(db)
 	if err != nil {
 		return inspection.Target{}, err
 	}
-	keyStore, err := p.stores.For(db.Name())
-	if err != nil {
-		return inspection.Target{}, err
-	}
-	return inspection.Target{Admin: keyStore.Admin(db), Retention: p.retention}, nil
+	return inspection.Target{Admin: keys.Admin(db), Retention: p.retention}, nil
 }

@@ -9,8 +9,8 @@ import (
 
 // retention returns how long new keys of a source are kept. The defaults of c must be filled in.
 func (c Config) retention(source string) time.Duration {
-	if own, configured := c.Sources[source]; configured {
-		return own.Retention
+	if settings, ok := c.Sources[source]; ok {
+		return settings.Retention
 	}
 	return c.Retention
 }
