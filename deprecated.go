@@ -10,52 +10,51 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
-// What earlier versions offered, and nobody needs today. It stays, so that programs that were written against them keep
-// compiling and working.
+// This file and deprecated_inspect.go keep programs that use the API of earlier versions compiling and working.
 
-// FromContext returns db.WithContext(ctx), whose statements find a handler's transaction by themselves.
+// FromContext returns db.WithContext(ctx), whose statements join a handler's transaction automatically.
 //
-// Deprecated: call db.WithContext.
+// Deprecated: Use db.WithContext.
 func FromContext(ctx context.Context, db *gorm.DB) *gorm.DB { return db.WithContext(ctx) }
 
-// ForeignWriteError is the error of a statement that was refused.
+// ForeignWriteError is the error for a rejected statement.
 //
-// Deprecated: it is called [RefusedError].
+// Deprecated: Use [RefusedError].
 type ForeignWriteError = RefusedError
 
-// ErrForeignWrite is the error of a statement that was refused.
+// ErrForeignWrite is the error for a rejected statement.
 //
-// Deprecated: it is called [ErrRefused].
+// Deprecated: Use [ErrRefused].
 var ErrForeignWrite = ErrRefused
 
-// wasUnsupported lets errors.Is find [ErrUnsupported] in what was refused under that name: all but a write to another
-// database.
+// wasUnsupported makes errors.Is match [ErrUnsupported], which earlier versions returned for every rejected statement
+// except a write to another database.
 func (e *RefusedError) wasUnsupported(target error) bool {
 	return e.Reason != txscope.ReasonForeignWrite && errors.Is(ErrUnsupported, target)
 }
 
-// ForeignWritePolicy says what happens to a handler's write to another database than its own.
+// ForeignWritePolicy controls a handler's writes to another database.
 //
-// Deprecated: make a write that is meant with the context of [WithoutScope].
+// Deprecated: Use the context from [WithoutScope] for an intentional write.
 type ForeignWritePolicy int
 
 // The policies of Config.ForeignWrites.
 //
-// Deprecated: make a write that is meant with the context of [WithoutScope].
+// Deprecated: Use the context from [WithoutScope] for an intentional write.
 const (
-	RejectForeignWrites ForeignWritePolicy = iota // the write fails with ErrRefused
-	WarnForeignWrites                             // the write to the other database goes ahead, and outlives the handler's rollback
-	AllowForeignWrites                            // the same
+	RejectForeignWrites ForeignWritePolicy = iota // The write fails with ErrRefused.
+	WarnForeignWrites                             // The write runs, and survives the handler's rollback.
+	AllowForeignWrites                            // It is the same as WarnForeignWrites.
 )
 
 // ForeignWrite is never observed.
 //
-// Deprecated: a write that is refused makes its delivery [Failed], with [ErrRefused].
+// Deprecated: A delivery with a rejected write is observed as [Failed], with [ErrRefused].
 const ForeignWrite Kind = "foreign_write"
 
 // AfterFind is called by GORM for each row that it has read, and fills in ResponseBody.
 //
-// Deprecated: read ResponseRaw.
+// Deprecated: Use ResponseRaw.
 func (k *IdempotencyKey) AfterFind(*gorm.DB) error {
 	if json.Valid(k.ResponseRaw) {
 		k.ResponseBody = k.ResponseRaw

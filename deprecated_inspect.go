@@ -12,14 +12,14 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Severity says how soon somebody has to look at a [Finding].
+// Severity indicates how urgent a [Finding] is.
 //
-// Deprecated: see the package doctor.
+// Deprecated: Use package doctor.
 type Severity int
 
-// The severities. No finding is a Note any more.
+// The severities. No finding has the severity Note.
 //
-// Deprecated: see the package doctor.
+// Deprecated: Use package doctor.
 const (
 	Note Severity = iota
 	Warning
@@ -28,7 +28,7 @@ const (
 
 var severities = []string{"note", "warning", "critical"}
 
-// String is the severity as a word.
+// String returns the name of the severity.
 func (s Severity) String() string {
 	if s < Note || s > Critical {
 		return fmt.Sprintf("severity(%d)", int(s))
@@ -36,7 +36,7 @@ func (s Severity) String() string {
 	return severities[s]
 }
 
-// MarshalText is String, for JSON and logs.
+// MarshalText returns the same text as String, for JSON and logs.
 func (s Severity) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
 // UnmarshalText is the inverse of MarshalText.
@@ -49,9 +49,9 @@ func (s *Severity) UnmarshalText(text []byte) error {
 	return nil
 }
 
-// Finding is something about the table that is not as it should be.
+// Finding is a problem with the table.
 //
-// Deprecated: see the package doctor.
+// Deprecated: Use package doctor.
 type Finding struct {
 	Check    string   `json:"check"`
 	Severity Severity `json:"severity"`
@@ -59,27 +59,27 @@ type Finding struct {
 	Remedy   string   `json:"remedy"`
 }
 
-// Skipped is a check that could not be made.
+// Skipped is a check that could not run.
 //
-// Deprecated: see the package doctor.
+// Deprecated: Use package doctor.
 type Skipped struct {
 	Check  string `json:"check"`
 	Reason string `json:"reason"`
 }
 
-// Report is what [Inspect] found.
+// Report is the result of [Inspect].
 //
-// Deprecated: see the package doctor.
+// Deprecated: Use package doctor.
 type Report struct {
 	Table    string    `json:"table"`
 	Findings []Finding `json:"findings"`
-	Skipped  []Skipped `json:"skipped"` // what else cannot be looked at is an error
+	Skipped  []Skipped `json:"skipped"` // Any other check that cannot run makes Inspect fail.
 
 	Keys         int64         `json:"keys"`
 	Overdue      int64         `json:"overdue_keys"`
 	Pages        int64         `json:"pages"`
 	SampledPages int64         `json:"sampled_pages"`
-	OldestClaim  time.Duration `json:"-"` // "oldest_claim_seconds" in JSON
+	OldestClaim  time.Duration `json:"-"` // Its JSON name is "oldest_claim_seconds".
 
 	TableBytes int64 `json:"table_bytes"`
 	IndexBytes int64 `json:"index_bytes"`
@@ -89,33 +89,33 @@ type Report struct {
 
 	Holding int      `json:"holding"`
 	Waiting int      `json:"waiting"`
-	Holders []Holder `json:"holders"` // the 20 oldest
-	Waiters []Waiter `json:"waiters"` // the 20 oldest
+	Holders []Holder `json:"holders"` // Only the 20 oldest are listed.
+	Waiters []Waiter `json:"waiters"` // Only the 20 oldest are listed.
 }
 
 // Holder is a transaction that has written to the table and not ended.
 //
-// Deprecated: see the package doctor.
+// Deprecated: Use package doctor.
 type Holder struct {
 	PID         int           `json:"pid"`
-	Prepared    string        `json:"prepared"` // empty: see pg_prepared_xacts for a PID of 0
+	Prepared    string        `json:"prepared"` // It is always empty. If PID is 0, see pg_prepared_xacts.
 	User        string        `json:"user"`
 	Application string        `json:"application"`
 	State       string        `json:"state"`
-	Held        time.Duration `json:"-"`     // "held_seconds" in JSON
-	Keys        int           `json:"keys"`  // 0: see pg_locks
-	Locks       []string      `json:"locks"` // empty: see pg_locks
+	Held        time.Duration `json:"-"`     // Its JSON name is "held_seconds".
+	Keys        int           `json:"keys"`  // It is always 0. See pg_locks.
+	Locks       []string      `json:"locks"` // It is always empty. See pg_locks.
 }
 
-// Waiter is a backend that waits for a lock, on the table or with a key in hand.
+// Waiter is a backend that is waiting for a lock on the table, or for any lock while it holds a key.
 //
-// Deprecated: see the package doctor.
+// Deprecated: Use package doctor.
 type Waiter struct {
 	PID         int           `json:"pid"`
 	User        string        `json:"user"`
 	Application string        `json:"application"`
-	Waited      time.Duration `json:"-"`          // "waited_seconds" in JSON
-	BlockedBy   []int         `json:"blocked_by"` // empty: ask pg_blocking_pids
+	Waited      time.Duration `json:"-"`          // Its JSON name is "waited_seconds".
+	BlockedBy   []int         `json:"blocked_by"` // It is always empty. See pg_blocking_pids.
 }
 
 // Healthy reports whether no finding is a [Warning] or worse.
@@ -156,7 +156,7 @@ func (w Waiter) MarshalJSON() ([]byte, error) {
 
 // Inspect checks the health of the key table.
 //
-// Deprecated: call doctor.Inspect.
+// Deprecated: Use doctor.Inspect.
 func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
 	config, err := ConfigOf(db)
 	if err != nil {
