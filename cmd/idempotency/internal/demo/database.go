@@ -21,57 +21,77 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-// maxConnections is what the demo takes of a server that others use too.
+// maxConnections limits the demo's pool, because the server may be shared.
 const maxConnections = 16
 
 const keysTable = "idempotency_keys"
 
-// database is a schema of the demo's own, in the user's database or on a server of its own. Every table is named with
-// the schema, because a pooler may not let a connection choose its search path.
+// database is the demo's private schema, in the user's database or on a server that the demo started. Table names are
+// always schema-qualified, because a connection pooler may not allow setting the search path.
 type database struct {
 	pool    *sql.DB
 	orm     *gorm.DB
 	config  *pgx.ConnConfig
-	schema  string // "": nothing is made yet
+	schema  string // It is empty until the demo is about to create the schema.
 	version string
-	server  *pgserver.Server // nil: the user's
+	server  *pgserver.Server // It is nil if the user provided the database.
 }
 
-// open finds the database and makes the schema, with the library's table and the shop's.
-func (d *database) open(ctx context.Context, name string, screen Screen) (err error) {
-	if name == "" {
-		d.server, err = pgserver.Start(ctx, pgserver.Options{Tell: func(what string) { screen.printf("%s\n", what) }})
-		if errors.Is(err, pgserver.ErrNoPrograms) || errors.Is(err, pgserver.ErrUnsupported) {
-			return fmt.Errorf("%w with --dsn", err)
-		}
-		if err != nil {
+// open connects to the database and creates the schema. If dataSource is empty, it starts a server first.
+func (d *database) open(ctx context.Context, dataSource string, screen Screen) error {
+	if dataSource == "" {
+		if err := d.startServer(ctx, screen); err != nil {
 			return err
 		}
-		name = d.server.DSN("postgres")
+		dataSource = d.server.DSN("postgres")
 	}
-	if d.config, err = dsn.Parse(name); err != nil {
+	if err := d.connect(ctx, dataSource); err != nil {
 		return err
 	}
+	return d.createSchema(ctx)
+}
+
+func (d *database) startServer(ctx context.Context, screen Screen) error {
+	server, err := pgserver.Start(ctx, pgserver.Options{Tell: func(message string) { screen.printf("%s\n", message) }})
+	if errors.Is(err, pgserver.ErrNoPrograms) || errors.Is(err, pgserver.ErrUnsupported) {
+		return fmt.Errorf("%w with --dsn", err)
+	}
+	if err != nil {
+		return err
+	}
+	d.server = server
+	return nil
+}
+
+func (d *database) connect(ctx context.Context, dataSource string) error {
+	config, err := dsn.Parse(dataSource)
+	if err != nil {
+		return err
+	}
+	d.config = config
 	d.pool = stdlib.OpenDB(*d.config)
 	d.pool.SetMaxOpenConns(maxConnections)
 	d.pool.SetMaxIdleConns(maxConnections)
-	if err := d.pool.QueryRowContext(ctx, `SELECT split_part(current_setting('server_version'), ' ', 1)`).Scan(&d.version); err != nil {
-		return err
-	}
-	d.schema = "idempotency_demo_" + strings.ToLower(rand.Text()[:8]) // needs no quoting
+	return d.pool.QueryRowContext(ctx, `SELECT split_part(current_setting('server_version'), ' ', 1)`).Scan(&d.version)
+}
+
+// createSchema creates the demo's schema with the library's tables and the application's.
+func (d *database) createSchema(ctx context.Context) error {
+	d.schema = "idempotency_demo_" + strings.ToLower(rand.Text()[:8]) // This needs no quoting.
 	if _, err := d.pool.ExecContext(ctx, `CREATE SCHEMA `+d.schema); err != nil {
 		return fmt.Errorf("create a schema of the demo's own: %w", err)
 	}
 	if err := migrations.Up(ctx, d.pool, migrations.WithTable(d.schema+"."+keysTable)); err != nil {
 		return err
 	}
-	d.orm, err = gorm.Open(postgres.New(postgres.Config{Conn: d.pool}), &gorm.Config{
+	orm, err := gorm.Open(postgres.New(postgres.Config{Conn: d.pool}), &gorm.Config{
 		NamingStrategy: schema.NamingStrategy{TablePrefix: d.schema + "."},
-		Logger:         logger.Discard, // the demo's handlers fail on purpose
+		Logger:         logger.Discard, // The demo's handlers fail on purpose.
 	})
 	if err != nil {
 		return err
 	}
+	d.orm = orm
 	return d.orm.WithContext(ctx).AutoMigrate(&Order{}, &Payment{})
 }
 
@@ -82,26 +102,20 @@ func (d *database) describe() string {
 	return fmt.Sprintf("%s at %s:%d, in the schema %s until the demo ends", d.config.Database, d.config.Host, d.config.Port, d.schema)
 }
 
-// psql shows the table of keys. The password of a user's DSN is not printed.
-func (d *database) psql() string {
-	name := fmt.Sprintf("host=%s port=%d user=%s dbname=%s", d.config.Host, d.config.Port, d.config.User, d.config.Database)
+// psqlCommand returns a command that prints the idempotency_keys table. It omits the password of a user's DSN.
+func (d *database) psqlCommand() string {
+	dataSource := fmt.Sprintf("host=%s port=%d user=%s dbname=%s", d.config.Host, d.config.Port, d.config.User, d.config.Database)
 	if d.server != nil {
-		name = d.server.DSN("postgres")
+		dataSource = d.server.DSN("postgres")
 	}
-	return fmt.Sprintf("psql '%s' \\\n    -x -c 'TABLE %s.%s'", name, d.schema, keysTable)
+	return fmt.Sprintf("psql '%s' \\\n    -x -c 'TABLE %s.%s'", dataSource, d.schema, keysTable)
 }
 
-// close drops the schema and stops what was started. It may be called on a database that was not opened, or by half.
-func (d *database) close() (err error) {
-	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
-	defer cancel()
+// close drops the schema and stops the server, if the demo started one. It is safe to call if open failed or never ran.
+func (d *database) close() error {
+	var err error
 	if d.pool != nil {
-		if d.server == nil && d.schema != "" { // else it goes with the server
-			if _, err = d.pool.ExecContext(ctx, `DROP SCHEMA IF EXISTS `+d.schema+` CASCADE`); err != nil {
-				err = fmt.Errorf("the demo's schema is still there, drop it with DROP SCHEMA %s CASCADE: %w", d.schema, err)
-			}
-		}
-		err = errors.Join(err, d.pool.Close())
+		err = errors.Join(d.dropSchema(), d.pool.Close())
 	}
 	if d.server != nil {
 		err = errors.Join(err, d.server.Stop())
@@ -109,14 +123,27 @@ func (d *database) close() (err error) {
 	return err
 }
 
-// Rows are an event's rows in the database.
+// dropSchema drops the demo's schema from a user's database. On the demo's own server, it is removed with the server.
+func (d *database) dropSchema() error {
+	if d.server != nil || d.schema == "" {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+	defer cancel()
+	if _, err := d.pool.ExecContext(ctx, `DROP SCHEMA IF EXISTS `+d.schema+` CASCADE`); err != nil {
+		return fmt.Errorf("the demo's schema is still there, drop it with DROP SCHEMA %s CASCADE: %w", d.schema, err)
+	}
+	return nil
+}
+
+// Rows counts an event's rows in each table.
 type Rows struct{ Orders, Payments, Keys int }
 
 func (r Rows) String() string {
 	return fmt.Sprintf("%d orders, %d payments and %d keys", r.Orders, r.Payments, r.Keys)
 }
 
-// count counts each event's rows.
+// count returns the row counts by event ID.
 func (d *database) count(ctx context.Context) (map[string]Rows, error) {
 	var events []struct {
 		EventID string
@@ -128,9 +155,12 @@ SELECT event_id, sum(o) AS orders, sum(p) AS payments, sum(k) AS keys FROM (
   UNION ALL SELECT event_id, 0, 1, 0 FROM demo.payments
   UNION ALL SELECT event_id, 0, 0, 1 FROM demo.idempotency_keys
 ) AS rows GROUP BY event_id`, "demo.", d.schema+".")).Scan(&events).Error
-	counted := map[string]Rows{}
-	for _, e := range events {
-		counted[e.EventID] = e.Rows
+	if err != nil {
+		return nil, err
 	}
-	return counted, err
+	counts := map[string]Rows{}
+	for _, e := range events {
+		counts[e.EventID] = e.Rows
+	}
+	return counts, nil
 }

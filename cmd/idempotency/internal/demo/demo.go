@@ -1,5 +1,6 @@
-// Package demo shows what the library does: it delivers events to a webhook receiver many times each, and then counts
-// in the database how often each event took effect.
+// Package demo implements the demo command. It delivers each of several events to a webhook receiver many times, and
+// then counts in the database how often each was processed. It may import the library's public packages and
+// internal/tooling.
 package demo
 
 import (
@@ -12,30 +13,38 @@ import (
 	"time"
 )
 
-// Options are the choices of [Run].
+// Options configures [Run].
 type Options struct {
-	DSN      string // of a database to use; "": a server is started for the demo
-	Payloads string // a folder of JSON files to deliver; "": the demo's own events
-	Listen   string // the receiver's loopback address; "": a free port
-	Seed     uint64 // makes the events' ids
-	Serve    bool   // keeps the receiver up after the storm, until the context ends
-	JSON     bool   // prints the report as JSON, and nothing else
-	Screen   Screen
+	// DSN is the database to use. If it is empty, the demo starts its own server.
+	DSN string
+	// Payloads is a directory of JSON files to deliver. If it is empty, the demo generates events.
+	Payloads string
+	// Listen is the receiver's loopback address. If it is empty, a free port is used.
+	Listen string
+	// Seed determines the IDs of generated events.
+	Seed uint64
+	// Serve keeps the receiver running after the deliveries, until the context is done.
+	Serve bool
+	// JSON prints only the report, as JSON.
+	JSON bool
+	// Screen receives the output.
+	Screen Screen
 
-	sabotage func(*storm, *database) error // for tests: runs between the storm and the counting
+	// afterStorm is a test hook that runs after the deliveries and before the rows are counted.
+	afterStorm func(*storm, *database) error
 }
 
-// ErrBroken is the error of a demo that found an event with more or less than one effect.
+// ErrBroken is returned if an event was not processed exactly once.
 var ErrBroken = errors.New("the promise was broken: see the report")
 
-// Report is what came of a storm.
+// Report is the result of a demo.
 type Report struct {
 	OK       bool     `json:"ok"`
 	Verdict  string   `json:"verdict"`
 	Problems []string `json:"problems,omitempty"`
 	Database string   `json:"database"`
 	Seed     uint64   `json:"seed"`
-	Seconds  float64  `json:"seconds"` // of the storm
+	Seconds  float64  `json:"seconds"` // This is the duration of the deliveries.
 	Totals   Counts   `json:"totals"`
 	Events   []*Event `json:"events"`
 }
@@ -57,16 +66,16 @@ effects   Orders with their payments, as the demo has counted them in the
 
 `
 
-const verdict = `PASSED: each of the %d events took effect exactly once.
+const passedVerdict = `PASSED: each of the %d events took effect exactly once.
 Without the library, the %d replayed deliveries would have left an order and a
 payment each as well.`
 
-// Run runs the demo. Whatever happens, nothing of it is left when it returns: no server, no receiver, no schema.
+// Run runs the demo. However it ends, it stops its server and receiver and drops its schema before it returns.
 func Run(ctx context.Context, options Options) error {
 	var db database
 	err := run(ctx, options, &db)
 	if err != nil && ctx.Err() != nil {
-		err = ctx.Err() // whatever it looked like to those who were interrupted
+		err = ctx.Err() // Report the interruption, not the errors that it caused.
 	}
 	return errors.Join(err, db.close())
 }
@@ -87,7 +96,7 @@ func run(ctx context.Context, options Options, db *database) error {
 	screen.printf("database  %s\n", db.describe())
 
 	s := &storm{events: events}
-	server, err := s.receive(db, options.Listen)
+	server, err := s.startReceiver(db, options.Listen)
 	if err != nil {
 		return err
 	}
@@ -97,17 +106,20 @@ func run(ctx context.Context, options Options, db *database) error {
 	stop := screen.watch(s.table)
 	err = s.run(ctx)
 	stop()
-	if err == nil && options.sabotage != nil {
-		err = options.sabotage(s, db)
-	}
 	if err != nil {
 		return err
+	}
+	if options.afterStorm != nil {
+		if err := options.afterStorm(s, db); err != nil {
+			return err
+		}
 	}
 	report, err := s.report(ctx, db)
 	if err != nil {
 		return err
 	}
-	report.Database, report.Seed = db.describe(), options.Seed
+	report.Database = db.describe()
+	report.Seed = options.Seed
 	if options.JSON {
 		encoder := json.NewEncoder(options.Screen.Out)
 		encoder.SetIndent("", "  ")
@@ -122,14 +134,14 @@ func run(ctx context.Context, options Options, db *database) error {
 	}
 	screen.printf("%s\n", screen.paint(green, report.Verdict))
 	if options.Serve {
-		screen.printf(byHand, s.url, db.psql())
+		screen.printf(serveInstructions, s.url, db.psqlCommand())
 		<-ctx.Done()
 	}
 	return nil
 }
 
-// byHand has the receiver's URL and the command that shows the table of keys.
-const byHand = `
+// serveInstructions is formatted with the receiver's URL and the command that prints the idempotency_keys table.
+const serveInstructions = `
 The receiver is still up. In another terminal, deliver an event of yours:
 
   # twice: the second answer is a replay
@@ -148,7 +160,7 @@ The receiver is still up. In another terminal, deliver an event of yours:
 Ctrl-C ends the demo, and removes what it made in the database.
 `
 
-// report counts in the database what came of the storm.
+// report counts each event's rows in the database, and checks that it was processed exactly once.
 func (s *storm) report(ctx context.Context, db *database) (*Report, error) {
 	stored, err := db.count(ctx)
 	if err != nil {
@@ -158,29 +170,40 @@ func (s *storm) report(ctx context.Context, db *database) (*Report, error) {
 	for _, e := range s.events {
 		rows := stored[e.ID]
 		delete(stored, e.ID)
-		e.Counts["effects"], e.Counts["orders"], e.Counts["payments"], e.Counts["keys"] = rows.Orders, rows.Orders, rows.Payments, rows.Keys
-		known := len(r.Problems)
-		if rows != (Rows{Orders: 1, Payments: 1, Keys: 1}) {
-			r.Problems = append(r.Problems, fmt.Sprintf("%s has %v, want one of each", e.ID, rows))
-		}
-		if len(e.accepted) != 1 {
-			r.Problems = append(r.Problems, fmt.Sprintf("%s has %d different bodies or answers, want one", e.ID, len(e.accepted)))
-		}
-		e.ok = len(r.Problems) == known
+		e.Counts["effects"] = rows.Orders
+		e.Counts["orders"] = rows.Orders
+		e.Counts["payments"] = rows.Payments
+		e.Counts["keys"] = rows.Keys
+		problems := e.problems(rows)
+		e.ok = len(problems) == 0
+		r.Problems = append(r.Problems, problems...)
 	}
 	for id, rows := range stored {
 		r.Problems = append(r.Problems, fmt.Sprintf("%s was never delivered and has %v", id, rows))
 	}
-	r.OK, r.Totals = len(r.Problems) == 0, s.total("")
-	r.Verdict = fmt.Sprintf(verdict, len(s.events), r.Totals["replayed"])
+	r.OK = len(r.Problems) == 0
+	r.Totals = s.total("")
+	r.Verdict = fmt.Sprintf(passedVerdict, len(s.events), r.Totals["replayed"])
 	if !r.OK {
 		r.Verdict = "FAILED: " + strings.Join(r.Problems, "\n")
 	}
 	return r, nil
 }
 
-// pause returns early when the context ends.
-func pause(ctx context.Context, duration time.Duration) error {
+// problems lists the ways in which an event with the given rows violates the exactly-once guarantee.
+func (e *Event) problems(rows Rows) []string {
+	var problems []string
+	if rows != (Rows{Orders: 1, Payments: 1, Keys: 1}) {
+		problems = append(problems, fmt.Sprintf("%s has %v, want one of each", e.ID, rows))
+	}
+	if len(e.accepted) != 1 {
+		problems = append(problems, fmt.Sprintf("%s has %d different bodies or answers, want one", e.ID, len(e.accepted)))
+	}
+	return problems
+}
+
+// sleep waits for duration. If ctx is done first, it returns the cause.
+func sleep(ctx context.Context, duration time.Duration) error {
 	select {
 	case <-time.After(duration):
 		return nil

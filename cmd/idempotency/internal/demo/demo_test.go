@@ -20,7 +20,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// runDemo runs a demo on a database of the test's own, and fails if it leaves a schema there.
+// runDemo runs a demo on a new database, and fails the test if the demo leaves its schema behind.
 func runDemo(ctx context.Context, t *testing.T, options Options) (string, error) {
 	t.Helper()
 	var out bytes.Buffer
@@ -31,41 +31,42 @@ func runDemo(ctx context.Context, t *testing.T, options Options) (string, error)
 		options.Screen.Out = &out
 	}
 	err := Run(ctx, options)
-	conn, connected := pgx.Connect(t.Context(), options.DSN)
-	if connected != nil {
-		t.Fatal(connected)
+	conn, connectErr := pgx.Connect(t.Context(), options.DSN)
+	if connectErr != nil {
+		t.Fatal(connectErr)
 	}
 	defer conn.Close(context.Background())
-	var left int
-	counted := conn.QueryRow(t.Context(), `SELECT count(*) FROM pg_namespace WHERE nspname LIKE 'idempotency_demo_%'`).Scan(&left)
-	if counted != nil || left != 0 {
-		t.Errorf("the demo left %d schemas behind, %v", left, counted)
+	var schemas int
+	countErr := conn.QueryRow(t.Context(), `SELECT count(*) FROM pg_namespace WHERE nspname LIKE 'idempotency_demo_%'`).Scan(&schemas)
+	if countErr != nil || schemas != 0 {
+		t.Errorf("got %d demo schemas and error %v, want none", schemas, countErr)
 	}
 	return out.String(), err
 }
 
-// writeFiles makes a folder of payloads.
+// writeFiles creates a directory of payload files.
 func writeFiles(t *testing.T, content string, names ...string) string {
 	t.Helper()
-	folder := t.TempDir()
+	dir := t.TempDir()
 	for _, name := range names {
-		if err := os.WriteFile(filepath.Join(folder, name), []byte(content), 0o600); err != nil {
+		if err := os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
-	return folder
+	return dir
 }
 
-// Each scenario shows what it is for.
+// Each scenario produces the outcomes that it is meant to demonstrate.
 func TestScenarios(t *testing.T) {
 	t.Parallel()
-	folder := writeFiles(t, `{}`, "1.json", "2.json", "3.json", "4.json", "5.json", "6.json")
-	out, err := runDemo(t.Context(), t, Options{JSON: true, Payloads: folder})
+	dir := writeFiles(t, `{}`, "1.json", "2.json", "3.json", "4.json", "5.json", "6.json")
+	out, err := runDemo(t.Context(), t, Options{JSON: true, Payloads: dir})
 	var report Report
-	if err := errors.Join(err, json.Unmarshal([]byte(out), &report)); err != nil || !report.OK || len(report.Events) != len(scenarios) {
-		t.Fatalf("%v in\n%s", err, out)
+	err = errors.Join(err, json.Unmarshal([]byte(out), &report))
+	if err != nil || !report.OK || len(report.Events) != len(scenarios) {
+		t.Fatalf("got error %v, want a passing report with one event per scenario:\n%s", err, out)
 	}
-	for i, least := range []Counts{ // on a busy machine more deliveries are refused, because they wait for too long
+	for i, minimum := range []Counts{ // On a busy machine, more deliveries time out and are rejected.
 		{"replayed": 15},
 		{"replayed": 9, "failed": 1},
 		{"replayed": 7, "failed": 1},
@@ -75,24 +76,26 @@ func TestScenarios(t *testing.T) {
 	} {
 		e := report.Events[i]
 		c := e.Counts
-		if c["effects"] != 1 || c["failed"] != least["failed"] || c["refused"] < least["refused"] || c["replayed"] < least["replayed"] ||
-			c["deliveries"] != c["failed"]+c["refused"]+c["replayed"]+1 {
-			t.Errorf("%s: %v, want at least %v", e.Scenario, c, least)
+		exactCountsMatch := c["effects"] == 1 && c["failed"] == minimum["failed"]
+		minimumsReached := c["refused"] >= minimum["refused"] && c["replayed"] >= minimum["replayed"]
+		addsUp := c["deliveries"] == c["failed"]+c["refused"]+c["replayed"]+1
+		if !exactCountsMatch || !minimumsReached || !addsUp {
+			t.Errorf("%s: got %v, want at least %v", e.Scenario, c, minimum)
 		}
 	}
 }
 
-// Scripts read the counts beside the event's id, and what became of each request.
+// Scripts depend on the top-level counts of each event, and on the log of its requests.
 func TestReportOfEachRequest(t *testing.T) {
 	t.Parallel()
 	out, err := runDemo(t.Context(), t, Options{JSON: true, Seed: 7, Payloads: writeFiles(t, `{}`, "1.json", "2.json", "3.json", "4.json", "5.json", "6.json")})
 	var report Report
-	var members struct {
+	var fields struct {
 		Events []map[string]any `json:"events"`
 	}
-	err = errors.Join(err, json.Unmarshal([]byte(out), &report), json.Unmarshal([]byte(out), &members))
+	err = errors.Join(err, json.Unmarshal([]byte(out), &report), json.Unmarshal([]byte(out), &fields))
 	if err != nil || report.Seed != 7 || report.Seconds <= 0 || !strings.HasPrefix(report.Verdict, "PASSED") {
-		t.Fatalf("%v in\n%s", err, out)
+		t.Fatalf("got error %v, want a passing report with seed 7:\n%s", err, out)
 	}
 	for i, e := range report.Events {
 		want := map[string]any{"executed": 1, "replays": 0, "in_flight": 0, "mismatches": scenarios[i].changed, "failed": 0, "answers_lost": 0}
@@ -105,55 +108,60 @@ func TestReportOfEachRequest(t *testing.T) {
 			case idempotency.Failed:
 				want["failed"] = want["failed"].(int) + 1
 			}
-			if r.AnswerLost && r.Status/100 == 2 {
+			if r.ResponseLost && r.Status/100 == 2 {
 				want["answers_lost"] = want["answers_lost"].(int) + 1
 			}
 			if r.Took <= 0 || r.Waited > r.Took || r.ChangedBody != (r.Outcome == idempotency.Mismatch) {
-				t.Errorf("%s: %+v", e.Scenario, r)
+				t.Errorf("%s: got inconsistent request %+v", e.Scenario, r)
 			}
 		}
-		want["requests"], want["deliveries"] = len(e.Log), scenarios[i].deliveries+scenarios[i].changed
-		want["ok"], want["answers_identical"], want["kind"], want["event_id"] = true, true, fmt.Sprint(i+1, ".json"), fmt.Sprint(i+1)
+		want["requests"] = len(e.Log)
+		want["deliveries"] = scenarios[i].deliveries + scenarios[i].changed
+		want["ok"] = true
+		want["answers_identical"] = true
+		want["kind"] = fmt.Sprint(i+1, ".json")
+		want["event_id"] = fmt.Sprint(i + 1)
 		for name, value := range want {
-			if fmt.Sprint(members.Events[i][name]) != fmt.Sprint(value) {
-				t.Errorf("%s: %s is %v, want %v", e.Scenario, name, members.Events[i][name], value)
+			if fmt.Sprint(fields.Events[i][name]) != fmt.Sprint(value) {
+				t.Errorf("%s: %s: got %v, want %v", e.Scenario, name, fields.Events[i][name], value)
 			}
 		}
 	}
 }
 
-// The receiver checks no signatures: no other machine may reach it.
-func TestReceiverListensOnLoopbackAlone(t *testing.T) {
+// The receiver does not verify signatures, so it must not be reachable from other machines.
+func TestReceiverListensOnlyOnLoopback(t *testing.T) {
 	t.Parallel()
 	if _, err := runDemo(t.Context(), t, Options{Listen: ":0"}); err == nil || !strings.Contains(err.Error(), "want a loopback address") {
-		t.Errorf("error %v", err)
+		t.Errorf("got error %v, want a non-loopback address to be rejected", err)
 	}
 }
 
-func TestWhatIsWrongIsFound(t *testing.T) {
+func TestReportDetectsViolations(t *testing.T) {
 	t.Parallel()
 	for want, statement := range map[string]string{
 		"a has 2 orders, 1 payments and 1 keys":                    `INSERT INTO demo.orders (event_id) VALUES ('a')`,
 		"a has 0 orders, 0 payments and 1 keys":                    `DELETE FROM demo.orders; DELETE FROM demo.payments`,
 		"x was never delivered and has 0 orders, 1 payments":       `INSERT INTO demo.payments (event_id) VALUES ('x')`,
-		"a has 2 different bodies or answers":                      `DELETE FROM demo.idempotency_keys`, // it is delivered again
+		"a has 2 different bodies or answers":                      `DELETE FROM demo.idempotency_keys`, // The event is then reprocessed.
 		"PASSED: each of the 1 events took effect exactly once.\n": `SELECT 1`,
 	} {
 		t.Run(want, func(t *testing.T) {
 			t.Parallel()
 			out, err := runDemo(t.Context(), t, Options{
 				Payloads: writeFiles(t, `{}`, "a.json"),
-				sabotage: func(s *storm, d *database) error {
+				afterStorm: func(s *storm, d *database) error {
 					_, err := d.pool.Exec(strings.ReplaceAll(statement, "demo.", d.schema+"."))
 					s.post(t.Context(), s.events[0], `{}`, Request{})
 					return err
 				},
 			})
 			if errors.Is(err, ErrBroken) == strings.HasPrefix(want, "PASSED") || !strings.Contains(out, want) {
-				t.Errorf("error %v, want %q in\n%s", err, want, out)
+				t.Errorf("got error %v, want %q in\n%s", err, want, out)
 			}
 			for line := range strings.Lines(out) {
-				if len(line) > tableWidth+1 && !strings.HasPrefix(line, "database") || strings.ContainsAny(line, "\x1b\r") {
+				tooLong := len(line) > tableWidth+1 && !strings.HasPrefix(line, "database")
+				if tooLong || strings.ContainsAny(line, "\x1b\r") {
 					t.Errorf("this may wrap or move the cursor: %q", line)
 				}
 			}
@@ -161,20 +169,20 @@ func TestWhatIsWrongIsFound(t *testing.T) {
 	}
 }
 
-func TestInterruptedDemoLeavesNothing(t *testing.T) {
+func TestInterruptedDemoCleansUp(t *testing.T) {
 	t.Parallel()
-	for _, moment := range []time.Duration{0, 50 * time.Millisecond, 500 * time.Millisecond} {
+	for _, delay := range []time.Duration{0, 50 * time.Millisecond, 500 * time.Millisecond} {
 		// A deadline would not do: a dial can time out before the context reports that it has expired.
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		time.AfterFunc(moment, cancel)
+		time.AfterFunc(delay, cancel)
 		if _, err := runDemo(ctx, t, Options{}); !errors.Is(err, context.Canceled) {
-			t.Errorf("after %v: error %v, want the context's", moment, err)
+			t.Errorf("after %v: got error %v, want the context's", delay, err)
 		}
 	}
 }
 
-func TestTableIsDrawnWhereItFits(t *testing.T) {
+func TestTableIsDrawnOnlyIfItFits(t *testing.T) {
 	t.Parallel()
 	for lines, want := range map[int]bool{24: true, 8: false} {
 		out, err := runDemo(t.Context(), t, Options{
@@ -186,20 +194,20 @@ func TestTableIsDrawnWhereItFits(t *testing.T) {
 	}
 }
 
-func TestPayloadsThatCannotBeDelivered(t *testing.T) {
+func TestInvalidPayloads(t *testing.T) {
 	t.Parallel()
-	for want, folder := range map[string]string{
+	for want, dir := range map[string]string{
 		"there are none in":  writeFiles(t, `{}`, "a.txt"),
 		"a.json is not JSON": writeFiles(t, `{}{}`, "a.json"),
 		"b.json is not JSON": writeFiles(t, strings.Repeat(" ", maxBody)+"1", "b.json"),
 	} {
-		if err := Run(t.Context(), Options{Payloads: folder, Screen: Screen{Out: io.Discard}}); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("error %v, want %q", err, want)
+		if err := Run(t.Context(), Options{Payloads: dir, Screen: Screen{Out: io.Discard}}); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("got error %v, want %q", err, want)
 		}
 	}
 }
 
-// The commands that --serve prints are run as a reader would.
+// The commands that --serve prints work when pasted into a shell.
 func TestPrintedCommands(t *testing.T) {
 	t.Parallel()
 	for _, program := range []string{"curl", "psql"} {
@@ -213,7 +221,7 @@ func TestPrintedCommands(t *testing.T) {
 		t.Fatal(err)
 	}
 	ctx, interrupt := context.WithCancel(t.Context())
-	shown, out := io.Pipe()
+	reader, out := io.Pipe()
 	ended := make(chan error, 1)
 	go func() {
 		_, err := runDemo(ctx, t, Options{DSN: dsn, Payloads: writeFiles(t, `{}`, "a.json"), Serve: true, Screen: Screen{Out: out}})
@@ -221,7 +229,7 @@ func TestPrintedCommands(t *testing.T) {
 	}()
 	screen := ""
 	for buffer := make([]byte, 4096); !strings.Contains(screen, "Ctrl-C ends the demo"); {
-		n, err := shown.Read(buffer)
+		n, err := reader.Read(buffer)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -234,13 +242,13 @@ func TestPrintedCommands(t *testing.T) {
 		for range 2 {
 			shell := exec.CommandContext(t.Context(), "sh", "-c", command)
 			shell.Env = append(os.Environ(), "PGPASSWORD="+config.Password)
-			if answer, err := shell.CombinedOutput(); err != nil || !strings.Contains(string(answer), want) {
-				t.Errorf("%s: %v\n%s", command, err, answer)
+			if output, err := shell.CombinedOutput(); err != nil || !strings.Contains(string(output), want) {
+				t.Errorf("%s: %v\n%s", command, err, output)
 			}
 		}
 	}
 	interrupt()
 	if err := <-ended; err != nil {
-		t.Errorf("the interrupt ended it with %v", err)
+		t.Errorf("got %v after the interrupt, want nil", err)
 	}
 }

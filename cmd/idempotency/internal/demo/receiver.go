@@ -20,13 +20,13 @@ const (
 	replayedHeader = "Idempotent-Replayed"
 	maxBody        = 1 << 20
 
-	// receiverWait is how long a delivery waits for another one of its event. It is shorter than the library's
-	// default, so that the demo's slow handler makes some deliveries give up.
+	// receiverWait is how long a delivery waits for another delivery of the same event. It is shorter than the
+	// library's default, so that the slow handler makes some deliveries time out.
 	receiverWait = time.Second
 )
 
-// Order and Payment are the effect of an event: one row of each. They have no unique key on the event: nothing but the
-// library keeps an effect from happening twice.
+// Order is one of the two rows that processing an event creates. Neither table has a unique constraint on the event ID,
+// so only the library prevents duplicates.
 type Order struct {
 	ID        int64
 	EventID   string
@@ -40,8 +40,8 @@ type Payment struct {
 	OrderID int64
 }
 
-// receive starts the application of the demo. It listens on loopback, because it checks no signatures.
-func (s *storm) receive(db *database, listen string) (*http.Server, error) {
+// startReceiver starts the demo's webhook receiver. It listens only on loopback, because it does not verify signatures.
+func (s *storm) startReceiver(db *database, listen string) (*http.Server, error) {
 	err := db.orm.Use(idempotency.New(idempotency.Config{
 		Table: db.schema + "." + keysTable, Wait: receiverWait, Observe: s.observe,
 	}))
@@ -49,11 +49,11 @@ func (s *storm) receive(db *database, listen string) (*http.Server, error) {
 		return nil, err
 	}
 	address, err := net.ResolveTCPAddr("tcp", cmp.Or(listen, "127.0.0.1:0"))
-	if err == nil && !address.IP.IsLoopback() {
-		err = errors.New("want a loopback address, such as 127.0.0.1:8080")
-	}
 	if err != nil {
 		return nil, fmt.Errorf("--listen: %w", err)
+	}
+	if !address.IP.IsLoopback() {
+		return nil, errors.New("--listen: want a loopback address, such as 127.0.0.1:8080")
 	}
 	listener, err := net.ListenTCP("tcp", address)
 	if err != nil {
@@ -64,20 +64,20 @@ func (s *storm) receive(db *database, listen string) (*http.Server, error) {
 	for _, e := range s.events {
 		events[e.ID] = e
 	}
-	server := &http.Server{ReadHeaderTimeout: 10 * time.Second, Handler: numbered(handler(db.orm, events))}
+	server := &http.Server{ReadHeaderTimeout: 10 * time.Second, Handler: withRequestNumber(newHandler(db.orm, events))}
 	go func() { _ = server.Serve(listener) }()
 	return server, nil
 }
 
-// handler serves a sender that signs nothing: it is on loopback.
-func handler(db *gorm.DB, events map[string]*Event) http.Handler {
+// newHandler returns a webhook endpoint that accepts unsigned requests, which is acceptable on loopback.
+func newHandler(db *gorm.DB, events map[string]*Event) http.Handler {
 	sender := webhook.Sender{Source: source, ID: webhook.HeaderID(idHeader), Verify: func(http.Header, []byte) error { return nil }}
-	return webhook.Handler(db, sender, func(tx *gorm.DB, event webhook.Event) error { return record(tx, event.ID, events[event.ID]) })
+	return webhook.Handler(db, sender, func(tx *gorm.DB, event webhook.Event) error { return processEvent(tx, event.ID, events[event.ID]) })
 }
 
-// record is the effect. The answer has the order's number and time, so that a second run could not give the same
-// answer. An event that comes from curl is nil.
-func record(tx *gorm.DB, id string, e *Event) error {
+// processEvent creates an order and its payment. The response includes the order's ID and time, so a second run could
+// not produce the same response. e is nil for an event sent with curl.
+func processEvent(tx *gorm.DB, id string, e *Event) error {
 	order := Order{EventID: id}
 	if err := tx.Create(&order).Error; err != nil {
 		return err
@@ -86,10 +86,11 @@ func record(tx *gorm.DB, id string, e *Event) error {
 		return err
 	}
 	ctx := tx.Statement.Context
-	if err := pause(ctx, 20*time.Millisecond); err != nil { // what a handler's own work may take
+	if err := sleep(ctx, 20*time.Millisecond); err != nil { // Simulate the handler's own work.
 		return err
 	}
-	if e != nil && e.firstRun != nil && e.runs.Add(1) == 1 {
+	hasFault := e != nil && e.firstRun != nil
+	if hasFault && e.runs.Add(1) == 1 {
 		if err := e.firstRun(ctx); err != nil {
 			return err
 		}

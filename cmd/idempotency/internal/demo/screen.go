@@ -4,90 +4,106 @@ import (
 	"fmt"
 	"io"
 	"strings"
+	"sync"
 	"time"
 )
 
-// Screen is where a demo shows itself. The zero value is a pipe.
+// Screen is the demo's output. With only Out set, it behaves like a pipe: no color and no redrawing.
 type Screen struct {
 	Out    io.Writer
 	Colour bool
 
-	// Size returns a terminal's columns and lines. It is nil for anything else.
+	// Size returns the terminal's dimensions. It is nil if Out is not a terminal.
 	Size func() (columns, lines int)
 }
 
 func (s Screen) printf(format string, args ...any) { fmt.Fprintf(s.Out, format, args...) }
 
-type colour string
+type color string
 
 const (
-	red    colour = "31"
-	green  colour = "32"
-	yellow colour = "33"
-	cyan   colour = "36"
+	red    color = "31"
+	green  color = "32"
+	yellow color = "33"
+	cyan   color = "36"
 )
 
-func (s Screen) paint(c colour, text string) string {
+func (s Screen) paint(c color, text string) string {
 	if !s.Colour || c == "" {
 		return text
 	}
 	return "\x1b[" + string(c) + "m" + text + "\x1b[0m"
 }
 
-// watch draws a table again and again until the function that it returns is called. It draws nothing where there is no
-// terminal, or one that is too small.
+// watch redraws a table periodically until stop is called. It draws nothing if the output is not a terminal, or is too
+// small.
 func (s Screen) watch(table func(Screen) string) (stop func()) {
 	if s.Size == nil {
 		return func() {}
 	}
-	done, ended := make(chan struct{}), make(chan struct{})
-	go func() {
-		defer close(ended)
-		for going := true; going; {
-			text := table(s)
-			height := strings.Count(text, "\n")
-			columns, lines := s.Size()
-			fits := columns > tableWidth && lines > height
-			if fits {
-				s.printf("%s", text)
-			}
-			select {
-			case <-time.After(80 * time.Millisecond):
-			case <-done:
-				going = false
-			}
-			if fits {
-				s.printf("\x1b[%dA\x1b[J", height) // up, and erase
+	stopping := make(chan struct{})
+	var drawer sync.WaitGroup
+	drawer.Go(func() {
+		for {
+			stopped := s.showFrame(table(s), stopping)
+			if stopped {
+				return
 			}
 		}
-	}()
-	return func() { close(done); <-ended }
+	})
+	return func() {
+		close(stopping)
+		drawer.Wait()
+	}
+}
+
+// showFrame displays text for one frame, if it fits, and then erases it. It reports whether stopping was closed.
+func (s Screen) showFrame(text string, stopping <-chan struct{}) (stopped bool) {
+	height := strings.Count(text, "\n")
+	columns, lines := s.Size()
+	if columns > tableWidth && lines > height {
+		s.printf("%s", text)
+		defer s.printf("\x1b[%dA\x1b[J", height) // Move the cursor up, and erase everything below it.
+	}
+	select {
+	case <-time.After(80 * time.Millisecond):
+		return false
+	case <-stopping:
+		return true
+	}
 }
 
 // columns are the counts that the table shows.
 var columns = []struct {
-	count  string
-	colour colour
-}{{"events", ""}, {"deliveries", ""}, {"failed", red}, {"refused", yellow}, {"replayed", cyan}, {"effects", green}}
+	count string
+	color color
+}{
+	{count: "events"},
+	{count: "deliveries"},
+	{count: "failed", color: red},
+	{count: "refused", color: yellow},
+	{count: "replayed", color: cyan},
+	{count: "effects", color: green},
+}
 
 const tableWidth = 79
 
-// table has a line for each scenario.
+// table renders the counts, with one row per scenario.
 func (s *storm) table(screen Screen) string {
 	text := fmt.Sprintf("%-28s", "")
 	for _, column := range columns {
 		text += " " + column.count
 	}
-	line := func(name string, c Counts) {
+	addRow := func(name string, c Counts) {
 		text += fmt.Sprintf("\n%-28s", name)
 		for _, column := range columns {
 			number := strings.Replace(fmt.Sprintf("%*d", len(column.count)+1, c[column.count]), " 0", " -", 1)
-			text += screen.paint(column.colour, number)
+			text += screen.paint(column.color, number)
 		}
 	}
-	for _, of := range scenarios {
-		line(of.title, s.total(of.title))
+	for _, scenario := range scenarios {
+		addRow(scenario.title, s.total(scenario.title))
 	}
-	line("all", s.total(""))
+	addRow("all", s.total(""))
 	return text + "\n"
 }

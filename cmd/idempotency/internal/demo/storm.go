@@ -17,14 +17,17 @@ import (
 	"time"
 )
 
-// scenario is what an event goes through.
+// scenario describes how an event is delivered, and what goes wrong.
 type scenario struct {
-	title      string
-	deliveries int  // at the same moment. Each is repeated until the sender has an answer
-	changed    int  // further deliveries with another body, after that
-	lost       bool // the first answers do not reach the sender
+	title string
+	// deliveries is the number of concurrent deliveries. Each is retried until the sender gets a response.
+	deliveries int
+	// changed is the number of later deliveries with a different body.
+	changed int
+	// losesResponses makes the sender discard the first response to each delivery.
+	losesResponses bool
 
-	// firstRun is what befalls the handler's first run, after it has written its rows.
+	// firstRun injects a fault into the handler's first run, after it has written its rows.
 	firstRun func(context.Context) error
 }
 
@@ -40,13 +43,13 @@ var scenarios = []scenario{
 	},
 	{
 		title: "the handler is slow", deliveries: 7,
-		firstRun: func(ctx context.Context) error { return pause(ctx, receiverWait*3/2) },
+		firstRun: func(ctx context.Context) error { return sleep(ctx, receiverWait*3/2) },
 	},
-	{title: "the answers get lost", deliveries: 7, lost: true},
+	{title: "the answers get lost", deliveries: 7, losesResponses: true},
 	{title: "the body changes later", deliveries: 5, changed: 3},
 }
 
-// Event is one thing that happened at a sender, and is delivered many times.
+// Event is a webhook event, which is delivered many times.
 type Event struct {
 	ID       string    `json:"event_id"`
 	Scenario string    `json:"scenario"`
@@ -54,58 +57,62 @@ type Event struct {
 	Log      []Request `json:"log"`
 
 	scenario
-	kind     string // the body's type, or the file's name
+	kind     string // This is the type in the body, or the file name.
 	ok       bool
 	body     string
-	runs     atomic.Int32    // of the handler
-	accepted map[string]bool // bodies that were taken, each with its answer
+	runs     atomic.Int32    // This counts the runs of the handler.
+	accepted map[string]bool // This is the set of distinct pairs of accepted body and response.
 }
 
-// Counts are the numbers of an event, or a sum of them. Each has a column in the table.
+// Counts holds the named counters of one event, or their sums over several events. The table shows some of them.
 type Counts map[string]int
 
-// loadEvents makes events of the files in a folder, each with the next scenario, or six for each scenario.
-func loadEvents(folder string, seed uint64) (events []*Event, err error) {
+// loadEvents creates an event from each JSON file in dir, or six events per scenario if dir is empty. Scenarios are
+// assigned in rotation.
+func loadEvents(dir string, seed uint64) (events []*Event, err error) {
 	add := func(id, kind, body string) {
 		s := scenarios[len(events)%len(scenarios)]
 		events = append(events, &Event{
 			ID: id, Scenario: s.title, Counts: Counts{"events": 1}, scenario: s, kind: kind, body: body, accepted: map[string]bool{},
 		})
 	}
-	if folder == "" {
+	if dir == "" {
 		for n := range 6 * len(scenarios) {
 			add(fmt.Sprintf("evt_%d_%d", seed, n+1), "order.paid", `{"type":"order.paid"}`)
 		}
 		return events, nil
 	}
-	names, err := fs.Glob(os.DirFS(folder), "*.json")
+	names, err := fs.Glob(os.DirFS(dir), "*.json")
 	if err != nil || len(names) == 0 {
-		return nil, fmt.Errorf("--payloads must name a folder with .json files: there are none in %s", folder)
+		return nil, fmt.Errorf("--payloads must name a folder with .json files: there are none in %s", dir)
 	}
 	for _, name := range names {
-		body, err := fs.ReadFile(os.DirFS(folder), name)
+		body, err := fs.ReadFile(os.DirFS(dir), name)
 		if err != nil {
 			return nil, err
 		}
 		if len(body) > maxBody || !json.Valid(body) {
-			return nil, fmt.Errorf("%s/%s is not JSON of at most %d bytes", folder, name, maxBody)
+			return nil, fmt.Errorf("%s/%s is not JSON of at most %d bytes", dir, name, maxBody)
 		}
-		add(url.PathEscape(strings.TrimSuffix(name, ".json")), name, string(body)) // a header can hold this id
+		add(url.PathEscape(strings.TrimSuffix(name, ".json")), name, string(body)) // The ID must be valid in a header.
 	}
 	return events, nil
 }
 
-// storm delivers events, as their senders would and all at once.
+// storm is a burst of concurrent duplicate deliveries, which imitates the retries of webhook providers.
 type storm struct {
 	events []*Event
-	url    string // of the receiver
-	began  time.Time
+	url    string // This is the receiver's URL.
+	start  time.Time
 	took   time.Duration
-	mu     sync.Mutex // for the events' counts, answers and logs, and for what follows
-	seen   []observed // of each request
+
+	// mu guards observations, and each event's Counts, Log and accepted.
+	mu sync.Mutex
+	// observations has one entry per request, at index Request.Number-1.
+	observations []observation
 }
 
-// total adds up the counts of a scenario's events, or of all events.
+// total sums the counts of the events in the scenario with the given title, or of all events if title is empty.
 func (s *storm) total(title string) Counts {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -121,85 +128,115 @@ func (s *storm) total(title string) Counts {
 }
 
 const (
-	stormLimit = time.Minute
-	stagger    = 35 * time.Millisecond  // between the first deliveries of two events
-	backoff    = 100 * time.Millisecond // of a sender. Real ones wait for minutes and hours
+	stormTimeout = time.Minute
+	stagger      = 35 * time.Millisecond  // This is the delay between the first deliveries of consecutive events.
+	backoff      = 100 * time.Millisecond // This is the delay before a retry. Real providers wait minutes or hours.
 )
 
-// run returns when the senders have an answer to every delivery.
+// run delivers all events, and returns when every delivery has received a response.
 func (s *storm) run(ctx context.Context) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, stormLimit,
-		fmt.Errorf("after %v there are deliveries without an answer: try a database that is nearer", stormLimit))
+	ctx, cancel := context.WithTimeoutCause(ctx, stormTimeout,
+		fmt.Errorf("after %v there are deliveries without an answer: try a database that is nearer", stormTimeout))
 	defer cancel()
-	s.began = time.Now()
-	defer func() { s.took = time.Since(s.began) }()
+	s.start = time.Now()
+	defer func() { s.took = time.Since(s.start) }()
 	var senders sync.WaitGroup
 	for _, e := range s.events {
 		senders.Go(func() {
 			s.deliver(ctx, e, e.deliveries, e.body)
 			s.deliver(ctx, e, e.changed, `{"type":"another"}`)
 		})
-		_ = pause(ctx, stagger)
+		_ = sleep(ctx, stagger)
 	}
 	senders.Wait()
 	return context.Cause(ctx)
 }
 
-// deliver sends an event several times at the same moment. A sender sends again after a 5xx or no answer.
+// deliver makes several concurrent deliveries of an event.
 func (s *storm) deliver(ctx context.Context, e *Event, times int, body string) {
 	var deliveries sync.WaitGroup
 	for n := range times {
-		deliveries.Go(func() {
-			r := Request{Delivery: n + 1, ChangedBody: body != e.body}
-			if r.ChangedBody {
-				r.Delivery += e.deliveries
-			}
-			for lost := e.lost; ctx.Err() == nil; lost = false {
-				r.Try++
-				r.AnswerLost = lost
-				status, retryAfter := s.post(ctx, e, body, r)
-				if status != 0 && status < 500 && !lost {
-					return
-				}
-				_ = pause(ctx, max(backoff, retryAfter))
-			}
-		})
+		r := Request{Delivery: n + 1, ChangedBody: body != e.body}
+		if r.ChangedBody {
+			r.Delivery += e.deliveries
+		}
+		deliveries.Go(func() { s.postWithRetry(ctx, e, body, r) })
 	}
 	deliveries.Wait()
 }
 
-// post makes one request, and counts what came of it. The status is 0 if there was no answer.
-func (s *storm) post(ctx context.Context, e *Event, body string, r Request) (status int, retryAfter time.Duration) {
-	outcome, answer := "failed", ""
-	s.send(&r)
+// postWithRetry makes one delivery. Like a real provider, it retries after a 5xx response or no response.
+func (s *storm) postWithRetry(ctx context.Context, e *Event, body string, r Request) {
+	for ctx.Err() == nil {
+		r.Try++
+		r.ResponseLost = e.losesResponses && r.Try == 1
+		got := s.post(ctx, e, body, r)
+		received := got.status != 0 && !r.ResponseLost
+		if received && got.status < http.StatusInternalServerError {
+			return
+		}
+		_ = sleep(ctx, max(backoff, got.retryAfter))
+	}
+}
+
+// post sends one request and records its outcome.
+func (s *storm) post(ctx context.Context, e *Event, body string, r Request) response {
+	s.register(&r)
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, s.url, strings.NewReader(body))
 	if err != nil {
-		return 0, 0
+		return response{}
 	}
 	request.Header.Set(idHeader, e.ID)
 	request.Header.Set(numberHeader, strconv.Itoa(r.Number))
-	if response, err := http.DefaultClient.Do(request); err == nil {
-		defer func() { _ = response.Body.Close() }()
-		text, _ := io.ReadAll(response.Body) // a part of an answer is not equal to the others
-		seconds, _ := strconv.Atoi(response.Header.Get("Retry-After"))
-		status, answer, retryAfter = response.StatusCode, string(text), time.Duration(seconds)*time.Second
-		switch {
-		case status == http.StatusServiceUnavailable || status/100 == 4:
-			outcome = "refused"
-		case status/100 == 2 && response.Header.Get(replayedHeader) != "":
-			outcome = "replayed"
-		case status/100 == 2:
-			outcome = "effects"
-		}
-	}
+	got := roundTrip(request)
+	r.Status = got.status
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	e.Counts["deliveries"]++
-	e.Counts[outcome]++
-	r.Status = status
-	s.log(e, r)
-	if status/100 == 2 {
-		e.accepted[fmt.Sprint(body, status, answer)] = true
+	e.Counts[got.countName()]++
+	s.logLocked(e, r)
+	if isSuccess(got.status) {
+		e.accepted[fmt.Sprint(body, got.status, got.body)] = true
 	}
-	return status, retryAfter
+	return got
 }
+
+// response is what a sender received. The zero value means that there was no response.
+type response struct {
+	status     int
+	body       string
+	replayed   bool
+	retryAfter time.Duration
+}
+
+func roundTrip(request *http.Request) response {
+	resp, err := http.DefaultClient.Do(request)
+	if err != nil {
+		return response{}
+	}
+	defer func() { _ = resp.Body.Close() }()
+	body, _ := io.ReadAll(resp.Body) // A truncated body is detected, because it differs from the other responses.
+	seconds, _ := strconv.Atoi(resp.Header.Get("Retry-After"))
+	return response{
+		status:     resp.StatusCode,
+		body:       string(body),
+		replayed:   resp.Header.Get(replayedHeader) != "",
+		retryAfter: time.Duration(seconds) * time.Second,
+	}
+}
+
+// countName returns the key of [Counts] under which the response is counted.
+func (r response) countName() string {
+	switch {
+	case r.status == http.StatusServiceUnavailable || r.status/100 == 4:
+		return "refused"
+	case isSuccess(r.status) && r.replayed:
+		return "replayed"
+	case isSuccess(r.status):
+		return "effects"
+	}
+	return "failed"
+}
+
+func isSuccess(status int) bool { return status/100 == 2 }
