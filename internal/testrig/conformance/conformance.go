@@ -1,5 +1,7 @@
-// Package conformance has the promises that a database, a driver, a mode or a setting could break. TestConformance runs
-// them in GORM's commonest settings, the module tests/compat in all others, and tests/stores with more
+// Package conformance tests the guarantees that a database, driver, mode or setting could break. It may import only the
+// library's public packages, GORM and pgx.
+//
+// TestConformance runs it with GORM's most common settings, tests/compat with all others, and tests/stores with more
 // drivers and settings for MySQL and SQLite.
 package conformance
 
@@ -19,51 +21,59 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// Cell is a way of running GORM. The zero value of each field but the first two is the usual case.
+// Cell is one configuration in the test matrix. Name and Dialector are required; the zero value of every other field
+// selects the usual case.
 type Cell struct {
 	Name      string
 	Dialector func(dsn string) gorm.Dialector
 
-	// DSN makes a new database. nil: one of PostgreSQL.
+	// DSN creates a new database. The default is a PostgreSQL database.
 	DSN func(testing.TB) string
 
-	// State is the SQLSTATE of the driver's own error type, which has to be reachable. nil: pgx's.
+	// State extracts the SQLSTATE from the driver's own error type, which must be reachable with errors.As. The default
+	// is [PgxState].
 	State func(error) string
 
-	// Setup changes a new database with our table, and returns the DSN to use instead of its own.
+	// Setup modifies the new, migrated database, and returns the DSN to use for it.
 	Setup func(t *testing.T, dsn string) string
 
-	// Before and After register other plugins, before ours and after it.
+	// Before and After register other plugins, before and after the idempotency plugin.
 	Before, After func(t testing.TB, db *gorm.DB, dsn string)
 
-	Gorm    gorm.Config
-	Config  idempotency.Config
-	Conns   int                  // the pool's size; 0: no limit
-	Options []idempotency.Option // of each delivery
-	Handle  Handle               // that deliveries are made on; zero: the pool
+	Gorm   gorm.Config
+	Config idempotency.Config
 
-	// Strict: any transaction may fail with SQLSTATE 40001, and its event is delivered again.
+	// Conns is the maximum size of the pool. Zero means unlimited.
+	Conns int
+
+	// Options are passed to each delivery.
+	Options []idempotency.Option
+
+	// Handle is the handle that deliveries use. The default is [Pool].
+	Handle Handle
+
+	// Strict means that any transaction may fail with SQLSTATE 40001, in which case the delivery is retried.
 	Strict bool
 
-	// Alone: one case at a time, because the database has one writer, or because a transaction fails with 40001 if
-	// others write beside it in an index.
+	// Alone runs the cases sequentially. It is needed if the database allows only one writer, or if concurrent writes
+	// to neighboring index entries cause SQLSTATE 40001.
 	Alone bool
 }
 
-// effects are the columns of that table, by GORM's name of the database.
-var effects = map[string]string{
+// effectColumns holds the column definitions of the effects table, by GORM dialect name.
+var effectColumns = map[string]string{
 	"postgres": "id bigserial PRIMARY KEY, event text NOT NULL, ref bigint REFERENCES effects DEFERRABLE INITIALLY DEFERRED",
 	"sqlite":   "id integer PRIMARY KEY, event text NOT NULL, ref bigint REFERENCES effects DEFERRABLE INITIALLY DEFERRED",
 	"mysql":    "id serial PRIMARY KEY, event blob NOT NULL, ref bigint",
 }
 
-// Run runs every case. They share a database and a pool, and each has a source of its own.
+// Run runs every case. The cases share a database and a pool, and each uses its own source.
 func Run(t *testing.T, cell Cell) {
 	t.Helper()
 	if cell.State == nil {
 		cell.State = PgxState
 	}
-	if cell.Handle.with == nil {
+	if cell.Handle.run == nil {
 		cell.Handle = Pool
 	}
 	if cell.DSN == nil {
@@ -75,22 +85,22 @@ func Run(t *testing.T, cell Cell) {
 	}
 	pool := cell.open(t, dsn, cell.Config)
 	t.Cleanup(func() { requireIdle(t, pool) })
-	if schema, _, qualified := strings.Cut(cell.Config.Table, "."); qualified {
+	if schema, _, ok := strings.Cut(cell.Config.Table, "."); ok {
 		requireNil(t, pool.Exec("CREATE SCHEMA "+schema).Error)
 	}
 	requireNil(t, pool.AutoMigrate(&idempotency.IdempotencyKey{}))
 	requireNil(t, idempotency.CheckSchema(t.Context(), pool))
-	requireNil(t, pool.Exec("CREATE TABLE effects ("+effects[pool.Name()]+")").Error)
+	requireNil(t, pool.Exec("CREATE TABLE effects ("+effectColumns[pool.Name()]+")").Error)
 	for _, c := range cases {
-		if c.in != nil && !c.in(&scene{Cell: cell, dsn: dsn, pool: pool}) {
+		if c.applies != nil && !c.applies(&fixture{Cell: cell, dsn: dsn, pool: pool}) {
 			continue
 		}
 		t.Run(c.name, func(t *testing.T) {
 			if !cell.Alone {
 				t.Parallel()
 			}
-			s := &scene{T: t, Cell: cell, dsn: dsn, pool: pool, source: c.name}
-			err := cell.Handle.with(pool, func(handle *gorm.DB) error {
+			s := &fixture{T: t, Cell: cell, dsn: dsn, pool: pool, source: c.name}
+			err := cell.Handle.run(pool, func(handle *gorm.DB) error {
 				s.db = handle
 				c.run(s)
 				return nil
@@ -100,13 +110,13 @@ func Run(t *testing.T, cell Cell) {
 			case !mustRollBack:
 				requireNil(t, err)
 			case err == nil:
-				t.Error("the handler around the case committed after ignoring a transient error")
+				t.Error("the parent handler committed after ignoring a transient error, want a rollback")
 			}
 		})
 	}
 }
 
-// PgxState is the SQLSTATE of pgx's error.
+// PgxState returns the SQLSTATE of a pgx error, or "" for any other error.
 func PgxState(err error) string {
 	var pgErr *pgconn.PgError
 	if errors.As(err, &pgErr) {
@@ -125,7 +135,7 @@ func (c Cell) open(t testing.TB, dsn string, config idempotency.Config) *gorm.DB
 	requireNil(t, err)
 	t.Cleanup(func() { requireNil(t, pool.Close()) })
 	pool.SetMaxOpenConns(c.Conns)
-	pool.SetMaxIdleConns(10) // rather than forking a backend for each case
+	pool.SetMaxIdleConns(10) // Avoid forking a backend for each case.
 	if c.Before != nil {
 		c.Before(t, db, dsn)
 	}
@@ -136,34 +146,38 @@ func (c Cell) open(t testing.TB, dsn string, config idempotency.Config) *gorm.DB
 	return db
 }
 
-// Handle is what an application calls Do on.
+// Handle is a way to obtain the *gorm.DB that an application passes to Do.
 type Handle struct {
-	Name   string
-	Joined bool // it is in a transaction already
-	with   func(pool *gorm.DB, use func(handle *gorm.DB) error) error
+	Name string
+
+	// Joined reports whether the handle is already in a transaction.
+	Joined bool
+
+	// run derives the handle from pool and passes it to use.
+	run func(pool *gorm.DB, use func(handle *gorm.DB) error) error
 }
 
-// Handles are the ways of getting one.
+// Handles lists every kind of handle.
 var Handles = []Handle{Pool, Conn, Begun, InTransaction, InNestedTransaction, InScope}
 
-// The handles.
+// The kinds of handle.
 var (
-	Pool = Handle{"pool", false, func(pool *gorm.DB, use func(*gorm.DB) error) error { return use(pool) }}
-	Conn = Handle{"Connection", false, func(pool *gorm.DB, use func(*gorm.DB) error) error {
-		// GORM's handle is one chain of calls: an application makes a session of it, or its conditions pile up.
+	Pool = Handle{Name: "pool", run: func(pool *gorm.DB, use func(*gorm.DB) error) error { return use(pool) }}
+	Conn = Handle{Name: "Connection", run: func(pool *gorm.DB, use func(*gorm.DB) error) error {
+		// Without a new session, conditions would accumulate on the handle that Connection provides.
 		return pool.Connection(func(tx *gorm.DB) error { return use(tx.Session(&gorm.Session{})) })
 	}}
-	Begun = Handle{"Begin", true, func(pool *gorm.DB, use func(*gorm.DB) error) error {
+	Begun = Handle{Name: "Begin", Joined: true, run: func(pool *gorm.DB, use func(*gorm.DB) error) error {
 		tx := pool.Begin()
 		return errors.Join(tx.Error, use(tx), tx.Commit().Error)
 	}}
-	InTransaction = Handle{"Transaction", true, func(pool *gorm.DB, use func(*gorm.DB) error) error {
+	InTransaction = Handle{Name: "Transaction", Joined: true, run: func(pool *gorm.DB, use func(*gorm.DB) error) error {
 		return pool.Transaction(use)
 	}}
-	InNestedTransaction = Handle{"nested Transaction", true, func(pool *gorm.DB, use func(*gorm.DB) error) error {
+	InNestedTransaction = Handle{Name: "nested Transaction", Joined: true, run: func(pool *gorm.DB, use func(*gorm.DB) error) error {
 		return pool.Transaction(func(tx *gorm.DB) error { return tx.Transaction(use) })
 	}}
-	InScope = Handle{"another key's handler", true, func(pool *gorm.DB, use func(*gorm.DB) error) error {
+	InScope = Handle{Name: "another key's handler", Joined: true, run: func(pool *gorm.DB, use func(*gorm.DB) error) error {
 		_, err := idempotency.Do(pool, "around", rand.Text(), nil, use)
 		return err
 	}}
@@ -185,10 +199,10 @@ func requireIdle(t *testing.T, db *gorm.DB) {
 	deadline := time.Now().Add(20 * time.Second)
 	for used := pool.Stats().InUse; used > 0; used = pool.Stats().InUse {
 		if time.Now().After(deadline) {
-			t.Errorf("%d connections were not returned to the pool", used)
+			t.Errorf("got %d connections in use, want 0", used)
 			return
 		}
 		time.Sleep(time.Millisecond)
 	}
-	requireNil(t, pool.PingContext(context.Background())) // the test's own context has ended
+	requireNil(t, pool.PingContext(context.Background())) // The test's context is already cancelled.
 }

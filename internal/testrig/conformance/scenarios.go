@@ -50,11 +50,11 @@ func ExistingCodeJoinsTheHandler(t *testing.T, db *gorm.DB) {
 	}
 	failing := func(tx *gorm.DB) error { return errors.Join(write(tx), errHandler) }
 	handler := func(tx *gorm.DB) error {
-		var all sync.WaitGroup
+		var wg sync.WaitGroup
 		for range writers {
-			all.Go(func() { _ = write(db) })
+			wg.Go(func() { _ = write(db) })
 		}
-		all.Wait()
+		wg.Wait()
 		requireFailure(t, db.Exec("INSERT INTO nowhere VALUES (1)").Error, nil, "nowhere")
 		if !abortsOnError {
 			requireFailure(t, tx.Exec("INSERT INTO nowhere VALUES (1)").Error, nil, "nowhere")
@@ -82,7 +82,7 @@ func ExistingCodeJoinsTheHandler(t *testing.T, db *gorm.DB) {
 	requireSuccess(t, deliver(db, "e", handler))
 	requireRows(t, db, 2, writers+6)
 	if committed != 1 {
-		t.Errorf("AfterCommit ran %d times", committed)
+		t.Errorf("got %d AfterCommit calls, want 1", committed)
 	}
 }
 
@@ -90,7 +90,7 @@ func ExistingCodeJoinsTheHandler(t *testing.T, db *gorm.DB) {
 // to PostgreSQL, where the handler has the plain *sql.Tx.
 func HandlerThatGoesWrongLeavesNothing(t *testing.T, db *gorm.DB) {
 	t.Helper()
-	for name, wrong := range map[string]func(tx *gorm.DB) error{
+	for name, misbehave := range map[string]func(tx *gorm.DB) error{
 		"COMMIT":        func(tx *gorm.DB) error { tx.Exec("COMMIT"); return nil },
 		"Commit":        func(tx *gorm.DB) error { tx.Commit(); return nil },
 		"Rollback":      func(tx *gorm.DB) error { tx.Rollback(); return nil },
@@ -107,7 +107,7 @@ func HandlerThatGoesWrongLeavesNothing(t *testing.T, db *gorm.DB) {
 	} {
 		for way, call := range calls {
 			t.Run(name+", "+way, func(t *testing.T) {
-				requireFailure(t, call(db, "e", func(tx *gorm.DB) error { requireSuccess(t, placeOrder("e")(tx)); return wrong(tx) }), nil, "")
+				requireFailure(t, call(db, "e", func(tx *gorm.DB) error { requireSuccess(t, placeOrder("e")(tx)); return misbehave(tx) }), nil, "")
 				requireRows(t, db, 0, 0)
 			})
 		}
@@ -117,10 +117,10 @@ func HandlerThatGoesWrongLeavesNothing(t *testing.T, db *gorm.DB) {
 // HandleOfAnEndedHandlerDoesNothing checks a handle that is used after its handler has returned.
 func HandleOfAnEndedHandlerDoesNothing(t *testing.T, db *gorm.DB) {
 	t.Helper()
-	var kept *gorm.DB
-	requireSuccess(t, deliver(db, "e", func(tx *gorm.DB) error { kept = tx; return nil }))
-	requireFailure(t, placeOrder("e")(kept), sql.ErrTxDone, "")
-	requireFailure(t, idempotency.Respond(kept, 200, nil), idempotency.ErrNoScope, "")
+	var saved *gorm.DB
+	requireSuccess(t, deliver(db, "e", func(tx *gorm.DB) error { saved = tx; return nil }))
+	requireFailure(t, placeOrder("e")(saved), sql.ErrTxDone, "")
+	requireFailure(t, idempotency.Respond(saved, 200, nil), idempotency.ErrNoScope, "")
 	requireRows(t, db, 1, 0)
 }
 
@@ -148,11 +148,11 @@ func ReplayAndWorkBefore(t *testing.T, db *gorm.DB) {
 		value, result, err := idempotency.DoValue(db, "shop", "e", nil, func(tx *gorm.DB) (int, error) { return charges, placeOrder("e")(tx) },
 			idempotency.WithBefore(func(context.Context, string) error { charges++; return nil }))
 		if err != nil || value != 1 || charges != 1 || time.Since(result.ClaimedAt).Abs() > 20*time.Minute {
-			t.Errorf("%d after %d charges: %+v, %v", value, charges, result, err)
+			t.Errorf("got value %d after %d charges, %+v, %v; want 1 after 1", value, charges, result, err)
 		}
 	}
 	if result, err := idempotency.Replay(db, "shop", "e", nil); err != nil || string(result.Body) != "1" {
-		t.Errorf("%+v, %v", result, err)
+		t.Errorf("got %+v, %v; want the body 1", result, err)
 	}
 	requireRows(t, db, 1, 1)
 }
@@ -160,20 +160,22 @@ func ReplayAndWorkBefore(t *testing.T, db *gorm.DB) {
 // RequestsTakeEffectOnce checks concurrent duplicates at a webhook endpoint.
 func RequestsTakeEffectOnce(t *testing.T, db *gorm.DB) {
 	t.Helper()
-	sender := webhook.GitHub("secret") // whose events share an earlier id
+	sender := webhook.GitHub("secret") // GitHub events also have a shared earlier ID.
 	sender.Verify = func(http.Header, []byte) error { return nil }
 	endpoint := webhook.Handler(db, sender, func(tx *gorm.DB, e webhook.Event) error { return placeOrder(e.ID)(tx) }, idempotency.WithWait(time.Minute))
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	for i := range 20 {
-		all.Go(func() {
-			w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", strings.NewReader("{}"))
+		wg.Go(func() {
+			w := httptest.NewRecorder()
+			r := httptest.NewRequest(http.MethodPost, "/", strings.NewReader("{}"))
 			r.Header = http.Header{"X-Github-Delivery": {"d"}, "X-Github-Hook-Id": {fmt.Sprint(i % 4)}, "Content-Type": {"application/json"}}
-			if endpoint.ServeHTTP(w, r); w.Code != http.StatusOK {
-				t.Errorf("%d %s", w.Code, w.Body)
+			endpoint.ServeHTTP(w, r)
+			if w.Code != http.StatusOK {
+				t.Errorf("got %d %s, want 200", w.Code, w.Body)
 			}
 		})
 	}
-	all.Wait()
+	wg.Wait()
 	requireRows(t, db, 4, 4)
 }
 
@@ -186,8 +188,9 @@ func SweeperDeletesWhatHasEnded(t *testing.T, db *gorm.DB) {
 	}
 	key, err := idempotency.Lookup(t.Context(), db, "new", "1")
 	requireSuccess(t, err)
-	if kept := key.ExpiresAt.Sub(key.ClaimedAt); kept != 30*24*time.Hour {
-		t.Errorf("a key is kept for %v", kept)
+	retention := key.ExpiresAt.Sub(key.ClaimedAt)
+	if retention != 30*24*time.Hour {
+		t.Errorf("got retention %v, want 30 days", retention)
 	}
 	expired := time.Now().UTC().Add(-time.Minute).Format(time.DateTime)
 	if db.Name() == "postgres" {
@@ -197,7 +200,7 @@ func SweeperDeletesWhatHasEnded(t *testing.T, db *gorm.DB) {
 	sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{BatchSize: 300, Pause: time.Millisecond})
 	requireSuccess(t, err)
 	if report, err := sweeper.Sweep(t.Context()); err != nil || report.Deleted != 700 || report.Batches != 3 || !report.CaughtUp {
-		t.Errorf("%+v, %v", report, err)
+		t.Errorf("got %+v, %v; want 700 keys deleted in 3 batches", report, err)
 	}
 	requireRows(t, db, 700, 1400)
 }
@@ -261,6 +264,6 @@ func requireRows(t *testing.T, db *gorm.DB, wantKeys, wantOrders int64) {
 	requireSuccess(t, db.Model(&idempotency.IdempotencyKey{}).Count(&keys).Error)
 	requireSuccess(t, db.Model(&order{}).Count(&orders).Error)
 	if keys != wantKeys || orders != wantOrders {
-		t.Errorf("%d keys and %d orders, want %d and %d", keys, orders, wantKeys, wantOrders)
+		t.Errorf("got %d keys and %d orders, want %d and %d", keys, orders, wantKeys, wantOrders)
 	}
 }

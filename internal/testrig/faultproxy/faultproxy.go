@@ -1,5 +1,6 @@
-// Package faultproxy stands between a client and a PostgreSQL server, and breaks the link where a test says: before a
-// request reaches the server, or after the server has answered and before the client knows. It declines encryption.
+// Package faultproxy is a proxy between a client and a PostgreSQL server that breaks the connection at a point chosen
+// by a test: before a request reaches the server, or after the server has executed it but before the client sees the
+// reply. It declines encryption, and imports only the standard library.
 package faultproxy
 
 import (
@@ -13,21 +14,21 @@ import (
 	"sync/atomic"
 )
 
-// Fault is what becomes of a request.
+// Fault is what the proxy does with a request.
 type Fault int
 
 // The faults.
 const (
-	None      Fault = iota // the request is forwarded, and so is its reply
-	CutBefore              // the server never sees the request, and both links break
-	CutAfter               // the server has carried out the request when both links break; its reply is lost
+	None      Fault = iota // The request and its reply are forwarded.
+	CutBefore              // Both connections break before the server sees the request.
+	CutAfter               // Both connections break after the server has executed the request. The reply is lost.
 )
 
-// Plan decides about each request of each client, by the SQL that it executes or prepares. It is called from a
-// goroutine for each connection.
+// Plan chooses the fault for each request, given the SQL that the request executes or prepares. It is called
+// concurrently, from one goroutine per connection.
 type Plan func(sql string) Fault
 
-// Cancel stands for the SQL of a request that another one is cancelled.
+// Cancel is passed to a [Plan] instead of SQL for a CancelRequest.
 const Cancel = "cancel"
 
 // Proxy is a running proxy.
@@ -38,15 +39,14 @@ type Proxy struct {
 	done     sync.WaitGroup
 }
 
-// target is a server, and the life of the links to it.
+// target is an upstream server. Calling cut cancels ctx, which breaks all connections to it.
 type target struct {
 	network, address string
-	links            context.Context
+	ctx              context.Context
 	cut              context.CancelFunc
 }
 
-// Start listens on a free port of the loopback address, and forwards to the server at a network address, as in
-// net.Dial.
+// Start listens on a free loopback port, and forwards to the server at network and address, as in net.Dial.
 func Start(network, address string) (*Proxy, error) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -55,46 +55,54 @@ func Start(network, address string) (*Proxy, error) {
 	p := &Proxy{listener: listener}
 	p.Forward(network, address)
 	p.Follow(func(string) Fault { return None })
-	p.done.Go(func() {
-		for {
-			client, err := listener.Accept()
-			if err != nil {
-				return
-			}
-			p.done.Go(func() {
-				defer client.Close()
-				to := p.target.Load()
-				server, err := net.Dial(to.network, to.address)
-				if err != nil {
-					return
-				}
-				l := &link{client: client, server: server, plan: &p.plan, prepared: make(map[string]string)}
-				defer context.AfterFunc(to.links, l.cut)()
-				var replies sync.WaitGroup
-				replies.Go(l.replies)
-				l.requests()
-				replies.Wait()
-			})
-		}
-	})
+	p.done.Go(p.accept)
 	return p, nil
 }
 
-// Port is where clients connect to, at 127.0.0.1.
-func (p *Proxy) Port() uint16 { return p.listener.Addr().(*net.TCPAddr).AddrPort().Port() }
-
-// Follow makes plan decide about the requests from now on.
-func (p *Proxy) Follow(plan Plan) { p.plan.Store(&plan) }
-
-// Forward breaks all links, and makes new ones to another server.
-func (p *Proxy) Forward(network, address string) {
-	links, cut := context.WithCancel(context.Background())
-	if before := p.target.Swap(&target{network, address, links, cut}); before != nil {
-		before.cut()
+// accept serves clients until the listener is closed.
+func (p *Proxy) accept() {
+	for {
+		client, err := p.listener.Accept()
+		if err != nil {
+			return
+		}
+		p.done.Go(func() { p.serve(client) })
 	}
 }
 
-// Close breaks all links and stops listening.
+// serve connects a client to the current target, and forwards in both directions until the link breaks.
+func (p *Proxy) serve(client net.Conn) {
+	defer client.Close()
+	upstream := p.target.Load()
+	server, err := net.Dial(upstream.network, upstream.address)
+	if err != nil {
+		return
+	}
+	l := &link{client: client, server: server, plan: &p.plan, prepared: make(map[string]string)}
+	stop := context.AfterFunc(upstream.ctx, l.cut)
+	defer stop()
+	var replies sync.WaitGroup
+	replies.Go(l.forwardReplies)
+	l.forwardRequests()
+	replies.Wait()
+}
+
+// Port returns the port on 127.0.0.1 that clients connect to.
+func (p *Proxy) Port() uint16 { return p.listener.Addr().(*net.TCPAddr).AddrPort().Port() }
+
+// Follow applies plan to all subsequent requests.
+func (p *Proxy) Follow(plan Plan) { p.plan.Store(&plan) }
+
+// Forward breaks all connections, and directs new ones to the given server.
+func (p *Proxy) Forward(network, address string) {
+	ctx, cut := context.WithCancel(context.Background())
+	previous := p.target.Swap(&target{network: network, address: address, ctx: ctx, cut: cut})
+	if previous != nil {
+		previous.cut()
+	}
+}
+
+// Close breaks all connections and stops listening.
 func (p *Proxy) Close() error {
 	p.target.Load().cut()
 	err := p.listener.Close()
@@ -106,49 +114,81 @@ func (p *Proxy) Close() error {
 type link struct {
 	client, server net.Conn
 	plan           *atomic.Pointer[Plan]
-	prepared       map[string]string // the SQL of its prepared statements, by their name
-	deaf           atomic.Bool       // the client gets no more replies, and the link is cut at the end of the next one
+
+	// prepared maps the names of prepared statements to their SQL.
+	prepared map[string]string
+
+	// dropReplies stops replies from reaching the client. The link is cut at the end of the next reply.
+	dropReplies atomic.Bool
 }
 
-// cut breaks both connections, without the goodbye that would let the server end the session in an orderly way.
+// cut closes both connections without a Terminate message, so the server cannot end the session cleanly.
 func (l *link) cut() {
 	_ = l.client.Close()
 	_ = l.server.Close()
 }
 
-// requests forwards what the client sends, one request at a time: a Query message, or an extended protocol's messages
-// up to its Sync.
-func (l *link) requests() {
+// cancelRequestPrefix is the length and the request code of a CancelRequest message.
+var cancelRequestPrefix = []byte{0, 0, 0, 16, 4, 210, 22, 46}
+
+// forwardRequests forwards the client's requests one at a time. A request is a Query message, or the messages of the
+// extended protocol up to a Sync.
+func (l *link) forwardRequests() {
 	defer l.cut()
 	from := bufio.NewReader(l.client)
-	greeting, err := readSized(from, nil)
-	for err == nil && len(greeting) == 8 { // a wish for encryption
-		if _, err = l.client.Write([]byte{'N'}); err == nil {
-			greeting, err = readSized(from, nil)
-		}
+	startup, err := l.readStartup(from)
+	if err != nil {
+		return
 	}
-	request, sql := greeting, ""
-	if bytes.HasPrefix(greeting, []byte{0, 0, 0, 16, 4, 210, 22, 46}) { // the length of a CancelRequest, and its code
+	sql := ""
+	if bytes.HasPrefix(startup, cancelRequestPrefix) {
 		sql = Cancel
 	}
-	for err == nil {
-		if sql != "" { // a password or the goodbye is none of the plan's business
-			switch (*l.plan.Load())(sql) {
-			case CutBefore:
-				return
-			case CutAfter:
-				l.deaf.Store(true)
-			}
-		}
-		if _, err = l.server.Write(request); err != nil {
+	if !l.forward(startup, sql) {
+		return
+	}
+	for {
+		request, sql, err := l.readRequest(from)
+		if err != nil || !l.forward(request, sql) {
 			return
 		}
-		request, sql, err = l.request(from)
 	}
 }
 
-// request reads a request, and finds its SQL.
-func (l *link) request(from *bufio.Reader) (request []byte, sql string, err error) {
+// forward applies the plan to a request and sends it to the server. It reports whether the link should stay open.
+func (l *link) forward(request []byte, sql string) bool {
+	if sql != "" { // The plan does not see messages without SQL, such as a password or Terminate.
+		plan := *l.plan.Load()
+		switch plan(sql) {
+		case CutBefore:
+			return false
+		case CutAfter:
+			l.dropReplies.Store(true)
+		}
+	}
+	_, err := l.server.Write(request)
+	return err == nil
+}
+
+// readStartup returns the client's StartupMessage or CancelRequest, after declining any requests for encryption.
+func (l *link) readStartup(from *bufio.Reader) ([]byte, error) {
+	const encryptionRequestSize = 8
+	for {
+		message, err := readSized(from, nil)
+		if err != nil {
+			return nil, err
+		}
+		if len(message) != encryptionRequestSize {
+			return message, nil
+		}
+		if _, err := l.client.Write([]byte{'N'}); err != nil {
+			return nil, err
+		}
+	}
+}
+
+// readRequest reads one request, and returns it with its SQL.
+func (l *link) readRequest(from *bufio.Reader) (request []byte, sql string, err error) {
 	for {
 		message, err := readMessage(from)
 		if err != nil {
@@ -160,38 +200,48 @@ func (l *link) request(from *bufio.Reader) (request []byte, sql string, err erro
 		switch message[0] {
 		case 'Q':
 			return request, string(first), nil
-		case 'P': // Parse: the statement's name, its SQL
+		case 'P': // Parse has the statement name, then its SQL.
 			sql = string(second)
 			l.prepared[string(first)] = sql
-		case 'B': // Bind: the portal's name, the statement's
+		case 'B': // Bind has the portal name, then the statement name.
 			sql = l.prepared[string(second)]
-		case 'D', 'E', 'C', 'H': // Describe, Execute, Close, Flush: Sync follows
+		case 'D', 'E', 'C', 'H': // Describe, Execute, Close and Flush are followed by a Sync.
 		default:
 			return request, sql, nil
 		}
 	}
 }
 
-// replies forwards what the server sends. A deaf client's link lasts until ReadyForQuery, which proves that the request
-// has been carried out.
-func (l *link) replies() {
+// forwardReplies forwards the server's messages. With dropReplies, it keeps the link open until ReadyForQuery, which
+// proves that the request was executed.
+func (l *link) forwardReplies() {
 	defer l.cut()
-	from, to := bufio.NewReader(l.server), bufio.NewWriter(l.client)
+	from := bufio.NewReader(l.server)
+	to := bufio.NewWriter(l.client)
 	for {
 		message, err := readMessage(from)
-		if err != nil || l.deaf.Load() && message[0] == 'Z' {
+		if err != nil {
 			return
 		}
-		if l.deaf.Load() {
+		if l.dropReplies.Load() {
+			if message[0] == 'Z' { // ReadyForQuery
+				return
+			}
 			continue
 		}
-		if _, err := to.Write(message); err != nil || from.Buffered() == 0 && to.Flush() != nil {
+		if _, err := to.Write(message); err != nil {
+			return
+		}
+		if from.Buffered() > 0 {
+			continue
+		}
+		if err := to.Flush(); err != nil {
 			return
 		}
 	}
 }
 
-// readMessage reads a message whole: its type, its length, and that many bytes.
+// readMessage reads a complete message: its type, length and body.
 func readMessage(from *bufio.Reader) ([]byte, error) {
 	kind, err := from.ReadByte()
 	if err != nil {
@@ -200,7 +250,7 @@ func readMessage(from *bufio.Reader) ([]byte, error) {
 	return readSized(from, []byte{kind})
 }
 
-// readSized reads a length, which counts itself, and what it is the length of.
+// readSized appends a length-prefixed body to message. The length includes its own four bytes.
 func readSized(from *bufio.Reader, message []byte) ([]byte, error) {
 	size, err := from.Peek(4)
 	if err != nil {

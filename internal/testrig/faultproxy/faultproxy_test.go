@@ -2,6 +2,7 @@ package faultproxy_test
 
 import (
 	"context"
+	"path/filepath"
 	"slices"
 	"sync/atomic"
 	"testing"
@@ -23,7 +24,7 @@ func dial(t *testing.T, config *pgx.ConnConfig) *pgx.Conn {
 	return conn
 }
 
-// The plan is shown each request, and is followed to the letter, by both protocols.
+// The plan sees each request and its fault is applied, in both the simple and the extended protocol.
 func TestCut(t *testing.T) {
 	t.Parallel()
 	const insert = "INSERT INTO marks VALUES ($1)"
@@ -43,9 +44,12 @@ func TestCut(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				config.Host, config.Port, config.TLSConfig, config.Fallbacks = "127.0.0.1", proxy.Port(), nil, nil
+				config.Host = "127.0.0.1"
+				config.Port = proxy.Port()
+				config.TLSConfig = nil
+				config.Fallbacks = nil
 				config.DefaultQueryExecMode = mode
-				through := dial(t, config)
+				proxied := dial(t, config)
 				for n := range 3 {
 					var seen []string
 					proxy.Follow(func(sql string) faultproxy.Fault {
@@ -55,27 +59,29 @@ func TestCut(t *testing.T) {
 						}
 						return faultproxy.None
 					})
-					_, err := through.Exec(t.Context(), insert, n)
-					if failed := fault != faultproxy.None && n > 0; (err != nil) != failed {
-						t.Errorf("insert %d: %v", n, err)
+					_, err := proxied.Exec(t.Context(), insert, n)
+					wantErr := fault != faultproxy.None && n > 0
+					if (err != nil) != wantErr {
+						t.Errorf("insert %d: got %v, want an error: %t", n, err, wantErr)
 					}
-					if n == 0 && (len(seen) != requests || mode != pgx.QueryExecModeSimpleProtocol && slices.Contains(seen, "")) {
-						t.Errorf("the plan saw %q", seen)
+					missingSQL := mode != pgx.QueryExecModeSimpleProtocol && slices.Contains(seen, "")
+					if n == 0 && (len(seen) != requests || missingSQL) {
+						t.Errorf("got requests %q, want %d with SQL", seen, requests)
 					}
 				}
 				var count int
 				if err := direct.QueryRow(t.Context(), "SELECT count(*) FROM marks").Scan(&count); err != nil || count != rows {
-					t.Errorf("%d rows, want %d; %v", count, rows, err)
+					t.Errorf("got %d rows, %v; want %d", count, err, rows)
 				}
-				if err := proxy.Close(); err != nil || through.Ping(t.Context()) == nil {
-					t.Errorf("a link has outlived its proxy: %v", err)
+				if err := proxy.Close(); err != nil || proxied.Ping(t.Context()) == nil {
+					t.Errorf("Close returned %v, want nil and a broken connection", err)
 				}
 			})
 		}
 	}
 }
 
-// Links break when the proxy turns to another server, and a request to cancel has a name in the plan.
+// Forward breaks existing connections, and the plan sees a CancelRequest as Cancel.
 func TestForwardAndCancel(t *testing.T) {
 	t.Parallel()
 	config, err := pgx.ParseConfig(gormtest.DSN(t))
@@ -83,14 +89,18 @@ func TestForwardAndCancel(t *testing.T) {
 		t.Fatal(err)
 	}
 	network, address := pgconn.NetworkAddress(config.Host, config.Port)
-	proxy, err := faultproxy.Start("tcp", "127.0.0.1:1") // where nobody listens
+	missingSocket := filepath.Join(t.TempDir(), "socket")
+	proxy, err := faultproxy.Start("unix", missingSocket)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer proxy.Close()
-	config.Host, config.Port, config.TLSConfig, config.Fallbacks = "127.0.0.1", proxy.Port(), nil, nil
+	config.Host = "127.0.0.1"
+	config.Port = proxy.Port()
+	config.TLSConfig = nil
+	config.Fallbacks = nil
 	if _, err := pgx.ConnectConfig(t.Context(), config); err == nil {
-		t.Error("connected to nobody")
+		t.Error("connected without an upstream server, want an error")
 	}
 	proxy.Forward(network, address)
 	conn := dial(t, config)
@@ -99,19 +109,19 @@ func TestForwardAndCancel(t *testing.T) {
 		seen.CompareAndSwap(false, sql == faultproxy.Cancel)
 		return faultproxy.None
 	})
-	busy, done := context.WithCancel(t.Context())
+	cancelling, stop := context.WithCancel(t.Context())
 	go func() {
-		for busy.Err() == nil { // the first may come before the statement
-			_ = conn.PgConn().CancelRequest(busy)
+		for cancelling.Err() == nil { // The first request may arrive before the statement.
+			_ = conn.PgConn().CancelRequest(cancelling)
 		}
 	}()
 	_, err = conn.Exec(t.Context(), "SELECT pg_sleep(60)")
-	done()
+	stop()
 	if err == nil || !seen.Load() {
-		t.Errorf("the request was not cancelled: %v; the plan saw it: %t", err, seen.Load())
+		t.Errorf("got error %v and seen = %t, want a cancellation that the plan saw", err, seen.Load())
 	}
 	proxy.Forward(network, address)
 	if conn.Ping(t.Context()) == nil {
-		t.Error("a link has outlived its server")
+		t.Error("the connection survived Forward, want it broken")
 	}
 }

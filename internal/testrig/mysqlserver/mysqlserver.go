@@ -1,9 +1,9 @@
-// Package mysqlserver starts a MySQL or a MariaDB for tests.
+// Package mysqlserver starts MySQL or MariaDB for tests. It imports only the standard library.
 //
-// It takes the programs that are on PATH, or those in the folder that IDEMPOTENCY_MYSQL names: mysqld or mariadbd,
-// mysql or mariadb, and mariadb-install-db. The server listens on a socket that only its own account and root can
-// reach. Its files are in a temporary folder. It ends, and they go, when [Server.Stop] returns or when the process that
-// started it ends in whatever way: os.Exit, a panic, an interrupt, SIGKILL.
+// It uses the binaries in PATH, or in the directory named by IDEMPOTENCY_MYSQL: mysqld or mariadbd, mysql or mariadb,
+// and mariadb-install-db. The server listens on a socket that only its own account and root can access, and keeps its
+// files in a temporary directory. It stops and its files are removed when [Server.Stop] returns, or when the process
+// that started it ends for any reason, including os.Exit, a panic, an interrupt or SIGKILL.
 package mysqlserver
 
 import (
@@ -21,15 +21,15 @@ import (
 	"testing"
 )
 
-// theServer is the one of all tests. It forgets durability for speed.
-var theServer = sync.OnceValues(func() (*Server, error) {
+// sharedServer returns the server that all tests in this process share. It trades durability for speed.
+var sharedServer = sync.OnceValues(func() (*Server, error) {
 	return Start("--innodb-flush-method=nosync", "--innodb-flush-log-at-trx-commit=0", "--skip-log-bin")
 })
 
 // DSN returns the DSN of a new database for the test, on a server that all tests of this process share.
 func DSN(t testing.TB) string {
 	t.Helper()
-	server, err := theServer()
+	server, err := sharedServer()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -48,13 +48,14 @@ type Server struct {
 	stop           func() error
 }
 
-// running keeps started servers reachable. The pipe of a server that nobody refers to any more would be closed by the
-// garbage collector, and the server stopped under its users.
+// running keeps started servers reachable. Otherwise the garbage collector would close the input pipe of an
+// unreferenced Server, and stop it while it is in use.
 var running sync.Map
 
-// script says where the server listens, kills and restarts it for each line of input, and ends it with the input.
-// Signals for a whole group, as from a terminal, pass it by.
-const script = `
+// supervisorScript starts the server and prints its socket path. It kills and restarts the server for each line of
+// input, and stops it when the input is closed. It ignores signals sent to the process group, such as a terminal's
+// interrupt.
+const supervisorScript = `
 set -e
 trap '' HUP INT QUIT TERM
 server=$1 client=$2 install=$3; shift 3
@@ -63,7 +64,7 @@ advice="not found: install MariaDB (apt install mariadb-server), or name the fol
 folder=$(mktemp -d "${TMPDIR:-/tmp}/mysql-XXXXXX")
 trap 'if [ "$!" ]; then kill -9 $! || :; wait; fi; rm -r "$folder"' EXIT
 set -- --no-defaults --datadir="$folder/data" --tmpdir="$folder" "$@"
-if [ "$(id -u)" = 0 ]; then # whom the server refuses
+if [ "$(id -u)" = 0 ]; then # The server does not run as root.
 	account=$(id -un mysql || echo nobody)
 	chown "$account" "$folder"
 	set -- "$@" --user="$account"
@@ -83,15 +84,16 @@ do
 	wait $! || rm "$folder/socket"
 done`
 
-// Start starts a server with these options, such as "--max-connections=60", and returns when it accepts connections.
-// Without any it is as durable as it is by default.
+// Start starts a server with the given options, such as "--max-connections=60", and returns when it accepts
+// connections. Without options, the server has its default durability.
 func Start(options ...string) (*Server, error) {
-	server := program("mysqld", "mariadbd", "/usr/sbin/mariadbd") // which Debian's users don't have on PATH
-	client, install := program("mysql", "mariadb"), program("mariadb-install-db")
-	command := exec.Command("/bin/sh", append([]string{"-c", script, "mysqllocal", server, client, install}, options...)...)
+	server := findBinary("mysqld", "mariadbd", "/usr/sbin/mariadbd") // On Debian, /usr/sbin is not in a user's PATH.
+	client := findBinary("mysql", "mariadb")
+	install := findBinary("mariadb-install-db")
+	command := exec.Command("/bin/sh", append([]string{"-c", supervisorScript, "mysqllocal", server, client, install}, options...)...)
 	command.Env = append(os.Environ(), "TZ=UTC")
-	var complaint strings.Builder
-	command.Stderr = &complaint
+	var stderr strings.Builder
+	command.Stderr = &stderr
 	input, inputErr := command.StdinPipe()
 	output, outputErr := command.StdoutPipe()
 	if err := errors.Join(inputErr, outputErr, command.Start()); err != nil {
@@ -101,20 +103,20 @@ func Start(options ...string) (*Server, error) {
 	s.stop = sync.OnceValue(func() error {
 		running.Delete(s)
 		_ = input.Close()
-		_, _ = io.Copy(io.Discard, output) // ends with the process
+		_, _ = io.Copy(io.Discard, output) // This returns when the process exits.
 		if err := command.Wait(); err != nil {
-			return fmt.Errorf("MySQL: %w: %s", err, complaint.String())
+			return fmt.Errorf("MySQL: %w: %s", err, stderr.String())
 		}
 		return nil
 	})
 	running.Store(s, nil)
 	var err error
-	s.socket, err = s.started()
+	s.socket, err = s.waitReady()
 	return s, err
 }
 
-// program finds one of these, or returns "".
-func program(names ...string) string {
+// findBinary returns the path of the first of the named binaries that exists, or "".
+func findBinary(names ...string) string {
 	for _, name := range names {
 		if found, err := exec.LookPath(filepath.Join(os.Getenv("IDEMPOTENCY_MYSQL"), name)); err == nil {
 			return found
@@ -123,8 +125,8 @@ func program(names ...string) string {
 	return ""
 }
 
-// started waits until the server accepts connections, and returns its socket.
-func (s *Server) started() (string, error) {
+// waitReady waits until the server accepts connections, and returns its socket path.
+func (s *Server) waitReady() (string, error) {
 	line, err := s.output.ReadString('\n')
 	if err != nil {
 		return "", cmp.Or(s.Stop(), err)
@@ -132,10 +134,11 @@ func (s *Server) started() (string, error) {
 	return strings.TrimSpace(line), nil
 }
 
-// Create makes a database and returns its DSN for github.com/go-sql-driver/mysql.
+// Create creates a database and returns its DSN for github.com/go-sql-driver/mysql.
 func (s *Server) Create() (dsn string, err error) {
 	name := "test_" + strings.ToLower(rand.Text())
-	create := "CREATE DATABASE " + name + " CHARACTER SET utf8mb4" // as distributions configure it: some builds have latin1
+	// Distributions configure utf8mb4, but some builds default to latin1.
+	create := "CREATE DATABASE " + name + " CHARACTER SET utf8mb4"
 	output, err := exec.Command(s.client, "--no-defaults", "--user=root", "--socket="+s.socket, "--execute="+create).CombinedOutput()
 	if err != nil {
 		return "", fmt.Errorf("%s: %w: %s", create, err, output)
@@ -143,12 +146,13 @@ func (s *Server) Create() (dsn string, err error) {
 	return fmt.Sprintf("root@unix(%s)/%s?parseTime=true", s.socket, name), nil
 }
 
-// Crash kills the server and starts it again on its files, at the same address.
+// Crash kills the server and restarts it with the same files and socket.
 func (s *Server) Crash() error {
-	_, _ = fmt.Fprintln(s.input) // if nobody reads it, the output has ended too
-	_, err := s.started()
+	_, _ = fmt.Fprintln(s.input) // If the script has exited, waitReady reports it.
+	_, err := s.waitReady()
 	return err
 }
 
-// Stop ends the server, whoever is connected to it, and removes its files. Later calls return what the first one did.
+// Stop stops the server, even if clients are connected, and removes its files. Later calls return the first call's
+// result.
 func (s *Server) Stop() error { return s.stop() }

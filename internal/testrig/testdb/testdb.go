@@ -1,7 +1,8 @@
-// Package testdb runs a test on every supported database.
+// Package testdb runs a test on every supported database. It may import the database drivers, the library's public
+// packages and mysqlserver.
 //
 // IDEMPOTENCY_TEST_DATABASES selects the databases, as a comma-separated list of postgres, sqlite and mysql. The
-// default is "postgres,sqlite". mysql is the MySQL or MariaDB server that package mysqllocal finds. A selected database
+// default is "postgres,sqlite". mysql is the MySQL or MariaDB server that package mysqlserver finds. A selected database
 // that cannot be started fails the test.
 package testdb
 
