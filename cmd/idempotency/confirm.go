@@ -10,22 +10,22 @@ import (
 	"golang.org/x/term"
 )
 
-// confirm asks on a terminal before something is deleted, and is an error unless the answer is yes. A script answers by
-// --yes.
+// confirm asks for confirmation before something is deleted, and returns an error unless the user agrees. Without a
+// terminal it always fails: scripts must pass --yes.
 func confirm(command *cobra.Command, question string) error {
 	in := command.InOrStdin()
-	if file, isFile := in.(*os.File); isFile && !term.IsTerminal(int(file.Fd())) {
+	if file, ok := in.(*os.File); ok && !term.IsTerminal(int(file.Fd())) {
 		return fmt.Errorf("nothing was deleted. %s Then repeat this with --yes", question)
 	}
 	fmt.Fprintf(command.ErrOrStderr(), "%s [y/N] ", question)
-	answer := make(chan string, 1)
-	go func() { // it stays until the process ends, if nobody answers
+	reply := make(chan string, 1)
+	go func() { // Without input, this goroutine runs until the process exits.
 		var word string
 		_, _ = fmt.Fscanln(in, &word)
-		answer <- strings.ToLower(word)
+		reply <- strings.ToLower(word)
 	}()
 	select {
-	case word := <-answer:
+	case word := <-reply:
 		if word == "y" || word == "yes" {
 			return nil
 		}

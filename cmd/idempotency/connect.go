@@ -16,80 +16,106 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// dsnVariable names the application's database where --dsn does not.
-const dsnVariable = "DATABASE_URL"
+// dsnEnv is the environment variable that holds the DSN if --dsn is not set.
+const dsnEnv = "DATABASE_URL"
 
-// application is what the flags say of the application: its database, and its Config as far as a command needs it.
+// application holds the flags that describe the user's application: its database, and the parts of its Config that a
+// command needs.
 type application struct {
 	dsn    string
 	config idempotency.Config
-	table  store.Table // that Config.Table names, once connected
-	json   bool        // the result is printed as JSON
+	json   bool // This is the --json flag.
 
 	// These are set once the command has connected.
+	table     store.Table
 	admin     store.Admin
 	retention store.RetentionPolicy
 }
 
-// addFlags gives a command, and those below it, the flags --dsn and --table.
+// addFlags adds --dsn and --table to a command and its subcommands.
 func (a *application) addFlags(command *cobra.Command) {
 	flags := command.PersistentFlags()
-	flags.StringVar(&a.dsn, "dsn", "", "the application's database ("+dsnVariable+")")
+	flags.StringVar(&a.dsn, "dsn", "", "the application's database ("+dsnEnv+")")
 	flags.StringVar(&a.config.Table, "table", store.DefaultTable, "the table of keys")
 }
 
-func (a *application) addJSON(command *cobra.Command) {
+func (a *application) addJSONFlag(command *cobra.Command) {
 	command.Flags().BoolVar(&a.json, "json", false, "print the result as JSON")
 }
 
-// connected makes a command of what is done with the application's database, on a handle with the plugin on it. No
-// error contains a password.
-func (a *application) connected(do func(command *cobra.Command, args []string, db *gorm.DB) error) func(*cobra.Command, []string) error {
-	return func(command *cobra.Command, args []string) (err error) {
-		if a.table, err = store.ParseTable(a.config.Table); err != nil {
+// withDB returns a cobra RunE function that connects to the application's database and calls run. The handle has the
+// plugin registered. Errors never contain a password.
+func (a *application) withDB(run func(command *cobra.Command, args []string, db *gorm.DB) error) func(*cobra.Command, []string) error {
+	return func(command *cobra.Command, args []string) error {
+		table, err := store.ParseTable(a.config.Table)
+		if err != nil {
 			return fmt.Errorf("--table: %w", err)
 		}
-		text := a.dsn
-		if !command.Flags().Changed("dsn") {
-			text = os.Getenv(dsnVariable)
-		} else if text == "" { // of a variable that is not set: the other database could be production
-			return errors.New("--dsn is empty")
+		a.table = table
+		dataSource, err := a.resolveDSN(command)
+		if err != nil {
+			return err
 		}
-		if text == "" {
-			return fmt.Errorf("which database? Name it with --dsn, or in the environment variable %s", dsnVariable)
-		}
-		pool, dialector, err := openDriver(text, command.Name())
+		pool, dialector, err := openDriver(dataSource, command.Name())
 		if err != nil {
 			return err
 		}
 		defer pool.Close()
-		db, err := gorm.Open(dialector, &gorm.Config{Logger: warnings{logger.Discard, command.ErrOrStderr()}, DisableAutomaticPing: true})
+		db, err := a.openGORM(dialector, command.ErrOrStderr())
 		if err != nil {
 			return err
 		}
-		if err := db.Use(idempotency.New(a.config)); err != nil {
-			return err
-		}
-		target, err := inspection.TargetOf(db)
-		if err != nil {
-			return err
-		}
-		a.admin = target.Admin
-		a.retention = target.Retention
 		if err := pool.PingContext(command.Context()); err != nil {
 			return fmt.Errorf("connect to the database: %w", err)
 		}
-		return do(command, args, db.WithContext(command.Context()))
+		return run(command, args, db.WithContext(command.Context()))
 	}
 }
 
-// warnings passes on what the library says to people, a line each, and no statements.
-type warnings struct {
+// resolveDSN returns the DSN from --dsn or, if that flag is absent, from the environment.
+func (a *application) resolveDSN(command *cobra.Command) (string, error) {
+	if command.Flags().Changed("dsn") {
+		if a.dsn == "" {
+			// This is probably an unset shell variable. Do not fall back to the environment, which could name production.
+			return "", errors.New("--dsn is empty")
+		}
+		return a.dsn, nil
+	}
+	dataSource := os.Getenv(dsnEnv)
+	if dataSource == "" {
+		return "", fmt.Errorf("which database? Name it with --dsn, or in the environment variable %s", dsnEnv)
+	}
+	return dataSource, nil
+}
+
+// openGORM returns a handle with the plugin registered, and sets a.admin and a.retention.
+func (a *application) openGORM(dialector gorm.Dialector, stderr io.Writer) (*gorm.DB, error) {
+	db, err := gorm.Open(dialector, &gorm.Config{
+		Logger:               warningLogger{Interface: logger.Discard, out: stderr},
+		DisableAutomaticPing: true,
+	})
+	if err != nil {
+		return nil, err
+	}
+	if err := db.Use(idempotency.New(a.config)); err != nil {
+		return nil, err
+	}
+	target, err := inspection.TargetOf(db)
+	if err != nil {
+		return nil, err
+	}
+	a.admin = target.Admin
+	a.retention = target.Retention
+	return db, nil
+}
+
+// warningLogger is a GORM logger that prints only the library's warnings, one per line.
+type warningLogger struct {
 	logger.Interface
 
 	out io.Writer
 }
 
-func (w warnings) Warn(_ context.Context, message string, args ...any) {
+func (w warningLogger) Warn(_ context.Context, message string, args ...any) {
 	fmt.Fprintf(w.out, message+"\n", args...)
 }

@@ -24,24 +24,20 @@ import (
 )
 
 const (
-	// secretVariable keeps a secret out of the shell's history.
-	secretVariable = "IDEMPOTENCY_SECRET" //nolint:gosec // its name, and no secret
+	// secretEnv is the environment variable for the secret, which keeps it out of the shell history.
+	secretEnv = "IDEMPOTENCY_SECRET" //nolint:gosec // This is a variable name, not a secret.
 
-	maxTimes   = 1000
-	maxAtOnce  = 50
-	senderWait = 30 * time.Second // no sender waits longer for an answer
+	maxTimes        = 1000
+	maxConcurrent   = 50
+	responseTimeout = 30 * time.Second // No provider waits longer for a response.
 )
 
 func newDeliver() *cobra.Command {
 	d := delivery{client: http.Client{
-		Timeout:       senderWait,
-		Transport:     &http.Transport{MaxIdleConnsPerHost: maxAtOnce}, // and no proxy: a request goes to its address or nowhere
+		Timeout:       responseTimeout,
+		Transport:     &http.Transport{MaxIdleConnsPerHost: maxConcurrent}, // It uses no proxy, so requests go only to the given URL.
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}}
-	var id, file string
-	var lines []string
-	var times int
-	var asJSON bool
 	command := &cobra.Command{
 		Use:   "deliver URL --sender NAME",
 		Short: "Send signed duplicates of one event to an endpoint, and compare the answers",
@@ -54,7 +50,7 @@ secret is a bearer token, and may be missing.
 The exit status is 0 if there is one first answer, and the others replay it; 1
 if the endpoint cannot be reached, or refuses; and 2 if the answers differ, or
 the event may have taken effect more than once.`,
-		Example: `  export ` + secretVariable + `=whsec_...
+		Example: `  export ` + secretEnv + `=whsec_...
   idempotency deliver http://localhost:8080/webhooks/stripe --sender stripe
 
   # an event of yours
@@ -62,50 +58,26 @@ the event may have taken effect more than once.`,
     --body push.json --header 'X-GitHub-Event: push'`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(command *cobra.Command, args []string) error {
-			d.address, d.secret = args[0], cmp.Or(d.secret, os.Getenv(secretVariable))
-			if err := d.check(id, times); err != nil {
-				return err
-			}
-			payload, err := readPayload(command.InOrStdin(), file)
-			if err != nil {
-				return fmt.Errorf("--body: %w", err)
-			}
-			if d.header, d.body, err = newEvent(d.sender, id, payload); err != nil {
-				return err
-			}
-			for _, line := range lines {
-				name, value, found := strings.Cut(line, ":")
-				if !found {
-					return errors.New("--header: want a name, a colon and a value")
-				}
-				d.header.Set(name, strings.TrimSpace(value))
-			}
-			if _, err := d.request(command.Context()); err != nil {
-				return err
-			}
-			d.deliver(command.Context(), times)
-			if err := command.Context().Err(); err != nil {
-				return err
-			}
-			kind := cmp.Or(d.header.Get("X-Github-Event"), d.header.Get("X-Gitlab-Event"), d.header.Get("X-Shopify-Topic"))
-			return d.answers.print(command.OutOrStdout(), id, kind, asJSON)
+			d.url = args[0]
+			d.secret = cmp.Or(d.secret, os.Getenv(secretEnv))
+			return d.run(command)
 		},
 	}
 	flags := command.Flags()
-	flags.StringVar(&d.sender, "sender", "", "who delivers: "+strings.Join(slices.Sorted(maps.Keys(eventSenders)), ", "))
-	flags.StringVar(&d.secret, "secret", "", "the secret that the endpoint knows ("+secretVariable+")")
-	flags.IntVar(&times, "times", 20, "how often the event is delivered, at most 1000 times")
-	flags.StringVar(&d.signed, "signed-url", "", "the `ADDRESS` that the sender knows, which Square and Twilio sign (default: URL)")
-	flags.StringVar(&id, "id", newID(), "the event's id, also in a payload of yours (default: a new one)")
-	flags.Lookup("id").DefValue = "" // what --help shows
-	flags.StringVar(&file, "body", "", "deliver the payload in this `FILE`, or - for the standard input")
-	flags.StringArrayVar(&lines, "header", nil, "one more `HEADER`, such as 'X-GitHub-Event: push' (repeatable)")
-	flags.BoolVar(&asJSON, "json", false, "print the result as JSON")
+	flags.StringVar(&d.sender, "sender", "", "who delivers: "+strings.Join(slices.Sorted(maps.Keys(eventTemplates)), ", "))
+	flags.StringVar(&d.secret, "secret", "", "the secret that the endpoint knows ("+secretEnv+")")
+	flags.IntVar(&d.times, "times", 20, "how often the event is delivered, at most 1000 times")
+	flags.StringVar(&d.signedURL, "signed-url", "", "the `ADDRESS` that the sender knows, which Square and Twilio sign (default: URL)")
+	flags.StringVar(&d.id, "id", newID(), "the event's id, also in a payload of yours (default: a new one)")
+	flags.Lookup("id").DefValue = "" // Hide the random default from --help.
+	flags.StringVar(&d.bodyFile, "body", "", "deliver the payload in this `FILE`, or - for the standard input")
+	flags.StringArrayVar(&d.extraHeaders, "header", nil, "one more `HEADER`, such as 'X-GitHub-Event: push' (repeatable)")
+	flags.BoolVar(&d.json, "json", false, "print the result as JSON")
 	_ = command.MarkFlagRequired("sender")
 	return command
 }
 
-// readPayload returns nil without a file.
+// readPayload reads a file, or stdin if file is "-". It returns nil if file is empty.
 func readPayload(stdin io.Reader, file string) ([]byte, error) {
 	switch file {
 	case "":
@@ -113,114 +85,191 @@ func readPayload(stdin io.Reader, file string) ([]byte, error) {
 	case "-":
 		return io.ReadAll(stdin)
 	}
-	return os.ReadFile(file) //nolint:gosec // the user names it
+	return os.ReadFile(file) //nolint:gosec // The user chooses the file.
 }
 
-// delivery is an event that comes again and again.
+// delivery is the state of the deliver command, which sends one event repeatedly.
 type delivery struct {
-	client                  http.Client
-	sender, secret, address string
-	signed                  string // the address that the sender signs; "": address
-	header                  http.Header
-	body                    []byte
+	client http.Client
 
-	mu      sync.Mutex
-	answers answers
+	// These fields come from the command line.
+	url          string
+	signedURL    string // If it is empty, url is signed.
+	sender       string
+	secret       string
+	id           string
+	times        int
+	bodyFile     string
+	extraHeaders []string
+	json         bool
+
+	// These fields are set by prepareEvent.
+	header http.Header
+	body   []byte
+
+	mu        sync.Mutex
+	responses responseGroups
 }
 
-// eventID has nothing that a header, JSON or a form writes in another way.
-var eventID = regexp.MustCompile(`^[\w.:-]{1,255}$`)
+func (d *delivery) run(command *cobra.Command) error {
+	ctx := command.Context()
+	if err := d.validate(); err != nil {
+		return err
+	}
+	if err := d.prepareEvent(command.InOrStdin()); err != nil {
+		return err
+	}
+	// Report an invalid secret or signed URL once, before anything is sent.
+	if _, err := d.newRequest(ctx); err != nil {
+		return err
+	}
+	d.sendAll(ctx)
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+	if d.json {
+		return d.responses.printJSON(command.OutOrStdout(), d.id)
+	}
+	eventType := cmp.Or(d.header.Get("X-Github-Event"), d.header.Get("X-Gitlab-Event"), d.header.Get("X-Shopify-Topic"))
+	return d.responses.printText(command.OutOrStdout(), d.id, eventType)
+}
 
-// check says what is wrong, and repeats neither the address nor the secret: both may hold what nobody else must read.
-func (d *delivery) check(id string, times int) error {
-	address, err := url.Parse(d.address)
-	_, known := eventSenders[d.sender]
+// prepareEvent builds the event's header and body from the flags.
+func (d *delivery) prepareEvent(stdin io.Reader) error {
+	payload, err := readPayload(stdin, d.bodyFile)
+	if err != nil {
+		return fmt.Errorf("--body: %w", err)
+	}
+	d.header, d.body, err = newEvent(d.sender, d.id, payload)
+	if err != nil {
+		return err
+	}
+	for _, line := range d.extraHeaders {
+		name, value, found := strings.Cut(line, ":")
+		if !found {
+			return errors.New("--header: want a name, a colon and a value")
+		}
+		d.header.Set(name, strings.TrimSpace(value))
+	}
+	return nil
+}
+
+// eventIDPattern allows only characters that need no escaping in a header, JSON or a form.
+var eventIDPattern = regexp.MustCompile(`^[\w.:-]{1,255}$`)
+
+// validate checks the flags. Its errors include neither the URL nor the secret, because both can hold credentials.
+func (d *delivery) validate() error {
+	_, known := eventTemplates[d.sender]
 	switch {
-	case err != nil || address.Host == "" || address.Scheme != "http" && address.Scheme != "https":
+	case !isHTTPURL(d.url):
 		return errors.New("want a whole address, such as http://localhost:8080/webhooks/stripe")
 	case !known:
 		return fmt.Errorf("--sender: nobody knows %q here: see --help", d.sender)
 	case d.secret == "" && d.sender != "api":
-		return errors.New("which secret does the endpoint know? Say it in the environment variable " + secretVariable + ", or with --secret")
+		return errors.New("which secret does the endpoint know? Say it in the environment variable " + secretEnv + ", or with --secret")
 	case strings.TrimSpace(d.secret) != d.secret:
 		return errors.New("the secret has white space around it")
-	case times < 1 || times > maxTimes:
+	case d.times < 1 || d.times > maxTimes:
 		return fmt.Errorf("--times: want a number from 1 to %d", maxTimes)
-	case !eventID.MatchString(id):
+	case !eventIDPattern.MatchString(d.id):
 		return errors.New("--id: want up to 255 letters, digits and the characters . : _ -")
 	}
 	return nil
 }
 
-// deliver sends one half at once and the other one after the other, if anybody is there.
-func (d *delivery) deliver(ctx context.Context, times int) {
-	defer d.client.CloseIdleConnections()
-	var storm sync.WaitGroup
-	atOnce := min((times+1)/2, maxAtOnce)
-	for range atOnce {
-		storm.Go(func() { d.send(ctx) })
+func isHTTPURL(text string) bool {
+	u, err := url.Parse(text)
+	if err != nil {
+		return false
 	}
-	storm.Wait()
-	there := slices.ContainsFunc(d.answers, func(c *counted) bool { return c.Status > 0 })
-	for n := atOnce; n < times && there && ctx.Err() == nil; n++ {
+	return u.Host != "" && (u.Scheme == "http" || u.Scheme == "https")
+}
+
+// sendAll sends half of the deliveries concurrently. If the endpoint responded to any, it sends the rest sequentially.
+func (d *delivery) sendAll(ctx context.Context) {
+	defer d.client.CloseIdleConnections()
+	var wg sync.WaitGroup
+	concurrent := min((d.times+1)/2, maxConcurrent)
+	for range concurrent {
+		wg.Go(func() { d.send(ctx) })
+	}
+	wg.Wait()
+	reachable := slices.ContainsFunc(d.responses, func(group *responseGroup) bool { return group.Status > 0 })
+	if !reachable {
+		return
+	}
+	for n := concurrent; n < d.times && ctx.Err() == nil; n++ {
 		d.send(ctx)
 	}
 }
 
-// request is signed anew for each delivery, as senders do.
-func (d *delivery) request(ctx context.Context) (*http.Request, error) {
-	r, err := http.NewRequestWithContext(ctx, http.MethodPost, d.address, bytes.NewReader(d.body))
+// newRequest returns a request with a fresh signature, since providers sign each delivery separately.
+func (d *delivery) newRequest(ctx context.Context) (*http.Request, error) {
+	r, err := http.NewRequestWithContext(ctx, http.MethodPost, d.url, bytes.NewReader(d.body))
 	if err != nil {
 		return nil, err
 	}
 	r.Header = d.header.Clone()
 	signed := r.Clone(ctx)
-	if d.signed != "" {
-		if signed.URL, err = url.Parse(d.signed); err != nil {
+	if d.signedURL != "" {
+		signed.URL, err = url.Parse(d.signedURL)
+		if err != nil {
 			return nil, errors.New("--signed-url: want a whole address, such as https://example.com/webhooks/square")
 		}
 	}
-	err = signing.Sign(signed, d.sender, d.secret, d.body, time.Now())
+	if err := signing.Sign(signed, d.sender, d.secret, d.body, time.Now()); err != nil {
+		return nil, err
+	}
 	r.Header = signed.Header
-	return r, err
+	return r, nil
 }
 
+// send makes one delivery and records its response.
 func (d *delivery) send(ctx context.Context) {
-	began := time.Now()
-	status, header, body, err := d.post(ctx)
-	took := time.Since(began).Seconds()
-	if failed := (*net.OpError)(nil); errors.As(err, &failed) {
-		err = failed.Err // without the port, which differs
+	start := time.Now()
+	got, err := d.post(ctx)
+	took := time.Since(start).Seconds()
+	if err != nil {
+		var opErr *net.OpError
+		if errors.As(err, &opErr) {
+			err = opErr.Err // Omit the local port, which would make identical failures differ.
+		}
+		got = response{Kind: kindNone, Body: err.Error()}
 	}
-	got := received{Kind: "refused", Status: status, Body: body}
-	switch {
-	case err != nil:
-		got = received{Kind: "none", Body: err.Error()}
-	case header.Get("Idempotent-Replayed") == "true":
-		got.Kind = "replay"
-	case status/100 == 2:
-		got.Kind = "first"
-	case header.Get("Retry-After") != "" && (status == http.StatusServiceUnavailable || status == http.StatusConflict):
-		got.Kind = "in flight"
-	}
-	if d.secret != "" { // an endpoint may send back what it got
+	if d.secret != "" { // An endpoint may echo the request.
 		got.Body = strings.ReplaceAll(got.Body, d.secret, "(the secret)")
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.answers = d.answers.add(got, took)
+	d.responses = d.responses.add(got, took)
 }
 
-func (d *delivery) post(ctx context.Context) (status int, header http.Header, body string, err error) {
-	request, err := d.request(ctx)
+func (d *delivery) post(ctx context.Context) (response, error) {
+	request, err := d.newRequest(ctx)
 	if err != nil {
-		return 0, nil, "", err
+		return response{}, err
 	}
-	response, err := d.client.Do(request)
+	resp, err := d.client.Do(request)
 	if err != nil {
-		return 0, nil, "", errors.Unwrap(err) // without the address
+		return response{}, errors.Unwrap(err) // The *url.Error would print the URL.
 	}
-	defer func() { _ = response.Body.Close() }()
-	text, err := io.ReadAll(response.Body)
-	return response.StatusCode, response.Header, string(text), err
+	defer func() { _ = resp.Body.Close() }()
+	body, err := io.ReadAll(resp.Body)
+	if err != nil {
+		return response{}, err
+	}
+	return response{Kind: classify(resp), Status: resp.StatusCode, Body: string(body)}, nil
+}
+
+func classify(resp *http.Response) responseKind {
+	busy := resp.StatusCode == http.StatusServiceUnavailable || resp.StatusCode == http.StatusConflict
+	switch {
+	case resp.Header.Get("Idempotent-Replayed") == "true":
+		return kindReplay
+	case resp.StatusCode/100 == 2:
+		return kindFirst
+	case busy && resp.Header.Get("Retry-After") != "":
+		return kindInFlight
+	}
+	return kindRejected
 }

@@ -20,12 +20,12 @@ import (
 
 const secret = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 
-// deliverTo runs the command, and returns what it prints.
+// deliverTo runs the deliver command, checks its exit status, and returns its output.
 func deliverTo(t *testing.T, want int, url string, flags ...string) string {
 	t.Helper()
 	var out bytes.Buffer
 	if status := run(t.Context(), append([]string{"deliver", url}, flags...), &out, &out); status != want {
-		t.Errorf("%s %q: status %d, want %d\n%s", url, flags, status, want, &out)
+		t.Errorf("%s %q: got status %d, want %d\n%s", url, flags, status, want, &out)
 	}
 	if strings.Contains(out.String(), secret) {
 		t.Errorf("%s: the secret is printed\n%s", url, &out)
@@ -33,7 +33,8 @@ func deliverTo(t *testing.T, want int, url string, flags ...string) string {
 	return out.String()
 }
 
-// What is signed here is verified there, for each sender. An event takes effect once, and each run has another one.
+// For each provider, package webhook accepts the command's signatures. Each run sends a new event, which is processed
+// once.
 func TestDeliverToEachSender(t *testing.T) {
 	t.Parallel()
 	type effect struct{ Event string }
@@ -57,44 +58,45 @@ func TestDeliverToEachSender(t *testing.T) {
 	}
 	for name, sender := range senders {
 		endpoints.Handle("/"+name, webhook.Handler(db, sender, func(tx *gorm.DB, event webhook.Event) error {
-			return tx.Create(&effect{event.Source}).Error
+			return tx.Create(&effect{Event: event.Source}).Error
 		}))
 	}
 	owner := func(r *http.Request) string { return strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer ") }
 	endpoints.Handle("/api", webhook.IdempotencyKey(db, owner)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		_ = db.WithContext(r.Context()).Create(&effect{"api"})
-		http.Error(w, "no such order", http.StatusNotFound) // is kept, and replayed
+		_ = db.WithContext(r.Context()).Create(&effect{Event: "api"})
+		http.Error(w, "no such order", http.StatusNotFound) // This response is stored and replayed.
 	})))
 	file := filepath.Join(t.TempDir(), "event.json")
 	if err := os.WriteFile(file, []byte(`{"id": "evt_1", "n": 9007199254740993}`), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	for name := range eventSenders {
+	for name := range eventTemplates {
 		effects := func() (count int64) {
 			db.Model(&effect{}).Where("event = ?", name).Count(&count)
 			return count
 		}
-		known := "https://example.com/" + name
+		signedURL := "https://example.com/" + name
 		for n, flags := range [][]string{{"--times", "9"}, {"--body", file}, {"--id", "evt_2"}} {
-			out := deliverTo(t, 0, server.URL+"/"+name, append(flags, "--sender", name, "--secret", secret, "--signed-url", known)...)
+			out := deliverTo(t, 0, server.URL+"/"+name, append(flags, "--sender", name, "--secret", secret, "--signed-url", signedURL)...)
 			if !strings.Contains(out, "one first answer, and ") || effects() != int64(n+1) {
-				t.Errorf("%s %q: %d effects, want %d\n%s", name, flags, effects(), n+1, out)
+				t.Errorf("%s %q: got %d effects, want %d\n%s", name, flags, effects(), n+1, out)
 			}
 		}
-		if out := deliverTo(t, 0, server.URL+"/"+name, "--id", "evt_2", "--sender", name, "--secret", secret, "--signed-url", known); !strings.Contains(out, "took effect earlier") || effects() != 3 {
-			t.Errorf("%s: %d effects, want 3\n%s", name, effects(), out)
+		out := deliverTo(t, 0, server.URL+"/"+name, "--id", "evt_2", "--sender", name, "--secret", secret, "--signed-url", signedURL)
+		if !strings.Contains(out, "took effect earlier") || effects() != 3 {
+			t.Errorf("%s: got %d effects, want 3\n%s", name, effects(), out)
 		}
 	}
 }
 
-// The status tells an endpoint that lets events take effect again from one that refuses. The secret is in no output,
-// even if the endpoint sends it back.
-func TestDeliverFindsWhatIsWrong(t *testing.T) {
-	t.Setenv(secretVariable, secret)
-	for what, c := range map[string]struct {
-		answer func(w http.ResponseWriter, r *http.Request, n int64)
-		status int
-		says   string
+// The exit status distinguishes an endpoint that reprocesses events from one that rejects them. The secret is never
+// printed, even if the endpoint echoes it.
+func TestDeliverDetectsFaultyEndpoints(t *testing.T) {
+	t.Setenv(secretEnv, secret)
+	for name, c := range map[string]struct {
+		respond func(w http.ResponseWriter, r *http.Request, n int64)
+		status  int
+		want    string
 	}{
 		"each delivery takes effect": {func(w http.ResponseWriter, _ *http.Request, n int64) { fmt.Fprint(w, "order ", n) }, 2, "20 answers do not say"},
 		"replays differ": {func(w http.ResponseWriter, _ *http.Request, n int64) {
@@ -117,27 +119,27 @@ func TestDeliverFindsWhatIsWrong(t *testing.T) {
 		"hangs up": {func(http.ResponseWriter, *http.Request, int64) { panic(http.ErrAbortHandler) }, 1, "10 deliveries failed"},
 	} {
 		var requests atomic.Int64
-		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { c.answer(w, r, requests.Add(1)) }))
-		if out := deliverTo(t, c.status, server.URL, "--sender", "api"); !strings.Contains(out, c.says) {
-			t.Errorf("%s: %q is not in\n%s", what, c.says, out)
+		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { c.respond(w, r, requests.Add(1)) }))
+		if out := deliverTo(t, c.status, server.URL, "--sender", "api"); !strings.Contains(out, c.want) {
+			t.Errorf("%s: want %q in\n%s", name, c.want, out)
 		}
 		if out := deliverTo(t, c.status, server.URL, "--sender", "api", "--json"); !strings.Contains(out, `"ok": false`) {
-			t.Errorf("%s: %s", what, out)
+			t.Errorf("%s: got %s, want ok to be false", name, out)
 		}
 		server.Close()
 	}
 }
 
-// Nothing is sent that could not be meant.
-func TestDeliverRefusesBadInput(t *testing.T) {
+// Invalid input is rejected before any request is sent.
+func TestDeliverRejectsBadInput(t *testing.T) {
 	t.Parallel()
-	server := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { t.Error("something was sent") }))
+	server := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { t.Error("got a request, want none") }))
 	defer server.Close()
 	signed := []string{"--sender", "stripe", "--secret", secret}
 	for _, c := range []struct {
 		url   string
 		flags []string
-		says  string
+		want  string
 	}{
 		{strings.TrimPrefix(server.URL, "http://"), signed, "want a whole address"},
 		{server.URL, nil, `"sender" not set`},
@@ -151,18 +153,18 @@ func TestDeliverRefusesBadInput(t *testing.T) {
 		{server.URL, append(signed, "--header", "X-Event"), "--header"},
 		{server.URL, append(signed, "--body", "missing.json"), "--body"},
 	} {
-		if out := deliverTo(t, 1, c.url, c.flags...); !strings.Contains(out, c.says) {
-			t.Errorf("%q: %q is not in\n%s", c.flags, c.says, out)
+		if out := deliverTo(t, 1, c.url, c.flags...); !strings.Contains(out, c.want) {
+			t.Errorf("%q: want %q in\n%s", c.flags, c.want, out)
 		}
 	}
-	for payload, says := range map[string]string{"": "no JSON", "amount=42": "no JSON", "null": "no JSON object", "[1]": "no JSON object"} {
+	for payload, want := range map[string]string{"": "no JSON", "amount=42": "no JSON", "null": "no JSON object", "[1]": "no JSON object"} {
 		command := newDeliver()
 		command.SetArgs(append(signed, server.URL, "--body", "-"))
 		command.SetIn(strings.NewReader(payload))
 		command.SetOut(io.Discard)
 		command.SetErr(io.Discard)
-		if err := command.ExecuteContext(t.Context()); err == nil || !strings.Contains(err.Error(), says) {
-			t.Errorf("%q: %v, want %q", payload, err, says)
+		if err := command.ExecuteContext(t.Context()); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%q: got %v, want %q", payload, err, want)
 		}
 	}
 }

@@ -11,9 +11,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/demo"
 )
 
-// demoVariable names a database for the demo. It is not DATABASE_URL: that is an application's, and a demo has no
-// business there unless it is told so.
-const demoVariable = "IDEMPOTENCY_DEMO_DSN"
+// demoDSNEnv is the environment variable that holds the demo's DSN. The demo ignores DATABASE_URL, so that it never
+// uses an application's database unless asked to.
+const demoDSNEnv = "IDEMPOTENCY_DEMO_DSN"
 
 func newDemo(out io.Writer) *cobra.Command {
 	var options demo.Options
@@ -29,7 +29,7 @@ happened twice or got lost.
 
 The database is a PostgreSQL that the demo starts with the programs of this
 machine, and that is gone afterwards. With --dsn, or the environment variable
-` + demoVariable + `, it is yours: the demo works in a schema of its own
+` + demoDSNEnv + `, it is yours: the demo works in a schema of its own
 there, and drops it at the end.`,
 		Example: `  idempotency demo
   idempotency demo --dsn postgres://user@localhost:5432/postgres
@@ -41,8 +41,8 @@ there, and drops it at the end.`,
   idempotency demo --serve`,
 		Args: cobra.NoArgs,
 		RunE: func(command *cobra.Command, _ []string) error {
-			options.DSN = cmp.Or(options.DSN, os.Getenv(demoVariable))
-			options.Screen = screenOn(out)
+			options.DSN = cmp.Or(options.DSN, os.Getenv(demoDSNEnv))
+			options.Screen = detectScreen(out)
 			return demo.Run(command.Context(), options)
 		},
 	}
@@ -51,24 +51,28 @@ there, and drops it at the end.`,
 	flags.StringVar(&options.Payloads, "payloads", "", "deliver the JSON files of this folder")
 	flags.StringVar(&options.Listen, "listen", "", "the receiver's loopback `ADDRESS`, such as 127.0.0.1:8080 (default: a free port)")
 	flags.Uint64Var(&options.Seed, "seed", 0, "another number makes other events")
-	_ = flags.MarkHidden("seed") // scripts of earlier versions have it
+	_ = flags.MarkHidden("seed") // It is kept for existing scripts.
 	flags.BoolVar(&options.Serve, "serve", false, "then keep the receiver up for curl, until Ctrl-C")
 	flags.BoolVar(&options.JSON, "json", false, "print the report as JSON, and nothing else")
 	command.MarkFlagsMutuallyExclusive("json", "serve")
 	return command
 }
 
-// screenOn finds out whether an output is a terminal that can be drawn on. One without TERM, as on Windows, or with a
-// dumb one may show escape sequences as they are.
-func screenOn(out io.Writer) demo.Screen {
+// detectScreen enables color and redrawing if out is a terminal that supports them. If TERM is "dumb" or unset, as on
+// Windows, the terminal may print escape sequences literally.
+func detectScreen(out io.Writer) demo.Screen {
 	screen := demo.Screen{Out: out}
 	file, isFile := out.(*os.File)
-	if kind := os.Getenv("TERM"); !isFile || !term.IsTerminal(int(file.Fd())) || kind == "" || kind == "dumb" {
+	if !isFile || !term.IsTerminal(int(file.Fd())) {
 		return screen
 	}
-	screen.Colour = os.Getenv("NO_COLOR") == "" // no-color.org
+	termName := os.Getenv("TERM")
+	if termName == "" || termName == "dumb" {
+		return screen
+	}
+	screen.Colour = os.Getenv("NO_COLOR") == "" // See no-color.org.
 	screen.Size = func() (columns, lines int) {
-		columns, lines, _ = term.GetSize(int(file.Fd())) // 0 after an error: draws the least
+		columns, lines, _ = term.GetSize(int(file.Fd())) // After an error the size is 0, and nothing is redrawn.
 		return columns, lines
 	}
 	return screen

@@ -7,29 +7,32 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"os"
 	"strings"
 	"time"
 	"unicode/utf8"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
-// description is a key as show and forget print it with --json.
+// description is the JSON output of show and forget.
 type description struct {
-	Source         string     `json:"source"`
-	EventID        string     `json:"event_id"`
-	ClaimedAt      *time.Time `json:"claimed_at"` // null: a delivery holds the key
-	CompletedAt    *time.Time `json:"completed_at"`
-	SweptAfter     *time.Time `json:"swept_after"` // null for a key of an earlier version, without --retention
-	Digest         *digest    `json:"digest"`
-	Answer         *answer    `json:"answer"` // null: the handler gave none
-	Holder         *holder    `json:"holder"`
-	PayloadMatches *bool      `json:"payload_matches"` // null without --body
-	Failure        *failure   `json:"failure"`         // null: no delivery has failed since the event took effect
+	Source  string `json:"source"`
+	EventID string `json:"event_id"`
+	// ClaimedAt is null if the key is not committed, for example because a delivery holds it.
+	ClaimedAt   *time.Time `json:"claimed_at"`
+	CompletedAt *time.Time `json:"completed_at"`
+	// SweptAfter is null for a key without a stored expiry time, unless --retention is set.
+	SweptAfter *time.Time `json:"swept_after"`
+	Digest     *digest    `json:"digest"`
+	// Response is null if the handler did not store one.
+	Response *storedResponse `json:"answer"`
+	Holder   *holder         `json:"holder"`
+	// PayloadMatches is null without --body.
+	PayloadMatches *bool `json:"payload_matches"`
+	// Failure is null if no delivery has failed since the event was processed.
+	Failure *failure `json:"failure"`
 }
 
 // holder is the transaction that holds a key. It is an empty object if the database cannot identify the transaction.
@@ -57,12 +60,12 @@ func describeHolder(h *store.Holder) *holder {
 	return &holder{holderBackend: backend}
 }
 
-// failure is what became of an event's deliveries that had no effect.
+// failure summarizes an event's failed deliveries.
 type failure struct {
 	Times   int64     `json:"times"`
 	FirstAt time.Time `json:"first_at"`
 	LastAt  time.Time `json:"last_at"`
-	Reason  string    `json:"reason"` // of the last one
+	Reason  string    `json:"reason"` // It describes the latest failure.
 }
 
 func describeFailure(f store.Failure) *failure {
@@ -71,26 +74,25 @@ func describeFailure(f store.Failure) *failure {
 
 func (f *failure) String() string {
 	if f.Times == 1 {
-		return "at " + clock(f.LastAt) + ": " + sanitize.Line(f.Reason)
+		return "at " + formatTime(f.LastAt) + ": " + sanitize.Line(f.Reason)
 	}
-	return fmt.Sprintf("%d times since %s, the last time at %s: %s", f.Times, clock(f.FirstAt), clock(f.LastAt), sanitize.Line(f.Reason))
+	return fmt.Sprintf("%d times since %s, the last time at %s: %s", f.Times, formatTime(f.FirstAt), formatTime(f.LastAt), sanitize.Line(f.Reason))
 }
 
 type digest struct {
 	Scheme string `json:"scheme"`
-	Sum    string `json:"sum"` // in hexadecimal
+	Sum    string `json:"sum"` // It is in hexadecimal.
 }
 
-type answer struct {
+type storedResponse struct {
 	Status int16           `json:"status"`
 	Header json.RawMessage `json:"header"`
 	Bytes  int             `json:"bytes"`
-	JSON   json.RawMessage `json:"json"` // the body, if it is JSON
-	Raw    []byte          `json:"raw"`  // the body in base64
+	JSON   json.RawMessage `json:"json"` // It is the body, if that is valid JSON.
+	Raw    []byte          `json:"raw"`  // It is the body, encoded as base64.
 }
 
 func (a *application) describe(key *idempotency.IdempotencyKey) *description {
-	utc := func(at time.Time) *time.Time { at = at.UTC(); return &at }
 	d := &description{Source: key.Source, EventID: key.EventID, ClaimedAt: utc(key.ClaimedAt)}
 	if key.CompletedAt != nil {
 		d.CompletedAt = utc(*key.CompletedAt)
@@ -98,59 +100,70 @@ func (a *application) describe(key *idempotency.IdempotencyKey) *description {
 	if key.ExpiresAt != nil {
 		d.SweptAfter = utc(*key.ExpiresAt)
 	}
-	if retention := cmp.Or(a.config.Sources[key.Source].Retention, a.config.Retention); retention > 0 {
+	retention := a.retentionOf(key.Source)
+	if retention > 0 {
 		keptUntil := key.ClaimedAt.Add(retention)
 		if d.SweptAfter == nil || keptUntil.After(*d.SweptAfter) {
 			d.SweptAfter = utc(keptUntil)
 		}
 	}
-	named := max(0, len(key.PayloadDigest)-sha256.Size)
-	scheme := strings.TrimSuffix(string(key.PayloadDigest[:named]), ":")
-	d.Digest = &digest{cmp.Or(scheme, idempotency.SHA256().Name), hex.EncodeToString(key.PayloadDigest[named:])}
-	if key.ResponseStatus != nil {
-		d.Answer = &answer{Status: *key.ResponseStatus, Header: key.ResponseHeader, Bytes: len(key.ResponseRaw), Raw: key.ResponseRaw}
-		if d.Answer.Header == nil {
-			d.Answer.Header = json.RawMessage(`{"Content-Type":["application/json"]}`)
-		}
-		if utf8.Valid(key.ResponseRaw) && json.Valid(key.ResponseRaw) {
-			d.Answer.JSON = key.ResponseRaw
-		}
-	}
+	d.Digest = describeDigest(key.PayloadDigest)
+	d.Response = describeResponse(key)
 	return d
 }
 
-// compare finds out whether the event first came with the payload in a file.
-func (d *description) compare(stdin io.Reader, file string) error {
-	if file != "-" {
-		opened, err := os.Open(file) //nolint:gosec // the user names it
-		if err != nil {
-			return err
-		}
-		defer opened.Close()
-		stdin = opened
+func utc(at time.Time) *time.Time {
+	at = at.UTC()
+	return &at
+}
+
+// describeDigest splits a stored digest into its optional "scheme:" prefix and its sum.
+func describeDigest(stored []byte) *digest {
+	prefixLen := max(0, len(stored)-sha256.Size)
+	scheme := strings.TrimSuffix(string(stored[:prefixLen]), ":")
+	return &digest{Scheme: cmp.Or(scheme, idempotency.SHA256().Name), Sum: hex.EncodeToString(stored[prefixLen:])}
+}
+
+// describeResponse returns the key's stored response, or nil if it has none.
+func describeResponse(key *idempotency.IdempotencyKey) *storedResponse {
+	if key.ResponseStatus == nil {
+		return nil
 	}
-	payload, err := io.ReadAll(stdin)
+	r := &storedResponse{Status: *key.ResponseStatus, Header: key.ResponseHeader, Bytes: len(key.ResponseRaw), Raw: key.ResponseRaw}
+	if r.Header == nil {
+		r.Header = json.RawMessage(`{"Content-Type":["application/json"]}`)
+	}
+	if utf8.Valid(key.ResponseRaw) && json.Valid(key.ResponseRaw) {
+		r.JSON = key.ResponseRaw
+	}
+	return r
+}
+
+// builtinDigest returns the library's digest with the given scheme name, if there is one.
+func builtinDigest(scheme string) (idempotency.Digest, bool) {
+	builtin := idempotency.SHA256()
+	var ignored []string
+	list, isJSON := strings.CutPrefix(scheme, "json")
+	if isJSON && json.Unmarshal([]byte(list), &ignored) == nil {
+		builtin = idempotency.JSONDigest(ignored...)
+	}
+	return builtin, builtin.Name == scheme && builtin.Sum != nil
+}
+
+// comparePayload sets PayloadMatches by comparing the stored digest with that of a file, or of stdin if file is "-".
+func (d *description) comparePayload(stdin io.Reader, file string) error {
+	payload, err := readPayload(stdin, file)
 	if err != nil {
 		return err
 	}
-	by := idempotency.SHA256()
-	var ignored []string
-	if list, isJSON := strings.CutPrefix(d.Digest.Scheme, "json"); isJSON && json.Unmarshal([]byte(list), &ignored) == nil {
-		by = idempotency.JSONDigest(ignored...)
-	}
-	if by.Name != d.Digest.Scheme || by.Sum == nil {
+	builtin, ok := builtinDigest(d.Digest.Scheme)
+	if !ok {
 		return fmt.Errorf("only the application can compute its digest %.64q", d.Digest.Scheme)
 	}
-	sum := by.Sum(payload)
+	sum := builtin.Sum(payload)
 	matches := hex.EncodeToString(sum[:]) == d.Digest.Sum
 	d.PayloadMatches = &matches
 	return nil
 }
 
 func (d *description) print(out io.Writer) error { return printASCII(out, d) }
-
-// printASCII prints JSON without other characters, because a terminal would obey some of those that a sender can
-// choose.
-func printASCII(out io.Writer, result any) error {
-	return printJSON(out, json.RawMessage(canonjson.ASCII(result)))
-}

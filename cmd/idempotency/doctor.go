@@ -1,9 +1,8 @@
-//nolint:staticcheck // idempotency.Report is deprecated for programs, and still what scripts read as JSON
+//nolint:staticcheck // idempotency.Report is deprecated as an API, but scripts still depend on its JSON format.
 package main
 
 import (
 	"cmp"
-	"encoding/json"
 	"fmt"
 	"io"
 	"slices"
@@ -33,14 +32,14 @@ nor for overdue ones that an earlier version has claimed.`,
   # for an alert
   idempotency doctor --retention 30d --json | jq -r '.findings[].check'`,
 		Args:   cobra.NoArgs,
-		PreRun: func(*cobra.Command, []string) { a.config.Retention = cmp.Or(a.config.Retention, forever) },
-		RunE: a.connected(func(command *cobra.Command, _ []string, db *gorm.DB) error {
+		PreRun: func(*cobra.Command, []string) { a.config.Retention = cmp.Or(a.config.Retention, unknownRetention) },
+		RunE: a.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
 			report, err := idempotency.Inspect(command.Context(), db)
 			if err != nil {
 				return err
 			}
-			if a.config.Retention == forever && a.admin.DetectsEarlyDeletion() {
-				withhold(report, store.CheckDeletedEarly)
+			if a.config.Retention == unknownRetention && a.admin.DetectsEarlyDeletion() {
+				markSkipped(report, store.CheckDeletedEarly)
 			}
 			out := command.OutOrStdout()
 			if a.json {
@@ -55,13 +54,13 @@ nor for overdue ones that an earlier version has claimed.`,
 		}),
 	}
 	a.addFlags(command)
-	a.addRetention(command)
-	a.addJSON(command)
+	a.addRetentionAndSourceFlags(command)
+	a.addJSONFlag(command)
 	return command
 }
 
-// withhold takes back what was judged by a retention that nobody gave.
-func withhold(r *idempotency.Report, check string) {
+// markSkipped replaces the findings of a check with a note that it was skipped, because the retention is unknown.
+func markSkipped(r *idempotency.Report, check string) {
 	r.Findings = slices.DeleteFunc(r.Findings, func(f idempotency.Finding) bool { return f.Check == check })
 	r.Skipped = append(r.Skipped, idempotency.Skipped{Check: check, Reason: "How long keys are kept is not known: give --retention, as in the application's Config."})
 }
@@ -74,10 +73,4 @@ func printReport(out io.Writer, r *idempotency.Report) {
 	for _, s := range r.Skipped {
 		fmt.Fprintf(out, "\nNOT CHECKED  %s\n%s\n", s.Check, s.Reason)
 	}
-}
-
-func printJSON(out io.Writer, result any) error {
-	encoder := json.NewEncoder(out)
-	encoder.SetIndent("", "  ")
-	return encoder.Encode(result)
 }

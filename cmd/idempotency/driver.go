@@ -32,13 +32,13 @@ func openDriver(text, command string) (*sql.DB, gorm.Dialector, error) {
 }
 
 func openPostgres(text string) (*sql.DB, gorm.Dialector, error) {
-	server, err := dsn.Parse(text)
+	config, err := dsn.Parse(text)
 	if err != nil {
 		return nil, nil, err
 	}
-	if server.RuntimeParams["application_name"] == "" {
-		server.RuntimeParams["application_name"] = "idempotency" // what an operator sees in pg_stat_activity
+	if config.RuntimeParams["application_name"] == "" {
+		config.RuntimeParams["application_name"] = "idempotency" // This appears in pg_stat_activity.
 	}
-	pool := stdlib.OpenDB(*server)
+	pool := stdlib.OpenDB(*config)
 	return pool, gormpostgres.New(gormpostgres.Config{Conn: pool}), nil
 }

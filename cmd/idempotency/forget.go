@@ -26,7 +26,7 @@ it deletes nothing.`,
   # an id that begins with a dash
   idempotency forget --yes -- stripe -evt`,
 		Args: cobra.ExactArgs(2),
-		RunE: a.connected(func(command *cobra.Command, args []string, db *gorm.DB) error {
+		RunE: a.withDB(func(command *cobra.Command, args []string, db *gorm.DB) error {
 			key, err := a.find(db, args[0], args[1])
 			if err != nil {
 				return err
@@ -48,7 +48,7 @@ it deletes nothing.`,
 		}),
 	}
 	a.addFlags(command)
-	a.addJSON(command)
+	a.addJSONFlag(command)
 	command.Flags().BoolVarP(&yes, "yes", "y", false, "its effect is undone: delete the key")
 	return command
 }

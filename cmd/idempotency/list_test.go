@@ -10,10 +10,10 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Support has a part of an id, a time or a sender, and finds the event by it.
+// An event can be found by part of its ID, by time or by source.
 func TestList(t *testing.T) {
 	insert := `INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, response_status, response_raw) `
-	operateWithFrozenClock(t, gormtest.DSN(t), []step{
+	runStepsWithFrozenClock(t, gormtest.DSN(t), []step{
 		{"", "list", 0, "There is no such event"},
 		{"", "list --json", 0, "[]"},
 		{insert + `SELECT 'stripe', 'evt_' || n, '', at, at, 200, convert_to('{"order": ' || n || '}', 'UTF8')
@@ -36,19 +36,19 @@ func TestList(t *testing.T) {
 	})
 }
 
-// An event that a delivery holds has no row, and is found by its id alone all the same.
-func TestShowFindsWhoHoldsAnEvent(t *testing.T) {
+// An in-flight event has no visible row, but can still be found from only its ID.
+func TestShowFindsInFlightEvent(t *testing.T) {
 	t.Parallel()
 	dsn := gormtest.DSN(t)
 	exec(t, dsn, keys("shop", 0))
-	holding(t, dsn, `SELECT pg_try_advisory_xact_lock(hashtextextended('held', hashtextextended('shop', 'idempotency_keys'::regclass::oid::bigint)))`)
-	operate(t, dsn, []step{{"", "show held", 1, `event "held" of source "shop" is in flight`}})
+	holdTransaction(t, dsn, `SELECT pg_try_advisory_xact_lock(hashtextextended('held', hashtextextended('shop', 'idempotency_keys'::regclass::oid::bigint)))`)
+	runSteps(t, dsn, []step{{"", "show held", 1, `event "held" of source "shop" is in flight`}})
 }
 
-// An event that failed has no key, and is found all the same, until it takes effect.
-func TestListOfEventsThatFailed(t *testing.T) {
+// A failed event has no key, but can be found until it is processed.
+func TestListFailedEvents(t *testing.T) {
 	t.Parallel()
-	operate(t, gormtest.DSN(t), []step{
+	runSteps(t, gormtest.DSN(t), []step{
 		{keys("shop", 0), "list --failed", 0, "No such event has failed"},
 		{"", "list --failed --json", 0, "[]"},
 		{`INSERT INTO idempotency_keys_failures VALUES
@@ -70,16 +70,16 @@ func TestListOfEventsThatFailed(t *testing.T) {
 	})
 }
 
-func TestFold(t *testing.T) {
+func TestWrapText(t *testing.T) {
 	t.Parallel()
 	for columns, want := range map[int]string{6: "one \ntwo \nthree \nfour\n\n  five", 9: "one two \nthree \nfour\n\n  five", 99: "one two three four\n\n  five"} {
-		if got := fold("one two three four\n\n  five", columns); got != want {
-			t.Errorf("%d columns: %q, want %q", columns, got, want)
+		if got := wrapText("one two three four\n\n  five", columns); got != want {
+			t.Errorf("%d columns: got %q, want %q", columns, got, want)
 		}
 	}
 }
 
-// A line never gets longer than the terminal is wide, and what others wrote moves no cursor.
+// No line is wider than the terminal, and untrusted text cannot move the cursor.
 func TestListFitsTheTerminal(t *testing.T) {
 	t.Parallel()
 	status := int16(200)
@@ -96,15 +96,15 @@ func TestListFitsTheTerminal(t *testing.T) {
 	}
 	for _, columns := range []int{40, 60, 80, 200} {
 		var out bytes.Buffer
-		printTable(&out, columns, keys)
+		printKeyTable(&out, columns, keys)
 		for text := range strings.Lines(out.String()) {
-			if cells(strings.TrimSuffix(text, "\n")) > columns {
-				t.Errorf("%d columns: %d are taken by %q", columns, cells(text), text)
+			if displayWidth(strings.TrimSuffix(text, "\n")) > columns {
+				t.Errorf("%d columns: got width %d for %q", columns, displayWidth(text), text)
 			}
 		}
 		for _, want := range []string{"evt_1", "سفارش\u200cها", "\ufffd[2J注文", "200 a b ", "…"} {
 			if !strings.Contains(out.String(), want) {
-				t.Errorf("%d columns: %q is not in\n%s", columns, want, &out)
+				t.Errorf("%d columns: want %q in\n%s", columns, want, &out)
 			}
 		}
 	}
@@ -114,7 +114,7 @@ func TestListLimit(t *testing.T) {
 	t.Parallel()
 	const batch = `INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at)
 		SELECT 'shop', 'evt_' || n, '', now(), now() FROM generate_series(1, 9) AS n`
-	operate(t, gormtest.DSN(t), []step{
+	runSteps(t, gormtest.DSN(t), []step{
 		{batch, "list -n 0 --json", 0, "[]"},
 		{"", "list --failed -n 0 --json", 0, "[]"},
 		{"", "list -n -1", 1, "--limit must not be negative"},

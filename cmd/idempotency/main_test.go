@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"os"
 	"path/filepath"
 	"strings"
@@ -19,49 +20,49 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// step is statements to run before a command, the command, its exit status, and what it prints.
+// step is one invocation of the CLI: SQL to run first, the arguments, and the expected exit status and output.
 type step struct {
 	sql    string
 	args   string
 	status int
-	says   string // parts, with a | between them
+	want   string // These are substrings of the output, separated by |.
 }
 
-// operate takes steps on one database, one after the other.
-func operate(t *testing.T, dsn string, steps []step) {
+// runSteps runs steps in order on one database.
+func runSteps(t *testing.T, dsn string, steps []step) {
 	t.Helper()
 	for _, s := range steps {
 		exec(t, dsn, s.sql)
 		var out bytes.Buffer
 		status := run(t.Context(), append(strings.Fields(s.args), "--dsn", dsn), &out, &out)
 		if status != s.status {
-			t.Errorf("%s: status %d, want %d\n%s", s.args, status, s.status, &out)
+			t.Errorf("%s: got status %d, want %d\n%s", s.args, status, s.status, &out)
 		}
-		for part := range strings.SplitSeq(s.says, "|") {
+		for part := range strings.SplitSeq(s.want, "|") {
 			if !strings.Contains(out.String(), part) {
-				t.Errorf("%s: %q is not in\n%s", s.args, part, &out)
+				t.Errorf("%s: want %q in\n%s", s.args, part, &out)
 			}
 		}
 	}
 }
 
-// operateWithFrozenClock is operate for searches that must reach the oldest key. A search stops early if one of its
+// runStepsWithFrozenClock is runSteps for searches that must reach the oldest key. A search stops early if one of its
 // queries is slow, but the clock of a synctest bubble does not advance during network I/O.
 //
 // The test must not be parallel: concurrent DNS lookups share channels, which cannot cross the bubble.
-func operateWithFrozenClock(t *testing.T, dsn string, steps []step) {
+func runStepsWithFrozenClock(t *testing.T, dsn string, steps []step) {
 	t.Helper()
 	now := time.Now().Round(0)
 	synctest.Test(t, func(t *testing.T) {
 		time.Sleep(time.Until(now)) // The bubble's clock starts in 2000, and must match the server's.
-		operate(t, dsn, steps)
+		runSteps(t, dsn, steps)
 	})
 }
 
-// exec runs statements in a session of their own.
+// exec runs statements on a new connection.
 func exec(t *testing.T, dsn, statements string) {
 	t.Helper()
-	ctx := context.WithoutCancel(t.Context()) // cleanups call it
+	ctx := context.WithoutCancel(t.Context()) // Cleanup functions call exec too.
 	conn, err := pgx.Connect(ctx, dsn)
 	if err != nil {
 		t.Fatal(err)
@@ -72,18 +73,20 @@ func exec(t *testing.T, dsn, statements string) {
 	}
 }
 
-// keys writes 20 keys of a source, of which 10 are a minute older than so many days, and 10 a minute younger.
+// keys returns SQL that inserts 20 keys for a source: 10 claimed a minute before the given number of days ago, and 10 a
+// minute after.
 func keys(source string, days int) string {
 	return fmt.Sprintf(`INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at)
 		SELECT '%s', 'evt_' || n, sha256('{}'), at, at FROM generate_series(1, 20) AS n,
 		LATERAL (SELECT now() - interval '%d days' + (CASE WHEN n > 10 THEN -1 ELSE 1 END) * interval '1 minute' AS at) AS age;`, source, days)
 }
 
-// What is older than its source's retention goes, and nothing else. A dry run counts exactly that, and deletes nothing.
+// A sweep deletes exactly the keys that are older than their source's retention. A dry run counts the same keys and
+// deletes nothing.
 func TestSweep(t *testing.T) {
 	t.Parallel()
 	const flags = " --retention 30d --source stripe=45d/40d --source short=1h --yes"
-	operate(t, gormtest.DSN(t), []step{
+	runSteps(t, gormtest.DSN(t), []step{
 		{keys("stripe", 45) + keys("other", 30) + keys("short", 0), "sweep --dry-run" + flags, 0,
 			"10       20  \"stripe\"|10       20  \"other\"|0       20  \"short\"|Overdue are 20 keys. Nothing was deleted"},
 		{"", "sweep --dry-run --json" + flags, 0, "\"overdue\": 20,|{\n      \"source\": \"stripe\",\n      \"retention_seconds\": 3888000,\n      \"overdue\": 10\n    }|" +
@@ -100,16 +103,16 @@ func TestSweep(t *testing.T) {
 	})
 }
 
-// Each key says how long it is kept. A retention is for those of earlier versions, and one that is probably a mistake
-// deletes nothing.
+// Keys store their own expiry time. --retention is needed only for keys from earlier versions, and a value that is
+// probably a mistake deletes nothing.
 func TestSweepWithoutRetention(t *testing.T) {
 	t.Parallel()
-	const day = "UPDATE idempotency_keys SET expires_at = claimed_at + interval '%d days' WHERE source = '%s';"
-	ends := func(source string, days int) string { return keys(source, days) + fmt.Sprintf(day, days, source) }
-	operate(t, gormtest.DSN(t), []step{
-		{ends("adyen", 60) + ends("shop", 2), "sweep --dry-run", 0, "10       20  \"adyen\"|10       20  \"shop\""},
+	const setExpiry = "UPDATE idempotency_keys SET expires_at = claimed_at + interval '%d days' WHERE source = '%s';"
+	expiringKeys := func(source string, days int) string { return keys(source, days) + fmt.Sprintf(setExpiry, days, source) }
+	runSteps(t, gormtest.DSN(t), []step{
+		{expiringKeys("adyen", 60) + expiringKeys("shop", 2), "sweep --dry-run", 0, "10       20  \"adyen\"|10       20  \"shop\""},
 		{"", "sweep", 0, "20 keys deleted in |Nothing is overdue any more"},
-		{"", "sweep --retention 1m", 0, "0 keys deleted"}, // there is nothing that it is for
+		{"", "sweep --retention 1m", 0, "0 keys deleted"}, // No key lacks an expiry time.
 		{keys("old", 30), "sweep", 1, "keys of an earlier version|--retention"},
 		{"", "sweep --retention 1m", 1, "nothing was deleted|m stands for minutes, and a month is 30d|--yes"},
 		{"", "sweep --retention 30d", 1, `nothing was deleted. Keys of "adyen" were claimed for 60 days, and this retention is 30 days|--yes`},
@@ -121,7 +124,7 @@ func TestSweepWithoutRetention(t *testing.T) {
 		{"", "retain --source adyen --retention 59d", 1, "were claimed for 60 days"},
 		{"", "retain --source adyen --retention 59d --yes", 0, `10 keys of "adyen" changed`},
 		{"", "retain --source adyen --retention 59d", 0, `0 keys of "adyen" changed`},
-		{"", "sweep", 1, "10 keys deleted|keys of an earlier version"}, // of "old", whose time has not come
+		{"", "sweep", 1, "10 keys deleted|keys of an earlier version"}, // The keys of "old" have not expired.
 	})
 }
 
@@ -129,7 +132,7 @@ func TestSweepRetentionIsAMinimum(t *testing.T) {
 	t.Parallel()
 	dsn := gormtest.DSN(t)
 	const sevenDays = "UPDATE idempotency_keys SET expires_at = claimed_at + interval '7 days'"
-	operate(t, dsn, []step{
+	runSteps(t, dsn, []step{
 		{keys("shop", 10) + keys("bank", 10) + keys("live", 3) + sevenDays, "sweep --dry-run", 0, "Overdue are 40 keys"},
 		{"", "sweep --dry-run --retention 90d", 0, "Overdue are 0 keys"},
 		{"", "doctor", 2, "40 of them overdue"},
@@ -141,11 +144,12 @@ func TestSweepRetentionIsAMinimum(t *testing.T) {
 	})
 }
 
-// A service sweeps again and again, also after a failure. It ends well when it is told to, and not without a table.
+// --watch sweeps repeatedly, even after a failure. It exits with status 0 when cancelled, and with an error if the
+// table is missing.
 func TestSweepWatch(t *testing.T) {
 	t.Parallel()
 	dsn := gormtest.DSN(t)
-	watch := func(interval string) (sees func(string), stop func()) {
+	watch := func(interval string) (waitFor func(string), stop func()) {
 		ctx, cancel := context.WithCancel(t.Context())
 		read, out := io.Pipe()
 		ended := make(chan int, 1)
@@ -154,42 +158,42 @@ func TestSweepWatch(t *testing.T) {
 			out.Close()
 		}()
 		lines := bufio.NewScanner(read)
-		sees = func(text string) {
+		waitFor = func(text string) {
 			for lines.Scan() && !strings.Contains(lines.Text(), text) {
 			}
 		}
-		return sees, func() {
+		return waitFor, func() {
 			cancel()
 			_, _ = io.Copy(io.Discard, read)
 			if status := <-ended; status != 0 {
-				t.Errorf("status %d", status)
+				t.Errorf("got status %d, want 0", status)
 			}
 		}
 	}
 	exec(t, dsn, keys("s", 30))
-	sees, stop := watch("1h")
-	sees("10 keys deleted") // at once, and not when the output is full
+	waitFor, stop := watch("1h")
+	waitFor("10 keys deleted") // The output is flushed immediately, not when the buffer is full.
 	stop()
-	sees, stop = watch("10ms")
+	waitFor, stop = watch("10ms")
 	exec(t, dsn, `CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'not now'; END $$;
 		CREATE TRIGGER refuse BEFORE DELETE ON idempotency_keys FOR EACH ROW EXECUTE FUNCTION refuse();`+keys("t", 30))
-	sees("not now")
+	waitFor("not now")
 	exec(t, dsn, "DROP TRIGGER refuse ON idempotency_keys")
-	sees("10 keys deleted")
+	waitFor("10 keys deleted")
 	stop()
-	operate(t, dsn, []step{{"", "sweep --retention 30d --watch --table missing", 2, "does not exist"}})
+	runSteps(t, dsn, []step{{"", "sweep --retention 30d --watch --table missing", 2, "does not exist"}})
 }
 
-// A CronJob that meets the application's own sweeper has nothing to complain of.
-func TestSweepLeavesTheTableToAnotherSweeper(t *testing.T) {
+// A scheduled sweep succeeds if the application's own sweeper is already running.
+func TestSweepYieldsToAnotherSweeper(t *testing.T) {
 	t.Parallel()
 	dsn := gormtest.DSN(t)
-	holding(t, dsn, `SELECT pg_advisory_xact_lock(hashtextextended('idempotency sweep', 0) # 'idempotency_keys'::regclass::oid::bigint)`)
-	operate(t, dsn, []step{{keys("s", 40), "sweep --retention 30d", 0, "0 keys deleted in |Another sweeper is at work"}})
+	holdTransaction(t, dsn, `SELECT pg_advisory_xact_lock(hashtextextended('idempotency sweep', 0) # 'idempotency_keys'::regclass::oid::bigint)`)
+	runSteps(t, dsn, []step{{keys("s", 40), "sweep --retention 30d", 0, "0 keys deleted in |Another sweeper is at work"}})
 }
 
-// holding leaves a transaction open until the test ends.
-func holding(t *testing.T, dsn, statement string) {
+// holdTransaction runs statement in a transaction that stays open until the test ends.
+func holdTransaction(t *testing.T, dsn, statement string) {
 	t.Helper()
 	conn, err := pgx.Connect(t.Context(), dsn)
 	if err != nil {
@@ -201,41 +205,42 @@ func holding(t *testing.T, dsn, statement string) {
 	}
 }
 
-// The documented rights suffice, also on partitions, where the rights on the table count for nothing.
-func TestSweepWithTheDocumentedRights(t *testing.T) {
+// The documented privileges are sufficient, even with partitions, which do not inherit privileges from their table.
+func TestSweepWithDocumentedPrivileges(t *testing.T) {
 	t.Parallel()
 	document, err := os.ReadFile("../../docs/operations.md")
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, rights, _ := strings.Cut(string(document), "\n## Rights\n")
-	_, rights, _ = strings.Cut(rights, "```sql\n")
-	rights, _, _ = strings.Cut(rights, "```")
+	_, privileges, _ := strings.Cut(string(document), "\n## Rights\n")
+	_, privileges, _ = strings.Cut(privileges, "```sql\n")
+	privileges, _, _ = strings.Cut(privileges, "```")
 	dsn := gormtest.DSN(t)
-	role := fmt.Sprint("operator_", os.Getpid()) // roles are the server's
-	operate(t, dsn, []step{
+	role := fmt.Sprint("operator_", os.Getpid()) // Roles are shared by the whole server.
+	runSteps(t, dsn, []step{
 		{"DROP TABLE idempotency_keys, idempotency_goose_version", "migrate up --partitions 2", 0, "idempotency_keys is up to date"},
 	})
-	exec(t, dsn, keys("shop", 30)+strings.ReplaceAll(rights, "keys_operator", role))
+	exec(t, dsn, keys("shop", 30)+strings.ReplaceAll(privileges, "keys_operator", role))
 	t.Cleanup(func() { exec(t, dsn, "DROP OWNED BY "+role+"; DROP ROLE "+role) })
-	operate(t, dsn+"&role="+role, []step{{"", "sweep --retention 30d", 0, "10 keys deleted"}})
+	runSteps(t, dsn+"&role="+role, []step{{"", "sweep --retention 30d", 0, "10 keys deleted"}})
 }
 
-// Who asks about an event is told what it was answered, and nothing that moves the cursor or turns the text around.
-// Only --yes deletes a key.
+// show prints an event's response, without characters that move the cursor or reverse the text. forget deletes a key
+// only with --yes.
 func TestShowAndForget(t *testing.T) {
 	t.Parallel()
-	dsn, folder := gormtest.DSN(t), t.TempDir()
+	dsn := gormtest.DSN(t)
+	dir := t.TempDir()
 	file := func(payload string) string {
-		name := filepath.Join(folder, fmt.Sprint(len(payload)))
+		name := filepath.Join(dir, fmt.Sprint(len(payload)))
 		if err := os.WriteFile(name, []byte(payload), 0o600); err != nil {
 			t.Fatal(err)
 		}
 		return name
 	}
-	holding(t, dsn, `INSERT INTO idempotency_keys (source, event_id, payload_digest) SELECT 'shop', 'held', ''
+	holdTransaction(t, dsn, `INSERT INTO idempotency_keys (source, event_id, payload_digest) SELECT 'shop', 'held', ''
 		WHERE pg_try_advisory_xact_lock(hashtextextended('held', hashtextextended('shop', 'idempotency_keys'::regclass::oid::bigint)))`)
-	operate(t, dsn, []step{
+	runSteps(t, dsn, []step{
 		{`INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, response_status, response_header, response_raw) VALUES
 			('shop', 'json', sha256('{}'), '2026-01-02 03:04:05Z', now(), 201, NULL, '{"n":9007199254740993}'),
 			('shop', 'text', 'mine:' || sha256('{}'), now(), now(), 202, '{"Content-Type": ["text/plain"]}', convert_to(E'ok\u202e\u009b2J\n', 'UTF8')),
@@ -265,32 +270,38 @@ func TestShowAndForget(t *testing.T) {
 	})
 }
 
-// Who is at a terminal is asked, and only a yes deletes the key.
-func TestForgetAsks(t *testing.T) {
+// On a terminal, forget asks for confirmation and deletes the key only after a yes.
+func TestForgetAsksForConfirmation(t *testing.T) {
 	t.Parallel()
 	dsn := gormtest.DSN(t)
 	exec(t, dsn, keys("shop", 0))
-	for _, c := range []struct{ answer, says string }{{"\n", "nothing was deleted"}, {"n\n", "nothing was deleted"}, {"y\n", ""}, {"y\n", "there is no key"}} {
+	for _, c := range []struct{ input, want string }{{"\n", "nothing was deleted"}, {"n\n", "nothing was deleted"}, {"y\n", ""}, {"y\n", "there is no key"}} {
 		command := newForget()
 		command.SetArgs([]string{"shop", "evt_1", "--dsn", dsn})
-		command.SetIn(strings.NewReader(c.answer))
+		command.SetIn(strings.NewReader(c.input))
 		command.SetOut(io.Discard)
 		command.SetErr(io.Discard)
-		if err := command.ExecuteContext(t.Context()); err == nil != (c.says == "") || err != nil && !strings.Contains(err.Error(), c.says) {
-			t.Errorf("%q: %v, want %q", c.answer, err, c.says)
+		err := command.ExecuteContext(t.Context())
+		matches := err == nil
+		if c.want != "" {
+			matches = err != nil && strings.Contains(err.Error(), c.want)
+		}
+		if !matches {
+			t.Errorf("%q: got %v, want %q", c.input, err, c.want)
 		}
 	}
 }
 
 func TestMigrate(t *testing.T) {
 	t.Parallel()
-	dsn, folder := gormtest.DSN(t), t.TempDir()
+	dsn := gormtest.DSN(t)
+	dir := t.TempDir()
 	var text bytes.Buffer
-	if status := run(t.Context(), strings.Fields("migrate sql --table app.sql --partitions 2"), &text, &text); status != 0 { // without a database
+	if status := run(t.Context(), strings.Fields("migrate sql --table app.sql --partitions 2"), &text, &text); status != 0 { // This needs no database.
 		t.Fatal(&text)
 	}
 	const first = "00001_create_idempotency_keys.sql"
-	operate(t, dsn, []step{
+	runSteps(t, dsn, []step{
 		{"CREATE SCHEMA app", "migrate status --table app.keys", 0, first + "  not yet"},
 		{"", "migrate validate --table app.keys", 2, "does not exist|idempotency migrate up"},
 		{"", "migrate up --table app.keys --partitions 4", 0, first + " in |app.keys is up to date"},
@@ -305,14 +316,14 @@ func TestMigrate(t *testing.T) {
 		{"", "migrate down --table app.keys --yes", 0, first + " in "},
 		{"", "migrate validate --table app.keys --json", 2, `"ok": false|does not exist`},
 		{text.String(), "migrate validate --table app.sql", 0, ""},
-		{"", "migrate export " + folder + " --table app.keys", 0, "dialect: postgres|files written: 3\n" + folder},
-		{"", "migrate export " + folder + " --table app.keys", 0, "files written: 0"},
+		{"", "migrate export " + dir + " --table app.keys", 0, "dialect: postgres|files written: 3\n" + dir},
+		{"", "migrate export " + dir + " --table app.keys", 0, "files written: 0"},
 	})
 }
 
 func TestValidateWarnsAboutAnIncompleteSchema(t *testing.T) {
 	t.Parallel()
-	operate(t, gormtest.DSN(t), []step{
+	runSteps(t, gormtest.DSN(t), []step{
 		{"", "migrate validate --strict --json", 0, `"ok": true|"warnings": []`},
 		{"DROP INDEX idx_idempotency_keys_incomplete", "migrate validate", 0, "warning: an index is missing|WHERE completed_at IS NULL|is usable"},
 		{"", "migrate validate --json", 0, `"ok": true|"findings": []|an index is missing`},
@@ -336,13 +347,13 @@ func TestMissingOrOutdatedTableNamesTheCommandOnce(t *testing.T) {
 		var out bytes.Buffer
 		status := run(t.Context(), append(strings.Fields(args), "--dsn", dsn), &out, &out)
 		if status != exitFindings || strings.Count(out.String(), "idempotency migrate up") != 1 {
-			t.Errorf("%s: status %d\n%s", args, status, &out)
+			t.Errorf("%s: got status %d, want 2 and one mention of migrate up\n%s", args, status, &out)
 		}
 	}
 }
 
 func TestSearchInAnEmptyTable(t *testing.T) {
-	operateWithFrozenClock(t, gormtest.DSN(t), []step{
+	runStepsWithFrozenClock(t, gormtest.DSN(t), []step{
 		{"", "show evt_1", 1, "no source has an event"},
 		{"", "list evt_1", 0, "no such event"},
 	})
@@ -350,19 +361,19 @@ func TestSearchInAnEmptyTable(t *testing.T) {
 
 // Not parallel: it sets environment variables.
 func TestExportUsesGooseDriver(t *testing.T) {
-	t.Setenv(dsnVariable, "")
+	t.Setenv(dsnEnv, "")
 	t.Setenv("GOOSE_DRIVER", "sqlite3")
 	var out bytes.Buffer
 	status := run(t.Context(), []string{"migrate", "export", t.TempDir()}, &out, &out)
 	if status != 0 || !strings.Contains(out.String(), "dialect: sqlite") || !strings.Contains(out.String(), "files written: 1") {
-		t.Errorf("status %d\n%s", status, &out)
+		t.Errorf("got status %d, want 0 and one SQLite file\n%s", status, &out)
 	}
 }
 
-// The exit status is 2 if somebody has to look.
+// doctor exits with status 2 if it has findings.
 func TestDoctor(t *testing.T) {
 	t.Parallel()
-	operate(t, gormtest.DSN(t), []step{
+	runSteps(t, gormtest.DSN(t), []step{
 		{keys("shop", 40), "doctor --retention 90d", 0, "about 20 keys, 0 of them overdue. Findings: 0\n"},
 		{"", "doctor --retention 30d --source shop=60d/30d", 0, ""},
 		{"", "doctor --retention 30d", 2, "Findings: 1\n\nWARNING  overdue-keys\n|\n> Let each process"},
@@ -371,18 +382,18 @@ func TestDoctor(t *testing.T) {
 	})
 }
 
-// A role that may not see for how long a key is held does not say that all is well.
-func TestDoctorThatMayNotSee(t *testing.T) {
+// If the role cannot see how long a key has been held, doctor reports the check as skipped.
+func TestDoctorWithoutStatsPrivilege(t *testing.T) {
 	t.Parallel()
 	dsn := gormtest.DSN(t)
-	role := fmt.Sprint("reader_", os.Getpid()) // roles are the server's
+	role := fmt.Sprint("reader_", os.Getpid()) // Roles are shared by the whole server.
 	exec(t, dsn, "CREATE ROLE "+role+"; GRANT SELECT ON idempotency_keys TO "+role)
 	t.Cleanup(func() { exec(t, dsn, "DROP OWNED BY "+role+"; DROP ROLE "+role) })
-	holding(t, dsn, keys("shop", 1))
-	operate(t, dsn+"&role="+role, []step{{"", "doctor --retention 30d", 0, "Findings: 0|NOT CHECKED  long-holder|pg_read_all_stats"}})
+	holdTransaction(t, dsn, keys("shop", 1))
+	runSteps(t, dsn+"&role="+role, []step{{"", "doctor --retention 30d", 0, "Findings: 0|NOT CHECKED  long-holder|pg_read_all_stats"}})
 }
 
-// What cannot be used is refused with its name and no password, and a table that is not one of keys is left alone.
+// Invalid input is rejected with an error that names it and omits passwords. An unrelated table is not modified.
 func TestBadInput(t *testing.T) {
 	t.Parallel()
 	dsn := gormtest.DSN(t)
@@ -407,49 +418,68 @@ func TestBadInput(t *testing.T) {
 	} {
 		steps = append(steps, step{"", bad[0], 1, bad[1]})
 	}
-	operate(t, dsn, steps)
-	for name, says := range map[string]string{
-		"postgres://someone:12/34secret@localhost/db": "neither a URL", // the host is someone, and the port 12
-		"postgres://someone:secret@127.0.0.1:1/db":    "connection refused",
+	runSteps(t, dsn, steps)
+	closed := closedAddress(t)
+	for name, want := range map[string]string{
+		"postgres://" + closed + "/34secret@localhost/db": "neither a URL", // The user and password parse as host and port.
+		"postgres://someone:secret@" + closed + "/db":     "connection refused",
 		"": "--dsn is empty",
 	} {
 		var out bytes.Buffer
-		if status := run(t.Context(), []string{"stats", "--dsn", name}, &out, &out); status != 1 || !strings.Contains(out.String(), says) || strings.Contains(out.String(), "secret") {
-			t.Errorf("%q: status %d, want 1 and %q\n%s", name, status, says, &out)
+		status := run(t.Context(), []string{"stats", "--dsn", name}, &out, &out)
+		if status != 1 || !strings.Contains(out.String(), want) || strings.Contains(out.String(), "secret") {
+			t.Errorf("%q: got status %d, want 1 and %q\n%s", name, status, want, &out)
 		}
 	}
 }
 
-// fullDisk is an output that nothing can be written to.
+// closedAddress returns a loopback address that refuses connections until the test ends. It is the client side of an open
+// connection, so no other test can start listening on its port.
+func closedAddress(t *testing.T) string {
+	t.Helper()
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = listener.Close() })
+	conn, err := net.Dial("tcp", listener.Addr().String())
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = conn.Close() })
+	return conn.LocalAddr().String()
+}
+
+// fullDisk is a writer that always fails.
 type fullDisk struct{}
 
 func (fullDisk) Write([]byte) (int, error) { return 0, errors.New("no space left") }
 
-// A script that goes by the status must not take an answer that nobody got, or half a command, for a good one.
-func TestStatusOfAnAnswerThatNobodyGot(t *testing.T) {
+// The exit status is not 0 if the output was lost or the command was interrupted, because scripts rely on it.
+func TestExitStatusAfterWriteErrorOrInterrupt(t *testing.T) {
 	t.Parallel()
 	args := []string{"stats", "--dsn", gormtest.DSN(t)}
 	var errs bytes.Buffer
 	if status := run(t.Context(), args, fullDisk{}, &errs); status != exitFailed || !strings.Contains(errs.String(), "no space left") {
-		t.Errorf("status %d\n%s", status, &errs)
+		t.Errorf("got status %d, want 1 and the write error\n%s", status, &errs)
 	}
 	interrupted, cancel := context.WithCancel(t.Context())
 	cancel()
 	if status := run(interrupted, args, &errs, &errs); status != exitInterrupted {
-		t.Errorf("status %d\n%s", status, &errs)
+		t.Errorf("got status %d, want 130\n%s", status, &errs)
 	}
 }
 
-// Not parallel: it sets environment variables. The demo has no business in the application's database.
-func TestDemoTakesNoApplicationsDatabase(t *testing.T) {
-	t.Setenv(dsnVariable, "postgres://127.0.0.1:1/not_to_be_used")
-	t.Setenv(demoVariable, gormtest.DSN(t))
-	folder := t.TempDir()
-	if err := os.WriteFile(filepath.Join(folder, "a.json"), []byte(`{"id":"a"}`), 0o600); err != nil {
+// Not parallel: it sets environment variables. The demo must not use the application's database.
+func TestDemoIgnoresApplicationDSN(t *testing.T) {
+	t.Setenv(dsnEnv, "postgres://"+closedAddress(t)+"/not_to_be_used")
+	t.Setenv(demoDSNEnv, gormtest.DSN(t))
+	dir := t.TempDir()
+	if err := os.WriteFile(filepath.Join(dir, "a.json"), []byte(`{"id":"a"}`), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	var out bytes.Buffer
-	if status := run(t.Context(), []string{"demo", "--json", "--payloads", folder}, &out, &out); status != 0 || !strings.Contains(out.String(), `"ok": true`) {
-		t.Errorf("status %d\n%s", status, &out)
+	if status := run(t.Context(), []string{"demo", "--json", "--payloads", dir}, &out, &out); status != 0 || !strings.Contains(out.String(), `"ok": true`) {
+		t.Errorf("got status %d, want 0 and a passing report\n%s", status, &out)
 	}
 }

@@ -18,29 +18,41 @@ import (
 var (
 	mysqlURL = regexp.MustCompile(`^\w+://(.*@)?(?:tcp\()?((?:[\w.-]*|\[.*\])(?::\d+)?)\)?(/[^@]*)$`)
 
-	// What the driver takes for something else than a password may be printed. A parameter that it does not know goes
-	// into a SET.
+	// mysqlDSN matches only unambiguous DSNs. If the driver mistook part of a password for another field, it could be
+	// printed; an unknown parameter, for example, is sent to the server in a SET statement.
 	mysqlDSN = regexp.MustCompile(`^(.*@)?((tcp[46]?|unix)\([^@]*\))?/[^/@?]+(\?(\w+=[^/@&]*&?)*)?$`)
-	misread  = regexp.MustCompile(`^\w+://|[?&]strict=`) // the scheme as the user; a parameter at which the driver panics
+
+	// mysqlUnsafe matches a URL scheme, which the driver would parse as the user, and a parameter that makes it panic.
+	mysqlUnsafe = regexp.MustCompile(`^\w+://|[?&]strict=`)
 
 	sslModes = strings.NewReplacer("ssl-mode=DISABLED", "tls=false", "ssl-mode=PREFERRED", "tls=preferred",
 		"ssl-mode=REQUIRED", "tls=skip-verify", "ssl-mode=VERIFY_IDENTITY", "tls=true")
 )
 
-// parseMySQL is not in the package dsn, because gormtest would link the driver. Its error contains nothing of text.
-func parseMySQL(text string) (config *mysql.Config, err error) {
+var errMalformedMySQLDSN = errors.New("the DSN is neither mysql://user:password@host:3306/database, with special characters " +
+	"percent-encoded, nor user:password@tcp(host:3306)/database, each with the parameters of go-sql-driver/mysql")
+
+// parseMySQL parses a MySQL URL or a DSN in the driver's format. Its error never contains any part of text.
+//
+// It is not in package dsn, because gormtest would then link the MySQL driver.
+func parseMySQL(text string) (*mysql.Config, error) {
 	text = strings.TrimSpace(text)
-	if parts := mysqlURL.FindStringSubmatch(text); parts != nil {
-		text, err = url.PathUnescape(parts[1])
-		text += "tcp(" + parts[2] + ")" + sslModes.Replace(parts[3])
-	}
-	if err == nil && mysqlDSN.MatchString(text) && !misread.MatchString(text) {
-		if config, err := mysql.ParseDSN(text); err == nil {
-			return config, nil
+	parts := mysqlURL.FindStringSubmatch(text)
+	if parts != nil {
+		userInfo, err := url.PathUnescape(parts[1])
+		if err != nil {
+			return nil, errMalformedMySQLDSN
 		}
+		text = userInfo + "tcp(" + parts[2] + ")" + sslModes.Replace(parts[3])
 	}
-	return nil, errors.New("the DSN is neither mysql://user:password@host:3306/database, with special characters " +
-		"percent-encoded, nor user:password@tcp(host:3306)/database, each with the parameters of go-sql-driver/mysql")
+	if !mysqlDSN.MatchString(text) || mysqlUnsafe.MatchString(text) {
+		return nil, errMalformedMySQLDSN
+	}
+	config, err := mysql.ParseDSN(text)
+	if err != nil {
+		return nil, errMalformedMySQLDSN
+	}
+	return config, nil
 }
 
 func openMySQL(text string) (*sql.DB, gorm.Dialector, error) {
@@ -50,5 +62,8 @@ func openMySQL(text string) (*sql.DB, gorm.Dialector, error) {
 	}
 	config.Timeout = cmp.Or(config.Timeout, dsn.ConnectTimeout)
 	pool, err := sql.Open("mysql", config.FormatDSN())
-	return pool, gormmysql.New(gormmysql.Config{Conn: pool, SkipInitializeWithVersion: true}), err
+	if err != nil {
+		return nil, nil, err
+	}
+	return pool, gormmysql.New(gormmysql.Config{Conn: pool, SkipInitializeWithVersion: true}), nil
 }

@@ -9,14 +9,14 @@ import (
 )
 
 // The tests with a server are in tests/stores.
-func TestDSNsOfMySQL(t *testing.T) {
+func TestParseMySQL(t *testing.T) {
 	t.Parallel()
 	for text, want := range map[string]string{
 		" mysql://u:p%40s%2Fs@db/shop\n":           "u:p@s/s@tcp(db:3306)/shop",
 		"mysql://u:12/3?4#@db:3307/shop":           "u:12/3?4#@tcp(db:3307)/shop",
 		"mariadb://u@[::1]:3307/shop?tls=true":     "u@tcp([::1]:3307)/shop?tls=true",
 		"mysql://u:p@db/shop?ssl-mode=REQUIRED":    "u:p@tcp(db:3306)/shop?tls=skip-verify",
-		"mysql://u:p@tcp(db:3306)/shop":            "u:p@tcp(db:3306)/shop", // golang-migrate's
+		"mysql://u:p@tcp(db:3306)/shop":            "u:p@tcp(db:3306)/shop", // This is golang-migrate's format.
 		"u:p@s/s=%@tcp(db)/shop?parseTime=True":    "u:p@s/s=%@tcp(db:3306)/shop?parseTime=true",
 		"u:p@unix(/run/my.sock)/shop":              "u:p@unix(/run/my.sock)/shop",
 		"mysql://u:p@unix(/run/my.sock)/shop":      "",
@@ -35,13 +35,14 @@ func TestDSNsOfMySQL(t *testing.T) {
 		if err == nil {
 			got = config.FormatDSN()
 		}
-		if got != want || dsn.Dialect(text) != "mysql" || err != nil && strings.Contains(err.Error(), "secret") {
-			t.Errorf("%s: read as %q of %s, want %q: %v", text, got, dsn.Dialect(text), want, err)
+		leaksSecret := err != nil && strings.Contains(err.Error(), "secret")
+		if got != want || dsn.Dialect(text) != "mysql" || leaksSecret {
+			t.Errorf("%s: got %q, dialect %s, error %v; want %q", text, got, dsn.Dialect(text), err, want)
 		}
 	}
 	for _, text := range []string{"postgres://u@/shop.db", "host=db password=a@/b", "dbname = shop.db"} {
 		if got := dsn.Dialect(text); got != "postgres" {
-			t.Errorf("%s is taken for %s", text, got)
+			t.Errorf("%s: got dialect %s, want postgres", text, got)
 		}
 	}
 }
@@ -53,7 +54,7 @@ func TestOtherDatabasesWithoutConnecting(t *testing.T) {
 	for _, c := range []struct {
 		dsn, args string
 		status    int
-		says      string
+		want      string
 	}{
 		{mysql, "list --failed", 1, "list needs PostgreSQL"},
 		{mysql, "retain --source a --retention 60d", 1, "retain needs PostgreSQL"},
@@ -67,8 +68,8 @@ func TestOtherDatabasesWithoutConnecting(t *testing.T) {
 		{"file:" + file + "?mode=ro", "migrate up", 1, "cannot open SQLite"},
 	} {
 		var out strings.Builder
-		if status := run(t.Context(), append(strings.Fields(c.args), "--dsn", c.dsn), &out, &out); status != c.status || !strings.Contains(out.String(), c.says) {
-			t.Errorf("%s: status %d, want %d and %q in\n%s", c.args, status, c.status, c.says, &out)
+		if status := run(t.Context(), append(strings.Fields(c.args), "--dsn", c.dsn), &out, &out); status != c.status || !strings.Contains(out.String(), c.want) {
+			t.Errorf("%s: got status %d, want %d and %q in\n%s", c.args, status, c.status, c.want, &out)
 		}
 	}
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"fmt"
 	"time"
 
@@ -28,40 +29,55 @@ works in small batches, and may be interrupted and repeated.`,
 		Args:    cobra.NoArgs,
 		PreRun: func(*cobra.Command, []string) {
 			a.config.Sources = map[string]idempotency.SourceConfig{source: {Retention: a.config.Retention}}
-			a.config.Retention = forever // of the others, which are left alone
+			a.config.Retention = unknownRetention // Other sources are not changed.
 		},
-		RunE: a.connected(func(command *cobra.Command, _ []string, db *gorm.DB) error {
+		RunE: a.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
 			ctx := command.Context()
 			if !yes {
-				if err := a.confirmRetention(command, db, true); err != nil {
+				if err := a.confirmRetention(command, db); err != nil {
 					return err
 				}
 			}
-			var all int64
-			params := store.RetentionParams{Source: source, Retention: a.config.Sources[source].Retention, Limit: 5000}
-			for more := true; more; {
-				batch, err := a.admin.SetRetention(ctx, params)
-				if err != nil {
-					return fmt.Errorf("%s keys changed, and then: %w", humanize.Comma(all), err)
-				}
-				if params.AfterEventID == "" && batch.LastEventID == "" {
-					return fmt.Errorf("the source %q has no keys: idempotency stats names those that have", source)
-				}
-				all += batch.Changed
-				params.AfterEventID = batch.LastEventID
-				more = batch.LastEventID != "" && wait(ctx, 100*time.Millisecond) // for deliveries and VACUUM to get ahead
+			changed, err := a.setRetention(ctx, source)
+			if err != nil {
+				return err
 			}
-			fmt.Fprintf(command.OutOrStdout(), "%s keys of %q changed.\n", humanize.Comma(all), source)
+			fmt.Fprintf(command.OutOrStdout(), "%s keys of %q changed.\n", humanize.Comma(changed), source)
 			return ctx.Err()
 		}),
 	}
 	a.addFlags(command)
 	flags := command.Flags()
 	flags.StringVar(&source, "source", "", "the source")
-	a.addAge(command, "from the claim on: an `AGE` such as 60d")
+	a.addRetentionFlag(command, "from the claim on: an `AGE` such as 60d")
 	flags.BoolVarP(&yes, "yes", "y", false, "the retention is meant, though it is short")
 	for _, required := range []string{"source", "retention"} {
-		_ = command.MarkFlagRequired(required) // the command has it
+		_ = command.MarkFlagRequired(required) // The flag exists.
 	}
 	return command
+}
+
+// setRetention rewrites the expiry times of a source's keys in batches, and returns how many it changed. If ctx is done
+// between batches, it stops without an error.
+func (a *application) setRetention(ctx context.Context, source string) (int64, error) {
+	const (
+		batchSize = 5000
+		pause     = 100 * time.Millisecond // This lets deliveries and VACUUM keep up.
+	)
+	var changed int64
+	params := store.RetentionParams{Source: source, Retention: a.config.Sources[source].Retention, Limit: batchSize}
+	for {
+		batch, err := a.admin.SetRetention(ctx, params)
+		if err != nil {
+			return changed, fmt.Errorf("%s keys changed, and then: %w", humanize.Comma(changed), err)
+		}
+		if params.AfterEventID == "" && batch.LastEventID == "" {
+			return 0, fmt.Errorf("the source %q has no keys: idempotency stats names those that have", source)
+		}
+		changed += batch.Changed
+		if batch.LastEventID == "" || !sleep(ctx, pause) {
+			return changed, nil
+		}
+		params.AfterEventID = batch.LastEventID
+	}
 }

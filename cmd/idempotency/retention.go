@@ -18,41 +18,55 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// forever is the retention where none was given. Keys have their own, but for those of earlier versions, which then
-// stay.
-const forever = store.UnknownRetention
+// unknownRetention is the retention if no flag sets one. Keys then expire at their stored expiry time, and keys from
+// earlier versions, which have none, are kept.
+const unknownRetention = store.UnknownRetention
 
-// addAge gives a command the flag --retention.
-func (a *application) addAge(command *cobra.Command, usage string) {
+// addRetentionFlag adds --retention to a command.
+func (a *application) addRetentionFlag(command *cobra.Command, usage string) {
 	command.Flags().Func("retention", usage, func(text string) (err error) {
 		a.config.Retention, err = parseAge(text)
 		return err
 	})
 }
 
-// addRetention gives a command the flags --retention and --source.
-func (a *application) addRetention(command *cobra.Command) {
-	a.addAge(command, "Config.Retention: an `AGE` such as 30d or 48h")
+// addRetentionAndSourceFlags adds --retention and --source to a command.
+func (a *application) addRetentionAndSourceFlags(command *cobra.Command) {
+	a.addRetentionFlag(command, "Config.Retention: an `AGE` such as 30d or 48h")
 	a.config.Sources = make(map[string]idempotency.SourceConfig)
-	command.Flags().Func("source", "one of Config.Sources: `NAME=AGE[/HORIZON]` (repeatable)", func(text string) (err error) {
-		name, ages, given := strings.Cut(text, "=")
-		if !given {
-			return fmt.Errorf("want its retention too, such as %s=30d", name)
-		}
-		age, horizon, redelivers := strings.Cut(ages, "/")
-		var source idempotency.SourceConfig
-		if source.Retention, err = parseAge(age); err == nil && redelivers {
-			source.RetryHorizon, err = parseAge(horizon)
+	command.Flags().Func("source", "one of Config.Sources: `NAME=AGE[/HORIZON]` (repeatable)", func(text string) error {
+		name, source, err := parseSource(text)
+		if err != nil {
+			return err
 		}
 		a.config.Sources[name] = source
-		return err
+		return nil
 	})
 }
 
-// parseAge reads "30d" or "1d12h", or a duration as Go writes it. Zero is refused, since the library would take it for
-// its default.
+// parseSource parses the value of --source, which has the form NAME=AGE or NAME=AGE/HORIZON.
+func parseSource(text string) (string, idempotency.SourceConfig, error) {
+	var source idempotency.SourceConfig
+	name, ages, hasAge := strings.Cut(text, "=")
+	if !hasAge {
+		return "", source, fmt.Errorf("want its retention too, such as %s=30d", name)
+	}
+	age, horizon, hasHorizon := strings.Cut(ages, "/")
+	retention, err := parseAge(age)
+	if err != nil {
+		return "", source, err
+	}
+	source.Retention = retention
+	if hasHorizon {
+		source.RetryHorizon, err = parseAge(horizon)
+	}
+	return name, source, err
+}
+
+// parseAge parses a Go duration that may begin with days, such as "30d" or "1d12h". It rejects zero, which the library
+// would treat as its default.
 func parseAge(text string) (time.Duration, error) {
-	if number, rest, inDays := strings.Cut(text, "d"); inDays {
+	if number, rest, ok := strings.Cut(text, "d"); ok {
 		if days, err := strconv.Atoi(number); err == nil {
 			text = strconv.Itoa(24*days) + "h" + rest
 		}
@@ -64,22 +78,41 @@ func parseAge(text string) (time.Duration, error) {
 	return age, nil
 }
 
-// confirmRetention asks before keys are deleted early: after a retention that was mistyped, or forgotten for one of the
-// sources. It is for all keys, or only for those that have no end yet.
-func (a *application) confirmRetention(command *cobra.Command, db *gorm.DB, all bool) error {
-	shortest := a.retentions().Shortest()
-	if shortest == forever {
+// confirmRetention asks for confirmation if the retention flags would expire keys suspiciously early, which suggests a
+// typo or a missing --source.
+func (a *application) confirmRetention(command *cobra.Command, db *gorm.DB) error {
+	if a.retentions().Shortest() == unknownRetention {
 		return nil
 	}
-	ctx := command.Context()
-	if err := idempotency.CheckSchema(ctx, db); err != nil {
+	if err := idempotency.CheckSchema(command.Context(), db); err != nil {
 		return err
 	}
-	if !all {
-		if endless, err := a.admin.HasKeysWithoutExpiry(ctx); err != nil || !endless {
-			return err
-		}
+	return a.confirmIfShort(command)
+}
+
+// confirmBackfill is confirmRetention for a sweep, in which the flags can shorten the life of a key only if it has no
+// stored expiry time.
+func (a *application) confirmBackfill(command *cobra.Command, db *gorm.DB) error {
+	if a.retentions().Shortest() == unknownRetention {
+		return nil
 	}
+	if err := idempotency.CheckSchema(command.Context(), db); err != nil {
+		return err
+	}
+	needsBackfill, err := a.admin.HasKeysWithoutExpiry(command.Context())
+	if err != nil {
+		return err
+	}
+	if !needsBackfill {
+		return nil
+	}
+	return a.confirmIfShort(command)
+}
+
+// confirmIfShort asks for confirmation if a retention is under a day, or shorter than that of a source's existing keys.
+func (a *application) confirmIfShort(command *cobra.Command) error {
+	ctx := command.Context()
+	shortest := a.retentions().Shortest()
 	if shortest < 24*time.Hour {
 		return confirm(command, fmt.Sprintf("A retention of %v is less than a day: m stands for minutes, and a month is 30d. Is it meant?", shortest))
 	}
@@ -90,18 +123,19 @@ func (a *application) confirmRetention(command *cobra.Command, db *gorm.DB, all 
 	if err != nil {
 		return err
 	}
-	for _, of := range sample.Sources {
-		if given := cmp.Or(a.config.Sources[of.Source].Retention, a.config.Retention); given < of.LongestRetention {
+	for _, source := range sample.Sources {
+		given := a.retentionOf(source.Source)
+		if given < source.LongestRetention {
 			return confirm(command, fmt.Sprintf("Keys of %q were claimed for %.3g days, and this retention is %.3g days. "+
-				"An event takes effect again once its key is deleted. Is it meant?", of.Source, of.LongestRetention.Hours()/24, given.Hours()/24))
+				"An event takes effect again once its key is deleted. Is it meant?", source.Source, source.LongestRetention.Hours()/24, given.Hours()/24))
 		}
 	}
 	return nil
 }
 
 // reportUnusedRetentions names each retention flag that makes no difference to the coming sweep.
-func (a *application) reportUnusedRetentions(messages io.Writer, db *gorm.DB) error {
-	if a.config.Retention == forever {
+func (a *application) reportUnusedRetentions(stderr io.Writer, db *gorm.DB) error {
+	if a.config.Retention == unknownRetention {
 		return nil
 	}
 	if err := idempotency.CheckSchema(db.Statement.Context, db); err != nil {
@@ -122,7 +156,7 @@ func (a *application) reportUnusedRetentions(messages io.Writer, db *gorm.DB) er
 		}
 	}
 	if len(unused) > 0 {
-		fmt.Fprintf(messages, "In this sweep, no key is affected by %s. A retention may still protect keys that expire later, "+
+		fmt.Fprintf(stderr, "In this sweep, no key is affected by %s. A retention may still protect keys that expire later, "+
 			"but it never deletes a key before its stored expiry time. "+
 			"To change stored expiry times on PostgreSQL, use \"idempotency retain\".\n", strings.Join(unused, " or "))
 	}
@@ -139,7 +173,12 @@ func onlyFor(source string, retentions store.Retentions) store.Retentions {
 	return only
 }
 
-// retentions are what the flags say.
+// retentionOf returns the retention that the flags set for a source.
+func (a *application) retentionOf(source string) time.Duration {
+	return cmp.Or(a.config.Sources[source].Retention, a.config.Retention)
+}
+
+// retentions returns the retentions set by the flags. The default has the key "".
 func (a *application) retentions() store.Retentions {
 	retentions := store.Retentions{"": a.config.Retention}
 	for name, source := range a.config.Sources {

@@ -35,16 +35,16 @@ the login of your application's admin area: it is the package tickets.`,
   # always at the same address
   idempotency serve --listen 127.0.0.1:8090`,
 		Args:   cobra.NoArgs,
-		PreRun: func(*cobra.Command, []string) { a.config.Retention = cmp.Or(a.config.Retention, forever) },
-		RunE: a.connected(func(command *cobra.Command, _ []string, db *gorm.DB) error {
+		PreRun: func(*cobra.Command, []string) { a.config.Retention = cmp.Or(a.config.Retention, unknownRetention) },
+		RunE: a.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
 			ctx := command.Context()
 			listener, err := (&net.ListenConfig{}).Listen(ctx, "tcp", listen)
 			if err != nil {
 				return fmt.Errorf("--listen: %w", err)
 			}
-			server := &http.Server{Handler: named(listen, webui.New(db, a.inspect)), ReadHeaderTimeout: 10 * time.Second}
-			stopped := context.AfterFunc(ctx, func() { _ = server.Close() })
-			defer stopped()
+			server := &http.Server{Handler: checkHost(listen, webui.New(db, a.inspect)), ReadHeaderTimeout: 10 * time.Second}
+			stop := context.AfterFunc(ctx, func() { _ = server.Close() })
+			defer stop()
 			fmt.Fprintf(command.ErrOrStderr(), "Events are at http://%s/\n", listener.Addr())
 			if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {
 				return err
@@ -53,30 +53,34 @@ the login of your application's admin area: it is the package tickets.`,
 		}),
 	}
 	a.addFlags(command)
-	a.addRetention(command)
+	a.addRetentionAndSourceFlags(command)
 	command.Flags().StringVar(&listen, "listen", "127.0.0.1:0", "the page's `ADDRESS`, with port 0 for a free one")
 	return command
 }
 
-// inspect leaves out what is judged by a retention that nobody gave.
+// inspect is doctor.Inspect, without the findings that depend on the retention if that is unknown.
 func (a *application) inspect(ctx context.Context, db *gorm.DB) (*doctor.Report, error) {
 	report, err := doctor.Inspect(ctx, db)
-	if err == nil && a.config.Retention == forever {
+	if err != nil {
+		return nil, err
+	}
+	if a.config.Retention == unknownRetention {
 		report.Findings = slices.DeleteFunc(report.Findings, func(f doctor.Finding) bool { return f.Check == store.CheckDeletedEarly })
 	}
-	return report, err
+	return report, nil
 }
 
-// named refuses requests to a name that is not the server's. Else a page of somebody else could have its own name lead
-// here, and read what the browser of a person on this machine may read.
-func named(listen string, next http.Handler) http.Handler {
-	own, _, _ := net.SplitHostPort(listen)
+// checkHost rejects requests for any host name other than the server's own. This prevents DNS rebinding, in which an
+// attacker's page points its own name at this server and reads it through the user's browser.
+func checkHost(listen string, next http.Handler) http.Handler {
+	listenHost, _, _ := net.SplitHostPort(listen)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		host, _, err := net.SplitHostPort(r.Host)
 		if err != nil {
 			host = strings.Trim(r.Host, "[]")
 		}
-		if net.ParseIP(host) == nil && !strings.EqualFold(host, "localhost") && !strings.EqualFold(host, own) {
+		allowed := net.ParseIP(host) != nil || strings.EqualFold(host, "localhost") || strings.EqualFold(host, listenHost)
+		if !allowed {
 			http.Error(w, "Ask by the address that the command has printed.", http.StatusMisdirectedRequest)
 			return
 		}

@@ -11,7 +11,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// The page is on this machine alone, and answers to no name by which another page could lead there.
+// By default the web UI listens only on loopback, and it rejects host names that could be used for DNS rebinding.
 func TestServe(t *testing.T) {
 	t.Parallel()
 	dsn := gormtest.DSN(t)
@@ -28,7 +28,7 @@ func TestServe(t *testing.T) {
 	_, address, _ := strings.Cut(strings.TrimSpace(line), "http://")
 	address = strings.TrimSuffix(address, "/")
 	if !strings.HasPrefix(address, "127.0.0.1:") {
-		t.Errorf("it said %q", line)
+		t.Errorf("got %q, want a loopback address", line)
 	}
 	_, port, _ := strings.Cut(address, ":")
 	for host, status := range map[string]int{
@@ -40,19 +40,19 @@ func TestServe(t *testing.T) {
 			t.Fatal(err)
 		}
 		request.Host = host
-		answer, err := http.DefaultClient.Do(request)
+		resp, err := http.DefaultClient.Do(request)
 		if err != nil {
 			t.Fatal(err)
 		}
-		body, _ := io.ReadAll(answer.Body)
-		answer.Body.Close()
-		if answer.StatusCode != status || strings.Contains(string(body), "evt_1") != (status == http.StatusOK) {
-			t.Errorf("asked as %s: status %d, want %d\n%s", host, answer.StatusCode, status, body)
+		body, _ := io.ReadAll(resp.Body)
+		resp.Body.Close()
+		if resp.StatusCode != status || strings.Contains(string(body), "evt_1") != (status == http.StatusOK) {
+			t.Errorf("host %s: got status %d, want %d\n%s", host, resp.StatusCode, status, body)
 		}
 	}
 	cancel()
 	if status := <-ended; status != 0 {
-		t.Errorf("status %d", status)
+		t.Errorf("got status %d, want 0", status)
 	}
-	operate(t, dsn, []step{{"", "serve --listen nowhere", 1, "--listen"}})
+	runSteps(t, dsn, []step{{"", "serve --listen nowhere", 1, "--listen"}})
 }

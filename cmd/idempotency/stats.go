@@ -27,7 +27,7 @@ It reads at most about 128 MiB of the table. On a larger one the numbers of keys
 are estimates, and a source with few keys may be missing.`,
 		Example: `  idempotency stats --dsn postgres://user@localhost:5432/shop`,
 		Args:    cobra.NoArgs,
-		RunE: a.connected(func(command *cobra.Command, _ []string, db *gorm.DB) error {
+		RunE: a.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
 			ctx := command.Context()
 			if err := idempotency.CheckSchema(ctx, db); err != nil {
 				return err
@@ -36,37 +36,41 @@ are estimates, and a source with few keys may be missing.`,
 			if err != nil {
 				return err
 			}
-			out, about := command.OutOrStdout(), ""
 			if a.json {
-				return a.printStats(ctx, out, s)
+				return a.printStatsJSON(ctx, command.OutOrStdout(), s)
 			}
-			if !s.Exact {
-				about = "about "
-			}
-			whole := humanize.IBytes(uint64(s.Bytes)) //nolint:gosec // a size is not negative
-			fmt.Fprintf(out, "%s: %s%s keys in %s with indexes\n", a.table, about, humanize.Comma(s.Keys), whole)
-			if s.Keys == 0 {
-				return nil
-			}
-			if s.Keys >= 1000 { // with fewer, most of the size is empty pages
-				fmt.Fprintf(out, "A key takes %s%d B.\n", about, s.Bytes/s.Keys)
-			}
-			fmt.Fprintln(out)
-			columns := tabwriter.NewWriter(out, 0, 0, 2, ' ', tabwriter.AlignRight)
-			fmt.Fprintln(columns, "keys\tlast 24 h\toldest\tnewest\t  source")
-			for _, of := range s.Sources {
-				fmt.Fprintf(columns, "%s\t%s\t%s\t%s\t  %q\n", humanize.Comma(of.Keys), humanize.Comma(of.LastDay),
-					of.Oldest.UTC().Format(time.DateOnly), humanize.Time(of.Newest), of.Source)
-			}
-			return columns.Flush()
+			return a.printStatsText(command.OutOrStdout(), s)
 		}),
 	}
 	a.addFlags(command)
-	a.addJSON(command)
+	a.addJSONFlag(command)
 	return command
 }
 
-// statsJSON is what stats prints with --json.
+func (a *application) printStatsText(out io.Writer, stats store.Stats) error {
+	about := ""
+	if !stats.Exact {
+		about = "about "
+	}
+	size := humanize.IBytes(uint64(stats.Bytes)) //nolint:gosec // A size is not negative.
+	fmt.Fprintf(out, "%s: %s%s keys in %s with indexes\n", a.table, about, humanize.Comma(stats.Keys), size)
+	if stats.Keys == 0 {
+		return nil
+	}
+	if stats.Keys >= 1000 { // With fewer keys, most of the size is empty pages.
+		fmt.Fprintf(out, "A key takes %s%d B.\n", about, stats.Bytes/stats.Keys)
+	}
+	fmt.Fprintln(out)
+	columns := tabwriter.NewWriter(out, 0, 0, 2, ' ', tabwriter.AlignRight)
+	fmt.Fprintln(columns, "keys\tlast 24 h\toldest\tnewest\t  source")
+	for _, source := range stats.Sources {
+		fmt.Fprintf(columns, "%s\t%s\t%s\t%s\t  %q\n", humanize.Comma(source.Keys), humanize.Comma(source.LastDay),
+			source.Oldest.UTC().Format(time.DateOnly), humanize.Time(source.Newest), source.Source)
+	}
+	return columns.Flush()
+}
+
+// statsJSON is the JSON output of stats.
 type statsJSON struct {
 	Table         string            `json:"table"`
 	At            time.Time         `json:"at"`
@@ -98,8 +102,8 @@ type hourCountJSON struct {
 	Keys int64     `json:"keys"`
 }
 
-// printStats prints stats as JSON, with the server's update counters added.
-func (a *application) printStats(ctx context.Context, out io.Writer, stats store.Stats) error {
+// printStatsJSON prints stats as JSON, with the server's update counters added.
+func (a *application) printStatsJSON(ctx context.Context, out io.Writer, stats store.Stats) error {
 	storage, err := a.admin.Storage(ctx)
 	if err != nil {
 		return err

@@ -52,51 +52,34 @@ status 0 when it is told to. A table that is not one of keys ends it too.`,
 			if a.config.Retention == 0 && len(a.config.Sources) > 0 {
 				return errors.New("--source needs --retention beside it, for the other sources")
 			}
-			a.config.Retention = cmp.Or(a.config.Retention, forever)
+			a.config.Retention = cmp.Or(a.config.Retention, unknownRetention)
 			return nil
 		},
-		RunE: a.connected(func(command *cobra.Command, _ []string, db *gorm.DB) error {
+		RunE: a.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
 			if err := a.reportUnusedRetentions(command.ErrOrStderr(), db); err != nil {
 				return err
 			}
 			if dryRun {
 				return a.countOverdue(out, db)
 			}
-			ctx, messages, limited := command.Context(), command.ErrOrStderr(), config.MaxBatches > 0
-			config.MaxBatches = cmp.Or(config.MaxBatches, 10) // between two lines of progress
-			config.Pause = cmp.Or(config.Pause, 1)            // the library would take 0 for its default
 			if !yes {
-				if err := a.confirmRetention(command, db, false); err != nil {
+				if err := a.confirmBackfill(command, db); err != nil {
 					return err
 				}
 			}
-			sweeper, err := idempotency.NewSweeper(db, config)
+			job, err := newSweepJob(&a, db, config, out, command.ErrOrStderr())
 			if err != nil {
 				return err
 			}
-			for {
-				err := a.sweep(ctx, sweeper, limited, out, messages)
-				if err == nil && a.config.Retention == forever {
-					err = a.allSwept(ctx)
-				}
-				if !watch || errors.Is(err, idempotency.ErrSchema) {
-					return err
-				}
-				if err != nil && ctx.Err() == nil {
-					fmt.Fprintln(messages, err)
-				}
-				if err := out.Flush(); err != nil {
-					return err
-				}
-				if !wait(ctx, config.Interval) {
-					return nil
-				}
+			if watch {
+				return job.watch(command.Context(), config.Interval)
 			}
+			return job.run(command.Context())
 		}),
 	}
 	a.addFlags(command)
-	a.addRetention(command)
-	a.addJSON(command)
+	a.addRetentionAndSourceFlags(command)
+	a.addJSONFlag(command)
 	flags := command.Flags()
 	flags.Lookup("retention").Usage = "keep keys for at least this `AGE`, such as 30d or 48h"
 	flags.BoolVarP(&yes, "yes", "y", false, "the retention is meant, though it is short")
@@ -106,15 +89,15 @@ status 0 when it is told to. A table that is not one of keys ends it too.`,
 	flags.DurationVar(&config.Pause, "pause", 200*time.Millisecond, "the time between two batches, for claims and VACUUM to get ahead")
 	flags.IntVar(&config.BatchSize, "batch-size", 5000, "delete so many keys in one transaction")
 	flags.IntVar(&config.MaxBatches, "max-batches", 0, "end a sweep after so many batches (default: when nothing is overdue)")
-	for _, seldom := range []string{"batch-size", "max-batches"} { // jobs of earlier versions have them
-		_ = flags.MarkHidden(seldom) // it has it
+	for _, name := range []string{"batch-size", "max-batches"} { // These are kept for existing jobs.
+		_ = flags.MarkHidden(name) // The flag exists.
 	}
 	command.MarkFlagsMutuallyExclusive("dry-run", "watch")
 	return command
 }
 
-// swept is what a sweep did.
-type swept struct {
+// sweepResult is the JSON output of sweep.
+type sweepResult struct {
 	Deleted     int64   `json:"deleted"`
 	Batches     int     `json:"batches"`
 	CaughtUp    bool    `json:"caught_up"`
@@ -122,52 +105,124 @@ type swept struct {
 	Interrupted bool    `json:"interrupted"`
 	Failed      bool    `json:"failed"`
 	Seconds     float64 `json:"seconds"`
+
+	took time.Duration
 }
 
-// sweep deletes until nothing is overdue. If it is limited, it ends after the sweeper's MaxBatches.
-func (a *application) sweep(ctx context.Context, sweeper *idempotency.Sweeper, limited bool, out, messages io.Writer) error {
-	began, s := time.Now(), swept{}
+func (r sweepResult) summary() string {
+	return fmt.Sprintf("%s keys deleted in %v", humanize.Comma(r.Deleted), r.took.Round(time.Millisecond))
+}
+
+// sweepJob runs sweeps and prints their results.
+type sweepJob struct {
+	app     *application
+	sweeper *idempotency.Sweeper
+	out     *bufio.Writer
+	stderr  io.Writer
+
+	// limited reports whether --max-batches is set. If not, the sweeper's MaxBatches only paces the progress messages.
+	limited bool
+}
+
+func newSweepJob(app *application, db *gorm.DB, config idempotency.SweeperConfig, out *bufio.Writer, stderr io.Writer) (*sweepJob, error) {
+	const batchesPerProgressMessage = 10
+	limited := config.MaxBatches > 0
+	config.MaxBatches = cmp.Or(config.MaxBatches, batchesPerProgressMessage)
+	config.Pause = cmp.Or(config.Pause, time.Nanosecond) // The library would treat zero as its default.
+	sweeper, err := idempotency.NewSweeper(db, config)
+	if err != nil {
+		return nil, err
+	}
+	return &sweepJob{app: app, sweeper: sweeper, out: out, stderr: stderr, limited: limited}, nil
+}
+
+// watch sweeps repeatedly until ctx is done. It stops early only for a schema error, or if it cannot write its output.
+func (j *sweepJob) watch(ctx context.Context, interval time.Duration) error {
 	for {
-		report, err := sweeper.Sweep(ctx)
-		took := time.Since(began)
-		s.Deleted += report.Deleted
-		s.Batches += report.Batches
-		s.CaughtUp, s.Busy, s.Seconds = report.CaughtUp, report.Busy, took.Seconds()
-		done := fmt.Sprintf("%s keys deleted in %v", humanize.Comma(s.Deleted), took.Round(time.Millisecond))
-		switch {
-		case err == nil && !s.CaughtUp && !s.Busy && !limited:
-			fmt.Fprintf(messages, "%s, with more to delete or backfill\n", done)
-			continue
-		case a.json:
-			s.Interrupted = ctx.Err() != nil
-			s.Failed = err != nil && !s.Interrupted
-			return cmp.Or(err, printJSON(out, s))
-		case err != nil && s.Deleted > 0:
-			return fmt.Errorf("%s, and then: %w", done, err)
-		case err != nil:
+		err := j.run(ctx)
+		if errors.Is(err, idempotency.ErrSchema) {
 			return err
-		case s.Busy:
-			fmt.Fprintf(out, "%s. Another sweeper is at work on the table, and the rest is left to it.\n", done)
-		case s.CaughtUp:
-			fmt.Fprintf(out, "%s. Nothing is overdue any more.\n", done)
-		default:
-			fmt.Fprintf(out, "%s. That is as many as --max-batches says, and more may be overdue.\n", done)
 		}
-		return nil
+		if err != nil && ctx.Err() == nil {
+			fmt.Fprintln(j.stderr, err)
+		}
+		if err := j.out.Flush(); err != nil {
+			return err
+		}
+		if !sleep(ctx, interval) {
+			return nil
+		}
 	}
 }
 
-// allSwept is an error if there are keys that only a given retention could sweep.
-func (a *application) allSwept(ctx context.Context) error {
-	endless, err := a.admin.HasKeysWithoutExpiry(ctx)
-	if err == nil && endless {
-		err = errors.New("there are keys of an earlier version, which do not say how long they are kept: sweep them with --retention, as in the application's Config")
+// run sweeps once and prints the result.
+func (j *sweepJob) run(ctx context.Context) error {
+	result, sweepErr := j.sweep(ctx)
+	if err := j.report(ctx, result, sweepErr); err != nil {
+		return err
 	}
-	return err
+	if j.app.config.Retention == unknownRetention {
+		return j.app.checkAllKeysExpire(ctx)
+	}
+	return nil
 }
 
-// wait reports whether the context has lasted for so long.
-func wait(ctx context.Context, duration time.Duration) bool {
+// sweep deletes keys until none is expired, another sweeper is running, or --max-batches is reached. The result is valid
+// even after an error.
+func (j *sweepJob) sweep(ctx context.Context) (sweepResult, error) {
+	start := time.Now()
+	var result sweepResult
+	for {
+		report, err := j.sweeper.Sweep(ctx)
+		result.took = time.Since(start)
+		result.Seconds = result.took.Seconds()
+		result.Deleted += report.Deleted
+		result.Batches += report.Batches
+		result.CaughtUp = report.CaughtUp
+		result.Busy = report.Busy
+		finished := report.CaughtUp || report.Busy || j.limited
+		if err != nil || finished {
+			return result, err
+		}
+		fmt.Fprintf(j.stderr, "%s, with more to delete or backfill\n", result.summary())
+	}
+}
+
+// report prints the result of a sweep that ended with err, and returns the error for the command.
+func (j *sweepJob) report(ctx context.Context, s sweepResult, err error) error {
+	switch {
+	case j.app.json:
+		s.Interrupted = ctx.Err() != nil
+		s.Failed = err != nil && !s.Interrupted
+		return cmp.Or(err, printJSON(j.out, s))
+	case err != nil && s.Deleted > 0:
+		return fmt.Errorf("%s, and then: %w", s.summary(), err)
+	case err != nil:
+		return err
+	case s.Busy:
+		fmt.Fprintf(j.out, "%s. Another sweeper is at work on the table, and the rest is left to it.\n", s.summary())
+	case s.CaughtUp:
+		fmt.Fprintf(j.out, "%s. Nothing is overdue any more.\n", s.summary())
+	default:
+		fmt.Fprintf(j.out, "%s. That is as many as --max-batches says, and more may be overdue.\n", s.summary())
+	}
+	return nil
+}
+
+// checkAllKeysExpire returns an error if there are keys without an expiry time, which can only be swept with --retention.
+func (a *application) checkAllKeysExpire(ctx context.Context) error {
+	found, err := a.admin.HasKeysWithoutExpiry(ctx)
+	if err != nil {
+		return err
+	}
+	if found {
+		return errors.New("there are keys of an earlier version, which do not say how long they are kept: sweep them with --retention, as in the application's Config")
+	}
+	return nil
+}
+
+// sleep waits for duration. It returns false if ctx is done first.
+func sleep(ctx context.Context, duration time.Duration) bool {
 	select {
 	case <-time.After(duration):
 		return true

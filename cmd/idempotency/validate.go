@@ -35,7 +35,8 @@ them. The exit status is 2 if the table is missing or unusable, or if there is
 a warning and --strict is set. It is 1 if the schema could not be read.`,
 		Example: `  idempotency migrate validate --strict
   idempotency migrate validate --table app.event_keys`,
-		RunE: a.connected(func(command *cobra.Command, _ []string, db *gorm.DB) error {
+		Args: cobra.NoArgs,
+		RunE: a.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
 			pool, err := db.DB()
 			if err != nil {
 				return err
@@ -60,7 +61,7 @@ a warning and --strict is set. It is 1 if the schema could not be read.`,
 			return failure
 		}),
 	}
-	a.addJSON(command)
+	a.addJSONFlag(command)
 	command.Flags().BoolVar(&strict, "strict", false, "fail on warnings too")
 	return command
 }

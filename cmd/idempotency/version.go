@@ -5,11 +5,11 @@ import (
 	"runtime/debug"
 )
 
-// version is what go install has built the command of. One that go run has built, or go build without Git, has no
-// number.
+// version returns the module version that the binary was built from. Binaries built by go run, or by go build without
+// Git, have no version number.
 func version() string {
-	build, known := debug.ReadBuildInfo()
-	if !known {
+	build, ok := debug.ReadBuildInfo()
+	if !ok {
 		return "of an unknown version"
 	}
 	return fmt.Sprintf("%s, built by %s", build.Main.Version, build.GoVersion)
