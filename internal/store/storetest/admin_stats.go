@@ -1,0 +1,163 @@
+package storetest
+
+import (
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// seedCounts commits four keys of the source "large" and one of "a small one". Of the former, one expired an hour ago
+// and two expired nine days ago. It returns the oldest claim time.
+func (f *fixture) seedCounts() (oldest time.Time) {
+	f.Helper()
+	first := agedKey(store.Key{Source: "large", EventID: "1"}, 20*day, 11*day)
+	f.insert(
+		first,
+		agedKey(store.Key{Source: "large", EventID: "2"}, 10*day, day),
+		agedKey(store.Key{Source: "large", EventID: "3"}, 5*day+time.Hour, 5*day),
+		agedKey(store.Key{Source: "a small one", EventID: "1"}, 2*time.Hour, 7*day),
+	)
+	f.deliver(store.Key{Source: "large", EventID: "4"})
+	return first.claimedAt
+}
+
+// seededCounts returns the counts of seedCounts, given how many of its keys are overdue.
+func seededCounts(overdue int64) []store.SourceCount {
+	return []store.SourceCount{{Source: "large", Keys: 4, Overdue: overdue}, {Source: "a small one", Keys: 1}}
+}
+
+func testCountOverdue(f *fixture) {
+	f.seedCounts()
+	counts, err := f.admin().CountOverdue(f.ctx, policy(nil))
+	f.noError("CountOverdue", err)
+	wantSlice(f, "CountOverdue", counts, seededCounts(3))
+
+	// The count is what a sweep with the same policy deletes.
+	retention := policy(store.Retentions{"large": 15 * day})
+	counts, err = f.admin().CountOverdue(f.ctx, retention)
+	f.noError("CountOverdue", err)
+	wantSlice(f, "CountOverdue with a minimum", counts, seededCounts(1))
+	f.wantBatch(f.newSweep(retention, f.txRunner(f.pool)), 10, store.SweepResult{Deleted: 1})
+}
+
+func testCountByHour(f *fixture) {
+	recent := agedKey(store.Key{Source: "a", EventID: "1"}, 2*time.Hour, day)
+	sameHour := recent
+	sameHour.key.EventID = "2"
+	otherSource := recent
+	otherSource.key.Source = "b"
+	earlier := agedKey(store.Key{Source: "a", EventID: "3"}, 20*time.Hour, day)
+	f.insert(recent, sameHour, otherSource, earlier, agedKey(store.Key{Source: "a", EventID: "too old"}, 25*time.Hour, day))
+
+	got, err := f.admin().CountByHour(f.ctx)
+	f.noError("CountByHour", err)
+	wantEqual(f, "Exact for a small table", got.Exact, true)
+	wantEqual(f, "number of counts", len(got.Counts), 3)
+	for _, want := range []store.SourceHour{
+		{Source: "a", Hour: recent.claimedAt.Truncate(time.Hour), Keys: 2},
+		{Source: "b", Hour: recent.claimedAt.Truncate(time.Hour), Keys: 1},
+		{Source: "a", Hour: earlier.claimedAt.Truncate(time.Hour), Keys: 1},
+	} {
+		matches := func(count store.SourceHour) bool {
+			return count.Source == want.Source && count.Hour.Equal(want.Hour) && count.Keys == want.Keys
+		}
+		if !slices.ContainsFunc(got.Counts, matches) {
+			f.Errorf("Counts: got %v, want %v among them", got.Counts, want)
+		}
+	}
+
+	_, err = f.missingTableAdmin().CountByHour(f.ctx)
+	f.wantError("CountByHour without a table", err, store.ErrSchema)
+}
+
+func testStats(f *fixture) {
+	oldest := f.seedCounts()
+	stats, err := f.admin().Stats(f.ctx, store.StatsParams{MaxPages: 1000, Retention: policy(nil), Grace: day})
+	f.noError("Stats", err)
+
+	newest := store.Key{Source: "large", EventID: "4"}
+	wantEqual(f, "Exact for a small table", stats.Exact, true)
+	wantEqual(f, "Keys", stats.Keys, 5)
+	f.wantTime("Oldest", stats.Oldest, oldest)
+	wantEqual(f, "Responses", stats.Responses, 1)
+	if min(stats.Bytes, stats.ResponseBytes, stats.Pages, stats.PagesRead) <= 0 { // They depend on the storage format.
+		f.Errorf("Stats: got %+v, want positive sizes", stats)
+	}
+	wantSlice(f, "SourceCounts", stats.SourceCounts(), seededCounts(2))
+	if len(stats.Sources) == 0 || len(stats.Hours) != 24 {
+		f.Fatalf("got %d sources and %d hours, want 2 and 24", len(stats.Sources), len(stats.Hours))
+	}
+
+	large := stats.Sources[0]
+	wantEqual(f, "LastDay", large.LastDay, 1)
+	f.wantTime("Oldest of a source", large.Oldest, oldest)
+	f.wantTime("Newest of a source", large.Newest, f.mustGet(newest).ClaimedAt)
+	wantEqual(f, "LongestRetention", large.LongestRetention, defaultRetention)
+
+	firstHour := stats.At.Truncate(time.Hour).Add(-23 * time.Hour)
+	var lastDay int64
+	for i, hour := range stats.Hours {
+		f.wantTime("Hour", hour.Hour, firstHour.Add(time.Duration(i)*time.Hour))
+		lastDay += hour.Keys
+	}
+	wantEqual(f, "keys in Hours", lastDay, 2)
+}
+
+// testStorage omits the server's counters, which it updates asynchronously.
+func testStorage(f *fixture) {
+	f.deliver(f.key("event"))
+	storage, err := f.admin().Storage(f.ctx)
+	f.noError("Storage", err)
+	if min(storage.Pages, storage.TableBytes, storage.IndexBytes) <= 0 {
+		f.Errorf("Storage: got %+v, want positive sizes", storage)
+	}
+}
+
+func (f *fixture) health(admin store.Admin, retention store.RetentionPolicy) *store.HealthReport {
+	f.Helper()
+	report, err := admin.Health(f.ctx, retention)
+	f.noError("Health", err)
+	return report
+}
+
+// severityOf returns the severity of a check's finding, or "" if there is none. The tests ask for single checks,
+// because others depend on the test server, which gives up durability for speed.
+func severityOf(report *store.HealthReport, check string) store.Severity {
+	for _, finding := range report.Findings {
+		if finding.Check == check {
+			return finding.Severity
+		}
+	}
+	return ""
+}
+
+func testHealth(f *fixture) {
+	f.seedCounts()
+	report := f.health(f.admin(), policy(nil))
+	wantEqual(f, "Keys", report.Keys, 5)
+	wantEqual(f, "Overdue", report.Overdue, 2) // The third expired key is within store.OverdueGrace.
+	wantEqual(f, "overdue-keys", severityOf(report, "overdue-keys"), store.Warning)
+	wantEqual(f, "schema", severityOf(report, "schema"), "")
+
+	report = f.health(f.admin(), policy(store.Retentions{"large": 30 * day}))
+	wantEqual(f, "Overdue with a minimum", report.Overdue, 0)
+	wantEqual(f, "overdue-keys with a minimum", severityOf(report, "overdue-keys"), "")
+
+	report = f.health(f.missingTableAdmin(), policy(nil))
+	wantEqual(f, "schema without a table", severityOf(report, "schema"), store.Critical)
+}
+
+func testDetectsEarlyDeletion(f *fixture) {
+	for hours := range 10 {
+		f.insert(agedKey(f.key(strconv.Itoa(hours)), time.Duration(hours)*time.Hour, day))
+	}
+	f.exec(f.pool, f.config.Statements.Analyze)
+	retention := store.RetentionPolicy{Fallback: store.Retentions{"": day}}
+	wantEqual(f, "finding before the deletion", severityOf(f.health(f.admin(), retention), store.CheckDeletedEarly), "")
+
+	f.exec(f.pool, "DELETE FROM idempotency_keys WHERE event_id <> '0'")
+	found := severityOf(f.health(f.admin(), retention), store.CheckDeletedEarly) != ""
+	wantEqual(f, "DetectsEarlyDeletion", f.admin().DetectsEarlyDeletion(), found)
+}
