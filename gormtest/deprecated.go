@@ -109,7 +109,7 @@ func (e Expectations) WithConfig(config idempotency.Config) Expectations {
 //
 // Deprecated: [Expectations.Claim] accepts any payload. Use [ExpectedClaim.Mismatch] for one that differs from the first.
 func (c ExpectedClaim) WithBody(body []byte) ExpectedClaim {
-	sum := configuredDigest(c.on.config, c.source).Sum(body)
+	sum := configuredDigest(c.handle.config, c.source).Sum(body)
 	c.sum = string(sum[:])
 	return c
 }

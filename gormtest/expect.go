@@ -77,7 +77,7 @@ func (e Expectations) InTransaction() Expectations {
 //
 // Result.ClaimedAt is 2000-01-01 00:00 UTC, except for a claim that is won on SQLite, which uses the process's clock.
 func (e Expectations) Claim(source, eventID string) ExpectedClaim {
-	return ExpectedClaim{call: call{on: e, source: source, eventID: eventID}}
+	return ExpectedClaim{call: call{handle: e, source: source, eventID: eventID}}
 }
 
 // ExpectedClaim is a delivery whose outcome is not specified yet.
@@ -134,7 +134,7 @@ type ExpectedHandler struct{ ExpectedAnswer }
 
 // Claim expects a delivery of another event inside this handler, on its handle and within a savepoint.
 func (h ExpectedHandler) Claim(source, eventID string) ExpectedClaim {
-	nested := h.on
+	nested := h.handle
 	nested.depth++
 	nested.handlers++
 	return nested.Claim(source, eventID)
@@ -143,14 +143,14 @@ func (h ExpectedHandler) Claim(source, eventID string) ExpectedClaim {
 // Answers expects the response that the handler passed to idempotency.Respond to be stored or, with status 200, the
 // value of an idempotency.DoValue handler. body is compared as JSON, by value; nil means no body.
 func (h ExpectedHandler) Answers(status int, body any) ExpectedAnswer {
-	h.script.storeResponse(status, nil, bodyMatcher{want: encodeBody(body), equal: equalJSON, t: h.on.t})
+	h.script.storeResponse(status, nil, bodyMatcher{want: encodeBody(body), equal: equalJSON, t: h.handle.t})
 	return h.ExpectedAnswer
 }
 
 // AnswersRaw expects the response that the handler passed to idempotency.RespondRaw to be stored. body is compared byte
 // for byte; nil means no body.
 func (h ExpectedHandler) AnswersRaw(status int, header map[string][]string, body []byte) ExpectedAnswer {
-	h.script.storeResponse(status, encodeHeader(header), bodyMatcher{want: body, equal: bytes.Equal, t: h.on.t})
+	h.script.storeResponse(status, encodeHeader(header), bodyMatcher{want: body, equal: bytes.Equal, t: h.handle.t})
 	return h.ExpectedAnswer
 }
 
@@ -169,7 +169,7 @@ type ExpectedAnswer struct {
 func (a ExpectedAnswer) Commits() {
 	a.script.complete()
 	if a.isJoined() {
-		a.on.exec(sharedtx.ReleaseSavepoint(a.on.depth))
+		a.handle.exec(sharedtx.ReleaseSavepoint(a.handle.depth))
 		return
 	}
 	a.script.commit()
@@ -184,8 +184,8 @@ func (a ExpectedAnswer) Commits() {
 func (a ExpectedAnswer) FailsToCommit(err error) {
 	a.script.complete()
 	if a.isJoined() {
-		a.on.exec(sharedtx.ReleaseSavepoint(a.on.depth)).WillReturnError(err)
-		a.on.mock.ExpectRollback()
+		a.handle.exec(sharedtx.ReleaseSavepoint(a.handle.depth)).WillReturnError(err)
+		a.handle.mock.ExpectRollback()
 		return
 	}
 	a.script.failCommit(err)

@@ -51,7 +51,7 @@ func (k storedKey) digestOr(claimed []byte) []byte {
 
 // call is an expected call of idempotency.Do. Its methods are the same for all dialects.
 type call struct {
-	on      Expectations
+	handle  Expectations
 	source  string
 	eventID string
 
@@ -59,14 +59,14 @@ type call struct {
 	sum string
 }
 
-func (c call) isJoined() bool { return c.on.depth > 0 }
+func (c call) isJoined() bool { return c.handle.depth > 0 }
 
 func (c call) key() store.Key { return store.Key{Source: c.source, EventID: c.eventID} }
 
 // start expects everything before the claim, and returns the script for the rest of the call.
 func (c call) start() script {
 	var s script
-	switch pluginOn(c.on.mock).dialect {
+	switch pluginOn(c.handle.mock).dialect {
 	case "mysql":
 		s = newMySQLScript(c)
 	case "sqlite":
@@ -88,14 +88,14 @@ func (c call) expectDuplicate(key storedKey) {
 // markStored records that the key has a response. The plugin ignores joined calls, which may still be rolled back.
 func (c call) markStored() {
 	if !c.isJoined() {
-		pluginOn(c.on.mock).completed.Store(c.key(), true)
+		pluginOn(c.handle.mock).completed.Store(c.key(), true)
 	}
 }
 
 // recentlyStored reports whether the plugin looks the key up before claiming it. Scripts return no row for that lookup, so
 // the call continues as it would for a new key.
 func (c call) recentlyStored() bool {
-	_, completed := pluginOn(c.on.mock).completed.Load(c.key())
+	_, completed := pluginOn(c.handle.mock).completed.Load(c.key())
 	return completed
 }
 
@@ -103,17 +103,17 @@ func (c call) digestArgument(digest sqlmock.Argument) sqlmock.Argument {
 	return payload{Argument: digest, sum: c.sum}
 }
 
-func (c call) setSavepoint() { c.on.exec(sharedtx.Savepoint(c.on.depth)) }
+func (c call) setSavepoint() { c.handle.exec(sharedtx.Savepoint(c.handle.depth)) }
 
-func (c call) commit() { c.on.mock.ExpectCommit() }
+func (c call) commit() { c.handle.mock.ExpectCommit() }
 
-func (c call) failCommit(err error) { c.on.mock.ExpectCommit().WillReturnError(err) }
+func (c call) failCommit(err error) { c.handle.mock.ExpectCommit().WillReturnError(err) }
 
 func (c call) rollBack() {
 	if !c.isJoined() {
-		c.on.mock.ExpectRollback()
+		c.handle.mock.ExpectRollback()
 		return
 	}
-	c.on.exec(sharedtx.RollbackToSavepoint(c.on.depth))
-	c.on.exec(sharedtx.ReleaseSavepoint(c.on.depth))
+	c.handle.exec(sharedtx.RollbackToSavepoint(c.handle.depth))
+	c.handle.exec(sharedtx.ReleaseSavepoint(c.handle.depth))
 }

@@ -12,7 +12,7 @@ import (
 type mysqlScript struct{ sqlbaseScript }
 
 func newMySQLScript(c call) *mysqlScript {
-	table := mysql.New(c.on.table).QuotedTable()
+	table := mysql.New(c.handle.table).QuotedTable()
 	s := &mysqlScript{}
 	s.sqlbaseScript = sqlbaseScript{
 		call:            c,
@@ -28,7 +28,7 @@ func newMySQLScript(c call) *mysqlScript {
 func (s *mysqlScript) begin() {
 	if !s.isJoined() {
 		s.prepare()
-		s.on.mock.ExpectBegin()
+		s.handle.mock.ExpectBegin()
 		return
 	}
 	s.join()
@@ -39,7 +39,7 @@ func (s *mysqlScript) begin() {
 	} else {
 		s.setSavepoint()
 	}
-	s.on.exec(mysql.ShortenLockWait)
+	s.handle.exec(mysql.ShortenLockWait)
 }
 
 func (s *mysqlScript) winClaim() {
@@ -64,21 +64,21 @@ func (s *mysqlScript) failClaim(err error) {
 // began, because that is known to be READ COMMITTED.
 func (s *mysqlScript) claim(digest sqlmock.Argument) *sqlmock.ExpectedExec {
 	args := []driver.Value{s.source, sqlmock.AnyArg(), s.eventID, s.digestArgument(digest)}
-	pluginBegan := s.on.depth == s.on.handlers
+	pluginBegan := s.handle.depth == s.handle.handlers
 	if !pluginBegan {
-		return s.on.exec(mysql.InsertStatement(s.table, 1)).WithArgs(args...)
+		return s.handle.exec(mysql.InsertStatement(s.table, 1)).WithArgs(args...)
 	}
 	args = append(args, s.source, s.eventID)
-	return s.on.exec(mysql.ProbingInsertStatement(s.table, 1)).WithArgs(args...)
+	return s.handle.exec(mysql.ProbingInsertStatement(s.table, 1)).WithArgs(args...)
 }
 
 func (s *mysqlScript) restoreSession() {
 	if s.isJoined() {
-		s.on.exec(mysql.RestoreSession)
+		s.handle.exec(mysql.RestoreSession)
 	}
 }
 
 func (s *mysqlScript) checkTxOpen() {
-	s.on.exec(mysql.SetProbeSavepoint)
-	s.on.exec(mysql.ReleaseProbeSavepoint)
+	s.handle.exec(mysql.SetProbeSavepoint)
+	s.handle.exec(mysql.ReleaseProbeSavepoint)
 }

@@ -28,7 +28,7 @@ type postgresScript struct {
 }
 
 func newPostgresScript(c call) *postgresScript {
-	rendered := postgres.Render(c.on.table)
+	rendered := postgres.Render(c.handle.table)
 	statements, source, eventID := rendered.For(c.source, c.eventID)
 	return &postgresScript{call: c, sql: statements, sourceText: source, eventText: eventID}
 }
@@ -38,7 +38,7 @@ func (s *postgresScript) begin() {
 		s.setSavepoint()
 		return
 	}
-	s.on.mock.ExpectBegin()
+	s.handle.mock.ExpectBegin()
 	if s.recentlyStored() {
 		s.lookUp()
 	}
@@ -74,7 +74,7 @@ func (s *postgresScript) failClaim(err error) {
 	s.claim(sqlmock.AnyArg()).WillReturnError(err)
 	checksConnection := s.isJoined() && postgres.SQLState(err) == ""
 	if checksConnection {
-		s.on.exec("SELECT 1")
+		s.handle.exec("SELECT 1")
 	}
 }
 
@@ -85,7 +85,7 @@ func (s *postgresScript) storeResponse(status int, header []byte, body bodyMatch
 	if header != nil {
 		text = string(header)
 	}
-	s.on.exec(s.sql.Complete).
+	s.handle.exec(s.sql.Complete).
 		WithArgs(s.sourceText, s.eventText, status, text, body, postgresClaimedAt).
 		WillReturnResult(sqlmock.NewResult(0, 1))
 }
@@ -95,12 +95,12 @@ func (*postgresScript) complete() {}
 
 // claim expects a claim, which returns no row by default.
 func (s *postgresScript) claim(digest sqlmock.Argument) *sqlmock.ExpectedQuery {
-	return s.on.query(s.sql.Claim).
+	return s.handle.query(s.sql.Claim).
 		WithArgs(s.sourceText, s.eventText, s.digestArgument(digest), sqlmock.AnyArg(), sqlmock.AnyArg()).
 		WillReturnRows(sqlmock.NewRows([]string{"claimed_at"}))
 }
 
 // lookUp expects a lookup, which returns no row by default.
 func (s *postgresScript) lookUp() *sqlmock.ExpectedQuery {
-	return s.on.query(s.sql.Lookup).WithArgs(s.sourceText, s.eventText).WillReturnRows(sqlmock.NewRows(postgresColumns))
+	return s.handle.query(s.sql.Lookup).WithArgs(s.sourceText, s.eventText).WillReturnRows(sqlmock.NewRows(postgresColumns))
 }

@@ -50,7 +50,7 @@ type sqlbaseSteps interface {
 
 // startSchemaCheck reports whether this call checks the schema, and records that later calls on the table do not.
 func (s *sqlbaseScript) startSchemaCheck() bool {
-	_, checked := pluginOn(s.on.mock).checked.LoadOrStore(s.on.table, true)
+	_, checked := pluginOn(s.handle.mock).checked.LoadOrStore(s.handle.table, true)
 	return !checked
 }
 
@@ -60,11 +60,11 @@ func (s *sqlbaseScript) checkSchema() {
 }
 
 func (s *sqlbaseScript) checkColumns() {
-	s.on.query(sqlbase.LookupStatement(s.table)).WithArgs("", "").WillReturnRows(sqlmock.NewRows(sqlbaseColumns))
+	s.handle.query(sqlbase.LookupStatement(s.table)).WithArgs("", "").WillReturnRows(sqlmock.NewRows(sqlbaseColumns))
 }
 
 func (s *sqlbaseScript) checkProblems() {
-	s.on.query(s.problemsQuery).WillReturnRows(sqlmock.NewRows([]string{"problem"}))
+	s.handle.query(s.problemsQuery).WillReturnRows(sqlmock.NewRows([]string{"problem"}))
 }
 
 // prepare expects the reads that precede the transaction of a standalone call.
@@ -80,7 +80,7 @@ func (s *sqlbaseScript) prepare() {
 // join expects the start of a joined call. The plugin sees the errors of a handler's statements but not those of other
 // callers, so it always checks their transactions.
 func (s *sqlbaseScript) join() {
-	if s.on.handlers > 0 {
+	if s.handle.handlers > 0 {
 		s.afterHandlerStatement()
 		return
 	}
@@ -89,14 +89,14 @@ func (s *sqlbaseScript) join() {
 
 // afterHandlerStatement expects the check that follows if the test makes the handler's last statement fail.
 func (s *sqlbaseScript) afterHandlerStatement() {
-	if s.on.lastFails() {
+	if s.handle.lastFails() {
 		s.steps.checkTxOpen()
 	}
 }
 
 // lookUp expects a lookup with a suffix, such as a locking clause. It returns no row by default.
 func (s *sqlbaseScript) lookUp(suffix string) *sqlmock.ExpectedQuery {
-	return s.on.query(sqlbase.LookupStatement(s.table)+suffix).
+	return s.handle.query(sqlbase.LookupStatement(s.table)+suffix).
 		WithArgs(s.source, s.eventID).
 		WillReturnRows(sqlmock.NewRows(sqlbaseColumns))
 }
@@ -137,7 +137,7 @@ func (s *sqlbaseScript) complete() {
 
 func (s *sqlbaseScript) update(status, header, body driver.Value) {
 	s.afterHandlerStatement()
-	s.on.exec(sqlbase.CompleteStatement(s.table, 1)).
+	s.handle.exec(sqlbase.CompleteStatement(s.table, 1)).
 		WithArgs(status, header, body, s.source, s.eventID).
 		WillReturnResult(sqlmock.NewResult(0, 1))
 	s.completed = true

@@ -31,7 +31,7 @@ func newSQLiteScript(c call) *sqliteScript {
 	s.sqlbaseScript = sqlbaseScript{
 		call:          c,
 		steps:         s,
-		table:         sqlite.New(c.on.table).QuotedTable(),
+		table:         sqlite.New(c.handle.table).QuotedTable(),
 		problemsQuery: sqlite.ProblemsQuery,
 	}
 	return s
@@ -41,13 +41,13 @@ func (s *sqliteScript) begin() {
 	if !s.isJoined() {
 		s.prepare()
 		s.lookUp("")
-		s.on.mock.ExpectBegin()
+		s.handle.mock.ExpectBegin()
 		return
 	}
 	s.join()
 	s.setSavepoint()
 	if s.startSchemaCheck() {
-		s.on.exec(sqlite.WriteLockStatement(s.table))
+		s.handle.exec(sqlite.WriteLockStatement(s.table))
 		s.wrote = true
 		s.checkSchema()
 	}
@@ -72,18 +72,18 @@ func (s *sqliteScript) rejectClaim(digest sqlmock.Argument, err error) {
 }
 
 func (s *sqliteScript) claim(digest sqlmock.Argument) *sqlmock.ExpectedExec {
-	return s.on.exec(sqlite.InsertStatement(s.table, 1)).
+	return s.handle.exec(sqlite.InsertStatement(s.table, 1)).
 		WithArgs(s.source, s.eventID, s.digestArgument(digest), sqlmock.AnyArg(), sqlmock.AnyArg())
 }
 
 func (s *sqliteScript) checkTxOpen() {
-	s.on.exec(sqlite.TxProbeStatement).WillReturnError(errSQLiteInTransaction)
+	s.handle.exec(sqlite.TxProbeStatement).WillReturnError(errSQLiteInTransaction)
 }
 
 func (s *sqliteScript) rollBack() {
 	emptySavepoint := s.isJoined() && !s.wrote
 	if emptySavepoint {
-		s.on.exec(sharedtx.ReleaseSavepoint(s.on.depth))
+		s.handle.exec(sharedtx.ReleaseSavepoint(s.handle.depth))
 		return
 	}
 	s.call.rollBack()
@@ -91,15 +91,15 @@ func (s *sqliteScript) rollBack() {
 
 // commit also expects the rollback of the empty transaction that the commit statement begins.
 func (s *sqliteScript) commit() {
-	s.on.exec(sqlite.CommitStatement)
-	s.on.mock.ExpectRollback()
+	s.handle.exec(sqlite.CommitStatement)
+	s.handle.mock.ExpectRollback()
 }
 
 // failCommit leaves the transaction open after a lock or a deferred constraint, as SQLite does. Any other error ends
 // the transaction, so that its outcome is unknown.
 func (s *sqliteScript) failCommit(err error) {
-	s.on.exec(sqlite.CommitStatement).WillReturnError(err)
-	rollback := s.on.mock.ExpectRollback()
+	s.handle.exec(sqlite.CommitStatement).WillReturnError(err)
+	rollback := s.handle.mock.ExpectRollback()
 	staysOpen := sqlite.IsLocked(err) || strings.Contains(fmt.Sprint(err), "constraint failed")
 	if !staysOpen {
 		rollback.WillReturnError(errSQLiteNoTransaction)
