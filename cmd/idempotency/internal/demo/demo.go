@@ -1,5 +1,5 @@
 // Package demo implements the demo command. It delivers each of several events to a webhook receiver many times, and
-// then counts in the database how often each was processed. It may import the library's public packages and
+// then counts in the database how often each was processed. It may import GORM, pgx, the library's public packages and
 // internal/tooling.
 package demo
 
@@ -66,7 +66,7 @@ effects   Orders with their payments, as the demo has counted them in the
 
 `
 
-const passedVerdict = `PASSED: each of the %d events took effect exactly once.
+const successVerdict = `PASSED: each of the %d events took effect exactly once.
 Without the library, the %d replayed deliveries would have left an order and a
 payment each as well.`
 
@@ -183,7 +183,7 @@ func (s *storm) report(ctx context.Context, db *database) (*Report, error) {
 	}
 	r.OK = len(r.Problems) == 0
 	r.Totals = s.total("")
-	r.Verdict = fmt.Sprintf(passedVerdict, len(s.events), r.Totals["replayed"])
+	r.Verdict = fmt.Sprintf(successVerdict, len(s.events), r.Totals["replayed"])
 	if !r.OK {
 		r.Verdict = "FAILED: " + strings.Join(r.Problems, "\n")
 	}
