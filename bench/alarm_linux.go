@@ -7,10 +7,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// alarm waits to some microseconds. Go's own timers, on an idle process, are the network poller's, which on Linux waits
-// for whole milliseconds: 0.25 ms would become 1.1.
+// alarm is a timer with microsecond precision. In an idle process, Go's timers rely on the network poller, which waits
+// for whole milliseconds on Linux: 0.25 ms would become 1.1 ms.
 type alarm struct {
-	timer *os.File // nil: the kernel gives none
+	timer *os.File // timer is nil if the kernel provides no timerfd.
 	fd    int
 }
 
@@ -32,7 +32,7 @@ func (a *alarm) wait(d time.Duration) {
 		return
 	}
 	var expirations [8]byte
-	_, _ = a.timer.Read(expirations[:]) // a packet that comes early is no loss
+	_, _ = a.timer.Read(expirations[:]) // On failure, the packet merely arrives early.
 }
 
 func (a *alarm) close() {

@@ -4,7 +4,7 @@ package main
 
 import "time"
 
-// alarm is Go's own timer, which is precise enough elsewhere.
+// alarm uses Go's timers, which are precise enough on other systems.
 type alarm struct{}
 
 func newAlarm() *alarm { return &alarm{} }

@@ -9,8 +9,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// batches compares an event in a batch with one that has a transaction of its own, and with the same rows in bulk and
-// without keys.
+// batches compares the time per event in a batch with a transaction per event, and with a bulk insert without keys.
 func (b *bench) batches() (*table, error) {
 	t := &table{Title: "An event in a batch", Columns: []string{"bare GORM transaction, ms", "in a batch ÷ bare", "in a batch ÷ in bulk without keys"}}
 	return t, b.at([]setting{{1, 0}, {1, 500 * time.Microsecond}}, func(d *database, c *clients, s setting) error {

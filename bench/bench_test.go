@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// TestMain lets the test's program be the consumers too.
+// TestMain lets the test binary act as a queue consumer.
 func TestMain(m *testing.M) {
 	if len(os.Args) == 5 && os.Args[1] == "consume" {
 		main()
@@ -19,7 +19,7 @@ func TestMain(m *testing.M) {
 
 var short = size{deliveries: 4, rounds: 1, keys: 100}
 
-// A short run has every measure. That each way did what it says is counted by the run itself.
+// A short run produces every table. The run itself verifies that each variant wrote the expected rows.
 func TestShortRunMeasuresEverything(t *testing.T) {
 	rows := map[string]int{}
 	err := run(short, nil, func(measured *table) {
@@ -37,7 +37,7 @@ func TestShortRunMeasuresEverything(t *testing.T) {
 	}
 }
 
-// A way that leaves other effects than it should fails the run: one that does nothing, and one that does it twice.
+// The run fails if a variant writes nothing, or writes each row twice.
 func TestWrongEffectsFailTheRun(t *testing.T) {
 	s, err := startServer(t.Context())
 	if err != nil {
@@ -65,7 +65,7 @@ func TestWrongEffectsFailTheRun(t *testing.T) {
 	}
 }
 
-// A slow round is slow for both, and its quotient says nothing of that.
+// A slow round affects both variants, so it does not change their ratio.
 func TestSpread(t *testing.T) {
 	if got, want := spreadOf([]float64{5, 1, 3, 2, 4}), (spread{3, 2, 4}); got != want {
 		t.Errorf("got %v, want %v", got, want)
@@ -78,7 +78,7 @@ func TestSpread(t *testing.T) {
 	}
 }
 
-// The document's picture is what its tables say.
+// The plot matches the tables in the documentation.
 func TestPlotIsUpToDate(t *testing.T) {
 	document, err := os.ReadFile(documentFile)
 	if err != nil {

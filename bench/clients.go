@@ -14,12 +14,12 @@ import (
 	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
-// clients are the ways into a database. Each has a pool of its own.
+// clients are the connections to a database. Each has its own pool.
 type clients struct {
-	gorm      *gorm.DB // opened with postgres.Open
-	pipelined *gorm.DB // opened with pipeline.Open
+	gorm      *gorm.DB // gorm is opened with postgres.Open.
+	pipelined *gorm.DB // pipelined is opened with pipeline.Open.
 	pgx       *pgxpool.Pool
-	network   net.Listener // nil: there is none in between
+	network   net.Listener // network is nil if no latency is simulated.
 }
 
 func (d *database) open(ctx context.Context, s setting) (*clients, error) {

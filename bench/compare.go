@@ -9,14 +9,14 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// leastRounds is what a median takes.
+// minRounds is the minimum number of rounds for a median.
 const leastRounds = 3
 
-// way is one of several ways to do the same. A call does it for a round, and returns what it took.
+// variant is one of the implementations being compared. A call runs one round and returns the measurement.
 type way func() (float64, error)
 
-// compare lets the ways take turns, round by round, so that a noisy machine hurts all alike. It returns each way's
-// values.
+// compare interleaves the variants round by round, so that noise affects all of them equally. It returns the
+// measurements of each variant.
 func (s size) compare(ways ...way) ([][]float64, error) {
 	values := make([][]float64, len(ways))
 	began := time.Now()
@@ -27,7 +27,7 @@ func (s size) compare(ways ...way) ([][]float64, error) {
 			if err != nil {
 				return nil, err
 			}
-			if round > 0 { // the first one warms up connections, statements and pages
+			if round > 0 { // The first round warms up connections, statements and pages.
 				values[at] = append(values[at], value)
 			}
 		}
@@ -35,8 +35,8 @@ func (s size) compare(ways ...way) ([][]float64, error) {
 	return values, nil
 }
 
-// each delivers events, as many at a time as there are workers, and returns what one took on average, in milliseconds.
-// The average counts what the median would hide: on a busy machine a few wait while the others pass them.
+// meanLatency delivers events with concurrent workers, and returns the mean time per delivery in milliseconds. The mean
+// includes what a median would hide: on a busy machine, a few deliveries stall while the others overtake them.
 func each(workers int, events []string, deliver deliver) (float64, error) {
 	var next atomic.Int64
 	var working errgroup.Group
@@ -60,14 +60,14 @@ func each(workers int, events []string, deliver deliver) (float64, error) {
 
 func milliseconds(since time.Time) float64 { return time.Since(since).Seconds() * 1000 }
 
-// spread is the middle of a comparison's values, and the quartiles around it.
+// spread is the median of a set of measurements, with the lower and upper quartiles.
 type spread struct{ Median, Low, High float64 }
 
 func spreadOf(values []float64) spread {
 	return spread{quantile(values, 0.5), quantile(values, 0.25), quantile(values, 0.75)}
 }
 
-// quotient divides the values of the same round: what disturbed the machine then disturbed both.
+// ratio divides measurements of the same round, so that noise in that round affects both.
 func quotient(of, to []float64) spread {
 	divided := make([]float64, len(of))
 	for i := range of {
@@ -76,7 +76,7 @@ func quotient(of, to []float64) spread {
 	return spreadOf(divided)
 }
 
-// difference subtracts the values of the same round.
+// difference subtracts measurements of the same round.
 func difference(of, from []float64) spread {
 	more := make([]float64, len(of))
 	for i := range of {
@@ -85,10 +85,10 @@ func difference(of, from []float64) spread {
 	return spreadOf(more)
 }
 
-// exactly is what was counted once.
+// exactly returns the spread of a single measurement.
 func exactly(value float64) spread { return spread{value, value, value} }
 
-// quantile interpolates between the two values that are nearest.
+// quantile interpolates linearly between the two nearest values.
 func quantile(values []float64, q float64) float64 {
 	sorted := slices.Sorted(slices.Values(values))
 	below, part := math.Modf(q * float64(len(sorted)-1))

@@ -14,8 +14,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-// databases is a fresh delivery on the MySQL or MariaDB that is installed, and on SQLite. As on PostgreSQL, a commit
-// does not wait for the disk.
+// databases measures a first delivery on the installed MySQL or MariaDB, and on SQLite. As on PostgreSQL, a commit does
+// not wait for the disk.
 func (b *bench) databases() (_ *table, err error) {
 	server, err := mysqlserver.Start("--innodb-flush-log-at-trx-commit=2", "--sync-binlog=0", "--innodb-buffer-pool-size=512M")
 	if err != nil {
@@ -39,10 +39,10 @@ func (b *bench) databases() (_ *table, err error) {
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(folder)) }()
 	file := sqlite.Open(filepath.Join(folder, "bench.db") + "?_journal_mode=WAL&_synchronous=NORMAL")
-	return t, b.freshOn(t, file, `'SQLite ' || sqlite_version()`, 1) // it has one writer
+	return t, b.freshOn(t, file, `'SQLite ' || sqlite_version()`, 1) // SQLite allows only one writer.
 }
 
-// freshOn adds the row of an empty database. name is an expression of SQL.
+// freshOn measures an empty database and adds a row to t. name is an SQL expression for the name of the row.
 func (b *bench) freshOn(t *table, dialector gorm.Dialector, name string, connections int) error {
 	db, err := openGORM(dialector, connections)
 	if err != nil {

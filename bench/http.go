@@ -19,8 +19,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// overHTTP puts webhook.Handler beside a handler that reads and verifies requests itself, on loopback. The storm is of
-// 1,000 duplicates of one slow event.
+// overHTTP compares webhook.Handler with a handler that reads and verifies requests itself, over loopback. It also
+// measures other events during a burst of 1,000 duplicates of one slow event.
 func (b *bench) overHTTP() (*table, error) {
 	t := &table{Title: "A delivery over HTTP", Columns: []string{
 		"own handler with Do, ms", "endpoint ÷ own handler", "replay ÷ fresh", "other events beside a storm ÷ without",
@@ -28,7 +28,7 @@ func (b *bench) overHTTP() (*table, error) {
 	return t, b.at([]setting{{connections: 8}}, func(d *database, c *clients, s setting) error {
 		verify := webhook.HMAC("Signature", "", hex.EncodeToString, "secret")
 		sender := webhook.Sender{Source: source, ID: webhook.FieldID("id"), Verify: func(header http.Header, body []byte) error {
-			_ = verify(header, body) // costs as much for a wrong signature
+			_ = verify(header, body) // Verifying a wrong signature takes just as long.
 			return nil
 		}}
 		endpoint := httptest.NewServer(webhook.Handler(c.pipelined, sender, func(tx *gorm.DB, event webhook.Event) error {
@@ -85,7 +85,7 @@ func (b *bench) overHTTP() (*table, error) {
 			for range min(1000, 5*b.deliveries) {
 				duplicates.Go(func() { _ = post(endpoint.URL)("slow") })
 			}
-			time.Sleep(100 * time.Millisecond) // until they are there
+			time.Sleep(100 * time.Millisecond) // Wait for the duplicates to arrive.
 			return fresh(endpoint.URL)()
 		}
 		took, err := b.compare(fresh(byHand.URL), fresh(endpoint.URL), replays, storm)

@@ -1,5 +1,7 @@
-// Command bench measures what a delivery costs with the library: beside a bare GORM transaction with the same write,
-// and beside hand-written SQL with the same purpose.
+// Command bench measures the overhead of the library. It compares a delivery with a bare GORM transaction that performs
+// the same write, and with equivalent hand-written SQL.
+//
+// It may import the library's public packages, its local database servers, GORM and database drivers.
 package main
 
 import (
@@ -14,23 +16,27 @@ import (
 	"time"
 )
 
-// bench is what each measure has at hand.
+// bench holds what all measures share.
 type bench struct {
 	server *server
 	size
 }
 
-// size is how much is measured.
+// size specifies how much is measured.
 type size struct {
-	deliveries int           // of each way in each round
-	rounds     int           // of each comparison, besides the first
-	limit      time.Duration // after which no round of a comparison begins, once there are leastRounds
-	keys       int           // in a table whose size is measured
+	// deliveries is the number of deliveries per variant and round.
+	deliveries int
+	// rounds is the number of rounds per comparison, excluding the warm-up.
+	rounds int
+	// limit is the time after which a comparison starts no further round, once it has completed minRounds.
+	limit time.Duration
+	// keys is the number of keys in a table whose size is measured.
+	keys int
 }
 
 var full = size{deliveries: 200, rounds: 40, limit: 30 * time.Second, keys: 40_000}
 
-// measures are in the order in which they run. Each makes one table.
+// measures lists the measures in the order in which they run. Each produces one table.
 var measures = []struct {
 	name    string
 	measure func(*bench) (*table, error)
@@ -90,7 +96,7 @@ func names() []string {
 	return all
 }
 
-// run shows the table of each measure. The server ends with the process, however that ends.
+// run calls show with the table of each measure. The server stops when the process exits, however it exits.
 func run(size size, only []string, show func(*table)) (err error) {
 	for _, name := range only {
 		if !slices.Contains(names(), name) {

@@ -15,10 +15,10 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// setting is how the deliveries reach the server.
+// setting specifies how deliveries reach the server.
 type setting struct {
 	connections int
-	delay       time.Duration // of the network, for a round trip
+	delay       time.Duration // delay is the simulated round-trip time.
 }
 
 var settings = []setting{
@@ -36,7 +36,7 @@ func (s setting) String() string {
 	return text
 }
 
-// at measures at each setting, on a new database, and then counts the effects.
+// forEachSetting calls measure for each setting on one new database, and then verifies the number of orders.
 func (b *bench) at(settings []setting, measure func(*database, *clients, setting) error) error {
 	ctx := context.Background()
 	d, err := b.server.create(ctx)
@@ -76,7 +76,7 @@ func (b *bench) fresh() (*table, error) {
 	})
 }
 
-// duplicates are of keys that this process has delivered itself, and of others that it has never heard of.
+// duplicates measures replays of keys that this process has delivered itself, and of keys that it has never seen.
 func (b *bench) duplicates() (*table, error) {
 	t := &table{Title: "A duplicate of an answered delivery", Columns: []string{
 		"bare GORM transaction, ms", "hand-written SQL ÷ bare", "ours ÷ bare", "pipelined ÷ bare",
@@ -84,7 +84,7 @@ func (b *bench) duplicates() (*table, error) {
 	return t, b.at(settings, func(d *database, c *clients, s setting) error {
 		fresh := func() (float64, error) { return each(s.connections, d.newEvents(b.deliveries), bare(c.gorm)) }
 		seen := func(deliver deliver) way {
-			events := d.newEvents(b.deliveries) // the round that warms up delivers them for the first time
+			events := d.newEvents(b.deliveries) // The warm-up round delivers them for the first time.
 			return func() (float64, error) { return each(s.connections, events, deliver) }
 		}
 		unseen := func(deliver deliver) way {
@@ -108,7 +108,8 @@ func (b *bench) duplicates() (*table, error) {
 	})
 }
 
-// atOnce takes the time until 64 deliveries of one new event all have the answer. The handler takes 5 ms.
+// concurrent measures the time until 64 concurrent deliveries of a new event all have the response. The handler takes 5
+// ms.
 func (b *bench) atOnce() (*table, error) {
 	const deliveries = 64
 	h := handler{work: 5 * time.Millisecond, answer: ordinary.answer}
@@ -133,8 +134,8 @@ func (b *bench) atOnce() (*table, error) {
 	})
 }
 
-// joined is about a handler's write that reaches its transaction by the context alone, as in code that has no tx. The
-// first 60 have a savepoint each.
+// joined measures a handler's write that reaches the transaction only through the context, as in code that has no tx.
+// The first 60 such writes each get a savepoint.
 func (b *bench) joined() (*table, error) {
 	t := &table{Title: "A handler's write", Columns: []string{"on tx, ms", "joined by its context ÷ on tx"}}
 	return t, b.at([]setting{{1, 500 * time.Microsecond}}, func(d *database, c *clients, s setting) error {
@@ -184,8 +185,8 @@ func (b *bench) allocations() (*table, error) {
 	})
 }
 
-// storage fills a table from eight connections: a page must keep room for the answers of all that have claimed on it at
-// once.
+// storage fills a table from eight connections, because a page needs room for the responses of all keys that are
+// claimed on it concurrently.
 func (b *bench) storage() (*table, error) {
 	t := &table{Title: fmt.Sprintf("A table of %s answered keys", thousands(b.keys)), Columns: []string{
 		"bytes a key", "hand-written SQL, bytes a key", "HOT share of completions, %",
@@ -198,7 +199,7 @@ func (b *bench) storage() (*table, error) {
 					return err
 				}
 			}
-			c.close() // a connection that ends reports what it has counted
+			c.close() // A connection flushes its statistics when it closes.
 			ours, err := d.storage("idempotency%", b.keys)
 			if err != nil {
 				return err
@@ -214,7 +215,7 @@ func (b *bench) storage() (*table, error) {
 	return t, nil
 }
 
-// incompressible is a JSON text of so many bytes.
+// incompressible returns a random JSON string of the given size in bytes.
 func incompressible(size int) json.RawMessage {
 	var text strings.Builder
 	for text.Len() < size {

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// startNetwork puts a distance between clients and the server: what one side says arrives at the other half a round
-// trip later. Clients connect to the listener, without TLS.
+// startNetwork starts a proxy that delays the data in each direction by half of roundTrip. Clients connect to the
+// listener, without TLS.
 func startNetwork(server string, roundTrip time.Duration) (net.Listener, error) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -31,18 +31,19 @@ func startNetwork(server string, roundTrip time.Duration) (net.Listener, error) 
 	return listener, nil
 }
 
-// packet is bytes on their way.
+// packet is data in transit.
 type packet struct {
 	bytes []byte
 	due   time.Time
 }
 
-// carry reads on while earlier packets are on their way: what is sent at once arrives at once.
+// forward copies data with a delay. It keeps reading while earlier packets are in transit, so data that is sent
+// together arrives together.
 func carry(from, to net.Conn, delay time.Duration) {
 	packets := make(chan packet, 1024)
 	defer close(packets)
 	go func() {
-		defer to.Close() // which ends the other direction too
+		defer to.Close() // This also ends the other direction.
 		clock := newAlarm()
 		defer clock.close()
 		for p := range packets {

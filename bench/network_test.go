@@ -8,9 +8,8 @@ import (
 	"time"
 )
 
-// Nothing arrives early, and all arrives in order and whole. What follows does not wait for what is on its way: some
-// hundred packets take one delay. (In a row they would take half a minute, so the limit is no measure of time, but of
-// kind.)
+// Data arrives complete, in order and never early. A packet does not wait for earlier ones, so hundreds of packets take
+// one delay. Sent serially they would take half a minute; the generous time limit only distinguishes these two cases.
 func TestNetworkIsADistance(t *testing.T) {
 	server, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

@@ -7,8 +7,7 @@ import (
 	"strings"
 )
 
-// The plot shows the figures that a reader asks for first. They come from the tables of the document, so that the two
-// agree.
+// The plot shows the headline figures. They are read from the tables in the documentation, so that the two agree.
 const (
 	documentFile = "../docs/performance.md"
 	plotFile     = "../docs/performance.svg"
@@ -23,18 +22,18 @@ func plot() error {
 	if err != nil {
 		return err
 	}
-	return os.WriteFile(plotFile, []byte(drawn), 0o644) //nolint:gosec // a document, for everybody to read
+	return os.WriteFile(plotFile, []byte(drawn), 0o644) //nolint:gosec // the documentation is world-readable
 }
 
-// In pixels.
+// These dimensions are in pixels.
 const (
 	barHeight   = 20
 	groupHeight = 84
-	bareWidth   = 128 // of a bar as long as the bare transaction
+	bareWidth   = 128 // bareWidth is the width of a bar that equals the bare transaction.
 	firstGroup  = 84
 )
 
-// panels are the tables, by the headings above them.
+// panels identifies the tables by their headings.
 var panels = []struct {
 	title, heading, rows string
 	left                 int
@@ -84,7 +83,7 @@ text { fill: #1f2328; }
 <rect class="page" width="900" height="372" rx="8"/>
 `
 
-// draw makes one picture, for light and for dark pages.
+// draw returns an SVG image that supports light and dark themes.
 func draw(document string) (string, error) {
 	var svg strings.Builder
 	svg.WriteString(head)
@@ -120,8 +119,8 @@ func draw(document string) (string, error) {
 	return svg.String(), nil
 }
 
-// medians are the figures of the first table under a heading, by row and column. [table.String] has written it, and
-// leaves the first column without a name.
+// medians parses the first table under a heading, by row and column. It expects the format of [table.String], in which
+// the first column has no name.
 func medians(document, heading string) map[string]map[string]float64 {
 	_, section, _ := strings.Cut(document, "\n## "+heading+"\n")
 	_, section, _ = strings.Cut(section, "\n|")

@@ -15,11 +15,11 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// consumers are the processes that a queue hands its batches over to, and inBatch is how many events each has.
+// consumers is the number of consumer processes, and batchSize is the number of events per batch.
 const consumers, inBatch = 4, 500
 
-// queue takes the time until several processes have consumed a queue that delivers a tenth of its batches to two of
-// them at once.
+// queue measures how long several processes take to consume a queue that delivers a tenth of its batches to two of them
+// concurrently.
 func (b *bench) queue() (*table, error) {
 	batches := max(10, 25*b.keys/inBatch)
 	t := &table{Title: fmt.Sprintf("%s events in batches of %d, for %d processes", thousands(batches*inBatch), inBatch, consumers), Columns: []string{"seconds", "events a second"}}
@@ -27,7 +27,7 @@ func (b *bench) queue() (*table, error) {
 		began := time.Now()
 		processes := make([]*exec.Cmd, consumers)
 		for i := range processes {
-			processes[i] = exec.CommandContext(context.Background(), os.Args[0], "consume", d.dsn, strconv.Itoa(i), strconv.Itoa(batches)) //nolint:gosec // this program
+			processes[i] = exec.CommandContext(context.Background(), os.Args[0], "consume", d.dsn, strconv.Itoa(i), strconv.Itoa(batches)) //nolint:gosec // it runs this program
 			processes[i].Stderr = os.Stderr
 			if err := processes[i].Start(); err != nil {
 				return err
@@ -44,7 +44,7 @@ func (b *bench) queue() (*table, error) {
 	})
 }
 
-// consume is one of these processes.
+// consume runs one consumer process.
 func consume(dsn, place, of string) error {
 	db, err := openGORM(postgres.Open(dsn), 1)
 	self, wrong := strconv.Atoi(place)
@@ -58,7 +58,8 @@ func consume(dsn, place, of string) error {
 		}
 		events := make([]idempotency.Event, inBatch)
 		for i := range events {
-			sum := sha256.Sum256(strconv.AppendInt(nil, int64(batch*inBatch+i), 10)) // as random as the ids of senders
+			// The IDs are as random as real ones.
+			sum := sha256.Sum256(strconv.AppendInt(nil, int64(batch*inBatch+i), 10))
 			events[i] = idempotency.Event{ID: fmt.Sprintf("evt_%x", sum[:12]), Body: payload}
 		}
 		if _, err := idempotency.DoBatch(db, source, events, placeAll, idempotency.WithWait(time.Minute)); err != nil {

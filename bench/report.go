@@ -8,7 +8,7 @@ import (
 	"unicode/utf8"
 )
 
-// table is what one measure has found.
+// table holds the results of one measure.
 type table struct {
 	Name    string
 	Title   string
@@ -18,12 +18,12 @@ type table struct {
 
 type row struct {
 	Name   string
-	Values []spread // of each column
+	Values []spread // Values has one entry per column.
 }
 
 func (t *table) add(name string, values ...spread) { t.Rows = append(t.Rows, row{name, values}) }
 
-// String is a table for a terminal and for a Markdown document.
+// String formats the table for a terminal or a Markdown document.
 func (t *table) String() string {
 	lines := [][]string{slices.Concat([]string{""}, t.Columns), slices.Repeat([]string{"---:"}, len(t.Columns)+1)}
 	lines[1][0] = "---"
@@ -55,7 +55,7 @@ func (t *table) String() string {
 	return text.String()
 }
 
-// String is the median, and the quartiles where they differ.
+// String formats the median, and the quartiles if they differ.
 func (s spread) String() string {
 	if number(s.Low) == number(s.High) {
 		return number(s.Median)
@@ -63,7 +63,7 @@ func (s spread) String() string {
 	return fmt.Sprintf("%s (%s–%s)", number(s.Median), number(s.Low), number(s.High))
 }
 
-// number has three digits, or all before the point.
+// number formats n with three digits, or with its whole integer part if that is longer.
 func number(n float64) string {
 	switch {
 	case n == float64(int(n)) || n >= 100:
@@ -82,7 +82,7 @@ func thousands(n int) string {
 	return text
 }
 
-// lines are the table as benchstat reads it: a row is a benchmark, and a column is a unit.
+// lines formats the table for benchstat: a row is a benchmark, and a column is a unit.
 func (t *table) lines() string {
 	noSpaces := strings.NewReplacer(" ", "_", ",", "")
 	var text strings.Builder

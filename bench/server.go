@@ -16,9 +16,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-// serverSettings make the server as durable as production's, but for one thing: a commit does not wait for the disk.
-// That wait is the same for all ways, and would hide what the library costs. A checkpoint within a round would hurt one
-// way alone.
+// serverSettings make the server as durable as in production, except that a commit does not wait for the disk. That
+// wait is the same for all variants, and would hide the library's overhead. Checkpoints are rare because one during a
+// round would slow down only one variant.
 var serverSettings = map[string]string{
 	"fsync":              "on",
 	"full_page_writes":   "on",
@@ -28,7 +28,7 @@ var serverSettings = map[string]string{
 	"checkpoint_timeout": "30min",
 }
 
-// server is a PostgreSQL of the benchmark's own.
+// server is a PostgreSQL server that the benchmark has started.
 type server struct {
 	local   *pgserver.Server
 	version string
@@ -48,15 +48,15 @@ func startServer(ctx context.Context) (*server, error) {
 	return s, admin.QueryRow(ctx, `SELECT split_part(current_setting('server_version'), ' ', 1)`).Scan(&s.version)
 }
 
-// tables are those that the library's migrations do not make.
+// tables creates the tables that the library's migrations do not.
 //
 //go:embed tables.sql
 var tables string
 
-// database is one of a measure's own. The server's end removes it.
+// database belongs to one measure. It is removed when the server stops.
 type database struct {
 	dsn  string
-	pool *pgxpool.Pool // for what is not measured
+	pool *pgxpool.Pool // pool runs the statements that are not measured.
 	effects
 }
 
@@ -81,12 +81,12 @@ func (s *server) create(ctx context.Context) (*database, error) {
 	return d, err
 }
 
-// effects are those that a database must have.
+// effects counts the orders that a database must contain.
 type effects struct{ placed int }
 
 const countOrders = `SELECT count(*), count(DISTINCT event) FROM orders`
 
-// newEvents are events that are to be delivered: each must leave one order.
+// newEvents returns the IDs of n events to deliver. Each must create one order.
 func (e *effects) newEvents(n int) []string {
 	events := make([]string, n)
 	for i := range events {
@@ -96,7 +96,7 @@ func (e *effects) newEvents(n int) []string {
 	return events
 }
 
-// check reads the row of countOrders: a way that is fast because it does something else is none.
+// check verifies the result of countOrders, so that a variant cannot be fast by doing the wrong thing.
 func (e *effects) check(counted pgx.Row) error {
 	var orders, events int
 	if err := counted.Scan(&orders, &events); err != nil {
@@ -108,13 +108,16 @@ func (e *effects) check(counted pgx.Row) error {
 	return nil
 }
 
-// stored is what a table has become.
+// tableStats describes a filled table.
 type stored struct {
-	bytes float64 // for each key
-	hot   float64 // how many of 100 updates stayed on their row's page and touched no index
+	// bytes is the size per key.
+	bytes float64
+	// hot is the percentage of updates that stayed on their row's page and touched no index.
+	hot float64
 }
 
-// storage looks at the tables whose names are like this, once the server has counted an update of each key.
+// storage returns the statistics of the tables that match a LIKE pattern, once the server has counted an update of each
+// key.
 func (d *database) storage(names string, keys int) (s stored, err error) {
 	const limit = 30 * time.Second
 	for began := time.Now(); time.Since(began) < limit; time.Sleep(10 * time.Millisecond) {
@@ -129,7 +132,7 @@ func (d *database) storage(names string, keys int) (s stored, err error) {
 	return s, fmt.Errorf("the server has not counted %d updates after %v", keys, limit)
 }
 
-// answeredElsewhere makes keys as another process would have left them: copies of one that is there.
+// storedElsewhere inserts n keys as if another process had stored them, by copying an existing key.
 func (d *database) answeredElsewhere(n int) ([]string, error) {
 	events := make([]string, n)
 	for i := range events {

@@ -18,15 +18,15 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// Every delivery is of this source and has this payload.
+// Every delivery has this source and this payload.
 const source = "bench"
 
 var payload = []byte(`{"id":"evt_1","type":"order.paid","data":{"order":"o1","total":4200,"currency":"EUR","customer":"c1"}}`)
 
-// newEvent is as random as the ids of senders are, so that keys fall anywhere into an index.
+// newEvent returns an ID that is as random as real ones, so that keys are spread across the index.
 func newEvent() string { return "evt_" + rand.Text() }
 
-// order is what every handler writes.
+// order is the row that every handler writes.
 type order struct {
 	ID    uint `gorm:"primaryKey"`
 	Event string
@@ -34,17 +34,17 @@ type order struct {
 
 func place(tx *gorm.DB, event string) error { return tx.Create(&order{Event: event}).Error }
 
-// deliver is a way to handle a delivery.
+// deliverFunc handles one delivery.
 type deliver func(event string) error
 
-// bare is the floor: the write in a transaction, and no idempotency.
+// bare is the baseline: the write in a transaction, without idempotency.
 func bare(db *gorm.DB) deliver {
 	return func(event string) error {
 		return db.Transaction(func(tx *gorm.DB) error { return place(tx, event) })
 	}
 }
 
-// handler is what it takes beside its write, and what it answers.
+// handler specifies how long a handler works in addition to its write, and its response.
 type handler struct {
 	work   time.Duration
 	answer json.RawMessage
@@ -52,7 +52,7 @@ type handler struct {
 
 var ordinary = handler{answer: json.RawMessage(`{"order_id":"o1","status":"recorded"}`)}
 
-// ours is the library with its defaults.
+// library uses the library with its defaults.
 func (h handler) ours(db *gorm.DB) deliver {
 	return func(event string) error {
 		_, err := idempotency.Do(db, source, event, payload, func(tx *gorm.DB) error {
@@ -66,7 +66,8 @@ func (h handler) ours(db *gorm.DB) deliver {
 	}
 }
 
-// page is the handler of the page that the project came from, with its statements on its table, on pgx alone.
+// handWritten implements the same protocol with hand-written SQL on its own table, using only pgx. The statements are
+// those of the article on which the project is based.
 func (h handler) page(pool *pgxpool.Pool) deliver {
 	return func(event string) error {
 		ctx, digest := context.Background(), sha256.Sum256(payload)

@@ -31,7 +31,7 @@ import (
 
 type (
 	once = func(http.Handler) http.Handler
-	// sell stores an order, and returns the status to answer, 0 for none, or an error.
+	// sell stores an order. It returns the status to respond with (0 for no response), or an error.
 	sell = func(ctx context.Context) (status int, err error)
 )
 
@@ -95,7 +95,7 @@ func fiberApp(once fiber.Handler, sell sell) http.Handler {
 	return adaptor.FiberApp(app)
 }
 
-// standard is a handler for net/http.
+// standard returns a net/http handler.
 func standard(sell sell) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch status, err := sell(r.Context()); {
@@ -109,10 +109,12 @@ func standard(sell sell) http.Handler {
 	})
 }
 
-// lines are those by which people put middleware of net/http into their routers.
+// mountings are the common ways to mount net/http middleware in a router.
 var lines = map[string]struct {
-	refused  bool // at each request
-	standard bool // the handler is one for net/http, which may say nothing
+	// rejected is true if the middleware rejects every request.
+	refused bool
+	// standard is true for a net/http handler, which may write no response.
+	standard bool
 	mount    func(once, sell) http.Handler
 }{
 	"gin, by habit": {refused: true, mount: func(once once, sell sell) http.Handler {
@@ -160,7 +162,7 @@ var lines = map[string]struct {
 	}},
 }
 
-// log keeps the errors that GORM's logger is told.
+// errorLog records the errors that are sent to GORM's logger.
 type log struct {
 	logger.Interface
 
@@ -168,14 +170,14 @@ type log struct {
 	lines []string
 }
 
-func (l *log) Error(_ context.Context, format string, about ...any) { //nolint:goprintffuncname // GORM has named it
+func (l *log) Error(_ context.Context, format string, about ...any) { //nolint:goprintffuncname // GORM's interface dictates the name
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.lines = append(l.lines, fmt.Sprintf(format, about...))
 }
 
-// The lines that people write by habit keep the promise, or are refused with a sentence that names the cure. A handler
-// that fails at first, in any way, is asked three times.
+// Each common way to mount the middleware either processes a request once, or is rejected with a message that names the
+// fix. A handler that fails at first, in any way, gets three requests.
 func TestLinesOfHabit(t *testing.T) {
 	t.Parallel()
 	failures := map[string]func() (int, error){
@@ -217,7 +219,7 @@ func TestLinesOfHabit(t *testing.T) {
 					server.Close()
 					refused := line.refused || failure == "silence" && !line.standard
 					want := map[bool]string{true: "200  ", false: `201 application/json "sold"`}[failure == "silence"]
-					told := 0 // that it took effect
+					told := 0 // This counts the 2xx responses.
 					for _, answer := range answers {
 						if strings.HasPrefix(answer, "2") {
 							told++
@@ -240,7 +242,7 @@ func TestLinesOfHabit(t *testing.T) {
 	}
 }
 
-// ask returns what a client reads, or "cut".
+// post returns the response as a client reads it, or "cut" if the connection fails.
 func ask(url, key string) string {
 	r, _ := http.NewRequest(http.MethodPost, url, strings.NewReader("{}"))
 	r.Header.Set("Idempotency-Key", key)
@@ -254,7 +256,7 @@ func ask(url, key string) string {
 		return "cut"
 	}
 	kind, _, _ := strings.Cut(answer.Header.Get("Content-Type"), ";")
-	if len(body) == 0 { // Fiber names one all the same
+	if len(body) == 0 { // Fiber sets a content type even without a body.
 		kind = ""
 	}
 	return fmt.Sprint(answer.StatusCode, " ", kind, " ", strings.TrimSpace(string(body)))

@@ -1,4 +1,5 @@
-// An API that charges a card at a bank, and answers with the charge. README.md says what to look at.
+// Command charges is an API that charges a card at a bank and responds with the charge. See README.md. It imports only
+// the library's public packages, GORM, errgroup and the example shop.
 package main
 
 import (
@@ -21,14 +22,14 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// Charge is what the bank answers, the API stores, and its client gets.
+// Charge is returned by the bank, stored by the API and returned to its client.
 type Charge struct {
 	ID     string `json:"id"`
 	Amount int    `json:"amount"`
 }
 
-// api charges a card for each Idempotency-Key. The bank is asked before the transaction, which takes a few milliseconds
-// then.
+// api charges a card once per Idempotency-Key. It calls the bank before the transaction begins, so the transaction
+// takes only a few milliseconds.
 func api(db *gorm.DB, bank string) http.Handler {
 	mux := http.NewServeMux()
 	mux.HandleFunc("POST /charges", func(w http.ResponseWriter, r *http.Request) {
@@ -65,14 +66,14 @@ func api(db *gorm.DB, bank string) http.Handler {
 	return mux
 }
 
-// request asks for a charge. The key tells the other side that it is the same one as before.
+// request requests a charge. The key lets the server recognize a retry.
 func request(ctx context.Context, url, key string, body []byte) (charge Charge, err error) {
-	r, err := http.NewRequestWithContext(ctx, http.MethodPost, url, bytes.NewReader(body)) //nolint:gosec // the bank is ours to choose
+	r, err := http.NewRequestWithContext(ctx, http.MethodPost, url, bytes.NewReader(body)) //nolint:gosec // the URL is not user input
 	if err != nil {
 		return charge, err
 	}
 	r.Header.Set("Idempotency-Key", key)
-	response, err := http.DefaultClient.Do(r) //nolint:gosec // as above
+	response, err := http.DefaultClient.Do(r) //nolint:gosec // the URL is not user input
 	if err != nil {
 		return charge, err
 	}
@@ -83,8 +84,7 @@ func request(ctx context.Context, url, key string, body []byte) (charge Charge, 
 	return charge, json.NewDecoder(response.Body).Decode(&charge)
 }
 
-// bank charges once for each key. answer is called between the charge and the answer to a request, and says whether
-// that is sent.
+// bank charges once per key. It calls shouldRespond after each charge, and drops the response if that returns false.
 type bank struct {
 	answer func(requests int) bool
 
@@ -115,8 +115,8 @@ func (b *bank) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	_ = json.NewEncoder(w).Encode(charge)
 }
 
-// run has 25 clients pay, each by 4 requests at once, which they repeat until they have an answer. Every third answer
-// of the bank is lost.
+// run makes 25 payments. Each is sent as 4 concurrent requests, which are retried until they succeed. Every third
+// response of the bank is lost.
 func run(ctx context.Context, db *gorm.DB) (b *bank, rows int64, err error) {
 	b = &bank{charges: make(map[string]Charge), answer: func(requests int) bool { return requests%3 != 0 }}
 	there := httptest.NewServer(b)

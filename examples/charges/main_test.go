@@ -21,7 +21,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// The test's program is also the API's process.
+// TestMain lets the test binary act as the API process.
 func TestMain(m *testing.M) {
 	if bank := os.Getenv("TEST_BANK"); bank != "" {
 		fmt.Println(serve(bank))
@@ -43,7 +43,7 @@ func serve(bank string) error {
 	return http.Serve(listener, api(db, bank))
 }
 
-// start runs the API in a process of its own.
+// start runs the API in a separate process.
 func start(t *testing.T, dsn, bank string) (process *exec.Cmd, url string) {
 	t.Helper()
 	process = exec.CommandContext(t.Context(), os.Args[0])
@@ -66,7 +66,7 @@ func start(t *testing.T, dsn, bank string) (process *exec.Cmd, url string) {
 	return nil, ""
 }
 
-// The process is killed between the charge and the transaction. The client asks again, and there is one charge and one
+// The process is killed between the charge and the transaction. After the client retries, there is one charge and one
 // row.
 func TestKilledProcessChargesOnce(t *testing.T) {
 	t.Parallel()

@@ -12,8 +12,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/examples/shop"
 )
 
-// consumeBatch places an order for each message that a queue hands over at a time, by one INSERT for all. One bad
-// message does not hinder the others.
+// consumeBatch places the orders of a batch of messages with a single INSERT. A bad message does not block the others.
 func consumeBatch(db *gorm.DB, messages []*message.Message) {
 	events := make([]idempotency.Event, len(messages))
 	for i, m := range messages {
@@ -34,17 +33,17 @@ func consumeBatch(db *gorm.DB, messages []*message.Message) {
 	for i, m := range messages {
 		switch err := results[i].Err; {
 		case err == nil:
-			m.Ack() // it has taken effect, now or before
+			m.Ack() // It was processed, by this delivery or an earlier one.
 		case idempotency.Retryable(err):
-			m.Nack() // count how often it comes back
+			m.Nack() // Limit the number of redeliveries.
 		default:
-			slog.Error("a dead letter", "message", m.UUID, "error", err) // which needs somebody to look at it
+			slog.Error("a dead letter", "message", m.UUID, "error", err) // This needs manual attention.
 			m.Ack()
 		}
 	}
 }
 
-// imports are the messages that a queue hands over.
+// imports returns n sample messages.
 func imports(n int) []*message.Message {
 	messages := make([]*message.Message, n)
 	for i := range messages {

@@ -16,7 +16,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// The test's program is also the consumer's process.
+// TestMain lets the test binary act as the consumer process.
 func TestMain(m *testing.M) {
 	if os.Getenv("TEST_CONSUMER") == "" {
 		os.Exit(m.Run())
@@ -33,7 +33,7 @@ func TestMain(m *testing.M) {
 
 const all, inEach = 10_000, 250
 
-// The process is killed in the midst of a batch, and its successor gets all messages again.
+// The process is killed in the middle of a batch, and all messages are redelivered to its successor.
 func TestKilledConsumerPlacesEachOrderOnce(t *testing.T) {
 	t.Parallel()
 	dsn := gormtest.DSN(t)
@@ -77,7 +77,7 @@ func TestKilledConsumerPlacesEachOrderOnce(t *testing.T) {
 	}
 }
 
-// A message that is no JSON does not hinder the others.
+// A message that is not valid JSON does not block the others.
 func TestBadMessageInABatch(t *testing.T) {
 	t.Parallel()
 	db := gormtest.Open(t)

@@ -1,4 +1,5 @@
-// A consumer of messages that may come more than once. README.md says what to look at.
+// Command consumer processes messages that may be delivered more than once. See README.md. It imports only the
+// library's public packages, GORM, Watermill, errgroup and the example shop.
 package main
 
 import (
@@ -20,8 +21,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/examples/shop"
 )
 
-// consume places an order for each message. One that fails comes back, up to 5 times. One for which that is no use goes
-// to the dead letters at once.
+// consume places an order for each message. A failed message is retried up to 5 times. If a retry cannot succeed, the
+// message goes to the dead letter queue immediately.
 func consume(db *gorm.DB, queue *gochannel.GoChannel) (*message.Router, error) {
 	router, err := message.NewRouter(message.RouterConfig{}, watermill.NopLogger{})
 	if err != nil {
@@ -50,8 +51,8 @@ func consume(db *gorm.DB, queue *gochannel.GoChannel) (*message.Router, error) {
 	return router, nil
 }
 
-// run publishes 25 orders, 4 times each, and then one more whose payload differs from the first one of its id. It
-// returns the dead letter.
+// run publishes 25 orders 4 times each, and then reuses an ID with a different payload. It returns the reason for the
+// resulting dead letter.
 func run(ctx context.Context, db *gorm.DB) (dead string, err error) {
 	queue := gochannel.NewGoChannel(gochannel.Config{BlockPublishUntilSubscriberAck: true}, watermill.NopLogger{})
 	defer func() { err = errors.Join(err, queue.Close()) }()

@@ -1,4 +1,5 @@
-// A shop on Echo, in which an order takes effect once, whether a customer or a marketplace repeats it.
+// Command echo is a shop on Echo that processes each order once, even if a customer or a marketplace retries it. It
+// imports only the library's public packages, GORM, the router and the example shop.
 package main
 
 import (
@@ -45,7 +46,7 @@ func placeOrder(service shop.Service) echo.HandlerFunc {
 	}
 }
 
-// authenticate stands for what the application has.
+// authenticate is a placeholder for the application's authentication.
 func authenticate(next echo.HandlerFunc) echo.HandlerFunc {
 	return func(c *echo.Context) error {
 		c.Set("customer", c.Request().Header.Get("X-Customer"))

@@ -7,12 +7,12 @@ import (
 	"github.com/labstack/echo/v5"
 )
 
-// wrap is for middleware of net/http that has to see the handler's answer, also that to an error.
+// wrap adapts net/http middleware that must see the handler's response, including error responses.
 func wrap(middleware func(http.Handler) http.Handler) echo.MiddlewareFunc {
 	return func(next echo.HandlerFunc) echo.HandlerFunc {
 		return func(c *echo.Context) (err error) {
 			request, response := c.Request(), c.Response()
-			defer func() { // also for the middleware that answers a panic
+			defer func() { // Restore them on a panic too, for the recovery middleware.
 				c.SetRequest(request)
 				c.SetResponse(response)
 			}()
@@ -21,20 +21,20 @@ func wrap(middleware func(http.Handler) http.Handler) echo.MiddlewareFunc {
 				c.SetRequest(r)
 				c.SetResponse(answer)
 				if err = next(c); err != nil {
-					c.Echo().HTTPErrorHandler(c, err) // Echo does so after all middleware, which is too late
+					c.Echo().HTTPErrorHandler(c, err) // Echo would do this after all middleware, which is too late.
 				} else if !answer.Committed {
-					answer.WriteHeader(http.StatusOK) // a handler that says nothing has not failed
+					answer.WriteHeader(http.StatusOK) // A handler that writes nothing has succeeded.
 				}
 			})).ServeHTTP(response, request.WithContext(context.WithValue(request.Context(), echoContext{}, c)))
-			return err // for middleware that logs: the answer is given
+			return err // The response has been written. The error is only for logging middleware.
 		}
 	}
 }
 
-// echoContext is the key of Echo's context in that of a request.
+// echoContext is the key under which a request's context stores Echo's context.
 type echoContext struct{}
 
-// customer is whom authenticate has found.
+// customer returns the customer that authenticate identified.
 func customer(r *http.Request) string {
 	name, _ := r.Context().Value(echoContext{}).(*echo.Context).Get("customer").(string)
 	return name

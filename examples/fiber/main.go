@@ -1,4 +1,5 @@
-// A shop on Fiber, in which an order takes effect once, whether a customer or a marketplace repeats it.
+// Command fiber is a shop on Fiber that processes each order once, even if a customer or a marketplace retries it. It
+// imports only the library's public packages, GORM, the router and the example shop.
 package main
 
 import (
@@ -44,7 +45,7 @@ func placeOrder(service shop.Service) fiber.Handler {
 	}
 }
 
-// authenticate stands for what the application has.
+// authenticate is a placeholder for the application's authentication.
 func authenticate(c fiber.Ctx) error {
 	c.Locals("customer", c.Get("X-Customer"))
 	return c.Next()

@@ -9,7 +9,7 @@ import (
 	"github.com/gofiber/fiber/v3/middleware/adaptor"
 )
 
-// wrap is for middleware of net/http that has to see the handler's answer, also that to an error.
+// wrap adapts net/http middleware that must see the handler's response, including error responses.
 func wrap(middleware func(http.Handler) http.Handler) fiber.Handler {
 	return func(c fiber.Ctx) error {
 		request, err := adaptor.ConvertRequest(c, true)
@@ -19,11 +19,11 @@ func wrap(middleware func(http.Handler) http.Handler) fiber.Handler {
 		outer := c.Context()
 		defer c.SetContext(outer)
 		answer := httptest.NewRecorder()
-		copyHeader(answer.Header(), c) // what other middleware has set
+		copyHeader(answer.Header(), c) // Keep the headers that other middleware has set.
 		middleware(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			c.SetContext(r.Context())
 			if err := c.Next(); err != nil {
-				_ = c.App().ErrorHandler(c, err) // Fiber does so after all middleware, which is too late
+				_ = c.App().ErrorHandler(c, err) // Fiber would do this after all middleware, which is too late.
 			}
 			copyHeader(w.Header(), c)
 			w.WriteHeader(c.Response().StatusCode())
@@ -46,10 +46,10 @@ func copyHeader(header http.Header, c fiber.Ctx) {
 	}
 }
 
-// fiberContext is the key of Fiber's context in that of a request.
+// fiberContext is the key under which a request's context stores Fiber's context.
 type fiberContext struct{}
 
-// customer is whom authenticate has found.
+// customer returns the customer that authenticate identified.
 func customer(r *http.Request) string {
 	return fiber.Locals[string](r.Context().Value(fiberContext{}).(fiber.Ctx), "customer")
 }

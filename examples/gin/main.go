@@ -1,4 +1,5 @@
-// A shop on gin, in which an order takes effect once, whether a customer or a marketplace repeats it.
+// Command gin is a shop on gin that processes each order once, even if a customer or a marketplace retries it. It
+// imports only the library's public packages, GORM, the router and the example shop.
 package main
 
 import (
@@ -52,5 +53,5 @@ func answerErrors(c *gin.Context) {
 	}
 }
 
-// authenticate stands for what the application has.
+// authenticate is a placeholder for the application's authentication.
 func authenticate(c *gin.Context) { c.Set("customer", c.GetHeader("X-Customer")) }

@@ -17,7 +17,7 @@ func TestRepeatedOrdersTakeEffectOnce(t *testing.T) {
 	storm.Run(t, func(db *gorm.DB) http.Handler { return api(db) })
 }
 
-// Behind the handler the middleware would protect nothing, and nobody would notice.
+// After the handler, the middleware would silently protect nothing.
 func TestWrapBehindTheHandler(t *testing.T) {
 	t.Parallel()
 	r := gin.New()

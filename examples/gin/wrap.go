@@ -8,7 +8,7 @@ import (
 	"github.com/gin-gonic/gin"
 )
 
-// wrap is for middleware of net/http that has to see the handler's answer.
+// wrap adapts net/http middleware that must see the handler's response.
 func wrap(middleware func(http.Handler) http.Handler) gin.HandlerFunc {
 	engine := gin.New()
 	var protect gin.HandlerFunc
@@ -17,24 +17,26 @@ func wrap(middleware func(http.Handler) http.Handler) gin.HandlerFunc {
 			panic("wrap comes before the handler: behind it nothing is protected")
 		}
 		writer, request := c.Writer, c.Request
-		defer func() { c.Writer, c.Request = writer, request }() // also for the middleware that answers a panic
+		// Restore them on a panic too, for the recovery middleware.
+		defer func() { c.Writer, c.Request = writer, request }()
 		middleware(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			c.Writer, c.Request = gin.CreateTestContextOnly(w, engine).Writer, r // gin's own writer, around w
+			// Wrap w in gin's own writer.
+			c.Writer, c.Request = gin.CreateTestContextOnly(w, engine).Writer, r
 			c.Next()
-			if len(c.Errors) > 0 && !c.Writer.Written() { // a middleware around this one is going to answer the error
+			if len(c.Errors) > 0 && !c.Writer.Written() { // An outer middleware will write the error response.
 				c.Status(http.StatusInternalServerError)
 			}
 			c.Writer.WriteHeaderNow()
 		})).ServeHTTP(writer, request.WithContext(context.WithValue(request.Context(), ginContext{}, c)))
-		c.Abort() // the handler has run, or must not
+		c.Abort() // The handler has either run already or must not run.
 	}
 	return protect
 }
 
-// ginContext is the key of gin's context in that of a request.
+// ginContext is the key under which a request's context stores gin's context.
 type ginContext struct{}
 
-// customer is whom authenticate has found.
+// customer returns the customer that authenticate identified.
 func customer(r *http.Request) string {
 	c, wrapped := r.Context().Value(ginContext{}).(*gin.Context)
 	if !wrapped {

@@ -1,4 +1,5 @@
-// A shop on gorilla/mux, in which an order takes effect once, whether a customer or a marketplace repeats it.
+// Command gorilla is a shop on gorilla/mux that processes each order once, even if a customer or a marketplace retries
+// it. It imports only the library's public packages, GORM, the router and the example shop.
 package main
 
 import (

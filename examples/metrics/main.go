@@ -1,5 +1,5 @@
-// A service whose deliveries are measured. It delivers to itself, so that there is something to see. README.md says
-// where.
+// Command metrics is a service that exports delivery metrics. It sends itself webhooks to generate data. See README.md.
+// It imports only the library's public packages, GORM, OpenTelemetry, Prometheus and the example shop.
 package main
 
 import (
@@ -27,7 +27,7 @@ import (
 
 const secret = "whsec_example"
 
-// instrument opens a database whose deliveries are measured, and returns the page that Prometheus reads.
+// instrument opens a database whose deliveries are measured, and returns the handler that Prometheus scrapes.
 func instrument(open func(idempotency.Config) (*gorm.DB, error)) (*gorm.DB, http.Handler, error) {
 	registry := prometheus.NewRegistry()
 	reader, err := exporter.New(exporter.WithRegisterer(registry))
@@ -46,11 +46,11 @@ func instrument(open func(idempotency.Config) (*gorm.DB, error)) (*gorm.DB, http
 	return db, promhttp.HandlerFor(registry, promhttp.HandlerOpts{}), ObserveTable(meter, db)
 }
 
-// deliver sends payments until ctx ends. Most come more than once, some fail at first, and a few come with another
-// payload.
+// deliver sends payments until ctx is done. Most are delivered more than once, some fail at first, and a few have a
+// different payload.
 func deliver(ctx context.Context, db *gorm.DB) {
 	handler := webhook.Handler(db, webhook.Stripe(secret), func(tx *gorm.DB, event webhook.Event) error {
-		time.Sleep(rand.N(20 * time.Millisecond)) // what a handler's work may take
+		time.Sleep(rand.N(20 * time.Millisecond)) // Simulate the handler's work.
 		if rand.N(10) == 0 {
 			return errors.New("no luck")
 		}
@@ -67,7 +67,7 @@ func deliver(ctx context.Context, db *gorm.DB) {
 				handler.ServeHTTP(httptest.NewRecorder(), fixture.Request(secret))
 			})
 		}
-		deliveries.Wait() // on a slow machine they would pile up
+		deliveries.Wait() // Otherwise, deliveries would pile up on a slow machine.
 		time.Sleep(20 * time.Millisecond)
 	}
 }

@@ -25,7 +25,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// Prometheus reads the page, and has an answer to each query of the dashboard.
+// Prometheus scrapes the service, and returns data for each query of the dashboard.
 func TestDashboardHasData(t *testing.T) {
 	t.Parallel()
 	db, page, err := instrument(func(config idempotency.Config) (*gorm.DB, error) {
@@ -76,13 +76,13 @@ func TestDashboardHasData(t *testing.T) {
 				if ctx.Err() != nil {
 					t.Fatalf("%s: %s gives %s", panel.Title, query, answer)
 				}
-				time.Sleep(100 * time.Millisecond) // until Prometheus has read the page twice
+				time.Sleep(100 * time.Millisecond) // Prometheus needs two scrapes.
 			}
 		}
 	}
 }
 
-// startPrometheus starts one that reads the page each second, and returns what answers a query.
+// startPrometheus starts a server that scrapes page every second, and returns a function that runs a query.
 func startPrometheus(t *testing.T, page string) func(query string) string {
 	t.Helper()
 	if _, err := exec.LookPath("prometheus"); err != nil && os.Getenv("CI") == "" {

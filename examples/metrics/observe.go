@@ -15,10 +15,10 @@ import (
 	"github.com/gorm-idempotency/idempotency/doctor"
 )
 
-// This file is for you to copy. Give Observe's result to idempotency.Config, and call ObserveTable once the database is
-// open.
+// Copy this file into your application. Set Config.Observe to the result of Observe, and call ObserveTable after
+// opening the database.
 
-// Observe makes metrics, and a span for each delivery, of what the library reports.
+// Observe returns a function that records the library's observations as metrics, with a span for each delivery.
 func Observe(meter metric.Meter, tracer trace.Tracer) (func(context.Context, idempotency.Observation), error) {
 	seconds := metric.WithExplicitBucketBoundaries(.001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10)
 	took, err1 := meter.Float64Histogram("idempotency.delivery.duration", metric.WithUnit("s"), seconds)
@@ -45,9 +45,9 @@ func Observe(meter metric.Meter, tracer trace.Tracer) (func(context.Context, ide
 	return observe, errors.Join(err1, err2, err3)
 }
 
-// ObserveTable reports the table's size, the keys that the sweeper is behind with, and what the doctor finds, such as a
-// transaction that has held keys for longer than a minute. It looks whenever the metrics are collected, in one process
-// or in all of them.
+// ObserveTable reports the size of the table, the expired keys that the sweeper has not deleted yet, and doctor's
+// findings, such as a transaction that has held keys for more than a minute. It queries the database whenever metrics
+// are collected. You can call it in one process or in all of them.
 func ObserveTable(meter metric.Meter, db *gorm.DB) error {
 	size, err1 := meter.Int64ObservableGauge("idempotency.table.size", metric.WithUnit("By"))
 	overdue, err2 := meter.Int64ObservableGauge("idempotency.overdue.keys")

@@ -1,5 +1,6 @@
-// A shop that charges a card for each order, at a bank that is none of its database's business. The endpoint stores the
-// order and a job in one transaction, and a worker does the rest. README.md says what to look at.
+// Command river is a shop that charges a card for each order, which is an external side effect. The endpoint stores the
+// order and a job in one transaction, and a worker calls the bank. See README.md. It imports only the library's public
+// packages, GORM, River and the example shop.
 package main
 
 import (
@@ -28,7 +29,7 @@ import (
 
 const secret = "whsec_example"
 
-// Charge is the job.
+// Charge holds the arguments of a job.
 type Charge struct {
 	EventID string `json:"event_id"`
 	Amount  int    `json:"amount"`
@@ -37,8 +38,8 @@ type Charge struct {
 // Kind implements river.JobArgs.
 func (Charge) Kind() string { return "charge" }
 
-// Charger works the jobs. A job may run twice, if its worker dies. The event's id tells the bank that it is the same
-// charge.
+// Charger is the worker for Charge jobs. A job may run twice if its worker dies. The event ID lets the bank recognize
+// the retry.
 type Charger struct {
 	river.WorkerDefaults[Charge]
 
@@ -63,10 +64,10 @@ func (c *Charger) Work(ctx context.Context, job *river.Job[Charge]) error {
 	return nil
 }
 
-// NextRetry is sooner than River's own, so that the example ends soon.
+// NextRetry retries sooner than River's default, so that the example finishes quickly.
 func (*Charger) NextRetry(*river.Job[Charge]) time.Time { return time.Now().Add(time.Second) }
 
-// endpoint answers as soon as the order and its job are committed.
+// endpoint responds as soon as the order and its job are committed.
 func endpoint(db *gorm.DB, jobs *river.Client[*sql.Tx]) http.Handler {
 	return webhook.Handler(db, webhook.Stripe(secret), func(tx *gorm.DB, event webhook.Event) error {
 		order := shop.Order{Customer: event.ID, Article: "tea", Quantity: 1}
@@ -82,7 +83,7 @@ func endpoint(db *gorm.DB, jobs *river.Client[*sql.Tx]) http.Handler {
 	})
 }
 
-// work starts the workers.
+// startWorkers migrates River's tables and starts the workers.
 func work(ctx context.Context, db *gorm.DB, bank string) (*river.Client[*sql.Tx], error) {
 	pool, err := db.DB()
 	if err != nil {
@@ -130,7 +131,7 @@ func (b *bank) charges() (n int) {
 	return n
 }
 
-// counts is what 25 payments have left behind, each of which Stripe has delivered 20 times.
+// counts is the result of 25 payments, each of which Stripe has delivered 20 times.
 type counts struct{ Orders, Jobs, Charges int }
 
 func run(ctx context.Context, db *gorm.DB) (counted counts, err error) {
@@ -146,7 +147,7 @@ func run(ctx context.Context, db *gorm.DB) (counted counts, err error) {
 	var deliveries sync.WaitGroup
 	for n := range 25 * 20 {
 		deliveries.Go(func() {
-			for answer := 0; answer != http.StatusOK && ctx.Err() == nil; { // a sender comes back
+			for answer := 0; answer != http.StatusOK && ctx.Err() == nil; { // Retry as Stripe would.
 				w := httptest.NewRecorder()
 				handler.ServeHTTP(w, gormtest.Stripe(n%25, 1+n/25).Request(secret).WithContext(ctx))
 				answer = w.Code
@@ -161,7 +162,7 @@ func run(ctx context.Context, db *gorm.DB) (counted counts, err error) {
 			counted.Charges = b.charges()
 			return counted, err
 		}
-		time.Sleep(100 * time.Millisecond) // for the workers
+		time.Sleep(100 * time.Millisecond) // Wait for the workers.
 	}
 	return counted, context.Cause(ctx)
 }

@@ -11,10 +11,10 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
 )
 
-// Secret is what a marketplace signs its webhooks with.
-const Secret = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw" //nolint:gosec // of examples
+// Secret is the key with which the marketplace signs its webhooks.
+const Secret = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw" //nolint:gosec // it is only an example
 
-// Open opens the database of DATABASE_URL, or one that ends with the program.
+// Open opens the database in DATABASE_URL, or starts a temporary one that stops when the program exits.
 func Open(config idempotency.Config) (*gorm.DB, error) {
 	dsn := os.Getenv("DATABASE_URL")
 	if dsn == "" {

@@ -6,7 +6,7 @@ import (
 	"net/http"
 )
 
-// PlaceOrder is a handler for net/http and the routers that take one.
+// PlaceOrder returns a handler for net/http and compatible routers.
 func PlaceOrder(service Service) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		order := Order{Customer: Customer(r)}
@@ -26,14 +26,14 @@ func PlaceOrder(service Service) http.HandlerFunc {
 
 type customerKey struct{}
 
-// Authenticate stands for what the application has.
+// Authenticate is a placeholder for the application's authentication.
 func Authenticate(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		next.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), customerKey{}, r.Header.Get("X-Customer"))))
 	})
 }
 
-// Customer is whom Authenticate has found.
+// Customer returns the customer that Authenticate identified.
 func Customer(r *http.Request) string {
 	name, _ := r.Context().Value(customerKey{}).(string)
 	return name

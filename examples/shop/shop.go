@@ -1,4 +1,5 @@
-// Package shop is a small service as people write it, and stays as it is: it knows nothing of idempotency.
+// Package shop is a typical small service. Its business logic is unaware of idempotency, and needs no changes. It
+// imports GORM and, only in Open, the library and its local PostgreSQL server.
 package shop
 
 import (
@@ -26,7 +27,7 @@ type Invoice struct {
 	OrderID uint
 }
 
-// Orders is a repository with a handle of its own, like the other two.
+// Orders is a repository. Like Stock and Invoices, it has its own handle.
 type Orders struct{ db *gorm.DB }
 
 func (r Orders) Create(ctx context.Context, order *Order) error {
@@ -55,7 +56,7 @@ func NewService(db *gorm.DB) Service {
 	return Service{Orders{db}, Stock{db}, Invoices{db}}
 }
 
-// Place writes to three tables, two of them at the same time, without a transaction.
+// Place writes to three tables, two of them concurrently, without a transaction.
 func (s Service) Place(ctx context.Context, order *Order) error {
 	taken := make(chan error, 1)
 	go func() { taken <- s.stock.Take(ctx, order.Article, order.Quantity) }()

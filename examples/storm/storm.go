@@ -1,4 +1,5 @@
-// Package storm tests the examples: it sends them repeated orders, all at once, while handlers and connections fail.
+// Package storm tests the examples by sending them concurrent duplicate orders while handlers and connections fail. It
+// imports only gormtest, GORM, the Standard Webhooks SDK and the example shop.
 package storm
 
 import (
@@ -21,8 +22,8 @@ import (
 
 const orders, deliveries = 50, 1000
 
-// Run delivers 50 orders by 1,000 requests at once, half of the orders with an Idempotency-Key and half as webhooks.
-// Each request comes again until it has its answer. Then there is one answer and one effect for each order.
+// Run delivers 50 orders in 1,000 concurrent requests, half of them with an Idempotency-Key and half as webhooks. Each
+// request is retried until it succeeds. Run then checks that each order has one response and was processed once.
 func Run(t *testing.T, api func(db *gorm.DB) http.Handler) {
 	t.Helper()
 	db := gormtest.Open(t)
@@ -33,7 +34,7 @@ func Run(t *testing.T, api func(db *gorm.DB) http.Handler) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	pool.SetMaxOpenConns(20) // the server has 200, for all tests
+	pool.SetMaxOpenConns(20) // All tests share the server's 200 connections.
 	handler := api(db)
 	failures := fail(t, db)
 	var (
@@ -48,7 +49,7 @@ func Run(t *testing.T, api func(db *gorm.DB) http.Handler) {
 				if answer.Body.Len() > 0 && answer.Result().Header.Get("Content-Type") == "" {
 					t.Errorf("the application's answer to an error came too late: %s", answer.Body)
 				}
-				time.Sleep(10 * time.Millisecond) // no sender comes back sooner
+				time.Sleep(10 * time.Millisecond) // No real sender retries sooner.
 				answer = deliver(t, handler, order)
 			}
 			text := fmt.Sprint(answer.Code, answer.Header().Values("Content-Type"), answer.Body)
@@ -93,7 +94,7 @@ func deliver(t *testing.T, handler http.Handler, order int) (w *httptest.Respons
 	}
 	w = httptest.NewRecorder()
 	defer func() {
-		if recover() != nil { // as a server does, for routers that do not
+		if recover() != nil { // Recover as net/http's server does, for routers that do not.
 			w.Code = http.StatusInternalServerError
 		}
 	}()
@@ -101,8 +102,8 @@ func deliver(t *testing.T, handler http.Handler, order int) (w *httptest.Respons
 	return w
 }
 
-// fail lets each tenth invoice fail, after the order and the movement were written. The first of them panics, and the
-// second ends all connections.
+// injectFailures makes every tenth invoice fail, after the order and the movement were written. The first failure is a
+// panic, and the second terminates all connections.
 func fail(t *testing.T, db *gorm.DB) *atomic.Int64 {
 	t.Helper()
 	var invoices, failures atomic.Int64

@@ -32,7 +32,7 @@ type pgDriver struct {
 	libpq      bool
 }
 
-// drivers are pgx in each of its modes, and lib/pq in both of its own.
+// drivers lists pgx in each of its query modes, and lib/pq with and without binary parameters.
 var drivers = []pgDriver{
 	{name: "pgx, cache_statement (its default)", parameters: []string{"default_query_exec_mode=cache_statement"}},
 	{name: "pgx, cache_describe", parameters: []string{"default_query_exec_mode=cache_describe"}},
@@ -45,7 +45,7 @@ var drivers = []pgDriver{
 
 func (d pgDriver) dsn(dsn string) string { return with(dsn, d.parameters...) }
 
-// dialector is what an application gives to gorm.Open.
+// dialector returns the dialector that an application would pass to gorm.Open.
 func (d pgDriver) dialector(dsn string) gorm.Dialector {
 	config := postgres.Config{DSN: d.dsn(dsn)}
 	if d.libpq {
@@ -76,12 +76,12 @@ func (d pgDriver) state(err error) string {
 	return ""
 }
 
-// cell is the driver's, in GORM's defaults.
+// cell returns a conformance configuration for the driver, with GORM's defaults.
 func (d pgDriver) cell(name string) conformance.Cell {
 	return conformance.Cell{Name: name, Dialector: d.dialector, State: d.state}
 }
 
-// with adds parameters to a DSN of either form.
+// withParams adds parameters to a DSN in URL or keyword/value form.
 func with(dsn string, parameters ...string) string {
 	for _, parameter := range parameters {
 		switch {
@@ -104,8 +104,7 @@ func run(t *testing.T, cell conformance.Cell) {
 	})
 }
 
-// TestDrivers runs the suite over the drivers' modes, without and with GORM's cache of prepared statements, and
-// pipelined.
+// TestDrivers runs the suite in each driver mode, with and without GORM's prepared statement cache and pipelining.
 func TestDrivers(t *testing.T) {
 	t.Parallel()
 	for _, d := range drivers {
@@ -122,7 +121,7 @@ func TestDrivers(t *testing.T) {
 	}
 }
 
-// wrapper is a driver around another one, as those for tracing and metrics are.
+// wrappingConnector wraps another driver, as tracing and metrics libraries do.
 type wrapper struct{ driver.Connector }
 
 func (w wrapper) Connect(ctx context.Context) (driver.Conn, error) {
@@ -139,7 +138,7 @@ func (w wrapper) Connect(ctx context.Context) (driver.Conn, error) {
 	}{conn, conn.(driver.ConnBeginTx), conn.(driver.ExecerContext), conn.(driver.QueryerContext), conn.(driver.NamedValueChecker)}, nil
 }
 
-// use registers another plugin.
+// usePlugin returns a hook that registers another GORM plugin.
 func use(plugin func(dsn string) gorm.Plugin) func(testing.TB, *gorm.DB, string) {
 	return func(t testing.TB, db *gorm.DB, dsn string) {
 		t.Helper()
@@ -159,13 +158,13 @@ var (
 	})
 )
 
-// at asks for an isolation level.
+// withIsolation returns options that request an isolation level.
 func at(level sql.IsolationLevel) []idempotency.Option {
 	return []idempotency.Option{idempotency.WithTxOptions(&sql.TxOptions{Isolation: level})}
 }
 
-// TestSettings runs the suite over what an application may set: in gorm.Config, in ours, for its pool, its isolation
-// level, and by other plugins.
+// TestSettings runs the suite with different GORM and plugin configurations, pool sizes, isolation levels and
+// third-party plugins.
 func TestSettings(t *testing.T) {
 	t.Parallel()
 	inTransaction := conformance.InTransaction
@@ -211,7 +210,7 @@ func serializable(_ *testing.T, dsn string) string {
 	return with(dsn, "default_transaction_isolation=serializable")
 }
 
-// TestHandles runs the suite over the handles that an application may have.
+// TestHandles runs the suite on each kind of *gorm.DB that an application may pass.
 func TestHandles(t *testing.T) {
 	t.Parallel()
 	for _, handle := range conformance.Handles {

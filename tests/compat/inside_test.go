@@ -17,7 +17,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
-// box is what the applications here write. No two boxes have the same name.
+// box is the model that the write patterns use. Names are unique.
 type box struct {
 	ID        uint `gorm:"primaryKey"`
 	Name      string
@@ -32,19 +32,20 @@ type label struct {
 	Text  string
 }
 
-// AfterCreate is a hook that writes.
+// AfterCreate is a GORM hook that inserts a row.
 func (b *box) AfterCreate(tx *gorm.DB) error {
 	return tx.Create(&label{BoxID: b.ID, Text: "seal"}).Error
 }
 
-// note is what an application has read, or an error that it has logged. So the comparison of the tables shows those
-// too.
+// note stores a value that the application read, or an error that it logged, so that comparing the tables also compares
+// reads and errors.
 type note struct {
 	ID   uint `gorm:"primaryKey"`
 	Text string
 }
 
-// keep notes what a pointer points to, when the reads before it are done.
+// saveNote stores a value as JSON. Pass a pointer to store the result of a read in an earlier argument of the same
+// call.
 func keep(db *gorm.DB, what any) error {
 	text, err := json.Marshal(what)
 	return errors.Join(err, db.Create(&note{Text: string(text)}).Error)
@@ -66,7 +67,7 @@ const (
 		SELECT 'note ' || notes::text FROM notes) AS t(line)`
 )
 
-// ways are those of writing that applications have, each with the handle that the application keeps.
+// writePatterns are the ways in which existing code writes. Each uses the application's long-lived handle.
 var ways = []struct {
 	name string
 	run  func(db *gorm.DB) error
@@ -166,7 +167,7 @@ var ways = []struct {
 			db.Create(&box{Name: "newer"}).Error)
 	}},
 	{"error that a transaction drops", func(db *gorm.DB) error {
-		dropped := db.Transaction(func(tx *gorm.DB) error { // PostgreSQL does not commit what had an error
+		dropped := db.Transaction(func(tx *gorm.DB) error { // PostgreSQL does not commit a transaction after an error.
 			_ = tx.Create(&box{Name: "one"}).Error
 			return nil
 		})
@@ -209,11 +210,11 @@ const (
 	preparedSession = "Session with PrepareStmt"
 )
 
-// noTime makes the rows of two runs comparable.
+// fixedTime makes the rows of two runs comparable.
 func noTime() time.Time { return time.Unix(0, 0) }
 
-// Existing code inside a handler leaves the rows that it leaves outside of one, and none if the handler fails: by the
-// handle that the application keeps, with the handler's context or without one.
+// Existing code writes the same rows inside a handler as outside, and none if the handler fails. The code uses the
+// application's long-lived handle, with and without the handler's context.
 func TestWaysOfWritingInsideAHandler(t *testing.T) {
 	t.Parallel()
 	for name, dialector := range map[string]func(dsn string) gorm.Dialector{
@@ -223,7 +224,8 @@ func TestWaysOfWritingInsideAHandler(t *testing.T) {
 			for _, skip := range []bool{false, true} {
 				t.Run(fmt.Sprintf("%s,PrepareStmt=%t,SkipDefaultTransaction=%t", name, prepared, skip), func(t *testing.T) {
 					t.Parallel()
-					dsn := with(gormtest.DSN(t), "lock_timeout=5000") // what waits for its own handler fails
+					// A statement that waits for its own handler fails instead of hanging.
+					dsn := with(gormtest.DSN(t), "lock_timeout=5000")
 					db := open(t, dialector(dsn), gorm.Config{
 						PrepareStmt: prepared, SkipDefaultTransaction: skip, NowFunc: noTime,
 					})
@@ -235,8 +237,8 @@ func TestWaysOfWritingInsideAHandler(t *testing.T) {
 	}
 }
 
-// runWays compares the rows that each way leaves outside of a handler and inside one, but for the ways that the
-// connection cannot do.
+// runWritePatterns compares the rows that each pattern writes outside and inside a handler. It skips the patterns named
+// in without, which the connection does not support.
 func runWays(t *testing.T, dsn string, db *gorm.DB, without ...string) {
 	t.Helper()
 	admin := connect(t, dsn)

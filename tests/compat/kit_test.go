@@ -16,10 +16,10 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// never is longer than any wait here lasts.
+// longTimeout is longer than any wait in these tests.
 const never = time.Minute
 
-// order is the effect that the handlers have. Nothing but the library keeps it from happening twice.
+// order is the row that handlers write. It has no unique constraint, so only the library prevents duplicates.
 type order struct {
 	ID    uint `gorm:"primaryKey"`
 	Event string
@@ -40,7 +40,7 @@ func unwanted(t testing.TB) func(*gorm.DB) error {
 	}
 }
 
-// connect opens a pool beside GORM.
+// connect opens a pool that bypasses GORM.
 func connect(t testing.TB, dsn string) *sql.DB {
 	t.Helper()
 	db, err := sql.Open("pgx", dsn)
@@ -67,7 +67,7 @@ func open(t testing.TB, dialector gorm.Dialector, config gorm.Config) *gorm.DB {
 	return db
 }
 
-// openWithOrders opens one with the plugin and the table of orders.
+// openWithOrders opens a GORM handle with the plugin, and creates the orders table.
 func openWithOrders(t testing.TB, dsn string, config gorm.Config) *gorm.DB {
 	t.Helper()
 	db := open(t, postgres.Open(dsn), config)
@@ -85,7 +85,7 @@ func execute(t testing.TB, db *sql.DB, statements ...string) {
 	}
 }
 
-// query gives the first column of a query's only row, as text.
+// query returns the first column of a query's only row, as text.
 func query(t testing.TB, db *sql.DB, statement string, args ...any) string {
 	t.Helper()
 	var value any
@@ -109,7 +109,7 @@ func requireNil(t testing.TB, err error) {
 	}
 }
 
-// requireNoVerdict fails unless err is an error that says nothing of what became of the key.
+// requireNoVerdict checks that err is not nil, and that it makes no claim about the state of the key.
 func requireNoVerdict(t testing.TB, err error) {
 	t.Helper()
 	if err == nil {

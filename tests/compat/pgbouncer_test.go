@@ -18,11 +18,11 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// pgBouncer is a command of the shell. Debian keeps the program where not every PATH leads.
+// pgBouncer is a shell command. Debian installs the program in /usr/sbin, which is not always on PATH.
 const pgBouncer = `PATH=$PATH:/usr/sbin; pgbouncer "$@"`
 
-// followPrepared is the setting by which PgBouncer 1.21 and newer follow prepared statements from one server's
-// connection to the next, or "" for older ones.
+// preparedSetting returns the setting that makes PgBouncer 1.21 and newer track prepared statements across server
+// connections. It returns an empty string for older versions.
 var followPrepared = sync.OnceValues(func() (setting string, err error) {
 	output, err := exec.Command("/bin/sh", "-c", pgBouncer, "", "--version").Output()
 	if err != nil {
@@ -35,15 +35,15 @@ var followPrepared = sync.OnceValues(func() (setting string, err error) {
 	return setting, err
 })
 
-// startBouncer starts a PgBouncer in front of the server of a DSN, with so many connections to the server, and returns
-// the DSN of the same database through it.
+// startBouncer starts PgBouncer in front of the server in dsn, with the given number of server connections. It returns
+// a DSN that reaches the same database through PgBouncer.
 func startBouncer(t testing.TB, dsn, mode string, servers int) string {
 	t.Helper()
 	follow, err := followPrepared()
 	requireNil(t, err)
 	target, err := pgx.ParseConfig(dsn)
 	requireNil(t, err)
-	folder, err := os.MkdirTemp("", "") // a test's own folder has a long name, and a socket's may not
+	folder, err := os.MkdirTemp("", "") // The path of t.TempDir can be too long for a Unix socket.
 	requireNil(t, err)
 	t.Cleanup(func() { requireNil(t, os.RemoveAll(folder)) })
 	requireNil(t, os.Chmod(folder, 0o777))
@@ -63,12 +63,12 @@ ignore_startup_parameters = extra_float_digits
 `, target.Host, target.Port, target.User, strings.ReplaceAll(target.Password, "'", "''"), folder, mode, servers, follow), 0o644))
 
 	arguments := []string{"-c", "(" + pgBouncer + ") & read _; kill -9 $!; wait", "", "--quiet", config}
-	if os.Getuid() == 0 { // it refuses to be run by root
+	if os.Getuid() == 0 { // PgBouncer does not run as root.
 		arguments = append(arguments, "--user=nobody")
 	}
 	command := exec.Command("/bin/sh", arguments...)
 	command.Stderr = os.Stderr
-	hold, err := command.StdinPipe() // which closes when this process ends, in whatever way it does
+	hold, err := command.StdinPipe() // The pipe closes however this process exits, which stops PgBouncer.
 	requireNil(t, err)
 	requireNil(t, command.Start())
 	t.Cleanup(func() {
@@ -87,9 +87,9 @@ ignore_startup_parameters = extra_float_digits
 	}
 }
 
-// In transaction mode two transactions of a client may run on two connections to the server. The library needs nothing
-// of a session. A driver, or GORM, that names prepared statements is refused by the server unless PgBouncer follows
-// them, and no call takes a refusal for an answer.
+// In transaction mode, consecutive transactions of a client may run on different server connections. The library needs
+// no session state. If a driver or GORM uses named prepared statements, the server rejects them unless PgBouncer tracks
+// them, and no call may mistake that error for a result.
 func TestPgBouncer(t *testing.T) {
 	t.Parallel()
 	follow, err := followPrepared()
@@ -118,7 +118,8 @@ func TestPgBouncer(t *testing.T) {
 	}
 }
 
-// storm delivers 40 events four times each, by 20 clients, and looks them up. It counts the calls that were refused.
+// deliverConcurrently delivers 40 events four times each from 20 clients, and looks them up. It returns the number of
+// calls that the server rejected.
 func storm(t *testing.T, d pgDriver, db *gorm.DB) (refused int) {
 	t.Helper()
 	const events, clients = 40, 20
@@ -155,7 +156,7 @@ func storm(t *testing.T, d pgDriver, db *gorm.DB) (refused int) {
 	return refused
 }
 
-// The modes that docs/configuration.md recommends there do everything.
+// The modes that docs/configuration.md recommends for PgBouncer pass the whole suite.
 func TestPgBouncerConformance(t *testing.T) {
 	t.Parallel()
 	for _, d := range []pgDriver{drivers[3], drivers[4], drivers[6]} {
@@ -168,7 +169,8 @@ func TestPgBouncerConformance(t *testing.T) {
 	}
 }
 
-// Existing code inside a handler works behind PgBouncer too: savepoints need no more than the transaction's connection.
+// Existing code inside a handler also works through PgBouncer, because savepoints need only the transaction's
+// connection.
 func TestWaysOfWritingInsideAHandlerThroughPgBouncer(t *testing.T) {
 	t.Parallel()
 	follow, err := followPrepared()
@@ -188,7 +190,7 @@ func TestWaysOfWritingInsideAHandlerThroughPgBouncer(t *testing.T) {
 	}
 }
 
-// In statement mode there are no transactions. PgBouncer says so at the first BEGIN.
+// Statement mode does not support transactions. PgBouncer rejects the first BEGIN.
 func TestPgBouncerStatementModeIsRefused(t *testing.T) {
 	t.Parallel()
 	for _, d := range []pgDriver{drivers[3], drivers[6]} {

@@ -14,8 +14,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
-// What GORM's driver makes of its settings, pipeline.New does, with each version of that driver. Since 1.6.0 it reads a
-// timestamp in the DSN's time zone, but on a pool that it was given in UTC.
+// pipeline.New interprets its configuration in the same way as each version of GORM's driver. Since 1.6.0, that driver
+// reads a timestamp in the DSN's time zone, but in UTC if it was given an existing pool.
 func TestPipelineOpensAsGORMsDriver(t *testing.T) {
 	t.Parallel()
 	for name, setting := range map[string]struct {
@@ -45,8 +45,8 @@ type reading struct {
 	With    time.Time `gorm:"type:timestamptz"`
 }
 
-// seen is what an application sees on a handle: rows and times, as they are read and as the server has them, an error,
-// and how pgx sends a statement.
+// describeHandle describes what an application can observe on a handle: rows and times as they are read and as they are
+// stored, an error, and the query mode of pgx.
 func seen(t *testing.T, db *gorm.DB) string {
 	t.Helper()
 	noon := time.Date(2026, 7, 1, 12, 0, 0, 0, time.FixedZone("", 2*60*60))

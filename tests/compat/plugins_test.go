@@ -17,8 +17,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// The handler's statements are traced as any other, inside of the caller's span; ours do not pass the callbacks, and so
-// leave neither payload nor answer in a trace.
+// The handler's statements are traced as usual, inside the caller's span. The plugin's statements bypass GORM's
+// callbacks, so traces contain neither the payload nor the response.
 func TestTracingShowsTheHandlersStatements(t *testing.T) {
 	t.Parallel()
 	exporter := tracetest.NewInMemoryExporter()
@@ -46,8 +46,8 @@ func TestTracingShowsTheHandlersStatements(t *testing.T) {
 	}
 }
 
-// With dbresolver every statement of ours and of a handler's goes to the source, in transactions and out of them, with
-// resolvers for everything or for single tables. The replica here has no table that could answer.
+// With dbresolver, all statements of the plugin and of a handler go to the source, inside and outside transactions,
+// with global and with per-table resolvers. The replica lacks the tables, so a query on it would fail.
 func TestResolverKeepsOursOnTheSource(t *testing.T) {
 	t.Parallel()
 	replica := gormtest.DSN(t)

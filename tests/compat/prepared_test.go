@@ -23,7 +23,7 @@ func TestPreparedStatementsStayConstant(t *testing.T) {
 		var after [2]string
 		for i := range after {
 			for n := range 100 {
-				key := fmt.Sprint(i, n/2) // every other call is a duplicate
+				key := fmt.Sprint(i, n/2) // Every other call is a duplicate.
 				deliver := func(db *gorm.DB) error {
 					_, err := idempotency.Do(db, "s"+key, key, []byte(key), placeOrder(key))
 					return err

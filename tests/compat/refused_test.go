@@ -17,9 +17,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-// A server that only reads, such as a standby, refuses the claim. Also of a key that it has: what is answered there may
-// be older than what the primary knows. lib/pq begins every transaction with READ WRITE: it overrides the setting, and
-// a standby refuses its BEGIN with the same SQLSTATE.
+// A read-only server, such as a standby, rejects the claim. It does so even for a key that it has, because its data may
+// be older than the primary's. lib/pq is not tested: it begins every transaction with READ WRITE, which overrides the
+// setting. A real standby rejects that BEGIN with the same SQLSTATE.
 func TestReadOnlyServerIsRefused(t *testing.T) {
 	t.Parallel()
 	for _, d := range drivers[:5] {
@@ -39,13 +39,13 @@ func TestReadOnlyServerIsRefused(t *testing.T) {
 			}
 			_, _ = deliver(db), db.Transaction(deliver)
 		}
-		// What only reads works.
+		// Read-only operations work.
 		_, err = idempotency.Lookup(t.Context(), db, "s", "there")
 		requireNil(t, errors.Join(err, idempotency.CheckSchema(t.Context(), db)))
 	}
 }
 
-// poor is a driver that has only what database/sql insists on, and pretends to have transactions.
+// minimalConnector implements only what database/sql requires, and its transactions are no-ops.
 type poor struct{ driver.Connector }
 
 type poorConn struct{ driver.Conn }
@@ -59,8 +59,8 @@ func (c poorConn) Begin() (driver.Tx, error) { return c, nil }
 func (poorConn) Commit() error               { return nil }
 func (poorConn) Rollback() error             { return nil }
 
-// Without transactions nothing can be promised. A driver that pretends to have them has no isolation levels, for one of
-// which the library asks.
+// The library cannot guarantee anything without transactions. It detects a driver that fakes them by requesting an
+// isolation level, which such a driver does not support.
 func TestPoolWithoutTransactionsIsRefused(t *testing.T) {
 	t.Parallel()
 	connector, err := drivers[0].connect(gormtest.DSN(t))
@@ -79,7 +79,7 @@ func TestPoolWithoutTransactionsIsRefused(t *testing.T) {
 	requireNil(t, pool.Close())
 }
 
-// oldServer makes a server say that it is of version 11. There is none to be had.
+// oldServer makes a server report version 11, because no real server of that version is available.
 type oldServer struct{ driver.Connector }
 
 type oldConn struct{ *stdlib.Conn }

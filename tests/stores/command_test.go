@@ -20,7 +20,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/tickets"
 )
 
-// endingKeys writes keys of the source old: two that ended days ago, one an hour ago, and one that ends in an hour.
+// insertExpiringKeys inserts four keys for the source "old". Two expired days ago, one expired an hour ago, and one
+// expires in an hour.
 func endingKeys(t *testing.T, db *gorm.DB) {
 	t.Helper()
 	for i, hours := range []int{-72, -48, -1, 1} {
@@ -30,8 +31,8 @@ func endingKeys(t *testing.T, db *gorm.DB) {
 	}
 }
 
-// The command is built in the library's module, with its versions of the drivers. The server is the test's own, since
-// its settings are changed.
+// The CLI is built in the root module, with that module's driver versions. The test starts a dedicated server because
+// it changes global settings.
 func TestCommandOnMySQL(t *testing.T) {
 	t.Parallel()
 	program := filepath.Join(t.TempDir(), "idempotency")
@@ -101,7 +102,8 @@ func TestCommandOnMySQL(t *testing.T) {
 		run("doctor", 2, "Findings: 1", c.says)
 		ok(t, db.Exec(c.undo).Error)
 	}
-	source, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)}) // which never answers
+	// This replication source never responds.
+	source, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
 	ok(t, err)
 	defer source.Close()
 	ok(t, db.Exec(fmt.Sprintf("CHANGE /*M! MASTER TO MASTER_HOST = '127.0.0.1', MASTER_USER = 'u', MASTER_PORT*/"+

@@ -19,7 +19,7 @@ func TestConformance(t *testing.T) {
 			"repeatable read": {Options: []idempotency.Option{idempotency.WithTxOptions(&sql.TxOptions{Isolation: sql.LevelRepeatableRead})}, Alone: true},
 		}
 		for _, handle := range conformance.Handles {
-			// At MySQL's REPEATABLE READ, the long transactions of the cases would wait for each other's gaps.
+			// At REPEATABLE READ on MySQL, the long transactions of the cases would wait for each other's gap locks.
 			cells[handle.Name] = conformance.Cell{Handle: handle, Alone: handle.Joined}
 		}
 		if k.name == "mysql" {

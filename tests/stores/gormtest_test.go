@@ -21,7 +21,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// watchedTest is a test whose failures can be looked at.
+// recordingTB is a testing.TB that records failures instead of reporting them.
 type watchedTest struct {
 	testing.TB
 
@@ -40,7 +40,7 @@ func (w *watchedTest) Fatalf(format string, args ...any) {
 	runtime.Goexit()
 }
 
-// toolSays wants one failure that matches, or none if want is "".
+// assertToolFailure checks that use reports exactly one failure that matches want, or none if want is empty.
 func toolSays(t *testing.T, want string, use func(testing.TB)) {
 	t.Helper()
 	w := &watchedTest{TB: t}
@@ -55,7 +55,7 @@ func toolSays(t *testing.T, want string, use func(testing.TB)) {
 	}
 }
 
-// underTest is code that is delivered an event.
+// underTest is the application code to which a tool delivers an event.
 type underTest func(db *gorm.DB, id string) error
 
 func (code underTest) deliver(_ context.Context, db *gorm.DB, event int) (any, error) {
@@ -71,7 +71,7 @@ func orderOnce(db *gorm.DB, id string) error { return doOnce(db, id, order(id)) 
 
 func noEffect(*gorm.DB) error { return nil }
 
-// toolsSay runs Hammer and CrashPoints, each on a database of its own, in which they must leave nothing of theirs.
+// assertToolFailures runs Hammer and CrashPoints on separate databases, and checks their failures and their cleanup.
 func toolsSay(t *testing.T, k kind, code underTest, hammer, crash string, opts ...gormtest.Option) {
 	t.Helper()
 	opts = append([]gormtest.Option{gormtest.WithEvents(4), gormtest.WithTimeout(2 * time.Minute)}, opts...)
@@ -83,7 +83,7 @@ func toolsSay(t *testing.T, k kind, code underTest, hammer, crash string, opts .
 		if db.Migrator().HasTable("gormtest_journal") {
 			t.Error("the journal is left behind")
 		}
-		ok(t, orderOnce(db, "afterwards")) // a trigger would miss the journal
+		ok(t, orderOnce(db, "afterwards")) // A leftover trigger would fail without the journal table.
 	}
 }
 
@@ -167,7 +167,7 @@ func TestToolsFindWrongHandlers(t *testing.T) {
 	})
 }
 
-// SQLite has one writer, so there the write fails or waits.
+// SQLite allows only one writer, so the write fails or blocks there.
 func TestToolsFindAWriteBesideTheHandler(t *testing.T) {
 	beside := func(db *gorm.DB, id string) error {
 		return doOnce(db, id, func(*gorm.DB) error { return order(id)(db.WithContext(idempotency.WithoutScope(db.Statement.Context))) })
@@ -205,7 +205,7 @@ func TestToolsTakeTheConnectionFromAHandlerThatHangs(t *testing.T) {
 	})
 }
 
-// The library changes a setting around a joined claim, and a crash comes in between.
+// The library temporarily changes a setting for a joined claim. A crash can occur before it is restored.
 func TestCrashPointsLeaveNoSettingBehind(t *testing.T) {
 	each(t, onMySQL, func(t *testing.T, k kind) {
 		db, _ := k.open(t)

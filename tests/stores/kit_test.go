@@ -1,5 +1,7 @@
-// Package databases_test has the tests on MySQL, MariaDB and SQLite. Its module keeps their drivers out of the
-// library's.
+// Package stores_test tests database-specific behaviour, mainly on MySQL, MariaDB and SQLite. It is a separate module
+// so that the library does not require the additional drivers.
+//
+// It may import any package of the library, including internal ones, and any database driver.
 package databases_test
 
 import (
@@ -19,23 +21,26 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-// kind is a database and a driver for it.
+// backend is a combination of a database and a driver.
 type kind struct {
 	name      string
 	dialector func(dsn string) gorm.Dialector
-	dsn       func(t testing.TB) string // of a new, empty database
+	// dsn returns the DSN of a new, empty database.
+	dsn func(t testing.TB) string
 }
 
 var (
-	onMySQL = []kind{{"mysql", mysql.Open, mysqlserver.DSN}} // or MariaDB: whichever is on PATH
+	// mysqlBackends uses MySQL or MariaDB, whichever is on PATH.
+	onMySQL = []kind{{"mysql", mysql.Open, mysqlserver.DSN}}
 	inFile  = []kind{
 		{"sqlite file", sqlite.Open, file("_journal_mode=WAL&_foreign_keys=on&_synchronous=OFF")},
 		{"sqlite file without cgo", purego.Open, file("_pragma=journal_mode(WAL)&_pragma=foreign_keys(on)&_pragma=synchronous(OFF)")},
 	}
 	inMemory = []kind{{"sqlite memory", sqlite.Open, memory}, {"sqlite memory without cgo", purego.Open, memory}}
 
-	onSQLite   = slices.Concat(inFile, inMemory)
-	shareable  = slices.Concat(inFile, onMySQL) // by several pools
+	onSQLite = slices.Concat(inFile, inMemory)
+	// sharedBackends can be opened by several pools.
+	shareable  = slices.Concat(inFile, onMySQL)
 	everywhere = slices.Concat(onSQLite, onMySQL)
 )
 
@@ -45,7 +50,7 @@ func file(parameters string) func(testing.TB) string {
 
 func memory(testing.TB) string { return ":memory:" }
 
-// each runs a test on each kind, in parallel.
+// forEachBackend runs a test on each backend, in parallel.
 func each(t *testing.T, kinds []kind, run func(t *testing.T, k kind)) {
 	t.Parallel()
 	for _, k := range kinds {
@@ -68,7 +73,7 @@ func (k kind) connect(t testing.TB, dsn string, config idempotency.Config) *gorm
 	return db
 }
 
-// open opens a new database with the table of keys and that of orders.
+// open opens a new database that has the idempotency_keys and orders tables.
 func (k kind) open(t testing.TB) (db *gorm.DB, dsn string) {
 	t.Helper()
 	dsn = k.dsn(t)
@@ -80,13 +85,13 @@ func (k kind) open(t testing.TB) (db *gorm.DB, dsn string) {
 	return db, dsn
 }
 
-// Order is the effect of an event.
+// Order is the row that a handler writes.
 type Order struct {
 	ID    uint
 	Event string
 }
 
-// order is a handler with that effect.
+// createOrder returns a handler that inserts an Order.
 func order(event string) func(*gorm.DB) error {
 	return func(tx *gorm.DB) error { return tx.Create(&Order{Event: event}).Error }
 }
@@ -98,7 +103,7 @@ func ok(t testing.TB, err error) {
 	}
 }
 
-// fails wants an error that is want, unless that is nil, and that has these words.
+// assertError checks that err is not nil, that its text contains words and, unless want is nil, that it wraps want.
 func fails(t testing.TB, err, want error, words string) {
 	t.Helper()
 	if err == nil || want != nil && !errors.Is(err, want) || !strings.Contains(err.Error(), words) {
@@ -106,7 +111,7 @@ func fails(t testing.TB, err, want error, words string) {
 	}
 }
 
-// holds wants so many keys and orders.
+// assertCounts checks the numbers of keys and orders in the database.
 func holds(t testing.TB, db *gorm.DB, keys, orders int64) {
 	t.Helper()
 	var gotKeys, gotOrders int64

@@ -17,7 +17,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-// unmigrated connects, and creates nothing.
+// unmigrated connects to a database without creating any tables.
 func (k kind) unmigrated(t *testing.T, dsn, table string) (*gorm.DB, *sql.DB) {
 	t.Helper()
 	db := k.connect(t, dsn, idempotency.Config{Table: table})
@@ -26,7 +26,7 @@ func (k kind) unmigrated(t *testing.T, dsn, table string) (*gorm.DB, *sql.DB) {
 	return db, pool
 }
 
-// servesOneEvent delivers the same event each time, and wants one effect of it.
+// assertProcessedOnce delivers a fixed event twice, and checks that it has been processed exactly once.
 func servesOneEvent(t *testing.T, db *gorm.DB) {
 	t.Helper()
 	ok(t, db.AutoMigrate(&Order{}))
@@ -48,7 +48,7 @@ func wantApplied(t *testing.T, pool *sql.DB, want bool, opts ...migrations.Optio
 
 func TestMigrationsUpAndDown(t *testing.T) {
 	each(t, everywhere, func(t *testing.T, k kind) {
-		for _, table := range []string{"", "Order"} { // a word of SQL
+		for _, table := range []string{"", "Order"} { // ORDER is a reserved word in SQL.
 			dsn := strings.Replace(k.dsn(t), "parseTime=true", "time_zone=%27-08:00%27", 1)
 			db, pool := k.unmigrated(t, dsn, table)
 			ctx, changes := t.Context(), 0
@@ -83,7 +83,7 @@ func TestMigrationsOfManyAtOnce(t *testing.T) {
 		for round := range 6 {
 			dsn := k.dsn(t)
 			db, _ := k.unmigrated(t, dsn, "")
-			if round%2 == 0 { // then a migration only reads, until it is recorded
+			if round%2 == 0 { // If the table exists, the migration only reads until it records its version.
 				ok(t, db.AutoMigrate(&idempotency.IdempotencyKey{}))
 			}
 			var all sync.WaitGroup
@@ -108,7 +108,7 @@ func TestMigrationsOfManyAtOnce(t *testing.T) {
 	})
 }
 
-// Whatever has made the table, Up and AutoMigrate take it over with its keys, and add no index.
+// However the table was created, Up and AutoMigrate adopt it with its keys, and add no index.
 func TestMigrationsByOtherWays(t *testing.T) {
 	each(t, everywhere, func(t *testing.T, k kind) {
 		for _, way := range []string{"AutoMigrate", "Up", "SQL", "Export"} {
@@ -167,7 +167,7 @@ func TestMigrationsWithASchema(t *testing.T) {
 	fails(t, err, idempotency.ErrUnsupported, "name the table alone")
 }
 
-// asRole is the DSN of a new role with these rights on the database.
+// asRole creates a role with the given privileges on the database, and returns its DSN.
 func asRole(t *testing.T, db *gorm.DB, dsn, rights string) string {
 	t.Helper()
 	role := rand.Text()

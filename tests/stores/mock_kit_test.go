@@ -20,10 +20,14 @@ import (
 type mockDialect struct {
 	name      string
 	dialector func(conn gorm.ConnPool) gorm.Dialector
-	version   string // the result of its version query; "" if it sends none
-	insert    string // its SQL for the handler order
-	conflict  error  // proves that COMMIT failed
-	violation error  // rejects a statement
+	// version is the result of the dialector's version query, or empty if it sends none.
+	version string
+	// insert is the SQL that the dialector generates for createOrder.
+	insert string
+	// conflict is an error that proves that COMMIT failed.
+	conflict error
+	// violation is an error with which the database rejects a statement.
+	violation error
 }
 
 const (
@@ -117,7 +121,7 @@ func (d mockDialect) open(t *testing.T, matcher sqlmock.QueryMatcher) (*gorm.DB,
 	return db, mock
 }
 
-// expectOrder expects the exact INSERT of the handler order.
+// expectOrder expects the exact INSERT of createOrder.
 func (d mockDialect) expectOrder(mock sqlmock.Sqlmock, event string) {
 	pattern := "^" + regexp.QuoteMeta(d.insert) + "$"
 	if d.insert == plainInsert {

@@ -17,11 +17,13 @@ import (
 
 // mockOutcome is an expectation, a handler that meets it, and the result of the call.
 type mockOutcome struct {
-	name    string
-	expect  func(gormtest.ExpectedClaim)
-	handler func(*gorm.DB) error // nil: it must not run
-	result  string               // status, Location header, body and Replayed
-	err     error
+	name   string
+	expect func(gormtest.ExpectedClaim)
+	// handler is nil if the handler must not run.
+	handler func(*gorm.DB) error
+	// result lists the status, the Location header, the body and Replayed.
+	result string
+	err    error
 }
 
 const (
@@ -39,7 +41,7 @@ func respondWith(status int, body any) func(*gorm.DB) error {
 	return func(tx *gorm.DB) error { return idempotency.Respond(tx, status, body) }
 }
 
-// outcomes are those after which an outer transaction is still usable.
+// outcomes returns the outcomes after which an outer transaction is still usable.
 func (d mockDialect) outcomes(mock sqlmock.Sqlmock) []mockOutcome {
 	type claim = gormtest.ExpectedClaim
 	header := map[string][]string{"Location": {"/o1"}}

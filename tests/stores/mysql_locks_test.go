@@ -12,7 +12,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
 )
 
-// failingBefore makes a call fail with errUndo if it finds no stored response.
+// failingBefore makes a call fail with errHandler if it finds no stored response.
 var failingBefore = idempotency.WithBefore(func(context.Context, string) error { return errUndo })
 
 func TestUncommittedKeyIsNeverReplayed(t *testing.T) {

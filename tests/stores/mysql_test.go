@@ -12,7 +12,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
 )
 
-// deadlock makes tx the victim of one: the server chooses the transaction that has written less.
+// causeDeadlock makes tx the victim of a deadlock. The server chooses the transaction that has written less.
 func deadlock(t *testing.T, other, tx *gorm.DB) {
 	heavy := other.WithContext(idempotency.WithoutScope(t.Context())).Begin()
 	defer heavy.Rollback()
@@ -38,7 +38,8 @@ func TestDeadlockFailsTheDelivery(t *testing.T) {
 		}
 		fails(t, db.Transaction(func(tx *gorm.DB) error { deadlock(t, other, tx); return do(tx, "e", order("e")) }), nil, "before the call")
 
-		// What a plugin has wrapped, as gorm.io/sharding does, goes straight to the caller's transaction.
+		// Statements on a pool that a plugin has wrapped, as gorm.io/sharding does, go directly to the caller's
+		// transaction.
 		fails(t, db.Transaction(func(tx *gorm.DB) error {
 			wrapped := tx.WithContext(t.Context())
 			wrapped.Statement.ConnPool = &struct{ gorm.ConnPool }{tx.Statement.ConnPool}
@@ -82,7 +83,7 @@ func TestIsolationIsTheHandlers(t *testing.T) {
 	})
 }
 
-// A caller's transaction has REPEATABLE READ, with its old snapshot and its locks on gaps.
+// The caller's transaction runs at REPEATABLE READ, so it has an old snapshot and takes gap locks.
 func TestJoinedCallLeavesOthersAndItsSessionAlone(t *testing.T) {
 	each(t, onMySQL, func(t *testing.T, k kind) {
 		db, dsn := k.open(t)
@@ -188,7 +189,7 @@ func TestServersWithOtherSettings(t *testing.T) {
 		k.dsn = func(t testing.TB) string { dsn, err := server.Create(); ok(t, err); return dsn }
 		db, dsn := k.open(t)
 
-		// A key in flight may end the transaction of whoever asks for it.
+		// On this server, a lock timeout on an in-flight key can roll back the waiting transaction.
 		finish := hold(t, db, "7")
 		idempotency.DoBatch(db, "shop", events(10), func(*gorm.DB, []idempotency.Event) error { return errUndo }, idempotency.WithWait(0))
 		holds(t, db, 0, 0)
@@ -198,7 +199,7 @@ func TestServersWithOtherSettings(t *testing.T) {
 		ok(t, err)
 		holds(t, db, 10, 10)
 
-		// The server becomes a replica, in the middle of a delivery.
+		// The server becomes a replica in the middle of a delivery.
 		ok(t, errors.Join(db.Exec("CREATE USER shop@localhost").Error, db.Exec("GRANT SELECT, INSERT, UPDATE, DELETE ON *.* TO shop@localhost").Error))
 		shop := k.connect(t, strings.Replace(dsn, "root", "shop", 1), idempotency.Config{})
 		fails(t, do(shop, "e", func(tx *gorm.DB) error {

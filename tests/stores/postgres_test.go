@@ -10,7 +10,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// allDatabases adds PostgreSQL to the others, for tests that run unchanged on each. All are shareable.
+// allDatabases adds PostgreSQL to sharedBackends, for tests that run unchanged on every database.
 var allDatabases = slices.Concat([]kind{{"postgres", postgres.Open, emptyPostgres}}, shareable)
 
 func emptyPostgres(t testing.TB) string {

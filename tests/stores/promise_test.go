@@ -19,7 +19,7 @@ func do(db *gorm.DB, id string, handler func(*gorm.DB) error, opts ...idempotenc
 	return err
 }
 
-// calls are the ways to call. The caller of the joined one takes no notice of its error.
+// callModes are a standalone call and a call inside a transaction. The latter commits even if the call fails.
 var calls = map[string]func(db *gorm.DB, id string, handler func(*gorm.DB) error) error{
 	"standalone": func(db *gorm.DB, id string, handler func(*gorm.DB) error) error { return do(db, id, handler) },
 	"joined": func(db *gorm.DB, id string, handler func(*gorm.DB) error) error {
@@ -28,7 +28,7 @@ var calls = map[string]func(db *gorm.DB, id string, handler func(*gorm.DB) error
 	},
 }
 
-// hold keeps an event in flight, until the function is called that it returns.
+// holdInFlight keeps an event in flight until the returned function is called.
 func hold(t *testing.T, db *gorm.DB, id string) (finish func()) {
 	held, release, done := make(chan struct{}), make(chan struct{}), make(chan error)
 	go func() {
@@ -79,7 +79,7 @@ func TestHandleOfAnEndedHandlerDoesNothing(t *testing.T) {
 	onEveryDriver(t, conformance.HandleOfAnEndedHandlerDoesNothing)
 }
 
-// The key of a handler that hangs is free again when its context ends.
+// The key of a blocked handler is released when its context is done.
 func TestEndOfTheContextEndsTheTransaction(t *testing.T) {
 	onEveryDriver(t, conformance.EndOfTheContextEndsTheTransaction)
 }
@@ -96,7 +96,7 @@ func TestSweeperDeletesWhatHasEnded(t *testing.T) {
 	onEveryDriver(t, conformance.SweeperDeletesWhatHasEnded)
 }
 
-// refuses wants every way in to name what is wrong with the table.
+// assertSchemaRejected checks that every entry point returns an ErrSchema whose text contains words.
 func refuses(t *testing.T, db *gorm.DB, words string) {
 	t.Helper()
 	_, err := idempotency.DoBatch(db, "shop", events(3), orders)

@@ -137,7 +137,7 @@ func TestFileWithoutJournal(t *testing.T) {
 	})
 }
 
-// Without WAL a writer keeps readers out. That does not say that an event has no answer.
+// Without WAL, a writer blocks readers. A blocked read does not mean that the event has no stored response.
 func TestWorkBeforeIsNotRepeatedForALockedFile(t *testing.T) {
 	each(t, inFile, func(t *testing.T, k kind) {
 		k.dsn = file("_busy_timeout=10&_pragma=busy_timeout(10)&_txlock=exclusive")
@@ -176,7 +176,8 @@ func TestWriteThatWaitsForItsTurnLearnsOfTheEnd(t *testing.T) {
 				synctest.Wait()
 				return order("e")(db)
 			}), nil, "has ended it")
-			if waited := time.Since(began); waited != time.Second { // by a clock that stands still while anybody works
+			// Virtual time advances only while every goroutine is blocked.
+			if waited := time.Since(began); waited != time.Second {
 				t.Errorf("the write has waited %v", waited)
 			}
 		})

@@ -15,7 +15,7 @@ import (
 	"golang.org/x/exp/apidiff"
 )
 
-// Nothing that a program may use has gone or changed.
+// No exported identifier has been removed or changed incompatibly.
 func TestAPI(t *testing.T) {
 	t.Parallel()
 	var broken []string
@@ -30,7 +30,7 @@ func TestAPI(t *testing.T) {
 	requireMeant(t, broken)
 }
 
-// api is what a version exports.
+// exportedAPI returns the exported API of a version.
 func api(t *testing.T, v version) *apidiff.Module {
 	t.Helper()
 	exported := &apidiff.Module{Path: module}
@@ -43,7 +43,8 @@ func api(t *testing.T, v version) *apidiff.Module {
 	return exported
 }
 
-// imports finds the packages that a version exports, those that they import, and others.
+// loadPackages returns the public packages of a version, and an importer for those packages, their dependencies and
+// others.
 func imports(t *testing.T, v version, others ...string) (compiled types.Importer, exported []string) {
 	t.Helper()
 	list := func(args ...string) string {
@@ -63,8 +64,8 @@ func imports(t *testing.T, v version, others ...string) (compiled types.Importer
 	return importer.ForCompiler(token.NewFileSet(), "gc", open), exported
 }
 
-// requireMeant fails for each promise that is broken and has no line in exceptions.txt, and for each line that has
-// nothing to except. A line is the name of the test, and a pattern of what the test says.
+// requireOnlyExceptions fails for each incompatibility that exceptions.txt does not list, and for each line of that
+// file that matches nothing. A line consists of a test name and a pattern for the test's message.
 func requireMeant(t *testing.T, broken []string) {
 	t.Helper()
 	exceptions, err := os.ReadFile("exceptions.txt")

@@ -18,8 +18,8 @@ import (
 	"time"
 )
 
-// Every command line that a released version showed ends as it did, and its JSON has what it had. lines.txt has the
-// lines, each behind its exit status.
+// Every command line that a released version documented keeps its exit status and its JSON fields. Each line of
+// lines.txt has an exit status followed by a command line.
 func TestCommandLines(t *testing.T) {
 	t.Parallel()
 	lines, err := os.ReadFile("lines.txt")
@@ -37,7 +37,8 @@ func TestCommandLines(t *testing.T) {
 			}
 			var broken []string
 			for _, v := range released {
-				if before := execute(t, v, "exec idempotency "+line); before.status == want { // else another version showed it
+				// Otherwise, this version does not support the line.
+				if before := execute(t, v, "exec idempotency "+line); before.status == want {
 					broken = append(broken, missing(v.name+": ", before.decode(t), now.decode(t))...)
 				}
 			}
@@ -50,7 +51,7 @@ func TestCommandLines(t *testing.T) {
 // busy machine.
 var absentTimeoutCount = regexp.MustCompile(`\.events\[0\]\.counts\.(refused|in_flight) was float64, and is <nil>$`)
 
-// missing is what JSON had, and has no more or in another type.
+// missingFields lists the JSON fields that have been removed or have changed their type.
 func missing(path string, before, now any) (found []string) {
 	if fmt.Sprintf("%T", before) != fmt.Sprintf("%T", now) {
 		return []string{fmt.Sprintf("%s was %T, and is %T", path, before, now)}
@@ -68,7 +69,7 @@ func missing(path string, before, now any) (found []string) {
 	return found
 }
 
-// setup is what each line finds in its database.
+// setup inserts the data that each command line runs against.
 const setup = `
 INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, response_status, response_header, response_raw)
 SELECT source, id, sha256('{}'), at, at, 200, '{"Content-Type": ["text/plain"]}', '{}'
@@ -80,7 +81,7 @@ VALUES ('github', '72d3162e-cc78-11e3-81ab-4c9367dc0958 4711', 1, now(), now(), 
 CREATE SCHEMA app;
 CREATE TABLE app.event_keys (LIKE idempotency_keys INCLUDING ALL);`
 
-// execution is what has become of a command line.
+// execution is the result of running a command line.
 type execution struct {
 	command            *exec.Cmd
 	status             string
@@ -93,7 +94,7 @@ func (e *execution) decode(t *testing.T) (value any) {
 	return value
 }
 
-// execute runs a line with a version's command, in a folder and a database of its own.
+// execute runs a command line with a version's CLI, in a new directory and a new database.
 func execute(t *testing.T, v version, line string) *execution {
 	t.Helper()
 	dsn, folder := connect(t, setup).Config().ConnString(), t.TempDir()
@@ -110,7 +111,7 @@ func execute(t *testing.T, v version, line string) *execution {
 	e.command.Env = append(e.command.Env, startServices(t, line)...)
 	e.command.Stdout = io.MultiWriter(&e.printed, stopper{e.command})
 	e.command.Stderr = io.MultiWriter(&e.complaint, stopper{e.command})
-	_ = e.command.Run() // the status says it too
+	_ = e.command.Run() // The exit status reports any failure.
 	e.status = fmt.Sprint(e.command.ProcessState.ExitCode())
 	return e
 }
@@ -125,7 +126,7 @@ func (s stopper) Write(text []byte) (int, error) {
 	for part, message := range readyMessages {
 		ready := strings.Contains(s.command.Args[2], part) && strings.Contains(string(text), message)
 		if ready {
-			_ = s.command.Process.Signal(syscall.SIGTERM) // if it has already exited, its status shows why
+			_ = s.command.Process.Signal(syscall.SIGTERM) // If it has already exited, its status shows why.
 		}
 	}
 	return len(text), nil

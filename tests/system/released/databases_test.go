@@ -47,7 +47,7 @@ func openDatabase(t *testing.T, open func(dsn string) gorm.Dialector, dsn string
 	must(t, err)
 	pool, err := db.DB()
 	must(t, err)
-	pool.SetMaxIdleConns(0) // a cached SELECT * would fail after a migration
+	pool.SetMaxIdleConns(0) // A cached SELECT * would fail after a migration.
 	t.Cleanup(func() { _ = pool.Close() })
 	must(t, db.Exec("CREATE TABLE effects (event text)").Error)
 	return database{db, dsn}

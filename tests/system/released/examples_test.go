@@ -21,12 +21,12 @@ var (
 	undeclared = regexp.MustCompile(`^undefined: \w+$`)
 )
 
-// What released documents and examples show compiles.
+// The code in the documentation and the examples of each release still compiles.
 func TestExamples(t *testing.T) {
 	t.Parallel()
 	files := token.NewFileSet()
 	packages, declarations, function := preamble(t, files)
-	parse := func(text string) (file *ast.File) { // a file, declarations or statements
+	parse := func(text string) (file *ast.File) { // The text is a whole file, declarations or statements.
 		var err error
 		for _, whole := range []string{text, packages + text, packages + function + text + "}; panic(0) }"} {
 			if file, err = parser.ParseFile(files, "", whole, parser.SkipObjectResolution); err == nil {
@@ -36,7 +36,7 @@ func TestExamples(t *testing.T) {
 		t.Fatal(err)
 		return nil
 	}
-	var programs [][]*ast.File // the files of each are compiled together
+	var programs [][]*ast.File // The files of each program are compiled together.
 	for _, v := range released {
 		for name, text := range read(t, v, "*.md", "docs/*.md") {
 			for _, at := range block.FindAllStringSubmatchIndex(text, -1) {
@@ -64,12 +64,12 @@ func TestExamples(t *testing.T) {
 	for _, program := range programs {
 		config := types.Config{Importer: compiled, Error: func(err error) {
 			var problem types.Error
-			_ = errors.As(err, &problem) // it always is one
+			_ = errors.As(err, &problem) // The type checker reports only this type.
 			file := files.Position(problem.Pos).Filename
 			switch {
-			case problem.Soft: // a block does not use a variable, since it ends before its reader's code would
-			case file == "", strings.HasPrefix(problem.Msg, "\t"): // it declares what is shared again
-			case strings.HasSuffix(file, "_test.go") && undeclared.MatchString(problem.Msg): // it is in another test file
+			case problem.Soft: // A snippet may end before it uses a variable.
+			case file == "", strings.HasPrefix(problem.Msg, "\t"): // The snippet redeclares a shared declaration.
+			case strings.HasSuffix(file, "_test.go") && undeclared.MatchString(problem.Msg): // Another test file declares it.
 			default:
 				broken = append(broken, err.Error())
 			}
@@ -79,12 +79,14 @@ func TestExamples(t *testing.T) {
 	requireMeant(t, broken)
 }
 
-// preamble is what Go blocks use without declaring it. tests/docs/docs_test.go compiles today's with these constants.
+// preamble returns what Go snippets use without declaring it. tests/docs/docs_test.go compiles the current snippets
+// with the same constants.
 func preamble(t *testing.T, files *token.FileSet) (packages, declarations, function string) {
 	t.Helper()
 	file, err := parser.ParseFile(files, "../../docs/docs_test.go", nil, parser.SkipObjectResolution)
 	must(t, err)
-	config := types.Config{IgnoreFuncBodies: true, Error: func(error) {}} // without what the file imports
+	// Imports are not resolved, so errors are expected.
+	config := types.Config{IgnoreFuncBodies: true, Error: func(error) {}}
 	checked, _ := config.Check("docs", files, []*ast.File{file}, nil)
 	value := func(name string) string { return constant.StringVal(checked.Scope().Lookup(name).(*types.Const).Val()) }
 	return value("packages"), value("declarations"), value("function")

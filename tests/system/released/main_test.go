@@ -1,5 +1,7 @@
-// Package released shows that what was written against a released version keeps working: programs, command lines,
-// tables, and processes that still run.
+// Package released tests backward compatibility: programs, command lines, tables and running processes of released
+// versions must keep working.
+//
+// It may import the library's public packages, its test servers, database drivers and Go analysis tools.
 package released
 
 import (
@@ -20,10 +22,10 @@ import (
 
 const module = "github.com/gorm-idempotency/idempotency"
 
-// version is a released one, or the checkout, with its folders.
+// version is a release or the current checkout, with the directories of its source and its binaries.
 type version struct{ name, source, programs string }
 
-// The versions. The released ones are in the order of released.txt, from the oldest to the newest.
+// These are the versions under test. released is in the order of released.txt, from oldest to newest.
 var (
 	released []version
 	today    version
@@ -45,7 +47,7 @@ func TestMain(m *testing.M) {
 	os.Exit(status)
 }
 
-// unpacking gets the sources of a released version.
+// unpackScript extracts the source of a released version.
 const unpacking = `
 mkdir -p "$source"
 git -C ../../.. archive --output "$source.tar" "$name" || {
@@ -55,8 +57,8 @@ git -C ../../.. archive --output "$source.tar" "$name" || {
 tar -x -f "$source.tar" -C "$source"
 `
 
-// building compiles the worker and the CLI. Every version is built with a copy of this module's go.mod that points to
-// the version's sources, so their dependencies are compiled only once. -mod=mod raises the requirements of the copy
+// buildScript compiles the worker and the CLI. Every version is built with a copy of this module's go.mod that points
+// to the version's sources, so their dependencies are compiled only once. -mod=mod raises the requirements of the copy
 // for a version that needs newer ones.
 const building = `
 mkdir -p "$programs"
@@ -91,7 +93,7 @@ func build(folder string) error {
 	return group.Wait()
 }
 
-// output is what a command prints. Its error has what the command complains about.
+// output runs a command and returns its standard output. The error includes its standard error.
 func output(command *exec.Cmd) (string, error) {
 	printed, err := command.Output()
 	var exit *exec.ExitError
@@ -101,7 +103,7 @@ func output(command *exec.Cmd) (string, error) {
 	return string(printed), err
 }
 
-// read returns the texts of a version's files, by their names.
+// readFiles returns the contents of a version's files that match the patterns, by file name.
 func read(t *testing.T, v version, patterns ...string) map[string]string {
 	t.Helper()
 	texts := make(map[string]string)
@@ -117,7 +119,7 @@ func read(t *testing.T, v version, patterns ...string) map[string]string {
 	return texts
 }
 
-// connect gives a test a database with the table of keys, and what the statements add.
+// connect creates a migrated database, runs the statements in it, and returns a connection.
 func connect(t *testing.T, statements string) *pgx.Conn {
 	t.Helper()
 	conn, err := pgx.Connect(t.Context(), gormtest.DSN(t))

@@ -34,7 +34,7 @@ func TestMetrics(t *testing.T) {
 				t.Errorf("%s\nexited with status %s: %s", line, now.status, &now.complaint)
 			}
 			for metric := range strings.Lines(before.printed.String()) {
-				namesCheck := strings.Contains(metric, "{") // the set of checks differs between versions
+				namesCheck := strings.Contains(metric, "{") // The set of checks differs between versions.
 				if !namesCheck && !strings.Contains(now.printed.String(), metric) {
 					t.Errorf("%q is missing from\n%s", metric, &now.printed)
 				}

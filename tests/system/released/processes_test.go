@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// besides runs a test with each released version beside today's, both ways round, each time in an empty database.
+// eachVersionPair runs a test for each release together with the checkout, in both orders, on a new database each time.
 func besides(t *testing.T, test func(t *testing.T, first, second process)) {
 	t.Parallel()
 	for _, v := range released {
@@ -24,7 +24,7 @@ func besides(t *testing.T, test func(t *testing.T, first, second process)) {
 	}
 }
 
-// A version sees at once what the other one has claimed, and does not block in the server.
+// A version immediately sees the claims of the other one, and does not block in the server.
 func TestClaimsAreSeen(t *testing.T) {
 	besides(t, func(t *testing.T, first, second process) {
 		first.run("migrate")
@@ -43,7 +43,7 @@ func TestClaimsAreSeen(t *testing.T) {
 	})
 }
 
-// Transactions that each claim several events, in any order, do not wait for each other.
+// Transactions that each claim several events, in any order, do not deadlock.
 func TestBatchesDoNotDeadlock(t *testing.T) {
 	besides(t, func(t *testing.T, first, second process) {
 		first.run("migrate")

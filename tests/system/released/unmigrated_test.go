@@ -13,7 +13,7 @@ func TestUpgradeBeforeMigrating(t *testing.T) {
 		newEvents := current.fill("new")
 		current.fail("evt_failed")
 		current.requireReplayed(newEvents)
-		release.requireReplayed(newEvents) // both versions run during a rolling deploy
+		release.requireReplayed(newEvents) // Both versions run during a rolling deploy.
 		keys := current.db.snapshot(t, "idempotency_keys")
 
 		current.run("migrate")

@@ -31,10 +31,12 @@ func (p process) run(args ...string) string {
 	return printed
 }
 
-// deliveries are processed events.
+// deliveries records processed events.
 type deliveries struct {
-	prefix    string            // of the event IDs
-	responses map[string]string // by workload, one line per event
+	// prefix is the prefix of the event IDs.
+	prefix string
+	// responses holds the output of each workload, with one line per event.
+	responses map[string]string
 }
 
 // fill delivers new events with each of the version's workloads, and checks that each event is processed once.

@@ -38,7 +38,7 @@ func TestConnectCalls(t *testing.T) {
 		}
 		return connect.NewError(connect.CodeUnavailable, errors.New("try again"))
 	}
-	// Both sides prefer an algorithm that the middleware cannot decode, and has to keep them from negotiating.
+	// Both sides prefer an algorithm that the middleware cannot decode, so it must prevent them from negotiating it.
 	noDecompressor := func() connect.Decompressor { return nil }
 	deflate := func() connect.Compressor {
 		writer, _ := flate.NewWriter(nil, flate.BestSpeed)

@@ -1,4 +1,7 @@
-// Package senders_test compares package webhook with the senders' own SDKs: both accept a request, or both refuse it.
+// Package sendersdk_test tests package webhook against third-party SDKs. For webhook providers, the package and the
+// provider's SDK must both accept or both reject a request.
+//
+// It may import the library's public packages and those SDKs.
 package senders_test
 
 import (
@@ -34,7 +37,7 @@ const (
 	address = "https://example.com/"
 )
 
-// senders have a header with the signature, and an SDK that verifies it. Only stripe-go can sign too.
+// senders lists each provider's signature header, and the SDK function that verifies it. Only stripe-go can also sign.
 var senders = map[string]struct {
 	ours   func(secrets ...string) webhook.Sender
 	header string
@@ -71,7 +74,7 @@ var senders = map[string]struct {
 	"twilio": {func(secrets ...string) webhook.Sender { return webhook.Twilio(address, secrets...) }, "X-Twilio-Signature",
 		func(_ http.Header, _ time.Time, secret string) string {
 			hash := hmac.New(sha1.New, []byte(secret))
-			_, _ = io.WriteString(hash, address+event) // which is a form with one empty field
+			_, _ = io.WriteString(hash, address+event) // The body is a form with one empty field.
 			return base64.StdEncoding.EncodeToString(hash.Sum(nil))
 		}, func(r *http.Request, body []byte, secret string) error {
 			validator := twilio.NewRequestValidator(secret)
@@ -92,7 +95,7 @@ func sum(secret, text string) string {
 	return hex.EncodeToString(hash.Sum(nil))
 }
 
-// explained are the differences. Each is a header that no sender sends.
+// knownDifferences explains the cases in which the results differ. No provider sends such a header.
 var explained = map[string]string{
 	"stripe, from the future":   "stripe-go looks at old times alone. A clock that is wrong by so much would let old requests pass later",
 	"stripe, comma at the end":  "stripe-go refuses a header with a part that it cannot read. Here such a part counts as no signature",
@@ -155,7 +158,7 @@ func TestSDKsAgree(t *testing.T) {
 				t.Errorf("%s, %s: accepted here %v, by the SDK %v", name, c.what, ours, theirs)
 			}
 		}
-		for range 20_000 { // what their SDK refuses is refused here, however odd the headers are
+		for range 20_000 { // However malformed a header is, webhook must reject whatever the SDK rejects.
 			header := signed(0, "new")
 			for range 1 + rand.IntN(2) {
 				changed := []string{s.header, "X-Slack-Request-Timestamp"}[rand.IntN(2)]

@@ -26,47 +26,50 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// delivery is what a sender posts.
+// delivery is the request that a sender posts.
 type delivery struct {
-	Event   string // its source, a hyphen and a number
-	Body    string
-	Way     string // how the handler writes: one of ways
-	Trouble string // what befalls the handler: one of troubles, or ""
+	// Event consists of the source, a hyphen and a number.
+	Event string
+	Body  string
+	// Pattern is the key in writePatterns that specifies how the handler writes.
+	Way string
+	// HandlerFault names a fault to inject into the handler, or is empty.
+	Trouble string
 }
 
-// The sources. Keys of the brief one are swept while the storm goes on.
+// These are the sources. Keys of the short-lived source expire and are swept during the run.
 const (
 	lasting        = "lasting"
 	brief          = "brief"
 	briefRetention = 3 * time.Second
 )
 
-// reply is what a sender is answered.
+// reply is the response that a sender receives.
 type reply struct {
-	Outcome string // one of these
+	Outcome string // Outcome is one of the constants below.
 	Result  *idempotency.Result
 }
 
 const (
 	executed = "executed"
 	replayed = "replayed"
-	refused  = "refused" // another payload
-	failed   = "failed"  // nothing was written
-	unknown  = "unknown" // also if there was no answer
+	refused  = "refused" // The payload differs from the stored one.
+	failed   = "failed"  // Nothing was written.
+	unknown  = "unknown" // This includes deliveries that got no response.
 )
 
-// application is what uses the library.
+// application is the service under test, which uses the library.
 type application struct {
 	on  *database
 	db  *gorm.DB
-	bug string // one of bugs, or ""
+	bug string // bug names a planted bug, or is empty.
 }
 
-// work is a worker's process, until its standard input ends. It prints its address, and then each trouble that its
-// handlers meet, and the reports of reports.go.
+// runWorker runs a worker process until its standard input is closed. It prints its address, followed by each fault
+// that its handlers encounter and the reports in reports.go.
 func work(on *database, dsn, bug string) error {
 	var db *gorm.DB
-	err := patiently(func() (err error) { // some drivers ask for the server's version
+	err := patiently(func() (err error) { // Some drivers query the server's version.
 		db, err = gorm.Open(on.drivers[rand.IntN(len(on.drivers))](dsn), &gorm.Config{
 			Logger: logger.Discard, DisableAutomaticPing: true, DefaultTransactionTimeout: []time.Duration{0, 600 * time.Millisecond}[rand.IntN(2)],
 		})
@@ -79,8 +82,8 @@ func work(on *database, dsn, bug string) error {
 	if err != nil {
 		return err
 	}
-	if bug != "other connection" { // which would wait for itself
-		pool.SetMaxOpenConns(1 + rand.IntN(8)) // is full at times
+	if bug != "other connection" { // With that bug, a handler would deadlock on a small pool.
+		pool.SetMaxOpenConns(1 + rand.IntN(8)) // The pool is sometimes exhausted.
 	}
 	retention := briefRetention
 	if bug == "early sweep" {
@@ -120,15 +123,15 @@ func repeat(pause time.Duration, do func()) {
 	}
 }
 
-// met are the troubles that nobody makes on purpose: handlers are in each other's way.
+// contentionErrors matches the errors that are not injected, but caused by contention between handlers.
 var met = regexp.MustCompile(`deadlock detected|could not serialize access|lock timeout|context deadline exceeded|` +
 	`Deadlock found|Lock wait timeout|database is locked`)
 
-// ServeHTTP answers a delivery.
+// ServeHTTP handles a delivery.
 func (a *application) ServeHTTP(response http.ResponseWriter, request *http.Request) {
 	var d delivery
 	if err := json.NewDecoder(request.Body).Decode(&d); err != nil {
-		return // the sender has hung up
+		return // The sender has disconnected.
 	}
 	result, err := a.deliver(request.Context(), d, func(early *idempotency.Result) {
 		_ = json.NewEncoder(response).Encode(reply{executed, early})
@@ -154,7 +157,7 @@ func (a *application) ServeHTTP(response http.ResponseWriter, request *http.Requ
 	_ = json.NewEncoder(response).Encode(reply{outcome, result})
 }
 
-// deliver calls the library, unless a bug is planted: then it does something like it.
+// deliver calls the library. If a bug is planted, it uses the library incorrectly.
 func (a *application) deliver(ctx context.Context, d delivery, early func(*idempotency.Result)) (result *idempotency.Result, err error) {
 	db, body, token := a.db.WithContext(ctx), []byte(d.Body), fmt.Sprint(rand.Uint64())
 	source, _, _ := strings.Cut(d.Event, "-")
@@ -188,11 +191,12 @@ func (a *application) deliver(ctx context.Context, d delivery, early func(*idemp
 		return idempotency.Do(db, source, d.Event, body, handler, idempotency.WithTxOptions(&sql.TxOptions{Isolation: sql.LevelSerializable}))
 	case "before":
 		return idempotency.Do(db, source, d.Event, body, handler, idempotency.WithBefore(func(context.Context, string) error {
-			time.Sleep(rand.N(5 * time.Millisecond)) // another process may take the key meanwhile
+			time.Sleep(rand.N(5 * time.Millisecond)) // Another process may claim the key in the meantime.
 			return nil
 		}))
 	case "joined", "joined, commits anyway":
-		if d.Trouble == commitFails { // the caller's own, after which SQLite's driver leaves the transaction open
+		// After a failed COMMIT by the caller, SQLite's driver leaves the transaction open.
+		if d.Trouble == commitFails {
 			d.Trouble = ""
 		}
 		ended := db.Transaction(func(tx *gorm.DB) error {
@@ -204,7 +208,7 @@ func (a *application) deliver(ctx context.Context, d delivery, early func(*idemp
 			}
 			return nil
 		})
-		if ended != nil && result != nil { // the caller's COMMIT
+		if ended != nil && result != nil { // The caller's COMMIT failed.
 			err = idempotency.ErrOutcomeUnknown
 		}
 		return result, errors.Join(err, ended)
@@ -212,7 +216,7 @@ func (a *application) deliver(ctx context.Context, d delivery, early func(*idemp
 	return idempotency.Do(db, source, d.Event, body, handler)
 }
 
-// deliverBatch delivers an event among others, which only batches deliver.
+// deliverBatch delivers an event together with others that are only ever delivered in batches.
 func (a *application) deliverBatch(db *gorm.DB, source string, d delivery, body []byte) (*idempotency.Result, error) {
 	events := []idempotency.Event{{ID: d.Event, Body: body}}
 	for range 5 {
@@ -233,7 +237,7 @@ func (a *application) deliverBatch(db *gorm.DB, source string, d delivery, body 
 	return &idempotency.Result{Replayed: results[0].Replayed}, results[0].Err
 }
 
-// answer makes the answer to an event that has none, since it took effect in a batch.
+// batchResponse builds the response for an event that was processed in a batch, and therefore has no stored response.
 func (a *application) answer(ctx context.Context, event string, replayed bool) (*idempotency.Result, error) {
 	var token string
 	err := a.db.WithContext(ctx).Raw(`SELECT token FROM orders WHERE event = ? ORDER BY id DESC LIMIT 1`, event).Row().Scan(&token)
@@ -243,10 +247,11 @@ func (a *application) answer(ctx context.Context, event string, replayed bool) (
 	return &idempotency.Result{Replayed: replayed, Status: http.StatusCreated, Header: http.Header{"Token": {token}}, Body: []byte(token)}, nil
 }
 
-// step is one write of a handler, by whatever handle it is given.
+// step is one write of a handler, on the handle that it is given.
 type step func(*gorm.DB) error
 
-// statement swallows every other deadlock of MySQL's. That has ended the transaction, and the connection goes on.
+// statement returns a step that executes SQL. It ignores half of all MySQL deadlock errors, after which the transaction
+// has been rolled back but the connection remains usable.
 func statement(sql string, args ...any) step {
 	return func(db *gorm.DB) error {
 		err := db.Exec(sql, args...).Error
@@ -258,8 +263,8 @@ func statement(sql string, args ...any) step {
 	}
 }
 
-// write is the effect of an event: a row in each of three tables, and one more in the totals of two accounts. Trouble
-// comes in between.
+// write processes an event: it inserts a row into each of three tables, and increments the totals of two accounts. A
+// handler fault is injected at a random position after the first write.
 func (a *application) write(tx *gorm.DB, d delivery, token string) error {
 	account := rand.Perm(a.on.accounts)
 	steps := []step{
@@ -294,7 +299,7 @@ func each(db *gorm.DB, steps []step) error {
 
 func throughTx(_, tx *gorm.DB, steps []step) error { return each(tx, steps) }
 
-// ways are those in which applications write: see docs/existing-apps.md. db is the application's handle.
+// writePatterns are the ways in which applications write; see docs/existing-apps.md. db is the application's handle.
 var ways = map[string]func(db, tx *gorm.DB, steps []step) error{
 	"tx":                     throughTx,
 	"batch":                  throughTx,
@@ -320,7 +325,7 @@ var ways = map[string]func(db, tx *gorm.DB, steps []step) error{
 		for i, step := range steps {
 			group.Go(func() {
 				defer func() {
-					if panicked := recover(); panicked != nil { // else it would end the process
+					if panicked := recover(); panicked != nil { // An unrecovered panic would end the process.
 						errs[i] = fmt.Errorf("panic: %v", panicked)
 					}
 				}()
@@ -332,8 +337,8 @@ var ways = map[string]func(db, tx *gorm.DB, steps []step) error{
 	},
 }
 
-// troubles befall a handler. It does not look at the errors of their statements: that the effect is whole, or not there
-// at all, is up to the library.
+// handlerFaults are injected into handlers on every database. A handler ignores the errors of a fault's statements, so
+// only the library keeps its writes atomic.
 var troubles = map[string]step{
 	"handler fails":     func(*gorm.DB) error { return errors.New("the handler fails") },
 	"handler panics":    func(*gorm.DB) error { panic(http.ErrAbortHandler) },
@@ -341,10 +346,10 @@ var troubles = map[string]step{
 	"killed in handler": func(*gorm.DB) error { return syscall.Kill(syscall.Getpid(), syscall.SIGKILL) },
 }
 
-// failing fails halfway.
+// failingInsert fails after its first row.
 const failing = `INSERT INTO payments (event) VALUES ('x'), (NULL)`
 
-// interrupted is a slow statement whose context ends.
+// interrupted returns a step whose context times out during a slow statement.
 func interrupted(sql string) step {
 	return func(db *gorm.DB) error {
 		ctx, cancel := context.WithTimeout(db.Statement.Context, 5*time.Millisecond)

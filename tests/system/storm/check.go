@@ -17,7 +17,7 @@ import (
 	"gorm.io/gorm"
 )
 
-// invariants are queries of what must not be there. Each row is an event.
+// invariants are queries that must return no rows. Each row names an event.
 var invariants = map[string]string{
 	"key and effect are not of one transaction": `
 		SELECT event FROM (
@@ -41,7 +41,7 @@ var invariants = map[string]string{
 		SELECT 'all' WHERE (SELECT sum(total) FROM accounts) <> (SELECT 2 * count(*) FROM orders)`,
 }
 
-// losses are queries of what must not be there unless the server may forget.
+// losses are queries that must return no rows, unless the server is allowed to lose commits.
 var losses = map[string]string{
 	"has no effect in the end": `
 		SELECT event FROM calls EXCEPT SELECT event FROM orders`,
@@ -50,7 +50,7 @@ var losses = map[string]string{
 		AND NOT EXISTS (SELECT 1 FROM orders WHERE (event, body, token) = (calls.event, calls.body, calls.token))`,
 }
 
-// check looks for violations, once no worker is left. It does not use the library.
+// check looks for violations after all workers have exited. It does not use the library.
 func (s *storm) check(ctx context.Context) error {
 	type row struct{ Event, Outcome, Body, Token string }
 	calls := map[row]bool{}
@@ -62,12 +62,13 @@ func (s *storm) check(ctx context.Context) error {
 			s.violated("%s: no order of its deliveries explains their answers: %+v", e.name, e.operations())
 		}
 	}
-	s.db.SetMaxIdleConns(0) // faults may have broken them
+	s.db.SetMaxIdleConns(0) // Faults may have broken the idle connections.
 	db := s.orm.WithContext(ctx)
 	if err := db.Table("calls").CreateInBatches(slices.Collect(maps.Keys(calls)), 1000).Error; err != nil {
 		return err
 	}
-	if err := db.Exec(s.on.copyWithoutLocks + `CREATE TABLE kept AS SELECT event_id FROM idempotency_keys`).Error; err != nil { // they may be distributed
+	// The table may be distributed, so the checks use a copy.
+	if err := db.Exec(s.on.copyWithoutLocks + `CREATE TABLE kept AS SELECT event_id FROM idempotency_keys`).Error; err != nil {
 		return err
 	}
 	lost, err := find(db, losses)
@@ -84,7 +85,7 @@ func (s *storm) check(ctx context.Context) error {
 	return errors.Join(err, other, s.checkOrder(db), s.checkUnrelated(db))
 }
 
-// find returns what queries find.
+// find runs the queries and returns a description of each row.
 func find(db *gorm.DB, queries map[string]string) (found []string, err error) {
 	for what, query := range queries {
 		var events []string
@@ -98,10 +99,10 @@ func find(db *gorm.DB, queries map[string]string) (found []string, err error) {
 	return found, nil
 }
 
-// operations are the event's deliveries, as porcupine wants them. It tries orders, so it gets only those that can make
-// a difference. One that failed has changed nothing. One whose outcome nobody knows may take effect at any time later,
-// so that the first to begin stands for all. And a key stays claimed, so that the first answer from it stands for all
-// equal ones.
+// operations converts the event's deliveries for porcupine. Porcupine searches through orderings, so only deliveries
+// that can affect the result are included. A failed delivery changed nothing. A delivery with an unknown outcome may
+// commit at any later time, so the earliest represents all of them. A key stays claimed, so the first response
+// represents all equal ones.
 func (e *event) operations() []porcupine.Operation {
 	calls := slices.DeleteFunc(slices.Clone(e.calls), func(c call) bool { return c.outcome == failed })
 	for i := range calls {
@@ -122,10 +123,10 @@ func (e *event) operations() []porcupine.Operation {
 	return operations
 }
 
-// claimed is the state of a key: the body that claimed it, and its answer. "" where nobody has seen the answer yet.
+// keyState is the body that claimed a key, and the key's response. The response is empty until a sender has seen it.
 type claimed struct{ body, answer string }
 
-// model says what a delivery may do to a key, and be told.
+// model specifies how a delivery may change a key, and which outcomes it may receive.
 var model = (&porcupine.NondeterministicModel{
 	Init: func() []any { return []any{claimed{}} },
 	Step: func(state, _, output any) []any {
@@ -147,7 +148,7 @@ var model = (&porcupine.NondeterministicModel{
 
 var errViolated = errors.New("the promise was broken")
 
-// report prints what came of the storm.
+// report prints the results of the run.
 func (s *storm) report() error {
 	deliveries, outcomes, faults := 0, map[string]int{}, 0
 	byWay, times := map[string]int{}, []time.Duration{}

@@ -13,23 +13,30 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-// database is what differs between the databases that a storm runs on.
+// database holds everything that differs between the supported databases.
 type database struct {
-	name    string
-	start   func(*storm, context.Context) error // sets dsn, dsns and nemeses
-	drivers []func(dsn string) gorm.Dialector   // each worker takes one, and the checker the first
+	name string
+	// start starts the server, and sets the run's dsn, dsns and nemeses.
+	start func(*storm, context.Context) error
+	// drivers lists the dialectors. Each worker picks one at random, and the checker uses the first.
+	drivers []func(dsn string) gorm.Dialector
 
-	// tables makes orders, payments, shipments, updates and claims. No unique key prevents a second effect. Column tx
-	// says which transaction wrote a row, as far as the database tells. A trigger fills claims, which outlives the keys
-	// that are swept, and has its times in seconds.
+	// tables creates orders, payments, shipments, updates and claims. No unique key prevents duplicate rows. The column
+	// tx identifies the transaction that wrote a row, as far as the database exposes it. A trigger fills claims, whose
+	// rows outlive swept keys and whose times are in seconds.
 	tables string
 
-	settings      string // queries the session's settings as one string
-	changeSetting string // changes one of them, as a planted bug
+	// settings is a query that returns the session's settings as one string.
+	settings string
+	// changeSetting changes one of those settings, as a planted bug.
+	changeSetting string
 
-	accounts int    // the fewer, the more deadlocks
-	version  string // asks for it
-	chore    string // is sent on a worker's connections, between two deliveries
+	// accounts is the number of accounts. Fewer accounts cause more deadlocks.
+	accounts int
+	// version is a query that returns the server's version.
+	version string
+	// idleStatement is sent on a worker's connections between deliveries.
+	chore    string
 	troubles map[string]step
 	faults   map[string]fault
 
@@ -46,7 +53,7 @@ CREATE TABLE accounts (id int PRIMARY KEY, total bigint NOT NULL);
 CREATE TABLE unrelated (token varchar(64));
 CREATE TABLE calls (event varchar(64), outcome varchar(64), body varchar(64), token varchar(64))`
 
-// prepare starts the database, and makes the tables.
+// prepare starts the database and creates the tables.
 func (s *storm) prepare(ctx context.Context) (err error) {
 	if err := s.on.start(s, ctx); err != nil {
 		return err
@@ -76,7 +83,7 @@ func (s *storm) prepare(ctx context.Context) (err error) {
 
 func (s *storm) atEnd(stop func() error) { s.stops = append(s.stops, func() { _ = stop() }) }
 
-// with adds what all databases have to one's own.
+// merge adds the entries that all databases share to a database's own, and returns the result.
 func with[T any](common, own map[string]T) map[string]T {
 	maps.Copy(own, common)
 	return own

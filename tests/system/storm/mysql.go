@@ -22,18 +22,18 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
 )
 
-// onMySQL is MariaDB too.
+// onMySQL also covers MariaDB.
 var onMySQL = &database{
 	name:  "mysql",
 	start: (*storm).startMySQL,
 	drivers: []func(string) gorm.Dialector{func(dsn string) gorm.Dialector {
-		_ = client.SetLogger(&client.NopLogger{}) // it would print each broken connection
+		_ = client.SetLogger(&client.NopLogger{}) // The default logger prints every broken connection.
 		return mysql.Open(dsn)
 	}},
 	tables:   mysqlTables,
-	accounts: 40, // a wait for a lock may last a whole second
+	accounts: 40, // A lock wait can last a whole second.
 	version:  `SELECT VERSION()`,
-	chore:    `COMMIT`, // keeps what was left open, for the checker to find
+	chore:    `COMMIT`, // This commits any leaked transaction, so that the checker finds it.
 
 	settings: `SELECT CONCAT_WS(' ', @@innodb_lock_wait_timeout, @@lock_wait_timeout, @@autocommit, @@sql_mode, @@time_zone,
 		/*!80000 @@transaction_isolation, @@transaction_read_only*/ /*M! @@tx_isolation, @@tx_read_only*/)`,
@@ -46,8 +46,9 @@ var onMySQL = &database{
 		"statement cancelled": dropped(`KILL QUERY CONNECTION_ID()`),
 		"failed statement":    dropped(failing),
 		"statement timeout":   interrupted(`DO SLEEP(0.1)`),
-		"DDL in handler":      dropped(`DROP TABLE IF EXISTS nothing`),                           // would commit
-		"all accounts read":   dropped(`SELECT total FROM accounts ORDER BY id DESC FOR UPDATE`), // invites a deadlock
+		"DDL in handler":      dropped(`DROP TABLE IF EXISTS nothing`), // This would commit implicitly.
+		// This provokes a deadlock.
+		"all accounts read": dropped(`SELECT total FROM accounts ORDER BY id DESC FOR UPDATE`),
 	}),
 	faults: with(faults, map[string]fault{
 		"sessions terminated":  kills("CONNECTION"),
@@ -60,7 +61,7 @@ var onMySQL = &database{
 	}),
 }
 
-// mysqlTables know the connection, and not the transaction.
+// mysqlTables record the connection ID instead of a transaction ID.
 const mysqlTables = `
 CREATE TABLE orders (id serial, event varchar(64), body varchar(64), token varchar(64), tx bigint);
 CREATE TABLE payments (event varchar(64) NOT NULL, tx bigint);
@@ -78,14 +79,14 @@ CREATE TRIGGER log_claim AFTER INSERT ON idempotency_keys FOR EACH ROW
 func (s *storm) startMySQL(context.Context) error {
 	server, err := mysqlserver.Start(
 		"--innodb-lock-wait-timeout=1", fmt.Sprint("--innodb-rollback-on-timeout=", s.seed%2), "--loose-idle-transaction-timeout=1",
-		"--innodb-flush-log-at-trx-commit=2", "--sync-binlog=0", // the server crashes, and not its machine
+		"--innodb-flush-log-at-trx-commit=2", "--sync-binlog=0", // Only the server crashes, not its machine.
 	)
 	if err != nil {
 		return err
 	}
 	s.atEnd(server.Stop)
 	crash := func(*storm, *rand.Rand) error { return server.Crash() }
-	// Of two in a deadlock, the one loses that has written less: the handler.
+	// The victim of a deadlock is the transaction that has written less, which is the handler's.
 	rival := sends(`BEGIN; INSERT INTO calls (event) VALUES ('')` + strings.Repeat(`, ('')`, 200) + `; UPDATE accounts SET total = 0; ROLLBACK`)
 	s.nemeses = []nemesis{
 		{map[string]fault{"server crashed": crash}, 30 * time.Second, s.failover.RLocker()},
@@ -121,7 +122,7 @@ func (s *storm) startMySQL(context.Context) error {
 	return nil
 }
 
-// forward is for one link to MySQL what faultproxy is for PostgreSQL.
+// forward proxies one MySQL connection and injects faults, as faultproxy does for PostgreSQL.
 func forward(worker net.Conn, socket string, plan faultproxy.Plan) {
 	defer worker.Close()
 	server, err := net.Dial("unix", socket)
@@ -141,7 +142,8 @@ func forward(worker net.Conn, socket string, plan faultproxy.Plan) {
 		}
 	}()
 	for from := bufio.NewReader(worker); ; {
-		head, err := from.Peek(4) // three bytes of length, and a number; then the kind of request, and its SQL
+		// A packet has a 3-byte length and a sequence number, followed by the command byte and the SQL.
+		head, err := from.Peek(4)
 		if err != nil {
 			return
 		}
@@ -159,7 +161,7 @@ func forward(worker net.Conn, socket string, plan faultproxy.Plan) {
 	}
 }
 
-// kills ends some connections, or their statements.
+// killSome returns a fault that kills random connections, or their statements.
 func kills(what string) fault {
 	return func(s *storm, _ *rand.Rand) error {
 		var ids []int64

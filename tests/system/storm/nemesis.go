@@ -18,21 +18,21 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-// nemesis has faults that come one after the other. Those of several meet, as far as their turns let them.
+// nemesis injects faults one at a time. Faults of different nemeses overlap as far as their locks allow.
 type nemesis struct {
 	faults map[string]fault
-	pause  time.Duration // on average
+	pause  time.Duration // pause is the average time between faults.
 	turn   sync.Locker
 }
 
-// strike makes one of the faults after the other, until the storm is over. What could not be done does not count.
+// injectFaults injects random faults until ctx is done. A fault that returns an error is not counted.
 func (s *storm) strike(ctx context.Context, random *rand.Rand, n nemesis) {
 	names := slices.Sorted(maps.Keys(n.faults))
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(time.Duration(rand.ExpFloat64() * float64(n.pause))): // faults meet, and healthy stretches come between them
+		case <-time.After(time.Duration(rand.ExpFloat64() * float64(n.pause))): // Exponential pauses produce both overlapping faults and healthy periods.
 		}
 		name := names[random.IntN(len(names))]
 		n.turn.Lock()
@@ -45,7 +45,7 @@ func (s *storm) strike(ctx context.Context, random *rand.Rand, n nemesis) {
 
 type fault func(*storm, *rand.Rand) error
 
-// faults befall the application from outside, and leave nothing behind.
+// faults are injected from outside the application on every database. They have no lasting effect.
 var faults = map[string]fault{
 	"worker killed": func(s *storm, random *rand.Rand) error { return s.signal(random, syscall.SIGKILL, 0) },
 	"worker frozen": func(s *storm, random *rand.Rand) error { return s.signal(random, syscall.SIGSTOP, 3*time.Second) },
@@ -53,7 +53,7 @@ var faults = map[string]fault{
 	"migrations.Up": func(s *storm, _ *rand.Rand) error { return migrations.Up(context.Background(), s.db) },
 }
 
-// signal ends a worker, or stops one for a while.
+// signal kills a worker, or suspends one for a while.
 func (s *storm) signal(random *rand.Rand, signal os.Signal, pause time.Duration) error {
 	worker := s.workers[random.IntN(len(s.workers))].Load()
 	if worker == nil {
@@ -68,7 +68,8 @@ func (s *storm) signal(random *rand.Rand, signal os.Signal, pause time.Duration)
 
 func sends(statements ...string) fault { return holds(0, statements...) }
 
-// holds sends statements, and keeps their locks for a while. Then it closes the connection, whatever that is in.
+// holdLocks returns a fault that executes statements and holds their locks for a while. It then closes the connection,
+// even inside a transaction.
 func holds(pause time.Duration, statements ...string) fault {
 	return func(s *storm, _ *rand.Rand) error {
 		ctx, cancel := context.WithTimeout(context.Background(), patience)
@@ -88,7 +89,7 @@ func holds(pause time.Duration, statements ...string) fault {
 	}
 }
 
-// linkFaults befall requests of the workers to the server, by how their SQL begins.
+// linkFaults are injected into the workers' requests to the server, selected by a prefix of the SQL.
 var linkFaults = map[string]struct {
 	request string
 	pause   time.Duration
@@ -99,10 +100,10 @@ var linkFaults = map[string]struct {
 	"COMMIT delayed":            {"commit", 500 * time.Millisecond, faultproxy.None},
 	"link cut before a request": {"", 0, faultproxy.CutBefore},
 	"link cut after a request":  {"", 0, faultproxy.CutAfter},
-	"link silent":               {"", 6 * time.Second, faultproxy.CutBefore}, // for longer than a sender waits
+	"link silent":               {"", 6 * time.Second, faultproxy.CutBefore}, // This is longer than a sender waits.
 }
 
-// disturb is the proxy's plan in the storm.
+// proxyPlan returns the plan by which the proxy injects linkFaults.
 func (s *storm) disturb() faultproxy.Plan {
 	random := rand.New(rand.NewPCG(s.seed, senders+3))
 	names := slices.Sorted(maps.Keys(linkFaults))
@@ -114,7 +115,7 @@ func (s *storm) disturb() faultproxy.Plan {
 			defer s.failover.RUnlock()
 		}
 		odds := 100000
-		if request == "commit" { // most requests are others
+		if request == "commit" { // COMMIT is only a small share of all requests.
 			odds = 1000
 		}
 		s.mu.Lock()

@@ -27,7 +27,7 @@ var onPostgres = &database{
 	tables:   postgresTables,
 	accounts: 8,
 	version:  `SHOW server_version`,
-	chore:    `DISCARD ALL`, // as a pooler does it
+	chore:    `DISCARD ALL`, // A connection pooler does the same.
 
 	settings: `SELECT string_agg(name || '=' || current_setting(name), ' ') FROM unnest(ARRAY['lock_timeout', 'statement_timeout',
 		'idle_in_transaction_session_timeout', 'default_transaction_isolation', 'default_transaction_read_only', 'search_path']) AS name`,
@@ -37,7 +37,8 @@ var onPostgres = &database{
 		"session terminated": dropped(`SELECT pg_terminate_backend(pg_backend_pid())`),
 		"failed statement":   dropped(`SELECT 1/0`),
 		"statement timeout":  dropped(`SET LOCAL statement_timeout = 1`, `SELECT pg_sleep(1)`, `SET LOCAL statement_timeout = 0`),
-		"idle timeout":       func(*gorm.DB) error { time.Sleep(time.Second); return nil }, // the server's is shorter
+		// The server's timeout is shorter.
+		"idle timeout": func(*gorm.DB) error { time.Sleep(time.Second); return nil },
 	}),
 	faults: with(faults, map[string]fault{
 		"PgBouncer killed": func(s *storm, _ *rand.Rand) error { return (*s.pooler.Load()).Close() },
@@ -75,9 +76,9 @@ DO $$ BEGIN
 END $$;
 `
 
-// startPostgres puts proxies before the server, and PgBouncer before that of the first worker.
+// startPostgres puts proxies in front of the server, and PgBouncer between the first worker and its proxy.
 func (s *storm) startPostgres(ctx context.Context) (err error) {
-	if err := os.Chmod(s.folder, 0o777); err != nil { // servers and PgBouncer refuse to run as root
+	if err := os.Chmod(s.folder, 0o777); err != nil { // The servers and PgBouncer do not run as root.
 		return err
 	}
 	if s.server = (&server{dsn: s.dsn}); s.dsn == "" {
@@ -92,10 +93,10 @@ func (s *storm) startPostgres(ctx context.Context) (err error) {
 			fmt.Println("no clock changes: this needs libfaketime")
 		}
 		pause := 20 * time.Second
-		if s.forgetful { // what is lost, is lost in a failover
+		if s.forgetful { // Commits are lost only in a failover.
 			pause = time.Second
 		}
-		s.nemeses = []nemesis{ // nothing meets a failover
+		s.nemeses = []nemesis{ // No other fault overlaps a failover.
 			{postgresServerFaults, 3 * time.Second, s.failover.RLocker()},
 			{map[string]fault{"failover": (*storm).failOver}, pause, &s.failover},
 		}
@@ -110,7 +111,7 @@ func (s *storm) startPostgres(ctx context.Context) (err error) {
 		return err
 	}
 	s.atEnd(s.straight.Close)
-	s.dsn = s.through(s.straight) + "&target_session_attrs=read-write" // not to a standby
+	s.dsn = s.through(s.straight) + "&target_session_attrs=read-write" // Never connect to a standby.
 	pooled, err := s.configurePooler()
 	if err != nil {
 		return err
@@ -124,7 +125,7 @@ func (s *storm) startPostgres(ctx context.Context) (err error) {
 	return nil
 }
 
-// postgresServerFaults befall a server that the storm has started.
+// postgresServerFaults are injected only into a server that the run has started itself.
 var postgresServerFaults = map[string]fault{
 	"clock changed": (*storm).changeClock,
 	"server crashed": func(s *storm, _ *rand.Rand) error {
@@ -133,7 +134,7 @@ var postgresServerFaults = map[string]fault{
 			return err
 		}
 		defer conn.Close(context.Background())
-		// When a backend dies, the server ends all others, and starts over from its log.
+		// When a backend dies, the server terminates all others and recovers from its WAL.
 		return syscall.Kill(int(conn.PgConn().PID()), syscall.SIGKILL)
 	},
 	"server out of connections": func(s *storm, _ *rand.Rand) error {
@@ -160,7 +161,7 @@ var postgresServerFaults = map[string]fault{
 	},
 }
 
-// execute uses a connection of its own, which an error may leave in a transaction.
+// execute runs statements on a dedicated connection, because an error may leave it inside a transaction.
 func execute(dsn string, statements ...string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()

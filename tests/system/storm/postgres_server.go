@@ -22,14 +22,16 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
 )
 
-// server is a PostgreSQL.
+// server is a PostgreSQL server.
 type server struct {
-	dsn   string
-	local *pgserver.Server // nil if others run it
-	disk  string           // of its own, or ""
+	dsn string
+	// local is nil for an external server.
+	local *pgserver.Server
+	// disk is the mount point of the server's own file system, or empty if it has none.
+	disk string
 }
 
-// start starts a server, or the standby of one.
+// start starts a server, or a standby if primary is not nil.
 func (s *storm) start(ctx context.Context, primary *server) (*server, error) {
 	started, options := &server{}, pgserver.Options{Settings: map[string]string{
 		"synchronous_commit": "on", "restart_after_crash": "on", "max_connections": "60", "deadlock_timeout": "50ms",
@@ -63,10 +65,10 @@ func (s *storm) start(ctx context.Context, primary *server) (*server, error) {
 
 const diskSize = "16g"
 
-// faketime is the library that changes clocks, if it is installed.
+// faketime holds the path of libfaketime, if it is installed.
 var faketime, _ = filepath.Glob("/usr/lib/*/faketime/libfaketime.so.1")
 
-// removeClocks removes what libfaketime keeps for each process, once that is gone.
+// removeClocks removes the shared memory files that libfaketime left behind for processes that have exited.
 func removeClocks() {
 	found, _ := filepath.Glob("/dev/shm/*faketime_s*_*")
 	for _, file := range found {
@@ -76,7 +78,7 @@ func removeClocks() {
 	}
 }
 
-// stop ends the server, which may have been killed.
+// stop stops the server, which may already have been killed.
 func (s *server) stop() {
 	if s.local != nil {
 		_ = s.local.Stop()
@@ -90,13 +92,13 @@ func (s *server) unmount() {
 	}
 }
 
-// address is the server's in the network.
+// address returns the server's network address.
 func (s *server) address() (network, address string) {
-	config, _ := pgx.ParseConfig(s.dsn) // has worked before
+	config, _ := pgx.ParseConfig(s.dsn) // The DSN has been parsed successfully before.
 	return pgconn.NetworkAddress(config.Host, config.Port)
 }
 
-// through returns the DSN of the server behind a proxy.
+// proxyDSN returns a DSN that reaches the server through a proxy.
 func (s *storm) through(proxy *faultproxy.Proxy) string {
 	to, _ := pgx.ParseConfig(s.server.dsn)
 	dsn := url.URL{
@@ -106,9 +108,9 @@ func (s *storm) through(proxy *faultproxy.Proxy) string {
 	return dsn.String()
 }
 
-// failOver gives the server a synchronous standby, which takes over once the server is killed. PostgreSQL shows others
-// what a COMMIT has written whose wait for the standby was cancelled, terminated or ended by a crash, and may lose it
-// then: so nothing does that meanwhile.
+// failOver adds a synchronous standby, kills the primary and promotes the standby. If a COMMIT's wait for the standby
+// is cancelled, terminated or ended by a crash, PostgreSQL makes its writes visible and may then lose them. No other
+// fault may therefore run during a failover.
 func (s *storm) failOver(*rand.Rand) error {
 	standby, err := s.start(context.Background(), s.server)
 	if err != nil {
@@ -119,11 +121,11 @@ func (s *storm) failOver(*rand.Rand) error {
 	err = s.db.QueryRow(`SELECT split_part(pg_read_file('postmaster.pid'), E'\n', 1)`).Scan(&postmaster)
 	if !s.forgetful {
 		err = errors.Join(err, execute(s.dsn, `ALTER SYSTEM SET synchronous_standby_names = '*'`, `SELECT pg_reload_conf()`))
-		time.Sleep(time.Second) // until every COMMIT waits
+		time.Sleep(time.Second) // Wait until every COMMIT is synchronous.
 		if s.fillDisk() == nil {
 			s.count("disk full")
 		}
-		err = errors.Join(err, patiently(func() error { // the standby has all that was before
+		err = errors.Join(err, patiently(func() error { // Wait until the standby has caught up.
 			return execute(s.dsn, `SELECT pg_logical_emit_message(true, '', '')`)
 		}))
 	}
@@ -131,7 +133,8 @@ func (s *storm) failOver(*rand.Rand) error {
 		standby.stop()
 		return err
 	}
-	for _, proxy := range []*faultproxy.Proxy{s.proxy, s.straight} { // first, so that nobody hears of a COMMIT that ends with the server
+	// Redirect first, so that no client sees the success of a COMMIT that is lost with the primary.
+	for _, proxy := range []*faultproxy.Proxy{s.proxy, s.straight} {
 		proxy.Forward(standby.address())
 	}
 	err = errors.Join(syscall.Kill(postmaster, syscall.SIGKILL), execute(standby.dsn, `SELECT pg_promote()`))
@@ -140,7 +143,7 @@ func (s *storm) failOver(*rand.Rand) error {
 	return err
 }
 
-// fillDisk leaves the server no room for a while.
+// fillDisk shrinks the server's file system to its used size for a while.
 func (s *storm) fillDisk() error {
 	if s.server.disk == "" {
 		return errors.ErrUnsupported
@@ -148,7 +151,7 @@ func (s *storm) fillDisk() error {
 	resize := func(size string) error {
 		return exec.Command("mount", "-o", "remount,size="+size, s.server.disk).Run()
 	}
-	err := patiently(func() error { // more may be written meanwhile
+	err := patiently(func() error { // Resizing fails if the server has written more in the meantime.
 		var disk syscall.Statfs_t
 		err := syscall.Statfs(s.server.disk, &disk)
 		return errors.Join(err, resize(fmt.Sprint((disk.Blocks-disk.Bfree)*uint64(disk.Bsize))))
@@ -157,7 +160,7 @@ func (s *storm) fillDisk() error {
 	return errors.Join(err, resize(diskSize))
 }
 
-// changeClock lets the servers' clocks jump, by less than maxJump.
+// changeClock makes the servers' clocks jump by less than maxJump.
 func (s *storm) changeClock(random *rand.Rand) error {
 	if faketime == nil {
 		return errors.ErrUnsupported
@@ -167,7 +170,7 @@ func (s *storm) changeClock(random *rand.Rand) error {
 
 const maxJump = time.Second
 
-// configurePooler lets PgBouncer lead to the server, by transactions, and returns the DSN.
+// configurePooler configures PgBouncer in transaction mode, and returns its DSN.
 func (s *storm) configurePooler() (dsn string, err error) {
 	to, err := pgx.ParseConfig(s.through(s.proxy))
 	if err != nil {
@@ -188,9 +191,10 @@ ignore_startup_parameters = extra_float_digits
 	return fmt.Sprintf("host=%s port=6432 user=%s dbname=%s sslmode=disable default_query_exec_mode=exec", s.folder, to.User, to.Database), err
 }
 
-// keepPooling runs PgBouncer, and starts another one when it is gone.
+// supervisePooler runs PgBouncer, and restarts it whenever it exits.
 func (s *storm) keepPooling(ctx context.Context) {
-	const script = `PATH=$PATH:/usr/sbin; pgbouncer "$@" & read _; kill -9 $!; wait` // also when this process ends
+	// The script also stops PgBouncer when this process exits.
+	const script = `PATH=$PATH:/usr/sbin; pgbouncer "$@" & read _; kill -9 $!; wait`
 	arguments := []string{"-c", script, "", "--quiet", s.folder + "/pgbouncer.ini"}
 	if os.Getuid() == 0 {
 		arguments = append(arguments, "--user=nobody")

@@ -15,7 +15,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// page is the model: the body that claimed each key, and the rows that handlers have written.
+// modelState is the expected state: the body that claimed each key, and the rows that handlers have written.
 type page struct {
 	keys map[string]string
 	rows map[int]bool
@@ -23,14 +23,17 @@ type page struct {
 
 func (p page) copy() page { return page{maps.Clone(p.keys), maps.Clone(p.rows)} }
 
-// caller delivers events, at times in a transaction of its own.
+// caller delivers events, sometimes inside its own transaction.
 type caller struct {
-	tx   *gorm.DB // nil: none
-	mine page     // what is not committed
-	held []string // keys whose handlers are running
+	// tx is nil outside a transaction.
+	tx *gorm.DB
+	// pending holds the uncommitted changes.
+	mine page
+	// held lists the keys whose handlers are running.
+	held []string
 }
 
-// sequence is a run.
+// sequence is the state of one generated test case.
 type sequence struct {
 	*rapid.T
 
@@ -44,7 +47,7 @@ var errHandler = errors.New("the handler fails")
 
 func (s *sequence) key() string { return rapid.SampledFrom([]string{"a", "b", "c"}).Draw(s.T, "key") }
 
-// deliver calls Do, and compares what comes back with the page.
+// deliver calls Do, and compares the result with the model.
 func (s *sequence) deliver(c *caller, db *gorm.DB) error {
 	key, body := s.key(), rapid.SampledFrom([]string{"1", "2"}).Draw(s.T, "body")
 	_, flying := s.callers[0].mine.keys[key]
@@ -84,8 +87,8 @@ func (s *sequence) deliver(c *caller, db *gorm.DB) error {
 	return err
 }
 
-// steps are what a handler does, or a transaction of its own in there. That uses no other handle: its end would undo
-// what others take for done.
+// steps runs the random steps of a handler, or of a transaction that the handler has begun. Such a transaction uses no
+// other handle, because its rollback would discard writes that the other handles consider complete.
 func (s *sequence) steps(c *caller, tx *gorm.DB, own bool) error {
 	for range rapid.IntRange(0, 3).Draw(s.T, "steps") {
 		db := tx
@@ -120,7 +123,7 @@ func (s *sequence) steps(c *caller, tx *gorm.DB, own bool) error {
 	return nil
 }
 
-// end ends a caller's transaction, or a delivery of its own.
+// end ends a caller's transaction or standalone delivery in the model.
 func (s *sequence) end(c *caller, committed bool) {
 	if committed {
 		maps.Copy(s.committed.keys, c.mine.keys)
@@ -129,7 +132,7 @@ func (s *sequence) end(c *caller, committed bool) {
 	*c = caller{mine: page{map[string]string{}, map[int]bool{}}}
 }
 
-// Whatever calls two callers make, in any order, the database holds what the page says.
+// After any sequence of calls by two callers, the database matches the model.
 func TestSequences(t *testing.T) {
 	db, err := gorm.Open(postgres.Open(gormtest.DSN(t)), &gorm.Config{Logger: logger.Discard})
 	if err != nil {

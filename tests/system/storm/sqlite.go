@@ -24,7 +24,7 @@ var onSQLite = &database{
 	tables:   sqliteTables,
 	accounts: 8,
 	version:  `SELECT sqlite_version()`,
-	chore:    `COMMIT`, // keeps what was left open, for the checker to find
+	chore:    `COMMIT`, // This commits any leaked transaction, so that the checker finds it.
 
 	settings: `SELECT printf('%s %s %s %s', timeout, foreign_keys, query_only, synchronous)
 		FROM pragma_busy_timeout, pragma_foreign_keys, pragma_query_only, pragma_synchronous`,
@@ -34,7 +34,7 @@ var onSQLite = &database{
 		"failed statement": dropped(failing),
 		commitFails:        dropped(`INSERT INTO orphans VALUES (0)`),
 
-		// These end the transaction, and the connection goes on.
+		// These roll back the transaction, but the connection remains usable.
 		"INSERT OR ROLLBACK": dropped(`INSERT OR ROLLBACK INTO payments (event) VALUES (NULL)`),
 		"write interrupted": interrupted(`UPDATE accounts SET total = 0 WHERE id =
 			(WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000000) SELECT max(i) FROM n)`),
@@ -50,7 +50,8 @@ var onSQLite = &database{
 	}),
 }
 
-// sqliteTables know neither the transaction nor the connection. What remains is that each claim has each row once.
+// sqliteTables record neither the transaction nor the connection. The checker can still verify that each claim has
+// exactly one row in each table.
 const sqliteTables = `
 CREATE TABLE orders (id integer PRIMARY KEY, event text, body text, token text, tx int);
 CREATE TABLE payments (event text NOT NULL, tx int);
@@ -63,7 +64,7 @@ CREATE TRIGGER log_claim AFTER INSERT ON idempotency_keys BEGIN
 END;
 `
 
-// killAll is SQLite's crash: whoever opens a file that nobody has open starts over from its log.
+// killAll is the equivalent of a server crash on SQLite: the first process to reopen the file recovers it from the WAL.
 func (s *storm) killAll(*rand.Rand) error {
 	s.db.SetMaxIdleConns(0)
 	defer s.db.SetMaxIdleConns(2)

@@ -31,66 +31,87 @@ import (
 )
 
 const (
-	senders    = 24
-	openEvents = 40               // that are delivered at the same time
-	patience   = 90 * time.Second // for the server to be back, and for an event to take effect once the faults are over; Citus may need 60
+	senders = 24
+	// openEvents is the number of events that are delivered concurrently.
+	openEvents = 40
+	// recoveryTimeout limits the wait for the server to recover, and for an event to be processed after the faults have
+	// stopped. Citus may need 60 seconds.
+	patience = 90 * time.Second
 )
 
-// storm is one run.
+// storm is one run of the stress test.
 type storm struct {
-	on        *database
-	seed      uint64
-	bug       string // that is planted
-	forgetful bool   // the server may lose the last transactions
+	on   *database
+	seed uint64
+	// bug names the planted bug, or is empty.
+	bug string
+	// asyncCommit allows the server to lose its most recent transactions.
+	forgetful bool
 	began     time.Time
 
-	folder  string                     // for files
-	dsn     string                     // without faults; before the run, of the database to use, or ""
-	orm     *gorm.DB                   // on it, without the library
-	db      *sql.DB                    // of that
-	dsns    []string                   // for the workers, in turns
-	workers [4]atomic.Pointer[process] // nil while one starts
-	nemeses []nemesis                  // of the server
-	calm    atomic.Bool                // the faults are over
-	stops   []func()                   // end what was started
+	// dir is the directory for temporary files.
+	folder string
+	// dsn reaches the database without faults. Before the run, it is the external database to use, or empty.
+	dsn string
+	// orm is a handle on dsn without the plugin.
+	orm *gorm.DB
+	// db is the pool of orm.
+	db *sql.DB
+	// dsns are assigned to the workers round-robin.
+	dsns []string
+	// workers has a nil entry while that worker is starting.
+	workers [4]atomic.Pointer[process]
+	// nemeses inject faults into the server.
+	nemeses []nemesis
+	// faultsStopped is set when fault injection has ended.
+	calm atomic.Bool
+	// stops are the cleanup functions, which run in reverse order.
+	stops []func()
 
-	// PostgreSQL's alone:
+	// The fields in this group are used only on PostgreSQL.
 	server     *server
 	partitions int
-	proxy      *faultproxy.Proxy              // for the workers
-	straight   *faultproxy.Proxy              // without faults
-	pooler     atomic.Pointer[io.WriteCloser] // ends it
-	failover   sync.RWMutex                   // is locked while one lasts
+	// proxy injects faults into the workers' connections.
+	proxy *faultproxy.Proxy
+	// cleanProxy injects no faults.
+	straight *faultproxy.Proxy
+	// pooler is PgBouncer's standard input. Closing it stops PgBouncer.
+	pooler atomic.Pointer[io.WriteCloser]
+	// failover is write-locked during a failover.
+	failover sync.RWMutex
 
 	mu         sync.Mutex
 	faults     map[string]int
 	violations int
-	lost       int // answers without an effect
-	events     []*event
-	open       [openEvents]*event
+	// lost counts the responses whose writes are missing.
+	lost   int
+	events []*event
+	open   [openEvents]*event
 
-	ordered      []string // IDs of batch events that must have been applied in input order
-	acknowledged []string // tokens of unrelated writes that must exist
+	// ordered lists the IDs of batch events that must have been applied in input order.
+	ordered []string
+	// acknowledged lists the tokens of unrelated writes that must exist.
+	acknowledged []string
 }
 
-// process is a worker's.
+// process is a worker process.
 type process struct {
 	*os.Process
 
 	address string
-	busy    atomic.Int32 // deliveries
+	busy    atomic.Int32 // busy counts the deliveries in progress.
 }
 
-// event is what senders deliver.
+// event is an event and the history of its deliveries.
 type event struct {
 	name  string
 	calls []call
 }
 
-// call is a delivery as its sender saw it.
+// call is a delivery as its sender observed it.
 type call struct {
 	way, body, outcome, answer string
-	began, ended               time.Duration // since the storm began
+	began, ended               time.Duration // These are relative to the start of the run.
 }
 
 func (e *event) answered() bool { return slices.ContainsFunc(e.calls, call.succeeded) }
@@ -167,12 +188,12 @@ func (s *storm) run(ctx context.Context, length time.Duration) error {
 	return errors.Join(s.check(ctx), s.report())
 }
 
-// keepUp runs a worker, and starts another one when it is gone.
+// superviseWorker runs a worker, and restarts it whenever it exits.
 func (s *storm) keepUp(ctx context.Context, place *atomic.Pointer[process], dsn string) {
 	for ctx.Err() == nil {
 		command := exec.CommandContext(ctx, os.Args[0], "worker", s.on.name, dsn, s.bug)
 		command.Stderr = os.Stderr
-		_, _ = command.StdinPipe() // ends with this process
+		_, _ = command.StdinPipe() // The pipe closes when this process exits, which stops the worker.
 		output, _ := command.StdoutPipe()
 		if err := command.Start(); err != nil {
 			s.violated("start a worker: %v", err)
@@ -186,7 +207,8 @@ func (s *storm) keepUp(ctx context.Context, place *atomic.Pointer[process], dsn 
 			s.receive(lines.Text())
 		}
 		place.Store(nil)
-		if err := command.Wait(); command.ProcessState.ExitCode() != -1 { // -1: it was killed
+		// The exit code is -1 if the worker was killed.
+		if err := command.Wait(); command.ProcessState.ExitCode() != -1 {
 			s.violated("a worker has ended by itself: %v", err)
 		}
 	}
@@ -205,7 +227,7 @@ func (s *storm) violated(format string, about ...any) {
 	fmt.Printf("VIOLATION "+format+"\n", about...)
 }
 
-// send delivers events until the storm is over.
+// send delivers events until ctx is done.
 func (s *storm) send(ctx context.Context, random *rand.Rand) {
 	allWays, allTroubles := slices.Sorted(maps.Keys(ways)), slices.Sorted(maps.Keys(s.on.troubles))
 	for ctx.Err() == nil {
@@ -226,12 +248,12 @@ func (s *storm) send(ctx context.Context, random *rand.Rand) {
 	}
 }
 
-// next chooses an event. One that was answered makes room for a new one at some time, but those of the brief source
-// never do.
+// nextEvent chooses an event to deliver. An event that has succeeded is eventually replaced by a new one, except in the
+// short-lived source.
 func (s *storm) next(random *rand.Rand) *event {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	place := max(0, random.IntN(2*openEvents)-openEvents) // half of all deliveries are of the first event
+	place := max(0, random.IntN(2*openEvents)-openEvents) // Half of all deliveries go to the first event.
 	e, source := s.open[place], []string{lasting, brief}[place/(openEvents-4)]
 	if e == nil || e.answered() && source == lasting && random.IntN(6) == 0 {
 		e = &event{name: fmt.Sprintf("%s-%d", source, len(s.events))}
@@ -240,17 +262,17 @@ func (s *storm) next(random *rand.Rand) *event {
 	return e
 }
 
-// settle delivers an event until it is answered, now that the faults are over.
+// settle redelivers an event until it succeeds. It is called after the faults have stopped.
 func (s *storm) settle(ctx context.Context, worker int, e *event, way string) {
 	for until := time.Now().Add(patience); e != nil && !e.answered() && ctx.Err() == nil && time.Now().Before(until); {
-		for _, body := range []string{"body", "changed"} { // whichever was first
+		for _, body := range []string{"body", "changed"} { // Either body may have claimed the key.
 			s.deliver(worker, e, delivery{Event: e.name, Body: body, Way: way}, 5*time.Second)
 		}
 	}
 }
 
-// prove has a worker deliver a new event in each way. Else a way that always fails, or a worker that hangs, would pass:
-// the others do the work.
+// checkLiveness delivers a new event to a worker with each write pattern. Without it, a pattern that always fails or a
+// worker that hangs would go unnoticed, because the others do the work.
 func (s *storm) prove(ctx context.Context, worker int) {
 	for way := range ways {
 		e := &event{name: fmt.Sprint(lasting, "-", way, "-", worker)}
@@ -264,10 +286,11 @@ func (s *storm) prove(ctx context.Context, worker int) {
 	}
 }
 
-// deliver makes a delivery, and keeps what its sender sees.
+// deliver sends one delivery, and records what the sender observes.
 func (s *storm) deliver(worker int, e *event, d delivery, limit time.Duration) {
 	to := s.workers[worker].Load()
-	if to == nil || to.busy.Load() > senders/3 { // as a balancer does it, so that others go on while one is stuck
+	// Skip a busy worker, as a load balancer would, so that the senders continue while one worker is stuck.
+	if to == nil || to.busy.Load() > senders/3 {
 		time.Sleep(5 * time.Millisecond)
 		return
 	}
@@ -289,7 +312,7 @@ func (s *storm) deliver(worker int, e *event, d delivery, limit time.Duration) {
 		}
 	}
 	if c.outcome == executed && !s.forgetful {
-		var there bool // for others too
+		var there bool // The writes must be visible to other connections.
 		err := patiently(func() error {
 			return s.orm.Raw(`SELECT EXISTS (SELECT 1 FROM orders WHERE token = ?)`, c.answer).Row().Scan(&there)
 		})
@@ -300,12 +323,12 @@ func (s *storm) deliver(worker int, e *event, d delivery, limit time.Duration) {
 	s.mu.Lock()
 	e.calls = append(e.calls, c)
 	s.mu.Unlock()
-	if c.outcome == failed { // the sender comes back later
+	if c.outcome == failed { // The sender backs off before it retries.
 		time.Sleep(rand.N(300 * time.Millisecond))
 	}
 }
 
-// patiently repeats what needs the server, until that is back.
+// withRetry calls do until it succeeds or recoveryTimeout has elapsed.
 func patiently(do func() error) error {
 	for until := time.Now().Add(patience); ; time.Sleep(20 * time.Millisecond) {
 		if err := do(); err == nil || time.Now().After(until) {

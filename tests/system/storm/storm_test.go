@@ -12,7 +12,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// TestMain lets the test's program be the workers too.
+// TestMain lets the test binary act as a worker.
 func TestMain(m *testing.M) {
 	if len(os.Args) > 1 && os.Args[1] == "worker" {
 		main()
@@ -21,21 +21,21 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
-// bugs are those that the application can have.
+// bugs lists the bugs that can be planted in the application.
 var bugs = []string{
-	"claim first",      // the claim is committed before the effect
-	"early answer",     // the sender is answered before the commit
-	"digest ignored",   // a changed body is a duplicate
-	"early sweep",      // keys are deleted before their retention is over
-	"other connection", // one of the handler's writes is not in its transaction
+	"claim first",      // The claim is committed before the handler's writes.
+	"early answer",     // The response is sent before the commit.
+	"digest ignored",   // A different body is treated as a duplicate.
+	"early sweep",      // Keys are deleted before they expire.
+	"other connection", // One of the handler's writes is outside its transaction.
 
-	"batch sorted by ID",   // a batch is not applied in input order
-	"worker joins handler", // an unrelated request's write is rolled back with a handler
-	"setting not restored", // a connection returns to the pool with a changed setting
+	"batch sorted by ID",   // A batch is not applied in input order.
+	"worker joins handler", // An unrelated request's write is rolled back with a handler.
+	"setting not restored", // A connection returns to the pool with a changed setting.
 }
 
-// The checker finds each planted bug within ten storms, and nothing without one. The checker is the same on the other
-// databases, so a few bugs will do there.
+// The checker finds each planted bug within ten runs, and reports nothing without one. It is the same on all databases,
+// so a few bugs suffice on MySQL and SQLite.
 func TestPlantedBugsAreFound(t *testing.T) {
 	plant(t, onPostgres, 6*time.Second, bugs...)
 	plant(t, onMySQL, 3*time.Second, "other connection", "setting not restored")
@@ -47,7 +47,7 @@ func plant(t *testing.T, on *database, length time.Duration, bugs ...string) {
 		t.Run(on.name+"/"+cmp.Or(bug, "none"), func(t *testing.T) {
 			const storms = 10
 			for seed := range storms {
-				longer := time.Duration(seed) * time.Second // a busy machine delivers little
+				longer := time.Duration(seed) * time.Second // A busy machine completes few deliveries.
 				err := (&storm{on: on, seed: uint64(seed + 1), bug: bug}).run(t.Context(), length+longer)
 				switch {
 				case errors.Is(err, errViolated) && bug != "":
@@ -63,7 +63,7 @@ func plant(t *testing.T, on *database, length time.Duration, bugs ...string) {
 	}
 }
 
-// A server that may forget the last transactions forgets a key and its effect together.
+// A server that may lose its most recent transactions loses a key and the handler's writes together.
 func TestLostEventsAreLostWhole(t *testing.T) {
 	for seed := uint64(1); ; seed++ {
 		s := &storm{on: onPostgres, seed: seed, forgetful: true}
@@ -76,7 +76,7 @@ func TestLostEventsAreLostWhole(t *testing.T) {
 	}
 }
 
-// A database that others run may be used too.
+// The stress test can also run on an external database.
 func TestGivenDatabase(t *testing.T) {
 	if err := (&storm{on: onPostgres, dsn: gormtest.DSN(t)}).run(t.Context(), 5*time.Second); err != nil {
 		t.Fatal(err)

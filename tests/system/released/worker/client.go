@@ -70,7 +70,7 @@ func postgresClients(dsn string) ([]client, error) {
 	if err != nil {
 		return nil, err
 	}
-	config.RuntimeParams["lock_timeout"] = "5s" // a statement that blocks in the server fails with a clear error
+	config.RuntimeParams["lock_timeout"] = "5s" // A statement that blocks in the server fails with a clear error.
 	plain := clientPair("plain", func() gorm.Dialector {
 		return postgres.New(postgres.Config{Conn: stdlib.OpenDB(*config)})
 	})

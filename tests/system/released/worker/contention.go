@@ -55,11 +55,11 @@ func try(clients []client) error {
 	return nil
 }
 
-// batches delivers 4 events in a transaction, in random order, and so on. Others do the same at the same time.
+// batches runs 50 transactions that each deliver 4 events in random order. Other processes do the same concurrently.
 func batches(db *gorm.DB, seed string) error {
 	var key [32]byte
 	copy(key[:], seed)
-	random := rand.New(rand.NewChaCha8(key)) //nolint:gosec // a seed gives the same order again
+	random := rand.New(rand.NewChaCha8(key)) //nolint:gosec // the order must be reproducible from the seed
 	for batch := range 50 {
 		err := idempotency.ErrInFlight
 		for errors.Is(err, idempotency.ErrInFlight) {
@@ -75,7 +75,7 @@ func batches(db *gorm.DB, seed string) error {
 				return nil
 			})
 			if errors.Is(err, idempotency.ErrInFlight) {
-				time.Sleep(5 * time.Millisecond) // a busy loop would take CPU time from the holder
+				time.Sleep(5 * time.Millisecond) // A busy loop would take CPU time from the holder.
 			}
 		}
 		if err != nil {

@@ -20,7 +20,8 @@ var token = rand.Text()
 
 type event struct {
 	source, id, body string
-	response         any // bytes are stored unchanged, and other values as JSON
+	// response is stored unchanged if it is a []byte, and as JSON otherwise.
+	response any
 }
 
 func deliverSingleEvents(c client, prefix string) error {

@@ -1,5 +1,6 @@
-// The worker is an application process that is compiled against each version of the library. Files that need an API
-// that an early release lacks have a build constraint: see missingFeatures in ../features_test.go.
+// Command worker is an application process that is compiled against each version of the library. Files that need an API
+// that an early release lacks have a build constraint: see missingFeatures in ../features_test.go. It may import only
+// the library's public packages, GORM and database drivers.
 //
 // DATABASE_DIALECT and DATABASE_URL specify the database.
 package main
