@@ -12,7 +12,7 @@ import (
 // batches compares the time per event in a batch with a transaction per event, and with a bulk insert without keys.
 func (b *bench) batches() (*table, error) {
 	t := &table{Title: "An event in a batch", Columns: []string{"bare GORM transaction, ms", "in a batch ÷ bare", "in a batch ÷ in bulk without keys"}}
-	return t, b.at([]setting{{1, 0}, {1, 500 * time.Microsecond}}, func(d *database, c *clients, s setting) error {
+	return t, b.at([]setting{{connections: 1, delay: 0}, {connections: 1, delay: 500 * time.Microsecond}}, func(d *database, c *clients, s setting) error {
 		for _, size := range []int{10, 100, 500} {
 			inBatches := func(deliver func([]idempotency.Event) error) way {
 				return func() (float64, error) {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"fmt"
 	"maps"
 	"math"
 	"os"
@@ -10,7 +11,7 @@ import (
 
 // TestMain lets the test binary act as a queue consumer.
 func TestMain(m *testing.M) {
-	if len(os.Args) == 5 && os.Args[1] == "consume" {
+	if isConsumer() {
 		main()
 		return
 	}
@@ -32,7 +33,8 @@ func TestShortRunMeasuresEverything(t *testing.T) {
 			}
 		}
 	})
-	if want := map[string]int{"fresh": 6, "duplicates": 12, "at-once": 1, "batches": 6, "queue": 1, "joined": 2, "allocations": 1, "http": 1, "storage": 4, "databases": 3}; err != nil || !maps.Equal(rows, want) {
+	want := map[string]int{"fresh": 6, "duplicates": 12, "at-once": 1, "batches": 6, "queue": 1, "joined": 2, "allocations": 1, "http": 1, "storage": 4, "databases": 3}
+	if err != nil || !maps.Equal(rows, want) {
 		t.Errorf("the tables have %v rows, want %v; %v", rows, want, err)
 	}
 }
@@ -48,7 +50,7 @@ func TestWrongEffectsFailTheRun(t *testing.T) {
 			t.Error(err)
 		}
 	}()
-	b := &bench{s, short}
+	b := &bench{server: s, size: short}
 	for times, want := range []string{"0 orders of 0 events", "", "8 orders of 4 events"} {
 		err := b.at([]setting{{connections: 1}}, func(d *database, c *clients, _ setting) error {
 			events := d.newEvents(b.deliveries)
@@ -59,22 +61,26 @@ func TestWrongEffectsFailTheRun(t *testing.T) {
 			}
 			return nil
 		})
-		if want == "" && err != nil || want != "" && (err == nil || !strings.Contains(err.Error(), want)) {
-			t.Errorf("each delivery took effect %d times: error %v, want one with %q", times, err, want)
+		wantErr := want != ""
+		if (err != nil) != wantErr || !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("each event processed %d times: got error %v, want one with %q", times, err, want)
 		}
 	}
 }
 
 // A slow round affects both variants, so it does not change their ratio.
 func TestSpread(t *testing.T) {
-	if got, want := spreadOf([]float64{5, 1, 3, 2, 4}), (spread{3, 2, 4}); got != want {
-		t.Errorf("got %v, want %v", got, want)
+	assertSpread(t, spreadOf([]float64{5, 1, 3, 2, 4}), spread{Median: 3, Low: 2, High: 4})
+	assertSpread(t, spreadOf([]float64{1, 2}), spread{Median: 1.5, Low: 1.25, High: 1.75})
+	if got := quotient([]float64{1, 10, 100}, []float64{2, 20, 200}).String(); got != "0.50" {
+		t.Errorf("got %s, want 0.50", got)
 	}
-	if got, want := spreadOf([]float64{1, 2}), (spread{1.5, 1.25, 1.75}); got != want {
+}
+
+func assertSpread(t *testing.T, got, want spread) {
+	t.Helper()
+	if got != want {
 		t.Errorf("got %v, want %v", got, want)
-	}
-	if got, want := quotient([]float64{1, 10, 100}, []float64{2, 20, 200}).String(), "0.50"; got != want {
-		t.Errorf("got %s, want %s", got, want)
 	}
 }
 
@@ -89,7 +95,7 @@ func TestPlotIsUpToDate(t *testing.T) {
 		t.Fatal(err)
 	}
 	if committed, err := os.ReadFile(plotFile); err != nil || string(committed) != drawn {
-		t.Errorf("%s is not what the tables say: run go -C bench run . plot; %v", plotFile, err)
+		t.Errorf("%s does not match the tables: run go -C bench run . plot; %v", plotFile, err)
 	}
 	if _, err := draw(strings.ReplaceAll(string(document), "pipelined ÷ bare", "pipelined")); err == nil {
 		t.Error("a table without a column was drawn")

@@ -23,23 +23,27 @@ type clients struct {
 }
 
 func (d *database) open(ctx context.Context, s setting) (*clients, error) {
-	c, dsn := &clients{}, d.dsn
+	c := &clients{}
+	dsn := d.dsn
 	if s.delay > 0 {
 		to, err := url.Parse(dsn)
 		if err != nil {
 			return nil, err
 		}
-		if c.network, err = startNetwork(to.Host, s.delay); err != nil {
+		c.network, err = startNetwork(to.Host, s.delay)
+		if err != nil {
 			return nil, err
 		}
 		to.Host = c.network.Addr().String()
 		dsn = to.String()
 	}
 	var err error
-	if c.gorm, err = openGORM(postgres.Open(dsn), s.connections); err != nil {
+	c.gorm, err = openGORM(postgres.Open(dsn), s.connections)
+	if err != nil {
 		return nil, err
 	}
-	if c.pipelined, err = openGORM(pipeline.Open(dsn), s.connections); err != nil {
+	c.pipelined, err = openGORM(pipeline.Open(dsn), s.connections)
+	if err != nil {
 		return nil, err
 	}
 	config, err := pgxpool.ParseConfig(dsn)

@@ -17,13 +17,16 @@ type way func() (float64, error)
 
 // compare interleaves the variants round by round, so that noise affects all of them equally. It returns the
 // measurements of each variant.
-func (s size) compare(ways ...way) ([][]float64, error) {
-	values := make([][]float64, len(ways))
+func (s size) compare(variants ...way) ([][]float64, error) {
+	values := make([][]float64, len(variants))
 	began := time.Now()
-	for round := 0; round <= s.rounds && (round <= leastRounds || time.Since(began) < s.limit); round++ {
-		for i := range ways {
-			at := (i + round) % len(ways)
-			value, err := ways[at]()
+	for round := 0; round <= s.rounds; round++ {
+		if round > leastRounds && time.Since(began) >= s.limit {
+			break
+		}
+		for i := range variants {
+			at := (i + round) % len(variants)
+			value, err := variants[at]()
 			if err != nil {
 				return nil, err
 			}
@@ -64,7 +67,7 @@ func milliseconds(since time.Time) float64 { return time.Since(since).Seconds() 
 type spread struct{ Median, Low, High float64 }
 
 func spreadOf(values []float64) spread {
-	return spread{quantile(values, 0.5), quantile(values, 0.25), quantile(values, 0.75)}
+	return spread{Median: quantile(values, 0.5), Low: quantile(values, 0.25), High: quantile(values, 0.75)}
 }
 
 // ratio divides measurements of the same round, so that noise in that round affects both.
@@ -86,7 +89,7 @@ func difference(of, from []float64) spread {
 }
 
 // exactly returns the spread of a single measurement.
-func exactly(value float64) spread { return spread{value, value, value} }
+func exactly(value float64) spread { return spread{Median: value, Low: value, High: value} }
 
 // quantile interpolates linearly between the two nearest values.
 func quantile(values []float64, q float64) float64 {

@@ -33,12 +33,12 @@ func (b *bench) databases() (_ *table, err error) {
 			return nil, err
 		}
 	}
-	folder, err := os.MkdirTemp("", "")
+	dir, err := os.MkdirTemp("", "")
 	if err != nil {
 		return nil, err
 	}
-	defer func() { err = errors.Join(err, os.RemoveAll(folder)) }()
-	file := sqlite.Open(filepath.Join(folder, "bench.db") + "?_journal_mode=WAL&_synchronous=NORMAL")
+	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
+	file := sqlite.Open(filepath.Join(dir, "bench.db") + "?_journal_mode=WAL&_synchronous=NORMAL")
 	return t, b.freshOn(t, file, `'SQLite ' || sqlite_version()`, 1) // SQLite allows only one writer.
 }
 

@@ -65,7 +65,9 @@ func (b *bench) overHTTP() (*table, error) {
 					return err
 				}
 				defer func() { _ = response.Body.Close() }()
-				if _, err := io.Copy(io.Discard, response.Body); err != nil || response.StatusCode != http.StatusOK && event != "slow" {
+				_, err = io.Copy(io.Discard, response.Body)
+				unexpectedStatus := response.StatusCode != http.StatusOK && event != "slow"
+				if err != nil || unexpectedStatus {
 					return fmt.Errorf("%s: %s, %w", event, response.Status, err)
 				}
 				return nil
@@ -74,9 +76,9 @@ func (b *bench) overHTTP() (*table, error) {
 		fresh := func(url string) way {
 			return func() (float64, error) { return each(s.connections, d.newEvents(b.deliveries), post(url)) }
 		}
-		answered := d.newEvents(b.deliveries)
-		replays := func() (float64, error) { return each(s.connections, answered, post(endpoint.URL)) }
-		storm := func() (float64, error) {
+		processed := d.newEvents(b.deliveries)
+		replays := func() (float64, error) { return each(s.connections, processed, post(endpoint.URL)) }
+		duringBurst := func() (float64, error) {
 			if err := idempotency.Forget(context.Background(), c.gorm, source, "slow"); err != nil && !errors.Is(err, idempotency.ErrKeyNotFound) {
 				return 0, err
 			}
@@ -88,7 +90,7 @@ func (b *bench) overHTTP() (*table, error) {
 			time.Sleep(100 * time.Millisecond) // Wait for the duplicates to arrive.
 			return fresh(endpoint.URL)()
 		}
-		took, err := b.compare(fresh(byHand.URL), fresh(endpoint.URL), replays, storm)
+		took, err := b.compare(fresh(byHand.URL), fresh(endpoint.URL), replays, duringBurst)
 		if err != nil {
 			return err
 		}

@@ -41,33 +41,38 @@ var measures = []struct {
 	name    string
 	measure func(*bench) (*table, error)
 }{
-	{"fresh", (*bench).fresh},
-	{"duplicates", (*bench).duplicates},
-	{"at-once", (*bench).atOnce},
-	{"batches", (*bench).batches},
-	{"queue", (*bench).queue},
-	{"joined", (*bench).joined},
-	{"allocations", (*bench).allocations},
-	{"http", (*bench).overHTTP},
-	{"storage", (*bench).storage},
-	{"databases", (*bench).databases},
+	{name: "fresh", measure: (*bench).fresh},
+	{name: "duplicates", measure: (*bench).duplicates},
+	{name: "at-once", measure: (*bench).atOnce},
+	{name: "batches", measure: (*bench).batches},
+	{name: "queue", measure: (*bench).queue},
+	{name: "joined", measure: (*bench).joined},
+	{name: "allocations", measure: (*bench).allocations},
+	{name: "http", measure: (*bench).overHTTP},
+	{name: "storage", measure: (*bench).storage},
+	{name: "databases", measure: (*bench).databases},
 }
 
 func main() {
-	if len(os.Args) == 5 && os.Args[1] == "consume" {
-		if err := consume(os.Args[2], os.Args[3], os.Args[4]); err != nil {
-			fmt.Fprintf(os.Stderr, "bench: %v\n", err)
-			os.Exit(1)
-		}
-		return
+	var err error
+	switch {
+	case isConsumer():
+		err = consume(os.Args[2], os.Args[3], os.Args[4])
+	case len(os.Args) == 2 && os.Args[1] == "plot":
+		err = plot()
+	default:
+		err = runFromFlags()
 	}
-	if len(os.Args) == 2 && os.Args[1] == "plot" {
-		if err := plot(); err != nil {
-			fmt.Fprintf(os.Stderr, "bench: %v\n", err)
-			os.Exit(1)
-		}
-		return
+	if err != nil {
+		fmt.Fprintf(os.Stderr, "bench: %v\n", err)
+		os.Exit(1)
 	}
+}
+
+// isConsumer reports whether this process was started by the queue measure.
+func isConsumer() bool { return len(os.Args) == 5 && os.Args[1] == "consume" }
+
+func runFromFlags() error {
 	size := full
 	flag.IntVar(&size.rounds, "rounds", size.rounds, "how often the ways take turns")
 	lines := flag.Bool("lines", false, "print what benchstat reads, and no tables")
@@ -82,10 +87,7 @@ func main() {
 	if *lines {
 		show = func(t *table) { fmt.Print(t.lines()) }
 	}
-	if err := run(size, flag.Args(), show); err != nil {
-		fmt.Fprintf(os.Stderr, "bench: %v\n", err)
-		os.Exit(1)
-	}
+	return run(size, flag.Args(), show)
 }
 
 func names() []string {
@@ -114,7 +116,7 @@ func run(size size, only []string, show func(*table)) (err error) {
 		if len(only) > 0 && !slices.Contains(only, m.name) {
 			continue
 		}
-		t, err := m.measure(&bench{server, size})
+		t, err := m.measure(&bench{server: server, size: size})
 		if err != nil {
 			return fmt.Errorf("%s: %w", m.name, err)
 		}

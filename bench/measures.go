@@ -22,7 +22,7 @@ type setting struct {
 }
 
 var settings = []setting{
-	{1, 0}, {8, 0}, {1, 500 * time.Microsecond}, {8, 500 * time.Microsecond}, {1, 2 * time.Millisecond}, {8, 2 * time.Millisecond},
+	{connections: 1, delay: 0}, {connections: 8, delay: 0}, {connections: 1, delay: 500 * time.Microsecond}, {connections: 8, delay: 500 * time.Microsecond}, {connections: 1, delay: 2 * time.Millisecond}, {connections: 8, delay: 2 * time.Millisecond},
 }
 
 func (s setting) String() string {
@@ -70,8 +70,11 @@ func (b *bench) fresh() (*table, error) {
 		if err != nil {
 			return err
 		}
-		bare, page, ours, pipelined := took[0], took[1], took[2], took[3]
-		t.add(s.String(), spreadOf(bare), quotient(page, bare), quotient(ours, bare), quotient(pipelined, bare), quotient(pipelined, page))
+		bare := took[0]
+		handWritten := took[1]
+		ours := took[2]
+		pipelined := took[3]
+		t.add(s.String(), spreadOf(bare), quotient(handWritten, bare), quotient(ours, bare), quotient(pipelined, bare), quotient(pipelined, handWritten))
 		return nil
 	})
 }
@@ -96,14 +99,16 @@ func (b *bench) duplicates() (*table, error) {
 				return each(s.connections, events, deliver)
 			}
 		}
-		ours, pipelined := ordinary.ours(c.gorm), ordinary.ours(c.pipelined)
+		ours := ordinary.ours(c.gorm)
+		pipelined := ordinary.ours(c.pipelined)
 		took, err := b.compare(fresh, seen(ordinary.page(c.pgx)), seen(ours), seen(pipelined), unseen(ours), unseen(pipelined))
 		if err != nil {
 			return err
 		}
-		bare, page := took[0], quotient(took[1], took[0])
-		t.add("seen, "+s.String(), spreadOf(bare), page, quotient(took[2], bare), quotient(took[3], bare))
-		t.add("not seen, "+s.String(), spreadOf(bare), page, quotient(took[4], bare), quotient(took[5], bare))
+		bare := took[0]
+		handWritten := quotient(took[1], took[0])
+		t.add("seen, "+s.String(), spreadOf(bare), handWritten, quotient(took[2], bare), quotient(took[3], bare))
+		t.add("not seen, "+s.String(), spreadOf(bare), handWritten, quotient(took[4], bare), quotient(took[5], bare))
 		return nil
 	})
 }
@@ -117,7 +122,7 @@ func (b *bench) atOnce() (*table, error) {
 		"hand-written SQL, ms", "ours ÷ hand-written SQL", "pipelined ÷ hand-written SQL",
 	}}
 	return t, b.at([]setting{{connections: 8}}, func(d *database, c *clients, s setting) error {
-		storm := func(deliver deliver) way {
+		burst := func(deliver deliver) way {
 			return func() (float64, error) {
 				events := slices.Repeat(d.newEvents(1), deliveries)
 				began := time.Now()
@@ -125,7 +130,7 @@ func (b *bench) atOnce() (*table, error) {
 				return milliseconds(began), err
 			}
 		}
-		took, err := b.compare(storm(h.page(c.pgx)), storm(h.ours(c.gorm)), storm(h.ours(c.pipelined)))
+		took, err := b.compare(burst(h.page(c.pgx)), burst(h.ours(c.gorm)), burst(h.ours(c.pipelined)))
 		if err != nil {
 			return err
 		}
@@ -138,7 +143,7 @@ func (b *bench) atOnce() (*table, error) {
 // The first 60 such writes each get a savepoint.
 func (b *bench) joined() (*table, error) {
 	t := &table{Title: "A handler's write", Columns: []string{"on tx, ms", "joined by its context ÷ on tx"}}
-	return t, b.at([]setting{{1, 500 * time.Microsecond}}, func(d *database, c *clients, s setting) error {
+	return t, b.at([]setting{{connections: 1, delay: 500 * time.Microsecond}}, func(d *database, c *clients, s setting) error {
 		writes := func(db *gorm.DB, handle func(tx *gorm.DB) *gorm.DB) way {
 			return func() (took float64, err error) {
 				_, err = idempotency.Do(db, source, newEvent(), payload, func(tx *gorm.DB) error {
@@ -149,16 +154,16 @@ func (b *bench) joined() (*table, error) {
 			}
 		}
 		onTx := func(tx *gorm.DB) *gorm.DB { return tx }
-		for _, way := range []struct {
+		for _, client := range []struct {
 			name string
 			db   *gorm.DB
-		}{{"ours", c.gorm}, {"pipelined", c.pipelined}} {
-			byContext := func(tx *gorm.DB) *gorm.DB { return way.db.WithContext(tx.Statement.Context) }
-			took, err := b.compare(writes(way.db, onTx), writes(way.db, byContext))
+		}{{name: "ours", db: c.gorm}, {name: "pipelined", db: c.pipelined}} {
+			byContext := func(tx *gorm.DB) *gorm.DB { return client.db.WithContext(tx.Statement.Context) }
+			took, err := b.compare(writes(client.db, onTx), writes(client.db, byContext))
 			if err != nil {
 				return err
 			}
-			t.add(way.name+", "+s.String(), spreadOf(took[0]), quotient(took[1], took[0]))
+			t.add(client.name+", "+s.String(), spreadOf(took[0]), quotient(took[1], took[0]))
 		}
 		return nil
 	})
@@ -204,8 +209,8 @@ func (b *bench) storage() (*table, error) {
 			if err != nil {
 				return err
 			}
-			page, err := d.storage("webhook%", b.keys)
-			t.add(fmt.Sprintf("answers of %s bytes", thousands(size)), exactly(ours.bytes), exactly(page.bytes), exactly(ours.hot))
+			handWritten, err := d.storage("webhook%", b.keys)
+			t.add(fmt.Sprintf("answers of %s bytes", thousands(size)), exactly(ours.bytes), exactly(handWritten.bytes), exactly(ours.hot))
 			return err
 		})
 		if err != nil {

@@ -55,7 +55,7 @@ func carry(from, to net.Conn, delay time.Duration) {
 	for {
 		n, err := from.Read(buffer)
 		if n > 0 {
-			packets <- packet{bytes.Clone(buffer[:n]), time.Now().Add(delay)}
+			packets <- packet{bytes: bytes.Clone(buffer[:n]), due: time.Now().Add(delay)}
 		}
 		if err != nil {
 			return

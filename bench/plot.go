@@ -38,22 +38,22 @@ var panels = []struct {
 	title, heading, rows string
 	left                 int
 }{
-	{"A first delivery", "A fresh delivery", "", 150},
-	{"A duplicate", "A duplicate", "seen, ", 550},
+	{title: "A first delivery", heading: "A fresh delivery", rows: "", left: 150},
+	{title: "A duplicate", heading: "A duplicate", rows: "seen, ", left: 550},
 }
 
 // groups are the rows of a table.
 var groups = []struct{ title, row string }{
-	{"one machine", "1 connection"},
-	{"0.5 ms network", "1 connection, 0.5 ms of delay"},
-	{"2 ms network", "1 connection, 2 ms of delay"},
+	{title: "one machine", row: "1 connection"},
+	{title: "0.5 ms network", row: "1 connection, 0.5 ms of delay"},
+	{title: "2 ms network", row: "1 connection, 2 ms of delay"},
 }
 
 // bars are the columns of a table.
 var bars = []struct{ class, title, column string }{
-	{"sql", "hand-written SQL", "hand-written SQL ÷ bare"},
-	{"ours", "this library", "ours ÷ bare"},
-	{"pipelined", "this library, with pipeline.Open", "pipelined ÷ bare"},
+	{class: "sql", title: "hand-written SQL", column: "hand-written SQL ÷ bare"},
+	{class: "ours", title: "this library", column: "ours ÷ bare"},
+	{class: "pipelined", title: "this library, with pipeline.Open", column: "pipelined ÷ bare"},
 }
 
 const head = `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 900 372" role="img" aria-labelledby="title">

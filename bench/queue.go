@@ -16,7 +16,10 @@ import (
 )
 
 // consumers is the number of consumer processes, and batchSize is the number of events per batch.
-const consumers, inBatch = 4, 500
+const (
+	consumers = 4
+	inBatch   = 500
+)
 
 // queue measures how long several processes take to consume a queue that delivers a tenth of its batches to two of them
 // concurrently.
@@ -45,15 +48,23 @@ func (b *bench) queue() (*table, error) {
 }
 
 // consume runs one consumer process.
-func consume(dsn, place, of string) error {
+func consume(dsn, indexArg, batchesArg string) error {
+	index, err := strconv.Atoi(indexArg)
+	if err != nil {
+		return err
+	}
+	batches, err := strconv.Atoi(batchesArg)
+	if err != nil {
+		return err
+	}
 	db, err := openGORM(postgres.Open(dsn), 1)
-	self, wrong := strconv.Atoi(place)
-	batches, other := strconv.Atoi(of)
-	if err := errors.Join(err, wrong, other); err != nil {
+	if err != nil {
 		return err
 	}
 	for batch := range batches {
-		if batch%consumers != self && (batch%10 != 0 || (batch+1)%consumers != self) {
+		assigned := batch%consumers == index
+		duplicate := batch%10 == 0 && (batch+1)%consumers == index
+		if !assigned && !duplicate {
 			continue
 		}
 		events := make([]idempotency.Event, inBatch)

@@ -21,7 +21,9 @@ type row struct {
 	Values []spread // Values has one entry per column.
 }
 
-func (t *table) add(name string, values ...spread) { t.Rows = append(t.Rows, row{name, values}) }
+func (t *table) add(name string, values ...spread) {
+	t.Rows = append(t.Rows, row{Name: name, Values: values})
+}
 
 // String formats the table for a terminal or a Markdown document.
 func (t *table) String() string {

@@ -71,7 +71,8 @@ func (s *server) create(ctx context.Context) (*database, error) {
 		return nil, fmt.Errorf("create a database: %w", err)
 	}
 	d := &database{dsn: s.local.DSN(name)}
-	if d.pool, err = pgxpool.New(ctx, d.dsn); err != nil {
+	d.pool, err = pgxpool.New(ctx, d.dsn)
+	if err != nil {
 		return nil, err
 	}
 	if err := migrations.Up(ctx, stdlib.OpenDBFromPool(d.pool)); err != nil {

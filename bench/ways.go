@@ -70,7 +70,8 @@ func (h handler) ours(db *gorm.DB) deliver {
 // those of the article on which the project is based.
 func (h handler) page(pool *pgxpool.Pool) deliver {
 	return func(event string) error {
-		ctx, digest := context.Background(), sha256.Sum256(payload)
+		ctx := context.Background()
+		digest := sha256.Sum256(payload)
 		return pgx.BeginFunc(ctx, pool, func(tx pgx.Tx) error {
 			var won string
 			err := tx.QueryRow(ctx, `INSERT INTO webhook_idempotency (source, event_id, payload_digest) VALUES ($1, $2, $3)

@@ -119,13 +119,19 @@ var lines = map[string]struct {
 }{
 	"gin, by habit": {refused: true, mount: func(once once, sell sell) http.Handler {
 		return ginEngine(func(c *gin.Context) {
-			once(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { c.Request = r; c.Next() })).ServeHTTP(c.Writer, c.Request)
+			once(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+				c.Request = r
+				c.Next()
+			})).ServeHTTP(c.Writer, c.Request)
 			c.Abort()
 		}, sell)
 	}},
 	"gin, without Abort": {refused: true, mount: func(once once, sell sell) http.Handler {
 		return ginEngine(func(c *gin.Context) {
-			once(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { c.Request = r; c.Next() })).ServeHTTP(c.Writer, c.Request)
+			once(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+				c.Request = r
+				c.Next()
+			})).ServeHTTP(c.Writer, c.Request)
 		}, sell)
 	}},
 	"gin, without Next": {refused: true, mount: func(once once, sell sell) http.Handler {
@@ -170,10 +176,10 @@ type log struct {
 	lines []string
 }
 
-func (l *log) Error(_ context.Context, format string, about ...any) { //nolint:goprintffuncname // GORM's interface dictates the name
+func (l *log) Error(_ context.Context, format string, args ...any) { //nolint:goprintffuncname // GORM's interface dictates the name
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.lines = append(l.lines, fmt.Sprintf(format, about...))
+	l.lines = append(l.lines, fmt.Sprintf(format, args...))
 }
 
 // Each common way to mount the middleware either processes a request once, or is rejected with a message that names the
@@ -181,13 +187,13 @@ func (l *log) Error(_ context.Context, format string, about ...any) { //nolint:g
 func TestLinesOfHabit(t *testing.T) {
 	t.Parallel()
 	failures := map[string]func() (int, error){
-		"none":    func() (int, error) { return http.StatusCreated, nil },
-		"answer":  func() (int, error) { return http.StatusServiceUnavailable, nil },
-		"error":   func() (int, error) { return 0, errors.New("the printer has no paper") },
-		"panic":   func() (int, error) { panic("the printer is on fire") },
-		"silence": func() (int, error) { return 0, nil },
+		"none":     func() (int, error) { return http.StatusCreated, nil },
+		"response": func() (int, error) { return http.StatusServiceUnavailable, nil },
+		"error":    func() (int, error) { return 0, errors.New("the printer has no paper") },
+		"panic":    func() (int, error) { panic("the printer is on fire") },
+		"silence":  func() (int, error) { return 0, nil },
 	}
-	for name, line := range lines {
+	for name, mounting := range lines {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			logs := &log{Interface: logger.Discard}
@@ -202,7 +208,7 @@ func TestLinesOfHabit(t *testing.T) {
 				for failure, fail := range failures {
 					key := middleware + " " + failure
 					failed := false
-					server := httptest.NewUnstartedServer(line.mount(once, func(ctx context.Context) (int, error) {
+					server := httptest.NewUnstartedServer(mounting.mount(once, func(ctx context.Context) (int, error) {
 						if err := db.WithContext(ctx).Create(&shop.Order{Customer: key}).Error; err != nil {
 							return 0, err
 						}
@@ -215,16 +221,19 @@ func TestLinesOfHabit(t *testing.T) {
 					server.Config.ErrorLog = stdlog.New(io.Discard, "", 0)
 					server.Start()
 					logs.lines = nil
-					answers := []string{ask(server.URL, key), ask(server.URL, key), ask(server.URL, key)}
+					responses := []string{ask(server.URL, key), ask(server.URL, key), ask(server.URL, key)}
 					server.Close()
-					refused := line.refused || failure == "silence" && !line.standard
-					want := map[bool]string{true: "200  ", false: `201 application/json "sold"`}[failure == "silence"]
-					told := 0 // This counts the 2xx responses.
-					for _, answer := range answers {
-						if strings.HasPrefix(answer, "2") {
-							told++
-							if answer != want {
-								t.Errorf("%s: %q is an answer that nobody gave", key, answer)
+					rejected := mounting.refused || (failure == "silence" && !mounting.standard)
+					want := `201 application/json "sold"`
+					if failure == "silence" {
+						want = "200  "
+					}
+					successes := 0 // This counts the 2xx responses.
+					for _, response := range responses {
+						if strings.HasPrefix(response, "2") {
+							successes++
+							if response != want {
+								t.Errorf("%s: got response %q, want %q", key, response, want)
 							}
 						}
 					}
@@ -232,9 +241,13 @@ func TestLinesOfHabit(t *testing.T) {
 					if err := db.Model(&shop.Order{}).Where("customer = ?", key).Count(&orders).Error; err != nil {
 						t.Error(err)
 					}
-					named := strings.Contains(strings.Join(logs.lines, "\n"), `docs/handlers.md, "Routers"`)
-					if refused && (orders != 0 || told != 0 || !named) || !refused && (orders != 1 || told < 2) {
-						t.Errorf("%s: %d orders, answers %q, log %q", key, orders, answers, logs.lines)
+					namesFix := strings.Contains(strings.Join(logs.lines, "\n"), `docs/handlers.md, "Routers"`)
+					correct := orders == 1 && successes >= 2
+					if rejected {
+						correct = orders == 0 && successes == 0 && namesFix
+					}
+					if !correct {
+						t.Errorf("%s: %d orders, responses %q, log %q", key, orders, responses, logs.lines)
 					}
 				}
 			}
@@ -246,18 +259,18 @@ func TestLinesOfHabit(t *testing.T) {
 func ask(url, key string) string {
 	r, _ := http.NewRequest(http.MethodPost, url, strings.NewReader("{}"))
 	r.Header.Set("Idempotency-Key", key)
-	answer, err := http.DefaultClient.Do(r)
+	response, err := http.DefaultClient.Do(r)
 	if err != nil {
 		return "cut"
 	}
-	defer answer.Body.Close()
-	body, err := io.ReadAll(answer.Body)
+	defer response.Body.Close()
+	body, err := io.ReadAll(response.Body)
 	if err != nil {
 		return "cut"
 	}
-	kind, _, _ := strings.Cut(answer.Header.Get("Content-Type"), ";")
+	kind, _, _ := strings.Cut(response.Header.Get("Content-Type"), ";")
 	if len(body) == 0 { // Fiber sets a content type even without a body.
 		kind = ""
 	}
-	return fmt.Sprint(answer.StatusCode, " ", kind, " ", strings.TrimSpace(string(body)))
+	return fmt.Sprint(response.StatusCode, " ", kind, " ", strings.TrimSpace(string(body)))
 }

@@ -38,8 +38,8 @@ func api(db *gorm.DB, bank string) http.Handler {
 			http.Error(w, "the body does not come", http.StatusBadRequest)
 			return
 		}
-		var asked Charge
-		if err := json.Unmarshal(body, &asked); err != nil {
+		var requested Charge
+		if err := json.Unmarshal(body, &requested); err != nil {
 			webhook.Error(w, r, webhook.ErrBody)
 			return
 		}
@@ -50,7 +50,7 @@ func api(db *gorm.DB, bank string) http.Handler {
 			idempotency.WithBefore(func(ctx context.Context, key string) (err error) {
 				charged, err = request(ctx, bank, key, body)
 				// No digest is stored before the first commit, so the bank may replay a charge of a different amount.
-				if err == nil && charged.Amount != asked.Amount {
+				if err == nil && charged.Amount != requested.Amount {
 					return fmt.Errorf("%w: the bank charged a different amount for this key", idempotency.ErrDigestMismatch)
 				}
 				return err
@@ -86,7 +86,7 @@ func request(ctx context.Context, url, key string, body []byte) (charge Charge, 
 
 // bank charges once per key. It calls shouldRespond after each charge, and drops the response if that returns false.
 type bank struct {
-	answer func(requests int) bool
+	shouldRespond func(requests int) bool
 
 	mu       sync.Mutex
 	requests int
@@ -94,21 +94,22 @@ type bank struct {
 }
 
 func (b *bank) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	var asked Charge
-	if err := json.NewDecoder(r.Body).Decode(&asked); err != nil {
+	var requested Charge
+	if err := json.NewDecoder(r.Body).Decode(&requested); err != nil {
 		http.Error(w, "not JSON", http.StatusBadRequest)
 		return
 	}
 	b.mu.Lock()
 	b.requests++
-	requests, key := b.requests, r.Header.Get("Idempotency-Key")
+	requests := b.requests
+	key := r.Header.Get("Idempotency-Key")
 	charge, known := b.charges[key]
 	if !known {
-		charge = Charge{ID: fmt.Sprint("ch_", len(b.charges)+1), Amount: asked.Amount}
+		charge = Charge{ID: fmt.Sprint("ch_", len(b.charges)+1), Amount: requested.Amount}
 		b.charges[key] = charge
 	}
 	b.mu.Unlock()
-	if !b.answer(requests) {
+	if !b.shouldRespond(requests) {
 		w.WriteHeader(http.StatusBadGateway)
 		return
 	}
@@ -118,23 +119,27 @@ func (b *bank) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // run makes 25 payments. Each is sent as 4 concurrent requests, which are retried until they succeed. Every third
 // response of the bank is lost.
 func run(ctx context.Context, db *gorm.DB) (b *bank, rows int64, err error) {
-	b = &bank{charges: make(map[string]Charge), answer: func(requests int) bool { return requests%3 != 0 }}
-	there := httptest.NewServer(b)
-	defer there.Close()
-	here := httptest.NewServer(api(db, there.URL))
-	defer here.Close()
+	b = &bank{charges: make(map[string]Charge), shouldRespond: func(requests int) bool { return requests%3 != 0 }}
+	bankServer := httptest.NewServer(b)
+	defer bankServer.Close()
+	apiServer := httptest.NewServer(api(db, bankServer.URL))
+	defer apiServer.Close()
 	var clients errgroup.Group
 	for n := range 25 * 4 {
 		clients.Go(func() error {
 			for {
-				_, err := request(ctx, here.URL+"/charges", fmt.Sprint("payment-", n%25), []byte(`{"amount": 4200}`))
+				_, err := request(ctx, apiServer.URL+"/charges", fmt.Sprint("payment-", n%25), []byte(`{"amount": 4200}`))
 				if err == nil || ctx.Err() != nil {
 					return err
 				}
 			}
 		})
 	}
-	return b, rows, errors.Join(clients.Wait(), db.Model(&Charge{}).Count(&rows).Error)
+	if err := clients.Wait(); err != nil {
+		return b, 0, err
+	}
+	err = db.Model(&Charge{}).Count(&rows).Error
+	return b, rows, err
 }
 
 func main() {

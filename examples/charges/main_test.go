@@ -78,33 +78,34 @@ func TestKilledProcessChargesOnce(t *testing.T) {
 	if err := db.AutoMigrate(&Charge{}); err != nil {
 		t.Fatal(err)
 	}
-	asked, killed := make(chan bool), make(chan bool)
-	b := &bank{charges: make(map[string]Charge), answer: func(requests int) bool {
+	charged := make(chan bool)
+	killed := make(chan bool)
+	b := &bank{charges: make(map[string]Charge), shouldRespond: func(requests int) bool {
 		if requests == 1 {
-			asked <- true
+			charged <- true
 			<-killed
 		}
 		return true
 	}}
-	there := httptest.NewServer(b)
-	defer there.Close()
+	bankServer := httptest.NewServer(b)
+	defer bankServer.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 
-	process, url := start(t, dsn, there.URL)
+	process, url := start(t, dsn, bankServer.URL)
 	go func() {
-		<-asked
+		<-charged
 		_ = process.Process.Kill()
 		_ = process.Wait()
 		close(killed)
 	}()
 	if charge, err := request(ctx, url, "payment", []byte(`{"amount": 4200}`)); err == nil {
-		t.Errorf("a killed process answers %+v", charge)
+		t.Errorf("got %+v from a killed process, want an error", charge)
 	}
-	_, url = start(t, dsn, there.URL)
+	_, url = start(t, dsn, bankServer.URL)
 	charge, err := request(ctx, url, "payment", []byte(`{"amount": 4200}`))
-	if err != nil || charge != (Charge{"ch_1", 4200}) {
-		t.Errorf("answered %+v, %v", charge, err)
+	if err != nil || charge != (Charge{ID: "ch_1", Amount: 4200}) {
+		t.Errorf("got %+v, %v; want the first charge", charge, err)
 	}
 	var rows []Charge
 	if err := db.Find(&rows).Error; err != nil || len(rows) != 1 || len(b.charges) != 1 || b.requests != 2 {
@@ -132,13 +133,13 @@ func TestRetryWithADifferentAmountIsRejected(t *testing.T) {
 	if err := db.AutoMigrate(&Charge{}); err != nil {
 		t.Fatal(err)
 	}
-	there := httptest.NewServer(&bank{charges: make(map[string]Charge), answer: func(requests int) bool { return requests > 1 }})
-	defer there.Close()
-	for _, c := range []struct{ amount, status int }{{100, 500}, {900, 422}, {100, 200}} {
+	bankServer := httptest.NewServer(&bank{charges: make(map[string]Charge), shouldRespond: func(requests int) bool { return requests > 1 }})
+	defer bankServer.Close()
+	for _, c := range []struct{ amount, status int }{{amount: 100, status: 500}, {amount: 900, status: 422}, {amount: 100, status: 200}} {
 		r := httptest.NewRequest(http.MethodPost, "/charges", strings.NewReader(fmt.Sprintf(`{"amount": %d}`, c.amount)))
 		r.Header.Set("Idempotency-Key", "payment")
 		w := httptest.NewRecorder()
-		api(db, there.URL).ServeHTTP(w, r)
+		api(db, bankServer.URL).ServeHTTP(w, r)
 		if w.Code != c.status {
 			t.Errorf("amount %d: %d %s, want %d", c.amount, w.Code, w.Body, c.status)
 		}

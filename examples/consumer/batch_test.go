@@ -26,12 +26,15 @@ func TestMain(m *testing.M) {
 		fmt.Println(err)
 		os.Exit(1)
 	}
-	for batch := range slices.Chunk(imports(all), inEach) {
+	for batch := range slices.Chunk(imports(totalMessages), batchSize) {
 		consumeBatch(db, batch)
 	}
 }
 
-const all, inEach = 10_000, 250
+const (
+	totalMessages = 10_000
+	batchSize     = 250
+)
 
 // The process is killed in the middle of a batch, and all messages are redelivered to its successor.
 func TestKilledConsumerPlacesEachOrderOnce(t *testing.T) {
@@ -53,7 +56,8 @@ func TestKilledConsumerPlacesEachOrderOnce(t *testing.T) {
 	start := func() *exec.Cmd {
 		process := exec.CommandContext(t.Context(), os.Args[0])
 		process.Env = append(os.Environ(), "TEST_CONSUMER=1", "DATABASE_URL="+dsn)
-		process.Stdout, process.Stderr = os.Stdout, os.Stderr
+		process.Stdout = os.Stdout
+		process.Stderr = os.Stderr
 		if err := process.Start(); err != nil {
 			t.Fatal(err)
 		}
@@ -72,8 +76,8 @@ func TestKilledConsumerPlacesEachOrderOnce(t *testing.T) {
 	if err := start().Wait(); err != nil {
 		t.Error(err)
 	}
-	if orders, customers := count(); orders != all || customers != orders {
-		t.Errorf("%d orders of %d messages, for %d messages", orders, customers, all)
+	if orders, customers := count(); orders != totalMessages || customers != orders {
+		t.Errorf("got %d orders for %d customers, want %d of each", orders, customers, totalMessages)
 	}
 }
 
@@ -84,7 +88,7 @@ func TestBadMessageInABatch(t *testing.T) {
 	if err := db.AutoMigrate(&shop.Order{}); err != nil {
 		t.Fatal(err)
 	}
-	messages := imports(inEach)
+	messages := imports(batchSize)
 	messages[7].Payload = []byte("no JSON")
 	consumeBatch(db, messages)
 	for i, m := range messages {
@@ -95,7 +99,7 @@ func TestBadMessageInABatch(t *testing.T) {
 			}
 		case <-m.Nacked():
 			if i != 7 {
-				t.Errorf("message %d comes back", i)
+				t.Errorf("message %d is not acknowledged", i)
 			}
 		}
 	}

@@ -11,19 +11,20 @@ import (
 func wrap(middleware func(http.Handler) http.Handler) echo.MiddlewareFunc {
 	return func(next echo.HandlerFunc) echo.HandlerFunc {
 		return func(c *echo.Context) (err error) {
-			request, response := c.Request(), c.Response()
+			request := c.Request()
+			response := c.Response()
 			defer func() { // Restore them on a panic too, for the recovery middleware.
 				c.SetRequest(request)
 				c.SetResponse(response)
 			}()
 			middleware(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-				answer := echo.NewResponse(w, c.Logger())
+				captured := echo.NewResponse(w, c.Logger())
 				c.SetRequest(r)
-				c.SetResponse(answer)
+				c.SetResponse(captured)
 				if err = next(c); err != nil {
 					c.Echo().HTTPErrorHandler(c, err) // Echo would do this after all middleware, which is too late.
-				} else if !answer.Committed {
-					answer.WriteHeader(http.StatusOK) // A handler that writes nothing has succeeded.
+				} else if !captured.Committed {
+					captured.WriteHeader(http.StatusOK) // A handler that writes nothing has succeeded.
 				}
 			})).ServeHTTP(response, request.WithContext(context.WithValue(request.Context(), echoContext{}, c)))
 			return err // The response has been written. The error is only for logging middleware.

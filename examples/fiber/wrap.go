@@ -18,8 +18,8 @@ func wrap(middleware func(http.Handler) http.Handler) fiber.Handler {
 		}
 		outer := c.Context()
 		defer c.SetContext(outer)
-		answer := httptest.NewRecorder()
-		copyHeader(answer.Header(), c) // Keep the headers that other middleware has set.
+		recorder := httptest.NewRecorder()
+		copyHeader(recorder.Header(), c) // Keep the headers that other middleware has set.
 		middleware(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			c.SetContext(r.Context())
 			if err := c.Next(); err != nil {
@@ -28,14 +28,14 @@ func wrap(middleware func(http.Handler) http.Handler) fiber.Handler {
 			copyHeader(w.Header(), c)
 			w.WriteHeader(c.Response().StatusCode())
 			_, _ = w.Write(c.Response().Body())
-		})).ServeHTTP(answer, request.WithContext(context.WithValue(outer, fiberContext{}, c)))
+		})).ServeHTTP(recorder, request.WithContext(context.WithValue(outer, fiberContext{}, c)))
 		c.Response().Reset()
-		for name, values := range answer.Header() {
+		for name, values := range recorder.Header() {
 			for _, value := range values {
 				c.Response().Header.Add(name, value)
 			}
 		}
-		return c.Status(answer.Code).Send(answer.Body.Bytes())
+		return c.Status(recorder.Code).Send(recorder.Body.Bytes())
 	}
 }
 

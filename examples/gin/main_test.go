@@ -26,6 +26,6 @@ func TestWrapBehindTheHandler(t *testing.T) {
 	w := httptest.NewRecorder()
 	r.ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/", http.NoBody))
 	if w.Code != http.StatusInternalServerError {
-		t.Errorf("answered %d", w.Code)
+		t.Errorf("got status %d, want 500", w.Code)
 	}
 }

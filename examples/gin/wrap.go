@@ -16,12 +16,17 @@ func wrap(middleware func(http.Handler) http.Handler) gin.HandlerFunc {
 		if c.FullPath() != "" && reflect.ValueOf(c.Handler()).Pointer() == reflect.ValueOf(protect).Pointer() {
 			panic("wrap comes before the handler: behind it nothing is protected")
 		}
-		writer, request := c.Writer, c.Request
+		writer := c.Writer
+		request := c.Request
 		// Restore them on a panic too, for the recovery middleware.
-		defer func() { c.Writer, c.Request = writer, request }()
+		defer func() {
+			c.Writer = writer
+			c.Request = request
+		}()
 		middleware(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			// Wrap w in gin's own writer.
-			c.Writer, c.Request = gin.CreateTestContextOnly(w, engine).Writer, r
+			c.Writer = gin.CreateTestContextOnly(w, engine).Writer
+			c.Request = r
 			c.Next()
 			if len(c.Errors) > 0 && !c.Writer.Written() { // An outer middleware will write the error response.
 				c.Status(http.StatusInternalServerError)

@@ -72,9 +72,9 @@ func TestDashboardHasData(t *testing.T) {
 	for _, panel := range dashboard.Panels {
 		for _, target := range panel.Targets {
 			query := strings.NewReplacer("$source", ".*", "$__rate_interval", "5s").Replace(target.Expr)
-			for answer := ""; !strings.Contains(answer, `"value":[`); answer = ask(query) {
+			for result := ""; !strings.Contains(result, `"value":[`); result = ask(query) {
 				if ctx.Err() != nil {
-					t.Fatalf("%s: %s gives %s", panel.Title, query, answer)
+					t.Fatalf("%s: %s gives %s", panel.Title, query, result)
 				}
 				time.Sleep(100 * time.Millisecond) // Prometheus needs two scrapes.
 			}
@@ -105,7 +105,10 @@ func startPrometheus(t *testing.T, page string) func(query string) string {
 	if err := command.Start(); err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = command.Process.Kill(); _ = command.Wait() })
+	t.Cleanup(func() {
+		_ = command.Process.Kill()
+		_ = command.Wait()
+	})
 	return func(query string) string {
 		response, err := http.Get("http://" + address + "/api/v1/query?query=" + url.QueryEscape(query))
 		if err != nil {

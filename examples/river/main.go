@@ -127,7 +127,10 @@ func (b *bank) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 func (b *bank) charges() (n int) {
-	b.charged.Range(func(any, any) bool { n++; return true })
+	b.charged.Range(func(any, any) bool {
+		n++
+		return true
+	})
 	return n
 }
 
@@ -147,10 +150,10 @@ func run(ctx context.Context, db *gorm.DB) (counted counts, err error) {
 	var deliveries sync.WaitGroup
 	for n := range 25 * 20 {
 		deliveries.Go(func() {
-			for answer := 0; answer != http.StatusOK && ctx.Err() == nil; { // Retry as Stripe would.
+			for status := 0; status != http.StatusOK && ctx.Err() == nil; { // Retry as Stripe would.
 				w := httptest.NewRecorder()
 				handler.ServeHTTP(w, gormtest.Stripe(n%25, 1+n/25).Request(secret).WithContext(ctx))
-				answer = w.Code
+				status = w.Code
 			}
 		})
 	}

@@ -32,7 +32,7 @@ func TestEachPaymentIsChargedOnce(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	counted, err := run(ctx, db)
-	if want := (counts{25, 25, 25}); counted != want || err != nil {
+	if want := (counts{Orders: 25, Jobs: 25, Charges: 25}); counted != want || err != nil {
 		t.Errorf("got %+v, want %+v; %v", counted, want, err)
 	}
 }

@@ -53,7 +53,7 @@ type Service struct {
 }
 
 func NewService(db *gorm.DB) Service {
-	return Service{Orders{db}, Stock{db}, Invoices{db}}
+	return Service{orders: Orders{db: db}, stock: Stock{db: db}, invoices: Invoices{db: db}}
 }
 
 // Place writes to three tables, two of them concurrently, without a transaction.

@@ -20,7 +20,10 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-const orders, deliveries = 50, 1000
+const (
+	orders     = 50
+	deliveries = 1000
+)
 
 // Run delivers 50 orders in 1,000 concurrent requests, half of them with an Idempotency-Key and half as webhooks. Each
 // request is retried until it succeeds. Run then checks that each order has one response and was processed once.
@@ -38,23 +41,24 @@ func Run(t *testing.T, api func(db *gorm.DB) http.Handler) {
 	handler := api(db)
 	failures := fail(t, db)
 	var (
-		answers sync.Map
-		group   sync.WaitGroup
+		responses sync.Map
+		group     sync.WaitGroup
 	)
 	for n := range deliveries {
 		group.Go(func() {
 			order := n % orders
-			answer := deliver(t, handler, order)
-			for tries := 0; tries < 100 && (answer.Code == http.StatusConflict || answer.Code >= http.StatusInternalServerError); tries++ {
-				if answer.Body.Len() > 0 && answer.Result().Header.Get("Content-Type") == "" {
-					t.Errorf("the application's answer to an error came too late: %s", answer.Body)
+			response := deliver(t, handler, order)
+			for tries := 0; tries < 100 && shouldRetry(response.Code); tries++ {
+				if response.Body.Len() > 0 && response.Result().Header.Get("Content-Type") == "" {
+					t.Errorf("the application's response to an error came too late: %s", response.Body)
 				}
 				time.Sleep(10 * time.Millisecond) // No real sender retries sooner.
-				answer = deliver(t, handler, order)
+				response = deliver(t, handler, order)
 			}
-			text := fmt.Sprint(answer.Code, answer.Header().Values("Content-Type"), answer.Body)
-			if first, known := answers.LoadOrStore(order, text); answer.Code != http.StatusCreated || known && first != text {
-				t.Errorf("order %d: %s, and before %v", order, text, first)
+			text := fmt.Sprint(response.Code, response.Header().Values("Content-Type"), response.Body)
+			first, _ := responses.LoadOrStore(order, text)
+			if response.Code != http.StatusCreated || first != text {
+				t.Errorf("order %d: got %s, want status 201 and the first response, %v", order, text, first)
 			}
 		})
 	}
@@ -68,6 +72,10 @@ func Run(t *testing.T, api func(db *gorm.DB) http.Handler) {
 	t.Logf("%d requests for %d orders; %d handlers failed, and all connections once", deliveries, orders, failures.Load())
 }
 
+func shouldRetry(status int) bool {
+	return status == http.StatusConflict || status >= http.StatusInternalServerError
+}
+
 func deliver(t *testing.T, handler http.Handler, order int) (w *httptest.ResponseRecorder) {
 	t.Helper()
 	const body = `{"article": "tea", "quantity": 2}`
@@ -78,7 +86,8 @@ func deliver(t *testing.T, handler http.Handler, order int) (w *httptest.Respons
 		r.Header.Set("X-Customer", "ann")
 		r.Header.Set("Idempotency-Key", id)
 	} else {
-		r.URL.Path, r.RequestURI = "/webhooks/marketplace", "/webhooks/marketplace"
+		r.URL.Path = "/webhooks/marketplace"
+		r.RequestURI = "/webhooks/marketplace"
 		sender, err := standardwebhooks.NewWebhook(shop.Secret)
 		if err != nil {
 			t.Error(err)

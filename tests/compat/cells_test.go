@@ -33,15 +33,17 @@ type pgDriver struct {
 }
 
 // drivers lists pgx in each of its query modes, and lib/pq with and without binary parameters.
-var drivers = []pgDriver{
-	{name: "pgx, cache_statement (its default)", parameters: []string{"default_query_exec_mode=cache_statement"}},
-	{name: "pgx, cache_describe", parameters: []string{"default_query_exec_mode=cache_describe"}},
-	{name: "pgx, describe_exec", parameters: []string{"default_query_exec_mode=describe_exec"}},
-	{name: "pgx, exec", parameters: []string{"default_query_exec_mode=exec"}},
-	{name: "pgx, simple_protocol", parameters: []string{"default_query_exec_mode=simple_protocol"}},
-	{name: "lib/pq", libpq: true},
-	{name: "lib/pq, binary_parameters", parameters: []string{"binary_parameters=yes"}, libpq: true},
-}
+var drivers = []pgDriver{pgxCacheStatement, pgxCacheDescribe, pgxDescribeExec, pgxExec, pgxSimple, libpqText, libpqBinary}
+
+var (
+	pgxCacheStatement = pgDriver{name: "pgx, cache_statement (its default)", parameters: []string{"default_query_exec_mode=cache_statement"}}
+	pgxCacheDescribe  = pgDriver{name: "pgx, cache_describe", parameters: []string{"default_query_exec_mode=cache_describe"}}
+	pgxDescribeExec   = pgDriver{name: "pgx, describe_exec", parameters: []string{"default_query_exec_mode=describe_exec"}}
+	pgxExec           = pgDriver{name: "pgx, exec", parameters: []string{"default_query_exec_mode=exec"}}
+	pgxSimple         = pgDriver{name: "pgx, simple_protocol", parameters: []string{"default_query_exec_mode=simple_protocol"}}
+	libpqText         = pgDriver{name: "lib/pq", libpq: true}
+	libpqBinary       = pgDriver{name: "lib/pq, binary_parameters", parameters: []string{"binary_parameters=yes"}, libpq: true}
+)
 
 func (d pgDriver) dsn(dsn string) string { return with(dsn, d.parameters...) }
 
@@ -135,7 +137,13 @@ func (w wrapper) Connect(ctx context.Context) (driver.Conn, error) {
 		driver.ExecerContext
 		driver.QueryerContext
 		driver.NamedValueChecker
-	}{conn, conn.(driver.ConnBeginTx), conn.(driver.ExecerContext), conn.(driver.QueryerContext), conn.(driver.NamedValueChecker)}, nil
+	}{
+		Conn:              conn,
+		ConnBeginTx:       conn.(driver.ConnBeginTx),
+		ExecerContext:     conn.(driver.ExecerContext),
+		QueryerContext:    conn.(driver.QueryerContext),
+		NamedValueChecker: conn.(driver.NamedValueChecker),
+	}, nil
 }
 
 // usePlugin returns a hook that registers another GORM plugin.
@@ -183,9 +191,9 @@ func TestSettings(t *testing.T) {
 		"a pool of one connection":                 {Conns: 1},
 		"a pool of one connection, in Transaction": {Conns: 1, Handle: inTransaction},
 		"a driver wrapped in another one": {Dialector: func(dsn string) gorm.Dialector {
-			connector, err := drivers[0].connect(dsn)
+			connector, err := pgxCacheStatement.connect(dsn)
 			requireNil(t, err)
-			return postgres.New(postgres.Config{Conn: sql.OpenDB(wrapper{connector})})
+			return postgres.New(postgres.Config{Conn: sql.OpenDB(wrapper{Connector: connector})})
 		}},
 
 		"repeatable read":                         {Strict: true, Options: at(sql.LevelRepeatableRead)},
@@ -200,7 +208,7 @@ func TestSettings(t *testing.T) {
 	} {
 		cell.Name = name
 		if cell.Dialector == nil {
-			cell.Dialector = drivers[0].dialector
+			cell.Dialector = pgxCacheStatement.dialector
 		}
 		run(t, cell)
 	}
@@ -214,7 +222,7 @@ func serializable(_ *testing.T, dsn string) string {
 func TestHandles(t *testing.T) {
 	t.Parallel()
 	for _, handle := range conformance.Handles {
-		for _, d := range []pgDriver{drivers[0], drivers[5]} {
+		for _, d := range []pgDriver{pgxCacheStatement, libpqText} {
 			cell := d.cell(fmt.Sprintf("%s, %s, PrepareStmt %t", handle.Name, d.name, d.libpq))
 			cell.Handle = handle
 			cell.Gorm.PrepareStmt = d.libpq

@@ -1,6 +1,7 @@
 package compat_test
 
 import (
+	"database/sql"
 	"errors"
 	"fmt"
 	"strings"
@@ -15,9 +16,16 @@ import (
 func TestCopyOfLibPQ(t *testing.T) {
 	t.Parallel()
 	dsn := gormtest.DSN(t)
-	db := open(t, drivers[5].dialector(dsn), gorm.Config{})
+	db := open(t, libpqText.dialector(dsn), gorm.Config{})
 	requireNil(t, errors.Join(db.Use(idempotency.New(idempotency.Config{})), db.Exec(createOrders).Error))
-	store := func(ends bool, then error, ids ...int) error {
+	flush := func(statement *sql.Stmt) error {
+		_, err := statement.Exec()
+		return err
+	}
+	skipFlush := func(*sql.Stmt) error { return nil }
+	giveUp := func(*sql.Stmt) error { return errors.New("given up") }
+	// copyRows buffers rows for COPY in a transaction, which commits unless finish fails.
+	copyRows := func(finish func(*sql.Stmt) error, ids ...int) error {
 		return db.Transaction(func(tx *gorm.DB) error {
 			statement, err := tx.Statement.ConnPool.PrepareContext(t.Context(), "COPY orders (id, event) FROM STDIN")
 			requireNil(t, err)
@@ -27,21 +35,18 @@ func TestCopyOfLibPQ(t *testing.T) {
 				_, err = statement.Exec(&id, "copied")
 				requireNil(t, err)
 			}
-			if ends {
-				_, err = statement.Exec()
-			}
-			return errors.Join(err, then)
+			return finish(statement)
 		})
 	}
-	_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error { return errors.Join(store(true, nil, 7), store(false, nil, 8)) })
+	_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error { return errors.Join(copyRows(flush, 7), copyRows(skipFlush, 8)) })
 	if !strings.Contains(fmt.Sprint(err), "COPY has not ended") {
-		t.Errorf("rows that were never sent: %v", err)
+		t.Errorf("got %v, want an error for the rows that were never sent", err)
 	}
 	_, err = idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
-		if store(true, nil, 4, 4) == nil || store(false, errors.New("given up"), 5) == nil {
-			t.Error("a store has not failed")
+		if copyRows(flush, 4, 4) == nil || copyRows(giveUp, 5) == nil {
+			t.Error("got nil, want an error from each COPY")
 		}
-		return store(true, nil, 1, 2, 3)
+		return copyRows(flush, 1, 2, 3)
 	})
 	requireNil(t, err)
 	requireQuery(t, connect(t, dsn), "1,2,3", "SELECT string_agg(id::text, ',' ORDER BY id) FROM orders")

@@ -72,137 +72,201 @@ var ways = []struct {
 	name string
 	run  func(db *gorm.DB) error
 }{
-	{"Create, with hooks and associations", func(db *gorm.DB) error {
-		b := box{Name: "new", Labels: []label{{Text: "a"}, {Text: "b"}}}
-		return errors.Join(db.Create(&b).Error, db.Model(&b).Association("Labels").Append(&label{Text: "c"}),
-			db.Model(&b).Association("Labels").Delete(&b.Labels[0]))
-	}},
-	{"CreateInBatches", func(db *gorm.DB) error {
-		return db.CreateInBatches([]box{{Name: "a"}, {Name: "b"}, {Name: "c"}}, 2).Error
-	}},
-	{"Save", func(db *gorm.DB) error {
-		return errors.Join(db.Save(&box{Name: "new"}).Error, db.Save(&box{ID: 1, Name: "changed"}).Error)
-	}},
-	{"upsert", func(db *gorm.DB) error {
-		return db.Clauses(clause.OnConflict{Columns: []clause.Column{{Name: "name"}}, DoUpdates: clause.AssignmentColumns([]string{"weight"})}).
-			Create([]box{{Name: "one", Weight: 9}, {Name: "new", Weight: 9}}).Error
-	}},
-	{"Updates", func(db *gorm.DB) error {
-		var changed []box
-		err := db.Model(&changed).Clauses(clause.Returning{}).Where("weight > 1").Updates(map[string]any{"weight": gorm.Expr("weight * 10")}).Error
-		return errors.Join(err, keep(db, &changed))
-	}},
-	{"Delete, soft and for good", func(db *gorm.DB) error {
-		return errors.Join(db.Delete(&box{ID: 1}).Error, db.Unscoped().Delete(&box{ID: 2}).Error)
-	}},
-	{"Exec", func(db *gorm.DB) error { return db.Exec("UPDATE boxes SET weight = ? WHERE id = ?", 9, 1).Error }},
-	{"Raw with RETURNING", func(db *gorm.DB) error {
-		var id int
-		if err := db.Raw("INSERT INTO boxes (name) VALUES (?) RETURNING id", "new").Row().Scan(&id); err != nil {
-			return err
-		}
-		rows, err := db.Raw("DELETE FROM boxes WHERE id < ? RETURNING id", id).Rows()
-		if err != nil {
-			return err
-		}
-		defer rows.Close()
-		for rows.Next() {
-			err = errors.Join(err, rows.Scan(&id), keep(db, &id))
-		}
-		return errors.Join(err, rows.Err())
-	}},
-	{"gorm.G", func(db *gorm.DB) error {
-		ctx := db.Statement.Context
-		_, updated := gorm.G[box](db).Where("id = ?", 1).Update(ctx, "weight", 9)
-		found, read := gorm.G[box](db).Order("id").Find(ctx)
-		return errors.Join(updated, read, gorm.G[box](db).Exec(ctx, "DELETE FROM boxes WHERE id = 3"), keep(db, &found))
-	}},
-	{"reads that see the writes", func(db *gorm.DB) error {
-		var found []box
-		var names []string
-		return errors.Join(db.Create(&box{Name: "new"}).Error, db.Preload("Labels").Order("id").Find(&found).Error, keep(db, &found),
-			db.Model(&box{}).Joins("JOIN labels ON box_id = boxes.id").Order("name").Pluck("name", &names).Error, keep(db, &names))
-	}},
-	{"FindInBatches", func(db *gorm.DB) error {
-		var found []box
-		return db.FindInBatches(&found, 2, func(tx *gorm.DB, batch int) error {
-			return errors.Join(tx.Create(&label{BoxID: found[0].ID, Text: "by tx"}).Error, keep(db, &batch))
-		}).Error
-	}},
-	{preparedSession, func(db *gorm.DB) error {
-		db = db.Session(&gorm.Session{PrepareStmt: true})
-		return errors.Join(db.Create(&box{Name: "a"}).Error, db.Transaction(func(tx *gorm.DB) error { return tx.Create(&box{Name: "b"}).Error }))
-	}},
-	{"Transaction, and one inside that fails", func(db *gorm.DB) error {
-		return db.Transaction(func(tx *gorm.DB) error {
-			inner := tx.Transaction(func(tx *gorm.DB) error {
-				return errors.Join(tx.Create(&box{Name: "undone"}).Error, tx.Create(&box{Name: "one"}).Error)
+	{
+		name: "Create, with hooks and associations",
+		run: func(db *gorm.DB) error {
+			b := box{Name: "new", Labels: []label{{Text: "a"}, {Text: "b"}}}
+			return errors.Join(db.Create(&b).Error, db.Model(&b).Association("Labels").Append(&label{Text: "c"}),
+				db.Model(&b).Association("Labels").Delete(&b.Labels[0]))
+		},
+	},
+	{
+		name: "CreateInBatches",
+		run: func(db *gorm.DB) error {
+			return db.CreateInBatches([]box{{Name: "a"}, {Name: "b"}, {Name: "c"}}, 2).Error
+		},
+	},
+	{
+		name: "Save",
+		run: func(db *gorm.DB) error {
+			return errors.Join(db.Save(&box{Name: "new"}).Error, db.Save(&box{ID: 1, Name: "changed"}).Error)
+		},
+	},
+	{
+		name: "upsert",
+		run: func(db *gorm.DB) error {
+			return db.Clauses(clause.OnConflict{Columns: []clause.Column{{Name: "name"}}, DoUpdates: clause.AssignmentColumns([]string{"weight"})}).
+				Create([]box{{Name: "one", Weight: 9}, {Name: "new", Weight: 9}}).Error
+		},
+	},
+	{
+		name: "Updates",
+		run: func(db *gorm.DB) error {
+			var changed []box
+			err := db.Model(&changed).Clauses(clause.Returning{}).Where("weight > 1").Updates(map[string]any{"weight": gorm.Expr("weight * 10")}).Error
+			return errors.Join(err, keep(db, &changed))
+		},
+	},
+	{
+		name: "Delete, soft and for good",
+		run: func(db *gorm.DB) error {
+			return errors.Join(db.Delete(&box{ID: 1}).Error, db.Unscoped().Delete(&box{ID: 2}).Error)
+		},
+	},
+	{
+		name: "Exec",
+		run:  func(db *gorm.DB) error { return db.Exec("UPDATE boxes SET weight = ? WHERE id = ?", 9, 1).Error },
+	},
+	{
+		name: "Raw with RETURNING",
+		run: func(db *gorm.DB) error {
+			var id int
+			if err := db.Raw("INSERT INTO boxes (name) VALUES (?) RETURNING id", "new").Row().Scan(&id); err != nil {
+				return err
+			}
+			rows, err := db.Raw("DELETE FROM boxes WHERE id < ? RETURNING id", id).Rows()
+			if err != nil {
+				return err
+			}
+			defer rows.Close()
+			for rows.Next() {
+				err = errors.Join(err, rows.Scan(&id), keep(db, &id))
+			}
+			return errors.Join(err, rows.Err())
+		},
+	},
+	{
+		name: "gorm.G",
+		run: func(db *gorm.DB) error {
+			ctx := db.Statement.Context
+			_, updated := gorm.G[box](db).Where("id = ?", 1).Update(ctx, "weight", 9)
+			found, read := gorm.G[box](db).Order("id").Find(ctx)
+			return errors.Join(updated, read, gorm.G[box](db).Exec(ctx, "DELETE FROM boxes WHERE id = 3"), keep(db, &found))
+		},
+	},
+	{
+		name: "reads that see the writes",
+		run: func(db *gorm.DB) error {
+			var found []box
+			var names []string
+			return errors.Join(db.Create(&box{Name: "new"}).Error, db.Preload("Labels").Order("id").Find(&found).Error, keep(db, &found),
+				db.Model(&box{}).Joins("JOIN labels ON box_id = boxes.id").Order("name").Pluck("name", &names).Error, keep(db, &names))
+		},
+	},
+	{
+		name: "FindInBatches",
+		run: func(db *gorm.DB) error {
+			var found []box
+			return db.FindInBatches(&found, 2, func(tx *gorm.DB, batch int) error {
+				return errors.Join(tx.Create(&label{BoxID: found[0].ID, Text: "by tx"}).Error, keep(db, &batch))
+			}).Error
+		},
+	},
+	{
+		name: preparedSession,
+		run: func(db *gorm.DB) error {
+			db = db.Session(&gorm.Session{PrepareStmt: true})
+			return errors.Join(db.Create(&box{Name: "a"}).Error, db.Transaction(func(tx *gorm.DB) error { return tx.Create(&box{Name: "b"}).Error }))
+		},
+	},
+	{
+		name: "Transaction, and one inside that fails",
+		run: func(db *gorm.DB) error {
+			return db.Transaction(func(tx *gorm.DB) error {
+				inner := tx.Transaction(func(tx *gorm.DB) error {
+					return errors.Join(tx.Create(&box{Name: "undone"}).Error, tx.Create(&box{Name: "one"}).Error)
+				})
+				return errors.Join(logged(tx, inner), tx.Create(&box{Name: "new"}).Error)
 			})
-			return errors.Join(logged(tx, inner), tx.Create(&box{Name: "new"}).Error)
-		})
-	}},
-	{"Begin, Commit and Rollback", func(db *gorm.DB) error {
-		tx, undone := db.Begin(), db.Begin()
-		return errors.Join(tx.Create(&box{Name: "new"}).Error, tx.Commit().Error,
-			undone.Create(&box{Name: "undone"}).Error, undone.Rollback().Error, keep(db, "gone on"))
-	}},
-	{"SavePoint and RollbackTo", func(db *gorm.DB) error {
-		return db.Transaction(func(tx *gorm.DB) error {
-			return errors.Join(tx.Create(&box{Name: "new"}).Error, tx.SavePoint("mine").Error, tx.Create(&box{Name: "undone"}).Error,
-				tx.RollbackTo("mine").Error, tx.Create(&box{Name: "newer"}).Error)
-		})
-	}},
-	{"Connection", func(db *gorm.DB) error {
-		return db.Connection(func(conn *gorm.DB) error {
-			return errors.Join(conn.Create(&box{Name: "new"}).Error, keep(db, "beside it"),
-				conn.Transaction(func(tx *gorm.DB) error { return tx.Delete(&box{ID: 1}).Error }))
-		})
-	}},
-	{"errors that are logged", func(db *gorm.DB) error {
-		return errors.Join(db.Create(&box{Name: "new"}).Error,
-			logged(db, db.Create(&box{Name: "one", Labels: []label{{Text: "undone"}}}).Error),
-			logged(db, db.Exec("UPDATE boxes SET name = 'one'").Error),
-			logged(db, db.Raw("SELECT 1 / (weight - weight) FROM boxes").Scan(&[]int{}).Error),
-			logged(db, db.First(&box{}, 1000).Error),
-			db.Create(&box{Name: "newer"}).Error)
-	}},
-	{"error that a transaction drops", func(db *gorm.DB) error {
-		dropped := db.Transaction(func(tx *gorm.DB) error { // PostgreSQL does not commit a transaction after an error.
-			_ = tx.Create(&box{Name: "one"}).Error
-			return nil
-		})
-		return errors.Join(keep(db, dropped != nil), db.Create(&box{Name: "new"}).Error)
-	}},
-	{"Rows, with writes in the loop", func(db *gorm.DB) error {
-		rows, err := db.Model(&box{}).Order("id").Rows()
-		if err != nil {
-			return err
-		}
-		defer rows.Close()
-		for rows.Next() {
-			var b box
-			err = errors.Join(err, db.ScanRows(rows, &b), db.Create(&label{BoxID: b.ID, Text: "seen " + b.Name}).Error)
-		}
-		return errors.Join(err, rows.Err())
-	}},
-	{"array, which pgx reads since Go 1.27", func(db *gorm.DB) error {
-		var texts []string
-		var text string
-		failed := db.Raw("SELECT ARRAY['a', 'b'], 'c'").Row().Scan(&texts, &text)
-		return errors.Join(keep(db, failed == nil), keep(db, &texts))
-	}},
-	{goroutines, func(db *gorm.DB) error {
-		var all sync.WaitGroup
-		errs := make([]error, 8)
-		for n := range errs {
-			all.Go(func() {
-				l := label{ID: uint(100 + n), Text: fmt.Sprint(n)}
-				errs[n] = errors.Join(db.Create(&l).Error, db.Take(&label{}, l.ID).Error)
+		},
+	},
+	{
+		name: "Begin, Commit and Rollback",
+		run: func(db *gorm.DB) error {
+			tx := db.Begin()
+			rolledBack := db.Begin()
+			return errors.Join(tx.Create(&box{Name: "new"}).Error, tx.Commit().Error,
+				rolledBack.Create(&box{Name: "undone"}).Error, rolledBack.Rollback().Error, keep(db, "gone on"))
+		},
+	},
+	{
+		name: "SavePoint and RollbackTo",
+		run: func(db *gorm.DB) error {
+			return db.Transaction(func(tx *gorm.DB) error {
+				return errors.Join(tx.Create(&box{Name: "new"}).Error, tx.SavePoint("mine").Error, tx.Create(&box{Name: "undone"}).Error,
+					tx.RollbackTo("mine").Error, tx.Create(&box{Name: "newer"}).Error)
 			})
-		}
-		all.Wait()
-		return errors.Join(errs...)
-	}},
+		},
+	},
+	{
+		name: "Connection",
+		run: func(db *gorm.DB) error {
+			return db.Connection(func(conn *gorm.DB) error {
+				return errors.Join(conn.Create(&box{Name: "new"}).Error, keep(db, "beside it"),
+					conn.Transaction(func(tx *gorm.DB) error { return tx.Delete(&box{ID: 1}).Error }))
+			})
+		},
+	},
+	{
+		name: "errors that are logged",
+		run: func(db *gorm.DB) error {
+			return errors.Join(db.Create(&box{Name: "new"}).Error,
+				logged(db, db.Create(&box{Name: "one", Labels: []label{{Text: "undone"}}}).Error),
+				logged(db, db.Exec("UPDATE boxes SET name = 'one'").Error),
+				logged(db, db.Raw("SELECT 1 / (weight - weight) FROM boxes").Scan(&[]int{}).Error),
+				logged(db, db.First(&box{}, 1000).Error),
+				db.Create(&box{Name: "newer"}).Error)
+		},
+	},
+	{
+		name: "error that a transaction drops",
+		run: func(db *gorm.DB) error {
+			dropped := db.Transaction(func(tx *gorm.DB) error { // PostgreSQL does not commit a transaction after an error.
+				_ = tx.Create(&box{Name: "one"}).Error
+				return nil
+			})
+			return errors.Join(keep(db, dropped != nil), db.Create(&box{Name: "new"}).Error)
+		},
+	},
+	{
+		name: "Rows, with writes in the loop",
+		run: func(db *gorm.DB) error {
+			rows, err := db.Model(&box{}).Order("id").Rows()
+			if err != nil {
+				return err
+			}
+			defer rows.Close()
+			for rows.Next() {
+				var b box
+				err = errors.Join(err, db.ScanRows(rows, &b), db.Create(&label{BoxID: b.ID, Text: "seen " + b.Name}).Error)
+			}
+			return errors.Join(err, rows.Err())
+		},
+	},
+	{
+		name: "array, which pgx reads since Go 1.27",
+		run: func(db *gorm.DB) error {
+			var texts []string
+			var text string
+			failed := db.Raw("SELECT ARRAY['a', 'b'], 'c'").Row().Scan(&texts, &text)
+			return errors.Join(keep(db, failed == nil), keep(db, &texts))
+		},
+	},
+	{
+		name: goroutines,
+		run: func(db *gorm.DB) error {
+			var all sync.WaitGroup
+			errs := make([]error, 8)
+			for n := range errs {
+				all.Go(func() {
+					l := label{ID: uint(100 + n), Text: fmt.Sprint(n)}
+					errs[n] = errors.Join(db.Create(&l).Error, db.Take(&label{}, l.ID).Error)
+				})
+			}
+			all.Wait()
+			return errors.Join(errs...)
+		},
+	},
 }
 
 const (
@@ -218,7 +282,7 @@ func noTime() time.Time { return time.Unix(0, 0) }
 func TestWaysOfWritingInsideAHandler(t *testing.T) {
 	t.Parallel()
 	for name, dialector := range map[string]func(dsn string) gorm.Dialector{
-		"pgx": drivers[0].dialector, "lib/pq": drivers[5].dialector, "pipelined": pipeline.Open,
+		"pgx": pgxCacheStatement.dialector, "lib/pq": libpqText.dialector, "pipelined": pipeline.Open,
 	} {
 		for _, prepared := range []bool{false, true} {
 			for _, skip := range []bool{false, true} {
@@ -243,38 +307,38 @@ func runWays(t *testing.T, dsn string, db *gorm.DB, without ...string) {
 	t.Helper()
 	admin := connect(t, dsn)
 	execute(t, admin, createBoxes, resetBoxes)
-	untouched := query(t, admin, everyRow)
-	for _, way := range ways {
-		if slices.Contains(without, way.name) {
+	initial := query(t, admin, everyRow)
+	for _, pattern := range ways {
+		if slices.Contains(without, pattern.name) {
 			continue
 		}
 		execute(t, admin, resetBoxes)
-		if err := way.run(db); err != nil {
-			t.Errorf("%s, outside of a handler: %v", way.name, err)
+		if err := pattern.run(db); err != nil {
+			t.Errorf("%s, outside of a handler: %v", pattern.name, err)
 		}
 		written := query(t, admin, everyRow)
-		if written == untouched {
-			t.Errorf("%s writes nothing", way.name)
+		if written == initial {
+			t.Errorf("%s writes nothing", pattern.name)
 		}
-		for _, passed := range []bool{true, false} {
-			for failure, want := range map[error]string{nil: written, errors.New("the handler fails"): untouched} {
+		for _, passContext := range []bool{true, false} {
+			for failure, want := range map[error]string{nil: written, errors.New("the handler fails"): initial} {
 				execute(t, admin, resetBoxes)
-				_, err := idempotency.Do(db, "s", way.name, nil, func(tx *gorm.DB) error {
+				_, err := idempotency.Do(db, "s", pattern.name, nil, func(tx *gorm.DB) error {
 					handle := db
-					if passed {
+					if passContext {
 						handle = db.WithContext(tx.Statement.Context)
 					}
-					return errors.Join(way.run(handle), failure)
+					return errors.Join(pattern.run(handle), failure)
 				})
-				doing := fmt.Sprintf("%s, handler's context %t, failure %v", way.name, passed, failure)
+				name := fmt.Sprintf("%s, handler's context %t, failure %v", pattern.name, passContext, failure)
 				if !errors.Is(err, failure) {
-					t.Errorf("%s: error %v", doing, err)
+					t.Errorf("%s: got %v, want %v", name, err, failure)
 				}
 				if got := query(t, admin, everyRow); got != want {
-					t.Errorf("%s: the rows are\n%s\nand should be\n%s", doing, got, want)
+					t.Errorf("%s: got rows\n%s\nwant\n%s", name, got, want)
 				}
 				if got := query(t, admin, "SELECT count(*) = 1 FROM idempotency_keys"); got != fmt.Sprint(failure == nil) {
-					t.Errorf("%s: there is one key: %s", doing, got)
+					t.Errorf("%s: key stored: got %s, want %t", name, got, failure == nil)
 				}
 			}
 		}

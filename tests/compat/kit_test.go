@@ -113,11 +113,11 @@ func requireNil(t testing.TB, err error) {
 func requireNoVerdict(t testing.TB, err error) {
 	t.Helper()
 	if err == nil {
-		t.Fatal("no error")
+		t.Fatal("got nil, want an error")
 	}
 	for _, verdict := range []error{idempotency.ErrInFlight, idempotency.ErrDigestMismatch, idempotency.ErrOutcomeUnknown} {
 		if errors.Is(err, verdict) {
-			t.Errorf("error %v reads as %q", err, verdict)
+			t.Errorf("got %v, want an error that does not match %q", err, verdict)
 		}
 	}
 }

@@ -33,7 +33,7 @@ func TestPipelineOpensAsGORMsDriver(t *testing.T) {
 			setting.gorm.TranslateError = true
 			want := seen(t, open(t, postgres.New(setting.config), setting.gorm))
 			if got := seen(t, open(t, pipeline.New(setting.config), setting.gorm)); got != want {
-				t.Errorf("pipelining:\n%s\nby GORM's driver:\n%s", got, want)
+				t.Errorf("got\n%s\nwant, as with GORM's driver,\n%s", got, want)
 			}
 		})
 	}

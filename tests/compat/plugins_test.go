@@ -35,7 +35,7 @@ func TestTracingShowsTheHandlersStatements(t *testing.T) {
 	for _, s := range exporter.GetSpans() {
 		text := fmt.Sprint(s.Name, s.Attributes)
 		if strings.Contains(text, "SECRET") {
-			t.Errorf("a span has the payload or the answer: %s", text)
+			t.Errorf("a span has the payload or the response: %s", text)
 		}
 		if strings.Contains(text, "INSERT INTO") && s.Parent.SpanID() == span.SpanContext().SpanID() {
 			created++

@@ -13,7 +13,7 @@ import (
 // A connection prepares each statement once, whatever the keys are.
 func TestPreparedStatementsStayConstant(t *testing.T) {
 	t.Parallel()
-	for _, d := range []pgDriver{drivers[0], drivers[5]} {
+	for _, d := range []pgDriver{pgxCacheStatement, libpqText} {
 		db := open(t, d.dialector(gormtest.DSN(t)), gorm.Config{PrepareStmt: true})
 		requireNil(t, db.Use(idempotency.New(idempotency.Config{})))
 		requireNil(t, db.Exec(createOrders).Error)

@@ -22,7 +22,10 @@ import (
 // setting. A real standby rejects that BEGIN with the same SQLSTATE.
 func TestReadOnlyServerIsRefused(t *testing.T) {
 	t.Parallel()
-	for _, d := range drivers[:5] {
+	for _, d := range drivers {
+		if d.libpq {
+			continue
+		}
 		dsn := gormtest.DSN(t)
 		_, err := idempotency.Do(openWithOrders(t, dsn, gorm.Config{}), "s", "there", nil, placeOrder("there"))
 		requireNil(t, err)
@@ -33,11 +36,12 @@ func TestReadOnlyServerIsRefused(t *testing.T) {
 				_, err := idempotency.Do(db, "s", event, nil, unwanted(t))
 				requireNoVerdict(t, err)
 				if d.state(err) != "25006" {
-					t.Errorf("%s: error %v, want SQLSTATE 25006", d.name, err)
+					t.Errorf("%s: got %v, want SQLSTATE 25006", d.name, err)
 				}
 				return err
 			}
-			_, _ = deliver(db), db.Transaction(deliver)
+			_ = deliver(db)
+			_ = db.Transaction(deliver)
 		}
 		// Read-only operations work.
 		_, err = idempotency.Lookup(t.Context(), db, "s", "there")
@@ -52,7 +56,7 @@ type poorConn struct{ driver.Conn }
 
 func (p poor) Connect(ctx context.Context) (driver.Conn, error) {
 	conn, err := p.Connector.Connect(ctx)
-	return poorConn{conn}, err
+	return poorConn{Conn: conn}, err
 }
 
 func (c poorConn) Begin() (driver.Tx, error) { return c, nil }
@@ -63,17 +67,17 @@ func (poorConn) Rollback() error             { return nil }
 // isolation level, which such a driver does not support.
 func TestPoolWithoutTransactionsIsRefused(t *testing.T) {
 	t.Parallel()
-	connector, err := drivers[0].connect(gormtest.DSN(t))
+	connector, err := pgxCacheStatement.connect(gormtest.DSN(t))
 	requireNil(t, err)
-	pool := sql.OpenDB(poor{connector})
-	for want, conn := range map[string]gorm.ConnPool{"isolation level": pool, "cannot begin a transaction": &struct{ gorm.ConnPool }{pool}} {
+	pool := sql.OpenDB(poor{Connector: connector})
+	for want, conn := range map[string]gorm.ConnPool{"isolation level": pool, "cannot begin a transaction": &struct{ gorm.ConnPool }{ConnPool: pool}} {
 		db, err := gorm.Open(postgres.New(postgres.Config{Conn: conn}), &gorm.Config{DisableAutomaticPing: true})
 		requireNil(t, err)
 		requireNil(t, db.Use(idempotency.New(idempotency.Config{})))
 		_, err = idempotency.Do(db, "s", "evt", nil, unwanted(t))
 		requireNoVerdict(t, err)
 		if !strings.Contains(err.Error(), want) {
-			t.Errorf("error %v does not say %q", err, want)
+			t.Errorf("got %v, want an error containing %q", err, want)
 		}
 	}
 	requireNil(t, pool.Close())
@@ -89,7 +93,7 @@ func (c oldServer) Connect(ctx context.Context) (driver.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return oldConn{conn.(*stdlib.Conn)}, nil
+	return oldConn{Conn: conn.(*stdlib.Conn)}, nil
 }
 
 func (c oldConn) QueryContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
@@ -98,14 +102,14 @@ func (c oldConn) QueryContext(ctx context.Context, query string, args []driver.N
 
 func TestServerBefore12IsRefused(t *testing.T) {
 	t.Parallel()
-	connector, err := drivers[0].connect(gormtest.DSN(t))
+	connector, err := pgxCacheStatement.connect(gormtest.DSN(t))
 	requireNil(t, err)
-	pool := sql.OpenDB(oldServer{connector})
+	pool := sql.OpenDB(oldServer{Connector: connector})
 	db := open(t, postgres.New(postgres.Config{Conn: pool}), gorm.Config{})
 	requireNil(t, db.Use(idempotency.New(idempotency.Config{})))
 	for _, err := range []error{idempotency.CheckSchema(t.Context(), db), migrations.Up(t.Context(), pool)} {
 		if !errors.Is(err, idempotency.ErrSchema) || !strings.Contains(err.Error(), "want 12 or newer") {
-			t.Errorf("error %v", err)
+			t.Errorf("got %v, want an ErrSchema that requires version 12", err)
 		}
 	}
 }

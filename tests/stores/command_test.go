@@ -46,13 +46,15 @@ func TestCommandOnMySQL(t *testing.T) {
 	ok(t, err)
 	db := onMySQL[0].connect(t, dsn, idempotency.Config{})
 	dsn, _, _ = strings.Cut(dsn, "?")
-	run := func(args string, status int, says ...string) {
+	run := func(args string, status int, wantOutput ...string) {
 		t.Helper()
 		command := exec.CommandContext(t.Context(), program, append(strings.Fields(args), "--dsn", dsn)...)
 		out, _ := command.CombinedOutput()
-		for _, part := range says {
-			if got := command.ProcessState.ExitCode(); got != status || !strings.Contains(string(out), part) || strings.Contains(string(out), "cr:et") {
-				t.Errorf("%s: status %d, want %d and %q in\n%s", args, got, status, part, out)
+		for _, part := range wantOutput {
+			got := command.ProcessState.ExitCode()
+			leaksPassword := strings.Contains(string(out), "cr:et")
+			if got != status || !strings.Contains(string(out), part) || leaksPassword {
+				t.Errorf("%s: got status %d, want %d and %q in\n%s", args, got, status, part, out)
 			}
 		}
 	}
@@ -92,15 +94,23 @@ func TestCommandOnMySQL(t *testing.T) {
 	run("doctor", 1, "Access denied")
 
 	dsn = root
-	for _, c := range []struct{ do, undo, says string }{
-		{"CREATE TABLE notes (id INT) ENGINE = MyISAM", "ALTER TABLE notes ENGINE = InnoDB", `no transactions: "notes"`},
-		{"SET GLOBAL innodb_flush_log_at_trx_commit = 2", "SET GLOBAL innodb_flush_log_at_trx_commit = 1", "not-durable"},
-		{"SET GLOBAL sync_binlog = 0", "SET GLOBAL sync_binlog = 1", "not-durable"},
-		{"SET GLOBAL read_only = 1", "SET GLOBAL read_only = 0", "WARNING  replica"},
+	for _, c := range []struct{ change, restore, want string }{
+		{
+			change:  "CREATE TABLE notes (id INT) ENGINE = MyISAM",
+			restore: "ALTER TABLE notes ENGINE = InnoDB",
+			want:    `no transactions: "notes"`,
+		},
+		{
+			change:  "SET GLOBAL innodb_flush_log_at_trx_commit = 2",
+			restore: "SET GLOBAL innodb_flush_log_at_trx_commit = 1",
+			want:    "not-durable",
+		},
+		{change: "SET GLOBAL sync_binlog = 0", restore: "SET GLOBAL sync_binlog = 1", want: "not-durable"},
+		{change: "SET GLOBAL read_only = 1", restore: "SET GLOBAL read_only = 0", want: "WARNING  replica"},
 	} {
-		ok(t, db.Exec(c.do).Error)
-		run("doctor", 2, "Findings: 1", c.says)
-		ok(t, db.Exec(c.undo).Error)
+		ok(t, db.Exec(c.change).Error)
+		run("doctor", 2, "Findings: 1", c.want)
+		ok(t, db.Exec(c.restore).Error)
 	}
 	// This replication source never responds.
 	source, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
@@ -110,9 +120,9 @@ func TestCommandOnMySQL(t *testing.T) {
 		"/*!80000 REPLICATION SOURCE TO SOURCE_HOST = '127.0.0.1', SOURCE_USER = 'u', SOURCE_PORT*/ = %d", source.Addr().(*net.TCPAddr).Port)).Error)
 	ok(t, db.Exec("START REPLICA").Error)
 	source.SetDeadline(time.Now().Add(time.Minute))
-	asked, err := source.Accept()
+	replica, err := source.Accept()
 	ok(t, err)
-	defer asked.Close()
+	defer replica.Close()
 	run("doctor", 2, "WARNING  replica")
 	run("migrate down --yes", 0, "00001_create")
 }
@@ -122,12 +132,14 @@ func TestDoctorFindsOverdueKeysAndAMissingTable(t *testing.T) {
 		db, _ := k.open(t)
 		endingKeys(t, db)
 		report, err := doctor.Inspect(t.Context(), db)
-		if ok(t, err); report.Keys != 4 || report.Overdue != 2 || report.Findings[0].Check != "overdue-keys" {
+		ok(t, err)
+		if report.Keys != 4 || report.Overdue != 2 || report.Findings[0].Check != "overdue-keys" {
 			t.Errorf("with overdue keys: %+v", report)
 		}
 		ok(t, db.Exec("DROP TABLE idempotency_keys").Error)
 		report, err = doctor.Inspect(t.Context(), db.Session(&gorm.Session{PrepareStmt: true}))
-		if ok(t, err); len(report.Findings) != 1 || report.Findings[0].Check != "schema" {
+		ok(t, err)
+		if len(report.Findings) != 1 || report.Findings[0].Check != "schema" {
 			t.Errorf("without a table: %+v", report)
 		}
 	})
@@ -136,10 +148,10 @@ func TestDoctorFindsOverdueKeysAndAMissingTable(t *testing.T) {
 func TestPageSaysThatItNeedsPostgreSQL(t *testing.T) {
 	each(t, everywhere, func(t *testing.T, k kind) {
 		db, _ := k.open(t)
-		answer := httptest.NewRecorder()
-		tickets.Handler(db).ServeHTTP(answer, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil))
-		if answer.Code != http.StatusNotImplemented || !strings.Contains(answer.Body.String(), "needs PostgreSQL") {
-			t.Errorf("%d %s", answer.Code, answer.Body)
+		response := httptest.NewRecorder()
+		tickets.Handler(db).ServeHTTP(response, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil))
+		if response.Code != http.StatusNotImplemented || !strings.Contains(response.Body.String(), "needs PostgreSQL") {
+			t.Errorf("got %d %s, want 501", response.Code, response.Body)
 		}
 	})
 }

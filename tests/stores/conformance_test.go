@@ -32,7 +32,8 @@ func TestConformance(t *testing.T) {
 		}
 		for name, cell := range cells {
 			t.Run(name, func(t *testing.T) {
-				cell.Dialector, cell.DSN = k.dialector, k.dsn
+				cell.Dialector = k.dialector
+				cell.DSN = k.dsn
 				if k.name != "mysql" {
 					cell.Alone = true
 					cell.After = func(t testing.TB, db *gorm.DB, _ string) { ok(t, db.Exec("PRAGMA foreign_keys = on").Error) }

@@ -51,7 +51,7 @@ func toolSays(t *testing.T, want string, use func(testing.TB)) {
 		cleanup()
 	}
 	if len(w.failures) != min(len(want), 1) || !regexp.MustCompile("(?s)"+want).MatchString(strings.Join(w.failures, "")) {
-		t.Errorf("the failures are %q, want %q", w.failures, want)
+		t.Errorf("got failures %q, want %q", w.failures, want)
 	}
 }
 
@@ -101,7 +101,10 @@ func TestToolsPassCorrectHandlers(t *testing.T) {
 			"WithBefore": func(db *gorm.DB, id string) error {
 				var charge string
 				return doOnce(db, id, func(tx *gorm.DB) error { return order(charge)(tx) },
-					idempotency.WithBefore(func(_ context.Context, key string) error { charge = key; return nil }))
+					idempotency.WithBefore(func(_ context.Context, key string) error {
+						charge = key
+						return nil
+					}))
 			},
 			"joined": func(db *gorm.DB, id string) error {
 				return db.Transaction(func(tx *gorm.DB) error { return orderOnce(tx, id) })
@@ -109,7 +112,7 @@ func TestToolsPassCorrectHandlers(t *testing.T) {
 			"the outer handle": func(db *gorm.DB, id string) error {
 				return doOnce(db, id, func(*gorm.DB) error { return errors.Join(db.Find(&[]Order{}).Error, db.Transaction(order(id))) })
 			},
-			"an answer alone": func(db *gorm.DB, id string) error {
+			"only a response": func(db *gorm.DB, id string) error {
 				return doOnce(db, id, func(tx *gorm.DB) error { return idempotency.Respond(tx, 200, id) })
 			},
 			"an update that changes nothing": func(db *gorm.DB, id string) error {
@@ -129,38 +132,66 @@ func TestToolsFindWrongHandlers(t *testing.T) {
 			code          underTest
 			hammer, crash string
 		}{
-			"a write before the call": {func(db *gorm.DB, id string) error {
-				return errors.Join(order(id)(db), doOnce(db, id, noEffect))
-			}, again + "INSERT .*kit_test.go", again},
-			"an update of case alone": {func(db *gorm.DB, id string) error {
-				return errors.Join(orderOnce(db, id), db.Exec("UPDATE orders SET event = CASE HEX(event) WHEN '61' THEN 'A' ELSE 'a' END").Error)
-			}, again + "UPDATE .*gormtest_test.go", again},
-			"a delete before the call": {func(db *gorm.DB, id string) error {
-				return errors.Join(db.Exec("DELETE FROM orders").Error, orderOnce(db, id))
-			}, again + "DELETE", again},
-			"the effect after the commit": {func(db *gorm.DB, id string) error {
-				result, err := idempotency.Do(db, "shop", id, nil, noEffect)
-				if err != nil || result.Replayed {
-					return err
-				}
-				return order(id)(db)
-			}, "", "broke after COMMIT .* changed 0 rows of orders outside .* lost in a crash"},
-			"a handler that does nothing": {func(db *gorm.DB, id string) error {
-				return doOnce(db, id, noEffect)
-			}, "no event has changed a row", "no event has changed a row"},
-			"no call": {func(db *gorm.DB, id string) error { return order(id)(db) }, "claimed no key", "claimed no key"},
-			"an error that is dropped": {func(db *gorm.DB, id string) error {
-				_ = doOnce(db, id, order(id), idempotency.WithWait(time.Minute))
-				return nil
-			}, "", "answered as a success, and nothing of it is committed"},
-			"a handler that remembers": {func(db *gorm.DB, id string) error {
-				return doOnce(db, id, func(tx *gorm.DB) error {
-					if _, known := ran.LoadOrStore([2]any{db.ConnPool, id}, true); known {
-						return nil
+			"a write before the call": {
+				code: func(db *gorm.DB, id string) error {
+					return errors.Join(order(id)(db), doOnce(db, id, noEffect))
+				},
+				hammer: again + "INSERT .*kit_test.go",
+				crash:  again,
+			},
+			"an update of case alone": {
+				code: func(db *gorm.DB, id string) error {
+					return errors.Join(orderOnce(db, id), db.Exec("UPDATE orders SET event = CASE HEX(event) WHEN '61' THEN 'A' ELSE 'a' END").Error)
+				},
+				hammer: again + "UPDATE .*gormtest_test.go",
+				crash:  again,
+			},
+			"a delete before the call": {
+				code: func(db *gorm.DB, id string) error {
+					return errors.Join(db.Exec("DELETE FROM orders").Error, orderOnce(db, id))
+				},
+				hammer: again + "DELETE",
+				crash:  again,
+			},
+			"the effect after the commit": {
+				code: func(db *gorm.DB, id string) error {
+					result, err := idempotency.Do(db, "shop", id, nil, noEffect)
+					if err != nil || result.Replayed {
+						return err
 					}
-					return order(id)(tx)
-				})
-			}, "", "changed 0 rows of orders, .* must not remember"},
+					return order(id)(db)
+				},
+				hammer: "",
+				crash:  "broke after COMMIT .* changed 0 rows of orders outside .* lost in a crash",
+			},
+			"a handler that does nothing": {
+				code: func(db *gorm.DB, id string) error {
+					return doOnce(db, id, noEffect)
+				},
+				hammer: "no event has changed a row",
+				crash:  "no event has changed a row",
+			},
+			"no call": {code: func(db *gorm.DB, id string) error { return order(id)(db) }, hammer: "claimed no key", crash: "claimed no key"},
+			"an error that is dropped": {
+				code: func(db *gorm.DB, id string) error {
+					_ = doOnce(db, id, order(id), idempotency.WithWait(time.Minute))
+					return nil
+				},
+				hammer: "",
+				crash:  "answered as a success, and nothing of it is committed",
+			},
+			"a handler that remembers": {
+				code: func(db *gorm.DB, id string) error {
+					return doOnce(db, id, func(tx *gorm.DB) error {
+						if _, known := ran.LoadOrStore([2]any{db.ConnPool, id}, true); known {
+							return nil
+						}
+						return order(id)(tx)
+					})
+				},
+				hammer: "",
+				crash:  "changed 0 rows of orders, .* must not remember",
+			},
 		} {
 			t.Run(name, func(t *testing.T) { toolsSay(t, k, fault.code, fault.hammer, fault.crash) })
 		}
@@ -169,23 +200,23 @@ func TestToolsFindWrongHandlers(t *testing.T) {
 
 // SQLite allows only one writer, so the write fails or blocks there.
 func TestToolsFindAWriteBesideTheHandler(t *testing.T) {
-	beside := func(db *gorm.DB, id string) error {
+	writeOutside := func(db *gorm.DB, id string) error {
 		return doOnce(db, id, func(*gorm.DB) error { return order(id)(db.WithContext(idempotency.WithoutScope(db.Statement.Context))) })
 	}
 	t.Parallel()
 	t.Run("server", func(t *testing.T) {
 		each(t, onMySQL, func(t *testing.T, k kind) {
-			toolsSay(t, k, beside, "", "changed 2 rows of orders outside .* the rollback did not undo it")
+			toolsSay(t, k, writeOutside, "", "changed 2 rows of orders outside .* the rollback did not undo it")
 			db, _ := k.open(t)
-			toolSays(t, "INSERT INTO `orders` .* handler of shop a:", func(t testing.TB) { ok(t, beside(gormtest.Record(t, db).DB(), "a")) })
-			ok(t, beside(gormtest.Record(t, db, gormtest.WithExempt("orders")).DB(), "b"))
+			toolSays(t, "INSERT INTO `orders` .* handler of shop a:", func(t testing.TB) { ok(t, writeOutside(gormtest.Record(t, db).DB(), "a")) })
+			ok(t, writeOutside(gormtest.Record(t, db, gormtest.WithExempt("orders")).DB(), "b"))
 		})
 	})
 	t.Run("one writer", func(t *testing.T) {
 		each(t, onSQLite, func(t *testing.T, k kind) {
 			db, _ := k.open(t)
 			toolSays(t, "event 0, delivered for the first time, failed", func(t testing.TB) {
-				gormtest.Hammer(t, db, underTest(beside).deliver, gormtest.WithTimeout(time.Second))
+				gormtest.Hammer(t, db, underTest(writeOutside).deliver, gormtest.WithTimeout(time.Second))
 			})
 		})
 	})
@@ -245,11 +276,11 @@ func TestRecorderFindsACallInTheHandler(t *testing.T) {
 		toolSays(t, "/inside, at .*gormtest_test.go.* handler of shop evt:", func(t testing.TB) {
 			r := gormtest.Record(t, db)
 			call := func(path string) error {
-				answer, err := (&http.Client{Transport: r.Transport(server.Client().Transport)}).Get(server.URL + path)
+				response, err := (&http.Client{Transport: r.Transport(server.Client().Transport)}).Get(server.URL + path)
 				if err != nil {
 					return err
 				}
-				return answer.Body.Close()
+				return response.Body.Close()
 			}
 			ok(t, orderOnce(r.DB(), "earlier"))
 			ok(t, doOnce(r.DB(), "evt", func(*gorm.DB) error { return call("/inside") },
@@ -259,7 +290,7 @@ func TestRecorderFindsACallInTheHandler(t *testing.T) {
 		ok(t, gormtest.Record(t, db).DB().Raw("SELECT * FROM orders").Scan(&got).Error)
 		ok(t, db.Raw("SELECT * FROM orders").Scan(&want).Error)
 		if len(got) != 1 || !reflect.DeepEqual(got, want) {
-			t.Errorf("the recorder's handle reads %#v, want %#v", got, want)
+			t.Errorf("got %#v through the recorder, want %#v", got, want)
 		}
 	})
 }
@@ -268,9 +299,11 @@ func TestRequireSingleConn(t *testing.T) {
 	each(t, everywhere, func(t *testing.T, k kind) {
 		db, _ := k.open(t)
 		gormtest.RequireSingleConn(t, db, func(db *gorm.DB) error { return errors.Join(orderOnce(db, "a"), orderOnce(db, "a")) })
-		want, timeout := "a second one is used for SELECT .*gormtest_test.go", time.Minute
+		want := "a second one is used for SELECT .*gormtest_test.go"
+		timeout := time.Minute
 		if slices.ContainsFunc(inMemory, func(m kind) bool { return m.name == k.name }) {
-			want, timeout = "waited for a second connection", 3*time.Second
+			want = "waited for a second connection"
+			timeout = 3 * time.Second
 		}
 		toolSays(t, want, func(t testing.TB) {
 			gormtest.RequireSingleConn(t, db, func(db *gorm.DB) error {

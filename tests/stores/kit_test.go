@@ -31,12 +31,16 @@ type kind struct {
 
 var (
 	// mysqlBackends uses MySQL or MariaDB, whichever is on PATH.
-	onMySQL = []kind{{"mysql", mysql.Open, mysqlserver.DSN}}
+	onMySQL = []kind{{name: "mysql", dialector: mysql.Open, dsn: mysqlserver.DSN}}
 	inFile  = []kind{
-		{"sqlite file", sqlite.Open, file("_journal_mode=WAL&_foreign_keys=on&_synchronous=OFF")},
-		{"sqlite file without cgo", purego.Open, file("_pragma=journal_mode(WAL)&_pragma=foreign_keys(on)&_pragma=synchronous(OFF)")},
+		{name: "sqlite file", dialector: sqlite.Open, dsn: file("_journal_mode=WAL&_foreign_keys=on&_synchronous=OFF")},
+		{
+			name:      "sqlite file without cgo",
+			dialector: purego.Open,
+			dsn:       file("_pragma=journal_mode(WAL)&_pragma=foreign_keys(on)&_pragma=synchronous(OFF)"),
+		},
 	}
-	inMemory = []kind{{"sqlite memory", sqlite.Open, memory}, {"sqlite memory without cgo", purego.Open, memory}}
+	inMemory = []kind{{name: "sqlite memory", dialector: sqlite.Open, dsn: memory}, {name: "sqlite memory without cgo", dialector: purego.Open, dsn: memory}}
 
 	onSQLite = slices.Concat(inFile, inMemory)
 	// sharedBackends can be opened by several pools.
@@ -106,8 +110,9 @@ func ok(t testing.TB, err error) {
 // assertError checks that err is not nil, that its text contains words and, unless want is nil, that it wraps want.
 func fails(t testing.TB, err, want error, words string) {
 	t.Helper()
-	if err == nil || want != nil && !errors.Is(err, want) || !strings.Contains(err.Error(), words) {
-		t.Errorf("got %v; want %v, with the words %q", err, want, words)
+	wrongError := want != nil && !errors.Is(err, want)
+	if err == nil || wrongError || !strings.Contains(err.Error(), words) {
+		t.Errorf("got %v, want %v containing %q", err, want, words)
 	}
 }
 
@@ -118,6 +123,6 @@ func holds(t testing.TB, db *gorm.DB, keys, orders int64) {
 	ok(t, db.Model(&idempotency.IdempotencyKey{}).Count(&gotKeys).Error)
 	ok(t, db.Model(&Order{}).Count(&gotOrders).Error)
 	if gotKeys != keys || gotOrders != orders {
-		t.Errorf("%d keys and %d orders, want %d and %d", gotKeys, gotOrders, keys, orders)
+		t.Errorf("got %d keys and %d orders, want %d and %d", gotKeys, gotOrders, keys, orders)
 	}
 }

@@ -41,8 +41,11 @@ func wantApplied(t *testing.T, pool *sql.DB, want bool, opts ...migrations.Optio
 	t.Helper()
 	list, err := migrations.Status(t.Context(), pool, opts...)
 	ok(t, err)
-	if len(list) != 1 || list[0].Applied() != want || want && time.Since(list[0].AppliedAt).Abs() > time.Hour {
-		t.Fatalf("status %v; want applied just now: %v", list, want)
+	if len(list) != 1 || list[0].Applied() != want {
+		t.Fatalf("got status %v, want one migration with Applied() = %t", list, want)
+	}
+	if want && time.Since(list[0].AppliedAt).Abs() > time.Hour {
+		t.Fatalf("got AppliedAt = %v, want the current time", list[0].AppliedAt)
 	}
 }
 
@@ -51,7 +54,8 @@ func TestMigrationsUpAndDown(t *testing.T) {
 		for _, table := range []string{"", "Order"} { // ORDER is a reserved word in SQL.
 			dsn := strings.Replace(k.dsn(t), "parseTime=true", "time_zone=%27-08:00%27", 1)
 			db, pool := k.unmigrated(t, dsn, table)
-			ctx, changes := t.Context(), 0
+			ctx := t.Context()
+			changes := 0
 			opts := []migrations.Option{migrations.WithTable(table), migrations.WithObserve(func(migrations.Change) { changes++ })}
 			wantApplied(t, pool, false, opts...)
 			ok(t, migrations.Down(ctx, pool, opts...))
@@ -87,7 +91,8 @@ func TestMigrationsOfManyAtOnce(t *testing.T) {
 				ok(t, db.AutoMigrate(&idempotency.IdempotencyKey{}))
 			}
 			var all sync.WaitGroup
-			start, errs := make(chan struct{}), make([]error, 8)
+			start := make(chan struct{})
+			errs := make([]error, 8)
 			for i := range errs {
 				_, pool := k.unmigrated(t, dsn, "")
 				pool.SetMaxOpenConns(1)
@@ -101,7 +106,8 @@ func TestMigrationsOfManyAtOnce(t *testing.T) {
 			all.Wait()
 			ok(t, errors.Join(errs...))
 			var versions int64
-			if ok(t, db.Table(migrations.DefaultVersionTable).Count(&versions).Error); versions != 2 {
+			ok(t, db.Table(migrations.DefaultVersionTable).Count(&versions).Error)
+			if versions != 2 {
 				t.Fatalf("%d versions are recorded, want 0 and 1", versions)
 			}
 		}
@@ -111,12 +117,13 @@ func TestMigrationsOfManyAtOnce(t *testing.T) {
 // However the table was created, Up and AutoMigrate adopt it with its keys, and add no index.
 func TestMigrationsByOtherWays(t *testing.T) {
 	each(t, everywhere, func(t *testing.T, k kind) {
-		for _, way := range []string{"AutoMigrate", "Up", "SQL", "Export"} {
-			t.Run(way, func(t *testing.T) {
+		for _, method := range []string{"AutoMigrate", "Up", "SQL", "Export"} {
+			t.Run(method, func(t *testing.T) {
 				db, pool := k.unmigrated(t, k.dsn(t), "event_keys")
-				ctx, dir := t.Context(), t.TempDir()
+				ctx := t.Context()
+				dir := t.TempDir()
 				opts := []migrations.Option{migrations.WithTable("event_keys"), migrations.WithDialect(db.Name())}
-				switch way {
+				switch method {
 				case "AutoMigrate":
 					ok(t, db.AutoMigrate(&idempotency.IdempotencyKey{}))
 				case "Up":
@@ -145,7 +152,7 @@ func TestMigrationsByOtherWays(t *testing.T) {
 				ok(t, migrations.Up(ctx, pool, opts...))
 				servesOneEvent(t, db)
 				if after, err := db.Migrator().GetIndexes("event_keys"); err != nil || len(after) != len(before) {
-					t.Errorf("%d indexes have become %d: %v", len(before), len(after), err)
+					t.Errorf("got %d indexes, %v; want %d", len(after), err, len(before))
 				}
 			})
 		}
@@ -160,7 +167,7 @@ func TestMigrationsWithASchema(t *testing.T) {
 		ok(t, migrations.Up(t.Context(), pool, migrations.WithTable(table)))
 		servesOneEvent(t, db)
 		if !other.Migrator().HasTable("keys_goose_versions") {
-			t.Error("the versions are not beside the keys")
+			t.Error("the version table is not in the schema of the keys")
 		}
 	})
 	_, err := migrations.SQL(migrations.WithDialect("sqlite"), migrations.WithTable("app.keys"))
@@ -168,11 +175,11 @@ func TestMigrationsWithASchema(t *testing.T) {
 }
 
 // asRole creates a role with the given privileges on the database, and returns its DSN.
-func asRole(t *testing.T, db *gorm.DB, dsn, rights string) string {
+func asRole(t *testing.T, db *gorm.DB, dsn, privileges string) string {
 	t.Helper()
 	role := rand.Text()
 	ok(t, db.Exec("CREATE USER '"+role+"'@localhost IDENTIFIED BY 'se/cr:et'").Error)
-	ok(t, db.Exec("GRANT "+rights+" ON * TO '"+role+"'@localhost").Error)
+	ok(t, db.Exec("GRANT "+privileges+" ON * TO '"+role+"'@localhost").Error)
 	return strings.Replace(dsn, "root", role+":se/cr:et", 1)
 }
 

@@ -46,37 +46,75 @@ func (d mockDialect) outcomes(mock sqlmock.Sqlmock) []mockOutcome {
 	type claim = gormtest.ExpectedClaim
 	header := map[string][]string{"Location": {"/o1"}}
 	return []mockOutcome{
-		{"won", func(c claim) { c.Won().Commits() }, noWrites, `200 [] "" false`, nil},
-		{"write", func(c claim) {
-			won := c.Won()
-			mock.ExpectExec(mockWrite).WillReturnResult(sqlmock.NewResult(0, 1))
-			won.Commits()
-		}, emptyCarts, `200 [] "" false`, nil},
-		{"response", func(c claim) { c.Won().Answers(201, 7).Commits() }, respondWith(201, 7), `201 [] "7" false`, nil},
-		{"response without chaining", func(c claim) {
-			won := c.Won()
-			won.Answers(204, nil)
-			won.Commits()
-		}, respondWith(204, nil), `204 [] "" false`, nil},
+		{name: "won", expect: func(c claim) { c.Won().Commits() }, handler: noWrites, result: `200 [] "" false`, err: nil},
 		{
-			"raw response", func(c claim) { c.Won().AnswersRaw(202, header, []byte("\xff")).Commits() },
-			func(tx *gorm.DB) error { return idempotency.RespondRaw(tx, 202, header, []byte("\xff")) },
-			`202 [/o1] "\xff" false`, nil,
+			name: "write",
+			expect: func(c claim) {
+				won := c.Won()
+				mock.ExpectExec(mockWrite).WillReturnResult(sqlmock.NewResult(0, 1))
+				won.Commits()
+			},
+			handler: emptyCarts,
+			result:  `200 [] "" false`,
+			err:     nil,
 		},
-		{"handler error", func(c claim) { c.Won().RollsBack() }, rejects, "", errMocked},
-		{"statement error", func(c claim) {
-			won := c.Won()
-			mock.ExpectExec(mockWrite).WillReturnError(d.violation)
-			won.RollsBack()
-		}, emptyCarts, "", d.violation},
-		{"replay", func(c claim) { c.Replayed(201, 7) }, nil, `201 [] "7" true`, nil},
-		{"empty replay", func(c claim) { c.Replayed(200, nil) }, nil, `200 [] "" true`, nil},
-		{"raw replay", func(c claim) { c.ReplayedRaw(404, header, []byte("\xff")) }, nil, `404 [/o1] "\xff" true`, nil},
-		{"mismatch", claim.Mismatch, nil, "", idempotency.ErrDigestMismatch},
-		{"in flight", claim.InFlight, nil, "", idempotency.ErrInFlight},
-		{"claim error", func(c claim) { c.Fails(errMocked) }, nil, "", errMocked},
-		{"claim rejected", func(c claim) { c.Fails(d.violation) }, nil, "", d.violation},
-		{"claim timeout", func(c claim) { c.Fails(context.DeadlineExceeded) }, nil, "", context.DeadlineExceeded},
+		{
+			name:    "response",
+			expect:  func(c claim) { c.Won().Answers(201, 7).Commits() },
+			handler: respondWith(201, 7),
+			result:  `201 [] "7" false`,
+			err:     nil,
+		},
+		{
+			name: "response without chaining",
+			expect: func(c claim) {
+				won := c.Won()
+				won.Answers(204, nil)
+				won.Commits()
+			},
+			handler: respondWith(204, nil),
+			result:  `204 [] "" false`,
+			err:     nil,
+		},
+		{
+			name:    "raw response",
+			expect:  func(c claim) { c.Won().AnswersRaw(202, header, []byte("\xff")).Commits() },
+			handler: func(tx *gorm.DB) error { return idempotency.RespondRaw(tx, 202, header, []byte("\xff")) },
+			result:  `202 [/o1] "\xff" false`,
+			err:     nil,
+		},
+		{name: "handler error", expect: func(c claim) { c.Won().RollsBack() }, handler: rejects, result: "", err: errMocked},
+		{
+			name: "statement error",
+			expect: func(c claim) {
+				won := c.Won()
+				mock.ExpectExec(mockWrite).WillReturnError(d.violation)
+				won.RollsBack()
+			},
+			handler: emptyCarts,
+			result:  "",
+			err:     d.violation,
+		},
+		{name: "replay", expect: func(c claim) { c.Replayed(201, 7) }, handler: nil, result: `201 [] "7" true`, err: nil},
+		{name: "empty replay", expect: func(c claim) { c.Replayed(200, nil) }, handler: nil, result: `200 [] "" true`, err: nil},
+		{
+			name:    "raw replay",
+			expect:  func(c claim) { c.ReplayedRaw(404, header, []byte("\xff")) },
+			handler: nil,
+			result:  `404 [/o1] "\xff" true`,
+			err:     nil,
+		},
+		{name: "mismatch", expect: claim.Mismatch, handler: nil, result: "", err: idempotency.ErrDigestMismatch},
+		{name: "in flight", expect: claim.InFlight, handler: nil, result: "", err: idempotency.ErrInFlight},
+		{name: "claim error", expect: func(c claim) { c.Fails(errMocked) }, handler: nil, result: "", err: errMocked},
+		{name: "claim rejected", expect: func(c claim) { c.Fails(d.violation) }, handler: nil, result: "", err: d.violation},
+		{
+			name:    "claim timeout",
+			expect:  func(c claim) { c.Fails(context.DeadlineExceeded) },
+			handler: nil,
+			result:  "",
+			err:     context.DeadlineExceeded,
+		},
 	}
 }
 
@@ -159,7 +197,7 @@ func TestMockOutcomes(t *testing.T) {
 						ok(t, db.Use(idempotency.New(config)))
 						all := d.outcomes(mock)
 						series := []mockOutcome{all[i], all[i], all[0], all[i]}
-						run(mockScenario{db, mock, gormtest.Expect(mock).WithTable(config.Table), series}, t)
+						run(mockScenario{db: db, mock: mock, expect: gormtest.Expect(mock).WithTable(config.Table), outcomes: series}, t)
 						ok(t, mock.ExpectationsWereMet())
 					})
 				}

@@ -22,7 +22,7 @@ func TestMockDialectIsDetected(t *testing.T) {
 	eachMock(t, func(t *testing.T, d mockDialect) {
 		db, mock := d.open(t, sqlmock.QueryMatcherRegexp)
 		ok(t, db.Use(idempotency.New(idempotency.Config{})))
-		for _, mock := range []sqlmock.Sqlmock{mock, &fixture{mock}} {
+		for _, mock := range []sqlmock.Sqlmock{mock, &fixture{Sqlmock: mock}} {
 			won := gormtest.Expect(mock).Claim("shop", "e").Won()
 			d.expectOrder(mock, "e")
 			won.Commits()
@@ -130,16 +130,16 @@ func TestMockFindsWrongHandlers(t *testing.T) {
 		handler steps
 		failure string
 	}{
-		"correct":      {"shop", "e", steps{write, respond}, ""},
-		"wrong source": {"bank", "e", steps{write, respond}, unmet},
-		"wrong event":  {"shop", "f", steps{write, respond}, unmet},
-		"no write":     {"shop", "e", steps{respond}, unmet},
-		"wrong write":  {"shop", "e", steps{order("f"), respond}, unmet},
-		"extra write":  {"shop", "e", steps{write, write, respond}, unmet},
-		"no response":  {"shop", "e", steps{write}, unmet},
-		"wrong status": {"shop", "e", steps{write, respondWith(200, 7)}, unmet},
-		"wrong body":   {"shop", "e", steps{write, respondWith(201, 8)}, unmet},
-		"error":        {"shop", "e", steps{write, respond, rejects}, unmet},
+		"correct":      {source: "shop", event: "e", handler: steps{write, respond}, failure: ""},
+		"wrong source": {source: "bank", event: "e", handler: steps{write, respond}, failure: unmet},
+		"wrong event":  {source: "shop", event: "f", handler: steps{write, respond}, failure: unmet},
+		"no write":     {source: "shop", event: "e", handler: steps{respond}, failure: unmet},
+		"wrong write":  {source: "shop", event: "e", handler: steps{order("f"), respond}, failure: unmet},
+		"extra write":  {source: "shop", event: "e", handler: steps{write, write, respond}, failure: unmet},
+		"no response":  {source: "shop", event: "e", handler: steps{write}, failure: unmet},
+		"wrong status": {source: "shop", event: "e", handler: steps{write, respondWith(200, 7)}, failure: unmet},
+		"wrong body":   {source: "shop", event: "e", handler: steps{write, respondWith(201, 8)}, failure: unmet},
+		"error":        {source: "shop", event: "e", handler: steps{write, respond, rejects}, failure: unmet},
 	}
 	eachMock(t, func(t *testing.T, d mockDialect) {
 		for name, c := range cases {

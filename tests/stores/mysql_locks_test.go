@@ -43,7 +43,11 @@ func TestLockedTableSaysNothingAboutAKey(t *testing.T) {
 		server, err := mysqlserver.Start("--lock-wait-timeout=1", "--innodb-flush-method=nosync") // FLUSH would block other tests.
 		ok(t, err)
 		t.Cleanup(func() { ok(t, server.Stop()) })
-		k.dsn = func(t testing.TB) string { dsn, err := server.Create(); ok(t, err); return dsn }
+		k.dsn = func(t testing.TB) string {
+			dsn, err := server.Create()
+			ok(t, err)
+			return dsn
+		}
 		db, dsn := k.open(t)
 		ok(t, do(db, "done", order("done")))
 		backup := k.oneSession(t, dsn)

@@ -31,19 +31,32 @@ func TestDeadlockFailsTheDelivery(t *testing.T) {
 		other := k.connect(t, dsn, idempotency.Config{})
 		ok(t, db.Exec("CREATE TABLE stock (id int PRIMARY KEY, pieces int) SELECT 1 AS id, 0 AS pieces UNION SELECT 2, 0").Error)
 		for _, call := range calls {
-			err := call(db, "e", func(tx *gorm.DB) error { deadlock(t, other, tx); order("e")(tx); order("e")(db); return nil })
-			if fails(t, err, nil, "has ended it"); !idempotency.Transient(err) {
+			err := call(db, "e", func(tx *gorm.DB) error {
+				deadlock(t, other, tx)
+				order("e")(tx)
+				order("e")(db)
+				return nil
+			})
+			fails(t, err, nil, "has ended it")
+			if !idempotency.Transient(err) {
 				t.Errorf("not transient: %v", err)
 			}
 		}
-		fails(t, db.Transaction(func(tx *gorm.DB) error { deadlock(t, other, tx); return do(tx, "e", order("e")) }), nil, "before the call")
+		fails(t, db.Transaction(func(tx *gorm.DB) error {
+			deadlock(t, other, tx)
+			return do(tx, "e", order("e"))
+		}), nil, "before the call")
 
 		// Statements on a pool that a plugin has wrapped, as gorm.io/sharding does, go directly to the caller's
 		// transaction.
 		fails(t, db.Transaction(func(tx *gorm.DB) error {
 			wrapped := tx.WithContext(t.Context())
-			wrapped.Statement.ConnPool = &struct{ gorm.ConnPool }{tx.Statement.ConnPool}
-			return do(tx, "e", func(*gorm.DB) error { deadlock(t, other, wrapped); order("e")(wrapped); return nil })
+			wrapped.Statement.ConnPool = &struct{ gorm.ConnPool }{ConnPool: tx.Statement.ConnPool}
+			return do(tx, "e", func(*gorm.DB) error {
+				deadlock(t, other, wrapped)
+				order("e")(wrapped)
+				return nil
+			})
 		}), nil, "has ended it")
 		holds(t, db, 0, 0)
 	})
@@ -60,7 +73,11 @@ func TestStatementsThatCommitAreRefused(t *testing.T) {
 			"SET autocommit = 0", "CHECK TABLE orders", "SET `autocommit`=0", "SET @a = 1, @@SESSION.`AutoCommit` := 0",
 			"SET /*!autocommit*/ = 0", "SET STATEMENT max_statement_time = 9 FOR TRUNCATE orders", "CREATE OR REPLACE TABLE more (id int)",
 		} {
-			fails(t, do(db, "e", func(tx *gorm.DB) error { order("e")(tx); tx.Exec(statement); return nil }), idempotency.ErrRefused, "inside a handler")
+			fails(t, do(db, "e", func(tx *gorm.DB) error {
+				order("e")(tx)
+				tx.Exec(statement)
+				return nil
+			}), idempotency.ErrRefused, "inside a handler")
 		}
 		holds(t, db, 0, 0)
 		for _, statement := range []string{
@@ -95,8 +112,9 @@ func TestJoinedCallLeavesOthersAndItsSessionAlone(t *testing.T) {
 			ok(t, do(tx, "2", func(*gorm.DB) error { return nil }))
 			ok(t, errors.Join(do(other, "1", order("1")), calls["joined"](other, "3", order("3"))))
 			ok(t, do(tx, "1", order("1")))
-			if ok(t, tx.Raw(session).Scan(&after).Error); before != after {
-				t.Errorf("the session had %s, and has %s", before, after)
+			ok(t, tx.Raw(session).Scan(&after).Error)
+			if before != after {
+				t.Errorf("got session state %s, want %s", after, before)
 			}
 			_, err := idempotency.DoBatch(tx, "shop", events(5), orders)
 			return err
@@ -150,8 +168,13 @@ func TestEventInFlightHindersNoOther(t *testing.T) {
 			}
 			results, _ := idempotency.DoBatch(other, "shop", events(100), orders)
 			for i, result := range results {
-				if (result.Err != nil) != (i == 7) || errors.Is(result.Err, idempotency.ErrInFlight) != (i == 7) || result.Replayed != (i == 3) {
-					t.Fatalf("event %d: %+v", i, result)
+				var wantErr error
+				if i == 7 {
+					wantErr = idempotency.ErrInFlight
+				}
+				wantReplayed := i == 3
+				if !errors.Is(result.Err, wantErr) || result.Replayed != wantReplayed {
+					t.Fatalf("event %d: got %+v, want error %v and Replayed = %t", i, result, wantErr, wantReplayed)
 				}
 			}
 			if joined {
@@ -186,7 +209,11 @@ func TestServersWithOtherSettings(t *testing.T) {
 		server, err := mysqlserver.Start("--innodb-rollback-on-timeout", "--innodb-flush-method=nosync")
 		ok(t, err)
 		t.Cleanup(func() { ok(t, server.Stop()) })
-		k.dsn = func(t testing.TB) string { dsn, err := server.Create(); ok(t, err); return dsn }
+		k.dsn = func(t testing.TB) string {
+			dsn, err := server.Create()
+			ok(t, err)
+			return dsn
+		}
 		db, dsn := k.open(t)
 
 		// On this server, a lock timeout on an in-flight key can roll back the waiting transaction.

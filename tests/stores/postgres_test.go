@@ -11,7 +11,7 @@ import (
 )
 
 // allDatabases adds PostgreSQL to sharedBackends, for tests that run unchanged on every database.
-var allDatabases = slices.Concat([]kind{{"postgres", postgres.Open, emptyPostgres}}, shareable)
+var allDatabases = slices.Concat([]kind{{name: "postgres", dialector: postgres.Open, dsn: emptyPostgres}}, shareable)
 
 func emptyPostgres(t testing.TB) string {
 	t.Helper()

@@ -30,16 +30,25 @@ var calls = map[string]func(db *gorm.DB, id string, handler func(*gorm.DB) error
 
 // holdInFlight keeps an event in flight until the returned function is called.
 func hold(t *testing.T, db *gorm.DB, id string) (finish func()) {
-	held, release, done := make(chan struct{}), make(chan struct{}), make(chan error)
+	held := make(chan struct{})
+	release := make(chan struct{})
+	done := make(chan error)
 	go func() {
-		done <- do(db, id, func(tx *gorm.DB) error { close(held); <-release; return order(id)(tx) })
+		done <- do(db, id, func(tx *gorm.DB) error {
+			close(held)
+			<-release
+			return order(id)(tx)
+		})
 	}()
 	select {
 	case <-held:
 	case err := <-done:
 		t.Fatalf("the handler did not run: %v", err)
 	}
-	finish = sync.OnceFunc(func() { close(release); ok(t, <-done) })
+	finish = sync.OnceFunc(func() {
+		close(release)
+		ok(t, <-done)
+	})
 	t.Cleanup(finish)
 	return finish
 }

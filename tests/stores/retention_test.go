@@ -25,14 +25,14 @@ func TestExplicitRetentionProtectsStoredKeys(t *testing.T) {
 		age     time.Duration
 		deleted int64
 	}{
-		"the default protects nothing":  {config{Sources: cafe(0)}, 10 * day, shopKeys + cafeKeys},
-		"the default, set explicitly":   {config{Retention: 30 * day, Sources: cafe(0)}, 10 * day, 0},
-		"longer":                        {config{Retention: 90 * day}, 90*day - time.Hour, 0},
-		"longer, and over":              {config{Retention: 90 * day}, 92 * day, shopKeys + cafeKeys},
-		"longest":                       {config{Retention: math.MaxInt64}, 1000 * day, 0},
-		"longer for one source":         {config{Sources: cafe(90 * day)}, 10 * day, shopKeys},
-		"longer for all other sources":  {config{Retention: 90 * day, Sources: cafe(7 * day)}, 10 * day, cafeKeys},
-		"shorter deletes nothing early": {config{Retention: day}, 6 * day, 0},
+		"the default protects nothing":  {config: config{Sources: cafe(0)}, age: 10 * day, deleted: shopKeys + cafeKeys},
+		"the default, set explicitly":   {config: config{Retention: 30 * day, Sources: cafe(0)}, age: 10 * day, deleted: 0},
+		"longer":                        {config: config{Retention: 90 * day}, age: 90*day - time.Hour, deleted: 0},
+		"longer, and over":              {config: config{Retention: 90 * day}, age: 92 * day, deleted: shopKeys + cafeKeys},
+		"longest":                       {config: config{Retention: math.MaxInt64}, age: 1000 * day, deleted: 0},
+		"longer for one source":         {config: config{Sources: cafe(90 * day)}, age: 10 * day, deleted: shopKeys},
+		"longer for all other sources":  {config: config{Retention: 90 * day, Sources: cafe(7 * day)}, age: 10 * day, deleted: cafeKeys},
+		"shorter deletes nothing early": {config: config{Retention: day}, age: 6 * day, deleted: 0},
 	}
 	each(t, allDatabases, func(t *testing.T, k kind) {
 		for name, test := range tests {

@@ -148,7 +148,10 @@ func TestReadOnlyConnectionIsDiscarded(t *testing.T) {
 		for _, write := range []func() error{
 			func() error { return do(db, "e", order("e")) },
 			func() error { return idempotency.Forget(t.Context(), db, "shop", "e") },
-			func() error { _, err := idempotency.DoBatch(db, "shop", events(1), orders); return err },
+			func() error {
+				_, err := idempotency.DoBatch(db, "shop", events(1), orders)
+				return err
+			},
 		} {
 			ok(t, db.Exec("SET SESSION TRANSACTION READ ONLY").Error)
 			fails(t, write(), nil, "connect to the primary")

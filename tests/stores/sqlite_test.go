@@ -33,14 +33,23 @@ func TestErrorThatEndsTheTransactionOnSQLite(t *testing.T) {
 			},
 		} {
 			for _, call := range calls {
-				err := call(db, "e", func(tx *gorm.DB) error { order("e")(tx); end(tx); order("e")(tx); return nil })
-				if fails(t, err, nil, "has ended it"); strings.Count(fmt.Sprint(err), "has ended it") > 1 {
+				err := call(db, "e", func(tx *gorm.DB) error {
+					order("e")(tx)
+					end(tx)
+					order("e")(tx)
+					return nil
+				})
+				fails(t, err, nil, "has ended it")
+				if strings.Count(fmt.Sprint(err), "has ended it") > 1 {
 					t.Errorf("the error repeats itself: %v", err)
 				}
 				holds(t, db, 0, 0)
 			}
 		}
-		fails(t, db.Transaction(func(tx *gorm.DB) error { tx.Exec(endsTransaction); return do(tx, "e", order("e")) }), nil, "before the call")
+		fails(t, db.Transaction(func(tx *gorm.DB) error {
+			tx.Exec(endsTransaction)
+			return do(tx, "e", order("e"))
+		}), nil, "before the call")
 		holds(t, db, 0, 0)
 		ok(t, do(db, "e", order("e")))
 	})
@@ -59,8 +68,9 @@ func TestBusyFile(t *testing.T) {
 		ok(t, err)
 		_, err = idempotency.DoBatch(other, "shop", events(3), orders)
 		for _, err := range []error{err, do(other, "e", order("e")), calls["joined"](other, "e", order("e"))} {
-			if fails(t, err, nil, "one writer at a time"); !idempotency.Transient(err) || errors.Is(err, idempotency.ErrInFlight) {
-				t.Errorf("nobody works on the event, and another try has a chance: %v", err)
+			fails(t, err, nil, "one writer at a time")
+			if !idempotency.Transient(err) || errors.Is(err, idempotency.ErrInFlight) {
+				t.Errorf("got %v, want a transient error other than ErrInFlight", err)
 			}
 		}
 		time.AfterFunc(100*time.Millisecond, finish)
@@ -99,7 +109,7 @@ func TestNamedParametersKeepTheirNames(t *testing.T) {
 			return tx.Statement.ConnPool.QueryRowContext(t.Context(), "SELECT :a - :b", sql.Named("b", 1), sql.Named("a", 3)).Scan(&difference)
 		}))
 		if difference != 2 {
-			t.Errorf("3 - 1 = %d", difference)
+			t.Errorf("3 - 1: got %d, want 2", difference)
 		}
 	})
 }
@@ -178,7 +188,7 @@ func TestWriteThatWaitsForItsTurnLearnsOfTheEnd(t *testing.T) {
 			}), nil, "has ended it")
 			// Virtual time advances only while every goroutine is blocked.
 			if waited := time.Since(began); waited != time.Second {
-				t.Errorf("the write has waited %v", waited)
+				t.Errorf("got a wait of %v, want 1s", waited)
 			}
 		})
 	})
@@ -186,8 +196,12 @@ func TestWriteThatWaitsForItsTurnLearnsOfTheEnd(t *testing.T) {
 
 // recommended has the DSN parameters of docs/configuration.md.
 var recommended = []kind{
-	{"cgo", inFile[0].dialector, file("_journal_mode=WAL&_synchronous=FULL&_txlock=immediate")},
-	{"pure Go", inFile[1].dialector, file("_pragma=busy_timeout(5000)&_pragma=journal_mode(WAL)&_pragma=synchronous(FULL)&_txlock=immediate")},
+	{name: "cgo", dialector: inFile[0].dialector, dsn: file("_journal_mode=WAL&_synchronous=FULL&_txlock=immediate")},
+	{
+		name:      "pure Go",
+		dialector: inFile[1].dialector,
+		dsn:       file("_pragma=busy_timeout(5000)&_pragma=journal_mode(WAL)&_pragma=synchronous(FULL)&_txlock=immediate"),
+	},
 }
 
 func TestRecommendedSQLiteDSNsAreDurable(t *testing.T) {

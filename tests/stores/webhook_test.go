@@ -40,13 +40,13 @@ func checkShopifyHeaders(t *testing.T, db *gorm.DB, endpoint http.Handler) {
 		request  *http.Request
 		replayed string
 	}{
-		{withoutWebhookID(request(1)), ""},
-		{withoutWebhookID(request(1)), "true"},
-		{withoutXPrefix(withoutWebhookID(request(1))), "true"},
-		{withoutXPrefix(request(1)), "true"},
-		{request(1), "true"},
-		{withoutXPrefix(request(2)), ""},
-		{request(2), "true"},
+		{request: withoutWebhookID(request(1)), replayed: ""},
+		{request: withoutWebhookID(request(1)), replayed: "true"},
+		{request: withoutXPrefix(withoutWebhookID(request(1))), replayed: "true"},
+		{request: withoutXPrefix(request(1)), replayed: "true"},
+		{request: request(1), replayed: "true"},
+		{request: withoutXPrefix(request(2)), replayed: ""},
+		{request: request(2), replayed: "true"},
 	} {
 		w := httptest.NewRecorder()
 		endpoint.ServeHTTP(w, c.request)

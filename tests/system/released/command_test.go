@@ -30,7 +30,7 @@ func TestCommandLines(t *testing.T) {
 			t.Parallel()
 			now := execute(t, today, "exec idempotency "+line)
 			if now.status != want {
-				t.Fatalf("the exit status is %s, and was %s: %s", now.status, want, &now.complaint)
+				t.Fatalf("got exit status %s, want %s: %s", now.status, want, &now.complaint)
 			}
 			if !strings.Contains(line, "--json") {
 				return
@@ -97,20 +97,21 @@ func (e *execution) decode(t *testing.T) (value any) {
 // execute runs a command line with a version's CLI, in a new directory and a new database.
 func execute(t *testing.T, v version, line string) *execution {
 	t.Helper()
-	dsn, folder := connect(t, setup).Config().ConnString(), t.TempDir()
+	dsn := connect(t, setup).Config().ConnString()
+	dir := t.TempDir()
 	for name, text := range map[string]string{"event.json": `{"other": 1}`, "same.json": "{}", "payloads/a.json": "{}", "db/migrations/a.sql": ""} {
-		name = filepath.Join(folder, name)
+		name = filepath.Join(dir, name)
 		must(t, os.MkdirAll(filepath.Dir(name), 0o700))
 		must(t, os.WriteFile(name, []byte(text), 0o600))
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	e := &execution{command: exec.CommandContext(ctx, "sh", "-c", line)}
-	e.command.Dir = folder
+	e.command.Dir = dir
 	e.command.Env = append(os.Environ(), "PATH="+v.programs+":"+os.Getenv("PATH"), "DATABASE_URL="+dsn, "IDEMPOTENCY_DEMO_DSN="+dsn)
 	e.command.Env = append(e.command.Env, startServices(t, line)...)
-	e.command.Stdout = io.MultiWriter(&e.printed, stopper{e.command})
-	e.command.Stderr = io.MultiWriter(&e.complaint, stopper{e.command})
+	e.command.Stdout = io.MultiWriter(&e.printed, stopper{command: e.command})
+	e.command.Stderr = io.MultiWriter(&e.complaint, stopper{command: e.command})
 	_ = e.command.Run() // The exit status reports any failure.
 	e.status = fmt.Sprint(e.command.ProcessState.ExitCode())
 	return e

@@ -50,7 +50,7 @@ func openDatabase(t *testing.T, open func(dsn string) gorm.Dialector, dsn string
 	pool.SetMaxIdleConns(0) // A cached SELECT * would fail after a migration.
 	t.Cleanup(func() { _ = pool.Close() })
 	must(t, db.Exec("CREATE TABLE effects (event text)").Error)
-	return database{db, dsn}
+	return database{DB: db, dsn: dsn}
 }
 
 func (db database) count(t *testing.T, table string) int {

@@ -29,7 +29,8 @@ func TestExamples(t *testing.T) {
 	parse := func(text string) (file *ast.File) { // The text is a whole file, declarations or statements.
 		var err error
 		for _, whole := range []string{text, packages + text, packages + function + text + "}; panic(0) }"} {
-			if file, err = parser.ParseFile(files, "", whole, parser.SkipObjectResolution); err == nil {
+			file, err = parser.ParseFile(files, "", whole, parser.SkipObjectResolution)
+			if err == nil {
 				return file
 			}
 		}
@@ -41,17 +42,18 @@ func TestExamples(t *testing.T) {
 		for name, text := range read(t, v, "*.md", "docs/*.md") {
 			for _, at := range block.FindAllStringSubmatchIndex(text, -1) {
 				line := fmt.Sprintf("\n//line %s/%s:%d\n", v.name, name, 1+strings.Count(text[:at[2]], "\n"))
-				shown, shared := parse(line+text[at[2]:at[3]]), parse(declarations)
-				shared.Name = shown.Name
-				programs = append(programs, []*ast.File{shown, shared})
+				snippet := parse(line + text[at[2]:at[3]])
+				shared := parse(declarations)
+				shared.Name = snippet.Name
+				programs = append(programs, []*ast.File{snippet, shared})
 			}
 		}
-		folders := make(map[string][]*ast.File)
+		byDir := make(map[string][]*ast.File)
 		for name, text := range read(t, v, "example*_test.go", "*/example*_test.go") {
-			folder := path.Dir(name)
-			folders[folder] = append(folders[folder], parse("//line "+v.name+"/"+name+":1\n"+text))
+			dir := path.Dir(name)
+			byDir[dir] = append(byDir[dir], parse("//line "+v.name+"/"+name+":1\n"+text))
 		}
-		programs = slices.AppendSeq(programs, maps.Values(folders))
+		programs = slices.AppendSeq(programs, maps.Values(byDir))
 	}
 	imported := make(map[string]bool)
 	for _, file := range slices.Concat(programs...) {

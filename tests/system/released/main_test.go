@@ -33,9 +33,9 @@ var (
 
 // TestMain unpacks and builds each version once.
 func TestMain(m *testing.M) {
-	folder, err := os.MkdirTemp("", "released")
+	dir, err := os.MkdirTemp("", "released")
 	if err == nil {
-		err = build(folder)
+		err = build(dir)
 	}
 	status := 1
 	if err != nil {
@@ -43,7 +43,7 @@ func TestMain(m *testing.M) {
 	} else {
 		status = m.Run()
 	}
-	_ = os.RemoveAll(folder)
+	_ = os.RemoveAll(dir)
 	os.Exit(status)
 }
 
@@ -68,7 +68,7 @@ go mod edit -replace "` + module + `=$source" "$programs.mod"
 go build -mod=mod -modfile "$programs.mod" -tags "$tags" -ldflags "-s -w" -o "$programs" ./worker ` + module + `/cmd/idempotency
 `
 
-func build(folder string) error {
+func build(dir string) error {
 	names, err := os.ReadFile("released.txt")
 	if err != nil {
 		return err
@@ -81,12 +81,15 @@ func build(folder string) error {
 	start := func(v version, script string) {
 		command := exec.Command("sh", "-ec", script)
 		command.Env = append(os.Environ(), "name="+v.name, "source="+v.source, "programs="+v.programs, "tags="+v.buildTags())
-		group.Go(func() error { _, err := output(command); return err })
+		group.Go(func() error {
+			_, err := output(command)
+			return err
+		})
 	}
-	today = version{"the checkout", checkout, filepath.Join(folder, "today")}
+	today = version{name: "the checkout", source: checkout, programs: filepath.Join(dir, "today")}
 	start(today, building)
 	for _, name := range strings.Fields(string(names)) {
-		v := version{name, filepath.Join(folder, name, "source"), filepath.Join(folder, name, "programs")}
+		v := version{name: name, source: filepath.Join(dir, name, "source"), programs: filepath.Join(dir, name, "programs")}
 		released = append(released, v)
 		start(v, unpacking+building)
 	}

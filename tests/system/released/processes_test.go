@@ -18,7 +18,7 @@ func besides(t *testing.T, test func(t *testing.T, first, second process)) {
 			t.Run(pair[0].name+" before "+pair[1].name, func(t *testing.T) {
 				t.Parallel()
 				db := newPostgres(t)
-				test(t, process{t, pair[0], db}, process{t, pair[1], db})
+				test(t, process{t: t, version: pair[0], db: db}, process{t: t, version: pair[1], db: db})
 			})
 		}
 	}

@@ -19,7 +19,7 @@ func eachRelease(t *testing.T, test func(t *testing.T, release, current process)
 			t.Run(dialect+"/"+v.name, func(t *testing.T) {
 				t.Parallel()
 				db := create(t)
-				test(t, process{t, v, db}, process{t, today, db})
+				test(t, process{t: t, version: v, db: db}, process{t: t, version: today, db: db})
 			})
 		}
 	}
@@ -68,12 +68,12 @@ func TestUpgradeKeepsFailures(t *testing.T) {
 func requireFailureKept(t *testing.T, writer, reader version) {
 	const id = "evt_failed"
 	db := newPostgres(t)
-	first := process{t, writer, db}
+	first := process{t: t, version: writer, db: db}
 	first.run("migrate")
 	first.fail(id)
 	failures := db.snapshot(t, "idempotency_keys_failures")
 
-	process{t, reader, db}.run("migrate")
+	process{t: t, version: reader, db: db}.run("migrate")
 	db.requireUnchanged(t, failures)
 	cli := filepath.Join(reader.programs, "idempotency")
 	listed, err := output(exec.CommandContext(t.Context(), cli, "list", "--failed", "--json", "--dsn", db.dsn))

@@ -49,7 +49,7 @@ func (p process) fill(prefix string) deliveries {
 		want += strings.Count(responses[workload], "\n")
 	}
 	p.requireEffects(want)
-	return deliveries{prefix, responses}
+	return deliveries{prefix: prefix, responses: responses}
 }
 
 // requireReplayed redelivers the events of the workloads that the version has, and checks that the responses are

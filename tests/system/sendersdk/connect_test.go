@@ -33,7 +33,7 @@ func TestConnectCalls(t *testing.T) {
 	work := func(ctx context.Context, trailer http.Header) error {
 		run := runs.Add(1)
 		trailer.Set("Place", "trailer")
-		if err := db.WithContext(ctx).Create(&rpcRun{run}).Error; err != nil || run > 1 {
+		if err := db.WithContext(ctx).Create(&rpcRun{Run: run}).Error; err != nil || run > 1 {
 			return err
 		}
 		return connect.NewError(connect.CodeUnavailable, errors.New("try again"))

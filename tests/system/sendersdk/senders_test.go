@@ -44,42 +44,66 @@ var senders = map[string]struct {
 	sign   func(header http.Header, at time.Time, secret string) string
 	theirs func(r *http.Request, body []byte, secret string) error
 }{
-	"stripe": {webhook.Stripe, "Stripe-Signature", func(_ http.Header, at time.Time, secret string) string {
-		return stripe.GenerateTestSignedPayload(&stripe.UnsignedPayload{Payload: []byte(event), Secret: secret, Timestamp: at}).Header
-	}, func(r *http.Request, body []byte, secret string) error {
-		return stripe.ValidatePayload(body, r.Header.Get("Stripe-Signature"), secret)
-	}},
-	"github": {webhook.GitHub, github.SHA256SignatureHeader, func(_ http.Header, _ time.Time, secret string) string {
-		return "sha256=" + sum(secret, event)
-	}, func(r *http.Request, _ []byte, secret string) error {
-		_, err := github.ValidatePayload(r, []byte(secret))
-		return err
-	}},
-	"slack": {webhook.Slack, "X-Slack-Signature", func(header http.Header, at time.Time, secret string) string {
-		header.Set("X-Slack-Request-Timestamp", fmt.Sprint(at.Unix()))
-		return "v0=" + sum(secret, fmt.Sprintf("v0:%d:%s", at.Unix(), event))
-	}, func(r *http.Request, body []byte, secret string) error {
-		verifier, err := slack.NewSecretsVerifier(r.Header, secret)
-		if err != nil {
+	"stripe": {
+		ours:   webhook.Stripe,
+		header: "Stripe-Signature",
+		sign: func(_ http.Header, at time.Time, secret string) string {
+			return stripe.GenerateTestSignedPayload(&stripe.UnsignedPayload{Payload: []byte(event), Secret: secret, Timestamp: at}).Header
+		},
+		theirs: func(r *http.Request, body []byte, secret string) error {
+			return stripe.ValidatePayload(body, r.Header.Get("Stripe-Signature"), secret)
+		},
+	},
+	"github": {
+		ours:   webhook.GitHub,
+		header: github.SHA256SignatureHeader,
+		sign: func(_ http.Header, _ time.Time, secret string) string {
+			return "sha256=" + sum(secret, event)
+		},
+		theirs: func(r *http.Request, _ []byte, secret string) error {
+			_, err := github.ValidatePayload(r, []byte(secret))
 			return err
-		}
-		_, _ = verifier.Write(body)
-		return verifier.Ensure()
-	}},
-	"paddle": {webhook.Paddle, "Paddle-Signature", func(_ http.Header, at time.Time, secret string) string {
-		return fmt.Sprintf("ts=%d;h1=%s", at.Unix(), sum(secret, fmt.Sprintf("%d:%s", at.Unix(), event)))
-	}, func(r *http.Request, _ []byte, secret string) error {
-		return unless(paddle.NewWebhookVerifier(secret, paddle.VerifierWithTimestampTolerance(5*time.Minute)).Verify(r))
-	}},
-	"twilio": {func(secrets ...string) webhook.Sender { return webhook.Twilio(address, secrets...) }, "X-Twilio-Signature",
-		func(_ http.Header, _ time.Time, secret string) string {
+		},
+	},
+	"slack": {
+		ours:   webhook.Slack,
+		header: "X-Slack-Signature",
+		sign: func(header http.Header, at time.Time, secret string) string {
+			header.Set("X-Slack-Request-Timestamp", fmt.Sprint(at.Unix()))
+			return "v0=" + sum(secret, fmt.Sprintf("v0:%d:%s", at.Unix(), event))
+		},
+		theirs: func(r *http.Request, body []byte, secret string) error {
+			verifier, err := slack.NewSecretsVerifier(r.Header, secret)
+			if err != nil {
+				return err
+			}
+			_, _ = verifier.Write(body)
+			return verifier.Ensure()
+		},
+	},
+	"paddle": {
+		ours:   webhook.Paddle,
+		header: "Paddle-Signature",
+		sign: func(_ http.Header, at time.Time, secret string) string {
+			return fmt.Sprintf("ts=%d;h1=%s", at.Unix(), sum(secret, fmt.Sprintf("%d:%s", at.Unix(), event)))
+		},
+		theirs: func(r *http.Request, _ []byte, secret string) error {
+			return unless(paddle.NewWebhookVerifier(secret, paddle.VerifierWithTimestampTolerance(5*time.Minute)).Verify(r))
+		},
+	},
+	"twilio": {
+		ours:   func(secrets ...string) webhook.Sender { return webhook.Twilio(address, secrets...) },
+		header: "X-Twilio-Signature",
+		sign: func(_ http.Header, _ time.Time, secret string) string {
 			hash := hmac.New(sha1.New, []byte(secret))
 			_, _ = io.WriteString(hash, address+event) // The body is a form with one empty field.
 			return base64.StdEncoding.EncodeToString(hash.Sum(nil))
-		}, func(r *http.Request, body []byte, secret string) error {
+		},
+		theirs: func(r *http.Request, body []byte, secret string) error {
 			validator := twilio.NewRequestValidator(secret)
 			return unless(validator.ValidateBody(address, body, r.Header.Get("X-Twilio-Signature")), nil)
-		}},
+		},
+	},
 }
 
 func unless(valid bool, err error) error {
@@ -97,9 +121,9 @@ func sum(secret, text string) string {
 
 // knownDifferences explains the cases in which the results differ. No provider sends such a header.
 var explained = map[string]string{
-	"stripe, from the future":   "stripe-go looks at old times alone. A clock that is wrong by so much would let old requests pass later",
-	"stripe, comma at the end":  "stripe-go refuses a header with a part that it cannot read. Here such a part counts as no signature",
-	"stripe, upper-case digits": "SDKs compare numbers, and we compare texts",
+	"stripe, from the future":   "stripe-go rejects only old timestamps. Accepting a future one would keep the request valid for too long",
+	"stripe, comma at the end":  "stripe-go rejects a header with a part that it cannot parse, whereas webhook ignores that part",
+	"stripe, upper-case digits": "the SDKs compare decoded bytes, whereas webhook compares text",
 	"github, upper-case digits": "as above",
 	"slack, upper-case digits":  "as above",
 }
@@ -134,27 +158,53 @@ func TestSDKsAgree(t *testing.T) {
 			body   string
 			change func(signature string) []string
 		}{
-			{"as it is", 0, "new", event, nil},
-			{"the other secret", 0, "old", event, nil},
-			{"an unknown secret", 0, "unknown", event, nil},
-			{"changed body", 0, "new", event + " ", nil},
-			{"nearly old", 4 * time.Minute, "new", event, nil},
-			{"old", 6 * time.Minute, "new", event, nil},
-			{"from the future", -6 * time.Minute, "new", event, nil},
-			{"no header", 0, "new", event, func(string) []string { return nil }},
-			{"digits alone", 0, "new", event, func(s string) []string { return []string{s[strings.LastIndex(s, "=")+1:]} }},
-			{"two headers", 0, "new", event, func(s string) []string { return []string{"v1=00", s} }},
-			{"two signatures", 0, "new", event, func(s string) []string { return []string{strings.Replace(s, "v1=", "v1=00,v1=", 1)} }},
-			{"long", 0, "new", event, func(s string) []string { return []string{s + strings.Repeat(",v1=00", 2000)} }},
-			{"comma at the end", 0, "new", event, func(s string) []string { return []string{s + ","} }},
-			{"upper-case digits", 0, "new", event, func(s string) []string { return []string{s[:16] + strings.ToUpper(s[16:])} }},
+			{what: "as it is", age: 0, secret: "new", body: event, change: nil},
+			{what: "the other secret", age: 0, secret: "old", body: event, change: nil},
+			{what: "an unknown secret", age: 0, secret: "unknown", body: event, change: nil},
+			{what: "changed body", age: 0, secret: "new", body: event + " ", change: nil},
+			{what: "nearly old", age: 4 * time.Minute, secret: "new", body: event, change: nil},
+			{what: "old", age: 6 * time.Minute, secret: "new", body: event, change: nil},
+			{what: "from the future", age: -6 * time.Minute, secret: "new", body: event, change: nil},
+			{what: "no header", age: 0, secret: "new", body: event, change: func(string) []string { return nil }},
+			{
+				what:   "digits alone",
+				age:    0,
+				secret: "new",
+				body:   event,
+				change: func(s string) []string { return []string{s[strings.LastIndex(s, "=")+1:]} },
+			},
+			{what: "two headers", age: 0, secret: "new", body: event, change: func(s string) []string { return []string{"v1=00", s} }},
+			{
+				what:   "two signatures",
+				age:    0,
+				secret: "new",
+				body:   event,
+				change: func(s string) []string { return []string{strings.Replace(s, "v1=", "v1=00,v1=", 1)} },
+			},
+			{
+				what:   "long",
+				age:    0,
+				secret: "new",
+				body:   event,
+				change: func(s string) []string { return []string{s + strings.Repeat(",v1=00", 2000)} },
+			},
+			{what: "comma at the end", age: 0, secret: "new", body: event, change: func(s string) []string { return []string{s + ","} }},
+			{
+				what:   "upper-case digits",
+				age:    0,
+				secret: "new",
+				body:   event,
+				change: func(s string) []string { return []string{s[:16] + strings.ToUpper(s[16:])} },
+			},
 		} {
 			header := signed(c.age, c.secret)
 			if c.change != nil {
 				header[http.CanonicalHeaderKey(s.header)] = c.change(header.Get(s.header))
 			}
 			ours, theirs := compare(header, c.body)
-			if _, differ := explained[name+", "+c.what]; (ours != theirs) != differ || c.what == "as it is" && !ours {
+			_, wantDifferent := explained[name+", "+c.what]
+			rejectsValid := c.what == "as it is" && !ours
+			if (ours != theirs) != wantDifferent || rejectsValid {
 				t.Errorf("%s, %s: accepted here %v, by the SDK %v", name, c.what, ours, theirs)
 			}
 		}
@@ -168,7 +218,7 @@ func TestSDKsAgree(t *testing.T) {
 				header.Set(changed, text[:from]+[]string{"", " ", "0", "a", "=", "+", "v", "t"}[rand.IntN(8)]+text[to:])
 			}
 			if ours, theirs := compare(header, event); ours && !theirs {
-				t.Errorf("%s: accepted here, and refused by the SDK: %q", name, header)
+				t.Errorf("%s: accepted here, and rejected by the SDK: %q", name, header)
 			}
 		}
 	}

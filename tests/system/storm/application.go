@@ -14,10 +14,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"regexp"
-	"slices"
 	"strings"
-	"sync"
-	"syscall"
 	"time"
 
 	"gorm.io/gorm"
@@ -68,37 +65,19 @@ type application struct {
 // runWorker runs a worker process until its standard input is closed. It prints its address, followed by each fault
 // that its handlers encounter and the reports in reports.go.
 func work(on *database, dsn, bug string) error {
-	var db *gorm.DB
-	err := patiently(func() (err error) { // Some drivers query the server's version.
-		db, err = gorm.Open(on.drivers[rand.IntN(len(on.drivers))](dsn), &gorm.Config{
-			Logger: logger.Discard, DisableAutomaticPing: true, DefaultTransactionTimeout: []time.Duration{0, 600 * time.Millisecond}[rand.IntN(2)],
-		})
-		return err
-	})
+	app, err := newApplication(on, dsn, bug)
 	if err != nil {
 		return err
 	}
-	pool, err := db.DB()
+	pool, err := app.db.DB()
 	if err != nil {
 		return err
 	}
-	if bug != "other connection" { // With that bug, a handler would deadlock on a small pool.
-		pool.SetMaxOpenConns(1 + rand.IntN(8)) // The pool is sometimes exhausted.
-	}
-	retention := briefRetention
-	if bug == "early sweep" {
-		retention /= 3
-	}
-	registered := db.Use(idempotency.New(idempotency.Config{
-		Wait: 300 * time.Millisecond, Sources: map[string]idempotency.SourceConfig{brief: {Retention: retention}},
-		Observe: reportOrdered,
-	}))
-	sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{Interval: 500 * time.Millisecond})
-	if err := errors.Join(registered, err); err != nil {
+	sweeper, err := idempotency.NewSweeper(app.db, idempotency.SweeperConfig{Interval: 500 * time.Millisecond})
+	if err != nil {
 		return err
 	}
 	go func() { _ = sweeper.Run(context.Background()) }()
-	app := &application{on, db, bug}
 	var settings string
 	if err := patiently(func() error { return pool.QueryRow(on.settings).Scan(&settings) }); err != nil {
 		return err
@@ -114,6 +93,45 @@ func work(on *database, dsn, bug string) error {
 	go repeat(50*time.Millisecond, func() { app.checkSettings(pool, settings) })
 	_, err = io.Copy(io.Discard, os.Stdin)
 	return err
+}
+
+// newApplication connects with a random driver, transaction timeout and pool size, and registers the plugin.
+func newApplication(on *database, dsn, bug string) (*application, error) {
+	timeouts := []time.Duration{0, 600 * time.Millisecond}
+	var db *gorm.DB
+	// Opening can fail during a fault, because some drivers query the server's version.
+	err := patiently(func() (err error) {
+		open := on.drivers[rand.IntN(len(on.drivers))]
+		db, err = gorm.Open(open(dsn), &gorm.Config{
+			Logger:                    logger.Discard,
+			DisableAutomaticPing:      true,
+			DefaultTransactionTimeout: timeouts[rand.IntN(len(timeouts))],
+		})
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	pool, err := db.DB()
+	if err != nil {
+		return nil, err
+	}
+	if bug != "other connection" { // With that bug, a handler would deadlock on a small pool.
+		pool.SetMaxOpenConns(1 + rand.IntN(8)) // The pool is sometimes exhausted.
+	}
+	retention := briefRetention
+	if bug == "early sweep" {
+		retention /= 3
+	}
+	err = db.Use(idempotency.New(idempotency.Config{
+		Wait:    300 * time.Millisecond,
+		Sources: map[string]idempotency.SourceConfig{brief: {Retention: retention}},
+		Observe: reportOrdered,
+	}))
+	if err != nil {
+		return nil, err
+	}
+	return &application{on: on, db: db, bug: bug}, nil
 }
 
 func repeat(pause time.Duration, do func()) {
@@ -134,7 +152,7 @@ func (a *application) ServeHTTP(response http.ResponseWriter, request *http.Requ
 		return // The sender has disconnected.
 	}
 	result, err := a.deliver(request.Context(), d, func(early *idempotency.Result) {
-		_ = json.NewEncoder(response).Encode(reply{executed, early})
+		_ = json.NewEncoder(response).Encode(reply{Outcome: executed, Result: early})
 		_ = http.NewResponseController(response).Flush()
 	})
 	if err == nil && result.Body == nil {
@@ -143,30 +161,36 @@ func (a *application) ServeHTTP(response http.ResponseWriter, request *http.Requ
 	if kind := met.FindString(fmt.Sprint(err)); kind != "" {
 		fmt.Println(kind)
 	}
-	outcome := executed
+	_ = json.NewEncoder(response).Encode(reply{Outcome: outcomeOf(result, err), Result: result})
+}
+
+func outcomeOf(result *idempotency.Result, err error) string {
 	switch {
 	case errors.Is(err, idempotency.ErrDigestMismatch):
-		outcome = refused
+		return refused
 	case errors.Is(err, idempotency.ErrOutcomeUnknown):
-		outcome = unknown
+		return unknown
 	case err != nil:
-		outcome = failed
+		return failed
 	case result.Replayed:
-		outcome = replayed
+		return replayed
+	default:
+		return executed
 	}
-	_ = json.NewEncoder(response).Encode(reply{outcome, result})
 }
 
 // deliver calls the library. If a bug is planted, it uses the library incorrectly.
-func (a *application) deliver(ctx context.Context, d delivery, early func(*idempotency.Result)) (result *idempotency.Result, err error) {
-	db, body, token := a.db.WithContext(ctx), []byte(d.Body), fmt.Sprint(rand.Uint64())
+func (a *application) deliver(ctx context.Context, d delivery, respondEarly func(*idempotency.Result)) (*idempotency.Result, error) {
+	db := a.db.WithContext(ctx)
+	body := []byte(d.Body)
+	token := fmt.Sprint(rand.Uint64())
 	source, _, _ := strings.Cut(d.Event, "-")
 	answer := &idempotency.Result{Status: http.StatusCreated, Header: http.Header{"Token": {token}}, Body: []byte(token)}
 	write := func(tx *gorm.DB) error { return a.write(tx, d, token) }
 	respond := func(tx *gorm.DB) error { return idempotency.RespondRaw(tx, answer.Status, answer.Header, answer.Body) }
 	handler := func(tx *gorm.DB) error {
 		if a.bug == "early answer" {
-			early(answer)
+			respondEarly(answer)
 		}
 		if err := write(tx); err != nil {
 			return err
@@ -199,21 +223,32 @@ func (a *application) deliver(ctx context.Context, d delivery, early func(*idemp
 		if d.Trouble == commitFails {
 			d.Trouble = ""
 		}
-		ended := db.Transaction(func(tx *gorm.DB) error {
-			if a.bug == "setting not restored" {
-				tx.Exec(a.on.changeSetting)
-			}
-			if result, err = idempotency.Do(tx, source, d.Event, body, handler); d.Way == "joined" {
-				return err
-			}
-			return nil
+		return a.deliverJoined(db, d.Way, func(tx *gorm.DB) (*idempotency.Result, error) {
+			return idempotency.Do(tx, source, d.Event, body, handler)
 		})
-		if ended != nil && result != nil { // The caller's COMMIT failed.
-			err = idempotency.ErrOutcomeUnknown
-		}
-		return result, errors.Join(err, ended)
 	}
 	return idempotency.Do(db, source, d.Event, body, handler)
+}
+
+// deliverJoined calls do inside a transaction. The pattern "joined" rolls back if do fails, and the other one commits.
+func (a *application) deliverJoined(db *gorm.DB, pattern string, do func(*gorm.DB) (*idempotency.Result, error)) (*idempotency.Result, error) {
+	var result *idempotency.Result
+	var doErr error
+	txErr := db.Transaction(func(tx *gorm.DB) error {
+		if a.bug == "setting not restored" {
+			tx.Exec(a.on.changeSetting)
+		}
+		result, doErr = do(tx)
+		if pattern == "joined" {
+			return doErr
+		}
+		return nil
+	})
+	commitFailed := txErr != nil && result != nil
+	if commitFailed {
+		return result, errors.Join(idempotency.ErrOutcomeUnknown, txErr)
+	}
+	return result, errors.Join(doErr, txErr)
 }
 
 // deliverBatch delivers an event together with others that are only ever delivered in batches.
@@ -245,124 +280,4 @@ func (a *application) answer(ctx context.Context, event string, replayed bool) (
 		return nil, errors.Join(idempotency.ErrOutcomeUnknown, err)
 	}
 	return &idempotency.Result{Replayed: replayed, Status: http.StatusCreated, Header: http.Header{"Token": {token}}, Body: []byte(token)}, nil
-}
-
-// step is one write of a handler, on the handle that it is given.
-type step func(*gorm.DB) error
-
-// statement returns a step that executes SQL. It ignores half of all MySQL deadlock errors, after which the transaction
-// has been rolled back but the connection remains usable.
-func statement(sql string, args ...any) step {
-	return func(db *gorm.DB) error {
-		err := db.Exec(sql, args...).Error
-		if err != nil && strings.HasPrefix(err.Error(), "Error 1213") && rand.IntN(2) == 0 {
-			fmt.Println("deadlock swallowed")
-			return nil
-		}
-		return err
-	}
-}
-
-// write processes an event: it inserts a row into each of three tables, and increments the totals of two accounts. A
-// handler fault is injected at a random position after the first write.
-func (a *application) write(tx *gorm.DB, d delivery, token string) error {
-	account := rand.Perm(a.on.accounts)
-	steps := []step{
-		statement(`INSERT INTO orders (event, body, token) VALUES (?, ?, ?)`, d.Event, d.Body, token),
-		statement(`INSERT INTO payments (event) VALUES (?)`, d.Event),
-		statement(`UPDATE accounts SET total = total + 1 WHERE id = ?`, 1+account[0]),
-		statement(`UPDATE accounts SET total = total + 1 WHERE id = ?`, 1+account[1]),
-		func(db *gorm.DB) error {
-			if a.bug == "other connection" {
-				db = a.db.WithContext(idempotency.WithoutScope(tx.Statement.Context))
-			}
-			return db.Exec(`INSERT INTO shipments (event) VALUES (?)`, d.Event).Error
-		},
-	}
-	if d.Trouble != "" {
-		steps = slices.Insert(steps, 1+rand.IntN(len(steps)), func(db *gorm.DB) error {
-			fmt.Println(d.Trouble)
-			return a.on.troubles[d.Trouble](db)
-		})
-	}
-	return ways[d.Way](a.db, tx, steps)
-}
-
-func each(db *gorm.DB, steps []step) error {
-	for _, step := range steps {
-		if err := step(db); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-func throughTx(_, tx *gorm.DB, steps []step) error { return each(tx, steps) }
-
-// writePatterns are the ways in which applications write; see docs/existing-apps.md. db is the application's handle.
-var ways = map[string]func(db, tx *gorm.DB, steps []step) error{
-	"tx":                     throughTx,
-	"batch":                  throughTx,
-	"joined":                 throughTx,
-	"joined, commits anyway": throughTx,
-	"before":                 throughTx,
-	"serializable":           throughTx,
-	"a global handle":        func(db, _ *gorm.DB, steps []step) error { return each(db, steps) },
-	"the context":            func(db, tx *gorm.DB, steps []step) error { return each(db.WithContext(tx.Statement.Context), steps) },
-	"log and go on": func(db, tx *gorm.DB, steps []step) error {
-		return each(db.WithContext(tx.Statement.Context), slices.Insert(steps, 2, dropped(failing)))
-	},
-	"own transactions": func(db, tx *gorm.DB, steps []step) error {
-		db = db.WithContext(tx.Statement.Context)
-		undone := db.Begin()
-		_ = each(undone, steps[:1])
-		undone.Rollback()
-		return db.Transaction(func(own *gorm.DB) error { return each(own, steps) })
-	},
-	"goroutines": func(db, tx *gorm.DB, steps []step) error {
-		var group sync.WaitGroup
-		errs := make([]error, len(steps))
-		for i, step := range steps {
-			group.Go(func() {
-				defer func() {
-					if panicked := recover(); panicked != nil { // An unrecovered panic would end the process.
-						errs[i] = fmt.Errorf("panic: %v", panicked)
-					}
-				}()
-				errs[i] = step(db.WithContext(tx.Statement.Context))
-			})
-		}
-		group.Wait()
-		return errors.Join(errs...)
-	},
-}
-
-// handlerFaults are injected into handlers on every database. A handler ignores the errors of a fault's statements, so
-// only the library keeps its writes atomic.
-var troubles = map[string]step{
-	"handler fails":     func(*gorm.DB) error { return errors.New("the handler fails") },
-	"handler panics":    func(*gorm.DB) error { panic(http.ErrAbortHandler) },
-	"handler is slow":   func(*gorm.DB) error { time.Sleep(400 * time.Millisecond); return nil },
-	"killed in handler": func(*gorm.DB) error { return syscall.Kill(syscall.Getpid(), syscall.SIGKILL) },
-}
-
-// failingInsert fails after its first row.
-const failing = `INSERT INTO payments (event) VALUES ('x'), (NULL)`
-
-// interrupted returns a step whose context times out during a slow statement.
-func interrupted(sql string) step {
-	return func(db *gorm.DB) error {
-		ctx, cancel := context.WithTimeout(db.Statement.Context, 5*time.Millisecond)
-		defer cancel()
-		return dropped(sql)(db.WithContext(ctx))
-	}
-}
-
-func dropped(statements ...string) step {
-	return func(db *gorm.DB) error {
-		for _, sql := range statements {
-			db.Exec(sql)
-		}
-		return nil
-	}
 }

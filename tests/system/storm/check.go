@@ -56,9 +56,10 @@ func (s *storm) check(ctx context.Context) error {
 	calls := map[row]bool{}
 	for _, e := range s.events {
 		for _, c := range e.calls {
-			calls[row{e.name, c.outcome, c.body, c.answer}] = true
+			calls[row{Event: e.name, Outcome: c.outcome, Body: c.body, Token: c.answer}] = true
 		}
-		if !s.forgetful && strings.HasPrefix(e.name, lasting) && !porcupine.CheckOperations(model, e.operations()) {
+		keyIsPermanent := !s.forgetful && strings.HasPrefix(e.name, lasting)
+		if keyIsPermanent && !porcupine.CheckOperations(model, e.operations()) {
 			s.violated("%s: no order of its deliveries explains their answers: %+v", e.name, e.operations())
 		}
 	}
@@ -71,18 +72,19 @@ func (s *storm) check(ctx context.Context) error {
 	if err := db.Exec(s.on.copyWithoutLocks + `CREATE TABLE kept AS SELECT event_id FROM idempotency_keys`).Error; err != nil {
 		return err
 	}
-	lost, err := find(db, losses)
-	if s.lost = len(lost); s.forgetful {
+	lost, lossesErr := find(db, losses)
+	s.lost = len(lost)
+	if s.forgetful {
 		lost = nil
 	}
-	wrong, other := find(db, invariants)
-	for _, what := range append(lost, wrong...) {
-		s.violated("%s", what)
+	broken, invariantsErr := find(db, invariants)
+	for _, violation := range append(lost, broken...) {
+		s.violated("%s", violation)
 	}
 	if s.forgetful {
-		return errors.Join(err, other)
+		return errors.Join(lossesErr, invariantsErr)
 	}
-	return errors.Join(err, other, s.checkOrder(db), s.checkUnrelated(db))
+	return errors.Join(lossesErr, invariantsErr, s.checkOrder(db), s.checkUnrelated(db))
 }
 
 // find runs the queries and returns a description of each row.
@@ -130,12 +132,15 @@ type claimed struct{ body, answer string }
 var model = (&porcupine.NondeterministicModel{
 	Init: func() []any { return []any{claimed{}} },
 	Step: func(state, _, output any) []any {
-		key, c := state.(claimed), output.(call)
-		free, mine := key == claimed{}, key.body == c.body
+		key := state.(claimed)
+		c := output.(call)
+		free := key == claimed{}
+		sameBody := key.body == c.body
+		sameResponse := key.answer == "" || key.answer == c.answer
 		switch {
-		case c.outcome == executed && free, c.outcome == replayed && mine && (key.answer == "" || key.answer == c.answer):
-			return []any{claimed{c.body, c.answer}}
-		case c.outcome == refused && !free && !mine:
+		case c.outcome == executed && free, c.outcome == replayed && sameBody && sameResponse:
+			return []any{claimed{body: c.body, answer: c.answer}}
+		case c.outcome == refused && !free && !sameBody:
 			return []any{key}
 		case c.outcome == unknown && free:
 			return []any{key, claimed{body: c.body}}
@@ -150,14 +155,17 @@ var errViolated = errors.New("the promise was broken")
 
 // report prints the results of the run.
 func (s *storm) report() error {
-	deliveries, outcomes, faults := 0, map[string]int{}, 0
-	byWay, times := map[string]int{}, []time.Duration{}
+	deliveries := 0
+	outcomes := map[string]int{}
+	faults := 0
+	byPattern := map[string]int{}
+	times := []time.Duration{}
 	for _, e := range s.events {
 		deliveries += len(e.calls)
 		for _, c := range e.calls {
 			outcomes[c.outcome]++
 			if c.outcome == executed {
-				byWay[c.way]++
+				byPattern[c.way]++
 				times = append(times, c.ended)
 			}
 		}
@@ -167,11 +175,11 @@ func (s *storm) report() error {
 		fmt.Printf("%7d %s\n", s.faults[kind], kind)
 	}
 	slices.Sort(times)
-	var standstill time.Duration
+	var longestGap time.Duration
 	for i := 1; i < len(times); i++ {
-		standstill = max(standstill, times[i]-times[i-1])
+		longestGap = max(longestGap, times[i]-times[i-1])
 	}
-	fmt.Printf("executed, at most %v apart: %v\n", standstill.Round(time.Millisecond), byWay)
+	fmt.Printf("executed, at most %v apart: %v\n", longestGap.Round(time.Millisecond), byPattern)
 	fmt.Printf("%d ordered batch events, %d writes of unrelated requests\n", len(s.ordered), len(s.acknowledged))
 	fmt.Printf("%d faults of %d kinds\n%d deliveries of %d events: %v\n%d violations\n",
 		faults, len(s.faults), deliveries, len(s.events), outcomes, s.violations)

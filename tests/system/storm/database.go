@@ -58,10 +58,12 @@ func (s *storm) prepare(ctx context.Context) (err error) {
 	if err := s.on.start(s, ctx); err != nil {
 		return err
 	}
-	if s.orm, err = gorm.Open(s.on.drivers[0](s.dsn), &gorm.Config{Logger: logger.Discard}); err != nil {
+	s.orm, err = gorm.Open(s.on.drivers[0](s.dsn), &gorm.Config{Logger: logger.Discard})
+	if err != nil {
 		return err
 	}
-	if s.db, err = s.orm.DB(); err != nil {
+	s.db, err = s.orm.DB()
+	if err != nil {
 		return err
 	}
 	s.atEnd(s.db.Close)

@@ -89,8 +89,8 @@ func (s *storm) startMySQL(context.Context) error {
 	// The victim of a deadlock is the transaction that has written less, which is the handler's.
 	rival := sends(`BEGIN; INSERT INTO calls (event) VALUES ('')` + strings.Repeat(`, ('')`, 200) + `; UPDATE accounts SET total = 0; ROLLBACK`)
 	s.nemeses = []nemesis{
-		{map[string]fault{"server crashed": crash}, 30 * time.Second, s.failover.RLocker()},
-		{map[string]fault{"rival for all accounts": rival}, 300 * time.Millisecond, s.failover.RLocker()},
+		{faults: map[string]fault{"server crashed": crash}, pause: 30 * time.Second, turn: s.failover.RLocker()},
+		{faults: map[string]fault{"rival for all accounts": rival}, pause: 300 * time.Millisecond, turn: s.failover.RLocker()},
 	}
 	dsn, err := server.Create()
 	if err != nil {
@@ -107,17 +107,21 @@ func (s *storm) startMySQL(context.Context) error {
 	s.atEnd(proxy.Close)
 	go func() {
 		plan := s.disturb()
-		for worker, err := proxy.Accept(); err == nil; worker, err = proxy.Accept() {
+		for {
+			worker, err := proxy.Accept()
+			if err != nil {
+				return
+			}
 			go forward(worker, to.Addr, plan)
 		}
 	}()
-	through := strings.Replace(dsn, to.Addr, proxy.Addr().String(), 1) + "&lock_wait_timeout=1"
+	proxied := strings.Replace(dsn, to.Addr, proxy.Addr().String(), 1) + "&lock_wait_timeout=1"
 	s.dsn = dsn + "&multiStatements=true"
 	s.dsns = []string{
-		through,
-		through + "&interpolateParams=true",
-		through + "&clientFoundRows=true",
-		through + "&innodb_lock_wait_timeout=2", // A claim on MySQL sets 1, so only another value reveals a leak.
+		proxied,
+		proxied + "&interpolateParams=true",
+		proxied + "&clientFoundRows=true",
+		proxied + "&innodb_lock_wait_timeout=2", // A claim on MySQL sets 1, so only another value reveals a leak.
 	}
 	return nil
 }
@@ -130,18 +134,20 @@ func forward(worker net.Conn, socket string, plan faultproxy.Plan) {
 		return
 	}
 	defer server.Close()
-	var deaf atomic.Bool
+	var dropReplies atomic.Bool
 	go func() {
 		defer worker.Close()
-		for reply := make([]byte, 4096); ; {
+		reply := make([]byte, 4096)
+		for {
 			n, err := server.Read(reply)
-			if err != nil || deaf.Load() {
+			if err != nil || dropReplies.Load() {
 				return
 			}
 			_, _ = worker.Write(reply[:n])
 		}
 	}()
-	for from := bufio.NewReader(worker); ; {
+	from := bufio.NewReader(worker)
+	for {
 		// A packet has a 3-byte length and a sequence number, followed by the command byte and the SQL.
 		head, err := from.Peek(4)
 		if err != nil {
@@ -155,7 +161,7 @@ func forward(worker net.Conn, socket string, plan faultproxy.Plan) {
 		case faultproxy.CutBefore:
 			return
 		case faultproxy.CutAfter:
-			deaf.Store(true)
+			dropReplies.Store(true)
 		}
 		_, _ = server.Write(packet)
 	}

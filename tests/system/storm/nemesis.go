@@ -95,12 +95,12 @@ var linkFaults = map[string]struct {
 	pause   time.Duration
 	fault   faultproxy.Fault
 }{
-	"link cut before COMMIT":    {"commit", 0, faultproxy.CutBefore},
-	"link cut after COMMIT":     {"commit", 0, faultproxy.CutAfter},
-	"COMMIT delayed":            {"commit", 500 * time.Millisecond, faultproxy.None},
-	"link cut before a request": {"", 0, faultproxy.CutBefore},
-	"link cut after a request":  {"", 0, faultproxy.CutAfter},
-	"link silent":               {"", 6 * time.Second, faultproxy.CutBefore}, // This is longer than a sender waits.
+	"link cut before COMMIT":    {request: "commit", pause: 0, fault: faultproxy.CutBefore},
+	"link cut after COMMIT":     {request: "commit", pause: 0, fault: faultproxy.CutAfter},
+	"COMMIT delayed":            {request: "commit", pause: 500 * time.Millisecond, fault: faultproxy.None},
+	"link cut before a request": {request: "", pause: 0, fault: faultproxy.CutBefore},
+	"link cut after a request":  {request: "", pause: 0, fault: faultproxy.CutAfter},
+	"link silent":               {request: "", pause: 6 * time.Second, fault: faultproxy.CutBefore}, // This is longer than a sender waits.
 }
 
 // proxyPlan returns the plan by which the proxy injects linkFaults.
@@ -121,11 +121,15 @@ func (s *storm) disturb() faultproxy.Plan {
 		s.mu.Lock()
 		chosen := random.IntN(odds)
 		s.mu.Unlock()
-		if s.calm.Load() || chosen >= len(names) || !strings.HasPrefix(request, linkFaults[names[chosen]].request) {
+		if s.calm.Load() || chosen >= len(names) {
+			return faultproxy.None
+		}
+		link := linkFaults[names[chosen]]
+		if !strings.HasPrefix(request, link.request) {
 			return faultproxy.None
 		}
 		s.count(names[chosen])
-		time.Sleep(linkFaults[names[chosen]].pause)
-		return linkFaults[names[chosen]].fault
+		time.Sleep(link.pause)
+		return link.fault
 	}
 }

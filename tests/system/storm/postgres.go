@@ -38,7 +38,10 @@ var onPostgres = &database{
 		"failed statement":   dropped(`SELECT 1/0`),
 		"statement timeout":  dropped(`SET LOCAL statement_timeout = 1`, `SELECT pg_sleep(1)`, `SET LOCAL statement_timeout = 0`),
 		// The server's timeout is shorter.
-		"idle timeout": func(*gorm.DB) error { time.Sleep(time.Second); return nil },
+		"idle timeout": func(*gorm.DB) error {
+			time.Sleep(time.Second)
+			return nil
+		},
 	}),
 	faults: with(faults, map[string]fault{
 		"PgBouncer killed": func(s *storm, _ *rand.Rand) error { return (*s.pooler.Load()).Close() },
@@ -81,8 +84,10 @@ func (s *storm) startPostgres(ctx context.Context) (err error) {
 	if err := os.Chmod(s.folder, 0o777); err != nil { // The servers and PgBouncer do not run as root.
 		return err
 	}
-	if s.server = (&server{dsn: s.dsn}); s.dsn == "" {
-		if s.server, err = s.start(ctx, nil); err != nil {
+	s.server = &server{dsn: s.dsn}
+	if s.dsn == "" {
+		s.server, err = s.start(ctx, nil)
+		if err != nil {
 			return err
 		}
 		s.partitions = 4 * int(s.seed%2)
@@ -97,17 +102,19 @@ func (s *storm) startPostgres(ctx context.Context) (err error) {
 			pause = time.Second
 		}
 		s.nemeses = []nemesis{ // No other fault overlaps a failover.
-			{postgresServerFaults, 3 * time.Second, s.failover.RLocker()},
-			{map[string]fault{"failover": (*storm).failOver}, pause, &s.failover},
+			{faults: postgresServerFaults, pause: 3 * time.Second, turn: s.failover.RLocker()},
+			{faults: map[string]fault{"failover": (*storm).failOver}, pause: pause, turn: &s.failover},
 		}
 	}
 	s.stops = append(s.stops, removeClocks, func() { s.server.stop() })
-	if s.proxy, err = faultproxy.Start(s.server.address()); err != nil {
+	s.proxy, err = faultproxy.Start(s.server.address())
+	if err != nil {
 		return err
 	}
 	s.atEnd(s.proxy.Close)
 	s.proxy.Follow(s.disturb())
-	if s.straight, err = faultproxy.Start(s.server.address()); err != nil {
+	s.straight, err = faultproxy.Start(s.server.address())
+	if err != nil {
 		return err
 	}
 	s.atEnd(s.straight.Close)
@@ -118,10 +125,10 @@ func (s *storm) startPostgres(ctx context.Context) (err error) {
 	}
 	direct := s.through(s.proxy)
 	s.dsns = []string{pooled, direct, direct, direct}
-	up, down := context.WithCancel(ctx)
+	poolerCtx, stopPooler := context.WithCancel(ctx)
 	var pooler sync.WaitGroup
-	pooler.Go(func() { s.keepPooling(up) })
-	s.stops = append(s.stops, pooler.Wait, down)
+	pooler.Go(func() { s.keepPooling(poolerCtx) })
+	s.stops = append(s.stops, pooler.Wait, stopPooler)
 	return nil
 }
 

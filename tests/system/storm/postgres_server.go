@@ -33,7 +33,8 @@ type server struct {
 
 // start starts a server, or a standby if primary is not nil.
 func (s *storm) start(ctx context.Context, primary *server) (*server, error) {
-	started, options := &server{}, pgserver.Options{Settings: map[string]string{
+	started := &server{}
+	options := pgserver.Options{Settings: map[string]string{
 		"synchronous_commit": "on", "restart_after_crash": "on", "max_connections": "60", "deadlock_timeout": "50ms",
 		"lock_timeout": "700ms", "idle_in_transaction_session_timeout": "700ms",
 	}}
@@ -53,9 +54,11 @@ func (s *storm) start(ctx context.Context, primary *server) (*server, error) {
 		return nil, err
 	}
 	if exec.Command("mount", "-t", "tmpfs", "-o", "size="+diskSize, "tmpfs", disk).Run() == nil {
-		started.disk, options.Folder = disk, disk
+		started.disk = disk
+		options.Folder = disk
 	}
-	if started.local, err = pgserver.Start(ctx, options); err != nil {
+	started.local, err = pgserver.Start(ctx, options)
+	if err != nil {
 		started.unmount()
 		return nil, err
 	}
@@ -202,9 +205,9 @@ func (s *storm) keepPooling(ctx context.Context) {
 	for ctx.Err() == nil {
 		command := exec.CommandContext(ctx, "/bin/sh", arguments...)
 		command.Stderr = os.Stderr
-		life, _ := command.StdinPipe()
-		command.Cancel = life.Close
-		s.pooler.Store(&life)
+		stdin, _ := command.StdinPipe()
+		command.Cancel = stdin.Close
+		s.pooler.Store(&stdin)
 		_ = command.Run()
 	}
 }

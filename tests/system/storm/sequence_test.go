@@ -21,7 +21,7 @@ type page struct {
 	rows map[int]bool
 }
 
-func (p page) copy() page { return page{maps.Clone(p.keys), maps.Clone(p.rows)} }
+func (p page) copy() page { return page{keys: maps.Clone(p.keys), rows: maps.Clone(p.rows)} }
 
 // caller delivers events, sometimes inside its own transaction.
 type caller struct {
@@ -49,10 +49,11 @@ func (s *sequence) key() string { return rapid.SampledFrom([]string{"a", "b", "c
 
 // deliver calls Do, and compares the result with the model.
 func (s *sequence) deliver(c *caller, db *gorm.DB) error {
-	key, body := s.key(), rapid.SampledFrom([]string{"1", "2"}).Draw(s.T, "body")
-	_, flying := s.callers[0].mine.keys[key]
+	key := s.key()
+	body := rapid.SampledFrom([]string{"1", "2"}).Draw(s.T, "body")
+	_, inFlight := s.callers[0].mine.keys[key]
 	if c == &s.callers[0] {
-		_, flying = s.callers[1].mine.keys[key]
+		_, inFlight = s.callers[1].mine.keys[key]
 	}
 	first, known := c.mine.keys[key]
 	if !known {
@@ -64,16 +65,20 @@ func (s *sequence) deliver(c *caller, db *gorm.DB) error {
 		want = idempotency.ErrReentrant
 	case known && first != body:
 		want = idempotency.ErrDigestMismatch
-	case !known && flying:
+	case !known && inFlight:
 		want = idempotency.ErrInFlight
 	}
-	runs := want == nil && !known
+	wantRun := want == nil && !known
 
-	before, ran := c.mine.copy(), false
+	before := c.mine.copy()
+	ran := false
 	result, err := idempotency.Do(db, "s", key, []byte(body), func(tx *gorm.DB) error {
-		ran, c.mine.keys[key], c.held = true, body, append(c.held, key)
+		ran = true
+		c.mine.keys[key] = body
+		c.held = append(c.held, key)
 		defer func() { c.held = c.held[:len(c.held)-1] }()
-		if want = s.steps(c, tx, false); want != nil {
+		want = s.steps(c, tx, inHandler)
+		if want != nil {
 			return want
 		}
 		return idempotency.Respond(tx, 201, body)
@@ -81,18 +86,27 @@ func (s *sequence) deliver(c *caller, db *gorm.DB) error {
 	if err != nil {
 		c.mine = before
 	}
-	if ran != runs || !errors.Is(err, want) || err == nil && (result.Replayed == ran || string(result.Body) != `"`+body+`"`) {
-		s.Fatalf("key %s, body %s: got %+v, %v, want %v; the handler ran: %t, want %t", key, body, result, err, want, ran, runs)
+	wrongResult := err == nil && (result.Replayed == ran || string(result.Body) != `"`+body+`"`)
+	if ran != wantRun || !errors.Is(err, want) || wrongResult {
+		s.Fatalf("key %s, body %s: got %+v, %v, want %v; the handler ran: %t, want %t", key, body, result, err, want, ran, wantRun)
 	}
 	return err
 }
 
-// steps runs the random steps of a handler, or of a transaction that the handler has begun. Such a transaction uses no
+// stepScope is where a series of steps wantRun.
+type stepScope int
+
+const (
+	inHandler stepScope = iota
+	inNestedTransaction
+)
+
+// steps wantRun the random steps of a handler, or of a transaction that the handler has begun. Such a transaction uses no
 // other handle, because its rollback would discard writes that the other handles consider complete.
-func (s *sequence) steps(c *caller, tx *gorm.DB, own bool) error {
+func (s *sequence) steps(c *caller, tx *gorm.DB, scope stepScope) error {
 	for range rapid.IntRange(0, 3).Draw(s.T, "steps") {
 		db := tx
-		if !own {
+		if scope == inHandler {
 			db = rapid.SampledFrom([]*gorm.DB{tx, s.db.WithContext(tx.Statement.Context), s.db}).Draw(s.T, "handle")
 		}
 		var err error
@@ -105,11 +119,11 @@ func (s *sequence) steps(c *caller, tx *gorm.DB, own bool) error {
 			err = s.deliver(c, db)
 		case "transaction":
 			before := c.mine.copy()
-			if err = db.Transaction(func(tx *gorm.DB) error { return s.steps(c, tx, true) }); err != nil {
+			if err = db.Transaction(func(tx *gorm.DB) error { return s.steps(c, tx, inNestedTransaction) }); err != nil {
 				c.mine = before
 			}
 		case "fail":
-			if !own {
+			if scope == inHandler {
 				err = s.db.WithContext(tx.Statement.Context).Exec("SELECT 1/0").Error
 			}
 		}
@@ -129,7 +143,7 @@ func (s *sequence) end(c *caller, committed bool) {
 		maps.Copy(s.committed.keys, c.mine.keys)
 		maps.Copy(s.committed.rows, c.mine.rows)
 	}
-	*c = caller{mine: page{map[string]string{}, map[int]bool{}}}
+	*c = caller{mine: page{keys: map[string]string{}, rows: map[int]bool{}}}
 }
 
 // After any sequence of calls by two callers, the database matches the model.
@@ -147,7 +161,7 @@ func TestSequences(t *testing.T) {
 	}
 	db.Exec("CREATE TABLE numbers (n int)")
 	rapid.Check(t, func(rt *rapid.T) {
-		s := &sequence{T: rt, db: db, committed: page{map[string]string{}, map[int]bool{}}}
+		s := &sequence{T: rt, db: db, committed: page{keys: map[string]string{}, rows: map[int]bool{}}}
 		db.Exec("TRUNCATE numbers, idempotency_keys")
 		for i := range s.callers {
 			c := &s.callers[i]

@@ -17,7 +17,8 @@ var onSQLite = &database{
 	name: "sqlite",
 	start: func(s *storm, _ context.Context) error {
 		file := s.folder + "/storm.db?_journal_mode=WAL&_foreign_keys=on"
-		s.dsn, s.dsns = file, []string{file + "&_busy_timeout=700", file + "&_busy_timeout=100&_txlock=immediate"}
+		s.dsn = file
+		s.dsns = []string{file + "&_busy_timeout=700", file + "&_busy_timeout=100&_txlock=immediate"}
 		return nil
 	},
 	drivers:  []func(string) gorm.Dialector{sqlite.Open},

@@ -5,7 +5,6 @@ package main
 import (
 	"cmp"
 	"errors"
-	"os"
 	"testing"
 	"time"
 
@@ -14,7 +13,7 @@ import (
 
 // TestMain lets the test binary act as a worker.
 func TestMain(m *testing.M) {
-	if len(os.Args) > 1 && os.Args[1] == "worker" {
+	if isWorker() {
 		main()
 		return
 	}

@@ -26,18 +26,23 @@ type event struct {
 
 func deliverSingleEvents(c client, prefix string) error {
 	return deliverEvents(c, prefix, []event{
-		{"shop", "no response", "1", nil},
-		{"shop", "bytes", "1", append(everyByte(), token...)},
-		{"shop", "no bytes", "1", []byte{}},
-		{"shop", "large", "1", append(bytes.Repeat(everyByte(), 3500), token...)},
-		{"shop", "JSON", "1", map[string]any{"token": token, "größe": "<事件>\u2028", "n": []any{1.50, nil, true}}},
-		{"shop", "raw JSON", "1", json.RawMessage(`{"b": 1.00, "a" : "\u0041", "b":  "` + token + `"}`)},
-		{"shop", "no payload", "", token},
-		{"shop", "binary payload", string(everyByte()), token},
-		{"json", "JSON digest", `{"b": 1.0, "a": "ü\u0041", "attempt": "` + token + `"}`, token},
-		{"custom", "custom digest", "1", token},
-		{"größe 事件", `🎉 "a" 'b' \n` + "\u00a0", "1", token},
-		{"shop", strings.Repeat("é", 500), "1", token},
+		{source: "shop", id: "no response", body: "1", response: nil},
+		{source: "shop", id: "bytes", body: "1", response: append(everyByte(), token...)},
+		{source: "shop", id: "no bytes", body: "1", response: []byte{}},
+		{source: "shop", id: "large", body: "1", response: append(bytes.Repeat(everyByte(), 3500), token...)},
+		{
+			source:   "shop",
+			id:       "JSON",
+			body:     "1",
+			response: map[string]any{"token": token, "größe": "<事件>\u2028", "n": []any{1.50, nil, true}},
+		},
+		{source: "shop", id: "raw JSON", body: "1", response: json.RawMessage(`{"b": 1.00, "a" : "\u0041", "b":  "` + token + `"}`)},
+		{source: "shop", id: "no payload", body: "", response: token},
+		{source: "shop", id: "binary payload", body: string(everyByte()), response: token},
+		{source: "json", id: "JSON digest", body: `{"b": 1.0, "a": "ü\u0041", "attempt": "` + token + `"}`, response: token},
+		{source: "custom", id: "custom digest", body: "1", response: token},
+		{source: "größe 事件", id: `🎉 "a" 'b' \n` + "\u00a0", body: "1", response: token},
+		{source: "shop", id: strings.Repeat("é", 500), body: "1", response: token},
 	})
 }
 

@@ -14,7 +14,7 @@ func init() { //nolint:gochecknoinits // the build constraint decides whether th
 func deliverForms(c client, prefix string) error {
 	form := "--" + token + "\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\n1\r\n--" + token + "--\r\n"
 	return deliverEvents(c, prefix, []event{
-		{"form", "form digest", form, token},
-		{"query", "query digest", "a=1&b=2\n" + form, token},
+		{source: "form", id: "form digest", body: form, response: token},
+		{source: "query", id: "query digest", body: "a=1&b=2\n" + form, response: token},
 	})
 }

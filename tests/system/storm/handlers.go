@@ -1,0 +1,144 @@
+//go:build unix
+
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+)
+
+// step is one write of a handler, on the handle that it is given.
+type step func(*gorm.DB) error
+
+// statement returns a step that executes SQL. It ignores half of all MySQL deadlock errors, after which the transaction
+// has been rolled back but the connection remains usable.
+func statement(sql string, args ...any) step {
+	return func(db *gorm.DB) error {
+		err := db.Exec(sql, args...).Error
+		isMySQLDeadlock := err != nil && strings.HasPrefix(err.Error(), "Error 1213")
+		if isMySQLDeadlock && rand.IntN(2) == 0 {
+			fmt.Println("deadlock swallowed")
+			return nil
+		}
+		return err
+	}
+}
+
+// write processes an event: it inserts a row into each of three tables, and increments the totals of two accounts. A
+// handler fault is injected at a random position after the first write.
+func (a *application) write(tx *gorm.DB, d delivery, token string) error {
+	account := rand.Perm(a.on.accounts)
+	steps := []step{
+		statement(`INSERT INTO orders (event, body, token) VALUES (?, ?, ?)`, d.Event, d.Body, token),
+		statement(`INSERT INTO payments (event) VALUES (?)`, d.Event),
+		statement(`UPDATE accounts SET total = total + 1 WHERE id = ?`, 1+account[0]),
+		statement(`UPDATE accounts SET total = total + 1 WHERE id = ?`, 1+account[1]),
+		func(db *gorm.DB) error {
+			if a.bug == "other connection" {
+				db = a.db.WithContext(idempotency.WithoutScope(tx.Statement.Context))
+			}
+			return db.Exec(`INSERT INTO shipments (event) VALUES (?)`, d.Event).Error
+		},
+	}
+	if d.Trouble != "" {
+		steps = slices.Insert(steps, 1+rand.IntN(len(steps)), func(db *gorm.DB) error {
+			fmt.Println(d.Trouble)
+			return a.on.troubles[d.Trouble](db)
+		})
+	}
+	return ways[d.Way](a.db, tx, steps)
+}
+
+func each(db *gorm.DB, steps []step) error {
+	for _, step := range steps {
+		if err := step(db); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func throughTx(_, tx *gorm.DB, steps []step) error { return each(tx, steps) }
+
+// writePatterns are the ways in which applications write; see docs/existing-apps.md. db is the application's handle.
+var ways = map[string]func(db, tx *gorm.DB, steps []step) error{
+	"tx":                     throughTx,
+	"batch":                  throughTx,
+	"joined":                 throughTx,
+	"joined, commits anyway": throughTx,
+	"before":                 throughTx,
+	"serializable":           throughTx,
+	"a global handle":        func(db, _ *gorm.DB, steps []step) error { return each(db, steps) },
+	"the context":            func(db, tx *gorm.DB, steps []step) error { return each(db.WithContext(tx.Statement.Context), steps) },
+	"log and go on": func(db, tx *gorm.DB, steps []step) error {
+		return each(db.WithContext(tx.Statement.Context), slices.Insert(steps, 2, dropped(failing)))
+	},
+	"own transactions": func(db, tx *gorm.DB, steps []step) error {
+		db = db.WithContext(tx.Statement.Context)
+		rolledBack := db.Begin()
+		_ = each(rolledBack, steps[:1])
+		rolledBack.Rollback()
+		return db.Transaction(func(own *gorm.DB) error { return each(own, steps) })
+	},
+	"goroutines": func(db, tx *gorm.DB, steps []step) error {
+		var group sync.WaitGroup
+		errs := make([]error, len(steps))
+		for i, step := range steps {
+			group.Go(func() {
+				defer func() {
+					if panicked := recover(); panicked != nil { // An unrecovered panic would end the process.
+						errs[i] = fmt.Errorf("panic: %v", panicked)
+					}
+				}()
+				errs[i] = step(db.WithContext(tx.Statement.Context))
+			})
+		}
+		group.Wait()
+		return errors.Join(errs...)
+	},
+}
+
+// handlerFaults are injected into handlers on every database. A handler ignores the errors of a fault's statements, so
+// only the library keeps its writes atomic.
+var troubles = map[string]step{
+	"handler fails":  func(*gorm.DB) error { return errors.New("the handler fails") },
+	"handler panics": func(*gorm.DB) error { panic(http.ErrAbortHandler) },
+	"handler is slow": func(*gorm.DB) error {
+		time.Sleep(400 * time.Millisecond)
+		return nil
+	},
+	"killed in handler": func(*gorm.DB) error { return syscall.Kill(syscall.Getpid(), syscall.SIGKILL) },
+}
+
+// failingInsert fails after its first row.
+const failing = `INSERT INTO payments (event) VALUES ('x'), (NULL)`
+
+// interrupted returns a step whose context times out during a slow statement.
+func interrupted(sql string) step {
+	return func(db *gorm.DB) error {
+		ctx, cancel := context.WithTimeout(db.Statement.Context, 5*time.Millisecond)
+		defer cancel()
+		return dropped(sql)(db.WithContext(ctx))
+	}
+}
+
+func dropped(statements ...string) step {
+	return func(db *gorm.DB) error {
+		for _, sql := range statements {
+			db.Exec(sql)
+		}
+		return nil
+	}
+}
