@@ -12,9 +12,9 @@ import (
 // batches compares the time per event in a batch with a transaction per event, and with a bulk insert without keys.
 func (b *bench) batches() (*table, error) {
 	t := &table{Title: "An event in a batch", Columns: []string{"bare GORM transaction, ms", "in a batch ÷ bare", "in a batch ÷ in bulk without keys"}}
-	return t, b.at([]setting{{connections: 1, delay: 0}, {connections: 1, delay: 500 * time.Microsecond}}, func(d *database, c *clients, s setting) error {
+	return t, b.forEachSetting([]setting{{connections: 1, delay: 0}, {connections: 1, delay: 500 * time.Microsecond}}, func(d *database, c *clients, s setting) error {
 		for _, size := range []int{10, 100, 500} {
-			inBatches := func(deliver func([]idempotency.Event) error) way {
+			inBatches := func(deliver func([]idempotency.Event) error) variant {
 				return func() (float64, error) {
 					var began time.Time
 					for n := range 500 / size {
@@ -33,25 +33,25 @@ func (b *bench) batches() (*table, error) {
 				}
 			}
 			took, err := b.compare(
-				func() (float64, error) { return each(1, d.newEvents(b.deliveries), bare(c.gorm)) },
+				func() (float64, error) { return meanLatency(1, d.newEvents(b.deliveries), bare(c.gorm)) },
 				inBatches(func(events []idempotency.Event) error {
-					return c.gorm.Transaction(func(tx *gorm.DB) error { return placeAll(tx, events) })
+					return c.gorm.Transaction(func(tx *gorm.DB) error { return placeOrders(tx, events) })
 				}),
 				inBatches(func(events []idempotency.Event) error {
-					_, err := idempotency.DoBatch(c.gorm, source, events, placeAll)
+					_, err := idempotency.DoBatch(c.gorm, source, events, placeOrders)
 					return err
 				}),
 			)
 			if err != nil {
 				return err
 			}
-			t.add(fmt.Sprintf("%d events, %v", size, s), spreadOf(took[0]), quotient(took[2], took[0]), quotient(took[2], took[1]))
+			t.add(fmt.Sprintf("%d events, %v", size, s), spreadOf(took[0]), ratio(took[2], took[0]), ratio(took[2], took[1]))
 		}
 		return nil
 	})
 }
 
-func placeAll(tx *gorm.DB, events []idempotency.Event) error {
+func placeOrders(tx *gorm.DB, events []idempotency.Event) error {
 	orders := make([]order, len(events))
 	for i, event := range events {
 		orders[i].Event = event.ID

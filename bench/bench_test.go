@@ -52,10 +52,10 @@ func TestWrongEffectsFailTheRun(t *testing.T) {
 	}()
 	b := &bench{server: s, size: short}
 	for times, want := range []string{"0 orders of 0 events", "", "8 orders of 4 events"} {
-		err := b.at([]setting{{connections: 1}}, func(d *database, c *clients, _ setting) error {
+		err := b.forEachSetting([]setting{{connections: 1}}, func(d *database, c *clients, _ setting) error {
 			events := d.newEvents(b.deliveries)
 			for range times {
-				if _, err := each(1, events, bare(c.gorm)); err != nil {
+				if _, err := meanLatency(1, events, bare(c.gorm)); err != nil {
 					return err
 				}
 			}
@@ -72,7 +72,7 @@ func TestWrongEffectsFailTheRun(t *testing.T) {
 func TestSpread(t *testing.T) {
 	assertSpread(t, spreadOf([]float64{5, 1, 3, 2, 4}), spread{Median: 3, Low: 2, High: 4})
 	assertSpread(t, spreadOf([]float64{1, 2}), spread{Median: 1.5, Low: 1.25, High: 1.75})
-	if got := quotient([]float64{1, 10, 100}, []float64{2, 20, 200}).String(); got != "0.50" {
+	if got := ratio([]float64{1, 10, 100}, []float64{2, 20, 200}).String(); got != "0.50" {
 		t.Errorf("got %s, want 0.50", got)
 	}
 }

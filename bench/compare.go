@@ -10,18 +10,18 @@ import (
 )
 
 // minRounds is the minimum number of rounds for a median.
-const leastRounds = 3
+const minRounds = 3
 
 // variant is one of the implementations being compared. A call runs one round and returns the measurement.
-type way func() (float64, error)
+type variant func() (float64, error)
 
 // compare interleaves the variants round by round, so that noise affects all of them equally. It returns the
 // measurements of each variant.
-func (s size) compare(variants ...way) ([][]float64, error) {
+func (s size) compare(variants ...variant) ([][]float64, error) {
 	values := make([][]float64, len(variants))
 	began := time.Now()
 	for round := 0; round <= s.rounds; round++ {
-		if round > leastRounds && time.Since(began) >= s.limit {
+		if round > minRounds && time.Since(began) >= s.limit {
 			break
 		}
 		for i := range variants {
@@ -40,7 +40,7 @@ func (s size) compare(variants ...way) ([][]float64, error) {
 
 // meanLatency delivers events with concurrent workers, and returns the mean time per delivery in milliseconds. The mean
 // includes what a median would hide: on a busy machine, a few deliveries stall while the others overtake them.
-func each(workers int, events []string, deliver deliver) (float64, error) {
+func meanLatency(workers int, events []string, deliver deliverFunc) (float64, error) {
 	var next atomic.Int64
 	var working errgroup.Group
 	began := time.Now()
@@ -71,7 +71,7 @@ func spreadOf(values []float64) spread {
 }
 
 // ratio divides measurements of the same round, so that noise in that round affects both.
-func quotient(of, to []float64) spread {
+func ratio(of, to []float64) spread {
 	divided := make([]float64, len(of))
 	for i := range of {
 		divided[i] = of[i] / to[i]

@@ -58,13 +58,13 @@ func (b *bench) freshOn(t *table, dialector gorm.Dialector, name string, connect
 		return err
 	}
 	var e effects
-	fresh := func(deliver deliver) way {
-		return func() (float64, error) { return each(connections, e.newEvents(b.deliveries), deliver) }
+	fresh := func(deliver deliverFunc) variant {
+		return func() (float64, error) { return meanLatency(connections, e.newEvents(b.deliveries), deliver) }
 	}
-	took, err := b.compare(fresh(bare(db)), fresh(ordinary.ours(db)))
+	took, err := b.compare(fresh(bare(db)), fresh(defaultHandler.library(db)))
 	if err != nil {
 		return err
 	}
-	t.add(name+", "+setting{connections: connections}.String(), spreadOf(took[0]), quotient(took[1], took[0]))
+	t.add(name+", "+setting{connections: connections}.String(), spreadOf(took[0]), ratio(took[1], took[0]))
 	return e.check(pool.QueryRow(countOrders))
 }

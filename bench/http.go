@@ -25,7 +25,7 @@ func (b *bench) overHTTP() (*table, error) {
 	t := &table{Title: "A delivery over HTTP", Columns: []string{
 		"own handler with Do, ms", "endpoint ÷ own handler", "replay ÷ fresh", "other events beside a storm ÷ without",
 	}}
-	return t, b.at([]setting{{connections: 8}}, func(d *database, c *clients, s setting) error {
+	return t, b.forEachSetting([]setting{{connections: 8}}, func(d *database, c *clients, s setting) error {
 		verify := webhook.HMAC("Signature", "", hex.EncodeToString, "secret")
 		sender := webhook.Sender{Source: source, ID: webhook.FieldID("id"), Verify: func(header http.Header, body []byte) error {
 			_ = verify(header, body) // Verifying a wrong signature takes just as long.
@@ -36,7 +36,7 @@ func (b *bench) overHTTP() (*table, error) {
 				time.Sleep(time.Second)
 				return nil
 			}
-			return place(tx, event.ID)
+			return placeOrder(tx, event.ID)
 		}))
 		defer endpoint.Close()
 		byHand := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -50,7 +50,7 @@ func (b *bench) overHTTP() (*table, error) {
 				return
 			}
 			_, err = idempotency.Do(c.pipelined.WithContext(r.Context()), source, event.ID, body, func(tx *gorm.DB) error {
-				return place(tx, event.ID)
+				return placeOrder(tx, event.ID)
 			})
 			if err != nil {
 				w.WriteHeader(http.StatusInternalServerError)
@@ -58,7 +58,7 @@ func (b *bench) overHTTP() (*table, error) {
 		}))
 		defer byHand.Close()
 		client := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 1000}}
-		post := func(url string) deliver {
+		post := func(url string) deliverFunc {
 			return func(event string) error {
 				response, err := client.Post(url, "application/json", bytes.NewReader(fmt.Appendf(nil, `{"id":%q}`, event)))
 				if err != nil {
@@ -73,11 +73,11 @@ func (b *bench) overHTTP() (*table, error) {
 				return nil
 			}
 		}
-		fresh := func(url string) way {
-			return func() (float64, error) { return each(s.connections, d.newEvents(b.deliveries), post(url)) }
+		fresh := func(url string) variant {
+			return func() (float64, error) { return meanLatency(s.connections, d.newEvents(b.deliveries), post(url)) }
 		}
 		processed := d.newEvents(b.deliveries)
-		replays := func() (float64, error) { return each(s.connections, processed, post(endpoint.URL)) }
+		replays := func() (float64, error) { return meanLatency(s.connections, processed, post(endpoint.URL)) }
 		duringBurst := func() (float64, error) {
 			if err := idempotency.Forget(context.Background(), c.gorm, source, "slow"); err != nil && !errors.Is(err, idempotency.ErrKeyNotFound) {
 				return 0, err
@@ -94,7 +94,7 @@ func (b *bench) overHTTP() (*table, error) {
 		if err != nil {
 			return err
 		}
-		t.add(s.String(), spreadOf(took[0]), quotient(took[1], took[0]), quotient(took[2], took[1]), quotient(took[3], took[1]))
+		t.add(s.String(), spreadOf(took[0]), ratio(took[1], took[0]), ratio(took[2], took[1]), ratio(took[3], took[1]))
 		return nil
 	})
 }

@@ -43,7 +43,7 @@ var measures = []struct {
 }{
 	{name: "fresh", measure: (*bench).fresh},
 	{name: "duplicates", measure: (*bench).duplicates},
-	{name: "at-once", measure: (*bench).atOnce},
+	{name: "at-once", measure: (*bench).concurrent},
 	{name: "batches", measure: (*bench).batches},
 	{name: "queue", measure: (*bench).queue},
 	{name: "joined", measure: (*bench).joined},

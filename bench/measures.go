@@ -37,7 +37,7 @@ func (s setting) String() string {
 }
 
 // forEachSetting calls measure for each setting on one new database, and then verifies the number of orders.
-func (b *bench) at(settings []setting, measure func(*database, *clients, setting) error) error {
+func (b *bench) forEachSetting(settings []setting, measure func(*database, *clients, setting) error) error {
 	ctx := context.Background()
 	d, err := b.server.create(ctx)
 	if err != nil {
@@ -62,11 +62,11 @@ func (b *bench) fresh() (*table, error) {
 	t := &table{Title: "A fresh delivery with an answer", Columns: []string{
 		"bare GORM transaction, ms", "hand-written SQL ÷ bare", "ours ÷ bare", "pipelined ÷ bare", "pipelined ÷ hand-written SQL",
 	}}
-	return t, b.at(settings, func(d *database, c *clients, s setting) error {
-		fresh := func(deliver deliver) way {
-			return func() (float64, error) { return each(s.connections, d.newEvents(b.deliveries), deliver) }
+	return t, b.forEachSetting(settings, func(d *database, c *clients, s setting) error {
+		fresh := func(deliver deliverFunc) variant {
+			return func() (float64, error) { return meanLatency(s.connections, d.newEvents(b.deliveries), deliver) }
 		}
-		took, err := b.compare(fresh(bare(c.gorm)), fresh(ordinary.page(c.pgx)), fresh(ordinary.ours(c.gorm)), fresh(ordinary.ours(c.pipelined)))
+		took, err := b.compare(fresh(bare(c.gorm)), fresh(defaultHandler.handWritten(c.pgx)), fresh(defaultHandler.library(c.gorm)), fresh(defaultHandler.library(c.pipelined)))
 		if err != nil {
 			return err
 		}
@@ -74,7 +74,7 @@ func (b *bench) fresh() (*table, error) {
 		handWritten := took[1]
 		ours := took[2]
 		pipelined := took[3]
-		t.add(s.String(), spreadOf(bare), quotient(handWritten, bare), quotient(ours, bare), quotient(pipelined, bare), quotient(pipelined, handWritten))
+		t.add(s.String(), spreadOf(bare), ratio(handWritten, bare), ratio(ours, bare), ratio(pipelined, bare), ratio(pipelined, handWritten))
 		return nil
 	})
 }
@@ -84,57 +84,57 @@ func (b *bench) duplicates() (*table, error) {
 	t := &table{Title: "A duplicate of an answered delivery", Columns: []string{
 		"bare GORM transaction, ms", "hand-written SQL ÷ bare", "ours ÷ bare", "pipelined ÷ bare",
 	}}
-	return t, b.at(settings, func(d *database, c *clients, s setting) error {
-		fresh := func() (float64, error) { return each(s.connections, d.newEvents(b.deliveries), bare(c.gorm)) }
-		seen := func(deliver deliver) way {
+	return t, b.forEachSetting(settings, func(d *database, c *clients, s setting) error {
+		fresh := func() (float64, error) { return meanLatency(s.connections, d.newEvents(b.deliveries), bare(c.gorm)) }
+		seen := func(deliver deliverFunc) variant {
 			events := d.newEvents(b.deliveries) // The warm-up round delivers them for the first time.
-			return func() (float64, error) { return each(s.connections, events, deliver) }
+			return func() (float64, error) { return meanLatency(s.connections, events, deliver) }
 		}
-		unseen := func(deliver deliver) way {
+		unseen := func(deliver deliverFunc) variant {
 			return func() (float64, error) {
-				events, err := d.answeredElsewhere(b.deliveries)
+				events, err := d.storedElsewhere(b.deliveries)
 				if err != nil {
 					return 0, err
 				}
-				return each(s.connections, events, deliver)
+				return meanLatency(s.connections, events, deliver)
 			}
 		}
-		ours := ordinary.ours(c.gorm)
-		pipelined := ordinary.ours(c.pipelined)
-		took, err := b.compare(fresh, seen(ordinary.page(c.pgx)), seen(ours), seen(pipelined), unseen(ours), unseen(pipelined))
+		ours := defaultHandler.library(c.gorm)
+		pipelined := defaultHandler.library(c.pipelined)
+		took, err := b.compare(fresh, seen(defaultHandler.handWritten(c.pgx)), seen(ours), seen(pipelined), unseen(ours), unseen(pipelined))
 		if err != nil {
 			return err
 		}
 		bare := took[0]
-		handWritten := quotient(took[1], took[0])
-		t.add("seen, "+s.String(), spreadOf(bare), handWritten, quotient(took[2], bare), quotient(took[3], bare))
-		t.add("not seen, "+s.String(), spreadOf(bare), handWritten, quotient(took[4], bare), quotient(took[5], bare))
+		handWritten := ratio(took[1], took[0])
+		t.add("seen, "+s.String(), spreadOf(bare), handWritten, ratio(took[2], bare), ratio(took[3], bare))
+		t.add("not seen, "+s.String(), spreadOf(bare), handWritten, ratio(took[4], bare), ratio(took[5], bare))
 		return nil
 	})
 }
 
 // concurrent measures the time until 64 concurrent deliveries of a new event all have the response. The handler takes 5
 // ms.
-func (b *bench) atOnce() (*table, error) {
+func (b *bench) concurrent() (*table, error) {
 	const deliveries = 64
-	h := handler{work: 5 * time.Millisecond, answer: ordinary.answer}
+	h := handler{work: 5 * time.Millisecond, response: defaultHandler.response}
 	t := &table{Title: "64 deliveries of one event at once", Columns: []string{
 		"hand-written SQL, ms", "ours ÷ hand-written SQL", "pipelined ÷ hand-written SQL",
 	}}
-	return t, b.at([]setting{{connections: 8}}, func(d *database, c *clients, s setting) error {
-		burst := func(deliver deliver) way {
+	return t, b.forEachSetting([]setting{{connections: 8}}, func(d *database, c *clients, s setting) error {
+		burst := func(deliver deliverFunc) variant {
 			return func() (float64, error) {
 				events := slices.Repeat(d.newEvents(1), deliveries)
 				began := time.Now()
-				_, err := each(deliveries, events, deliver)
+				_, err := meanLatency(deliveries, events, deliver)
 				return milliseconds(began), err
 			}
 		}
-		took, err := b.compare(burst(h.page(c.pgx)), burst(h.ours(c.gorm)), burst(h.ours(c.pipelined)))
+		took, err := b.compare(burst(h.handWritten(c.pgx)), burst(h.library(c.gorm)), burst(h.library(c.pipelined)))
 		if err != nil {
 			return err
 		}
-		t.add(s.String(), spreadOf(took[0]), quotient(took[1], took[0]), quotient(took[2], took[0]))
+		t.add(s.String(), spreadOf(took[0]), ratio(took[1], took[0]), ratio(took[2], took[0]))
 		return nil
 	})
 }
@@ -143,11 +143,11 @@ func (b *bench) atOnce() (*table, error) {
 // The first 60 such writes each get a savepoint.
 func (b *bench) joined() (*table, error) {
 	t := &table{Title: "A handler's write", Columns: []string{"on tx, ms", "joined by its context ÷ on tx"}}
-	return t, b.at([]setting{{connections: 1, delay: 500 * time.Microsecond}}, func(d *database, c *clients, s setting) error {
-		writes := func(db *gorm.DB, handle func(tx *gorm.DB) *gorm.DB) way {
+	return t, b.forEachSetting([]setting{{connections: 1, delay: 500 * time.Microsecond}}, func(d *database, c *clients, s setting) error {
+		writes := func(db *gorm.DB, handle func(tx *gorm.DB) *gorm.DB) variant {
 			return func() (took float64, err error) {
 				_, err = idempotency.Do(db, source, newEvent(), payload, func(tx *gorm.DB) error {
-					took, err = each(1, d.newEvents(min(b.deliveries, 60)), func(event string) error { return place(handle(tx), event) })
+					took, err = meanLatency(1, d.newEvents(min(b.deliveries, 60)), func(event string) error { return placeOrder(handle(tx), event) })
 					return err
 				})
 				return took, err
@@ -163,7 +163,7 @@ func (b *bench) joined() (*table, error) {
 			if err != nil {
 				return err
 			}
-			t.add(client.name+", "+s.String(), spreadOf(took[0]), quotient(took[1], took[0]))
+			t.add(client.name+", "+s.String(), spreadOf(took[0]), ratio(took[1], took[0]))
 		}
 		return nil
 	})
@@ -173,15 +173,15 @@ func (b *bench) allocations() (*table, error) {
 	t := &table{Title: "Allocations of a fresh delivery with an answer", Columns: []string{
 		"bare GORM transaction", "ours, more than bare", "pipelined, more than bare",
 	}}
-	return t, b.at([]setting{{connections: 1}}, func(d *database, c *clients, s setting) error {
-		counted := func(deliver deliver) way {
+	return t, b.forEachSetting([]setting{{connections: 1}}, func(d *database, c *clients, s setting) error {
+		counted := func(deliver deliverFunc) variant {
 			return func() (float64, error) {
 				var failed error
 				count := testing.AllocsPerRun(b.deliveries, func() { failed = errors.Join(failed, deliver(d.newEvents(1)[0])) })
 				return count, failed
 			}
 		}
-		counts, err := b.compare(counted(bare(c.gorm)), counted(ordinary.ours(c.gorm)), counted(ordinary.ours(c.pipelined)))
+		counts, err := b.compare(counted(bare(c.gorm)), counted(defaultHandler.library(c.gorm)), counted(defaultHandler.library(c.pipelined)))
 		if err != nil {
 			return err
 		}
@@ -197,10 +197,10 @@ func (b *bench) storage() (*table, error) {
 		"bytes a key", "hand-written SQL, bytes a key", "HOT share of completions, %",
 	}}
 	for _, size := range []int{60, 300, 900, 1500} {
-		err := b.at([]setting{{connections: 8}}, func(d *database, c *clients, s setting) error {
-			h := handler{answer: incompressible(size)}
-			for _, deliver := range []deliver{h.ours(c.gorm), h.page(c.pgx)} {
-				if _, err := each(s.connections, d.newEvents(b.keys), deliver); err != nil {
+		err := b.forEachSetting([]setting{{connections: 8}}, func(d *database, c *clients, s setting) error {
+			h := handler{response: incompressible(size)}
+			for _, deliver := range []deliverFunc{h.library(c.gorm), h.handWritten(c.pgx)} {
+				if _, err := meanLatency(s.connections, d.newEvents(b.keys), deliver); err != nil {
 					return err
 				}
 			}

@@ -24,8 +24,8 @@ func startNetwork(server string, roundTrip time.Duration) (net.Listener, error) 
 				_ = client.Close()
 				continue
 			}
-			go carry(client, server, roundTrip/2)
-			go carry(server, client, roundTrip/2)
+			go forward(client, server, roundTrip/2)
+			go forward(server, client, roundTrip/2)
 		}
 	}()
 	return listener, nil
@@ -39,7 +39,7 @@ type packet struct {
 
 // forward copies data with a delay. It keeps reading while earlier packets are in transit, so data that is sent
 // together arrives together.
-func carry(from, to net.Conn, delay time.Duration) {
+func forward(from, to net.Conn, delay time.Duration) {
 	packets := make(chan packet, 1024)
 	defer close(packets)
 	go func() {

@@ -10,7 +10,7 @@ import (
 
 // Data arrives complete, in order and never early. A packet does not wait for earlier ones, so hundreds of packets take
 // one delay. Sent serially they would take half a minute; the generous time limit only distinguishes these two cases.
-func TestNetworkIsADistance(t *testing.T) {
+func TestNetworkAddsLatency(t *testing.T) {
 	server, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)

@@ -18,15 +18,15 @@ import (
 // consumers is the number of consumer processes, and batchSize is the number of events per batch.
 const (
 	consumers = 4
-	inBatch   = 500
+	batchSize = 500
 )
 
 // queue measures how long several processes take to consume a queue that delivers a tenth of its batches to two of them
 // concurrently.
 func (b *bench) queue() (*table, error) {
-	batches := max(10, 25*b.keys/inBatch)
-	t := &table{Title: fmt.Sprintf("%s events in batches of %d, for %d processes", thousands(batches*inBatch), inBatch, consumers), Columns: []string{"seconds", "events a second"}}
-	return t, b.at([]setting{{connections: 1}}, func(d *database, _ *clients, _ setting) error {
+	batches := max(10, 25*b.keys/batchSize)
+	t := &table{Title: fmt.Sprintf("%s events in batches of %d, for %d processes", thousands(batches*batchSize), batchSize, consumers), Columns: []string{"seconds", "events a second"}}
+	return t, b.forEachSetting([]setting{{connections: 1}}, func(d *database, _ *clients, _ setting) error {
 		began := time.Now()
 		processes := make([]*exec.Cmd, consumers)
 		for i := range processes {
@@ -40,9 +40,9 @@ func (b *bench) queue() (*table, error) {
 		for _, process := range processes {
 			failed = errors.Join(failed, process.Wait())
 		}
-		d.placed += batches * inBatch
+		d.placed += batches * batchSize
 		took := milliseconds(began) / 1000
-		t.add("a tenth of them delivered twice", exactly(took), exactly(float64(batches*inBatch)/took))
+		t.add("a tenth of them delivered twice", exactly(took), exactly(float64(batches*batchSize)/took))
 		return failed
 	})
 }
@@ -67,13 +67,13 @@ func consume(dsn, indexArg, batchesArg string) error {
 		if !assigned && !duplicate {
 			continue
 		}
-		events := make([]idempotency.Event, inBatch)
+		events := make([]idempotency.Event, batchSize)
 		for i := range events {
 			// The IDs are as random as real ones.
-			sum := sha256.Sum256(strconv.AppendInt(nil, int64(batch*inBatch+i), 10))
+			sum := sha256.Sum256(strconv.AppendInt(nil, int64(batch*batchSize+i), 10))
 			events[i] = idempotency.Event{ID: fmt.Sprintf("evt_%x", sum[:12]), Body: payload}
 		}
-		if _, err := idempotency.DoBatch(db, source, events, placeAll, idempotency.WithWait(time.Minute)); err != nil {
+		if _, err := idempotency.DoBatch(db, source, events, placeOrders, idempotency.WithWait(time.Minute)); err != nil {
 			return err
 		}
 	}

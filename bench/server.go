@@ -110,7 +110,7 @@ func (e *effects) check(counted pgx.Row) error {
 }
 
 // tableStats describes a filled table.
-type stored struct {
+type tableStats struct {
 	// bytes is the size per key.
 	bytes float64
 	// hot is the percentage of updates that stayed on their row's page and touched no index.
@@ -119,7 +119,7 @@ type stored struct {
 
 // storage returns the statistics of the tables that match a LIKE pattern, once the server has counted an update of each
 // key.
-func (d *database) storage(names string, keys int) (s stored, err error) {
+func (d *database) storage(names string, keys int) (s tableStats, err error) {
 	const limit = 30 * time.Second
 	for began := time.Now(); time.Since(began) < limit; time.Sleep(10 * time.Millisecond) {
 		var updates float64
@@ -134,7 +134,7 @@ func (d *database) storage(names string, keys int) (s stored, err error) {
 }
 
 // storedElsewhere inserts n keys as if another process had stored them, by copying an existing key.
-func (d *database) answeredElsewhere(n int) ([]string, error) {
+func (d *database) storedElsewhere(n int) ([]string, error) {
 	events := make([]string, n)
 	for i := range events {
 		events[i] = newEvent()

@@ -110,14 +110,14 @@ func standard(sell sell) http.Handler {
 }
 
 // mountings are the common ways to mount net/http middleware in a router.
-var lines = map[string]struct {
+var mountings = map[string]struct {
 	// rejected is true if the middleware rejects every request.
-	refused bool
+	rejected bool
 	// standard is true for a net/http handler, which may write no response.
 	standard bool
 	mount    func(once, sell) http.Handler
 }{
-	"gin, by habit": {refused: true, mount: func(once once, sell sell) http.Handler {
+	"gin, by habit": {rejected: true, mount: func(once once, sell sell) http.Handler {
 		return ginEngine(func(c *gin.Context) {
 			once(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 				c.Request = r
@@ -126,7 +126,7 @@ var lines = map[string]struct {
 			c.Abort()
 		}, sell)
 	}},
-	"gin, without Abort": {refused: true, mount: func(once once, sell sell) http.Handler {
+	"gin, without Abort": {rejected: true, mount: func(once once, sell sell) http.Handler {
 		return ginEngine(func(c *gin.Context) {
 			once(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 				c.Request = r
@@ -134,7 +134,7 @@ var lines = map[string]struct {
 			})).ServeHTTP(c.Writer, c.Request)
 		}, sell)
 	}},
-	"gin, without Next": {refused: true, mount: func(once once, sell sell) http.Handler {
+	"gin, without Next": {rejected: true, mount: func(once once, sell sell) http.Handler {
 		return ginEngine(func(c *gin.Context) {
 			once(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { c.Request = r })).ServeHTTP(c.Writer, c.Request)
 		}, sell)
@@ -162,21 +162,21 @@ var lines = map[string]struct {
 		e.POST("/", echo4.WrapHandler(once(standard(sell))))
 		return e
 	}},
-	"Fiber, HTTPMiddleware": {refused: true, mount: func(once once, sell sell) http.Handler { return fiberApp(adaptor.HTTPMiddleware(once), sell) }},
+	"Fiber, HTTPMiddleware": {rejected: true, mount: func(once once, sell sell) http.Handler { return fiberApp(adaptor.HTTPMiddleware(once), sell) }},
 	"Fiber, HTTPHandler": {standard: true, mount: func(once once, sell sell) http.Handler {
 		return fiberApp(adaptor.HTTPHandler(once(standard(sell))), nil)
 	}},
 }
 
 // errorLog records the errors that are sent to GORM's logger.
-type log struct {
+type errorLog struct {
 	logger.Interface
 
 	mu    sync.Mutex
 	lines []string
 }
 
-func (l *log) Error(_ context.Context, format string, args ...any) { //nolint:goprintffuncname // GORM's interface dictates the name
+func (l *errorLog) Error(_ context.Context, format string, args ...any) { //nolint:goprintffuncname // GORM's interface dictates the name
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.lines = append(l.lines, fmt.Sprintf(format, args...))
@@ -193,10 +193,10 @@ func TestLinesOfHabit(t *testing.T) {
 		"panic":    func() (int, error) { panic("the printer is on fire") },
 		"silence":  func() (int, error) { return 0, nil },
 	}
-	for name, mounting := range lines {
+	for name, mounting := range mountings {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			logs := &log{Interface: logger.Discard}
+			logs := &errorLog{Interface: logger.Discard}
 			db := gormtest.Open(t).Session(&gorm.Session{Logger: logs})
 			if err := db.AutoMigrate(&shop.Order{}); err != nil {
 				t.Fatal(err)
@@ -221,9 +221,9 @@ func TestLinesOfHabit(t *testing.T) {
 					server.Config.ErrorLog = stdlog.New(io.Discard, "", 0)
 					server.Start()
 					logs.lines = nil
-					responses := []string{ask(server.URL, key), ask(server.URL, key), ask(server.URL, key)}
+					responses := []string{post(server.URL, key), post(server.URL, key), post(server.URL, key)}
 					server.Close()
-					rejected := mounting.refused || (failure == "silence" && !mounting.standard)
+					rejected := mounting.rejected || (failure == "silence" && !mounting.standard)
 					want := `201 application/json "sold"`
 					if failure == "silence" {
 						want = "200  "
@@ -256,7 +256,7 @@ func TestLinesOfHabit(t *testing.T) {
 }
 
 // post returns the response as a client reads it, or "cut" if the connection fails.
-func ask(url, key string) string {
+func post(url, key string) string {
 	r, _ := http.NewRequest(http.MethodPost, url, strings.NewReader("{}"))
 	r.Header.Set("Idempotency-Key", key)
 	response, err := http.DefaultClient.Do(r)

@@ -15,7 +15,7 @@ import (
 )
 
 // Every third order fails at first, after two of its rows were written.
-func TestEachMessageTakesEffectOnce(t *testing.T) {
+func TestEachMessageIsProcessedOnce(t *testing.T) {
 	t.Parallel()
 	db := gormtest.Open(t)
 	if err := db.AutoMigrate(&shop.Order{}, &shop.Movement{}, &shop.Invoice{}); err != nil {

@@ -9,7 +9,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/examples/storm"
 )
 
-func TestRepeatedOrdersTakeEffectOnce(t *testing.T) {
+func TestDuplicateOrdersAreProcessedOnce(t *testing.T) {
 	t.Parallel()
 	storm.Run(t, func(db *gorm.DB) http.Handler { return api(db) })
 }

@@ -25,7 +25,7 @@ func main() {
 func api(db *gorm.DB) *gin.Engine {
 	placeOrder := placeOrder(shop.NewService(db))
 	r := gin.New()
-	r.Use(gin.Recovery(), answerErrors, authenticate)
+	r.Use(gin.Recovery(), writeErrors, authenticate)
 	r.POST("/orders", wrap(webhook.IdempotencyKey(db, customer)), placeOrder)
 	r.POST("/webhooks/marketplace", wrap(webhook.EventID(db, webhook.StandardWebhooks("marketplace", shop.Secret))), placeOrder)
 	return r
@@ -46,7 +46,7 @@ func placeOrder(service shop.Service) gin.HandlerFunc {
 	}
 }
 
-func answerErrors(c *gin.Context) {
+func writeErrors(c *gin.Context) {
 	c.Next()
 	if len(c.Errors) > 0 {
 		c.JSON(http.StatusInternalServerError, gin.H{"error": "please try again"})

@@ -12,13 +12,13 @@ import (
 	"github.com/gorm-idempotency/idempotency/examples/storm"
 )
 
-func TestRepeatedOrdersTakeEffectOnce(t *testing.T) {
+func TestDuplicateOrdersAreProcessedOnce(t *testing.T) {
 	t.Parallel()
 	storm.Run(t, func(db *gorm.DB) http.Handler { return api(db) })
 }
 
 // After the handler, the middleware would silently protect nothing.
-func TestWrapBehindTheHandler(t *testing.T) {
+func TestWrapAfterTheHandler(t *testing.T) {
 	t.Parallel()
 	r := gin.New()
 	r.Use(gin.RecoveryWithWriter(io.Discard))

@@ -84,7 +84,7 @@ func endpoint(db *gorm.DB, jobs *river.Client[*sql.Tx]) http.Handler {
 }
 
 // startWorkers migrates River's tables and starts the workers.
-func work(ctx context.Context, db *gorm.DB, bank string) (*river.Client[*sql.Tx], error) {
+func startWorkers(ctx context.Context, db *gorm.DB, bank string) (*river.Client[*sql.Tx], error) {
 	pool, err := db.DB()
 	if err != nil {
 		return nil, err
@@ -141,7 +141,7 @@ func run(ctx context.Context, db *gorm.DB) (counted counts, err error) {
 	var b bank
 	server := httptest.NewServer(&b)
 	defer server.Close()
-	jobs, err := work(ctx, db, server.URL)
+	jobs, err := startWorkers(ctx, db, server.URL)
 	if err != nil {
 		return counted, err
 	}

@@ -39,7 +39,7 @@ func Run(t *testing.T, api func(db *gorm.DB) http.Handler) {
 	}
 	pool.SetMaxOpenConns(20) // All tests share the server's 200 connections.
 	handler := api(db)
-	failures := fail(t, db)
+	failures := injectFailures(t, db)
 	var (
 		responses sync.Map
 		group     sync.WaitGroup
@@ -113,7 +113,7 @@ func deliver(t *testing.T, handler http.Handler, order int) (w *httptest.Respons
 
 // injectFailures makes every tenth invoice fail, after the order and the movement were written. The first failure is a
 // panic, and the second terminates all connections.
-func fail(t *testing.T, db *gorm.DB) *atomic.Int64 {
+func injectFailures(t *testing.T, db *gorm.DB) *atomic.Int64 {
 	t.Helper()
 	var invoices, failures atomic.Int64
 	err := db.Callback().Create().After("gorm:create").Register("storm", func(tx *gorm.DB) {

@@ -13,11 +13,11 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-func TestCopyOfLibPQ(t *testing.T) {
+func TestLibPQCopy(t *testing.T) {
 	t.Parallel()
 	dsn := gormtest.DSN(t)
 	db := open(t, libpqText.dialector(dsn), gorm.Config{})
-	requireNil(t, errors.Join(db.Use(idempotency.New(idempotency.Config{})), db.Exec(createOrders).Error))
+	requireNoError(t, errors.Join(db.Use(idempotency.New(idempotency.Config{})), db.Exec(createOrders).Error))
 	flush := func(statement *sql.Stmt) error {
 		_, err := statement.Exec()
 		return err
@@ -28,12 +28,12 @@ func TestCopyOfLibPQ(t *testing.T) {
 	copyRows := func(finish func(*sql.Stmt) error, ids ...int) error {
 		return db.Transaction(func(tx *gorm.DB) error {
 			statement, err := tx.Statement.ConnPool.PrepareContext(t.Context(), "COPY orders (id, event) FROM STDIN")
-			requireNil(t, err)
+			requireNoError(t, err)
 			defer statement.Close()
 			var id int
 			for _, id = range ids {
 				_, err = statement.Exec(&id, "copied")
-				requireNil(t, err)
+				requireNoError(t, err)
 			}
 			return finish(statement)
 		})
@@ -48,6 +48,6 @@ func TestCopyOfLibPQ(t *testing.T) {
 		}
 		return copyRows(flush, 1, 2, 3)
 	})
-	requireNil(t, err)
+	requireNoError(t, err)
 	requireQuery(t, connect(t, dsn), "1,2,3", "SELECT string_agg(id::text, ',' ORDER BY id) FROM orders")
 }

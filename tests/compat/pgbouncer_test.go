@@ -23,7 +23,7 @@ const pgBouncer = `PATH=$PATH:/usr/sbin; pgbouncer "$@"`
 
 // preparedSetting returns the setting that makes PgBouncer 1.21 and newer track prepared statements across server
 // connections. It returns an empty string for older versions.
-var followPrepared = sync.OnceValues(func() (string, error) {
+var preparedSetting = sync.OnceValues(func() (string, error) {
 	output, err := exec.Command("/bin/sh", "-c", pgBouncer, "", "--version").Output()
 	if err != nil {
 		return "", fmt.Errorf("these tests need PgBouncer (apt install pgbouncer): %w", err)
@@ -42,16 +42,16 @@ var followPrepared = sync.OnceValues(func() (string, error) {
 // a DSN that reaches the same database through PgBouncer.
 func startBouncer(t testing.TB, dsn, mode string, servers int) string {
 	t.Helper()
-	setting, err := followPrepared()
-	requireNil(t, err)
+	setting, err := preparedSetting()
+	requireNoError(t, err)
 	target, err := pgx.ParseConfig(dsn)
-	requireNil(t, err)
+	requireNoError(t, err)
 	dir, err := os.MkdirTemp("", "") // The path of t.TempDir can be too long for a Unix socket.
-	requireNil(t, err)
-	t.Cleanup(func() { requireNil(t, os.RemoveAll(dir)) })
-	requireNil(t, os.Chmod(dir, 0o777))
+	requireNoError(t, err)
+	t.Cleanup(func() { requireNoError(t, os.RemoveAll(dir)) })
+	requireNoError(t, os.Chmod(dir, 0o777))
 	config := filepath.Join(dir, "pgbouncer.ini")
-	requireNil(t, os.WriteFile(config, fmt.Appendf(nil, `
+	requireNoError(t, os.WriteFile(config, fmt.Appendf(nil, `
 [databases]
 * = host=%s port=%d user=%s password='%s'
 [pgbouncer]
@@ -72,16 +72,16 @@ ignore_startup_parameters = extra_float_digits
 	command := exec.Command("/bin/sh", arguments...)
 	command.Stderr = os.Stderr
 	stdin, err := command.StdinPipe() // The pipe closes however this process exits, which stops PgBouncer.
-	requireNil(t, err)
-	requireNil(t, command.Start())
+	requireNoError(t, err)
+	requireNoError(t, command.Start())
 	t.Cleanup(func() {
-		requireNil(t, stdin.Close())
+		requireNoError(t, stdin.Close())
 		_ = command.Wait()
 	})
-	for deadline := time.Now().Add(never); ; time.Sleep(2 * time.Millisecond) {
+	for deadline := time.Now().Add(longTimeout); ; time.Sleep(2 * time.Millisecond) {
 		conn, err := net.Dial("unix", filepath.Join(dir, ".s.PGSQL.6432"))
 		if err == nil {
-			requireNil(t, conn.Close())
+			requireNoError(t, conn.Close())
 			return fmt.Sprintf("host=%s port=6432 user=%s dbname=%s sslmode=disable", dir, target.User, target.Database)
 		}
 		if time.Now().After(deadline) {
@@ -95,8 +95,8 @@ ignore_startup_parameters = extra_float_digits
 // them, and no call may mistake that error for a result.
 func TestPgBouncer(t *testing.T) {
 	t.Parallel()
-	setting, err := followPrepared()
-	requireNil(t, err)
+	setting, err := preparedSetting()
+	requireNoError(t, err)
 	for _, d := range drivers {
 		for _, prepared := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%s, PrepareStmt %t", d.name, prepared), func(t *testing.T) {
@@ -105,9 +105,9 @@ func TestPgBouncer(t *testing.T) {
 				admin := connect(t, direct)
 				execute(t, admin, createOrders)
 				db := open(t, d.dialector(startBouncer(t, direct, "transaction", 2)), gorm.Config{PrepareStmt: prepared})
-				requireNil(t, db.Use(idempotency.New(idempotency.Config{})))
+				requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
 				wantRejected := setting == "" && (prepared || strings.Contains(d.name, "cache_statement"))
-				if rejected := storm(t, d, db); (rejected > 0) != wantRejected {
+				if rejected := deliverConcurrently(t, d, db); (rejected > 0) != wantRejected {
 					t.Errorf("got %d rejected calls, want some: %t", rejected, wantRejected)
 				}
 				requireQuery(t, admin, "true", "SELECT count(*) = count(DISTINCT event) FROM orders")
@@ -123,7 +123,7 @@ func TestPgBouncer(t *testing.T) {
 
 // deliverConcurrently delivers 40 events four times each from 20 clients, and looks them up. It returns the number of
 // calls that the server rejected.
-func storm(t *testing.T, d pgDriver, db *gorm.DB) (rejected int) {
+func deliverConcurrently(t *testing.T, d pgDriver, db *gorm.DB) (rejected int) {
 	t.Helper()
 	const events = 40
 	const clients = 20
@@ -137,7 +137,7 @@ func storm(t *testing.T, d pgDriver, db *gorm.DB) (rejected int) {
 				if err == nil {
 					continue
 				}
-				if state := d.state(err); state != "26000" && state != "42P05" {
+				if state := d.sqlState(err); state != "26000" && state != "42P05" {
 					t.Errorf("%s: %v", event, err)
 				}
 				requireNoVerdict(t, err)
@@ -153,7 +153,7 @@ func storm(t *testing.T, d pgDriver, db *gorm.DB) (rejected int) {
 
 func deliverAndLookUp(t *testing.T, db *gorm.DB, event string) error {
 	t.Helper()
-	if _, err := idempotency.Do(db, "s", event, nil, placeOrder(event), idempotency.WithWait(never)); err != nil {
+	if _, err := idempotency.Do(db, "s", event, nil, placeOrder(event), idempotency.WithWait(longTimeout)); err != nil {
 		return err
 	}
 	key, err := idempotency.Lookup(t.Context(), db, "s", event)
@@ -175,16 +175,16 @@ func TestPgBouncerConformance(t *testing.T) {
 			t.Helper()
 			return startBouncer(t, dsn, "transaction", 4)
 		}
-		run(t, cell)
+		runCell(t, cell)
 	}
 }
 
 // Existing code inside a handler also works through PgBouncer, because savepoints need only the transaction's
 // connection.
-func TestWaysOfWritingInsideAHandlerThroughPgBouncer(t *testing.T) {
+func TestWritePatternsThroughPgBouncer(t *testing.T) {
 	t.Parallel()
-	setting, err := followPrepared()
-	requireNil(t, err)
+	setting, err := preparedSetting()
+	requireNoError(t, err)
 	var without []string
 	if setting == "" {
 		without = []string{preparedSession}
@@ -193,21 +193,21 @@ func TestWaysOfWritingInsideAHandlerThroughPgBouncer(t *testing.T) {
 		t.Run(d.name, func(t *testing.T) {
 			t.Parallel()
 			dsn := gormtest.DSN(t)
-			db := open(t, d.dialector(startBouncer(t, dsn, "transaction", 10)), gorm.Config{NowFunc: noTime})
-			requireNil(t, db.Use(idempotency.New(idempotency.Config{})))
-			runWays(t, dsn, db, without...)
+			db := open(t, d.dialector(startBouncer(t, dsn, "transaction", 10)), gorm.Config{NowFunc: fixedTime})
+			requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
+			runWritePatterns(t, dsn, db, without...)
 		})
 	}
 }
 
 // Statement mode does not support transactions. PgBouncer rejects the first BEGIN.
-func TestPgBouncerStatementModeIsRefused(t *testing.T) {
+func TestPgBouncerStatementModeIsRejected(t *testing.T) {
 	t.Parallel()
 	for _, d := range []pgDriver{pgxExec, libpqBinary} {
 		direct := gormtest.DSN(t)
 		db := open(t, d.dialector(startBouncer(t, direct, "statement", 2)), gorm.Config{})
-		requireNil(t, db.Use(idempotency.New(idempotency.Config{})))
-		_, err := idempotency.Do(db, "s", "evt", nil, unwanted(t))
+		requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
+		_, err := idempotency.Do(db, "s", "evt", nil, mustNotRun(t))
 		requireNoVerdict(t, err)
 		if !strings.HasPrefix(err.Error(), "idempotency: begin: ") {
 			t.Errorf("%s: got %v, want an error from BEGIN", d.name, err)

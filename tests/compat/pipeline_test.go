@@ -16,7 +16,7 @@ import (
 
 // pipeline.New interprets its configuration in the same way as each version of GORM's driver. Since 1.6.0, that driver
 // reads a timestamp in the DSN's time zone, but in UTC if it was given an existing pool.
-func TestPipelineOpensAsGORMsDriver(t *testing.T) {
+func TestPipelineMatchesGORMDriver(t *testing.T) {
 	t.Parallel()
 	for name, setting := range map[string]struct {
 		config postgres.Config
@@ -29,10 +29,10 @@ func TestPipelineOpensAsGORMsDriver(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			setting.config.DSN = with(gormtest.DSN(t), "TimeZone=Asia/Shanghai")
+			setting.config.DSN = withParams(gormtest.DSN(t), "TimeZone=Asia/Shanghai")
 			setting.gorm.TranslateError = true
-			want := seen(t, open(t, postgres.New(setting.config), setting.gorm))
-			if got := seen(t, open(t, pipeline.New(setting.config), setting.gorm)); got != want {
+			want := describeHandle(t, open(t, postgres.New(setting.config), setting.gorm))
+			if got := describeHandle(t, open(t, pipeline.New(setting.config), setting.gorm)); got != want {
 				t.Errorf("got\n%s\nwant, as with GORM's driver,\n%s", got, want)
 			}
 		})
@@ -47,23 +47,23 @@ type reading struct {
 
 // describeHandle describes what an application can observe on a handle: rows and times as they are read and as they are
 // stored, an error, and the query mode of pgx.
-func seen(t *testing.T, db *gorm.DB) string {
+func describeHandle(t *testing.T, db *gorm.DB) string {
 	t.Helper()
 	noon := time.Date(2026, 7, 1, 12, 0, 0, 0, time.FixedZone("", 2*60*60))
 	written := reading{Without: noon, With: noon}
 	var read reading
 	var text string
-	requireNil(t, errors.Join(
+	requireNoError(t, errors.Join(
 		db.Migrator().DropTable(&reading{}), db.AutoMigrate(&reading{}), db.Create(&written).Error, db.Take(&read).Error,
 		db.Raw("SELECT concat_ws(' ', r, current_setting('TimeZone')) FROM readings r").Scan(&text).Error,
 	))
 	pool, err := db.DB()
-	requireNil(t, err)
+	requireNoError(t, err)
 	single, err := pool.Conn(t.Context())
-	requireNil(t, err)
+	requireNoError(t, err)
 	defer single.Close()
 	var mode pgx.QueryExecMode
-	requireNil(t, single.Raw(func(raw any) error {
+	requireNoError(t, single.Raw(func(raw any) error {
 		mode = raw.(interface{ Conn() *pgx.Conn }).Conn().Config().DefaultQueryExecMode
 		return nil
 	}))

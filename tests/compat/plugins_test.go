@@ -24,12 +24,12 @@ func TestTracingShowsTheHandlersStatements(t *testing.T) {
 	exporter := tracetest.NewInMemoryExporter()
 	provider := trace.NewTracerProvider(trace.WithSyncer(exporter))
 	db := openWithOrders(t, gormtest.DSN(t), gorm.Config{})
-	requireNil(t, db.Use(tracing.NewPlugin(tracing.WithTracerProvider(provider), tracing.WithoutMetrics())))
+	requireNoError(t, db.Use(tracing.NewPlugin(tracing.WithTracerProvider(provider), tracing.WithoutMetrics())))
 	ctx, span := provider.Tracer("test").Start(t.Context(), "delivery")
 	_, err := idempotency.Do(db.WithContext(ctx), "s", "evt", []byte("SECRET"), func(tx *gorm.DB) error {
 		return errors.Join(tx.Create(&order{Event: "evt"}).Error, idempotency.Respond(tx, 200, "SECRET"))
 	})
-	requireNil(t, err)
+	requireNoError(t, err)
 	span.End()
 	created := 0
 	for _, s := range exporter.GetSpans() {
@@ -48,7 +48,7 @@ func TestTracingShowsTheHandlersStatements(t *testing.T) {
 
 // With dbresolver, all statements of the plugin and of a handler go to the source, inside and outside transactions,
 // with global and with per-table resolvers. The replica lacks the tables, so a query on it would fail.
-func TestResolverKeepsOursOnTheSource(t *testing.T) {
+func TestResolverRoutesToTheSource(t *testing.T) {
 	t.Parallel()
 	replica := gormtest.DSN(t)
 	execute(t, connect(t, replica), "DROP TABLE idempotency_keys")
@@ -57,21 +57,21 @@ func TestResolverKeepsOursOnTheSource(t *testing.T) {
 			t.Run(fmt.Sprintf("%s, PrepareStmt %t", name, prepared), func(t *testing.T) {
 				t.Parallel()
 				db := openWithOrders(t, gormtest.DSN(t), gorm.Config{PrepareStmt: prepared})
-				requireNil(t, db.Use(dbresolver.Register(dbresolver.Config{Replicas: []gorm.Dialector{postgres.Open(replica)}}, tables...)))
+				requireNoError(t, db.Use(dbresolver.Register(dbresolver.Config{Replicas: []gorm.Dialector{postgres.Open(replica)}}, tables...)))
 				_, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
 					kept := db.WithContext(tx.Statement.Context)
 					return errors.Join(tx.Create(&order{Event: "evt"}).Error,
 						tx.Clauses(dbresolver.Read).Take(&order{}).Error, kept.Take(&order{}).Error, kept.Create(&order{Event: "kept"}).Error)
 				})
-				requireNil(t, err)
+				requireNoError(t, err)
 				deliverAgain := func(db *gorm.DB) error {
-					_, err := idempotency.Do(db, "s", "evt", nil, unwanted(t))
+					_, err := idempotency.Do(db, "s", "evt", nil, mustNotRun(t))
 					_, lookup := idempotency.Lookup(t.Context(), db, "s", "evt")
 					return errors.Join(err, lookup, idempotency.CheckSchema(t.Context(), db))
 				}
 				source := db.Clauses(dbresolver.Write).Session(&gorm.Session{})
-				requireNil(t, errors.Join(deliverAgain(db), deliverAgain(source), db.Transaction(deliverAgain), source.Transaction(deliverAgain)))
-				requireNil(t, idempotency.Forget(t.Context(), db, "s", "evt"))
+				requireNoError(t, errors.Join(deliverAgain(db), deliverAgain(source), db.Transaction(deliverAgain), source.Transaction(deliverAgain)))
+				requireNoError(t, idempotency.Forget(t.Context(), db, "s", "evt"))
 			})
 		}
 	}

@@ -15,10 +15,10 @@ func TestPreparedStatementsStayConstant(t *testing.T) {
 	t.Parallel()
 	for _, d := range []pgDriver{pgxCacheStatement, libpqText} {
 		db := open(t, d.dialector(gormtest.DSN(t)), gorm.Config{PrepareStmt: true})
-		requireNil(t, db.Use(idempotency.New(idempotency.Config{})))
-		requireNil(t, db.Exec(createOrders).Error)
+		requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
+		requireNoError(t, db.Exec(createOrders).Error)
 		pool, err := db.DB()
-		requireNil(t, err)
+		requireNoError(t, err)
 		pool.SetMaxOpenConns(1)
 		var after [2]string
 		for i := range after {
@@ -29,9 +29,9 @@ func TestPreparedStatementsStayConstant(t *testing.T) {
 					return err
 				}
 				if n/2%2 == 0 {
-					requireNil(t, deliver(db))
+					requireNoError(t, deliver(db))
 				} else {
-					requireNil(t, db.Transaction(deliver))
+					requireNoError(t, db.Transaction(deliver))
 				}
 			}
 			after[i] = query(t, pool, "SELECT count(*) FROM pg_prepared_statements")

@@ -1,4 +1,4 @@
-package databases_test
+package stores_test
 
 import (
 	"database/sql"
@@ -11,7 +11,7 @@ import (
 )
 
 func TestConformance(t *testing.T) {
-	each(t, everywhere, func(t *testing.T, k kind) {
+	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
 		cells := map[string]conformance.Cell{
 			"PrepareStmt":     {Gorm: gorm.Config{PrepareStmt: true, SkipDefaultTransaction: true, TranslateError: true}},
 			"one connection":  {Conns: 1},
@@ -22,7 +22,7 @@ func TestConformance(t *testing.T) {
 			// At REPEATABLE READ on MySQL, the long transactions of the cases would wait for each other's gap locks.
 			cells[handle.Name] = conformance.Cell{Handle: handle, Alone: handle.Joined}
 		}
-		if k.name == "mysql" {
+		if b.name == "mysql" {
 			for _, parameters := range []string{
 				"interpolateParams=true&clientFoundRows=true&multiStatements=true", "charset=latin1", "charset=utf8",
 				"sql_mode='ANSI,NO_BACKSLASH_ESCAPES,ONLY_FULL_GROUP_BY,TRADITIONAL'&time_zone='-08:00'&sql_safe_updates=1",
@@ -32,11 +32,13 @@ func TestConformance(t *testing.T) {
 		}
 		for name, cell := range cells {
 			t.Run(name, func(t *testing.T) {
-				cell.Dialector = k.dialector
-				cell.DSN = k.dsn
-				if k.name != "mysql" {
+				cell.Dialector = b.dialector
+				cell.DSN = b.dsn
+				if b.name != "mysql" {
 					cell.Alone = true
-					cell.After = func(t testing.TB, db *gorm.DB, _ string) { ok(t, db.Exec("PRAGMA foreign_keys = on").Error) }
+					cell.After = func(t testing.TB, db *gorm.DB, _ string) {
+						requireNoError(t, db.Exec("PRAGMA foreign_keys = on").Error)
+					}
 				}
 				conformance.Run(t, cell)
 			})

@@ -1,4 +1,4 @@
-package databases_test
+package stores_test
 
 import (
 	"errors"
@@ -18,18 +18,18 @@ import (
 )
 
 func TestLostMySQLConnectionIsTransient(t *testing.T) {
-	each(t, onMySQL, func(t *testing.T, k kind) {
-		db, _ := k.open(t)
+	forEachBackend(t, mysqlBackends, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
 		tx := db.Begin()
 		defer tx.Rollback()
 		id := connectionID(t, tx)
-		ok(t, tx.Exec("SET wait_timeout = 1").Error)
+		requireNoError(t, tx.Exec("SET wait_timeout = 1").Error)
 		for open := 1; open > 0; time.Sleep(50 * time.Millisecond) {
-			ok(t, db.Raw("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE ID = ?", id).Scan(&open).Error)
+			requireNoError(t, db.Raw("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE ID = ?", id).Scan(&open).Error)
 		}
 		_, unreachable := gorm.Open(gormmysql.Open("root@unix("+t.TempDir()+"/none)/shop"), &gorm.Config{Logger: logger.Discard})
 		idleOverTCP := &mysqldriver.MySQLError{Number: 4031} // On a Unix socket, the write fails first.
-		for _, err := range []error{order("e")(tx), order("e")(tx), unreachable, idleOverTCP} {
+		for _, err := range []error{createOrder("e")(tx), createOrder("e")(tx), unreachable, idleOverTCP} {
 			if !(mysql.Dialect{}).IsTransient(err) {
 				t.Errorf("IsTransient(%v): got false, want true", err)
 			}
@@ -38,8 +38,8 @@ func TestLostMySQLConnectionIsTransient(t *testing.T) {
 }
 
 func TestSQLiteErrorsAreClassifiedByCode(t *testing.T) {
-	each(t, inFile, func(t *testing.T, k kind) {
-		db, _ := k.open(t)
+	forEachBackend(t, sqliteFileBackends, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
 		dialect := sqlite.Dialect{}
 		misleading := db.Exec(`DELETE FROM "interrupted: database is locked"`).Error
 		if !dialect.IsFromServer(misleading) || dialect.IsInterrupted(misleading) || dialect.IsLockTimeout(misleading) {
@@ -47,13 +47,13 @@ func TestSQLiteErrorsAreClassifiedByCode(t *testing.T) {
 		}
 
 		tx := db.Begin()
-		holds(t, tx, 0, 0)
-		ok(t, order("e")(db))
-		staleSnapshot := order("e")(tx) // This error has an extended code.
+		assertCounts(t, tx, 0, 0)
+		requireNoError(t, createOrder("e")(db))
+		staleSnapshot := createOrder("e")(tx) // This error has an extended code.
 		if !dialect.IsTransient(staleSnapshot) {
 			t.Errorf("IsTransient(%v): got false, want true", staleSnapshot)
 		}
-		ok(t, tx.Rollback().Error)
+		requireNoError(t, tx.Rollback().Error)
 
 		full := db.Exec("PRAGMA max_page_count = 1; INSERT INTO orders (event) VALUES (zeroblob(100000))").Error
 		if !dialect.IsInterrupted(full) || dialect.IsTransient(full) {
@@ -70,7 +70,7 @@ func TestOwnStatementsOnUnknownDriversAreClassifiedByText(t *testing.T) {
 		sqlite.New(table): errors.New("database is locked"),
 	} {
 		pool, mock, err := sqlmock.New()
-		ok(t, err)
+		requireNoError(t, err)
 		t.Cleanup(func() { pool.Close() })
 		mock.ExpectQuery("SELECT").WillReturnError(cause)
 		_, err = keys.Get(t.Context(), store.Executor{Conn: pool, Logger: logger.Discard}, store.Key{})

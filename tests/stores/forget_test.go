@@ -1,4 +1,4 @@
-package databases_test
+package stores_test
 
 import (
 	"testing"
@@ -9,26 +9,26 @@ import (
 )
 
 func TestForgetKeepsALaterClaim(t *testing.T) {
-	each(t, shareable, func(t *testing.T, k kind) {
-		db, _ := k.open(t)
-		ok(t, do(db, "e", order("e")))
+	forEachBackend(t, sharedBackends, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
+		requireNoError(t, do(db, "e", createOrder("e")))
 		overtaken := afterStatement(db, "SELECT", func() {
-			ok(t, idempotency.Forget(t.Context(), db, "shop", "e"))
-			ok(t, do(db, "e", order("e")))
+			requireNoError(t, idempotency.Forget(t.Context(), db, "shop", "e"))
+			requireNoError(t, do(db, "e", createOrder("e")))
 		})
-		fails(t, idempotency.Forget(t.Context(), overtaken, "shop", "e"), idempotency.ErrKeyNotFound, "")
-		holds(t, db, 1, 2)
+		assertError(t, idempotency.Forget(t.Context(), overtaken, "shop", "e"), idempotency.ErrKeyNotFound, "")
+		assertCounts(t, db, 1, 2)
 	})
 }
 
 func TestForgetFindsAKeyNewerThanItsSnapshot(t *testing.T) {
-	each(t, onMySQL, func(t *testing.T, k kind) {
-		db, _ := k.open(t)
-		ok(t, db.Transaction(func(tx *gorm.DB) error {
-			holds(t, tx, 0, 0)
-			ok(t, do(db, "e", order("e")))
+	forEachBackend(t, mysqlBackends, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
+		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
+			assertCounts(t, tx, 0, 0)
+			requireNoError(t, do(db, "e", createOrder("e")))
 			return idempotency.Forget(t.Context(), tx, "shop", "e")
 		}))
-		holds(t, db, 0, 1)
+		assertCounts(t, db, 0, 1)
 	})
 }

@@ -1,4 +1,4 @@
-package databases_test
+package stores_test
 
 import (
 	"fmt"
@@ -29,23 +29,23 @@ type project struct {
 func newVendoredProject(t *testing.T) *project {
 	t.Helper()
 	checkout, err := filepath.Abs("../..")
-	ok(t, err)
+	requireNoError(t, err)
 	readme, err := os.ReadFile(filepath.Join(checkout, "README.md"))
-	ok(t, err)
+	requireNoError(t, err)
 	bin := t.TempDir()
 	p := &project{dir: t.TempDir(), readme: string(readme)}
 	p.env = append(os.Environ(), "GOWORK=off", "GOBIN="+bin, "PATH="+bin+":"+os.Getenv("PATH"), "CLONE="+checkout)
 
 	const withoutOtherDrivers = "-tags no_clickhouse,no_libsql,no_mssql,no_vertica,no_ydb"
-	ok(t, p.run(t, "go mod init shop"))
+	requireNoError(t, p.run(t, "go mod init shop"))
 	p.env = append(p.env, p.documented(t, "MODULE="))
-	ok(t, p.run(t, p.documented(t, "go mod edit", "../idempotency", `"$CLONE"`)))
-	ok(t, p.run(t, p.documented(t, "go mod tidy")))
-	ok(t, p.run(t, p.documented(t, "go install", "install", "install "+withoutOtherDrivers)))
-	ok(t, p.run(t, "go mod vendor"))
+	requireNoError(t, p.run(t, p.documented(t, "go mod edit", "../idempotency", `"$CLONE"`)))
+	requireNoError(t, p.run(t, p.documented(t, "go mod tidy")))
+	requireNoError(t, p.run(t, p.documented(t, "go install", "install", "install "+withoutOtherDrivers)))
+	requireNoError(t, p.run(t, "go mod vendor"))
 
 	p.env = append(p.env, "GOMODCACHE="+t.TempDir(), "GOPROXY=off")
-	ok(t, p.run(t, "go tool idempotency --version")) // Builds it once for all subtests.
+	requireNoError(t, p.run(t, "go tool idempotency --version")) // Builds it once for all subtests.
 	return p
 }
 
@@ -70,13 +70,13 @@ func (p *project) run(t *testing.T, line string) error {
 }
 
 // export exports the migrations for a new database. It returns a handle, and a function that runs a goose command.
-func (p *project) export(t *testing.T, k kind) (db *gorm.DB, goose func(command string) error) {
+func (p *project) export(t *testing.T, b backend) (db *gorm.DB, goose func(command string) error) {
 	t.Helper()
-	dsn := k.dsn(t)
-	db = k.connect(t, dsn, idempotency.Config{Wait: time.Minute})
+	dsn := b.dsn(t)
+	db = b.connect(t, dsn, idempotency.Config{Wait: time.Minute})
 	driver := strings.Replace(db.Name(), "sqlite", "sqlite3", 1)
 	dir := "'" + filepath.Join(t.TempDir(), "db", "migrations") + "'"
-	ok(t, p.run(t, p.documented(t, "go tool idempotency migrate export", "db/migrations", dir, "postgres", driver)))
+	requireNoError(t, p.run(t, p.documented(t, "go tool idempotency migrate export", "db/migrations", dir, "postgres", driver)))
 	return db, func(command string) error {
 		return p.run(t, p.documented(t, "goose -dir", "db/migrations", dir, "postgres", driver, "$DATABASE_URL", dsn, " up", " "+command))
 	}
@@ -85,53 +85,53 @@ func (p *project) export(t *testing.T, k kind) (db *gorm.DB, goose func(command 
 // The README's commands and the real goose CLI produce a complete schema.
 func TestReadmeMainPath(t *testing.T) {
 	p := newVendoredProject(t)
-	each(t, allDatabases, func(t *testing.T, k kind) {
+	forEachBackend(t, allDatabases, func(t *testing.T, b backend) {
 		t.Run("new database", func(t *testing.T) {
-			db, goose := p.export(t, k)
-			ok(t, goose("up"))
-			ok(t, goose("reset"))
-			fails(t, do(db, "e", order("e")), idempotency.ErrSchema, "goose up")
-			ok(t, goose("up"))
+			db, goose := p.export(t, b)
+			requireNoError(t, goose("up"))
+			requireNoError(t, goose("reset"))
+			assertError(t, do(db, "e", createOrder("e")), idempotency.ErrSchema, "goose up")
+			requireNoError(t, goose("up"))
 			requireWarnings(t, db, 0)
 			deliverFiveEventsConcurrently(t, idempotency.Wrap(db))
 		})
 
 		t.Run("large table", func(t *testing.T) {
-			db, goose := p.export(t, k)
-			ok(t, goose("up-by-one"))
+			db, goose := p.export(t, b)
+			requireNoError(t, goose("up-by-one"))
 			const keys = 5000 // With these IDs, more than the 8 MB that a transactional migration indexes.
 			batch := make([]idempotency.Event, keys)
 			for i := range batch {
 				batch[i].ID = fmt.Sprintf("%01000d", i)
 			}
 			_, err := idempotency.DoBatch(db, "shop", batch, func(*gorm.DB, []idempotency.Event) error { return nil })
-			ok(t, err)
-			ok(t, db.Exec("UPDATE idempotency_keys SET response_status = 200, response_raw = ?", make([]byte, 800)).Error)
-			ok(t, goose("up"))
+			requireNoError(t, err)
+			requireNoError(t, db.Exec("UPDATE idempotency_keys SET response_status = 200, response_raw = ?", make([]byte, 800)).Error)
+			requireNoError(t, goose("up"))
 			requireWarnings(t, db, 0)
-			ok(t, db.AutoMigrate(&Order{}))
-			holds(t, db, keys, 0)
+			requireNoError(t, db.AutoMigrate(&Order{}))
+			assertCounts(t, db, keys, 0)
 		})
 
 		t.Run("wrong dialect", func(t *testing.T) {
-			dsn := k.dsn(t)
-			driver := k.dialector(dsn).Name()
+			dsn := b.dsn(t)
+			driver := b.dialector(dsn).Name()
 			for _, dialect := range []string{"postgres", "mysql", "sqlite"} {
 				if dialect == driver {
 					continue
 				}
 				dir := t.TempDir()
 				_, err := migrations.Export(dir, migrations.WithDialect(dialect))
-				ok(t, err)
-				fails(t, p.run(t, fmt.Sprintf("goose -dir '%s' %s '%s' up", dir, driver, dsn)), nil, "export again with its dialect")
+				requireNoError(t, err)
+				assertError(t, p.run(t, fmt.Sprintf("goose -dir '%s' %s '%s' up", dir, driver, dsn)), nil, "export again with its dialect")
 			}
 		})
 
 		t.Run("name conflict", func(t *testing.T) {
-			db, goose := p.export(t, k)
+			db, goose := p.export(t, b)
 			createOwnTable(t, db)
-			fails(t, goose("up"), nil, "choose another name with migrations.WithTable")
-			ok(t, goose("reset"))
+			assertError(t, goose("up"), nil, "choose another name with migrations.WithTable")
+			requireNoError(t, goose("reset"))
 			requireOwnTable(t, db)
 		})
 	})
@@ -139,9 +139,9 @@ func TestReadmeMainPath(t *testing.T) {
 
 func deliverFiveEventsConcurrently(t *testing.T, db *idempotency.DB) {
 	t.Helper()
-	ok(t, db.AutoMigrate(&Order{}))
+	requireNoError(t, db.AutoMigrate(&Order{}))
 	pool, err := db.DB.DB()
-	ok(t, err)
+	requireNoError(t, err)
 	pool.SetMaxOpenConns(10) // Other tests share the server.
 
 	var replays atomic.Int32
@@ -149,7 +149,7 @@ func deliverFiveEventsConcurrently(t *testing.T, db *idempotency.DB) {
 	for call := range 100 {
 		group.Go(func() {
 			id := fmt.Sprint("evt_", call%5)
-			result, err := db.Idempotent("shop", id, nil, order(id))
+			result, err := db.Idempotent("shop", id, nil, createOrder(id))
 			if err != nil {
 				t.Error(err)
 			} else if result.Replayed {
@@ -158,7 +158,7 @@ func deliverFiveEventsConcurrently(t *testing.T, db *idempotency.DB) {
 		})
 	}
 	group.Wait()
-	holds(t, db.DB, 5, 5)
+	assertCounts(t, db.DB, 5, 5)
 	if replays.Load() != 95 {
 		t.Errorf("%d replays, want 95", replays.Load())
 	}
@@ -167,7 +167,7 @@ func deliverFiveEventsConcurrently(t *testing.T, db *idempotency.DB) {
 func requireWarnings(t *testing.T, db *gorm.DB, want int) []string {
 	t.Helper()
 	pool, err := db.DB()
-	ok(t, err)
+	requireNoError(t, err)
 	warnings, err := migrations.Warnings(t.Context(), pool)
 	if err != nil || len(warnings) != want {
 		t.Fatalf("got the warnings %q, %v; want %d", warnings, err, want)

@@ -1,4 +1,4 @@
-package databases_test
+package stores_test
 
 import (
 	"context"
@@ -22,28 +22,28 @@ import (
 )
 
 // recordingTB is a testing.TB that records failures instead of reporting them.
-type watchedTest struct {
+type recordingTB struct {
 	testing.TB
 
 	failures []string
 	cleanups []func()
 }
 
-func (w *watchedTest) Cleanup(fn func()) { w.cleanups = append(w.cleanups, fn) }
+func (w *recordingTB) Cleanup(fn func()) { w.cleanups = append(w.cleanups, fn) }
 
-func (w *watchedTest) Errorf(format string, args ...any) {
+func (w *recordingTB) Errorf(format string, args ...any) {
 	w.failures = append(w.failures, fmt.Sprintf(format, args...))
 }
 
-func (w *watchedTest) Fatalf(format string, args ...any) {
+func (w *recordingTB) Fatalf(format string, args ...any) {
 	w.Errorf(format, args...)
 	runtime.Goexit()
 }
 
 // assertToolFailure checks that use reports exactly one failure that matches want, or none if want is empty.
-func toolSays(t *testing.T, want string, use func(testing.TB)) {
+func assertToolFailure(t *testing.T, want string, use func(testing.TB)) {
 	t.Helper()
-	w := &watchedTest{TB: t}
+	w := &recordingTB{TB: t}
 	var group sync.WaitGroup
 	group.Go(func() { use(w) })
 	group.Wait()
@@ -67,28 +67,28 @@ func doOnce(db *gorm.DB, id string, handler func(*gorm.DB) error, opts ...idempo
 	return err
 }
 
-func orderOnce(db *gorm.DB, id string) error { return doOnce(db, id, order(id)) }
+func orderOnce(db *gorm.DB, id string) error { return doOnce(db, id, createOrder(id)) }
 
 func noEffect(*gorm.DB) error { return nil }
 
 // assertToolFailures runs Hammer and CrashPoints on separate databases, and checks their failures and their cleanup.
-func toolsSay(t *testing.T, k kind, code underTest, hammer, crash string, opts ...gormtest.Option) {
+func assertToolFailures(t *testing.T, b backend, code underTest, hammer, crash string, opts ...gormtest.Option) {
 	t.Helper()
 	opts = append([]gormtest.Option{gormtest.WithEvents(4), gormtest.WithTimeout(2 * time.Minute)}, opts...)
-	first, _ := k.open(t)
-	second, _ := k.open(t)
-	toolSays(t, hammer, func(t testing.TB) { gormtest.Hammer(t, first, code.deliver, opts...) })
-	toolSays(t, crash, func(t testing.TB) { gormtest.CrashPoints(t, second, code.deliver, opts...) })
+	first, _ := b.open(t)
+	second, _ := b.open(t)
+	assertToolFailure(t, hammer, func(t testing.TB) { gormtest.Hammer(t, first, code.deliver, opts...) })
+	assertToolFailure(t, crash, func(t testing.TB) { gormtest.CrashPoints(t, second, code.deliver, opts...) })
 	for _, db := range []*gorm.DB{first, second} {
 		if db.Migrator().HasTable("gormtest_journal") {
 			t.Error("the journal is left behind")
 		}
-		ok(t, orderOnce(db, "afterwards")) // A leftover trigger would fail without the journal table.
+		requireNoError(t, orderOnce(db, "afterwards")) // A leftover trigger would fail without the journal table.
 	}
 }
 
 func TestToolsPassCorrectHandlers(t *testing.T) {
-	each(t, everywhere, func(t *testing.T, k kind) {
+	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
 		for name, code := range map[string]underTest{
 			"Do": orderOnce,
 			"DoBatch": func(db *gorm.DB, id string) error {
@@ -100,7 +100,7 @@ func TestToolsPassCorrectHandlers(t *testing.T) {
 			},
 			"WithBefore": func(db *gorm.DB, id string) error {
 				var charge string
-				return doOnce(db, id, func(tx *gorm.DB) error { return order(charge)(tx) },
+				return doOnce(db, id, func(tx *gorm.DB) error { return createOrder(charge)(tx) },
 					idempotency.WithBefore(func(_ context.Context, key string) error {
 						charge = key
 						return nil
@@ -110,7 +110,7 @@ func TestToolsPassCorrectHandlers(t *testing.T) {
 				return db.Transaction(func(tx *gorm.DB) error { return orderOnce(tx, id) })
 			},
 			"the outer handle": func(db *gorm.DB, id string) error {
-				return doOnce(db, id, func(*gorm.DB) error { return errors.Join(db.Find(&[]Order{}).Error, db.Transaction(order(id))) })
+				return doOnce(db, id, func(*gorm.DB) error { return errors.Join(db.Find(&[]Order{}).Error, db.Transaction(createOrder(id))) })
 			},
 			"only a response": func(db *gorm.DB, id string) error {
 				return doOnce(db, id, func(tx *gorm.DB) error { return idempotency.Respond(tx, 200, id) })
@@ -119,14 +119,14 @@ func TestToolsPassCorrectHandlers(t *testing.T) {
 				return errors.Join(orderOnce(db, id), db.Exec("UPDATE orders SET event = event WHERE id = 1").Error)
 			},
 		} {
-			t.Run(name, func(t *testing.T) { toolsSay(t, k, code, "", "") })
+			t.Run(name, func(t *testing.T) { assertToolFailures(t, b, code, "", "") })
 		}
 	})
 }
 
 func TestToolsFindWrongHandlers(t *testing.T) {
 	const again = "changed the database again: .*orders, by "
-	each(t, everywhere, func(t *testing.T, k kind) {
+	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
 		var ran sync.Map
 		for name, fault := range map[string]struct {
 			code          underTest
@@ -134,9 +134,9 @@ func TestToolsFindWrongHandlers(t *testing.T) {
 		}{
 			"a write before the call": {
 				code: func(db *gorm.DB, id string) error {
-					return errors.Join(order(id)(db), doOnce(db, id, noEffect))
+					return errors.Join(createOrder(id)(db), doOnce(db, id, noEffect))
 				},
-				hammer: again + "INSERT .*kit_test.go",
+				hammer: again + "INSERT .*helpers_test.go",
 				crash:  again,
 			},
 			"an update of case alone": {
@@ -159,7 +159,7 @@ func TestToolsFindWrongHandlers(t *testing.T) {
 					if err != nil || result.Replayed {
 						return err
 					}
-					return order(id)(db)
+					return createOrder(id)(db)
 				},
 				hammer: "",
 				crash:  "broke after COMMIT .* changed 0 rows of orders outside .* lost in a crash",
@@ -171,10 +171,10 @@ func TestToolsFindWrongHandlers(t *testing.T) {
 				hammer: "no event has changed a row",
 				crash:  "no event has changed a row",
 			},
-			"no call": {code: func(db *gorm.DB, id string) error { return order(id)(db) }, hammer: "claimed no key", crash: "claimed no key"},
+			"no call": {code: func(db *gorm.DB, id string) error { return createOrder(id)(db) }, hammer: "claimed no key", crash: "claimed no key"},
 			"an error that is dropped": {
 				code: func(db *gorm.DB, id string) error {
-					_ = doOnce(db, id, order(id), idempotency.WithWait(time.Minute))
+					_ = doOnce(db, id, createOrder(id), idempotency.WithWait(time.Minute))
 					return nil
 				},
 				hammer: "",
@@ -186,94 +186,96 @@ func TestToolsFindWrongHandlers(t *testing.T) {
 						if _, known := ran.LoadOrStore([2]any{db.ConnPool, id}, true); known {
 							return nil
 						}
-						return order(id)(tx)
+						return createOrder(id)(tx)
 					})
 				},
 				hammer: "",
 				crash:  "changed 0 rows of orders, .* must not remember",
 			},
 		} {
-			t.Run(name, func(t *testing.T) { toolsSay(t, k, fault.code, fault.hammer, fault.crash) })
+			t.Run(name, func(t *testing.T) { assertToolFailures(t, b, fault.code, fault.hammer, fault.crash) })
 		}
 	})
 }
 
 // SQLite allows only one writer, so the write fails or blocks there.
-func TestToolsFindAWriteBesideTheHandler(t *testing.T) {
+func TestToolsFindAWriteOutsideTheTransaction(t *testing.T) {
 	writeOutside := func(db *gorm.DB, id string) error {
-		return doOnce(db, id, func(*gorm.DB) error { return order(id)(db.WithContext(idempotency.WithoutScope(db.Statement.Context))) })
+		return doOnce(db, id, func(*gorm.DB) error {
+			return createOrder(id)(db.WithContext(idempotency.WithoutScope(db.Statement.Context)))
+		})
 	}
 	t.Parallel()
 	t.Run("server", func(t *testing.T) {
-		each(t, onMySQL, func(t *testing.T, k kind) {
-			toolsSay(t, k, writeOutside, "", "changed 2 rows of orders outside .* the rollback did not undo it")
-			db, _ := k.open(t)
-			toolSays(t, "INSERT INTO `orders` .* handler of shop a:", func(t testing.TB) { ok(t, writeOutside(gormtest.Record(t, db).DB(), "a")) })
-			ok(t, writeOutside(gormtest.Record(t, db, gormtest.WithExempt("orders")).DB(), "b"))
+		forEachBackend(t, mysqlBackends, func(t *testing.T, b backend) {
+			assertToolFailures(t, b, writeOutside, "", "changed 2 rows of orders outside .* the rollback did not undo it")
+			db, _ := b.open(t)
+			assertToolFailure(t, "INSERT INTO `orders` .* handler of shop a:", func(t testing.TB) { requireNoError(t, writeOutside(gormtest.Record(t, db).DB(), "a")) })
+			requireNoError(t, writeOutside(gormtest.Record(t, db, gormtest.WithExempt("orders")).DB(), "b"))
 		})
 	})
 	t.Run("one writer", func(t *testing.T) {
-		each(t, onSQLite, func(t *testing.T, k kind) {
-			db, _ := k.open(t)
-			toolSays(t, "event 0, delivered for the first time, failed", func(t testing.TB) {
+		forEachBackend(t, sqliteBackends, func(t *testing.T, b backend) {
+			db, _ := b.open(t)
+			assertToolFailure(t, "event 0, delivered for the first time, failed", func(t testing.TB) {
 				gormtest.Hammer(t, db, underTest(writeOutside).deliver, gormtest.WithTimeout(time.Second))
 			})
 		})
 	})
 }
 
-func TestToolsTakeTheConnectionFromAHandlerThatHangs(t *testing.T) {
-	each(t, everywhere, func(t *testing.T, k kind) {
-		db, _ := k.open(t)
+func TestToolsReleaseTheConnectionOfABlockedHandler(t *testing.T) {
+	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
 		hangs := underTest(func(db *gorm.DB, id string) error {
 			return doOnce(db.WithContext(t.Context()), id, func(tx *gorm.DB) error {
 				defer func() { <-t.Context().Done() }()
-				return order(id)(tx)
+				return createOrder(id)(tx)
 			})
 		})
-		toolSays(t, "had not returned", func(t testing.TB) { gormtest.Hammer(t, db, hangs.deliver, gormtest.WithTimeout(time.Second)) })
-		holds(t, db, 0, 0)
+		assertToolFailure(t, "had not returned", func(t testing.TB) { gormtest.Hammer(t, db, hangs.deliver, gormtest.WithTimeout(time.Second)) })
+		assertCounts(t, db, 0, 0)
 	})
 }
 
 // The library temporarily changes a setting for a joined claim. A crash can occur before it is restored.
-func TestCrashPointsLeaveNoSettingBehind(t *testing.T) {
-	each(t, onMySQL, func(t *testing.T, k kind) {
-		db, _ := k.open(t)
+func TestCrashPointsRestoreSessionSettings(t *testing.T) {
+	forEachBackend(t, mysqlBackends, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
 		gormtest.CrashPoints(t, db, underTest(func(db *gorm.DB, id string) error {
 			return db.Transaction(func(tx *gorm.DB) error { return orderOnce(tx, id) })
 		}).deliver)
 		var same bool
-		ok(t, db.Raw("SELECT @@innodb_lock_wait_timeout = @@global.innodb_lock_wait_timeout").Scan(&same).Error)
+		requireNoError(t, db.Raw("SELECT @@innodb_lock_wait_timeout = @@global.innodb_lock_wait_timeout").Scan(&same).Error)
 		if !same {
 			t.Error("the connection has kept the setting of a claim")
 		}
 	})
 }
 
-func TestToolsTakeAnySchema(t *testing.T) {
-	each(t, everywhere, func(t *testing.T, k kind) {
-		db, _ := k.open(t)
-		ok(t, db.Exec("CREATE TABLE `it's ä` (`left` JSON, b BLOB, c POINT, d DOUBLE)").Error)
-		ok(t, db.Exec("INSERT INTO `it's ä` (d) VALUES (0)").Error)
-		ok(t, db.Exec("CREATE VIEW seen AS SELECT * FROM orders").Error)
+func TestToolsSupportAnySchema(t *testing.T) {
+	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
+		requireNoError(t, db.Exec("CREATE TABLE `it's ä` (`left` JSON, b BLOB, c POINT, d DOUBLE)").Error)
+		requireNoError(t, db.Exec("INSERT INTO `it's ä` (d) VALUES (0)").Error)
+		requireNoError(t, db.Exec("CREATE VIEW seen AS SELECT * FROM orders").Error)
 		counts := underTest(func(db *gorm.DB, id string) error {
 			return errors.Join(db.Exec("UPDATE `it's ä` SET d = d + 0.25").Error, orderOnce(db, id))
 		})
 		gormtest.Hammer(t, db.Session(&gorm.Session{PrepareStmt: true}), counts.deliver, gormtest.WithExempt("it's ä"), gormtest.WithEvents(2))
-		holds(t, db, 2, 2)
-		toolSays(t, "claimed no key.*it's ä, by UPDATE", func(t testing.TB) { gormtest.Hammer(t, db, counts.deliver) })
-		ok(t, db.Exec("CREATE TABLE gormtest_journal (id INTEGER)").Error)
-		toolSays(t, "needs a database of its own", func(t testing.TB) { gormtest.Hammer(t, db, counts.deliver) })
+		assertCounts(t, db, 2, 2)
+		assertToolFailure(t, "claimed no key.*it's ä, by UPDATE", func(t testing.TB) { gormtest.Hammer(t, db, counts.deliver) })
+		requireNoError(t, db.Exec("CREATE TABLE gormtest_journal (id INTEGER)").Error)
+		assertToolFailure(t, "needs a database of its own", func(t testing.TB) { gormtest.Hammer(t, db, counts.deliver) })
 	})
 }
 
 func TestRecorderFindsACallInTheHandler(t *testing.T) {
-	each(t, everywhere, func(t *testing.T, k kind) {
-		db, _ := k.open(t)
+	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
 		server := httptest.NewServer(http.NotFoundHandler())
 		defer server.Close()
-		toolSays(t, "/inside, at .*gormtest_test.go.* handler of shop evt:", func(t testing.TB) {
+		assertToolFailure(t, "/inside, at .*gormtest_test.go.* handler of shop evt:", func(t testing.TB) {
 			r := gormtest.Record(t, db)
 			call := func(path string) error {
 				response, err := (&http.Client{Transport: r.Transport(server.Client().Transport)}).Get(server.URL + path)
@@ -282,13 +284,13 @@ func TestRecorderFindsACallInTheHandler(t *testing.T) {
 				}
 				return response.Body.Close()
 			}
-			ok(t, orderOnce(r.DB(), "earlier"))
-			ok(t, doOnce(r.DB(), "evt", func(*gorm.DB) error { return call("/inside") },
+			requireNoError(t, orderOnce(r.DB(), "earlier"))
+			requireNoError(t, doOnce(r.DB(), "evt", func(*gorm.DB) error { return call("/inside") },
 				idempotency.WithBefore(func(context.Context, string) error { return call("/before") })))
 		})
 		var got, want []map[string]any
-		ok(t, gormtest.Record(t, db).DB().Raw("SELECT * FROM orders").Scan(&got).Error)
-		ok(t, db.Raw("SELECT * FROM orders").Scan(&want).Error)
+		requireNoError(t, gormtest.Record(t, db).DB().Raw("SELECT * FROM orders").Scan(&got).Error)
+		requireNoError(t, db.Raw("SELECT * FROM orders").Scan(&want).Error)
 		if len(got) != 1 || !reflect.DeepEqual(got, want) {
 			t.Errorf("got %#v through the recorder, want %#v", got, want)
 		}
@@ -296,16 +298,16 @@ func TestRecorderFindsACallInTheHandler(t *testing.T) {
 }
 
 func TestRequireSingleConn(t *testing.T) {
-	each(t, everywhere, func(t *testing.T, k kind) {
-		db, _ := k.open(t)
+	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
 		gormtest.RequireSingleConn(t, db, func(db *gorm.DB) error { return errors.Join(orderOnce(db, "a"), orderOnce(db, "a")) })
 		want := "a second one is used for SELECT .*gormtest_test.go"
 		timeout := time.Minute
-		if slices.ContainsFunc(inMemory, func(m kind) bool { return m.name == k.name }) {
+		if slices.ContainsFunc(sqliteMemoryBackends, func(m backend) bool { return m.name == b.name }) {
 			want = "waited for a second connection"
 			timeout = 3 * time.Second
 		}
-		toolSays(t, want, func(t testing.TB) {
+		assertToolFailure(t, want, func(t testing.TB) {
 			gormtest.RequireSingleConn(t, db, func(db *gorm.DB) error {
 				pool, _ := db.DB()
 				return doOnce(db, "b", func(*gorm.DB) error { return pool.QueryRowContext(db.Statement.Context, "SELECT 1").Scan(new(int)) })
@@ -315,9 +317,9 @@ func TestRequireSingleConn(t *testing.T) {
 }
 
 func TestAgedKeysAreSwept(t *testing.T) {
-	each(t, everywhere, func(t *testing.T, k kind) {
-		db, _ := k.open(t)
-		ok(t, orderOnce(db, "old"))
+	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
+		requireNoError(t, orderOnce(db, "old"))
 		result, err := idempotency.Do(db, "shop", "old", nil, noEffect)
 		gormtest.RequireReplayed(t, result, err)
 		const age = 31*24*time.Hour + 250*time.Millisecond
@@ -327,12 +329,12 @@ func TestAgedKeysAreSwept(t *testing.T) {
 		if aged != 1 || was.ClaimedAt.Sub(is.ClaimedAt) != age || was.CompletedAt.Sub(*is.CompletedAt) != age {
 			t.Errorf("%d keys are aged, from %+v to %+v", aged, was, is)
 		}
-		ok(t, orderOnce(db, "new"))
+		requireNoError(t, orderOnce(db, "new"))
 		sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{})
-		ok(t, err)
+		requireNoError(t, err)
 		_, err = sweeper.Sweep(t.Context())
-		ok(t, err)
+		requireNoError(t, err)
 		gormtest.RequireNoKey(t, db, "shop", "old")
-		toolSays(t, "should be free", func(t testing.TB) { gormtest.RequireNoKey(t, db, "shop", "new") })
+		assertToolFailure(t, "should be free", func(t testing.TB) { gormtest.RequireNoKey(t, db, "shop", "new") })
 	})
 }

@@ -1,4 +1,4 @@
-package databases_test
+package stores_test
 
 import (
 	"context"
@@ -164,7 +164,7 @@ func (s mockScenario) nested(t *testing.T) {
 		}
 		return nil
 	})
-	ok(t, err)
+	requireNoError(t, err)
 }
 
 func inMockTransaction(run func(mockScenario, *testing.T)) func(mockScenario, *testing.T) {
@@ -174,7 +174,7 @@ func inMockTransaction(run func(mockScenario, *testing.T)) func(mockScenario, *t
 		s.expect = s.expect.InTransaction()
 		run(s, t)
 		s.mock.ExpectCommit()
-		ok(t, s.db.Commit().Error)
+		requireNoError(t, s.db.Commit().Error)
 	}
 }
 
@@ -194,11 +194,11 @@ func TestMockOutcomes(t *testing.T) {
 				for i, first := range d.outcomes(nil) {
 					t.Run(name+"/"+place+"/"+first.name, func(t *testing.T) {
 						db, mock := d.open(t, matcher)
-						ok(t, db.Use(idempotency.New(config)))
+						requireNoError(t, db.Use(idempotency.New(config)))
 						all := d.outcomes(mock)
 						series := []mockOutcome{all[i], all[i], all[0], all[i]}
 						run(mockScenario{db: db, mock: mock, expect: gormtest.Expect(mock).WithTable(config.Table), outcomes: series}, t)
-						ok(t, mock.ExpectationsWereMet())
+						requireNoError(t, mock.ExpectationsWereMet())
 					})
 				}
 			}
@@ -212,7 +212,7 @@ func TestMockCommitFailures(t *testing.T) {
 			db, mock := gormtest.NewMockWith(t, d.dialector)
 			gormtest.Expect(mock).Claim("shop", "e").Won().FailsToCommit(cause)
 			_, err := idempotency.Do(db, "shop", "e", nil, noWrites)
-			fails(t, err, cause, "")
+			assertError(t, err, cause, "")
 			if errors.Is(err, idempotency.ErrOutcomeUnknown) != unknown {
 				t.Errorf("got %v; want ErrOutcomeUnknown: %t", err, unknown)
 			}
@@ -221,7 +221,7 @@ func TestMockCommitFailures(t *testing.T) {
 			mock.ExpectBegin()
 			gormtest.Expect(mock).InTransaction().Claim("shop", "e").Won().FailsToCommit(cause)
 			_, err = idempotency.Do(db.Begin(), "shop", "e", nil, noWrites)
-			fails(t, err, cause, "")
+			assertError(t, err, cause, "")
 		}
 	})
 }

@@ -1,4 +1,4 @@
-package databases_test
+package stores_test
 
 import (
 	"errors"
@@ -21,14 +21,14 @@ func TestMockDialectIsDetected(t *testing.T) {
 	type fixture struct{ sqlmock.Sqlmock }
 	eachMock(t, func(t *testing.T, d mockDialect) {
 		db, mock := d.open(t, sqlmock.QueryMatcherRegexp)
-		ok(t, db.Use(idempotency.New(idempotency.Config{})))
+		requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
 		for _, mock := range []sqlmock.Sqlmock{mock, &fixture{Sqlmock: mock}} {
 			won := gormtest.Expect(mock).Claim("shop", "e").Won()
 			d.expectOrder(mock, "e")
 			won.Commits()
-			_, err := idempotency.Wrap(db).Idempotent("shop", "e", nil, order("e"))
-			ok(t, err)
-			ok(t, mock.ExpectationsWereMet())
+			_, err := idempotency.Wrap(db).Idempotent("shop", "e", nil, createOrder("e"))
+			requireNoError(t, err)
+			requireNoError(t, mock.ExpectationsWereMet())
 		}
 	})
 }
@@ -44,16 +44,16 @@ func TestMockPluginRegisteredLate(t *testing.T) {
 				}
 			}()
 		}
-		ok(t, db.Use(idempotency.New(idempotency.Config{})))
+		requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
 		_, err := idempotency.Do(db, "shop", "e", nil, noWrites)
-		ok(t, err)
+		requireNoError(t, err)
 	})
 }
 
 func TestMockRejectsDialectorWithoutConn(t *testing.T) {
 	t.Parallel()
 	for _, dialector := range []gorm.Dialector{nil, sqlite.Open(":memory:")} {
-		toolSays(t, "set Conn", func(t testing.TB) {
+		assertToolFailure(t, "set Conn", func(t testing.TB) {
 			gormtest.NewMockWith(t, func(gorm.ConnPool) gorm.Dialector { return dialector })
 		})
 	}
@@ -61,8 +61,8 @@ func TestMockRejectsDialectorWithoutConn(t *testing.T) {
 
 // The SQL that the other tests expect under the mock is what the dialectors generate for a real SQLite.
 func TestMockInsertMatchesSQLite(t *testing.T) {
-	each(t, inMemory, func(t *testing.T, k kind) {
-		db, _ := k.open(t)
+	forEachBackend(t, sqliteMemoryBackends, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
 		if got := db.Session(&gorm.Session{DryRun: true}).Create(&Order{}).Statement.SQL.String(); got != returningInsert {
 			t.Errorf("got %s, want %s", got, returningInsert)
 		}
@@ -73,7 +73,7 @@ func TestMockWebhook(t *testing.T) {
 	eachMock(t, func(t *testing.T, d mockDialect) {
 		db, mock := gormtest.NewMockWith(t, d.dialector)
 		endpoint := webhook.Handler(db, webhook.Stripe("secret"), func(tx *gorm.DB, event webhook.Event) error {
-			return errors.Join(order(event.ID)(tx), idempotency.Respond(tx, http.StatusCreated, 7))
+			return errors.Join(createOrder(event.ID)(tx), idempotency.Respond(tx, http.StatusCreated, 7))
 		})
 		event := gormtest.Stripe(1, 1)
 		claim := gormtest.Expect(mock).Claim(event.Source, event.EventID)
@@ -111,10 +111,10 @@ func TestMockHandlerUsesOuterHandleAfterError(t *testing.T) {
 		d.expectOrder(mock, "e")
 		won.Commits()
 		_, err := idempotency.Do(db, "shop", "e", nil, func(tx *gorm.DB) error {
-			fails(t, emptyCarts(tx), d.violation, "")
-			return order("e")(db)
+			assertError(t, emptyCarts(tx), d.violation, "")
+			return createOrder("e")(db)
 		})
-		ok(t, err)
+		requireNoError(t, err)
 	})
 }
 
@@ -122,7 +122,7 @@ func TestMockHandlerUsesOuterHandleAfterError(t *testing.T) {
 func TestMockFindsWrongHandlers(t *testing.T) {
 	type steps []func(*gorm.DB) error
 	const unmet = "did not do all that the test expects"
-	write := order("e")
+	write := createOrder("e")
 	respond := respondWith(201, 7)
 	cases := map[string]struct {
 		source  string
@@ -134,7 +134,7 @@ func TestMockFindsWrongHandlers(t *testing.T) {
 		"wrong source": {source: "bank", event: "e", handler: steps{write, respond}, failure: unmet},
 		"wrong event":  {source: "shop", event: "f", handler: steps{write, respond}, failure: unmet},
 		"no write":     {source: "shop", event: "e", handler: steps{respond}, failure: unmet},
-		"wrong write":  {source: "shop", event: "e", handler: steps{order("f"), respond}, failure: unmet},
+		"wrong write":  {source: "shop", event: "e", handler: steps{createOrder("f"), respond}, failure: unmet},
 		"extra write":  {source: "shop", event: "e", handler: steps{write, write, respond}, failure: unmet},
 		"no response":  {source: "shop", event: "e", handler: steps{write}, failure: unmet},
 		"wrong status": {source: "shop", event: "e", handler: steps{write, respondWith(200, 7)}, failure: unmet},
@@ -144,7 +144,7 @@ func TestMockFindsWrongHandlers(t *testing.T) {
 	eachMock(t, func(t *testing.T, d mockDialect) {
 		for name, c := range cases {
 			t.Run(name, func(t *testing.T) {
-				toolSays(t, c.failure, func(t testing.TB) {
+				assertToolFailure(t, c.failure, func(t testing.TB) {
 					db, mock := gormtest.NewMockWith(t, d.dialector)
 					won := gormtest.Expect(mock).Claim("shop", "e").Won()
 					d.expectOrder(mock, "e")
@@ -159,14 +159,14 @@ func TestMockFindsWrongHandlers(t *testing.T) {
 			})
 		}
 		t.Run("unexpected response", func(t *testing.T) {
-			toolSays(t, unmet, func(t testing.TB) {
+			assertToolFailure(t, unmet, func(t testing.TB) {
 				db, mock := gormtest.NewMockWith(t, d.dialector)
 				gormtest.Expect(mock).Claim("shop", "e").Won().Commits()
 				_, _ = idempotency.Do(db, "shop", "e", nil, respond)
 			})
 		})
 		t.Run("unexpected success", func(t *testing.T) {
-			toolSays(t, "ExpectedRollback|expects RollsBack", func(t testing.TB) {
+			assertToolFailure(t, "ExpectedRollback|expects RollsBack", func(t testing.TB) {
 				db, mock := gormtest.NewMockWith(t, d.dialector)
 				gormtest.Expect(mock).Claim("shop", "e").Won().RollsBack()
 				_, _ = idempotency.Do(db, "shop", "e", nil, noWrites)

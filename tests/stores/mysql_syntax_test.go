@@ -1,4 +1,4 @@
-package databases_test
+package stores_test
 
 import (
 	"database/sql"
@@ -12,12 +12,12 @@ import (
 )
 
 func TestMySQLReadsAreNotRejectedAsWrites(t *testing.T) {
-	each(t, onMySQL, func(t *testing.T, k kind) {
-		db, dsn := k.open(t)
-		other := k.connect(t, dsn, idempotency.Config{})
+	forEachBackend(t, mysqlBackends, func(t *testing.T, b backend) {
+		db, dsn := b.open(t)
+		other := b.connect(t, dsn, idempotency.Config{})
 		for _, query := range []string{`SELECT 'O\'B'`, "# a report\nSELECT 1"} {
 			read := func(db *gorm.DB) error { return db.Raw(query).Scan(new(string)).Error }
-			ok(t, do(db, strconv.Quote(query), func(*gorm.DB) error {
+			requireNoError(t, do(db, strconv.Quote(query), func(*gorm.DB) error {
 				return errors.Join(read(other), db.Transaction(read, &sql.TxOptions{ReadOnly: true}))
 			}))
 		}

@@ -1,4 +1,4 @@
-package databases_test
+package stores_test
 
 import (
 	"database/sql"
@@ -11,15 +11,15 @@ import (
 )
 
 // allDatabases adds PostgreSQL to sharedBackends, for tests that run unchanged on every database.
-var allDatabases = slices.Concat([]kind{{name: "postgres", dialector: postgres.Open, dsn: emptyPostgres}}, shareable)
+var allDatabases = slices.Concat([]backend{{name: "postgres", dialector: postgres.Open, dsn: emptyPostgres}}, sharedBackends)
 
 func emptyPostgres(t testing.TB) string {
 	t.Helper()
 	dsn := gormtest.DSN(t)
 	pool, err := sql.Open("pgx", dsn)
-	ok(t, err)
+	requireNoError(t, err)
 	defer pool.Close()
 	_, err = pool.Exec("DROP TABLE idempotency_keys, idempotency_keys_failures, idempotency_goose_version")
-	ok(t, err)
+	requireNoError(t, err)
 	return dsn
 }

@@ -1,4 +1,4 @@
-package databases_test
+package stores_test
 
 import (
 	"math"
@@ -34,33 +34,33 @@ func TestExplicitRetentionProtectsStoredKeys(t *testing.T) {
 		"longer for all other sources":  {config: config{Retention: 90 * day, Sources: cafe(7 * day)}, age: 10 * day, deleted: cafeKeys},
 		"shorter deletes nothing early": {config: config{Retention: day}, age: 6 * day, deleted: 0},
 	}
-	each(t, allDatabases, func(t *testing.T, k kind) {
+	forEachBackend(t, allDatabases, func(t *testing.T, b backend) {
 		for name, test := range tests {
 			t.Run(name, func(t *testing.T) {
-				_, dsn := k.open(t)
-				claimer := k.connect(t, dsn, config{Retention: 7 * day})
+				_, dsn := b.open(t)
+				claimer := b.connect(t, dsn, config{Retention: 7 * day})
 				deliverAll := func() {
-					_, err := idempotency.DoBatch(claimer, "shop", events(shopKeys), orders)
-					ok(t, err)
-					_, err = idempotency.DoBatch(claimer, "café's", events(cafeKeys), orders)
-					ok(t, err)
+					_, err := idempotency.DoBatch(claimer, "shop", newEvents(shopKeys), createOrders)
+					requireNoError(t, err)
+					_, err = idempotency.DoBatch(claimer, "café's", newEvents(cafeKeys), createOrders)
+					requireNoError(t, err)
 				}
 				deliverAll()
 				gormtest.AgeKeys(t, claimer, test.age)
 
-				db := k.connect(t, dsn, test.config)
+				db := b.connect(t, dsn, test.config)
 				inspected, err := doctor.Inspect(t.Context(), db)
-				ok(t, err)
+				requireNoError(t, err)
 				sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{BatchSize: 2, Pause: time.Nanosecond})
-				ok(t, err)
+				requireNoError(t, err)
 				report, err := sweeper.Sweep(t.Context())
-				ok(t, err)
+				requireNoError(t, err)
 				if report.Deleted != test.deleted || inspected.Overdue != test.deleted || !report.CaughtUp {
 					t.Errorf("swept %+v, and doctor counted %d; want %d", report, inspected.Overdue, test.deleted)
 				}
 
 				deliverAll() // Only the events whose keys were deleted are processed again.
-				holds(t, db, shopKeys+cafeKeys, shopKeys+cafeKeys+test.deleted)
+				assertCounts(t, db, shopKeys+cafeKeys, shopKeys+cafeKeys+test.deleted)
 			})
 		}
 	})
@@ -68,37 +68,37 @@ func TestExplicitRetentionProtectsStoredKeys(t *testing.T) {
 
 // There are more protected keys than a sweep's window or doctor's sample holds, with deletable keys on both sides.
 func TestManyProtectedKeysHideNoOthers(t *testing.T) {
-	each(t, slices.Concat(inFile[:1], onMySQL), func(t *testing.T, k kind) {
-		_, dsn := k.open(t)
-		db := k.connect(t, dsn, idempotency.Config{Sources: map[string]idempotency.SourceConfig{"kept": {Retention: math.MaxInt64}}})
+	forEachBackend(t, slices.Concat(sqliteFileBackends[:1], mysqlBackends), func(t *testing.T, b backend) {
+		_, dsn := b.open(t)
+		db := b.connect(t, dsn, idempotency.Config{Sources: map[string]idempotency.SourceConfig{"kept": {Retention: math.MaxInt64}}})
 		const insert = "INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, expires_at) "
-		ok(t, db.Exec(insert+"VALUES ('due', 'before', '', '2020-01-01', '2020-01-02'), ('due', 'after', '', '2020-01-01', '2020-01-04')").Error)
-		ok(t, db.Exec(insert+`WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 317)
+		requireNoError(t, db.Exec(insert+"VALUES ('due', 'before', '', '2020-01-01', '2020-01-02'), ('due', 'after', '', '2020-01-01', '2020-01-04')").Error)
+		requireNoError(t, db.Exec(insert+`WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 317)
 			SELECT 'kept', a.n * 1000 + b.n, '', '2020-01-01', '2020-01-03' FROM numbers a, numbers b`).Error)
 
 		inspected, err := doctor.Inspect(t.Context(), db)
-		ok(t, err)
+		requireNoError(t, err)
 		sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{Pause: time.Nanosecond})
-		ok(t, err)
+		requireNoError(t, err)
 		report, err := sweeper.Sweep(t.Context())
-		ok(t, err)
+		requireNoError(t, err)
 		if inspected.Overdue != 2 || report.Deleted != 2 || report.Batches != 2 || !report.CaughtUp {
 			t.Errorf("doctor counted %d, and the sweep reported %+v; want 2 keys in 2 batches", inspected.Overdue, report)
 		}
-		holds(t, db, 317*317, 0)
+		assertCounts(t, db, 317*317, 0)
 	})
 }
 
 func TestLockedKeysDoNotUseUpABatch(t *testing.T) {
-	each(t, onMySQL, func(t *testing.T, k kind) {
-		db, _ := k.open(t)
-		endingKeys(t, db)
+	forEachBackend(t, mysqlBackends, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
+		insertExpiringKeys(t, db)
 		holder := db.Begin()
 		defer holder.Rollback()
-		ok(t, holder.Exec("UPDATE idempotency_keys SET response_status = 200 WHERE source = 'old' AND event_id = 'evt_0'").Error)
+		requireNoError(t, holder.Exec("UPDATE idempotency_keys SET response_status = 200 WHERE source = 'old' AND event_id = 'evt_0'").Error)
 
 		sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{BatchSize: 1})
-		ok(t, err)
+		requireNoError(t, err)
 		for _, want := range []int64{1, 1, 0} {
 			if deleted, err := sweeper.SweepOnce(t.Context()); err != nil || deleted != want {
 				t.Fatalf("SweepOnce deleted %d keys, %v; want %d", deleted, err, want)

@@ -1,4 +1,4 @@
-package databases_test
+package stores_test
 
 import (
 	"net/http"
@@ -15,18 +15,18 @@ import (
 const shopifySecret = "secret"
 
 func TestShopifyHeadersWithHandler(t *testing.T) {
-	each(t, everywhere, func(t *testing.T, k kind) {
-		db, _ := k.open(t)
-		handle := func(tx *gorm.DB, event webhook.Event) error { return order(event.ID)(tx) }
+	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
+		handle := func(tx *gorm.DB, event webhook.Event) error { return createOrder(event.ID)(tx) }
 		checkShopifyHeaders(t, db, webhook.Handler(db, webhook.Shopify(shopifySecret), handle))
 	})
 }
 
 func TestShopifyHeadersWithEventID(t *testing.T) {
-	each(t, everywhere, func(t *testing.T, k kind) {
-		db, _ := k.open(t)
+	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
 		existing := http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-			ok(t, db.WithContext(r.Context()).Create(&Order{}).Error)
+			requireNoError(t, db.WithContext(r.Context()).Create(&Order{}).Error)
 		})
 		checkShopifyHeaders(t, db, webhook.EventID(db, webhook.Shopify(shopifySecret))(existing))
 	})
@@ -55,7 +55,7 @@ func checkShopifyHeaders(t *testing.T, db *gorm.DB, endpoint http.Handler) {
 		}
 	}
 	gormtest.RequireKey(t, db, "shopify", "orders/paid "+request(1).Header.Get("X-Shopify-Event-Id"))
-	holds(t, db, 3, 2) // event 1 is stored under both of its keys
+	assertCounts(t, db, 3, 2) // event 1 is stored under both of its keys
 }
 
 func withoutWebhookID(r *http.Request) *http.Request {

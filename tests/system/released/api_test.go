@@ -19,25 +19,25 @@ import (
 func TestAPI(t *testing.T) {
 	t.Parallel()
 	var broken []string
-	now := api(t, today)
+	now := exportedAPI(t, head)
 	for _, v := range released {
-		for _, change := range apidiff.ModuleChanges(api(t, v), now).Changes {
+		for _, change := range apidiff.ModuleChanges(exportedAPI(t, v), now).Changes {
 			if !change.Compatible {
 				broken = append(broken, v.name+": "+change.Message)
 			}
 		}
 	}
-	requireMeant(t, broken)
+	requireOnlyExceptions(t, broken)
 }
 
 // exportedAPI returns the exported API of a version.
-func api(t *testing.T, v version) *apidiff.Module {
+func exportedAPI(t *testing.T, v version) *apidiff.Module {
 	t.Helper()
 	exported := &apidiff.Module{Path: module}
-	compiled, names := imports(t, v)
+	compiled, names := loadPackages(t, v)
 	for _, name := range names {
 		imported, err := compiled.Import(name)
-		must(t, err)
+		requireNoError(t, err)
 		exported.Packages = append(exported.Packages, imported)
 	}
 	return exported
@@ -45,11 +45,11 @@ func api(t *testing.T, v version) *apidiff.Module {
 
 // loadPackages returns the public packages of a version, and an importer for those packages, their dependencies and
 // others.
-func imports(t *testing.T, v version, others ...string) (compiled types.Importer, exported []string) {
+func loadPackages(t *testing.T, v version, others ...string) (compiled types.Importer, exported []string) {
 	t.Helper()
 	list := func(args ...string) string {
-		listed, err := output(exec.Command("go", append([]string{"list", "-modfile", v.programs + ".mod", "-tags", v.buildTags()}, args...)...))
-		must(t, err)
+		listed, err := output(exec.Command("go", append([]string{"list", "-modfile", v.binDir + ".mod", "-tags", v.buildTags()}, args...)...))
+		requireNoError(t, err)
 		return listed
 	}
 	// The pattern also matches this module's commands. -find ignores their imports, which an old version may lack.
@@ -66,10 +66,10 @@ func imports(t *testing.T, v version, others ...string) (compiled types.Importer
 
 // requireOnlyExceptions fails for each incompatibility that exceptions.txt does not list, and for each line of that
 // file that matches nothing. A line consists of a test name and a pattern for the test's message.
-func requireMeant(t *testing.T, broken []string) {
+func requireOnlyExceptions(t *testing.T, broken []string) {
 	t.Helper()
 	exceptions, err := os.ReadFile("exceptions.txt")
-	must(t, err)
+	requireNoError(t, err)
 	for line := range strings.Lines(string(exceptions)) {
 		if pattern, found := strings.CutPrefix(strings.TrimSpace(line), t.Name()+" "); found {
 			before := len(broken)

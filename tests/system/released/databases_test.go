@@ -28,7 +28,7 @@ var databases = map[string]func(*testing.T) database{
 
 func newPostgres(t *testing.T) database {
 	conn := connect(t, "DROP SCHEMA public CASCADE; CREATE SCHEMA public")
-	must(t, conn.Close(t.Context()))
+	requireNoError(t, conn.Close(t.Context()))
 	return openDatabase(t, postgres.Open, conn.Config().ConnString())
 }
 
@@ -44,19 +44,19 @@ func newSQLite(t *testing.T) database {
 func openDatabase(t *testing.T, open func(dsn string) gorm.Dialector, dsn string) database {
 	t.Helper()
 	db, err := gorm.Open(open(dsn), &gorm.Config{Logger: logger.Discard})
-	must(t, err)
+	requireNoError(t, err)
 	pool, err := db.DB()
-	must(t, err)
+	requireNoError(t, err)
 	pool.SetMaxIdleConns(0) // A cached SELECT * would fail after a migration.
 	t.Cleanup(func() { _ = pool.Close() })
-	must(t, db.Exec("CREATE TABLE effects (event text)").Error)
+	requireNoError(t, db.Exec("CREATE TABLE effects (event text)").Error)
 	return database{DB: db, dsn: dsn}
 }
 
 func (db database) count(t *testing.T, table string) int {
 	t.Helper()
 	var rows int64
-	must(t, db.Table(table).Count(&rows).Error)
+	requireNoError(t, db.Table(table).Count(&rows).Error)
 	return int(rows)
 }
 
@@ -69,7 +69,7 @@ type snapshot struct {
 func (db database) snapshot(t *testing.T, table string) snapshot {
 	t.Helper()
 	s := snapshot{table: table}
-	must(t, db.Table(table).Order("source, event_id").Find(&s.rows).Error)
+	requireNoError(t, db.Table(table).Order("source, event_id").Find(&s.rows).Error)
 	if len(s.rows) == 0 {
 		t.Fatalf("%s is empty", table)
 	}

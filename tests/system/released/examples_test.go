@@ -39,7 +39,7 @@ func TestExamples(t *testing.T) {
 	}
 	var programs [][]*ast.File // The files of each program are compiled together.
 	for _, v := range released {
-		for name, text := range read(t, v, "*.md", "docs/*.md") {
+		for name, text := range readFiles(t, v, "*.md", "docs/*.md") {
 			for _, at := range block.FindAllStringSubmatchIndex(text, -1) {
 				line := fmt.Sprintf("\n//line %s/%s:%d\n", v.name, name, 1+strings.Count(text[:at[2]], "\n"))
 				snippet := parse(line + text[at[2]:at[3]])
@@ -49,7 +49,7 @@ func TestExamples(t *testing.T) {
 			}
 		}
 		byDir := make(map[string][]*ast.File)
-		for name, text := range read(t, v, "example*_test.go", "*/example*_test.go") {
+		for name, text := range readFiles(t, v, "example*_test.go", "*/example*_test.go") {
 			dir := path.Dir(name)
 			byDir[dir] = append(byDir[dir], parse("//line "+v.name+"/"+name+":1\n"+text))
 		}
@@ -61,7 +61,7 @@ func TestExamples(t *testing.T) {
 			imported[strings.Trim(spec.Path.Value, `"`)] = true
 		}
 	}
-	compiled, _ := imports(t, today, slices.Collect(maps.Keys(imported))...)
+	compiled, _ := loadPackages(t, head, slices.Collect(maps.Keys(imported))...)
 	var broken []string
 	for _, program := range programs {
 		config := types.Config{Importer: compiled, Error: func(err error) {
@@ -78,7 +78,7 @@ func TestExamples(t *testing.T) {
 		}}
 		_, _ = config.Check("p", files, program, nil)
 	}
-	requireMeant(t, broken)
+	requireOnlyExceptions(t, broken)
 }
 
 // preamble returns what Go snippets use without declaring it. tests/docs/docs_test.go compiles the current snippets
@@ -86,7 +86,7 @@ func TestExamples(t *testing.T) {
 func preamble(t *testing.T, files *token.FileSet) (packages, declarations, function string) {
 	t.Helper()
 	file, err := parser.ParseFile(files, "../../docs/docs_test.go", nil, parser.SkipObjectResolution)
-	must(t, err)
+	requireNoError(t, err)
 	// Imports are not resolved, so errors are expected.
 	config := types.Config{IgnoreFuncBodies: true, Error: func(error) {}}
 	checked, _ := config.Check("docs", files, []*ast.File{file}, nil)

@@ -23,12 +23,12 @@ import (
 const module = "github.com/gorm-idempotency/idempotency"
 
 // version is a release or the current checkout, with the directories of its source and its binaries.
-type version struct{ name, source, programs string }
+type version struct{ name, source, binDir string }
 
 // These are the versions under test. released is in the order of released.txt, from oldest to newest.
 var (
 	released []version
-	today    version
+	head     version
 )
 
 // TestMain unpacks and builds each version once.
@@ -48,7 +48,7 @@ func TestMain(m *testing.M) {
 }
 
 // unpackScript extracts the source of a released version.
-const unpacking = `
+const unpackScript = `
 mkdir -p "$source"
 git -C ../../.. archive --output "$source.tar" "$name" || {
 	echo "Does this clone lack the released version $name? Run: git fetch --unshallow --tags" >&2
@@ -60,7 +60,7 @@ tar -x -f "$source.tar" -C "$source"
 // buildScript compiles the worker and the CLI. Every version is built with a copy of this module's go.mod that points
 // to the version's sources, so their dependencies are compiled only once. -mod=mod raises the requirements of the copy
 // for a version that needs newer ones.
-const building = `
+const buildScript = `
 mkdir -p "$programs"
 cp ../go.mod "$programs.mod"
 cat ../go.sum "$source/go.sum" > "$programs.sum"
@@ -80,18 +80,18 @@ func build(dir string) error {
 	var group errgroup.Group
 	start := func(v version, script string) {
 		command := exec.Command("sh", "-ec", script)
-		command.Env = append(os.Environ(), "name="+v.name, "source="+v.source, "programs="+v.programs, "tags="+v.buildTags())
+		command.Env = append(os.Environ(), "name="+v.name, "source="+v.source, "programs="+v.binDir, "tags="+v.buildTags())
 		group.Go(func() error {
 			_, err := output(command)
 			return err
 		})
 	}
-	today = version{name: "the checkout", source: checkout, programs: filepath.Join(dir, "today")}
-	start(today, building)
+	head = version{name: "the checkout", source: checkout, binDir: filepath.Join(dir, "today")}
+	start(head, buildScript)
 	for _, name := range strings.Fields(string(names)) {
-		v := version{name: name, source: filepath.Join(dir, name, "source"), programs: filepath.Join(dir, name, "programs")}
+		v := version{name: name, source: filepath.Join(dir, name, "source"), binDir: filepath.Join(dir, name, "programs")}
 		released = append(released, v)
-		start(v, unpacking+building)
+		start(v, unpackScript+buildScript)
 	}
 	return group.Wait()
 }
@@ -107,15 +107,15 @@ func output(command *exec.Cmd) (string, error) {
 }
 
 // readFiles returns the contents of a version's files that match the patterns, by file name.
-func read(t *testing.T, v version, patterns ...string) map[string]string {
+func readFiles(t *testing.T, v version, patterns ...string) map[string]string {
 	t.Helper()
 	texts := make(map[string]string)
 	for _, pattern := range patterns {
 		names, err := fs.Glob(os.DirFS(v.source), pattern)
-		must(t, err)
+		requireNoError(t, err)
 		for _, name := range names {
 			text, err := os.ReadFile(filepath.Join(v.source, name))
-			must(t, err)
+			requireNoError(t, err)
 			texts[name] = string(text)
 		}
 	}
@@ -126,14 +126,14 @@ func read(t *testing.T, v version, patterns ...string) map[string]string {
 func connect(t *testing.T, statements string) *pgx.Conn {
 	t.Helper()
 	conn, err := pgx.Connect(t.Context(), gormtest.DSN(t))
-	must(t, err)
+	requireNoError(t, err)
 	t.Cleanup(func() { _ = conn.Close(t.Context()) })
 	_, err = conn.Exec(t.Context(), statements)
-	must(t, err)
+	requireNoError(t, err)
 	return conn
 }
 
-func must(t *testing.T, err error) {
+func requireNoError(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)

@@ -12,7 +12,7 @@ var recipePattern = regexp.MustCompile(`(?m)^\(?idempotency doctor .*\| jq[^` + 
 func metricsRecipe(t *testing.T, v version) string {
 	t.Helper()
 	const page = "docs/operations.md"
-	recipe := recipePattern.FindString(read(t, v, page)[page])
+	recipe := recipePattern.FindString(readFiles(t, v, page)[page])
 	if recipe == "" {
 		t.Fatalf("%s of %s has no metrics recipe", page, v.name)
 	}
@@ -26,17 +26,17 @@ func TestMetrics(t *testing.T) {
 		t.Run(v.name, func(t *testing.T) {
 			line := metricsRecipe(t, v) + "cat keys.prom"
 			before := execute(t, v, line)
-			if !strings.Contains(before.printed.String(), "idempotency_keys ") {
-				t.Fatalf("%s\nwrote no key count with its own release: %s", line, &before.complaint)
+			if !strings.Contains(before.stdout.String(), "idempotency_keys ") {
+				t.Fatalf("%s\nwrote no key count with its own release: %s", line, &before.stderr)
 			}
-			now := execute(t, today, line)
+			now := execute(t, head, line)
 			if now.status != "0" {
-				t.Errorf("%s\nexited with status %s: %s", line, now.status, &now.complaint)
+				t.Errorf("%s\nexited with status %s: %s", line, now.status, &now.stderr)
 			}
-			for metric := range strings.Lines(before.printed.String()) {
+			for metric := range strings.Lines(before.stdout.String()) {
 				namesCheck := strings.Contains(metric, "{") // The set of checks differs between versions.
-				if !namesCheck && !strings.Contains(now.printed.String(), metric) {
-					t.Errorf("%q is missing from\n%s", metric, &now.printed)
+				if !namesCheck && !strings.Contains(now.stdout.String(), metric) {
+					t.Errorf("%q is missing from\n%s", metric, &now.stdout)
 				}
 			}
 		})
@@ -44,11 +44,11 @@ func TestMetrics(t *testing.T) {
 }
 
 // The current recipe also writes its file when doctor exits with a finding, in a shell that stops at the first error.
-func TestMetricsOfAFinding(t *testing.T) {
+func TestMetricsWithAFinding(t *testing.T) {
 	t.Parallel()
-	line := strings.Replace(metricsRecipe(t, today), "doctor", "doctor --table app.missing", 1)
-	e := execute(t, today, "cat > job <<'END'\n"+line+"END\nbash -eo pipefail job && cat keys.prom")
-	if !strings.Contains(e.printed.String(), `idempotency_finding{check="schema",severity="critical"} 1`) {
-		t.Errorf("%s\nwrote %q, status %s: %s", line, &e.printed, e.status, &e.complaint)
+	line := strings.Replace(metricsRecipe(t, head), "doctor", "doctor --table app.missing", 1)
+	e := execute(t, head, "cat > job <<'END'\n"+line+"END\nbash -eo pipefail job && cat keys.prom")
+	if !strings.Contains(e.stdout.String(), `idempotency_finding{check="schema",severity="critical"} 1`) {
+		t.Errorf("%s\nwrote %q, status %s: %s", line, &e.stdout, e.status, &e.stderr)
 	}
 }

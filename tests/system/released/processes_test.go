@@ -11,10 +11,10 @@ import (
 )
 
 // eachVersionPair runs a test for each release together with the checkout, in both orders, on a new database each time.
-func besides(t *testing.T, test func(t *testing.T, first, second process)) {
+func eachVersionPair(t *testing.T, test func(t *testing.T, first, second process)) {
 	t.Parallel()
 	for _, v := range released {
-		for _, pair := range [][2]version{{v, today}, {today, v}} {
+		for _, pair := range [][2]version{{v, head}, {head, v}} {
 			t.Run(pair[0].name+" before "+pair[1].name, func(t *testing.T) {
 				t.Parallel()
 				db := newPostgres(t)
@@ -25,27 +25,27 @@ func besides(t *testing.T, test func(t *testing.T, first, second process)) {
 }
 
 // A version immediately sees the claims of the other one, and does not block in the server.
-func TestClaimsAreSeen(t *testing.T) {
-	besides(t, func(t *testing.T, first, second process) {
+func TestClaimsAreVisibleAcrossVersions(t *testing.T) {
+	eachVersionPair(t, func(t *testing.T, first, second process) {
 		first.run("migrate")
 		second.run("migrate")
 		holder := first.command("hold")
 		holder.Stderr = os.Stderr
 		release, err := holder.StdinPipe()
-		must(t, err)
+		requireNoError(t, err)
 		printed, err := holder.StdoutPipe()
-		must(t, errors.Join(err, holder.Start()))
+		requireNoError(t, errors.Join(err, holder.Start()))
 		_, err = io.ReadFull(printed, make([]byte, len("claimed\n")*4))
-		must(t, err)
+		requireNoError(t, err)
 		requireSame(t, strings.Repeat("in flight\n", 16), second.run("try"))
-		must(t, errors.Join(release.Close(), holder.Wait()))
+		requireNoError(t, errors.Join(release.Close(), holder.Wait()))
 		requireSame(t, strings.Repeat("replayed\n", 16), second.run("try"))
 	})
 }
 
 // Transactions that each claim several events, in any order, do not deadlock.
 func TestBatchesDoNotDeadlock(t *testing.T) {
-	besides(t, func(t *testing.T, first, second process) {
+	eachVersionPair(t, func(t *testing.T, first, second process) {
 		first.run("migrate")
 		second.run("migrate")
 		var group sync.WaitGroup
@@ -60,7 +60,7 @@ func TestBatchesDoNotDeadlock(t *testing.T) {
 		}
 		group.Wait()
 		var effects, events int
-		must(t, first.db.Raw("SELECT count(*), count(DISTINCT event) FROM effects").Row().Scan(&effects, &events))
+		requireNoError(t, first.db.Raw("SELECT count(*), count(DISTINCT event) FROM effects").Row().Scan(&effects, &events))
 		if effects != events || events != 200 {
 			t.Errorf("%d effects of %d events, want 200 of each", effects, events)
 		}

@@ -44,12 +44,12 @@ func startEndpoint(t *testing.T) string {
 func mysqlWithKey(t *testing.T) string {
 	db := newMySQL(t)
 	pool, err := db.DB.DB()
-	must(t, err)
-	must(t, migrations.Up(t.Context(), pool))
-	must(t, db.Use(idempotency.New(idempotency.Config{})))
+	requireNoError(t, err)
+	requireNoError(t, migrations.Up(t.Context(), pool))
+	requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
 	_, err = idempotency.Do(db.DB, "stripe", "evt_1", nil, func(tx *gorm.DB) error {
 		return idempotency.Respond(tx, http.StatusOK, "ok")
 	})
-	must(t, err)
+	requireNoError(t, err)
 	return db.dsn
 }

@@ -19,7 +19,7 @@ func eachRelease(t *testing.T, test func(t *testing.T, release, current process)
 			t.Run(dialect+"/"+v.name, func(t *testing.T) {
 				t.Parallel()
 				db := create(t)
-				test(t, process{t: t, version: v, db: db}, process{t: t, version: today, db: db})
+				test(t, process{t: t, version: v, db: db}, process{t: t, version: head, db: db})
 			})
 		}
 	}
@@ -59,8 +59,8 @@ func TestUpgradeKeepsFailures(t *testing.T) {
 		}
 		t.Run("postgres/"+v.name, func(t *testing.T) {
 			t.Parallel()
-			requireFailureKept(t, v, today)
-			requireFailureKept(t, today, v)
+			requireFailureKept(t, v, head)
+			requireFailureKept(t, head, v)
 		})
 	}
 }
@@ -75,9 +75,9 @@ func requireFailureKept(t *testing.T, writer, reader version) {
 
 	process{t: t, version: reader, db: db}.run("migrate")
 	db.requireUnchanged(t, failures)
-	cli := filepath.Join(reader.programs, "idempotency")
+	cli := filepath.Join(reader.binDir, "idempotency")
 	listed, err := output(exec.CommandContext(t.Context(), cli, "list", "--failed", "--json", "--dsn", db.dsn))
-	must(t, err)
+	requireNoError(t, err)
 	if !strings.Contains(listed, id) {
 		t.Errorf("%s does not list the failure that %s recorded: %s", reader.name, writer.name, listed)
 	}

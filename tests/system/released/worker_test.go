@@ -16,7 +16,7 @@ type process struct {
 }
 
 func (p process) command(args ...string) *exec.Cmd {
-	command := exec.CommandContext(p.t.Context(), filepath.Join(p.programs, "worker"), args...)
+	command := exec.CommandContext(p.t.Context(), filepath.Join(p.binDir, "worker"), args...)
 	command.Env = append(os.Environ(), "DATABASE_DIALECT="+p.db.Name(), "DATABASE_URL="+p.db.dsn)
 	return command
 }

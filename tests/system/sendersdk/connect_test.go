@@ -1,4 +1,4 @@
-package senders_test
+package sendersdk_test
 
 import (
 	"compress/flate"

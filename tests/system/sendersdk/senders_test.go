@@ -2,7 +2,7 @@
 // provider's SDK must both accept or both reject a request.
 //
 // It may import the library's public packages and those SDKs.
-package senders_test
+package sendersdk_test
 
 import (
 	"crypto/hmac"
@@ -33,8 +33,8 @@ import (
 )
 
 const (
-	event   = `{"id": "1", "event_id": "1"}`
-	address = "https://example.com/"
+	event       = `{"id": "1", "event_id": "1"}`
+	endpointURL = "https://example.com/"
 )
 
 // senders lists each provider's signature header, and the SDK function that verifies it. Only stripe-go can also sign.
@@ -58,7 +58,7 @@ var senders = map[string]struct {
 		ours:   webhook.GitHub,
 		header: github.SHA256SignatureHeader,
 		sign: func(_ http.Header, _ time.Time, secret string) string {
-			return "sha256=" + sum(secret, event)
+			return "sha256=" + hmacSHA256(secret, event)
 		},
 		theirs: func(r *http.Request, _ []byte, secret string) error {
 			_, err := github.ValidatePayload(r, []byte(secret))
@@ -70,7 +70,7 @@ var senders = map[string]struct {
 		header: "X-Slack-Signature",
 		sign: func(header http.Header, at time.Time, secret string) string {
 			header.Set("X-Slack-Request-Timestamp", fmt.Sprint(at.Unix()))
-			return "v0=" + sum(secret, fmt.Sprintf("v0:%d:%s", at.Unix(), event))
+			return "v0=" + hmacSHA256(secret, fmt.Sprintf("v0:%d:%s", at.Unix(), event))
 		},
 		theirs: func(r *http.Request, body []byte, secret string) error {
 			verifier, err := slack.NewSecretsVerifier(r.Header, secret)
@@ -85,42 +85,42 @@ var senders = map[string]struct {
 		ours:   webhook.Paddle,
 		header: "Paddle-Signature",
 		sign: func(_ http.Header, at time.Time, secret string) string {
-			return fmt.Sprintf("ts=%d;h1=%s", at.Unix(), sum(secret, fmt.Sprintf("%d:%s", at.Unix(), event)))
+			return fmt.Sprintf("ts=%d;h1=%s", at.Unix(), hmacSHA256(secret, fmt.Sprintf("%d:%s", at.Unix(), event)))
 		},
 		theirs: func(r *http.Request, _ []byte, secret string) error {
-			return unless(paddle.NewWebhookVerifier(secret, paddle.VerifierWithTimestampTolerance(5*time.Minute)).Verify(r))
+			return verificationError(paddle.NewWebhookVerifier(secret, paddle.VerifierWithTimestampTolerance(5*time.Minute)).Verify(r))
 		},
 	},
 	"twilio": {
-		ours:   func(secrets ...string) webhook.Sender { return webhook.Twilio(address, secrets...) },
+		ours:   func(secrets ...string) webhook.Sender { return webhook.Twilio(endpointURL, secrets...) },
 		header: "X-Twilio-Signature",
 		sign: func(_ http.Header, _ time.Time, secret string) string {
 			hash := hmac.New(sha1.New, []byte(secret))
-			_, _ = io.WriteString(hash, address+event) // The body is a form with one empty field.
+			_, _ = io.WriteString(hash, endpointURL+event) // The body is a form with one empty field.
 			return base64.StdEncoding.EncodeToString(hash.Sum(nil))
 		},
 		theirs: func(r *http.Request, body []byte, secret string) error {
 			validator := twilio.NewRequestValidator(secret)
-			return unless(validator.ValidateBody(address, body, r.Header.Get("X-Twilio-Signature")), nil)
+			return verificationError(validator.ValidateBody(endpointURL, body, r.Header.Get("X-Twilio-Signature")), nil)
 		},
 	},
 }
 
-func unless(valid bool, err error) error {
+func verificationError(valid bool, err error) error {
 	if err == nil && !valid {
 		return errors.New("wrong")
 	}
 	return err
 }
 
-func sum(secret, text string) string {
+func hmacSHA256(secret, text string) string {
 	hash := hmac.New(sha256.New, []byte(secret))
 	_, _ = io.WriteString(hash, text)
 	return hex.EncodeToString(hash.Sum(nil))
 }
 
 // knownDifferences explains the cases in which the results differ. No provider sends such a header.
-var explained = map[string]string{
+var knownDifferences = map[string]string{
 	"stripe, from the future":   "stripe-go rejects only old timestamps. Accepting a future one would keep the request valid for too long",
 	"stripe, comma at the end":  "stripe-go rejects a header with a part that it cannot parse, whereas webhook ignores that part",
 	"stripe, upper-case digits": "the SDKs compare decoded bytes, whereas webhook compares text",
@@ -202,7 +202,7 @@ func TestSDKsAgree(t *testing.T) {
 				header[http.CanonicalHeaderKey(s.header)] = c.change(header.Get(s.header))
 			}
 			ours, theirs := compare(header, c.body)
-			_, wantDifferent := explained[name+", "+c.what]
+			_, wantDifferent := knownDifferences[name+", "+c.what]
 			rejectsValid := c.what == "as it is" && !ours
 			if (ours != theirs) != wantDifferent || rejectsValid {
 				t.Errorf("%s, %s: accepted here %v, by the SDK %v", name, c.what, ours, theirs)

@@ -29,16 +29,16 @@ type delivery struct {
 	Event string
 	Body  string
 	// Pattern is the key in writePatterns that specifies how the handler writes.
-	Way string
+	Pattern string
 	// HandlerFault names a fault to inject into the handler, or is empty.
-	Trouble string
+	HandlerFault string
 }
 
 // These are the sources. Keys of the short-lived source expire and are swept during the run.
 const (
-	lasting        = "lasting"
-	brief          = "brief"
-	briefRetention = 3 * time.Second
+	longLived      = "lasting"
+	shortLived     = "brief"
+	shortRetention = 3 * time.Second
 )
 
 // reply is the response that a sender receives.
@@ -50,22 +50,22 @@ type reply struct {
 const (
 	executed = "executed"
 	replayed = "replayed"
-	refused  = "refused" // The payload differs from the stored one.
+	rejected = "refused" // The payload differs from the stored one.
 	failed   = "failed"  // Nothing was written.
 	unknown  = "unknown" // This includes deliveries that got no response.
 )
 
 // application is the service under test, which uses the library.
 type application struct {
-	on  *database
-	db  *gorm.DB
-	bug string // bug names a planted bug, or is empty.
+	database *database
+	db       *gorm.DB
+	bug      string // bug names a planted bug, or is empty.
 }
 
 // runWorker runs a worker process until its standard input is closed. It prints its address, followed by each fault
 // that its handlers encounter and the reports in reports.go.
-func work(on *database, dsn, bug string) error {
-	app, err := newApplication(on, dsn, bug)
+func runWorker(target *database, dsn, bug string) error {
+	app, err := newApplication(target, dsn, bug)
 	if err != nil {
 		return err
 	}
@@ -79,15 +79,15 @@ func work(on *database, dsn, bug string) error {
 	}
 	go func() { _ = sweeper.Run(context.Background()) }()
 	var settings string
-	if err := patiently(func() error { return pool.QueryRow(on.settings).Scan(&settings) }); err != nil {
+	if err := withRetry(func() error { return pool.QueryRow(target.settings).Scan(&settings) }); err != nil {
 		return err
 	}
 	fmt.Println(httptest.NewServer(app).URL)
 	go repeat(400*time.Millisecond, app.deliverOrdered)
 	go repeat(400*time.Millisecond, app.shareWorker)
 	go repeat(2*time.Second, func() {
-		if _, err := pool.Exec(on.chore); err == nil {
-			fmt.Println(on.chore)
+		if _, err := pool.Exec(target.idleStatement); err == nil {
+			fmt.Println(target.idleStatement)
 		}
 	})
 	go repeat(50*time.Millisecond, func() { app.checkSettings(pool, settings) })
@@ -96,12 +96,12 @@ func work(on *database, dsn, bug string) error {
 }
 
 // newApplication connects with a random driver, transaction timeout and pool size, and registers the plugin.
-func newApplication(on *database, dsn, bug string) (*application, error) {
+func newApplication(target *database, dsn, bug string) (*application, error) {
 	timeouts := []time.Duration{0, 600 * time.Millisecond}
 	var db *gorm.DB
 	// Opening can fail during a fault, because some drivers query the server's version.
-	err := patiently(func() (err error) {
-		open := on.drivers[rand.IntN(len(on.drivers))]
+	err := withRetry(func() (err error) {
+		open := target.drivers[rand.IntN(len(target.drivers))]
 		db, err = gorm.Open(open(dsn), &gorm.Config{
 			Logger:                    logger.Discard,
 			DisableAutomaticPing:      true,
@@ -119,19 +119,19 @@ func newApplication(on *database, dsn, bug string) (*application, error) {
 	if bug != "other connection" { // With that bug, a handler would deadlock on a small pool.
 		pool.SetMaxOpenConns(1 + rand.IntN(8)) // The pool is sometimes exhausted.
 	}
-	retention := briefRetention
+	retention := shortRetention
 	if bug == "early sweep" {
 		retention /= 3
 	}
 	err = db.Use(idempotency.New(idempotency.Config{
 		Wait:    300 * time.Millisecond,
-		Sources: map[string]idempotency.SourceConfig{brief: {Retention: retention}},
+		Sources: map[string]idempotency.SourceConfig{shortLived: {Retention: retention}},
 		Observe: reportOrdered,
 	}))
 	if err != nil {
 		return nil, err
 	}
-	return &application{on: on, db: db, bug: bug}, nil
+	return &application{database: target, db: db, bug: bug}, nil
 }
 
 func repeat(pause time.Duration, do func()) {
@@ -142,7 +142,7 @@ func repeat(pause time.Duration, do func()) {
 }
 
 // contentionErrors matches the errors that are not injected, but caused by contention between handlers.
-var met = regexp.MustCompile(`deadlock detected|could not serialize access|lock timeout|context deadline exceeded|` +
+var contentionErrors = regexp.MustCompile(`deadlock detected|could not serialize access|lock timeout|context deadline exceeded|` +
 	`Deadlock found|Lock wait timeout|database is locked`)
 
 // ServeHTTP handles a delivery.
@@ -156,9 +156,9 @@ func (a *application) ServeHTTP(response http.ResponseWriter, request *http.Requ
 		_ = http.NewResponseController(response).Flush()
 	})
 	if err == nil && result.Body == nil {
-		result, err = a.answer(request.Context(), d.Event, result.Replayed)
+		result, err = a.batchResponse(request.Context(), d.Event, result.Replayed)
 	}
-	if kind := met.FindString(fmt.Sprint(err)); kind != "" {
+	if kind := contentionErrors.FindString(fmt.Sprint(err)); kind != "" {
 		fmt.Println(kind)
 	}
 	_ = json.NewEncoder(response).Encode(reply{Outcome: outcomeOf(result, err), Result: result})
@@ -167,7 +167,7 @@ func (a *application) ServeHTTP(response http.ResponseWriter, request *http.Requ
 func outcomeOf(result *idempotency.Result, err error) string {
 	switch {
 	case errors.Is(err, idempotency.ErrDigestMismatch):
-		return refused
+		return rejected
 	case errors.Is(err, idempotency.ErrOutcomeUnknown):
 		return unknown
 	case err != nil:
@@ -185,12 +185,14 @@ func (a *application) deliver(ctx context.Context, d delivery, respondEarly func
 	body := []byte(d.Body)
 	token := fmt.Sprint(rand.Uint64())
 	source, _, _ := strings.Cut(d.Event, "-")
-	answer := &idempotency.Result{Status: http.StatusCreated, Header: http.Header{"Token": {token}}, Body: []byte(token)}
+	response := &idempotency.Result{Status: http.StatusCreated, Header: http.Header{"Token": {token}}, Body: []byte(token)}
 	write := func(tx *gorm.DB) error { return a.write(tx, d, token) }
-	respond := func(tx *gorm.DB) error { return idempotency.RespondRaw(tx, answer.Status, answer.Header, answer.Body) }
+	respond := func(tx *gorm.DB) error {
+		return idempotency.RespondRaw(tx, response.Status, response.Header, response.Body)
+	}
 	handler := func(tx *gorm.DB) error {
 		if a.bug == "early answer" {
-			respondEarly(answer)
+			respondEarly(response)
 		}
 		if err := write(tx); err != nil {
 			return err
@@ -208,7 +210,7 @@ func (a *application) deliver(ctx context.Context, d delivery, respondEarly func
 		return result, err
 	}
 
-	switch d.Way {
+	switch d.Pattern {
 	case "batch":
 		return a.deliverBatch(db, source, d, body)
 	case "serializable":
@@ -220,10 +222,10 @@ func (a *application) deliver(ctx context.Context, d delivery, respondEarly func
 		}))
 	case "joined", "joined, commits anyway":
 		// After a failed COMMIT by the caller, SQLite's driver leaves the transaction open.
-		if d.Trouble == commitFails {
-			d.Trouble = ""
+		if d.HandlerFault == commitFails {
+			d.HandlerFault = ""
 		}
-		return a.deliverJoined(db, d.Way, func(tx *gorm.DB) (*idempotency.Result, error) {
+		return a.deliverJoined(db, d.Pattern, func(tx *gorm.DB) (*idempotency.Result, error) {
 			return idempotency.Do(tx, source, d.Event, body, handler)
 		})
 	}
@@ -236,7 +238,7 @@ func (a *application) deliverJoined(db *gorm.DB, pattern string, do func(*gorm.D
 	var doErr error
 	txErr := db.Transaction(func(tx *gorm.DB) error {
 		if a.bug == "setting not restored" {
-			tx.Exec(a.on.changeSetting)
+			tx.Exec(a.database.changeSetting)
 		}
 		result, doErr = do(tx)
 		if pattern == "joined" {
@@ -259,7 +261,7 @@ func (a *application) deliverBatch(db *gorm.DB, source string, d delivery, body 
 	}
 	results, _ := idempotency.DoBatch(db, source, events, func(tx *gorm.DB, fresh []idempotency.Event) error {
 		for _, event := range fresh {
-			one := delivery{Event: event.ID, Way: d.Way}
+			one := delivery{Event: event.ID, Pattern: d.Pattern}
 			if event.ID == d.Event {
 				one = d
 			}
@@ -273,7 +275,7 @@ func (a *application) deliverBatch(db *gorm.DB, source string, d delivery, body 
 }
 
 // batchResponse builds the response for an event that was processed in a batch, and therefore has no stored response.
-func (a *application) answer(ctx context.Context, event string, replayed bool) (*idempotency.Result, error) {
+func (a *application) batchResponse(ctx context.Context, event string, replayed bool) (*idempotency.Result, error) {
 	var token string
 	err := a.db.WithContext(ctx).Raw(`SELECT token FROM orders WHERE event = ? ORDER BY id DESC LIMIT 1`, event).Row().Scan(&token)
 	if err != nil {

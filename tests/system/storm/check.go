@@ -29,7 +29,7 @@ var invariants = map[string]string{
 		SELECT event FROM claims WHERE event LIKE 'lasting%' GROUP BY event HAVING count(*) > 1`,
 	"took effect again before the retention was over": `
 		SELECT event FROM (SELECT event, at, lag(claimed_at) OVER (PARTITION BY event ORDER BY claimed_at) AS earlier FROM claims) AS claim
-		WHERE at < earlier + ` + fmt.Sprint((briefRetention - maxJump).Seconds()),
+		WHERE at < earlier + ` + fmt.Sprint((shortRetention - maxJump).Seconds()),
 	"has an effect and no key": `
 		SELECT event FROM claims WHERE event LIKE 'lasting%' EXCEPT SELECT event_id FROM kept`,
 	"has a key and no effect": `
@@ -56,9 +56,9 @@ func (s *storm) check(ctx context.Context) error {
 	calls := map[row]bool{}
 	for _, e := range s.events {
 		for _, c := range e.calls {
-			calls[row{Event: e.name, Outcome: c.outcome, Body: c.body, Token: c.answer}] = true
+			calls[row{Event: e.name, Outcome: c.outcome, Body: c.body, Token: c.response}] = true
 		}
-		keyIsPermanent := !s.forgetful && strings.HasPrefix(e.name, lasting)
+		keyIsPermanent := !s.asyncCommit && strings.HasPrefix(e.name, longLived)
 		if keyIsPermanent && !porcupine.CheckOperations(model, e.operations()) {
 			s.violated("%s: no order of its deliveries explains their answers: %+v", e.name, e.operations())
 		}
@@ -69,19 +69,19 @@ func (s *storm) check(ctx context.Context) error {
 		return err
 	}
 	// The table may be distributed, so the checks use a copy.
-	if err := db.Exec(s.on.copyWithoutLocks + `CREATE TABLE kept AS SELECT event_id FROM idempotency_keys`).Error; err != nil {
+	if err := db.Exec(s.database.copyWithoutLocks + `CREATE TABLE kept AS SELECT event_id FROM idempotency_keys`).Error; err != nil {
 		return err
 	}
 	lost, lossesErr := find(db, losses)
 	s.lost = len(lost)
-	if s.forgetful {
+	if s.asyncCommit {
 		lost = nil
 	}
 	broken, invariantsErr := find(db, invariants)
 	for _, violation := range append(lost, broken...) {
 		s.violated("%s", violation)
 	}
-	if s.forgetful {
+	if s.asyncCommit {
 		return errors.Join(lossesErr, invariantsErr)
 	}
 	return errors.Join(lossesErr, invariantsErr, s.checkOrder(db), s.checkUnrelated(db))
@@ -116,7 +116,7 @@ func (e *event) operations() []porcupine.Operation {
 	var operations []porcupine.Operation
 	seen := map[call]bool{}
 	for i, c := range calls {
-		kind := call{body: c.body, outcome: c.outcome, answer: c.answer}
+		kind := call{body: c.body, outcome: c.outcome, response: c.response}
 		if c.outcome == executed || !seen[kind] {
 			operations = append(operations, porcupine.Operation{ClientId: i, Input: c, Output: c, Call: int64(c.began), Return: int64(c.ended)})
 		}
@@ -126,24 +126,24 @@ func (e *event) operations() []porcupine.Operation {
 }
 
 // keyState is the body that claimed a key, and the key's response. The response is empty until a sender has seen it.
-type claimed struct{ body, answer string }
+type keyState struct{ body, response string }
 
 // model specifies how a delivery may change a key, and which outcomes it may receive.
 var model = (&porcupine.NondeterministicModel{
-	Init: func() []any { return []any{claimed{}} },
+	Init: func() []any { return []any{keyState{}} },
 	Step: func(state, _, output any) []any {
-		key := state.(claimed)
+		key := state.(keyState)
 		c := output.(call)
-		free := key == claimed{}
+		free := key == keyState{}
 		sameBody := key.body == c.body
-		sameResponse := key.answer == "" || key.answer == c.answer
+		sameResponse := key.response == "" || key.response == c.response
 		switch {
 		case c.outcome == executed && free, c.outcome == replayed && sameBody && sameResponse:
-			return []any{claimed{body: c.body, answer: c.answer}}
-		case c.outcome == refused && !free && !sameBody:
+			return []any{keyState{body: c.body, response: c.response}}
+		case c.outcome == rejected && !free && !sameBody:
 			return []any{key}
 		case c.outcome == unknown && free:
-			return []any{key, claimed{body: c.body}}
+			return []any{key, keyState{body: c.body}}
 		case c.outcome == unknown:
 			return []any{key}
 		}
@@ -165,7 +165,7 @@ func (s *storm) report() error {
 		for _, c := range e.calls {
 			outcomes[c.outcome]++
 			if c.outcome == executed {
-				byPattern[c.way]++
+				byPattern[c.pattern]++
 				times = append(times, c.ended)
 			}
 		}

@@ -36,9 +36,9 @@ type database struct {
 	// version is a query that returns the server's version.
 	version string
 	// idleStatement is sent on a worker's connections between deliveries.
-	chore    string
-	troubles map[string]step
-	faults   map[string]fault
+	idleStatement string
+	handlerFaults map[string]step
+	faults        map[string]fault
 
 	// copyWithoutLocks precedes a CREATE TABLE AS SELECT, which must not wait for the sessions that faults leave behind.
 	copyWithoutLocks string
@@ -55,10 +55,10 @@ CREATE TABLE calls (event varchar(64), outcome varchar(64), body varchar(64), to
 
 // prepare starts the database and creates the tables.
 func (s *storm) prepare(ctx context.Context) (err error) {
-	if err := s.on.start(s, ctx); err != nil {
+	if err := s.database.start(s, ctx); err != nil {
 		return err
 	}
-	s.orm, err = gorm.Open(s.on.drivers[0](s.dsn), &gorm.Config{Logger: logger.Discard})
+	s.orm, err = gorm.Open(s.database.drivers[0](s.dsn), &gorm.Config{Logger: logger.Discard})
 	if err != nil {
 		return err
 	}
@@ -66,27 +66,27 @@ func (s *storm) prepare(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	s.atEnd(s.db.Close)
+	s.addCleanup(s.db.Close)
 	s.db.SetMaxOpenConns(8)
 	var version string
-	if err := s.db.QueryRowContext(ctx, s.on.version).Scan(&version); err != nil {
+	if err := s.db.QueryRowContext(ctx, s.database.version).Scan(&version); err != nil {
 		return err
 	}
-	fmt.Println(s.on.name, version)
+	fmt.Println(s.database.name, version)
 	if err := migrations.Up(ctx, s.db, migrations.WithPartitions(s.partitions)); err != nil {
 		return err
 	}
-	_, err = s.db.ExecContext(ctx, s.on.tables+commonTables)
-	for id := 1; id <= s.on.accounts && err == nil; id++ {
+	_, err = s.db.ExecContext(ctx, s.database.tables+commonTables)
+	for id := 1; id <= s.database.accounts && err == nil; id++ {
 		err = s.orm.Exec(`INSERT INTO accounts VALUES (?, 0)`, id).Error
 	}
 	return err
 }
 
-func (s *storm) atEnd(stop func() error) { s.stops = append(s.stops, func() { _ = stop() }) }
+func (s *storm) addCleanup(stop func() error) { s.stops = append(s.stops, func() { _ = stop() }) }
 
 // merge adds the entries that all databases share to a database's own, and returns the result.
-func with[T any](common, own map[string]T) map[string]T {
+func merge[T any](common, own map[string]T) map[string]T {
 	maps.Copy(own, common)
 	return own
 }

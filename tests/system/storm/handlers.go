@@ -39,7 +39,7 @@ func statement(sql string, args ...any) step {
 // write processes an event: it inserts a row into each of three tables, and increments the totals of two accounts. A
 // handler fault is injected at a random position after the first write.
 func (a *application) write(tx *gorm.DB, d delivery, token string) error {
-	account := rand.Perm(a.on.accounts)
+	account := rand.Perm(a.database.accounts)
 	steps := []step{
 		statement(`INSERT INTO orders (event, body, token) VALUES (?, ?, ?)`, d.Event, d.Body, token),
 		statement(`INSERT INTO payments (event) VALUES (?)`, d.Event),
@@ -52,16 +52,16 @@ func (a *application) write(tx *gorm.DB, d delivery, token string) error {
 			return db.Exec(`INSERT INTO shipments (event) VALUES (?)`, d.Event).Error
 		},
 	}
-	if d.Trouble != "" {
+	if d.HandlerFault != "" {
 		steps = slices.Insert(steps, 1+rand.IntN(len(steps)), func(db *gorm.DB) error {
-			fmt.Println(d.Trouble)
-			return a.on.troubles[d.Trouble](db)
+			fmt.Println(d.HandlerFault)
+			return a.database.handlerFaults[d.HandlerFault](db)
 		})
 	}
-	return ways[d.Way](a.db, tx, steps)
+	return writePatterns[d.Pattern](a.db, tx, steps)
 }
 
-func each(db *gorm.DB, steps []step) error {
+func runSteps(db *gorm.DB, steps []step) error {
 	for _, step := range steps {
 		if err := step(db); err != nil {
 			return err
@@ -70,27 +70,29 @@ func each(db *gorm.DB, steps []step) error {
 	return nil
 }
 
-func throughTx(_, tx *gorm.DB, steps []step) error { return each(tx, steps) }
+func throughTx(_, tx *gorm.DB, steps []step) error { return runSteps(tx, steps) }
 
 // writePatterns are the ways in which applications write; see docs/existing-apps.md. db is the application's handle.
-var ways = map[string]func(db, tx *gorm.DB, steps []step) error{
+var writePatterns = map[string]func(db, tx *gorm.DB, steps []step) error{
 	"tx":                     throughTx,
 	"batch":                  throughTx,
 	"joined":                 throughTx,
 	"joined, commits anyway": throughTx,
 	"before":                 throughTx,
 	"serializable":           throughTx,
-	"a global handle":        func(db, _ *gorm.DB, steps []step) error { return each(db, steps) },
-	"the context":            func(db, tx *gorm.DB, steps []step) error { return each(db.WithContext(tx.Statement.Context), steps) },
+	"a global handle":        func(db, _ *gorm.DB, steps []step) error { return runSteps(db, steps) },
+	"the context": func(db, tx *gorm.DB, steps []step) error {
+		return runSteps(db.WithContext(tx.Statement.Context), steps)
+	},
 	"log and go on": func(db, tx *gorm.DB, steps []step) error {
-		return each(db.WithContext(tx.Statement.Context), slices.Insert(steps, 2, dropped(failing)))
+		return runSteps(db.WithContext(tx.Statement.Context), slices.Insert(steps, 2, ignoreErrors(failingInsert)))
 	},
 	"own transactions": func(db, tx *gorm.DB, steps []step) error {
 		db = db.WithContext(tx.Statement.Context)
 		rolledBack := db.Begin()
-		_ = each(rolledBack, steps[:1])
+		_ = runSteps(rolledBack, steps[:1])
 		rolledBack.Rollback()
-		return db.Transaction(func(own *gorm.DB) error { return each(own, steps) })
+		return db.Transaction(func(own *gorm.DB) error { return runSteps(own, steps) })
 	},
 	"goroutines": func(db, tx *gorm.DB, steps []step) error {
 		var group sync.WaitGroup
@@ -112,7 +114,7 @@ var ways = map[string]func(db, tx *gorm.DB, steps []step) error{
 
 // handlerFaults are injected into handlers on every database. A handler ignores the errors of a fault's statements, so
 // only the library keeps its writes atomic.
-var troubles = map[string]step{
+var handlerFaults = map[string]step{
 	"handler fails":  func(*gorm.DB) error { return errors.New("the handler fails") },
 	"handler panics": func(*gorm.DB) error { panic(http.ErrAbortHandler) },
 	"handler is slow": func(*gorm.DB) error {
@@ -123,18 +125,18 @@ var troubles = map[string]step{
 }
 
 // failingInsert fails after its first row.
-const failing = `INSERT INTO payments (event) VALUES ('x'), (NULL)`
+const failingInsert = `INSERT INTO payments (event) VALUES ('x'), (NULL)`
 
 // interrupted returns a step whose context times out during a slow statement.
 func interrupted(sql string) step {
 	return func(db *gorm.DB) error {
 		ctx, cancel := context.WithTimeout(db.Statement.Context, 5*time.Millisecond)
 		defer cancel()
-		return dropped(sql)(db.WithContext(ctx))
+		return ignoreErrors(sql)(db.WithContext(ctx))
 	}
 }
 
-func dropped(statements ...string) step {
+func ignoreErrors(statements ...string) step {
 	return func(db *gorm.DB) error {
 		for _, sql := range statements {
 			db.Exec(sql)

@@ -16,7 +16,7 @@ import (
 func main() {
 	var err error
 	if isWorker() {
-		err = work(databases[os.Args[2]], os.Args[3], os.Args[4])
+		err = runWorker(databases[os.Args[2]], os.Args[3], os.Args[4])
 	} else {
 		err = runFromFlags()
 	}
@@ -35,9 +35,9 @@ func runFromFlags() error {
 	flag.StringVar(&s.dsn, "dsn", "", "an empty database to use instead of an own server, such as one on a Citus coordinator")
 	name := flag.String("database", "postgres", "postgres, sqlite, or mysql for the MySQL or MariaDB that is installed")
 	flag.Parse()
-	s.on = databases[*name]
-	unsupportedDSN := s.dsn != "" && s.on != onPostgres
-	if s.on == nil || unsupportedDSN {
+	s.database = databases[*name]
+	unsupportedDSN := s.dsn != "" && s.database != onPostgres
+	if s.database == nil || unsupportedDSN {
 		return errors.New("-database is postgres, mysql or sqlite, and -dsn is for postgres alone")
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)

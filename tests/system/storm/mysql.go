@@ -30,10 +30,10 @@ var onMySQL = &database{
 		_ = client.SetLogger(&client.NopLogger{}) // The default logger prints every broken connection.
 		return mysql.Open(dsn)
 	}},
-	tables:   mysqlTables,
-	accounts: 40, // A lock wait can last a whole second.
-	version:  `SELECT VERSION()`,
-	chore:    `COMMIT`, // This commits any leaked transaction, so that the checker finds it.
+	tables:        mysqlTables,
+	accounts:      40, // A lock wait can last a whole second.
+	version:       `SELECT VERSION()`,
+	idleStatement: `COMMIT`, // This commits any leaked transaction, so that the checker finds it.
 
 	settings: `SELECT CONCAT_WS(' ', @@innodb_lock_wait_timeout, @@lock_wait_timeout, @@autocommit, @@sql_mode, @@time_zone,
 		/*!80000 @@transaction_isolation, @@transaction_read_only*/ /*M! @@tx_isolation, @@tx_read_only*/)`,
@@ -41,23 +41,23 @@ var onMySQL = &database{
 
 	copyWithoutLocks: `SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; `,
 
-	troubles: with(troubles, map[string]step{
-		"session terminated":  dropped(`KILL CONNECTION_ID()`),
-		"statement cancelled": dropped(`KILL QUERY CONNECTION_ID()`),
-		"failed statement":    dropped(failing),
+	handlerFaults: merge(handlerFaults, map[string]step{
+		"session terminated":  ignoreErrors(`KILL CONNECTION_ID()`),
+		"statement cancelled": ignoreErrors(`KILL QUERY CONNECTION_ID()`),
+		"failed statement":    ignoreErrors(failingInsert),
 		"statement timeout":   interrupted(`DO SLEEP(0.1)`),
-		"DDL in handler":      dropped(`DROP TABLE IF EXISTS nothing`), // This would commit implicitly.
+		"DDL in handler":      ignoreErrors(`DROP TABLE IF EXISTS nothing`), // This would commit implicitly.
 		// This provokes a deadlock.
-		"all accounts read": dropped(`SELECT total FROM accounts ORDER BY id DESC FOR UPDATE`),
+		"all accounts read": ignoreErrors(`SELECT total FROM accounts ORDER BY id DESC FOR UPDATE`),
 	}),
-	faults: with(faults, map[string]fault{
-		"sessions terminated":  kills("CONNECTION"),
-		"statements cancelled": kills("QUERY"),
-		"orders locked":        holds(1200*time.Millisecond, `LOCK TABLES orders WRITE`),
-		"keys locked":          holds(1200*time.Millisecond, `LOCK TABLES idempotency_keys WRITE`),
-		"account locked":       holds(2*time.Second, `BEGIN`, `UPDATE accounts SET total = 0 WHERE id = 1`),
-		"orders rebuilt":       sends(`ALTER TABLE orders FORCE`),
-		"keys rebuilt":         sends(`ALTER TABLE idempotency_keys FORCE`),
+	faults: merge(faults, map[string]fault{
+		"sessions terminated":  killSome("CONNECTION"),
+		"statements cancelled": killSome("QUERY"),
+		"orders locked":        holdLocks(1200*time.Millisecond, `LOCK TABLES orders WRITE`),
+		"keys locked":          holdLocks(1200*time.Millisecond, `LOCK TABLES idempotency_keys WRITE`),
+		"account locked":       holdLocks(2*time.Second, `BEGIN`, `UPDATE accounts SET total = 0 WHERE id = 1`),
+		"orders rebuilt":       execSQL(`ALTER TABLE orders FORCE`),
+		"keys rebuilt":         execSQL(`ALTER TABLE idempotency_keys FORCE`),
 	}),
 }
 
@@ -84,13 +84,13 @@ func (s *storm) startMySQL(context.Context) error {
 	if err != nil {
 		return err
 	}
-	s.atEnd(server.Stop)
+	s.addCleanup(server.Stop)
 	crash := func(*storm, *rand.Rand) error { return server.Crash() }
 	// The victim of a deadlock is the transaction that has written less, which is the handler's.
-	rival := sends(`BEGIN; INSERT INTO calls (event) VALUES ('')` + strings.Repeat(`, ('')`, 200) + `; UPDATE accounts SET total = 0; ROLLBACK`)
+	rival := execSQL(`BEGIN; INSERT INTO calls (event) VALUES ('')` + strings.Repeat(`, ('')`, 200) + `; UPDATE accounts SET total = 0; ROLLBACK`)
 	s.nemeses = []nemesis{
-		{faults: map[string]fault{"server crashed": crash}, pause: 30 * time.Second, turn: s.failover.RLocker()},
-		{faults: map[string]fault{"rival for all accounts": rival}, pause: 300 * time.Millisecond, turn: s.failover.RLocker()},
+		{faults: map[string]fault{"server crashed": crash}, pause: 30 * time.Second, lock: s.failover.RLocker()},
+		{faults: map[string]fault{"rival for all accounts": rival}, pause: 300 * time.Millisecond, lock: s.failover.RLocker()},
 	}
 	dsn, err := server.Create()
 	if err != nil {
@@ -100,13 +100,13 @@ func (s *storm) startMySQL(context.Context) error {
 	if err != nil {
 		return err
 	}
-	proxy, err := net.Listen("unix", s.folder+"/proxy")
+	proxy, err := net.Listen("unix", s.dir+"/proxy")
 	if err != nil {
 		return err
 	}
-	s.atEnd(proxy.Close)
+	s.addCleanup(proxy.Close)
 	go func() {
-		plan := s.disturb()
+		plan := s.proxyPlan()
 		for {
 			worker, err := proxy.Accept()
 			if err != nil {
@@ -168,7 +168,7 @@ func forward(worker net.Conn, socket string, plan faultproxy.Plan) {
 }
 
 // killSome returns a fault that kills random connections, or their statements.
-func kills(what string) fault {
+func killSome(what string) fault {
 	return func(s *storm, _ *rand.Rand) error {
 		var ids []int64
 		err := s.orm.Raw(`SELECT id FROM information_schema.PROCESSLIST

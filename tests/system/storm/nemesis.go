@@ -22,11 +22,11 @@ import (
 type nemesis struct {
 	faults map[string]fault
 	pause  time.Duration // pause is the average time between faults.
-	turn   sync.Locker
+	lock   sync.Locker
 }
 
 // injectFaults injects random faults until ctx is done. A fault that returns an error is not counted.
-func (s *storm) strike(ctx context.Context, random *rand.Rand, n nemesis) {
+func (s *storm) injectFaults(ctx context.Context, random *rand.Rand, n nemesis) {
 	names := slices.Sorted(maps.Keys(n.faults))
 	for {
 		select {
@@ -35,11 +35,11 @@ func (s *storm) strike(ctx context.Context, random *rand.Rand, n nemesis) {
 		case <-time.After(time.Duration(rand.ExpFloat64() * float64(n.pause))): // Exponential pauses produce both overlapping faults and healthy periods.
 		}
 		name := names[random.IntN(len(names))]
-		n.turn.Lock()
+		n.lock.Lock()
 		if n.faults[name](s, random) == nil {
 			s.count(name)
 		}
-		n.turn.Unlock()
+		n.lock.Unlock()
 	}
 }
 
@@ -66,13 +66,13 @@ func (s *storm) signal(random *rand.Rand, signal os.Signal, pause time.Duration)
 	return worker.Signal(syscall.SIGCONT)
 }
 
-func sends(statements ...string) fault { return holds(0, statements...) }
+func execSQL(statements ...string) fault { return holdLocks(0, statements...) }
 
 // holdLocks returns a fault that executes statements and holds their locks for a while. It then closes the connection,
 // even inside a transaction.
-func holds(pause time.Duration, statements ...string) fault {
+func holdLocks(pause time.Duration, statements ...string) fault {
 	return func(s *storm, _ *rand.Rand) error {
-		ctx, cancel := context.WithTimeout(context.Background(), patience)
+		ctx, cancel := context.WithTimeout(context.Background(), recoveryTimeout)
 		defer cancel()
 		conn, err := s.db.Conn(ctx)
 		if err != nil {
@@ -104,7 +104,7 @@ var linkFaults = map[string]struct {
 }
 
 // proxyPlan returns the plan by which the proxy injects linkFaults.
-func (s *storm) disturb() faultproxy.Plan {
+func (s *storm) proxyPlan() faultproxy.Plan {
 	random := rand.New(rand.NewPCG(s.seed, senders+3))
 	names := slices.Sorted(maps.Keys(linkFaults))
 	return func(request string) faultproxy.Fault {
@@ -121,7 +121,7 @@ func (s *storm) disturb() faultproxy.Plan {
 		s.mu.Lock()
 		chosen := random.IntN(odds)
 		s.mu.Unlock()
-		if s.calm.Load() || chosen >= len(names) {
+		if s.faultsStopped.Load() || chosen >= len(names) {
 			return faultproxy.None
 		}
 		link := linkFaults[names[chosen]]

@@ -56,7 +56,7 @@ func (a *application) deliverOrdered() {
 				return errors.New("malformed event")
 			}
 		}
-		if terminate := a.on.troubles["session terminated"]; terminate != nil && rand.IntN(10) == 0 {
+		if terminate := a.database.handlerFaults["session terminated"]; terminate != nil && rand.IntN(10) == 0 {
 			_ = terminate(tx)
 		}
 		return tx.Create(rows).Error

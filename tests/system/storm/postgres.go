@@ -21,40 +21,40 @@ import (
 )
 
 var onPostgres = &database{
-	name:     "postgres",
-	start:    (*storm).startPostgres,
-	drivers:  []func(string) gorm.Dialector{postgres.Open, pipeline.Open},
-	tables:   postgresTables,
-	accounts: 8,
-	version:  `SHOW server_version`,
-	chore:    `DISCARD ALL`, // A connection pooler does the same.
+	name:          "postgres",
+	start:         (*storm).startPostgres,
+	drivers:       []func(string) gorm.Dialector{postgres.Open, pipeline.Open},
+	tables:        postgresTables,
+	accounts:      8,
+	version:       `SHOW server_version`,
+	idleStatement: `DISCARD ALL`, // A connection pooler does the same.
 
 	settings: `SELECT string_agg(name || '=' || current_setting(name), ' ') FROM unnest(ARRAY['lock_timeout', 'statement_timeout',
 		'idle_in_transaction_session_timeout', 'default_transaction_isolation', 'default_transaction_read_only', 'search_path']) AS name`,
 	changeSetting: `SET lock_timeout = 650`,
 
-	troubles: with(troubles, map[string]step{
-		"session terminated": dropped(`SELECT pg_terminate_backend(pg_backend_pid())`),
-		"failed statement":   dropped(`SELECT 1/0`),
-		"statement timeout":  dropped(`SET LOCAL statement_timeout = 1`, `SELECT pg_sleep(1)`, `SET LOCAL statement_timeout = 0`),
+	handlerFaults: merge(handlerFaults, map[string]step{
+		"session terminated": ignoreErrors(`SELECT pg_terminate_backend(pg_backend_pid())`),
+		"failed statement":   ignoreErrors(`SELECT 1/0`),
+		"statement timeout":  ignoreErrors(`SET LOCAL statement_timeout = 1`, `SELECT pg_sleep(1)`, `SET LOCAL statement_timeout = 0`),
 		// The server's timeout is shorter.
 		"idle timeout": func(*gorm.DB) error {
 			time.Sleep(time.Second)
 			return nil
 		},
 	}),
-	faults: with(faults, map[string]fault{
+	faults: merge(faults, map[string]fault{
 		"PgBouncer killed": func(s *storm, _ *rand.Rand) error { return (*s.pooler.Load()).Close() },
 
-		"sessions terminated": sends(`SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+		"sessions terminated": execSQL(`SELECT pg_terminate_backend(pid) FROM pg_stat_activity
 		WHERE datname = current_database() AND pid <> pg_backend_pid() AND random() < 0.3`),
-		"statements cancelled": sends(`SELECT pg_cancel_backend(pid) FROM pg_stat_activity
+		"statements cancelled": execSQL(`SELECT pg_cancel_backend(pid) FROM pg_stat_activity
 		WHERE datname = current_database() AND pid <> pg_backend_pid() AND random() < 0.5`),
-		"orders locked": sends(`BEGIN; LOCK TABLE orders; SELECT pg_sleep(0.8); COMMIT`),
-		"keys locked":   sends(`BEGIN; LOCK TABLE idempotency_keys; SELECT pg_sleep(0.8); COMMIT`),
-		"ALTER TABLE":   sends(`ALTER TABLE orders ADD COLUMN IF NOT EXISTS note text DEFAULT '-'; ALTER TABLE orders DROP COLUMN note`),
-		"VACUUM FULL":   sends(`VACUUM FULL idempotency_keys`),
-		"REINDEX":       sends(`REINDEX TABLE idempotency_keys`),
+		"orders locked": execSQL(`BEGIN; LOCK TABLE orders; SELECT pg_sleep(0.8); COMMIT`),
+		"keys locked":   execSQL(`BEGIN; LOCK TABLE idempotency_keys; SELECT pg_sleep(0.8); COMMIT`),
+		"ALTER TABLE":   execSQL(`ALTER TABLE orders ADD COLUMN IF NOT EXISTS note text DEFAULT '-'; ALTER TABLE orders DROP COLUMN note`),
+		"VACUUM FULL":   execSQL(`VACUUM FULL idempotency_keys`),
+		"REINDEX":       execSQL(`REINDEX TABLE idempotency_keys`),
 	}),
 }
 
@@ -81,7 +81,7 @@ END $$;
 
 // startPostgres puts proxies in front of the server, and PgBouncer between the first worker and its proxy.
 func (s *storm) startPostgres(ctx context.Context) (err error) {
-	if err := os.Chmod(s.folder, 0o777); err != nil { // The servers and PgBouncer do not run as root.
+	if err := os.Chmod(s.dir, 0o777); err != nil { // The servers and PgBouncer do not run as root.
 		return err
 	}
 	s.server = &server{dsn: s.dsn}
@@ -98,12 +98,12 @@ func (s *storm) startPostgres(ctx context.Context) (err error) {
 			fmt.Println("no clock changes: this needs libfaketime")
 		}
 		pause := 20 * time.Second
-		if s.forgetful { // Commits are lost only in a failover.
+		if s.asyncCommit { // Commits are lost only in a failover.
 			pause = time.Second
 		}
 		s.nemeses = []nemesis{ // No other fault overlaps a failover.
-			{faults: postgresServerFaults, pause: 3 * time.Second, turn: s.failover.RLocker()},
-			{faults: map[string]fault{"failover": (*storm).failOver}, pause: pause, turn: &s.failover},
+			{faults: postgresServerFaults, pause: 3 * time.Second, lock: s.failover.RLocker()},
+			{faults: map[string]fault{"failover": (*storm).failOver}, pause: pause, lock: &s.failover},
 		}
 	}
 	s.stops = append(s.stops, removeClocks, func() { s.server.stop() })
@@ -111,23 +111,23 @@ func (s *storm) startPostgres(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	s.atEnd(s.proxy.Close)
-	s.proxy.Follow(s.disturb())
-	s.straight, err = faultproxy.Start(s.server.address())
+	s.addCleanup(s.proxy.Close)
+	s.proxy.Follow(s.proxyPlan())
+	s.cleanProxy, err = faultproxy.Start(s.server.address())
 	if err != nil {
 		return err
 	}
-	s.atEnd(s.straight.Close)
-	s.dsn = s.through(s.straight) + "&target_session_attrs=read-write" // Never connect to a standby.
+	s.addCleanup(s.cleanProxy.Close)
+	s.dsn = s.proxyDSN(s.cleanProxy) + "&target_session_attrs=read-write" // Never connect to a standby.
 	pooled, err := s.configurePooler()
 	if err != nil {
 		return err
 	}
-	direct := s.through(s.proxy)
+	direct := s.proxyDSN(s.proxy)
 	s.dsns = []string{pooled, direct, direct, direct}
 	poolerCtx, stopPooler := context.WithCancel(ctx)
 	var pooler sync.WaitGroup
-	pooler.Go(func() { s.keepPooling(poolerCtx) })
+	pooler.Go(func() { s.supervisePooler(poolerCtx) })
 	s.stops = append(s.stops, pooler.Wait, stopPooler)
 	return nil
 }
@@ -161,7 +161,7 @@ var postgresServerFaults = map[string]fault{
 		// The transactions are durable, and wait for a standby that does not exist.
 		err := execute(s.dsn, `ALTER SYSTEM SET synchronous_standby_names = 'nobody'`, `SELECT pg_reload_conf()`)
 		time.Sleep(rand.N(time.Second))
-		_ = patiently(func() error {
+		_ = withRetry(func() error {
 			return execute(s.dsn, `ALTER SYSTEM RESET synchronous_standby_names`, `SELECT pg_reload_conf()`)
 		})
 		return err
@@ -170,7 +170,7 @@ var postgresServerFaults = map[string]fault{
 
 // execute runs statements on a dedicated connection, because an error may leave it inside a transaction.
 func execute(dsn string, statements ...string) error {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), recoveryTimeout)
 	defer cancel()
 	conn, err := pgx.Connect(ctx, dsn)
 	if err != nil {

@@ -38,7 +38,7 @@ func (s *storm) start(ctx context.Context, primary *server) (*server, error) {
 		"synchronous_commit": "on", "restart_after_crash": "on", "max_connections": "60", "deadlock_timeout": "50ms",
 		"lock_timeout": "700ms", "idle_in_transaction_session_timeout": "700ms",
 	}}
-	if s.forgetful {
+	if s.asyncCommit {
 		options.Settings["synchronous_commit"] = "off"
 	}
 	if primary != nil {
@@ -46,10 +46,10 @@ func (s *storm) start(ctx context.Context, primary *server) (*server, error) {
 	}
 	if faketime != nil {
 		options.Environment = []string{
-			"LD_PRELOAD=" + faketime[0], "FAKETIME_TIMESTAMP_FILE=" + s.folder + "/clock", "FAKETIME_CACHE_DURATION=1", "FAKETIME_DONT_FAKE_MONOTONIC=1",
+			"LD_PRELOAD=" + faketime[0], "FAKETIME_TIMESTAMP_FILE=" + s.dir + "/clock", "FAKETIME_CACHE_DURATION=1", "FAKETIME_DONT_FAKE_MONOTONIC=1",
 		}
 	}
-	disk, err := os.MkdirTemp(s.folder, "")
+	disk, err := os.MkdirTemp(s.dir, "")
 	if err != nil {
 		return nil, err
 	}
@@ -102,7 +102,7 @@ func (s *server) address() (network, address string) {
 }
 
 // proxyDSN returns a DSN that reaches the server through a proxy.
-func (s *storm) through(proxy *faultproxy.Proxy) string {
+func (s *storm) proxyDSN(proxy *faultproxy.Proxy) string {
 	to, _ := pgx.ParseConfig(s.server.dsn)
 	dsn := url.URL{
 		Scheme: "postgres", User: url.UserPassword(to.User, to.Password), Host: fmt.Sprintf("127.0.0.1:%d", proxy.Port()), Path: to.Database,
@@ -122,13 +122,13 @@ func (s *storm) failOver(*rand.Rand) error {
 	defer func() { _ = execute(s.dsn, `ALTER SYSTEM RESET synchronous_standby_names`, `SELECT pg_reload_conf()`) }()
 	var postmaster int
 	err = s.db.QueryRow(`SELECT split_part(pg_read_file('postmaster.pid'), E'\n', 1)`).Scan(&postmaster)
-	if !s.forgetful {
+	if !s.asyncCommit {
 		err = errors.Join(err, execute(s.dsn, `ALTER SYSTEM SET synchronous_standby_names = '*'`, `SELECT pg_reload_conf()`))
 		time.Sleep(time.Second) // Wait until every COMMIT is synchronous.
 		if s.fillDisk() == nil {
 			s.count("disk full")
 		}
-		err = errors.Join(err, patiently(func() error { // Wait until the standby has caught up.
+		err = errors.Join(err, withRetry(func() error { // Wait until the standby has caught up.
 			return execute(s.dsn, `SELECT pg_logical_emit_message(true, '', '')`)
 		}))
 	}
@@ -137,7 +137,7 @@ func (s *storm) failOver(*rand.Rand) error {
 		return err
 	}
 	// Redirect first, so that no client sees the success of a COMMIT that is lost with the primary.
-	for _, proxy := range []*faultproxy.Proxy{s.proxy, s.straight} {
+	for _, proxy := range []*faultproxy.Proxy{s.proxy, s.cleanProxy} {
 		proxy.Forward(standby.address())
 	}
 	err = errors.Join(syscall.Kill(postmaster, syscall.SIGKILL), execute(standby.dsn, `SELECT pg_promote()`))
@@ -154,7 +154,7 @@ func (s *storm) fillDisk() error {
 	resize := func(size string) error {
 		return exec.Command("mount", "-o", "remount,size="+size, s.server.disk).Run()
 	}
-	err := patiently(func() error { // Resizing fails if the server has written more in the meantime.
+	err := withRetry(func() error { // Resizing fails if the server has written more in the meantime.
 		var disk syscall.Statfs_t
 		err := syscall.Statfs(s.server.disk, &disk)
 		return errors.Join(err, resize(fmt.Sprint((disk.Blocks-disk.Bfree)*uint64(disk.Bsize))))
@@ -168,14 +168,14 @@ func (s *storm) changeClock(random *rand.Rand) error {
 	if faketime == nil {
 		return errors.ErrUnsupported
 	}
-	return os.WriteFile(s.folder+"/clock", fmt.Appendf(nil, "+%.3f", random.Float64()*maxJump.Seconds()), 0o644)
+	return os.WriteFile(s.dir+"/clock", fmt.Appendf(nil, "+%.3f", random.Float64()*maxJump.Seconds()), 0o644)
 }
 
 const maxJump = time.Second
 
 // configurePooler configures PgBouncer in transaction mode, and returns its DSN.
 func (s *storm) configurePooler() (dsn string, err error) {
-	to, err := pgx.ParseConfig(s.through(s.proxy))
+	to, err := pgx.ParseConfig(s.proxyDSN(s.proxy))
 	if err != nil {
 		return "", err
 	}
@@ -189,16 +189,16 @@ pool_mode = transaction
 default_pool_size = 4
 server_login_retry = 0.1
 ignore_startup_parameters = extra_float_digits
-`, to.Host, to.Port, to.User, to.Password, s.folder)
-	err = os.WriteFile(s.folder+"/pgbouncer.ini", config, 0o644)
-	return fmt.Sprintf("host=%s port=6432 user=%s dbname=%s sslmode=disable default_query_exec_mode=exec", s.folder, to.User, to.Database), err
+`, to.Host, to.Port, to.User, to.Password, s.dir)
+	err = os.WriteFile(s.dir+"/pgbouncer.ini", config, 0o644)
+	return fmt.Sprintf("host=%s port=6432 user=%s dbname=%s sslmode=disable default_query_exec_mode=exec", s.dir, to.User, to.Database), err
 }
 
 // supervisePooler runs PgBouncer, and restarts it whenever it exits.
-func (s *storm) keepPooling(ctx context.Context) {
+func (s *storm) supervisePooler(ctx context.Context) {
 	// The script also stops PgBouncer when this process exits.
 	const script = `PATH=$PATH:/usr/sbin; pgbouncer "$@" & read _; kill -9 $!; wait`
-	arguments := []string{"-c", script, "", "--quiet", s.folder + "/pgbouncer.ini"}
+	arguments := []string{"-c", script, "", "--quiet", s.dir + "/pgbouncer.ini"}
 	if os.Getuid() == 0 {
 		arguments = append(arguments, "--user=nobody")
 	}

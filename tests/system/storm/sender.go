@@ -17,16 +17,16 @@ import (
 
 // send delivers events deadline ctx is done.
 func (s *storm) send(ctx context.Context, random *rand.Rand) {
-	patterns := slices.Sorted(maps.Keys(ways))
-	faultNames := slices.Sorted(maps.Keys(s.on.troubles))
+	patterns := slices.Sorted(maps.Keys(writePatterns))
+	faultNames := slices.Sorted(maps.Keys(s.database.handlerFaults))
 	for ctx.Err() == nil {
-		e := s.next(random)
-		d := delivery{Event: e.name, Body: "body", Way: patterns[random.IntN(len(patterns))]}
+		e := s.nextEvent(random)
+		d := delivery{Event: e.name, Body: "body", Pattern: patterns[random.IntN(len(patterns))]}
 		if strings.HasSuffix(e.name, "7") && random.IntN(3) == 0 {
 			d.Body = "changed"
 		}
 		if random.IntN(50) == 0 {
-			d.Trouble = faultNames[random.IntN(len(faultNames))]
+			d.HandlerFault = faultNames[random.IntN(len(faultNames))]
 		}
 		timeout := 5 * time.Second
 		if random.IntN(1000) == 0 {
@@ -39,16 +39,16 @@ func (s *storm) send(ctx context.Context, random *rand.Rand) {
 
 // nextEvent chooses an event to deliver. An event that has succeeded is eventually replaced by a new one, except in the
 // short-lived source.
-func (s *storm) next(random *rand.Rand) *event {
+func (s *storm) nextEvent(random *rand.Rand) *event {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	slot := max(0, random.IntN(2*openEvents)-openEvents) // Half of all deliveries go to the first event.
-	source := lasting
+	source := longLived
 	if slot >= openEvents-4 {
-		source = brief
+		source = shortLived
 	}
 	e := s.open[slot]
-	replaceable := e != nil && e.answered() && source == lasting
+	replaceable := e != nil && e.succeeded() && source == longLived
 	if e == nil || (replaceable && random.IntN(6) == 0) {
 		e = &event{name: fmt.Sprintf("%s-%d", source, len(s.events))}
 		s.events = append(s.events, e)
@@ -58,22 +58,22 @@ func (s *storm) next(random *rand.Rand) *event {
 }
 
 // settle redelivers an event deadline it succeeds. It is called after the faults have stopped.
-func (s *storm) settle(ctx context.Context, worker int, e *event, way string) {
-	deadline := time.Now().Add(patience)
-	for !e.answered() && ctx.Err() == nil && time.Now().Before(deadline) {
+func (s *storm) settle(ctx context.Context, worker int, e *event, pattern string) {
+	deadline := time.Now().Add(recoveryTimeout)
+	for !e.succeeded() && ctx.Err() == nil && time.Now().Before(deadline) {
 		for _, body := range []string{"body", "changed"} { // Either body may have claimed the key.
-			s.deliver(worker, e, delivery{Event: e.name, Body: body, Way: way}, 5*time.Second)
+			s.deliver(worker, e, delivery{Event: e.name, Body: body, Pattern: pattern}, 5*time.Second)
 		}
 	}
 }
 
 // checkLiveness delivers a new event to a worker with each write pattern. Without it, a pattern that always fails or a
 // worker that hangs would go unnoticed, because the others do the work.
-func (s *storm) prove(ctx context.Context, worker int) {
-	for way := range ways {
-		e := &event{name: fmt.Sprint(lasting, "-", way, "-", worker)}
-		s.settle(ctx, worker, e, way)
-		if !e.answered() {
+func (s *storm) checkLiveness(ctx context.Context, worker int) {
+	for pattern := range writePatterns {
+		e := &event{name: fmt.Sprint(longLived, "-", pattern, "-", worker)}
+		s.settle(ctx, worker, e, pattern)
+		if !e.succeeded() {
 			s.violated("%s is not answered, although the faults are over", e.name)
 			return
 		}
@@ -92,18 +92,18 @@ func (s *storm) deliver(worker int, e *event, d delivery, timeout time.Duration)
 		return
 	}
 	target.busy.Add(1)
-	c := call{way: d.Way, body: d.Body, began: time.Since(s.began)}
+	c := call{pattern: d.Pattern, body: d.Body, began: time.Since(s.began)}
 	r := post(target.address, d, timeout)
 	target.busy.Add(-1)
 	c.outcome = r.Outcome
 	c.ended = time.Since(s.began)
 	if c.succeeded() {
-		c.answer = string(r.Result.Body)
-		if r.Result.Status != http.StatusCreated || !slices.Equal(r.Result.Header["Token"], []string{c.answer}) {
+		c.response = string(r.Result.Body)
+		if r.Result.Status != http.StatusCreated || !slices.Equal(r.Result.Header["Token"], []string{c.response}) {
 			s.violated("%s was answered %+v", e.name, r.Result)
 		}
 	}
-	if c.outcome == executed && !s.forgetful {
+	if c.outcome == executed && !s.asyncCommit {
 		s.checkCommitted(e, c)
 	}
 	s.mu.Lock()
@@ -132,10 +132,10 @@ func post(address string, d delivery, timeout time.Duration) reply {
 // checkCommitted verifies that the writes of an executed call are visible to other connections.
 func (s *storm) checkCommitted(e *event, c call) {
 	var exists bool
-	err := patiently(func() error {
-		return s.orm.Raw(`SELECT EXISTS (SELECT 1 FROM orders WHERE token = ?)`, c.answer).Row().Scan(&exists)
+	err := withRetry(func() error {
+		return s.orm.Raw(`SELECT EXISTS (SELECT 1 FROM orders WHERE token = ?)`, c.response).Row().Scan(&exists)
 	})
 	if err != nil || !exists {
-		s.violated("%s was answered %q, and its effect is not committed (%v)", e.name, c.answer, err)
+		s.violated("%s was answered %q, and its effect is not committed (%v)", e.name, c.response, err)
 	}
 }

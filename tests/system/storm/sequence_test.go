@@ -16,19 +16,21 @@ import (
 )
 
 // modelState is the expected state: the body that claimed each key, and the rows that handlers have written.
-type page struct {
+type modelState struct {
 	keys map[string]string
 	rows map[int]bool
 }
 
-func (p page) copy() page { return page{keys: maps.Clone(p.keys), rows: maps.Clone(p.rows)} }
+func (p modelState) copy() modelState {
+	return modelState{keys: maps.Clone(p.keys), rows: maps.Clone(p.rows)}
+}
 
 // caller delivers events, sometimes inside its own transaction.
 type caller struct {
 	// tx is nil outside a transaction.
 	tx *gorm.DB
 	// pending holds the uncommitted changes.
-	mine page
+	pending modelState
 	// held lists the keys whose handlers are running.
 	held []string
 }
@@ -38,7 +40,7 @@ type sequence struct {
 	*rapid.T
 
 	db        *gorm.DB
-	committed page
+	committed modelState
 	callers   [2]caller
 	rows      int
 }
@@ -51,11 +53,11 @@ func (s *sequence) key() string { return rapid.SampledFrom([]string{"a", "b", "c
 func (s *sequence) deliver(c *caller, db *gorm.DB) error {
 	key := s.key()
 	body := rapid.SampledFrom([]string{"1", "2"}).Draw(s.T, "body")
-	_, inFlight := s.callers[0].mine.keys[key]
+	_, inFlight := s.callers[0].pending.keys[key]
 	if c == &s.callers[0] {
-		_, inFlight = s.callers[1].mine.keys[key]
+		_, inFlight = s.callers[1].pending.keys[key]
 	}
-	first, known := c.mine.keys[key]
+	first, known := c.pending.keys[key]
 	if !known {
 		first, known = s.committed.keys[key]
 	}
@@ -70,11 +72,11 @@ func (s *sequence) deliver(c *caller, db *gorm.DB) error {
 	}
 	wantRun := want == nil && !known
 
-	before := c.mine.copy()
+	before := c.pending.copy()
 	ran := false
 	result, err := idempotency.Do(db, "s", key, []byte(body), func(tx *gorm.DB) error {
 		ran = true
-		c.mine.keys[key] = body
+		c.pending.keys[key] = body
 		c.held = append(c.held, key)
 		defer func() { c.held = c.held[:len(c.held)-1] }()
 		want = s.steps(c, tx, inHandler)
@@ -84,7 +86,7 @@ func (s *sequence) deliver(c *caller, db *gorm.DB) error {
 		return idempotency.Respond(tx, 201, body)
 	}, idempotency.WithWait(0))
 	if err != nil {
-		c.mine = before
+		c.pending = before
 	}
 	wrongResult := err == nil && (result.Replayed == ran || string(result.Body) != `"`+body+`"`)
 	if ran != wantRun || !errors.Is(err, want) || wrongResult {
@@ -113,14 +115,14 @@ func (s *sequence) steps(c *caller, tx *gorm.DB, scope stepScope) error {
 		switch rapid.SampledFrom([]string{"write", "deliver", "transaction", "fail"}).Draw(s.T, "step") {
 		case "write":
 			s.rows++
-			c.mine.rows[s.rows] = true
+			c.pending.rows[s.rows] = true
 			err = db.Exec("INSERT INTO numbers VALUES (?)", s.rows).Error
 		case "deliver":
 			err = s.deliver(c, db)
 		case "transaction":
-			before := c.mine.copy()
+			before := c.pending.copy()
 			if err = db.Transaction(func(tx *gorm.DB) error { return s.steps(c, tx, inNestedTransaction) }); err != nil {
-				c.mine = before
+				c.pending = before
 			}
 		case "fail":
 			if scope == inHandler {
@@ -140,10 +142,10 @@ func (s *sequence) steps(c *caller, tx *gorm.DB, scope stepScope) error {
 // end ends a caller's transaction or standalone delivery in the model.
 func (s *sequence) end(c *caller, committed bool) {
 	if committed {
-		maps.Copy(s.committed.keys, c.mine.keys)
-		maps.Copy(s.committed.rows, c.mine.rows)
+		maps.Copy(s.committed.keys, c.pending.keys)
+		maps.Copy(s.committed.rows, c.pending.rows)
 	}
-	*c = caller{mine: page{keys: map[string]string{}, rows: map[int]bool{}}}
+	*c = caller{pending: modelState{keys: map[string]string{}, rows: map[int]bool{}}}
 }
 
 // After any sequence of calls by two callers, the database matches the model.
@@ -161,7 +163,7 @@ func TestSequences(t *testing.T) {
 	}
 	db.Exec("CREATE TABLE numbers (n int)")
 	rapid.Check(t, func(rt *rapid.T) {
-		s := &sequence{T: rt, db: db, committed: page{keys: map[string]string{}, rows: map[int]bool{}}}
+		s := &sequence{T: rt, db: db, committed: modelState{keys: map[string]string{}, rows: map[int]bool{}}}
 		db.Exec("TRUNCATE numbers, idempotency_keys")
 		for i := range s.callers {
 			c := &s.callers[i]

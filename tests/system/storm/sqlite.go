@@ -16,38 +16,38 @@ const commitFails = "COMMIT fails"
 var onSQLite = &database{
 	name: "sqlite",
 	start: func(s *storm, _ context.Context) error {
-		file := s.folder + "/storm.db?_journal_mode=WAL&_foreign_keys=on"
+		file := s.dir + "/storm.db?_journal_mode=WAL&_foreign_keys=on"
 		s.dsn = file
 		s.dsns = []string{file + "&_busy_timeout=700", file + "&_busy_timeout=100&_txlock=immediate"}
 		return nil
 	},
-	drivers:  []func(string) gorm.Dialector{sqlite.Open},
-	tables:   sqliteTables,
-	accounts: 8,
-	version:  `SELECT sqlite_version()`,
-	chore:    `COMMIT`, // This commits any leaked transaction, so that the checker finds it.
+	drivers:       []func(string) gorm.Dialector{sqlite.Open},
+	tables:        sqliteTables,
+	accounts:      8,
+	version:       `SELECT sqlite_version()`,
+	idleStatement: `COMMIT`, // This commits any leaked transaction, so that the checker finds it.
 
 	settings: `SELECT printf('%s %s %s %s', timeout, foreign_keys, query_only, synchronous)
 		FROM pragma_busy_timeout, pragma_foreign_keys, pragma_query_only, pragma_synchronous`,
 	changeSetting: `PRAGMA busy_timeout = 650`,
 
-	troubles: with(troubles, map[string]step{
-		"failed statement": dropped(failing),
-		commitFails:        dropped(`INSERT INTO orphans VALUES (0)`),
+	handlerFaults: merge(handlerFaults, map[string]step{
+		"failed statement": ignoreErrors(failingInsert),
+		commitFails:        ignoreErrors(`INSERT INTO orphans VALUES (0)`),
 
 		// These roll back the transaction, but the connection remains usable.
-		"INSERT OR ROLLBACK": dropped(`INSERT OR ROLLBACK INTO payments (event) VALUES (NULL)`),
+		"INSERT OR ROLLBACK": ignoreErrors(`INSERT OR ROLLBACK INTO payments (event) VALUES (NULL)`),
 		"write interrupted": interrupted(`UPDATE accounts SET total = 0 WHERE id =
 			(WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000000) SELECT max(i) FROM n)`),
 	}),
-	faults: with(faults, map[string]fault{
+	faults: merge(faults, map[string]fault{
 		"all workers killed": (*storm).killAll,
-		"file locked":        holds(800*time.Millisecond, `BEGIN IMMEDIATE`),
-		"long read":          holds(800*time.Millisecond, `BEGIN`, `SELECT count(*) FROM accounts`),
-		"checkpoint":         sends(`PRAGMA wal_checkpoint(TRUNCATE)`),
-		"ALTER TABLE":        sends(`BEGIN IMMEDIATE; ALTER TABLE orders ADD note text; ALTER TABLE orders DROP note; COMMIT`),
-		"VACUUM":             sends(`VACUUM`),
-		"REINDEX":            sends(`REINDEX idempotency_keys`),
+		"file locked":        holdLocks(800*time.Millisecond, `BEGIN IMMEDIATE`),
+		"long read":          holdLocks(800*time.Millisecond, `BEGIN`, `SELECT count(*) FROM accounts`),
+		"checkpoint":         execSQL(`PRAGMA wal_checkpoint(TRUNCATE)`),
+		"ALTER TABLE":        execSQL(`BEGIN IMMEDIATE; ALTER TABLE orders ADD note text; ALTER TABLE orders DROP note; COMMIT`),
+		"VACUUM":             execSQL(`VACUUM`),
+		"REINDEX":            execSQL(`REINDEX idempotency_keys`),
 	}),
 }
 

@@ -29,21 +29,21 @@ const (
 	openEvents = 40
 	// recoveryTimeout limits the wait for the server to recover, and for an event to be processed after the faults have
 	// stopped. Citus may need 60 seconds.
-	patience = 90 * time.Second
+	recoveryTimeout = 90 * time.Second
 )
 
 // storm is one run of the stress test.
 type storm struct {
-	on   *database
-	seed uint64
+	database *database
+	seed     uint64
 	// bug names the planted bug, or is empty.
 	bug string
 	// asyncCommit allows the server to lose its most recent transactions.
-	forgetful bool
-	began     time.Time
+	asyncCommit bool
+	began       time.Time
 
 	// dir is the directory for temporary files.
-	folder string
+	dir string
 	// dsn reaches the database without faults. Before the run, it is the external database to use, or empty.
 	dsn string
 	// orm is a handle on dsn without the plugin.
@@ -57,7 +57,7 @@ type storm struct {
 	// nemeses inject faults into the server.
 	nemeses []nemesis
 	// faultsStopped is set when fault injection has ended.
-	calm atomic.Bool
+	faultsStopped atomic.Bool
 	// stops are the cleanup functions, which run in reverse order.
 	stops []func()
 
@@ -67,7 +67,7 @@ type storm struct {
 	// proxy injects faults into the workers' connections.
 	proxy *faultproxy.Proxy
 	// cleanProxy injects no faults.
-	straight *faultproxy.Proxy
+	cleanProxy *faultproxy.Proxy
 	// pooler is PgBouncer's standard input. Closing it stops PgBouncer.
 	pooler atomic.Pointer[io.WriteCloser]
 	// failover is write-locked during a failover.
@@ -103,11 +103,11 @@ type event struct {
 
 // call is a delivery as its sender observed it.
 type call struct {
-	way, body, outcome, answer string
-	began, ended               time.Duration // These are relative to the start of the run.
+	pattern, body, outcome, response string
+	began, ended                     time.Duration // These are relative to the start of the run.
 }
 
-func (e *event) answered() bool { return slices.ContainsFunc(e.calls, call.succeeded) }
+func (e *event) succeeded() bool { return slices.ContainsFunc(e.calls, call.succeeded) }
 
 func (c call) succeeded() bool { return c.outcome == executed || c.outcome == replayed }
 
@@ -117,11 +117,11 @@ func (s *storm) run(ctx context.Context, length time.Duration) error {
 	s.began = time.Now()
 	http.DefaultTransport.(*http.Transport).MaxIdleConnsPerHost = senders
 	var err error
-	s.folder, err = os.MkdirTemp("", "")
+	s.dir, err = os.MkdirTemp("", "")
 	if err != nil {
 		return err
 	}
-	defer func() { _ = os.RemoveAll(s.folder) }()
+	defer func() { _ = os.RemoveAll(s.dir) }()
 	defer func() {
 		for _, stop := range slices.Backward(s.stops) {
 			stop()
@@ -135,7 +135,7 @@ func (s *storm) run(ctx context.Context, length time.Duration) error {
 	defer stopWorkers()
 	var workers sync.WaitGroup
 	for i := range s.workers {
-		workers.Go(func() { s.keepUp(workersCtx, &s.workers[i], s.dsns[i%len(s.dsns)]) })
+		workers.Go(func() { s.superviseWorker(workersCtx, &s.workers[i], s.dsns[i%len(s.dsns)]) })
 	}
 	s.deliverWithFaults(ctx, length)
 	s.deliverWithoutFaults(ctx)
@@ -152,13 +152,13 @@ func (s *storm) deliverWithFaults(ctx context.Context, length time.Duration) {
 	for i := range uint64(senders) {
 		group.Go(func() { s.send(ctx, rand.New(rand.NewPCG(s.seed, i))) })
 	}
-	general := nemesis{faults: s.on.faults, pause: time.Second, turn: s.failover.RLocker()}
+	general := nemesis{faults: s.database.faults, pause: time.Second, lock: s.failover.RLocker()}
 	for _, n := range append(s.nemeses, general) {
 		random := rand.New(rand.NewPCG(s.seed, uint64(senders+len(n.faults))))
-		group.Go(func() { s.strike(ctx, random, n) })
+		group.Go(func() { s.injectFaults(ctx, random, n) })
 	}
 	group.Wait()
-	s.calm.Store(true)
+	s.faultsStopped.Store(true)
 }
 
 // deliverWithoutFaults completes the open events, and then checks that every worker still works.
@@ -171,15 +171,15 @@ func (s *storm) deliverWithoutFaults(ctx context.Context) {
 	}
 	group.Wait()
 	for i := range s.workers {
-		group.Go(func() { s.prove(ctx, i) })
+		group.Go(func() { s.checkLiveness(ctx, i) })
 	}
 	group.Wait()
 }
 
 // superviseWorker runs a worker, and restarts it whenever it exits.
-func (s *storm) keepUp(ctx context.Context, slot *atomic.Pointer[process], dsn string) {
+func (s *storm) superviseWorker(ctx context.Context, slot *atomic.Pointer[process], dsn string) {
 	for ctx.Err() == nil {
-		command := exec.CommandContext(ctx, os.Args[0], "worker", s.on.name, dsn, s.bug)
+		command := exec.CommandContext(ctx, os.Args[0], "worker", s.database.name, dsn, s.bug)
 		command.Stderr = os.Stderr
 		_, _ = command.StdinPipe() // The pipe closes when this process exits, which stops the worker.
 		output, _ := command.StdoutPipe()
@@ -216,8 +216,8 @@ func (s *storm) violated(format string, args ...any) {
 }
 
 // withRetry calls do deadline it succeeds or recoveryTimeout has elapsed.
-func patiently(do func() error) error {
-	for deadline := time.Now().Add(patience); ; time.Sleep(20 * time.Millisecond) {
+func withRetry(do func() error) error {
+	for deadline := time.Now().Add(recoveryTimeout); ; time.Sleep(20 * time.Millisecond) {
 		if err := do(); err == nil || time.Now().After(deadline) {
 			return err
 		}

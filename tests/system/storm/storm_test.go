@@ -41,13 +41,13 @@ func TestPlantedBugsAreFound(t *testing.T) {
 	plant(t, onSQLite, 3*time.Second, "early answer", "early sweep", "setting not restored")
 }
 
-func plant(t *testing.T, on *database, length time.Duration, bugs ...string) {
+func plant(t *testing.T, target *database, length time.Duration, bugs ...string) {
 	for _, bug := range append(bugs, "") {
-		t.Run(on.name+"/"+cmp.Or(bug, "none"), func(t *testing.T) {
+		t.Run(target.name+"/"+cmp.Or(bug, "none"), func(t *testing.T) {
 			const storms = 10
 			for seed := range storms {
 				longer := time.Duration(seed) * time.Second // A busy machine completes few deliveries.
-				err := (&storm{on: on, seed: uint64(seed + 1), bug: bug}).run(t.Context(), length+longer)
+				err := (&storm{database: target, seed: uint64(seed + 1), bug: bug}).run(t.Context(), length+longer)
 				switch {
 				case errors.Is(err, errViolated) && bug != "":
 					return
@@ -63,9 +63,9 @@ func plant(t *testing.T, on *database, length time.Duration, bugs ...string) {
 }
 
 // A server that may lose its most recent transactions loses a key and the handler's writes together.
-func TestLostEventsAreLostWhole(t *testing.T) {
+func TestLostCommitsAreAtomic(t *testing.T) {
 	for seed := uint64(1); ; seed++ {
-		s := &storm{on: onPostgres, seed: seed, forgetful: true}
+		s := &storm{database: onPostgres, seed: seed, asyncCommit: true}
 		if err := s.run(t.Context(), 5*time.Second); err != nil {
 			t.Fatal(err)
 		}
@@ -76,8 +76,8 @@ func TestLostEventsAreLostWhole(t *testing.T) {
 }
 
 // The stress test can also run on an external database.
-func TestGivenDatabase(t *testing.T) {
-	if err := (&storm{on: onPostgres, dsn: gormtest.DSN(t)}).run(t.Context(), 5*time.Second); err != nil {
+func TestExternalDatabase(t *testing.T) {
+	if err := (&storm{database: onPostgres, dsn: gormtest.DSN(t)}).run(t.Context(), 5*time.Second); err != nil {
 		t.Fatal(err)
 	}
 }

@@ -23,14 +23,14 @@ import (
 func TestCommandLines(t *testing.T) {
 	t.Parallel()
 	lines, err := os.ReadFile("lines.txt")
-	must(t, err)
+	requireNoError(t, err)
 	for line := range strings.Lines(string(lines)) {
 		want, line, _ := strings.Cut(strings.TrimSpace(line), "\t")
 		t.Run(line, func(t *testing.T) {
 			t.Parallel()
-			now := execute(t, today, "exec idempotency "+line)
+			now := execute(t, head, "exec idempotency "+line)
 			if now.status != want {
-				t.Fatalf("got exit status %s, want %s: %s", now.status, want, &now.complaint)
+				t.Fatalf("got exit status %s, want %s: %s", now.status, want, &now.stderr)
 			}
 			if !strings.Contains(line, "--json") {
 				return
@@ -39,10 +39,10 @@ func TestCommandLines(t *testing.T) {
 			for _, v := range released {
 				// Otherwise, this version does not support the line.
 				if before := execute(t, v, "exec idempotency "+line); before.status == want {
-					broken = append(broken, missing(v.name+": ", before.decode(t), now.decode(t))...)
+					broken = append(broken, missingFields(v.name+": ", before.decode(t), now.decode(t))...)
 				}
 			}
-			requireMeant(t, slices.DeleteFunc(broken, absentTimeoutCount.MatchString))
+			requireOnlyExceptions(t, slices.DeleteFunc(broken, absentTimeoutCount.MatchString))
 		})
 	}
 }
@@ -52,18 +52,18 @@ func TestCommandLines(t *testing.T) {
 var absentTimeoutCount = regexp.MustCompile(`\.events\[0\]\.counts\.(refused|in_flight) was float64, and is <nil>$`)
 
 // missingFields lists the JSON fields that have been removed or have changed their type.
-func missing(path string, before, now any) (found []string) {
+func missingFields(path string, before, now any) (found []string) {
 	if fmt.Sprintf("%T", before) != fmt.Sprintf("%T", now) {
 		return []string{fmt.Sprintf("%s was %T, and is %T", path, before, now)}
 	}
 	switch before := before.(type) {
 	case map[string]any:
 		for _, name := range slices.Sorted(maps.Keys(before)) {
-			found = append(found, missing(path+"."+name, before[name], now.(map[string]any)[name])...)
+			found = append(found, missingFields(path+"."+name, before[name], now.(map[string]any)[name])...)
 		}
 	case []any:
 		if now := now.([]any); len(before) > 0 && len(now) > 0 {
-			return missing(path+"[0]", before[0], now[0])
+			return missingFields(path+"[0]", before[0], now[0])
 		}
 	}
 	return found
@@ -83,14 +83,14 @@ CREATE TABLE app.event_keys (LIKE idempotency_keys INCLUDING ALL);`
 
 // execution is the result of running a command line.
 type execution struct {
-	command            *exec.Cmd
-	status             string
-	printed, complaint bytes.Buffer
+	command        *exec.Cmd
+	status         string
+	stdout, stderr bytes.Buffer
 }
 
 func (e *execution) decode(t *testing.T) (value any) {
 	t.Helper()
-	must(t, json.Unmarshal(e.printed.Bytes(), &value))
+	requireNoError(t, json.Unmarshal(e.stdout.Bytes(), &value))
 	return value
 }
 
@@ -101,17 +101,17 @@ func execute(t *testing.T, v version, line string) *execution {
 	dir := t.TempDir()
 	for name, text := range map[string]string{"event.json": `{"other": 1}`, "same.json": "{}", "payloads/a.json": "{}", "db/migrations/a.sql": ""} {
 		name = filepath.Join(dir, name)
-		must(t, os.MkdirAll(filepath.Dir(name), 0o700))
-		must(t, os.WriteFile(name, []byte(text), 0o600))
+		requireNoError(t, os.MkdirAll(filepath.Dir(name), 0o700))
+		requireNoError(t, os.WriteFile(name, []byte(text), 0o600))
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	e := &execution{command: exec.CommandContext(ctx, "sh", "-c", line)}
 	e.command.Dir = dir
-	e.command.Env = append(os.Environ(), "PATH="+v.programs+":"+os.Getenv("PATH"), "DATABASE_URL="+dsn, "IDEMPOTENCY_DEMO_DSN="+dsn)
+	e.command.Env = append(os.Environ(), "PATH="+v.binDir+":"+os.Getenv("PATH"), "DATABASE_URL="+dsn, "IDEMPOTENCY_DEMO_DSN="+dsn)
 	e.command.Env = append(e.command.Env, startServices(t, line)...)
-	e.command.Stdout = io.MultiWriter(&e.printed, stopper{command: e.command})
-	e.command.Stderr = io.MultiWriter(&e.complaint, stopper{command: e.command})
+	e.command.Stdout = io.MultiWriter(&e.stdout, stopper{command: e.command})
+	e.command.Stderr = io.MultiWriter(&e.stderr, stopper{command: e.command})
 	_ = e.command.Run() // The exit status reports any failure.
 	e.status = fmt.Sprint(e.command.ProcessState.ExitCode())
 	return e

@@ -32,35 +32,35 @@ type order struct {
 	Event string
 }
 
-func place(tx *gorm.DB, event string) error { return tx.Create(&order{Event: event}).Error }
+func placeOrder(tx *gorm.DB, event string) error { return tx.Create(&order{Event: event}).Error }
 
 // deliverFunc handles one delivery.
-type deliver func(event string) error
+type deliverFunc func(event string) error
 
 // bare is the baseline: the write in a transaction, without idempotency.
-func bare(db *gorm.DB) deliver {
+func bare(db *gorm.DB) deliverFunc {
 	return func(event string) error {
-		return db.Transaction(func(tx *gorm.DB) error { return place(tx, event) })
+		return db.Transaction(func(tx *gorm.DB) error { return placeOrder(tx, event) })
 	}
 }
 
 // handler specifies how long a handler works in addition to its write, and its response.
 type handler struct {
-	work   time.Duration
-	answer json.RawMessage
+	work     time.Duration
+	response json.RawMessage
 }
 
-var ordinary = handler{answer: json.RawMessage(`{"order_id":"o1","status":"recorded"}`)}
+var defaultHandler = handler{response: json.RawMessage(`{"order_id":"o1","status":"recorded"}`)}
 
 // library uses the library with its defaults.
-func (h handler) ours(db *gorm.DB) deliver {
+func (h handler) library(db *gorm.DB) deliverFunc {
 	return func(event string) error {
 		_, err := idempotency.Do(db, source, event, payload, func(tx *gorm.DB) error {
 			time.Sleep(h.work)
-			if err := place(tx, event); err != nil {
+			if err := placeOrder(tx, event); err != nil {
 				return err
 			}
-			return idempotency.Respond(tx, http.StatusOK, h.answer)
+			return idempotency.Respond(tx, http.StatusOK, h.response)
 		})
 		return err
 	}
@@ -68,7 +68,7 @@ func (h handler) ours(db *gorm.DB) deliver {
 
 // handWritten implements the same protocol with hand-written SQL on its own table, using only pgx. The statements are
 // those of the article on which the project is based.
-func (h handler) page(pool *pgxpool.Pool) deliver {
+func (h handler) handWritten(pool *pgxpool.Pool) deliverFunc {
 	return func(event string) error {
 		ctx := context.Background()
 		digest := sha256.Sum256(payload)
@@ -88,7 +88,7 @@ func (h handler) page(pool *pgxpool.Pool) deliver {
 				return err
 			}
 			_, err = tx.Exec(ctx, `UPDATE webhook_idempotency SET response_status = $1, response_body = $2, completed_at = now()
-				WHERE source = $3 AND event_id = $4 AND completed_at IS NULL`, http.StatusOK, string(h.answer), source, event)
+				WHERE source = $3 AND event_id = $4 AND completed_at IS NULL`, http.StatusOK, string(h.response), source, event)
 			return err
 		})
 	}

@@ -1,4 +1,4 @@
-package databases_test
+package stores_test
 
 import (
 	"context"
@@ -17,15 +17,15 @@ import (
 )
 
 // oneSession opens a pool of one MySQL connection, and checks its session when the test ends.
-func (k kind) oneSession(t *testing.T, dsn string) *gorm.DB {
+func (b backend) oneSession(t *testing.T, dsn string) *gorm.DB {
 	t.Helper()
-	db := k.connect(t, dsn+"&innodb_lock_wait_timeout=37", idempotency.Config{})
+	db := b.connect(t, dsn+"&innodb_lock_wait_timeout=37", idempotency.Config{})
 	pool, err := db.DB()
-	ok(t, err)
+	requireNoError(t, err)
 	pool.SetMaxOpenConns(1)
 	t.Cleanup(func() {
 		var session string
-		ok(t, db.Raw("SELECT CONCAT_WS(' ', @@innodb_lock_wait_timeout, @idempotency_id, @idempotency_wait)").Scan(&session).Error)
+		requireNoError(t, db.Raw("SELECT CONCAT_WS(' ', @@innodb_lock_wait_timeout, @idempotency_id, @idempotency_wait)").Scan(&session).Error)
 		if session != "37" {
 			t.Errorf("the lock wait timeout and user variables are %q, want only 37", session)
 		}
@@ -35,7 +35,7 @@ func (k kind) oneSession(t *testing.T, dsn string) *gorm.DB {
 
 func connectionID(t *testing.T, db *gorm.DB) (id int64) {
 	t.Helper()
-	ok(t, db.Raw("SELECT CONNECTION_ID()").Scan(&id).Error)
+	requireNoError(t, db.Raw("SELECT CONNECTION_ID()").Scan(&id).Error)
 	return id
 }
 
@@ -58,15 +58,15 @@ func afterStatement(db *gorm.DB, prefix string, run func()) *gorm.DB {
 }
 
 func TestSessionIsRestoredAfterSnapshotConflict(t *testing.T) {
-	each(t, onMySQL, func(t *testing.T, k kind) {
-		other, dsn := k.open(t)
-		db := k.oneSession(t, dsn)
+	forEachBackend(t, mysqlBackends, func(t *testing.T, b backend) {
+		other, dsn := b.open(t)
+		db := b.oneSession(t, dsn)
 		id := connectionID(t, db)
 		conflicts := db.Exec("SET innodb_snapshot_isolation = ON").Error == nil // Only MariaDB has it.
 		err := db.Transaction(func(tx *gorm.DB) error {
-			holds(t, tx, 0, 0)
-			ok(t, do(other, "a", order("a")))
-			return do(tx, "a", order("a"))
+			assertCounts(t, tx, 0, 0)
+			requireNoError(t, do(other, "a", createOrder("a")))
+			return do(tx, "a", createOrder("a"))
 		})
 		if idempotency.Transient(err) != conflicts {
 			t.Errorf("got %v with snapshot isolation = %t", err, conflicts)
@@ -78,24 +78,24 @@ func TestSessionIsRestoredAfterSnapshotConflict(t *testing.T) {
 }
 
 func TestSessionIsRestoredAfterDeadlockOfClaims(t *testing.T) {
-	each(t, onMySQL, func(t *testing.T, k kind) {
-		_, dsn := k.open(t)
-		first := k.oneSession(t, dsn).Begin()
+	forEachBackend(t, mysqlBackends, func(t *testing.T, b backend) {
+		_, dsn := b.open(t)
+		first := b.oneSession(t, dsn).Begin()
 		defer first.Rollback()
-		second := k.oneSession(t, dsn).Begin()
+		second := b.oneSession(t, dsn).Begin()
 		defer second.Rollback()
-		ok(t, errors.Join(do(first, "a", noEffect), do(second, "b", noEffect)))
+		requireNoError(t, errors.Join(do(first, "a", noEffect), do(second, "b", noEffect)))
 		done := make(chan error)
 		go func() { done <- do(first, "b", noEffect) }()
-		fails(t, errors.Join(do(second, "a", noEffect), <-done), nil, "")
+		assertError(t, errors.Join(do(second, "a", noEffect), <-done), nil, "")
 	})
 }
 
 func TestSessionIsRestoredAfterConcurrentClaims(t *testing.T) {
-	each(t, onMySQL, func(t *testing.T, k kind) {
-		_, dsn := k.open(t)
-		db := k.oneSession(t, dsn)
-		ok(t, do(db, "outer", func(tx *gorm.DB) error {
+	forEachBackend(t, mysqlBackends, func(t *testing.T, b backend) {
+		_, dsn := b.open(t)
+		db := b.oneSession(t, dsn)
+		requireNoError(t, do(db, "outer", func(tx *gorm.DB) error {
 			errs := make([]error, 16)
 			var all sync.WaitGroup
 			for i := range errs {
@@ -104,13 +104,13 @@ func TestSessionIsRestoredAfterConcurrentClaims(t *testing.T) {
 			all.Wait()
 			return errors.Join(errs...)
 		}))
-		holds(t, db, 17, 0)
+		assertCounts(t, db, 17, 0)
 	})
 }
 
 func TestSessionIsNotLeakedByCancellation(t *testing.T) {
 	entryPoints := map[string]func(db *gorm.DB) error{
-		"joined": func(db *gorm.DB) error { return calls["joined"](db, "e", noEffect) },
+		"joined": func(db *gorm.DB) error { return callModes["joined"](db, "e", noEffect) },
 		"repeatable read": func(db *gorm.DB) error {
 			return do(db, "e", noEffect, idempotency.WithTxOptions(&sql.TxOptions{Isolation: sql.LevelRepeatableRead}))
 		},
@@ -118,48 +118,48 @@ func TestSessionIsNotLeakedByCancellation(t *testing.T) {
 			return do(db, "outer", func(tx *gorm.DB) error { return do(tx, "e", noEffect) })
 		},
 		"batch": func(db *gorm.DB) error {
-			_, err := idempotency.DoBatch(db, "shop", events(3), orders)
+			_, err := idempotency.DoBatch(db, "shop", newEvents(3), createOrders)
 			return err
 		},
 	}
-	each(t, onMySQL, func(t *testing.T, k kind) {
-		_, dsn := k.open(t)
+	forEachBackend(t, mysqlBackends, func(t *testing.T, b backend) {
+		_, dsn := b.open(t)
 		for name, call := range entryPoints {
 			t.Run(name, func(t *testing.T) {
-				db := k.oneSession(t, dsn)
+				db := b.oneSession(t, dsn)
 				pool, err := db.DB()
-				ok(t, err)
+				requireNoError(t, err)
 				ctx, cancel := context.WithCancel(t.Context())
 				defer cancel()
 				db = afterStatement(db.WithContext(ctx), "SET @idempotency_id", func() {
 					cancel()
-					ok(t, pool.PingContext(t.Context())) // This waits until database/sql has released the connection.
+					requireNoError(t, pool.PingContext(t.Context())) // This waits until database/sql has released the connection.
 				})
-				fails(t, call(db), context.Canceled, "")
+				assertError(t, call(db), context.Canceled, "")
 			})
 		}
 	})
 }
 
 func TestReadOnlyConnectionIsDiscarded(t *testing.T) {
-	each(t, onMySQL, func(t *testing.T, k kind) {
-		_, dsn := k.open(t)
-		db := k.oneSession(t, dsn)
+	forEachBackend(t, mysqlBackends, func(t *testing.T, b backend) {
+		_, dsn := b.open(t)
+		db := b.oneSession(t, dsn)
 		for _, write := range []func() error{
-			func() error { return do(db, "e", order("e")) },
+			func() error { return do(db, "e", createOrder("e")) },
 			func() error { return idempotency.Forget(t.Context(), db, "shop", "e") },
 			func() error {
-				_, err := idempotency.DoBatch(db, "shop", events(1), orders)
+				_, err := idempotency.DoBatch(db, "shop", newEvents(1), createOrders)
 				return err
 			},
 		} {
-			ok(t, db.Exec("SET SESSION TRANSACTION READ ONLY").Error)
-			fails(t, write(), nil, "connect to the primary")
-			ok(t, write())
+			requireNoError(t, db.Exec("SET SESSION TRANSACTION READ ONLY").Error)
+			assertError(t, write(), nil, "connect to the primary")
+			requireNoError(t, write())
 		}
 
-		db = k.oneSession(t, dsn+"&rejectReadOnly=true")
-		ok(t, db.Exec("SET SESSION TRANSACTION READ ONLY").Error)
-		ok(t, do(db, "e", order("e")))
+		db = b.oneSession(t, dsn+"&rejectReadOnly=true")
+		requireNoError(t, db.Exec("SET SESSION TRANSACTION READ ONLY").Error)
+		requireNoError(t, do(db, "e", createOrder("e")))
 	})
 }

@@ -45,7 +45,7 @@ var (
 	libpqBinary       = pgDriver{name: "lib/pq, binary_parameters", parameters: []string{"binary_parameters=yes"}, libpq: true}
 )
 
-func (d pgDriver) dsn(dsn string) string { return with(dsn, d.parameters...) }
+func (d pgDriver) dsn(dsn string) string { return withParams(dsn, d.parameters...) }
 
 // dialector returns the dialector that an application would pass to gorm.Open.
 func (d pgDriver) dialector(dsn string) gorm.Dialector {
@@ -67,7 +67,7 @@ func (d pgDriver) connect(dsn string) (driver.Connector, error) {
 	return stdlib.GetConnector(*config), nil
 }
 
-func (d pgDriver) state(err error) string {
+func (d pgDriver) sqlState(err error) string {
 	if !d.libpq {
 		return conformance.PgxState(err)
 	}
@@ -80,11 +80,11 @@ func (d pgDriver) state(err error) string {
 
 // cell returns a conformance configuration for the driver, with GORM's defaults.
 func (d pgDriver) cell(name string) conformance.Cell {
-	return conformance.Cell{Name: name, Dialector: d.dialector, State: d.state}
+	return conformance.Cell{Name: name, Dialector: d.dialector, State: d.sqlState}
 }
 
 // withParams adds parameters to a DSN in URL or keyword/value form.
-func with(dsn string, parameters ...string) string {
+func withParams(dsn string, parameters ...string) string {
 	for _, parameter := range parameters {
 		switch {
 		case !strings.Contains(dsn, "://"):
@@ -98,7 +98,7 @@ func with(dsn string, parameters ...string) string {
 	return dsn
 }
 
-func run(t *testing.T, cell conformance.Cell) {
+func runCell(t *testing.T, cell conformance.Cell) {
 	t.Helper()
 	t.Run(cell.Name, func(t *testing.T) {
 		t.Parallel()
@@ -113,20 +113,20 @@ func TestDrivers(t *testing.T) {
 		for _, prepared := range []bool{false, true} {
 			cell := d.cell(fmt.Sprintf("%s, PrepareStmt %t", d.name, prepared))
 			cell.Gorm.PrepareStmt = prepared
-			run(t, cell)
+			runCell(t, cell)
 			if !d.libpq {
 				cell.Name += ", pipelined"
 				cell.Dialector = func(dsn string) gorm.Dialector { return pipeline.Open(d.dsn(dsn)) }
-				run(t, cell)
+				runCell(t, cell)
 			}
 		}
 	}
 }
 
 // wrappingConnector wraps another driver, as tracing and metrics libraries do.
-type wrapper struct{ driver.Connector }
+type wrappingConnector struct{ driver.Connector }
 
-func (w wrapper) Connect(ctx context.Context) (driver.Conn, error) {
+func (w wrappingConnector) Connect(ctx context.Context) (driver.Conn, error) {
 	conn, err := w.Connector.Connect(ctx)
 	if err != nil {
 		return nil, err
@@ -147,27 +147,27 @@ func (w wrapper) Connect(ctx context.Context) (driver.Conn, error) {
 }
 
 // usePlugin returns a hook that registers another GORM plugin.
-func use(plugin func(dsn string) gorm.Plugin) func(testing.TB, *gorm.DB, string) {
+func usePlugin(plugin func(dsn string) gorm.Plugin) func(testing.TB, *gorm.DB, string) {
 	return func(t testing.TB, db *gorm.DB, dsn string) {
 		t.Helper()
-		requireNil(t, db.Use(plugin(dsn)))
+		requireNoError(t, db.Use(plugin(dsn)))
 	}
 }
 
 var (
-	resolver = use(func(dsn string) gorm.Plugin {
+	resolver = usePlugin(func(dsn string) gorm.Plugin {
 		return dbresolver.Register(dbresolver.Config{Replicas: []gorm.Dialector{postgres.Open(dsn)}})
 	})
-	traces = use(func(string) gorm.Plugin {
+	traces = usePlugin(func(string) gorm.Plugin {
 		return tracing.NewPlugin(tracing.WithTracerProvider(trace.NewTracerProvider()))
 	})
-	metrics = use(func(string) gorm.Plugin {
+	metrics = usePlugin(func(string) gorm.Plugin {
 		return prometheus.New(prometheus.Config{DBName: "app", RefreshInterval: 3600})
 	})
 )
 
 // withIsolation returns options that request an isolation level.
-func at(level sql.IsolationLevel) []idempotency.Option {
+func withIsolation(level sql.IsolationLevel) []idempotency.Option {
 	return []idempotency.Option{idempotency.WithTxOptions(&sql.TxOptions{Isolation: level})}
 }
 
@@ -192,12 +192,12 @@ func TestSettings(t *testing.T) {
 		"a pool of one connection, in Transaction": {Conns: 1, Handle: inTransaction},
 		"a driver wrapped in another one": {Dialector: func(dsn string) gorm.Dialector {
 			connector, err := pgxCacheStatement.connect(dsn)
-			requireNil(t, err)
-			return postgres.New(postgres.Config{Conn: sql.OpenDB(wrapper{Connector: connector})})
+			requireNoError(t, err)
+			return postgres.New(postgres.Config{Conn: sql.OpenDB(wrappingConnector{Connector: connector})})
 		}},
 
-		"repeatable read":                         {Strict: true, Options: at(sql.LevelRepeatableRead)},
-		"serializable":                            {Strict: true, Options: at(sql.LevelSerializable)},
+		"repeatable read":                         {Strict: true, Options: withIsolation(sql.LevelRepeatableRead)},
+		"serializable":                            {Strict: true, Options: withIsolation(sql.LevelSerializable)},
 		"serializable by default":                 {Strict: true, Alone: true, Setup: serializable},
 		"serializable by default, in Transaction": {Strict: true, Alone: true, Setup: serializable, Handle: inTransaction},
 
@@ -210,12 +210,12 @@ func TestSettings(t *testing.T) {
 		if cell.Dialector == nil {
 			cell.Dialector = pgxCacheStatement.dialector
 		}
-		run(t, cell)
+		runCell(t, cell)
 	}
 }
 
 func serializable(_ *testing.T, dsn string) string {
-	return with(dsn, "default_transaction_isolation=serializable")
+	return withParams(dsn, "default_transaction_isolation=serializable")
 }
 
 // TestHandles runs the suite on each kind of *gorm.DB that an application may pass.
@@ -226,7 +226,7 @@ func TestHandles(t *testing.T) {
 			cell := d.cell(fmt.Sprintf("%s, %s, PrepareStmt %t", handle.Name, d.name, d.libpq))
 			cell.Handle = handle
 			cell.Gorm.PrepareStmt = d.libpq
-			run(t, cell)
+			runCell(t, cell)
 		}
 	}
 }

@@ -46,12 +46,12 @@ type note struct {
 
 // saveNote stores a value as JSON. Pass a pointer to store the result of a read in an earlier argument of the same
 // call.
-func keep(db *gorm.DB, what any) error {
+func saveNote(db *gorm.DB, what any) error {
 	text, err := json.Marshal(what)
 	return errors.Join(err, db.Create(&note{Text: string(text)}).Error)
 }
 
-func logged(db *gorm.DB, err error) error { return db.Create(&note{Text: fmt.Sprint(err)}).Error }
+func logError(db *gorm.DB, err error) error { return db.Create(&note{Text: fmt.Sprint(err)}).Error }
 
 const (
 	createBoxes = `CREATE TABLE boxes (id bigserial PRIMARY KEY, name text UNIQUE, weight int, deleted_at timestamptz);
@@ -68,7 +68,7 @@ const (
 )
 
 // writePatterns are the ways in which existing code writes. Each uses the application's long-lived handle.
-var ways = []struct {
+var writePatterns = []struct {
 	name string
 	run  func(db *gorm.DB) error
 }{
@@ -104,7 +104,7 @@ var ways = []struct {
 		run: func(db *gorm.DB) error {
 			var changed []box
 			err := db.Model(&changed).Clauses(clause.Returning{}).Where("weight > 1").Updates(map[string]any{"weight": gorm.Expr("weight * 10")}).Error
-			return errors.Join(err, keep(db, &changed))
+			return errors.Join(err, saveNote(db, &changed))
 		},
 	},
 	{
@@ -130,7 +130,7 @@ var ways = []struct {
 			}
 			defer rows.Close()
 			for rows.Next() {
-				err = errors.Join(err, rows.Scan(&id), keep(db, &id))
+				err = errors.Join(err, rows.Scan(&id), saveNote(db, &id))
 			}
 			return errors.Join(err, rows.Err())
 		},
@@ -141,7 +141,7 @@ var ways = []struct {
 			ctx := db.Statement.Context
 			_, updated := gorm.G[box](db).Where("id = ?", 1).Update(ctx, "weight", 9)
 			found, read := gorm.G[box](db).Order("id").Find(ctx)
-			return errors.Join(updated, read, gorm.G[box](db).Exec(ctx, "DELETE FROM boxes WHERE id = 3"), keep(db, &found))
+			return errors.Join(updated, read, gorm.G[box](db).Exec(ctx, "DELETE FROM boxes WHERE id = 3"), saveNote(db, &found))
 		},
 	},
 	{
@@ -149,8 +149,8 @@ var ways = []struct {
 		run: func(db *gorm.DB) error {
 			var found []box
 			var names []string
-			return errors.Join(db.Create(&box{Name: "new"}).Error, db.Preload("Labels").Order("id").Find(&found).Error, keep(db, &found),
-				db.Model(&box{}).Joins("JOIN labels ON box_id = boxes.id").Order("name").Pluck("name", &names).Error, keep(db, &names))
+			return errors.Join(db.Create(&box{Name: "new"}).Error, db.Preload("Labels").Order("id").Find(&found).Error, saveNote(db, &found),
+				db.Model(&box{}).Joins("JOIN labels ON box_id = boxes.id").Order("name").Pluck("name", &names).Error, saveNote(db, &names))
 		},
 	},
 	{
@@ -158,7 +158,7 @@ var ways = []struct {
 		run: func(db *gorm.DB) error {
 			var found []box
 			return db.FindInBatches(&found, 2, func(tx *gorm.DB, batch int) error {
-				return errors.Join(tx.Create(&label{BoxID: found[0].ID, Text: "by tx"}).Error, keep(db, &batch))
+				return errors.Join(tx.Create(&label{BoxID: found[0].ID, Text: "by tx"}).Error, saveNote(db, &batch))
 			}).Error
 		},
 	},
@@ -176,7 +176,7 @@ var ways = []struct {
 				inner := tx.Transaction(func(tx *gorm.DB) error {
 					return errors.Join(tx.Create(&box{Name: "undone"}).Error, tx.Create(&box{Name: "one"}).Error)
 				})
-				return errors.Join(logged(tx, inner), tx.Create(&box{Name: "new"}).Error)
+				return errors.Join(logError(tx, inner), tx.Create(&box{Name: "new"}).Error)
 			})
 		},
 	},
@@ -186,7 +186,7 @@ var ways = []struct {
 			tx := db.Begin()
 			rolledBack := db.Begin()
 			return errors.Join(tx.Create(&box{Name: "new"}).Error, tx.Commit().Error,
-				rolledBack.Create(&box{Name: "undone"}).Error, rolledBack.Rollback().Error, keep(db, "gone on"))
+				rolledBack.Create(&box{Name: "undone"}).Error, rolledBack.Rollback().Error, saveNote(db, "gone on"))
 		},
 	},
 	{
@@ -202,7 +202,7 @@ var ways = []struct {
 		name: "Connection",
 		run: func(db *gorm.DB) error {
 			return db.Connection(func(conn *gorm.DB) error {
-				return errors.Join(conn.Create(&box{Name: "new"}).Error, keep(db, "beside it"),
+				return errors.Join(conn.Create(&box{Name: "new"}).Error, saveNote(db, "beside it"),
 					conn.Transaction(func(tx *gorm.DB) error { return tx.Delete(&box{ID: 1}).Error }))
 			})
 		},
@@ -211,10 +211,10 @@ var ways = []struct {
 		name: "errors that are logged",
 		run: func(db *gorm.DB) error {
 			return errors.Join(db.Create(&box{Name: "new"}).Error,
-				logged(db, db.Create(&box{Name: "one", Labels: []label{{Text: "undone"}}}).Error),
-				logged(db, db.Exec("UPDATE boxes SET name = 'one'").Error),
-				logged(db, db.Raw("SELECT 1 / (weight - weight) FROM boxes").Scan(&[]int{}).Error),
-				logged(db, db.First(&box{}, 1000).Error),
+				logError(db, db.Create(&box{Name: "one", Labels: []label{{Text: "undone"}}}).Error),
+				logError(db, db.Exec("UPDATE boxes SET name = 'one'").Error),
+				logError(db, db.Raw("SELECT 1 / (weight - weight) FROM boxes").Scan(&[]int{}).Error),
+				logError(db, db.First(&box{}, 1000).Error),
 				db.Create(&box{Name: "newer"}).Error)
 		},
 	},
@@ -225,7 +225,7 @@ var ways = []struct {
 				_ = tx.Create(&box{Name: "one"}).Error
 				return nil
 			})
-			return errors.Join(keep(db, dropped != nil), db.Create(&box{Name: "new"}).Error)
+			return errors.Join(saveNote(db, dropped != nil), db.Create(&box{Name: "new"}).Error)
 		},
 	},
 	{
@@ -249,7 +249,7 @@ var ways = []struct {
 			var texts []string
 			var text string
 			failed := db.Raw("SELECT ARRAY['a', 'b'], 'c'").Row().Scan(&texts, &text)
-			return errors.Join(keep(db, failed == nil), keep(db, &texts))
+			return errors.Join(saveNote(db, failed == nil), saveNote(db, &texts))
 		},
 	},
 	{
@@ -275,11 +275,11 @@ const (
 )
 
 // fixedTime makes the rows of two runs comparable.
-func noTime() time.Time { return time.Unix(0, 0) }
+func fixedTime() time.Time { return time.Unix(0, 0) }
 
 // Existing code writes the same rows inside a handler as outside, and none if the handler fails. The code uses the
 // application's long-lived handle, with and without the handler's context.
-func TestWaysOfWritingInsideAHandler(t *testing.T) {
+func TestWritePatternsInsideAHandler(t *testing.T) {
 	t.Parallel()
 	for name, dialector := range map[string]func(dsn string) gorm.Dialector{
 		"pgx": pgxCacheStatement.dialector, "lib/pq": libpqText.dialector, "pipelined": pipeline.Open,
@@ -289,12 +289,12 @@ func TestWaysOfWritingInsideAHandler(t *testing.T) {
 				t.Run(fmt.Sprintf("%s,PrepareStmt=%t,SkipDefaultTransaction=%t", name, prepared, skip), func(t *testing.T) {
 					t.Parallel()
 					// A statement that waits for its own handler fails instead of hanging.
-					dsn := with(gormtest.DSN(t), "lock_timeout=5000")
+					dsn := withParams(gormtest.DSN(t), "lock_timeout=5000")
 					db := open(t, dialector(dsn), gorm.Config{
-						PrepareStmt: prepared, SkipDefaultTransaction: skip, NowFunc: noTime,
+						PrepareStmt: prepared, SkipDefaultTransaction: skip, NowFunc: fixedTime,
 					})
-					requireNil(t, db.Use(idempotency.New(idempotency.Config{})))
-					runWays(t, dsn, db)
+					requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
+					runWritePatterns(t, dsn, db)
 				})
 			}
 		}
@@ -303,12 +303,12 @@ func TestWaysOfWritingInsideAHandler(t *testing.T) {
 
 // runWritePatterns compares the rows that each pattern writes outside and inside a handler. It skips the patterns named
 // in without, which the connection does not support.
-func runWays(t *testing.T, dsn string, db *gorm.DB, without ...string) {
+func runWritePatterns(t *testing.T, dsn string, db *gorm.DB, without ...string) {
 	t.Helper()
 	admin := connect(t, dsn)
 	execute(t, admin, createBoxes, resetBoxes)
 	initial := query(t, admin, everyRow)
-	for _, pattern := range ways {
+	for _, pattern := range writePatterns {
 		if slices.Contains(without, pattern.name) {
 			continue
 		}

@@ -2,7 +2,7 @@
 // so that the library does not require the additional drivers.
 //
 // It may import any package of the library, including internal ones, and any database driver.
-package databases_test
+package stores_test
 
 import (
 	"errors"
@@ -22,7 +22,7 @@ import (
 )
 
 // backend is a combination of a database and a driver.
-type kind struct {
+type backend struct {
 	name      string
 	dialector func(dsn string) gorm.Dialector
 	// dsn returns the DSN of a new, empty database.
@@ -31,61 +31,61 @@ type kind struct {
 
 var (
 	// mysqlBackends uses MySQL or MariaDB, whichever is on PATH.
-	onMySQL = []kind{{name: "mysql", dialector: mysql.Open, dsn: mysqlserver.DSN}}
-	inFile  = []kind{
-		{name: "sqlite file", dialector: sqlite.Open, dsn: file("_journal_mode=WAL&_foreign_keys=on&_synchronous=OFF")},
+	mysqlBackends      = []backend{{name: "mysql", dialector: mysql.Open, dsn: mysqlserver.DSN}}
+	sqliteFileBackends = []backend{
+		{name: "sqlite file", dialector: sqlite.Open, dsn: fileDSN("_journal_mode=WAL&_foreign_keys=on&_synchronous=OFF")},
 		{
 			name:      "sqlite file without cgo",
 			dialector: purego.Open,
-			dsn:       file("_pragma=journal_mode(WAL)&_pragma=foreign_keys(on)&_pragma=synchronous(OFF)"),
+			dsn:       fileDSN("_pragma=journal_mode(WAL)&_pragma=foreign_keys(on)&_pragma=synchronous(OFF)"),
 		},
 	}
-	inMemory = []kind{{name: "sqlite memory", dialector: sqlite.Open, dsn: memory}, {name: "sqlite memory without cgo", dialector: purego.Open, dsn: memory}}
+	sqliteMemoryBackends = []backend{{name: "sqlite memory", dialector: sqlite.Open, dsn: memoryDSN}, {name: "sqlite memory without cgo", dialector: purego.Open, dsn: memoryDSN}}
 
-	onSQLite = slices.Concat(inFile, inMemory)
+	sqliteBackends = slices.Concat(sqliteFileBackends, sqliteMemoryBackends)
 	// sharedBackends can be opened by several pools.
-	shareable  = slices.Concat(inFile, onMySQL)
-	everywhere = slices.Concat(onSQLite, onMySQL)
+	sharedBackends = slices.Concat(sqliteFileBackends, mysqlBackends)
+	mysqlAndSQLite = slices.Concat(sqliteBackends, mysqlBackends)
 )
 
-func file(parameters string) func(testing.TB) string {
+func fileDSN(parameters string) func(testing.TB) string {
 	return func(t testing.TB) string { return "file:" + t.TempDir() + "/test.db?" + parameters }
 }
 
-func memory(testing.TB) string { return ":memory:" }
+func memoryDSN(testing.TB) string { return ":memory:" }
 
 // forEachBackend runs a test on each backend, in parallel.
-func each(t *testing.T, kinds []kind, run func(t *testing.T, k kind)) {
+func forEachBackend(t *testing.T, kinds []backend, run func(t *testing.T, b backend)) {
 	t.Parallel()
-	for _, k := range kinds {
-		t.Run(k.name, func(t *testing.T) {
+	for _, b := range kinds {
+		t.Run(b.name, func(t *testing.T) {
 			t.Parallel()
-			run(t, k)
+			run(t, b)
 		})
 	}
 }
 
 // connect opens a pool with the plugin, as another process would.
-func (k kind) connect(t testing.TB, dsn string, config idempotency.Config) *gorm.DB {
+func (b backend) connect(t testing.TB, dsn string, config idempotency.Config) *gorm.DB {
 	t.Helper()
-	db, err := gorm.Open(k.dialector(dsn), &gorm.Config{Logger: logger.Discard})
-	ok(t, err)
+	db, err := gorm.Open(b.dialector(dsn), &gorm.Config{Logger: logger.Discard})
+	requireNoError(t, err)
 	pool, err := db.DB()
-	ok(t, err)
+	requireNoError(t, err)
 	t.Cleanup(func() { pool.Close() })
-	ok(t, db.Use(idempotency.New(config)))
+	requireNoError(t, db.Use(idempotency.New(config)))
 	return db
 }
 
 // open opens a new database that has the idempotency_keys and orders tables.
-func (k kind) open(t testing.TB) (db *gorm.DB, dsn string) {
+func (b backend) open(t testing.TB) (db *gorm.DB, dsn string) {
 	t.Helper()
-	dsn = k.dsn(t)
-	db = k.connect(t, dsn, idempotency.Config{})
+	dsn = b.dsn(t)
+	db = b.connect(t, dsn, idempotency.Config{})
 	pool, err := db.DB()
-	ok(t, err)
-	ok(t, migrations.Up(t.Context(), pool))
-	ok(t, db.AutoMigrate(&Order{}))
+	requireNoError(t, err)
+	requireNoError(t, migrations.Up(t.Context(), pool))
+	requireNoError(t, db.AutoMigrate(&Order{}))
 	return db, dsn
 }
 
@@ -96,11 +96,11 @@ type Order struct {
 }
 
 // createOrder returns a handler that inserts an Order.
-func order(event string) func(*gorm.DB) error {
+func createOrder(event string) func(*gorm.DB) error {
 	return func(tx *gorm.DB) error { return tx.Create(&Order{Event: event}).Error }
 }
 
-func ok(t testing.TB, err error) {
+func requireNoError(t testing.TB, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)
@@ -108,7 +108,7 @@ func ok(t testing.TB, err error) {
 }
 
 // assertError checks that err is not nil, that its text contains words and, unless want is nil, that it wraps want.
-func fails(t testing.TB, err, want error, words string) {
+func assertError(t testing.TB, err, want error, words string) {
 	t.Helper()
 	wrongError := want != nil && !errors.Is(err, want)
 	if err == nil || wrongError || !strings.Contains(err.Error(), words) {
@@ -117,11 +117,11 @@ func fails(t testing.TB, err, want error, words string) {
 }
 
 // assertCounts checks the numbers of keys and orders in the database.
-func holds(t testing.TB, db *gorm.DB, keys, orders int64) {
+func assertCounts(t testing.TB, db *gorm.DB, keys, orders int64) {
 	t.Helper()
 	var gotKeys, gotOrders int64
-	ok(t, db.Model(&idempotency.IdempotencyKey{}).Count(&gotKeys).Error)
-	ok(t, db.Model(&Order{}).Count(&gotOrders).Error)
+	requireNoError(t, db.Model(&idempotency.IdempotencyKey{}).Count(&gotKeys).Error)
+	requireNoError(t, db.Model(&Order{}).Count(&gotOrders).Error)
 	if gotKeys != keys || gotOrders != orders {
 		t.Errorf("got %d keys and %d orders, want %d and %d", gotKeys, gotOrders, keys, orders)
 	}

@@ -17,7 +17,7 @@ import (
 )
 
 // longTimeout is longer than any wait in these tests.
-const never = time.Minute
+const longTimeout = time.Minute
 
 // order is the row that handlers write. It has no unique constraint, so only the library prevents duplicates.
 type order struct {
@@ -33,7 +33,7 @@ func placeOrder(event string) func(*gorm.DB) error {
 	}
 }
 
-func unwanted(t testing.TB) func(*gorm.DB) error {
+func mustNotRun(t testing.TB) func(*gorm.DB) error {
 	return func(*gorm.DB) error {
 		t.Error("the handler ran")
 		return nil
@@ -44,8 +44,8 @@ func unwanted(t testing.TB) func(*gorm.DB) error {
 func connect(t testing.TB, dsn string) *sql.DB {
 	t.Helper()
 	db, err := sql.Open("pgx", dsn)
-	requireNil(t, err)
-	t.Cleanup(func() { requireNil(t, db.Close()) })
+	requireNoError(t, err)
+	t.Cleanup(func() { requireNoError(t, db.Close()) })
 	return db
 }
 
@@ -61,8 +61,8 @@ func open(t testing.TB, dialector gorm.Dialector, config gorm.Config) *gorm.DB {
 	}
 	t.Cleanup(func() {
 		pool, err := db.DB()
-		requireNil(t, err)
-		requireNil(t, pool.Close())
+		requireNoError(t, err)
+		requireNoError(t, pool.Close())
 	})
 	return db
 }
@@ -71,8 +71,8 @@ func open(t testing.TB, dialector gorm.Dialector, config gorm.Config) *gorm.DB {
 func openWithOrders(t testing.TB, dsn string, config gorm.Config) *gorm.DB {
 	t.Helper()
 	db := open(t, postgres.Open(dsn), config)
-	requireNil(t, db.Use(idempotency.New(idempotency.Config{})))
-	requireNil(t, db.Exec(createOrders).Error)
+	requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
+	requireNoError(t, db.Exec(createOrders).Error)
 	return db
 }
 
@@ -102,7 +102,7 @@ func requireQuery(t testing.TB, db *sql.DB, want, statement string, args ...any)
 	}
 }
 
-func requireNil(t testing.TB, err error) {
+func requireNoError(t testing.TB, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)

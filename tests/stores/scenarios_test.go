@@ -1,4 +1,4 @@
-package databases_test
+package stores_test
 
 import (
 	"errors"
@@ -12,7 +12,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/conformance"
 )
 
-var errUndo = errors.New("the handler's own")
+var errHandler = errors.New("the handler's own")
 
 func do(db *gorm.DB, id string, handler func(*gorm.DB) error, opts ...idempotency.Option) error {
 	_, err := idempotency.Do(db, "shop", id, nil, handler, opts...)
@@ -20,7 +20,7 @@ func do(db *gorm.DB, id string, handler func(*gorm.DB) error, opts ...idempotenc
 }
 
 // callModes are a standalone call and a call inside a transaction. The latter commits even if the call fails.
-var calls = map[string]func(db *gorm.DB, id string, handler func(*gorm.DB) error) error{
+var callModes = map[string]func(db *gorm.DB, id string, handler func(*gorm.DB) error) error{
 	"standalone": func(db *gorm.DB, id string, handler func(*gorm.DB) error) error { return do(db, id, handler) },
 	"joined": func(db *gorm.DB, id string, handler func(*gorm.DB) error) error {
 		tx := db.Begin()
@@ -29,7 +29,7 @@ var calls = map[string]func(db *gorm.DB, id string, handler func(*gorm.DB) error
 }
 
 // holdInFlight keeps an event in flight until the returned function is called.
-func hold(t *testing.T, db *gorm.DB, id string) (finish func()) {
+func holdInFlight(t *testing.T, db *gorm.DB, id string) (finish func()) {
 	held := make(chan struct{})
 	release := make(chan struct{})
 	done := make(chan error)
@@ -37,7 +37,7 @@ func hold(t *testing.T, db *gorm.DB, id string) (finish func()) {
 		done <- do(db, id, func(tx *gorm.DB) error {
 			close(held)
 			<-release
-			return order(id)(tx)
+			return createOrder(id)(tx)
 		})
 	}()
 	select {
@@ -47,27 +47,27 @@ func hold(t *testing.T, db *gorm.DB, id string) (finish func()) {
 	}
 	finish = sync.OnceFunc(func() {
 		close(release)
-		ok(t, <-done)
+		requireNoError(t, <-done)
 	})
 	t.Cleanup(finish)
 	return finish
 }
 
-func events(n int) (list []idempotency.Event) {
+func newEvents(n int) (list []idempotency.Event) {
 	for i := range n {
 		list = append(list, idempotency.Event{ID: fmt.Sprint(i)})
 	}
 	return list
 }
 
-func orders(tx *gorm.DB, fresh []idempotency.Event) error {
+func createOrders(tx *gorm.DB, fresh []idempotency.Event) error {
 	return tx.Create(make([]Order, len(fresh))).Error
 }
 
 // onEveryDriver runs a scenario of the main suite on the drivers and in-memory databases of this module.
 func onEveryDriver(t *testing.T, scenario func(*testing.T, *gorm.DB)) {
-	each(t, everywhere, func(t *testing.T, k kind) {
-		db, _ := k.open(t)
+	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
 		scenario(t, db)
 	})
 }
@@ -80,37 +80,37 @@ func TestExistingCodeJoinsTheHandler(t *testing.T) {
 	onEveryDriver(t, conformance.ExistingCodeJoinsTheHandler)
 }
 
-func TestHandlerThatGoesWrongLeavesNothing(t *testing.T) {
+func TestFailedHandlerIsRolledBack(t *testing.T) {
 	onEveryDriver(t, conformance.HandlerThatGoesWrongLeavesNothing)
 }
 
-func TestHandleOfAnEndedHandlerDoesNothing(t *testing.T) {
+func TestHandleIsUnusableAfterItsHandlerReturns(t *testing.T) {
 	onEveryDriver(t, conformance.HandleOfAnEndedHandlerDoesNothing)
 }
 
 // The key of a blocked handler is released when its context is done.
-func TestEndOfTheContextEndsTheTransaction(t *testing.T) {
+func TestCancellationEndsTheTransaction(t *testing.T) {
 	onEveryDriver(t, conformance.EndOfTheContextEndsTheTransaction)
 }
 
-func TestReplayAndWorkBefore(t *testing.T) {
+func TestReplayAndWithBefore(t *testing.T) {
 	onEveryDriver(t, conformance.ReplayAndWorkBefore)
 }
 
-func TestRequestsTakeEffectOnce(t *testing.T) {
+func TestRequestsAreProcessedOnce(t *testing.T) {
 	onEveryDriver(t, conformance.RequestsTakeEffectOnce)
 }
 
-func TestSweeperDeletesWhatHasEnded(t *testing.T) {
+func TestSweeperDeletesExpiredKeys(t *testing.T) {
 	onEveryDriver(t, conformance.SweeperDeletesWhatHasEnded)
 }
 
 // assertSchemaRejected checks that every entry point returns an ErrSchema whose text contains words.
-func refuses(t *testing.T, db *gorm.DB, words string) {
+func assertSchemaRejected(t *testing.T, db *gorm.DB, words string) {
 	t.Helper()
-	_, err := idempotency.DoBatch(db, "shop", events(3), orders)
-	for _, err := range []error{err, do(db, "e", order("e")), calls["joined"](db, "e", order("e")), idempotency.CheckSchema(t.Context(), db)} {
-		fails(t, err, idempotency.ErrSchema, words)
+	_, err := idempotency.DoBatch(db, "shop", newEvents(3), createOrders)
+	for _, err := range []error{err, do(db, "e", createOrder("e")), callModes["joined"](db, "e", createOrder("e")), idempotency.CheckSchema(t.Context(), db)} {
+		assertError(t, err, idempotency.ErrSchema, words)
 	}
-	holds(t, db, 0, 0)
+	assertCounts(t, db, 0, 0)
 }

@@ -1,4 +1,4 @@
-package databases_test
+package stores_test
 
 import (
 	"fmt"
@@ -22,29 +22,29 @@ import (
 
 // insertExpiringKeys inserts four keys for the source "old". Two expired days ago, one expired an hour ago, and one
 // expires in an hour.
-func endingKeys(t *testing.T, db *gorm.DB) {
+func insertExpiringKeys(t *testing.T, db *gorm.DB) {
 	t.Helper()
 	for i, hours := range []int{-72, -48, -1, 1} {
 		at := time.Now().Add(time.Duration(hours) * time.Hour).UTC().Format(time.DateTime)
-		ok(t, db.Exec("INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, expires_at) "+
+		requireNoError(t, db.Exec("INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, expires_at) "+
 			"VALUES ('old', ?, '', ?, ?, ?)", fmt.Sprint("evt_", i), at, at, at).Error)
 	}
 }
 
 // The CLI is built in the root module, with that module's driver versions. The test starts a dedicated server because
 // it changes global settings.
-func TestCommandOnMySQL(t *testing.T) {
+func TestCLIOnMySQL(t *testing.T) {
 	t.Parallel()
 	program := filepath.Join(t.TempDir(), "idempotency")
 	if out, err := exec.CommandContext(t.Context(), "go", "-C", "../..", "build", "-o", program, "./cmd/idempotency").CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
 	server, err := mysqlserver.Start("--innodb-flush-method=nosync", "--log-bin=log", "--sync-binlog=1", "--server-id=7")
-	ok(t, err)
+	requireNoError(t, err)
 	t.Cleanup(func() { server.Stop() })
 	dsn, err := server.Create()
-	ok(t, err)
-	db := onMySQL[0].connect(t, dsn, idempotency.Config{})
+	requireNoError(t, err)
+	db := mysqlBackends[0].connect(t, dsn, idempotency.Config{})
 	dsn, _, _ = strings.Cut(dsn, "?")
 	run := func(args string, status int, wantOutput ...string) {
 		t.Helper()
@@ -77,10 +77,10 @@ func TestCommandOnMySQL(t *testing.T) {
 		run("forget shop evt_1 --yes", 1, "is in flight")
 		return idempotency.Respond(tx, 201, map[string]int{"order": 7})
 	})
-	ok(t, err)
+	requireNoError(t, err)
 	run("show evt_1", 0, "201 Created", `"order": 7`)
 	run("show EVT_1", 1, "no source has")
-	endingKeys(t, db)
+	insertExpiringKeys(t, db)
 	run("show evt_1", 0, "Several sources")
 	run("doctor", 2, "5 keys, 2 of them overdue")
 	run("sweep --dry-run", 0, "Overdue are 3 keys")
@@ -108,46 +108,46 @@ func TestCommandOnMySQL(t *testing.T) {
 		{change: "SET GLOBAL sync_binlog = 0", restore: "SET GLOBAL sync_binlog = 1", want: "not-durable"},
 		{change: "SET GLOBAL read_only = 1", restore: "SET GLOBAL read_only = 0", want: "WARNING  replica"},
 	} {
-		ok(t, db.Exec(c.change).Error)
+		requireNoError(t, db.Exec(c.change).Error)
 		run("doctor", 2, "Findings: 1", c.want)
-		ok(t, db.Exec(c.restore).Error)
+		requireNoError(t, db.Exec(c.restore).Error)
 	}
 	// This replication source never responds.
 	source, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
-	ok(t, err)
+	requireNoError(t, err)
 	defer source.Close()
-	ok(t, db.Exec(fmt.Sprintf("CHANGE /*M! MASTER TO MASTER_HOST = '127.0.0.1', MASTER_USER = 'u', MASTER_PORT*/"+
+	requireNoError(t, db.Exec(fmt.Sprintf("CHANGE /*M! MASTER TO MASTER_HOST = '127.0.0.1', MASTER_USER = 'u', MASTER_PORT*/"+
 		"/*!80000 REPLICATION SOURCE TO SOURCE_HOST = '127.0.0.1', SOURCE_USER = 'u', SOURCE_PORT*/ = %d", source.Addr().(*net.TCPAddr).Port)).Error)
-	ok(t, db.Exec("START REPLICA").Error)
+	requireNoError(t, db.Exec("START REPLICA").Error)
 	source.SetDeadline(time.Now().Add(time.Minute))
 	replica, err := source.Accept()
-	ok(t, err)
+	requireNoError(t, err)
 	defer replica.Close()
 	run("doctor", 2, "WARNING  replica")
 	run("migrate down --yes", 0, "00001_create")
 }
 
-func TestDoctorFindsOverdueKeysAndAMissingTable(t *testing.T) {
-	each(t, everywhere, func(t *testing.T, k kind) {
-		db, _ := k.open(t)
-		endingKeys(t, db)
+func TestDoctorFindsExpiredKeysAndAMissingTable(t *testing.T) {
+	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
+		insertExpiringKeys(t, db)
 		report, err := doctor.Inspect(t.Context(), db)
-		ok(t, err)
+		requireNoError(t, err)
 		if report.Keys != 4 || report.Overdue != 2 || report.Findings[0].Check != "overdue-keys" {
 			t.Errorf("with overdue keys: %+v", report)
 		}
-		ok(t, db.Exec("DROP TABLE idempotency_keys").Error)
+		requireNoError(t, db.Exec("DROP TABLE idempotency_keys").Error)
 		report, err = doctor.Inspect(t.Context(), db.Session(&gorm.Session{PrepareStmt: true}))
-		ok(t, err)
+		requireNoError(t, err)
 		if len(report.Findings) != 1 || report.Findings[0].Check != "schema" {
 			t.Errorf("without a table: %+v", report)
 		}
 	})
 }
 
-func TestPageSaysThatItNeedsPostgreSQL(t *testing.T) {
-	each(t, everywhere, func(t *testing.T, k kind) {
-		db, _ := k.open(t)
+func TestWebUIRequiresPostgreSQL(t *testing.T) {
+	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
 		response := httptest.NewRecorder()
 		tickets.Handler(db).ServeHTTP(response, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil))
 		if response.Code != http.StatusNotImplemented || !strings.Contains(response.Body.String(), "needs PostgreSQL") {

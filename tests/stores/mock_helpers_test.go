@@ -1,4 +1,4 @@
-package databases_test
+package stores_test
 
 import (
 	"errors"
@@ -109,7 +109,7 @@ func eachMock(t *testing.T, run func(t *testing.T, d mockDialect)) {
 func (d mockDialect) open(t *testing.T, matcher sqlmock.QueryMatcher) (*gorm.DB, sqlmock.Sqlmock) {
 	t.Helper()
 	pool, mock, err := sqlmock.New(sqlmock.QueryMatcherOption(matcher))
-	ok(t, err)
+	requireNoError(t, err)
 	t.Cleanup(func() { pool.Close() })
 	dialector := d.dialector(pool)
 	if d.version != "" {
@@ -117,7 +117,7 @@ func (d mockDialect) open(t *testing.T, matcher sqlmock.QueryMatcher) (*gorm.DB,
 		mock.ExpectQuery(query).WillReturnRows(sqlmock.NewRows([]string{"version"}).AddRow(d.version))
 	}
 	db, err := gorm.Open(dialector, &gorm.Config{Logger: logger.Discard})
-	ok(t, err)
+	requireNoError(t, err)
 	return db, mock
 }
 

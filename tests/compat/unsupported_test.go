@@ -20,7 +20,7 @@ import (
 // A read-only server, such as a standby, rejects the claim. It does so even for a key that it has, because its data may
 // be older than the primary's. lib/pq is not tested: it begins every transaction with READ WRITE, which overrides the
 // setting. A real standby rejects that BEGIN with the same SQLSTATE.
-func TestReadOnlyServerIsRefused(t *testing.T) {
+func TestReadOnlyServerIsRejected(t *testing.T) {
 	t.Parallel()
 	for _, d := range drivers {
 		if d.libpq {
@@ -28,14 +28,14 @@ func TestReadOnlyServerIsRefused(t *testing.T) {
 		}
 		dsn := gormtest.DSN(t)
 		_, err := idempotency.Do(openWithOrders(t, dsn, gorm.Config{}), "s", "there", nil, placeOrder("there"))
-		requireNil(t, err)
-		db := open(t, d.dialector(with(dsn, "default_transaction_read_only=on")), gorm.Config{})
-		requireNil(t, db.Use(idempotency.New(idempotency.Config{})))
+		requireNoError(t, err)
+		db := open(t, d.dialector(withParams(dsn, "default_transaction_read_only=on")), gorm.Config{})
+		requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
 		for _, event := range []string{"there", "new"} {
 			deliver := func(db *gorm.DB) error {
-				_, err := idempotency.Do(db, "s", event, nil, unwanted(t))
+				_, err := idempotency.Do(db, "s", event, nil, mustNotRun(t))
 				requireNoVerdict(t, err)
-				if d.state(err) != "25006" {
+				if d.sqlState(err) != "25006" {
 					t.Errorf("%s: got %v, want SQLSTATE 25006", d.name, err)
 				}
 				return err
@@ -45,42 +45,42 @@ func TestReadOnlyServerIsRefused(t *testing.T) {
 		}
 		// Read-only operations work.
 		_, err = idempotency.Lookup(t.Context(), db, "s", "there")
-		requireNil(t, errors.Join(err, idempotency.CheckSchema(t.Context(), db)))
+		requireNoError(t, errors.Join(err, idempotency.CheckSchema(t.Context(), db)))
 	}
 }
 
 // minimalConnector implements only what database/sql requires, and its transactions are no-ops.
-type poor struct{ driver.Connector }
+type minimalConnector struct{ driver.Connector }
 
-type poorConn struct{ driver.Conn }
+type minimalConn struct{ driver.Conn }
 
-func (p poor) Connect(ctx context.Context) (driver.Conn, error) {
+func (p minimalConnector) Connect(ctx context.Context) (driver.Conn, error) {
 	conn, err := p.Connector.Connect(ctx)
-	return poorConn{Conn: conn}, err
+	return minimalConn{Conn: conn}, err
 }
 
-func (c poorConn) Begin() (driver.Tx, error) { return c, nil }
-func (poorConn) Commit() error               { return nil }
-func (poorConn) Rollback() error             { return nil }
+func (c minimalConn) Begin() (driver.Tx, error) { return c, nil }
+func (minimalConn) Commit() error               { return nil }
+func (minimalConn) Rollback() error             { return nil }
 
 // The library cannot guarantee anything without transactions. It detects a driver that fakes them by requesting an
 // isolation level, which such a driver does not support.
-func TestPoolWithoutTransactionsIsRefused(t *testing.T) {
+func TestPoolWithoutTransactionsIsRejected(t *testing.T) {
 	t.Parallel()
 	connector, err := pgxCacheStatement.connect(gormtest.DSN(t))
-	requireNil(t, err)
-	pool := sql.OpenDB(poor{Connector: connector})
+	requireNoError(t, err)
+	pool := sql.OpenDB(minimalConnector{Connector: connector})
 	for want, conn := range map[string]gorm.ConnPool{"isolation level": pool, "cannot begin a transaction": &struct{ gorm.ConnPool }{ConnPool: pool}} {
 		db, err := gorm.Open(postgres.New(postgres.Config{Conn: conn}), &gorm.Config{DisableAutomaticPing: true})
-		requireNil(t, err)
-		requireNil(t, db.Use(idempotency.New(idempotency.Config{})))
-		_, err = idempotency.Do(db, "s", "evt", nil, unwanted(t))
+		requireNoError(t, err)
+		requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
+		_, err = idempotency.Do(db, "s", "evt", nil, mustNotRun(t))
 		requireNoVerdict(t, err)
 		if !strings.Contains(err.Error(), want) {
 			t.Errorf("got %v, want an error containing %q", err, want)
 		}
 	}
-	requireNil(t, pool.Close())
+	requireNoError(t, pool.Close())
 }
 
 // oldServer makes a server report version 11, because no real server of that version is available.
@@ -100,13 +100,13 @@ func (c oldConn) QueryContext(ctx context.Context, query string, args []driver.N
 	return c.Conn.QueryContext(ctx, strings.ReplaceAll(query, "pg_catalog.current_setting('server_version_num')", "'110022'"), args)
 }
 
-func TestServerBefore12IsRefused(t *testing.T) {
+func TestServerBefore12IsRejected(t *testing.T) {
 	t.Parallel()
 	connector, err := pgxCacheStatement.connect(gormtest.DSN(t))
-	requireNil(t, err)
+	requireNoError(t, err)
 	pool := sql.OpenDB(oldServer{Connector: connector})
 	db := open(t, postgres.New(postgres.Config{Conn: pool}), gorm.Config{})
-	requireNil(t, db.Use(idempotency.New(idempotency.Config{})))
+	requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
 	for _, err := range []error{idempotency.CheckSchema(t.Context(), db), migrations.Up(t.Context(), pool)} {
 		if !errors.Is(err, idempotency.ErrSchema) || !strings.Contains(err.Error(), "want 12 or newer") {
 			t.Errorf("got %v, want an ErrSchema that requires version 12", err)
