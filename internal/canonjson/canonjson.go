@@ -31,7 +31,7 @@ type token struct {
 // because payloads must not appear in logs.
 func tokenize(body []byte) ([]token, error) {
 	if !utf8.Valid(body) || !json.Valid(body) {
-		return nil, errors.New("jsontext: not one JSON value in UTF-8")
+		return nil, errors.New("canonjson: not one JSON value in UTF-8")
 	}
 	text := string(body) // The code below relies on the syntax being valid.
 
@@ -50,7 +50,7 @@ func tokenize(body []byte) ([]token, error) {
 			continue
 		case '[', '{':
 			if len(open) == maxDepth {
-				return nil, errors.New("jsontext: nested too deeply")
+				return nil, errors.New("canonjson: nested too deeply")
 			}
 			open = append(open, len(tokens))
 		case '"':
@@ -97,7 +97,7 @@ func unquote(quoted string) (string, error) {
 				char = utf16.DecodeRune(char, codeUnit(text[6:]))
 				size = 12
 				if char == utf8.RuneError {
-					return "", errors.New("jsontext: half of a surrogate pair")
+					return "", errors.New("canonjson: half of a surrogate pair")
 				}
 			}
 		}
