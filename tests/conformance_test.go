@@ -25,7 +25,7 @@ func TestConformance(t *testing.T) {
 				cell.Dialector = database.Dialector
 				// At MySQL's REPEATABLE READ, the transactions around the cases would wait for each other's gap locks.
 				locksGaps := database.Has(testdb.MySQL) && cell.Handle.Joined
-				cell.Alone = locksGaps || !database.Has(testdb.RowLocks)
+				cell.Sequential = locksGaps || !database.Has(testdb.RowLocks)
 				conformance.Run(t, cell)
 			})
 		}
@@ -41,12 +41,12 @@ func TestScenarios(t *testing.T) {
 			"ExistingCodeJoinsTheHandler":       conformance.ExistingCodeJoinsTheHandler,
 			"HandleOfAnEndedHandlerDoesNothing": conformance.HandleOfAnEndedHandlerDoesNothing,
 			"EndOfTheContextEndsTheTransaction": conformance.EndOfTheContextEndsTheTransaction,
-			"ReplayAndWorkBefore":               conformance.ReplayAndWorkBefore,
-			"RequestsTakeEffectOnce":            conformance.RequestsTakeEffectOnce,
-			"SweeperDeletesWhatHasEnded":        conformance.SweeperDeletesWhatHasEnded,
+			"ReplayAndWithBefore":               conformance.ReplayAndWithBefore,
+			"RequestsAreProcessedOnce":          conformance.RequestsAreProcessedOnce,
+			"SweeperDeletesExpiredKeys":         conformance.SweeperDeletesExpiredKeys,
 		}
 		if !testdb.Of(t).Has(testdb.PostgreSQL) {
-			scenarios["HandlerThatGoesWrongLeavesNothing"] = conformance.HandlerThatGoesWrongLeavesNothing
+			scenarios["MisbehavingHandlerLeavesNothing"] = conformance.MisbehavingHandlerLeavesNothing
 		}
 		for name, scenario := range scenarios {
 			t.Run(name, func(t *testing.T) {

@@ -198,8 +198,8 @@ func TestSettings(t *testing.T) {
 
 		"repeatable read":                         {Strict: true, Options: withIsolation(sql.LevelRepeatableRead)},
 		"serializable":                            {Strict: true, Options: withIsolation(sql.LevelSerializable)},
-		"serializable by default":                 {Strict: true, Alone: true, Setup: serializable},
-		"serializable by default, in Transaction": {Strict: true, Alone: true, Setup: serializable, Handle: inTransaction},
+		"serializable by default":                 {Strict: true, Sequential: true, Setup: serializable},
+		"serializable by default, in Transaction": {Strict: true, Sequential: true, Setup: serializable, Handle: inTransaction},
 
 		"dbresolver before":                        {Before: resolver},
 		"dbresolver after, PrepareStmt":            {After: resolver, Gorm: gorm.Config{PrepareStmt: true}},

@@ -16,11 +16,11 @@ func TestConformance(t *testing.T) {
 			"PrepareStmt":     {Gorm: gorm.Config{PrepareStmt: true, SkipDefaultTransaction: true, TranslateError: true}},
 			"one connection":  {Conns: 1},
 			"another table":   {Config: idempotency.Config{Table: "Keys"}},
-			"repeatable read": {Options: []idempotency.Option{idempotency.WithTxOptions(&sql.TxOptions{Isolation: sql.LevelRepeatableRead})}, Alone: true},
+			"repeatable read": {Options: []idempotency.Option{idempotency.WithTxOptions(&sql.TxOptions{Isolation: sql.LevelRepeatableRead})}, Sequential: true},
 		}
 		for _, handle := range conformance.Handles {
 			// At REPEATABLE READ on MySQL, the long transactions of the cases would wait for each other's gap locks.
-			cells[handle.Name] = conformance.Cell{Handle: handle, Alone: handle.Joined}
+			cells[handle.Name] = conformance.Cell{Handle: handle, Sequential: handle.Joined}
 		}
 		if b.name == "mysql" {
 			for _, parameters := range []string{
@@ -35,7 +35,7 @@ func TestConformance(t *testing.T) {
 				cell.Dialector = b.dialector
 				cell.DSN = b.dsn
 				if b.name != "mysql" {
-					cell.Alone = true
+					cell.Sequential = true
 					cell.After = func(t testing.TB, db *gorm.DB, _ string) {
 						requireNoError(t, db.Exec("PRAGMA foreign_keys = on").Error)
 					}

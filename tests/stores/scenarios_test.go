@@ -81,7 +81,7 @@ func TestExistingCodeJoinsTheHandler(t *testing.T) {
 }
 
 func TestFailedHandlerIsRolledBack(t *testing.T) {
-	onEveryDriver(t, conformance.HandlerThatGoesWrongLeavesNothing)
+	onEveryDriver(t, conformance.MisbehavingHandlerLeavesNothing)
 }
 
 func TestHandleIsUnusableAfterItsHandlerReturns(t *testing.T) {
@@ -94,15 +94,15 @@ func TestCancellationEndsTheTransaction(t *testing.T) {
 }
 
 func TestReplayAndWithBefore(t *testing.T) {
-	onEveryDriver(t, conformance.ReplayAndWorkBefore)
+	onEveryDriver(t, conformance.ReplayAndWithBefore)
 }
 
 func TestRequestsAreProcessedOnce(t *testing.T) {
-	onEveryDriver(t, conformance.RequestsTakeEffectOnce)
+	onEveryDriver(t, conformance.RequestsAreProcessedOnce)
 }
 
 func TestSweeperDeletesExpiredKeys(t *testing.T) {
-	onEveryDriver(t, conformance.SweeperDeletesWhatHasEnded)
+	onEveryDriver(t, conformance.SweeperDeletesExpiredKeys)
 }
 
 // assertSchemaRejected checks that every entry point returns an ErrSchema whose text contains words.

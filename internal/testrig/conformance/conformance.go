@@ -55,9 +55,9 @@ type Cell struct {
 	// Strict means that any transaction may fail with SQLSTATE 40001, in which case the delivery is retried.
 	Strict bool
 
-	// Alone runs the cases sequentially. It is needed if the database allows only one writer, or if concurrent writes
+	// Sequential runs the cases sequentially. It is needed if the database allows only one writer, or if concurrent writes
 	// to neighboring index entries cause SQLSTATE 40001.
-	Alone bool
+	Sequential bool
 }
 
 // effectColumns holds the column definitions of the effects table, by GORM dialect name.
@@ -96,7 +96,7 @@ func Run(t *testing.T, cell Cell) {
 			continue
 		}
 		t.Run(c.name, func(t *testing.T) {
-			if !cell.Alone {
+			if !cell.Sequential {
 				t.Parallel()
 			}
 			s := &fixture{T: t, Cell: cell, dsn: dsn, pool: pool, source: c.name}

@@ -86,9 +86,9 @@ func ExistingCodeJoinsTheHandler(t *testing.T, db *gorm.DB) {
 	}
 }
 
-// HandlerThatGoesWrongLeavesNothing checks handlers that end their transaction or delete their key. It does not apply
+// MisbehavingHandlerLeavesNothing checks handlers that end their transaction or delete their key. It does not apply
 // to PostgreSQL, where the handler has the plain *sql.Tx.
-func HandlerThatGoesWrongLeavesNothing(t *testing.T, db *gorm.DB) {
+func MisbehavingHandlerLeavesNothing(t *testing.T, db *gorm.DB) {
 	t.Helper()
 	for name, misbehave := range map[string]func(tx *gorm.DB) error{
 		"COMMIT":        func(tx *gorm.DB) error { tx.Exec("COMMIT"); return nil },
@@ -138,8 +138,8 @@ func EndOfTheContextEndsTheTransaction(t *testing.T, db *gorm.DB) {
 	requireRows(t, db, 1, 1)
 }
 
-// ReplayAndWorkBefore checks Replay, DoValue and WithBefore together.
-func ReplayAndWorkBefore(t *testing.T, db *gorm.DB) {
+// ReplayAndWithBefore checks Replay, DoValue and WithBefore together.
+func ReplayAndWithBefore(t *testing.T, db *gorm.DB) {
 	t.Helper()
 	_, err := idempotency.Replay(db, "shop", "e", nil)
 	requireFailure(t, err, idempotency.ErrKeyNotFound, "")
@@ -157,8 +157,8 @@ func ReplayAndWorkBefore(t *testing.T, db *gorm.DB) {
 	requireRows(t, db, 1, 1)
 }
 
-// RequestsTakeEffectOnce checks concurrent duplicates at a webhook endpoint.
-func RequestsTakeEffectOnce(t *testing.T, db *gorm.DB) {
+// RequestsAreProcessedOnce checks concurrent duplicates at a webhook endpoint.
+func RequestsAreProcessedOnce(t *testing.T, db *gorm.DB) {
 	t.Helper()
 	sender := webhook.GitHub("secret") // GitHub events also have a shared earlier ID.
 	sender.Verify = func(http.Header, []byte) error { return nil }
@@ -179,8 +179,8 @@ func RequestsTakeEffectOnce(t *testing.T, db *gorm.DB) {
 	requireRows(t, db, 4, 4)
 }
 
-// SweeperDeletesWhatHasEnded checks that a sweep deletes only expired keys.
-func SweeperDeletesWhatHasEnded(t *testing.T, db *gorm.DB) {
+// SweeperDeletesExpiredKeys checks that a sweep deletes only expired keys.
+func SweeperDeletesExpiredKeys(t *testing.T, db *gorm.DB) {
 	t.Helper()
 	for _, source := range []string{"old", "new"} {
 		_, err := idempotency.DoBatch(db, source, events(700), placeOrders)
