@@ -14,17 +14,31 @@ func (t *tx) ClaimBatch(source string, keys []store.BatchKey) ([]store.KeyState,
 	if err := t.prepareBatch(batch); err != nil {
 		return nil, err
 	}
-	err := t.insertUnresolved(batch, source)
-	if errors.Is(err, errDuplicate) {
-		if err := t.store.keys.FindBatch(t.ctx, t.executor(), batch, ""); err != nil {
-			return nil, err
-		}
-		err = t.insertUnresolved(batch, source)
-	}
-	if err != nil && !errors.Is(err, errDuplicate) { // As in insertOrFind, a duplicate without a row counts as locked.
+	if err := t.insertBatch(batch, source); err != nil {
 		return nil, err
 	}
 	return batch.States(), nil
+}
+
+func (t *tx) insertBatch(batch *sqlbase.Batch, source string) error {
+	if err := t.insertKeys(batch, source, batch.Unresolved()); !errors.Is(err, errDuplicate) {
+		return err
+	}
+	if err := t.store.keys.FindBatch(t.ctx, t.executor(), batch, ""); err != nil {
+		return err
+	}
+	if err := t.insertKeys(batch, source, batch.Unresolved()); !errors.Is(err, errDuplicate) {
+		return err
+	}
+	// Another constraint has failed, for example in a trigger. As in insertOrFind, such a key counts as locked. It must
+	// not block the others.
+	for _, key := range batch.Unresolved() {
+		err := t.insertKeys(batch, source, []store.BatchKey{key})
+		if err != nil && !errors.Is(err, errDuplicate) {
+			return err
+		}
+	}
+	return nil
 }
 
 // prepareBatch checks the schema. A standalone call also looks the keys up before its transaction begins, so that a
@@ -39,8 +53,7 @@ func (t *tx) prepareBatch(batch *sqlbase.Batch) error {
 	return t.store.keys.FindBatch(t.ctx, t.executor(), batch, "")
 }
 
-func (t *tx) insertUnresolved(batch *sqlbase.Batch, source string) error {
-	keys := batch.Unresolved()
+func (t *tx) insertKeys(batch *sqlbase.Batch, source string, keys []store.BatchKey) error {
 	if len(keys) == 0 {
 		return nil
 	}
