@@ -235,7 +235,7 @@ type Stats struct {
 	Keys   int64
 	Oldest time.Time
 
-	// Responses is the number of keys that have a response, and ResponseBytes their total size.
+	// Responses is the number of keys that have a response, and ResponseBytes the storage that those take.
 	Responses     int64
 	ResponseBytes int64
 

@@ -25,6 +25,7 @@ type Dialect interface {
 	TxControl(query string) (keyword string, found bool)
 
 	// IsolationQuery returns the query for the transaction's isolation level, or "" if the database has only one.
+	// MySQL can only report the session's level.
 	IsolationQuery() string
 
 	// SessionIsolationQuery returns the query for the connection's default isolation level, or "" if the database has
@@ -45,7 +46,7 @@ type Dialect interface {
 // ErrorClassifier interprets the errors of one kind of database. Every method accepts any error, and is false for nil.
 type ErrorClassifier interface {
 	// IsFromServer reports whether the server rejected a statement. The statement then had no effect, and the
-	// connection is intact.
+	// connection is intact. An embedded database reports true for any error but a cancellation.
 	IsFromServer(err error) bool
 
 	// IsTxAborted reports whether the server rejected a statement because an earlier error aborted the transaction.

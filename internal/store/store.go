@@ -23,6 +23,7 @@ type Store interface { //nolint:interfacebloat // It lists everything that a dat
 
 	// RunInTx calls fn in a new READ COMMITTED transaction on pool, for the library's own statements. It commits if
 	// access is ReadWrite and fn succeeds. A failed commit had no effect, unless its error wraps ErrOutcomeUnknown.
+	// With ReadOnly, fn must not write: a store need not enforce that, or even begin a transaction.
 	RunInTx(ctx context.Context, pool gorm.ConnPool, access Access, fn func(tx gorm.ConnPool) error) error
 
 	// Get returns the row of a key, or nil.
@@ -32,7 +33,8 @@ type Store interface { //nolint:interfacebloat // It lists everything that a dat
 	// which includes a key whose claim has not committed.
 	Delete(ctx context.Context, runInTx TxRunner, key Key) error
 
-	// DeleteJoined is Delete inside the existing transaction of e.
+	// DeleteJoined is Delete inside the existing transaction of e. A database that cannot tell who holds a key may
+	// instead wait for a claim of another process, and delete that.
 	DeleteJoined(ctx context.Context, e Executor, params DeleteParams) error
 
 	// CheckSchema returns an error that wraps ErrSchema if the table is missing or unusable.

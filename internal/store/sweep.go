@@ -11,7 +11,7 @@ type Sweep interface {
 	// Delete deletes at most limit keys, in a transaction that does nothing else.
 	Delete(ctx context.Context, limit int64) (SweepResult, error)
 
-	// ResetCursor makes the next batch consider all keys again.
+	// ResetCursor makes the sweep consider all keys again, from the next Prepare on.
 	ResetCursor()
 }
 

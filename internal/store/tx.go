@@ -32,8 +32,8 @@ type Tx interface {
 	// length. It returns one state per key, in the same order. The rows have no Response.
 	ClaimBatch(source string, keys []BatchKey) ([]KeyState, error)
 
-	// Peek reports Free, Stored or Locked, and writes nothing. A database that cannot see the holder of a key reports
-	// Free.
+	// Peek reports Free, Stored or Locked, and writes nothing. It reports Free if it cannot see the holder of a key, as
+	// on SQLite, and on MySQL unless the isolation level is known to be at most READ COMMITTED.
 	Peek(key Key) (KeyState, error)
 
 	// Find returns the committed row of a key, or nil, and ignores locks. It is only called first in a standalone
@@ -45,6 +45,8 @@ type Tx interface {
 
 	// Commit stores the response for the claimed keys and ends the transaction. A batch passes any of its keys, and no
 	// response. A failed commit had no effect, unless its error wraps [ErrOutcomeUnknown].
+	//
+	// Storing a response fails if the claimed key is gone. Without a response, a store need not check that.
 	Commit(key Key, response Response) error
 
 	// Rollback rolls the transaction back. It is called unless Commit has succeeded. An error means that other code
