@@ -111,6 +111,29 @@ func TestRollbackDiscardsAfterCommitCallbacks(t *testing.T) {
 	})
 }
 
+// A batch runs the callbacks of the transactions that commit, and discards those of the attempts that it rolls back.
+func TestBatchRollbackDiscardsAfterCommitCallbacks(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		var ran []string
+		events := []idempotency.Event{{ID: "good"}, {ID: "bad"}}
+		_, err := idempotency.DoBatch(db, "s", events, func(tx *gorm.DB, fresh []idempotency.Event) error {
+			for _, event := range fresh {
+				requireNoError(t, idempotency.AfterCommit(tx, func(context.Context) { ran = append(ran, event.ID) }))
+				if event.ID == "bad" {
+					return errRollback
+				}
+			}
+			return nil
+		})
+		requireError(t, err, errRollback)
+		if !slices.Equal(ran, []string{"good"}) {
+			t.Errorf("got callbacks %q, want only good", ran)
+		}
+	})
+}
+
 // The library cannot observe the commit of a caller's transaction, so AfterCommit is rejected in a joined call. It is
 // also rejected outside a handler.
 func TestAfterCommitRequiresStandaloneHandler(t *testing.T) {

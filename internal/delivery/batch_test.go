@@ -224,6 +224,22 @@ func TestBatchRetriesHeldKeysAfterTheOthers(t *testing.T) {
 	})
 }
 
+func TestBatchWaitsForAnIncompleteRow(t *testing.T) {
+	onVirtualTime(t, func(t *testing.T) {
+		db := newMemoryStore()
+		db.rows["a"] = store.Row{Digest: []byte("a")}
+		time.AfterFunc(300*time.Millisecond, func() {
+			db.mu.Lock()
+			defer db.mu.Unlock()
+			db.rows["a"] = store.Row{Digest: []byte("a"), Complete: true}
+		})
+		c := newConsumer(db, "a", "b")
+		c.batch.Run(t.Context())
+		c.requireOutcomes(t, delivery.Replayed, delivery.Executed)
+		db.requireEffects(t, "b")
+	})
+}
+
 func TestJoinedBatchNeverWaits(t *testing.T) {
 	onVirtualTime(t, func(t *testing.T) {
 		db := newMemoryStore()

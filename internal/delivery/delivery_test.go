@@ -276,6 +276,20 @@ func TestBeforeRunsOutsideTheTransactionForAFreshEventOnly(t *testing.T) {
 	})
 }
 
+// No transaction holds the key while Before runs, so only the queue can stop a duplicate that does not wait.
+func TestDuplicateIsInFlightWhileBeforeRuns(t *testing.T) {
+	onVirtualTime(t, func(t *testing.T) {
+		p := newProcess()
+		first := p.newDelivery(succeeds, 0)
+		first.Before = func(ctx context.Context) (context.Context, error) {
+			requireResult(t, p.deliver(ctx, succeeds, 0), delivery.InFlight, delivery.ErrInFlight)
+			return ctx, nil
+		}
+		requireResult(t, first.Run(t.Context()), delivery.Executed, nil)
+		p.db.requireEffects(t, eventID)
+	})
+}
+
 // A delivery that waits in the queue, rather than for the database, also leaves when its context ends.
 func TestDeadlineEndsAWaitInTheQueue(t *testing.T) {
 	onVirtualTime(t, func(t *testing.T) {
