@@ -67,26 +67,26 @@ type insertStatement struct {
 }
 
 // plainInsert returns InsertStatement for the given keys.
-func (c *call) plainInsert(source string, keys []store.BatchKey) insertStatement {
+func (b *beginner) plainInsert(source string, keys []store.BatchKey) insertStatement {
 	return insertStatement{
-		query:    InsertStatement(c.store.keys.Name, len(keys)),
-		args:     c.insertArgs(source, keys),
+		query:    InsertStatement(b.store.keys.Name, len(keys)),
+		args:     b.insertArgs(source, keys),
 		eventIDs: sqlbase.EventIDs(keys),
 	}
 }
 
 // probingInsert returns ProbingInsertStatement for the given keys.
-func (c *call) probingInsert(source string, keys []store.BatchKey) insertStatement {
+func (b *beginner) probingInsert(source string, keys []store.BatchKey) insertStatement {
 	eventIDs := sqlbase.EventIDs(keys)
 	return insertStatement{
-		query:    ProbingInsertStatement(c.store.keys.Name, len(keys)),
-		args:     append(c.insertArgs(source, keys), sqlbase.KeyArgs(source, eventIDs)...),
+		query:    ProbingInsertStatement(b.store.keys.Name, len(keys)),
+		args:     append(b.insertArgs(source, keys), sqlbase.KeyArgs(source, eventIDs)...),
 		eventIDs: eventIDs,
 	}
 }
 
-func (c *call) insertArgs(source string, keys []store.BatchKey) []any {
-	args := []any{source, c.params.Retention.Microseconds()}
+func (b *beginner) insertArgs(source string, keys []store.BatchKey) []any {
+	args := []any{source, b.params.Retention.Microseconds()}
 	for _, key := range keys {
 		args = append(args, key.EventID, key.Digest)
 	}

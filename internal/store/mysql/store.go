@@ -52,12 +52,12 @@ func (s *Store) QuotedTable() string { return s.keys.Name }
 
 // Standalone implements store.Store.
 func (s *Store) Standalone(params store.StandaloneParams) store.Beginner {
-	return &call{store: s, params: params.ClaimParams, timeout: params.Timeout}
+	return &beginner{store: s, params: params.ClaimParams, timeout: params.Timeout}
 }
 
 // Joined implements store.Store.
 func (s *Store) Joined(params store.JoinedParams) store.Beginner {
-	return &call{store: s, params: params.ClaimParams, savepoint: params.Savepoint}
+	return &beginner{store: s, params: params.ClaimParams, savepoint: params.Savepoint}
 }
 
 // RunInTx implements store.Store.

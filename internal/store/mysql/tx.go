@@ -15,9 +15,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
-// tx implements store.Tx. call.go has how it begins, and retry.go has how a lock on a key is told from one on the table.
+// tx implements store.Tx. beginner.go begins it, and retry.go distinguishes key locks from table locks.
 type tx struct {
-	*call
+	*beginner
 
 	ctx       context.Context
 	cancel    context.CancelFunc

@@ -44,12 +44,12 @@ func (s *Store) QuotedTable() string { return s.keys.Name }
 
 // Standalone implements store.Store. It accepts any isolation level, because all transactions are serializable.
 func (s *Store) Standalone(params store.StandaloneParams) store.Beginner {
-	return &call{store: s, params: params.ClaimParams, timeout: params.Timeout}
+	return &beginner{store: s, params: params.ClaimParams, timeout: params.Timeout}
 }
 
 // Joined implements store.Store.
 func (s *Store) Joined(params store.JoinedParams) store.Beginner {
-	return &call{store: s, params: params.ClaimParams, savepoint: params.Savepoint}
+	return &beginner{store: s, params: params.ClaimParams, savepoint: params.Savepoint}
 }
 
 // RunInTx implements store.Store. For store.ReadOnly, each statement is a transaction of its own: see autocommitTx.

@@ -13,9 +13,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
-// tx implements store.Tx. call.go has how it begins, and conn.go has the underlying transaction of a standalone call.
+// tx implements store.Tx. beginner.go begins it, and conn.go has the underlying transaction of a standalone call.
 type tx struct {
-	*call
+	*beginner
 
 	ctx       context.Context
 	cancel    context.CancelFunc

@@ -10,8 +10,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// call implements store.Beginner. It has the settings that all attempts of one call share.
-type call struct {
+// beginner implements store.Beginner. It has the settings that all attempts of one call share.
+type beginner struct {
 	store  *Store
 	params store.ClaimParams
 
@@ -22,20 +22,20 @@ type call struct {
 	savepoint func() (*sql.Tx, error)
 }
 
-func (c *call) isJoined() bool { return c.savepoint != nil }
+func (b *beginner) isJoined() bool { return b.savepoint != nil }
 
 // Begin implements store.Beginner. A standalone call delays BEGIN until tx.open, because a lookup needs no transaction.
-func (c *call) Begin(ctx context.Context, waitUntil time.Time) (store.Tx, error) {
-	t := &tx{call: c, waitUntil: waitUntil}
-	if c.isJoined() {
-		conn, err := c.savepoint()
+func (b *beginner) Begin(ctx context.Context, waitUntil time.Time) (store.Tx, error) {
+	t := &tx{beginner: b, waitUntil: waitUntil}
+	if b.isJoined() {
+		conn, err := b.savepoint()
 		if err != nil {
 			return nil, fmt.Errorf("idempotency: begin: %w", err)
 		}
 		t.conn = conn
 	}
-	if _, hasDeadline := ctx.Deadline(); c.timeout > 0 && !hasDeadline {
-		t.ctx, t.cancel = context.WithTimeout(ctx, c.timeout)
+	if _, hasDeadline := ctx.Deadline(); b.timeout > 0 && !hasDeadline {
+		t.ctx, t.cancel = context.WithTimeout(ctx, b.timeout)
 	} else {
 		t.ctx, t.cancel = context.WithCancel(ctx)
 	}
