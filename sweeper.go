@@ -45,8 +45,8 @@ type SweeperConfig struct {
 }
 
 // Sweeper deletes expired keys in small transactions, using the database's clock. Every process of an application can
-// run one, and so can several applications that share a table: only one sweeps it at a time. A Sweeper is safe for
-// concurrent use.
+// run one, and so can several applications that share a table. On PostgreSQL and SQLite one deletes at a time, and
+// on MySQL they skip each other's rows. A Sweeper is safe for concurrent use.
 //
 // A key is deleted after the expiry time that it was claimed with. If this plugin's Config sets a longer retention
 // explicitly, the key is kept for that long.

@@ -6,7 +6,8 @@
 //
 // # Which transaction does a statement run in?
 //
-// The first rule that applies decides. findSubtx, in route.go, applies rules 1 to 5 in this order.
+// Rules 1 to 3 find the statement's handler, and the first that applies wins. Rules 4 to 6 decide where the statement
+// runs. findSubtx, in route.go, applies them. They cover only handles on which the plugin is registered.
 //
 //  1. Connection. If the handle is in a handler's transaction, like the handler's tx, or in a transaction nested in
 //     that, the statement stays in that transaction. If it comes from a nested handler that uses the outer handle, it
@@ -20,7 +21,8 @@
 //     handler's transaction (Router.runInHandlerTx).
 //  5. Another pool or transaction. If rule 2 or 3 found a handler, but the handle uses another pool or is in an
 //     unrelated transaction, the statement cannot join. A read runs on its own connection. A write is rejected, unless
-//     foreign writes are allowed or the handler merely started the goroutine (Router.checkForeign).
+//     foreign writes are allowed or only an inherited goroutine, and not the context, links it to the handler
+//     (Router.checkForeign).
 //  6. No handler. The statement runs as it would without the plugin (Router.checkOutside).
 //
 // There are three exceptions:

@@ -1,5 +1,4 @@
-// Package backends maps the name of a GORM dialect to its store. It is the only place that lists the supported
-// databases.
+// Package backends maps the name of a GORM dialect to its store, so that no other package has to choose one.
 //
 // It may import package store and its implementations.
 package backends
