@@ -18,7 +18,7 @@ type batchRequest struct {
 	events  []Event
 	handler func(tx *gorm.DB, fresh []Event) error
 
-	// latest is the latest attempt, or nil. All attempts are made in the same place.
+	// latest is the latest attempt, or nil.
 	latest *batchCall
 }
 
@@ -65,15 +65,17 @@ func (b *batchRequest) run() []BatchResult {
 	defer b.report()
 	b.batch.Run(b.ctx)
 
-	joined := b.latest != nil && b.latest.joined()
 	results := make([]BatchResult, len(b.events))
-	for i := range results {
-		result := &b.batch.Events[i].Result
-		if result.Err != nil {
-			results[i] = BatchResult{Err: result.Err}
+	for i, event := range b.batch.Events {
+		if event.Result.Err != nil {
+			results[i] = BatchResult{Err: event.Result.Err}
 			continue
 		}
-		results[i] = BatchResult{Replayed: result.Outcome == delivery.Replayed, Provisional: joined, ClaimedAt: result.ClaimedAt}
+		results[i] = BatchResult{
+			Replayed:    event.Result.Outcome == delivery.Replayed,
+			Provisional: event.Progress.Joined,
+			ClaimedAt:   event.Result.ClaimedAt,
+		}
 	}
 	return results
 }

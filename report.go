@@ -42,7 +42,7 @@ func (r *reporter) observe(key store.Key, result delivery.Result, progress deliv
 		EventID:     key.EventID,
 		Duration:    time.Since(r.began),
 		Waited:      progress.Waited,
-		Provisional: r.provisional,
+		Provisional: r.provisional || progress.Joined,
 		Err:         result.Err,
 	})
 }

@@ -44,6 +44,11 @@ func (b *Batch) attempt(keys []*batchKey, finish finishFunc) *attempt {
 	result := a.scope.Run(func(beginner store.Beginner) Result { return a.transact(beginner, finish) })
 	a.report = a.scope.Report()
 	b.joined = a.report.Joined
+	for _, key := range keys {
+		for _, i := range key.events {
+			b.Events[i].Progress.Joined = a.report.Joined
+		}
+	}
 	if result.Outcome == Failed {
 		a.err = result.Err
 	}

@@ -251,6 +251,25 @@ func TestJoinedBatchNeverWaits(t *testing.T) {
 	})
 }
 
+// An event that was committed to a caller's transaction stays provisional, wherever later attempts run.
+func TestEachEventKeepsThePlacementOfItsAttempt(t *testing.T) {
+	onVirtualTime(t, func(t *testing.T) {
+		ids := numberedIDs(store.MaxBatch + 1)
+		c := newConsumer(newMemoryStore(), ids...)
+		c.joined = true
+		c.failure = func(string) error {
+			c.joined = false // The enclosing handler ends during the first attempt.
+			return nil
+		}
+		c.batch.Run(t.Context())
+		first := c.batch.Events[0].Progress.Joined
+		last := c.batch.Events[store.MaxBatch].Progress.Joined
+		if !first || last {
+			t.Errorf("got Joined = %t for the first chunk and %t for the second, want true and false", first, last)
+		}
+	})
+}
+
 // After a lost connection, the server may hold the batch's own keys for a while. Later events must not overtake them.
 func TestBatchWaitsForTheKeysOfItsLostTransaction(t *testing.T) {
 	onVirtualTime(t, func(t *testing.T) {

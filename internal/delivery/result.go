@@ -59,6 +59,10 @@ type Progress struct {
 
 	// Claimed reports that the delivery has held the key.
 	Claimed bool
+
+	// Joined reports that a batch's latest attempt for the event ran inside an existing transaction. Attempts can differ:
+	// if a handler's goroutine runs the batch and that handler ends, the remaining attempts are standalone.
+	Joined bool
 }
 
 // Failure returns the result of a delivery that failed with err.
