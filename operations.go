@@ -84,8 +84,9 @@ func Forget(ctx context.Context, db *gorm.DB, source, id string) error {
 	if standalone {
 		return store.WithContextError(ctx, keys.Delete(ctx, txRunner(db, keys), key))
 	}
-	params := store.DeleteParams{Key: key, ClaimedInProcess: txscope.InFlight(p.scopeKey(key))}
-	err = txRunner(db, keys)(ctx, store.ReadWrite, func(e store.Executor) error { return keys.DeleteJoined(ctx, e, params) })
+	err = txRunner(db, keys)(ctx, store.ReadWrite, func(e store.Executor) error {
+		return keys.DeleteJoined(ctx, e, store.DeleteParams{Key: key, ClaimedInProcess: txscope.InFlight(p.scopeKey(key))})
+	})
 	return store.WithContextError(ctx, err)
 }
 
