@@ -78,9 +78,7 @@ var handlerWrappers = []string{".WrapH.", ".WrapF.", ".WrapHandler."}
 // http.Handler, for which writing nothing means 200. If those functions are renamed, such a request is rejected and
 // rolled back, so no data is lost.
 func calledViaHandlerWrapper() bool {
-	callers := make([]uintptr, 64)
-	count := runtime.Callers(1, callers)
-	frames := runtime.CallersFrames(callers[:count])
+	frames := runtime.CallersFrames(wholeStack())
 	for {
 		frame, more := frames.Next()
 		for _, name := range handlerWrappers {
@@ -90,6 +88,17 @@ func calledViaHandlerWrapper() bool {
 		}
 		if !more {
 			return false
+		}
+	}
+}
+
+// wholeStack returns all callers. Their number depends on the application's middleware, and on how many handlers are
+// running.
+func wholeStack() []uintptr {
+	for size := 128; ; size *= 2 {
+		callers := make([]uintptr, size)
+		if count := runtime.Callers(1, callers); count < size {
+			return callers[:count]
 		}
 	}
 }

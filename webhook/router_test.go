@@ -42,3 +42,37 @@ func TestResponseThatBypassesMiddlewareRollsBack(t *testing.T) {
 		}
 	})
 }
+
+// ginWriter has the method by which the middleware recognizes gin.
+type ginWriter struct{ http.ResponseWriter }
+
+func (ginWriter) WriteHeaderNow() {}
+
+// WrapH has the name of gin's wrapper for an http.Handler.
+func WrapH(handler http.Handler) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) { handler.ServeHTTP(ginWriter{ResponseWriter: w}, r) }
+}
+
+func TestWrappedHandlerMayWriteNothingBehindManyMiddlewares(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		handler := webhook.IdempotencyKey(db, sameOwner)(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+			if err := db.WithContext(r.Context()).Create(&payment{ID: "1"}).Error; err != nil {
+				t.Error(err)
+			}
+		}))
+		for range 200 {
+			next := handler
+			handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { next.ServeHTTP(w, r) })
+		}
+		request := httptest.NewRequest(http.MethodPost, "/", http.NoBody)
+		request.Header.Set("Idempotency-Key", "1")
+		response := httptest.NewRecorder()
+		WrapH(handler).ServeHTTP(response, request)
+		if response.Code != http.StatusOK {
+			t.Errorf("got status %d, want 200", response.Code)
+		}
+		requirePaymentCount(t, db, 1)
+	})
+}
