@@ -20,7 +20,7 @@ const (
 	suspectFailure // Any other timeout, exhausted resources, a missing table, or a repeatedly lost connection.
 
 	// These concern the whole transaction. Unless a retry succeeds, the batch stops.
-	claimConflict    // store.ErrStartOver, before the handler ran.
+	claimConflict    // store.ErrRetryTx, before the handler ran.
 	transientFailure // A deadlock, a serialization failure or a lost connection.
 	fatalFailure     // Not retried.
 )

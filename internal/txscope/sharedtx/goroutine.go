@@ -96,7 +96,7 @@ func (s *Subtx) Leave() {
 	}
 }
 
-// loadPreviousLabels reads previousLabels, which Detach may change concurrently.
+// loadPreviousLabels reads previousLabels, which ClearOrphan may change concurrently.
 func (s *Subtx) loadPreviousLabels() unsafe.Pointer {
 	goroutines.mu.RLock()
 	defer goroutines.mu.RUnlock()

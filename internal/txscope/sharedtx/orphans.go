@@ -55,8 +55,8 @@ func (s *Subtx) OrphanGoroutines(cause any) {
 // HasOrphans reports whether any goroutine may be an orphan.
 func HasOrphans() bool { return orphans.count.Load() > 0 }
 
-// Orphan returns the cause that was passed to Finish or OrphanGoroutines if the calling goroutine is an orphan, and nil
-// otherwise.
+// Orphan returns the cause that was passed to FinishRolledBack or OrphanGoroutines if the calling goroutine is an
+// orphan, and nil otherwise.
 func Orphan() any {
 	if !HasOrphans() {
 		return nil
