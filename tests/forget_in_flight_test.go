@@ -34,18 +34,23 @@ func TestForgetDoesNotFindAnInFlightKey(t *testing.T) {
 // blockedFor is how long a lock is kept, to let Forget run into it. A slower Forget passes without waiting.
 const blockedFor = 300 * time.Millisecond
 
+// uniqueEventID returns an ID that no concurrent test uses. On SQLite, Forget in a transaction cannot wait for a writer
+// while a handler of this process holds the same key, on any database.
+func uniqueEventID(t *testing.T) string { return t.Name() }
+
 func TestForgetInATransactionWaitsForOtherWriters(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		requireProcessed(t, db, "forgotten while waiting")
+		id := uniqueEventID(t)
+		requireProcessed(t, db, id)
 		other := db.Begin()
 		requireNoError(t, writeOrder(other))
 		time.AfterFunc(blockedFor, func() { other.Commit() })
 		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
-			return idempotency.Forget(t.Context(), tx, "s", "forgotten while waiting")
+			return idempotency.Forget(t.Context(), tx, "s", id)
 		}))
-		assertNoKey(t, db, "s", "forgotten while waiting")
+		assertNoKey(t, db, "s", id)
 	})
 }
 
@@ -53,12 +58,13 @@ func TestForgetWaitsForALockedKey(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		requireProcessed(t, db, "locked")
-		forget := func(tx *gorm.DB) error { return idempotency.Forget(t.Context(), tx, "s", "locked") }
+		id := uniqueEventID(t)
+		requireProcessed(t, db, id)
+		forget := func(tx *gorm.DB) error { return idempotency.Forget(t.Context(), tx, "s", id) }
 		other := db.Begin()
 		requireNoError(t, forget(other))
 		time.AfterFunc(blockedFor, func() { other.Rollback() })
 		requireNoError(t, db.Transaction(forget))
-		assertNoKey(t, db, "s", "locked")
+		assertNoKey(t, db, "s", id)
 	})
 }
