@@ -30,7 +30,7 @@ var protocolMutants = []mutant{
 		name:  "cancellation-is-reported-as-in-flight",
 		file:  "internal/delivery/steps.go",
 		old:   "errors.Is(err, context.Canceled) {",
-		new:   "false {",
+		new:   "errors.Is(err, context.Canceled) && false {",
 		pkg:   "internal/delivery",
 		tests: []string{"TestBatchAndSingleDeliveryAgree"},
 	},
@@ -161,7 +161,7 @@ var joinedMutants = []mutant{
 	{
 		name:  "advisory-locks-are-unbounded",
 		file:  "internal/store/postgres/locks.go",
-		old:   ">= maxLocked",
+		old:   ">= maxLockedKeys",
 		new:   "< 0",
 		pkg:   "tests",
 		tests: []string{"TestJoinedClaimsLimitAdvisoryLocks"},
