@@ -60,7 +60,7 @@ var mysqlAndSQLiteMutants = []mutant{
 	},
 	{
 		name:  "mysql-table-is-not-checked",
-		file:  "internal/store/mysql/call.go",
+		file:  "internal/store/mysql/beginner.go",
 		old:   "return t.store.CheckSchema(t.ctx, t.executor())",
 		new:   "return nil",
 		pkg:   "tests/stores",
@@ -68,7 +68,7 @@ var mysqlAndSQLiteMutants = []mutant{
 	},
 	{
 		name:  "sqlite-table-is-not-checked",
-		file:  "internal/store/sqlite/call.go",
+		file:  "internal/store/sqlite/beginner.go",
 		old:   "return t.store.CheckSchema(t.ctx, t.executor())",
 		new:   "return nil",
 		pkg:   "tests/stores",
