@@ -64,8 +64,11 @@ func TestCut(t *testing.T) {
 					if (err != nil) != wantErr {
 						t.Errorf("insert %d: got %v, want an error: %t", n, err, wantErr)
 					}
+					if n > 0 { // After a cut, the proxy may still be calling the plan.
+						continue
+					}
 					missingSQL := mode != pgx.QueryExecModeSimpleProtocol && slices.Contains(seen, "")
-					if n == 0 && (len(seen) != requests || missingSQL) {
+					if len(seen) != requests || missingSQL {
 						t.Errorf("got requests %q, want %d with SQL", seen, requests)
 					}
 				}
