@@ -35,6 +35,8 @@ func newVendoredProject(t *testing.T) *project {
 	bin := t.TempDir()
 	p := &project{dir: t.TempDir(), readme: string(readme)}
 	p.env = append(os.Environ(), "GOWORK=off", "GOBIN="+bin, "PATH="+bin+":"+os.Getenv("PATH"), "CLONE="+checkout)
+	// Without -trimpath, the build cache would miss for each new directory of vendored packages.
+	p.env = append(p.env, "GOFLAGS=-trimpath "+os.Getenv("GOFLAGS"))
 
 	const withoutOtherDrivers = "-tags no_clickhouse,no_libsql,no_mssql,no_vertica,no_ydb"
 	requireNoError(t, p.run(t, "go mod init shop"))
