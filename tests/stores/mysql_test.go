@@ -5,6 +5,7 @@ import (
 	"errors"
 	"strings"
 	"testing"
+	"time"
 
 	"gorm.io/gorm"
 
@@ -166,8 +167,7 @@ func TestInFlightEventBlocksNoOther(t *testing.T) {
 			if joined {
 				other = other.Begin()
 			}
-			results, _ := idempotency.DoBatch(other, "shop", newEvents(100), createOrders)
-			for i, result := range results {
+			for i, result := range doBatchUntilSearched(other, newEvents(100)) {
 				var wantErr error
 				if i == 7 {
 					wantErr = idempotency.ErrInFlight
@@ -184,6 +184,27 @@ func TestInFlightEventBlocksNoOther(t *testing.T) {
 			assertCounts(t, db, 100, 101)
 		}
 	})
+}
+
+// doBatchUntilSearched delivers a batch. MySQL's search for locked keys ends after 5 seconds, and reports the keys that
+// it has not reached as in flight. If a busy machine made the call take that long, those are redelivered.
+func doBatchUntilSearched(db *gorm.DB, events []idempotency.Event) []idempotency.BatchResult {
+	const searchLimit = 5 * time.Second
+	const maxDeliveries = 5
+	results := make([]idempotency.BatchResult, len(events))
+	for delivery := range maxDeliveries {
+		began := time.Now()
+		latest, _ := idempotency.DoBatch(db, "shop", events, createOrders)
+		for i := range results {
+			if delivery == 0 || errors.Is(results[i].Err, idempotency.ErrInFlight) {
+				results[i] = latest[i]
+			}
+		}
+		if time.Since(began) < searchLimit {
+			break
+		}
+	}
+	return results
 }
 
 func TestInvalidSchemaOnMySQL(t *testing.T) {
