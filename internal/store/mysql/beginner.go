@@ -55,15 +55,6 @@ func (t *tx) open() error {
 	return nil
 }
 
-// executor runs statements in the transaction if it is open, and otherwise on the pool.
-func (t *tx) executor() store.Executor {
-	conn := t.conn
-	if conn == nil {
-		conn = t.params.Conn
-	}
-	return store.Executor{Conn: gormconn.Unwrap(conn), Logger: t.params.Logger, Expected: isContention}
-}
-
 // checkSchema checks the table, once per pool.
 func (t *tx) checkSchema() error {
 	return t.store.checked.Ensure(t.params.Pool, func() error { return t.store.CheckSchema(t.ctx, t.executor()) })

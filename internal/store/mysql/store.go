@@ -113,9 +113,6 @@ func (s *Store) DeleteJoined(ctx context.Context, e store.Executor, params store
 	return s.keys.DeleteClaim(ctx, e, params.Key, claim)
 }
 
-// Failures implements store.Store. There is no table of failed deliveries.
-func (*Store) Failures() store.FailureLog { return nil }
-
 // IsMissingObject implements store.Store.
 func (*Store) IsMissingObject(err error) bool { return isMissingObject(err) }
 
