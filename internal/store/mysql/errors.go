@@ -91,6 +91,10 @@ func isReadOnly(err error) bool {
 	return hasNumber(recognize(err), erOptionPrevents, erReadOnlyTransaction, erReadOnlyMode)
 }
 
+// isConflict reports whether the server rolled the transaction back in favour of a concurrent one: after a deadlock, or
+// after a certification conflict on a cluster, which Galera also reports as a deadlock.
+func isConflict(err error) bool { return hasNumber(recognize(err), erDeadlock, erGroupConflict) }
+
 // isContention reports whether an error is how the server reports that a key is taken. That is not logged as an error.
 func isContention(err error) bool { return isLocked(err) || isDuplicate(err) }
 
