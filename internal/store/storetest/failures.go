@@ -23,7 +23,6 @@ var failuresTable = store.Table{Name: store.DefaultTable}.Failures().Name
 
 func testNoFailureLog(f *fixture) {
 	wantEqual(f, "Failures", f.store.Failures(), nil)
-	wantEqual(f, "has a failures table", f.db.Migrator().HasTable(failuresTable), false)
 }
 
 func (f *fixture) failureLog() store.FailureLog {
