@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"maps"
 	"slices"
+	"strconv"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -23,6 +24,12 @@ func (c Condition) and(other Condition) Condition {
 	return Condition{SQL: c.SQL + " AND " + other.SQL, args: c.ArgsWith(other.args...)}
 }
 
+func (c Condition) or(other Condition) Condition {
+	return Condition{SQL: "(" + c.SQL + " OR " + other.SQL + ")", args: c.ArgsWith(other.args...)}
+}
+
+func (c Condition) not() Condition { return Condition{SQL: "NOT (" + c.SQL + ")", args: c.args} }
+
 // Clock returns an SQL expression for the database's current time, less a duration.
 type Clock func(ago time.Duration) string
 
@@ -33,34 +40,59 @@ func expired(clock Clock, grace time.Duration) Condition {
 
 // Deletable matches the keys that have been past both their expiry time and their minimum retention for at least grace.
 func Deletable(clock Clock, minimum store.Retentions, grace time.Duration) Condition {
-	deletable := expired(clock, grace)
-	if minimum.IsZero() {
-		return deletable
-	}
-	pastMinimum := func(source string) string {
-		if minimum[source] == 0 {
-			return "TRUE"
-		}
-		age := max(minimum[source], minimum[source]+grace) // The sum may overflow.
-		return "claimed_at <= " + clock(age)
-	}
-	deletable.SQL += " AND CASE source"
-	for _, source := range slices.Sorted(maps.Keys(minimum)) {
-		deletable.SQL += " WHEN ? THEN " + pastMinimum(source)
-		deletable.args = append(deletable.args, source)
-	}
-	deletable.SQL += " ELSE " + pastMinimum("") + " END"
-	return deletable
+	return expired(clock, grace).and(pastRetention(clock, minimum, grace))
 }
 
-// RetentionApplies reports whether any expired key is younger than its retention.
+// Overdue matches the keys that a sweep could have deleted for at least grace, including those without an expiry time.
+func Overdue(clock Clock, retention store.RetentionPolicy, grace time.Duration) Condition {
+	withoutExpiry := Condition{SQL: "expires_at IS NULL"}.and(pastRetention(clock, retention.Fallback, grace))
+	return Deletable(clock, retention.Minimum, grace).or(withoutExpiry)
+}
+
+// pastRetention matches the keys that have been older than the retention of their source for at least grace.
+func pastRetention(clock Clock, retentions store.Retentions, grace time.Duration) Condition {
+	if retentions.IsZero() {
+		return Condition{SQL: "TRUE"}
+	}
+	isPast := func(source string) string {
+		if retentions[source] == 0 {
+			return "TRUE"
+		}
+		age := max(retentions[source], retentions[source]+grace) // The sum may overflow.
+		return "claimed_at <= " + clock(age)
+	}
+	past := Condition{SQL: "CASE source"}
+	for _, source := range slices.Sorted(maps.Keys(retentions)) {
+		past.SQL += " WHEN ? THEN " + isPast(source)
+		past.args = append(past.args, source)
+	}
+	past.SQL += " ELSE " + isPast("") + " END"
+	return past
+}
+
+// RetentionApplies reports whether any expired key is younger than its retention, or any key has a retention and no
+// expiry time.
 func (t Table) RetentionApplies(ctx context.Context, e store.Executor, clock Clock, retentions store.Retentions) (bool, error) {
-	deletable := Deletable(clock, retentions, 0)
-	query := "SELECT EXISTS (SELECT 1 FROM " + t.Name + " WHERE " + expired(clock, 0).SQL + " AND NOT (" + deletable.SQL + "))"
+	protected := expired(clock, 0).and(pastRetention(clock, retentions, 0).not())
+	withoutExpiry := Condition{SQL: "expires_at IS NULL"}.and(hasRetention(retentions))
+	anyKey := "EXISTS (SELECT 1 FROM " + t.Name + " WHERE "
+	query := "SELECT " + anyKey + withoutExpiry.SQL + ") OR " + anyKey + protected.SQL + ")"
 	var applies bool
 	scan := func(rows *sql.Rows) error { return rows.Scan(&applies) }
-	if err := e.Query(ctx, scan, query, deletable.args...); err != nil {
+	if err := e.Query(ctx, scan, query, withoutExpiry.ArgsWith(protected.args...)...); err != nil {
 		return false, t.WrapError("look for keys that the retention applies to", err)
 	}
 	return applies, nil
+}
+
+// hasRetention matches the keys of the sources whose retention is not zero.
+func hasRetention(retentions store.Retentions) Condition {
+	isSet := func(source string) string { return strconv.FormatBool(retentions[source] != 0) }
+	has := Condition{SQL: "CASE"}
+	for _, source := range slices.Sorted(maps.Keys(retentions)) {
+		has.SQL += " WHEN source = ? THEN " + isSet(source)
+		has.args = append(has.args, source)
+	}
+	has.SQL += " WHEN TRUE THEN " + isSet("") + " END"
+	return has
 }

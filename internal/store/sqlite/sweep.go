@@ -26,7 +26,12 @@ func (*Store) Deletable(minimum store.Retentions, grace time.Duration) sqlbase.C
 	return sqlbase.Deletable(timeAgo, minimum, grace)
 }
 
-// RetentionApplies reports whether any expired key is younger than its retention.
+// Overdue matches the keys that a sweep could have deleted for at least grace.
+func (*Store) Overdue(retention store.RetentionPolicy, grace time.Duration) sqlbase.Condition {
+	return sqlbase.Overdue(timeAgo, retention, grace)
+}
+
+// RetentionApplies is store.Admin.RetentionApplies.
 func (s *Store) RetentionApplies(ctx context.Context, e store.Executor, retentions store.Retentions) (bool, error) {
 	return s.keys.RetentionApplies(ctx, e, timeAgo, retentions)
 }
