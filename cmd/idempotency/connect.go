@@ -25,6 +25,7 @@ type application struct {
 	dsn    string
 	config idempotency.Config
 	json   bool // This is the --json flag.
+	access access
 
 	// These are set once the command has connected.
 	table     store.Table
@@ -35,7 +36,7 @@ type application struct {
 // addFlags adds --dsn and --table to a command and its subcommands.
 func (a *application) addFlags(command *cobra.Command) {
 	flags := command.PersistentFlags()
-	flags.StringVar(&a.dsn, "dsn", "", "the application's database ("+dsnEnv+")")
+	flags.StringVar(&a.dsn, "dsn", "", "the application's database: a DSN or a SQLite file ("+dsnEnv+")")
 	flags.StringVar(&a.config.Table, "table", store.DefaultTable, "the table of keys")
 }
 
@@ -56,7 +57,7 @@ func (a *application) withDB(run func(command *cobra.Command, args []string, db 
 		if err != nil {
 			return err
 		}
-		pool, dialector, err := openDriver(dataSource, command.Name())
+		pool, dialector, err := openDriver(command.Context(), dataSource, a.access)
 		if err != nil {
 			return err
 		}
@@ -68,7 +69,7 @@ func (a *application) withDB(run func(command *cobra.Command, args []string, db 
 		if err := pool.PingContext(command.Context()); err != nil {
 			return fmt.Errorf("connect to the database: %w", err)
 		}
-		return run(command, args, db.WithContext(command.Context()))
+		return explainSQLiteError(run(command, args, db.WithContext(command.Context())))
 	}
 }
 

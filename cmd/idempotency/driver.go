@@ -1,34 +1,68 @@
 package main
 
 import (
+	"context"
 	"database/sql"
 	"errors"
-	"fmt"
-	"slices"
+	"os"
 
 	"github.com/jackc/pgx/v5/stdlib"
 	gormpostgres "gorm.io/driver/postgres"
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 )
 
-// postgresOnlyCommands need methods of store.Admin that only PostgreSQL implements. They are rejected before connecting.
-var postgresOnlyCommands = []string{"list", "retain", "serve", "stats"}
+// access is what a command does to the database. It determines how a SQLite file is opened. On a server, the user's
+// privileges apply instead.
+type access int
 
-// openDriver opens a pool for the named command, with the driver that a DSN selects. It does not connect. This is the
-// only place where a command depends on the kind of database that it connects to.
-func openDriver(text, command string) (*sql.DB, gorm.Dialector, error) {
-	switch dsn.Dialect(text) {
-	case "postgres":
-		return openPostgres(text)
+const (
+	readOnly access = iota
+	readWrite
+	readWriteCreate
+)
+
+// errUnknownDSN omits the DSN, which could be a misplaced password.
+var errUnknownDSN = errors.New("the DSN is neither a URL, such as postgres://user:password@host/database or " +
+	"mysql://user:password@host/database, nor the path of an existing SQLite file; " +
+	"to create a file, run: idempotency migrate up --create --dsn sqlite:PATH")
+
+// openDriver opens a pool with the driver that a DSN selects. It does not connect to a server.
+func openDriver(ctx context.Context, text string, need access) (*sql.DB, gorm.Dialector, error) {
+	switch dialectOf(text) {
 	case "sqlite":
-		return nil, nil, errors.New("the command cannot open SQLite: call migrations.Up, a Sweeper and doctor.Inspect in the application")
+		return openSQLite(ctx, text, need)
+	case "mysql":
+		return openMySQL(text)
 	}
-	if slices.Contains(postgresOnlyCommands, command) {
-		return nil, nil, fmt.Errorf("%s needs PostgreSQL: on MySQL and MariaDB there are migrate, sweep, show, forget and doctor", command)
+	if dsn.IsBareName(text) {
+		return nil, nil, errUnknownDSN
 	}
-	return openMySQL(text)
+	return openPostgres(text)
+}
+
+// dialectOf is dsn.Dialect, except that a bare name is a SQLite file if it exists or GOOSE_DRIVER selects SQLite.
+func dialectOf(text string) string {
+	if !dsn.IsBareName(text) {
+		return dsn.Dialect(text)
+	}
+	file, err := dsn.ParseSQLite(text)
+	isFile := err == nil && exists(file.Path)
+	if isFile || gooseDialect() == "sqlite" {
+		return "sqlite"
+	}
+	return dsn.Dialect(text)
+}
+
+// gooseDialect returns the dialect that the environment variable GOOSE_DRIVER specifies, or "".
+func gooseDialect() string {
+	dialect, err := store.ParseDialect(os.Getenv("GOOSE_DRIVER"))
+	if err != nil {
+		return ""
+	}
+	return dialect
 }
 
 func openPostgres(text string) (*sql.DB, gorm.Dialector, error) {

@@ -11,7 +11,7 @@ import (
 )
 
 func newForget() *cobra.Command {
-	var a application
+	a := application{access: readWrite}
 	var yes bool
 	command := &cobra.Command{
 		Use:   "forget SOURCE ID --yes",

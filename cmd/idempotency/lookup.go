@@ -84,7 +84,7 @@ func (a *application) sourcesOf(ctx context.Context, id string) ([]string, error
 	}
 	if len(sources) == 0 {
 		return nil, fmt.Errorf("no source has an event %q in %s: it was never claimed, or it was deleted since. "+
-			"If this is only a part of the id: idempotency list PART, on PostgreSQL", id, a.table)
+			"To search for part of an ID, run: idempotency list PART", id, a.table)
 	}
 	return sources, nil
 }

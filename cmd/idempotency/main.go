@@ -44,8 +44,15 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		Short: "Tools of the GORM plugin that makes a webhook's effect happen exactly once",
 		Long: `Tools of the GORM plugin that makes a webhook's effect happen exactly once.
 
-All but demo and deliver work on the application's own database, which --dsn or
-the environment variable ` + dsnEnv + ` names: PostgreSQL, MySQL or MariaDB.
+All commands except demo and deliver use the application's database. Specify it
+with --dsn or the environment variable ` + dsnEnv + `:
+
+  PostgreSQL      postgres://user:password@host:5432/shop
+  MySQL, MariaDB  mysql://user:password@host:3306/shop
+  SQLite          shop.db, sqlite:shop.db or file:shop.db
+
+The application's own DSN works too. Only "migrate up --create" creates a SQLite
+file.
 
 The exit status is 0 if all is well, 1 if something failed, 2 if something is
 wrong with the table of keys or with an endpoint, and 130 after Ctrl-C.`,

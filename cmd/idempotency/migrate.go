@@ -12,8 +12,6 @@ import (
 	"github.com/spf13/cobra"
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -40,7 +38,7 @@ func newMigrate() *cobra.Command {
 }
 
 func (m *migrator) addPartitionsFlag(command *cobra.Command) {
-	command.Flags().IntVar(&m.partitions, "partitions", 0, "create the table as so many hash partitions")
+	command.Flags().IntVar(&m.partitions, "partitions", 0, "the number of hash partitions (PostgreSQL only)")
 }
 
 func (m *migrator) addVersionTableFlag(command *cobra.Command) {
@@ -80,16 +78,27 @@ func (m *migrator) runMigration(migrate func(context.Context, *sql.DB, ...migrat
 }
 
 func (m *migrator) newUp() *cobra.Command {
+	var create bool
 	command := &cobra.Command{
 		Use:   "up",
 		Short: "Apply the migrations that are missing, and check the table",
 		Example: `  idempotency migrate up --dsn postgres://user@localhost:5432/app
 
-  # under another name, and in 16 partitions
+  # a SQLite file that does not exist yet
+  idempotency migrate up --dsn shop.db --create
+
+  # on PostgreSQL, with a custom name and 16 partitions
   idempotency migrate up --table app.event_keys --partitions 16`,
 		Args: cobra.NoArgs,
+		PreRun: func(*cobra.Command, []string) {
+			m.access = readWrite
+			if create {
+				m.access = readWriteCreate
+			}
+		},
 		RunE: m.runMigration(migrations.Up, "is up to date"),
 	}
+	command.Flags().BoolVar(&create, "create", false, "create the SQLite file if it does not exist")
 	m.addPartitionsFlag(command)
 	m.addVersionTableFlag(command)
 	return command
@@ -103,6 +112,7 @@ func (m *migrator) newDown() *cobra.Command {
 		Example: `  idempotency migrate down --yes --dsn postgres://user@localhost:5432/development`,
 		Args:    cobra.NoArgs,
 		PreRunE: func(command *cobra.Command, _ []string) error {
+			m.access = readWrite
 			if yes {
 				return nil
 			}
@@ -166,9 +176,11 @@ func (m *migrator) printStatus(command *cobra.Command, _ []string, db *gorm.DB) 
 func (m *migrator) newSQL() *cobra.Command {
 	command := &cobra.Command{
 		Use:   "sql",
-		Short: `Print the SQL that "up" would run, for psql`,
+		Short: `Print the SQL that "up" would run`,
 		Example: `  # one transaction; it needs no database
-  idempotency migrate sql --table app.event_keys | psql -v ON_ERROR_STOP=1 "$DATABASE_URL"`,
+  idempotency migrate sql --table app.event_keys | psql -v ON_ERROR_STOP=1 "$DATABASE_URL"
+
+  idempotency migrate sql --dialect sqlite | sqlite3 -bail shop.db`,
 		Args: cobra.NoArgs,
 		RunE: func(command *cobra.Command, _ []string) error {
 			text, err := migrations.SQL(m.options(command)...)
@@ -215,10 +227,7 @@ after each upgrade of the library. It needs no database.`,
 func (a *application) defaultDialect() string {
 	text := cmp.Or(a.dsn, os.Getenv(dsnEnv))
 	if text != "" {
-		return dsn.Dialect(text)
+		return dialectOf(text)
 	}
-	if dialect, err := store.ParseDialect(os.Getenv("GOOSE_DRIVER")); err == nil {
-		return dialect
-	}
-	return "postgres"
+	return cmp.Or(gooseDialect(), "postgres")
 }

@@ -56,16 +56,12 @@ func TestOtherDatabasesWithoutConnecting(t *testing.T) {
 		status    int
 		want      string
 	}{
-		{mysql, "list --failed", 1, "list needs PostgreSQL"},
-		{mysql, "retain --source a --retention 60d", 1, "retain needs PostgreSQL"},
-		{mysql, "serve", 1, "serve needs PostgreSQL"},
-		{mysql, "stats", 1, "stats needs PostgreSQL"},
 		{mysql, "demo", 1, "needs PostgreSQL"},
+		{file, "demo", 1, "needs PostgreSQL"},
+		{file, "migrate sql", 0, "INSERT OR IGNORE"},
 		{mysql, "migrate sql", 0, "ENGINE=InnoDB"},
 		{mysql, "migrate sql --dialect sqlite", 0, "INSERT OR IGNORE"},
 		{mysql, "migrate sql --dialect oracle", 1, "want postgres, mysql, mariadb or sqlite"},
-		{file, "doctor", 1, "cannot open SQLite"},
-		{"file:" + file + "?mode=ro", "migrate up", 1, "cannot open SQLite"},
 	} {
 		var out strings.Builder
 		if status := run(t.Context(), append(strings.Fields(c.args), "--dsn", c.dsn), &out, &out); status != c.status || !strings.Contains(out.String(), c.want) {

@@ -14,7 +14,7 @@ import (
 )
 
 func newRetain() *cobra.Command {
-	var a application
+	a := application{access: readWrite}
 	var source string
 	var yes bool
 	command := &cobra.Command{
@@ -62,7 +62,7 @@ works in small batches, and may be interrupted and repeated.`,
 func (a *application) setRetention(ctx context.Context, source string) (int64, error) {
 	const (
 		batchSize = 5000
-		pause     = 100 * time.Millisecond // This lets deliveries and VACUUM keep up.
+		pause     = 100 * time.Millisecond // This lets deliveries and the database's cleanup keep up.
 	)
 	var changed int64
 	params := store.RetentionParams{Source: source, Retention: a.config.Sources[source].Retention, Limit: batchSize}

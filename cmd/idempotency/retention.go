@@ -158,7 +158,7 @@ func (a *application) reportUnusedRetentions(stderr io.Writer, db *gorm.DB) erro
 	if len(unused) > 0 {
 		fmt.Fprintf(stderr, "In this sweep, no key is affected by %s. A retention may still protect keys that expire later, "+
 			"but it never deletes a key before its stored expiry time. "+
-			"To change stored expiry times on PostgreSQL, use \"idempotency retain\".\n", strings.Join(unused, " or "))
+			"To change stored expiry times, use \"idempotency retain\".\n", strings.Join(unused, " or "))
 	}
 	return nil
 }

@@ -53,6 +53,9 @@ status 0 when it is told to. A table that is not one of keys ends it too.`,
 				return errors.New("--source needs --retention beside it, for the other sources")
 			}
 			a.config.Retention = cmp.Or(a.config.Retention, unknownRetention)
+			if !dryRun {
+				a.access = readWrite
+			}
 			return nil
 		},
 		RunE: a.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
@@ -86,7 +89,7 @@ status 0 when it is told to. A table that is not one of keys ends it too.`,
 	flags.BoolVar(&dryRun, "dry-run", false, "count what would be deleted, and stop there")
 	flags.BoolVar(&watch, "watch", false, "sweep again and again, until Ctrl-C")
 	flags.DurationVar(&config.Interval, "interval", 5*time.Minute, "the time between two sweeps of --watch")
-	flags.DurationVar(&config.Pause, "pause", 200*time.Millisecond, "the time between two batches, for claims and VACUUM to get ahead")
+	flags.DurationVar(&config.Pause, "pause", 200*time.Millisecond, "the pause between batches, which lets other writers proceed")
 	flags.IntVar(&config.BatchSize, "batch-size", 5000, "delete so many keys in one transaction")
 	flags.IntVar(&config.MaxBatches, "max-batches", 0, "end a sweep after so many batches (default: when nothing is overdue)")
 	for _, name := range []string{"batch-size", "max-batches"} { // These are kept for existing jobs.

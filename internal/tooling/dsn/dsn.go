@@ -22,7 +22,16 @@ var errMalformed = errors.New("the DSN is neither a URL, postgres://user:passwor
 var (
 	postgresPattern = regexp.MustCompile(`^\s*(postgres(ql)?://|\w+\s*=)`)
 	mysqlPattern    = regexp.MustCompile(`^\s*(mysql2?|mariadb)://|(^|@)(tcp[46]?|unix)\(|@/`)
-	sqlitePattern   = regexp.MustCompile(`^(sqlite3?:|file:|:memory:)|\.(db|sqlite3?)(\?|$)`)
+	sqlitePattern   = regexp.MustCompile(`^\s*(sqlite3?:|file:|:memory:)|\.(db|sqlite3?)(\?|$)`)
+
+	// pathPattern matches the start of a file's URL or path. It takes precedence, because a path may contain "@/".
+	pathPattern = regexp.MustCompile(`^\s*((sqlite3?|file)://|\.{0,2}[/\\]|[A-Za-z]:\\)`)
+
+	// extensionPattern matches the extensions of SQLite files.
+	extensionPattern = regexp.MustCompile(`(?i)\.(db3?|s3db|sl3|sqlite3?)(\?|\s*$)`)
+
+	// serverPattern matches what only a server's DSN has: a URL scheme, a password, or a keyword outside the parameters.
+	serverPattern = regexp.MustCompile(`://|:.*@|^[^?]*=`)
 )
 
 // Dialect returns the GORM dialect name for a DSN. The default is "postgres".
@@ -30,12 +39,22 @@ func Dialect(text string) string {
 	switch {
 	case postgresPattern.MatchString(text):
 		return "postgres"
+	case pathPattern.MatchString(text):
+		return "sqlite"
 	case mysqlPattern.MatchString(text):
 		return "mysql"
-	case sqlitePattern.MatchString(text):
+	case sqlitePattern.MatchString(text), mayBePath(text) && extensionPattern.MatchString(text):
 		return "sqlite"
 	}
 	return "postgres"
+}
+
+// IsBareName reports whether text has the format of no database, but could be a relative path, such as "data/shop".
+func IsBareName(text string) bool { return Dialect(text) == "postgres" && mayBePath(text) }
+
+// mayBePath is false for blank text, which selects the PostgreSQL server of the PG* environment variables.
+func mayBePath(text string) bool {
+	return strings.TrimSpace(text) != "" && !serverPattern.MatchString(text)
 }
 
 // Parse parses a PostgreSQL DSN in URL or keyword/value format. Its errors never contain any part of text.
