@@ -9,8 +9,9 @@ import (
 type FailureLog interface {
 	FailureWriter
 
-	// SweepFailures deletes one batch of expired and resolved failures, and reports whether more may be left.
-	SweepFailures(ctx context.Context, q Querier, retention time.Duration) (more bool, err error)
+	// DeleteObsoleteFailures deletes the failures that exceed [MaxFailures], have expired or are resolved, in short
+	// transactions. It may skip a row that is being written.
+	DeleteObsoleteFailures(ctx context.Context, runInTx TxRunner, retention time.Duration) error
 
 	// Reason describes an error of the database server without any text that may quote a payload. It returns "" for
 	// other errors.
@@ -33,7 +34,18 @@ type FailureWriter interface {
 
 	// IsTransient reports whether a statement failed for a transient reason, such as a lost connection.
 	IsTransient(err error) bool
+
+	// HasRowLocks is [Store.HasRowLocks].
+	HasRowLocks() bool
 }
+
+const (
+	// MaxFailures is how many events the table keeps. The oldest are deleted first.
+	MaxFailures = 100_000
+
+	// FailureBatchSize is how many rows one search for failures to delete returns.
+	FailureBatchSize = 5000
+)
 
 // MismatchReason is the reason that is stored for a digest mismatch. Queries compare stored rows with it, so it must
 // never change.

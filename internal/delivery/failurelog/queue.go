@@ -119,11 +119,16 @@ func queueable(conn gorm.ConnPool) bool {
 }
 
 // writerLimit leaves most of a small pool to the application.
-func writerLimit(conn gorm.ConnPool) int {
-	if pool, isPool := conn.(*sql.DB); isPool {
-		if size := pool.Stats().MaxOpenConnections; size > 0 {
-			return min(max(size/4, 1), maxWriters)
-		}
+func (e *entry) writerLimit() int {
+	pool, isPool := e.Conn.(*sql.DB)
+	if !isPool {
+		return maxWriters
+	}
+	if !e.Table.HasRowLocks() {
+		return 1 // More would only compete for the database's lock.
+	}
+	if size := pool.Stats().MaxOpenConnections; size > 0 {
+		return min(max(size/4, 1), maxWriters)
 	}
 	return maxWriters
 }
@@ -147,7 +152,7 @@ func (l *Log) enqueue(e *entry) int {
 	q.entries = append(q.entries, e)
 	q.failures += accepted
 	l.queues[e.Conn] = q
-	if q.writers < writerLimit(e.Conn) {
+	if q.writers < e.writerLimit() {
 		q.writers++
 		go l.drain(e.Conn, q)
 	}

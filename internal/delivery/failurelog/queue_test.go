@@ -48,6 +48,8 @@ func (f *fake) TrimFailures(context.Context, store.Querier) (int64, error) { ret
 
 func (*fake) WithLockTimeout(q store.Querier, _ time.Duration) store.Querier { return q }
 
+func (*fake) HasRowLocks() bool { return true }
+
 func (*fake) IsTableInaccessible(error) bool { return false }
 
 func (*fake) IsTransient(err error) bool { return errors.Is(err, driver.ErrBadConn) }

@@ -127,7 +127,7 @@ func (l *Log) writeChunk(ctx context.Context, e *entry, conn store.Querier, chun
 		return nil
 	}
 	switch deleted, err := e.Table.TrimFailures(ctx, conn); {
-	case err != nil:
+	case err != nil && !e.Table.IsTransient(err): // The next check, or a sweep, makes up for a transient failure.
 		e.warnf("idempotency: trim the failures table: %v", err)
 	case deleted > 0:
 		e.warnf("idempotency: the failures table is full, so its oldest events are no longer listed (%d dropped)", deleted)

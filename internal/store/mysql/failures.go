@@ -1,6 +1,130 @@
 package mysql
 
-import "github.com/gorm-idempotency/idempotency/internal/store"
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"strings"
+	"time"
 
-// Failures implements store.Store. There is no table of failed deliveries.
-func (*Store) Failures() store.FailureLog { return nil }
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
+)
+
+// maxReasonRunes is how many characters always fit into the 1,024 bytes of the column reason.
+const maxReasonRunes = 256
+
+// failureLog implements store.FailureLog. Its statements lock nothing in the key table, so they can neither block a
+// delivery nor deadlock with one.
+type failureLog struct {
+	*Store
+
+	failures sqlbase.FailureTable
+}
+
+// Failures implements store.Store.
+func (s *Store) Failures() store.FailureLog {
+	failures := sqlbase.FailureTable{
+		Name:        sqlbase.QuoteTable(s.table.Failures(), s.QuoteIdent),
+		KeyTable:    s.keys.Name,
+		Clock:       timeAgo,
+		DeleteWhere: deleteUnlockedFailures,
+	}
+	return failureLog{Store: s, failures: failures}
+}
+
+// WriteFailures implements store.FailureLog. Times are sent as ages, because they are compared with claim times from
+// the server's clock.
+func (l failureLog) WriteFailures(ctx context.Context, q store.Querier, failures []store.Failure) error {
+	if sqlbase.IsMock(q) {
+		return nil
+	}
+	now := time.Now()
+	var args []any
+	for _, f := range failures {
+		reason := fmt.Sprintf("%.*s", maxReasonRunes, f.Reason)
+		args = append(args, f.Key.Source, f.Key.EventID, f.Times, now.Sub(f.First).Microseconds(), now.Sub(f.Last).Microseconds(), reason, f.KeyChecked)
+	}
+	_, err := q.ExecContext(ctx, upsertFailures(l.failures.Name, len(failures)), args...)
+	return recognize(err)
+}
+
+// upsertFailures returns a statement that merges count rows as [store.Failure.Add] does. It assigns reason last, because
+// each assignment sees the results of those before it. Without autocommit it writes nothing: the row would stay locked.
+func upsertFailures(table string, count int) string {
+	const given = "SELECT CAST(? AS BINARY) AS given_source, CAST(? AS BINARY) AS given_id, CAST(? AS SIGNED) AS given_times, " +
+		"CAST(? AS SIGNED) AS first_age, CAST(? AS SIGNED) AS last_age, CAST(? AS BINARY) AS given_reason, CAST(? AS SIGNED) AS key_checked"
+	const lastAt = "UTC_TIMESTAMP(6) - INTERVAL last_age MICROSECOND"
+	const keepMismatch = "reason = '" + store.MismatchReason + "' AND NOT key_checked"
+	return "INSERT INTO " + table + ` (source, event_id, times, first_at, last_at, reason)
+SELECT given_source, given_id, given_times, UTC_TIMESTAMP(6) - INTERVAL first_age MICROSECOND, ` + lastAt + `, given_reason
+FROM (` + given + strings.Repeat(" UNION ALL "+given, count-1) + `) AS given WHERE @@autocommit
+ON DUPLICATE KEY UPDATE times = times + given_times,
+  last_at = IF(` + keepMismatch + `, last_at, GREATEST(last_at, ` + lastAt + `)),
+  reason = IF(` + keepMismatch + `, reason, given_reason)`
+}
+
+// TrimFailures implements store.FailureLog.
+func (l failureLog) TrimFailures(ctx context.Context, q store.Querier) (int64, error) {
+	if sqlbase.IsMock(q) {
+		return 0, nil
+	}
+	return l.failures.Trim(ctx, q)
+}
+
+// DeleteObsoleteFailures implements store.FailureLog.
+func (l failureLog) DeleteObsoleteFailures(ctx context.Context, runInTx store.TxRunner, retention time.Duration) error {
+	return l.failures.DeleteObsolete(ctx, runInTx, retention)
+}
+
+// deleteUnlockedFailures implements sqlbase.FailureTable.DeleteWhere. It never waits for a row, so it cannot deadlock
+// with a write.
+func deleteUnlockedFailures(table, condition string) string {
+	unlocked := "SELECT source, event_id FROM " + table + " FORCE INDEX (PRIMARY) WHERE " + condition + " FOR UPDATE SKIP LOCKED"
+	return "DELETE f FROM (" + unlocked + ") AS unlocked STRAIGHT_JOIN " + table + " AS f FORCE INDEX (PRIMARY)" +
+		" ON f.source = unlocked.source AND f.event_id = unlocked.event_id"
+}
+
+// WithLockTimeout implements store.FailureLog. The server counts whole seconds, so timeout is rounded up.
+func (l failureLog) WithLockTimeout(q store.Querier, timeout time.Duration) store.Querier {
+	if sqlbase.IsMock(q) {
+		return q
+	}
+	return lockTimeoutQuerier{
+		Querier: q,
+		comment: sqlbase.FailuresComment(l.failures.Name),
+		seconds: int64((timeout + time.Second - 1) / time.Second),
+	}
+}
+
+// lockTimeoutQuerier limits the waits of each write for row locks and for metadata locks.
+type lockTimeoutQuerier struct {
+	store.Querier
+
+	comment string
+	seconds int64
+}
+
+func (q lockTimeoutQuerier) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
+	const (
+		shorten = "SET @idempotency_row_wait = @@innodb_lock_wait_timeout, @idempotency_table_wait = @@lock_wait_timeout, " +
+			"innodb_lock_wait_timeout = %[1]d, lock_wait_timeout = %[1]d"
+		restore = "SET innodb_lock_wait_timeout = @idempotency_row_wait, lock_wait_timeout = @idempotency_table_wait, " +
+			"@idempotency_row_wait = NULL, @idempotency_table_wait = NULL"
+	)
+	change := func(conn *sql.Conn) (string, error) {
+		_, err := conn.ExecContext(ctx, q.comment+fmt.Sprintf(shorten, q.seconds))
+		return q.comment + restore, err
+	}
+	exec := func(conn store.Querier) (sql.Result, error) { return conn.ExecContext(ctx, query, args...) }
+	return sqlbase.ExecWithSetting(ctx, q.Querier, change, exec)
+}
+
+// IsTableInaccessible implements store.FailureLog. It is only for errors of the library's own statements.
+func (Dialect) IsTableInaccessible(err error) bool {
+	const (
+		erTableAccessDenied  errorNumber = 1142
+		erColumnAccessDenied errorNumber = 1143
+	)
+	return isMissingObject(err) || hasNumber(recognize(err), erTableAccessDenied, erColumnAccessDenied)
+}

@@ -1,6 +1,129 @@
 package sqlite
 
-import "github.com/gorm-idempotency/idempotency/internal/store"
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"strings"
+	"time"
 
-// Failures implements store.Store. There is no table of failed deliveries.
-func (*Store) Failures() store.FailureLog { return nil }
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
+)
+
+// failureLockWait is how long a write of failures waits for the write lock, unless its caller sets a limit. Any handler
+// may hold that lock, so the caller has to retry anyway. A long wait would keep a connection from the application, and
+// without WAL it would also block new readers.
+const failureLockWait = 50 * time.Millisecond
+
+// failureLog implements store.FailureLog.
+type failureLog struct {
+	*Store
+
+	failures sqlbase.FailureTable
+}
+
+// Failures implements store.Store.
+func (s *Store) Failures() store.FailureLog {
+	failures := sqlbase.FailureTable{
+		Name:        sqlbase.QuoteTable(s.table.Failures(), s.QuoteIdent),
+		KeyTable:    s.keys.Name,
+		Clock:       timeAgo,
+		DeleteWhere: func(table, condition string) string { return "DELETE FROM " + table + " WHERE " + condition },
+	}
+	return failureLog{Store: s, failures: failures}
+}
+
+// WriteFailures implements store.FailureLog.
+func (l failureLog) WriteFailures(ctx context.Context, q store.Querier, failures []store.Failure) error {
+	if sqlbase.IsMock(q) {
+		return nil
+	}
+	var args []any
+	for _, f := range failures {
+		first := f.First.UTC().Format(sqlbase.TimeLayout)
+		last := f.Last.UTC().Format(sqlbase.TimeLayout)
+		args = append(args, f.Key.Source, f.Key.EventID, f.Times, first, last, f.Reason, f.KeyChecked)
+	}
+	_, err := l.withDefaultLockTimeout(q).ExecContext(ctx, upsertFailures(l.failures.Name, len(failures)), args...)
+	return recognize(err)
+}
+
+// upsertFailures returns a statement that merges count rows as [store.Failure.Add] does.
+func upsertFailures(table string, count int) string {
+	const values = "(?, ?, ?, ?, ?, ?, ?)"
+	const keepMismatch = sqlbase.IsMismatch + " AND (f.source, f.event_id) IN (SELECT source, event_id FROM given WHERE NOT key_checked)"
+	return "WITH given (source, event_id, times, first_at, last_at, reason, key_checked) AS (VALUES " +
+		values + strings.Repeat(", "+values, count-1) + `)
+INSERT INTO ` + table + ` AS f (source, event_id, times, first_at, last_at, reason)
+SELECT source, event_id, times, first_at, last_at, reason FROM given WHERE TRUE
+ON CONFLICT (source, event_id) DO UPDATE SET times = f.times + excluded.times,
+  last_at = CASE WHEN ` + keepMismatch + ` THEN f.last_at ELSE max(f.last_at, excluded.last_at) END,
+  reason = CASE WHEN ` + keepMismatch + ` THEN f.reason ELSE excluded.reason END`
+}
+
+// TrimFailures implements store.FailureLog.
+func (l failureLog) TrimFailures(ctx context.Context, q store.Querier) (int64, error) {
+	if sqlbase.IsMock(q) {
+		return 0, nil
+	}
+	deleted, err := l.failures.Trim(ctx, l.withDefaultLockTimeout(q))
+	return deleted, recognize(err)
+}
+
+// DeleteObsoleteFailures implements store.FailureLog.
+func (l failureLog) DeleteObsoleteFailures(ctx context.Context, runInTx store.TxRunner, retention time.Duration) error {
+	return l.failures.DeleteObsolete(ctx, runInTx, retention)
+}
+
+// WithLockTimeout implements store.FailureLog.
+func (l failureLog) WithLockTimeout(q store.Querier, timeout time.Duration) store.Querier {
+	if sqlbase.IsMock(q) {
+		return q
+	}
+	return lockTimeoutQuerier{q: q, comment: sqlbase.FailuresComment(l.failures.Name), timeout: timeout}
+}
+
+func (l failureLog) withDefaultLockTimeout(q store.Querier) store.Querier {
+	if _, hasTimeout := q.(lockTimeoutQuerier); hasTimeout {
+		return q
+	}
+	return l.WithLockTimeout(q, failureLockWait)
+}
+
+// lockTimeoutQuerier lowers busy_timeout for each write. It never cancels a statement, because a driver may discard a
+// connection that it has interrupted, and an in-memory database with it.
+type lockTimeoutQuerier struct {
+	q       store.Querier
+	comment string
+	timeout time.Duration
+}
+
+func (q lockTimeoutQuerier) QueryContext(ctx context.Context, query string, args ...any) (*sql.Rows, error) {
+	return q.q.QueryContext(context.WithoutCancel(ctx), query, args...)
+}
+
+func (q lockTimeoutQuerier) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
+	uncancelled := context.WithoutCancel(ctx)
+	change := func(conn *sql.Conn) (string, error) { return q.lowerBusyTimeout(uncancelled, conn) }
+	exec := func(conn store.Querier) (sql.Result, error) { return conn.ExecContext(uncancelled, query, args...) }
+	return sqlbase.ExecWithSetting(ctx, q.q, change, exec)
+}
+
+// lowerBusyTimeout never raises the timeout. It is zero if the application has its own busy handler, which setting it
+// would remove.
+func (q lockTimeoutQuerier) lowerBusyTimeout(ctx context.Context, conn *sql.Conn) (restore string, err error) {
+	pragma := q.comment + "PRAGMA busy_timeout"
+	var previous int64
+	if err := conn.QueryRowContext(ctx, pragma).Scan(&previous); err != nil {
+		return "", err
+	}
+	if previous <= q.timeout.Milliseconds() {
+		return "", nil
+	}
+	_, err = conn.ExecContext(ctx, fmt.Sprintf("%s = %d", pragma, q.timeout.Milliseconds()))
+	return fmt.Sprintf("%s = %d", pragma, previous), err
+}
+
+// IsTableInaccessible implements store.FailureLog. It is only for errors of the library's own statements.
+func (Dialect) IsTableInaccessible(err error) bool { return isMissingObject(err) }

@@ -23,7 +23,6 @@ func postgresConfig() storetest.Config {
 			EnforcesReadOnly:       true,
 			ReportsTxIsolation:     true,
 			KeysWithoutExpiry:      true,
-			FailureLog:             true,
 		},
 	}
 }

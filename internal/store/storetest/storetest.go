@@ -77,9 +77,6 @@ type Capabilities struct {
 	// KeysWithoutExpiry means that the store handles keys that have no expiry time. Otherwise it ignores them.
 	KeysWithoutExpiry bool
 
-	// FailureLog means that Store.Failures is not nil.
-	FailureLog bool
-
 	// UnsupportedAdmin lists the methods of store.Admin that return store.ErrNotImplemented.
 	UnsupportedAdmin []string
 }
@@ -91,7 +88,7 @@ func Run(t *testing.T, config Config) {
 	runGroup(t, config, "Store", storeTests())
 	runGroup(t, config, "Sweep", sweepTests())
 	runGroup(t, config, "Dialect", dialectTests())
-	runGroup(t, config, "Failures", failureTests(config.Capabilities))
+	runGroup(t, config, "Failures", failureTests())
 	runGroup(t, config, "Admin", adminTests(config.Capabilities))
 }
 

@@ -1,0 +1,149 @@
+package sqlbase
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// failuresPerDelete keeps a DELETE's locks brief, and its condition within SQLite's limit on the depth of expressions.
+const failuresPerDelete = 250
+
+// IsMismatch is the condition that the failure f is a digest mismatch.
+const IsMismatch = "f.reason = '" + store.MismatchReason + "'"
+
+// IsUnresolved returns the condition that the failure f is unresolved. A committed key resolves every failure of its
+// event, except a digest mismatch that happened after the claim. keyTable is a quoted name.
+func IsUnresolved(keyTable string) string {
+	return "NOT EXISTS (SELECT 1 FROM " + keyTable + " k WHERE k.source = f.source AND k.event_id = f.event_id" +
+		" AND NOT (" + IsMismatch + " AND k.claimed_at < f.last_at))"
+}
+
+// FailureTable deletes rows of the failures table.
+//
+// It finds them with plain reads, and then deletes those that have not changed. A DELETE that did its own search would
+// lock the keys that it reads on MySQL, and hold the write lock during the search on SQLite.
+type FailureTable struct {
+	// Name and KeyTable are quoted names.
+	Name     string
+	KeyTable string
+
+	// Clock computes the time before which failures have expired.
+	Clock Clock
+
+	// DeleteWhere returns a DELETE for a condition that lists primary keys.
+	DeleteWhere func(table, condition string) string
+}
+
+// failureVersion identifies a row until another failure is added to it.
+type failureVersion struct {
+	key    store.Key
+	times  int64
+	lastAt string
+}
+
+// versionColumns are the columns of a failureVersion.
+const versionColumns = "f.source, f.event_id, f.times, CAST(f.last_at AS CHAR)"
+
+// Trim implements store.FailureWriter.TrimFailures.
+func (t FailureTable) Trim(ctx context.Context, q store.Querier) (int64, error) {
+	excess, err := findFailures(ctx, q, t.excessQuery())
+	if err != nil {
+		return 0, err
+	}
+	var total int64
+	for chunk := range slices.Chunk(excess, failuresPerDelete) {
+		deleted, err := t.deleteUnchanged(ctx, q, chunk)
+		if err != nil {
+			return total, err
+		}
+		total += deleted
+	}
+	return total, nil
+}
+
+// DeleteObsolete implements store.FailureLog.DeleteObsoleteFailures.
+func (t FailureTable) DeleteObsolete(ctx context.Context, runInTx store.TxRunner, retention time.Duration) error {
+	for _, query := range []string{t.excessQuery(), t.obsoleteQuery(retention)} {
+		for more := true; more; {
+			var err error
+			more, err = t.deleteBatch(ctx, runInTx, query)
+			if err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// excessQuery selects the rows beyond store.MaxFailures. It skips the others in the index, without reading them.
+func (t FailureTable) excessQuery() string {
+	return fmt.Sprintf("SELECT %[1]s FROM (SELECT source, event_id FROM %[2]s ORDER BY last_at DESC LIMIT %[3]d OFFSET %[4]d) AS excess\n"+
+		"JOIN %[2]s f ON f.source = excess.source AND f.event_id = excess.event_id",
+		versionColumns, t.Name, store.FailureBatchSize, store.MaxFailures)
+}
+
+// obsoleteQuery selects rows that have expired or are resolved.
+func (t FailureTable) obsoleteQuery(retention time.Duration) string {
+	return fmt.Sprintf("SELECT %s FROM %s f WHERE f.last_at < %s OR NOT (%s) LIMIT %d",
+		versionColumns, t.Name, t.Clock(retention), IsUnresolved(t.KeyTable), store.FailureBatchSize)
+}
+
+// deleteBatch deletes the rows that query selects, and reports whether running it again may delete more.
+func (t FailureTable) deleteBatch(ctx context.Context, runInTx store.TxRunner, query string) (more bool, err error) {
+	var found []failureVersion
+	err = runInTx(ctx, store.ReadOnly, func(e store.Executor) (err error) {
+		found, err = findFailures(ctx, e.Conn, query)
+		return err
+	})
+	if err != nil {
+		return false, err
+	}
+	var total int64
+	for chunk := range slices.Chunk(found, failuresPerDelete) {
+		err := runInTx(ctx, store.ReadWrite, func(e store.Executor) error {
+			deleted, err := t.deleteUnchanged(ctx, e.Conn, chunk)
+			total += deleted
+			return err
+		})
+		if err != nil {
+			return false, err
+		}
+	}
+	return len(found) == store.FailureBatchSize && total > 0, nil
+}
+
+func findFailures(ctx context.Context, q store.Querier, query string) ([]failureVersion, error) {
+	rows, err := q.QueryContext(ctx, query)
+	if err != nil {
+		return nil, err
+	}
+	defer rows.Close()
+	var found []failureVersion
+	for rows.Next() {
+		var version failureVersion
+		if err := rows.Scan(&version.key.Source, &version.key.EventID, &version.times, &version.lastAt); err != nil {
+			return nil, err
+		}
+		found = append(found, version)
+	}
+	return found, rows.Err()
+}
+
+func (t FailureTable) deleteUnchanged(ctx context.Context, q store.Querier, versions []failureVersion) (int64, error) {
+	const isVersion = "(source = ? AND event_id = ? AND times = ? AND last_at = ?)"
+	var args []any
+	for _, version := range versions {
+		args = append(args, version.key.Source, version.key.EventID, version.times, version.lastAt)
+	}
+	condition := isVersion + strings.Repeat(" OR "+isVersion, len(versions)-1)
+	result, err := q.ExecContext(ctx, t.DeleteWhere(t.Name, condition), args...)
+	if err != nil {
+		return 0, err
+	}
+	return result.RowsAffected()
+}
