@@ -54,6 +54,12 @@ type Tx interface {
 	Rollback() error
 }
 
+// TxHistory describes the statements that a handler has sent in its transaction.
+type TxHistory interface {
+	// MayHaveLostKeys reports whether a statement has failed, used a savepoint or written to the key table.
+	MayHaveLostKeys() bool
+}
+
 // BatchKey is one key of [Tx.ClaimBatch].
 type BatchKey struct {
 	EventID string

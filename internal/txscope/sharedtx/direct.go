@@ -27,7 +27,10 @@ func (t *Transaction) Shared() bool { return t.shared.Load() }
 
 // BeginDirect must be called just before a statement of the handler's own handle is sent directly to the connection.
 // The caller must then call EndDirect.
-func (t *Transaction) BeginDirect() { t.direct.running.Add(1) }
+func (t *Transaction) BeginDirect() {
+	t.mayHaveLostKeys.Store(true) // This package does not see the statement.
+	t.direct.running.Add(1)
+}
 
 // TryBeginDirect is BeginDirect for a statement that can also be sent through [Subtx.Tx]. It returns false if it has to
 // be, because the transaction is shared.

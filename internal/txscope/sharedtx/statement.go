@@ -132,6 +132,7 @@ func (t *Transaction) recoverFromError(sub *Subtx, guard protection, cause error
 
 // recoverWithoutAbort is recoverFromError for databases that roll back only the failed statement.
 func (t *Transaction) recoverWithoutAbort(sub *Subtx, cause error) {
+	t.mayHaveLostKeys.Store(true)
 	if t.endedOnServer() {
 		t.markRollbackOnly("an error has ended it, and undone everything", cause)
 		return
