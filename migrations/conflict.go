@@ -23,6 +23,24 @@ func (t *target) checkNameConflict(ctx context.Context, db *sql.DB) error {
 	return nil
 }
 
+// withFailuresConflict explains the error of a migration if the application has its own table with the name of the
+// failures table. The migration that creates that table fails in this case, whichever tool runs it.
+func (t *target) withFailuresConflict(ctx context.Context, db *sql.DB, err error) error {
+	failures := t.table.Failures()
+	canSelect := func(columns string) bool {
+		_, err := db.ExecContext(ctx, "SELECT "+columns+" FROM "+t.quoteTable(failures)+" LIMIT 0")
+		return err == nil
+	}
+	// The table is checked again, because a lost connection or a cancellation also makes a query fail.
+	conflict := canSelect("1") && !canSelect("source, event_id, times, first_at, last_at, reason") && canSelect("1")
+	if !conflict {
+		return err
+	}
+	message := fmt.Sprintf("the application already has a table %s: "+
+		"rename it, or choose another name for the key table with migrations.WithTable (--table) and Config.Table", failures)
+	return fmt.Errorf("%w: %w", nameConflictError(message), err)
+}
+
 type nameConflictError string
 
 func (e nameConflictError) Error() string { return string(e) }

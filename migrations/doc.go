@@ -1,4 +1,5 @@
-// Package migrations creates and validates the idempotency_keys table in PostgreSQL, MySQL, MariaDB or SQLite.
+// Package migrations creates and validates the idempotency_keys table, and the table of failed deliveries, in
+// PostgreSQL, MySQL, MariaDB or SQLite.
 //
 // # With goose
 //

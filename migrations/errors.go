@@ -1,12 +1,24 @@
 package migrations
 
-import "fmt"
+import (
+	"context"
+	"fmt"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
 
 // wrapError prefixes a non-nil error with the name of the operation. Exported functions defer it.
 func wrapError(err *error, operation string) {
 	if *err != nil {
 		*err = fmt.Errorf("idempotency: %s: %w", operation, *err)
 	}
+}
+
+// wrapErrorContext is wrapError for an operation that has a context. If that has ended, the result also wraps its error,
+// whichever error the driver, database/sql or goose has reported instead.
+func wrapErrorContext(ctx context.Context, err *error, operation string) {
+	*err = store.WithContextError(ctx, *err)
+	wrapError(err, operation)
 }
 
 // withPrivilegeHint adds advice to an error that a missing privilege caused. It returns other errors, and nil, unchanged.

@@ -23,11 +23,12 @@ import (
 // and the role's lock_timeout and statement_timeout allow. db must connect to the primary server, and the schema must
 // exist. One connection is enough, and db stays open.
 //
-// If a migration fails, it is rolled back, earlier ones stay applied, and the next Up resumes with it. An error that
-// satisfies errors.Is(err, idempotency.ErrSchema) means that the application has its own table with that name (see
-// [WithTable]), or that the table is unusable although all migrations are recorded as applied.
+// If a migration fails, it is rolled back, earlier ones stay applied, and the next Up resumes with it. MySQL cannot roll
+// back CREATE TABLE, so the next Up may find that table and adopt it. If ctx has ended, the error wraps ctx.Err(). An
+// error that satisfies errors.Is(err, idempotency.ErrSchema) means that the application has its own table with that name
+// (see [WithTable]), or that the table is unusable although all migrations are recorded as applied.
 func Up(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
-	defer wrapError(&err, "migrate up")
+	defer wrapErrorContext(ctx, &err, "migrate up")
 	o := newOptions(opts)
 	t, err := inspectTarget(ctx, db, o)
 	if err != nil {
@@ -50,7 +51,7 @@ func Up(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 	applied, err := t.applyTransactional(ctx, provider)
 	o.notify(t.migrations(), applied...) // Migrations before a failed one stay applied.
 	if err != nil {
-		return err
+		return t.withFailuresConflict(ctx, db, err)
 	}
 	if err := t.checkMigrated(ctx, db); err != nil {
 		return err
@@ -71,7 +72,7 @@ func (t *target) applyTransactional(ctx context.Context, provider *goose.Provide
 	var partial *goose.PartialError
 	if errors.As(err, &partial) {
 		cause := t.withPrivilegeHint(partial.Err)
-		return partial.Applied, fmt.Errorf("migration %d failed, and nothing of it remains: %w", partial.Failed.Source.Version, cause)
+		return partial.Applied, fmt.Errorf("migration %d failed and was not applied: %w", partial.Failed.Source.Version, cause)
 	}
 	return applied, err
 }
@@ -96,7 +97,7 @@ func (t *target) checkMigrated(ctx context.Context, db *sql.DB) error {
 // applied. Rolling back the first migration drops the table with all its keys, so an event that is redelivered afterwards
 // is reprocessed. PostgreSQL's migration 3 only completes migration 2, so Down rolls them back together.
 func Down(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
-	defer wrapError(&err, "migrate down")
+	defer wrapErrorContext(ctx, &err, "migrate down")
 	o := newOptions(opts)
 	t, err := inspectTarget(ctx, db, o)
 	if err != nil {
@@ -148,7 +149,7 @@ func (s MigrationStatus) Applied() bool { return !s.AppliedAt.IsZero() }
 // Status lists the migrations in ascending order. It only reads the version table. Use [Validate] to check whether the
 // key table is usable.
 func Status(ctx context.Context, db *sql.DB, opts ...Option) (list []MigrationStatus, err error) {
-	defer wrapError(&err, "migration status")
+	defer wrapErrorContext(ctx, &err, "migration status")
 	t, err := inspectTarget(ctx, db, newOptions(opts))
 	if err != nil {
 		return nil, err

@@ -208,5 +208,5 @@ func TestUpWithReadOnlyRole(t *testing.T) {
 	noError(t, migrations.Validate(t.Context(), reader))
 
 	exec(t, owner, "DELETE FROM idempotency_goose_version WHERE version_id = 2")
-	assertErrorContains(t, migrations.Up(t.Context(), reader), "migration 2 failed, and nothing of it remains", "permission denied for schema", "a role migrate that owns the table")
+	assertErrorContains(t, migrations.Up(t.Context(), reader), "migration 2 failed and was not applied", "permission denied for schema", "a role migrate that owns the table")
 }

@@ -23,7 +23,7 @@ import (
 // catalog could not be read. Validate does not check which migrations are applied. [Warnings] also reports missing
 // indexes.
 func Validate(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
-	defer wrapError(&err, "validate")
+	defer wrapErrorContext(ctx, &err, "validate")
 	t, err := detectTarget(ctx, db, newOptions(opts))
 	if err != nil {
 		return err
@@ -34,7 +34,7 @@ func Validate(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 // Warnings runs [Validate], and then lists the missing parts of the schema that deliveries can do without: indexes and,
 // on PostgreSQL, the failures table. Each warning includes what to run. There are none if the schema is complete.
 func Warnings(ctx context.Context, db *sql.DB, opts ...Option) (warnings []string, err error) {
-	defer wrapError(&err, "validate")
+	defer wrapErrorContext(ctx, &err, "validate")
 	t, err := detectTarget(ctx, db, newOptions(opts))
 	if err != nil {
 		return nil, err

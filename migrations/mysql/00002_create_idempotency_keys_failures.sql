@@ -11,5 +11,8 @@ CREATE TABLE IF NOT EXISTS idempotency_keys_failures (
   KEY idx_idempotency_keys_failed_at (last_at)
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
 
+-- Fails if the application has its own table with this name, which a rollback would drop.
+SELECT source, event_id, times, first_at, last_at, reason FROM idempotency_keys_failures LIMIT 0;
+
 -- +goose Down
 DROP TABLE IF EXISTS idempotency_keys_failures;

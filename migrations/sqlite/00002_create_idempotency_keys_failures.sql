@@ -9,6 +9,10 @@ CREATE TABLE IF NOT EXISTS idempotency_keys_failures (
   reason   TEXT     NOT NULL,
   PRIMARY KEY (source, event_id)
 );
+
+-- Fails if the application has its own table with this name, which a rollback would drop.
+SELECT source, event_id, times, first_at, last_at, reason FROM idempotency_keys_failures LIMIT 0;
+
 CREATE INDEX IF NOT EXISTS idx_idempotency_keys_failed_at ON idempotency_keys_failures (last_at, source, event_id);
 
 -- +goose Down
