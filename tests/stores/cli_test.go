@@ -3,8 +3,6 @@ package stores_test
 import (
 	"fmt"
 	"net"
-	"net/http"
-	"net/http/httptest"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -17,7 +15,6 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/doctor"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
-	"github.com/gorm-idempotency/idempotency/tickets"
 )
 
 // insertExpiringKeys inserts four keys for the source "old". Two expired days ago, one expired an hour ago, and one
@@ -141,17 +138,6 @@ func TestDoctorFindsExpiredKeysAndAMissingTable(t *testing.T) {
 		requireNoError(t, err)
 		if len(report.Findings) != 1 || report.Findings[0].Check != "schema" {
 			t.Errorf("without a table: %+v", report)
-		}
-	})
-}
-
-func TestWebUIRequiresPostgreSQL(t *testing.T) {
-	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
-		db, _ := b.open(t)
-		response := httptest.NewRecorder()
-		tickets.Handler(db).ServeHTTP(response, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil))
-		if response.Code != http.StatusNotImplemented || !strings.Contains(response.Body.String(), "needs PostgreSQL") {
-			t.Errorf("got %d %s, want 501", response.Code, response.Body)
 		}
 	})
 }

@@ -19,7 +19,6 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/doctor"
-	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
@@ -73,17 +72,13 @@ func (h handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		Styles:  template.CSS(pageCSS), //nolint:gosec // The style sheet is embedded.
 		Now:     time.Now(),
 	}
-	err := p.load(ctx, r.URL.Query())
-	switch {
-	case errors.Is(err, store.ErrNotImplemented):
-		http.Error(w, "This page needs PostgreSQL.", http.StatusNotImplemented)
-	case err != nil:
+	if err := p.load(ctx, r.URL.Query()); err != nil {
 		h.db.Logger.Error(ctx, "tickets: %v", err)
 		p.Problem = describeError(err)
 		h.render(ctx, w, http.StatusInternalServerError, p)
-	default:
-		h.render(ctx, w, http.StatusOK, p)
+		return
 	}
+	h.render(ctx, w, http.StatusOK, p)
 }
 
 // describeError returns a message for the page. The text of the error belongs only in the log.
