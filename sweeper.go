@@ -51,8 +51,8 @@ type SweeperConfig struct {
 // A key is deleted after the expiry time that it was claimed with. If this plugin's Config sets a longer retention
 // explicitly, the key is kept for that long.
 //
-// Keys stored before the table had the column expires_at are kept for this plugin's retention. When a batch has nothing
-// more to delete, it backfills their expiry times.
+// Keys without an expiry time, such as those stored before the table had the column expires_at, are kept for this
+// plugin's retention. On PostgreSQL, a batch that has nothing more to delete backfills their expiry times.
 type Sweeper struct {
 	plugin *Plugin
 	db     *gorm.DB
@@ -62,6 +62,9 @@ type Sweeper struct {
 
 	// running is a lock that allows one run at a time. It is a channel so that a context can cancel the wait.
 	running chan struct{}
+
+	// caughtUp reports that the latest run left no work. It is guarded by running.
+	caughtUp bool
 }
 
 // SweepReport is the result of one sweep.
@@ -75,11 +78,20 @@ type SweepReport struct {
 	// CaughtUp reports that no work is left. See Sweeper.Sweep for the expired keys that may remain.
 	CaughtUp bool
 
-	// Busy reports that the run stopped because another sweeper was working on the table.
+	// Busy reports that the run stopped because another sweeper was working on the table, or because another
+	// transaction held a lock that the run needed.
 	Busy bool
 
 	// Duration is how long the run took.
 	Duration time.Duration
+}
+
+// sweepResult is a [SweepReport], with the details that only Run needs.
+type sweepResult struct {
+	SweepReport
+
+	// blocked reports that the cause of Busy is a lock, whose holder may not be a sweeper.
+	blocked bool
 }
 
 // NewSweeper returns a Sweeper for the table of the plugin that is registered on db. It does no I/O and starts no
@@ -142,32 +154,49 @@ func (c SweeperConfig) validate() error {
 }
 
 // Run sweeps immediately and then every Interval until ctx ends, and then returns nil; no goroutine outlives it. If a
-// sweep reaches MaxBatches with a backlog left, the next one starts after Pause. A sweep that fails is logged and
-// observed, and retried after a delay that doubles from a second up to Interval.
+// sweep reaches MaxBatches with a backlog left, the next one starts after Pause. If it cannot get a lock, such as
+// SQLite's write lock, it is retried after a delay that doubles from Pause up to Interval. A sweep that fails is logged
+// and observed, and retried after a delay that doubles from a second up to Interval.
 func (s *Sweeper) Run(ctx context.Context) error {
-	retryDelay := firstRetryDelay
+	afterFailure := backoff{first: firstRetryDelay, limit: s.config.Interval}
+	afterBlock := backoff{first: s.config.Pause, limit: s.config.Interval}
 	for ctx.Err() == nil {
-		report, err := s.runAndKeepCursor(ctx, s.config.MaxBatches)
+		result, err := s.resume(ctx)
 		if err != nil && ctx.Err() == nil {
 			s.db.Logger.Error(ctx, "%s", err.Error())
-			sleep(ctx, jitter(min(retryDelay, s.config.Interval)))
-			retryDelay = min(2*retryDelay, s.config.Interval)
+			sleep(ctx, jitter(afterFailure.next()))
 			continue
 		}
-		retryDelay = firstRetryDelay
-		sleep(ctx, jitter(s.pauseAfter(report)))
+		afterFailure.reset()
+		if !result.blocked || result.Deleted > 0 {
+			afterBlock.reset()
+		}
+
+		delay := min(s.config.Pause, s.config.Interval)
+		switch {
+		case result.blocked:
+			delay = afterBlock.next()
+		case result.CaughtUp, result.Busy:
+			delay = s.config.Interval
+		}
+		sleep(ctx, jitter(delay))
 	}
 	return nil
 }
 
-// pauseAfter returns how long Run waits after a successful sweep.
-func (s *Sweeper) pauseAfter(report SweepReport) time.Duration {
-	hasBacklog := !report.CaughtUp && !report.Busy
-	if hasBacklog {
-		return min(s.config.Pause, s.config.Interval)
-	}
-	return s.config.Interval
+// backoff is a delay that doubles up to a limit.
+type backoff struct {
+	first time.Duration
+	limit time.Duration
+	last  time.Duration
 }
+
+func (b *backoff) next() time.Duration {
+	b.last = min(max(b.first, 2*b.last), b.limit)
+	return b.last
+}
+
+func (b *backoff) reset() { b.last = 0 }
 
 // jitter returns a random duration within 5% of d.
 func jitter(d time.Duration) time.Duration {
@@ -187,47 +216,46 @@ func sleep(ctx context.Context, pause time.Duration) {
 // SweepOnce deletes one batch in its own transaction, and returns the number of deleted keys. That is 0 if nothing is
 // left to delete, or if another sweeper is working on the table. It returns the same errors as [Sweeper.Sweep].
 func (s *Sweeper) SweepOnce(ctx context.Context) (int64, error) {
-	report, err := s.runAndResetCursor(ctx, 1)
+	report, err := s.continueOrRestart(ctx, 1)
 	return report.Deleted, err
 }
 
 // Sweep deletes batches until no work is left, MaxBatches is reached, or ctx is done. Each batch commits separately, so
 // the report counts the deleted keys even if there is an error.
 //
-// On PostgreSQL, a sweep skips keys that are locked, protected by Config.Retention, or referenced by a foreign key.
-// [Sweeper.Run] resumes where its last sweep ended, and revisits skipped keys once an hour. On MySQL and SQLite, Run
-// revisits them whenever it has caught up, and such a foreign key fails the sweep unless it has an ON DELETE action.
+// A sweep skips keys that are locked, or protected by Config.Retention. On PostgreSQL it also skips keys that a foreign
+// key references; on MySQL and SQLite, such a foreign key fails the sweep unless it has an ON DELETE action.
+//
+// A call continues where the previous one stopped, or from the beginning if that one caught up. On PostgreSQL and MySQL,
+// [Sweeper.Run] continues in either case, and revisits skipped keys about once an hour.
 //
 // Sweep returns [ErrSchema], before deleting anything, if the table is not an idempotency key table. It also returns
 // context and database errors.
 func (s *Sweeper) Sweep(ctx context.Context) (SweepReport, error) {
-	return s.runAndResetCursor(ctx, s.config.MaxBatches)
+	return s.continueOrRestart(ctx, s.config.MaxBatches)
 }
 
-// runAndKeepCursor sweeps, and lets the next run resume where this one ended.
-func (s *Sweeper) runAndKeepCursor(ctx context.Context, maxBatches int) (SweepReport, error) {
+// resume sweeps from where the latest run ended.
+func (s *Sweeper) resume(ctx context.Context) (sweepResult, error) {
+	if err := s.lock(ctx); err != nil {
+		return sweepResult{}, err
+	}
+	defer s.unlock()
+	return s.run(ctx, s.config.MaxBatches)
+}
+
+// continueOrRestart sweeps. If the latest run caught up, it starts from the beginning, because keys may have been
+// backdated in the meantime.
+func (s *Sweeper) continueOrRestart(ctx context.Context, maxBatches int) (SweepReport, error) {
 	if err := s.lock(ctx); err != nil {
 		return SweepReport{}, err
 	}
 	defer s.unlock()
-	return s.run(ctx, maxBatches)
-}
-
-// runAndResetCursor sweeps. If it catches up, the next run starts from the beginning, because keys may be backdated in
-// the meantime.
-func (s *Sweeper) runAndResetCursor(ctx context.Context, maxBatches int) (SweepReport, error) {
-	if err := s.lock(ctx); err != nil {
-		return SweepReport{}, err
-	}
-	defer s.unlock()
-	report, err := s.run(ctx, maxBatches)
-	if err != nil {
-		return report, err
-	}
-	if report.CaughtUp {
+	if s.caughtUp {
 		s.sweep.ResetCursor()
 	}
-	return report, nil
+	result, err := s.run(ctx, maxBatches)
+	return result.SweepReport, err
 }
 
 func (s *Sweeper) lock(ctx context.Context) error {
@@ -242,10 +270,11 @@ func (s *Sweeper) lock(ctx context.Context) error {
 func (s *Sweeper) unlock() { <-s.running }
 
 // run deletes up to maxBatches batches, and reports the result to Config.Observe. The caller must hold the lock.
-func (s *Sweeper) run(ctx context.Context, maxBatches int) (report SweepReport, err error) {
+func (s *Sweeper) run(ctx context.Context, maxBatches int) (report sweepResult, err error) {
 	ctx = WithoutScope(ctx) // Each batch commits separately, even if a handler started the sweep.
 	began := time.Now()
 	defer func() {
+		s.caughtUp = report.CaughtUp
 		report.Duration = time.Since(began)
 		err = store.WithContextError(ctx, err)
 		s.plugin.observe(ctx, s.db, Observation{Kind: Swept, Count: report.Deleted, Duration: report.Duration, Err: err})
@@ -263,8 +292,9 @@ func (s *Sweeper) run(ctx context.Context, maxBatches int) (report SweepReport, 
 		if err != nil {
 			return report, err
 		}
-		if result.Busy {
+		if result.Busy || result.Blocked {
 			report.Busy = true
+			report.blocked = result.Blocked
 			return report, nil
 		}
 		report.Deleted += result.Deleted

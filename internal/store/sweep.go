@@ -25,4 +25,8 @@ type SweepResult struct {
 
 	// Busy reports that the batch did nothing, because another sweeper is working on the table.
 	Busy bool
+
+	// Blocked reports that the batch did nothing, because it could not get a lock. Unlike with Busy, the holder may be
+	// the application, which will not delete the keys.
+	Blocked bool
 }

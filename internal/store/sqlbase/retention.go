@@ -45,8 +45,16 @@ func Deletable(clock Clock, minimum store.Retentions, grace time.Duration) Condi
 
 // Overdue matches the keys that a sweep could have deleted for at least grace, including those without an expiry time.
 func Overdue(clock Clock, retention store.RetentionPolicy, grace time.Duration) Condition {
-	withoutExpiry := Condition{SQL: "expires_at IS NULL"}.and(pastRetention(clock, retention.Fallback, grace))
-	return Deletable(clock, retention.Minimum, grace).or(withoutExpiry)
+	return Deletable(clock, retention.Minimum, grace).or(pastFallback(clock, retention.Fallback, grace))
+}
+
+// pastFallback matches the keys without an expiry time that have been past their retention for at least grace. Without
+// any fallback, they are kept.
+func pastFallback(clock Clock, fallback store.Retentions, grace time.Duration) Condition {
+	if fallback.IsZero() {
+		return Condition{SQL: "FALSE"}
+	}
+	return Condition{SQL: "expires_at IS NULL"}.and(pastRetention(clock, fallback, grace))
 }
 
 // pastRetention matches the keys that have been older than the retention of their source for at least grace.

@@ -2,151 +2,193 @@ package sqlbase
 
 import (
 	"context"
-	"database/sql"
-	"encoding/hex"
+	"maps"
+	"slices"
+	"strings"
+	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// maxSkipped is how many expired keys a batch may skip, because they are protected or locked.
-const maxSkipped = 10_000
+// MaxKeysPerDelete keeps a statement within the servers' limits on parameters, and on the memory for planning it.
+const MaxKeysPerDelete = 500
 
 // SweepParams are the parameters of [Table.NewSweep].
 type SweepParams struct {
-	// Minimum keeps keys past their expiry time. There is no fallback retention, because every key has an expiry time.
-	Minimum store.Retentions
+	Retention store.RetentionPolicy
+	RunInTx   store.TxRunner
+	Clock     Clock
 
-	RunInTx store.TxRunner
-	Clock   Clock
-
-	// DeleteOldest returns a statement that deletes the keys that match a condition and expire first. Its last argument
-	// is the maximum number of keys.
-	DeleteOldest func(table, condition string) string
+	// MaxRestartDelay is how long passes may resume where the last one ended, before one starts from the beginning and
+	// revisits the keys that were locked or protected. With zero, every pass starts from the beginning.
+	MaxRestartDelay time.Duration
 
 	// CheckSchema is store.Store.CheckSchema.
 	CheckSchema func(ctx context.Context, e store.Executor) error
 
+	// FindIndex describes the table's index on expires_at.
+	FindIndex func(ctx context.Context, e store.Executor) (ExpiryIndex, error)
+
+	// Prefixed returns an expression for a value as text, preceded by any one byte. The prefix keeps drivers from
+	// reformatting text that looks like a time, which would then no longer equal the stored value.
+	Prefixed func(expression string) string
+
+	// DeleteStatement returns a statement that deletes the rows that match a condition. The condition starts with a
+	// list of rows.
+	DeleteStatement func(table, condition string) string
+
 	// IsLocked reports whether a statement failed because of another transaction's lock.
 	IsLocked func(err error) bool
+
+	// IsConflict reports whether a batch was rolled back because another transaction changed the same rows.
+	IsConflict func(err error) bool
 }
 
-// sweep deletes expired keys in the order of their expiry times. A minimum retention may protect any number of them. So
-// reads, which take no locks, first find a window of limited size, and the write transaction scans only that.
+// sweep deletes keys in passes over the index on expires_at. Each batch finds its keys with plain reads, which take no
+// locks, and then deletes exactly those. So no number of protected keys prolongs a write transaction.
 type sweep struct {
 	SweepParams
 
-	table     Table
-	deletable Condition
+	table Table
+	index ExpiryIndex
 
-	// remaining matches the expiry times that this pass has not finished.
-	remaining Condition
+	// cursor moves only after a batch has committed.
+	cursor cursor
+
+	// passes counts the finished passes since ResetCursor.
+	passes      int64
+	restartedAt time.Time
 }
 
 // NewSweep returns a sweep of the table.
 func (t Table) NewSweep(params SweepParams) store.Sweep {
-	s := &sweep{SweepParams: params, table: t, deletable: Deletable(params.Clock, params.Minimum, 0)}
+	s := &sweep{SweepParams: params, table: t}
 	s.ResetCursor()
 	return s
 }
 
 // ResetCursor implements store.Sweep.
-func (s *sweep) ResetCursor() { s.remaining = Condition{SQL: "TRUE"} }
+func (s *sweep) ResetCursor() {
+	s.passes = 0
+	s.restart()
+}
+
+func (s *sweep) restart() {
+	s.cursor = cursor{}
+	s.restartedAt = time.Now()
+}
 
 // Prepare implements store.Sweep.
 func (s *sweep) Prepare(ctx context.Context) error {
-	return s.RunInTx(ctx, store.ReadOnly, func(e store.Executor) error { return s.CheckSchema(ctx, e) })
+	return s.RunInTx(ctx, store.ReadOnly, func(e store.Executor) error {
+		if err := s.CheckSchema(ctx, e); err != nil {
+			return err
+		}
+		index, err := s.FindIndex(ctx, e)
+		if err != nil {
+			return s.table.WrapError("find the index on expires_at", err)
+		}
+		if !slices.Equal(index.RowID, s.index.RowID) {
+			s.restart()
+		}
+		s.index = index
+		return nil
+	})
 }
 
 // Delete implements store.Sweep.
 func (s *sweep) Delete(ctx context.Context, limit int64) (store.SweepResult, error) {
-	result, err := s.deleteBatch(ctx, limit)
-	if s.IsLocked(err) {
-		return store.SweepResult{Busy: true}, nil
+	if s.cursor.atEnd && s.isRestartDue() {
+		s.restart()
 	}
-	return result, s.table.WrapError("sweep", err)
+	for {
+		result, err := s.deleteNext(ctx, limit)
+		switch {
+		case s.IsConflict(err):
+			return store.SweepResult{Busy: true}, nil
+		case s.IsLocked(err):
+			return store.SweepResult{Blocked: true}, nil
+		case err != nil:
+			return store.SweepResult{}, s.table.WrapError("sweep", err)
+		}
+		// A batch that deletes nothing must mean that nothing is left, and not that its keys were locked.
+		if result.Deleted > 0 || !result.More {
+			return result, nil
+		}
+	}
 }
 
-// deleteBatch deletes keys from the next window, and moves the cursor.
-func (s *sweep) deleteBatch(ctx context.Context, limit int64) (store.SweepResult, error) {
-	size := limit + maxSkipped
-	next, err := s.nextWindow(ctx, size)
+// isRestartDue reports whether the next pass starts from the beginning. Besides after MaxRestartDelay, it does after 1,
+// 2, 4, ... passes. That at most doubles the reads of a steady sweep, and a young sweeper with a short interval, as in
+// an application's test, soon finds a backdated key.
+func (s *sweep) isRestartDue() bool {
+	isPowerOfTwo := s.passes&(s.passes-1) == 0
+	return isPowerOfTwo || time.Since(s.restartedAt) >= s.MaxRestartDelay
+}
+
+// deleteNext deletes those of the next limit deletable keys that are not locked, and moves the cursor past all of them.
+func (s *sweep) deleteNext(ctx context.Context, limit int64) (store.SweepResult, error) {
+	var found []rowID
+	var next cursor
+	err := s.RunInTx(ctx, store.ReadOnly, func(e store.Executor) (err error) {
+		found, next, err = s.findNext(ctx, e, limit)
+		return err
+	})
 	if err != nil {
 		return store.SweepResult{}, err
 	}
-	var deleted int64
-	if next.keys > 0 {
-		deleted, err = s.deleteWithin(ctx, next, limit)
-		if err != nil {
-			return store.SweepResult{}, err
-		}
+	deleted, err := s.deleteRows(ctx, found)
+	if err != nil {
+		return store.SweepResult{}, err
 	}
-	switch {
-	case deleted == limit: // The window may have more.
-		s.remaining = expiresAt(">=", next.first)
-	case next.keys == size: // More expired keys may follow the window.
-		s.remaining = expiresAt(">", next.last)
-	default:
-		s.ResetCursor()
-		return store.SweepResult{Deleted: deleted}, nil
+	s.cursor = next
+	if next.atEnd {
+		s.passes++
 	}
-	return store.SweepResult{Deleted: deleted, More: true}, nil
+	return store.SweepResult{Deleted: deleted, More: !next.atEnd}, nil
 }
 
-// window is a range of expiry times that starts at a deletable key. It is zero if there is no such key.
-type window struct {
-	// keys is the number of keys in the window, including protected ones.
-	keys int64
-
-	first hexText
-	last  hexText
-}
-
-func (s *sweep) nextWindow(ctx context.Context, size int64) (found window, err error) {
-	err = s.RunInTx(ctx, store.ReadOnly, func(e store.Executor) error {
-		start, err := s.firstKeys(ctx, e, s.remaining.and(s.deletable), 1)
-		if err != nil || start.keys == 0 {
-			return err
+// deleteRows deletes rows in one transaction. It checks each again, because it may have been renewed or replaced.
+func (s *sweep) deleteRows(ctx context.Context, rows []rowID) (deleted int64, err error) {
+	if len(rows) == 0 {
+		return 0, nil
+	}
+	overdue := Overdue(s.Clock, s.Retention, 0)
+	err = s.RunInTx(ctx, store.ReadWrite, func(e store.Executor) error {
+		for chunk := range slices.Chunk(rows, MaxKeysPerDelete) {
+			where := s.isOneOf(chunk).and(overdue)
+			count, err := e.Exec(ctx, s.DeleteStatement(s.table.Name, where.SQL), where.args...)
+			if err != nil {
+				return err
+			}
+			deleted += count
 		}
-		found, err = s.firstKeys(ctx, e, expiresAt(">=", start.first).and(expired(s.Clock, 0)), size)
-		return err
-	})
-	return found, err
-}
-
-// firstKeys returns the window of the first keys that match a condition. The times are hex-encoded because SQLite
-// compares them as text, and some drivers reformat text that looks like a time.
-func (s *sweep) firstKeys(ctx context.Context, e store.Executor, where Condition, size int64) (found window, err error) {
-	query := "SELECT COUNT(*), HEX(CAST(MIN(expires_at) AS CHAR)), HEX(CAST(MAX(expires_at) AS CHAR)) FROM (SELECT expires_at FROM " +
-		s.table.Name + " WHERE " + where.SQL + " ORDER BY expires_at LIMIT ?) AS oldest"
-	scan := func(rows *sql.Rows) error { return rows.Scan(&found.keys, &found.first, &found.last) }
-	err = e.Query(ctx, scan, query, where.ArgsWith(size)...)
-	return found, err
-}
-
-func (s *sweep) deleteWithin(ctx context.Context, w window, limit int64) (deleted int64, err error) {
-	// The window comes first, so that SQLite uses it to bound the index scan.
-	where := expiresAt(">=", w.first).and(expiresAt("<=", w.last)).and(s.deletable)
-	err = s.RunInTx(ctx, store.ReadWrite, func(e store.Executor) (err error) {
-		deleted, err = e.Exec(ctx, s.DeleteOldest(s.table.Name, where.SQL), where.ArgsWith(limit)...)
-		return err
+		return nil
 	})
 	return deleted, err
 }
 
-func expiresAt(operator string, at hexText) Condition {
-	return Condition{SQL: "expires_at " + operator + " ?", args: []any{string(at)}}
-}
-
-// hexText is a column of hex-encoded text. NULL is the empty string.
-type hexText string
-
-// Scan implements sql.Scanner.
-func (h *hexText) Scan(column any) error {
-	var encoded sql.NullString
-	if err := encoded.Scan(column); err != nil {
-		return err
+// isOneOf matches the given rows. Those that differ only in their last column share a list, which every planner turns
+// into lookups. That is not so for a list of tuples.
+func (s *sweep) isOneOf(rows []rowID) Condition {
+	last := len(s.index.RowID) - 1
+	groups := make(map[string][]rowID)
+	for _, row := range rows {
+		shared := strings.Join(row[:last], "")
+		groups[shared] = append(groups[shared], row)
 	}
-	decoded, err := hex.DecodeString(encoded.String)
-	*h = hexText(decoded)
-	return err
+
+	var terms []string
+	var args []any
+	for _, shared := range slices.Sorted(maps.Keys(groups)) {
+		group := groups[shared]
+		list := Condition{SQL: s.index.RowID[last] + " IN (?" + strings.Repeat(", ?", len(group)-1) + ")"}
+		for _, row := range group {
+			list.args = append(list.args, row[last])
+		}
+		term := equalTo(s.index.RowID[:last], group[0]).and(list)
+		terms = append(terms, term.SQL)
+		args = append(args, term.args...)
+	}
+	return Condition{SQL: "(" + strings.Join(terms, " OR ") + ")", args: args}
 }

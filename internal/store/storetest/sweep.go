@@ -15,6 +15,7 @@ func sweepTests() []testCase {
 		{name: "MinimumRetention", run: testSweepMinimumRetention},
 		{name: "FallbackRetention", run: testSweepFallbackRetention},
 		{name: "ResetCursor", run: testSweepResetCursor},
+		{name: "EqualExpiryTimes", run: testSweepEqualExpiryTimes},
 		{name: "FailedBatch", run: testSweepFailedBatch},
 		{name: "Concurrent", run: testSweepConcurrent},
 	}
@@ -100,10 +101,6 @@ func testSweepFallbackRetention(f *fixture) {
 	f.wantBatch(f.newSweep(policy(nil), f.txRunner(f.pool)), 10, store.SweepResult{})
 
 	sweep := f.newSweep(store.RetentionPolicy{Fallback: store.Retentions{"": 10 * day, "long": 30 * day}}, f.txRunner(f.pool))
-	if !f.config.Capabilities.KeysWithoutExpiry {
-		f.wantBatch(sweep, 10, store.SweepResult{})
-		return
-	}
 	f.wantBatch(sweep, 10, store.SweepResult{Deleted: 1})
 	f.wantEventIDs("within the default", "within its fallback", "not expired")
 }
@@ -118,6 +115,32 @@ func testSweepResetCursor(f *fixture) {
 	f.noError("Sweep.Prepare", sweep.Prepare(f.ctx)) // A store may apply the reset only here.
 	f.wantBatch(sweep, 10, store.SweepResult{Deleted: 2})
 	f.wantEventIDs()
+}
+
+// testSweepEqualExpiryTimes ends batches between keys that only their source and ID tell apart. The IDs are ones that a
+// driver or a collation might change.
+func testSweepEqualExpiryTimes(f *fixture) {
+	eventIDs := []string{"2020-01-02T03:04:05Z", "007", "7", "a", "A", "a ", "é\U0001F600", `'?\`}
+	withExpiry := agedKey(store.Key{}, 20*day, day)
+	withoutExpiry := keyWithoutExpiry(store.Key{}, 20*day)
+	for _, eventID := range eventIDs {
+		for _, source := range []string{"a", "b", "kept"} {
+			withExpiry.key = store.Key{Source: source, EventID: eventID}
+			withoutExpiry.key = store.Key{Source: source, EventID: eventID + "."}
+			f.insert(withExpiry, withoutExpiry)
+		}
+	}
+
+	retentions := store.Retentions{"": day, "kept": 30 * day}
+	sweep := f.newSweep(store.RetentionPolicy{Fallback: retentions, Minimum: retentions}, f.txRunner(f.pool))
+	const limit = 3
+	for left := 4 * len(eventIDs); left > 0; left -= limit {
+		result, err := sweep.Delete(f.ctx, limit)
+		f.noError("Sweep.Delete", err)
+		wantEqual(f, "deleted keys", result.Deleted, int64(min(left, limit)))
+	}
+	wantEqual(f, "keys left", queryValue[int](f, f.pool, "SELECT COUNT(*) FROM idempotency_keys"), 2*len(eventIDs))
+	wantEqual(f, "protected keys", queryValue[int](f, f.pool, "SELECT COUNT(*) FROM idempotency_keys WHERE source = 'kept'"), 2*len(eventIDs))
 }
 
 // testSweepFailedBatch checks that a batch that is rolled back does not move the cursor.
@@ -138,6 +161,9 @@ func testSweepConcurrent(f *fixture) {
 	f.insert(agedKey(f.key("first"), 4*day, day), agedKey(f.key("second"), 3*day, day))
 	want := store.SweepResult{Busy: true}
 	wantLeft := []string{"second"}
+	if !f.store.HasRowLocks() {
+		want = store.SweepResult{Blocked: true}
+	}
 	if f.config.Capabilities.ConcurrentSweeps {
 		want = store.SweepResult{Deleted: 1}
 		wantLeft = nil
