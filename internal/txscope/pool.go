@@ -39,7 +39,7 @@ func newRoutingPool(pool *sql.DB) *gormconn.Pool {
 // took a second connection from a pool of one would deadlock.
 func resolvePool(ctx context.Context, pool *sql.DB) (target *sql.DB, release func()) {
 	if ctx == nil {
-		if Idle() || !gormconn.CalledBy(8, "gorm.io/gorm.(*DB).Connection") {
+		if Idle() || goroutineScope() == nil || !gormconn.CalledBy(8, "gorm.io/gorm.(*DB).Connection") {
 			return pool, func() {}
 		}
 		ctx = context.Background()

@@ -9,6 +9,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/txscope/goroutine"
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
@@ -16,6 +17,7 @@ import (
 // own plugin, can share a pool and therefore a transaction.
 var running = registry{
 	handlers:     make([]*Scope, 1),
+	goroutines:   make(map[goroutine.Handle]int),
 	transactions: make(map[gorm.ConnPool]*transaction),
 }
 
@@ -30,6 +32,8 @@ type registry struct {
 	mu sync.RWMutex
 	// handlers is indexed by Scope.stackID. Free slots are nil, and slot 0 is never used.
 	handlers []*Scope
+	// goroutines counts the running handlers of each goroutine that has any.
+	goroutines map[goroutine.Handle]int
 	// transactions is keyed by each transaction's unwrapped connection.
 	transactions map[gorm.ConnPool]*transaction
 }
@@ -47,12 +51,14 @@ type transaction struct {
 // Idle reports whether no handler is running in this process. Statements then take a fast path.
 func Idle() bool { return running.count.Load() == 0 }
 
-// add registers a handler before it runs, and assigns its stack ID.
+// add registers a handler that the calling goroutine is about to run, and assigns its stack ID.
 func (r *registry) add(s *Scope) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	s.stackID = r.freeSlot()
 	r.handlers[s.stackID] = s
+	s.runsOn = goroutine.Current()
+	r.goroutines[s.runsOn]++
 	if s.Standalone.Conn != nil {
 		s.Standalone.calls = 1
 		r.transactions[s.Standalone.Conn] = &s.Standalone
@@ -78,6 +84,10 @@ func (r *registry) remove(s *Scope) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.handlers[s.stackID] = nil
+	r.goroutines[s.runsOn]--
+	if r.goroutines[s.runsOn] == 0 {
+		delete(r.goroutines, s.runsOn)
+	}
 	if s.Standalone.Conn != nil {
 		delete(r.transactions, s.Standalone.Conn)
 	}
@@ -92,6 +102,13 @@ func (r *registry) handler(stackID int) *Scope {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	return r.handlers[stackID]
+}
+
+// hasHandlerOn reports whether a goroutine may have a handler on its stack.
+func (r *registry) hasHandlerOn(handle goroutine.Handle) bool {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	return r.goroutines[handle] > 0
 }
 
 // handlersOutside returns the running handlers in subtx's transaction that do not contain subtx.

@@ -13,6 +13,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/txscope/applock"
+	"github.com/gorm-idempotency/idempotency/internal/txscope/goroutine"
 	"github.com/gorm-idempotency/idempotency/internal/txscope/lineage"
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
@@ -71,6 +72,8 @@ type Scope struct {
 	handler func(*gorm.DB) error
 	// stackID identifies the scope on the stack of the handler's goroutine. It is 0 until the handler runs.
 	stackID int
+	// runsOn is the handler's goroutine.
+	runsOn  goroutine.Handle
 	started time.Time
 	timeout *timeout
 	// txOpen is done once the transaction, or the handler's subtransaction, has ended.

@@ -3,6 +3,9 @@ package txscope
 import (
 	"reflect"
 	"runtime"
+	"sync/atomic"
+
+	"github.com/gorm-idempotency/idempotency/internal/txscope/goroutine"
 )
 
 // A goroutine's profiler labels identify the handler that runs on it or started it: see sharedtx.Current. Other code may
@@ -14,8 +17,8 @@ import (
 //
 //	runWithStackID -> encodeZero -> encodeOne -> handler
 //
-// The overhead for a delivery is negligible, and the stack is read only for a statement that its context and labels do
-// not account for.
+// Reading a stack costs tens of microseconds, so it is done only on a goroutine that the registry lists as a handler's.
+// Where goroutines cannot be told apart (see goroutine.Distinct), that is every goroutine while a handler runs.
 
 // runWithStackID runs the handler of s with id encoded on the stack. id must be at least 1.
 //
@@ -69,10 +72,17 @@ func anyScopeOnStack() *Scope {
 	return searchStack(func(*Scope) bool { return true })
 }
 
+// stackWalks counts how often searchStack has read a stack, for tests.
+var stackWalks atomic.Int64
+
 // searchStack returns the innermost matching handler that this goroutine is running, or nil.
 func searchStack(matches func(*Scope) bool) *Scope {
+	if !running.hasHandlerOn(goroutine.Current()) {
+		return nil
+	}
 	for size := 64; ; size *= 4 {
 		stack := make([]uintptr, size)
+		stackWalks.Add(1)
 		depth := runtime.Callers(0, stack)
 		id := 1 // The frames start at the innermost call, so the digits come most significant first.
 		for _, pc := range stack[:depth] {
