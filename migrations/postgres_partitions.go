@@ -19,6 +19,7 @@ func (b *postgresBackend) partition(i int) store.Table {
 }
 
 func (b *postgresBackend) applyPartitions(text string) string {
+	text = b.skipIndexIfDistributed(text)
 	if b.partitions == 0 {
 		return text
 	}

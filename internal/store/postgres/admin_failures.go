@@ -37,23 +37,34 @@ func (a admin) FindFailures(ctx context.Context, key store.Key) ([]store.Failure
 }
 
 func (a admin) queryFailures(ctx context.Context, filter store.Filter, eventIDMatches string) ([]store.Failure, error) {
-	args := []any{timeText(filter.Since, farPast), canonjson.ASCII(filter.Source), canonjson.ASCII(filter.EventID), strconv.Itoa(filter.Limit)}
-	afterCursor, args := cursorCondition(filter.Before, "last_at", args)
-	query := `SELECT ` + encodedText(`json_build_object('source', source, 'event_id', event_id, 'times', times, 'first', `+asUnixMicros("first_at")+`,
-  'last', `+asUnixMicros("last_at")+`, 'reason', reason)::text`) + `
-FROM ` + a.table.Failures().Quoted() + ` f
-WHERE last_at >= $1::text::timestamptz AND ` + afterCursor + ` AND ($2::text::jsonb #>> '{}') IN ('', source)
-  AND ` + eventIDMatches + ` AND ` + isUnresolved(a.table) + `
-ORDER BY last_at DESC, source DESC, event_id DESC LIMIT $4::text::bigint`
-
 	failures, err := bounded(ctx, a.db, func(q store.Querier) ([]store.Failure, error) {
-		failures, err := collectRows(ctx, q, scanFailure, query, args...)
-		return failures, statementError("list the events that failed", err)
+		distributed, err := eitherIsDistributed(ctx, q, a.table)
+		if err != nil {
+			return nil, err
+		}
+		if distributed {
+			return shardedFailures{q: q, table: a.table}.listUnresolved(ctx, filter, eventIDMatches)
+		}
+		return selectFailures(ctx, q, a.table, filter, eventIDMatches+" AND "+isUnresolved(a.table))
 	})
 	if (Dialect{}).IsTableInaccessible(err) {
 		return nil, store.Mark(err, store.ErrFailuresInaccessible)
 	}
 	return failures, err
+}
+
+// selectFailures returns the failures that match a filter, newest first. The condition must compare the event ID.
+func selectFailures(ctx context.Context, q store.Querier, table store.Table, filter store.Filter, condition string) ([]store.Failure, error) {
+	args := []any{timeText(filter.Since, farPast), canonjson.ASCII(filter.Source), canonjson.ASCII(filter.EventID), strconv.Itoa(filter.Limit)}
+	afterCursor, args := cursorCondition(filter.Before, "last_at", args)
+	query := `SELECT ` + encodedText(`json_build_object('source', source, 'event_id', event_id, 'times', times, 'first', `+asUnixMicros("first_at")+`,
+  'last', `+asUnixMicros("last_at")+`, 'reason', reason)::text`) + `
+FROM ` + table.Failures().Quoted() + ` f
+WHERE last_at >= $1::text::timestamptz AND ` + afterCursor + ` AND ($2::text::jsonb #>> '{}') IN ('', source)
+  AND ` + condition + `
+ORDER BY last_at DESC, source DESC, event_id DESC LIMIT $4::text::bigint`
+	failures, err := collectRows(ctx, q, scanFailure, query, args...)
+	return failures, statementError("list the events that failed", err)
 }
 
 func scanFailure(rows *sql.Rows) (store.Failure, error) {

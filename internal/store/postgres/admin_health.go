@@ -4,7 +4,6 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
-	"strconv"
 	"strings"
 	"time"
 
@@ -57,7 +56,7 @@ func (h health) checkKeyAges(ctx context.Context, report *store.HealthReport) er
 		if stats.Keys == 0 {
 			return nil
 		}
-		deletedEarly, err = h.fractionDeletedEarly(ctx, stats.Oldest)
+		deletedEarly, err = h.fractionDeletedEarly(ctx, stats)
 		if err != nil {
 			return err
 		}
@@ -82,36 +81,64 @@ func (h health) checkKeyAges(ctx context.Context, report *store.HealthReport) er
 	return nil
 }
 
-// deletedEarlyQuery uses the planner's histograms of claimed_at, whose bounds divide the keys that ANALYZE saw into
-// equal parts. The server's counter of deletions would prove nothing, since it does not record the age of the rows.
-const deletedEarlyQuery = `
-WITH RECURSIVE ` + relationsCTE + `
-SELECT coalesce(avg((claimed_at > now() - interval '1 second' * $3::text::double precision
-  AND claimed_at < $2::text::timestamptz)::int), 0)::double precision
-FROM relations r JOIN pg_catalog.pg_class c ON c.oid = r.oid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-JOIN pg_catalog.pg_stats s ON s.schemaname = n.nspname AND s.tablename = c.relname
-CROSS JOIN LATERAL unnest(s.histogram_bounds::text::timestamptz[]) AS claimed_at
-WHERE r.relkind = 'r' AND s.attname = 'claimed_at' AND NOT s.inherited`
-
 // fractionDeletedEarly returns the fraction of the keys seen by ANALYZE that are younger than the shortest retention,
-// but older than the oldest remaining key. It is 0 for a table that was never analyzed.
-func (h health) fractionDeletedEarly(ctx context.Context, oldestRemaining time.Time) (float64, error) {
-	shortest := h.retention.Fallback.Shortest()
-	args := []any{h.table.Quoted(), oldestRemaining.Format(time.RFC3339Nano), strconv.FormatFloat(shortest.Seconds(), 'f', -1, 64)}
-	var fraction float64
-	if err := forEachRow(ctx, h.q, scanInto(&fraction), deletedEarlyQuery, args...); err != nil {
+// but older than the oldest remaining key. It is 0 for a table that was never analyzed. The server's counter of
+// deletions would prove nothing, since it does not record the age of the rows.
+func (h health) fractionDeletedEarly(ctx context.Context, remaining store.Stats) (float64, error) {
+	bounds, err := readHistograms(ctx, h.q, h.table)
+	if err != nil {
 		return 0, fmt.Errorf("read the statistics of claimed_at: %w", err)
 	}
-	return fraction, nil
+	retainedSince := remaining.At.Add(-h.retention.Fallback.Shortest())
+	var deleted int
+	for _, claimedAt := range bounds {
+		if claimedAt.After(retainedSince) && claimedAt.Before(remaining.Oldest) {
+			deleted++
+		}
+	}
+	return float64(deleted) / float64(max(len(bounds), 1)), nil
 }
 
-// checkDistribution runs after checkKeyAges, which fails if the key table itself is distributed.
+// claimTimeBounds joins the relation c in the schema n with the bounds of its histogram of claimed_at.
+const claimTimeBounds = `JOIN pg_catalog.pg_stats s ON s.schemaname = n.nspname AND s.tablename = c.relname
+CROSS JOIN LATERAL unnest(s.histogram_bounds::text::timestamptz[]) AS claimed_at
+WHERE s.attname = 'claimed_at' AND NOT s.inherited`
+
+var histogramQuery = `
+WITH RECURSIVE ` + relationsCTE + `
+SELECT ` + asUnixMicros("claimed_at") + `
+FROM relations r JOIN pg_catalog.pg_class c ON c.oid = r.oid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+` + claimTimeBounds + ` AND r.relkind = 'r'`
+
+// readHistograms returns the bounds of the planner's histograms of claimed_at. They divide the keys that ANALYZE saw
+// into equal parts.
+func readHistograms(ctx context.Context, q store.Querier, table store.Table) ([]time.Time, error) {
+	distributed, err := isDistributed(ctx, q, table)
+	if err != nil {
+		return nil, err
+	}
+	if distributed {
+		return readShardHistograms(ctx, q, table)
+	}
+	scan := func(rows *sql.Rows) (time.Time, error) {
+		var bound unixMicros
+		err := rows.Scan(&bound)
+		return bound.time(), err
+	}
+	return collectRows(ctx, q, scan, histogramQuery, table.Quoted())
+}
+
+// checkDistribution looks for an ordinary key table in a database with distributed tables.
 func (h health) checkDistribution(ctx context.Context, report *store.HealthReport) error {
-	citus, err := readDistribution(ctx, h.q, h.table)
+	keysDistributed, err := isDistributed(ctx, h.q, h.table)
+	if err != nil || keysDistributed {
+		return err
+	}
+	othersDistributed, err := hasDistributedTables(ctx, h.q)
 	if err != nil {
 		return err
 	}
-	if citus.anyTable {
+	if othersDistributed {
 		report.Add(store.Finding{
 			Check:    "undistributed",
 			Severity: store.Warning,

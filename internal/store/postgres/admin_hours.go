@@ -3,7 +3,7 @@ package postgres
 import (
 	"context"
 	"database/sql"
-	"strconv"
+	"fmt"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -41,12 +41,21 @@ func (a admin) minutesToCount(ctx context.Context, q store.Querier) (int64, erro
 	return min(max(minutes, 1), minutesPerHour), nil
 }
 
-// countFirstMinutes counts the keys in the first minutes of each hour, and extrapolates to the whole hour.
+// countFirstMinutes counts the keys in the first minutes of each hour, and extrapolates to the whole hour. Each hour
+// has a subquery of its own, because Citus does not support a lateral join with a series.
 func (a admin) countFirstMinutes(ctx context.Context, q store.Querier, minutes int64) ([]store.SourceHour, error) {
-	query := `SELECT ` + encodedText("source") + `, extract(epoch FROM hour)::bigint, keys
-FROM generate_series(date_trunc('hour', now(), 'UTC') - interval '23 hours', now(), interval '1 hour') AS hour,
-LATERAL (SELECT source, count(*) AS keys FROM ` + a.table.Quoted() + `
-  WHERE claimed_at >= hour AND claimed_at < hour + interval '1 minute' * $1::text::integer GROUP BY source) AS counted`
+	now, err := readClock(ctx, q)
+	if err != nil {
+		return nil, err
+	}
+	hours := make([]string, 24)
+	for i := range hours {
+		start := now.Truncate(time.Hour).Add(time.Duration(i-23) * time.Hour)
+		end := start.Add(time.Duration(minutes) * time.Minute)
+		hours[i] = fmt.Sprintf(`SELECT source, %d::bigint AS hour, count(*) AS keys FROM %s WHERE claimed_at >= '%s' AND claimed_at < '%s' GROUP BY source`,
+			start.Unix(), a.table.Quoted(), timeText(start, farPast), timeText(end, farFuture))
+	}
+	query := `SELECT ` + encodedText("source") + `, hour, keys FROM (` + unionAll(hours) + `) AS counted`
 	scan := func(rows *sql.Rows) (store.SourceHour, error) {
 		var source base64Bytes
 		var hour, keys int64
@@ -55,6 +64,6 @@ LATERAL (SELECT source, count(*) AS keys FROM ` + a.table.Quoted() + `
 		}
 		return store.SourceHour{Source: string(source), Hour: time.Unix(hour, 0).UTC(), Keys: keys * minutesPerHour / minutes}, nil
 	}
-	counts, err := collectRows(ctx, q, scan, query, strconv.FormatInt(minutes, 10))
+	counts, err := collectRows(ctx, q, scan, query)
 	return counts, statementError("count the keys of each hour", err)
 }

@@ -34,7 +34,7 @@ func (a admin) RetentionApplies(ctx context.Context, retentions store.Retentions
 
 // SetRetention implements store.Admin.
 func (a admin) SetRetention(ctx context.Context, params store.RetentionParams) (store.RetentionResult, error) {
-	const expiry = `claimed_at + $3::bigint * interval '1 microsecond'`
+	expiry := afterClaim(`$3::bigint * interval '1 microsecond'`)
 	const remaining = ` WHERE source = ($1::text::jsonb #>> '{}') AND event_id > ($2::text::jsonb #>> '{}') `
 	query := `WITH part AS (
   SELECT max(event_id) AS last FROM (SELECT event_id FROM ` + a.table.Quoted() + remaining + `ORDER BY event_id LIMIT $4::bigint) AS keys

@@ -4,18 +4,12 @@ import (
 	"context"
 	"database/sql"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"math"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-)
-
-var errDistributed = store.Mark(
-	errors.New("the table is distributed by Citus, whose views citus_tables and citus_shards have the figures"),
-	store.ErrCannotSample,
 )
 
 // Stats implements store.Admin.
@@ -39,19 +33,15 @@ func (a admin) Storage(ctx context.Context) (store.Storage, error) {
 
 // readStats reads a fixed number of randomly chosen pages, so it takes no longer on a larger table.
 func readStats(ctx context.Context, q store.Querier, table store.Table, params store.StatsParams) (store.Stats, error) {
-	citus, err := readDistribution(ctx, q, table)
+	storage, err := readStorage(ctx, q, table)
 	if err != nil {
 		return store.Stats{}, err
 	}
-	if citus.keyTable {
-		return store.Stats{}, errDistributed
+	stats := store.Stats{Pages: storage.Pages, Bytes: storage.TableBytes + storage.IndexBytes}
+	stats.At, err = readClock(ctx, q)
+	if err != nil {
+		return store.Stats{}, err
 	}
-
-	var stats store.Stats
-	if err := forEachRow(ctx, q, scanInto(&stats.At, &stats.Pages, &stats.Bytes), sizeQuery, table.Quoted()); err != nil {
-		return store.Stats{}, fmt.Errorf("read the table's size: %w", err)
-	}
-	stats.At = stats.At.UTC()
 	stats.Exact = stats.Pages <= params.MaxPages
 	stats.PagesRead = min(stats.Pages, params.MaxPages)
 
@@ -132,11 +122,14 @@ func earliest(a, b time.Time) time.Time {
 	return a
 }
 
-const sizeQuery = `
-WITH RECURSIVE ` + relationsCTE + `
-SELECT now(), coalesce(sum(pg_catalog.pg_relation_size(oid)), 0)::bigint / current_setting('block_size')::bigint,
-       coalesce(sum(pg_catalog.pg_total_relation_size(oid)), 0)::bigint
-FROM relations WHERE relkind = 'r'`
+// readClock returns the time on the server's clock.
+func readClock(ctx context.Context, q store.Querier) (time.Time, error) {
+	var now hexTime
+	if err := forEachRow(ctx, q, scanInto(&now), "SELECT "+encodedTime("now()")); err != nil {
+		return time.Time{}, fmt.Errorf("read the server's clock: %w", err)
+	}
+	return time.Time(now), nil
+}
 
 // sampleQuery reads $1 percent of the pages. TABLESAMPLE SYSTEM reads no other pages, and the responses are not
 // fetched. $2 and $4 are the fallback and minimum retentions, and $3 is the grace period.
@@ -170,6 +163,13 @@ SELECT coalesce(sum(pg_catalog.pg_relation_size(oid)), 0)::bigint / current_sett
 FROM relations WHERE relkind = 'r'`
 
 func readStorage(ctx context.Context, q store.Querier, table store.Table) (store.Storage, error) {
+	distributed, err := isDistributed(ctx, q, table)
+	if err != nil {
+		return store.Storage{}, err
+	}
+	if distributed {
+		return readShardStorage(ctx, q, table)
+	}
 	var s store.Storage
 	scan := scanInto(&s.Pages, &s.TableBytes, &s.IndexBytes, &s.Updates, &s.HOTUpdates, &s.DeadRows)
 	if err := forEachRow(ctx, q, scan, storageQuery, table.Quoted()); err != nil {

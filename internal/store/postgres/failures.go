@@ -86,7 +86,14 @@ func stringLiteral(ascii string) string {
 
 // TrimFailures implements store.FailureLog.
 func (s *Store) TrimFailures(ctx context.Context, q store.Querier) (int64, error) {
-	return deleteFailures(ctx, q, s.table, excessFailures(s.table))
+	distributed, err := isDistributed(ctx, q, s.table.Failures())
+	if err != nil {
+		return 0, err
+	}
+	if distributed {
+		return shardedFailures{q: q, table: s.table}.trim(ctx)
+	}
+	return deleteFailures(ctx, q, s.table, excessFailures(s.table, "ctid"))
 }
 
 // SweepFailures deletes one batch of failures that exceed the table's limit, have expired or are resolved. It reports
@@ -102,33 +109,50 @@ func (s *Store) SweepFailures(ctx context.Context, q store.Querier, retention ti
 	}
 
 	isExpired := "last_at < now() - interval '1 second' * " + strconv.FormatFloat(retention.Seconds(), 'f', 0, 64)
-	obsolete := fmt.Sprintf("SELECT ctid FROM %s f WHERE %s OR NOT %s LIMIT %d", name, isExpired, isUnresolved(s.table), failureDeleteLimit)
-	deleted, err := deleteFailures(ctx, q, s.table, excessFailures(s.table), obsolete)
+	deleted, err := s.sweepFailures(ctx, q, isExpired)
 	if err != nil {
 		return false, err
 	}
 	return deleted >= failureDeleteLimit, nil
 }
 
-// excessFailures returns a query for the ctid of the oldest rows beyond maxFailures.
-func excessFailures(t store.Table) string {
-	return fmt.Sprintf("SELECT ctid FROM %s ORDER BY last_at DESC OFFSET %d LIMIT %d", t.Failures().Quoted(), maxFailures, failureDeleteLimit)
+func (s *Store) sweepFailures(ctx context.Context, q store.Querier, isExpired string) (deleted int64, err error) {
+	distributed, err := eitherIsDistributed(ctx, q, s.table)
+	if err != nil {
+		return 0, err
+	}
+	if distributed {
+		return shardedFailures{q: q, table: s.table}.sweep(ctx, isExpired)
+	}
+	obsolete := fmt.Sprintf("SELECT ctid FROM %s f WHERE %s OR NOT %s LIMIT %d",
+		s.table.Failures().Quoted(), isExpired, isUnresolved(s.table), failureDeleteLimit)
+	return deleteFailures(ctx, q, s.table, excessFailures(s.table, "ctid"), obsolete)
 }
+
+// excessFailures returns a query for some columns of the oldest rows beyond maxFailures.
+func excessFailures(t store.Table, columns string) string {
+	return fmt.Sprintf("SELECT %s FROM %s ORDER BY last_at DESC OFFSET %d LIMIT %d", columns, t.Failures().Quoted(), maxFailures, failureDeleteLimit)
+}
+
+func unionAll(queries []string) string { return "(" + strings.Join(queries, ") UNION ALL (") + ")" }
 
 // deleteFailures deletes the unlocked rows whose ctid one of the queries returns.
 func deleteFailures(ctx context.Context, q store.Querier, t store.Table, queries ...string) (int64, error) {
 	name := t.Failures().Quoted()
-	result, err := q.ExecContext(ctx, "DELETE FROM "+name+" WHERE ctid = ANY(ARRAY(SELECT ctid FROM "+name+" WHERE ctid = ANY(ARRAY(("+
-		strings.Join(queries, ") UNION ALL (")+"))) FOR UPDATE SKIP LOCKED))")
+	result, err := q.ExecContext(ctx, "DELETE FROM "+name+" WHERE ctid = ANY(ARRAY(SELECT ctid FROM "+name+" WHERE ctid = ANY(ARRAY("+
+		unionAll(queries)+")) FOR UPDATE SKIP LOCKED))")
 	if err != nil {
 		return 0, err
 	}
 	return result.RowsAffected()
 }
 
-// isUnresolved is the condition that the failure f is unresolved. A committed key resolves every failure of its event,
-// except a digest mismatch that happened after the claim.
+// keyResolvesFailure is the condition that the key k resolves the failure f. A committed key resolves every failure of
+// its event, except a digest mismatch that happened after the claim.
+const keyResolvesFailure = `k.source = f.source AND k.event_id = f.event_id
+  AND NOT (` + isMismatch + ` AND k.claimed_at < f.last_at)`
+
+// isUnresolved is the condition that the failure f is unresolved.
 func isUnresolved(t store.Table) string {
-	return `NOT EXISTS (SELECT FROM ` + t.Quoted() + ` k WHERE k.source = f.source AND k.event_id = f.event_id
-  AND NOT (` + isMismatch + ` AND k.claimed_at < f.last_at))`
+	return `NOT EXISTS (SELECT FROM ` + t.Quoted() + ` k WHERE ` + keyResolvesFailure + `)`
 }

@@ -26,11 +26,21 @@ type leafRelation struct {
 	// deletion. It is empty if there is no such foreign key, or if the role may not read the referring table. Its
 	// OFFSET 0 prevents a join, which would read all keys, so that references are checked only for expired ones.
 	unreferenced string
+
+	// distributed means that Citus keeps the rows in shards.
+	distributed bool
 }
 
 // listLeaves returns the relations that a sweep visits. A ctid is unique only within one of them, so deleting from a
 // partitioned table by ctid would also delete live keys in other partitions.
 func listLeaves(ctx context.Context, q store.Querier, table store.Table) ([]leafRelation, error) {
+	distributed, err := isDistributed(ctx, q, table)
+	if err != nil {
+		return nil, err
+	}
+	if distributed {
+		return []leafRelation{{name: table.Quoted(), distributed: true}}, nil
+	}
 	scan := func(rows *sql.Rows) (leafRelation, error) {
 		var leaf leafRelation
 		err := rows.Scan(&leaf.name, &leaf.unreferenced)

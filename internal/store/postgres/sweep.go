@@ -16,9 +16,6 @@ type sweep struct {
 
 	leaves []leafRelation
 
-	// distributed means that Citus has distributed the table, which then has no ctid.
-	distributed bool
-
 	// cursors record where the last batch ended. The index entries of deleted rows remain until VACUUM runs, so a batch
 	// that started at the beginning would read everything that earlier batches deleted.
 	cursors        cursorSet
@@ -50,15 +47,7 @@ func (s *sweep) Prepare(ctx context.Context) error {
 		if err := CheckSchema(ctx, e.Conn, s.table); err != nil {
 			return err
 		}
-		citus, err := readDistribution(ctx, e.Conn, s.table)
-		if err != nil {
-			return err
-		}
-		s.distributed = citus.keyTable
-		if s.distributed {
-			s.leaves = []leafRelation{{name: s.table.Quoted()}}
-			return nil
-		}
+		var err error
 		s.leaves, err = listLeaves(ctx, e.Conn, s.table)
 		return err
 	})
@@ -122,9 +111,6 @@ func (s *sweep) apply(ctx context.Context, e operationExecutor, limit int64, adv
 
 func (s *sweep) applyToLeaf(ctx context.Context, e operationExecutor, c change, leaf leafRelation, limit int64, advanced cursorSet) (changed int64, err error) {
 	args := append([]any{limit}, c.args...)
-	if s.distributed {
-		return e.Exec(ctx, c.name, c.byKey(leaf), args...)
-	}
 	id := cursorID{relation: leaf.name, change: c.name}
 	from := "-infinity"
 	if cursor, ok := s.cursors[id]; ok {
@@ -132,7 +118,7 @@ func (s *sweep) applyToLeaf(ctx context.Context, e operationExecutor, c change, 
 	}
 	args = append(args, from)
 	var end hexTime
-	if err := e.Query(ctx, c.name, scanInto(&changed, &end), c.byCTID(leaf, len(args)), args...); err != nil {
+	if err := e.Query(ctx, c.name, scanInto(&changed, &end), c.render(leaf, len(args)), args...); err != nil {
 		return 0, err
 	}
 	advanced[id] = time.Time(end)

@@ -44,6 +44,12 @@ func retentionOf(retentions string) string {
 	return "interval '1 microsecond' * (coalesce(" + retentions + " ->> source, " + retentions + " ->> '')::double precision / 1000)"
 }
 
+// afterClaim returns an expression for a row's claim time plus an interval. The addition is in UTC because Citus
+// rejects an UPDATE that depends on the session's time zone.
+func afterClaim(interval string) string {
+	return "timezone('UTC', timezone('UTC', claimed_at) + " + interval + ")"
+}
+
 func deleteExpired(minimum store.Retentions) change {
 	c := change{name: "sweep", column: "expires_at", bound: "now()"}
 	if !minimum.IsZero() {
@@ -64,12 +70,11 @@ func deleteWithoutExpiry(fallback store.Retentions) change {
 }
 
 // backfillExpiry sets the expiry time of the rows that deleteWithoutExpiry would otherwise skip in every sweep. That
-// time is never in the past, where deleteExpired has already been. The addition is in UTC because Citus rejects an
-// UPDATE that depends on the session's time zone.
+// time is never in the past, where deleteExpired has already been.
 func backfillExpiry(fallback store.Retentions) change {
 	return change{
 		name:   "backfill expiry times",
-		set:    "expires_at = greatest(now(), timezone('UTC', timezone('UTC', claimed_at) + " + sourceRetention + "))",
+		set:    "expires_at = greatest(now(), " + afterClaim(sourceRetention) + ")",
 		column: "claimed_at",
 		bound:  shortestCutoff,
 		filter: " AND expires_at IS NULL",
@@ -88,29 +93,28 @@ func (c change) head(leaf leafRelation) string {
 
 func (c change) where() string { return c.column + " <= " + c.bound + c.filter }
 
-// byCTID renders a query that returns the number of changed rows, and the position in the index where the next batch
-// resumes. This batch starts at the position in the parameter numbered from.
-//
-// The array is evaluated once, so that a batch never exceeds its limit. The condition is checked again outside, on the
-// row's newest version.
-func (c change) byCTID(leaf leafRelation, from int) string {
+// render returns a query for the number of changed rows, and the position in the index where the next batch resumes.
+// This batch starts at the position in the parameter numbered from. The condition is checked again outside the
+// subquery, on the row's newest version.
+func (c change) render(leaf leafRelation, from int) string {
 	candidates := fmt.Sprintf("%s AND %s >= $%d::text::timestamptz", c.where(), c.column, from)
 	if c.deletes() {
 		candidates += leaf.unreferenced
 	}
+	first := ` FROM ` + leaf.name + ` WHERE ` + candidates + `
+    ORDER BY expires_at, claimed_at LIMIT $1::bigint`
+
+	// The array is evaluated once, so that a batch never exceeds its limit.
+	chosen := `ctid = ANY(ARRAY(
+    SELECT ctid` + first + ` FOR UPDATE SKIP LOCKED))`
+	if leaf.distributed { // Citus supports neither ctid nor row locks across shards.
+		chosen = `(source, event_id) IN (
+    SELECT source, event_id` + first + `)`
+	}
 	return `WITH changed AS (
-  ` + c.head(leaf) + ` WHERE ctid = ANY(ARRAY(
-    SELECT ctid FROM ` + leaf.name + ` WHERE ` + candidates + `
-    ORDER BY expires_at, claimed_at LIMIT $1::bigint FOR UPDATE SKIP LOCKED))
+  ` + c.head(leaf) + ` WHERE ` + chosen + `
   AND ` + c.where() + `
   RETURNING ` + c.column + ` AS place
 )
 SELECT count(*), ` + encodedTime("greatest(coalesce(max(place), "+c.bound+"), 'epoch')") + ` FROM changed`
-}
-
-// byKey renders the statement for Citus, which rejects ctid.
-func (c change) byKey(leaf leafRelation) string {
-	return c.head(leaf) + ` WHERE (source, event_id) IN (
-  SELECT source, event_id FROM ` + leaf.name + ` WHERE ` + c.where() + ` LIMIT $1::bigint)
-AND ` + c.where()
 }
