@@ -52,8 +52,9 @@ type Server struct {
 // unreferenced Server, and stop it while it is in use.
 var running sync.Map
 
-// supervisorScript starts the server and prints its socket path. It kills and restarts the server for each line of
-// input, and stops it when the input is closed. It ignores signals sent to the process group, such as a terminal's
+// supervisorScript creates the server's files. Lines of input then alternately start the server, with the line as
+// additional options, and kill it. The script responds to a start with the socket path, and to a kill with any line. It
+// stops the server when the input is closed. It ignores signals sent to the process group, such as a terminal's
 // interrupt.
 const supervisorScript = `
 set -e
@@ -73,20 +74,29 @@ case $("$server" --version) in
 *MariaDB*) "${install:?$advice}" "$@" --auth-root-authentication-method=normal --skip-test-db >&2 ;;
 *) "$server" "$@" --initialize-insecure ;;
 esac
-while
-	"$server" "$@" --socket="$folder/socket" --skip-networking --loose-mysqlx=OFF >&2 &
+while read -r extra; do
+	"$server" "$@" --socket="$folder/socket" --skip-networking --loose-mysqlx=OFF $extra >&2 &
 	until [ -S "$folder/socket" ]; do kill -0 $! || exit; sleep 0.1; done
-	"$client" --no-defaults --user=root --socket="$folder/socket" --execute='DO 0' || exit
+	"$client" --no-defaults --user=root --socket="$folder/socket" --execute='SET @ready = 1' || exit
 	echo "$folder/socket"
-	read _
-do
+	read _ || break
 	kill -9 $!
 	wait $! || rm "$folder/socket"
+	echo killed
 done`
 
 // Start starts a server with the given options, such as "--max-connections=60", and returns when it accepts
 // connections. Without options, the server has its default durability.
 func Start(options ...string) (*Server, error) {
+	s, err := newServer(options)
+	if err != nil {
+		return nil, err
+	}
+	return s, s.launch()
+}
+
+// newServer begins to create a server's files, and does not start it.
+func newServer(options []string) (*Server, error) {
 	server := findBinary("mysqld", "mariadbd", "/usr/sbin/mariadbd") // On Debian, /usr/sbin is not in a user's PATH.
 	client := findBinary("mysql", "mariadb")
 	install := findBinary("mariadb-install-db")
@@ -110,9 +120,7 @@ func Start(options ...string) (*Server, error) {
 		return nil
 	})
 	running.Store(s, nil)
-	var err error
-	s.socket, err = s.waitReady()
-	return s, err
+	return s, nil
 }
 
 // findBinary returns the path of the first of the named binaries that exists, or "".
@@ -125,32 +133,68 @@ func findBinary(names ...string) string {
 	return ""
 }
 
-// waitReady waits until the server accepts connections, and returns its socket path.
-func (s *Server) waitReady() (string, error) {
-	line, err := s.output.ReadString('\n')
+// launch starts the server with additional options, which must not contain spaces, and waits until it accepts
+// connections.
+func (s *Server) launch(options ...string) error {
+	socket, err := s.request(strings.Join(options, " "))
+	if s.socket == "" { // It never changes, and other goroutines may read it during a restart.
+		s.socket = socket
+	}
+	return err
+}
+
+// kill kills the server and keeps its files.
+func (s *Server) kill() error {
+	_, err := s.request("")
+	return err
+}
+
+// request sends a line to supervisorScript, and returns its response.
+func (s *Server) request(line string) (string, error) {
+	_, _ = fmt.Fprintln(s.input, line) // If the script has exited, the read fails.
+	response, err := s.output.ReadString('\n')
 	if err != nil {
 		return "", cmp.Or(s.Stop(), err)
 	}
-	return strings.TrimSpace(line), nil
+	return strings.TrimSpace(response), nil
+}
+
+// run runs statements as root, and returns their output without column names.
+func (s *Server) run(statements string) (string, error) {
+	command := exec.Command(s.client, "--no-defaults", "--user=root", "--socket="+s.socket, "--skip-column-names", "--execute="+statements)
+	output, err := command.CombinedOutput()
+	if err != nil {
+		return "", fmt.Errorf("%s: %w: %s", statements, err, output)
+	}
+	return strings.TrimSpace(string(output)), nil
 }
 
 // Create creates a database and returns its DSN for github.com/go-sql-driver/mysql.
 func (s *Server) Create() (dsn string, err error) {
-	name := "test_" + strings.ToLower(rand.Text())
-	// Distributions configure utf8mb4, but some builds default to latin1.
-	create := "CREATE DATABASE " + name + " CHARACTER SET utf8mb4"
-	output, err := exec.Command(s.client, "--no-defaults", "--user=root", "--socket="+s.socket, "--execute="+create).CombinedOutput()
+	name, err := s.createDatabase()
 	if err != nil {
-		return "", fmt.Errorf("%s: %w: %s", create, err, output)
+		return "", err
 	}
-	return fmt.Sprintf("root@unix(%s)/%s?parseTime=true", s.socket, name), nil
+	return s.dsn(name), nil
+}
+
+func (s *Server) createDatabase() (name string, err error) {
+	name = "test_" + strings.ToLower(rand.Text())
+	// Distributions configure utf8mb4, but some builds default to latin1.
+	_, err = s.run("CREATE DATABASE " + name + " CHARACTER SET utf8mb4")
+	return name, err
+}
+
+func (s *Server) dsn(database string) string {
+	return fmt.Sprintf("root@unix(%s)/%s?parseTime=true", s.socket, database)
 }
 
 // Crash kills the server and restarts it with the same files and socket.
 func (s *Server) Crash() error {
-	_, _ = fmt.Fprintln(s.input) // If the script has exited, waitReady reports it.
-	_, err := s.waitReady()
-	return err
+	if err := s.kill(); err != nil {
+		return err
+	}
+	return s.launch()
 }
 
 // Stop stops the server, even if clients are connected, and removes its files. Later calls return the first call's
