@@ -105,10 +105,9 @@ func (c *call) prepareJoined() (store.Beginner, error) {
 	}
 	c.prepared = true
 	parent := c.scope.Parent.Transaction()
-	return c.store.Joined(store.JoinedParams{
-		ClaimParams: c.claimParams(parent.Conn, parent.Isolation),
-		Savepoint:   c.scope.Begin,
-	}), nil
+	params := c.claimParams(parent.Conn, parent.Isolation)
+	params.InCallerTx = txscope.OwnerOf(parent.Root()) == nil
+	return c.store.Joined(store.JoinedParams{ClaimParams: params, Savepoint: c.scope.Begin}), nil
 }
 
 func (c *call) prepareStandalone() (store.Beginner, error) {

@@ -34,6 +34,9 @@ import (
 // transaction commits. After an error, the call's writes are rolled back and your transaction remains usable. If the
 // connection was lost, your transaction is rolled back too.
 //
+// On a cluster with several writable nodes, fc may run on more than one of them. One commits, and the other standalone
+// calls are rolled back and receive its response. See docs/databases.md.
+//
 // Do returns either a Result or an error, never both. Except with ErrOutcomeUnknown, an error means that nothing was
 // written. These errors are returned before any SQL runs:
 //   - [InvalidKeyError] for an invalid source or id, and [ConfigError] for an invalid option.
@@ -47,6 +50,7 @@ import (
 //     handler on another database.
 //   - [ErrReentrant] if an enclosing handler holds the same key.
 //   - [ErrSchema] if the table is missing or has the wrong schema.
+//   - [ErrUnsupported] for a call inside your own transaction on multi-primary Group Replication.
 //   - [ErrOutcomeUnknown] if it is unknown whether the commit succeeded. The event may have been processed.
 //   - [ErrHandlerTimeout] if fc exceeds Config.HandlerTimeout.
 //   - A transient database error, such as a lock timeout, that fc ignored without retrying the statement.
@@ -107,10 +111,11 @@ func DoValue[T any](db *gorm.DB, source, id string, body []byte, fc func(tx *gor
 	if !result.Replayed {
 		return value, result, nil
 	}
-	if err := decodeValue(result, &value); err != nil {
+	var stored T // On a cluster, value may hold the result of a handler that lost to another node.
+	if err := decodeValue(result, &stored); err != nil {
 		return zero, result, err
 	}
-	return value, result, nil
+	return stored, result, nil
 }
 
 // Replay returns the stored response for an event, as [Do] does for a duplicate, but never runs a handler. It returns

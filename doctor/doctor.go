@@ -44,6 +44,10 @@ type Report struct {
 	// Table is the table's name, as in idempotency.Config.Table.
 	Table string `json:"table"`
 
+	// Cluster is "galera", "group-replication-single-primary" or "group-replication-multi-primary" for a node of such a
+	// MySQL or MariaDB cluster, and otherwise empty.
+	Cluster string `json:"cluster,omitempty"`
+
 	// Findings is empty if the table is healthy. It is never nil.
 	Findings []Finding `json:"findings"`
 
@@ -65,7 +69,7 @@ type Report struct {
 // Keys is MySQL's estimate. It also reads any expired keys that a longer retention protects.
 //
 // A problem with the table is a finding, not an error. Inspect returns an error, and no report, if a check could not run:
-// db is invalid or in a transaction, Citus has distributed the table, ctx has ended, or the database returned an error.
+// db is invalid or in a transaction, ctx has ended, or the database returned an error.
 func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
 	config, err := idempotency.ConfigOf(db)
 	if err != nil {
@@ -79,7 +83,7 @@ func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
 	if err != nil {
 		return nil, err
 	}
-	report := &Report{Table: config.Table, Findings: []Finding{}, Keys: health.Keys, Overdue: health.Overdue}
+	report := &Report{Table: config.Table, Cluster: string(health.Cluster), Findings: []Finding{}, Keys: health.Keys, Overdue: health.Overdue}
 	for _, f := range health.Findings {
 		report.Findings = append(report.Findings, Finding{Check: f.Check, Severity: Severity(f.Severity), Message: f.Message, Remedy: f.Remedy})
 	}

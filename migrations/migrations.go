@@ -30,6 +30,11 @@ import (
 func Up(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 	defer wrapErrorContext(ctx, &err, "migrate up")
 	o := newOptions(opts)
+	return retryConflicts(ctx, func() error { return up(ctx, db, o) })
+}
+
+// up is one attempt of [Up].
+func up(ctx context.Context, db *sql.DB, o options) error {
 	t, err := inspectTarget(ctx, db, o)
 	if err != nil {
 		return err

@@ -59,3 +59,6 @@ func mysqlWhereTable(table store.Table) string {
 	}
 	return " WHERE TABLE_SCHEMA = " + schema + " AND TABLE_NAME = " + quoteLiteral(table.Name)
 }
+
+// isMySQLConflict reports whether MySQL or MariaDB rolled a transaction back in favour of a concurrent one.
+func isMySQLConflict(err error) bool { return mysql.Dialect{}.IsConflict(err) }

@@ -55,10 +55,10 @@ func (d delivery) event() Event {
 // do claims the delivery's key and runs handle, like [idempotency.Do]. If the event is already stored under its earlier
 // ID, do skips handle, copies that response to the new key, and returns it.
 func (d delivery) do(db *gorm.DB, handle txFunc) (*idempotency.Result, error) {
-	claimed := false
+	var handlerErr error
 	var earlier *idempotency.Result
 	result, err := idempotency.Do(db, d.source, d.id, d.payload, func(tx *gorm.DB) (err error) {
-		claimed = true
+		defer func() { handlerErr = err }()
 		earlier, err = d.findEarlier(tx)
 		if err != nil {
 			return err
@@ -69,14 +69,14 @@ func (d delivery) do(db *gorm.DB, handle txFunc) (*idempotency.Result, error) {
 		return handle(tx)
 	}, d.opts...)
 
-	// After a successful claim, a mismatch comes from the handler or the earlier ID instead of this key.
-	keyMismatch := !claimed && errors.Is(err, idempotency.ErrDigestMismatch)
+	// A mismatch can also come from the handler or the earlier ID instead of this key.
+	keyMismatch := errors.Is(err, idempotency.ErrDigestMismatch) && !errors.Is(handlerErr, idempotency.ErrDigestMismatch)
 	switch {
 	case keyMismatch && d.redacted:
 		return replayUnchecked(db, d.source, d.id)
 	case err != nil:
 		return nil, err
-	case earlier != nil:
+	case earlier != nil && !result.Replayed:
 		return earlier, nil
 	}
 	return result, nil

@@ -26,6 +26,9 @@ type attempt struct {
 
 	report         ScopeReport
 	rollbackFailed bool
+
+	// lostKeys reports that another node has committed keys that this attempt had claimed. They were removed from keys.
+	lostKeys bool
 }
 
 // finishFunc ends a transaction whose handler has succeeded. An error rolls it back.
@@ -49,7 +52,8 @@ func (b *Batch) attempt(keys []*batchKey, finish finishFunc) *attempt {
 			b.Events[i].Progress.Joined = a.report.Joined
 		}
 	}
-	if result.Outcome == Failed {
+	lostAllKeys := a.lostKeys && len(a.keys) == 0
+	if result.Outcome == Failed && !lostAllKeys {
 		a.err = result.Err
 	}
 	a.kind = a.classify()
@@ -89,6 +93,9 @@ func (a *attempt) transact(beginner store.Beginner, finish finishFunc) (result R
 	if unmigrated && !handled && !a.rollbackFailed {
 		result, a.rollbackFailed = withTx(b.ctx, beginner, b.waitDeadline(), step)
 	}
+	if handled && mayHaveLost(b.ctx, result) {
+		a.dropLostKeys(beginner)
+	}
 	return result
 }
 
@@ -125,12 +132,7 @@ func (a *attempt) claim(tx store.Tx) error {
 
 // claimSorted claims keys in the order of their IDs, so that concurrent claims cannot deadlock, and sets their state.
 func (b *Batch) claimSorted(tx store.Tx, keys []*batchKey) error {
-	sorted := slices.Clone(keys)
-	slices.SortFunc(sorted, func(x, y *batchKey) int { return strings.Compare(x.eventID, y.eventID) })
-	claims := make([]store.BatchKey, len(sorted))
-	for i, key := range sorted {
-		claims[i] = store.BatchKey{EventID: key.eventID, Digest: b.first(key).Digest}
-	}
+	sorted, claims := b.sortKeys(keys)
 	states, err := tx.ClaimBatch(b.Source, claims)
 	if err != nil {
 		return err
@@ -139,6 +141,17 @@ func (b *Batch) claimSorted(tx store.Tx, keys []*batchKey) error {
 		key.state = &states[i]
 	}
 	return nil
+}
+
+// sortKeys returns keys in the order of their IDs, and the same keys as a store takes them.
+func (b *Batch) sortKeys(keys []*batchKey) (sorted []*batchKey, forStore []store.BatchKey) {
+	sorted = slices.Clone(keys)
+	slices.SortFunc(sorted, func(x, y *batchKey) int { return strings.Compare(x.eventID, y.eventID) })
+	forStore = make([]store.BatchKey, len(sorted))
+	for i, key := range sorted {
+		forStore[i] = store.BatchKey{EventID: key.eventID, Digest: b.first(key).Digest}
+	}
+	return sorted, forStore
 }
 
 // handle runs the handler for the claimed keys, and finishes the transaction.

@@ -14,6 +14,9 @@ type failureKind int
 const (
 	noFailure failureKind = iota
 
+	// lostToOtherNode is retried with the remaining keys. Each retry has fewer, so the wait does not limit them.
+	lostToOtherNode
+
 	// These may concern only some of the events, so the attempt is bisected.
 	eventFailure   // Any error that is not listed below.
 	rowLocked      // A lock timeout.
@@ -38,6 +41,8 @@ func (a *attempt) classify() failureKind {
 		return noFailure
 	case a.batch.ctx.Err() != nil, errors.Is(a.err, store.ErrOutcomeUnknown), a.transactionLost():
 		return fatalFailure
+	case a.lostKeys:
+		return lostToOtherNode
 	case a.report.HandlerRan:
 		return a.classifyAfterHandler()
 	}
@@ -116,6 +121,8 @@ func (a *attempt) mayStillHoldKeys() bool {
 	switch {
 	case a.handlerLostConnection():
 		return true
+	case a.lostKeys:
+		return false
 	case a.err == nil, a.report.Joined, errors.Is(a.err, errStillHeld), database.IsLockTimeout(a.err):
 		return false
 	case a.kind == claimConflict:

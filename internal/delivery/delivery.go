@@ -68,9 +68,12 @@ func (d *Delivery) Progress() Progress { return d.progress }
 func (d *Delivery) deliver(ctx context.Context) Result {
 	deadline := d.Began.Add(d.Wait)
 	if d.Before == nil {
-		return d.poll(ctx, deadline, d.claimAndHandle)
+		return d.process(ctx, deadline)
 	}
 	if result := d.poll(ctx, deadline, d.find); result.Outcome != NotFound {
+		return result
+	}
+	if result := d.findOnAnyNode(ctx); result.Outcome != NotFound && result.Outcome != InFlight {
 		return result
 	}
 	d.pass.MarkClaimed() // Deliveries that do not wait get InFlight immediately.
@@ -78,7 +81,20 @@ func (d *Delivery) deliver(ctx context.Context) Result {
 	if err != nil {
 		return Failure(err)
 	}
-	return d.poll(ctx, time.Now().Add(d.Wait), d.claimAndHandle)
+	return d.process(ctx, time.Now().Add(d.Wait))
+}
+
+// process claims the key and runs the handler. If that fails because another node has processed the event meanwhile, the
+// result is that of a duplicate.
+func (d *Delivery) process(ctx context.Context, deadline time.Time) Result {
+	result := d.poll(ctx, deadline, d.claimAndHandle)
+	if !d.progress.Claimed || !mayHaveLost(ctx, result) {
+		return result
+	}
+	if duplicate := d.findOnAnyNode(ctx); duplicate.Outcome == Replayed || duplicate.Outcome == Mismatch {
+		return duplicate
+	}
+	return result
 }
 
 // poll repeats step while another delivery holds the key, until the deadline. It sleeps only between transactions, so

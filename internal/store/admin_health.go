@@ -50,6 +50,8 @@ type HealthReport struct {
 
 	Storage Storage
 
+	Cluster Cluster
+
 	// Sessions has the oldest transaction first.
 	Sessions []Session
 }

@@ -73,6 +73,10 @@ type ClaimParams struct {
 	// Conn is where a standalone call begins its transactions, or the transaction that a call has joined.
 	Conn gorm.ConnPool
 
+	// InCallerTx reports that the call has joined a transaction that the application commits. It is false in the
+	// transaction of a standalone handler.
+	InCallerTx bool
+
 	// Isolation is the transaction's isolation level. LevelDefault means that of the connection, or of the caller's
 	// transaction.
 	Isolation sql.IsolationLevel

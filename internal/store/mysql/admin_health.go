@@ -15,20 +15,41 @@ import (
 // Health implements store.Admin.
 func (a admin) Health(ctx context.Context, retention store.RetentionPolicy) (report *store.HealthReport, err error) {
 	err = store.RunAdminTx(ctx, a.DB, sql.LevelReadCommitted, func(tx gorm.ConnPool) error {
-		checks := append(a.HealthChecks(tx, retention), a.serverCheck(tx))
+		checks := append(a.HealthChecks(tx, retention), clusterCheck(tx), a.serverCheck(tx))
 		report, err = store.RunHealthChecks(ctx, checks...)
 		return err
 	})
 	return report, err
 }
 
+// clusterCheck returns the check that identifies a cluster. It must precede serverCheck.
+func clusterCheck(tx gorm.ConnPool) store.HealthCheck {
+	return func(ctx context.Context, report *store.HealthReport) error {
+		if err := gormconn.Unwrap(tx).QueryRowContext(ctx, clusterQuery).Scan(&report.Cluster); err != nil {
+			return err
+		}
+		if report.Cluster == store.MultiPrimaryGroup {
+			report.Add(store.Finding{
+				Check:    "multi-primary",
+				Severity: store.Warning,
+				Message: "Group Replication runs in multi-primary mode, where a savepoint can hide that a transaction was rolled back. " +
+					"Calls inside your own transactions are rejected.",
+				Remedy: "Switch to single-primary mode, or call Do outside transactions and write in its handler.",
+			})
+		}
+		return nil
+	}
+}
+
 // serverHealthQuery returns the fields of serverHealth. It sees only the tables on which the role has a privilege, and
-// the threads of a replica only with the PROCESS privilege.
+// the threads of a replica only with the PROCESS privilege. Every member of a group has threads that look like those of
+// a replica, so there only the state of an asynchronous channel counts.
 const serverHealthQuery = `SELECT (SELECT GROUP_CONCAT(TABLE_NAME SEPARATOR ', ') FROM information_schema.TABLES
     WHERE TABLE_SCHEMA = DATABASE() AND ENGINE IN (SELECT ENGINE FROM information_schema.ENGINES WHERE TRANSACTIONS = 'NO')),
   @@innodb_flush_log_at_trx_commit IN (0, 2) OR @@log_bin AND @@sync_binlog <> 1,
   CAST(@@read_only AS BINARY) NOT IN ('0', 'OFF') OR @@innodb_read_only
-    OR EXISTS (SELECT 1 FROM information_schema.PROCESSLIST WHERE USER = 'system user' AND COMMAND IN ('Slave_IO', 'Connect')),
+    OR EXISTS (SELECT 1 FROM information_schema.PROCESSLIST WHERE USER = 'system user' AND COMMAND IN ('Slave_IO', 'Connect')
+      AND (NOT ? OR STATE LIKE 'Waiting for % to send event')),
   (SELECT COALESCE(MAX(TABLE_ROWS), 0) FROM information_schema.TABLES WHERE TABLE_SCHEMA = COALESCE(?, DATABASE()) AND TABLE_NAME = ?)`
 
 type serverHealth struct {
@@ -42,7 +63,8 @@ type serverHealth struct {
 func (a admin) serverCheck(tx gorm.ConnPool) store.HealthCheck {
 	return func(ctx context.Context, report *store.HealthReport) error {
 		schema := sql.NullString{String: a.table.Schema, Valid: a.table.Schema != ""}
-		row := gormconn.Unwrap(tx).QueryRowContext(ctx, serverHealthQuery, schema, a.table.Name)
+		inGroup := report.Cluster == store.SinglePrimaryGroup || report.Cluster == store.MultiPrimaryGroup
+		row := gormconn.Unwrap(tx).QueryRowContext(ctx, serverHealthQuery, inGroup, schema, a.table.Name)
 		var server serverHealth
 		if err := row.Scan(&server.nonTransactionalTables, &server.notDurable, &server.replica, &server.estimatedKeys); err != nil {
 			return err
@@ -60,7 +82,7 @@ func (s serverHealth) addTo(report *store.HealthReport) {
 		report.Add(store.Finding{
 			Check:    "no-transactions",
 			Severity: store.Warning,
-			Message: fmt.Sprintf("The engine of these tables has no transactions: %q. What a handler writes there stays if it fails, and happens again.",
+			Message: fmt.Sprintf("These tables use a non-transactional engine: %q. A failed handler's writes to them are not rolled back, and a retry repeats them.",
 				s.nonTransactionalTables.String),
 			Remedy: "For each of them: ALTER TABLE name ENGINE = InnoDB.",
 		})
@@ -69,7 +91,7 @@ func (s serverHealth) addTo(report *store.HealthReport) {
 		report.Add(store.Finding{
 			Check:    "not-durable",
 			Severity: store.Warning,
-			Message:  "The server answers a COMMIT before it is on disk. A crash can lose events that were answered, and no sender repeats those.",
+			Message:  "The server acknowledges a COMMIT before it is on disk. A crash can lose acknowledged events, which are not redelivered.",
 			Remedy:   "Set innodb_flush_log_at_trx_commit = 1 and sync_binlog = 1.",
 		})
 	}
@@ -77,8 +99,8 @@ func (s serverHealth) addTo(report *store.HealthReport) {
 		report.Add(store.Finding{
 			Check:    "replica",
 			Severity: store.Warning,
-			Message:  "The server is read-only, or a replica. Deliveries to it fail, or take effect here and once more on its source.",
-			Remedy:   "Let all processes of the application, and doctor, connect to the one server that is written to.",
+			Message:  "The server is read-only, or a replica. Deliveries to it fail, or are processed both here and on its source.",
+			Remedy:   "Connect the application and doctor to the primary.",
 		})
 	}
 }

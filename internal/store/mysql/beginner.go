@@ -3,7 +3,6 @@ package mysql
 import (
 	"context"
 	"database/sql"
-	"fmt"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
@@ -28,9 +27,9 @@ func (b *beginner) isJoined() bool { return b.savepoint != nil }
 func (b *beginner) Begin(ctx context.Context, waitUntil time.Time) (store.Tx, error) {
 	t := &tx{beginner: b, waitUntil: waitUntil}
 	if b.isJoined() {
-		conn, err := b.savepoint()
+		conn, err := b.join(ctx)
 		if err != nil {
-			return nil, fmt.Errorf("idempotency: begin: %w", err)
+			return nil, err
 		}
 		t.conn = conn
 	}
@@ -39,7 +38,7 @@ func (b *beginner) Begin(ctx context.Context, waitUntil time.Time) (store.Tx, er
 	} else {
 		t.ctx, t.cancel = context.WithCancel(ctx)
 	}
-	return t, nil
+	return clusterTx{tx: t}, nil
 }
 
 // open begins the transaction unless it is open.
@@ -55,9 +54,13 @@ func (t *tx) open() error {
 	return nil
 }
 
-// checkSchema checks the table, once per pool.
+// checkSchema checks the table and finds out the kind of cluster, once per pool.
 func (t *tx) checkSchema() error {
-	return t.store.checked.Ensure(t.params.Pool, func() error { return t.store.CheckSchema(t.ctx, t.executor()) })
+	server, err := t.store.checked.EnsureServer(t.params.Pool, t.inspectServer)
+	if err != nil {
+		return err
+	}
+	return t.abortIfUnsafe(server.Cluster)
 }
 
 // locksGaps reports whether a locking read of an absent key may block the claims of its neighbours. It may above READ

@@ -9,6 +9,7 @@ import (
 	"regexp"
 	"slices"
 	"strconv"
+	"strings"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
@@ -21,12 +22,16 @@ type errorNumber uint64
 const (
 	erRecordChanged        errorNumber = 1020 // This is MariaDB's serialization failure.
 	erDiskFull             errorNumber = 1021
+	erStorageEngine        errorNumber = 1030
 	erTooManyConnections   errorNumber = 1040
+	erNodeNotReady         errorNumber = 1047 // A Galera node is joining, or has lost contact with the majority.
 	erServerShutdown       errorNumber = 1053
 	erUnknownColumn        errorNumber = 1054
 	erDuplicateEntry       errorNumber = 1062
 	erTableFull            errorNumber = 1114
 	erNoSuchTable          errorNumber = 1146
+	erDuringCommit         errorNumber = 1180
+	erDuringRollback       errorNumber = 1181
 	erUserConnectionLimit  errorNumber = 1203
 	erLockWaitTimeout      errorNumber = 1205 // MariaDB also uses it for NOWAIT.
 	erDeadlock             errorNumber = 1213
@@ -39,9 +44,28 @@ const (
 	erServerGone           errorNumber = 2006 // A proxy reports this and the next when it loses the server.
 	erServerLost           errorNumber = 2013
 	erMySQLQueryTimeout    errorNumber = 3024
+	erOfflineMode          errorNumber = 3032
+	erReplicationHook      errorNumber = 3100 // The member has left its group.
 	erGroupConflict        errorNumber = 3101 // Group Replication has found a conflict.
 	erLockNoWait           errorNumber = 3572
+	erGroupHoldTimeout     errorNumber = 3781 // This and the next two end a statement that waited for a new primary.
+	erGroupHoldKilled      errorNumber = 3782
+	erGroupHoldFailed      errorNumber = 3783
+	erGroupNotOnline       errorNumber = 3796 // This and the next three come from group_replication_consistency.
+	erGroupWaitBefore      errorNumber = 3797
+	erGroupWaitAfter       errorNumber = 3798
+	erGroupStopping        errorNumber = 3799
 	erIdleConnectionClosed errorNumber = 4031 // MySQL has closed the connection after wait_timeout.
+	erPrimaryChanging      errorNumber = 4094
+)
+
+// The beginnings of messages that carry an error of the storage engine. Their error numbers cover many causes.
+const (
+	engineDeadlock = "Got error 149 "
+
+	// engineNoSavepoint means that the server knows a savepoint and InnoDB does not, because a transaction of another
+	// node has rolled this one back.
+	engineNoSavepoint = "Got error 153 "
 )
 
 // IsFromServer implements store.ErrorClassifier.
@@ -60,12 +84,42 @@ func (d Dialect) IsTransient(err error) bool {
 	if !d.IsFromServer(err) {
 		return errtree.HasNetworkError(err)
 	}
-	return hasNumber(
+	return d.IsConflict(err) || isFailover(err) || hasNumber(
 		err,
-		erDeadlock, erLockWaitTimeout, erLockNoWait, erGroupConflict, erRecordChanged,
+		erLockWaitTimeout, erLockNoWait, erRecordChanged,
 		erTooManyConnections, erUserConnectionLimit,
 		erServerShutdown, erConnectionKilled, erServerGone, erServerLost, erIdleConnectionClosed,
 	)
+}
+
+// IsConflict reports whether the server rolled the transaction back in favour of a concurrent one: after a deadlock, or
+// after a certification conflict on a cluster, which Galera also reports as a deadlock.
+func (Dialect) IsConflict(err error) bool {
+	return errtree.Any(err, func(err error) bool {
+		switch numberOf(err) {
+		case erDeadlock, erGroupConflict:
+			return true
+		case erStorageEngine, erDuringCommit, erDuringRollback:
+			return strings.Contains(err.Error(), engineDeadlock) || strings.Contains(err.Error(), engineNoSavepoint)
+		default:
+			return false
+		}
+	})
+}
+
+// isFailover reports whether a server is not, or not yet, one that accepts writes.
+func isFailover(err error) bool {
+	return errtree.Any(err, isReadOnlyOption) || hasNumber(
+		err,
+		erReadOnlyMode, erNodeNotReady, erOfflineMode, erReplicationHook, erPrimaryChanging,
+		erGroupHoldTimeout, erGroupHoldKilled, erGroupHoldFailed,
+		erGroupNotOnline, erGroupWaitBefore, erGroupWaitAfter, erGroupStopping,
+	)
+}
+
+// isReadOnlyOption distinguishes read_only and super_read_only from options such as secure_file_priv.
+func isReadOnlyOption(err error) bool {
+	return numberOf(err) == erOptionPrevents && strings.Contains(err.Error(), "read-only")
 }
 
 // IsLockTimeout implements store.ErrorClassifier.
@@ -91,20 +145,19 @@ func isReadOnly(err error) bool {
 	return hasNumber(recognize(err), erOptionPrevents, erReadOnlyTransaction, erReadOnlyMode)
 }
 
-// isConflict reports whether the server rolled the transaction back in favour of a concurrent one: after a deadlock, or
-// after a certification conflict on a cluster, which Galera also reports as a deadlock.
-func isConflict(err error) bool { return hasNumber(recognize(err), erDeadlock, erGroupConflict) }
+func isConflict(err error) bool { return Dialect{}.IsConflict(recognize(err)) }
 
 // isContention reports whether an error is how the server reports that a key is taken. That is not logged as an error.
 func isContention(err error) bool { return isLocked(err) || isDuplicate(err) }
 
-// commitError wraps the error of a COMMIT in store.ErrOutcomeUnknown, unless it proves that nothing was committed.
+// commitError wraps the error of a COMMIT in store.ErrOutcomeUnknown, unless it proves that nothing was committed. The
+// errors of a node that leaves its cluster do not: the other nodes may have received the transaction.
 func commitError(err error) error {
 	if err == nil {
 		return nil
 	}
 	err = recognize(err)
-	rolledBack := hasNumber(err, erDeadlock, erLockWaitTimeout, erGroupConflict) || isReadOnly(err)
+	rolledBack := isConflict(err) || hasNumber(err, erLockWaitTimeout) || isReadOnly(err)
 	if rolledBack {
 		return fmt.Errorf("idempotency: commit: %w", err)
 	}
@@ -147,7 +200,13 @@ func recognize(err error) error {
 	return recognizedError{error: err, number: errorNumber(number)}
 }
 
-// recognizedError is an error whose number was read from its text.
+// asConflict makes an error that was caused by a conflict, but does not show it, count as one.
+func asConflict(err error) error {
+	explained := fmt.Errorf("%w; a concurrent transaction on another node has probably rolled this one back: retry it", err)
+	return recognizedError{error: explained, number: erDeadlock}
+}
+
+// recognizedError is an error whose number was read from its text, or inferred.
 type recognizedError struct {
 	error
 

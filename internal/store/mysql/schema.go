@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"slices"
+	"strings"
 
 	"gorm.io/gorm"
 	"gorm.io/gorm/schema"
@@ -34,17 +35,36 @@ func (s *Store) ConfigureModel(db *gorm.DB, model *schema.Schema) {
 
 // CheckSchema implements store.Store. It also checks the server's version and the session's settings.
 func (s *Store) CheckSchema(ctx context.Context, e store.Executor) error {
-	database := sql.NullString{String: s.table.Schema, Valid: s.table.Schema != ""}
-	args := slices.Repeat([]any{database, s.table.Name}, 3)
-	problems, err := s.keys.FindProblems(ctx, e, ProblemsQuery(), args...)
-	if err != nil {
-		return err
-	}
-	return sqlbase.ProblemsError(s.table, problems)
+	_, err := s.inspect(ctx, e)
+	return err
 }
 
-// ProblemsQuery returns the query that yields one sentence for each reason that a table cannot be used. Its arguments
-// are the table's database, or NULL for the current one, and its name, three times over.
+// inspect is CheckSchema, and also returns the kind of cluster that the server belongs to.
+func (s *Store) inspect(ctx context.Context, e store.Executor) (store.Cluster, error) {
+	database := sql.NullString{String: s.table.Schema, Valid: s.table.Schema != ""}
+	args := slices.Repeat([]any{database, s.table.Name}, 3)
+	rows, err := s.keys.FindProblems(ctx, e, ProblemsQuery(), args...)
+	if err != nil {
+		return store.NoCluster, err
+	}
+	cluster := store.NoCluster
+	var problems []string
+	for _, row := range rows {
+		if name, isCluster := strings.CutPrefix(row, clusterRowPrefix); isCluster {
+			cluster = store.Cluster(name)
+		} else {
+			problems = append(problems, row)
+		}
+	}
+	return cluster, sqlbase.ProblemsError(s.table, problems)
+}
+
+// clusterRowPrefix begins the row of ProblemsQuery that is not a problem.
+const clusterRowPrefix = "cluster: "
+
+// ProblemsQuery returns the query that yields one sentence for each reason that a table cannot be used. On a cluster, one
+// more row names its kind, which saves a round trip. The arguments are the table's database, or NULL for the current
+// one, and its name, three times over.
 func ProblemsQuery() string {
 	const whereTable = " WHERE TABLE_SCHEMA = COALESCE(?, DATABASE()) AND TABLE_NAME = ?"
 	wantedType := "CASE COLUMN_NAME"
@@ -60,6 +80,7 @@ UNION ALL SELECT CAST(CONCAT('its engine is ', COALESCE(ENGINE, 'none'), ': want
   FROM information_schema.TABLES` + whereTable + ` AND NOT ENGINE <=> 'InnoDB'
 UNION ALL SELECT CONCAT('its column ', CAST(COLUMN_NAME AS BINARY), ' is ', COLUMN_TYPE, ': want ', ` + wantedType + `)
   FROM information_schema.COLUMNS` + whereTable + ` AND CAST(COLUMN_TYPE AS BINARY) <> ` + wantedType + `
+UNION ALL SELECT CAST(CONCAT('` + clusterRowPrefix + `', kind) AS BINARY) FROM (` + clusterQuery + `) AS cluster WHERE kind <> ''
 UNION ALL SELECT 'it needs the primary key (source, event_id), and no other unique index'
   FROM information_schema.STATISTICS` + whereTable + ` AND NON_UNIQUE = 0
   HAVING COUNT(*) <> 2 OR SUM(INDEX_NAME = 'PRIMARY' AND COLUMN_NAME IN ('source', 'event_id') AND SUB_PART IS NULL) <> 2`

@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"sync"
+	"time"
 
 	"gorm.io/gorm"
 
@@ -41,15 +42,42 @@ type CheckedPools struct{ pools sync.Map }
 
 // Ensure calls check unless that has already succeeded for pool.
 func (c *CheckedPools) Ensure(pool gorm.ConnPool, check func() error) error {
+	_, err := c.EnsureServer(pool, func() (Server, error) { return Server{}, check() })
+	return err
+}
+
+// Server is what a schema check has found out about the server of a pool.
+type Server struct {
+	Cluster store.Cluster
+
+	// Expires is when the check must be repeated. The zero time means never.
+	Expires time.Time
+}
+
+// EnsureServer is Ensure for a check that also describes the server.
+func (c *CheckedPools) EnsureServer(pool gorm.ConnPool, check func() (Server, error)) (Server, error) {
 	if err := gormconn.CheckComparable(pool); err != nil {
-		return err
+		return Server{}, err
 	}
-	if _, checked := c.pools.Load(pool); checked {
-		return nil
+	server, checked := c.Server(pool)
+	expired := !server.Expires.IsZero() && time.Now().After(server.Expires)
+	if checked && !expired {
+		return server, nil
 	}
-	if err := check(); err != nil {
-		return err
+	server, err := check()
+	if err != nil {
+		return Server{}, err
 	}
-	c.pools.Store(pool, true)
-	return nil
+	c.pools.Store(pool, server)
+	return server, nil
+}
+
+// Server returns the result of the latest successful check of pool, if there was one.
+func (c *CheckedPools) Server(pool gorm.ConnPool) (server Server, checked bool) {
+	if gormconn.CheckComparable(pool) != nil {
+		return Server{}, false
+	}
+	value, _ := c.pools.Load(pool)
+	server, checked = value.(Server)
+	return server, checked
 }

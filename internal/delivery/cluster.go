@@ -1,0 +1,66 @@
+package delivery
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// mayHaveLost reports whether a transaction that held keys may have failed because another node committed one of them.
+//
+// The error cannot tell: a handler may replace it, or fail only because it sees the winner's writes. An unknown outcome
+// is excluded because the row might be the transaction's own.
+func mayHaveLost(ctx context.Context, result Result) bool {
+	return result.Outcome == Failed && ctx.Err() == nil && !errors.Is(result.Err, store.ErrOutcomeUnknown)
+}
+
+// clusterReaderOf returns nil unless other nodes can claim the keys that beginner's transactions hold.
+func clusterReaderOf(beginner store.Beginner) store.ClusterReader {
+	if reader, ok := beginner.(store.ClusterReader); ok && reader.CanReadCluster() {
+		return reader
+	}
+	return nil
+}
+
+// findOnAnyNode looks for a row that may not have reached this node yet. Without other writers, it returns NotFound
+// immediately.
+func (d *Delivery) findOnAnyNode(ctx context.Context) Result {
+	reader := clusterReaderOf(d.Beginner)
+	if reader == nil {
+		return notFound()
+	}
+	d.pass.MarkRequest()
+	row, err := reader.FindInCluster(ctx, d.Key)
+	if err != nil {
+		return Failure(err)
+	}
+	if row == nil {
+		return notFound()
+	}
+	return d.resultOf(store.StoredAs(*row))
+}
+
+// dropLostKeys removes the keys that another node has committed from a failed attempt, and sets their results.
+func (a *attempt) dropLostKeys(beginner store.Beginner) {
+	b := a.batch
+	reader := clusterReaderOf(beginner)
+	if reader == nil {
+		return
+	}
+	sorted, lookups := b.sortKeys(a.keys)
+	states, err := reader.FindBatchInCluster(b.ctx, b.Source, lookups)
+	if err != nil {
+		return // The attempt's own error decides how the batch continues.
+	}
+	lost := make(map[*batchKey]bool)
+	for i, key := range sorted {
+		if states[i].Status == store.Stored && states[i].Row.Complete {
+			lost[key] = true
+			b.setDuplicateResults(b.storeKey(key), key.events, states[i].Row)
+		}
+	}
+	a.keys = slices.DeleteFunc(a.keys, func(key *batchKey) bool { return lost[key] })
+	a.lostKeys = len(lost) > 0
+}

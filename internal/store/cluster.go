@@ -1,0 +1,33 @@
+package store
+
+import "context"
+
+// Cluster is a kind of replicated cluster. Package doctor documents the values for users.
+type Cluster string
+
+// The kinds of cluster.
+const (
+	NoCluster          Cluster = ""
+	Galera             Cluster = "galera"
+	SinglePrimaryGroup Cluster = "group-replication-single-primary"
+	MultiPrimaryGroup  Cluster = "group-replication-multi-primary"
+)
+
+// HasManyWriters reports whether several nodes accept writes. Their locks are local, so each of them can claim the same
+// key. The first to commit wins, and the cluster rolls the others back.
+func (c Cluster) HasManyWriters() bool { return c == Galera || c == MultiPrimaryGroup }
+
+// ClusterReader is implemented by the [Beginner] of a database that can have many writers. Its lookups see every commit
+// that precedes them, on any node. They must be called while the Beginner has no transaction.
+type ClusterReader interface {
+	// CanReadCluster reports whether the call is standalone, on a cluster with many writers. If not, the other methods
+	// must not be called. It does no I/O, and may be false until the first claim or lookup.
+	CanReadCluster() bool
+
+	// FindInCluster returns the committed row of a key, or nil.
+	FindInCluster(ctx context.Context, key Key) (*Row, error)
+
+	// FindBatchInCluster takes the arguments of [Tx.ClaimBatch], and reports Stored for the keys that have a committed
+	// row. The rows have no Response.
+	FindBatchInCluster(ctx context.Context, source string, keys []BatchKey) ([]KeyState, error)
+}

@@ -1,0 +1,113 @@
+package mysql
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
+	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
+)
+
+// clusterQuery returns one row, with a store.Cluster in the column kind. It needs no privilege. It reads the variables
+// from a table because most servers do not have them.
+const clusterQuery = `SELECT CASE
+    WHEN SUM(UPPER(VARIABLE_NAME) = 'WSREP_ON' AND VARIABLE_VALUE = 'ON')
+      AND SUM(UPPER(VARIABLE_NAME) = 'WSREP_PROVIDER' AND VARIABLE_VALUE <> 'none') THEN '` + string(store.Galera) + `'
+    WHEN NOT SUM(VARIABLE_NAME = 'group_replication_group_name' AND VARIABLE_VALUE <> '') THEN ''
+    WHEN SUM(VARIABLE_NAME = 'group_replication_single_primary_mode' AND VARIABLE_VALUE = 'ON') THEN '` + string(store.SinglePrimaryGroup) + `'
+    WHEN SUM(VARIABLE_NAME = 'group_replication_single_primary_mode') THEN '` + string(store.MultiPrimaryGroup) + `'
+    ELSE '' END AS kind
+  FROM /*!80000 performance_schema.session_variables*/ /*M! information_schema.SESSION_VARIABLES*/`
+
+// groupModeLifetime is how long a group is assumed to stay in single-primary mode, which an operator can change online.
+const groupModeLifetime = time.Minute
+
+// errSavepointsUnsafe rejects a call inside the application's transaction on a multi-primary group.
+//
+// There, a commit on another node rolls back the local transactions whose locks it needs, and their next statement fails.
+// If that statement is SAVEPOINT, MySQL 8.4 forgets the rollback instead. COMMIT then succeeds without the earlier
+// writes, but sends them to the other nodes. A standalone call notices, because its key is among those writes.
+var errSavepointsUnsafe = store.Unsupported("a call inside your transaction needs a savepoint, and on multi-primary Group Replication " +
+	"a savepoint can make COMMIT silently lose earlier writes; call Do outside the transaction and write in its handler, " +
+	"or switch to single-primary mode")
+
+// cluster returns the kind of cluster, or store.NoCluster until the pool has been checked.
+func (b *beginner) cluster() store.Cluster {
+	server, _ := b.store.checked.Server(b.params.Pool)
+	return server.Cluster
+}
+
+// inspectServer is the check that precedes the first claim on a pool.
+func (t *tx) inspectServer() (sqlbase.Server, error) {
+	cluster, err := t.store.inspect(t.ctx, t.executor())
+	server := sqlbase.Server{Cluster: cluster}
+	if cluster == store.SinglePrimaryGroup {
+		server.Expires = time.Now().Add(groupModeLifetime)
+	}
+	return server, err
+}
+
+// join begins the subtransaction of a joined call, unless its savepoint is known to be unsafe.
+func (b *beginner) join(ctx context.Context) (*sql.Tx, error) {
+	if b.params.InCallerTx && b.cluster() == store.MultiPrimaryGroup {
+		return nil, errSavepointsUnsafe
+	}
+	conn, err := b.savepoint()
+	if err == nil {
+		return conn, nil
+	}
+	err = fmt.Errorf("idempotency: begin: %w", err)
+
+	// Galera reports a conflict to the next statement, which may have been the probe of TxEnded.
+	unexplained := b.params.InCallerTx && ctx.Err() == nil && !b.store.IsFromServer(err)
+	if unexplained && b.isOnGalera(ctx) {
+		return nil, asConflict(err)
+	}
+	return nil, err
+}
+
+// isOnGalera queries the server if this is the first call on the pool.
+func (b *beginner) isOnGalera(ctx context.Context) bool {
+	server, checked := b.store.checked.Server(b.params.Pool)
+	if !checked {
+		e := store.Executor{Conn: gormconn.Unwrap(b.params.Conn), Logger: b.params.Logger}
+		_ = e.Query(ctx, func(rows *sql.Rows) error { return rows.Scan(&server.Cluster) }, clusterQuery) // The call fails either way.
+	}
+	return server.Cluster == store.Galera
+}
+
+// abortIfUnsafe rejects the call that finds out that its savepoints are unsafe, after it has set them. They may have
+// hidden a rollback, so the application's transaction must not commit.
+func (t *tx) abortIfUnsafe(cluster store.Cluster) error {
+	if !t.params.InCallerTx || cluster != store.MultiPrimaryGroup {
+		return nil
+	}
+	err := fmt.Errorf("%w; your transaction was rolled back", errSavepointsUnsafe)
+	sharedtx.SubtxOf(t.conn).Transaction().Abort(err)
+	return err
+}
+
+// clusterTx is a tx that recognizes a conflict that a savepoint has hidden: see errSavepointsUnsafe.
+type clusterTx struct{ *tx }
+
+// Commit implements store.Tx.
+func (t clusterTx) Commit(key store.Key, response store.Response) error {
+	err := t.tx.Commit(key, response)
+	if err != nil && t.cluster() == store.MultiPrimaryGroup && t.isClaimGone(err) {
+		return asConflict(err)
+	}
+	return err
+}
+
+// isClaimGone reports whether Commit failed because it did not find its keys, which is its only error that comes from
+// neither the server, the connection nor the context.
+func (t clusterTx) isClaimGone(err error) bool {
+	interrupted := errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) || errors.Is(err, sql.ErrTxDone)
+	failed := t.store.IsFromServer(err) || t.store.IsTransient(err) || errors.Is(err, store.ErrOutcomeUnknown)
+	return !interrupted && !failed
+}

@@ -1,0 +1,68 @@
+// Package clusters_test tests the library on three-node clusters, which it starts on the loopback interface. TestGalera
+// needs MariaDB and Debian's galera-4, and the other tests need MySQL:
+//
+//	go -C tests/system test ./clusters -run Galera
+//	tests/compat/with-server mysql 8 go -C tests/system test ./clusters -run Group
+//
+// It may import any package of the library, including internal ones, and the MySQL driver.
+package clusters_test
+
+import (
+	"testing"
+
+	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
+)
+
+func TestGalera(t *testing.T) {
+	t.Parallel()
+	c := start(t, mysqlserver.StartGalera)
+	runWithManyWriters(t, c)
+	c.run(t, "joined call loses", testJoinedCallLoses)
+	c.run(t, "joined call after a conflict", testJoinedCallAfterConflict)
+	c.run(t, "joined duplicates", testJoinedDuplicates)
+	c.run(t, "doctor", func(t *testing.T, c cluster) {
+		for _, db := range c.open(t) {
+			assertDoctor(t, db, "galera")
+		}
+	})
+	c.run(t, "store contract", testStoreContract)
+	c.run(t, "node outside the majority", testNodeOutsideMajority)
+	c.run(t, "node killed and rejoined", testNodeKilledAndRejoined)
+}
+
+func TestMultiPrimaryGroup(t *testing.T) {
+	t.Parallel()
+	c := start(t, mysqlserver.StartMultiPrimaryGroup)
+	runWithManyWriters(t, c)
+	c.run(t, "joined calls are rejected", testJoinedCallsAreRejected)
+	c.run(t, "doctor", func(t *testing.T, c cluster) {
+		for _, db := range c.open(t) {
+			assertDoctor(t, db, "group-replication-multi-primary", "multi-primary")
+		}
+	})
+	c.run(t, "node killed and rejoined", testNodeKilledAndRejoined)
+}
+
+func TestSinglePrimaryGroup(t *testing.T) {
+	t.Parallel()
+	c := start(t, mysqlserver.StartSinglePrimaryGroup)
+	c.run(t, "doctor", func(t *testing.T, c cluster) {
+		nodes := c.open(t)
+		assertDoctor(t, nodes[0], "group-replication-single-primary")
+		assertDoctor(t, nodes[1], "group-replication-single-primary", "replica")
+	})
+	c.run(t, "primary switched", testPrimarySwitched)
+}
+
+func runWithManyWriters(t *testing.T, c cluster) {
+	t.Helper()
+	c.run(t, "loser is replayed", testLoserIsReplayed)
+	c.run(t, "loser with a different payload", testLoserWithDifferentPayload)
+	c.run(t, "loser leaves nothing in a value", testLoserLeavesNothingInValue)
+	c.run(t, "batch loses some keys", testBatchLosesSomeKeys)
+	c.run(t, "conflict on another row", testConflictOnAnotherRow)
+	c.run(t, "duplicates on all nodes", testDuplicatesOnAllNodes)
+	c.run(t, "WithBefore on a lagging node", testWithBeforeOnLaggingNode)
+	c.run(t, "concurrent migrations", testConcurrentMigrations)
+	c.run(t, "concurrent sweepers", testConcurrentSweepers)
+}
