@@ -46,7 +46,7 @@ type Store interface { //nolint:interfacebloat // It lists everything that a dat
 	// ConfigureModel adapts a handle, and its model of the key table, to the database.
 	ConfigureModel(db *gorm.DB, model *schema.Schema)
 
-	// Failures returns the log of failed deliveries, or nil if the database has no table for it.
+	// Failures returns the log of failed deliveries. Its table is missing until the second migration has run.
 	Failures() FailureLog
 
 	// Admin returns the operator queries for a handle. It does no I/O.

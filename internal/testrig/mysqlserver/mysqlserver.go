@@ -97,7 +97,11 @@ func Start(options ...string) (*Server, error) {
 
 // newServer begins to create a server's files, and does not start it.
 func newServer(options []string) (*Server, error) {
-	server := findBinary("mysqld", "mariadbd", "/usr/sbin/mariadbd") // On Debian, /usr/sbin is not in a user's PATH.
+	return newServerFrom(findBinary("mysqld", "mariadbd", "/usr/sbin/mariadbd"), options) // On Debian, /usr/sbin is not in a user's PATH.
+}
+
+// newServerFrom is like newServer for the given server binary.
+func newServerFrom(server string, options []string) (*Server, error) {
 	client := findBinary("mysql", "mariadb")
 	install := findBinary("mariadb-install-db")
 	command := exec.Command("/bin/sh", append([]string{"-c", supervisorScript, "mysqllocal", server, client, install}, options...)...)
