@@ -35,9 +35,9 @@ var (
 	// ErrInvalidResponse means that the handler's response cannot be stored. No part of it was stored.
 	ErrInvalidResponse = errors.New("idempotency: invalid response")
 
-	// ErrResponseTooLarge means that the response exceeds Config.MaxResponseBytes. A retry would fail the same way:
-	// store a reference to the data instead, or raise the limit.
-	ErrResponseTooLarge = errors.New("idempotency: response too large, at every delivery of this event")
+	// ErrResponseTooLarge means that the response exceeds Config.MaxResponseBytes, or MySQL's max_allowed_packet. A retry
+	// would fail the same way: store a reference to the data instead, or raise the limit.
+	ErrResponseTooLarge = store.ErrResponseTooLarge
 
 	// ErrAlreadyResponded means that Respond was called twice in one handler. Respond also returns it inside DoValue,
 	// whose value is the response, and inside DoBatch, whose events have no responses.
