@@ -15,8 +15,7 @@ import (
 // Methods that are documented as bounded serve a person who is waiting, often while the database is in trouble. They
 // add little load on a table of any size, and fail instead of waiting long for a lock.
 //
-// Any method may return an error of the database or of ctx, and returns [ErrNotImplemented] if the store lacks it.
-// Every store implements CountOverdue, FindFailures, HasKeysWithoutExpiry, RetentionApplies and Health.
+// Any method may return an error of the database or of ctx.
 type Admin interface { //nolint:interfacebloat // It lists every operator query that a database has to implement.
 	// ListKeys returns the keys that match a filter, newest first. It is bounded, so it may stop before the page is
 	// full. It returns an error that wraps ErrSchema if the table is missing.
@@ -50,11 +49,17 @@ type Admin interface { //nolint:interfacebloat // It lists every operator query 
 	// row. It may return an error that wraps ErrSchema if the table is missing.
 	Holder(ctx context.Context, key Key) (*Holder, error)
 
+	// DetectsHolders reports whether the database reveals which keys are in flight. If it does not, Holder and
+	// SourcesInFlight find nothing, SourcesOf finds only committed keys, and the caller must not conclude that an event
+	// was never claimed. It does no I/O.
+	DetectsHolders() bool
+
 	// CountByHour counts the keys claimed in each of the last 24 UTC hours, including the current one. It is bounded.
 	// It returns an error that wraps ErrSchema if the table is missing.
 	CountByHour(ctx context.Context) (HourlyCounts, error)
 
-	// Stats estimates the contents of the table from a random sample. Only the size of the sample limits it. It returns
+	// Stats estimates the contents of the table from a random sample. A database that cannot sample pages counts every
+	// key through an index instead, in short statements, and samples only the responses and retentions. It returns
 	// an error that wraps ErrCannotSample if the table is spread over several servers. It does not check the schema.
 	Stats(ctx context.Context, params StatsParams) (Stats, error)
 
@@ -229,7 +234,8 @@ type Stats struct {
 	Pages     int64
 	PagesRead int64
 
-	// Bytes includes indexes and out-of-line values. It is always exact.
+	// Bytes includes indexes and out-of-line values. It does not depend on the sample. It is zero, as are Pages and
+	// PagesRead, if the database cannot report the size.
 	Bytes int64
 
 	Keys   int64
@@ -282,7 +288,7 @@ type HourCount struct {
 	Keys int64
 }
 
-// Storage is what the server reports about the table and its partitions.
+// Storage is what the server reports about the table and its partitions. What it cannot report is zero.
 type Storage struct {
 	// Pages counts the pages that hold rows.
 	Pages      int64
@@ -296,7 +302,7 @@ type Storage struct {
 }
 
 // RetentionParams select one batch of [Admin.SetRetention]: the first Limit keys of Source, in the order of their event
-// IDs, that follow AfterEventID.
+// IDs, that follow AfterEventID. A store may take fewer, to keep its locks short.
 type RetentionParams struct {
 	Source       string
 	AfterEventID string

@@ -4,7 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
-	"slices"
+	"strings"
 
 	"gorm.io/gorm"
 
@@ -21,54 +21,50 @@ type admin struct {
 
 // Admin implements store.Store.
 func (s *Store) Admin(db *gorm.DB) store.Admin {
-	return admin{Admin: sqlbase.Admin{DB: db, Store: s}, table: s.table}
+	shared := sqlbase.Admin{
+		DB:            db,
+		Store:         s,
+		Syntax:        adminSyntax{},
+		Clock:         timeAgo,
+		Keys:          s.keys,
+		FailuresTable: sqlbase.QuoteTable(s.table.Failures(), s.QuoteIdent),
+	}
+	return admin{Admin: shared, table: s.table}
 }
 
-// SourcesOf implements store.Admin. It reads uncommitted rows, so it finds in-flight keys without the known sources.
-func (a admin) SourcesOf(ctx context.Context, eventID string, _ []string) ([]string, error) {
-	if err := a.checkSchema(ctx); err != nil {
-		return nil, err
+// SetRetention implements store.Admin. It never waits for a lock while it holds others, so it cannot cause a deadlock, of
+// which a delivery might be the victim.
+func (a admin) SetRetention(ctx context.Context, params store.RetentionParams) (store.RetentionResult, error) {
+	lock := func(ctx context.Context, e store.Executor, where string, args []any) error {
+		query := "SELECT COUNT(*) FROM " + a.Keys.Name + sqlbase.ForcePrimaryKey + where + " FOR UPDATE NOWAIT"
+		return e.Query(ctx, func(*sql.Rows) error { return nil }, query, args...)
 	}
-
-	// The join supplies the source, so that the primary key finds the event ID.
-	table := a.Store.QuotedTable()
-	query := "SELECT k.source FROM (SELECT DISTINCT source FROM " + table + ") AS s STRAIGHT_JOIN " + table +
-		" AS k ON k.source = s.source AND k.event_id = ? ORDER BY 1"
-	var sources []string
-	scan := func(rows *sql.Rows) error {
-		var source string
-		if err := rows.Scan(&source); err != nil {
-			return err
-		}
-		sources = append(sources, source)
-		return nil
-	}
-	err := store.RunAdminTx(ctx, a.DB, sql.LevelReadUncommitted, func(tx gorm.ConnPool) error {
-		return store.Executor{Conn: tx, Logger: a.DB.Logger}.Query(ctx, scan, query, eventID)
+	return a.UpdateRetention(ctx, params, sqlbase.RetentionUpdate{
+		Expiry:   fmt.Sprintf("claimed_at + INTERVAL %d MICROSECOND", params.Retention.Microseconds()),
+		Lock:     lock,
+		IsLocked: isLocked,
 	})
-	if err != nil {
-		return nil, err
-	}
-	return sources, nil
 }
 
-// Holder implements store.Admin. The key has no committed row, so any row that SourcesOf sees is an uncommitted one.
-func (a admin) Holder(ctx context.Context, key store.Key) (*store.Holder, error) {
-	sources, err := a.SourcesOf(ctx, key.EventID, nil)
-	if err != nil {
-		return nil, err
-	}
-	if !slices.Contains(sources, key.Source) {
-		return nil, nil
-	}
-	return &store.Holder{Description: "a transaction that has not committed"}, nil
+// adminSyntax implements sqlbase.AdminSyntax.
+type adminSyntax struct{}
+
+// Bounded sets limits that end with the statement. The default wait for a metadata lock is a day or more.
+func (adminSyntax) Bounded(query string) string {
+	const (
+		mariaDBLimits = "/*M! SET STATEMENT max_statement_time = 5, lock_wait_timeout = 1 FOR*/ "
+		mysqlLimits   = " /*+ MAX_EXECUTION_TIME(5000) SET_VAR(lock_wait_timeout = 1) */"
+	)
+	return mariaDBLimits + "SELECT" + mysqlLimits + strings.TrimPrefix(query, "SELECT")
 }
 
-func (a admin) checkSchema(ctx context.Context) error {
-	return store.RunAdminTx(ctx, a.DB, sql.LevelReadCommitted, func(tx gorm.ConnPool) error {
-		if err := a.Store.CheckSchema(ctx, store.Executor{Conn: tx, Logger: a.DB.Logger}); err != nil {
-			return fmt.Errorf("idempotency: check the schema: %w", err)
-		}
-		return nil
-	})
+// SourcesQuery relies on a loose index scan, which skips from one source to the next.
+func (adminSyntax) SourcesQuery(table string) string {
+	return "SELECT source FROM " + table + sqlbase.ForcePrimaryKey + " GROUP BY source ORDER BY source LIMIT ?"
+}
+
+func (adminSyntax) ByteLength(column string) string { return "LENGTH(" + column + ")" }
+
+func (adminSyntax) Micros(column string) string {
+	return "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', " + column + ")"
 }

@@ -2,122 +2,76 @@ package sqlbase
 
 import (
 	"context"
-	"database/sql"
-	"math"
 	"time"
 
 	"gorm.io/gorm"
-	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// HealthSampleSize is the maximum number of keys that a health check counts. These databases cannot sample pages.
-const HealthSampleSize = 100_000
+// boundedTimeout limits a method that store.Admin documents as bounded. Each reads a limited number of rows, so it only
+// takes this long if the database is in trouble.
+const boundedTimeout = 10 * time.Second
 
 // AdminStore is the part of a store that [Admin] needs.
 type AdminStore interface {
 	CheckSchema(ctx context.Context, e store.Executor) error
-	QuotedTable() string
-	Deletable(minimum store.Retentions, grace time.Duration) Condition
-	RetentionApplies(ctx context.Context, e store.Executor, retentions store.Retentions) (bool, error)
+	RunInTx(ctx context.Context, pool gorm.ConnPool, access store.Access, fn func(gorm.ConnPool) error) error
+	IsTableInaccessible(err error) bool
 }
 
-// Admin is the part of store.Admin that MySQL and SQLite share. Each embeds it and adds Health.
+// AdminSyntax has the parts of the operator queries that differ between the databases.
+type AdminSyntax interface {
+	// Bounded returns a SELECT statement with the limits that the server can set on its duration and its lock waits.
+	Bounded(query string) string
+
+	// SourcesQuery returns the query for a table's sources, in order. It must not read every key. Its argument is the
+	// maximum number of sources.
+	SourcesQuery(table string) string
+
+	// ByteLength returns an expression for the number of bytes in a column.
+	ByteLength(column string) string
+
+	// Micros returns an expression for the time in a column, as microseconds since 1970.
+	Micros(column string) string
+}
+
+// Admin is the part of store.Admin that MySQL and SQLite share. Its methods are in the files admin_*.go, by topic. Each
+// database embeds it and adds the rest.
+//
+// Work that grows with the table is divided into short statements. A long one would hold a metadata lock on MySQL, and
+// would keep writers from committing on SQLite, unless that is in WAL mode.
 type Admin struct {
-	unimplementedAdmin
+	DB     *gorm.DB
+	Store  AdminStore
+	Syntax AdminSyntax
+	Clock  Clock
+	Keys   Table
 
-	DB    *gorm.DB
-	Store AdminStore
+	// FailuresTable is a quoted name.
+	FailuresTable string
 }
-
-// FindFailures implements store.Admin. These databases have no failures table.
-func (Admin) FindFailures(context.Context, store.Key) ([]store.Failure, error) { return nil, nil }
-
-// HasKeysWithoutExpiry implements store.Admin. In these databases every key has an expiry time.
-func (Admin) HasKeysWithoutExpiry(context.Context) (bool, error) { return false, nil }
 
 // DetectsEarlyDeletion implements store.Admin.
 func (Admin) DetectsEarlyDeletion() bool { return false }
 
-// RetentionApplies implements store.Admin.
-func (a Admin) RetentionApplies(ctx context.Context, retentions store.Retentions) (bool, error) {
-	e := store.Executor{Conn: a.DB.Statement.ConnPool, Logger: a.DB.Logger}
-	return a.Store.RetentionApplies(ctx, e, retentions)
+// WithBoundedTimeout returns the context for a method that store.Admin documents as bounded.
+func WithBoundedTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
+	return context.WithTimeout(ctx, boundedTimeout)
 }
 
-// CountOverdue implements store.Admin.
-func (a Admin) CountOverdue(ctx context.Context, retention store.RetentionPolicy) ([]store.SourceCount, error) {
-	return a.countKeys(ctx, a.DB.Statement.ConnPool, countKeysParams{
-		among:   Condition{SQL: "TRUE"},
-		overdue: a.Store.Deletable(retention.Minimum, 0),
-		limit:   math.MaxInt64,
+// Read calls query in a read-only transaction that sees only committed rows, and takes no row locks.
+func Read[T any](ctx context.Context, a Admin, query func(Reader) (T, error)) (result T, err error) {
+	err = a.Store.RunInTx(ctx, a.DB.Statement.ConnPool, store.ReadOnly, func(tx gorm.ConnPool) error {
+		result, err = query(a.ReaderOn(ctx, tx))
+		return err
 	})
+	return result, err
 }
 
-// HealthChecks returns the checks of the schema and of overdue keys, which run on conn.
-func (a Admin) HealthChecks(conn gorm.ConnPool, retention store.RetentionPolicy) []store.HealthCheck {
-	checkSchema := func(ctx context.Context, _ *store.HealthReport) error {
-		return a.Store.CheckSchema(ctx, store.Executor{Conn: conn, Logger: logger.Discard})
-	}
-	checkOverdue := func(ctx context.Context, report *store.HealthReport) error {
-		total, sources, err := a.sampleKeys(ctx, conn, retention.Minimum)
-		if err != nil {
-			return err
-		}
-		report.AddKeyCounts(total, sources)
-		return nil
-	}
-	return []store.HealthCheck{checkSchema, checkOverdue}
-}
-
-// sampleKeys counts up to HealthSampleSize keys, and the overdue keys of each source.
-func (a Admin) sampleKeys(ctx context.Context, conn gorm.ConnPool, minimum store.Retentions) (total int64, sources []store.SourceCount, err error) {
-	params := countKeysParams{
-		among:   Condition{SQL: "TRUE"},
-		overdue: a.Store.Deletable(minimum, store.OverdueGrace),
-		limit:   HealthSampleSize,
-	}
-	sources, err = a.countKeys(ctx, conn, params)
-	if err != nil {
-		return 0, nil, err
-	}
-	for _, source := range sources {
-		total += source.Keys
-	}
-
-	// Keys that a minimum retention protects can fill the sample, and hide the overdue ones.
-	if total == HealthSampleSize && !minimum.IsZero() {
-		params.among = params.overdue
-		sources, err = a.countKeys(ctx, conn, params)
-	}
-	return total, sources, err
-}
-
-// countKeysParams select the keys that match among and expire first, up to limit.
-type countKeysParams struct {
-	among   Condition
-	overdue Condition
-	limit   int64
-}
-
-func (a Admin) countKeys(ctx context.Context, conn gorm.ConnPool, params countKeysParams) ([]store.SourceCount, error) {
-	keys := "SELECT source, claimed_at, expires_at FROM " + a.Store.QuotedTable() + " WHERE " + params.among.SQL + " ORDER BY expires_at LIMIT ?"
-	query := "SELECT source, COUNT(*), COUNT(CASE WHEN " + params.overdue.SQL + " THEN 1 END) FROM (" + keys + ") AS k GROUP BY source ORDER BY 2 DESC, 1"
-	args := params.overdue.ArgsWith(params.among.ArgsWith(params.limit)...)
-
-	var counts []store.SourceCount
-	scan := func(rows *sql.Rows) error {
-		var count store.SourceCount
-		if err := rows.Scan(&count.Source, &count.Keys, &count.Overdue); err != nil {
-			return err
-		}
-		counts = append(counts, count)
-		return nil
-	}
-	e := store.Executor{Conn: conn, Logger: logger.Discard}
-	if err := e.Query(ctx, scan, query, args...); err != nil {
-		return nil, err
-	}
-	return counts, nil
+// ReadBounded is like [Read], but fails instead of taking long.
+func ReadBounded[T any](ctx context.Context, a Admin, query func(Reader) (T, error)) (T, error) {
+	ctx, cancel := WithBoundedTimeout(ctx)
+	defer cancel()
+	return Read(ctx, a, func(r Reader) (T, error) { return query(r.Bounded()) })
 }

@@ -1,0 +1,49 @@
+package mysql
+
+import (
+	"cmp"
+	"context"
+	"database/sql"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
+)
+
+// MySQL caches the sizes in information_schema for a day, unless the session turns that off. MariaDB does not.
+const (
+	bypassStatsCache  = "SET @idempotency_expiry = 0 /*!80000 + @@information_schema_stats_expiry, information_schema_stats_expiry = 0*/"
+	restoreStatsCache = "SET /*!80000 information_schema_stats_expiry = @idempotency_expiry,*/ @idempotency_expiry = NULL"
+)
+
+const storageQuery = `SELECT COALESCE(DATA_LENGTH, 0) DIV @@innodb_page_size, COALESCE(DATA_LENGTH, 0), COALESCE(INDEX_LENGTH, 0)
+FROM information_schema.TABLES WHERE TABLE_SCHEMA = COALESCE(?, DATABASE()) AND TABLE_NAME = ?`
+
+// Stats implements store.Admin.
+func (a admin) Stats(ctx context.Context, params store.StatsParams) (store.Stats, error) {
+	size, err := a.Storage(ctx)
+	if err != nil {
+		return store.Stats{}, err
+	}
+	return a.StatsOf(ctx, size, params)
+}
+
+// Storage implements store.Admin. InnoDB updates the sizes whenever a tenth of the rows has changed, and has no counters
+// for a table. The primary key is part of TableBytes, because it holds the rows.
+func (a admin) Storage(ctx context.Context) (store.Storage, error) {
+	schema := sql.NullString{String: a.table.Schema, Valid: a.table.Schema != ""}
+	query := sqlbase.Query{Operation: "read the table's size", SQL: storageQuery, Args: []any{schema, a.table.Name}}
+
+	var size store.Storage
+	err := store.RunAdminTx(ctx, a.DB, sql.LevelReadCommitted, func(tx gorm.ConnPool) error {
+		// A session that is not restored only loses the cache.
+		if _, err := tx.ExecContext(ctx, bypassStatsCache); err != nil {
+			return wrapError(query.Operation, err)
+		}
+		queryErr := a.ReaderOn(ctx, tx).Scan(query, &size.Pages, &size.TableBytes, &size.IndexBytes)
+		_, restoreErr := tx.ExecContext(ctx, restoreStatsCache)
+		return cmp.Or(queryErr, wrapError(query.Operation, restoreErr))
+	})
+	return size, err
+}

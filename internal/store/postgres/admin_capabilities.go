@@ -1,0 +1,4 @@
+package postgres
+
+// DetectsHolders implements store.Admin.
+func (admin) DetectsHolders() bool { return true }

@@ -1,0 +1,80 @@
+package sqlbase
+
+import (
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// unindexedSource is the source, as an expression that no index can serve. It keeps a query on the index of a time
+// column, where the planner might otherwise read a whole source through the primary key.
+const unindexedSource = "substr(source, 1)"
+
+// anyRow matches every row.
+var anyRow = Condition{SQL: "TRUE"}
+
+// compare returns the condition that an expression, followed by its operator, holds for a value.
+func compare(expressionAndOperator string, value any) Condition {
+	return Condition{SQL: expressionAndOperator + " ?", args: []any{value}}
+}
+
+// isAmong matches the rows whose column has one of the values, of which there must be at least one.
+func isAmong(column string, values []string) Condition {
+	among := Condition{SQL: column + " IN (?" + strings.Repeat(", ?", len(values)-1) + ")"}
+	for _, value := range values {
+		among.args = append(among.args, value)
+	}
+	return among
+}
+
+// eventIDContains compares bytes. Unlike LIKE, it has no wildcards and does not ignore case on SQLite.
+func eventIDContains(part string) Condition {
+	if part == "" {
+		return anyRow
+	}
+	return Condition{SQL: "instr(event_id, ?) > 0", args: []any{part}}
+}
+
+// eventIDStartsWith is a range of the primary key.
+func eventIDStartsWith(prefix string) Condition {
+	if prefix == "" {
+		return anyRow
+	}
+	return compare("event_id >=", prefix).and(compare("event_id <=", prefix+string(utf8.MaxRune)))
+}
+
+// unindexedSourceIs matches every row if source is empty.
+func unindexedSourceIs(source string) Condition {
+	if source == "" {
+		return anyRow
+	}
+	return compare(unindexedSource+" =", source)
+}
+
+// since matches every row if the time is zero.
+func since(column string, earliest time.Time) Condition {
+	if earliest.IsZero() {
+		return anyRow
+	}
+	return compare(column+" >=", formatTime(earliest))
+}
+
+// afterCursor matches the rows that follow a cursor, in the order of newestFirst.
+func afterCursor(column string, cursor store.Cursor) Condition {
+	at := formatTime(cursor.Time)
+	switch {
+	case cursor.IsZero():
+		return anyRow
+	case cursor.Key == store.Key{}:
+		return compare(column+" <", at)
+	}
+	// The first comparison lets the planner use the index on the time column.
+	follows := Condition{SQL: "(" + column + ", source, event_id) < (?, ?, ?)", args: []any{at, cursor.Key.Source, cursor.Key.EventID}}
+	return compare(column+" <=", at).and(follows)
+}
+
+func newestFirst(column string) string {
+	return " ORDER BY " + column + " DESC, source DESC, event_id DESC"
+}

@@ -1,0 +1,49 @@
+package sqlbase
+
+import (
+	"context"
+	"maps"
+	"slices"
+
+	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// HealthSampleSize is the maximum number of keys that a health check counts. These databases cannot sample pages.
+const HealthSampleSize = 100_000
+
+// HealthChecks returns the checks of the schema and of overdue keys, which run on conn.
+func (a Admin) HealthChecks(conn gorm.ConnPool, retention store.RetentionPolicy) []store.HealthCheck {
+	checkSchema := func(ctx context.Context, _ *store.HealthReport) error {
+		return a.Store.CheckSchema(ctx, store.Executor{Conn: conn, Logger: logger.Discard})
+	}
+	checkOverdue := func(ctx context.Context, report *store.HealthReport) error {
+		return a.ReaderOn(ctx, conn).checkOverdue(retention, report)
+	}
+	return []store.HealthCheck{checkSchema, checkOverdue}
+}
+
+// checkOverdue counts up to HealthSampleSize keys, and as many overdue ones.
+func (r Reader) checkOverdue(retention store.RetentionPolicy, report *store.HealthReport) error {
+	total, err := r.countUpTo("", anyRow, HealthSampleSize)
+	if err != nil {
+		return err
+	}
+	withExpiry, err := r.countAsOverdue(Deletable(r.Clock, retention.Minimum, store.OverdueGrace), HealthSampleSize)
+	if err != nil {
+		return err
+	}
+	withoutExpiry, err := r.countAsOverdue(overdueWithoutExpiry(r.Clock, retention, store.OverdueGrace), HealthSampleSize)
+	if err != nil {
+		return err
+	}
+	overdue := sumBySource(withExpiry, withoutExpiry)
+	var sources []store.SourceCount
+	for _, source := range slices.Sorted(maps.Keys(overdue)) {
+		sources = append(sources, store.SourceCount{Source: source, Overdue: overdue[source]})
+	}
+	report.AddKeyCounts(int64(total), sources)
+	return nil
+}

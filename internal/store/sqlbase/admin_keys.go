@@ -1,0 +1,156 @@
+package sqlbase
+
+import (
+	"context"
+	"database/sql"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+const (
+	// maxPrefixMatches is how many keys a search of the primary key reads. That is not ordered by time, so they must all
+	// be read and sorted.
+	maxPrefixMatches = 5000
+
+	// bodyPrefixBytes is the length of store.KeySummary.BodyPrefix.
+	bodyPrefixBytes = 240
+)
+
+// searchWindows are the numbers of keys in the successive windows of a search of the newest keys. The first is small,
+// because it fills the page of most searches.
+var searchWindows = []int{2_000, 18_000, 80_000}
+
+// ListKeys implements store.Admin. The table has indexes on the key and on the claim time, but none for substrings.
+func (a Admin) ListKeys(ctx context.Context, filter store.Filter) (store.KeyPage, error) {
+	if filter.Limit <= 0 {
+		return store.KeyPage{}, nil
+	}
+	return ReadBounded(ctx, a, func(r Reader) (store.KeyPage, error) {
+		if filter.Source == "" && filter.EventID == "" {
+			keys, err := r.searchWindow(filter, anyRow)
+			return pageOf(keys, filter.Limit, time.Time{}), err
+		}
+		keys, conclusive, err := r.searchPrimaryKey(filter)
+		if err != nil || conclusive {
+			return store.KeyPage{Keys: keys}, err
+		}
+		return r.searchNewest(filter)
+	})
+}
+
+// pageOf returns the page of a search by time, which ends at its last key if the page is full.
+func pageOf(keys []store.KeySummary, limit int, searchedBackTo time.Time) store.KeyPage {
+	if len(keys) == limit {
+		searchedBackTo = keys[limit-1].ClaimedAt
+	}
+	return store.KeyPage{Keys: keys, SearchedBackTo: searchedBackTo}
+}
+
+// searchPrimaryKey finds keys of any age: those with the prefix or, if there are none, those of a small source that
+// contain it. Its result is inconclusive if it would have to read too many keys.
+func (r Reader) searchPrimaryKey(filter store.Filter) (keys []store.KeySummary, conclusive bool, err error) {
+	sources := []string{filter.Source}
+	if filter.Source == "" {
+		sources, err = r.ListSources()
+	}
+	if err != nil {
+		return nil, false, err
+	}
+	if len(sources) == 0 {
+		return nil, true, nil
+	}
+
+	near := isAmong("source", sources).and(eventIDStartsWith(filter.EventID))
+	count, err := r.countUpTo(ForcePrimaryKey, near, maxPrefixMatches+1)
+	if err != nil {
+		return nil, false, err
+	}
+	if count == 0 && filter.EventID != "" {
+		if filter.Source == "" {
+			return nil, false, nil
+		}
+		near = isAmong("source", sources)
+		count, err = r.countUpTo(ForcePrimaryKey, near, maxPrefixMatches+1)
+	}
+	if err != nil || count > maxPrefixMatches {
+		return nil, false, err
+	}
+	keys, err = r.searchAmong(near, filter)
+	return keys, true, err
+}
+
+// searchAmong applies a filter to a small range of the primary key.
+func (r Reader) searchAmong(near Condition, filter store.Filter) ([]store.KeySummary, error) {
+	// The inner LIMIT keeps the planner from merging the queries, and allows for keys that are claimed after the count.
+	nearKeys := "SELECT source, event_id, claimed_at FROM " + r.Keys.Name + ForcePrimaryKey + " WHERE " + near.SQL + " LIMIT ?"
+	where := withinTimes("claimed_at", filter).and(eventIDContains(filter.EventID))
+	return r.summarize(Query{
+		Operation: "search by key",
+		SQL:       "SELECT source, event_id FROM (" + nearKeys + ") AS near WHERE " + where.SQL + newestFirst("claimed_at") + " LIMIT ?",
+		Args:      slices.Concat(near.ArgsWith(2*maxPrefixMatches), where.ArgsWith(filter.Limit)),
+	})
+}
+
+// searchNewest reads the searchWindows, newest first, until the page is full. A window includes every key that shares
+// its oldest claim time, so a search can continue before that time.
+func (r Reader) searchNewest(filter store.Filter) (store.KeyPage, error) {
+	var keys []store.KeySummary
+	var searchedBackTo time.Time
+	remaining := filter
+	for _, size := range searchWindows {
+		oldest, err := r.timeAtOffset("claimed_at", descending, withinTimes("claimed_at", remaining), size)
+		if err != nil {
+			return store.KeyPage{}, err
+		}
+		searchedBackTo = oldest.time() // It is zero if the window reaches the oldest key.
+		found, err := r.searchWindow(remaining, since("claimed_at", searchedBackTo))
+		if err != nil {
+			return store.KeyPage{}, err
+		}
+		keys = append(keys, found...)
+		if len(keys) == filter.Limit || searchedBackTo.IsZero() {
+			break
+		}
+		remaining.Before = store.Cursor{Time: searchedBackTo}
+		remaining.Limit = filter.Limit - len(keys)
+	}
+	return pageOf(keys, filter.Limit, searchedBackTo), nil
+}
+
+// searchWindow uses the index on the claim time, and matches the event ID as a substring.
+func (r Reader) searchWindow(filter store.Filter, window Condition) ([]store.KeySummary, error) {
+	// The window comes first, so that SQLite uses it to bound the index scan.
+	where := window.and(withinTimes("claimed_at", filter)).and(unindexedSourceIs(filter.Source)).and(eventIDContains(filter.EventID))
+	return r.summarize(Query{
+		Operation: "search by time",
+		SQL:       "SELECT source, event_id FROM " + r.Keys.Name + " WHERE " + where.SQL + newestFirst("claimed_at") + " LIMIT ?",
+		Args:      where.ArgsWith(filter.Limit),
+	})
+}
+
+// withinTimes matches the rows between a filter's cursor and its earliest time.
+func withinTimes(column string, filter store.Filter) Condition {
+	return afterCursor(column, filter.Before).and(since(column, filter.Since))
+}
+
+// summarize returns the summaries of the keys that a query selects, newest first. Only their rows are read in full: on
+// MySQL, the search itself needs only an index.
+func (r Reader) summarize(chosen Query) ([]store.KeySummary, error) {
+	query := chosen
+	query.SQL = "SELECT k.source, k.event_id, " + selectTime("k.claimed_at") + ", k.completed_at IS NOT NULL, k.response_status, " +
+		"COALESCE(" + r.Syntax.ByteLength("k.response_raw") + ", 0), substr(k.response_raw, 1, " + strconv.Itoa(bodyPrefixBytes) + ")" +
+		" FROM (" + chosen.SQL + ") AS chosen CROSS JOIN " + r.Keys.Name + " AS k" + ForcePrimaryKey +
+		" ON k.source = chosen.source AND k.event_id = chosen.event_id ORDER BY k.claimed_at DESC, k.source DESC, k.event_id DESC"
+	return collectRows(r, query, scanSummary)
+}
+
+func scanSummary(rows *sql.Rows) (store.KeySummary, error) {
+	var key store.KeySummary
+	var claimedAt storedTime
+	err := rows.Scan(&key.Key.Source, &key.Key.EventID, &claimedAt, &key.Complete, &key.Status, &key.BodySize, &key.BodyPrefix)
+	key.ClaimedAt = claimedAt.time()
+	return key, err
+}
