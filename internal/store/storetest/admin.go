@@ -19,6 +19,7 @@ func adminMethodTests() []testCase {
 		{name: "SourcesOf", run: testSourcesOf},
 		{name: "SourcesInFlight", run: testSourcesInFlight},
 		{name: "Holder", run: testHolder},
+		{name: "DetectsHolders", run: testDetectsHolders},
 		{name: "CountByHour", run: testCountByHour},
 		{name: "Stats", run: testStats},
 		{name: "Storage", run: testStorage},
@@ -31,39 +32,21 @@ func adminMethodTests() []testCase {
 	}
 }
 
-// requiredAdminMethods are the methods that every store must implement.
-var requiredAdminMethods = []string{
-	"CountOverdue", "FindFailures", "HasKeysWithoutExpiry", "RetentionApplies", "Health", "DetectsEarlyDeletion",
+func adminTests() []testCase {
+	return append(adminMethodTests(), testCase{name: "EveryMethodHasTest", run: testEveryAdminMethodHasTest})
 }
 
-// adminTests returns the tests of the methods that the store claims to implement, and one for all others.
-func adminTests(capabilities Capabilities) []testCase {
-	isUnsupported := func(test testCase) bool { return slices.Contains(capabilities.UnsupportedAdmin, test.name) }
-	tests := slices.DeleteFunc(adminMethodTests(), isUnsupported)
-	return append(tests, testCase{name: "Unsupported", run: testUnsupportedAdmin})
-}
-
-// testUnsupportedAdmin fails if store.Admin has a method without a test, or if a store implements a method that it
-// declares as unsupported. Either would leave an implementation untested.
-func testUnsupportedAdmin(f *fixture) {
-	wantEqual(f, "number of tested methods", len(adminMethodTests()), reflect.TypeFor[store.Admin]().NumMethod())
-
-	admin := reflect.ValueOf(f.admin())
-	for _, name := range f.config.Capabilities.UnsupportedAdmin {
-		method := admin.MethodByName(name)
-		if !method.IsValid() || slices.Contains(requiredAdminMethods, name) {
-			f.Errorf("UnsupportedAdmin: got %q, want an optional method of store.Admin", name)
-			continue
-		}
-		args := []reflect.Value{reflect.ValueOf(f.ctx)}
-		for i := 1; i < method.Type().NumIn(); i++ {
-			args = append(args, reflect.Zero(method.Type().In(i)))
-		}
-		results := method.Call(args)
-		err, _ := results[len(results)-1].Interface().(error)
-		f.wantError(name, err, store.ErrNotImplemented)
-		f.wantError(name, err, store.ErrUnsupported)
+func testEveryAdminMethodHasTest(f *fixture) {
+	var methods, tested []string
+	admin := reflect.TypeFor[store.Admin]()
+	for i := range admin.NumMethod() {
+		methods = append(methods, admin.Method(i).Name)
 	}
+	for _, test := range adminMethodTests() {
+		tested = append(tested, test.name)
+	}
+	slices.Sort(tested)
+	wantSlice(f, "tested methods", tested, methods)
 }
 
 func (f *fixture) admin() store.Admin { return f.store.Admin(f.db) }
@@ -209,9 +192,6 @@ func testFindFailures(f *fixture) {
 	failures, err := f.missingTableAdmin().FindFailures(f.ctx, f.key("unknown"))
 	f.noError("FindFailures without a table", err)
 	f.wantFailures("without a table", failures)
-	if f.store.Failures() == nil {
-		return
-	}
 
 	all := f.seedFailures()
 	f.wantFailures("one source", f.findFailures(all[0].Key), all[0])
@@ -244,15 +224,25 @@ func (f *fixture) seedSources() (known []string) {
 	f.deliver(store.Key{Source: "absent", EventID: "EVENT"})
 	f.deliver(store.Key{Source: "in flight", EventID: "other"})
 	f.hold(store.Key{Source: "in flight", EventID: "event"})
-	f.hold(store.Key{Source: "first key in flight", EventID: "event"})
+	if f.store.HasRowLocks() { // Otherwise there is one writer at a time.
+		f.hold(store.Key{Source: "first key in flight", EventID: "event"})
+	}
 	return []string{"unused", "first key in flight"}
+}
+
+// seededInFlight returns the sources in which the store can see that the event of seedSources is in flight.
+func (f *fixture) seededInFlight() []string {
+	if !f.admin().DetectsHolders() {
+		return nil
+	}
+	return []string{"first key in flight", "in flight"}
 }
 
 func testSourcesOf(f *fixture) {
 	known := f.seedSources()
 	sources, err := f.admin().SourcesOf(f.ctx, "event", known)
 	f.noError("SourcesOf", err)
-	wantSlice(f, "SourcesOf", sources, []string{"committed", "first key in flight", "in flight"})
+	wantSlice(f, "SourcesOf", sources, append([]string{"committed"}, f.seededInFlight()...))
 
 	_, err = f.missingTableAdmin().SourcesOf(f.ctx, "event", known)
 	f.wantError("SourcesOf without a table", err, store.ErrSchema)
@@ -262,7 +252,10 @@ func testSourcesInFlight(f *fixture) {
 	known := f.seedSources()
 	sources, err := f.admin().SourcesInFlight(f.ctx, "event", known)
 	f.noError("SourcesInFlight", err)
-	wantSlice(f, "SourcesInFlight", sources, []string{"first key in flight", "in flight"})
+	wantSlice(f, "SourcesInFlight", sources, f.seededInFlight())
+	if !f.admin().DetectsHolders() {
+		return
+	}
 
 	_, err = f.missingTableAdmin().SourcesInFlight(f.ctx, "event", known)
 	f.wantError("SourcesInFlight without a table", err, store.ErrSchema)
@@ -281,6 +274,10 @@ func testHolder(f *fixture) {
 	wantEqual(f, "Holder in another source", holderOf(store.Key{Source: "other", EventID: key.EventID}), nil)
 
 	holder := holderOf(key)
+	if !f.admin().DetectsHolders() {
+		wantEqual(f, "Holder where none can be detected", holder, nil)
+		return
+	}
 	if holder == nil || holder.Description == "" {
 		f.Fatalf("Holder: got %+v, want one with a description", holder)
 	}
@@ -289,6 +286,11 @@ func testHolder(f *fixture) {
 	}
 	tx.rollback()
 	wantEqual(f, "Holder after the rollback", holderOf(key), nil)
+}
+
+// testDetectsHolders keeps a store from skipping the tests above: a database that locks rows can show their holders.
+func testDetectsHolders(f *fixture) {
+	wantEqual(f, "DetectsHolders", f.admin().DetectsHolders(), f.store.HasRowLocks())
 }
 
 func testSetRetention(f *fixture) {
@@ -325,7 +327,7 @@ func testHasKeysWithoutExpiry(f *fixture) {
 	f.insert(keyWithoutExpiry(f.key("without"), day))
 	found, err = f.admin().HasKeysWithoutExpiry(f.ctx)
 	f.noError("HasKeysWithoutExpiry", err)
-	wantEqual(f, "HasKeysWithoutExpiry with such a key", found, f.config.Capabilities.KeysWithoutExpiry)
+	wantEqual(f, "HasKeysWithoutExpiry with such a key", found, true)
 }
 
 func testRetentionApplies(f *fixture) {
@@ -345,7 +347,7 @@ func testRetentionApplies(f *fixture) {
 	wantEqual(f, "shorter than the key's age", applies(store.Retentions{"": 2 * day}), false)
 
 	f.insert(keyWithoutExpiry(f.key("without an expiry time"), day))
-	wantEqual(f, "key without an expiry time", applies(store.Retentions{"": 2 * day}), f.config.Capabilities.KeysWithoutExpiry)
+	wantEqual(f, "key without an expiry time", applies(store.Retentions{"": 2 * day}), true)
 
 	_, err := f.missingTableAdmin().RetentionApplies(f.ctx, store.Retentions{"": day})
 	f.wantError("RetentionApplies without a table", err, store.ErrSchema)

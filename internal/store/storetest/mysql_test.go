@@ -24,9 +24,6 @@ func mysqlConfig() storetest.Config {
 			ChecksKeyWithoutResponse: true,
 			EnforcesReadOnly:         true,
 			ConcurrentSweeps:         true,
-			UnsupportedAdmin: []string{
-				"ListKeys", "ListFailures", "Sources", "SourcesInFlight", "CountByHour", "Stats", "Storage", "SetRetention",
-			},
 		},
 	}
 }

@@ -18,10 +18,6 @@ func sqliteConfig() storetest.Config {
 		},
 		Capabilities: storetest.Capabilities{
 			ChecksKeyWithoutResponse: true,
-			UnsupportedAdmin: []string{
-				"ListKeys", "ListFailures", "Sources", "SourcesOf", "SourcesInFlight", "Holder", "CountByHour", "Stats",
-				"Storage", "SetRetention",
-			},
 		},
 	}
 }

@@ -76,9 +76,6 @@ type Capabilities struct {
 
 	// KeysWithoutExpiry means that the store handles keys that have no expiry time. Otherwise it ignores them.
 	KeysWithoutExpiry bool
-
-	// UnsupportedAdmin lists the methods of store.Admin that return store.ErrNotImplemented.
-	UnsupportedAdmin []string
 }
 
 // Run runs the suite as parallel subtests of t. Each test has a database of its own.
@@ -89,7 +86,7 @@ func Run(t *testing.T, config Config) {
 	runGroup(t, config, "Sweep", sweepTests())
 	runGroup(t, config, "Dialect", dialectTests())
 	runGroup(t, config, "Failures", failureTests())
-	runGroup(t, config, "Admin", adminTests(config.Capabilities))
+	runGroup(t, config, "Admin", adminTests())
 }
 
 // testCase is one test of the suite.
