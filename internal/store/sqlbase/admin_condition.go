@@ -15,8 +15,8 @@ const unindexedSource = "substr(source, 1)"
 // anyRow matches every row.
 var anyRow = Condition{SQL: "TRUE"}
 
-// compare returns the condition that an expression, followed by its operator, holds for a value.
-func compare(expressionAndOperator string, value any) Condition {
+// holds returns the condition that an expression, followed by its operator, holds for a value.
+func holds(expressionAndOperator string, value any) Condition {
 	return Condition{SQL: expressionAndOperator + " ?", args: []any{value}}
 }
 
@@ -42,7 +42,7 @@ func eventIDStartsWith(prefix string) Condition {
 	if prefix == "" {
 		return anyRow
 	}
-	return compare("event_id >=", prefix).and(compare("event_id <=", prefix+string(utf8.MaxRune)))
+	return holds("event_id >=", prefix).and(holds("event_id <=", prefix+string(utf8.MaxRune)))
 }
 
 // unindexedSourceIs matches every row if source is empty.
@@ -50,7 +50,7 @@ func unindexedSourceIs(source string) Condition {
 	if source == "" {
 		return anyRow
 	}
-	return compare(unindexedSource+" =", source)
+	return holds(unindexedSource+" =", source)
 }
 
 // since matches every row if the time is zero.
@@ -58,7 +58,7 @@ func since(column string, earliest time.Time) Condition {
 	if earliest.IsZero() {
 		return anyRow
 	}
-	return compare(column+" >=", formatTime(earliest))
+	return holds(column+" >=", formatTime(earliest))
 }
 
 // afterCursor matches the rows that follow a cursor, in the order of newestFirst.
@@ -68,11 +68,11 @@ func afterCursor(column string, cursor store.Cursor) Condition {
 	case cursor.IsZero():
 		return anyRow
 	case cursor.Key == store.Key{}:
-		return compare(column+" <", at)
+		return holds(column+" <", at)
 	}
 	// The first comparison lets the planner use the index on the time column.
 	follows := Condition{SQL: "(" + column + ", source, event_id) < (?, ?, ?)", args: []any{at, cursor.Key.Source, cursor.Key.EventID}}
-	return compare(column+" <=", at).and(follows)
+	return holds(column+" <=", at).and(follows)
 }
 
 func newestFirst(column string) string {

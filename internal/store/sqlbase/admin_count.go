@@ -110,7 +110,7 @@ func collectInParts[T any](ctx context.Context, a Admin, column string, whole Co
 				return query(r, remaining)
 			}
 			// The narrower bounds come first, so that SQLite uses them for the index scan.
-			return query(r, compare(column+" <=", string(last)).and(remaining))
+			return query(r, holds(column+" <=", string(last)).and(remaining))
 		})
 		if err != nil {
 			return nil, err
@@ -119,7 +119,7 @@ func collectInParts[T any](ctx context.Context, a Admin, column string, whole Co
 		if last == "" {
 			return all, nil
 		}
-		remaining = compare(column+" >", string(last)).and(whole)
+		remaining = holds(column+" >", string(last)).and(whole)
 	}
 }
 

@@ -19,9 +19,9 @@ func (a Admin) ListFailures(ctx context.Context, filter store.Filter) ([]store.F
 
 // FindFailures implements store.Admin.
 func (a Admin) FindFailures(ctx context.Context, key store.Key) ([]store.Failure, error) {
-	where := compare("event_id =", key.EventID)
+	where := holds("event_id =", key.EventID)
 	if key.Source != "" {
-		where = where.and(compare("source =", key.Source))
+		where = where.and(holds("source =", key.Source))
 	}
 	failures, err := a.queryFailures(ctx, where, maxFailedSources)
 	if errors.Is(err, store.ErrFailuresInaccessible) {

@@ -34,7 +34,7 @@ func (r Reader) FindSourcesAmong(eventID string, candidates []string) ([]string,
 	if len(candidates) == 0 {
 		return nil, nil
 	}
-	where := isAmong("source", candidates).and(compare("event_id =", eventID))
+	where := isAmong("source", candidates).and(holds("event_id =", eventID))
 	query := Query{
 		Operation: "look for an event's sources",
 		SQL:       "SELECT source FROM " + r.Keys.Name + ForcePrimaryKey + " WHERE " + where.SQL + " ORDER BY source",

@@ -111,7 +111,7 @@ func newClaimCounter(now time.Time) *claimCounter {
 // periods returns conditions that together match every key once.
 func (c *claimCounter) periods() []Condition {
 	limits := slices.Concat([]time.Time{c.validFrom, c.dayAgo}, lastHours(c.now), []time.Time{c.validTo})
-	periods := []Condition{compare("claimed_at <", formatTime(c.validFrom)), since("claimed_at", c.validTo)}
+	periods := []Condition{holds("claimed_at <", formatTime(c.validFrom)), since("claimed_at", c.validTo)}
 	for i := range len(limits) - 1 {
 		periods = append(periods, claimedBetween(limits[i], limits[i+1]))
 	}

@@ -75,5 +75,5 @@ func lastHours(now time.Time) []time.Time {
 
 // claimedBetween includes from, but not to.
 func claimedBetween(from, to time.Time) Condition {
-	return compare("claimed_at >=", formatTime(from)).and(compare("claimed_at <", formatTime(to)))
+	return holds("claimed_at >=", formatTime(from)).and(holds("claimed_at <", formatTime(to)))
 }
