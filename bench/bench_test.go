@@ -18,12 +18,12 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
-var short = size{deliveries: 4, rounds: 1, keys: 100}
+var short = size{deliveries: 4, batches: 1, batchEvents: 10, rounds: 1, keys: 100}
 
 // A short run produces every table. The run itself verifies that each variant wrote the expected rows.
 func TestShortRunMeasuresEverything(t *testing.T) {
 	rows := map[string]int{}
-	err := run(short, nil, func(measured *table) {
+	err := newBench(options{size: short, only: filters{products: selection{"postgres", "mariadb", "sqlite-cgo", "sqlite-go"}}}).run(nil, func(measured *table) {
 		rows[measured.Name] = len(measured.Rows)
 		for _, r := range measured.Rows {
 			for column, value := range r.Values {
@@ -33,7 +33,7 @@ func TestShortRunMeasuresEverything(t *testing.T) {
 			}
 		}
 	})
-	want := map[string]int{"fresh": 6, "duplicates": 12, "at-once": 1, "batches": 6, "queue": 1, "joined": 2, "allocations": 1, "http": 1, "storage": 4, "databases": 3}
+	want := map[string]int{"response": 16, "no-response": 16, "batch": 16, "connections": 6, "at-once": 1, "batches": 6, "queue": 1, "joined": 2, "allocations": 1, "http": 1, "storage": 4}
 	if err != nil || !maps.Equal(rows, want) {
 		t.Errorf("the tables have %v rows, want %v; %v", rows, want, err)
 	}
@@ -41,16 +41,12 @@ func TestShortRunMeasuresEverything(t *testing.T) {
 
 // The run fails if a variant writes nothing, or writes each row twice.
 func TestWrongEffectsFailTheRun(t *testing.T) {
-	s, err := startServer(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	b := newBench(options{size: short})
 	defer func() {
-		if err := s.local.Stop(); err != nil {
+		if err := b.stop(); err != nil {
 			t.Error(err)
 		}
 	}()
-	b := &bench{server: s, size: short}
 	for times, want := range []string{"0 orders of 0 events", "", "8 orders of 4 events"} {
 		err := b.forEachSetting([]setting{{connections: 1}}, func(d *database, c *clients, _ setting) error {
 			events := d.newEvents(b.deliveries)

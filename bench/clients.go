@@ -2,7 +2,7 @@ package main
 
 import (
 	"context"
-	"net"
+	"database/sql"
 	"net/url"
 
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -19,7 +19,7 @@ type clients struct {
 	gorm      *gorm.DB // gorm is opened with postgres.Open.
 	pipelined *gorm.DB // pipelined is opened with pipeline.Open.
 	pgx       *pgxpool.Pool
-	network   net.Listener // network is nil if no latency is simulated.
+	proxy     *proxy // proxy is nil if no latency is simulated.
 }
 
 func (d *database) open(ctx context.Context, s setting) (*clients, error) {
@@ -30,11 +30,11 @@ func (d *database) open(ctx context.Context, s setting) (*clients, error) {
 		if err != nil {
 			return nil, err
 		}
-		c.network, err = startNetwork(to.Host, s.delay)
+		c.proxy, err = startProxy(to.Host, s.delay)
 		if err != nil {
 			return nil, err
 		}
-		to.Host = c.network.Addr().String()
+		to.Host = c.proxy.address()
 		dsn = to.String()
 	}
 	var err error
@@ -55,19 +55,31 @@ func (d *database) open(ctx context.Context, s setting) (*clients, error) {
 	return c, err
 }
 
+// openGORM opens a handle with the plugin.
 func openGORM(dialector gorm.Dialector, connections int) (*gorm.DB, error) {
-	db, err := gorm.Open(dialector, &gorm.Config{Logger: logger.Discard})
+	db, _, err := openPlain(dialector, connections)
 	if err != nil {
 		return nil, err
+	}
+	return db, usePlugin(db)
+}
+
+// openPlain opens a handle without the plugin.
+func openPlain(dialector gorm.Dialector, connections int) (*gorm.DB, *sql.DB, error) {
+	db, err := gorm.Open(dialector, &gorm.Config{Logger: logger.Discard})
+	if err != nil {
+		return nil, nil, err
 	}
 	pool, err := db.DB()
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	pool.SetMaxOpenConns(connections)
 	pool.SetMaxIdleConns(connections)
-	return db, db.Use(idempotency.New(idempotency.Config{}))
+	return db, pool, nil
 }
+
+func usePlugin(db *gorm.DB) error { return db.Use(idempotency.New(idempotency.Config{})) }
 
 func (c *clients) close() {
 	for _, db := range []*gorm.DB{c.gorm, c.pipelined} {
@@ -76,7 +88,7 @@ func (c *clients) close() {
 		}
 	}
 	c.pgx.Close()
-	if c.network != nil {
-		_ = c.network.Close()
+	if c.proxy != nil {
+		c.proxy.close()
 	}
 }

@@ -1,70 +1,114 @@
 package main
 
 import (
-	"context"
-	"errors"
-	"os"
-	"path/filepath"
+	"fmt"
+	"time"
 
-	"gorm.io/driver/mysql"
-	"gorm.io/driver/sqlite"
-	"gorm.io/gorm"
-
-	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
-	"github.com/gorm-idempotency/idempotency/migrations"
+	"github.com/gorm-idempotency/idempotency"
 )
 
-// databases measures a first delivery on the installed MySQL or MariaDB, and on SQLite. As on PostgreSQL, a commit does
-// not wait for the disk.
-func (b *bench) databases() (_ *table, err error) {
-	server, err := mysqlserver.Start("--innodb-flush-log-at-trx-commit=2", "--sync-binlog=0", "--innodb-buffer-pool-size=512M")
-	if err != nil {
-		return nil, err
-	}
-	defer func() { err = errors.Join(err, server.Stop()) }()
-	t := &table{Title: "A fresh delivery on other databases", Columns: []string{"bare GORM transaction, ms", "ours ÷ bare"}}
-	for _, connections := range []int{1, 8} {
-		dsn, err := server.Create()
-		if err != nil {
-			return nil, err
-		}
-		const name = `CONCAT(IF(VERSION() LIKE '%MariaDB%', 'MariaDB ', 'MySQL '), SUBSTRING_INDEX(VERSION(), '-', 1))`
-		if err := b.freshOn(t, mysql.Open(dsn), name, connections); err != nil {
-			return nil, err
-		}
-	}
-	dir, err := os.MkdirTemp("", "")
-	if err != nil {
-		return nil, err
-	}
-	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	file := sqlite.Open(filepath.Join(dir, "bench.db") + "?_journal_mode=WAL&_synchronous=NORMAL")
-	return t, b.freshOn(t, file, `'SQLite ' || sqlite_version()`, 1) // SQLite allows only one writer.
+// workload is a kind of delivery, which every approach implements.
+type workload struct {
+	// id selects the workload on the command line, and names its table.
+	id    string
+	title string
+	// round delivers new events, and returns the mean time per call in milliseconds.
+	round func(size, *site, approach) (float64, error)
 }
 
-// freshOn measures an empty database and adds a row to t. name is an SQL expression for the name of the row.
-func (b *bench) freshOn(t *table, dialector gorm.Dialector, name string, connections int) error {
-	db, err := openGORM(dialector, connections)
-	if err != nil {
-		return err
+var (
+	withResponse = workload{id: "response", title: "A new event, with a response", round: func(n size, s *site, a approach) (float64, error) {
+		return meanLatency(s.condition.connections, s.newEvents(n.perRound(s.condition)), a.withResponse)
+	}}
+	withoutResponse = workload{id: "no-response", title: "A new event, without a response", round: func(n size, s *site, a approach) (float64, error) {
+		return meanLatency(s.condition.connections, s.newEvents(n.perRound(s.condition)), a.withoutResponse)
+	}}
+	inBatches = workload{id: "batch", title: "A batch of 500 new events", round: batchRound}
+
+	// Batches come last, because they make the tables much larger.
+	workloads = []workload{withResponse, withoutResponse, inBatches}
+)
+
+func batchRound(n size, s *site, a approach) (float64, error) {
+	batches := make([][]idempotency.Event, n.batches)
+	for i := range batches {
+		batches[i] = s.newBatch(n.batchEvents)
 	}
-	pool, err := db.DB()
-	if err != nil {
-		return err
+	began := time.Now()
+	for _, batch := range batches {
+		if err := a.batch(batch); err != nil {
+			return 0, err
+		}
 	}
-	defer pool.Close()
-	err = errors.Join(migrations.Up(context.Background(), pool), db.AutoMigrate(&order{}), db.Raw("SELECT "+name).Scan(&name).Error)
-	if err != nil {
-		return err
+	return milliseconds(began) / float64(len(batches)), nil
+}
+
+// These are the columns that compare the approaches.
+const (
+	bareColumn        = "bare, ms"
+	handWrittenColumn = "hand-written ÷ bare"
+	libraryColumn     = "library ÷ bare"
+	overheadColumn    = "library ÷ hand-written"
+)
+
+func newComparison(name, title string) *table {
+	return &table{Name: name, Title: title, Columns: []string{bareColumn, handWrittenColumn, libraryColumn, overheadColumn}}
+}
+
+// addComparison adds a row for each library. took has the measurements of [site.approaches].
+func (t *table) addComparison(s *site, took [][]float64) {
+	bare := took[0]
+	handWritten := took[1]
+	for i, l := range s.libraries {
+		library := took[2+i]
+		t.add(l.name+", "+s.condition.name, spreadOf(bare), ratio(handWritten, bare), ratio(library, bare), ratio(library, handWritten))
 	}
-	var e effects
-	fresh := func(deliver deliverFunc) variant {
-		return func() (float64, error) { return meanLatency(connections, e.newEvents(b.deliveries), deliver) }
+	t.groupRows()
+}
+
+// databases compares the approaches on every database. It returns a table per workload.
+func (b *bench) databases() ([]*table, error) {
+	var selected []workload
+	var tables []*table
+	for _, w := range workloads {
+		if b.only.workloads.has(w.id) {
+			selected = append(selected, w)
+			tables = append(tables, newComparison(w.id, w.title))
+		}
 	}
-	took, err := b.compare(fresh(bare(db)), fresh(defaultHandler.library(db)))
-	if err != nil {
-		return err
+	return tables, b.forEachSite(conditions, func(s *site) error {
+		for i, w := range selected {
+			took, err := b.compareApproaches(s, w)
+			if err != nil {
+				return fmt.Errorf("%s: %w", w.id, err)
+			}
+			tables[i].addComparison(s, took)
+		}
+		return nil
+	})
+}
+
+// connections compares the approaches with eight concurrent deliveries.
+func (b *bench) connections() (*table, error) {
+	concurrent := []condition{local, network}
+	for i := range concurrent {
+		concurrent[i].connections = 8
 	}
-	t.add(name+", "+setting{connections: connections}.String(), spreadOf(took[0]), ratio(took[1], took[0]))
-	return e.check(pool.QueryRow(countOrders))
+	t := newComparison("connections", "A new event with a response, on 8 connections")
+	return t, b.forEachSite(concurrent, func(s *site) error {
+		took, err := b.compareApproaches(s, withResponse)
+		if err != nil {
+			return err
+		}
+		t.addComparison(s, took)
+		return nil
+	})
+}
+
+func (b *bench) compareApproaches(s *site, w workload) ([][]float64, error) {
+	var variants []variant
+	for _, a := range s.approaches() {
+		variants = append(variants, func() (float64, error) { return w.round(b.size, s, a) })
+	}
+	return b.compare(variants...)
 }

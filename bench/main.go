@@ -5,52 +5,47 @@
 package main
 
 import (
-	"context"
 	"errors"
 	"flag"
 	"fmt"
 	"os"
-	"runtime"
+	"runtime/pprof"
 	"slices"
 	"strings"
-	"time"
 )
 
-// bench holds what all measures share.
-type bench struct {
-	server *server
-	size
+// measure produces one or more tables.
+type measure struct {
+	name string
+	run  func(*bench) ([]*table, error)
+	// onRequest reports that the measure runs only if it is named.
+	onRequest bool
 }
 
-// size specifies how much is measured.
-type size struct {
-	// deliveries is the number of deliveries per variant and round.
-	deliveries int
-	// rounds is the number of rounds per comparison, excluding the warm-up.
-	rounds int
-	// limit is the time after which a comparison starts no further round, once it has completed minRounds.
-	limit time.Duration
-	// keys is the number of keys in a table whose size is measured.
-	keys int
+// measures lists the measures in the order in which they run.
+var measures = []measure{
+	{name: "databases", run: (*bench).databases},
+	oneTable("connections", (*bench).connections),
+	oneTable("at-once", (*bench).concurrent),
+	oneTable("batches", (*bench).batches),
+	oneTable("queue", (*bench).queue),
+	oneTable("joined", (*bench).joined),
+	oneTable("allocations", (*bench).allocations),
+	oneTable("http", (*bench).overHTTP),
+	oneTable("storage", (*bench).storage),
+	{name: "scale", run: (*bench).scale, onRequest: true},
 }
 
-var full = size{deliveries: 200, rounds: 40, limit: 30 * time.Second, keys: 40_000}
-
-// measures lists the measures in the order in which they run. Each produces one table.
-var measures = []struct {
-	name    string
-	measure func(*bench) (*table, error)
-}{
-	{name: "fresh", measure: (*bench).fresh},
-	{name: "duplicates", measure: (*bench).duplicates},
-	{name: "at-once", measure: (*bench).concurrent},
-	{name: "batches", measure: (*bench).batches},
-	{name: "queue", measure: (*bench).queue},
-	{name: "joined", measure: (*bench).joined},
-	{name: "allocations", measure: (*bench).allocations},
-	{name: "http", measure: (*bench).overHTTP},
-	{name: "storage", measure: (*bench).storage},
-	{name: "databases", measure: (*bench).databases},
+// oneTable returns a measure whose only table has the same name.
+func oneTable(name string, run func(*bench) (*table, error)) measure {
+	return measure{name: name, run: func(b *bench) ([]*table, error) {
+		t, err := run(b)
+		if err != nil {
+			return nil, err
+		}
+		t.Name = name
+		return []*table{t}, nil
+	}}
 }
 
 func main() {
@@ -61,9 +56,9 @@ func main() {
 	case len(os.Args) == 2 && os.Args[1] == "plot":
 		err = plot()
 	default:
-		err = runFromFlags()
+		err = runCommand(os.Args[1:])
 	}
-	if err != nil {
+	if err != nil && !errors.Is(err, flag.ErrHelp) {
 		fmt.Fprintf(os.Stderr, "bench: %v\n", err)
 		os.Exit(1)
 	}
@@ -72,22 +67,40 @@ func main() {
 // isConsumer reports whether this process was started by the queue measure.
 func isConsumer() bool { return len(os.Args) == 5 && os.Args[1] == "consume" }
 
-func runFromFlags() error {
-	size := full
-	flag.IntVar(&size.rounds, "rounds", size.rounds, "how often the ways take turns")
-	lines := flag.Bool("lines", false, "print what benchstat reads, and no tables")
-	flag.Usage = func() {
-		fmt.Fprintf(flag.CommandLine.Output(), "Usage: go run . [flags] [measure ...]\n       go run . plot\n\n"+
-			"The measures are %s. Without any, all of them run.\nplot draws docs/performance.svg from the tables in docs/performance.md.\n\n",
-			strings.Join(names(), ", "))
-		flag.PrintDefaults()
+func runCommand(args []string) (err error) {
+	c, err := parseCommand(args)
+	if err != nil {
+		return err
 	}
-	flag.Parse()
+	if slices.Equal(c.measures, []string{"load"}) {
+		return newBench(c.options).load()
+	}
+	if c.cpuProfile != "" {
+		stop, startErr := startProfile(c.cpuProfile)
+		if startErr != nil {
+			return startErr
+		}
+		defer func() { err = errors.Join(err, stop()) }()
+	}
 	show := func(t *table) { fmt.Printf("\n%s\n\n%s", t.Title, t) }
-	if *lines {
+	if c.lines {
 		show = func(t *table) { fmt.Print(t.lines()) }
 	}
-	return run(size, flag.Args(), show)
+	return newBench(c.options).run(c.measures, show)
+}
+
+func startProfile(path string) (stop func() error, err error) {
+	file, err := os.Create(path) //nolint:gosec // The user chooses the file.
+	if err != nil {
+		return nil, err
+	}
+	if err := pprof.StartCPUProfile(file); err != nil {
+		return nil, errors.Join(err, file.Close())
+	}
+	return func() error {
+		pprof.StopCPUProfile()
+		return file.Close()
+	}, nil
 }
 
 func names() []string {
@@ -98,30 +111,25 @@ func names() []string {
 	return all
 }
 
-// run calls show with the table of each measure. The server stops when the process exits, however it exits.
-func run(size size, only []string, show func(*table)) (err error) {
+// run calls show with the tables of each selected measure.
+func (b *bench) run(only selection, show func(*table)) (err error) {
 	for _, name := range only {
 		if !slices.Contains(names(), name) {
-			return fmt.Errorf("there is no measure %q; there are %s", name, strings.Join(names(), ", "))
+			return fmt.Errorf("unknown measure %q: choose from %s", name, strings.Join(names(), ", "))
 		}
 	}
-	server, err := startServer(context.Background())
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, server.local.Stop()) }()
-	fmt.Printf("Measured on %s, with %d cores, %s and PostgreSQL %s on the same machine.\n",
-		time.Now().Format(time.DateOnly), runtime.NumCPU(), runtime.Version(), server.version)
+	defer func() { err = errors.Join(err, b.stop()) }()
 	for _, m := range measures {
-		if len(only) > 0 && !slices.Contains(only, m.name) {
+		if !only.has(m.name) || (m.onRequest && len(only) == 0) {
 			continue
 		}
-		t, err := m.measure(&bench{server: server, size: size})
+		tables, err := m.run(b)
 		if err != nil {
 			return fmt.Errorf("%s: %w", m.name, err)
 		}
-		t.Name = m.name
-		show(t)
+		for _, t := range tables {
+			show(t)
+		}
 	}
 	return nil
 }

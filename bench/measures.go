@@ -21,10 +21,6 @@ type setting struct {
 	delay       time.Duration // delay is the simulated round-trip time.
 }
 
-var settings = []setting{
-	{connections: 1, delay: 0}, {connections: 8, delay: 0}, {connections: 1, delay: 500 * time.Microsecond}, {connections: 8, delay: 500 * time.Microsecond}, {connections: 1, delay: 2 * time.Millisecond}, {connections: 8, delay: 2 * time.Millisecond},
-}
-
 func (s setting) String() string {
 	text := fmt.Sprintf("%d connections", s.connections)
 	if s.connections == 1 {
@@ -39,7 +35,11 @@ func (s setting) String() string {
 // forEachSetting calls measure for each setting on one new database, and then verifies the number of orders.
 func (b *bench) forEachSetting(settings []setting, measure func(*database, *clients, setting) error) error {
 	ctx := context.Background()
-	d, err := b.server.create(ctx)
+	server, err := b.postgres()
+	if err != nil {
+		return err
+	}
+	d, err := server.create(ctx)
 	if err != nil {
 		return err
 	}
@@ -56,61 +56,6 @@ func (b *bench) forEachSetting(settings []setting, measure func(*database, *clie
 		}
 	}
 	return d.check(d.pool.QueryRow(ctx, countOrders))
-}
-
-func (b *bench) fresh() (*table, error) {
-	t := &table{Title: "A fresh delivery with an answer", Columns: []string{
-		"bare GORM transaction, ms", "hand-written SQL ÷ bare", "ours ÷ bare", "pipelined ÷ bare", "pipelined ÷ hand-written SQL",
-	}}
-	return t, b.forEachSetting(settings, func(d *database, c *clients, s setting) error {
-		fresh := func(deliver deliverFunc) variant {
-			return func() (float64, error) { return meanLatency(s.connections, d.newEvents(b.deliveries), deliver) }
-		}
-		took, err := b.compare(fresh(bare(c.gorm)), fresh(defaultHandler.handWritten(c.pgx)), fresh(defaultHandler.library(c.gorm)), fresh(defaultHandler.library(c.pipelined)))
-		if err != nil {
-			return err
-		}
-		bare := took[0]
-		handWritten := took[1]
-		ours := took[2]
-		pipelined := took[3]
-		t.add(s.String(), spreadOf(bare), ratio(handWritten, bare), ratio(ours, bare), ratio(pipelined, bare), ratio(pipelined, handWritten))
-		return nil
-	})
-}
-
-// duplicates measures replays of keys that this process has delivered itself, and of keys that it has never seen.
-func (b *bench) duplicates() (*table, error) {
-	t := &table{Title: "A duplicate of an answered delivery", Columns: []string{
-		"bare GORM transaction, ms", "hand-written SQL ÷ bare", "ours ÷ bare", "pipelined ÷ bare",
-	}}
-	return t, b.forEachSetting(settings, func(d *database, c *clients, s setting) error {
-		fresh := func() (float64, error) { return meanLatency(s.connections, d.newEvents(b.deliveries), bare(c.gorm)) }
-		seen := func(deliver deliverFunc) variant {
-			events := d.newEvents(b.deliveries) // The warm-up round delivers them for the first time.
-			return func() (float64, error) { return meanLatency(s.connections, events, deliver) }
-		}
-		unseen := func(deliver deliverFunc) variant {
-			return func() (float64, error) {
-				events, err := d.storedElsewhere(b.deliveries)
-				if err != nil {
-					return 0, err
-				}
-				return meanLatency(s.connections, events, deliver)
-			}
-		}
-		ours := defaultHandler.library(c.gorm)
-		pipelined := defaultHandler.library(c.pipelined)
-		took, err := b.compare(fresh, seen(defaultHandler.handWritten(c.pgx)), seen(ours), seen(pipelined), unseen(ours), unseen(pipelined))
-		if err != nil {
-			return err
-		}
-		bare := took[0]
-		handWritten := ratio(took[1], took[0])
-		t.add("seen, "+s.String(), spreadOf(bare), handWritten, ratio(took[2], bare), ratio(took[3], bare))
-		t.add("not seen, "+s.String(), spreadOf(bare), handWritten, ratio(took[4], bare), ratio(took[5], bare))
-		return nil
-	})
 }
 
 // concurrent measures the time until 64 concurrent deliveries of a new event all have the response. The handler takes 5

@@ -22,12 +22,12 @@ func TestNetworkAddsLatency(t *testing.T) {
 		}
 	}()
 	const roundTrip = 100 * time.Millisecond
-	network, err := startNetwork(server.Addr().String(), roundTrip)
+	network, err := startProxy(server.Addr().String(), roundTrip)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer network.Close()
-	conn, err := net.Dial("tcp", network.Addr().String())
+	defer network.close()
+	conn, err := net.Dial("tcp", network.address())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -25,6 +25,19 @@ func (t *table) add(name string, values ...spread) {
 	t.Rows = append(t.Rows, row{Name: name, Values: values})
 }
 
+// groupRows moves together the rows whose names are equal up to the first comma. The order is otherwise kept.
+func (t *table) groupRows() {
+	group := func(r row) string {
+		name, _, _ := strings.Cut(r.Name, ",")
+		return name
+	}
+	position := make(map[string]int)
+	for i, r := range slices.Backward(t.Rows) {
+		position[group(r)] = i
+	}
+	slices.SortStableFunc(t.Rows, func(a, b row) int { return position[group(a)] - position[group(b)] })
+}
+
 // String formats the table for a terminal or a Markdown document.
 func (t *table) String() string {
 	lines := [][]string{slices.Concat([]string{""}, t.Columns), slices.Repeat([]string{"---:"}, len(t.Columns)+1)}

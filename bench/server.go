@@ -12,6 +12,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/jackc/pgx/v5/stdlib"
 
+	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
@@ -29,23 +30,14 @@ var serverSettings = map[string]string{
 }
 
 // server is a PostgreSQL server that the benchmark has started.
-type server struct {
-	local   *pgserver.Server
-	version string
-}
+type server struct{ local *pgserver.Server }
 
-func startServer(ctx context.Context) (*server, error) {
-	local, err := pgserver.Start(ctx, pgserver.Options{Settings: serverSettings})
+func startServer(ctx context.Context, options pgserver.Options) (*server, error) {
+	local, err := pgserver.Start(ctx, options)
 	if err != nil {
 		return nil, err
 	}
-	s := &server{local: local}
-	admin, err := pgxpool.New(ctx, local.DSN("postgres"))
-	if err != nil {
-		return nil, err
-	}
-	defer admin.Close()
-	return s, admin.QueryRow(ctx, `SELECT split_part(current_setting('server_version'), ' ', 1)`).Scan(&s.version)
+	return &server{local: local}, nil
 }
 
 // tables creates the tables that the library's migrations do not.
@@ -60,17 +52,34 @@ type database struct {
 	effects
 }
 
-func (s *server) create(ctx context.Context) (*database, error) {
+func newDatabaseName() string { return "bench_" + strings.ToLower(rand.Text()) }
+
+// createEmpty creates a database without tables, and returns its DSN.
+func (s *server) createEmpty(ctx context.Context) (string, error) {
+	name := newDatabaseName()
+	if err := s.exec(ctx, "CREATE DATABASE "+name); err != nil {
+		return "", fmt.Errorf("create a database: %w", err)
+	}
+	return s.local.DSN(name), nil
+}
+
+// exec runs a statement in the database "postgres".
+func (s *server) exec(ctx context.Context, statement string) error {
 	admin, err := pgxpool.New(ctx, s.local.DSN("postgres"))
+	if err != nil {
+		return err
+	}
+	defer admin.Close()
+	_, err = admin.Exec(ctx, statement)
+	return err
+}
+
+func (s *server) create(ctx context.Context) (*database, error) {
+	dsn, err := s.createEmpty(ctx)
 	if err != nil {
 		return nil, err
 	}
-	defer admin.Close()
-	name := "bench_" + strings.ToLower(rand.Text())
-	if _, err := admin.Exec(ctx, "CREATE DATABASE "+name); err != nil {
-		return nil, fmt.Errorf("create a database: %w", err)
-	}
-	d := &database{dsn: s.local.DSN(name)}
+	d := &database{dsn: dsn}
 	d.pool, err = pgxpool.New(ctx, d.dsn)
 	if err != nil {
 		return nil, err
@@ -94,6 +103,15 @@ func (e *effects) newEvents(n int) []string {
 		events[i] = newEvent()
 	}
 	e.placed += n
+	return events
+}
+
+// newBatch is like newEvents for a batch.
+func (e *effects) newBatch(n int) []idempotency.Event {
+	events := make([]idempotency.Event, n)
+	for i, id := range e.newEvents(n) {
+		events[i] = idempotency.Event{ID: id, Body: payload}
+	}
 	return events
 }
 
@@ -131,16 +149,4 @@ func (d *database) storage(names string, keys int) (s tableStats, err error) {
 		}
 	}
 	return s, fmt.Errorf("the server has not counted %d updates after %v", keys, limit)
-}
-
-// storedElsewhere inserts n keys as if another process had stored them, by copying an existing key.
-func (d *database) storedElsewhere(n int) ([]string, error) {
-	events := make([]string, n)
-	for i := range events {
-		events[i] = newEvent()
-	}
-	//nolint:unqueryvet // whatever columns the table has
-	_, err := d.pool.Exec(context.Background(), `INSERT INTO idempotency_keys SELECT copy.* FROM unnest($1::text[]) AS event,
-		(SELECT key FROM idempotency_keys AS key LIMIT 1) AS one, jsonb_populate_record(one.key, jsonb_build_object('event_id', event)) AS copy`, events)
-	return events, err
 }

@@ -1,0 +1,107 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
+)
+
+// options specify what a run measures.
+type options struct {
+	size
+	only filters
+	// requireAll makes it an error if a selected database is not installed. Otherwise it is skipped.
+	requireAll bool
+	// dataDir keeps the large tables between runs.
+	dataDir string
+}
+
+// filters restrict the measures that run on several databases.
+type filters struct{ products, conditions, workloads selection }
+
+// size specifies how much is measured.
+type size struct {
+	// deliveries is the number of deliveries per variant and round.
+	deliveries int
+	// batches is the number of batches per variant and round, and batchEvents the number of events in each.
+	batches, batchEvents int
+	// rounds is the number of rounds per comparison, excluding the warm-up.
+	rounds int
+	// limit is the time after which a comparison starts no further round, once it has completed minRounds.
+	limit time.Duration
+	// keys is the number of keys in a table whose size is measured.
+	keys int
+	// largeTables has the number of keys in each table of the scale measure.
+	largeTables []int
+	// sweeps is the number of sweep batches per large table, and sweepBatch the number of keys in each.
+	sweeps, sweepBatch int
+}
+
+var full = size{
+	deliveries:  200,
+	batches:     3,
+	batchEvents: 500,
+	rounds:      40,
+	limit:       5 * time.Second,
+	keys:        40_000,
+	largeTables: []int{1_000_000, 10_000_000, 100_000_000},
+	sweeps:      9,
+	sweepBatch:  5000,
+}
+
+// perRound returns the number of deliveries per variant and round. With a delay, each takes longer and varies less.
+func (s size) perRound(c condition) int {
+	if c.delay > 0 {
+		return max(1, s.deliveries/8) * c.connections
+	}
+	return s.deliveries
+}
+
+// bench holds what all measures share. It starts each server on first use. The servers stop when the process exits,
+// however it exits.
+type bench struct {
+	options
+	server  *server
+	engines map[string]engine
+	// versions has the version of each product that was measured, by name.
+	versions map[string]string
+}
+
+func newBench(o options) *bench {
+	return &bench{options: o, engines: make(map[string]engine), versions: make(map[string]string)}
+}
+
+func (b *bench) postgres() (_ *server, err error) {
+	if b.server == nil {
+		b.server, err = startServer(context.Background(), pgserver.Options{Settings: serverSettings})
+	}
+	return b.server, err
+}
+
+func (b *bench) engine(p product) (engine, error) {
+	if e, ok := b.engines[p.id]; ok {
+		return e, nil
+	}
+	e, err := p.start(b)
+	if err != nil {
+		return nil, err
+	}
+	b.engines[p.id] = e
+	return e, nil
+}
+
+// stop stops the servers, and removes their files.
+func (b *bench) stop() error {
+	var err error
+	for _, e := range b.engines {
+		err = errors.Join(err, e.stop())
+	}
+	clear(b.engines)
+	if b.server != nil {
+		err = errors.Join(err, b.server.local.Stop())
+		b.server = nil
+	}
+	return err
+}

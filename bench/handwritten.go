@@ -1,0 +1,122 @@
+package main
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+)
+
+// keySQL is the INSERT with which a GORM user would claim keys in the library's table, in one SQL dialect. It skips
+// duplicates. Like the library's, it sets completed_at, which other transactions see only after the commit.
+type keySQL struct{ insert, row, onConflict string }
+
+const keyColumns = " INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, expires_at) VALUES "
+
+var (
+	postgresSQL = keySQL{
+		insert:     "INSERT" + keyColumns,
+		row:        "(?, ?, ?, now(), now(), now() + interval '30 days')",
+		onConflict: " ON CONFLICT DO NOTHING",
+	}
+	mysqlSQL = keySQL{
+		insert: "INSERT IGNORE" + keyColumns,
+		row:    "(?, ?, ?, UTC_TIMESTAMP(6), UTC_TIMESTAMP(6), UTC_TIMESTAMP(6) + INTERVAL 30 DAY)",
+	}
+	sqliteSQL = keySQL{
+		insert:     "INSERT" + keyColumns,
+		row:        "(?, ?, ?, datetime(), datetime(), datetime('now', '+30 days'))",
+		onConflict: " ON CONFLICT DO NOTHING",
+	}
+)
+
+// claim returns the statement for n keys.
+func (s keySQL) claim(n int) string {
+	return s.insert + strings.Repeat(s.row+", ", n-1) + s.row + s.onConflict
+}
+
+// handWritten implements idempotency keys with raw SQL in a GORM transaction. Unlike the library, it lets a duplicate
+// block in the server for as long as the first delivery runs, and does not check what the handler did.
+type handWritten struct {
+	db  *gorm.DB
+	sql keySQL
+}
+
+func (h handWritten) withoutResponse(event string) error {
+	return h.once(event, func(tx *gorm.DB) error { return placeOrder(tx, event) })
+}
+
+func (h handWritten) withResponse(event string) error {
+	return h.once(event, func(tx *gorm.DB) error {
+		if err := placeOrder(tx, event); err != nil {
+			return err
+		}
+		return tx.Exec("UPDATE idempotency_keys SET response_status = ?, response_raw = ? WHERE source = ? AND event_id = ?",
+			http.StatusOK, []byte(defaultHandler.response), source, event).Error
+	})
+}
+
+// once claims the event's key and calls process, or reads the stored response if the key exists.
+func (h handWritten) once(event string, process func(tx *gorm.DB) error) error {
+	digest := sha256.Sum256(payload)
+	return h.db.Transaction(func(tx *gorm.DB) error {
+		claim := tx.Exec(h.sql.claim(1), source, event, digest[:])
+		if claim.Error != nil {
+			return claim.Error
+		}
+		if claim.RowsAffected == 0 {
+			return readResponse(tx, event, digest[:])
+		}
+		return process(tx)
+	})
+}
+
+func readResponse(tx *gorm.DB, event string, digest []byte) error {
+	var storedDigest, body []byte
+	var status *int
+	err := tx.Raw("SELECT payload_digest, response_status, response_raw FROM idempotency_keys WHERE source = ? AND event_id = ?", source, event).
+		Row().Scan(&storedDigest, &status, &body)
+	if err != nil {
+		return err
+	}
+	if !bytes.Equal(storedDigest, digest) {
+		return fmt.Errorf("the event %s was delivered with a different payload", event)
+	}
+	return nil
+}
+
+var errDuplicateInBatch = errors.New("the batch has a duplicate")
+
+// batch claims all keys with one statement. If some exist, it rolls back and delivers the events one by one.
+func (h handWritten) batch(events []idempotency.Event) error {
+	args := make([]any, 0, 3*len(events))
+	for _, event := range events {
+		digest := sha256.Sum256(event.Body)
+		args = append(args, source, event.ID, digest[:])
+	}
+	err := h.db.Transaction(func(tx *gorm.DB) error {
+		claim := tx.Exec(h.sql.claim(len(events)), args...)
+		if claim.Error != nil {
+			return claim.Error
+		}
+		if claim.RowsAffected != int64(len(events)) {
+			return errDuplicateInBatch
+		}
+		return placeOrders(tx, events)
+	})
+	if !errors.Is(err, errDuplicateInBatch) {
+		return err
+	}
+	for _, event := range events {
+		if err := h.withoutResponse(event.ID); err != nil {
+			return err
+		}
+	}
+	return nil
+}
