@@ -6,6 +6,7 @@ import (
 	"github.com/DATA-DOG/go-sqlmock"
 
 	"github.com/gorm-idempotency/idempotency/internal/store/mysql"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
 // mysqlScript is the script of a call on MySQL or MariaDB.
@@ -63,13 +64,13 @@ func (s *mysqlScript) failClaim(err error) {
 // claim expects a claim, which inserts no row by default. It probes for a holder only in a transaction that the plugin
 // began, because that is known to be READ COMMITTED.
 func (s *mysqlScript) claim(digest sqlmock.Argument) *sqlmock.ExpectedExec {
-	args := []driver.Value{s.source, sqlmock.AnyArg(), s.eventID, s.digestArgument(digest)}
+	args := []driver.Value{s.source, s.eventID, s.digestArgument(digest), sqlmock.AnyArg()}
 	pluginBegan := s.handle.depth == s.handle.handlers
 	if !pluginBegan {
-		return s.handle.exec(mysql.InsertStatement(s.table, 1)).WithArgs(args...)
+		return s.handle.exec(mysql.InsertStatement(s.table, 1, sqlbase.CompleteLater)).WithArgs(args...)
 	}
 	args = append(args, s.source, s.eventID)
-	return s.handle.exec(mysql.ProbingInsertStatement(s.table, 1)).WithArgs(args...)
+	return s.handle.exec(mysql.ProbingInsertStatement(s.table, sqlbase.CompleteLater)).WithArgs(args...)
 }
 
 func (s *mysqlScript) restoreSession() {

@@ -73,7 +73,7 @@ func (s *sqliteScript) rejectClaim(digest sqlmock.Argument, err error) {
 
 func (s *sqliteScript) claim(digest sqlmock.Argument) *sqlmock.ExpectedExec {
 	return s.handle.exec(sqlite.InsertStatement(s.table, 1)).
-		WithArgs(s.source, s.eventID, s.digestArgument(digest), sqlmock.AnyArg(), sqlmock.AnyArg())
+		WithArgs(s.source, s.eventID, s.digestArgument(digest), sqlmock.AnyArg(), nil, sqlmock.AnyArg())
 }
 
 func (s *sqliteScript) checkTxOpen() {

@@ -3,7 +3,6 @@ package mysql
 import (
 	"time"
 
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -27,10 +26,7 @@ func withRetry[T any](t *tx, step func() (T, error)) (T, error) {
 		case t.isJoined() || time.Now().After(t.waitUntil):
 			return result, err
 		}
-		if t.conn != nil {
-			_ = gormconn.Rollback(t.conn)
-			t.conn = nil
-		}
+		t.rollBackStandalone()
 		time.Sleep(tableLockPause)
 	}
 }

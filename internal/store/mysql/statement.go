@@ -29,34 +29,44 @@ const (
 		"@idempotency_id = NULL, @idempotency_wait = NULL"
 )
 
-// The parts of InsertStatement.
+// The parts of the statements that claim keys.
 const (
-	// claimTime is the server's current time. An INSERT returns nothing but its last insert ID, so the time passes
-	// through LAST_INSERT_ID, in microseconds since 1970.
-	claimTime = "TIMESTAMP'1970-01-01 00:00:00' + " +
-		"INTERVAL LAST_INSERT_ID(TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))) MICROSECOND"
+	claimColumns = " (source, event_id, payload_digest, claimed_at, completed_at, expires_at)"
 
-	// expiryTime takes the retention, in microseconds.
-	expiryTime = "UTC_TIMESTAMP(6) + INTERVAL ? MICROSECOND"
+	// now is the server's time, which does not change during a statement.
+	now = "UTC_TIMESTAMP(6)"
 
-	// givenKey takes the event ID and the digest of one key.
-	givenKey = "SELECT CAST(? AS BINARY) AS id, CAST(? AS BINARY) AS digest"
+	// returnedNow is now for a statement's first key. An INSERT returns nothing but its last insert ID, so the time
+	// passes through LAST_INSERT_ID, in microseconds since 1970.
+	returnedNow = "TIMESTAMP'1970-01-01 00:00:00' + " +
+		"INTERVAL LAST_INSERT_ID(TIMESTAMPDIFF(MICROSECOND, '1970-01-01', " + now + ")) MICROSECOND"
 )
 
-// InsertStatement returns the INSERT that claims count keys. It fails if one of them has a row, and waits if one is
-// locked. Its arguments are the source and the retention, followed by the event ID and the digest of each key.
-func InsertStatement(table string, count int) string {
-	givenKeys := givenKey + strings.Repeat(" UNION ALL "+givenKey, count-1)
-	return "INSERT INTO " + table + " (source, event_id, payload_digest, claimed_at, expires_at)\n" +
-		"SELECT ?, id, digest, " + claimTime + ",\n  " + expiryTime + " FROM (" + givenKeys + ") AS given"
+// laterTimes returns the values of completed_at and expires_at. It takes the retention, in microseconds.
+func laterTimes(completion sqlbase.Completion) string {
+	const expiry = now + " + INTERVAL ? MICROSECOND"
+	if completion == sqlbase.CompleteNow {
+		return now + ", " + expiry
+	}
+	return "NULL, " + expiry
 }
 
-// ProbingInsertStatement is InsertStatement with a locking read of the keys, the probe, as its condition. It inserts
-// nothing if one of them has a row, and fails immediately if one is locked. Its additional arguments are those of
-// sqlbase.KeyArgs.
-func ProbingInsertStatement(table string, count int) string {
-	probe := "SELECT COUNT(*) FROM " + table + " AS k" + sqlbase.ForcePrimaryKey + sqlbase.WhereKeys(count) + ForShareNoWait
-	return InsertStatement(table, count) + " WHERE (" + probe + ") = 0"
+// InsertStatement returns the INSERT that claims count keys. It fails if one of them has a row, and waits if one is
+// locked. Its arguments are the source, the event ID, the digest and the retention of each key.
+func InsertStatement(table string, count int, completion sqlbase.Completion) string {
+	times := laterTimes(completion)
+	return "INSERT INTO " + table + claimColumns + "\nVALUES (?, ?, ?, " + returnedNow + ", " + times + ")" +
+		strings.Repeat(", (?, ?, ?, "+now+", "+times+")", count-1)
+}
+
+// ProbingInsertStatement returns the INSERT that claims one key, with a locking read of it, the probe, as its condition.
+// It inserts nothing if the key has a row, and fails immediately if it is locked. Its arguments are those of
+// InsertStatement, followed by the source and the event ID.
+func ProbingInsertStatement(table string, completion sqlbase.Completion) string {
+	const key = "CAST(? AS BINARY), CAST(? AS BINARY), CAST(? AS BINARY)"
+	return "INSERT INTO " + table + claimColumns + "\nSELECT " + key + ", " + returnedNow + ", " + laterTimes(completion) +
+		"\nFROM DUAL WHERE (SELECT COUNT(*) FROM " + table + " AS k" + sqlbase.ForcePrimaryKey + sqlbase.WhereKeys(1) +
+		ForShareNoWait + ") = 0"
 }
 
 // insertStatement is an INSERT with its arguments, and the event IDs that it claims.
@@ -67,30 +77,29 @@ type insertStatement struct {
 }
 
 // plainInsert returns InsertStatement for the given keys.
-func (b *beginner) plainInsert(source string, keys []store.BatchKey) insertStatement {
+func (t *tx) plainInsert(source string, keys []store.BatchKey) insertStatement {
+	const argsPerKey = 4
+	// Converting the shared values once saves two allocations per key.
+	var sourceArg any = source
+	var retentionArg any = t.params.Retention.Microseconds()
+	args := make([]any, 0, argsPerKey*len(keys))
+	for _, key := range keys {
+		args = append(args, sourceArg, key.EventID, key.Digest, retentionArg)
+	}
 	return insertStatement{
-		query:    InsertStatement(b.store.keys.Name, len(keys)),
-		args:     b.insertArgs(source, keys),
+		query:    InsertStatement(t.store.keys.Name, len(keys), t.shortcuts.Completion()),
+		args:     args,
 		eventIDs: sqlbase.EventIDs(keys),
 	}
 }
 
-// probingInsert returns ProbingInsertStatement for the given keys.
-func (b *beginner) probingInsert(source string, keys []store.BatchKey) insertStatement {
-	eventIDs := sqlbase.EventIDs(keys)
+// probingInsert returns ProbingInsertStatement for a key.
+func (t *tx) probingInsert(key store.Key, digest []byte) insertStatement {
 	return insertStatement{
-		query:    ProbingInsertStatement(b.store.keys.Name, len(keys)),
-		args:     append(b.insertArgs(source, keys), sqlbase.KeyArgs(source, eventIDs)...),
-		eventIDs: eventIDs,
+		query:    ProbingInsertStatement(t.store.keys.Name, t.shortcuts.Completion()),
+		args:     []any{key.Source, key.EventID, digest, t.params.Retention.Microseconds(), key.Source, key.EventID},
+		eventIDs: []string{key.EventID},
 	}
-}
-
-func (b *beginner) insertArgs(source string, keys []store.BatchKey) []any {
-	args := []any{source, b.params.Retention.Microseconds()}
-	for _, key := range keys {
-		args = append(args, key.EventID, key.Digest)
-	}
-	return args
 }
 
 // sessionIsolation is the session's isolation level, such as READ-COMMITTED.

@@ -4,18 +4,18 @@ import (
 	"context"
 	"database/sql"
 	"errors"
-	"fmt"
 	"time"
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltx"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
-// tx implements store.Tx. beginner.go begins it, and retry.go distinguishes key locks from table locks.
+// tx implements store.Tx. beginner.go begins it, tx_commit.go ends it, and retry.go distinguishes key locks from table
+// locks.
 type tx struct {
 	*beginner
 
@@ -26,8 +26,11 @@ type tx struct {
 	// conn is the transaction, or the savepoint of a joined call. It is nil until open, and after Commit.
 	conn gorm.ConnPool
 
-	// claimedIDs are the event IDs of the keys that this transaction has inserted.
-	claimedIDs []string
+	// shortcuts are those of a standalone call's pool, or nil. prepareClaim sets them.
+	shortcuts *sqlbase.Shortcuts
+
+	// claims are the keys that this transaction has inserted.
+	claims []sqlbase.Claim
 }
 
 var (
@@ -67,25 +70,36 @@ func lockedOrError(err error) (store.KeyState, error) {
 	return store.KeyState{}, err
 }
 
+// prepareClaim checks the table and finds the pool's shortcuts. Both need the database only once per pool.
+func (t *tx) prepareClaim() error {
+	if err := t.checkSchema(); err != nil {
+		return err
+	}
+	if t.conn == nil {
+		t.shortcuts = t.store.shortcuts.Get(t.ctx, t.params)
+	}
+	return nil
+}
+
 // insertKey inserts one key, in the cheapest way that does not wait long for its holder.
 func (t *tx) insertKey(key store.Key, digest []byte) (time.Time, error) {
-	if err := t.checkSchema(); err != nil {
+	if err := t.prepareClaim(); err != nil {
 		return time.Time{}, err
 	}
 	if err := t.open(); err != nil {
 		return time.Time{}, err
 	}
-	keys := []store.BatchKey{{EventID: key.EventID, Digest: digest}}
 	switch {
 	case t.locksGaps():
 		// A probe for an absent key would block the claims of its neighbours.
+		keys := []store.BatchKey{{EventID: key.EventID, Digest: digest}}
 		return t.insertWithShortWait(t.plainInsert(key.Source, keys))
 	case t.isJoined():
 		// Another claim can slip in after the probe. Waiting for it would block whatever needs this transaction's locks.
-		return t.insertWithShortWait(t.probingInsert(key.Source, keys))
+		return t.insertWithShortWait(t.probingInsert(key, digest))
 	default:
 		// The insert follows the probe within microseconds, and this transaction holds nothing that others wait for.
-		return t.insert(t.probingInsert(key.Source, keys))
+		return t.insert(t.probingInsert(key, digest))
 	}
 }
 
@@ -101,11 +115,9 @@ func (t *tx) insert(stmt insertStatement) (time.Time, error) {
 // insertWithShortWait is insert with a lock wait of one second on MySQL, and none on MariaDB. No other statement of a
 // shared transaction runs while the session's settings are changed.
 func (t *tx) insertWithShortWait(stmt insertStatement) (time.Time, error) {
-	e := t.executor()
 	var result sql.Result
-	err := sharedtx.Exclusive(t.ctx, e.Conn, stmt.query, stmt.args, func(ctx context.Context, conn gorm.ConnPool) (err error) {
-		e.Conn = conn
-		result, err = execWithShortWait(ctx, e, stmt)
+	err := sharedtx.Exclusive(t.ctx, t.currentConn(), stmt.query, stmt.args, func(ctx context.Context, conn gorm.ConnPool) (err error) {
+		result, err = t.execWithShortWait(ctx, conn, stmt)
 		return err
 	})
 	if err != nil {
@@ -116,8 +128,9 @@ func (t *tx) insertWithShortWait(stmt insertStatement) (time.Time, error) {
 
 // execWithShortWait restores the session after the INSERT. If it cannot, for example because the transaction's context
 // has ended, the connection is discarded.
-func execWithShortWait(ctx context.Context, e store.Executor, stmt insertStatement) (sql.Result, error) {
-	keepConnection := sqltx.DiscardOnEnd(e.Conn)
+func (t *tx) execWithShortWait(ctx context.Context, conn gorm.ConnPool, stmt insertStatement) (sql.Result, error) {
+	keepConnection := sqltx.DiscardOnEnd(conn)
+	e := t.executorOn(conn)
 	if _, err := e.Exec(context.WithoutCancel(ctx), ShortenLockWait); err != nil {
 		return nil, err
 	}
@@ -142,8 +155,9 @@ func (t *tx) recordClaim(stmt insertStatement, result sql.Result) (time.Time, er
 	if err != nil {
 		return time.Time{}, t.insertError(err)
 	}
-	t.claimedIDs = append(t.claimedIDs, stmt.eventIDs...)
-	return time.UnixMicro(micros).UTC(), nil
+	claimedAt := time.UnixMicro(micros).UTC()
+	t.claims = append(t.claims, sqlbase.Claim{EventIDs: stmt.eventIDs, At: claimedAt})
+	return claimedAt, nil
 }
 
 func (t *tx) insertError(err error) error {
@@ -166,7 +180,12 @@ func (t *tx) Peek(key store.Key) (store.KeyState, error) {
 			return nil, err
 		}
 		if t.locksGaps() {
-			return t.findCommitted(key)
+			// A plain read comes first, because it locks no gap. What it finds may be uncommitted in a caller's
+			// transaction, whose isolation level can differ from the session's.
+			row, err := t.findCommitted(key)
+			if err != nil || row == nil || !t.isJoined() {
+				return row, err
+			}
 		}
 		return t.findLatest(key)
 	})
@@ -205,33 +224,3 @@ func (t *tx) findLatest(key store.Key) (*store.Row, error) {
 
 // Conn implements store.Tx.
 func (t *tx) Conn() gorm.ConnPool { return t.conn }
-
-// Commit implements store.Tx. Its UPDATE also proves that the server has not rolled the transaction back.
-func (t *tx) Commit(key store.Key, response store.Response) error {
-	if err := t.store.keys.Complete(t.ctx, t.executor(), key.Source, t.claimedIDs, response); err != nil {
-		return err
-	}
-	if err := t.ctx.Err(); err != nil {
-		return fmt.Errorf("idempotency: before the commit: %w", err)
-	}
-	defer t.cancel()
-	conn := t.conn
-	t.conn = nil
-	if t.isJoined() {
-		return wrapError("release the savepoint", gormconn.Commit(conn))
-	}
-	return commitError(gormconn.Commit(conn))
-}
-
-// Rollback implements store.Tx.
-func (t *tx) Rollback() error {
-	defer t.cancel()
-	if t.conn == nil {
-		return nil
-	}
-	if t.isJoined() {
-		return gormconn.Rollback(t.conn)
-	}
-	_ = gormconn.Rollback(t.conn) // If this fails, the transaction has already ended, or ends with its connection.
-	return nil
-}

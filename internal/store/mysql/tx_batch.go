@@ -1,89 +1,104 @@
 package mysql
 
 import (
+	"context"
+	"database/sql"
 	"errors"
 	"time"
 
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
-// bisectionTimeout limits the search for the locked keys of a batch. The keys that it has not reached count as locked.
-const bisectionTimeout = 5 * time.Second
+const (
+	// maxDirtyReads is how often a batch looks for the keys in flight while other transactions keep claiming more.
+	maxDirtyReads = 3
+
+	// spareConnTimeout is how long a joined batch waits for a second connection. Other callers may be doing the same.
+	spareConnTimeout = 250 * time.Millisecond
+
+	// bisectionTimeout limits the search for the locked keys of a batch. The keys that it has not reached count as locked.
+	bisectionTimeout = 5 * time.Second
+)
+
+// errNoDirtyRead means that a batch could not read uncommitted keys.
+var errNoDirtyRead = errors.New("uncommitted keys cannot be read")
 
 // ClaimBatch implements store.Tx. It inserts the free keys, and then looks up the rest. A key that is neither inserted
 // nor found is locked.
 func (t *tx) ClaimBatch(source string, keys []store.BatchKey) ([]store.KeyState, error) {
-	if err := t.checkSchema(); err != nil {
+	if err := t.prepareClaim(); err != nil {
 		return nil, err
 	}
-	batch := sqlbase.NewBatch(source, keys)
-	if err := t.insertBatch(batch, source); err != nil {
+	claim := batchClaim{tx: t, source: source, batch: sqlbase.NewBatch(source, keys)}
+	if err := claim.insertFreeKeys(); err != nil {
 		return nil, err
 	}
-	if err := t.store.keys.FindBatch(t.ctx, t.executor(), batch, forShareSkipLocked); err != nil {
+	if err := t.store.keys.FindBatch(t.ctx, t.executor(), claim.batch, forShareSkipLocked); err != nil {
 		return nil, err
 	}
-	return batch.States(), nil
+	return claim.batch.States(), nil
 }
 
-// insertBatch inserts the keys that are free. An INSERT fails as a whole, and does not report which key was taken. So a
-// chunk that fails is split in half, until the taken keys are on their own.
-func (t *tx) insertBatch(batch *sqlbase.Batch, source string) error {
-	deadline := time.Now().Add(bisectionTimeout)
-	metLock := false
-	queue := [][]store.BatchKey{batch.Unresolved()}
-	for len(queue) > 0 {
-		if metLock && !time.Now().Before(deadline) {
-			return nil
+// batchClaim is the state of one ClaimBatch.
+type batchClaim struct {
+	*tx
+
+	source string
+	batch  *sqlbase.Batch
+
+	// metLock reports that a statement has met another transaction's lock on a key.
+	metLock bool
+}
+
+// insertFreeKeys inserts the keys that are free. An INSERT fails as a whole, and does not report which key was taken.
+// Reading uncommitted rows finds all of those with one query. Bisection is the last resort.
+func (c *batchClaim) insertFreeKeys() error {
+	keys := c.batch.Unresolved()
+	err := c.lookUpAndInsert(keys)
+	for attempt := 0; attempt < maxDirtyReads && errors.Is(err, errKeysTaken); attempt++ {
+		candidates := len(keys)
+		keys, err = c.withoutAnyRow(keys)
+		if errors.Is(err, errNoDirtyRead) {
+			return c.bisect(c.batch.Unresolved())
 		}
-		chunk, err := t.withoutStored(source, queue[0])
 		if err != nil {
 			return err
 		}
-		queue = queue[1:]
-		if len(chunk) == 0 {
-			continue
+		if attempt > 0 && len(keys) == candidates { // What is locked has no row, such as a gap.
+			return c.bisect(keys)
 		}
-		if err := t.open(); err != nil {
-			return err
-		}
+		err = c.insertKeys(keys)
+	}
+	if errors.Is(err, errKeysTaken) {
+		return c.bisect(keys)
+	}
+	return err
+}
 
-		// After the first lock, a probe is worth its gap locks: without it, each further half would wait again. The
-		// short wait is needed either way, because other transactions may be waiting for this one's earlier chunks.
-		newInsert := t.probingInsert
-		if t.locksGaps() && !metLock {
-			newInsert = t.plainInsert
+// bisect inserts the free keys among keys that cannot all be inserted. It splits each chunk that fails, until the taken
+// keys are on their own.
+func (c *batchClaim) bisect(keys []store.BatchKey) error {
+	deadline := time.Now().Add(bisectionTimeout)
+	queue := halves(keys)
+	for len(queue) > 0 {
+		if c.metLock && !time.Now().Before(deadline) {
+			return nil
 		}
-		claimedAt, err := t.insertWithShortWait(newInsert(source, chunk))
-		switch {
-		case err == nil:
-			batch.MarkClaimed(chunk, claimedAt)
-		case errors.Is(err, errDuplicate):
+		chunk := queue[0]
+		queue = queue[1:]
+		err := c.lookUpAndInsert(chunk)
+		if errors.Is(err, errKeysTaken) {
 			queue = append(queue, halves(chunk)...)
-		case t.isKeyLocked(err) && t.survivedLockTimeout():
-			metLock = true
-			queue = append(queue, halves(chunk)...)
-		default:
+		} else if err != nil {
 			return err
 		}
 	}
 	return nil
 }
-
-// withoutStored returns the keys for which a plain read finds no row. The rows that it does find are not reported,
-// because at READ UNCOMMITTED they may be in flight.
-func (t *tx) withoutStored(source string, keys []store.BatchKey) ([]store.BatchKey, error) {
-	chunk := sqlbase.NewBatch(source, keys)
-	if err := t.store.keys.FindBatch(t.ctx, t.executor(), chunk, ""); err != nil {
-		return nil, err
-	}
-	return chunk.Unresolved(), nil
-}
-
-// survivedLockTimeout reports whether the transaction is still open. With innodb_rollback_on_timeout it is not, and the
-// keys that it had claimed are gone.
-func (t *tx) survivedLockTimeout() bool { return !t.store.TxEnded(t.ctx, t.executor().Conn) }
 
 // halves splits keys in two. It returns nothing for a single key.
 func halves(keys []store.BatchKey) [][]store.BatchKey {
@@ -92,4 +107,128 @@ func halves(keys []store.BatchKey) [][]store.BatchKey {
 		return nil
 	}
 	return [][]store.BatchKey{keys[:middle], keys[middle:]}
+}
+
+// lookUpAndInsert inserts those of the keys that have no committed row, or returns errKeysTaken and inserts none.
+func (c *batchClaim) lookUpAndInsert(keys []store.BatchKey) error {
+	lookUp := c.probe
+	// After the first lock, a probe is worth its gap locks: without it, each further INSERT would wait again.
+	if c.locksGaps() && !c.metLock {
+		lookUp = c.withoutStored
+	}
+	free, err := lookUp(keys)
+	if err != nil {
+		return err
+	}
+	return c.insertKeys(free)
+}
+
+// probe is a locking read. It records the stored keys and returns the others, or fails immediately if one is locked.
+func (c *batchClaim) probe(keys []store.BatchKey) ([]store.BatchKey, error) {
+	if err := c.open(); err != nil {
+		return nil, err
+	}
+	if err := c.store.keys.FindKeys(c.ctx, c.executor(), c.batch, keys, ForShareNoWait); err != nil {
+		return nil, c.markKeysTaken(err)
+	}
+	return c.batch.UnresolvedOf(keys), nil
+}
+
+// insertKeys inserts all of the keys, or none. Its wait is short even after a probe, because other transactions may be
+// waiting for the keys that this one already has.
+func (c *batchClaim) insertKeys(keys []store.BatchKey) error {
+	if len(keys) == 0 {
+		return nil
+	}
+	if err := c.open(); err != nil {
+		return err
+	}
+	claimedAt, err := c.insertWithShortWait(c.plainInsert(c.source, keys))
+	if err != nil {
+		return c.markKeysTaken(err)
+	}
+	c.batch.MarkClaimed(keys, claimedAt)
+	return nil
+}
+
+// errKeysTaken means that a statement failed because some of its keys have a row or a holder.
+var errKeysTaken = errors.New("some of the keys are taken")
+
+// markKeysTaken returns errKeysTaken in place of an error with that meaning, if the batch can continue after it.
+func (c *batchClaim) markKeysTaken(err error) error {
+	if errors.Is(err, errDuplicate) {
+		return errKeysTaken
+	}
+	if !c.isKeyLocked(err) {
+		return err
+	}
+	// With innodb_rollback_on_timeout, the transaction has ended, and the keys that it had claimed are gone.
+	hasNothingToLose := !c.isJoined() && len(c.claims) == 0
+	if hasNothingToLose {
+		c.rollBackStandalone()
+	} else if c.store.TxEnded(c.ctx, c.currentConn()) {
+		return err
+	}
+	c.metLock = true
+	return errKeysTaken
+}
+
+// withoutStored returns the keys for which a plain read finds no row.
+func (c *batchClaim) withoutStored(keys []store.BatchKey) ([]store.BatchKey, error) {
+	return c.withoutRowOn(c.executor(), keys)
+}
+
+// withoutRowOn returns the keys for which a plain read finds no row. The rows that it does find are not recorded,
+// because at READ UNCOMMITTED they may be in flight.
+func (c *batchClaim) withoutRowOn(e store.Executor, keys []store.BatchKey) ([]store.BatchKey, error) {
+	chunk := sqlbase.NewBatch(c.source, keys)
+	if err := c.store.keys.FindBatch(c.ctx, e, chunk, ""); err != nil {
+		return nil, err
+	}
+	return chunk.Unresolved(), nil
+}
+
+// withoutAnyRow returns the keys that have neither a committed row nor an uncommitted one. It is only called before
+// the batch has inserted a key. Its result is just a guess at what the INSERT will accept.
+func (c *batchClaim) withoutAnyRow(keys []store.BatchKey) ([]store.BatchKey, error) {
+	if !c.isJoined() {
+		c.rollBackStandalone() // The pool may have no second connection.
+	}
+	keys, err := c.withoutStored(keys) // A dirty read misses a key that is being deleted.
+	if err != nil || len(keys) == 0 {
+		return nil, err
+	}
+	conn, release, err := c.dirtyReadConn()
+	if err != nil {
+		return nil, errNoDirtyRead
+	}
+	defer release()
+	dirtyTx, err := gormconn.BeginTx(c.ctx, conn, &sql.TxOptions{Isolation: sql.LevelReadUncommitted, ReadOnly: true})
+	if err != nil {
+		return nil, errNoDirtyRead
+	}
+	defer func() { _ = gormconn.Rollback(dirtyTx) }()
+	keys, err = c.withoutRowOn(c.executorOn(gormconn.Unwrap(dirtyTx)), keys)
+	if err != nil {
+		return nil, errNoDirtyRead
+	}
+	return keys, nil
+}
+
+// dirtyReadConn returns where withoutAnyRow can begin a transaction. The connection of a joined call already has one.
+func (c *batchClaim) dirtyReadConn() (conn gorm.ConnPool, release func(), err error) {
+	if !c.isJoined() {
+		return c.params.Conn, func() {}, nil
+	}
+	pool, isPool := c.params.Pool.(*sql.DB)
+	if !isPool {
+		return nil, nil, errNoDirtyRead
+	}
+	ctx, cancel := context.WithTimeout(c.ctx, spareConnTimeout)
+	defer cancel()
+	spare, err := pool.Conn(ctx)
+	if err != nil {
+		return nil, nil, errNoDirtyRead
+	}
+	return spare, func() { _ = spare.Close() }, nil
 }

@@ -40,6 +40,14 @@ func (b *Batch) Unresolved() []store.BatchKey {
 	return unresolved
 }
 
+// UnresolvedOf is Unresolved for some of the batch's keys.
+func (b *Batch) UnresolvedOf(keys []store.BatchKey) []store.BatchKey {
+	return slices.DeleteFunc(slices.Clone(keys), func(key store.BatchKey) bool {
+		i, _ := b.indexOf(key.EventID)
+		return b.states[i].Status != store.Locked
+	})
+}
+
 // MarkClaimed records that the transaction has inserted the given keys.
 func (b *Batch) MarkClaimed(keys []store.BatchKey, claimedAt time.Time) {
 	for _, key := range keys {
@@ -48,10 +56,14 @@ func (b *Batch) MarkClaimed(keys []store.BatchKey, claimedAt time.Time) {
 }
 
 func (b *Batch) set(eventID string, state store.KeyState) {
-	compare := func(key store.BatchKey, id string) int { return strings.Compare(key.EventID, id) }
-	if i, found := slices.BinarySearchFunc(b.keys, eventID, compare); found {
+	if i, found := b.indexOf(eventID); found {
 		b.states[i] = state
 	}
+}
+
+func (b *Batch) indexOf(eventID string) (index int, found bool) {
+	compare := func(key store.BatchKey, id string) int { return strings.Compare(key.EventID, id) }
+	return slices.BinarySearchFunc(b.keys, eventID, compare)
 }
 
 // EventIDs returns the event ID of each key.
@@ -65,8 +77,12 @@ func EventIDs(keys []store.BatchKey) []string {
 
 // FindBatch looks up the batch's unresolved keys, if there are any, and marks those that have a row as store.Stored.
 func (t Table) FindBatch(ctx context.Context, e store.Executor, batch *Batch, suffix string) error {
-	unresolved := batch.Unresolved()
-	if len(unresolved) == 0 {
+	return t.FindKeys(ctx, e, batch, batch.Unresolved(), suffix)
+}
+
+// FindKeys is FindBatch for some of the unresolved keys.
+func (t Table) FindKeys(ctx context.Context, e store.Executor, batch *Batch, keys []store.BatchKey, suffix string) error {
+	if len(keys) == 0 {
 		return nil
 	}
 	scan := func(rows *sql.Rows) error {
@@ -78,7 +94,7 @@ func (t Table) FindBatch(ctx context.Context, e store.Executor, batch *Batch, su
 		batch.set(eventID, store.StoredAs(row))
 		return nil
 	}
-	query := lookupBatchStatement(t.Name, len(unresolved)) + suffix
-	err := e.Query(ctx, scan, query, KeyArgs(batch.source, EventIDs(unresolved))...)
+	query := lookupBatchStatement(t.Name, len(keys)) + suffix
+	err := e.Query(ctx, scan, query, KeyArgs(batch.source, EventIDs(keys))...)
 	return t.WrapError("look up keys", err)
 }

@@ -5,7 +5,6 @@ import (
 	"database/sql"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -85,33 +84,4 @@ func rowOf(record *store.Record) (*store.Row, error) {
 		return nil, errors.New("idempotency: look up key: the stored headers are not an object of arrays of strings")
 	}
 	return row, nil
-}
-
-// Complete stores the response for the claimed keys, and fails unless it finds all of them.
-//
-// It must run even if there is no response. In these databases some errors roll back the whole transaction while the
-// connection continues without one. The keys are then gone, but COMMIT would succeed.
-func (t Table) Complete(ctx context.Context, e store.Executor, source string, eventIDs []string, response store.Response) error {
-	args := append(responseArgs(response), KeyArgs(source, eventIDs)...)
-	updated, err := e.Exec(ctx, CompleteStatement(t.Name, len(eventIDs)), args...)
-	if err == nil && updated != int64(len(eventIDs)) {
-		err = fmt.Errorf("the handler, or a trigger, deleted the claimed key or answered it, "+
-			"or an error has ended the transaction: %d rows match the claimed keys, want %d", updated, len(eventIDs))
-	}
-	return t.WrapError("store the answer", err)
-}
-
-// responseArgs returns the status, the headers and the body. Each is an untyped nil if the response has none.
-func responseArgs(response store.Response) []any {
-	var status, header, body any
-	if response.Status != 0 {
-		status = response.Status
-	}
-	if response.Header != nil {
-		header, _ = json.Marshal(response.Header) // Strings always marshal.
-	}
-	if response.Body != nil {
-		body = response.Body
-	}
-	return []any{status, header, body}
 }

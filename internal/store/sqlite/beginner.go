@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"time"
 
+	"gorm.io/gorm"
+
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
@@ -57,14 +59,29 @@ func (t *tx) open() error {
 
 // executor runs statements in the transaction if it is open, and otherwise on the pool.
 func (t *tx) executor() store.Executor {
-	conn := t.conn
-	if conn == nil {
-		conn = t.params.Conn
+	conn := t.currentConn()
+	if t.shortcuts != nil {
+		conn = t.shortcuts.On(conn)
 	}
-	return store.Executor{Conn: gormconn.Unwrap(conn), Logger: t.params.Logger, Expected: isContention}
+	return store.Executor{Conn: conn, Logger: t.params.Logger, Expected: isContention}
 }
 
-// checkSchema checks the table, once per pool.
-func (t *tx) checkSchema() error {
-	return t.store.checked.Ensure(t.params.Pool, func() error { return t.store.CheckSchema(t.ctx, t.executor()) })
+func (t *tx) currentConn() gorm.ConnPool {
+	switch conn := t.conn.(type) {
+	case nil:
+		return gormconn.Unwrap(t.params.Conn)
+	case *writeTx:
+		return conn.transaction
+	default:
+		return gormconn.Unwrap(conn)
+	}
+}
+
+// prepare checks the table and finds the pool's shortcuts. Both need the database only once per pool.
+func (t *tx) prepare() error {
+	err := t.store.checked.Ensure(t.params.Pool, func() error { return t.store.CheckSchema(t.ctx, t.executor()) })
+	if err == nil && t.conn == nil {
+		t.shortcuts = t.store.shortcuts.Get(t.ctx, t.params)
+	}
+	return err
 }

@@ -5,10 +5,10 @@ import "strings"
 // In this file, table is a quoted name.
 
 // InsertStatement returns the INSERT that claims count keys. It inserts none if one of them has a row. Its arguments
-// are the source, event ID, digest, claim time and expiry time of each key.
+// are the source, event ID, digest, claim time, completion time and expiry time of each key.
 func InsertStatement(table string, count int) string {
-	const values = "(?, ?, ?, ?, ?)"
-	return "INSERT OR ABORT INTO " + table + " (source, event_id, payload_digest, claimed_at, expires_at) VALUES " +
+	const values = "(?, ?, ?, ?, ?, ?)"
+	return "INSERT OR ABORT INTO " + table + " (source, event_id, payload_digest, claimed_at, completed_at, expires_at) VALUES " +
 		values + strings.Repeat(", "+values, count-1)
 }
 

@@ -26,9 +26,10 @@ import (
 type Store struct {
 	Dialect
 
-	table   store.Table
-	keys    sqlbase.Table
-	checked sqlbase.CheckedPools
+	table     store.Table
+	keys      sqlbase.Table
+	checked   sqlbase.CheckedPools
+	shortcuts sqlbase.ShortcutCache
 }
 
 var _ store.Store = (*Store)(nil)
@@ -36,7 +37,9 @@ var _ store.Store = (*Store)(nil)
 // New returns the store for a table.
 func New(table store.Table) *Store {
 	name := sqlbase.QuoteTable(table, Dialect{}.QuoteIdent)
-	return &Store{table: table, keys: sqlbase.Table{Name: name, WrapError: wrapError}}
+	s := &Store{table: table, keys: sqlbase.Table{Name: name, WrapError: wrapError}}
+	s.shortcuts = sqlbase.ShortcutCache{Find: s.findShortcuts, Errors: s}
+	return s
 }
 
 // QuotedTable returns the table's name as it appears in a statement.

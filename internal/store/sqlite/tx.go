@@ -24,8 +24,11 @@ type tx struct {
 	// conn is a *writeTx, or the savepoint of a joined call. It is nil until open, and after Commit.
 	conn gorm.ConnPool
 
-	// claimedIDs are the event IDs of the keys that this transaction has inserted.
-	claimedIDs []string
+	// shortcuts are those of a standalone call's pool, or nil. prepare sets them.
+	shortcuts *sqlbase.Shortcuts
+
+	// claims are the keys that this transaction has inserted.
+	claims []sqlbase.Claim
 }
 
 // errDuplicate means that an INSERT inserted nothing because one of its keys has a row.
@@ -50,7 +53,7 @@ func (t *tx) Claim(key store.Key, digest []byte) (store.KeyState, error) {
 	return withRetry(t, func() (store.KeyState, error) { return t.insertOrFind(key, digest) })
 }
 
-// lockAndCheckSchema is checkSchema for a joined claim. The check reads, so it takes the write lock first.
+// lockAndCheckSchema checks the table for a joined claim. The check reads, so it takes the write lock first.
 func (t *tx) lockAndCheckSchema() error {
 	return t.store.checked.Ensure(t.params.Pool, func() error {
 		if _, err := t.executor().Exec(t.ctx, WriteLockStatement(t.store.keys.Name)); err != nil {
@@ -87,21 +90,33 @@ func (t *tx) insert(source string, keys []store.BatchKey) (time.Time, error) {
 		return time.Time{}, err
 	}
 	now := time.Now().UTC().Truncate(time.Microsecond) // SQLite runs in this process, so this is also its clock.
-	claimedAt := now.Format(sqlbase.TimeLayout)
-	expiresAt := now.Add(t.params.Retention).Format(sqlbase.TimeLayout)
-	var args []any
-	for _, key := range keys {
-		args = append(args, source, key.EventID, key.Digest, claimedAt, expiresAt)
-	}
-	_, err := t.executor().Exec(t.ctx, InsertStatement(t.store.keys.Name, len(keys)), args...)
+	_, err := t.executor().Exec(t.ctx, InsertStatement(t.store.keys.Name, len(keys)), t.insertArgs(source, keys, now)...)
 	if isDuplicate(err) {
 		return time.Time{}, errDuplicate
 	}
 	if err != nil {
 		return time.Time{}, wrapError("claim key", err)
 	}
-	t.claimedIDs = append(t.claimedIDs, sqlbase.EventIDs(keys)...)
+	t.claims = append(t.claims, sqlbase.Claim{EventIDs: sqlbase.EventIDs(keys), At: now})
 	return now, nil
+}
+
+// insertArgs returns the arguments of InsertStatement.
+func (t *tx) insertArgs(source string, keys []store.BatchKey, now time.Time) []any {
+	const argsPerKey = 6
+	// Converting the shared values once saves allocations for each key.
+	var sourceArg any = source
+	var claimedAt any = now.Format(sqlbase.TimeLayout)
+	var expiresAt any = now.Add(t.params.Retention).Format(sqlbase.TimeLayout)
+	var completedAt any
+	if t.shortcuts.Completion() == sqlbase.CompleteNow {
+		completedAt = claimedAt
+	}
+	args := make([]any, 0, argsPerKey*len(keys))
+	for _, key := range keys {
+		args = append(args, sourceArg, key.EventID, key.Digest, claimedAt, completedAt, expiresAt)
+	}
+	return args
 }
 
 // Peek implements store.Tx. It never reports store.Locked, because the writer's keys are not visible.
@@ -119,7 +134,7 @@ func (t *tx) Peek(key store.Key) (store.KeyState, error) {
 // Find implements store.Tx. It neither begins the transaction nor takes the write lock.
 func (t *tx) Find(key store.Key) (*store.Row, error) {
 	return withRetry(t, func() (*store.Row, error) {
-		if err := t.checkSchema(); err != nil {
+		if err := t.prepare(); err != nil {
 			return nil, err
 		}
 		return t.store.keys.Find(t.ctx, t.executor(), key, "")
@@ -149,9 +164,9 @@ func withRetry[T any](t *tx, step func() (T, error)) (T, error) {
 // Conn implements store.Tx.
 func (t *tx) Conn() gorm.ConnPool { return t.conn }
 
-// Commit implements store.Tx. Its UPDATE also proves that SQLite has not rolled the transaction back.
+// Commit implements store.Tx.
 func (t *tx) Commit(key store.Key, response store.Response) error {
-	if err := t.store.keys.Complete(t.ctx, t.executor(), key.Source, t.claimedIDs, response); err != nil {
+	if err := t.complete(key.Source, response); err != nil {
 		return err
 	}
 	if err := t.ctx.Err(); err != nil {
@@ -164,6 +179,19 @@ func (t *tx) Commit(key store.Key, response store.Response) error {
 		return wrapError("release the savepoint", gormconn.Commit(conn))
 	}
 	return conn.(*writeTx).commitAndRelease()
+}
+
+// complete stores the response, and makes sure that the transaction still has its keys.
+func (t *tx) complete(source string, response store.Response) error {
+	keys := t.store.keys
+	switch {
+	case t.shortcuts == nil:
+		return keys.Complete(t.ctx, t.executor(), source, t.claims, response)
+	case response.Status != 0:
+		return keys.Respond(t.ctx, t.executor(), source, t.claims[0], response)
+	default:
+		return keys.Verify(t.ctx, t.executor(), source, t.claims, nil)
+	}
 }
 
 // Rollback implements store.Tx.

@@ -1,0 +1,143 @@
+package stores_test
+
+import (
+	"database/sql"
+	"errors"
+	"strings"
+	"testing"
+
+	"gorm.io/driver/sqlite"
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+)
+
+// silentCalls run a handler that does not respond, which usually needs no statement after it.
+var silentCalls = map[string]func(db *gorm.DB, handler func(*gorm.DB) error) error{
+	"Do": func(db *gorm.DB, handler func(*gorm.DB) error) error { return do(db, "e", handler) },
+	"DoBatch": func(db *gorm.DB, handler func(*gorm.DB) error) error {
+		_, err := idempotency.DoBatch(db, "shop", newEvents(2), func(tx *gorm.DB, _ []idempotency.Event) error {
+			return handler(tx)
+		})
+		return err
+	},
+}
+
+func TestHandlerWithoutResponseCannotCommitWithoutItsKey(t *testing.T) {
+	type scenario struct {
+		// mysql and sqlite prepare the database. The scenario does not apply to a database that has no statement.
+		mysql, sqlite string
+		// statement is sent directly on the handler's connection.
+		statement string
+	}
+	const deleteOnOrder = "CREATE TRIGGER cleanup AFTER INSERT ON orders FOR EACH ROW BEGIN DELETE FROM idempotency_keys; END"
+	scenarios := map[string]scenario{
+		"statement": {mysql: "SELECT 1", sqlite: "SELECT 1", statement: "DELETE FROM idempotency_keys"},
+		"uppercase": {sqlite: "SELECT 1", statement: "UPDATE IDEMPOTENCY_KEYS SET source = 'other'"},
+		"trigger":   {mysql: deleteOnOrder, sqlite: deleteOnOrder, statement: "INSERT INTO orders (event) VALUES ('')"},
+		"view":      {mysql: "CREATE VIEW seen AS SELECT * FROM idempotency_keys", statement: "DELETE FROM seen"},
+		"function": {
+			mysql:     "CREATE FUNCTION cleanup() RETURNS INT DETERMINISTIC BEGIN DELETE FROM idempotency_keys; RETURN 1; END",
+			statement: "SELECT cleanup()",
+		},
+	}
+	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
+		for name, scenario := range scenarios {
+			setUp := scenario.sqlite
+			if b.name == "mysql" {
+				setUp = scenario.mysql
+			}
+			if setUp == "" {
+				continue
+			}
+			t.Run(name, func(t *testing.T) {
+				db, _ := b.open(t)
+				requireNoError(t, db.Exec(setUp).Error)
+				for _, call := range silentCalls {
+					err := call(db, func(tx *gorm.DB) error {
+						_, err := tx.Statement.ConnPool.ExecContext(tx.Statement.Context, scenario.statement)
+						return errors.Join(err, createOrder("e")(tx))
+					})
+					assertError(t, err, nil, "has deleted or completed the claimed key")
+					assertCounts(t, db, 0, 0)
+				}
+			})
+		}
+	})
+}
+
+// A cluster can roll a transaction back without an error if a savepoint follows.
+func TestKeysAreVerifiedAfterErrorOrSavepoint(t *testing.T) {
+	handlers := map[string]func(*gorm.DB) error{
+		"plain":     createOrder("e"),
+		"savepoint": func(tx *gorm.DB) error { return tx.Transaction(createOrder("e")) },
+		"error": func(tx *gorm.DB) error {
+			_ = tx.Exec("DELETE FROM no_such_table")
+			return nil
+		},
+	}
+	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
+		for name, handler := range handlers {
+			verified := false
+			watched := afterStatement(db, "SELECT COUNT(*)", func() { verified = true })
+			requireNoError(t, do(watched, name, handler))
+			if want := name != "plain"; verified != want {
+				t.Errorf("%s: got verified = %t, want %t", name, verified, want)
+			}
+		}
+	})
+}
+
+func TestTriggerOnKeyTableSeesCompletion(t *testing.T) {
+	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
+		requireNoError(t, db.Exec(`CREATE TRIGGER audit AFTER UPDATE ON idempotency_keys FOR EACH ROW
+			BEGIN INSERT INTO orders (event) VALUES (NEW.event_id); END`).Error)
+		requireNoError(t, do(db, "e", noEffect))
+		assertCounts(t, db, 1, 1)
+	})
+}
+
+func TestKeyInFlightIsNotReplayedInDirtyTransaction(t *testing.T) {
+	forEachBackend(t, mysqlBackends, func(t *testing.T, b backend) {
+		other, dsn := b.open(t)
+		defer holdInFlight(t, other, "e")()
+		tx := b.oneSession(t, dsn).Begin(&sql.TxOptions{Isolation: sql.LevelReadUncommitted})
+		defer tx.Rollback()
+		_, err := idempotency.Replay(tx, "shop", "e", nil)
+		assertError(t, err, idempotency.ErrInFlight, "")
+	})
+}
+
+func TestKeyInFlightIsNotReplayedFromSharedCache(t *testing.T) {
+	shared := backend{name: "sqlite", dialector: sqlite.Open, dsn: fileDSN("cache=shared")}
+	forEachBackend(t, []backend{shared}, func(t *testing.T, b backend) {
+		dsn := b.dsn(t)
+		b.dsn = func(testing.TB) string { return dsn }
+		openDirty := func() *gorm.DB {
+			db, _ := b.open(t)
+			pool, err := db.DB()
+			requireNoError(t, err)
+			pool.SetMaxOpenConns(1)
+			requireNoError(t, db.Exec("PRAGMA read_uncommitted = ON").Error)
+			return db
+		}
+		writer := openDirty()
+		reader := openDirty()
+		defer holdInFlight(t, writer, "e")()
+		_, err := idempotency.Replay(reader, "shop", "e", nil, idempotency.WithWait(0))
+		assertError(t, err, idempotency.ErrInFlight, "")
+	})
+}
+
+func TestPreparedStatementsSurviveSchemaChange(t *testing.T) {
+	forEachBackend(t, sqliteBackends, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
+		requireNoError(t, do(db, "a", orderAndRespond("a")))
+		requireNoError(t, db.Exec("ALTER TABLE idempotency_keys ADD COLUMN note TEXT").Error)
+		long := strings.Repeat("b", 1000)
+		requireNoError(t, errors.Join(do(db, "b", orderAndRespond(long)), do(db, "c", createOrder("")), do(db, "a", noEffect)))
+		assertStoredBodies(t, db, `"a"`, `"`+long+`"`, "")
+	})
+}
