@@ -7,6 +7,7 @@ import (
 	"database/sql/driver"
 	"io"
 	"reflect"
+	"strings"
 	"sync"
 	"sync/atomic"
 )
@@ -116,6 +117,9 @@ func (c *relayConn) send(text string, request func() error) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.recorder.recordSQL(c.id, text)
+	if strings.Contains(text, c.recorder.failuresTable) { // Recording an earlier failure must not use up a planned crash.
+		return request()
+	}
 	timing := c.recorder.countRequest()
 	if timing == noCrash {
 		return request()
