@@ -1,9 +1,10 @@
 package tests
 
 import (
+	"context"
 	"database/sql"
-	"fmt"
-	"os"
+	"net/http"
+	"net/http/httptest"
 	"slices"
 	"strings"
 	"testing"
@@ -14,18 +15,18 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/doctor"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/backends"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/conformance"
-	"github.com/gorm-idempotency/idempotency/migrations"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/pipeline"
+	"github.com/gorm-idempotency/idempotency/tickets"
 )
 
-// The guarantees hold on a Citus cluster if the table is distributed by event_id. IDEMPOTENCY_TEST_CITUS_DSN is the DSN
-// of the coordinator, whose database must have the extension.
+// The guarantees hold on a Citus cluster if the table is distributed by event_id. See testdb.Citus.
 func TestCitus(t *testing.T) {
 	t.Parallel()
-	if os.Getenv("IDEMPOTENCY_TEST_CITUS_DSN") == "" {
-		t.Skip("IDEMPOTENCY_TEST_CITUS_DSN names no cluster")
-	}
+	citus := testdb.Citus(t)
 	for name, cell := range map[string]conformance.Cell{
 		"defaults":    {Dialector: postgres.Open},
 		"PrepareStmt": {Dialector: postgres.Open, Gorm: gorm.Config{PrepareStmt: true}},
@@ -33,42 +34,28 @@ func TestCitus(t *testing.T) {
 		"joined":      {Dialector: postgres.Open, Handle: conformance.InTransaction},
 	} {
 		t.Run(name, func(t *testing.T) {
-			cell.Setup = func(t *testing.T, _ string) string { return citusDSN(t) }
+			cell.Setup = func(t *testing.T, _ string) string { return citus.DSN(t) }
 			conformance.Run(t, cell)
 		})
 	}
 	t.Run("commit", commitOnCitus)
+	t.Run("held", heldKeysOnCitus)
 	t.Run("sweep", sweepOnCitus)
+	t.Run("failures", failuresOnCitus)
 	t.Run("inspect", inspectOnCitus)
+	t.Run("page", pageOnCitus)
+	t.Run("upgrade", upgradeOnCitus)
 }
 
-// citusDSN creates a schema with a distributed key table for the test, and returns its DSN.
-func citusDSN(t *testing.T) string {
+func openCitus(t *testing.T) *gorm.DB {
 	t.Helper()
-	schema := fmt.Sprintf("test_%d", time.Now().UnixNano())
-	dsn := withParameter(os.Getenv("IDEMPOTENCY_TEST_CITUS_DSN"), "search_path", schema)
-	pool, err := sql.Open("pgx", dsn)
-	requireNoError(t, err)
-	exec := func(statement string) {
-		_, err := pool.Exec(statement)
-		requireNoError(t, err)
-	}
-	exec("CREATE SCHEMA " + schema)
-	t.Cleanup(func() {
-		defer pool.Close()
-		exec("DROP SCHEMA " + schema + " CASCADE")
-	})
-	requireNoError(t, migrations.Up(t.Context(), pool))
-	exec("SELECT create_distributed_table('idempotency_keys', 'event_id', shard_count => 4)")
-	requireNoError(t, migrations.Up(t.Context(), pool))
-	requireNoError(t, migrations.Validate(t.Context(), pool))
-	return dsn
+	return openDB(t, dbOptions{dialector: postgres.Open(testdb.Citus(t).DSN(t))})
 }
 
 // commitOnCitus checks that the workers, which store the keys, do not commit before the coordinator, which stores the
 // orders. A serialization failure makes the coordinator's COMMIT fail, as a crash at that moment would.
 func commitOnCitus(t *testing.T) {
-	db := openDB(t, dbOptions{dialector: postgres.Open(citusDSN(t))})
+	db := openCitus(t)
 	requireProcessed(t, db, "forgotten")
 	strict := &sql.TxOptions{Isolation: sql.LevelSerializable}
 	for name, change := range map[string]func(tx *gorm.DB) error{
@@ -102,7 +89,7 @@ func commitOnCitus(t *testing.T) {
 // are deleted by key.
 func sweepOnCitus(t *testing.T) {
 	db := openDB(t, dbOptions{
-		dialector: postgres.Open(citusDSN(t)),
+		dialector: postgres.Open(testdb.Citus(t).DSN(t)),
 		config: idempotency.Config{
 			Sources: map[string]idempotency.SourceConfig{
 				"short": {Retention: time.Hour},
@@ -127,7 +114,7 @@ func sweepOnCitus(t *testing.T) {
 // inspectOnCitus checks that doctor reports an ordinary key table alongside distributed application tables, which
 // carries the same risk in the opposite direction.
 func inspectOnCitus(t *testing.T) {
-	db := openDB(t, dbOptions{dialector: postgres.Open(citusDSN(t))})
+	db := openCitus(t)
 	assertFinding := func(want bool) {
 		t.Helper()
 		report, err := doctor.Inspect(t.Context(), db)
@@ -137,11 +124,127 @@ func inspectOnCitus(t *testing.T) {
 			t.Errorf("got undistributed finding %t, want %t; report: %+v", found, want, report)
 		}
 	}
-	if report, err := doctor.Inspect(t.Context(), db); err == nil || !strings.Contains(err.Error(), "citus_shards") {
-		t.Errorf("distributed keys: got %+v, %v; want an error that mentions citus_shards", report, err)
-	}
+	assertFinding(false)
 	mustExec(t, db, "SELECT undistribute_table('idempotency_keys')")
 	assertFinding(false)
 	mustExec(t, db, "SELECT create_distributed_table('orders', 'id', shard_count => 4)")
 	assertFinding(true)
+}
+
+// heldKeysOnCitus checks that a batch that has not committed blocks neither another batch nor a sweep, and that Replay
+// sees its locks, which are on the coordinator.
+func heldKeysOnCitus(t *testing.T) {
+	db := openCitus(t)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	events := numberedEvents(40) // Each half has keys in several shards.
+	holder := db.Begin()
+	defer holder.Rollback()
+	_, err := idempotency.DoBatch(holder, "s", events[:20], placeOrders)
+	requireNoError(t, err)
+
+	_, err = idempotency.Replay(db.WithContext(ctx), "s", events[0].ID, events[0].Body, idempotency.WithWait(0))
+	assertError(t, err, idempotency.ErrInFlight)
+	_, err = idempotency.DoBatch(db.WithContext(ctx), "s", events[20:], placeOrders)
+	assertNoError(t, err)
+	_, err = newSweeper(t, db, idempotency.SweeperConfig{}).Sweep(ctx)
+	assertNoError(t, err)
+
+	requireNoError(t, holder.Commit().Error)
+	assertAppliedOnce(t, db, events)
+}
+
+// failuresOnCitus checks that failures are written, listed and swept wherever Citus keeps the two tables.
+func failuresOnCitus(t *testing.T) {
+	const colocate = "SELECT create_distributed_table('idempotency_keys_failures', 'event_id', colocate_with => 'idempotency_keys');"
+	for name, layout := range map[string]string{
+		"ordinary":      "",
+		"managed":       "SELECT citus_add_local_table_to_metadata('idempotency_keys_failures')",
+		"colocated":     colocate,
+		"by source":     "SELECT create_distributed_table('idempotency_keys_failures', 'source', shard_count => 3)",
+		"reference":     "SELECT create_reference_table('idempotency_keys_failures')",
+		"ordinary keys": colocate + "SELECT undistribute_table('idempotency_keys')",
+	} {
+		t.Run(name, func(t *testing.T) {
+			db := openCitus(t)
+			if layout != "" {
+				mustExec(t, db, layout)
+			}
+			checkShardedFailures(t, db)
+		})
+	}
+}
+
+// checkShardedFailures hides two unresolved failures behind more resolved ones than one statement reads.
+func checkShardedFailures(t *testing.T, db *gorm.DB) {
+	mustExec(t, db, `INSERT INTO idempotency_keys (source, event_id, payload_digest, completed_at)
+		SELECT 's', 'resolved ' || n, '', now() FROM generate_series(1, 1500) AS n`)
+	mustExec(t, db, `INSERT INTO idempotency_keys_failures
+		SELECT 's', 'resolved ' || n, 1, now(), now(), 'failed' FROM generate_series(1, 1500) AS n`)
+	mustExec(t, db, `INSERT INTO idempotency_keys_failures VALUES ('s', 'expired', 1, '2020-01-01', '2020-01-01', 'failed')`)
+
+	keys := backends.New(store.Table{Name: store.DefaultTable})["postgres"]
+	at := time.Now().Add(-time.Hour)
+	failure := store.Failure{Key: store.Key{Source: "s", EventID: "é"}, Times: 1, First: at, Last: at, Reason: "failed"}
+	for range 2 {
+		requireNoError(t, keys.Failures().WriteFailures(t.Context(), db.ConnPool, []store.Failure{failure}))
+	}
+	trimmed, err := keys.Failures().TrimFailures(t.Context(), keys.Failures().WithLockTimeout(db.ConnPool, time.Minute))
+	if trimmed != 0 || err != nil {
+		t.Errorf("TrimFailures: got %d, %v; want 0, nil", trimmed, err)
+	}
+	listed, err := keys.Admin(db).ListFailures(t.Context(), store.Filter{Limit: 10})
+	requireNoError(t, err)
+	if len(listed) != 2 || listed[0].Key != failure.Key || listed[0].Times != 2 || listed[1].Key.EventID != "expired" {
+		t.Errorf("got the failures %+v, want é twice and expired", listed)
+	}
+
+	_, err = newSweeper(t, db, idempotency.SweeperConfig{}).Sweep(t.Context())
+	requireNoError(t, err)
+	if left := queryValue[string](t, db, "SELECT string_agg(event_id, ',') FROM idempotency_keys_failures"); left != "é" {
+		t.Errorf("got the failures %.100q after a sweep, want é", left)
+	}
+}
+
+func pageOnCitus(t *testing.T) {
+	db := openCitus(t)
+	requireProcessed(t, db, "committed")
+	mustExec(t, db, `INSERT INTO idempotency_keys_failures VALUES ('s', 'lost', 1, now(), now(), 'no customer')`)
+	holder := db.Begin()
+	defer holder.Rollback()
+	_, err := idempotency.Do(holder, "s", "held", nil, placeOrder("held"))
+	requireNoError(t, err)
+
+	for target, want := range map[string]string{
+		"/":           "committed",
+		"/?source=s":  "committed",
+		"/?id=commit": "committed",
+		"/?id=mitte":  "committed",
+		"/?id=held":   "backend ",
+		"/?id=lost":   "no customer",
+		"/?failed":    "lost",
+	} {
+		response := httptest.NewRecorder()
+		tickets.Handler(db).ServeHTTP(response, httptest.NewRequest(http.MethodGet, target, nil))
+		if response.Code != http.StatusOK || !strings.Contains(response.Body.String(), want) {
+			t.Errorf("%s: got status %d, want 200 and %q in:\n%s", target, response.Code, want, response.Body)
+		}
+	}
+}
+
+// upgradeOnCitus distributes the table before migration 2, which must leave its index to the concurrent build.
+func upgradeOnCitus(t *testing.T) {
+	db := openDB(t, dbOptions{dialector: postgres.Open(testdb.CitusSchema(t))})
+	mustExec(t, db, firstMigration(t))
+	mustExec(t, db, "SELECT create_distributed_table('idempotency_keys', 'event_id', shard_count => 4)")
+	requireProcessed(t, db, "kept")
+	requireProcessed(t, db, "expired")
+	mustExec(t, db, "UPDATE idempotency_keys SET claimed_at = '2020-01-01' WHERE event_id = 'expired'")
+	assertIndexIsBuiltConcurrently(t, db)
+
+	report, err := newSweeper(t, db, idempotency.SweeperConfig{}).Sweep(t.Context())
+	if err != nil || report.Deleted != 1 {
+		t.Errorf("got %+v, %v; want 1 deleted", report, err)
+	}
+	requireReplay(t, db, "kept")
 }

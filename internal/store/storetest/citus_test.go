@@ -1,8 +1,17 @@
 package storetest_test
 
 import (
+	"context"
+	"regexp"
 	"testing"
 
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/stdlib"
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/backends"
+	"github.com/gorm-idempotency/idempotency/internal/store/storetest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
@@ -10,3 +19,57 @@ func TestContractOnCitus(t *testing.T) {
 	t.Parallel()
 	run(t, testdb.Citus(t), postgresConfig())
 }
+
+// Without a cluster, the statements for Citus run on PostgreSQL, and are checked for what Citus is known to reject.
+func TestContractOnSimulatedCitus(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		config := postgresConfig()
+		config.NewStore = func(table store.Table) store.Store { return backends.New(table)["postgres"] }
+		config.NewDatabase = newSimulatedCitus
+		storetest.Run(t, config)
+	}, testdb.PostgreSQL)
+}
+
+func newSimulatedCitus(t *testing.T) gorm.Dialector {
+	database := testdb.Of(t)
+	config, err := pgx.ParseConfig(database.DSN(t))
+	if err != nil {
+		t.Fatal(err)
+	}
+	config.Tracer = citusLimits{t: t}
+	pool := stdlib.OpenDB(*config)
+	if _, err := pool.ExecContext(t.Context(), testdb.SimulateCitus); err != nil {
+		t.Fatal(err)
+	}
+	return database.PoolDialector(pool)
+}
+
+var (
+	usesKeyTable = regexp.MustCompile(`(FROM|JOIN|UPDATE|INTO) (public\.|")idempotency_keys\b`)
+
+	// unsupportedByCitus has what a statement on a distributed table must not contain.
+	unsupportedByCitus = map[string]*regexp.Regexp{
+		"ctid":                           regexp.MustCompile(`\bctid\b`),
+		"a row lock":                     regexp.MustCompile(`FOR UPDATE`),
+		"a recursive CTE":                regexp.MustCompile(`RECURSIVE`),
+		"a series":                       regexp.MustCompile(`generate_series`),
+		"an ordinary table":              regexp.MustCompile(`idempotency_keys_failures|pg_locks`),
+		"an empty select list":           regexp.MustCompile(`SELECT FROM`),
+		"an assignment in the time zone": regexp.MustCompile(`SET expires_at = [^\n]*claimed_at \+`),
+	}
+)
+
+// citusLimits is a pgx.QueryTracer that fails the test for a statement that Citus would reject.
+type citusLimits struct{ t *testing.T }
+
+func (c citusLimits) TraceQueryStart(ctx context.Context, _ *pgx.Conn, query pgx.TraceQueryStartData) context.Context {
+	for construct, pattern := range unsupportedByCitus {
+		if usesKeyTable.MatchString(query.SQL) && pattern.MatchString(query.SQL) {
+			c.t.Errorf("got %s in a statement on a distributed table:\n%s", construct, query.SQL)
+		}
+	}
+	return ctx
+}
+
+func (citusLimits) TraceQueryEnd(context.Context, *pgx.Conn, pgx.TraceQueryEndData) {}

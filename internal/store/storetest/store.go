@@ -186,7 +186,7 @@ func testCheckSchema(f *fixture) {
 
 	//nolint:unqueryvet // The copy must have all columns.
 	f.exec(f.pool, "CREATE TABLE without_primary_key AS SELECT * FROM idempotency_keys")
-	f.exec(f.pool, "CREATE UNIQUE INDEX one_key_per_digest ON idempotency_keys (payload_digest)")
+	f.exec(f.pool, "CREATE UNIQUE INDEX one_key_per_event ON idempotency_keys (event_id)")
 	for _, table := range []string{"missing", "effects", "without_primary_key", store.DefaultTable} {
 		unusable := f.config.NewStore(store.Table{Name: table})
 		f.wantError("CheckSchema of "+table, unusable.CheckSchema(f.ctx, executor(f.pool)), store.ErrSchema)

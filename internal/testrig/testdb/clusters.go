@@ -95,3 +95,14 @@ func execute(t testing.TB, driver, dsn, statement string) {
 		t.Fatalf("%s: %v", statement, err)
 	}
 }
+
+// SimulateCitus is a script that makes the library treat the key table of an ordinary PostgreSQL database as
+// distributed. The table is its own only shard.
+const SimulateCitus = `SET LOCAL allow_system_table_mods = on;
+CREATE TABLE pg_catalog.pg_dist_partition AS
+  SELECT 'idempotency_keys'::regclass AS logicalrelid, 1 AS colocationid, 's'::"char" AS repmodel;
+CREATE FUNCTION pg_catalog.run_command_on_shards(shard regclass, command text, OUT success boolean, OUT result text)
+LANGUAGE plpgsql AS $$ BEGIN
+  EXECUTE format(command, shard) INTO result;
+  success := true;
+END $$`

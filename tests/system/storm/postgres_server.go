@@ -3,6 +3,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -179,6 +180,7 @@ func (s *storm) configurePooler() (dsn string, err error) {
 	if err != nil {
 		return "", err
 	}
+	password := cmp.Or(to.Password, "unused") // PgBouncer rejects an empty one.
 	config := fmt.Appendf(nil, `
 [databases]
 * = host=%s port=%d user=%s password='%s'
@@ -189,7 +191,7 @@ pool_mode = transaction
 default_pool_size = 4
 server_login_retry = 0.1
 ignore_startup_parameters = extra_float_digits
-`, to.Host, to.Port, to.User, to.Password, s.dir)
+`, to.Host, to.Port, to.User, password, s.dir)
 	err = os.WriteFile(s.dir+"/pgbouncer.ini", config, 0o644)
 	return fmt.Sprintf("host=%s port=6432 user=%s dbname=%s sslmode=disable default_query_exec_mode=exec", s.dir, to.User, to.Database), err
 }
