@@ -13,9 +13,6 @@ import (
 )
 
 const (
-	// searchBudget is roughly how long a search of the newest keys may take.
-	searchBudget = 600 * time.Millisecond
-
 	// maxPrefixMatches is how many keys a prefix search reads. The primary key is not ordered by time, so they must all
 	// be read and sorted.
 	maxPrefixMatches = 5000
@@ -91,9 +88,9 @@ SELECT (SELECT count(*) FROM near), ` + summaryJSON + ` FROM (SELECT 1) AS one L
 	return keys, !tooMany && !mayBeSubstring, nil
 }
 
-// searchNewest reads growing time windows, newest first, until the page is full or searchBudget is spent.
+// searchNewest reads growing time windows, newest first, until the page is full or the budget is spent.
 func (a admin) searchNewest(ctx context.Context, q store.Querier, filter store.Filter) (store.KeyPage, error) {
-	searchStart := time.Now()
+	var budget searchBudget
 	var keys []store.KeySummary
 	window := filter
 	for reach := time.Minute; ; reach *= windowGrowth {
@@ -115,13 +112,13 @@ func (a admin) searchNewest(ctx context.Context, q store.Querier, filter store.F
 		}
 		keys = append(keys, found...)
 
-		nextQueryEstimate := windowGrowth * time.Since(queryStart)
+		budget.spend(time.Since(queryStart))
 		switch {
 		case len(keys) == filter.Limit:
 			return store.KeyPage{Keys: keys, SearchedBackTo: keys[len(keys)-1].ClaimedAt}, nil
 		case isLastWindow:
 			return store.KeyPage{Keys: keys}, nil
-		case time.Since(searchStart)+nextQueryEstimate > searchBudget:
+		case !budget.allowsNextWindow():
 			return store.KeyPage{Keys: keys, SearchedBackTo: window.Since}, nil
 		}
 		window.Before = store.Cursor{Time: window.Since}
