@@ -9,8 +9,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
-// postgresClaimedAt is 2000-01-01 00:00 UTC, as the PostgreSQL statements encode it.
-const postgresClaimedAt = "0000000000000000"
+const postgresClaimedAt = postgres.MockClaimTime
 
 var postgresColumns = []string{
 	"payload_digest", "response_status", "response_header", "response_raw", "encoded", "claimed_at", "complete",
@@ -64,10 +63,13 @@ func (s *postgresScript) findKey(key storedKey) {
 }
 
 func (s *postgresScript) findHolder() {
-	for range 2 { // The plugin retries once, because a sweep may have deleted the row in between.
-		s.claim(sqlmock.AnyArg())
-		s.lookUp()
-	}
+	s.claim(sqlmock.AnyArg())
+	s.lookUp()
+	// The second round finds the key's locks taken.
+	s.handle.query(s.sql.Guarded.StageKey).
+		WithArgs(sqlmock.AnyArg(), sqlmock.AnyArg(), sqlmock.AnyArg()).
+		WillReturnRows(sqlmock.NewRows([]string{"staged"}))
+	s.lookUp()
 }
 
 func (s *postgresScript) failClaim(err error) {

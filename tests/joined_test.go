@@ -334,8 +334,8 @@ func TestNestedCallsRollBackIndependently(t *testing.T) {
 	})
 }
 
-// At most a thousand joined claims in one transaction take advisory locks. Further claims still work, but their
-// duplicates wait in the server for as long as their context allows.
+// At most a thousand joined claims in one transaction take advisory locks. Further claims still work, and their
+// duplicates are reported as in flight too.
 func TestJoinedClaimsLimitAdvisoryLocks(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -353,18 +353,16 @@ func TestJoinedClaimsLimitAdvisoryLocks(t *testing.T) {
 				requireError(t, err, failure)
 			}
 			// Each key takes two locks.
-			if n := queryValue[int](t, tx, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"); n != 2*1000 {
+			if n := queryValue[int](t, tx, "SELECT count(*) FROM pg_locks WHERE "+isKeyLock+" AND pid = pg_backend_pid()"); n != 2*1000 {
 				t.Errorf("got %d locks after 1010 claims, want 2000", n)
 			}
-			if n := trace.count("claim without lock"); n != 10 {
+			if n := trace.count("guarded claim"); n != 10 {
 				t.Errorf("got %d claims without a lock, want 10", n)
 			}
-			_, err := idempotency.Do(other, "s", "999", nil, mustNotRun(t), idempotency.WithWait(0))
-			requireError(t, err, idempotency.ErrInFlight)
-			ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
-			defer cancel()
-			_, err = idempotency.Do(other.WithContext(ctx), "s", "1009", nil, mustNotRun(t), idempotency.WithWait(0))
-			requireError(t, err, context.DeadlineExceeded)
+			for _, id := range []string{"999", "1009"} {
+				_, err := idempotency.Do(other, "s", id, nil, mustNotRun(t), idempotency.WithWait(0))
+				requireError(t, err, idempotency.ErrInFlight)
+			}
 			return nil
 		})
 		requireNoError(t, err)

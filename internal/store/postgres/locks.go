@@ -2,23 +2,45 @@ package postgres
 
 import (
 	"crypto/sha256"
-	"database/sql"
 	"encoding/binary"
-	"runtime"
 	"strings"
-	"sync"
-	"sync/atomic"
-	"weak"
 )
 
-// A key has two advisory locks, which let a duplicate detect immediately that a transaction holds the key. A claim
-// takes both because several versions run side by side during a deployment, and each checks only its own: commit
-// 33564e8 uses the first, and later versions the second. The lock numbers include the table's OID, because one name can
-// refer to different tables under different search paths.
+// Advisory locks let a duplicate detect immediately that a transaction holds its key. Their numbers include the table's
+// OID, because one name can refer to different tables under different search paths.
+//
+// A key has two locks, because several versions run side by side during a deployment, and each checks only its own:
+// commit 33564e8 uses the first, and later versions the second. A single claim takes both. A batch takes only the second,
+// so a batch and a process of that commit wait for each other in the server.
+//
+// A transaction that may take no more locks (see locks_budget.go) takes the table's overflow lock instead, which says
+// that some keys are held without a lock. Every claim then has to be guarded (see tx_guarded.go).
+//
+// An ordinary claim locks its key and then tests the overflow lock. A claim without locks takes the overflow lock and
+// then tests its key's. Whichever comes second therefore sees the other.
+
+// The first of the two 32-bit numbers of the locks that are not a key's. They are arbitrary.
+const (
+	// The overflow lock is shared, and a test takes it exclusively for an instant. It has two copies, so that a test
+	// does not mistake a concurrent test for a holder.
+	overflowLockClass     = "1768187241"
+	overflowLockCopyClass = "1768187242"
+
+	tokenLockClass  = "1768187243"
+	noticeLockClass = "1768187244"
+)
+
+// locksPerClaim is how many locks a single claim takes.
+const locksPerClaim = 2
 
 // tryLocks returns an expression that takes a key's locks if they are free.
 func tryLocks(table, number, source, eventID string) string {
 	return "pg_try_advisory_xact_lock(" + firstLock(table, number) + ")\nAND pg_try_advisory_xact_lock(" + secondLock(table, source, eventID) + ")"
+}
+
+// tryBatchLock is like tryLocks, but takes only the lock that a batch uses.
+func tryBatchLock(table, source, eventID string) string {
+	return "pg_try_advisory_xact_lock(" + secondLock(table, source, eventID) + ")"
 }
 
 // shareLocks is like tryLocks, but takes shared locks, which conflict only with a transaction that holds the key.
@@ -44,53 +66,32 @@ func lockNumber(source, eventID string) int64 {
 	return int64(binary.BigEndian.Uint64(sum[:8])) //nolint:gosec // All 64 bits are used, including the sign.
 }
 
-// maxLockedKeys is how many keys one transaction locks. Locks are a server-wide resource and are held until the
-// transaction ends, so tens of thousands of joined claims would leave none for other sessions.
-const maxLockedKeys = 1000
-
-// lockBudget counts the keys locked by transactions that other code began. The library is not notified when those end,
-// so it holds them with weak pointers.
-type lockBudget struct {
-	// pausedUntil is the Unix time until which batches take no locks, because the server ran out of them.
-	pausedUntil atomic.Int64
-
-	mu        sync.Mutex
-	locksByTx map[weak.Pointer[sql.Tx]]int
+// takeOverflowLock returns an expression that takes a table's overflow lock, and is true. It waits only for tests.
+func takeOverflowLock(table string) string {
+	take := func(class string) string {
+		return "pg_advisory_xact_lock_shared(" + class + ", " + table + "::oid::int) IS NOT NULL"
+	}
+	return take(overflowLockClass) + "\nAND " + take(overflowLockCopyClass)
 }
 
-// isExhausted reports whether a transaction has locked maxLockedKeys keys. Its further claims take no locks, so a
-// duplicate of one of them blocks in the server until the transaction ends or the duplicate's context does.
-func (b *lockBudget) isExhausted(conn any) bool {
-	tx, ok := conn.(*sql.Tx)
-	if !ok {
-		return false
-	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.locksByTx[weak.Make(tx)] >= maxLockedKeys
+// hasNoOverflow returns an expression that tests whether all keys that other transactions hold in a table are locked.
+func hasNoOverflow(table string) string {
+	isFree := func(class string) string { return testLock("", class+", "+table+"::oid::int") }
+	return "(" + isFree(overflowLockClass) + "\nOR " + isFree(overflowLockCopyClass) + ")"
 }
 
-// add counts keys that stay locked until the transaction ends. Rolling back to a savepoint releases the locks taken
-// after it, so those keys must not be added.
-func (b *lockBudget) add(conn any, keys int) {
-	tx, ok := conn.(*sql.Tx)
-	if !ok {
-		return
-	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if b.locksByTx == nil {
-		b.locksByTx = make(map[weak.Pointer[sql.Tx]]int)
-	}
-	w := weak.Make(tx)
-	if b.locksByTx[w] == 0 {
-		runtime.AddCleanup(tx, b.remove, w)
-	}
-	b.locksByTx[w] += keys
+// isKeyUnlocked returns an expression that tests whether no other transaction has locked a key.
+func isKeyUnlocked(table, source, eventID string) string {
+	return testLock("_shared", secondLock(table, source, eventID))
 }
 
-func (b *lockBudget) remove(w weak.Pointer[sql.Tx]) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	delete(b.locksByTx, w)
+// testLock returns an expression that tests whether a lock is available in a mode, without keeping it. Only a session's
+// lock can be released early. It does not outlive the expression, so it is safe with PgBouncer.
+func testLock(modeSuffix, number string) string {
+	return inOrder("pg_try_advisory_lock"+modeSuffix+"("+number+")", "pg_advisory_unlock"+modeSuffix+"("+number+")")
+}
+
+// inOrder is AND for conditions with side effects, which the planner must not reorder.
+func inOrder(first, second string) string {
+	return "CASE WHEN " + first + "\nTHEN " + second + " ELSE false END"
 }

@@ -10,16 +10,17 @@ import (
 
 // Statements are the library's statements on one table, rendered once.
 type Statements struct {
-	Claim         string
-	ClaimUnlocked string
-	Peek          string
-	Lookup        string
-	Complete      string
-	CompleteOne   string
-	Get           string
-	Delete        string
-	ClaimBatch    string
-	LookupBatch   string
+	Claim       string
+	Peek        string
+	Lookup      string
+	Complete    string
+	CompleteOne string
+	Get         string
+	Delete      string
+	ClaimBatch  string
+	LookupBatch string
+
+	Guarded GuardedStatements
 
 	// escaped has the statements for non-ASCII keys. They take the source and the event ID as ASCII-only JSON strings.
 	escaped *Statements
@@ -50,21 +51,42 @@ func isASCII(text string) bool {
 	return !strings.ContainsFunc(text, func(r rune) bool { return r >= utf8.RuneSelf })
 }
 
-// claimTimes are the timestamp columns that a claim sets, and their values. $4 is the retention.
-type claimTimes struct{ columns, values string }
+// claimTimes returns the timestamp columns that a claim sets, and their values for a retention in microseconds.
+type claimTimes func(retention string) (columns, values string)
 
-var (
-	timesWithExpiry = claimTimes{
-		columns: "claimed_at, completed_at, expires_at",
-		values:  "statement_timestamp(), statement_timestamp(),\n  statement_timestamp() + $4::bigint * interval '1 microsecond'",
-	}
+func timesWithExpiry(retention string) (columns, values string) {
+	return "claimed_at, completed_at, expires_at",
+		"statement_timestamp(), statement_timestamp(),\n  statement_timestamp() + " + retention + " * interval '1 microsecond'"
+}
 
-	// The retention is multiplied by zero because PostgreSQL rejects an unused parameter.
-	timesWithoutExpiry = claimTimes{
-		columns: "claimed_at, completed_at",
-		values:  "statement_timestamp(), statement_timestamp() + $4::bigint * interval '0'",
-	}
-)
+// timesWithoutExpiry multiplies the retention by zero because PostgreSQL rejects an unused parameter.
+func timesWithoutExpiry(retention string) (columns, values string) {
+	return "claimed_at, completed_at", "statement_timestamp(), statement_timestamp() + " + retention + " * interval '0'"
+}
+
+// claimInsert is the INSERT of a claim. Its fields other than times are SQL.
+type claimInsert struct {
+	table     string
+	source    string
+	retention string
+	times     claimTimes
+}
+
+// from returns the INSERT for the rows that clauses select.
+//
+// It sets completed_at, because other transactions see the row only after the commit, when it is complete. Setting it
+// later would change a column of the partial index's predicate, which rules out HOT updates. It uses
+// statement_timestamp() instead of now(), because a caller's transaction may be old.
+//
+// It uses SELECT instead of VALUES, because Citus would run the latter on a single worker, which then commits before
+// the coordinator does. A crash in between would keep the key and lose the handler's writes.
+func (c claimInsert) from(eventID, digest, clauses string) string {
+	columns, values := c.times(c.retention)
+	return `INSERT INTO ` + c.table + ` (source, event_id, payload_digest, ` + columns + `)
+SELECT ` + c.source + `, ` + eventID + `, ` + digest + `, ` + values + `
+` + clauses + `
+ON CONFLICT (source, event_id) DO NOTHING`
+}
 
 func render(table store.Table, source, eventID string) Statements {
 	statements := renderWith(table, source, eventID, timesWithExpiry)
@@ -77,18 +99,8 @@ func renderWith(table store.Table, source, eventID string, times claimTimes) Sta
 	name := table.Quoted()
 	key := "source = " + source + " AND event_id = " + eventID
 	regclass := `'` + name + `'::regclass`
-	// The claim sets completed_at, because other transactions see the row only after the commit, when it is complete.
-	// Setting it later would change a column of the partial index's predicate, which rules out HOT updates. It uses
-	// statement_timestamp() instead of now(), because a caller's transaction may be old.
-	//
-	// It uses SELECT instead of VALUES, because Citus would run the latter on a single worker, which then commits
-	// before the coordinator does. A crash in between would keep the key and lose the handler's writes.
-	claim := func(eventID, digest, from string) string {
-		return `INSERT INTO ` + name + ` (source, event_id, payload_digest, ` + times.columns + `)
-SELECT ` + source + `, ` + eventID + `, ` + digest + `, ` + times.values + `
-` + from + `ON CONFLICT (source, event_id) DO NOTHING
-RETURNING ` + encodedTime("claimed_at")
-	}
+	insert := claimInsert{table: name, source: source, retention: "$4::bigint", times: times}
+	returnTime := "\nRETURNING " + encodedTime("claimed_at")
 	// The last condition guards against a handler that sets search_path, after which the name may refer to another
 	// tenant's table.
 	complete := `UPDATE ` + name + ` SET response_status = $3::smallint, response_header = $4::text::jsonb, response_raw = $5::bytea
@@ -97,15 +109,14 @@ AND ` + encodedTime("claimed_at") + ` = $6::text`
 	return Statements{
 		// The locks are tried once, before the insert, so that a duplicate returns immediately instead of blocking in
 		// the server while it holds a pooled connection. The unique index still guarantees correctness.
-		Claim: claim(eventID, "$3::bytea", "WHERE "+tryLocks(regclass, "$5::bigint", source, eventID)+"\n"),
-
-		// Locks are a server-wide resource, so a transaction that claims thousands of keys continues without them.
-		ClaimUnlocked: claim(eventID, "$3::bytea", ""),
+		Claim: insert.from(eventID, "$3::bytea",
+			"WHERE "+inOrder(tryLocks(regclass, "$5::bigint", source, eventID), hasNoOverflow(regclass))) + returnTime,
 
 		// Peek replaces the claim for a caller that only wants a stored response. It returns a row if the key is free,
-		// and inserts nothing.
-		Peek: `SELECT ` + encodedTime("statement_timestamp()") + ` WHERE NOT EXISTS (SELECT FROM ` + name + ` WHERE ` + key + `)
-AND ` + shareLocks(regclass, "$3::bigint", source, eventID),
+		// and inserts nothing. Without the catalog table, Citus would run it on a worker, which has none of the locks.
+		Peek: `SELECT ` + encodedTime("statement_timestamp()") + ` FROM pg_catalog.pg_class WHERE oid = ` + regclass + `
+AND NOT EXISTS (SELECT 1 FROM ` + name + ` WHERE ` + key + `)
+AND ` + inOrder(shareLocks(regclass, "$3::bigint", source, eventID), hasNoOverflow(regclass)),
 
 		// Lookup is a separate statement, not a CTE around the claim, because it needs a newer snapshot than the
 		// claim's.
@@ -140,12 +151,17 @@ FROM ` + name + ` WHERE ` + key + `
 AND event_id = (SELECT ` + eventID + ` FROM (SELECT ` + tryLocks(regclass, "$3::bigint", source, eventID) + `) AS locked)`,
 
 		// Not every driver can send arrays, so the event IDs of a batch are joined with newlines, and its digests are
-		// concatenated. They are sorted bytewise, so that two batches that claim without locks cannot deadlock.
-		ClaimBatch: claim("given.id", "substring($3::bytea FROM (given.place::int - 1) * $5::int + 1 FOR $5::int)",
-			`FROM unnest(string_to_array(`+eventID+`, chr(10)), string_to_array($6::text, ' ')::bigint[]) WITH ORDINALITY AS given (id, number, place)
-WHERE given.number IS NULL OR `+tryLocks(regclass, "given.number", source, "given.id")+`
-ORDER BY given.place
-`) + `, ` + encodedText("event_id"),
+		// concatenated. The subquery replaces the IDs that it cannot lock with NULL. It yields no IDs at all unless the
+		// transaction may hold $6 locks and there is no overflow.
+		ClaimBatch: insert.from("given.id", "substring($3::bytea FROM (given.place::int - 1) * $5::int + 1 FOR $5::int)",
+			`FROM unnest((SELECT CASE WHEN `+hasNoOverflow(regclass)+` THEN locked.ids END FROM (
+  SELECT ARRAY(SELECT CASE WHEN `+tryBatchLock(regclass, source, "id")+` THEN id END
+    FROM unnest(string_to_array(`+eventID+`, chr(10))) AS id)
+  WHERE `+reserveLocks("$6::int")+` OFFSET 0) AS locked (ids))) WITH ORDINALITY AS given (id, place)
+WHERE given.id IS NOT NULL
+ORDER BY given.place`) + returnTime + `, ` + encodedText("event_id"),
+
+		Guarded: renderGuarded(name, times),
 
 		LookupBatch: `SELECT ` + encodedText("event_id") + `, ` + encodedBytes("payload_digest") + `, ` + encodedTime("claimed_at") + `, completed_at IS NOT NULL
 FROM ` + name + ` WHERE source = ` + source + ` AND event_id = ANY (string_to_array(` + eventID + `, chr(10)))`,

@@ -28,6 +28,7 @@ type Store struct {
 	sql   Statements
 	locks lockBudget
 
+	shardLocks       shardLocks
 	warnedUnmigrated atomic.Bool
 }
 

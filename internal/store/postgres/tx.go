@@ -20,23 +20,27 @@ import (
 
 // keySteps are the statements that claim and peek consist of.
 type keySteps interface {
-	// insert inserts the key unless it has a row or a holder, and reports whether it did.
+	// insert inserts the key unless it has a row or may have a holder, and reports whether it did.
 	insert(key store.Key, digest []byte) (claimedAt time.Time, inserted bool, err error)
 
-	// isFree reports whether the key has neither a row nor a holder.
+	// insertGuarded is like insert, but also works while other transactions hold keys without locks.
+	insertGuarded(key store.Key, digest []byte) (claimedAt time.Time, inserted bool, err error)
+
+	// isFree reports whether the key has no row and can have no holder.
 	isFree(key store.Key) (bool, error)
+
+	// isFreeGuarded reports whether the key has no holder, also while other transactions hold keys without locks.
+	isFreeGuarded(key store.Key) (bool, error)
 
 	Find(key store.Key) (*store.Row, error)
 }
 
-// claimRounds is how often a key is tried before it counts as locked. If an insert fails and the lookup then finds no
-// row, either the holder has not committed or a sweep has just deleted the row. The second round tells them apart.
-const claimRounds = 2
-
-// claim implements store.Tx.Claim.
+// claim implements store.Tx.Claim. If the first insert fails and the lookup finds no row, the holder has not committed,
+// or a sweep has just deleted the row, or some keys are held without locks. The second round tells these apart.
 func claim(tx keySteps, key store.Key, digest []byte) (store.KeyState, error) {
-	for range claimRounds {
-		claimedAt, inserted, err := tx.insert(key, digest)
+	rounds := [...]func(keySteps, store.Key, []byte) (time.Time, bool, error){keySteps.insert, keySteps.insertGuarded}
+	for _, insert := range rounds {
+		claimedAt, inserted, err := insert(tx, key, digest)
 		if err != nil {
 			return store.KeyState{}, err
 		}
@@ -54,10 +58,11 @@ func claim(tx keySteps, key store.Key, digest []byte) (store.KeyState, error) {
 	return store.KeyState{Status: store.Locked}, nil
 }
 
-// peek implements store.Tx.Peek.
+// peek implements store.Tx.Peek. It has the same two rounds as claim.
 func peek(tx keySteps, key store.Key) (store.KeyState, error) {
-	for range claimRounds {
-		free, err := tx.isFree(key)
+	rounds := [...]func(keySteps, store.Key) (bool, error){keySteps.isFree, keySteps.isFreeGuarded}
+	for _, isFree := range rounds {
+		free, err := isFree(tx, key)
 		if err != nil {
 			return store.KeyState{}, err
 		}
@@ -101,11 +106,8 @@ type baseTx struct {
 	// claimID is the claim time as the INSERT returned it. It identifies the claimed row, and is nil if there is none.
 	claimID any
 
-	// batchSize is the number of keys in the last ClaimBatch.
-	batchSize int
-
-	// skipLocks reports that the transaction has used up its share of the server's locks.
-	skipLocks bool
+	// share is the transaction's use of the server's lock table, including this call's.
+	share lockShare
 
 	// unmigrated reports that a claim of this call found a column missing.
 	unmigrated bool
@@ -126,23 +128,24 @@ func (t *baseTx) bindKey(key store.Key) {
 }
 
 func (t *baseTx) insert(key store.Key, digest []byte) (claimedAt time.Time, inserted bool, err error) {
+	if t.share.exhausted {
+		return t.insertGuarded(key, digest)
+	}
 	t.bindKey(key)
 	t.claimArgs[2] = digest
 	t.claimArgs[3] = t.retention.Microseconds()
-	statements := t.claimStatements(t.statements)
-	query := statements.ClaimUnlocked
-	args := t.claimArgs[:4]
-	if !t.skipLocks {
-		t.claimArgs[4] = lockNumber(key.Source, key.EventID)
-		query = statements.Claim
-		args = t.claimArgs[:]
-	}
+	t.claimArgs[4] = lockNumber(key.Source, key.EventID)
 
 	t.claimID = nil
 	scan := func(rows *sql.Rows) error { return rows.Scan(&t.claimID) }
-	if err := t.queryClaim("claim key", scan, query, args...); err != nil {
+	if err := t.queryClaim("claim key", scan, t.claimStatements(t.statements).Claim, t.claimArgs[:]...); err != nil {
 		return time.Time{}, false, err
 	}
+	return t.claimTime()
+}
+
+// claimTime returns the result of an insert that has set claimID, or left it nil.
+func (t *baseTx) claimTime() (claimedAt time.Time, inserted bool, err error) {
 	if t.claimID == nil {
 		return time.Time{}, false, nil
 	}
@@ -155,13 +158,7 @@ func (t *baseTx) insert(key store.Key, digest []byte) (claimedAt time.Time, inse
 func (t *baseTx) isFree(key store.Key) (bool, error) {
 	t.bindKey(key)
 	t.claimArgs[2] = lockNumber(key.Source, key.EventID)
-	free := false
-	returnedRow := func(*sql.Rows) error {
-		free = true
-		return nil
-	}
-	err := t.executor.Query(t.ctx, "claim key", returnedRow, t.statements.Peek, t.claimArgs[:3]...)
-	return free, err
+	return t.hasRow("claim key", t.statements.Peek, t.claimArgs[:3]...)
 }
 
 // Find implements store.Tx.

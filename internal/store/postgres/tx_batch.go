@@ -4,7 +4,6 @@ import (
 	"database/sql"
 	"fmt"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
@@ -17,15 +16,41 @@ const lockShortagePause = time.Minute
 // ClaimBatch implements store.Tx. One statement inserts the free keys, and another looks up the rest. A key that
 // neither returns is locked.
 func (t *baseTx) ClaimBatch(source string, keys []store.BatchKey) ([]store.KeyState, error) {
-	t.batchSize = len(keys)
 	batch := keyBatch{source: source, keys: keys, states: make([]store.KeyState, len(keys))}
-	if err := t.insertBatch(batch); err != nil {
-		return nil, err
+	locks := &t.store.locks
+	t.share.add(len(keys))
+	if time.Now().Unix() <= locks.pausedUntil.Load() {
+		t.share.exhausted = true
+	}
+	if t.share.exhausted {
+		return batch.states, t.claimBatchGuarded(batch)
+	}
+
+	err := t.claimBatchWithLocks(batch)
+	if SQLState(err) == "53200" { // out_of_memory
+		locks.pausedUntil.Store(time.Now().Add(lockShortagePause).Unix())
+		t.executor.Logger.Warn(t.ctx, "idempotency: the server's lock table is full, so batches take no lock per key for a minute; raise max_locks_per_transaction")
+		return nil, store.RetryTx(err)
+	}
+	return batch.states, err
+}
+
+func (t *baseTx) claimBatchWithLocks(batch keyBatch) error {
+	if err := t.withoutShardLocks(func() error { return t.insertBatch(batch) }); err != nil {
+		return err
 	}
 	if err := t.findBatch(batch); err != nil {
-		return nil, err
+		return err
 	}
-	return batch.states, nil
+	if batch.has(store.Claimed) || !batch.has(store.Locked) {
+		return nil
+	}
+
+	// An insert that claims nothing may have been denied its locks, or have met an overflow.
+	if err := t.reserve(t.share.held); err != nil {
+		return err
+	}
+	return t.claimBatchGuarded(batch)
 }
 
 // keyBatch is the keys of one ClaimBatch, and what is known about each.
@@ -45,11 +70,25 @@ func (b keyBatch) set(eventID string, state store.KeyState) error {
 	return nil
 }
 
-// unclaimedIDs returns the event IDs of the keys that have not been claimed, one per line.
-func (b keyBatch) unclaimedIDs() string {
+// scanClaimed reads a row that has the encoded claim time and event ID of a claimed key.
+func (b keyBatch) scanClaimed(rows *sql.Rows) error {
+	var claimedAt hexTime
+	var eventID base64Bytes
+	if err := rows.Scan(&claimedAt, &eventID); err != nil {
+		return err
+	}
+	return b.set(string(eventID), store.ClaimedAt(time.Time(claimedAt)))
+}
+
+func (b keyBatch) has(status store.KeyStatus) bool {
+	return slices.ContainsFunc(b.states, func(state store.KeyState) bool { return state.Status == status })
+}
+
+// unresolvedIDs returns the event IDs of the keys that have been neither claimed nor found, one per line.
+func (b keyBatch) unresolvedIDs() string {
 	ids := make([]string, 0, len(b.keys))
 	for i, key := range b.keys {
-		if b.states[i].Status != store.Claimed {
+		if b.states[i].Status == store.Locked {
 			ids = append(ids, key.EventID)
 		}
 	}
@@ -65,49 +104,15 @@ func (b keyBatch) digests() []byte {
 	return digests
 }
 
-// lockNumbers returns the keys' lock numbers, separated by spaces.
-func (b keyBatch) lockNumbers() string {
-	const longestNumber = len("-9223372036854775808 ")
-	numbers := make([]byte, 0, len(b.keys)*longestNumber)
-	for i, key := range b.keys {
-		if i > 0 {
-			numbers = append(numbers, ' ')
-		}
-		numbers = strconv.AppendInt(numbers, lockNumber(b.source, key.EventID), 10)
-	}
-	return string(numbers)
-}
-
 func (t *baseTx) insertBatch(batch keyBatch) error {
-	locks := &t.store.locks
-	takesLocks := !t.skipLocks && time.Now().Unix() > locks.pausedUntil.Load()
-	lockNumbers := ""
-	if takesLocks {
-		lockNumbers = batch.lockNumbers()
-	}
-	scan := func(rows *sql.Rows) error {
-		var claimedAt hexTime
-		var eventID base64Bytes
-		if err := rows.Scan(&claimedAt, &eventID); err != nil {
-			return err
-		}
-		return batch.set(string(eventID), store.ClaimedAt(time.Time(claimedAt)))
-	}
-	statements, source, ids := t.store.sql.For(batch.source, batch.unclaimedIDs())
-	err := t.queryClaim("claim keys", scan, t.claimStatements(statements).ClaimBatch,
-		source, ids, batch.digests(), t.retention.Microseconds(), len(batch.keys[0].Digest), lockNumbers)
-	if takesLocks && SQLState(err) == "53200" { // out_of_memory
-		locks.pausedUntil.Store(time.Now().Add(lockShortagePause).Unix())
-		t.executor.Logger.Warn(t.ctx, "idempotency: the server has no locks left, so batches claim without for a minute: raise max_locks_per_transaction")
-		return store.RetryTx(err)
-	}
-	return err
+	statements, source, ids := t.store.sql.For(batch.source, batch.unresolvedIDs())
+	return t.queryClaim("claim keys", batch.scanClaimed, t.claimStatements(statements).ClaimBatch,
+		source, ids, batch.digests(), t.retention.Microseconds(), len(batch.keys[0].Digest), t.share.held)
 }
 
-// findBatch looks up the keys that were not claimed, if there are any.
+// findBatch looks up the unresolved keys, if there are any.
 func (t *baseTx) findBatch(batch keyBatch) error {
-	isUnclaimed := func(state store.KeyState) bool { return state.Status != store.Claimed }
-	if !slices.ContainsFunc(batch.states, isUnclaimed) {
+	if !batch.has(store.Locked) {
 		return nil
 	}
 	scan := func(rows *sql.Rows) error {
@@ -118,6 +123,6 @@ func (t *baseTx) findBatch(batch keyBatch) error {
 		}
 		return batch.set(string(eventID), store.StoredAs(row))
 	}
-	statements, source, ids := t.store.sql.For(batch.source, batch.unclaimedIDs())
+	statements, source, ids := t.store.sql.For(batch.source, batch.unresolvedIDs())
 	return t.executor.Query(t.ctx, "look up keys", scan, statements.LookupBatch, source, ids)
 }

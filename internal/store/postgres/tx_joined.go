@@ -21,12 +21,16 @@ type joinedTx struct {
 
 	tx          *sql.Tx
 	releaseSent bool
+
+	// locksBefore is share.held as the call found it.
+	locksBefore int
 }
 
 // Begin implements store.Beginner.
 func (t *joinedTx) Begin(ctx context.Context, _ time.Time) (store.Tx, error) {
 	t.ctx = ctx
-	t.skipLocks = t.store.locks.isExhausted(t.parent)
+	t.share = t.store.locks.shareOf(t.parent)
+	t.locksBefore = t.share.held
 	tx, err := t.savepoint()
 	if err != nil {
 		return nil, fmt.Errorf("idempotency: begin: %w", err)
@@ -39,6 +43,9 @@ func (t *joinedTx) Begin(ctx context.Context, _ time.Time) (store.Tx, error) {
 
 // Claim implements store.Tx.
 func (t *joinedTx) Claim(key store.Key, digest []byte) (store.KeyState, error) {
+	if err := t.reserveForClaim(); err != nil {
+		return store.KeyState{}, err
+	}
 	return claim(t, key, digest)
 }
 
@@ -61,7 +68,9 @@ func (t *joinedTx) Commit(_ store.Key, response store.Response) error {
 	if err != nil {
 		return fmt.Errorf("idempotency: release the savepoint: %w", err)
 	}
-	t.store.locks.add(t.parent, max(1, t.batchSize))
+	if t.claimID != MockClaimTime {
+		t.store.locks.record(t.parent, t.share, t.locksBefore)
+	}
 	return nil
 }
 

@@ -66,7 +66,9 @@ func (t *standaloneTx) Claim(key store.Key, digest []byte) (store.KeyState, erro
 
 // ClaimBatch implements store.Tx.
 func (t *standaloneTx) ClaimBatch(source string, keys []store.BatchKey) ([]store.KeyState, error) {
+	t.share = lockShare{}
 	states, err := t.baseTx.ClaimBatch(source, keys)
+	t.store.locks.record(t.executor.Conn, t.share, 0) // The handler may make joined calls.
 	return states, retryOnConflict(err)
 }
 

@@ -110,6 +110,8 @@ func (o Options) serverSettings() map[string]string {
 		"fsync":              "off",
 		"synchronous_commit": "off",
 		"full_page_writes":   "off",
+		// The batches of parallel tests share the lock table, and would otherwise affect each other's statements.
+		"max_locks_per_transaction": "256",
 		// Keep shared memory in the server's directory. In /dev/shm it would outlive a killed server.
 		"dynamic_shared_memory_type": "mmap",
 	}
