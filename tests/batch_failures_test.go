@@ -171,9 +171,7 @@ func TestBatchReportsEveryFailure(t *testing.T) {
 				if len(observed.ofKind(idempotency.Failed)) != 9 {
 					t.Errorf("got observations %+v, want 9 failures", observed.all)
 				}
-				if testdb.Of(t).Has(testdb.FailureLog) {
-					eventually(t, "all failures are listed", func() bool { return len(listFailures(t, db)) == 9 })
-				}
+				eventually(t, "all failures are listed", func() bool { return len(listFailures(t, db)) == 9 })
 			})
 		}
 	})

@@ -353,7 +353,7 @@ func TestFailedEventsOfABatchAreListed(t *testing.T) {
 		if got := fmt.Sprint(listFailures(t, db)); got != "[s bad 1: the card was declined]" {
 			t.Errorf("got failures %s, want only the event bad", got)
 		}
-	}, testdb.FailureLog)
+	})
 }
 
 // Transient database errors are retried. A lost connection to another service looks similar, but must not be retried

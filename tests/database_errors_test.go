@@ -96,7 +96,7 @@ func TestClaimIsRetriedThreeTimes(t *testing.T) {
 					fmt.Sprintf("IF %s <= %d THEN %s; END IF", nextAttempt.of(t), test.failures, raiseStatement(t, code)))
 				trace.drain()
 				_, err := idempotency.Do(db, "s", name, nil, placeOrder(name))
-				if test.fails && testdb.Of(t).Has(testdb.FailureLog) {
+				if test.fails {
 					eventually(t, "the failure is recorded once", func() bool { return trace.count("failure") == 1 })
 				}
 				got := slices.DeleteFunc(trace.drainSteps(), func(step string) bool { return !slices.Contains(protocol, step) })

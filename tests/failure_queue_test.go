@@ -97,47 +97,129 @@ func TestConcurrentFailuresAreAllListed(t *testing.T) {
 			failFromWorkers(t, 2000, func(n int) (*gorm.DB, string) { return db, strconv.Itoa(n) })
 			awaitFailureRows(t, db, "times = 1", 2000)
 		}
-	}, testdb.FailureLog)
+	})
+}
+
+// lockFailuresTable blocks writes to the failures table until unlock is called. On SQLite it blocks all writes.
+func lockFailuresTable(t *testing.T, dsn string) (unlock func()) {
+	t.Helper()
+	session := openDB(t, dbOptions{dsn: dsn, maxConns: 1})
+	lock := perDatabase[string]{
+		postgres: "BEGIN; LOCK TABLE idempotency_keys_failures",
+		mysql:    "LOCK TABLES idempotency_keys_failures WRITE",
+		sqlite:   "BEGIN IMMEDIATE",
+	}
+	pool, err := session.DB()
+	requireNoError(t, err)
+	conn, err := pool.Conn(t.Context())
+	requireNoError(t, err)
+	t.Cleanup(func() { _ = conn.Close() })
+	_, err = conn.ExecContext(t.Context(), lock.of(t))
+	requireNoError(t, err)
+	return func() {
+		_, err := conn.ExecContext(t.Context(), perDatabase[string]{postgres: "ROLLBACK", mysql: "UNLOCK TABLES", sqlite: "ROLLBACK"}.of(t))
+		requireNoError(t, err)
+	}
+}
+
+// failWithMismatch fails a delivery of an event that has been processed. That needs no write lock.
+func failWithMismatch(t *testing.T, db *gorm.DB, id string) {
+	t.Helper()
+	_, err := idempotency.Do(db, "s", id, []byte("different"), mustNotRun(t))
+	assertError(t, err, idempotency.ErrDigestMismatch)
 }
 
 // Calls return while the table is locked. Their failures are combined, and written when it is unlocked.
 func TestQueuedFailuresOutliveTheirCalls(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := openDB(t, dbOptions{maxConns: 4})
-		lock := db.Begin()
-		defer lock.Rollback()
-		mustExec(t, lock, "LOCK TABLE idempotency_keys_failures")
+		dsn := testdb.Of(t).DSN(t)
+		db := openDB(t, dbOptions{dsn: dsn, maxConns: 4})
+		for n := range 8 {
+			requireProcessed(t, db, strconv.Itoa(n))
+		}
+		unlock := lockFailuresTable(t, dsn)
 		began := time.Now()
-		failFromWorkers(t, 16, func(n int) (*gorm.DB, string) { return db, strconv.Itoa(n % 8) })
-		if took := time.Since(began); took < time.Second {
+		var calls sync.WaitGroup
+		for n := range 16 {
+			calls.Go(func() { failWithMismatch(t, db, strconv.Itoa(n%8)) })
+		}
+		calls.Wait()
+		if took := time.Since(began); took < time.Second && testdb.Of(t).Has(testdb.Server) {
 			t.Errorf("the calls waited %v for their failures to be written, want a second", took)
 		}
-		requireNoError(t, lock.Rollback().Error)
+		unlock()
 		awaitFailureRows(t, db, "times = 2", 8)
+		if !testdb.Of(t).Has(testdb.PostgreSQL) {
+			return
+		}
 		if writes := queryValue[int64](t, db, "SELECT count(DISTINCT xmin::text) FROM idempotency_keys_failures"); writes != 1 {
 			t.Errorf("the queued failures took %d statements, want 1", writes)
 		}
-	}, testdb.PostgreSQL)
+	})
+}
+
+// While another process holds SQLite's write lock, the writer of failures does not keep the pool's only connection for
+// the application's busy_timeout, and it leaves that setting as it was.
+func TestWaitingFailureDoesNotOccupyThePool(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		db := openDB(t, dbOptions{dsn: dsn, maxConns: 1})
+		mustExec(t, db, "PRAGMA busy_timeout = 120000")
+		requireProcessed(t, db, "e")
+		unlock := lockFailuresTable(t, dsn)
+		failWithMismatch(t, db, "e")
+
+		ctx, cancel := context.WithTimeout(t.Context(), longTimeout)
+		defer cancel()
+		if timeout := queryValue[int](t, db.WithContext(ctx), "PRAGMA busy_timeout"); timeout != 120000 {
+			t.Errorf("got busy_timeout %d, want 120000", timeout)
+		}
+		unlock()
+		awaitFailureRows(t, db, "times = 1", 1)
+	}, testdb.SQLite)
+}
+
+// Failures are written and swept while deliveries of the same events succeed and fail.
+func TestFailuresAndSweepsDoNotDisturbDeliveries(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		const events = 100
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{maxConns: 12, gorm: gorm.Config{Logger: logs}, config: idempotency.Config{Wait: longTimeout}})
+		sweeper := newSweeper(t, db, idempotency.SweeperConfig{})
+		var workers sync.WaitGroup
+		for worker := range 4 {
+			workers.Go(func() {
+				for n := worker; n < events; n += 4 {
+					failDelivery(t, db, strconv.Itoa(n), declinedError{})
+					assertError(t, viaDo(db, strconv.Itoa(n), placeOrder("e")), nil)
+					failDelivery(t, db, "never"+strconv.Itoa(n%5), declinedError{})
+					_, err := sweeper.Sweep(t.Context())
+					assertError(t, err, nil)
+				}
+			})
+		}
+		workers.Wait()
+		assertOrderCount(t, db, "e", events)
+		awaitFailureRows(t, db, fmt.Sprint("times = ", events/5), 5)
+		if logged := logs.linesAt("warn"); len(logged) > 0 {
+			t.Errorf("got warnings %q, want none", logged)
+		}
+	})
 }
 
 func TestFailuresOfALargeBatchAreAllListed(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := openDB(t, dbOptions{maxConns: 1})
-		events := make([]idempotency.Event, 2500)
-		for version, want := range []error{nil, idempotency.ErrDigestMismatch} {
-			for n := range events {
-				events[n] = idempotency.Event{ID: strconv.Itoa(n), Body: []byte(strconv.Itoa(version))}
-			}
-			_, err := idempotency.DoBatch(db, "s", events, func(*gorm.DB, []idempotency.Event) error { return nil })
-			requireError(t, err, want)
-		}
+		db, trace := openTraced(t, dbOptions{maxConns: 1})
+		failBatch(t, db, 2500)
 		awaitFailureRows(t, db, "times = 1", 2500)
-		if writes := queryValue[int64](t, db, "SELECT count(DISTINCT xmin::text) FROM idempotency_keys_failures"); writes != 3 {
+		if writes := trace.count("failure"); writes != 3 {
 			t.Errorf("the failures took %d statements, want 3", writes)
 		}
-	}, testdb.PostgreSQL)
+	})
 }
 
 // tenantRoutingPool chooses a database by context.
@@ -214,35 +296,44 @@ func TestFailureOnASingleConnectionIsListed(t *testing.T) {
 			return nil
 		}))
 		assertListedFailures(t, db, "s e 1: declined")
-	}, testdb.FailureLog)
+	})
 }
 
 func TestBlockedFailureWriteKeepsASingleConnectionUsable(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
+		setTimeouts := perDatabase[string]{
+			postgres: "SET lock_timeout = 50100",
+			mysql:    "SET lock_wait_timeout = 50000, innodb_lock_wait_timeout = 100",
+			sqlite:   "PRAGMA busy_timeout = 50100",
+		}
+		sumOfTimeouts := perDatabase[string]{
+			postgres: "SELECT setting::int FROM pg_settings WHERE name = 'lock_timeout'",
+			mysql:    "SELECT @@lock_wait_timeout + @@innodb_lock_wait_timeout",
+			sqlite:   "PRAGMA busy_timeout",
+		}
 		logs := &logRecorder{}
-		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
-		lock := db.Begin()
-		defer lock.Rollback()
-		mustExec(t, lock, "LOCK TABLE idempotency_keys_failures")
+		dsn := testdb.Of(t).DSN(t)
+		db := openDB(t, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: logs}})
+		requireProcessed(t, db, "dropped")
+		unlock := lockFailuresTable(t, dsn)
 		requireNoError(t, db.Connection(func(conn *gorm.DB) error {
 			conn = conn.Session(&gorm.Session{NewDB: true})
-			mustExec(t, conn, "SET lock_timeout = '1h'")
-			failDelivery(t, conn, "dropped", reasonError("declined"))
-			requireNoError(t, lock.Rollback().Error)
+			mustExec(t, conn, setTimeouts.of(t))
+			failWithMismatch(t, conn, "dropped")
+			unlock()
 			failDelivery(t, conn, "listed", reasonError("declined"))
-			var timeout string
-			requireNoError(t, conn.Raw("SHOW lock_timeout").Scan(&timeout).Error)
-			if timeout != "1h" {
-				t.Errorf("the session's lock_timeout is %q, want 1h", timeout)
+			if sum := queryValue[int](t, conn, sumOfTimeouts.of(t)); sum != 50100 {
+				t.Errorf("the session's lock timeouts add up to %d, want 50100", sum)
 			}
 			return nil
 		}))
 		assertListedFailures(t, db, "s listed 1: declined")
-		if warnings := strings.Join(logs.linesAt("warn"), "\n"); !strings.Contains(warnings, "(1 dropped)") {
-			t.Errorf("got warnings %q, want one about the dropped failure", warnings)
+		warnings := strings.Join(logs.linesAt("warn"), "\n")
+		if !strings.Contains(warnings, "(1 dropped)") || !strings.Contains(strings.ToLower(warnings), "lock") {
+			t.Errorf("got warnings %q, want one about the dropped failure and the lock", warnings)
 		}
-	}, testdb.FailureLog, testdb.PostgreSQL)
+	})
 }
 
 func TestFailureReasons(t *testing.T) {
@@ -257,7 +348,7 @@ func TestFailureReasons(t *testing.T) {
 			awaitListedFailures(t, db, "s e 1: "+want)
 			mustExec(t, db, "DELETE FROM idempotency_keys_failures")
 		}
-	}, testdb.FailureLog)
+	})
 }
 
 func TestDroppedFailuresAreLogged(t *testing.T) {
@@ -265,7 +356,8 @@ func TestDroppedFailuresAreLogged(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		logs := &logRecorder{}
 		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
-		mustExec(t, db, "ALTER TABLE idempotency_keys_failures ADD CHECK (times < 0)")
+		code := perDatabase[string]{postgres: "23514", mysql: "1644", sqlite: sqliteTriggerError}
+		createRowTrigger(t, db, "INSERT ON idempotency_keys_failures", raiseStatement(t, code.of(t)))
 		_, err := idempotency.DoBatch(db, "s", []idempotency.Event{{ID: "a"}, {ID: "b"}},
 			func(*gorm.DB, []idempotency.Event) error { return declinedError{} })
 		requireError(t, err, declinedError{})
@@ -273,7 +365,7 @@ func TestDroppedFailuresAreLogged(t *testing.T) {
 		if lines := logs.linesAt("warn"); len(lines) != 1 || !strings.Contains(lines[0], "(2 dropped)") {
 			t.Errorf("got warnings %q, want one about 2 dropped failures", lines)
 		}
-	}, testdb.FailureLog)
+	})
 }
 
 func TestProcessedEventIsNotListedAsFailed(t *testing.T) {
@@ -292,8 +384,8 @@ func TestProcessedEventIsNotListedAsFailed(t *testing.T) {
 		}
 		first := holdKey(t, db, "s", "e", nil)
 		cancelDuplicate()
+		first.release(nil) // On SQLite, the failure cannot be written before this.
 		awaitFailureRows(t, db, "times = 1", 1)
-		first.release(nil)
 		assertListedFailures(t, db)
 		sweep()
 
@@ -312,20 +404,23 @@ func TestProcessedEventIsNotListedAsFailed(t *testing.T) {
 		awaitListedFailures(t, db, "s e 3: declined")
 		requireProcessed(t, db, "e")
 		assertListedFailures(t, db)
-	}, testdb.FailureLog)
+	})
 }
 
 func TestResolvedFailuresDoNotReturnWhenKeysExpire(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		mustExec(t, db, `INSERT INTO idempotency_keys_failures SELECT 's', n, 1, now(), now(), '' FROM generate_series(1, 5001) AS n;
-			INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, expires_at)
-			SELECT source, event_id, '', now(), now(), now() FROM idempotency_keys_failures`)
-		_, err := newSweeper(t, db, idempotency.SweeperConfig{Pause: time.Millisecond}).Sweep(t.Context())
+		insertFailures(t, db, 1, store.FailureBatchSize+1)
+		mustExec(t, db, `INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, expires_at)
+			SELECT source, event_id, '', last_at, last_at, last_at FROM idempotency_keys_failures`)
+		report, err := newSweeper(t, db, idempotency.SweeperConfig{Pause: time.Millisecond}).Sweep(t.Context())
 		requireNoError(t, err)
+		if report.Deleted != store.FailureBatchSize+1 {
+			t.Errorf("the sweep deleted %d keys, want all", report.Deleted)
+		}
 		assertListedFailures(t, db)
-	}, testdb.PostgreSQL)
+	})
 }
 
 // After a restart or failover the server is back, but the pool still has its old connections.
@@ -339,19 +434,23 @@ func TestFailureIsListedDespiteDeadConnections(t *testing.T) {
 		pool, err := db.DB()
 		requireNoError(t, err)
 		pool.SetMaxIdleConns(conns)
+		sessions := make([]int, conns)
 		for range 2 { // pgx does not check a connection that was reused recently.
 			var transactions []*gorm.DB
-			for range conns {
+			for n := range conns {
 				transactions = append(transactions, db.Begin())
+				sessions[n] = sessionID(t, transactions[n])
 			}
 			for _, tx := range transactions {
 				requireNoError(t, tx.Rollback().Error)
 			}
 		}
 		requireError(t, viaDo(db, "e", func(*gorm.DB) error {
-			mustExec(t, admin, "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()")
+			for _, session := range sessions {
+				killSession(t, admin, uint32(session))
+			}
 			return declinedError{}
 		}), declinedError{})
 		awaitFailureRows(t, admin, "event_id = 'e'", 1)
-	}, testdb.PostgreSQL)
+	}, testdb.Server)
 }

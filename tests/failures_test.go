@@ -2,19 +2,21 @@ package tests
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
+	"slices"
+	"strconv"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/store/backends"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
 // declinedError has a Reason that is safe to show, and an error text that is not.
@@ -26,7 +28,7 @@ func (declinedError) Reason() string { return "the card was declined" }
 // listFailures returns the failure log, with one line per event.
 func listFailures(t testing.TB, db *gorm.DB) (lines []string) {
 	t.Helper()
-	admin := postgres.New(store.Table{Name: store.DefaultTable}).Admin(db)
+	admin := backends.New(store.Table{Name: store.DefaultTable})[db.Name()].Admin(db)
 	failures, err := admin.ListFailures(context.Background(), store.Filter{Limit: 100})
 	requireNoError(t, err)
 	for _, f := range failures {
@@ -39,155 +41,272 @@ func listFailures(t testing.TB, db *gorm.DB) (lines []string) {
 // of the handler's error.
 func TestFailedEventsAreListed(t *testing.T) {
 	t.Parallel()
-	db := openDB(t, dbOptions{})
-	mustExec(t, db, "CREATE UNIQUE INDEX one_order ON orders (event); INSERT INTO orders (event) VALUES ('taken')")
-	cancelled, cancel := context.WithCancel(t.Context())
-	cancel()
-	fail := func(err error) func(*gorm.DB) error { return func(*gorm.DB) error { return err } }
-	for _, c := range []struct {
-		db      *gorm.DB
-		handler func(*gorm.DB) error
-		reason  string
-	}{
-		{
-			db:      db,
-			handler: fail(errors.New(secret)),
-			reason:  "an error, whose text is not stored; implement Reason() string to show it",
-		},
-		{
-			db:      db,
-			handler: fail(fmt.Errorf("%s: %w", secret, &time.ParseError{Value: secret})),
-			reason:  "a *time.ParseError, whose text is not stored; implement Reason() string to show it",
-		},
-		{db: db, handler: fail(fmt.Errorf("%s: %w", secret, declinedError{})), reason: "the card was declined"},
-		{db: db, handler: fail(fmt.Errorf("%s: %w", secret, gorm.ErrRecordNotFound)), reason: "record not found"},
-		{
-			db:      db,
-			handler: placeOrder("taken"),
-			reason:  "the database refused a statement: unique violation, constraint one_order, table orders",
-		},
-		{
-			db:      db,
-			handler: func(tx *gorm.DB) error { return tx.Exec("SELECT '" + secret + "'::int").Error },
-			reason:  "the database refused a statement: SQLSTATE 22P02",
-		},
-		{db: db, handler: func(*gorm.DB) error { panic(secret) }, reason: "the handler panicked or left its goroutine"},
-		{db: db.WithContext(cancelled), handler: mustNotRun(t), reason: "context canceled"},
-	} {
-		id := "سفارش '\\" + strings.Repeat("é", 20)
-		func() {
-			defer func() { _ = recover() }()
-			_, _ = idempotency.Do(c.db, "s", id, []byte(secret), c.handler)
-		}()
-		awaitListedFailures(t, db, "s "+id+" 1: "+c.reason)
-		_, _ = idempotency.Do(db, "s", id, []byte(secret), fail(declinedError{}))
-		awaitListedFailures(t, db, "s "+id+" 2: the card was declined")
-		_, err := idempotency.Do(db, "s", id, []byte(secret), placeOrder("placed "+c.reason))
-		requireNoError(t, err)
-		if got := listFailures(t, db); got != nil {
-			t.Errorf("got failures %s after the event was processed, want none", got)
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		cancelled, cancel := context.WithCancel(t.Context())
+		cancel()
+		fail := func(err error) func(*gorm.DB) error { return func(*gorm.DB) error { return err } }
+		for _, c := range []struct {
+			db      *gorm.DB
+			handler func(*gorm.DB) error
+			reason  string
+		}{
+			{
+				db:      db,
+				handler: fail(errors.New(secret)),
+				reason:  "an error, whose text is not stored; implement Reason() string to show it",
+			},
+			{
+				db:      db,
+				handler: fail(fmt.Errorf("%s: %w", secret, &time.ParseError{Value: secret})),
+				reason:  "a *time.ParseError, whose text is not stored; implement Reason() string to show it",
+			},
+			{db: db, handler: fail(fmt.Errorf("%s: %w", secret, declinedError{})), reason: "the card was declined"},
+			{db: db, handler: fail(fmt.Errorf("%s: %w", secret, gorm.ErrRecordNotFound)), reason: "record not found"},
+			{db: db, handler: func(*gorm.DB) error { panic(secret) }, reason: "the handler panicked or left its goroutine"},
+			{db: db.WithContext(cancelled), handler: mustNotRun(t), reason: "context canceled"},
+		} {
+			id := "سفارش '\\" + strings.Repeat("é", 20)
+			func() {
+				defer func() { _ = recover() }()
+				_, _ = idempotency.Do(c.db, "s", id, []byte(secret), c.handler)
+			}()
+			awaitListedFailures(t, db, "s "+id+" 1: "+c.reason)
+			_, _ = idempotency.Do(db, "s", id, []byte(secret), fail(declinedError{}))
+			awaitListedFailures(t, db, "s "+id+" 2: the card was declined")
+			_, err := idempotency.Do(db, "s", id, []byte(secret), placeOrder("placed "+c.reason))
+			requireNoError(t, err)
+			if got := listFailures(t, db); got != nil {
+				t.Errorf("got failures %s after the event was processed, want none", got)
+			}
+			_, err = idempotency.Do(db, "s", id, []byte("another"), mustNotRun(t))
+			requireError(t, err, idempotency.ErrDigestMismatch)
+			awaitListedFailures(t, db, "s "+id+" 3: event id reused with another payload")
+			mustExec(t, db, "DELETE FROM idempotency_keys")
+			mustExec(t, db, "DELETE FROM idempotency_keys_failures")
 		}
-		_, err = idempotency.Do(db, "s", id, []byte("another"), mustNotRun(t))
-		requireError(t, err, idempotency.ErrDigestMismatch)
-		awaitListedFailures(t, db, "s "+id+" 3: event id reused with another payload")
-		mustExec(t, db, "DELETE FROM idempotency_keys; DELETE FROM idempotency_keys_failures")
-	}
+	})
 }
 
 // Nothing is listed for a joined call, whose outcome the caller decides, for a duplicate in flight, for Replay, or for
 // an event that is skipped because it belongs to another consumer.
 func TestInFlightJoinedAndSkippedCallsAreNotListed(t *testing.T) {
 	t.Parallel()
-	db := openDB(t, dbOptions{})
-	holdKey(t, db, "s", "held", nil)
-	failure := errors.New("no")
-	fail := func(*gorm.DB) error { return failure }
-	_, err := idempotency.Do(db, "s", "held", nil, mustNotRun(t), idempotency.WithWait(0))
-	assertError(t, err, idempotency.ErrInFlight)
-	_, err = idempotency.Replay(db, "s", "never", nil)
-	assertError(t, err, idempotency.ErrKeyNotFound)
-	assertError(t, db.Transaction(func(tx *gorm.DB) error {
-		_, err := idempotency.Do(tx, "s", "joined", nil, fail)
-		return err
-	}), failure)
-	_, err = idempotency.Do(db, "s", "another's", nil, func(*gorm.DB) error { return idempotency.ErrSkip })
-	assertError(t, err, idempotency.ErrSkip)
-	if got := listFailures(t, db); got != nil {
-		t.Errorf("got failures %s, want none", got)
-	}
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		holder := holdKey(t, db, "s", "held", nil)
+		failure := reasonError("no")
+		fail := func(*gorm.DB) error { return failure }
+		_, err := idempotency.Do(db, "s", "held", nil, mustNotRun(t), idempotency.WithWait(0))
+		assertError(t, err, idempotency.ErrInFlight)
+		holder.release(failure) // Its own failure is the only one.
+		_, err = idempotency.Replay(db, "s", "never", nil)
+		assertError(t, err, idempotency.ErrKeyNotFound)
+		assertError(t, db.Transaction(func(tx *gorm.DB) error {
+			_, err := idempotency.Do(tx, "s", "joined", nil, fail)
+			return err
+		}), failure)
+		_, err = idempotency.Do(db, "s", "another's", nil, func(*gorm.DB) error { return idempotency.ErrSkip })
+		assertError(t, err, idempotency.ErrSkip)
+		awaitListedFailures(t, db, "s held 1: no")
+	})
 }
 
-// A delivery returns the same error if the failures table is missing, inaccessible or locked. The problem is logged
-// once.
-func TestUnwritableFailureLogDoesNotAffectDelivery(t *testing.T) {
+// The reason for a database error names the objects, and never the values that its message quotes.
+func TestReasonsOfDatabaseErrors(t *testing.T) {
 	t.Parallel()
-	failure := errors.New("no")
-	missing := &logRecorder{}
-	forbidden := &logRecorder{}
-	dsn := gormtest.DSN(t)
-	admin := openDB(t, dbOptions{dsn: dsn})
-	role := newRole(t, admin)
-	mustExec(t, admin, "GRANT SELECT, INSERT ON idempotency_keys TO "+role)
-	without := openDB(t, dbOptions{gorm: gorm.Config{Logger: missing}})
-	mustExec(t, without, "DROP TABLE idempotency_keys_failures")
-	for db, logs := range map[*gorm.DB]*logRecorder{
-		without: missing,
-		openAsRole(t, role, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: forbidden}}): forbidden,
-	} {
-		for range 3 {
-			_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error { return failure })
-			assertError(t, err, failure)
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		mustExec(t, db, `CREATE TABLE cards (id integer PRIMARY KEY, number varchar(100) NOT NULL, parent integer,
+			CONSTRAINT one_card UNIQUE (number), CONSTRAINT positive_id CHECK (id > 0),
+			CONSTRAINT known_parent FOREIGN KEY (parent) REFERENCES cards (id))`)
+		const imitation = "' for key '" + secret + "'" // It looks like the end of MySQL's message.
+		mustExec(t, db, "INSERT INTO cards VALUES (1, ?, NULL)", imitation)
+		onMySQL := func(mysql, mariadb string) string {
+			if testdb.Of(t).Has(testdb.MySQL) && strings.Contains(queryValue[string](t, db, "SELECT version()"), "MariaDB") {
+				return mariadb
+			}
+			return mysql
 		}
-		eventually(t, "a warning is logged", func() bool { return len(logs.linesAt("warn")) > 0 })
-		if logged := logs.linesAt("warn"); len(logged) != 1 || !strings.Contains(logged[0], "events that fail are not listed") {
-			t.Errorf("got warnings %q, want one that failures are not listed", logged)
+		convertSecret := perDatabase[string]{
+			postgres: "SELECT '" + secret + "'::int",
+			mysql:    "INSERT INTO cards VALUES ('" + secret + "', '', NULL)",
+			sqlite:   "SELECT json_extract('{}', '" + secret + "')",
 		}
-	}
 
-	db := openDB(t, dbOptions{})
-	locks := db.Begin()
-	mustExec(t, locks, "LOCK TABLE idempotency_keys_failures")
-	var deliveries sync.WaitGroup
-	for n := range 20 {
-		deliveries.Go(func() {
-			_, err := idempotency.Do(db, "s", fmt.Sprint(n), nil, func(*gorm.DB) error { return failure })
-			assertError(t, err, failure)
-		})
-	}
-	deliveries.Wait()
-	requireNoError(t, locks.Rollback().Error)
+		for statement, want := range map[string]perDatabase[string]{
+			"INSERT INTO cards SELECT 2, number, NULL FROM cards": {
+				postgres: "unique violation, constraint one_card, table cards",
+				mysql:    onMySQL("unique violation, constraint one_card, table cards", "unique violation, constraint one_card"),
+				sqlite:   "unique violation, table cards, column number",
+			},
+			"INSERT INTO cards VALUES (2, NULL, NULL)": {
+				postgres: "not-null violation, table cards, column number",
+				mysql:    "not-null violation, column number",
+				sqlite:   "not-null violation, table cards, column number",
+			},
+			"INSERT INTO cards VALUES (-2, '', NULL)": {
+				postgres: "check violation, constraint positive_id, table cards",
+				mysql:    onMySQL("check violation, constraint positive_id", "check violation, constraint positive_id, table cards"),
+				sqlite:   "check violation, constraint positive_id",
+			},
+			"INSERT INTO cards VALUES (2, '', 3)": {
+				postgres: "foreign-key violation, constraint known_parent, table cards",
+				mysql:    "foreign-key violation, constraint known_parent, table cards",
+				sqlite:   "foreign-key violation",
+			},
+			"SELECT " + secret + " FROM cards": {postgres: "undefined column", mysql: "undefined column", sqlite: "undefined column"},
+			"SELECT 1 FROM " + secret:          {postgres: "undefined table", mysql: "undefined table", sqlite: "undefined table"},
+			convertSecret.of(t):                {postgres: "SQLSTATE 22P02", mysql: "error 1366", sqlite: "result code 1"},
+		} {
+			_, _ = idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
+				return fmt.Errorf("%s: %w", secret, tx.Exec(statement).Error)
+			})
+			awaitListedFailures(t, db, "s e 1: the database refused a statement: "+want.of(t))
+			mustExec(t, db, "DELETE FROM idempotency_keys_failures")
+		}
+	})
 }
 
-// The table keeps only the newest failures, and a sweep deletes those that have expired or been resolved.
+// A process may be deployed before the migration that creates the table. Only its first failure is logged.
+func TestMissingFailuresTableAffectsNothingElse(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
+		mustExec(t, db, "ALTER TABLE idempotency_keys_failures RENAME TO absent")
+		requireUnlistedFailures(t, db, logs)
+		requireProcessed(t, db, "e")
+		requireNoError(t, idempotency.CheckSchema(t.Context(), db))
+		_, err := newSweeper(t, db, idempotency.SweeperConfig{}).Sweep(t.Context())
+		requireNoError(t, err)
+		if logged := logs.linesAt("warn"); len(logged) != 1 {
+			t.Errorf("got warnings %q, want only the first", logged)
+		}
+
+		mustExec(t, db, "ALTER TABLE absent RENAME TO idempotency_keys_failures")
+		failDelivery(t, db, "later", reasonError("declined"))
+		eventually(t, "a failure is listed without a restart", func() bool {
+			return slices.Contains(listFailures(t, db), "s later 1: declined")
+		})
+	})
+}
+
+func TestForbiddenFailuresTableDoesNotAffectDelivery(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		logs := &logRecorder{}
+		options := dbOptions{dsn: testdb.Of(t).DSN(t), gorm: gorm.Config{Logger: logs}}
+		admin := openDB(t, dbOptions{dsn: options.dsn})
+		if testdb.Of(t).Has(testdb.PostgreSQL) {
+			role := newRole(t, admin)
+			mustExec(t, admin, "GRANT SELECT, INSERT ON idempotency_keys TO "+role)
+			requireUnlistedFailures(t, openAsRole(t, role, options), logs)
+			return
+		}
+		user := rand.Text()
+		mustExec(t, admin, "CREATE USER '"+user+"'@localhost")
+		defer mustExec(t, admin, "DROP USER '"+user+"'@localhost")
+		mustExec(t, admin, "GRANT SELECT, INSERT, UPDATE ON idempotency_keys TO '"+user+"'@localhost")
+		mustExec(t, admin, "GRANT CREATE ON orders TO '"+user+"'@localhost")
+		options.dsn = strings.Replace(options.dsn, "root", user, 1)
+		requireUnlistedFailures(t, openDB(t, options), logs)
+	}, testdb.Server)
+}
+
+// requireUnlistedFailures checks that deliveries return their own errors, and that one warning says what to do.
+func requireUnlistedFailures(t *testing.T, db *gorm.DB, logs *logRecorder) {
+	t.Helper()
+	for range 3 {
+		failDelivery(t, db, "e", reasonError("declined"))
+	}
+	eventually(t, "a warning is logged", func() bool { return len(logs.linesAt("warn")) > 0 })
+	if logged := logs.linesAt("warn"); len(logged) != 1 || !strings.Contains(logged[0], "run the migrations, and grant the privileges") {
+		t.Errorf("got warnings %q, want one that failures are not listed", logged)
+	}
+}
+
+// secondsAgo is the time n seconds ago, for a column n.
+var secondsAgo = perDatabase[string]{
+	postgres: "now() - n * interval '1 second'",
+	mysql:    "UTC_TIMESTAMP(6) - INTERVAL n SECOND",
+	sqlite:   "strftime('%Y-%m-%d %H:%M:%f000', 'now', -n || ' seconds')",
+}
+
+// insertFailures adds failures of the events first to last, each of which happened as many seconds ago as its ID.
+func insertFailures(t *testing.T, db *gorm.DB, first, last int) {
+	t.Helper()
+	mustExec(t, db, fmt.Sprintf(`INSERT INTO idempotency_keys_failures
+		WITH RECURSIVE series (i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM series WHERE i < 319)
+		SELECT 's', concat(n), 1, %[1]s, %[1]s, ''
+		FROM (SELECT %[2]d + 320 * a.i + b.i AS n FROM series AS a, series AS b) AS numbers WHERE n <= %[3]d`, secondsAgo.of(t), first, last))
+}
+
+// A sweep deletes the failures that have expired or been resolved, however many there are.
 func TestFailuresAreSwept(t *testing.T) {
 	t.Parallel()
-	db := gormtest.Open(t)
-	mustExec(t, db, `INSERT INTO idempotency_keys_failures SELECT 's', 'e' || n, 1, at, at, ''
-		FROM generate_series(1, 100010) AS n, LATERAL (SELECT now() - n * interval '1 second' AS at) AS times;
-		INSERT INTO idempotency_keys_failures VALUES ('s', 'old', 1, now(), now() - interval '31 days', ''), ('s', 'over', 1, now(), now(), ''), ('s', 'new', 1, now(), now(), '');
-		INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at) VALUES ('s', 'over', '', now())`)
-	sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{})
-	requireNoError(t, err)
-	_, err = sweeper.Sweep(t.Context())
-	requireNoError(t, err)
-	var left []string
-	requireNoError(t, db.Raw(`SELECT event_id FROM idempotency_keys_failures ORDER BY last_at OFFSET 99997`).Scan(&left).Error)
-	if fmt.Sprint(left) != "[e1 new]" {
-		t.Errorf("got newest failures %s, want [e1 new]", left)
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{config: idempotency.Config{Retention: day}})
+		const expired = 100_000
+		insertFailures(t, db, 1, 2)
+		insertFailures(t, db, expired, expired+store.FailureBatchSize)
+		requireProcessed(t, db, "2")
+		_, err := newSweeper(t, db, idempotency.SweeperConfig{}).Sweep(t.Context())
+		requireNoError(t, err)
+		awaitFailureRows(t, db, "TRUE", 1)
+		assertListedFailures(t, db, "s 1 1: ")
+	})
+}
+
+// Both the writer, after every 1,000 failures, and a sweep delete the oldest rows of a full table.
+func TestFailuresTableKeepsTheNewest(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
+		insertFailures(t, db, 1, store.MaxFailures)
+		insertFailures(t, db, 2*store.MaxFailures, 2*store.MaxFailures+9)
+		_, err := newSweeper(t, db, idempotency.SweeperConfig{}).Sweep(t.Context())
+		requireNoError(t, err)
+		awaitFailureRows(t, db, "TRUE", store.MaxFailures)
+		awaitFailureRows(t, db, "event_id LIKE '20000_'", 0)
+
+		failBatch(t, db, 1000)
+		eventually(t, "the table is trimmed", func() bool { return len(logs.linesAt("warn")) > 0 })
+		if logged := logs.linesAt("warn"); !strings.Contains(logged[0], "is full") || !strings.Contains(logged[0], "(1000 dropped)") {
+			t.Errorf("got warnings %q, want one that 1000 rows of a full table were dropped", logged)
+		}
+		awaitFailureRows(t, db, "TRUE", store.MaxFailures)
+		awaitFailureRows(t, db, "source = 'batch'", 1000)
+	})
+}
+
+// failBatch delivers a batch, and then fails each of its events with a digest mismatch.
+func failBatch(t *testing.T, db *gorm.DB, size int) {
+	t.Helper()
+	events := make([]idempotency.Event, size)
+	for version, want := range []error{nil, idempotency.ErrDigestMismatch} {
+		for n := range events {
+			events[n] = idempotency.Event{ID: strconv.Itoa(n), Body: []byte(strconv.Itoa(version))}
+		}
+		_, err := idempotency.DoBatch(db, "batch", events, func(*gorm.DB, []idempotency.Event) error { return nil })
+		requireError(t, err, want)
 	}
 }
 
 func TestEventsOfABatchAreListedByTheirOwnIDs(t *testing.T) {
 	t.Parallel()
-	db := openDB(t, dbOptions{})
-	for _, body := range []string{"first", "second"} {
-		events := []idempotency.Event{{ID: "a"}, {ID: "bad"}, {ID: "changed", Body: []byte(body)}}
-		_, _ = idempotency.DoBatch(db, "s", events, func(_ *gorm.DB, fresh []idempotency.Event) error {
-			if strings.Contains(fmt.Sprint(fresh), "bad") {
-				return declinedError{}
-			}
-			return nil
-		})
-	}
-	awaitListedFailures(t, db, "s bad 2: the card was declined", "s changed 1: event id reused with another payload")
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		for _, body := range []string{"first", "second"} {
+			events := []idempotency.Event{{ID: "a"}, {ID: "bad"}, {ID: "changed", Body: []byte(body)}}
+			_, _ = idempotency.DoBatch(db, "s", events, func(_ *gorm.DB, fresh []idempotency.Event) error {
+				if strings.Contains(fmt.Sprint(fresh), "bad") {
+					return declinedError{}
+				}
+				return nil
+			})
+		}
+		awaitListedFailures(t, db, "s bad 2: the card was declined", "s changed 1: event id reused with another payload")
+	})
 }

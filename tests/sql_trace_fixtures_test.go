@@ -130,6 +130,7 @@ func stepOf(text string) string {
 		{name: "look up", prefix: "SELECT payload_digest", part: "event_id"},
 		{name: "commit", prefix: "COMMIT; BEGIN"},
 		{name: "failure", prefix: `INSERT INTO "idempotency_keys_failures"`},
+		{name: "failure", prefix: "WITH given", part: `INSERT INTO "idempotency_keys_failures"`},
 		{name: "complete", prefix: `UPDATE "idempotency_keys"`},
 		{name: "order", prefix: `INSERT INTO "orders"`},
 		{name: "begin", prefix: "begin isolation level read committed"},

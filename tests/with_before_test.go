@@ -94,10 +94,9 @@ func TestWithBeforeRunsOnlyForUnprocessedEvents(t *testing.T) {
 			return nil
 		}))
 		assertError(t, err, idempotency.ErrDigestMismatch)
-		if testdb.Of(t).Has(testdb.FailureLog) { // The writer of the failures table uses a connection too.
-			awaitFailureRows(t, db, "times = 3", 1)
-			requirePoolIdle(t, db)
-		}
+		// The writer of the failures table uses a connection too.
+		awaitFailureRows(t, db, "times = 3", 1)
+		requirePoolIdle(t, db)
 		pool, _ := db.DB()
 		_, err = idempotency.Do(db, "s", "keys", nil, placeOrder("keys"), idempotency.WithBefore(func(_ context.Context, key string) error {
 			if used := pool.Stats().InUse; used != 0 || len(key) != 36 {

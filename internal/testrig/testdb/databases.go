@@ -45,7 +45,7 @@ var databases = map[string]Database{
 		SerialKey:     "bigserial PRIMARY KEY",
 		ShortLockWait: "SET lock_timeout = '100ms'",
 		capabilities: []Capability{
-			PostgreSQL, RowLocks, FailureLog, Server, AbortOnError, IsolationLevels, DeferredConstraints, LegacySchemas,
+			PostgreSQL, RowLocks, Server, AbortOnError, IsolationLevels, DeferredConstraints, LegacySchemas,
 			SweepSkipsReferencedKeys,
 		},
 	},

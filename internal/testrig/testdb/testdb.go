@@ -21,8 +21,6 @@ type Capability string
 const (
 	// RowLocks means that several transactions can write concurrently.
 	RowLocks Capability = "row locks"
-	// FailureLog means that the database has the failures table.
-	FailureLog Capability = "failures table"
 	// Server means that the database is a separate process, so it can crash and connections to it can break.
 	Server Capability = "server"
 	// AbortOnError means that any failed statement aborts its transaction.
