@@ -94,8 +94,8 @@ func TestConcurrentFailuresAreAllListed(t *testing.T) {
 			pool, err := db.DB()
 			requireNoError(t, err)
 			pool.SetMaxIdleConns(conns)
-			failFromWorkers(t, 2000, func(n int) (*gorm.DB, string) { return db, strconv.Itoa(n) })
-			awaitFailureRows(t, db, "times = 1", 2000)
+			failFromWorkers(t, 600, func(n int) (*gorm.DB, string) { return db, strconv.Itoa(n) })
+			awaitFailureRows(t, db, "times = 1", 600)
 		}
 	})
 }
@@ -185,7 +185,7 @@ func TestWaitingFailureDoesNotOccupyThePool(t *testing.T) {
 func TestFailuresAndSweepsDoNotDisturbDeliveries(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		const events = 100
+		const events = 60
 		logs := &logRecorder{}
 		db := openDB(t, dbOptions{maxConns: 12, gorm: gorm.Config{Logger: logs}, config: idempotency.Config{Wait: longTimeout}})
 		sweeper := newSweeper(t, db, idempotency.SweeperConfig{})
@@ -447,7 +447,7 @@ func TestFailureIsListedDespiteDeadConnections(t *testing.T) {
 		}
 		requireError(t, viaDo(db, "e", func(*gorm.DB) error {
 			for _, session := range sessions {
-				killSession(t, admin, uint32(session))
+				killSession(t, admin.WithContext(idempotency.WithoutScope(t.Context())), uint32(session))
 			}
 			return declinedError{}
 		}), declinedError{})

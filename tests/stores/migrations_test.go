@@ -1,6 +1,7 @@
 package stores_test
 
 import (
+	"cmp"
 	"crypto/rand"
 	"database/sql"
 	"errors"
@@ -41,8 +42,8 @@ func requireApplied(t *testing.T, pool *sql.DB, want bool, opts ...migrations.Op
 	t.Helper()
 	list, err := migrations.Status(t.Context(), pool, opts...)
 	requireNoError(t, err)
-	if len(list) != 1 || list[0].Applied() != want {
-		t.Fatalf("got status %v, want one migration with Applied() = %t", list, want)
+	if len(list) != 2 || list[0].Applied() != want || list[1].Applied() != want {
+		t.Fatalf("got status %v, want two migrations with Applied() = %t", list, want)
 	}
 	if want && time.Since(list[0].AppliedAt).Abs() > time.Hour {
 		t.Fatalf("got AppliedAt = %v, want the current time", list[0].AppliedAt)
@@ -64,6 +65,13 @@ func TestMigrationsUpAndDown(t *testing.T) {
 				t.Fatalf("before Up there are the tables %v: %v", tables, err)
 			}
 			requireNoError(t, migrations.Up(ctx, pool, opts...))
+			failuresTable := cmp.Or(table, "idempotency_keys") + "_failures"
+			hadFailuresTable := db.Migrator().HasTable(failuresTable)
+			requireNoError(t, migrations.Down(ctx, pool, opts...))
+			if !hadFailuresTable || db.Migrator().HasTable(failuresTable) {
+				t.Fatalf("Up must create %s, and Down must drop it", failuresTable)
+			}
+			requireNoError(t, migrations.Validate(ctx, pool, opts...))
 			requireNoError(t, migrations.Down(ctx, pool, opts...))
 			requireApplied(t, pool, false, opts...)
 			assertError(t, migrations.Validate(ctx, pool, opts...), idempotency.ErrSchema, "")
@@ -73,8 +81,8 @@ func TestMigrationsUpAndDown(t *testing.T) {
 			}
 			requireApplied(t, pool, true, opts...)
 			requireNoError(t, migrations.Validate(ctx, pool, opts...))
-			if changes != 3 {
-				t.Errorf("%d changes, want up, down and up", changes)
+			if changes != 6 {
+				t.Errorf("%d changes, want up, down and up for each migration", changes)
 			}
 			requireNoError(t, db.Migrator().DropTable(&idempotency.IdempotencyKey{}))
 			assertError(t, migrations.Up(ctx, pool, opts...), idempotency.ErrSchema, "if somebody dropped the table")
@@ -107,8 +115,8 @@ func TestConcurrentMigrationsOnMySQLAndSQLite(t *testing.T) {
 			requireNoError(t, errors.Join(errs...))
 			var versions int64
 			requireNoError(t, db.Table(migrations.DefaultVersionTable).Count(&versions).Error)
-			if versions != 2 {
-				t.Fatalf("%d versions are recorded, want 0 and 1", versions)
+			if versions != 3 {
+				t.Fatalf("%d versions are recorded, want 0, 1 and 2", versions)
 			}
 		}
 	})
@@ -151,6 +159,7 @@ func TestMigrationsAdoptAnExistingTable(t *testing.T) {
 				requireNoError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}))
 				requireNoError(t, migrations.Up(ctx, pool, opts...))
 				assertProcessedOnce(t, db)
+				requireFailureRecorded(t, db, "event_keys_failures")
 				if after, err := db.Migrator().GetIndexes("event_keys"); err != nil || len(after) != len(before) {
 					t.Errorf("got %d indexes, %v; want %d", len(after), err, len(before))
 				}
@@ -166,6 +175,7 @@ func TestMigrationsWithASchema(t *testing.T) {
 		db, pool := b.unmigrated(t, b.dsn(t), table)
 		requireNoError(t, migrations.Up(t.Context(), pool, migrations.WithTable(table)))
 		assertProcessedOnce(t, db)
+		requireFailureRecorded(t, db, table+"_failures")
 		if !other.Migrator().HasTable("keys_goose_versions") {
 			t.Error("the version table is not in the schema of the keys")
 		}

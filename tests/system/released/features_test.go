@@ -7,8 +7,8 @@ import (
 
 // missingFeatures lists what the early releases lack. Any other version is tested with every database and workload.
 var missingFeatures = map[string][]string{
-	"33564e8": {"mysql", "sqlite", "failures", "dobatch", "form", "http"},
-	"8a4bf74": {"mysql", "sqlite", "failures", "dobatch", "form"},
+	"33564e8": {"mysql", "sqlite", "expiry", "failures", "dobatch", "form", "http"},
+	"8a4bf74": {"mysql", "sqlite", "expiry", "failures", "dobatch", "form"},
 }
 
 func (v version) supports(feature string) bool {

@@ -9,6 +9,9 @@ func TestUpgradeBeforeMigrating(t *testing.T) {
 		release.run("migrate")
 		oldEvents := release.fill("old")
 
+		if release.supports("expiry") { // The checks report a table that lacks a column, although deliveries work.
+			current.run("check")
+		}
 		current.requireReplayed(oldEvents)
 		newEvents := current.fill("new")
 		current.fail("evt_failed")
@@ -20,5 +23,22 @@ func TestUpgradeBeforeMigrating(t *testing.T) {
 		current.requireReplayed(oldEvents)
 		current.requireReplayed(newEvents)
 		current.db.requireUnchanged(t, keys)
+	})
+}
+
+// The current code adds the failures table to a release's database. The release then still starts and delivers, and
+// leaves the recorded failures as they are.
+func TestUpgradeAddsTheFailuresTable(t *testing.T) {
+	eachRelease(t, func(t *testing.T, release, current process) {
+		release.run("migrate")
+		current.run("migrate")
+		current.fail("evt_failed")
+		failures := current.db.snapshot(t, "idempotency_keys_failures")
+
+		release.run("migrate")
+		release.run("check")
+		current.requireReplayed(release.fill("old"))
+		current.db.requireUnchanged(t, failures)
+		requireListed(t, head, current.db, "evt_failed")
 	})
 }

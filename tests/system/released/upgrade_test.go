@@ -75,10 +75,16 @@ func requireFailureKept(t *testing.T, writer, reader version) {
 
 	process{t: t, version: reader, db: db}.run("migrate")
 	db.requireUnchanged(t, failures)
+	requireListed(t, reader, db, id)
+}
+
+// requireListed checks that a version's CLI lists an event as failed.
+func requireListed(t *testing.T, reader version, db database, id string) {
+	t.Helper()
 	cli := filepath.Join(reader.binDir, "idempotency")
 	listed, err := output(exec.CommandContext(t.Context(), cli, "list", "--failed", "--json", "--dsn", db.dsn))
 	requireNoError(t, err)
 	if !strings.Contains(listed, id) {
-		t.Errorf("%s does not list the failure that %s recorded: %s", reader.name, writer.name, listed)
+		t.Errorf("%s does not list the failure of %s: %s", reader.name, id, listed)
 	}
 }

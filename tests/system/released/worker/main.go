@@ -39,6 +39,8 @@ func work(command string, args ...string) error {
 	switch command {
 	case "migrate":
 		return migrate(ctx, clients[0])
+	case "check":
+		return check(ctx, clients[0])
 	case "deliver":
 		return deliver(clients, args[0], args[1])
 	case "fail":
@@ -59,6 +61,18 @@ func migrate(ctx context.Context, c client) error {
 		return err
 	}
 	if err := migrations.Up(ctx, pool); err != nil {
+		return err
+	}
+	return idempotency.CheckSchema(ctx, c.db)
+}
+
+// check runs the checks with which an application decides whether it is ready.
+func check(ctx context.Context, c client) error {
+	pool, err := c.db.DB()
+	if err != nil {
+		return err
+	}
+	if err := migrations.Validate(ctx, pool); err != nil {
 		return err
 	}
 	return idempotency.CheckSchema(ctx, c.db)
