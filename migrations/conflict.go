@@ -28,17 +28,24 @@ func (t *target) checkNameConflict(ctx context.Context, db *sql.DB) error {
 func (t *target) withFailuresConflict(ctx context.Context, db *sql.DB, err error) error {
 	failures := t.table.Failures()
 	canSelect := func(columns string) bool {
-		_, err := db.ExecContext(ctx, "SELECT "+columns+" FROM "+t.quoteTable(failures)+" LIMIT 0")
+		_, err := db.ExecContext(ctx, t.selectFailuresSQL(columns))
 		return err == nil
 	}
 	// The table is checked again, because a lost connection or a cancellation also makes a query fail.
-	conflict := canSelect("1") && !canSelect("source, event_id, times, first_at, last_at, reason") && canSelect("1")
+	conflict := canSelect("1") && !canSelect(failuresColumns) && canSelect("1")
 	if !conflict {
 		return err
 	}
 	message := fmt.Sprintf("the application already has a table %s: "+
 		"rename it, or choose another name for the key table with migrations.WithTable (--table) and Config.Table", failures)
 	return fmt.Errorf("%w: %w", nameConflictError(message), err)
+}
+
+const failuresColumns = "source, event_id, times, first_at, last_at, reason"
+
+// selectFailuresSQL returns a query without rows, which fails unless the failures table has the columns.
+func (t *target) selectFailuresSQL(columns string) string {
+	return "SELECT " + columns + " FROM " + t.quoteTable(t.table.Failures()) + " LIMIT 0"
 }
 
 type nameConflictError string

@@ -21,8 +21,9 @@ func newMySQLBackend(t *target) (backend, error) {
 		autoIncrement: "AUTO_INCREMENT",
 		insertIgnore:  "INSERT IGNORE",
 		unixTimestamp: "UNIX_TIMESTAMP(tstamp)",
-		indexedColumnsQuery: "SELECT COLUMN_NAME AS name FROM information_schema.STATISTICS" + mysqlWhereTable(t.table) +
-			" AND SEQ_IN_INDEX = 1",
+		indexedColumnsQuery: func(table store.Table) string {
+			return "SELECT COLUMN_NAME AS name FROM information_schema.STATISTICS" + mysqlWhereTable(table) + " AND SEQ_IN_INDEX = 1"
+		},
 	}
 	return mysqlBackend{baseBackend: base}, nil
 }

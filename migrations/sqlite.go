@@ -21,8 +21,10 @@ func newSQLiteBackend(t *target) (backend, error) {
 		autoIncrement: "AUTOINCREMENT",
 		insertIgnore:  "INSERT OR IGNORE",
 		unixTimestamp: "0 + strftime('%s', tstamp)",
-		indexedColumnsQuery: "SELECT i.name FROM pragma_index_list(" + quoteLiteral(t.table.Name) + ") l, " +
-			"pragma_index_info(l.name) i WHERE i.seqno = 0 AND NOT l.partial",
+		indexedColumnsQuery: func(table store.Table) string {
+			return "SELECT i.name FROM pragma_index_list(" + quoteLiteral(table.Name) + ") l, " +
+				"pragma_index_info(l.name) i WHERE i.seqno = 0 AND NOT l.partial"
+		},
 	}
 	return sqliteBackend{baseBackend: base}, nil
 }

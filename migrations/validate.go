@@ -31,8 +31,8 @@ func Validate(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 	return t.validate(ctx, db)
 }
 
-// Warnings runs [Validate], and then lists the missing parts of the schema that deliveries can do without: indexes and,
-// on PostgreSQL, the failures table. Each warning includes what to run. There are none if the schema is complete.
+// Warnings runs [Validate], and then lists the missing parts of the schema that deliveries can do without: indexes and
+// the failures table. Each warning includes what to run. There are none if the schema is complete.
 func Warnings(ctx context.Context, db *sql.DB, opts ...Option) (warnings []string, err error) {
 	defer wrapErrorContext(ctx, &err, "validate")
 	t, err := detectTarget(ctx, db, newOptions(opts))

@@ -156,6 +156,22 @@ func TestMigrationsLeaveAnApplicationsFailuresTableAlone(t *testing.T) {
 	})
 }
 
+// AutoMigrate creates only the key table. That passes Validate, and the warnings lead to the rest.
+func TestWarningsAboutTheFailuresTable(t *testing.T) {
+	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
+		db, pool := b.unmigrated(t, b.dsn(t), "")
+		requireNoError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}))
+		if warning := requireWarnings(t, db, 1)[0]; !strings.Contains(warning, "idempotency_keys_failures is missing") {
+			t.Errorf("got the warning %q, want one about the missing table", warning)
+		}
+		requireNoError(t, migrations.Up(t.Context(), pool))
+		requireNoError(t, db.Migrator().DropIndex("idempotency_keys_failures", "idx_idempotency_keys_failed_at"))
+		_, statement, _ := strings.Cut(requireWarnings(t, db, 1)[0], ": run ")
+		requireNoError(t, db.Exec(statement).Error)
+		requireWarnings(t, db, 0)
+	})
+}
+
 // An application that exported the first migration gets only the second after it has upgraded.
 func TestExportAddsTheFailuresTable(t *testing.T) {
 	t.Parallel()
