@@ -1,15 +1,18 @@
 package tickets_test
 
 import (
+	"fmt"
 	"html"
 	"net/http"
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 	"github.com/gorm-idempotency/idempotency/tickets"
 )
 
@@ -50,53 +53,64 @@ func countPagedEvents(t *testing.T, h http.Handler, target string) int {
 
 func TestPagingThroughEqualTimestamps(t *testing.T) {
 	t.Parallel()
-	// Both timestamps span page boundaries. The older one is exactly at the end of a search window.
-	const rows = ` FROM generate_series(1, 151) AS n, unnest(ARRAY['a', 'B']) AS source,
-		LATERAL (SELECT 'evt é&' || n || ' ' AS id, timestamptz '2020-01-02 03:04:05Z' - n % 2 * interval '1 minute' AS at) AS event`
-	for prefix, insert := range map[string]string{
-		"/?":        `INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at) SELECT source, id, '', at, at`,
-		"/?failed&": `INSERT INTO idempotency_keys_failures SELECT source, id, 1, at, at, 'declined'`,
-	} {
-		db := gormtest.Open(t)
-		execSQL(t, db, insert+rows)
-		for query, want := range map[string]int{
-			"":                                302,
-			"source=a":                        151,
-			"id=evt":                          302,
-			"id=vt&source=B":                  151,
-			"before=2020-01-02T03:04:05Z":     152,
-			"before_source=%00&before_id=%FF": 302,
-		} {
-			if got := countPagedEvents(t, tickets.Handler(db), prefix+query); got != want {
-				t.Errorf("%s: got %d events, want %d", prefix+query, got, want)
+	testdb.Each(t, func(t *testing.T) {
+		// Both timestamps span page boundaries. The older one is exactly at the end of a search window.
+		var keys []testsql.Key
+		var failures []testsql.Failure
+		for n := 1; n <= 151; n++ {
+			id := fmt.Sprintf("evt é&%d ", n)
+			at := time.Date(2020, time.January, 2, 3, 4-n%2, 5, 0, time.UTC)
+			for _, source := range []string{"a", "B"} {
+				keys = append(keys, testsql.Key{Source: source, EventID: id, ClaimedAt: at})
+				failures = append(failures, testsql.Failure{Source: source, EventID: id, Last: at, Reason: "declined"})
 			}
 		}
-	}
+		for prefix, insert := range map[string]string{"/?": testsql.InsertKeys(t, keys...), "/?failed&": testsql.InsertFailures(t, failures...)} {
+			db := testsql.Open(t, testdb.Of(t).DSN(t))
+			execSQL(t, db, insert)
+			for query, want := range map[string]int{
+				"":                                302,
+				"source=a":                        151,
+				"id=evt":                          302,
+				"id=vt&source=B":                  151,
+				"before=2020-01-02T03:04:05Z":     152,
+				"before_source=%00&before_id=%FF": 302,
+			} {
+				if got := countPagedEvents(t, tickets.Handler(db), prefix+query); got != want {
+					t.Errorf("%s: got %d events, want %d", prefix+query, got, want)
+				}
+			}
+		}
+	})
 }
 
 func TestCommittedEventIsNotShownInFlight(t *testing.T) {
 	t.Parallel()
-	db := open(t)
-	execSQL(t, db, `INSERT INTO idempotency_keys_failures VALUES ('stripe', 'evt_1', 1, now(), now(), 'event id reused with another payload')`)
-	for _, target := range []string{"/?failed=on&id=evt_1", "/?id=twice&source=stripe", "/?id=twice&before=2020-01-01T00:00:00Z"} {
-		status, _, body := get(t, tickets.Handler(db), target)
-		if status != http.StatusOK || strings.Contains(body, "in flight") {
-			t.Errorf("%s: got status %d, want 200 and no event in flight:\n%s", target, status, body)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		execSQL(t, db, testsql.InsertFailures(t, testsql.Failure{Source: "stripe", EventID: "evt_1", Last: time.Now(), Reason: "event id reused with another payload"}))
+		for _, target := range []string{"/?failed=on&id=evt_1", "/?id=twice&source=stripe", "/?id=twice&before=2020-01-01T00:00:00Z"} {
+			status, _, body := get(t, tickets.Handler(db), target)
+			if status != http.StatusOK || strings.Contains(body, ">in flight<") {
+				t.Errorf("%s: got status %d, want 200 and no event in flight:\n%s", target, status, body)
+			}
 		}
-	}
+	})
 }
 
 func TestChartIgnoresSessionTimeZone(t *testing.T) {
 	t.Parallel()
-	db := open(t)
-	pool, err := db.DB()
-	if err != nil {
-		t.Fatal(err)
-	}
-	pool.SetMaxOpenConns(1)
-	execSQL(t, db, "SET TIME ZONE 'Asia/Kolkata'")
-	_, _, body := get(t, tickets.Handler(db), "/")
-	if !strings.Contains(body, `<rect class="c0"`) {
-		t.Error("the chart has no bars")
-	}
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		pool, err := db.DB()
+		if err != nil {
+			t.Fatal(err)
+		}
+		pool.SetMaxOpenConns(1)
+		execSQL(t, db, map[string]string{"postgres": "SET TIME ZONE 'Asia/Kolkata'", "mysql": "SET time_zone = '+05:30'"}[testdb.Of(t).Name])
+		_, _, body := get(t, tickets.Handler(db), "/")
+		if !strings.Contains(body, `<rect class="c0"`) {
+			t.Error("the chart has no bars")
+		}
+	}, testdb.Server)
 }

@@ -13,28 +13,37 @@ import (
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
-	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 	"github.com/gorm-idempotency/idempotency/tickets"
 )
 
-// events inserts test data that includes HTML markup.
-const events = `
-INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, response_status, response_header, response_raw) VALUES
-  ('stripe', 'evt_1', '', now() - interval '1 hour', now(), 200, NULL, '{"order":1}'),
-  ('<i>shop</i>', '<script>document.title = 1</script>', '', now(), now(), 409, '{"X-Note": ["<b>note</b>"]}', '<img src=x onerror="document.title = 1">'),
-  ('shop', 'binary', '', now() - interval '40 days', now(), 200, NULL, '\xff00'),
-  ('shop', 'twice', '', '2026-01-02 03:04:05Z', now(), NULL, NULL, NULL), ('github', 'twice', '', now(), NULL, NULL, NULL, NULL);
-INSERT INTO idempotency_keys_failures VALUES ('github', 'lost-1', 3, '2026-01-02 03:04:05Z', now(), '<u>no customer</u>');
-SELECT n FROM generate_series(1, 0) AS n`
+// longAgo is a fixed time, for exact output.
+var longAgo = time.Date(2026, time.January, 2, 3, 4, 5, 0, time.UTC)
+
+// seededDSN creates a database with events that include HTML markup.
+func seededDSN(t *testing.T) string {
+	t.Helper()
+	now := time.Now()
+	keys := testsql.InsertKeys(t,
+		testsql.Key{Source: "stripe", EventID: "evt_1", ClaimedAt: now.Add(-time.Hour), Status: 200, Body: `{"order":1}`},
+		testsql.Key{
+			Source: "<i>shop</i>", EventID: "<script>document.title = 1</script>", ClaimedAt: now,
+			Status: 409, Header: `{"X-Note": ["<b>note</b>"]}`, Body: `<img src=x onerror="document.title = 1">`,
+		},
+		testsql.Key{Source: "shop", EventID: "binary", ClaimedAt: now.AddDate(0, 0, -40), Status: 200, Body: "\xff\x00"},
+		testsql.Key{Source: "shop", EventID: "twice", ClaimedAt: longAgo},
+		testsql.Key{Source: "github", EventID: "twice", ClaimedAt: now, Incomplete: true},
+	)
+	failure := testsql.Failure{Source: "github", EventID: "lost-1", Times: 3, First: longAgo, Last: now, Reason: "<u>no customer</u>"}
+	dsn := testdb.Of(t).DSN(t)
+	testsql.Exec(t, dsn, keys+testsql.InsertFailures(t, failure))
+	return dsn
+}
 
 func open(t *testing.T) *gorm.DB {
 	t.Helper()
-	db := gormtest.Open(t)
-	if err := db.Exec(events).Error; err != nil {
-		t.Fatal(err)
-	}
-	return db
+	return testsql.Open(t, seededDSN(t))
 }
 
 func get(t *testing.T, h http.Handler, target string) (int, http.Header, string) {
@@ -49,111 +58,94 @@ func get(t *testing.T, h http.Handler, target string) (int, http.Header, string)
 // queries is slow, but the clock of a synctest bubble does not advance during network I/O.
 //
 // The test must not be parallel: concurrent DNS lookups share channels, which cannot cross the bubble.
-func withFrozenClock(t *testing.T, db *gorm.DB, test func(t *testing.T, h http.Handler)) {
+func withFrozenClock(t *testing.T, dsn string, test func(t *testing.T, h http.Handler)) {
 	t.Helper()
 	now := time.Now().Round(0)
 	synctest.Test(t, func(t *testing.T) {
 		time.Sleep(time.Until(now)) // The bubble's clock starts in 2000, and must match the server's.
 
 		// Connections have timers, so the bubble needs its own pool.
-		own, err := gorm.Open(db.Dialector, &gorm.Config{Logger: db.Logger})
-		if err != nil {
-			t.Fatal(err)
-		}
-		pool, err := own.DB()
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer pool.Close()
-		if err := own.Use(idempotency.New(idempotency.Config{})); err != nil {
-			t.Fatal(err)
-		}
-		test(t, tickets.Handler(own))
+		test(t, tickets.Handler(testsql.Open(t, dsn)))
 	})
 }
 
 // A part of an ID is enough to find an event and its outcome.
 func TestPage(t *testing.T) {
-	db := open(t)
-	running := make(chan struct{})
-	finish := make(chan struct{})
-	delivery := make(chan error, 1)
-	go func() {
-		_, err := idempotency.Do(db, "stripe", "held-1", nil, func(*gorm.DB) error {
-			close(running)
-			<-finish
-			return nil
-		})
-		delivery <- err
-	}()
-	<-running
-	withFrozenClock(t, db, func(t *testing.T, h http.Handler) {
-		for target, want := range map[string][]string{
-			"/":                               {"events in 24 hours", "<rect ", "lost-1", "evt_1", `409 &lt;img`, "about 5 keys"},
-			"/any/path?id=evt_":               {"<h2 class=\"eventid\"><bdi>evt_1<", "took effect once, 1 hour ago", "&#34;order&#34;: 1"},
-			"/?id=t_1":                        {"took effect once"},
-			"/?id=lost":                       {"has not taken effect", "3 times since", "&lt;u&gt;no customer"},
-			"/?id=held-1":                     {"A delivery is at work on it", "Held by", "backend "},
-			"/?id=%3Cscript":                  {"&lt;script&gt;document.title", "&lt;b&gt;note&lt;/b&gt;", "&lt;img src=x", "&lt;i&gt;shop"},
-			"/?id=twice":                      {"?event=twice&amp;source=shop", "?event=twice&amp;source=github", "never answered"},
-			"/?event=binary&source=shop":      {"The body is no text"},
-			"/?event=twice&source=github":     {"Other code than the library"},
-			"/?event=gone&source=shop":        {"Nothing is known of this event"},
-			"/?event=a%00%0A%FFb&source=shop": {"Nothing is known of this event"},
-			"/?id=nothing":                    {"No event has such an id."},
-			"/?source=shop":                   {"binary", "twice"},
-			"/?source=shop&before=2026-02-01T00:00:00Z": {"twice"},
-			"/?failed":             {"lost-1"},
-			"/?failed&source=shop": {"No event has failed"},
-		} {
-			status, _, body := get(t, h, target)
-			if status != http.StatusOK {
-				t.Errorf("%s: got status %d, want 200", target, status)
-			}
-			for _, part := range want {
-				if !strings.Contains(body, part) {
-					t.Errorf("%s: got a page without %q:\n%s", target, part, body)
+	testdb.Each(t, func(t *testing.T) {
+		dsn := seededDSN(t)
+		testsql.HoldKey(t, dsn, "stripe", "held-1")
+		held := map[string][]string{
+			"postgres": {"A delivery is at work on it", "Held by", "backend "},
+			"mysql":    {"A delivery is at work on it", "Held by", "a transaction"},
+			"sqlite":   {"No event has such an id.", "cannot show events that are in flight"},
+		}[testdb.Of(t).Name]
+		withFrozenClock(t, dsn, func(t *testing.T, h http.Handler) {
+			for target, want := range map[string][]string{
+				"/":                               {"events in 24 hours", "<rect ", "lost-1", "evt_1", `409 &lt;img`, "about 5 keys"},
+				"/any/path?id=evt_":               {"<h2 class=\"eventid\"><bdi>evt_1<", "took effect once, 1 hour ago", "&#34;order&#34;: 1"},
+				"/?id=t_1":                        {"took effect once"},
+				"/?id=lost":                       {"has not taken effect", "3 times since", "&lt;u&gt;no customer"},
+				"/?id=held-1":                     held,
+				"/?event=held-1&source=stripe":    held[1:],
+				"/?id=%3Cscript":                  {"&lt;script&gt;document.title", "&lt;b&gt;note&lt;/b&gt;", "&lt;img src=x", "&lt;i&gt;shop"},
+				"/?id=twice":                      {"?event=twice&amp;source=shop", "?event=twice&amp;source=github", "never answered"},
+				"/?event=binary&source=shop":      {"The body is no text"},
+				"/?event=twice&source=github":     {"Other code than the library"},
+				"/?event=gone&source=shop":        {"Nothing is known of this event"},
+				"/?event=a%00%0A%FFb&source=shop": {"Nothing is known of this event"},
+				"/?id=nothing":                    {"No event has such an id."},
+				"/?source=shop":                   {"binary", "twice"},
+				"/?source=shop&before=2026-02-01T00:00:00Z": {"twice"},
+				"/?failed":             {"lost-1"},
+				"/?failed&source=shop": {"No event has failed"},
+			} {
+				status, _, body := get(t, h, target)
+				if status != http.StatusOK {
+					t.Errorf("%s: got status %d, want 200", target, status)
+				}
+				for _, part := range want {
+					if !strings.Contains(body, part) {
+						t.Errorf("%s: got a page without %q:\n%s", target, part, body)
+					}
+				}
+				if strings.Contains(body, "<script") || strings.Contains(body, "<img") {
+					t.Errorf("%s: got unescaped markup:\n%s", target, body)
 				}
 			}
-			if strings.Contains(body, "<script") || strings.Contains(body, "<img") {
-				t.Errorf("%s: got unescaped markup:\n%s", target, body)
-			}
-		}
+		})
 	})
-	close(finish)
-	if err := <-delivery; err != nil {
-		t.Error(err)
-	}
 }
 
 // The page loads no resources, changes nothing, and reports a problem without the details that belong in the log.
 func TestPageOnlyReads(t *testing.T) {
 	t.Parallel()
-	db := open(t)
-	h := tickets.Handler(db)
-	_, header, _ := get(t, h, "/")
-	policy := header.Get("Content-Security-Policy")
-	if !strings.Contains(policy, "default-src 'none'") || strings.Contains(policy, "script") {
-		t.Errorf("got policy %q, want one that allows no resources or scripts", policy)
-	}
-	w := httptest.NewRecorder()
-	h.ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/", io.NopCloser(strings.NewReader("id=x"))))
-	if w.Code != http.StatusMethodNotAllowed {
-		t.Errorf("POST: got status %d, want 405", w.Code)
-	}
-	quiet := db.Session(&gorm.Session{Logger: db.Logger.LogMode(logger.Silent)})
-	if err := quiet.Exec("ALTER TABLE idempotency_keys RENAME TO gone").Error; err != nil {
-		t.Fatal(err)
-	}
-	status, _, body := get(t, tickets.Handler(quiet), "/")
-	if status != http.StatusInternalServerError || !strings.Contains(body, "idempotency migrate up") {
-		t.Errorf("without a table: got status %d, want 500 and a hint to migrate:\n%s", status, body)
-	}
-	ended, cancel := context.WithCancel(t.Context())
-	cancel()
-	w = httptest.NewRecorder()
-	tickets.Handler(quiet).ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/", nil).WithContext(ended))
-	if w.Code != http.StatusInternalServerError || strings.Contains(w.Body.String(), "canceled") {
-		t.Errorf("without a database: got status %d, want 500 without the error's text:\n%s", w.Code, w.Body)
-	}
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		h := tickets.Handler(db)
+		_, header, _ := get(t, h, "/")
+		policy := header.Get("Content-Security-Policy")
+		if !strings.Contains(policy, "default-src 'none'") || strings.Contains(policy, "script") {
+			t.Errorf("got policy %q, want one that allows no resources or scripts", policy)
+		}
+		w := httptest.NewRecorder()
+		h.ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/", io.NopCloser(strings.NewReader("id=x"))))
+		if w.Code != http.StatusMethodNotAllowed {
+			t.Errorf("POST: got status %d, want 405", w.Code)
+		}
+		quiet := db.Session(&gorm.Session{Logger: db.Logger.LogMode(logger.Silent)})
+		if err := quiet.Exec("ALTER TABLE idempotency_keys RENAME TO gone").Error; err != nil {
+			t.Fatal(err)
+		}
+		status, _, body := get(t, tickets.Handler(quiet), "/")
+		if status != http.StatusInternalServerError || !strings.Contains(body, "idempotency migrate up") {
+			t.Errorf("without a table: got status %d, want 500 and a hint to migrate:\n%s", status, body)
+		}
+		ended, cancel := context.WithCancel(t.Context())
+		cancel()
+		w = httptest.NewRecorder()
+		tickets.Handler(quiet).ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/", nil).WithContext(ended))
+		if w.Code != http.StatusInternalServerError || strings.Contains(w.Body.String(), "canceled") {
+			t.Errorf("without a database: got status %d, want 500 without the error's text:\n%s", w.Code, w.Body)
+		}
+	})
 }

@@ -6,35 +6,37 @@ import (
 	"fmt"
 	"testing"
 
-	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
 // Without --retention, doctor skips the checks that depend on it and reports that. Scripts read its JSON, so the fields
 // and their types must not change.
 func TestDoctorWithoutRetention(t *testing.T) {
 	t.Parallel()
-	dsn := gormtest.DSN(t)
-	runSteps(t, dsn, []step{
-		{keys("shop", 40), "doctor", 0, "Findings: 0\n\nNOT CHECKED  deleted-early\n"},
-		{"DROP INDEX idx_idempotency_keys_claimed_at", "doctor", 2, "Findings: 1\n\nWARNING  missing-index\n"},
-	})
-	var out, errs bytes.Buffer
-	if status := run(t.Context(), []string{"doctor", "--json", "--dsn", dsn}, &out, &errs); status != exitFindings {
-		t.Errorf("got status %d, want 2\n%s", status, &errs)
-	}
-	var report map[string]any
-	if err := json.Unmarshal(out.Bytes(), &report); err != nil {
-		t.Fatal(err)
-	}
-	const number = "float64"
-	const list = "[]interface {}"
-	for field, want := range map[string]string{
-		"table": "string", "healthy": "bool", "findings": list, "skipped": list, "holders": list, "waiters": list,
-		"keys": number, "overdue_keys": number, "pages": number, "sampled_pages": number, "oldest_claim_seconds": number, "table_bytes": number,
-		"index_bytes": number, "updates": number, "hot_updates": number, "dead_rows": number, "holding": number, "waiting": number,
-	} {
-		if got := fmt.Sprintf("%T", report[field]); got != want {
-			t.Errorf("%s: got %s, want %s", field, got, want)
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		runSteps(t, dsn, []step{
+			{expiringKeys(t, "shop", 40, 60), "doctor", 0, "Findings: 0\n" + perDatabase(t, "\nNOT CHECKED  deleted-early\n", "", "")},
+			{dropIndex(t, "idempotency_keys", "idx_idempotency_keys_claimed_at"), "doctor", 2, "Findings: 1\n\nWARNING  missing-index\n"},
+		})
+		var out, errs bytes.Buffer
+		if status := run(t.Context(), []string{"doctor", "--json", "--dsn", dsn}, &out, &errs); status != exitFindings {
+			t.Errorf("got status %d, want 2\n%s", status, &errs)
 		}
-	}
+		var report map[string]any
+		if err := json.Unmarshal(out.Bytes(), &report); err != nil {
+			t.Fatal(err)
+		}
+		const number = "float64"
+		const list = "[]interface {}"
+		for field, want := range map[string]string{
+			"table": "string", "healthy": "bool", "findings": list, "skipped": list, "holders": list, "waiters": list,
+			"keys": number, "overdue_keys": number, "pages": number, "sampled_pages": number, "oldest_claim_seconds": number, "table_bytes": number,
+			"index_bytes": number, "updates": number, "hot_updates": number, "dead_rows": number, "holding": number, "waiting": number,
+		} {
+			if got := fmt.Sprintf("%T", report[field]); got != want {
+				t.Errorf("%s: got %s, want %s", field, got, want)
+			}
+		}
+	})
 }

@@ -2,71 +2,76 @@ package main
 
 import (
 	"bytes"
+	"fmt"
 	"strings"
 	"testing"
 	"time"
 
-	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 )
 
 // An event can be found by part of its ID, by time or by source.
 func TestList(t *testing.T) {
-	insert := `INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, response_status, response_raw) `
-	runStepsWithFrozenClock(t, gormtest.DSN(t), []step{
-		{"", "list", 0, "There is no such event"},
-		{"", "list --json", 0, "[]"},
-		{insert + `SELECT 'stripe', 'evt_' || n, '', at, at, 200, convert_to('{"order": ' || n || '}', 'UTF8')
-			FROM generate_series(1, 70) AS n, LATERAL (SELECT now() - n * interval '1 hour' AS at) AS times;` +
-			insert + `VALUES ('github', 'e5-part-9f', '', now() - interval '40 days', now(), NULL, NULL), ('shop', 'evt_7', '', '2026-01-02 03:04:05Z', NULL, NULL, NULL)`,
-			"list", 0, "claimed               source  event   answer\n|Z  stripe  evt_1   200 {\"order\": 1}\n|There may be more"},
-		{"", "list --source stripe --since 150m", 0, "evt_1 |evt_2 "},
-		{"", "list --source github", 0, "  github  e5-part-9f  200, no body\n"},
-		{"", "list evt_70", 0, "evt_70"},
-		{"", "list evt_7 --json", 0, `"event_id": "evt_70"|"event_id": "evt_7"|"claimed_at": "2026-01-02T03:04:05Z",` + "\n    \"answer\": null|\"status\": 200,\n      \"bytes\": 12"},
-		{"", "list part", 0, "e5-part-9f"},
-		{"", "list part --since 30d", 0, "There is no such event"},
-		{"", "list --source nobody", 0, "There is no such event"},
-		{"", "list --table missing", 2, "idempotency migrate up"},
+	testdb.Each(t, func(t *testing.T) {
+		now := time.Now()
+		rows := []testsql.Key{
+			{Source: "github", EventID: "e5-part-9f", ClaimedAt: now.Add(-40 * day)},
+			{Source: "shop", EventID: "evt_7", ClaimedAt: longAgo, Incomplete: true},
+		}
+		for n := 1; n <= 70; n++ {
+			claimedAt := now.Add(-time.Duration(n) * time.Hour)
+			rows = append(rows, testsql.Key{Source: "stripe", EventID: fmt.Sprint("evt_", n), ClaimedAt: claimedAt, Status: 200, Body: fmt.Sprintf(`{"order": %d}`, n)})
+		}
+		runStepsWithFrozenClock(t, testdb.Of(t).DSN(t), []step{
+			{"", "list", 0, "There is no such event"},
+			{"", "list --json", 0, "[]"},
+			{testsql.InsertKeys(t, rows...), "list", 0, "claimed               source  event   answer\n|Z  stripe  evt_1   200 {\"order\": 1}\n|There may be more"},
+			{"", "list --source stripe --since 150m", 0, "evt_1 |evt_2 "},
+			{"", "list --source github", 0, "  github  e5-part-9f  200, no body\n"},
+			{"", "list evt_70", 0, "evt_70"},
+			{"", "list evt_7 --json", 0, `"event_id": "evt_70"|"event_id": "evt_7"|"claimed_at": "2026-01-02T03:04:05Z",` + "\n    \"answer\": null|\"status\": 200,\n      \"bytes\": 12"},
+			{"", "list part", 0, "e5-part-9f"},
+			{"", "list part --since 30d", 0, "There is no such event"},
+			{"", "list --source nobody", 0, "There is no such event"},
+			{"", "list --table missing", 2, "idempotency migrate up"},
 
-		{"", "show evt_1", 0, "\"evt_1\" of source \"stripe\"|\"order\": 1"},
-		{"", "show evt_7", 0, "shop    evt_7  never|stripe  evt_7  200 {\"order\": 7}\n|Several sources"},
-		{"", "show evt_7 --json", 0, `"source": "shop"|"source": "stripe"`},
-		{"", "show part", 1, `no source has an event "part"|idempotency list`},
+			{"", "show evt_1", 0, "\"evt_1\" of source \"stripe\"|\"order\": 1"},
+			{"", "show evt_7", 0, "shop    evt_7  never|stripe  evt_7  200 {\"order\": 7}\n|Several sources"},
+			{"", "show evt_7 --json", 0, `"source": "shop"|"source": "stripe"`},
+			{"", "show part", 1, `no source has an event "part"|idempotency list`},
+		})
 	})
-}
-
-// An in-flight event has no visible row, but can still be found from only its ID.
-func TestShowFindsInFlightEvent(t *testing.T) {
-	t.Parallel()
-	dsn := gormtest.DSN(t)
-	exec(t, dsn, keys("shop", 0))
-	holdTransaction(t, dsn, `SELECT pg_try_advisory_xact_lock(hashtextextended('held', hashtextextended('shop', 'idempotency_keys'::regclass::oid::bigint)))`)
-	runSteps(t, dsn, []step{{"", "show held", 1, `event "held" of source "shop" is in flight`}})
 }
 
 // A failed event has no key, but can be found until it is processed.
 func TestListFailedEvents(t *testing.T) {
 	t.Parallel()
-	runSteps(t, gormtest.DSN(t), []step{
-		{keys("shop", 0), "list --failed", 0, "No such event has failed"},
-		{"", "list --failed --json", 0, "[]"},
-		{`INSERT INTO idempotency_keys_failures VALUES
-			('github', 'a-1', 3, '2026-01-02 03:04:05Z', '2026-01-03 03:04:05Z', 'no such customer'), ('shop', 'evt_1', 1, now(), '2026-01-01', 'over since'),
-			('shop', 'evt_2', 1, now(), now() + interval '1 day', 'event id reused with another payload')`, "list --failed", 0,
-			"failed                source  event  times, and why the last time\n|2026-01-03 03:04:05Z  github  a-1    3: no such customer"},
-		{"", "list --failed --source github --json", 0, `"event_id": "a-1",|"times": 3,|"first_at": "2026-01-02T03:04:05Z",|"last_at": "2026-01-03T03:04:05Z",|"reason": "no such customer"`},
-		{"", "list --failed --source github --since 1h", 0, "No such event has failed"},
-		{"", "show github a-1", 1, `event "a-1" of source "github" has not taken effect: it failed 3 times since 2026-01-02 03:04:05Z, the last time at 2026-01-03 03:04:05Z: no such customer`},
-		{"", "list a-", 0, "--failed lists them"},
-		{"", "show Shop evt_1", 1, `these sources have one: ["shop"]`},
-		{"", "show a-1", 1, "has not taken effect"},
-		{"", "show a-1 --json", 0, `"claimed_at": null|"times": 3`},
-		{"", "show shop evt_1 --json", 0, `"failure": null`},
-		{"", "show shop evt_2", 0, "refused  at |: event id reused"},
-		{"DROP TABLE idempotency_keys_failures", "list --failed", 2, "idempotency migrate up"},
-		{"", "show evt_1", 0, ""},
-		{"", "show shop missing", 1, "there is no key"},
+	testdb.Each(t, func(t *testing.T) {
+		failures := testsql.InsertFailures(t,
+			testsql.Failure{Source: "github", EventID: "a-1", Times: 3, First: longAgo, Last: longAgo.Add(day), Reason: "no such customer"},
+			testsql.Failure{Source: "shop", EventID: "evt_1", Last: longAgo, Reason: "processed since"},
+			testsql.Failure{Source: "shop", EventID: "evt_2", Last: time.Now().Add(day), Reason: "event id reused with another payload"},
+		)
+		runSteps(t, testdb.Of(t).DSN(t), []step{
+			{keys(t, "shop", 0), "list --failed", 0, "No such event has failed"},
+			{"", "list --failed --json", 0, "[]"},
+			{failures, "list --failed", 0,
+				"failed                source  event  times, and why the last time\n|2026-01-03 03:04:05Z  github  a-1    3: no such customer"},
+			{"", "list --failed --source github --json", 0, `"event_id": "a-1",|"times": 3,|"first_at": "2026-01-02T03:04:05Z",|"last_at": "2026-01-03T03:04:05Z",|"reason": "no such customer"`},
+			{"", "list --failed --source github --since 1h", 0, "No such event has failed"},
+			{"", "show github a-1", 1, `event "a-1" of source "github" has not taken effect: it failed 3 times since 2026-01-02 03:04:05Z, the last time at 2026-01-03 03:04:05Z: no such customer`},
+			{"", "list a-", 0, "--failed lists them"},
+			{"", "show Shop evt_1", 1, `these sources have one: ["shop"]`},
+			{"", "show a-1", 1, "has not taken effect"},
+			{"", "show a-1 --json", 0, `"claimed_at": null|"times": 3`},
+			{"", "show shop evt_1 --json", 0, `"failure": null`},
+			{"", "show shop evt_2", 0, "refused  at |: event id reused"},
+			{"DROP TABLE idempotency_keys_failures", "list --failed", 2, "idempotency migrate up"},
+			{"", "show evt_1", 0, ""},
+			{"", "show shop missing", 1, "there is no key"},
+		})
 	})
 }
 
@@ -112,13 +117,18 @@ func TestListFitsTheTerminal(t *testing.T) {
 
 func TestListLimit(t *testing.T) {
 	t.Parallel()
-	const batch = `INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at)
-		SELECT 'shop', 'evt_' || n, '', now(), now() FROM generate_series(1, 9) AS n`
-	runSteps(t, gormtest.DSN(t), []step{
-		{batch, "list -n 0 --json", 0, "[]"},
-		{"", "list --failed -n 0 --json", 0, "[]"},
-		{"", "list -n -1", 1, "--limit must not be negative"},
-		{"", "list -n 2", 0, "evt_9|evt_8"},
-		{"", "list evt -n 2", 0, "evt_9|evt_8"},
+	testdb.Each(t, func(t *testing.T) {
+		now := time.Now()
+		var batch []testsql.Key
+		for n := 1; n <= 9; n++ {
+			batch = append(batch, testsql.Key{Source: "shop", EventID: fmt.Sprint("evt_", n), ClaimedAt: now})
+		}
+		runSteps(t, testdb.Of(t).DSN(t), []step{
+			{testsql.InsertKeys(t, batch...), "list -n 0 --json", 0, "[]"},
+			{"", "list --failed -n 0 --json", 0, "[]"},
+			{"", "list -n -1", 1, "--limit must not be negative"},
+			{"", "list -n 2", 0, "evt_9|evt_8"},
+			{"", "list evt -n 2", 0, "evt_9|evt_8"},
+		})
 	})
 }

@@ -50,7 +50,15 @@ func (a *application) find(db *gorm.DB, source, id string) (*idempotency.Idempot
 	if len(others) > 0 {
 		return nil, fmt.Errorf("there is no key of event %q of source %q in %s, but these sources have one: %q", id, source, a.table, others)
 	}
-	return nil, fmt.Errorf("there is no key of event %q of source %q in %s: it was never claimed, or it was deleted since", id, source, a.table)
+	return nil, fmt.Errorf("there is no key of event %q of source %q in %s: %s", id, source, a.table, a.missingKeyCauses())
+}
+
+// missingKeyCauses lists why an event may have no key, no holder and no failure.
+func (a *application) missingKeyCauses() string {
+	if a.admin.DetectsHolders() {
+		return "it was never claimed, or its key was deleted"
+	}
+	return "it was never claimed, its key was deleted, or it is in flight, which this database cannot show"
 }
 
 // failureOf returns the event's failures, or nil if no delivery has failed since it was processed.
@@ -83,8 +91,8 @@ func (a *application) sourcesOf(ctx context.Context, id string) ([]string, error
 		}
 	}
 	if len(sources) == 0 {
-		return nil, fmt.Errorf("no source has an event %q in %s: it was never claimed, or it was deleted since. "+
-			"To search for part of an ID, run: idempotency list PART", id, a.table)
+		return nil, fmt.Errorf("no source has an event %q in %s: %s. "+
+			"To search for part of an ID, run: idempotency list PART", id, a.table, a.missingKeyCauses())
 	}
 	return sources, nil
 }

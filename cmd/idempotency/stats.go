@@ -23,8 +23,9 @@ func newStats() *cobra.Command {
 		Short: "Show how many keys there are, of whom, and what they take",
 		Long: `Show how many keys there are, of whom, and what they take.
 
-It reads at most about 128 MiB of the table. On a larger one the numbers of keys
-are estimates, and a source with few keys may be missing.`,
+On PostgreSQL it reads at most about 128 MiB. On a larger table the counts are
+estimates, and a source with few keys may be missing. On MySQL and SQLite it
+counts every key, so it takes longer on a larger table.`,
 		Example: `  idempotency stats --dsn postgres://user@localhost:5432/shop`,
 		Args:    cobra.NoArgs,
 		RunE: a.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
@@ -52,12 +53,15 @@ func (a *application) printStatsText(out io.Writer, stats store.Stats) error {
 	if !stats.Exact {
 		about = "about "
 	}
-	size := humanize.IBytes(uint64(stats.Bytes)) //nolint:gosec // A size is not negative.
-	fmt.Fprintf(out, "%s: %s%s keys in %s with indexes\n", a.table, about, humanize.Comma(stats.Keys), size)
+	size := ""
+	if stats.Bytes > 0 { // SQLite cannot always measure the table.
+		size = " in " + humanize.IBytes(uint64(stats.Bytes)) + " with indexes"
+	}
+	fmt.Fprintf(out, "%s: %s%s keys%s\n", a.table, about, humanize.Comma(stats.Keys), size)
 	if stats.Keys == 0 {
 		return nil
 	}
-	if stats.Keys >= 1000 { // With fewer keys, most of the size is empty pages.
+	if stats.Bytes > 0 && stats.Keys >= 1000 { // With fewer keys, most of the size is empty pages.
 		fmt.Fprintf(out, "A key takes %s%d B.\n", about, stats.Bytes/stats.Keys)
 	}
 	fmt.Fprintln(out)

@@ -33,9 +33,9 @@ provider retries; a shorter retention is rejected.
 Keys stored without an expiry time need --retention. Without it they are kept,
 and the exit status is 1.
 
-One sweeper works on a table at a time. If another one is at work, this one says
-so and leaves the rest to it, with exit status 0. After Ctrl-C it says
-what it has deleted.
+If another sweeper or a long transaction holds a lock that the sweep needs, it
+reports that and stops with exit status 0. After Ctrl-C it prints how many keys
+it has deleted.
 
 With --watch it sweeps every --interval, also after an error, and ends with exit
 status 0 when it is told to. A table that is not one of keys ends it too.`,
@@ -203,7 +203,7 @@ func (j *sweepJob) report(ctx context.Context, s sweepResult, err error) error {
 	case err != nil:
 		return err
 	case s.Busy:
-		fmt.Fprintf(j.out, "%s. Another sweeper is at work on the table, and the rest is left to it.\n", s.summary())
+		fmt.Fprintf(j.out, "%s. Stopped because another sweeper or transaction holds a lock. The next sweep will continue.\n", s.summary())
 	case s.CaughtUp:
 		fmt.Fprintf(j.out, "%s. Nothing is overdue any more.\n", s.summary())
 	default:

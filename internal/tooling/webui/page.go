@@ -29,6 +29,9 @@ type page struct {
 	// Problem explains why the page could not be loaded.
 	Problem string
 
+	// HidesInFlight is set if the database cannot show that an event is in flight.
+	HidesInFlight bool
+
 	// These are the values of the search form.
 	ID         string
 	Source     string
@@ -97,6 +100,7 @@ func (p *page) loadForm(ctx context.Context, query url.Values) error {
 		return err
 	}
 	p.admin = target.Admin
+	p.HidesInFlight = !p.admin.DetectsHolders()
 	p.Table = config.Table
 	p.ID = trimmedParameter(query, "id")
 	p.Source = trimmedParameter(query, "source")
