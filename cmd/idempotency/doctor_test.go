@@ -16,7 +16,7 @@ func TestDoctorWithoutRetention(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		runSteps(t, dsn, []step{
-			{expiringKeys(t, "shop", 40, 60), "doctor", 0, "Findings: 0\n" + perDatabase(t, "\nNOT CHECKED  deleted-early\n", "", "")},
+			{durableCommits(t) + expiringKeys(t, "shop", 40, 60), "doctor", 0, "Findings: 0\n" + perDatabase(t, "\nNOT CHECKED  deleted-early\n", "", "")},
 			{dropIndex(t, "idempotency_keys", "idx_idempotency_keys_claimed_at"), "doctor", 2, "Findings: 1\n\nWARNING  missing-index\n"},
 		})
 		var out, errs bytes.Buffer

@@ -86,7 +86,7 @@ func perDatabase[T any](t *testing.T, postgres, mysql, sqlite T) T {
 // and 10 a minute after.
 func expiringKeys(t *testing.T, source string, days, retentionDays int) string {
 	t.Helper()
-	return keysWithRetention(t, source, days, time.Duration(retentionDays)*day)
+	return keysAround(t, source, daysAgo(days), time.Duration(retentionDays)*day)
 }
 
 // keys is expiringKeys for keys whose lifetime depends only on the retention flags. They have no expiry time where
@@ -94,19 +94,20 @@ func expiringKeys(t *testing.T, source string, days, retentionDays int) string {
 func keys(t *testing.T, source string, days int) string {
 	t.Helper()
 	if testdb.Of(t).Has(testdb.LegacySchemas) {
-		return keysWithRetention(t, source, days, 0)
+		return keysAround(t, source, daysAgo(days), 0)
 	}
-	return keysWithRetention(t, source, days, time.Second)
+	return keysAround(t, source, daysAgo(days), time.Second)
 }
 
-func keysWithRetention(t *testing.T, source string, days int, retention time.Duration) string {
+func daysAgo(days int) time.Time { return time.Now().Add(-time.Duration(days) * day) }
+
+func keysAround(t *testing.T, source string, at time.Time, retention time.Duration) string {
 	t.Helper()
-	daysAgo := time.Now().Add(-time.Duration(days) * day)
 	var rows []testsql.Key
 	for n := 1; n <= 20; n++ {
-		claimedAt := daysAgo.Add(time.Minute)
+		claimedAt := at.Add(time.Minute)
 		if n > 10 {
-			claimedAt = daysAgo.Add(-time.Minute)
+			claimedAt = at.Add(-time.Minute)
 		}
 		rows = append(rows, testsql.Key{Source: source, EventID: fmt.Sprint("evt_", n), Digest: emptyObjectDigest, ClaimedAt: claimedAt, Retention: retention})
 	}
@@ -122,6 +123,12 @@ func rejectDeletes(t *testing.T) string {
 		trigger+"SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'not now';",
 		trigger+"BEGIN SELECT RAISE(ABORT, 'not now'); END;",
 	)
+}
+
+// durableCommits returns SQL that removes doctor's finding about the test server, which trades durability for speed.
+func durableCommits(t *testing.T) string {
+	t.Helper()
+	return perDatabase(t, "", "SET GLOBAL innodb_flush_log_at_trx_commit = 1;", "")
 }
 
 func dropIndex(t *testing.T, table, index string) string {

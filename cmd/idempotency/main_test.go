@@ -24,9 +24,10 @@ import (
 func TestSweep(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		const flags = " --retention 30d --source stripe=45d/40d --source short=1h --yes"
+		const flags = " --retention 30d --source stripe=45d/40d --source short=4h --yes"
+		midHour := time.Now().Truncate(time.Hour).Add(-30 * time.Minute)
 		runSteps(t, testdb.Of(t).DSN(t), []step{
-			{keys(t, "stripe", 45) + keys(t, "other", 30) + keys(t, "short", 0), "sweep --dry-run" + flags, 0,
+			{keys(t, "stripe", 45) + keys(t, "other", 30) + keysAround(t, "short", midHour, time.Second), "sweep --dry-run" + flags, 0,
 				"10       20  \"stripe\"|10       20  \"other\"|0       20  \"short\"|Overdue are 20 keys. Nothing was deleted"},
 			{"", "sweep --dry-run --json" + flags, 0, "\"overdue\": 20,|{\n      \"source\": \"stripe\",\n      \"retention_seconds\": 3888000,\n      \"overdue\": 10\n    }|" +
 				"\"source\": null,\n      \"retention_seconds\": 2592000,\n      \"overdue\": 10"},
@@ -34,7 +35,7 @@ func TestSweep(t *testing.T) {
 			{"", "sweep --batch-size 1 --max-batches 1" + flags, 0, "1 keys deleted in |more may be overdue"},
 			{"", "stats", 0, "idempotency_keys: 53 keys in "},
 			{"UPDATE idempotency_keys SET response_status = 200, response_raw = 'four' WHERE source = 'short'", "stats --json", 0,
-				`"table": "idempotency_keys"|"keys": 53,|"answered": 20,|"answer_bytes": ` + perDatabase(t, "100", "80", "80") + `,|"share": 0.37735849|"hours": [|` + "\"keys\": 10\n    }"},
+				`"table": "idempotency_keys"|"keys": 53,|"answered": 20,|"answer_bytes": ` + perDatabase(t, "100", "80", "80") + `,|"share": 0.37735849|"hours": [|` + "\"keys\": 20\n    }"},
 			{"", "sweep" + flags, 0, "13 keys deleted in |Nothing is overdue any more"},
 			{"", "stats", 0, ": 40 keys in |\n    10          0  |\n    20         20  "},
 			{rejectDeletes(t) + keys(t, "late", 30), "sweep" + flags, 1, "not now"},
@@ -83,7 +84,7 @@ func TestSweepRetentionIsAMinimum(t *testing.T) {
 		runSteps(t, dsn, []step{
 			{expiringKeys(t, "shop", 10, 7) + expiringKeys(t, "bank", 10, 7) + expiringKeys(t, "live", 3, 7), "sweep --dry-run", 0, "Overdue are 40 keys"},
 			{"", "sweep --dry-run --retention 90d", 0, "Overdue are 0 keys"},
-			{"", "doctor", 2, "40 of them overdue"},
+			{durableCommits(t), "doctor", 2, "40 of them overdue"},
 			{"", "doctor --retention 90d", 0, " 0 of them overdue"},
 			{"", "show shop evt_1 --retention 73000d", 0, "kept to  22"},
 			{"", "sweep --json --retention 90d --source typo=99d", 0, `"deleted": 0,|no key is affected by --source typo.`},
@@ -277,10 +278,11 @@ func TestMigrate(t *testing.T) {
 		if status := run(t.Context(), strings.Fields(args), &script, &script); status != 0 { // This needs no database.
 			t.Fatal(&script)
 		}
+		missing := perDatabase(t, "does not exist", "doesn't exist", "no such table")
 		const first = "00001_create_idempotency_keys.sql"
 		runSteps(t, dsn, []step{
 			{perDatabase(t, "CREATE SCHEMA app", "", ""), "migrate status" + table, 0, first + "  not yet"},
-			{"", "migrate validate" + table, 2, "does not exist|idempotency migrate up"},
+			{"", "migrate validate" + table, 2, missing + "|idempotency migrate up"},
 			{"", "migrate up" + table + partitions, 0, first + " in |event_keys is up to date"},
 			{"", "migrate status" + table, 0, first + "  20"},
 			{"", "migrate status --json" + table, 0, `"table": "` + schema + `event_keys"|"version": 1|"applied_at": "20`},
@@ -291,7 +293,7 @@ func TestMigrate(t *testing.T) {
 			{"", "migrate validate" + table, 0, ""},
 			{"", "migrate down --yes" + table, 0, "00002_"},
 			{"", "migrate down --yes" + table, 0, first + " in "},
-			{"", "migrate validate --json" + table, 2, `"ok": false|does not exist`},
+			{"", "migrate validate --json" + table, 2, `"ok": false|` + missing},
 			{script.String(), "migrate validate --strict --table " + schema + "scripted", 0, ""},
 			{"", "migrate export " + dir + table, 0, "dialect: " + testdb.Of(t).Name + "|files written: " + perDatabase(t, "3", "2", "2") + "\n" + dir},
 			{"", "migrate export " + dir + table, 0, "files written: 0"},
@@ -329,7 +331,7 @@ func TestMissingOrOutdatedTableNamesTheCommandOnce(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		testsql.Exec(t, dsn, "ALTER TABLE idempotency_keys RENAME COLUMN expires_at TO other")
+		testsql.Exec(t, dsn, keys(t, "s", 1)+"ALTER TABLE idempotency_keys RENAME COLUMN expires_at TO other")
 		for _, args := range []string{
 			"migrate validate", "sweep", "sweep --retention 30d", "stats", "retain --source s --retention 9d --yes",
 			"migrate validate --table missing", "sweep --table missing", "show s e --table missing", "list --table missing",
@@ -368,7 +370,7 @@ func TestDoctor(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		runSteps(t, testdb.Of(t).DSN(t), []step{
-			{keys(t, "shop", 40), "doctor --retention 90d", 0, "about 20 keys, 0 of them overdue. Findings: 0\n"},
+			{durableCommits(t) + keys(t, "shop", 40), "doctor --retention 90d", 0, "about 20 keys, 0 of them overdue. Findings: 0\n"},
 			{"", "doctor --retention 30d --source shop=60d/30d", 0, ""},
 			{"", "doctor --retention 30d", 2, "Findings: 1\n\nWARNING  overdue-keys\n|\n> |Sweeper.Run"},
 			{"", "doctor --retention 30d --json", 2, `"check": "overdue-keys"|"overdue_keys": 20`},
@@ -395,7 +397,7 @@ func TestBadInput(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		steps := []step{{"CREATE TABLE orders (source text, event_id text, claimed_at timestamp)", "stats --table orders", 2, "orders cannot be used"}}
+		steps := []step{{"CREATE TABLE orders (source text, event_id text, claimed_at timestamp)", "stats --table orders", 2, perDatabase(t, "orders cannot be used", "Unknown column", "no such column")}}
 		for _, bad := range [][2]string{
 			{"nonsense", "unknown command|For more: idempotency --help"},
 			{"migrate nonsense", "unknown command|For more: idempotency migrate --help"},

@@ -33,7 +33,7 @@ var (
 	fileScheme = regexp.MustCompile(`^file:(//localhost(/)|//)?`)
 
 	// parameterStart tells the question mark that begins the parameters from one in a file name.
-	parameterStart = regexp.MustCompile(`\?(\w+(=|&|$)|&|$)`)
+	parameterStart = regexp.MustCompile(`\?([\w-]+(=|&|$)|&|$)`)
 
 	// serverPrefix matches a URL scheme, or a user and password. A single letter is a Windows drive.
 	serverPrefix = regexp.MustCompile(`^[\w+:-]{2,}://|^[^/\\:?]{2,}:.*@|^\w:[^/\\].*@|\spassword\s*=`)
