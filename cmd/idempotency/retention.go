@@ -117,9 +117,6 @@ func (a *application) confirmIfShort(command *cobra.Command) error {
 		return confirm(command, fmt.Sprintf("A retention of %v is less than a day: m stands for minutes, and a month is 30d. Is it meant?", shortest))
 	}
 	sample, err := a.admin.Stats(ctx, store.StatsParams{MaxPages: 256, Retention: a.retention})
-	if errors.Is(err, store.ErrCannotSample) {
-		return nil
-	}
 	if err != nil {
 		return err
 	}
