@@ -28,14 +28,55 @@ func insertExpiringKeys(t *testing.T, db *gorm.DB) {
 	}
 }
 
-// The CLI is built in the root module, with that module's driver versions. The test starts a dedicated server because
-// it changes global settings.
-func TestCLIOnMySQL(t *testing.T) {
-	t.Parallel()
+// buildCLI builds the CLI in the root module, with that module's driver versions, and returns its path.
+func buildCLI(t *testing.T) string {
+	t.Helper()
 	program := filepath.Join(t.TempDir(), "idempotency")
 	if out, err := exec.CommandContext(t.Context(), "go", "-C", "../..", "build", "-o", program, "./cmd/idempotency").CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
+	return program
+}
+
+// runCLI runs a command, and checks its exit status and output.
+func runCLI(t *testing.T, program, dsn, args string, status int, wantOutput ...string) {
+	t.Helper()
+	command := exec.CommandContext(t.Context(), program, append(strings.Fields(args), "--dsn", dsn)...)
+	out, _ := command.CombinedOutput()
+	for _, part := range wantOutput {
+		got := command.ProcessState.ExitCode()
+		leaksPassword := strings.Contains(string(out), "cr:et")
+		if got != status || !strings.Contains(string(out), part) || leaksPassword {
+			t.Errorf("%s: got status %d, want %d and %q in\n%s", args, got, status, part, out)
+		}
+	}
+}
+
+// The CLI accepts the application's own DSN, and shares the file with a running process that uses another driver.
+func TestCLIOnSQLite(t *testing.T) {
+	program := buildCLI(t)
+	forEachBackend(t, sqliteFileBackends, func(t *testing.T, b backend) {
+		db, dsn := b.open(t)
+		insertExpiringKeys(t, db)
+		_, err := idempotency.Do(db, "shop", "evt_9", nil, func(tx *gorm.DB) error {
+			runCLI(t, program, dsn, "stats", 0, ": 4 keys")
+			runCLI(t, program, dsn+"&_timeout=1", "forget old evt_0 --yes", 1, "database is locked")
+			return idempotency.Respond(tx, 201, map[string]int{"order": 7})
+		})
+		requireNoError(t, err)
+		runCLI(t, program, dsn, "list --source shop", 0, `evt_9  201 {"order":7}`)
+		runCLI(t, program, dsn, "sweep", 0, "3 keys deleted")
+		runCLI(t, program, dsn, "forget shop evt_9 --yes", 0, "Deleted the key")
+		_, err = idempotency.Do(db, "shop", "evt_9", nil, createOrder("evt_9"))
+		requireNoError(t, err)
+		assertCounts(t, db, 2, 1)
+	})
+}
+
+// The test starts a dedicated server because it changes global settings.
+func TestCLIOnMySQL(t *testing.T) {
+	t.Parallel()
+	program := buildCLI(t)
 	server, err := mysqlserver.Start("--innodb-flush-method=nosync", "--log-bin=log", "--sync-binlog=1", "--server-id=7")
 	requireNoError(t, err)
 	t.Cleanup(func() { server.Stop() })
@@ -45,17 +86,9 @@ func TestCLIOnMySQL(t *testing.T) {
 	dsn, _, _ = strings.Cut(dsn, "?")
 	run := func(args string, status int, wantOutput ...string) {
 		t.Helper()
-		command := exec.CommandContext(t.Context(), program, append(strings.Fields(args), "--dsn", dsn)...)
-		out, _ := command.CombinedOutput()
-		for _, part := range wantOutput {
-			got := command.ProcessState.ExitCode()
-			leaksPassword := strings.Contains(string(out), "cr:et")
-			if got != status || !strings.Contains(string(out), part) || leaksPassword {
-				t.Errorf("%s: got status %d, want %d and %q in\n%s", args, got, status, part, out)
-			}
-		}
+		runCLI(t, program, dsn, args, status, wantOutput...)
 	}
-	for _, args := range []string{"migrate validate", "doctor", "sweep", "sweep --dry-run", "show evt_1", "forget shop evt_1 --yes"} {
+	for _, args := range []string{"migrate validate", "doctor", "sweep", "sweep --dry-run", "list", "list --failed", "stats", "show evt_1", "forget shop evt_1 --yes"} {
 		run(args, 2, "idempotency migrate up")
 	}
 	run("migrate status", 0, "not yet")
@@ -79,6 +112,10 @@ func TestCLIOnMySQL(t *testing.T) {
 	run("show EVT_1", 1, "no source has")
 	insertExpiringKeys(t, db)
 	run("show evt_1", 0, "Several sources")
+	run("list evt_", 0, "evt_3", `201 {"order":7}`)
+	run("list --failed", 0, "No such event has failed")
+	run("stats", 0, ": 5 keys in ")
+	run("retain --source old --retention 60d", 1, "UPDATE command denied")
 	run("doctor", 2, "5 keys, 2 of them overdue")
 	run("sweep --dry-run", 0, "Overdue are 3 keys")
 	run("sweep --dry-run --retention 60h", 0, "Overdue are 1 keys")
