@@ -67,13 +67,16 @@ type Skipped struct {
 	Reason string `json:"reason"`
 }
 
-// Report is the result of [Inspect].
+// Report is the result of [Inspect]. Fields that the database cannot provide are zero.
 //
 // Deprecated: Use package doctor.
 type Report struct {
 	Table    string    `json:"table"`
 	Findings []Finding `json:"findings"`
 	Skipped  []Skipped `json:"skipped"` // Any other check that cannot run makes Inspect fail.
+
+	// Cluster is the kind of MySQL cluster that the server belongs to, if any. Package doctor lists the values.
+	Cluster string `json:"cluster,omitempty"`
 
 	Keys         int64         `json:"keys"`
 	Overdue      int64         `json:"overdue_keys"`
@@ -178,6 +181,7 @@ func newReport(table string, health *store.HealthReport) *Report {
 		Table:        table,
 		Findings:     []Finding{},
 		Skipped:      []Skipped{},
+		Cluster:      string(health.Cluster),
 		Keys:         health.Keys,
 		Overdue:      health.Overdue,
 		Pages:        health.Storage.Pages,

@@ -67,6 +67,9 @@ func markSkipped(r *idempotency.Report, check string) {
 
 func printReport(out io.Writer, r *idempotency.Report) {
 	fmt.Fprintf(out, "%s: about %s keys, %s of them overdue. Findings: %d\n", r.Table, humanize.Comma(r.Keys), humanize.Comma(r.Overdue), len(r.Findings))
+	if r.Cluster != "" {
+		fmt.Fprintf(out, "Cluster: %s\n", r.Cluster)
+	}
 	for _, f := range r.Findings {
 		fmt.Fprintf(out, "\n%s  %s\n%s\n> %s\n", strings.ToUpper(f.Severity.String()), f.Check, f.Message, f.Remedy)
 	}

@@ -4,8 +4,10 @@ import (
 	"bytes"
 	"encoding/json"
 	"fmt"
+	"strings"
 	"testing"
 
+	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
@@ -39,4 +41,13 @@ func TestDoctorWithoutRetention(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestDoctorNamesTheCluster(t *testing.T) {
+	t.Parallel()
+	var out strings.Builder
+	printReport(&out, &idempotency.Report{Table: "keys", Cluster: "galera"}) //nolint:staticcheck // See doctor.go.
+	if want := "Findings: 0\nCluster: galera\n"; !strings.HasSuffix(out.String(), want) {
+		t.Errorf("got %q, want the suffix %q", &out, want)
+	}
 }
