@@ -120,8 +120,11 @@ func (c *call) prepareStandalone() (store.Beginner, error) {
 	c.scope.Standalone.Isolation = isolation
 	c.scope.Standalone.Pipelined = pipelined
 	c.scope.WatchLockingReads = c.mayLowerIsolation()
+	c.scope.Standalone.KeyTable = c.plugin.table.Name
+	params := c.claimParams(c.db.Statement.ConnPool, isolation)
+	params.History = &c.scope.Standalone
 	return c.store.Standalone(store.StandaloneParams{
-		ClaimParams: c.claimParams(c.db.Statement.ConnPool, isolation),
+		ClaimParams: params,
 		Timeout:     transactionTimeout(c.db),
 		Pipelined:   pipelined,
 	}), nil

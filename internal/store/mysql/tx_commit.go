@@ -11,7 +11,8 @@ import (
 
 // Commit implements store.Tx.
 func (t *tx) Commit(key store.Key, response store.Response) error {
-	if err := t.complete(key.Source, response); err != nil {
+	complete := func() error { return t.complete(key.Source, response) }
+	if err := t.withSizeLimit(key, response, complete); err != nil {
 		return err
 	}
 	if err := t.ctx.Err(); err != nil {
@@ -34,7 +35,7 @@ func (t *tx) complete(source string, response store.Response) error {
 	case t.shortcuts != nil && responded:
 		return t.respond(source, response)
 	case t.shortcuts != nil:
-		return keys.Verify(t.ctx, t.parameterExecutor(), source, t.claims, nil)
+		return keys.Verify(t.ctx, t.parameterExecutor(), source, t.claims, t.params.History)
 	case responded:
 		return keys.Complete(t.ctx, t.parameterExecutor(), source, t.claims, response)
 	default:

@@ -190,7 +190,7 @@ func (t *tx) complete(source string, response store.Response) error {
 	case response.Status != 0:
 		return keys.Respond(t.ctx, t.executor(), source, t.claims[0], response)
 	default:
-		return keys.Verify(t.ctx, t.executor(), source, t.claims, nil)
+		return keys.Verify(t.ctx, t.executor(), source, t.claims, t.params.History)
 	}
 }
 
