@@ -61,14 +61,17 @@ func (b *beginner) join(ctx context.Context) (*sql.Tx, error) {
 	if err == nil {
 		return conn, nil
 	}
-	err = fmt.Errorf("idempotency: begin: %w", err)
+	return nil, b.explainLostTx(ctx, fmt.Errorf("idempotency: begin: %w", err))
+}
 
-	// Galera reports a conflict to the next statement, which may have been the probe of TxEnded.
-	unexplained := b.params.InCallerTx && ctx.Err() == nil && !b.store.IsFromServer(err)
-	if unexplained && b.isOnGalera(ctx) {
-		return nil, asConflict(err)
+// explainLostTx takes the reason why the transaction that a call has joined accepts no more statements. Galera reports
+// a conflict only to the next statement. If that was the probe of TxEnded, the reason does not show the conflict.
+func (b *beginner) explainLostTx(ctx context.Context, reason error) error {
+	unexplained := b.params.InCallerTx && ctx.Err() == nil && !b.store.IsTransient(reason)
+	if unexplained && b.isOnGalera(ctx) && b.store.TxEnded(ctx, gormconn.Unwrap(b.params.Conn)) {
+		return asConflict(reason)
 	}
-	return nil, err
+	return reason
 }
 
 // isOnGalera queries the server if this is the first call on the pool.
@@ -92,10 +95,22 @@ func (t *tx) abortIfUnsafe(cluster store.Cluster) error {
 	return err
 }
 
-// clusterTx is a tx that recognizes a conflict that a savepoint has hidden: see errSavepointsUnsafe.
+// clusterTx is a tx that recognizes the conflicts that its savepoints hide.
 type clusterTx struct{ *tx }
 
-// Commit implements store.Tx.
+// Rollback implements store.Tx.
+func (t clusterTx) Rollback() error {
+	interrupted := t.ctx.Err() != nil // Rollback cancels the context.
+	err := t.tx.Rollback()
+	if err == nil || interrupted || t.cluster() != store.Galera {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(t.ctx), catchUpTimeout)
+	defer cancel()
+	return t.explainLostTx(ctx, err)
+}
+
+// Commit implements store.Tx. See errSavepointsUnsafe for how a conflict removes its keys without an error.
 func (t clusterTx) Commit(key store.Key, response store.Response) error {
 	err := t.tx.Commit(key, response)
 	if err != nil && t.cluster() == store.MultiPrimaryGroup && t.isClaimGone(err) {

@@ -37,6 +37,7 @@ func startGroup(options []string, modeOption string) (*Cluster, error) {
 			fmt.Sprint("--port=", addresses[node].Port),
 			fmt.Sprint("--server-id=", node+1),
 			"--gtid-mode=ON",
+			"--relay-log-recovery=ON",
 			"--enforce-gtid-consistency=ON",
 			"--plugin-load-add=group_replication.so",
 			"--group-replication-group-name=aaaaaaaa-aaaa-aaaa-aaaa-aaaaaaaaaaaa",
@@ -63,7 +64,8 @@ func startGroup(options []string, modeOption string) (*Cluster, error) {
 		}
 		// The group rejects a restarted node until it has expelled the killed one.
 		if err := c.nodes[node].await("START GROUP_REPLICATION", ""); err != nil {
-			return err
+			log, _ := c.nodes[node].run("SELECT DATA FROM performance_schema.error_log WHERE PRIO = 'Error' LIMIT 20")
+			return fmt.Errorf("%w\n%s", err, log)
 		}
 		return c.nodes[node].awaitOnline()
 	}

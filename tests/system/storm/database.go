@@ -44,7 +44,12 @@ type database struct {
 	copyWithoutLocks string
 }
 
-var databases = map[string]*database{onPostgres.name: onPostgres, onMySQL.name: onMySQL, onSQLite.name: onSQLite}
+var databases = map[string]*database{
+	onPostgres.name:     onPostgres,
+	onMySQL.name:        onMySQL,
+	onMySQLCluster.name: onMySQLCluster,
+	onSQLite.name:       onSQLite,
+}
 
 const commonTables = `
 CREATE INDEX orders_token ON orders (token);

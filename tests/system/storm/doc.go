@@ -6,4 +6,6 @@
 //	go -C tests/system/storm run . -time 60s
 //	go -C tests/system/storm run . -time 60s -database mysql
 //	go -C tests/system/storm run . -time 60s -database sqlite
+//	go -C tests/system/storm run . -time 60s -database mysql-cluster
+//	go -C tests/system/storm run . -time 60s -database mysql-cluster -dsn "$NODE1 $NODE2 $NODE3"
 package main

@@ -32,13 +32,15 @@ func runFromFlags() error {
 	var s storm
 	length := flag.Duration("time", time.Minute, "how long the senders and the faults go on")
 	flag.Uint64Var(&s.seed, "seed", rand.Uint64(), "chooses the deliveries and the faults, and if it is odd, partitions or innodb_rollback_on_timeout")
-	flag.StringVar(&s.dsn, "dsn", "", "an empty database to use instead of an own server, such as one on a Citus coordinator")
-	name := flag.String("database", "postgres", "postgres, sqlite, or mysql for the MySQL or MariaDB that is installed")
+	flag.StringVar(&s.dsn, "dsn", "", "an empty database to use instead of an own server, such as one on a Citus coordinator; "+
+		"for mysql-cluster, its DSN on each writable node, separated by spaces")
+	name := flag.String("database", "postgres", "postgres, sqlite, mysql for the MySQL or MariaDB that is installed, "+
+		"or mysql-cluster, which starts Galera unless -dsn is set")
 	flag.Parse()
 	s.database = databases[*name]
-	unsupportedDSN := s.dsn != "" && s.database != onPostgres
+	unsupportedDSN := s.dsn != "" && s.database != onPostgres && s.database != onMySQLCluster
 	if s.database == nil || unsupportedDSN {
-		return errors.New("-database is postgres, mysql or sqlite, and -dsn is for postgres alone")
+		return errors.New("-database must be postgres, mysql, mysql-cluster or sqlite, and -dsn requires postgres or mysql-cluster")
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 	defer stop()

@@ -96,26 +96,10 @@ func (s *storm) startMySQL(context.Context) error {
 	if err != nil {
 		return err
 	}
-	to, err := client.ParseDSN(dsn)
+	proxied, err := s.proxyMySQL(dsn, "proxy")
 	if err != nil {
 		return err
 	}
-	proxy, err := net.Listen("unix", s.dir+"/proxy")
-	if err != nil {
-		return err
-	}
-	s.addCleanup(proxy.Close)
-	go func() {
-		plan := s.proxyPlan()
-		for {
-			worker, err := proxy.Accept()
-			if err != nil {
-				return
-			}
-			go forward(worker, to.Addr, plan)
-		}
-	}()
-	proxied := strings.Replace(dsn, to.Addr, proxy.Addr().String(), 1) + "&lock_wait_timeout=1"
 	s.dsn = dsn + "&multiStatements=true"
 	s.dsns = []string{
 		proxied,
@@ -126,10 +110,46 @@ func (s *storm) startMySQL(context.Context) error {
 	return nil
 }
 
+// proxyMySQL starts a proxy on a socket with the given name, and returns the DSN that connects through it.
+func (s *storm) proxyMySQL(dsn, socketName string) (string, error) {
+	server, err := client.ParseDSN(dsn)
+	if err != nil {
+		return "", err
+	}
+	proxy, err := net.Listen("unix", s.dir+"/"+socketName)
+	if err != nil {
+		return "", err
+	}
+	s.addCleanup(proxy.Close)
+	go func() {
+		plan := s.proxyPlan()
+		for {
+			worker, err := proxy.Accept()
+			if err != nil {
+				return
+			}
+			go forward(worker, server, plan)
+		}
+	}()
+	proxied := server.Clone()
+	proxied.Net = "unix"
+	proxied.Addr = proxy.Addr().String()
+	return withParameters(proxied.FormatDSN(), "lock_wait_timeout=1"), nil
+}
+
+// withParameters adds to the query of a DSN, which may have none.
+func withParameters(dsn, parameters string) string {
+	database := dsn[strings.LastIndex(dsn, "/")+1:]
+	if strings.Contains(database, "?") {
+		return dsn + "&" + parameters
+	}
+	return dsn + "?" + parameters
+}
+
 // forward proxies one MySQL connection and injects faults, as faultproxy does for PostgreSQL.
-func forward(worker net.Conn, socket string, plan faultproxy.Plan) {
+func forward(worker net.Conn, to *client.Config, plan faultproxy.Plan) {
 	defer worker.Close()
-	server, err := net.Dial("unix", socket)
+	server, err := net.Dial(to.Net, to.Addr)
 	if err != nil {
 		return
 	}
