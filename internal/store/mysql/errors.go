@@ -159,7 +159,7 @@ func commitError(err error) error {
 	err = recognize(err)
 	rolledBack := isConflict(err) || hasNumber(err, erLockWaitTimeout) || isReadOnly(err)
 	if rolledBack {
-		return fmt.Errorf("idempotency: commit: %w", err)
+		return wrapError("commit", err)
 	}
 	return fmt.Errorf("%w: %w", store.ErrOutcomeUnknown, err)
 }
