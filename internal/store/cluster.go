@@ -13,6 +13,9 @@ const (
 	MultiPrimaryGroup  Cluster = "group-replication-multi-primary"
 )
 
+// IsGroup reports whether the cluster uses MySQL's Group Replication.
+func (c Cluster) IsGroup() bool { return c == SinglePrimaryGroup || c == MultiPrimaryGroup }
+
 // HasManyWriters reports whether several nodes accept writes. Their locks are local, so each of them can claim the same
 // key. The first to commit wins, and the cluster rolls the others back.
 func (c Cluster) HasManyWriters() bool { return c == Galera || c == MultiPrimaryGroup }

@@ -15,14 +15,14 @@ import (
 // Health implements store.Admin.
 func (a admin) Health(ctx context.Context, retention store.RetentionPolicy) (report *store.HealthReport, err error) {
 	err = store.RunAdminTx(ctx, a.DB, sql.LevelReadCommitted, func(tx gorm.ConnPool) error {
-		checks := append(a.HealthChecks(tx, retention), clusterCheck(tx), a.serverCheck(tx))
+		checks := append(a.HealthChecks(tx, retention), clusterCheck(tx), membershipCheck(tx), a.serverCheck(tx))
 		report, err = store.RunHealthChecks(ctx, checks...)
 		return err
 	})
 	return report, err
 }
 
-// clusterCheck returns the check that identifies a cluster. It must precede serverCheck.
+// clusterCheck returns the check that identifies a cluster. The other checks of the server depend on it.
 func clusterCheck(tx gorm.ConnPool) store.HealthCheck {
 	return func(ctx context.Context, report *store.HealthReport) error {
 		if err := gormconn.Unwrap(tx).QueryRowContext(ctx, clusterQuery).Scan(&report.Cluster); err != nil {
@@ -35,6 +35,33 @@ func clusterCheck(tx gorm.ConnPool) store.HealthCheck {
 				Message: "Group Replication runs in multi-primary mode, where a savepoint can hide that a transaction was rolled back. " +
 					"Calls inside your own transactions are rejected.",
 				Remedy: "Switch to single-primary mode, or call Do outside transactions and write in its handler.",
+			})
+		}
+		return nil
+	}
+}
+
+// outsideGroupQuery reports whether a server accepts writes although it is not a member of its group.
+const outsideGroupQuery = `SELECT NOT @@read_only AND NOT EXISTS (SELECT 1 FROM performance_schema.replication_group_members
+  WHERE MEMBER_ID = @@server_uuid AND MEMBER_STATE IN ('ONLINE', 'RECOVERING'))`
+
+// membershipCheck returns the check for a server that has left its group. It is skipped if the role may not see the members.
+func membershipCheck(tx gorm.ConnPool) store.HealthCheck {
+	return func(ctx context.Context, report *store.HealthReport) error {
+		if !report.Cluster.IsGroup() {
+			return nil
+		}
+		var outside bool
+		err := gormconn.Unwrap(tx).QueryRowContext(ctx, outsideGroupQuery).Scan(&outside)
+		if err != nil && !(Dialect{}).IsTableInaccessible(err) {
+			return err
+		}
+		if outside {
+			report.Add(store.Finding{
+				Check:    "outside-group",
+				Severity: store.Critical,
+				Message:  "The server accepts writes, but has not joined its replication group. Events are processed both here and in the group.",
+				Remedy:   "Stop sending deliveries to it, and rejoin it. Set super_read_only = ON in the option file of every member.",
 			})
 		}
 		return nil
@@ -63,8 +90,7 @@ type serverHealth struct {
 func (a admin) serverCheck(tx gorm.ConnPool) store.HealthCheck {
 	return func(ctx context.Context, report *store.HealthReport) error {
 		schema := sql.NullString{String: a.table.Schema, Valid: a.table.Schema != ""}
-		inGroup := report.Cluster == store.SinglePrimaryGroup || report.Cluster == store.MultiPrimaryGroup
-		row := gormconn.Unwrap(tx).QueryRowContext(ctx, serverHealthQuery, inGroup, schema, a.table.Name)
+		row := gormconn.Unwrap(tx).QueryRowContext(ctx, serverHealthQuery, report.Cluster.IsGroup(), schema, a.table.Name)
 		var server serverHealth
 		if err := row.Scan(&server.nonTransactionalTables, &server.notDurable, &server.replica, &server.estimatedKeys); err != nil {
 			return err

@@ -113,16 +113,8 @@ func (t clusterTx) Rollback() error {
 // Commit implements store.Tx. See errSavepointsUnsafe for how a conflict removes its keys without an error.
 func (t clusterTx) Commit(key store.Key, response store.Response) error {
 	err := t.tx.Commit(key, response)
-	if err != nil && t.cluster() == store.MultiPrimaryGroup && t.isClaimGone(err) {
+	if errors.Is(err, sqlbase.ErrKeyGone) && t.cluster() == store.MultiPrimaryGroup {
 		return asConflict(err)
 	}
 	return err
-}
-
-// isClaimGone reports whether Commit failed because it did not find its keys, which is its only error that comes from
-// neither the server, the connection nor the context.
-func (t clusterTx) isClaimGone(err error) bool {
-	interrupted := errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) || errors.Is(err, sql.ErrTxDone)
-	failed := t.store.IsFromServer(err) || t.store.IsTransient(err) || errors.Is(err, store.ErrOutcomeUnknown)
-	return !interrupted && !failed
 }

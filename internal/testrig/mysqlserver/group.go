@@ -29,6 +29,7 @@ func startGroup(options []string, modeOption string) (*Cluster, error) {
 		return nil, err
 	}
 	password := rand.Text()
+	var hasAccount [clusterSize]bool
 	start := func(node int) error {
 		err := c.nodes[node].launch(
 			"--skip-networking=OFF",
@@ -38,6 +39,7 @@ func startGroup(options []string, modeOption string) (*Cluster, error) {
 			fmt.Sprint("--server-id=", node+1),
 			"--gtid-mode=ON",
 			"--relay-log-recovery=ON",
+			"--super-read-only=ON", // Otherwise a restarted node would accept writes before it has joined.
 			"--enforce-gtid-consistency=ON",
 			"--plugin-load-add=group_replication.so",
 			"--group-replication-group-name=aaaaaaaa-aaaa-aaaa-aaaa-aaaaaaaaaaaa",
@@ -48,11 +50,12 @@ func startGroup(options []string, modeOption string) (*Cluster, error) {
 			"--group-replication-recovery-get-public-key=ON",
 			modeOption,
 		)
-		if err != nil {
+		if err != nil || hasAccount[node] {
 			return err
 		}
-		_, err = c.nodes[node].run(`SET sql_log_bin = 0;
-			CREATE USER IF NOT EXISTS member@'127.0.0.1' IDENTIFIED BY '` + password + `';
+		hasAccount[node] = true
+		_, err = c.nodes[node].run(`SET sql_log_bin = 0; SET GLOBAL read_only = OFF;
+			CREATE USER member@'127.0.0.1' IDENTIFIED BY '` + password + `';
 			GRANT REPLICATION SLAVE, CONNECTION_ADMIN, GROUP_REPLICATION_STREAM ON *.* TO member@'127.0.0.1';
 			CHANGE REPLICATION SOURCE TO SOURCE_USER = 'member', SOURCE_PASSWORD = '` + password + `'
 				FOR CHANNEL 'group_replication_recovery'`)

@@ -52,6 +52,7 @@ func TestSinglePrimaryGroup(t *testing.T) {
 		assertDoctor(t, nodes[1], "group-replication-single-primary", "replica")
 	})
 	c.run(t, "primary switched", testPrimarySwitched)
+	c.run(t, "doctor outside the group", testDoctorOutsideGroup)
 }
 
 func runWithManyWriters(t *testing.T, c cluster) {

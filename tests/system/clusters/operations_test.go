@@ -183,4 +183,15 @@ func testPrimarySwitched(t *testing.T, c cluster) {
 		t.Errorf("got %v from the new primary, want %v", got, want)
 	}
 	assertOneOrderPerKey(t, nodes, 2)
+	requireNoError(t, nodes[0].Raw("SELECT @@server_uuid").Scan(&member).Error)
+	requireNoError(t, nodes[0].Exec("SELECT group_replication_set_as_primary('"+member+"')").Error)
+	eventually(t, func() error { return increment(nodes[0]) })
+}
+
+// The node does not rejoin, so this test is the last.
+func testDoctorOutsideGroup(t *testing.T, c cluster) {
+	db := c.open(t)[2]
+	requireNoError(t, db.Exec("STOP GROUP_REPLICATION").Error)
+	requireNoError(t, db.Exec("SET GLOBAL read_only = OFF").Error)
+	assertDoctor(t, db, "group-replication-single-primary", "outside-group")
 }
