@@ -58,7 +58,7 @@ var running sync.Map
 // interrupt.
 const supervisorScript = `
 set -e
-trap '' HUP INT QUIT TERM
+trap '' HUP INT PIPE QUIT TERM
 server=$1 client=$2 install=$3; shift 3
 advice="not found: install MariaDB (apt install mariadb-server), or name the folder of other programs in IDEMPOTENCY_MYSQL"
 : "${server:?$advice}" "${client:?$advice}"
