@@ -36,3 +36,76 @@ func TestSweeperRunContinuesWithBacklog(t *testing.T) {
 		})
 	})
 }
+
+// The holder of a lock may be the application, so Run does not leave the backlog to it for a whole Interval.
+func TestSweeperRunRetriesAfterLockTimeout(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		var observed observationRecorder
+		dsn := withShortBusyTimeout(testdb.Of(t).DSN(t))
+		db := openDB(t, dbOptions{dsn: dsn, config: idempotency.Config{Observe: observed.add}})
+		insertKeys(t, db, "s", 7, 60*day, 31*day)
+		application := db.Begin()
+		defer application.Rollback()
+		requireNoError(t, writeOrder(application))
+		sweeper := newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 2, Interval: time.Hour})
+		if report, err := sweeper.Sweep(t.Context()); err != nil || !report.Busy {
+			t.Fatalf("got %+v, %v; want busy", report, err)
+		}
+
+		var running sync.WaitGroup
+		defer running.Wait()
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		running.Go(func() { assertNoError(t, sweeper.Run(ctx)) })
+		eventually(t, "Run has met the lock", func() bool { return len(observed.ofKind(idempotency.Swept)) >= 2 })
+		requireNoError(t, application.Commit().Error)
+		eventually(t, "the backlog is deleted", func() bool {
+			return queryValue[int64](t, db, "SELECT count(*) FROM idempotency_keys") == 0
+		})
+	}, testdb.SQLite)
+}
+
+// Run pauses after a batch, with no transaction open, and the end of its context ends the pause.
+func TestSweeperRunPausesWithoutBlockingWriters(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		insertKeys(t, db, "old", 7, 60*day, 31*day)
+		sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{BatchSize: 2, Pause: time.Hour})
+		requireNoError(t, err)
+
+		var running sync.WaitGroup
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		running.Go(func() { assertNoError(t, sweeper.Run(ctx)) })
+		eventually(t, "a batch is deleted", func() bool {
+			return queryValue[int64](t, db, "SELECT count(*) FROM idempotency_keys") < 7
+		})
+		requireProcessed(t, db, "new")
+		cancel()
+		running.Wait()
+		assertKeyCount(t, db, "old", 5)
+	})
+}
+
+// Run leaves its cursor at the present. A later Sweep still finds a backdated key.
+func TestSweepAfterRunFindsBackdatedKeys(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		sweeps := 0
+		stopAfterThird := func(context.Context, idempotency.Observation) {
+			sweeps++
+			if sweeps == 3 {
+				cancel()
+			}
+		}
+		db := openDB(t, dbOptions{config: idempotency.Config{Observe: stopAfterThird}})
+		sweeper := newSweeper(t, db, idempotency.SweeperConfig{Interval: time.Millisecond})
+		requireNoError(t, sweeper.Run(ctx))
+		insertKeys(t, db, "s", 1, 60*day, 50*day)
+		requireSwept(t, sweeper, 1)
+	})
+}

@@ -121,7 +121,7 @@ func TestSweepAppliesRetentionToKeysWithoutExpiry(t *testing.T) {
 		for source := range retentions {
 			assertKeyCount(t, db, source, 80)
 		}
-	}, testdb.LegacySchemas)
+	})
 }
 
 // A sweep never deletes a live key under any query plan, even in a partitioned table, where a ctid is unique only
@@ -381,6 +381,49 @@ func TestReusedSweeperFindsBackdatedKeys(t *testing.T) {
 			if report, err := sweeper.Sweep(t.Context()); err != nil || report.Deleted != 1 {
 				t.Errorf("expired key: got %+v, %v; want 1 deleted", report, err)
 			}
+		}
+	})
+}
+
+// A sweep works on tables that the migrations did not create, whose index on expires_at differs.
+func TestSweepOfCustomTable(t *testing.T) {
+	t.Parallel()
+	const columns = `(source TEXT NOT NULL, event_id TEXT NOT NULL, payload_digest BLOB NOT NULL, response_status INTEGER,
+		response_header BLOB, response_raw BLOB, claimed_at DATETIME NOT NULL, completed_at DATETIME, expires_at DATETIME,
+		PRIMARY KEY (source, event_id))`
+	const index = " INDEX idx_idempotency_keys_expires_at"
+	testdb.Each(t, func(t *testing.T) {
+		changes := perDatabase[[]string]{
+			postgres: []string{"ALTER" + index + " RENAME TO other"},
+			mysql: []string{
+				"ALTER TABLE idempotency_keys RENAME" + index + " TO `the index`",
+				"ALTER TABLE idempotency_keys ALTER" + index + " /*!80000 INVISIBLE*/ /*M! IGNORED*/",
+				"ALTER TABLE idempotency_keys DROP" + index,
+			},
+			sqlite: []string{
+				"DROP TABLE idempotency_keys; CREATE TABLE idempotency_keys " + columns + " WITHOUT ROWID",
+				"DROP" + index,
+			},
+		}
+		for _, change := range changes.of(t) {
+			db := openDB(t, dbOptions{})
+			mustExec(t, db, change)
+			insertKeys(t, db, "old", 7, 60*day, 31*day)
+			insertKeys(t, db, "live", 2, day, 0)
+			requireSwept(t, newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 2}), 7)
+		}
+	})
+}
+
+// One batch can have more keys, and more sources, than one statement deletes.
+func TestSweepOfManySources(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		insertKeys(t, db, "s", 1100, 60*day, 31*day)
+		mustExec(t, db, "UPDATE idempotency_keys SET source = event_id")
+		if deleted, err := newSweeper(t, db, idempotency.SweeperConfig{}).SweepOnce(t.Context()); err != nil || deleted != 1100 {
+			t.Errorf("got %d, %v; want 1100 deleted", deleted, err)
 		}
 	})
 }

@@ -18,6 +18,7 @@ func sweepTests() []testCase {
 		{name: "EqualExpiryTimes", run: testSweepEqualExpiryTimes},
 		{name: "FailedBatch", run: testSweepFailedBatch},
 		{name: "Concurrent", run: testSweepConcurrent},
+		{name: "RenewedKey", run: testSweepRenewedKey},
 	}
 }
 
@@ -176,4 +177,19 @@ func testSweepConcurrent(f *fixture) {
 	}))
 	f.wantBatch(first, 1, store.SweepResult{Deleted: 1, More: true})
 	f.wantEventIDs(wantLeft...)
+}
+
+// testSweepRenewedKey renews a key just before the batch that would delete it begins to write.
+func testSweepRenewedKey(f *fixture) {
+	key := f.key("renewed")
+	f.insert(agedKey(key, 4*day, day))
+	renewFirst := func(ctx context.Context, access store.Access, fn func(store.Executor) error) error {
+		if access == store.ReadWrite {
+			_, err := f.pool.ExecContext(ctx, "UPDATE idempotency_keys SET expires_at = '2999-01-01 00:00:00'")
+			f.noError("renew the key", err)
+		}
+		return f.txRunner(f.pool)(ctx, access, fn)
+	}
+	f.wantBatch(f.newSweep(policy(nil), renewFirst), 10, store.SweepResult{})
+	f.wantEventIDs(key.EventID)
 }
