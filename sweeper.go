@@ -283,7 +283,12 @@ func (s *Sweeper) run(ctx context.Context, maxBatches int) (report sweepResult, 
 	if err := s.sweep.Prepare(ctx); err != nil {
 		return report, fmt.Errorf("idempotency: sweep: %w", err)
 	}
-	s.sweepFailures(ctx) // This comes first, because only the keys show which failed events were processed later.
+	// This comes first, because only the keys show which failed events were processed later.
+	if blocked := s.sweepFailures(ctx); blocked {
+		report.Busy = true
+		report.blocked = true
+		return report, nil
+	}
 	for batch := 1; batch <= maxBatches; batch++ {
 		if err := ctx.Err(); err != nil {
 			return report, fmt.Errorf("idempotency: sweep: %w", err)

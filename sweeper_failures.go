@@ -1,17 +1,49 @@
 package idempotency
 
-import "context"
+import (
+	"context"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// failureSweepAttempts covers conflicts with other sweepers, which delete the same rows.
+const failureSweepAttempts = 3
 
 // sweepFailures deletes expired and resolved failures. It deletes all of them, because a resolved failure would be
-// listed again once its key is swept. Errors are only logged.
-func (s *Sweeper) sweepFailures(ctx context.Context) {
+// listed again once its key is swept. It reports whether a lock has prevented that. Other errors are only logged.
+func (s *Sweeper) sweepFailures(ctx context.Context) (blocked bool) {
 	failureLog := s.store.Failures()
-	err := failureLog.DeleteObsoleteFailures(ctx, txRunner(s.db, s.store), s.plugin.config.Retention)
-	if err == nil || ctx.Err() != nil {
-		return
+	runInTx := pauseBetweenWrites(txRunner(s.db, s.store), s.config.Pause)
+	var err error
+	for range failureSweepAttempts {
+		err = failureLog.DeleteObsoleteFailures(ctx, runInTx, s.plugin.config.Retention)
+		switch {
+		case err == nil, ctx.Err() != nil, failureLog.IsTableInaccessible(err): // Deliveries report a missing table.
+			return false
+		case s.store.IsLockTimeout(err):
+			return true
+		}
+		if !failureLog.IsTransient(err) {
+			break
+		}
 	}
-	// Deliveries report a missing table, and a lock is routine on a database that has one writer at a time.
-	if !failureLog.IsTableInaccessible(err) && !s.store.IsLockTimeout(err) {
-		s.db.Logger.Warn(ctx, "idempotency: sweep the events that failed: %v", err)
+	s.db.Logger.Warn(ctx, "idempotency: sweep the events that failed: %v", err)
+	return false
+}
+
+// pauseBetweenWrites returns a runner that leaves SQLite's write lock to the application for as long as its last write
+// transaction took, up to maxPause. These transactions are too small to justify a whole SweeperConfig.Pause each.
+func pauseBetweenWrites(runInTx store.TxRunner, maxPause time.Duration) store.TxRunner {
+	var pause time.Duration
+	return func(ctx context.Context, access store.Access, fn func(store.Executor) error) error {
+		if access == store.ReadOnly {
+			return runInTx(ctx, access, fn)
+		}
+		sleep(ctx, pause)
+		began := time.Now()
+		err := runInTx(ctx, access, fn)
+		pause = min(time.Since(began), maxPause)
+		return err
 	}
 }

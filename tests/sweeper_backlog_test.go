@@ -109,3 +109,40 @@ func TestSweepAfterRunFindsBackdatedKeys(t *testing.T) {
 		requireSwept(t, sweeper, 1)
 	})
 }
+
+// A resolved failure would be listed again if its key were deleted first, so a locked failures table postpones the sweep.
+func TestSweepIsBusyWhileFailuresAreLocked(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		dsn = perDatabase[string]{
+			postgres: withParameter(dsn, "lock_timeout", "100"),
+			mysql:    dsn + "&lock_wait_timeout=1",
+			sqlite:   withShortBusyTimeout(dsn),
+		}.of(t)
+		db := openDB(t, dbOptions{dsn: dsn})
+		insertKeys(t, db, "s", 1, 60*day, 50*day)
+		mustExec(t, db, `INSERT INTO idempotency_keys_failures (source, event_id, times, first_at, last_at, reason)
+			SELECT source, event_id, 1, claimed_at, claimed_at, '' FROM idempotency_keys`)
+		holder := db.Begin()
+		defer holder.Rollback()
+		mustExec(t, holder, perDatabase[string]{
+			postgres: "LOCK TABLE idempotency_keys_failures",
+			mysql:    "LOCK TABLES idempotency_keys_failures WRITE",
+			sqlite:   "UPDATE idempotency_keys_failures SET times = 2",
+		}.of(t))
+
+		sweeper := newSweeper(t, db, idempotency.SweeperConfig{})
+		if report, err := sweeper.Sweep(t.Context()); err != nil || !report.Busy || report.Deleted != 0 {
+			t.Errorf("got %+v, %v; want busy", report, err)
+		}
+		if testdb.Of(t).Has(testdb.MySQL) {
+			mustExec(t, holder, "UNLOCK TABLES")
+		}
+		requireNoError(t, holder.Commit().Error)
+		requireSwept(t, sweeper, 1)
+		if left := queryValue[int64](t, db, "SELECT count(*) FROM idempotency_keys_failures"); left != 0 {
+			t.Errorf("%d failures are left, want none", left)
+		}
+	})
+}

@@ -126,7 +126,7 @@ func (c *pageCounter) record(t *testing.T) {
 func assertNoGrowth(t *testing.T, early, late []int64) {
 	t.Helper()
 	median := func(pages []int64) int64 { return slices.Sorted(slices.Values(pages))[len(pages)/2] }
-	const slack = 40 // The indexes of a filled table are deeper, and its keys are not spread evenly.
+	slack := median(early)/4 + 30 // The indexes of a filled table are deeper, and its keys are not spread evenly.
 	t.Logf("pages per step: %d early, %d late", median(early), median(late))
 	if median(late) > median(early)+slack {
 		t.Errorf("the pages read per step grew from %v to %v", early, late)
@@ -158,7 +158,8 @@ func TestSweeperRunRevisitsEarlierKeys(t *testing.T) {
 	}
 }
 
-// With innodb_lock_wait_timeout = 0, MariaDB's SKIP LOCKED fails instead of skipping. MySQL raises the value to 1.
+// With innodb_lock_wait_timeout = 0, MariaDB's SKIP LOCKED fails if it skips the only row of a statement. MySQL raises
+// the value to 1.
 func TestSweepSkipsLockedKeyWithoutLockWait(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -168,7 +169,7 @@ func TestSweepSkipsLockedKeyWithoutLockWait(t *testing.T) {
 		defer holder.Rollback()
 		eventID := queryValue[string](t, db, "SELECT MIN(event_id) FROM idempotency_keys")
 		mustExec(t, holder, "UPDATE idempotency_keys SET response_status = 200 WHERE source = 's' AND event_id = ?", eventID)
-		requireSwept(t, newSweeper(t, db, idempotency.SweeperConfig{}), 2)
+		requireSwept(t, newSweeper(t, db, idempotency.SweeperConfig{BatchSize: 1}), 2)
 	}, testdb.MySQL)
 }
 

@@ -15,7 +15,7 @@ import (
 // open, such as a backup's, and a pass from the beginning reads all of them.
 const maxSweepRestartDelay = time.Hour
 
-// allowSkipLocked precedes a statement with SKIP LOCKED. If the session's lock wait is zero, MariaDB fails with error
+// allowSkipLocked precedes a statement with SKIP LOCKED. If the session's lock wait is zero, MariaDB can fail with error
 // 1180 instead of skipping a row.
 const allowSkipLocked = "/*M! SET STATEMENT innodb_lock_wait_timeout = 1 FOR*/ "
 
