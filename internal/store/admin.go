@@ -93,9 +93,6 @@ type Admin interface { //nolint:interfacebloat // It lists every operator query 
 
 // The errors of [Admin].
 var (
-	// ErrNotImplemented means that the store lacks an operator query. It wraps ErrUnsupported.
-	ErrNotImplemented = Unsupported("this query needs PostgreSQL")
-
 	// ErrFailuresInaccessible means that the failures table is missing, or that the role may not read it.
 	ErrFailuresInaccessible = errors.New("the failures table is inaccessible")
 

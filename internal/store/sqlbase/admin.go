@@ -29,6 +29,12 @@ type AdminSyntax interface {
 	// maximum number of sources.
 	SourcesQuery(table string) string
 
+	// IndexedColumnsQuery returns the query for the first column of each usable index of the key table.
+	IndexedColumnsQuery() Query
+
+	// CreateIndex returns the statement that creates the key table's index on a column.
+	CreateIndex(column string) string
+
 	// ByteLength returns an expression for the number of bytes in a column.
 	ByteLength(column string) string
 

@@ -11,7 +11,7 @@ import (
 )
 
 // keysPerStatement is roughly how many keys one statement reads of a count that covers the whole table.
-const keysPerStatement = 20_000
+const keysPerStatement = 10_000
 
 // sourceGroup describes the keys of one source among those that a statement has read.
 type sourceGroup struct {

@@ -30,23 +30,14 @@ func (a Admin) ListKeys(ctx context.Context, filter store.Filter) (store.KeyPage
 	}
 	return ReadBounded(ctx, a, func(r Reader) (store.KeyPage, error) {
 		if filter.Source == "" && filter.EventID == "" {
-			keys, err := r.searchWindow(filter, anyRow)
-			return pageOf(keys, filter.Limit, time.Time{}), err
+			return r.searchNewest(filter, []int{filter.Limit}) // Every key matches.
 		}
 		keys, conclusive, err := r.searchPrimaryKey(filter)
 		if err != nil || conclusive {
 			return store.KeyPage{Keys: keys}, err
 		}
-		return r.searchNewest(filter)
+		return r.searchNewest(filter, searchWindows)
 	})
-}
-
-// pageOf returns the page of a search by time, which ends at its last key if the page is full.
-func pageOf(keys []store.KeySummary, limit int, searchedBackTo time.Time) store.KeyPage {
-	if len(keys) == limit {
-		searchedBackTo = keys[limit-1].ClaimedAt
-	}
-	return store.KeyPage{Keys: keys, SearchedBackTo: searchedBackTo}
 }
 
 // searchPrimaryKey finds keys of any age: those with the prefix or, if there are none, those of a small source that
@@ -94,13 +85,16 @@ func (r Reader) searchAmong(near Condition, filter store.Filter) ([]store.KeySum
 	})
 }
 
-// searchNewest reads the searchWindows, newest first, until the page is full. A window includes every key that shares
-// its oldest claim time, so a search can continue before that time.
-func (r Reader) searchNewest(filter store.Filter) (store.KeyPage, error) {
+// searchNewest reads windows of the given numbers of keys, newest first, until the page is full. A window includes every
+// key that shares its oldest claim time, so a search can continue before that time.
+//
+// Even a search without a filter needs a window. Otherwise SQLite sorts the whole table, because its index on the claim
+// time does not order the keys that share one.
+func (r Reader) searchNewest(filter store.Filter, windows []int) (store.KeyPage, error) {
 	var keys []store.KeySummary
 	var searchedBackTo time.Time
 	remaining := filter
-	for _, size := range searchWindows {
+	for _, size := range windows {
 		oldest, err := r.timeAtOffset("claimed_at", descending, withinTimes("claimed_at", remaining), size)
 		if err != nil {
 			return store.KeyPage{}, err
@@ -111,13 +105,16 @@ func (r Reader) searchNewest(filter store.Filter) (store.KeyPage, error) {
 			return store.KeyPage{}, err
 		}
 		keys = append(keys, found...)
-		if len(keys) == filter.Limit || searchedBackTo.IsZero() {
+		if len(keys) == filter.Limit {
+			return store.KeyPage{Keys: keys, SearchedBackTo: keys[len(keys)-1].ClaimedAt}, nil
+		}
+		if searchedBackTo.IsZero() {
 			break
 		}
 		remaining.Before = store.Cursor{Time: searchedBackTo}
 		remaining.Limit = filter.Limit - len(keys)
 	}
-	return pageOf(keys, filter.Limit, searchedBackTo), nil
+	return store.KeyPage{Keys: keys, SearchedBackTo: searchedBackTo}, nil
 }
 
 // searchWindow uses the index on the claim time, and matches the event ID as a substring.

@@ -13,8 +13,8 @@ import (
 
 const (
 	// maxRetentionBatch is how many keys one transaction rewrites at most. While it runs, their duplicates wait on MySQL,
-	// and all new events wait on SQLite.
-	maxRetentionBatch = 1000
+	// and all new events wait on SQLite. MariaDB would turn a list of 1000 into a subquery, which may lock other keys.
+	maxRetentionBatch = 900
 
 	// A batch that meets a lock is rolled back, and is retried after retentionLockPause, for up to retentionLockWait.
 	retentionLockPause = 50 * time.Millisecond
@@ -38,8 +38,8 @@ type RetentionUpdate struct {
 	// Expiry is an expression for the new expiry time of a key.
 	Expiry string
 
-	// Lock locks the keys that match a WHERE clause, before they are updated.
-	Lock func(ctx context.Context, e store.Executor, where string, args []any) error
+	// Lock locks keys of the source before they are updated.
+	Lock func(ctx context.Context, e store.Executor, eventIDs []string) error
 
 	// IsLocked reports whether a statement failed because of another transaction's lock.
 	IsLocked func(err error) bool
@@ -76,16 +76,14 @@ func (a Admin) UpdateRetention(ctx context.Context, params store.RetentionParams
 }
 
 func (a Admin) updateExpiry(ctx context.Context, source string, eventIDs []string, update RetentionUpdate) (changed int64, err error) {
-	where := WhereKeys(len(eventIDs))
-	args := KeyArgs(source, eventIDs)
-	statement := "UPDATE " + a.Keys.Name + ForcePrimaryKey + " SET expires_at = " + update.Expiry + where +
+	statement := "UPDATE " + a.Keys.Name + ForcePrimaryKey + " SET expires_at = " + update.Expiry + WhereKeys(len(eventIDs)) +
 		" AND (expires_at IS NULL OR expires_at <> " + update.Expiry + ")"
 	err = a.Store.RunInTx(ctx, a.DB.Statement.ConnPool, store.ReadWrite, func(tx gorm.ConnPool) error {
 		e := store.Executor{Conn: gormconn.Unwrap(tx), Logger: logger.Discard}
-		if err := update.Lock(ctx, e, where, args); err != nil {
+		if err := update.Lock(ctx, e, eventIDs); err != nil {
 			return err
 		}
-		changed, err = e.Exec(ctx, statement, args...)
+		changed, err = e.Exec(ctx, statement, KeyArgs(source, eventIDs)...)
 		return err
 	})
 	return changed, err

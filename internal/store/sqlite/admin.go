@@ -2,6 +2,7 @@ package sqlite
 
 import (
 	"context"
+	"database/sql"
 	"fmt"
 
 	"gorm.io/gorm"
@@ -22,7 +23,7 @@ func (s *Store) Admin(db *gorm.DB) store.Admin {
 	shared := sqlbase.Admin{
 		DB:            db,
 		Store:         s,
-		Syntax:        adminSyntax{},
+		Syntax:        adminSyntax{table: s.table},
 		Clock:         timeAgo,
 		Keys:          s.keys,
 		FailuresTable: sqlbase.QuoteTable(s.table.Failures(), s.QuoteIdent),
@@ -46,7 +47,7 @@ func (a admin) SourcesOf(ctx context.Context, eventID string, known []string) ([
 
 // SetRetention implements store.Admin.
 func (a admin) SetRetention(ctx context.Context, params store.RetentionParams) (store.RetentionResult, error) {
-	lock := func(ctx context.Context, e store.Executor, _ string, _ []any) error {
+	lock := func(ctx context.Context, e store.Executor, _ []string) error {
 		_, err := e.Exec(ctx, WriteLockStatement(a.Keys.Name))
 		return err
 	}
@@ -60,7 +61,7 @@ func timeOfMicros(micros string) string {
 }
 
 // adminSyntax implements sqlbase.AdminSyntax.
-type adminSyntax struct{}
+type adminSyntax struct{ table store.Table }
 
 // Bounded changes nothing. The connection's busy_timeout limits lock waits, and the context interrupts a statement.
 func (adminSyntax) Bounded(query string) string { return query }
@@ -73,6 +74,23 @@ func (adminSyntax) SourcesQuery(table string) string {
     FROM "found sources" AS found WHERE found.source IS NOT NULL
 )
 SELECT source FROM "found sources" WHERE source IS NOT NULL LIMIT ?`
+}
+
+// IndexedColumnsQuery omits partial indexes.
+func (s adminSyntax) IndexedColumnsQuery() sqlbase.Query {
+	schema := sql.NullString{String: s.table.Schema, Valid: s.table.Schema != ""}
+	return sqlbase.Query{
+		Operation: "list the indexes",
+		SQL: `SELECT lower(c.name) FROM pragma_index_list(?, ?) AS i, pragma_index_info(i.name, ?) AS c
+WHERE NOT i.partial AND c.seqno = 0 AND c.name IS NOT NULL`,
+		Args: []any{s.table.Name, schema, schema},
+	}
+}
+
+// CreateIndex names the schema before the index, where SQLite expects it.
+func (s adminSyntax) CreateIndex(column string) string {
+	index := store.Table{Schema: s.table.Schema, Name: s.table.IndexPrefix() + "_" + column}
+	return "CREATE INDEX " + index.Quoted() + " ON " + store.QuoteName(s.table.Name) + " (" + column + ")"
 }
 
 // ByteLength does not read a blob. Other code may have stored text, whose length would be in characters.

@@ -33,7 +33,8 @@ func adminMethodTests() []testCase {
 }
 
 func adminTests() []testCase {
-	return append(adminMethodTests(), testCase{name: "EveryMethodHasTest", run: testEveryAdminMethodHasTest})
+	complete := testCase{name: "EveryMethodHasTest", run: testEveryAdminMethodHasTest}
+	return slices.Concat(adminMethodTests(), adminSearchTests(), []testCase{complete})
 }
 
 func testEveryAdminMethodHasTest(f *fixture) {
