@@ -7,8 +7,8 @@ import (
 	"gorm.io/gorm"
 )
 
-// MaxBatch is the number of keys that a batch claims in one transaction. On PostgreSQL each key takes two locks, and a
-// server with default settings has room for about 12,000.
+// MaxBatch is the number of keys that a batch claims in one transaction. On PostgreSQL each key takes a lock, and a
+// server with default settings has room for six such batches.
 const MaxBatch = 500
 
 // Beginner begins the transactions of one call, one after the other.
@@ -32,8 +32,8 @@ type Tx interface {
 	// length. It returns one state per key, in the same order. The rows have no Response.
 	ClaimBatch(source string, keys []BatchKey) ([]KeyState, error)
 
-	// Peek reports Free, Stored or Locked, and writes nothing. It reports Free if it cannot see the holder of a key, as
-	// on SQLite, and on MySQL unless the isolation level is known to be at most READ COMMITTED.
+	// Peek reports Free, Stored or Locked, and leaves nothing written. It reports Free if it cannot see the holder of a
+	// key, as on SQLite, and on MySQL unless the isolation level is known to be at most READ COMMITTED.
 	Peek(key Key) (KeyState, error)
 
 	// Find returns the committed row of a key, or nil, and ignores locks. It is only called first in a standalone
