@@ -10,7 +10,7 @@ func TestCommandsOnCitus(t *testing.T) {
 	t.Parallel()
 	const failure = `INSERT INTO idempotency_keys_failures VALUES ('shop', 'lost', 1, now(), now(), 'no customer')`
 	runSteps(t, testdb.Citus(t).DSN(t), []step{
-		{sql: keys("shop", 30) + keys("other", 10) + failure, args: "migrate up"},
+		{sql: keys(t, "shop", 30) + keys(t, "other", 10) + failure, args: "migrate up"},
 		{args: "migrate validate"},
 		{args: "list evt_2", want: "evt_20|shop|other"},
 		{args: "list --failed", want: "lost|no customer"},
