@@ -9,46 +9,54 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// batches compares the time per event in a batch with a transaction per event, and with a bulk insert without keys.
+// batches compares the time per event in batches of different sizes with that of single deliveries, on PostgreSQL.
 func (b *bench) batches() (*table, error) {
-	t := &table{Title: "An event in a batch", Columns: []string{"bare GORM transaction, ms", "in a batch ÷ bare", "in a batch ÷ in bulk without keys"}}
-	return t, b.forEachSetting([]setting{{connections: 1, delay: 0}, {connections: 1, delay: 500 * time.Microsecond}}, func(d *database, c *clients, s setting) error {
-		for _, size := range []int{10, 100, 500} {
-			inBatches := func(deliver func([]idempotency.Event) error) variant {
-				return func() (float64, error) {
-					var began time.Time
-					for n := range 500 / size {
-						events := make([]idempotency.Event, size)
-						for i, id := range d.newEvents(size) {
-							events[i] = idempotency.Event{ID: id, Body: payload}
-						}
-						if n == 0 {
-							began = time.Now()
-						}
-						if err := deliver(events); err != nil {
-							return 0, err
-						}
-					}
-					return milliseconds(began) / 500, nil
-				}
+	sizes := []int{10, 100, 500}
+	t := &table{Title: "An event in a batch", Columns: []string{"single delivery, ms"}}
+	for _, size := range sizes {
+		t.Columns = append(t.Columns, fmt.Sprintf("in a batch of %d ÷ single", size))
+	}
+	for _, c := range []condition{local, network} {
+		err := b.forEachSetting([]setting{{connections: 1, delay: c.delay}}, func(d *database, clients *clients, _ setting) error {
+			l := library{db: clients.gorm}
+			variants := []variant{func() (float64, error) { return meanLatency(1, d.newEvents(b.perRound(c)), l.withoutResponse) }}
+			for _, size := range sizes {
+				variants = append(variants, func() (float64, error) {
+					took, err := meanBatchLatency(&d.effects, max(1, b.batchEvents/size), size, l)
+					return took / float64(size), err
+				})
 			}
-			took, err := b.compare(
-				func() (float64, error) { return meanLatency(1, d.newEvents(b.deliveries), bare(c.gorm)) },
-				inBatches(func(events []idempotency.Event) error {
-					return c.gorm.Transaction(func(tx *gorm.DB) error { return placeOrders(tx, events) })
-				}),
-				inBatches(func(events []idempotency.Event) error {
-					_, err := idempotency.DoBatch(c.gorm, source, events, placeOrders)
-					return err
-				}),
-			)
+			took, err := b.compare(variants...)
 			if err != nil {
 				return err
 			}
-			t.add(fmt.Sprintf("%d events, %v", size, s), spreadOf(took[0]), ratio(took[2], took[0]), ratio(took[2], took[1]))
+			cells := []spread{spreadOf(took[0])}
+			for _, batched := range took[1:] {
+				cells = append(cells, ratio(batched, took[0]))
+			}
+			t.add(c.name, cells...)
+			return nil
+		})
+		if err != nil {
+			return nil, err
 		}
-		return nil
-	})
+	}
+	return t, nil
+}
+
+// meanBatchLatency delivers count batches of size new events, and returns the mean time per batch in milliseconds.
+func meanBatchLatency(e *effects, count, size int, a approach) (float64, error) {
+	batches := make([][]idempotency.Event, count)
+	for i := range batches {
+		batches[i] = e.newBatch(size)
+	}
+	began := time.Now()
+	for _, batch := range batches {
+		if err := a.batch(batch); err != nil {
+			return 0, err
+		}
+	}
+	return milliseconds(began) / float64(count), nil
 }
 
 func placeOrders(tx *gorm.DB, events []idempotency.Event) error {

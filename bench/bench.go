@@ -1,8 +1,10 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
@@ -12,8 +14,6 @@ import (
 type options struct {
 	size
 	only filters
-	// requireAll makes it an error if a selected database is not installed. Otherwise it is skipped.
-	requireAll bool
 	// dataDir keeps the large tables between runs.
 	dataDir string
 }
@@ -25,8 +25,8 @@ type filters struct{ products, conditions, workloads selection }
 type size struct {
 	// deliveries is the number of deliveries per variant and round.
 	deliveries int
-	// batches is the number of batches per variant and round, and batchEvents the number of events in each.
-	batches, batchEvents int
+	// batchEvents is the number of events per batch.
+	batchEvents int
 	// rounds is the number of rounds per comparison, excluding the warm-up.
 	rounds int
 	// limit is the time after which a comparison starts no further round, once it has completed minRounds.
@@ -41,10 +41,9 @@ type size struct {
 
 var full = size{
 	deliveries:  200,
-	batches:     3,
 	batchEvents: 500,
 	rounds:      40,
-	limit:       5 * time.Second,
+	limit:       6 * time.Second,
 	keys:        40_000,
 	largeTables: []int{1_000_000, 10_000_000, 100_000_000},
 	sweeps:      9,
@@ -59,6 +58,9 @@ func (s size) perRound(c condition) int {
 	return s.deliveries
 }
 
+// batchesPerRound returns the number of batches per variant and round.
+func (s size) batchesPerRound() int { return max(1, s.deliveries/64) }
+
 // bench holds what all measures share. It starts each server on first use. The servers stop when the process exits,
 // however it exits.
 type bench struct {
@@ -71,6 +73,37 @@ type bench struct {
 
 func newBench(o options) *bench {
 	return &bench{options: o, engines: make(map[string]engine), versions: make(map[string]string)}
+}
+
+// run calls show with the tables of each measure, and then stops the servers.
+func (b *bench) run(measures []measure, show func(*table) error) (err error) {
+	defer func() { err = errors.Join(err, b.stop()) }()
+	for _, m := range measures {
+		tables, err := m.run(b)
+		if err != nil {
+			return fmt.Errorf("%s: %w", m.name, err)
+		}
+		for _, t := range tables {
+			t.Name = cmp.Or(t.Name, m.name)
+			if err := show(t); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// update is like run, and also writes each table to the page in dir as soon as it is complete.
+func (b *bench) update(dir string, measures []measure, show func(*table) error) error {
+	return b.run(measures, func(t *table) error {
+		if err := errors.Join(show(t), updatePage(dir, t.Name, t.String())); err != nil {
+			return err
+		}
+		if t.Name == withResponse.id { // The page describes the setup of its main table.
+			return updatePage(dir, "setup", b.setup())
+		}
+		return nil
+	})
 }
 
 func (b *bench) postgres() (_ *server, err error) {

@@ -1,12 +1,18 @@
 package main
 
 import (
+	"errors"
 	"fmt"
 	"maps"
 	"math"
 	"os"
+	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
+
+	"github.com/jackc/pgx/v5/pgxpool"
+	"gorm.io/gorm"
 )
 
 // TestMain lets the test binary act as a queue consumer.
@@ -18,48 +24,213 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
-var short = size{deliveries: 4, batches: 1, batchEvents: 10, rounds: 1, keys: 100}
+var short = size{
+	deliveries:  2,
+	batchEvents: 10,
+	rounds:      1,
+	keys:        100,
+	largeTables: []int{500},
+	sweeps:      1,
+	sweepBatch:  10,
+}
 
-// A short run produces every table. The run itself verifies that each variant wrote the expected rows.
-func TestShortRunMeasuresEverything(t *testing.T) {
-	rows := map[string]int{}
-	err := newBench(options{size: short, only: filters{products: selection{"postgres", "mariadb", "sqlite-cgo", "sqlite-go"}}}).run(nil, func(measured *table) {
-		rows[measured.Name] = len(measured.Rows)
-		for _, r := range measured.Rows {
-			for column, value := range r.Values {
-				if !(value.Median > 0) || math.IsInf(value.Median, 0) {
-					t.Errorf("%s, %s, %s: %v", measured.Name, r.Name, measured.Columns[column], value)
-				}
-			}
+// shortBench returns a bench that measures as little as possible, on the given products.
+func shortBench(t *testing.T, products ...string) *bench {
+	t.Helper()
+	b := newBench(options{size: short, only: filters{products: products}})
+	t.Cleanup(func() {
+		if err := b.stop(); err != nil {
+			t.Error(err)
 		}
 	})
-	want := map[string]int{"response": 16, "no-response": 16, "batch": 16, "connections": 6, "at-once": 1, "batches": 6, "queue": 1, "joined": 2, "allocations": 1, "http": 1, "storage": 4}
+	return b
+}
+
+// newDataDir returns a directory that a server can reach under another account, unlike t.TempDir.
+func newDataDir(t *testing.T) string {
+	t.Helper()
+	dir := filepath.Join(os.TempDir(), newDatabaseName())
+	t.Cleanup(func() {
+		if err := os.RemoveAll(dir); err != nil {
+			t.Error(err)
+		}
+	})
+	return dir
+}
+
+// A short run produces every table, and the page has a place for each documented one. The run itself verifies that each
+// variant wrote the expected rows.
+func TestShortRunMeasuresEverything(t *testing.T) {
+	b := shortBench(t, "postgres", "mariadb", "sqlite-cgo", "sqlite-go")
+	b.dataDir = newDataDir(t)
+	tables := make(map[string]*table)
+	rows := make(map[string]int)
+	err := b.run(measures, func(measured *table) error {
+		tables[measured.Name] = measured
+		rows[measured.Name] = len(measured.Rows)
+		assertPlausible(t, measured)
+		return nil
+	})
+	want := map[string]int{
+		"response": 16, "no-response": 16, "batch": 16, "connections": 6, "round-trips": 7, "duplicates": 8, "bystander": 6,
+		"batches": 2, "joined": 2, "http": 1, "scale": 1, "scale-size": 1, "at-once": 1, "queue": 1, "allocations": 1, "storage": 4,
+	}
 	if err != nil || !maps.Equal(rows, want) {
-		t.Errorf("the tables have %v rows, want %v; %v", rows, want, err)
+		t.Fatalf("the tables have %v rows, want %v; %v", rows, want, err)
+	}
+
+	p := committedPage(t)
+	for name := range tables {
+		undocumented := slices.ContainsFunc(measures, func(m measure) bool { return m.name == name && !m.documented })
+		if _, _, _, err := p.cut(name); (err != nil) != undocumented {
+			t.Errorf("%s: undocumented is %v, but looking for its marker returns %v", name, undocumented, err)
+		}
+	}
+
+	trips, err := page(marker("trips") + tables["round-trips"].String()).medians("trips")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for row, want := range map[string]float64{"PostgreSQL, bare": 3, "PostgreSQL, hand-written": 5, "MariaDB, bare": 4, "MariaDB, hand-written": 8} {
+		if got := trips[row]["with a response"]; got != want {
+			t.Errorf("%s: counted %v round trips, want %v", row, got, want)
+		}
+	}
+}
+
+func assertPlausible(t *testing.T, measured *table) {
+	t.Helper()
+	for _, r := range measured.Rows {
+		for i, value := range r.Values {
+			column := measured.Columns[i]
+			mayBeEmpty := strings.HasSuffix(r.Name, ", bare") && strings.HasPrefix(column, "duplicate")
+			plausible := value.Median > 0 && !math.IsInf(value.Median, 0)
+			if !plausible && !mayBeEmpty {
+				t.Errorf("%s, %s, %s: %v", measured.Name, r.Name, column, value)
+			}
+		}
 	}
 }
 
 // The run fails if a variant writes nothing, or writes each row twice.
 func TestWrongEffectsFailTheRun(t *testing.T) {
-	b := newBench(options{size: short})
-	defer func() {
-		if err := b.stop(); err != nil {
-			t.Error(err)
-		}
-	}()
+	t.Parallel()
+	b := shortBench(t, "sqlite-go")
 	for times, want := range []string{"0 orders of 0 events", "", "8 orders of 4 events"} {
-		err := b.forEachSetting([]setting{{connections: 1}}, func(d *database, c *clients, _ setting) error {
-			events := d.newEvents(b.deliveries)
-			for range times {
-				if _, err := meanLatency(1, events, bare(c.gorm)); err != nil {
-					return err
-				}
+		deliver := func(e *effects, db *gorm.DB) error {
+			_, err := meanLatency(1, slices.Repeat(e.newEvents(4), times), bare(db))
+			return err
+		}
+		for _, err := range []error{
+			b.forEachSetting([]setting{{connections: 1}}, func(d *database, c *clients, _ setting) error { return deliver(&d.effects, c.gorm) }),
+			b.forEachSite([]condition{local}, func(s *site) error { return deliver(&s.effects, s.bare.db) }),
+		} {
+			wantErr := want != ""
+			if (err != nil) != wantErr || !strings.Contains(fmt.Sprint(err), want) {
+				t.Errorf("each event processed %d times: got error %v, want one with %q", times, err, want)
 			}
-			return nil
-		})
-		wantErr := want != ""
-		if (err != nil) != wantErr || !strings.Contains(fmt.Sprint(err), want) {
-			t.Errorf("each event processed %d times: got error %v, want one with %q", times, err, want)
+		}
+	}
+}
+
+// Drivers ignore some settings that they do not know, so this asks each database whether its commits are durable.
+func TestOnlyDurableConditionsWaitForTheDisk(t *testing.T) {
+	t.Parallel()
+	isDurable := map[string]string{
+		"postgres":   `SELECT current_setting('synchronous_commit') = 'on' AND current_setting('fsync') = 'on'`,
+		"mariadb":    `SELECT @@innodb_flush_log_at_trx_commit = 1`,
+		"sqlite-cgo": `SELECT synchronous = 2 FROM pragma_synchronous`,
+		"sqlite-go":  `SELECT synchronous = 2 FROM pragma_synchronous`,
+	}
+	b := shortBench(t, slices.Collect(maps.Keys(isDurable))...)
+	err := b.forEachSite([]condition{local, localDurable}, func(s *site) error {
+		for _, pool := range s.pools {
+			var got bool
+			if err := pool.QueryRow(isDurable[s.product.id]).Scan(&got); err != nil {
+				return err
+			}
+			if got != (s.condition.commits == durable) {
+				t.Errorf("%s: durable is %v", rowName(s.product.name, s.condition), got)
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		t.Error(err)
+	}
+}
+
+// The hand-written SQL is idempotent too, also if a batch has both new events and duplicates.
+func TestHandWrittenBatchSkipsDuplicates(t *testing.T) {
+	t.Parallel()
+	err := shortBench(t, "sqlite-go").forEachSite([]condition{local}, func(s *site) error {
+		events := s.newBatch(4)
+		return errors.Join(s.handWritten.batch(events[:2]), s.handWritten.batch(events))
+	})
+	if err != nil {
+		t.Error(err)
+	}
+}
+
+// A loaded table is defined like a migrated one. It is reused until sweeps have used up its expired keys.
+func TestLargeTableIsLoadedOnce(t *testing.T) {
+	t.Parallel()
+	ctx := t.Context()
+	s, err := shortBench(t).postgres()
+	if err != nil {
+		t.Fatal(err)
+	}
+	migrated, err := s.create(ctx)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer migrated.pool.Close()
+	large := largeTable{keys: 500}
+	loaded, err := pgxpool.New(ctx, s.local.DSN(large.database()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer loaded.Close()
+
+	for _, step := range []struct{ sweep, wantKeys, wantExpired int }{
+		{sweep: 30, wantKeys: 500, wantExpired: 50},
+		{sweep: 1, wantKeys: 470, wantExpired: 20},
+		{sweep: 0, wantKeys: 500, wantExpired: 50},
+	} {
+		if err := large.ensureLoaded(ctx, s, 20); err != nil {
+			t.Fatal(err)
+		}
+		var keys, expired int
+		err := loaded.QueryRow(ctx, `WITH swept AS (DELETE FROM idempotency_keys WHERE event_id IN
+			(SELECT event_id FROM idempotency_keys ORDER BY expires_at LIMIT $1))
+			SELECT count(*), count(*) FILTER (WHERE expires_at <= now()) FROM idempotency_keys`, step.sweep).Scan(&keys, &expired)
+		if err != nil || keys != step.wantKeys || expired != step.wantExpired {
+			t.Errorf("got %d keys, %d expired, want %d and %d; %v", keys, expired, step.wantKeys, step.wantExpired, err)
+		}
+	}
+
+	const definition = `SELECT string_agg(concat_ws(' ', relname, relpersistence, reloptions, indisprimary, pg_get_indexdef(indexrelid)), '; ' ORDER BY relname)
+		FROM pg_class LEFT JOIN pg_index ON indexrelid = oid WHERE 'idempotency_keys'::regclass IN (oid, indrelid)`
+	var got, want string
+	err = errors.Join(loaded.QueryRow(ctx, definition).Scan(&got), migrated.pool.QueryRow(ctx, definition).Scan(&want))
+	if err != nil || got != want {
+		t.Errorf("the loaded table is\n%s\nwant\n%s\n%v", got, want, err)
+	}
+}
+
+func TestInvalidCommandsAreRejected(t *testing.T) {
+	for line, want := range map[string]string{
+		"nonsense":                  "unknown measure",
+		"-db oracle":                "unknown name",
+		"-rounds 0":                 "at least 1",
+		"scale":                     "-data",
+		"load":                      "-data",
+		"-data dir -keys 100 scale": "at least",
+		"-update queue":             "without -update",
+		"-update -db postgres":      "whole tables",
+	} {
+		if _, err := parseCommand(strings.Fields(line)); !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%s: got error %v, want one with %q", line, err, want)
 		}
 	}
 }
@@ -80,20 +251,49 @@ func assertSpread(t *testing.T, got, want spread) {
 	}
 }
 
+func committedPage(t *testing.T) page {
+	t.Helper()
+	p, err := readPage(docsDir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return p
+}
+
 // The plot matches the tables in the documentation.
 func TestPlotIsUpToDate(t *testing.T) {
-	document, err := os.ReadFile(documentFile)
+	p := committedPage(t)
+	drawn, err := draw(p)
 	if err != nil {
 		t.Fatal(err)
 	}
-	drawn, err := draw(string(document))
-	if err != nil {
-		t.Fatal(err)
-	}
-	if committed, err := os.ReadFile(plotFile); err != nil || string(committed) != drawn {
+	if committed, err := os.ReadFile(filepath.Join(docsDir, plotFile)); err != nil || string(committed) != drawn {
 		t.Errorf("%s does not match the tables: run go -C bench run . plot; %v", plotFile, err)
 	}
-	if _, err := draw(strings.ReplaceAll(string(document), "pipelined ÷ bare", "pipelined")); err == nil {
+	if _, err := draw(page(strings.ReplaceAll(string(p), libraryColumn, "library"))); err == nil {
 		t.Error("a table without a column was drawn")
+	}
+}
+
+func TestUpdateReplacesOnlyTheMeasuredTable(t *testing.T) {
+	dir := t.TempDir()
+	before := committedPage(t)
+	if err := writeDocument(dir, pageFile, string(before)); err != nil {
+		t.Fatal(err)
+	}
+	measured := &table{Columns: []string{"ms"}, Rows: []row{{Name: "new row", Values: []spread{exactly(1.5)}}}}
+	joined := measure{name: "joined", run: oneTable(func(*bench) (*table, error) { return measured, nil })}
+	if err := shortBench(t).update(dir, []measure{joined}, func(*table) error { return nil }); err != nil {
+		t.Fatal(err)
+	}
+
+	_, rest, _ := strings.Cut(string(before), marker("joined"))
+	old, _, _ := strings.Cut(rest, "\n\n")
+	want := strings.Replace(string(before), old+"\n", measured.String(), 1)
+	if after, err := readPage(dir); err != nil || string(after) != want {
+		t.Errorf("got the page\n%s\nwant\n%s\n%v", after, want, err)
+	}
+	if _, err := os.Stat(filepath.Join(dir, plotFile)); err != nil {
+		t.Errorf("the plot was not drawn: %v", err)
 	}
 }

@@ -88,6 +88,9 @@ func difference(of, from []float64) spread {
 	return spreadOf(more)
 }
 
+// notApplicable fills a cell that has no measurement.
+var notApplicable = exactly(math.NaN())
+
 // exactly returns the spread of a single measurement.
 func exactly(value float64) spread { return spread{Median: value, Low: value, High: value} }
 

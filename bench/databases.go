@@ -2,9 +2,6 @@ package main
 
 import (
 	"fmt"
-	"time"
-
-	"github.com/gorm-idempotency/idempotency"
 )
 
 // workload is a kind of delivery, which every approach implements.
@@ -23,25 +20,13 @@ var (
 	withoutResponse = workload{id: "no-response", title: "A new event, without a response", round: func(n size, s *site, a approach) (float64, error) {
 		return meanLatency(s.condition.connections, s.newEvents(n.perRound(s.condition)), a.withoutResponse)
 	}}
-	inBatches = workload{id: "batch", title: "A batch of 500 new events", round: batchRound}
+	inBatches = workload{id: "batch", title: "A batch of 500 new events", round: func(n size, s *site, a approach) (float64, error) {
+		return meanBatchLatency(&s.effects, n.batchesPerRound(), n.batchEvents, a)
+	}}
 
 	// Batches come last, because they make the tables much larger.
 	workloads = []workload{withResponse, withoutResponse, inBatches}
 )
-
-func batchRound(n size, s *site, a approach) (float64, error) {
-	batches := make([][]idempotency.Event, n.batches)
-	for i := range batches {
-		batches[i] = s.newBatch(n.batchEvents)
-	}
-	began := time.Now()
-	for _, batch := range batches {
-		if err := a.batch(batch); err != nil {
-			return 0, err
-		}
-	}
-	return milliseconds(began) / float64(len(batches)), nil
-}
 
 // These are the columns that compare the approaches.
 const (
@@ -55,13 +40,15 @@ func newComparison(name, title string) *table {
 	return &table{Name: name, Title: title, Columns: []string{bareColumn, handWrittenColumn, libraryColumn, overheadColumn}}
 }
 
+func rowName(database string, c condition) string { return database + ", " + c.name }
+
 // addComparison adds a row for each library. took has the measurements of [site.approaches].
 func (t *table) addComparison(s *site, took [][]float64) {
 	bare := took[0]
 	handWritten := took[1]
 	for i, l := range s.libraries {
 		library := took[2+i]
-		t.add(l.name+", "+s.condition.name, spreadOf(bare), ratio(handWritten, bare), ratio(library, bare), ratio(library, handWritten))
+		t.add(rowName(l.name, s.condition), spreadOf(bare), ratio(handWritten, bare), ratio(library, bare), ratio(library, handWritten))
 	}
 	t.groupRows()
 }

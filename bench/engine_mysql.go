@@ -22,9 +22,6 @@ func startMySQL(*bench) (engine, error) { return startMySQLEngine(mysqlserver.Fi
 func startMariaDB(*bench) (engine, error) { return startMySQLEngine(mysqlserver.FindMariaDB()) }
 
 func startMySQLEngine(binary string) (engine, error) {
-	if binary == "" {
-		return nil, errNotInstalled
-	}
 	server, err := mysqlserver.StartTCP(binary, "--innodb-buffer-pool-size=512M")
 	if err != nil {
 		return nil, err

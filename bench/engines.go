@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"errors"
 	"net/url"
 	"os"
 	"path/filepath"
@@ -12,6 +11,7 @@ import (
 	"gorm.io/gorm"
 	_ "modernc.org/sqlite" // Registers the driver "sqlite", which needs no cgo.
 
+	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
 	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
@@ -23,14 +23,15 @@ type product struct {
 	name string
 	// embedded reports that the database runs in this process, so there is no network.
 	embedded bool
-	// start returns errNotInstalled if this machine lacks the product.
-	start func(*bench) (engine, error)
+	// findBinary returns the path of the server, or "". It is nil for a product that needs no installation.
+	findBinary func() string
+	start      func(*bench) (engine, error)
 	// versionQuery returns the version number.
 	versionQuery string
 	sql          keySQL
 }
 
-var errNotInstalled = errors.New("not installed")
+func (p product) installed() bool { return p.findBinary == nil || p.findBinary() != "" }
 
 const (
 	postgresVersion = `SELECT split_part(current_setting('server_version'), ' ', 1)`
@@ -40,8 +41,8 @@ const (
 
 var products = []product{
 	{id: "postgres", name: "PostgreSQL", start: startPostgres, versionQuery: postgresVersion, sql: postgresSQL},
-	{id: "mysql", name: "MySQL", start: startMySQL, versionQuery: mysqlVersion, sql: mysqlSQL},
-	{id: "mariadb", name: "MariaDB", start: startMariaDB, versionQuery: mysqlVersion, sql: mysqlSQL},
+	{id: "mysql", name: "MySQL", findBinary: mysqlserver.FindMySQL, start: startMySQL, versionQuery: mysqlVersion, sql: mysqlSQL},
+	{id: "mariadb", name: "MariaDB", findBinary: mysqlserver.FindMariaDB, start: startMariaDB, versionQuery: mysqlVersion, sql: mysqlSQL},
 	{id: "sqlite-cgo", name: "SQLite with cgo", embedded: true, start: startCgoSQLite, versionQuery: sqliteVersion, sql: sqliteSQL},
 	{id: "sqlite-go", name: "SQLite in pure Go", embedded: true, start: startGoSQLite, versionQuery: sqliteVersion, sql: sqliteSQL},
 }

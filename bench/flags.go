@@ -1,6 +1,7 @@
 package main
 
 import (
+	"errors"
 	"flag"
 	"fmt"
 	"slices"
@@ -34,7 +35,9 @@ func selectionVar[T any](flags *flag.FlagSet, s *selection, name, what string, c
 // command is a parsed command line.
 type command struct {
 	options
-	measures   []string
+	measures   []measure
+	loadOnly   bool
+	update     bool
 	lines      bool
 	cpuProfile string
 }
@@ -43,7 +46,9 @@ func parseCommand(args []string) (command, error) {
 	c := command{options: options{size: full}}
 	flags := flag.NewFlagSet("bench", flag.ContinueOnError)
 	flags.IntVar(&c.rounds, "rounds", c.rounds, "the maximum `number` of rounds per comparison")
+	flags.IntVar(&c.deliveries, "deliveries", c.deliveries, "the `number` of deliveries per round")
 	flags.DurationVar(&c.limit, "limit", c.limit, "the `time` after which a comparison starts no further round")
+	flags.BoolVar(&c.update, "update", false, "write the tables to docs/performance.md and redraw its plot; by default, run only the measures that it shows")
 	flags.BoolVar(&c.lines, "lines", false, "print benchstat's input format instead of tables")
 	flags.StringVar(&c.cpuProfile, "cpuprofile", "", "write a CPU profile of this process to `file`")
 	flags.StringVar(&c.dataDir, "data", "", "keep the large tables of the scale measure in `directory`, and reuse them")
@@ -58,9 +63,78 @@ func parseCommand(args []string) (command, error) {
 	if err := flags.Parse(args); err != nil {
 		return command{}, err
 	}
-	c.measures = flags.Args()
-	c.requireAll = len(c.only.products) > 0
-	return c, nil
+	if c.rounds < 1 || c.deliveries < 1 {
+		return command{}, errors.New("-rounds and -deliveries must be at least 1")
+	}
+	if slices.Equal(flags.Args(), []string{"load"}) {
+		c.loadOnly = true
+		return c, c.requireData()
+	}
+	if err := c.selectMeasures(flags.Args()); err != nil {
+		return command{}, err
+	}
+	return c, c.checkFilters()
+}
+
+func (c *command) requireData() error {
+	if c.dataDir == "" {
+		return errors.New("specify a directory for the large tables with -data")
+	}
+	return nil
+}
+
+// selectMeasures selects the named measures. Without names, it selects all that the flags allow.
+func (c *command) selectMeasures(named selection) error {
+	for _, name := range named {
+		if !slices.Contains(names(), name) {
+			return fmt.Errorf("unknown measure %q: choose from %s", name, strings.Join(names(), ", "))
+		}
+	}
+	for _, m := range measures {
+		if !named.has(m.name) {
+			continue
+		}
+		err := c.checkMeasure(m)
+		if err == nil {
+			c.measures = append(c.measures, m)
+		} else if len(named) > 0 {
+			return err
+		}
+	}
+	return nil
+}
+
+func (c *command) checkMeasure(m measure) error {
+	if c.update && !m.documented {
+		return fmt.Errorf("%s does not show the measure %q: run it without -update", pageFile, m.name)
+	}
+	if m.needsData {
+		return c.requireData()
+	}
+	return nil
+}
+
+// checkFilters rejects a command that would silently leave out rows.
+func (c *command) checkFilters() error {
+	filtered := len(c.only.products)+len(c.only.conditions)+len(c.only.workloads) > 0
+	if c.update && filtered {
+		return errors.New("-update replaces whole tables, so it cannot be combined with -db, -condition or -workload")
+	}
+	for _, p := range products {
+		required := c.update || slices.Contains(c.only.products, p.id)
+		if required && !p.installed() {
+			return fmt.Errorf("%s is not installed: install MariaDB, and add MySQL with tests/compat/with-server mysql 8 COMMAND", p.name)
+		}
+	}
+	return nil
+}
+
+func names() []string {
+	all := make([]string, len(measures))
+	for i, m := range measures {
+		all[i] = m.name
+	}
+	return all
 }
 
 func (c *command) setLargeTables(list string) error {
@@ -77,7 +151,7 @@ func (c *command) setLargeTables(list string) error {
 }
 
 const usage = `Usage:
-  go run . [flags] [measure ...]  run the named measures, or all except scale
+  go run . [flags] [measure ...]  run the named measures, or all; scale requires -data
   go run . -data DIR load         load the large tables, without measuring
   go run . plot                   draw docs/performance.svg from the tables in docs/performance.md
 

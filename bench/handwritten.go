@@ -13,32 +13,45 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// keySQL is the INSERT with which a GORM user would claim keys in the library's table, in one SQL dialect. It skips
-// duplicates. Like the library's, it sets completed_at, which other transactions see only after the commit.
-type keySQL struct{ insert, row, onConflict string }
+// keySQL has the INSERTs with which a GORM user would claim keys in the library's table, in one SQL dialect. They skip
+// duplicates. Like the library's, they set completed_at, which other transactions see only after the commit.
+type keySQL struct {
+	// claim inserts one key.
+	claim string
+	// claimBatch has a placeholder for a comma-separated list with one batchRow per key.
+	claimBatch, batchRow string
+}
 
-const keyColumns = " INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, expires_at) VALUES "
+const (
+	intoKeys = " INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, expires_at) "
+
+	postgresRow = "(?, ?, ?, now(), now(), now() + interval '30 days')"
+	mysqlRow    = "(?, ?, ?, UTC_TIMESTAMP(6), UTC_TIMESTAMP(6), UTC_TIMESTAMP(6) + INTERVAL 30 DAY)"
+	sqliteTimes = "datetime(), datetime(), datetime('now', '+30 days')"
+)
 
 var (
 	postgresSQL = keySQL{
-		insert:     "INSERT" + keyColumns,
-		row:        "(?, ?, ?, now(), now(), now() + interval '30 days')",
-		onConflict: " ON CONFLICT DO NOTHING",
+		claim:      "INSERT" + intoKeys + "VALUES " + postgresRow + " ON CONFLICT DO NOTHING",
+		claimBatch: "INSERT" + intoKeys + "VALUES %s ON CONFLICT DO NOTHING",
+		batchRow:   postgresRow,
 	}
 	mysqlSQL = keySQL{
-		insert: "INSERT IGNORE" + keyColumns,
-		row:    "(?, ?, ?, UTC_TIMESTAMP(6), UTC_TIMESTAMP(6), UTC_TIMESTAMP(6) + INTERVAL 30 DAY)",
+		claim:      "INSERT IGNORE" + intoKeys + "VALUES " + mysqlRow,
+		claimBatch: "INSERT IGNORE" + intoKeys + "VALUES %s",
+		batchRow:   mysqlRow,
 	}
+	// With the times in each row of VALUES, SQLite would take almost twice as long for a batch.
 	sqliteSQL = keySQL{
-		insert:     "INSERT" + keyColumns,
-		row:        "(?, ?, ?, datetime(), datetime(), datetime('now', '+30 days'))",
-		onConflict: " ON CONFLICT DO NOTHING",
+		claim:      "INSERT" + intoKeys + "VALUES (?, ?, ?, " + sqliteTimes + ") ON CONFLICT DO NOTHING",
+		claimBatch: "INSERT" + intoKeys + "SELECT column1, column2, column3, " + sqliteTimes + " FROM (VALUES %s) WHERE true ON CONFLICT DO NOTHING",
+		batchRow:   "(?, ?, ?)",
 	}
 )
 
-// claim returns the statement for n keys.
-func (s keySQL) claim(n int) string {
-	return s.insert + strings.Repeat(s.row+", ", n-1) + s.row + s.onConflict
+// forBatch returns the statement for n keys.
+func (s keySQL) forBatch(n int) string {
+	return fmt.Sprintf(s.claimBatch, strings.Repeat(s.batchRow+", ", n-1)+s.batchRow)
 }
 
 // handWritten implements idempotency keys with raw SQL in a GORM transaction. Unlike the library, it lets a duplicate
@@ -66,7 +79,7 @@ func (h handWritten) withResponse(event string) error {
 func (h handWritten) once(event string, process func(tx *gorm.DB) error) error {
 	digest := sha256.Sum256(payload)
 	return h.db.Transaction(func(tx *gorm.DB) error {
-		claim := tx.Exec(h.sql.claim(1), source, event, digest[:])
+		claim := tx.Exec(h.sql.claim, source, event, digest[:])
 		if claim.Error != nil {
 			return claim.Error
 		}
@@ -101,7 +114,7 @@ func (h handWritten) batch(events []idempotency.Event) error {
 		args = append(args, source, event.ID, digest[:])
 	}
 	err := h.db.Transaction(func(tx *gorm.DB) error {
-		claim := tx.Exec(h.sql.claim(len(events)), args...)
+		claim := tx.Exec(h.sql.forBatch(len(events)), args...)
 		if claim.Error != nil {
 			return claim.Error
 		}

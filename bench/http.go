@@ -23,7 +23,7 @@ import (
 // measures other events during a burst of 1,000 duplicates of one slow event.
 func (b *bench) overHTTP() (*table, error) {
 	t := &table{Title: "A delivery over HTTP", Columns: []string{
-		"own handler with Do, ms", "endpoint ÷ own handler", "replay ÷ fresh", "other events beside a storm ÷ without",
+		"own handler, ms", "webhook.Handler ÷ own handler", "duplicate ÷ new event", "new event during the burst ÷ without it",
 	}}
 	return t, b.forEachSetting([]setting{{connections: 8}}, func(d *database, c *clients, s setting) error {
 		verify := webhook.HMAC("Signature", "", hex.EncodeToString, "secret")

@@ -10,42 +10,40 @@ import (
 	"fmt"
 	"os"
 	"runtime/pprof"
-	"slices"
-	"strings"
 )
 
-// measure produces one or more tables.
+// measure produces one or more tables. A table without a name gets that of its measure.
 type measure struct {
 	name string
 	run  func(*bench) ([]*table, error)
-	// onRequest reports that the measure runs only if it is named.
-	onRequest bool
+	// documented reports that docs/performance.md shows the tables.
+	documented bool
+	// needsData reports that the measure requires a data directory.
+	needsData bool
 }
 
 // measures lists the measures in the order in which they run.
 var measures = []measure{
-	{name: "databases", run: (*bench).databases},
-	oneTable("connections", (*bench).connections),
-	oneTable("at-once", (*bench).concurrent),
-	oneTable("batches", (*bench).batches),
-	oneTable("queue", (*bench).queue),
-	oneTable("joined", (*bench).joined),
-	oneTable("allocations", (*bench).allocations),
-	oneTable("http", (*bench).overHTTP),
-	oneTable("storage", (*bench).storage),
-	{name: "scale", run: (*bench).scale, onRequest: true},
+	{name: "databases", run: (*bench).databases, documented: true},
+	{name: "connections", run: oneTable((*bench).connections), documented: true},
+	{name: "round-trips", run: oneTable((*bench).roundTrips), documented: true},
+	{name: "duplicates", run: oneTable((*bench).duplicates), documented: true},
+	{name: "bystander", run: oneTable((*bench).bystander), documented: true},
+	{name: "batches", run: oneTable((*bench).batches), documented: true},
+	{name: "joined", run: oneTable((*bench).joined), documented: true},
+	{name: "http", run: oneTable((*bench).overHTTP), documented: true},
+	{name: "scale", run: (*bench).scale, documented: true, needsData: true},
+	{name: "at-once", run: oneTable((*bench).concurrent)},
+	{name: "queue", run: oneTable((*bench).queue)},
+	{name: "allocations", run: oneTable((*bench).allocations)},
+	{name: "storage", run: oneTable((*bench).storage)},
 }
 
-// oneTable returns a measure whose only table has the same name.
-func oneTable(name string, run func(*bench) (*table, error)) measure {
-	return measure{name: name, run: func(b *bench) ([]*table, error) {
+func oneTable(run func(*bench) (*table, error)) func(*bench) ([]*table, error) {
+	return func(b *bench) ([]*table, error) {
 		t, err := run(b)
-		if err != nil {
-			return nil, err
-		}
-		t.Name = name
-		return []*table{t}, nil
-	}}
+		return []*table{t}, err
+	}
 }
 
 func main() {
@@ -54,7 +52,7 @@ func main() {
 	case isConsumer():
 		err = consume(os.Args[2], os.Args[3], os.Args[4])
 	case len(os.Args) == 2 && os.Args[1] == "plot":
-		err = plot()
+		err = plot(docsDir)
 	default:
 		err = runCommand(os.Args[1:])
 	}
@@ -72,7 +70,7 @@ func runCommand(args []string) (err error) {
 	if err != nil {
 		return err
 	}
-	if slices.Equal(c.measures, []string{"load"}) {
+	if c.loadOnly {
 		return newBench(c.options).load()
 	}
 	if c.cpuProfile != "" {
@@ -82,11 +80,28 @@ func runCommand(args []string) (err error) {
 		}
 		defer func() { err = errors.Join(err, stop()) }()
 	}
-	show := func(t *table) { fmt.Printf("\n%s\n\n%s", t.Title, t) }
-	if c.lines {
-		show = func(t *table) { fmt.Print(t.lines()) }
+	b := newBench(c.options)
+	switch {
+	case c.update:
+		return b.update(docsDir, c.measures, printTable)
+	case c.lines:
+		return b.run(c.measures, printLines)
 	}
-	return newBench(c.options).run(c.measures, show)
+	if err := b.run(c.measures, printTable); err != nil {
+		return err
+	}
+	_, err = fmt.Print("\n", b.setup())
+	return err
+}
+
+func printTable(t *table) error {
+	_, err := fmt.Printf("\n%s\n\n%s", t.Title, t)
+	return err
+}
+
+func printLines(t *table) error {
+	_, err := fmt.Print(t.lines())
+	return err
 }
 
 func startProfile(path string) (stop func() error, err error) {
@@ -101,35 +116,4 @@ func startProfile(path string) (stop func() error, err error) {
 		pprof.StopCPUProfile()
 		return file.Close()
 	}, nil
-}
-
-func names() []string {
-	all := make([]string, len(measures))
-	for i, m := range measures {
-		all[i] = m.name
-	}
-	return all
-}
-
-// run calls show with the tables of each selected measure.
-func (b *bench) run(only selection, show func(*table)) (err error) {
-	for _, name := range only {
-		if !slices.Contains(names(), name) {
-			return fmt.Errorf("unknown measure %q: choose from %s", name, strings.Join(names(), ", "))
-		}
-	}
-	defer func() { err = errors.Join(err, b.stop()) }()
-	for _, m := range measures {
-		if !only.has(m.name) || (m.onRequest && len(only) == 0) {
-			continue
-		}
-		tables, err := m.run(b)
-		if err != nil {
-			return fmt.Errorf("%s: %w", m.name, err)
-		}
-		for _, t := range tables {
-			show(t)
-		}
-	}
-	return nil
 }

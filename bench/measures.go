@@ -63,8 +63,8 @@ func (b *bench) forEachSetting(settings []setting, measure func(*database, *clie
 func (b *bench) concurrent() (*table, error) {
 	const deliveries = 64
 	h := handler{work: 5 * time.Millisecond, response: defaultHandler.response}
-	t := &table{Title: "64 deliveries of one event at once", Columns: []string{
-		"hand-written SQL, ms", "ours ÷ hand-written SQL", "pipelined ÷ hand-written SQL",
+	t := &table{Title: "64 concurrent deliveries of one event", Columns: []string{
+		"pgx, ms", "library ÷ pgx", "pipelined ÷ pgx",
 	}}
 	return t, b.forEachSetting([]setting{{connections: 8}}, func(d *database, c *clients, s setting) error {
 		burst := func(deliver deliverFunc) variant {
@@ -75,7 +75,7 @@ func (b *bench) concurrent() (*table, error) {
 				return milliseconds(began), err
 			}
 		}
-		took, err := b.compare(burst(h.handWritten(c.pgx)), burst(h.library(c.gorm)), burst(h.library(c.pipelined)))
+		took, err := b.compare(burst(h.onPgx(c.pgx)), burst(h.library(c.gorm)), burst(h.library(c.pipelined)))
 		if err != nil {
 			return err
 		}
@@ -87,8 +87,8 @@ func (b *bench) concurrent() (*table, error) {
 // joined measures a handler's write that reaches the transaction only through the context, as in code that has no tx.
 // The first 60 such writes each get a savepoint.
 func (b *bench) joined() (*table, error) {
-	t := &table{Title: "A handler's write", Columns: []string{"on tx, ms", "joined by its context ÷ on tx"}}
-	return t, b.forEachSetting([]setting{{connections: 1, delay: 500 * time.Microsecond}}, func(d *database, c *clients, s setting) error {
+	t := &table{Title: "A handler's write", Columns: []string{"on tx, ms", "through the context ÷ on tx"}}
+	return t, b.forEachSetting([]setting{{connections: 1, delay: networkDelay}}, func(d *database, c *clients, _ setting) error {
 		writes := func(db *gorm.DB, handle func(tx *gorm.DB) *gorm.DB) variant {
 			return func() (took float64, err error) {
 				_, err = idempotency.Do(db, source, newEvent(), payload, func(tx *gorm.DB) error {
@@ -102,21 +102,21 @@ func (b *bench) joined() (*table, error) {
 		for _, client := range []struct {
 			name string
 			db   *gorm.DB
-		}{{name: "ours", db: c.gorm}, {name: "pipelined", db: c.pipelined}} {
+		}{{name: "PostgreSQL", db: c.gorm}, {name: "PostgreSQL pipelined", db: c.pipelined}} {
 			byContext := func(tx *gorm.DB) *gorm.DB { return client.db.WithContext(tx.Statement.Context) }
 			took, err := b.compare(writes(client.db, onTx), writes(client.db, byContext))
 			if err != nil {
 				return err
 			}
-			t.add(client.name+", "+s.String(), spreadOf(took[0]), ratio(took[1], took[0]))
+			t.add(rowName(client.name, network), spreadOf(took[0]), ratio(took[1], took[0]))
 		}
 		return nil
 	})
 }
 
 func (b *bench) allocations() (*table, error) {
-	t := &table{Title: "Allocations of a fresh delivery with an answer", Columns: []string{
-		"bare GORM transaction", "ours, more than bare", "pipelined, more than bare",
+	t := &table{Title: "Allocations of a new event with a response", Columns: []string{
+		"bare", "library − bare", "pipelined − bare",
 	}}
 	return t, b.forEachSetting([]setting{{connections: 1}}, func(d *database, c *clients, s setting) error {
 		counted := func(deliver deliverFunc) variant {
@@ -138,13 +138,13 @@ func (b *bench) allocations() (*table, error) {
 // storage fills a table from eight connections, because a page needs room for the responses of all keys that are
 // claimed on it concurrently.
 func (b *bench) storage() (*table, error) {
-	t := &table{Title: fmt.Sprintf("A table of %s answered keys", thousands(b.keys)), Columns: []string{
-		"bytes a key", "hand-written SQL, bytes a key", "HOT share of completions, %",
+	t := &table{Title: fmt.Sprintf("A table of %s keys with a response", thousands(b.keys)), Columns: []string{
+		"bytes per key", "minimal table, bytes per key", "HOT share of completions, %",
 	}}
 	for _, size := range []int{60, 300, 900, 1500} {
 		err := b.forEachSetting([]setting{{connections: 8}}, func(d *database, c *clients, s setting) error {
 			h := handler{response: incompressible(size)}
-			for _, deliver := range []deliverFunc{h.library(c.gorm), h.handWritten(c.pgx)} {
+			for _, deliver := range []deliverFunc{h.library(c.gorm), h.onPgx(c.pgx)} {
 				if _, err := meanLatency(s.connections, d.newEvents(b.keys), deliver); err != nil {
 					return err
 				}
@@ -155,7 +155,7 @@ func (b *bench) storage() (*table, error) {
 				return err
 			}
 			handWritten, err := d.storage("webhook%", b.keys)
-			t.add(fmt.Sprintf("answers of %s bytes", thousands(size)), exactly(ours.bytes), exactly(handWritten.bytes), exactly(ours.hot))
+			t.add(fmt.Sprintf("responses of %s bytes", thousands(size)), exactly(ours.bytes), exactly(handWritten.bytes), exactly(ours.hot))
 			return err
 		})
 		if err != nil {

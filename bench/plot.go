@@ -2,62 +2,53 @@ package main
 
 import (
 	"fmt"
-	"os"
-	"strconv"
 	"strings"
 )
 
-// The plot shows the headline figures. They are read from the tables in the documentation, so that the two agree.
-const (
-	documentFile = "../docs/performance.md"
-	plotFile     = "../docs/performance.svg"
-)
-
-func plot() error {
-	document, err := os.ReadFile(documentFile)
+// plot draws the headline figures of the page in dir. It reads them from the page, so that the two agree.
+func plot(dir string) error {
+	p, err := readPage(dir)
 	if err != nil {
 		return err
 	}
-	drawn, err := draw(string(document))
+	drawn, err := draw(p)
 	if err != nil {
 		return err
 	}
-	return os.WriteFile(plotFile, []byte(drawn), 0o644) //nolint:gosec // the documentation is world-readable
+	return writeDocument(dir, plotFile, drawn)
 }
 
 // These dimensions are in pixels.
 const (
-	barHeight   = 20
-	groupHeight = 84
-	bareWidth   = 128 // bareWidth is the width of a bar that equals the bare transaction.
-	firstGroup  = 84
+	barHeight   = 18
+	groupHeight = 50
+	longestBar  = 280
+	firstGroup  = 92
+	legendTop   = 398
 )
 
-// panels identifies the tables by their headings.
+// A panel has a group of bars for each database, under one condition.
 var panels = []struct {
-	title, heading, rows string
-	left                 int
+	title     string
+	condition condition
+	databases []string
+	left      int
 }{
-	{title: "A first delivery", heading: "A fresh delivery", rows: "", left: 150},
-	{title: "A duplicate", heading: "A duplicate", rows: "seen, ", left: 550},
+	{title: "Same machine", condition: local, databases: plottedDatabases, left: 200},
+	{title: "0.5 ms network", condition: network, databases: plottedDatabases[:4], left: 560},
 }
 
-// groups are the rows of a table.
-var groups = []struct{ title, row string }{
-	{title: "one machine", row: "1 connection"},
-	{title: "0.5 ms network", row: "1 connection, 0.5 ms of delay"},
-	{title: "2 ms network", row: "1 connection, 2 ms of delay"},
-}
+// plottedDatabases lists the servers first.
+var plottedDatabases = []string{"PostgreSQL", "PostgreSQL pipelined", "MySQL", "MariaDB", "SQLite with cgo", "SQLite in pure Go"}
 
-// bars are the columns of a table.
+// bars are the columns of the table.
 var bars = []struct{ class, title, column string }{
-	{class: "sql", title: "hand-written SQL", column: "hand-written SQL ÷ bare"},
-	{class: "ours", title: "this library", column: "ours ÷ bare"},
-	{class: "pipelined", title: "this library, with pipeline.Open", column: "pipelined ÷ bare"},
+	{class: "sql", title: "hand-written SQL", column: handWrittenColumn},
+	{class: "library", title: "this library", column: libraryColumn},
 }
 
-const head = `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 900 372" role="img" aria-labelledby="title">
-<title id="title">The time of a delivery, divided by the time of the same write without the library</title>
+const head = `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 900 432" role="img" aria-labelledby="title">
+<title id="title">Latency of a new event with a response, relative to the same write in a bare transaction</title>
 <style>
 svg { color-scheme: light dark; font: 15px system-ui, -apple-system, "Segoe UI", "DejaVu Sans", sans-serif; }
 text { fill: #1f2328; }
@@ -68,82 +59,81 @@ text { fill: #1f2328; }
 .middle { text-anchor: middle; }
 .bare { stroke: #1f2328; stroke-dasharray: 4 3; }
 .sql { fill: #afb8c1; }
-.ours { fill: #80ccff; }
-.pipelined { fill: #0969da; }
+.library { fill: #0969da; }
 @media (prefers-color-scheme: dark) {
   text { fill: #f0f6fc; }
   .page { fill: #0d1117; }
   .small { fill: #9198a1; }
   .bare { stroke: #f0f6fc; }
   .sql { fill: #59636e; }
-  .ours { fill: #1f5fae; }
-  .pipelined { fill: #79c0ff; }
+  .library { fill: #79c0ff; }
 }
 </style>
-<rect class="page" width="900" height="372" rx="8"/>
+<rect class="page" width="900" height="432" rx="8"/>
 `
 
 // draw returns an SVG image that supports light and dark themes.
-func draw(document string) (string, error) {
+func draw(p page) (string, error) {
+	figures, err := p.medians(withResponse.id)
+	if err != nil {
+		return "", err
+	}
+	highest, err := highestBar(figures)
+	if err != nil {
+		return "", err
+	}
+	bareWidth := int(longestBar / highest)
+
 	var svg strings.Builder
 	svg.WriteString(head)
 	text := func(x, y int, class, words string) {
 		fmt.Fprintf(&svg, "<text class=%q x=\"%d\" y=\"%d\">%s</text>\n", class, x, y, words)
 	}
-	for _, p := range panels {
-		figures := medians(document, p.heading)
-		text(p.left, 32, "title", p.title)
-		text(p.left+bareWidth, firstGroup-18, "small middle", "the same write without the library: 1")
-		for g, group := range groups {
-			y := firstGroup + g*groupHeight
-			if p.left == panels[0].left {
-				text(p.left-12, y+barHeight*3/2+5, "group", group.title)
-			}
+	rect := func(x, y, width, height int, class string) {
+		fmt.Fprintf(&svg, "<rect class=%q x=\"%d\" y=\"%d\" width=\"%d\" height=\"%d\"/>\n", class, x, y, width, height)
+	}
+	for g, database := range plottedDatabases {
+		text(panels[0].left-12, firstGroup+g*groupHeight+barHeight+4, "group", database)
+	}
+	for _, panel := range panels {
+		text(panel.left, 40, "title", panel.title)
+		text(panel.left+bareWidth, firstGroup-18, "small middle", "bare transaction: 1")
+		for g, database := range panel.databases {
 			for b, bar := range bars {
-				figure, found := figures[p.rows+group.row][bar.column]
-				if !found {
-					return "", fmt.Errorf("%s has no %q of %q under %q", documentFile, bar.column, p.rows+group.row, p.heading)
-				}
-				width := int(figure*bareWidth + 0.5)
-				fmt.Fprintf(&svg, "<rect class=%q x=\"%d\" y=\"%d\" width=\"%d\" height=\"%d\"/>\n", bar.class, p.left, y+b*barHeight, width, barHeight-2)
-				text(p.left+width+6, y+b*barHeight+14, "small", fmt.Sprintf("%.2f", figure))
+				figure := figures[rowName(database, panel.condition)][bar.column]
+				width := int(figure*float64(bareWidth) + 0.5)
+				y := firstGroup + g*groupHeight + b*barHeight
+				rect(panel.left, y, width, barHeight-2, bar.class)
+				text(panel.left+width+6, y+13, "small", fmt.Sprintf("%.2f", figure))
 			}
 		}
-		fmt.Fprintf(&svg, "<path class=\"bare\" d=\"M%d %dV%d\"/>\n", p.left+bareWidth, firstGroup-12, firstGroup+3*groupHeight-16)
+		bottom := firstGroup + len(panel.databases)*groupHeight - 8
+		fmt.Fprintf(&svg, "<path class=\"bare\" d=\"M%d %dV%d\"/>\n", panel.left+bareWidth, firstGroup-12, bottom)
 	}
-	for i, x := range []int{150, 330, 480} {
-		fmt.Fprintf(&svg, "<rect class=%q x=\"%d\" y=\"338\" width=\"14\" height=\"14\"/>\n", bars[i].class, x)
-		text(x+20, 350, "", bars[i].title)
+	for b, bar := range bars {
+		x := panels[0].left + b*180
+		rect(x, legendTop, 14, 14, bar.class)
+		text(x+20, legendTop+12, "", bar.title)
 	}
+	text(panels[1].left, legendTop+12, "small", "Commits do not wait for the disk.")
 	svg.WriteString("</svg>\n")
 	return svg.String(), nil
 }
 
-// medians parses the first table under a heading, by row and column. It expects the format of [table.String], in which
-// the first column has no name.
-func medians(document, heading string) map[string]map[string]float64 {
-	_, section, _ := strings.Cut(document, "\n## "+heading+"\n")
-	_, section, _ = strings.Cut(section, "\n|")
-	section, _, _ = strings.Cut(section, "\n\n")
-	var columns []string
-	figures := make(map[string]map[string]float64)
-	for line := range strings.Lines(section) {
-		cells := strings.Split(strings.Trim(line, "| \n"), "|")
-		for i, cell := range cells {
-			cells[i] = strings.TrimSpace(cell)
-		}
-		if columns == nil {
-			columns = cells
-			continue
-		}
-		row := make(map[string]float64)
-		for i, cell := range cells[1:] {
-			median, _, _ := strings.Cut(cell, " ")
-			if figure, err := strconv.ParseFloat(median, 64); err == nil {
-				row[columns[min(i, len(columns)-1)]] = figure
+// highestBar returns the highest of the plotted figures, or an error if one is missing.
+func highestBar(figures map[string]map[string]float64) (float64, error) {
+	highest := 1.0
+	for _, panel := range panels {
+		for _, database := range panel.databases {
+			row := rowName(database, panel.condition)
+			for _, bar := range bars {
+				figure, found := figures[row][bar.column]
+				if !found {
+					return 0, fmt.Errorf("%s has no %q for %q", pageFile, bar.column, row)
+				}
+				highest = max(highest, figure)
 			}
 		}
-		figures[cells[0]] = row
 	}
-	return figures
+	return highest, nil
 }

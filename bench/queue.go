@@ -25,7 +25,7 @@ const (
 // concurrently.
 func (b *bench) queue() (*table, error) {
 	batches := max(10, 25*b.keys/batchSize)
-	t := &table{Title: fmt.Sprintf("%s events in batches of %d, for %d processes", thousands(batches*batchSize), batchSize, consumers), Columns: []string{"seconds", "events a second"}}
+	t := &table{Title: fmt.Sprintf("%s events in batches of %d, for %d processes", thousands(batches*batchSize), batchSize, consumers), Columns: []string{"seconds", "events per second"}}
 	return t, b.forEachSetting([]setting{{connections: 1}}, func(d *database, _ *clients, _ setting) error {
 		began := time.Now()
 		processes := make([]*exec.Cmd, consumers)

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"math"
 	"slices"
 	"strconv"
 	"strings"
@@ -72,6 +73,12 @@ func (t *table) String() string {
 
 // String formats the median, and the quartiles if they differ.
 func (s spread) String() string {
+	if math.IsNaN(s.Median) {
+		return "–"
+	}
+	if s.Low == s.High && s.Median == math.Trunc(s.Median) {
+		return thousands(int(s.Median))
+	}
 	if number(s.Low) == number(s.High) {
 		return number(s.Median)
 	}
@@ -81,10 +88,12 @@ func (s spread) String() string {
 // number formats n with three digits, or with its whole integer part if that is longer.
 func number(n float64) string {
 	switch {
-	case n == float64(int(n)) || n >= 100:
+	case n >= 100:
 		return thousands(int(n + 0.5))
 	case n >= 10:
 		return strconv.FormatFloat(n, 'f', 1, 64)
+	case n < 0.1:
+		return strconv.FormatFloat(n, 'f', 3, 64)
 	}
 	return strconv.FormatFloat(n, 'f', 2, 64)
 }
@@ -104,7 +113,9 @@ func (t *table) lines() string {
 	for _, r := range t.Rows {
 		text.WriteString("Benchmark_" + noSpaces.Replace(t.Name+"/"+r.Name) + " 1")
 		for i, value := range r.Values {
-			fmt.Fprintf(&text, " %g %s", value.Median, noSpaces.Replace(t.Columns[i]))
+			if !math.IsNaN(value.Median) {
+				fmt.Fprintf(&text, " %g %s", value.Median, noSpaces.Replace(t.Columns[i]))
+			}
 		}
 		text.WriteString("\n")
 	}

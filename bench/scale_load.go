@@ -83,9 +83,6 @@ func loadedEvent(n int) string {
 
 // load loads the large tables that are missing from the data directory.
 func (b *bench) load() (err error) {
-	if b.dataDir == "" {
-		return errors.New("specify a directory for the large tables with -data")
-	}
 	ctx := context.Background()
 	s, err := startKeptServer(ctx, b.dataDir, loadSettings)
 	if err != nil {
@@ -189,7 +186,7 @@ func (t largeTable) writeRows(w io.Writer) error {
 	)
 	digest := sha256.Sum256(payload)
 	interval := retention / time.Duration(t.keys-t.expired())
-	first := time.Now().Add(-interval * time.Duration(t.keys))
+	first := time.Now().Add(interval/2 - interval*time.Duration(t.keys))
 
 	buffered := bufio.NewWriterSize(w, 1<<16)
 	row := []byte(header)

@@ -64,11 +64,11 @@ func (b *bench) forEachSite(conditions []condition, measure func(*site) error) e
 		if len(applicable) == 0 || !b.only.products.has(p.id) {
 			continue
 		}
-		e, err := b.engine(p)
-		if errors.Is(err, errNotInstalled) && !b.requireAll {
+		if !p.installed() {
 			fmt.Fprintf(os.Stderr, "bench: skipping %s, which is not installed\n", p.name)
 			continue
 		}
+		e, err := b.engine(p)
 		if err != nil {
 			return fmt.Errorf("%s: %w", p.name, err)
 		}

@@ -1,10 +1,10 @@
--- The effect that every handler has. Nothing but the way to deliver keeps it from happening twice.
+-- Every handler inserts an order. There is no unique constraint, so a reprocessed event shows.
 CREATE TABLE orders (
   id    bigserial PRIMARY KEY,
   event text NOT NULL
 );
 
--- The table of the hand-written SQL.
+-- The table of the variant that uses only pgx.
 CREATE TABLE webhook_idempotency (
   source           TEXT        NOT NULL,
   event_id         TEXT        NOT NULL,
@@ -18,6 +18,6 @@ CREATE TABLE webhook_idempotency (
 CREATE INDEX webhook_idempotency_claimed_idx ON webhook_idempotency USING BRIN (claimed_at);
 CREATE INDEX webhook_idempotency_stuck_idx ON webhook_idempotency (claimed_at) WHERE completed_at IS NULL;
 
--- In the page's favour. Once the table has been analysed, the planner takes the second index for the completion, and has to
--- walk through the entries that completions before it have left dead there.
+-- Once the table has been analyzed, the planner would use the partial index for the completion, and scan the dead entries
+-- of earlier completions.
 ALTER TABLE webhook_idempotency SET (autovacuum_enabled = off);

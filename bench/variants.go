@@ -66,9 +66,9 @@ func (h handler) library(db *gorm.DB) deliverFunc {
 	}
 }
 
-// handWritten implements the same protocol with hand-written SQL on its own table, using only pgx. The statements are
-// those of the article on which the project is based.
-func (h handler) handWritten(pool *pgxpool.Pool) deliverFunc {
+// onPgx implements the same protocol on a minimal table of its own, using only pgx. The statements are those of the
+// article on which the project is based.
+func (h handler) onPgx(pool *pgxpool.Pool) deliverFunc {
 	return func(event string) error {
 		ctx := context.Background()
 		digest := sha256.Sum256(payload)
@@ -100,7 +100,7 @@ func replay(ctx context.Context, tx pgx.Tx, event string, digest []byte) error {
 	err := tx.QueryRow(ctx, `SELECT payload_digest, response_status, response_body FROM webhook_idempotency
 		WHERE source = $1 AND event_id = $2`, source, event).Scan(&known, &status, &body)
 	if err == nil && (status == nil || !bytes.Equal(known, digest)) {
-		return fmt.Errorf("the event %s has no answer for this payload", event)
+		return fmt.Errorf("the event %s has no response for this payload", event)
 	}
 	return err
 }

@@ -1,0 +1,68 @@
+package main
+
+import (
+	"math"
+	"slices"
+)
+
+// roundTrips counts the round trips of each approach at the proxy.
+func (b *bench) roundTrips() (*table, error) {
+	t := &table{Title: "Round trips", Columns: []string{
+		"with a response", "without", "batch", "duplicate, same process", "duplicate, another process",
+	}}
+	return t, b.forEachSite([]condition{network}, func(s *site) error {
+		counter := &tripCounter{site: s, batchEvents: b.batchEvents}
+		t.add(s.product.name+", bare", append(counter.newEvents(s.bare), notApplicable, notApplicable)...)
+		t.add(s.product.name+", hand-written", counter.all(s.handWritten)...)
+		for _, l := range s.libraries {
+			t.add(l.name+", library", counter.all(l)...)
+		}
+		return counter.err
+	})
+}
+
+// tripCounter counts round trips. After an error it does nothing more.
+type tripCounter struct {
+	site        *site
+	batchEvents int
+	err         error
+}
+
+func (c *tripCounter) all(a approach) []spread {
+	return slices.Concat(c.newEvents(a), []spread{c.duplicate(a, a), c.duplicate(c.site.handWritten, a)})
+}
+
+func (c *tripCounter) newEvents(a approach) []spread {
+	return []spread{
+		c.fewest(func() int64 { return c.count(func() error { return a.withResponse(c.site.newEvents(1)[0]) }) }),
+		c.fewest(func() int64 { return c.count(func() error { return a.withoutResponse(c.site.newEvents(1)[0]) }) }),
+		c.fewest(func() int64 { return c.count(func() error { return a.batch(c.site.newBatch(c.batchEvents)) }) }),
+	}
+}
+
+func (c *tripCounter) duplicate(first, second approach) spread {
+	return c.fewest(func() int64 {
+		event := c.site.newEvents(1)[0]
+		c.count(func() error { return first.withResponse(event) })
+		return c.count(func() error { return second.withResponse(event) })
+	})
+}
+
+// fewest returns the lowest of several counts. That leaves out the one-time preparation of statements, and the pings
+// that pgx sends on an idle connection.
+func (c *tripCounter) fewest(count func() int64) spread {
+	lowest := int64(math.MaxInt64)
+	for range 4 {
+		lowest = min(lowest, count())
+	}
+	return exactly(float64(lowest))
+}
+
+func (c *tripCounter) count(deliver func() error) int64 {
+	if c.err != nil {
+		return 0
+	}
+	before := c.site.proxy.roundTrips.Load()
+	c.err = deliver()
+	return c.site.proxy.roundTrips.Load() - before
+}
