@@ -397,7 +397,7 @@ func TestBatchFallsBackWhenLockTableIsFull(t *testing.T) {
 		logs := &logRecorder{}
 		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
 		mustExec(t, db, `CREATE FUNCTION no_locks() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-		IF EXISTS (SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'advisory') THEN RAISE out_of_memory; END IF; RETURN NULL; END $$;
+		IF EXISTS (SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'advisory' AND objsubid = 1) THEN RAISE out_of_memory; END IF; RETURN NULL; END $$;
 		CREATE TRIGGER no_locks AFTER INSERT ON idempotency_keys EXECUTE FUNCTION no_locks()`)
 		_, err := idempotency.DoBatch(db, "s", []idempotency.Event{{ID: "a"}, {ID: "b"}}, func(*gorm.DB, []idempotency.Event) error {
 			return nil
