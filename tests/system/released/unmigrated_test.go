@@ -37,8 +37,8 @@ func TestUpgradeAddsTheFailuresTable(t *testing.T) {
 
 		release.run("migrate")
 		release.run("check")
-		current.requireReplayed(release.fill("old"))
 		current.db.requireUnchanged(t, failures)
+		current.requireReplayed(release.fill("old")) // This records more failures: the workloads include digest mismatches.
 		requireListed(t, head, current.db, "evt_failed")
 	})
 }
