@@ -40,6 +40,7 @@ func TestCitus(t *testing.T) {
 	}
 	t.Run("commit", commitOnCitus)
 	t.Run("held", heldKeysOnCitus)
+	t.Run("held without locks", unlockedKeysOnCitus)
 	t.Run("sweep", sweepOnCitus)
 	t.Run("failures", failuresOnCitus)
 	t.Run("inspect", inspectOnCitus)
@@ -152,6 +153,32 @@ func heldKeysOnCitus(t *testing.T) {
 
 	requireNoError(t, holder.Commit().Error)
 	assertAppliedOnce(t, db, events)
+}
+
+// unlockedKeysOnCitus checks that the wait for a key is bounded on the workers too, if its holder has claimed more keys
+// than it may lock.
+func unlockedKeysOnCitus(t *testing.T) {
+	db := openCitus(t)
+	events := numberedEvents(2500)
+	holder := db.Begin()
+	defer holder.Rollback()
+	_, err := idempotency.DoBatch(holder, "s", events, func(*gorm.DB, []idempotency.Event) error { return nil })
+	requireNoError(t, err)
+
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	rival := db.WithContext(ctx)
+	last := slices.MaxFunc(events, func(a, b idempotency.Event) int { return strings.Compare(a.ID, b.ID) })
+	for _, held := range []idempotency.Event{last, events[len(events)-1]} {
+		_, err = idempotency.Do(rival, "s", held.ID, held.Body, placeOrder(held.ID), idempotency.WithWait(0))
+		assertError(t, err, idempotency.ErrInFlight)
+		_, err = idempotency.Replay(rival, "s", held.ID, held.Body, idempotency.WithWait(0))
+		assertError(t, err, idempotency.ErrInFlight)
+	}
+	results, _ := idempotency.DoBatch(rival, "s", append(eventsOf("free"), last), placeOrders, idempotency.WithWait(0))
+	assertNoError(t, results[0].Err)
+	assertError(t, results[1].Err, idempotency.ErrInFlight)
+	requireProcessed(t, rival, "also free")
 }
 
 // failuresOnCitus checks that failures are written, listed and swept wherever Citus keeps the two tables.

@@ -22,7 +22,6 @@ func postgresConfig() storetest.Config {
 			SweepCanInterruptClaim: true,
 			EnforcesReadOnly:       true,
 			ReportsTxIsolation:     true,
-			KeysWithoutExpiry:      true,
 		},
 	}
 }

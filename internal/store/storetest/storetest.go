@@ -73,9 +73,6 @@ type Capabilities struct {
 
 	// ConcurrentSweeps means that two sweeps can delete concurrently. Otherwise the second one reports Busy.
 	ConcurrentSweeps bool
-
-	// KeysWithoutExpiry means that the store handles keys that have no expiry time. Otherwise it ignores them.
-	KeysWithoutExpiry bool
 }
 
 // Run runs the suite as parallel subtests of t. Each test has a database of its own.
