@@ -25,7 +25,7 @@ func TestMigrationTreatsDistributedTableAsLarge(t *testing.T) {
 func TestBatchDisablesShardLocksOnlyForItsClaim(t *testing.T) {
 	t.Parallel()
 	db := openDB(t, dbOptions{})
-	const setting = "current_setting('citus.enable_deadlock_prevention')"
+	const setting = "current_setting('citus.enable_deadlock_prevention', true)"
 	mustExec(t, db, "ALTER TABLE idempotency_keys ADD COLUMN shard_locks text DEFAULT "+setting)
 	tx := db.Begin()
 	defer tx.Rollback()

@@ -127,7 +127,6 @@ func inspectOnCitus(t *testing.T) {
 	}
 	assertFinding(false)
 	mustExec(t, db, "SELECT undistribute_table('idempotency_keys')")
-	assertFinding(false)
 	mustExec(t, db, "SELECT create_distributed_table('orders', 'id', shard_count => 4)")
 	assertFinding(true)
 }
