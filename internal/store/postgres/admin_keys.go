@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"encoding/json"
 	"fmt"
+	"math"
 	"strconv"
 	"time"
 
@@ -100,7 +101,8 @@ func (a admin) searchNewest(ctx context.Context, q store.Querier, filter store.F
 			newest = queryStart
 		}
 		window.Since = newest.Add(-reach)
-		isLastWindow := window.Since.Before(filter.Since) || window.Since.Before(farPast)
+		cannotGrow := reach > math.MaxInt64/windowGrowth
+		isLastWindow := window.Since.Before(filter.Since) || window.Since.Before(farPast) || cannotGrow
 		if isLastWindow {
 			window.Since = filter.Since
 		}

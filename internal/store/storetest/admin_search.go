@@ -153,7 +153,7 @@ func testFilterTimes(f *fixture) {
 		"before the claim":         {filter: store.Filter{Before: store.Cursor{Time: row.claimedAt.In(east)}}, want: 0},
 		"before just after it":     {filter: store.Filter{Before: store.Cursor{Time: next.In(west)}}, want: 1},
 		"since centuries ago":      {filter: store.Filter{Since: next.AddDate(-290, 0, 0)}, want: 1},
-		"before a time years away": {filter: store.Filter{Before: store.Cursor{Time: next.AddDate(10, 0, 0)}}, want: 1},
+		"before a time years away": {filter: store.Filter{Before: store.Cursor{Time: next.AddDate(100, 0, 0)}}, want: 1},
 	} {
 		test.filter.Limit = 2
 		wantEqual(f, name, len(f.listKeys(test.filter)), test.want)
