@@ -81,7 +81,7 @@ func (l failureLog) DeleteObsoleteFailures(ctx context.Context, runInTx store.Tx
 // with a write.
 func deleteUnlockedFailures(table, condition string) string {
 	unlocked := "SELECT source, event_id FROM " + table + " FORCE INDEX (PRIMARY) WHERE " + condition + " FOR UPDATE SKIP LOCKED"
-	return "DELETE f FROM (" + unlocked + ") AS unlocked STRAIGHT_JOIN " + table + " AS f FORCE INDEX (PRIMARY)" +
+	return allowSkipLocked + "DELETE f FROM (" + unlocked + ") AS unlocked STRAIGHT_JOIN " + table + " AS f FORCE INDEX (PRIMARY)" +
 		" ON f.source = unlocked.source AND f.event_id = unlocked.event_id"
 }
 
