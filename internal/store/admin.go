@@ -59,8 +59,8 @@ type Admin interface { //nolint:interfacebloat // It lists every operator query 
 	CountByHour(ctx context.Context) (HourlyCounts, error)
 
 	// Stats estimates the contents of the table from a random sample. A database that cannot sample pages counts every
-	// key through an index instead, in short statements, and samples only the responses and retentions. It returns
-	// an error that wraps ErrCannotSample if the table is spread over several servers. It does not check the schema.
+	// key through an index instead, in short statements, and samples only the responses and retentions. It does not check
+	// the schema.
 	Stats(ctx context.Context, params StatsParams) (Stats, error)
 
 	// Storage returns the size of the table and the server's counters for it. It does not check the schema.
@@ -91,14 +91,8 @@ type Admin interface { //nolint:interfacebloat // It lists every operator query 
 	DetectsEarlyDeletion() bool
 }
 
-// The errors of [Admin].
-var (
-	// ErrFailuresInaccessible means that the failures table is missing, or that the role may not read it.
-	ErrFailuresInaccessible = errors.New("the failures table is inaccessible")
-
-	// ErrCannotSample means that the database cannot read a sample of the table.
-	ErrCannotSample = errors.New("the table cannot be sampled")
-)
+// ErrFailuresInaccessible means that the failures table is missing, or that the role may not read it.
+var ErrFailuresInaccessible = errors.New("the failures table is inaccessible")
 
 // Mark returns an error with the text of err that wraps both err and sentinel.
 func Mark(err, sentinel error) error { return markedError{error: err, sentinel: sentinel} }

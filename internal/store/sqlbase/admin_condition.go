@@ -70,9 +70,11 @@ func afterCursor(column string, cursor store.Cursor) Condition {
 	case cursor.Key == store.Key{}:
 		return holds(column+" <", at)
 	}
-	// The first comparison lets the planner use the index on the time column.
+	// The first comparison lets the planner use the index on the time column. It is exclusive, so that a lower bound cannot
+	// narrow the range to one value: MySQL reads such a range in ascending order, even for ORDER BY ... DESC.
+	upToCursor := holds(column+" <", formatTime(cursor.Time.Add(time.Microsecond)))
 	follows := Condition{SQL: "(" + column + ", source, event_id) < (?, ?, ?)", args: []any{at, cursor.Key.Source, cursor.Key.EventID}}
-	return holds(column+" <=", at).and(follows)
+	return upToCursor.and(follows)
 }
 
 func newestFirst(column string) string {
