@@ -56,6 +56,11 @@ func (b *Batch) attempt(keys []*batchKey, finish finishFunc) *attempt {
 	if result.Outcome == Failed && !lostAllKeys {
 		a.err = result.Err
 	}
+	if a.err != nil && len(a.keys) == 0 && a.transactionLost() {
+		// Nothing was claimed, so no other event would tell the caller that its transaction is gone.
+		a.keys = keys
+		a.held = nil
+	}
 	a.kind = a.classify()
 	if a.mayStillHoldKeys() {
 		a.recordInterruption()

@@ -155,3 +155,16 @@ func TestBatchContinuesWithoutTheKeysThatItLost(t *testing.T) {
 		}
 	})
 }
+
+// On Galera, any statement can find that another node has rolled the caller's transaction back.
+func TestJoinedBatchOfDuplicatesReportsALostTransaction(t *testing.T) {
+	onVirtualTime(t, func(t *testing.T) {
+		db := newMemoryStore()
+		db.rows["a"] = store.Row{Digest: []byte("a"), Complete: true}
+		db.failFirst(1, "rollback", errDeadlock)
+		c := newConsumer(db, "a")
+		c.joined = true
+		c.batch.Run(t.Context())
+		requireResult(t, c.result(0), delivery.Failed, errDeadlock)
+	})
+}
