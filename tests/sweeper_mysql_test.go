@@ -56,7 +56,7 @@ func TestSweepIsLinearWhileSnapshotIsOpen(t *testing.T) {
 					pages.record(t)
 				}
 				assertKeyCount(t, db, "s", 0)
-				assertNoGrowth(t, pages.perStep[1:21], pages.perStep[batches-20:])
+				assertSteady(t, pages.perStep[1:21], pages.perStep[batches-20:])
 			})
 		}
 
@@ -84,8 +84,8 @@ func TestSweepIsLinearWhileSnapshotIsOpen(t *testing.T) {
 			}
 			_, idleBefore := run(0)
 			backlog, idleAfter := run(keys)
-			assertNoGrowth(t, backlog[1:21], backlog[batches-20:])
-			assertNoGrowth(t, idleBefore, idleAfter)
+			assertSteady(t, backlog[1:21], backlog[batches-20:])
+			assertSteady(t, idleBefore, idleAfter)
 		})
 	}, testdb.MySQL)
 }
@@ -122,14 +122,15 @@ func (c *pageCounter) record(t *testing.T) {
 	c.total = total
 }
 
-// assertNoGrowth compares medians, which ignore the server's background work and a sweep's rare restarts.
-func assertNoGrowth(t *testing.T, early, late []int64) {
+// assertSteady checks that a step reads neither the keys before it, nor those after it. It compares medians, which
+// ignore the server's background work and a sweep's rare restarts.
+func assertSteady(t *testing.T, early, late []int64) {
 	t.Helper()
 	median := func(pages []int64) int64 { return slices.Sorted(slices.Values(pages))[len(pages)/2] }
 	slack := median(early)/4 + 30 // The indexes of a filled table are deeper, and its keys are not spread evenly.
 	t.Logf("pages per step: %d early, %d late", median(early), median(late))
-	if median(late) > median(early)+slack {
-		t.Errorf("the pages read per step grew from %v to %v", early, late)
+	if median(late) > median(early)+slack || median(early) > 2*median(late) {
+		t.Errorf("the pages read per step changed from %v to %v", early, late)
 	}
 }
 

@@ -42,7 +42,7 @@ type indexRange struct {
 	// where matches the deletable keys in the range.
 	where Condition
 
-	// order omits the columns that are constant in the range. MySQL would otherwise sort.
+	// order omits expires_at if that is constant in the range. MySQL would otherwise sort.
 	order []string
 }
 
@@ -71,8 +71,7 @@ func (s *sweep) findNext(ctx context.Context, e store.Executor, limit int64) (fo
 	return found, end, nil
 }
 
-// rangesAfter returns the rest of the index, in order. Each range gets its own query, because no planner seeks reliably
-// for a comparison of tuples.
+// rangesAfter returns the rest of the index, in order: the keys that share the cursor's expiry time, and later ones.
 func (s *sweep) rangesAfter(c cursor) []indexRange {
 	columns := s.index.RowID
 	deletable := Deletable(s.Clock, s.Retention.Minimum, 0)
@@ -83,24 +82,26 @@ func (s *sweep) rangesAfter(c cursor) []indexRange {
 		laterTime = compare("expires_at", ">", c.expiresAt.String).and(deletable)
 	}
 
-	var ranges []indexRange
-	if !c.expiresAt.Valid && c.row == nil {
-		ranges = append(ranges, indexRange{where: sameTime, order: columns})
+	later := indexRange{where: laterTime, order: slices.Concat([]string{"expires_at"}, columns)}
+	switch {
+	case c.row != nil:
+		return []indexRange{{where: greaterThan(columns, c.row).and(sameTime), order: columns}, later}
+	case c.expiresAt.Valid:
+		return []indexRange{later}
 	}
-	for i, value := range slices.Backward(c.row) {
-		laterRow := equalTo(columns[:i], c.row).and(compare(columns[i], ">", value))
-		ranges = append(ranges, indexRange{where: laterRow.and(sameTime), order: columns[i:]})
-	}
-	return append(ranges, indexRange{where: laterTime, order: slices.Concat([]string{"expires_at"}, columns)})
+	return []indexRange{{where: sameTime, order: columns}, later}
 }
 
 // rangeQuery returns the query for the first rows of a range, as cursors. Its last argument is their maximum number.
+//
+// It also selects a column that the index lacks. MySQL would otherwise scan the whole index of a table that has few
+// rows left, including the entries of deleted ones.
 func (s *sweep) rangeQuery(part indexRange) string {
 	selected := []string{s.Prefixed("expires_at")}
 	for _, column := range s.index.RowID {
 		selected = append(selected, s.Prefixed(column))
 	}
-	return "SELECT " + strings.Join(selected, ", ") + " FROM " + s.table.Name + s.index.Hint +
+	return "SELECT " + strings.Join(selected, ", ") + ", " + s.Prefixed("claimed_at") + " FROM " + s.table.Name + s.index.Hint +
 		" WHERE " + part.where.SQL + " ORDER BY " + strings.Join(part.order, ", ") + " LIMIT ?"
 }
 
@@ -112,7 +113,7 @@ func scanCursor(rows *sql.Rows, rowIDColumns int) (cursor, error) {
 	for i := range values {
 		targets = append(targets, &values[i])
 	}
-	if err := rows.Scan(targets...); err != nil {
+	if err := rows.Scan(append(targets, new(prefixedText))...); err != nil {
 		return cursor{}, err
 	}
 	for _, value := range values {
@@ -123,6 +124,15 @@ func scanCursor(rows *sql.Rows, rowIDColumns int) (cursor, error) {
 
 func compare(column, operator, value string) Condition {
 	return Condition{SQL: column + " " + operator + " ?", args: []any{value}}
+}
+
+// greaterThan matches the rows that follow row. It avoids a comparison of tuples, for which MySQL does not seek.
+func greaterThan(columns []string, row rowID) Condition {
+	greater := compare(columns[0], ">", row[0])
+	if len(columns) == 1 {
+		return greater
+	}
+	return compare(columns[0], "=", row[0]).and(greaterThan(columns[1:], row[1:])).or(greater)
 }
 
 // equalTo matches the rows whose columns have the first values of row.
