@@ -15,6 +15,8 @@ const (
 	rowsPerStatement = 1000
 	// statementTimeout limits how long a locked table can keep a connection from the application.
 	statementTimeout = 5 * time.Second
+	// trimTimeout is longer, because trimming a full table reads its whole index, often on a server that is overloaded.
+	trimTimeout = 30 * time.Second
 	// The pause before a retry doubles from firstRetryPause to maxRetryPause.
 	firstRetryPause = 10 * time.Millisecond
 	maxRetryPause   = time.Second
@@ -113,26 +115,32 @@ func withConnection(ctx context.Context, q store.Querier, fn func(store.Querier)
 }
 
 func (l *Log) writeChunk(ctx context.Context, e *entry, conn store.Querier, chunk []store.Failure) error {
-	ctx, cancel := context.WithTimeout(ctx, statementTimeout)
+	writeCtx, cancel := context.WithTimeout(ctx, statementTimeout)
 	defer cancel()
 	if !queueable(e.Conn) {
 		// The caller is waiting. A shorter context would make the driver close the caller's connection.
 		conn = e.Table.WithLockTimeout(conn, callerWait)
 	}
-	if err := e.Table.WriteFailures(ctx, conn, chunk); err != nil {
-		return cmp.Or(ctx.Err(), err) // A driver may report the timeout as a lost connection, which would be retried.
+	if err := e.Table.WriteFailures(writeCtx, conn, chunk); err != nil {
+		return cmp.Or(writeCtx.Err(), err) // A driver may report the timeout as a lost connection, which would be retried.
 	}
 	rows := int64(len(chunk))
-	if !passedMultiple(l.written.Add(rows), rows, trimInterval) {
-		return nil
+	if passedMultiple(l.written.Add(rows), rows, trimInterval) {
+		e.trim(ctx, conn)
 	}
+	return nil
+}
+
+// trim deletes the oldest rows of a full table. The next call, or a sweep, makes up for a transient error.
+func (e *entry) trim(ctx context.Context, conn store.Querier) {
+	ctx, cancel := context.WithTimeout(ctx, trimTimeout)
+	defer cancel()
 	switch deleted, err := e.Table.TrimFailures(ctx, conn); {
-	case err != nil && !e.Table.IsTransient(err): // The next check, or a sweep, makes up for a transient failure.
+	case err != nil && !e.Table.IsTransient(err):
 		e.warnf("idempotency: trim the failures table: %v", err)
 	case deleted > 0:
 		e.warnf("idempotency: the failures table is full, so its oldest events are no longer listed (%d dropped)", deleted)
 	}
-	return nil
 }
 
 func (l *Log) logDropped(e *entry, count int64, cause error) {
