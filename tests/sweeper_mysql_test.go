@@ -122,14 +122,13 @@ func (c *pageCounter) record(t *testing.T) {
 	c.total = total
 }
 
-// assertSteady checks that a step reads neither the keys before it, nor those after it. It compares medians, which
-// ignore the server's background work and a sweep's rare restarts.
+// assertSteady checks that a step reads neither the keys before it, nor those after it. It compares minimums,
+// because the server's background work and a sweep's rare restarts only add reads.
 func assertSteady(t *testing.T, early, late []int64) {
 	t.Helper()
-	median := func(pages []int64) int64 { return slices.Sorted(slices.Values(pages))[len(pages)/2] }
-	slack := median(early)/4 + 30 // The indexes of a filled table are deeper, and its keys are not spread evenly.
-	t.Logf("pages per step: %d early, %d late", median(early), median(late))
-	if median(late) > median(early)+slack || median(early) > 2*median(late) {
+	slack := slices.Min(early)/4 + 30 // The indexes of a filled table are deeper, and its keys are not spread evenly.
+	t.Logf("pages per step: %d early, %d late", slices.Min(early), slices.Min(late))
+	if slices.Min(late) > slices.Min(early)+slack || slices.Min(early) > 2*slices.Min(late) {
 		t.Errorf("the pages read per step changed from %v to %v", early, late)
 	}
 }
