@@ -32,7 +32,7 @@ type mutant struct {
 var allMutants = slices.Concat(
 	protocolMutants, joinedMutants, batchMutants, beforeMutants, responseMutants,
 	handlerMutants, contextMutants, sharedTxMutants, connectionMutants,
-	mysqlAndSQLiteMutants, pipelineMutants,
+	mysqlAndSQLiteMutants, clusterMutants, pipelineMutants,
 	webhookMutants,
 	sweeperMutants, operationsMutants, testToolMutants,
 )

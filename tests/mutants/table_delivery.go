@@ -45,8 +45,8 @@ var protocolMutants = []mutant{
 	{
 		name:  "no-second-claim-round",
 		file:  "internal/store/postgres/tx.go",
-		old:   "for range claimRounds {\n\t\tclaimedAt,",
-		new:   "for range 1 {\n\t\tclaimedAt,",
+		old:   "for _, insert := range rounds {",
+		new:   "for _, insert := range rounds[:1] {",
 		pkg:   "internal/store/storetest",
 		tests: []string{"TestContract"},
 	},
@@ -160,9 +160,9 @@ var joinedMutants = []mutant{
 	},
 	{
 		name:  "advisory-locks-are-unbounded",
-		file:  "internal/store/postgres/locks.go",
-		old:   ">= maxLockedKeys",
-		new:   "< 0",
+		file:  "internal/store/postgres/locks_budget.go",
+		old:   "s.held > maxLocksPerTx",
+		new:   "s.held < 0",
 		pkg:   "tests",
 		tests: []string{"TestJoinedClaimsLimitAdvisoryLocks"},
 	},
@@ -173,7 +173,7 @@ var batchMutants = []mutant{
 	{
 		name:  "batch-fails-when-locks-run-out",
 		file:  "internal/store/postgres/tx_batch.go",
-		old:   `takesLocks && SQLState(err) == "53200"`,
+		old:   `SQLState(err) == "53200"`,
 		new:   "false",
 		pkg:   "tests",
 		tests: []string{"TestBatchFallsBackWhenLockTableIsFull"},

@@ -382,6 +382,22 @@ var contextMutants = []mutant{
 		pkg:   "tests",
 		tests: []string{"TestEveryHandleJoinsHandlerTx"},
 	},
+	{
+		name:  "unrelated-statement-reads-its-stack",
+		file:  "internal/txscope/stack.go",
+		old:   "if !running.hasHandlerOn(goroutine.Current()) {",
+		new:   "if !running.hasHandlerOn(goroutine.Current()) && false {",
+		pkg:   "internal/txscope",
+		tests: []string{"TestUnrelatedStatementsDoNotReadTheirStack"},
+	},
+	{
+		name:  "nested-handler-hides-the-outer-one",
+		file:  "internal/txscope/registry.go",
+		old:   "if r.goroutines[s.runsOn] == 0 {",
+		new:   "if true {",
+		pkg:   "internal/txscope",
+		tests: []string{"TestHandlerWithoutLabelsIsFoundAfterANestedOneEnds"},
+	},
 }
 
 // sharedTxMutants cover the sharing of a handler's transaction through savepoints.
