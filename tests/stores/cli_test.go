@@ -132,7 +132,7 @@ func TestCLIOnMySQL(t *testing.T) {
 		{
 			change:  "CREATE TABLE notes (id INT) ENGINE = MyISAM",
 			restore: "ALTER TABLE notes ENGINE = InnoDB",
-			want:    `no transactions: "notes"`,
+			want:    `non-transactional engine: "notes"`,
 		},
 		{
 			change:  "SET GLOBAL innodb_flush_log_at_trx_commit = 2",
@@ -158,6 +158,7 @@ func TestCLIOnMySQL(t *testing.T) {
 	requireNoError(t, err)
 	defer replica.Close()
 	run("doctor", 2, "WARNING  replica")
+	run("migrate down --yes", 0, "00002_create")
 	run("migrate down --yes", 0, "00001_create")
 }
 
