@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"reflect"
+	"strings"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
@@ -19,7 +20,7 @@ func obstaclesQuery(table store.Table) string {
 
 // findShortcuts implements sqlbase.ShortcutCache.Find.
 func (s *Store) findShortcuts(ctx context.Context, pool *sql.DB, e store.Executor) (*sqlbase.Shortcuts, error) {
-	if !hasPlainDriver(pool) {
+	if !hasPlainDriver(pool) || hasSharedCache(pool) {
 		return nil, nil
 	}
 	hasObstacle, err := sqlbase.HasRows(ctx, e, obstaclesQuery(s.table), s.table.Name)
@@ -35,4 +36,15 @@ func (s *Store) findShortcuts(ctx context.Context, pool *sql.DB, e store.Executo
 func hasPlainDriver(pool *sql.DB) bool {
 	driver := reflect.Indirect(reflect.ValueOf(pool.Driver()))
 	return driver.IsValid() && driverPackage.MatchString(driver.Type().PkgPath())
+}
+
+// hasSharedCache reports whether pool was opened with cache=shared. Any connection of the process can then choose to read
+// its uncommitted keys. No statement reveals that mode, and database/sql does not export the DSN.
+func hasSharedCache(pool *sql.DB) bool {
+	connector := reflect.ValueOf(pool).Elem().FieldByName("connector")
+	if connector.Kind() != reflect.Interface || connector.Elem().Kind() != reflect.Struct {
+		return false
+	}
+	dsn := connector.Elem().FieldByName("dsn")
+	return dsn.Kind() == reflect.String && strings.Contains(dsn.String(), "cache=shared")
 }
