@@ -12,9 +12,14 @@ import (
 )
 
 // obstaclesQuery returns a row if a pool must do without sqlbase.Shortcuts. Its arguments are a database, or NULL for
-// the current one, and the key table's name, three times over. A definition that the account may not read counts as an
+// the current one, and the key table's name, four times over. A definition that the account may not read counts as an
 // obstacle. Each condition names one database, because MariaDB would otherwise open the tables of all.
+//
+// Shortcuts recognize a key by its claim time. A coarser column would round that, and an AUTO_INCREMENT column would
+// take its place as the last insert ID.
 const obstaclesQuery = `SELECT 1 FROM DUAL WHERE ` + sessionIsolation + ` = 'READ-UNCOMMITTED'
+UNION ALL SELECT 1 FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = COALESCE(?, DATABASE()) AND TABLE_NAME = ?
+  AND ((COLUMN_NAME = 'claimed_at' AND COLUMN_TYPE <> 'datetime(6)') OR INSTR(EXTRA, 'auto_increment'))
 UNION ALL SELECT 1 FROM information_schema.TRIGGERS WHERE TRIGGER_SCHEMA = COALESCE(?, DATABASE())
   AND (COALESCE(ACTION_STATEMENT, '') = '' OR INSTR(LOWER(CONCAT_WS(' ', EVENT_OBJECT_TABLE, ACTION_STATEMENT)), LOWER(?)))
 UNION ALL SELECT 1 FROM information_schema.VIEWS WHERE TABLE_SCHEMA = COALESCE(?, DATABASE()) AND IS_UPDATABLE = 'YES'
@@ -44,7 +49,7 @@ func (s *Store) findShortcuts(ctx context.Context, pool *sql.DB, e store.Executo
 // hasObstacle runs obstaclesQuery for the current database, and for that of the key table.
 func (s *Store) hasObstacle(ctx context.Context, e store.Executor) (bool, error) {
 	in := func(database any) (bool, error) {
-		return sqlbase.HasRows(ctx, e, obstaclesQuery, slices.Repeat([]any{database, s.table.Name}, 3)...)
+		return sqlbase.HasRows(ctx, e, obstaclesQuery, slices.Repeat([]any{database, s.table.Name}, 4)...)
 	}
 	found, err := in(nil)
 	if err != nil || found || s.table.Schema == "" {
