@@ -31,6 +31,10 @@ type tx struct {
 
 	// claims are the keys that this transaction has inserted.
 	claims []sqlbase.Claim
+
+	// setSavepoint reports that the claim of a batch has set a savepoint, which can hide a rollback from COMMIT: see
+	// errSavepointsUnsafe.
+	setSavepoint bool
 }
 
 var (

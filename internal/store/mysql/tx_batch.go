@@ -166,8 +166,11 @@ func (c *batchClaim) markKeysTaken(err error) error {
 	hasNothingToLose := !c.isJoined() && len(c.claims) == 0
 	if hasNothingToLose {
 		c.rollBackStandalone()
-	} else if c.store.TxEnded(c.ctx, c.currentConn()) {
-		return err
+	} else {
+		c.setSavepoint = true // TxEnded does.
+		if c.store.TxEnded(c.ctx, c.currentConn()) {
+			return err
+		}
 	}
 	c.metLock = true
 	return errKeysTaken

@@ -34,6 +34,8 @@ func (t *tx) complete(source string, response store.Response) error {
 	switch {
 	case t.shortcuts != nil && responded:
 		return t.respond(source, response)
+	case t.shortcuts != nil && t.setSavepoint: // The handler's history does not include the claim.
+		return keys.Verify(t.ctx, t.parameterExecutor(), source, t.claims, nil)
 	case t.shortcuts != nil:
 		return keys.Verify(t.ctx, t.parameterExecutor(), source, t.claims, t.params.History)
 	case responded:
