@@ -4,9 +4,13 @@ import (
 	"database/sql"
 	"runtime"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 	"weak"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // All databases of a server share one lock table, whose nominal size is max_connections * max_locks_per_transaction.
@@ -32,6 +36,9 @@ const (
 
 	// maxLocksPerTx keeps one long transaction from using up the reservations of all others.
 	maxLocksPerTx = 2000
+
+	// reservationPause is how long no locks are reserved after the server has run out of them, or has forbidden it.
+	reservationPause = time.Minute
 )
 
 // reserveLocks returns an expression that reports whether the transaction may hold a total number of locks. What the
@@ -60,7 +67,29 @@ func (t *joinedTx) reserveForClaim() error {
 	if covered || t.share.exhausted {
 		return nil
 	}
-	return t.reserve(min(t.share.held+locksPerReservation, maxLocksPerTx))
+	if t.store.locks.isPaused() {
+		t.share.exhausted = true
+		return nil
+	}
+	err := t.reserve(min(t.share.held+locksPerReservation, maxLocksPerTx))
+	return t.retryIfReservationForbidden(err)
+}
+
+// retryIfReservationForbidden pauses reservations and returns store.ErrRetryTx if the role may not read the catalogs
+// that reserveLocks needs. The retry claims its keys without locks. Other errors are returned unchanged.
+func (t *baseTx) retryIfReservationForbidden(err error) error {
+	if SQLState(err) != "42501" { // insufficient_privilege
+		return err
+	}
+	// Only the message tells these objects from the key table. Their names are the same in every language.
+	namesCatalog := strings.Contains(err.Error(), "pg_database") || strings.Contains(err.Error(), "pg_lock_status")
+	if !namesCatalog {
+		return err
+	}
+	t.store.locks.pause()
+	t.executor.Logger.Warn(t.ctx, "idempotency: the role may not reserve locks, so deliveries need extra round trips during batches "+
+		"and long transactions; grant it SELECT on pg_database and EXECUTE on pg_lock_status()")
+	return store.RetryTx(err)
 }
 
 // reserve asks the server whether the transaction may hold a total number of locks, and updates t.share.
@@ -111,7 +140,7 @@ func (s *lockShare) add(locks int) {
 // lockBudget keeps the shares of transactions from one call to the next. The library is not notified when a caller's
 // transaction ends, so it holds them with weak pointers.
 type lockBudget struct {
-	// pausedUntil is the Unix time until which batches take no lock per key, because the server ran out of locks.
+	// pausedUntil is the Unix time until which batches, and joined calls that need a reservation, take no lock per key.
 	pausedUntil atomic.Int64
 
 	warned atomic.Bool
@@ -119,6 +148,10 @@ type lockBudget struct {
 	mu     sync.Mutex
 	shares map[weak.Pointer[sql.Tx]]lockShare
 }
+
+func (b *lockBudget) pause() { b.pausedUntil.Store(time.Now().Add(reservationPause).Unix()) }
+
+func (b *lockBudget) isPaused() bool { return time.Now().Unix() <= b.pausedUntil.Load() }
 
 // shareOf returns what earlier calls have recorded for a transaction.
 func (b *lockBudget) shareOf(conn any) lockShare {

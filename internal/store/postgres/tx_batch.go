@@ -10,16 +10,13 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// lockShortagePause is how long batches claim without advisory locks after the server has run out of them.
-const lockShortagePause = time.Minute
-
 // ClaimBatch implements store.Tx. One statement inserts the free keys, and another looks up the rest. A key that
 // neither returns is locked.
 func (t *baseTx) ClaimBatch(source string, keys []store.BatchKey) ([]store.KeyState, error) {
 	batch := keyBatch{source: source, keys: keys, states: make([]store.KeyState, len(keys))}
 	locks := &t.store.locks
 	t.share.add(len(keys))
-	if time.Now().Unix() <= locks.pausedUntil.Load() {
+	if locks.isPaused() {
 		t.share.exhausted = true
 	}
 	if t.share.exhausted {
@@ -28,11 +25,11 @@ func (t *baseTx) ClaimBatch(source string, keys []store.BatchKey) ([]store.KeySt
 
 	err := t.claimBatchWithLocks(batch)
 	if SQLState(err) == "53200" { // out_of_memory
-		locks.pausedUntil.Store(time.Now().Add(lockShortagePause).Unix())
+		locks.pause()
 		t.executor.Logger.Warn(t.ctx, "idempotency: the server's lock table is full, so batches take no lock per key for a minute; raise max_locks_per_transaction")
 		return nil, store.RetryTx(err)
 	}
-	return batch.states, err
+	return batch.states, t.retryIfReservationForbidden(err)
 }
 
 func (t *baseTx) claimBatchWithLocks(batch keyBatch) error {
