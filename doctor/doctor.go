@@ -66,7 +66,8 @@ type Report struct {
 // deleted early. Each statement waits at most 500 ms for a lock, and runs for at most 5 s.
 //
 // On MySQL and SQLite it counts the 100,000 keys that expire first, and only ctx limits its duration. If there are more,
-// Keys is MySQL's estimate. It also reads any expired keys that a longer retention protects.
+// Keys is MySQL's estimate. It also reads any expired keys that a longer retention protects. It cannot detect
+// "deleted-early", "long-holder" or "incomplete-claims" there.
 //
 // A problem with the table is a finding, not an error. Inspect returns an error, and no report, if a check could not run:
 // db is invalid or in a transaction, ctx has ended, or the database returned an error.

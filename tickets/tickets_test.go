@@ -116,6 +116,35 @@ func TestPage(t *testing.T) {
 	})
 }
 
+// A recorded digest mismatch shows that an event was processed, even after its key has been deleted.
+func TestPageAfterKeyIsDeleted(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		mismatch := testsql.Failure{Source: "stripe", EventID: "swept", Last: time.Now(), Reason: "event id reused with another payload"}
+		execSQL(t, db, testsql.InsertFailures(t, mismatch))
+		_, _, body := get(t, tickets.Handler(db), "/?event=swept&source=stripe")
+		if want := "An earlier payload was processed, and its key has been deleted"; !strings.Contains(body, want) {
+			t.Errorf("got a page without %q:\n%s", want, body)
+		}
+	})
+}
+
+func TestPageWithoutFailuresTable(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		execSQL(t, db, "DROP TABLE idempotency_keys_failures")
+		h := tickets.Handler(db.Session(&gorm.Session{Logger: logger.Discard}))
+		for _, target := range []string{"/?failed", "/?event=gone&source=shop"} {
+			_, _, body := get(t, h, target)
+			if want := "the failures table is missing"; !strings.Contains(body, want) {
+				t.Errorf("%s: got a page without %q:\n%s", target, want, body)
+			}
+		}
+	})
+}
+
 // The page loads no resources, changes nothing, and reports a problem without the details that belong in the log.
 func TestPageOnlyReads(t *testing.T) {
 	t.Parallel()

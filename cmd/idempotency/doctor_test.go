@@ -4,11 +4,13 @@ import (
 	"bytes"
 	"encoding/json"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 )
 
 // Without --retention, doctor skips the checks that depend on it and reports that. Scripts read its JSON, so the fields
@@ -18,8 +20,8 @@ func TestDoctorWithoutRetention(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		runSteps(t, dsn, []step{
-			{durableCommits(t) + expiringKeys(t, "shop", 40, 60), "doctor", 0, "Findings: 0\n" + perDatabase(t, "\nNOT CHECKED  deleted-early\n", "", "")},
-			{dropIndex(t, "idempotency_keys", "idx_idempotency_keys_claimed_at"), "doctor", 2, "Findings: 1\n\nWARNING  missing-index\n"},
+			{durableCommits(t) + expiringKeys(t, "shop", 40, 60), "doctor", 0, "Findings: 0\n\nNOT CHECKED  deleted-early\n"},
+			{dropIndex(t, "idempotency_keys", "idx_idempotency_keys_claimed_at"), "doctor", 2, "Findings: 1\n\nWARNING  missing-index\n|NOT CHECKED  incomplete-claims"},
 		})
 		var out, errs bytes.Buffer
 		if status := run(t.Context(), []string{"doctor", "--json", "--dsn", dsn}, &out, &errs); status != exitFindings {
@@ -39,6 +41,35 @@ func TestDoctorWithoutRetention(t *testing.T) {
 			if got := fmt.Sprintf("%T", report[field]); got != want {
 				t.Errorf("%s: got %s, want %s", field, got, want)
 			}
+		}
+	})
+}
+
+// A check that the database does not support is listed as skipped, and the table is still healthy.
+func TestDoctorListsUnsupportedChecks(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		testsql.Exec(t, dsn, durableCommits(t))
+		var out, errs bytes.Buffer
+		if status := run(t.Context(), []string{"doctor", "--retention", "30d", "--json", "--dsn", dsn}, &out, &errs); status != 0 {
+			t.Errorf("got status %d, want 0\n%s%s", status, &out, &errs)
+		}
+		var report struct {
+			Skipped []struct {
+				Check string `json:"check"`
+			} `json:"skipped"`
+		}
+		if err := json.Unmarshal(out.Bytes(), &report); err != nil {
+			t.Fatal(err)
+		}
+		var got []string
+		for _, skipped := range report.Skipped {
+			got = append(got, skipped.Check)
+		}
+		unsupported := []string{"deleted-early", "long-holder", "incomplete-claims"}
+		if want := perDatabase(t, nil, unsupported, unsupported); !slices.Equal(got, want) {
+			t.Errorf("got the skipped checks %q, want %q", got, want)
 		}
 	})
 }

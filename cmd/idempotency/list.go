@@ -87,7 +87,7 @@ func (a *application) listKeys(command *cobra.Command, columns int, filter store
 	case !searchedBackTo.IsZero():
 		fmt.Fprintf(stderr, "These are the events since %s. For older ones say --since, such as --since 30d.\n", searchedBackTo.Format(time.RFC3339))
 	case len(keys) == 0 && len(failures) == 0:
-		fmt.Fprintln(stderr, "There is no such event.")
+		fmt.Fprintln(stderr, "No stored key matches. An event that is in flight has no stored key yet.")
 	}
 	return err
 }
@@ -111,7 +111,7 @@ func (a *application) searchKeys(ctx context.Context, filter store.Filter) (keys
 
 // listFailures prints the failed deliveries that [idempotency.Do] has recorded.
 func (a *application) listFailures(command *cobra.Command, columns int, filter store.Filter) error {
-	failures, err := a.admin.ListFailures(command.Context(), filter)
+	failures, err := a.listFailed(command.Context(), filter)
 	if err != nil {
 		return err
 	}

@@ -25,7 +25,7 @@ func TestList(t *testing.T) {
 			rows = append(rows, testsql.Key{Source: "stripe", EventID: fmt.Sprint("evt_", n), ClaimedAt: claimedAt, Status: 200, Body: fmt.Sprintf(`{"order": %d}`, n)})
 		}
 		runStepsWithFrozenClock(t, testdb.Of(t).DSN(t), []step{
-			{"", "list", 0, "There is no such event"},
+			{"", "list", 0, "No stored key matches"},
 			{"", "list --json", 0, "[]"},
 			{testsql.InsertKeys(t, rows...), "list", 0, "claimed               source  event   answer\n|Z  stripe  evt_1   200 {\"order\": 1}\n|There may be more"},
 			{"", "list --source stripe --since 150m", 0, "evt_1 |evt_2 "},
@@ -33,8 +33,8 @@ func TestList(t *testing.T) {
 			{"", "list evt_70", 0, "evt_70"},
 			{"", "list evt_7 --json", 0, `"event_id": "evt_70"|"event_id": "evt_7"|"claimed_at": "2026-01-02T03:04:05Z",` + "\n    \"answer\": null|\"status\": 200,\n      \"bytes\": 12"},
 			{"", "list part", 0, "e5-part-9f"},
-			{"", "list part --since 30d", 0, "There is no such event"},
-			{"", "list --source nobody", 0, "There is no such event"},
+			{"", "list part --since 30d", 0, "No stored key matches"},
+			{"", "list --source nobody", 0, "No stored key matches"},
 			{"", "list --table missing", 2, "idempotency migrate up"},
 
 			{"", "show evt_1", 0, "\"evt_1\" of source \"stripe\"|\"order\": 1"},
@@ -48,6 +48,7 @@ func TestList(t *testing.T) {
 // A failed event has no key, but can be found until it is processed.
 func TestListFailedEvents(t *testing.T) {
 	t.Parallel()
+	const notRecorded = "failed deliveries are not recorded, because the failures table idempotency_keys_failures is missing"
 	testdb.Each(t, func(t *testing.T) {
 		failures := testsql.InsertFailures(t,
 			testsql.Failure{Source: "github", EventID: "a-1", Times: 3, First: longAgo, Last: longAgo.Add(day), Reason: "no such customer"},
@@ -68,9 +69,16 @@ func TestListFailedEvents(t *testing.T) {
 			{"", "show a-1 --json", 0, `"claimed_at": null|"times": 3`},
 			{"", "show shop evt_1 --json", 0, `"failure": null`},
 			{"", "show shop evt_2", 0, "refused  at |: event id reused"},
-			{"DROP TABLE idempotency_keys_failures", "list --failed", 2, "idempotency migrate up"},
+			{"", "forget shop evt_2 --yes", 0, "Deleted the key"},
+			{"", "show evt_2", 1, "was processed with an earlier payload, and its key has been deleted"},
+			{"", "forget shop evt_2 --yes", 1, "was processed with an earlier payload"},
+			{"", "show missing", 1, perDatabase(t, "was deleted", "was deleted", "cannot show") + ". To search"},
+			{"DROP TABLE idempotency_keys_failures", "list --failed", 2, "idempotency: " + notRecorded + "|idempotency migrate up"},
 			{"", "show evt_1", 0, ""},
-			{"", "show shop missing", 1, "there is no key"},
+			{"", "show shop missing", 1, "there is no key|" + notRecorded},
+			{"", "show missing", 1, "no source has|" + notRecorded},
+			{durableCommits(t), "doctor", 0, "Findings: 0|NOT CHECKED  failures-table|" + notRecorded},
+			{"DROP TABLE idempotency_keys", "list --failed", 2, "the table of keys is missing"},
 		})
 	})
 }

@@ -43,6 +43,9 @@ func (a *application) find(db *gorm.DB, source, id string) (*idempotency.Idempot
 	case holder != nil:
 		partial.Holder = describeHolder(holder)
 		return nil, &noKeyError{partial: partial, state: "is in flight: its key is held by " + holder.Description}
+	case partial.Failure != nil && partial.Failure.Reason == store.MismatchReason: // Only a stored key causes a mismatch.
+		state := "was processed with an earlier payload, and its key has been deleted. A different payload was rejected "
+		return nil, &noKeyError{partial: partial, state: state + partial.Failure.String()}
 	case partial.Failure != nil:
 		return nil, &noKeyError{partial: partial, state: "has not taken effect: it failed " + partial.Failure.String()}
 	}
@@ -50,7 +53,8 @@ func (a *application) find(db *gorm.DB, source, id string) (*idempotency.Idempot
 	if len(others) > 0 {
 		return nil, fmt.Errorf("there is no key of event %q of source %q in %s, but these sources have one: %q", id, source, a.table, others)
 	}
-	return nil, fmt.Errorf("there is no key of event %q of source %q in %s: %s", id, source, a.table, a.missingKeyCauses())
+	unknown := fmt.Errorf("there is no key of event %q of source %q in %s: %s", id, source, a.table, a.missingKeyCauses())
+	return nil, a.withFailuresNote(ctx, unknown)
 }
 
 // missingKeyCauses lists why an event may have no key, no holder and no failure.
@@ -91,8 +95,8 @@ func (a *application) sourcesOf(ctx context.Context, id string) ([]string, error
 		}
 	}
 	if len(sources) == 0 {
-		return nil, fmt.Errorf("no source has an event %q in %s: %s. "+
-			"To search for part of an ID, run: idempotency list PART", id, a.table, a.missingKeyCauses())
+		unknown := fmt.Errorf("no source has an event %q in %s: %s", id, a.table, a.missingKeyCauses())
+		return nil, fmt.Errorf("%w. To search for part of an ID, run: idempotency list PART", a.withFailuresNote(ctx, unknown))
 	}
 	return sources, nil
 }

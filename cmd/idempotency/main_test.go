@@ -280,6 +280,7 @@ func TestMigrate(t *testing.T) {
 		}
 		missing := perDatabase(t, "does not exist", "doesn't exist", "no such table")
 		const first = "00001_create_idempotency_keys.sql"
+		lastStep := perDatabase(t, "migrations 2 and 3", "migration 2", "migration 2")
 		runSteps(t, dsn, []step{
 			{perDatabase(t, "CREATE SCHEMA app", "", ""), "migrate status" + table, 0, first + "  not yet"},
 			{"", "migrate validate" + table, 2, missing + "|idempotency migrate up"},
@@ -289,10 +290,13 @@ func TestMigrate(t *testing.T) {
 			{"", "migrate status --version-table " + schema + "versions --json" + table, 0, `"applied_at": null|goose status`},
 			{"", "migrate validate --json" + table, 0, `"ok": true|"findings": []`},
 			{"", "migrate validate" + table, 0, "is as the library needs it"},
-			{"", "migrate down" + table, 1, "nothing was deleted"},
+			{"", "migrate down" + table, 1, "nothing was deleted|" + lastStep + " drops the failures table " + schema + "event_keys_failures, and keeps the keys"},
 			{"", "migrate validate" + table, 0, ""},
-			{"", "migrate down --yes" + table, 0, "00002_"},
-			{"", "migrate down --yes" + table, 0, first + " in "},
+			{"", "migrate down --yes" + table, 0, "00002_|Rolled back " + lastStep + ". Current version: 1."},
+			{"", "migrate down" + table, 1, "migration 1 drops " + schema + "event_keys with every key"},
+			{"", "migrate down --yes" + table, 0, first + " in |Rolled back migration 1. Current version: 0."},
+			{"", "migrate down" + table, 1, "nothing to roll back"},
+			{"", "migrate down --yes" + table, 0, "Nothing was rolled back. Current version: 0."},
 			{"", "migrate validate --json" + table, 2, `"ok": false|` + missing},
 			{script.String(), "migrate validate --strict --table " + schema + "scripted", 0, ""},
 			{"", "migrate export " + dir + table, 0, "dialect: " + testdb.Of(t).Name + "|files written: " + perDatabase(t, "3", "2", "2") + "\n" + dir},
@@ -349,7 +353,7 @@ func TestSearchInAnEmptyTable(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		runStepsWithFrozenClock(t, testdb.Of(t).DSN(t), []step{
 			{"", "show evt_1", 1, "no source has an event"},
-			{"", "list evt_1", 0, "no such event"},
+			{"", "list evt_1", 0, "No stored key matches"},
 		})
 	})
 }
@@ -431,8 +435,9 @@ func TestBadDSN(t *testing.T) {
 		"postgres://someone:secret@" + closed + "/db":       "connection refused",
 		"mysql://someone:secret@" + closed + "/db":          "connection refused",
 		"postgress://someone:secret@" + closed + "/shop.db": "unknown URL scheme",
-		"secret": "nor the path of an existing SQLite file",
-		"":       "--dsn is empty",
+		"app:secret@" + closed + "/shop":                    "user:password@tcp(host:3306)/database. For SQLite, use sqlite:PATH",
+		"secret":                                            "nor the path of an existing SQLite file",
+		"":                                                  "--dsn is empty",
 	} {
 		var out bytes.Buffer
 		status := run(t.Context(), []string{"stats", "--dsn", name}, &out, &out)

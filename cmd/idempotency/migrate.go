@@ -2,8 +2,6 @@ package main
 
 import (
 	"cmp"
-	"context"
-	"database/sql"
 	"fmt"
 	"os"
 	"strings"
@@ -62,19 +60,16 @@ func (m *migrator) options(command *cobra.Command) []migrations.Option {
 	}
 }
 
-// runMigration returns a cobra RunE function that calls migrate, and then prints the table's name and the message.
-func (m *migrator) runMigration(migrate func(context.Context, *sql.DB, ...migrations.Option) error, message string) func(*cobra.Command, []string) error {
-	return m.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
-		pool, err := db.DB()
-		if err != nil {
-			return err
-		}
-		if err := migrate(command.Context(), pool, m.options(command)...); err != nil {
-			return err
-		}
-		fmt.Fprintf(command.OutOrStdout(), "%s %s\n", m.table, message)
-		return nil
-	})
+func (m *migrator) up(command *cobra.Command, _ []string, db *gorm.DB) error {
+	pool, err := db.DB()
+	if err != nil {
+		return err
+	}
+	if err := migrations.Up(command.Context(), pool, m.options(command)...); err != nil {
+		return err
+	}
+	fmt.Fprintf(command.OutOrStdout(), "%s is up to date\n", m.table)
+	return nil
 }
 
 func (m *migrator) newUp() *cobra.Command {
@@ -96,32 +91,11 @@ func (m *migrator) newUp() *cobra.Command {
 				m.access = readWriteCreate
 			}
 		},
-		RunE: m.runMigration(migrations.Up, "is up to date"),
+		RunE: m.withDB(m.up),
 	}
 	command.Flags().BoolVar(&create, "create", false, "create the SQLite file if it does not exist")
 	m.addPartitionsFlag(command)
 	m.addVersionTableFlag(command)
-	return command
-}
-
-func (m *migrator) newDown() *cobra.Command {
-	var yes bool
-	command := &cobra.Command{
-		Use:     "down --yes",
-		Short:   "Roll back the newest migration; the first one drops every key",
-		Example: `  idempotency migrate down --yes --dsn postgres://user@localhost:5432/development`,
-		Args:    cobra.NoArgs,
-		PreRunE: func(command *cobra.Command, _ []string) error {
-			m.access = readWrite
-			if yes {
-				return nil
-			}
-			return confirm(command, "The events whose keys are dropped may take effect again. Are you sure?")
-		},
-		RunE: m.runMigration(migrations.Down, "has one migration less, or none"),
-	}
-	m.addVersionTableFlag(command)
-	command.Flags().BoolVarP(&yes, "yes", "y", false, "events whose keys are dropped may take effect again")
 	return command
 }
 

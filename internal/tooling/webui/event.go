@@ -38,6 +38,15 @@ type event struct {
 
 	// Failure is set if the event has an unresolved failure.
 	Failure *store.Failure
+
+	// FailuresUnknown is set if the event has no key, and the failures table cannot be read.
+	FailuresUnknown bool
+}
+
+// KeyDeleted reports whether the event is known to have been processed although it has no key. Only a stored key causes a
+// digest mismatch.
+func (e *event) KeyDeleted() bool {
+	return e.Key == nil && e.Failure != nil && e.Failure.Reason == store.MismatchReason
 }
 
 func (p *page) loadEvent(ctx context.Context, key store.Key) error {
@@ -63,6 +72,10 @@ func (p *page) loadEvent(ctx context.Context, key store.Key) error {
 	}
 	if len(failures) > 0 {
 		e.Failure = &failures[0]
+	}
+	if e.Key == nil && e.Failure == nil {
+		_, err := p.admin.ListFailures(ctx, store.Filter{Since: p.Now, Limit: 1}) // This is only for a hint.
+		e.FailuresUnknown = errors.Is(err, store.ErrFailuresInaccessible)
 	}
 	return nil
 }

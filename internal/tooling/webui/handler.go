@@ -19,6 +19,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/doctor"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
@@ -83,7 +84,15 @@ func (h handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 // describeError returns a message for the page. The text of the error belongs only in the log.
 func describeError(err error) string {
-	if errors.Is(err, idempotency.ErrSchema) {
+	// A page reads the key table first, so an error about the failures table is not caused by a missing key table.
+	inFailuresTable := errors.Is(err, store.ErrFailuresInaccessible)
+	isSchemaError := errors.Is(err, idempotency.ErrSchema)
+	switch {
+	case inFailuresTable && isSchemaError:
+		return "Failed deliveries are not recorded, because the failures table is missing or unusable. Run the migrations: idempotency migrate up."
+	case inFailuresTable:
+		return "The failures table cannot be read. Grant SELECT on it to this role."
+	case isSchemaError:
 		return "The table of keys is missing, or not as the library needs it. Run the migrations: idempotency migrate up."
 	}
 	return "The database did not answer as it should. The log says why."
