@@ -9,6 +9,8 @@ import (
 	"strings"
 
 	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
 // hasPlainDriver reports whether pool uses go-sql-driver/mysql or a fork of it, with no wrapper such as a tracer.
@@ -17,9 +19,9 @@ func hasPlainDriver(pool gorm.ConnPool) bool {
 	if !isDB {
 		return false
 	}
-	driver := reflect.Indirect(reflect.ValueOf(db.Driver()))
+	driver := sqlbase.DriverOf(db)
 	// A wrapper has a field for the driver that it wraps.
-	return driver.Kind() == reflect.Struct && driver.NumField() == 0 && driver.Type().Name() == "MySQLDriver"
+	return driver != nil && driver.Kind() == reflect.Struct && driver.NumField() == 0 && driver.Name() == "MySQLDriver"
 }
 
 // inliningConn writes arguments into a statement's text. The driver prepares every statement that has arguments, which

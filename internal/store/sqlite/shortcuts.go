@@ -34,17 +34,17 @@ func (s *Store) findShortcuts(ctx context.Context, pool *sql.DB, e store.Executo
 
 // hasPlainDriver reports whether pool uses a known SQLite driver, with no wrapper such as a tracer.
 func hasPlainDriver(pool *sql.DB) bool {
-	driver := reflect.Indirect(reflect.ValueOf(pool.Driver()))
-	return driver.IsValid() && driverPackage.MatchString(driver.Type().PkgPath())
+	driver := sqlbase.DriverOf(pool)
+	return driver != nil && driverPackage.MatchString(driver.PkgPath())
 }
 
 // hasSharedCache reports whether pool was opened with cache=shared. Any connection of the process can then choose to read
 // its uncommitted keys. No statement reveals that mode, and database/sql does not export the DSN.
 func hasSharedCache(pool *sql.DB) bool {
-	connector := reflect.ValueOf(pool).Elem().FieldByName("connector")
-	if connector.Kind() != reflect.Interface || connector.Elem().Kind() != reflect.Struct {
+	connector := sqlbase.ConnectorOf(pool)
+	if connector.Kind() != reflect.Struct {
 		return false
 	}
-	dsn := connector.Elem().FieldByName("dsn")
+	dsn := connector.FieldByName("dsn")
 	return dsn.Kind() == reflect.String && strings.Contains(dsn.String(), "cache=shared")
 }
