@@ -50,7 +50,7 @@ var products = []product{
 // engine is a running product.
 type engine interface {
 	// create creates an empty database. Only the database that was created last is in use.
-	create(commits) (location, error)
+	create(durability commits) (location, error)
 	stop() error
 }
 

@@ -170,7 +170,7 @@ func (t largeTable) replaceRows(ctx context.Context, tx pgx.Tx) error {
 // copyRows uses COPY FREEZE, which pgx's CopyFrom lacks. After any other load, VACUUM would rewrite every page.
 func (t largeTable) copyRows(ctx context.Context, conn *pgconn.PgConn) error {
 	reader, writer := io.Pipe()
-	defer reader.Close()
+	defer func() { _ = reader.Close() }()
 	go func() { writer.CloseWithError(t.writeRows(writer)) }()
 	_, err := conn.CopyFrom(ctx, reader, `COPY idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, expires_at)
 		FROM STDIN (FORMAT binary, FREEZE)`)

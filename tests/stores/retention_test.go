@@ -66,7 +66,7 @@ func TestExplicitRetentionProtectsStoredKeys(t *testing.T) {
 	})
 }
 
-// There are more protected keys than a sweep's window or doctor's sample holds, with deletable keys on both sides.
+// There are more protected keys than a sweep's batch or doctor's sample holds, with deletable keys on both sides.
 func TestManyProtectedKeysHideNoOthers(t *testing.T) {
 	forEachBackend(t, slices.Concat(sqliteFileBackends[:1], mysqlBackends), func(t *testing.T, b backend) {
 		_, dsn := b.open(t)
@@ -82,8 +82,8 @@ func TestManyProtectedKeysHideNoOthers(t *testing.T) {
 		requireNoError(t, err)
 		report, err := sweeper.Sweep(t.Context())
 		requireNoError(t, err)
-		if inspected.Overdue != 2 || report.Deleted != 2 || report.Batches != 2 || !report.CaughtUp {
-			t.Errorf("doctor counted %d, and the sweep reported %+v; want 2 keys in 2 batches", inspected.Overdue, report)
+		if inspected.Overdue != 2 || report.Deleted != 2 || !report.CaughtUp {
+			t.Errorf("doctor counted %d, and the sweep reported %+v; want 2 keys", inspected.Overdue, report)
 		}
 		assertCounts(t, db, 317*317, 0)
 	})

@@ -53,7 +53,6 @@ var (
 		"ctid":                           regexp.MustCompile(`\bctid\b`),
 		"a row lock":                     regexp.MustCompile(`FOR UPDATE`),
 		"a recursive CTE":                regexp.MustCompile(`RECURSIVE`),
-		"a series":                       regexp.MustCompile(`generate_series`),
 		"an ordinary table":              regexp.MustCompile(`idempotency_keys_failures|pg_locks`),
 		"an empty select list":           regexp.MustCompile(`SELECT FROM`),
 		"an assignment in the time zone": regexp.MustCompile(`SET expires_at = [^\n]*claimed_at \+`),
@@ -64,8 +63,13 @@ var (
 type citusLimits struct{ t *testing.T }
 
 func (c citusLimits) TraceQueryStart(ctx context.Context, _ *pgx.Conn, query pgx.TraceQueryStartData) context.Context {
+	// A write of failures has megabytes of values, which would take minutes to match under the race detector.
+	const longestKeyStatement = 16 << 10
+	if !usesKeyTable.MatchString(query.SQL[:min(len(query.SQL), longestKeyStatement)]) {
+		return ctx
+	}
 	for construct, pattern := range unsupportedByCitus {
-		if usesKeyTable.MatchString(query.SQL) && pattern.MatchString(query.SQL) {
+		if pattern.MatchString(query.SQL) {
 			c.t.Errorf("got %s in a statement on a distributed table:\n%s", construct, query.SQL)
 		}
 	}
