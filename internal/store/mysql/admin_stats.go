@@ -13,7 +13,7 @@ import (
 
 // MySQL caches the sizes in information_schema for a day, unless the session turns that off. MariaDB does not.
 const (
-	bypassStatsCache  = "SET @idempotency_expiry = 0 /*!80000 + @@information_schema_stats_expiry, information_schema_stats_expiry = 0*/"
+	disableStatsCache = "SET @idempotency_expiry = 0 /*!80000 + @@information_schema_stats_expiry, information_schema_stats_expiry = 0*/"
 	restoreStatsCache = "SET /*!80000 information_schema_stats_expiry = @idempotency_expiry,*/ @idempotency_expiry = NULL"
 )
 
@@ -38,7 +38,7 @@ func (a admin) Storage(ctx context.Context) (store.Storage, error) {
 	var size store.Storage
 	err := store.RunAdminTx(ctx, a.DB, sql.LevelReadCommitted, func(tx gorm.ConnPool) error {
 		// A session that is not restored only loses the cache.
-		if _, err := tx.ExecContext(ctx, bypassStatsCache); err != nil {
+		if _, err := tx.ExecContext(ctx, disableStatsCache); err != nil {
 			return wrapError(query.Operation, err)
 		}
 		queryErr := a.ReaderOn(ctx, tx).Scan(query, &size.Pages, &size.TableBytes, &size.IndexBytes)

@@ -47,8 +47,8 @@ func (s *storedTime) Scan(column any) error {
 var storedTimeLayouts = []string{time.DateTime, time.DateTime + "Z07:00", time.RFC3339, time.DateTime + " -0700 MST"}
 
 // time returns the zero time for NULL and for an invalid value. One such row must not hide all others from an operator.
-func (s storedTime) time() time.Time {
-	text, _, _ := strings.Cut(string(s), " m=") // time.Time.String appends the monotonic clock.
+func (s *storedTime) time() time.Time {
+	text, _, _ := strings.Cut(string(*s), " m=") // time.Time.String appends the monotonic clock.
 	for _, layout := range storedTimeLayouts {
 		if parsed, err := time.Parse(layout, text); err == nil {
 			return parsed.UTC()

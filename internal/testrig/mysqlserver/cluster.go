@@ -106,7 +106,7 @@ func freeAddresses(count int) ([]*net.TCPAddr, error) {
 		portCount  = 10000
 	)
 	var addresses []*net.TCPAddr
-	for _, offset := range rand.Perm(portCount) { //nolint:gosec // Ports are not secret.
+	for _, offset := range rand.Perm(portCount) {
 		address := &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: lowestPort + offset}
 		listener, err := net.ListenTCP("tcp", address)
 		if err != nil {
