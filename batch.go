@@ -1,6 +1,7 @@
 package idempotency
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -24,10 +25,11 @@ type BatchResult struct {
 
 // DoBatch is [Do] for many events of one source, such as the messages of one poll of a queue. fc receives the events
 // that have not been processed yet. There is always one result per event, in input order. The error is nil if no result
-// has one.
+// has one. Pass each result's error to [Decide].
 //
 // Events are processed in input order, in transactions of up to 500. Later events overtake an event that fails, and one
-// that another delivery holds. A held event is retried after the others, until the wait is over.
+// that another delivery holds, unless you pass [WithStrictOrder]. A held event is retried after the others, until the
+// wait is over.
 //
 // If fc fails, its transaction is rolled back and each half of its events is retried separately, until the failing
 // events are isolated. That includes a lock timeout on one event's row. So fc must accept any subset of the events, and
@@ -46,11 +48,24 @@ func DoBatch(db *gorm.DB, source string, events []Event, fc func(tx *gorm.DB, fr
 	if err != nil {
 		return slices.Repeat([]BatchResult{{Err: err}}, len(events)), err
 	}
-	results := b.run()
-	return results, batchError(results)
+	return b.run()
 }
 
-// batchError returns the error of a whole batch. It wraps the first retryable error, or else the first error.
+// WithStrictOrder makes [DoBatch] stop at the first event that fails or is in flight, so that no later event overtakes
+// it. Use it for a partitioned log such as Kafka. [ErrSkip] does not stop the batch. The results are, in this order:
+//
+//  1. The events for which [Decide] returns [Ack]. A consumer may commit their offsets.
+//  2. The event that stopped the batch, with its own error. That includes an invalid ID and a [Permanent] error.
+//  3. All later events, with [ErrPostponed]. If they were in a transaction whose outcome is unknown, they have
+//     [ErrOutcomeUnknown] instead.
+//
+// Call DoBatch again with the remaining events, after a backoff or after dead-lettering the first of them. The option
+// has no effect on a single event.
+func WithStrictOrder() Option {
+	return Option{set: func(o *options) { o.strictOrder = true }}
+}
+
+// batchError returns the error of a whole batch. It wraps the first of the errors that have the highest severity.
 func batchError(results []BatchResult) error {
 	var cause error
 	failed := 0
@@ -59,8 +74,7 @@ func batchError(results []BatchResult) error {
 			continue
 		}
 		failed++
-		firstRetryable := !Retryable(cause) && Retryable(result.Err)
-		if cause == nil || firstRetryable {
+		if cause == nil || severity(result.Err) > severity(cause) {
 			cause = result.Err
 		}
 	}
@@ -68,4 +82,16 @@ func batchError(results []BatchResult) error {
 		return nil
 	}
 	return fmt.Errorf("idempotency: %d of %d events failed: %w", failed, len(results), cause)
+}
+
+// severity ranks the errors of a batch, so that a caller who checks only the batch's error does not drop an event that
+// a retry could process.
+func severity(err error) int {
+	switch {
+	case errors.Is(err, ErrPostponed), errors.Is(err, ErrSkip):
+		return 0
+	case !Retryable(err):
+		return 1
+	}
+	return 2
 }

@@ -45,7 +45,8 @@ const beforeGrace = 10 * time.Second
 func (c *eventCall) before(ctx context.Context) (context.Context, error) {
 	err := c.scope.RunBefore(ctx, func(ctx context.Context) error { return c.options.before(ctx, externalKey(c.delivery.Key)) })
 	if err != nil {
-		return nil, c.attributeToService(err)
+		c.beforeFailed = true
+		return nil, c.attributeToService(c.reviewHandlerError(ctx, err))
 	}
 	if ctx.Done() == nil {
 		return ctx, nil

@@ -56,6 +56,9 @@ func (c *call) initScope(key store.Key) {
 	c.scope.AllowForeignWrites = config.ForeignWrites != RejectForeignWrites
 	c.scope.ContextOnly = config.ContextOnly
 	c.scope.Timeout = config.HandlerTimeout
+	if config.Trace != nil {
+		c.scope.UntracedCtx = c.db.Statement.Context
+	}
 }
 
 // joined reports whether the call was made inside a transaction or a handler. It is valid once inScope has started.
@@ -112,7 +115,7 @@ func (c *call) prepareJoined() (store.Beginner, error) {
 
 func (c *call) prepareStandalone() (store.Beginner, error) {
 	if err := c.ctx.Err(); err != nil {
-		return nil, fmt.Errorf("idempotency: before the claim: %w", err)
+		return nil, delivery.UnrelatedToEvent(fmt.Errorf("idempotency: before the claim: %w", err))
 	}
 	c.prepared = true
 	isolation := c.isolation()
@@ -160,7 +163,7 @@ func (c *call) runHandler(ctx context.Context, tx store.Tx, handler func(*gorm.D
 		defer time.AfterFunc(threshold, c.warnOfSlowHandler).Stop()
 	}
 	if err := c.scope.Run(ctx, c.handlerDB(conn), handler); err != nil {
-		return store.Response{}, err
+		return store.Response{}, c.reviewHandlerError(ctx, err)
 	}
 	if c.scope.MadeLockingRead() {
 		c.warnOfLoweredIsolation(ctx)

@@ -45,6 +45,7 @@ func newBatchRequest(db *gorm.DB, source string, events []Event, handler func(*g
 		Database: b.store,
 		Wait:     b.options.wait,
 		Began:    b.began,
+		Ordered:  b.options.strictOrder,
 	}
 	return b, nil
 }
@@ -60,11 +61,19 @@ func digestEvents(digest Digest, events []Event) []delivery.Event {
 	return digested
 }
 
-// run processes the events, and returns one result for each.
-func (b *batchRequest) run() []BatchResult {
+// run processes the events, and returns what DoBatch returns.
+func (b *batchRequest) run() ([]BatchResult, error) {
+	err := delivery.ErrAbandoned // This is reported if the handler panics.
+	b.startTrace(Call{Source: b.source, Batch: true, Events: len(b.events)})
+	defer func() { b.endTrace(err) }()
 	defer b.report()
 	b.batch.Run(b.ctx)
+	results := b.results()
+	err = batchError(results)
+	return results, err
+}
 
+func (b *batchRequest) results() []BatchResult {
 	results := make([]BatchResult, len(b.events))
 	for i, event := range b.batch.Events {
 		if event.Result.Err != nil {
@@ -109,6 +118,9 @@ func (b *batchRequest) CheckDigest(event int, stored store.Row) error {
 
 // IsRejection implements delivery.BatchHandler.
 func (*batchRequest) IsRejection(err error) bool { return !Retryable(err) || errors.Is(err, ErrSkip) }
+
+// IsSkip implements delivery.BatchHandler.
+func (*batchRequest) IsSkip(err error) bool { return Decide(err) == Ack }
 
 // NewScope implements delivery.BatchHandler.
 func (b *batchRequest) NewScope(events []int) delivery.Scope {

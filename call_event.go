@@ -28,6 +28,9 @@ type eventCall struct {
 	// graceCtx replaces the caller's context once the function of WithBefore has succeeded.
 	graceCtx *grace.Context
 
+	// beforeFailed reports that the function of WithBefore returned an error.
+	beforeFailed bool
+
 	// digestStorage holds a digest without a name, which saves an allocation.
 	digestStorage [sha256.Size]byte
 }
@@ -62,6 +65,8 @@ func (c *eventCall) run(handler func(tx *gorm.DB) error) (*Result, error) {
 	defer c.release()
 
 	result := delivery.Failure(delivery.ErrAbandoned) // This is reported if the handler panics.
+	c.startTrace(Call{Source: c.source, EventID: c.delivery.Key.EventID, Events: 1})
+	defer func() { c.endTrace(result.Err) }()
 	defer func() {
 		r := c.newReporter()
 		r.observe(c.delivery.Key, result, c.delivery.Progress())
@@ -69,10 +74,19 @@ func (c *eventCall) run(handler func(tx *gorm.DB) error) (*Result, error) {
 		r.flush()
 	}()
 	result = c.execute(c.delivery.Run)
+	if result.Outcome == delivery.Failed && c.failedInClaim() {
+		result.Err = delivery.UnrelatedToEvent(result.Err)
+	}
 	if result.Outcome == delivery.Executed {
 		c.runAfterCommit()
 	}
 	return c.publicResult(result)
+}
+
+// failedInClaim reports whether a failed call began its own transaction, or tried to, and never got to the user's
+// code. The claim of a joined call can also fail because of what its caller did before.
+func (c *eventCall) failedInClaim() bool {
+	return c.prepared && !c.joined() && !c.delivery.Progress().Claimed && !c.beforeFailed
 }
 
 // replay returns the stored response. It is not a delivery, so it is not reported.

@@ -67,6 +67,12 @@ type Config struct {
 	// must not call Do. A panic in it is logged and does not affect the result.
 	Observe func(context.Context, Observation)
 
+	// Trace, if not nil, is called at the start of each call of Do, DoValue or DoBatch with valid arguments. It returns a
+	// context derived from ctx, such as one with a span, which the call uses for the handler, AfterCommit and Observe.
+	// end, if not nil, is called last with the delivery's error, also if the handler panics. A panic in either function
+	// is logged and does not affect the result. The module contrib/idempotencyotel implements it for OpenTelemetry.
+	Trace func(ctx context.Context, call Call) (_ context.Context, end func(err error))
+
 	// Isolation is the isolation level of the transactions that deliveries begin. The default is READ COMMITTED, which
 	// on MySQL takes no gap locks. [ConnectionIsolation] keeps the level that the application's other transactions have.
 	// If the default lowers that level and a handler makes a locking read, one warning is logged. SQLite ignores it.

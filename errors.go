@@ -22,6 +22,12 @@ var (
 	// delivery can still be processed.
 	ErrSkip = errors.New("idempotency: the handler has left this event to somebody else")
 
+	// ErrPermanent is matched by an error that a handler has marked with [Permanent].
+	ErrPermanent = errors.New("idempotency: the event cannot be processed")
+
+	// ErrPostponed means that a batch with [WithStrictOrder] stopped at an earlier event. Retry this one after that one.
+	ErrPostponed = delivery.ErrPostponed
+
 	// ErrDigestMismatch means that the event ID was already used with a different payload. See [DigestMismatchError].
 	ErrDigestMismatch = errors.New("idempotency: event id reused with another payload")
 

@@ -66,18 +66,23 @@ func failureReason(failureLog store.FailureLog, err error) string {
 	return describeErrorType(err) + ", whose text is not stored; implement Reason() string to show it"
 }
 
-// describeErrorType names the first type in err's chain that does not come from package errors or fmt.
+// describeErrorType names the first type in err's chain that is not a mere wrapper.
 func describeErrorType(err error) string {
-	var service serviceError
-	if errors.As(err, &service) {
-		err = service.error
-	}
 	for ; err != nil; err = errors.Unwrap(err) {
 		name := fmt.Sprintf("%T", err)
 		isPlainText := strings.HasPrefix(name, "*errors.") || strings.HasPrefix(name, "*fmt.")
-		if !isPlainText {
+		if !isPlainText && !isMark(err) {
 			return "a " + name
 		}
 	}
 	return "an error"
+}
+
+// isMark reports whether err only classifies the error that it wraps.
+func isMark(err error) bool {
+	switch err.(type) { //nolint:errorlint // The caller does the unwrapping.
+	case serviceError, permanentError, delivery.UnrelatedError:
+		return true
+	}
+	return false
 }

@@ -20,6 +20,7 @@ const (
 	Failed         Kind = "failed"          // Any other error, or a panic, occurred. Nothing was written.
 	OutcomeUnknown Kind = "outcome_unknown" // The call returned ErrOutcomeUnknown.
 	Declined       Kind = "declined"        // The handler returned ErrSkip, leaving the event to another consumer.
+	Postponed      Kind = "postponed"       // An ordered batch stopped at an earlier event: ErrPostponed.
 	Refused        Kind = "refused"         // Package webhook rejected a request before any database work.
 	Swept          Kind = "swept"           // The sweeper deleted Count expired keys.
 )

@@ -19,6 +19,8 @@ type options struct {
 	txOptions *sql.TxOptions
 	before    func(ctx context.Context, key string) error
 	digestErr error // It is set if WithDigest was given an invalid digest.
+
+	strictOrder bool
 }
 
 // WithWait sets how long the call waits for another delivery that holds its key, overriding Config.Wait and

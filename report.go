@@ -53,6 +53,8 @@ func kindOf(result delivery.Result) Kind {
 		return OutcomeUnknown
 	case errors.Is(result.Err, ErrSkip):
 		return Declined
+	case isPostponed(result):
+		return Postponed
 	}
 	switch result.Outcome {
 	case delivery.Executed:
@@ -67,10 +69,12 @@ func kindOf(result delivery.Result) Kind {
 	return Failed
 }
 
+func isPostponed(result delivery.Result) bool { return errors.Is(result.Err, ErrPostponed) }
+
 // recordFailure adds the event to those that flush writes, if it has failed. It does no I/O.
 func (r *reporter) recordFailure(key store.Key, result delivery.Result, progress delivery.Progress) {
 	// The outcome of an event in flight depends on the delivery that holds its key.
-	failed := result.Err != nil && result.Outcome != delivery.InFlight && !errors.Is(result.Err, ErrSkip)
+	failed := result.Err != nil && result.Outcome != delivery.InFlight && !errors.Is(result.Err, ErrSkip) && !isPostponed(result)
 	if !failed || r.failureLog == nil || validateKey(key) != nil {
 		return
 	}

@@ -9,14 +9,17 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// request is the resolved settings of one call of Do, DoValue, Replay or DoBatch. They do not change once it runs.
+// request is the resolved settings of one call of Do, DoValue, Replay or DoBatch. They do not change after startTrace.
 type request struct {
 	plugin *Plugin
 	store  store.Store
 
-	// db is the caller's handle, with any conditions that it has. ctx is its context.
+	// db is the caller's handle, with any conditions that it has. ctx is its context, or that of Config.Trace.
 	db  *gorm.DB
 	ctx context.Context
+
+	// traceEnd is the function that Config.Trace returned, or nil.
+	traceEnd func(error)
 
 	source  string
 	options options

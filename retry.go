@@ -11,20 +11,19 @@ import (
 )
 
 // permanentErrors are caused by the event or its response, rather than by the program or the database.
-var permanentErrors = []error{ErrDigestMismatch, ErrInvalidKey, ErrInvalidResponse, ErrResponseTooLarge, errUndecodable}
+var permanentErrors = []error{ErrPermanent, ErrDigestMismatch, ErrInvalidKey, ErrInvalidResponse, ErrResponseTooLarge, errUndecodable}
 
 // Retryable reports whether a later delivery of the same event could succeed.
 //
 // It returns false for nil, and for problems with the event or its response, which recur on every delivery:
-// [ErrDigestMismatch], [ErrInvalidKey], [ErrInvalidResponse], [ErrResponseTooLarge], and a stored response that does
-// not decode.
+// [ErrDigestMismatch], [ErrInvalidKey], [ErrInvalidResponse], [ErrResponseTooLarge], an error from [Permanent], and a
+// stored response that does not decode.
 //
 // It returns true for everything else, including [ErrInFlight], [ErrOutcomeUnknown], and context, handler and database
 // errors. That also covers programming errors such as [ErrNotRegistered], [ErrRefused] and [ErrSchema]: a deployment or
 // a migration fixes them, so they should not cause a message to be dropped.
 //
-// A consumer should requeue a message if its error is retryable. Otherwise it should move the message to a dead-letter
-// queue and raise an alert.
+// A queue consumer should call [Decide] instead, which also tells an outage from a failing message.
 func Retryable(err error) bool {
 	if err == nil {
 		return false

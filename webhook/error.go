@@ -33,7 +33,7 @@ var (
 //   - 503 with Retry-After while another delivery of the event is in flight, or 409 if the request has an
 //     Idempotency-Key header
 //   - 503 if the body does not arrive within http.Server.ReadTimeout
-//   - 422 if the ID was already used with a different payload
+//   - 422 if the ID was already used with a different payload, or for an error from [idempotency.Permanent]
 //   - 400 if the ID is missing or is not a valid key, or the body is malformed
 //   - 401 if the signature is wrong
 //   - 413 if the body is too large
@@ -83,6 +83,8 @@ func describeError(err error, inFlightStatus int) (status int, detail string) {
 		return http.StatusInternalServerError, "The answer is too large: see Config.MaxResponseBytes."
 	case errors.Is(err, errResponseBypassed):
 		return http.StatusInternalServerError, "The handler's answer did not come through the middleware, so all is undone: see the log."
+	case errors.Is(err, idempotency.ErrPermanent) && !idempotency.Retryable(err):
+		return http.StatusUnprocessableEntity, "The event was rejected, and a retry cannot succeed."
 	case errors.Is(err, errHandler):
 		// The cases below describe the request. If the handler returns one of them, it is about a call that the handler
 		// made, and is not the client's fault.

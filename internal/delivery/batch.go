@@ -19,6 +19,9 @@ type Batch struct {
 	Wait  time.Duration
 	Began time.Time
 
+	// Ordered keeps later events from overtaking one that fails or is in flight.
+	Ordered bool
+
 	ctx context.Context
 
 	// held has the keys that other deliveries held during the current pass.
@@ -50,6 +53,9 @@ type BatchHandler interface {
 
 	// IsRejection reports whether a consumer would discard an event that has this error.
 	IsRejection(err error) bool
+
+	// IsSkip reports whether a consumer would acknowledge an event that has this error.
+	IsSkip(err error) bool
 
 	// NewScope returns the scope for one attempt to process the events, whose IDs are distinct.
 	NewScope(events []int) Scope
@@ -118,6 +124,10 @@ func (b *Batch) Run(ctx context.Context) {
 	b.ctx = ctx
 	for i := range b.Events {
 		b.Events[i].Result = Failure(ErrAbandoned) // This remains if the handler panics.
+	}
+	if b.Ordered {
+		b.runOrdered()
+		return
 	}
 	b.runPasses(b.groupByKey())
 }

@@ -29,6 +29,10 @@ type attempt struct {
 
 	// lostKeys reports that another node has committed keys that this attempt had claimed. They were removed from keys.
 	lostKeys bool
+
+	// claimedTooMany reports that an ordered attempt was rolled back, because it had claimed keys after a blocked one.
+	// They were removed from keys.
+	claimedTooMany bool
 }
 
 // finishFunc ends a transaction whose handler has succeeded. An error rolls it back.
@@ -87,7 +91,7 @@ func (a *attempt) transact(beginner store.Beginner, finish finishFunc) (result R
 		if err := a.claim(tx); err != nil {
 			return Failure(err)
 		}
-		if len(a.keys) == 0 {
+		if len(a.keys) == 0 || a.claimedTooMany {
 			return Result{Outcome: Replayed} // There is nothing to commit.
 		}
 		handled = true
@@ -131,7 +135,9 @@ func (a *attempt) claim(tx store.Tx) error {
 			a.held = append(a.held, key)
 		}
 	}
+	all := a.keys
 	a.keys = claimed
+	a.claimedTooMany = a.dropKeysAfterBlocked(all)
 	return nil
 }
 

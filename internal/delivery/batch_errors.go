@@ -14,8 +14,9 @@ type failureKind int
 const (
 	noFailure failureKind = iota
 
-	// lostToOtherNode is retried with the remaining keys. Each retry has fewer, so the wait does not limit them.
+	// These are retried with the remaining keys. Each retry has fewer, so the wait does not limit them.
 	lostToOtherNode
+	claimedTooMany
 
 	// These may concern only some of the events, so the attempt is bisected.
 	eventFailure   // Any error that is not listed below.
@@ -37,6 +38,8 @@ func (k failureKind) maybeSystemic() bool { return k == rowLocked || k == suspec
 
 func (a *attempt) classify() failureKind {
 	switch {
+	case a.err == nil && a.claimedTooMany && len(a.keys) > 0:
+		return claimedTooMany
 	case a.err == nil:
 		return noFailure
 	case a.batch.ctx.Err() != nil, errors.Is(a.err, store.ErrOutcomeUnknown), a.transactionLost():
@@ -137,7 +140,20 @@ func (a *attempt) sharedError() error {
 	if len(a.keys) > 1 && a.batch.Handler.IsRejection(a.err) {
 		return a.errorForLaterEvents()
 	}
-	return a.err
+	isolated := len(a.keys) == 1 && a.report.HandlerRan
+	if isolated {
+		return a.err
+	}
+	return a.unrelatedToEvent(a.err)
+}
+
+// unrelatedToEvent marks the error of events that did not fail on their own. The error of a joined batch is not
+// marked: it may become that of an enclosing handler, whose event is the cause.
+func (a *attempt) unrelatedToEvent(err error) error {
+	if a.report.Joined {
+		return err
+	}
+	return UnrelatedToEvent(err)
 }
 
 // errorForLaterEvents returns the error for events that are given up because of this attempt. It does not wrap an error
@@ -147,5 +163,5 @@ func (a *attempt) errorForLaterEvents() error {
 	if a.batch.Handler.IsRejection(cause) || errors.Is(cause, store.ErrOutcomeUnknown) {
 		cause = store.WithContextError(a.batch.ctx, errors.New(cause.Error()))
 	}
-	return fmt.Errorf("idempotency: not processed because other events of the batch failed; redeliver this event: %w", cause)
+	return a.unrelatedToEvent(fmt.Errorf("idempotency: not processed because other events of the batch failed; redeliver this event: %w", cause))
 }

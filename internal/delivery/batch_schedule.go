@@ -105,7 +105,7 @@ func (b *Batch) attemptWithRetries(keys []*batchKey) *attempt {
 // awaitRetry reports whether an attempt is to be repeated with the same keys, and pauses first if so.
 func (b *Batch) awaitRetry(a *attempt, retries int, deadline time.Time) bool {
 	switch a.kind {
-	case lostToOtherNode:
+	case lostToOtherNode, claimedTooMany:
 		return true
 	case claimConflict:
 		return retries < maxClaimRetries || b.pause(deadline)

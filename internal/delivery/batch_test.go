@@ -12,7 +12,10 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-var errInvalidKey = errors.New("invalid key")
+var (
+	errInvalidKey = errors.New("invalid key")
+	errSkip       = errors.New("skip")
+)
 
 // consumer runs a batch on a memoryStore. Its handler writes each event's ID as an effect.
 type consumer struct {
@@ -72,6 +75,8 @@ func (c *consumer) CheckDigest(event int, stored store.Row) error {
 }
 
 func (*consumer) IsRejection(err error) bool { return errors.Is(err, errMismatch) }
+
+func (*consumer) IsSkip(err error) bool { return errors.Is(err, errSkip) }
 
 func (c *consumer) NewScope([]int) delivery.Scope {
 	return &scope{consumer: c, report: delivery.ScopeReport{Joined: c.joined}}

@@ -61,6 +61,8 @@ func (a *attempt) dropLostKeys(beginner store.Beginner) {
 			b.setDuplicateResults(b.storeKey(key), key.events, states[i].Row)
 		}
 	}
+	all := slices.Clone(a.keys)
 	a.keys = slices.DeleteFunc(a.keys, func(key *batchKey) bool { return lost[key] })
+	a.dropKeysAfterBlocked(all)
 	a.lostKeys = len(lost) > 0
 }

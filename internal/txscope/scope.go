@@ -1,6 +1,7 @@
 package txscope
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"sync"
@@ -45,6 +46,8 @@ type Scope struct {
 	MultipleEvents bool
 	// CallerErr returns the error of the caller's context. It is nil unless the handler's context outlives that context.
 	CallerErr func() error
+	// UntracedCtx is the caller's context, if a tracing hook has added to it. Contexts that derive from it are the caller's.
+	UntracedCtx context.Context
 
 	// Where the call runs. See enter.go.
 
@@ -160,7 +163,7 @@ func (s *Scope) Run(ctx context.Context, tx *gorm.DB, handler func(*gorm.DB) err
 	}
 	s.Tx = tx
 	s.handler = handler
-	s.callerCtx = ctx
+	s.callerCtx = cmp.Or(s.UntracedCtx, ctx)
 	s.started = time.Now()
 	s.recordCallerGoroutine()
 	if !s.ContextOnly {
@@ -215,7 +218,7 @@ func (s *Scope) checkIgnoredErrors() error {
 	if rejection := s.rejection.Load(); rejection != nil {
 		return fmt.Errorf("idempotency: the handler went on after a statement that was refused: %w", *rejection)
 	}
-	if err := s.ignoredError(); err != nil {
+	if err := s.UnretriedError(); err != nil {
 		return fmt.Errorf("idempotency: the handler ignored a transient database error and was rolled back; retry the delivery: %w", err)
 	}
 	return nil

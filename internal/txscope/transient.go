@@ -32,6 +32,8 @@ type failedStatement struct {
 	retryTx *sharedtx.Subtx
 
 	err error
+	// bytes is the approximate size of the statement and its arguments.
+	bytes int
 	// probe reports that the statement tested a lock with NOWAIT, so the handler expected the failure.
 	probe bool
 }
@@ -55,6 +57,7 @@ func (s *Scope) recordFailure(statement sharedtx.Statement, err error) {
 			query:    statement.Query,
 			identity: identity(statement, scope.started),
 			err:      err,
+			bytes:    sizeOf(statement),
 			probe:    lockTimeout && sqltext.IsLockProbe(statement.Query),
 		})
 	}
@@ -80,9 +83,27 @@ func (s *Scope) TransientError() error {
 	return s.failed.find(func(failed failedStatement) bool { return s.Dialect.IsTransient(failed.err) })
 }
 
-// ignoredError returns the error that keeps the delivery from committing although the handler returned nil, if any.
-func (s *Scope) ignoredError() error {
+// UnretriedError returns the error that keeps the delivery from committing even if the handler returns nil, if any.
+func (s *Scope) UnretriedError() error {
 	return s.failed.find(func(failed failedStatement) bool { return !failed.probe })
+}
+
+// LostConnectionDuring reports whether the handler lost its connection during a statement of at least this size.
+func (s *Scope) LostConnectionDuring(bytes int) bool {
+	return s.failed.find(func(failed failedStatement) bool {
+		return failed.bytes >= bytes && !s.Dialect.IsFromServer(failed.err)
+	}) != nil
+}
+
+// sizeOf returns the approximate number of bytes that a statement sends.
+func sizeOf(statement sharedtx.Statement) int {
+	size := len(statement.Query)
+	for _, arg := range statement.Args {
+		if text, isText := snapshot(arg).(string); isText {
+			size += len(text)
+		}
+	}
+	return size
 }
 
 func (f *failedStatements) add(failed failedStatement) {

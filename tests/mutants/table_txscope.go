@@ -5,8 +5,8 @@ var handlerMutants = []mutant{
 	{
 		name:  "ignored-error-commits",
 		file:  "internal/txscope/scope.go",
-		old:   "if err := s.ignoredError(); err != nil {",
-		new:   "if err := s.ignoredError(); false {",
+		old:   "if err := s.UnretriedError(); err != nil {",
+		new:   "if err := s.UnretriedError(); false {",
 		pkg:   "tests",
 		tests: []string{"TestIgnoredLockTimeoutRollsBack"},
 	},

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"net"
+	"net/url"
 	"slices"
 )
 
@@ -33,4 +34,11 @@ func Any(err error, match func(error) bool) bool {
 func HasNetworkError(err error) bool {
 	var network *net.OpError
 	return errors.As(err, &network) || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, net.ErrClosed)
+}
+
+// HasDialError reports whether a connection could not be opened, other than for an HTTP request.
+func HasDialError(err error) bool {
+	var network *net.OpError
+	var request *url.Error
+	return errors.As(err, &network) && network.Op == "dial" && !errors.As(err, &request)
 }

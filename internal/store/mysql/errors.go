@@ -92,6 +92,15 @@ func (d Dialect) IsTransient(err error) bool {
 	)
 }
 
+// IsUnavailable implements store.Dialect. It does not accept driver.ErrBadConn, which the driver also returns for a
+// statement that is sent while rows are open.
+func (d Dialect) IsUnavailable(err error) bool {
+	if d.IsFromServer(err) {
+		return d.IsTransient(err) || hasNumber(err, erDiskFull, erTableFull)
+	}
+	return errtree.HasDialError(err) || errtree.Any(err, isInvalidConn)
+}
+
 // IsConflict reports whether the server rolled the transaction back in favour of a concurrent one: after a deadlock, or
 // after a certification conflict on a cluster, which Galera also reports as a deadlock.
 func (Dialect) IsConflict(err error) bool {

@@ -3,6 +3,7 @@ package postgres
 import (
 	"database/sql/driver"
 	"errors"
+	"reflect"
 	"slices"
 	"strings"
 
@@ -43,6 +44,28 @@ func (d Dialect) IsTransient(err error) bool {
 		"53300", // too_many_connections
 	)
 }
+
+// IsUnavailable implements store.Dialect.
+func (Dialect) IsUnavailable(err error) bool {
+	if errtree.HasDialError(err) || errtree.Any(err, isConnectError) {
+		return true
+	}
+	return hasState(
+		err,
+		"0800",  // connection_exception, except protocol_violation, which a statement's data can cause
+		"25006", // read_only_sql_transaction
+		"40001", // serialization_failure
+		"40P01", // deadlock_detected
+		"53100", // disk_full
+		"53300", // too_many_connections
+		"55P03", // lock_not_available
+		"57P0",  // the server is shutting down or starting up
+	)
+}
+
+// isConnectError reports whether pgx could not open a connection. It uses reflection because the library imports no
+// driver.
+func isConnectError(err error) bool { return reflect.TypeOf(err).String() == "*pgconn.ConnectError" }
 
 // isSafeToRetry reports whether pgx failed before it sent anything.
 func isSafeToRetry(err error) bool {

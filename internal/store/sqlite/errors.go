@@ -38,6 +38,11 @@ func (Dialect) IsTxAborted(error) bool { return false }
 // IsTransient implements store.ErrorClassifier.
 func (d Dialect) IsTransient(err error) bool { return d.IsLockTimeout(err) }
 
+// IsUnavailable implements store.Dialect.
+func (d Dialect) IsUnavailable(err error) bool {
+	return d.IsLockTimeout(err) || hasCode(err, codeReadOnly, codeFull)
+}
+
 // IsLockTimeout implements store.ErrorClassifier.
 func (Dialect) IsLockTimeout(err error) bool { return hasCode(err, codeBusy, codeLocked) }
 
