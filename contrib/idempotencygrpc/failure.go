@@ -1,0 +1,124 @@
+package idempotencygrpc
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/gorm-idempotency/idempotency"
+)
+
+// reject is fail for a call that ends before any database work, and that idempotency.Do therefore does not observe.
+func (c *call) reject(ctx context.Context, err error) error {
+	rejection := c.fail(ctx, err)
+	c.observeRejection(ctx, err)
+	return rejection
+}
+
+// observeRejection calls Config.Observe. Like idempotency.Do, it recovers from a panic in the callback.
+func (c *call) observeRejection(ctx context.Context, err error) {
+	if c.observe == nil {
+		return
+	}
+	defer func() {
+		if panicked := recover(); panicked != nil {
+			c.db.Logger.Error(ctx, "idempotencygrpc: Config.Observe panicked with a %T", panicked)
+		}
+	}()
+	c.observe(ctx, idempotency.Observation{Kind: idempotency.Refused, Source: source, EventID: c.id, Err: err})
+}
+
+// fail logs an error that is not the handler's, and returns the status that the client receives in its place.
+func (c *call) fail(ctx context.Context, err error) error {
+	code, message := describeError(ctx, err)
+	c.logFailure(ctx, code, err.Error())
+	return status.Error(code, message)
+}
+
+// describeError returns the code and message for err. The first match wins. No message includes text from the
+// database, the request or the response.
+func describeError(ctx context.Context, err error) (codes.Code, string) {
+	var invalidKey keyError
+	switch {
+	case errors.As(err, &invalidKey):
+		return codes.InvalidArgument, invalidKey.Error()
+	case errors.Is(err, errNoCaller):
+		return codes.Unauthenticated, "the call is not authenticated"
+	case errors.Is(err, idempotency.ErrOutcomeUnknown):
+		return codes.Unavailable, "the call may have been processed: retry with the same idempotency key"
+	case errors.Is(err, idempotency.ErrDigestMismatch):
+		return codes.FailedPrecondition, "this idempotency key was already used with a different request"
+	case errors.Is(err, idempotency.ErrInFlight):
+		return codes.Aborted, "a call with this idempotency key is in progress: retry later with the same key"
+	case errors.Is(err, idempotency.ErrResponseTooLarge):
+		return codes.ResourceExhausted, "the response is too large to store, so the call was rolled back"
+	case errors.Is(ctx.Err(), context.Canceled):
+		return codes.Canceled, "the call was cancelled"
+	case errors.Is(err, idempotency.ErrHandlerTimeout), ctx.Err() != nil:
+		return codes.DeadlineExceeded, "the call timed out: retry with the same idempotency key"
+	case isTemporary(err):
+		return codes.Unavailable, "the service is temporarily unavailable: retry with the same idempotency key"
+	}
+	return codes.Internal, "internal error: the server's log has the cause"
+}
+
+// isTemporary reports whether a retry may succeed without a migration or a deployment.
+func isTemporary(err error) bool {
+	needsFix := errors.Is(err, idempotency.ErrSchema) ||
+		errors.Is(err, idempotency.ErrInvalidConfig) ||
+		errors.Is(err, idempotency.ErrUnsupported)
+	return !needsFix && (idempotency.Transient(err) || idempotency.Decide(err) == idempotency.Pause)
+}
+
+// logHandlerError logs a rollback. It omits the error's text, which may quote the request.
+func (c *call) logHandlerError(ctx context.Context) {
+	sent, ok := status.FromError(c.handlerErr)
+	if !ok {
+		sent = status.FromContextError(c.handlerErr)
+	}
+	c.logFailure(ctx, sent.Code(), "rolled back because the handler returned an error")
+}
+
+func (c *call) logFailure(ctx context.Context, code codes.Code, cause string) {
+	line := fmt.Sprintf("%s: returned %v: %s", c.logPrefix(), code, cause)
+	switch code {
+	case codes.Canceled:
+		return // The client knows that it cancelled its call.
+	case codes.Aborted:
+		c.db.Logger.Info(ctx, "%s", line)
+	case codes.InvalidArgument, codes.NotFound, codes.AlreadyExists, codes.PermissionDenied, codes.FailedPrecondition,
+		codes.OutOfRange, codes.Unauthenticated:
+		c.db.Logger.Warn(ctx, "%s", line)
+	default:
+		c.db.Logger.Error(ctx, "%s", line)
+	}
+}
+
+func (c *call) logPrefix() string {
+	if c.id == "" {
+		return "idempotencygrpc: " + c.method
+	}
+	return fmt.Sprintf("idempotencygrpc: %s: event %q of source %q", c.method, c.id, source)
+}
+
+// withReason makes the list of failed events show the code of a handler's status error. It returns an error that has a
+// reason or a cause of its own unchanged.
+func withReason(err error) error {
+	_, isStatus := status.FromError(err)
+	hasReason := errors.As(err, new(interface{ Reason() string }))
+	if !isStatus || hasReason || errors.Unwrap(err) != nil {
+		return err
+	}
+	return statusError{error: err}
+}
+
+type statusError struct{ error }
+
+func (e statusError) Unwrap() error { return e.error }
+
+func (e statusError) Reason() string {
+	return "the handler returned the gRPC code " + status.Code(e.error).String()
+}

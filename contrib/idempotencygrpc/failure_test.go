@@ -1,0 +1,241 @@
+package idempotencygrpc_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/stdlib"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	pb "google.golang.org/grpc/interop/grpc_testing"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+func TestHandlerErrorRollsBackAndReachesTheClientUnchanged(t *testing.T) {
+	t.Parallel()
+	detailed, err := status.New(codes.NotFound, "no secret article").WithDetails(&pb.Payload{Body: []byte("detail")})
+	requireNoError(t, err)
+	failures := []error{
+		detailed.Err(),
+		fmt.Errorf("wrapped: %w", detailed.Err()),
+		errors.New("secret text"),
+		fmt.Errorf("a call in the handler: %w", idempotency.ErrDigestMismatch),
+	}
+	testdb.Each(t, func(t *testing.T) {
+		s := newShop(t, idempotency.Config{})
+		for _, failure := range failures {
+			r := s.serve(s.createThen(func(ctx context.Context) (any, error) {
+				_ = grpc.SetHeader(ctx, metadata.Pairs("h", "1"))
+				_ = grpc.SetTrailer(ctx, metadata.Pairs("t", "2"))
+				return nil, failure
+			})).create("k")
+			if got := status.Convert(r.err).Proto(); !proto.Equal(got, status.Convert(failure).Proto()) {
+				t.Errorf("got %v, want %v", got, failure)
+			}
+			if fmt.Sprint(r.header["h"], r.trailer["t"]) != "[1] [2]" {
+				t.Errorf("got header %v and trailer %v", r.header, r.trailer)
+			}
+			s.requireRows(0, 0)
+		}
+		s.requireLogged("returned NotFound: rolled back")
+		if strings.Contains(s.log.String(), "secret") {
+			t.Errorf("the log quotes the handler's error:\n%s", s.log)
+		}
+		requireProcessed(t, s.serve(s.create).create("k"))
+		s.requireRows(1, 1)
+	})
+}
+
+func TestObserveReceivesTheHandlersStatusAndAReason(t *testing.T) {
+	t.Parallel()
+	var observed error
+	s := newShop(t, idempotency.Config{Observe: func(_ context.Context, o idempotency.Observation) { observed = o.Err }})
+	failure := status.Error(codes.NotFound, "secret")
+	_, err := intercept(s.interceptor(), "k", tea(), func(context.Context, any) (any, error) { return nil, failure })
+	if err != failure { //nolint:errorlint // Outer interceptors must receive the same value.
+		t.Errorf("got %#v, want the handler's error", err)
+	}
+	var explained interface{ Reason() string }
+	if !errors.Is(observed, failure) || !errors.As(observed, &explained) || explained.Reason() != "the handler returned the gRPC code NotFound" {
+		t.Errorf("observed %#v", observed)
+	}
+}
+
+func TestDifferentRequestIsRejected(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		s := newShop(t, idempotency.Config{})
+		c := s.serve(s.create)
+		requireProcessed(t, c.create("k"))
+		r := c.call(t.Context(), createMethod, "c1", &pb.SimpleRequest{}, "k")
+		requireStatus(t, r.err, codes.FailedPrecondition, "this idempotency key was already used with a different request")
+		requireReplayed(t, c.create("k"))
+		s.requireRows(1, 1)
+	})
+}
+
+func TestDuplicateOfACallInFlightIsAborted(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		s := newShop(t, idempotency.Config{Sources: map[string]idempotency.SourceConfig{"grpc": {Wait: -1}}})
+		started := make(chan struct{})
+		finish := make(chan struct{})
+		c := s.serve(s.createThen(func(context.Context) (any, error) {
+			close(started)
+			<-finish
+			return &pb.SimpleResponse{}, nil
+		}))
+		first := make(chan reply, 1)
+		go func() { first <- c.create("k") }()
+		<-started
+		duplicate := c.create("k")
+		close(finish)
+		requireStatus(t, duplicate.err, codes.Aborted, "a call with this idempotency key is in progress: retry later with the same key")
+		requireProcessed(t, <-first)
+		requireReplayed(t, c.create("k"))
+		s.requireRows(1, 1)
+	})
+}
+
+func TestPanicRollsBackAndPropagates(t *testing.T) {
+	t.Parallel()
+	recovery := func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (response any, err error) {
+		if value := recovered(func() { response, err = handler(ctx, request) }); value != nil {
+			return nil, status.Errorf(codes.Internal, "recovered %v", value)
+		}
+		return response, err
+	}
+	testdb.Each(t, func(t *testing.T) {
+		s := newShop(t, idempotency.Config{})
+		r := s.serve(s.createThen(func(context.Context) (any, error) { panic("boom") }), recovery, s.interceptor()).create("k")
+		requireStatus(t, r.err, codes.Internal, "recovered boom")
+		s.requireLogged("the handler panicked")
+		s.requireRows(0, 0)
+		requireProcessed(t, s.serve(s.create).create("k"))
+	})
+}
+
+func TestCancelledCallRollsBack(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		s := newShop(t, idempotency.Config{Wait: time.Minute})
+		returned := make(chan error, 1)
+		outer := func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+			response, err := handler(ctx, request)
+			returned <- err
+			return response, err
+		}
+		clientCtx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		s.serve(s.createThen(func(ctx context.Context) (any, error) {
+			cancel()
+			<-ctx.Done()
+			return &pb.SimpleResponse{}, nil
+		}), outer, s.interceptor()).call(clientCtx, createMethod, "c1", tea(), "k")
+		requireStatus(t, <-returned, codes.Canceled, "the call was cancelled")
+		requireProcessed(t, s.serve(s.create).create("k"))
+		s.requireRows(1, 1)
+	})
+}
+
+func TestHandlerTimeoutRollsBack(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		s := newShop(t, idempotency.Config{HandlerTimeout: 50 * time.Millisecond})
+		r := s.serve(s.createThen(func(ctx context.Context) (any, error) {
+			<-ctx.Done()
+			return nil, errors.New("a consequence of the timeout")
+		})).create("k")
+		requireStatus(t, r.err, codes.DeadlineExceeded, "the call timed out: retry with the same idempotency key")
+		s.requireRows(0, 0)
+	})
+}
+
+func TestMissingTableIsInternal(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		s := newShop(t, idempotency.Config{Table: "missing_keys"})
+		requireInternal(t, s.serve(s.create).create("k").err)
+		s.requireLogged("missing_keys")
+		s.requireRows(0, 0)
+	})
+}
+
+func TestRejectedStatementIsInternal(t *testing.T) {
+	t.Parallel()
+	s := newShop(t, idempotency.Config{})
+	other := newShop(t, idempotency.Config{})
+	requireInternal(t, s.serve(other.create).create("k").err)
+	s.requireLogged(idempotency.ErrRefused.Error())
+	s.requireRows(0, 0)
+	other.requireRows(0, 0)
+}
+
+// newShopBehindProxy returns a shop on PostgreSQL whose connections the test can break.
+func newShopBehindProxy(t *testing.T) (*shop, *faultproxy.Proxy) {
+	t.Helper()
+	database := testdb.Of(t)
+	config, err := pgx.ParseConfig(database.DSN(t))
+	requireNoError(t, err)
+	proxy, err := faultproxy.Start(pgconn.NetworkAddress(config.Host, config.Port))
+	requireNoError(t, err)
+	t.Cleanup(func() { _ = proxy.Close() })
+	config.Host = "127.0.0.1"
+	config.Port = proxy.Port()
+	config.TLSConfig = nil
+	config.Fallbacks = nil
+	return newShopOn(t, database.PoolDialector(stdlib.OpenDB(*config)), idempotency.Config{Wait: time.Minute}), proxy
+}
+
+func TestUnavailableDatabaseIsUnavailable(t *testing.T) {
+	t.Parallel()
+	s, proxy := newShopBehindProxy(t)
+	c := s.serve(s.create)
+	proxy.Follow(func(string) faultproxy.Fault { return faultproxy.CutBefore })
+	requireStatus(t, c.create("k").err, codes.Unavailable, "the service is temporarily unavailable: retry with the same idempotency key")
+	proxy.Follow(func(string) faultproxy.Fault { return faultproxy.None })
+	requireProcessed(t, c.create("k"))
+	s.requireRows(1, 1)
+}
+
+func TestUnacknowledgedCommitSendsNoResponse(t *testing.T) {
+	t.Parallel()
+	s, proxy := newShopBehindProxy(t)
+	c := s.serve(s.createThen(func(ctx context.Context) (any, error) {
+		_ = grpc.SetTrailer(ctx, metadata.Pairs("receipt", "1"))
+		return &pb.SimpleResponse{}, grpc.SendHeader(ctx, metadata.Pairs("receipt", "1"))
+	}))
+	var broken atomic.Bool
+	proxy.Follow(func(sql string) faultproxy.Fault {
+		switch {
+		case broken.Load():
+			return faultproxy.CutBefore // The library cannot look the outcome up.
+		case strings.EqualFold(sql, "commit"):
+			broken.Store(true)
+			return faultproxy.CutAfter
+		}
+		return faultproxy.None
+	})
+	r := c.create("k")
+	requireStatus(t, r.err, codes.Unavailable, "the call may have been processed: retry with the same idempotency key")
+	if r.header["receipt"] != nil || r.trailer["receipt"] != nil {
+		t.Errorf("got header %v and trailer %v", r.header, r.trailer)
+	}
+
+	proxy.Follow(func(string) faultproxy.Fault { return faultproxy.None })
+	requireReplayed(t, c.create("k"))
+	s.requireRows(1, 1)
+}

@@ -1,0 +1,110 @@
+// Package idempotencygrpc provides a gRPC server interceptor that processes a unary call once per idempotency key.
+//
+// It may import gRPC, protobuf, GORM and the library's public API.
+package idempotencygrpc
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+)
+
+// UnaryServerInterceptor returns an interceptor that processes a call once per method, caller and value of the
+// idempotency-key metadata. Retries skip the handler and receive the stored response, headers and trailers, with the
+// header idempotent-replayed: true. A retry must have the same request message.
+//
+// The handler writes through db.WithContext(ctx). Its writes commit together with its response, and nothing is sent
+// before that commit. If the handler returns an error, its writes and the key roll back, and the client receives the
+// error unchanged. A panic propagates after the rollback.
+//
+// caller returns a stable identifier of the authenticated caller, such as a customer ID, so that one caller never
+// receives another's response. Do not use an access token, because it changes. Install the interceptor after
+// authentication and authorization: a replay skips every interceptor that follows this one.
+//
+// Health checks, reflection, channelz and methods with the option idempotency_level = NO_SIDE_EFFECTS need no key. Use
+// [Exempt] for other read-only methods.
+//
+// The interceptor's own errors have these codes:
+//   - InvalidArgument if the key is missing, empty, repeated, longer than 255 bytes or not printable ASCII.
+//   - Unauthenticated if caller returns "".
+//   - FailedPrecondition if the key was already used with a different request.
+//   - Aborted if a call with the same key is still in flight after Config.Wait.
+//   - Unavailable if the database is unavailable, or the outcome of the commit is unknown.
+//   - ResourceExhausted if the response exceeds Config.MaxResponseBytes.
+//   - Canceled or DeadlineExceeded if the call's context ends, or Config.HandlerTimeout expires.
+//   - Internal otherwise. The cause is written to db's logger.
+//
+// Keys are stored under the source "grpc". UnaryServerInterceptor panics if db does not have the plugin, caller is nil
+// or an option is invalid.
+func UnaryServerInterceptor(db *gorm.DB, caller func(context.Context) string, opts ...Option) grpc.UnaryServerInterceptor {
+	if caller == nil {
+		panic("idempotencygrpc: UnaryServerInterceptor needs a function that identifies the caller")
+	}
+	config, err := idempotency.ConfigOf(db)
+	if err != nil {
+		panic(fmt.Errorf("idempotencygrpc: %w", err))
+	}
+	i := &interceptor{db: db, caller: caller, observe: config.Observe}
+	for _, opt := range opts {
+		opt(&i.settings)
+	}
+	return i.intercept
+}
+
+// Option configures [UnaryServerInterceptor].
+type Option func(*settings)
+
+type settings struct {
+	optional bool
+	exempt   []string
+}
+
+// Optional passes calls without idempotency-key metadata to the handler, without deduplication. By default they are
+// rejected with InvalidArgument.
+func Optional() Option { return func(s *settings) { s.optional = true } }
+
+// Exempt passes calls of the given methods to the handler, with or without a key. A name is a full method name, such as
+// "/shop.v1.Orders/GetOrder", or a service followed by a slash, such as "/shop.v1.Catalog/".
+func Exempt(names ...string) Option {
+	return func(s *settings) {
+		for _, name := range names {
+			service, method := splitMethod(name)
+			wellFormed := service != "" && name == "/"+service+"/"+method && !strings.ContainsAny(service+method, "/* ")
+			if !wellFormed {
+				panic(fmt.Sprintf(`idempotencygrpc: Exempt needs "/package.Service/Method" or "/package.Service/", got %q`, name))
+			}
+		}
+		s.exempt = append(s.exempt, names...)
+	}
+}
+
+type interceptor struct {
+	db       *gorm.DB
+	caller   func(context.Context) string
+	observe  func(context.Context, idempotency.Observation)
+	settings settings
+}
+
+func (i *interceptor) intercept(ctx context.Context, request any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+	keys := metadata.ValueFromIncomingContext(ctx, keyName)
+	optedOut := len(keys) == 0 && i.settings.optional
+	if optedOut || isExempt(info.FullMethod, i.settings.exempt) {
+		return handler(ctx, request)
+	}
+	c := &call{interceptor: i, method: info.FullMethod, request: request, handler: handler}
+	id, err := eventID(info.FullMethod, i.caller(ctx), keys)
+	if err != nil {
+		return nil, c.reject(ctx, err)
+	}
+	if holdsKey(ctx, id) {
+		return handler(ctx, request) // The interceptor is installed twice.
+	}
+	c.id = id
+	return c.serve(ctx)
+}
