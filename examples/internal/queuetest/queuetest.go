@@ -1,0 +1,187 @@
+// Package queuetest has the tests that the consumer of every broker must pass. Only tests may import it. It imports the
+// library's test helpers, but no broker's client.
+package queuetest
+
+import (
+	"bytes"
+	"context"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/examples/internal/ledger"
+	"github.com/gorm-idempotency/idempotency/examples/internal/queuedemo"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb" //nolint:depguard // This package is a test helper.
+)
+
+const timeout = 4 * time.Minute
+
+// Context returns a context that ends with the test, or after a generous timeout.
+func Context(t *testing.T) context.Context {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), timeout)
+	t.Cleanup(cancel)
+	return ctx
+}
+
+// Must fails the test if err is not nil.
+func Must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// Await waits until condition is true.
+func Await(t *testing.T, what string, condition func() bool) {
+	t.Helper()
+	deadline := time.Now().Add(timeout)
+	for !condition() {
+		if time.Now().After(deadline) {
+			t.Fatalf("timed out waiting until %s", what)
+		}
+		time.Sleep(20 * time.Millisecond)
+	}
+}
+
+// Open returns a new database of the enclosing testdb.Each, or PostgreSQL, with the ledger's table.
+func Open(t *testing.T) *gorm.DB {
+	t.Helper()
+	return openDSN(t, testdb.Of(t).DSN(t))
+}
+
+func openDSN(t *testing.T, dsn string) *gorm.DB {
+	t.Helper()
+	db, err := open(testdb.Of(t), dsn, idempotency.Config{})
+	Must(t, err)
+	pool, err := db.DB()
+	Must(t, err)
+	t.Cleanup(func() { _ = pool.Close() })
+	Must(t, db.AutoMigrate(&ledger.Payment{}))
+	return db
+}
+
+func open(database testdb.Database, dsn string, config idempotency.Config) (*gorm.DB, error) {
+	db, err := gorm.Open(database.Dialector(dsn), &gorm.Config{Logger: logger.Discard})
+	if err != nil {
+		return nil, err
+	}
+	pool, err := db.DB()
+	if err != nil {
+		return nil, err
+	}
+	pool.SetMaxIdleConns(16)
+	return db, db.Use(idempotency.New(config))
+}
+
+// Start runs the broker's consumer in this process. stop shuts it down, and is also called when the test ends.
+func Start(t *testing.T, broker queuedemo.Broker, db *gorm.DB) (stop func()) {
+	t.Helper()
+	ctx, cancel := context.WithCancel(t.Context())
+	stopped := make(chan struct{})
+	go func() {
+		defer close(stopped)
+		if err := broker.Consume(ctx, db); err != nil {
+			t.Errorf("consume: %v", err)
+		}
+	}()
+	stop = func() {
+		cancel()
+		<-stopped
+	}
+	t.Cleanup(stop)
+	return stop
+}
+
+// Recorded returns the numbers of the recorded payments, in the order of their insertion.
+func Recorded(t *testing.T, db *gorm.DB) []int {
+	t.Helper()
+	var numbers []int
+	Must(t, db.Model(&ledger.Payment{}).Order("id").Pluck("number", &numbers).Error)
+	return numbers
+}
+
+// RequireRecordedOnce checks that the ledger has the first count payments once each, and nothing else.
+func RequireRecordedOnce(t *testing.T, db *gorm.DB, count int) {
+	t.Helper()
+	numbers := Recorded(t, db)
+	if len(numbers) != count {
+		t.Fatalf("recorded %d payments, want %d", len(numbers), count)
+	}
+	slices.Sort(numbers)
+	for want, number := range numbers {
+		if number != want {
+			t.Fatalf("found payment %d in the place of payment %d", number, want)
+		}
+	}
+}
+
+// Backlog returns the number of unacknowledged messages.
+func Backlog(t *testing.T, broker queuedemo.Broker) int {
+	t.Helper()
+	backlog, err := broker.Backlog(Context(t))
+	Must(t, err)
+	return backlog
+}
+
+// DeadLetters returns the broker's dead letters.
+func DeadLetters(t *testing.T, broker queuedemo.Broker) []queuedemo.DeadLetter {
+	t.Helper()
+	letters, err := broker.DeadLetters(Context(t))
+	Must(t, err)
+	return letters
+}
+
+// BadInput checks that each bad message becomes a dead letter with its reason, and that the messages around it proceed.
+func BadInput(t *testing.T, broker queuedemo.Broker) {
+	t.Helper()
+	const gap = 80 // Two of these payments share the bad messages' partition.
+	bad := queuedemo.BadMessages()
+	var mixed []queuedemo.Message
+	for i, message := range bad {
+		mixed = append(mixed, message)
+		mixed = append(mixed, queuedemo.Payments((i+1)*gap, (i+2)*gap)...)
+	}
+	db := Open(t)
+	Must(t, queuedemo.Process(Context(t), broker, db, queuedemo.Payments(0, gap), mixed))
+
+	RequireRecordedOnce(t, db, (len(bad)+1)*gap)
+	letters := DeadLetters(t, broker)
+	if len(letters) != len(bad) {
+		t.Fatalf("got %d dead letters, want %d", len(letters), len(bad))
+	}
+	reasons := map[string]string{
+		"":          idempotency.ErrInvalidKey.Error(),
+		"malformed": ledger.ErrMalformed.Error(),
+		"payment-0": idempotency.ErrDigestMismatch.Error(),
+		"poison":    "handler panicked",
+		"tombstone": ledger.ErrTombstone.Error(),
+	}
+	for _, message := range bad {
+		matches := func(letter queuedemo.DeadLetter) bool {
+			isCopy := letter.ID == message.ID && bytes.Equal(letter.Body, message.Body)
+			return isCopy && letter.Origin != "" && strings.Contains(letter.Reason, reasons[message.ID])
+		}
+		if !slices.ContainsFunc(letters, matches) {
+			t.Errorf("no dead letter for %q with the reason %q in %q", message.ID, reasons[message.ID], letters)
+		}
+	}
+}
+
+// RequireReadmeShows checks that output is the first text block of the package's README.md.
+func RequireReadmeShows(t *testing.T, output string) {
+	t.Helper()
+	readme, err := os.ReadFile("README.md")
+	Must(t, err)
+	block := regexp.MustCompile("(?s)```text\n(.*?)```").FindSubmatch(readme)
+	if block == nil || string(block[1]) != output {
+		t.Errorf("README.md does not show the output:\n%s", output)
+	}
+}
