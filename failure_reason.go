@@ -11,6 +11,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
 )
 
 // The texts of these errors cannot quote a payload, so they are safe to store.
@@ -68,14 +69,17 @@ func failureReason(failureLog store.FailureLog, err error) string {
 
 // describeErrorType names the first type in err's chain that is not a mere wrapper.
 func describeErrorType(err error) string {
-	for ; err != nil; err = errors.Unwrap(err) {
+	description := "an error"
+	errtree.Any(err, func(err error) bool {
 		name := fmt.Sprintf("%T", err)
 		isPlainText := strings.HasPrefix(name, "*errors.") || strings.HasPrefix(name, "*fmt.")
-		if !isPlainText && !isMark(err) {
-			return "a " + name
+		if isPlainText || isMark(err) {
+			return false
 		}
-	}
-	return "an error"
+		description = "a " + name
+		return true
+	})
+	return description
 }
 
 // isMark reports whether err only classifies the error that it wraps.

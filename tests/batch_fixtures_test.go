@@ -97,6 +97,8 @@ func batchOutcomes(results []idempotency.BatchResult) string {
 			outcomes[i] = "invalid"
 		case errors.Is(err, idempotency.ErrReentrant):
 			outcomes[i] = "reentrant"
+		case errors.Is(err, idempotency.ErrPostponed):
+			outcomes[i] = "postponed"
 		case err != nil:
 			outcomes[i] = "failed"
 		case result.Replayed:

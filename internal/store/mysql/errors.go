@@ -92,7 +92,7 @@ func (d Dialect) IsTransient(err error) bool {
 	)
 }
 
-// IsUnavailable implements store.Dialect. It does not accept driver.ErrBadConn, which the driver also returns for a
+// IsUnavailable implements store.Dialect. It does not accept driver.ErrBadConn, which drivers also return for a
 // statement that is sent while rows are open.
 func (d Dialect) IsUnavailable(err error) bool {
 	if d.IsFromServer(err) {

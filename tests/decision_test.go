@@ -1,0 +1,314 @@
+package tests
+
+import (
+	"context"
+	"database/sql"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	mysqldriver "github.com/go-sql-driver/mysql"
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/stdlib"
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+func assertDecision(t testing.TB, err error, want idempotency.Decision) {
+	t.Helper()
+	if got := idempotency.Decide(err); got != want {
+		t.Errorf("got %s for %q, want %s", got, err, want)
+	}
+}
+
+// eachConsumer runs a test on each database, for each entry point that returns its error to a queue consumer.
+func eachConsumer(t *testing.T, test func(t *testing.T, enter entryPoint), needs ...testdb.Capability) {
+	t.Helper()
+	testdb.Each(t, func(t *testing.T) {
+		for _, name := range []string{"Do", "joined", "nested", "DoBatch"} {
+			t.Run(name, func(t *testing.T) {
+				t.Parallel()
+				test(t, entryPoints[name])
+			})
+		}
+	}, needs...)
+}
+
+func TestDecideOnAHandlersError(t *testing.T) {
+	t.Parallel()
+	truncated := json.NewDecoder(strings.NewReader(`{"id":`)).Decode(new(any))
+	refused := &net.OpError{Op: "dial", Err: errors.New("connection refused")}
+	cases := []struct {
+		err  error
+		want idempotency.Decision
+	}{
+		{nil, idempotency.Ack},
+		{idempotency.Permanent(nil), idempotency.Ack},
+		{fmt.Errorf("not ours: %w", idempotency.ErrSkip), idempotency.Ack},
+		{errRollback, idempotency.Retry},
+		{truncated, idempotency.Retry},
+		{context.DeadlineExceeded, idempotency.Retry},
+		{&url.Error{Op: "Post", Err: refused}, idempotency.Retry},
+		{idempotency.Permanent(truncated), idempotency.DeadLetter},
+		{fmt.Errorf("decode: %w", idempotency.Permanent(errRollback)), idempotency.DeadLetter},
+	}
+	eachConsumer(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		for i, c := range cases {
+			err := enter(db, fmt.Sprint(i), func(*gorm.DB) error { return c.err })
+			assertDecision(t, err, c.want)
+			if !errors.Is(err, c.err) {
+				t.Errorf("got %v, want %v", err, c.err)
+			}
+		}
+		assertDecision(t, enter(db, "", mustNotRun(t)), idempotency.DeadLetter)
+		assertDecision(t, enter(db, "invalid SQL", func(tx *gorm.DB) error { return tx.Exec("INSERT INTO orders (event) VALUES (NULL)").Error }), idempotency.Retry)
+		assertDecision(t, enter(db, "conflict", batchConflict(t)), idempotency.Pause)
+	})
+}
+
+func TestDecidePausesUntilTheProgramOrTheTableIsFixed(t *testing.T) {
+	t.Parallel()
+	eachConsumer(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{config: idempotency.Config{Table: "missing"}})
+		assertDecision(t, enter(db, "e", mustNotRun(t)), idempotency.Pause)
+		delete(db.Plugins, idempotency.New(idempotency.Config{}).Name())
+		assertDecision(t, enter(db, "e", mustNotRun(t)), idempotency.Pause)
+	})
+}
+
+func TestDecidePausesWhileAnEventIsInFlight(t *testing.T) {
+	t.Parallel()
+	eachConsumer(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{config: idempotency.Config{Wait: -1}})
+		defer holdBatchKey(t, db, "e")()
+		assertDecision(t, enter(db, "e", mustNotRun(t)), idempotency.Pause)
+	})
+}
+
+type dialFunc func(ctx context.Context, network, address string) (net.Conn, error)
+
+// openWithOutage opens a handle that connects for each transaction. After beginOutage, it connects using the argument.
+func openWithOutage(t *testing.T) (db *gorm.DB, beginOutage func(dialFunc)) {
+	t.Helper()
+	var current atomic.Value
+	current.Store(dialFunc(new(net.Dialer).DialContext))
+	dial := func(ctx context.Context, network, address string) (net.Conn, error) {
+		return current.Load().(dialFunc)(ctx, network, address)
+	}
+	var pool *sql.DB
+	if dsn := testdb.Of(t).DSN(t); testdb.Of(t).Has(testdb.MySQL) {
+		config, err := mysqldriver.ParseDSN(dsn)
+		requireNoError(t, err)
+		config.DialFunc = dial
+		config.Logger = &mysqldriver.NopLogger{}
+		connector, err := mysqldriver.NewConnector(config)
+		requireNoError(t, err)
+		pool = sql.OpenDB(connector)
+	} else {
+		config, err := pgx.ParseConfig(dsn)
+		requireNoError(t, err)
+		config.DialFunc = dial
+		pool = stdlib.OpenDB(*config)
+	}
+	pool.SetMaxIdleConns(-1)
+	db = openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(pool)})
+	return db, func(outage dialFunc) { current.Store(outage) }
+}
+
+func TestDecidePausesDuringAnOutage(t *testing.T) {
+	t.Parallel()
+	noServer := filepath.Join(t.TempDir(), "socket")
+	outages := []dialFunc{
+		func(ctx context.Context, _, _ string) (net.Conn, error) { // Nothing listens.
+			return new(net.Dialer).DialContext(ctx, "unix", noServer)
+		},
+		func(context.Context, string, string) (net.Conn, error) { // A proxy accepts the connection, and closes it.
+			client, proxy := net.Pipe()
+			return client, proxy.Close()
+		},
+	}
+	eachConsumer(t, func(t *testing.T, enter entryPoint) {
+		db, beginOutage := openWithOutage(t)
+		for _, outage := range outages {
+			beginOutage(outage)
+			assertDecision(t, enter(db, "e", mustNotRun(t)), idempotency.Pause)
+		}
+	}, testdb.Server)
+}
+
+// The error need not be a driver's: no message can be the cause if the handler has not run.
+func TestDecidePausesAfterAnyFailureToClaim(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		expired, cancel := context.WithDeadline(t.Context(), time.Unix(1, 0))
+		defer cancel()
+		check := func(db *gorm.DB) {
+			t.Helper()
+			assertDecision(t, viaDo(db, "e", mustNotRun(t)), idempotency.Pause)
+			for _, events := range [][]idempotency.Event{numberedEvents(1), numberedEvents(501)} {
+				results, _ := idempotency.DoBatch(db, "s", events, placeOrders)
+				assertDecision(t, results[0].Err, idempotency.Pause)
+				assertDecision(t, results[len(events)-1].Err, idempotency.Pause)
+			}
+		}
+		check(db.WithContext(expired))
+		pool, err := db.DB()
+		requireNoError(t, err)
+		requireNoError(t, pool.Close())
+		check(db)
+	})
+}
+
+func TestDecidePausesWhenTheServerEndsAHandlersSession(t *testing.T) {
+	t.Parallel()
+	eachConsumer(t, func(t *testing.T, enter entryPoint) {
+		dsn := testdb.Of(t).DSN(t)
+		db := openDB(t, dbOptions{dsn: dsn})
+		admin := openDB(t, dbOptions{dsn: dsn})
+		err := enter(db, "e", func(tx *gorm.DB) error {
+			session := sessionID(t, tx)
+			killSession(t, admin.WithContext(idempotency.WithoutScope(t.Context())), uint32(session))
+			return insertOrder(tx, "e")
+		})
+		assertDecision(t, err, idempotency.Pause)
+	}, testdb.PostgreSQL)
+}
+
+// MySQL closes a session without sending an error.
+func TestDecidePausesWhenAHandlersConnectionBreaks(t *testing.T) {
+	t.Parallel()
+	eachConsumer(t, func(t *testing.T, enter entryPoint) {
+		db, link := openFaultyMySQL(t, testdb.Of(t).DSN(t))
+		link.Follow(func(query string) faultproxy.Fault {
+			if strings.Contains(query, "orders") {
+				return faultproxy.CutBefore
+			}
+			return faultproxy.None
+		})
+		assertDecision(t, enter(db, "e", func(tx *gorm.DB) error { return insertOrder(tx, "e") }), idempotency.Pause)
+	}, testdb.MySQL)
+}
+
+// MySQL closes the connection when a statement exceeds max_allowed_packet. If that were a pause, the
+// message would block its consumer for ever.
+func TestDecideCountsAStatementThatExceedsTheServersLimit(t *testing.T) {
+	t.Parallel()
+	eachConsumer(t, func(t *testing.T, enter entryPoint) {
+		db, link := openFaultyMySQL(t, testdb.Of(t).DSN(t))
+		const limit = 1 << 20
+		link.Follow(func(query string) faultproxy.Fault {
+			if len(query) > limit {
+				return faultproxy.CutBefore
+			}
+			return faultproxy.None
+		})
+		err := enter(db, "e", func(tx *gorm.DB) error { return insertOrder(tx, strings.Repeat("x", limit)) })
+		assertDecision(t, err, idempotency.Retry)
+	}, testdb.MySQL)
+}
+
+func TestDecideCountsFailuresOfOtherServicesAndTimeouts(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{config: idempotency.Config{HandlerTimeout: 10 * time.Millisecond}})
+		for _, failure := range []error{errRollback, &net.OpError{Op: "dial", Err: io.EOF}} {
+			_, err := idempotency.Do(db, "s", "e", nil, mustNotRun(t), idempotency.WithBefore(func(context.Context, string) error { return failure }))
+			assertDecision(t, err, idempotency.Retry)
+		}
+		assertDecision(t, viaDo(db, "e", func(tx *gorm.DB) error {
+			<-tx.Statement.Context.Done()
+			return idempotency.Permanent(tx.Statement.Context.Err())
+		}), idempotency.Retry)
+	})
+}
+
+// One slow event must not use up the attempts of the others.
+func TestDecideDoesNotCountABatchThatWasNotBisected(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		results, _ := idempotency.DoBatch(db.WithContext(ctx), "s", eventsOf("a", "slow"), func(*gorm.DB, []idempotency.Event) error {
+			<-ctx.Done()
+			return ctx.Err()
+		})
+		assertDecision(t, results[0].Err, idempotency.Pause)
+	})
+}
+
+func TestBatchErrorIsNotAcknowledgedBecauseOfASkippedEvent(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		_, err := idempotency.DoBatch(db, "s", eventsOf("skipped", "panics", "fails"), placeOrdersByName)
+		assertDecision(t, err, idempotency.Retry)
+	})
+}
+
+func TestPermanentErrorRollsBack(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		requireFailure(t, enter(db, "e", func(tx *gorm.DB) error {
+			return errors.Join(insertOrder(tx, "e"), idempotency.Permanent(errRollback))
+		}), idempotency.ErrPermanent)
+		assertKeyCount(t, db, "s", 0)
+		assertOrderCount(t, db, "e", 0)
+	})
+}
+
+func TestPermanentErrorOfAWebhookIsUnprocessable(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		err := entryPoints["Handler"](db, "e", func(*gorm.DB) error { return idempotency.Permanent(new(json.SyntaxError)) })
+		if !strings.HasSuffix(fmt.Sprint(err), fmt.Sprint(http.StatusUnprocessableEntity)) {
+			t.Errorf("got %v, want status 422", err)
+		}
+		eventually(t, "the failure names the handler's error type", func() bool {
+			return queryValue[int](t, db, "SELECT count(*) FROM idempotency_keys_failures WHERE reason LIKE '%json.SyntaxError%'") == 1
+		})
+	})
+}
+
+func TestPermanentDoesNotHideATemporaryFailure(t *testing.T) {
+	t.Parallel()
+	eachConsumer(t, func(t *testing.T, enter entryPoint) {
+		db, _ := openLockedWallet(t, dbOptions{})
+		mustExec(t, db, testdb.Of(t).ShortLockWait)
+		assertDecision(t, enter(db, "locked", func(tx *gorm.DB) error {
+			if err := tx.Exec("UPDATE wallets SET balance = 1 WHERE id = 1").Error; err != nil {
+				return idempotency.Permanent(errors.New("unknown wallet"))
+			}
+			return nil
+		}), idempotency.Pause)
+	}, testdb.RowLocks)
+}
+
+func TestPermanentDoesNotHideAShutdown(t *testing.T) {
+	t.Parallel()
+	eachConsumer(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		ctx, shutDown := context.WithCancel(t.Context())
+		defer shutDown()
+		assertDecision(t, enter(db.WithContext(ctx), "e", func(*gorm.DB) error {
+			shutDown()
+			return idempotency.Permanent(errRollback)
+		}), idempotency.Pause)
+	})
+}
