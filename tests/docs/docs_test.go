@@ -36,12 +36,16 @@ type Outbox struct { ID uint; Topic, Payload string }
 type Mailer interface { Send(context.Context, string) error }
 type Charge struct { ID string }
 type Bank interface { Charge(ctx context.Context, key string, amount int64) (Charge, error) }
-type Message struct { ID string; Body []byte; Ack, Nack func(); Bury func(error) }
+type Message struct { ID string; Body []byte; Ack, Nack func(); Bury func(error); RetryLater func(); RetryOrDeadLetter, DeadLetter func(error) }
+func settle(Message, error) {}
+func commitOffsets([]Message) {}
+func placeOrders(*gorm.DB, []idempotency.Event) error { return nil }
+func startSpan(context.Context, string) (context.Context, func(error)) { return nil, nil }
 func verifyGateway(*http.Request, []byte) error { return nil }
 func NewShop(*gorm.DB, *http.Client) *Orders { return nil }`
 	function = `func _(ctx context.Context, gormDB, db, tx, other *gorm.DB, pool *sql.DB, keys *idempotency.DB, result *idempotency.Result,
 err error, dsn string, event Event, order Order, orders *Orders, body []byte, resolver gorm.Plugin, mailer Mailer,
-bank Bank, events []idempotency.Event, messages []Message, requireAdmin func(http.Handler) http.Handler,
+bank Bank, events []idempotency.Event, message Message, messages []Message, requireAdmin func(http.Handler) http.Handler,
 mux *http.ServeMux, secret string, customer func(*http.Request) string, createOrder func(http.ResponseWriter, *http.Request),
 w http.ResponseWriter, r *http.Request, t *testing.T) (_ error) { {`
 )
