@@ -56,6 +56,10 @@ type Report struct {
 
 	// Overdue is the number of keys that expired more than a day ago.
 	Overdue int64 `json:"overdue_keys"`
+
+	// Bytes is the size of the table, with its indexes and partitions. On MySQL it is InnoDB's estimate, and on SQLite it
+	// is estimated from 1,000 rows. It is zero if it is unknown, as after the finding "schema".
+	Bytes int64 `json:"bytes"`
 }
 
 // Inspect checks the key table, using the retentions and sources of the plugin that is registered on db. It writes
@@ -84,7 +88,14 @@ func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
 	if err != nil {
 		return nil, err
 	}
-	report := &Report{Table: config.Table, Cluster: string(health.Cluster), Findings: []Finding{}, Keys: health.Keys, Overdue: health.Overdue}
+	report := &Report{
+		Table:    config.Table,
+		Cluster:  string(health.Cluster),
+		Findings: []Finding{},
+		Keys:     health.Keys,
+		Overdue:  health.Overdue,
+		Bytes:    health.Storage.TableBytes + health.Storage.IndexBytes,
+	}
 	for _, f := range health.Findings {
 		report.Findings = append(report.Findings, Finding{Check: f.Check, Severity: Severity(f.Severity), Message: f.Message, Remedy: f.Remedy})
 	}

@@ -15,7 +15,7 @@ import (
 // Health implements store.Admin.
 func (a admin) Health(ctx context.Context, retention store.RetentionPolicy) (report *store.HealthReport, err error) {
 	err = store.RunAdminTx(ctx, a.DB, sql.LevelReadCommitted, func(tx gorm.ConnPool) error {
-		checks := append(a.HealthChecks(tx, retention), clusterCheck(tx), membershipCheck(tx), a.serverCheck(tx))
+		checks := append(a.HealthChecks(tx, retention), clusterCheck(tx), membershipCheck(tx), a.serverCheck(tx), a.storageCheck(tx))
 		report, err = store.RunHealthChecks(ctx, checks...)
 		return err
 	})
@@ -38,6 +38,14 @@ func clusterCheck(tx gorm.ConnPool) store.HealthCheck {
 			})
 		}
 		return nil
+	}
+}
+
+// storageCheck returns the check that adds the table's size. It adds no findings.
+func (a admin) storageCheck(tx gorm.ConnPool) store.HealthCheck {
+	return func(ctx context.Context, report *store.HealthReport) (err error) {
+		report.Storage, err = a.readStorage(ctx, tx)
+		return err
 	}
 }
 

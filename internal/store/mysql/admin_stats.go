@@ -7,6 +7,7 @@ import (
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
@@ -31,19 +32,26 @@ func (a admin) Stats(ctx context.Context, params store.StatsParams) (store.Stats
 
 // Storage implements store.Admin. InnoDB updates the sizes whenever a tenth of the rows has changed, and has no counters
 // for a table. The primary key is part of TableBytes, because it holds the rows.
-func (a admin) Storage(ctx context.Context) (store.Storage, error) {
-	schema := sql.NullString{String: a.table.Schema, Valid: a.table.Schema != ""}
-	query := sqlbase.Query{Operation: "read the table's size", SQL: storageQuery, Args: []any{schema, a.table.Name}}
-
-	var size store.Storage
-	err := store.RunAdminTx(ctx, a.DB, sql.LevelReadCommitted, func(tx gorm.ConnPool) error {
-		// A session that is not restored only loses the cache.
-		if _, err := tx.ExecContext(ctx, disableStatsCache); err != nil {
-			return wrapError(query.Operation, err)
-		}
-		queryErr := a.ReaderOn(ctx, tx).Scan(query, &size.Pages, &size.TableBytes, &size.IndexBytes)
-		_, restoreErr := tx.ExecContext(ctx, restoreStatsCache)
-		return cmp.Or(queryErr, wrapError(query.Operation, restoreErr))
+func (a admin) Storage(ctx context.Context) (size store.Storage, err error) {
+	err = store.RunAdminTx(ctx, a.DB, sql.LevelReadCommitted, func(tx gorm.ConnPool) error {
+		size, err = a.readStorage(ctx, tx)
+		return err
 	})
 	return size, err
+}
+
+// readStorage needs a transaction, because it changes a setting of the session.
+func (a admin) readStorage(ctx context.Context, tx gorm.ConnPool) (store.Storage, error) {
+	schema := sql.NullString{String: a.table.Schema, Valid: a.table.Schema != ""}
+	query := sqlbase.Query{Operation: "read the table's size", SQL: storageQuery, Args: []any{schema, a.table.Name}}
+	conn := gormconn.Unwrap(tx)
+
+	// A session that is not restored only loses the cache.
+	if _, err := conn.ExecContext(ctx, disableStatsCache); err != nil {
+		return store.Storage{}, wrapError(query.Operation, err)
+	}
+	var size store.Storage
+	queryErr := a.ReaderOn(ctx, conn).Scan(query, &size.Pages, &size.TableBytes, &size.IndexBytes)
+	_, restoreErr := conn.ExecContext(ctx, restoreStatsCache)
+	return size, cmp.Or(queryErr, wrapError(query.Operation, restoreErr))
 }

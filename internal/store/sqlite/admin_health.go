@@ -15,7 +15,7 @@ const (
 
 // Health implements store.Admin.
 func (a admin) Health(ctx context.Context, retention store.RetentionPolicy) (*store.HealthReport, error) {
-	checks := append(a.HealthChecks(a.DB.Statement.ConnPool, retention), a.estimateKeys)
+	checks := append(a.HealthChecks(a.DB.Statement.ConnPool, retention), a.estimateKeys, a.estimateSize)
 	return store.RunHealthChecks(ctx, checks...)
 }
 

@@ -52,19 +52,20 @@ func (a admin) Storage(ctx context.Context) (store.Storage, error) {
 }
 
 func isLargeWithoutWAL(r sqlbase.Reader, schema string) (bool, error) {
-	pragma := func(name string) sqlbase.Query {
-		return sqlbase.Query{Operation: "read " + name, SQL: "PRAGMA " + store.QuoteName(schema) + "." + name}
-	}
 	var journalMode string
-	if err := r.Scan(pragma("journal_mode"), &journalMode); err != nil {
+	if err := r.Scan(pragmaQuery(schema, "journal_mode"), &journalMode); err != nil {
 		return false, err
 	}
 	var pages, pageSize int64
-	if err := r.Scan(pragma("page_count"), &pages); err != nil {
+	if err := r.Scan(pragmaQuery(schema, "page_count"), &pages); err != nil {
 		return false, err
 	}
-	if err := r.Scan(pragma("page_size"), &pageSize); err != nil {
+	if err := r.Scan(pragmaQuery(schema, "page_size"), &pageSize); err != nil {
 		return false, err
 	}
 	return journalMode != "wal" && pages*pageSize > maxBytesWithoutWAL, nil
+}
+
+func pragmaQuery(schema, name string) sqlbase.Query {
+	return sqlbase.Query{Operation: "read " + name, SQL: "PRAGMA " + store.QuoteName(schema) + "." + name}
 }
