@@ -1,0 +1,8 @@
+// Package idempotencyotel adds OpenTelemetry spans and metrics to the idempotency plugin. [Instrument] covers
+// deliveries and sweeps, and [ObserveTable] the key table. README.md lists the spans, metrics and attributes.
+//
+// It imports the library's public packages, GORM and the OpenTelemetry API, but not the OpenTelemetry SDK.
+package idempotencyotel
+
+// scopeName is the instrumentation scope of the tracer and the meter.
+const scopeName = "github.com/gorm-idempotency/idempotency/contrib/idempotencyotel"

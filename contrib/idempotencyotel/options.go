@@ -1,0 +1,56 @@
+package idempotencyotel
+
+import (
+	"slices"
+
+	"go.opentelemetry.io/otel"
+	"go.opentelemetry.io/otel/attribute"
+	"go.opentelemetry.io/otel/metric"
+	"go.opentelemetry.io/otel/trace"
+)
+
+// Option configures [Instrument] or [ObserveTable].
+type Option func(*settings)
+
+// WithTracerProvider sets the provider of spans. The default, which nil also selects, is the global provider.
+func WithTracerProvider(provider trace.TracerProvider) Option {
+	return func(s *settings) { s.tracerProvider = provider }
+}
+
+// WithMeterProvider sets the provider of metrics. The default, which nil also selects, is the global provider.
+func WithMeterProvider(provider metric.MeterProvider) Option {
+	return func(s *settings) { s.meterProvider = provider }
+}
+
+// WithAttributes adds attributes to every span and metric. Use it if a process has several databases or key tables,
+// whose gauges would otherwise overwrite each other.
+func WithAttributes(attributes ...attribute.KeyValue) Option {
+	return func(s *settings) { s.attributes = append(s.attributes, attributes...) }
+}
+
+type settings struct {
+	tracerProvider trace.TracerProvider
+	meterProvider  metric.MeterProvider
+	attributes     []attribute.KeyValue
+}
+
+func newSettings(opts []Option) settings {
+	var s settings
+	for _, opt := range opts {
+		if opt != nil {
+			opt(&s)
+		}
+	}
+	if s.tracerProvider == nil {
+		s.tracerProvider = otel.GetTracerProvider()
+	}
+	if s.meterProvider == nil {
+		s.meterProvider = otel.GetMeterProvider()
+	}
+	return s
+}
+
+// labels returns the attributes of a measurement: the user's, and own.
+func (s settings) labels(own ...attribute.KeyValue) metric.MeasurementOption {
+	return metric.WithAttributeSet(attribute.NewSet(slices.Concat(s.attributes, own)...))
+}
