@@ -47,7 +47,7 @@ func TestDashboardHasData(t *testing.T) {
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	go deliver(ctx, db)
+	go generateTraffic(ctx, db)
 	sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{Interval: time.Second})
 	if err != nil {
 		t.Fatal(err)
@@ -69,17 +69,21 @@ func TestDashboardHasData(t *testing.T) {
 	if err := json.Unmarshal(text, &dashboard); err != nil || len(dashboard.Panels) == 0 {
 		t.Fatal(dashboard, err)
 	}
-	for _, panel := range dashboard.Panels {
-		for _, target := range panel.Targets {
-			query := strings.NewReplacer("$source", ".*", "$__rate_interval", "5s").Replace(target.Expr)
-			for result := ""; !strings.Contains(result, `"value":[`); result = ask(query) {
-				if ctx.Err() != nil {
-					t.Fatalf("%s: %s gives %s", panel.Title, query, result)
-				}
-				time.Sleep(100 * time.Millisecond) // Prometheus needs two scrapes.
+	awaitData := func(title, expr string) {
+		query := strings.NewReplacer("$source", ".*", "$__rate_interval", "5s").Replace(expr)
+		for result := ""; !strings.Contains(result, `"value":[`); result = ask(query) {
+			if ctx.Err() != nil {
+				t.Fatalf("%s: %s gives %s", title, query, result)
 			}
+			time.Sleep(100 * time.Millisecond) // Prometheus needs two scrapes.
 		}
 	}
+	for _, panel := range dashboard.Panels {
+		for _, target := range panel.Targets {
+			awaitData(panel.Title, target.Expr)
+		}
+	}
+	awaitData("Postponed events", `idempotency_delivery_duration_seconds_count{source="orders", outcome="postponed"}`)
 }
 
 // startPrometheus starts a server that scrapes page every second, and returns a function that runs a query.

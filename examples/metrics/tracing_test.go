@@ -1,0 +1,77 @@
+package main
+
+import (
+	"errors"
+	"testing"
+
+	"go.opentelemetry.io/otel/sdk/trace"
+	"go.opentelemetry.io/otel/sdk/trace/tracetest"
+	"gorm.io/driver/postgres"
+	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
+	"gorm.io/plugin/opentelemetry/tracing"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/contrib/idempotencyotel"
+	"github.com/gorm-idempotency/idempotency/gormtest"
+)
+
+type note struct{ Text string }
+
+// With GORM's tracing plugin, every statement still joins the handler's transaction, and those on tx are children of the
+// delivery's span. The test is in this module so that users of idempotencyotel do not inherit that plugin's dependencies.
+func TestWithGORMTracingPlugin(t *testing.T) {
+	t.Parallel()
+	for name, order := range map[string][]int{"registered first": {0, 1}, "registered last": {1, 0}} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			recorder := tracetest.NewSpanRecorder()
+			provider := trace.NewTracerProvider(trace.WithSpanProcessor(recorder))
+			plugins := []gorm.Plugin{
+				tracing.NewPlugin(tracing.WithTracerProvider(provider), tracing.WithoutMetrics()),
+				idempotency.New(idempotencyotel.Instrument(idempotency.Config{}, idempotencyotel.WithTracerProvider(provider))),
+			}
+			db, err := gorm.Open(postgres.Open(gormtest.DSN(t)), &gorm.Config{Logger: logger.Discard})
+			if err != nil {
+				t.Fatal(err)
+			}
+			if err := errors.Join(db.AutoMigrate(&note{}), db.Use(plugins[order[0]]), db.Use(plugins[order[1]])); err != nil {
+				t.Fatal(err)
+			}
+
+			request, _ := provider.Tracer("test").Start(t.Context(), "request")
+			child, _ := provider.Tracer("test").Start(request, "child")
+			writeWithoutTx := func(where string) error {
+				return errors.Join(
+					db.Create(&note{where + ", global handle"}).Error,
+					db.WithContext(request).Create(&note{where + ", caller's context"}).Error,
+					db.WithContext(child).Create(&note{where + ", derived context"}).Error,
+				)
+			}
+			rollback := errors.New("roll back")
+			_, err = idempotency.Do(db.WithContext(request), "shop", "1", nil, func(tx *gorm.DB) error {
+				inGoroutine := make(chan error)
+				go func() { inGoroutine <- writeWithoutTx("goroutine") }()
+				if err := errors.Join(<-inGoroutine, writeWithoutTx("handler"), tx.Create(&note{"tx"}).Error); err != nil {
+					return err
+				}
+				return rollback
+			})
+			if !errors.Is(err, rollback) {
+				t.Fatal(err)
+			}
+
+			spans := recorder.Ended()
+			if len(spans) != 8 {
+				t.Fatalf("got %d spans, want 7 statements and the delivery", len(spans))
+			}
+			if onTx := spans[6]; onTx.Parent().SpanID() != spans[7].SpanContext().SpanID() {
+				t.Errorf("%s is not the parent of %s", spans[7].Name(), onTx.Name())
+			}
+			var survivors []note
+			if err := db.Find(&survivors).Error; err != nil || len(survivors) > 0 {
+				t.Errorf("got the writes %v after the rollback, and the error %v", survivors, err)
+			}
+		})
+	}
+}
