@@ -53,9 +53,10 @@ func MaxBody(limit int64) Option { return func(s *settings) { s.maxBody = limit 
 // guarantee does not cover writes that bypass GORM, or writes by an existing worker goroutine that does not receive the
 // context. gormtest.Record detects those.
 //
-// net/http, chi and gorilla/mux use it like any other middleware. gin, Echo and Fiber need an adapter that passes the
-// handler's response to the middleware: see docs/handlers.md. With any other adapter the first request is rolled back,
-// and the log explains why.
+// net/http, chi and gorilla/mux use it like any other middleware. For gin, Echo and Fiber, use the module
+// idempotencygin, idempotencyecho, idempotencyecho4 or idempotencyfiber in
+// github.com/gorm-idempotency/idempotency/contrib. General-purpose adapters hide the handler's response or error from
+// the middleware. Such a request is rolled back, and the log explains why.
 //
 //   - A response below 500 commits the handler's writes and is stored.
 //   - 401, 403, 408, 425 and 429 roll back and release the key, so that a retry with a new token does not receive the

@@ -56,6 +56,9 @@ type recorder struct {
 	// touched is true if the handler wrote a status, a header or a body to the recorder. finish sets it.
 	touched bool
 
+	// failure is set by Rollback.
+	failure *handlerFailure
+
 	// passThrough is true if writes go directly to w. See close.
 	passThrough bool
 }

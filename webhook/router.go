@@ -2,6 +2,7 @@ package webhook
 
 import (
 	"errors"
+	"maps"
 	"net/http"
 	"runtime"
 	"strings"
@@ -10,13 +11,65 @@ import (
 // The middleware stores the response that the handler writes to its http.ResponseWriter. The usual adapters for
 // net/http middleware in gin, Echo and Fiber let the response, or the handler's error, bypass that writer. The
 // handler's writes could then be committed without their response, or a response stored without its writes. This file
-// detects those adapters, so that the first request is rolled back with an error that explains the fix.
+// lets an adapter report the handler's error. It also detects the adapters that do not, so that the first request is
+// rolled back with an error that explains the fix.
 
-const routerAdvice = `; gin, Echo and Fiber need the lines of docs/handlers.md, "Routers"`
+// Rollback is for adapters to routers whose handlers return errors, such as the modules in contrib. Applications do not
+// need it. The adapter calls it after the handler has failed, with the writer that [EventID] or [IdempotencyKey] passed
+// to the handler. It has no effect on any other writer.
+//
+// The handler's writes are rolled back and nothing is stored, regardless of any [CommitRule]. If the handler has
+// written a response with a status of 400 or above, it is sent. Otherwise the middleware sends nothing, and the router
+// must respond to the error: a successful response is discarded, and headers that were set without a response are kept.
+// status is what the router is expected to respond with. It is only logged.
+func Rollback(w http.ResponseWriter, status int) {
+	rec, ok := w.(*recorder)
+	if !ok {
+		return
+	}
+	rec.mu.Lock()
+	defer rec.mu.Unlock()
+	rec.failure = &handlerFailure{writtenStatus: rec.status, routerStatus: status}
+}
+
+// handlerFailure describes a call of Rollback.
+type handlerFailure struct {
+	// writtenStatus is the status that the handler had written, or noResponse.
+	writtenStatus int
+
+	routerStatus int
+}
+
+// rollBack prepares the exchange for a handler that has failed.
+func (x *exchange) rollBack(state *handlerState, failure *handlerFailure) {
+	state.rules.add(func(int, http.Header, []byte) bool { return false })
+	if failure.writtenStatus >= http.StatusBadRequest {
+		return
+	}
+	if failure.writtenStatus == noResponse {
+		maps.Copy(x.w.Header(), x.response.sent)
+	}
+	if !x.response.tooLarge { // That is reported as the cause, which requires the handler's own status.
+		x.response.status = failure.routerStatus
+	}
+	x.w = discardWriter{header: http.Header{}}
+}
+
+// discardWriter receives the middleware's response if the router responds instead.
+type discardWriter struct {
+	header http.Header
+}
+
+func (w discardWriter) Header() http.Header          { return w.header }
+func (discardWriter) WriteHeader(int)                {}
+func (discardWriter) Write(data []byte) (int, error) { return len(data), nil }
+
+const routerAdvice = "; with gin, Echo or Fiber, use the module idempotencygin, idempotencyecho, idempotencyecho4 or " +
+	`idempotencyfiber in github.com/gorm-idempotency/idempotency/contrib: see docs/handlers.md, "Routers"`
 
 var (
-	errResponseBypassed = errors.New("webhook: the handler's answer did not come through the middleware, so all is undone" + routerAdvice)
-	errHandlerDeferred  = errors.New("webhook: the router runs the handler when the middleware has returned, outside of the transaction" + routerAdvice)
+	errResponseBypassed = errors.New("webhook: the handler's response bypassed the middleware, so its writes were rolled back" + routerAdvice)
+	errHandlerDeferred  = errors.New("webhook: the router runs the handler after the middleware has returned, outside the transaction" + routerAdvice)
 )
 
 // runKey is a context key that is unique to one run of a handler. It is set only on the handler's copy of the request.
@@ -25,8 +78,13 @@ type runKey struct {
 }
 
 // checkRouter returns an error if the router kept the handler's outcome from the recorder. It panics if the router has
-// not run the handler yet. It must be called on the request's goroutine, after the handler has returned.
+// not run the handler yet, and applies a call of Rollback. It must be called on the request's goroutine, after the
+// handler has returned.
 func (x *exchange) checkRouter(state *handlerState) error {
+	if failure := x.response.failure; failure != nil {
+		x.rollBack(state, failure)
+		return nil
+	}
 	// Fiber's adapter copies the inner request's context to the outer request, and runs the handler afterwards.
 	handlerDeferred := !x.response.touched && x.r.Context().Value(runKey{state: state}) != nil
 	if handlerDeferred {

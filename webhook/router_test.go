@@ -37,8 +37,50 @@ func TestResponseThatBypassesMiddlewareRollsBack(t *testing.T) {
 		server.Close() // Close waits for the middleware, which logs after the response.
 		requirePaymentCount(t, db, 0)
 		log := strings.Join(logs.lines, "\n")
-		if !strings.Contains(log, "docs/handlers.md") {
-			t.Errorf("got log %q, want a reference to docs/handlers.md", log)
+		if !strings.Contains(log, "idempotencygin") {
+			t.Errorf("got log %q, want the names of the router modules", log)
+		}
+	})
+}
+
+func TestRollback(t *testing.T) {
+	t.Parallel()
+	const routerStatus = http.StatusTeapot
+	tests := map[string]struct {
+		written    int
+		wantStatus int
+		wantHeader string
+		wantBody   string
+	}{
+		"no response":    {wantStatus: routerStatus, wantHeader: "set"},
+		"success":        {written: http.StatusCreated, wantStatus: routerStatus},
+		"error response": {written: http.StatusNotFound, wantStatus: http.StatusNotFound, wantHeader: "set", wantBody: "body"},
+	}
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		once := webhook.IdempotencyKey(db, sameOwner, webhook.CommitIf(func(int, http.Header, []byte) bool { return true }))
+		for name, test := range tests {
+			handler := once(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				if err := db.WithContext(r.Context()).Create(&payment{ID: "1"}).Error; err != nil {
+					t.Error(err)
+				}
+				w.Header().Set("X-Handler", "set")
+				if test.written != 0 {
+					w.WriteHeader(test.written)
+					_, _ = w.Write([]byte("body"))
+				}
+				webhook.Rollback(w, routerStatus)
+			}))
+			request := httptest.NewRequest(http.MethodPost, "/", http.NoBody)
+			request.Header.Set("Idempotency-Key", "1")
+			response := httptest.NewRecorder()
+			handler.ServeHTTP(response, request)
+			response.WriteHeader(routerStatus) // This has no effect if the middleware has responded.
+			header := response.Header().Get("X-Handler")
+			if response.Code != test.wantStatus || header != test.wantHeader || response.Body.String() != test.wantBody {
+				t.Errorf("%s: got %d, header %q and body %q, want %+v", name, response.Code, header, response.Body, test)
+			}
+			requirePaymentCount(t, db, 0)
 		}
 	})
 }

@@ -1,0 +1,56 @@
+package idempotencyecho
+
+import (
+	"errors"
+	"net/http"
+
+	"github.com/labstack/echo/v5"
+
+	"github.com/gorm-idempotency/idempotency/webhook"
+)
+
+// serve runs next inside protect, and returns next's error.
+func serve(c *echo.Context, protect func(http.Handler) http.Handler, next echo.HandlerFunc) error {
+	request := c.Request()
+	var err error
+	protect(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r == request { // The middleware passes the request through, without a transaction of its own.
+			err = next(c)
+			return
+		}
+		err = runInTransaction(c, w, r, next)
+	})).ServeHTTP(c.Response(), request)
+	return err
+}
+
+// runInTransaction runs next with the middleware's writer and request.
+func runInTransaction(c *echo.Context, w http.ResponseWriter, r *http.Request, next echo.HandlerFunc) error {
+	outerRequest := c.Request()
+	outerResponse := c.Response()
+	defer func() { // Recovery middleware needs them after a panic too.
+		c.SetRequest(outerRequest)
+		c.SetResponse(outerResponse)
+	}()
+
+	response := echo.NewResponse(w, c.Logger())
+	response.Status = http.StatusOK
+	c.SetRequest(r)
+	c.SetResponse(response)
+	if err := next(c); err != nil {
+		webhook.Rollback(w, statusOf(err))
+		return err
+	}
+	if !response.Committed {
+		response.WriteHeader(http.StatusOK)
+	}
+	return nil
+}
+
+// statusOf returns the status with which Echo's default error handler responds to err.
+func statusOf(err error) int {
+	var coder echo.HTTPStatusCoder
+	if errors.As(err, &coder) && coder.StatusCode() != 0 {
+		return coder.StatusCode()
+	}
+	return http.StatusInternalServerError
+}

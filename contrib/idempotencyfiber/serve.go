@@ -1,0 +1,107 @@
+package idempotencyfiber
+
+import (
+	"errors"
+	"maps"
+	"net/http"
+
+	"github.com/gofiber/fiber/v3"
+
+	"github.com/gorm-idempotency/idempotency/webhook"
+)
+
+// serve runs the rest of c's handlers inside protect, and returns their error.
+func serve(c fiber.Ctx, protect func(http.Handler) http.Handler) error {
+	body := &requestBody{c: c}
+	request := newRequest(c, body)
+	response := &responseBuffer{header: responseHeader(c)}
+	var err error
+	protect(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		body.restoreStream()
+		if r == request { // The middleware passes the request through, without a transaction of its own.
+			err = c.Next()
+			return
+		}
+		err = runInTransaction(c, w, r)
+	})).ServeHTTP(response, request)
+
+	if response.status == 0 { // The response is up to the handler or the error handler.
+		return err
+	}
+	response.copyTo(c)
+	if body.hasUnreadStream() { // The rest of the body must not be parsed as the connection's next request.
+		c.Response().SetConnectionClose()
+	}
+	return err
+}
+
+// runInTransaction runs the rest of c's handlers with the middleware's context, and copies their response to w.
+func runInTransaction(c fiber.Ctx, w http.ResponseWriter, r *http.Request) error {
+	outerContext := c.Context()
+	outerHeader := w.Header().Clone()
+	succeeded := false
+	defer func() { // This also runs after a panic.
+		if timedOut(c) {
+			return // The handler is still using c, and must keep the context whose writes are rejected.
+		}
+		c.SetContext(outerContext)
+		if !succeeded {
+			discardSuccess(c, outerHeader)
+		}
+	}()
+
+	c.SetContext(r.Context())
+	err := c.Next()
+	if timedOut(c) {
+		webhook.Rollback(w, c.RequestCtx().LastTimeoutErrorResponse().StatusCode())
+		return err
+	}
+	if err != nil {
+		webhook.Rollback(w, statusOf(err))
+		return err
+	}
+	if err := record(c, w); err != nil {
+		setResponseHeader(c, outerHeader) // They describe a body that could not be read or stored.
+		webhook.Rollback(w, statusOf(err))
+		return err
+	}
+	succeeded = true
+	return nil
+}
+
+// timedOut reports whether Fiber's timeout middleware has responded instead of the handler, which is still running.
+func timedOut(c fiber.Ctx) bool {
+	return c.RequestCtx().LastTimeoutErrorResponse() != nil
+}
+
+// record copies c's response to w. It reads a file or a stream to its end.
+func record(c fiber.Ctx, w http.ResponseWriter) error {
+	clear(w.Header())
+	maps.Copy(w.Header(), responseHeader(c))
+	w.WriteHeader(c.Response().StatusCode())
+	return c.Response().BodyWriteTo(w)
+}
+
+// discardSuccess removes any sign of success from the response of a handler that has failed. Headers that were set
+// without a response are kept, because they may describe the error.
+func discardSuccess(c fiber.Ctx, outerHeader http.Header) {
+	response := c.Response()
+	if response.StatusCode() >= http.StatusBadRequest {
+		return
+	}
+	responded := response.StatusCode() != http.StatusOK || response.IsBodyStream() || len(response.Body()) > 0
+	if responded {
+		setResponseHeader(c, outerHeader)
+	}
+	response.ResetBody()
+	response.SetStatusCode(http.StatusInternalServerError)
+}
+
+// statusOf returns the status with which Fiber's default error handler responds to err.
+func statusOf(err error) int {
+	var fiberErr *fiber.Error
+	if errors.As(err, &fiberErr) && fiberErr != nil {
+		return fiberErr.Code
+	}
+	return http.StatusInternalServerError
+}

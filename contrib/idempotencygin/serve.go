@@ -1,0 +1,91 @@
+package idempotencygin
+
+import (
+	"bytes"
+	"io"
+	"net/http"
+
+	"github.com/gin-gonic/gin"
+
+	"github.com/gorm-idempotency/idempotency/webhook"
+)
+
+// serve runs the rest of c's handlers inside protect.
+func serve(c *gin.Context, protect middleware) {
+	restoreCachedBody(c)
+	request := c.Request
+	var (
+		ran    bool
+		result outcome
+	)
+	protect(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		ran = true
+		if r == request { // The middleware passes the request through, without a transaction of its own.
+			c.Next()
+			return
+		}
+		result = runInTransaction(c, w, r)
+	})).ServeHTTP(c.Writer, request)
+
+	if !ran {
+		c.Abort() // Otherwise gin would run the handler after a replay or a rejection.
+	}
+	if result.errorStatus != 0 {
+		c.Status(result.errorStatus) // gin's default of 200 would acknowledge writes that were rolled back.
+	}
+	if result.written {
+		c.Writer.WriteHeaderNow()
+	}
+}
+
+// restoreCachedBody puts back a body that earlier middleware has read with ShouldBindBodyWith.
+func restoreCachedBody(c *gin.Context) {
+	cached, _ := c.Get(gin.BodyBytesKey)
+	if body, ok := cached.([]byte); ok {
+		c.Request.Body = io.NopCloser(bytes.NewReader(body))
+	}
+}
+
+// outcome is what outer middleware must see of a handler that ran in a transaction.
+type outcome struct {
+	// written is true if the handler wrote a response that was not discarded.
+	written bool
+
+	// errorStatus is the default status for a handler that failed and left the response to outer middleware, or 0.
+	errorStatus int
+}
+
+// runInTransaction runs the rest of c's handlers with the middleware's writer and request.
+func runInTransaction(c *gin.Context, w http.ResponseWriter, r *http.Request) outcome {
+	outerWriter := c.Writer
+	outerRequest := c.Request
+	defer func() { // Recovery middleware needs them after a panic too.
+		c.Writer = outerWriter
+		c.Request = outerRequest
+	}()
+
+	writer := newResponseWriter(w, outerWriter)
+	earlierErrors := len(c.Errors)
+	c.Writer = writer
+	c.Request = r
+	c.Next()
+
+	responded := writer.Written() || writer.statusSet
+	reportedError := len(c.Errors) > earlierErrors
+	abortedSilently := c.IsAborted() && !responded
+	notFound := c.FullPath() == "" && !responded
+	if !reportedError && !abortedSilently && !notFound {
+		w.WriteHeader(writer.Status())
+		return outcome{written: writer.Written()}
+	}
+
+	if writer.Status() < http.StatusBadRequest {
+		webhook.Rollback(w, http.StatusInternalServerError)
+		return outcome{errorStatus: http.StatusInternalServerError}
+	}
+	webhook.Rollback(w, writer.Status())
+	if writer.Written() {
+		return outcome{written: true}
+	}
+	return outcome{errorStatus: writer.Status()}
+}

@@ -1,0 +1,72 @@
+package idempotencygin
+
+import (
+	"bufio"
+	"fmt"
+	"net"
+	"net/http"
+
+	"github.com/gin-gonic/gin"
+)
+
+// notWritten is the size that gin reports until the status has been written.
+const notWritten = -1
+
+// responseWriter is a gin.ResponseWriter for the middleware's buffer. As with gin's own, the status can change until
+// the first write.
+type responseWriter struct {
+	buffer http.ResponseWriter
+	status int
+	size   int
+
+	// statusSet is true once a handler has set the status.
+	statusSet bool
+}
+
+// newResponseWriter starts with the status of outer, which is 404 or 405 for a request that matches no route.
+func newResponseWriter(buffer http.ResponseWriter, outer gin.ResponseWriter) *responseWriter {
+	return &responseWriter{buffer: buffer, status: outer.Status(), size: notWritten}
+}
+
+func (w *responseWriter) Header() http.Header { return w.buffer.Header() }
+func (w *responseWriter) Status() int         { return w.status }
+func (w *responseWriter) Size() int           { return w.size }
+func (w *responseWriter) Written() bool       { return w.size != notWritten }
+
+// Unwrap supports http.ResponseController.
+func (w *responseWriter) Unwrap() http.ResponseWriter { return w.buffer }
+
+func (w *responseWriter) WriteHeader(status int) {
+	if status > 0 && !w.Written() { // gin passes -1 to keep the status.
+		w.status = status
+		w.statusSet = true
+	}
+}
+
+func (w *responseWriter) WriteHeaderNow() {
+	if !w.Written() {
+		w.size = 0
+		w.buffer.WriteHeader(w.status)
+	}
+}
+
+func (w *responseWriter) Write(data []byte) (int, error) {
+	w.WriteHeaderNow()
+	n, err := w.buffer.Write(data)
+	w.size += n
+	return n, err
+}
+
+func (w *responseWriter) WriteString(text string) (int, error) { return w.Write([]byte(text)) }
+
+// Flush fixes the status. Nothing is sent before the commit.
+func (w *responseWriter) Flush() { w.WriteHeaderNow() }
+
+// CloseNotify returns a channel that never receives, so that c.Stream does not store a truncated response.
+func (*responseWriter) CloseNotify() <-chan bool { return make(chan bool) }
+
+func (*responseWriter) Pusher() http.Pusher { return nil }
+
+func (*responseWriter) Hijack() (net.Conn, *bufio.ReadWriter, error) {
+	return nil, nil, fmt.Errorf("idempotencygin: a protected handler cannot hijack the connection: %w", http.ErrNotSupported)
+}
