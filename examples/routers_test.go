@@ -109,7 +109,7 @@ func standard(sell sell) http.Handler {
 	})
 }
 
-// mountings are the common ways to mount net/http middleware in a router.
+// mountings are the common ways to mount net/http middleware in a router without the modules in contrib.
 var mountings = map[string]struct {
 	// rejected is true if the middleware rejects every request.
 	rejected bool
@@ -117,7 +117,7 @@ var mountings = map[string]struct {
 	standard bool
 	mount    func(once, sell) http.Handler
 }{
-	"gin, by habit": {rejected: true, mount: func(once once, sell sell) http.Handler {
+	"gin, with Next and Abort": {rejected: true, mount: func(once once, sell sell) http.Handler {
 		return ginEngine(func(c *gin.Context) {
 			once(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 				c.Request = r
@@ -184,7 +184,7 @@ func (l *errorLog) Error(_ context.Context, format string, args ...any) { //noli
 
 // Each common way to mount the middleware either processes a request once, or is rejected with a message that names the
 // fix. A handler that fails at first, in any way, gets three requests.
-func TestLinesOfHabit(t *testing.T) {
+func TestThirdPartyAdapters(t *testing.T) {
 	t.Parallel()
 	failures := map[string]func() (int, error){
 		"none":     func() (int, error) { return http.StatusCreated, nil },
@@ -202,7 +202,7 @@ func TestLinesOfHabit(t *testing.T) {
 				t.Fatal(err)
 			}
 			for middleware, once := range map[string]once{
-				"IdempotencyKey": webhook.IdempotencyKey(db, func(*http.Request) string { return "ann" }),
+				"IdempotencyKey": webhook.IdempotencyKey(db, func(*http.Request) string { return "customer-1" }),
 				"EventID":        webhook.EventID(db, webhook.Sender{Source: "marketplace", ID: webhook.HeaderID("Idempotency-Key")}),
 			} {
 				for failure, fail := range failures {
@@ -241,7 +241,7 @@ func TestLinesOfHabit(t *testing.T) {
 					if err := db.Model(&shop.Order{}).Where("customer = ?", key).Count(&orders).Error; err != nil {
 						t.Error(err)
 					}
-					namesFix := strings.Contains(strings.Join(logs.lines, "\n"), `docs/handlers.md, "Routers"`)
+					namesFix := strings.Contains(strings.Join(logs.lines, "\n"), "idempotencygin")
 					correct := orders == 1 && successes >= 2
 					if rejected {
 						correct = orders == 0 && successes == 0 && namesFix

@@ -52,6 +52,8 @@ func EventID(db *gorm.DB, sender webhook.Sender, opts ...idempotency.Option) gin
 	return newHandler(db, func(*gin.Context) middleware { return protect })
 }
 
+const wrongOrder = "idempotencygin: the middleware must come before the route's handler, which is unprotected otherwise"
+
 type middleware = func(http.Handler) http.Handler
 
 // adapter runs net/http middleware in gin's chain of handlers.
@@ -75,8 +77,8 @@ func newHandler(db *gorm.DB, middlewareFor func(*gin.Context) middleware) gin.Ha
 }
 
 func (a *adapter) handle(c *gin.Context) {
-	if c.Writer.Written() || a.endsRoute(c) {
-		panic("idempotencygin: the middleware must come before the route's handler, which is unprotected otherwise")
+	if a.endsRoute(c) {
+		panic(wrongOrder)
 	}
 	if a.contextOnly {
 		a.fallbackChecked.Do(func() { a.checkFallback(c) })

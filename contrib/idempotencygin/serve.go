@@ -57,6 +57,9 @@ type outcome struct {
 
 // runInTransaction runs the rest of c's handlers with the middleware's writer and request.
 func runInTransaction(c *gin.Context, w http.ResponseWriter, r *http.Request) outcome {
+	if c.Writer.Written() {
+		panic(wrongOrder)
+	}
 	outerWriter := c.Writer
 	outerRequest := c.Request
 	defer func() { // Recovery middleware needs them after a panic too.
@@ -73,8 +76,8 @@ func runInTransaction(c *gin.Context, w http.ResponseWriter, r *http.Request) ou
 	responded := writer.Written() || writer.statusSet
 	reportedError := len(c.Errors) > earlierErrors
 	abortedSilently := c.IsAborted() && !responded
-	notFound := c.FullPath() == "" && !responded
-	if !reportedError && !abortedSilently && !notFound {
+	unrouted := c.FullPath() == "" && !responded && writer.Status() >= http.StatusBadRequest // gin adds its 404 or 405 page.
+	if !reportedError && !abortedSilently && !unrouted {
 		w.WriteHeader(writer.Status())
 		return outcome{written: writer.Written()}
 	}

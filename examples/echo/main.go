@@ -11,6 +11,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/contrib/idempotencyecho"
 	"github.com/gorm-idempotency/idempotency/examples/shop"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
@@ -27,8 +28,8 @@ func api(db *gorm.DB) *echo.Echo {
 	placeOrder := placeOrder(shop.NewService(db))
 	e := echo.New()
 	e.Use(middleware.Recover(), authenticate)
-	e.POST("/orders", placeOrder, wrap(webhook.IdempotencyKey(db, customer)))
-	e.POST("/webhooks/marketplace", placeOrder, wrap(webhook.EventID(db, webhook.StandardWebhooks("marketplace", shop.Secret))))
+	e.POST("/orders", placeOrder, idempotencyecho.IdempotencyKey(db, customer))
+	e.POST("/webhooks/marketplace", placeOrder, idempotencyecho.EventID(db, webhook.StandardWebhooks("marketplace", shop.Secret)))
 	return e
 }
 
@@ -38,7 +39,7 @@ func placeOrder(service shop.Service) echo.HandlerFunc {
 		if err := c.Bind(&order); err != nil {
 			return err
 		}
-		order.Customer, _ = c.Get("customer").(string)
+		order.Customer = customer(c)
 		if err := service.Place(c.Request().Context(), &order); err != nil {
 			return err
 		}
@@ -52,4 +53,10 @@ func authenticate(next echo.HandlerFunc) echo.HandlerFunc {
 		c.Set("customer", c.Request().Header.Get("X-Customer"))
 		return next(c)
 	}
+}
+
+// customer returns the customer that authenticate identified.
+func customer(c *echo.Context) string {
+	name, _ := c.Get("customer").(string)
+	return name
 }

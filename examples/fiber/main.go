@@ -11,6 +11,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/contrib/idempotencyfiber"
 	"github.com/gorm-idempotency/idempotency/examples/shop"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
@@ -27,14 +28,14 @@ func api(db *gorm.DB) *fiber.App {
 	placeOrder := placeOrder(shop.NewService(db))
 	app := fiber.New()
 	app.Use(recoverer.New(), authenticate)
-	app.Post("/orders", wrap(webhook.IdempotencyKey(db, customer)), placeOrder)
-	app.Post("/webhooks/marketplace", wrap(webhook.EventID(db, webhook.StandardWebhooks("marketplace", shop.Secret))), placeOrder)
+	app.Post("/orders", idempotencyfiber.IdempotencyKey(db, customer), placeOrder)
+	app.Post("/webhooks/marketplace", idempotencyfiber.EventID(db, webhook.StandardWebhooks("marketplace", shop.Secret)), placeOrder)
 	return app
 }
 
 func placeOrder(service shop.Service) fiber.Handler {
 	return func(c fiber.Ctx) error {
-		order := shop.Order{Customer: fiber.Locals[string](c, "customer")}
+		order := shop.Order{Customer: customer(c)}
 		if err := c.Bind().JSON(&order); err != nil {
 			return fiber.NewError(http.StatusBadRequest, err.Error())
 		}
@@ -50,3 +51,6 @@ func authenticate(c fiber.Ctx) error {
 	c.Locals("customer", c.Get("X-Customer"))
 	return c.Next()
 }
+
+// customer returns the customer that authenticate identified.
+func customer(c fiber.Ctx) string { return fiber.Locals[string](c, "customer") }

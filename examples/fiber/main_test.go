@@ -1,16 +1,20 @@
 package main
 
 import (
-	"net/http"
 	"testing"
 
 	"github.com/gofiber/fiber/v3/middleware/adaptor"
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/examples/storm"
+	"github.com/gorm-idempotency/idempotency/examples/shop"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/routersuite"
 )
 
 func TestDuplicateOrdersAreProcessedOnce(t *testing.T) {
 	t.Parallel()
-	storm.Run(t, func(db *gorm.DB) http.Handler { return adaptor.FiberApp(api(db)) })
+	routersuite.Stress(t, routersuite.Shop{
+		Secret: shop.Secret,
+		Models: []any{&shop.Order{}, &shop.Movement{}, &shop.Invoice{}},
+		Start:  func(t *testing.T, db *gorm.DB) string { return routersuite.Serve(t, adaptor.FiberApp(api(db))) },
+	})
 }

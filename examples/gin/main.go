@@ -10,6 +10,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/contrib/idempotencygin"
 	"github.com/gorm-idempotency/idempotency/examples/shop"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
@@ -26,14 +27,14 @@ func api(db *gorm.DB) *gin.Engine {
 	placeOrder := placeOrder(shop.NewService(db))
 	r := gin.New()
 	r.Use(gin.Recovery(), writeErrors, authenticate)
-	r.POST("/orders", wrap(webhook.IdempotencyKey(db, customer)), placeOrder)
-	r.POST("/webhooks/marketplace", wrap(webhook.EventID(db, webhook.StandardWebhooks("marketplace", shop.Secret))), placeOrder)
+	r.POST("/orders", idempotencygin.IdempotencyKey(db, customer), placeOrder)
+	r.POST("/webhooks/marketplace", idempotencygin.EventID(db, webhook.StandardWebhooks("marketplace", shop.Secret)), placeOrder)
 	return r
 }
 
 func placeOrder(service shop.Service) gin.HandlerFunc {
 	return func(c *gin.Context) {
-		order := shop.Order{Customer: c.GetString("customer")}
+		order := shop.Order{Customer: customer(c)}
 		if err := c.ShouldBindJSON(&order); err != nil {
 			c.JSON(http.StatusBadRequest, gin.H{"error": err.Error()})
 			return
@@ -55,3 +56,6 @@ func writeErrors(c *gin.Context) {
 
 // authenticate is a placeholder for the application's authentication.
 func authenticate(c *gin.Context) { c.Set("customer", c.GetHeader("X-Customer")) }
+
+// customer returns the customer that authenticate identified.
+func customer(c *gin.Context) string { return c.GetString("customer") }

@@ -3,10 +3,17 @@ package main
 import (
 	"testing"
 
-	"github.com/gorm-idempotency/idempotency/examples/storm"
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/examples/shop"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/routersuite"
 )
 
 func TestDuplicateOrdersAreProcessedOnce(t *testing.T) {
 	t.Parallel()
-	storm.Run(t, api)
+	routersuite.Stress(t, routersuite.Shop{
+		Secret: shop.Secret,
+		Models: []any{&shop.Order{}, &shop.Movement{}, &shop.Invoice{}},
+		Start:  func(t *testing.T, db *gorm.DB) string { return routersuite.Serve(t, api(db)) },
+	})
 }
