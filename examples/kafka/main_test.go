@@ -68,7 +68,9 @@ func TestPartitionWaitsUntilItsDeadLetterIsStored(t *testing.T) {
 	db := queuetest.Open(t)
 	fault := cluster.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Produce}, Topic: deadLettersTopic, Err: kerr.InvalidRecord, Count: -1})
 	tombstone := queuedemo.Message{ID: "tombstone", Account: "account-0"}
-	queuetest.Must(t, b.Publish(ctx, []queuedemo.Message{queuedemo.Payment(0), tombstone, queuedemo.Payment(40)}))
+	later := queuedemo.Payment(1)
+	later.Account = tombstone.Account
+	queuetest.Must(t, b.Publish(ctx, []queuedemo.Message{queuedemo.Payment(0), tombstone, later}))
 
 	queuetest.Start(t, b, db)
 	queuetest.Must(t, fault.Wait(ctx, 2))
@@ -79,12 +81,12 @@ func TestPartitionWaitsUntilItsDeadLetterIsStored(t *testing.T) {
 		t.Errorf("%d records are uncommitted, want the tombstone and the payment after it", backlog)
 	}
 
-	queuetest.Must(t, b.Publish(ctx, queuedemo.Payments(1, 40)))
+	queuetest.Must(t, b.Publish(ctx, queuedemo.Payments(2, 40)))
 	queuetest.Await(t, "another partition proceeds", func() bool { return len(queuetest.Recorded(t, db)) > 1 })
 
 	fault.Remove()
 	queuetest.Must(t, queuedemo.Drain(ctx, b))
-	queuetest.RequireRecordedOnce(t, db, 41)
+	queuetest.RequireRecordedOnce(t, db, 40)
 	if letters := queuetest.DeadLetters(t, b); len(letters) != 1 {
 		t.Errorf("got the dead letters %q, want the tombstone", letters)
 	}
@@ -138,8 +140,10 @@ func requirePartitionOrder(t *testing.T, b *broker, db *gorm.DB) {
 			published[record.Partition] = append(published[record.Partition], payment.Number)
 		}
 	}
-	if len(published) != partitionCount {
-		t.Fatalf("%d partitions have payments, want %d", len(published), partitionCount)
+	for partition := range int32(partitionCount) {
+		if count := len(published[partition]); count < 2000 {
+			t.Fatalf("partition %d has %d payments, too few to outlast the faults", partition, count)
+		}
 	}
 	for _, number := range queuetest.Recorded(t, db) {
 		partition := partitionOf[number]

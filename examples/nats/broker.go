@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/nats-io/nats.go"
@@ -66,14 +67,35 @@ func (b *broker) newConsumer(db *gorm.DB) *consumer {
 
 // Publish sets no Nats-Msg-Id, so the server stores every duplicate.
 func (b *broker) Publish(ctx context.Context, messages []queuedemo.Message) error {
+	for chunk := range slices.Chunk(messages, 500) {
+		if err := b.publishChunk(ctx, chunk); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (b *broker) publishChunk(ctx context.Context, messages []queuedemo.Message) error {
+	var pending []jetstream.PubAckFuture
 	for _, message := range messages {
 		msg := nats.NewMsg(paymentsStream)
 		msg.Data = message.Body
 		if message.ID != "" {
 			msg.Header.Set(idHeader, message.ID)
 		}
-		if _, err := b.js.PublishMsg(ctx, msg); err != nil {
+		future, err := b.js.PublishMsgAsync(msg)
+		if err != nil {
 			return err
+		}
+		pending = append(pending, future)
+	}
+	for _, future := range pending {
+		select {
+		case <-future.Ok():
+		case err := <-future.Err():
+			return err
+		case <-ctx.Done():
+			return ctx.Err()
 		}
 	}
 	return nil

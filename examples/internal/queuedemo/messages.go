@@ -11,7 +11,7 @@ type Message struct {
 
 // Payment returns the healthy message with the given number.
 func Payment(number int) Message {
-	account := fmt.Sprint("account-", number%40)
+	account := fmt.Sprint("account-", number%1000)
 	return Message{
 		ID:      fmt.Sprint("payment-", number),
 		Account: account,

@@ -21,7 +21,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb" //nolint:depguard // This package is a test helper.
 )
 
-const timeout = 4 * time.Minute
+const timeout = 8 * time.Minute
 
 // Context returns a context that ends with the test, or after a generous timeout.
 func Context(t *testing.T) context.Context {
@@ -142,7 +142,7 @@ func DeadLetters(t *testing.T, broker queuedemo.Broker) []queuedemo.DeadLetter {
 // BadInput checks that each bad message becomes a dead letter with its reason, and that the messages around it proceed.
 func BadInput(t *testing.T, broker queuedemo.Broker) {
 	t.Helper()
-	const gap = 80 // Two of these payments share the bad messages' partition.
+	const gap = 80 // It is enough payments to reach every partition.
 	bad := queuedemo.BadMessages()
 	var mixed []queuedemo.Message
 	for i, message := range bad {
