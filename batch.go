@@ -69,8 +69,10 @@ func WithStrictOrder() Option {
 func batchError(results []BatchResult) error {
 	var cause error
 	failed := 0
+	anyUncommitted := false
 	for _, result := range results {
 		if result.Err == nil {
+			anyUncommitted = anyUncommitted || (result.Provisional && !result.Replayed)
 			continue
 		}
 		failed++
@@ -81,17 +83,22 @@ func batchError(results []BatchResult) error {
 	if cause == nil {
 		return nil
 	}
+	if anyUncommitted && errors.Is(cause, ErrSkip) {
+		// A caller that returns this error rolls back the other events, which must not be acknowledged then.
+		cause = overruledError{error: cause}
+	}
 	return fmt.Errorf("idempotency: %d of %d events failed: %w", failed, len(results), cause)
 }
 
-// severity ranks the errors of a batch, so that a caller who checks only the batch's error does not drop an event that
-// a retry could process.
+// severity ranks the errors of a batch. ErrPostponed ranks low, because it is the consequence of another error.
 func severity(err error) int {
 	switch {
-	case errors.Is(err, ErrPostponed), errors.Is(err, ErrSkip):
+	case errors.Is(err, ErrSkip):
 		return 0
-	case !Retryable(err):
+	case errors.Is(err, ErrPostponed):
 		return 1
+	case !Retryable(err):
+		return 2
 	}
-	return 2
+	return 3
 }

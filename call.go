@@ -115,7 +115,7 @@ func (c *call) prepareJoined() (store.Beginner, error) {
 
 func (c *call) prepareStandalone() (store.Beginner, error) {
 	if err := c.ctx.Err(); err != nil {
-		return nil, delivery.UnrelatedToEvent(fmt.Errorf("idempotency: before the claim: %w", err))
+		return nil, markUnrelated(fmt.Errorf("idempotency: before the claim: %w", err))
 	}
 	c.prepared = true
 	isolation := c.isolation()

@@ -122,6 +122,9 @@ func (*batchRequest) IsRejection(err error) bool { return !Retryable(err) || err
 // IsSkip implements delivery.BatchHandler.
 func (*batchRequest) IsSkip(err error) bool { return Decide(err) == Ack }
 
+// MarkUnrelated implements delivery.BatchHandler.
+func (*batchRequest) MarkUnrelated(err error) error { return markUnrelated(err) }
+
 // NewScope implements delivery.BatchHandler.
 func (b *batchRequest) NewScope(events []int) delivery.Scope {
 	c := &batchCall{call: call{request: b.request, responseClosed: true}, batch: b, events: events}

@@ -75,7 +75,7 @@ func (c *eventCall) run(handler func(tx *gorm.DB) error) (*Result, error) {
 	}()
 	result = c.execute(c.delivery.Run)
 	if result.Outcome == delivery.Failed && c.failedInClaim() {
-		result.Err = delivery.UnrelatedToEvent(result.Err)
+		result.Err = markUnrelated(result.Err)
 	}
 	if result.Outcome == delivery.Executed {
 		c.runAfterCommit()

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/gorm-idempotency/idempotency/internal/delivery"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/backends"
 )
@@ -30,7 +29,8 @@ const (
 )
 
 // Decide returns what a queue consumer should do with a message. err is the error of [Do] or [DoValue], the Err of a
-// [BatchResult], or the error of a transaction that wraps such a call. See docs/queues.md.
+// [BatchResult], or the error of a transaction that wraps such a call. The error of [DoBatch] itself is only a summary,
+// and does not apply to each of its messages. See docs/queues.md.
 //
 //   - [Ack] for nil and [ErrSkip].
 //   - [DeadLetter] if err is not [Retryable], which includes an error from [Permanent].
@@ -59,7 +59,6 @@ func Decide(err error) Decision {
 
 // pauseErrors would have happened to any event.
 var pauseErrors = []error{
-	delivery.ErrUnrelatedToEvent,
 	ErrInFlight,
 	ErrPostponed,
 	context.Canceled,
@@ -73,6 +72,9 @@ var pauseErrors = []error{
 // consumer never gives up on such an error. That rules out [Transient], which is also true for io.ErrUnexpectedEOF
 // from a JSON decoder.
 func isUnrelatedToEvent(err error) bool {
+	if errors.As(err, new(unrelatedError)) {
+		return true
+	}
 	if slices.ContainsFunc(pauseErrors, func(target error) bool { return errors.Is(err, target) }) {
 		return true
 	}
@@ -85,3 +87,15 @@ func isDatabaseUnavailable(err error) bool {
 	}
 	return slices.ContainsFunc(backends.Dialects(), func(dialect store.Dialect) bool { return dialect.IsUnavailable(err) })
 }
+
+// markUnrelated makes Decide pause for an error that the event did not cause. It wraps the error only if it must.
+func markUnrelated(err error) error {
+	if Decide(err) != Retry {
+		return err
+	}
+	return unrelatedError{error: err}
+}
+
+type unrelatedError struct{ error }
+
+func (e unrelatedError) Unwrap() error { return e.error }

@@ -19,7 +19,8 @@ var (
 	ErrInFlight = delivery.ErrInFlight
 
 	// ErrSkip can be returned by a handler to leave the event to another consumer. Nothing is stored, so another
-	// delivery can still be processed.
+	// delivery can still be processed. If the call's context has ended, or one of the handler's statements has failed
+	// transiently or timed out, the call returns that failure instead: the handler may have skipped because of it.
 	ErrSkip = errors.New("idempotency: the handler has left this event to somebody else")
 
 	// ErrPermanent is matched by an error that a handler has marked with [Permanent].

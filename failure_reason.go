@@ -85,7 +85,7 @@ func describeErrorType(err error) string {
 // isMark reports whether err only classifies the error that it wraps.
 func isMark(err error) bool {
 	switch err.(type) { //nolint:errorlint // The caller does the unwrapping.
-	case serviceError, permanentError, delivery.UnrelatedError:
+	case serviceError, permanentError, unrelatedError, overruledError:
 		return true
 	}
 	return false

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+
+	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
 )
 
 // Permanent marks a handler's error as one that every delivery of the event would get, such as a malformed payload. The
@@ -11,11 +13,11 @@ import (
 // responds with 422. The result has the text of err, and matches both err and [ErrPermanent] with [errors.Is].
 // Permanent(nil) is nil.
 //
-// The call removes the mark if its context has ended, or if one of the handler's statements has failed transiently: the
-// handler may have mistaken that failure for a problem with the event.
+// The call removes the mark if its context has ended, if one of the handler's statements has failed transiently or timed
+// out, or if err is itself such a failure: the handler may have mistaken it for a problem with the event.
 func Permanent(err error) error {
-	if err == nil {
-		return nil
+	if err == nil || errors.Is(err, ErrPermanent) {
+		return err
 	}
 	return permanentError{error: err}
 }
@@ -34,8 +36,11 @@ var errLargeStatement = errors.New("the connection was lost during a large state
 // reviewHandlerError returns the error of a handler or a WithBefore function unchanged, unless it would lead [Decide]
 // to the wrong conclusion.
 func (c *call) reviewHandlerError(ctx context.Context, err error) error {
-	if errors.Is(err, ErrPermanent) {
-		err = c.reviewPermanent(ctx, err)
+	givesUpEvent := errors.Is(err, ErrPermanent) || errors.Is(err, ErrSkip)
+	if givesUpEvent {
+		if cause := c.temporaryFailure(ctx, err); cause != nil {
+			err = fmt.Errorf("%w; retry the event, because this may be a consequence of: %w", overruledError{error: err}, cause)
+		}
 	}
 	if c.scope.LostConnectionDuring(largeStatementBytes) && isDatabaseUnavailable(err) {
 		return fmt.Errorf("%w: %w", err, errLargeStatement)
@@ -43,14 +48,32 @@ func (c *call) reviewHandlerError(ctx context.Context, err error) error {
 	return err
 }
 
-// reviewPermanent removes the mark of [Permanent] from an error that may be the consequence of a temporary failure.
-func (c *call) reviewPermanent(ctx context.Context, err error) error {
-	cause := ctx.Err()
-	if cause == nil {
-		cause = c.scope.UnretriedError()
+// temporaryFailure returns a failure that may have caused the handler's error, and that a retry may not meet. It returns
+// nil if there is none.
+func (c *call) temporaryFailure(ctx context.Context, err error) error {
+	if cause := ctx.Err(); cause != nil {
+		return cause
 	}
-	if cause == nil {
-		return err
+	if cause := c.scope.TemporaryError(); cause != nil {
+		return cause
 	}
-	return fmt.Errorf("idempotency: %s; retry, because this may be a consequence of: %w", err.Error(), cause)
+	var cause error
+	errtree.Any(err, func(err error) bool {
+		permanent, isPermanent := err.(permanentError) //nolint:errorlint // errtree does the unwrapping.
+		if isPermanent && (c.store.IsUnavailable(permanent.error) || c.store.IsInterrupted(permanent.error)) {
+			cause = permanent.error
+		}
+		return cause != nil
+	})
+	return cause
 }
+
+// overruledError is an error that no longer matches ErrPermanent or ErrSkip. It has no Unwrap method, through which
+// errors.Is would find them.
+type overruledError struct{ error }
+
+func (e overruledError) Is(target error) bool {
+	return target != ErrPermanent && target != ErrSkip && errors.Is(e.error, target)
+}
+
+func (e overruledError) As(target any) bool { return errors.As(e.error, target) }

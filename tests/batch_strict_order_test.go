@@ -35,6 +35,16 @@ func placeOrdersByName(tx *gorm.DB, fresh []idempotency.Event) (err error) {
 	return nil
 }
 
+// firstUnacknowledged returns the first decision other than Ack, or Ack.
+func firstUnacknowledged(results []idempotency.BatchResult) idempotency.Decision {
+	for _, result := range results {
+		if decision := idempotency.Decide(result.Err); decision != idempotency.Ack {
+			return decision
+		}
+	}
+	return idempotency.Ack
+}
+
 func TestStrictOrderStopsAtTheFirstUnfinishedEvent(t *testing.T) {
 	t.Parallel()
 	cases := map[string]struct {
@@ -66,13 +76,12 @@ func TestStrictOrderStopsAtTheFirstUnfinishedEvent(t *testing.T) {
 		for placement, place := range placements {
 			for name, c := range cases {
 				var results []idempotency.BatchResult
-				var batchErr error
 				requireNoError(t, place(db, func(tx *gorm.DB) error {
-					results, batchErr = idempotency.DoBatch(tx, "s", eventsOf(c.events...), placeOrdersByName,
+					results, _ = idempotency.DoBatch(tx, "s", eventsOf(c.events...), placeOrdersByName,
 						idempotency.WithStrictOrder(), idempotency.WithWait(0))
 					return nil
 				}))
-				got := fmt.Sprint(batchOutcomes(results), "; ", idempotency.Decide(batchErr), appliedEvents(t, db))
+				got := fmt.Sprint(batchOutcomes(results), "; ", firstUnacknowledged(results), appliedEvents(t, db))
 				if want := fmt.Sprint(c.outcomes, "; ", c.decision, c.applied); got != want {
 					t.Errorf("%s, %s: got %s, want %s", placement, name, got, want)
 				}

@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"net/http"
 	"net/url"
 	"path/filepath"
 	"strings"
@@ -260,55 +259,32 @@ func TestBatchErrorIsNotAcknowledgedBecauseOfASkippedEvent(t *testing.T) {
 	})
 }
 
-func TestPermanentErrorRollsBack(t *testing.T) {
-	t.Parallel()
-	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := openDB(t, dbOptions{})
-		requireFailure(t, enter(db, "e", func(tx *gorm.DB) error {
-			return errors.Join(insertOrder(tx, "e"), idempotency.Permanent(errRollback))
-		}), idempotency.ErrPermanent)
-		assertKeyCount(t, db, "s", 0)
-		assertOrderCount(t, db, "e", 0)
-	})
-}
-
-func TestPermanentErrorOfAWebhookIsUnprocessable(t *testing.T) {
+// Returning the batch's error rolls back its other events.
+func TestRolledBackBatchIsNotAcknowledgedBecauseOfASkippedEvent(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		err := entryPoints["Handler"](db, "e", func(*gorm.DB) error { return idempotency.Permanent(new(json.SyntaxError)) })
-		if !strings.HasSuffix(fmt.Sprint(err), fmt.Sprint(http.StatusUnprocessableEntity)) {
-			t.Errorf("got %v, want status 422", err)
+		batch := func(tx *gorm.DB) error {
+			_, err := idempotency.DoBatch(tx, "s", eventsOf("a", "skipped"), placeOrdersByName)
+			return err
 		}
-		eventually(t, "the failure names the handler's error type", func() bool {
-			return queryValue[int](t, db, "SELECT count(*) FROM idempotency_keys_failures WHERE reason LIKE '%json.SyntaxError%'") == 1
-		})
+		assertDecision(t, db.Transaction(batch), idempotency.Retry)
+		assertDecision(t, viaDo(db, "outer", batch), idempotency.Retry)
+		assertDecision(t, batch(db), idempotency.Ack)
+		assertOrderCount(t, db, "a", 1)
 	})
 }
 
-func TestPermanentDoesNotHideATemporaryFailure(t *testing.T) {
+// A NUL byte in the simple protocol causes this error, and so does a pooler that loses its server.
+func TestBatchIsolatesAnEventThatViolatesTheProtocol(t *testing.T) {
 	t.Parallel()
-	eachConsumer(t, func(t *testing.T, enter entryPoint) {
-		db, _ := openLockedWallet(t, dbOptions{})
-		mustExec(t, db, testdb.Of(t).ShortLockWait)
-		assertDecision(t, enter(db, "locked", func(tx *gorm.DB) error {
-			if err := tx.Exec("UPDATE wallets SET balance = 1 WHERE id = 1").Error; err != nil {
-				return idempotency.Permanent(errors.New("unknown wallet"))
-			}
-			return nil
-		}), idempotency.Pause)
-	}, testdb.RowLocks)
-}
-
-func TestPermanentDoesNotHideAShutdown(t *testing.T) {
-	t.Parallel()
-	eachConsumer(t, func(t *testing.T, enter entryPoint) {
-		db := openDB(t, dbOptions{})
-		ctx, shutDown := context.WithCancel(t.Context())
-		defer shutDown()
-		assertDecision(t, enter(db.WithContext(ctx), "e", func(*gorm.DB) error {
-			shutDown()
-			return idempotency.Permanent(errRollback)
-		}), idempotency.Pause)
+	db := openDB(t, dbOptions{})
+	results, _ := idempotency.DoBatch(db, "s", eventsOf("a", "poison", "b"), func(tx *gorm.DB, fresh []idempotency.Event) error {
+		if containsEvent(fresh, idempotency.Event{ID: "poison"}) {
+			return tx.Exec("DO $$ BEGIN RAISE SQLSTATE '08P01'; END $$").Error
+		}
+		return placeOrders(tx, fresh)
 	})
+	assertOutcomes(t, results, "new failed new")
+	assertDecision(t, results[1].Err, idempotency.Retry)
 }

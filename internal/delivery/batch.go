@@ -57,6 +57,9 @@ type BatchHandler interface {
 	// IsSkip reports whether a consumer would acknowledge an event that has this error.
 	IsSkip(err error) bool
 
+	// MarkUnrelated marks an error as one that its event did not cause.
+	MarkUnrelated(err error) error
+
 	// NewScope returns the scope for one attempt to process the events, whose IDs are distinct.
 	NewScope(events []int) Scope
 }
@@ -98,6 +101,7 @@ type ScopeReport struct {
 type Database interface {
 	store.ErrorClassifier
 
+	IsUnavailable(err error) bool
 	IsMissingObject(err error) bool
 	HasRowLocks() bool
 }
@@ -115,8 +119,8 @@ type batchKey struct {
 	// interruption is the error of an earlier attempt whose transaction may still hold the key on the server.
 	interruption error
 
-	// lostConnection reports that the handler lost its connection in an earlier attempt.
-	lostConnection bool
+	// failedAmbiguously reports that an earlier attempt failed in a way that the events may have caused.
+	failedAmbiguously bool
 }
 
 // Run processes the events in input order, and sets the result of each.

@@ -75,10 +75,10 @@ func (b *Batch) attempt(keys []*batchKey, finish finishFunc) *attempt {
 // recordInterruption marks the keys for the next attempt, which may find them still locked by this one.
 func (a *attempt) recordInterruption() {
 	interruption := a.sharedError()
-	lostConnection := a.handlerLostConnection()
+	ambiguous := a.failedAmbiguously()
 	for _, key := range a.keys {
 		key.interruption = interruption
-		key.lostConnection = key.lostConnection || lostConnection
+		key.failedAmbiguously = key.failedAmbiguously || ambiguous
 	}
 }
 

@@ -21,7 +21,7 @@ const (
 	// These may concern only some of the events, so the attempt is bisected.
 	eventFailure   // Any error that is not listed below.
 	rowLocked      // A lock timeout.
-	suspectFailure // Any other timeout, exhausted resources, a missing table, or a repeatedly lost connection.
+	suspectFailure // Any other timeout, exhausted resources, a missing table, or a repeated ambiguous failure.
 
 	// These concern the whole transaction. Unless a retry succeeds, the batch stops.
 	claimConflict    // store.ErrRetryTx, before the handler ran.
@@ -86,7 +86,7 @@ func (a *attempt) classifyAfterHandler() failureKind {
 		return suspectFailure
 	case database.IsLockTimeout(transient) && database.HasRowLocks():
 		return rowLocked
-	case a.handlerLostConnection() && a.keys[0].lostConnection: // The claim succeeded, so the statement may be too large.
+	case a.failedAmbiguously() && a.keys[0].failedAmbiguously: // The claim succeeded, so a statement may be too large or invalid.
 		return suspectFailure
 	case transient != nil:
 		return transientFailure
@@ -108,10 +108,15 @@ func (a *attempt) transientCause() error {
 	return cause
 }
 
-// handlerLostConnection reports whether the connection of a standalone attempt broke after its claim.
-func (a *attempt) handlerLostConnection() bool {
+// failedAmbiguously reports whether a standalone attempt had a transient failure after its claim that an event can also
+// cause: a lost connection, a protocol violation, or a lack of memory.
+func (a *attempt) failedAmbiguously() bool {
 	cause := a.transientCause()
-	return a.report.HandlerRan && !a.report.Joined && cause != nil && !a.batch.Database.IsFromServer(cause)
+	if !a.report.HandlerRan || a.report.Joined || cause == nil {
+		return false
+	}
+	database := a.batch.Database
+	return !database.IsFromServer(cause) || !database.IsUnavailable(cause)
 }
 
 // errStillHeld means that a retry may have met the batch's own earlier transaction. Postponing such keys like those of
@@ -122,7 +127,7 @@ var errStillHeld = errors.New("idempotency: the keys of an interrupted transacti
 func (a *attempt) mayStillHoldKeys() bool {
 	database := a.batch.Database
 	switch {
-	case a.handlerLostConnection():
+	case a.failedAmbiguously():
 		return true
 	case a.lostKeys:
 		return false
@@ -153,7 +158,7 @@ func (a *attempt) unrelatedToEvent(err error) error {
 	if a.report.Joined {
 		return err
 	}
-	return UnrelatedToEvent(err)
+	return a.batch.Handler.MarkUnrelated(err)
 }
 
 // errorForLaterEvents returns the error for events that are given up because of this attempt. It does not wrap an error

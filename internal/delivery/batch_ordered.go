@@ -85,7 +85,7 @@ func (b *Batch) runInOrder(keys []*batchKey) bool {
 }
 
 // runUntilBlocked processes the keys before the first one that is in flight or has a different payload. It bisects
-// them if the handler fails. It returns false if one of those keys remains unfinished.
+// them if the handler fails. It returns false if the batch must stop, whatever the results of the keys are.
 func (b *Batch) runUntilBlocked(keys []*batchKey) bool {
 	a := b.attemptWithRetries(keys)
 	switch {
@@ -99,7 +99,7 @@ func (b *Batch) runUntilBlocked(keys []*batchKey) bool {
 		return b.runInOrder(a.keys[:half]) && b.runInOrder(a.keys[half:])
 	}
 	b.setResult(Failure(a.err), a.keys...)
-	return b.Handler.IsSkip(a.err)
+	return true
 }
 
 // awaitInOrder retries a key while another delivery holds it, and reports whether it is finished. It claims no later
@@ -142,7 +142,8 @@ func (b *Batch) postponeAfterFirstUnfinished() {
 	stopped := false
 	for i := range b.Events {
 		event := &b.Events[i]
-		if stopped && !errors.Is(event.Result.Err, store.ErrOutcomeUnknown) {
+		notReached := errors.Is(event.Result.Err, ErrAbandoned) // The batch has stopped after a skipped event.
+		if notReached || (stopped && !errors.Is(event.Result.Err, store.ErrOutcomeUnknown)) {
 			event.Result = Failure(ErrPostponed)
 		}
 		stopped = stopped || !b.finished(event)

@@ -1,6 +1,7 @@
 package delivery_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -184,5 +185,22 @@ func TestOrderedBatchDoesNotPostponeEventsThatMayBeCommitted(t *testing.T) {
 		c.batch.Run(t.Context())
 		requireResult(t, c.result(store.MaxBatch-1), delivery.Failed, store.ErrOutcomeUnknown)
 		requireResult(t, c.result(store.MaxBatch), delivery.Failed, delivery.ErrPostponed)
+	})
+}
+
+func TestOrderedBatchPostponesTheRestIfItIsCancelledAtASkippedEvent(t *testing.T) {
+	onVirtualTime(t, func(t *testing.T) {
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		c := newConsumer(newMemoryStore(), "skipped", "b")
+		c.batch.Ordered = true
+		c.failure = func(string) error {
+			if isolated := c.handlerCalls == 2; isolated {
+				cancel()
+			}
+			return errSkip
+		}
+		c.batch.Run(ctx)
+		requireResult(t, c.result(1), delivery.Failed, delivery.ErrPostponed)
 	})
 }

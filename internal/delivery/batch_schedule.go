@@ -110,7 +110,7 @@ func (b *Batch) awaitRetry(a *attempt, retries int, deadline time.Time) bool {
 	case claimConflict:
 		return retries < maxClaimRetries || b.pause(deadline)
 	case transientFailure:
-		return b.pause(deadline) || a.handlerLostConnection() // A second loss is bisected.
+		return b.pause(deadline) || a.failedAmbiguously() // A second such failure is bisected.
 	case rowLocked:
 		return len(a.keys) == 1 && b.pause(b.waitDeadline())
 	}

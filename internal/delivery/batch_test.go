@@ -78,6 +78,8 @@ func (*consumer) IsRejection(err error) bool { return errors.Is(err, errMismatch
 
 func (*consumer) IsSkip(err error) bool { return errors.Is(err, errSkip) }
 
+func (*consumer) MarkUnrelated(err error) error { return err }
+
 func (c *consumer) NewScope([]int) delivery.Scope {
 	return &scope{consumer: c, report: delivery.ScopeReport{Joined: c.joined}}
 }

@@ -103,6 +103,10 @@ func (*memoryStore) IsFromServer(err error) bool {
 	return errors.Is(err, errDeadlock) || errors.Is(err, errLockTimeout) || errors.Is(err, errMissingTable)
 }
 
+func (*memoryStore) IsUnavailable(err error) bool {
+	return errors.Is(err, errDeadlock) || errors.Is(err, errLockTimeout)
+}
+
 func (*memoryStore) IsTransient(err error) bool {
 	return errors.Is(err, errDeadlock) || errors.Is(err, errLockTimeout) || errors.Is(err, errLostConnection)
 }

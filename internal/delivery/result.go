@@ -17,19 +17,7 @@ var (
 
 	// ErrAbandoned is the error of an event whose handler panicked or called runtime.Goexit.
 	ErrAbandoned = errors.New("idempotency: the handler panicked or left its goroutine")
-
-	// ErrUnrelatedToEvent is matched by the errors of UnrelatedToEvent.
-	ErrUnrelatedToEvent = errors.New("the event did not cause the failure")
 )
-
-// UnrelatedToEvent marks an error as one that the event did not cause, without changing its text.
-func UnrelatedToEvent(err error) error { return UnrelatedError{error: err} }
-
-// UnrelatedError is the type of the errors of UnrelatedToEvent.
-type UnrelatedError struct{ error }
-
-func (e UnrelatedError) Unwrap() error      { return e.error }
-func (UnrelatedError) Is(target error) bool { return target == ErrUnrelatedToEvent }
 
 // Outcome is how the delivery of an event ended.
 type Outcome int

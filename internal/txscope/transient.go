@@ -36,14 +36,17 @@ type failedStatement struct {
 	bytes int
 	// probe reports that the statement tested a lock with NOWAIT, so the handler expected the failure.
 	probe bool
+	// interruptedRead reports that a read timed out. The handler may do without its result.
+	interruptedRead bool
 }
 
 // recordFailure records a statement's error with this handler and the enclosing ones, if a redelivery may succeed.
 func (s *Scope) recordFailure(statement sharedtx.Statement, err error) {
-	interruptedWrite := s.Dialect.IsInterrupted(err) && !s.Dialect.Syntax().IsRead(statement.Query)
-	if !s.Dialect.IsTransient(err) && !interruptedWrite {
+	transient := s.Dialect.IsTransient(err)
+	if !transient && !s.Dialect.IsInterrupted(err) {
 		return
 	}
+	interruptedRead := !transient && s.Dialect.Syntax().IsRead(statement.Query)
 	lockTimeout := s.Dialect.IsLockTimeout(err)
 	first := s
 	if s.Tx == nil { // The statement is the claim of a joined call.
@@ -59,6 +62,8 @@ func (s *Scope) recordFailure(statement sharedtx.Statement, err error) {
 			err:      err,
 			bytes:    sizeOf(statement),
 			probe:    lockTimeout && sqltext.IsLockProbe(statement.Query),
+
+			interruptedRead: interruptedRead,
 		})
 	}
 }
@@ -85,6 +90,11 @@ func (s *Scope) TransientError() error {
 
 // UnretriedError returns the error that keeps the delivery from committing even if the handler returns nil, if any.
 func (s *Scope) UnretriedError() error {
+	return s.failed.find(func(failed failedStatement) bool { return !failed.probe && !failed.interruptedRead })
+}
+
+// TemporaryError is like UnretriedError, but also returns the error of a read that timed out.
+func (s *Scope) TemporaryError() error {
 	return s.failed.find(func(failed failedStatement) bool { return !failed.probe })
 }
 

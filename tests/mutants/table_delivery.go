@@ -189,7 +189,7 @@ var batchMutants = []mutant{
 	{
 		name:  "lost-connection-is-never-bisected",
 		file:  "internal/delivery/batch_errors.go",
-		old:   "a.handlerLostConnection() && a.keys[0].lostConnection",
+		old:   "a.failedAmbiguously() && a.keys[0].failedAmbiguously",
 		new:   "false",
 		pkg:   "internal/delivery",
 		tests: []string{"TestBatchIsolatesAFailingEvent"},

@@ -29,7 +29,7 @@ var queueMutants = []mutant{
 	{
 		name:  "ordered-overtakes-failure",
 		file:  "internal/delivery/batch_ordered.go",
-		old:   "return b.Handler.IsSkip(a.err)",
+		old:   "return b.finished(event)",
 		new:   "return true",
 		pkg:   "internal/delivery",
 		tests: []string{"TestOrderedBatchEqualsDeliveriesOneByOne"},
@@ -53,7 +53,7 @@ var queueMutants = []mutant{
 	{
 		name:  "failed-batch-claim-is-counted",
 		file:  "internal/delivery/batch_errors.go",
-		old:   "return UnrelatedToEvent(err)",
+		old:   "return a.batch.Handler.MarkUnrelated(err)",
 		new:   "return err",
 		pkg:   "tests",
 		tests: []string{"TestDecidePausesAfterAnyFailureToClaim"},
@@ -69,8 +69,8 @@ var queueMutants = []mutant{
 	{
 		name:  "permanent-hides-temporary-failure",
 		file:  "handler_error.go",
-		old:   "cause = c.scope.UnretriedError()",
-		new:   "cause = nil",
+		old:   "cause := c.scope.TemporaryError(); cause != nil",
+		new:   "cause := c.scope.TemporaryError(); false",
 		pkg:   "tests",
 		tests: []string{"TestPermanentDoesNotHideATemporaryFailure"},
 	},

@@ -85,7 +85,7 @@ var handlerMutants = []mutant{
 	{
 		name:  "lock-probe-fails-the-delivery",
 		file:  "internal/txscope/transient.go",
-		old:   "return !failed.probe",
+		old:   "return !failed.probe && !failed.interruptedRead",
 		new:   "return true",
 		pkg:   "tests",
 		tests: []string{"TestFailedLockProbeCommits"},

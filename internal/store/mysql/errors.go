@@ -33,6 +33,7 @@ const (
 	erDuringCommit         errorNumber = 1180
 	erDuringRollback       errorNumber = 1181
 	erUserConnectionLimit  errorNumber = 1203
+	erAccountLimit         errorNumber = 1226
 	erLockWaitTimeout      errorNumber = 1205 // MariaDB also uses it for NOWAIT.
 	erDeadlock             errorNumber = 1213
 	erOptionPrevents       errorNumber = 1290 // The option is usually read_only.
@@ -96,7 +97,7 @@ func (d Dialect) IsTransient(err error) bool {
 // statement that is sent while rows are open.
 func (d Dialect) IsUnavailable(err error) bool {
 	if d.IsFromServer(err) {
-		return d.IsTransient(err) || hasNumber(err, erDiskFull, erTableFull)
+		return d.IsTransient(err) || hasNumber(err, erDiskFull, erTableFull, erReadOnlyTransaction, erAccountLimit)
 	}
 	return errtree.HasDialError(err) || errtree.Any(err, isInvalidConn)
 }
