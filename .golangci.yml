@@ -122,6 +122,10 @@ linters:
           files: ["${base-path}/webhook/**", "!$test"]
           deny:
             - {pkg: github.com/gorm-idempotency/idempotency/internal, desc: "webhook uses only the public API, so that users can write their own equivalent"}
+        contrib:
+          files: ["${base-path}/contrib/**", "!$test"]
+          deny:
+            - {pkg: github.com/gorm-idempotency/idempotency/internal, desc: "a nested module is built with other versions of the root, whose internal packages change"}
     errcheck:
       exclude-functions: # Their errors follow a more important one, or concern something that was only read.
         - (*database/sql.DB).Close

@@ -82,7 +82,7 @@ func describeError(err error, inFlightStatus int) (status int, detail string) {
 	case errors.Is(err, idempotency.ErrResponseTooLarge):
 		return http.StatusInternalServerError, "The answer is too large: see Config.MaxResponseBytes."
 	case errors.Is(err, errResponseBypassed):
-		return http.StatusInternalServerError, "The handler's answer did not come through the middleware, so all is undone: see the log."
+		return http.StatusInternalServerError, "The handler's response bypassed the middleware, so its writes were rolled back: see the log."
 	case errors.Is(err, idempotency.ErrPermanent) && !idempotency.Retryable(err):
 		return http.StatusUnprocessableEntity, "The event was rejected, and a retry cannot succeed."
 	case errors.Is(err, errHandler):
