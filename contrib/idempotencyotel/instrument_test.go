@@ -160,7 +160,8 @@ func TestStatementsWithoutTheHandlersContextJoinItsTransaction(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db, tel := open(t, idempotency.Config{})
-		request, _ := tel.tracer.Start(t.Context(), "request")
+		request, requestSpan := tel.tracer.Start(t.Context(), "request")
+		defer requestSpan.End()
 		for name, original := range map[string]context.Context{"request": request, "cancellable": t.Context()} {
 			write := func(id string) error {
 				child, span := tel.tracer.Start(request, "child")

@@ -39,8 +39,10 @@ func TestWithGORMTracingPlugin(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			request, _ := provider.Tracer("test").Start(t.Context(), "request")
-			child, _ := provider.Tracer("test").Start(request, "child")
+			request, requestSpan := provider.Tracer("test").Start(t.Context(), "request")
+			defer requestSpan.End()
+			child, childSpan := provider.Tracer("test").Start(request, "child")
+			defer childSpan.End()
 			writeWithoutTx := func(where string) error {
 				return errors.Join(
 					db.Create(&note{where + ", global handle"}).Error,
