@@ -2,8 +2,11 @@ package install
 
 import (
 	"net/url"
+	"os"
+	"path"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 )
 
@@ -36,7 +39,7 @@ func publish(t *testing.T) string {
 	return repository
 }
 
-// userEnvironment returns the variables with which go downloads the project from repository. It uses a temporary module
+// userEnvironment returns the variables with which go downloads the project from repository. It uses its own module
 // cache, which keeps unpublished versions out of the shared one. The shared cache serves as its first proxy.
 func userEnvironment(t *testing.T, repository string) []string {
 	t.Helper()
@@ -56,13 +59,34 @@ func userEnvironment(t *testing.T, repository string) []string {
 		"GONOPROXY=" + rootModule, // The developer's own value would override GOPRIVATE.
 		"GONOSUMDB=" + rootModule,
 		"GOPROXY=" + strings.Join(proxies, ","),
-		"GOMODCACHE=" + t.TempDir(),
-		// With -trimpath, the build cache does not depend on where the module cache is.
+		"GOMODCACHE=" + moduleCache(t),
+		// With -trimpath, the build cache does not depend on the directory of the user's module.
 		"GOFLAGS=-modcacherw -trimpath -buildvcs=false",
 		"GOWORK=off",
 	}
 }
 
-func fileURL(path string) string {
-	return (&url.URL{Scheme: "file", Path: filepath.ToSlash(path)}).String()
+// moduleCache returns a module cache that has no version of the project, and locks it until the test ends. Its path is
+// fixed, because the build cache would otherwise compile SQLite's C source in every run.
+func moduleCache(t *testing.T) string {
+	t.Helper()
+	parent, err := os.UserCacheDir()
+	requireNoError(t, err)
+	dir := filepath.Join(parent, "idempotency-install-test")
+	requireNoError(t, os.MkdirAll(dir, 0o700))
+	lock, err := os.Open(dir)
+	requireNoError(t, err)
+	t.Cleanup(func() { lock.Close() })
+	requireNoError(t, syscall.Flock(int(lock.Fd()), syscall.LOCK_EX))
+
+	// A version from an earlier run may no longer exist in the repository.
+	owner := path.Dir(rootModule)
+	for _, stale := range []string{owner, "cache/download/" + owner, "cache/vcs"} {
+		requireNoError(t, os.RemoveAll(filepath.Join(dir, stale)))
+	}
+	return dir
+}
+
+func fileURL(dir string) string {
+	return (&url.URL{Scheme: "file", Path: filepath.ToSlash(dir)}).String()
 }
