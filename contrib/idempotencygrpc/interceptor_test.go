@@ -249,7 +249,7 @@ func TestContextOfAFinishedHandlerDoesNotBypassTheKey(t *testing.T) {
 	s := newShop(t, idempotency.Config{})
 	var retained context.Context
 	_, err := intercept(s.interceptor(), "k", tea(), func(ctx context.Context, request any) (any, error) {
-		retained = ctx
+		retained = ctx //nolint:fatcontext // The test needs a context that outlives its handler.
 		return s.create(ctx, request)
 	})
 	requireNoError(t, err)
