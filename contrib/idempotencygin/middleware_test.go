@@ -2,6 +2,7 @@ package idempotencygin_test
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -144,7 +145,8 @@ func TestContextOnlyNeedsFallback(t *testing.T) {
 			engine.ContextWithFallback = fallback
 			engine.POST("/", idempotencygin.IdempotencyKey(logged, sameCustomer), func(c *gin.Context) {
 				if fallback {
-					c.Error(errors.Join(db.WithContext(c).Exec("INSERT INTO orders (article) VALUES ('tea')").Error, errors.New("failed")))
+					ctx := context.WithoutCancel(c) // Drivers watch c.Done on a goroutine that outlives the request.
+					c.Error(errors.Join(db.WithContext(ctx).Exec("INSERT INTO orders (article) VALUES ('tea')").Error, errors.New("failed")))
 				}
 			})
 			post(engine, fmt.Sprint(fallback))

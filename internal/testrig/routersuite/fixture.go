@@ -99,9 +99,10 @@ func newClient(t *testing.T) *http.Client {
 	return &http.Client{Transport: transport, Timeout: patience}
 }
 
-// insert writes an order.
+// insert writes an order. It returns no rows, because database/sql watches their context on a goroutine that outlives
+// them. That is a data race if the context is a router's own.
 func (f *fixture) insert(ctx context.Context) {
-	if err := f.db.WithContext(ctx).Create(&order{Test: f.t.Name()}).Error; err != nil {
+	if err := f.db.WithContext(ctx).Exec("INSERT INTO orders (test) VALUES (?)", f.t.Name()).Error; err != nil {
 		f.t.Errorf("insert: %v", err)
 	}
 }
