@@ -114,7 +114,7 @@ linters:
             - {pkg: github.com/gorm-idempotency/idempotency$, desc: the root package builds its results and errors from what these packages return}
             - {pkg: github.com/gorm-idempotency/idempotency/internal/tooling, desc: applications must not link the tooling}
         test-helpers:
-          files: [$all, "!$test", "!${base-path}/{tests,bench,internal/testrig,internal/store/storetest}/**"]
+          files: [$all, "!$test", "!${base-path}/{tests,bench,internal/testrig,internal/store/storetest,examples/internal/queuetest}/**"]
           deny:
             - {pkg: github.com/gorm-idempotency/idempotency/internal/testrig, desc: shipped code must not import test helpers}
             - {pkg: github.com/gorm-idempotency/idempotency/internal/store/storetest, desc: shipped code must not import test helpers}

@@ -69,13 +69,18 @@ func WithStrictOrder() Option {
 func batchError(results []BatchResult) error {
 	var cause error
 	failed := 0
+	postponed := 0
 	anyUncommitted := false
 	for _, result := range results {
 		if result.Err == nil {
 			anyUncommitted = anyUncommitted || (result.Provisional && !result.Replayed)
 			continue
 		}
-		failed++
+		if errors.Is(result.Err, ErrPostponed) {
+			postponed++
+		} else {
+			failed++
+		}
 		if cause == nil || severity(result.Err) > severity(cause) {
 			cause = result.Err
 		}
@@ -86,6 +91,9 @@ func batchError(results []BatchResult) error {
 	if anyUncommitted && errors.Is(cause, ErrSkip) {
 		// A caller that returns this error rolls back the other events, which must not be acknowledged then.
 		cause = overruledError{error: cause}
+	}
+	if postponed > 0 {
+		return fmt.Errorf("idempotency: %d of %d events failed, and %d were postponed: %w", failed, len(results), postponed, cause)
 	}
 	return fmt.Errorf("idempotency: %d of %d events failed: %w", failed, len(results), cause)
 }

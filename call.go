@@ -57,7 +57,7 @@ func (c *call) initScope(key store.Key) {
 	c.scope.ContextOnly = config.ContextOnly
 	c.scope.Timeout = config.HandlerTimeout
 	if config.Trace != nil {
-		c.scope.UntracedCtx = c.db.Statement.Context
+		c.scope.UntracedCtx = c.db.Statement.Context //nolint:fatcontext // Nothing is nested.
 	}
 }
 

@@ -33,10 +33,10 @@ const (
 // and does not apply to each of its messages. See docs/queues.md.
 //
 //   - [Ack] for nil and [ErrSkip].
-//   - [DeadLetter] if err is not [Retryable], which includes an error from [Permanent].
+//   - [DeadLetter] for an error from [Permanent], an invalid event ID, and the other errors that are not [Retryable].
 //   - [Pause] if the database is unavailable, or a statement met a deadlock or a lock timeout. Also for [ErrInFlight],
 //     [ErrOutcomeUnknown], [ErrPostponed], [context.Canceled], and the errors that need a migration or a deployment:
-//     [ErrSchema], [ErrNotRegistered], [ErrInvalidConfig] and [ErrUnsupported].
+//     [ErrSchema], [ErrNotRegistered], [ErrInvalidConfig], [ErrUnsupported] and an invalid source.
 //   - [Retry] for any other error, including [ErrHandlerTimeout] and the failure of an HTTP request.
 //
 // An outage that begins while the handler runs can result in one Retry, if the handler's error does not identify the
@@ -49,12 +49,20 @@ func Decide(err error) Decision {
 		return Pause
 	case errors.Is(err, ErrSkip):
 		return Ack
+	case hasInvalidSource(err):
+		return Pause
 	case !Retryable(err):
 		return DeadLetter
 	case isUnrelatedToEvent(err):
 		return Pause
 	}
 	return Retry
+}
+
+// hasInvalidSource reports a mistake in the consumer's configuration, which would dead-letter every message.
+func hasInvalidSource(err error) bool {
+	var invalid *InvalidKeyError
+	return errors.As(err, &invalid) && invalid.Field == "source" && !errors.Is(err, ErrPermanent)
 }
 
 // pauseErrors would have happened to any event.

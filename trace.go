@@ -1,7 +1,5 @@
 package idempotency
 
-import "context"
-
 // Call is the argument of Config.Trace. It describes a call of [Do], [DoValue] or [DoBatch] that is about to start.
 type Call struct {
 	Source string
@@ -22,13 +20,13 @@ func (r *request) startTrace(call Call) {
 	if trace == nil {
 		return
 	}
-	var ctx context.Context
-	var end func(error)
-	logPanics(r.ctx, r.db, "Config.Trace", func() { ctx, end = trace(r.ctx, call) })
-	r.traceEnd = end
-	if ctx != nil {
-		r.ctx = ctx
-	}
+	logPanics(r.ctx, r.db, "Config.Trace", func() {
+		ctx, end := trace(r.ctx, call)
+		r.traceEnd = end
+		if ctx != nil {
+			r.ctx = ctx //nolint:fatcontext // It runs once.
+		}
+	})
 }
 
 // endTrace calls the function that Config.Trace returned.

@@ -88,6 +88,13 @@ func TestDecidePausesUntilTheProgramOrTheTableIsFixed(t *testing.T) {
 	})
 }
 
+func TestDecidePausesForAnInvalidSource(t *testing.T) {
+	t.Parallel()
+	results, _ := idempotency.DoBatch(openOffline(t), "", eventsOf("a"), placeOrders)
+	assertDecision(t, results[0].Err, idempotency.Pause)
+	assertDecision(t, idempotency.Permanent(results[0].Err), idempotency.DeadLetter)
+}
+
 func TestDecidePausesWhileAnEventIsInFlight(t *testing.T) {
 	t.Parallel()
 	eachConsumer(t, func(t *testing.T, enter entryPoint) {

@@ -72,7 +72,7 @@ func TestBadRequestsOpenNoTransaction(t *testing.T) {
 		{name: "a valid request", request: keyed + "Content-Length: 0||", want: `500}`},
 		{name: "no key", request: "/api|Owner: me|Content-Length: 0||", want: "400"},
 		{name: "two keys", request: keyed + "Idempotency-Key: 2|Content-Length: 0||", want: "400"},
-		{name: "no owner", request: "/api|Idempotency-Key: 1|Content-Length: 0||", want: "not authenticated"},
+		{name: "no owner", request: "/api|Idempotency-Key: 1|Content-Length: 0||", want: "no authenticated caller"},
 		{name: "a large body", request: keyed + "Transfer-Encoding: chunked||100001|" + strings.Repeat("1", 1<<20+1), want: "413"},
 		{name: "a body that was read", request: form + "Content-Length: 3||a=1", want: "put it back"},
 		{name: "chunks that were read", request: form + "Transfer-Encoding: chunked||3|a=1|0||", want: "put it back"},

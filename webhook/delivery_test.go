@@ -182,7 +182,7 @@ func TestFailuresAreLoggedAndObserved(t *testing.T) {
 				body:   "[]",
 				signed: "[]",
 				status: 422,
-				log:    `event "fine" of source "github" was answered 422: `,
+				log:    `event "fine" of source "github" returned 422: `,
 				kind:   idempotency.Mismatch,
 			},
 			{
@@ -190,7 +190,7 @@ func TestFailuresAreLoggedAndObserved(t *testing.T) {
 				body:   "{}",
 				signed: "{}",
 				status: 500,
-				log:    `event "fails" of source "github" was answered 500: webhook: the handler failed: the bank is closed`,
+				log:    `event "fails" of source "github" returned 500: webhook: the handler failed: the bank is closed`,
 				kind:   idempotency.Failed,
 			},
 			{
@@ -198,7 +198,7 @@ func TestFailuresAreLoggedAndObserved(t *testing.T) {
 				body:   "{}",
 				signed: "{}",
 				status: 0,
-				log:    `event "panics" of source "github" was answered 0: the handler has panicked`,
+				log:    `event "panics" of source "github" returned 0: the handler has panicked`,
 				kind:   idempotency.Failed,
 			},
 			{id: "skipped", body: "{}", signed: "{}", status: 200, kind: idempotency.Declined},
@@ -207,11 +207,11 @@ func TestFailuresAreLoggedAndObserved(t *testing.T) {
 				body:   "{}",
 				signed: "[]",
 				status: 401,
-				log:    `source "github" was answered 401: webhook: the signature`,
+				log:    `source "github" returned 401: webhook: the signature`,
 				kind:   idempotency.Refused,
 			},
-			{body: "{}", signed: "{}", status: 400, log: `source "github" was answered 400: `, kind: idempotency.Refused},
-			{id: strings.Repeat("long", 300), body: "{}", signed: "{}", status: 400, log: "was answered 400: ", kind: idempotency.Refused},
+			{body: "{}", signed: "{}", status: 400, log: `source "github" returned 400: `, kind: idempotency.Refused},
+			{id: strings.Repeat("long", 300), body: "{}", signed: "{}", status: 400, log: "returned 400: ", kind: idempotency.Refused},
 		} {
 			lines.Reset()
 			observed = nil

@@ -181,7 +181,7 @@ func failureLine(r *http.Request, event Event, status int, err error) string {
 	if event.ID != "" {
 		line += fmt.Sprintf("event %.255q of ", event.ID)
 	}
-	line += fmt.Sprintf("source %q was answered %d: %v", event.Source, status, err)
+	line += fmt.Sprintf("source %q returned %d: %v", event.Source, status, err)
 	if errors.Is(err, idempotency.ErrReentrant) {
 		line += ": the event is protected twice, by two of Handler, EventID and Do, or the handler calls itself"
 	}

@@ -20,7 +20,7 @@ var ErrSignature = errors.New("webhook: the signature is missing, wrong or too o
 
 var (
 	errHandler      = errors.New("webhook: the handler failed")
-	errNoOwner      = errors.New("webhook: the request has no owner")
+	errNoOwner      = errors.New("webhook: the request has no authenticated caller")
 	errBodyConsumed = errors.New("webhook: other code has read the request's body before, and has to put it back: r.Body = io.NopCloser(bytes.NewReader(body))")
 	errBodyTimeout  = errors.New("webhook: the body did not arrive in time")
 	errBodyTooLarge = errors.New("webhook: the body is too large")
@@ -90,13 +90,13 @@ func describeError(err error, inFlightStatus int) (status int, detail string) {
 		// made, and is not the client's fault.
 		return http.StatusInternalServerError, ""
 	case errors.Is(err, idempotency.ErrDigestMismatch):
-		return http.StatusUnprocessableEntity, "This id came before with another payload, or for another request."
+		return http.StatusUnprocessableEntity, "This idempotency key was already used with a different request."
 	case errors.Is(err, idempotency.ErrInvalidKey):
 		return http.StatusBadRequest, "The event ID or the Idempotency-Key header is missing or malformed."
 	case errors.Is(err, ErrSignature):
 		return http.StatusUnauthorized, "The signature is missing, wrong or too old: compare the secrets on both sides."
 	case errors.Is(err, errNoOwner):
-		return http.StatusUnauthorized, "The request is not authenticated: it has no owner."
+		return http.StatusUnauthorized, "The request has no authenticated caller."
 	case errors.Is(err, errBodyConsumed):
 		return http.StatusInternalServerError, "Other code has read the request's body before, and has to put it back."
 	case errors.Is(err, errBodyTimeout):

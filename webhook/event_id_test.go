@@ -254,7 +254,7 @@ func TestEventIDDoesNotRetryHandler(t *testing.T) {
 	if w.Code != http.StatusInternalServerError || runs != 1 {
 		t.Errorf("got status %d after %d runs, want 500 after 1", w.Code, runs)
 	}
-	for _, want := range []string{"40P01", "was answered 500"} {
+	for _, want := range []string{"40P01", "returned 500"} {
 		if !strings.Contains(logs.String(), want) {
 			t.Errorf("got log %q, want it to contain %q", logs, want)
 		}

@@ -162,7 +162,7 @@ func keyNamespace(r *http.Request, owner string) string {
 // an unquoted one, as most clients send. A proxy may have joined identical lines into one.
 func parseKey(lines []string) (string, error) {
 	if len(lines) != 1 {
-		return "", fmt.Errorf("%w: the header %s comes %d times", idempotency.ErrInvalidKey, keyHeader, len(lines))
+		return "", fmt.Errorf("%w: the request must have one %s header, and has %d", idempotency.ErrInvalidKey, keyHeader, len(lines))
 	}
 	key := unquoteKey(undoubleHeader(lines[0]))
 	if key == "" {

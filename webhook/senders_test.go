@@ -343,7 +343,7 @@ func TestRejectedRequestsAreLogged(t *testing.T) {
 			status       int
 			logged       string
 		}{
-			{sender: "stripe", status: 400, logged: "answered 400: webhook: the body is incomplete, or is no JSON: it has 0 bytes"},
+			{sender: "stripe", status: 400, logged: "returned 400: webhook: the body is incomplete, or is no JSON: it has 0 bytes"},
 			{sender: "stripe", body: "\xef\xbb\xbf{}", status: 400, logged: "byte-order mark"},
 			{sender: "stripe", body: "\xff\xfe{\x00}\x00", status: 400, logged: "UTF-16"},
 			{sender: "stripe", body: "{\x00}\x00", status: 400, logged: "UTF-16"},

@@ -138,7 +138,7 @@ func TestAPI(t *testing.T) {
 				key:    "1",
 				body:   "202",
 				status: 422,
-				text:   `{"title":"Unprocessable Entity","status":422,"detail":"This id came before with another payload, or for another request."}`,
+				text:   `{"title":"Unprocessable Entity","status":422,"detail":"This idempotency key was already used with a different request."}`,
 			},
 		} {
 			w := send(handler, c.method, c.path, c.body, "Authorization", c.owner, "Idempotency-Key", c.key)

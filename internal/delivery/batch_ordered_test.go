@@ -48,7 +48,7 @@ func newOrderedCase(random *rand.Rand) orderedCase {
 		if sometimes() && random.IntN(6) == 0 {
 			event.ID = ""
 		}
-		if sometimes() || sometimes() {
+		if random.IntN(length) < 4 {
 			c.fates[event.ID] = fate(random.IntN(int(fateCount)))
 		}
 		c.events = append(c.events, event)

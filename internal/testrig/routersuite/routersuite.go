@@ -81,7 +81,7 @@ type LogEntry struct {
 }
 
 // Context is the router's context. Each method uses the router's own equivalent.
-type Context interface {
+type Context interface { //nolint:interfacebloat // It covers what handlers do with a router.
 	// RequestContext returns the context that the adapter's documentation tells handlers to use.
 	RequestContext() context.Context
 
@@ -106,7 +106,7 @@ type Context interface {
 // Run tests an adapter.
 func Run(t *testing.T, router Router) {
 	t.Helper()
-	testdb.Each(t, func(t *testing.T) {
+	testdb.Each(t, func(t *testing.T) { //nolint:thelper // It is the body of a test.
 		// With ContextOnly, a write joins the transaction only if the adapter passes the context on.
 		db := Open(t, idempotency.Config{ContextOnly: true, Wait: -1, MaxResponseBytes: maxResponseBytes}, &order{})
 		for name, test := range tests {
