@@ -79,7 +79,7 @@ func logRequests(app routersuite.App) echo.MiddlewareFunc {
 
 func identify(next echo.HandlerFunc) echo.HandlerFunc {
 	return func(c *echo.Context) error {
-		c.Response().Header().Set("X-Request-Id", c.Request().Header.Get("X-Request-Id"))
+		c.Response().Header().Set("X-Request-ID", c.Request().Header.Get("X-Request-ID"))
 		suiteContext{c}.SetCookie("visit", "1")
 		c.Set("customer", c.Request().Header.Get("X-Customer"))
 		return next(c)

@@ -9,6 +9,13 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
+// ownerKey marks Echo's context while a handler runs in a transaction. Echo's Timeout middleware lets the handler outlive
+// its request, and the context is then cleared and reused. Restoring it would hand one client's request to another.
+const ownerKey = "idempotencyecho4.owner"
+
+var errContextReused = errors.New("idempotencyecho4: the handler outlived its request and was rolled back; " +
+	"use middleware.ContextTimeout instead of middleware.Timeout")
+
 // serve runs next inside protect, and returns next's error.
 func serve(c echo.Context, protect func(http.Handler) http.Handler, next echo.HandlerFunc) error {
 	request := c.Request()
@@ -27,9 +34,14 @@ func serve(c echo.Context, protect func(http.Handler) http.Handler, next echo.Ha
 func runInTransaction(c echo.Context, w http.ResponseWriter, r *http.Request, next echo.HandlerFunc) error {
 	outerRequest := c.Request()
 	outerResponse := c.Response()
+	outerOwner := c.Get(ownerKey)
+	c.Set(ownerKey, w)
 	defer func() { // Recovery middleware needs them after a panic too.
-		c.SetRequest(outerRequest)
-		c.SetResponse(outerResponse)
+		if c.Get(ownerKey) == w {
+			c.Set(ownerKey, outerOwner)
+			c.SetRequest(outerRequest)
+			c.SetResponse(outerResponse)
+		}
 	}()
 
 	response := echo.NewResponse(w, c.Echo())
@@ -39,6 +51,10 @@ func runInTransaction(c echo.Context, w http.ResponseWriter, r *http.Request, ne
 	if err := next(c); err != nil {
 		webhook.Rollback(w, statusOf(err))
 		return err
+	}
+	if c.Get(ownerKey) != w {
+		webhook.Rollback(w, http.StatusServiceUnavailable)
+		return errContextReused
 	}
 	if !response.Committed {
 		response.WriteHeader(http.StatusOK)

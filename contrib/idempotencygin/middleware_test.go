@@ -160,3 +160,66 @@ func TestContextOnlyNeedsFallback(t *testing.T) {
 		}
 	})
 }
+
+func TestPanicBeforeTheHandlerAbortsTheChain(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := routersuite.Open(t, idempotency.Config{}, &order{})
+		for name, middleware := range map[string][]gin.HandlerFunc{
+			"caller": {idempotencygin.IdempotencyKey(db, func(*gin.Context) string { panic("caller") })},
+			"inner":  {idempotencygin.IdempotencyKey(db, sameCustomer), func(*gin.Context) { panic("inner") }},
+		} {
+			engine := gin.New()
+			engine.Use(gin.RecoveryWithWriter(io.Discard, func(c *gin.Context, _ any) { c.JSON(http.StatusInternalServerError, 1) }))
+			engine.Use(middleware...)
+			engine.POST("/", func(*gin.Context) { t.Errorf("%s: the handler ran after the panic", name) })
+			post(engine, name)
+		}
+	})
+}
+
+func TestReplayWithoutBodyCountsAsWritten(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		engine := gin.New()
+		engine.Use(func(c *gin.Context) {
+			c.Next()
+			if !c.Writer.Written() {
+				c.JSON(http.StatusOK, "default")
+			}
+		})
+		protect := idempotencygin.IdempotencyKey(routersuite.Open(t, idempotency.Config{}), sameCustomer)
+		engine.POST("/", protect, func(c *gin.Context) { c.AbortWithStatus(http.StatusConflict) })
+		post(engine, "1")
+		if replay := post(engine, "1"); replay.Code != http.StatusConflict {
+			t.Errorf("got status %d, want 409", replay.Code)
+		}
+	})
+}
+
+// opaqueWriter has no Unwrap method, like the writers of many compression and logging middlewares.
+type opaqueWriter struct{ gin.ResponseWriter }
+
+func TestHandleContextSendsNoSuccessAfterItsRollback(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := routersuite.Open(t, idempotency.Config{}, &order{})
+		engine := gin.New()
+		wrapWriter := func(c *gin.Context) { c.Writer = opaqueWriter{ResponseWriter: c.Writer} }
+		engine.POST("/", wrapWriter, idempotencygin.IdempotencyKey(db, sameCustomer), func(c *gin.Context) {
+			db.WithContext(c.Request.Context()).Create(&order{Article: "tea"})
+			c.Request.URL.Path = "/forwarded"
+			engine.HandleContext(c)
+		})
+		engine.POST("/forwarded", func(c *gin.Context) { c.Status(http.StatusNoContent) })
+		server := httptest.NewServer(engine)
+		defer server.Close()
+
+		request, _ := http.NewRequest(http.MethodPost, server.URL, http.NoBody)
+		request.Header.Set("Idempotency-Key", "1")
+		if response, err := server.Client().Do(request); err == nil {
+			response.Body.Close()
+			t.Errorf("got status %d and %d orders, want a closed connection", response.StatusCode, countOrders(t, db, "tea"))
+		}
+	})
+}

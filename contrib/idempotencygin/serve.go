@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"io"
 	"net/http"
+	"time"
 
 	"github.com/gin-gonic/gin"
 
@@ -15,9 +16,17 @@ func serve(c *gin.Context, protect middleware) {
 	restoreCachedBody(c)
 	request := c.Request
 	var (
-		ran    bool
-		result outcome
+		ran      bool
+		returned bool
+		result   outcome
 	)
+	defer func() {
+		// Otherwise gin would run the handler unprotected: after a replay or a rejection, or if recovery middleware does
+		// not abort after a panic.
+		if !ran || !returned {
+			c.Abort()
+		}
+	}()
 	protect(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		ran = true
 		if r == request { // The middleware passes the request through, without a transaction of its own.
@@ -26,14 +35,12 @@ func serve(c *gin.Context, protect middleware) {
 		}
 		result = runInTransaction(c, w, r)
 	})).ServeHTTP(c.Writer, request)
+	returned = true
 
-	if !ran {
-		c.Abort() // Otherwise gin would run the handler after a replay or a rejection.
-	}
 	if result.errorStatus != 0 {
 		c.Status(result.errorStatus) // gin's default of 200 would acknowledge writes that were rolled back.
 	}
-	if result.written {
+	if result.written || !ran {
 		c.Writer.WriteHeaderNow()
 	}
 }
@@ -73,6 +80,10 @@ func runInTransaction(c *gin.Context, w http.ResponseWriter, r *http.Request) ou
 	c.Request = r
 	c.Next()
 
+	if outerWriter.Written() { // Engine.HandleContext has bypassed writer, so the middleware will roll back.
+		dropResponse(c)
+	}
+
 	responded := writer.Written() || writer.statusSet
 	reportedError := len(c.Errors) > earlierErrors
 	abortedSilently := c.IsAborted() && !responded
@@ -91,4 +102,9 @@ func runInTransaction(c *gin.Context, w http.ResponseWriter, r *http.Request) ou
 		return outcome{written: true}
 	}
 	return outcome{errorStatus: writer.Status()}
+}
+
+// dropResponse makes pending writes to the client fail. It needs a writer that can be unwrapped, such as gin's own.
+func dropResponse(c *gin.Context) {
+	_ = http.NewResponseController(c.Writer).SetWriteDeadline(time.Unix(1, 0))
 }

@@ -84,13 +84,9 @@ func (c *call) runHandler(tx *gorm.DB) error {
 	return idempotency.RespondRaw(tx, storedStatus, stored.header, stored.body)
 }
 
-// failedInHandler reports whether the handler's error is why the delivery ended with err. After a timeout or a rejected
-// statement it is only a consequence, and after an unknown outcome it would wrongly imply a rollback.
+// failedInHandler reports whether the handler's error is why the delivery ended with err.
 func (c *call) failedInHandler(err error) bool {
-	overruled := errors.Is(err, idempotency.ErrOutcomeUnknown) ||
-		errors.Is(err, idempotency.ErrHandlerTimeout) ||
-		errors.Is(err, idempotency.ErrRefused)
-	return err != nil && c.handlerErr != nil && !overruled
+	return err != nil && c.handlerErr != nil && overrulingError(err) == nil
 }
 
 func (c *call) replay(ctx context.Context, result *idempotency.Result) (any, error) {

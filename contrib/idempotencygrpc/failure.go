@@ -34,8 +34,24 @@ func (c *call) observeRejection(ctx context.Context, err error) {
 // fail logs an error that is not the handler's, and returns the status that the client receives in its place.
 func (c *call) fail(ctx context.Context, err error) error {
 	code, message := describeError(ctx, err)
-	c.logFailure(ctx, code, err.Error())
+	cause := err
+	if sentinel := overrulingError(err); sentinel != nil && c.handlerErr != nil {
+		cause = sentinel // err may include the text of the handler's error.
+	}
+	c.logFailure(ctx, code, cause.Error())
 	return status.Error(code, message)
+}
+
+// overrulingError returns the sentinel in err that takes precedence over the handler's error, or nil. After a timeout or
+// a rejected statement the handler's error is only a consequence, and after an unknown outcome it would wrongly imply a
+// rollback.
+func overrulingError(err error) error {
+	for _, sentinel := range []error{idempotency.ErrOutcomeUnknown, idempotency.ErrHandlerTimeout, idempotency.ErrRefused} {
+		if errors.Is(err, sentinel) {
+			return sentinel
+		}
+	}
+	return nil
 }
 
 // describeError returns the code and message for err. The first match wins. No message includes text from the

@@ -179,7 +179,7 @@ func TestRejectedStatementIsInternal(t *testing.T) {
 	s := newShop(t, idempotency.Config{})
 	other := newShop(t, idempotency.Config{})
 	requireInternal(t, s.serve(other.create).create("k").err)
-	s.requireLogged(idempotency.ErrRefused.Error())
+	s.requireLogged("returned Internal: " + idempotency.ErrRefused.Error() + "\n") // The handler's text is omitted.
 	s.requireRows(0, 0)
 	other.requireRows(0, 0)
 }
