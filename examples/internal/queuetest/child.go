@@ -19,7 +19,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/examples/internal/ledger"
 	"github.com/gorm-idempotency/idempotency/examples/internal/queuedemo"
-	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb" //nolint:depguard // This package is a test helper.
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
 // planVariable is the environment variable that turns the test binary into a consumer process.

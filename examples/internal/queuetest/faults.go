@@ -9,7 +9,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/examples/internal/queuedemo"
-	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb" //nolint:depguard // This package is a test helper.
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
 const (

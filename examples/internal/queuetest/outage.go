@@ -13,9 +13,9 @@ import (
 
 	"github.com/go-sql-driver/mysql"
 
-	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"  //nolint:depguard // This package is a test helper.
-	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver" //nolint:depguard // This package is a test helper.
-	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"      //nolint:depguard // This package is a test helper.
+	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )

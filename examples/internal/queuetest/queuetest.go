@@ -18,7 +18,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/examples/internal/ledger"
 	"github.com/gorm-idempotency/idempotency/examples/internal/queuedemo"
-	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb" //nolint:depguard // This package is a test helper.
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
 const timeout = 8 * time.Minute
