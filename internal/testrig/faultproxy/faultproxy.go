@@ -6,7 +6,6 @@ package faultproxy
 import (
 	"bufio"
 	"bytes"
-	"context"
 	"encoding/binary"
 	"io"
 	"net"
@@ -39,11 +38,21 @@ type Proxy struct {
 	done     sync.WaitGroup
 }
 
-// target is an upstream server. Calling cut cancels ctx, which breaks all connections to it.
+// target is an upstream server.
 type target struct {
 	network, address string
-	ctx              context.Context
-	cut              context.CancelFunc
+
+	// links has each open *link as a key.
+	links sync.Map
+	isCut atomic.Bool
+}
+
+// cut breaks all connections to the target before it returns, and rejects later ones.
+func (t *target) cut() {
+	t.isCut.Store(true)
+	for open := range t.links.Range {
+		open.(*link).cut()
+	}
 }
 
 // Start listens on a free loopback port, and forwards to the server at network and address, as in net.Dial.
@@ -79,8 +88,11 @@ func (p *Proxy) serve(client net.Conn) {
 		return
 	}
 	l := &link{client: client, server: server, plan: &p.plan, prepared: make(map[string]string)}
-	stop := context.AfterFunc(upstream.ctx, l.cut)
-	defer stop()
+	upstream.links.Store(l, true)
+	defer upstream.links.Delete(l)
+	if upstream.isCut.Load() {
+		l.cut()
+	}
 	var replies sync.WaitGroup
 	replies.Go(l.forwardReplies)
 	l.forwardRequests()
@@ -95,8 +107,7 @@ func (p *Proxy) Follow(plan Plan) { p.plan.Store(&plan) }
 
 // Forward breaks all connections, and directs new ones to the given server.
 func (p *Proxy) Forward(network, address string) {
-	ctx, cut := context.WithCancel(context.Background())
-	previous := p.target.Swap(&target{network: network, address: address, ctx: ctx, cut: cut})
+	previous := p.target.Swap(&target{network: network, address: address})
 	if previous != nil {
 		previous.cut()
 	}
