@@ -24,7 +24,7 @@ func (r *request) startTrace(call Call) {
 		ctx, end := trace(r.ctx, call)
 		r.traceEnd = end
 		if ctx != nil {
-			r.ctx = ctx //nolint:fatcontext // It runs once.
+			r.ctx = ctx
 		}
 	})
 }
