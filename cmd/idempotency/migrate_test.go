@@ -1,0 +1,105 @@
+package main
+
+import (
+	"bytes"
+	"strings"
+	"testing"
+
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
+)
+
+func TestMigrate(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		dir := t.TempDir()
+		schema := perDatabase(t, "app.", "", "")
+		table := " --table " + schema + "event_keys"
+		partitions := perDatabase(t, " --partitions 2", "", "")
+		var script bytes.Buffer
+		args := "migrate sql --dialect " + testdb.Of(t).Name + " --table " + schema + "scripted --version-table " + schema + "scripted_versions" + partitions
+		if status := run(t.Context(), strings.Fields(args), &script, &script); status != 0 { // This needs no database.
+			t.Fatal(&script)
+		}
+		missing := perDatabase(t, "does not exist", "doesn't exist", "no such table")
+		const first = "00001_create_idempotency_keys.sql"
+		lastStep := perDatabase(t, "migrations 2 and 3", "migration 2", "migration 2")
+		runSteps(t, dsn, []step{
+			{perDatabase(t, "CREATE SCHEMA app", "", ""), "migrate status" + table, 0, first + "  not yet"},
+			{"", "migrate validate" + table, 2, missing + "|idempotency migrate up"},
+			{"", "migrate up" + table + partitions, 0, first + " in |event_keys is up to date"},
+			{"", "migrate status" + table, 0, first + "  20"},
+			{"", "migrate status --json" + table, 0, `"table": "` + schema + `event_keys"|"version": 1|"applied_at": "20`},
+			{"", "migrate status --version-table " + schema + "versions --json" + table, 0, `"applied_at": null|goose status`},
+			{"", "migrate validate --json" + table, 0, `"ok": true|"findings": []`},
+			{"", "migrate validate" + table, 0, "is as the library needs it"},
+			{"", "migrate down" + table, 1, "nothing was deleted|" + lastStep + " drops the failures table " + schema + "event_keys_failures, and keeps the keys"},
+			{"", "migrate validate" + table, 0, ""},
+			{"", "migrate down --yes" + table, 0, "00002_|Rolled back " + lastStep + ". Current version: 1."},
+			{"", "migrate down" + table, 1, "migration 1 drops " + schema + "event_keys with every key"},
+			{"", "migrate down --yes" + table, 0, first + " in |Rolled back migration 1. Current version: 0."},
+			{"", "migrate down" + table, 1, "nothing to roll back"},
+			{"", "migrate down --yes" + table, 0, "Nothing was rolled back. Current version: 0."},
+			{"", "migrate validate --json" + table, 2, `"ok": false|` + missing},
+			{script.String(), "migrate validate --strict --table " + schema + "scripted", 0, ""},
+			{"", "migrate export " + dir + table, 0, "dialect: " + testdb.Of(t).Name + "|files written: " + perDatabase(t, "3", "2", "2") + "\n" + dir},
+			{"", "migrate export " + dir + table, 0, "files written: 0"},
+		})
+	})
+}
+
+func TestValidateWarnsAboutAnIncompleteSchema(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		runSteps(t, testdb.Of(t).DSN(t), []step{
+			{"", "migrate validate --strict --json", 0, `"ok": true|"warnings": []`},
+			{dropIndex(t, "idempotency_keys", "idx_idempotency_keys_claimed_at"), "migrate validate", 0, "warning: an index is missing|claimed_at|is usable"},
+			{"", "migrate validate --json", 0, `"ok": true|"findings": []|an index is missing`},
+			{"", "migrate validate --strict", 2, "warning: an index is missing|schema is incomplete"},
+			{dropIndex(t, "idempotency_keys_failures", "idx_idempotency_keys_failed_at"), "migrate validate --strict", 2, "(last_at"},
+			{"DROP TABLE idempotency_keys_failures", "migrate validate", 0, "warning: the table idempotency_keys_failures is missing"},
+			{"", "migrate validate --strict --json", 2, `"ok": false|idempotency_keys_failures is missing`},
+		})
+	})
+}
+
+func TestMigrateUpRebuildsAPostgresIndex(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		runSteps(t, testdb.Of(t).DSN(t), []step{
+			{"DROP INDEX idx_idempotency_keys_incomplete", "migrate validate --strict", 2, "an index is missing|WHERE completed_at IS NULL"},
+			{"", "migrate up", 0, ""},
+			{"", "migrate validate --strict", 0, ""},
+		})
+	}, testdb.PostgreSQL)
+}
+
+func TestMissingOrOutdatedTableNamesTheCommandOnce(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		testsql.Exec(t, dsn, keys(t, "s", 1)+"ALTER TABLE idempotency_keys RENAME COLUMN expires_at TO other")
+		for _, args := range []string{
+			"migrate validate", "sweep", "sweep --retention 30d", "stats", "retain --source s --retention 9d --yes",
+			"migrate validate --table missing", "sweep --table missing", "show s e --table missing", "list --table missing",
+		} {
+			var out bytes.Buffer
+			status := run(t.Context(), append(strings.Fields(args), "--dsn", dsn), &out, &out)
+			if status != exitFindings || strings.Count(out.String(), "idempotency migrate up") != 1 {
+				t.Errorf("%s: got status %d, want 2 and one mention of migrate up\n%s", args, status, &out)
+			}
+		}
+	})
+}
+
+// Not parallel: it sets environment variables.
+func TestExportUsesGooseDriver(t *testing.T) {
+	t.Setenv(dsnEnv, "")
+	t.Setenv("GOOSE_DRIVER", "sqlite3")
+	var out bytes.Buffer
+	status := run(t.Context(), []string{"migrate", "export", t.TempDir()}, &out, &out)
+	if status != 0 || !strings.Contains(out.String(), "dialect: sqlite") || !strings.Contains(out.String(), "files written: 2") {
+		t.Errorf("got status %d, want 0 and the SQLite files\n%s", status, &out)
+	}
+}

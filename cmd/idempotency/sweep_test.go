@@ -1,0 +1,167 @@
+package main
+
+import (
+	"bufio"
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
+)
+
+// A sweep deletes exactly the keys that are older than their source's retention. A dry run counts the same keys and
+// deletes nothing.
+func TestSweep(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		const flags = " --retention 30d --source stripe=45d/40d --source short=4h --yes"
+		midHour := time.Now().Truncate(time.Hour).Add(-30 * time.Minute)
+		runSteps(t, testdb.Of(t).DSN(t), []step{
+			{keys(t, "stripe", 45) + keys(t, "other", 30) + keysAround(t, "short", midHour, time.Second), "sweep --dry-run" + flags, 0,
+				"10       20  \"stripe\"|10       20  \"other\"|0       20  \"short\"|Overdue are 20 keys. Nothing was deleted"},
+			{"", "sweep --dry-run --json" + flags, 0, "\"overdue\": 20,|{\n      \"source\": \"stripe\",\n      \"retention_seconds\": 3888000,\n      \"overdue\": 10\n    }|" +
+				"\"source\": null,\n      \"retention_seconds\": 2592000,\n      \"overdue\": 10"},
+			{"", "sweep --batch-size 3 --max-batches 2 --pause 0s --json" + flags, 0, `"deleted": 6,|"batches": 2,|"caught_up": false,|"failed": false`},
+			{"", "sweep --batch-size 1 --max-batches 1" + flags, 0, "1 keys deleted in |more may be overdue"},
+			{"", "stats", 0, "idempotency_keys: 53 keys in "},
+			{"UPDATE idempotency_keys SET response_status = 200, response_raw = 'four' WHERE source = 'short'", "stats --json", 0,
+				`"table": "idempotency_keys"|"keys": 53,|"answered": 20,|"answer_bytes": ` + perDatabase(t, "100", "80", "80") + `,|"share": 0.37735849|"hours": [|` + "\"keys\": 20\n    }"},
+			{"", "sweep" + flags, 0, "13 keys deleted in |Nothing is overdue any more"},
+			{"", "stats", 0, ": 40 keys in |\n    10          0  |\n    20         20  "},
+			{rejectDeletes(t) + keys(t, "late", 30), "sweep" + flags, 1, "not now"},
+		})
+	})
+}
+
+// Keys store their own expiry time, which only retain changes.
+func TestSweepAndRetain(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		runSteps(t, testdb.Of(t).DSN(t), []step{
+			{expiringKeys(t, "adyen", 60, 60) + expiringKeys(t, "shop", 2, 2), "sweep --dry-run", 0, "10       20  \"adyen\"|10       20  \"shop\""},
+			{"", "sweep", 0, "20 keys deleted in |Nothing is overdue any more"},
+			{"", "sweep --retention 1m", 0, "0 keys deleted"}, // No key lacks an expiry time.
+			{"", "retain --source adyen --retention 1m", 1, "m stands for minutes"},
+			{"", "retain --source adyn --retention 90d", 1, "has no keys"},
+			{"", "sweep --source adyen", 1, "such as adyen=30d"},
+			{"", "retain --source adyen --retention 59d", 1, "were claimed for 60 days"},
+			{"", "retain --source adyen --retention 59d --yes", 0, `10 keys of "adyen" changed`},
+			{"", "retain --source adyen --retention 59d", 0, `0 keys of "adyen" changed`},
+			{"", "sweep", 0, "10 keys deleted"},
+			{"", "stats --json", 0, `"keys": 10,|"source": "shop"`},
+		})
+	})
+}
+
+// --retention is needed only for keys from earlier versions, and a value that is probably a mistake deletes nothing.
+func TestSweepWithoutRetention(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		runSteps(t, testdb.Of(t).DSN(t), []step{
+			{expiringKeys(t, "adyen", 60, 60) + keys(t, "old", 30), "sweep", 1, "10 keys deleted|keys of an earlier version|--retention"},
+			{"", "sweep --retention 1m", 1, "nothing was deleted|m stands for minutes, and a month is 30d|--yes"},
+			{"", "sweep --retention 30d", 1, `nothing was deleted. Keys of "adyen" were claimed for 60 days, and this retention is 30 days|--yes`},
+			{"", "sweep --retention 30d --source adyen=60d", 0, "10 keys deleted"},
+			{"", "sweep", 1, "0 keys deleted|keys of an earlier version"}, // The other keys of "old" have not expired.
+		})
+	}, testdb.LegacySchemas)
+}
+
+func TestSweepRetentionIsAMinimum(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		runSteps(t, dsn, []step{
+			{expiringKeys(t, "shop", 10, 7) + expiringKeys(t, "bank", 10, 7) + expiringKeys(t, "live", 3, 7), "sweep --dry-run", 0, "Overdue are 40 keys"},
+			{"", "sweep --dry-run --retention 90d", 0, "Overdue are 0 keys"},
+			{durableCommits(t), "doctor", 2, "40 of them overdue"},
+			{"", "doctor --retention 90d", 0, " 0 of them overdue"},
+			{"", "show shop evt_1 --retention 73000d", 0, "kept to  22"},
+			{"", "sweep --json --retention 90d --source typo=99d", 0, `"deleted": 0,|no key is affected by --source typo.`},
+			{"", "sweep --json --retention 2d --source bank=10d", 0, `"deleted": 30,|no key is affected by --retention.|idempotency retain`},
+			{"", "sweep --json", 0, `"deleted": 10,`},
+		})
+	})
+}
+
+// --watch sweeps repeatedly, even after a failure. It exits with status 0 when cancelled, and with an error if the
+// table is missing.
+func TestSweepWatch(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		watch := func(interval string) (waitFor func(string), stop func()) {
+			ctx, cancel := context.WithCancel(t.Context())
+			read, out := io.Pipe()
+			ended := make(chan int, 1)
+			go func() {
+				ended <- run(ctx, strings.Fields("sweep --retention 30d --watch --interval "+interval+" --dsn "+dsn), out, out)
+				out.Close()
+			}()
+			lines := bufio.NewScanner(read)
+			waitFor = func(text string) {
+				for lines.Scan() {
+					if strings.Contains(lines.Text(), text) {
+						return
+					}
+				}
+				t.Errorf("the command ended without printing %q", text)
+			}
+			return waitFor, func() {
+				cancel()
+				_, _ = io.Copy(io.Discard, read)
+				if status := <-ended; status != 0 {
+					t.Errorf("got status %d, want 0", status)
+				}
+			}
+		}
+		testsql.Exec(t, dsn, keys(t, "s", 30))
+		waitFor, stop := watch("1h")
+		waitFor("10 keys deleted") // The output is flushed immediately, not when the buffer is full.
+		stop()
+		waitFor, stop = watch("10ms")
+		testsql.Exec(t, dsn, rejectDeletes(t)+keys(t, "t", 30))
+		waitFor("not now")
+		testsql.Exec(t, dsn, perDatabase(t, "DROP TRIGGER reject ON idempotency_keys", "DROP TRIGGER reject", "DROP TRIGGER reject"))
+		waitFor("10 keys deleted")
+		stop()
+		runSteps(t, dsn, []step{{"", "sweep --retention 30d --watch --table missing", 2, "idempotency migrate up"}})
+	})
+}
+
+// A scheduled sweep succeeds if the application's own sweeper is already running.
+func TestSweepYieldsToAnotherSweeper(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		holdTransaction(t, dsn, `SELECT pg_advisory_xact_lock(hashtextextended('idempotency sweep', 0) # 'idempotency_keys'::regclass::oid::bigint)`)
+		runSteps(t, dsn, []step{{keys(t, "s", 40), "sweep --retention 30d", 0, "0 keys deleted in |another sweeper or transaction holds a lock"}})
+	}, testdb.PostgreSQL)
+}
+
+// The documented privileges are sufficient, even with partitions, which do not inherit privileges from their table.
+func TestSweepWithDocumentedPrivileges(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		document, err := os.ReadFile("../../docs/operations.md")
+		if err != nil {
+			t.Fatal(err)
+		}
+		_, privileges, _ := strings.Cut(string(document), "\n## Rights\n")
+		_, privileges, _ = strings.Cut(privileges, "```sql\n")
+		privileges, _, _ = strings.Cut(privileges, "```")
+		dsn := testdb.Of(t).DSN(t)
+		role := fmt.Sprint("operator_", os.Getpid()) // Roles are shared by the whole server.
+		runSteps(t, dsn, []step{
+			{"DROP TABLE idempotency_keys, idempotency_goose_version", "migrate up --partitions 2", 0, "idempotency_keys is up to date"},
+		})
+		testsql.Exec(t, dsn, keys(t, "shop", 30)+strings.ReplaceAll(privileges, "keys_operator", role))
+		t.Cleanup(func() { testsql.Exec(t, dsn, "DROP OWNED BY "+role+"; DROP ROLE "+role) })
+		runSteps(t, dsn+"&role="+role, []step{{"", "sweep --retention 30d", 0, "10 keys deleted"}})
+	}, testdb.PostgreSQL)
+}
