@@ -2,12 +2,10 @@ package main
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"io"
 	"maps"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
@@ -25,7 +23,7 @@ const unknownRetention = store.UnknownRetention
 // addRetentionFlag adds --retention to a command.
 func (a *application) addRetentionFlag(command *cobra.Command, usage string) {
 	command.Flags().Func("retention", usage, func(text string) (err error) {
-		a.config.Retention, err = parseAge(text)
+		a.config.Retention, err = parsePositiveDuration(text)
 		return err
 	})
 }
@@ -52,31 +50,19 @@ func parseSource(text string) (string, idempotency.SourceConfig, error) {
 		return "", source, fmt.Errorf("want its retention too, such as %s=30d", name)
 	}
 	age, horizon, hasHorizon := strings.Cut(ages, "/")
-	retention, err := parseAge(age)
+	retention, err := parsePositiveDuration(age)
 	if err != nil {
 		return "", source, err
 	}
 	source.Retention = retention
 	if hasHorizon {
-		source.RetryHorizon, err = parseAge(horizon)
+		source.RetryHorizon, err = parsePositiveDuration(horizon)
 	}
 	return name, source, err
 }
 
-// parseAge parses a Go duration that may begin with days, such as "30d" or "1d12h". It rejects zero, which the library
-// would treat as its default.
-func parseAge(text string) (time.Duration, error) {
-	if number, rest, ok := strings.Cut(text, "d"); ok {
-		if days, err := strconv.Atoi(number); err == nil {
-			text = strconv.Itoa(24*days) + "h" + rest
-		}
-	}
-	age, err := time.ParseDuration(text)
-	if err != nil || age <= 0 {
-		return 0, errors.New("want a number above zero and a unit, such as 30d or 48h")
-	}
-	return age, nil
-}
+// parseAge is the former name of parsePositiveDuration.
+func parseAge(text string) (time.Duration, error) { return parsePositiveDuration(text) }
 
 // confirmRetention asks for confirmation if the retention flags would expire keys suspiciously early, which suggests a
 // typo or a missing --source.

@@ -88,8 +88,8 @@ status 0 when it is told to. A table that is not one of keys ends it too.`,
 	flags.BoolVarP(&yes, "yes", "y", false, "the retention is meant, though it is short")
 	flags.BoolVar(&dryRun, "dry-run", false, "count what would be deleted, and stop there")
 	flags.BoolVar(&watch, "watch", false, "sweep again and again, until Ctrl-C")
-	flags.DurationVar(&config.Interval, "interval", 5*time.Minute, "the time between two sweeps of --watch")
-	flags.DurationVar(&config.Pause, "pause", 200*time.Millisecond, "the pause between batches, which lets other writers proceed")
+	flags.Var(newDurationValue(&config.Interval, 5*time.Minute), "interval", "the time between two sweeps of --watch")
+	flags.Var(newDurationValue(&config.Pause, 200*time.Millisecond), "pause", "the pause between batches, which lets other writers proceed")
 	flags.IntVar(&config.BatchSize, "batch-size", 5000, "delete so many keys in one transaction")
 	flags.IntVar(&config.MaxBatches, "max-batches", 0, "end a sweep after so many batches (default: when nothing is overdue)")
 	for _, name := range []string{"batch-size", "max-batches"} { // These are kept for existing jobs.
