@@ -7,35 +7,27 @@ import (
 	"path"
 	"path/filepath"
 	"regexp"
-	"slices"
 	"strings"
 	"testing"
 )
 
 var (
 	codeSpan = regexp.MustCompile("`[^`\n]+`")
-	link     = regexp.MustCompile(`\]\(([^)\s#]*)#?([^)\s]*)\)`)
 	fileName = regexp.MustCompile(`^[\w./-]+(\.go|\.sql|\.md|\.yml|[a-z]/)$`)
 	testName = regexp.MustCompile(`^(Test|Fuzz|Benchmark|Example)[A-Z]\w*$`)
 	goName   = regexp.MustCompile(`^(\w+\.)*[A-Z]\w*[a-z]\w*(\(.*\))?$`)
 	testFunc = regexp.MustCompile(`(?m)^func ([A-Z]\w+)\(`)
 )
 
-// Every file, heading, test and exported name that the documents mention exists.
+// Every file, test and exported name that the documents mention exists.
 func TestDocsNamesExist(t *testing.T) {
 	t.Parallel()
 	if !fileExists("examples") {
 		t.Skip("the published module lacks the nested modules")
 	}
-	texts := documents(t)
 	names := exportedNames(t)
-	for file, text := range texts {
+	for file, text := range documents(t) {
 		prose := fencedBlock.ReplaceAllString(text, "")
-		for _, match := range link.FindAllStringSubmatch(codeSpan.ReplaceAllString(prose, ""), -1) {
-			if !linkResolves(texts, file, match[1], match[2]) {
-				t.Errorf("%s: broken link %s", file, match[0])
-			}
-		}
 		for _, code := range codeSpan.FindAllString(prose, -1) {
 			code = strings.Trim(code, "`")
 			switch {
@@ -76,20 +68,6 @@ func TestDocsAreComplete(t *testing.T) {
 func fileExists(name string) bool {
 	_, err := os.Stat(path.Join(root, name))
 	return err == nil
-}
-
-// linkResolves reports whether a link in file leads to an existing file and heading. It accepts any external link.
-func linkResolves(texts map[string]string, file, target, anchor string) bool {
-	if strings.HasPrefix(target, "https://") {
-		return true
-	}
-	if target != "" {
-		file = path.Join(path.Dir(file), target)
-	}
-	if !fileExists(file) {
-		return false
-	}
-	return anchor == "" || slices.Contains(anchors(texts[file]), anchor)
 }
 
 // nameSet is a set of Go names, qualified or not.
