@@ -183,7 +183,7 @@ func (l *errorLog) Error(_ context.Context, format string, args ...any) { //noli
 }
 
 // Each common way to mount the middleware either processes a request once, or is rejected with a message that names the
-// fix. A handler that fails at first, in any way, gets three requests.
+// fix. Each case sends three requests to a handler that fails its first run in a different way.
 func TestThirdPartyAdapters(t *testing.T) {
 	t.Parallel()
 	failures := map[string]func() (int, error){
@@ -247,7 +247,7 @@ func TestThirdPartyAdapters(t *testing.T) {
 						correct = orders == 0 && successes == 0 && namesFix
 					}
 					if !correct {
-						t.Errorf("%s: %d orders, responses %q, log %q", key, orders, responses, logs.lines)
+						t.Errorf("%s: got %d orders, responses %q, log %q", key, orders, responses, logs.lines)
 					}
 				}
 			}

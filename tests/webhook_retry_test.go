@@ -18,7 +18,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// deliverFromGitHub delivers an event once, as GitHub does, and returns the status. The key's id is id + " 1".
+// deliverFromGitHub delivers an event once, as GitHub does, and returns the status. The stored event ID is id + " 1".
 func deliverFromGitHub(db *gorm.DB, id string, handle func(tx *gorm.DB) error) int {
 	r := gormtest.GitHub(1).Request("secret")
 	w := httptest.NewRecorder()
@@ -52,7 +52,7 @@ func TestEndpointRetriesConnectionLossAtEveryStep(t *testing.T) {
 				}
 				return err
 			},
-			"a joined call": func(_, tx *gorm.DB, id string) error {
+			"a nested call": func(_, tx *gorm.DB, id string) error {
 				_, err := idempotency.Do(tx, "inner", id, nil, placeOrder(id))
 				return err
 			},

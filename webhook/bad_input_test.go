@@ -63,19 +63,20 @@ func TestBadRequestsOpenNoTransaction(t *testing.T) {
 	for _, c := range []struct{ name, request, want string }{
 		{name: "a valid event", request: signed + "X-GitHub-Delivery: 1|Content-Length: 2||{}", want: `500}`},
 		{name: "forged", request: signed + "X-GitHub-Delivery: 1|Content-Length: 2||[]", want: "401"},
-		{name: "no id", request: signed + "Content-Length: 2||{}", want: "400"},
-		{name: "two ids", request: signed + "X-GitHub-Delivery: 1|X-GitHub-Delivery: 2|Content-Length: 2||{}", want: "400"},
-		{name: "a long id", request: signed + "X-GitHub-Delivery: " + strings.Repeat("1", 10_000) + "|Content-Length: 2||{}", want: "400"},
-		{name: "an id with a NUL", request: signed + "X-GitHub-Delivery: 1\x00|Content-Length: 2||{}", want: "400"},
+		{name: "no ID", request: signed + "Content-Length: 2||{}", want: `400,"detail":"The X-GitHub-Delivery header is missing."`},
+		{name: "two IDs", request: signed + "X-GitHub-Delivery: 1|X-GitHub-Delivery: 2|Content-Length: 2||{}", want: "400"},
+		{name: "a long ID", request: signed + "X-GitHub-Delivery: " + strings.Repeat("1", 10_000) + "|Content-Length: 2||{}", want: "400"},
+		{name: "an ID with a NUL", request: signed + "X-GitHub-Delivery: 1\x00|Content-Length: 2||{}", want: "400"},
 		{name: "a slow body", request: signed + "X-GitHub-Delivery: 1|Slow: yes|Content-Length: 3||{}", want: "503"},
 		{name: "malformed chunks", request: signed + "X-GitHub-Delivery: 1|Transfer-Encoding: chunked||two|", want: "400"},
 		{name: "a valid request", request: keyed + "Content-Length: 0||", want: `500}`},
-		{name: "no key", request: "/api|Owner: me|Content-Length: 0||", want: "400"},
-		{name: "two keys", request: keyed + "Idempotency-Key: 2|Content-Length: 0||", want: "400"},
+		{name: "no key", request: "/api|Owner: me|Content-Length: 0||", want: `400,"detail":"The Idempotency-Key header is missing."`},
+		{name: "an empty key", request: `/api|Owner: me|Idempotency-Key: ""|Content-Length: 0||`, want: "Idempotency-Key header is empty."},
+		{name: "two keys", request: keyed + "Idempotency-Key: 2|Content-Length: 0||", want: `400,"detail":"The Idempotency-Key header must`},
 		{name: "no owner", request: "/api|Idempotency-Key: 1|Content-Length: 0||", want: "no authenticated caller"},
 		{name: "a large body", request: keyed + "Transfer-Encoding: chunked||100001|" + strings.Repeat("1", 1<<20+1), want: "413"},
-		{name: "a body that was read", request: form + "Content-Length: 3||a=1", want: "put it back"},
-		{name: "chunks that were read", request: form + "Transfer-Encoding: chunked||3|a=1|0||", want: "put it back"},
+		{name: "a body that was read", request: form + "Content-Length: 3||a=1", want: "already read"},
+		{name: "chunks that were read", request: form + "Transfer-Encoding: chunked||3|a=1|0||", want: "already read"},
 	} {
 		conn, err := net.Dial("tcp", server.Listener.Addr().String())
 		if err != nil {
@@ -187,7 +188,8 @@ func TestUnusualResponseWriterUse(t *testing.T) {
 					}
 					t.Error("buffered 100 MiB, want a write error")
 				},
-				want: `500 {"title":"Internal Server Error","status":500,"detail":"The answer is too large: see Config.MaxResponseBytes."}`,
+				want: `500 {"title":"Internal Server Error","status":500,` +
+					`"detail":"The response is too large to store. The limit is Config.MaxResponseBytes."}`,
 			},
 			{
 				name: "writes after it has returned",
@@ -286,6 +288,16 @@ func TestUnlimitedResponseSizeIsCapped(t *testing.T) {
 	})).ServeHTTP(httptest.NewRecorder(), r)
 }
 
+// Only the package's own ID functions are known to keep the payload out of their errors.
+func TestErrorOfCustomIDFunctionIsNotSentToTheClient(t *testing.T) {
+	t.Parallel()
+	sender := webhook.Sender{Source: "bank", ID: func(http.Header, []byte) (string, error) { return "", errors.New("private") }}
+	w := send(webhook.EventID(open(t), sender)(http.NotFoundHandler()), http.MethodPost, "/", "{}")
+	if w.Code != http.StatusBadRequest || strings.Contains(w.Body.String(), "rivate") {
+		t.Errorf("got %d %s, want 400 without the error's text", w.Code, w.Body)
+	}
+}
+
 // A provider may drop an event after a 4xx, although a redelivery could succeed.
 func TestHandlerErrorsAreNotClientErrors(t *testing.T) {
 	t.Parallel()
@@ -313,13 +325,16 @@ func TestHandlerErrorsAreNotClientErrors(t *testing.T) {
 func TestInvalidConfigurationPanics(t *testing.T) {
 	t.Parallel()
 	db := open(t)
-	for name, construct := range map[string]func(){
-		"a secret with a trailing newline": func() { webhook.GitHub(secret + "\n") },
-		"no handler":                       func() { webhook.Handler(db, webhook.GitHub(secret), nil) },
-		"no owner":                         func() { webhook.IdempotencyKey(db, nil) },
+	for want, construct := range map[string]func(){
+		"handle is nil":          func() { webhook.Handler(db, webhook.GitHub(secret), nil) },
+		"owner is nil":           func() { webhook.IdempotencyKey(db, nil) },
+		"Sender.Source is empty": func() { webhook.Handler(db, webhook.Sender{}, store) },
+		"Sender.ID is nil":       func() { webhook.Handler(db, webhook.Sender{Source: "bank"}, store) },
+		"Sender.Verify is nil":   func() { webhook.Handler(db, webhook.Sender{Source: "bank", ID: customID}, store) },
 	} {
-		if recovered(construct) == nil {
-			t.Errorf("%s: got no panic, want one", name)
+		got := fmt.Sprint(recovered(construct))
+		if !strings.Contains(got, want) {
+			t.Errorf("got panic %q, want it to contain %q", got, want)
 		}
 	}
 }

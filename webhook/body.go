@@ -58,22 +58,22 @@ var invalidJSONPrefixes = []struct {
 	prefix string
 	reason string
 }{
-	{prefix: "\xef\xbb\xbf", reason: "begins with a byte-order mark"},
-	{prefix: "\xff\xfe", reason: "is in UTF-16"},
-	{prefix: "\xfe\xff", reason: "is in UTF-16"},
-	{prefix: "{\x00", reason: "is in UTF-16"},
-	{prefix: "\x00{", reason: "is in UTF-16"},
-	{prefix: "\x1f\x8b", reason: "is compressed"},
-	{prefix: "{", reason: "begins as JSON, and has a mistake or ends too early"},
+	{prefix: "\xef\xbb\xbf", reason: "starts with a byte-order mark"},
+	{prefix: "\xff\xfe", reason: "is encoded as UTF-16"},
+	{prefix: "\xfe\xff", reason: "is encoded as UTF-16"},
+	{prefix: "{\x00", reason: "is encoded as UTF-16"},
+	{prefix: "\x00{", reason: "is encoded as UTF-16"},
+	{prefix: "\x1f\x8b", reason: "is compressed with gzip"},
+	{prefix: "{", reason: "has a syntax error or is truncated"},
 }
 
 // invalidJSONError returns an ErrBody that explains why body is not a JSON object. It examines only the first bytes, so
-// the error reveals nothing of the payload.
+// the error does not reveal the payload.
 func invalidJSONError(header http.Header, body []byte) error {
 	for _, known := range invalidJSONPrefixes {
 		if bytes.HasPrefix(body, []byte(known.prefix)) {
 			return fmt.Errorf("%w: it %s", ErrBody, known.reason)
 		}
 	}
-	return fmt.Errorf("%w: it has %d bytes of the Content-Type %.100q", ErrBody, len(body), header.Get("Content-Type"))
+	return fmt.Errorf("%w: got %d bytes with Content-Type %.100q", ErrBody, len(body), header.Get("Content-Type"))
 }

@@ -5,15 +5,15 @@ import (
 	"sync"
 )
 
-// CommitRule reports whether a handler's response commits its writes and is stored for replay. If not, the writes are
-// rolled back, the client still receives the response, and a retry runs the handler. Set it with Sender.Commit or
-// [CommitIf].
+// CommitRule reports whether a handler's response should commit the transaction and be stored for replay. If it returns
+// false, the writes are rolled back, the client still receives the response, and a retry runs the handler. Set it with
+// Sender.Commit or [CommitIf].
 //
 // It replaces the default rule, so it should check the status too. A 5xx response and a failed gRPC, gRPC-Web or
 // Connect streaming call never commit. header includes the trailers. The rule must not modify header or body.
 type CommitRule func(status int, header http.Header, body []byte) bool
 
-// CommitIf sets the rule for which responses commit.
+// CommitIf sets the rule that decides which responses commit under [IdempotencyKey].
 func CommitIf(rule CommitRule) Option { return func(s *settings) { s.commit = &rule } }
 
 // commitRules are the application's rules for one request. A middleware that is applied twice can contribute two.

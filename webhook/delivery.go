@@ -45,7 +45,7 @@ type txFunc func(tx *gorm.DB) error
 type deliverFunc func(ctx context.Context, db *gorm.DB, d delivery, handle txFunc) (*idempotency.Result, error)
 
 // errEarlierInFlight means that an earlier version of the application is processing the event.
-var errEarlierInFlight = fmt.Errorf("%w under its earlier id", idempotency.ErrInFlight)
+var errEarlierInFlight = fmt.Errorf("%w under its earlier ID", idempotency.ErrInFlight)
 
 // event returns the fields that identify the delivery in logs and observations.
 func (d delivery) event() Event {

@@ -146,7 +146,7 @@ func TestSkip(t *testing.T) {
 	})
 }
 
-// Each failed or rejected event is observed, and is logged in one line with which an operator can find it.
+// Each failed or rejected event is observed, and is logged in one line that identifies it.
 func TestFailuresAreLoggedAndObserved(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -198,7 +198,7 @@ func TestFailuresAreLoggedAndObserved(t *testing.T) {
 				body:   "{}",
 				signed: "{}",
 				status: 0,
-				log:    `event "panics" of source "github" returned 0: the handler has panicked`,
+				log:    `event "panics" of source "github" returned no response: the handler panicked`,
 				kind:   idempotency.Failed,
 			},
 			{id: "skipped", body: "{}", signed: "{}", status: 200, kind: idempotency.Declined},

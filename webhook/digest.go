@@ -11,7 +11,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// eventOptions returns the options of Do for an event.
+// eventOptions returns the options to pass to Do for an event.
 type eventOptions func(Event) []idempotency.Option
 
 // options adds the sender's digest to opts. A digest in opts, or one configured for the source, takes precedence.

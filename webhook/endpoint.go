@@ -82,7 +82,7 @@ func (e endpoint) responseLimit() int {
 }
 
 // errHandlerAborted is logged for a handler that did not return. The server then closes the connection.
-var errHandlerAborted = errors.New("the handler has panicked, or ended its goroutine")
+var errHandlerAborted = errors.New("the handler panicked or called runtime.Goexit")
 
 // noResponse is the status that is logged if no response was written.
 const noResponse = 0
@@ -181,9 +181,13 @@ func failureLine(r *http.Request, event Event, status int, err error) string {
 	if event.ID != "" {
 		line += fmt.Sprintf("event %.255q of ", event.ID)
 	}
-	line += fmt.Sprintf("source %q returned %d: %v", event.Source, status, err)
+	if status == noResponse {
+		line += fmt.Sprintf("source %q returned no response: %v", event.Source, err)
+	} else {
+		line += fmt.Sprintf("source %q returned %d: %v", event.Source, status, err)
+	}
 	if errors.Is(err, idempotency.ErrReentrant) {
-		line += ": the event is protected twice, by two of Handler, EventID and Do, or the handler calls itself"
+		line += "; check whether the handler calls itself, or the event passes through more than one of Handler, EventID and Do"
 	}
 	return line
 }

@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"errors"
 	"net/http"
+	"strings"
 
 	"github.com/gorm-idempotency/idempotency"
 )
@@ -13,21 +14,33 @@ import (
 var Skip = idempotency.ErrSkip //nolint:errname,revive // Named like fs.SkipDir.
 
 // ErrBody means that the request body is incomplete, or is not valid JSON where JSON is expected.
-var ErrBody = errors.New("webhook: the body is incomplete, or is no JSON")
+var ErrBody = errors.New("webhook: the request body is incomplete or is not valid JSON")
 
-// ErrSignature means that the request failed verification: its signature is missing, wrong or too old.
-var ErrSignature = errors.New("webhook: the signature is missing, wrong or too old")
+// ErrSignature means that the request failed verification: its signature is missing, invalid or expired.
+var ErrSignature = errors.New("webhook: the signature is missing, invalid or expired")
 
 var (
 	errHandler      = errors.New("webhook: the handler failed")
 	errNoOwner      = errors.New("webhook: the request has no authenticated caller")
-	errBodyConsumed = errors.New("webhook: other code has read the request's body before, and has to put it back: r.Body = io.NopCloser(bytes.NewReader(body))")
-	errBodyTimeout  = errors.New("webhook: the body did not arrive in time")
-	errBodyTooLarge = errors.New("webhook: the body is too large")
+	errBodyTimeout  = errors.New("webhook: timed out reading the request body")
+	errBodyTooLarge = errors.New("webhook: the request body is too large: raise Sender.MaxBody or the MaxBody option")
+	errBodyConsumed = errors.New("webhook: the request body was already read by other code: " +
+		"restore it with r.Body = io.NopCloser(bytes.NewReader(body))")
 )
 
-// Error responds to a failed request with problem details (RFC 9457). It is for handlers that call [idempotency.Do]
-// directly. Any error for which a retry could succeed gets a 5xx status, because several webhook providers drop an
+// idError explains why a request has no usable event ID or idempotency key. It contains the name of a header, field or
+// parameter but never its value, so it is safe to send to the client.
+type idError string
+
+func (e idError) Error() string { return string(e) }
+
+// sentence returns the error as the detail of a problem response.
+func (e idError) sentence() string {
+	return strings.ToUpper(string(e[:1])) + string(e[1:]) + "."
+}
+
+// Error writes the response for a failed request, as problem details (RFC 9457). Use it in HTTP handlers that call
+// [idempotency.Do] directly. Errors that a retry could fix get a 5xx status, because several webhook providers drop an
 // event after a 4xx:
 //
 //   - 503 with Retry-After while another delivery of the event is in flight, or 409 if the request has an
@@ -35,7 +48,7 @@ var (
 //   - 503 if the body does not arrive within http.Server.ReadTimeout
 //   - 422 if the ID was already used with a different payload, or for an error from [idempotency.Permanent]
 //   - 400 if the ID is missing or is not a valid key, or the body is malformed
-//   - 401 if the signature is wrong
+//   - 401 if the signature is invalid
 //   - 413 if the body is too large
 //   - 200 without a body for [Skip]
 //   - 500 for any other error, without details, because the error may contain data that the client must not see
@@ -74,15 +87,16 @@ func writeProblem(w http.ResponseWriter, err error, inFlightStatus int) int {
 
 // describeError returns the status and the explanation that a client receives for err. The first match wins.
 func describeError(err error, inFlightStatus int) (status int, detail string) {
+	var invalidID idError
 	switch {
 	case errors.Is(err, idempotency.ErrInFlight):
-		return inFlightStatus, "The first delivery or request with this id is still being worked on."
+		return inFlightStatus, "A request with this idempotency key is still being processed. Retry later."
 	case errors.Is(err, ErrBody):
-		return http.StatusBadRequest, "The body is incomplete, or is no JSON: a webhook needs the content type application/json."
+		return http.StatusBadRequest, "The request body is incomplete or is not valid JSON. Send webhooks as application/json."
 	case errors.Is(err, idempotency.ErrResponseTooLarge):
-		return http.StatusInternalServerError, "The answer is too large: see Config.MaxResponseBytes."
+		return http.StatusInternalServerError, "The response is too large to store. The limit is Config.MaxResponseBytes."
 	case errors.Is(err, errResponseBypassed):
-		return http.StatusInternalServerError, "The handler's response bypassed the middleware, so its writes were rolled back: see the log."
+		return http.StatusInternalServerError, "The handler's response bypassed the middleware, so its writes were rolled back. See the log."
 	case errors.Is(err, idempotency.ErrPermanent) && !idempotency.Retryable(err):
 		return http.StatusUnprocessableEntity, "The event was rejected, and a retry cannot succeed."
 	case errors.Is(err, errHandler):
@@ -91,23 +105,25 @@ func describeError(err error, inFlightStatus int) (status int, detail string) {
 		return http.StatusInternalServerError, ""
 	case errors.Is(err, idempotency.ErrDigestMismatch):
 		return http.StatusUnprocessableEntity, "This idempotency key was already used with a different request."
+	case errors.Is(err, idempotency.ErrInvalidKey) && errors.As(err, &invalidID):
+		return http.StatusBadRequest, invalidID.sentence()
 	case errors.Is(err, idempotency.ErrInvalidKey):
-		return http.StatusBadRequest, "The event ID or the Idempotency-Key header is missing or malformed."
+		return http.StatusBadRequest, "The event ID or the Idempotency-Key header is missing, too long or malformed."
 	case errors.Is(err, ErrSignature):
-		return http.StatusUnauthorized, "The signature is missing, wrong or too old: compare the secrets on both sides."
+		return http.StatusUnauthorized, "The signature is missing, invalid or expired. Check that both sides use the same secret."
 	case errors.Is(err, errNoOwner):
 		return http.StatusUnauthorized, "The request has no authenticated caller."
 	case errors.Is(err, errBodyConsumed):
-		return http.StatusInternalServerError, "Other code has read the request's body before, and has to put it back."
+		return http.StatusInternalServerError, "The request body was already read by other code on the server, which must restore it."
 	case errors.Is(err, errBodyTimeout):
-		return http.StatusServiceUnavailable, "The body did not arrive in time."
+		return http.StatusServiceUnavailable, "The server timed out reading the request body."
 	case errors.Is(err, errBodyTooLarge):
-		return http.StatusRequestEntityTooLarge, "The body is too large: see Sender.MaxBody and webhook.MaxBody."
+		return http.StatusRequestEntityTooLarge, "The request body is too large. The limit is Sender.MaxBody or webhook.MaxBody."
 	}
 	return http.StatusInternalServerError, ""
 }
 
-// rejections are the errors with which a request is rejected before any database work.
+// rejections are the errors that reject a request before any database work.
 var rejections = []error{
 	ErrBody, idempotency.ErrInvalidKey, ErrSignature, errNoOwner, errBodyConsumed, errBodyTimeout, errBodyTooLarge,
 }

@@ -22,7 +22,7 @@ import (
 // commit. The notes on handlers and routers in [IdempotencyKey] apply here too.
 //
 //   - A 2xx response commits the handler's writes and is stored.
-//   - Any other response rolls back, because providers redeliver after it. So does a panic.
+//   - Any other response rolls back, because the provider will redeliver the event. A panic rolls back too.
 //   - Set Sender.Commit if the handler reports failures with a 2xx status.
 //   - Work that continues after the response needs a context from idempotency.WithoutScope, and is not covered by the
 //     guarantee.
@@ -30,15 +30,15 @@ import (
 // A request that fails verification gets 401, and one without an ID gets 400, before any database work. If only the
 // handler has the secrets, leave Sender.Verify nil; anyone who knows an event's ID can then get its stored response.
 //
-// Pings and handshakes reach the handler without a transaction: see Sender.Handshake. So does a verified GET without
-// an ID, with a warning in the log, unless Sender.RequestID or Sender.Handshake is set. To deduplicate callbacks that
+// Pings and handshakes reach the handler without a transaction: see Sender.Handshake. Unless Sender.RequestID or
+// Sender.Handshake is set, a verified GET without an ID does too, and logs a warning. To deduplicate callbacks that
 // have their ID in the URL, set Sender.RequestID.
 //
 // The handler keeps running if the provider stops waiting, and the next delivery receives the stored response.
 // Transient database failures are retried only until the handler starts, because it runs at most once per request. For
 // a provider that never redelivers, such as GitHub, use [Handler].
 //
-// EventID panics for an invalid configuration, like Handler.
+// EventID panics if the configuration is invalid, as Handler does.
 func EventID(db *gorm.DB, sender Sender, opts ...idempotency.Option) func(http.Handler) http.Handler {
 	if sender.Verify == nil && sender.VerifyRequest == nil {
 		sender.Verify = func(http.Header, []byte) error { return nil }
@@ -140,6 +140,6 @@ func (h *eventHandler) serveHandshake(w http.ResponseWriter, r *http.Request) {
 }
 
 func (h *eventHandler) warnUnprotected(r *http.Request) {
-	h.db.Logger.Warn(r.Context(), "webhook: %s %s: a request for source %q has no event ID and reaches the handler unprotected: "+
+	h.db.Logger.Warn(r.Context(), "webhook: %s %s: a request for source %q has no event ID and is not deduplicated: "+
 		"set Sender.RequestID if it is an event, or Sender.Handshake if it is not", r.Method, r.URL.EscapedPath(), h.sender.Source)
 }

@@ -14,20 +14,20 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// GitLab verifies a signing token, which has the prefix whsec_, or a secret token. A secret token signs nothing and is
-// sent with each request: serve the endpoint over TLS. Versions before GitLab 17.4 send no event ID and get 400.
+// GitLab returns the preset for GitLab webhooks. It verifies a signing token, which has the prefix whsec_, or a secret
+// token. A secret token is sent in plain text with each request, so serve the endpoint over TLS. Versions before GitLab
+// 17.4 send no event ID, and their requests are rejected with 400.
 //
 // GitLab does not retry. [Handler] retries transient database failures while GitLab waits. An event can be resent
 // manually for seven days. A resent event has [REDACTED] in place of email addresses, so payloads are not compared.
 func GitLab(tokens ...string) Sender {
 	requireSecrets("GitLab", tokens)
-	var signingTokens []string
-	for _, token := range tokens {
+	var keys []*standardwebhooks.Webhook
+	for i, token := range tokens {
 		if strings.HasPrefix(token, "whsec_") {
-			signingTokens = append(signingTokens, token)
+			keys = append(keys, standardKey(secretName("GitLab", i, len(tokens)), token))
 		}
 	}
-	keys := standardKeys(signingTokens)
 	return Sender{
 		Source:     "gitlab",
 		ID:         gitLabID,
@@ -50,7 +50,7 @@ func gitLabID(header http.Header, body []byte) (string, error) {
 	}
 	id, err := HeaderID(keyHeader)(header, body)
 	if err != nil {
-		return "", fmt.Errorf("%w, which GitLab sends since version 17.4: upgrade GitLab, or set Sender.ID", err)
+		return "", fmt.Errorf("%w (GitLab sends it since version 17.4): upgrade GitLab, or set Sender.ID", err)
 	}
 	return id, nil
 }

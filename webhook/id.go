@@ -14,8 +14,8 @@ type idFunc = func(header http.Header, body []byte) (string, error)
 func HeaderID(name string) func(http.Header, []byte) (string, error) {
 	return func(header http.Header, _ []byte) (string, error) {
 		values := header.Values(name)
-		if len(values) != 1 || values[0] == "" {
-			return "", fmt.Errorf("the request needs one header %s", name)
+		if err := requireOneValue(name+" header", values); err != nil {
+			return "", err
 		}
 		return undoubleHeader(values[0]), nil
 	}
@@ -37,7 +37,7 @@ func FieldID(name string) func(http.Header, []byte) (string, error) {
 		if err := json.Unmarshal(fields[name], &number); err == nil && number != "" {
 			return number.String(), nil
 		}
-		return "", fmt.Errorf("the body has no field %s that is a text or a number", name)
+		return "", idError(fmt.Sprintf("the field %q of the body is missing, empty, or not a string or number", name))
 	}
 }
 
@@ -46,15 +46,28 @@ func FieldID(name string) func(http.Header, []byte) (string, error) {
 func QueryID(name string) func(*http.Request, []byte) (string, error) {
 	return func(r *http.Request, _ []byte) (string, error) {
 		values := r.URL.Query()[name]
-		if len(values) != 1 || values[0] == "" {
-			return "", fmt.Errorf("the request needs one query parameter %s", name)
+		if err := requireOneValue(name+" query parameter", values); err != nil {
+			return "", err
 		}
 		return values[0], nil
 	}
 }
 
-// withReceiverID appends the receiver's ID to the event's, for a provider that sends one event to several receivers. A
-// request that names no receiver has only the event's ID.
+// requireOneValue returns an idError unless values holds a single non-empty value. label names the header or parameter.
+func requireOneValue(label string, values []string) error {
+	switch {
+	case len(values) == 0:
+		return idError("the " + label + " is missing")
+	case len(values) > 1:
+		return idError("the " + label + " must appear only once")
+	case values[0] == "":
+		return idError("the " + label + " is empty")
+	}
+	return nil
+}
+
+// withReceiverID appends the receiver's ID to the event ID, for a provider that sends one event to several receivers.
+// If a request has no receiver ID, the result is only the event ID.
 func withReceiverID(eventID, receiverID idFunc) idFunc {
 	return func(header http.Header, body []byte) (string, error) {
 		id, err := eventID(header, body)

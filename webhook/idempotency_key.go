@@ -82,7 +82,7 @@ func MaxBody(limit int64) Option { return func(s *settings) { s.maxBody = limit 
 // owner is nil.
 func IdempotencyKey(db *gorm.DB, owner func(*http.Request) string, opts ...Option) func(http.Handler) http.Handler {
 	if owner == nil {
-		panic("webhook: IdempotencyKey needs a function that names the owner of a request")
+		panic("webhook: IdempotencyKey: owner is nil: pass a function that returns the ID of the authenticated caller")
 	}
 	e := newAPIEndpoint(db)
 	s := settings{commit: new(CommitRule)}
@@ -161,12 +161,12 @@ func keyNamespace(r *http.Request, owner string) string {
 // parseKey returns the key in an Idempotency-Key header. It accepts a quoted string, as the IETF draft specifies, and
 // an unquoted one, as most clients send. A proxy may have joined identical lines into one.
 func parseKey(lines []string) (string, error) {
-	if len(lines) != 1 {
-		return "", fmt.Errorf("%w: the request must have one %s header, and has %d", idempotency.ErrInvalidKey, keyHeader, len(lines))
+	if err := requireOneValue(keyHeader+" header", lines); err != nil {
+		return "", fmt.Errorf("%w: %w", idempotency.ErrInvalidKey, err)
 	}
 	key := unquoteKey(undoubleHeader(lines[0]))
 	if key == "" {
-		return "", fmt.Errorf("%w: the header %s is empty", idempotency.ErrInvalidKey, keyHeader)
+		return "", fmt.Errorf("%w: %w", idempotency.ErrInvalidKey, idError("the "+keyHeader+" header is empty"))
 	}
 	return key, nil
 }

@@ -43,9 +43,14 @@ func TestEquivalentRequestsAreDeduplicated(t *testing.T) {
 			"a boundary in a value":              {first: form("a1", "a1"), second: form("b2", "a1"), status: 200, runs: 1},
 			"values that differ by the boundary": {first: form("00", "1"), second: form("00", "100"), status: 422, runs: 1},
 			"a form with its boundary":           {first: form("a1", "x"), second: form("b2", "x"), status: 200, runs: 1},
-			"another form":                       {first: form("a1", "x"), second: form("b2", "y"), status: 422, runs: 1},
+			"a different form":                   {first: form("a1", "x"), second: form("b2", "y"), status: 422, runs: 1},
 			"a form, and then none":              {first: form("a1", "x"), second: request{key: "1", body: "x"}, status: 422, runs: 1},
-			"another query":                      {first: request{key: "1", query: "a=1"}, second: request{key: "1", query: "a=2"}, status: 422, runs: 1},
+			"a different query": {
+				first:  request{key: "1", query: "a=1"},
+				second: request{key: "1", query: "a=2"},
+				status: 422,
+				runs:   1,
+			},
 			"reserialized JSON": {
 				config: config,
 				first:  request{key: "1", query: "a=1", body: `{"a":1,"b":2}`},
@@ -53,14 +58,14 @@ func TestEquivalentRequestsAreDeduplicated(t *testing.T) {
 				status: 200,
 				runs:   1,
 			},
-			"other JSON": {
+			"different JSON": {
 				config: config,
 				first:  request{key: "1", query: "a=1", body: `{"a":1}`},
 				second: request{key: "1", query: "a=1", body: `{"a":2}`},
 				status: 422,
 				runs:   1,
 			},
-			"JSON and another query": {
+			"JSON and a different query": {
 				config: config,
 				first:  request{key: "1", query: "a=1", body: `{"a":1}`},
 				second: request{key: "1", body: `{"a":1}`},
@@ -113,7 +118,7 @@ func TestKeysOfEarlierVersionAreReplayed(t *testing.T) {
 			}
 		}
 
-		// Nor is a request with a different body, such as a form with a new boundary.
+		// A request with a different body, such as a form with a new boundary, is rejected.
 		w := send(handler, http.MethodPost, "/", "another", "Idempotency-Key", `"first"`)
 		if w.Code != http.StatusUnprocessableEntity {
 			t.Errorf("different body: got %d %s, want 422", w.Code, w.Body)

@@ -165,7 +165,7 @@ type rolledBackError struct{}
 
 func (e rolledBackError) Error() string { return "webhook: " + e.Reason() }
 
-// Reason returns the text for the list of failed events: see docs/tickets.md.
+// Reason returns the text shown in the list of failed events. See docs/troubleshooting.md.
 func (rolledBackError) Reason() string {
-	return "rolled back because of the handler's response: its status, RPC status or commit rule"
+	return "the handler responded with a failure (HTTP status, RPC status or commit rule), so it was rolled back"
 }

@@ -65,11 +65,13 @@ func (discardWriter) WriteHeader(int)                {}
 func (discardWriter) Write(data []byte) (int, error) { return len(data), nil }
 
 const routerAdvice = "; with gin, Echo or Fiber, use the module idempotencygin, idempotencyecho, idempotencyecho4 or " +
-	`idempotencyfiber in github.com/gorm-idempotency/idempotency/contrib: see docs/handlers.md, "Routers"`
+	`idempotencyfiber in github.com/gorm-idempotency/idempotency/contrib: see docs/http-middleware.md#routers`
 
 var (
-	errResponseBypassed = errors.New("webhook: the handler's response bypassed the middleware, so its writes were rolled back" + routerAdvice)
-	errHandlerDeferred  = errors.New("webhook: the router runs the handler after the middleware has returned, outside the transaction" + routerAdvice)
+	errResponseBypassed = errors.New(
+		"webhook: the handler's response bypassed the middleware, so its writes were rolled back" + routerAdvice)
+	errHandlerDeferred = errors.New(
+		"webhook: the router runs the handler after the middleware has returned, outside the transaction" + routerAdvice)
 )
 
 // runKey is a context key that is unique to one run of a handler. It is set only on the handler's copy of the request.

@@ -85,7 +85,7 @@ func TestRollback(t *testing.T) {
 	})
 }
 
-// ginWriter has the method by which the middleware recognizes gin.
+// ginWriter has the method that the middleware uses to recognize gin.
 type ginWriter struct{ http.ResponseWriter }
 
 func (ginWriter) WriteHeaderNow() {}
@@ -95,7 +95,7 @@ func WrapH(handler http.Handler) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) { handler.ServeHTTP(ginWriter{ResponseWriter: w}, r) }
 }
 
-func TestWrappedHandlerMayWriteNothingBehindManyMiddlewares(t *testing.T) {
+func TestWrappedHandlerMayWriteNothingInALongMiddlewareChain(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := open(t)

@@ -67,12 +67,12 @@ type Sender struct {
 
 	// Handshake reports whether a request without a body is the provider's check of the endpoint. [EventID] passes it
 	// to the handler without verification or a transaction, so accept only what the handler never treats as an event.
-	// If nil, common handshakes are recognized: see docs/senders.md. [Handler] does not use it.
+	// If nil, common handshakes are recognized: see docs/webhooks.md. [Handler] does not use it.
 	Handshake func(r *http.Request) bool
 
-	// Commit sets which responses commit under [EventID], for a provider that expects failures as, for example, 200
-	// with the body "fail". If nil, every 2xx commits. [Handler] panics if it is set, because there the error that the
-	// function returns decides.
+	// Commit decides which responses commit under [EventID]. Set it if the handler reports failures with a 2xx status,
+	// such as 200 with the body "fail". If nil, every 2xx commits. [Handler] panics if it is set, because Handler rolls
+	// back when your function returns an error.
 	Commit CommitRule
 
 	// providerID returns Event.ProviderID. Every preset sets it, because the caller may replace ID and EarlierID.
@@ -148,7 +148,7 @@ func (s Sender) verify(r *http.Request, body []byte) error {
 // signatureError wraps the error of a failed verification in ErrSignature.
 func signatureError(r *http.Request, body []byte, err error) error {
 	if len(body) == 0 && isMutating(r.Method) {
-		err = fmt.Errorf("%w; the body is empty, or other code has read it before", err)
+		err = fmt.Errorf("%w; the request body is empty, or was already read by other code", err)
 	}
 	return fmt.Errorf("%w: %w", ErrSignature, err)
 }
@@ -202,10 +202,13 @@ func (s Sender) delivery(event Event, options eventOptions) delivery {
 
 // validate returns an error if the sender cannot work with config, and a warning if it may reprocess a resent event.
 func (s Sender) validate(config idempotency.Config) (warning string, err error) {
-	hasID := s.ID != nil || s.RequestID != nil
-	hasVerify := s.Verify != nil || s.VerifyRequest != nil
-	if s.Source == "" || !hasID || !hasVerify {
-		return "", errors.New("webhook: a Sender needs Source, ID and Verify")
+	switch {
+	case s.Source == "":
+		return "", errors.New("webhook: Sender.Source is empty: set it to the provider's name")
+	case s.ID == nil && s.RequestID == nil:
+		return "", errors.New("webhook: Sender.ID is nil: set ID or RequestID")
+	case s.Verify == nil && s.VerifyRequest == nil:
+		return "", errors.New("webhook: Sender.Verify is nil: set Verify or VerifyRequest")
 	}
 	retention := config.Retention
 	if source, ok := config.Sources[s.Source]; ok {
@@ -221,7 +224,18 @@ func (s Sender) validate(config idempotency.Config) (warning string, err error) 
 }
 
 func shortRetentionMessage(source string, retention, horizon time.Duration) string {
-	return fmt.Sprintf("webhook: %s may deliver an event again after %.3g days, and its key is kept for %.3g, so that it takes effect again: "+
-		"set Retention in idempotency.Config, or in its Sources[%q], to more than %.3[2]g days",
-		source, horizon.Hours()/24, retention.Hours()/24, source)
+	return fmt.Sprintf("webhook: keys of source %[1]q expire after %[2]s, but an event can be redelivered for %[3]s and would be "+
+		"reprocessed: set Config.Retention or Config.Sources[%[1]q].Retention to more than %[3]s",
+		source, formatPeriod(retention), formatPeriod(horizon))
+}
+
+// formatPeriod formats a whole number of days as days, and any other period like time.Duration.
+func formatPeriod(period time.Duration) string {
+	switch {
+	case period == day:
+		return "1 day"
+	case period%day == 0:
+		return fmt.Sprintf("%d days", period/day)
+	}
+	return period.String()
 }

@@ -8,12 +8,13 @@ import (
 	"time"
 )
 
-// The presets follow each provider's own documentation. docs/senders.md compares them and lists their caveats.
+// The presets follow each provider's own documentation. docs/webhooks.md compares them and lists their caveats.
 
 const day = 24 * time.Hour
 
-// Stripe verifies the Stripe-Signature header, which must be at most five minutes old, and takes the ID from the body.
-// secrets are the endpoint's signing secrets: one, or several during a rotation.
+// Stripe returns the preset for Stripe webhooks. It verifies the Stripe-Signature header, which must be at most five
+// minutes old, and takes the event ID from the body. secrets are the endpoint's signing secrets: one, or several during
+// a rotation. Like every preset, it panics if there is no secret, or if one is empty or has surrounding white space.
 //
 // Two endpoints with different API versions both receive each event, with the same ID and different bodies. Give each
 // its own Source, and return [Skip] from the handler that should not process the event.
@@ -40,8 +41,8 @@ func Stripe(secrets ...string) Sender {
 	}
 }
 
-// GitHub verifies the X-Hub-Signature-256 header, which covers only the body. Configure the webhook at GitHub with the
-// content type application/json.
+// GitHub returns the preset for GitHub webhooks. It verifies the X-Hub-Signature-256 header, which covers only the
+// body. Set the webhook's content type to application/json at GitHub.
 //
 // The ID combines the headers X-GitHub-Delivery, which is the same for all webhooks that receive an event, and
 // X-GitHub-Hook-ID. These headers are not signed: an attacker who obtains a signed body can resend it with a different
@@ -74,11 +75,12 @@ func gitHubReply(header http.Header, _ []byte) *Reply {
 	return nil
 }
 
-// Slack verifies the X-Slack-Signature header of the Events API, which must be at most five minutes old. The ID
-// combines the event ID and the app ID from the body, because a message that mentions two apps has one event ID.
+// Slack returns the preset for Slack's Events API. It verifies the X-Slack-Signature header, which must be at most five
+// minutes old. The ID combines the event ID and the app ID from the body, because a message that mentions two apps has
+// one event ID.
 //
-// Slack's url_verification challenge gets its response, and is not treated as an event. Neither is app_rate_limited,
-// which logs a warning.
+// The url_verification challenge is echoed, and an app_rate_limited notice is acknowledged and logged as a warning.
+// Neither is treated as an event.
 func Slack(secrets ...string) Sender {
 	requireSecrets("Slack", secrets)
 	id := FieldID("event_id")
@@ -113,12 +115,13 @@ func slackReply(_ http.Header, body []byte) *Reply {
 	case "url_verification":
 		return &Reply{Body: []byte(request.Challenge)}
 	case "app_rate_limited":
-		return &Reply{Warning: "Slack holds events back (app_rate_limited): there are too many, or too few were answered 2xx"}
+		return &Reply{Warning: "Slack is throttling events (app_rate_limited): the event rate is too high, or too many deliveries failed"}
 	}
 	return nil
 }
 
-// Paddle verifies the Paddle-Signature header, which must be at most five minutes old, and takes the ID from the body.
+// Paddle returns the preset for Paddle webhooks. It verifies the Paddle-Signature header, which must be at most five
+// minutes old, and takes the event ID from the body.
 func Paddle(secrets ...string) Sender {
 	requireSecrets("Paddle", secrets)
 	id := FieldID("event_id")
@@ -142,9 +145,9 @@ func Paddle(secrets ...string) Sender {
 	}
 }
 
-// Square verifies the X-Square-HmacSha256-Signature header, which covers the URL and the body, and takes the ID from
-// the body. address is the notification URL, exactly as configured at Square. A test notification is acknowledged, and
-// is not treated as an event.
+// Square returns the preset for Square webhooks. It verifies the X-Square-HmacSha256-Signature header, which covers the
+// URL and the body, and takes the event ID from the body. address is the notification URL, exactly as configured at
+// Square. A test notification is acknowledged, and is not treated as an event.
 func Square(address string, secrets ...string) Sender {
 	requireSecrets("Square", secrets)
 	requireURL("Square", address)

@@ -343,7 +343,7 @@ func TestRejectedRequestsAreLogged(t *testing.T) {
 			status       int
 			logged       string
 		}{
-			{sender: "stripe", status: 400, logged: "returned 400: webhook: the body is incomplete, or is no JSON: it has 0 bytes"},
+			{sender: "stripe", status: 400, logged: "the request body is incomplete or is not valid JSON: got 0 bytes"},
 			{sender: "stripe", body: "\xef\xbb\xbf{}", status: 400, logged: "byte-order mark"},
 			{sender: "stripe", body: "\xff\xfe{\x00}\x00", status: 400, logged: "UTF-16"},
 			{sender: "stripe", body: "{\x00}\x00", status: 400, logged: "UTF-16"},
@@ -355,18 +355,19 @@ func TestRejectedRequestsAreLogged(t *testing.T) {
 				status:  400,
 				logged:  "application/x-www-form-urlencoded",
 			},
-			{sender: "stripe", body: `{"id":"1"`, status: 400, logged: "ends too early"},
-			{sender: "stripe", body: `{"amount":1}`, status: 400, logged: "no field id"},
+			{sender: "stripe", body: `{"id":"1"`, status: 400, logged: "truncated"},
+			{sender: "stripe", body: `{"amount":1}`, status: 400, logged: `field "id" of the body is missing`},
 			{sender: "stripe", body: `{"id":"` + strings.Repeat("1", 1<<20) + `"}`, status: 413, logged: "too large"},
-			{sender: "stripe", body: "{}", headers: []string{"Stripe-Signature", "t=1,v1=00"}, status: 401, logged: "compare the clocks"},
-			{sender: "stripe", body: "{}", headers: []string{"Stripe-Signature", ""}, status: 401, logged: "one without a time"},
-			{sender: "github", body: "{}", headers: []string{"X-Hub-Signature-256", ""}, status: 401, logged: "no header X-Hub-Signature-256"},
+			{sender: "stripe", body: "{}", headers: []string{"Stripe-Signature", "t=1,v1=00"}, status: 401, logged: "in the past"},
+			{sender: "stripe", body: "{}", headers: []string{"Stripe-Signature", "t=9000000000"}, status: 401, logged: "in the future"},
+			{sender: "stripe", body: "{}", headers: []string{"Stripe-Signature", ""}, status: 401, logged: "no valid timestamp"},
+			{sender: "github", body: "{}", headers: []string{"X-Hub-Signature-256", ""}, status: 401, logged: "256 header is missing"},
 			{
 				sender:  "github",
 				body:    "{}",
 				headers: []string{"X-Hub-Signature-256", "sha256=00"},
 				status:  401,
-				logged:  "X-Hub-Signature-256 does not match",
+				logged:  "X-Hub-Signature-256 header does not match",
 			},
 			{
 				sender:  "github",
@@ -380,21 +381,21 @@ func TestRejectedRequestsAreLogged(t *testing.T) {
 				body:    "{}",
 				headers: []string{"X-Square-Hmacsha256-Signature", "00"},
 				status:  401,
-				logged:  "compare the secrets, and the address",
+				logged:  "check the secret, and that the URL",
 			},
 			{
 				sender:  "twilio",
 				body:    "{}",
 				headers: []string{"X-Twilio-Signature", "00"},
 				status:  401,
-				logged:  "compare the secrets, and the address",
+				logged:  "check the secret, and that the URL",
 			},
 			{
 				sender:  "twilio",
 				body:    "{}",
 				headers: []string{"I-Twilio-Idempotency-Token", ""},
 				status:  400,
-				logged:  "one header I-Twilio-Idempotency-Token",
+				logged:  "the I-Twilio-Idempotency-Token header is empty",
 			},
 		} {
 			logs.Reset()
@@ -436,12 +437,14 @@ func TestShopifyAcceptsLargeBody(t *testing.T) {
 func TestInvalidSenderPanics(t *testing.T) {
 	t.Parallel()
 	for want, construct := range map[string]func(){
-		"secret 2 is a public key":   func() { webhook.StandardWebhooks("a", secret, "whpk_uWKK13PfwqyOgrqT0OrWKcS2uVD7e89+oUKnkoPjx7w=") },
-		"secret 1 is not in base64":  func() { webhook.GitLab("whsec_?") },
-		"Square needs the address":   func() { webhook.Square("/webhooks", secret) },
-		"Twilio needs the address":   func() { webhook.Twilio("example.com", secret) },
-		"no white space around it":   func() { webhook.Paddle(secret + "\n") },
-		"needs a secret that is not": func() { webhook.GitLab("") },
+		"secret 2 of 2 is a public key":     func() { webhook.StandardWebhooks("a", secret, "whpk_YW5vdGhlcg==") },
+		"secret 2 of 2 is not valid base64": func() { webhook.GitLab("token", "whsec_?") },
+		"Square: address is not":            func() { webhook.Square("/webhooks", secret) },
+		"Twilio: address is not":            func() { webhook.Twilio("example.com", secret) },
+		"ends with white space":             func() { webhook.Paddle(secret + "\n") },
+		"GitLab: the secret is empty":       func() { webhook.GitLab("") },
+		"Stripe: secret 2 of 2 is empty":    func() { webhook.Stripe(secret, "") },
+		"GitHub: no secret":                 func() { webhook.GitHub() },
 	} {
 		got := fmt.Sprint(recovered(construct))
 		if !strings.Contains(got, want) {
@@ -467,6 +470,8 @@ func TestRetentionMustExceedRetryHorizon(t *testing.T) {
 		{sender: webhook.Stripe(secret), retention: 3 * day, needs: "3 days", panics: true},
 		{sender: webhook.Paddle(secret), retention: 0, needs: "90 days"},
 		{sender: webhook.GitHub(secret), retention: day, needs: "3 days"},
+		{sender: webhook.Square(address, secret), retention: day, needs: "1 day", panics: true},
+		{sender: webhook.Shopify(secret), retention: 4 * time.Hour, needs: "4h0m0s", panics: true},
 	} {
 		plugin := idempotency.New(idempotency.Config{Retention: c.retention})
 		db, err := gorm.Open(postgres.Open(dsn), &gorm.Config{Plugins: map[string]gorm.Plugin{plugin.Name(): plugin}})
@@ -485,7 +490,7 @@ func TestRetentionMustExceedRetryHorizon(t *testing.T) {
 		if c.needs == "" && message != "" {
 			t.Errorf("%s, retention %v: got message %q, want none", c.sender.Source, c.retention, message)
 		}
-		if c.needs != "" && !strings.Contains(message, "more than "+c.needs) {
+		if c.needs != "" && !strings.HasSuffix(strings.TrimSpace(message), "more than "+c.needs) {
 			t.Errorf("%s, retention %v: got message %q, want it to ask for more than %s", c.sender.Source, c.retention, message, c.needs)
 		}
 	}

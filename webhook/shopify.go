@@ -2,8 +2,6 @@ package webhook
 
 import (
 	"encoding/base64"
-	"errors"
-	"fmt"
 	"net/http"
 	"strings"
 	"time"
@@ -17,8 +15,9 @@ const (
 	shopifyTopic     = "Shopify-Topic"
 )
 
-// Shopify verifies the X-Shopify-Hmac-Sha256 header. The idempotency key is X-Shopify-Webhook-Id or, if that header is
-// absent, X-Shopify-Topic and X-Shopify-Event-Id separated by a space. These headers are not signed: see [GitHub].
+// Shopify returns the preset for Shopify webhooks. It verifies the X-Shopify-Hmac-Sha256 header. The idempotency key is
+// X-Shopify-Webhook-Id or, if that header is absent, X-Shopify-Topic and X-Shopify-Event-Id separated by a space. These
+// headers are not signed: see [GitHub].
 //
 // Each header is also accepted without the X- prefix. If a request has both spellings, the X- header takes precedence
 // unless it is empty.
@@ -62,10 +61,9 @@ func shopifyKey(header http.Header, _ []byte) (string, error) {
 	return topic + " " + event, nil
 }
 
-var errShopifyID = errors.New(
-	"the request needs one header X-Shopify-Webhook-Id, or one each of X-Shopify-Topic and X-Shopify-Event-Id")
+const errShopifyID idError = "the request must have one X-Shopify-Webhook-Id header, or one X-Shopify-Topic and one X-Shopify-Event-Id"
 
-// shopifyEarlierKey returns the key of an event that was stored by its topic and event ID.
+// shopifyEarlierKey returns the key of an event that was stored under its topic and event ID.
 func shopifyEarlierKey(header http.Header, _ []byte) (string, error) {
 	event, err := shopifyValue(header, shopifyEventID)
 	if err != nil {
@@ -99,7 +97,7 @@ func shopifyValue(header http.Header, name string) (string, error) {
 		return "", err
 	}
 	if value == "" { // A proxy joined empty lines.
-		return "", fmt.Errorf("the header %s is empty", name)
+		return "", idError("the " + name + " header is empty")
 	}
 	return value, nil
 }

@@ -2,22 +2,24 @@ package webhook
 
 import (
 	"errors"
-	"fmt"
 	"net/http"
 	"strings"
 
 	standardwebhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
 )
 
-// StandardWebhooks verifies requests from any provider that follows the Standard Webhooks specification, with either
-// its header names or those of Svix, such as Svix-Id. source names the provider. Pass each secret as the provider shows
-// it, with or without the whsec_ prefix. During a rotation, pass the new secret first.
+// StandardWebhooks returns the preset for any provider that follows the Standard Webhooks specification. It accepts the
+// specification's header names and those of Svix, such as Svix-Id. source names the provider. Pass each secret as the
+// provider shows it, with or without the whsec_ prefix. During a rotation, pass the new secret first.
 //
-// An endpoint verification request, which has the Webhook-Challenge header, gets its response and is not treated as an
-// event.
+// The preset responds to endpoint verification requests, which have the Webhook-Challenge header. They are not treated
+// as events.
 func StandardWebhooks(source string, secrets ...string) Sender {
 	requireSecrets("StandardWebhooks", secrets)
-	keys := standardKeys(secrets)
+	keys := make([]*standardwebhooks.Webhook, len(secrets))
+	for i, secret := range secrets {
+		keys[i] = standardKey(secretName("StandardWebhooks", i, len(secrets)), secret)
+	}
 	id := func(header http.Header, body []byte) (string, error) {
 		return HeaderID(standardwebhooks.HeaderWebhookID)(standardHeader(header), body)
 	}
@@ -38,25 +40,21 @@ func StandardWebhooks(source string, secrets ...string) Sender {
 	}
 }
 
-// standardKeys decodes secrets. It panics if one is invalid.
-func standardKeys(secrets []string) []*standardwebhooks.Webhook {
-	var keys []*standardwebhooks.Webhook
-	for i, secret := range secrets {
-		if strings.HasPrefix(secret, "whpk_") {
-			panic(fmt.Sprintf("webhook: secret %d is a public key (whpk_). Asymmetric signatures are not supported: ask the sender for a secret (whsec_)", i+1))
-		}
-		key, err := standardwebhooks.NewWebhook(secret)
-		if err != nil {
-			panic(fmt.Sprintf("webhook: secret %d is not in base64", i+1))
-		}
-		keys = append(keys, key)
+// standardKey decodes a secret. It panics if the secret is invalid. name is the result of secretName.
+func standardKey(name, secret string) *standardwebhooks.Webhook {
+	if strings.HasPrefix(secret, "whpk_") {
+		panic(name + " is a public key (whpk_), and asymmetric signatures are not supported: use a signing secret (whsec_)")
 	}
-	return keys
+	key, err := standardwebhooks.NewWebhook(secret)
+	if err != nil {
+		panic(name + " is not valid base64: copy it exactly as the provider shows it")
+	}
+	return key
 }
 
 // verifyStandard returns nil if the request is signed with one of keys, and otherwise the error for the last key.
 func verifyStandard(keys []*standardwebhooks.Webhook, header http.Header, body []byte) error {
-	err := errors.New("no token matches")
+	err := errors.New("the request does not match any of the configured tokens")
 	for _, key := range keys {
 		err = key.Verify(body, standardHeader(header))
 		if err == nil {

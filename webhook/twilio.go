@@ -15,9 +15,9 @@ import (
 	"time"
 )
 
-// Twilio verifies the X-Twilio-Signature header, which covers the URL. address is the URL as configured at Twilio. A
-// signature of the request's own path is accepted too, so one endpoint can serve a route such as /sms/{tenant}. tokens
-// are auth tokens or shared key secrets.
+// Twilio returns the preset for Twilio webhooks. It verifies the X-Twilio-Signature header, which covers the URL.
+// address is the URL as configured at Twilio. A signature of the request's own path is accepted too, so one endpoint
+// can serve a route such as /sms/{tenant}. tokens are auth tokens or shared key secrets.
 //
 // The ID is the I-Twilio-Idempotency-Token header, which is not signed: see [GitHub]. The fields of a POST are a form
 // in Event.Body, and those of a GET are in the query of Event.URL. Respond with TwiML using [idempotency.RespondRaw]. A
@@ -132,13 +132,13 @@ func twilioFields(bodyHash string, body []byte) (string, error) {
 	if bodyHash != "" {
 		sum := sha256.Sum256(body)
 		if hex.EncodeToString(sum[:]) != bodyHash {
-			return "", errors.New("the body does not match bodySHA256 in the address")
+			return "", errors.New("the body does not match the bodySHA256 parameter of the URL")
 		}
 		return "", nil
 	}
 	fields, err := url.ParseQuery(string(body))
 	if err != nil {
-		return "", errors.New("the body is no form")
+		return "", errors.New("the body is not a valid URL-encoded form")
 	}
 	var text strings.Builder
 	for _, name := range slices.Sorted(maps.Keys(fields)) {

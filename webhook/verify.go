@@ -14,8 +14,9 @@ import (
 	"time"
 )
 
-// HMAC returns a function for Sender.Verify. It checks that the header name contains prefix followed by the body's
-// HMAC-SHA256 under one of the secrets, in an encoding such as hex.EncodeToString.
+// HMAC returns a function for Sender.Verify that checks an HMAC-SHA256 signature of the body. The header called name
+// must hold prefix followed by the signature, encoded with a function such as hex.EncodeToString. Any of the secrets
+// may match. HMAC panics if there is no secret, or if one is empty or has surrounding white space.
 func HMAC(name, prefix string, encode func([]byte) string, secrets ...string) func(http.Header, []byte) error {
 	requireSecrets("HMAC", secrets)
 	return hmacVerifier{headerName: name, prefix: prefix, encode: encode, secrets: secrets}.verify
@@ -50,11 +51,11 @@ func (v hmacVerifier) verify(header http.Header, body []byte) error {
 func mismatchError(header http.Header, name, signedURL string) error {
 	switch {
 	case header.Get(name) == "":
-		return fmt.Errorf("the request has no header %s", name)
+		return fmt.Errorf("the %s header is missing", name)
 	case signedURL != "":
-		return fmt.Errorf("the header %s does not match: compare the secrets, and the address with the one at the sender", name)
+		return fmt.Errorf("the %s header does not match: check the secret, and that the URL is the one configured at the provider", name)
 	}
-	return fmt.Errorf("the header %s does not match", name)
+	return fmt.Errorf("the %s header does not match: check the secret", name)
 }
 
 // timestampTolerance is how far a signature's timestamp may be in the past or the future. Providers sign each
@@ -79,11 +80,14 @@ type timestampedSignature struct {
 func (s timestampedSignature) verify(body []byte, secrets []string) error {
 	seconds, err := strconv.ParseInt(s.timestamp, 10, 64)
 	if err != nil {
-		return errors.New("the request has no signature, or one without a time")
+		return errors.New("the signature header is missing or has no valid timestamp")
 	}
 	age := time.Since(time.Unix(seconds, 0))
-	if age.Abs() > timestampTolerance {
-		return fmt.Errorf("the signature is %v old: compare the clocks", age.Round(time.Second))
+	switch {
+	case age > timestampTolerance:
+		return fmt.Errorf("the signature's timestamp is %v in the past: check the server's clock", age.Round(time.Second))
+	case age < -timestampTolerance:
+		return fmt.Errorf("the signature's timestamp is %v in the future: check the server's clock", age.Abs().Round(time.Second))
 	}
 	for _, secret := range secrets {
 		want := s.scheme + hex.EncodeToString(hmacSHA256(secret, s.signedPrefix, body))
@@ -91,7 +95,7 @@ func (s timestampedSignature) verify(body []byte, secrets []string) error {
 			return nil
 		}
 	}
-	return errors.New("no signature matches")
+	return errors.New("the signature does not match: check the secret")
 }
 
 // parseSignatureHeader splits a header such as "t=1,v1=a,v1=b". It returns the timestamp and all parts, some of which
@@ -122,17 +126,34 @@ func hmacSHA256(secret, prefix string, body []byte) []byte {
 // requireSecrets panics if there is no secret, or if one is empty or has surrounding white space. An empty secret, as
 // from an unset environment variable, would let anyone sign. White space is usually the trailing newline of a file.
 func requireSecrets(caller string, secrets []string) {
-	isInvalid := func(secret string) bool { return secret == "" || strings.TrimSpace(secret) != secret }
-	if len(secrets) == 0 || slices.ContainsFunc(secrets, isInvalid) {
-		panic("webhook: " + caller + " needs a secret that is not empty, and has no white space around it")
+	if len(secrets) == 0 {
+		panic("webhook: " + caller + ": no secret: pass at least one")
 	}
+	for i, secret := range secrets {
+		name := secretName(caller, i, len(secrets))
+		switch {
+		case secret == "":
+			panic(name + " is empty: check that its environment variable is set, and pass only the secrets that are in use")
+		case strings.TrimSpace(secret) != secret:
+			panic(name + " starts or ends with white space, such as a newline: remove it with strings.TrimSpace")
+		}
+	}
+}
+
+// secretName starts a panic message about the secret at index, as in "webhook: Stripe: secret 2 of 2".
+func secretName(caller string, index, count int) string {
+	if count == 1 {
+		return "webhook: " + caller + ": the secret"
+	}
+	return fmt.Sprintf("webhook: %s: secret %d of %d", caller, index+1, count)
 }
 
 // requireURL parses the URL that a provider signs. It panics unless the URL is absolute.
 func requireURL(caller, rawURL string) *url.URL {
 	parsed, err := url.Parse(rawURL)
 	if err != nil || parsed.Scheme == "" || parsed.Host == "" {
-		panic("webhook: " + caller + " needs the address that it delivers to, such as https://example.com/webhooks")
+		panic("webhook: " + caller + ": address is not an absolute URL: " +
+			"pass the endpoint's public URL, such as https://example.com/webhooks")
 	}
 	return parsed
 }

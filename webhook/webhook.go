@@ -75,12 +75,12 @@ func (e Event) Decode(v any) error {
 	if !json.Valid(e.Body) {
 		return invalidJSONError(e.Header, e.Body)
 	}
-	return fmt.Errorf("webhook: the body does not decode into a %T: %w", v, err)
+	return fmt.Errorf("webhook: cannot decode the request body into %T: %w", v, err)
 }
 
 // Handler returns a webhook endpoint. It reads the request body, verifies that the request comes from the provider, and
 // runs handle once per event, like [idempotency.Do]. Everything that handle writes through tx, or with
-// tx.Statement.Context, commits atomically. The response is 200, or what handle passed to [idempotency.Respond].
+// tx.Statement.Context, commits atomically. The response is 200, unless handle sets one with [idempotency.Respond].
 // Duplicates receive the same response, with the header Idempotent-Replayed: true.
 //
 // If handle returns an error, nothing is stored, and the provider receives the response of [Error] so that it
@@ -90,8 +90,8 @@ func (e Event) Decode(v any) error {
 //
 // Each failed or rejected event is logged to db's logger, with its source, ID, status and reason.
 //
-// handle keeps running if the provider stops waiting, and the next delivery receives the stored response. Set your own
-// timeout on anything that handle waits for.
+// handle keeps running if the provider stops waiting, and the next delivery receives the stored response. To limit how
+// long it runs, set Config.HandlerTimeout.
 //
 // opts are passed to Do. An event whose payload differs only in the fields of Sender.Ignore is a duplicate, unless opts
 // or Config.Sources set a digest for the source.
@@ -101,7 +101,7 @@ func (e Event) Decode(v any) error {
 // still be resent manually (Sender.ResendHorizon).
 func Handler(db *gorm.DB, sender Sender, handle func(tx *gorm.DB, event Event) error, opts ...idempotency.Option) http.Handler {
 	if handle == nil {
-		panic("webhook: Handler needs a function that handles the events")
+		panic("webhook: Handler: handle is nil: pass the function that processes an event")
 	}
 	if sender.Commit != nil {
 		panic("webhook: Sender.Commit applies only to EventID: with Handler, return an error to roll back")

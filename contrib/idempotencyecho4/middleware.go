@@ -8,7 +8,7 @@
 // Install the middleware after authentication. The handler writes through db.WithContext(c.Request().Context()). Its
 // response is buffered, and sent after the commit.
 //
-// A handler that returns an error is rolled back, and the error reaches outer middleware and Echo's error handler
+// If the handler returns an error, its writes roll back. The error reaches outer middleware and Echo's error handler
 // unchanged. A response that the handler has already written is sent if its status is 400 or above, and discarded
 // otherwise.
 //
@@ -34,7 +34,7 @@ import (
 // IdempotencyKey panics if db does not have the plugin or caller is nil.
 func IdempotencyKey(db *gorm.DB, caller func(echo.Context) string, opts ...webhook.Option) echo.MiddlewareFunc {
 	if caller == nil {
-		panic("idempotencyecho4: IdempotencyKey needs a function that identifies the caller")
+		panic("idempotencyecho4: IdempotencyKey: caller is nil: pass a function that returns the ID of the authenticated caller")
 	}
 	if _, err := idempotency.ConfigOf(db); err != nil {
 		panic(err)

@@ -9,7 +9,7 @@
 // the handler. The handler writes through db.WithContext(c.Context()). Its response is buffered, and sent after the
 // commit. It must not call c.End, which sends the response immediately.
 //
-// A handler that returns an error is rolled back, and the error reaches outer middleware and Fiber's error handler
+// If the handler returns an error, its writes roll back. The error reaches outer middleware and Fiber's error handler
 // unchanged. Unless the handler has set a status of 400 or above, its response is discarded and the status is 500 until
 // the error handler sets one.
 //
@@ -35,7 +35,7 @@ import (
 // IdempotencyKey panics if db does not have the plugin or caller is nil.
 func IdempotencyKey(db *gorm.DB, caller func(fiber.Ctx) string, opts ...webhook.Option) fiber.Handler {
 	if caller == nil {
-		panic("idempotencyfiber: IdempotencyKey needs a function that identifies the caller")
+		panic("idempotencyfiber: IdempotencyKey: caller is nil: pass a function that returns the ID of the authenticated caller")
 	}
 	if _, err := idempotency.ConfigOf(db); err != nil {
 		panic(err)

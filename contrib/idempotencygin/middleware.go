@@ -36,7 +36,7 @@ import (
 // IdempotencyKey panics if db does not have the plugin or caller is nil.
 func IdempotencyKey(db *gorm.DB, caller func(*gin.Context) string, opts ...webhook.Option) gin.HandlerFunc {
 	if caller == nil {
-		panic("idempotencygin: IdempotencyKey needs a function that identifies the caller")
+		panic("idempotencygin: IdempotencyKey: caller is nil: pass a function that returns the ID of the authenticated caller")
 	}
 	return newHandler(db, func(c *gin.Context) middleware {
 		return webhook.IdempotencyKey(db, func(*http.Request) string { return caller(c) }, opts...)
@@ -52,7 +52,7 @@ func EventID(db *gorm.DB, sender webhook.Sender, opts ...idempotency.Option) gin
 	return newHandler(db, func(*gin.Context) middleware { return protect })
 }
 
-const wrongOrder = "idempotencygin: the middleware must come before the route's handler, which is unprotected otherwise"
+const wrongOrder = "idempotencygin: the route's handler is unprotected: the middleware must come before it"
 
 type middleware = func(http.Handler) http.Handler
 

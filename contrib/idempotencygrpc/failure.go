@@ -11,7 +11,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// reject is fail for a call that ends before any database work, and that idempotency.Do therefore does not observe.
+// reject fails a call before any database work. It also calls Config.Observe, because idempotency.Do is not reached.
 func (c *call) reject(ctx context.Context, err error) error {
 	rejection := c.fail(ctx, err)
 	c.observeRejection(ctx, err)
@@ -78,7 +78,7 @@ func describeError(ctx context.Context, err error) (codes.Code, string) {
 	case isTemporary(err):
 		return codes.Unavailable, "the service is temporarily unavailable: retry with the same idempotency key"
 	}
-	return codes.Internal, "internal error: the server's log has the cause"
+	return codes.Internal, "internal error: see the server's log"
 }
 
 // isTemporary reports whether a retry may succeed without a migration or a deployment.

@@ -44,7 +44,7 @@ import (
 // or an option is invalid.
 func UnaryServerInterceptor(db *gorm.DB, caller func(context.Context) string, opts ...Option) grpc.UnaryServerInterceptor {
 	if caller == nil {
-		panic("idempotencygrpc: UnaryServerInterceptor needs a function that identifies the caller")
+		panic("idempotencygrpc: UnaryServerInterceptor: caller is nil: pass a function that returns the ID of the authenticated caller")
 	}
 	config, err := idempotency.ConfigOf(db)
 	if err != nil {
@@ -77,7 +77,7 @@ func Exempt(names ...string) Option {
 			service, method := splitMethod(name)
 			wellFormed := service != "" && name == "/"+service+"/"+method && !strings.ContainsAny(service+method, "/* ")
 			if !wellFormed {
-				panic(fmt.Sprintf(`idempotencygrpc: Exempt needs "/package.Service/Method" or "/package.Service/", got %q`, name))
+				panic(fmt.Sprintf(`idempotencygrpc: Exempt: invalid name %q: use "/package.Service/Method" or "/package.Service/"`, name))
 			}
 		}
 		s.exempt = append(s.exempt, names...)

@@ -22,12 +22,12 @@ const (
 	maxKeyBytes       = 255
 )
 
-var errNoCaller = errors.New("idempotencygrpc: the call has no caller: install the interceptor after authentication")
+var errNoCaller = errors.New("idempotencygrpc: the call has no authenticated caller: install the interceptor after authentication")
 
 // keyError reports what is wrong with the client's key. Its text is sent to the client.
 type keyError struct{ problem string }
 
-func (e keyError) Error() string { return "the metadata " + keyName + " " + e.problem }
+func (e keyError) Error() string { return "the " + keyName + " metadata " + e.problem }
 func (keyError) Unwrap() error   { return idempotency.ErrInvalidKey }
 
 // eventID returns the ID under which a call is stored. keys are the values of its idempotency-key metadata.

@@ -21,7 +21,7 @@ func isExempt(fullMethod string, names []string) bool {
 }
 
 // hasNoSideEffects reports whether the method's schema declares it read-only. The level IDEMPOTENT does not count,
-// because the method may owe it to this interceptor.
+// because the method may be idempotent only as a result of this interceptor.
 func hasNoSideEffects(fullMethod string) bool {
 	method := findMethod(fullMethod)
 	if method == nil {

@@ -16,7 +16,7 @@ var (
 	errHandlerReturned = status.Error(codes.Internal, "idempotencygrpc: metadata cannot be set after the handler has returned")
 )
 
-// recorder is the grpc.ServerTransportStream of a handler. It holds back metadata until the transaction has ended.
+// recorder is the grpc.ServerTransportStream of a handler. It buffers metadata until the transaction has ended.
 type recorder struct {
 	method string
 

@@ -17,8 +17,8 @@ import (
 // config.Trace and config.Observe are still called, so set them first. The span starts from the context that Trace
 // returns, and is in the context that Observe receives.
 //
-// Spans never contain the text of a handler's error, because it may quote a payload. To describe an error, give it the
-// method Reason() string, as for the failures table.
+// Spans never contain the text of a handler's error, because it may quote a payload. To describe an error, implement
+// Reason() string on it. The list of failed events uses the same method.
 //
 // If an instrument cannot be created, the error is passed to [otel.Handle], and deliveries are not affected.
 func Instrument(config idempotency.Config, opts ...Option) idempotency.Config {

@@ -22,7 +22,7 @@ func WithMeterProvider(provider metric.MeterProvider) Option {
 	return func(s *settings) { s.meterProvider = provider }
 }
 
-// WithAttributes adds attributes to every span and metric. Use it if a process has several databases or key tables,
+// WithAttributes adds attributes to every span and metric. Use it if a process uses several databases or tables,
 // whose gauges would otherwise overwrite each other.
 func WithAttributes(attributes ...attribute.KeyValue) Option {
 	return func(s *settings) { s.attributes = append(s.attributes, attributes...) }

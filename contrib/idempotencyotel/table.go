@@ -15,9 +15,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/doctor"
 )
 
-// ObserveTable registers gauges for the key table of db: its size, its overdue keys, and the findings of
-// [doctor.Inspect]. One process per database is enough. db must have the plugin registered, and must not be in a
-// transaction.
+// ObserveTable registers gauges for the idempotency_keys table of db: its size, the keys that expired more than a day
+// ago, and the findings of [doctor.Inspect]. One process per database is enough. db must have the plugin registered,
+// and must not be in a transaction.
 //
 // Collecting metrics starts an inspection about once a minute, and otherwise reuses the latest report. A collection
 // waits for at most two seconds, and then reports the previous result. If an inspection fails, the gauges are absent
@@ -30,7 +30,7 @@ func ObserveTable(db *gorm.DB, opts ...Option) (unregister func() error, err err
 		return nil, err
 	}
 	if _, inTransaction := db.Statement.ConnPool.(gorm.TxCommitter); inTransaction {
-		return nil, fmt.Errorf("%w: ObserveTable in a transaction; pass the handle that gorm.Open returned", idempotency.ErrUnsupported)
+		return nil, fmt.Errorf("%w: ObserveTable was called in a transaction: pass the handle that gorm.Open returned", idempotency.ErrUnsupported)
 	}
 	s := newSettings(opts)
 	meter := s.meterProvider.Meter(scopeName)
@@ -72,11 +72,11 @@ type tableGauges struct {
 
 func newTableGauges(meter metric.Meter, s settings) (tableGauges, error) {
 	size, sizeErr := meter.Int64ObservableGauge("idempotency.table.size", metric.WithUnit("By"),
-		metric.WithDescription("Size of the key table, with its indexes."))
+		metric.WithDescription("Size of the idempotency_keys table, including its indexes."))
 	overdue, overdueErr := meter.Int64ObservableGauge("idempotency.overdue.keys",
 		metric.WithDescription("Keys that expired more than a day ago and have not been deleted."))
 	findings, findingsErr := meter.Int64ObservableGauge("idempotency.findings",
-		metric.WithDescription("1 for each check of the key table that has found a problem."))
+		metric.WithDescription("1 for each check of the idempotency_keys table that has found a problem."))
 	return tableGauges{settings: s, size: size, overdue: overdue, findings: findings}, errors.Join(sizeErr, overdueErr, findingsErr)
 }
 

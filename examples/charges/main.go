@@ -35,7 +35,7 @@ func api(db *gorm.DB, bank string) http.Handler {
 	mux.HandleFunc("POST /charges", func(w http.ResponseWriter, r *http.Request) {
 		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, 1<<20))
 		if err != nil {
-			http.Error(w, "the body does not come", http.StatusBadRequest)
+			http.Error(w, "cannot read the request body", http.StatusBadRequest)
 			return
 		}
 		var requested Charge
@@ -66,7 +66,7 @@ func api(db *gorm.DB, bank string) http.Handler {
 	return mux
 }
 
-// request requests a charge. The key lets the server recognize a retry.
+// request sends a charge request to url. The key lets the server recognize a retry.
 func request(ctx context.Context, url, key string, body []byte) (charge Charge, err error) {
 	r, err := http.NewRequestWithContext(ctx, http.MethodPost, url, bytes.NewReader(body)) //nolint:gosec // the URL is not user input
 	if err != nil {
@@ -96,7 +96,7 @@ type bank struct {
 func (b *bank) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	var requested Charge
 	if err := json.NewDecoder(r.Body).Decode(&requested); err != nil {
-		http.Error(w, "not JSON", http.StatusBadRequest)
+		http.Error(w, "the request body is not valid JSON", http.StatusBadRequest)
 		return
 	}
 	b.mu.Lock()
@@ -117,7 +117,7 @@ func (b *bank) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 // run makes 25 payments. Each is sent as 4 concurrent requests, which are retried until they succeed. Every third
-// response of the bank is lost.
+// response from the bank is lost.
 func run(ctx context.Context, db *gorm.DB) (b *bank, rows int64, err error) {
 	b = &bank{charges: make(map[string]Charge), shouldRespond: func(requests int) bool { return requests%3 != 0 }}
 	bankServer := httptest.NewServer(b)
@@ -154,5 +154,5 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	fmt.Printf("25 payments, each requested 4 times: %d charges by %d requests to the bank, %d rows\n", len(b.charges), b.requests, rows)
+	fmt.Printf("25 payments, each requested 4 times: %d charges, %d requests to the bank, %d rows\n", len(b.charges), b.requests, rows)
 }

@@ -62,7 +62,7 @@ func start(t *testing.T, dsn, bank string) (process *exec.Cmd, url string) {
 		}
 		t.Log(lines.Text())
 	}
-	t.Fatal("the API does not start")
+	t.Fatal("the API did not start")
 	return nil, ""
 }
 
@@ -109,7 +109,7 @@ func TestKilledProcessChargesOnce(t *testing.T) {
 	}
 	var rows []Charge
 	if err := db.Find(&rows).Error; err != nil || len(rows) != 1 || len(b.charges) != 1 || b.requests != 2 {
-		t.Errorf("%d requests, the charges %v and the rows %v: %v", b.requests, b.charges, rows, err)
+		t.Errorf("got %d requests, charges %v and rows %v (error %v), want 2 requests, 1 charge and 1 row", b.requests, b.charges, rows, err)
 	}
 }
 
@@ -123,7 +123,7 @@ func TestEachPaymentIsChargedOnce(t *testing.T) {
 	defer cancel()
 	b, rows, err := run(ctx, db)
 	if err != nil || len(b.charges) != 25 || rows != 25 {
-		t.Errorf("%d charges and %d rows for 25 payments: %v", len(b.charges), rows, err)
+		t.Errorf("got %d charges and %d rows (error %v), want 25 of each", len(b.charges), rows, err)
 	}
 }
 

@@ -25,7 +25,7 @@ const (
 	brokerTimeout  = 10 * time.Second
 )
 
-// consumer applies each event of a topic once, in partition order.
+// consumer processes each event of a topic once, in partition order.
 type consumer struct {
 	db     *gorm.DB
 	source string
@@ -38,7 +38,7 @@ type consumer struct {
 	failures map[int32]*failure // The key is the partition.
 }
 
-// failure is the latest record of a partition that could not be applied.
+// failure is the latest record of a partition that could not be processed.
 type failure struct {
 	offset   int64
 	attempts int
@@ -50,7 +50,7 @@ func (c *consumer) run(ctx context.Context, options ...kgo.Opt) error {
 	client, err := kgo.NewClient(append(options,
 		kgo.ConsumeTopics(c.topic),
 		kgo.FetchIsolationLevel(kgo.ReadCommitted()),
-		kgo.DisableAutoCommit(),                  // It would commit records that were polled but not applied.
+		kgo.DisableAutoCommit(),                  // It would commit records that were polled but not processed.
 		kgo.BlockRebalanceOnPoll(),               // No partition is revoked between a poll and AllowRebalance.
 		kgo.FetchMaxWait(500*time.Millisecond),   // A resumed partition waits for the current fetch.
 		kgo.AllowIdempotentProduceCancellation(), // It lets brokerTimeout apply to dead letters.
@@ -85,7 +85,7 @@ func (c *consumer) run(ctx context.Context, options ...kgo.Opt) error {
 	return nil
 }
 
-// apply processes records of one partition, up to the first that fails. It returns how many were applied or
+// apply processes records of one partition, up to the first that fails. It returns how many were processed or
 // dead-lettered, and how long the rest must wait.
 func (c *consumer) apply(ctx context.Context, records []*kgo.Record) (finished int, backoff time.Duration) {
 	events := make([]idempotency.Event, len(records))

@@ -43,7 +43,7 @@ func TestDashboardHasData(t *testing.T) {
 	}
 	service := httptest.NewServer(page)
 	defer service.Close()
-	ask := startPrometheus(t, service.URL)
+	runQuery := startPrometheus(t, service.URL)
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
@@ -71,9 +71,9 @@ func TestDashboardHasData(t *testing.T) {
 	}
 	awaitData := func(title, expr string) {
 		query := strings.NewReplacer("$source", ".*", "$__rate_interval", "5s").Replace(expr)
-		for result := ""; !strings.Contains(result, `"value":[`); result = ask(query) {
+		for result := ""; !strings.Contains(result, `"value":[`); result = runQuery(query) {
 			if ctx.Err() != nil {
-				t.Fatalf("%s: %s gives %s", title, query, result)
+				t.Fatalf("%s: %s returned %s, want data", title, query, result)
 			}
 			time.Sleep(100 * time.Millisecond) // Prometheus needs two scrapes.
 		}
@@ -90,7 +90,7 @@ func TestDashboardHasData(t *testing.T) {
 func startPrometheus(t *testing.T, page string) func(query string) string {
 	t.Helper()
 	if _, err := exec.LookPath("prometheus"); err != nil && os.Getenv("CI") == "" {
-		t.Skip("this needs the program prometheus")
+		t.Skip("prometheus is not installed")
 	}
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -98,14 +98,14 @@ func startPrometheus(t *testing.T, page string) func(query string) string {
 	}
 	address := listener.Addr().String()
 	_ = listener.Close()
-	folder := t.TempDir()
+	dir := t.TempDir()
 	config := fmt.Sprintf("scrape_configs: [{job_name: test, scrape_interval: 1s, metrics_path: /, static_configs: [{targets: [%q]}]}]",
 		strings.TrimPrefix(page, "http://"))
-	if err := os.WriteFile(filepath.Join(folder, "prometheus.yml"), []byte(config), 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(dir, "prometheus.yml"), []byte(config), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	command := exec.Command("prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=data", "--web.listen-address="+address)
-	command.Dir = folder
+	command.Dir = dir
 	if err := command.Start(); err != nil {
 		t.Fatal(err)
 	}

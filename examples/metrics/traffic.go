@@ -27,8 +27,8 @@ func generateTraffic(ctx context.Context, db *gorm.DB) {
 	senders.Wait()
 }
 
-// sendWebhooks sends payments until ctx is done. Most are delivered more than once, some fail at first, and a few have a
-// different payload.
+// sendWebhooks sends payments until ctx is done. Most are delivered more than once, some fail at first, and a few have
+// a different payload.
 func sendWebhooks(ctx context.Context, db *gorm.DB) {
 	handler := webhook.Handler(db, webhook.Stripe(secret), func(tx *gorm.DB, event webhook.Event) error {
 		time.Sleep(rand.N(20 * time.Millisecond)) // Simulate the handler's work.

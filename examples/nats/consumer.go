@@ -27,7 +27,7 @@ const (
 	maxBackoff  = 2 * time.Second
 )
 
-// consumer applies each event of a JetStream consumer once, in no particular order.
+// consumer processes each event of a JetStream consumer once, in no particular order.
 type consumer struct {
 	db     *gorm.DB
 	source string
@@ -63,7 +63,7 @@ func (c *consumer) work(ctx context.Context) {
 	}
 }
 
-// process keeps msg until it is applied or dead-lettered, or ctx is done. If an acknowledgement is lost, the message is
+// process keeps msg until it is processed or dead-lettered, or ctx is done. If an acknowledgement is lost, the message is
 // redelivered, which is harmless.
 func (c *consumer) process(ctx context.Context, msg jetstream.Msg) {
 	stop := keepInProgress(msg, c.messages.CachedInfo().Config.AckWait/3)
@@ -79,7 +79,7 @@ func (c *consumer) process(ctx context.Context, msg jetstream.Msg) {
 	}
 }
 
-// applyWithRetries reports whether msg was applied or dead-lettered. It returns false only if ctx is done.
+// applyWithRetries reports whether msg was processed or dead-lettered. It returns false only if ctx is done.
 func (c *consumer) applyWithRetries(ctx context.Context, msg jetstream.Msg) bool {
 	id := msg.Headers().Get(idHeader)
 	attempts := 0

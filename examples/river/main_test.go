@@ -13,7 +13,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// Every third order fails at first, after its row was written.
+// Every third order fails after its row has been written, and is retried.
 func TestEachPaymentIsChargedOnce(t *testing.T) {
 	t.Parallel()
 	db := gormtest.Open(t)

@@ -1,4 +1,4 @@
-// Package ledger is the application behind the queue consumers: it records payments. It imports only GORM and the
+// Package ledger is the application that the queue consumers run: it records payments. It imports only GORM and the
 // library.
 package ledger
 
@@ -14,7 +14,7 @@ import (
 // These errors recur on every delivery of a message.
 var (
 	ErrTombstone = errors.New("the message has no body")
-	ErrMalformed = errors.New("the body is not a payment in JSON")
+	ErrMalformed = errors.New("the body is not a valid JSON payment")
 )
 
 // Payment is the body of a message, and a row. The table has no unique key that could hide a duplicate.

@@ -33,7 +33,7 @@ func Poison() Message {
 	return Message{ID: "poison", Account: "account-0", Body: []byte(`{"cents":1200,"installments":0}`)}
 }
 
-// BadMessages returns one message for each way to fail. One of them reuses the ID of payment 0.
+// BadMessages returns one message for each kind of failure. One of them reuses the ID of payment 0.
 func BadMessages() []Message {
 	return []Message{
 		{ID: "", Account: "account-0", Body: []byte(`{"cents":1200,"installments":3}`)},

@@ -39,7 +39,7 @@ type DeadLetter struct {
 	ID     string
 	Body   []byte
 	Reason string
-	Origin string // It is the message's position in its queue.
+	Origin string // Origin is the message's position in its queue.
 }
 
 // OpenDatabase opens the database in DATABASE_URL, or starts a temporary one, and creates the tables.

@@ -32,7 +32,7 @@ type plan struct {
 	Holds  []hold `json:"holds"`
 }
 
-// hold is a point at which a consumer process waits for the test. So no fault depends on the machine's speed.
+// hold is a point at which a consumer process waits for the test, so that no fault depends on the machine's speed.
 type hold struct {
 	AfterRows     int64 `json:"afterRows"`
 	InTransaction bool  `json:"inTransaction"` // Otherwise it waits before its next call of the library.
@@ -97,7 +97,7 @@ type namedTest struct {
 func (t namedTest) Name() string { return t.name }
 func (namedTest) Helper()        {}
 
-// readResumes returns one value per line of standard input. It ends the process if the test has gone.
+// readResumes returns one value per line of standard input. It ends the process if the test has exited.
 func readResumes() <-chan struct{} {
 	resumes := make(chan struct{}, 16)
 	go func() {
@@ -117,7 +117,7 @@ type child struct {
 
 	rows atomic.Int64
 
-	// hasFailed has the numbers of the payments whose one failure is over.
+	// hasFailed holds the numbers of the payments that have already failed once.
 	hasFailed sync.Map
 }
 

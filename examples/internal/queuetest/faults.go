@@ -33,12 +33,12 @@ func SurviveFaults(t *testing.T, broker queuedemo.Broker, address string) *gorm.
 		t.Fatalf("the broker stored %d messages, want every duplicate", backlog)
 	}
 	progress := 0
-	requireInMidWork := func(fault string) {
+	requirePartialProgress := func(fault string) {
 		t.Helper()
 		recorded := len(Recorded(t, db))
 		t.Logf("%s: %d payments recorded, %d messages unacknowledged", fault, recorded, Backlog(t, broker))
 		if recorded <= progress || recorded >= healthyMessages {
-			t.Fatalf("%s: not in mid-work: %d payments recorded, and %d at the previous fault", fault, recorded, progress)
+			t.Fatalf("%s: got %d payments recorded, want partial progress since %d at the previous fault", fault, recorded, progress)
 		}
 		progress = recorded
 	}
@@ -48,7 +48,7 @@ func SurviveFaults(t *testing.T, broker queuedemo.Broker, address string) *gorm.
 	killed.resume()
 	killed.await(held, 1)
 	killed.kill()
-	requireInMidWork("kill")
+	requirePartialProgress("kill")
 
 	// The outage breaks a transaction of the second process. On SQLite, that transaction would prevent the outage.
 	beforeOutage := hold{AfterRows: 1000, InTransaction: testdb.Of(t).Has(testdb.Server)}
@@ -57,14 +57,14 @@ func SurviveFaults(t *testing.T, broker queuedemo.Broker, address string) *gorm.
 	guest := startProcess(t, "guest", address, database.dsn, hold{AfterRows: 500})
 	survivor.resume()
 	survivor.await(held, 1)
-	requireInMidWork("outage")
+	requirePartialProgress("outage")
 	earlierPauses := survivor.count(paused)
 	restart := database.stop()
 	outageOver := time.After(outageDuration)
 	survivor.resume()
 	survivor.await(paused, earlierPauses+1)
 
-	// The guest pauses only if it receives messages. So on Kafka, the paused survivor has allowed the rebalance.
+	// The guest pauses only if it receives messages. On Kafka, that proves that the paused survivor allowed the rebalance.
 	guest.resume()
 	guest.await(paused, 1)
 	<-outageOver
@@ -74,7 +74,7 @@ func SurviveFaults(t *testing.T, broker queuedemo.Broker, address string) *gorm.
 	guest.signal(syscall.SIGTERM)
 	guest.resume()
 	guest.requireCleanExit()
-	requireInMidWork("leave")
+	requirePartialProgress("leave")
 
 	survivor.resume()
 	Must(t, queuedemo.Drain(ctx, broker))

@@ -43,7 +43,7 @@ func newStoppableDatabase(t *testing.T) stoppableDatabase {
 // stoppablePostgres shuts a server down, and restarts it on the same files. A proxy hides that the port changes.
 func stoppablePostgres(t *testing.T) stoppableDatabase {
 	t.Helper()
-	// The server may run as another user, who cannot enter t.TempDir.
+	// The server may run as another user, who cannot access t.TempDir.
 	dataDir := filepath.Join(os.TempDir(), "queuetest-"+rand.Text())
 	t.Cleanup(func() { _ = os.RemoveAll(dataDir) })
 	options := pgserver.Options{Environment: []string{"EP_DATA_DIR=" + dataDir, "EP_PASSWORD=" + rand.Text()}}

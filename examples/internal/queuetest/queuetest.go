@@ -118,7 +118,7 @@ func RequireRecordedOnce(t *testing.T, db *gorm.DB, count int) {
 	slices.Sort(numbers)
 	for want, number := range numbers {
 		if number != want {
-			t.Fatalf("found payment %d in the place of payment %d", number, want)
+			t.Fatalf("got payment %d, want payment %d", number, want)
 		}
 	}
 }
@@ -142,7 +142,7 @@ func DeadLetters(t *testing.T, broker queuedemo.Broker) []queuedemo.DeadLetter {
 // BadInput checks that each bad message becomes a dead letter with its reason, and that the messages around it proceed.
 func BadInput(t *testing.T, broker queuedemo.Broker) {
 	t.Helper()
-	const gap = 80 // It is enough payments to reach every partition.
+	const gap = 80 // This is enough payments to reach every partition.
 	bad := queuedemo.BadMessages()
 	var mixed []queuedemo.Message
 	for i, message := range bad {
