@@ -84,14 +84,14 @@ func TestWhichRequestsAreEqual(t *testing.T) {
 		"malformed Any":            {newer(extra(structName, "\xff")), newer(extra(structName, "\xff")), true},
 		"legacy":                   {&legacyNote{Text: "a"}, &legacyNote{Text: "a"}, true},
 
-		"list reordered":         {newer(tagA + tagB), newer(tagB + tagA), false},
-		"unknown list reordered": {older(tagA + tagB), older(tagB + tagA), false},
-		"unknown field added":    {older(note), older(note + count), false},
-		"zero in a oneof":        {newer(""), newer("\x08\x00"), false},
-		"field moved to a child": {newer(nested(6, "") + note), newer(nested(6, note)), false},
-		"other content in Any":   {newer(extra(structName, entryAA)), newer(extra(structName, entryB)), false},
-		"other malformed Any":    {newer(extra(structName, "\xff")), newer(extra(structName, "\xfe")), false},
-		"other legacy":           {&legacyNote{Text: "a"}, &legacyNote{Text: "b"}, false},
+		"list reordered":          {newer(tagA + tagB), newer(tagB + tagA), false},
+		"unknown list reordered":  {older(tagA + tagB), older(tagB + tagA), false},
+		"unknown field added":     {older(note), older(note + count), false},
+		"zero in a oneof":         {newer(""), newer("\x08\x00"), false},
+		"field moved to a child":  {newer(nested(6, "") + note), newer(nested(6, note)), false},
+		"different Any content":   {newer(extra(structName, entryAA)), newer(extra(structName, entryB)), false},
+		"different malformed Any": {newer(extra(structName, "\xff")), newer(extra(structName, "\xfe")), false},
+		"different legacy":        {&legacyNote{Text: "a"}, &legacyNote{Text: "b"}, false},
 
 		// These are documented limitations.
 		"map in an unknown Any": {newer(extra("Unknown", entryAA+entryB)), newer(extra("Unknown", entryB+entryAA)), false},

@@ -222,7 +222,7 @@ func TestUnacknowledgedCommitSendsNoResponse(t *testing.T) {
 	proxy.Follow(func(sql string) faultproxy.Fault {
 		switch {
 		case broken.Load():
-			return faultproxy.CutBefore // The library cannot look the outcome up.
+			return faultproxy.CutBefore // The library cannot look up the outcome.
 		case strings.EqualFold(sql, "commit"):
 			broken.Store(true)
 			return faultproxy.CutAfter

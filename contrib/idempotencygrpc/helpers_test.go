@@ -171,7 +171,7 @@ func (s *shop) requireRows(orders, keys int64) {
 func (s *shop) requireLogged(text string) {
 	s.t.Helper()
 	if !strings.Contains(s.log.String(), text) {
-		s.t.Errorf("the log lacks %q:\n%s", text, s.log)
+		s.t.Errorf("the log does not contain %q:\n%s", text, s.log)
 	}
 }
 
@@ -205,7 +205,7 @@ func requireStatus(t *testing.T, err error, code codes.Code, message string) {
 
 func requireInternal(t *testing.T, err error) {
 	t.Helper()
-	requireStatus(t, err, codes.Internal, "internal error: the server's log has the cause")
+	requireStatus(t, err, codes.Internal, "internal error: see the server's log")
 }
 
 type syncBuffer struct {

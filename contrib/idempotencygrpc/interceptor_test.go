@@ -113,15 +113,15 @@ func TestBadKeyOrCallerRejectsOnlyThatCall(t *testing.T) {
 			"has 2 values: send only one": {"k", "k"},
 			"has 256 bytes, and at most 255 are allowed": {strings.Repeat("k", 256)},
 		} {
-			requireStatus(t, c.create(keys...).err, codes.InvalidArgument, "the metadata idempotency-key "+problem)
-			s.requireLogged(createMethod + ": returned InvalidArgument: the metadata idempotency-key " + problem)
+			requireStatus(t, c.create(keys...).err, codes.InvalidArgument, "the idempotency-key metadata "+problem)
+			s.requireLogged(createMethod + ": returned InvalidArgument: the idempotency-key metadata " + problem)
 			if o := <-observed; o.Kind != idempotency.Refused || o.Source != "grpc" || !errors.Is(o.Err, idempotency.ErrInvalidKey) {
 				t.Errorf("%s: observed %+v", problem, o)
 			}
 		}
 
 		_, err := intercept(s.interceptor(), "clé", tea(), s.create)
-		requireStatus(t, err, codes.InvalidArgument, "the metadata idempotency-key has a character that is not printable ASCII")
+		requireStatus(t, err, codes.InvalidArgument, "the idempotency-key metadata has a character that is not printable ASCII")
 		<-observed
 
 		requireStatus(t, c.call(t.Context(), createMethod, "", tea(), "k").err, codes.Unauthenticated, "the call is not authenticated")
@@ -138,7 +138,7 @@ func TestBadKeyOrCallerRejectsOnlyThatCall(t *testing.T) {
 func TestPanicInObserveDoesNotChangeARejection(t *testing.T) {
 	t.Parallel()
 	s := newShop(t, idempotency.Config{Observe: func(context.Context, idempotency.Observation) { panic("broken") }})
-	requireStatus(t, s.serve(s.create).create("").err, codes.InvalidArgument, "the metadata idempotency-key is empty")
+	requireStatus(t, s.serve(s.create).create("").err, codes.InvalidArgument, "the idempotency-key metadata is empty")
 	s.requireLogged("Config.Observe panicked")
 }
 
@@ -150,7 +150,7 @@ func TestOptionalPassesOnlyCallsWithoutAKey(t *testing.T) {
 	requireProcessed(t, c.create())
 	requireProcessed(t, c.create("k"))
 	requireReplayed(t, c.create("k"))
-	requireStatus(t, c.create("").err, codes.InvalidArgument, "the metadata idempotency-key is empty")
+	requireStatus(t, c.create("").err, codes.InvalidArgument, "the idempotency-key metadata is empty")
 	s.requireRows(3, 1)
 }
 
@@ -268,12 +268,12 @@ func TestInvalidSetupPanics(t *testing.T) {
 	requireNoError(t, err)
 
 	for want, setup := range map[string]func(){
-		"identifies the caller": func() { idempotencygrpc.UnaryServerInterceptor(s.db, nil) },
-		"plugin not registered": func() { idempotencygrpc.UnaryServerInterceptor(unregistered, customer) },
-		`got "Get"`:             func() { s.interceptor(idempotencygrpc.Exempt("Get")) },
-		`got "/shop.Orders"`:    func() { s.interceptor(idempotencygrpc.Exempt("/shop.Orders")) },
-		`got "shop.Orders/Get"`: func() { s.interceptor(idempotencygrpc.Exempt("shop.Orders/Get")) },
-		`got "/shop.Orders/*"`:  func() { s.interceptor(idempotencygrpc.Exempt("/shop.Orders/*")) },
+		"caller is nil":                  func() { idempotencygrpc.UnaryServerInterceptor(s.db, nil) },
+		"plugin not registered":          func() { idempotencygrpc.UnaryServerInterceptor(unregistered, customer) },
+		`invalid name "Get"`:             func() { s.interceptor(idempotencygrpc.Exempt("Get")) },
+		`invalid name "/shop.Orders"`:    func() { s.interceptor(idempotencygrpc.Exempt("/shop.Orders")) },
+		`invalid name "shop.Orders/Get"`: func() { s.interceptor(idempotencygrpc.Exempt("shop.Orders/Get")) },
+		`invalid name "/shop.Orders/*"`:  func() { s.interceptor(idempotencygrpc.Exempt("/shop.Orders/*")) },
 	} {
 		if got := fmt.Sprint(recovered(setup)); !strings.Contains(got, want) {
 			t.Errorf("got the panic %q, want one with %q", got, want)

@@ -215,7 +215,7 @@ func TestStoredFormatIsWritten(t *testing.T) {
 	})
 }
 
-// storeGolden writes the golden row without the interceptor, with another header or body.
+// storeGolden writes the golden row without the interceptor, with a different header or body.
 func (s *shop) storeGolden(header, body string) {
 	s.t.Helper()
 	var fields map[string][]string

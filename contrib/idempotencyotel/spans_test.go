@@ -311,7 +311,7 @@ func TestBatchHasOneSpan(t *testing.T) {
 	}
 }
 
-// Both run in a function of AfterCommit, whose context has the span of a batch.
+// Both run in an AfterCommit function, whose context has the span of a batch.
 func TestRejectionsAndSweepsHaveMetricsButNoSpan(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

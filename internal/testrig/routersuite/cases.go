@@ -215,7 +215,7 @@ func testHeaders(f *fixture) {
 	f.expectCounts(1, 1)
 }
 
-// Each client gets the encoding that it accepts, whatever the first one accepted.
+// Each client gets the encoding that it accepts, regardless of what the first client accepted.
 func testCompression(f *fixture) {
 	text := strings.Repeat("tea ", 1000)
 	f.start(func(c Context) error { return c.JSON(http.StatusCreated, text) }, byKey)
@@ -229,7 +229,7 @@ func testCompression(f *fixture) {
 	f.expectCounts(1, 0)
 }
 
-// Twilio expects XML even if the handler has nothing to say. A router's default Content-Type must not prevent that.
+// Twilio expects XML even if the handler writes no body. A router's default Content-Type must not prevent that.
 func testProviderDefault(f *fixture) {
 	sender := webhook.Twilio("https://example.com/orders", "token")
 	sender.Verify = nil

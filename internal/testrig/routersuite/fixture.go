@@ -22,8 +22,8 @@ const (
 	maxResponseBytes = 64 << 10
 	orderJSON        = `{"article":"tea"}`
 
-	// patience limits every wait. Only a failing test reaches it.
-	patience = time.Minute
+	// waitTimeout limits every wait. Only a failing test reaches it.
+	waitTimeout = time.Minute
 )
 
 var (
@@ -96,7 +96,7 @@ func newClient(t *testing.T) *http.Client {
 	t.Helper()
 	transport := &http.Transport{DisableCompression: true, MaxConnsPerHost: 100, MaxIdleConnsPerHost: 100}
 	t.Cleanup(transport.CloseIdleConnections)
-	return &http.Client{Transport: transport, Timeout: patience}
+	return &http.Client{Transport: transport, Timeout: waitTimeout}
 }
 
 // insert writes an order. It returns no rows, because database/sql watches their context on a goroutine that outlives
@@ -147,7 +147,7 @@ func (f *fixture) send(r request) response {
 	}
 	select {
 	case got.logged = <-f.log:
-	case <-time.After(patience):
+	case <-time.After(waitTimeout):
 		f.t.Fatal("the outer middleware did not log the request")
 	}
 	return got

@@ -142,7 +142,7 @@ func deliver(client *http.Client, newRequest func() (*http.Request, error)) (res
 	}
 }
 
-// orderBody names the article after the order, so that a response to another request is detected.
+// orderBody names the article after the order, so that a response to a different request is detected.
 func orderBody(id string) string { return fmt.Sprintf(`{"article": %q, "quantity": 2}`, id) }
 
 func apiRequest(url, id string) (*http.Request, error) {
