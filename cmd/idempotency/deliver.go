@@ -40,38 +40,54 @@ func newDeliver() *cobra.Command {
 	}}
 	command := &cobra.Command{
 		Use:   "deliver URL --sender NAME",
-		Short: "Send signed duplicates of one event to an endpoint, and compare the answers",
-		Long: `Send signed duplicates of one event to an endpoint, and compare the answers.
+		Short: "Test an endpoint with signed duplicates of one event",
+		Long: `Send signed duplicates of one event to an endpoint and compare the responses.
 
-The first half comes at once, though not more than 50, and the rest one after
-the other. The sender api is a client with the header Idempotency-Key: its
-secret is a bearer token, and may be missing.
+Half of the deliveries, up to 50, are sent concurrently, and the rest one by
+one. The endpoint passes if one delivery is processed and the others replay its
+response with the header "Idempotent-Replayed: true".
 
-The exit status is 0 if there is one first answer, and the others replay it; 1
-if the endpoint cannot be reached, or refuses; and 2 if the answers differ, or
-the event may have taken effect more than once.`,
+Each run uses a new event ID, which also replaces the ID in a --body file. Use
+--keep-id to keep the file's ID, or --id to choose one.
+
+` + wrapText("Senders: "+senderList()+".", 79) + `
+Use standard for Standard Webhooks, and svix for the same with Svix-* headers.
+Use api for a client that sends an Idempotency-Key header; its secret is an
+optional bearer token.
+
+Exit status:
+  0  the endpoint handled the duplicates correctly
+  1  the input is invalid, or the endpoint is unreachable or returned an error
+  2  the responses differ, or the event may have been processed more than once`,
 		Example: `  export ` + secretEnv + `=whsec_...
   idempotency deliver http://localhost:8080/webhooks/stripe --sender stripe
 
-  # an event of yours
+  # Redeliver a saved event with its own ID
+  idempotency deliver http://localhost:8080/webhooks/stripe --sender stripe \
+    --body event.json --keep-id
+
+  # Send your own payload and event type
   idempotency deliver http://localhost:8080/webhooks/github --sender github \
-    --body push.json --header 'X-GitHub-Event: push'`,
+    --body push.json -H 'X-GitHub-Event: push'`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(command *cobra.Command, args []string) error {
 			d.url = args[0]
+			d.sender = strings.ToLower(strings.TrimSpace(d.sender))
+			d.hasIDFlag = command.Flags().Changed("id")
+			d.columns = terminalWidth(command.ErrOrStderr()) // The standard output is wrapped in a buffer.
 			d.secret = cmp.Or(d.secret, os.Getenv(secretEnv))
 			return d.run(command)
 		},
 	}
 	flags := command.Flags()
-	flags.StringVar(&d.sender, "sender", "", "who delivers: "+strings.Join(slices.Sorted(maps.Keys(eventTemplates)), ", "))
-	flags.StringVar(&d.secret, "secret", "", "the secret that the endpoint knows ("+secretEnv+")")
-	flags.IntVar(&d.times, "times", 20, "how often the event is delivered, at most 1000 times")
-	flags.StringVar(&d.signedURL, "signed-url", "", "the `ADDRESS` that the sender knows, which Square and Twilio sign (default: URL)")
-	flags.StringVar(&d.id, "id", newID(), "the event's id, also in a payload of yours (default: a new one)")
-	flags.Lookup("id").DefValue = "" // Hide the random default from --help.
-	flags.StringVar(&d.bodyFile, "body", "", "deliver the payload in this `FILE`, or - for the standard input")
-	flags.StringArrayVar(&d.extraHeaders, "header", nil, "one more `HEADER`, such as 'X-GitHub-Event: push' (repeatable)")
+	flags.StringVar(&d.sender, "sender", "", "`NAME` of the provider to imitate (required)")
+	flags.StringVar(&d.secret, "secret", "", "signing `SECRET` (default $"+secretEnv+")")
+	flags.IntVar(&d.times, "times", 20, "send `N` deliveries, at most 1000")
+	flags.StringVar(&d.signedURL, "signed-url", "", "public `URL` to sign, for Square and Twilio")
+	flags.StringVar(&d.id, "id", "", "event `ID` (default: a new random ID)")
+	flags.BoolVar(&d.keepID, "keep-id", false, "keep the event ID in the --body file")
+	flags.StringVar(&d.bodyFile, "body", "", "read the payload from `FILE`, or - for standard input")
+	flags.StringArrayVarP(&d.extraHeaders, "header", "H", nil, "set a `HEADER`, as 'Name: value' (repeatable)")
 	flags.BoolVar(&d.json, "json", false, "print the result as JSON")
 	_ = command.MarkFlagRequired("sender")
 	return command
@@ -90,7 +106,8 @@ func readPayload(stdin io.Reader, file string) ([]byte, error) {
 
 // delivery is the state of the deliver command, which sends one event repeatedly.
 type delivery struct {
-	client http.Client
+	client  http.Client
+	columns int // This is the terminal's width.
 
 	// These fields come from the command line.
 	url          string
@@ -98,14 +115,14 @@ type delivery struct {
 	sender       string
 	secret       string
 	id           string
+	hasIDFlag    bool
+	keepID       bool
 	times        int
 	bodyFile     string
 	extraHeaders []string
 	json         bool
 
-	// These fields are set by prepareEvent.
-	header http.Header
-	body   []byte
+	event event
 
 	mu        sync.Mutex
 	responses responseGroups
@@ -127,31 +144,66 @@ func (d *delivery) run(command *cobra.Command) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
+	report := newDeliveryReport(d.event, d.responses)
 	if d.json {
-		return d.responses.printJSON(command.OutOrStdout(), d.id)
+		return report.printJSON(command.OutOrStdout())
 	}
-	eventType := cmp.Or(d.header.Get("X-Github-Event"), d.header.Get("X-Gitlab-Event"), d.header.Get("X-Shopify-Topic"))
-	return d.responses.printText(command.OutOrStdout(), d.id, eventType)
+	return report.printText(command.OutOrStdout(), d.idNote(), d.columns)
 }
 
-// prepareEvent builds the event's header and body from the flags.
+// idNote explains that the user's payload was sent under a different event ID. Otherwise the handler's failure on a
+// payload that it has already seen would look like a failure of deduplication.
+func (d *delivery) idNote() string {
+	switch {
+	case d.event.replacedID != "":
+		return fmt.Sprintf("Note: the payload's event ID %s was replaced with %s. Use --keep-id to keep it.",
+			printable([]byte(d.event.replacedID)), d.event.id)
+	case d.bodyFile != "" && d.event.hasRandomID:
+		return "Note: each run sends the payload as a new event. To redeliver this one, use --id " + d.event.id
+	}
+	return ""
+}
+
+// prepareEvent builds the event from the flags.
 func (d *delivery) prepareEvent(stdin io.Reader) error {
 	payload, err := readPayload(stdin, d.bodyFile)
 	if err != nil {
 		return fmt.Errorf("--body: %w", err)
 	}
-	d.header, d.body, err = newEvent(d.sender, d.id, payload)
+	header, err := parseHeaders(d.extraHeaders)
 	if err != nil {
-		return err
+		return fmt.Errorf("--header: %w", err)
 	}
-	for _, line := range d.extraHeaders {
-		name, value, found := strings.Cut(line, ":")
-		if !found {
-			return errors.New("--header: want a name, a colon and a value")
+	template := eventTemplates[d.sender]
+	id := cmp.Or(header.Get(template.idHeader), d.id)
+	if d.keepID {
+		id, err = template.idOf(payload)
+		if err != nil {
+			return fmt.Errorf("--body: %w", err)
 		}
-		d.header.Set(name, strings.TrimSpace(value))
 	}
+	d.event, err = template.newEvent(id, payload)
+	if err != nil {
+		return fmt.Errorf("--body: %w", err)
+	}
+	maps.Copy(d.event.header, header)
 	return nil
+}
+
+var headerNamePattern = regexp.MustCompile("^[\\w!#$%&'*+.^`|~-]+$")
+
+// parseHeaders parses lines of the form "Name: value". Its errors omit the line, which can hold credentials.
+func parseHeaders(lines []string) (http.Header, error) {
+	header := http.Header{}
+	for _, line := range lines {
+		name, value, found := strings.Cut(line, ":")
+		name = strings.TrimSpace(name)
+		if !found || !headerNamePattern.MatchString(name) {
+			return nil, errors.New("invalid header: use the form 'X-GitHub-Event: push'")
+		}
+		header.Set(name, strings.TrimSpace(value))
+	}
+	return header, nil
 }
 
 // eventIDPattern allows only characters that need no escaping in a header, JSON or a form.
@@ -159,20 +211,26 @@ var eventIDPattern = regexp.MustCompile(`^[\w.:-]{1,255}$`)
 
 // validate checks the flags. Its errors include neither the URL nor the secret, because both can hold credentials.
 func (d *delivery) validate() error {
-	_, known := eventTemplates[d.sender]
+	template, known := eventTemplates[d.sender]
 	switch {
 	case !isHTTPURL(d.url):
-		return errors.New("want a whole address, such as http://localhost:8080/webhooks/stripe")
+		return errors.New("invalid URL: use a full URL with http:// or https://, such as http://localhost:8080/webhooks/stripe")
 	case !known:
-		return fmt.Errorf("--sender: nobody knows %q here: see --help", d.sender)
+		return fmt.Errorf("--sender: unknown sender %q: use one of %s", d.sender, senderList())
 	case d.secret == "" && d.sender != "api":
-		return errors.New("which secret does the endpoint know? Say it in the environment variable " + secretEnv + ", or with --secret")
+		return errors.New("no signing secret: set " + secretEnv + " or --secret to the endpoint's secret")
 	case strings.TrimSpace(d.secret) != d.secret:
-		return errors.New("the secret has white space around it")
+		return errors.New("the secret has leading or trailing whitespace: remove it")
 	case d.times < 1 || d.times > maxTimes:
-		return fmt.Errorf("--times: want a number from 1 to %d", maxTimes)
-	case !eventIDPattern.MatchString(d.id):
-		return errors.New("--id: want up to 255 letters, digits and the characters . : _ -")
+		return fmt.Errorf("--times: must be between 1 and %d", maxTimes)
+	case d.hasIDFlag && !eventIDPattern.MatchString(d.id):
+		return errors.New("--id: must be 1 to 255 letters, digits or the characters . : _ -")
+	case d.keepID && d.hasIDFlag:
+		return errors.New("--keep-id and --id both specify the event ID: use one of them")
+	case d.keepID && template.idField == "":
+		return fmt.Errorf("--keep-id: %s sends the event ID in a header, not in the payload: use --id", d.sender)
+	case d.keepID && d.bodyFile == "":
+		return errors.New("--keep-id: there is no payload to take the ID from: add --body")
 	}
 	return nil
 }
@@ -205,19 +263,20 @@ func (d *delivery) sendAll(ctx context.Context) {
 
 // newRequest returns a request with a fresh signature, since providers sign each delivery separately.
 func (d *delivery) newRequest(ctx context.Context) (*http.Request, error) {
-	r, err := http.NewRequestWithContext(ctx, http.MethodPost, d.url, bytes.NewReader(d.body))
+	r, err := http.NewRequestWithContext(ctx, http.MethodPost, d.url, bytes.NewReader(d.event.body))
 	if err != nil {
 		return nil, err
 	}
-	r.Header = d.header.Clone()
+	r.Header = d.event.header.Clone()
+	r.Host = cmp.Or(r.Header.Get("Host"), r.Host) // The client ignores a Host entry in the header.
 	signed := r.Clone(ctx)
 	if d.signedURL != "" {
 		signed.URL, err = url.Parse(d.signedURL)
 		if err != nil {
-			return nil, errors.New("--signed-url: want a whole address, such as https://example.com/webhooks/square")
+			return nil, errors.New("--signed-url: invalid URL: use a full URL, such as https://example.com/webhooks/square")
 		}
 	}
-	if err := signing.Sign(signed, d.sender, d.secret, d.body, time.Now()); err != nil {
+	if err := signing.Sign(signed, d.sender, d.secret, d.event.body, time.Now()); err != nil {
 		return nil, err
 	}
 	r.Header = signed.Header
@@ -237,7 +296,7 @@ func (d *delivery) send(ctx context.Context) {
 		got = response{Kind: kindNone, Body: err.Error()}
 	}
 	if d.secret != "" { // An endpoint may echo the request.
-		got.Body = strings.ReplaceAll(got.Body, d.secret, "(the secret)")
+		got.Body = strings.ReplaceAll(got.Body, d.secret, "[redacted]")
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -271,5 +330,5 @@ func classify(resp *http.Response) responseKind {
 	case busy && resp.Header.Get("Retry-After") != "":
 		return kindInFlight
 	}
-	return kindRejected
+	return kindError
 }

@@ -2,12 +2,15 @@ package main
 
 import (
 	"bytes"
+	"encoding/json"
 	"fmt"
 	"io"
 	"net/http"
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"regexp"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -33,6 +36,15 @@ func deliverTo(t *testing.T, want int, url string, flags ...string) string {
 	return out.String()
 }
 
+func payloadFile(t *testing.T, content string) string {
+	t.Helper()
+	file := filepath.Join(t.TempDir(), "event.json")
+	if err := os.WriteFile(file, []byte(content), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return file
+}
+
 // For each provider, package webhook accepts the command's signatures. Each run sends a new event, which is processed
 // once.
 func TestDeliverToEachSender(t *testing.T) {
@@ -51,6 +63,7 @@ func TestDeliverToEachSender(t *testing.T) {
 		"shopify":  webhook.Shopify(secret),
 		"slack":    webhook.Slack(secret),
 		"standard": webhook.StandardWebhooks("standard", secret),
+		"svix":     webhook.StandardWebhooks("svix", secret),
 		"gitlab":   webhook.GitLab(secret),
 		"paddle":   webhook.Paddle(secret),
 		"square":   webhook.Square("https://example.com/square", secret),
@@ -66,10 +79,7 @@ func TestDeliverToEachSender(t *testing.T) {
 		_ = db.WithContext(r.Context()).Create(&effect{Event: "api"})
 		http.Error(w, "no such order", http.StatusNotFound) // This response is stored and replayed.
 	})))
-	file := filepath.Join(t.TempDir(), "event.json")
-	if err := os.WriteFile(file, []byte(`{"id": "evt_1", "n": 9007199254740993}`), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	file := payloadFile(t, `{"id": "evt_1", "n": 9007199254740993}`)
 	for name := range eventTemplates {
 		effects := func() (count int64) {
 			db.Model(&effect{}).Where("event = ?", name).Count(&count)
@@ -78,12 +88,12 @@ func TestDeliverToEachSender(t *testing.T) {
 		signedURL := "https://example.com/" + name
 		for n, flags := range [][]string{{"--times", "9"}, {"--body", file}, {"--id", "evt_2"}} {
 			out := deliverTo(t, 0, server.URL+"/"+name, append(flags, "--sender", name, "--secret", secret, "--signed-url", signedURL)...)
-			if !strings.Contains(out, "one first answer, and ") || effects() != int64(n+1) {
+			if !strings.Contains(out, "PASSED: 1 first response and ") || effects() != int64(n+1) {
 				t.Errorf("%s %q: got %d effects, want %d\n%s", name, flags, effects(), n+1, out)
 			}
 		}
 		out := deliverTo(t, 0, server.URL+"/"+name, "--id", "evt_2", "--sender", name, "--secret", secret, "--signed-url", signedURL)
-		if !strings.Contains(out, "took effect earlier") || effects() != 3 {
+		if !strings.Contains(out, "processed before this run") || effects() != 3 {
 			t.Errorf("%s: got %d effects, want 3\n%s", name, effects(), out)
 		}
 	}
@@ -98,25 +108,30 @@ func TestDeliverDetectsFaultyEndpoints(t *testing.T) {
 		status  int
 		want    string
 	}{
-		"each delivery takes effect": {func(w http.ResponseWriter, _ *http.Request, n int64) { fmt.Fprint(w, "order ", n) }, 2, "20 answers do not say"},
+		"processes each delivery": {func(w http.ResponseWriter, _ *http.Request, n int64) {
+			fmt.Fprint(w, "order ", n)
+		}, 2, "20 responses lack the header"},
+		"fails": {func(w http.ResponseWriter, _ *http.Request, _ int64) {
+			w.WriteHeader(http.StatusInternalServerError)
+		}, 1, "server error  500"},
 		"replays differ": {func(w http.ResponseWriter, _ *http.Request, n int64) {
 			w.Header().Set("Idempotent-Replayed", "true")
 			fmt.Fprint(w, n%2)
-		}, 2, "2 different answers"},
-		"refuses": {func(w http.ResponseWriter, r *http.Request, _ int64) {
+		}, 2, "2 different responses"},
+		"rejects": {func(w http.ResponseWriter, r *http.Request, _ int64) {
 			http.Error(w, "wrong token: "+r.Header.Get("Authorization"), http.StatusUnauthorized)
-		}, 1, "wrong token: Bearer (the secret)"},
+		}, 1, "wrong token: Bearer [redacted]"},
 		"redirects": {func(w http.ResponseWriter, r *http.Request, _ int64) {
 			if r.URL.Path == "/another" {
 				t.Error("a redirect was followed")
 			}
 			http.Redirect(w, r, "/another", http.StatusTemporaryRedirect)
-		}, 1, "refused  307"},
-		"never ends": {func(w http.ResponseWriter, _ *http.Request, _ int64) {
+		}, 1, "redirect  307"},
+		"stays in flight": {func(w http.ResponseWriter, _ *http.Request, _ int64) {
 			w.Header().Set("Retry-After", "1")
 			w.WriteHeader(http.StatusServiceUnavailable)
-		}, 1, "in flight all the time"},
-		"hangs up": {func(http.ResponseWriter, *http.Request, int64) { panic(http.ErrAbortHandler) }, 1, "10 deliveries failed"},
+		}, 1, "still in flight"},
+		"hangs up": {func(http.ResponseWriter, *http.Request, int64) { panic(http.ErrAbortHandler) }, 1, "10 of 10 deliveries got no response"},
 	} {
 		var requests atomic.Int64
 		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { c.respond(w, r, requests.Add(1)) }))
@@ -141,23 +156,36 @@ func TestDeliverRejectsBadInput(t *testing.T) {
 		flags []string
 		want  string
 	}{
-		{strings.TrimPrefix(server.URL, "http://"), signed, "want a whole address"},
+		{strings.TrimPrefix(server.URL, "http://"), signed, "invalid URL"},
 		{server.URL, nil, `"sender" not set`},
-		{server.URL, []string{"--sender", "nobody", "--secret", secret}, "--sender"},
-		{server.URL, []string{"--sender", "stripe"}, "which secret"},
-		{server.URL, []string{"--sender", "stripe", "--secret", secret + "\n"}, "white space"},
-		{server.URL, []string{"--sender", "standard", "--secret", "whsec_?"}, "not in base64"},
+		{server.URL, []string{"--sender", "strip", "--secret", secret}, `unknown sender "strip": use one of api, github, `},
+		{server.URL, []string{"--sender", "stripe"}, "no signing secret"},
+		{server.URL, []string{"--sender", "stripe", "--secret", secret + "\n"}, "whitespace"},
+		{server.URL, []string{"--sender", "standard", "--secret", "whsec_?"}, "not valid base64"},
 		{server.URL, append(signed, "--times", "0"), "--times"},
 		{server.URL, append(signed, "--times", "1001"), "--times"},
 		{server.URL, append(signed, "--id", `a"b`), "--id"},
 		{server.URL, append(signed, "--header", "X-Event"), "--header"},
+		{server.URL, append(signed, "--id", ""), "--id"},
+		{server.URL, append(signed, "-H", "X Event: push"), "invalid header"},
+		{server.URL, append(signed, "--keep-id"), "add --body"},
+		{server.URL, append(signed, "--keep-id", "--id", "a"), "use one of them"},
+		{server.URL, append(signed, "--keep-id", "--body", payloadFile(t, `{"id": null}`)), `no event ID in its top-level field "id"`},
+		{server.URL, append(signed, "--keep-id", "--sender", "github"), "in a header"},
+		{server.URL, append(signed, "--sender", "twilio", "--body", payloadFile(t, "\xff\xfea\x00")), "UTF-16"},
+		{server.URL, append(signed, "--sender", "github", "--body", payloadFile(t, "[1,]")), "trailing comma"},
 		{server.URL, append(signed, "--body", "missing.json"), "--body"},
 	} {
 		if out := deliverTo(t, 1, c.url, c.flags...); !strings.Contains(out, c.want) {
 			t.Errorf("%q: want %q in\n%s", c.flags, c.want, out)
 		}
 	}
-	for payload, want := range map[string]string{"": "no JSON", "amount=42": "no JSON", "null": "no JSON object", "[1]": "no JSON object"} {
+	for payload, want := range map[string]string{
+		"":           "--body: the payload is empty",
+		`{"id": 1,}`: "trailing comma at line 1, column 9",
+		"null":       "not a JSON object (found null at line 1, column 1)",
+		"\n [{}]":    "not a JSON object (found an array at line 2, column 2)",
+	} {
 		command := newDeliver()
 		command.SetArgs(append(signed, server.URL, "--body", "-"))
 		command.SetIn(strings.NewReader(payload))
@@ -166,5 +194,90 @@ func TestDeliverRejectsBadInput(t *testing.T) {
 		if err := command.ExecuteContext(t.Context()); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: got %v, want %q", payload, err, want)
 		}
+	}
+}
+
+// capturedDelivery is a single delivery's request, and the command's output.
+type capturedDelivery struct {
+	host   string
+	header http.Header
+	body   string
+	out    string
+}
+
+func captureDelivery(t *testing.T, flags ...string) capturedDelivery {
+	t.Helper()
+	var got capturedDelivery
+	server := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		body, _ := io.ReadAll(r.Body)
+		got = capturedDelivery{host: r.Host, header: r.Header, body: string(body)}
+	}))
+	out := deliverTo(t, 0, server.URL, slices.Concat(flags, []string{"--secret", secret, "--times", "1"})...)
+	server.Close()
+	got.out = out
+	return got
+}
+
+func TestDeliverReportsAReplacedEventID(t *testing.T) {
+	t.Parallel()
+	for payload, oldID := range map[string]string{`{"id": "evt_1"}`: "evt_1", `{"id": 9007199254740993}`: "9007199254740993"} {
+		flags := []string{"--sender", "stripe", "--body", payloadFile(t, payload)}
+		got := captureDelivery(t, flags...)
+		var sent struct{ ID string }
+		if err := json.Unmarshal([]byte(got.body), &sent); err != nil || sent.ID == oldID {
+			t.Fatalf("got body %s and error %v, want a new ID", got.body, err)
+		}
+		if want := oldID + " was replaced with " + sent.ID + ". Use --keep-id"; !strings.Contains(got.out, want) {
+			t.Errorf("want %q in\n%s", want, got.out)
+		}
+		want := `"replaced_event_id": "` + oldID + `"`
+		if out := captureDelivery(t, append(flags, "--json")...).out; !strings.Contains(out, want) {
+			t.Errorf("want %s in\n%s", want, out)
+		}
+	}
+}
+
+// A payload whose ID is not replaced is sent byte for byte, except for its byte-order mark.
+func TestDeliverSendsThePayloadUnchanged(t *testing.T) {
+	t.Parallel()
+	const payload = "{\r\n  \"type\": \"<a>\",\r\n  \"id\": \"evt_1\"\r\n}\r\n"
+	file := payloadFile(t, "\ufeff"+payload)
+	for _, flags := range [][]string{
+		{"--sender", "Stripe", "--keep-id"},
+		{"--sender", "stripe", "--id", "evt_1"},
+		{"--sender", "GitHub", "-H", "x-github-delivery: evt_1"},
+		{"--sender", "SVIX", "--id", "evt_1"},
+		{"--sender", "twilio", "--id", "evt_1"},
+	} {
+		got := captureDelivery(t, append(flags, "--body", file)...)
+		if got.body != payload || !strings.HasPrefix(got.out, "Event evt_1") || strings.Contains(got.out, "Note:") {
+			t.Errorf("%q: got body %q, want the payload as event evt_1, without a note\n%s", flags, got.body, got.out)
+		}
+	}
+}
+
+func TestDeliverSetsHeaders(t *testing.T) {
+	t.Parallel()
+	got := captureDelivery(t, "--sender", "github", "--body", payloadFile(t, "{}"), "-H", "X-GitHub-Event : push", "-H", "Host: shop.test")
+	if got.header.Get("X-Github-Event") != "push" || got.host != "shop.test" {
+		t.Errorf("got host %s and header %v, want shop.test and the event type push", got.host, got.header)
+	}
+	if want := "use --id " + got.header.Get("X-Github-Delivery"); !strings.Contains(got.out, want) {
+		t.Errorf("want %q in\n%s", want, got.out)
+	}
+}
+
+func TestDeliverListsTheFirstResponseBeforeReplays(t *testing.T) {
+	t.Parallel()
+	var requests atomic.Int64
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		if requests.Add(1) == 1 { // The replay arrives first, as it can when deliveries are concurrent.
+			w.Header().Set("Idempotent-Replayed", "true")
+		}
+	}))
+	defer server.Close()
+	out := deliverTo(t, 0, server.URL, "--sender", "api", "--times", "2")
+	if want := regexp.MustCompile(`\n1 +first .*\n1 +replay .*\n\nPASSED: 1 first response and 1 replay of it`); !want.MatchString(out) {
+		t.Errorf("want %s in\n%s", want, out)
 	}
 }

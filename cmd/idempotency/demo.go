@@ -19,25 +19,24 @@ func newDemo(out io.Writer) *cobra.Command {
 	var options demo.Options
 	command := &cobra.Command{
 		Use:   "demo",
-		Short: "Deliver a storm of duplicate webhooks, and count the effects",
-		Long: `Deliver a storm of duplicate webhooks, and count the effects in the database.
+		Short: "Send duplicate webhooks to a sample receiver and check the result",
+		Long: `Send duplicate webhooks to a sample receiver, and check in the database that
+each event was processed exactly once.
 
-The demo starts a webhook receiver on loopback, and delivers events to it as
-senders do on a bad day: each many times, many at once, with handlers that fail,
-answers that get lost and bodies that change. The exit status is 1 if any effect
-happened twice or got lost.
+The demo simulates concurrent duplicates, handler errors and panics, a slow
+handler, lost responses and changed payloads. It exits with status 1 if an event
+was lost or processed twice.
 
-The database is a PostgreSQL that the demo starts with the programs of this
-machine, and that is gone afterwards. With --dsn, or the environment variable
-` + demoDSNEnv + `, it is yours: the demo works in a schema of its own
-there, and drops it at the end.`,
+By default, it starts a temporary PostgreSQL server and deletes it afterwards.
+To use your own server, set --dsn or ` + demoDSNEnv + `. The demo then creates
+a temporary schema there and drops it at the end. It ignores DATABASE_URL.`,
 		Example: `  idempotency demo
   idempotency demo --dsn postgres://user@localhost:5432/postgres
 
-  # your own webhooks, a file for each event
+  # Deliver your own payloads, one JSON file per event
   idempotency demo --payloads ./testdata/webhooks
 
-  # then deliver by hand, with curl
+  # Keep the receiver running, and send events with curl
   idempotency demo --serve`,
 		Args: cobra.NoArgs,
 		RunE: func(command *cobra.Command, _ []string) error {
@@ -47,13 +46,13 @@ there, and drops it at the end.`,
 		},
 	}
 	flags := command.Flags()
-	flags.StringVar(&options.DSN, "dsn", "", "use this database, not a server of the demo's own")
-	flags.StringVar(&options.Payloads, "payloads", "", "deliver the JSON files of this folder")
-	flags.StringVar(&options.Listen, "listen", "", "the receiver's loopback `ADDRESS`, such as 127.0.0.1:8080 (default: a free port)")
-	flags.Uint64Var(&options.Seed, "seed", 0, "another number makes other events")
+	flags.StringVar(&options.DSN, "dsn", "", "`DSN` of your PostgreSQL server (default: start one)")
+	flags.StringVar(&options.Payloads, "payloads", "", "deliver the .json files in `DIR`")
+	flags.StringVar(&options.Listen, "listen", "", "loopback `HOST:PORT` to listen on (default: free port)")
+	flags.Uint64Var(&options.Seed, "seed", 0, "number that determines the generated event IDs")
 	_ = flags.MarkHidden("seed") // It is kept for existing scripts.
-	flags.BoolVar(&options.Serve, "serve", false, "then keep the receiver up for curl, until Ctrl-C")
-	flags.BoolVar(&options.JSON, "json", false, "print the report as JSON, and nothing else")
+	flags.BoolVar(&options.Serve, "serve", false, "keep the receiver running until Ctrl-C")
+	flags.BoolVar(&options.JSON, "json", false, "print only the report, as JSON")
 	command.MarkFlagsMutuallyExclusive("json", "serve")
 	return command
 }

@@ -1,33 +1,41 @@
 package main
 
-import (
-	"cmp"
-	"errors"
-	"fmt"
-	"io"
-	"strings"
-	"text/tabwriter"
-)
+import "net/http"
 
-// errDuplicates means that an endpoint does not handle duplicates correctly.
-var errDuplicates = errors.New("the endpoint does not know duplicates")
-
-// responseKind classifies the response to a delivery. The values appear in the output.
+// responseKind classifies the response to a delivery. The values appear in the JSON output, and must not change.
 type responseKind string
 
 const (
 	kindFirst    responseKind = "first"
 	kindReplay   responseKind = "replay"
 	kindInFlight responseKind = "in flight"
-	kindRejected responseKind = "refused"
+	kindError    responseKind = "refused" // This is any other response, including a redirect.
 	kindNone     responseKind = "none"
 )
+
+// kindOrder is the order in which responses are reported. A replay can arrive before the response that it repeats.
+var kindOrder = []responseKind{kindFirst, kindReplay, kindInFlight, kindError, kindNone}
 
 // response is an endpoint's response to one delivery. For kindNone, Status is 0 and Body is the error message.
 type response struct {
 	Kind   responseKind `json:"kind"`
 	Status int          `json:"status"`
 	Body   string       `json:"body"`
+}
+
+// label names the kind of response in the text output.
+func (r response) label() string {
+	switch {
+	case r.Kind == kindNone:
+		return "no response"
+	case r.Kind != kindError:
+		return string(r.Kind)
+	case r.Status >= http.StatusInternalServerError:
+		return "server error"
+	case r.Status >= http.StatusBadRequest:
+		return "rejected"
+	}
+	return "redirect"
 }
 
 // responseContent is the part of a response that a replay must repeat.
@@ -47,7 +55,7 @@ type responseGroup struct {
 	Slowest float64 `json:"slowest_seconds"`
 }
 
-// responseGroups has one group for each distinct response, in order of arrival.
+// responseGroups has one group for each distinct response.
 type responseGroups []*responseGroup
 
 // add counts a response that took the given time, and returns the updated list.
@@ -73,7 +81,7 @@ func (groups responseGroups) reclassifyStored() int {
 		}
 	}
 	for _, group := range groups {
-		if group.Kind == kindRejected && stored[group.content()] {
+		if group.Kind == kindError && stored[group.content()] {
 			group.Kind = kindFirst
 		}
 		if group.Kind == kindFirst {
@@ -83,51 +91,12 @@ func (groups responseGroups) reclassifyStored() int {
 	return len(stored)
 }
 
-// verdict returns a sentence that summarizes the endpoint's behavior, or an error that describes what is wrong with it.
-func (groups responseGroups) verdict(distinctStored int) (string, error) {
-	count := map[responseKind]int{}
+// count returns the number of responses of a kind.
+func (groups responseGroups) count(kind responseKind) (total int) {
 	for _, group := range groups {
-		count[group.Kind] += group.Count
+		if group.Kind == kind {
+			total += group.Count
+		}
 	}
-	failed := count[kindRejected] + count[kindNone]
-	switch {
-	case count[kindFirst] > 1:
-		return "", fmt.Errorf("%w: %d answers do not say that they are replays, so the event may have taken effect each time", errDuplicates, count[kindFirst])
-	case distinctStored > 1:
-		return "", fmt.Errorf("%w: one event got %d different answers, which --json prints in full", errDuplicates, distinctStored)
-	case failed > 0:
-		return "", fmt.Errorf("%d deliveries failed: the reason is in what came back, or in the endpoint's log", failed)
-	case distinctStored == 0:
-		return "", errors.New("another delivery of the event is in flight all the time: does its handler hang?")
-	case count[kindFirst] == 0:
-		return "The endpoint behaves as it should: the event took effect earlier, and each delivery got the answer of that time.", nil
-	case count[kindReplay] == 0:
-		return "One answer, and no duplicate to compare it with: deliver at least twice.", nil
-	}
-	return fmt.Sprintf("The endpoint behaves as it should: one first answer, and %d replays of it.", count[kindReplay]), nil
-}
-
-// printJSON prints the responses and their verdict as JSON. It returns the verdict's error, if any.
-func (groups responseGroups) printJSON(out io.Writer, id string) error {
-	verdict, err := groups.verdict(groups.reclassifyStored())
-	if err != nil {
-		verdict = err.Error()
-	}
-	report := map[string]any{"event_id": id, "ok": err == nil, "says": verdict, "answers": groups}
-	return cmp.Or(printASCII(out, report), err)
-}
-
-// printText prints the responses as a table, followed by a positive verdict. It returns the verdict's error, if any.
-func (groups responseGroups) printText(out io.Writer, id, eventType string) error {
-	verdict, err := groups.verdict(groups.reclassifyStored())
-	lines := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
-	fmt.Fprintf(lines, "Event %s\n\nanswers\tkind\tstatus\tmilliseconds\tbody\n", strings.TrimSpace(id+" "+eventType))
-	for _, group := range groups {
-		body := printable([]byte(strings.Join(strings.Fields(group.Body), " ")))
-		fmt.Fprintf(lines, "%d\t%s\t%d\t%.0f to %.0f\t%.200s\n", group.Count, group.Kind, group.Status, 1000*group.Fastest, 1000*group.Slowest, body)
-	}
-	if err == nil {
-		fmt.Fprintf(lines, "\n%s\n", verdict)
-	}
-	return cmp.Or(lines.Flush(), err)
+	return total
 }

@@ -21,7 +21,8 @@ import (
 // Sign sets the headers that authenticate r as sent by sender with the given body at the given time.
 //
 // Everything else that the signature covers must already be set: the Webhook-Id header for Standard Webhooks and
-// GitLab, and the URL for Square and Twilio. The sender "api" is an API client, whose secret is a bearer token.
+// GitLab, Svix-Id for Svix, and the URL for Square and Twilio. The sender "api" is an API client, whose secret is a
+// bearer token.
 func Sign(r *http.Request, sender, secret string, body []byte, at time.Time) error {
 	payload := string(body)
 	timestamp := fmt.Sprint(at.Unix())
@@ -44,32 +45,34 @@ func Sign(r *http.Request, sender, secret string, body []byte, at time.Time) err
 		r.Header.Set("X-Twilio-Signature", encodeBase64(hmacSum(sha1.New, secret, endpoint+twilioFields(payload))))
 	case "gitlab":
 		if strings.HasPrefix(secret, standardSecretPrefix) {
-			return signStandard(r, secret, timestamp, payload)
+			return signStandard(r, "Webhook-", secret, timestamp, payload)
 		}
 		r.Header.Set("X-Gitlab-Token", secret) // The legacy token is sent as is, without a signature.
 	case "standard":
-		return signStandard(r, secret, timestamp, payload)
+		return signStandard(r, "Webhook-", secret, timestamp, payload)
+	case "svix":
+		return signStandard(r, "Svix-", secret, timestamp, payload)
 	case "api":
 		if secret != "" {
 			r.Header.Set("Authorization", "Bearer "+secret)
 		}
 	default:
-		return fmt.Errorf("nobody knows how %q signs", sender)
+		return fmt.Errorf("unknown sender %q", sender)
 	}
 	return nil
 }
 
 const standardSecretPrefix = "whsec_"
 
-// signStandard signs r according to the Standard Webhooks specification.
-func signStandard(r *http.Request, secret, timestamp, payload string) error {
+// signStandard signs r according to the Standard Webhooks specification, with header names that start with prefix.
+func signStandard(r *http.Request, prefix, secret, timestamp, payload string) error {
 	key, err := base64.StdEncoding.DecodeString(strings.TrimPrefix(secret, standardSecretPrefix))
 	if err != nil {
-		return errors.New("the secret is not in base64")
+		return errors.New("the secret is not valid base64: copy it from the provider, with or without its whsec_ prefix")
 	}
-	signed := r.Header.Get("Webhook-Id") + "." + timestamp + "." + payload
-	r.Header.Set("Webhook-Timestamp", timestamp)
-	r.Header.Set("Webhook-Signature", "v1,"+encodeBase64(hmacSum(sha256.New, string(key), signed)))
+	signed := r.Header.Get(prefix+"Id") + "." + timestamp + "." + payload
+	r.Header.Set(prefix+"Timestamp", timestamp)
+	r.Header.Set(prefix+"Signature", "v1,"+encodeBase64(hmacSum(sha256.New, string(key), signed)))
 	return nil
 }
 

@@ -22,6 +22,8 @@ func TestPublishedSignatures(t *testing.T) {
 			"X-Hub-Signature-256", "sha256=757107ea0eb2509fc211221cce984b8a37570b6d7586c22c46f4379c8b043e17"},
 		{"standard", "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "/", `{"test": 2432232314}`, 1614265330,
 			"Webhook-Signature", "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE="},
+		{"svix", "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "/", `{"test": 2432232314}`, 1614265330,
+			"Svix-Signature", "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE="},
 		{"gitlab", "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "/", `{"test": 2432232314}`, 1614265330,
 			"Webhook-Signature", "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE="},
 		{"paddle", "pdl_ntfset_01hsdn8d43dt7mezr1ef2jtbaw_hKkRiCGyyRhbFwIUuqiTBgI7gnWoV0Gr", "/",
@@ -37,6 +39,7 @@ func TestPublishedSignatures(t *testing.T) {
 	} {
 		r := httptest.NewRequest(http.MethodPost, c.url, nil)
 		r.Header.Set("Webhook-Id", "msg_p5jXN8AQM9LWM0D4loKWxJek")
+		r.Header.Set("Svix-Id", "msg_p5jXN8AQM9LWM0D4loKWxJek")
 		err := signing.Sign(r, c.sender, c.secret, []byte(c.body), time.Unix(c.at, 0))
 		if got := r.Header.Get(c.header); err != nil || got != c.signature {
 			t.Errorf("%s: got %q, %v; want %q", c.sender, got, err, c.signature)

@@ -52,7 +52,7 @@ func (d *database) open(ctx context.Context, dataSource string, screen Screen) e
 }
 
 func (d *database) startServer(ctx context.Context, screen Screen) error {
-	server, err := pgserver.Start(ctx, pgserver.Options{Tell: func(message string) { screen.printf("%s\n", message) }})
+	server, err := pgserver.Start(ctx, pgserver.Options{Tell: func(message string) { screen.printf("   %s\n", message) }})
 	if errors.Is(err, pgserver.ErrNoPrograms) || errors.Is(err, pgserver.ErrUnsupported) {
 		return fmt.Errorf("%w with --dsn", err)
 	}
@@ -79,7 +79,7 @@ func (d *database) connect(ctx context.Context, dataSource string) error {
 func (d *database) createSchema(ctx context.Context) error {
 	d.schema = "idempotency_demo_" + strings.ToLower(rand.Text()[:8]) // This needs no quoting.
 	if _, err := d.pool.ExecContext(ctx, `CREATE SCHEMA `+d.schema); err != nil {
-		return fmt.Errorf("create a schema of the demo's own: %w", err)
+		return fmt.Errorf("create the demo schema: %w", err)
 	}
 	if err := migrations.Up(ctx, d.pool, migrations.WithTable(d.schema+"."+keysTable)); err != nil {
 		return err
@@ -97,9 +97,9 @@ func (d *database) createSchema(ctx context.Context) error {
 
 func (d *database) describe() string {
 	if d.server != nil {
-		return "PostgreSQL " + d.version + " in a temporary folder, until the demo ends"
+		return "PostgreSQL " + d.version + ", a temporary server"
 	}
-	return fmt.Sprintf("%s at %s:%d, in the schema %s until the demo ends", d.config.Database, d.config.Host, d.config.Port, d.schema)
+	return fmt.Sprintf("%s at %s:%d, temporary schema %s", d.config.Database, d.config.Host, d.config.Port, d.schema)
 }
 
 // psqlCommand returns a command that prints the idempotency_keys table. It omits the password of a user's DSN.
@@ -131,7 +131,7 @@ func (d *database) dropSchema() error {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
 	if _, err := d.pool.ExecContext(ctx, `DROP SCHEMA IF EXISTS `+d.schema+` CASCADE`); err != nil {
-		return fmt.Errorf("the demo's schema is still there, drop it with DROP SCHEMA %s CASCADE: %w", d.schema, err)
+		return fmt.Errorf("drop the demo schema: %w; remove it with DROP SCHEMA %s CASCADE", err, d.schema)
 	}
 	return nil
 }
@@ -140,7 +140,7 @@ func (d *database) dropSchema() error {
 type Rows struct{ Orders, Payments, Keys int }
 
 func (r Rows) String() string {
-	return fmt.Sprintf("%d orders, %d payments and %d keys", r.Orders, r.Payments, r.Keys)
+	return countOf(r.Orders, "order") + ", " + countOf(r.Payments, "payment") + " and " + countOf(r.Keys, "idempotency key")
 }
 
 // count returns the row counts by event ID.

@@ -30,12 +30,12 @@ type Options struct {
 	// Screen receives the output.
 	Screen Screen
 
-	// afterStorm is a test hook that runs after the deliveries and before the rows are counted.
-	afterStorm func(*storm, *database) error
+	// afterBurst is a test hook that runs after the deliveries and before the rows are counted.
+	afterBurst func(*burst, *database) error
 }
 
 // ErrBroken is returned if an event was not processed exactly once.
-var ErrBroken = errors.New("the promise was broken: see the report")
+var ErrBroken = errors.New("an event was not processed exactly once: see the report")
 
 // Report is the result of a demo.
 type Report struct {
@@ -47,28 +47,45 @@ type Report struct {
 	Seconds  float64  `json:"seconds"` // This is the duration of the deliveries.
 	Totals   Counts   `json:"totals"`
 	Events   []*Event `json:"events"`
+
+	// rows is the number of rows in each table.
+	rows Rows
 }
 
-const introduction = `Webhook senders deliver an event until they get an answer: many times, and
-sometimes at once. Here %d events are delivered like this to a receiver that
-uses the library. Each event may leave one order and one payment, and no more.
+const introduction = `Webhook providers can deliver the same event many times. This demo sends such
+duplicates to a receiver whose handler inserts one order and one payment. Only
+the idempotency plugin prevents extra rows: no unique index covers the event ID.
+
+1. Start PostgreSQL and the webhook receiver
 
 `
 
-const explanation = `
-failed    The handler failed or crashed. Its order and payment were rolled
-          back, and the sender tried again.
-refused   503 while another delivery of the event was being handled, or 422 for
-          a body that had changed.
-replayed  The handler did not run. The sender got the stored answer.
-effects   Orders with their payments, as the demo has counted them in the
-          database.
+// deliveryHeading is formatted with the number of events and the list of scenarios.
+const deliveryHeading = `
+2. Deliver %s repeatedly, retrying as a provider does
+
+%s
+`
+
+const legend = `
+   failed     The handler failed. Its writes were rolled back before the retry.
+   rejected   503 (event in flight, retry later) or 422 (different payload).
+   replayed   The handler was skipped, and the stored response was returned.
+   processed  The handler ran, and its writes were committed.
+`
+
+// rowsSection is formatted with the expected and actual row counts.
+const rowsSection = `
+3. Count the rows in the database
+
+   Expected  %v
+   Found     %v
 
 `
 
-const successVerdict = `PASSED: each of the %d events took effect exactly once.
-Without the library, the %d replayed deliveries would have left an order and a
-payment each as well.`
+// successVerdict is formatted with a subject and the number of replayed requests.
+const successVerdict = `PASSED: %s processed exactly once.
+Without the plugin, the %d replayed requests would have created extra orders.`
 
 // Run runs the demo. However it ends, it stops its server and receiver and drops its schema before it returns.
 func Run(ctx context.Context, options Options) error {
@@ -89,32 +106,33 @@ func run(ctx context.Context, options Options, db *database) error {
 	if options.JSON {
 		screen = Screen{Out: io.Discard}
 	}
-	screen.printf(introduction, len(events))
+	screen.printf(introduction)
 	if err := db.open(ctx, options.DSN, screen); err != nil {
-		return fmt.Errorf("open the demo's database: %w", err)
+		return fmt.Errorf("open the demo database: %w", err)
 	}
-	screen.printf("database  %s\n", db.describe())
+	screen.printf("   Database  %s\n", db.describe())
 
-	s := &storm{events: events}
-	server, err := s.startReceiver(db, options.Listen)
+	b := &burst{events: events}
+	server, err := b.startReceiver(db, options.Listen)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = server.Close() }()
-	screen.printf("receiver  %s\n\n", s.url)
+	screen.printf("   Receiver  %s\n", b.url)
+	screen.printf(deliveryHeading, countOf(len(events), "event"), describeScenarios())
 
-	stop := screen.watch(s.table)
-	err = s.run(ctx)
+	stop := screen.watch(b.table)
+	err = b.run(ctx)
 	stop()
 	if err != nil {
 		return err
 	}
-	if options.afterStorm != nil {
-		if err := options.afterStorm(s, db); err != nil {
+	if options.afterBurst != nil {
+		if err := options.afterBurst(b, db); err != nil {
 			return err
 		}
 	}
-	report, err := s.report(ctx, db)
+	report, err := b.report(ctx, db)
 	if err != nil {
 		return err
 	}
@@ -127,14 +145,15 @@ func run(ctx context.Context, options Options, db *database) error {
 			return err
 		}
 	}
-	screen.printf("%s%s", s.table(screen), explanation)
+	screen.printf("%s%s", b.table(screen), legend)
+	screen.printf(rowsSection, Rows{Orders: len(events), Payments: len(events), Keys: len(events)}, report.rows)
 	if !report.OK {
 		screen.printf("%s\n", screen.paint(red, report.Verdict))
 		return ErrBroken
 	}
 	screen.printf("%s\n", screen.paint(green, report.Verdict))
 	if options.Serve {
-		screen.printf(serveInstructions, s.url, db.psqlCommand())
+		screen.printf(serveInstructions, b.url, db.psqlCommand())
 		<-ctx.Done()
 	}
 	return nil
@@ -142,32 +161,37 @@ func run(ctx context.Context, options Options, db *database) error {
 
 // serveInstructions is formatted with the receiver's URL and the command that prints the idempotency_keys table.
 const serveInstructions = `
-The receiver is still up. In another terminal, deliver an event of yours:
+The receiver is still running. Send your own events from another terminal:
 
-  # twice: the second answer is a replay
+  # Run this twice. The second response has "Idempotent-Replayed: true".
   curl -i %[1]s -H 'Webhook-Id: msg-1' -d '{"plan":"pro"}'
 
-  # with another body: 422
+  # The same event ID with a different payload is rejected with 422.
   curl -i %[1]s -H 'Webhook-Id: msg-1' -d '{"plan":"free"}'
 
-  # ten at once: one effect, and ten times the same answer
+  # Ten concurrent duplicates create one order and get the same response.
   seq 10 | xargs -P 10 -I%% curl -s %[1]s \
     -H 'Webhook-Id: msg-2' -d '{}' -w '\n'
 
-  # what the library has stored
+  # Show the stored idempotency keys and responses.
   %[2]s
 
-Ctrl-C ends the demo, and removes what it made in the database.
+Ctrl-C ends the demo and deletes its data.
 `
 
 // report counts each event's rows in the database, and checks that it was processed exactly once.
-func (s *storm) report(ctx context.Context, db *database) (*Report, error) {
+func (b *burst) report(ctx context.Context, db *database) (*Report, error) {
 	stored, err := db.count(ctx)
 	if err != nil {
-		return nil, fmt.Errorf("count the effects: %w", err)
+		return nil, fmt.Errorf("count the rows: %w", err)
 	}
-	r := &Report{Events: s.events, Seconds: s.took.Seconds()}
-	for _, e := range s.events {
+	r := &Report{Events: b.events, Seconds: b.took.Seconds()}
+	for _, rows := range stored {
+		r.rows.Orders += rows.Orders
+		r.rows.Payments += rows.Payments
+		r.rows.Keys += rows.Keys
+	}
+	for _, e := range b.events {
 		rows := stored[e.ID]
 		delete(stored, e.ID)
 		e.Counts["effects"] = rows.Orders
@@ -179,11 +203,15 @@ func (s *storm) report(ctx context.Context, db *database) (*Report, error) {
 		r.Problems = append(r.Problems, problems...)
 	}
 	for id, rows := range stored {
-		r.Problems = append(r.Problems, fmt.Sprintf("%s was never delivered and has %v", id, rows))
+		r.Problems = append(r.Problems, fmt.Sprintf("unknown event %s has %v", id, rows))
 	}
 	r.OK = len(r.Problems) == 0
-	r.Totals = s.total("")
-	r.Verdict = fmt.Sprintf(successVerdict, len(s.events), r.Totals["replayed"])
+	r.Totals = b.total("")
+	subject := fmt.Sprintf("each of the %d events was", len(b.events))
+	if len(b.events) == 1 {
+		subject = "the event was"
+	}
+	r.Verdict = fmt.Sprintf(successVerdict, subject, r.Totals["replayed"])
 	if !r.OK {
 		r.Verdict = "FAILED: " + strings.Join(r.Problems, "\n")
 	}
@@ -194,10 +222,10 @@ func (s *storm) report(ctx context.Context, db *database) (*Report, error) {
 func (e *Event) problems(rows Rows) []string {
 	var problems []string
 	if rows != (Rows{Orders: 1, Payments: 1, Keys: 1}) {
-		problems = append(problems, fmt.Sprintf("%s has %v, want one of each", e.ID, rows))
+		problems = append(problems, fmt.Sprintf("event %s has %v", e.ID, rows))
 	}
 	if len(e.accepted) != 1 {
-		problems = append(problems, fmt.Sprintf("%s has %d different bodies or answers, want one", e.ID, len(e.accepted)))
+		problems = append(problems, fmt.Sprintf("event %s has %d distinct payload and response pairs, expected 1", e.ID, len(e.accepted)))
 	}
 	return problems
 }

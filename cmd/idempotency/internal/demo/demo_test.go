@@ -59,7 +59,7 @@ func writeFiles(t *testing.T, content string, names ...string) string {
 // Each scenario produces the outcomes that it is meant to demonstrate.
 func TestScenarios(t *testing.T) {
 	t.Parallel()
-	dir := writeFiles(t, `{}`, "1.json", "2.json", "3.json", "4.json", "5.json", "6.json")
+	dir := writeFiles(t, "\ufeff{}", "1.json", "2.json", "3.json", "4.json", "5.json", "6.json")
 	out, err := runDemo(t.Context(), t, Options{JSON: true, Payloads: dir})
 	var report Report
 	err = errors.Join(err, json.Unmarshal([]byte(out), &report))
@@ -88,7 +88,8 @@ func TestScenarios(t *testing.T) {
 // Scripts depend on the top-level counts of each event, and on the log of its requests.
 func TestReportOfEachRequest(t *testing.T) {
 	t.Parallel()
-	out, err := runDemo(t.Context(), t, Options{JSON: true, Seed: 7, Payloads: writeFiles(t, `{}`, "1.json", "2.json", "3.json", "4.json", "5.json", "6.json")})
+	dir := writeFiles(t, `{}`, "1.json", "2.json", "3.json", "4.json", "5.json", "6.json")
+	out, err := runDemo(t.Context(), t, Options{JSON: true, Seed: 7, Payloads: dir})
 	var report Report
 	var fields struct {
 		Events []map[string]any `json:"events"`
@@ -117,6 +118,7 @@ func TestReportOfEachRequest(t *testing.T) {
 		}
 		want["requests"] = len(e.Log)
 		want["deliveries"] = scenarios[i].deliveries + scenarios[i].changed
+		want["scenario"] = scenarios[i].name
 		want["ok"] = true
 		want["answers_identical"] = true
 		want["kind"] = fmt.Sprint(i+1, ".json")
@@ -132,7 +134,7 @@ func TestReportOfEachRequest(t *testing.T) {
 // The receiver does not verify signatures, so it must not be reachable from other machines.
 func TestReceiverListensOnlyOnLoopback(t *testing.T) {
 	t.Parallel()
-	if _, err := runDemo(t.Context(), t, Options{Listen: ":0"}); err == nil || !strings.Contains(err.Error(), "want a loopback address") {
+	if _, err := runDemo(t.Context(), t, Options{Listen: ":0"}); err == nil || !strings.Contains(err.Error(), "use a loopback address") {
 		t.Errorf("got error %v, want a non-loopback address to be rejected", err)
 	}
 }
@@ -140,19 +142,19 @@ func TestReceiverListensOnlyOnLoopback(t *testing.T) {
 func TestReportDetectsViolations(t *testing.T) {
 	t.Parallel()
 	for want, statement := range map[string]string{
-		"a has 2 orders, 1 payments and 1 keys":                    `INSERT INTO demo.orders (event_id) VALUES ('a')`,
-		"a has 0 orders, 0 payments and 1 keys":                    `DELETE FROM demo.orders; DELETE FROM demo.payments`,
-		"x was never delivered and has 0 orders, 1 payments":       `INSERT INTO demo.payments (event_id) VALUES ('x')`,
-		"a has 2 different bodies or answers":                      `DELETE FROM demo.idempotency_keys`, // The event is then reprocessed.
-		"PASSED: each of the 1 events took effect exactly once.\n": `SELECT 1`,
+		"a has 2 orders, 1 payment and 1 idempotency key\n":    `INSERT INTO demo.orders (event_id) VALUES ('a')`,
+		"Found     0 orders, 0 payments and 1 idempotency key": `DELETE FROM demo.orders; DELETE FROM demo.payments`,
+		"unknown event x has 0 orders, 1 payment and":          `INSERT INTO demo.payments (event_id) VALUES ('x')`,
+		"a has 2 distinct payload and response pairs":          `DELETE FROM demo.idempotency_keys`, // The event is then reprocessed.
+		"PASSED: the event was processed exactly once.\n":      `SELECT 1`,
 	} {
 		t.Run(want, func(t *testing.T) {
 			t.Parallel()
 			out, err := runDemo(t.Context(), t, Options{
 				Payloads: writeFiles(t, `{}`, "a.json"),
-				afterStorm: func(s *storm, d *database) error {
+				afterBurst: func(b *burst, d *database) error {
 					_, err := d.pool.Exec(strings.ReplaceAll(statement, "demo.", d.schema+"."))
-					s.post(t.Context(), s.events[0], `{}`, Request{})
+					b.post(t.Context(), b.events[0], `{}`, Request{})
 					return err
 				},
 			})
@@ -160,7 +162,7 @@ func TestReportDetectsViolations(t *testing.T) {
 				t.Errorf("got error %v, want %q in\n%s", err, want, out)
 			}
 			for line := range strings.Lines(out) {
-				tooLong := len(line) > tableWidth+1 && !strings.HasPrefix(line, "database")
+				tooLong := len(line) > 80+len("\n") && !strings.HasPrefix(line, "   Database")
 				if tooLong || strings.ContainsAny(line, "\x1b\r") {
 					t.Errorf("this may wrap or move the cursor: %q", line)
 				}
@@ -172,7 +174,7 @@ func TestReportDetectsViolations(t *testing.T) {
 func TestInterruptedDemoCleansUp(t *testing.T) {
 	t.Parallel()
 	for _, delay := range []time.Duration{0, 50 * time.Millisecond, 500 * time.Millisecond} {
-		// A deadline would not do: a dial can time out before the context reports that it has expired.
+		// This cannot use a deadline, because a dial can time out before the context has expired.
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		time.AfterFunc(delay, cancel)
@@ -197,9 +199,9 @@ func TestTableIsDrawnOnlyIfItFits(t *testing.T) {
 func TestInvalidPayloads(t *testing.T) {
 	t.Parallel()
 	for want, dir := range map[string]string{
-		"there are none in":  writeFiles(t, `{}`, "a.txt"),
-		"a.json is not JSON": writeFiles(t, `{}{}`, "a.json"),
-		"b.json is not JSON": writeFiles(t, strings.Repeat(" ", maxBody)+"1", "b.json"),
+		"no .json files in": writeFiles(t, `{}`, "a.txt"),
+		"a.json: the payload is not valid JSON: extra text": writeFiles(t, `{}{}`, "a.json"),
+		"b.json: the payload exceeds":                       writeFiles(t, strings.Repeat(" ", maxBody)+"1", "b.json"),
 	} {
 		if err := Run(t.Context(), Options{Payloads: dir, Screen: Screen{Out: io.Discard}}); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("got error %v, want %q", err, want)
@@ -212,7 +214,7 @@ func TestPrintedCommands(t *testing.T) {
 	t.Parallel()
 	for _, program := range []string{"curl", "psql"} {
 		if _, err := exec.LookPath(program); err != nil {
-			t.Skipf("%s is not installed: the commands cannot be tried here", program)
+			t.Skipf("%s is not installed: the printed commands cannot be run", program)
 		}
 	}
 	dsn := gormtest.DSN(t)

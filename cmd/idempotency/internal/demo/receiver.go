@@ -41,9 +41,9 @@ type Payment struct {
 }
 
 // startReceiver starts the demo's webhook receiver. It listens only on loopback, because it does not verify signatures.
-func (s *storm) startReceiver(db *database, listen string) (*http.Server, error) {
+func (b *burst) startReceiver(db *database, listen string) (*http.Server, error) {
 	err := db.orm.Use(idempotency.New(idempotency.Config{
-		Table: db.schema + "." + keysTable, Wait: receiverWait, Observe: s.observe,
+		Table: db.schema + "." + keysTable, Wait: receiverWait, Observe: b.observe,
 	}))
 	if err != nil {
 		return nil, err
@@ -53,15 +53,15 @@ func (s *storm) startReceiver(db *database, listen string) (*http.Server, error)
 		return nil, fmt.Errorf("--listen: %w", err)
 	}
 	if !address.IP.IsLoopback() {
-		return nil, errors.New("--listen: want a loopback address, such as 127.0.0.1:8080")
+		return nil, errors.New("--listen: the demo does not verify signatures: use a loopback address, such as 127.0.0.1:8080")
 	}
 	listener, err := net.ListenTCP("tcp", address)
 	if err != nil {
 		return nil, err
 	}
-	s.url = "http://" + listener.Addr().String()
+	b.url = "http://" + listener.Addr().String()
 	events := map[string]*Event{}
-	for _, e := range s.events {
+	for _, e := range b.events {
 		events[e.ID] = e
 	}
 	server := &http.Server{ReadHeaderTimeout: 10 * time.Second, Handler: withRequestNumber(newHandler(db.orm, events))}

@@ -14,7 +14,7 @@ import (
 )
 
 // Request is one HTTP request of a delivery, as seen by the sender and by the library. Times are in milliseconds since
-// the storm started.
+// the burst started.
 type Request struct {
 	// Number orders all requests by the time they were sent.
 	Number int `json:"number"`
@@ -61,37 +61,37 @@ func withRequestNumber(next http.Handler) http.Handler {
 }
 
 // observe is the receiver's Config.Observe.
-func (s *storm) observe(ctx context.Context, o idempotency.Observation) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+func (b *burst) observe(ctx context.Context, o idempotency.Observation) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
 	number, _ := ctx.Value(numberKey{}).(int)
-	if number > 0 && number <= len(s.observations) {
-		s.observations[number-1] = observation{Observation: o, at: time.Now()}
+	if number > 0 && number <= len(b.observations) {
+		b.observations[number-1] = observation{Observation: o, at: time.Now()}
 	}
 }
 
-func (s *storm) millisSinceStart(at time.Time) float64 {
-	return float64(at.Sub(s.start)) / float64(time.Millisecond)
+func (b *burst) millisSinceStart(at time.Time) float64 {
+	return float64(at.Sub(b.start)) / float64(time.Millisecond)
 }
 
 // register assigns a request its number and send time.
-func (s *storm) register(r *Request) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.observations = append(s.observations, observation{})
-	r.Number = len(s.observations)
-	r.Sent = s.millisSinceStart(time.Now())
+func (b *burst) register(r *Request) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.observations = append(b.observations, observation{})
+	r.Number = len(b.observations)
+	r.Sent = b.millisSinceStart(time.Now())
 }
 
-// logLocked records a finished request. The caller must hold s.mu.
-func (s *storm) logLocked(e *Event, r Request) {
+// logLocked records a finished request. The caller must hold b.mu.
+func (b *burst) logLocked(e *Event, r Request) {
 	now := time.Now()
-	o := s.observations[r.Number-1]
+	o := b.observations[r.Number-1]
 	if o.at.IsZero() { // The request did not reach the library.
 		o = observation{Observation: idempotency.Observation{Kind: idempotency.Failed}, at: now}
 	}
-	r.Took = s.millisSinceStart(now) - r.Sent
-	r.Ended = s.millisSinceStart(o.at)
+	r.Took = b.millisSinceStart(now) - r.Sent
+	r.Ended = b.millisSinceStart(o.at)
 	r.Outcome = o.Kind
 	r.Waited = float64(o.Waited) / float64(time.Millisecond)
 	e.Log = append(e.Log, r)

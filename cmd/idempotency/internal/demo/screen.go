@@ -73,37 +73,56 @@ func (s Screen) showFrame(text string, stopping <-chan struct{}) (stopped bool) 
 	}
 }
 
-// columns are the counts that the table shows.
+// columns are the table's headings, and the keys of [Counts] that they show.
 var columns = []struct {
-	count string
-	color color
+	heading string
+	count   string
+	color   color
 }{
-	{count: "events"},
-	{count: "deliveries"},
-	{count: "failed", color: red},
-	{count: "refused", color: yellow},
-	{count: "replayed", color: cyan},
-	{count: "effects", color: green},
+	{heading: "events", count: "events"},
+	{heading: "requests", count: "deliveries"},
+	{heading: "failed", count: "failed", color: red},
+	{heading: "rejected", count: "refused", color: yellow},
+	{heading: "replayed", count: "replayed", color: cyan},
+	{heading: "processed", count: "effects", color: green},
 }
 
-const tableWidth = 79
+const tableWidth = 75
 
 // table renders the counts, with one row per scenario.
-func (s *storm) table(screen Screen) string {
-	text := fmt.Sprintf("%-28s", "")
+func (b *burst) table(screen Screen) string {
+	text := rowTitle("scenario")
 	for _, column := range columns {
-		text += " " + column.count
+		text += "  " + column.heading
 	}
-	addRow := func(name string, c Counts) {
-		text += fmt.Sprintf("\n%-28s", name)
+	addRow := func(title string, c Counts) {
+		text += "\n" + rowTitle(title)
 		for _, column := range columns {
-			number := strings.Replace(fmt.Sprintf("%*d", len(column.count)+1, c[column.count]), " 0", " -", 1)
+			number := strings.Replace(fmt.Sprintf("%*d", len(column.heading)+2, c[column.count]), " 0", " -", 1)
 			text += screen.paint(column.color, number)
 		}
 	}
 	for _, scenario := range scenarios {
-		addRow(scenario.title, s.total(scenario.title))
+		addRow(scenario.title, b.total(scenario.title))
 	}
-	addRow("all", s.total(""))
+	addRow("total", b.total(""))
 	return text + "\n"
+}
+
+// describeScenarios returns one line for each scenario.
+func describeScenarios() (text string) {
+	for _, scenario := range scenarios {
+		text += rowTitle(scenario.title) + "  " + scenario.summary + "\n"
+	}
+	return text
+}
+
+func rowTitle(title string) string { return fmt.Sprintf("   %-15s", title) }
+
+// countOf returns a number followed by a noun with a regular plural.
+func countOf(n int, noun string) string {
+	if n != 1 {
+		noun += "s"
+	}
+	return fmt.Sprint(n, " ", noun)
 }

@@ -2,7 +2,6 @@ package demo
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -10,16 +9,23 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"path/filepath"
 	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/jsonfile"
 )
 
 // scenario describes how an event is delivered, and what goes wrong.
 type scenario struct {
-	title string
+	// name identifies the scenario in the JSON report. Scripts depend on it, so it must not change.
+	name string
+	// title and summary describe the scenario in the text output.
+	title, summary string
+
 	// deliveries is the number of concurrent deliveries. Each is retried until the sender gets a response.
 	deliveries int
 	// changed is the number of later deliveries with a different body.
@@ -32,21 +38,33 @@ type scenario struct {
 }
 
 var scenarios = []scenario{
-	{title: "many deliveries at once", deliveries: 16},
 	{
-		title: "the handler fails at first", deliveries: 10,
-		firstRun: func(context.Context) error { return errors.New("the demo's handler fails on purpose") },
+		name: "many deliveries at once", deliveries: 16,
+		title: "duplicates", summary: "The same event arrives many times concurrently.",
 	},
 	{
-		title: "the handler crashes at first", deliveries: 8,
+		name: "the handler fails at first", deliveries: 10,
+		title: "handler error", summary: "The handler's first run writes its rows, then fails.",
+		firstRun: func(context.Context) error { return errors.New("simulated handler error") },
+	},
+	{
+		name: "the handler crashes at first", deliveries: 8,
+		title: "handler panic", summary: "The handler's first run writes its rows, then panics.",
 		firstRun: func(context.Context) error { panic(http.ErrAbortHandler) },
 	},
 	{
-		title: "the handler is slow", deliveries: 7,
+		name: "the handler is slow", deliveries: 7,
+		title: "slow handler", summary: "The handler takes 1.5 s; duplicates wait for only 1 s.",
 		firstRun: func(ctx context.Context) error { return sleep(ctx, receiverWait*3/2) },
 	},
-	{title: "the answers get lost", deliveries: 7, losesResponses: true},
-	{title: "the body changes later", deliveries: 5, changed: 3},
+	{
+		name: "the answers get lost", deliveries: 7, losesResponses: true,
+		title: "lost response", summary: "The response never reaches the provider, so it retries.",
+	},
+	{
+		name: "the body changes later", deliveries: 5, changed: 3,
+		title: "changed payload", summary: "The event ID is later reused with a different payload.",
+	},
 }
 
 // Event is a webhook event, which is delivered many times.
@@ -73,7 +91,7 @@ func loadEvents(dir string, seed uint64) (events []*Event, err error) {
 	add := func(id, kind, body string) {
 		s := scenarios[len(events)%len(scenarios)]
 		events = append(events, &Event{
-			ID: id, Scenario: s.title, Counts: Counts{"events": 1}, scenario: s, kind: kind, body: body, accepted: map[string]bool{},
+			ID: id, Scenario: s.name, Counts: Counts{"events": 1}, scenario: s, kind: kind, body: body, accepted: map[string]bool{},
 		})
 	}
 	if dir == "" {
@@ -84,23 +102,35 @@ func loadEvents(dir string, seed uint64) (events []*Event, err error) {
 	}
 	names, err := fs.Glob(os.DirFS(dir), "*.json")
 	if err != nil || len(names) == 0 {
-		return nil, fmt.Errorf("--payloads must name a folder with .json files: there are none in %s", dir)
+		return nil, fmt.Errorf("--payloads: no .json files in %s: specify a directory with one file per event", dir)
 	}
 	for _, name := range names {
-		body, err := fs.ReadFile(os.DirFS(dir), name)
+		body, err := readPayload(filepath.Join(dir, name))
 		if err != nil {
-			return nil, err
-		}
-		if len(body) > maxBody || !json.Valid(body) {
-			return nil, fmt.Errorf("%s/%s is not JSON of at most %d bytes", dir, name, maxBody)
+			return nil, fmt.Errorf("--payloads: %w", err)
 		}
 		add(url.PathEscape(strings.TrimSuffix(name, ".json")), name, string(body)) // The ID must be valid in a header.
 	}
 	return events, nil
 }
 
-// storm is a burst of concurrent duplicate deliveries, which imitates the retries of webhook providers.
-type storm struct {
+func readPayload(file string) ([]byte, error) {
+	body, err := os.ReadFile(file) //nolint:gosec // The user chooses the directory.
+	if err != nil {
+		return nil, err
+	}
+	if len(body) > maxBody {
+		return nil, fmt.Errorf("%s: the payload exceeds the limit of %d bytes", file, maxBody)
+	}
+	body, err = jsonfile.Clean(body)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", file, err)
+	}
+	return body, nil
+}
+
+// burst sends concurrent duplicate deliveries, which imitate the retries of webhook providers.
+type burst struct {
 	events []*Event
 	url    string // This is the receiver's URL.
 	start  time.Time
@@ -113,11 +143,11 @@ type storm struct {
 }
 
 // total sums the counts of the events in the scenario with the given title, or of all events if title is empty.
-func (s *storm) total(title string) Counts {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+func (b *burst) total(title string) Counts {
+	b.mu.Lock()
+	defer b.mu.Unlock()
 	total := Counts{}
-	for _, e := range s.events {
+	for _, e := range b.events {
 		if title == "" || title == e.title {
 			for name, count := range e.Counts {
 				total[name] += count
@@ -128,23 +158,23 @@ func (s *storm) total(title string) Counts {
 }
 
 const (
-	stormTimeout = time.Minute
+	burstTimeout = time.Minute
 	stagger      = 35 * time.Millisecond  // This is the delay between the first deliveries of consecutive events.
 	backoff      = 100 * time.Millisecond // This is the delay before a retry. Real providers wait minutes or hours.
 )
 
 // run delivers all events, and returns when every delivery has received a response.
-func (s *storm) run(ctx context.Context) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, stormTimeout,
-		fmt.Errorf("after %v there are deliveries without an answer: try a database that is nearer", stormTimeout))
+func (b *burst) run(ctx context.Context) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, burstTimeout,
+		fmt.Errorf("the deliveries did not finish within %v: use a database with lower latency", burstTimeout))
 	defer cancel()
-	s.start = time.Now()
-	defer func() { s.took = time.Since(s.start) }()
+	b.start = time.Now()
+	defer func() { b.took = time.Since(b.start) }()
 	var senders sync.WaitGroup
-	for _, e := range s.events {
+	for _, e := range b.events {
 		senders.Go(func() {
-			s.deliver(ctx, e, e.deliveries, e.body)
-			s.deliver(ctx, e, e.changed, `{"type":"another"}`)
+			b.deliver(ctx, e, e.deliveries, e.body)
+			b.deliver(ctx, e, e.changed, `{"type":"another"}`)
 		})
 		_ = sleep(ctx, stagger)
 	}
@@ -153,24 +183,24 @@ func (s *storm) run(ctx context.Context) error {
 }
 
 // deliver makes several concurrent deliveries of an event.
-func (s *storm) deliver(ctx context.Context, e *Event, times int, body string) {
+func (b *burst) deliver(ctx context.Context, e *Event, times int, body string) {
 	var deliveries sync.WaitGroup
 	for n := range times {
 		r := Request{Delivery: n + 1, ChangedBody: body != e.body}
 		if r.ChangedBody {
 			r.Delivery += e.deliveries
 		}
-		deliveries.Go(func() { s.postWithRetry(ctx, e, body, r) })
+		deliveries.Go(func() { b.postWithRetry(ctx, e, body, r) })
 	}
 	deliveries.Wait()
 }
 
 // postWithRetry makes one delivery. Like a real provider, it retries after a 5xx response or no response.
-func (s *storm) postWithRetry(ctx context.Context, e *Event, body string, r Request) {
+func (b *burst) postWithRetry(ctx context.Context, e *Event, body string, r Request) {
 	for ctx.Err() == nil {
 		r.Try++
 		r.ResponseLost = e.losesResponses && r.Try == 1
-		got := s.post(ctx, e, body, r)
+		got := b.post(ctx, e, body, r)
 		received := got.status != 0 && !r.ResponseLost
 		if received && got.status < http.StatusInternalServerError {
 			return
@@ -180,9 +210,9 @@ func (s *storm) postWithRetry(ctx context.Context, e *Event, body string, r Requ
 }
 
 // post sends one request and records its outcome.
-func (s *storm) post(ctx context.Context, e *Event, body string, r Request) response {
-	s.register(&r)
-	request, err := http.NewRequestWithContext(ctx, http.MethodPost, s.url, strings.NewReader(body))
+func (b *burst) post(ctx context.Context, e *Event, body string, r Request) response {
+	b.register(&r)
+	request, err := http.NewRequestWithContext(ctx, http.MethodPost, b.url, strings.NewReader(body))
 	if err != nil {
 		return response{}
 	}
@@ -191,11 +221,11 @@ func (s *storm) post(ctx context.Context, e *Event, body string, r Request) resp
 	got := roundTrip(request)
 	r.Status = got.status
 
-	s.mu.Lock()
-	defer s.mu.Unlock()
+	b.mu.Lock()
+	defer b.mu.Unlock()
 	e.Counts["deliveries"]++
 	e.Counts[got.countName()]++
-	s.logLocked(e, r)
+	b.logLocked(e, r)
 	if isSuccess(got.status) {
 		e.accepted[fmt.Sprint(body, got.status, got.body)] = true
 	}

@@ -1,0 +1,112 @@
+// Package jsonfile checks payload files that users write or export, and explains what is wrong with them. Its errors
+// never quote the file's content. It imports only the standard library.
+package jsonfile
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"unicode/utf8"
+)
+
+const whitespace = " \t\r\n"
+
+// Clean returns data without a UTF-8 byte-order mark. If the rest is not valid JSON, it returns an error with the cause
+// and, for a syntax error, the line and column.
+func Clean(data []byte) ([]byte, error) {
+	data, err := StripBOM(data)
+	if err != nil {
+		return nil, err
+	}
+	if len(bytes.Trim(data, whitespace)) == 0 {
+		return nil, errors.New("the payload is empty")
+	}
+	if json.Valid(data) {
+		return data, nil
+	}
+	cause, offset := diagnose(data)
+	return nil, fmt.Errorf("the payload is not valid JSON: %s at %s", cause, position(data, offset))
+}
+
+// StripBOM returns data without a UTF-8 byte-order mark. It returns an error for UTF-16, which Windows PowerShell writes
+// by default.
+func StripBOM(data []byte) ([]byte, error) {
+	start := data[:min(len(data), 2)]
+	hasUTF16BOM := string(start) == "\xff\xfe" || string(start) == "\xfe\xff"
+	hasWideASCII := len(start) == 2 && bytes.Count(start, []byte{0}) == 1
+	if hasUTF16BOM || hasWideASCII {
+		return nil, errors.New("the payload is encoded as UTF-16: save it as UTF-8")
+	}
+	return bytes.TrimPrefix(data, []byte("\xef\xbb\xbf")), nil
+}
+
+// RequireObject returns an error unless data, which is a result of [Clean], is a JSON object.
+func RequireObject(data []byte) error {
+	offset := len(data) - len(bytes.TrimLeft(data, whitespace))
+	found := "a number"
+	switch data[offset] {
+	case '{':
+		return nil
+	case '[':
+		found = "an array"
+	case '"':
+		found = "a string"
+	case 't', 'f':
+		found = "a boolean"
+	case 'n':
+		found = "null"
+	}
+	return fmt.Errorf("the payload is not a JSON object (found %s at %s)", found, position(data, offset))
+}
+
+// diagnose returns the cause and byte offset of the first syntax error in data, which must be invalid JSON.
+func diagnose(data []byte) (cause string, offset int) {
+	offset = validPrefixLen(data)
+	before := bytes.TrimRight(data[:offset], whitespace)
+	if offset == len(data) {
+		return "unexpected end of input", len(before)
+	}
+	next := data[offset]
+	switch {
+	case endsInString(data[:offset]):
+		return "unescaped line break or control character in a string", offset
+	case bytes.HasSuffix(data[:offset], []byte(`\`)):
+		return "invalid escape sequence", offset - 1
+	case next == '/' || next == '#':
+		return "comment", offset
+	case next == '\'':
+		return "single quote instead of a double quote", offset
+	case (next == '}' || next == ']') && bytes.HasSuffix(before, []byte(",")):
+		return "trailing comma", len(before) - 1
+	case json.Valid(before):
+		return "extra text after the JSON value", offset
+	}
+	return "unexpected character", offset
+}
+
+// validPrefixLen returns the length of the longest prefix of data that can begin a JSON text.
+func validPrefixLen(data []byte) int {
+	// A NUL byte is invalid everywhere in JSON, so truncated input also fails at a specific byte.
+	err := json.Unmarshal(slices.Concat(data, []byte{0}), new(json.RawMessage))
+	var syntaxErr *json.SyntaxError
+	if !errors.As(err, &syntaxErr) {
+		return 0
+	}
+	return max(int(syntaxErr.Offset)-1, 0)
+}
+
+// endsInString reports whether a valid prefix ends inside a string, which is the only place where "~" is allowed.
+func endsInString(prefix []byte) bool {
+	return validPrefixLen(slices.Concat(prefix, []byte("~"))) > len(prefix)
+}
+
+// position formats a byte offset as an editor shows it: lines and characters are counted from 1.
+func position(data []byte, offset int) string {
+	before := data[:offset]
+	line := bytes.Count(before, []byte("\n")) + 1
+	lineStart := bytes.LastIndexByte(before, '\n') + 1
+	column := utf8.RuneCount(before[lineStart:]) + 1
+	return fmt.Sprintf("line %d, column %d", line, column)
+}
