@@ -6,8 +6,7 @@ import (
 )
 
 // memoryDir returns a directory on an in-memory file system, or "" if there is none with enough space for a server.
-// Copying a database was measured at 15 ms there and 70 ms on disk, even without fsync, because it has hundreds of small
-// files.
+// A database has hundreds of small files, so copying one took 15 ms in memory and 70 ms on disk, even without fsync.
 func memoryDir() string {
 	const (
 		dir          = "/dev/shm"

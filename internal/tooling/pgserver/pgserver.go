@@ -13,15 +13,15 @@ import (
 )
 
 // ErrNoPrograms is wrapped by the error of [Start] when no PostgreSQL server binaries are available. The message ends
-// with "or give the DSN of a running server", so that a caller can append how, for example " with --dsn".
+// with "or specify the DSN of a running server", so that a caller can append how to do that, such as " with --dsn".
 var ErrNoPrograms = errors.New("install PostgreSQL 12 or newer " +
 	"(apt install postgresql, dnf install postgresql-server, brew install postgresql), " +
-	"or give the DSN of a running server")
+	"or specify the DSN of a running server")
 
 // ErrUnsupported is returned by [Start] on platforms where it cannot start a server. Its message ends like that of
 // [ErrNoPrograms].
-var ErrUnsupported = errors.New("PostgreSQL cannot be started from here on this system: " +
-	"use WSL on Windows, or give the DSN of a running server")
+var ErrUnsupported = errors.New("starting a temporary PostgreSQL server is not supported on this operating system: " +
+	"use WSL on Windows, or specify the DSN of a running server")
 
 // Options configures [Start]. The zero value is ready to use.
 type Options struct {

@@ -47,7 +47,7 @@ func TestMain(m *testing.M) {
 	select {} // Wait for a signal.
 }
 
-func TestServerEndsWithItsProcess(t *testing.T) {
+func TestServerStopsWithItsProcess(t *testing.T) {
 	t.Parallel()
 	for cause, kill := range map[string]func(pid int) error{
 		"exit":    func(int) error { return nil },
@@ -132,7 +132,7 @@ func TestMissingBinariesAreDownloaded(t *testing.T) {
 	defer func(original []string) { binaryPatterns = original }(binaryPatterns)
 	binaryPatterns = nil
 	var progress string
-	_, err = Start(t.Context(), Options{Tell: func(what string) { progress = what }})
+	_, err = Start(t.Context(), Options{Tell: func(message string) { progress = message }})
 	if !errors.Is(err, ErrNoPrograms) || !strings.Contains(err.Error(), "404") || !strings.Contains(progress, "downloads") {
 		t.Errorf("got %v and progress %q, want ErrNoPrograms with a 404 and a download notice", err, progress)
 	}
@@ -143,6 +143,36 @@ func TestMissingBinariesAreDownloaded(t *testing.T) {
 	_, err = Start(t.Context(), Options{})
 	if !errors.Is(err, ErrNoPrograms) || len(requests) > 0 {
 		t.Errorf("got %v and %d requests, want ErrNoPrograms and none", err, len(requests))
+	}
+}
+
+func TestSetupErrorsNameTheCauseAndTheFix(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "file")
+	must(t, os.WriteFile(file, nil, 0o600))
+	tests := map[string]struct {
+		env   map[string]string
+		cause string
+		fix   string
+	}{
+		"no home directory": {env: map[string]string{"HOME": ""}, cause: "$HOME", fix: "set HOME"},
+		"unusable cache":    {env: map[string]string{"HOME": file}, cause: "not a directory", fix: "writable"},
+		"Go is missing":     {env: map[string]string{"PATH": t.TempDir()}, cause: "executable file not found", fix: "install Go"},
+	}
+	for name, test := range tests {
+		t.Run(name, func(t *testing.T) {
+			t.Setenv(supervisorEnv, "")
+			t.Setenv("XDG_CACHE_HOME", "")
+			t.Setenv("HOME", t.TempDir())
+			for variable, value := range test.env {
+				t.Setenv(variable, value)
+			}
+			_, err := Start(t.Context(), Options{})
+			for _, want := range []string{test.cause, test.fix, supervisorEnv} {
+				if !strings.Contains(fmt.Sprint(err), want) {
+					t.Errorf("got %v, want an error containing %q", err, want)
+				}
+			}
+		})
 	}
 }
 
