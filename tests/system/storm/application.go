@@ -50,16 +50,16 @@ type reply struct {
 const (
 	executed = "executed"
 	replayed = "replayed"
-	rejected = "refused" // The payload differs from the stored one.
-	failed   = "failed"  // Nothing was written.
-	unknown  = "unknown" // This includes deliveries that got no response.
+	rejected = "rejected" // The payload differs from the stored one.
+	failed   = "failed"   // Nothing was written.
+	unknown  = "unknown"  // This includes deliveries that got no response.
 )
 
 // application is the service under test, which uses the library.
 type application struct {
 	database *database
 	db       *gorm.DB
-	bug      string // This names a planted bug, or is empty.
+	bug      string // bug names a planted bug, or is empty.
 }
 
 // runWorker runs a worker process until its standard input is closed. It prints its address, followed by each fault
@@ -141,7 +141,7 @@ func repeat(pause time.Duration, do func()) {
 	}
 }
 
-// contentionErrors matches the errors that are not injected, but caused by contention between handlers.
+// contentionErrors matches the errors that contention between handlers causes, as opposed to injected ones.
 var contentionErrors = regexp.MustCompile(`deadlock detected|could not serialize access|lock timeout|context deadline exceeded|` +
 	`Deadlock found|Lock wait timeout|database is locked`)
 
@@ -232,7 +232,8 @@ func (a *application) deliver(ctx context.Context, d delivery, respondEarly func
 	return idempotency.Do(db, source, d.Event, body, handler)
 }
 
-// deliverJoined calls do inside a transaction. The pattern "joined" rolls back if do fails, and the other one commits.
+// deliverJoined calls do inside a transaction. If do fails, the pattern "joined" rolls back, and the pattern "joined,
+// commits anyway" commits.
 func (a *application) deliverJoined(db *gorm.DB, pattern string, do func(*gorm.DB) (*idempotency.Result, error)) (*idempotency.Result, error) {
 	var result *idempotency.Result
 	var doErr error
@@ -261,11 +262,11 @@ func (a *application) deliverBatch(db *gorm.DB, source string, d delivery, body 
 	}
 	results, _ := idempotency.DoBatch(db, source, events, func(tx *gorm.DB, fresh []idempotency.Event) error {
 		for _, event := range fresh {
-			one := delivery{Event: event.ID, Pattern: d.Pattern}
+			member := delivery{Event: event.ID, Pattern: d.Pattern}
 			if event.ID == d.Event {
-				one = d
+				member = d
 			}
-			if err := a.write(tx, one, fmt.Sprint(rand.Uint64())); err != nil {
+			if err := a.write(tx, member, fmt.Sprint(rand.Uint64())); err != nil {
 				return err
 			}
 		}

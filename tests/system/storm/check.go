@@ -19,33 +19,33 @@ import (
 
 // invariants are queries that must return no rows. Each row names an event.
 var invariants = map[string]string{
-	"key and effect are not of one transaction": `
+	"the key and the handler's writes were not committed in one transaction": `
 		SELECT event FROM (
 			SELECT event, tx, 1 AS c, 0 AS o, 0 AS p, 0 AS s FROM claims UNION ALL SELECT event, tx, 0, 1, 0, 0 FROM orders
 			UNION ALL SELECT event, tx, 0, 0, 1, 0 FROM payments UNION ALL SELECT event, tx, 0, 0, 0, 1 FROM shipments
 		) AS written WHERE event NOT LIKE 'ordered%'
 		GROUP BY event, tx HAVING sum(o) <> sum(c) OR sum(p) <> sum(c) OR sum(s) <> sum(c)`,
-	"took effect more than once": `
+	"processed more than once": `
 		SELECT event FROM claims WHERE event LIKE 'lasting%' GROUP BY event HAVING count(*) > 1`,
-	"took effect again before the retention was over": `
+	"reprocessed before its key expired": `
 		SELECT event FROM (SELECT event, at, lag(claimed_at) OVER (PARTITION BY event ORDER BY claimed_at) AS earlier FROM claims) AS claim
 		WHERE at < earlier + ` + fmt.Sprint((shortRetention - maxJump).Seconds()),
-	"has an effect and no key": `
-		SELECT event FROM claims WHERE event LIKE 'lasting%' EXCEPT SELECT event_id FROM kept`,
-	"has a key and no effect": `
-		SELECT event_id FROM kept EXCEPT SELECT event FROM orders EXCEPT SELECT event FROM updates`,
-	"an update was applied twice, or has no key": `
+	"the handler's writes exist, but the key is missing": `
+		SELECT event FROM claims WHERE event LIKE 'lasting%' EXCEPT SELECT event_id FROM final_keys`,
+	"the key exists, but the handler's writes are missing": `
+		SELECT event_id FROM final_keys EXCEPT SELECT event FROM orders EXCEPT SELECT event FROM updates`,
+	"the update was applied twice, or its key is missing": `
 		SELECT event FROM updates GROUP BY event HAVING count(*) > 1
-		UNION SELECT event FROM (SELECT event FROM updates EXCEPT SELECT event_id FROM kept) AS keyless`,
-	"the totals are not those of the orders": `
-		SELECT 'all' WHERE (SELECT sum(total) FROM accounts) <> (SELECT 2 * count(*) FROM orders)`,
+		UNION SELECT event FROM (SELECT event FROM updates EXCEPT SELECT event_id FROM final_keys) AS keyless`,
+	"the account totals do not match the number of orders": `
+		SELECT 'all events' WHERE (SELECT sum(total) FROM accounts) <> (SELECT 2 * count(*) FROM orders)`,
 }
 
 // losses are queries that must return no rows, unless the server is allowed to lose commits.
 var losses = map[string]string{
-	"has no effect in the end": `
+	"delivered but never processed": `
 		SELECT event FROM calls EXCEPT SELECT event FROM orders`,
-	"an answer is not that of an effect, or the body is not": `
+	"no committed order matches the payload and response of a successful delivery": `
 		SELECT event FROM calls WHERE outcome IN ('executed', 'replayed')
 		AND NOT EXISTS (SELECT 1 FROM orders WHERE (event, body, token) = (calls.event, calls.body, calls.token))`,
 }
@@ -60,7 +60,7 @@ func (s *storm) check(ctx context.Context) error {
 		}
 		keyIsPermanent := !s.asyncCommit && strings.HasPrefix(e.name, longLived)
 		if keyIsPermanent && !porcupine.CheckOperations(model, e.operations()) {
-			s.violated("%s: no order of its deliveries explains their answers: %+v", e.name, e.operations())
+			s.violated("%s: the responses are not linearizable: %+v", e.name, e.operations())
 		}
 	}
 	s.db.SetMaxIdleConns(0) // Faults may have broken the idle connections.
@@ -69,7 +69,7 @@ func (s *storm) check(ctx context.Context) error {
 		return err
 	}
 	// The table may be distributed, so the checks use a copy.
-	if err := db.Exec(s.database.copyWithoutLocks + `CREATE TABLE kept AS SELECT event_id FROM idempotency_keys`).Error; err != nil {
+	if err := db.Exec(s.database.copyWithoutLocks + `CREATE TABLE final_keys AS SELECT event_id FROM idempotency_keys`).Error; err != nil {
 		return err
 	}
 	lost, lossesErr := find(db, losses)
@@ -77,8 +77,8 @@ func (s *storm) check(ctx context.Context) error {
 	if s.asyncCommit {
 		lost = nil
 	}
-	broken, invariantsErr := find(db, invariants)
-	for _, violation := range append(lost, broken...) {
+	violations, invariantsErr := find(db, invariants)
+	for _, violation := range append(lost, violations...) {
 		s.violated("%s", violation)
 	}
 	if s.asyncCommit {
@@ -89,22 +89,22 @@ func (s *storm) check(ctx context.Context) error {
 
 // find runs the queries and returns a description of each row.
 func find(db *gorm.DB, queries map[string]string) (found []string, err error) {
-	for what, query := range queries {
+	for problem, query := range queries {
 		var events []string
 		if err := db.Raw(query).Scan(&events).Error; err != nil {
-			return nil, fmt.Errorf("%s: %w", what, err)
+			return nil, fmt.Errorf("run the check %q: %w", problem, err)
 		}
 		for _, event := range events {
-			found = append(found, event+": "+what)
+			found = append(found, event+": "+problem)
 		}
 	}
 	return found, nil
 }
 
 // operations converts the event's deliveries for porcupine. Porcupine searches through orderings, so only deliveries
-// that can affect the result are included. A failed delivery changed nothing. A delivery with an unknown outcome may
-// commit at any later time, so the earliest represents all of them. A key stays claimed, so the first response
-// represents all equal ones.
+// that can affect the result are included. Failed deliveries are omitted, because they changed nothing. A delivery with
+// an unknown outcome may commit at any later time, so the earliest represents all of them. A key stays claimed, so the
+// first of several identical responses represents the rest.
 func (e *event) operations() []porcupine.Operation {
 	calls := slices.DeleteFunc(slices.Clone(e.calls), func(c call) bool { return c.outcome == failed })
 	for i := range calls {
@@ -151,17 +151,14 @@ var model = (&porcupine.NondeterministicModel{
 	},
 }).ToModel()
 
-var errViolated = errors.New("the promise was broken")
+var errViolated = errors.New("the stress test failed: see the VIOLATION lines above")
 
 // report prints the results of the run.
 func (s *storm) report() error {
-	deliveries := 0
 	outcomes := map[string]int{}
-	faults := 0
 	byPattern := map[string]int{}
 	times := []time.Duration{}
 	for _, e := range s.events {
-		deliveries += len(e.calls)
 		for _, c := range e.calls {
 			outcomes[c.outcome]++
 			if c.outcome == executed {
@@ -170,21 +167,33 @@ func (s *storm) report() error {
 			}
 		}
 	}
-	for _, kind := range slices.Sorted(maps.Keys(s.faults)) {
-		faults += s.faults[kind]
-		fmt.Printf("%7d %s\n", s.faults[kind], kind)
-	}
 	slices.Sort(times)
 	var longestGap time.Duration
 	for i := 1; i < len(times); i++ {
 		longestGap = max(longestGap, times[i]-times[i-1])
 	}
-	fmt.Printf("executed, at most %v apart: %v\n", longestGap.Round(time.Millisecond), byPattern)
-	fmt.Printf("%d ordered batch events, %d writes of unrelated requests\n", len(s.ordered), len(s.acknowledged))
-	fmt.Printf("%d faults of %d kinds\n%d deliveries of %d events: %v\n%d violations\n",
-		faults, len(s.faults), deliveries, len(s.events), outcomes, s.violations)
+	printCounts("Faults", s.faults)
+	printCounts("Deliveries by outcome", outcomes)
+	printCounts("Executed deliveries by write pattern", byPattern)
+	fmt.Println()
+	fmt.Println("Events:", len(s.events))
+	fmt.Println("Events in ordered batches:", len(s.ordered))
+	fmt.Println("Writes by unrelated requests:", len(s.acknowledged))
+	fmt.Println("Longest gap between executed deliveries:", longestGap.Round(time.Millisecond))
+	fmt.Println("Violations:", s.violations)
 	if s.violations > 0 {
 		return errViolated
 	}
 	return nil
+}
+
+// printCounts prints a section of the report: the counts sorted by name, and their total.
+func printCounts(title string, counts map[string]int) {
+	fmt.Printf("\n%s:\n", title)
+	total := 0
+	for _, name := range slices.Sorted(maps.Keys(counts)) {
+		total += counts[name]
+		fmt.Printf("%9d  %s\n", counts[name], name)
+	}
+	fmt.Printf("%9d  total\n", total)
 }

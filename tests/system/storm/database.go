@@ -22,13 +22,13 @@ type database struct {
 	drivers []func(dsn string) gorm.Dialector
 
 	// tables creates orders, payments, shipments, updates and claims. No unique key prevents duplicate rows. The column
-	// tx identifies the transaction that wrote a row, as far as the database exposes it. A trigger fills claims, whose
-	// rows outlive swept keys and whose times are in seconds.
+	// tx identifies the transaction that wrote a row, as far as the database exposes it. A trigger logs each claim in
+	// claims, with times in seconds. Those rows remain after their keys are swept.
 	tables string
 
 	// settings is a query that returns the session's settings as one string.
 	settings string
-	// changeSetting changes one of those settings, as a planted bug.
+	// changeSetting is a statement that changes one of those settings. A planted bug uses it.
 	changeSetting string
 
 	// accounts is the number of accounts. Fewer accounts cause more deadlocks.
@@ -77,7 +77,7 @@ func (s *storm) prepare(ctx context.Context) (err error) {
 	if err := s.db.QueryRowContext(ctx, s.database.version).Scan(&version); err != nil {
 		return err
 	}
-	fmt.Println(s.database.name, version)
+	fmt.Println("Database:", s.database.name, version)
 	if err := migrations.Up(ctx, s.db, migrations.WithPartitions(s.partitions)); err != nil {
 		return err
 	}

@@ -1,7 +1,7 @@
 // Command storm is a stress test. It delivers events to an application while injecting faults, and then looks for
 // events that were processed twice, were never processed, or got a wrong response. It also checks the order within
-// batches, the writes of unrelated requests, and the session settings of pooled connections. It may import any package
-// of the library, including internal ones, database drivers and model checkers.
+// batches, the writes of unrelated requests, and the session settings of pooled connections. It may import database
+// drivers, model checkers and any package of the library, including internal ones.
 //
 //	go -C tests/system/storm run . -time 60s
 //	go -C tests/system/storm run . -time 60s -database mysql

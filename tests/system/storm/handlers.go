@@ -19,7 +19,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// step is one write of a handler, on the handle that it is given.
+// step performs one of a handler's writes on the given handle.
 type step func(*gorm.DB) error
 
 // statement returns a step that executes SQL. It ignores half of all MySQL deadlock errors, after which the transaction
@@ -29,7 +29,7 @@ func statement(sql string, args ...any) step {
 		err := db.Exec(sql, args...).Error
 		isMySQLDeadlock := err != nil && strings.HasPrefix(err.Error(), "Error 1213")
 		if isMySQLDeadlock && rand.IntN(2) == 0 {
-			fmt.Println("deadlock swallowed")
+			fmt.Println("deadlock error ignored")
 			return nil
 		}
 		return err
@@ -84,7 +84,7 @@ var writePatterns = map[string]func(db, tx *gorm.DB, steps []step) error{
 	"the context": func(db, tx *gorm.DB, steps []step) error {
 		return runSteps(db.WithContext(tx.Statement.Context), steps)
 	},
-	"log and go on": func(db, tx *gorm.DB, steps []step) error {
+	"log and continue": func(db, tx *gorm.DB, steps []step) error {
 		return runSteps(db.WithContext(tx.Statement.Context), slices.Insert(steps, 2, ignoreErrors(failingInsert)))
 	},
 	"own transactions": func(db, tx *gorm.DB, steps []step) error {
@@ -115,7 +115,7 @@ var writePatterns = map[string]func(db, tx *gorm.DB, steps []step) error{
 // handlerFaults are injected into handlers on every database. A handler ignores the errors of a fault's statements, so
 // only the library keeps its writes atomic.
 var handlerFaults = map[string]step{
-	"handler fails":  func(*gorm.DB) error { return errors.New("the handler fails") },
+	"handler fails":  func(*gorm.DB) error { return errors.New("the handler failed") },
 	"handler panics": func(*gorm.DB) error { panic(http.ErrAbortHandler) },
 	"handler is slow": func(*gorm.DB) error {
 		time.Sleep(400 * time.Millisecond)

@@ -6,11 +6,33 @@ import (
 	"context"
 	"errors"
 	"flag"
+	"fmt"
 	"log"
 	"math/rand/v2"
 	"os"
 	"os/signal"
 	"time"
+)
+
+const (
+	usage = `Storm is a stress test. It delivers events to an application while injecting
+faults, and then checks that each event was processed exactly once. It prints
+a VIOLATION line for each failed check, and exits with status 1 if any failed.
+
+Usage:
+  go -C tests/system/storm run . [flags]
+
+Flags:
+`
+	databaseUsage = "`name` of the database to test: postgres, mysql, mysql-cluster or sqlite.\n" +
+		"mysql uses the installed MySQL or MariaDB. mysql-cluster starts Galera\n" +
+		"unless -dsn is set"
+	dsnUsage = "`DSN` of an empty database to use instead of starting a server, for\n" +
+		"example on a Citus coordinator. For mysql-cluster, one DSN per writable\n" +
+		"node, separated by spaces. Not supported with mysql or sqlite"
+	seedUsage = "`number` that selects the deliveries and faults.\n" +
+		"Unless -dsn is set, an odd seed also enables partitions with postgres,\n" +
+		"and innodb_rollback_on_timeout with mysql"
 )
 
 func main() {
@@ -25,22 +47,30 @@ func main() {
 	}
 }
 
+func printUsage() {
+	fmt.Fprint(flag.CommandLine.Output(), usage)
+	flag.PrintDefaults()
+}
+
 // isWorker reports whether this process was started by superviseWorker.
 func isWorker() bool { return len(os.Args) > 1 && os.Args[1] == "worker" }
 
 func runFromFlags() error {
 	var s storm
-	length := flag.Duration("time", time.Minute, "how long the senders and the faults go on")
-	flag.Uint64Var(&s.seed, "seed", rand.Uint64(), "chooses the deliveries and the faults, and if it is odd, partitions or innodb_rollback_on_timeout")
-	flag.StringVar(&s.dsn, "dsn", "", "an empty database to use instead of an own server, such as one on a Citus coordinator; "+
-		"for mysql-cluster, its DSN on each writable node, separated by spaces")
-	name := flag.String("database", "postgres", "postgres, sqlite, mysql for the MySQL or MariaDB that is installed, "+
-		"or mysql-cluster, which starts Galera unless -dsn is set")
+	length := flag.Duration("time", time.Minute, "how long to deliver events and inject faults")
+	flag.Uint64Var(&s.seed, "seed", rand.Uint64(), seedUsage)
+	flag.Lookup("seed").DefValue = "random"
+	flag.StringVar(&s.dsn, "dsn", "", dsnUsage)
+	name := flag.String("database", "postgres", databaseUsage)
+	flag.Usage = printUsage
 	flag.Parse()
 	s.database = databases[*name]
-	unsupportedDSN := s.dsn != "" && s.database != onPostgres && s.database != onMySQLCluster
-	if s.database == nil || unsupportedDSN {
-		return errors.New("-database must be postgres, mysql, mysql-cluster or sqlite, and -dsn requires postgres or mysql-cluster")
+	if s.database == nil {
+		return fmt.Errorf("unknown database %q: set -database to postgres, mysql, mysql-cluster or sqlite", *name)
+	}
+	supportsDSN := s.database == onPostgres || s.database == onMySQLCluster
+	if s.dsn != "" && !supportsDSN {
+		return errors.New("-dsn requires -database postgres or mysql-cluster")
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 	defer stop()

@@ -86,11 +86,13 @@ func (s *storm) startMySQL(context.Context) error {
 	}
 	s.addCleanup(server.Stop)
 	crash := func(*storm, *rand.Rand) error { return server.Crash() }
-	// The victim of a deadlock is the transaction that has written less, which is the handler's.
-	rival := execSQL(`BEGIN; INSERT INTO calls (event) VALUES ('')` + strings.Repeat(`, ('')`, 200) + `; UPDATE accounts SET total = 0; ROLLBACK`)
+	// InnoDB resolves a deadlock by rolling back the transaction with fewer writes. The INSERT ensures that this is
+	// the handler's.
+	compete := execSQL(`BEGIN; INSERT INTO calls (event) VALUES ('')` + strings.Repeat(`, ('')`, 200) +
+		`; UPDATE accounts SET total = 0; ROLLBACK`)
 	s.nemeses = []nemesis{
 		{faults: map[string]fault{"server crashed": crash}, pause: 30 * time.Second, lock: s.failover.RLocker()},
-		{faults: map[string]fault{"rival for all accounts": rival}, pause: 300 * time.Millisecond, lock: s.failover.RLocker()},
+		{faults: map[string]fault{"competing update of all accounts": compete}, pause: 300 * time.Millisecond, lock: s.failover.RLocker()},
 	}
 	dsn, err := server.Create()
 	if err != nil {
@@ -137,7 +139,7 @@ func (s *storm) proxyMySQL(dsn, socketName string) (string, error) {
 	return withParameters(proxied.FormatDSN(), "lock_wait_timeout=1"), nil
 }
 
-// withParameters adds to the query of a DSN, which may have none.
+// withParameters appends parameters to a DSN, with or without an existing query string.
 func withParameters(dsn, parameters string) string {
 	database := dsn[strings.LastIndex(dsn, "/")+1:]
 	if strings.Contains(database, "?") {
@@ -187,15 +189,15 @@ func forward(worker net.Conn, to *client.Config, plan faultproxy.Plan) {
 	}
 }
 
-// killSome returns a fault that kills random connections, or their statements.
-func killSome(what string) fault {
+// killSome returns a fault that runs KILL on random sessions. target is CONNECTION or QUERY.
+func killSome(target string) fault {
 	return func(s *storm, _ *rand.Rand) error {
 		var ids []int64
 		err := s.orm.Raw(`SELECT id FROM information_schema.PROCESSLIST
 			WHERE db = DATABASE() AND id <> CONNECTION_ID() AND RAND() < 0.4`).Scan(&ids).Error
-		err = errors.Join(err, errors.New("nobody was hit"))
+		err = errors.Join(err, errors.New("no connection or statement was killed"))
 		for _, id := range ids {
-			if s.orm.Exec(fmt.Sprint("KILL ", what, " ", id)).Error == nil {
+			if s.orm.Exec(fmt.Sprint("KILL ", target, " ", id)).Error == nil {
 				err = nil
 			}
 		}

@@ -23,7 +23,8 @@ var onMySQLCluster = func() *database {
 	cluster.start = (*storm).startMySQLCluster
 	cluster.tables = generatePrimaryKeys + onMySQL.tables
 	cluster.copyWithoutLocks = generatePrimaryKeys + onMySQL.copyWithoutLocks
-	// Clusters support neither table locks nor, with several primaries, DDL on a table that other nodes write to.
+	// Clusters do not support table locks. With several primaries, they also do not support DDL on a table that other
+	// nodes write to.
 	cluster.faults = merge(faults, map[string]fault{
 		"sessions terminated":  onMySQL.faults["sessions terminated"],
 		"statements cancelled": onMySQL.faults["statements cancelled"],
@@ -80,7 +81,7 @@ func (s *storm) startGalera() ([]string, error) {
 			err = cluster.Rejoin(node)
 		}
 		if err != nil {
-			s.violated("node %d has not rejoined: %v", node, err)
+			s.violated("node %d failed to rejoin the cluster: %v", node, err)
 		}
 		return err
 	}

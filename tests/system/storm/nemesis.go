@@ -29,10 +29,11 @@ type nemesis struct {
 func (s *storm) injectFaults(ctx context.Context, random *rand.Rand, n nemesis) {
 	names := slices.Sorted(maps.Keys(n.faults))
 	for {
+		// Exponentially distributed pauses produce both overlapping faults and healthy periods.
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(time.Duration(rand.ExpFloat64() * float64(n.pause))): // Exponential pauses produce both overlapping faults and healthy periods.
+		case <-time.After(time.Duration(rand.ExpFloat64() * float64(n.pause))):
 		}
 		name := names[random.IntN(len(names))]
 		n.lock.Lock()
@@ -89,21 +90,23 @@ func holdLocks(pause time.Duration, statements ...string) fault {
 	}
 }
 
-// linkFaults are injected into the workers' requests to the server, selected by a prefix of the SQL.
+// linkFaults are injected into the workers' connections. Each applies to requests whose SQL has the given prefix.
 var linkFaults = map[string]struct {
 	request string
 	pause   time.Duration
 	fault   faultproxy.Fault
 }{
-	"link cut before COMMIT":    {request: "commit", pause: 0, fault: faultproxy.CutBefore},
-	"link cut after COMMIT":     {request: "commit", pause: 0, fault: faultproxy.CutAfter},
-	"COMMIT delayed":            {request: "commit", pause: 500 * time.Millisecond, fault: faultproxy.None},
-	"link cut before a request": {request: "", pause: 0, fault: faultproxy.CutBefore},
-	"link cut after a request":  {request: "", pause: 0, fault: faultproxy.CutAfter},
-	"link silent":               {request: "", pause: 6 * time.Second, fault: faultproxy.CutBefore}, // This is longer than a sender waits.
+	"connection cut before COMMIT":    {request: "commit", pause: 0, fault: faultproxy.CutBefore},
+	"connection cut after COMMIT":     {request: "commit", pause: 0, fault: faultproxy.CutAfter},
+	"COMMIT delayed":                  {request: "commit", pause: 500 * time.Millisecond, fault: faultproxy.None},
+	"connection cut before a request": {request: "", pause: 0, fault: faultproxy.CutBefore},
+	"connection cut after a request":  {request: "", pause: 0, fault: faultproxy.CutAfter},
+
+	// The pause exceeds the senders' timeout.
+	"connection stalled": {request: "", pause: 6 * time.Second, fault: faultproxy.CutBefore},
 }
 
-// proxyPlan returns the plan by which the proxy injects linkFaults.
+// proxyPlan returns a plan that makes the proxy inject linkFaults.
 func (s *storm) proxyPlan() faultproxy.Plan {
 	random := rand.New(rand.NewPCG(s.seed, senders+3))
 	names := slices.Sorted(maps.Keys(linkFaults))

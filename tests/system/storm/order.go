@@ -19,15 +19,15 @@ import (
 
 const orderedSource = "ordered"
 
-// update is the effect of an ordered event. The versions of one entity must be applied in ascending order.
+// update is the row that an ordered event writes. The versions of one entity must be applied in ascending order.
 type update struct {
 	Event   string
 	Entity  string
 	Version int
 }
 
-// deliverOrdered delivers a batch of updates to three new entities, with random event IDs. Short batches are bisected
-// because of a malformed event. Long ones need two chunks.
+// deliverOrdered delivers a batch of updates to three new entities, with random event IDs. A short batch contains a
+// malformed event, which makes DoBatch bisect it. A long batch is split into two chunks.
 func (a *application) deliverOrdered() {
 	size := 8
 	malformed := rand.IntN(size)
@@ -63,14 +63,14 @@ func (a *application) deliverOrdered() {
 	})
 }
 
-// reportOrdered reports the events whose order is guaranteed: those that did not wait for another holder of their key.
+// reportOrdered reports the events whose order is guaranteed: those that did not wait for a concurrent duplicate.
 func reportOrdered(_ context.Context, o idempotency.Observation) {
 	if o.Source == orderedSource && o.Kind == idempotency.Executed && o.Waited == 0 {
 		sendReport(orderedReport, o.EventID)
 	}
 }
 
-// checkOrder verifies that the reported events were applied, and for each entity in input order.
+// checkOrder verifies that the reported events were applied, in input order within each entity.
 func (s *storm) checkOrder(db *gorm.DB) error {
 	var applied []update
 	if err := db.Raw(`SELECT event, entity, version FROM updates ORDER BY id`).Scan(&applied).Error; err != nil {
@@ -89,7 +89,7 @@ func (s *storm) checkOrder(db *gorm.DB) error {
 		latest[u.Entity] = u.Version
 	}
 	for event := range expected {
-		s.violated("%s was reported as processed, and its update is missing", event)
+		s.violated("%s: reported as processed, but its update is missing", event)
 	}
 	return nil
 }

@@ -37,7 +37,7 @@ var onPostgres = &database{
 		"session terminated": ignoreErrors(`SELECT pg_terminate_backend(pg_backend_pid())`),
 		"failed statement":   ignoreErrors(`SELECT 1/0`),
 		"statement timeout":  ignoreErrors(`SET LOCAL statement_timeout = 1`, `SELECT pg_sleep(1)`, `SET LOCAL statement_timeout = 0`),
-		// The server's timeout is shorter.
+		// The sleep exceeds the server's idle_in_transaction_session_timeout.
 		"idle timeout": func(*gorm.DB) error {
 			time.Sleep(time.Second)
 			return nil
@@ -70,7 +70,7 @@ CREATE FUNCTION log_claim() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
 	RETURN NULL;
 END $$;
 DO $$ BEGIN
-	IF EXISTS (SELECT FROM pg_extension WHERE extname = 'citus') THEN -- a distributed table has no triggers
+	IF EXISTS (SELECT FROM pg_extension WHERE extname = 'citus') THEN -- A distributed table cannot have triggers.
 		PERFORM create_distributed_table('idempotency_keys', 'event_id', shard_count => 4);
 		CREATE TRIGGER log_claim AFTER INSERT ON orders FOR EACH ROW EXECUTE FUNCTION log_claim('event');
 	ELSE
@@ -92,10 +92,10 @@ func (s *storm) startPostgres(ctx context.Context) (err error) {
 		}
 		s.partitions = 4 * int(s.seed%2)
 		if s.server.disk == "" {
-			fmt.Println("no disk gets full: this needs the right to mount one")
+			fmt.Println("Skipping full-disk faults: mounting a tmpfs requires root privileges.")
 		}
 		if faketime == nil {
-			fmt.Println("no clock changes: this needs libfaketime")
+			fmt.Println("Skipping clock changes: libfaketime is not installed.")
 		}
 		pause := 20 * time.Second
 		if s.asyncCommit { // Commits are lost only in a failover.
@@ -106,7 +106,7 @@ func (s *storm) startPostgres(ctx context.Context) (err error) {
 			{faults: map[string]fault{"failover": (*storm).failOver}, pause: pause, lock: &s.failover},
 		}
 	}
-	s.stops = append(s.stops, removeClocks, func() { s.server.stop() })
+	s.stops = append(s.stops, removeFaketimeFiles, func() { s.server.stop() })
 	s.proxy, err = faultproxy.Start(s.server.address())
 	if err != nil {
 		return err
@@ -157,8 +157,8 @@ var postgresServerFaults = map[string]fault{
 			defer conn.Close(context.Background())
 		}
 	},
-	"COMMIT answered late": func(s *storm, _ *rand.Rand) error {
-		// The transactions are durable, and wait for a standby that does not exist.
+	"COMMIT acknowledged late": func(s *storm, _ *rand.Rand) error {
+		// Commits become durable, and then block while they wait for a standby that does not exist.
 		err := execute(s.dsn, `ALTER SYSTEM SET synchronous_standby_names = 'nobody'`, `SELECT pg_reload_conf()`)
 		time.Sleep(rand.N(time.Second))
 		_ = withRetry(func() error {

@@ -72,8 +72,8 @@ const diskSize = "16g"
 // faketime holds the path of libfaketime, if it is installed.
 var faketime, _ = filepath.Glob("/usr/lib/*/faketime/libfaketime.so.1")
 
-// removeClocks removes the shared memory files that libfaketime left behind for processes that have exited.
-func removeClocks() {
+// removeFaketimeFiles removes the shared memory files that libfaketime left behind for processes that have exited.
+func removeFaketimeFiles() {
 	found, _ := filepath.Glob("/dev/shm/*faketime_s*_*")
 	for _, file := range found {
 		if _, err := os.Stat("/proc/" + file[strings.LastIndex(file, "_")+1:]); err != nil {
@@ -180,7 +180,7 @@ func (s *storm) configurePooler() (dsn string, err error) {
 	if err != nil {
 		return "", err
 	}
-	password := cmp.Or(to.Password, "unused") // PgBouncer rejects an empty one.
+	password := cmp.Or(to.Password, "unused") // PgBouncer rejects an empty password.
 	config := fmt.Appendf(nil, `
 [databases]
 * = host=%s port=%d user=%s password='%s'

@@ -15,7 +15,7 @@ import (
 	"time"
 )
 
-// send delivers events deadline ctx is done.
+// send delivers events until ctx is done.
 func (s *storm) send(ctx context.Context, random *rand.Rand) {
 	patterns := slices.Sorted(maps.Keys(writePatterns))
 	faultNames := slices.Sorted(maps.Keys(s.database.handlerFaults))
@@ -31,14 +31,14 @@ func (s *storm) send(ctx context.Context, random *rand.Rand) {
 		timeout := 5 * time.Second
 		if random.IntN(1000) == 0 {
 			timeout = rand.N(20 * time.Millisecond)
-			s.count("sender hangs up")
+			s.count("sender disconnected")
 		}
 		s.deliver(rand.IntN(len(s.workers)), e, d, timeout)
 	}
 }
 
-// nextEvent chooses an event to deliver. An event that has succeeded is eventually replaced by a new one, except in the
-// short-lived source.
+// nextEvent chooses an event to deliver. An event that has succeeded is eventually replaced with a new one, unless its
+// source is the short-lived one.
 func (s *storm) nextEvent(random *rand.Rand) *event {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -57,7 +57,7 @@ func (s *storm) nextEvent(random *rand.Rand) *event {
 	return e
 }
 
-// settle redelivers an event deadline it succeeds. It is called after the faults have stopped.
+// settle redelivers an event until it succeeds. It is called after the faults have stopped.
 func (s *storm) settle(ctx context.Context, worker int, e *event, pattern string) {
 	deadline := time.Now().Add(recoveryTimeout)
 	for !e.succeeded() && ctx.Err() == nil && time.Now().Before(deadline) {
@@ -74,7 +74,7 @@ func (s *storm) checkLiveness(ctx context.Context, worker int) {
 		e := &event{name: fmt.Sprint(longLived, "-", pattern, "-", worker)}
 		s.settle(ctx, worker, e, pattern)
 		if !e.succeeded() {
-			s.violated("%s is not answered, although the faults are over", e.name)
+			s.violated("%s: no delivery succeeded, even after the faults had stopped", e.name)
 			return
 		}
 		s.mu.Lock()
@@ -100,7 +100,7 @@ func (s *storm) deliver(worker int, e *event, d delivery, timeout time.Duration)
 	if c.succeeded() {
 		c.response = string(r.Result.Body)
 		if r.Result.Status != http.StatusCreated || !slices.Equal(r.Result.Header["Token"], []string{c.response}) {
-			s.violated("%s was answered %+v", e.name, r.Result)
+			s.violated("%s: the response has the wrong status or header: %+v", e.name, r.Result)
 		}
 	}
 	if c.outcome == executed && !s.asyncCommit {
@@ -135,7 +135,10 @@ func (s *storm) checkCommitted(e *event, c call) {
 	err := withRetry(func() error {
 		return s.orm.Raw(`SELECT EXISTS (SELECT 1 FROM orders WHERE token = ?)`, c.response).Row().Scan(&exists)
 	})
-	if err != nil || !exists {
-		s.violated("%s was answered %q, and its effect is not committed (%v)", e.name, c.response, err)
+	switch {
+	case err != nil:
+		s.violated("%s: could not verify that the writes for response %q were committed: %v", e.name, c.response, err)
+	case !exists:
+		s.violated("%s: got response %q, but the handler's writes are not committed", e.name, c.response)
 	}
 }

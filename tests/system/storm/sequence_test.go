@@ -45,7 +45,7 @@ type sequence struct {
 	rows      int
 }
 
-var errHandler = errors.New("the handler fails")
+var errHandler = errors.New("the handler failed")
 
 func (s *sequence) key() string { return rapid.SampledFrom([]string{"a", "b", "c"}).Draw(s.T, "key") }
 
@@ -95,7 +95,7 @@ func (s *sequence) deliver(c *caller, db *gorm.DB) error {
 	return err
 }
 
-// stepScope is where a series of steps wantRun.
+// stepScope is where a series of steps runs.
 type stepScope int
 
 const (
@@ -103,7 +103,7 @@ const (
 	inNestedTransaction
 )
 
-// steps wantRun the random steps of a handler, or of a transaction that the handler has begun. Such a transaction uses no
+// steps runs the random steps of a handler, or of a transaction that the handler has begun. Such a transaction uses no
 // other handle, because its rollback would discard writes that the other handles consider complete.
 func (s *sequence) steps(c *caller, tx *gorm.DB, scope stepScope) error {
 	for range rapid.IntRange(0, 3).Draw(s.T, "steps") {
@@ -199,13 +199,14 @@ func TestSequences(t *testing.T) {
 				key := s.key()
 				_, known := s.committed.keys[key]
 				if err := idempotency.Forget(t.Context(), db, "s", key); (err == nil) != known {
-					rt.Fatalf("forget %s: %v; it was there: %t", key, err, known)
+					rt.Fatalf("Forget(%s): got %v, want success: %t", key, err, known)
 				}
 				delete(s.committed.keys, key)
 			},
 			"sweep": func(*rapid.T) {
 				key := s.key()
-				db.Exec("UPDATE idempotency_keys SET claimed_at = claimed_at - interval '31 days', expires_at = expires_at - interval '31 days' WHERE event_id = ?", key)
+				db.Exec("UPDATE idempotency_keys SET claimed_at = claimed_at - interval '31 days', "+
+					"expires_at = expires_at - interval '31 days' WHERE event_id = ?", key)
 				if _, err := sweeper.Sweep(t.Context()); err != nil {
 					rt.Fatal(err)
 				}
@@ -217,7 +218,7 @@ func TestSequences(t *testing.T) {
 				db.Raw("SELECT event_id FROM idempotency_keys ORDER BY 1").Scan(&keys)
 				db.Raw("SELECT n FROM numbers ORDER BY 1").Scan(&rows)
 				if !slices.Equal(keys, slices.Sorted(maps.Keys(s.committed.keys))) || !slices.Equal(rows, slices.Sorted(maps.Keys(s.committed.rows))) {
-					rt.Fatalf("there are the keys %v and the rows %v, want %+v", keys, rows, s.committed)
+					rt.Fatalf("got keys %v and rows %v, want %+v", keys, rows, s.committed)
 				}
 			},
 		})

@@ -36,7 +36,7 @@ const (
 type storm struct {
 	database *database
 	seed     uint64
-	// This is the name of the planted bug, or is empty.
+	// bug names the planted bug, or is empty.
 	bug string
 	// asyncCommit allows the server to lose its most recent transactions.
 	asyncCommit bool
@@ -44,7 +44,7 @@ type storm struct {
 
 	// dir is the directory for temporary files.
 	dir string
-	// dsn reaches the database without faults. Before the run, it is the external database to use, or empty.
+	// dsn connects to the database without injected faults. Before the run, it is the value of -dsn.
 	dsn string
 	// orm is a handle on dsn without the plugin.
 	orm *gorm.DB
@@ -112,7 +112,7 @@ func (e *event) succeeded() bool { return slices.ContainsFunc(e.calls, call.succ
 func (c call) succeeded() bool { return c.outcome == executed || c.outcome == replayed }
 
 func (s *storm) run(ctx context.Context, length time.Duration) error {
-	fmt.Printf("seed %d\n", s.seed)
+	fmt.Println("Seed:", s.seed)
 	s.faults = map[string]int{}
 	s.began = time.Now()
 	http.DefaultTransport.(*http.Transport).MaxIdleConnsPerHost = senders
@@ -161,7 +161,7 @@ func (s *storm) deliverWithFaults(ctx context.Context, length time.Duration) {
 	s.faultsStopped.Store(true)
 }
 
-// deliverWithoutFaults completes the open events, and then checks that every worker still works.
+// deliverWithoutFaults completes the open events, and then checks that every worker still processes events.
 func (s *storm) deliverWithoutFaults(ctx context.Context) {
 	var group sync.WaitGroup
 	for i, e := range s.open {
@@ -184,7 +184,7 @@ func (s *storm) superviseWorker(ctx context.Context, slot *atomic.Pointer[proces
 		_, _ = command.StdinPipe() // The pipe closes when this process exits, which stops the worker.
 		output, _ := command.StdoutPipe()
 		if err := command.Start(); err != nil {
-			s.violated("start a worker: %v", err)
+			s.violated("could not start a worker: %v", err)
 			return
 		}
 		lines := bufio.NewScanner(output)
@@ -197,7 +197,7 @@ func (s *storm) superviseWorker(ctx context.Context, slot *atomic.Pointer[proces
 		slot.Store(nil)
 		// The exit code is -1 if the worker was killed.
 		if err := command.Wait(); command.ProcessState.ExitCode() != -1 {
-			s.violated("a worker has ended by itself: %v", err)
+			s.violated("a worker exited unexpectedly: %v", err)
 		}
 	}
 }
@@ -215,7 +215,7 @@ func (s *storm) violated(format string, args ...any) {
 	fmt.Printf("VIOLATION "+format+"\n", args...)
 }
 
-// withRetry calls do deadline it succeeds or recoveryTimeout has elapsed.
+// withRetry calls do until it succeeds or recoveryTimeout has elapsed.
 func withRetry(do func() error) error {
 	for deadline := time.Now().Add(recoveryTimeout); ; time.Sleep(20 * time.Millisecond) {
 		if err := do(); err == nil || time.Now().After(deadline) {

@@ -33,8 +33,8 @@ var bugs = []string{
 	"setting not restored", // A connection returns to the pool with a changed setting.
 }
 
-// The checker finds each planted bug within ten runs, and reports nothing without one. It is the same on all databases,
-// so a few bugs suffice on MySQL and SQLite.
+// The checker finds each planted bug within ten runs, and reports no violation if no bug is planted. All databases use
+// the same checker, so a few bugs suffice on MySQL and SQLite.
 func TestPlantedBugsAreFound(t *testing.T) {
 	plant(t, onPostgres, 6*time.Second, bugs...)
 	plant(t, onMySQL, 3*time.Second, "other connection", "setting not restored")
@@ -44,10 +44,10 @@ func TestPlantedBugsAreFound(t *testing.T) {
 func plant(t *testing.T, target *database, length time.Duration, bugs ...string) {
 	for _, bug := range append(bugs, "") {
 		t.Run(target.name+"/"+cmp.Or(bug, "none"), func(t *testing.T) {
-			const storms = 10
-			for seed := range storms {
-				longer := time.Duration(seed) * time.Second // A busy machine completes few deliveries.
-				err := (&storm{database: target, seed: uint64(seed + 1), bug: bug}).run(t.Context(), length+longer)
+			const runs = 10
+			for seed := range runs {
+				extra := time.Duration(seed) * time.Second // A busy machine completes few deliveries.
+				err := (&storm{database: target, seed: uint64(seed + 1), bug: bug}).run(t.Context(), length+extra)
 				switch {
 				case errors.Is(err, errViolated) && bug != "":
 					return
@@ -57,12 +57,12 @@ func plant(t *testing.T, target *database, length time.Duration, bugs ...string)
 					return
 				}
 			}
-			t.Errorf("%d storms have not found the bug", storms)
+			t.Errorf("the bug was not detected in %d runs", runs)
 		})
 	}
 }
 
-// A server that may lose its most recent transactions loses a key and the handler's writes together.
+// If the server loses its most recent transactions, a key and its handler's writes are lost together.
 func TestLostCommitsAreAtomic(t *testing.T) {
 	for seed := uint64(1); ; seed++ {
 		s := &storm{database: onPostgres, seed: seed, asyncCommit: true}

@@ -20,8 +20,8 @@ func newRequest() context.Context {
 	return context.WithValue(context.Background(), requestIDKey{}, fmt.Sprint(rand.Uint64()))
 }
 
-// shareWorker has a handler start the worker of a shared pool and then fail. Meanwhile the worker writes for other
-// requests.
+// shareWorker runs a handler that starts a worker goroutine of a shared pool, and then fails. Meanwhile, the goroutine
+// writes on behalf of other requests.
 func (a *application) shareWorker() {
 	jobs := make(chan context.Context, 3)
 	for range cap(jobs) {
@@ -41,8 +41,8 @@ func (a *application) shareWorker() {
 				}
 			}
 		}()
-		time.Sleep(rand.N(10 * time.Millisecond)) // The writes come before, during or after the rollback.
-		return errors.New("the handler fails")
+		time.Sleep(rand.N(10 * time.Millisecond)) // The writes happen before, during or after the rollback.
+		return errors.New("the handler failed")
 	})
 }
 
@@ -55,7 +55,7 @@ func (s *storm) checkUnrelated(db *gorm.DB) error {
 	stored := setOf(tokens)
 	for _, token := range s.acknowledged {
 		if !stored[token] {
-			s.violated("the acknowledged write of unrelated request %s is missing", token)
+			s.violated("unrelated request %s: its write was acknowledged, but is missing", token)
 		}
 	}
 	return nil
