@@ -23,7 +23,7 @@ func TestLibPQCopy(t *testing.T) {
 		return err
 	}
 	skipFlush := func(*sql.Stmt) error { return nil }
-	giveUp := func(*sql.Stmt) error { return errors.New("given up") }
+	abort := func(*sql.Stmt) error { return errors.New("aborted") }
 	// copyRows buffers rows for COPY in a transaction, which commits unless finish fails.
 	copyRows := func(finish func(*sql.Stmt) error, ids ...int) error {
 		return db.Transaction(func(tx *gorm.DB) error {
@@ -43,7 +43,7 @@ func TestLibPQCopy(t *testing.T) {
 		t.Errorf("got %v, want an error for the rows that were never sent", err)
 	}
 	_, err = idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
-		if copyRows(flush, 4, 4) == nil || copyRows(giveUp, 5) == nil {
+		if copyRows(flush, 4, 4) == nil || copyRows(abort, 5) == nil {
 			t.Error("got nil, want an error from each COPY")
 		}
 		return copyRows(flush, 1, 2, 3)

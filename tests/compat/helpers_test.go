@@ -109,7 +109,7 @@ func requireNoError(t testing.TB, err error) {
 	}
 }
 
-// requireNoVerdict checks that err is not nil, and that it makes no claim about the state of the key.
+// requireNoVerdict checks that err is not nil, and that it does not report the state of the key.
 func requireNoVerdict(t testing.TB, err error) {
 	t.Helper()
 	if err == nil {

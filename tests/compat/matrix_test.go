@@ -190,7 +190,7 @@ func TestSettings(t *testing.T) {
 
 		"a pool of one connection":                 {Conns: 1},
 		"a pool of one connection, in Transaction": {Conns: 1, Handle: inTransaction},
-		"a driver wrapped in another one": {Dialector: func(dsn string) gorm.Dialector {
+		"a wrapped driver": {Dialector: func(dsn string) gorm.Dialector {
 			connector, err := pgxCacheStatement.connect(dsn)
 			requireNoError(t, err)
 			return postgres.New(postgres.Config{Conn: sql.OpenDB(wrappingConnector{Connector: connector})})

@@ -85,7 +85,7 @@ ignore_startup_parameters = extra_float_digits
 			return fmt.Sprintf("host=%s port=6432 user=%s dbname=%s sslmode=disable", dir, target.User, target.Database)
 		}
 		if time.Now().After(deadline) {
-			t.Fatalf("PgBouncer does not listen: %v", err)
+			t.Fatalf("PgBouncer is not listening: %v", err)
 		}
 	}
 }
@@ -166,7 +166,7 @@ func deliverAndLookUp(t *testing.T, db *gorm.DB, event string) error {
 	return idempotency.CheckSchema(t.Context(), db)
 }
 
-// The modes that docs/configuration.md recommends for PgBouncer pass the whole suite.
+// The modes that docs/databases.md recommends for PgBouncer pass the whole suite.
 func TestPgBouncerConformance(t *testing.T) {
 	t.Parallel()
 	for _, d := range []pgDriver{pgxExec, pgxSimple, libpqBinary} {

@@ -35,14 +35,14 @@ func TestTracingShowsTheHandlersStatements(t *testing.T) {
 	for _, s := range exporter.GetSpans() {
 		text := fmt.Sprint(s.Name, s.Attributes)
 		if strings.Contains(text, "SECRET") {
-			t.Errorf("a span has the payload or the response: %s", text)
+			t.Errorf("a span contains the payload or the response: %s", text)
 		}
 		if strings.Contains(text, "INSERT INTO") && s.Parent.SpanID() == span.SpanContext().SpanID() {
 			created++
 		}
 	}
 	if created != 1 {
-		t.Errorf("%d spans of the handler's insert in the caller's trace, want 1", created)
+		t.Errorf("got %d spans for the handler's INSERT in the caller's trace, want 1", created)
 	}
 }
 
@@ -52,25 +52,26 @@ func TestResolverRoutesToTheSource(t *testing.T) {
 	t.Parallel()
 	replica := gormtest.DSN(t)
 	execute(t, connect(t, replica), "DROP TABLE idempotency_keys")
-	for name, tables := range map[string][]any{"everything": nil, "our table": {"idempotency_keys"}, "the orders": {&order{}}} {
+	for name, tables := range map[string][]any{"all tables": nil, "idempotency_keys": {"idempotency_keys"}, "orders": {&order{}}} {
 		for _, prepared := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%s, PrepareStmt %t", name, prepared), func(t *testing.T) {
 				t.Parallel()
 				db := openWithOrders(t, gormtest.DSN(t), gorm.Config{PrepareStmt: prepared})
 				requireNoError(t, db.Use(dbresolver.Register(dbresolver.Config{Replicas: []gorm.Dialector{postgres.Open(replica)}}, tables...)))
 				_, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
-					kept := db.WithContext(tx.Statement.Context)
+					withContext := db.WithContext(tx.Statement.Context)
 					return errors.Join(tx.Create(&order{Event: "evt"}).Error,
-						tx.Clauses(dbresolver.Read).Take(&order{}).Error, kept.Take(&order{}).Error, kept.Create(&order{Event: "kept"}).Error)
+						tx.Clauses(dbresolver.Read).Take(&order{}).Error,
+						withContext.Take(&order{}).Error, withContext.Create(&order{Event: "context"}).Error)
 				})
 				requireNoError(t, err)
-				deliverAgain := func(db *gorm.DB) error {
+				redeliver := func(db *gorm.DB) error {
 					_, err := idempotency.Do(db, "s", "evt", nil, mustNotRun(t))
 					_, lookup := idempotency.Lookup(t.Context(), db, "s", "evt")
 					return errors.Join(err, lookup, idempotency.CheckSchema(t.Context(), db))
 				}
 				source := db.Clauses(dbresolver.Write).Session(&gorm.Session{})
-				requireNoError(t, errors.Join(deliverAgain(db), deliverAgain(source), db.Transaction(deliverAgain), source.Transaction(deliverAgain)))
+				requireNoError(t, errors.Join(redeliver(db), redeliver(source), db.Transaction(redeliver), source.Transaction(redeliver)))
 				requireNoError(t, idempotency.Forget(t.Context(), db, "s", "evt"))
 			})
 		}

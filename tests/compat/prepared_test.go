@@ -10,7 +10,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
-// A connection prepares each statement once, whatever the keys are.
+// A connection prepares each statement once, regardless of the keys.
 func TestPreparedStatementsStayConstant(t *testing.T) {
 	t.Parallel()
 	for _, d := range []pgDriver{pgxCacheStatement, libpqText} {

@@ -17,7 +17,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-// A read-only server, such as a standby, rejects the claim. It does so even for a key that it has, because its data may
+// A read-only server, such as a standby, rejects the claim. It does so even for an existing key, because its data may
 // be older than the primary's. lib/pq is not tested: it begins every transaction with READ WRITE, which overrides the
 // setting. A real standby rejects that BEGIN with the same SQLSTATE.
 func TestReadOnlyServerIsRejected(t *testing.T) {
@@ -27,11 +27,11 @@ func TestReadOnlyServerIsRejected(t *testing.T) {
 			continue
 		}
 		dsn := gormtest.DSN(t)
-		_, err := idempotency.Do(openWithOrders(t, dsn, gorm.Config{}), "s", "there", nil, placeOrder("there"))
+		_, err := idempotency.Do(openWithOrders(t, dsn, gorm.Config{}), "s", "existing", nil, placeOrder("existing"))
 		requireNoError(t, err)
 		db := open(t, d.dialector(withParams(dsn, "default_transaction_read_only=on")), gorm.Config{})
 		requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
-		for _, event := range []string{"there", "new"} {
+		for _, event := range []string{"existing", "new"} {
 			deliver := func(db *gorm.DB) error {
 				_, err := idempotency.Do(db, "s", event, nil, mustNotRun(t))
 				requireNoVerdict(t, err)
@@ -44,7 +44,7 @@ func TestReadOnlyServerIsRejected(t *testing.T) {
 			_ = db.Transaction(deliver)
 		}
 		// Read-only operations work.
-		_, err = idempotency.Lookup(t.Context(), db, "s", "there")
+		_, err = idempotency.Lookup(t.Context(), db, "s", "existing")
 		requireNoError(t, errors.Join(err, idempotency.CheckSchema(t.Context(), db)))
 	}
 }

@@ -108,7 +108,7 @@ var writePatterns = []struct {
 		},
 	},
 	{
-		name: "Delete, soft and for good",
+		name: "Delete, soft and permanent",
 		run: func(db *gorm.DB) error {
 			return errors.Join(db.Delete(&box{ID: 1}).Error, db.Unscoped().Delete(&box{ID: 2}).Error)
 		},
@@ -158,7 +158,7 @@ var writePatterns = []struct {
 		run: func(db *gorm.DB) error {
 			var found []box
 			return db.FindInBatches(&found, 2, func(tx *gorm.DB, batch int) error {
-				return errors.Join(tx.Create(&label{BoxID: found[0].ID, Text: "by tx"}).Error, saveNote(db, &batch))
+				return errors.Join(tx.Create(&label{BoxID: found[0].ID, Text: "via tx"}).Error, saveNote(db, &batch))
 			}).Error
 		},
 	},
@@ -170,11 +170,11 @@ var writePatterns = []struct {
 		},
 	},
 	{
-		name: "Transaction, and one inside that fails",
+		name: "Transaction, with a nested one that fails",
 		run: func(db *gorm.DB) error {
 			return db.Transaction(func(tx *gorm.DB) error {
 				inner := tx.Transaction(func(tx *gorm.DB) error {
-					return errors.Join(tx.Create(&box{Name: "undone"}).Error, tx.Create(&box{Name: "one"}).Error)
+					return errors.Join(tx.Create(&box{Name: "rolled back"}).Error, tx.Create(&box{Name: "one"}).Error)
 				})
 				return errors.Join(logError(tx, inner), tx.Create(&box{Name: "new"}).Error)
 			})
@@ -186,15 +186,15 @@ var writePatterns = []struct {
 			tx := db.Begin()
 			rolledBack := db.Begin()
 			return errors.Join(tx.Create(&box{Name: "new"}).Error, tx.Commit().Error,
-				rolledBack.Create(&box{Name: "undone"}).Error, rolledBack.Rollback().Error, saveNote(db, "gone on"))
+				rolledBack.Create(&box{Name: "rolled back"}).Error, rolledBack.Rollback().Error, saveNote(db, "continued"))
 		},
 	},
 	{
 		name: "SavePoint and RollbackTo",
 		run: func(db *gorm.DB) error {
 			return db.Transaction(func(tx *gorm.DB) error {
-				return errors.Join(tx.Create(&box{Name: "new"}).Error, tx.SavePoint("mine").Error, tx.Create(&box{Name: "undone"}).Error,
-					tx.RollbackTo("mine").Error, tx.Create(&box{Name: "newer"}).Error)
+				return errors.Join(tx.Create(&box{Name: "new"}).Error, tx.SavePoint("mine").Error,
+					tx.Create(&box{Name: "rolled back"}).Error, tx.RollbackTo("mine").Error, tx.Create(&box{Name: "newer"}).Error)
 			})
 		},
 	},
@@ -202,7 +202,7 @@ var writePatterns = []struct {
 		name: "Connection",
 		run: func(db *gorm.DB) error {
 			return db.Connection(func(conn *gorm.DB) error {
-				return errors.Join(conn.Create(&box{Name: "new"}).Error, saveNote(db, "beside it"),
+				return errors.Join(conn.Create(&box{Name: "new"}).Error, saveNote(db, "outside the connection"),
 					conn.Transaction(func(tx *gorm.DB) error { return tx.Delete(&box{ID: 1}).Error }))
 			})
 		},
@@ -211,7 +211,7 @@ var writePatterns = []struct {
 		name: "errors that are logged",
 		run: func(db *gorm.DB) error {
 			return errors.Join(db.Create(&box{Name: "new"}).Error,
-				logError(db, db.Create(&box{Name: "one", Labels: []label{{Text: "undone"}}}).Error),
+				logError(db, db.Create(&box{Name: "one", Labels: []label{{Text: "rolled back"}}}).Error),
 				logError(db, db.Exec("UPDATE boxes SET name = 'one'").Error),
 				logError(db, db.Raw("SELECT 1 / (weight - weight) FROM boxes").Scan(&[]int{}).Error),
 				logError(db, db.First(&box{}, 1000).Error),
@@ -219,13 +219,13 @@ var writePatterns = []struct {
 		},
 	},
 	{
-		name: "error that a transaction drops",
+		name: "error that a transaction ignores",
 		run: func(db *gorm.DB) error {
-			dropped := db.Transaction(func(tx *gorm.DB) error { // PostgreSQL does not commit a transaction after an error.
+			commitErr := db.Transaction(func(tx *gorm.DB) error { // PostgreSQL does not commit a transaction after an error.
 				_ = tx.Create(&box{Name: "one"}).Error
 				return nil
 			})
-			return errors.Join(saveNote(db, dropped != nil), db.Create(&box{Name: "new"}).Error)
+			return errors.Join(saveNote(db, commitErr != nil), db.Create(&box{Name: "new"}).Error)
 		},
 	},
 	{
@@ -244,7 +244,7 @@ var writePatterns = []struct {
 		},
 	},
 	{
-		name: "array, which pgx reads since Go 1.27",
+		name: "array, which pgx can scan since Go 1.27",
 		run: func(db *gorm.DB) error {
 			var texts []string
 			var text string
@@ -314,14 +314,14 @@ func runWritePatterns(t *testing.T, dsn string, db *gorm.DB, without ...string) 
 		}
 		execute(t, admin, resetBoxes)
 		if err := pattern.run(db); err != nil {
-			t.Errorf("%s, outside of a handler: %v", pattern.name, err)
+			t.Errorf("%s, outside a handler: %v", pattern.name, err)
 		}
 		written := query(t, admin, everyRow)
 		if written == initial {
-			t.Errorf("%s writes nothing", pattern.name)
+			t.Errorf("%s wrote no rows", pattern.name)
 		}
 		for _, passContext := range []bool{true, false} {
-			for failure, want := range map[error]string{nil: written, errors.New("the handler fails"): initial} {
+			for failure, want := range map[error]string{nil: written, errors.New("the handler failed"): initial} {
 				execute(t, admin, resetBoxes)
 				_, err := idempotency.Do(db, "s", pattern.name, nil, func(tx *gorm.DB) error {
 					handle := db

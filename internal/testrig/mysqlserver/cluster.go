@@ -10,7 +10,7 @@ import (
 )
 
 const (
-	// clusterSize is the smallest number of nodes of which a majority survives the loss of one.
+	// clusterSize is the smallest cluster that keeps a majority after losing one node.
 	clusterSize = 3
 
 	// clusterTimeout limits each wait for a node to join or to catch up.
@@ -28,7 +28,7 @@ type Cluster struct {
 	join func(node int) error
 }
 
-// newCluster begins to create the files of the nodes, and starts none.
+// newCluster creates the nodes' files in the background, without starting any node.
 func newCluster(options []string) (*Cluster, error) {
 	c := &Cluster{}
 	for range clusterSize {
@@ -68,7 +68,7 @@ func (c *Cluster) Create() (dsns []string, err error) {
 	return dsns, nil
 }
 
-// Kill kills a node. The other two continue once they have noticed, which takes several seconds.
+// Kill kills a node. The other two continue once they detect the failure, which takes several seconds.
 func (c *Cluster) Kill(node int) error { return c.nodes[node].kill() }
 
 // Rejoin restarts a killed node, and returns when it has caught up with the others.
@@ -98,8 +98,8 @@ func (s *Server) await(statements, want string) error {
 	}
 }
 
-// freeAddresses returns distinct loopback addresses on which nothing listens. Their ports are below the range from which
-// systems number outgoing connections, so that none of those takes the port of a node that is not running.
+// freeAddresses returns distinct, unused loopback addresses. Their ports are below the ephemeral range, so that an
+// outgoing connection cannot take the port of a stopped node.
 func freeAddresses(count int) ([]*net.TCPAddr, error) {
 	const (
 		lowestPort = 20000

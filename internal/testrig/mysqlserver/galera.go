@@ -12,7 +12,7 @@ const galeraLibrary = "/usr/lib/galera/libgalera_smm.so"
 // StartGalera starts a Galera cluster of MariaDB servers with the given options. All nodes accept writes.
 func StartGalera(options ...string) (*Cluster, error) {
 	if _, err := os.Stat(galeraLibrary); err != nil {
-		return nil, fmt.Errorf("install Galera (apt install galera-4 rsync): %w", err)
+		return nil, fmt.Errorf("find the Galera library: %w: install Galera (apt install galera-4 rsync)", err)
 	}
 	addresses, err := freeAddresses(3 * clusterSize)
 	if err != nil {

@@ -18,7 +18,7 @@ func StartMultiPrimaryGroup(options ...string) (*Cluster, error) {
 }
 
 // startGroup lets the nodes communicate through their client ports. A separate port for the group would listen on all
-// interfaces. The account root cannot connect through them, because of --skip-name-resolve.
+// interfaces. The root account cannot connect to the client ports, because of --skip-name-resolve.
 func startGroup(options []string, modeOption string) (*Cluster, error) {
 	addresses, err := freeAddresses(clusterSize)
 	if err != nil {

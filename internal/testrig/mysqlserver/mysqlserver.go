@@ -52,22 +52,22 @@ type Server struct {
 // unreferenced Server, and stop it while it is in use.
 var running sync.Map
 
-// supervisorScript creates the server's files. Lines of input then alternately start the server, with the line as
-// additional options, and kill it. The script responds to a start with the socket path, and to a kill with any line. It
+// supervisorScript creates the server's files. Each line of input then alternately starts or kills the server. A
+// start line holds additional options. The script prints the socket path after a start, and "killed" after a kill. It
 // stops the server when the input is closed. It ignores signals sent to the process group, such as a terminal's
 // interrupt.
 const supervisorScript = `
 set -e
 trap '' HUP INT PIPE QUIT TERM
 server=$1 client=$2 install=$3; shift 3
-advice="not found: install MariaDB (apt install mariadb-server), or name the folder of other programs in IDEMPOTENCY_MYSQL"
+advice="not found: install MariaDB (apt install mariadb-server), or set IDEMPOTENCY_MYSQL to the directory of the MySQL or MariaDB binaries"
 : "${server:?$advice}" "${client:?$advice}"
-folder=$(mktemp -d "${TMPDIR:-/tmp}/mysql-XXXXXX")
-trap 'if [ "$!" ]; then kill -9 $! || :; wait; fi; rm -r "$folder"' EXIT
-set -- --no-defaults --datadir="$folder/data" --tmpdir="$folder" "$@"
+dir=$(mktemp -d "${TMPDIR:-/tmp}/mysql-XXXXXX")
+trap 'if [ "$!" ]; then kill -9 $! || :; wait; fi; rm -r "$dir"' EXIT
+set -- --no-defaults --datadir="$dir/data" --tmpdir="$dir" "$@"
 if [ "$(id -u)" = 0 ]; then # The server does not run as root.
 	account=$(id -un mysql || echo nobody)
-	chown "$account" "$folder"
+	chown "$account" "$dir"
 	set -- "$@" --user="$account"
 fi
 case $("$server" --version) in
@@ -75,13 +75,13 @@ case $("$server" --version) in
 *) "$server" "$@" --initialize-insecure ;;
 esac
 while read -r extra; do
-	"$server" "$@" --socket="$folder/socket" --skip-networking --loose-mysqlx=OFF $extra >&2 &
-	until [ -S "$folder/socket" ]; do kill -0 $! || exit; sleep 0.1; done
-	"$client" --no-defaults --user=root --socket="$folder/socket" --execute='SET @ready = 1' || exit
-	echo "$folder/socket"
+	"$server" "$@" --socket="$dir/socket" --skip-networking --loose-mysqlx=OFF $extra >&2 &
+	until [ -S "$dir/socket" ]; do kill -0 $! || exit; sleep 0.1; done
+	"$client" --no-defaults --user=root --socket="$dir/socket" --execute='SET @ready = 1' || exit
+	echo "$dir/socket"
 	read _ || break
 	kill -9 $!
-	wait $! || rm "$folder/socket"
+	wait $! || rm "$dir/socket"
 	echo killed
 done`
 
@@ -95,7 +95,7 @@ func Start(options ...string) (*Server, error) {
 	return s, s.launch()
 }
 
-// newServer begins to create a server's files, and does not start it.
+// newServer creates a server's files in the background, without starting the server.
 func newServer(options []string) (*Server, error) {
 	return newServerFrom(findBinary("mysqld", "mariadbd", "/usr/sbin/mariadbd"), options) // On Debian, /usr/sbin is not in a user's PATH.
 }

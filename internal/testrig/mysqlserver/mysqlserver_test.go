@@ -66,7 +66,7 @@ func TestCrashAndStop(t *testing.T) {
 	}
 }
 
-func TestServerEndsWithItsProcess(t *testing.T) {
+func TestServerStopsWithItsProcess(t *testing.T) {
 	t.Parallel()
 	requireServer(t)
 	child := exec.Command(os.Args[0])

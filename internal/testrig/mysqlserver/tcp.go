@@ -20,8 +20,8 @@ type TCPServer struct {
 	password string
 }
 
-// FindMySQL returns the path of MySQL's server binary, or "" if there is none. MariaDB also installs a mysqld, which does
-// not count.
+// FindMySQL returns the path of MySQL's server binary, or "" if there is none. It ignores the mysqld that MariaDB
+// installs.
 func FindMySQL() string {
 	binary := findBinary("mysqld")
 	version, err := exec.Command(binary, "--version").Output()
@@ -34,7 +34,7 @@ func FindMySQL() string {
 // FindMariaDB returns the path of MariaDB's server binary, or "" if there is none.
 func FindMariaDB() string { return findBinary("mariadbd", "/usr/sbin/mariadbd") }
 
-// StartTCP is like [Start] for the given server binary, which also listens on a free loopback port.
+// StartTCP is like [Start], but runs the given server binary and also listens on a free loopback port.
 func StartTCP(binary string, options ...string) (*TCPServer, error) {
 	listener, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
 	if err != nil {

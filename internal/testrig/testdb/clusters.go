@@ -18,8 +18,8 @@ const (
 )
 
 // Citus returns PostgreSQL on the Citus coordinator in IDEMPOTENCY_TEST_CITUS_DSN, whose database must have the
-// extension. Each test gets a schema of its own, with a distributed key table. Citus skips the test if the variable is
-// not set.
+// extension. Each test gets its own schema, with a distributed idempotency_keys table. Citus skips the test if the
+// variable is not set.
 func Citus(t testing.TB) Database {
 	t.Helper()
 	clusterDSN(t, citusVariable)
@@ -50,8 +50,8 @@ func CitusSchema(t testing.TB) string {
 }
 
 // MySQLCluster returns MySQL on the Galera or Group Replication node in IDEMPOTENCY_TEST_MYSQL_CLUSTER_DSN. Each test
-// gets a database of its own, so the user must be able to create them. MySQLCluster skips the test if the variable is
-// not set.
+// gets its own database, so the user needs the CREATE and DROP privileges. MySQLCluster skips the test if the variable
+// is not set.
 func MySQLCluster(t testing.TB) Database {
 	t.Helper()
 	node := clusterDSN(t, mysqlClusterVariable)
@@ -96,8 +96,8 @@ func execute(t testing.TB, driver, dsn, statement string) {
 	}
 }
 
-// SimulateCitus is a script that makes the library treat the key table of an ordinary PostgreSQL database as
-// distributed. The table is its own only shard.
+// SimulateCitus is a script that makes the library treat the idempotency_keys table of an ordinary PostgreSQL
+// database as distributed. The table itself acts as the only shard.
 const SimulateCitus = `SET LOCAL allow_system_table_mods = on;
 CREATE TABLE pg_catalog.pg_dist_partition AS
   SELECT 'idempotency_keys'::regclass AS logicalrelid, 1 AS colocationid, 's'::"char" AS repmodel;

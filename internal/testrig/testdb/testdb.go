@@ -14,7 +14,7 @@ import (
 	"testing"
 )
 
-// Capability is something that a test needs and not every database has.
+// Capability is a feature that a test needs and that only some databases have.
 type Capability string
 
 // The capabilities.

@@ -1,5 +1,5 @@
 // Package testsql writes and runs SQL fixtures for the database of the enclosing testdb.Each. It is for tests that need
-// rows that no delivery would write now, such as old keys. It may import testdb, GORM and the root package.
+// rows that a delivery cannot create, such as old keys. It may import testdb, GORM and the root package.
 package testsql
 
 import (
@@ -18,7 +18,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// Key is a row of the key table. Zero fields other than Digest are NULL.
+// Key is a row of the idempotency_keys table. Zero fields other than Digest are NULL.
 type Key struct {
 	Source  string
 	EventID string
@@ -89,7 +89,7 @@ func nullIfZero[T comparable](value T, literal string) string {
 	return literal
 }
 
-// literals has the formats of a database's literals.
+// literals holds the formats of a database's literals.
 type literals struct {
 	bytesFormat string
 	timeLayout  string

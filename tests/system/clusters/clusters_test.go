@@ -4,7 +4,7 @@
 //	go -C tests/system test ./clusters -run Galera
 //	tests/compat/with-server mysql 8 go -C tests/system test ./clusters -run Group
 //
-// It may import any package of the library, including internal ones, and the MySQL driver.
+// It may import the MySQL driver and any package of the library, including internal ones.
 package clusters_test
 
 import (
@@ -17,9 +17,9 @@ func TestGalera(t *testing.T) {
 	t.Parallel()
 	c := start(t, mysqlserver.StartGalera)
 	runWithManyWriters(t, c)
-	c.run(t, "joined call loses", testJoinedCallLoses)
-	c.run(t, "joined call after a conflict", testJoinedCallAfterConflict)
-	c.run(t, "joined duplicates", testJoinedDuplicates)
+	c.run(t, "call in a transaction loses a conflict", testJoinedCallLoses)
+	c.run(t, "call in a transaction after a conflict", testJoinedCallAfterConflict)
+	c.run(t, "duplicates in transactions", testJoinedDuplicates)
 	c.run(t, "doctor", func(t *testing.T, c cluster) {
 		for _, db := range c.open(t) {
 			assertDoctor(t, db, "galera")
@@ -34,7 +34,7 @@ func TestMultiPrimaryGroup(t *testing.T) {
 	t.Parallel()
 	c := start(t, mysqlserver.StartMultiPrimaryGroup)
 	runWithManyWriters(t, c)
-	c.run(t, "joined calls are rejected", testJoinedCallsAreRejected)
+	c.run(t, "calls in a transaction are rejected", testJoinedCallsAreRejected)
 	c.run(t, "doctor", func(t *testing.T, c cluster) {
 		for _, db := range c.open(t) {
 			assertDoctor(t, db, "group-replication-multi-primary", "multi-primary")
@@ -59,7 +59,7 @@ func runWithManyWriters(t *testing.T, c cluster) {
 	t.Helper()
 	c.run(t, "loser is replayed", testLoserIsReplayed)
 	c.run(t, "loser with a different payload", testLoserWithDifferentPayload)
-	c.run(t, "loser leaves nothing in a value", testLoserLeavesNothingInValue)
+	c.run(t, "DoValue discards the loser's value", testLoserValueIsDiscarded)
 	c.run(t, "batch loses some keys", testBatchLosesSomeKeys)
 	c.run(t, "conflict on another row", testConflictOnAnotherRow)
 	c.run(t, "duplicates on all nodes", testDuplicatesOnAllNodes)

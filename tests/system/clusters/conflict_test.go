@@ -19,7 +19,8 @@ func createOrder(event, author string) func(*gorm.DB) error {
 	return func(tx *gorm.DB) error { return tx.Create(&Order{Event: event, Author: author}).Error }
 }
 
-// afterConflict has what a handler may do once another node has rolled its transaction back. write is a write of its own.
+// afterConflict lists what a handler may do after a conflict with another node has rolled back its transaction. write
+// performs one of the handler's writes.
 var afterConflict = map[string]func(db, tx *gorm.DB, write func(*gorm.DB) error) error{
 	"returns":           func(_, _ *gorm.DB, _ func(*gorm.DB) error) error { return nil },
 	"returns the error": func(_, tx *gorm.DB, write func(*gorm.DB) error) error { return write(tx) },
@@ -97,8 +98,8 @@ func testLoserWithDifferentPayload(t *testing.T, c cluster) {
 	assertOrders(t, nodes, "event", "winner")
 }
 
-// Decoding JSON into a map keeps the entries that the map has.
-func testLoserLeavesNothingInValue(t *testing.T, c cluster) {
+// Decoding JSON into a map keeps its existing entries, so the loser's value must be discarded before the replay.
+func testLoserValueIsDiscarded(t *testing.T, c cluster) {
 	nodes := c.open(t)
 	want := map[string]bool{"winner": true}
 	overtake(t, func(pause func()) {
@@ -212,7 +213,7 @@ func testDuplicatesOnAllNodes(t *testing.T, c cluster) {
 // The first delivery writes many rows, which the other nodes take a while to apply.
 func testWithBeforeOnLaggingNode(t *testing.T, c cluster) {
 	nodes := c.open(t)
-	before := idempotency.WithBefore(func(context.Context, string) error { return errors.New("the function of WithBefore ran again") })
+	before := idempotency.WithBefore(func(context.Context, string) error { return errors.New("WithBefore ran for a duplicate") })
 	for round := range 5 {
 		event := fmt.Sprint("event ", round)
 		first := viaDo(nodes[0], event, "first", func(tx *gorm.DB) error { return tx.Create(make([]Order, 5000)).Error })

@@ -14,7 +14,7 @@ import (
 
 // reply is what the caller of an entry point receives.
 type reply struct {
-	// author identifies the handler whose response this is. It is empty for a batch, which stores no response.
+	// author identifies the handler that produced the response. It is empty for a batch, which stores no response.
 	author   string
 	replayed bool
 	err      error
@@ -96,7 +96,7 @@ func viaIdempotencyKey(db *gorm.DB, event, author string, work func(*gorm.DB) er
 	return post(webhook.IdempotencyKey(db, owner)(handler), event)
 }
 
-// post sends a request, and checks that all of its response is from one handler.
+// post sends a request, and checks that the whole response comes from one handler.
 func post(handler http.Handler, event string) reply {
 	request := httptest.NewRequest(http.MethodPost, "/", strings.NewReader("{}"))
 	request.Header.Set("Idempotency-Key", event)

@@ -23,8 +23,8 @@ import (
 const (
 	source = "shop"
 
-	// patience limits each wait for a condition.
-	patience = 2 * time.Minute
+	// waitTimeout limits each wait for a condition.
+	waitTimeout = 2 * time.Minute
 )
 
 type cluster struct{ *mysqlserver.Cluster }
@@ -59,7 +59,7 @@ func (c cluster) connect(t *testing.T, config idempotency.Config) []*gorm.DB {
 	return nodes
 }
 
-// open is connect with the library's tables, and those of the handlers.
+// open is like connect, but also creates the library's tables and the handlers' tables.
 func (c cluster) open(t *testing.T) []*gorm.DB {
 	t.Helper()
 	nodes := c.connect(t, idempotency.Config{})
@@ -70,7 +70,7 @@ func (c cluster) open(t *testing.T) []*gorm.DB {
 	return nodes
 }
 
-// Order is the row that a handler writes. No index prevents two for one event.
+// Order is the row that a handler writes. It has no unique index, so only the library prevents duplicates.
 type Order struct {
 	ID     uint
 	Event  string `gorm:"size:64"`
@@ -120,8 +120,8 @@ func onEachNode(nodes []*gorm.DB, fn func(node int, db *gorm.DB)) {
 	group.Wait()
 }
 
-// overtake runs slow, and runs fast to its end when slow first calls pause. fast runs on the test's goroutine, outside
-// any handler.
+// overtake runs slow until it first calls pause, then runs fast to completion, and then resumes slow. fast runs on the
+// test's goroutine, outside any handler.
 func overtake(t *testing.T, slow func(pause func()), fast func()) {
 	t.Helper()
 	paused := make(chan struct{})
@@ -142,14 +142,14 @@ func overtake(t *testing.T, slow func(pause func()), fast func()) {
 	case <-paused:
 		fast()
 	case <-done:
-		t.Error("the slow call ended before its pause")
+		t.Error("the slow call returned without pausing")
 	}
 }
 
 // eventually repeats try until it succeeds.
 func eventually(t *testing.T, try func() error) {
 	t.Helper()
-	deadline := time.Now().Add(patience)
+	deadline := time.Now().Add(waitTimeout)
 	for err := try(); err != nil; err = try() {
 		if time.Now().After(deadline) {
 			t.Fatal(err)
@@ -172,7 +172,7 @@ func assertTransient(t *testing.T, err error) {
 	}
 }
 
-// assertOrders checks that every node has exactly the given orders for an event, by their authors.
+// assertOrders checks that every node has exactly one order for an event from each of the given authors.
 func assertOrders(t *testing.T, nodes []*gorm.DB, event string, want ...string) {
 	t.Helper()
 	catchUp(t, nodes...)
@@ -212,7 +212,7 @@ func assertSessionsUnchanged(t *testing.T, db *gorm.DB) {
 		var unchanged bool
 		requireNoError(t, conn.QueryRowContext(t.Context(), query).Scan(&unchanged))
 		if !unchanged {
-			t.Error("a pooled connection has kept a temporary setting")
+			t.Error("a temporary setting was not restored on a pooled connection")
 		}
 	}
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// joinable has the entry points that can run inside the caller's transaction.
+// joinable lists the entry points that can run inside the caller's transaction.
 var joinable = []string{"Do", "Do without a response", "DoValue", "DoBatch"}
 
 // The caller ignores the error and tries to commit.
@@ -35,7 +35,7 @@ func testJoinedCallLoses(t *testing.T, c cluster) {
 						return nil
 					})
 					if err == nil {
-						t.Error("the caller's transaction has committed")
+						t.Error("the caller's transaction committed, want an error")
 					}
 				}, func() {
 					requireNoError(t, viaDo(nodes[1], event, "winner", createOrder(event, "winner")).err)
@@ -49,7 +49,7 @@ func testJoinedCallLoses(t *testing.T, c cluster) {
 }
 
 // deliverAfterConflict calls Do in a transaction on node 0 that a commit on node 1 has rolled back, and then tries to
-// commit whatever Do returned.
+// commit, regardless of the result of Do.
 func deliverAfterConflict(t *testing.T, nodes []*gorm.DB) (doErr, commitErr error) {
 	t.Helper()
 	caller := nodes[0].Begin()
@@ -67,7 +67,7 @@ func testJoinedCallAfterConflict(t *testing.T, c cluster) {
 		doErr, commitErr := deliverAfterConflict(t, nodes)
 		assertTransient(t, doErr)
 		if commitErr == nil {
-			t.Errorf("%s pool: the caller's transaction has committed", pool)
+			t.Errorf("%s pool: the caller's transaction committed, want an error", pool)
 		}
 		requireNoError(t, viaDo(nodes[0], pool, "", createOrder(pool, "")).err)
 	}
@@ -75,7 +75,7 @@ func testJoinedCallAfterConflict(t *testing.T, c cluster) {
 	assertOnAllNodes(t, nodes, "SELECT total FROM counters", 2)
 }
 
-// Conflicts strike at any statement, also while the claim has changed the session's lock wait.
+// A conflict can occur at any statement, even while the claim has temporarily changed the session's lock wait timeout.
 func testJoinedDuplicates(t *testing.T, c cluster) {
 	const events = 60
 	nodes := c.open(t)
@@ -114,12 +114,12 @@ func testJoinedCallsAreRejected(t *testing.T, c cluster) {
 		}
 	}
 
-	// The first call on a pool has set savepoints by the time it knows the cluster. The second sets none.
+	// The first call on a pool sets savepoints before it detects the kind of cluster. The second sets none.
 	for range 2 {
 		doErr, commitErr := deliverAfterConflict(t, nodes)
 		assertRejected(doErr)
 		if commitErr == nil {
-			t.Error("a transaction that another node had rolled back has committed")
+			t.Error("COMMIT succeeded after a conflict had rolled back the transaction, want an error")
 		}
 	}
 	assertOnAllNodes(t, nodes, "SELECT total FROM counters", 2)

@@ -141,7 +141,7 @@ func testNodeKilledAndRejoined(t *testing.T, c cluster) {
 		requireNoError(t, final.err)
 		for node, got := range round {
 			if got.err == nil && got.author != final.author {
-				t.Errorf("event %d: node %d responded %q, and the rejoined node %q", i, node, got.author, final.author)
+				t.Errorf("event %d: node %d responded with %q, but the rejoined node with %q", i, node, got.author, final.author)
 			}
 			if got.err != nil && !idempotency.Transient(got.err) {
 				t.Errorf("event %d: node %d: got %v, want a transient error", i, node, got.err)
@@ -188,7 +188,7 @@ func testPrimarySwitched(t *testing.T, c cluster) {
 	eventually(t, func() error { return increment(nodes[0]) })
 }
 
-// The node does not rejoin, so this test is the last.
+// The node does not rejoin, so this test must run last.
 func testDoctorOutsideGroup(t *testing.T, c cluster) {
 	db := c.open(t)[2]
 	requireNoError(t, db.Exec("STOP GROUP_REPLICATION").Error)

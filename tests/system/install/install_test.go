@@ -18,7 +18,7 @@ const (
 	checkout   = "../../.."
 )
 
-// frameworks has the module path of the framework that each directory in contrib/ integrates.
+// frameworks maps each directory in contrib/ to the module path of the framework that it integrates.
 var frameworks = map[string]string{
 	"idempotencyecho":  "github.com/labstack/echo/v5",
 	"idempotencyecho4": "github.com/labstack/echo/v4",
@@ -28,7 +28,7 @@ var frameworks = map[string]string{
 	"idempotencyotel":  "go.opentelemetry.io",
 }
 
-// examplesOnly has the brokers and routers that have an example but no module.
+// examplesOnly lists the brokers and routers that have an example but no module.
 var examplesOnly = []string{
 	"github.com/ThreeDotsLabs",
 	"github.com/go-chi",
@@ -58,7 +58,7 @@ func TestModuleInstallsAndItsProgramRuns(t *testing.T) {
 	for _, file := range files {
 		source := filepath.Dir(file)
 		name := filepath.Base(source)
-		// The subtests run in turn. With a cold build cache, each would otherwise compile SQLite.
+		// The subtests run sequentially. With a cold build cache, each would otherwise compile SQLite.
 		t.Run(name, func(t *testing.T) {
 			if frameworks[name] == "" {
 				t.Fatalf("add %s to the variable frameworks", name)
@@ -83,7 +83,7 @@ func install(user shell, source string, doc readme) {
 	if requirements(t, source)[rootModule] == "v0.0.0" {
 		t.Fatal("go.mod requires the root module at v0.0.0, which does not exist: run contrib/require-root")
 	}
-	// Filling the shared cache spares later runs the downloads, and known checksums spare them the checksum database.
+	// Fill the shared cache to avoid downloads in later runs, and copy go.sum to avoid checksum database lookups.
 	shell{t: t, dir: source}.run("go", "mod", "download")
 	sums, err := os.ReadFile(filepath.Join(source, "go.sum"))
 	requireNoError(t, err)
@@ -103,9 +103,9 @@ func checkRootVersion(user shell, source string) {
 	}
 }
 
-// checkModuleGraph checks what the user's module and the project's modules require. That includes every module that
-// provides a package to their builds. It ignores what third parties require only for packages that are not built, as
-// goose does with gRPC and OpenTelemetry.
+// checkModuleGraph checks the requirements of the user's module and the project's modules, which include every module
+// that provides a package to their builds. It ignores requirements that third parties have only for unused packages,
+// such as goose's on gRPC and OpenTelemetry.
 func checkModuleGraph(user shell, name string) {
 	hasOwnFramework := false
 	for edge := range strings.Lines(user.run("go", "mod", "graph")) {
@@ -125,7 +125,7 @@ func checkModuleGraph(user shell, name string) {
 	}
 }
 
-// isForeign reports whether a module is a broker or a framework, other than that of the directory own in contrib/.
+// isForeign reports whether a module is a broker or a framework. It ignores the framework of contrib/<own>.
 func isForeign(path, own string) bool {
 	for name, framework := range frameworks {
 		if name != own && isWithin(path, framework) {

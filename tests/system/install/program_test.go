@@ -10,10 +10,10 @@ import (
 	"time"
 )
 
-// documentedAddress is where the programs of the routers listen.
+// documentedAddress is the address on which the programs in the router READMEs listen.
 const documentedAddress = "localhost:8080"
 
-// runTimeout limits a program that hangs.
+// runTimeout limits how long a program may run.
 const runTimeout = 2 * time.Minute
 
 // build compiles a program in the user's module, and returns the executable.
@@ -35,14 +35,14 @@ func checkOutput(user shell, doc readme) {
 	ctx, cancel := context.WithTimeout(user.t.Context(), runTimeout)
 	defer cancel()
 	if got := user.runContext(ctx, executable); got != doc.output {
-		user.t.Errorf("the program printed\n%s\nand README.md shows\n%s", got, doc.output)
+		user.t.Errorf("the program printed\n%s\nbut README.md shows\n%s", got, doc.output)
 	}
 }
 
-// checkServer checks that a router's program replays a retry, and processes a request with another key.
+// checkServer checks that a router's program replays a retry, and processes a request with a different key.
 func checkServer(user shell, program string) {
 	t := user.t
-	build(user, program) // Linking again is quick, which leaves other processes little time to take the port.
+	build(user, program) // Warm the build cache, so that other processes have little time to take the port.
 	address := freeAddress(user)
 	executable := build(user, strings.ReplaceAll(program, documentedAddress, address))
 
@@ -52,7 +52,7 @@ func checkServer(user shell, program string) {
 		defer close(exited)
 		defer cancel()
 		output, err := user.command(ctx, executable).CombinedOutput()
-		t.Logf("the server ended with %v:\n%s", err, output)
+		t.Logf("the server exited with %v:\n%s", err, output)
 	}()
 	defer func() {
 		cancel()
@@ -70,7 +70,7 @@ func checkServer(user shell, program string) {
 		t.Errorf("the retry got %+v, want a replay of %s", retry, first.body)
 	}
 	if other.replayed || other.body == first.body {
-		t.Errorf("a request with another key got %+v, want a new order", other)
+		t.Errorf("a request with a different key got %+v, want a new order", other)
 	}
 }
 
@@ -90,7 +90,7 @@ func awaitListener(ctx context.Context, user shell, address string) {
 		}
 		select {
 		case <-ctx.Done():
-			user.t.Fatalf("the program does not listen: %v", err)
+			user.t.Fatalf("the program is not listening: %v", err)
 		case <-time.After(20 * time.Millisecond):
 		}
 	}

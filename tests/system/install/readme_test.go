@@ -14,7 +14,7 @@ var (
 	textBlock  = regexp.MustCompile("(?ms)^```text\n(.*?)^```$")
 )
 
-// readme is what a module's README tells a user.
+// readme holds the instructions in a module's README.
 type readme struct {
 	getArguments []string
 

@@ -39,8 +39,8 @@ func publish(t *testing.T) string {
 	return repository
 }
 
-// userEnvironment returns the variables with which go downloads the project from repository. It uses its own module
-// cache, which keeps unpublished versions out of the shared one. The shared cache serves as its first proxy.
+// userEnvironment returns environment variables that make go download the project from repository. They select a
+// separate module cache, which keeps unpublished versions out of the shared one. The shared cache is the first proxy.
 func userEnvironment(t *testing.T, repository string) []string {
 	t.Helper()
 	developer := shell{t: t, dir: checkout}

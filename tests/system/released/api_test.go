@@ -43,8 +43,8 @@ func exportedAPI(t *testing.T, v version) *apidiff.Module {
 	return exported
 }
 
-// loadPackages returns the public packages of a version, and an importer for those packages, their dependencies and
-// others.
+// loadPackages returns the public packages of a version, and an importer for those packages, the packages in others,
+// and their dependencies.
 func loadPackages(t *testing.T, v version, others ...string) (compiled types.Importer, exported []string) {
 	t.Helper()
 	list := func(args ...string) string {
@@ -75,11 +75,12 @@ func requireOnlyExceptions(t *testing.T, broken []string) {
 			before := len(broken)
 			broken = slices.DeleteFunc(broken, regexp.MustCompile(pattern).MatchString)
 			if len(broken) == before {
-				t.Errorf("exceptions.txt has a line that is not needed: %s", line)
+				t.Errorf("remove this unused line from exceptions.txt: %s", line)
 			}
 		}
 	}
 	if len(broken) > 0 {
-		t.Errorf("%s\nWhat is broken on purpose has a line in exceptions.txt, and one in CHANGELOG.md that says what to do.", strings.Join(broken, "\n"))
+		t.Errorf("%s\nIf a break is intentional, list it in exceptions.txt and add upgrade instructions to CHANGELOG.md.",
+			strings.Join(broken, "\n"))
 	}
 }

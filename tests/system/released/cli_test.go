@@ -37,7 +37,7 @@ func TestCommandLines(t *testing.T) {
 			}
 			var broken []string
 			for _, v := range released {
-				// Otherwise, this version does not support the line.
+				// A different exit status means that this version does not support the line.
 				if before := execute(t, v, "exec idempotency "+line); before.status == want {
 					broken = append(broken, missingFields(v.name+": ", before.decode(t), now.decode(t))...)
 				}
@@ -47,8 +47,8 @@ func TestCommandLines(t *testing.T) {
 	}
 }
 
-// absentTimeoutCount matches the counters that the demo's first event has only if a duplicate timed out, as it can on a
-// busy machine.
+// absentTimeoutCount matches counters that the demo's first event reports only if a duplicate timed out, which can
+// happen on a busy machine.
 var absentTimeoutCount = regexp.MustCompile(`\.events\[0\]\.counts\.(refused|in_flight) was float64, and is <nil>$`)
 
 // missingFields lists the JSON fields that have been removed or have changed their type.
@@ -117,15 +117,16 @@ func execute(t *testing.T, v version, line string) *execution {
 	return e
 }
 
-// readyMessages maps a part of a long-running command line to what the command prints once it is working.
-var readyMessages = map[string]string{"--watch": "overdue", "--serve": "Ctrl-C ends", "idempotency serve": "http://"}
+// readyMessages maps part of a long-running command line to text that the command prints once it is ready. The text is
+// matched case-insensitively.
+var readyMessages = map[string]string{"--watch": "deleted", "--serve": "ctrl", "idempotency serve": "http://"}
 
-// stopper watches the output of a long-running command, and terminates the command once it is working.
+// stopper watches the output of a long-running command, and terminates the command once it is ready.
 type stopper struct{ command *exec.Cmd }
 
 func (s stopper) Write(text []byte) (int, error) {
 	for part, message := range readyMessages {
-		ready := strings.Contains(s.command.Args[2], part) && strings.Contains(string(text), message)
+		ready := strings.Contains(s.command.Args[2], part) && strings.Contains(strings.ToLower(string(text)), message)
 		if ready {
 			_ = s.command.Process.Signal(syscall.SIGTERM) // If it has already exited, its status shows why.
 		}

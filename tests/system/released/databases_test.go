@@ -14,7 +14,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
 )
 
-// database has the worker's effects table, and has not been migrated when it is created.
+// database is a test database. A new one has the worker's effects table, but no migrations.
 type database struct {
 	*gorm.DB
 	dsn string

@@ -81,8 +81,8 @@ func TestExamples(t *testing.T) {
 	requireOnlyExceptions(t, broken)
 }
 
-// preamble returns what Go snippets use without declaring it. tests/docs/docs_test.go compiles the current snippets
-// with the same constants.
+// preamble returns the imports and declarations that Go snippets assume. tests/docs/docs_test.go compiles the current
+// snippets with the same constants.
 func preamble(t *testing.T, files *token.FileSet) (packages, declarations, function string) {
 	t.Helper()
 	file, err := parser.ParseFile(files, "../../docs/docs_test.go", nil, parser.SkipObjectResolution)

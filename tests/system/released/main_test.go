@@ -51,7 +51,7 @@ func TestMain(m *testing.M) {
 const unpackScript = `
 mkdir -p "$source"
 git -C ../../.. archive --output "$source.tar" "$name" || {
-	echo "Does this clone lack the released version $name? Run: git fetch --unshallow --tags" >&2
+	echo "Could not extract release $name. If this clone lacks it, run: git fetch --unshallow --tags" >&2
 	exit 1
 }
 tar -x -f "$source.tar" -C "$source"
@@ -86,7 +86,7 @@ func build(dir string) error {
 			return err
 		})
 	}
-	head = version{name: "the checkout", source: checkout, binDir: filepath.Join(dir, "today")}
+	head = version{name: "the checkout", source: checkout, binDir: filepath.Join(dir, "current")}
 	start(head, buildScript)
 	for _, name := range strings.Fields(string(names)) {
 		v := version{name: name, source: filepath.Join(dir, name, "source"), binDir: filepath.Join(dir, name, "programs")}

@@ -14,7 +14,7 @@ func metricsRecipe(t *testing.T, v version) string {
 	const page = "docs/operations.md"
 	recipe := recipePattern.FindString(readFiles(t, v, page)[page])
 	if recipe == "" {
-		t.Fatalf("%s of %s has no metrics recipe", page, v.name)
+		t.Fatalf("%s in %s has no metrics recipe", page, v.name)
 	}
 	return recipe
 }

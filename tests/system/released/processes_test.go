@@ -24,7 +24,7 @@ func eachVersionPair(t *testing.T, test func(t *testing.T, first, second process
 	}
 }
 
-// A version immediately sees the claims of the other one, and does not block in the server.
+// Each version immediately detects the other's in-flight claims, without blocking on a database lock.
 func TestClaimsAreVisibleAcrossVersions(t *testing.T) {
 	eachVersionPair(t, func(t *testing.T, first, second process) {
 		first.run("migrate")
@@ -62,7 +62,7 @@ func TestBatchesDoNotDeadlock(t *testing.T) {
 		var effects, events int
 		requireNoError(t, first.db.Raw("SELECT count(*), count(DISTINCT event) FROM effects").Row().Scan(&effects, &events))
 		if effects != events || events != 200 {
-			t.Errorf("%d effects of %d events, want 200 of each", effects, events)
+			t.Errorf("got %d rows for %d events, want 200 of each", effects, events)
 		}
 	})
 }

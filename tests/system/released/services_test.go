@@ -16,7 +16,8 @@ import (
 
 const webhookSecret = "whsec_1"
 
-// startServices starts what a command line refers to as $ENDPOINT or $MYSQL_DSN, and returns the environment for it.
+// startServices starts the servers that a command line refers to as $ENDPOINT or $MYSQL_DSN, and returns the
+// environment variables for them.
 func startServices(t *testing.T, line string) (environment []string) {
 	if strings.Contains(line, "$ENDPOINT") {
 		environment = append(environment, "ENDPOINT="+startEndpoint(t), "IDEMPOTENCY_SECRET="+webhookSecret)

@@ -9,7 +9,7 @@ func TestUpgradeBeforeMigrating(t *testing.T) {
 		release.run("migrate")
 		oldEvents := release.fill("old")
 
-		if release.supports("expiry") { // The checks report a table that lacks a column, although deliveries work.
+		if release.supports("expiry") { // Older tables lack a column, so the checks fail although deliveries work.
 			current.run("check")
 		}
 		current.requireReplayed(oldEvents)

@@ -21,7 +21,7 @@ func (p process) command(args ...string) *exec.Cmd {
 	return command
 }
 
-// run returns what the worker prints.
+// run runs the worker and returns its output.
 func (p process) run(args ...string) string {
 	p.t.Helper()
 	printed, err := output(p.command(args...))
@@ -76,7 +76,7 @@ func (p process) fail(id string) {
 func (p process) requireEffects(want int) {
 	p.t.Helper()
 	if got := p.db.count(p.t, "effects"); got != want {
-		p.t.Fatalf("%s: handlers have written %d rows, want %d", p.name, got, want)
+		p.t.Fatalf("%s: handlers wrote %d rows, want %d", p.name, got, want)
 	}
 }
 

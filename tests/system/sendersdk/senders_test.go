@@ -108,7 +108,7 @@ var senders = map[string]struct {
 
 func verificationError(valid bool, err error) error {
 	if err == nil && !valid {
-		return errors.New("wrong")
+		return errors.New("invalid signature")
 	}
 	return err
 }
@@ -152,45 +152,45 @@ func TestSDKsAgree(t *testing.T) {
 			return header
 		}
 		for _, c := range []struct {
-			what   string
+			name   string
 			age    time.Duration
 			secret string
 			body   string
 			change func(signature string) []string
 		}{
-			{what: "as it is", age: 0, secret: "new", body: event, change: nil},
-			{what: "the other secret", age: 0, secret: "old", body: event, change: nil},
-			{what: "an unknown secret", age: 0, secret: "unknown", body: event, change: nil},
-			{what: "changed body", age: 0, secret: "new", body: event + " ", change: nil},
-			{what: "nearly old", age: 4 * time.Minute, secret: "new", body: event, change: nil},
-			{what: "old", age: 6 * time.Minute, secret: "new", body: event, change: nil},
-			{what: "from the future", age: -6 * time.Minute, secret: "new", body: event, change: nil},
-			{what: "no header", age: 0, secret: "new", body: event, change: func(string) []string { return nil }},
+			{name: "unmodified", age: 0, secret: "new", body: event, change: nil},
+			{name: "the previous secret", age: 0, secret: "old", body: event, change: nil},
+			{name: "an unknown secret", age: 0, secret: "unknown", body: event, change: nil},
+			{name: "changed body", age: 0, secret: "new", body: event + " ", change: nil},
+			{name: "almost expired", age: 4 * time.Minute, secret: "new", body: event, change: nil},
+			{name: "expired", age: 6 * time.Minute, secret: "new", body: event, change: nil},
+			{name: "from the future", age: -6 * time.Minute, secret: "new", body: event, change: nil},
+			{name: "no header", age: 0, secret: "new", body: event, change: func(string) []string { return nil }},
 			{
-				what:   "digits alone",
+				name:   "digits only",
 				age:    0,
 				secret: "new",
 				body:   event,
 				change: func(s string) []string { return []string{s[strings.LastIndex(s, "=")+1:]} },
 			},
-			{what: "two headers", age: 0, secret: "new", body: event, change: func(s string) []string { return []string{"v1=00", s} }},
+			{name: "two headers", age: 0, secret: "new", body: event, change: func(s string) []string { return []string{"v1=00", s} }},
 			{
-				what:   "two signatures",
+				name:   "two signatures",
 				age:    0,
 				secret: "new",
 				body:   event,
 				change: func(s string) []string { return []string{strings.Replace(s, "v1=", "v1=00,v1=", 1)} },
 			},
 			{
-				what:   "long",
+				name:   "long",
 				age:    0,
 				secret: "new",
 				body:   event,
 				change: func(s string) []string { return []string{s + strings.Repeat(",v1=00", 2000)} },
 			},
-			{what: "comma at the end", age: 0, secret: "new", body: event, change: func(s string) []string { return []string{s + ","} }},
+			{name: "comma at the end", age: 0, secret: "new", body: event, change: func(s string) []string { return []string{s + ","} }},
 			{
-				what:   "upper-case digits",
+				name:   "upper-case digits",
 				age:    0,
 				secret: "new",
 				body:   event,
@@ -202,10 +202,10 @@ func TestSDKsAgree(t *testing.T) {
 				header[http.CanonicalHeaderKey(s.header)] = c.change(header.Get(s.header))
 			}
 			ours, theirs := compare(header, c.body)
-			_, wantDifferent := knownDifferences[name+", "+c.what]
-			rejectsValid := c.what == "as it is" && !ours
+			_, wantDifferent := knownDifferences[name+", "+c.name]
+			rejectsValid := c.name == "unmodified" && !ours
 			if (ours != theirs) != wantDifferent || rejectsValid {
-				t.Errorf("%s, %s: accepted here %v, by the SDK %v", name, c.what, ours, theirs)
+				t.Errorf("%s, %s: accepted by webhook: %t, by the SDK: %t", name, c.name, ours, theirs)
 			}
 		}
 		for range 20_000 { // However malformed a header is, webhook must reject whatever the SDK rejects.
@@ -218,7 +218,7 @@ func TestSDKsAgree(t *testing.T) {
 				header.Set(changed, text[:from]+[]string{"", " ", "0", "a", "=", "+", "v", "t"}[rand.IntN(8)]+text[to:])
 			}
 			if ours, theirs := compare(header, event); ours && !theirs {
-				t.Errorf("%s: accepted here, and rejected by the SDK: %q", name, header)
+				t.Errorf("%s: accepted by webhook, but rejected by the SDK: %q", name, header)
 			}
 		}
 	}

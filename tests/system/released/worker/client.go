@@ -23,8 +23,8 @@ var sources = map[string]idempotency.SourceConfig{
 	"custom": {Digest: idempotency.Digest{Name: "sha512:256", Sum: sha512.Sum512_256}, Retention: 90 * 24 * time.Hour},
 }
 
-// client is a kind of connection, and a way to call the library on it. Each has its own pool and plugin, so that none
-// benefits from what another has detected about the schema.
+// client combines a kind of connection with a way to call the library. Each client has its own pool and plugin, so
+// that it has to detect the schema itself.
 type client struct {
 	name      string
 	dialector gorm.Dialector

@@ -15,7 +15,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// hold claims an event on each client, prints that, and commits when the standard input is closed.
+// hold claims an event on each client, prints "claimed", and commits when the standard input is closed.
 func hold(clients []client) error {
 	release := make(chan struct{})
 	var group sync.WaitGroup
@@ -37,16 +37,16 @@ func hold(clients []client) error {
 	return err
 }
 
-// try delivers the events of hold on each client, and prints the outcomes.
+// try delivers the events that hold claims on each client, and prints the outcomes.
 func try(clients []client) error {
 	for _, holder := range clients {
 		for _, c := range clients {
-			result, err := c.do("shop", holder.name, "", func(*gorm.DB) error { return errors.New("the handler runs") })
+			result, err := c.do("shop", holder.name, "", func(*gorm.DB) error { return errors.New("the handler ran") })
 			switch {
 			case errors.Is(err, idempotency.ErrInFlight):
 				fmt.Fprintln(os.Stdout, "in flight")
 			case err != nil:
-				return fmt.Errorf("claimed %s, delivered %s: %w", holder.name, c.name, err)
+				return fmt.Errorf("event claimed by client %s, delivered by client %s: %w", holder.name, c.name, err)
 			case result.Replayed:
 				fmt.Fprintln(os.Stdout, "replayed")
 			}

@@ -47,7 +47,7 @@ func deliverThroughMiddleware(c client, prefix string) error {
 	return post(middleware(handler), id)
 }
 
-// post prints a handler's response, with the headers that describe what the application returned.
+// post prints a handler's response, including the headers that the application controls.
 func post(handler http.Handler, id string) error {
 	request := httptest.NewRequest(http.MethodPost, "/orders?a=1", strings.NewReader(`{"total": 1}`))
 	request.Header.Set("Content-Type", "application/json")

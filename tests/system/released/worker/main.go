@@ -66,7 +66,7 @@ func migrate(ctx context.Context, c client) error {
 	return idempotency.CheckSchema(ctx, c.db)
 }
 
-// check runs the checks with which an application decides whether it is ready.
+// check runs the schema checks that an application uses for readiness.
 func check(ctx context.Context, c client) error {
 	pool, err := c.db.DB()
 	if err != nil {
