@@ -1,10 +1,13 @@
-// Package tickets is an event lookup page for support staff. It finds an event by a part of its ID, and shows when the
-// event arrived, its response or why it failed, and which transaction is processing it. It also shows the number of
-// events per hour, and the findings of [doctor.Inspect].
+// Package tickets provides a read-only web UI for looking up events, for example to resolve a support ticket. Mount it
+// in your admin area:
 //
 //	mux.Handle("GET /admin/events", requireAdmin(tickets.Handler(db)))
 //
-// It imports package doctor and GORM, and no database driver.
+// The UI finds an event by its full or partial ID. It shows when the event was received, its stored response or last
+// error, and which transaction is processing it. The overview has a chart of events per hour, the unresolved failures
+// and the findings of [doctor.Inspect]. Times are in UTC.
+//
+// The package imports doctor and GORM, but no database driver.
 package tickets
 
 import (
@@ -16,8 +19,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/tooling/webui"
 )
 
-// Handler returns the page for the table of the plugin that is registered on db. It can be mounted at any single path.
+// Handler returns the web UI for db, which must have the plugin registered. It needs only one route, at any path.
 //
-// The page has no authentication of its own and shows event IDs and responses, so protect it with the login of your admin
-// area. It never writes to the database, and accepts only GET and HEAD. It runs no scripts and loads no other resources.
+// The handler has no authentication, and it shows event IDs and stored responses, so wrap it in your own authentication
+// middleware. It accepts only GET and HEAD, and never writes to the database. Its pages use no JavaScript and load no
+// other resources. Errors are logged to db's logger.
 func Handler(db *gorm.DB) http.Handler { return webui.New(db, doctor.Inspect) }

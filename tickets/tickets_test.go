@@ -69,35 +69,35 @@ func withFrozenClock(t *testing.T, dsn string, test func(t *testing.T, h http.Ha
 	})
 }
 
-// A part of an ID is enough to find an event and its outcome.
+// A partial ID is enough to find an event and its outcome.
 func TestPage(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		dsn := seededDSN(t)
 		testsql.HoldKey(t, dsn, "stripe", "held-1")
 		held := map[string][]string{
-			"postgres": {"A delivery is at work on it", "Held by", "backend "},
-			"mysql":    {"A delivery is at work on it", "Held by", "a transaction"},
-			"sqlite":   {"No event has such an id.", "cannot show events that are in flight"},
+			"postgres": {"In flight.", "Held by", "backend "},
+			"mysql":    {"In flight.", "Held by", "transaction"},
+			"sqlite":   {"No events match this ID.", "cannot show events that are in flight"},
 		}[testdb.Of(t).Name]
 		withFrozenClock(t, dsn, func(t *testing.T, h http.Handler) {
 			for target, want := range map[string][]string{
-				"/":                               {"events in 24 hours", "<rect ", "lost-1", "evt_1", `409 &lt;img`, "about 5 keys"},
-				"/any/path?id=evt_":               {"<h2 class=\"eventid\"><bdi>evt_1<", "took effect once, 1 hour ago", "&#34;order&#34;: 1"},
-				"/?id=t_1":                        {"took effect once"},
-				"/?id=lost":                       {"has not taken effect", "3 times since", "&lt;u&gt;no customer"},
+				"/":                               {"3 events in the last 24 hours", "per hour (UTC)", "<rect ", "lost-1", "evt_1", `409 &lt;img`, "about 5 keys"},
+				"/any/path?id=evt_":               {"<h2 class=\"eventid\"><bdi>evt_1<", "Processed</strong> 1 hour ago", "&#34;order&#34;: 1"},
+				"/?id=t_1":                        {"Processed"},
+				"/?id=lost":                       {"has not been processed", "<dd>3</dd>", "2026-01-02 03:04:05 UTC", "&lt;u&gt;no customer"},
 				"/?id=held-1":                     held,
 				"/?event=held-1&source=stripe":    held[1:],
 				"/?id=%3Cscript":                  {"&lt;script&gt;document.title", "&lt;b&gt;note&lt;/b&gt;", "&lt;img src=x", "&lt;i&gt;shop"},
-				"/?id=twice":                      {"?event=twice&amp;source=shop", "?event=twice&amp;source=github", "never answered"},
-				"/?event=binary&source=shop":      {"The body is no text"},
-				"/?event=twice&source=github":     {"Other code than the library"},
-				"/?event=gone&source=shop":        {"Nothing is known of this event"},
-				"/?event=a%00%0A%FFb&source=shop": {"Nothing is known of this event"},
-				"/?id=nothing":                    {"No event has such an id."},
+				"/?id=twice":                      {"?event=twice&amp;source=shop", "?event=twice&amp;source=github", "incomplete"},
+				"/?event=binary&source=shop":      {"body is binary"},
+				"/?event=twice&source=github":     {"written outside the library"},
+				"/?event=gone&source=shop":        {"Not found.", `href="?id=gone"`},
+				"/?event=a%00%0A%FFb&source=shop": {"Not found."},
+				"/?id=nothing":                    {"No events match this ID."},
 				"/?source=shop":                   {"binary", "twice"},
 				"/?source=shop&before=2026-02-01T00:00:00Z": {"twice"},
 				"/?failed":             {"lost-1"},
-				"/?failed&source=shop": {"No event has failed"},
+				"/?failed&source=shop": {"No unresolved failures match"},
 			} {
 				status, _, body := get(t, h, target)
 				if status != http.StatusOK {
@@ -136,7 +136,7 @@ func TestPageWithoutFailuresTable(t *testing.T) {
 		db := open(t)
 		execSQL(t, db, "DROP TABLE idempotency_keys_failures")
 		h := tickets.Handler(db.Session(&gorm.Session{Logger: logger.Discard}))
-		for _, target := range []string{"/?failed", "/?event=gone&source=shop"} {
+		for _, target := range []string{"/?failed", "/?id=gone", "/?event=gone&source=shop"} {
 			_, _, body := get(t, h, target)
 			if want := "the failures table is missing"; !strings.Contains(body, want) {
 				t.Errorf("%s: got a page without %q:\n%s", target, want, body)
@@ -145,7 +145,7 @@ func TestPageWithoutFailuresTable(t *testing.T) {
 	})
 }
 
-// The page loads no resources, changes nothing, and reports a problem without the details that belong in the log.
+// The web UI loads no resources, rejects POST, and reports a failure without the text of the error.
 func TestPageOnlyReads(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"net/http"
 	"slices"
@@ -13,10 +14,12 @@ import (
 
 	"github.com/spf13/cobra"
 	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency/doctor"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/webui"
+	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
 func newServe() *cobra.Command {
@@ -24,15 +27,15 @@ func newServe() *cobra.Command {
 	var listen string
 	command := &cobra.Command{
 		Use:   "serve",
-		Short: "Serve a page that finds events, for the people who answer tickets",
-		Long: `Serve a page that finds events, for the people who answer tickets, until Ctrl-C.
+		Short: "Serve a web UI for looking up events",
+		Long: `Serve a read-only web UI for looking up events. Press Ctrl-C to stop it.
 
-The page shows ids and answers to whoever reaches its address, and changes
-nothing. By default that is only this machine. For a team put the same page behind
-the login of your application's admin area: it is the package tickets.`,
+The UI has no authentication: anyone who can reach its address can read event
+IDs and stored responses. By default it listens on a free port of 127.0.0.1.
+To share it with a team, mount tickets.Handler in your application's admin area.`,
 		Example: `  idempotency serve --dsn postgres://user@localhost:5432/shop
 
-  # always at the same address
+  # Use a fixed port.
   idempotency serve --listen 127.0.0.1:8090`,
 		Args:   cobra.NoArgs,
 		PreRun: func(*cobra.Command, []string) { a.config.Retention = cmp.Or(a.config.Retention, unknownRetention) },
@@ -42,10 +45,12 @@ the login of your application's admin area: it is the package tickets.`,
 			if err != nil {
 				return fmt.Errorf("--listen: %w", err)
 			}
-			server := &http.Server{Handler: checkHost(listen, webui.New(db, a.inspect)), ReadHeaderTimeout: 10 * time.Second}
+			ui := webui.New(db.Session(&gorm.Session{Logger: requestErrorLogger{db.Logger}}), a.inspect)
+			server := &http.Server{Handler: checkHost(listen, ui), ReadHeaderTimeout: 10 * time.Second}
 			stop := context.AfterFunc(ctx, func() { _ = server.Close() })
 			defer stop()
-			fmt.Fprintf(command.ErrOrStderr(), "Events are at http://%s/\n", listener.Addr())
+			fmt.Fprintf(command.ErrOrStderr(), "Serving the web UI at http://%s/\n", listener.Addr())
+			a.warnIfUnmigrated(ctx, db, command.ErrOrStderr())
 			if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {
 				return err
 			}
@@ -54,11 +59,39 @@ the login of your application's admin area: it is the package tickets.`,
 	}
 	a.addFlags(command)
 	a.addRetentionAndSourceFlags(command)
-	command.Flags().StringVar(&listen, "listen", "127.0.0.1:0", "the page's `ADDRESS`, with port 0 for a free one")
+	command.Flags().StringVar(&listen, "listen", "127.0.0.1:0", "`ADDRESS` to listen on")
 	return command
 }
 
-// inspect is doctor.Inspect, without the findings that depend on the retention if that is unknown.
+// warnIfUnmigrated prints a warning for each problem with the schema. The server still starts, because the UI works as
+// soon as the migrations have been applied.
+func (a *application) warnIfUnmigrated(ctx context.Context, db *gorm.DB, stderr io.Writer) {
+	const timeout = 5 * time.Second
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	var warnings []string
+	pool, err := db.DB()
+	if err == nil {
+		warnings, err = migrations.Warnings(ctx, pool, migrations.WithTable(a.config.Table))
+	}
+	if err != nil && !errors.Is(err, context.Canceled) {
+		warnings = append(warnings, strings.ReplaceAll(err.Error(), "idempotency: ", ""))
+	}
+	for _, warning := range warnings {
+		fmt.Fprintln(stderr, wrapText("warning: "+warning, terminalWidth(stderr)))
+	}
+}
+
+// requestErrorLogger prints the errors of the web UI, whose pages refer to the log. The CLI's logger would discard them.
+type requestErrorLogger struct{ logger.Interface }
+
+func (l requestErrorLogger) Error(ctx context.Context, message string, args ...any) {
+	if ctx.Err() == nil { // Otherwise the browser has canceled the request.
+		l.Warn(ctx, message, args...)
+	}
+}
+
+// inspect calls doctor.Inspect. If the retention is unknown, it omits the findings that depend on it.
 func (a *application) inspect(ctx context.Context, db *gorm.DB) (*doctor.Report, error) {
 	report, err := doctor.Inspect(ctx, db)
 	if err != nil {
@@ -81,7 +114,7 @@ func checkHost(listen string, next http.Handler) http.Handler {
 		}
 		allowed := net.ParseIP(host) != nil || strings.EqualFold(host, "localhost") || strings.EqualFold(host, listenHost)
 		if !allowed {
-			http.Error(w, "Ask by the address that the command has printed.", http.StatusMisdirectedRequest)
+			http.Error(w, "Unexpected host name. Use the URL that idempotency serve printed.", http.StatusMisdirectedRequest)
 			return
 		}
 		next.ServeHTTP(w, r)

@@ -12,50 +12,117 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 )
 
+// serveProcess is a running serve command.
+type serveProcess struct {
+	address string
+
+	// stop interrupts the command, and returns its exit status and what it printed after the URL.
+	stop func() (status int, stderr string)
+}
+
+func startServe(t *testing.T, args ...string) serveProcess {
+	t.Helper()
+	ctx, cancel := context.WithCancel(t.Context())
+	t.Cleanup(cancel)
+	reader, writer := io.Pipe()
+	status := make(chan int, 1)
+	go func() {
+		status <- run(ctx, append([]string{"serve"}, args...), io.Discard, writer)
+		_ = writer.Close()
+	}()
+	stderr := bufio.NewReader(reader)
+	line, _ := stderr.ReadString('\n')
+	_, address, found := strings.Cut(line, "http://")
+	if !found {
+		t.Fatalf("got %q, want a URL", line)
+	}
+	rest := make(chan string, 1)
+	go func() {
+		text, _ := io.ReadAll(stderr)
+		rest <- string(text)
+	}()
+	stop := func() (int, string) {
+		cancel()
+		return <-status, <-rest
+	}
+	return serveProcess{address: strings.TrimSuffix(address, "/\n"), stop: stop}
+}
+
+// search requests the results for evt_1, with the given Host header.
+func (s serveProcess) search(t *testing.T, host string) (status int, body string) {
+	t.Helper()
+	request, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+s.address+"/?id=evt_1", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	request.Host = host
+	response, err := http.DefaultClient.Do(request)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer response.Body.Close()
+	text, err := io.ReadAll(response.Body)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return response.StatusCode, string(text)
+}
+
 // By default the web UI listens only on loopback, and it rejects host names that could be used for DNS rebinding.
 func TestServe(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		testsql.Exec(t, dsn, keys(t, "shop", 0))
-		ctx, cancel := context.WithCancel(t.Context())
-		defer cancel()
-		messages, out := io.Pipe()
-		ended := make(chan int, 1)
-		go func() { ended <- run(ctx, []string{"serve", "--dsn", dsn}, io.Discard, out) }()
-		line, err := bufio.NewReader(messages).ReadString('\n')
-		if err != nil {
-			t.Fatal(err)
-		}
-		_, address, _ := strings.Cut(strings.TrimSpace(line), "http://")
-		address = strings.TrimSuffix(address, "/")
+		server := startServe(t, "--dsn", dsn)
+		address := server.address
 		if !strings.HasPrefix(address, "127.0.0.1:") {
-			t.Errorf("got %q, want a loopback address", line)
+			t.Errorf("got %q, want a loopback address", address)
 		}
 		_, port, _ := strings.Cut(address, ":")
-		for host, status := range map[string]int{
-			address: http.StatusOK, "localhost:" + port: http.StatusOK, "[::1]": http.StatusOK,
-			"shop.example": http.StatusMisdirectedRequest, "127.0.0.1.shop.example:" + port: http.StatusMisdirectedRequest,
+		for host, want := range map[string]int{
+			address:                          http.StatusOK,
+			"localhost:" + port:              http.StatusOK,
+			"[::1]":                          http.StatusOK,
+			"shop.example":                   http.StatusMisdirectedRequest,
+			"127.0.0.1.shop.example:" + port: http.StatusMisdirectedRequest,
 		} {
-			request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+address+"/?id=evt_1", nil)
-			if err != nil {
-				t.Fatal(err)
-			}
-			request.Host = host
-			resp, err := http.DefaultClient.Do(request)
-			if err != nil {
-				t.Fatal(err)
-			}
-			body, _ := io.ReadAll(resp.Body)
-			resp.Body.Close()
-			if resp.StatusCode != status || strings.Contains(string(body), "evt_1") != (status == http.StatusOK) {
-				t.Errorf("host %s: got status %d, want %d\n%s", host, resp.StatusCode, status, body)
+			status, body := server.search(t, host)
+			if status != want || strings.Contains(body, "evt_1") != (want == http.StatusOK) {
+				t.Errorf("host %s: got status %d, want %d\n%s", host, status, want, body)
 			}
 		}
-		cancel()
-		if status := <-ended; status != 0 {
-			t.Errorf("got status %d, want 0", status)
+		if status, stderr := server.stop(); status != 0 || stderr != "" {
+			t.Errorf("got status %d and %q, want 0 and no warnings", status, stderr)
 		}
 		runSteps(t, dsn, []step{{"", "serve --listen nowhere", 1, "--listen"}})
+	})
+}
+
+// serve starts without the tables, but prints a warning, and the error of each request that fails.
+func TestServeWarnsAboutMissingTables(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		for _, test := range []struct {
+			drop       string
+			wantStatus int
+			wantStderr []string
+		}{
+			{drop: "idempotency_keys_failures", wantStatus: http.StatusOK, wantStderr: []string{"warning: ", "failures"}},
+			{drop: "idempotency_keys", wantStatus: http.StatusInternalServerError, wantStderr: []string{"warning: ", "migrat", "web UI: "}},
+		} {
+			testsql.Exec(t, dsn, "DROP TABLE "+test.drop)
+			server := startServe(t, "--dsn", dsn)
+			if status, body := server.search(t, server.address); status != test.wantStatus {
+				t.Errorf("without %s: got status %d, want %d\n%s", test.drop, status, test.wantStatus, body)
+			}
+			_, stderr := server.stop()
+			for _, want := range test.wantStderr {
+				if !strings.Contains(stderr, want) {
+					t.Errorf("without %s: want %q in\n%s", test.drop, want, stderr)
+				}
+			}
+		}
 	})
 }

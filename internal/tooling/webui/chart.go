@@ -17,7 +17,7 @@ const (
 	hourWidth    = 30
 )
 
-// otherColor is shared by all but the largest sources, which each have one of the lower color numbers.
+// otherColor is the color of the smaller sources. Each of the largest sources has its own, with a lower number.
 const otherColor = 5
 
 // chart is a stacked bar chart of the keys claimed in each of the last 24 hours, by source.
@@ -90,6 +90,14 @@ func newChart(hourly store.HourlyCounts, now time.Time) *chart {
 	return c
 }
 
+// About returns the prefix that marks a count as an estimate, or "" if the counts are exact.
+func (c *chart) About() string {
+	if c.Exact {
+		return ""
+	}
+	return "about "
+}
+
 // rankSources returns the total and the color of each source, largest first.
 func rankSources(counts []store.SourceHour) []legendEntry {
 	totals := make(map[string]int64)
@@ -114,7 +122,7 @@ func newLegend(sources []legendEntry) []legendEntry {
 	if len(sources) <= otherColor+1 {
 		return sources
 	}
-	others := legendEntry{Name: "others", Color: otherColor}
+	others := legendEntry{Name: "Other sources", Color: otherColor}
 	for _, source := range sources[otherColor:] {
 		others.Keys += source.Keys
 	}

@@ -13,7 +13,7 @@ func TestChartMergesSmallSources(t *testing.T) {
 	hour := time.Date(2026, time.January, 2, 3, 0, 0, 0, time.UTC)
 	for sources, want := range map[int64]legendEntry{
 		6: {Name: "s1", Keys: 1, Color: otherColor},
-		8: {Name: "others", Keys: 1 + 2 + 3, Color: otherColor},
+		8: {Name: "Other sources", Keys: 1 + 2 + 3, Color: otherColor},
 	} {
 		var hourly store.HourlyCounts
 		for keys := int64(1); keys <= sources; keys++ {

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"net/http"
+	"net/url"
 	"strings"
 	"unicode/utf8"
 
@@ -17,7 +18,7 @@ import (
 // maxBodyBytes is how much of a response body the page shows.
 const maxBodyBytes = 64 << 10
 
-// event is everything that is known about a single event.
+// event holds the data of an event's detail page.
 type event struct {
 	Source string
 	ID     string
@@ -38,16 +39,22 @@ type event struct {
 
 	// Failure is set if the event has an unresolved failure.
 	Failure *store.Failure
-
-	// FailuresUnknown is set if the event has no key, and the failures table cannot be read.
-	FailuresUnknown bool
 }
 
-// KeyDeleted reports whether the event is known to have been processed although it has no key. Only a stored key causes a
-// digest mismatch.
-func (e *event) KeyDeleted() bool {
-	return e.Key == nil && e.Failure != nil && e.Failure.Reason == store.MismatchReason
+// found reports whether the event has a key, is in flight or has failed.
+func (e *event) found() bool { return e.Key != nil || e.Holder != nil || e.Failure != nil }
+
+// Processed reports whether the event has a completed key.
+func (e *event) Processed() bool { return e.Key != nil && e.Key.CompletedAt != nil }
+
+// Mismatched reports whether a delivery was rejected because its payload was different. Only a stored key causes a
+// digest mismatch, so the event was processed even if Key is nil.
+func (e *event) Mismatched() bool {
+	return e.Failure != nil && e.Failure.Reason == store.MismatchReason
 }
+
+// SearchURL returns the URL of a search for the event's ID in all sources.
+func (e *event) SearchURL() string { return "?" + url.Values{"id": {e.ID}}.Encode() }
 
 func (p *page) loadEvent(ctx context.Context, key store.Key) error {
 	e := &event{Source: key.Source, ID: key.EventID}
@@ -72,10 +79,6 @@ func (p *page) loadEvent(ctx context.Context, key store.Key) error {
 	}
 	if len(failures) > 0 {
 		e.Failure = &failures[0]
-	}
-	if e.Key == nil && e.Failure == nil {
-		_, err := p.admin.ListFailures(ctx, store.Filter{Since: p.Now, Limit: 1}) // This is only for a hint.
-		e.FailuresUnknown = errors.Is(err, store.ErrFailuresInaccessible)
 	}
 	return nil
 }

@@ -1,4 +1,4 @@
-// Package webui is the event lookup page of package tickets and of the command "idempotency serve".
+// Package webui implements the web UI of package tickets and of the "idempotency serve" command.
 //
 // It may import the root package, doctor, inspection, sanitize and package store, but no implementation of a store.
 package webui
@@ -30,14 +30,21 @@ var pageHTML string
 var pageCSS string
 
 var pageTemplate = template.Must(template.New("").Funcs(template.FuncMap{
-	"clock": func(at time.Time) string { return at.UTC().Format("2006-01-02 15:04:05") },
-	"iso":   func(at time.Time) string { return at.UTC().Format(time.RFC3339) },
-	"ago":   humanize.Time,
-	"comma": humanize.Comma,
-	"bytes": func(n int64) string { return humanize.Bytes(uint64(max(n, 0))) },
-	"line":  sanitize.Line,
-	"text":  http.StatusText,
+	"clock":  func(at time.Time) string { return at.UTC().Format("2006-01-02 15:04:05 MST") },
+	"iso":    func(at time.Time) string { return at.UTC().Format(time.RFC3339) },
+	"ago":    humanize.Time,
+	"comma":  humanize.Comma,
+	"plural": plural,
+	"line":   sanitize.Line,
 }).Parse(pageHTML))
+
+// plural formats a count with a regular noun, such as "1 event" or "1,200 events".
+func plural(count int64, noun string) string {
+	if count != 1 {
+		noun += "s"
+	}
+	return humanize.Comma(count) + " " + noun
+}
 
 // contentSecurityPolicy prevents the page from loading resources and running scripts.
 var contentSecurityPolicy = func() string {
@@ -54,7 +61,7 @@ type handler struct {
 	inspect InspectFunc
 }
 
-// New returns the page for the table of the plugin that is registered on db.
+// New returns the web UI for db, which must have the plugin registered.
 func New(db *gorm.DB, inspect InspectFunc) http.Handler {
 	return handler{db: db, inspect: inspect}
 }
@@ -62,7 +69,7 @@ func New(db *gorm.DB, inspect InspectFunc) http.Handler {
 func (h handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if r.Method != http.MethodGet && r.Method != http.MethodHead {
 		w.Header().Set("Allow", "GET, HEAD")
-		http.Error(w, "This page only reads.", http.StatusMethodNotAllowed)
+		http.Error(w, "The web UI is read-only. Use GET or HEAD.", http.StatusMethodNotAllowed)
 		return
 	}
 
@@ -74,7 +81,7 @@ func (h handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		Now:     time.Now(),
 	}
 	if err := p.load(ctx, r.URL.Query()); err != nil {
-		h.db.Logger.Error(ctx, "tickets: %v", err)
+		h.db.Logger.Error(ctx, "idempotency web UI: %v", err)
 		p.Problem = describeError(err)
 		h.render(ctx, w, http.StatusInternalServerError, p)
 		return
@@ -82,26 +89,28 @@ func (h handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h.render(ctx, w, http.StatusOK, p)
 }
 
-// describeError returns a message for the page. The text of the error belongs only in the log.
+const migrateAdvice = "Apply the migrations, for example with idempotency migrate up."
+
+// describeError returns a message for the user. It omits the text of the error, which is only logged.
 func describeError(err error) string {
 	// A page reads the key table first, so an error about the failures table is not caused by a missing key table.
 	inFailuresTable := errors.Is(err, store.ErrFailuresInaccessible)
 	isSchemaError := errors.Is(err, idempotency.ErrSchema)
 	switch {
 	case inFailuresTable && isSchemaError:
-		return "Failed deliveries are not recorded, because the failures table is missing or unusable. Run the migrations: idempotency migrate up."
+		return "Failed deliveries are not recorded, because the failures table is missing or unusable. " + migrateAdvice
 	case inFailuresTable:
-		return "The failures table cannot be read. Grant SELECT on it to this role."
+		return "The failures table cannot be read. Grant the database user SELECT on it."
 	case isSchemaError:
-		return "The table of keys is missing, or not as the library needs it. Run the migrations: idempotency migrate up."
+		return "The idempotency key table is missing or has an incompatible schema. " + migrateAdvice
 	}
-	return "The database did not answer as it should. The log says why."
+	return "A database query failed. See the server log for details."
 }
 
 func (h handler) render(ctx context.Context, w http.ResponseWriter, status int, p *page) {
 	var body bytes.Buffer
 	if err := pageTemplate.Execute(&body, p); err != nil {
-		h.db.Logger.Error(ctx, "tickets: %v", err)
+		h.db.Logger.Error(ctx, "idempotency web UI: render the page: %v", err)
 		http.Error(w, http.StatusText(http.StatusInternalServerError), http.StatusInternalServerError)
 		return
 	}

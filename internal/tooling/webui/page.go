@@ -3,7 +3,6 @@ package webui
 import (
 	"context"
 	"html/template"
-	"maps"
 	"net/url"
 	"slices"
 	"time"
@@ -22,6 +21,13 @@ type page struct {
 	admin   store.Admin
 	inspect InspectFunc
 
+	// sources has the known sources, in order.
+	sources []string
+
+	// These are the result of the unfiltered query for failures.
+	newestFailures    []store.Failure
+	newestFailuresErr error
+
 	Styles template.CSS
 	Now    time.Time
 	Table  string
@@ -32,26 +38,37 @@ type page struct {
 	// HidesInFlight is set if the database cannot show that an event is in flight.
 	HidesInFlight bool
 
+	// FailuresUnknown is set if the failures table is missing or cannot be read.
+	FailuresUnknown bool
+
 	// These are the values of the search form.
 	ID         string
 	Source     string
 	FailedOnly bool
-	Sources    []string
+
+	// UnknownSource is set if nothing was found because the requested source does not exist.
+	UnknownSource *unknownSource
 
 	// These are the results of a search.
-	Events   []row
-	Failures []row
+	Events   results
+	Failures results
 
-	// SearchedBackTo is where the search stopped. It is zero if the search covered all keys.
+	// IsOlderPage is set on every page of results except the first.
+	IsOlderPage bool
+
+	// SearchedBackTo is set if the search stopped before it had filled the page or covered all keys.
 	SearchedBackTo time.Time
 
 	// OlderURL links to the next page of results, if there is one.
 	OlderURL string
 
+	// AllFailuresURL links to the full list of failures, if the page shows only the first ones.
+	AllFailuresURL string
+
 	// Event is set instead of the results if the page shows a single event.
 	Event *event
 
-	// These are set on the start page. ReportProblem explains why Report is nil.
+	// These are set on the overview page. ReportProblem explains why Report is nil.
 	Chart         *chart
 	Report        *doctor.Report
 	ReportProblem string
@@ -63,30 +80,12 @@ func (p *page) load(ctx context.Context, query url.Values) error {
 		return err
 	}
 	if query.Has("event") {
-		return p.loadEvent(ctx, store.Key{Source: p.Source, EventID: trimmedParameter(query, "event")})
+		if p.Source != "" {
+			return p.loadDetails(ctx, query)
+		}
+		p.ID = trimPadding(parameter(query, "event")) // An ID without a source does not identify a key.
 	}
-
-	filter := store.Filter{Source: p.Source, EventID: p.ID, Before: parseCursor(query), Limit: pageSize}
-	if err := p.search(ctx, filter); err != nil {
-		return err
-	}
-	if !filter.Before.IsZero() {
-		return nil
-	}
-
-	results := slices.Concat(p.Events, p.Failures)
-	isOnlyMatch := p.ID != "" && len(results) == 1
-	isStartPage := p.ID == "" && p.Source == "" && !p.FailedOnly
-	switch {
-	case isOnlyMatch:
-		p.Events = nil
-		p.Failures = nil
-		p.OlderURL = ""
-		return p.loadEvent(ctx, results[0].Key)
-	case isStartPage:
-		return p.loadOverview(ctx)
-	}
-	return nil
+	return p.loadResults(ctx, query)
 }
 
 // loadForm finds the plugin's table, and fills in the search form.
@@ -102,17 +101,53 @@ func (p *page) loadForm(ctx context.Context, query url.Values) error {
 	p.admin = target.Admin
 	p.HidesInFlight = !p.admin.DetectsHolders()
 	p.Table = config.Table
-	p.ID = trimmedParameter(query, "id")
-	p.Source = trimmedParameter(query, "source")
+	p.ID = trimPadding(parameter(query, "id"))
 	p.FailedOnly = query.Has("failed")
 
-	sources, err := p.admin.Sources(ctx)
-	if err != nil {
+	if err := p.loadSources(ctx, config.Sources); err != nil {
 		return err
 	}
-	sources = slices.AppendSeq(sources, maps.Keys(config.Sources))
-	slices.Sort(sources)
-	p.Sources = slices.Compact(sources)
+	p.Source = parameter(query, "source")
+	if !slices.Contains(p.sources, p.Source) {
+		p.Source = trimPadding(p.Source)
+	}
+	return nil
+}
+
+// loadDetails loads the event that the URL names. A stored ID may begin or end with a space, so the ID is trimmed only
+// if it is not found as given.
+func (p *page) loadDetails(ctx context.Context, query url.Values) error {
+	id := parameter(query, "event")
+	for _, candidate := range slices.Compact([]string{id, trimPadding(id)}) {
+		if err := p.loadEvent(ctx, store.Key{Source: p.Source, EventID: candidate}); err != nil {
+			return err
+		}
+		if p.Event.found() {
+			return nil
+		}
+	}
+	return p.checkSource(ctx, query)
+}
+
+// loadResults runs the search. A single match is shown in detail, and a search without filters is the overview page.
+func (p *page) loadResults(ctx context.Context, query url.Values) error {
+	if err := p.search(ctx, parseCursor(query)); err != nil {
+		return err
+	}
+	if key, ok := p.onlyMatch(); ok {
+		p.Events = results{}
+		p.Failures = results{}
+		p.SearchedBackTo = time.Time{}
+		p.OlderURL = ""
+		return p.loadEvent(ctx, key)
+	}
+	isOverview := p.ID == "" && p.Source == "" && !p.FailedOnly && !p.IsOlderPage
+	switch {
+	case isOverview:
+		return p.loadOverview(ctx)
+	case !p.HasResults():
+		return p.checkSource(ctx, query)
+	}
 	return nil
 }
 
@@ -126,8 +161,8 @@ func (p *page) loadOverview(ctx context.Context) error {
 
 	p.Report, err = p.inspect(ctx, p.db)
 	if err != nil {
-		p.ReportProblem = "The table could not be examined: the log says why."
-		p.db.Logger.Warn(ctx, "tickets: %v", err)
+		p.ReportProblem = "The health check could not run. See the server log for details."
+		p.db.Logger.Warn(ctx, "idempotency web UI: health check: %v", err)
 	}
 	return nil
 }

@@ -4,6 +4,7 @@ import (
 	"net/url"
 	"strings"
 	"time"
+	"unicode"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
@@ -13,11 +14,13 @@ func parameter(query url.Values, name string) string {
 	return strings.ToValidUTF8(strings.ReplaceAll(query.Get(name), "\x00", ""), "")
 }
 
-func trimmedParameter(query url.Values, name string) string {
-	return strings.TrimSpace(parameter(query, name))
+// trimPadding removes the white space and invisible characters that often surround pasted text.
+func trimPadding(text string) string {
+	const zeroWidthSpace, byteOrderMark = '\u200b', '\ufeff'
+	return strings.TrimFunc(text, func(r rune) bool { return unicode.IsSpace(r) || r == zeroWidthSpace || r == byteOrderMark })
 }
 
-// parseCursor returns the position that a URL specifies. Without a valid time, that is the first page.
+// parseCursor returns the position that a URL specifies. Without a valid time, it returns the first page.
 func parseCursor(query url.Values) store.Cursor {
 	before, err := time.Parse(time.RFC3339Nano, query.Get("before"))
 	if err != nil {
@@ -27,15 +30,22 @@ func parseCursor(query url.Values) store.Cursor {
 	return store.Cursor{Time: before, Key: key}
 }
 
+// formQuery returns the query parameters of the search form.
+func (p *page) formQuery() url.Values {
+	query := url.Values{"id": {p.ID}, "source": {p.Source}}
+	if p.FailedOnly {
+		query.Set("failed", "")
+	}
+	return query
+}
+
 // urlBefore returns the URL that continues the current search after a cursor.
 func (p *page) urlBefore(cursor store.Cursor) string {
-	query := url.Values{"id": {p.ID}, "source": {p.Source}, "before": {cursor.Time.Format(time.RFC3339Nano)}}
+	query := p.formQuery()
+	query.Set("before", cursor.Time.Format(time.RFC3339Nano))
 	if cursor.Key != (store.Key{}) {
 		query.Set("before_source", cursor.Key.Source)
 		query.Set("before_id", cursor.Key.EventID)
-	}
-	if p.FailedOnly {
-		query.Set("failed", "")
 	}
 	return "?" + query.Encode()
 }

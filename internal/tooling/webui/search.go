@@ -3,13 +3,7 @@ package webui
 import (
 	"context"
 	"errors"
-	"net/http"
-	"net/url"
-	"strings"
-	"time"
-	"unicode/utf8"
-
-	"github.com/dustin/go-humanize"
+	"slices"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
@@ -18,51 +12,22 @@ const (
 	// pageSize is the number of results on a page.
 	pageSize = 50
 
-	// recentFailures is the number of failures shown above the newest events.
-	recentFailures = 5
+	// failurePreviewSize is the number of failures shown above the recent events.
+	failurePreviewSize = 5
 )
 
-// tone is the CSS class that colors a result.
-type tone string
-
-const (
-	toneGood     tone = "good"
-	toneBad      tone = "bad"
-	toneInFlight tone = "held"
-	toneFailure  tone = "why"
-)
-
-// row is an event in a list of results.
-type row struct {
-	store.Key
-
-	// At is the time of the claim or of the last failure. It is zero for an event in flight.
-	At time.Time
-
-	// Summary is the response, or the reason for the failure.
-	Summary string
-	Tone    tone
-
-	// Times is the number of failed deliveries.
-	Times int64
-}
-
-// Link returns the URL of the event's own page.
-func (r row) Link() string {
-	return "?" + url.Values{"source": {r.Source}, "event": {r.EventID}}.Encode()
-}
-
-// search lists the keys and failures that match a filter. The first page always includes failures, because most
-// support requests are about them.
-func (p *page) search(ctx context.Context, filter store.Filter) error {
+// search lists the keys and failures that match the form, starting at a cursor. The first page always includes
+// failures, because most support requests are about them.
+func (p *page) search(ctx context.Context, before store.Cursor) error {
+	p.IsOlderPage = !before.IsZero()
+	filter := store.Filter{Source: p.Source, EventID: p.ID, Before: before, Limit: queryLimit}
 	if !p.FailedOnly {
 		if err := p.listKeys(ctx, filter); err != nil {
 			return err
 		}
 	}
-	isFirstPage := filter.Before.IsZero()
-	noCommittedMatch := p.ID != "" && len(p.Events) == 0
-	if isFirstPage && noCommittedMatch {
+	noCommittedMatch := p.ID != "" && len(p.Events.Rows) == 0
+	if noCommittedMatch && !p.IsOlderPage {
 		if err := p.listInFlight(ctx); err != nil {
 			return err
 		}
@@ -70,7 +35,7 @@ func (p *page) search(ctx context.Context, filter store.Filter) error {
 	switch {
 	case p.FailedOnly:
 		return p.listFailurePage(ctx, filter)
-	case isFirstPage:
+	case !p.IsOlderPage:
 		return p.listFailuresAboveKeys(ctx, filter)
 	}
 	return nil
@@ -81,29 +46,32 @@ func (p *page) listKeys(ctx context.Context, filter store.Filter) error {
 	if err != nil {
 		return err
 	}
-	for _, key := range found.Keys {
-		p.Events = append(p.Events, keyRow(key))
+	p.Events = newResults(keyRows(found.Keys), pageSize)
+	stoppedEarly := !found.SearchedBackTo.IsZero()
+	if stoppedEarly {
+		p.Events.isLowerBound = true
 	}
-	p.SearchedBackTo = found.SearchedBackTo
 	switch {
-	case len(p.Events) == filter.Limit:
-		p.OlderURL = p.urlBefore(cursorAfter(p.Events))
-	case !found.SearchedBackTo.IsZero():
+	case p.Events.hasMore():
+		p.OlderURL = p.urlBefore(cursorAfter(p.Events.Rows))
+	case stoppedEarly:
+		p.SearchedBackTo = found.SearchedBackTo
 		p.OlderURL = p.urlBefore(store.Cursor{Time: found.SearchedBackTo})
 	}
 	return nil
 }
 
-// listInFlight adds the events with exactly the requested ID that a delivery is processing.
+// listInFlight adds the events that have exactly the requested ID and are being processed.
 func (p *page) listInFlight(ctx context.Context) error {
-	sources, err := p.admin.SourcesInFlight(ctx, p.ID, p.Sources)
+	sources, err := p.admin.SourcesInFlight(ctx, p.ID, p.SourceOptions())
 	if err != nil {
 		return err
 	}
 	for _, source := range sources {
 		if p.Source == "" || p.Source == source {
 			key := store.Key{Source: source, EventID: p.ID}
-			p.Events = append(p.Events, row{Key: key, Summary: "in flight", Tone: toneInFlight})
+			p.Events.Rows = append(p.Events.Rows, row{Key: key, Summary: "in flight", Tone: toneInFlight})
+			p.Events.matches++
 		}
 	}
 	return nil
@@ -111,60 +79,55 @@ func (p *page) listInFlight(ctx context.Context) error {
 
 // listFailurePage lists one page of failures, with a link to the next.
 func (p *page) listFailurePage(ctx context.Context, filter store.Filter) error {
-	failures, err := p.admin.ListFailures(ctx, filter)
+	failures, err := p.queryFailures(ctx, filter)
 	if err != nil {
 		return err
 	}
-	p.Failures = failureRows(failures)
-	if len(p.Failures) == filter.Limit {
-		p.OlderURL = p.urlBefore(cursorAfter(p.Failures))
+	p.Failures = newResults(failureRows(failures), pageSize)
+	if p.Failures.hasMore() {
+		p.OlderURL = p.urlBefore(cursorAfter(p.Failures.Rows))
 	}
 	return nil
 }
 
-// listFailuresAboveKeys lists the failures that accompany a list of keys, which works without a failures table.
+// listFailuresAboveKeys lists the first failures, with a link to the rest. A missing failures table is not an error.
 func (p *page) listFailuresAboveKeys(ctx context.Context, filter store.Filter) error {
-	if filter.EventID == "" {
-		filter.Limit = recentFailures
-	}
-	failures, err := p.admin.ListFailures(ctx, filter)
+	failures, err := p.queryFailures(ctx, filter)
 	if errors.Is(err, store.ErrFailuresInaccessible) {
 		return nil
 	}
 	if err != nil {
 		return err
 	}
-	p.Failures = failureRows(failures)
+	size := pageSize
+	if filter.EventID == "" {
+		size = failurePreviewSize
+	}
+	p.Failures = newResults(failureRows(failures), size)
+	if p.Failures.hasMore() {
+		query := p.formQuery()
+		query.Set("failed", "")
+		p.AllFailuresURL = "?" + query.Encode()
+	}
 	return nil
 }
 
-func keyRow(key store.KeySummary) row {
-	r := row{Key: key.Key, At: key.ClaimedAt}
-	r.Summary, r.Tone = describeStatus(key.Complete, key.Status)
-	startsWithASCII := len(key.BodyPrefix) > 0 && key.BodyPrefix[0] < utf8.RuneSelf
-	if startsWithASCII {
-		r.Summary += " " + strings.ToValidUTF8(string(key.BodyPrefix), "")
+// queryFailures returns the failures that match a filter. The unfiltered list was already read for the source menu.
+func (p *page) queryFailures(ctx context.Context, filter store.Filter) ([]store.Failure, error) {
+	if filter == (store.Filter{Limit: queryLimit}) {
+		return p.newestFailures, p.newestFailuresErr
 	}
-	return r
+	return p.admin.ListFailures(ctx, filter)
 }
 
-func failureRows(failures []store.Failure) []row {
-	var rows []row
-	for _, f := range failures {
-		rows = append(rows, row{Key: f.Key, At: f.Last, Summary: f.Reason, Tone: toneFailure, Times: f.Times})
-	}
-	return rows
-}
+// HasResults reports whether the search found any events or failures.
+func (p *page) HasResults() bool { return len(p.Events.Rows)+len(p.Failures.Rows) > 0 }
 
-// describeStatus returns the text and the tone for a key's response status.
-func describeStatus(complete bool, status *int16) (string, tone) {
-	switch {
-	case !complete:
-		return "never answered", toneBad
-	case status == nil:
-		return "200", toneGood
-	case *status >= http.StatusBadRequest:
-		return humanize.Comma(int64(*status)), toneBad
+// onlyMatch returns the result of a search by ID, if there is exactly one.
+func (p *page) onlyMatch() (store.Key, bool) {
+	rows := slices.Concat(p.Events.Rows, p.Failures.Rows)
+	if p.ID == "" || p.IsOlderPage || len(rows) != 1 {
+		return store.Key{}, false
 	}
-	return humanize.Comma(int64(*status)), toneGood
+	return rows[0].Key, true
 }

@@ -1,0 +1,122 @@
+package webui
+
+import (
+	"fmt"
+	"net/http"
+	"net/url"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/dustin/go-humanize"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+const (
+	// maxCounted is the highest total that a list reports. Counting further would be too slow on a large table.
+	maxCounted = 1000
+
+	// queryLimit is one more than maxCounted, which reveals whether there are more matches.
+	queryLimit = maxCounted + 1
+)
+
+// results is one page of a list of events or failures.
+type results struct {
+	Rows []row
+
+	// matches is the number of matches from the first row on, including those on later pages.
+	matches int
+
+	// isLowerBound is set if there may be more matches than were counted.
+	isLowerBound bool
+}
+
+// newResults returns the first size rows of a query that was limited to queryLimit.
+func newResults(rows []row, size int) results {
+	return results{
+		Rows:         rows[:min(len(rows), size)],
+		matches:      min(len(rows), maxCounted),
+		isLowerBound: len(rows) > maxCounted,
+	}
+}
+
+// hasMore reports whether the query found rows that are not on this page.
+func (r results) hasMore() bool { return r.matches > len(r.Rows) }
+
+// Total describes the number of matches, such as "12 total" or "Showing 50 of 1,000+".
+func (r results) Total() string {
+	matches := humanize.Comma(int64(r.matches))
+	if r.isLowerBound {
+		matches += "+"
+	}
+	if r.hasMore() {
+		return fmt.Sprintf("Showing %d of %s", len(r.Rows), matches)
+	}
+	return matches + " total"
+}
+
+// tone is the CSS class that colors a response.
+type tone string
+
+const (
+	toneGood     tone = "good"
+	toneBad      tone = "bad"
+	toneInFlight tone = "in-flight"
+)
+
+// row is an event in a list of results.
+type row struct {
+	store.Key
+
+	// At is the time of the claim or of the last failure. It is zero for an event in flight.
+	At time.Time
+
+	// Summary is the response, or the reason for the last failure.
+	Summary string
+	Tone    tone
+
+	// Attempts is the number of failed deliveries.
+	Attempts int64
+}
+
+// Link returns the URL of the event's detail page.
+func (r row) Link() string {
+	return "?" + url.Values{"source": {r.Source}, "event": {r.EventID}}.Encode()
+}
+
+func keyRows(keys []store.KeySummary) []row {
+	var rows []row
+	for _, key := range keys {
+		r := row{Key: key.Key, At: key.ClaimedAt}
+		r.Summary, r.Tone = describeStatus(key.Complete, key.Status)
+		startsWithASCII := len(key.BodyPrefix) > 0 && key.BodyPrefix[0] < utf8.RuneSelf
+		if startsWithASCII {
+			r.Summary += " " + strings.ToValidUTF8(string(key.BodyPrefix), "")
+		}
+		rows = append(rows, r)
+	}
+	return rows
+}
+
+func failureRows(failures []store.Failure) []row {
+	var rows []row
+	for _, f := range failures {
+		rows = append(rows, row{Key: f.Key, At: f.Last, Summary: f.Reason, Attempts: f.Times})
+	}
+	return rows
+}
+
+// describeStatus returns the text and the tone for a key's response status.
+func describeStatus(complete bool, status *int16) (string, tone) {
+	switch {
+	case !complete:
+		return "incomplete", toneBad
+	case status == nil:
+		return "200", toneGood
+	case *status >= http.StatusBadRequest:
+		return strconv.Itoa(int(*status)), toneBad
+	}
+	return strconv.Itoa(int(*status)), toneGood
+}

@@ -1,0 +1,108 @@
+package webui
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"net/url"
+	"slices"
+	"strings"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// maxSourceLinks is the number of sources that the notice about an unknown source lists.
+const maxSourceLinks = 20
+
+// unknownSource describes a requested source that has no keys or failures, and is not configured.
+type unknownSource struct {
+	Name string
+
+	// Similar is a known source whose name differs only in case, or nil.
+	Similar *sourceLink
+
+	// Known has the first known sources, and Omitted is the number of the others.
+	Known   []sourceLink
+	Omitted int64
+
+	AllSourcesURL string
+}
+
+// sourceLink repeats the current request for a different source.
+type sourceLink struct {
+	Name string
+	URL  string
+}
+
+// loadSources collects the sources that are configured, have keys, or appear in the newest failures.
+func (p *page) loadSources(ctx context.Context, configured map[string]idempotency.SourceConfig) error {
+	sources, err := p.admin.Sources(ctx)
+	if err != nil {
+		return err
+	}
+	sources = slices.AppendSeq(sources, maps.Keys(configured))
+
+	// The menu is usable without the failures, so only the pages that list them report this error.
+	p.newestFailures, p.newestFailuresErr = p.admin.ListFailures(ctx, store.Filter{Limit: queryLimit})
+	p.FailuresUnknown = errors.Is(p.newestFailuresErr, store.ErrFailuresInaccessible)
+	for _, failure := range p.newestFailures {
+		sources = append(sources, failure.Key.Source)
+	}
+
+	slices.Sort(sources)
+	p.sources = slices.Compact(sources)
+	return nil
+}
+
+// SourceOptions returns the entries of the source menu. It includes the requested source, even if that is unknown.
+func (p *page) SourceOptions() []string {
+	position, known := slices.BinarySearch(p.sources, p.Source)
+	if known || p.Source == "" {
+		return p.sources
+	}
+	return slices.Insert(slices.Clone(p.sources), position, p.Source)
+}
+
+// checkSource sets UnknownSource if that explains why a request found nothing.
+func (p *page) checkSource(ctx context.Context, query url.Values) error {
+	if p.Source == "" || slices.Contains(p.sources, p.Source) {
+		return nil
+	}
+
+	// The list of sources is bounded, so it does not prove that a source is unknown.
+	anyEvent := store.Filter{Source: p.Source, Limit: 1}
+	found, err := p.admin.ListKeys(ctx, anyEvent)
+	if err != nil {
+		return err
+	}
+	failures, err := p.admin.ListFailures(ctx, anyEvent)
+	if err != nil && !errors.Is(err, store.ErrFailuresInaccessible) {
+		return err
+	}
+	if len(found.Keys) == 0 && len(failures) == 0 {
+		p.UnknownSource = newUnknownSource(p.Source, p.sources, query)
+	}
+	return nil
+}
+
+func newUnknownSource(name string, known []string, query url.Values) *unknownSource {
+	linkTo := func(source string) sourceLink {
+		changed := maps.Clone(query)
+		changed.Set("source", source)
+		return sourceLink{Name: source, URL: "?" + changed.Encode()}
+	}
+	unknown := &unknownSource{Name: name, AllSourcesURL: linkTo("").URL}
+	for _, source := range known {
+		link := linkTo(source)
+		if strings.EqualFold(source, name) {
+			unknown.Similar = &link
+		}
+		if len(unknown.Known) < maxSourceLinks {
+			unknown.Known = append(unknown.Known, link)
+		} else {
+			unknown.Omitted++
+		}
+	}
+	return unknown
+}

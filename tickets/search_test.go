@@ -1,0 +1,117 @@
+package tickets_test
+
+import (
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
+	"github.com/gorm-idempotency/idempotency/tickets"
+)
+
+// pageCheck specifies text that a page must and must not contain.
+type pageCheck struct {
+	target  string
+	want    []string
+	notWant []string
+}
+
+func checkPages(t *testing.T, h http.Handler, checks []pageCheck) {
+	t.Helper()
+	for _, check := range checks {
+		status, _, body := get(t, h, check.target)
+		if status != http.StatusOK {
+			t.Errorf("%s: got status %d, want 200", check.target, status)
+		}
+		for _, text := range check.want {
+			if !strings.Contains(body, text) {
+				t.Errorf("%s: got a page without %q:\n%.3000s", check.target, text, body)
+			}
+		}
+		for _, text := range check.notWant {
+			if strings.Contains(body, text) {
+				t.Errorf("%s: got a page with %q:\n%.3000s", check.target, text, body)
+			}
+		}
+	}
+}
+
+// Totals are exact up to 1,000, and are marked as a lower bound above that.
+func TestTotals(t *testing.T) {
+	testdb.Each(t, func(t *testing.T) {
+		now := time.Now().Add(-time.Second)
+		var keys []testsql.Key
+		failures := []testsql.Failure{{Source: "old", EventID: "lost", Last: longAgo, Reason: "declined"}}
+		for source, count := range map[string]int{"few": 50, "limit": 1000, "many": 1001} {
+			for n := range count {
+				keys = append(keys, testsql.Key{Source: source, EventID: fmt.Sprint("evt_", n), ClaimedAt: now})
+				failures = append(failures, testsql.Failure{Source: source, EventID: fmt.Sprint("lost_", n), Last: now, Reason: "declined"})
+			}
+		}
+		dsn := testdb.Of(t).DSN(t)
+		testsql.Exec(t, dsn, testsql.InsertKeys(t, keys...)+testsql.InsertFailures(t, failures...))
+		withFrozenClock(t, dsn, func(t *testing.T, h http.Handler) {
+			checkPages(t, h, []pageCheck{
+				{target: "/", want: []string{"Showing 5 of 1,000&#43;<", "Showing 50 of 1,000&#43;<", "View all", "Next page"}},
+				{
+					target:  "/?source=few",
+					want:    []string{"Showing 5 of 50<", ">50 total<", `"?failed=&amp;id=&amp;source=few"`},
+					notWant: []string{"Next page"},
+				},
+				{target: "/?source=limit", want: []string{"Showing 5 of 1,000<", "Showing 50 of 1,000<"}},
+				{target: "/?source=many", want: []string{"Showing 5 of 1,000&#43;<", "Showing 50 of 1,000&#43;<"}},
+				{target: "/?id=evt_99", want: []string{">22 total<"}},
+				{target: "/?failed&source=few", want: []string{">50 total<"}, notWant: []string{"Next page"}},
+				{target: "/?failed&source=many", want: []string{"Showing 50 of 1,000&#43;<", "Next page"}},
+
+				// This source is not in the menu, because its failure is not among the newest 1,000.
+				{target: "/?source=old&id=nothing", want: []string{"No events match"}, notWant: []string{"Unknown source"}},
+			})
+		})
+	})
+}
+
+func TestSources(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		execSQL(t, db, testsql.InsertFailures(t, testsql.Failure{Source: "slack", EventID: "Ev1", Last: time.Now(), Reason: "declined"}))
+		checkPages(t, tickets.Handler(db), []pageCheck{
+			{target: "/?source=stripe", want: []string{`<option value="slack">`}},
+			{target: "/?source=slack", want: []string{"Ev1"}, notWant: []string{"Unknown source"}},
+			{target: "/?source=+stripe%0A", want: []string{"evt_1", `<option value="stripe" selected>`}},
+			{
+				target: "/?source=Stripe&id=evt_1",
+				want:   []string{"Unknown source", `Did you mean <a href="?id=evt_1&amp;source=stripe">`, `<option value="Stripe" selected>`},
+			},
+			{target: "/?source=Stripe&event=evt_1", want: []string{`Did you mean <a href="?event=evt_1&amp;source=stripe">`}},
+			{
+				target:  "/?failed&source=%3Cb%3E",
+				want:    []string{"Unknown source", `<a href="?failed=&amp;source=slack">`},
+				notWant: []string{"Did you mean", "<b>"},
+			},
+		})
+	})
+}
+
+// White space around an ID is ignored, unless it is part of a stored ID.
+func TestEventIDWithWhiteSpace(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		execSQL(t, db, testsql.InsertKeys(t,
+			testsql.Key{Source: "shop", EventID: "order", ClaimedAt: longAgo, Status: 200, Body: "plain body"},
+			testsql.Key{Source: "shop", EventID: "order ", ClaimedAt: longAgo, Status: 200, Body: "padded body"},
+		))
+		checkPages(t, tickets.Handler(db), []pageCheck{
+			{target: "/?id=%EF%BB%BF+evt_1%C2%A0%0D%0A", want: []string{"Processed"}},
+			{target: "/?source=stripe&event=%09evt_1+", want: []string{"Processed"}},
+			{target: "/?event=+evt_1", want: []string{"Processed"}},
+			{target: "/?source=shop&event=order", want: []string{"plain body"}},
+			{target: "/?source=shop&event=order+", want: []string{"padded body"}},
+		})
+	})
+}
