@@ -99,7 +99,8 @@ func (c *call) replay(ctx context.Context, result *idempotency.Result) (any, err
 }
 
 // send passes a response's metadata to gRPC, and returns its message. The transaction has ended, so a failure must not
-// change the call's status. It occurs if the client has disconnected, or an outer interceptor has already sent the headers.
+// change the call's status. It occurs if the client has disconnected, or an outer interceptor has already sent the
+// headers.
 func (c *call) send(ctx context.Context, r response) any {
 	err := errors.Join(grpc.SetHeader(ctx, r.header), grpc.SetTrailer(ctx, r.trailer))
 	if err != nil && ctx.Err() == nil {

@@ -30,7 +30,8 @@ func ObserveTable(db *gorm.DB, opts ...Option) (unregister func() error, err err
 		return nil, err
 	}
 	if _, inTransaction := db.Statement.ConnPool.(gorm.TxCommitter); inTransaction {
-		return nil, fmt.Errorf("%w: ObserveTable was called in a transaction: pass the handle that gorm.Open returned", idempotency.ErrUnsupported)
+		return nil, fmt.Errorf("%w: ObserveTable was called in a transaction: pass the handle that gorm.Open returned",
+			idempotency.ErrUnsupported)
 	}
 	s := newSettings(opts)
 	meter := s.meterProvider.Meter(scopeName)

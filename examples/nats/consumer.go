@@ -63,8 +63,8 @@ func (c *consumer) work(ctx context.Context) {
 	}
 }
 
-// process keeps msg until it is processed or dead-lettered, or ctx is done. If an acknowledgement is lost, the message is
-// redelivered, which is harmless.
+// process keeps msg until it is processed or dead-lettered, or ctx is done. If an acknowledgement is lost, the message
+// is redelivered, which is harmless.
 func (c *consumer) process(ctx context.Context, msg jetstream.Msg) {
 	stop := keepInProgress(msg, c.messages.CachedInfo().Config.AckWait/3)
 	finished := c.applyWithRetries(ctx, msg)

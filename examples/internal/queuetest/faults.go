@@ -64,7 +64,7 @@ func SurviveFaults(t *testing.T, broker queuedemo.Broker, address string) *gorm.
 	survivor.resume()
 	survivor.await(paused, earlierPauses+1)
 
-	// The guest pauses only if it receives messages. On Kafka, that proves that the paused survivor allowed the rebalance.
+	// The guest pauses only if it receives messages. On Kafka, that proves the paused survivor allowed the rebalance.
 	guest.resume()
 	guest.await(paused, 1)
 	<-outageOver
