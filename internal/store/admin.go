@@ -4,49 +4,54 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"strings"
 	"time"
 
 	"gorm.io/gorm"
 )
 
-// Admin runs the operator queries of the CLI, the web UI and package doctor on one database handle, which must not be in
-// a transaction. Each method sets its own transaction and limits. Only SetRetention writes.
+// MaxSources is the maximum number of sources that [Admin.Sources] returns, and that a lookup without a source covers.
+const MaxSources = 1000
+
+// Admin runs the administrative queries of the CLI, the web UI and package doctor. Its database handle must not be in a
+// transaction, because each method starts its own and sets its own limits. Only SetRetention writes.
 //
-// Methods that are documented as bounded serve a person who is waiting, often while the database is in trouble. They
-// add little load on a table of any size, and fail instead of waiting long for a lock.
+// Methods that are documented as bounded are meant for interactive use, often during an incident. They add little load
+// on a table of any size, and fail rather than wait long for a lock.
 //
-// Any method may return an error of the database or of ctx.
-type Admin interface { //nolint:interfacebloat // It lists every operator query that a database has to implement.
+// Any method may return a database error or the context's error.
+type Admin interface { //nolint:interfacebloat // It lists every query that a database must implement.
 	// ListKeys returns the keys that match a filter, newest first. It is bounded, so it may stop before the page is
 	// full. It returns an error that wraps ErrSchema if the table is missing.
 	//
 	// Filter.EventID is first treated as a prefix, which finds keys of any age. If no key has that prefix, or too many
-	// do, the newest keys are searched for it as a substring.
+	// do, the newest keys are searched for it as a substring. Without Filter.Source, the prefix search covers only the
+	// first MaxSources sources.
 	ListKeys(ctx context.Context, filter Filter) (KeyPage, error)
 
 	// ListFailures returns the unresolved failures that match a filter, newest first. Filter.EventID is a substring. It
 	// is bounded. It returns an error that wraps ErrFailuresInaccessible if the failures table is missing or the role
-	// may not read it, and that also wraps ErrSchema in the first case.
+	// may not read it. If the table is missing, the error also wraps ErrSchema.
 	ListFailures(ctx context.Context, filter Filter) ([]Failure, error)
 
 	// FindFailures returns the unresolved failure of an event. If key.Source is empty, it returns those of up to 100
-	// sources, newest first. It is bounded. A missing or inaccessible failures table is not an error: it has no rows.
+	// sources, newest first. It is bounded. A missing or inaccessible failures table is treated as empty.
 	FindFailures(ctx context.Context, key Key) ([]Failure, error)
 
-	// Sources returns the first 1000 sources that have keys, in order. It is bounded. It returns an error that wraps
-	// ErrSchema if the table is missing.
+	// Sources returns the first MaxSources sources that have keys, sorted. It is bounded. It returns an error that
+	// wraps ErrSchema if the table is missing.
 	Sources(ctx context.Context) ([]string, error)
 
-	// SourcesOf returns the sources, in order, in which an event ID is committed or in flight. It checks the sources
-	// that have keys, and the known ones. It ignores failures. It returns an error that wraps ErrSchema if the table is
+	// SourcesOf returns the sorted sources in which an event ID is committed or in flight. It checks the result of
+	// Sources and the sources in known. It ignores failures. It returns an error that wraps ErrSchema if the table is
 	// missing.
 	SourcesOf(ctx context.Context, eventID string, known []string) ([]string, error)
 
 	// SourcesInFlight is like SourcesOf, but omits the sources in which the event is committed. It is bounded.
 	SourcesInFlight(ctx context.Context, eventID string, known []string) ([]string, error)
 
-	// Holder returns the transaction that holds a key, or nil. The caller must have found that the key has no committed
-	// row. It may return an error that wraps ErrSchema if the table is missing.
+	// Holder returns the transaction that holds a key, or nil. Call it only for a key that has no committed row.
+	// It may return an error that wraps ErrSchema if the table is missing.
 	Holder(ctx context.Context, key Key) (*Holder, error)
 
 	// DetectsHolders reports whether the database reveals which keys are in flight. If it does not, Holder and
@@ -59,24 +64,24 @@ type Admin interface { //nolint:interfacebloat // It lists every operator query 
 	CountByHour(ctx context.Context) (HourlyCounts, error)
 
 	// Stats estimates the contents of the table from a random sample. A database that cannot sample pages counts every
-	// key through an index instead, in short statements, and samples only the responses and retentions. It does not check
-	// the schema.
+	// key through an index instead, in short statements, and samples only the responses and retentions. It does not
+	// check the schema.
 	Stats(ctx context.Context, params StatsParams) (Stats, error)
 
 	// Storage returns the size of the table and the server's counters for it. It does not check the schema.
 	Storage(ctx context.Context) (Storage, error)
 
 	// CountOverdue counts the keys of each source, largest first, and those that a sweep would delete. It reads the
-	// whole table, without a time limit. Its errors are those of Stats.
+	// whole table, without a time limit. It returns the same errors as Stats.
 	CountOverdue(ctx context.Context, retention RetentionPolicy) ([]SourceCount, error)
 
 	// HasKeysWithoutExpiry reports whether any key has no expiry time, like those claimed by earlier versions. It has
 	// no time limit, and does not check the schema.
 	HasKeysWithoutExpiry(ctx context.Context) (bool, error)
 
-	// RetentionApplies reports whether a sweep would treat any key differently because of the non-zero retentions: a
-	// key without an expiry time, or an expired one that is younger than its retention. It has no time limit. It
-	// returns an error that wraps ErrSchema if the table is missing.
+	// RetentionApplies reports whether the non-zero retentions would affect a sweep. They affect keys without an expiry
+	// time, and expired keys that are younger than their retention. It has no time limit. It returns an error that
+	// wraps ErrSchema if the table is missing.
 	RetentionApplies(ctx context.Context, retentions Retentions) (bool, error)
 
 	// SetRetention rewrites the expiry times of one batch of keys, atomically. It returns an error that wraps ErrSchema
@@ -123,17 +128,29 @@ type Filter struct {
 	// EventID is an event ID or a part of one.
 	EventID string
 
-	// Since is the earliest time of a claim, or of an event's last failure.
+	// Component selects the event IDs that contain it as a whole part, delimited by spaces or double quotes. "evt_1"
+	// matches "evt_1" and "evt_1 4711", but not "evt_12". No index serves it, so in a large table ListKeys searches only
+	// the newest keys.
+	Component string
+
+	// Since is the earliest claim time of a key, or the earliest time of an event's last failure.
 	Since time.Time
 
-	// Before is where the previous page ended.
+	// Before is where the previous page ended, or an exclusive upper bound on the time.
 	Before Cursor
 
 	Limit int
 }
 
-// Cursor is a position in a list, which is in descending order of time, source and event ID. The time is not enough,
-// because the events of a batch share one. A cursor without a key selects the events before its time.
+// MatchesAllKeys reports whether the filter restricts neither the source nor the event ID.
+func (f Filter) MatchesAllKeys() bool { return f.Source == "" && f.EventID == "" && f.Component == "" }
+
+// PaddedComponent returns Component with a space at each end, and with spaces in place of double quotes. An event ID
+// matches if it contains this text after the same transformation.
+func (f Filter) PaddedComponent() string { return " " + strings.ReplaceAll(f.Component, `"`, " ") + " " }
+
+// Cursor is a position in a list that is sorted by time, source and event ID, in descending order. It includes the key
+// because all events of a batch have the same time. A cursor without a key selects the events before its time.
 type Cursor struct {
 	Time time.Time
 	Key  Key
@@ -158,7 +175,7 @@ type KeySummary struct {
 	// Complete is false if code other than this library wrote the row and left completed_at NULL.
 	Complete bool
 
-	// Status is nil if the handler did not respond.
+	// Status is nil if the handler did not store a response.
 	Status *int16
 
 	// BodySize is the length of the response body, and BodyPrefix its first 240 bytes.
@@ -168,7 +185,7 @@ type KeySummary struct {
 
 // Holder is a transaction that has claimed a key and has not committed.
 type Holder struct {
-	// Description is one line for a person to read.
+	// Description is a single human-readable line.
 	Description string
 
 	// Backend is nil if the database cannot identify the transaction.
@@ -213,7 +230,7 @@ type StatsParams struct {
 	Grace     time.Duration
 }
 
-// Stats describes the contents of the table. Its times ignore values that no claim can have written, such as infinity.
+// Stats describes the contents of the table. Its times exclude invalid values, such as infinity.
 type Stats struct {
 	// At is the time on the server's clock.
 	At time.Time
@@ -232,11 +249,11 @@ type Stats struct {
 	Keys   int64
 	Oldest time.Time
 
-	// Responses is the number of keys that have a response, and ResponseBytes the storage that those take.
+	// Responses is the number of keys that have a response, and ResponseBytes is the size of those responses.
 	Responses     int64
 	ResponseBytes int64
 
-	// Sources has the source with the most keys first.
+	// Sources is sorted by the number of keys, largest first.
 	Sources []SourceStats
 
 	// Hours has the last 24 hours in order, including the current one.
@@ -269,7 +286,7 @@ type SourceStats struct {
 	Oldest time.Time
 	Newest time.Time
 
-	// LongestRetention is that of the unexpired keys. It is zero if none of them has an expiry time.
+	// LongestRetention is the longest retention of an unexpired key. It is zero if none has an expiry time.
 	LongestRetention time.Duration
 }
 
@@ -279,7 +296,7 @@ type HourCount struct {
 	Keys int64
 }
 
-// Storage is what the server reports about the table and its partitions. What it cannot report is zero.
+// Storage holds the server's statistics for the table and its partitions. Unavailable values are zero.
 type Storage struct {
 	// Pages counts the pages that hold rows.
 	Pages      int64
@@ -292,8 +309,8 @@ type Storage struct {
 	DeadRows   int64
 }
 
-// RetentionParams select one batch of [Admin.SetRetention]: the first Limit keys of Source, in the order of their event
-// IDs, that follow AfterEventID. A store may take fewer, to keep its locks short.
+// RetentionParams select one batch of [Admin.SetRetention]: the first Limit keys of Source after AfterEventID, in event
+// ID order. A store may update fewer keys, so that it holds locks only briefly.
 type RetentionParams struct {
 	Source       string
 	AfterEventID string

@@ -22,9 +22,9 @@ func (s *Store) Admin(db *gorm.DB) store.Admin { return admin{db: db, table: s.t
 // pool returns the connection pool, for statements that need neither a transaction nor limits.
 func (a admin) pool() store.Querier { return a.db.Statement.ConnPool }
 
-// setLimits limits the lock waits and the cost of a transaction's statements. Operators run them when the database is
-// in trouble, and must not add to it. Sequential scans are disabled for the queries that must use an index. That makes
-// plans look expensive enough for JIT, so it is disabled too.
+// setLimits limits the lock waits and the cost of a transaction's statements. They often run during an incident, and
+// must not make it worse. Sequential scans are disabled so that the queries use an index. That inflates the estimated
+// cost enough to trigger JIT compilation, so JIT is disabled too.
 const setLimits = `SELECT set_config('lock_timeout', '500ms', true), set_config('statement_timeout', '5s', true),
   set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true), set_config('max_parallel_workers_per_gather', '0', true)`
 
@@ -32,7 +32,7 @@ const setLimits = `SELECT set_config('lock_timeout', '500ms', true), set_config(
 func bounded[T any](ctx context.Context, db *gorm.DB, query func(store.Querier) (T, error)) (result T, err error) {
 	err = store.RunAdminTx(ctx, db, sql.LevelReadCommitted, func(tx gorm.ConnPool) error {
 		if _, err := tx.ExecContext(ctx, setLimits); err != nil {
-			return fmt.Errorf("limit the transaction: %w", err)
+			return fmt.Errorf("set the transaction's timeouts: %w", err)
 		}
 		result, err = query(tx)
 		return err

@@ -3,16 +3,16 @@ package postgres
 import "time"
 
 const (
-	// searchWorkLimit is roughly how long a search of the newest keys may spend on reading rows.
+	// searchWorkLimit is roughly how long a search of the newest keys may spend reading rows.
 	searchWorkLimit = 600 * time.Millisecond
 
-	// searchTimeLimit also covers the overhead of its queries. It is below the statement timeout of setLimits.
+	// searchTimeLimit also includes the overhead of each query. It is below the statement timeout of setLimits.
 	searchTimeLimit = 4 * time.Second
 )
 
-// searchBudget decides whether a search reads another time window. It takes the fastest query as the overhead that
-// every query has, such as network latency. That does not grow with the window, and if it counted as work, a search on
-// a slow connection would never get past its first minute.
+// searchBudget decides whether a search reads another time window. It treats the duration of the fastest query as
+// fixed overhead, such as network latency, which does not grow with the window. If that overhead counted as work, a
+// search over a slow connection would never get past its first window.
 type searchBudget struct {
 	queries int
 	total   time.Duration

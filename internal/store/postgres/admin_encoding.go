@@ -15,7 +15,7 @@ var (
 	farFuture = time.Date(9998, time.January, 1, 0, 0, 0, 0, time.UTC)
 )
 
-// timeText formats a time, or fallback if it is zero, so that it means the same under every DateStyle.
+// timeText formats a time, or fallback if it is zero, in a form that every DateStyle parses the same way.
 func timeText(at, fallback time.Time) string {
 	if at.IsZero() {
 		at = fallback
@@ -49,6 +49,15 @@ func scanEncodedText(rows *sql.Rows) (string, error) {
 	var text base64Bytes
 	err := rows.Scan(&text)
 	return string(text), err
+}
+
+// componentCondition returns the SQL condition for filter.Component, and args with its parameter appended.
+func componentCondition(filter store.Filter, args []any) (string, []any) {
+	if filter.Component == "" {
+		return "true", args
+	}
+	condition := fmt.Sprintf(`strpos(' ' || replace(event_id, '"', ' ') || ' ', $%d::text::jsonb #>> '{}') > 0`, len(args)+1)
+	return condition, append(args, canonjson.ASCII(filter.PaddedComponent()))
 }
 
 // cursorCondition returns the SQL condition for the rows that follow a cursor, and args with its parameters appended.

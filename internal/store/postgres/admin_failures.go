@@ -15,7 +15,7 @@ import (
 // maxFailedSources is how many sources FindFailures returns for one event ID.
 const maxFailedSources = 100
 
-// These conditions compare the event ID of a failure with that of a filter.
+// These conditions compare a failure's event ID with Filter.EventID.
 const (
 	eventIDContains = "strpos(event_id, $3::text::jsonb #>> '{}') > 0"
 	eventIDEquals   = "event_id = ($3::text::jsonb #>> '{}')"
@@ -57,14 +57,15 @@ func (a admin) queryFailures(ctx context.Context, filter store.Filter, eventIDMa
 func selectFailures(ctx context.Context, q store.Querier, table store.Table, filter store.Filter, condition string) ([]store.Failure, error) {
 	args := []any{timeText(filter.Since, farPast), canonjson.ASCII(filter.Source), canonjson.ASCII(filter.EventID), strconv.Itoa(filter.Limit)}
 	afterCursor, args := cursorCondition(filter.Before, "last_at", args)
+	hasComponent, args := componentCondition(filter, args)
 	query := `SELECT ` + encodedText(`json_build_object('source', source, 'event_id', event_id, 'times', times, 'first', `+asUnixMicros("first_at")+`,
   'last', `+asUnixMicros("last_at")+`, 'reason', reason)::text`) + `
 FROM ` + table.Failures().Quoted() + ` f
 WHERE last_at >= $1::text::timestamptz AND ` + afterCursor + ` AND ($2::text::jsonb #>> '{}') IN ('', source)
-  AND ` + condition + `
+  AND ` + hasComponent + ` AND ` + condition + `
 ORDER BY last_at DESC, source DESC, event_id DESC LIMIT $4::text::bigint`
 	failures, err := collectRows(ctx, q, scanFailure, query, args...)
-	return failures, statementError("list the events that failed", err)
+	return failures, statementError("list failed events", err)
 }
 
 func scanFailure(rows *sql.Rows) (store.Failure, error) {

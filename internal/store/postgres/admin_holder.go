@@ -10,11 +10,11 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// selectHolder describes the holder of a lock, as a line of text and as JSON. A condition on the lock must follow.
-// PostgreSQL returns NULL for what the role may not see.
+// selectHolder describes the holder of a lock, as a line of text and as JSON. Append a condition on the lock.
+// PostgreSQL returns NULL for values that the role may not see.
 const selectHolder = `
 SELECT concat_ws(', ', coalesce('backend ' || l.pid, 'a prepared transaction: see pg_prepared_xacts'), 'role ' || a.usename,
-  'application ' || nullif(a.application_name, ''), a.state, 'begun ' || to_char(a.xact_start AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS UTC')),
+  'application ' || nullif(a.application_name, ''), a.state, 'started ' || to_char(a.xact_start AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS UTC')),
   json_build_object('pid', coalesce(l.pid, 0), 'user', coalesce(a.usename, ''), 'application', coalesce(a.application_name, ''),
     'state', coalesce(a.state, ''), 'since', to_char(a.xact_start AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"'),
     'prepared', coalesce((SELECT p.gid FROM pg_catalog.pg_prepared_xacts p JOIN pg_catalog.pg_locks x ON x.transactionid = p.transaction
@@ -22,8 +22,8 @@ SELECT concat_ws(', ', coalesce('backend ' || l.pid, 'a prepared transaction: se
 FROM pg_catalog.pg_locks l LEFT JOIN pg_catalog.pg_stat_activity a ON a.pid = l.pid
 WHERE l.granted AND l.database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database()) AND `
 
-// keyHolderQuery finds a transaction by the advisory locks of a key. It therefore misses a holder that is not this
-// library, and one that has claimed more keys than it takes locks for.
+// keyHolderQuery finds a transaction by the advisory locks of a key. It misses transactions that other code
+// started, and those that claimed a key without an advisory lock because they had claimed too many.
 var keyHolderQuery = selectHolder + `l.locktype = 'advisory' AND l.objsubid = 1
   AND (l.classid::bigint << 32 | l.objid::bigint) IN (` + firstLock("pg_catalog.to_regclass($1::text)", "$4::bigint") + `,
     ` + secondLock("pg_catalog.to_regclass($1::text)", "$2::text", "$3::text") + `) LIMIT 1`
@@ -45,7 +45,7 @@ func (a admin) Holder(ctx context.Context, key store.Key) (*store.Holder, error)
 func queryHolder(ctx context.Context, q store.Querier, query string, args ...any) (*store.Holder, error) {
 	holders, err := collectRows(ctx, q, scanHolder, query, args...)
 	if err != nil {
-		return nil, fmt.Errorf("look for who holds keys: %w", err)
+		return nil, fmt.Errorf("find the transaction that holds a key: %w", err)
 	}
 	if len(holders) == 0 {
 		return nil, nil
@@ -89,7 +89,7 @@ WHERE l.holds OR l.waits ORDER BY a.xact_start`
 func listSessions(ctx context.Context, q store.Querier, table store.Table) ([]store.Session, error) {
 	sessions, err := collectRows(ctx, q, scanSession, sessionsQuery, table.Quoted())
 	if err != nil {
-		return nil, fmt.Errorf("list who holds keys, and who waits: %w", err)
+		return nil, fmt.Errorf("list the transactions that hold keys or wait for locks: %w", err)
 	}
 	return sessions, nil
 }

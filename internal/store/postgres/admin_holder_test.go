@@ -51,12 +51,12 @@ func checkIdleHolder(t *testing.T, holder *store.Holder) {
 	if backend.PID == 0 || backend.State != "idle in transaction" || backend.TxStart.IsZero() {
 		t.Errorf("got backend %+v, want one that is idle in a transaction", backend)
 	}
-	if !strings.HasPrefix(holder.Description, "backend ") || !strings.Contains(holder.Description, ", idle in transaction, begun 20") {
+	if !strings.HasPrefix(holder.Description, "backend ") || !strings.Contains(holder.Description, ", idle in transaction, started 20") {
 		t.Errorf("got description %q, want the backend, its state and the start of its transaction", holder.Description)
 	}
 }
 
-// newAdmin returns the operator queries for a table, which run on conn.
+// newAdmin returns the Admin of a table, which runs its queries on conn.
 func newAdmin(t *testing.T, conn gorm.ConnPool, table string) store.Admin {
 	t.Helper()
 	db, err := gorm.Open(gormpostgres.New(gormpostgres.Config{Conn: conn}))

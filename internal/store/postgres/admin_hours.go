@@ -30,7 +30,7 @@ func (a admin) CountByHour(ctx context.Context) (store.HourlyCounts, error) {
 	})
 }
 
-// minutesToCount returns how many minutes of each hour can be counted, judging by the rate of the last minute.
+// minutesToCount returns how many minutes of each hour can be counted, based on the rate of the last minute.
 func (a admin) minutesToCount(ctx context.Context, q store.Querier) (int64, error) {
 	query := `SELECT count(*) FROM ` + a.table.Quoted() + ` WHERE claimed_at > now() - interval '1 minute'`
 	var keysPerMinute int64
@@ -42,7 +42,7 @@ func (a admin) minutesToCount(ctx context.Context, q store.Querier) (int64, erro
 }
 
 // countFirstMinutes counts the keys in the first minutes of each hour, and extrapolates to the whole hour. Each hour
-// has a subquery of its own, because Citus does not support a lateral join with a series.
+// has its own subquery, because Citus does not support a lateral join with a series.
 func (a admin) countFirstMinutes(ctx context.Context, q store.Querier, minutes int64) ([]store.SourceHour, error) {
 	now, err := readClock(ctx, q)
 	if err != nil {

@@ -28,7 +28,7 @@ func (a admin) ListKeys(ctx context.Context, filter store.Filter) (store.KeyPage
 		if filter.Limit <= 0 {
 			return store.KeyPage{}, nil
 		}
-		if filter.Source == "" && filter.EventID == "" {
+		if filter.MatchesAllKeys() {
 			return a.searchNewest(ctx, q, filter)
 		}
 		keys, conclusive, err := a.searchByPrefix(ctx, q, filter)
@@ -51,16 +51,20 @@ func (a admin) searchByPrefix(ctx context.Context, q store.Querier, filter store
 			return nil, false, err
 		}
 	}
+	if filter.EventID == "" && len(sources) == store.MaxSources {
+		return nil, false, nil // Only the search by time covers the remaining sources.
+	}
 	args := []any{jsonArray(sources), canonjson.ASCII(filter.EventID), timeText(filter.Since, farPast), strconv.Itoa(filter.Limit)}
 	afterCursor, args := cursorCondition(filter.Before, "claimed_at", args)
+	hasComponent, args := componentCondition(filter, args)
 	query := `WITH near AS MATERIALIZED (
   SELECT source, event_id, claimed_at FROM ` + a.table.Quoted() + `
   WHERE source = ANY(ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)))
-    AND event_id >= ($2::text::jsonb #>> '{}') AND event_id <= ($2::text::jsonb #>> '{}') || chr(1114111) -- the last character that there is
+    AND event_id >= ($2::text::jsonb #>> '{}') AND event_id <= ($2::text::jsonb #>> '{}') || chr(1114111) -- the highest code point
   LIMIT ` + strconv.Itoa(maxPrefixMatches+1) + `
 ), chosen AS (
   SELECT ` + summaryColumns + ` FROM ` + a.table.Quoted() + ` JOIN (SELECT source, event_id FROM near
-    WHERE claimed_at >= $3::text::timestamptz AND ` + afterCursor + `
+    WHERE claimed_at >= $3::text::timestamptz AND ` + afterCursor + ` AND ` + hasComponent + `
     ` + newestKeysFirst + ` LIMIT $4::text::bigint) AS newest USING (source, event_id)
 )
 SELECT (SELECT count(*) FROM near), ` + summaryJSON + ` FROM (SELECT 1) AS one LEFT JOIN chosen ON true ` + newestKeysFirst
@@ -97,7 +101,7 @@ func (a admin) searchNewest(ctx context.Context, q store.Querier, filter store.F
 	for reach := time.Minute; ; reach *= windowGrowth {
 		queryStart := time.Now()
 		newest := filter.Before.Time
-		if newest.IsZero() {
+		if newest.IsZero() || newest.After(queryStart) {
 			newest = queryStart
 		}
 		window.Since = newest.Add(-reach)
@@ -131,8 +135,9 @@ func (a admin) searchNewest(ctx context.Context, q store.Querier, filter store.F
 func (a admin) searchWindow(ctx context.Context, q store.Querier, window store.Filter) ([]store.KeySummary, error) {
 	args := []any{timeText(window.Since, farPast), strconv.Itoa(window.Limit)}
 	afterCursor, args := cursorCondition(window.Before, "claimed_at", args)
+	hasComponent, args := componentCondition(window, args)
 	query := `SELECT ` + summaryJSON + ` FROM (SELECT ` + summaryColumns + ` FROM ` + a.table.Quoted() + `
-  WHERE claimed_at >= $1::text::timestamptz AND ` + afterCursor
+  WHERE claimed_at >= $1::text::timestamptz AND ` + afterCursor + ` AND ` + hasComponent
 	if window.Source != "" {
 		args = append(args, canonjson.ASCII(window.Source))
 		query += fmt.Sprintf(" AND source = ($%d::text::jsonb #>> '{}')", len(args))
@@ -152,10 +157,10 @@ const (
 	summaryColumns  = "source, event_id, claimed_at, completed_at, response_status, response_raw"
 )
 
-// summaryJSON encodes the summaryColumns of the relation "chosen" as one column, which every driver reads alike.
+// summaryJSON encodes the summaryColumns of the relation "chosen" as one column that all drivers read the same way.
 var summaryJSON = `CASE WHEN chosen.source IS NOT NULL THEN ` + encodedText(`json_build_object('source', source, 'event_id', event_id,
   'claimed', `+asUnixMicros("claimed_at")+`, 'complete', completed_at IS NOT NULL, 'status', response_status, 'bytes', coalesce(octet_length(response_raw), 0),
-  'begins', translate(encode(substring(response_raw FROM 1 FOR 240), 'base64'), E'\n', ''))::text`) + ` END`
+  'prefix', translate(encode(substring(response_raw FROM 1 FOR 240), 'base64'), E'\n', ''))::text`) + ` END`
 
 func scanSummary(rows *sql.Rows) (store.KeySummary, error) {
 	var summary base64Bytes
@@ -174,7 +179,7 @@ func decodeSummary(summary []byte) (store.KeySummary, error) {
 		Complete   bool       `json:"complete"`
 		Status     *int16     `json:"status"`
 		BodySize   int64      `json:"bytes"`
-		BodyPrefix []byte     `json:"begins"`
+		BodyPrefix []byte     `json:"prefix"`
 	}
 	if err := json.Unmarshal(summary, &row); err != nil {
 		return store.KeySummary{}, fmt.Errorf("read a key: %w", err)

@@ -13,7 +13,7 @@ func (a admin) HasKeysWithoutExpiry(ctx context.Context) (bool, error) {
 	query := `SELECT EXISTS (SELECT 1 FROM ` + a.table.Quoted() + ` WHERE expires_at IS NULL)`
 	var found bool
 	if err := forEachRow(ctx, a.pool(), scanInto(&found), query); err != nil {
-		return false, fmt.Errorf("look for keys without an end: %w", err)
+		return false, fmt.Errorf("check for keys without an expiry time: %w", err)
 	}
 	return found, nil
 }
@@ -22,14 +22,14 @@ func (a admin) HasKeysWithoutExpiry(ctx context.Context) (bool, error) {
 func (a admin) RetentionApplies(ctx context.Context, retentions store.Retentions) (bool, error) {
 	retention := retentionOf("$1::text::jsonb")
 	keys := `SELECT 1 FROM ` + a.table.Quoted() + ` WHERE ` + retention + ` > '0' AND `
-	// ORDER BY keeps the planner on the index, instead of scanning the table in the hope of an early match.
+	// ORDER BY makes the planner use the index. Otherwise it may scan the table, expecting an early match.
 	const first = ` ORDER BY expires_at, claimed_at LIMIT 1`
 	query := `SELECT coalesce((` + keys + `expires_at IS NULL` + first + `),
   (` + keys + `expires_at <= now() AND claimed_at > now() - ` + retention + first + `)) IS NOT NULL`
 
 	var applies bool
 	err := forEachRow(ctx, a.pool(), scanInto(&applies), query, canonjson.ASCII(retentions))
-	return applies, statementError("look for keys that the retention applies to", err)
+	return applies, statementError("check whether the retention applies to any key", err)
 }
 
 // SetRetention implements store.Admin.

@@ -9,9 +9,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// maxSources is how many sources are listed, and therefore in how many an event ID is looked up.
-const maxSources = 1000
-
 // Sources implements store.Admin.
 func (a admin) Sources(ctx context.Context) ([]string, error) {
 	return bounded(ctx, a.db, func(q store.Querier) ([]string, error) { return a.listSources(ctx, q) })
@@ -30,17 +27,17 @@ func (a admin) listSources(ctx context.Context, q store.Querier) ([]string, erro
   (SELECT source FROM ` + a.table.Quoted() + ` ORDER BY source LIMIT 1)
   UNION ALL SELECT (SELECT source FROM ` + a.table.Quoted() + ` k WHERE k.source > found.source ORDER BY source LIMIT 1) FROM found WHERE source IS NOT NULL
 )
-SELECT ` + encodedText("source") + ` FROM found WHERE source IS NOT NULL LIMIT ` + strconv.Itoa(maxSources)
+SELECT ` + encodedText("source") + ` FROM found WHERE source IS NOT NULL LIMIT ` + strconv.Itoa(store.MaxSources)
 	sources, err := collectRows(ctx, q, scanEncodedText, query)
 	return sources, statementError("list the sources", err)
 }
 
-// listSourcesOneByOne takes a statement for each source, because Citus does not support the recursive query.
+// listSourcesOneByOne runs one statement per source, because Citus does not support the recursive query.
 func (a admin) listSourcesOneByOne(ctx context.Context, q store.Querier) ([]string, error) {
 	var sources []string
 	condition := "source >= ($1::text::jsonb #>> '{}')"
 	var previous string
-	for len(sources) < maxSources {
+	for len(sources) < store.MaxSources {
 		query := `SELECT ` + encodedText("source") + ` FROM ` + a.table.Quoted() + ` WHERE ` + condition + ` ORDER BY source LIMIT 1`
 		next, err := collectRows(ctx, q, scanEncodedText, query, canonjson.ASCII(previous))
 		if err != nil {
@@ -77,11 +74,11 @@ func (a admin) SourcesInFlight(ctx context.Context, eventID string, known []stri
 	return slices.DeleteFunc(found.locked, isCommitted), nil
 }
 
-// eventSources are the sources in which an event has a committed row, and those in which its key is locked.
+// eventSources lists the sources in which an event has a committed row, and those in which its key is locked.
 type eventSources struct{ committed, locked []string }
 
 var lockedSourcesQuery = `SELECT ` + encodedText("source") + ` FROM (
-  SELECT DISTINCT jsonb_array_elements_text($1::text::jsonb) COLLATE "C" AS source, $2::text::jsonb #>> '{}' AS id) AS asked
+  SELECT DISTINCT jsonb_array_elements_text($1::text::jsonb) COLLATE "C" AS source, $2::text::jsonb #>> '{}' AS id) AS candidates
 WHERE ` + secondLock("pg_catalog.to_regclass($3::text)", "source", "id") + ` IN (SELECT l.classid::bigint << 32 | l.objid::bigint
   FROM pg_catalog.pg_locks l WHERE l.granted AND l.locktype = 'advisory' AND l.objsubid = 1
     AND l.database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database()))
@@ -102,9 +99,9 @@ WHERE source = ANY(ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND
 		id := canonjson.ASCII(eventID)
 		locked, err := collectRows(ctx, q, scanEncodedText, lockedSourcesQuery, candidates, id, a.table.Quoted())
 		if err != nil {
-			return eventSources{}, statementError("look for an event's sources", err)
+			return eventSources{}, statementError("find the sources of an event", err)
 		}
 		committed, err := collectRows(ctx, q, scanEncodedText, committedQuery, candidates, id)
-		return eventSources{committed: committed, locked: locked}, statementError("look for an event's sources", err)
+		return eventSources{committed: committed, locked: locked}, statementError("find the sources of an event", err)
 	})
 }

@@ -31,7 +31,7 @@ func (a admin) Storage(ctx context.Context) (store.Storage, error) {
 	return readStorage(ctx, a.pool(), a.table)
 }
 
-// readStats reads a fixed number of randomly chosen pages, so it takes no longer on a larger table.
+// readStats reads a fixed number of randomly chosen pages, so its duration does not depend on the table's size.
 func readStats(ctx context.Context, q store.Querier, table store.Table, params store.StatsParams) (store.Stats, error) {
 	storage, err := readStorage(ctx, q, table)
 	if err != nil {
@@ -135,7 +135,7 @@ func readClock(ctx context.Context, q store.Querier) (time.Time, error) {
 // fetched. $2 and $4 are the fallback and minimum retentions, and $3 is the grace period.
 func sampleQuery(table store.Table) string {
 	return `
-SELECT source, sum(keys)::bigint, sum(last_day)::bigint, sum(overdue)::bigint, coalesce(max(retention), 0)::double precision, min(oldest), max(newest), sum(answered)::bigint,
+SELECT source, sum(keys)::bigint, sum(last_day)::bigint, sum(overdue)::bigint, coalesce(max(retention), 0)::double precision, min(oldest), max(newest), sum(responses)::bigint,
        sum(bytes)::bigint, coalesce(json_object_agg(hour, keys) FILTER (WHERE hour IS NOT NULL), '{}')::text
 FROM (
   SELECT source, count(*) AS keys, count(*) FILTER (WHERE claimed_at > now() - interval '1 day') AS last_day,
@@ -144,7 +144,7 @@ FROM (
            AND (claimed_at > now() - $3::text::interval - nullif(` + retentionOf("$4::text::jsonb") + `, '0')) IS NOT TRUE) AS overdue,
          max(extract(epoch FROM expires_at - claimed_at)) FILTER (WHERE expires_at > now() AND isfinite(expires_at) AND isfinite(claimed_at)) AS retention,
          min(claimed_at) FILTER (WHERE claimed_at BETWEEN 'epoch' AND now()) AS oldest,
-         max(claimed_at) FILTER (WHERE claimed_at BETWEEN 'epoch' AND now()) AS newest, count(response_status) AS answered,
+         max(claimed_at) FILTER (WHERE claimed_at BETWEEN 'epoch' AND now()) AS newest, count(response_status) AS responses,
          coalesce(sum(pg_column_size(response_header)), 0) + coalesce(sum(pg_column_size(response_raw)), 0) AS bytes,
          CASE WHEN claimed_at BETWEEN now() - interval '1 day' AND now()
               THEN extract(epoch FROM date_trunc('hour', claimed_at AT TIME ZONE 'UTC'))::bigint END AS hour

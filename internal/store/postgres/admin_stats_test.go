@@ -7,7 +7,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Stats takes no longer on a larger table: it reads a fixed number of pages, and no responses.
+// Stats reads a fixed number of pages and no responses, regardless of the table's size.
 func TestStatsReadsBoundedSample(t *testing.T) {
 	t.Parallel()
 	pool, _ := newDatabase(t, "ENCODING 'UTF8'")

@@ -13,8 +13,8 @@ import (
 // failurePageSize is how many failures one statement looks up in the key table.
 const failurePageSize = 1000
 
-// shardedFailures reads and sweeps the failures if Citus has distributed them, the keys or both. It never joins the two
-// tables, which Citus allows only if they are colocated.
+// shardedFailures reads and sweeps the failures when Citus distributes the failures table, the key table or both. It
+// never joins the two tables, which Citus allows only if they are colocated.
 type shardedFailures struct {
 	q     store.Querier
 	table store.Table
@@ -49,10 +49,10 @@ func (s shardedFailures) trim(ctx context.Context) (int64, error) {
 	return s.delete(ctx, excessFailures(s.table, failureVersion))
 }
 
-// failureVersion identifies a row, unless its event has failed again since the row was read.
+// failureVersion identifies a row as it was read. It no longer matches once the event fails again.
 const failureVersion = "source, event_id, times"
 
-// delete deletes the rows whose failureVersion one of the queries returns.
+// delete deletes the rows whose failureVersion is returned by any of the queries.
 func (s shardedFailures) delete(ctx context.Context, queries ...string) (int64, error) {
 	name := s.table.Failures().Quoted()
 	chosen := "(" + failureVersion + ") IN (SELECT " + failureVersion + " FROM (" + unionAll(queries) + ") AS chosen OFFSET 0)"
@@ -98,8 +98,8 @@ func (s shardedFailures) collect(ctx context.Context, filter store.Filter, event
 	return kept, nil
 }
 
-// findResolved returns the keys of those failures that a committed key has resolved. It runs even for no failures, so
-// that a missing key table is always an error.
+// findResolved returns the keys of the failures that a committed key has resolved. It runs its query even if failures
+// is empty, so that a missing key table is always an error.
 func (s shardedFailures) findResolved(ctx context.Context, failures []store.Failure) (map[store.Key]bool, error) {
 	query := `WITH f AS MATERIALIZED (SELECT source, event_id, last_at, reason FROM ` + givenFailures("$1::text") + `)
 SELECT ` + encodedText("k.source") + `, ` + encodedText("k.event_id") + ` FROM f JOIN ` + s.table.Quoted() + ` k ON ` + keyResolvesFailure
@@ -118,7 +118,7 @@ SELECT ` + encodedText("k.source") + `, ` + encodedText("k.event_id") + ` FROM f
 	return resolved, nil
 }
 
-// givenFailures returns a FROM item for an expression that is the result of encodeFailures.
+// givenFailures returns a FROM item that decodes an SQL expression holding the result of encodeFailures.
 func givenFailures(encoded string) string {
 	return `jsonb_to_recordset(` + encoded + `::jsonb) AS given (source text, event_id text, times bigint, last_at timestamptz, reason text)`
 }

@@ -10,7 +10,7 @@ import (
 )
 
 // boundedTimeout limits a method that store.Admin documents as bounded. Each reads a limited number of rows, so it only
-// takes this long if the database is in trouble.
+// takes this long if the database is overloaded or unresponsive.
 const boundedTimeout = 10 * time.Second
 
 // AdminStore is the part of a store that [Admin] needs.
@@ -20,7 +20,7 @@ type AdminStore interface {
 	IsTableInaccessible(err error) bool
 }
 
-// AdminSyntax has the parts of the operator queries that differ between the databases.
+// AdminSyntax provides the parts of the administrative queries that differ between the databases.
 type AdminSyntax interface {
 	// Bounded returns a SELECT statement with the limits that the server can set on its duration and its lock waits.
 	Bounded(query string) string
@@ -35,6 +35,9 @@ type AdminSyntax interface {
 	// CreateIndex returns the statement that creates the key table's index on a column.
 	CreateIndex(column string) string
 
+	// Concat returns an expression that concatenates string expressions.
+	Concat(expressions ...string) string
+
 	// ByteLength returns an expression for the number of bytes in a column.
 	ByteLength(column string) string
 
@@ -46,7 +49,7 @@ type AdminSyntax interface {
 // database embeds it and adds the rest.
 //
 // Work that grows with the table is divided into short statements. A long one would hold a metadata lock on MySQL, and
-// would keep writers from committing on SQLite, unless that is in WAL mode.
+// would block commits on a SQLite database that is not in WAL mode.
 type Admin struct {
 	DB     *gorm.DB
 	Store  AdminStore
@@ -75,7 +78,7 @@ func Read[T any](ctx context.Context, a Admin, query func(Reader) (T, error)) (r
 	return result, err
 }
 
-// ReadBounded is like [Read], but fails instead of taking long.
+// ReadBounded is like [Read], but with time limits.
 func ReadBounded[T any](ctx context.Context, a Admin, query func(Reader) (T, error)) (T, error) {
 	ctx, cancel := WithBoundedTimeout(ctx)
 	defer cancel()

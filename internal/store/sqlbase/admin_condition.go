@@ -8,19 +8,19 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// unindexedSource is the source, as an expression that no index can serve. It keeps a query on the index of a time
-// column, where the planner might otherwise read a whole source through the primary key.
+// unindexedSource is the source, as an expression that no index can serve. It makes a query use the index on a time
+// column. Otherwise the planner might read a whole source through the primary key.
 const unindexedSource = "substr(source, 1)"
 
 // anyRow matches every row.
 var anyRow = Condition{SQL: "TRUE"}
 
-// holds returns the condition that an expression, followed by its operator, holds for a value.
+// holds returns a condition that compares an expression with a value, as in holds("event_id >=", id).
 func holds(expressionAndOperator string, value any) Condition {
 	return Condition{SQL: expressionAndOperator + " ?", args: []any{value}}
 }
 
-// isAmong matches the rows whose column has one of the values, of which there must be at least one.
+// isAmong matches the rows whose column equals one of the values. values must not be empty.
 func isAmong(column string, values []string) Condition {
 	among := Condition{SQL: column + " IN (?" + strings.Repeat(", ?", len(values)-1) + ")"}
 	for _, value := range values {
@@ -37,7 +37,16 @@ func eventIDContains(part string) Condition {
 	return Condition{SQL: "instr(event_id, ?) > 0", args: []any{part}}
 }
 
-// eventIDStartsWith is a range of the primary key.
+// hasComponent is the condition for filter.Component.
+func (a Admin) hasComponent(filter store.Filter) Condition {
+	if filter.Component == "" {
+		return anyRow
+	}
+	padded := a.Syntax.Concat("' '", `replace(event_id, '"', ' ')`, "' '")
+	return Condition{SQL: "instr(" + padded + ", ?) > 0", args: []any{filter.PaddedComponent()}}
+}
+
+// eventIDStartsWith selects a range of the primary key.
 func eventIDStartsWith(prefix string) Condition {
 	if prefix == "" {
 		return anyRow
@@ -70,8 +79,8 @@ func afterCursor(column string, cursor store.Cursor) Condition {
 	case cursor.Key == store.Key{}:
 		return holds(column+" <", at)
 	}
-	// The first comparison lets the planner use the index on the time column. It is exclusive, so that a lower bound cannot
-	// narrow the range to one value: MySQL reads such a range in ascending order, even for ORDER BY ... DESC.
+	// The first comparison lets the planner use the index on the time column. It is exclusive, so that a lower bound
+	// cannot narrow the range to one value: MySQL reads such a range in ascending order, even for ORDER BY ... DESC.
 	upToCursor := holds(column+" <", formatTime(cursor.Time.Add(time.Microsecond)))
 	follows := Condition{SQL: "(" + column + ", source, event_id) < (?, ?, ?)", args: []any{at, cursor.Key.Source, cursor.Key.EventID}}
 	return upToCursor.and(follows)
