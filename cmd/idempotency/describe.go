@@ -20,7 +20,7 @@ import (
 type description struct {
 	Source  string `json:"source"`
 	EventID string `json:"event_id"`
-	// ClaimedAt is null if the key is not committed, for example because a delivery holds it.
+	// ClaimedAt is null if the key is not committed, because the event is in flight or has failed.
 	ClaimedAt   *time.Time `json:"claimed_at"`
 	CompletedAt *time.Time `json:"completed_at"`
 	// SweptAfter is null for a key without a stored expiry time, unless --retention is set.
@@ -43,7 +43,7 @@ type holderBackend struct {
 	User        string  `json:"user"`
 	Application string  `json:"application"`
 	State       string  `json:"state"`
-	Since       *string `json:"since"` // It is null if the role may not see it.
+	Since       *string `json:"since"` // null if the role lacks the privilege to see it
 	Prepared    string  `json:"prepared"`
 }
 
@@ -65,7 +65,7 @@ type failure struct {
 	Times   int64     `json:"times"`
 	FirstAt time.Time `json:"first_at"`
 	LastAt  time.Time `json:"last_at"`
-	Reason  string    `json:"reason"` // It describes the latest failure.
+	Reason  string    `json:"reason"` // of the latest failure
 }
 
 func describeFailure(f store.Failure) *failure {
@@ -74,26 +74,49 @@ func describeFailure(f store.Failure) *failure {
 
 func (f *failure) String() string {
 	if f.Times == 1 {
-		return "at " + formatTime(f.LastAt) + ": " + sanitize.Line(f.Reason)
+		return "at " + formatTime(f.LastAt) + ": " + displayReason(f.Reason)
 	}
-	return fmt.Sprintf("%d times since %s, the last time at %s: %s", f.Times, formatTime(f.FirstAt), formatTime(f.LastAt), sanitize.Line(f.Reason))
+	return fmt.Sprintf("%d times since %s, most recently at %s: %s",
+		f.Times, formatTime(f.FirstAt), formatTime(f.LastAt), displayReason(f.Reason))
+}
+
+// displayReason formats a stored failure reason with its cause first, because a narrow terminal cuts off the end.
+func displayReason(reason string) string {
+	if reason == store.MismatchReason {
+		return "event ID reused with a different payload"
+	}
+	// Earlier versions stored the second prefix.
+	for _, prefix := range []string{"database error: ", "the database refused a statement: "} {
+		if cause, ok := strings.CutPrefix(reason, prefix); ok {
+			return sanitize.Line(cause) + " (database error)"
+		}
+	}
+	return sanitize.Line(reason)
 }
 
 type digest struct {
 	Scheme string `json:"scheme"`
-	Sum    string `json:"sum"` // It is in hexadecimal.
+	Sum    string `json:"sum"` // hexadecimal
 }
 
 type storedResponse struct {
 	Status int16           `json:"status"`
 	Header json.RawMessage `json:"header"`
 	Bytes  int             `json:"bytes"`
-	JSON   json.RawMessage `json:"json"` // It is the body, if that is valid JSON.
-	Raw    []byte          `json:"raw"`  // It is the body, encoded as base64.
+	JSON   json.RawMessage `json:"json"` // the body, if it is valid JSON
+	Raw    []byte          `json:"raw"`  // the body, encoded as base64
 }
 
-func (a *application) describe(key *idempotency.IdempotencyKey) *description {
-	d := &description{Source: key.Source, EventID: key.EventID, ClaimedAt: utc(key.ClaimedAt)}
+func (a *application) describe(event eventRecord) *description {
+	d := &description{Source: event.key.Source, EventID: event.key.EventID, Failure: event.failure}
+	if event.holder != nil {
+		d.Holder = describeHolder(event.holder)
+	}
+	key := event.row
+	if key == nil {
+		return d
+	}
+	d.ClaimedAt = utc(key.ClaimedAt)
 	if key.CompletedAt != nil {
 		d.CompletedAt = utc(*key.CompletedAt)
 	}
@@ -102,9 +125,9 @@ func (a *application) describe(key *idempotency.IdempotencyKey) *description {
 	}
 	retention := a.retentionOf(key.Source)
 	if retention > 0 {
-		keptUntil := key.ClaimedAt.Add(retention)
-		if d.SweptAfter == nil || keptUntil.After(*d.SweptAfter) {
-			d.SweptAfter = utc(keptUntil)
+		expiry := key.ClaimedAt.Add(retention)
+		if d.SweptAfter == nil || expiry.After(*d.SweptAfter) {
+			d.SweptAfter = utc(expiry)
 		}
 	}
 	d.Digest = describeDigest(key.PayloadDigest)
@@ -137,33 +160,6 @@ func describeResponse(key *idempotency.IdempotencyKey) *storedResponse {
 		r.JSON = key.ResponseRaw
 	}
 	return r
-}
-
-// builtinDigest returns the library's digest with the given scheme name, if there is one.
-func builtinDigest(scheme string) (idempotency.Digest, bool) {
-	builtin := idempotency.SHA256()
-	var ignored []string
-	list, isJSON := strings.CutPrefix(scheme, "json")
-	if isJSON && json.Unmarshal([]byte(list), &ignored) == nil {
-		builtin = idempotency.JSONDigest(ignored...)
-	}
-	return builtin, builtin.Name == scheme && builtin.Sum != nil
-}
-
-// comparePayload sets PayloadMatches by comparing the stored digest with that of a file, or of stdin if file is "-".
-func (d *description) comparePayload(stdin io.Reader, file string) error {
-	payload, err := readPayload(stdin, file)
-	if err != nil {
-		return err
-	}
-	builtin, ok := builtinDigest(d.Digest.Scheme)
-	if !ok {
-		return fmt.Errorf("only the application can compute its digest %.64q", d.Digest.Scheme)
-	}
-	sum := builtin.Sum(payload)
-	matches := hex.EncodeToString(sum[:]) == d.Digest.Sum
-	d.PayloadMatches = &matches
-	return nil
 }
 
 func (d *description) print(out io.Writer) error { return printASCII(out, d) }

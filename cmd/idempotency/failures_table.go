@@ -18,7 +18,7 @@ func (a *application) listFailed(ctx context.Context, filter store.Filter) ([]st
 	if _, err := a.admin.Sources(ctx); err != nil { // The query reads the key table too.
 		return nil, err
 	}
-	missing := fmt.Errorf("failed deliveries are not recorded, because the failures table %s is missing or unusable: %s",
+	missing := fmt.Errorf("failed deliveries are not recorded, because the failures table %s is missing or invalid: %s",
 		a.table.Failures(), store.MigrateHint)
 	return nil, store.Mark(store.Mark(missing, store.ErrFailuresInaccessible), store.ErrSchema)
 }
@@ -35,11 +35,11 @@ func (a *application) failuresTableProblem(ctx context.Context) string {
 	return fmt.Sprintf("the failures table %s cannot be read: %v", a.table.Failures(), err)
 }
 
-// withFailuresNote adds to an error about an unknown event that it may have failed, if its failures cannot be read.
-func (a *application) withFailuresNote(ctx context.Context, err error) error {
-	problem := a.failuresTableProblem(ctx)
-	if problem == "" {
-		return err
+// accessibleFailures is Admin.ListFailures, but treats a missing or unreadable failures table as empty.
+func (a *application) accessibleFailures(ctx context.Context, filter store.Filter) ([]store.Failure, error) {
+	failures, err := a.admin.ListFailures(ctx, filter)
+	if errors.Is(err, store.ErrFailuresInaccessible) {
+		return nil, nil
 	}
-	return fmt.Errorf("%w. The event may also have failed: %s", err, problem)
+	return failures, err
 }

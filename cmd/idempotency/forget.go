@@ -1,54 +1,105 @@
 package main
 
 import (
+	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 func newForget() *cobra.Command {
 	a := application{access: readWrite}
 	var yes bool
 	command := &cobra.Command{
-		Use:   "forget SOURCE ID --yes",
-		Short: "Delete one key, so that its event takes effect again",
-		Long: `Delete one key, so that the next delivery of its event takes effect again.
+		Use:   "forget SOURCE ID",
+		Short: "Delete an idempotency key, so that its event can be reprocessed",
+		Long: `Delete an idempotency key, so that the next delivery of its event is processed
+as a new event.
 
-First undo the effect that the event has had: nothing else does. There is no way
-back but another delivery of the event. Without --yes it asks, and in a script
-it deletes nothing.`,
-		Example: `  idempotency forget stripe evt_1Nv0FGQ9RKHgCVdK --yes
+Revert the event's writes first: forget does not roll them back. A deleted key
+cannot be restored. An event that failed has no key, and can be redelivered
+without this command.
 
-  # an id that begins with a dash
+ID must be the exact stored ID, as printed by "idempotency show". The command
+asks for confirmation; in a script, pass --yes.`,
+		Example: `  idempotency forget stripe evt_1Nv0FGQ9RKHgCVdK
+
+  # in a script, with an ID that starts with a dash
   idempotency forget --yes -- stripe -evt`,
-		Args: cobra.ExactArgs(2),
+		Args: checkForgetArgs,
 		RunE: a.withDB(func(command *cobra.Command, args []string, db *gorm.DB) error {
-			key, err := a.find(db, args[0], args[1])
+			event, err := a.findKeyToForget(command, db, store.Key{Source: args[0], EventID: args[1]})
 			if err != nil {
 				return err
 			}
-			event := fmt.Sprintf("event %q of source %q, claimed at %s", key.EventID, key.Source, key.ClaimedAt.UTC().Format(time.RFC3339))
+			subject := fmt.Sprintf("the key of %v, claimed at %s", event.key, event.row.ClaimedAt.UTC().Format(time.RFC3339))
 			if !yes {
-				if err := confirm(command, "The "+event+", will take effect again. Have you undone its effect?"); err != nil {
+				question := "This deletes " + subject + ". The next delivery will be reprocessed. Have you reverted the event's writes?"
+				if err := confirm(command, question); err != nil {
 					return err
 				}
 			}
-			if err := idempotency.Forget(command.Context(), db, args[0], args[1]); err != nil {
+			if err := idempotency.Forget(command.Context(), db, event.key.Source, event.key.EventID); err != nil {
 				return err
 			}
 			if a.json {
-				return a.describe(key).print(command.OutOrStdout())
+				return a.describe(eventRecord{key: event.key, row: event.row}).print(command.OutOrStdout())
 			}
-			fmt.Fprintf(command.OutOrStdout(), "Deleted the key of %s.\n", event)
+			fmt.Fprintf(command.OutOrStdout(), "Deleted %s.\n", subject)
 			return nil
 		}),
 	}
 	a.addFlags(command)
 	a.addJSONFlag(command)
-	command.Flags().BoolVarP(&yes, "yes", "y", false, "its effect is undone: delete the key")
+	command.Flags().BoolVarP(&yes, "yes", "y", false, "delete the key without asking for confirmation")
 	return command
+}
+
+func checkForgetArgs(_ *cobra.Command, args []string) error {
+	switch {
+	case len(args) == 0:
+		return errors.New("forget requires SOURCE and ID, as in: idempotency forget stripe evt_1")
+	case len(args) == 1:
+		return errors.New(`forget requires both SOURCE and ID: use "idempotency show ID" to find an event's source`)
+	case len(args) > 2:
+		return fmt.Errorf("forget accepts SOURCE and ID, but got %d arguments: quote an ID that contains spaces", len(args))
+	}
+	return checkKeyArgs(args)
+}
+
+// findKeyToForget returns the committed event that has exactly the given key. Other keys are only suggested.
+func (a *application) findKeyToForget(command *cobra.Command, db *gorm.DB, key store.Key) (eventRecord, error) {
+	events, err := a.findExact(db, key)
+	if err != nil {
+		return eventRecord{}, err
+	}
+	if len(events) > 0 {
+		return events[0], events[0].requireCommitted()
+	}
+
+	search, err := a.searchID(db, key)
+	if err != nil {
+		return eventRecord{}, err
+	}
+	if len(search.matches) == 0 {
+		return eventRecord{}, a.notFound(command, search)
+	}
+	isUncommitted := func(event eventRecord) bool { return event.row == nil }
+	committed := slices.DeleteFunc(slices.Clone(search.matches), isUncommitted)
+	if len(committed) == 0 {
+		return eventRecord{}, fmt.Errorf("nothing was deleted: %w", search.matches[0].requireCommitted())
+	}
+	gaps, err := a.searchGaps(command.Context(), search)
+	if err != nil {
+		return eventRecord{}, err
+	}
+	a.printCommands(command, "forget", committed)
+	printNotes(command, gaps...)
+	return eventRecord{}, fmt.Errorf("nothing was deleted, because %q is not an exact stored ID: see the suggestions above", key.EventID)
 }

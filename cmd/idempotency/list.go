@@ -5,7 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net/http"
+	"math"
 	"strings"
 	"time"
 
@@ -13,188 +13,211 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
+const listHelp = `List processed events and their responses, newest first. With --failed, list the
+events that failed and have not been processed since.
+
+ID selects the events of any age whose ID starts with it. If there are none, it
+matches any part of an ID. In a large table, that search covers only recent
+events and reports where it stopped; with --since, it continues to that time.
+
+TIME is a duration before now (90m, 7d), a date (2026-12-24), a timestamp
+(2026-12-24T10:00:00+01:00, "2026-12-24 09:00"), today or yesterday. Times
+without a zone are in UTC, as is the output. Both bounds are inclusive:
+--until 2026-12-24 includes that whole day. They apply to the claim time, or
+with --failed to the time of the last failure.`
+
+// listCommand is the state of the list command.
+type listCommand struct {
+	application
+
+	source string
+	since  period
+	until  period
+	failed bool
+	limit  int
+
+	// columns is the width of the terminal.
+	columns int
+}
+
 func newList(stdout io.Writer) *cobra.Command {
-	var a application
-	var since time.Duration
-	var failed bool
-	var filter store.Filter
+	l := &listCommand{columns: terminalWidth(stdout)}
 	command := &cobra.Command{
 		Use:   "list [ID]",
-		Short: "List the newest events, or those whose id begins so, and what they were answered",
-		Long: `List the newest events, or those whose id begins so, and what they were answered.
-
-An event is found by its id, or by the beginning of it, whenever it came. If none
-begins so, the newest events are looked at for an id that has the text in it. How
-far back that was is said at the end. With --since it goes on to that time.`,
+		Short: "List processed or failed events",
+		Long:  listHelp,
 		Example: `  idempotency list --source stripe --since 1h
+  idempotency list --since 2026-12-24 --until 2026-12-25
 
-  # the id that a customer has sent, or a part of it
+  # search by a full or partial event ID
   idempotency list evt_1Nv0FGQ9
 
-  # what to ask a sender for again, if it does not deliver again by itself
-  idempotency list --failed --source github -n 100000 --json | jq -r '.[].event_id'`,
-		Args: cobra.MaximumNArgs(1),
-		RunE: a.withDB(func(command *cobra.Command, args []string, _ *gorm.DB) error {
-			if filter.Limit < 0 {
-				return errors.New("--limit must not be negative")
-			}
-			filter.EventID = strings.Join(args, "")
-			if since > 0 {
-				filter.Since = time.Now().Add(-since)
-			}
-			if failed {
-				return a.listFailures(command, terminalWidth(stdout), filter)
-			}
-			return a.listKeys(command, terminalWidth(stdout), filter)
-		}),
+  # print the IDs of the events that need a redelivery
+  idempotency list --failed --source github -n 100000 --json |
+    jq -r '.[].event_id'`,
+		Args: l.checkArgs,
+		RunE: l.withDB(l.run),
 	}
-	a.addFlags(command)
-	a.addJSONFlag(command)
+	l.addFlags(command)
+	l.addJSONFlag(command)
+	now := time.Now()
+	setPeriod := func(target *period) func(string) error {
+		return func(text string) (err error) {
+			*target, err = parsePeriod(text, now)
+			return err
+		}
+	}
 	flags := command.Flags()
-	flags.StringVar(&filter.Source, "source", "", "list the events of this source alone")
-	flags.Func("since", "list the events since an `AGE` such as 1h or 7d", func(text string) (err error) {
-		since, err = parseAge(text)
-		return err
-	})
-	flags.BoolVar(&failed, "failed", false, "list the events that failed and have not taken effect since, and why")
-	flags.IntVarP(&filter.Limit, "limit", "n", 50, "list so many events at most")
+	flags.StringVar(&l.source, "source", "", "list only the events of the source `NAME`")
+	flags.Func("since", "list only the events at or after `TIME`", setPeriod(&l.since))
+	flags.Func("until", "list only the events at or before `TIME`", setPeriod(&l.until))
+	flags.BoolVar(&l.failed, "failed", false, "list failed events and their last error")
+	flags.IntVarP(&l.limit, "limit", "n", 50, "list at most `N` events")
 	return command
 }
 
-// listKeys prints the keys that match filter, and then hints for finding more.
-func (a *application) listKeys(command *cobra.Command, columns int, filter store.Filter) error {
-	keys, searchedBackTo, err := a.searchKeys(command.Context(), filter)
-	if err != nil {
-		return err
-	}
-	if a.json {
-		err = printKeysJSON(command.OutOrStdout(), keys)
-	} else {
-		printKeyTable(command.OutOrStdout(), columns, keys)
-	}
-
-	stderr := command.ErrOrStderr()
-	failures, _ := a.admin.ListFailures(command.Context(), filter) // This is only for a hint.
-	if len(failures) > 0 {
-		fmt.Fprintln(stderr, "Such events have failed: --failed lists them.")
-	}
+func (l *listCommand) checkArgs(_ *cobra.Command, args []string) error {
+	hasSince := !l.since.start.IsZero()
+	hasUntil := !l.until.end.IsZero()
+	hasBareDate := l.since.end.Sub(l.since.start) == dayDuration || l.until.end.Sub(l.until.start) == dayDuration
 	switch {
-	case len(keys) == filter.Limit:
-		fmt.Fprintf(stderr, "There may be more: --limit says how many are listed.\n")
-	case !searchedBackTo.IsZero():
-		fmt.Fprintf(stderr, "These are the events since %s. For older ones say --since, such as --since 30d.\n", searchedBackTo.Format(time.RFC3339))
-	case len(keys) == 0 && len(failures) == 0:
-		fmt.Fprintln(stderr, "No stored key matches. An event that is in flight has no stored key yet.")
-	}
-	return err
-}
-
-// searchKeys searches back to filter.Since, in a series of short transactions.
-func (a *application) searchKeys(ctx context.Context, filter store.Filter) (keys []store.KeySummary, searchedBackTo time.Time, err error) {
-	limit := filter.Limit
-	for {
-		page, err := a.admin.ListKeys(ctx, filter)
-		if err != nil {
-			return nil, time.Time{}, err
-		}
-		keys = append(keys, page.Keys...)
-		if page.SearchedBackTo.IsZero() || filter.Since.IsZero() || len(keys) >= limit {
-			return keys, page.SearchedBackTo, nil
-		}
-		filter.Before = store.Cursor{Time: page.SearchedBackTo} // The page is not full, so it has every key at that time.
-		filter.Limit = limit - len(keys)
-	}
-}
-
-// listFailures prints the failed deliveries that [idempotency.Do] has recorded.
-func (a *application) listFailures(command *cobra.Command, columns int, filter store.Filter) error {
-	failures, err := a.listFailed(command.Context(), filter)
-	if err != nil {
-		return err
-	}
-	events := []failedEvent{}
-	rows := [][]string{{"failed", "source", "event", "times, and why the last time"}}
-	for _, f := range failures {
-		events = append(events, failedEvent{Source: f.Key.Source, EventID: f.Key.EventID, Failure: describeFailure(f)})
-		rows = append(rows, []string{formatTime(f.Last), sanitize.Line(f.Key.Source), sanitize.Line(f.Key.EventID), fmt.Sprintf("%d: %s", f.Times, sanitize.Line(f.Reason))})
-	}
-	switch {
-	case len(failures) == filter.Limit:
-		fmt.Fprintf(command.ErrOrStderr(), "There may be more: --limit says how many are listed.\n")
-	case len(failures) == 0:
-		fmt.Fprintln(command.ErrOrStderr(), "No such event has failed, or it has taken effect since.")
-	}
-	if a.json {
-		return printASCII(command.OutOrStdout(), events)
-	}
-	if len(failures) > 0 {
-		printRows(command.OutOrStdout(), columns, rows)
+	case hasBareDate && len(args) > 0 && bareClockPattern.MatchString(args[0]):
+		return fmt.Errorf("%q looks like the time of a timestamp, not an event ID: quote a timestamp that contains a space", args[0])
+	case len(args) > 1:
+		return fmt.Errorf("list accepts one ID, but got %d arguments: use --source for the source, and quote values with spaces", len(args))
+	case l.limit < 0:
+		return errors.New("--limit must not be negative")
+	case hasSince && hasUntil && !l.until.end.After(l.since.start):
+		return fmt.Errorf("--until (%s) must be later than --since (%s)", formatTime(l.until.start.UTC()), formatTime(l.since.start.UTC()))
 	}
 	return nil
 }
 
-// failedEvent is an element of the JSON output of list --failed.
-type failedEvent struct {
-	Source  string   `json:"source"`
-	EventID string   `json:"event_id"`
-	Failure *failure `json:"failure"`
+func (l *listCommand) run(command *cobra.Command, args []string, _ *gorm.DB) error {
+	filter := store.Filter{
+		Source:  l.source,
+		EventID: strings.Join(args, ""),
+		Since:   l.since.start,
+		Before:  store.Cursor{Time: l.until.end},
+		Limit:   min(l.limit, math.MaxInt-1) + 1, // The extra event shows whether there are more.
+	}
+	if l.failed {
+		return l.listFailures(command, filter)
+	}
+	return l.listKeys(command, filter)
 }
 
-// listedKey is an element of the JSON output of list.
-type listedKey struct {
-	Source    string          `json:"source"`
-	EventID   string          `json:"event_id"`
-	ClaimedAt time.Time       `json:"claimed_at"`
-	Response  *listedResponse `json:"answer"` // It is null if the handler did not store one.
+// listKeys prints the keys that match filter, followed by notes on what is not listed.
+func (l *listCommand) listKeys(command *cobra.Command, filter store.Filter) error {
+	ctx := command.Context()
+	page, err := l.searchKeys(ctx, filter)
+	if err == nil && len(page.Keys) == 0 && trimFilter(&filter) {
+		page, err = l.searchKeys(ctx, filter)
+	}
+	if err != nil {
+		return err
+	}
+	keys := page.Keys[:min(len(page.Keys), l.limit)]
+	if l.json {
+		err = printKeysJSON(command.OutOrStdout(), keys)
+	} else {
+		printKeyTable(command.OutOrStdout(), l.columns, keys)
+	}
+	printNotes(command, l.keyNotes(ctx, filter, page)...)
+	return err
 }
 
-type listedResponse struct {
-	Status int16 `json:"status"`
-	Bytes  int64 `json:"bytes"`
+// trimFilter removes white space around the filter's event ID, and reports whether that yields a different search.
+func trimFilter(filter *store.Filter) bool {
+	trimmed := trimPasted(filter.EventID)
+	if trimmed == "" || trimmed == filter.EventID {
+		return false
+	}
+	filter.EventID = trimmed
+	return true
 }
 
-func printKeysJSON(out io.Writer, keys []store.KeySummary) error {
-	listed := []listedKey{}
-	for _, key := range keys {
-		l := listedKey{Source: key.Key.Source, EventID: key.Key.EventID, ClaimedAt: key.ClaimedAt}
-		if key.Status != nil {
-			l.Response = &listedResponse{Status: *key.Status, Bytes: key.BodySize}
+// searchKeys is Admin.ListKeys, but continues back to filter.Since in a series of short transactions.
+func (a *application) searchKeys(ctx context.Context, filter store.Filter) (store.KeyPage, error) {
+	var keys []store.KeySummary
+	for {
+		page, err := a.admin.ListKeys(ctx, filter)
+		if err != nil {
+			return store.KeyPage{}, err
 		}
-		listed = append(listed, l)
-	}
-	return printASCII(out, listed)
-}
-
-func printKeyTable(out io.Writer, columns int, keys []store.KeySummary) {
-	rows := [][]string{keyTableHeader}
-	for _, key := range keys {
-		rows = append(rows, keyRow(key))
-	}
-	if len(rows) > 1 {
-		printRows(out, columns, rows)
+		keys = append(keys, page.Keys...)
+		filter.Limit -= len(page.Keys)
+		if page.SearchedBackTo.IsZero() || filter.Since.IsZero() || filter.Limit == 0 {
+			return store.KeyPage{Keys: keys, SearchedBackTo: page.SearchedBackTo}, nil
+		}
+		filter.Before = store.Cursor{Time: page.SearchedBackTo} // The page is not full, so it has every key at that time.
 	}
 }
 
-var keyTableHeader = []string{"claimed", "source", "event", "answer"}
-
-func keyRow(key store.KeySummary) []string {
-	return []string{formatTime(key.ClaimedAt), sanitize.Line(key.Key.Source), sanitize.Line(key.Key.EventID), summarizeResponse(key)}
-}
-
-// summarizeResponse returns the status of a key's response and the start of its body.
-func summarizeResponse(key store.KeySummary) string {
-	const maxBodyBytes = 240
+// listFailures prints the failed deliveries that [idempotency.Do] has recorded.
+func (l *listCommand) listFailures(command *cobra.Command, filter store.Filter) error {
+	ctx := command.Context()
+	found, err := l.listFailed(ctx, filter)
+	if err == nil && len(found) == 0 && trimFilter(&filter) {
+		found, err = l.listFailed(ctx, filter)
+	}
+	if err != nil {
+		return err
+	}
+	failures := found[:min(len(found), l.limit)]
+	if l.json {
+		err = printFailuresJSON(command.OutOrStdout(), failures)
+	} else {
+		printFailureTable(command.OutOrStdout(), l.columns, failures)
+	}
 	switch {
-	case !key.Complete:
-		return "never: see show"
-	case key.Status == nil:
-		return "200, no body"
-	case len(key.BodyPrefix) == 0:
-		return fmt.Sprintf("%d %s", *key.Status, http.StatusText(int(*key.Status)))
+	case len(found) > l.limit:
+		printNotes(command, moreEventsNote)
+	case len(found) == 0:
+		printNotes(command, l.emptyListNote(ctx, "No failed events match. A failure is no longer listed once its event is processed."))
 	}
-	body := key.BodyPrefix[:min(len(key.BodyPrefix), maxBodyBytes)]
-	return fmt.Sprintf("%d %s", *key.Status, sanitize.Line(string(body)))
+	return err
+}
+
+const moreEventsNote = "More events match. Raise --limit to list them."
+
+// keyNotes describes the events that a list of keys omits.
+func (l *listCommand) keyNotes(ctx context.Context, filter store.Filter, page store.KeyPage) []string {
+	var notes []string
+	switch {
+	case len(page.Keys) > l.limit:
+		notes = append(notes, moreEventsNote)
+	case !page.SearchedBackTo.IsZero():
+		notes = append(notes, fmt.Sprintf("The search stopped at %s. To include older events, add --since, such as --since 30d.",
+			formatTime(page.SearchedBackTo.UTC())))
+	case len(page.Keys) == 0:
+		notes = append(notes, l.emptyListNote(ctx, "No processed events match. Events in flight are not listed."))
+	}
+
+	if filter.EventID != "" {
+		limitNote, err := l.sourceLimitNote(ctx, filter.Source)
+		if err != nil {
+			limitNote = fmt.Sprintf("Some sources may not have been searched: %v", err)
+		}
+		notes = append(notes, limitNote)
+	}
+	filter.Limit = 1
+	if failures, _ := l.admin.ListFailures(ctx, filter); len(failures) > 0 { // An error only loses the hint.
+		notes = append(notes, "Failed events also match this search. Add --failed to list them.")
+	}
+	return notes
+}
+
+// emptyListNote names the flag that made a list empty, if there is an obvious one. Otherwise it returns fallback.
+func (l *listCommand) emptyListNote(ctx context.Context, fallback string) string {
+	if problem, _ := l.unknownSourceProblem(ctx, l.source); problem != "" { // An error only loses the hint.
+		return "--source: " + problem
+	}
+	if l.since.start.After(time.Now()) {
+		return fmt.Sprintf("No events match, because --since (%s) is in the future. Times without a zone are in UTC.",
+			formatTime(l.since.start.UTC()))
+	}
+	return fallback
 }

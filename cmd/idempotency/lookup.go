@@ -13,75 +13,56 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// noKeyError describes an event that has no committed key, but is in flight or has failed.
-type noKeyError struct {
-	partial description
-	state   string
+// eventRecord is what the database knows about an event. At least one of its pointers is not nil.
+type eventRecord struct {
+	key store.Key
+
+	// row is nil unless the event's key is committed.
+	row *idempotency.IdempotencyKey
+
+	// holder is nil unless the event is in flight.
+	holder *store.Holder
+
+	// failure is nil unless the event has an unresolved failure.
+	failure *failure
 }
 
-func (e *noKeyError) Error() string {
-	return fmt.Sprintf("event %q of source %q %s", e.partial.EventID, e.partial.Source, e.state)
-}
-
-// find returns a committed key. If the event is in flight or has only failed, the error is a [noKeyError].
-func (a *application) find(db *gorm.DB, source, id string) (*idempotency.IdempotencyKey, error) {
-	ctx := db.Statement.Context
-	key, err := idempotency.Lookup(ctx, db, source, id)
-	if !errors.Is(err, idempotency.ErrKeyNotFound) {
-		return key, err
-	}
-	partial := description{Source: source, EventID: id}
-	holder, err := a.admin.Holder(ctx, store.Key{Source: source, EventID: id})
-	if err != nil {
-		return nil, err
-	}
-	partial.Failure, err = a.failureOf(ctx, source, id)
-	if err != nil {
-		return nil, err
-	}
+// state describes the event as a predicate, such as "is in flight".
+func (e eventRecord) state() string {
 	switch {
-	case holder != nil:
-		partial.Holder = describeHolder(holder)
-		return nil, &noKeyError{partial: partial, state: "is in flight: its key is held by " + holder.Description}
-	case partial.Failure != nil && partial.Failure.Reason == store.MismatchReason: // Only a stored key causes a mismatch.
-		state := "was processed with an earlier payload, and its key has been deleted. A different payload was rejected "
-		return nil, &noKeyError{partial: partial, state: state + partial.Failure.String()}
-	case partial.Failure != nil:
-		return nil, &noKeyError{partial: partial, state: "has not taken effect: it failed " + partial.Failure.String()}
+	case e.row != nil:
+		return "was claimed at " + formatTime(e.row.ClaimedAt.UTC())
+	case e.holder != nil:
+		return "is in flight: its key is held by " + e.holder.Description
+	case e.failure.Reason == store.MismatchReason: // Only a stored key causes a mismatch.
+		return "was processed with an earlier payload, and its key has been deleted. A different payload was rejected " + e.failure.String()
 	}
-	others, _ := a.claimedSources(ctx, id) // This is only for a hint.
-	if len(others) > 0 {
-		return nil, fmt.Errorf("there is no key of event %q of source %q in %s, but these sources have one: %q", id, source, a.table, others)
-	}
-	unknown := fmt.Errorf("there is no key of event %q of source %q in %s: %s", id, source, a.table, a.missingKeyCauses())
-	return nil, a.withFailuresNote(ctx, unknown)
+	return "has not been processed: it failed " + e.failure.String()
 }
 
-// missingKeyCauses lists why an event may have no key, no holder and no failure.
-func (a *application) missingKeyCauses() string {
-	if a.admin.DetectsHolders() {
-		return "it was never claimed, or its key was deleted"
+// requireCommitted returns an error with the event's state, unless its key is committed.
+func (e eventRecord) requireCommitted() error {
+	if e.row != nil {
+		return nil
 	}
-	return "it was never claimed, its key was deleted, or it is in flight, which this database cannot show"
+	return fmt.Errorf("%v %s", e.key, e.state())
 }
 
-// failureOf returns the event's failures, or nil if no delivery has failed since it was processed.
-func (a *application) failureOf(ctx context.Context, source, id string) (*failure, error) {
-	failures, err := a.admin.FindFailures(ctx, store.Key{Source: source, EventID: id})
-	if err != nil || len(failures) == 0 {
+// findExact returns the events whose stored ID is key.EventID. If key.Source is empty, it checks every source.
+func (a *application) findExact(db *gorm.DB, key store.Key) ([]eventRecord, error) {
+	if key.Source != "" {
+		return a.readEvents(db, []store.Key{key})
+	}
+	keys, err := a.keysWithID(db.Statement.Context, key.EventID)
+	if err != nil {
 		return nil, err
 	}
-	return describeFailure(failures[0]), nil
+	return a.readEvents(db, keys)
 }
 
-// claimedSources returns the sources in which an event is committed or in flight.
-func (a *application) claimedSources(ctx context.Context, id string) ([]string, error) {
-	return a.admin.SourcesOf(ctx, id, slices.Collect(maps.Keys(a.config.Sources)))
-}
-
-// sourcesOf returns the sources in which an event is committed, in flight or failed. It is an error if there are none.
-func (a *application) sourcesOf(ctx context.Context, id string) ([]string, error) {
-	sources, err := a.claimedSources(ctx, id)
+// keysWithID returns a key for each source in which an event ID is committed, in flight or failed.
+func (a *application) keysWithID(ctx context.Context, id string) ([]store.Key, error) {
+	sources, err := a.admin.SourcesOf(ctx, id, slices.Collect(maps.Keys(a.config.Sources)))
 	if err != nil {
 		return nil, err
 	}
@@ -89,14 +70,59 @@ func (a *application) sourcesOf(ctx context.Context, id string) ([]string, error
 	if err != nil {
 		return nil, err
 	}
+	var keys []store.Key
+	for _, source := range sources {
+		keys = append(keys, store.Key{Source: source, EventID: id})
+	}
+	return appendFailedKeys(keys, failures), nil
+}
+
+// appendFailedKeys appends the keys of the failures that keys does not contain yet.
+func appendFailedKeys(keys []store.Key, failures []store.Failure) []store.Key {
 	for _, f := range failures {
-		if !slices.Contains(sources, f.Key.Source) {
-			sources = append(sources, f.Key.Source)
+		if !slices.Contains(keys, f.Key) {
+			keys = append(keys, f.Key)
 		}
 	}
-	if len(sources) == 0 {
-		unknown := fmt.Errorf("no source has an event %q in %s: %s", id, a.table, a.missingKeyCauses())
-		return nil, fmt.Errorf("%w. To search for part of an ID, run: idempotency list PART", a.withFailuresNote(ctx, unknown))
+	return keys
+}
+
+// readEvents returns the record of each key that is committed, in flight or failed.
+func (a *application) readEvents(db *gorm.DB, keys []store.Key) ([]eventRecord, error) {
+	var events []eventRecord
+	for _, key := range keys {
+		event, err := a.readEvent(db, key)
+		if err != nil {
+			return nil, err
+		}
+		if event.row != nil || event.holder != nil || event.failure != nil {
+			events = append(events, event)
+		}
 	}
-	return sources, nil
+	return events, nil
+}
+
+func (a *application) readEvent(db *gorm.DB, key store.Key) (eventRecord, error) {
+	ctx := db.Statement.Context
+	event := eventRecord{key: key}
+	row, err := idempotency.Lookup(ctx, db, key.Source, key.EventID)
+	switch {
+	case err == nil:
+		event.row = row
+	case errors.Is(err, idempotency.ErrKeyNotFound):
+		event.holder, err = a.admin.Holder(ctx, key)
+	case errors.Is(err, idempotency.ErrInvalidKey) && key != trimKey(key):
+		return event, nil // A pasted line break is invalid. The search that follows ignores it.
+	}
+	if err != nil {
+		return eventRecord{}, err
+	}
+	failures, err := a.admin.FindFailures(ctx, key)
+	if err != nil {
+		return eventRecord{}, err
+	}
+	if len(failures) > 0 {
+		event.failure = describeFailure(failures[0])
+	}
+	return event, nil
 }

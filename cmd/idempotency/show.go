@@ -1,187 +1,213 @@
 package main
 
 import (
-	"bytes"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
-	"net/http"
 	"strings"
-	"text/tabwriter"
-	"time"
 
-	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
+const showHelp = `Show an event's status and its stored response.
+
+ID is the stored event ID, or the ID that the webhook provider or API client
+uses. For some sources, the stored ID has more parts:
+
+  github  DELIVERY_GUID HOOK_ID
+  slack   EVENT_ID APP_ID
+  http    METHOD PATH "OWNER" IDEMPOTENCY_KEY
+  grpc    METHOD "CALLER" IDEMPOTENCY_KEY
+
+If one stored ID matches, show prints that event. If several match, it prints
+the command for each and exits with status 1.
+
+Without SOURCE, all sources are searched. If several have exactly this ID, show
+lists them, or with --json prints one object for each.
+
+The exit status is 0 if the event was processed, and 1 if it was not found, is
+in flight or has failed. With --json and an exact stored ID, the last two cases
+also exit with status 0: check whether "claimed_at" is null. With --body, the
+status is 2 if the payload does not match.`
+
+// showCommand is the state of the show command.
+type showCommand struct {
+	application
+
+	// source is the value of --source NAME.
+	source   string
+	bodyFile string
+
+	// columns is the width of the terminal.
+	columns int
+
+	// payload is the content of bodyFile.
+	payload []byte
+}
+
 func newShow(stdout io.Writer) *cobra.Command {
-	var a application
-	var file string
+	s := &showCommand{columns: terminalWidth(stdout)}
 	command := &cobra.Command{
 		Use:   "show [SOURCE] ID",
-		Short: "Show what an event was answered and when, or who holds its key",
-		Long: `Show what an event was answered and when, or who holds its key.
+		Short: "Show an event's status and stored response",
+		Long:  showHelp,
+		Example: `  idempotency show evt_1Nv0FGQ9RKHgCVdK
 
-Without its source the event is looked for in all of them. If several have one of
-this id, they are listed, or with --json printed one after the other.
+  # find a GitHub delivery by its GUID
+  idempotency show github 72d3162e-cc78-11e3-81ab-4c9367dc0958
 
-A request of the middleware webhook.IdempotencyKey is of the source http, and
-its id has the method, path, owner and key: 'POST /orders "customer 1" KEY'.
-
-The exit status is 1 if there is no such key, or a delivery that has not
-committed yet holds it. With --json a key that is held has status 0. With --body
-the status is 2 if the event first came with another payload.`,
-		Example: `  idempotency show evt_1Nv0FGQ9RKHgCVdK --dsn postgres://user@localhost:5432/shop
-
-  # would this payload be refused as a mismatch?
+  # check whether a payload would be rejected as a mismatch
   idempotency show stripe evt_1Nv0FGQ9RKHgCVdK --body event.json`,
-		Args: func(_ *cobra.Command, args []string) error {
-			if len(args) != 1 && len(args) != 2 {
-				return errors.New("show wants the ID of an event, or SOURCE and ID")
-			}
-			return nil
-		},
-		RunE: a.withDB(func(command *cobra.Command, args []string, db *gorm.DB) error {
-			id := args[len(args)-1]
-			sources := args[:len(args)-1]
-			if len(sources) == 0 {
-				found, err := a.sourcesOf(command.Context(), id)
-				if err != nil {
-					return err
-				}
-				sources = found
-			}
-			if len(sources) > 1 && !a.json {
-				return a.listSources(command, db, terminalWidth(stdout), sources, id)
-			}
-			for _, source := range sources {
-				if err := a.show(command, db, source, id, file); err != nil {
-					return err
-				}
-			}
-			return nil
-		}),
+		Args: s.checkArgs,
+		RunE: s.withDB(s.run),
 	}
-	a.addFlags(command)
-	a.addRetentionAndSourceFlags(command)
-	a.addJSONFlag(command)
-	command.Flags().StringVar(&file, "body", "", "say whether the event first came with the payload in this `FILE`, or - for the standard input")
+	s.addFlags(command)
+	s.addJSONFlag(command)
+	s.addRetentionFlag(command, "compute the expiry time with this retention `AGE`")
+	s.config.Sources = make(map[string]idempotency.SourceConfig)
+	flags := command.Flags()
+	flags.Func("source", "the source's `NAME`, or NAME=AGE to set its retention", s.setSource)
+	flags.StringVar(&s.bodyFile, "body", "", "compare the payload in `FILE` (- for stdin)")
 	return command
 }
 
-// show prints one event. If file is not empty, it also compares that payload with the stored digest.
-func (a *application) show(command *cobra.Command, db *gorm.DB, source, id, file string) error {
-	out := command.OutOrStdout()
-	key, err := a.find(db, source, id)
-	var noKey *noKeyError
-	if a.json && file == "" && errors.As(err, &noKey) {
-		return noKey.partial.print(out)
-	}
-	if err != nil {
+// setSource handles --source, which either selects a source as in list, or sets a retention as in sweep.
+func (s *showCommand) setSource(text string) error {
+	if strings.Contains(text, "=") {
+		name, source, err := parseSource(text)
+		s.config.Sources[name] = source
 		return err
 	}
-	d := a.describe(key)
-	d.Failure, err = a.failureOf(command.Context(), source, id)
-	if err != nil {
-		return err
+	switch {
+	case text == "":
+		return errors.New("the source is empty")
+	case s.source != "" && s.source != text:
+		return errors.New("show accepts only one source")
 	}
-	if file != "" {
-		if err := d.comparePayload(command.InOrStdin(), file); err != nil {
-			return fmt.Errorf("--body: %w", err)
-		}
+	s.source = text
+	return nil
+}
+
+func (s *showCommand) checkArgs(_ *cobra.Command, args []string) error {
+	switch {
+	case len(args) == 0:
+		return errors.New("show requires an event ID, optionally preceded by its source")
+	case len(args) > 2:
+		return fmt.Errorf("show accepts [SOURCE] ID, but got %d arguments: quote an ID that contains spaces", len(args))
+	case len(args) == 2 && s.source != "" && s.source != args[0]:
+		return fmt.Errorf("the source is given twice, as %q and %q: quote an ID that contains spaces", s.source, args[0])
 	}
-	if a.json {
-		err = d.print(out)
-	} else {
-		err = printKey(out, key, d)
-	}
-	if err != nil {
-		return err
-	}
-	if d.PayloadMatches != nil && !*d.PayloadMatches {
-		return &idempotency.DigestMismatchError{Source: key.Source, EventID: key.EventID, Scheme: d.Digest.Scheme, ClaimedAt: key.ClaimedAt}
+	return checkKeyArgs(args)
+}
+
+// checkKeyArgs rejects a blank SOURCE or ID, which usually comes from an unset shell variable.
+func checkKeyArgs(args []string) error {
+	switch {
+	case trimPasted(args[len(args)-1]) == "":
+		return errors.New("the event ID is empty")
+	case trimPasted(args[0]) == "":
+		return errors.New("the source is empty")
 	}
 	return nil
 }
 
-// listSources prints a table of the events that have the same ID in several sources.
-func (a *application) listSources(command *cobra.Command, db *gorm.DB, columns int, sources []string, id string) error {
-	rows := [][]string{keyTableHeader}
-	for _, source := range sources {
-		key, err := a.find(db, source, id)
-		var noKey *noKeyError
-		switch {
-		case errors.As(err, &noKey):
-			rows = append(rows, []string{"", sanitize.Line(source), sanitize.Line(id), noKey.state})
-		case err != nil:
-			return err
-		default:
-			rows = append(rows, keyRow(store.KeySummary{
-				Key:        store.Key{Source: source, EventID: id},
-				ClaimedAt:  key.ClaimedAt.UTC(),
-				Complete:   key.CompletedAt != nil,
-				Status:     key.ResponseStatus,
-				BodyPrefix: key.ResponseRaw,
-			}))
-		}
+func (s *showCommand) run(command *cobra.Command, args []string, db *gorm.DB) error {
+	typed := store.Key{Source: s.source, EventID: args[len(args)-1]}
+	if len(args) == 2 {
+		typed.Source = args[0]
 	}
-	printRows(command.OutOrStdout(), columns, rows)
-	fmt.Fprintln(command.ErrOrStderr(), "Several sources have an event of this id. For one of them: idempotency show SOURCE ID")
-	return nil
-}
-
-func printKey(out io.Writer, key *idempotency.IdempotencyKey, d *description) error {
-	summary := "none: answered as 200 with no body"
-	if key.ResponseStatus != nil {
-		status := int(*key.ResponseStatus)
-		summary = fmt.Sprintf("%d %s, %s", status, http.StatusText(status), humanize.Bytes(uint64(len(key.ResponseRaw))))
-	}
-	if key.CompletedAt == nil {
-		summary = "never: other code than the library wrote the key, and its deliveries are in flight for ever"
-	}
-	scheme := strings.TrimPrefix(d.Digest.Scheme+":", idempotency.SHA256().Name+":")
-	lines := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
-	fmt.Fprintf(lines, "event\t%q of source %q\n", key.EventID, key.Source)
-	fmt.Fprintf(lines, "claimed\t%s, %s\n", key.ClaimedAt.UTC().Format(time.RFC3339), humanize.Time(key.ClaimedAt))
-	if d.SweptAfter != nil {
-		fmt.Fprintf(lines, "kept to\t%s\n", d.SweptAfter.Format(time.RFC3339))
-	}
-	fmt.Fprintf(lines, "digest\t%s%s\n", printable([]byte(scheme)), d.Digest.Sum)
-	if d.PayloadMatches != nil {
-		comparison := "is another payload"
-		if *d.PayloadMatches {
-			comparison = "is the same payload"
-		}
-		fmt.Fprintf(lines, "--body\t%s\n", comparison)
-	}
-	fmt.Fprintf(lines, "answer\t%s\n", summary)
-	if d.Failure != nil {
-		fmt.Fprintf(lines, "refused\t%s\n", d.Failure)
-	}
-	if key.ResponseHeader != nil {
-		fmt.Fprintf(lines, "header\t%s\n", printable(key.ResponseHeader))
-	}
-	if err := lines.Flush(); err != nil {
+	if err := s.readBodyFile(command.InOrStdin()); err != nil {
 		return err
 	}
-	return printBody(out, key.ResponseRaw) // The body bypasses the tabwriter, which would change its tabs.
+	events, err := s.findExact(db, typed)
+	if err != nil {
+		return err
+	}
+	if len(events) > 0 {
+		return s.showExact(command, events, typed)
+	}
+
+	search, err := s.searchID(db, typed)
+	if err != nil {
+		return err
+	}
+	if len(search.matches) == 0 {
+		return s.notFound(command, search)
+	}
+	gaps, err := s.searchGaps(command.Context(), search)
+	if err != nil {
+		return err
+	}
+	if len(search.matches) > 1 {
+		s.printCommands(command, "show", search.matches)
+		printNotes(command, gaps...)
+		return fmt.Errorf("the ID %q matches several events: run one of the commands above", search.wanted.EventID)
+	}
+	match := search.matches[0]
+	err = s.showEvent(command, match)
+	printNotes(command, fmt.Sprintf("The ID %q is stored as %v.", typed.EventID, match.key))
+	printNotes(command, gaps...)
+	if err != nil {
+		return err
+	}
+	return match.requireCommitted()
 }
 
-// printBody prints a response body, indented if it is JSON.
-func printBody(out io.Writer, body []byte) error {
-	if len(body) == 0 {
+// showExact prints the events whose stored ID is the one that the user typed.
+func (s *showCommand) showExact(command *cobra.Command, events []eventRecord, typed store.Key) error {
+	limitNote, err := s.sourceLimitNote(command.Context(), typed.Source)
+	if err != nil {
+		return err
+	}
+	defer printNotes(command, limitNote)
+	if len(events) > 1 && !s.json {
+		printEventTable(command.OutOrStdout(), s.columns, events)
+		printNotes(command, "Several sources have an event with this ID. To see one, run: idempotency show SOURCE ID")
+		if s.bodyFile != "" {
+			printNotes(command, "--body was not compared, because it needs a single event.")
+		}
 		return nil
 	}
-	var indented bytes.Buffer
-	if err := json.Indent(&indented, body, "", "  "); err == nil {
-		body = indented.Bytes()
+	for _, event := range events {
+		if err := s.showEvent(command, event); err != nil {
+			return err
+		}
 	}
-	_, err := fmt.Fprintf(out, "\n%s\n", printable(body))
-	return err
+	return nil
+}
+
+// showEvent prints one event, and compares its digest with --body. An event without a committed key is an error, except
+// in plain JSON output, where scripts rely on exit status 0.
+func (s *showCommand) showEvent(command *cobra.Command, event eventRecord) error {
+	d := s.describe(event)
+	switch {
+	case event.row == nil && s.json && s.bodyFile == "":
+		return d.print(command.OutOrStdout())
+	case event.row == nil:
+		return event.requireCommitted()
+	case s.bodyFile == "":
+		return s.printEvent(command.OutOrStdout(), event, d)
+	}
+
+	comparison, err := comparePayload(d, s.payload)
+	if err != nil {
+		return fmt.Errorf("--body: %w", err)
+	}
+	d.PayloadMatches = &comparison.matches
+	if err := s.printEvent(command.OutOrStdout(), event, d); err != nil {
+		return err
+	}
+	printNotes(command, comparison.note)
+	return comparison.err
+}
+
+func (s *showCommand) printEvent(out io.Writer, event eventRecord, d *description) error {
+	if s.json {
+		return d.print(out)
+	}
+	return printKey(out, event.row, d)
 }

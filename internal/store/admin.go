@@ -147,7 +147,9 @@ func (f Filter) MatchesAllKeys() bool { return f.Source == "" && f.EventID == ""
 
 // PaddedComponent returns Component with a space at each end, and with spaces in place of double quotes. An event ID
 // matches if it contains this text after the same transformation.
-func (f Filter) PaddedComponent() string { return " " + strings.ReplaceAll(f.Component, `"`, " ") + " " }
+func (f Filter) PaddedComponent() string {
+	return " " + strings.ReplaceAll(f.Component, `"`, " ") + " "
+}
 
 // Cursor is a position in a list that is sorted by time, source and event ID, in descending order. It includes the key
 // because all events of a batch have the same time. A cursor without a key selects the events before its time.

@@ -32,8 +32,8 @@ func (s *Store) Admin(db *gorm.DB) store.Admin {
 	return admin{Admin: shared, table: s.table}
 }
 
-// SetRetention implements store.Admin. It never waits for a lock while it holds others, so it cannot cause a deadlock, of
-// which a delivery might be the victim.
+// SetRetention implements store.Admin. It never waits for a lock while it holds others, so it cannot cause a deadlock
+// that might roll back a delivery.
 func (a admin) SetRetention(ctx context.Context, params store.RetentionParams) (store.RetentionResult, error) {
 	lock := func(ctx context.Context, e store.Executor, eventIDs []string) error {
 		ignoreRow := func(*sql.Rows) error { return nil }
@@ -47,7 +47,8 @@ func (a admin) SetRetention(ctx context.Context, params store.RetentionParams) (
 }
 
 // lockKeysStatement returns a statement that locks count keys, or fails immediately. Its arguments are those of
-// sqlbase.KeyArgs. It is a join, because for an IN list the server may read the whole source, and meet a key in flight.
+// sqlbase.KeyArgs. It uses a join, because with an IN list the server may scan the whole source and hit an in-flight
+// key.
 func lockKeysStatement(table string, count int) string {
 	given := "SELECT CAST(? AS BINARY) AS id" + strings.Repeat(" UNION ALL SELECT CAST(? AS BINARY)", count-1)
 	return "SELECT COUNT(*) FROM (SELECT CAST(? AS BINARY) AS name) AS s STRAIGHT_JOIN (" + given + ") AS given STRAIGHT_JOIN " +
@@ -57,7 +58,7 @@ func lockKeysStatement(table string, count int) string {
 // adminSyntax implements sqlbase.AdminSyntax.
 type adminSyntax struct{ table store.Table }
 
-// Bounded sets limits that end with the statement. The default wait for a metadata lock is a day or more.
+// Bounded sets limits that apply only to the statement. The default wait for a metadata lock is a day or more.
 func (adminSyntax) Bounded(query string) string {
 	const (
 		mariaDBLimits = "/*M! SET STATEMENT max_statement_time = 5, lock_wait_timeout = 1 FOR*/ "
@@ -71,7 +72,7 @@ func (adminSyntax) SourcesQuery(table string) string {
 	return "SELECT source FROM " + table + sqlbase.ForcePrimaryKey + " GROUP BY source ORDER BY source LIMIT ?"
 }
 
-// IndexedColumnsQuery omits the indexes that the optimizer has been told to ignore.
+// IndexedColumnsQuery omits invisible and ignored indexes.
 func (s adminSyntax) IndexedColumnsQuery() sqlbase.Query {
 	return sqlbase.Query{
 		Operation: "list the indexes",
@@ -84,6 +85,10 @@ func (s adminSyntax) IndexedColumnsQuery() sqlbase.Query {
 func (s adminSyntax) CreateIndex(column string) string {
 	quote := Dialect{}.QuoteIdent
 	return "CREATE INDEX " + quote(s.table.IndexPrefix()+"_"+column) + " ON " + sqlbase.QuoteTable(s.table, quote) + " (" + column + ")"
+}
+
+func (adminSyntax) Concat(expressions ...string) string {
+	return "CONCAT(" + strings.Join(expressions, ", ") + ")"
 }
 
 func (adminSyntax) ByteLength(column string) string { return "LENGTH(" + column + ")" }

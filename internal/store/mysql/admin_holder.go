@@ -12,8 +12,8 @@ import (
 )
 
 // The queries in this file find a key that is in flight by its uncommitted row. The server's lock tables would not show
-// it, because the lock of an inserted row is implicit until another transaction asks for it. They therefore cannot
-// identify the holder, and do not see one on another node of a cluster.
+// it, because the lock of an inserted row is implicit until another transaction requests it. The queries
+// therefore cannot identify the holder, and cannot detect one on another node of a cluster.
 
 // DetectsHolders implements store.Admin.
 func (admin) DetectsHolders() bool { return true }
@@ -26,10 +26,10 @@ func (a admin) Holder(ctx context.Context, key store.Key) (*store.Holder, error)
 	if err != nil || len(sources) == 0 {
 		return nil, err
 	}
-	return &store.Holder{Description: "a transaction that has not committed"}, nil
+	return &store.Holder{Description: "an uncommitted transaction"}, nil
 }
 
-// SourcesOf implements store.Admin. It needs both reads, because the first misses a key whose deletion is not committed.
+// SourcesOf implements store.Admin. It needs both reads, because the first misses a key whose deletion is uncommitted.
 func (a admin) SourcesOf(ctx context.Context, eventID string, known []string) ([]string, error) {
 	find := func(r sqlbase.Reader) ([]string, error) { return r.FindSources(eventID, known) }
 	written, err := a.readUncommitted(ctx, find)

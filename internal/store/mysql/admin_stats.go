@@ -30,8 +30,8 @@ func (a admin) Stats(ctx context.Context, params store.StatsParams) (store.Stats
 	return a.StatsOf(ctx, size, params)
 }
 
-// Storage implements store.Admin. InnoDB updates the sizes whenever a tenth of the rows has changed, and has no counters
-// for a table. The primary key is part of TableBytes, because it holds the rows.
+// Storage implements store.Admin. InnoDB updates the sizes whenever a tenth of the rows has changed, and has no
+// per-table counters. The primary key is part of TableBytes, because it holds the rows.
 func (a admin) Storage(ctx context.Context) (size store.Storage, err error) {
 	err = store.RunAdminTx(ctx, a.DB, sql.LevelReadCommitted, func(tx gorm.ConnPool) error {
 		size, err = a.readStorage(ctx, tx)
@@ -46,7 +46,7 @@ func (a admin) readStorage(ctx context.Context, tx gorm.ConnPool) (store.Storage
 	query := sqlbase.Query{Operation: "read the table's size", SQL: storageQuery, Args: []any{schema, a.table.Name}}
 	conn := gormconn.Unwrap(tx)
 
-	// A session that is not restored only loses the cache.
+	// If restoring the setting fails, the session merely runs without the cache.
 	if _, err := conn.ExecContext(ctx, disableStatsCache); err != nil {
 		return store.Storage{}, wrapError(query.Operation, err)
 	}

@@ -10,7 +10,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// keysPerStatement is roughly how many keys one statement reads of a count that covers the whole table.
+// keysPerStatement is roughly how many keys each statement reads when the whole table is counted.
 const keysPerStatement = 10_000
 
 // sourceGroup describes the keys of one source among those that a statement has read.
@@ -39,14 +39,14 @@ func (r Reader) groupBySource(from string, args []any) ([]sourceGroup, error) {
 	})
 }
 
-// groupClaims returns the groups of all keys in a period of claim times. A source may have several.
+// groupClaims returns the groups of all keys claimed in a period. A source may have several groups.
 func (a Admin) groupClaims(ctx context.Context, period Condition) ([]sourceGroup, error) {
 	return collectInParts(ctx, a, "claimed_at", period, func(r Reader, part Condition) ([]sourceGroup, error) {
 		return r.groupBySource(a.Keys.Name+" WHERE "+part.SQL, part.args)
 	})
 }
 
-// countOverdue returns the number of keys of each source that a sweep could have deleted for at least grace.
+// countOverdue returns the number of keys per source that have been eligible for deletion for at least grace.
 func (a Admin) countOverdue(ctx context.Context, retention store.RetentionPolicy, grace time.Duration) (map[string]int64, error) {
 	const noLimit = math.MaxInt
 	pastMinimum := pastRetention(a.Clock, retention.Minimum, grace)
@@ -84,7 +84,7 @@ func overdueWithoutExpiry(clock Clock, retention store.RetentionPolicy, grace ti
 func (r Reader) countAsOverdue(where Condition, limit int) ([]store.SourceCount, error) {
 	keys := "SELECT source FROM " + r.Keys.Name + " WHERE " + where.SQL + " LIMIT ?"
 	query := Query{
-		Operation: "count the overdue keys",
+		Operation: "count expired keys",
 		SQL:       "SELECT source, COUNT(*) FROM (" + keys + ") AS k GROUP BY source",
 		Args:      where.ArgsWith(limit),
 	}
@@ -94,8 +94,8 @@ func (r Reader) countAsOverdue(where Condition, limit int) ([]store.SourceCount,
 	})
 }
 
-// collectInParts divides a range of an indexed time column into parts of about keysPerStatement keys. It calls query for
-// each part, in a transaction of its own.
+// collectInParts divides a range of an indexed time column into parts of about keysPerStatement keys. It calls query
+// for each part in a separate transaction.
 func collectInParts[T any](ctx context.Context, a Admin, column string, whole Condition, query func(Reader, Condition) ([]T, error)) ([]T, error) {
 	var all []T
 	remaining := whole

@@ -14,7 +14,7 @@ const maxFailedSources = 100
 // ListFailures implements store.Admin.
 func (a Admin) ListFailures(ctx context.Context, filter store.Filter) ([]store.Failure, error) {
 	where := withinTimes("last_at", filter).and(unindexedSourceIs(filter.Source)).and(eventIDContains(filter.EventID))
-	return a.queryFailures(ctx, where, max(filter.Limit, 0))
+	return a.queryFailures(ctx, where.and(a.hasComponent(filter)), max(filter.Limit, 0))
 }
 
 // FindFailures implements store.Admin.
@@ -33,7 +33,7 @@ func (a Admin) FindFailures(ctx context.Context, key store.Key) ([]store.Failure
 // queryFailures may read the whole failures table, whose size is limited.
 func (a Admin) queryFailures(ctx context.Context, where Condition, limit int) ([]store.Failure, error) {
 	query := Query{
-		Operation: "list the events that failed",
+		Operation: "list failed events",
 		SQL: "SELECT source, event_id, times, " + selectTime("first_at") + ", " + selectTime("last_at") + ", reason" +
 			" FROM " + a.FailuresTable + " AS f WHERE " + where.SQL + " AND " + IsUnresolved(a.Keys.Name) + newestFirst("last_at") + " LIMIT ?",
 		Args: where.ArgsWith(limit),

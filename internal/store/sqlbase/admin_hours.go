@@ -46,8 +46,8 @@ func (r Reader) countByHour() (store.HourlyCounts, error) {
 
 // countHour returns the number of keys that each source claimed in an hour.
 //
-// Counting the entries of an index is several times cheaper than grouping them by source. So a busy hour is counted as a
-// whole, and divided among the sources in the proportions of its first and last keys.
+// Counting index entries is several times cheaper than grouping them by source. For a busy hour, it therefore counts
+// only the total, and divides it among the sources in proportion to their share of the hour's first and last keys.
 func (r Reader) countHour(hour, now time.Time) (counts map[string]int64, exact bool, err error) {
 	inHour := claimedBetween(hour, hour.Add(time.Hour))
 	total, err := r.countUpTo("", inHour, maxCountedPerHour)

@@ -11,16 +11,16 @@ import (
 )
 
 const (
-	// maxPrefixMatches is how many keys a search of the primary key reads. That is not ordered by time, so they must all
-	// be read and sorted.
+	// maxPrefixMatches is how many keys a search of the primary key reads. That index is not ordered by time, so they
+	// must all be read and sorted.
 	maxPrefixMatches = 5000
 
 	// bodyPrefixBytes is the length of store.KeySummary.BodyPrefix.
 	bodyPrefixBytes = 240
 )
 
-// searchWindows are the numbers of keys in the successive windows of a search of the newest keys. The first is small,
-// because it fills the page of most searches.
+// searchWindows are the sizes, in keys, of the successive windows of searchNewest. The first is small, because most
+// searches fill their page from it.
 var searchWindows = []int{2_000, 18_000, 80_000}
 
 // ListKeys implements store.Admin. The table has indexes on the key and on the claim time, but none for substrings.
@@ -29,8 +29,8 @@ func (a Admin) ListKeys(ctx context.Context, filter store.Filter) (store.KeyPage
 		return store.KeyPage{}, nil
 	}
 	return ReadBounded(ctx, a, func(r Reader) (store.KeyPage, error) {
-		if filter.Source == "" && filter.EventID == "" {
-			return r.searchNewest(filter, []int{filter.Limit}) // Every key matches.
+		if filter.MatchesAllKeys() {
+			return r.searchNewest(filter, []int{filter.Limit})
 		}
 		keys, conclusive, err := r.searchPrimaryKey(filter)
 		if err != nil || conclusive {
@@ -40,8 +40,8 @@ func (a Admin) ListKeys(ctx context.Context, filter store.Filter) (store.KeyPage
 	})
 }
 
-// searchPrimaryKey finds keys of any age: those with the prefix or, if there are none, those of a small source that
-// contain it. Its result is inconclusive if it would have to read too many keys.
+// searchPrimaryKey finds keys of any age that have the prefix. If there are none and the source is small, it matches
+// the event ID as a substring instead. Its result is inconclusive if it would have to read too many keys.
 func (r Reader) searchPrimaryKey(filter store.Filter) (keys []store.KeySummary, conclusive bool, err error) {
 	sources := []string{filter.Source}
 	if filter.Source == "" {
@@ -52,6 +52,9 @@ func (r Reader) searchPrimaryKey(filter store.Filter) (keys []store.KeySummary, 
 	}
 	if len(sources) == 0 {
 		return nil, true, nil
+	}
+	if filter.EventID == "" && len(sources) == store.MaxSources {
+		return nil, false, nil // Only the search by time covers the remaining sources.
 	}
 
 	near := isAmong("source", sources).and(eventIDStartsWith(filter.EventID))
@@ -77,7 +80,7 @@ func (r Reader) searchPrimaryKey(filter store.Filter) (keys []store.KeySummary, 
 func (r Reader) searchAmong(near Condition, filter store.Filter) ([]store.KeySummary, error) {
 	// The inner LIMIT keeps the planner from merging the queries, and allows for keys that are claimed after the count.
 	nearKeys := "SELECT source, event_id, claimed_at FROM " + r.Keys.Name + ForcePrimaryKey + " WHERE " + near.SQL + " LIMIT ?"
-	where := withinTimes("claimed_at", filter).and(eventIDContains(filter.EventID))
+	where := withinTimes("claimed_at", filter).and(eventIDContains(filter.EventID)).and(r.hasComponent(filter))
 	return r.summarize(Query{
 		Operation: "search by key",
 		SQL:       "SELECT source, event_id FROM (" + nearKeys + ") AS near WHERE " + where.SQL + newestFirst("claimed_at") + " LIMIT ?",
@@ -85,11 +88,11 @@ func (r Reader) searchAmong(near Condition, filter store.Filter) ([]store.KeySum
 	})
 }
 
-// searchNewest reads windows of the given numbers of keys, newest first, until the page is full. A window includes every
-// key that shares its oldest claim time, so a search can continue before that time.
+// searchNewest reads windows of the given sizes, newest first, until the page is full. A window includes every key
+// that shares its oldest claim time, so a search can continue before that time.
 //
 // Even a search without a filter needs a window. Otherwise SQLite sorts the whole table, because its index on the claim
-// time does not order the keys that share one.
+// time does not order keys with equal times.
 func (r Reader) searchNewest(filter store.Filter, windows []int) (store.KeyPage, error) {
 	var keys []store.KeySummary
 	var searchedBackTo time.Time
@@ -120,7 +123,8 @@ func (r Reader) searchNewest(filter store.Filter, windows []int) (store.KeyPage,
 // searchWindow uses the index on the claim time, and matches the event ID as a substring.
 func (r Reader) searchWindow(filter store.Filter, window Condition) ([]store.KeySummary, error) {
 	// The window comes first, so that SQLite uses it to bound the index scan.
-	where := window.and(withinTimes("claimed_at", filter)).and(unindexedSourceIs(filter.Source)).and(eventIDContains(filter.EventID))
+	where := window.and(withinTimes("claimed_at", filter)).and(unindexedSourceIs(filter.Source))
+	where = where.and(eventIDContains(filter.EventID)).and(r.hasComponent(filter))
 	return r.summarize(Query{
 		Operation: "search by time",
 		SQL:       "SELECT source, event_id FROM " + r.Keys.Name + " WHERE " + where.SQL + newestFirst("claimed_at") + " LIMIT ?",

@@ -11,7 +11,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Reader runs the operator queries of one transaction.
+// Reader runs the administrative queries of one transaction.
 type Reader struct {
 	Admin
 
@@ -22,8 +22,8 @@ type Reader struct {
 	rewrite func(query string) string
 }
 
-// ReaderOn returns a reader whose queries run on conn. They bypass GORM's statement cache, which their many variants
-// would fill.
+// ReaderOn returns a reader whose queries run on conn. They bypass GORM's statement cache, because their many
+// variants would fill it.
 func (a Admin) ReaderOn(ctx context.Context, conn gorm.ConnPool) Reader {
 	unchanged := func(query string) string { return query }
 	return Reader{Admin: a, ctx: ctx, conn: gormconn.Unwrap(conn), rewrite: unchanged}
@@ -73,7 +73,7 @@ func scanString(rows *sql.Rows) (text string, err error) {
 	return text, err
 }
 
-// countUpTo counts the keys that match a condition, but stops at limit. hint follows the table's name.
+// countUpTo counts the keys that match a condition, but stops at limit. hint is an optional index hint.
 func (r Reader) countUpTo(hint string, where Condition, limit int) (count int, err error) {
 	query := Query{
 		Operation: "count keys",

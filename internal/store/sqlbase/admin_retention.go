@@ -12,11 +12,12 @@ import (
 )
 
 const (
-	// maxRetentionBatch is how many keys one transaction rewrites at most. While it runs, their duplicates wait on MySQL,
-	// and all new events wait on SQLite. MariaDB would turn a list of 1000 into a subquery, which may lock other keys.
+	// maxRetentionBatch is the maximum number of keys that one transaction updates. The transaction blocks duplicates of
+	// those keys on MySQL, and all new events on SQLite. MariaDB would turn an IN list of 1000 values into a subquery,
+	// which may lock other keys.
 	maxRetentionBatch = 900
 
-	// A batch that meets a lock is rolled back, and is retried after retentionLockPause, for up to retentionLockWait.
+	// A batch that hits a lock is rolled back and retried after retentionLockPause, for up to retentionLockWait.
 	retentionLockPause = 50 * time.Millisecond
 	retentionLockWait  = 30 * time.Second
 )
@@ -33,7 +34,7 @@ func (a Admin) RetentionApplies(ctx context.Context, retentions store.Retentions
 	return a.Keys.RetentionApplies(ctx, e, a.Clock, retentions)
 }
 
-// RetentionUpdate has what differs between the databases in [Admin.UpdateRetention].
+// RetentionUpdate holds the database-specific parts of [Admin.UpdateRetention].
 type RetentionUpdate struct {
 	// Expiry is an expression for the new expiry time of a key.
 	Expiry string
@@ -46,7 +47,7 @@ type RetentionUpdate struct {
 }
 
 // UpdateRetention implements store.Admin.SetRetention. A plain read selects the batch, and the UPDATE names each of its
-// keys. An UPDATE of a range would wait for the keys in it that are in flight, and hold its locks meanwhile.
+// keys. An UPDATE of a range would wait for in-flight keys in that range while holding its own locks.
 func (a Admin) UpdateRetention(ctx context.Context, params store.RetentionParams, update RetentionUpdate) (store.RetentionResult, error) {
 	query := Query{
 		Operation: "find the keys of a source",

@@ -3,24 +3,23 @@ package sqlbase
 import (
 	"context"
 	"slices"
-)
 
-// maxSources is how many sources are listed, and therefore in how many an event ID is looked up.
-const maxSources = 1000
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
 
 // Sources implements store.Admin.
 func (a Admin) Sources(ctx context.Context) ([]string, error) {
 	return ReadBounded(ctx, a, Reader.ListSources)
 }
 
-// ListSources returns the first sources that have keys, in order.
+// ListSources returns the first store.MaxSources sources that have keys, sorted.
 func (r Reader) ListSources() ([]string, error) {
-	query := Query{Operation: "list the sources", SQL: r.Syntax.SourcesQuery(r.Keys.Name), Args: []any{maxSources}}
+	query := Query{Operation: "list the sources", SQL: r.Syntax.SourcesQuery(r.Keys.Name), Args: []any{store.MaxSources}}
 	return collectRows(r, query, scanString)
 }
 
-// FindSources returns the sources, in order, in which the reader sees an event ID. It checks those of ListSources, and the
-// known ones.
+// FindSources returns the sorted sources that have an event ID. It checks the result of ListSources and the sources in
+// known.
 func (r Reader) FindSources(eventID string, known []string) ([]string, error) {
 	stored, err := r.ListSources()
 	if err != nil {
@@ -29,14 +28,14 @@ func (r Reader) FindSources(eventID string, known []string) ([]string, error) {
 	return r.FindSourcesAmong(eventID, slices.Concat(stored, known))
 }
 
-// FindSourcesAmong returns those of the candidates, in order, in which the reader sees an event ID.
+// FindSourcesAmong returns the candidate sources that have an event ID, sorted.
 func (r Reader) FindSourcesAmong(eventID string, candidates []string) ([]string, error) {
 	if len(candidates) == 0 {
 		return nil, nil
 	}
 	where := isAmong("source", candidates).and(holds("event_id =", eventID))
 	query := Query{
-		Operation: "look for an event's sources",
+		Operation: "find the sources of an event",
 		SQL:       "SELECT source FROM " + r.Keys.Name + ForcePrimaryKey + " WHERE " + where.SQL + " ORDER BY source",
 		Args:      where.args,
 	}

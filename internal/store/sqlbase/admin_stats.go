@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	// minSamplePerSource is how many keys of each source are sampled at least.
+	// minSamplePerSource is the minimum number of keys that are sampled from each source.
 	minSamplePerSource = 20
 
 	// maxKeysPerPage is more than a page of these databases usually holds. It guards against a stale size.
@@ -26,8 +26,8 @@ func (a Admin) CountOverdue(ctx context.Context, retention store.RetentionPolicy
 
 // StatsOf implements store.Admin.Stats, for a table of the given size.
 //
-// These databases cannot read randomly chosen pages. So the keys are counted exactly, through the indexes, and only what
-// needs their rows is sampled: the responses and the retentions.
+// These databases cannot read randomly chosen pages. StatsOf therefore counts the keys exactly, using the indexes, and
+// samples only the values that require reading rows: the responses and the retentions.
 func (a Admin) StatsOf(ctx context.Context, size store.Storage, params store.StatsParams) (store.Stats, error) {
 	stats, err := a.countAll(ctx, params.Retention, params.Grace)
 	if err != nil {
@@ -81,13 +81,13 @@ func (a Admin) countAll(ctx context.Context, retention store.RetentionPolicy, gr
 	return counter.stats(overdue), nil
 }
 
-// claimCounter adds up groups of keys, none of which may span two of its periods.
+// claimCounter adds up groups of keys. Each group must lie within one of its periods.
 type claimCounter struct {
 	now     time.Time
 	hours   []store.HourCount
 	sources map[string]store.SourceStats
 
-	// A claim can only have written times from validFrom up to validTo.
+	// Claim times before validFrom, or from validTo on, are invalid.
 	validFrom time.Time
 	validTo   time.Time
 

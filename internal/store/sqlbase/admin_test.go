@@ -165,6 +165,7 @@ func (f adminFixture) checkWorkIsBounded(hour time.Time) {
 		{filter: store.Filter{Source: "unknown"}, maxRows: small},
 		{filter: store.Filter{EventID: "evt_00001"}, maxRows: small},
 		{filter: store.Filter{EventID: "nothing"}, maxRows: 3 * sqlbase.SearchBudget},
+		{filter: store.Filter{Component: "nothing"}, maxRows: searchLimit},
 		{filter: store.Filter{Source: "busy", EventID: "nothing", Before: cursor}, maxRows: searchLimit},
 	} {
 		test.filter.Limit = 10

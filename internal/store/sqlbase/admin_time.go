@@ -13,8 +13,8 @@ var (
 	latestTime   = time.Date(9999, time.December, 31, 0, 0, 0, 0, time.UTC)
 )
 
-// formatTime returns the argument for a time. It is text, because a driver would convert a time.Time to the zone and
-// the format of its own settings.
+// formatTime returns the argument for a time. It is text, because a driver would convert a time.Time to its own
+// configured time zone and format.
 func formatTime(at time.Time) string {
 	switch {
 	case at.Before(earliestTime):
@@ -25,8 +25,8 @@ func formatTime(at time.Time) string {
 	return at.UTC().Format(TimeLayout)
 }
 
-// selectTime returns the expression that a storedTime scans. It is hex-encoded, because some SQLite drivers reformat text
-// that looks like a time.
+// selectTime returns the expression that a storedTime scans. It is hex-encoded, because some SQLite drivers reformat
+// text that looks like a time.
 func selectTime(expression string) string { return "HEX(CAST(" + expression + " AS CHAR))" }
 
 // storedTime is the exact text of a time, so that it equals its column when it is sent back. NULL is the empty string.
@@ -43,10 +43,10 @@ func (s *storedTime) Scan(column any) error {
 	return err
 }
 
-// storedTimeLayouts start with the library's own. In the others, SQLite's drivers write the times of other code.
+// storedTimeLayouts lists the library's layout first, then those that SQLite drivers use when other code writes a time.
 var storedTimeLayouts = []string{time.DateTime, time.DateTime + "Z07:00", time.RFC3339, time.DateTime + " -0700 MST"}
 
-// time returns the zero time for NULL and for an invalid value. One such row must not hide all others from an operator.
+// time returns the zero time for NULL and for an invalid value. One bad row must not make a whole listing fail.
 func (s *storedTime) time() time.Time {
 	text, _, _ := strings.Cut(string(*s), " m=") // time.Time.String appends the monotonic clock.
 	for _, layout := range storedTimeLayouts {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
+	"strings"
 
 	"gorm.io/gorm"
 
@@ -11,7 +12,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
-// admin implements store.Admin. Its reads use no transaction, because even a read-only BEGIN may wait for the write lock.
+// admin implements store.Admin. Its reads use no transaction, because even a read-only BEGIN may wait for the write
+// lock.
 type admin struct {
 	sqlbase.Admin
 
@@ -31,7 +33,7 @@ func (s *Store) Admin(db *gorm.DB) store.Admin {
 	return admin{Admin: shared, table: s.table}
 }
 
-// DetectsHolders implements store.Admin. No connection can see what another has written before it commits.
+// DetectsHolders implements store.Admin. A connection cannot see another connection's uncommitted writes.
 func (admin) DetectsHolders() bool { return false }
 
 // Holder implements store.Admin. See DetectsHolders.
@@ -92,6 +94,8 @@ func (s adminSyntax) CreateIndex(column string) string {
 	index := store.Table{Schema: s.table.Schema, Name: s.table.IndexPrefix() + "_" + column}
 	return "CREATE INDEX " + index.Quoted() + " ON " + store.QuoteName(s.table.Name) + " (" + column + ")"
 }
+
+func (adminSyntax) Concat(expressions ...string) string { return strings.Join(expressions, " || ") }
 
 // ByteLength does not read a blob. Other code may have stored text, whose length would be in characters.
 func (adminSyntax) ByteLength(column string) string {

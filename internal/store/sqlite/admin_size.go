@@ -16,7 +16,7 @@ const (
 	rowOverhead        = 20
 	indexEntryOverhead = 10
 
-	// indexCount includes the primary key, which SQLite stores apart from the rows.
+	// indexCount includes the primary key, which SQLite stores separately from the rows.
 	indexCount = 3
 
 	// indexFill is the typical fraction of an index page that is in use.

@@ -8,11 +8,11 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
-// maxBytesWithoutWAL is the size of the largest database whose table is measured if it is not in WAL mode. That reads
-// every page in one statement, during which no writer could commit.
+// maxBytesWithoutWAL is the largest database outside WAL mode in which the table is measured. Measuring reads every
+// page in one statement, which blocks all commits.
 const maxBytesWithoutWAL = 128 << 20
 
-// storageQuery reads the objects of a table from the catalog of its schema. Its arguments are the names of both.
+// storageQuery reads the sizes of a table and its indexes. Its arguments are the schema name and the table name.
 func storageQuery(catalog string) string {
 	return `SELECT COALESCE(SUM(s.pageno * (m.type = 'table')), 0), COALESCE(SUM(s.pgsize * (m.type = 'table')), 0),
   COALESCE(SUM(s.pgsize * (m.type = 'index')), 0)
@@ -29,7 +29,7 @@ func (a admin) Stats(ctx context.Context, params store.StatsParams) (store.Stats
 }
 
 // Storage implements store.Admin. The sizes are unknown if the driver was built without the virtual table dbstat, or if
-// reading them would block writers for long.
+// reading them would block writers for too long.
 func (a admin) Storage(ctx context.Context) (store.Storage, error) {
 	r := a.ReaderOn(ctx, a.DB.Statement.ConnPool)
 	schema := cmp.Or(a.table.Schema, "main")

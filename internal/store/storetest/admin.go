@@ -289,7 +289,8 @@ func testHolder(f *fixture) {
 	wantEqual(f, "Holder after the rollback", holderOf(key), nil)
 }
 
-// testDetectsHolders keeps a store from skipping the tests above: a database that locks rows can show their holders.
+// testDetectsHolders prevents a store from opting out of the tests above: a database with row locks must detect
+// holders.
 func testDetectsHolders(f *fixture) {
 	wantEqual(f, "DetectsHolders", f.admin().DetectsHolders(), f.store.HasRowLocks())
 }

@@ -17,6 +17,8 @@ func adminSearchTests() []testCase {
 		{name: "PagesThroughTies", run: testPagesThroughTies},
 		{name: "PagesThroughTiedFailures", run: testPagesThroughTiedFailures},
 		{name: "FiltersCompareBytes", run: testFiltersCompareBytes},
+		{name: "FilterComponent", run: testFilterComponent},
+		{name: "ComponentInLastSource", run: testComponentInLastSource},
 		{name: "FilterTimes", run: testFilterTimes},
 		{name: "MismatchIsUnresolved", run: testMismatchIsUnresolved},
 		{name: "WithoutFailuresTable", run: testWithoutFailuresTable},
@@ -24,7 +26,7 @@ func adminSearchTests() []testCase {
 	}
 }
 
-// testPagesThroughTies uses claim times that are a microsecond apart, and each shared by several pages.
+// testPagesThroughTies uses claim times that are a microsecond apart. The keys of each time span several pages.
 func testPagesThroughTies(f *fixture) {
 	var rows []seed
 	base := agedKey(store.Key{}, 10*time.Second, day)
@@ -138,6 +140,44 @@ func testFiltersCompareBytes(f *fixture) {
 	wantSlice(f, "keys for invalid UTF-8", keysOf(f.listKeys(store.Filter{EventID: "\xfe\xff", Limit: 1})), nil)
 }
 
+func testFilterComponent(f *fixture) {
+	matching := []string{"POST /orders \"ann\" \"é_1\"", "a é_1 b", "topic é_1", "é_1", "é_1 4711"}
+	others := []string{"é_12", "é_12 4711", "topic é_12", "topic xé_1", "É_1 4711", "e_1 4711", "éx1 4711"}
+	for _, id := range slices.Concat(matching, others) {
+		f.insert(agedKey(f.key(id), 10*time.Second, day))
+		f.writeFailures(failureOf(store.Key{Source: "failed", EventID: id}, time.Hour, "failed"))
+	}
+	// With an EventID that is not a prefix, ListKeys searches by time instead of by key.
+	for _, filter := range []store.Filter{{}, {Source: f.source}, {EventID: "_1"}} {
+		filter.Component = "é_1"
+		filter.Limit = 100
+		var got []string
+		for _, key := range f.listKeys(filter) {
+			got = append(got, key.Key.EventID)
+		}
+		slices.Sort(got)
+		wantSlice(f, fmt.Sprintf("keys for %+v", filter), got, matching)
+	}
+
+	var got []string
+	for _, failure := range f.listFailures(store.Filter{Component: "é_1", Limit: 100}) {
+		got = append(got, failure.Key.EventID)
+	}
+	slices.Sort(got)
+	wantSlice(f, "failures", got, matching)
+}
+
+// testComponentInLastSource searches for a key whose source Admin.Sources omits.
+func testComponentInLastSource(f *fixture) {
+	rows := make([]seed, store.MaxSources+1)
+	for i := range rows {
+		rows[i] = agedKey(store.Key{Source: fmt.Sprintf("s%04d", i), EventID: fmt.Sprint("topic ", i)}, 10*time.Second, day)
+	}
+	f.insert(rows...)
+	found := f.listKeys(store.Filter{Component: strconv.Itoa(store.MaxSources), Limit: 1})
+	wantSlice(f, "keys", keysOf(found), []store.Key{rows[store.MaxSources].key})
+}
+
 func testFilterTimes(f *fixture) {
 	row := agedKey(f.key("event"), 10*time.Second, day)
 	f.insert(row)
@@ -171,7 +211,7 @@ func testMismatchIsUnresolved(f *fixture) {
 	f.wantFailures("ListFailures", f.listFailures(store.Filter{Limit: 10}), afterClaim)
 }
 
-// testWithoutFailuresTable is the state of a database that has not had the table's migration yet.
+// testWithoutFailuresTable covers a database on which the migration for that table has not run yet.
 func testWithoutFailuresTable(f *fixture) {
 	key := f.key("event")
 	f.deliver(key)

@@ -8,7 +8,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// seedCounts commits four keys of the source "large" and one of "a small one". Of the former, one expired an hour ago
+// seedCounts commits four keys of the source "large" and one of "a small one". Of the four, one expired an hour ago
 // and two expired nine days ago. It returns the oldest claim time.
 func (f *fixture) seedCounts() (oldest time.Time) {
 	f.Helper()
@@ -122,8 +122,8 @@ func (f *fixture) health(admin store.Admin, retention store.RetentionPolicy) *st
 	return report
 }
 
-// severityOf returns the severity of a check's finding, or "" if there is none. The tests ask for single checks,
-// because others depend on the test server, which gives up durability for speed.
+// severityOf returns the severity of a check's finding, or "" if there is none. The tests inspect individual
+// checks, because others depend on the test server, which trades durability for speed.
 func severityOf(report *store.HealthReport, check string) store.Severity {
 	for _, finding := range report.Findings {
 		if finding.Check == check {

@@ -1,0 +1,82 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
+)
+
+// maxNamedSources is how many known sources a message lists.
+const maxNamedSources = 20
+
+// unknownSourceProblem returns a message that lists the known sources, if source has neither keys nor failures. It
+// returns "" for a known or empty source, and if there are no sources at all.
+func (a *application) unknownSourceProblem(ctx context.Context, source string) (string, error) {
+	if source == "" {
+		return "", nil
+	}
+	known, err := a.knownSources(ctx)
+	if err != nil || len(known) == 0 || slices.Contains(known, source) {
+		return "", err
+	}
+	inUse, err := a.hasEvents(ctx, source) // The list of known sources may be incomplete.
+	if err != nil || inUse {
+		return "", err
+	}
+
+	problem := fmt.Sprintf("unknown source %q: it has no stored keys or recorded failures.", source)
+	isSimilar := func(name string) bool { return strings.EqualFold(name, trimPasted(source)) }
+	if i := slices.IndexFunc(known, isSimilar); i >= 0 {
+		problem += fmt.Sprintf(" Did you mean %q?", known[i])
+	}
+	names := sanitize.Line(strings.Join(known[:min(len(known), maxNamedSources)], ", "))
+	if len(known) > maxNamedSources {
+		names += " and more"
+	}
+	return problem + " Known sources: " + names + ".", nil
+}
+
+// knownSources returns the sources of the keys and of the latest failures, sorted.
+func (a *application) knownSources(ctx context.Context) ([]string, error) {
+	const maxFailures = 1000
+	sources, err := a.admin.Sources(ctx)
+	if err != nil {
+		return nil, err
+	}
+	failures, err := a.accessibleFailures(ctx, store.Filter{Limit: maxFailures})
+	if err != nil {
+		return nil, err
+	}
+	for _, f := range failures {
+		sources = append(sources, f.Key.Source)
+	}
+	slices.Sort(sources)
+	return slices.Compact(sources), nil
+}
+
+// hasEvents reports whether a source has a key or an unresolved failure.
+func (a *application) hasEvents(ctx context.Context, source string) (bool, error) {
+	filter := store.Filter{Source: source, Limit: 1}
+	page, keysErr := a.admin.ListKeys(ctx, filter)
+	failures, failuresErr := a.accessibleFailures(ctx, filter)
+	hasOlderKeys := !page.SearchedBackTo.IsZero() // ListKeys stops early only in a source that has many keys.
+	return len(page.Keys) > 0 || hasOlderKeys || len(failures) > 0, errors.Join(keysErr, failuresErr)
+}
+
+// sourceLimitNote returns a warning if source is empty, and the table has more sources than a lookup by ID covers.
+func (a *application) sourceLimitNote(ctx context.Context, source string) (string, error) {
+	if source != "" {
+		return "", nil
+	}
+	sources, err := a.admin.Sources(ctx)
+	if err != nil || len(sources) < store.MaxSources {
+		return "", err
+	}
+	const format = "Only the first %d sources, up to %q, were searched in full. Use --source to search another."
+	return fmt.Sprintf(format, store.MaxSources, sources[len(sources)-1]), nil
+}
