@@ -85,7 +85,7 @@ func TestInspect(t *testing.T) {
 		},
 		"a delivery that hangs": {
 			change: hourLater,
-			want:   "long-holder warning|: backend |, idle in transaction, begun 20|pg_terminate_backend",
+			want:   "long-holder warning|: backend |, idle in transaction, started 20|pg_terminate_backend",
 		},
 		"a duplicate in a long job": {change: hourLater + insert("held", 1, 1)},
 		"keys that nobody sweeps": {

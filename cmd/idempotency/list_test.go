@@ -25,22 +25,23 @@ func TestList(t *testing.T) {
 			rows = append(rows, testsql.Key{Source: "stripe", EventID: fmt.Sprint("evt_", n), ClaimedAt: claimedAt, Status: 200, Body: fmt.Sprintf(`{"order": %d}`, n)})
 		}
 		runStepsWithFrozenClock(t, testdb.Of(t).DSN(t), []step{
-			{"", "list", 0, "No stored key matches"},
+			{"", "list", 0, "No processed events match"},
 			{"", "list --json", 0, "[]"},
-			{testsql.InsertKeys(t, rows...), "list", 0, "claimed               source  event   answer\n|Z  stripe  evt_1   200 {\"order\": 1}\n|There may be more"},
+			{testsql.InsertKeys(t, rows...), "list", 0, "claimed               source  event   response\n|Z  stripe  evt_1   200 {\"order\": 1}\n|More events match"},
 			{"", "list --source stripe --since 150m", 0, "evt_1 |evt_2 "},
 			{"", "list --source github", 0, "  github  e5-part-9f  200, no body\n"},
 			{"", "list evt_70", 0, "evt_70"},
+			{"", "list evt_70\u200b", 0, "stripe  evt_70"},
 			{"", "list evt_7 --json", 0, `"event_id": "evt_70"|"event_id": "evt_7"|"claimed_at": "2026-01-02T03:04:05Z",` + "\n    \"answer\": null|\"status\": 200,\n      \"bytes\": 12"},
 			{"", "list part", 0, "e5-part-9f"},
-			{"", "list part --since 30d", 0, "No stored key matches"},
-			{"", "list --source nobody", 0, "No stored key matches"},
+			{"", "list part --since 30d", 0, "No processed events match"},
+			{"", "list --source nobody", 0, "unknown source"},
 			{"", "list --table missing", 2, "idempotency migrate up"},
 
 			{"", "show evt_1", 0, "\"evt_1\" of source \"stripe\"|\"order\": 1"},
-			{"", "show evt_7", 0, "shop    evt_7  never|stripe  evt_7  200 {\"order\": 7}\n|Several sources"},
+			{"", "show evt_7", 0, "shop    evt_7  none|stripe  evt_7  200 {\"order\": 7}\n|Several sources"},
 			{"", "show evt_7 --json", 0, `"source": "shop"|"source": "stripe"`},
-			{"", "show part", 1, `no source has an event "part"|idempotency list`},
+			{"", "show part", 1, `event "part" was not found|idempotency list`},
 		})
 	})
 }
@@ -56,29 +57,46 @@ func TestListFailedEvents(t *testing.T) {
 			testsql.Failure{Source: "shop", EventID: "evt_2", Last: time.Now().Add(day), Reason: "event id reused with another payload"},
 		)
 		runSteps(t, testdb.Of(t).DSN(t), []step{
-			{keys(t, "shop", 0), "list --failed", 0, "No such event has failed"},
+			{keys(t, "shop", 0), "list --failed", 0, "No failed events match"},
 			{"", "list --failed --json", 0, "[]"},
 			{failures, "list --failed", 0,
-				"failed                source  event  times, and why the last time\n|2026-01-03 03:04:05Z  github  a-1    3: no such customer"},
+				"last failure          count  source  event  last error\n|2026-01-03 03:04:05Z      3  github  a-1    no such customer"},
 			{"", "list --failed --source github --json", 0, `"event_id": "a-1",|"times": 3,|"first_at": "2026-01-02T03:04:05Z",|"last_at": "2026-01-03T03:04:05Z",|"reason": "no such customer"`},
-			{"", "list --failed --source github --since 1h", 0, "No such event has failed"},
-			{"", "show github a-1", 1, `event "a-1" of source "github" has not taken effect: it failed 3 times since 2026-01-02 03:04:05Z, the last time at 2026-01-03 03:04:05Z: no such customer`},
-			{"", "list a-", 0, "--failed lists them"},
-			{"", "show Shop evt_1", 1, `these sources have one: ["shop"]`},
-			{"", "show a-1", 1, "has not taken effect"},
+			{"", "list --failed --source github --since 1h", 0, "No failed events match"},
+			{"", "show github a-1", 1, `event "a-1" of source "github" has not been processed: it failed 3 times since 2026-01-02 03:04:05Z, most recently at 2026-01-03 03:04:05Z: no such customer`},
+			{"", "list a-", 0, "Add --failed to list them"},
+			{"", "show Shop evt_1", 1, "idempotency show shop evt_1"},
+			{"", "show a-1", 1, "has not been processed"},
 			{"", "show a-1 --json", 0, `"claimed_at": null|"times": 3`},
 			{"", "show shop evt_1 --json", 0, `"failure": null`},
-			{"", "show shop evt_2", 0, "refused  at |: event id reused"},
+			{"", "show shop evt_2", 0, "rejected  at |: event ID reused"},
 			{"", "forget shop evt_2 --yes", 0, "Deleted the key"},
 			{"", "show evt_2", 1, "was processed with an earlier payload, and its key has been deleted"},
 			{"", "forget shop evt_2 --yes", 1, "was processed with an earlier payload"},
-			{"", "show missing", 1, perDatabase(t, "was deleted", "was deleted", "cannot show") + ". To search"},
+			{"", "show missing", 1, "its key has been deleted.|To search"},
 			{"DROP TABLE idempotency_keys_failures", "list --failed", 2, "idempotency: " + notRecorded + "|idempotency migrate up"},
 			{"", "show evt_1", 0, ""},
-			{"", "show shop missing", 1, "there is no key|" + notRecorded},
-			{"", "show missing", 1, "no source has|" + notRecorded},
-			{durableCommits(t), "doctor", 0, "Findings: 0|NOT CHECKED  failures-table|" + notRecorded},
-			{"DROP TABLE idempotency_keys", "list --failed", 2, "the table of keys is missing"},
+			{"", "show shop missing", 1, "was not found|" + notRecorded},
+			{"", "show missing", 1, "was not found|" + notRecorded},
+			{durableCommits(t), "doctor", 0, "failures-table|" + notRecorded},
+			{"DROP TABLE idempotency_keys", "list --failed", 2, "keys|is missing"},
+		})
+	})
+}
+
+func TestListPrintsCausesFirstAndNotesLast(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		testsql.Exec(t, dsn, keys(t, "shop", 0))
+		testsql.Exec(t, dsn, testsql.InsertFailures(t,
+			testsql.Failure{Source: "shop", EventID: "new", Last: longAgo.Add(day), Reason: "database error: deadlock"},
+			testsql.Failure{Source: "shop", EventID: "old", Last: longAgo, Reason: "the database refused a statement: unique violation"},
+		))
+		runLookups(t, dsn, []lookupCase{
+			{args: words("list", "-n", "1"), want: words("claimed", "evt_", "More events match", "Add --failed")},
+			{args: words("list", "--failed"), want: words("new    deadlock (database error)", "old    unique violation (database error)")},
+			{args: words("list", "--failed", "-n", "1"), want: words("deadlock", "More events match")},
 		})
 	})
 }

@@ -77,7 +77,7 @@ func (a *application) blindSpots(ctx context.Context, source string) []string {
 		sentences = append(sentences, "An event that is in flight can be found only by its full stored ID.")
 	}
 	if isSourceOf(source, "shopify") {
-		sentences = append(sentences, "Shopify events are stored under their X-Shopify-Webhook-Id, not their event ID.")
+		sentences = append(sentences, "Shopify events are normally stored under their X-Shopify-Webhook-Id, not their event ID.")
 	}
 	if problem := a.failuresTableProblem(ctx); problem != "" {
 		sentences = append(sentences, "The event may also have failed, but "+problem+".")
