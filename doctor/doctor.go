@@ -1,5 +1,5 @@
-// Package doctor checks the health of the idempotency key table, and suggests a fix for each problem. It covers only
-// what is specific to this library; general PostgreSQL monitoring already reports dead rows and index sizes.
+// Package doctor checks the health of the idempotency_keys table, and suggests a fix for each problem. It covers only
+// problems that are specific to this library. Use your database monitoring for dead rows and index sizes.
 //
 // It imports the root package and GORM, and no database driver.
 package doctor
@@ -21,7 +21,7 @@ const (
 	// Critical means that deliveries fail, or that events are reprocessed. Investigate immediately.
 	Critical Severity = "critical"
 
-	// Warning means that the table works, but will not keep working. Investigate within a day.
+	// Warning means that events are processed correctly for now, but are at risk. Investigate within a day.
 	Warning Severity = "warning"
 )
 
@@ -35,7 +35,7 @@ type Finding struct {
 	// Message describes the problem, with numbers and their units.
 	Message string `json:"message"`
 
-	// Remedy is what to run or change.
+	// Remedy describes how to fix the problem.
 	Remedy string `json:"remedy"`
 }
 
@@ -57,24 +57,24 @@ type Report struct {
 	// Overdue is the number of keys that expired more than a day ago.
 	Overdue int64 `json:"overdue_keys"`
 
-	// Bytes is the size of the table, with its indexes and partitions. On MySQL it is InnoDB's estimate, and on SQLite it
-	// is estimated from 1,000 rows. It is zero if it is unknown, as after the finding "schema".
+	// Bytes is the size of the table, including its indexes and partitions. On MySQL it is InnoDB's estimate, and on
+	// SQLite it is estimated from 1,000 rows. It is zero if the size is unknown, such as with a "schema" finding.
 	Bytes int64 `json:"bytes"`
 }
 
-// Inspect checks the key table, using the retentions and sources of the plugin that is registered on db. It writes
-// nothing.
+// Inspect checks the health of the idempotency_keys table, using the retention settings of the plugin that is
+// registered on db. It is read-only.
 //
 // It is cheap enough to run every minute on a table of any size. On PostgreSQL it reads the system catalogs, the index
-// of incomplete claims, and about 256 randomly chosen pages of the table, or 16,384 before it reports that keys were
-// deleted early. Each statement waits at most 500 ms for a lock, and runs for at most 5 s.
+// of incomplete claims, and about 256 randomly chosen pages of the table. Before it reports that keys were deleted
+// early, it confirms this on 16,384 pages. Each statement waits at most 500 ms for a lock, and runs for at most 5 s.
 //
-// On MySQL and SQLite it counts the 100,000 keys that expire first, and only ctx limits its duration. If there are more,
-// Keys is MySQL's estimate. It also reads any expired keys that a longer retention protects. It cannot detect
-// "deleted-early", "long-holder" or "incomplete-claims" there.
+// On MySQL and SQLite it counts up to 100,000 keys, and estimates Keys for a larger table. It also reads any expired
+// keys that a longer retention protects. Only ctx limits its duration. The checks "deleted-early", "long-holder" and
+// "incomplete-claims" are not available on these databases.
 //
 // A problem with the table is a finding, not an error. Inspect returns an error, and no report, if a check could not run:
-// db is invalid or in a transaction, ctx has ended, or the database returned an error.
+// db is invalid or in a transaction, ctx is done, or the database returned an error.
 func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
 	config, err := idempotency.ConfigOf(db)
 	if err != nil {

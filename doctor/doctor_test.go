@@ -59,7 +59,7 @@ func TestInspect(t *testing.T) {
 			change: "DROP INDEX " + brin,
 			want:   "missing-index warning|" + createBrin,
 		},
-		"a B-tree instead": {
+		"a B-tree instead of BRIN": {
 			change: "DROP INDEX " + brin + "; CREATE INDEX ON idempotency_keys (claimed_at)",
 			want:   "missing-index warning|" + createBrin,
 		},
@@ -67,11 +67,11 @@ func TestInspect(t *testing.T) {
 			change: "UPDATE pg_index SET indisvalid = false WHERE indexrelid = '" + brin + "'::regclass",
 			want:   "missing-index warning|DROP INDEX CONCURRENTLY public." + brin + "; " + createBrin,
 		},
-		"no index of ends": {
+		"no index on expiry times": {
 			change: "DROP INDEX idx_idempotency_keys_expires_at",
 			want:   "missing-index warning|ON public.idempotency_keys (expires_at, claimed_at)",
 		},
-		"no index of incomplete": {
+		"no partial index": {
 			change: "DROP INDEX " + incomplete,
 			want:   "missing-index warning|public.idempotency_keys (claimed_at) WHERE completed_at IS NULL",
 		},
@@ -88,25 +88,25 @@ func TestInspect(t *testing.T) {
 			want:   "long-holder warning|: backend |, idle in transaction, started 20|pg_terminate_backend",
 		},
 		"a duplicate in a long job": {change: hourLater + insert("held", 1, 1)},
-		"keys that nobody sweeps": {
+		"expired keys": {
 			change: insert("old", 3000, 60),
-			want:   `overdue-keys warning|1,4|of 13,000, most of them of the source "old"|Sweeper`,
+			want:   `overdue-keys warning|1,4|of 13,000. Source "old" has the most|Sweeper`,
 		},
-		"overdue by less than a day": {change: insert("old", 100, 30) + "UPDATE idempotency_keys SET expires_at = expires_at - interval '20 hours' WHERE source = 'old'"},
-		"overdue keys of an earlier version": {
+		"expired less than a day ago": {change: insert("old", 100, 30) + "UPDATE idempotency_keys SET expires_at = expires_at - interval '20 hours' WHERE source = 'old'"},
+		"expired keys from an earlier version": {
 			change: insert("old", 3000, 60) + "UPDATE idempotency_keys SET expires_at = NULL WHERE source = 'old'",
 			want:   "overdue-keys warning|1,4|of 13,000",
 		},
-		"keys that are kept for longer": {change: insert("old", 3000, 60) + "UPDATE idempotency_keys SET expires_at = now() + interval '1 day' WHERE source = 'old'"},
+		"keys with a longer retention": {change: insert("old", 3000, 60) + "UPDATE idempotency_keys SET expires_at = now() + interval '1 day' WHERE source = 'old'"},
 		"another program's DELETE": {
 			change: oddTimes + "DELETE FROM idempotency_keys WHERE claimed_at < now() - interval '7 days'",
-			want:   "deleted-early critical|7|kept for 30 days|takes effect again",
+			want:   "deleted-early critical|7|retention is 30 days|will be reprocessed",
 		},
-		"times of other programs": {change: oddTimes},
+		"extreme claim times": {change: oddTimes},
 		"few keys in a large table": {change: `TRUNCATE idempotency_keys;
 			INSERT INTO idempotency_keys (source, event_id, payload_digest) SELECT 'big', n::text, convert_to(repeat('x', 1500), 'UTF8') FROM generate_series(1, 10000) AS n;` +
 			insert("shop", 300, 30) + `DELETE FROM idempotency_keys WHERE source = 'big'; ANALYZE idempotency_keys`},
-		"Citus beside it": {
+		"other tables are distributed": {
 			change: `CREATE TABLE pg_catalog.pg_dist_partition (logicalrelid regclass, colocationid int, repmodel "char");
 			INSERT INTO pg_dist_partition VALUES ('healthy', 1, 's')`,
 			want: "undistributed warning|create_distributed_table",
@@ -161,7 +161,7 @@ func TestInspectErrors(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	ended, cancel := context.WithCancel(t.Context())
+	canceled, cancel := context.WithCancel(t.Context())
 	cancel()
 	tx := db.Begin()
 	defer tx.Rollback()
@@ -183,8 +183,8 @@ func TestInspectErrors(t *testing.T) {
 			db:   tx,
 			want: gorm.ErrInvalidTransaction,
 		},
-		"the context has ended": {
-			ctx:  ended,
+		"the context is canceled": {
+			ctx:  canceled,
 			db:   db,
 			want: context.Canceled,
 		},

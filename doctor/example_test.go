@@ -9,7 +9,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/doctor"
 )
 
-// A periodic job in the application checks the table against the retentions of the application's Config.
+// A periodic job in the application checks the table against the retention settings in its Config.
 func ExampleInspect() {
 	var db *gorm.DB // The plugin must be registered.
 

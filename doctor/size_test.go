@@ -32,10 +32,10 @@ func TestInspectEstimatesTheSizeOnSQLite(t *testing.T) {
 		keys          int
 		responseBytes []int
 	}{
-		"small responses":        {keys: 1500, responseBytes: []int{40}},
-		"one response per page":  {keys: 200, responseBytes: []int{2200}},
-		"responses beyond pages": {keys: 100, responseBytes: []int{30_000}},
-		"mixed responses":        {keys: 600, responseBytes: []int{10, 300, 900, 9000, 50}},
+		"small responses":              {keys: 1500, responseBytes: []int{40}},
+		"one response per page":        {keys: 200, responseBytes: []int{2200}},
+		"responses larger than a page": {keys: 100, responseBytes: []int{30_000}},
+		"mixed responses":              {keys: 600, responseBytes: []int{10, 300, 900, 9000, 50}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -69,7 +69,7 @@ func reportedSize(t *testing.T, db *gorm.DB) int64 {
 	return report.Bytes
 }
 
-// storedSize returns the size that the command stats prints.
+// storedSize returns the size that "idempotency stats" prints.
 func storedSize(t *testing.T, db *gorm.DB) int64 {
 	t.Helper()
 	target, err := inspection.TargetOf(db)

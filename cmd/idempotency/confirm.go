@@ -10,14 +10,15 @@ import (
 	"golang.org/x/term"
 )
 
-// confirm asks for confirmation before something is deleted, and returns an error unless the user agrees. Without a
+// confirm asks a yes/no question before a destructive change, and returns an error unless the user agrees. Without a
 // terminal it always fails: scripts must pass --yes.
 func confirm(command *cobra.Command, question string) error {
 	in := command.InOrStdin()
 	if file, ok := in.(*os.File); ok && !term.IsTerminal(int(file.Fd())) {
-		return fmt.Errorf("nothing was deleted. %s Then repeat this with --yes", question)
+		return fmt.Errorf("confirmation required, so nothing was changed. %s To confirm, rerun with --yes", question)
 	}
-	fmt.Fprintf(command.ErrOrStderr(), "%s [y/N] ", question)
+	stderr := command.ErrOrStderr()
+	fmt.Fprint(stderr, wrapText(question+" [y/N]", terminalWidth(stderr)), " ")
 	reply := make(chan string, 1)
 	go func() { // Without input, this goroutine runs until the process exits.
 		var word string
@@ -29,7 +30,7 @@ func confirm(command *cobra.Command, question string) error {
 		if word == "y" || word == "yes" {
 			return nil
 		}
-		return errors.New("nothing was deleted")
+		return errors.New("canceled: nothing was changed")
 	case <-command.Context().Done():
 		return command.Context().Err()
 	}

@@ -14,6 +14,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 )
 
 // dsnEnv is the environment variable that holds the DSN if --dsn is not set.
@@ -36,8 +37,8 @@ type application struct {
 // addFlags adds --dsn and --table to a command and its subcommands.
 func (a *application) addFlags(command *cobra.Command) {
 	flags := command.PersistentFlags()
-	flags.StringVar(&a.dsn, "dsn", "", "the application's database: a DSN or a SQLite file ("+dsnEnv+")")
-	flags.StringVar(&a.config.Table, "table", store.DefaultTable, "the table of keys")
+	flags.StringVar(&a.dsn, "dsn", "", "database `DSN` or SQLite file (default $"+dsnEnv+")")
+	flags.StringVar(&a.config.Table, "table", store.DefaultTable, "`NAME` of the keys table")
 }
 
 func (a *application) addJSONFlag(command *cobra.Command) {
@@ -77,16 +78,16 @@ func (a *application) withDB(run func(command *cobra.Command, args []string, db 
 func (a *application) resolveDSN(command *cobra.Command) (string, error) {
 	if command.Flags().Changed("dsn") {
 		if a.dsn == "" {
-			// This is probably an unset shell variable. Do not fall back to the environment, which could name production.
+			// This is probably an unset shell variable. The environment could point to production, so do not use it.
 			return "", errors.New("--dsn is empty")
 		}
-		return a.dsn, nil
+		return dsn.Unquote(a.dsn), nil
 	}
 	dataSource := os.Getenv(dsnEnv)
 	if dataSource == "" {
-		return "", fmt.Errorf("which database? Name it with --dsn, or in the environment variable %s", dsnEnv)
+		return "", fmt.Errorf("no database specified: use --dsn, or set the environment variable %s", dsnEnv)
 	}
-	return dataSource, nil
+	return dsn.Unquote(dataSource), nil
 }
 
 // openGORM returns a handle with the plugin registered, and sets a.admin and a.retention.

@@ -17,23 +17,27 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-func newDoctor() *cobra.Command {
+func newDoctor(stdout io.Writer) *cobra.Command {
 	var a application
 	command := &cobra.Command{
 		Use:   "doctor",
-		Short: "Say what is wrong with the table of keys, and what to do about it",
-		Long: `Say what is wrong with the table of keys, and what to do about it.
+		Short: "Check the table's health and suggest fixes",
+		Long: `Check the health of the idempotency_keys table, and suggest a fix for each
+problem. The exit code is 2 if there are any findings.
 
-It reads a small sample of the table, however large that is, and writes nothing,
-so that it may run every minute. Without --retention, which says the same as in
-the application's Config, it does not look for keys that were deleted too early,
-nor for overdue ones that an earlier version has claimed.
+This reads a small sample of the table and writes nothing, so it is safe to run
+every minute. It reports expired keys only after a day, to allow for a nightly
+sweep. "sweep --dry-run" counts all of them.
+
+Pass the application's Config.Retention as --retention. Without it, doctor
+cannot detect keys that were deleted too early, and ignores keys that an earlier
+version stored without an expiry time.
 
 Checks that cannot run are listed as NOT CHECKED, and do not affect the exit
-status. Only PostgreSQL can detect keys that were deleted too early.`,
+code. Early deletion can be detected only on PostgreSQL.`,
 		Example: `  idempotency doctor --retention 30d --source stripe=45d/30d
 
-  # for an alert
+  # Print the finding IDs, for an alert
   idempotency doctor --retention 30d --json | jq -r '.findings[].check'`,
 		Args:   cobra.NoArgs,
 		PreRun: func(*cobra.Command, []string) { a.config.Retention = cmp.Or(a.config.Retention, unknownRetention) },
@@ -47,7 +51,7 @@ status. Only PostgreSQL can detect keys that were deleted too early.`,
 			if a.json {
 				err = printJSON(out, report)
 			} else {
-				printReport(out, report)
+				fmt.Fprint(out, wrapText(formatReport(report), terminalWidth(stdout)))
 			}
 			if err == nil && !report.Healthy() {
 				return errFindings
@@ -65,18 +69,18 @@ status. Only PostgreSQL can detect keys that were deleted too early.`,
 func (a *application) addSkippedChecks(ctx context.Context, r *idempotency.Report, dialect string) {
 	switch {
 	case !a.admin.DetectsEarlyDeletion():
-		markSkipped(r, store.CheckDeletedEarly, "It needs PostgreSQL's column statistics, which record the age of keys that have since been deleted.")
+		markSkipped(r, store.CheckDeletedEarly, "Requires PostgreSQL, whose column statistics record the age of deleted keys.")
 	case a.config.Retention == unknownRetention:
-		markSkipped(r, store.CheckDeletedEarly, "How long keys are kept is not known: give --retention, as in the application's Config.")
+		markSkipped(r, store.CheckDeletedEarly, "Requires --retention. Pass the application's Config.Retention.")
 	}
 	switch {
 	case dialect != "postgres":
-		markSkipped(r, "long-holder", "It needs PostgreSQL's pg_locks, which shows the transactions that hold keys.")
-		markSkipped(r, "incomplete-claims", "It needs PostgreSQL's partial index. To search the whole table, select the rows WHERE completed_at IS NULL.")
+		markSkipped(r, "long-holder", "Requires PostgreSQL, whose pg_locks shows the transactions that hold keys.")
+		markSkipped(r, "incomplete-claims", "Requires PostgreSQL's partial index. To check manually, select the rows WHERE completed_at IS NULL.")
 	case hasFinding(r, "missing-index"):
-		markSkipped(r, "incomplete-claims", "It runs only if no index is missing.")
+		markSkipped(r, "incomplete-claims", "Requires all indexes. Create the missing ones first.")
 	}
-	if hasFinding(r, "schema") { // The failures table cannot be queried without the key table.
+	if hasFinding(r, "schema") { // The failures table cannot be queried without the keys table.
 		return
 	}
 	if problem := a.failuresTableProblem(ctx); problem != "" {
@@ -94,15 +98,23 @@ func markSkipped(r *idempotency.Report, check, reason string) {
 	r.Skipped = append(r.Skipped, idempotency.Skipped{Check: check, Reason: reason})
 }
 
-func printReport(out io.Writer, r *idempotency.Report) {
-	fmt.Fprintf(out, "%s: about %s keys, %s of them overdue. Findings: %d\n", r.Table, humanize.Comma(r.Keys), humanize.Comma(r.Overdue), len(r.Findings))
-	if r.Cluster != "" {
-		fmt.Fprintf(out, "Cluster: %s\n", r.Cluster)
+// formatReport returns the text output of doctor.
+func formatReport(r *idempotency.Report) string {
+	var out strings.Builder
+	if hasFinding(r, "schema") { // The keys could not be counted.
+		fmt.Fprintf(&out, "%s: missing or unusable\n", r.Table)
+	} else {
+		fmt.Fprintf(&out, "%s: about %s, %s expired more than a day ago\n", r.Table, quantity(r.Keys, "key"), humanize.Comma(r.Overdue))
 	}
+	if r.Cluster != "" {
+		fmt.Fprintf(&out, "Cluster: %s\n", r.Cluster)
+	}
+	fmt.Fprintf(&out, "Findings: %d\n", len(r.Findings))
 	for _, f := range r.Findings {
-		fmt.Fprintf(out, "\n%s  %s\n%s\n> %s\n", strings.ToUpper(f.Severity.String()), f.Check, f.Message, f.Remedy)
+		fmt.Fprintf(&out, "\n%s  %s\n%s\nFix: %s\n", strings.ToUpper(f.Severity.String()), f.Check, f.Message, f.Remedy)
 	}
 	for _, s := range r.Skipped {
-		fmt.Fprintf(out, "\nNOT CHECKED  %s\n%s\n", s.Check, s.Reason)
+		fmt.Fprintf(&out, "\nNOT CHECKED  %s\n%s\n", s.Check, s.Reason)
 	}
+	return out.String()
 }

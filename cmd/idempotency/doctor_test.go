@@ -76,9 +76,8 @@ func TestDoctorListsUnsupportedChecks(t *testing.T) {
 
 func TestDoctorNamesTheCluster(t *testing.T) {
 	t.Parallel()
-	var out strings.Builder
-	printReport(&out, &idempotency.Report{Table: "keys", Cluster: "galera"}) //nolint:staticcheck // See doctor.go.
-	if want := "Findings: 0\nCluster: galera\n"; !strings.HasSuffix(out.String(), want) {
-		t.Errorf("got %q, want the suffix %q", &out, want)
+	got := formatReport(&idempotency.Report{Table: "keys", Cluster: "galera"}) //nolint:staticcheck // See doctor.go.
+	if want := "Cluster: galera\nFindings: 0\n"; !strings.HasSuffix(got, want) {
+		t.Errorf("got %q, want the suffix %q", got, want)
 	}
 }

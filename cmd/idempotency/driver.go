@@ -26,9 +26,8 @@ const (
 )
 
 // errUnknownDSN omits the DSN, which could be a misplaced password.
-var errUnknownDSN = errors.New("the DSN is neither a URL, such as postgres://user:password@host/database or " +
-	"mysql://user:password@host/database, nor the path of an existing SQLite file; " +
-	"to create a file, run: idempotency migrate up --create --dsn sqlite:PATH")
+var errUnknownDSN = errors.New("invalid DSN: expected postgres://user:password@host/database, mysql://user:password@host/database " +
+	"or the path of an existing SQLite file. To create a SQLite file, run: idempotency migrate up --create --dsn sqlite:PATH")
 
 // openDriver opens a pool with the driver that a DSN selects. It does not connect to a server.
 func openDriver(ctx context.Context, text string, need access) (*sql.DB, gorm.Dialector, error) {

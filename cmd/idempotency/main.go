@@ -1,4 +1,5 @@
-// Command idempotency demonstrates the library and manages the idempotency_keys table. See idempotency --help.
+// Command idempotency manages the idempotency_keys table, looks up events and tests webhook endpoints. Run
+// "idempotency --help" for usage.
 //
 // It may import database drivers and any package of the library except internal/testrig. It has no SQL of its own:
 // queries go through the public API or store.Admin.
@@ -35,45 +36,12 @@ func main() {
 	os.Exit(run(ctx, os.Args[1:], os.Stdout, os.Stderr))
 }
 
-// run executes the command line and returns the exit status.
+// run executes the command line and returns the exit code.
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	out := bufio.NewWriter(stdout) // It retains the first write error, so commands need not check each write.
+	root := newRoot(stdout, out)
 	parsed := false
-	root := &cobra.Command{
-		Use:   "idempotency",
-		Short: "Tools of the GORM plugin that makes a webhook's effect happen exactly once",
-		Long: `Tools of the GORM plugin that makes a webhook's effect happen exactly once.
-
-All commands except demo and deliver use the application's database. Specify it
-with --dsn or the environment variable ` + dsnEnv + `:
-
-  PostgreSQL      postgres://user:password@host:5432/shop
-  MySQL, MariaDB  mysql://user:password@host:3306/shop
-  SQLite          shop.db, sqlite:shop.db or file:shop.db
-
-The application's own DSN works too. Only "migrate up --create" creates a SQLite
-file.
-
-The exit status is 0 if all is well, 1 if something failed, 2 if something is
-wrong with the table of keys or with an endpoint, and 130 after Ctrl-C.`,
-		Version:          version(),
-		SilenceErrors:    true, // Errors are printed below.
-		SilenceUsage:     true,
-		PersistentPreRun: func(*cobra.Command, []string) { parsed = true },
-	}
-	root.AddCommand(
-		newDemo(stdout),
-		newDeliver(),
-		newMigrate(),
-		newSweep(out),
-		newRetain(),
-		newDoctor(),
-		newList(stdout),
-		newShow(stdout),
-		newForget(),
-		newServe(),
-		newStats(),
-	)
+	root.PersistentPreRun = func(*cobra.Command, []string) { parsed = true }
 	root.SetArgs(args)
 	root.SetOut(out)
 	root.SetErr(stderr)
@@ -83,18 +51,72 @@ wrong with the table of keys or with an endpoint, and 130 after Ctrl-C.`,
 		return 0
 	}
 
+	isUsageError := !parsed || command.ValidateRequiredFlags() != nil || errors.Is(err, errNoSubcommand)
+	if isUsageError {
+		err = redactArguments(err, args)
+	}
 	printError(stderr, err)
 	switch {
 	case ctx.Err() != nil:
 		return exitInterrupted
 	case isFinding(err):
 		return exitFindings
-	}
-	isUsageError := !parsed || command.ValidateRequiredFlags() != nil
-	if isUsageError {
-		fmt.Fprintf(stderr, "For more: %s --help\n", command.CommandPath())
+	case isUsageError:
+		fmt.Fprintf(stderr, "Run \"%s --help\" for usage.\n", command.CommandPath())
 	}
 	return exitFailed
+}
+
+// newRoot returns the root command. Commands print to out, which buffers stdout.
+func newRoot(stdout io.Writer, out *bufio.Writer) *cobra.Command {
+	root := &cobra.Command{
+		Use:   "idempotency",
+		Short: "Manage the idempotency keys of a GORM application",
+		Long: `Manage the idempotency keys of a GORM application: run migrations, look up
+events, delete expired keys and test webhook endpoints.
+
+Specify the application's database with --dsn or ` + dsnEnv + `:
+
+  PostgreSQL      postgres://user:password@host:5432/shop
+  MySQL, MariaDB  mysql://user:password@host:3306/shop
+  SQLite          shop.db, sqlite:shop.db or file:shop.db
+
+You can also use the DSN that you pass to GORM or goose. Only
+"migrate up --create" creates a SQLite file.
+
+Durations have the units ms, s, m (minutes), h, d and w: 10m, 30d, 1d12h.
+
+Exit codes:
+  0    success
+  1    the command failed
+  2    a check found a problem with the table, an endpoint or a payload
+  130  interrupted`,
+		Example: `  # Try the library without setting up a database
+  idempotency demo
+
+  # Create the tables, then check their health
+  idempotency migrate up --dsn postgres://user@localhost:5432/shop
+  idempotency doctor --dsn postgres://user@localhost:5432/shop`,
+		Version:       version(),
+		SilenceErrors: true, // run prints them.
+		SilenceUsage:  true,
+	}
+	root.AddCommand(
+		newDemo(stdout),
+		newDeliver(),
+		newMigrate(),
+		newSweep(out),
+		newRetain(),
+		newDoctor(stdout),
+		newList(stdout),
+		newShow(stdout),
+		newForget(),
+		newServe(),
+		newStats(),
+		newVersion(),
+	)
+	fitHelp(root)
+	return root
 }
 
 // printError prints err as one paragraph, with a single "idempotency: " prefix.
@@ -104,7 +126,7 @@ func printError(stderr io.Writer, err error) {
 	fmt.Fprintln(stderr, wrapText("idempotency: "+message, terminalWidth(stderr)))
 }
 
-// isFinding reports whether err describes a problem with the table or an endpoint, rather than a failure of the command.
+// isFinding reports whether err describes a problem that a check found, rather than a failure of the command.
 func isFinding(err error) bool {
 	return errors.Is(err, errFindings) ||
 		errors.Is(err, errDuplicates) ||
@@ -114,4 +136,4 @@ func isFinding(err error) bool {
 }
 
 // errFindings is returned by a command that has checked the table and printed its problems.
-var errFindings = errors.New("something is wrong with the table: see the findings")
+var errFindings = errors.New("the health check failed: see the findings")

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 
@@ -20,11 +21,11 @@ func TestDoctor(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		runSteps(t, testdb.Of(t).DSN(t), []step{
-			{durableCommits(t) + keys(t, "shop", 40), "doctor --retention 90d", 0, "about 20 keys, 0 of them overdue. Findings: 0\n"},
+			{durableCommits(t) + keys(t, "shop", 40), "doctor --retention 90d", 0, "about 20 keys, 0 expired more than a day ago\nFindings: 0\n"},
 			{"", "doctor --retention 30d --source shop=60d/30d", 0, ""},
-			{"", "doctor --retention 30d", 2, "Findings: 1\n\nWARNING  overdue-keys\n|\n> |Sweeper.Run"},
+			{"", "doctor --retention 30d", 2, "Findings: 1\n\nWARNING  overdue-keys\n|\nFix: |Sweeper.Run"},
 			{"", "doctor --retention 30d --json", 2, `"check": "overdue-keys"|"overdue_keys": 20`},
-			{"", "doctor --retention 30d --table missing", 2, "CRITICAL  schema"},
+			{"", "doctor --retention 30d --table missing", 2, "missing: missing or unusable|CRITICAL  schema"},
 		})
 	})
 }
@@ -47,23 +48,27 @@ func TestBadInput(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		steps := []step{{"CREATE TABLE orders (source text, event_id text, claimed_at timestamp)", "stats --table orders", 2, perDatabase(t, "orders cannot be used", "Unknown column", "no such column")}}
+		const unrelatedTable = "CREATE TABLE orders (source text, event_id text, claimed_at timestamp)"
+		steps := []step{{unrelatedTable, "stats --table orders", 2, perDatabase(t, "orders cannot be used", "Unknown column", "no such column")}}
 		for _, bad := range [][2]string{
-			{"nonsense", "unknown command|For more: idempotency --help"},
-			{"migrate nonsense", "unknown command|For more: idempotency migrate --help"},
+			{"nonsense", "unknown command|idempotency --help"},
+			{"migrate nonsense", "unknown command|idempotency migrate --help"},
 			{"stats --nonsense", "unknown flag"},
-			{"show", "show wants the ID of an event, or SOURCE and ID|For more: idempotency show --help"},
+			{"show", "show wants the ID of an event, or SOURCE and ID|idempotency show --help"},
 			{"show shop " + strings.Repeat("x", 1025), "invalid key"},
 			{"stats --table a;b", "--table: "},
-			{"retain", `"retention", "source" not set|For more: idempotency retain --help`},
-			{"sweep --source stripe=45d", "--retention"},
+			{"retain", `"retention", "source" not set|idempotency retain --help`},
+			{"migrate", "missing subcommand|status, up, validate|idempotency migrate --help"},
+			{"migrate export", "the goose directory"},
+			{"sweep --interval 10", "--interval|10 has no unit"},
+			{"sweep --pause -1s", "--pause|must not be negative"},
 			{"sweep --retention 0d", "greater than zero"},
 			{"sweep --retention -1h", "must not be negative"},
 			{"sweep --retention 30", "30 has no unit"},
 			{"sweep --retention 99999999999d", "too long"},
 			{"sweep --retention 30d --source stripe", "--source"},
 			{"sweep --retention 30d --source stripe=0d", "greater than zero"},
-			{"sweep --retention 30d --source stripe=30d/30d", "must exceed the sender's retry horizon"},
+			{"sweep --retention 30d --source stripe=30d/30d", "retry horizon"},
 			{"migrate up --partitions 4", perDatabase(t, "exists without partitions", "partitions need PostgreSQL", "partitions need PostgreSQL")},
 		} {
 			steps = append(steps, step{"", bad[0], 1, bad[1]})
@@ -77,13 +82,18 @@ func TestBadDSN(t *testing.T) {
 	t.Parallel()
 	closed := closedAddress(t)
 	for name, want := range map[string]string{
-		"postgres://" + closed + "/34secret@localhost/db":   "neither a URL", // The user and password parse as host and port.
+		"postgres://" + closed + "/34secret@localhost/db":   "invalid PostgreSQL DSN", // The user and password parse as host and port.
 		"postgres://someone:secret@" + closed + "/db":       "connection refused",
 		"mysql://someone:secret@" + closed + "/db":          "connection refused",
 		"postgress://someone:secret@" + closed + "/shop.db": "unknown URL scheme",
 		"app:secret@" + closed + "/shop":                    "user:password@tcp(host:3306)/database. For SQLite, use sqlite:PATH",
-		"secret":                                            "nor the path of an existing SQLite file",
-		"":                                                  "--dsn is empty",
+		"someone:secret@(" + closed + ")/db":                "connection refused",
+		` "postgres://someone:secret@` + closed + `/db" `:   "connection refused",
+		"'someone:secret@tcp(" + closed + ")/db'":           "connection refused",
+		"someone:secret@tcp(" + closed + ")/db?tls=secret":  "tls must be",
+		`""`:     "invalid DSN",
+		"secret": "or the path of an existing SQLite file",
+		"":       "--dsn is empty",
 	} {
 		var out bytes.Buffer
 		status := run(t.Context(), []string{"stats", "--dsn", name}, &out, &out)
@@ -93,7 +103,7 @@ func TestBadDSN(t *testing.T) {
 	}
 }
 
-// closedAddress returns a loopback address that refuses connections until the test ends. It is the client side of an open
+// closedAddress returns a loopback address that rejects connections until the test ends. It is the client side of an open
 // connection, so no other test can start listening on its port.
 func closedAddress(t *testing.T) string {
 	t.Helper()
@@ -128,4 +138,43 @@ func TestExitStatusAfterWriteErrorOrInterrupt(t *testing.T) {
 	if status := run(interrupted, args, &errs, &errs); status != exitInterrupted {
 		t.Errorf("got status %d, want 130\n%s", status, &errs)
 	}
+}
+
+func TestVersionCommandMatchesTheFlag(t *testing.T) {
+	t.Parallel()
+	for _, arg := range []string{"version", "--version"} {
+		var out bytes.Buffer
+		status := run(t.Context(), []string{arg}, &out, &out)
+		if want := "idempotency version " + version() + "\n"; status != 0 || out.String() != want {
+			t.Errorf("%s: got status %d and %q, want 0 and %q", arg, status, &out, want)
+		}
+	}
+}
+
+func TestUsageErrorsOmitPasswords(t *testing.T) {
+	t.Parallel()
+	for _, args := range [][]string{
+		{"postgres://app:secret@db.invalid/shop"},
+		{"migrate", "up", `app:"secret"@tcp(db.invalid)/shop`},
+		{"migrate", "host=db.invalid password=secret", "up"},
+		{"stats", "-dsn=postgres://app:secret@db.invalid/shop"},
+	} {
+		var out bytes.Buffer
+		status := run(t.Context(), args, &out, &out)
+		if status != exitFailed || strings.Contains(out.String(), "secret") || !strings.Contains(out.String(), "use --dsn") {
+			t.Errorf("%q: got status %d, want 1, a hint and no password\n%s", args, status, &out)
+		}
+	}
+}
+
+func TestDSNWithQuotesAndClientParameters(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		testsql.Exec(t, dsn, durableCommits(t)+expiringKeys(t, "shop", 3, 7))
+		steps := stepsFor(slices.Concat(readingCommands, writingCommands), 0, "")
+		const postgresParameters = "&binary_parameters=yes&pool_max_conns=10&TimeZone=Asia/Shanghai"
+		typed := perDatabase(t, dsn+postgresParameters, strings.Replace(dsn, "@tcp(", "@(", 1), dsn)
+		runSteps(t, ` "`+typed+`"`+"\r\n", steps)
+	})
 }

@@ -2,6 +2,7 @@ package main
 
 import (
 	"database/sql"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -15,9 +16,16 @@ import (
 func (m *migrator) newDown() *cobra.Command {
 	var yes bool
 	command := &cobra.Command{
-		Use:     "down --yes",
-		Short:   "Roll back the newest migration; the first one drops every key",
-		Example: `  idempotency migrate down --yes --dsn postgres://user@localhost:5432/development`,
+		Use:   "down",
+		Short: "Roll back the latest migration",
+		Long: `Roll back the latest migration, after asking for confirmation.
+
+Rolling back migration 2 drops the failures table and keeps the keys. On
+PostgreSQL, migrations 2 and 3 are rolled back together.
+
+Rolling back migration 1 drops the idempotency_keys table with every key, so
+redelivered events are reprocessed.`,
+		Example: `  idempotency migrate down --dsn postgres://user@localhost:5432/development`,
 		Args:    cobra.NoArgs,
 		PreRun:  func(*cobra.Command, []string) { m.access = readWrite },
 		RunE: m.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
@@ -29,20 +37,15 @@ func (m *migrator) newDown() *cobra.Command {
 			if err != nil {
 				return err
 			}
+			if len(before) == 0 && m.isTableUsable(command, pool) {
+				defer printStderrNote(command, m.versionedElsewhere()+` Roll it back the same way, for example with "goose down".`)
+			}
 			if !yes {
-				if err := confirm(command, m.describeRollback(before)+" Are you sure?"); err != nil {
+				if err := m.confirmRollback(command, before); err != nil {
 					return err
 				}
 			}
-			if err := migrations.Down(command.Context(), pool, m.options(command)...); err != nil {
-				return err
-			}
-			after, err := m.appliedVersions(command, pool)
-			if err != nil {
-				return fmt.Errorf("the rollback succeeded, but the current version cannot be read: %w", err)
-			}
-			fmt.Fprintln(command.OutOrStdout(), summarizeRollback(before, after))
-			return nil
+			return m.rollBack(command, pool, before)
 		}),
 	}
 	m.addVersionTableFlag(command)
@@ -65,30 +68,48 @@ func (m *migrator) appliedVersions(command *cobra.Command, pool *sql.DB) ([]int6
 	return versions, nil
 }
 
-// describeRollback returns what migrations.Down would drop. On every database, migration 1 creates the key table, and
-// the later ones are a single step that drops only the failures table.
-func (m *migrator) describeRollback(applied []int64) string {
+// confirmRollback describes what migrations.Down would drop, and asks for confirmation. On every database, migration 1
+// creates the keys table, and the later ones are a single step that drops only the failures table.
+func (m *migrator) confirmRollback(command *cobra.Command, applied []int64) error {
 	if len(applied) == 0 {
-		return "No migration is recorded as applied, so there is nothing to roll back."
+		return errors.New("nothing to roll back: no migration is recorded as applied")
 	}
 	later := slices.DeleteFunc(slices.Clone(applied), func(version int64) bool { return version == 1 })
 	if len(later) == 0 {
-		return fmt.Sprintf("Rolling back migration 1 drops %s with every key, so redelivered events are reprocessed.", m.table)
+		const question = "Rolling back migration 1 drops %s with every key, so redelivered events are reprocessed. Continue?"
+		return confirm(command, fmt.Sprintf(question, m.table))
 	}
-	return fmt.Sprintf("Rolling back %s drops the failures table %s, and keeps the keys.", nameMigrations(later), m.table.Failures())
+	const question = "Rolling back %s drops the failures table %s, and keeps the keys. Continue?"
+	return confirm(command, fmt.Sprintf(question, nameMigrations(later), m.table.Failures()))
 }
 
-// summarizeRollback describes the difference between two results of appliedVersions.
-func summarizeRollback(before, after []int64) string {
+// rollBack rolls back the latest of the applied migrations, and prints what that changed.
+func (m *migrator) rollBack(command *cobra.Command, pool *sql.DB, applied []int64) error {
+	if err := migrations.Down(command.Context(), pool, m.options(command)...); err != nil {
+		return err
+	}
+	remaining, err := m.appliedVersions(command, pool)
+	if err != nil {
+		return fmt.Errorf("the rollback succeeded, but the current version cannot be read: %w", err)
+	}
 	var current int64
-	if len(after) > 0 {
-		current = slices.Max(after)
+	if len(remaining) > 0 {
+		current = slices.Max(remaining)
 	}
-	rolledBack := slices.DeleteFunc(slices.Clone(before), func(version int64) bool { return slices.Contains(after, version) })
-	if len(rolledBack) == 0 {
-		return fmt.Sprintf("Nothing was rolled back. Current version: %d.", current)
+	rolledBack := slices.DeleteFunc(slices.Clone(applied), func(version int64) bool { return slices.Contains(remaining, version) })
+
+	out := command.OutOrStdout()
+	switch {
+	case len(rolledBack) == 0:
+		fmt.Fprintf(out, "Nothing was rolled back. Current version: %d.\n", current)
+		return nil
+	case slices.Contains(rolledBack, 1):
+		fmt.Fprintf(out, "Dropped %s with every key.\n", m.table)
+	default:
+		fmt.Fprintf(out, "Dropped %s. The keys were kept.\n", m.table.Failures())
 	}
-	return fmt.Sprintf("Rolled back %s. Current version: %d.", nameMigrations(rolledBack), current)
+	fmt.Fprintf(out, "Rolled back %s. Current version: %d.\n", nameMigrations(rolledBack), current)
+	return nil
 }
 
 // nameMigrations returns a phrase such as "migration 2" or "migrations 2 and 3".

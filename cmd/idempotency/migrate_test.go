@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -13,7 +14,7 @@ func TestMigrate(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		dir := t.TempDir()
+		dir := filepath.Join(t.TempDir(), "new", "migrations")
 		schema := perDatabase(t, "app.", "", "")
 		table := " --table " + schema + "event_keys"
 		partitions := perDatabase(t, " --partitions 2", "", "")
@@ -26,25 +27,25 @@ func TestMigrate(t *testing.T) {
 		const first = "00001_create_idempotency_keys.sql"
 		lastStep := perDatabase(t, "migrations 2 and 3", "migration 2", "migration 2")
 		runSteps(t, dsn, []step{
-			{perDatabase(t, "CREATE SCHEMA app", "", ""), "migrate status" + table, 0, first + "  not yet"},
+			{perDatabase(t, "CREATE SCHEMA app", "", ""), "migrate status" + table, 0, first + "|  pending"},
 			{"", "migrate validate" + table, 2, missing + "|idempotency migrate up"},
-			{"", "migrate up" + table + partitions, 0, first + " in |event_keys is up to date"},
-			{"", "migrate status" + table, 0, first + "  20"},
+			{"", "migrate up" + table + partitions, 0, first + " (|event_keys is up to date"},
+			{"", "migrate status" + table, 0, first + "|  20"},
 			{"", "migrate status --json" + table, 0, `"table": "` + schema + `event_keys"|"version": 1|"applied_at": "20`},
 			{"", "migrate status --version-table " + schema + "versions --json" + table, 0, `"applied_at": null|goose status`},
 			{"", "migrate validate --json" + table, 0, `"ok": true|"findings": []`},
-			{"", "migrate validate" + table, 0, "is as the library needs it"},
-			{"", "migrate down" + table, 1, "nothing was deleted|" + lastStep + " drops the failures table " + schema + "event_keys_failures, and keeps the keys"},
+			{"", "migrate validate" + table, 0, "event_keys is valid"},
+			{"", "migrate down" + table, 1, "nothing was changed|" + lastStep + " drops the failures table " + schema + "event_keys_failures, and keeps the keys"},
 			{"", "migrate validate" + table, 0, ""},
-			{"", "migrate down --yes" + table, 0, "00002_|Rolled back " + lastStep + ". Current version: 1."},
+			{"", "migrate down --yes" + table, 0, "00002_|Dropped " + schema + "event_keys_failures. The keys were kept.|Rolled back " + lastStep + ". Current version: 1."},
 			{"", "migrate down" + table, 1, "migration 1 drops " + schema + "event_keys with every key"},
-			{"", "migrate down --yes" + table, 0, first + " in |Rolled back migration 1. Current version: 0."},
+			{"", "migrate down --yes" + table, 0, "Dropped " + schema + "event_keys with every key.|Rolled back migration 1. Current version: 0."},
 			{"", "migrate down" + table, 1, "nothing to roll back"},
 			{"", "migrate down --yes" + table, 0, "Nothing was rolled back. Current version: 0."},
 			{"", "migrate validate --json" + table, 2, `"ok": false|` + missing},
 			{script.String(), "migrate validate --strict --table " + schema + "scripted", 0, ""},
-			{"", "migrate export " + dir + table, 0, "dialect: " + testdb.Of(t).Name + "|files written: " + perDatabase(t, "3", "2", "2") + "\n" + dir},
-			{"", "migrate export " + dir + table, 0, "files written: 0"},
+			{"", "migrate export " + dir + table, 0, "Wrote " + perDatabase(t, "3", "2", "2") + " migrations for " + testdb.Of(t).Name + ":\n" + dir},
+			{"", "migrate export " + dir + table, 0, "No files written"},
 		})
 	})
 }
@@ -99,7 +100,36 @@ func TestExportUsesGooseDriver(t *testing.T) {
 	t.Setenv("GOOSE_DRIVER", "sqlite3")
 	var out bytes.Buffer
 	status := run(t.Context(), []string{"migrate", "export", t.TempDir()}, &out, &out)
-	if status != 0 || !strings.Contains(out.String(), "dialect: sqlite") || !strings.Contains(out.String(), "files written: 2") {
+	if status != 0 || !strings.HasPrefix(out.String(), "Wrote 2 migrations for sqlite:") {
 		t.Errorf("got status %d, want 0 and the SQLite files\n%s", status, &out)
+	}
+}
+
+func TestTableMigratedWithAnotherTool(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		const note = "idempotency_keys exists, but it was migrated with another tool"
+		runSteps(t, testdb.Of(t).DSN(t), []step{
+			{"DROP TABLE idempotency_goose_version", "migrate status", 0, "  unknown\n" + note + "|goose status"},
+			{"", "migrate down", 1, "nothing to roll back|" + note},
+			{"", "migrate down --yes", 0, "Nothing was rolled back. Current version: 0.\n" + note + "|goose down"},
+			{"", "migrate validate --strict", 0, "is valid"},
+		})
+	})
+}
+
+func TestExportAcceptsDialectAliases(t *testing.T) {
+	t.Parallel()
+	for dialect, aliases := range map[string][]string{
+		"postgres": {"postgresql", "pgx", "PostgreSQL"},
+		"mysql":    {"mariadb"},
+		"sqlite":   {"sqlite3"},
+	} {
+		export := "migrate export " + t.TempDir() + " --dialect "
+		steps := []step{{"", export + dialect, 0, "Wrote "}}
+		for _, alias := range aliases {
+			steps = append(steps, step{"", export + alias, 0, "No files written"})
+		}
+		runSteps(t, "unused.db", steps)
 	}
 }

@@ -19,7 +19,13 @@ func TestParseMySQL(t *testing.T) {
 		"mysql://u:p@tcp(db:3306)/shop":            "u:p@tcp(db:3306)/shop", // This is golang-migrate's format.
 		"u:p@s/s=%@tcp(db)/shop?parseTime=True":    "u:p@s/s=%@tcp(db:3306)/shop?parseTime=true",
 		"u:p@unix(/run/my.sock)/shop":              "u:p@unix(/run/my.sock)/shop",
-		"mysql://u:p@unix(/run/my.sock)/shop":      "",
+		"mysql://u:p@unix(/run/my.sock)/shop":      "u:p@unix(/run/my.sock)/shop",
+		"mysql://u:p@(db:3307)/shop":               "u:p@tcp(db:3307)/shop",
+		"u:p@(db:3307)/shop?parseTime=true":        "u:p@tcp(db:3307)/shop?parseTime=true",
+		"u:p@/shop":                                "u:p@tcp(127.0.0.1:3306)/shop",
+		"u:p@tcp/shop":                             "u:p@tcp(127.0.0.1:3306)/shop",
+		"u@unix/shop":                              "u@unix(/tmp/mysql.sock)/shop",
+		"u:p@(secret)/x@tcp(db)":                   "",
 		"mysql://u:secret@db":                      "",
 		"mysql://u:secret/shop":                    "",
 		"mysql://u:secret%@db/shop":                "",
@@ -56,8 +62,8 @@ func TestOtherDatabasesWithoutConnecting(t *testing.T) {
 		status    int
 		want      string
 	}{
-		{mysql, "demo", 1, "needs PostgreSQL"},
-		{file, "demo", 1, "needs PostgreSQL"},
+		{mysql, "demo", 1, "PostgreSQL"},
+		{file, "demo", 1, "PostgreSQL"},
 		{file, "migrate sql", 0, "INSERT OR IGNORE"},
 		{mysql, "migrate sql", 0, "ENGINE=InnoDB"},
 		{mysql, "migrate sql --dialect sqlite", 0, "INSERT OR IGNORE"},

@@ -1,9 +1,14 @@
 package main
 
 import (
+	"bufio"
 	"encoding/json"
+	"fmt"
 	"io"
 	"time"
+
+	"github.com/dustin/go-humanize"
+	"github.com/spf13/cobra"
 
 	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
@@ -19,6 +24,24 @@ func printJSON(out io.Writer, result any) error {
 // terminal would interpret control characters in them.
 func printASCII(out io.Writer, result any) error {
 	return printJSON(out, json.RawMessage(canonjson.ASCII(result)))
+}
+
+// printStderrNote prints a note on stderr, wrapped to the terminal. It flushes stdout first, so that the note follows
+// the results.
+func printStderrNote(command *cobra.Command, note string) {
+	if out, isBuffered := command.OutOrStdout().(*bufio.Writer); isBuffered {
+		_ = out.Flush() // The writer retains the error, and run reports it.
+	}
+	stderr := command.ErrOrStderr()
+	fmt.Fprintln(stderr, wrapText(note, terminalWidth(stderr)))
+}
+
+// quantity returns a count with its noun, such as "1 key" or "1,200 keys". The noun must have a regular plural.
+func quantity(count int64, noun string) string {
+	if count != 1 {
+		noun += "s"
+	}
+	return humanize.Comma(count) + " " + noun
 }
 
 func printable(text []byte) string { return sanitize.Text(string(text)) }

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 	"gorm.io/gorm"
 
@@ -19,12 +18,14 @@ func newRetain() *cobra.Command {
 	var yes bool
 	command := &cobra.Command{
 		Use:   "retain --source NAME --retention AGE",
-		Short: "Change how long the keys of a source are kept that are there",
-		Long: `Change how long the keys of a source are kept that are there.
+		Short: "Change the retention of a source's existing keys",
+		Long: `Change the retention of a source's existing keys.
 
-It rewrites their stored expiry times, so the change applies to every sweeper.
-A sweeper with a longer explicit retention still keeps them for that long. It
-works in small batches, and may be interrupted and repeated.`,
+Each key's expiry time is set to its claim time plus AGE. The change applies to
+every sweeper, except that one with a longer explicit retention keeps the keys
+for that long. New keys still get the retention in the application's Config.
+
+Keys are updated in small batches. It is safe to interrupt and rerun this.`,
 		Example: `  idempotency retain --source adyen --retention 60d`,
 		Args:    cobra.NoArgs,
 		PreRun: func(*cobra.Command, []string) {
@@ -42,15 +43,15 @@ works in small batches, and may be interrupted and repeated.`,
 			if err != nil {
 				return err
 			}
-			fmt.Fprintf(command.OutOrStdout(), "%s keys of %q changed.\n", humanize.Comma(changed), source)
+			fmt.Fprintf(command.OutOrStdout(), "Changed the expiry time of %s of source %q.\n", quantity(changed, "key"), source)
 			return ctx.Err()
 		}),
 	}
 	a.addFlags(command)
 	flags := command.Flags()
-	flags.StringVar(&source, "source", "", "the source")
-	a.addRetentionFlag(command, "from the claim on: an `AGE` such as 60d")
-	flags.BoolVarP(&yes, "yes", "y", false, "the retention is meant, though it is short")
+	flags.StringVar(&source, "source", "", "`NAME` of the source")
+	a.addRetentionFlag(command, "keep the keys until this `AGE`, such as 60d")
+	flags.BoolVarP(&yes, "yes", "y", false, "accept a short retention without confirmation")
 	for _, required := range []string{"source", "retention"} {
 		_ = command.MarkFlagRequired(required) // The flag exists.
 	}
@@ -69,10 +70,10 @@ func (a *application) setRetention(ctx context.Context, source string) (int64, e
 	for {
 		batch, err := a.admin.SetRetention(ctx, params)
 		if err != nil {
-			return changed, fmt.Errorf("%s keys changed, and then: %w", humanize.Comma(changed), err)
+			return changed, fmt.Errorf("stopped after changing %s: %w", quantity(changed, "key"), err)
 		}
 		if params.AfterEventID == "" && batch.LastEventID == "" {
-			return 0, fmt.Errorf("the source %q has no keys: idempotency stats names those that have", source)
+			return 0, fmt.Errorf(`source %q has no keys: run "idempotency stats" to list the sources`, source)
 		}
 		changed += batch.Changed
 		if batch.LastEventID == "" || !sleep(ctx, pause) {

@@ -3,9 +3,6 @@ package main
 import (
 	"cmp"
 	"fmt"
-	"io"
-	"maps"
-	"slices"
 	"strings"
 	"time"
 
@@ -30,9 +27,10 @@ func (a *application) addRetentionFlag(command *cobra.Command, usage string) {
 
 // addRetentionAndSourceFlags adds --retention and --source to a command.
 func (a *application) addRetentionAndSourceFlags(command *cobra.Command) {
-	a.addRetentionFlag(command, "Config.Retention: an `AGE` such as 30d or 48h")
+	a.addRetentionFlag(command, "the application's Config.Retention: an `AGE` such as 30d or 48h")
 	a.config.Sources = make(map[string]idempotency.SourceConfig)
-	command.Flags().Func("source", "one of Config.Sources: `NAME=AGE[/HORIZON]` (repeatable)", func(text string) error {
+	const usage = "retention and retry horizon of one source, as `NAME=AGE[/HORIZON]` (repeatable)"
+	command.Flags().Func("source", usage, func(text string) error {
 		name, source, err := parseSource(text)
 		if err != nil {
 			return err
@@ -47,7 +45,7 @@ func parseSource(text string) (string, idempotency.SourceConfig, error) {
 	var source idempotency.SourceConfig
 	name, ages, hasAge := strings.Cut(text, "=")
 	if !hasAge {
-		return "", source, fmt.Errorf("want its retention too, such as %s=30d", name)
+		return "", source, fmt.Errorf("this flag sets a source's retention and is not a filter: expected NAME=AGE, such as %s=30d", name)
 	}
 	age, horizon, hasHorizon := strings.Cut(ages, "/")
 	retention, err := parsePositiveDuration(age)
@@ -76,8 +74,8 @@ func (a *application) confirmRetention(command *cobra.Command, db *gorm.DB) erro
 	return a.confirmIfShort(command)
 }
 
-// confirmBackfill is confirmRetention for a sweep, in which the flags can shorten the life of a key only if it has no
-// stored expiry time.
+// confirmBackfill is confirmRetention for a sweep. It asks only if there are keys without a stored expiry time, because
+// the flags cannot make other keys expire earlier.
 func (a *application) confirmBackfill(command *cobra.Command, db *gorm.DB) error {
 	if a.retentions().Shortest() == unknownRetention {
 		return nil
@@ -99,8 +97,9 @@ func (a *application) confirmBackfill(command *cobra.Command, db *gorm.DB) error
 func (a *application) confirmIfShort(command *cobra.Command) error {
 	ctx := command.Context()
 	shortest := a.retentions().Shortest()
-	if shortest < 24*time.Hour {
-		return confirm(command, fmt.Sprintf("A retention of %v is less than a day: m stands for minutes, and a month is 30d. Is it meant?", shortest))
+	if shortest < dayDuration {
+		const question = "A retention of %s is less than a day (m means minutes; a month is 30d). Continue?"
+		return confirm(command, fmt.Sprintf(question, formatDuration(shortest)))
 	}
 	sample, err := a.admin.Stats(ctx, store.StatsParams{MaxPages: 256, Retention: a.retention})
 	if err != nil {
@@ -109,51 +108,13 @@ func (a *application) confirmIfShort(command *cobra.Command) error {
 	for _, source := range sample.Sources {
 		given := a.retentionOf(source.Source)
 		if given < source.LongestRetention {
-			return confirm(command, fmt.Sprintf("Keys of %q were claimed for %.3g days, and this retention is %.3g days. "+
-				"An event takes effect again once its key is deleted. Is it meant?", source.Source, source.LongestRetention.Hours()/24, given.Hours()/24))
+			const question = "Source %q has keys with a retention of %s, but you specified %s. " +
+				"A duplicate that arrives after its key is deleted is reprocessed. Continue?"
+			stored := source.LongestRetention.Round(time.Second)
+			return confirm(command, fmt.Sprintf(question, source.Source, formatDuration(stored), formatDuration(given)))
 		}
 	}
 	return nil
-}
-
-// reportUnusedRetentions names each retention flag that makes no difference to the coming sweep.
-func (a *application) reportUnusedRetentions(stderr io.Writer, db *gorm.DB) error {
-	if a.config.Retention == unknownRetention {
-		return nil
-	}
-	if err := idempotency.CheckSchema(db.Statement.Context, db); err != nil {
-		return err
-	}
-	given := a.retentions()
-	var unused []string
-	for _, source := range slices.Sorted(maps.Keys(given)) {
-		applies, err := a.admin.RetentionApplies(db.Statement.Context, onlyFor(source, given))
-		switch {
-		case err != nil:
-			return err
-		case applies:
-		case source == "":
-			unused = append(unused, "--retention")
-		default:
-			unused = append(unused, "--source "+source)
-		}
-	}
-	if len(unused) > 0 {
-		fmt.Fprintf(stderr, "In this sweep, no key is affected by %s. A retention may still protect keys that expire later, "+
-			"but it never deletes a key before its stored expiry time. "+
-			"To change stored expiry times, use \"idempotency retain\".\n", strings.Join(unused, " or "))
-	}
-	return nil
-}
-
-// onlyFor returns a copy of the retentions in which all but that of one source are zero.
-func onlyFor(source string, retentions store.Retentions) store.Retentions {
-	only := make(store.Retentions)
-	for name := range retentions {
-		only[name] = 0
-	}
-	only[source] = retentions[source]
-	return only
 }
 
 // retentionOf returns the retention that the flags set for a source.

@@ -61,7 +61,7 @@ func sqliteURI(file dsn.SQLite, need access) string {
 	return "file:" + url.PathEscape(file.Path) + "?" + parameters.Encode()
 }
 
-// explainSQLiteError adds the cause to those errors of SQLite whose text omits it. It returns other errors unchanged.
+// explainSQLiteError adds the cause to SQLite errors whose text omits it. It returns other errors unchanged.
 func explainSQLiteError(err error) error {
 	var sqliteErr *sqlite.Error
 	if !errors.As(err, &sqliteErr) {

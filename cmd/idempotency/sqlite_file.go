@@ -13,7 +13,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 )
 
-// The reasons why a file cannot be opened. SQLite reports most of them as "unable to open database file".
+// These are the reasons why a file cannot be opened. SQLite reports most of them as "unable to open database file".
 var (
 	errNoFile       = errors.New(`the file does not exist; check the path, or create a new database with "idempotency migrate up --create"`)
 	errNoDirectory  = errors.New("its directory does not exist")
@@ -27,7 +27,8 @@ var (
 		"or add ?immutable=1 to the DSN if no process is using the file")
 )
 
-// prepareFile checks that a file is a database that allows the access. For readWriteCreate, it creates a missing one.
+// prepareFile checks that a file is a database that allows the needed access. For readWriteCreate, it creates the file
+// if it is missing.
 //
 // It must run before SQLite opens the file, because closing a file releases all of the process's POSIX locks on it.
 func prepareFile(file dsn.SQLite, need access) error {
@@ -94,7 +95,7 @@ func readHeader(path string) (fileHeader, error) {
 	case !info.Mode().IsRegular(): // Opening a named pipe would block.
 		return nil, errNotADatabase
 	}
-	file, err := os.Open(path) //nolint:gosec // The user names the file.
+	file, err := os.Open(path) //nolint:gosec // The user specifies the path.
 	if err != nil {
 		return nil, withoutPath(err)
 	}
@@ -111,7 +112,7 @@ func (h fileHeader) usesWAL() bool {
 }
 
 func checkWritable(path string) error {
-	file, err := os.OpenFile(path, os.O_RDWR, 0) //nolint:gosec // The user names the file.
+	file, err := os.OpenFile(path, os.O_RDWR, 0) //nolint:gosec // The user specifies the path.
 	if err != nil {
 		return withoutPath(err)
 	}

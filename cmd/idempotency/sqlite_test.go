@@ -15,7 +15,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 )
 
-// These are the commands that use the database, except serve, which does not end by itself.
+// These are the commands that use the database, except serve, which runs until it is interrupted.
 var (
 	readingCommands = []string{
 		"list", "list --failed", "show evt_1", "stats", "stats --json", "doctor --retention 90d", "sweep --dry-run",
@@ -261,7 +261,7 @@ func TestCommandsWhileTheApplicationWrites(t *testing.T) {
 		var all sync.WaitGroup
 		for _, s := range []step{
 			{"", "forget shop evt_1 --yes", 0, "Deleted the key"},
-			{"", "retain --source shop --retention 2d --yes", 0, `keys of "shop" changed`},
+			{"", "retain --source shop --retention 2d --yes", 0, `keys of source "shop"`},
 			{"", "migrate down --yes", 0, "00002_"},
 		} {
 			all.Go(func() { runSteps(t, path, []step{s}) })

@@ -20,12 +20,12 @@ func newStats() *cobra.Command {
 	var a application
 	command := &cobra.Command{
 		Use:   "stats",
-		Short: "Show how many keys there are, of whom, and what they take",
-		Long: `Show how many keys there are, of whom, and what they take.
+		Short: "Show key counts per source, and disk usage",
+		Long: `Show key counts per source, and disk usage.
 
-On PostgreSQL it reads at most about 128 MiB. On a larger table the counts are
-estimates, and a source with few keys may be missing. On MySQL and SQLite it
-counts every key, so it takes longer on a larger table.`,
+On PostgreSQL, this reads at most about 128 MiB. For a larger table the counts
+are estimates, and a source with few keys may be missing. On MySQL and SQLite it
+counts every key, so it takes longer as the table grows.`,
 		Example: `  idempotency stats --dsn postgres://user@localhost:5432/shop`,
 		Args:    cobra.NoArgs,
 		RunE: a.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
@@ -55,18 +55,18 @@ func (a *application) printStatsText(out io.Writer, stats store.Stats) error {
 	}
 	size := ""
 	if stats.Bytes > 0 { // SQLite cannot always measure the table.
-		size = " in " + humanize.IBytes(uint64(stats.Bytes)) + " with indexes"
+		size = ", " + humanize.IBytes(uint64(stats.Bytes)) + " including indexes"
 	}
-	fmt.Fprintf(out, "%s: %s%s keys%s\n", a.table, about, humanize.Comma(stats.Keys), size)
+	fmt.Fprintf(out, "%s: %s%s%s\n", a.table, about, quantity(stats.Keys, "key"), size)
 	if stats.Keys == 0 {
 		return nil
 	}
 	if stats.Bytes > 0 && stats.Keys >= 1000 { // With fewer keys, most of the size is empty pages.
-		fmt.Fprintf(out, "A key takes %s%d B.\n", about, stats.Bytes/stats.Keys)
+		fmt.Fprintf(out, "Average size per key: %s%d B\n", about, stats.Bytes/stats.Keys)
 	}
 	fmt.Fprintln(out)
 	columns := tabwriter.NewWriter(out, 0, 0, 2, ' ', tabwriter.AlignRight)
-	fmt.Fprintln(columns, "keys\tlast 24 h\toldest\tnewest\t  source")
+	fmt.Fprintln(columns, "KEYS\tLAST 24H\tOLDEST\tNEWEST\t  SOURCE")
 	for _, source := range stats.Sources {
 		fmt.Fprintf(columns, "%s\t%s\t%s\t%s\t  %q\n", humanize.Comma(source.Keys), humanize.Comma(source.LastDay),
 			source.Oldest.UTC().Format(time.DateOnly), humanize.Time(source.Newest), source.Source)

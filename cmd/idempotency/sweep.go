@@ -9,7 +9,6 @@ import (
 	"io"
 	"time"
 
-	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 	"gorm.io/gorm"
 
@@ -22,48 +21,56 @@ func newSweep(out *bufio.Writer) *cobra.Command {
 	var dryRun, watch, yes bool
 	command := &cobra.Command{
 		Use:   "sweep",
-		Short: "Delete the keys whose retention is over",
-		Long: `Delete the keys whose retention is over, until none is left.
+		Short: "Delete expired keys",
+		Long: `Delete the expired keys of all sources, in small batches.
 
 Each key stores its expiry time. --retention and --source set a minimum age:
-they keep keys longer, and never expire them earlier. Pass the values of the
-application's Config.Retention and Config.Sources. HORIZON is how long the
-provider retries; a shorter retention is rejected.
+they can keep keys longer, but never delete them earlier. Pass the values of the
+application's Config.Retention and Config.Sources. To shorten the retention of
+existing keys, use "idempotency retain".
 
-Keys stored without an expiry time need --retention. Without it they are kept,
-and the exit status is 1.
+--source sets the minimum age for one source; the others are still swept.
+HORIZON is how long the provider retries. AGE must be longer than that.
 
-If another sweeper or a long transaction holds a lock that the sweep needs, it
-reports that and stops with exit status 0. After Ctrl-C it prints how many keys
-it has deleted.
+Keys that an earlier version stored without an expiry time require --retention.
+Without it they are kept, and the exit code is 1.
 
-With --watch it sweeps every --interval, also after an error, and ends with exit
-status 0 when it is told to. A table that is not one of keys ends it too.`,
-		Example: `  # what would be deleted: it reads the whole table
+If another sweeper or a long transaction holds a lock, the sweep stops with exit
+code 0. After Ctrl-C, it prints how many keys it deleted.
+
+With --watch, it sweeps every --interval, and exits with code 0 on Ctrl-C or
+SIGTERM. It continues after errors, unless the table is missing or unusable.`,
+		Example: `  # Count the expired keys without deleting them; this reads the whole table
   idempotency sweep --dry-run
 
-  # from a CronJob, with DATABASE_URL set
+  # Sweep once, for example from cron with DATABASE_URL set
   idempotency sweep
 
-  # as a service, keeping keys for at least 30 or 45 days
-  idempotency sweep --retention 30d --source stripe=45d/30d --watch --interval 10m`,
+  # Keep keys for at least 30 days, and Stripe's for at least 45
+  idempotency sweep --retention 30d --source stripe=45d/30d
+
+  # Run as a service
+  idempotency sweep --watch --interval 10m`,
 		Args: cobra.NoArgs,
-		PreRunE: func(*cobra.Command, []string) error {
-			if a.config.Retention == 0 && len(a.config.Sources) > 0 {
-				return errors.New("--source needs --retention beside it, for the other sources")
-			}
+		PreRun: func(*cobra.Command, []string) {
 			a.config.Retention = cmp.Or(a.config.Retention, unknownRetention)
 			if !dryRun {
 				a.access = readWrite
 			}
-			return nil
 		},
 		RunE: a.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
-			if err := a.reportUnusedRetentions(command.ErrOrStderr(), db); err != nil {
+			notes, err := a.checkRetentionFlags(db)
+			if err != nil {
 				return err
 			}
+			printNotes := func() {
+				for _, note := range notes {
+					printStderrNote(command, note)
+				}
+			}
 			if dryRun {
-				return a.countOverdue(out, db)
+				defer printNotes()
+				return a.countExpired(out, db)
 			}
 			if !yes {
 				if err := a.confirmBackfill(command, db); err != nil {
@@ -75,8 +82,10 @@ status 0 when it is told to. A table that is not one of keys ends it too.`,
 				return err
 			}
 			if watch {
+				printNotes()
 				return job.watch(command.Context(), config.Interval)
 			}
+			defer printNotes()
 			return job.run(command.Context())
 		}),
 	}
@@ -84,14 +93,15 @@ status 0 when it is told to. A table that is not one of keys ends it too.`,
 	a.addRetentionAndSourceFlags(command)
 	a.addJSONFlag(command)
 	flags := command.Flags()
-	flags.Lookup("retention").Usage = "keep keys for at least this `AGE`, such as 30d or 48h"
-	flags.BoolVarP(&yes, "yes", "y", false, "the retention is meant, though it is short")
-	flags.BoolVar(&dryRun, "dry-run", false, "count what would be deleted, and stop there")
-	flags.BoolVar(&watch, "watch", false, "sweep again and again, until Ctrl-C")
-	flags.Var(newDurationValue(&config.Interval, 5*time.Minute), "interval", "the time between two sweeps of --watch")
-	flags.Var(newDurationValue(&config.Pause, 200*time.Millisecond), "pause", "the pause between batches, which lets other writers proceed")
-	flags.IntVar(&config.BatchSize, "batch-size", 5000, "delete so many keys in one transaction")
-	flags.IntVar(&config.MaxBatches, "max-batches", 0, "end a sweep after so many batches (default: when nothing is overdue)")
+	flags.Lookup("retention").Usage = "keep keys for at least this `AGE`, such as 30d; never deletes a key before it expires"
+	flags.Lookup("source").Usage = "keep one source's keys for at least AGE, as `NAME=AGE[/HORIZON]` (repeatable)"
+	flags.BoolVarP(&yes, "yes", "y", false, "accept a short retention without confirmation")
+	flags.BoolVar(&dryRun, "dry-run", false, "count expired keys without deleting them")
+	flags.BoolVar(&watch, "watch", false, "sweep repeatedly until interrupted")
+	flags.Var(newDurationValue(&config.Interval, 5*time.Minute), "interval", "time between sweeps with --watch")
+	flags.Var(newDurationValue(&config.Pause, 200*time.Millisecond), "pause", "time between batches, to let other writers proceed")
+	flags.IntVar(&config.BatchSize, "batch-size", 5000, "maximum number of keys to delete per transaction")
+	flags.IntVar(&config.MaxBatches, "max-batches", 0, "maximum number of batches per sweep (default: no limit)")
 	for _, name := range []string{"batch-size", "max-batches"} { // These are kept for existing jobs.
 		_ = flags.MarkHidden(name) // The flag exists.
 	}
@@ -113,7 +123,7 @@ type sweepResult struct {
 }
 
 func (r sweepResult) summary() string {
-	return fmt.Sprintf("%s keys deleted in %v", humanize.Comma(r.Deleted), r.took.Round(time.Millisecond))
+	return fmt.Sprintf("%s deleted in %v", quantity(r.Deleted, "key"), r.took.Round(time.Millisecond))
 }
 
 // sweepJob runs sweeps and prints their results.
@@ -127,7 +137,7 @@ type sweepJob struct {
 	limited bool
 }
 
-func newSweepJob(app *application, db *gorm.DB, config idempotency.SweeperConfig, out *bufio.Writer, stderr io.Writer) (*sweepJob, error) {
+func newSweepJob(a *application, db *gorm.DB, config idempotency.SweeperConfig, out *bufio.Writer, stderr io.Writer) (*sweepJob, error) {
 	const batchesPerProgressMessage = 10
 	limited := config.MaxBatches > 0
 	config.MaxBatches = cmp.Or(config.MaxBatches, batchesPerProgressMessage)
@@ -136,7 +146,7 @@ func newSweepJob(app *application, db *gorm.DB, config idempotency.SweeperConfig
 	if err != nil {
 		return nil, err
 	}
-	return &sweepJob{app: app, sweeper: sweeper, out: out, stderr: stderr, limited: limited}, nil
+	return &sweepJob{app: a, sweeper: sweeper, out: out, stderr: stderr, limited: limited}, nil
 }
 
 // watch sweeps repeatedly until ctx is done. It stops early only for a schema error, or if it cannot write its output.
@@ -160,17 +170,17 @@ func (j *sweepJob) watch(ctx context.Context, interval time.Duration) error {
 
 // run sweeps once and prints the result.
 func (j *sweepJob) run(ctx context.Context) error {
+	if err := j.app.checkSourceFlags(ctx); err != nil { // With --watch, the table may have changed since the start.
+		return err
+	}
 	result, sweepErr := j.sweep(ctx)
 	if err := j.report(ctx, result, sweepErr); err != nil {
 		return err
 	}
-	if j.app.config.Retention == unknownRetention {
-		return j.app.checkAllKeysExpire(ctx)
-	}
-	return nil
+	return j.app.checkAllKeysExpire(ctx)
 }
 
-// sweep deletes keys until none is expired, another sweeper is running, or --max-batches is reached. The result is valid
+// sweep deletes expired keys until none is left, a lock is unavailable, or --max-batches is reached. The result is valid
 // even after an error.
 func (j *sweepJob) sweep(ctx context.Context) (sweepResult, error) {
 	start := time.Now()
@@ -187,7 +197,7 @@ func (j *sweepJob) sweep(ctx context.Context) (sweepResult, error) {
 		if err != nil || finished {
 			return result, err
 		}
-		fmt.Fprintf(j.stderr, "%s, with more to delete or backfill\n", result.summary())
+		fmt.Fprintf(j.stderr, "%s, continuing...\n", result.summary())
 	}
 }
 
@@ -199,27 +209,15 @@ func (j *sweepJob) report(ctx context.Context, s sweepResult, err error) error {
 		s.Failed = err != nil && !s.Interrupted
 		return cmp.Or(err, printJSON(j.out, s))
 	case err != nil && s.Deleted > 0:
-		return fmt.Errorf("%s, and then: %w", s.summary(), err)
+		return fmt.Errorf("sweep stopped with %s: %w", s.summary(), err)
 	case err != nil:
 		return err
 	case s.Busy:
-		fmt.Fprintf(j.out, "%s. Stopped because another sweeper or transaction holds a lock. The next sweep will continue.\n", s.summary())
+		fmt.Fprintf(j.out, "%s. Stopped: another sweeper or transaction holds a lock.\n", s.summary())
 	case s.CaughtUp:
-		fmt.Fprintf(j.out, "%s. Nothing is overdue any more.\n", s.summary())
+		fmt.Fprintf(j.out, "%s. The sweep is complete.\n", s.summary())
 	default:
-		fmt.Fprintf(j.out, "%s. That is as many as --max-batches says, and more may be overdue.\n", s.summary())
-	}
-	return nil
-}
-
-// checkAllKeysExpire returns an error if there are keys without an expiry time, which can only be swept with --retention.
-func (a *application) checkAllKeysExpire(ctx context.Context) error {
-	found, err := a.admin.HasKeysWithoutExpiry(ctx)
-	if err != nil {
-		return err
-	}
-	if found {
-		return errors.New("there are keys of an earlier version, which do not say how long they are kept: sweep them with --retention, as in the application's Config")
+		fmt.Fprintf(j.out, "%s. Stopped at --max-batches; expired keys may remain.\n", s.summary())
 	}
 	return nil
 }

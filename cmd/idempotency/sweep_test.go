@@ -23,16 +23,16 @@ func TestSweep(t *testing.T) {
 		midHour := time.Now().Truncate(time.Hour).Add(-30 * time.Minute)
 		runSteps(t, testdb.Of(t).DSN(t), []step{
 			{keys(t, "stripe", 45) + keys(t, "other", 30) + keysAround(t, "short", midHour, time.Second), "sweep --dry-run" + flags, 0,
-				"10       20  \"stripe\"|10       20  \"other\"|0       20  \"short\"|Overdue are 20 keys. Nothing was deleted"},
+				"10     20  \"stripe\"|10     20  \"other\"|0     20  \"short\"|would delete 20 expired keys. Nothing was deleted"},
 			{"", "sweep --dry-run --json" + flags, 0, "\"overdue\": 20,|{\n      \"source\": \"stripe\",\n      \"retention_seconds\": 3888000,\n      \"overdue\": 10\n    }|" +
 				"\"source\": null,\n      \"retention_seconds\": 2592000,\n      \"overdue\": 10"},
 			{"", "sweep --batch-size 3 --max-batches 2 --pause 0s --json" + flags, 0, `"deleted": 6,|"batches": 2,|"caught_up": false,|"failed": false`},
-			{"", "sweep --batch-size 1 --max-batches 1" + flags, 0, "1 keys deleted in |more may be overdue"},
-			{"", "stats", 0, "idempotency_keys: 53 keys in "},
+			{"", "sweep --batch-size 1 --max-batches 1" + flags, 0, "1 key deleted in |expired keys may remain"},
+			{"", "stats", 0, "idempotency_keys: 53 keys, "},
 			{"UPDATE idempotency_keys SET response_status = 200, response_raw = 'four' WHERE source = 'short'", "stats --json", 0,
 				`"table": "idempotency_keys"|"keys": 53,|"answered": 20,|"answer_bytes": ` + perDatabase(t, "100", "80", "80") + `,|"share": 0.37735849|"hours": [|` + "\"keys\": 20\n    }"},
-			{"", "sweep" + flags, 0, "13 keys deleted in |Nothing is overdue any more"},
-			{"", "stats", 0, ": 40 keys in |\n    10          0  |\n    20         20  "},
+			{"", "sweep" + flags, 0, "13 keys deleted in |The sweep is complete"},
+			{"", "stats", 0, ": 40 keys, |\n    10         0  |\n    20        20  "},
 			{rejectDeletes(t) + keys(t, "late", 30), "sweep" + flags, 1, "not now"},
 		})
 	})
@@ -43,15 +43,15 @@ func TestSweepAndRetain(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		runSteps(t, testdb.Of(t).DSN(t), []step{
-			{expiringKeys(t, "adyen", 60, 60) + expiringKeys(t, "shop", 2, 2), "sweep --dry-run", 0, "10       20  \"adyen\"|10       20  \"shop\""},
-			{"", "sweep", 0, "20 keys deleted in |Nothing is overdue any more"},
+			{expiringKeys(t, "adyen", 60, 60) + expiringKeys(t, "shop", 2, 2), "sweep --dry-run", 0, "10     20  \"adyen\"|10     20  \"shop\""},
+			{"", "sweep", 0, "20 keys deleted in |The sweep is complete"},
 			{"", "sweep --retention 1m", 0, "0 keys deleted"}, // No key lacks an expiry time.
-			{"", "retain --source adyen --retention 1m", 1, "m stands for minutes"},
+			{"", "retain --source adyen --retention 1m", 1, "nothing was changed|m means minutes"},
 			{"", "retain --source adyn --retention 90d", 1, "has no keys"},
 			{"", "sweep --source adyen", 1, "such as adyen=30d"},
-			{"", "retain --source adyen --retention 59d", 1, "were claimed for 60 days"},
-			{"", "retain --source adyen --retention 59d --yes", 0, `10 keys of "adyen" changed`},
-			{"", "retain --source adyen --retention 59d", 0, `0 keys of "adyen" changed`},
+			{"", "retain --source adyen --retention 59d", 1, "a retention of 60d, but you specified 59d"},
+			{"", "retain --source adyen --retention 59d --yes", 0, `10 keys of source "adyen"`},
+			{"", "retain --source adyen --retention 59d", 0, `0 keys of source "adyen"`},
 			{"", "sweep", 0, "10 keys deleted"},
 			{"", "stats --json", 0, `"keys": 10,|"source": "shop"`},
 		})
@@ -63,11 +63,11 @@ func TestSweepWithoutRetention(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		runSteps(t, testdb.Of(t).DSN(t), []step{
-			{expiringKeys(t, "adyen", 60, 60) + keys(t, "old", 30), "sweep", 1, "10 keys deleted|keys of an earlier version|--retention"},
-			{"", "sweep --retention 1m", 1, "nothing was deleted|m stands for minutes, and a month is 30d|--yes"},
-			{"", "sweep --retention 30d", 1, `nothing was deleted. Keys of "adyen" were claimed for 60 days, and this retention is 30 days|--yes`},
+			{expiringKeys(t, "adyen", 60, 60) + keys(t, "old", 30), "sweep", 1, "10 keys deleted|an earlier version stored them|--retention"},
+			{"", "sweep --retention 1m", 1, "nothing was changed|m means minutes; a month is 30d|--yes"},
+			{"", "sweep --retention 30d", 1, `nothing was changed. Source "adyen" has keys with a retention of 60d, but you specified 30d|--yes`},
 			{"", "sweep --retention 30d --source adyen=60d", 0, "10 keys deleted"},
-			{"", "sweep", 1, "0 keys deleted|keys of an earlier version"}, // The other keys of "old" have not expired.
+			{"", "sweep", 1, "0 keys deleted|an earlier version stored them"}, // The other keys of "old" have not expired.
 		})
 	}, testdb.LegacySchemas)
 }
@@ -77,10 +77,10 @@ func TestSweepRetentionIsAMinimum(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		runSteps(t, dsn, []step{
-			{expiringKeys(t, "shop", 10, 7) + expiringKeys(t, "bank", 10, 7) + expiringKeys(t, "live", 3, 7), "sweep --dry-run", 0, "Overdue are 40 keys"},
-			{"", "sweep --dry-run --retention 90d", 0, "Overdue are 0 keys"},
-			{durableCommits(t), "doctor", 2, "40 of them overdue"},
-			{"", "doctor --retention 90d", 0, " 0 of them overdue"},
+			{expiringKeys(t, "shop", 10, 7) + expiringKeys(t, "bank", 10, 7) + expiringKeys(t, "live", 3, 7), "sweep --dry-run", 0, "would delete 40 expired keys"},
+			{"", "sweep --dry-run --retention 90d", 0, "would delete 0 expired keys"},
+			{durableCommits(t), "doctor", 2, "40 expired more than a day ago"},
+			{"", "doctor --retention 90d", 0, " 0 expired more than a day ago"},
 			{"", "show shop evt_1 --retention 73000d", 0, "kept to  22"},
 			{"", "sweep --json --retention 90d --source typo=99d", 0, `"deleted": 0,|no key is affected by --source typo.`},
 			{"", "sweep --json --retention 2d --source bank=10d", 0, `"deleted": 30,|no key is affected by --retention.|idempotency retain`},
@@ -121,7 +121,7 @@ func TestSweepWatch(t *testing.T) {
 			}
 		}
 		testsql.Exec(t, dsn, keys(t, "s", 30))
-		waitFor, stop := watch("1h")
+		waitFor, stop := watch("1d")
 		waitFor("10 keys deleted") // The output is flushed immediately, not when the buffer is full.
 		stop()
 		waitFor, stop = watch("10ms")
@@ -148,11 +148,11 @@ func TestSweepYieldsToAnotherSweeper(t *testing.T) {
 func TestSweepWithDocumentedPrivileges(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		document, err := os.ReadFile("../../docs/operations.md")
+		document, err := os.ReadFile("../../docs/cli.md")
 		if err != nil {
 			t.Fatal(err)
 		}
-		_, privileges, _ := strings.Cut(string(document), "\n## Rights\n")
+		_, privileges, _ := strings.Cut(string(document), "\n## Privileges\n")
 		_, privileges, _ = strings.Cut(privileges, "```sql\n")
 		privileges, _, _ = strings.Cut(privileges, "```")
 		dsn := testdb.Of(t).DSN(t)
@@ -164,4 +164,31 @@ func TestSweepWithDocumentedPrivileges(t *testing.T) {
 		t.Cleanup(func() { testsql.Exec(t, dsn, "DROP OWNED BY "+role+"; DROP ROLE "+role) })
 		runSteps(t, dsn+"&role="+role, []step{{"", "sweep --retention 30d", 0, "10 keys deleted"}})
 	}, testdb.PostgreSQL)
+}
+
+// --source protects one source's keys. It does not limit the sweep to that source.
+func TestSweepWithOnlySourceFlags(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		const kept = `All sources are swept. Keys are kept until they expire, and for at least: 14d for "bank"`
+		seed := expiringKeys(t, "shop", 10, 7) + expiringKeys(t, "bank", 10, 7)
+		runSteps(t, testdb.Of(t).DSN(t), []step{
+			{seed, "sweep --source bank=2w --dry-run", 0, "would delete 20 expired keys. Nothing was deleted.\n" + kept + ".\n"},
+			{"", "sweep --source bank=2w", 0, "20 keys deleted|The sweep is complete.\n" + kept + ".\n"},
+			{"", "sweep --source bank=2w --retention 1.5d", 0, "0 keys deleted|" + kept + ", 1d12h for other sources.|affected by --retention."},
+			{"", "stats --json", 0, `"keys": 20,|"source": "bank"`},
+		})
+	})
+}
+
+// The sweep would otherwise backfill the other sources' keys with an expiry time centuries away.
+func TestSweepWithOnlySourceFlagsRejectsKeysWithoutExpiry(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		runSteps(t, testdb.Of(t).DSN(t), []step{
+			{keys(t, "old", 40), "sweep --source bank=2w --yes", 1, "set --retention"},
+			{"", "sweep --source bank=2w --dry-run", 1, "set --retention"},
+			{"", "sweep --retention 30d", 0, "20 keys deleted"},
+		})
+	}, testdb.LegacySchemas)
 }

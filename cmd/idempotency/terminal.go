@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bytes"
 	"fmt"
 	"io"
 	"math"
@@ -59,21 +60,22 @@ func truncate(text string, limit int) string {
 	return text
 }
 
-// wrapText breaks lines between words so that they fit in the given number of columns.
+// wrapText breaks lines between words so that they fit in the given number of columns. It never splits a word.
 func wrapText(text string, columns int) string {
-	var out strings.Builder
+	var out []byte
 	for line := range strings.Lines(text) {
 		used := 0
 		for i, word := range strings.SplitAfter(line, " ") {
-			if i > 0 && used+displayWidth(strings.TrimSpace(word)) > columns {
-				out.WriteString("\n")
+			wordWidth := displayWidth(strings.TrimSpace(word))
+			if i > 0 && wordWidth > 0 && used+wordWidth > columns {
+				out = append(bytes.TrimRight(out, " "), '\n') // A trailing space could overflow a full line.
 				used = 0
 			}
-			out.WriteString(word)
+			out = append(out, word...)
 			used += displayWidth(word)
 		}
 	}
-	return out.String()
+	return string(out)
 }
 
 // displayWidth returns the number of terminal cells that text occupies.

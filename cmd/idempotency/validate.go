@@ -26,13 +26,13 @@ func newValidate(a *application) *cobra.Command {
 	var strict bool
 	command := &cobra.Command{
 		Use:   "validate",
-		Short: "Check the schema, however it was created",
-		Long: `Check the schema, however it was created. On PostgreSQL this needs no
-privileges on the table.
+		Short: "Check that the schema is usable and complete",
+		Long: `Check that the schema is usable and complete, whichever tool created it. On
+PostgreSQL, this requires no privileges on the table.
 
-A missing index or failures table is a warning, since deliveries work without
-them. The exit status is 2 if the table is missing or unusable, or if there is
-a warning and --strict is set. It is 1 if the schema could not be read.`,
+A missing index or failures table is a warning, because events can be processed
+without them. The exit code is 2 if the keys table is missing or unusable, or if
+there is a warning and --strict is set. It is 1 if the schema cannot be read.`,
 		Example: `  idempotency migrate validate --strict
   idempotency migrate validate --table app.event_keys`,
 		Args: cobra.NoArgs,
@@ -62,18 +62,18 @@ a warning and --strict is set. It is 1 if the schema could not be read.`,
 		}),
 	}
 	a.addJSONFlag(command)
-	command.Flags().BoolVar(&strict, "strict", false, "fail on warnings too")
+	command.Flags().BoolVar(&strict, "strict", false, "treat warnings as errors")
 	return command
 }
 
 func (v validation) print(command *cobra.Command) {
-	for _, warning := range v.Warnings {
-		fmt.Fprintln(command.ErrOrStderr(), "warning:", warning)
-	}
 	switch {
 	case v.OK && len(v.Warnings) > 0:
-		fmt.Fprintln(command.OutOrStdout(), v.Table, "is usable, but the schema is incomplete")
+		fmt.Fprintln(command.OutOrStdout(), v.Table, "is usable, but the schema is incomplete.")
 	case v.OK:
-		fmt.Fprintln(command.OutOrStdout(), v.Table, "is as the library needs it")
+		fmt.Fprintln(command.OutOrStdout(), "The schema of", v.Table, "is valid.")
+	}
+	for _, warning := range v.Warnings {
+		printStderrNote(command, "warning: "+warning)
 	}
 }

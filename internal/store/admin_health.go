@@ -8,8 +8,7 @@ import (
 	"time"
 )
 
-// OverdueGrace is how long a key may be deletable before a health check counts it as overdue. It allows for a job that
-// sweeps once a night.
+// OverdueGrace is how long an expired key may remain before a health check reports it. It allows for a nightly sweep.
 const OverdueGrace = 24 * time.Hour
 
 // CheckDeletedEarly is the ID of the finding that keys were deleted before their retention ended.
@@ -38,7 +37,8 @@ type Finding struct {
 type HealthReport struct {
 	Findings []Finding
 
-	// Keys and Overdue are estimates if the table is larger than the sample.
+	// Keys is the number of keys, and Overdue is the number that expired more than OverdueGrace ago. Both are estimates
+	// if the table is larger than the sample.
 	Keys    int64
 	Overdue int64
 
@@ -52,7 +52,7 @@ type HealthReport struct {
 
 	Cluster Cluster
 
-	// Sessions has the oldest transaction first.
+	// Sessions is ordered by transaction age, oldest first.
 	Sessions []Session
 }
 
@@ -75,7 +75,7 @@ type Session struct {
 	Waiting bool
 }
 
-// HealthCheck adds findings and figures to a report.
+// HealthCheck adds findings and measurements to a report.
 type HealthCheck func(ctx context.Context, report *HealthReport) error
 
 // RunHealthChecks runs checks in order, until one fails. The first one must check the schema: an error that wraps
@@ -89,8 +89,8 @@ func RunHealthChecks(ctx context.Context, checks ...HealthCheck) (*HealthReport,
 				Check:    "schema",
 				Severity: Critical,
 				Message:  err.Error(),
-				Remedy: "Run the migrations: migrations.Up, or the command idempotency migrate up. Mend by hand what is wrong after them. " +
-					"If the table has another name, correct Config.Table, or --table.",
+				Remedy: `Apply the migrations with "idempotency migrate up" or migrations.Up, and fix any remaining problem manually. ` +
+					"If the table has a different name, set Config.Table or --table.",
 			})
 			return report, nil
 		}
@@ -104,7 +104,7 @@ func RunHealthChecks(ctx context.Context, checks ...HealthCheck) (*HealthReport,
 // Add appends a finding.
 func (r *HealthReport) Add(finding Finding) { r.Findings = append(r.Findings, finding) }
 
-// AddKeyCounts records the total number of keys and the overdue keys of each source, and adds a finding if there are any.
+// AddKeyCounts records the total number of keys, and adds a finding if any source has keys past OverdueGrace.
 func (r *HealthReport) AddKeyCounts(total int64, sources []SourceCount) {
 	r.Keys = total
 	var worst SourceCount
@@ -120,10 +120,11 @@ func (r *HealthReport) AddKeyCounts(total int64, sources []SourceCount) {
 	r.Add(Finding{
 		Check:    "overdue-keys",
 		Severity: Warning,
-		Message: fmt.Sprintf("Keys that are overdue: %s of %s, most of them of the source %q. "+
-			"Sweeps have stalled, or do not keep up, or a foreign key refers to these keys.", withCommas(r.Overdue), withCommas(total), worst.Source),
-		Remedy: "Let each process run a Sweeper (Sweeper.Run), or a job the command idempotency sweep. If they do, look for their errors in the log, and " +
-			"lower SweeperConfig.Pause if they never catch up.",
+		Message: fmt.Sprintf("Keys that expired more than a day ago have not been deleted: %s of %s. Source %q has the most. "+
+			"Sweeps are not running or are falling behind, or a foreign key references these keys.",
+			withCommas(r.Overdue), withCommas(total), worst.Source),
+		Remedy: `Call Sweeper.Run in each process, or schedule "idempotency sweep". If sweeps already run, check the log for errors, ` +
+			"and lower SweeperConfig.Pause if they never catch up.",
 	})
 }
 

@@ -69,7 +69,7 @@ func TestAdminOnTableInAnotherSchema(t *testing.T) {
 	})
 }
 
-// checkOperatorQueries runs the operator queries on an empty key table, after two deliveries.
+// checkOperatorQueries runs the operator queries on a keys table that starts empty and receives two events.
 func checkOperatorQueries(t *testing.T, db *gorm.DB) {
 	t.Helper()
 	const source = "café"
@@ -125,7 +125,7 @@ func checkOperatorQueries(t *testing.T, db *gorm.DB) {
 	stats, err := admin.Stats(ctx, store.StatsParams{MaxPages: 100, Retention: target.Retention})
 	requireNoError(t, err)
 	if len(stats.Sources) != 1 || !stats.Exact {
-		t.Fatalf("got %+v, want exact figures for one source", stats)
+		t.Fatalf("got %+v, want exact counts for one source", stats)
 	}
 	if got := stats.Sources[0]; got.Source != source || got.LastDay != 2 || got.LongestRetention != retention || !got.Newest.Equal(newest.ClaimedAt) {
 		t.Errorf("got %+v, want 2 recent keys that are kept for %v", got, retention)

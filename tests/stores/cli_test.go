@@ -91,7 +91,7 @@ func TestCLIOnMySQL(t *testing.T) {
 	for _, args := range []string{"migrate validate", "doctor", "sweep", "sweep --dry-run", "list", "list --failed", "stats", "show evt_1", "forget shop evt_1 --yes"} {
 		run(args, 2, "idempotency migrate up")
 	}
-	run("migrate status", 0, "not yet")
+	run("migrate status", 0, "pending")
 	run("migrate up --partitions 4", 1, "partitions need PostgreSQL")
 	var all sync.WaitGroup
 	for range 4 {
@@ -114,11 +114,11 @@ func TestCLIOnMySQL(t *testing.T) {
 	run("show evt_1", 0, "Several sources")
 	run("list evt_", 0, "evt_3", `201 {"order":7}`)
 	run("list --failed", 0, "No such event has failed")
-	run("stats", 0, ": 5 keys in ")
+	run("stats", 0, ": 5 keys, ")
 	run("retain --source old --retention 60d", 1, "UPDATE command denied")
-	run("doctor", 2, "5 keys, 2 of them overdue")
-	run("sweep --dry-run", 0, "Overdue are 3 keys")
-	run("sweep --dry-run --retention 60h", 0, "Overdue are 1 keys")
+	run("doctor", 2, "5 keys, 2 expired more than a day ago")
+	run("sweep --dry-run", 0, "would delete 3 expired keys")
+	run("sweep --dry-run --retention 60h", 0, "would delete 1 expired key.")
 	run("sweep --retention 30d --source typo=1d", 0, "0 keys deleted", "no key is affected by --source typo.")
 	run("sweep --retention 1m", 0, "3 keys deleted", "no key is affected by --retention.")
 	run("sweep", 0, "0 keys deleted")
@@ -169,7 +169,7 @@ func TestDoctorFindsExpiredKeysAndAMissingTable(t *testing.T) {
 		report, err := doctor.Inspect(t.Context(), db)
 		requireNoError(t, err)
 		if report.Keys != 4 || report.Overdue != 2 || report.Findings[0].Check != "overdue-keys" {
-			t.Errorf("with overdue keys: %+v", report)
+			t.Errorf("with expired keys: %+v", report)
 		}
 		requireNoError(t, db.Exec("DROP TABLE idempotency_keys").Error)
 		report, err = doctor.Inspect(t.Context(), db.Session(&gorm.Session{PrepareStmt: true}))

@@ -32,9 +32,9 @@ func clusterCheck(tx gorm.ConnPool) store.HealthCheck {
 			report.Add(store.Finding{
 				Check:    "multi-primary",
 				Severity: store.Warning,
-				Message: "Group Replication runs in multi-primary mode, where a savepoint can hide that a transaction was rolled back. " +
-					"Calls inside your own transactions are rejected.",
-				Remedy: "Switch to single-primary mode, or call Do outside transactions and write in its handler.",
+				Message: "Group Replication is in multi-primary mode, where a savepoint can hide the rollback of a transaction. " +
+					"Calls inside an existing transaction are rejected.",
+				Remedy: "Switch to single-primary mode, or call Do outside any transaction and move your writes into its handler.",
 			})
 		}
 		return nil
@@ -68,8 +68,8 @@ func membershipCheck(tx gorm.ConnPool) store.HealthCheck {
 			report.Add(store.Finding{
 				Check:    "outside-group",
 				Severity: store.Critical,
-				Message:  "The server accepts writes, but has not joined its replication group. Events are processed both here and in the group.",
-				Remedy:   "Stop sending deliveries to it, and rejoin it. Set super_read_only = ON in the option file of every member.",
+				Message:  "The server accepts writes, but has not joined its replication group. An event can be processed both here and in the group.",
+				Remedy:   "Stop sending traffic to the server, and rejoin it to the group. Set super_read_only = ON in every member's option file.",
 			})
 		}
 		return nil
@@ -94,7 +94,7 @@ type serverHealth struct {
 	estimatedKeys          int64
 }
 
-// serverCheck returns the check for what breaks the guarantee outside the key table.
+// serverCheck returns the check for server settings and other tables that break the exactly-once guarantee.
 func (a admin) serverCheck(tx gorm.ConnPool) store.HealthCheck {
 	return func(ctx context.Context, report *store.HealthReport) error {
 		schema := sql.NullString{String: a.table.Schema, Valid: a.table.Schema != ""}
@@ -116,9 +116,9 @@ func (s serverHealth) addTo(report *store.HealthReport) {
 		report.Add(store.Finding{
 			Check:    "no-transactions",
 			Severity: store.Warning,
-			Message: fmt.Sprintf("These tables use a non-transactional engine: %q. A failed handler's writes to them are not rolled back, and a retry repeats them.",
-				s.nonTransactionalTables.String),
-			Remedy: "For each of them: ALTER TABLE name ENGINE = InnoDB.",
+			Message: fmt.Sprintf("These tables use a non-transactional engine: %q. "+
+				"A failed handler's writes to them are not rolled back, and a retry repeats them.", s.nonTransactionalTables.String),
+			Remedy: "Convert each table with: ALTER TABLE name ENGINE = InnoDB.",
 		})
 	}
 	if s.notDurable {
@@ -133,7 +133,7 @@ func (s serverHealth) addTo(report *store.HealthReport) {
 		report.Add(store.Finding{
 			Check:    "replica",
 			Severity: store.Warning,
-			Message:  "The server is read-only, or a replica. Deliveries to it fail, or are processed both here and on its source.",
+			Message:  "The server is read-only or a replica. Deliveries fail, or are processed both here and on the primary.",
 			Remedy:   "Connect the application and doctor to the primary.",
 		})
 	}

@@ -42,7 +42,7 @@ func (h health) checkSchema(ctx context.Context, _ *store.HealthReport) error {
 	return CheckSchema(ctx, h.q, h.table)
 }
 
-// checkKeyAges looks for keys that were deleted too early, and for keys that are overdue.
+// checkKeyAges looks for keys that were deleted too early, and for expired keys that were not deleted.
 func (h health) checkKeyAges(ctx context.Context, report *store.HealthReport) error {
 	var stats store.Stats
 	var deletedEarly float64
@@ -70,10 +70,10 @@ func (h health) checkKeyAges(ctx context.Context, report *store.HealthReport) er
 		report.Add(store.Finding{
 			Check:    store.CheckDeletedEarly,
 			Severity: store.Critical,
-			Message: fmt.Sprintf("Keys are deleted before their time: of the keys that the table's statistics saw, %.0f %% are gone, "+
-				"though each is kept for %.3g days at least. A redelivery of these events takes effect again.", 100*deletedEarly, days),
-			Remedy: "Look for whatever else deletes from the table: a job with a shorter retention, a process with another Config, TRUNCATE, " +
-				"a backup that was restored. If it was on purpose, ANALYZE the table.",
+			Message: fmt.Sprintf("Keys were deleted before they expired: %.0f%% of the keys sampled by the last ANALYZE are gone, "+
+				"although the minimum retention is %.4g days. Duplicates of these events will be reprocessed.", 100*deletedEarly, days),
+			Remedy: "Find what removed them: a job with a shorter retention, a process with a different Config, a TRUNCATE " +
+				"or a restored backup. If the deletion was intentional, run ANALYZE on the table.",
 		})
 	}
 	report.Oldest = stats.Oldest
@@ -128,7 +128,7 @@ func readHistograms(ctx context.Context, q store.Querier, table store.Table) ([]
 	return collectRows(ctx, q, scan, histogramQuery, table.Quoted())
 }
 
-// checkDistribution looks for an ordinary key table in a database with distributed tables.
+// checkDistribution looks for a local keys table in a database with distributed tables.
 func (h health) checkDistribution(ctx context.Context, report *store.HealthReport) error {
 	keysDistributed, err := isDistributed(ctx, h.q, h.table)
 	if err != nil || keysDistributed {
@@ -142,9 +142,10 @@ func (h health) checkDistribution(ctx context.Context, report *store.HealthRepor
 		report.Add(store.Finding{
 			Check:    "undistributed",
 			Severity: store.Warning,
-			Message: "Citus has spread tables of this database over other servers, and the keys are in an ordinary table. The other servers commit first. " +
-				"If this server fails in between, an effect in those tables stays without its key, and happens again.",
-			Remedy: fmt.Sprintf("Distribute the keys too: SELECT create_distributed_table('%s', 'event_id', shard_count => 4).", h.table.Quoted()),
+			Message: "This database has distributed Citus tables, but the keys are in a local table. If this server fails after the " +
+				"workers commit, a handler's writes persist without the key, and the event is reprocessed.",
+			Remedy: fmt.Sprintf("Distribute the keys table: SELECT create_distributed_table('%s', 'event_id', shard_count => 4);",
+				h.table.Quoted()),
 		})
 	}
 	return nil
@@ -159,10 +160,10 @@ func (h health) checkLongHolder(ctx context.Context, report *store.HealthReport)
 		report.Add(store.Finding{
 			Check:    "long-holder",
 			Severity: store.Warning,
-			Message: "A transaction that is older than a minute holds keys: " + holder.Description +
-				". Duplicates of their events wait, or are told that the event is in flight.",
-			Remedy: "See in pg_stat_activity what it does. You can end it by pg_terminate_backend: its effect is undone with its claims, and the next " +
-				"delivery runs the handler again. Then give handlers a deadline, and call other services outside of them.",
+			Message: "A transaction that has been open for more than a minute holds keys: " + holder.Description +
+				". Duplicates of those events wait, or fail with ErrInFlight.",
+			Remedy: "Inspect it in pg_stat_activity. If you end it with pg_terminate_backend, its writes and keys roll back, and the " +
+				"next delivery retries the event. To prevent this, set a handler timeout and call other services outside the handler.",
 		})
 	}
 	return nil
@@ -180,9 +181,8 @@ func (h health) checkIndexes(ctx context.Context, report *store.HealthReport) er
 	report.Add(store.Finding{
 		Check:    "missing-index",
 		Severity: store.Warning,
-		Message: "The table lacks an index, or it is invalid. Without it a sweep reads the whole table, " +
-			"and claims that were never completed are not looked for.",
-		Remedy: "Run, each by itself: " + strings.Join(statements, "; "),
+		Message:  "An index is missing or invalid. Sweeps may read the whole table, and the check for incomplete claims is skipped.",
+		Remedy:   "Run each statement separately, outside a transaction: " + strings.Join(statements, "; "),
 	})
 	return nil
 }
@@ -203,10 +203,11 @@ func (h health) checkIncompleteClaims(ctx context.Context, report *store.HealthR
 		report.Add(store.Finding{
 			Check:    "incomplete-claims",
 			Severity: store.Warning,
-			Message: fmt.Sprintf("There are claims that were committed and never completed, first of all %s. "+
-				"Deliveries of these events are in flight for ever. Code other than this library has written them.", keys[0]),
-			Remedy: fmt.Sprintf("Find out who writes them: SELECT source, event_id, claimed_at FROM %s WHERE completed_at IS NULL. "+
-				"If their effect happened, set completed_at; if not, forget them: idempotency forget.", h.table.Quoted()),
+			Message: fmt.Sprintf("Some keys were committed but never completed. The oldest is %s. "+
+				"These events stay in flight indefinitely. The keys were not written by this library.", keys[0]),
+			Remedy: fmt.Sprintf("Find the code that writes them. To list them, run: "+
+				"SELECT source, event_id, claimed_at FROM %s WHERE completed_at IS NULL. "+
+				`If an event was processed, set its completed_at. Otherwise, delete its key with "idempotency forget".`, h.table.Quoted()),
 		})
 	}
 	return nil

@@ -15,7 +15,7 @@ import (
 // HealthSampleSize is the maximum number of keys that a health check counts. These databases cannot sample pages.
 const HealthSampleSize = 100_000
 
-// HealthChecks returns the checks of the schema, the indexes and overdue keys, which run on conn.
+// HealthChecks returns the checks of the schema, the indexes and expired keys, which run on conn.
 func (a Admin) HealthChecks(conn gorm.ConnPool, retention store.RetentionPolicy) []store.HealthCheck {
 	checkSchema := func(ctx context.Context, _ *store.HealthReport) error {
 		return a.Store.CheckSchema(ctx, store.Executor{Conn: conn, Logger: logger.Discard})
@@ -47,13 +47,13 @@ func (r Reader) checkIndexes(report *store.HealthReport) error {
 	report.Add(store.Finding{
 		Check:    "missing-index",
 		Severity: store.Warning,
-		Message:  "The table has no index on " + strings.Join(missing, " or ") + ". Sweeps and operator queries may read the whole table.",
+		Message:  "The table has no index on " + strings.Join(missing, " or ") + ". Sweeps and event searches may read the whole table.",
 		Remedy:   "Run: " + strings.Join(statements, "; "),
 	})
 	return nil
 }
 
-// checkOverdue counts up to HealthSampleSize keys, and as many overdue ones.
+// checkOverdue counts up to HealthSampleSize keys, and as many that expired more than store.OverdueGrace ago.
 func (r Reader) checkOverdue(retention store.RetentionPolicy, report *store.HealthReport) error {
 	total, err := r.countUpTo("", anyRow, HealthSampleSize)
 	if err != nil {

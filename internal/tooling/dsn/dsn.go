@@ -3,6 +3,7 @@
 package dsn
 
 import (
+	"cmp"
 	"errors"
 	"net/url"
 	"regexp"
@@ -16,12 +17,12 @@ import (
 const ConnectTimeout = 5 * time.Second
 
 // errMalformed omits the cause. If a password is not properly escaped, the parser's message can contain part of it.
-var errMalformed = errors.New("the DSN is neither a URL, postgres://user:password@host:5432/database with special " +
-	"characters percent-encoded, nor keywords and values, host=… user=… password=… dbname=…")
+var errMalformed = errors.New("invalid PostgreSQL DSN: expected postgres://user:password@host:5432/database with special " +
+	"characters percent-encoded, or host=... user=... password=... dbname=... with single quotes around values that have spaces")
 
 var (
 	postgresPattern = regexp.MustCompile(`^\s*(postgres(ql)?://|\w+\s*=)`)
-	mysqlPattern    = regexp.MustCompile(`^\s*(mysql2?|mariadb)://|(^|@)(tcp[46]?|unix)\(|@/`)
+	mysqlPattern    = regexp.MustCompile(`^\s*(mysql2?|mariadb)://|(^|@)(tcp[46]?|unix)\(|@(tcp|unix|\([^)]*\))?/`)
 	sqlitePattern   = regexp.MustCompile(`^\s*(sqlite3?:|file:|:memory:)|\.(db|sqlite3?)(\?|$)`)
 
 	// pathPattern matches the start of a file's URL or path. It takes precedence, because a path may contain "@/".
@@ -32,7 +33,27 @@ var (
 
 	// serverPattern matches what only a server's DSN has: a URL scheme, a password, or a keyword outside the parameters.
 	serverPattern = regexp.MustCompile(`://|:.*@|^[^?]*=`)
+
+	passwordPattern = regexp.MustCompile(`(?s):.*@|\bpassword\s*=`)
 )
+
+// Unquote removes surrounding whitespace and quotes, which a DSN keeps if it is read from a file without a shell, as
+// with docker run --env-file. It never makes text blank.
+func Unquote(text string) string {
+	trimmed := strings.TrimSpace(text)
+	for _, quote := range []string{`"`, `'`} {
+		inner, opens := strings.CutPrefix(trimmed, quote)
+		inner, closes := strings.CutSuffix(inner, quote)
+		inner = strings.TrimSpace(inner)
+		if opens && closes && inner != "" {
+			return inner
+		}
+	}
+	return cmp.Or(trimmed, text)
+}
+
+// HasPassword reports whether text may be a DSN that contains a password.
+func HasPassword(text string) bool { return passwordPattern.MatchString(text) }
 
 // Dialect returns the GORM dialect name for a DSN. The default is "postgres".
 func Dialect(text string) string {
@@ -57,10 +78,11 @@ func mayBePath(text string) bool {
 	return strings.TrimSpace(text) != "" && !serverPattern.MatchString(text)
 }
 
-// Parse parses a PostgreSQL DSN in URL or keyword/value format. Its errors never contain any part of text.
+// Parse parses a PostgreSQL DSN in URL or keyword/value format. It ignores the parameters of other clients, such as
+// pool_max_conns. Its errors never contain any part of text.
 func Parse(text string) (*pgx.ConnConfig, error) {
 	if Dialect(text) != "postgres" {
-		return nil, errors.New("this needs PostgreSQL, and the DSN is of " + Dialect(text))
+		return nil, errors.New("PostgreSQL is required, but the DSN is for " + Dialect(text))
 	}
 	text = strings.TrimSpace(text)
 	config, err := pgx.ParseConfig(text)
@@ -70,6 +92,7 @@ func Parse(text string) (*pgx.ConnConfig, error) {
 	if config.ConnectTimeout == 0 {
 		config.ConnectTimeout = ConnectTimeout
 	}
+	removeClientParameters(config)
 	return config, nil
 }
 

@@ -4,6 +4,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/jackc/pgx/v5"
 )
 
 // The parser can mistake an unescaped password for other parts of the DSN. No part of it may appear in an error.
@@ -50,6 +52,49 @@ func TestParseAcceptsBothFormats(t *testing.T) {
 			config.Database != "orders@home" || config.ConnectTimeout != timeout {
 			t.Errorf("%s: got %s:%d, user %s, database %s, timeout %v; want db.example.com:5433, u, orders@home, %v",
 				text, config.Host, config.Port, config.User, config.Database, config.ConnectTimeout, timeout)
+		}
+	}
+}
+
+func TestParseIgnoresClientParameters(t *testing.T) {
+	t.Parallel()
+	for parameters, wantMode := range map[string]pgx.QueryExecMode{
+		"pool_max_conns=10 keepalives_idle=30 fallback_application_name=app": pgx.QueryExecModeCacheStatement,
+		"binary_parameters=no":        pgx.QueryExecModeCacheStatement,
+		"binary_parameters=yes":       pgx.QueryExecModeExec,
+		"prefer_simple_protocol=true": pgx.QueryExecModeExec,
+		"binary_parameters=yes default_query_exec_mode=simple_protocol": pgx.QueryExecModeSimpleProtocol,
+	} {
+		config, err := Parse("host=db search_path=app TimeZone=Asia/Shanghai " + parameters)
+		if err != nil {
+			t.Fatalf("%s: %v", parameters, err)
+		}
+		for parameter := range strings.FieldsSeq(parameters) {
+			name, _, _ := strings.Cut(parameter, "=")
+			if _, isSent := config.RuntimeParams[name]; isSent {
+				t.Errorf("%s would be sent to the server", name)
+			}
+		}
+		keepsSettings := config.RuntimeParams["search_path"] == "app" && config.RuntimeParams["TimeZone"] == "Asia/Shanghai"
+		if !keepsSettings || config.DefaultQueryExecMode != wantMode {
+			t.Errorf("%s: got %v and mode %v, want both settings and %v", parameters, config.RuntimeParams, config.DefaultQueryExecMode, wantMode)
+		}
+	}
+}
+
+func TestUnquote(t *testing.T) {
+	t.Parallel()
+	for text, want := range map[string]string{
+		` "shop.db"` + "\r\n":    "shop.db",
+		`' host=db '`:            "host=db",
+		`host=db password='a b'`: "host=db password='a b'",
+		`"shop.db'`:              `"shop.db'`,
+		`"`:                      `"`,
+		`""`:                     `""`, // A blank DSN would select the server of the PG* environment variables.
+		" ":                      " ",
+	} {
+		if got := Unquote(text); got != want {
+			t.Errorf("Unquote(%q) = %q, want %q", text, got, want)
 		}
 	}
 }

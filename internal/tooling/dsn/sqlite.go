@@ -32,7 +32,7 @@ var (
 	// fileScheme includes the only host that SQLite accepts.
 	fileScheme = regexp.MustCompile(`^file:(//localhost(/)|//)?`)
 
-	// parameterStart tells the question mark that begins the parameters from one in a file name.
+	// parameterStart distinguishes the question mark that begins the parameters from one in a file name.
 	parameterStart = regexp.MustCompile(`\?([\w-]+(=|&|$)|&|$)`)
 
 	// serverPrefix matches a URL scheme, or a user and password. A single letter is a Windows drive.
@@ -44,9 +44,10 @@ var (
 	pragmaPattern = regexp.MustCompile(`^\s*(\w+)\s*[(=]\s*['"]?([^'")]*?)['"]?\s*\)?\s*$`)
 )
 
-// SQLite is a database file, and those parameters of its DSN that matter to a second process.
+// SQLite is a database file, and the DSN parameters that matter to a second process.
 //
-// All others are dropped. They tune the application's connections, and some, such as journal_mode, would change the file.
+// Other parameters are ignored. They tune the application's connections, and some, such as journal_mode, would change
+// the file.
 type SQLite struct {
 	Path string
 
@@ -130,7 +131,8 @@ func decodePath(path string) string {
 	return path
 }
 
-// parseSettings returns the parameters and pragmas of a DSN. Those of mattn/go-sqlite3 get the names of their pragmas.
+// parseSettings returns the parameters and pragmas of a DSN. It renames the parameters of mattn/go-sqlite3 to
+// the corresponding pragmas.
 func parseSettings(query string) map[string]string {
 	aliases := map[string]string{"timeout": "busy_timeout", "fk": "foreign_keys"}
 	settings := make(map[string]string)
