@@ -24,22 +24,23 @@ type BatchResult struct {
 }
 
 // DoBatch is [Do] for many events of one source, such as the messages of one poll of a queue. fc receives the events
-// that have not been processed yet. There is always one result per event, in input order. The error is nil if no result
-// has one. Pass each result's error to [Decide].
+// that have not been processed yet. There is always one result per event, in input order. The error is nil if every
+// event succeeded. Pass each result's error to [Decide].
 //
-// Events are processed in input order, in transactions of up to 500. Later events overtake an event that fails, and one
-// that another delivery holds, unless you pass [WithStrictOrder]. A held event is retried after the others, until the
-// wait is over.
+// Events are processed in input order, in transactions of up to 500. If an event fails or is in flight, the batch
+// continues with later events, unless you pass [WithStrictOrder]. In-flight events are retried after the others, until
+// the wait (Config.Wait) expires.
 //
 // If fc fails, its transaction is rolled back and each half of its events is retried separately, until the failing
-// events are isolated. That includes a lock timeout on one event's row. So fc must accept any subset of the events, and
-// leave external side effects to [AfterCommit]. If the first events all time out or need a missing table, fc is called
-// for a sample of the others, and rolled back. If the whole sample fails too, so does the rest of those 500 events.
+// events are isolated. A lock timeout on one event's row is handled the same way. fc must therefore accept any subset
+// of the events, and use [AfterCommit] for external side effects. If the first events all time out or need a missing
+// table, DoBatch tries a sample of the others and rolls it back. If the whole sample fails too, the rest of those 500
+// events fail without being tried.
 //
-// After a deadlock, a serialization failure or a lost connection, the transaction is retried before any later event, for
-// as long as the wait. If it still fails, or the outcome of its commit is unknown, or the database is unreachable, the
-// batch stops: all remaining events fail with a [Retryable] error. But if fc loses its connection twice, its events are
-// bisected, because a statement may exceed the server's size limit.
+// After a deadlock, a serialization failure or a lost connection, the transaction is retried before any later event,
+// for up to the duration of the wait. If it still fails, or the outcome of its commit is unknown, or the database is
+// unreachable, the batch stops: all remaining events fail with a [Retryable] error. The exception is an fc that loses
+// its connection twice: its events are split in half as above, because a statement may exceed the server's size limit.
 //
 // Inside a transaction or another handler the call joins that transaction, as Do does, and never waits. The options are
 // those of Do. The events have no responses: [Respond] fails with [ErrAlreadyResponded].
@@ -51,8 +52,9 @@ func DoBatch(db *gorm.DB, source string, events []Event, fc func(tx *gorm.DB, fr
 	return b.run()
 }
 
-// WithStrictOrder makes [DoBatch] stop at the first event that fails or is in flight, so that no later event overtakes
-// it. Use it for a partitioned log such as Kafka. [ErrSkip] does not stop the batch. The results are, in this order:
+// WithStrictOrder makes [DoBatch] stop at the first event that fails or is in flight, so that no later event is
+// processed before it. Use it for a partitioned log such as Kafka. [ErrSkip] does not stop the batch. The results are,
+// in this order:
 //
 //  1. The events for which [Decide] returns [Ack]. A consumer may commit their offsets.
 //  2. The event that stopped the batch, with its own error. That includes an invalid ID and a [Permanent] error.
@@ -93,7 +95,7 @@ func batchError(results []BatchResult) error {
 		cause = overruledError{error: cause}
 	}
 	if postponed > 0 {
-		return fmt.Errorf("idempotency: %d of %d events failed, and %d were postponed: %w", failed, len(results), postponed, cause)
+		return fmt.Errorf("idempotency: %d of %d events failed and %d were postponed: %w", failed, len(results), postponed, cause)
 	}
 	return fmt.Errorf("idempotency: %d of %d events failed: %w", failed, len(results), cause)
 }

@@ -11,7 +11,7 @@ import (
 )
 
 // WithBefore runs fn before the handler, outside the transaction. Use it for work such as a request to a payment
-// service. fn leaves its result in a variable, and the handler records it.
+// service. Have fn assign its result to a variable, and have the handler store it.
 //
 // fn can run more than once: on the next delivery after the process dies before the commit, or after the handler fails.
 // The other service must therefore deduplicate requests using key, a 36-character UUID that is unique to the event and
@@ -21,19 +21,18 @@ import (
 // fn does not run if the event has already been processed. While it runs, duplicates in this process wait and do not
 // run it, but a duplicate in another process may run it concurrently. The wait for other deliveries restarts after fn.
 //
-// Once fn has succeeded, the handler runs and commits even if the caller's context is done. It gets 10 more seconds for
-// that, and must use its own context, tx.Statement.Context.
+// Once fn has succeeded, the handler runs and commits even if the caller's context is done. It has 10 more seconds to
+// do so, and must use its own context, tx.Statement.Context.
 //
 // The key depends only on the source and the event ID. Tenants that share an account at the other service need distinct
 // sources. A changed payload is detected only after the first commit, so compare the service's result with the request.
 //
 // If fn returns an error, the call returns it, and the next delivery runs fn again. For a final outcome, such as a
-// declined card, return nil and let the handler record it. Only its context can interrupt a blocked fn, so set a
-// deadline.
+// declined card, return nil and let the handler record it. Set a deadline on the context, because nothing else
+// interrupts a blocked fn.
 //
 // Inside fn, GORM writes and calls of [Do] are rejected with a [RefusedError], because they would be repeated with fn.
-// WithBefore causes [ErrUnsupported] in a joined call, whose transaction has already begun, and in [DoBatch], which has
-// more than one event.
+// WithBefore fails with [ErrUnsupported] inside an existing transaction and in [DoBatch].
 func WithBefore(fn func(ctx context.Context, key string) error) Option {
 	return Option{set: func(o *options) { o.before = fn }}
 }

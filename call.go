@@ -38,8 +38,8 @@ type call struct {
 	// mu guards the next three fields, which the handler's goroutines set.
 	mu       sync.Mutex
 	response store.Response
-	// responseClosed makes Respond fail: it was already called, or the call takes no response from it.
-	responseClosed bool
+	// respondErr, if not nil, is what Respond returns: it was already called, or this kind of call does not use it.
+	respondErr error
 	// afterCommit has the functions of AfterCommit. One becomes nil when its savepoint is rolled back.
 	afterCommit []*func(context.Context)
 
@@ -101,10 +101,10 @@ func (c *call) prepare() (store.Beginner, error) {
 
 func (c *call) prepareJoined() (store.Beginner, error) {
 	if c.options.txOptions != nil {
-		return nil, store.Unsupported("WithTxOptions in a transaction that has begun; pass the options to db.Transaction")
+		return nil, store.Unsupported("WithTxOptions inside an existing transaction; pass the options to db.Transaction")
 	}
 	if c.options.before != nil {
-		return nil, store.Unsupported("WithBefore in a transaction that has begun; call Do outside that transaction")
+		return nil, store.Unsupported("WithBefore inside an existing transaction; call Do outside that transaction")
 	}
 	c.prepared = true
 	parent := c.scope.Parent.Transaction()
@@ -115,7 +115,7 @@ func (c *call) prepareJoined() (store.Beginner, error) {
 
 func (c *call) prepareStandalone() (store.Beginner, error) {
 	if err := c.ctx.Err(); err != nil {
-		return nil, markUnrelated(fmt.Errorf("idempotency: before the claim: %w", err))
+		return nil, markUnrelated(fmt.Errorf("idempotency: context ended before the key was claimed: %w", err))
 	}
 	c.prepared = true
 	isolation := c.isolation()
@@ -172,8 +172,9 @@ func (c *call) runHandler(ctx context.Context, tx store.Tx, handler func(*gorm.D
 }
 
 func (c *call) warnOfSlowHandler() {
-	c.db.Logger.Warn(WithoutScope(c.ctx), "idempotency: the handler of %v has been running for %v, and holds a connection and its locks; "+
-		"check whether it waits for a mutex or another service, and consider Config.HandlerTimeout", c.scope.Key.Key, c.plugin.config.SlowHandlerThreshold)
+	c.db.Logger.Warn(WithoutScope(c.ctx), "idempotency: the handler of %v has been running for %v while holding a connection and locks; "+
+		"check whether it is waiting for a mutex or another service, and consider setting Config.HandlerTimeout",
+		c.scope.Key.Key, c.plugin.config.SlowHandlerThreshold)
 }
 
 // LeaveQueue implements txscope.Owner.

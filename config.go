@@ -35,22 +35,23 @@ type Config struct {
 	// using the search path.
 	Table string
 
-	// Retention is how long a key is kept after it is claimed, and is at least one second. Once a [Sweeper] has deleted
-	// the key, a redelivery of the event is reprocessed. The default is 30 days.
+	// Retention is how long a key is kept after it is claimed (its TTL). It must be at least one second. Once a
+	// [Sweeper] has deleted the key, a redelivery of the event is reprocessed. The default is 30 days.
 	//
 	// Each key stores its expiry time when it is claimed. If Retention is set, it is also the minimum age of the keys
 	// that this plugin's Sweeper deletes. Raising it therefore protects stored keys; lowering it affects only new ones.
 	Retention time.Duration
 
-	// Wait is how long a duplicate waits for the delivery that holds its key before it fails with [ErrInFlight], and is
-	// at least a millisecond. Waiting holds no connection. The default is 2 seconds, and a negative value disables
-	// waiting. A call inside an existing transaction never waits.
+	// Wait is how long a duplicate waits for the delivery that holds its key before it fails with [ErrInFlight]. It
+	// must be at least a millisecond. Waiting holds no connection. The default is 2 seconds, and a negative value
+	// disables waiting. A call inside an existing transaction never waits.
 	Wait time.Duration
 
 	// Digest determines how the payloads of an event's deliveries are compared. The default is [SHA256].
 	Digest Digest
 
-	// Sources overrides Retention, Wait and Digest per source name. [New] copies the map.
+	// Sources overrides Retention, Wait and Digest per source name. Names are case-sensitive: a warning is logged if a
+	// delivery's source differs from one only in case. [New] copies the map.
 	Sources map[string]SourceConfig
 
 	// ForeignWrites controls a handler's writes to another database. By default they are rejected.
@@ -62,14 +63,14 @@ type Config struct {
 	// value selects 256 MiB, the most that can be stored; pgx's simple protocol sends at most 100 MB.
 	MaxResponseBytes int
 
-	// Observe, if not nil, is called with the outcome of each delivery after its transaction has ended. For a joined
-	// call, the caller's transaction is still open. Observe runs on the calling goroutine, so it should be fast, and it
-	// must not call Do. A panic in it is logged and does not affect the result.
+	// Observe, if not nil, is called with the outcome of each delivery after its transaction has ended. For a call
+	// inside an existing transaction, that transaction is still open. Observe runs on the calling goroutine, so it
+	// should be fast, and it must not call Do. A panic in it is logged and does not affect the result.
 	Observe func(context.Context, Observation)
 
 	// Trace, if not nil, is called at the start of each call of Do, DoValue or DoBatch with valid arguments. It returns a
 	// context derived from ctx, such as one with a span, which the call uses for the handler, AfterCommit and Observe.
-	// end, if not nil, is called last with the delivery's error, also if the handler panics. A panic in either function
+	// end, if not nil, is called last with the delivery's error, even if the handler panics. A panic in either function
 	// is logged and does not affect the result. The module contrib/idempotencyotel implements it for OpenTelemetry.
 	Trace func(ctx context.Context, call Call) (_ context.Context, end func(err error))
 
@@ -78,14 +79,15 @@ type Config struct {
 	// If the default lowers that level and a handler makes a locking read, one warning is logged. SQLite ignores it.
 	Isolation sql.IsolationLevel
 
-	// HandlerTimeout limits each run of a handler, and is at least a millisecond. When it expires, the transaction is
-	// rolled back and its connection is freed, even if the handler is blocked. For a joined call, that is the caller's
-	// transaction. The call returns [ErrHandlerTimeout] once the handler has returned. The handler's context has this
-	// deadline, and is cancelled when the delivery ends. There is no limit by default.
+	// HandlerTimeout limits each run of a handler. It must be at least a millisecond. When it expires, the transaction
+	// is rolled back and its connection is freed, even if the handler is blocked. For a call inside an existing
+	// transaction, the whole transaction is rolled back. The call returns [ErrHandlerTimeout] once the handler has
+	// returned. The handler's context has this deadline, and is cancelled when the delivery ends. There is no limit by
+	// default.
 	HandlerTimeout time.Duration
 
-	// SlowHandlerThreshold is how long a handler runs before one warning is logged, at least a millisecond. It is 30
-	// seconds by default. A negative value disables the warning.
+	// SlowHandlerThreshold is how long a handler may run before a warning is logged. It must be at least a millisecond.
+	// The default is 30 seconds, and a negative value disables the warning.
 	SlowHandlerThreshold time.Duration
 
 	// ContextOnly restricts a handler's transaction to statements that use its tx or its context. All others run
@@ -96,8 +98,8 @@ type Config struct {
 
 // SourceConfig overrides [Config] for one source. A zero field inherits the value from Config.
 type SourceConfig struct {
-	// RetryHorizon is how long the provider keeps retrying, including manual resends. Plugin.Initialize rejects a
-	// retention that does not exceed it, because a late retry would find no key and be reprocessed. 0 means unknown.
+	// RetryHorizon is how long the provider keeps retrying, including manual resends. db.Use fails unless the retention
+	// is longer, because a late retry would find no key and be reprocessed. 0 means unknown.
 	RetryHorizon time.Duration
 
 	// Retention overrides Config.Retention.
@@ -157,12 +159,12 @@ func withDefaults(config Config) Config {
 	return config
 }
 
-// source returns the settings of a source. The defaults of c must be filled in.
-func (c Config) source(name string) SourceConfig {
+// source returns the settings of a source, and whether it has an entry in c.Sources. The defaults of c must be filled in.
+func (c Config) source(name string) (_ SourceConfig, configured bool) {
 	if source, ok := c.Sources[name]; ok {
-		return source
+		return source, true
 	}
-	return c.defaultSource()
+	return c.defaultSource(), false
 }
 
 // defaultSource returns the settings of a source that has no entry in c.Sources.
@@ -191,7 +193,7 @@ func validateSources(config Config) error {
 	digests := map[string]Digest{config.Digest.Name: config.Digest}
 	for _, name := range slices.Sorted(maps.Keys(config.Sources)) {
 		if reason := keyPartProblem(name, maxSourceBytes); reason != "" {
-			return &ConfigError{Field: fmt.Sprintf("Sources[%.64q]", name), Reason: "has a name that " + reason}
+			return &ConfigError{Field: fmt.Sprintf("Sources[%.64q]", name), Reason: "has an invalid name: it " + reason}
 		}
 		source := config.Sources[name]
 		if err := source.validate(fmt.Sprintf("Sources[%q].", name)); err != nil {
@@ -199,8 +201,8 @@ func validateSources(config Config) error {
 		}
 		digest := source.Digest
 		if other, ok := digests[digest.Name]; ok && digest.differs(other) {
-			return &ConfigError{Field: fmt.Sprintf("Sources[%q].Digest", name), Reason: fmt.Sprintf(
-				"has the name %q of another digest in this configuration, and gives other sums: their rows could not be told apart", digest.Name)}
+			reason := fmt.Sprintf("is named %q, like a different digest in this configuration; give each digest a unique name", digest.Name)
+			return &ConfigError{Field: fmt.Sprintf("Sources[%q].Digest", name), Reason: reason}
 		}
 		digests[digest.Name] = digest
 	}
@@ -210,11 +212,12 @@ func validateSources(config Config) error {
 func validateHandlerSettings(config Config) error {
 	timeout := config.HandlerTimeout
 	if timeout != 0 && timeout < minDuration {
-		return &ConfigError{Field: "HandlerTimeout", Reason: fmt.Sprintf("is %v, and must be at least %v; 0 disables it", timeout, minDuration)}
+		return &ConfigError{Field: "HandlerTimeout", Reason: fmt.Sprintf("must be at least %v (or 0 for no limit), got %v", minDuration, timeout)}
 	}
 	threshold := config.SlowHandlerThreshold
 	if threshold > 0 && threshold < minDuration {
-		return &ConfigError{Field: "SlowHandlerThreshold", Reason: fmt.Sprintf("is %v, and must be at least %v; a negative value disables it", threshold, minDuration)}
+		reason := fmt.Sprintf("must be at least %v (or negative to disable the warning), got %v", minDuration, threshold)
+		return &ConfigError{Field: "SlowHandlerThreshold", Reason: reason}
 	}
 	return validateIsolation("Isolation", config.Isolation)
 }
@@ -222,14 +225,15 @@ func validateHandlerSettings(config Config) error {
 func (s SourceConfig) validate(prefix string) error {
 	switch {
 	case s.Retention < minRetention:
-		return &ConfigError{Field: prefix + "Retention", Reason: fmt.Sprintf("is %v, and must be at least %v", s.Retention, minRetention)}
+		return &ConfigError{Field: prefix + "Retention", Reason: fmt.Sprintf("must be at least %v, got %v", minRetention, s.Retention)}
 	case s.Wait > 0 && s.Wait < minDuration:
-		return &ConfigError{Field: prefix + "Wait", Reason: fmt.Sprintf("is %v, and must be at least %v; negative: not at all", s.Wait, minDuration)}
+		reason := fmt.Sprintf("must be at least %v (or negative to disable waiting), got %v", minDuration, s.Wait)
+		return &ConfigError{Field: prefix + "Wait", Reason: reason}
 	case s.RetryHorizon < 0:
-		return &ConfigError{Field: prefix + "RetryHorizon", Reason: fmt.Sprintf("is %v, and must not be negative", s.RetryHorizon)}
+		return &ConfigError{Field: prefix + "RetryHorizon", Reason: fmt.Sprintf("must not be negative, got %v", s.RetryHorizon)}
 	case s.Retention <= s.RetryHorizon:
 		return &ConfigError{Field: prefix + "Retention", Reason: fmt.Sprintf(
-			"is %v, and must exceed the sender's retry horizon of %v: a later redelivery would take effect again", s.Retention, s.RetryHorizon)}
+			"must exceed the provider's retry horizon of %v, got %v; otherwise a late retry would be reprocessed", s.RetryHorizon, s.Retention)}
 	}
 	if problem := s.Digest.problem(); problem != "" {
 		return &ConfigError{Field: prefix + "Digest", Reason: problem}

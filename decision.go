@@ -34,9 +34,9 @@ const (
 //
 //   - [Ack] for nil and [ErrSkip].
 //   - [DeadLetter] for an error from [Permanent], an invalid event ID, and the other errors that are not [Retryable].
-//   - [Pause] if the database is unavailable, or a statement met a deadlock or a lock timeout. Also for [ErrInFlight],
-//     [ErrOutcomeUnknown], [ErrPostponed], [context.Canceled], and the errors that need a migration or a deployment:
-//     [ErrSchema], [ErrNotRegistered], [ErrInvalidConfig], [ErrUnsupported] and an invalid source.
+//   - [Pause] if the database is unavailable, or a statement failed with a deadlock or a lock timeout. Also for
+//     [ErrInFlight], [ErrOutcomeUnknown], [ErrPostponed], [context.Canceled], and the errors that need a migration or a
+//     deployment: [ErrSchema], [ErrNotRegistered], [ErrInvalidConfig], [ErrUnsupported] and an invalid source.
 //   - [Retry] for any other error, including [ErrHandlerTimeout] and the failure of an HTTP request.
 //
 // An outage that begins while the handler runs can result in one Retry, if the handler's error does not identify the
@@ -65,7 +65,7 @@ func hasInvalidSource(err error) bool {
 	return errors.As(err, &invalid) && invalid.Field == "source" && !errors.Is(err, ErrPermanent)
 }
 
-// pauseErrors would have happened to any event.
+// pauseErrors are the errors that do not depend on the event.
 var pauseErrors = []error{
 	ErrInFlight,
 	ErrPostponed,
@@ -76,9 +76,9 @@ var pauseErrors = []error{
 	ErrUnsupported,
 }
 
-// isUnrelatedToEvent reports whether err is known not to be caused by the event. It must be false in case of doubt: a
-// consumer never gives up on such an error. That rules out [Transient], which is also true for io.ErrUnexpectedEOF
-// from a JSON decoder.
+// isUnrelatedToEvent reports whether err is known not to be caused by the event. When in doubt it must return false,
+// because a consumer retries such an error indefinitely. That rules out [Transient], which is also true for
+// io.ErrUnexpectedEOF from a JSON decoder.
 func isUnrelatedToEvent(err error) bool {
 	if errors.As(err, new(unrelatedError)) {
 		return true

@@ -43,7 +43,7 @@ func (s Severity) MarshalText() ([]byte, error) { return []byte(s.String()), nil
 func (s *Severity) UnmarshalText(text []byte) error {
 	index := slices.Index(severities, string(text))
 	if index < 0 {
-		return fmt.Errorf("idempotency: %.32q is not a severity: want note, warning or critical", text)
+		return fmt.Errorf("idempotency: unknown severity %.32q: want note, warning or critical", text)
 	}
 	*s = Severity(index)
 	return nil
@@ -157,7 +157,7 @@ func (w Waiter) MarshalJSON() ([]byte, error) {
 	}{plain: plain(w), Waited: w.Waited.Seconds()})
 }
 
-// Inspect checks the health of the key table.
+// Inspect checks the health of the idempotency_keys table.
 //
 // Deprecated: Use doctor.Inspect.
 func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
@@ -220,7 +220,7 @@ func addHolder(r *Report, s store.Session) {
 	if ageHidden && len(r.Skipped) == 0 {
 		r.Skipped = append(r.Skipped, Skipped{
 			Check:  "long-holder",
-			Reason: "This role may not see for how long others have held keys: GRANT pg_read_all_stats to it.",
+			Reason: "This role cannot see how long other sessions have held keys. Grant it pg_read_all_stats.",
 		})
 	}
 	r.Holding++

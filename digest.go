@@ -151,15 +151,15 @@ func (d Digest) problem() string {
 	builtin, isBuiltin := builtinDigest(d.Name)
 	switch {
 	case d.Name == "":
-		return "has no Name, which rows need to tell digests apart"
+		return "must have a Name, which identifies the digest in stored keys"
 	case len(d.Name) > maxDigestNameBytes:
-		return fmt.Sprintf("has a Name of %d bytes, and at most %d are allowed", len(d.Name), maxDigestNameBytes)
+		return fmt.Sprintf("must have a Name of at most %d bytes, got %d", maxDigestNameBytes, len(d.Name))
 	case isBuiltin && builtin.Sum == nil:
-		return "ignores what is not a JSON Pointer: " + pointerProblem(d.Name)
+		return "has an invalid path to ignore: " + pointerProblem(d.Name)
 	case d.Sum == nil:
-		return fmt.Sprintf("%q has no Sum; JSONDigest gives none for a pointer that is not valid UTF-8", d.Name)
+		return fmt.Sprintf("%q has no Sum function; if it is from JSONDigest, one of its pointers is not valid UTF-8", d.Name)
 	case isBuiltin && d.differs(builtin):
-		return fmt.Sprintf("is named %q, which is the name of one of this library's", d.Name)
+		return fmt.Sprintf("is named %q, which is reserved for a built-in digest", d.Name)
 	}
 	return ""
 }

@@ -58,8 +58,8 @@ func (r *request) warnOfUnknownDigest(scheme string) {
 	if _, warned := r.plugin.warnedOfDigests.LoadOrStore(scheme, true); warned {
 		return
 	}
-	r.db.Logger.Warn(r.ctx,
-		"idempotency: keys were claimed with the digest %.128q, which no source is configured with: their duplicates are replayed unchecked", scheme)
+	r.db.Logger.Warn(r.ctx, "idempotency: stored keys use the unknown digest %.128q, so their duplicates are replayed "+
+		"without comparing payloads; add that digest to Config.Sources", scheme)
 }
 
 // digestNamed returns the built-in or configured digest with the given name.

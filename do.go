@@ -8,8 +8,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Do commits fc's database writes exactly once for the event (source, id), however often and to whichever process the
-// event is delivered. It claims the idempotency key, runs fc in the same transaction, stores the response that fc set
+// Do commits fc's database writes exactly once for the event (source, id), no matter how many times it is delivered or
+// to which process. It claims the idempotency key, runs fc in the same transaction, stores the response that fc set
 // with [Respond], and commits. A duplicate skips fc and receives the stored response.
 //
 // body is the payload as received, and may be nil. Only its digest is stored. A duplicate with a different payload is
@@ -71,11 +71,11 @@ func Do(db *gorm.DB, source, id string, body []byte, fc func(tx *gorm.DB) error,
 // interface is stored as no body, which decodes to the zero T.
 //
 // DoValue returns [ErrInvalidResponse], before committing anything, if T is []byte or if the value's JSON does not
-// decode into a T. Inside fc, [Respond] returns [ErrAlreadyResponded]. The other errors are those of Do, and every
-// error comes with the zero T.
+// decode into a T. Inside fc, [Respond] fails with [ErrAlreadyResponded]. The other errors are those of Do, and the
+// value is the zero T after any error.
 //
-// One error comes with a non-nil Result: a stored body that does not decode into a T, for example because an earlier
-// version of the handler wrote it. The event has been processed, and the Result holds its response.
+// In one case DoValue returns both an error and a Result: if the stored body does not decode into a T, for example
+// because an earlier version of the handler wrote it. The event has been processed, and the Result holds its response.
 func DoValue[T any](db *gorm.DB, source, id string, body []byte, fc func(tx *gorm.DB) (T, error), opts ...Option) (T, *Result, error) {
 	var value, zero T
 	c, err := newEventCall(db, source, id, body, opts)
@@ -86,9 +86,9 @@ func DoValue[T any](db *gorm.DB, source, id string, body []byte, fc func(tx *gor
 		return zero, nil, errNilHandler()
 	}
 	if _, isBytes := any(zero).([]byte); isBytes {
-		return zero, nil, fmt.Errorf("%w: a value of type []byte: use Do with RespondRaw", ErrInvalidResponse)
+		return zero, nil, fmt.Errorf("%w: DoValue does not support []byte; use Do with RespondRaw", ErrInvalidResponse)
 	}
-	c.responseClosed = true
+	c.respondErr = errRespondInDoValue
 	handler := func(tx *gorm.DB) error {
 		returned, err := fc(tx)
 		if err != nil {
@@ -99,7 +99,7 @@ func DoValue[T any](db *gorm.DB, source, id string, body []byte, fc func(tx *gor
 			return err
 		}
 		if err := decodeValue(&Result{Body: text}, &value); err != nil {
-			return withHiddenCause(fmt.Errorf("%w: the JSON of a %T does not decode into one", ErrInvalidResponse, returned), err)
+			return withHiddenCause(fmt.Errorf("%w: type %T cannot be decoded from its own JSON", ErrInvalidResponse, returned), err)
 		}
 		c.response = store.Response{Status: 200, Body: text}
 		return c.validateResponse(c.response)
@@ -132,7 +132,7 @@ func Replay(db *gorm.DB, source, id string, body []byte, opts ...Option) (*Resul
 	return c.replay()
 }
 
-func errNilHandler() error { return store.Unsupported("a nil handler") }
+func errNilHandler() error { return store.Unsupported("the handler is nil") }
 
 func decodeValue(result *Result, value any) error {
 	if result.Body == nil {

@@ -18,19 +18,21 @@ var (
 	// later: respond to a webhook with 503 and Retry-After, and to a request with an Idempotency-Key with 409.
 	ErrInFlight = delivery.ErrInFlight
 
-	// ErrSkip can be returned by a handler to leave the event to another consumer. Nothing is stored, so another
-	// delivery can still be processed. If the call's context has ended, or one of the handler's statements has failed
-	// transiently or timed out, the call returns that failure instead: the handler may have skipped because of it.
-	ErrSkip = errors.New("idempotency: the handler has left this event to somebody else")
+	// ErrSkip can be returned by a handler to skip the event, for example to leave it to another consumer. Nothing is
+	// stored, so another delivery can still be processed. If the call's context has ended, or one of the handler's
+	// statements has failed transiently or timed out, the call returns that failure instead: the handler may have
+	// skipped because of it.
+	ErrSkip = errors.New("idempotency: the handler skipped the event")
 
 	// ErrPermanent is matched by an error that a handler has marked with [Permanent].
 	ErrPermanent = errors.New("idempotency: the event cannot be processed")
 
-	// ErrPostponed means that a batch with [WithStrictOrder] stopped at an earlier event. Retry this one after that one.
+	// ErrPostponed means that a batch with [WithStrictOrder] stopped at an earlier event. Retry the earlier event
+	// first.
 	ErrPostponed = delivery.ErrPostponed
 
 	// ErrDigestMismatch means that the event ID was already used with a different payload. See [DigestMismatchError].
-	ErrDigestMismatch = errors.New("idempotency: event id reused with another payload")
+	ErrDigestMismatch = errors.New("idempotency: event ID reused with a different payload")
 
 	// ErrInvalidKey means that the source or the event ID is invalid. See [InvalidKeyError].
 	ErrInvalidKey = errors.New("idempotency: invalid key")
@@ -46,23 +48,23 @@ var (
 	// would fail the same way: store a reference to the data instead, or raise the limit.
 	ErrResponseTooLarge = store.ErrResponseTooLarge
 
-	// ErrAlreadyResponded means that Respond was called twice in one handler. Respond also returns it inside DoValue,
-	// whose value is the response, and inside DoBatch, whose events have no responses.
-	ErrAlreadyResponded = errors.New("idempotency: already responded")
+	// ErrAlreadyResponded means that Respond was called twice in one handler. It also matches the error of Respond
+	// inside DoValue, whose value is the response, and inside DoBatch, whose events have no responses.
+	ErrAlreadyResponded = errors.New("idempotency: response already set")
 
 	// ErrRefused means that a statement inside a handler did not run, because it would have survived the handler's
 	// rollback or ended its transaction. The delivery fails regardless of what the handler returns. See [RefusedError].
-	ErrRefused = errors.New("idempotency: statement refused inside a handler")
+	ErrRefused = errors.New("idempotency: statement rejected inside a handler")
 
 	// ErrReentrant means that a handler called Do or Forget for the key that it holds.
 	ErrReentrant = delivery.ErrReentrant
 
 	// ErrNoScope means that the handle is not inside a handler, so there is no delivery to respond to or to commit.
-	ErrNoScope = errors.New("idempotency: not inside a handler: use the tx that the handler was given")
+	ErrNoScope = errors.New("idempotency: not inside a handler; use the tx passed to the handler")
 
 	// ErrNotRegistered means that the plugin is not registered on this database. Call
 	// db.Use(idempotency.New(idempotency.Config{})).
-	ErrNotRegistered = errors.New("idempotency: plugin not registered on this database: db.Use(idempotency.New(idempotency.Config{}))")
+	ErrNotRegistered = errors.New("idempotency: plugin not registered on this database; call db.Use(idempotency.New(idempotency.Config{}))")
 
 	// ErrSchema means that the table is missing, or differs from what the migrations create. The message includes what
 	// to run to fix it.
@@ -77,7 +79,7 @@ var (
 	// is joined with its cause.
 	ErrOutcomeUnknown = store.ErrOutcomeUnknown
 
-	// ErrHandlerTimeout means that the handler exceeded Config.HandlerTimeout. Its transaction was rolled back, also if
+	// ErrHandlerTimeout means that the handler exceeded Config.HandlerTimeout. Its transaction was rolled back, even if
 	// it was the caller's. It wraps [context.DeadlineExceeded].
 	ErrHandlerTimeout = store.ErrHandlerTimeout
 
@@ -99,8 +101,8 @@ type DigestMismatchError struct {
 }
 
 func (e *DigestMismatchError) Error() string {
-	return fmt.Sprintf("%v: %v, first claimed at %s, digest %s; if some fields change between deliveries, "+
-		"list them in webhook.Sender.Ignore, or for Do in a JSONDigest (Config.Sources, SourceConfig.Digest)",
+	return fmt.Sprintf("%v: %v, first claimed at %s, digest %s; use a new ID for a new payload, or, if some fields change between "+
+		"retries, set a digest that ignores them (SourceConfig.Digest, see docs/configuration.md#digests)",
 		ErrDigestMismatch, store.Key{Source: e.Source, EventID: e.EventID}, e.ClaimedAt.UTC().Format(time.RFC3339), e.Scheme)
 }
 
@@ -109,7 +111,7 @@ func (e *DigestMismatchError) Is(target error) bool { return target == ErrDigest
 
 // InvalidKeyError reports which part of a key is invalid, and why. It matches [ErrInvalidKey] with [errors.Is].
 type InvalidKeyError struct {
-	Field  string // It is "source" or "event id".
+	Field  string // Either "source" or "event id".
 	Reason string
 }
 
@@ -123,7 +125,7 @@ func (e *InvalidKeyError) Is(target error) bool { return target == ErrInvalidKey
 // ConfigError identifies an invalid option, or an invalid field of [Config] or [SweeperConfig]. It matches
 // [ErrInvalidConfig] with [errors.Is].
 type ConfigError struct {
-	Field  string // Examples are "Retention", `Sources["stripe"].RetryHorizon` and "WithWait".
+	Field  string // For example "Retention", `Sources["stripe"].RetryHorizon` and "WithWait".
 	Reason string
 }
 
@@ -182,7 +184,18 @@ func withHiddenCause(err, cause error) error { return hiddenCauseError{error: er
 func (e hiddenCauseError) Unwrap() []error { return []error{e.error, e.cause} }
 
 // errUndecodable means that a stored body does not decode into the caller's type. Every retry fails the same way.
-var errUndecodable = errors.New("idempotency: the answer's body does not decode")
+var errUndecodable = errors.New("idempotency: cannot decode the response body")
+
+// respondError explains why Respond cannot be used. It matches ErrAlreadyResponded, whose own text would be misleading.
+type respondError string
+
+const (
+	errRespondInBatch   respondError = "idempotency: Respond cannot be used inside DoBatch, which stores no responses; use Do for each event"
+	errRespondInDoValue respondError = "idempotency: Respond cannot be used inside DoValue, which stores the handler's return value; use Do"
+)
+
+func (e respondError) Error() string { return string(e) }
+func (respondError) Unwrap() error   { return ErrAlreadyResponded }
 
 func rejectionError(key store.Key, operation, table, reason string) error {
 	return &RefusedError{

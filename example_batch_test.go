@@ -20,7 +20,7 @@ func ExampleDoBatch() {
 		orders := make([]Order, len(fresh))
 		for i, event := range fresh {
 			if event.ID == "bad" {
-				return errors.New("no order")
+				return errors.New("invalid order")
 			}
 			orders[i].ID = event.ID
 		}
@@ -32,10 +32,10 @@ func ExampleDoBatch() {
 	fmt.Println(err)
 	// Output:
 	// A-1 replayed: false error: <nil>
-	// bad replayed: false error: no order
+	// bad replayed: false error: invalid order
 	// A-2 replayed: false error: <nil>
 	// A-1 replayed: true error: <nil>
-	// idempotency: 1 of 4 events failed: no order
+	// idempotency: 1 of 4 events failed: invalid order
 }
 
 // The bank is called outside the transaction, and called again if the handler fails. The key lets the bank deduplicate
@@ -50,7 +50,7 @@ func ExampleWithBefore() {
 		_, err := idempotency.Do(db, "shop", "evt_1", nil, func(tx *gorm.DB) error {
 			return errors.Join(tx.Create(&Order{ID: "A-1", Total: total}).Error, failure)
 		}, idempotency.WithBefore(func(_ context.Context, key string) error {
-			fmt.Println("the bank is asked")
+			fmt.Println("calling the bank")
 			charges[key] = 42
 			total = charges[key]
 			return nil
@@ -58,9 +58,9 @@ func ExampleWithBefore() {
 		fmt.Println("error:", err, "charges:", len(charges))
 	}
 	// Output:
-	// the bank is asked
+	// calling the bank
 	// error: no connection charges: 1
-	// the bank is asked
+	// calling the bank
 	// error: <nil> charges: 1
 	// error: <nil> charges: 1
 }

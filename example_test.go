@@ -20,7 +20,7 @@ func ExampleDo() {
 
 	for range 2 {
 		result, err := idempotency.Do(db, "shop", "evt_1", payload, func(tx *gorm.DB) error {
-			fmt.Println("the handler runs")
+			fmt.Println("running the handler")
 			if err := tx.Create(&Order{ID: "A-1", Total: 42}).Error; err != nil {
 				return err
 			}
@@ -32,7 +32,7 @@ func ExampleDo() {
 		fmt.Println(result.Status, string(result.Body), "replayed:", result.Replayed)
 	}
 	// Output:
-	// the handler runs
+	// running the handler
 	// 201 {"order":"A-1"} replayed: false
 	// 201 {"order":"A-1"} replayed: true
 }
@@ -52,14 +52,14 @@ func ExampleDo_changedPayload() {
 	err := deliver(`{"total":4200}`)
 	var mismatch *idempotency.DigestMismatchError
 	if errors.As(err, &mismatch) {
-		fmt.Println("refused:", mismatch.Source, mismatch.EventID, mismatch.Scheme)
+		fmt.Println("rejected:", mismatch.Source, mismatch.EventID, mismatch.Scheme)
 	}
 	// Output:
 	// <nil>
-	// refused: shop evt_1 sha256
+	// rejected: shop evt_1 sha256
 }
 
-// If the handler fails, its writes are rolled back, and the next delivery runs it again.
+// If the handler fails, its writes are rolled back, and the next delivery retries it.
 func ExampleDo_failingHandler() {
 	db, done := openDB()
 	defer done()
@@ -235,7 +235,7 @@ func ExampleDo_repository() {
 		if err := repository.Place(tx.Statement.Context, "A-1"); err != nil {
 			return err
 		}
-		return errors.New("undone")
+		return errors.New("handler failed")
 	})
 	fmt.Println(err)
 	fmt.Println(repository.Place(context.Background(), "A-2"))
@@ -243,7 +243,7 @@ func ExampleDo_repository() {
 	db.Model(&Order{}).Pluck("id", &ids)
 	fmt.Println(ids)
 	// Output:
-	// undone
+	// handler failed
 	// <nil>
 	// [A-2]
 }
@@ -263,14 +263,14 @@ func ExampleWithoutScope() {
 		if err := audit.Create(&Order{ID: "audit"}).Error; err != nil {
 			return err
 		}
-		return errors.New("undone")
+		return errors.New("handler failed")
 	})
 	fmt.Println(err)
 	var ids []string
 	db.Model(&Order{}).Pluck("id", &ids)
 	fmt.Println(ids)
 	// Output:
-	// undone
+	// handler failed
 	// [audit]
 }
 
@@ -281,7 +281,7 @@ func ExampleAfterCommit() {
 
 	for range 2 {
 		_, err := idempotency.Do(db, "shop", "evt_1", nil, func(tx *gorm.DB) error {
-			if err := idempotency.AfterCommit(tx, func(context.Context) { fmt.Println("mail sent") }); err != nil {
+			if err := idempotency.AfterCommit(tx, func(context.Context) { fmt.Println("email sent") }); err != nil {
 				return err
 			}
 			fmt.Println("order placed")
@@ -293,7 +293,7 @@ func ExampleAfterCommit() {
 	}
 	// Output:
 	// order placed
-	// mail sent
+	// email sent
 }
 
 // Lookup returns the stored response to an event.
@@ -364,7 +364,7 @@ func ExampleJSONDigest() {
 	} {
 		result, err := idempotency.Do(db, "stripe", "evt_1", []byte(payload), func(tx *gorm.DB) error { return nil })
 		if errors.Is(err, idempotency.ErrDigestMismatch) {
-			fmt.Println("another payload")
+			fmt.Println("rejected: different payload")
 			continue
 		}
 		fmt.Println("replayed:", result.Replayed)
@@ -372,10 +372,10 @@ func ExampleJSONDigest() {
 	// Output:
 	// replayed: false
 	// replayed: true
-	// another payload
+	// rejected: different payload
 }
 
-// A consumer requeues a message after a retryable error, and gives up on it after a permanent one.
+// A consumer requeues a message after a retryable error, and drops it after a permanent one.
 func ExampleRetryable() {
 	db, done := openDB()
 	defer done()
@@ -402,17 +402,17 @@ func ExampleRetryable() {
 		case err == nil:
 			fmt.Printf("%q: done\n", m.body)
 		case idempotency.Retryable(err):
-			fmt.Printf("%q: again later\n", m.body)
+			fmt.Printf("%q: retry later\n", m.body)
 			queue = append(queue, m)
 		default:
-			fmt.Printf("%q: given up\n", m.body)
+			fmt.Printf("%q: dropped\n", m.body)
 		}
 	}
 	// Output:
-	// "a": again later
+	// "a": retry later
 	// "b": done
-	// "changed": given up
-	// "no id": given up
+	// "changed": dropped
+	// "no id": dropped
 	// "a": done
 }
 

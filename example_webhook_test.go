@@ -25,16 +25,20 @@ func Example_webhook() {
 		return idempotency.Respond(tx, http.StatusCreated, map[string]string{"payment": event.ID})
 	})
 	for _, request := range []*http.Request{
-		gormtest.Stripe(1, 1).Request(secret), gormtest.Stripe(1, 2).Request(secret), gormtest.Stripe(1, 3).Request("guessed"),
+		gormtest.Stripe(1, 1).Request(secret), gormtest.Stripe(1, 2).Request(secret), gormtest.Stripe(1, 3).Request("wrong secret"),
 	} {
 		w := httptest.NewRecorder()
 		endpoint.ServeHTTP(w, request)
+		if w.Code != http.StatusCreated {
+			fmt.Println(w.Code, http.StatusText(w.Code))
+			continue
+		}
 		fmt.Println(w.Code, w.Header()["Idempotent-Replayed"], strings.TrimSpace(w.Body.String()))
 	}
 	// Output:
 	// 201 [] {"payment":"evt_0000000000000001"}
 	// 201 [true] {"payment":"evt_0000000000000001"}
-	// 401 [] {"title":"Unauthorized","status":401,"detail":"The signature is missing, wrong or too old: compare the secrets on both sides."}
+	// 401 Unauthorized
 }
 
 // The middleware wraps an ordinary HTTP handler, and the client retries a request.

@@ -19,6 +19,8 @@ var (
 	libraryErrors = []error{
 		ErrInvalidResponse,
 		ErrResponseTooLarge,
+		errRespondInBatch,
+		errRespondInDoValue,
 		ErrAlreadyResponded,
 		ErrRefused,
 		ErrReentrant,
@@ -57,26 +59,26 @@ func failureReason(failureLog store.FailureLog, err error) string {
 		}
 	}
 	if reason := failureLog.Reason(err); reason != "" {
-		return "the database refused a statement: " + reason
+		return "database error: " + reason
 	}
 	for _, known := range commonErrors {
 		if errors.Is(err, known) {
 			return known.Error()
 		}
 	}
-	return describeErrorType(err) + ", whose text is not stored; implement Reason() string to show it"
+	return describeErrorType(err) + " (message not stored; add a Reason() string method to the error to store one)"
 }
 
 // describeErrorType names the first type in err's chain that is not a mere wrapper.
 func describeErrorType(err error) string {
-	description := "an error"
+	description := "handler error"
 	errtree.Any(err, func(err error) bool {
 		name := fmt.Sprintf("%T", err)
 		isPlainText := strings.HasPrefix(name, "*errors.") || strings.HasPrefix(name, "*fmt.")
 		if isPlainText || isMark(err) {
 			return false
 		}
-		description = "a " + name
+		description = "error of type " + name
 		return true
 	})
 	return description

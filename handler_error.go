@@ -8,7 +8,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
 )
 
-// Permanent marks a handler's error as one that every delivery of the event would get, such as a malformed payload. The
+// Permanent marks a handler's error as one that no retry can fix, such as a malformed payload. The
 // call rolls back as for any error. [Decide] then returns [DeadLetter], [Retryable] returns false, and package webhook
 // responds with 422. The result has the text of err, and matches both err and [ErrPermanent] with [errors.Is].
 // Permanent(nil) is nil.
@@ -30,16 +30,16 @@ func (permanentError) Is(target error) bool { return target == ErrPermanent }
 // largeStatementBytes is the lowest max_allowed_packet that a MySQL server is likely to have.
 const largeStatementBytes = 1 << 20
 
-// errLargeStatement tells a lost connection that the event may have caused from an outage.
-var errLargeStatement = errors.New("the connection was lost during a large statement: check the server's size limit, such as max_allowed_packet")
+// errLargeStatement distinguishes a lost connection that the event's size may have caused from an outage.
+var errLargeStatement = errors.New("connection lost while sending a large statement; check the server's limit, such as max_allowed_packet")
 
 // reviewHandlerError returns the error of a handler or a WithBefore function unchanged, unless it would lead [Decide]
 // to the wrong conclusion.
 func (c *call) reviewHandlerError(ctx context.Context, err error) error {
-	givesUpEvent := errors.Is(err, ErrPermanent) || errors.Is(err, ErrSkip)
-	if givesUpEvent {
+	preventsRetry := errors.Is(err, ErrPermanent) || errors.Is(err, ErrSkip)
+	if preventsRetry {
 		if cause := c.temporaryFailure(ctx, err); cause != nil {
-			err = fmt.Errorf("%w; retry the event, because this may be a consequence of: %w", overruledError{error: err}, cause)
+			err = fmt.Errorf("%w; the event should be retried, because this error may have been caused by: %w", overruledError{error: err}, cause)
 		}
 	}
 	if c.scope.LostConnectionDuring(largeStatementBytes) && isDatabaseUnavailable(err) {
@@ -48,8 +48,8 @@ func (c *call) reviewHandlerError(ctx context.Context, err error) error {
 	return err
 }
 
-// temporaryFailure returns a failure that may have caused the handler's error, and that a retry may not meet. It returns
-// nil if there is none.
+// temporaryFailure returns a failure that may have caused the handler's error, and that may not recur on a retry. It
+// returns nil if there is none.
 func (c *call) temporaryFailure(ctx context.Context, err error) error {
 	if cause := ctx.Err(); cause != nil {
 		return cause

@@ -19,7 +19,7 @@ func validateIsolation(field string, level sql.IsolationLevel) error {
 	case ConnectionIsolation, sql.LevelDefault, sql.LevelReadUncommitted, sql.LevelReadCommitted, sql.LevelRepeatableRead, sql.LevelSerializable:
 		return nil
 	}
-	return &ConfigError{Field: field, Reason: fmt.Sprintf("asks for isolation level %v, which the database does not have", level)}
+	return &ConfigError{Field: field, Reason: fmt.Sprintf("specifies the unsupported isolation level %v", level)}
 }
 
 // chosenIsolation returns the level that the application asked for, or sql.LevelDefault.
@@ -70,7 +70,9 @@ func (c *call) warnOfLoweredIsolation(ctx context.Context) {
 	if level != "REPEATABLE READ" && level != "SERIALIZABLE" {
 		return
 	}
-	c.db.Logger.Warn(WithoutScope(ctx), "idempotency: the handler of %v made a locking read at READ COMMITTED, but the connection's isolation level is %s; "+
+	c.db.Logger.Warn(WithoutScope(ctx), "idempotency: the handler of %v made a locking read at READ COMMITTED, "+
+		"but the connection's isolation level is %s; "+
 		"at READ COMMITTED, a read that finds no row does not prevent a concurrent insert; set Config.Isolation to "+
-		"idempotency.ConnectionIsolation to keep the connection's level, or to sql.LevelReadCommitted to silence this warning", c.scope.Key.Key, level)
+		"idempotency.ConnectionIsolation to keep the connection's level, or to sql.LevelReadCommitted to silence this warning",
+		c.scope.Key.Key, level)
 }

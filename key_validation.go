@@ -49,7 +49,7 @@ func keyPartProblem(text string, limit int) string {
 	case text == "":
 		return "is empty"
 	case len(text) > limit:
-		return fmt.Sprintf("has %d bytes, and at most %d are allowed", len(text), limit)
+		return fmt.Sprintf("is too long: %d bytes, limit %d", len(text), limit)
 	case !utf8.ValidString(text):
 		return "is not valid UTF-8"
 	case strings.ContainsFunc(text, unicode.IsControl):

@@ -7,8 +7,8 @@ import (
 	"gorm.io/gorm"
 )
 
-// Kind is the outcome of a delivery, or another occurrence that is worth counting. Its values are suitable as metric
-// labels.
+// Kind is the outcome of a delivery, or the type of another observation, such as a sweep. Its values are suitable as
+// metric labels.
 type Kind string
 
 // The kinds of [Observation].
@@ -63,7 +63,7 @@ func logPanics(ctx context.Context, db *gorm.DB, name string, fn func()) {
 	defer func() {
 		if panicked := recover(); panicked != nil {
 			// Only the type is logged, because the text may contain a payload.
-			db.Logger.Error(ctx, "idempotency: %s panicked with a %T", name, panicked)
+			db.Logger.Error(ctx, "idempotency: %s panicked with a value of type %T", name, panicked)
 		}
 	}()
 	fn()

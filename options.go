@@ -25,13 +25,13 @@ type options struct {
 
 // WithWait sets how long the call waits for another delivery that holds its key, overriding Config.Wait and
 // SourceConfig.Wait. Unlike in those fields, 0 disables waiting, and a negative value makes the call fail with a
-// [ConfigError]. A joined call never waits, regardless of this option.
+// [ConfigError]. A call inside an existing transaction never waits, regardless of this option.
 func WithWait(wait time.Duration) Option {
 	return Option{set: func(o *options) { o.wait = wait }}
 }
 
-// WithDigest sets how the call compares payloads, overriding Config.Digest and SourceConfig.Digest. A digest that is
-// invalid in a Config makes the call fail with a [ConfigError].
+// WithDigest sets how the call compares payloads, overriding Config.Digest and SourceConfig.Digest. An invalid digest
+// makes the call fail with a [ConfigError].
 //
 // Pass a custom digest in every call for the event, or add it to the Config. A call without it cannot compare payloads,
 // and returns the stored response unchecked.
@@ -51,7 +51,7 @@ func WithDigest(digest Digest) Option {
 // and the handler may get a serialization failure, like any transaction at that level.
 //
 // A read-only transaction, or a level that the database does not support, makes the call fail with a [ConfigError]. A
-// joined call fails with [ErrUnsupported], because its transaction has already begun.
+// call inside an existing transaction fails with [ErrUnsupported].
 func WithTxOptions(txOptions *sql.TxOptions) Option {
 	return Option{set: func(o *options) { o.txOptions = txOptions }}
 }
@@ -70,13 +70,13 @@ func (o *options) validate() error {
 		return o.digestErr
 	}
 	if o.wait < 0 {
-		return &ConfigError{Field: "WithWait", Reason: fmt.Sprintf("is %v, and must not be negative; 0 does not wait", o.wait)}
+		return &ConfigError{Field: "WithWait", Reason: fmt.Sprintf("must not be negative (use 0 to disable waiting), got %v", o.wait)}
 	}
 	if o.txOptions == nil {
 		return nil
 	}
 	if o.txOptions.ReadOnly {
-		return &ConfigError{Field: "WithTxOptions", Reason: "asks for a read-only transaction, which cannot claim a key"}
+		return &ConfigError{Field: "WithTxOptions", Reason: "specifies a read-only transaction, which cannot claim a key"}
 	}
 	return validateIsolation("WithTxOptions", o.txOptions.Isolation)
 }

@@ -35,6 +35,9 @@ type Plugin struct {
 	// warnedOfDigests holds the names of the unknown digests that have been logged.
 	warnedOfDigests sync.Map
 
+	// warnedOfSources holds the names in Config.Sources for which a case mismatch has been logged.
+	warnedOfSources sync.Map
+
 	// isolationChecked holds the pools whose isolation level has been compared with the default.
 	isolationChecked sync.Map
 
@@ -63,7 +66,7 @@ func (p *Plugin) Name() string { return pluginName }
 // MySQL or SQLite. It returns gorm.ErrRegistered if db already has a Plugin, regardless of its configuration.
 func (p *Plugin) Initialize(db *gorm.DB) error {
 	if p == nil || p.config.Table == "" {
-		return store.Unsupported("a Plugin that New did not make")
+		return store.Unsupported("the Plugin was not created with idempotency.New")
 	}
 	if p.configErr != nil {
 		return p.configErr
@@ -77,7 +80,7 @@ func (p *Plugin) Initialize(db *gorm.DB) error {
 		return err
 	}
 	if txscope.Registered(db) {
-		return fmt.Errorf("idempotency: a database takes one Plugin: %w", gorm.ErrRegistered)
+		return fmt.Errorf("idempotency: a Plugin is already registered on this database: %w", gorm.ErrRegistered)
 	}
 	if err := p.registerModel(db, keys); err != nil {
 		return err
@@ -102,7 +105,7 @@ func (p *Plugin) registerModel(db *gorm.DB, keys store.Store) error {
 func isOpened(db *gorm.DB) bool { return db != nil && db.Config != nil && db.Statement != nil }
 
 func errNotOpened() error {
-	return store.Unsupported("a *gorm.DB that is nil, or that gorm.Open did not make")
+	return store.Unsupported("the *gorm.DB is nil or was not created with gorm.Open")
 }
 
 // pluginForStatements is like pluginOf, but also rejects a handle that cannot run statements.
@@ -113,10 +116,10 @@ func pluginForStatements(db *gorm.DB) (*Plugin, error) {
 	}
 	if db.Error != nil {
 		// Begin on such a handle would open a transaction that is never ended.
-		return nil, fmt.Errorf("idempotency: the handle already carries an error: %w", db.Error)
+		return nil, fmt.Errorf("idempotency: the *gorm.DB already has an error: %w", db.Error)
 	}
 	if db.DryRun {
-		return nil, store.Unsupported("a handle in dry-run mode")
+		return nil, store.Unsupported("the *gorm.DB is in dry-run mode")
 	}
 	return p, nil
 }

@@ -11,7 +11,7 @@ import (
 )
 
 // reporter reports the results of a finished request to Config.Observe and to the failures table. A failed delivery
-// leaves no key, so that table is its only trace: see docs/tickets.md. Reporting never changes a result.
+// leaves no key, so that table is its only trace: see docs/troubleshooting.md. Reporting never changes a result.
 type reporter struct {
 	*request
 

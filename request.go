@@ -2,6 +2,7 @@ package idempotency
 
 import (
 	"context"
+	"strings"
 	"time"
 
 	"gorm.io/gorm"
@@ -36,7 +37,10 @@ func newRequest(db *gorm.DB, source string) (request, error) {
 	if err := validateSource(source); err != nil {
 		return request{}, err
 	}
-	settings := p.config.source(source)
+	settings, configured := p.config.source(source)
+	if !configured && len(p.config.Sources) > 0 {
+		p.warnOfSourceCase(db, source)
+	}
 	return request{
 		plugin:  p,
 		store:   keys,
@@ -49,3 +53,18 @@ func newRequest(db *gorm.DB, source string) (request, error) {
 }
 
 func (r *request) key(eventID string) store.Key { return store.Key{Source: r.source, EventID: eventID} }
+
+// warnOfSourceCase logs, once per entry of Config.Sources, that the entry was ignored because its name differs from
+// source only in case. source must have no entry of its own.
+func (p *Plugin) warnOfSourceCase(db *gorm.DB, source string) {
+	for name := range p.config.Sources {
+		if !strings.EqualFold(name, source) {
+			continue
+		}
+		if _, warned := p.warnedOfSources.LoadOrStore(name, true); warned {
+			continue
+		}
+		db.Logger.Warn(WithoutScope(db.Statement.Context), "idempotency: Config.Sources[%q] does not apply to source %q, "+
+			"because source names are case-sensitive; rename the entry to %q", name, source, source)
+	}
+}

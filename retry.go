@@ -23,7 +23,7 @@ var permanentErrors = []error{ErrPermanent, ErrDigestMismatch, ErrInvalidKey, Er
 // errors. That also covers programming errors such as [ErrNotRegistered], [ErrRefused] and [ErrSchema]: a deployment or
 // a migration fixes them, so they should not cause a message to be dropped.
 //
-// A queue consumer should call [Decide] instead, which also tells an outage from a failing message.
+// A queue consumer should call [Decide] instead, which also distinguishes an outage from a failing message.
 func Retryable(err error) bool {
 	if err == nil {
 		return false
@@ -41,8 +41,8 @@ func Retryable(err error) bool {
 
 // Transient reports whether err is a transient database failure, so that an immediate retry may succeed: a deadlock, a
 // lock timeout, a serialization failure, a lost connection, a restart or an unknown outcome. It looks for a driver's
-// error value anywhere in the chain. It cannot tell whose connection was lost; [TransientError] can. A lost
-// connection in a [WithBefore] function is attributed to another service.
+// error value anywhere in the chain. It cannot distinguish a lost database connection from a lost connection to another
+// service; [TransientError] can. A lost connection in a [WithBefore] function is attributed to another service.
 func Transient(err error) bool {
 	if errors.As(err, new(serviceError)) {
 		return false
@@ -53,9 +53,10 @@ func Transient(err error) bool {
 	return slices.ContainsFunc(backends.Dialects(), func(dialect store.Dialect) bool { return dialect.IsTransient(err) })
 }
 
-// TransientError returns the transient database error that made the handler of ctx fail with err, or nil. It knows the
-// errors of the handler's statements, even if the handler has replaced them. An error from another kind of database,
-// or a lost connection to another service, does not count: that service's work must not be repeated immediately.
+// TransientError returns the transient database error that made the handler of ctx fail with err, or nil. It tracks the
+// errors of the handler's statements, so it works even if the handler returned a different error. An error from another
+// kind of database, or a lost connection to another service, does not count: that service's work must not be repeated
+// immediately.
 func TransientError(ctx context.Context, err error) error {
 	scope := txscope.FromContext(ctx)
 	candidates := backends.Dialects()

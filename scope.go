@@ -46,12 +46,12 @@ func Tx(tx *gorm.DB) (*sql.Tx, error) {
 		return found, nil
 	}
 	if gormconn.InTransaction(conn) {
-		return nil, store.Unsupported(fmt.Sprintf("a transaction of type %T", conn))
+		return nil, store.Unsupported(fmt.Sprintf("the transaction has type %T, not *sql.Tx", conn))
 	}
 	return nil, ErrNoScope
 }
 
-var errHandlerFailed = fmt.Errorf("%w: the handler has failed and was rolled back; wait for its goroutines before it returns", ErrNoScope)
+var errHandlerFailed = fmt.Errorf("%w: the handler already failed and was rolled back; wait for its goroutines before returning", ErrNoScope)
 
 // enclosingCall returns the call whose handler tx belongs to, and the subtransaction that tx's statements run in.
 func enclosingCall(tx *gorm.DB) (*call, *sharedtx.Subtx, error) {

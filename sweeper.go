@@ -45,8 +45,8 @@ type SweeperConfig struct {
 }
 
 // Sweeper deletes expired keys in small transactions, using the database's clock. Every process of an application can
-// run one, and so can several applications that share a table. On PostgreSQL and SQLite one deletes at a time, and
-// on MySQL they skip each other's rows. A Sweeper is safe for concurrent use.
+// run one, and so can several applications that share a table. On PostgreSQL and SQLite only one of them deletes at a
+// time; on MySQL they skip each other's rows. A Sweeper is safe for concurrent use.
 //
 // A key is deleted after the expiry time that it was claimed with. If this plugin's Config sets a longer retention
 // explicitly, the key is kept for that long.
@@ -105,7 +105,7 @@ func NewSweeper(db *gorm.DB, config SweeperConfig) (*Sweeper, error) {
 		return nil, err
 	}
 	if _, ok := gormconn.ConnOf(db).(gorm.TxBeginner); !ok {
-		return nil, store.Unsupported("a sweeper on a handle in a transaction, or that cannot begin one")
+		return nil, store.Unsupported("NewSweeper needs a *gorm.DB that is not in a transaction and can begin one")
 	}
 	config = config.withDefaults()
 	if err := config.validate(); err != nil {
@@ -142,18 +142,18 @@ func (c SweeperConfig) withDefaults() SweeperConfig {
 func (c SweeperConfig) validate() error {
 	switch {
 	case c.BatchSize < 0 || c.BatchSize > maxBatchSize:
-		return &ConfigError{Field: "BatchSize", Reason: fmt.Sprintf("is %d, and must be from 1 to %d", c.BatchSize, maxBatchSize)}
+		return &ConfigError{Field: "BatchSize", Reason: fmt.Sprintf("must be between 1 and %d, got %d", maxBatchSize, c.BatchSize)}
 	case c.MaxBatches < 0:
-		return &ConfigError{Field: "MaxBatches", Reason: fmt.Sprintf("is %d, and must not be negative", c.MaxBatches)}
+		return &ConfigError{Field: "MaxBatches", Reason: fmt.Sprintf("must not be negative, got %d", c.MaxBatches)}
 	case c.Pause < 0:
-		return &ConfigError{Field: "Pause", Reason: fmt.Sprintf("is %v, and must not be negative", c.Pause)}
+		return &ConfigError{Field: "Pause", Reason: fmt.Sprintf("must not be negative, got %v", c.Pause)}
 	case c.Interval < 0:
-		return &ConfigError{Field: "Interval", Reason: fmt.Sprintf("is %v, and must not be negative", c.Interval)}
+		return &ConfigError{Field: "Interval", Reason: fmt.Sprintf("must not be negative, got %v", c.Interval)}
 	}
 	return nil
 }
 
-// Run sweeps immediately and then every Interval until ctx ends, and then returns nil; no goroutine outlives it. If a
+// Run sweeps immediately and then every Interval. It returns nil when ctx ends, and leaves no goroutine running. If a
 // sweep reaches MaxBatches with a backlog left, the next one starts after Pause. If it cannot get a lock, such as
 // SQLite's write lock, it is retried after a delay that doubles from Pause up to Interval. A sweep that fails is logged
 // and observed, and retried after a delay that doubles from a second up to Interval.
@@ -226,8 +226,8 @@ func (s *Sweeper) SweepOnce(ctx context.Context) (int64, error) {
 // A sweep skips keys that are locked, or protected by Config.Retention. On PostgreSQL it also skips keys that a foreign
 // key references; on MySQL and SQLite, such a foreign key fails the sweep unless it has an ON DELETE action.
 //
-// A call continues where the previous one stopped, or from the beginning if that one caught up. On PostgreSQL and MySQL,
-// [Sweeper.Run] continues in either case, and revisits skipped keys about once an hour.
+// Each call resumes where the previous one stopped, or restarts from the beginning if that one caught up. On PostgreSQL
+// and MySQL, [Sweeper.Run] always resumes, and revisits skipped keys about once an hour.
 //
 // Sweep returns [ErrSchema], before deleting anything, if the table is not an idempotency key table. It also returns
 // context and database errors.
@@ -283,7 +283,7 @@ func (s *Sweeper) run(ctx context.Context, maxBatches int) (report sweepResult, 
 	if err := s.sweep.Prepare(ctx); err != nil {
 		return report, fmt.Errorf("idempotency: sweep: %w", err)
 	}
-	// This comes first, because only the keys show which failed events were processed later.
+	// Failures are swept first, because only the keys show which failed events were processed later.
 	if blocked := s.sweepFailures(ctx); blocked {
 		report.Busy = true
 		report.blocked = true

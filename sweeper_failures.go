@@ -28,7 +28,7 @@ func (s *Sweeper) sweepFailures(ctx context.Context) (blocked bool) {
 			break
 		}
 	}
-	s.db.Logger.Warn(ctx, "idempotency: sweep the events that failed: %v", err)
+	s.db.Logger.Warn(ctx, "idempotency: cannot sweep the failures table: %v", err)
 	return false
 }
 

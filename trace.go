@@ -7,14 +7,14 @@ type Call struct {
 	// EventID is empty for a batch.
 	EventID string
 
-	// Batch reports a call of DoBatch.
+	// Batch is true for DoBatch.
 	Batch bool
 
 	// Events is the number of events in the batch, or 1.
 	Events int
 }
 
-// startTrace calls Config.Trace, and makes its context that of the request.
+// startTrace calls Config.Trace, and uses the context that it returns for the rest of the request.
 func (r *request) startTrace(call Call) {
 	trace := r.plugin.config.Trace
 	if trace == nil {

@@ -15,9 +15,9 @@ import (
 // transaction of the handle or of the calling handler, or else a new one.
 //
 // Even a single statement needs a transaction. A driver may send it in two steps, and behind a pooler only a
-// transaction keeps them on one connection; otherwise the second step can meet another client's statement, and an
-// existing key is not found. And database/sql retries a statement outside a transaction if the connection broke: a
-// second Forget would not find the key that the first has deleted.
+// transaction keeps them on one connection; otherwise the second step can reach a connection that has another client's
+// statement, and an existing key is not found. And database/sql retries a statement outside a transaction if the
+// connection broke: a second Forget would not find the key that the first has deleted.
 func txRunner(db *gorm.DB, keys store.Store) store.TxRunner {
 	return func(ctx context.Context, access store.Access, fn func(store.Executor) error) error {
 		run := func(conn gorm.ConnPool) error { return fn(store.Executor{Conn: conn, Logger: db.Logger}) }

@@ -96,7 +96,7 @@ func detectDialect(ctx context.Context, db *sql.DB) (string, error) {
 	case err != nil && strings.Contains(err.Error(), "no such function"):
 		return "sqlite", nil
 	case err != nil:
-		return "", fmt.Errorf("ask the database for its version: %w", err)
+		return "", fmt.Errorf("query the database version: %w", err)
 	case strings.IndexAny(version, "0123456789") == 0:
 		return "mysql", nil
 	default:

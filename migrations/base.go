@@ -11,7 +11,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-var errPartitionsUnsupported = store.Unsupported("partitions need PostgreSQL")
+var errPartitionsUnsupported = store.Unsupported("partitioning requires PostgreSQL")
 
 // baseBackend is the part of a backend that is identical for MySQL and SQLite. Concurrent runs need no advisory lock:
 // every statement uses IF NOT EXISTS, and versions are unique in the version table.
@@ -120,13 +120,13 @@ func (b baseBackend) failuresTableWarning(ctx context.Context, db *sql.DB) (stri
 	_, err := db.ExecContext(ctx, b.selectFailuresSQL(failuresColumns))
 	switch {
 	case b.store.IsMissingObject(err):
-		return fmt.Sprintf("the table %s is missing, so failed events are not recorded: %s; "+
+		return fmt.Sprintf("table %s is missing, so failed events are not recorded: %s; "+
 			`if they are already applied, copy its definition from "idempotency migrate sql"`, failures, store.MigrateHint), nil
 	case b.backend.isPermissionDenied(err): // MySQL does not reveal whether the table exists.
-		return fmt.Sprintf("the table %s is missing, or this role may not read it: %s, "+
-			"and grant the privileges in docs/migrations.md", failures, store.MigrateHint), nil
+		return fmt.Sprintf("table %s is missing, or this role cannot read it: %s, "+
+			"and grant the privileges listed in docs/migrations.md#privileges", failures, store.MigrateHint), nil
 	case err != nil:
-		return "", fmt.Errorf("look for the table %s: %w", failures, err)
+		return "", fmt.Errorf("check for table %s: %w", failures, err)
 	}
 	indexed, err := b.isIndexed(ctx, db, failures, "last_at")
 	if err != nil || indexed {

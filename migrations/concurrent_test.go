@@ -80,7 +80,7 @@ func TestUpWaitingForTheMigrationLock(t *testing.T) {
 	go func() { second <- migrations.Up(t.Context(), pool, migrations.WithPartitions(4)) }()
 	eventually(t, pool, waiting)
 	noError(t, first.Commit())
-	assertErrorContains(t, <-second, "exists with 8 partitions and not 4")
+	assertErrorContains(t, <-second, "exists with 8 partitions, not 4")
 }
 
 // A process that is killed while it waits for a handler does not block other processes.

@@ -26,5 +26,6 @@ func (t *target) withPrivilegeHint(err error) error {
 	if !t.backend.isPermissionDenied(err) {
 		return err
 	}
-	return fmt.Errorf("%w: let a role migrate that owns the table and may create in its schema; the service's role needs no more than docs/migrations.md grants", err)
+	return fmt.Errorf("%w; run migrations as a role that owns the table and can create objects in its schema "+
+		"(the application's role needs only the privileges listed in docs/migrations.md#privileges)", err)
 }

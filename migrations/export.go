@@ -21,8 +21,8 @@ import (
 // the newest file in dir has a sequential number.
 //
 // Export skips migrations that dir already has for the same table, even if they were renamed. Run it again after each
-// upgrade of the library to add the new ones. Without [WithPartitions] these are written for the same partitions as the
-// earlier files.
+// upgrade of the library to add the new ones. Unless [WithPartitions] is given, the new files use the same partitioning
+// as the earlier ones.
 //
 // The application's goose runs and records the files, so [WithVersionTable] has no effect and [Up] is not needed. A
 // table name without a schema means the first schema of the search path.
@@ -32,7 +32,7 @@ func Export(dir string, opts ...Option) (written []string, err error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := os.MkdirAll(dir, 0o755); err != nil { //nolint:gosec // a source directory
+	if err := os.MkdirAll(dir, 0o755); err != nil { //nolint:gosec // These are ordinary source directory permissions.
 		return nil, err
 	}
 	existing, err := readGooseFiles(dir)
@@ -52,7 +52,7 @@ func Export(dir string, opts ...Option) (written []string, err error) {
 	for i, m := range pending {
 		_, title, _ := strings.Cut(m.name, "_")
 		path := filepath.Join(dir, versions[i]+"_"+title)
-		if err := os.WriteFile(path, []byte(t.exportedText(m)), 0o644); err != nil { //nolint:gosec // a source file
+		if err := os.WriteFile(path, []byte(t.exportedText(m)), 0o644); err != nil { //nolint:gosec // These are ordinary source file permissions.
 			return written, err
 		}
 		written = append(written, path)
@@ -150,7 +150,7 @@ func (t *target) notExported(files []gooseFile) ([]migration, error) {
 		suffix := markerSuffixPattern.FindString(file.text)
 		if suffix != t.backend.markerSuffix() {
 			dialect := cmp.Or(strings.TrimPrefix(suffix, " on "), defaultDialect)
-			return nil, fmt.Errorf("%s was exported for another database: specify the dialect %s, or delete the exported files",
+			return nil, fmt.Errorf("%s was exported for a different database: specify the dialect %s, or delete the exported files",
 				file.path, dialect)
 		}
 	}

@@ -44,7 +44,7 @@ func largeTableWithoutIndex(t *testing.T, pool *sql.DB, partitions int) *goose.P
 	return provider
 }
 
-// Deliveries continue during the build, a second goose leaves it alone, and a rerun repairs an interrupted one.
+// Deliveries continue during the build, a second goose run does not disturb it, and a rerun repairs an interrupted one.
 func TestGooseIndexesALargeTableConcurrently(t *testing.T) {
 	t.Parallel()
 	for _, partitions := range []int{0, 4} {

@@ -15,9 +15,9 @@ import (
 // to start. If there is nothing to apply, Up only reads, so the role needs no CREATE privilege. It accepts a table that
 // AutoMigrate created, or that a later version of the library migrated.
 //
-// Deliveries continue while a table in use is migrated. A large table gets its new index last, outside a transaction,
-// which takes about a minute for ten million keys. If that step fails, or ctx ends during it, Up still succeeds and the
-// next Up retries it.
+// Deliveries continue while a table in use is migrated. On a large table, the new index is built last, outside a
+// transaction, which takes about a minute for ten million keys. If that step fails, or ctx ends during it, Up still
+// succeeds and the next Up retries it.
 //
 // Several processes may call Up concurrently; see the package documentation. It waits for the others for as long as ctx
 // and the role's lock_timeout and statement_timeout allow. db must connect to the primary server, and the schema must
@@ -92,8 +92,8 @@ func (t *target) checkMigrated(ctx context.Context, db *sql.DB) error {
 		return err
 	}
 	if err := t.backend.checkSchema(ctx, db); err != nil && !t.backend.isTriggerWarning(err) {
-		return fmt.Errorf("every migration is recorded as applied in %[1]s, but %[2]w; if somebody dropped the table, "+
-			"drop %[1]s too and migrate again", t.versionTable, err)
+		return fmt.Errorf("every migration is recorded as applied in %[1]s, but %[2]w; if the table was dropped, "+
+			"drop %[1]s too and rerun the migrations", t.versionTable, err)
 	}
 	return nil
 }
@@ -128,7 +128,8 @@ func Down(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 	case errors.Is(err, goose.ErrNoNextVersion):
 		return nil
 	case errors.Is(err, goose.ErrVersionNotFound):
-		return fmt.Errorf("the newest migration that is recorded in %s is of a later version of this library: roll it back with that version", t.versionTable)
+		return fmt.Errorf("the latest migration recorded in %s is from a newer version of this library; use that version to roll it back",
+			t.versionTable)
 	case err != nil:
 		return t.withPrivilegeHint(err)
 	}
@@ -152,7 +153,7 @@ type MigrationStatus struct {
 func (s MigrationStatus) Applied() bool { return !s.AppliedAt.IsZero() }
 
 // Status lists the migrations in ascending order. It only reads the version table. Use [Validate] to check whether the
-// key table is usable.
+// idempotency_keys table is usable.
 func Status(ctx context.Context, db *sql.DB, opts ...Option) (list []MigrationStatus, err error) {
 	defer wrapErrorContext(ctx, &err, "migration status")
 	t, err := inspectTarget(ctx, db, newOptions(opts))

@@ -137,7 +137,7 @@ func TestUpRejectsIncompatibleSchemas(t *testing.T) {
 	}{
 		"a missing schema":       {table: "app.keys", wantParts: []string{`schema "app" does not exist`}},
 		"an application's table": {before: []string{`CREATE TABLE keys (id int)`}, wantParts: []string{"already has a table", "WithTable"}, wantErrSchema: true},
-		"a key of three columns": {before: []string{`CREATE TABLE keys (LIKE made.keys INCLUDING DEFAULTS, PRIMARY KEY (source, event_id, claimed_at))`}, wantParts: []string{"lets the same key in twice"}, wantErrSchema: true},
+		"a key of three columns": {before: []string{`CREATE TABLE keys (LIKE made.keys INCLUDING DEFAULTS, PRIMARY KEY (source, event_id, claimed_at))`}, wantParts: []string{"allows duplicate keys"}, wantErrSchema: true},
 		"partitions by time": {before: []string{
 			`CREATE TABLE keys (LIKE made.keys INCLUDING DEFAULTS, PRIMARY KEY (source, event_id, claimed_at)) PARTITION BY RANGE (claimed_at)`,
 			`CREATE TABLE today PARTITION OF keys DEFAULT`,
@@ -145,14 +145,14 @@ func TestUpRejectsIncompatibleSchemas(t *testing.T) {
 		"versions of a dropped table": {before: []string{
 			`CREATE TABLE keys_goose_versions (LIKE made.keys_goose_versions INCLUDING ALL)`, `INSERT INTO keys_goose_versions SELECT * FROM made.keys_goose_versions`,
 		}, wantParts: []string{"recorded as applied in public.keys_goose_versions", "does not exist"}, wantErrSchema: true},
-		"no partitions": {before: []string{fmt.Sprintf(keys, "keys")}, partitions: 2, wantParts: []string{"exists without partitions", "docs/migrations.md"}},
+		"no partitions": {before: []string{fmt.Sprintf(keys, "keys")}, partitions: 2, wantParts: []string{"exists without partitions", "docs/operations.md#partitioning"}},
 		"fewer partitions": {before: []string{
 			fmt.Sprintf(keys, "keys") + ` PARTITION BY HASH (source, event_id)`,
 			`CREATE TABLE a PARTITION OF keys FOR VALUES WITH (MODULUS 2, REMAINDER 0)`, `CREATE TABLE b PARTITION OF keys FOR VALUES WITH (MODULUS 2, REMAINDER 1)`,
-		}, partitions: 4, wantParts: []string{"exists with 2 partitions and not 4", "WithPartitions(2)"}},
-		"a partition's name": {before: []string{`CREATE TABLE keys_p1 (id int)`}, partitions: 2, wantParts: []string{"another relation has: keys_p1"}},
+		}, partitions: 4, wantParts: []string{"exists with 2 partitions, not 4", "WithPartitions(2)"}},
+		"a partition's name": {before: []string{`CREATE TABLE keys_p1 (id int)`}, partitions: 2, wantParts: []string{"already in use: keys_p1"}},
 		"an index's name": {before: []string{`CREATE TABLE old (id int)`, `CREATE INDEX idx_keys_claimed_at ON old (id)`},
-			wantParts: []string{"another relation has: idx_keys_claimed_at"}},
+			wantParts: []string{"already in use: idx_keys_claimed_at"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -204,9 +204,9 @@ func TestUpWithReadOnlyRole(t *testing.T) {
 	noError(t, migrations.Up(t.Context(), reader))
 	exec(t, owner, "DELETE FROM idempotency_goose_version WHERE version_id = 3")
 	noError(t, migrations.Up(t.Context(), reader)) // The service starts before the owner has applied the index migration.
-	assertErrorContains(t, migrations.Down(t.Context(), reader), "idempotency: migrate down: ", "must be owner", "a role migrate that owns the table")
+	assertErrorContains(t, migrations.Down(t.Context(), reader), "idempotency: migrate down: ", "must be owner", "as a role that owns the table")
 	noError(t, migrations.Validate(t.Context(), reader))
 
 	exec(t, owner, "DELETE FROM idempotency_goose_version WHERE version_id = 2")
-	assertErrorContains(t, migrations.Up(t.Context(), reader), "migration 2 failed and was not applied", "permission denied for schema", "a role migrate that owns the table")
+	assertErrorContains(t, migrations.Up(t.Context(), reader), "migration 2 failed and was not applied", "permission denied for schema", "as a role that owns the table")
 }

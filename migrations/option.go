@@ -6,7 +6,7 @@ import (
 	"github.com/pressly/goose/v3"
 )
 
-// An Option configures the functions of this package. If an option is repeated, the last one applies.
+// An Option configures the functions of this package. If an option is repeated, the last one wins.
 type Option func(*options)
 
 type options struct {
@@ -32,8 +32,8 @@ func WithDialect(name string) Option {
 	return func(o *options) { o.dialect = name }
 }
 
-// WithTable sets the name of the key table, "table" or "schema.table", like the plugin's Config.Table. An empty name
-// selects the default, idempotency_keys.
+// WithTable sets the name of the idempotency keys table, "table" or "schema.table", like the plugin's Config.Table. An
+// empty name selects the default, idempotency_keys.
 //
 // Names consist of letters, digits and underscores, and are case-sensitive. A name is at most 48 bytes long, including
 // the schema and the dot, because index names are derived from it. A name without a schema is resolved through the
@@ -43,11 +43,11 @@ func WithTable(name string) Option {
 }
 
 // WithVersionTable sets the name of the table that records applied migrations, "table" or "schema.table". Without a
-// schema, it is in the key table's schema. It is created if it is missing.
+// schema, it is in the same schema as the keys. It is created if it is missing.
 //
-// An empty name selects the default: [DefaultVersionTable] for a table called idempotency_keys, and otherwise the key
-// table's name followed by "_goose_versions". Two key tables must not share a version table, because a migration that is
-// recorded for the first would be skipped for the second.
+// An empty name selects the default: [DefaultVersionTable] for a table called idempotency_keys, and otherwise the name
+// from [WithTable] followed by "_goose_versions". Two idempotency keys tables must not share a version table, because a
+// migration that is recorded for the first would be skipped for the second.
 func WithVersionTable(name string) Option {
 	return func(o *options) { o.versionTable = name }
 }
@@ -75,7 +75,7 @@ type Change struct {
 	// Name is the name of its file in [FS].
 	Name string
 
-	// Took is how long it ran.
+	// Took is how long the migration ran.
 	Took time.Duration
 }
 

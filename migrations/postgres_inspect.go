@@ -19,7 +19,7 @@ func (b *postgresBackend) inspect(ctx context.Context, db *sql.DB) error {
 	names := strings.Join(b.relationNames(), ",") // Drivers differ in how they send arrays, and the names have no commas.
 	row := db.QueryRowContext(ctx, postgresLayoutQuery, b.versionTable.Quoted(), b.table.Quoted(), b.table.Schema, names)
 	if err := row.Scan(&versionTableExists, &b.existingPartitions, &b.conflictingNames); err != nil {
-		return fmt.Errorf("read the catalogue: %w", err)
+		return fmt.Errorf("read the system catalog: %w", err)
 	}
 	if !versionTableExists {
 		b.hasVersions = false
@@ -69,7 +69,7 @@ func (b *postgresBackend) relationNames() []string {
 
 func (b *postgresBackend) checkLayout() error {
 	if b.conflictingNames != "" {
-		return fmt.Errorf("an index or a partition of %s needs a name that another relation has: %s", b.table, b.conflictingNames)
+		return fmt.Errorf("cannot create the indexes or partitions of %s, because these names are already in use: %s", b.table, b.conflictingNames)
 	}
 	tableExists := b.existingPartitions.Valid
 	if !tableExists || b.partitions == 0 {
@@ -80,11 +80,11 @@ func (b *postgresBackend) checkLayout() error {
 	case int64(b.partitions):
 		return nil
 	case 0:
-		return fmt.Errorf("the table %s exists without partitions, and migrations do not convert it: leave WithPartitions "+
-			"out, or move its keys into a partitioned table as docs/migrations.md says", b.table)
+		return fmt.Errorf("table %s already exists without partitions, and migrations do not convert it: omit WithPartitions (--partitions), "+
+			"or move its keys to a partitioned table as described in docs/operations.md#partitioning", b.table)
 	default:
-		return fmt.Errorf("the table %s exists with %d partitions and not %d, and migrations do not convert it: want "+
-			"WithPartitions(%[2]d)", b.table, existing, b.partitions)
+		return fmt.Errorf("table %s already exists with %d partitions, not %d, and migrations do not convert it: "+
+			"use WithPartitions(%[2]d) (--partitions %[2]d)", b.table, existing, b.partitions)
 	}
 }
 
@@ -115,11 +115,11 @@ func (b *postgresBackend) failuresTableWarning(ctx context.Context, db *sql.DB) 
 	failures := b.table.Failures()
 	var exists, indexed bool
 	if err := db.QueryRowContext(ctx, query, failures.Quoted()).Scan(&exists, &indexed); err != nil {
-		return "", fmt.Errorf("look for the table %s: %w", failures, err)
+		return "", fmt.Errorf("check for table %s: %w", failures, err)
 	}
 	switch {
 	case !exists:
-		return fmt.Sprintf("the table %s is missing, so failed events are not recorded: %s; "+
+		return fmt.Sprintf("table %s is missing, so failed events are not recorded: %s; "+
 			`if they are already applied, copy its definition from "idempotency migrate sql"`, failures, store.MigrateHint), nil
 	case !indexed:
 		return indexWarning + b.createIndexSQL("failed_at", failures, "last_at"), nil

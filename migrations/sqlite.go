@@ -13,7 +13,7 @@ func newSQLiteBackend(t *target) (backend, error) {
 		return nil, errPartitionsUnsupported
 	}
 	if t.table.Schema != "" {
-		return nil, store.Unsupported("a table with a schema on SQLite: name the table alone")
+		return nil, store.Unsupported("a schema-qualified table name on SQLite; omit the schema")
 	}
 	base := baseBackend{
 		target:        t,

@@ -53,12 +53,12 @@ func newTarget(o options) (*target, error) {
 		return nil, fmt.Errorf("table: %w", err)
 	}
 	if len(table.IndexPrefix()) > maxIndexPrefixLen {
-		return nil, fmt.Errorf("table: %q is too long: want at most %d bytes, since the names of indexes are made of it",
+		return nil, fmt.Errorf("table: %q is too long: the limit is %d bytes, because index names are derived from it",
 			table, maxIndexPrefixLen-len("idx_"))
 	}
 	partitionsInRange := o.partitions >= 2 && o.partitions <= maxPartitions
 	if o.partitions != 0 && !partitionsInRange {
-		return nil, fmt.Errorf("partitions: %d: want 2 to %d, or 0 for an ordinary table", o.partitions, maxPartitions)
+		return nil, fmt.Errorf("partitions: must be between 2 and %d (or 0 for no partitioning), got %d", maxPartitions, o.partitions)
 	}
 	versionTable, err := parseVersionTable(o.versionTable, table)
 	if err != nil {
@@ -94,7 +94,7 @@ func parseVersionTable(name string, keyTable store.Table) (store.Table, error) {
 	}
 	table.Schema = cmp.Or(table.Schema, keyTable.Schema)
 	if table == keyTable {
-		return store.Table{}, errors.New("it must not be the table of keys itself")
+		return store.Table{}, errors.New("must differ from the idempotency keys table")
 	}
 	return table, nil
 }

@@ -8,8 +8,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Validate reads the system catalog and rejects a table on which an event could be processed twice or be stuck forever.
-// That is a table that:
+// Validate checks the idempotency_keys table using the system catalog. It returns an error if an event could be
+// processed twice or stay in flight forever, because the table:
 //
 //   - is missing, temporary, unlogged or a view;
 //   - is hidden from this role by row-level security;
@@ -31,8 +31,8 @@ func Validate(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 	return t.validate(ctx, db)
 }
 
-// Warnings runs [Validate], and then lists the missing parts of the schema that deliveries can do without: indexes and
-// the failures table. Each warning includes what to run. There are none if the schema is complete.
+// Warnings runs [Validate], and then lists the missing parts of the schema that are not required for deliveries:
+// indexes and the failures table. Each warning includes what to run. There are none if the schema is complete.
 func Warnings(ctx context.Context, db *sql.DB, opts ...Option) (warnings []string, err error) {
 	defer wrapErrorContext(ctx, &err, "validate")
 	t, err := detectTarget(ctx, db, newOptions(opts))

@@ -35,7 +35,7 @@ func (commonVersionQueries) GetLatestVersion(name string) string {
 func (t *target) readHasVersions(ctx context.Context, db *sql.DB) error {
 	query := "SELECT EXISTS (SELECT 1 FROM " + t.quoteTable(t.versionTable) + " WHERE version_id = 0)"
 	if err := db.QueryRowContext(ctx, query).Scan(&t.hasVersions); err != nil {
-		return fmt.Errorf("read the versions: %w", err)
+		return fmt.Errorf("read the applied versions: %w", err)
 	}
 	return nil
 }
@@ -46,7 +46,7 @@ func (t *target) ensureVersionTable(ctx context.Context, db *sql.DB) error {
 		return nil
 	}
 	if err := t.execScript(ctx, db, t.backend.createVersionTableSQL()); err != nil {
-		return fmt.Errorf("create the table %s: %w", t.versionTable, t.withPrivilegeHint(err))
+		return fmt.Errorf("create table %s: %w", t.versionTable, t.withPrivilegeHint(err))
 	}
 	return nil
 }

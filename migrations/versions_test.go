@@ -28,7 +28,7 @@ func TestVersionTable(t *testing.T) {
 		"a later version": {
 			tamper:       "INSERT INTO idempotency_goose_version (version_id, is_applied) VALUES (99, true)",
 			wantVersions: "0\n1\n2\n3\n99",
-			wantDownErr:  "later version of this library",
+			wantDownErr:  "newer version of this library",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -135,9 +135,9 @@ func TestUpAcceptsTriggers(t *testing.T) {
 		"CREATE FUNCTION fill() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN NEW.tenant := 'a'; RETURN NEW; END $$",
 		"CREATE TRIGGER fill BEFORE INSERT ON idempotency_keys FOR EACH ROW EXECUTE FUNCTION fill()")
 	noError(t, migrations.Up(t.Context(), pool))
-	assertErrorContains(t, migrations.Validate(t.Context(), pool), "in place of fill")
+	assertErrorContains(t, migrations.Validate(t.Context(), pool), "instead of fill")
 	exec(t, pool, "ALTER TABLE idempotency_keys DROP CONSTRAINT idempotency_keys_pkey")
-	assertErrorContains(t, migrations.Up(t.Context(), pool), "in place of fill", "nothing keeps")
+	assertErrorContains(t, migrations.Up(t.Context(), pool), "instead of fill", "no usable unique constraint")
 }
 
 // Deliveries continue while a large table gets its new index. An interruption does not fail the deployment, and the next

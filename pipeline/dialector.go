@@ -10,10 +10,10 @@ import (
 	"gorm.io/gorm"
 )
 
-// Open is like Open in gorm.io/driver/postgres, but its connections pipeline.
+// Open is like Open in gorm.io/driver/postgres, but enables pipelining.
 func Open(dsn string) gorm.Dialector { return New(postgres.Config{DSN: dsn}) }
 
-// New is like New in gorm.io/driver/postgres, with the same settings, but its connections pipeline.
+// New is like New in gorm.io/driver/postgres, with the same settings, but enables pipelining.
 //
 // A pool in config.Conn is used unchanged; create it with [OpenDB] to enable pipelining. A pool whose DriverName is not
 // pgx's is also used unchanged.

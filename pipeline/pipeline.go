@@ -5,7 +5,7 @@
 // many round trips as one without the library. Over a network, those round trips are nearly all of the library's
 // overhead.
 //
-// To enable it, use [Open] instead of the function of that name in gorm.io/driver/postgres:
+// To enable it, replace postgres.Open with [Open]:
 //
 //	db, err := gorm.Open(pipeline.Open(dsn), &gorm.Config{})
 //	err = db.Use(idempotency.New(idempotency.Config{}))
@@ -16,8 +16,8 @@
 // Nothing else changes. A handler's transaction is a *sql.Tx of the pool, so prepared statements, nested transactions
 // and code that needs the *sql.Tx keep working. Statements from other code are passed to pgx unchanged.
 //
-// The package imports pgx, GORM and its PostgreSQL driver, and of the library only the pipelining hints and the
-// PostgreSQL store.
+// The package imports pgx, GORM, GORM's PostgreSQL driver, and two of this module's internal packages: the pipelining
+// hints and the PostgreSQL store.
 package pipeline
 
 import (

@@ -172,13 +172,13 @@ func TestRejectedStatementRollsBack(t *testing.T) {
 			return pid
 		}
 		for _, test := range []struct{ trigger, action, want, logged string }{
-			{"TRIGGER refuse BEFORE INSERT ON idempotency_keys", "RAISE 'no'", "claim key: ", "[]"},
-			{"TRIGGER refuse BEFORE UPDATE ON idempotency_keys", "RAISE 'no'", "store the answer: ", "[0 failed]"},
-			{"TRIGGER refuse BEFORE UPDATE ON idempotency_keys", "RETURN NULL", "deleted the claimed key or answered it", "[0 failed]"},
-			{"CONSTRAINT TRIGGER refuse AFTER INSERT ON orders DEFERRABLE INITIALLY DEFERRED", "PERFORM 1 / 0", "commit: ", "[0 failed]"},
+			{"TRIGGER reject BEFORE INSERT ON idempotency_keys", "RAISE 'no'", "claim key: ", "[]"},
+			{"TRIGGER reject BEFORE UPDATE ON idempotency_keys", "RAISE 'no'", "store the response: ", "[0 failed]"},
+			{"TRIGGER reject BEFORE UPDATE ON idempotency_keys", "RETURN NULL", "deleted or completed the claimed key", "[0 failed]"},
+			{"CONSTRAINT TRIGGER reject AFTER INSERT ON orders DEFERRABLE INITIALLY DEFERRED", "PERFORM 1 / 0", "commit: ", "[0 failed]"},
 		} {
-			must(t, db.Exec("CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN "+test.action+"; END $$").Error)
-			must(t, db.Exec("CREATE "+test.trigger+" FOR EACH ROW EXECUTE FUNCTION refuse()").Error)
+			must(t, db.Exec("CREATE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN "+test.action+"; END $$").Error)
+			must(t, db.Exec("CREATE "+test.trigger+" FOR EACH ROW EXECUTE FUNCTION reject()").Error)
 			before := backend()
 			responses := []string{}
 			logged := db.Session(&gorm.Session{Logger: traceLogger{Interface: logger.Discard, trace: func(_ context.Context, statement string, rows int64, err error) {
@@ -196,7 +196,7 @@ func TestRejectedStatementRollsBack(t *testing.T) {
 			if backend() != before {
 				t.Errorf("%s: the connection was lost", test.want)
 			}
-			must(t, db.Exec("DROP FUNCTION refuse CASCADE").Error)
+			must(t, db.Exec("DROP FUNCTION reject CASCADE").Error)
 			must(t, deliver(db, test.want))
 			requireOrders(t, db, test.want, 1)
 		}

@@ -96,7 +96,7 @@ func TestStrictOrderStopsAtTheFirstUnfinishedEvent(t *testing.T) {
 	})
 }
 
-// In a rebalance, the new consumer of a partition meets the old one's open transaction.
+// In a rebalance, the new consumer of a partition is blocked by the old one's open transaction.
 func TestStrictOrderWaitsForAHolderThatRollsBack(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

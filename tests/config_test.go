@@ -261,3 +261,43 @@ func TestOptions(t *testing.T) {
 		}))
 	})
 }
+
+// An entry of Config.Sources that differs from a delivery's source only in case has no effect, so one warning is logged.
+func TestSourceCaseMismatchIsLoggedOnce(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		logs := &logRecorder{}
+		// The IdempotencyKey middleware uses the source "http", and the other entry points use "s".
+		config := pluginConfig{Sources: sourceConfigs{"S": {}, "HTTP": {}, "unrelated": {}}}
+		db := openDB(t, dbOptions{config: config, gorm: gorm.Config{Logger: logs}})
+		for _, id := range []string{"a", "b"} {
+			requireNoError(t, enter(db, id, noopHandler))
+		}
+		warnings := logs.linesAt("warn")
+		if len(warnings) != 1 {
+			t.Fatalf("got warnings %q, want one", warnings)
+		}
+		namesBoth := strings.Contains(warnings[0], `Sources["S"] does not apply to source "s"`) ||
+			strings.Contains(warnings[0], `Sources["HTTP"] does not apply to source "http"`)
+		if !namesBoth {
+			t.Errorf("got %q, want a warning that names the entry and the source", warnings[0])
+		}
+	})
+}
+
+// Sources that differ only in case are distinct, and may each have an entry.
+func TestSourceWithOwnEntryIsNotLogged(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		logs := &logRecorder{}
+		config := pluginConfig{Sources: sourceConfigs{"S": {}, "s": {}}}
+		db := openDB(t, dbOptions{config: config, gorm: gorm.Config{Logger: logs}})
+		for _, source := range []string{"S", "s", "other"} {
+			_, err := idempotency.Do(db, source, "e", nil, noopHandler)
+			requireNoError(t, err)
+		}
+		if warnings := logs.linesAt("warn"); len(warnings) != 0 {
+			t.Errorf("got warnings %q, want none", warnings)
+		}
+	})
+}

@@ -210,7 +210,7 @@ func TestDecidePausesWhenAHandlersConnectionBreaks(t *testing.T) {
 }
 
 // MySQL closes the connection when a statement exceeds max_allowed_packet. If that were a pause, the
-// message would block its consumer for ever.
+// message would block its consumer forever.
 func TestDecideCountsAStatementThatExceedsTheServersLimit(t *testing.T) {
 	t.Parallel()
 	eachConsumer(t, func(t *testing.T, enter entryPoint) {

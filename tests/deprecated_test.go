@@ -48,8 +48,8 @@ func TestForeignWrites(t *testing.T) {
 				assertOrderCount(t, other, "e", 1)
 				continue
 			}
-			var refused *idempotency.ForeignWriteError
-			if !errors.As(err, &refused) || !errors.Is(err, idempotency.ErrForeignWrite) || errors.Is(err, idempotency.ErrUnsupported) {
+			var rejected *idempotency.ForeignWriteError
+			if !errors.As(err, &rejected) || !errors.Is(err, idempotency.ErrForeignWrite) || errors.Is(err, idempotency.ErrUnsupported) {
 				t.Errorf("got %v, want ErrForeignWrite and not ErrUnsupported", err)
 			}
 			assertOrderCount(t, other, "e", 0)

@@ -54,15 +54,25 @@ func TestFailedEventsAreListed(t *testing.T) {
 			{
 				db:      db,
 				handler: fail(errors.New(secret)),
-				reason:  "an error, whose text is not stored; implement Reason() string to show it",
+				reason:  "handler error (message not stored; add a Reason() string method to the error to store one)",
 			},
 			{
 				db:      db,
 				handler: fail(fmt.Errorf("%s: %w", secret, &time.ParseError{Value: secret})),
-				reason:  "a *time.ParseError, whose text is not stored; implement Reason() string to show it",
+				reason:  "error of type *time.ParseError (message not stored; add a Reason() string method to the error to store one)",
 			},
 			{db: db, handler: fail(fmt.Errorf("%s: %w", secret, declinedError{})), reason: "the card was declined"},
 			{db: db, handler: fail(fmt.Errorf("%s: %w", secret, gorm.ErrRecordNotFound)), reason: "record not found"},
+			{
+				db: db,
+				handler: func(tx *gorm.DB) error {
+					_, _, err := idempotency.DoValue(tx, "s", "inner", nil, func(tx *gorm.DB) (int, error) {
+						return 0, idempotency.Respond(tx, 200, secret)
+					})
+					return err
+				},
+				reason: "Respond cannot be used inside DoValue, which stores the handler's return value; use Do",
+			},
 			{db: db, handler: func(*gorm.DB) error { panic(secret) }, reason: "the handler panicked or left its goroutine"},
 			{db: db.WithContext(cancelled), handler: mustNotRun(t), reason: "context canceled"},
 		} {
@@ -162,7 +172,7 @@ func TestReasonsOfDatabaseErrors(t *testing.T) {
 			_, _ = idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
 				return fmt.Errorf("%s: %w", secret, tx.Exec(statement).Error)
 			})
-			awaitListedFailures(t, db, "s e 1: the database refused a statement: "+want.of(t))
+			awaitListedFailures(t, db, "s e 1: database error: "+want.of(t))
 			mustExec(t, db, "DELETE FROM idempotency_keys_failures")
 		}
 	})
@@ -221,7 +231,7 @@ func requireUnlistedFailures(t *testing.T, db *gorm.DB, logs *logRecorder) {
 		failDelivery(t, db, "e", reasonError("declined"))
 	}
 	eventually(t, "a warning is logged", func() bool { return len(logs.linesAt("warn")) > 0 })
-	if logged := logs.linesAt("warn"); len(logged) != 1 || !strings.Contains(logged[0], "run the migrations, and grant the privileges") {
+	if logged := logs.linesAt("warn"); len(logged) != 1 || !strings.Contains(logged[0], "run the migrations and grant the privileges") {
 		t.Errorf("got warnings %q, want one that failures are not listed", logged)
 	}
 }

@@ -201,7 +201,7 @@ var partialFailures = map[string]struct {
 	// Failures that roll back the whole delivery.
 	"error of the handler's tx": {
 		needs: testdb.AbortOnError,
-		err:   "an error of the handler's tx",
+		err:   "an earlier error on the handler's tx",
 		handler: func(t *testing.T, db, tx *gorm.DB) error {
 			t.Helper()
 			countOrders(t, db, "e") // Sets a savepoint, which must not be used to recover from the next error.
@@ -213,7 +213,7 @@ var partialFailures = map[string]struct {
 	},
 	"error of the handler's tx, after a savepoint": {
 		needs: testdb.AbortOnError,
-		err:   "an earlier error has aborted",
+		err:   "aborted by an earlier error",
 		handler: func(t *testing.T, db, tx *gorm.DB) error {
 			t.Helper()
 			countOrders(t, db, "e") // Another handle uses the transaction.
@@ -224,7 +224,7 @@ var partialFailures = map[string]struct {
 	},
 	"rows left open on the underlying connection": {
 		needs: testdb.PostgreSQL,
-		err:   "has left rows open",
+		err:   "closes every Rows",
 		handler: func(t *testing.T, db, tx *gorm.DB) error {
 			t.Helper()
 			rows, err := tx.Statement.ConnPool.QueryContext(t.Context(), largeQuery)
@@ -241,7 +241,7 @@ var partialFailures = map[string]struct {
 	},
 	"statement whose deadline ends the transaction": {
 		needs:   testdb.MySQL,
-		err:     "an error has ended it",
+		err:     "the database rolled it back",
 		handler: ignoreStatementDeadline,
 	},
 	"rollback after 60 writes": {
@@ -272,7 +272,7 @@ var partialFailures = map[string]struct {
 		},
 	},
 	"rollback across another handle's write": {
-		err: "undone what others had written",
+		err: "discarded writes made through other handles",
 		handler: func(t *testing.T, db, _ *gorm.DB) error {
 			t.Helper()
 			first := db.Begin()
@@ -292,7 +292,7 @@ var partialFailures = map[string]struct {
 		},
 	},
 	"rollback across another handle's write, after many writes": {
-		err: "undone what others had written",
+		err: "discarded writes made through other handles",
 		handler: func(t *testing.T, db, _ *gorm.DB) error {
 			t.Helper()
 			for range 59 { // Later writers are tracked for the 60th write too.

@@ -43,7 +43,7 @@ func TestPermanentErrorOfAWebhookIsUnprocessable(t *testing.T) {
 
 var errUnknownWallet = errors.New("unknown wallet")
 
-// finalErrors make a consumer give a message up.
+// finalErrors make a consumer stop retrying a message.
 var finalErrors = []error{idempotency.Permanent(errUnknownWallet), errors.Join(errUnknownWallet, idempotency.ErrSkip)}
 
 func TestPermanentDoesNotHideATemporaryFailure(t *testing.T) {

@@ -277,3 +277,23 @@ func FuzzResponse(f *testing.F) {
 		}
 	})
 }
+
+// Where Respond cannot be used, its error names the enclosing call and still matches ErrAlreadyResponded.
+func TestRespondErrorNamesEnclosingCall(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		respond := respondJSON("response")
+		_, batchErr := idempotency.DoBatch(db, "s", eventsOf("batch"), func(tx *gorm.DB, _ []idempotency.Event) error {
+			return respond(tx)
+		})
+		_, _, valueErr := idempotency.DoValue(db, "s", "value", nil, func(tx *gorm.DB) (int, error) { return 0, respond(tx) })
+		twiceErr := viaDo(db, "twice", func(tx *gorm.DB) error { return errors.Join(respond(tx), respond(tx)) })
+
+		for want, err := range map[string]error{"inside DoBatch": batchErr, "inside DoValue": valueErr, "already set": twiceErr} {
+			if !errors.Is(err, idempotency.ErrAlreadyResponded) || !strings.Contains(err.Error(), want) {
+				t.Errorf("got %v, want ErrAlreadyResponded with the text %q", err, want)
+			}
+		}
+	})
+}

@@ -58,7 +58,7 @@ func TestSweeperRunRetriesAfterLockTimeout(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		running.Go(func() { assertNoError(t, sweeper.Run(ctx)) })
-		eventually(t, "Run has met the lock", func() bool { return len(observed.ofKind(idempotency.Swept)) >= 2 })
+		eventually(t, "Run is blocked by the lock", func() bool { return len(observed.ofKind(idempotency.Swept)) >= 2 })
 		requireNoError(t, application.Commit().Error)
 		eventually(t, "the backlog is deleted", func() bool {
 			return queryValue[int64](t, db, "SELECT count(*) FROM idempotency_keys") == 0

@@ -167,7 +167,7 @@ func TestSweepIsBounded(t *testing.T) {
 	})
 }
 
-// Backfilling counts against the limits, and does not delay the deletion of expired keys behind the live ones.
+// Backfilling counts against the limits, and does not delay the deletion of expired keys that come after the live ones.
 func TestBackfillIsBounded(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

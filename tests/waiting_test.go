@@ -13,8 +13,8 @@ import (
 )
 
 // A duplicate's outcome depends on the first delivery: a replay if that commits, its own attempt if that fails, and
-// ErrInFlight if that is still running. A key is never taken over because of its age. The deliveries meet either in the
-// database or within one process.
+// ErrInFlight if that is still running. A key is never taken over because of its age. The deliveries contend either in
+// the database or within one process.
 func TestDuplicateOutcomeDependsOnFirstDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

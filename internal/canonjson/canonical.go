@@ -97,7 +97,7 @@ func (w *writer) object(index int, ignore []Pointer) error {
 	w.text = append(w.text, '{')
 	for i, member := range members {
 		if i > 0 && member.name == members[i-1].name {
-			return errors.New("canonjson: a name is repeated in an object")
+			return errors.New("canonjson: duplicate member name")
 		}
 		start := len(w.text)
 		w.quote(member.name)

@@ -31,7 +31,7 @@ type token struct {
 // because payloads must not appear in logs.
 func tokenize(body []byte) ([]token, error) {
 	if !utf8.Valid(body) || !json.Valid(body) {
-		return nil, errors.New("canonjson: not one JSON value in UTF-8")
+		return nil, errors.New("canonjson: not a single valid JSON value in UTF-8")
 	}
 	text := string(body) // The code below relies on the syntax being valid.
 
@@ -97,7 +97,7 @@ func unquote(quoted string) (string, error) {
 				char = utf16.DecodeRune(char, codeUnit(text[6:]))
 				size = 12
 				if char == utf8.RuneError {
-					return "", errors.New("canonjson: half of a surrogate pair")
+					return "", errors.New("canonjson: unpaired surrogate")
 				}
 			}
 		}

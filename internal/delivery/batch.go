@@ -38,7 +38,7 @@ type Event struct {
 	// Digest has the same length for all events.
 	Digest []byte
 
-	// Result and Progress are set by Run, also if the handler panics.
+	// Result and Progress are set by Run, even if the handler panics.
 	Result   Result
 	Progress Progress
 }

@@ -119,9 +119,9 @@ func (a *attempt) failedAmbiguously() bool {
 	return !database.IsFromServer(cause) || !database.IsUnavailable(cause)
 }
 
-// errStillHeld means that a retry may have met the batch's own earlier transaction. Postponing such keys like those of
-// another delivery would let later events overtake them.
-var errStillHeld = errors.New("idempotency: the keys of an interrupted transaction are still held; redeliver the events")
+// errStillHeld means that a retry may have been blocked by the batch's own earlier transaction. Postponing such keys
+// like those of another delivery would let later events overtake them.
+var errStillHeld = errors.New("idempotency: the keys of an interrupted transaction are still locked; retry the events")
 
 // mayStillHoldKeys reports whether the attempt may have lost its connection. The server then rolls back later.
 func (a *attempt) mayStillHoldKeys() bool {
@@ -161,12 +161,12 @@ func (a *attempt) unrelatedToEvent(err error) error {
 	return a.batch.Handler.MarkUnrelated(err)
 }
 
-// errorForLaterEvents returns the error for events that are given up because of this attempt. It does not wrap an error
-// that would be untrue of them.
+// errorForLaterEvents returns the error for events that are abandoned because of this attempt. It does not wrap an
+// error that would be untrue of them.
 func (a *attempt) errorForLaterEvents() error {
 	cause := a.err
 	if a.batch.Handler.IsRejection(cause) || errors.Is(cause, store.ErrOutcomeUnknown) {
 		cause = store.WithContextError(a.batch.ctx, errors.New(cause.Error()))
 	}
-	return a.unrelatedToEvent(fmt.Errorf("idempotency: not processed because other events of the batch failed; redeliver this event: %w", cause))
+	return a.unrelatedToEvent(fmt.Errorf("idempotency: not processed because other events in the batch failed; retry this event: %w", cause))
 }

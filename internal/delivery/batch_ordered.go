@@ -9,7 +9,7 @@ import (
 )
 
 // ErrPostponed is the error of the events after the one at which an ordered batch has stopped.
-var ErrPostponed = errors.New("idempotency: not processed, because an earlier event of the batch is unfinished; retry after that event")
+var ErrPostponed = errors.New("idempotency: postponed because an earlier event in the batch did not complete; retry that event first")
 
 // orderedPlan is the work of an ordered batch. Each of its keys has exactly one event, so that the order of the keys is
 // that of the events.
@@ -136,7 +136,7 @@ func (b *Batch) copyResults(originals map[int]int) {
 	}
 }
 
-// postponeAfterFirstUnfinished replaces the results of later events, also of those that are known to be duplicates. A
+// postponeAfterFirstUnfinished replaces the results of later events, including those that are known to be duplicates. A
 // consumer can then commit its offset up to the first error. An event that may have been committed keeps its error.
 func (b *Batch) postponeAfterFirstUnfinished() {
 	stopped := false

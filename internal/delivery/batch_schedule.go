@@ -118,7 +118,7 @@ func (b *Batch) awaitRetry(a *attempt, retries int, deadline time.Time) bool {
 }
 
 // sampleFails reports whether every event of a sample fails in a way that may be systemic. The sample starts with the
-// last event, so no run of bad events at the front can condemn the good ones after it. The rest is random, so that a
+// last event, so no run of bad events at the front can fail the good ones after it. The rest is random, so that a
 // redelivery tries other events.
 func (b *Batch) sampleFails(keys []*batchKey) bool {
 	if len(keys) <= 2*systemicSample {

@@ -10,8 +10,8 @@ import (
 
 // mayHaveLost reports whether a transaction that held keys may have failed because another node committed one of them.
 //
-// The error cannot tell: a handler may replace it, or fail only because it sees the winner's writes. An unknown outcome
-// is excluded because the row might be the transaction's own.
+// The error does not show this: a handler may replace it, or fail only because it sees the winner's writes. An unknown
+// outcome is excluded because the row might be the transaction's own.
 func mayHaveLost(ctx context.Context, result Result) bool {
 	return result.Outcome == Failed && ctx.Err() == nil && !errors.Is(result.Err, store.ErrOutcomeUnknown)
 }

@@ -13,9 +13,10 @@ var (
 	ErrInFlight = errors.New("idempotency: another delivery of this event is in flight")
 
 	// ErrReentrant means that a handler in the same transaction holds the key.
-	ErrReentrant = errors.New("idempotency: the key is held by the handler that asks for it")
+	ErrReentrant = errors.New("idempotency: reentrant call for a key that the calling handler already holds")
 
-	// ErrAbandoned is the error of an event whose handler panicked or called runtime.Goexit.
+	// ErrAbandoned is the error of an event whose handler panicked or called runtime.Goexit. Released versions of
+	// contrib/idempotencyotel recognize it by its text, which therefore must not change.
 	ErrAbandoned = errors.New("idempotency: the handler panicked or left its goroutine")
 )
 

@@ -17,7 +17,7 @@ import (
 type Target struct {
 	Admin store.Admin
 
-	// Retention is the plugin's policy, so that operators count overdue keys as its sweeper does.
+	// Retention is the plugin's policy, so that operators count expired keys the same way as its sweeper.
 	Retention store.RetentionPolicy
 }
 
@@ -31,7 +31,7 @@ var TargetOf func(db *gorm.DB) (Target, error)
 func (t Target) Health(ctx context.Context) (*store.HealthReport, error) {
 	report, err := t.Admin.Health(ctx, t.Retention)
 	if err != nil {
-		return nil, fmt.Errorf("inspect the table of keys: %w", err)
+		return nil, fmt.Errorf("inspect the idempotency keys table: %w", err)
 	}
 	return report, nil
 }

@@ -9,13 +9,13 @@ import (
 // The root package exports these errors, and documents them for users.
 var (
 	// ErrSchema is wrapped by every error about a missing or unusable table.
-	ErrSchema = errors.New("idempotency: the table of keys is missing or unusable")
+	ErrSchema = errors.New("idempotency: the idempotency keys table is missing or invalid")
 
 	// ErrKeyNotFound means that a key has no committed row.
 	ErrKeyNotFound = errors.New("idempotency: key not found")
 
 	// ErrOutcomeUnknown means that COMMIT was sent, and may or may not have succeeded.
-	ErrOutcomeUnknown = errors.New("idempotency: outcome of commit unknown")
+	ErrOutcomeUnknown = errors.New("idempotency: commit outcome unknown")
 
 	// ErrHandlerTimeout means that a handler ran too long and its transaction was rolled back.
 	ErrHandlerTimeout = fmt.Errorf("idempotency: the handler exceeded Config.HandlerTimeout and was rolled back: %w", context.DeadlineExceeded)

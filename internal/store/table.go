@@ -27,11 +27,11 @@ func ParseTable(name string) (Table, error) {
 	for _, part := range parts {
 		switch {
 		case part == "" || strings.Contains(part, "."):
-			return Table{}, fmt.Errorf("%q is not a table name: want \"table\" or \"schema.table\"", name)
+			return Table{}, fmt.Errorf("%q is not a valid table name: want \"table\" or \"schema.table\"", name)
 		case len(part) > maxIdentifierBytes:
-			return Table{}, fmt.Errorf("%q is longer than PostgreSQL's %d bytes for an identifier", part, maxIdentifierBytes)
+			return Table{}, fmt.Errorf("%q exceeds PostgreSQL's identifier limit of %d bytes", part, maxIdentifierBytes)
 		case !identifier.MatchString(part):
-			return Table{}, fmt.Errorf("%q is not a table name: want letters, digits and underscores, and no digit first", part)
+			return Table{}, fmt.Errorf("%q is not a valid table name: use letters, digits and underscores, and do not start with a digit", part)
 		}
 	}
 	if len(parts) == 1 {

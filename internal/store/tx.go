@@ -16,8 +16,8 @@ type Beginner interface {
 	// Begin begins a transaction, or a savepoint for a joined call. A claim or a lookup follows immediately, so the
 	// store may delay BEGIN until then.
 	//
-	// A lock on the whole table or database says nothing about a key, so a store never reports it as [Locked]. It may
-	// retry until waitUntil, and then returns the database's error.
+	// A lock on the whole table or database does not show that a key is held, so a store never reports it as [Locked].
+	// It may retry until waitUntil, and then returns the database's error.
 	Begin(ctx context.Context, waitUntil time.Time) (Tx, error)
 }
 

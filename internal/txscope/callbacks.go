@@ -59,7 +59,7 @@ func (r Router) Register(db *gorm.DB) error {
 			return
 		}
 		if err := position.Register(name, fn); err != nil {
-			firstErr = fmt.Errorf("idempotency: register the hook %s: %w", name, err)
+			firstErr = fmt.Errorf("idempotency: register callback %s: %w", name, err)
 		}
 	}
 	c := db.Callback()

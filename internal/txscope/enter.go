@@ -20,7 +20,9 @@ type ForeignCallError struct {
 	Handler *Scope
 }
 
-func (*ForeignCallError) Error() string { return "another database or transaction" }
+func (*ForeignCallError) Error() string {
+	return "the call uses a different database or transaction than its handler"
+}
 
 // placementKind is where a call of Do runs.
 type placementKind int

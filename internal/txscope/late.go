@@ -14,7 +14,7 @@ import (
 // The next delivery retries a failed handler, including the work that it left running. A write that arrives after the
 // rollback would therefore happen twice, so it is rejected. A goroutine that a failed handler started is an orphan.
 
-const reasonLateWrite = "the handler has failed and was rolled back, and the next delivery repeats this write; " +
+const reasonLateWrite = "the handler already failed and was rolled back, so a retry would repeat this write; " +
 	"use idempotency.WithoutScope for a write that must survive the failure"
 
 // failedHandler is what orphans retain of their handler. It must not refer to their profiler labels, because sharedtx

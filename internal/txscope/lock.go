@@ -69,7 +69,8 @@ func (s *Scope) locks() *applock.Transaction {
 		locks.End()
 	}
 	if err := t.AfterEnd(release); err != nil {
-		err = fmt.Errorf("idempotency: Lock cannot hold the mutex until the caller's transaction ends; call Do outside that transaction: %w", err)
+		err = fmt.Errorf("idempotency: Lock cannot hold the mutex until the caller's transaction ends; "+
+			"call Do outside that transaction: %w", err)
 		s.recordRejection(err)
 		release()
 	}

@@ -11,14 +11,17 @@ import (
 )
 
 // ReasonForeignWrite explains why a handler's write to another pool or transaction is rejected.
-const ReasonForeignWrite = "it goes to another pool or transaction than the handler's, and would not be undone with the handler; share one pool, or use the context of idempotency.WithoutScope if that is meant"
+const ReasonForeignWrite = "it uses a different pool or transaction than the handler, so it would not be rolled back with it; " +
+	"share one pool, or use a context from idempotency.WithoutScope if this is intentional"
 
 // The other reasons for rejecting a statement.
 const (
-	reasonWriteInBefore = "it comes from a function of WithBefore, which may run again, and no rollback would undo it; write in the handler, or use the context of idempotency.WithoutScope if that is meant"
-	reasonInStatement   = "it comes from a Valuer, Scanner or serializer of another statement, which has not ended"
-	reasonSearchPath    = "the connection's next event would look for its key in another table; use SET LOCAL, or name the schema in Config.Table"
-	reasonKeyTableWrite = "the table of keys holds the handler's own key"
+	reasonWriteInBefore = "it runs in a WithBefore function, which is never rolled back and may run more than once; " +
+		"move the write into the handler, or use a context from idempotency.WithoutScope if this is intentional"
+	reasonInStatement = "it runs in a Valuer, Scanner or serializer while another statement is still in progress"
+	reasonSearchPath  = "changing search_path would make later deliveries on this connection use a different table; " +
+		"use SET LOCAL, or include the schema in Config.Table"
+	reasonKeyTableWrite = "a handler must not modify the idempotency keys table, which holds its own key"
 )
 
 // ForeignWriteReason explains why a write from s that does not go to its transaction is rejected.
@@ -55,7 +58,7 @@ func (r Router) checkAllowed(db *gorm.DB, op operation, subtx *sharedtx.Subtx) e
 	}
 	if query := db.Statement.SQL.String(); query != "" {
 		if keyword, found := s.Dialect.TxControl(query); found {
-			return s.rejectStatement(db, op, keyword+" inside a handler, whose transaction begins and ends with the handler")
+			return s.rejectStatement(db, op, keyword+" is not allowed inside a handler; the plugin begins and ends the transaction")
 		}
 		keySchema, _ := splitTable(s.Key.Table)
 		if keySchema == "" && sqltext.SetsSearchPath(query) {

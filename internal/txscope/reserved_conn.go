@@ -21,7 +21,7 @@ func ReserveConn(conn gorm.ConnPool) error {
 		return nil
 	}
 	if _, reserved := reservedConns.LoadOrStore(conn, true); reserved {
-		return store.Unsupported("a single connection on which another call's transaction has begun")
+		return store.Unsupported("this connection is already in use by another call's transaction")
 	}
 	return nil
 }

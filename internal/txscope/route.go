@@ -257,7 +257,7 @@ func (r Router) checkOutside(db *gorm.DB, op operation) {
 	warnOfAmbiguousWrite(db, op)
 	r.rejectOrphan(db, op, nil)
 	if db.Error == nil && ConnReserved(gormconn.ConnOf(db)) && !isRead(db, op) {
-		_ = db.AddError(store.Unsupported("a write on the connection of a handler's transaction, beside that"))
+		_ = db.AddError(store.Unsupported("a write from outside a handler on the connection that the handler's transaction is using"))
 	}
 }
 

@@ -216,7 +216,7 @@ func (s *Scope) prepareSubtx(tx *gorm.DB) error {
 // transiently and was not retried.
 func (s *Scope) checkIgnoredErrors() error {
 	if rejection := s.rejection.Load(); rejection != nil {
-		return fmt.Errorf("idempotency: the handler went on after a statement that was refused: %w", *rejection)
+		return fmt.Errorf("idempotency: the handler ignored a rejected statement and was rolled back: %w", *rejection)
 	}
 	if err := s.UnretriedError(); err != nil {
 		return fmt.Errorf("idempotency: the handler ignored a transient database error and was rolled back; retry the delivery: %w", err)

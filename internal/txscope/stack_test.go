@@ -20,7 +20,7 @@ import (
 func requireDistinctGoroutines(t *testing.T) {
 	t.Helper()
 	if !goroutine.Distinct {
-		t.Skip("goroutines cannot be told apart on this platform, so every statement reads its stack")
+		t.Skip("goroutines cannot be distinguished on this platform, so every statement reads its stack")
 	}
 }
 

@@ -62,7 +62,7 @@ func TestFailureReasonsWithEverySQLiteDriver(t *testing.T) {
 		} {
 			assertError(t, do(db, statement, func(tx *gorm.DB) error { return tx.Exec(statement).Error }), nil, "")
 			got := awaitReason(t, db, "idempotency_keys_failures", statement)
-			if got != "the database refused a statement: "+want {
+			if got != "database error: "+want {
 				t.Errorf("%s: got the reason %q, want %q", statement, got, want)
 			}
 		}

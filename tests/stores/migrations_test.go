@@ -60,7 +60,7 @@ func TestMigrationsUpAndDown(t *testing.T) {
 			opts := []migrations.Option{migrations.WithTable(table), migrations.WithObserve(func(migrations.Change) { changes++ })}
 			requireApplied(t, pool, false, opts...)
 			requireNoError(t, migrations.Down(ctx, pool, opts...))
-			assertError(t, migrations.Up(ctx, pool, migrations.WithPartitions(4)), idempotency.ErrUnsupported, "need PostgreSQL")
+			assertError(t, migrations.Up(ctx, pool, migrations.WithPartitions(4)), idempotency.ErrUnsupported, "requires PostgreSQL")
 			if tables, err := db.Migrator().GetTables(); err != nil || len(tables) > 0 {
 				t.Fatalf("before Up there are the tables %v: %v", tables, err)
 			}
@@ -85,7 +85,7 @@ func TestMigrationsUpAndDown(t *testing.T) {
 				t.Errorf("%d changes, want up, down and up for each migration", changes)
 			}
 			requireNoError(t, db.Migrator().DropTable(&idempotency.IdempotencyKey{}))
-			assertError(t, migrations.Up(ctx, pool, opts...), idempotency.ErrSchema, "if somebody dropped the table")
+			assertError(t, migrations.Up(ctx, pool, opts...), idempotency.ErrSchema, "if the table was dropped")
 		}
 	})
 }
@@ -147,7 +147,7 @@ func TestMigrationsAdoptAnExistingTable(t *testing.T) {
 					_, err := migrations.Export(dir, opts...)
 					requireNoError(t, err)
 					_, err = migrations.Export(dir, append(opts, migrations.WithDialect("postgres"))...)
-					assertError(t, err, nil, "for another database")
+					assertError(t, err, nil, "for a different database")
 					plain, err := goose.NewProvider(goose.Dialect(strings.Replace(db.Name(), "sqlite", "sqlite3", 1)), pool, os.DirFS(dir))
 					requireNoError(t, err)
 					_, err = plain.Up(ctx)
@@ -181,7 +181,7 @@ func TestMigrationsWithASchema(t *testing.T) {
 		}
 	})
 	_, err := migrations.SQL(migrations.WithDialect("sqlite"), migrations.WithTable("app.keys"))
-	assertError(t, err, idempotency.ErrUnsupported, "name the table alone")
+	assertError(t, err, idempotency.ErrUnsupported, "omit the schema")
 }
 
 // asRole creates a role with the given privileges on the database, and returns its DSN.
@@ -198,10 +198,10 @@ func TestMigrationsWithoutCreatePrivilege(t *testing.T) {
 		dsn := b.dsn(t)
 		db, owner := b.unmigrated(t, dsn, "")
 		_, reader := b.unmigrated(t, asRole(t, db, dsn, "SELECT"), "")
-		assertError(t, migrations.Up(t.Context(), reader), nil, "let a role migrate")
+		assertError(t, migrations.Up(t.Context(), reader), nil, "run migrations as a role")
 		requireNoError(t, migrations.Up(t.Context(), owner))
 		requireNoError(t, migrations.Up(t.Context(), reader))
-		assertError(t, migrations.Down(t.Context(), reader), nil, "let a role migrate")
+		assertError(t, migrations.Down(t.Context(), reader), nil, "run migrations as a role")
 		requireApplied(t, reader, true)
 	})
 }

@@ -154,7 +154,7 @@ func TestReadOnlyConnectionIsDiscarded(t *testing.T) {
 			},
 		} {
 			requireNoError(t, db.Exec("SET SESSION TRANSACTION READ ONLY").Error)
-			assertError(t, write(), nil, "connect to the primary")
+			assertError(t, write(), nil, "connect to a writable primary")
 			requireNoError(t, write())
 		}
 

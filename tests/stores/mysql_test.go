@@ -38,7 +38,7 @@ func TestDeadlockFailsTheDelivery(t *testing.T) {
 				createOrder("e")(db)
 				return nil
 			})
-			assertError(t, err, nil, "has ended it")
+			assertError(t, err, nil, "the database rolled it back")
 			if !idempotency.Transient(err) {
 				t.Errorf("not transient: %v", err)
 			}
@@ -46,7 +46,7 @@ func TestDeadlockFailsTheDelivery(t *testing.T) {
 		assertError(t, db.Transaction(func(tx *gorm.DB) error {
 			causeDeadlock(t, other, tx)
 			return do(tx, "e", createOrder("e"))
-		}), nil, "before the call")
+		}), nil, "before this call")
 
 		// Statements on a pool that a plugin has wrapped, as gorm.io/sharding does, go directly to the caller's
 		// transaction.
@@ -58,7 +58,7 @@ func TestDeadlockFailsTheDelivery(t *testing.T) {
 				createOrder("e")(wrapped)
 				return nil
 			})
-		}), nil, "has ended it")
+		}), nil, "the database rolled it back")
 		assertCounts(t, db, 0, 0)
 	})
 }
@@ -213,8 +213,8 @@ func TestInvalidSchemaOnMySQL(t *testing.T) {
 			"MODIFY event_id varbinary(200), ENGINE=MyISAM":            "its engine is MyISAM",
 			"MODIFY event_id varchar(200) COLLATE utf8mb4_general_ci":  "event_id is varchar(200)",
 			"MODIFY response_raw blob":                                 "want longblob",
-			"DROP PRIMARY KEY":                                         "needs the primary key",
-			"DROP PRIMARY KEY, ADD PRIMARY KEY (source, event_id(20))": "needs the primary key",
+			"DROP PRIMARY KEY":                                         "must have the primary key",
+			"DROP PRIMARY KEY, ADD PRIMARY KEY (source, event_id(20))": "must have the primary key",
 			"ADD UNIQUE (event_id)":                                    "no other unique index",
 			"DROP expires_at":                                          "run the migrations",
 		} {
@@ -252,8 +252,8 @@ func TestRollbackOnTimeoutAndReadOnlyServer(t *testing.T) {
 		shop := b.connect(t, strings.Replace(dsn, "root", "shop", 1), idempotency.Config{})
 		assertError(t, do(shop, "e", func(tx *gorm.DB) error {
 			return errors.Join(createOrder("e")(tx), db.WithContext(idempotency.WithoutScope(t.Context())).Exec("SET GLOBAL read_only = 1").Error)
-		}), nil, "connect to the primary")
-		assertError(t, do(shop, "e", createOrder("e")), nil, "connect to the primary")
+		}), nil, "connect to a writable primary")
+		assertError(t, do(shop, "e", createOrder("e")), nil, "connect to a writable primary")
 		assertCounts(t, db, 10, 10)
 	})
 }

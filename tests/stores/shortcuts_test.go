@@ -58,7 +58,7 @@ func TestHandlerWithoutResponseCannotCommitWithoutItsKey(t *testing.T) {
 						_, err := tx.Statement.ConnPool.ExecContext(tx.Statement.Context, scenario.statement)
 						return errors.Join(err, createOrder("e")(tx))
 					})
-					assertError(t, err, nil, "has deleted or completed the claimed key")
+					assertError(t, err, nil, "deleted or completed the claimed key")
 					assertCounts(t, db, 0, 0)
 				}
 			})

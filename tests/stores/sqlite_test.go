@@ -39,8 +39,8 @@ func TestErrorThatEndsTheTransactionOnSQLite(t *testing.T) {
 					createOrder("e")(tx)
 					return nil
 				})
-				assertError(t, err, nil, "has ended it")
-				if strings.Count(fmt.Sprint(err), "has ended it") > 1 {
+				assertError(t, err, nil, "the database rolled it back")
+				if strings.Count(fmt.Sprint(err), "the database rolled it back") > 1 {
 					t.Errorf("the error repeats itself: %v", err)
 				}
 				assertCounts(t, db, 0, 0)
@@ -49,7 +49,7 @@ func TestErrorThatEndsTheTransactionOnSQLite(t *testing.T) {
 		assertError(t, db.Transaction(func(tx *gorm.DB) error {
 			tx.Exec(endsTransaction)
 			return do(tx, "e", createOrder("e"))
-		}), nil, "before the call")
+		}), nil, "before this call")
 		assertCounts(t, db, 0, 0)
 		requireNoError(t, do(db, "e", createOrder("e")))
 	})
@@ -133,7 +133,7 @@ func TestInvalidSchemaOnSQLite(t *testing.T) {
 func TestReadOnlyFile(t *testing.T) {
 	forEachBackend(t, sqliteFileBackends, func(t *testing.T, b backend) {
 		db, dsn := b.open(t)
-		assertError(t, do(b.connect(t, dsn+"&mode=ro", idempotency.Config{}), "e", createOrder("e")), nil, "for writing")
+		assertError(t, do(b.connect(t, dsn+"&mode=ro", idempotency.Config{}), "e", createOrder("e")), nil, "writable primary")
 		assertCounts(t, db, 0, 0)
 	})
 }
@@ -185,7 +185,7 @@ func TestQueuedWriteFailsWhenTheTransactionEnds(t *testing.T) {
 				})
 				synctest.Wait()
 				return createOrder("e")(db)
-			}), nil, "has ended it")
+			}), nil, "the database rolled it back")
 			// Virtual time advances only while every goroutine is blocked.
 			if waited := time.Since(began); waited != time.Second {
 				t.Errorf("got a wait of %v, want 1s", waited)

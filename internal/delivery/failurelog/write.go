@@ -137,14 +137,14 @@ func (e *entry) trim(ctx context.Context, conn store.Querier) {
 	defer cancel()
 	switch deleted, err := e.Table.TrimFailures(ctx, conn); {
 	case err != nil && !e.Table.IsTransient(err):
-		e.warnf("idempotency: trim the failures table: %v", err)
+		e.warnf("idempotency: cannot trim the failures table: %v", err)
 	case deleted > 0:
-		e.warnf("idempotency: the failures table is full, so its oldest events are no longer listed (%d dropped)", deleted)
+		e.warnf("idempotency: the failures table is full, so its oldest rows were deleted (%d dropped)", deleted)
 	}
 }
 
 func (l *Log) logDropped(e *entry, count int64, cause error) {
-	const message = "idempotency: events that fail are not listed (%d dropped): %.300v"
+	const message = "idempotency: cannot record failed events (%d dropped): %.300v"
 	if !e.Table.IsTableInaccessible(cause) {
 		e.warnf(message, count, cause)
 		return
@@ -152,7 +152,7 @@ func (l *Log) logDropped(e *entry, count int64, cause error) {
 	total := l.unreachable.Add(count)
 	first := total == count
 	if first || passedMultiple(total, count, reminderInterval) {
-		e.warnf(message+"; run the migrations, and grant the privileges in docs/migrations.md", total, cause)
+		e.warnf(message+"; run the migrations and grant the privileges listed in docs/migrations.md#privileges", total, cause)
 	}
 }
 

@@ -109,4 +109,4 @@ func CalledBy(depth int, functions ...string) bool {
 func CachesStatement() bool { return CalledBy(24, "gorm.io/gorm.(*PreparedStmtDB).prepare") }
 
 // ReasonBypassesTx explains why preparing a statement for GORM's cache is rejected in a handler.
-const ReasonBypassesTx = "with PrepareStmt, Statement.ConnPool leads past the handler's transaction; use tx.Exec, or idempotency.Tx(tx)"
+const ReasonBypassesTx = "with PrepareStmt, Statement.ConnPool bypasses the handler's transaction; use tx.Exec or idempotency.Tx(tx)"

@@ -92,7 +92,7 @@ func CheckComparable(conn gorm.ConnPool) error {
 		return nil
 	}
 	if conn == nil || !reflect.ValueOf(conn).Comparable() {
-		return store.Unsupported(fmt.Sprintf("a connection of type %T", conn))
+		return store.Unsupported(fmt.Sprintf("a connection of type %T, which is nil or not comparable", conn))
 	}
 	return nil
 }

@@ -29,7 +29,7 @@ func New(table store.Table) Set {
 func (s Set) For(dialect string) (store.Store, error) {
 	found, supported := s[dialect]
 	if !supported {
-		return nil, store.Unsupported(fmt.Sprintf("the dialect %q: keys are stored in PostgreSQL, MySQL, MariaDB or SQLite", dialect))
+		return nil, store.Unsupported(fmt.Sprintf("dialect %q; use PostgreSQL, MySQL, MariaDB or SQLite", dialect))
 	}
 	return found, nil
 }

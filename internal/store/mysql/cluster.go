@@ -32,7 +32,7 @@ const groupModeLifetime = time.Minute
 // There, a commit on another node rolls back the local transactions whose locks it needs, and their next statement fails.
 // If that statement is SAVEPOINT, MySQL 8.4 forgets the rollback instead. COMMIT then succeeds without the earlier
 // writes, but sends them to the other nodes. A standalone call notices, because its key is among those writes.
-var errSavepointsUnsafe = store.Unsupported("a call inside your transaction needs a savepoint, and on multi-primary Group Replication " +
+var errSavepointsUnsafe = store.Unsupported("a call inside an existing transaction needs a savepoint, and on multi-primary Group Replication " +
 	"a savepoint can make COMMIT silently lose earlier writes; call Do outside the transaction and write in its handler, " +
 	"or switch to single-primary mode")
 

@@ -142,7 +142,7 @@ func (Dialect) IsInterrupted(err error) bool {
 
 // The functions from here to wrapError use recognize, so they are only for errors of the library's own statements.
 
-// isLocked reports whether a statement met another transaction's lock, on a row or on the whole table.
+// isLocked reports whether a statement was blocked by another transaction's lock, on a row or on the whole table.
 func isLocked(err error) bool { return Dialect{}.IsLockTimeout(recognize(err)) }
 
 func isDuplicate(err error) bool { return hasNumber(recognize(err), erDuplicateEntry) }
@@ -212,7 +212,7 @@ func recognize(err error) error {
 
 // asConflict makes an error that was caused by a conflict, but does not show it, count as one.
 func asConflict(err error) error {
-	explained := fmt.Errorf("%w; a concurrent transaction on another node has probably rolled this one back: retry it", err)
+	explained := fmt.Errorf("%w; the transaction probably lost a conflict with another cluster node and was rolled back; retry it", err)
 	return recognizedError{error: explained, number: erDeadlock}
 }
 

@@ -52,6 +52,6 @@ func responseSize(response store.Response) int {
 }
 
 func responseTooLarge(size int) error {
-	return fmt.Errorf("%w: %d bytes of headers and body do not fit into the server's max_allowed_packet; "+
-		"raise that setting, or store a smaller response", store.ErrResponseTooLarge, size)
+	return fmt.Errorf("%w: %d bytes of headers and body exceed the server's max_allowed_packet; "+
+		"raise that setting or store a smaller response", store.ErrResponseTooLarge, size)
 }

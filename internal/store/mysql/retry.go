@@ -41,7 +41,7 @@ func (t *tx) markRetryable(err error) error {
 }
 
 // isKeyLocked reports whether a statement failed because another transaction holds one of its keys. Row locks and
-// metadata locks time out with the same error, so it takes another statement to tell them apart.
+// metadata locks time out with the same error, so it takes another statement to distinguish them.
 func (t *tx) isKeyLocked(err error) bool {
 	takesRowLocks := t.conn != nil // Reads outside a transaction do not.
 	if !takesRowLocks || !isLocked(err) {

@@ -62,9 +62,9 @@ func (s *Store) inspect(ctx context.Context, e store.Executor) (store.Cluster, e
 // clusterRowPrefix begins the row of ProblemsQuery that is not a problem.
 const clusterRowPrefix = "cluster: "
 
-// ProblemsQuery returns the query that yields one sentence for each reason that a table cannot be used. On a cluster, one
-// more row names its kind, which saves a round trip. The arguments are the table's database, or NULL for the current
-// one, and its name, three times over.
+// ProblemsQuery returns the query that yields one message for each reason that a table cannot be used. On a cluster,
+// one more row names its kind, which saves a round trip. The arguments are the table's database, or NULL for the
+// current one, and its name, repeated three times.
 func ProblemsQuery() string {
 	const whereTable = " WHERE TABLE_SCHEMA = COALESCE(?, DATABASE()) AND TABLE_NAME = ?"
 	wantedType := "CASE COLUMN_NAME"
@@ -72,16 +72,17 @@ func ProblemsQuery() string {
 		wantedType += " WHEN '" + column + "' THEN '" + columnTypes[column] + "'"
 	}
 	wantedType += " END"
-	return `SELECT CAST('the server is too old: want MySQL 8 or MariaDB 10.6' AS BINARY) FROM DUAL WHERE 1 /*!80000 - 1*/ /*M!100600 - 1*/
-UNION ALL SELECT 'its connections need the defaults of autocommit and completion_type' FROM DUAL WHERE NOT @@autocommit OR @@completion_type <> 'NO_CHAIN'
-UNION ALL SELECT 'character_set_connection is not that of the client, which changes ids: set charset in the DSN instead'
+	return `SELECT CAST('the server is too old: MySQL 8 or MariaDB 10.6 is required' AS BINARY) FROM DUAL WHERE 1 /*!80000 - 1*/ /*M!100600 - 1*/
+UNION ALL SELECT 'connections must use the default autocommit and completion_type settings'
+  FROM DUAL WHERE NOT @@autocommit OR @@completion_type <> 'NO_CHAIN'
+UNION ALL SELECT 'character_set_connection differs from character_set_client, which can alter event IDs: set charset in the DSN instead'
   FROM DUAL WHERE @@character_set_connection <> @@character_set_client
 UNION ALL SELECT CAST(CONCAT('its engine is ', COALESCE(ENGINE, 'none'), ': want InnoDB') AS BINARY)
   FROM information_schema.TABLES` + whereTable + ` AND NOT ENGINE <=> 'InnoDB'
 UNION ALL SELECT CONCAT('its column ', CAST(COLUMN_NAME AS BINARY), ' is ', COLUMN_TYPE, ': want ', ` + wantedType + `)
   FROM information_schema.COLUMNS` + whereTable + ` AND CAST(COLUMN_TYPE AS BINARY) <> ` + wantedType + `
 UNION ALL SELECT CAST(CONCAT('` + clusterRowPrefix + `', kind) AS BINARY) FROM (` + clusterQuery + `) AS cluster WHERE kind <> ''
-UNION ALL SELECT 'it needs the primary key (source, event_id), and no other unique index'
+UNION ALL SELECT 'it must have the primary key (source, event_id) and no other unique index'
   FROM information_schema.STATISTICS` + whereTable + ` AND NON_UNIQUE = 0
   HAVING COUNT(*) <> 2 OR SUM(INDEX_NAME = 'PRIMARY' AND COLUMN_NAME IN ('source', 'event_id') AND SUB_PART IS NULL) <> 2`
 }

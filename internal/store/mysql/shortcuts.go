@@ -11,9 +11,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
-// obstaclesQuery returns a row if a pool must do without sqlbase.Shortcuts. Its arguments are a database, or NULL for
-// the current one, and the key table's name, four times over. A definition that the account may not read counts as an
-// obstacle. Each condition names one database, because MariaDB would otherwise open the tables of all.
+// obstaclesQuery returns a row if a pool cannot use sqlbase.Shortcuts. Its arguments are a database, or NULL for
+// the current one, and the key table's name, repeated four times. A definition that the account may not read counts as
+// an obstacle. Each condition names one database, because MariaDB would otherwise open the tables of all.
 //
 // Shortcuts recognize a key by its claim time. A coarser column would round that, and an AUTO_INCREMENT column would
 // take its place as the last insert ID.

@@ -5,7 +5,7 @@
 //
 //   - It inserts the row: the key is claimed.
 //   - It finds a committed row: a locking read fetches the stored response.
-//   - It meets the lock of a row that is not committed: the key is in flight.
+//   - It is blocked by an uncommitted row: the key is in flight.
 //
 // The difficulty is the third case, because an INSERT waits for a lock and has no NOWAIT. So the INSERT probes for the
 // key with a NOWAIT subquery, or runs with a shortened innodb_lock_wait_timeout, or both. After the handler, an UPDATE

@@ -39,7 +39,7 @@ type tx struct {
 
 var (
 	// errDuplicate means that an INSERT inserted nothing because one of its keys has a row.
-	errDuplicate = errors.New("the key has a row")
+	errDuplicate = errors.New("the key already exists")
 
 	// errKeyLocked means that another transaction holds the key.
 	errKeyLocked = errors.New("the key is locked")

@@ -50,8 +50,8 @@ type batchClaim struct {
 	source string
 	batch  *sqlbase.Batch
 
-	// metLock reports that a statement has met another transaction's lock on a key.
-	metLock bool
+	// hitLock reports that a statement was blocked by another transaction's lock on a key.
+	hitLock bool
 }
 
 // insertFreeKeys inserts the keys that are free. An INSERT fails as a whole, and does not report which key was taken.
@@ -68,7 +68,7 @@ func (c *batchClaim) insertFreeKeys() error {
 		if err != nil {
 			return err
 		}
-		if attempt > 0 && len(keys) == candidates { // What is locked has no row, such as a gap.
+		if attempt > 0 && len(keys) == candidates { // The lock is not on a row; it may be a gap lock.
 			return c.bisect(keys)
 		}
 		err = c.insertKeys(keys)
@@ -85,7 +85,7 @@ func (c *batchClaim) bisect(keys []store.BatchKey) error {
 	deadline := time.Now().Add(bisectionTimeout)
 	queue := halves(keys)
 	for len(queue) > 0 {
-		if c.metLock && !time.Now().Before(deadline) {
+		if c.hitLock && !time.Now().Before(deadline) {
 			return nil
 		}
 		chunk := queue[0]
@@ -113,7 +113,7 @@ func halves(keys []store.BatchKey) [][]store.BatchKey {
 func (c *batchClaim) lookUpAndInsert(keys []store.BatchKey) error {
 	lookUp := c.probe
 	// After the first lock, a probe is worth its gap locks: without it, each further INSERT would wait again.
-	if c.locksGaps() && !c.metLock {
+	if c.locksGaps() && !c.hitLock {
 		lookUp = c.withoutStored
 	}
 	free, err := lookUp(keys)
@@ -152,7 +152,7 @@ func (c *batchClaim) insertKeys(keys []store.BatchKey) error {
 }
 
 // errKeysTaken means that a statement failed because some of its keys have a row or a holder.
-var errKeysTaken = errors.New("some of the keys are taken")
+var errKeysTaken = errors.New("some of the keys are already claimed")
 
 // markKeysTaken returns errKeysTaken in place of an error with that meaning, if the batch can continue after it.
 func (c *batchClaim) markKeysTaken(err error) error {
@@ -172,7 +172,7 @@ func (c *batchClaim) markKeysTaken(err error) error {
 			return err
 		}
 	}
-	c.metLock = true
+	c.hitLock = true
 	return errKeysTaken
 }
 

@@ -58,7 +58,8 @@ func (Dialect) CommitError(err error) error {
 	case CertainlyRolledBack(err):
 		return fmt.Errorf("idempotency: commit: %w", err)
 	case errors.Is(err, sql.ErrTxDone):
-		return fmt.Errorf("%w: before the commit the handler, other code or the context's end had ended the transaction: %w", store.ErrOutcomeUnknown, err)
+		return fmt.Errorf("%w: the transaction had already been ended by the handler, other code or a cancelled context: %w",
+			store.ErrOutcomeUnknown, err)
 	}
 	return fmt.Errorf("%w: %w", store.ErrOutcomeUnknown, err)
 }

@@ -41,7 +41,7 @@ func (b *base64Bytes) Scan(column any) error {
 	}
 	decoded, err := base64.StdEncoding.DecodeString(text.String)
 	if err != nil {
-		return fmt.Errorf("bytes in base64: %w", err)
+		return fmt.Errorf("decode base64 column: %w", err)
 	}
 	*b = decoded
 	return nil
@@ -61,11 +61,11 @@ func (t *hexTime) Scan(column any) error {
 	}
 	bits, err := strconv.ParseUint(text, 16, 64)
 	if err != nil {
-		return fmt.Errorf("a time in hexadecimal digits: %w", err)
+		return fmt.Errorf("decode timestamp column: %w", err)
 	}
 	micros := int64(bits) //nolint:gosec // The value is in two's complement.
 	if micros == math.MaxInt64 || micros == math.MinInt64 {
-		return errors.New("a time that is infinite")
+		return errors.New("timestamp is infinite")
 	}
 	*t = hexTime(time.Unix(postgresEpoch.Unix()+micros/1e6, micros%1e6*1e3).UTC())
 	return nil

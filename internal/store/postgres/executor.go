@@ -23,10 +23,10 @@ func (e operationExecutor) Query(ctx context.Context, operation string, scan fun
 }
 
 // opStoreResponse is the operation that follows the handler.
-const opStoreResponse = "store the answer"
+const opStoreResponse = "store the response"
 
 // ignoredErrorHint explains why a transaction is aborted although its handler returned nil.
-const ignoredErrorHint = "a statement of the handler failed, and the handler returned nil: return that statement's error"
+const ignoredErrorHint = "a statement in the handler failed, but the handler returned nil; return that statement's error"
 
 // statementError adds the operation to an error, and wraps store.ErrSchema if the table is missing or differs. It
 // returns nil if err is nil.
@@ -36,8 +36,8 @@ func statementError(operation string, err error) error {
 		return nil
 	case operation == opStoreResponse && (Dialect{}).IsTableInaccessible(err):
 		// The claim has just used the table, so the handler must have changed the session.
-		return fmt.Errorf("idempotency: %s: %w; a handler that sets a role or search_path has to set it back before it returns "+
-			"(RESET ROLE), or that role needs the rights to SELECT from and UPDATE the table of keys", operation, err)
+		return fmt.Errorf("idempotency: %s: %w; if the handler changes the role or search_path, restore it before returning "+
+			"(RESET ROLE), or grant that role SELECT and UPDATE on the idempotency keys table", operation, err)
 	case operation == opStoreResponse && (Dialect{}).IsTxAborted(err):
 		return fmt.Errorf("idempotency: %s: %s: %w", operation, ignoredErrorHint, err)
 	case isSchemaMismatch(err):

@@ -13,8 +13,8 @@ import (
 // commit 33564e8 uses the first, and later versions the second. A single claim takes both. A batch takes only the second,
 // so a batch and a process of that commit wait for each other in the server.
 //
-// A transaction that may take no more locks (see locks_budget.go) takes the table's overflow lock instead, which says
-// that some keys are held without a lock. Every claim then has to be guarded (see tx_guarded.go).
+// A transaction that may take no more locks (see locks_budget.go) takes the table's overflow lock instead, which
+// signals that some keys are held without a lock. Every claim then has to be guarded (see tx_guarded.go).
 //
 // An ordinary claim locks its key and then tests the overflow lock. A claim without locks takes the overflow lock and
 // then tests its key's. Whichever comes second therefore sees the other.

@@ -81,13 +81,13 @@ func (t *baseTx) retryIfReservationForbidden(err error) error {
 	if SQLState(err) != "42501" { // insufficient_privilege
 		return err
 	}
-	// Only the message tells these objects from the key table. Their names are the same in every language.
+	// Only the message distinguishes these objects from the key table. Their names are the same in every language.
 	namesCatalog := strings.Contains(err.Error(), "pg_database") || strings.Contains(err.Error(), "pg_lock_status")
 	if !namesCatalog {
 		return err
 	}
 	t.store.locks.pause()
-	t.executor.Logger.Warn(t.ctx, "idempotency: the role may not reserve locks, so deliveries need extra round trips during batches "+
+	t.executor.Logger.Warn(t.ctx, "idempotency: the role lacks the privileges to reserve locks, so deliveries need extra round trips during batches "+
 		"and long transactions; grant it SELECT on pg_database and EXECUTE on pg_lock_status()")
 	return store.RetryTx(err)
 }
@@ -107,8 +107,8 @@ func (t *baseTx) reserve(total int) error {
 	}
 	t.share.exhausted = true
 	if !t.store.locks.warned.Swap(true) {
-		t.executor.Logger.Warn(t.ctx, "idempotency: batches and long transactions have used up their part of the server's lock table, "+
-			"so deliveries need extra round trips; raise max_locks_per_transaction, or run fewer batches concurrently")
+		t.executor.Logger.Warn(t.ctx, "idempotency: batches and long transactions have used up their share of the server's lock table, "+
+			"so deliveries need extra round trips; raise max_locks_per_transaction or run fewer batches concurrently")
 	}
 	return nil
 }

@@ -28,7 +28,7 @@ func newSchemaError(table store.Table, problems []problem) *schemaError {
 }
 
 func (e *schemaError) Error() string {
-	return fmt.Sprintf("the table %s cannot be used: %s", e.table, strings.Join(e.problems, "; "))
+	return fmt.Sprintf("table %s cannot be used: %s", e.table, strings.Join(e.problems, "; "))
 }
 
 func (e *schemaError) Unwrap() error {
@@ -53,7 +53,7 @@ func CheckSchema(ctx context.Context, q store.Querier, t store.Table) error {
 	}
 	problems, err := collectRows(ctx, q, scanProblem, problemsQuery, t.Quoted())
 	if err != nil {
-		return fmt.Errorf("read the catalogue: %w", err)
+		return fmt.Errorf("read the system catalog: %w", err)
 	}
 	if len(problems) > 0 && problems[0].kind == problemFatal {
 		return &schemaError{table: t, problems: []string{problems[0].message}}
@@ -61,7 +61,7 @@ func CheckSchema(ctx context.Context, q store.Querier, t store.Table) error {
 
 	indexes, err := readUniqueIndexes(ctx, q, t)
 	if err != nil {
-		return fmt.Errorf("read the catalogue's indexes: %w", err)
+		return fmt.Errorf("read the table's unique indexes: %w", err)
 	}
 	for _, message := range uniqueIndexProblems(t, indexes) {
 		problems = append(problems, problem{message: message})
@@ -80,10 +80,10 @@ func checkServerVersion(ctx context.Context, q store.Querier, t store.Table) err
 	var version string
 	const query = `SELECT pg_catalog.current_setting('server_version_num')::int, pg_catalog.current_setting($1::text)`
 	if err := forEachRow(ctx, q, scanInto(&number, &version), query, "server_version"); err != nil {
-		return fmt.Errorf("read the server's version: %w", err)
+		return fmt.Errorf("read the server version: %w", err)
 	}
 	if number < minServerVersion*10000 {
-		return &schemaError{table: t, problems: []string{fmt.Sprintf("the server is PostgreSQL %s: want %d or newer", version, minServerVersion)}}
+		return &schemaError{table: t, problems: []string{fmt.Sprintf("PostgreSQL %s is too old: version %d or newer is required", version, minServerVersion)}}
 	}
 	return nil
 }
@@ -99,10 +99,10 @@ type problemKind string
 
 const (
 	// problemFatal means that the table is missing or is not a key table, so other problems are not worth reporting.
-	problemFatal problemKind = "alone"
+	problemFatal problemKind = "fatal"
 
 	// problemTrigger may be harmless. See [IsTriggerWarning].
-	problemTrigger problemKind = "perhaps"
+	problemTrigger problemKind = "trigger"
 )
 
 func scanProblem(rows *sql.Rows) (problem, error) {

@@ -91,7 +91,7 @@ func uniqueIndexProblems(t store.Table, indexes []uniqueIndex) []string {
 			problems = append(problems, index.problem())
 		}
 	}
-	return append(problems, fmt.Sprintf("nothing keeps (source, event_id) unique: "+
+	return append(problems, fmt.Sprintf("(source, event_id) has no usable unique constraint: run "+
 		"ALTER TABLE %s ADD PRIMARY KEY (source, event_id)", t.Quoted()))
 }
 
@@ -123,21 +123,21 @@ func (index uniqueIndex) problem() string {
 	withColumns := fmt.Sprintf("%s is on (%s)", subject, strings.Join(index.columns, ", "))
 	switch {
 	case index.collides():
-		return withColumns + " alone, so different keys collide"
+		return withColumns + " only, so different keys collide"
 	case !index.coversKey():
-		return withColumns + ", not on the key"
+		return withColumns + ", not on (source, event_id)"
 	case index.exclusion:
-		return subject + " is an exclusion constraint's, which ON CONFLICT cannot use"
+		return subject + " belongs to an exclusion constraint, which ON CONFLICT cannot use"
 	case index.partitionOnly:
-		return subject + " is on a partition alone"
+		return subject + " covers only one partition"
 	case !index.isOnKey():
-		return withColumns + ", which lets the same key in twice"
+		return withColumns + ", which allows duplicate keys"
 	case index.partial:
 		return subject + " is partial, so it does not cover every row"
 	case index.deferrable:
 		return subject + " is deferrable, which ON CONFLICT cannot use"
 	case !index.valid:
-		return subject + " is invalid: drop it and create it again, or attach its missing partitions"
+		return subject + " is invalid: drop and recreate it, or attach its missing partitions"
 	case !index.deterministic:
 		return subject + " " + nondeterministicMessage
 	}

@@ -152,61 +152,61 @@ func TestCheckSchemaRejectsInvalidTables(t *testing.T) {
 
 		"no key": {
 			create: []string{tableWithoutKey},
-			want:   []string{"nothing keeps (source, event_id) unique", "ADD PRIMARY KEY (source, event_id)"},
+			want:   []string{"(source, event_id) has no usable unique constraint", "ADD PRIMARY KEY (source, event_id)"},
 		},
 		"index that is not unique": {
 			create: []string{tableWithoutKey, "CREATE INDEX ON S.keys (source, event_id)"},
-			want:   []string{"nothing keeps (source, event_id) unique"},
+			want:   []string{"(source, event_id) has no usable unique constraint"},
 		},
 		"partial": {
 			create: []string{tableWithoutKey, "CREATE UNIQUE INDEX mine ON S.keys (source, event_id) WHERE completed_at IS NOT NULL"},
-			want:   []string{`"mine" is partial`, "nothing keeps"},
+			want:   []string{`"mine" is partial`, "no usable unique constraint"},
 		},
 		"deferrable": {
 			create: []string{tableWithoutKey, "ALTER TABLE S.keys ADD CONSTRAINT mine PRIMARY KEY (source, event_id) DEFERRABLE"},
-			want:   []string{`"mine" is deferrable`, "nothing keeps"},
+			want:   []string{`"mine" is deferrable`, "no usable unique constraint"},
 		},
 		"wider": {
 			create: []string{tableWithoutKey, "ALTER TABLE S.keys ADD CONSTRAINT mine PRIMARY KEY (source, event_id, claimed_at)"},
-			want:   []string{`"mine" is on (claimed_at, event_id, source), which lets the same key in twice`, "nothing keeps"},
+			want:   []string{`"mine" is on (claimed_at, event_id, source), which allows duplicate keys`, "no usable unique constraint"},
 		},
 		"narrower": {
 			create: []string{tableWithoutKey, "ALTER TABLE S.keys ADD CONSTRAINT mine PRIMARY KEY (event_id)"},
-			want:   []string{`"mine" is on (event_id) alone, so different keys collide`, "nothing keeps"},
+			want:   []string{`"mine" is on (event_id) only, so different keys collide`, "no usable unique constraint"},
 		},
-		"narrower beside the right one": {
+		"narrower alongside the primary key": {
 			create: []string{validTable, "CREATE UNIQUE INDEX mine ON S.keys (event_id)"},
-			want:   []string{`"mine" is on (event_id) alone`},
+			want:   []string{`"mine" is on (event_id) only`},
 		},
-		"deferrable beside the right one": {
+		"deferrable alongside the primary key": {
 			create: []string{validTable, "ALTER TABLE S.keys ADD CONSTRAINT mine UNIQUE (event_id, source) DEFERRABLE"},
 			want:   []string{`"mine" is deferrable`},
 		},
 		"expression": {
 			create: []string{tableWithoutKey, "CREATE UNIQUE INDEX mine ON S.keys (lower(source), event_id)"},
-			want:   []string{`"mine" is on (event_id, an expression) alone, so different keys collide`, "nothing keeps"},
+			want:   []string{`"mine" is on (event_id, an expression) only, so different keys collide`, "no usable unique constraint"},
 		},
 		"other columns": {
 			create: []string{tableWithoutKey, "CREATE UNIQUE INDEX mine ON S.keys (payload_digest)"},
-			want:   []string{`"mine" is on (payload_digest) alone, so different keys collide`, "nothing keeps"},
+			want:   []string{`"mine" is on (payload_digest) only, so different keys collide`, "no usable unique constraint"},
 		},
-		"a column that is always another": {
+		"a column that is always distinct": {
 			create: []string{tableWithoutKey, "ALTER TABLE S.keys ADD id BIGINT GENERATED ALWAYS AS IDENTITY CONSTRAINT mine UNIQUE"},
-			want:   []string{`"mine" is on (id), not on the key`, "nothing keeps"},
+			want:   []string{`"mine" is on (id), not on (source, event_id)`, "no usable unique constraint"},
 		},
 		"exclusion constraint": {
 			create: []string{tableWithoutKey, "ALTER TABLE S.keys ADD CONSTRAINT mine EXCLUDE (source WITH =, event_id WITH =)"},
-			want:   []string{`"mine" is an exclusion constraint's`, "nothing keeps"},
+			want:   []string{`"mine" belongs to an exclusion constraint`, "no usable unique constraint"},
 		},
 		"invalid": {
 			create: []string{validTable, "UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'S.keys_pkey'::regclass"},
-			want:   []string{`"keys_pkey" is invalid`, "nothing keeps"},
+			want:   []string{`"keys_pkey" is invalid`, "no usable unique constraint"},
 		},
 		"nondeterministic column": {
 			create: []string{caseInsensitiveCollation, tableWithColumn("event_id", "event_id TEXT COLLATE S.any_case NOT NULL")},
 			want:   []string{"event_id has a nondeterministic collation", `COLLATE "C"`},
 		},
-		"nondeterministic index beside the right one": {
+		"nondeterministic index alongside the primary key": {
 			create: []string{caseInsensitiveCollation, validTable, "CREATE UNIQUE INDEX mine ON S.keys (source COLLATE S.any_case, event_id)"},
 			want:   []string{`"mine" has a nondeterministic collation`},
 		},
@@ -214,18 +214,18 @@ func TestCheckSchemaRejectsInvalidTables(t *testing.T) {
 		// The table itself is valid, but an object added to it is not.
 		"heir": {
 			create: []string{validTable, "CREATE TABLE S.old () INHERITS (S.keys)"},
-			want:   []string{"other tables inherit from it", "takes effect again", "NO INHERIT"},
+			want:   []string{"other tables inherit from it", "would be reprocessed", "NO INHERIT"},
 		},
 		"trigger before inserts": {
 			create: []string{validTable, createTrigger("BEFORE INSERT OR UPDATE", "S.keys")},
-			want:   []string{"a trigger before each insert", "in flight for ever", "in place of mine"},
+			want:   []string{"a BEFORE INSERT trigger", "in flight forever", "instead of mine"},
 		},
 		"trigger on a partition": {
 			create: []string{
 				validTable + " PARTITION BY HASH (source, event_id)",
 				"CREATE TABLE S.p PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)", createTrigger("BEFORE INSERT", "S.p"),
 			},
-			want: []string{"in place of mine"},
+			want: []string{"instead of mine"},
 		},
 		"insert rule": {
 			create: []string{validTable, "CREATE RULE mine AS ON INSERT TO S.keys DO ALSO NOTIFY keys"},
@@ -241,36 +241,36 @@ func TestCheckSchemaRejectsInvalidTables(t *testing.T) {
 		},
 		"digests that are unique": {
 			create: []string{validTable, "CREATE UNIQUE INDEX mine ON S.keys (source, payload_digest)"},
-			want:   []string{`"mine" is on (payload_digest, source) alone, so different keys collide`},
+			want:   []string{`"mine" is on (payload_digest, source) only, so different keys collide`},
 		},
 		"constants that are unique": {
 			create: []string{validTable, "ALTER TABLE S.keys ADD tenant INT DEFAULT 0 CONSTRAINT mine UNIQUE"},
-			want:   []string{`"mine" is on (tenant) alone, so different keys collide`},
+			want:   []string{`"mine" is on (tenant) only, so different keys collide`},
 		},
 		"exclusion of other keys": {
 			create: []string{validTable, "ALTER TABLE S.keys ADD CONSTRAINT mine EXCLUDE (event_id WITH =)"},
-			want:   []string{`"mine" is on (event_id) alone, so different keys collide`},
+			want:   []string{`"mine" is on (event_id) only, so different keys collide`},
 		},
 		"unique in a partition": {
 			create: []string{
 				validTable + " PARTITION BY HASH (source, event_id)",
 				"CREATE TABLE S.p PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)", "CREATE UNIQUE INDEX mine ON S.p (event_id)",
 			},
-			want: []string{`"mine" is on (event_id) alone, so different keys collide`},
+			want: []string{`"mine" is on (event_id) only, so different keys collide`},
 		},
-		"keys that go with other rows": {
+		"cascading foreign key": {
 			create: []string{
 				validTable, "CREATE TABLE S.senders (name TEXT PRIMARY KEY)",
 				"ALTER TABLE S.keys ADD CONSTRAINT mine FOREIGN KEY (source) REFERENCES S.senders ON DELETE CASCADE",
 			},
-			want: []string{"a foreign key deletes keys", "take effect again", "mine without ON DELETE CASCADE"},
+			want: []string{"a cascading foreign key can delete keys", "would be reprocessed", "mine without ON DELETE CASCADE"},
 		},
 		"a partition by itself": {
 			create: []string{
 				strings.Replace(validTable, "S.keys", "S.whole", 1) + " PARTITION BY HASH (source, event_id)",
 				"CREATE TABLE S.keys PARTITION OF S.whole FOR VALUES WITH (MODULUS 2, REMAINDER 0)",
 			},
-			want: []string{"it is a partition of", "whole", "a part of the keys alone"},
+			want: []string{"it is a partition of", "whole", "accepts only some keys"},
 		},
 
 		"partitioned by time": {
@@ -278,7 +278,7 @@ func TestCheckSchemaRejectsInvalidTables(t *testing.T) {
 				strings.Replace(validTable, "event_id)", "event_id, claimed_at)", 1) + " PARTITION BY RANGE (claimed_at)",
 				"CREATE TABLE S.p PARTITION OF S.keys DEFAULT",
 			},
-			want: []string{"partitioned by range", "PARTITION BY HASH", "keys_pkey", "claimed_at", "lets the same key in twice"},
+			want: []string{"partitioned by range", "PARTITION BY HASH", "keys_pkey", "claimed_at", "allows duplicate keys"},
 		},
 		"partitioned by list": {
 			create: []string{validTable + " PARTITION BY LIST (source)", "CREATE TABLE S.p PARTITION OF S.keys DEFAULT"},
@@ -289,7 +289,7 @@ func TestCheckSchemaRejectsInvalidTables(t *testing.T) {
 				tableWithoutKey + " PARTITION BY HASH (source, event_id)",
 				"CREATE TABLE S.p PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)", "CREATE UNIQUE INDEX ON S.p (source, event_id)",
 			},
-			want: []string{"nothing keeps"},
+			want: []string{"no usable unique constraint"},
 		},
 		"partitioned with a key that lacks a partition's": {
 			create: []string{
@@ -297,7 +297,7 @@ func TestCheckSchemaRejectsInvalidTables(t *testing.T) {
 				"CREATE TABLE S.p PARTITION OF S.keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)",
 				"CREATE UNIQUE INDEX mine ON ONLY S.keys (source, event_id)",
 			},
-			want: []string{`"mine" is invalid`, "nothing keeps"},
+			want: []string{`"mine" is invalid`, "no usable unique constraint"},
 		},
 		"a partition is missing": {
 			create: []string{
@@ -360,9 +360,9 @@ func TestCheckSchemaRejectsInvalidTables(t *testing.T) {
 			create: []string{"CREATE DOMAIN S.text AS varchar", tableWithColumn("source", "source S.text")},
 			want:   []string{"the column source is "},
 		},
-		"answer not null": {
+		"response not null": {
 			create: []string{tableWithColumn("response_status", "response_status SMALLINT NOT NULL")},
-			want:   []string{"response_status is NOT NULL, and a claim leaves it empty"},
+			want:   []string{"response_status is NOT NULL, but a claim leaves it NULL"},
 		},
 		"generated": {
 			create: []string{tableWithColumn("completed_at", "completed_at TIMESTAMPTZ GENERATED ALWAYS AS (claimed_at) STORED")},
@@ -372,9 +372,9 @@ func TestCheckSchemaRejectsInvalidTables(t *testing.T) {
 			create: []string{tableWithColumn("completed_at", "completed_at TIMESTAMPTZ, tenant INT NOT NULL")},
 			want:   []string{"tenant is NOT NULL without a default"},
 		},
-		"everything at once": {
+		"many problems": {
 			create: []string{"CREATE UNLOGGED TABLE S.keys (source INT, tenant INT NOT NULL)"},
-			want:   []string{"unlogged", "source is integer", "event_id is missing", "response_raw is missing", "tenant is NOT NULL", "nothing keeps"},
+			want:   []string{"unlogged", "source is integer", "event_id is missing", "response_raw is missing", "tenant is NOT NULL", "no usable unique constraint"},
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -405,19 +405,19 @@ func TestCheckSchemaAcceptsValidTables(t *testing.T) {
 	t.Parallel()
 	pool, _ := newDatabase(t, "ENCODING 'UTF8'")
 	for name, statements := range map[string][]string{
-		"the migration's":    {validTable},
-		"unique index":       {tableWithoutKey, "CREATE UNIQUE INDEX ON S.keys (source, event_id)"},
-		"other order":        {tableWithoutKey, "CREATE UNIQUE INDEX ON S.keys (event_id, source)"},
-		"unique constraint":  {tableWithoutKey, "ALTER TABLE S.keys ADD UNIQUE (source, event_id) INCLUDE (claimed_at)"},
-		"default collation":  {tableWithColumn("source", "source TEXT NOT NULL")},
-		"other columns":      {tableWithColumn("completed_at", "completed_at TIMESTAMPTZ NOT NULL, id BIGINT GENERATED ALWAYS AS IDENTITY UNIQUE, note TEXT")},
-		"dropped column":     {validTable, "ALTER TABLE S.keys ADD gone INT NOT NULL", "ALTER TABLE S.keys DROP gone"},
-		"millisecond":        {tableWithColumn("claimed_at", "claimed_at TIMESTAMPTZ(3) NOT NULL")},
-		"partial one beside": {validTable, "CREATE UNIQUE INDEX ON S.keys (source, event_id) WHERE completed_at IS NULL"},
-		"wider one beside":   {validTable, "CREATE UNIQUE INDEX ON S.keys (source, event_id, claimed_at)"},
-		"unique numbers":     {validTable, "ALTER TABLE S.keys ADD id TEXT DEFAULT md5(random()::text) UNIQUE, ADD note TEXT UNIQUE"},
-		"exclusion beside":   {validTable, "ALTER TABLE S.keys ADD EXCLUDE (source WITH =, event_id WITH =)"},
-		"triggers beside": {validTable, createTrigger("BEFORE UPDATE", "S.keys"), strings.Replace(createTrigger("AFTER INSERT", "S.keys"), "mine", "after", 1),
+		"the migration's":            {validTable},
+		"unique index":               {tableWithoutKey, "CREATE UNIQUE INDEX ON S.keys (source, event_id)"},
+		"other order":                {tableWithoutKey, "CREATE UNIQUE INDEX ON S.keys (event_id, source)"},
+		"unique constraint":          {tableWithoutKey, "ALTER TABLE S.keys ADD UNIQUE (source, event_id) INCLUDE (claimed_at)"},
+		"default collation":          {tableWithColumn("source", "source TEXT NOT NULL")},
+		"other columns":              {tableWithColumn("completed_at", "completed_at TIMESTAMPTZ NOT NULL, id BIGINT GENERATED ALWAYS AS IDENTITY UNIQUE, note TEXT")},
+		"dropped column":             {validTable, "ALTER TABLE S.keys ADD gone INT NOT NULL", "ALTER TABLE S.keys DROP gone"},
+		"millisecond":                {tableWithColumn("claimed_at", "claimed_at TIMESTAMPTZ(3) NOT NULL")},
+		"extra partial index":        {validTable, "CREATE UNIQUE INDEX ON S.keys (source, event_id) WHERE completed_at IS NULL"},
+		"extra wider index":          {validTable, "CREATE UNIQUE INDEX ON S.keys (source, event_id, claimed_at)"},
+		"unique numbers":             {validTable, "ALTER TABLE S.keys ADD id TEXT DEFAULT md5(random()::text) UNIQUE, ADD note TEXT UNIQUE"},
+		"extra exclusion constraint": {validTable, "ALTER TABLE S.keys ADD EXCLUDE (source WITH =, event_id WITH =)"},
+		"harmless triggers": {validTable, createTrigger("BEFORE UPDATE", "S.keys"), strings.Replace(createTrigger("AFTER INSERT", "S.keys"), "mine", "after", 1),
 			strings.Replace(createTrigger("BEFORE INSERT", "S.keys"), "mine", "off", 1), "ALTER TABLE S.keys DISABLE TRIGGER off"},
 		"foreign key": {validTable, "CREATE TABLE S.senders (name TEXT PRIMARY KEY)", "ALTER TABLE S.keys ADD FOREIGN KEY (source) REFERENCES S.senders"},
 		"heir itself": {strings.Replace(validTable, "S.keys", "S.base", 1), "CREATE TABLE S.keys (" + strings.TrimPrefix(primaryKey, ", ") + ") INHERITS (S.base)"},
@@ -559,7 +559,7 @@ func TestCheckSchemaOnNewerServers(t *testing.T) {
 	}{
 		15: {
 			create:    []string{validTable, "ALTER TABLE S.keys ADD tenant INT, ADD CONSTRAINT mine UNIQUE NULLS NOT DISTINCT (tenant)"},
-			wantError: `"mine" is on (tenant) alone`,
+			wantError: `"mine" is on (tenant) only`,
 		},
 		18: {create: []string{validTable, senders, "ALTER TABLE S.keys ADD FOREIGN KEY (source) REFERENCES S.senders ON DELETE CASCADE NOT ENFORCED"}},
 	} {

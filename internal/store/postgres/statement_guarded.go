@@ -37,11 +37,11 @@ const (
 	// the one for extending the table, so it must be much longer than those usually are.
 	holderTimeout = `'50ms'`
 
-	// searchTimeout applies to each key of a batch that has met a holder. All of them may be held.
+	// searchTimeout applies to each key of a batch that was blocked by a holder. All of them may be held.
 	searchTimeout = `'1ms'`
 
-	// undoProbe is the SQLSTATE with which a block rolls its insert back.
-	undoProbe = `SQLSTATE 'IK000'`
+	// rollBackProbe is the SQLSTATE with which a block rolls its insert back.
+	rollBackProbe = `SQLSTATE 'IK000'`
 )
 
 func renderGuarded(table string, times claimTimes) GuardedStatements {
@@ -96,9 +96,9 @@ BEGIN
 END $guarded$`
 }
 
-// claimStagedKeys inserts all keys at once. If that meets a holder, it probes each key and repeats the insert with the
-// free ones. The probes are rolled back, because hundreds of subtransactions would slow down every snapshot on the
-// server. Further holders may appear in between, so there are three attempts.
+// claimStagedKeys inserts all keys in one statement. If a holder blocks that, it probes each key and repeats the insert
+// with the free ones. The probes are rolled back, because hundreds of subtransactions would slow down every snapshot on
+// the server. Further holders may appear in between, so there are three attempts.
 func claimStagedKeys(insert claimInsert) string {
 	return `  FOR attempt IN 1..3 LOOP
     SET LOCAL lock_timeout = ` + holderTimeout + `;
@@ -116,9 +116,9 @@ RETURNING ` + encodedTime("claimed_at") + ` AS claimed_at, ` + encodedText("even
     FOR probed_key IN SELECT jsonb_array_elements(staged_keys) LOOP
       BEGIN
         ` + insertKeys(insert, "jsonb_build_array(probed_key)") + `;
-        RAISE ` + undoProbe + `;
+        RAISE ` + rollBackProbe + `;
       EXCEPTION
-        WHEN ` + undoProbe + ` THEN free_keys := array_append(free_keys, probed_key);
+        WHEN ` + rollBackProbe + ` THEN free_keys := array_append(free_keys, probed_key);
         WHEN lock_not_available THEN NULL;
       END;
     END LOOP;
@@ -131,9 +131,9 @@ func peekStagedKey(insert claimInsert) string {
 	return `  SET LOCAL lock_timeout = ` + holderTimeout + `;
   BEGIN
     ` + insertKeys(insert, "staged_keys") + `;
-    RAISE ` + undoProbe + `;
+    RAISE ` + rollBackProbe + `;
   EXCEPTION
-    WHEN ` + undoProbe + ` THEN results := ARRAY['{}'::jsonb];
+    WHEN ` + rollBackProbe + ` THEN results := ARRAY['{}'::jsonb];
     WHEN lock_not_available OR read_only_sql_transaction OR insufficient_privilege OR serialization_failure THEN NULL;
   END;`
 }

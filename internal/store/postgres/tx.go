@@ -36,7 +36,7 @@ type keySteps interface {
 }
 
 // claim implements store.Tx.Claim. If the first insert fails and the lookup finds no row, the holder has not committed,
-// or a sweep has just deleted the row, or some keys are held without locks. The second round tells these apart.
+// or a sweep has just deleted the row, or some keys are held without locks. The second round distinguishes these cases.
 func claim(tx keySteps, key store.Key, digest []byte) (store.KeyState, error) {
 	rounds := [...]func(keySteps, store.Key, []byte) (time.Time, bool, error){keySteps.insert, keySteps.insertGuarded}
 	for _, insert := range rounds {
@@ -194,7 +194,7 @@ func scanRow(rows *sql.Rows) (*store.Row, error) {
 	}
 	if header != nil && json.Unmarshal(header, &row.Response.Header) != nil {
 		// The decoder's error is dropped because it could quote the response.
-		return nil, errors.New("the stored headers are not an object of arrays of strings")
+		return nil, errors.New("the stored response_header is not a JSON object of string arrays")
 	}
 	return &row, nil
 }
@@ -208,7 +208,7 @@ func (t *baseTx) storeResponse(response store.Response) error {
 	updated, err := t.executor.Exec(t.ctx, opStoreResponse, t.statements.Complete, t.bindResponse(response)...)
 	switch {
 	case errors.Is(err, driver.ErrBadConn):
-		return fmt.Errorf("%w: the connection is busy or broken; a handler has to close the rows that it reads", err)
+		return fmt.Errorf("%w: the connection is busy or broken; check that the handler closes every Rows it opens", err)
 	case err != nil:
 		return err
 	case updated != 1:
@@ -218,8 +218,8 @@ func (t *baseTx) storeResponse(response store.Response) error {
 }
 
 func errNotOneRow(cause error) error {
-	return fmt.Errorf("idempotency: %s: the handler, or a trigger, deleted the claimed key or answered it, "+
-		"or the handler set a search_path that leads to another table of keys, and did not set it back: %w", opStoreResponse, cause)
+	return fmt.Errorf("idempotency: %s: the handler or a trigger deleted or completed the claimed key, "+
+		"or the handler left search_path pointing to a different idempotency keys table: %w", opStoreResponse, cause)
 }
 
 // bindResponse returns the arguments of Statements.Complete: the key, status, headers, body and claim ID. The headers
@@ -242,5 +242,5 @@ func (t *baseTx) endedEarly(err error) error {
 	if t.ctx.Err() != nil {
 		return nil //nolint:nilerr // The transaction was rolled back, as requested.
 	}
-	return fmt.Errorf("%w: the handler, or other code, ended the transaction: %w", store.ErrOutcomeUnknown, err)
+	return fmt.Errorf("%w: the handler or other code ended the transaction: %w", store.ErrOutcomeUnknown, err)
 }

@@ -26,7 +26,8 @@ func (t *baseTx) ClaimBatch(source string, keys []store.BatchKey) ([]store.KeySt
 	err := t.claimBatchWithLocks(batch)
 	if SQLState(err) == "53200" { // out_of_memory
 		locks.pause()
-		t.executor.Logger.Warn(t.ctx, "idempotency: the server's lock table is full, so batches take no lock per key for a minute; raise max_locks_per_transaction")
+		t.executor.Logger.Warn(t.ctx, "idempotency: the server's lock table is full, so batches will skip per-key locks for one minute; "+
+			"raise max_locks_per_transaction")
 		return nil, store.RetryTx(err)
 	}
 	return batch.states, t.retryIfReservationForbidden(err)
@@ -43,7 +44,7 @@ func (t *baseTx) claimBatchWithLocks(batch keyBatch) error {
 		return nil
 	}
 
-	// An insert that claims nothing may have been denied its locks, or have met an overflow.
+	// An insert that claims nothing may have been denied its locks, or have found the overflow lock held.
 	if err := t.reserve(t.share.held); err != nil {
 		return err
 	}

@@ -58,7 +58,7 @@ func (t *joinedTx) Commit(_ store.Key, response store.Response) error {
 		return err
 	}
 	if err := t.ctx.Err(); err != nil {
-		return fmt.Errorf("idempotency: before the savepoint's release: %w", err)
+		return fmt.Errorf("idempotency: before releasing the savepoint: %w", err)
 	}
 	t.releaseSent = true
 	err := t.tx.Commit()

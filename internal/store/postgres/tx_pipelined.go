@@ -106,7 +106,7 @@ func (t *pipelinedTx) Commit(key store.Key, response store.Response) error {
 	case commitFailed:
 		return t.store.CommitError(err)
 	case isNotOneRow(err):
-		return errNotOneRow(errors.New("other than 1 row matches the claimed key"))
+		return errNotOneRow(errors.New("expected exactly 1 row to match the claimed key"))
 	}
 	return statementError(opStoreResponse, err)
 }

@@ -36,9 +36,9 @@ func TestLimitEndsWithTheTransaction(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := tx.Find(store.Key{Source: "s", EventID: "e"}); err == nil {
-		t.Error("a look-up on a broken connection succeeds")
+		t.Error("a lookup on a broken connection succeeded")
 	}
 	if err := tx.Rollback(); err != nil || tx.ctx.Err() == nil {
-		t.Errorf("the context goes on: %v", err)
+		t.Errorf("the context has not ended: %v", err)
 	}
 }

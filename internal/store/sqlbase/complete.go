@@ -15,9 +15,10 @@ import (
 // are then gone, but COMMIT would succeed. So each method in this file fails unless it finds all of its keys.
 
 // ErrKeyGone means that a transaction does not find a key that it has claimed.
-var ErrKeyGone = errors.New("the handler or a trigger has deleted or completed the claimed key, or an error has ended the transaction")
+var ErrKeyGone = errors.New("the handler or a trigger deleted or completed the claimed key, or an error ended the transaction")
 
-// Claim is the keys that one INSERT has claimed. Their time tells them apart from the same keys of another transaction.
+// Claim is the keys that one INSERT has claimed. Their claim time distinguishes them from the same keys claimed by
+// another transaction.
 type Claim struct {
 	EventIDs []string
 	At       time.Time

@@ -10,7 +10,7 @@ import (
 // A plain DELETE would wait for an in-flight delivery and then delete the key that it has just committed. So a read
 // first finds the committed claim, and the DELETE matches only that one.
 
-// ClaimID tells successive claims of one key apart.
+// ClaimID distinguishes successive claims of the same key.
 type ClaimID string
 
 // claimIDColumn computes a ClaimID. It is hex-encoded because some drivers reformat times.

@@ -12,7 +12,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// FindProblems returns an error unless the table has all columns. It then runs query, which returns one sentence for
+// FindProblems returns an error unless the table has all columns. It then runs query, which returns one message for
 // each reason that the table cannot be used.
 func (t Table) FindProblems(ctx context.Context, e store.Executor, query string, args ...any) ([]string, error) {
 	if _, err := t.Get(ctx, e, store.Key{}); err != nil {

@@ -56,7 +56,7 @@ const (
 // setResponse takes the status, the headers and the body.
 const setResponse = " SET response_status = ?, response_header = ?, response_raw = ?"
 
-// andOwnClaim takes the claim time. It matches keys that are as their claim has left them.
+// andOwnClaim takes the claim time. It matches keys that are unchanged since their claim.
 const andOwnClaim = " AND claimed_at = ? AND response_status IS NULL"
 
 // CompleteStatement returns the UPDATE that completes count keys of a claim with CompleteLater. Its arguments are the

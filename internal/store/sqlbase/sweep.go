@@ -45,7 +45,7 @@ type SweepParams struct {
 }
 
 // sweep deletes keys in passes over the index on expires_at. Each batch finds its keys with plain reads, which take no
-// locks, and then deletes exactly those. So no number of protected keys prolongs a write transaction.
+// locks, and then deletes exactly those. Protected keys therefore never prolong a write transaction.
 type sweep struct {
 	SweepParams
 
@@ -118,9 +118,9 @@ func (s *sweep) Delete(ctx context.Context, limit int64) (store.SweepResult, err
 	}
 }
 
-// isRestartDue reports whether the next pass starts from the beginning. Besides after MaxRestartDelay, it does after 1,
-// 2, 4, ... passes. That at most doubles the reads of a steady sweep, and a young sweeper with a short interval, as in
-// an application's test, soon finds a backdated key.
+// isRestartDue reports whether the next pass starts from the beginning. It does after MaxRestartDelay, and also after
+// 1, 2, 4, ... passes. That at most doubles the reads of a steady sweep, and a newly started sweeper with a short
+// interval, as in an application's test, soon finds a backdated key.
 func (s *sweep) isRestartDue() bool {
 	isPowerOfTwo := s.passes&(s.passes-1) == 0
 	return isPowerOfTwo || time.Since(s.restartedAt) >= s.MaxRestartDelay
@@ -169,7 +169,7 @@ func (s *sweep) deleteRows(ctx context.Context, rows []rowID) (deleted int64, er
 }
 
 // isOneOf matches the given rows. Those that differ only in their last column share a list, which every planner turns
-// into lookups. That is not so for a list of tuples.
+// into lookups. Not every planner does that for a list of tuples.
 func (s *sweep) isOneOf(rows []rowID) Condition {
 	last := len(s.index.RowID) - 1
 	groups := make(map[string][]rowID)

@@ -81,7 +81,7 @@ func rowOf(record *store.Record) (*store.Row, error) {
 	}
 	if record.Header != nil && json.Unmarshal(record.Header, &row.Response.Header) != nil {
 		// The decoder's error is dropped because it could quote the response.
-		return nil, errors.New("idempotency: look up key: the stored headers are not an object of arrays of strings")
+		return nil, errors.New("idempotency: look up key: the stored response_header is not a JSON object of string arrays")
 	}
 	return row, nil
 }

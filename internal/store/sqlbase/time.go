@@ -23,7 +23,7 @@ func (t *Time) Scan(column any) error {
 	case []byte:
 		return t.parse(string(value))
 	}
-	return fmt.Errorf("a time of type %T", column)
+	return fmt.Errorf("cannot read a timestamp from type %T", column)
 }
 
 func (t *Time) parse(text string) error {

@@ -26,7 +26,8 @@ const (
 )
 
 // IsFromServer implements store.ErrorClassifier. It is true unless the statement was cancelled, because there is no
-// connection that could break. It accepts errors of any type, so it does not tell the driver's from the application's.
+// connection that could break. It accepts errors of any type, so it does not distinguish the driver's errors from the
+// application's.
 func (Dialect) IsFromServer(err error) bool {
 	cancelled := errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) || hasCode(err, codeInterrupt)
 	return err != nil && !cancelled
@@ -54,7 +55,8 @@ func (Dialect) IsInterrupted(err error) bool {
 // The functions from here to recognize read an error's text, so they are only for errors of the library's own
 // statements: any other text may quote a payload.
 
-// IsLocked reports whether a statement met another connection's lock, which always covers a whole table or database.
+// IsLocked reports whether a statement was blocked by another connection's lock, which always covers a whole table or
+// database.
 func IsLocked(err error) bool { return Dialect{}.IsLockTimeout(recognize(err)) }
 
 func isDuplicate(err error) bool { return containsText(err, "UNIQUE constraint failed") }
@@ -75,8 +77,8 @@ func wrapError(operation string, err error) error {
 	case err == nil:
 		return nil
 	case IsLocked(err):
-		return fmt.Errorf("idempotency: %s: %w; the database has one writer at a time: "+
-			"keep transactions short, raise busy_timeout, and begin your own with _txlock=immediate", operation, err)
+		return fmt.Errorf("idempotency: %s: %w; SQLite allows one writer at a time: "+
+			"keep transactions short, raise busy_timeout, and add _txlock=immediate to the DSN", operation, err)
 	case hasCode(err, codeReadOnly):
 		return sqlbase.ReadOnlyError(operation, err)
 	case isMissingObject(err):

@@ -63,18 +63,19 @@ func (s *Store) CheckSchema(ctx context.Context, e store.Executor) error {
 	return sqlbase.ProblemsError(s.table, slices.DeleteFunc(problems, isHarmless))
 }
 
-// ProblemsQuery yields one sentence for each reason that a table cannot be used. Its arguments are the table's name,
+// ProblemsQuery yields one message for each reason that a table cannot be used. Its arguments are the table's name,
 // twice. It requires the type TEXT for the key, because a column of another type may treat "007" as "7".
-const ProblemsQuery = `SELECT 'it needs the primary key (source, event_id), of type TEXT without a collation, and no other unique index' FROM (
+const ProblemsQuery = `SELECT 'it must have the primary key (source, event_id), as TEXT without a collation, '
+  || 'and no other unique index' FROM (
   SELECT group_concat(upper(x.name || ' ' || c.type || ' ' || x.coll)) AS found
   FROM pragma_index_list(?) l, pragma_index_xinfo(l.name) x JOIN pragma_table_info(?) c ON c.name = x.name WHERE l."unique" AND x.key
 ) WHERE found IS NOT 'SOURCE TEXT BINARY,EVENT_ID TEXT BINARY'
-UNION ALL SELECT 'with journal_mode OFF nothing can be rolled back: use WAL' FROM pragma_journal_mode WHERE journal_mode = 'off'
+UNION ALL SELECT 'journal_mode OFF disables rollback: use WAL' FROM pragma_journal_mode WHERE journal_mode = 'off'
 UNION ALL SELECT '` + memoryJournalProblem + `' || file FROM pragma_journal_mode, pragma_database_list
   WHERE journal_mode = 'memory' AND name = 'main' AND file <> ''`
 
 // memoryJournalProblem is followed by the name of the database file.
-const memoryJournalProblem = "with journal_mode MEMORY a crash can corrupt the database: use WAL for "
+const memoryJournalProblem = "journal_mode MEMORY can corrupt the database in a crash: use WAL for "
 
 // isHarmless reports whether a row of ProblemsQuery can be ignored, for a reason that SQL cannot check. A MEMORY journal
 // is harmless if the database file does not exist: an in-memory VFS, such as ncruces's memdb, reports a name too.

@@ -10,7 +10,7 @@ func TestMemoryJournalIsHarmlessWithoutAFile(t *testing.T) {
 	for problem, want := range map[string]bool{
 		memoryJournalProblem + filepath.Join(t.TempDir(), "absent.db"): true,
 		memoryJournalProblem + t.TempDir():                             false,
-		"it needs the primary key":                                     false,
+		"it must have the primary key":                                 false,
 	} {
 		got := isHarmless(problem)
 		if got != want {

@@ -10,7 +10,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
-// obstaclesQuery returns a row if a pool must do without sqlbase.Shortcuts. Its argument is the key table's name. A view
+// obstaclesQuery returns a row if a pool cannot use sqlbase.Shortcuts. Its argument is the key table's name. A view
 // needs a trigger to be writable, and a trigger can only reach the tables of its own file.
 func obstaclesQuery(table store.Table) string {
 	catalog := sqlbase.QuoteTable(store.Table{Schema: table.Schema, Name: "sqlite_master"}, Dialect{}.QuoteIdent)

@@ -32,7 +32,7 @@ type tx struct {
 }
 
 // errDuplicate means that an INSERT inserted nothing because one of its keys has a row.
-var errDuplicate = errors.New("the key has a row")
+var errDuplicate = errors.New("the key already exists")
 
 // Claim implements store.Tx.
 func (t *tx) Claim(key store.Key, digest []byte) (store.KeyState, error) {

@@ -323,7 +323,7 @@ func (f *fixture) wantTime(what string, got, want time.Time) {
 	}
 }
 
-// wantBytes tells nil from empty, as a replay does.
+// wantBytes distinguishes nil from empty, as a replay does.
 func (f *fixture) wantBytes(what string, got, want []byte) {
 	f.Helper()
 	sameNilness := (got == nil) == (want == nil)

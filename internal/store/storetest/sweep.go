@@ -118,7 +118,7 @@ func testSweepResetCursor(f *fixture) {
 	f.wantEventIDs()
 }
 
-// testSweepEqualExpiryTimes ends batches between keys that only their source and ID tell apart. The IDs are ones that a
+// testSweepEqualExpiryTimes ends batches between keys that differ only in their source and ID. The IDs are ones that a
 // driver or a collation might change.
 func testSweepEqualExpiryTimes(f *fixture) {
 	eventIDs := []string{"2020-01-02T03:04:05Z", "007", "7", "a", "A", "a ", "é\U0001F600", `'?\`}

@@ -281,7 +281,7 @@ func testMissingTable(f *fixture) {
 
 // testLockedTable checks that a lock on the whole table is not reported as a key in flight.
 func testLockedTable(f *fixture) {
-	f.deliver(f.key("earlier")) // The store has checked the schema, so the claim itself meets the lock.
+	f.deliver(f.key("earlier")) // The store has checked the schema, so the claim itself is blocked by the lock.
 	conn := f.shortWaitConn()
 	locker := f.reserveConn()
 	f.exec(locker, f.config.Statements.LockTable)

@@ -1,4 +1,4 @@
-// Package goroutine tells goroutines apart without reading their stacks.
+// Package goroutine identifies goroutines without reading their stacks.
 //
 // The package imports nothing.
 package goroutine

@@ -17,7 +17,7 @@ func (t *Transaction) AfterEnd(fn func()) error {
 	}
 	defer t.unlock()
 	if !sqltx.AfterEnd(t.Conn, fn) {
-		return store.Unsupported(fmt.Sprintf("waiting for a transaction that has ended, or of type %T", t.Conn))
+		return store.Unsupported(fmt.Sprintf("the transaction has already ended, or its type %T cannot be monitored", t.Conn))
 	}
 	return nil
 }

@@ -12,7 +12,7 @@ import (
 )
 
 // errCopyPending fails a handler that has passed rows to a COPY without sending them.
-var errCopyPending = errors.New("idempotency: a COPY has not ended: run its statement once without values, before the handler returns")
+var errCopyPending = errors.New("idempotency: a COPY is still in progress; call its Exec without arguments before the handler returns")
 
 // copyIn supports lib/pq's COPY, a prepared statement that is executed once per row and then once without arguments. It
 // buffers the rows until that last call, because the connection accepts no other statement during a COPY.

@@ -84,7 +84,7 @@ func (c *conn) CheckNamedValue(*driver.NamedValue) error { return nil }
 func (c *conn) Prepare(query string) (driver.Stmt, error) {
 	if gormconn.CachesStatement() {
 		err := errors.New("idempotency: " + gormconn.ReasonBypassesTx)
-		c.subtx.t.markRollbackOnly("a statement was refused", err)
+		c.subtx.t.markRollbackOnly("a statement was rejected", err)
 		return nil, err
 	}
 	if sqltext.IsCopy(query) {
@@ -211,12 +211,12 @@ func (c *conn) run(ctx context.Context, query string, send func(sub *Subtx, mode
 func (s *Subtx) checkAllowed(query string, mode access) error {
 	t := s.t
 	if keyword, found := t.Dialect.TxControl(query); found {
-		err := fmt.Errorf("idempotency: %s inside a handler, whose transaction ends when it returns", keyword)
-		t.markRollbackOnly("a statement was refused", err)
+		err := fmt.Errorf("idempotency: %s is not allowed inside a handler; the plugin begins and ends the transaction", keyword)
+		t.markRollbackOnly("a statement was rejected", err)
 		return err
 	}
 	if s.readOnly && !t.Dialect.Syntax().IsRead(query) {
-		return errors.New("idempotency: a write in a transaction that was begun as read-only")
+		return errors.New("idempotency: cannot write in a read-only transaction")
 	}
 	if mode == writeAccess {
 		return s.rejectIfLate(query)

@@ -49,7 +49,7 @@ func (c *conn) beginNested(ctx context.Context, sub *Subtx, opts driver.TxOption
 	// This package does not see the errors of the statements that a caller sends outside a handler.
 	mayHaveEndedUnnoticed := c.subtx.Owner == nil && !t.Dialect.ErrorAbortsTx()
 	if mayHaveEndedUnnoticed && t.endedOnServer() {
-		t.markRollbackOnly("an error before the call has ended it", nil)
+		t.markRollbackOnly("an error before this call already ended it", nil)
 		return nil, t.RollbackCause()
 	}
 	if err := t.checkIsolation(ctx, sql.IsolationLevel(opts.Isolation)); err != nil {
@@ -79,8 +79,9 @@ func (t *Transaction) checkIsolation(ctx context.Context, requested sql.Isolatio
 	if strings.EqualFold(actual, requested.String()) {
 		return nil
 	}
-	err := fmt.Errorf("idempotency: a transaction inside a handler has the handler's isolation level, %s, and not %v: see Config.Isolation and WithTxOptions", actual, requested)
-	t.markRollbackOnly("a transaction was refused", err)
+	err := fmt.Errorf("idempotency: a nested transaction must use the handler's isolation level, %s, but requested %v; "+
+		"set Config.Isolation or use WithTxOptions", actual, requested)
+	t.markRollbackOnly("a nested transaction was rejected", err)
 	return err
 }
 
@@ -141,6 +142,6 @@ func (tx handlerTx) end() error {
 	if tx.subtx.tx == nil {
 		return nil // Subtx.Close has been called, so the handler has returned.
 	}
-	t.markRollbackOnly("the handler has committed or rolled back its own transaction, which ends when the handler returns", nil)
+	t.markRollbackOnly("the handler called Commit or Rollback on its own transaction; return nil or an error instead", nil)
 	return t.RollbackCause()
 }

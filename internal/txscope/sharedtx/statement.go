@@ -27,7 +27,8 @@ const (
 )
 
 // reasonTooManySavepoints is a reason for markRollbackOnly. See maxSavepoints.
-const reasonTooManySavepoints = "behind 60 writes by other handles than the handler's tx, a write that fails cannot be undone alone: use tx for large batches"
+const reasonTooManySavepoints = "a failed write cannot be rolled back individually after 60 writes through handles " +
+	"other than the handler's tx; use tx for bulk writes"
 
 // runStatement calls send to run one statement of sub. If the server rejects the statement, the transaction returns to
 // its previous state.
@@ -113,7 +114,7 @@ func (t *Transaction) recoverFromError(sub *Subtx, guard protection, cause error
 	}
 	// A nested handler is exempt, because its event will be redelivered.
 	if t.Dialect.IsTxAborted(cause) && !sub.isHandler {
-		t.markRollbackOnly("an error of the handler's tx had aborted the transaction, so that the statement of another handle did not run", nil)
+		t.markRollbackOnly("an earlier error on the handler's tx aborted it, so a statement on another handle did not run", nil)
 		return
 	}
 	if !sub.isStatement {
@@ -134,7 +135,7 @@ func (t *Transaction) recoverFromError(sub *Subtx, guard protection, cause error
 func (t *Transaction) recoverWithoutAbort(sub *Subtx, cause error) {
 	t.mayHaveLostKeys.Store(true)
 	if t.endedOnServer() {
-		t.markRollbackOnly("an error has ended it, and undone everything", cause)
+		t.markRollbackOnly("the database rolled it back after an error", cause)
 		return
 	}
 	// The statement may have succeeded despite the error, if its context ended after the server ran it.
@@ -156,7 +157,7 @@ func (t *Transaction) checkConnection(cause error) {
 	ctx, cancel := context.WithTimeout(context.Background(), internalTimeout)
 	defer cancel()
 	if !t.responds(ctx) {
-		t.markRollbackOnly("the connection was lost during a statement; if that had its own deadline or an errgroup's context, "+
+		t.markRollbackOnly("the connection was lost during a statement; if that statement had its own deadline or an errgroup's context, "+
 			"use the handler's context instead", cause)
 	}
 }
@@ -171,7 +172,7 @@ func (t *Transaction) responds(ctx context.Context) bool {
 type abortedError struct{ cause error }
 
 func (e abortedError) Error() string {
-	return fmt.Sprintf("idempotency: an earlier error has aborted this transaction, which can only be rolled back: %v", e.cause)
+	return fmt.Sprintf("idempotency: the transaction was aborted by an earlier error and must be rolled back: %v", e.cause)
 }
 
 func (e abortedError) Unwrap() error { return e.cause }

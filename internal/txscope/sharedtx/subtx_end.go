@@ -20,10 +20,11 @@ const (
 )
 
 // reasonForeignWritesLost is a reason for markRollbackOnly.
-const reasonForeignWritesLost = "a rollback inside the handler has undone what others had written meanwhile"
+const reasonForeignWritesLost = "a rollback inside the handler also discarded writes made through other handles"
 
 // errTxStillOpen fails a handler that leaves a transaction open, because it may have meant to commit it.
-var errTxStillOpen = errors.New("idempotency: a transaction that was begun with the handler's context is still open: commit it, or roll it back, before the handler returns")
+var errTxStillOpen = errors.New("idempotency: a transaction started with the handler's context is still open; " +
+	"commit it or roll it back before the handler returns")
 
 // End must be called when the handler of s has returned. It returns an error if the handler's work must not be
 // committed.
@@ -226,7 +227,8 @@ func (t *Transaction) markForeignWritesLost(points []savepoint, isOwn func(*Subt
 				continue
 			}
 			if line := gormconn.Line(author.firstWriteCallers); line != "" {
-				t.markRollbackOnly(reasonForeignWritesLost+", at "+line+"; use the context of idempotency.WithoutScope for a log of failures", nil)
+				t.markRollbackOnly(reasonForeignWritesLost+", at "+line+
+					"; use a context from idempotency.WithoutScope for writes that must survive a rollback", nil)
 				return
 			}
 		}

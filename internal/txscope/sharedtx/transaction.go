@@ -20,8 +20,8 @@ import (
 const internalTimeout = 10 * time.Second
 
 // errEnded is returned to a goroutine that uses a handle of the transaction after the handler has returned.
-var errEnded = errors.New("idempotency: the handler, whose transaction this statement belongs to, has returned; " +
-	"give a goroutine that outlives it the context of idempotency.WithoutScope")
+var errEnded = errors.New("idempotency: the statement belongs to a handler that has already returned; " +
+	"use a context from idempotency.WithoutScope in goroutines that outlive the handler")
 
 // Transaction is a database transaction that several handles share. It is ready to use once Conn and Dialect are set.
 type Transaction struct {

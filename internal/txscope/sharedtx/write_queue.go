@@ -88,7 +88,7 @@ func (t *Transaction) wait(ctx context.Context, w *waiter) error {
 		case timedOut:
 			t.removeWaiter(w)
 			err := waitTimeoutError{table: sqltext.WrittenTable(blocker.firstQuery)}
-			t.markRollbackOnly("a write did not run", err)
+			t.markRollbackOnly("a queued write did not run", err)
 			return err
 		}
 
@@ -170,10 +170,11 @@ type waitTimeoutError struct {
 }
 
 func (e waitTimeoutError) Error() string {
-	table := "something"
+	table := "a table"
 	if e.table != "" {
 		table = e.table
 	}
-	return fmt.Sprintf("idempotency: a write has waited %v for another goroutine's transaction in the same handler, which has written to or locked %s and does not end; "+
-		"if that one waits for this write, send the write by its tx, or start this goroutine in it", internalTimeout, table)
+	return fmt.Sprintf("idempotency: a write timed out after %v waiting for another goroutine's open transaction in the same handler, "+
+		"which has written to or locked %s; if that transaction is waiting for this write, "+
+		"use its tx for the write, or start this goroutine inside it", internalTimeout, table)
 }
