@@ -9,11 +9,13 @@ import (
 	"strings"
 )
 
-// infrastructurePackages, and their subpackages, may be on the stack between the user's code and a request that it makes.
+// infrastructurePackages, and their subpackages, may be on the stack between the user's code and a request that it
+// makes.
 var infrastructurePackages = []string{
 	"runtime", "internal", "sync", "syscall", "time", "io", "os", "net", "context", "testing", "database/sql", "encoding", "reflect", "regexp",
 	"gorm.io/gorm", "gorm.io/driver", "github.com/jackc",
-	"github.com/go-sql-driver", "github.com/mattn/go-sqlite3", "modernc.org", "github.com/libtnb/sqlite", "github.com/glebarez", "github.com/ncruces",
+	"github.com/go-sql-driver", "github.com/mattn/go-sqlite3", "modernc.org", "github.com/libtnb/sqlite",
+	"github.com/glebarez", "github.com/ncruces",
 }
 
 // moduleDir is the directory of this module. Its frames are recognized by file and not by function, because a function
@@ -40,7 +42,8 @@ func isInfrastructure(function string) bool {
 	return false
 }
 
-// userCaller returns the innermost position in the user's code on the current stack, as file:line, or "" if there is none.
+// userCaller returns the innermost position in the user's code on the current stack, as file:line, or "" if there is
+// none.
 func userCaller() string {
 	pcs := make([]uintptr, 96)
 	frames := runtime.CallersFrames(pcs[:runtime.Callers(2, pcs)])
@@ -59,8 +62,8 @@ func userCaller() string {
 var profileFramePattern = regexp.MustCompile(`(?m)^#\s+0x[0-9a-f]+\s+(\S+)\+0x[0-9a-f]+\s+(.+:\d+)$`)
 
 // goroutinePositions returns the innermost position in the user's code of each goroutine with a pprof label, without
-// duplicates. A goroutine inherits the labels of the one that starts it. Goroutines without such a position are skipped:
-// they serve the connections of a driver or an HTTP client.
+// duplicates. A goroutine inherits the labels of the one that starts it. Goroutines without such a position are
+// skipped: they serve the connections of a driver or an HTTP client.
 func goroutinePositions(label string) []string {
 	var profile strings.Builder
 	_ = pprof.Lookup("goroutine").WriteTo(&profile, 1) // Writing to a Builder cannot fail.

@@ -15,19 +15,20 @@ import (
 // maxRequests limits the database requests of one delivery. More indicate a loop, or would make the test too slow.
 const maxRequests = 200
 
-// CrashPoints breaks the connection at each database request of a delivery in turn: once before the server receives the
-// request, and once after the server has executed it, so that the reply is lost. The transaction therefore ends before
-// and after the claim, after each statement of the handler, before the response is stored, before COMMIT, and after
-// COMMIT with an unknown outcome. Each event is then redelivered, and the test fails unless:
+// CrashPoints tests that a handler processes an event exactly once, wherever its database connection breaks.
+//
+// It breaks the connection twice for each database request of a delivery: before the server receives the request, and
+// after the server has executed it, so that the reply is lost. This includes a COMMIT with an unknown outcome. Each
+// crash uses a new event, which is then redelivered. The test passes if:
 //
 //   - the interrupted delivery returned an error, or its key was committed;
-//   - the next delivery succeeds, and the one after that gets the same response and changes nothing;
+//   - the retry succeeds, and a further duplicate gets the same response and changes nothing;
 //   - some event changes a row or stores a response with Respond, or [WithoutRows] is set;
-//   - the event changed as many rows as an event without a crash, both inside and outside the key's transaction.
+//   - the event changed as many rows as an event without a crash, both inside and outside the handler's transaction.
 //
-// This finds writes that survive a rollback, such as those on another connection. It also finds writes that are lost
-// after the commit, such as those that only the first delivery makes. If that loss is acceptable, pass the table to
-// [WithExempt]. Everything else works as for [Hammer].
+// This finds writes that survive a rollback, such as those on another connection. It also finds writes after the
+// commit, which a crash loses because the retry is a replay. If that loss is acceptable, pass the table to
+// [WithExempt]. The requirements for db and deliver are the same as for [Hammer].
 func CrashPoints(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option) {
 	t.Helper()
 	h := newHarness(t, db, deliver, opts)
@@ -46,17 +47,17 @@ func CrashPoints(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option) {
 		for _, timing := range []crashTiming{crashBefore, crashAfter} {
 			plan := &crashPlan{requestsLeft: request, timing: timing}
 			if !h.checkCrash(firstCrashedEvent+crashes, plan, baseline) {
-				t.Logf("gormtest: %d crashes, and one effect each", crashes)
+				t.Logf("gormtest: tested %d crash points; each event was processed exactly once", crashes)
 				return
 			}
 			crashes++
 		}
 	}
-	t.Fatalf("gormtest: a delivery makes more than %d requests to the database", maxRequests)
+	t.Fatalf("gormtest: a delivery makes more than %d database requests: check for a loop, or test a smaller event", maxRequests)
 }
 
-// checkCrash delivers an event with a crash, redelivers it, and compares its changes with the baseline. It returns false
-// if the delivery ended before the planned request.
+// checkCrash delivers an event with a crash, redelivers it, and compares its changes with the baseline. It returns
+// false if the delivery ended before the planned request.
 func (h *harness) checkCrash(event int, plan *crashPlan, baseline changeSet) (crashed bool) {
 	h.t.Helper()
 	h.setCrashPlan(plan)
@@ -64,7 +65,7 @@ func (h *harness) checkCrash(event int, plan *crashPlan, baseline changeSet) (cr
 	response, err := h.deliver(quiet, event)
 	h.setCrashPlan(nil)
 	if isFatal(err) {
-		h.t.Fatalf("gormtest: the delivery of event %d failed, whose connection broke %s: %v", event, plan.location, err)
+		h.t.Fatalf("gormtest: event %d failed when the connection broke %s: %v", event, plan.location, err)
 	}
 	if plan.location == "" {
 		return false
@@ -73,10 +74,10 @@ func (h *harness) checkCrash(event int, plan *crashPlan, baseline changeSet) (cr
 	succeeded := err == nil
 	changes := h.collectChanges()
 	if succeeded && changes.claims() == 0 {
-		h.t.Fatalf("gormtest: event %d was answered as a success, and nothing of it is committed, since the connection broke %s: "+
-			"answer only when Do has returned without an error", event, plan.location)
+		h.t.Fatalf("gormtest: event %d was acknowledged but not committed when the connection broke %s\n"+
+			"report success only if Idempotent or Do returns no error", event, plan.location)
 	}
-	retryResponse := h.mustDeliver(event, "delivered again after the connection had broken "+plan.location)
+	retryResponse := h.mustDeliver(event, "retried because the connection broke "+plan.location)
 	if succeeded {
 		h.requireSameResponse(event, response, retryResponse)
 	}
@@ -95,8 +96,8 @@ func (h *harness) requireBaselineCounts(event int, plan *crashPlan, changes, bas
 	slices.SortFunc(kinds, func(a, b changeKind) int { return cmp.Compare(a.String(), b.String()) })
 	for _, kind := range kinds {
 		if got[kind] != want[kind] {
-			h.t.Fatalf("gormtest: event %d, whose connection broke %s and which was delivered again, changed %d %s, and an event without a crash %d: %s%s",
-				event, plan.location, got[kind], kind, want[kind], crashAdvice(kind, got[kind], want[kind]), h.describeOutsideWrites(changes))
+			h.t.Fatalf("gormtest: event %d was retried because the connection broke %s\n%s: got %d, want %d as without a crash%s\n%s",
+				event, plan.location, kind, got[kind], want[kind], h.describeOutsideWrites(changes), crashAdvice(kind, got[kind], want[kind]))
 		}
 	}
 }
@@ -105,17 +106,17 @@ func (h *harness) requireBaselineCounts(event int, plan *crashPlan, changes, bas
 func crashAdvice(kind changeKind, got, want int) string {
 	switch {
 	case !kind.outsideClaimTx:
-		return "a handler must not remember outside of the database what it has done, and events must find all that they need, such as stock"
+		return "keep the handler's state in the database, not in memory, and seed enough data for all events, such as stock"
 	case got > want:
-		return "the rollback did not undo it: write inside the handler, by GORM and with the handler's context"
+		return "the write was not rolled back: make it inside the handler, using tx or GORM with the handler's context"
 	default:
-		return "what follows the commit is lost in a crash, since the event is a replay from then on: write it inside the handler; a table for which " +
-			"that may be so is for WithExempt"
+		return "a write after the commit is lost in a crash, because the retry is a replay: " +
+			"move it into the handler, or pass its table to WithExempt"
 	}
 }
 
-// errBroken is what a request returns at a crash.
-var errBroken = errors.New("gormtest broke the connection")
+// errBroken is the error of the request that is interrupted.
+var errBroken = errors.New("gormtest: simulated connection failure")
 
 // crashTiming is when a connection breaks, relative to a request.
 type crashTiming string

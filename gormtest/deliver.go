@@ -11,32 +11,32 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// Deliver passes one event to the code under test, as a webhook provider or other sender would, and returns the response.
-// Events are numbered. The same number must always produce the same source, ID and payload, and different numbers must
-// produce events that differ only in their ID. Deliver is called concurrently.
+// Deliver passes one event to the code under test, as a webhook provider would, and returns the response. Events are
+// numbered. The same number must always produce the same source, event ID and payload, and different numbers must
+// produce events that differ only in their IDs. Deliver is called concurrently.
 //
 //	func deliver(ctx context.Context, db *gorm.DB, event int) (any, error) {
 //		return NewPayments(db).Receive(ctx, fmt.Sprintf("evt_%d", event), []byte(`{"amount": 5}`))
 //	}
 //
-// Build the code under test on db: inside a handler, any other handle counts as a different database. db carries ctx,
-// which is cancelled when the delivery times out.
+// The code under test must use db: a statement on any other handle does not join the handler's transaction. db carries
+// ctx, which is cancelled when the delivery times out.
 //
-// All deliveries of an event must get the same response. An *idempotency.Result is compared by status, headers and body,
-// and any other value as JSON. An error means that the delivery was rejected and that the sender will retry.
+// All deliveries of an event must get the same response. An *idempotency.Result is compared by status, headers and
+// body, and any other value as JSON. An error means that the delivery was rejected and that the provider will retry.
 type Deliver func(ctx context.Context, db *gorm.DB, event int) (response any, err error)
 
 // Serve adapts an http.Handler to a [Deliver]. For each delivery, handler builds the http.Handler on the given handle,
 // and request builds the event's request.
 //
-// The statuses that senders retry become errors: 5xx, 409, 425 and 429. Any other status is a response, together with the
-// body and all headers except Date and Idempotent-Replayed.
+// The retryable statuses 5xx, 409, 425 and 429 become errors. Any other status is compared as a response, together with
+// the body and all headers except Date and Idempotent-Replayed.
 func Serve(handler func(db *gorm.DB) http.Handler, request func(event int) *http.Request) Deliver {
 	return func(ctx context.Context, db *gorm.DB, event int) (any, error) {
 		recorded := httptest.NewRecorder()
 		handler(db).ServeHTTP(recorded, request(event).WithContext(ctx))
 		if isRetryableStatus(recorded.Code) {
-			return nil, fmt.Errorf("answered %d: %s", recorded.Code, abbreviate(recorded.Body.String()))
+			return nil, fmt.Errorf("status %d: %s", recorded.Code, abbreviate(recorded.Body.String()))
 		}
 		header := recorded.Header()
 		header.Del("Date")

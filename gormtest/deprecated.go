@@ -98,7 +98,7 @@ func (r *Recorder) Calls() (calls []Call) {
 
 // WithConfig expects the statements of a plugin with this configuration.
 //
-// Deprecated: Use [Expectations.WithTable] if the key table has a different name.
+// Deprecated: Use [Expectations.WithTable] if the idempotency_keys table has a different name.
 func (e Expectations) WithConfig(config idempotency.Config) Expectations {
 	e = e.WithTable(cmp.Or(config.Table, store.DefaultTable))
 	e.config = &config
@@ -107,7 +107,7 @@ func (e Expectations) WithConfig(config idempotency.Config) Expectations {
 
 // WithBody expects this payload, or one with the same digest.
 //
-// Deprecated: [Expectations.Claim] accepts any payload. Use [ExpectedClaim.Mismatch] for one that differs from the first.
+// Deprecated: [Expectations.Claim] accepts any payload. Use [ExpectedClaim.Mismatch] to test a different one.
 func (c ExpectedClaim) WithBody(body []byte) ExpectedClaim {
 	sum := configuredDigest(c.handle.config, c.source).Sum(body)
 	c.sum = string(sum[:])

@@ -46,7 +46,8 @@ func TestExemptCallsAreListed(t *testing.T) {
 		t.Fatal(err)
 	}
 	calls := r.Calls()
-	if len(calls) != 1 || calls[0].Method != http.MethodGet || calls[0].URL != server.URL+"/send" || !slices.Equal(calls[0].Keys, []string{"shop evt_0"}) {
+	if len(calls) != 1 || calls[0].Method != http.MethodGet || calls[0].URL != server.URL+"/send" ||
+		!slices.Equal(calls[0].Keys, []string{"shop evt_0"}) {
 		t.Errorf("got calls %+v, want one GET of /send under the key shop evt_0", calls)
 	}
 }

@@ -9,8 +9,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 )
 
-// describeOutsideWrites lists the first few changes that were made outside a handler's transaction, each with its table,
-// statement and source line.
+// describeOutsideWrites lists the first few changes that were made outside a handler's transaction, each with its
+// table, statement and source line.
 func (h *harness) describeOutsideWrites(changes changeSet) string {
 	const limit = 5
 	var lines []string
@@ -18,7 +18,7 @@ func (h *harness) describeOutsideWrites(changes changeSet) string {
 		if c.inClaimTx {
 			continue
 		}
-		line := "\n\t" + c.table + ", by " + h.describeCause(c)
+		line := "\n\t" + "table " + c.table + ": " + h.describeCause(c)
 		if !slices.Contains(lines, line) {
 			lines = append(lines, line)
 		}

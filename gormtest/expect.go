@@ -17,7 +17,7 @@ import (
 // among the test's own:
 //
 //	claim := gormtest.Expect(mock).Claim("stripe", "evt_1").Won()
-//	mock.ExpectExec(`INSERT INTO "orders"`).WillReturnResult(sqlmock.NewResult(0, 1)) // the handler's
+//	mock.ExpectExec(`INSERT INTO "orders"`).WillReturnResult(sqlmock.NewResult(0, 1)) // your handler's SQL
 //	claim.Answers(200, order).Commits()
 //
 // The statements are in the dialect of the handle that was opened on the mock: PostgreSQL, MySQL or SQLite. For MySQL
@@ -37,8 +37,8 @@ func Expect(mock sqlmock.Sqlmock) Expectations {
 	return e.WithTable(store.DefaultTable)
 }
 
-// Expectations describe a handle: its table, and whether it is in a transaction. The methods return a copy, so one
-// value can serve all of a test's claims.
+// Expectations registers the plugin's SQL on a mock. Create it with [Expect]. Its methods return a copy, so a test can
+// reuse one value for all of its claims.
 type Expectations struct {
 	mock  sqlmock.Sqlmock
 	table store.Table
@@ -66,8 +66,8 @@ func (e Expectations) WithTable(name string) Expectations {
 	return e
 }
 
-// InTransaction expects calls inside an existing transaction: each uses a savepoint instead of its own transaction. The
-// test expects the outer transaction itself.
+// InTransaction expects calls inside an existing transaction: each uses a savepoint instead of its own transaction.
+// Expect the outer transaction yourself, with ExpectBegin and ExpectCommit.
 func (e Expectations) InTransaction() Expectations {
 	e.depth = 1
 	return e
@@ -83,8 +83,8 @@ func (e Expectations) Claim(source, eventID string) ExpectedClaim {
 // ExpectedClaim is a delivery whose outcome is not specified yet.
 type ExpectedClaim struct{ call }
 
-// Won expects the key to be claimed and the handler to run. Next, expect the handler's statements, and then finish the
-// call with the returned value.
+// Won expects a first delivery: the key is claimed and the handler runs. Next, expect the handler's statements, and
+// then call Commits or RollsBack on the returned value.
 func (c ExpectedClaim) Won() ExpectedHandler {
 	script := c.start()
 	script.winClaim()
@@ -140,15 +140,15 @@ func (h ExpectedHandler) Claim(source, eventID string) ExpectedClaim {
 	return nested.Claim(source, eventID)
 }
 
-// Answers expects the response that the handler passed to idempotency.Respond to be stored or, with status 200, the
-// value of an idempotency.DoValue handler. body is compared as JSON, by value; nil means no body.
+// Answers expects the handler to store a response with idempotency.Respond. For idempotency.DoValue, pass status 200
+// and the handler's value. body is compared as JSON, by value; nil means no body.
 func (h ExpectedHandler) Answers(status int, body any) ExpectedAnswer {
 	h.script.storeResponse(status, nil, bodyMatcher{want: encodeBody(body), equal: equalJSON, t: h.handle.t})
 	return h.ExpectedAnswer
 }
 
-// AnswersRaw expects the response that the handler passed to idempotency.RespondRaw to be stored. body is compared byte
-// for byte; nil means no body.
+// AnswersRaw expects the handler to store a response with idempotency.RespondRaw. body is compared byte for byte; nil
+// means no body.
 func (h ExpectedHandler) AnswersRaw(status int, header map[string][]string, body []byte) ExpectedAnswer {
 	h.script.storeResponse(status, encodeHeader(header), bodyMatcher{want: body, equal: bytes.Equal, t: h.handle.t})
 	return h.ExpectedAnswer
@@ -176,9 +176,9 @@ func (a ExpectedAnswer) Commits() {
 	a.markStored()
 }
 
-// FailsToCommit expects COMMIT to fail with err. The call returns err if that proves that nothing was committed, such
-// as SQLSTATE 40001 on PostgreSQL, error 1213 on MySQL, or "database is locked" on SQLite. After any other error, such
-// as driver.ErrBadConn, the call returns idempotency.ErrOutcomeUnknown.
+// FailsToCommit expects COMMIT to fail with err. Some errors prove that nothing was committed: SQLSTATE 40001 on
+// PostgreSQL, error 1213 on MySQL, or "database is locked" on SQLite, for example. The call returns those. After any
+// other error, such as driver.ErrBadConn, it returns idempotency.ErrOutcomeUnknown.
 //
 // Inside an existing transaction, releasing the savepoint fails with err, and the whole transaction is rolled back.
 func (a ExpectedAnswer) FailsToCommit(err error) {

@@ -92,8 +92,8 @@ func (c call) markStored() {
 	}
 }
 
-// recentlyStored reports whether the plugin looks the key up before claiming it. Scripts return no row for that lookup, so
-// the call continues as it would for a new key.
+// recentlyStored reports whether the plugin looks the key up before claiming it. Scripts return no row for that lookup,
+// so the call continues as it would for a new key.
 func (c call) recentlyStored() bool {
 	_, completed := pluginOn(c.handle.mock).completed.Load(c.key())
 	return completed

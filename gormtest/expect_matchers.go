@@ -70,7 +70,7 @@ func encodeBody(body any) []byte {
 	}
 	text, err := json.Marshal(body)
 	if err != nil {
-		panic(fmt.Sprintf("gormtest: the body of an expected response: %v", err))
+		panic(fmt.Sprintf("gormtest: encode the expected response body: %v", err))
 	}
 	return text
 }

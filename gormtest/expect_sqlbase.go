@@ -25,7 +25,7 @@ type sqlbaseScript struct {
 
 	steps sqlbaseSteps
 
-	// table is the quoted name of the key table.
+	// table is the quoted name of the idempotency_keys table.
 	table string
 
 	// problemsQuery is the second statement of the schema check.

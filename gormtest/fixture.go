@@ -43,8 +43,8 @@ func Stripe(event, attempt int) Fixture {
 	return Fixture{Source: "stripe", EventID: id, Header: jsonHeader(), Body: []byte(body)}
 }
 
-// GitHub returns the event for an opened issue. Its ID is only in the X-GitHub-Delivery header, and is the same for each
-// redelivery. There is no X-GitHub-Hook-ID header, so EventID is the whole ID that webhook.GitHub uses.
+// GitHub returns the event for an opened issue. Its ID is only in the X-GitHub-Delivery header, and is the same for
+// each redelivery. There is no X-GitHub-Hook-ID header, so EventID is the whole ID that webhook.GitHub uses.
 func GitHub(event int) Fixture {
 	id := fmt.Sprintf("72d3162e-cc78-11e3-81ab-%012x", event)
 	header := jsonHeader()
@@ -55,8 +55,8 @@ func GitHub(event int) Fixture {
 	return Fixture{Source: "github", EventID: id, Header: header, Body: []byte(body)}
 }
 
-// Shopify returns an orders/paid event, whose ID is in the X-Shopify-Webhook-Id header. X-Shopify-Event-Id identifies
-// the merchant's action instead. A handler that uses it as the ID is wrong as soon as one action causes several events.
+// Shopify returns an orders/paid event, whose ID is in the X-Shopify-Webhook-Id header. Do not deduplicate on
+// X-Shopify-Event-Id: it identifies the merchant's action, and one action can cause several events.
 func Shopify(event int) Fixture {
 	id := fmt.Sprintf("b54557e4-bdd9-4b37-8a5f-%012x", event)
 	header := jsonHeader()

@@ -1,6 +1,15 @@
-// Package gormtest gives tests a real PostgreSQL database, and finds handlers that are not idempotent.
+// Package gormtest tests idempotent handlers, with go-sqlmock or on a real database. See docs/testing.md for complete
+// examples.
 //
-// Each test gets its own database with the library's tables, so tests may use t.Parallel and need not clean up:
+// # Unit tests with go-sqlmock
+//
+// [NewMock] returns a mocked handle with the PostgreSQL dialector, and [NewMockWith] one with your MySQL or SQLite
+// dialector. [Expect] registers the plugin's SQL expectations for a given outcome, on these mocks or on your own. A
+// mock needs no database, and cannot detect a race.
+//
+// # Integration tests
+//
+// [Open] gives each test its own migrated PostgreSQL database, so tests can use t.Parallel and need no cleanup:
 //
 //	func TestPayment(t *testing.T) {
 //		t.Parallel()
@@ -8,27 +17,19 @@
 //		…
 //	}
 //
-// # Testing handlers
+// # Concurrency and crash tests
 //
-// The library commits a handler's transaction once per event, but cannot prevent side effects outside that transaction.
-// These tools find such side effects, and report the table, the statement and the source line:
+// The plugin commits a handler's transaction once per event, but cannot prevent side effects outside that transaction.
+// These functions detect such side effects, and report the table, the statement and the source line:
 //
 //   - [Hammer] delivers the same events repeatedly and concurrently.
 //   - [CrashPoints] breaks the connection at each database request in turn.
 //   - [Record] detects writes outside the handler's transaction, and HTTP calls during it.
 //   - [RequireSingleConn] detects the use of a second connection during a transaction.
 //
-// docs/testing.md has an example of each.
-//
-// On PostgreSQL the tools need a handle that uses pgx, the default driver of gorm.io/driver/postgres. They open their own
-// connections with the handle's configuration, but without its pool options, its Tracer, or the pipelining of package
-// pipeline. On SQLite, MySQL and MariaDB they borrow the handle's connections, and start no server.
-//
-// # Unit tests with go-sqlmock
-//
-// [NewMock] returns a mocked handle with the PostgreSQL dialector, and [NewMockWith] one with your MySQL or SQLite
-// dialector. [Expect] registers the plugin's SQL expectations for a given outcome, on these mocks or on your own. A
-// mock needs no database, and cannot detect a race.
+// On PostgreSQL they need a handle that uses pgx, the default driver of gorm.io/driver/postgres. They open their own
+// connections with the handle's configuration, but without its pool options, its Tracer, or pipelining. On SQLite,
+// MySQL and MariaDB they borrow the handle's connections, and start no server.
 //
 // # The PostgreSQL server
 //
@@ -39,8 +40,8 @@
 //
 // If no server is available, the test fails. It is never skipped, because that would leave idempotency untested.
 //
-// On your own server, each test's database is dropped when the test ends. Databases left by a killed process are dropped
-// a day later. One template database, gormtest_template_…, remains for each role and schema version.
+// On your own server, each test's database is dropped when the test ends. Databases left by a killed process are
+// dropped a day later. One template database, gormtest_template_…, remains for each role and schema version.
 //
 // # Dependencies
 //
@@ -74,7 +75,7 @@ func DSN(t testing.TB) string {
 	}
 	t.Cleanup(func() {
 		if err := server.dropDatabase(name); err != nil {
-			t.Logf("gormtest: database %s is left for a later process to drop: %v", name, err)
+			t.Logf("gormtest: could not drop database %s; a later test run will drop it: %v", name, err)
 		}
 	})
 	return server.dsnFor(name)
@@ -89,7 +90,7 @@ func Open(t testing.TB) *gorm.DB {
 		Plugins: map[string]gorm.Plugin{"idempotency": idempotency.New(idempotency.Config{})},
 	})
 	if err != nil {
-		t.Fatalf("gormtest: open: %v", err)
+		t.Fatalf("gormtest: open the database: %v", err)
 	}
 	t.Cleanup(func() {
 		if pool, err := db.DB(); err == nil {

@@ -11,20 +11,21 @@ import (
 // Hammer stress-tests a handler with duplicates, and fails the test unless each event is processed exactly once:
 //
 //  1. It delivers event 0 twice. The second delivery must change nothing and get the same response.
-//  2. It delivers each event 10 times, in random order and 50 deliveries at a time. There must then be as many keys as
-//     events.
+//  2. It delivers each event 10 times, in random order and 50 deliveries at a time. Each event must claim its own
+//     idempotency key.
 //  3. It delivers each event once more. Nothing may change, and the response must be the one from step 2.
 //
-// db is a handle on a database that only this test uses, with the plugin and the application's tables. It may come from
-// [Open], be opened on [DSN], or use SQLite or MySQL. Hammer logs changed rows with triggers, so it needs the privileges
-// to create those and a schema or table. It removes them afterwards, and leaves the events' rows and keys.
+// db must have the plugin and the application's tables, in a database that only this call uses. Create it with [Open]
+// or [DSN], or pass your own SQLite or MySQL handle. To log changed rows, Hammer needs the privileges to create
+// triggers and a schema or table. It drops them afterwards, but keeps the events' rows and keys.
 //
 // The test also fails if no event changes a row or stores a response with Respond, unless [WithoutRows] is set.
 //
-// An event whose deliveries in step 2 are all rejected is retried. The test fails if a delivery panics, exits its
-// goroutine, does not return within [WithTimeout], or leaves goroutines running.
+// If all deliveries of an event in step 2 return an error, Hammer retries it once. The test fails if a delivery panics,
+// exits its goroutine, exceeds the timeout (see [WithTimeout]), or leaves goroutines running.
 //
-// Hammer does not detect a write outside the handler's transaction that happens only once. [CrashPoints] and [Record] do.
+// Hammer does not detect a write outside the handler's transaction that happens only once. [CrashPoints] and [Record]
+// do.
 func Hammer(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option) (report HammerReport) {
 	t.Helper()
 	h := newHarness(t, db, report.countDeliveries(deliver), opts)
@@ -36,7 +37,7 @@ func Hammer(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option) (report 
 	responses := h.deliverBurst()
 	for event := range h.events {
 		if _, ok := responses[event]; !ok {
-			responses[event] = h.mustDeliver(event, "delivered once more after the storm")
+			responses[event] = h.mustDeliver(event, "retry after the burst of duplicates")
 		}
 	}
 	responses[0] = firstResponse
@@ -44,8 +45,8 @@ func Hammer(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option) (report 
 	h.requireSomeChange(firstResponse)
 	report.Keys = baseline.claims() + changes.claims()
 	if report.Keys < h.events {
-		t.Fatalf("gormtest: %d events claimed %d keys: each has to claim a key of its own: take source and id from the event",
-			h.events, report.Keys)
+		t.Fatalf("gormtest: different events share an idempotency key (events: %d, keys: %d)\n"+
+			"use an event ID that is unique to each event", h.events, report.Keys)
 	}
 	h.requireNoRepeatedOutsideWrites(changes, baseline)
 
@@ -56,21 +57,22 @@ func Hammer(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option) (report 
 	return report
 }
 
-// requireNoRepeatedOutsideWrites fails the test if the burst wrote more rows per event outside the handler's transaction
-// than event 0 did by itself.
+// requireNoRepeatedOutsideWrites fails the test if the burst wrote more rows per event outside the handler's
+// transaction than event 0 did by itself.
 func (h *harness) requireNoRepeatedOutsideWrites(burst, baseline changeSet) {
 	h.t.Helper()
 	newEvents := h.events - 1 // Event 0 was processed before the burst.
 	perEvent := baseline.counts()
 	for kind, count := range burst.counts() {
 		if kind.outsideClaimTx && count > perEvent[kind]*newEvents {
-			h.t.Fatalf("gormtest: a storm of %d events changed %d %s, and event 0 alone %d: write inside the handler%s",
-				h.events, count, kind, perEvent[kind], h.describeOutsideWrites(burst))
+			h.t.Fatalf("gormtest: concurrent duplicates repeated a write\n%s: got %d, want at most %d (%d per new event)%s\n"+
+				"move the write into the handler", kind, count, perEvent[kind]*newEvents, perEvent[kind], h.describeOutsideWrites(burst))
 		}
 	}
 }
 
-// deliverBurst delivers every event many times, concurrently and in random order. It returns each event's first response.
+// deliverBurst delivers every event many times, concurrently and in random order. It returns each event's first
+// response.
 func (h *harness) deliverBurst() map[int]string {
 	h.t.Helper()
 	total := h.events * h.deliveriesPerEvent
@@ -95,7 +97,7 @@ func (h *harness) deliverBurst() map[int]string {
 	}
 	workers.Wait()
 	if results.failed() {
-		h.t.Fatalf("gormtest: a delivery in the storm failed: %v", results.fatalErr)
+		h.t.Fatalf("gormtest: a delivery in the burst of duplicates failed: %v", results.fatalErr)
 	}
 	return results.responses
 }

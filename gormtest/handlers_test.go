@@ -109,11 +109,11 @@ var correctHandlers = map[string]Deliver{
 		_, err := deliver(ctx, db, event)
 		return "thanks", err
 	},
-	"repositories that begin transactions, forget the context, and log failures": beforePaying(func(ctx context.Context, db, tx *gorm.DB, _ int) error {
+	"repositories that use the outer handle": beforePaying(func(ctx context.Context, db, tx *gorm.DB, _ int) error {
 		_ = db.WithContext(tx.Statement.Context).Create(&stock{ID: 1}).Error // This fails, because the row exists.
 		return errors.Join(db.WithContext(tx.Statement.Context).Transaction(sell), db.WithContext(ctx).Transaction(sell))
 	}),
-	"a batch that joins a transaction": func(_ context.Context, db *gorm.DB, event int) (any, error) {
+	"two calls inside an existing transaction": func(_ context.Context, db *gorm.DB, event int) (any, error) {
 		return nil, db.Transaction(func(tx *gorm.DB) error {
 			_, first := idempotency.Do(tx, "shop", eventID(event), nil, pay(event))
 			_, second := idempotency.Do(tx, "shop", eventID(event)+"/2", nil, pay(event))
@@ -129,7 +129,7 @@ var correctHandlers = map[string]Deliver{
 	"work after the commit": beforePaying(func(_ context.Context, db, tx *gorm.DB, _ int) error {
 		return idempotency.AfterCommit(tx, func(ctx context.Context) { db.WithContext(ctx).Find(&[]payment{}) })
 	}),
-	"a row that the first event writes for all": beforePaying(func(_ context.Context, _, tx *gorm.DB, _ int) error {
+	"a shared row that only the first event inserts": beforePaying(func(_ context.Context, _, tx *gorm.DB, _ int) error {
 		return tx.Clauses(clause.OnConflict{DoNothing: true}).Create(&audit{ID: 1, Text: "the customer"}).Error
 	}),
 	"another role": beforePaying(func(_ context.Context, _, tx *gorm.DB, _ int) error {
@@ -201,7 +201,7 @@ var wrongHandlers = []struct {
 			_, err := pool.ExecContext(ctx, "INSERT INTO audits (text) VALUES ('paid')")
 			return err
 		})),
-		wantCrashPoints: `changed 2 rows of audits outside .* without a crash 1: the rollback did not undo it.*INSERT INTO audits .*handlers_test.go`,
+		wantCrashPoints: `in audits outside .*: got 2, want 1 .*INSERT INTO audits .*handlers_test.go.*was not rolled back`,
 	},
 	{
 		name: "a write by a goroutine that is not waited for",
@@ -211,7 +211,7 @@ var wrongHandlers = []struct {
 			}()
 			return nil
 		})),
-		wantCrashPoints: "rows of audits outside",
+		wantCrashPoints: "rows changed in audits outside",
 	},
 	{
 		name: "a counter before the call",
@@ -221,8 +221,8 @@ var wrongHandlers = []struct {
 			}
 			return deliver(ctx, db, event)
 		}),
-		wantHammer:      `event 0, delivered again, changed the database again: .*stocks, by UPDATE "stocks" .*handlers_test.go`,
-		wantCrashPoints: `event 0, .*stocks, by UPDATE`,
+		wantHammer:      `a duplicate of event 0 changed the database.*stocks: UPDATE "stocks" .*handlers_test.go`,
+		wantCrashPoints: `event 0 .*stocks: UPDATE`,
 	},
 	{
 		name: "a response that depends on the clock",
@@ -230,11 +230,11 @@ var wrongHandlers = []struct {
 			_, err := deliver(ctx, db, event)
 			return time.Now().UnixNano(), err
 		}),
-		wantHammer:      "event 0 was answered differently",
-		wantCrashPoints: "event 0 was answered differently",
+		wantHammer:      "event 0 got a different response",
+		wantCrashPoints: "event 0 got a different response",
 	},
 	{
-		name: "a success for a duplicate that is in flight",
+		name: "acknowledging a duplicate that is in flight",
 		deliver: stateless(func(_ context.Context, db *gorm.DB, event int) (any, error) {
 			result, err := idempotency.Do(db, "shop", eventID(event), nil, pay(event), idempotency.WithWait(0))
 			if errors.Is(err, idempotency.ErrInFlight) {
@@ -242,7 +242,7 @@ var wrongHandlers = []struct {
 			}
 			return result, err
 		}),
-		wantHammer: "event [0-9]+ was answered differently",
+		wantHammer: "event [0-9]+ got a different response",
 	},
 	{
 		name: "a new ID for each attempt",
@@ -250,8 +250,8 @@ var wrongHandlers = []struct {
 			_, err := idempotency.Do(db, "shop", rand.Text(), nil, pay(event))
 			return nil, err
 		}),
-		wantHammer:      "event 0, delivered again, changed the database again: .*take source and id from",
-		wantCrashPoints: "event 0, delivered again, changed the database again",
+		wantHammer:      "a duplicate of event 0 changed the database.*the same source and event ID",
+		wantCrashPoints: "a duplicate of event 0 changed the database",
 	},
 	{
 		name: "an error that is swallowed",
@@ -259,7 +259,7 @@ var wrongHandlers = []struct {
 			_, _ = deliver(ctx, db, event)
 			return "thanks", nil
 		}),
-		wantCrashPoints: "event 2 was answered as a success, and nothing of it is committed, since the connection broke before BEGIN",
+		wantCrashPoints: "event 2 was acknowledged but not committed when the connection broke before BEGIN",
 	},
 	{
 		name: "a duplicate that is recognised in memory",
@@ -267,14 +267,14 @@ var wrongHandlers = []struct {
 			var ran sync.Map
 			return func(_ context.Context, db *gorm.DB, event int) (any, error) {
 				return idempotency.Do(db, "shop", eventID(event), nil, func(tx *gorm.DB) error {
-					if _, again := ran.LoadOrStore(event, true); again {
+					if _, seen := ran.LoadOrStore(event, true); seen {
 						return nil
 					}
 					return pay(event)(tx)
 				})
 			}
 		},
-		wantCrashPoints: "changed 0 rows of payments, and an event without a crash 1: a handler must not remember",
+		wantCrashPoints: "rows changed in payments: got 0, want 1 .*not in memory",
 	},
 	{
 		name: "a check-then-insert before the call",
@@ -286,10 +286,10 @@ var wrongHandlers = []struct {
 			}
 			return deliver(ctx, db, event)
 		}),
-		wantHammer: `a storm of 20 events changed \d+ rows of audits outside .*INSERT INTO "audits"`,
+		wantHammer: `repeated a write.* in audits outside .*want at most 19 .*INSERT INTO "audits"`,
 	},
 	{
-		name: "the claim in one transaction, and the effect in the next",
+		name: "the claim in one transaction, and the write in the next",
 		deliver: stateless(func(_ context.Context, db *gorm.DB, event int) (any, error) {
 			result, err := idempotency.Do(db, "shop", eventID(event), nil, nothing)
 			if err != nil || result.Replayed {
@@ -297,23 +297,23 @@ var wrongHandlers = []struct {
 			}
 			return result, db.Transaction(createPayment(event))
 		}),
-		wantCrashPoints: "changed 0 rows of payments outside .* without a crash 1: what follows the commit is lost in a crash",
+		wantCrashPoints: "in payments outside .*: got 0, want 1 .*a write after the commit is lost in a crash",
 	},
 	{
-		name: "one id for all events",
+		name: "one event ID for all events",
 		deliver: stateless(func(_ context.Context, db *gorm.DB, event int) (any, error) {
 			return idempotency.Do(db, "shop", "evt", nil, pay(0))
 		}),
-		wantHammer:      "20 events claimed 1 keys",
-		wantCrashPoints: "event 1 was answered, and claimed no key",
+		wantHammer:      "share an idempotency key .events: 20, keys: 1",
+		wantCrashPoints: "event 1 succeeded but claimed no idempotency key",
 	},
 	{
 		name: "no call at all",
 		deliver: stateless(func(_ context.Context, db *gorm.DB, event int) (any, error) {
 			return nil, db.Transaction(createPayment(event))
 		}),
-		wantHammer:      "event 0 was answered, and claimed no key",
-		wantCrashPoints: "event 0 was answered, and claimed no key",
+		wantHammer:      "event 0 succeeded but claimed no idempotency key",
+		wantCrashPoints: "event 0 succeeded but claimed no idempotency key",
 	},
 	{
 		name: "a goroutine that outlives the handler",
@@ -323,16 +323,16 @@ var wrongHandlers = []struct {
 				return nil
 			})
 		},
-		wantHammer:      "a goroutine of the delivery is still running, at .*handlers_test.go",
-		wantCrashPoints: "a goroutine of the delivery is still running",
+		wantHammer:      "leaked a goroutine at .*handlers_test.go",
+		wantCrashPoints: "leaked a goroutine",
 	},
 	{
 		name: "a handler that hangs",
 		deliver: stateless(beforePaying(func(_ context.Context, _, tx *gorm.DB, event int) error {
 			return errors.Join(createPayment(event)(tx), tx.WithContext(context.Background()).Exec("SELECT pg_sleep(1000)").Error)
 		})),
-		wantHammer:      "it had not returned after 3s, and was at .*handlers_test.go",
-		wantCrashPoints: "it had not returned after 3s",
+		wantHammer:      "timed out after 3s at .*handlers_test.go",
+		wantCrashPoints: "timed out after 3s",
 	},
 	{
 		name: "a handler that panics in the burst",
@@ -342,8 +342,8 @@ var wrongHandlers = []struct {
 			}
 			return nil
 		})),
-		wantHammer:      "it panicked at .*handlers_test.go:[0-9]+: no stock",
-		wantCrashPoints: "it panicked at",
+		wantHammer:      "panic at .*handlers_test.go:[0-9]+: no stock",
+		wantCrashPoints: "panic at",
 	},
 	{
 		name: "a handler that calls FailNow",
@@ -351,30 +351,30 @@ var wrongHandlers = []struct {
 			(&fakeTest{}).Fatalf("it went wrong")
 			return nil
 		})),
-		wantHammer:      "it left its goroutine",
-		wantCrashPoints: "it left its goroutine",
+		wantHammer:      "called t.FailNow",
+		wantCrashPoints: "called t.FailNow",
 	},
 	{
-		name: "an event that the handler does not know",
+		name: "an event type that the handler ignores",
 		deliver: stateless(func(_ context.Context, db *gorm.DB, event int) (any, error) {
 			return idempotency.Do(db, "shop", eventID(event), nil, nothing)
 		}),
-		wantHammer:      "no event has changed a row",
-		wantCrashPoints: "no event has changed a row",
+		wantHammer:      "no event changed a row",
+		wantCrashPoints: "no event changed a row",
 	},
 	{
 		name: "an API that returns 404 to everything",
 		deliver: stateless(func(_ context.Context, db *gorm.DB, event int) (any, error) {
 			return idempotency.Do(db, "shop", eventID(event), nil, func(tx *gorm.DB) error { return idempotency.Respond(tx, 404, "not found") })
 		}),
-		wantHammer:      "no event has changed a row: .*not found",
-		wantCrashPoints: "no event has changed a row",
+		wantHammer:      "no event changed a row; .*not found",
+		wantCrashPoints: "no event changed a row",
 	},
 	{
 		name:            "a permanent rejection",
 		deliver:         stateless(func(context.Context, *gorm.DB, int) (any, error) { return nil, errTry }),
-		wantHammer:      "event 0, delivered for the first time, failed: try again",
-		wantCrashPoints: "event 0, delivered for the first time, failed: try again",
+		wantHammer:      `event 0 failed \(first delivery\): try again`,
+		wantCrashPoints: `event 0 failed \(first delivery\): try again`,
 	},
 }
 
@@ -409,7 +409,8 @@ var tools = map[string]func(t testing.TB, db *gorm.DB, deliver Deliver, opts ...
 // requireCleanedUp fails the test unless the journal's schema and triggers are gone, and no other session is active.
 func requireCleanedUp(t *testing.T, db *gorm.DB) {
 	t.Helper()
-	const query = `SELECT (SELECT count(*) FROM pg_namespace WHERE nspname = 'gormtest') + (SELECT count(*) FROM pg_trigger WHERE tgname = 'gormtest') +
+	const query = `SELECT (SELECT count(*) FROM pg_namespace WHERE nspname = 'gormtest') +
+		(SELECT count(*) FROM pg_trigger WHERE tgname = 'gormtest') +
 		(SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND state <> 'idle' AND pid <> pg_backend_pid())`
 	deadline := time.Now().Add(20 * time.Second)
 	for left := 1; left > 0; {
@@ -419,7 +420,7 @@ func requireCleanedUp(t *testing.T, db *gorm.DB) {
 	}
 }
 
-// An event that is rejected throughout the burst is delivered once more, as its sender would do.
+// An event that is rejected throughout the burst is retried, as its provider would do.
 func TestHammerRetriesRejectedEvents(t *testing.T) {
 	t.Parallel()
 	var deliveries atomic.Int64
@@ -458,21 +459,21 @@ func TestExemptNames(t *testing.T) {
 	noisy := func(ctx context.Context, db *gorm.DB, event int) (any, error) {
 		_, err := deliver(ctx, db, event)
 		header := map[string][]string{"X-Request-Id": {fmt.Sprint(requests.Add(1))}}
-		return &idempotency.Result{Header: header}, errors.Join(err, writeAudit(db, "answered"))
+		return &idempotency.Result{Header: header}, errors.Join(err, writeAudit(db, "delivered"))
 	}
 	for _, tool := range tools {
 		tool(t, openShop(t), noisy, WithExempt("public.audits", "x-request-id"))
-		requireFailure(t, "audits, by INSERT", func(test *fakeTest) { tool(test, openShop(t), noisy, WithExempt("stocks", "X-Request-Id")) })
-		requireFailure(t, "answered differently.*X-Request-Id", func(test *fakeTest) { tool(test, openShop(t), noisy, WithExempt("audits")) })
+		requireFailure(t, "audits: INSERT", func(test *fakeTest) { tool(test, openShop(t), noisy, WithExempt("stocks", "X-Request-Id")) })
+		requireFailure(t, "different response.*X-Request-Id", func(test *fakeTest) { tool(test, openShop(t), noisy, WithExempt("audits")) })
 	}
 }
 
-// The tools cannot observe code that does not tool the handle they provide, so they fail.
+// The tools cannot observe code that does not use the handle they provide, so they fail.
 func TestToolsDetectABypassedHandle(t *testing.T) {
 	t.Parallel()
 	for _, tool := range tools {
 		db := openShop(t)
-		requireFailure(t, "event 0 went past the handle", func(test *fakeTest) {
+		requireFailure(t, "event 0 was processed on a different", func(test *fakeTest) {
 			tool(test, db, func(ctx context.Context, _ *gorm.DB, event int) (any, error) { return deliver(ctx, db, event) })
 		})
 	}

@@ -25,8 +25,8 @@ const (
 	goroutineGrace = 5 * time.Second
 )
 
-// harness runs the code under test for [Hammer] and [CrashPoints]. Its recorder logs what the code sends, and its journal
-// what changes in the database.
+// harness runs the code under test for [Hammer] and [CrashPoints]. Its recorder logs what the code sends, and its
+// journal what changes in the database.
 type harness struct {
 	*Recorder
 
@@ -63,8 +63,8 @@ func (h *harness) close() {
 	}
 }
 
-// fatalError reports a delivery that panicked, exited its goroutine or timed out, which ends the test. Any other error is
-// a rejection that the sender would retry.
+// fatalError reports a delivery that panicked, exited its goroutine or timed out, which ends the test. Any other error
+// is a rejection that the sender would retry.
 type fatalError string
 
 func (e fatalError) Error() string { return string(e) }
@@ -80,8 +80,8 @@ type deliveryResult struct {
 	err      error
 }
 
-// deliver makes one delivery and returns its encoded response. The code under test runs in its own goroutine, because it
-// may call runtime.Goexit or never return.
+// deliver makes one delivery and returns its encoded response. The code under test runs in its own goroutine, because
+// it may call runtime.Goexit or never return.
 func (h *harness) deliver(db *gorm.DB, event int) (response string, err error) {
 	ctx, cancel := context.WithCancel(h.t.Context())
 	defer cancel()
@@ -99,15 +99,15 @@ func (h *harness) deliver(db *gorm.DB, event int) (response string, err error) {
 	case <-done: // Code that respects its context ends before the test does.
 	case <-time.After(cancelGrace):
 	}
-	return "", fatalError(fmt.Sprintf("it had not returned after %v, and was at %s", h.timeout, positions))
+	return "", fatalError(fmt.Sprintf("timed out after %v at %s", h.timeout, positions))
 }
 
 // run calls the code under test and sends one result to done, however the call ends.
 func (h *harness) run(ctx context.Context, db *gorm.DB, event int, done chan<- deliveryResult) {
-	result := deliveryResult{err: fatalError("it left its goroutine, by t.FailNow or runtime.Goexit: return an error")}
+	result := deliveryResult{err: fatalError("the delivery called t.FailNow or runtime.Goexit: return an error instead")}
 	defer func() {
 		if reason := recover(); reason != nil {
-			result.err = fatalError(fmt.Sprintf("it panicked at %s: %v", userCaller(), reason))
+			result.err = fatalError(fmt.Sprintf("panic at %s: %v", userCaller(), reason))
 		}
 		done <- result
 	}()
@@ -119,7 +119,7 @@ func (h *harness) run(ctx context.Context, db *gorm.DB, event int, done chan<- d
 	result.response, result.err = h.encodeResponse(value)
 }
 
-// encodeResponse returns what the sender sees of a response, as comparable text. That excludes whether it is a replay.
+// encodeResponse returns a response as comparable text, without Result.Replayed and exempt headers.
 func (h *harness) encodeResponse(value any) (string, error) {
 	if result, ok := value.(*idempotency.Result); ok && result != nil {
 		header := maps.Clone(result.Header)
@@ -135,7 +135,7 @@ func (h *harness) mustDeliver(event int, description string) (response string) {
 	h.t.Helper()
 	response, err := h.deliver(h.db, event)
 	if err != nil {
-		h.t.Fatalf("gormtest: event %d, %s, failed: %v", event, description, err)
+		h.t.Fatalf("gormtest: event %d failed (%s): %v", event, description, err)
 	}
 	return response
 }
@@ -143,15 +143,17 @@ func (h *harness) mustDeliver(event int, description string) (response string) {
 // deliverNew delivers an event for the first time, and fails the test unless it claims a key through the recorder.
 func (h *harness) deliverNew(event int) (response string, changes changeSet) {
 	h.t.Helper()
-	response = h.mustDeliver(event, "delivered for the first time")
+	response = h.mustDeliver(event, "first delivery")
 	changes = h.collectChanges()
 	if changes.claims() == 0 {
-		h.t.Fatalf("gormtest: event %d was answered, and claimed no key: give each tool a new database, call idempotency.Do, return its error, "+
-			"and take source and id from the event; the answer was %s%s", event, abbreviate(response), h.describeOutsideWrites(changes))
+		h.t.Fatalf("gormtest: event %d succeeded but claimed no idempotency key; response: %s%s\n"+
+			"call Idempotent or Do with the event's own ID and return its error; "+
+			"use a new database for each call of Hammer or CrashPoints", event, abbreviate(response), h.describeOutsideWrites(changes))
 	}
 	claimRecorded := slices.ContainsFunc(h.Statements(), func(s Statement) bool { return h.isClaim(s.Text) })
 	if !claimRecorded {
-		h.t.Fatalf("gormtest: event %d went past the handle that the Deliver was given: build the code under test on that handle", event)
+		h.t.Fatalf("gormtest: event %d was processed on a different *gorm.DB\n"+
+			"pass the db argument of your Deliver function to the code under test", event)
 	}
 	return response, changes
 }
@@ -159,11 +161,12 @@ func (h *harness) deliverNew(event int) (response string, changes changeSet) {
 // requireReplay redelivers a processed event, and fails the test unless it changes nothing and gets the same response.
 func (h *harness) requireReplay(event int, wantResponse string) {
 	h.t.Helper()
-	response := h.mustDeliver(event, "delivered again")
+	response := h.mustDeliver(event, "redelivery")
 	changes := h.collectChanges()
 	if len(changes) > 0 {
-		h.t.Fatalf("gormtest: event %d, delivered again, changed the database again: write inside the handler, and take source and id from what is "+
-			"the same in each delivery; a table that is meant to change at each delivery is for WithExempt%s", event, h.describeOutsideWrites(changes))
+		h.t.Fatalf("gormtest: a duplicate of event %d changed the database%s\n"+
+			"move the write into the handler, and use the same source and event ID for every delivery\n"+
+			"if every delivery should write to this table, pass it to WithExempt", event, h.describeOutsideWrites(changes))
 	}
 	h.requireSameResponse(event, wantResponse, response)
 }
@@ -171,13 +174,14 @@ func (h *harness) requireReplay(event int, wantResponse string) {
 func (h *harness) requireSameResponse(event int, first, second string) {
 	h.t.Helper()
 	if first != second {
-		h.t.Fatalf("gormtest: event %d was answered differently when it was delivered again: %s: answer with what the handler stored by "+
-			"Respond or DoValue; a header that is meant to differ is for WithExempt", event, describeDifference(first, second))
+		h.t.Fatalf("gormtest: a duplicate of event %d got a different response: %s\n"+
+			"return the response that the handler stored with Respond or DoValue\n"+
+			"if a header is expected to differ, pass its name to WithExempt", event, describeDifference(first, second))
 	}
 }
 
-// requireSomeChange fails the test if none of the events so far has changed a row or stored a response with a status below
-// 400. sampleResponse is shown in the failure message.
+// requireSomeChange fails the test if none of the events so far has changed a row or stored a response with a status
+// below 400. sampleResponse is shown in the failure message.
 func (h *harness) requireSomeChange(sampleResponse string) {
 	h.t.Helper()
 	if h.sawRowChange || h.allowNoChanges {
@@ -188,11 +192,12 @@ func (h *harness) requireSomeChange(sampleResponse string) {
 	query := "SELECT EXISTS (SELECT 1 FROM " + h.keyTable + " WHERE response_status < 400 AND response_raw IS NOT NULL)"
 	var responseStored bool
 	if err := h.userPool.QueryRowContext(ctx, query).Scan(&responseStored); err != nil {
-		h.t.Fatalf("gormtest: look for answers: %v", err)
+		h.t.Fatalf("gormtest: check for stored responses: %v", err)
 	}
 	if !responseStored {
-		h.t.Fatalf("gormtest: no event has changed a row: look for a wrong type of event, a wrong path, or data that is missing; the answer was %s; "+
-			"if that is meant, use WithoutRows", abbreviate(sampleResponse))
+		h.t.Fatalf("gormtest: no event changed a row; response: %s\n"+
+			"check the event type, the request path and the test data\n"+
+			"if the handler is not supposed to change rows, use WithoutRows", abbreviate(sampleResponse))
 	}
 }
 
@@ -205,7 +210,7 @@ func (h *harness) collectChanges() changeSet {
 	h.waitForGoroutines()
 	changes, err := h.journal.drain(ctx, h.userPool)
 	if err != nil {
-		h.t.Fatalf("gormtest: read what has changed: %v", err)
+		h.t.Fatalf("gormtest: read the changed rows: %v", err)
 	}
 	if len(changes) > changes.claims() {
 		h.sawRowChange = true
@@ -223,8 +228,8 @@ func (h *harness) waitForGoroutines() {
 			return
 		}
 		if time.Now().After(deadline) {
-			h.t.Fatalf("gormtest: a goroutine of the delivery is still running, at %s: wait for it before the handler returns, or give it a context "+
-				"that ends", strings.Join(positions, ", "))
+			h.t.Fatalf("gormtest: the delivery leaked a goroutine at %s\n"+
+				"wait for it before the handler returns, or stop it by cancelling its context", strings.Join(positions, ", "))
 		}
 		time.Sleep(time.Millisecond)
 	}

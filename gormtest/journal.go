@@ -107,15 +107,15 @@ type changeKind struct {
 	outsideClaimTx bool
 }
 
-// String returns the noun that follows a count in a failure message.
+// String returns the label of a count in a failure message.
 func (k changeKind) String() string {
 	switch {
 	case k.table == "":
-		return "keys"
+		return "claimed keys"
 	case k.outsideClaimTx:
-		return "rows of " + k.table + " outside of the transaction that holds the key"
+		return "rows changed in " + k.table + " outside the handler's transaction"
 	default:
-		return "rows of " + k.table
+		return "rows changed in " + k.table
 	}
 }
 

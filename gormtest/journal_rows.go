@@ -31,7 +31,7 @@ func createRowJournal(r *Recorder, db *gorm.DB, dialectSQL rowJournalSQL) (journ
 	builder := &rowJournalBuilder{recorder: r, db: db, sql: dialectSQL}
 	if err := builder.build(); err != nil {
 		partial := journal{dropStatements: builder.dropStatements}
-		return partial, fmt.Errorf("the test needs a database of its own, and the right to create tables and triggers there: %w", err)
+		return partial, fmt.Errorf("track changed rows: %w; use a separate database with privileges to create tables and triggers", err)
 	}
 	return journal{
 		busyQuery: "SELECT FALSE", // A relayConn rolls back before it reports a crash.

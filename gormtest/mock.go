@@ -45,7 +45,7 @@ func NewMockWith(t testing.TB, dialector func(conn gorm.ConnPool) gorm.Dialector
 	t.Helper()
 	pool, mock, err := sqlmock.New()
 	if err != nil {
-		t.Fatalf("gormtest: make a mock: %v", err)
+		t.Fatalf("gormtest: create a mock: %v", err)
 	}
 	t.Cleanup(func() {
 		mockedPlugins.Delete(mock)
@@ -58,7 +58,7 @@ func NewMockWith(t testing.TB, dialector func(conn gorm.ConnPool) gorm.Dialector
 	db.Logger = withRollbackGuard(t, db.Logger, pluginOn(mock).store)
 	t.Cleanup(func() {
 		if err := mock.ExpectationsWereMet(); err != nil {
-			t.Errorf("gormtest: the code under test did not do all that the test expects: %v", err)
+			t.Errorf("gormtest: unmet SQL expectation: %v", err)
 		}
 	})
 	return db, &Mock{Sqlmock: mock, t: t}

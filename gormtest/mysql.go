@@ -30,7 +30,8 @@ func (mysqlDialect) openPool(r *Recorder) (*sql.DB, error) {
 
 func (mysqlDialect) createJournal(r *Recorder, db *gorm.DB) (journal, error) {
 	return createRowJournal(r, db, rowJournalSQL{
-		tablesQuery:  "SELECT TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA = DATABASE() AND TABLE_TYPE NOT IN ('VIEW', 'SEQUENCE')",
+		tablesQuery: "SELECT TABLE_NAME FROM information_schema.TABLES " +
+			"WHERE TABLE_SCHEMA = DATABASE() AND TABLE_TYPE NOT IN ('VIEW', 'SEQUENCE')",
 		columnsQuery: "SELECT COLUMN_NAME FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = ?",
 		idType:       "BIGINT UNSIGNED",
 		nextID:       "UUID_SHORT()",

@@ -33,14 +33,14 @@ func WithEvents(n int) Option { return func(s *settings) { s.events = max(n, 2) 
 // seconds.
 func WithTimeout(d time.Duration) Option { return func(s *settings) { s.timeout = d } }
 
-// WithExempt excludes intended side effects from the checks. A name is a table that every delivery may write to ("table"
-// or "schema.table"), a response header that may differ between deliveries, or a host that a handler may call.
+// WithExempt excludes intended side effects from the checks. A name is a table that every delivery may write to
+// ("table" or "schema.table"), a response header that may differ between deliveries, or a host that a handler may call.
 func WithExempt(names ...string) Option {
 	return func(s *settings) { s.exempt = append(s.exempt, names...) }
 }
 
-// WithoutRows is for code that only calls other services, and neither changes a row nor stores a response. Without it,
-// [Hammer] and [CrashPoints] fail for such code, because a handler that ignores the event looks the same.
+// WithoutRows allows a handler that neither changes a row nor stores a response, such as one that only calls other
+// services. By default, [Hammer] and [CrashPoints] fail in that case, because the handler may be ignoring the event.
 func WithoutRows() Option { return func(s *settings) { s.allowNoChanges = true } }
 
 func (s settings) isExempt(name string) bool {

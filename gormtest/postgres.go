@@ -44,7 +44,7 @@ func pgxConfigOf(ctx context.Context, pool *sql.DB) (*pgx.ConnConfig, error) {
 	err = conn.Raw(func(driverConn any) error {
 		pgxConn, ok := driverConn.(interface{ Conn() *pgx.Conn })
 		if !ok {
-			return fmt.Errorf("the handle's connection is a %T, and on PostgreSQL the kit works on pgx alone: open a handle by gormtest.Open", driverConn)
+			return fmt.Errorf("unsupported connection type %T: PostgreSQL requires the pgx driver; use gormtest.Open", driverConn)
 		}
 		config = pgxConn.Conn().Config()
 		return nil

@@ -8,7 +8,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
-// postgresJournalSQL creates the journal. Its arguments are the quoted names of the key table and the failures table.
+// postgresJournalSQL creates the journal. Its arguments are the quoted names of the key and failures tables.
 //
 // The trigger function runs with its creator's privileges, because a handler may write under a role that has no access
 // to the schema. It ignores an update that changes nothing, which is harmless to repeat. A partition is watched through
@@ -24,18 +24,20 @@ END $$;
 CREATE TRIGGER gormtest AFTER INSERT ON %[1]s FOR EACH ROW EXECUTE FUNCTION gormtest.note('');
 DO $$ DECLARE name text; BEGIN
 	FOR name IN SELECT oid::regclass FROM pg_class c
-		WHERE relkind IN ('r', 'p') AND NOT relispartition AND relpersistence <> 't' AND oid >= 16384 -- the system's own are below
-		AND oid NOT IN ('gormtest.journal'::regclass, '%[1]s'::regclass, coalesce(to_regclass('%[2]s'), 0)) -- of what failed, which no rollback undoes
-		AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e') -- an extension's
+		WHERE relkind IN ('r', 'p') AND NOT relispartition AND relpersistence <> 't' AND oid >= 16384 -- skip system tables
+		AND oid NOT IN ('gormtest.journal'::regclass, '%[1]s'::regclass, coalesce(to_regclass('%[2]s'), 0)) -- skip our own tables
+		AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e') -- skip extensions
 	LOOP
-		EXECUTE format('CREATE TRIGGER gormtest AFTER INSERT OR UPDATE OR DELETE ON %%s FOR EACH ROW EXECUTE FUNCTION gormtest.note(%%L)', name, name);
+		EXECUTE format('CREATE TRIGGER gormtest AFTER INSERT OR UPDATE OR DELETE ON %%s
+			FOR EACH ROW EXECUTE FUNCTION gormtest.note(%%L)', name, name);
 	END LOOP;
 END $$;`
 
 func (postgresDialect) createJournal(r *Recorder, db *gorm.DB) (journal, error) {
 	_, err := r.userPool.ExecContext(db.Statement.Context, fmt.Sprintf(postgresJournalSQL, r.keyTable, r.failuresTable))
 	if postgres.SQLState(err) == "42P06" { // duplicate_schema
-		return journal{}, fmt.Errorf("another test is at work on this database, or was killed: give each test its own, by Open or DSN (%w)", err)
+		return journal{}, fmt.Errorf("another test is using this database, or was killed while using it: "+
+			"create a database for each test with Open or DSN (%w)", err)
 	}
 	if err != nil {
 		return journal{}, err

@@ -63,7 +63,7 @@ func newTestServer(text string) (*testServer, error) {
 	}
 	s := &testServer{dsn: strings.TrimSpace(text), config: config}
 	if err := s.prepare(); err != nil {
-		return nil, fmt.Errorf("the server of %s: %w", dsnVariable, err)
+		return nil, fmt.Errorf("prepare the test server (%s): %w", dsnVariable, err)
 	}
 	return s, nil
 }

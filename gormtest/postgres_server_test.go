@@ -155,7 +155,7 @@ func TestBadServerErrorsHideThePassword(t *testing.T) {
 func TestDSNOfAnotherDatabase(t *testing.T) {
 	t.Parallel()
 	for dsn, want := range map[string]string{
-		"postgres://u:p%40ss@h:5433/main?application_name=a%20b&sslmode=disable": "postgres://u:p%40ss@h:5433/other?application_name=a%20b&sslmode=disable",
+		"postgres://u:p%40ss@h:5433/main?application_name=a%20b": "postgres://u:p%40ss@h:5433/other?application_name=a%20b",
 		"postgresql://u@h": "postgresql://u@h/other",
 		"postgres://u@h/?dbname=main&sslmode=disable": "postgres://u@h/other?sslmode=disable",
 		"postgres://u@h1:1,h2:2/main":                 "postgres://u@h1:1,h2:2/other",

@@ -69,8 +69,9 @@ type Statement struct {
 
 func (s Statement) isHTTPCall() bool { return s.Conn == 0 }
 
-// Record returns a recorder whose handle, [Recorder.DB], logs every statement that is sent through it or its pool. When
-// the test ends, it fails if either of these happened while a handler's transaction held a key:
+// Record detects side effects outside a handler's transaction. Pass [Recorder.DB] to the code under test: it logs every
+// statement that is sent through it or its pool. At its end, the test fails if either of these happened while a
+// handler's transaction held a key:
 //
 //   - A write or a lock on another connection. It survives the handler's rollback, and is repeated by the next delivery.
 //     The usual causes are a *sql.DB, a goroutine without the handler's context, and idempotency.WithoutScope.
@@ -130,12 +131,12 @@ func (r *Recorder) reportSideEffects() {
 			continue
 		}
 		reported[s.Caller] = true
-		advice := "write by GORM and with the handler's context"
+		advice := "use tx, or GORM with the handler's context"
 		if s.isHTTPCall() {
-			advice = "make the call after the commit, by AfterCommit or from a row that a worker reads"
+			advice = "make the call after the commit, with AfterCommit or an outbox table"
 		}
-		r.t.Errorf("gormtest: %s, at %s, is not in the transaction of the handler of %s: no rollback undoes it, and each run of the handler does it "+
-			"again: %s", abbreviate(s.Text), s.Caller, s.Beside, advice)
+		r.t.Errorf("gormtest: side effect outside the transaction of event %s\n\t%s\n\t\tat %s\n"+
+			"it is not rolled back with the handler, and a retry repeats it: %s", s.Beside, abbreviate(s.Text), s.Caller, advice)
 	}
 }
 

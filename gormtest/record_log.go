@@ -70,8 +70,8 @@ func (r *Recorder) open(db *gorm.DB) error {
 	return nil
 }
 
-// recordSQL logs a statement that is about to be sent on a connection. The driver's spellings of transaction control are
-// normalized.
+// recordSQL logs a statement that is about to be sent on a connection. The driver's spellings of transaction control
+// are normalized.
 func (r *Recorder) recordSQL(conn uint32, text string) {
 	switch {
 	case strings.Contains(text, r.failuresTable): // The library is logging a failed delivery.
@@ -102,7 +102,7 @@ func (r *Recorder) record(s Statement) {
 	r.statements = append(r.statements, s)
 }
 
-// isClaim reports whether a statement tries to claim a key. Only the library inserts into the key table.
+// isClaim reports whether a statement tries to claim a key. Only the library inserts into idempotency_keys.
 func (r *Recorder) isClaim(text string) bool {
 	plainInsert := strings.Replace(text, " OR ABORT", "", 1)
 	return strings.HasPrefix(plainInsert, "INSERT INTO "+r.keyTable)
@@ -123,7 +123,8 @@ func (r *Recorder) releaseKey(conn uint32) {
 	delete(r.heldKeys, conn)
 }
 
-// claimedKeyOf returns "source id" from the first two strings among a claim's arguments. For a batch it uses the first ID.
+// claimedKeyOf returns "source id" from the first two strings among a claim's arguments. For a batch it uses the first
+// ID.
 func claimedKeyOf(args []any) string {
 	var parts []string
 	for _, arg := range args {

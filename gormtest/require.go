@@ -11,32 +11,39 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// RequireKey returns a key's row. It fails the test if the key is not claimed, or if its claim is not committed. If db is
-// in a transaction, that transaction's own claims count too.
+// RequireKey returns an event's row in the idempotency_keys table, and fails the test if there is none. It sees
+// committed keys and, if db is in a transaction, that transaction's own claims.
 func RequireKey(t testing.TB, db *gorm.DB, source, id string) *idempotency.IdempotencyKey {
 	t.Helper()
 	key, err := idempotency.Lookup(t.Context(), db, source, id)
 	if err != nil {
-		t.Fatalf("gormtest: the key %s %s should have been claimed: %v", source, id, err)
+		t.Fatalf("gormtest: key %s %s: got error %q, want a claimed key", source, id, err)
 	}
 	return key
 }
 
-// RequireNoKey fails the test unless the key is unclaimed, or its claim is not committed.
+// RequireNoKey fails the test if an event has a row in the idempotency_keys table. It sees the same keys as
+// [RequireKey].
 func RequireNoKey(t testing.TB, db *gorm.DB, source, id string) {
 	t.Helper()
 	key, err := idempotency.Lookup(t.Context(), db, source, id)
+	if err == nil {
+		t.Fatalf("gormtest: key %s %s: got a key claimed at %v, want none", source, id, key.ClaimedAt)
+	}
 	if !errors.Is(err, idempotency.ErrKeyNotFound) {
-		t.Fatalf("gormtest: the key %s %s should be free: %+v, %v", source, id, key, err)
+		t.Fatalf("gormtest: look up key %s %s: %v", source, id, err)
 	}
 }
 
-// RequireReplayed takes the results of a call of Do. It fails the test unless the call returned the stored response
-// without running its handler.
+// RequireReplayed fails the test unless a call returned the stored response without running its handler. Pass it the
+// results of Idempotent or Do.
 func RequireReplayed(t testing.TB, result *idempotency.Result, err error) {
 	t.Helper()
-	if err != nil || !result.Replayed {
-		t.Fatalf("gormtest: the delivery should have been a replay: %+v, %v", result, err)
+	if err != nil {
+		t.Fatalf("gormtest: got error %q, want a replay", err)
+	}
+	if !result.Replayed {
+		t.Fatalf("gormtest: got a first delivery with status %d, want a replay", result.Status)
 	}
 }
 
@@ -61,11 +68,11 @@ func AgeKeys(t testing.TB, db *gorm.DB, age time.Duration) int64 {
 	return result.RowsAffected
 }
 
-// RequireSingleConn fails the test if code uses a second connection, even to read, while it has a transaction open on the
-// first. Such code deadlocks when the pool is exhausted, and its reads do not see its own transaction's writes.
+// RequireSingleConn fails the test if code uses a second connection, even to read, while it has a transaction open on
+// the first. Such code deadlocks when the pool is exhausted, and its reads do not see its own transaction's writes.
 //
-// code gets a handle like db, whose context ends after [WithTimeout]. Run only one delivery in it: concurrent deliveries
-// would count as each other's second connection.
+// code gets a handle like db, whose context has the timeout of [WithTimeout]. Do not run deliveries concurrently in it:
+// each would be reported as a second connection.
 func RequireSingleConn(t testing.TB, db *gorm.DB, code func(db *gorm.DB) error, opts ...Option) {
 	t.Helper()
 	r := newRecorder(t, db, opts)
@@ -77,13 +84,13 @@ func RequireSingleConn(t testing.TB, db *gorm.DB, code func(db *gorm.DB) error, 
 	err := code(r.db.WithContext(ctx))
 	waitedForConn := r.userPool.Stats().WaitCount > waitsBefore
 	if ctx.Err() != nil && waitedForConn {
-		t.Fatalf("gormtest: the code has waited for a second connection, and the pool has no more: use the transaction's handle")
+		t.Fatalf("gormtest: timed out waiting for a second connection from an exhausted pool: use the transaction's handle")
 	}
 	if err != nil {
-		t.Fatalf("gormtest: the code failed: %v", err)
+		t.Fatalf("gormtest: the code under test failed: %v", err)
 	}
 	if s, ok := findSecondConn(r.Statements()); ok {
-		t.Fatalf("gormtest: while a transaction is open on one connection, a second one is used for %s, at %s: use the transaction's handle",
+		t.Fatalf("gormtest: a second connection was used during a transaction\n\t%s\n\t\tat %s\nuse the transaction's handle",
 			abbreviate(s.Text), s.Caller)
 	}
 }

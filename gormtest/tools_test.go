@@ -47,7 +47,8 @@ func TestToolsWorkOnAnyHandle(t *testing.T) {
 			return openShopWith(t, postgres.Config{DSN: DSN(t)}, gorm.Config{PrepareStmt: true}, idempotency.Config{Table: "my_keys"})
 		},
 		"simple protocol": func(t testing.TB) *gorm.DB {
-			return openShopWith(t, postgres.Config{DSN: DSN(t), PreferSimpleProtocol: true}, gorm.Config{SkipDefaultTransaction: true}, idempotency.Config{})
+			server := postgres.Config{DSN: DSN(t), PreferSimpleProtocol: true}
+			return openShopWith(t, server, gorm.Config{SkipDefaultTransaction: true}, idempotency.Config{})
 		},
 		"pipelined": func(t testing.TB) *gorm.DB {
 			config, err := pgx.ParseConfig(DSN(t))
@@ -61,7 +62,7 @@ func TestToolsWorkOnAnyHandle(t *testing.T) {
 			t.Parallel()
 			for _, tool := range tools {
 				tool(t, open(t), deliver, WithEvents(5))
-				requireFailure(t, "stocks, by UPDATE", func(test *fakeTest) {
+				requireFailure(t, "stocks: UPDATE", func(test *fakeTest) {
 					tool(test, open(t), func(ctx context.Context, db *gorm.DB, event int) (any, error) {
 						return nil, errors.Join(sell(db), db.Transaction(func(tx *gorm.DB) error {
 							_, err := deliver(ctx, tx, event)
@@ -77,7 +78,7 @@ func TestToolsWorkOnAnyHandle(t *testing.T) {
 		})
 	}
 	mocked, _ := NewMock(t)
-	requireFailure(t, "works on pgx alone", func(test *fakeTest) { Record(test, mocked) })
+	requireFailure(t, "requires the pgx driver", func(test *fakeTest) { Record(test, mocked) })
 }
 
 func TestJournalLogsEveryChange(t *testing.T) {
@@ -95,15 +96,21 @@ func TestJournalLogsEveryChange(t *testing.T) {
 		CREATE FUNCTION quietly() RETURNS int LANGUAGE sql AS $$ INSERT INTO audits (id, text) VALUES (9, 'quiet') RETURNING id $$`)
 	h := newHarness(t, db, nil, nil)
 	defer h.close()
+	outside := func(table string, rows int) string {
+		return fmt.Sprintf("map[rows changed in %s outside the handler's transaction:%d]", table, rows)
+	}
 	for _, test := range []struct{ statement, wantCounts string }{
-		{statement: "INSERT INTO audits (id, text) VALUES (7, 'a'), (8, 'b')", wantCounts: "map[rows of audits outside of the transaction that holds the key:2]"},
+		{statement: "INSERT INTO audits (id, text) VALUES (7, 'a'), (8, 'b')", wantCounts: outside("audits", 2)},
 		{statement: "UPDATE audits SET text = text", wantCounts: "map[]"},
-		{statement: "UPDATE audits SET text = 'c' WHERE id = 7", wantCounts: "map[rows of audits outside of the transaction that holds the key:1]"},
+		{statement: "UPDATE audits SET text = 'c' WHERE id = 7", wantCounts: outside("audits", 1)},
 		{statement: "BEGIN; DELETE FROM audits; ROLLBACK", wantCounts: "map[]"},
-		{statement: "SELECT quietly()", wantCounts: "map[rows of audits outside of the transaction that holds the key:1]"},
-		{statement: "UPDATE parts_1 SET id = 1; INSERT INTO parts_1 VALUES (1, 'p')", wantCounts: "map[rows of parts outside of the transaction that holds the key:1]"},
-		{statement: `INSERT INTO "Back office"."it's" VALUES (1, '{}')`, wantCounts: `map[rows of "Back office"."it's" outside of the transaction that holds the key:1]`},
-		{statement: "INSERT INTO idempotency_keys (source, event_id, payload_digest) VALUES ('s', 'e', 'd'); DELETE FROM audits WHERE id = 7", wantCounts: "map[keys:1 rows of audits:1]"},
+		{statement: "SELECT quietly()", wantCounts: outside("audits", 1)},
+		{statement: "UPDATE parts_1 SET id = 1; INSERT INTO parts_1 VALUES (1, 'p')", wantCounts: outside("parts", 1)},
+		{statement: `INSERT INTO "Back office"."it's" VALUES (1, '{}')`, wantCounts: outside(`"Back office"."it's"`, 1)},
+		{
+			statement:  "INSERT INTO idempotency_keys (source, event_id, payload_digest) VALUES ('s', 'e', 'd'); DELETE FROM audits WHERE id = 7",
+			wantCounts: "map[claimed keys:1 rows changed in audits:1]",
+		},
 		{statement: "UPDATE idempotency_keys SET response_status = 200", wantCounts: "map[]"},
 	} {
 		execute(test.statement)
@@ -111,7 +118,7 @@ func TestJournalLogsEveryChange(t *testing.T) {
 			t.Errorf("%s: got %s, want %s", test.statement, got, test.wantCounts)
 		}
 	}
-	requireFailure(t, "another test is at work on this database", func(test *fakeTest) { Hammer(test, db, deliver) })
+	requireFailure(t, "another test is using this database", func(test *fakeTest) { Hammer(test, db, deliver) })
 }
 
 // startEmptyServer starts a server that responds with no body and closes the connection. Closing any httptest.Server
@@ -145,15 +152,15 @@ func TestRecorderFindsSideEffects(t *testing.T) {
 				_, err := r.pool.Exec("INSERT INTO audits (text) VALUES ('paid')")
 				return err
 			},
-			want: "INSERT INTO audits .*, at .*tools_test.go:[0-9]+, is not in the transaction of the handler of shop evt_0",
+			want: "outside the transaction of event shop evt_0.*INSERT INTO audits .*at .*tools_test.go:[0-9]+",
 		},
 		"a write with WithoutScope": {
 			sideEffect: func(r *Recorder) error {
 				return writeAudit(r.DB().WithContext(idempotency.WithoutScope(t.Context())), "paid")
 			},
-			want: `INSERT INTO "audits" .*, at .*handlers_test.go:[0-9]+, is not in`,
+			want: `INSERT INTO "audits" .*at .*handlers_test.go:[0-9]+`,
 		},
-		"an e-mail": {sideEffect: call, want: "GET " + server.URL + "/send, at .*tools_test.go:[0-9]+, is not in"},
+		"an e-mail": {sideEffect: call, want: "GET " + server.URL + `/send\s+at .*tools_test.go:[0-9]+.*AfterCommit`},
 		"a read": {
 			sideEffect: func(r *Recorder) error { return r.pool.QueryRow("SELECT 1").Err() },
 		},
@@ -225,17 +232,17 @@ func TestAssertions(t *testing.T) {
 	t.Parallel()
 	db := openShop(t)
 	RequireNoKey(t, db, "shop", "evt_0")
-	requireFailure(t, "the key shop evt_0 should have been claimed", func(test *fakeTest) { RequireKey(test, db, "shop", "evt_0") })
+	requireFailure(t, "key shop evt_0: .*want a claimed key", func(test *fakeTest) { RequireKey(test, db, "shop", "evt_0") })
 	for replayed := range 2 {
 		result, err := idempotency.Do(db, "shop", "evt_0", nil, pay(0))
 		want := ""
 		if replayed == 0 {
-			want = "should have been a replay"
+			want = "want a replay"
 		}
 		requireFailure(t, want, func(test *fakeTest) { RequireReplayed(test, result, err) })
 	}
-	requireFailure(t, "should have been a replay: .*try again", func(test *fakeTest) { RequireReplayed(test, nil, errTry) })
-	requireFailure(t, "the key shop evt_0 should be free", func(test *fakeTest) { RequireNoKey(test, db, "shop", "evt_0") })
+	requireFailure(t, "try again.*want a replay", func(test *fakeTest) { RequireReplayed(test, nil, errTry) })
+	requireFailure(t, "key shop evt_0: .*want none", func(test *fakeTest) { RequireNoKey(test, db, "shop", "evt_0") })
 
 	claimed := RequireKey(t, db, "shop", "evt_0").ClaimedAt
 	aged := AgeKeys(t, db, time.Hour)
@@ -243,17 +250,17 @@ func TestAssertions(t *testing.T) {
 	if aged != 1 || claimed.Sub(key.ClaimedAt) != time.Hour || !key.CompletedAt.Equal(key.ClaimedAt) {
 		t.Errorf("got %d keys, claimed at %v and completed at %v; want 1, both an hour before %v", aged, key.ClaimedAt, key.CompletedAt, claimed)
 	}
-	requireFailure(t, `a second one is used for SELECT \* FROM "payments", at .*tools_test.go`, func(test *fakeTest) {
+	requireFailure(t, `a second connection .*SELECT \* FROM "payments"\s+at .*tools_test.go`, func(test *fakeTest) {
 		RequireSingleConn(test, db, func(db *gorm.DB) error {
 			return db.Transaction(func(*gorm.DB) error { return db.Find(&[]payment{}).Error })
 		})
 	})
-	requireFailure(t, "the code failed", func(test *fakeTest) {
+	requireFailure(t, "the code under test failed", func(test *fakeTest) {
 		RequireSingleConn(test, db, func(db *gorm.DB) error { return db.Exec("SELECT pg_sleep(60)").Error }, WithTimeout(time.Millisecond))
 	})
 }
 
-// The same number is the same event, if the digest ignores Stripe's count of pending deliveries.
+// Each attempt of an event is a duplicate, if the digest ignores Stripe's count of pending deliveries.
 func TestFixturesAreEvents(t *testing.T) {
 	t.Parallel()
 	db := openShopWith(t, postgres.Config{DSN: DSN(t)}, gorm.Config{}, idempotency.Config{Digest: idempotency.JSONDigest("/pending_webhooks")})

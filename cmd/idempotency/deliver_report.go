@@ -109,6 +109,9 @@ func (r deliveryReport) printText(out io.Writer, note string, columns int) error
 			fmt.Fprintf(out, "\n%s\n", wrapText(paragraph, columns))
 		}
 	}
+	if r.err != nil {
+		fmt.Fprintln(out) // Separate the error, which the caller prints.
+	}
 	return r.err
 }
 

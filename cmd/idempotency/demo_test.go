@@ -19,7 +19,8 @@ func TestDemoIgnoresApplicationDSN(t *testing.T) {
 		t.Fatal(err)
 	}
 	var out bytes.Buffer
-	if status := run(t.Context(), []string{"demo", "--json", "--payloads", dir}, &out, &out); status != 0 || !strings.Contains(out.String(), `"ok": true`) {
+	status := run(t.Context(), []string{"demo", "--json", "--payloads", dir}, &out, &out)
+	if status != 0 || !strings.Contains(out.String(), `"ok": true`) {
 		t.Errorf("got status %d, want 0 and a passing report\n%s", status, &out)
 	}
 }

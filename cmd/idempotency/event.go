@@ -19,8 +19,8 @@ const (
 	standardBody    = `{"type":"invoice.paid","timestamp":"2026-01-02T03:04:05Z","data":{"id":"ID","amount":4200}}`
 )
 
-// eventTemplate is a sample event of one provider. In header and body, ID is replaced with the event's ID and NUMBER with
-// a number derived from it, so that two events never collide in a unique column.
+// eventTemplate is a sample event of one provider. In header and body, ID is replaced with the event's ID and NUMBER
+// with a number derived from it, so that two events never collide in a unique column.
 type eventTemplate struct {
 	// The event ID is in either the payload field idField or the header idHeader. The other one is "".
 	idField  string
@@ -129,8 +129,8 @@ func (t eventTemplate) newEvent(id string, payload []byte) (event, error) {
 	return e, err
 }
 
-// withID returns a payload with id in its ID field, and the ID that it replaced, if any. A payload that already has this
-// ID keeps its formatting, so that its digest matches that of the provider's own delivery.
+// withID returns a payload with id in its ID field, and the ID that it replaced, if any. A payload that already has
+// this ID keeps its formatting, so that its digest matches that of the provider's own delivery.
 func (t eventTemplate) withID(payload []byte, id string) (body []byte, replacedID string, err error) {
 	object, err := t.parseObject(payload)
 	if err != nil {

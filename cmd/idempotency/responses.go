@@ -71,8 +71,8 @@ func (groups responseGroups) add(got response, seconds float64) responseGroups {
 	return append(groups, &responseGroup{response: got, Count: 1, Fastest: seconds, Slowest: seconds})
 }
 
-// reclassifyStored marks an error response as a first response if it matches a stored one. It was then the handler's own
-// result, and not a rejection of the delivery. It returns the number of distinct stored responses.
+// reclassifyStored marks an error response as a first response if it matches a stored one. It was then the handler's
+// own result, and not a rejection of the delivery. It returns the number of distinct stored responses.
 func (groups responseGroups) reclassifyStored() int {
 	stored := map[responseContent]bool{}
 	for _, group := range groups {

@@ -81,7 +81,7 @@ func assertToolFailures(t *testing.T, b backend, code underTest, hammer, crash s
 	assertToolFailure(t, crash, func(t testing.TB) { gormtest.CrashPoints(t, second, code.deliver, opts...) })
 	for _, db := range []*gorm.DB{first, second} {
 		if db.Migrator().HasTable("gormtest_journal") {
-			t.Error("the journal is left behind")
+			t.Error("the journal table was not dropped")
 		}
 		requireNoError(t, orderOnce(db, "afterwards")) // A leftover trigger would fail without the journal table.
 	}
@@ -106,7 +106,7 @@ func TestToolsPassCorrectHandlers(t *testing.T) {
 						return nil
 					}))
 			},
-			"joined": func(db *gorm.DB, id string) error {
+			"inside a transaction": func(db *gorm.DB, id string) error {
 				return db.Transaction(func(tx *gorm.DB) error { return orderOnce(tx, id) })
 			},
 			"the outer handle": func(db *gorm.DB, id string) error {
@@ -125,10 +125,10 @@ func TestToolsPassCorrectHandlers(t *testing.T) {
 }
 
 func TestToolsFindWrongHandlers(t *testing.T) {
-	const again = "changed the database again: .*orders, by "
+	const repeatedWrite = "changed the database.*orders: "
 	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
 		var ran sync.Map
-		for name, fault := range map[string]struct {
+		for name, test := range map[string]struct {
 			code          underTest
 			hammer, crash string
 		}{
@@ -136,24 +136,24 @@ func TestToolsFindWrongHandlers(t *testing.T) {
 				code: func(db *gorm.DB, id string) error {
 					return errors.Join(createOrder(id)(db), doOnce(db, id, noEffect))
 				},
-				hammer: again + "INSERT .*helpers_test.go",
-				crash:  again,
+				hammer: repeatedWrite + "INSERT .*helpers_test.go",
+				crash:  repeatedWrite,
 			},
-			"an update of case alone": {
+			"an update that changes only letter case": {
 				code: func(db *gorm.DB, id string) error {
 					return errors.Join(orderOnce(db, id), db.Exec("UPDATE orders SET event = CASE HEX(event) WHEN '61' THEN 'A' ELSE 'a' END").Error)
 				},
-				hammer: again + "UPDATE .*gormtest_test.go",
-				crash:  again,
+				hammer: repeatedWrite + "UPDATE .*gormtest_test.go",
+				crash:  repeatedWrite,
 			},
 			"a delete before the call": {
 				code: func(db *gorm.DB, id string) error {
 					return errors.Join(db.Exec("DELETE FROM orders").Error, orderOnce(db, id))
 				},
-				hammer: again + "DELETE",
-				crash:  again,
+				hammer: repeatedWrite + "DELETE",
+				crash:  repeatedWrite,
 			},
-			"the effect after the commit": {
+			"a write after the commit": {
 				code: func(db *gorm.DB, id string) error {
 					result, err := idempotency.Do(db, "shop", id, nil, noEffect)
 					if err != nil || result.Replayed {
@@ -162,25 +162,29 @@ func TestToolsFindWrongHandlers(t *testing.T) {
 					return createOrder(id)(db)
 				},
 				hammer: "",
-				crash:  "broke after COMMIT .* changed 0 rows of orders outside .* lost in a crash",
+				crash:  "broke after COMMIT .* in orders outside .*: got 0, .* lost in a crash",
 			},
 			"a handler that does nothing": {
 				code: func(db *gorm.DB, id string) error {
 					return doOnce(db, id, noEffect)
 				},
-				hammer: "no event has changed a row",
-				crash:  "no event has changed a row",
+				hammer: "no event changed a row",
+				crash:  "no event changed a row",
 			},
-			"no call": {code: func(db *gorm.DB, id string) error { return createOrder(id)(db) }, hammer: "claimed no key", crash: "claimed no key"},
-			"an error that is dropped": {
+			"no call": {
+				code:   func(db *gorm.DB, id string) error { return createOrder(id)(db) },
+				hammer: "claimed no idempotency key",
+				crash:  "claimed no idempotency key",
+			},
+			"an ignored error": {
 				code: func(db *gorm.DB, id string) error {
 					_ = doOnce(db, id, createOrder(id), idempotency.WithWait(time.Minute))
 					return nil
 				},
 				hammer: "",
-				crash:  "answered as a success, and nothing of it is committed",
+				crash:  "acknowledged but not committed",
 			},
-			"a handler that remembers": {
+			"a handler that deduplicates in memory": {
 				code: func(db *gorm.DB, id string) error {
 					return doOnce(db, id, func(tx *gorm.DB) error {
 						if _, known := ran.LoadOrStore([2]any{db.ConnPool, id}, true); known {
@@ -190,10 +194,10 @@ func TestToolsFindWrongHandlers(t *testing.T) {
 					})
 				},
 				hammer: "",
-				crash:  "changed 0 rows of orders, .* must not remember",
+				crash:  "rows changed in orders: got 0, .* not in memory",
 			},
 		} {
-			t.Run(name, func(t *testing.T) { assertToolFailures(t, b, fault.code, fault.hammer, fault.crash) })
+			t.Run(name, func(t *testing.T) { assertToolFailures(t, b, test.code, test.hammer, test.crash) })
 		}
 	})
 }
@@ -208,16 +212,18 @@ func TestToolsFindAWriteOutsideTheTransaction(t *testing.T) {
 	t.Parallel()
 	t.Run("server", func(t *testing.T) {
 		forEachBackend(t, mysqlBackends, func(t *testing.T, b backend) {
-			assertToolFailures(t, b, writeOutside, "", "changed 2 rows of orders outside .* the rollback did not undo it")
+			assertToolFailures(t, b, writeOutside, "", "in orders outside .*: got 2, .* was not rolled back")
 			db, _ := b.open(t)
-			assertToolFailure(t, "INSERT INTO `orders` .* handler of shop a:", func(t testing.TB) { requireNoError(t, writeOutside(gormtest.Record(t, db).DB(), "a")) })
+			assertToolFailure(t, "event shop a\\s+INSERT INTO `orders` ", func(t testing.TB) {
+				requireNoError(t, writeOutside(gormtest.Record(t, db).DB(), "a"))
+			})
 			requireNoError(t, writeOutside(gormtest.Record(t, db, gormtest.WithExempt("orders")).DB(), "b"))
 		})
 	})
 	t.Run("one writer", func(t *testing.T) {
 		forEachBackend(t, sqliteBackends, func(t *testing.T, b backend) {
 			db, _ := b.open(t)
-			assertToolFailure(t, "event 0, delivered for the first time, failed", func(t testing.TB) {
+			assertToolFailure(t, `event 0 failed \(first delivery\)`, func(t testing.TB) {
 				gormtest.Hammer(t, db, underTest(writeOutside).deliver, gormtest.WithTimeout(time.Second))
 			})
 		})
@@ -233,7 +239,7 @@ func TestToolsReleaseTheConnectionOfABlockedHandler(t *testing.T) {
 				return createOrder(id)(tx)
 			})
 		})
-		assertToolFailure(t, "had not returned", func(t testing.TB) { gormtest.Hammer(t, db, hangs.deliver, gormtest.WithTimeout(time.Second)) })
+		assertToolFailure(t, "timed out after", func(t testing.TB) { gormtest.Hammer(t, db, hangs.deliver, gormtest.WithTimeout(time.Second)) })
 		assertCounts(t, db, 0, 0)
 	})
 }
@@ -248,7 +254,7 @@ func TestCrashPointsRestoreSessionSettings(t *testing.T) {
 		var same bool
 		requireNoError(t, db.Raw("SELECT @@innodb_lock_wait_timeout = @@global.innodb_lock_wait_timeout").Scan(&same).Error)
 		if !same {
-			t.Error("the connection has kept the setting of a claim")
+			t.Error("innodb_lock_wait_timeout was not restored after a crash")
 		}
 	})
 }
@@ -264,9 +270,9 @@ func TestToolsSupportAnySchema(t *testing.T) {
 		})
 		gormtest.Hammer(t, db.Session(&gorm.Session{PrepareStmt: true}), counts.deliver, gormtest.WithExempt("it's ä"), gormtest.WithEvents(2))
 		assertCounts(t, db, 2, 2)
-		assertToolFailure(t, "claimed no key.*it's ä, by UPDATE", func(t testing.TB) { gormtest.Hammer(t, db, counts.deliver) })
+		assertToolFailure(t, "claimed no idempotency key.*it's ä: UPDATE", func(t testing.TB) { gormtest.Hammer(t, db, counts.deliver) })
 		requireNoError(t, db.Exec("CREATE TABLE gormtest_journal (id INTEGER)").Error)
-		assertToolFailure(t, "needs a database of its own", func(t testing.TB) { gormtest.Hammer(t, db, counts.deliver) })
+		assertToolFailure(t, "use a separate database", func(t testing.TB) { gormtest.Hammer(t, db, counts.deliver) })
 	})
 }
 
@@ -275,7 +281,7 @@ func TestRecorderFindsACallInTheHandler(t *testing.T) {
 		db, _ := b.open(t)
 		server := httptest.NewServer(http.NotFoundHandler())
 		defer server.Close()
-		assertToolFailure(t, "/inside, at .*gormtest_test.go.* handler of shop evt:", func(t testing.TB) {
+		assertToolFailure(t, `event shop evt\s.*/inside\s+at .*gormtest_test.go`, func(t testing.TB) {
 			r := gormtest.Record(t, db)
 			call := func(path string) error {
 				response, err := (&http.Client{Transport: r.Transport(server.Client().Transport)}).Get(server.URL + path)
@@ -301,10 +307,10 @@ func TestRequireSingleConn(t *testing.T) {
 	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
 		db, _ := b.open(t)
 		gormtest.RequireSingleConn(t, db, func(db *gorm.DB) error { return errors.Join(orderOnce(db, "a"), orderOnce(db, "a")) })
-		want := "a second one is used for SELECT .*gormtest_test.go"
+		want := "a second connection was used.*SELECT .*gormtest_test.go"
 		timeout := time.Minute
 		if slices.ContainsFunc(sqliteMemoryBackends, func(m backend) bool { return m.name == b.name }) {
-			want = "waited for a second connection"
+			want = "waiting for a second connection"
 			timeout = 3 * time.Second
 		}
 		assertToolFailure(t, want, func(t testing.TB) {
@@ -323,11 +329,11 @@ func TestAgedKeysAreSwept(t *testing.T) {
 		result, err := idempotency.Do(db, "shop", "old", nil, noEffect)
 		gormtest.RequireReplayed(t, result, err)
 		const age = 31*24*time.Hour + 250*time.Millisecond
-		was := gormtest.RequireKey(t, db, "shop", "old")
+		before := gormtest.RequireKey(t, db, "shop", "old")
 		aged := gormtest.AgeKeys(t, db, age)
-		is := gormtest.RequireKey(t, db, "shop", "old")
-		if aged != 1 || was.ClaimedAt.Sub(is.ClaimedAt) != age || was.CompletedAt.Sub(*is.CompletedAt) != age {
-			t.Errorf("%d keys are aged, from %+v to %+v", aged, was, is)
+		after := gormtest.RequireKey(t, db, "shop", "old")
+		if aged != 1 || before.ClaimedAt.Sub(after.ClaimedAt) != age || before.CompletedAt.Sub(*after.CompletedAt) != age {
+			t.Errorf("got %d keys, changed from %+v to %+v; want 1, older by %v", aged, before, after, age)
 		}
 		requireNoError(t, orderOnce(db, "new"))
 		sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{})
@@ -335,6 +341,6 @@ func TestAgedKeysAreSwept(t *testing.T) {
 		_, err = sweeper.Sweep(t.Context())
 		requireNoError(t, err)
 		gormtest.RequireNoKey(t, db, "shop", "old")
-		assertToolFailure(t, "should be free", func(t testing.TB) { gormtest.RequireNoKey(t, db, "shop", "new") })
+		assertToolFailure(t, "want none", func(t testing.TB) { gormtest.RequireNoKey(t, db, "shop", "new") })
 	})
 }

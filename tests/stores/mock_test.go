@@ -121,7 +121,7 @@ func TestMockHandlerUsesOuterHandleAfterError(t *testing.T) {
 // A wrong handler fails the test even if the test ignores the error of the call.
 func TestMockFindsWrongHandlers(t *testing.T) {
 	type steps []func(*gorm.DB) error
-	const unmet = "did not do all that the test expects"
+	const unmet = "unmet SQL expectation"
 	write := createOrder("e")
 	respond := respondWith(201, 7)
 	cases := map[string]struct {

@@ -30,8 +30,8 @@ func Clean(data []byte) ([]byte, error) {
 	return nil, fmt.Errorf("the payload is not valid JSON: %s at %s", cause, position(data, offset))
 }
 
-// StripBOM returns data without a UTF-8 byte-order mark. It returns an error for UTF-16, which Windows PowerShell writes
-// by default.
+// StripBOM returns data without a UTF-8 byte-order mark. It returns an error for UTF-16, which Windows PowerShell
+// writes by default.
 func StripBOM(data []byte) ([]byte, error) {
 	start := data[:min(len(data), 2)]
 	hasUTF16BOM := string(start) == "\xff\xfe" || string(start) == "\xfe\xff"
