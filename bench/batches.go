@@ -12,9 +12,9 @@ import (
 // batches compares the time per event in batches of different sizes with that of single deliveries, on PostgreSQL.
 func (b *bench) batches() (*table, error) {
 	sizes := []int{10, 100, 500}
-	t := &table{Title: "An event in a batch", Columns: []string{"single delivery, ms"}}
+	t := &table{Title: "Time per event, by batch size", Columns: []string{"single delivery, ms"}}
 	for _, size := range sizes {
-		t.Columns = append(t.Columns, fmt.Sprintf("in a batch of %d ÷ single", size))
+		t.Columns = append(t.Columns, fmt.Sprintf("batch of %d ÷ single", size))
 	}
 	for _, c := range []condition{local, network} {
 		err := b.forEachSetting([]setting{{connections: 1, delay: c.delay}}, func(d *database, clients *clients, _ setting) error {
@@ -22,7 +22,7 @@ func (b *bench) batches() (*table, error) {
 			variants := []variant{func() (float64, error) { return meanLatency(1, d.newEvents(b.perRound(c)), l.withoutResponse) }}
 			for _, size := range sizes {
 				variants = append(variants, func() (float64, error) {
-					took, err := meanBatchLatency(&d.effects, max(1, b.batchEvents/size), size, l)
+					took, err := meanBatchLatency(&d.orderCounter, max(1, b.batchEvents/size), size, l)
 					return took / float64(size), err
 				})
 			}
@@ -45,7 +45,7 @@ func (b *bench) batches() (*table, error) {
 }
 
 // meanBatchLatency delivers count batches of size new events, and returns the mean time per batch in milliseconds.
-func meanBatchLatency(e *effects, count, size int, a approach) (float64, error) {
+func meanBatchLatency(e *orderCounter, count, size int, a approach) (float64, error) {
 	batches := make([][]idempotency.Event, count)
 	for i := range batches {
 		batches[i] = e.newBatch(size)

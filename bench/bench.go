@@ -18,7 +18,7 @@ type options struct {
 	dataDir string
 }
 
-// filters restrict the measures that run on several databases.
+// filters restrict the benchmarks that run on several databases.
 type filters struct{ products, conditions, workloads selection }
 
 // size specifies how much is measured.
@@ -29,11 +29,11 @@ type size struct {
 	batchEvents int
 	// rounds is the number of rounds per comparison, excluding the warm-up.
 	rounds int
-	// limit is the time after which a comparison starts no further round, once it has completed minRounds.
+	// limit is the time after which a comparison stops, once it has completed minRounds.
 	limit time.Duration
 	// keys is the number of keys in a table whose size is measured.
 	keys int
-	// largeTables has the number of keys in each table of the scale measure.
+	// largeTables has the number of keys in each table of the scale benchmark.
 	largeTables []int
 	// sweeps is the number of sweep batches per large table, and sweepBatch the number of keys in each.
 	sweeps, sweepBatch int
@@ -61,8 +61,8 @@ func (s size) perRound(c condition) int {
 // batchesPerRound returns the number of batches per variant and round.
 func (s size) batchesPerRound() int { return max(1, s.deliveries/64) }
 
-// bench holds what all measures share. It starts each server on first use. The servers stop when the process exits,
-// however it exits.
+// bench holds the state that all benchmarks share. It starts each server on first use. The servers stop when the
+// process exits, even after a crash.
 type bench struct {
 	options
 	server  *server
@@ -75,10 +75,10 @@ func newBench(o options) *bench {
 	return &bench{options: o, engines: make(map[string]engine), versions: make(map[string]string)}
 }
 
-// run calls show with the tables of each measure, and then stops the servers.
-func (b *bench) run(measures []measure, show func(*table) error) (err error) {
+// run calls show with the tables of each benchmark, and then stops the servers.
+func (b *bench) run(benchmarks []benchmark, show func(*table) error) (err error) {
 	defer func() { err = errors.Join(err, b.stop()) }()
-	for _, m := range measures {
+	for _, m := range benchmarks {
 		tables, err := m.run(b)
 		if err != nil {
 			return fmt.Errorf("%s: %w", m.name, err)
@@ -94,8 +94,8 @@ func (b *bench) run(measures []measure, show func(*table) error) (err error) {
 }
 
 // update is like run, and also writes each table to the page in dir as soon as it is complete.
-func (b *bench) update(dir string, measures []measure, show func(*table) error) error {
-	return b.run(measures, func(t *table) error {
+func (b *bench) update(dir string, benchmarks []benchmark, show func(*table) error) error {
+	return b.run(benchmarks, func(t *table) error {
 		if err := errors.Join(show(t), updatePage(dir, t.Name, t.String())); err != nil {
 			return err
 		}

@@ -58,14 +58,14 @@ func newDataDir(t *testing.T) string {
 	return dir
 }
 
-// A short run produces every table, and the page has a place for each documented one. The run itself verifies that each
+// A short run produces every table, and the page has a marker for each documented one. The run itself verifies that each
 // variant wrote the expected rows.
 func TestShortRunMeasuresEverything(t *testing.T) {
 	b := shortBench(t, "postgres", "mariadb", "sqlite-cgo", "sqlite-go")
 	b.dataDir = newDataDir(t)
 	tables := make(map[string]*table)
 	rows := make(map[string]int)
-	err := b.run(measures, func(measured *table) error {
+	err := b.run(benchmarks, func(measured *table) error {
 		tables[measured.Name] = measured
 		rows[measured.Name] = len(measured.Rows)
 		assertPlausible(t, measured)
@@ -73,7 +73,7 @@ func TestShortRunMeasuresEverything(t *testing.T) {
 	})
 	want := map[string]int{
 		"response": 16, "no-response": 16, "batch": 16, "connections": 6, "round-trips": 7, "duplicates": 8, "bystander": 6,
-		"batches": 2, "joined": 2, "http": 1, "scale": 1, "scale-size": 1, "at-once": 1, "queue": 1, "allocations": 1, "storage": 4,
+		"batches": 2, "joined": 2, "http": 1, "scale": 1, "scale-size": 1, "concurrent-duplicates": 1, "queue": 1, "allocations": 1, "storage": 4,
 	}
 	if err != nil || !maps.Equal(rows, want) {
 		t.Fatalf("the tables have %v rows, want %v; %v", rows, want, err)
@@ -81,7 +81,7 @@ func TestShortRunMeasuresEverything(t *testing.T) {
 
 	p := committedPage(t)
 	for name := range tables {
-		undocumented := slices.ContainsFunc(measures, func(m measure) bool { return m.name == name && !m.documented })
+		undocumented := slices.ContainsFunc(benchmarks, func(m benchmark) bool { return m.name == name && !m.documented })
 		if _, _, _, err := p.cut(name); (err != nil) != undocumented {
 			t.Errorf("%s: undocumented is %v, but looking for its marker returns %v", name, undocumented, err)
 		}
@@ -113,17 +113,17 @@ func assertPlausible(t *testing.T, measured *table) {
 }
 
 // The run fails if a variant writes nothing, or writes each row twice.
-func TestWrongEffectsFailTheRun(t *testing.T) {
+func TestWrongRowCountFailsTheRun(t *testing.T) {
 	t.Parallel()
 	b := shortBench(t, "sqlite-go")
-	for times, want := range []string{"0 orders of 0 events", "", "8 orders of 4 events"} {
-		deliver := func(e *effects, db *gorm.DB) error {
+	for times, want := range []string{"0 orders for 0 events", "", "8 orders for 4 events"} {
+		deliver := func(e *orderCounter, db *gorm.DB) error {
 			_, err := meanLatency(1, slices.Repeat(e.newEvents(4), times), bare(db))
 			return err
 		}
 		for _, err := range []error{
-			b.forEachSetting([]setting{{connections: 1}}, func(d *database, c *clients, _ setting) error { return deliver(&d.effects, c.gorm) }),
-			b.forEachSite([]condition{local}, func(s *site) error { return deliver(&s.effects, s.bare.db) }),
+			b.forEachSetting([]setting{{connections: 1}}, func(d *database, c *clients, _ setting) error { return deliver(&d.orderCounter, c.gorm) }),
+			b.forEachFixture([]condition{local}, func(s *fixture) error { return deliver(&s.orderCounter, s.bare.db) }),
 		} {
 			wantErr := want != ""
 			if (err != nil) != wantErr || !strings.Contains(fmt.Sprint(err), want) {
@@ -133,7 +133,7 @@ func TestWrongEffectsFailTheRun(t *testing.T) {
 	}
 }
 
-// Drivers ignore some settings that they do not know, so this asks each database whether its commits are durable.
+// Drivers ignore some unknown settings, so this test queries each database for its durability setting.
 func TestOnlyDurableConditionsWaitForTheDisk(t *testing.T) {
 	t.Parallel()
 	isDurable := map[string]string{
@@ -143,7 +143,7 @@ func TestOnlyDurableConditionsWaitForTheDisk(t *testing.T) {
 		"sqlite-go":  `SELECT synchronous = 2 FROM pragma_synchronous`,
 	}
 	b := shortBench(t, slices.Collect(maps.Keys(isDurable))...)
-	err := b.forEachSite([]condition{local, localDurable}, func(s *site) error {
+	err := b.forEachFixture([]condition{local, localDurable}, func(s *fixture) error {
 		for _, pool := range s.pools {
 			var got bool
 			if err := pool.QueryRow(isDurable[s.product.id]).Scan(&got); err != nil {
@@ -160,10 +160,10 @@ func TestOnlyDurableConditionsWaitForTheDisk(t *testing.T) {
 	}
 }
 
-// The hand-written SQL is idempotent too, also if a batch has both new events and duplicates.
+// The hand-written SQL is idempotent, even if a batch has both new events and duplicates.
 func TestHandWrittenBatchSkipsDuplicates(t *testing.T) {
 	t.Parallel()
-	err := shortBench(t, "sqlite-go").forEachSite([]condition{local}, func(s *site) error {
+	err := shortBench(t, "sqlite-go").forEachFixture([]condition{local}, func(s *fixture) error {
 		events := s.newBatch(4)
 		return errors.Join(s.handWritten.batch(events[:2]), s.handWritten.batch(events))
 	})
@@ -220,12 +220,13 @@ func TestLargeTableIsLoadedOnce(t *testing.T) {
 
 func TestInvalidCommandsAreRejected(t *testing.T) {
 	for line, want := range map[string]string{
-		"nonsense":                  "unknown measure",
+		"nonsense":                  "unknown benchmark",
 		"-db oracle":                "unknown name",
 		"-rounds 0":                 "at least 1",
 		"scale":                     "-data",
 		"load":                      "-data",
 		"-data dir -keys 100 scale": "at least",
+		"-update at-once":           "without -update",
 		"-update queue":             "without -update",
 		"-update -db postgres":      "whole tables",
 	} {
@@ -282,8 +283,8 @@ func TestUpdateReplacesOnlyTheMeasuredTable(t *testing.T) {
 		t.Fatal(err)
 	}
 	measured := &table{Columns: []string{"ms"}, Rows: []row{{Name: "new row", Values: []spread{exactly(1.5)}}}}
-	joined := measure{name: "joined", run: oneTable(func(*bench) (*table, error) { return measured, nil })}
-	if err := shortBench(t).update(dir, []measure{joined}, func(*table) error { return nil }); err != nil {
+	joined := benchmark{name: "joined", run: oneTable(func(*bench) (*table, error) { return measured, nil })}
+	if err := shortBench(t).update(dir, []benchmark{joined}, func(*table) error { return nil }); err != nil {
 		t.Fatal(err)
 	}
 

@@ -14,7 +14,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// caller is a way in which an application runs its queries.
+// caller specifies how an application runs its queries.
 type caller struct {
 	name string
 	run  func(query func() error) error
@@ -23,7 +23,7 @@ type caller struct {
 var callers = []caller{
 	{name: "long-lived goroutine", run: func(query func() error) error { return query() }},
 	{name: "new goroutine per query", run: onNewGoroutine},
-	{name: "own pprof labels per query", run: withOwnLabels},
+	{name: "pprof.Do per query", run: withPprofLabels},
 }
 
 func onNewGoroutine(f func() error) error {
@@ -32,16 +32,16 @@ func onNewGoroutine(f func() error) error {
 	return group.Wait()
 }
 
-func withOwnLabels(f func() error) (err error) {
+func withPprofLabels(f func() error) (err error) {
 	pprof.Do(context.Background(), pprof.Labels("route", "/orders"), func(context.Context) { err = f() })
 	return err
 }
 
-// bystander measures queries that have nothing to do with the handler that is running. The handles with and without
+// bystander measures the overhead for unrelated queries while a handler is running. The handles with and without
 // the plugin share one connection.
 func (b *bench) bystander() (*table, error) {
-	t := &table{Title: "An unrelated query while a handler runs", Columns: []string{
-		"First, ms", "First, with the plugin ÷ without", "Create, ms", "Create, with the plugin ÷ without",
+	t := &table{Title: "Unrelated queries while a handler runs", Columns: []string{
+		"First, ms", "First, plugin ÷ no plugin", "Create, ms", "Create, plugin ÷ no plugin",
 	}}
 	return t, b.forEachSetting([]setting{{connections: 2}}, func(d *database, c *clients, _ setting) error {
 		pool, err := c.gorm.DB()
@@ -115,7 +115,7 @@ func (s bystanderStack) compare(n size, events func(int) []string, query func(db
 			round := events(n.deliveries)
 			began := time.Now()
 			for _, event := range round {
-				err := s.caller.run(func() error { return below(s.frames, func() error { return query(db, event) }) })
+				err := s.caller.run(func() error { return atDepth(s.frames, func() error { return query(db, event) }) })
 				if err != nil {
 					return 0, err
 				}
@@ -132,12 +132,12 @@ func (s bystanderStack) compare(n size, events func(int) []string, query func(db
 	return took, err
 }
 
-// below calls f under the given number of stack frames.
+// atDepth calls f with the given number of extra stack frames.
 //
 //go:noinline
-func below(frames int, f func() error) error {
+func atDepth(frames int, f func() error) error {
 	if frames <= 1 {
 		return f()
 	}
-	return below(frames-1, f)
+	return atDepth(frames-1, f)
 }

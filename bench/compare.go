@@ -38,8 +38,8 @@ func (s size) compare(variants ...variant) ([][]float64, error) {
 	return values, nil
 }
 
-// meanLatency delivers events with concurrent workers, and returns the mean time per delivery in milliseconds. The mean
-// includes what a median would hide: on a busy machine, a few deliveries stall while the others overtake them.
+// meanLatency delivers events with concurrent workers, and returns the mean time per delivery in milliseconds. A median
+// would hide the few deliveries that stall on a busy machine.
 func meanLatency(workers int, events []string, deliver deliverFunc) (float64, error) {
 	var next atomic.Int64
 	var working errgroup.Group

@@ -10,18 +10,18 @@ type workload struct {
 	id    string
 	title string
 	// round delivers new events, and returns the mean time per call in milliseconds.
-	round func(size, *site, approach) (float64, error)
+	round func(size, *fixture, approach) (float64, error)
 }
 
 var (
-	withResponse = workload{id: "response", title: "A new event, with a response", round: func(n size, s *site, a approach) (float64, error) {
+	withResponse = workload{id: "response", title: "New events, with a response", round: func(n size, s *fixture, a approach) (float64, error) {
 		return meanLatency(s.condition.connections, s.newEvents(n.perRound(s.condition)), a.withResponse)
 	}}
-	withoutResponse = workload{id: "no-response", title: "A new event, without a response", round: func(n size, s *site, a approach) (float64, error) {
+	withoutResponse = workload{id: "no-response", title: "New events, without a response", round: func(n size, s *fixture, a approach) (float64, error) {
 		return meanLatency(s.condition.connections, s.newEvents(n.perRound(s.condition)), a.withoutResponse)
 	}}
-	inBatches = workload{id: "batch", title: "A batch of 500 new events", round: func(n size, s *site, a approach) (float64, error) {
-		return meanBatchLatency(&s.effects, n.batchesPerRound(), n.batchEvents, a)
+	inBatches = workload{id: "batch", title: "Batches of 500 new events", round: func(n size, s *fixture, a approach) (float64, error) {
+		return meanBatchLatency(&s.orderCounter, n.batchesPerRound(), n.batchEvents, a)
 	}}
 
 	// Batches come last, because they make the tables much larger.
@@ -42,8 +42,8 @@ func newComparison(name, title string) *table {
 
 func rowName(database string, c condition) string { return database + ", " + c.name }
 
-// addComparison adds a row for each library. took has the measurements of [site.approaches].
-func (t *table) addComparison(s *site, took [][]float64) {
+// addComparison adds a row for each library. took has the measurements of [fixture.approaches].
+func (t *table) addComparison(s *fixture, took [][]float64) {
 	bare := took[0]
 	handWritten := took[1]
 	for i, l := range s.libraries {
@@ -63,7 +63,7 @@ func (b *bench) databases() ([]*table, error) {
 			tables = append(tables, newComparison(w.id, w.title))
 		}
 	}
-	return tables, b.forEachSite(conditions, func(s *site) error {
+	return tables, b.forEachFixture(conditions, func(s *fixture) error {
 		for i, w := range selected {
 			took, err := b.compareApproaches(s, w)
 			if err != nil {
@@ -81,8 +81,8 @@ func (b *bench) connections() (*table, error) {
 	for i := range concurrent {
 		concurrent[i].connections = 8
 	}
-	t := newComparison("connections", "A new event with a response, on 8 connections")
-	return t, b.forEachSite(concurrent, func(s *site) error {
+	t := newComparison("connections", "New events with a response, on 8 connections")
+	return t, b.forEachFixture(concurrent, func(s *fixture) error {
 		took, err := b.compareApproaches(s, withResponse)
 		if err != nil {
 			return err
@@ -92,7 +92,7 @@ func (b *bench) connections() (*table, error) {
 	})
 }
 
-func (b *bench) compareApproaches(s *site, w workload) ([][]float64, error) {
+func (b *bench) compareApproaches(s *fixture, w workload) ([][]float64, error) {
 	var variants []variant
 	for _, a := range s.approaches() {
 		variants = append(variants, func() (float64, error) { return w.round(b.size, s, a) })

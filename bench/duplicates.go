@@ -1,11 +1,11 @@
 package main
 
-// duplicates measures replays of a stored response. The library remembers the keys that its process has recently
-// responded to, and looks those up before it claims. Keys that the hand-written SQL has stored stand in for those of
+// duplicates measures replays of a stored response. The library remembers the keys whose responses it has recently
+// stored, and looks them up before it tries to claim them. Keys stored by the hand-written SQL simulate
 // another process.
 func (b *bench) duplicates() (*table, error) {
-	t := &table{Title: "A duplicate", Columns: []string{"hand-written, ms", "same process ÷ hand-written", "another process ÷ hand-written"}}
-	return t, b.forEachSite([]condition{local, network}, func(s *site) error {
+	t := &table{Title: "Duplicates", Columns: []string{"hand-written, ms", "same process ÷ hand-written", "other process ÷ hand-written"}}
+	return t, b.forEachFixture([]condition{local, network}, func(s *fixture) error {
 		redeliver := func(first, second approach) variant {
 			return func() (float64, error) {
 				events := s.newEvents(b.perRound(s.condition))
@@ -26,8 +26,8 @@ func (b *bench) duplicates() (*table, error) {
 		handWritten := took[0]
 		for i, l := range s.libraries {
 			sameProcess := took[1+2*i]
-			anotherProcess := took[2+2*i]
-			t.add(rowName(l.name, s.condition), spreadOf(handWritten), ratio(sameProcess, handWritten), ratio(anotherProcess, handWritten))
+			otherProcess := took[2+2*i]
+			t.add(rowName(l.name, s.condition), spreadOf(handWritten), ratio(sameProcess, handWritten), ratio(otherProcess, handWritten))
 		}
 		t.groupRows()
 		return nil

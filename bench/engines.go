@@ -21,7 +21,7 @@ type product struct {
 	id string
 	// name is the product's name in tables.
 	name string
-	// embedded reports that the database runs in this process, so there is no network.
+	// embedded is set if the database runs in this process, so there is no network.
 	embedded bool
 	// findBinary returns the path of the server, or "". It is nil for a product that needs no installation.
 	findBinary func() string
@@ -72,7 +72,7 @@ type location struct {
 	pipelined func(address string) gorm.Dialector
 }
 
-// postgresEngine uses the server that all measures share.
+// postgresEngine uses the server that all benchmarks share.
 type postgresEngine struct{ server *server }
 
 func startPostgres(b *bench) (engine, error) {

@@ -21,7 +21,7 @@ func selectionVar[T any](flags *flag.FlagSet, s *selection, name, what string, c
 		ids[i] = idOf(choice)
 	}
 	known := strings.Join(ids, ", ")
-	flags.Func(name, "measure only the "+what+" in this comma-separated `list`: "+known, func(list string) error {
+	flags.Func(name, "run only the "+what+" in this comma-separated `list`:\n"+known, func(list string) error {
 		for id := range strings.SplitSeq(list, ",") {
 			if !slices.Contains(ids, id) {
 				return fmt.Errorf("unknown name %q: choose from %s", id, known)
@@ -35,7 +35,7 @@ func selectionVar[T any](flags *flag.FlagSet, s *selection, name, what string, c
 // command is a parsed command line.
 type command struct {
 	options
-	measures   []measure
+	benchmarks []benchmark
 	loadOnly   bool
 	update     bool
 	lines      bool
@@ -45,19 +45,19 @@ type command struct {
 func parseCommand(args []string) (command, error) {
 	c := command{options: options{size: full}}
 	flags := flag.NewFlagSet("bench", flag.ContinueOnError)
-	flags.IntVar(&c.rounds, "rounds", c.rounds, "the maximum `number` of rounds per comparison")
-	flags.IntVar(&c.deliveries, "deliveries", c.deliveries, "the `number` of deliveries per round")
-	flags.DurationVar(&c.limit, "limit", c.limit, "the `time` after which a comparison starts no further round")
-	flags.BoolVar(&c.update, "update", false, "write the tables to docs/performance.md and redraw its plot; by default, run only the measures that it shows")
+	flags.IntVar(&c.rounds, "rounds", c.rounds, "maximum `number` of rounds per comparison")
+	flags.IntVar(&c.deliveries, "deliveries", c.deliveries, "`number` of deliveries per round")
+	flags.DurationVar(&c.limit, "limit", c.limit, "stop starting new rounds of a comparison after this `duration`")
+	flags.BoolVar(&c.update, "update", false, "update the tables and the chart in docs/performance.md;\nby default, run only the benchmarks on that page")
 	flags.BoolVar(&c.lines, "lines", false, "print benchstat's input format instead of tables")
 	flags.StringVar(&c.cpuProfile, "cpuprofile", "", "write a CPU profile of this process to `file`")
-	flags.StringVar(&c.dataDir, "data", "", "keep the large tables of the scale measure in `directory`, and reuse them")
-	flags.Func("keys", "a comma-separated `list` of the sizes of the large tables (default 1000000,10000000,100000000)", c.setLargeTables)
+	flags.StringVar(&c.dataDir, "data", "", "store the scale benchmark's tables in `directory` for reuse")
+	flags.Func("keys", "comma-separated `list` of table sizes for the scale benchmark\n(default 1000000,10000000,100000000)", c.setLargeTables)
 	selectionVar(flags, &c.only.products, "db", "databases", products, func(p product) string { return p.id })
 	selectionVar(flags, &c.only.conditions, "condition", "conditions", conditions, func(c condition) string { return c.id })
 	selectionVar(flags, &c.only.workloads, "workload", "workloads", workloads, func(w workload) string { return w.id })
 	flags.Usage = func() {
-		fmt.Fprintf(flags.Output(), usage, strings.Join(names(), ", "))
+		fmt.Fprintf(flags.Output(), usage, strings.Join(names(), "\n  "))
 		flags.PrintDefaults()
 	}
 	if err := flags.Parse(args); err != nil {
@@ -70,7 +70,7 @@ func parseCommand(args []string) (command, error) {
 		c.loadOnly = true
 		return c, c.requireData()
 	}
-	if err := c.selectMeasures(flags.Args()); err != nil {
+	if err := c.selectBenchmarks(flags.Args()); err != nil {
 		return command{}, err
 	}
 	return c, c.checkFilters()
@@ -83,20 +83,24 @@ func (c *command) requireData() error {
 	return nil
 }
 
-// selectMeasures selects the named measures. Without names, it selects all that the flags allow.
-func (c *command) selectMeasures(named selection) error {
-	for _, name := range named {
+// selectBenchmarks selects the named benchmarks. Without names, it selects all that the flags allow.
+func (c *command) selectBenchmarks(named selection) error {
+	for i, name := range named {
+		if name == "at-once" { // bench/against passes the same name to commits from before the rename.
+			name = "concurrent-duplicates"
+			named[i] = name
+		}
 		if !slices.Contains(names(), name) {
-			return fmt.Errorf("unknown measure %q: choose from %s", name, strings.Join(names(), ", "))
+			return fmt.Errorf("unknown benchmark %q: choose from %s", name, strings.Join(names(), ", "))
 		}
 	}
-	for _, m := range measures {
+	for _, m := range benchmarks {
 		if !named.has(m.name) {
 			continue
 		}
-		err := c.checkMeasure(m)
+		err := c.checkBenchmark(m)
 		if err == nil {
-			c.measures = append(c.measures, m)
+			c.benchmarks = append(c.benchmarks, m)
 		} else if len(named) > 0 {
 			return err
 		}
@@ -104,9 +108,9 @@ func (c *command) selectMeasures(named selection) error {
 	return nil
 }
 
-func (c *command) checkMeasure(m measure) error {
+func (c *command) checkBenchmark(m benchmark) error {
 	if c.update && !m.documented {
-		return fmt.Errorf("%s does not show the measure %q: run it without -update", pageFile, m.name)
+		return fmt.Errorf("the benchmark %q has no table in %s: run it without -update", m.name, pageFile)
 	}
 	if m.needsData {
 		return c.requireData()
@@ -130,8 +134,8 @@ func (c *command) checkFilters() error {
 }
 
 func names() []string {
-	all := make([]string, len(measures))
-	for i, m := range measures {
+	all := make([]string, len(benchmarks))
+	for i, m := range benchmarks {
 		all[i] = m.name
 	}
 	return all
@@ -151,10 +155,12 @@ func (c *command) setLargeTables(list string) error {
 }
 
 const usage = `Usage:
-  go run . [flags] [measure ...]  run the named measures, or all; scale requires -data
-  go run . -data DIR load         load the large tables, without measuring
-  go run . plot                   draw docs/performance.svg from the tables in docs/performance.md
+  go run . [flags] [benchmark ...]  run the named benchmarks (default: all)
+  go run . -data DIR load           load the tables for the scale benchmark
+  go run . plot                     redraw docs/performance.svg from the page
 
-The measures are %s.
+Benchmarks (scale requires -data):
+  %s
 
+Flags:
 `

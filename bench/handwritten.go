@@ -13,8 +13,8 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// keySQL has the INSERTs with which a GORM user would claim keys in the library's table, in one SQL dialect. They skip
-// duplicates. Like the library's, they set completed_at, which other transactions see only after the commit.
+// keySQL holds the hand-written INSERT statements of one SQL dialect. They claim keys in the library's table and skip
+// duplicates. Like the library, they set completed_at, which other transactions see only after the commit.
 type keySQL struct {
 	// claim inserts one key.
 	claim string

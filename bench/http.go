@@ -22,8 +22,8 @@ import (
 // overHTTP compares webhook.Handler with a handler that reads and verifies requests itself, over loopback. It also
 // measures other events during a burst of 1,000 duplicates of one slow event.
 func (b *bench) overHTTP() (*table, error) {
-	t := &table{Title: "A delivery over HTTP", Columns: []string{
-		"own handler, ms", "webhook.Handler ÷ own handler", "duplicate ÷ new event", "new event during the burst ÷ without it",
+	t := &table{Title: "Webhooks over HTTP", Columns: []string{
+		"custom handler, ms", "webhook.Handler ÷ custom handler", "duplicate ÷ new event", "new event, burst ÷ no burst",
 	}}
 	return t, b.forEachSetting([]setting{{connections: 8}}, func(d *database, c *clients, s setting) error {
 		verify := webhook.HMAC("Signature", "", hex.EncodeToString, "secret")
@@ -39,7 +39,7 @@ func (b *bench) overHTTP() (*table, error) {
 			return placeOrder(tx, event.ID)
 		}))
 		defer endpoint.Close()
-		byHand := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		custom := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, 1<<20))
 			_ = verify(r.Header, body)
 			var event struct {
@@ -56,7 +56,7 @@ func (b *bench) overHTTP() (*table, error) {
 				w.WriteHeader(http.StatusInternalServerError)
 			}
 		}))
-		defer byHand.Close()
+		defer custom.Close()
 		client := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 1000}}
 		post := func(url string) deliverFunc {
 			return func(event string) error {
@@ -90,7 +90,7 @@ func (b *bench) overHTTP() (*table, error) {
 			time.Sleep(100 * time.Millisecond) // Wait for the duplicates to arrive.
 			return fresh(endpoint.URL)()
 		}
-		took, err := b.compare(fresh(byHand.URL), fresh(endpoint.URL), replays, duringBurst)
+		took, err := b.compare(fresh(custom.URL), fresh(endpoint.URL), replays, duringBurst)
 		if err != nil {
 			return err
 		}

@@ -12,18 +12,18 @@ import (
 	"runtime/pprof"
 )
 
-// measure produces one or more tables. A table without a name gets that of its measure.
-type measure struct {
+// benchmark produces one or more tables. A table's name defaults to the benchmark's.
+type benchmark struct {
 	name string
 	run  func(*bench) ([]*table, error)
-	// documented reports that docs/performance.md shows the tables.
+	// documented is set if docs/performance.md includes the tables.
 	documented bool
-	// needsData reports that the measure requires a data directory.
+	// needsData is set if the benchmark requires a data directory.
 	needsData bool
 }
 
-// measures lists the measures in the order in which they run.
-var measures = []measure{
+// benchmarks lists the benchmarks in the order in which they run.
+var benchmarks = []benchmark{
 	{name: "databases", run: (*bench).databases, documented: true},
 	{name: "connections", run: oneTable((*bench).connections), documented: true},
 	{name: "round-trips", run: oneTable((*bench).roundTrips), documented: true},
@@ -33,7 +33,7 @@ var measures = []measure{
 	{name: "joined", run: oneTable((*bench).joined), documented: true},
 	{name: "http", run: oneTable((*bench).overHTTP), documented: true},
 	{name: "scale", run: (*bench).scale, documented: true, needsData: true},
-	{name: "at-once", run: oneTable((*bench).concurrent)},
+	{name: "concurrent-duplicates", run: oneTable((*bench).concurrent)},
 	{name: "queue", run: oneTable((*bench).queue)},
 	{name: "allocations", run: oneTable((*bench).allocations)},
 	{name: "storage", run: oneTable((*bench).storage)},
@@ -62,7 +62,7 @@ func main() {
 	}
 }
 
-// isConsumer reports whether this process was started by the queue measure.
+// isConsumer reports whether this process was started by the queue benchmark.
 func isConsumer() bool { return len(os.Args) == 5 && os.Args[1] == "consume" }
 
 func runCommand(args []string) (err error) {
@@ -83,11 +83,11 @@ func runCommand(args []string) (err error) {
 	b := newBench(c.options)
 	switch {
 	case c.update:
-		return b.update(docsDir, c.measures, printTable)
+		return b.update(docsDir, c.benchmarks, printTable)
 	case c.lines:
-		return b.run(c.measures, printLines)
+		return b.run(c.benchmarks, printLines)
 	}
-	if err := b.run(c.measures, printTable); err != nil {
+	if err := b.run(c.benchmarks, printTable); err != nil {
 		return err
 	}
 	_, err = fmt.Print("\n", b.setup())

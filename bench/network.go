@@ -11,7 +11,7 @@ import (
 type proxy struct {
 	listener net.Listener
 
-	// roundTrips is how often a server has responded to data from a client.
+	// roundTrips is the number of times that a server has responded to data from a client.
 	roundTrips atomic.Int64
 }
 

@@ -33,17 +33,17 @@ func TestNetworkAddsLatency(t *testing.T) {
 	}
 	defer conn.Close()
 
-	sent := bytes.Repeat([]byte("some bytes that are carried "), 400_000)
+	sent := bytes.Repeat([]byte("sample data to send and echo"), 400_000)
 	began := time.Now()
 	go func() { _, _ = conn.Write(sent) }()
 	got := make([]byte, len(sent))
 	if _, err := io.ReadFull(conn, got[:1]); err != nil || time.Since(began) < roundTrip {
-		t.Errorf("the first byte came back after %v, %v; want at least %v", time.Since(began), err, roundTrip)
+		t.Errorf("the first byte arrived after %v, %v; want at least %v", time.Since(began), err, roundTrip)
 	}
 	if _, err := io.ReadFull(conn, got[1:]); err != nil || !bytes.Equal(got, sent) {
-		t.Errorf("not what was sent came back: %v", err)
+		t.Errorf("the echoed data differs from the data sent: %v", err)
 	}
 	if took := time.Since(began); took > 100*roundTrip {
-		t.Errorf("it took %v", took)
+		t.Errorf("the transfer took %v, want at most %v", took, 100*roundTrip)
 	}
 }

@@ -23,11 +23,11 @@ const (
 	barHeight   = 18
 	groupHeight = 50
 	longestBar  = 280
-	firstGroup  = 92
-	legendTop   = 398
+	firstGroup  = 140
+	legendTop   = 446
 )
 
-// A panel has a group of bars for each database, under one condition.
+// panels has one panel per condition, each with a group of bars per database.
 var panels = []struct {
 	title     string
 	condition condition
@@ -35,24 +35,25 @@ var panels = []struct {
 	left      int
 }{
 	{title: "Same machine", condition: local, databases: plottedDatabases, left: 200},
-	{title: "0.5 ms network", condition: network, databases: plottedDatabases[:4], left: 560},
+	{title: "Network, 0.5 ms round trip", condition: network, databases: plottedDatabases[:4], left: 560},
 }
 
 // plottedDatabases lists the servers first.
 var plottedDatabases = []string{"PostgreSQL", "PostgreSQL pipelined", "MySQL", "MariaDB", "SQLite with cgo", "SQLite in pure Go"}
 
-// bars are the columns of the table.
+// bars maps each bar of a group to a column of the table.
 var bars = []struct{ class, title, column string }{
 	{class: "sql", title: "hand-written SQL", column: handWrittenColumn},
 	{class: "library", title: "this library", column: libraryColumn},
 }
 
-const head = `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 900 432" role="img" aria-labelledby="title">
-<title id="title">Latency of a new event with a response, relative to the same write in a bare transaction</title>
+const head = `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 900 480" role="img" aria-labelledby="title">
+<title id="title">Latency of a new event with a response, relative to the same write in a bare transaction. Lower is better.</title>
 <style>
 svg { color-scheme: light dark; font: 15px system-ui, -apple-system, "Segoe UI", "DejaVu Sans", sans-serif; }
 text { fill: #1f2328; }
 .page { fill: #fff; }
+.heading { font-size: 18px; font-weight: 600; }
 .title { font-weight: 600; }
 .group { text-anchor: end; }
 .small { font-size: 13px; fill: #59636e; }
@@ -69,7 +70,9 @@ text { fill: #1f2328; }
   .library { fill: #79c0ff; }
 }
 </style>
-<rect class="page" width="900" height="432" rx="8"/>
+<rect class="page" width="900" height="480" rx="8"/>
+<text class="heading" x="24" y="34">Relative latency of a new event (lower is better)</text>
+<text class="small" x="24" y="56">Median, as a multiple of the same write in a bare transaction. The handler stores a response.</text>
 `
 
 // draw returns an SVG image that supports light and dark themes.
@@ -96,8 +99,8 @@ func draw(p page) (string, error) {
 		text(panels[0].left-12, firstGroup+g*groupHeight+barHeight+4, "group", database)
 	}
 	for _, panel := range panels {
-		text(panel.left, 40, "title", panel.title)
-		text(panel.left+bareWidth, firstGroup-18, "small middle", "bare transaction: 1")
+		text(panel.left, firstGroup-44, "title", panel.title)
+		text(panel.left+bareWidth, firstGroup-18, "small middle", "bare transaction = 1")
 		for g, database := range panel.databases {
 			for b, bar := range bars {
 				figure := figures[rowName(database, panel.condition)][bar.column]

@@ -21,7 +21,7 @@ const (
 	batchSize = 500
 )
 
-// queue measures how long several processes take to consume a queue that delivers a tenth of its batches to two of them
+// queue measures how long several processes take to drain a queue. One batch in ten is delivered to two processes
 // concurrently.
 func (b *bench) queue() (*table, error) {
 	batches := max(10, 25*b.keys/batchSize)
@@ -30,7 +30,7 @@ func (b *bench) queue() (*table, error) {
 		began := time.Now()
 		processes := make([]*exec.Cmd, consumers)
 		for i := range processes {
-			processes[i] = exec.CommandContext(context.Background(), os.Args[0], "consume", d.dsn, strconv.Itoa(i), strconv.Itoa(batches)) //nolint:gosec // it runs this program
+			processes[i] = exec.CommandContext(context.Background(), os.Args[0], "consume", d.dsn, strconv.Itoa(i), strconv.Itoa(batches)) //nolint:gosec // It runs this program.
 			processes[i].Stderr = os.Stderr
 			if err := processes[i].Start(); err != nil {
 				return err
@@ -42,7 +42,7 @@ func (b *bench) queue() (*table, error) {
 		}
 		d.placed += batches * batchSize
 		took := milliseconds(began) / 1000
-		t.add("a tenth of them delivered twice", exactly(took), exactly(float64(batches*batchSize)/took))
+		t.add("10% delivered twice", exactly(took), exactly(float64(batches*batchSize)/took))
 		return failed
 	})
 }

@@ -9,7 +9,7 @@ import (
 	"unicode/utf8"
 )
 
-// table holds the results of one measure.
+// table holds the results of one benchmark.
 type table struct {
 	Name    string
 	Title   string

@@ -14,16 +14,16 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// sweptPerRun returns how many keys the scale measure deletes from each table, including the warm-up.
+// sweptPerRun returns how many keys the scale benchmark deletes from each table, including the warm-up.
 func (s size) sweptPerRun() int { return (s.sweeps + 1) * s.sweepBatch }
 
 // scale measures deliveries and sweeps on PostgreSQL tables of different sizes. The tables are interleaved like the
-// variants of other measures.
+// variants of other benchmarks.
 func (b *bench) scale() (_ []*table, err error) {
 	if err := b.load(); err != nil {
 		return nil, err
 	}
-	s, err := startKeptServer(context.Background(), b.dataDir, nil)
+	s, err := startPersistentServer(context.Background(), b.dataDir, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -92,7 +92,7 @@ type scaleRun struct {
 	db      *gorm.DB
 	pool    *sql.DB
 	sweeper *idempotency.Sweeper
-	effects
+	orderCounter
 
 	// fresh and duplicates have the time of each delivery in milliseconds.
 	fresh, duplicates []float64

@@ -33,13 +33,13 @@ var loadSettings = map[string]string{
 	"max_parallel_maintenance_workers": "0",
 }
 
-// startKeptServer starts a server whose files stay in dir, with serverSettings and extra.
-func startKeptServer(ctx context.Context, dir string, extra map[string]string) (*server, error) {
+// startPersistentServer starts a server that keeps its files in dir. It applies extra on top of serverSettings.
+func startPersistentServer(ctx context.Context, dir string, extra map[string]string) (*server, error) {
 	dir, err := filepath.Abs(dir)
 	if err != nil {
 		return nil, err
 	}
-	password, err := keptPassword(dir)
+	password, err := persistentPassword(dir)
 	if err != nil {
 		return nil, err
 	}
@@ -51,8 +51,8 @@ func startKeptServer(ctx context.Context, dir string, extra map[string]string) (
 	})
 }
 
-// keptPassword returns the password of the server in dir, and generates it on first use.
-func keptPassword(dir string) (string, error) {
+// persistentPassword returns the password of the server in dir, and generates it on first use.
+func persistentPassword(dir string) (string, error) {
 	file := filepath.Join(dir, "password")
 	stored, err := os.ReadFile(file) //nolint:gosec // The user chooses the directory.
 	if !errors.Is(err, fs.ErrNotExist) {
@@ -84,7 +84,7 @@ func loadedEvent(n int) string {
 // load loads the large tables that are missing from the data directory.
 func (b *bench) load() (err error) {
 	ctx := context.Background()
-	s, err := startKeptServer(ctx, b.dataDir, loadSettings)
+	s, err := startPersistentServer(ctx, b.dataDir, loadSettings)
 	if err != nil {
 		return err
 	}
@@ -97,7 +97,7 @@ func (b *bench) load() (err error) {
 	return s.exec(ctx, "CHECKPOINT")
 }
 
-// ensureLoaded loads the table if it is new, or if earlier runs have left it fewer than backlog expired keys.
+// ensureLoaded loads the table if it is new, or if fewer than backlog expired keys remain after earlier runs.
 func (t largeTable) ensureLoaded(ctx context.Context, s *server, backlog int) error {
 	const duplicateDatabase = "42P04"
 	err := s.exec(ctx, "CREATE DATABASE "+t.database())
@@ -113,7 +113,7 @@ func (t largeTable) ensureLoaded(ctx context.Context, s *server, backlog int) er
 		return err
 	}
 
-	// Sweeps delete the oldest keys, so this one is the last expired key that a run can still leave.
+	// Sweeps delete the oldest keys first, so if this key exists, enough expired keys remain.
 	var loaded bool
 	err = pool.QueryRow(ctx, `SELECT EXISTS (SELECT FROM idempotency_keys WHERE source = $1 AND event_id = $2)`,
 		source, loadedEvent(max(0, t.expired()-backlog))).Scan(&loaded)
@@ -129,7 +129,7 @@ func (t largeTable) ensureLoaded(ctx context.Context, s *server, backlog int) er
 }
 
 // indexStatements returns statements that drop each index of the key table, and that recreate it. The primary key comes
-// first, because its sort needs the most disk space. Its pages are left 70% full, as random inserts leave them.
+// first, because its sort needs the most disk space. Its pages are left 70% full, as they are after random inserts.
 const indexStatements = `SELECT
   CASE WHEN indisprimary THEN format('ALTER TABLE idempotency_keys DROP CONSTRAINT %s', indexrelid::regclass)
     ELSE format('DROP INDEX %s', indexrelid::regclass) END,

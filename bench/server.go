@@ -45,11 +45,11 @@ func startServer(ctx context.Context, options pgserver.Options) (*server, error)
 //go:embed tables.sql
 var tables string
 
-// database belongs to one measure. It is removed when the server stops.
+// database belongs to one benchmark. It is removed when the server stops.
 type database struct {
 	dsn  string
 	pool *pgxpool.Pool // pool runs the statements that are not measured.
-	effects
+	orderCounter
 }
 
 func newDatabaseName() string { return "bench_" + strings.ToLower(rand.Text()) }
@@ -91,13 +91,13 @@ func (s *server) create(ctx context.Context) (*database, error) {
 	return d, err
 }
 
-// effects counts the orders that a database must contain.
-type effects struct{ placed int }
+// orderCounter counts the orders that a database is expected to contain.
+type orderCounter struct{ placed int }
 
 const countOrders = `SELECT count(*), count(DISTINCT event) FROM orders`
 
 // newEvents returns the IDs of n events to deliver. Each must create one order.
-func (e *effects) newEvents(n int) []string {
+func (e *orderCounter) newEvents(n int) []string {
 	events := make([]string, n)
 	for i := range events {
 		events[i] = newEvent()
@@ -107,7 +107,7 @@ func (e *effects) newEvents(n int) []string {
 }
 
 // newBatch is like newEvents for a batch.
-func (e *effects) newBatch(n int) []idempotency.Event {
+func (e *orderCounter) newBatch(n int) []idempotency.Event {
 	events := make([]idempotency.Event, n)
 	for i, id := range e.newEvents(n) {
 		events[i] = idempotency.Event{ID: id, Body: payload}
@@ -115,14 +115,14 @@ func (e *effects) newBatch(n int) []idempotency.Event {
 	return events
 }
 
-// check verifies the result of countOrders, so that a variant cannot be fast by doing the wrong thing.
-func (e *effects) check(counted pgx.Row) error {
+// check verifies the result of countOrders, so that an incorrect variant fails the run.
+func (e *orderCounter) check(counted pgx.Row) error {
 	var orders, events int
 	if err := counted.Scan(&orders, &events); err != nil {
-		return fmt.Errorf("count the effects: %w", err)
+		return fmt.Errorf("count the orders: %w", err)
 	}
 	if orders != e.placed || events != e.placed {
-		return fmt.Errorf("there are %d orders of %d events, want one of each of %d: the figures mean nothing", orders, events, e.placed)
+		return fmt.Errorf("invalid results: got %d orders for %d events, want one order for each of %d events", orders, events, e.placed)
 	}
 	return nil
 }

@@ -1,4 +1,4 @@
--- Every handler inserts an order. There is no unique constraint, so a reprocessed event shows.
+-- Every handler inserts an order. There is no unique constraint, so a reprocessed event creates a second row.
 CREATE TABLE orders (
   id    bigserial PRIMARY KEY,
   event text NOT NULL

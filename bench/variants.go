@@ -44,7 +44,7 @@ func bare(db *gorm.DB) deliverFunc {
 	}
 }
 
-// handler specifies how long a handler works in addition to its write, and its response.
+// handler specifies a handler's response, and how long it runs in addition to its write.
 type handler struct {
 	work     time.Duration
 	response json.RawMessage
@@ -66,8 +66,8 @@ func (h handler) library(db *gorm.DB) deliverFunc {
 	}
 }
 
-// onPgx implements the same protocol on a minimal table of its own, using only pgx. The statements are those of the
-// article on which the project is based.
+// onPgx implements the same protocol on a separate, minimal table, using only pgx. The statements come from the article
+// on which the project is based.
 func (h handler) onPgx(pool *pgxpool.Pool) deliverFunc {
 	return func(event string) error {
 		ctx := context.Background()

@@ -6,11 +6,11 @@
 --
 -- Then, in a second terminal:
 --
---   chromium --headless --hide-scrollbars --window-size=1280,900 --screenshot=docs/web-ui.png http://127.0.0.1:8090/
+--   chromium --headless --hide-scrollbars --window-size=1280,884 --screenshot=docs/web-ui.png http://127.0.0.1:8090/
 
 -- Three days of events, with more of them around 14:00 UTC.
 WITH RECURSIVE tick(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM tick WHERE n < 20000),
-candidate AS (SELECT n, datetime('now', -13 * n || ' seconds') AS at FROM tick),
+candidate AS (SELECT n, datetime('now', (-13 * n) || ' seconds') AS at FROM tick),
 event AS MATERIALIZED (
   SELECT n, at, abs(random() % 10) AS share, lower(hex(randomblob(16))) AS id
   FROM candidate
@@ -36,7 +36,7 @@ FROM delivery;
 WITH RECURSIVE tick(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM tick WHERE n < 12)
 INSERT INTO idempotency_keys_failures (source, event_id, times, first_at, last_at, reason)
 SELECT 'stripe', 'evt_' || lower(hex(randomblob(12))), 1 + n % 4,
-  datetime('now', -2717 * (n + n % 4) || ' seconds') || '.000000',
-  datetime('now', -2717 * n || ' seconds') || '.000000',
+  datetime('now', (-2717 * (n + n % 4)) || ' seconds') || '.000000',
+  datetime('now', (-2717 * n) || ' seconds') || '.000000',
   CASE n % 3 WHEN 0 THEN 'context deadline exceeded' WHEN 1 THEN 'customer not found' ELSE 'record not found' END
 FROM tick;

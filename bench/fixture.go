@@ -37,8 +37,8 @@ var (
 	conditions = []condition{local, localDurable, network, networkDurable}
 )
 
-// site is a migrated database, with the approaches that are compared on it. Each has its own pool.
-type site struct {
+// fixture is a migrated database, with the approaches that are compared on it. Each has its own pool.
+type fixture struct {
 	product   product
 	condition condition
 
@@ -50,12 +50,12 @@ type site struct {
 	// proxy is nil if the condition has no delay.
 	proxy *proxy
 	pools []*sql.DB
-	effects
+	orderCounter
 }
 
-// forEachSite calls measure for each selected product under each selected condition that applies to it, on a new
+// forEachFixture calls measure for each selected product under each selected condition that applies to it, on a new
 // database. It then verifies the number of orders.
-func (b *bench) forEachSite(conditions []condition, measure func(*site) error) error {
+func (b *bench) forEachFixture(conditions []condition, measure func(*fixture) error) error {
 	for _, p := range products {
 		applicable := slices.DeleteFunc(slices.Clone(conditions), func(c condition) bool {
 			needsServer := c.delay > 0 || c.connections > 1
@@ -73,7 +73,7 @@ func (b *bench) forEachSite(conditions []condition, measure func(*site) error) e
 			return fmt.Errorf("%s: %w", p.name, err)
 		}
 		for _, c := range applicable {
-			if err := b.measureSite(e, &site{product: p, condition: c}, measure); err != nil {
+			if err := b.measureFixture(e, &fixture{product: p, condition: c}, measure); err != nil {
 				return fmt.Errorf("%s, %s: %w", p.name, c.name, err)
 			}
 		}
@@ -81,7 +81,7 @@ func (b *bench) forEachSite(conditions []condition, measure func(*site) error) e
 	return nil
 }
 
-func (b *bench) measureSite(e engine, s *site, measure func(*site) error) error {
+func (b *bench) measureFixture(e engine, s *fixture, measure func(*fixture) error) error {
 	defer s.close()
 	if err := s.open(e); err != nil {
 		return err
@@ -98,7 +98,7 @@ func (b *bench) measureSite(e engine, s *site, measure func(*site) error) error 
 }
 
 // open creates and migrates a database, and connects each approach to it.
-func (s *site) open(e engine) error {
+func (s *fixture) open(e engine) error {
 	at, err := e.create(s.condition.commits)
 	if err != nil {
 		return err
@@ -131,7 +131,7 @@ func (s *site) open(e engine) error {
 	return s.addLibrary(s.product.name+" pipelined", at.pipelined(address))
 }
 
-func (s *site) addLibrary(name string, dialector gorm.Dialector) error {
+func (s *fixture) addLibrary(name string, dialector gorm.Dialector) error {
 	db, err := s.connect(dialector)
 	if err != nil {
 		return err
@@ -140,7 +140,7 @@ func (s *site) addLibrary(name string, dialector gorm.Dialector) error {
 	return usePlugin(db)
 }
 
-func (s *site) connect(dialector gorm.Dialector) (*gorm.DB, error) {
+func (s *fixture) connect(dialector gorm.Dialector) (*gorm.DB, error) {
 	db, pool, err := openPlain(dialector, s.condition.connections)
 	if err != nil {
 		return nil, err
@@ -150,7 +150,7 @@ func (s *site) connect(dialector gorm.Dialector) (*gorm.DB, error) {
 }
 
 // approaches returns the bare transaction, the hand-written SQL and the libraries, in that order.
-func (s *site) approaches() []approach {
+func (s *fixture) approaches() []approach {
 	all := []approach{s.bare, s.handWritten}
 	for _, l := range s.libraries {
 		all = append(all, l)
@@ -158,7 +158,7 @@ func (s *site) approaches() []approach {
 	return all
 }
 
-func (s *site) close() {
+func (s *fixture) close() {
 	for _, pool := range s.pools {
 		_ = pool.Close()
 	}

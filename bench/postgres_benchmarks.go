@@ -58,8 +58,8 @@ func (b *bench) forEachSetting(settings []setting, measure func(*database, *clie
 	return d.check(d.pool.QueryRow(ctx, countOrders))
 }
 
-// concurrent measures the time until 64 concurrent deliveries of a new event all have the response. The handler takes 5
-// ms.
+// concurrent measures how long 64 concurrent deliveries of one new event take to receive the response. The handler
+// takes 5 ms.
 func (b *bench) concurrent() (*table, error) {
 	const deliveries = 64
 	h := handler{work: 5 * time.Millisecond, response: defaultHandler.response}
@@ -87,7 +87,7 @@ func (b *bench) concurrent() (*table, error) {
 // joined measures a handler's write that reaches the transaction only through the context, as in code that has no tx.
 // The first 60 such writes each get a savepoint.
 func (b *bench) joined() (*table, error) {
-	t := &table{Title: "A handler's write", Columns: []string{"on tx, ms", "through the context ÷ on tx"}}
+	t := &table{Title: "Writes that join through the context", Columns: []string{"using tx, ms", "using the context ÷ using tx"}}
 	return t, b.forEachSetting([]setting{{connections: 1, delay: networkDelay}}, func(d *database, c *clients, _ setting) error {
 		writes := func(db *gorm.DB, handle func(tx *gorm.DB) *gorm.DB) variant {
 			return func() (took float64, err error) {
@@ -135,11 +135,11 @@ func (b *bench) allocations() (*table, error) {
 	})
 }
 
-// storage fills a table from eight connections, because a page needs room for the responses of all keys that are
-// claimed on it concurrently.
+// storage measures the disk usage per key. It uses eight connections, because a page needs room for the responses of
+// all keys that are claimed on it concurrently.
 func (b *bench) storage() (*table, error) {
-	t := &table{Title: fmt.Sprintf("A table of %s keys with a response", thousands(b.keys)), Columns: []string{
-		"bytes per key", "minimal table, bytes per key", "HOT share of completions, %",
+	t := &table{Title: fmt.Sprintf("Disk usage of %s keys with a response", thousands(b.keys)), Columns: []string{
+		"bytes per key", "minimal table, bytes per key", "HOT updates, %",
 	}}
 	for _, size := range []int{60, 300, 900, 1500} {
 		err := b.forEachSetting([]setting{{connections: 8}}, func(d *database, c *clients, s setting) error {
