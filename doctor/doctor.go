@@ -73,8 +73,8 @@ type Report struct {
 // keys that a longer retention protects. Only ctx limits its duration. The checks "deleted-early", "long-holder" and
 // "incomplete-claims" are not available on these databases.
 //
-// A problem with the table is a finding, not an error. Inspect returns an error, and no report, if a check could not run:
-// db is invalid or in a transaction, ctx is done, or the database returned an error.
+// A problem with the table is a finding, not an error. Inspect returns an error, and no report, if a check could not
+// run: db is invalid or in a transaction, ctx is done, or the database returned an error.
 func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
 	config, err := idempotency.ConfigOf(db)
 	if err != nil {

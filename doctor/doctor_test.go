@@ -20,7 +20,8 @@ import (
 // days.
 func insert(source string, keys, days int) string {
 	return fmt.Sprintf(`INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, expires_at)
-		SELECT '%s', n::text, '', at, at, at + interval '30 days' FROM generate_series(1, %d) AS n, LATERAL (SELECT now() - interval '%d days' * n / %[2]d AS at) AS age;`, source, keys, days)
+		SELECT '%s', n::text, '', at, at, at + interval '30 days'
+		FROM generate_series(1, %d) AS n, LATERAL (SELECT now() - interval '%d days' * n / %[2]d AS at) AS age;`, source, keys, days)
 }
 
 // A table in normal use has no findings. Each problem has its own finding, with a remedy and a heading in the runbook.
@@ -35,7 +36,8 @@ func TestInspect(t *testing.T) {
 	const createBrin = "CREATE INDEX CONCURRENTLY " + brin + " ON public.idempotency_keys USING brin (claimed_at) WITH (autosummarize = on)"
 	const oddTimes = `INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at)
 		SELECT 'x', at, '', at::timestamptz, now() FROM unnest(ARRAY['infinity', '294276-12-31 23:59:59', '2999-01-01']) AS at;`
-	partitioned := `DROP TABLE idempotency_keys; CREATE TABLE idempotency_keys (LIKE healthy INCLUDING DEFAULTS, PRIMARY KEY (source, event_id)) PARTITION BY HASH (source, event_id);
+	partitioned := `DROP TABLE idempotency_keys;
+		CREATE TABLE idempotency_keys (LIKE healthy INCLUDING DEFAULTS, PRIMARY KEY (source, event_id)) PARTITION BY HASH (source, event_id);
 		CREATE TABLE part PARTITION OF idempotency_keys FOR VALUES WITH (MODULUS 1, REMAINDER 0)`
 	const hourLater = `DO $$ BEGIN EXECUTE 'CREATE OR REPLACE VIEW pg_catalog.pg_stat_activity AS ' || replace(
 		pg_get_viewdef('pg_catalog.pg_stat_activity'::regclass), 's.xact_start', 's.xact_start - interval ''1 hour'' AS xact_start'); END $$;`
@@ -92,19 +94,24 @@ func TestInspect(t *testing.T) {
 			change: insert("old", 3000, 60),
 			want:   `overdue-keys warning|1,4|of 13,000. Source "old" has the most|Sweeper`,
 		},
-		"expired less than a day ago": {change: insert("old", 100, 30) + "UPDATE idempotency_keys SET expires_at = expires_at - interval '20 hours' WHERE source = 'old'"},
+		"expired less than a day ago": {
+			change: insert("old", 100, 30) + "UPDATE idempotency_keys SET expires_at = expires_at - interval '20 hours' WHERE source = 'old'",
+		},
 		"expired keys from an earlier version": {
 			change: insert("old", 3000, 60) + "UPDATE idempotency_keys SET expires_at = NULL WHERE source = 'old'",
 			want:   "overdue-keys warning|1,4|of 13,000",
 		},
-		"keys with a longer retention": {change: insert("old", 3000, 60) + "UPDATE idempotency_keys SET expires_at = now() + interval '1 day' WHERE source = 'old'"},
+		"keys with a longer retention": {
+			change: insert("old", 3000, 60) + "UPDATE idempotency_keys SET expires_at = now() + interval '1 day' WHERE source = 'old'",
+		},
 		"another program's DELETE": {
 			change: oddTimes + "DELETE FROM idempotency_keys WHERE claimed_at < now() - interval '7 days'",
 			want:   "deleted-early critical|7|retention is 30 days|will be reprocessed",
 		},
 		"extreme claim times": {change: oddTimes},
 		"few keys in a large table": {change: `TRUNCATE idempotency_keys;
-			INSERT INTO idempotency_keys (source, event_id, payload_digest) SELECT 'big', n::text, convert_to(repeat('x', 1500), 'UTF8') FROM generate_series(1, 10000) AS n;` +
+			INSERT INTO idempotency_keys (source, event_id, payload_digest)
+			SELECT 'big', n::text, convert_to(repeat('x', 1500), 'UTF8') FROM generate_series(1, 10000) AS n;` +
 			insert("shop", 300, 30) + `DELETE FROM idempotency_keys WHERE source = 'big'; ANALYZE idempotency_keys`},
 		"other tables are distributed": {
 			change: `CREATE TABLE pg_catalog.pg_dist_partition (logicalrelid regclass, colocationid int, repmodel "char");
@@ -115,7 +122,8 @@ func TestInspect(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			db := gormtest.Open(t)
-			const prepare = "ALTER TABLE idempotency_keys SET (autovacuum_enabled = off); CREATE TABLE healthy (LIKE idempotency_keys); SET allow_system_table_mods = on;"
+			const prepare = "ALTER TABLE idempotency_keys SET (autovacuum_enabled = off); " +
+				"CREATE TABLE healthy (LIKE idempotency_keys); SET allow_system_table_mods = on;"
 			if err := db.Exec(prepare + insert("shop", 10_000, 30) + "ANALYZE idempotency_keys;" + test.change).Error; err != nil {
 				t.Fatal(err)
 			}

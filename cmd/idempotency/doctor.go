@@ -65,7 +65,8 @@ code. Early deletion can be detected only on PostgreSQL.`,
 	return command
 }
 
-// addSkippedChecks lists the checks that could not run, so that the absence of their findings is not mistaken for health.
+// addSkippedChecks lists the checks that could not run, so that the absence of their findings is not mistaken for
+// health.
 func (a *application) addSkippedChecks(ctx context.Context, r *idempotency.Report, dialect string) {
 	switch {
 	case !a.admin.DetectsEarlyDeletion():

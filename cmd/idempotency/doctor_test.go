@@ -21,7 +21,8 @@ func TestDoctorWithoutRetention(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		runSteps(t, dsn, []step{
 			{durableCommits(t) + expiringKeys(t, "shop", 40, 60), "doctor", 0, "Findings: 0\n\nNOT CHECKED  deleted-early\n"},
-			{dropIndex(t, "idempotency_keys", "idx_idempotency_keys_claimed_at"), "doctor", 2, "Findings: 1\n\nWARNING  missing-index\n|NOT CHECKED  incomplete-claims"},
+			{dropIndex(t, "idempotency_keys", "idx_idempotency_keys_claimed_at"), "doctor", 2,
+				"Findings: 1\n\nWARNING  missing-index\n|NOT CHECKED  incomplete-claims"},
 		})
 		var out, errs bytes.Buffer
 		if status := run(t.Context(), []string{"doctor", "--json", "--dsn", dsn}, &out, &errs); status != exitFindings {

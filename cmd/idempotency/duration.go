@@ -14,7 +14,8 @@ const (
 	weekDuration = 7 * dayDuration
 )
 
-// durationTerm matches the first number of a duration, its unit if it has one, and the separator before the next number.
+// durationTerm matches the first number of a duration, its unit if it has one, and the separator before the next
+// number.
 var durationTerm = regexp.MustCompile(`^(\d+\.?\d*|\.\d+)\s*(?:(\pL+)(?:\s*,)?\s*)?`)
 
 var (
@@ -24,8 +25,9 @@ var (
 	errDurationOverflow  = errors.New("the duration is too long: the maximum is about 292 years")
 )
 
-// parseDuration parses the value of a duration flag. It accepts the format of [time.ParseDuration], and also days, weeks,
-// spaces and unit names: "1d12h", "1.5w", "30 days". A day is 24 hours. Zero is valid, and negative durations are not.
+// parseDuration parses the value of a duration flag. It accepts the format of [time.ParseDuration], and also days,
+// weeks, spaces and unit names: "1d12h", "1.5w", "30 days". A day is 24 hours. Zero is valid, and negative durations
+// are not.
 func parseDuration(text string) (time.Duration, error) {
 	rest, isNegative := strings.CutPrefix(strings.TrimSpace(text), "-")
 	if !isNegative {

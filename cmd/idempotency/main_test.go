@@ -54,7 +54,7 @@ func TestBadInput(t *testing.T) {
 			{"nonsense", "unknown command|idempotency --help"},
 			{"migrate nonsense", "unknown command|idempotency migrate --help"},
 			{"stats --nonsense", "unknown flag"},
-			{"show", "show wants the ID of an event, or SOURCE and ID|idempotency show --help"},
+			{"show", "show requires an event ID|idempotency show --help"},
 			{"show shop " + strings.Repeat("x", 1025), "invalid key"},
 			{"stats --table a;b", "--table: "},
 			{"retain", `"retention", "source" not set|idempotency retain --help`},
@@ -103,8 +103,8 @@ func TestBadDSN(t *testing.T) {
 	}
 }
 
-// closedAddress returns a loopback address that rejects connections until the test ends. It is the client side of an open
-// connection, so no other test can start listening on its port.
+// closedAddress returns a loopback address that rejects connections until the test ends. It is the client side of an
+// open connection, so no other test can start listening on its port.
 func closedAddress(t *testing.T) string {
 	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")

@@ -86,6 +86,8 @@ func (m *migrator) newUp() *cobra.Command {
 	command := &cobra.Command{
 		Use:   "up",
 		Short: "Apply pending migrations and validate the schema",
+		Long: `Apply pending migrations and validate the schema. It is safe to run this on
+every deploy, and from several processes concurrently.`,
 		Example: `  idempotency migrate up --dsn postgres://user@localhost:5432/shop
 
   # Create a SQLite file

@@ -38,7 +38,7 @@ redelivered events are reprocessed.`,
 				return err
 			}
 			if len(before) == 0 && m.isTableUsable(command, pool) {
-				defer printStderrNote(command, m.versionedElsewhere()+` Roll it back the same way, for example with "goose down".`)
+				defer printNotes(command, m.versionedElsewhere()+` Roll it back the same way, for example with "goose down".`)
 			}
 			if !yes {
 				if err := m.confirmRollback(command, before); err != nil {

@@ -51,7 +51,7 @@ func (m *migrator) export(command *cobra.Command, args []string) error {
 		fmt.Fprintln(out, path)
 	}
 	if m.dialect == "" {
-		printStderrNote(command, "For another database, delete these files and export again with --dialect.")
+		printNotes(command, "If you use another database, delete these files and export again with --dialect.")
 	}
 	return err
 }

@@ -41,7 +41,7 @@ func (m *migrator) status(command *cobra.Command, _ []string, db *gorm.DB) error
 	unrecorded := "pending"
 	if !statuses[0].Applied() && m.isTableUsable(command, pool) {
 		unrecorded = "unknown"
-		defer printStderrNote(command, m.versionedElsewhere()+` Use "goose status" or "idempotency migrate validate".`)
+		defer printNotes(command, m.versionedElsewhere()+` Use "goose status" or "idempotency migrate validate".`)
 	}
 	if m.json {
 		return m.printStatusJSON(command.OutOrStdout(), statuses)

@@ -19,7 +19,8 @@ func TestMigrate(t *testing.T) {
 		table := " --table " + schema + "event_keys"
 		partitions := perDatabase(t, " --partitions 2", "", "")
 		var script bytes.Buffer
-		args := "migrate sql --dialect " + testdb.Of(t).Name + " --table " + schema + "scripted --version-table " + schema + "scripted_versions" + partitions
+		args := "migrate sql --dialect " + testdb.Of(t).Name +
+			" --table " + schema + "scripted --version-table " + schema + "scripted_versions" + partitions
 		if status := run(t.Context(), strings.Fields(args), &script, &script); status != 0 { // This needs no database.
 			t.Fatal(&script)
 		}
@@ -35,16 +36,19 @@ func TestMigrate(t *testing.T) {
 			{"", "migrate status --version-table " + schema + "versions --json" + table, 0, `"applied_at": null|goose status`},
 			{"", "migrate validate --json" + table, 0, `"ok": true|"findings": []`},
 			{"", "migrate validate" + table, 0, "event_keys is valid"},
-			{"", "migrate down" + table, 1, "nothing was changed|" + lastStep + " drops the failures table " + schema + "event_keys_failures, and keeps the keys"},
+			{"", "migrate down" + table, 1,
+				"nothing was changed|" + lastStep + " drops the failures table " + schema + "event_keys_failures, and keeps the keys"},
 			{"", "migrate validate" + table, 0, ""},
-			{"", "migrate down --yes" + table, 0, "00002_|Dropped " + schema + "event_keys_failures. The keys were kept.|Rolled back " + lastStep + ". Current version: 1."},
+			{"", "migrate down --yes" + table, 0,
+				"00002_|Dropped " + schema + "event_keys_failures. The keys were kept.|Rolled back " + lastStep + ". Current version: 1."},
 			{"", "migrate down" + table, 1, "migration 1 drops " + schema + "event_keys with every key"},
 			{"", "migrate down --yes" + table, 0, "Dropped " + schema + "event_keys with every key.|Rolled back migration 1. Current version: 0."},
 			{"", "migrate down" + table, 1, "nothing to roll back"},
 			{"", "migrate down --yes" + table, 0, "Nothing was rolled back. Current version: 0."},
 			{"", "migrate validate --json" + table, 2, `"ok": false|` + missing},
 			{script.String(), "migrate validate --strict --table " + schema + "scripted", 0, ""},
-			{"", "migrate export " + dir + table, 0, "Wrote " + perDatabase(t, "3", "2", "2") + " migrations for " + testdb.Of(t).Name + ":\n" + dir},
+			{"", "migrate export " + dir + table, 0,
+				"Wrote " + perDatabase(t, "3", "2", "2") + " migrations for " + testdb.Of(t).Name + ":\n" + dir},
 			{"", "migrate export " + dir + table, 0, "No files written"},
 		})
 	})
@@ -55,7 +59,8 @@ func TestValidateWarnsAboutAnIncompleteSchema(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		runSteps(t, testdb.Of(t).DSN(t), []step{
 			{"", "migrate validate --strict --json", 0, `"ok": true|"warnings": []`},
-			{dropIndex(t, "idempotency_keys", "idx_idempotency_keys_claimed_at"), "migrate validate", 0, "warning: an index is missing|claimed_at|is usable"},
+			{dropIndex(t, "idempotency_keys", "idx_idempotency_keys_claimed_at"), "migrate validate", 0,
+				"warning: an index is missing|claimed_at|is usable"},
 			{"", "migrate validate --json", 0, `"ok": true|"findings": []|an index is missing`},
 			{"", "migrate validate --strict", 2, "warning: an index is missing|schema is incomplete"},
 			{dropIndex(t, "idempotency_keys_failures", "idx_idempotency_keys_failed_at"), "migrate validate --strict", 2, "(last_at"},

@@ -70,7 +70,8 @@ func TestOtherDatabasesWithoutConnecting(t *testing.T) {
 		{mysql, "migrate sql --dialect oracle", 1, "want postgres, mysql, mariadb or sqlite"},
 	} {
 		var out strings.Builder
-		if status := run(t.Context(), append(strings.Fields(c.args), "--dsn", c.dsn), &out, &out); status != c.status || !strings.Contains(out.String(), c.want) {
+		status := run(t.Context(), append(strings.Fields(c.args), "--dsn", c.dsn), &out, &out)
+		if status != c.status || !strings.Contains(out.String(), c.want) {
 			t.Errorf("%s: got status %d, want %d and %q in\n%s", c.args, status, c.status, c.want, &out)
 		}
 	}

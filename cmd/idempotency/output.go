@@ -1,14 +1,11 @@
 package main
 
 import (
-	"bufio"
 	"encoding/json"
-	"fmt"
 	"io"
 	"time"
 
 	"github.com/dustin/go-humanize"
-	"github.com/spf13/cobra"
 
 	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
@@ -24,16 +21,6 @@ func printJSON(out io.Writer, result any) error {
 // terminal would interpret control characters in them.
 func printASCII(out io.Writer, result any) error {
 	return printJSON(out, json.RawMessage(canonjson.ASCII(result)))
-}
-
-// printStderrNote prints a note on stderr, wrapped to the terminal. It flushes stdout first, so that the note follows
-// the results.
-func printStderrNote(command *cobra.Command, note string) {
-	if out, isBuffered := command.OutOrStdout().(*bufio.Writer); isBuffered {
-		_ = out.Flush() // The writer retains the error, and run reports it.
-	}
-	stderr := command.ErrOrStderr()
-	fmt.Fprintln(stderr, wrapText(note, terminalWidth(stderr)))
 }
 
 // quantity returns a count with its noun, such as "1 key" or "1,200 keys". The noun must have a regular plural.

@@ -59,9 +59,6 @@ func parseSource(text string) (string, idempotency.SourceConfig, error) {
 	return name, source, err
 }
 
-// parseAge is the former name of parsePositiveDuration.
-func parseAge(text string) (time.Duration, error) { return parsePositiveDuration(text) }
-
 // confirmRetention asks for confirmation if the retention flags would expire keys suspiciously early, which suggests a
 // typo or a missing --source.
 func (a *application) confirmRetention(command *cobra.Command, db *gorm.DB) error {

@@ -98,7 +98,7 @@ func TestUnusableSQLiteFiles(t *testing.T) {
 	writeFile(t, filepath.Join(dir, "byte.db"), "\n")
 	writeFile(t, filepath.Join(dir, "damaged.db"), headerMagic+strings.Repeat("x", 4096))
 	before := snapshot(t, dir)
-	commands := slices.Concat(readingCommands, writingCommands, []string{"serve --listen nowhere", "sweep --watch"}) // Neither may run forever.
+	commands := slices.Concat(readingCommands, writingCommands, []string{"serve --listen nowhere", "sweep --watch"}) // Both must exit.
 
 	for _, dsn := range []string{missing, "sqlite://" + missing, "file:" + missing + "?mode=rwc&_journal_mode=WAL"} {
 		runSteps(t, dsn, stepsFor(commands, 1, "typo.db|the file does not exist|migrate up --create"))

@@ -63,13 +63,8 @@ SIGTERM. It continues after errors, unless the table is missing or unusable.`,
 			if err != nil {
 				return err
 			}
-			printNotes := func() {
-				for _, note := range notes {
-					printStderrNote(command, note)
-				}
-			}
 			if dryRun {
-				defer printNotes()
+				defer printNotes(command, notes...)
 				return a.countExpired(out, db)
 			}
 			if !yes {
@@ -82,10 +77,10 @@ SIGTERM. It continues after errors, unless the table is missing or unusable.`,
 				return err
 			}
 			if watch {
-				printNotes()
+				printNotes(command, notes...)
 				return job.watch(command.Context(), config.Interval)
 			}
-			defer printNotes()
+			defer printNotes(command, notes...)
 			return job.run(command.Context())
 		}),
 	}
@@ -180,8 +175,8 @@ func (j *sweepJob) run(ctx context.Context) error {
 	return j.app.checkAllKeysExpire(ctx)
 }
 
-// sweep deletes expired keys until none is left, a lock is unavailable, or --max-batches is reached. The result is valid
-// even after an error.
+// sweep deletes expired keys until none is left, a lock is unavailable, or --max-batches is reached. The result is
+// valid even after an error.
 func (j *sweepJob) sweep(ctx context.Context) (sweepResult, error) {
 	start := time.Now()
 	var result sweepResult

@@ -17,7 +17,8 @@ import (
 var errKeysWithoutExpiry = errors.New("some keys have no expiry time because an earlier version stored them: " +
 	"to sweep them, set --retention to the application's Config.Retention")
 
-// checkAllKeysExpire returns an error if --retention is not set, although there are keys that cannot be swept without it.
+// checkAllKeysExpire returns an error if --retention is not set, although there are keys that cannot be swept without
+// it.
 func (a *application) checkAllKeysExpire(ctx context.Context) error {
 	if a.config.Retention != unknownRetention {
 		return nil

@@ -24,9 +24,11 @@ func TestSweep(t *testing.T) {
 		runSteps(t, testdb.Of(t).DSN(t), []step{
 			{keys(t, "stripe", 45) + keys(t, "other", 30) + keysAround(t, "short", midHour, time.Second), "sweep --dry-run" + flags, 0,
 				"10     20  \"stripe\"|10     20  \"other\"|0     20  \"short\"|would delete 20 expired keys. Nothing was deleted"},
-			{"", "sweep --dry-run --json" + flags, 0, "\"overdue\": 20,|{\n      \"source\": \"stripe\",\n      \"retention_seconds\": 3888000,\n      \"overdue\": 10\n    }|" +
-				"\"source\": null,\n      \"retention_seconds\": 2592000,\n      \"overdue\": 10"},
-			{"", "sweep --batch-size 3 --max-batches 2 --pause 0s --json" + flags, 0, `"deleted": 6,|"batches": 2,|"caught_up": false,|"failed": false`},
+			{"", "sweep --dry-run --json" + flags, 0,
+				"\"overdue\": 20,|{\n      \"source\": \"stripe\",\n      \"retention_seconds\": 3888000,\n      \"overdue\": 10\n    }|" +
+					"\"source\": null,\n      \"retention_seconds\": 2592000,\n      \"overdue\": 10"},
+			{"", "sweep --batch-size 3 --max-batches 2 --pause 0s --json" + flags, 0,
+				`"deleted": 6,|"batches": 2,|"caught_up": false,|"failed": false`},
 			{"", "sweep --batch-size 1 --max-batches 1" + flags, 0, "1 key deleted in |expired keys may remain"},
 			{"", "stats", 0, "idempotency_keys: 53 keys, "},
 			{"UPDATE idempotency_keys SET response_status = 200, response_raw = 'four' WHERE source = 'short'", "stats --json", 0,
@@ -77,11 +79,12 @@ func TestSweepRetentionIsAMinimum(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		runSteps(t, dsn, []step{
-			{expiringKeys(t, "shop", 10, 7) + expiringKeys(t, "bank", 10, 7) + expiringKeys(t, "live", 3, 7), "sweep --dry-run", 0, "would delete 40 expired keys"},
+			{expiringKeys(t, "shop", 10, 7) + expiringKeys(t, "bank", 10, 7) + expiringKeys(t, "live", 3, 7), "sweep --dry-run", 0,
+				"would delete 40 expired keys"},
 			{"", "sweep --dry-run --retention 90d", 0, "would delete 0 expired keys"},
 			{durableCommits(t), "doctor", 2, "40 expired more than a day ago"},
 			{"", "doctor --retention 90d", 0, " 0 expired more than a day ago"},
-			{"", "show shop evt_1 --retention 73000d", 0, "kept to  22"},
+			{"", "show shop evt_1 --retention 73000d", 0, "expires   22"},
 			{"", "sweep --json --retention 90d --source typo=99d", 0, `"deleted": 0,|no key is affected by --source typo.`},
 			{"", "sweep --json --retention 2d --source bank=10d", 0, `"deleted": 30,|no key is affected by --retention.|idempotency retain`},
 			{"", "sweep --json", 0, `"deleted": 10,`},
@@ -139,7 +142,8 @@ func TestSweepYieldsToAnotherSweeper(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		holdTransaction(t, dsn, `SELECT pg_advisory_xact_lock(hashtextextended('idempotency sweep', 0) # 'idempotency_keys'::regclass::oid::bigint)`)
+		holdTransaction(t, dsn,
+			`SELECT pg_advisory_xact_lock(hashtextextended('idempotency sweep', 0) # 'idempotency_keys'::regclass::oid::bigint)`)
 		runSteps(t, dsn, []step{{keys(t, "s", 40), "sweep --retention 30d", 0, "0 keys deleted in |another sweeper or transaction holds a lock"}})
 	}, testdb.PostgreSQL)
 }

@@ -74,6 +74,6 @@ func (v validation) print(command *cobra.Command) {
 		fmt.Fprintln(command.OutOrStdout(), "The schema of", v.Table, "is valid.")
 	}
 	for _, warning := range v.Warnings {
-		printStderrNote(command, "warning: "+warning)
+		printNotes(command, "warning: "+warning)
 	}
 }

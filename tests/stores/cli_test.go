@@ -88,7 +88,9 @@ func TestCLIOnMySQL(t *testing.T) {
 		t.Helper()
 		runCLI(t, program, dsn, args, status, wantOutput...)
 	}
-	for _, args := range []string{"migrate validate", "doctor", "sweep", "sweep --dry-run", "list", "list --failed", "stats", "show evt_1", "forget shop evt_1 --yes"} {
+	for _, args := range []string{
+		"migrate validate", "doctor", "sweep", "sweep --dry-run", "list", "list --failed", "stats", "show evt_1", "forget shop evt_1 --yes",
+	} {
 		run(args, 2, "idempotency migrate up")
 	}
 	run("migrate status", 0, "pending")
@@ -109,11 +111,11 @@ func TestCLIOnMySQL(t *testing.T) {
 	})
 	requireNoError(t, err)
 	run("show evt_1", 0, "201 Created", `"order": 7`)
-	run("show EVT_1", 1, "no source has")
+	run("show EVT_1", 1, "was not found")
 	insertExpiringKeys(t, db)
 	run("show evt_1", 0, "Several sources")
 	run("list evt_", 0, "evt_3", `201 {"order":7}`)
-	run("list --failed", 0, "No such event has failed")
+	run("list --failed", 0, "No failed events match")
 	run("stats", 0, ": 5 keys, ")
 	run("retain --source old --retention 60d", 1, "UPDATE command denied")
 	run("doctor", 2, "5 keys, 2 expired more than a day ago")
@@ -123,7 +125,7 @@ func TestCLIOnMySQL(t *testing.T) {
 	run("sweep --retention 1m", 0, "3 keys deleted", "no key is affected by --retention.")
 	run("sweep", 0, "0 keys deleted")
 	run("forget shop evt_1 --yes", 0, "Deleted the key")
-	run("show shop evt_1", 1, "there is no key")
+	run("show shop evt_1", 1, "was not found")
 	dsn = strings.Replace(dsn, "cr:et", "cr:et2", 1)
 	run("doctor", 1, "Access denied")
 

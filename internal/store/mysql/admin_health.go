@@ -53,7 +53,8 @@ func (a admin) storageCheck(tx gorm.ConnPool) store.HealthCheck {
 const outsideGroupQuery = `SELECT NOT @@read_only AND NOT EXISTS (SELECT 1 FROM performance_schema.replication_group_members
   WHERE MEMBER_ID = @@server_uuid AND MEMBER_STATE IN ('ONLINE', 'RECOVERING'))`
 
-// membershipCheck returns the check for a server that has left its group. It is skipped if the role may not see the members.
+// membershipCheck returns the check for a server that has left its group. It is skipped if the role may not see the
+// members.
 func membershipCheck(tx gorm.ConnPool) store.HealthCheck {
 	return func(ctx context.Context, report *store.HealthReport) error {
 		if !report.Cluster.IsGroup() {
