@@ -49,7 +49,8 @@ func TestBadInput(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		const unrelatedTable = "CREATE TABLE orders (source text, event_id text, claimed_at timestamp)"
-		steps := []step{{unrelatedTable, "stats --table orders", 2, perDatabase(t, "orders cannot be used", "Unknown column", "no such column")}}
+		wrongColumns := perDatabase(t, "orders cannot be used", "Unknown column", "no such column")
+		steps := []step{{unrelatedTable, "stats --table orders", 2, wrongColumns}}
 		for _, bad := range [][2]string{
 			{"nonsense", "unknown command|idempotency --help"},
 			{"migrate nonsense", "unknown command|idempotency migrate --help"},
@@ -69,7 +70,7 @@ func TestBadInput(t *testing.T) {
 			{"sweep --retention 30d --source stripe", "--source"},
 			{"sweep --retention 30d --source stripe=0d", "greater than zero"},
 			{"sweep --retention 30d --source stripe=30d/30d", "retry horizon"},
-			{"migrate up --partitions 4", perDatabase(t, "exists without partitions", "partitions need PostgreSQL", "partitions need PostgreSQL")},
+			{"migrate up --partitions 4", perDatabase(t, "exists without partitions", "requires PostgreSQL", "requires PostgreSQL")},
 		} {
 			steps = append(steps, step{"", bad[0], 1, bad[1]})
 		}

@@ -94,7 +94,7 @@ func TestCLIOnMySQL(t *testing.T) {
 		run(args, 2, "idempotency migrate up")
 	}
 	run("migrate status", 0, "pending")
-	run("migrate up --partitions 4", 1, "partitions need PostgreSQL")
+	run("migrate up --partitions 4", 1, "partitioning requires PostgreSQL")
 	var all sync.WaitGroup
 	for range 4 {
 		all.Go(func() { run("migrate up", 0, "is up to date") })
