@@ -213,7 +213,7 @@ func (l *listCommand) keyNotes(ctx context.Context, filter store.Filter, page st
 // emptyListNote names the flag that made a list empty, if there is an obvious one. Otherwise it returns fallback.
 func (l *listCommand) emptyListNote(ctx context.Context, fallback string) string {
 	if problem, _ := l.unknownSourceProblem(ctx, l.source); problem != "" { // An error only loses the hint.
-		return "--source: " + problem
+		return "No events match: " + problem
 	}
 	if l.since.start.After(time.Now()) {
 		return fmt.Sprintf("No events match, because --since (%s) is in the future. Times without a zone are in UTC.",

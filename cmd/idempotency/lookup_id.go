@@ -64,7 +64,10 @@ func trimKey(key store.Key) store.Key {
 }
 
 func trimPasted(text string) string {
-	const byteOrderMark, zeroWidthSpace = '\ufeff', '\u200b'
+	const (
+		byteOrderMark  = '\ufeff'
+		zeroWidthSpace = '\u200b'
+	)
 	return strings.TrimFunc(text, func(r rune) bool { return unicode.IsSpace(r) || r == byteOrderMark || r == zeroWidthSpace })
 }
 

@@ -57,8 +57,9 @@ func (a *application) searchGaps(ctx context.Context, search idSearch) ([]string
 		gaps = append(gaps, "The search was incomplete, because too many stored IDs contain this ID.")
 	}
 	if !search.searchedBackTo.IsZero() {
-		gaps = append(gaps, fmt.Sprintf("The search was incomplete: keys claimed before %s were not checked for this ID as part of a "+
-			`longer stored ID. To search further back, use "idempotency list ID --since 30d".`, formatTime(search.searchedBackTo.UTC())))
+		const format = "The search was incomplete: a key claimed before %s may contain this ID. " +
+			`To search further back, use "idempotency list ID --source SOURCE --since 30d".`
+		gaps = append(gaps, fmt.Sprintf(format, formatTime(search.searchedBackTo.UTC())))
 	}
 	limitNote, err := a.sourceLimitNote(ctx, search.wanted.Source)
 	if limitNote != "" {
