@@ -40,7 +40,8 @@ asks for confirmation; in a script, pass --yes.`,
 			}
 			subject := fmt.Sprintf("the key of %v, claimed at %s", event.key, event.row.ClaimedAt.UTC().Format(time.RFC3339))
 			if !yes {
-				question := "This deletes " + subject + ". The next delivery will be reprocessed. Have you reverted the event's writes?"
+				question := "This deletes " + subject + ". " +
+					"The next delivery will be reprocessed, so revert the event's writes first. Continue?"
 				if err := confirm(command, question); err != nil {
 					return err
 				}

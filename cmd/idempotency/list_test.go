@@ -79,7 +79,7 @@ func TestListFailedEvents(t *testing.T) {
 			{"", "show shop missing", 1, "was not found|" + notRecorded},
 			{"", "show missing", 1, "was not found|" + notRecorded},
 			{durableCommits(t), "doctor", 0, "failures-table|" + notRecorded},
-			{"DROP TABLE idempotency_keys", "list --failed", 2, "keys|is missing"},
+			{"DROP TABLE idempotency_keys", "list --failed", 2, "the idempotency keys table is missing"},
 		})
 	})
 }
@@ -99,15 +99,6 @@ func TestListPrintsCausesFirstAndNotesLast(t *testing.T) {
 			{args: words("list", "--failed", "-n", "1"), want: words("deadlock", "More events match")},
 		})
 	})
-}
-
-func TestWrapText(t *testing.T) {
-	t.Parallel()
-	for columns, want := range map[int]string{6: "one \ntwo \nthree \nfour\n\n  five", 9: "one two \nthree \nfour\n\n  five", 99: "one two three four\n\n  five"} {
-		if got := wrapText("one two three four\n\n  five", columns); got != want {
-			t.Errorf("%d columns: got %q, want %q", columns, got, want)
-		}
-	}
 }
 
 // No line is wider than the terminal, and untrusted text cannot move the cursor.

@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// period is the span of time that a value of --since or --until names. A date names a whole day, and a timestamp a whole
-// minute or second, so that a time printed by the CLI includes its event.
+// period is the span of time that a value of --since or --until names. A date names a whole day, and a timestamp a
+// whole minute or second, so that a time printed by the CLI includes its event.
 type period struct {
 	start time.Time
 	end   time.Time // exclusive

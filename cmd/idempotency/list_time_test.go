@@ -82,7 +82,8 @@ func TestListByTime(t *testing.T) {
 				{args: args("--since", "2026-01-02", "--until", "2026-01-02", "-n", "2"),
 					want: words("evt_last", "evt_middle", "More events match"), unwanted: words("evt_first")},
 				{args: args("--since", printed, "--until", printed), want: words("evt_middle"), unwanted: words("evt_first", "evt_last")},
-				{args: args("--since", "2026-01-03T01:00:00+01:00", "--until", "8999-01-01"), want: words("evt_after"), unwanted: words("evt_last")},
+				{args: args("--since", "2026-01-03T01:00:00+01:00", "--until", "8999-01-01"),
+					want: words("evt_after"), unwanted: words("evt_last")},
 			})
 		}
 		runLookups(t, dsn, []lookupCase{

@@ -11,8 +11,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
-// printCommands prints to stderr the command line that applies a subcommand to each event. The lines are not wrapped, so
-// that they can be pasted.
+// printCommands prints to stderr the command line that applies a subcommand to each event. The lines are not wrapped,
+// so that they can be pasted.
 func (a *application) printCommands(command *cobra.Command, subcommand string, events []eventRecord) {
 	stderr := command.ErrOrStderr()
 	for _, event := range events {
@@ -40,8 +40,8 @@ func (a *application) commandLine(subcommand string, key store.Key) string {
 
 var plainShellWord = regexp.MustCompile(`^[\w./:@+-]+$`)
 
-// quoteShellWord quotes text for a POSIX shell. Providers control event IDs, so characters that are unsafe to display are
-// written as escape sequences.
+// quoteShellWord quotes text for a POSIX shell. Providers control event IDs, so characters that are unsafe to display
+// are written as escape sequences.
 func quoteShellWord(text string) string {
 	if plainShellWord.MatchString(text) {
 		return text

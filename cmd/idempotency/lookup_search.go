@@ -85,8 +85,8 @@ func (s *idSearch) limit(keys []store.Key) []store.Key {
 	return keys[:maxSuggestions]
 }
 
-// findCandidates returns the committed and failed keys that have the wanted ID as a component. It records in search what
-// it had to skip.
+// findCandidates returns the committed and failed keys that have the wanted ID as a component. It records in search
+// what it had to skip.
 func (a *application) findCandidates(ctx context.Context, search *idSearch) ([]store.Key, error) {
 	filter := store.Filter{Source: search.wanted.Source, Component: search.wanted.EventID, Limit: maxCandidates}
 	page, err := a.admin.ListKeys(ctx, filter)
@@ -120,8 +120,8 @@ func (a *application) findCandidates(ctx context.Context, search *idSearch) ([]s
 	return appendFailedKeys(keys, failures), nil
 }
 
-// findOlderByPrefix returns the keys claimed before a time whose first component is filter.Component. It uses the primary
-// key, so it finds keys of any age.
+// findOlderByPrefix returns the keys claimed before a time whose first component is filter.Component. It uses the
+// primary key, so it finds keys of any age.
 func (a *application) findOlderByPrefix(ctx context.Context, filter store.Filter, before time.Time) ([]store.KeySummary, error) {
 	filter.EventID = filter.Component + " "
 	filter.Before = store.Cursor{Time: before}

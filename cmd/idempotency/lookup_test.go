@@ -170,7 +170,8 @@ func TestShowFindsFailureByProviderID(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		testsql.Exec(t, dsn, testsql.InsertFailures(t, testsql.Failure{Source: "github", EventID: "lost 4711", Last: longAgo, Reason: "no such user"}))
+		lost := testsql.Failure{Source: "github", EventID: "lost 4711", Last: longAgo, Reason: "no such user"}
+		testsql.Exec(t, dsn, testsql.InsertFailures(t, lost))
 		failed := `event "lost 4711" of source "github" has not been processed`
 		runLookups(t, dsn, []lookupCase{
 			{args: words("show", "github", "lost"), status: 1, want: words(failed, "no such user")},
@@ -191,7 +192,8 @@ func TestForgetDeletesOnlyTheExactKey(t *testing.T) {
 			{args: words("forget", "github", "guid", "--yes"), status: 1, want: suggestion},
 			{args: words("forget", "github", "guid 4711 ", "--yes"), status: 1, want: suggestion},
 			{args: words("forget", "github\n", "guid 4711", "--yes"), status: 1, want: suggestion},
-			{args: words("forget", "github", "4711", "--yes"), status: 1, want: words("was not found"), unwanted: words("idempotency forget")},
+			{args: words("forget", "github", "4711", "--yes"), status: 1,
+				want: words("was not found"), unwanted: words("idempotency forget")},
 			{args: words("forget", "GitHub", "guid 4711", "--yes"), status: 1, want: words(`Did you mean "github"?`)},
 			{args: words("forget", "", "guid 4711", "--yes"), status: 1, want: words("the source is empty")},
 			{args: words("forget", "guid 4711", "--yes"), status: 1, want: words("requires both SOURCE and ID")},
@@ -215,7 +217,8 @@ func TestUnknownSource(t *testing.T) {
 			{args: words("list", "--source", "stripe", "--failed"), want: words("No failed events match"), unwanted: words("unknown")},
 			{args: words("show", "Stripe", "evt_1"), status: 1, want: append(words("idempotency show stripe evt_1\n"), unknown...)},
 			{args: words("show", "--source", "stripe", "evt_1"), want: words(`"evt_1" of source "stripe"`)},
-			{args: words("show", "--source", "github", "evt_1"), status: 1, want: words("idempotency show stripe evt_1\n", "was not found")},
+			{args: words("show", "--source", "github", "evt_1"), status: 1,
+				want: words("idempotency show stripe evt_1\n", "was not found")},
 			{args: words("show", "--source", "github", "stripe", "evt_1"), status: 1, want: words("the source is given twice")},
 			{args: words("show", "stripe", " "), status: 1, want: words("the event ID is empty")},
 		})

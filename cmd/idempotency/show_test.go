@@ -46,7 +46,7 @@ func TestShowAndForget(t *testing.T) {
 			{"", "show shop none", 0, "response  none stored: duplicates receive 200"},
 			{"", "show shop other", 0, "response  none: other code"},
 			{"", "show shop missing", 1, `event "missing" of source "shop" was not found in idempotency_keys`},
-			{"", "forget shop json", 1, "nothing was|claimed at 2026-01-02T03:04:05Z|--yes"},
+			{"", "forget shop json", 1, "nothing was changed|claimed at 2026-01-02T03:04:05Z|--yes"},
 			{"", "forget shop json --yes", 0, `Deleted the key of event "json" of source "shop"`},
 			{"", "forget shop json --yes", 1, "was not found"},
 			{"", "forget shop none -y --json", 0, `"event_id": "none"`},
@@ -79,7 +79,8 @@ func TestShowBodyNamesTheCauseOfAMismatch(t *testing.T) {
 			{id: "query", payload: "a=1\n{}", digest: idempotency.JSONDigest().WithQuery()},
 		} {
 			succeed := func(*gorm.DB) error { return nil }
-			if _, err := idempotency.Do(db, "shop", event.id, []byte(event.payload), succeed, idempotency.WithDigest(event.digest)); err != nil {
+			_, err := idempotency.Do(db, "shop", event.id, []byte(event.payload), succeed, idempotency.WithDigest(event.digest))
+			if err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -130,7 +131,12 @@ func TestForgetAsksForConfirmation(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		testsql.Exec(t, dsn, keys(t, "shop", 0))
-		for _, c := range []struct{ input, want string }{{"\n", "nothing was"}, {"n\n", "nothing was"}, {"y\n", ""}, {"y\n", "was not found"}} {
+		for _, c := range []struct{ input, want string }{
+			{"\n", "nothing was changed"},
+			{"n\n", "nothing was changed"},
+			{"y\n", ""},
+			{"y\n", "was not found"},
+		} {
 			command := newForget()
 			command.SetArgs([]string{"shop", "evt_1", "--dsn", dsn})
 			command.SetIn(strings.NewReader(c.input))

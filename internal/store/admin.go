@@ -129,8 +129,8 @@ type Filter struct {
 	EventID string
 
 	// Component selects the event IDs that contain it as a whole part, delimited by spaces or double quotes. "evt_1"
-	// matches "evt_1" and "evt_1 4711", but not "evt_12". No index serves it, so in a large table ListKeys searches only
-	// the newest keys.
+	// matches "evt_1" and "evt_1 4711", but not "evt_12". No index serves it, so in a large table ListKeys searches
+	// only the newest keys.
 	Component string
 
 	// Since is the earliest claim time of a key, or the earliest time of an event's last failure.

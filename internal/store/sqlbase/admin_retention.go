@@ -12,9 +12,9 @@ import (
 )
 
 const (
-	// maxRetentionBatch is the maximum number of keys that one transaction updates. The transaction blocks duplicates of
-	// those keys on MySQL, and all new events on SQLite. MariaDB would turn an IN list of 1000 values into a subquery,
-	// which may lock other keys.
+	// maxRetentionBatch is the maximum number of keys that one transaction updates. The transaction blocks duplicates
+	// of those keys on MySQL, and all new events on SQLite. MariaDB would turn an IN list of 1000 values into a
+	// subquery, which may lock other keys.
 	maxRetentionBatch = 900
 
 	// A batch that hits a lock is rolled back and retried after retentionLockPause, for up to retentionLockWait.
