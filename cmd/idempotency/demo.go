@@ -9,6 +9,7 @@ import (
 	"golang.org/x/term"
 
 	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/demo"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 )
 
 // demoDSNEnv is the environment variable that holds the demo's DSN. The demo ignores DATABASE_URL, so that it never
@@ -40,7 +41,7 @@ a temporary schema there and drops it at the end. It ignores DATABASE_URL.`,
   idempotency demo --serve`,
 		Args: cobra.NoArgs,
 		RunE: func(command *cobra.Command, _ []string) error {
-			options.DSN = cmp.Or(options.DSN, os.Getenv(demoDSNEnv))
+			options.DSN = dsn.Unquote(cmp.Or(options.DSN, os.Getenv(demoDSNEnv)))
 			options.Screen = detectScreen(out)
 			return demo.Run(command.Context(), options)
 		},

@@ -13,7 +13,7 @@ import (
 // Not parallel: it sets environment variables. The demo must not use the application's database.
 func TestDemoIgnoresApplicationDSN(t *testing.T) {
 	t.Setenv(dsnEnv, "postgres://"+closedAddress(t)+"/not_to_be_used")
-	t.Setenv(demoDSNEnv, gormtest.DSN(t))
+	t.Setenv(demoDSNEnv, `"`+gormtest.DSN(t)+`"`) // Docker's --env-file keeps quotes.
 	dir := t.TempDir()
 	if err := os.WriteFile(filepath.Join(dir, "a.json"), []byte(`{"id":"a"}`), 0o600); err != nil {
 		t.Fatal(err)
