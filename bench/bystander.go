@@ -70,7 +70,8 @@ func (b *bench) bystander() (*table, error) {
 					if err != nil {
 						return err
 					}
-					t.add(fmt.Sprintf("%s, %d frames", from.name, frames), spreadOf(reads[0]), ratio(reads[1], reads[0]), spreadOf(writes[0]), ratio(writes[1], writes[0]))
+					name := fmt.Sprintf("%s, %d frames", from.name, frames)
+					t.add(name, spreadOf(reads[0]), ratio(reads[1], reads[0]), spreadOf(writes[0]), ratio(writes[1], writes[0]))
 				}
 			}
 			return nil

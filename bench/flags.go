@@ -48,11 +48,13 @@ func parseCommand(args []string) (command, error) {
 	flags.IntVar(&c.rounds, "rounds", c.rounds, "maximum `number` of rounds per comparison")
 	flags.IntVar(&c.deliveries, "deliveries", c.deliveries, "`number` of deliveries per round")
 	flags.DurationVar(&c.limit, "limit", c.limit, "stop starting new rounds of a comparison after this `duration`")
-	flags.BoolVar(&c.update, "update", false, "update the tables and the chart in docs/performance.md;\nby default, run only the benchmarks on that page")
+	flags.BoolVar(&c.update, "update", false,
+		"update the tables and the chart in docs/performance.md;\nby default, run only the benchmarks on that page")
 	flags.BoolVar(&c.lines, "lines", false, "print benchstat's input format instead of tables")
 	flags.StringVar(&c.cpuProfile, "cpuprofile", "", "write a CPU profile of this process to `file`")
 	flags.StringVar(&c.dataDir, "data", "", "store the scale benchmark's tables in `directory` for reuse")
-	flags.Func("keys", "comma-separated `list` of table sizes for the scale benchmark\n(default 1000000,10000000,100000000)", c.setLargeTables)
+	flags.Func("keys",
+		"comma-separated `list` of table sizes for the scale benchmark\n(default 1000000,10000000,100000000)", c.setLargeTables)
 	selectionVar(flags, &c.only.products, "db", "databases", products, func(p product) string { return p.id })
 	selectionVar(flags, &c.only.conditions, "condition", "conditions", conditions, func(c condition) string { return c.id })
 	selectionVar(flags, &c.only.workloads, "workload", "workloads", workloads, func(w workload) string { return w.id })

@@ -25,12 +25,14 @@ const (
 // concurrently.
 func (b *bench) queue() (*table, error) {
 	batches := max(10, 25*b.keys/batchSize)
-	t := &table{Title: fmt.Sprintf("%s events in batches of %d, for %d processes", thousands(batches*batchSize), batchSize, consumers), Columns: []string{"seconds", "events per second"}}
+	title := fmt.Sprintf("%s events in batches of %d, for %d processes", thousands(batches*batchSize), batchSize, consumers)
+	t := &table{Title: title, Columns: []string{"seconds", "events per second"}}
 	return t, b.forEachSetting([]setting{{connections: 1}}, func(d *database, _ *clients, _ setting) error {
 		began := time.Now()
 		processes := make([]*exec.Cmd, consumers)
 		for i := range processes {
-			processes[i] = exec.CommandContext(context.Background(), os.Args[0], "consume", d.dsn, strconv.Itoa(i), strconv.Itoa(batches)) //nolint:gosec // It runs this program.
+			args := []string{"consume", d.dsn, strconv.Itoa(i), strconv.Itoa(batches)}
+			processes[i] = exec.CommandContext(context.Background(), os.Args[0], args...) //nolint:gosec // It runs this program.
 			processes[i].Stderr = os.Stderr
 			if err := processes[i].Start(); err != nil {
 				return err

@@ -88,7 +88,8 @@ func TestCommittedEventIsNotShownInFlight(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := open(t)
-		execSQL(t, db, testsql.InsertFailures(t, testsql.Failure{Source: "stripe", EventID: "evt_1", Last: time.Now(), Reason: "event id reused with another payload"}))
+		mismatch := testsql.Failure{Source: "stripe", EventID: "evt_1", Last: time.Now(), Reason: "event id reused with another payload"}
+		execSQL(t, db, testsql.InsertFailures(t, mismatch))
 		for _, target := range []string{"/?failed=on&id=evt_1", "/?id=twice&source=stripe", "/?id=twice&before=2020-01-01T00:00:00Z"} {
 			status, _, body := get(t, tickets.Handler(db), target)
 			if status != http.StatusOK || strings.Contains(body, ">in flight<") {

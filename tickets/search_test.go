@@ -78,7 +78,8 @@ func TestSources(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := open(t)
-		execSQL(t, db, testsql.InsertFailures(t, testsql.Failure{Source: "slack", EventID: "Ev1", Last: time.Now(), Reason: "declined"}))
+		failure := testsql.Failure{Source: "slack", EventID: "Ev1", Last: time.Now(), Reason: "declined"}
+		execSQL(t, db, testsql.InsertFailures(t, failure))
 		checkPages(t, tickets.Handler(db), []pageCheck{
 			{target: "/?source=stripe", want: []string{`<option value="slack">`}},
 			{target: "/?source=slack", want: []string{"Ev1"}, notWant: []string{"Unknown source"}},

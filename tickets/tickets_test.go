@@ -124,8 +124,10 @@ func TestPageAfterKeyIsDeleted(t *testing.T) {
 		mismatch := testsql.Failure{Source: "stripe", EventID: "swept", Last: time.Now(), Reason: "event id reused with another payload"}
 		execSQL(t, db, testsql.InsertFailures(t, mismatch))
 		_, _, body := get(t, tickets.Handler(db), "/?event=swept&source=stripe")
-		if want := "An earlier payload was processed, and its key has been deleted"; !strings.Contains(body, want) {
-			t.Errorf("got a page without %q:\n%s", want, body)
+		for _, want := range []string{"An earlier payload was processed, and its key has been deleted", "event ID reused with a different payload"} {
+			if !strings.Contains(body, want) {
+				t.Errorf("got a page without %q:\n%s", want, body)
+			}
 		}
 	})
 }

@@ -35,6 +35,7 @@ var pageTemplate = template.Must(template.New("").Funcs(template.FuncMap{
 	"ago":    humanize.Time,
 	"comma":  humanize.Comma,
 	"plural": plural,
+	"reason": describeReason,
 	"line":   sanitize.Line,
 }).Parse(pageHTML))
 

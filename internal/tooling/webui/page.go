@@ -24,6 +24,9 @@ type page struct {
 	// sources has the known sources, in order.
 	sources []string
 
+	// sourcesTruncated is set if more sources may have keys than the store lists.
+	sourcesTruncated bool
+
 	// These are the result of the unfiltered query for failures.
 	newestFailures    []store.Failure
 	newestFailuresErr error
@@ -58,6 +61,9 @@ type page struct {
 
 	// SearchedBackTo is set if the search stopped before it had filled the page or covered all keys.
 	SearchedBackTo time.Time
+
+	// SkippedSources is set if the search may not have covered every source.
+	SkippedSources bool
 
 	// OlderURL links to the next page of results, if there is one.
 	OlderURL string

@@ -103,9 +103,17 @@ func keyRows(keys []store.KeySummary) []row {
 func failureRows(failures []store.Failure) []row {
 	var rows []row
 	for _, f := range failures {
-		rows = append(rows, row{Key: f.Key, At: f.Last, Summary: f.Reason, Attempts: f.Times})
+		rows = append(rows, row{Key: f.Key, At: f.Last, Summary: describeReason(f.Reason), Attempts: f.Times})
 	}
 	return rows
+}
+
+// describeReason returns the text to display for a stored failure reason. It matches that of the CLI.
+func describeReason(reason string) string {
+	if reason == store.MismatchReason {
+		return "event ID reused with a different payload"
+	}
+	return reason
 }
 
 // describeStatus returns the text and the tone for a key's response status.

@@ -48,7 +48,8 @@ func (p *page) listKeys(ctx context.Context, filter store.Filter) error {
 	}
 	p.Events = newResults(keyRows(found.Keys), pageSize)
 	stoppedEarly := !found.SearchedBackTo.IsZero()
-	if stoppedEarly {
+	p.SkippedSources = p.sourcesTruncated && filter.Source == "" && filter.EventID != ""
+	if stoppedEarly || p.SkippedSources {
 		p.Events.isLowerBound = true
 	}
 	switch {

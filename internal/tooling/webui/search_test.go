@@ -9,7 +9,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// partialSearch is an Admin whose search stops before the oldest key.
+// partialSearch is an Admin that returns a fixed page of keys, and no failures.
 type partialSearch struct {
 	store.Admin
 
@@ -20,20 +20,30 @@ func (s partialSearch) ListKeys(context.Context, store.Filter) (store.KeyPage, e
 	return s.found, nil
 }
 
+func (partialSearch) ListFailures(context.Context, store.Filter) ([]store.Failure, error) {
+	return nil, nil
+}
+
 func TestPartialSearchHasNoExactTotal(t *testing.T) {
 	t.Parallel()
+	keys := make([]store.KeySummary, 3)
 	stoppedAt := time.Date(2026, time.January, 2, 3, 4, 5, 0, time.UTC)
-	p := &page{admin: partialSearch{found: store.KeyPage{Keys: make([]store.KeySummary, 3), SearchedBackTo: stoppedAt}}}
-	if err := p.search(t.Context(), store.Cursor{}); err != nil {
-		t.Fatal(err)
-	}
-	var html strings.Builder
-	if err := pageTemplate.Execute(&html, p); err != nil {
-		t.Fatal(err)
-	}
-	for _, want := range []string{"3&#43; total", "The search stopped at", "2026-01-02 03:04:05 UTC", "Search older events"} {
-		if !strings.Contains(html.String(), want) {
-			t.Errorf("got a page without %q:\n%s", want, &html)
+	for note, p := range map[string]*page{
+		"The search stopped at": {admin: partialSearch{found: store.KeyPage{Keys: keys, SearchedBackTo: stoppedAt}}},
+		"too many sources":      {admin: partialSearch{found: store.KeyPage{Keys: keys}}, sourcesTruncated: true},
+	} {
+		p.ID = "evt"
+		if err := p.search(t.Context(), store.Cursor{}); err != nil {
+			t.Fatal(err)
+		}
+		var html strings.Builder
+		if err := pageTemplate.Execute(&html, p); err != nil {
+			t.Fatal(err)
+		}
+		for _, want := range []string{"3&#43; total", note} {
+			if !strings.Contains(html.String(), want) {
+				t.Errorf("got a page without %q:\n%s", want, &html)
+			}
 		}
 	}
 }

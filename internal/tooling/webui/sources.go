@@ -41,6 +41,7 @@ func (p *page) loadSources(ctx context.Context, configured map[string]idempotenc
 	if err != nil {
 		return err
 	}
+	p.sourcesTruncated = len(sources) == store.MaxSources
 	sources = slices.AppendSeq(sources, maps.Keys(configured))
 
 	// The menu is usable without the failures, so only the pages that list them report this error.
