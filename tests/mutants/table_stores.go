@@ -45,7 +45,7 @@ var mysqlAndSQLiteMutants = []mutant{
 	{
 		name:  "joined-batch-locks-a-gap",
 		file:  "internal/store/mysql/tx_batch.go",
-		old:   "if c.locksGaps() && !c.metLock {",
+		old:   "if c.locksGaps() && !c.hitLock {",
 		new:   "if false {",
 		pkg:   "tests/stores",
 		tests: []string{"TestJoinedBatchAndReplayLockNoGaps"},
