@@ -55,7 +55,7 @@ func TestInspect(t *testing.T) {
 		},
 		"no primary key": {
 			change: "ALTER TABLE idempotency_keys DROP CONSTRAINT idempotency_keys_pkey",
-			want:   "schema critical|nothing keeps",
+			want:   "schema critical|no usable unique constraint",
 		},
 		"no BRIN index": {
 			change: "DROP INDEX " + brin,

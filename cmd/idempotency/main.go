@@ -51,7 +51,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		return 0
 	}
 
-	isUsageError := !parsed || command.ValidateRequiredFlags() != nil || errors.Is(err, errNoSubcommand)
+	isUsageError := !parsed || command.ValidateRequiredFlags() != nil
 	if isUsageError {
 		err = redactArguments(err, args)
 	}

@@ -59,7 +59,6 @@ func TestBadInput(t *testing.T) {
 			{"show shop " + strings.Repeat("x", 1025), "invalid key"},
 			{"stats --table a;b", "--table: "},
 			{"retain", `"retention", "source" not set|idempotency retain --help`},
-			{"migrate", "missing subcommand|status, up, validate|idempotency migrate --help"},
 			{"migrate export", "the goose directory"},
 			{"sweep --interval 10", "--interval|10 has no unit"},
 			{"sweep --pause -1s", "--pause|must not be negative"},

@@ -35,7 +35,10 @@ Otherwise, apply them with "up".`,
 		Example: `  idempotency migrate export db/migrations --dialect postgres
   idempotency migrate up --dsn postgres://user@localhost:5432/shop`,
 		Args: cobra.NoArgs,
-		RunE: requireSubcommand,
+		RunE: func(command *cobra.Command, _ []string) error { // Released versions exit with code 0 here, so this is not an error.
+			defer printNotes(command, `No migration was run. To apply the migrations, run "idempotency migrate up".`)
+			return command.Help()
+		},
 	}
 	m.addFlags(command)
 	command.AddCommand(m.newUp(), m.newDown(), m.newStatus(), newValidate(&m.application), m.newSQL(), m.newExport())

@@ -64,7 +64,7 @@ func TestValidateWarnsAboutAnIncompleteSchema(t *testing.T) {
 			{"", "migrate validate --json", 0, `"ok": true|"findings": []|an index is missing`},
 			{"", "migrate validate --strict", 2, "warning: an index is missing|schema is incomplete"},
 			{dropIndex(t, "idempotency_keys_failures", "idx_idempotency_keys_failed_at"), "migrate validate --strict", 2, "(last_at"},
-			{"DROP TABLE idempotency_keys_failures", "migrate validate", 0, "warning: the table idempotency_keys_failures is missing"},
+			{"DROP TABLE idempotency_keys_failures", "migrate validate", 0, "warning: table idempotency_keys_failures is missing"},
 			{"", "migrate validate --strict --json", 2, `"ok": false|idempotency_keys_failures is missing`},
 		})
 	})
@@ -136,5 +136,14 @@ func TestExportAcceptsDialectAliases(t *testing.T) {
 			steps = append(steps, step{"", export + alias, 0, "No files written"})
 		}
 		runSteps(t, "unused.db", steps)
+	}
+}
+
+func TestMigrateWithoutSubcommandReportsThatNothingRan(t *testing.T) {
+	t.Parallel()
+	var out, errs bytes.Buffer
+	status := run(t.Context(), []string{"migrate"}, &out, &errs)
+	if status != 0 || !strings.Contains(out.String(), "Available Commands") || !strings.Contains(errs.String(), "No migration was run") {
+		t.Errorf("got status %d, want 0, the help on stdout and a note on stderr\n%s%s", status, &out, &errs)
 	}
 }

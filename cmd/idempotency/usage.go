@@ -24,18 +24,6 @@ func fitHelp(root *cobra.Command) {
 	root.SetUsageTemplate(replacer.Replace(root.UsageTemplate()))
 }
 
-var errNoSubcommand = errors.New("missing subcommand")
-
-// requireSubcommand is the RunE of a command that only groups others. By default, cobra would print the help and report
-// success, so a deploy script that omits the subcommand would continue.
-func requireSubcommand(command *cobra.Command, _ []string) error {
-	var names []string
-	for _, subcommand := range command.Commands() {
-		names = append(names, subcommand.Name())
-	}
-	return fmt.Errorf("%w: specify one of %s", errNoSubcommand, strings.Join(names, ", "))
-}
-
 // flagPrefix matches the part of an argument such as "--dsn=value" that precedes the value.
 var flagPrefix = regexp.MustCompile(`^-+[\w-]+=`)
 

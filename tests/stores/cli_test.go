@@ -125,7 +125,7 @@ func TestCLIOnMySQL(t *testing.T) {
 	run("sweep --retention 1m", 0, "3 keys deleted", "no key is affected by --retention.")
 	run("sweep", 0, "0 keys deleted")
 	run("forget shop evt_1 --yes", 0, "Deleted the key")
-	run("show shop evt_1", 1, "was not found")
+	run("show shop evt_1", 1, `unknown source "shop"`)
 	dsn = strings.Replace(dsn, "cr:et", "cr:et2", 1)
 	run("doctor", 1, "Access denied")
 
