@@ -159,7 +159,8 @@ func withDefaults(config Config) Config {
 	return config
 }
 
-// source returns the settings of a source, and whether it has an entry in c.Sources. The defaults of c must be filled in.
+// source returns the settings of a source, and whether it has an entry in c.Sources. The defaults of c must be filled
+// in.
 func (c Config) source(name string) (_ SourceConfig, configured bool) {
 	if source, ok := c.Sources[name]; ok {
 		return source, true
@@ -212,7 +213,8 @@ func validateSources(config Config) error {
 func validateHandlerSettings(config Config) error {
 	timeout := config.HandlerTimeout
 	if timeout != 0 && timeout < minDuration {
-		return &ConfigError{Field: "HandlerTimeout", Reason: fmt.Sprintf("must be at least %v (or 0 for no limit), got %v", minDuration, timeout)}
+		reason := fmt.Sprintf("must be at least %v (or 0 for no limit), got %v", minDuration, timeout)
+		return &ConfigError{Field: "HandlerTimeout", Reason: reason}
 	}
 	threshold := config.SlowHandlerThreshold
 	if threshold > 0 && threshold < minDuration {
@@ -232,8 +234,9 @@ func (s SourceConfig) validate(prefix string) error {
 	case s.RetryHorizon < 0:
 		return &ConfigError{Field: prefix + "RetryHorizon", Reason: fmt.Sprintf("must not be negative, got %v", s.RetryHorizon)}
 	case s.Retention <= s.RetryHorizon:
-		return &ConfigError{Field: prefix + "Retention", Reason: fmt.Sprintf(
-			"must exceed the provider's retry horizon of %v, got %v; otherwise a late retry would be reprocessed", s.RetryHorizon, s.Retention)}
+		reason := fmt.Sprintf("must exceed the provider's retry horizon of %v, got %v; otherwise a late retry would be reprocessed",
+			s.RetryHorizon, s.Retention)
+		return &ConfigError{Field: prefix + "Retention", Reason: reason}
 	}
 	if problem := s.Digest.problem(); problem != "" {
 		return &ConfigError{Field: prefix + "Digest", Reason: problem}

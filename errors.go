@@ -190,7 +190,8 @@ var errUndecodable = errors.New("idempotency: cannot decode the response body")
 type respondError string
 
 const (
-	errRespondInBatch   respondError = "idempotency: Respond cannot be used inside DoBatch, which stores no responses; use Do for each event"
+	errRespondInBatch respondError = "idempotency: Respond cannot be used inside DoBatch, which stores no responses; use Do for each event"
+
 	errRespondInDoValue respondError = "idempotency: Respond cannot be used inside DoValue, which stores the handler's return value; use Do"
 )
 

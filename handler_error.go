@@ -39,7 +39,8 @@ func (c *call) reviewHandlerError(ctx context.Context, err error) error {
 	preventsRetry := errors.Is(err, ErrPermanent) || errors.Is(err, ErrSkip)
 	if preventsRetry {
 		if cause := c.temporaryFailure(ctx, err); cause != nil {
-			err = fmt.Errorf("%w; the event should be retried, because this error may have been caused by: %w", overruledError{error: err}, cause)
+			err = fmt.Errorf("%w; the event should be retried, because this error may have been caused by: %w",
+				overruledError{error: err}, cause)
 		}
 	}
 	if c.scope.LostConnectionDuring(largeStatementBytes) && isDatabaseUnavailable(err) {

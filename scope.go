@@ -51,7 +51,8 @@ func Tx(tx *gorm.DB) (*sql.Tx, error) {
 	return nil, ErrNoScope
 }
 
-var errHandlerFailed = fmt.Errorf("%w: the handler already failed and was rolled back; wait for its goroutines before returning", ErrNoScope)
+var errHandlerFailed = fmt.Errorf("%w: the handler already failed and was rolled back; "+
+	"wait for its goroutines before returning", ErrNoScope)
 
 // enclosingCall returns the call whose handler tx belongs to, and the subtransaction that tx's statements run in.
 func enclosingCall(tx *gorm.DB) (*call, *sharedtx.Subtx, error) {

@@ -37,7 +37,8 @@ func (t *target) withFailuresConflict(ctx context.Context, db *sql.DB, err error
 		return err
 	}
 	message := fmt.Sprintf("the application already has a table %s: "+
-		"rename it, or choose a different name for the idempotency keys table with migrations.WithTable (--table) and Config.Table", failures)
+		"rename it, or choose a different name for the idempotency keys table "+
+		"with migrations.WithTable (--table) and Config.Table", failures)
 	return fmt.Errorf("%w: %w", nameConflictError(message), err)
 }
 

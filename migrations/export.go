@@ -32,7 +32,7 @@ func Export(dir string, opts ...Option) (written []string, err error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := os.MkdirAll(dir, 0o755); err != nil { //nolint:gosec // These are ordinary source directory permissions.
+	if err := os.MkdirAll(dir, 0o755); err != nil { //nolint:gosec // A source directory.
 		return nil, err
 	}
 	existing, err := readGooseFiles(dir)
@@ -52,7 +52,7 @@ func Export(dir string, opts ...Option) (written []string, err error) {
 	for i, m := range pending {
 		_, title, _ := strings.Cut(m.name, "_")
 		path := filepath.Join(dir, versions[i]+"_"+title)
-		if err := os.WriteFile(path, []byte(t.exportedText(m)), 0o644); err != nil { //nolint:gosec // These are ordinary source file permissions.
+		if err := os.WriteFile(path, []byte(t.exportedText(m)), 0o644); err != nil { //nolint:gosec // A source file.
 			return written, err
 		}
 		written = append(written, path)

@@ -69,7 +69,8 @@ func (b *postgresBackend) relationNames() []string {
 
 func (b *postgresBackend) checkLayout() error {
 	if b.conflictingNames != "" {
-		return fmt.Errorf("cannot create the indexes or partitions of %s, because these names are already in use: %s", b.table, b.conflictingNames)
+		return fmt.Errorf("cannot create the indexes or partitions of %s, because these names are already in use: %s",
+			b.table, b.conflictingNames)
 	}
 	tableExists := b.existingPartitions.Valid
 	if !tableExists || b.partitions == 0 {
@@ -80,8 +81,9 @@ func (b *postgresBackend) checkLayout() error {
 	case int64(b.partitions):
 		return nil
 	case 0:
-		return fmt.Errorf("table %s already exists without partitions, and migrations do not convert it: omit WithPartitions (--partitions), "+
-			"or move its keys to a partitioned table as described in docs/operations.md#partitioning", b.table)
+		return fmt.Errorf("table %s already exists without partitions, and migrations do not convert it: "+
+			"omit WithPartitions (--partitions), or move its keys to a partitioned table "+
+			"as described in docs/operations.md#partitioning", b.table)
 	default:
 		return fmt.Errorf("table %s already exists with %d partitions, not %d, and migrations do not convert it: "+
 			"use WithPartitions(%[2]d) (--partitions %[2]d)", b.table, existing, b.partitions)

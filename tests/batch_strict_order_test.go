@@ -145,7 +145,7 @@ func TestPostponedEventsAreNotFailures(t *testing.T) {
 		var observed observationRecorder
 		db := openDB(t, dbOptions{config: idempotency.Config{Observe: observed.add}})
 		_, err := idempotency.DoBatch(db, "s", eventsOf("a", "fails", "b", "c"), placeOrdersByName, idempotency.WithStrictOrder())
-		if !errors.Is(err, errRollback) || !strings.Contains(err.Error(), "1 of 4 events failed, and 2 were postponed") {
+		if !errors.Is(err, errRollback) || !strings.Contains(err.Error(), "1 of 4 events failed and 2 were postponed") {
 			t.Errorf("got %v, want the counts and the handler's error", err)
 		}
 		failed := observed.ofKind(idempotency.Failed)

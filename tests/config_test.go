@@ -262,7 +262,7 @@ func TestOptions(t *testing.T) {
 	})
 }
 
-// An entry of Config.Sources that differs from a delivery's source only in case has no effect, so one warning is logged.
+// An entry of Config.Sources that differs from a delivery's source only in case is ignored, with one warning.
 func TestSourceCaseMismatchIsLoggedOnce(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {

@@ -307,7 +307,7 @@ var partialFailures = map[string]struct {
 		},
 	},
 	"COMMIT through database/sql": {
-		err: "COMMIT inside a handler",
+		err: "COMMIT is not allowed inside a handler",
 		handler: func(_ *testing.T, db, _ *gorm.DB) error {
 			tx, err := idempotency.Tx(db)
 			_, _ = tx.Exec("COMMIT")

@@ -19,7 +19,8 @@ var (
 // ParsePointer validates a pointer. It rejects "", the whole document, because ignoring that would leave nothing.
 func ParsePointer(text string) (Pointer, error) {
 	if !pointerSyntax.MatchString(text) {
-		return "", fmt.Errorf("%q is not a JSON Pointer to a field: want a path such as /data/attempt, with ~ escaped as ~0 and / as ~1", text)
+		return "", fmt.Errorf("%q is not a JSON Pointer to a field: want a path such as /data/attempt, "+
+			"with ~ escaped as ~0 and / as ~1", text)
 	}
 	return Pointer(text), nil
 }

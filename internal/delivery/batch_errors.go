@@ -168,5 +168,6 @@ func (a *attempt) errorForLaterEvents() error {
 	if a.batch.Handler.IsRejection(cause) || errors.Is(cause, store.ErrOutcomeUnknown) {
 		cause = store.WithContextError(a.batch.ctx, errors.New(cause.Error()))
 	}
-	return a.unrelatedToEvent(fmt.Errorf("idempotency: not processed because other events in the batch failed; retry this event: %w", cause))
+	err := fmt.Errorf("idempotency: not processed because other events in the batch failed; retry this event: %w", cause)
+	return a.unrelatedToEvent(err)
 }

@@ -31,7 +31,8 @@ func ParseTable(name string) (Table, error) {
 		case len(part) > maxIdentifierBytes:
 			return Table{}, fmt.Errorf("%q exceeds PostgreSQL's identifier limit of %d bytes", part, maxIdentifierBytes)
 		case !identifier.MatchString(part):
-			return Table{}, fmt.Errorf("%q is not a valid table name: use letters, digits and underscores, and do not start with a digit", part)
+			return Table{}, fmt.Errorf("%q is not a valid table name: use letters, digits and underscores, "+
+				"and do not start with a digit", part)
 		}
 	}
 	if len(parts) == 1 {

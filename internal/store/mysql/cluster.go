@@ -32,9 +32,9 @@ const groupModeLifetime = time.Minute
 // There, a commit on another node rolls back the local transactions whose locks it needs, and their next statement fails.
 // If that statement is SAVEPOINT, MySQL 8.4 forgets the rollback instead. COMMIT then succeeds without the earlier
 // writes, but sends them to the other nodes. A standalone call notices, because its key is among those writes.
-var errSavepointsUnsafe = store.Unsupported("a call inside an existing transaction needs a savepoint, and on multi-primary Group Replication " +
-	"a savepoint can make COMMIT silently lose earlier writes; call Do outside the transaction and write in its handler, " +
-	"or switch to single-primary mode")
+var errSavepointsUnsafe = store.Unsupported("a call inside an existing transaction needs a savepoint, " +
+	"and on multi-primary Group Replication a savepoint can make COMMIT silently lose earlier writes; " +
+	"call Do outside the transaction and write in its handler, or switch to single-primary mode")
 
 // cluster returns the kind of cluster, or store.NoCluster until the pool has been checked.
 func (b *beginner) cluster() store.Cluster {

@@ -72,7 +72,8 @@ func ProblemsQuery() string {
 		wantedType += " WHEN '" + column + "' THEN '" + columnTypes[column] + "'"
 	}
 	wantedType += " END"
-	return `SELECT CAST('the server is too old: MySQL 8 or MariaDB 10.6 is required' AS BINARY) FROM DUAL WHERE 1 /*!80000 - 1*/ /*M!100600 - 1*/
+	return `SELECT CAST('the server is too old: MySQL 8 or MariaDB 10.6 is required' AS BINARY)
+  FROM DUAL WHERE 1 /*!80000 - 1*/ /*M!100600 - 1*/
 UNION ALL SELECT 'connections must use the default autocommit and completion_type settings'
   FROM DUAL WHERE NOT @@autocommit OR @@completion_type <> 'NO_CHAIN'
 UNION ALL SELECT 'character_set_connection differs from character_set_client, which can alter event IDs: set charset in the DSN instead'

@@ -87,8 +87,8 @@ func (t *baseTx) retryIfReservationForbidden(err error) error {
 		return err
 	}
 	t.store.locks.pause()
-	t.executor.Logger.Warn(t.ctx, "idempotency: the role lacks the privileges to reserve locks, so deliveries need extra round trips during batches "+
-		"and long transactions; grant it SELECT on pg_database and EXECUTE on pg_lock_status()")
+	t.executor.Logger.Warn(t.ctx, "idempotency: the role lacks the privileges to reserve locks, so deliveries need extra round trips "+
+		"during batches and long transactions; grant it SELECT on pg_database and EXECUTE on pg_lock_status()")
 	return store.RetryTx(err)
 }
 

@@ -83,7 +83,8 @@ func checkServerVersion(ctx context.Context, q store.Querier, t store.Table) err
 		return fmt.Errorf("read the server version: %w", err)
 	}
 	if number < minServerVersion*10000 {
-		return &schemaError{table: t, problems: []string{fmt.Sprintf("PostgreSQL %s is too old: version %d or newer is required", version, minServerVersion)}}
+		message := fmt.Sprintf("PostgreSQL %s is too old: version %d or newer is required", version, minServerVersion)
+		return &schemaError{table: t, problems: []string{message}}
 	}
 	return nil
 }

@@ -15,7 +15,8 @@ const nondeterministicMessage = `has a nondeterministic collation, so different 
 const requiredColumns = `(VALUES
   ('source', 'text', false), ('event_id', 'text', false), ('payload_digest', 'bytea', false), ('response_status', 'smallint', true),
   ('response_header', 'jsonb', true), ('response_raw', 'bytea', true), ('claimed_at', 'timestamp with time zone', false),
-  ('completed_at', 'timestamp with time zone', false), ('expires_at', 'timestamp with time zone', false)) AS required (name, type, left_null)`
+  ('completed_at', 'timestamp with time zone', false), ('expires_at', 'timestamp with time zone', false)
+) AS required (name, type, left_null)`
 
 // problemsQuery returns a row for each problem with the table or its columns. Each entry evaluates to a message, or to
 // NULL if there is no problem; concatenating with NULL yields NULL.
@@ -93,7 +94,8 @@ UNION ALL
 SELECT '', message FROM (SELECT 'the column ' || name || CASE
     WHEN actual.type IS NULL AND name = 'expires_at' THEN ' is missing: ` + store.MigrateHint + `'
     WHEN actual.type IS NULL THEN ' is missing'
-    WHEN required.type IS NULL THEN CASE WHEN attnotnull AND NOT filled AND NOT generated THEN ' is NOT NULL without a default, but claims do not set it' END
+    WHEN required.type IS NULL THEN CASE WHEN attnotnull AND NOT filled AND NOT generated
+      THEN ' is NOT NULL without a default, but claims do not set it' END
     WHEN required.type <> actual.plain THEN ' is ' || actual.type || ': want ' || required.type
     WHEN generated THEN ' is generated, so a claim cannot set it'
     WHEN left_null AND attnotnull THEN ' is NOT NULL, but a claim leaves it NULL'

@@ -25,8 +25,8 @@ func (t *baseTx) queryClaim(operation string, scan func(*sql.Rows) error, query 
 	if t.unmigrated {
 		err := t.executor.Query(t.ctx, operation, scan, query, args...)
 		if err == nil && !t.store.warnedUnmigrated.Swap(true) {
-			t.executor.Logger.Warn(t.ctx, "idempotency: the table has no expires_at column, so deliveries are slower and keys do not expire; %s",
-				store.MigrateHint)
+			t.executor.Logger.Warn(t.ctx, "idempotency: the table has no expires_at column, so deliveries are slower "+
+				"and keys do not expire; %s", store.MigrateHint)
 		}
 		return err
 	}

@@ -74,7 +74,8 @@ func (t *Transaction) execControl(ctx context.Context, statement string) error {
 	defer cancel()
 	_, err := t.Conn.ExecContext(ctx, statement)
 	if err != nil {
-		t.markRollbackOnly("a savepoint statement failed; if the connection is busy, check that the handler closes every Rows it opens", err)
+		t.markRollbackOnly("a savepoint statement failed; if the connection is busy, "+
+			"check that the handler closes every Rows it opens", err)
 	}
 	return err
 }
