@@ -59,7 +59,7 @@ func failureReason(failureLog store.FailureLog, err error) string {
 		}
 	}
 	if reason := failureLog.Reason(err); reason != "" {
-		return "database error: " + reason
+		return "database error: " + reason // The CLI matches this prefix.
 	}
 	for _, known := range commonErrors {
 		if errors.Is(err, known) {

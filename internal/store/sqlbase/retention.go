@@ -88,7 +88,7 @@ func (t Table) RetentionApplies(ctx context.Context, e store.Executor, clock Clo
 	var applies bool
 	scan := func(rows *sql.Rows) error { return rows.Scan(&applies) }
 	if err := e.Query(ctx, scan, query, withoutExpiry.ArgsWith(protected.args...)...); err != nil {
-		return false, t.WrapError("find the keys affected by the retention", err)
+		return false, t.WrapError("check whether the retention applies to any key", err)
 	}
 	return applies, nil
 }
