@@ -38,8 +38,8 @@ type call struct {
 	// mu guards the next three fields, which the handler's goroutines set.
 	mu       sync.Mutex
 	response store.Response
-	// respondErr, if not nil, is what Respond returns: it was already called, or this kind of call does not use it.
-	respondErr error
+	// responseClosed makes Respond fail: it was already called, or this kind of call does not use it.
+	responseClosed bool
 	// afterCommit has the functions of AfterCommit. One becomes nil when its savepoint is rolled back.
 	afterCommit []*func(context.Context)
 

@@ -127,7 +127,7 @@ func (*batchRequest) MarkUnrelated(err error) error { return markUnrelated(err) 
 
 // NewScope implements delivery.BatchHandler.
 func (b *batchRequest) NewScope(events []int) delivery.Scope {
-	c := &batchCall{call: call{request: b.request, respondErr: errRespondInBatch}, batch: b, events: events}
+	c := &batchCall{call: call{request: b.request, responseClosed: true}, batch: b, events: events}
 	c.initScope(b.keyOf(events[0]))
 	b.latest = c
 	return c

@@ -71,7 +71,7 @@ func Do(db *gorm.DB, source, id string, body []byte, fc func(tx *gorm.DB) error,
 // interface is stored as no body, which decodes to the zero T.
 //
 // DoValue returns [ErrInvalidResponse], before committing anything, if T is []byte or if the value's JSON does not
-// decode into a T. Inside fc, [Respond] fails with [ErrAlreadyResponded]. The other errors are those of Do, and the
+// decode into a T. Inside fc, [Respond] returns [ErrAlreadyResponded]. The other errors are those of Do, and the
 // value is the zero T after any error.
 //
 // In one case DoValue returns both an error and a Result: if the stored body does not decode into a T, for example
@@ -88,7 +88,7 @@ func DoValue[T any](db *gorm.DB, source, id string, body []byte, fc func(tx *gor
 	if _, isBytes := any(zero).([]byte); isBytes {
 		return zero, nil, fmt.Errorf("%w: DoValue does not support []byte; use Do with RespondRaw", ErrInvalidResponse)
 	}
-	c.respondErr = errRespondInDoValue
+	c.responseClosed = true
 	handler := func(tx *gorm.DB) error {
 		returned, err := fc(tx)
 		if err != nil {

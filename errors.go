@@ -48,9 +48,9 @@ var (
 	// would fail the same way: store a reference to the data instead, or raise the limit.
 	ErrResponseTooLarge = store.ErrResponseTooLarge
 
-	// ErrAlreadyResponded means that Respond was called twice in one handler. It also matches the error of Respond
-	// inside DoValue, whose value is the response, and inside DoBatch, whose events have no responses.
-	ErrAlreadyResponded = errors.New("idempotency: response already set")
+	// ErrAlreadyResponded means that Respond was called twice in one handler. Respond also returns it inside DoValue,
+	// whose value is the response, and inside DoBatch, whose events have no responses.
+	ErrAlreadyResponded = errors.New("idempotency: Respond was called twice, or inside DoValue or DoBatch")
 
 	// ErrRefused means that a statement inside a handler did not run, because it would have survived the handler's
 	// rollback or ended its transaction. The delivery fails regardless of what the handler returns. See [RefusedError].
@@ -185,18 +185,6 @@ func (e hiddenCauseError) Unwrap() []error { return []error{e.error, e.cause} }
 
 // errUndecodable means that a stored body does not decode into the caller's type. Every retry fails the same way.
 var errUndecodable = errors.New("idempotency: cannot decode the response body")
-
-// respondError explains why Respond cannot be used. It matches ErrAlreadyResponded, whose own text would be misleading.
-type respondError string
-
-const (
-	errRespondInBatch respondError = "idempotency: Respond cannot be used inside DoBatch, which stores no responses; use Do for each event"
-
-	errRespondInDoValue respondError = "idempotency: Respond cannot be used inside DoValue, which stores the handler's return value; use Do"
-)
-
-func (e respondError) Error() string { return string(e) }
-func (respondError) Unwrap() error   { return ErrAlreadyResponded }
 
 func rejectionError(key store.Key, operation, table, reason string) error {
 	return &RefusedError{

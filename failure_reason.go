@@ -19,8 +19,6 @@ var (
 	libraryErrors = []error{
 		ErrInvalidResponse,
 		ErrResponseTooLarge,
-		errRespondInBatch,
-		errRespondInDoValue,
 		ErrAlreadyResponded,
 		ErrRefused,
 		ErrReentrant,

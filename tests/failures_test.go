@@ -71,9 +71,9 @@ func TestFailedEventsAreListed(t *testing.T) {
 					})
 					return err
 				},
-				reason: "Respond cannot be used inside DoValue, which stores the handler's return value; use Do",
+				reason: "Respond was called twice, or inside DoValue or DoBatch",
 			},
-			{db: db, handler: func(*gorm.DB) error { panic(secret) }, reason: "the handler panicked or left its goroutine"},
+			{db: db, handler: func(*gorm.DB) error { panic(secret) }, reason: "the handler panicked or called runtime.Goexit"},
 			{db: db.WithContext(cancelled), handler: mustNotRun(t), reason: "context canceled"},
 		} {
 			id := "سفارش '\\" + strings.Repeat("é", 20)

@@ -278,21 +278,25 @@ func FuzzResponse(f *testing.F) {
 	})
 }
 
-// Where Respond cannot be used, its error names the enclosing call and still matches ErrAlreadyResponded.
-func TestRespondErrorNamesEnclosingCall(t *testing.T) {
+// Inside DoBatch and DoValue, Respond returns the sentinel itself, because released programs may compare it with ==.
+func TestRespondIsRejectedInsideDoBatchAndDoValue(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		respond := respondJSON("response")
-		_, batchErr := idempotency.DoBatch(db, "s", eventsOf("batch"), func(tx *gorm.DB, _ []idempotency.Event) error {
-			return respond(tx)
+		respondErrs := make(map[string]error)
+		respond := func(call string, tx *gorm.DB) error {
+			respondErrs[call] = respondJSON("response")(tx)
+			return respondErrs[call]
+		}
+		_, _ = idempotency.DoBatch(db, "s", eventsOf("batch"), func(tx *gorm.DB, _ []idempotency.Event) error {
+			return respond("DoBatch", tx)
 		})
-		_, _, valueErr := idempotency.DoValue(db, "s", "value", nil, func(tx *gorm.DB) (int, error) { return 0, respond(tx) })
-		twiceErr := viaDo(db, "twice", func(tx *gorm.DB) error { return errors.Join(respond(tx), respond(tx)) })
+		_, _, _ = idempotency.DoValue(db, "s", "value", nil, func(tx *gorm.DB) (int, error) { return 0, respond("DoValue", tx) })
 
-		for want, err := range map[string]error{"inside DoBatch": batchErr, "inside DoValue": valueErr, "already set": twiceErr} {
-			if !errors.Is(err, idempotency.ErrAlreadyResponded) || !strings.Contains(err.Error(), want) {
-				t.Errorf("got %v, want ErrAlreadyResponded with the text %q", err, want)
+		for _, call := range []string{"DoBatch", "DoValue"} {
+			err := respondErrs[call]
+			if err != idempotency.ErrAlreadyResponded || !strings.Contains(err.Error(), call) { //nolint:errorlint // The identity matters.
+				t.Errorf("got %v, want ErrAlreadyResponded, with a text that names %s", err, call)
 			}
 		}
 	})

@@ -25,7 +25,7 @@ const (
 	libraryPath = "github.com/gorm-idempotency/idempotency"
 
 	// panicText is the text of the error that the library reports for a handler that panicked. It is not exported.
-	panicText = "idempotency: the handler panicked or left its goroutine"
+	panicText = "idempotency: the handler panicked or called runtime.Goexit"
 )
 
 // knownError is a sentinel error with its value of error.type. Its text is constant, and therefore safe.

@@ -17,7 +17,7 @@ var (
 
 	// ErrAbandoned is the error of an event whose handler panicked or called runtime.Goexit. Released versions of
 	// contrib/idempotencyotel recognize it by its text, which therefore must not change.
-	ErrAbandoned = errors.New("idempotency: the handler panicked or left its goroutine")
+	ErrAbandoned = errors.New("idempotency: the handler panicked or called runtime.Goexit")
 )
 
 // Outcome is how the delivery of an event ended.

@@ -277,7 +277,7 @@ var responseMutants = []mutant{
 	{
 		name:  "late-response-is-accepted",
 		file:  "response.go",
-		old:   "if c.respondErr == nil {\n\t\tc.respondErr = ErrAlreadyResponded\n\t}\n\treturn c.response",
+		old:   "c.responseClosed = true\n\treturn c.response",
 		new:   "return c.response",
 		pkg:   "tests",
 		tests: []string{"TestResponseDuringCommitIsRejected"},
