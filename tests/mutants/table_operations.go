@@ -185,7 +185,7 @@ var operationsMutants = []mutant{
 		old:   `if command.Flags().Changed("dsn") {`,
 		new:   `if a.dsn != "" {`,
 		pkg:   "cmd/idempotency",
-		tests: []string{"TestBadInput"},
+		tests: []string{"TestBadDSN"},
 	},
 	{
 		name:  "misparsed-dsn-is-accepted",
