@@ -98,8 +98,8 @@ type Config struct {
 
 // SourceConfig overrides [Config] for one source. A zero field inherits the value from Config.
 type SourceConfig struct {
-	// RetryHorizon is how long the provider keeps retrying, including manual resends. db.Use fails unless the retention
-	// is longer, because a late retry would find no key and be reprocessed. 0 means unknown.
+	// RetryHorizon is how long the provider keeps retrying automatically. db.Use fails unless the retention is longer,
+	// because a late retry would find no key and be reprocessed. 0 means unknown.
 	RetryHorizon time.Duration
 
 	// Retention overrides Config.Retention.

@@ -223,7 +223,9 @@ func TestDeliverReportsAReplacedEventID(t *testing.T) {
 	for payload, oldID := range map[string]string{`{"id": "evt_1"}`: "evt_1", `{"id": 9007199254740993}`: "9007199254740993"} {
 		flags := []string{"--sender", "stripe", "--body", payloadFile(t, payload)}
 		got := captureDelivery(t, flags...)
-		var sent struct{ ID string }
+		var sent struct {
+			ID string `json:"id"`
+		}
 		if err := json.Unmarshal([]byte(got.body), &sent); err != nil || sent.ID == oldID {
 			t.Fatalf("got body %s and error %v, want a new ID", got.body, err)
 		}

@@ -56,7 +56,7 @@ func newList(stdout io.Writer) *cobra.Command {
 
   # print the IDs of the events that need a redelivery
   idempotency list --failed --source github -n 100000 --json |
-    jq -r '.[].event_id'`,
+    jq -r '.[].event_id | split(" ")[0]'`,
 		Args: l.checkArgs,
 		RunE: l.withDB(l.run),
 	}
