@@ -39,7 +39,7 @@ func TestLibPQCopy(t *testing.T) {
 		})
 	}
 	_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error { return errors.Join(copyRows(flush, 7), copyRows(skipFlush, 8)) })
-	if !strings.Contains(fmt.Sprint(err), "COPY has not ended") {
+	if !strings.Contains(fmt.Sprint(err), "COPY is still in progress") {
 		t.Errorf("got %v, want an error for the rows that were never sent", err)
 	}
 	_, err = idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {

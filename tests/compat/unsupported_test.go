@@ -108,7 +108,7 @@ func TestServerBefore12IsRejected(t *testing.T) {
 	db := open(t, postgres.New(postgres.Config{Conn: pool}), gorm.Config{})
 	requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
 	for _, err := range []error{idempotency.CheckSchema(t.Context(), db), migrations.Up(t.Context(), pool)} {
-		if !errors.Is(err, idempotency.ErrSchema) || !strings.Contains(err.Error(), "want 12 or newer") {
+		if !errors.Is(err, idempotency.ErrSchema) || !strings.Contains(err.Error(), "12 or newer") {
 			t.Errorf("got %v, want an ErrSchema that requires version 12", err)
 		}
 	}

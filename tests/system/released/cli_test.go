@@ -119,7 +119,7 @@ func execute(t *testing.T, v version, line string) *execution {
 
 // readyMessages maps part of a long-running command line to text that the command prints once it is ready. The text is
 // matched case-insensitively.
-var readyMessages = map[string]string{"--watch": "deleted", "--serve": "ctrl", "idempotency serve": "http://"}
+var readyMessages = map[string]string{"--watch": " deleted in ", "--serve": "ctrl", "idempotency serve": "http://"}
 
 // stopper watches the output of a long-running command, and terminates the command once it is ready.
 type stopper struct{ command *exec.Cmd }
