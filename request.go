@@ -65,6 +65,6 @@ func (p *Plugin) warnOfSourceCase(db *gorm.DB, source string) {
 			continue
 		}
 		db.Logger.Warn(WithoutScope(db.Statement.Context), "idempotency: Config.Sources[%q] does not apply to source %q, "+
-			"because source names are case-sensitive; rename the entry to %q", name, source, source)
+			"because source names are case-sensitive; use the same spelling in the Config and in your calls", name, source)
 	}
 }

@@ -63,6 +63,8 @@ func TestTotals(t *testing.T) {
 				},
 				{target: "/?source=limit", want: []string{"Showing 5 of 1,000<", "Showing 50 of 1,000<"}},
 				{target: "/?source=many", want: []string{"Showing 5 of 1,000&#43;<", "Showing 50 of 1,000&#43;<"}},
+				{target: "/?source=few&before=2999-01-01T00:00:00Z", want: []string{"Showing 50 of 50 remaining<"}},
+				{target: "/?failed&source=limit&before=2999-01-01T00:00:00Z", want: []string{"Showing 50 of 1,000 remaining<"}},
 				{target: "/?id=evt_99", want: []string{">22 total<"}},
 				{target: "/?failed&source=few", want: []string{">50 total<"}, notWant: []string{"Next page"}},
 				{target: "/?failed&source=many", want: []string{"Showing 50 of 1,000&#43;<", "Next page"}},

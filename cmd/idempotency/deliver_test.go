@@ -269,6 +269,14 @@ func TestDeliverSetsHeaders(t *testing.T) {
 	}
 }
 
+func TestDeliverSendsValidJSONForAQuotedKey(t *testing.T) {
+	t.Parallel()
+	got := captureDelivery(t, "--sender", "api", "-H", `Idempotency-Key: "k1"`)
+	if key := got.header.Get("Idempotency-Key"); key != `"k1"` || !json.Valid([]byte(got.body)) {
+		t.Errorf("got the key %s and the body %s, want the quoted key and valid JSON", key, got.body)
+	}
+}
+
 func TestDeliverListsTheFirstResponseBeforeReplays(t *testing.T) {
 	t.Parallel()
 	var requests atomic.Int64

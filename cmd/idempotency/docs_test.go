@@ -12,7 +12,7 @@ var (
 	shellBlock = regexp.MustCompile("(?ms)^ *```(?:sh|text)\n(.*?)^ *```$")
 
 	// cliLine matches a line that starts the CLI, with its continuation lines.
-	cliLine = regexp.MustCompile(`(?m)^ *\(?(?:go tool |go run \./cmd/)?(idempotency (?:.*\\\n)*.*)`)
+	cliLine = regexp.MustCompile(`(?m)^ *\(?(?:go tool |go run \./cmd/)?(idempotency [a-z-](?:.*\\\n)*.*)`)
 )
 
 // Every invocation of the CLI in a code block of the manual has valid flags and arguments.

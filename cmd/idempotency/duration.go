@@ -61,6 +61,7 @@ func parsePositiveDuration(text string) (time.Duration, error) {
 // cannot overflow.
 func sumDurationTerms(text string) (*big.Int, error) {
 	sum := new(big.Rat)
+	previousUnit := ""
 	for {
 		match := durationTerm.FindStringSubmatch(text)
 		if match == nil {
@@ -80,6 +81,10 @@ func sumDurationTerms(text string) (*big.Int, error) {
 		if err != nil {
 			return nil, err
 		}
+		if previousUnit == "m" && unit >= dayDuration { // "1m15d" probably means a month and a half.
+			return nil, errors.New("m means minutes, not months: use days, such as 45d")
+		}
+		previousUnit = unitName
 		sum.Add(sum, count.Mul(count, big.NewRat(int64(unit), 1)))
 		if text == "" {
 			return new(big.Int).Quo(sum.Num(), sum.Denom()), nil

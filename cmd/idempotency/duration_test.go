@@ -42,6 +42,7 @@ func TestParseDurationNamesTheCause(t *testing.T) {
 		"30":                       "30 has no unit",
 		"1d12":                     "12 has no unit",
 		"3M":                       "ambiguous",
+		"1m15d":                    "not months",
 		"3mo":                      "months and years",
 		"1 year":                   "months and years",
 		"2 fortnights":             `unknown unit "fortnights"`,

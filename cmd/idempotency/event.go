@@ -108,7 +108,7 @@ func (t eventTemplate) newEvent(id string, payload []byte) (event, error) {
 		header:      http.Header{"Content-Type": {"application/json"}},
 		hasRandomID: id == "",
 	}
-	placeholders := strings.NewReplacer("ID", e.id, "NUMBER", fmt.Sprint(crc32.ChecksumIEEE([]byte(e.id))))
+	placeholders := newPlaceholders(e.id)
 	if t.idHeader != "" {
 		e.header.Set(t.idHeader, e.id)
 	}
@@ -127,6 +127,16 @@ func (t eventTemplate) newEvent(id string, payload []byte) (event, error) {
 		e.body, e.replacedID, err = t.withID(payload, e.id)
 	}
 	return e, err
+}
+
+// newPlaceholders returns the replacer that fills in a template for an event ID.
+func newPlaceholders(id string) *strings.Replacer {
+	number := fmt.Sprint(crc32.ChecksumIEEE([]byte(id)))
+	needsEscaping := !eventIDPattern.MatchString(id) // It came from --header, as in Idempotency-Key: "k1".
+	if needsEscaping {
+		id = number
+	}
+	return strings.NewReplacer("ID", id, "NUMBER", number)
 }
 
 // withID returns a payload with id in its ID field, and the ID that it replaced, if any. A payload that already has

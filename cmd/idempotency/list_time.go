@@ -34,6 +34,8 @@ var (
 	ambiguousDatePattern = regexp.MustCompile(`^\d\d?[-/.]\d\d?[-/.]\d{2,4}\b`)
 	unixSecondsPattern   = regexp.MustCompile(`^\d{10}$`)
 
+	agoSuffix = regexp.MustCompile(`(?i)\s+ago$`)
+
 	// agePattern matches what can only be meant as a duration.
 	agePattern = regexp.MustCompile(`^[+-]?(?:\d{1,3}|[\d.]+\s*\pL[\pL\d\s.,]*)$`)
 )
@@ -67,7 +69,7 @@ func parsePeriod(text string, now time.Time) (period, error) {
 	case !agePattern.MatchString(text):
 		return period{}, errMalformedTime
 	}
-	age, err := parsePositiveDuration(strings.TrimSuffix(text, " ago"))
+	age, err := parsePositiveDuration(agoSuffix.ReplaceAllString(text, ""))
 	return periodOf(now.Add(-age), 0), err
 }
 

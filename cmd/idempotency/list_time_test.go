@@ -25,7 +25,7 @@ func TestParsePeriod(t *testing.T) {
 		},
 		periodOf(nine.Add(time.Microsecond), time.Microsecond): {"2026-12-24T09:00:00.000001999Z"},
 		periodOf(nine, 0):                    {"now"},
-		periodOf(nine.Add(-36*time.Hour), 0): {"36h", "1.5d", "1d12h", "36 hours ago"},
+		periodOf(nine.Add(-36*time.Hour), 0): {"36h", "1.5d", "1d12h", "36 hours ago", "36 Hours Ago"},
 		periodOf(nine.Add(-14*day), 0):       {"2w"},
 	} {
 		for _, text := range texts {

@@ -27,6 +27,8 @@ type eventRecord struct {
 	failure *failure
 }
 
+func (e eventRecord) isCommitted() bool { return e.row != nil }
+
 // state describes the event as a predicate, such as "is in flight".
 func (e eventRecord) state() string {
 	switch {

@@ -35,12 +35,25 @@ func providerID(key store.Key) string {
 		return key.EventID
 	case key.Source == httpSource || key.Source == grpcSource:
 		return unquoteID(apiNamespace.ReplaceAllString(key.EventID, "")) // Earlier versions stored the header's quotes.
-	case startsWithProviderID(key.Source):
+	case isPresetKey(key, "github", githubID), isPresetKey(key, "slack", slackID):
 		return first
-	case isSourceOf(key.Source, "shopify"):
+	case isPresetKey(key, "shopify", shopifyID):
 		return rest
 	}
 	return key.EventID
+}
+
+// These match the composite IDs of real deliveries.
+var (
+	githubID  = regexp.MustCompile(`^[[:xdigit:]-]{36} \d+$`)
+	slackID   = regexp.MustCompile(`^Ev\w+ A\w+$`)
+	shopifyID = regexp.MustCompile(`^\w+/\w+ \S+$`)
+)
+
+// isPresetKey reports whether a provider's preset has stored a key. A source such as "github-sync" may be a renamed
+// preset or the application's own, so its ID must also have the provider's format.
+func isPresetKey(key store.Key, provider string, format *regexp.Regexp) bool {
+	return key.Source == provider || isSourceOf(key.Source, provider) && format.MatchString(key.EventID)
 }
 
 // startsWithProviderID reports whether the stored IDs of a source consist of the provider's ID and a receiver ID.

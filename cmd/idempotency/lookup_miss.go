@@ -15,10 +15,7 @@ import (
 // notFound prints the related events of a search without matches, and returns the error that explains the result.
 func (a *application) notFound(command *cobra.Command, search idSearch) error {
 	ctx := command.Context()
-	sourceProblem, err := a.unknownSourceProblem(ctx, search.wanted.Source)
-	if err != nil {
-		return err
-	}
+	sourceProblem, _ := a.unknownSourceProblem(ctx, search.wanted.Source) // It is only a hint, so the result stands without it.
 	if len(search.related) > 0 {
 		printNotes(command, "These stored events have a similar key:")
 		a.printCommands(command, "show", search.related)

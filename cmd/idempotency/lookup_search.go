@@ -17,7 +17,7 @@ const (
 	maxSuggestions = 10
 )
 
-// idSearch is the result of a search for an ID that no event has as its stored ID.
+// idSearch is the result of a search for an ID that no committed key has as its stored ID.
 type idSearch struct {
 	// wanted is the user's input, without surrounding white space and quotes. Its source may be empty.
 	wanted store.Key
@@ -36,7 +36,7 @@ type idSearch struct {
 	searchedBackTo time.Time
 }
 
-// searchID finds the events that the user may mean by a key for which findExact has found nothing.
+// searchID finds the events that the user may mean by a key for which findExact has found no committed row.
 func (a *application) searchID(db *gorm.DB, typed store.Key) (idSearch, error) {
 	search := idSearch{wanted: trimKey(typed)}
 	search.wanted.EventID = unquoteID(search.wanted.EventID)
@@ -88,7 +88,7 @@ func (s *idSearch) limit(keys []store.Key) []store.Key {
 // findCandidates returns the committed and failed keys that have the wanted ID as a component. It records in search
 // what it had to skip.
 func (a *application) findCandidates(ctx context.Context, search *idSearch) ([]store.Key, error) {
-	filter := store.Filter{Source: search.wanted.Source, Component: search.wanted.EventID, Limit: maxCandidates}
+	filter := store.Filter{Source: search.wanted.Source, Component: search.wanted.EventID, Limit: maxCandidates, OmitBodies: true}
 	page, err := a.admin.ListKeys(ctx, filter)
 	if err != nil {
 		return nil, err
@@ -102,7 +102,9 @@ func (a *application) findCandidates(ctx context.Context, search *idSearch) ([]s
 			return nil, err
 		}
 		summaries = append(summaries, older...)
-		if !startsWithProviderID(filter.Source) { // Otherwise the prefix search has found every match.
+		// In any other source, the exact lookup or the prefix search has found every match.
+		mayMatchOlderKey := filter.Source == "" || hasCompositeIDs(filter.Source) && !startsWithProviderID(filter.Source)
+		if mayMatchOlderKey {
 			search.searchedBackTo = page.SearchedBackTo
 		}
 	}

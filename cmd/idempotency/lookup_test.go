@@ -121,6 +121,8 @@ func TestShowFindsProviderID(t *testing.T) {
 			testsql.Key{Source: "grpc", EventID: `/shop.Orders/Create "ann" rpc-key`, ClaimedAt: longAgo},
 			testsql.Key{Source: "http", EventID: `POST /orders "ann" "unparsed"`, ClaimedAt: longAgo},
 			testsql.Key{Source: "shop", EventID: "order 12", ClaimedAt: longAgo},
+			testsql.Key{Source: "slack-eu", EventID: "Ev2 A1", ClaimedAt: longAgo},
+			testsql.Key{Source: "github-sync", EventID: "repo1 pr5", ClaimedAt: longAgo},
 		))
 		body := writePayload(t, "{}")
 
@@ -135,6 +137,7 @@ func TestShowFindsProviderID(t *testing.T) {
 			{args: words("show", "stripe", "evt_stripe\n"), want: words(`is stored as event "evt_stripe"`)},
 			{args: words("show", `"evt_stripe"`), want: words(`is stored as event "evt_stripe"`)},
 			{args: words("show", "slack", "Ev1"), want: words(`"Ev1 A1"`)},
+			{args: words("show", "slack-eu", "Ev2"), want: words(`"Ev2 A1"`)},
 			{args: words("show", "shopify", "98880550"), want: words(`"orders/paid 98880550"`)},
 			{args: words("show", "http", "my key"), want: words("handled /orders")},
 			{args: words("show", "http", `"my key"`, "--body", body), want: words("matches the stored digest")},
@@ -154,6 +157,7 @@ func TestShowFindsProviderID(t *testing.T) {
 			{args: words("show", "http", "key"), status: 1, unwanted: notShown},
 			{args: words("show", "http", "o'neil"), status: 1, unwanted: notShown},
 			{args: words("show", "shopify", "orders/paid"), status: 1, unwanted: notShown},
+			{args: words("show", "github-sync", "repo1"), status: 1, want: words("show github-sync 'repo1 pr5'"), unwanted: notShown},
 			{args: words("show", "shop", "order"), status: 1, want: words("idempotency show shop 'order 12'"), unwanted: notShown},
 		})
 
@@ -178,6 +182,16 @@ func TestShowFindsFailureByProviderID(t *testing.T) {
 			{args: words("show", "lost", "--json"), status: 1, want: words(`"event_id": "lost 4711"`, `"claimed_at": null`, failed)},
 			{args: words("show", "lost 4711", "--json"), status: 0, want: words(`"claimed_at": null`)},
 			{args: words("forget", "github", "lost", "--yes"), status: 1, want: words("nothing was deleted", failed)},
+		})
+
+		// The event failed under its bare GUID, and its redelivery was stored with the hook ID.
+		testsql.Exec(t, dsn, testsql.InsertFailures(t, testsql.Failure{Source: "github", EventID: "resent", Last: longAgo, Reason: "failed"}))
+		testsql.Exec(t, dsn, testsql.InsertKeys(t, testsql.Key{Source: "github", EventID: "resent 4711", ClaimedAt: time.Now()}))
+		suggestion := words("also processed", "idempotency show github 'resent 4711'")
+		runLookups(t, dsn, []lookupCase{
+			{args: words("show", "github", "resent"), status: 1, want: suggestion},
+			{args: words("show", "resent", "--json"), status: 0, want: suggestion},
+			{args: words("show", "github", "lost 4711"), status: 1, unwanted: words("also processed")},
 		})
 	})
 }
@@ -265,12 +279,14 @@ func TestShowReportsIncompleteSearch(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		testsql.Exec(t, dsn, testsql.InsertKeys(t,
 			testsql.Key{Source: "github", EventID: "old 4711", ClaimedAt: daysAgo(20)},
+			testsql.Key{Source: "stripe", EventID: "evt_old", ClaimedAt: daysAgo(20)},
 			testsql.Key{Source: "http", EventID: `POST /orders "ann" old`, ClaimedAt: daysAgo(20)},
 			testsql.Key{Source: "http", EventID: `POST /orders "ann" new`, ClaimedAt: time.Now()},
 		))
 		const incomplete = "The search was incomplete"
 		for _, c := range []lookupCase{
 			{args: words("github", "old"), want: words("is stored as"), unwanted: words(incomplete)},
+			{args: words("stripe", "evt_missing"), want: words("has not been processed"), unwanted: words(incomplete)},
 			{args: words("http", "new"), want: words("is stored as", incomplete)},
 			{args: words("http", "old"), want: words(incomplete, "--since"), unwanted: words("has not been processed")},
 		} {

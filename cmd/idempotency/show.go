@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -128,7 +129,11 @@ func (s *showCommand) run(command *cobra.Command, args []string, db *gorm.DB) er
 		return err
 	}
 	if len(events) > 0 {
-		return s.showExact(command, events, typed)
+		err := s.showExact(command, events, typed)
+		if !slices.ContainsFunc(events, eventRecord.isCommitted) {
+			s.suggestCommitted(command, db, typed)
+		}
+		return err
 	}
 
 	search, err := s.searchID(db, typed)
@@ -155,6 +160,26 @@ func (s *showCommand) run(command *cobra.Command, args []string, db *gorm.DB) er
 		return err
 	}
 	return match.requireCommitted()
+}
+
+// suggestCommitted prints the committed events whose provider's ID is the one that the user typed. An event can fail
+// under that ID, and be processed later under a composite one.
+func (s *showCommand) suggestCommitted(command *cobra.Command, db *gorm.DB, typed store.Key) {
+	search, err := s.searchID(db, typed)
+	if err != nil {
+		printNotes(command, "The search for other keys with this ID failed: "+err.Error())
+		return
+	}
+	var committed []eventRecord
+	for _, match := range search.matches {
+		if match.isCommitted() {
+			committed = append(committed, match)
+		}
+	}
+	if len(committed) > 0 {
+		printNotes(command, "This ID was also processed under another key, which may be the same event:")
+		s.printCommands(command, "show", committed)
+	}
 }
 
 // showExact prints the events whose stored ID is the one that the user typed.

@@ -140,6 +140,9 @@ type Filter struct {
 	Before Cursor
 
 	Limit int
+
+	// OmitBodies leaves BodySize and BodyPrefix of each key empty. Reading large bodies is the slowest part of a list.
+	OmitBodies bool
 }
 
 // MatchesAllKeys reports whether the filter restricts neither the source nor the event ID.

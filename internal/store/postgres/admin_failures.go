@@ -45,7 +45,10 @@ func (a admin) queryFailures(ctx context.Context, filter store.Filter, eventIDMa
 		if distributed {
 			return shardedFailures{q: q, table: a.table}.listUnresolved(ctx, filter, eventIDMatches)
 		}
-		return selectFailures(ctx, q, a.table, filter, eventIDMatches+" AND "+isUnresolved(a.table))
+		// OFFSET 0 prevents an anti join. The planner expects that to return one row, so it would ignore the LIMIT, and
+		// look up the key of every failure before sorting them.
+		hasNoKey := `NOT EXISTS (SELECT FROM ` + a.table.Quoted() + ` k WHERE ` + keyResolvesFailure + ` OFFSET 0)`
+		return selectFailures(ctx, q, a.table, filter, eventIDMatches+" AND "+hasNoKey)
 	})
 	if (Dialect{}).IsTableInaccessible(err) {
 		return nil, store.Mark(err, store.ErrFailuresInaccessible)

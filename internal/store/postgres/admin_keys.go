@@ -63,7 +63,7 @@ func (a admin) searchByPrefix(ctx context.Context, q store.Querier, filter store
     AND event_id >= ($2::text::jsonb #>> '{}') AND event_id <= ($2::text::jsonb #>> '{}') || chr(1114111) -- the highest code point
   LIMIT ` + strconv.Itoa(maxPrefixMatches+1) + `
 ), chosen AS (
-  SELECT ` + summaryColumns + ` FROM ` + a.table.Quoted() + ` JOIN (SELECT source, event_id FROM near
+  SELECT ` + summaryColumns(filter) + ` FROM ` + a.table.Quoted() + ` JOIN (SELECT source, event_id FROM near
     WHERE claimed_at >= $3::text::timestamptz AND ` + afterCursor + ` AND ` + hasComponent + `
     ` + newestKeysFirst + ` LIMIT $4::text::bigint) AS newest USING (source, event_id)
 )
@@ -136,7 +136,7 @@ func (a admin) searchWindow(ctx context.Context, q store.Querier, window store.F
 	args := []any{timeText(window.Since, farPast), strconv.Itoa(window.Limit)}
 	afterCursor, args := cursorCondition(window.Before, "claimed_at", args)
 	hasComponent, args := componentCondition(window, args)
-	query := `SELECT ` + summaryJSON + ` FROM (SELECT ` + summaryColumns + ` FROM ` + a.table.Quoted() + `
+	query := `SELECT ` + summaryJSON + ` FROM (SELECT ` + summaryColumns(window) + ` FROM ` + a.table.Quoted() + `
   WHERE claimed_at >= $1::text::timestamptz AND ` + afterCursor + ` AND ` + hasComponent
 	if window.Source != "" {
 		args = append(args, canonjson.ASCII(window.Source))
@@ -152,10 +152,16 @@ func (a admin) searchWindow(ctx context.Context, q store.Querier, window store.F
 	return keys, statementError("search by time", err)
 }
 
-const (
-	newestKeysFirst = "ORDER BY claimed_at DESC, source DESC, event_id DESC"
-	summaryColumns  = "source, event_id, claimed_at, completed_at, response_status, response_raw"
-)
+const newestKeysFirst = "ORDER BY claimed_at DESC, source DESC, event_id DESC"
+
+// summaryColumns returns the select list that summaryJSON reads.
+func summaryColumns(filter store.Filter) string {
+	const withoutBody = "source, event_id, claimed_at, completed_at, response_status"
+	if filter.OmitBodies {
+		return withoutBody + ", NULL::bytea AS response_raw"
+	}
+	return withoutBody + ", response_raw"
+}
 
 // summaryJSON encodes the summaryColumns of the relation "chosen" as one column that all drivers read the same way.
 var summaryJSON = `CASE WHEN chosen.source IS NOT NULL THEN ` + encodedText(`json_build_object('source', source, 'event_id', event_id,

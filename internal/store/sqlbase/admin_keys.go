@@ -81,7 +81,7 @@ func (r Reader) searchAmong(near Condition, filter store.Filter) ([]store.KeySum
 	// The inner LIMIT keeps the planner from merging the queries, and allows for keys that are claimed after the count.
 	nearKeys := "SELECT source, event_id, claimed_at FROM " + r.Keys.Name + ForcePrimaryKey + " WHERE " + near.SQL + " LIMIT ?"
 	where := withinTimes("claimed_at", filter).and(eventIDContains(filter.EventID)).and(r.hasComponent(filter))
-	return r.summarize(Query{
+	return r.summarize(filter, Query{
 		Operation: "search by key",
 		SQL:       "SELECT source, event_id FROM (" + nearKeys + ") AS near WHERE " + where.SQL + newestFirst("claimed_at") + " LIMIT ?",
 		Args:      slices.Concat(near.ArgsWith(2*maxPrefixMatches), where.ArgsWith(filter.Limit)),
@@ -125,7 +125,7 @@ func (r Reader) searchWindow(filter store.Filter, window Condition) ([]store.Key
 	// The window comes first, so that SQLite uses it to bound the index scan.
 	where := window.and(withinTimes("claimed_at", filter)).and(unindexedSourceIs(filter.Source))
 	where = where.and(eventIDContains(filter.EventID)).and(r.hasComponent(filter))
-	return r.summarize(Query{
+	return r.summarize(filter, Query{
 		Operation: "search by time",
 		SQL:       "SELECT source, event_id FROM " + r.Keys.Name + " WHERE " + where.SQL + newestFirst("claimed_at") + " LIMIT ?",
 		Args:      where.ArgsWith(filter.Limit),
@@ -139,10 +139,13 @@ func withinTimes(column string, filter store.Filter) Condition {
 
 // summarize returns the summaries of the keys that a query selects, newest first. Only their rows are read in full: on
 // MySQL, the search itself needs only an index.
-func (r Reader) summarize(chosen Query) ([]store.KeySummary, error) {
+func (r Reader) summarize(filter store.Filter, chosen Query) ([]store.KeySummary, error) {
+	body := "COALESCE(" + r.Syntax.ByteLength("k.response_raw") + ", 0), substr(k.response_raw, 1, " + strconv.Itoa(bodyPrefixBytes) + ")"
+	if filter.OmitBodies {
+		body = "0, NULL"
+	}
 	query := chosen
-	query.SQL = "SELECT k.source, k.event_id, " + selectTime("k.claimed_at") + ", k.completed_at IS NOT NULL, k.response_status, " +
-		"COALESCE(" + r.Syntax.ByteLength("k.response_raw") + ", 0), substr(k.response_raw, 1, " + strconv.Itoa(bodyPrefixBytes) + ")" +
+	query.SQL = "SELECT k.source, k.event_id, " + selectTime("k.claimed_at") + ", k.completed_at IS NOT NULL, k.response_status, " + body +
 		" FROM (" + chosen.SQL + ") AS chosen CROSS JOIN " + r.Keys.Name + " AS k" + ForcePrimaryKey +
 		" ON k.source = chosen.source AND k.event_id = chosen.event_id ORDER BY k.claimed_at DESC, k.source DESC, k.event_id DESC"
 	return collectRows(r, query, scanSummary)

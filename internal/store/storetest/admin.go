@@ -113,6 +113,16 @@ func testListKeys(f *fixture) {
 	wantEqual(f, "Complete of an incomplete row", summaries[4].Complete, false)
 	wantEqual(f, "Status without a response", summaries[4].Status, nil)
 
+	// The first filter searches by time, and the second by key.
+	for _, filter := range []store.Filter{{}, {Source: first.Key.Source, EventID: first.Key.EventID}} {
+		filter.Limit = 1
+		filter.OmitBodies = true
+		withoutBody := f.listKeys(filter)[0]
+		wantEqual(f, "Key with OmitBodies", withoutBody.Key, first.Key)
+		wantEqual(f, "BodySize with OmitBodies", withoutBody.BodySize, 0)
+		wantEqual(f, "length of BodyPrefix with OmitBodies", len(withoutBody.BodyPrefix), 0)
+	}
+
 	_, err := f.missingTableAdmin().ListKeys(f.ctx, store.Filter{Limit: 1})
 	f.wantError("ListKeys without a table", err, store.ErrSchema)
 }

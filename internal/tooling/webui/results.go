@@ -31,6 +31,9 @@ type results struct {
 
 	// isLowerBound is set if there may be more matches than were counted.
 	isLowerBound bool
+
+	// isContinuation is set if earlier pages have more matches, which are not counted.
+	isContinuation bool
 }
 
 // newResults returns the first size rows of a query that was limited to queryLimit.
@@ -51,7 +54,10 @@ func (r results) Total() string {
 	if r.isLowerBound {
 		matches += "+"
 	}
-	if r.hasMore() {
+	switch {
+	case r.isContinuation:
+		return fmt.Sprintf("Showing %d of %s remaining", len(r.Rows), matches)
+	case r.hasMore():
 		return fmt.Sprintf("Showing %d of %s", len(r.Rows), matches)
 	}
 	return matches + " total"

@@ -42,11 +42,12 @@ func (p *page) search(ctx context.Context, before store.Cursor) error {
 }
 
 func (p *page) listKeys(ctx context.Context, filter store.Filter) error {
-	found, err := p.admin.ListKeys(ctx, filter)
+	found, err := p.queryKeys(ctx, filter)
 	if err != nil {
 		return err
 	}
 	p.Events = newResults(keyRows(found.Keys), pageSize)
+	p.Events.isContinuation = p.IsOlderPage
 	stoppedEarly := !found.SearchedBackTo.IsZero()
 	p.SkippedSources = p.sourcesTruncated && filter.Source == "" && filter.EventID != ""
 	if stoppedEarly || p.SkippedSources {
@@ -60,6 +61,24 @@ func (p *page) listKeys(ctx context.Context, filter store.Filter) error {
 		p.OlderURL = p.urlBefore(store.Cursor{Time: found.SearchedBackTo})
 	}
 	return nil
+}
+
+// queryKeys returns the keys that match a filter. Those after the first page are only counted, so they have no bodies.
+func (p *page) queryKeys(ctx context.Context, filter store.Filter) (store.KeyPage, error) {
+	shown := filter
+	shown.Limit = pageSize
+	first, err := p.admin.ListKeys(ctx, shown)
+	if err != nil || len(first.Keys) < pageSize {
+		return first, err
+	}
+
+	last := first.Keys[pageSize-1]
+	counted := filter
+	counted.Before = store.Cursor{Time: last.ClaimedAt, Key: last.Key}
+	counted.Limit = filter.Limit - pageSize
+	counted.OmitBodies = true
+	rest, err := p.admin.ListKeys(ctx, counted)
+	return store.KeyPage{Keys: slices.Concat(first.Keys, rest.Keys), SearchedBackTo: rest.SearchedBackTo}, err
 }
 
 // listInFlight adds the events that have exactly the requested ID and are being processed.
@@ -85,6 +104,7 @@ func (p *page) listFailurePage(ctx context.Context, filter store.Filter) error {
 		return err
 	}
 	p.Failures = newResults(failureRows(failures), pageSize)
+	p.Failures.isContinuation = p.IsOlderPage
 	if p.Failures.hasMore() {
 		p.OlderURL = p.urlBefore(cursorAfter(p.Failures.Rows))
 	}
