@@ -25,6 +25,7 @@ var (
 		ErrSchema,
 		ErrOutcomeUnknown,
 		delivery.ErrAbandoned,
+		store.ErrIgnoredFailure,
 	}
 	commonErrors = []error{
 		gorm.ErrRecordNotFound,
@@ -34,6 +35,7 @@ var (
 		sql.ErrNoRows,
 		context.Canceled,
 		context.DeadlineExceeded,
+		store.ErrCannotCommit, // It is last, because its cause is more specific.
 	}
 )
 
@@ -61,7 +63,7 @@ func failureReason(failureLog store.FailureLog, err error) string {
 	}
 	for _, known := range commonErrors {
 		if errors.Is(err, known) {
-			return known.Error()
+			return strings.TrimPrefix(known.Error(), "idempotency: ")
 		}
 	}
 	return describeErrorType(err) + " (message not stored; add a Reason() string method to the error to store one)"

@@ -87,8 +87,28 @@ func TestIgnoredStatementErrorIsExplained(t *testing.T) {
 			if err == nil || !strings.Contains(err.Error(), "return that statement's error") {
 				t.Errorf("%s: got %v, want advice to return the statement's error", event, err)
 			}
+			awaitListedFailures(t, db, "s "+event+" 1: a statement in the handler failed, but the handler returned nil; return that statement's error")
+			mustExec(t, db, "DELETE FROM idempotency_keys_failures")
 		}
 	}, testdb.AbortOnError)
+}
+
+// The handler returns nil, so the stored reason must not blame its error.
+func TestReasonOfAHandlerThatEndsItsTransaction(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
+			tx.Rollback()
+			return nil
+		})
+		if err == nil {
+			t.Fatal("got no error")
+		}
+		const cannotCommit = "the transaction cannot be committed"
+		want := perDatabase[string]{postgres: "commit outcome unknown", mysql: cannotCommit, sqlite: cannotCommit}
+		awaitListedFailures(t, db, "s e 1: "+want.of(t))
+	})
 }
 
 // leakyValue fails to marshal and unmarshal, with errors that quote the data.

@@ -15,7 +15,8 @@ import (
 func confirm(command *cobra.Command, question string) error {
 	in := command.InOrStdin()
 	if file, ok := in.(*os.File); ok && !term.IsTerminal(int(file.Fd())) {
-		return fmt.Errorf("confirmation required, so nothing was changed. %s To confirm, rerun with --yes", question)
+		consequence := strings.TrimSuffix(question, " Continue?")
+		return fmt.Errorf("confirmation required, so nothing was changed. %s To confirm, rerun with --yes", consequence)
 	}
 	stderr := command.ErrOrStderr()
 	fmt.Fprint(stderr, wrapText(question+" [y/N]", terminalWidth(stderr)), " ")

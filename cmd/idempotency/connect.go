@@ -6,7 +6,9 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"regexp"
 
+	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/spf13/cobra"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
@@ -68,10 +70,22 @@ func (a *application) withDB(run func(command *cobra.Command, args []string, db 
 			return err
 		}
 		if err := pool.PingContext(command.Context()); err != nil {
-			return fmt.Errorf("connect to the database: %w", err)
+			return connectionError(err)
 		}
 		return explainSQLiteError(run(command, args, db.WithContext(command.Context())))
 	}
+}
+
+// refusedTLS matches the line that pgx adds for its first attempt, if TLS is optional and the server lacks it.
+var refusedTLS = regexp.MustCompile(`\n[^\n]*server refused TLS connection`)
+
+// connectionError omits a failed TLS attempt if a later one reached the server, whose error is then the real cause.
+func connectionError(err error) error {
+	var fromServer *pgconn.PgError
+	if errors.As(err, &fromServer) {
+		err = errors.New(refusedTLS.ReplaceAllString(err.Error(), ""))
+	}
+	return fmt.Errorf("connect to the database: %w", err)
 }
 
 // resolveDSN returns the DSN from --dsn or, if that flag is absent, from the environment.

@@ -81,7 +81,10 @@ func (a *application) findKeyToForget(command *cobra.Command, db *gorm.DB, key s
 		return eventRecord{}, err
 	}
 	if len(events) > 0 {
-		return events[0], events[0].requireCommitted()
+		if err := events[0].requireCommitted(); err != nil {
+			return eventRecord{}, fmt.Errorf("there is no key to delete: %w", err)
+		}
+		return events[0], nil
 	}
 
 	search, err := a.searchID(db, key)

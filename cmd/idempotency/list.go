@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"math"
+	"slices"
 	"strings"
 	"time"
 
@@ -194,6 +195,9 @@ func (l *listCommand) keyNotes(ctx context.Context, filter store.Filter, page st
 			formatTime(page.SearchedBackTo.UTC())))
 	case len(page.Keys) == 0:
 		notes = append(notes, l.emptyListNote(ctx, "No processed events match. Events in flight are not listed."))
+		if sources, _ := l.admin.Sources(ctx); slices.Contains(sources, filter.EventID) { // An error only loses the hint.
+			notes = append(notes, fmt.Sprintf("To list the events of the source %q, pass it as --source.", filter.EventID))
+		}
 	}
 
 	if filter.EventID != "" {

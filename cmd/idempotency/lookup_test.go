@@ -227,6 +227,7 @@ func TestUnknownSource(t *testing.T) {
 		runLookups(t, dsn, []lookupCase{
 			{args: words("list", "--source", "Stripe"), want: unknown},
 			{args: words("list", "--source", "Stripe", "--failed"), want: unknown},
+			{args: words("list", "stripe"), want: words("pass it as --source")},
 			{args: words("list", "--source", "github"), want: words("Add --failed"), unwanted: words("unknown")},
 			{args: words("list", "--source", "stripe", "--failed"), want: words("No failed events match"), unwanted: words("unknown")},
 			{args: words("show", "Stripe", "evt_1"), status: 1, want: append(words("idempotency show stripe evt_1\n"), unknown...)},

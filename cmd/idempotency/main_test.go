@@ -11,6 +11,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/jackc/pgx/v5"
+
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
@@ -101,6 +103,17 @@ func TestBadDSN(t *testing.T) {
 			t.Errorf("%q: got status %d, want 1 and %q\n%s", name, status, want, &out)
 		}
 	}
+}
+
+func TestConnectionErrorStartsWithTheCause(t *testing.T) {
+	t.Parallel()
+	config, err := pgx.ParseConfig(gormtest.DSN(t))
+	if err != nil {
+		t.Fatal(err)
+	}
+	missing := fmt.Sprintf("host='%s' port=%d user='%s' password='%s' dbname=missing sslmode=prefer",
+		config.Host, config.Port, config.User, config.Password)
+	runLookups(t, missing, []lookupCase{{args: words("stats"), status: 1, want: words("3D000"), unwanted: words("TLS")}})
 }
 
 // closedAddress returns a loopback address that rejects connections until the test ends. It is the client side of an

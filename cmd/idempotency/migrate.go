@@ -81,6 +81,13 @@ func (m *migrator) up(command *cobra.Command, _ []string, db *gorm.DB) error {
 		return err
 	}
 	fmt.Fprintf(command.OutOrStdout(), "%s is up to date.\n", m.table)
+
+	// Up does not repeat an applied migration, so it does not restore everything that was dropped since.
+	warnings, err := migrations.Warnings(command.Context(), pool, migrations.WithTable(m.config.Table))
+	if err != nil {
+		warnings = []string{"cannot check whether the schema is complete: " + err.Error()}
+	}
+	printWarnings(command, warnings)
 	return nil
 }
 

@@ -65,6 +65,7 @@ func TestValidateWarnsAboutAnIncompleteSchema(t *testing.T) {
 			{"", "migrate validate --strict", 2, "warning: an index is missing|schema is incomplete"},
 			{dropIndex(t, "idempotency_keys_failures", "idx_idempotency_keys_failed_at"), "migrate validate --strict", 2, "(last_at"},
 			{"DROP TABLE idempotency_keys_failures", "migrate validate", 0, "warning: table idempotency_keys_failures is missing"},
+			{"", "migrate up", 0, "warning: table idempotency_keys_failures is missing"},
 			{"", "migrate validate --strict --json", 2, `"ok": false|idempotency_keys_failures is missing`},
 		})
 	})

@@ -73,7 +73,7 @@ func (a *application) setRetention(ctx context.Context, source string) (int64, e
 			return changed, fmt.Errorf("stopped after changing %s: %w", quantity(changed, "key"), err)
 		}
 		if params.AfterEventID == "" && batch.LastEventID == "" {
-			return 0, fmt.Errorf(`source %q has no keys: run "idempotency stats" to list the sources`, source)
+			return 0, fmt.Errorf(`source %q has no keys (names are case-sensitive): run "idempotency stats" to list the sources`, source)
 		}
 		changed += batch.Changed
 		if batch.LastEventID == "" || !sleep(ctx, pause) {

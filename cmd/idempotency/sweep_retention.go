@@ -78,7 +78,7 @@ func (a *application) describeKeptKeys() string {
 	if a.config.Retention != unknownRetention {
 		minimums = append(minimums, formatDuration(a.config.Retention)+" for other sources")
 	}
-	return "All sources are swept. Keys are kept until they expire, and for at least: " + strings.Join(minimums, ", ") + "."
+	return "--source is not a filter: all sources are swept. Keys are kept until they expire, and for at least: " + strings.Join(minimums, ", ") + "."
 }
 
 // unusedRetentionFlags returns the retention flags that make no difference to the next sweep.

@@ -174,7 +174,7 @@ func TestSweepWithDocumentedPrivileges(t *testing.T) {
 func TestSweepWithOnlySourceFlags(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		const kept = `All sources are swept. Keys are kept until they expire, and for at least: 14d for "bank"`
+		const kept = `--source is not a filter: all sources are swept. Keys are kept until they expire, and for at least: 14d for "bank"`
 		seed := expiringKeys(t, "shop", 10, 7) + expiringKeys(t, "bank", 10, 7)
 		runSteps(t, testdb.Of(t).DSN(t), []step{
 			{seed, "sweep --source bank=2w --dry-run", 0, "would delete 20 expired keys. Nothing was deleted.\n" + kept + ".\n"},

@@ -73,7 +73,11 @@ func (v validation) print(command *cobra.Command) {
 	case v.OK:
 		fmt.Fprintln(command.OutOrStdout(), "The schema of", v.Table, "is valid.")
 	}
-	for _, warning := range v.Warnings {
+	printWarnings(command, v.Warnings)
+}
+
+func printWarnings(command *cobra.Command, warnings []string) {
+	for _, warning := range warnings {
 		printNotes(command, "warning: "+warning)
 	}
 }

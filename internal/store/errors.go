@@ -24,6 +24,15 @@ var (
 	ErrUnsupported error = unsupported{}
 )
 
+// These errors explain why a delivery failed although its handler returned nil.
+var (
+	// ErrIgnoredFailure means that a failed statement has aborted the transaction.
+	ErrIgnoredFailure = errors.New("a statement in the handler failed, but the handler returned nil; return that statement's error")
+
+	// ErrCannotCommit means that the transaction has ended, or has lost writes.
+	ErrCannotCommit = errors.New("idempotency: the transaction cannot be committed")
+)
+
 // MigrateHint ends every message about a missing or outdated table.
 const MigrateHint = `run the migrations ("idempotency migrate export DIR" and "goose up", or "idempotency migrate up", or migrations.Up)`
 

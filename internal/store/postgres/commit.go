@@ -54,7 +54,7 @@ func (Dialect) CommitError(err error) error {
 	case err == nil:
 		return nil
 	case CertainlyRolledBack(err) && SQLState(err) == "":
-		return fmt.Errorf("idempotency: commit: %s: %w", ignoredErrorHint, err)
+		return fmt.Errorf("idempotency: commit: %w: %w", store.ErrIgnoredFailure, err)
 	case CertainlyRolledBack(err):
 		return fmt.Errorf("idempotency: commit: %w", err)
 	case errors.Is(err, sql.ErrTxDone):

@@ -25,9 +25,6 @@ func (e operationExecutor) Query(ctx context.Context, operation string, scan fun
 // opStoreResponse is the operation that follows the handler.
 const opStoreResponse = "store the response"
 
-// ignoredErrorHint explains why a transaction is aborted although its handler returned nil.
-const ignoredErrorHint = "a statement in the handler failed, but the handler returned nil; return that statement's error"
-
 // statementError adds the operation to an error, and wraps store.ErrSchema if the table is missing or differs. It
 // returns nil if err is nil.
 func statementError(operation string, err error) error {
@@ -39,7 +36,7 @@ func statementError(operation string, err error) error {
 		return fmt.Errorf("idempotency: %s: %w; if the handler changes the role or search_path, restore it before returning "+
 			"(RESET ROLE), or grant that role SELECT and UPDATE on the idempotency keys table", operation, err)
 	case operation == opStoreResponse && (Dialect{}).IsTxAborted(err):
-		return fmt.Errorf("idempotency: %s: %s: %w", operation, ignoredErrorHint, err)
+		return fmt.Errorf("idempotency: %s: %w: %w", operation, store.ErrIgnoredFailure, err)
 	case isSchemaMismatch(err):
 		return fmt.Errorf("%w: %s: %w; %s", store.ErrSchema, operation, err, store.MigrateHint)
 	}

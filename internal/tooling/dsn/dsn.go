@@ -86,7 +86,7 @@ func Parse(text string) (*pgx.ConnConfig, error) {
 	}
 	text = strings.TrimSpace(text)
 	config, err := pgx.ParseConfig(text)
-	if err != nil || isMisparsed(text, config) {
+	if err != nil || isMisparsed(text, config) || isForeignFormat(config) {
 		return nil, errMalformed
 	}
 	if config.ConnectTimeout == 0 {
@@ -94,6 +94,26 @@ func Parse(text string) (*pgx.ConnConfig, error) {
 	}
 	removeClientParameters(config)
 	return config, nil
+}
+
+var (
+	// foreignName matches the start of a JDBC URL, and the keywords of other clients, such as "Host" and "Username".
+	foreignName = regexp.MustCompile(`(?i)[:/]|^(host|server|port|database|dbname|user(name)?|password)$`)
+
+	// urlValue matches the value in a line from an environment file, such as DATABASE_URL=postgres://host/shop.
+	urlValue = regexp.MustCompile(`^"?(postgres(ql)?|mysql)://`)
+)
+
+// isForeignFormat reports whether the DSN has another tool's format. The parser takes that for a list of server
+// settings, and would connect to the default host instead of the one in the DSN.
+func isForeignFormat(config *pgx.ConnConfig) bool {
+	for name, value := range config.RuntimeParams {
+		isCustomSetting := strings.Contains(name, ".") // It may have any value.
+		if foreignName.MatchString(name) || !isCustomSetting && urlValue.MatchString(value) {
+			return true
+		}
+	}
+	return false
 }
 
 // isMisparsed reports whether the parser mistook part of a password for another field, which connection errors would

@@ -36,6 +36,22 @@ func TestParseRejectsUnescapedPasswords(t *testing.T) {
 	}
 }
 
+// These parse as server settings without a host, which would select the default server.
+func TestParseRejectsOtherToolsFormats(t *testing.T) {
+	t.Parallel()
+	for _, text := range []string{
+		"jdbc:postgresql://db.example.com:5433/shop?user=app",
+		"DATABASE_URL=postgres://app@db.example.com/shop",
+		`DSN="postgres://app@db.example.com/shop"`,
+		"Host=db.example.com;Port=5433;Database=shop",
+		"Server=db.example.com dbname=shop",
+	} {
+		if config, err := Parse(text); err == nil {
+			t.Errorf("%s: got host %q, want an error", text, config.Host)
+		}
+	}
+}
+
 func TestParseAcceptsBothFormats(t *testing.T) {
 	t.Parallel()
 	for text, timeout := range map[string]time.Duration{

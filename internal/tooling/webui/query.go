@@ -16,7 +16,10 @@ func parameter(query url.Values, name string) string {
 
 // trimPadding removes the white space and invisible characters that often surround pasted text.
 func trimPadding(text string) string {
-	const zeroWidthSpace, byteOrderMark = '\u200b', '\ufeff'
+	const (
+		zeroWidthSpace = '\u200b'
+		byteOrderMark  = '\ufeff'
+	)
 	return strings.TrimFunc(text, func(r rune) bool { return unicode.IsSpace(r) || r == zeroWidthSpace || r == byteOrderMark })
 }
 

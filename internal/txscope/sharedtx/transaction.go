@@ -95,7 +95,7 @@ func (t *Transaction) StopCause() error {
 
 // markRollbackOnly prevents the commit. Only the first reason is kept. cause may be nil.
 func (t *Transaction) markRollbackOnly(reason string, cause error) {
-	err := errors.New("idempotency: the transaction cannot be committed: " + reason)
+	err := fmt.Errorf("%w: %s", store.ErrCannotCommit, reason)
 	if cause != nil {
 		err = fmt.Errorf("%w: %w", err, cause)
 	}
