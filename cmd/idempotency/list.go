@@ -14,6 +14,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
 const listHelp = `List processed events and their responses, newest first. With --failed, list the
@@ -132,7 +133,7 @@ func (l *listCommand) listKeys(command *cobra.Command, filter store.Filter) erro
 
 // trimFilter removes white space around the filter's event ID, and reports whether that yields a different search.
 func trimFilter(filter *store.Filter) bool {
-	trimmed := trimPasted(filter.EventID)
+	trimmed := sanitize.Trim(filter.EventID)
 	if trimmed == "" || trimmed == filter.EventID {
 		return false
 	}

@@ -4,9 +4,9 @@ import (
 	"regexp"
 	"strconv"
 	"strings"
-	"unicode"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
 // This file knows how package webhook and contrib/idempotencygrpc compose stored event IDs:
@@ -73,15 +73,7 @@ func isSourceOf(source, provider string) bool {
 
 // trimKey removes the white space that copying and pasting leaves around a source or an ID.
 func trimKey(key store.Key) store.Key {
-	return store.Key{Source: trimPasted(key.Source), EventID: trimPasted(key.EventID)}
-}
-
-func trimPasted(text string) string {
-	const (
-		byteOrderMark  = '\ufeff'
-		zeroWidthSpace = '\u200b'
-	)
-	return strings.TrimFunc(text, func(r rune) bool { return unicode.IsSpace(r) || r == byteOrderMark || r == zeroWidthSpace })
+	return store.Key{Source: sanitize.Trim(key.Source), EventID: sanitize.Trim(key.EventID)}
 }
 
 // unquoteID removes the double quotes around an ID that was copied from a header, a log line or JSON.

@@ -30,7 +30,7 @@ func (a *application) unknownSourceProblem(ctx context.Context, source string) (
 	}
 
 	problem := fmt.Sprintf("unknown source %q (it has no stored keys or recorded failures).", source)
-	isSimilar := func(name string) bool { return strings.EqualFold(name, trimPasted(source)) }
+	isSimilar := func(name string) bool { return strings.EqualFold(name, sanitize.Trim(source)) }
 	if i := slices.IndexFunc(known, isSimilar); i >= 0 {
 		problem += fmt.Sprintf(" Did you mean %q?", known[i])
 	}

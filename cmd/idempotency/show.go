@@ -12,6 +12,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
 const showHelp = `Show an event's status and its stored response.
@@ -108,9 +109,9 @@ func (s *showCommand) checkArgs(_ *cobra.Command, args []string) error {
 // checkKeyArgs rejects a blank SOURCE or ID, which usually comes from an unset shell variable.
 func checkKeyArgs(args []string) error {
 	switch {
-	case trimPasted(args[len(args)-1]) == "":
+	case sanitize.Trim(args[len(args)-1]) == "":
 		return errors.New("the event ID is empty")
-	case trimPasted(args[0]) == "":
+	case sanitize.Trim(args[0]) == "":
 		return errors.New("the source is empty")
 	}
 	return nil

@@ -1,4 +1,4 @@
-// Package sanitize makes untrusted text safe to display. It imports only the standard library.
+// Package sanitize makes untrusted text safe to display, and cleans up pasted input. It imports only the standard library.
 package sanitize
 
 import (
@@ -19,3 +19,12 @@ func Text(text string) string {
 
 // Line is like [Text], but also collapses white space so that the result is a single line.
 func Line(text string) string { return strings.Join(strings.Fields(Text(text)), " ") }
+
+// Trim removes the white space and invisible characters that often surround pasted text.
+func Trim(text string) string {
+	const (
+		byteOrderMark  = '\ufeff'
+		zeroWidthSpace = '\u200b'
+	)
+	return strings.TrimFunc(text, func(r rune) bool { return unicode.IsSpace(r) || r == byteOrderMark || r == zeroWidthSpace })
+}

@@ -13,6 +13,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/doctor"
 	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
 // page loads and holds the data of one request. The template reads its exported fields.
@@ -89,7 +90,7 @@ func (p *page) load(ctx context.Context, query url.Values) error {
 		if p.Source != "" {
 			return p.loadDetails(ctx, query)
 		}
-		p.ID = trimPadding(parameter(query, "event")) // An ID without a source does not identify a key.
+		p.ID = sanitize.Trim(parameter(query, "event")) // An ID without a source does not identify a key.
 	}
 	return p.loadResults(ctx, query)
 }
@@ -107,7 +108,7 @@ func (p *page) loadForm(ctx context.Context, query url.Values) error {
 	p.admin = target.Admin
 	p.HidesInFlight = !p.admin.DetectsHolders()
 	p.Table = config.Table
-	p.ID = trimPadding(parameter(query, "id"))
+	p.ID = sanitize.Trim(parameter(query, "id"))
 	p.FailedOnly = query.Has("failed")
 
 	if err := p.loadSources(ctx, config.Sources); err != nil {
@@ -115,7 +116,7 @@ func (p *page) loadForm(ctx context.Context, query url.Values) error {
 	}
 	p.Source = parameter(query, "source")
 	if !slices.Contains(p.sources, p.Source) {
-		p.Source = trimPadding(p.Source)
+		p.Source = sanitize.Trim(p.Source)
 	}
 	return nil
 }
@@ -124,7 +125,7 @@ func (p *page) loadForm(ctx context.Context, query url.Values) error {
 // if it is not found as given.
 func (p *page) loadDetails(ctx context.Context, query url.Values) error {
 	id := parameter(query, "event")
-	for _, candidate := range slices.Compact([]string{id, trimPadding(id)}) {
+	for _, candidate := range slices.Compact([]string{id, sanitize.Trim(id)}) {
 		if err := p.loadEvent(ctx, store.Key{Source: p.Source, EventID: candidate}); err != nil {
 			return err
 		}

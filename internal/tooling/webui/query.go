@@ -4,7 +4,6 @@ import (
 	"net/url"
 	"strings"
 	"time"
-	"unicode"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
@@ -12,15 +11,6 @@ import (
 // parameter returns a query parameter without the bytes that the database rejects.
 func parameter(query url.Values, name string) string {
 	return strings.ToValidUTF8(strings.ReplaceAll(query.Get(name), "\x00", ""), "")
-}
-
-// trimPadding removes the white space and invisible characters that often surround pasted text.
-func trimPadding(text string) string {
-	const (
-		zeroWidthSpace = '\u200b'
-		byteOrderMark  = '\ufeff'
-	)
-	return strings.TrimFunc(text, func(r rune) bool { return unicode.IsSpace(r) || r == zeroWidthSpace || r == byteOrderMark })
 }
 
 // parseCursor returns the position that a URL specifies. Without a valid time, it returns the first page.
