@@ -145,7 +145,7 @@ func TestUnstorableResponseRollsBackAndSendsNothing(t *testing.T) {
 		{"invalid UTF-8", &pb.SimpleResponse{Username: "\xff"}, ""},
 		{"register the message Unregistered", dynamicpb.NewMessage(unregistered), ""},
 		{"would be replayed as a *grpc_testing.Empty", dynamicpb.NewMessage((&pb.Empty{}).ProtoReflect().Descriptor()), ""},
-		{"has a control character", &pb.Empty{}, "\n"},
+		{"a control character", &pb.Empty{}, "\n"},
 	}
 	testdb.Each(t, func(t *testing.T) {
 		s := newShop(t, idempotency.Config{MaxResponseBytes: 1000})

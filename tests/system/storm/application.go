@@ -59,7 +59,7 @@ const (
 type application struct {
 	database *database
 	db       *gorm.DB
-	bug      string // bug names a planted bug, or is empty.
+	bug      string // This names a planted bug, or is empty.
 }
 
 // runWorker runs a worker process until its standard input is closed. It prints its address, followed by each fault

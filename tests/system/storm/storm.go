@@ -36,7 +36,7 @@ const (
 type storm struct {
 	database *database
 	seed     uint64
-	// bug names the planted bug, or is empty.
+	// This names the planted bug, or is empty.
 	bug string
 	// asyncCommit allows the server to lose its most recent transactions.
 	asyncCommit bool
