@@ -3,7 +3,7 @@ module github.com/gorm-idempotency/idempotency/contrib/idempotencyecho
 go 1.25.0
 
 require (
-	github.com/gorm-idempotency/idempotency v0.0.0-20261226105132-82d484ab8f0f
+	github.com/gorm-idempotency/idempotency v0.0.0-20261226114524-4118b87df756
 	github.com/labstack/echo/v5 v5.3.1
 	gorm.io/gorm v1.26.1
 )

@@ -4,7 +4,7 @@ go 1.25.0
 
 require (
 	github.com/gofiber/fiber/v3 v3.0.0
-	github.com/gorm-idempotency/idempotency v0.0.0-20261226105132-82d484ab8f0f
+	github.com/gorm-idempotency/idempotency v0.0.0-20261226114524-4118b87df756
 	gorm.io/gorm v1.26.1
 )
 

@@ -3,7 +3,7 @@ module github.com/gorm-idempotency/idempotency/contrib/idempotencyotel
 go 1.25.0
 
 require (
-	github.com/gorm-idempotency/idempotency v0.0.0-20261226105132-82d484ab8f0f
+	github.com/gorm-idempotency/idempotency v0.0.0-20261226114524-4118b87df756
 	go.opentelemetry.io/otel v1.37.0
 	go.opentelemetry.io/otel/metric v1.37.0
 	go.opentelemetry.io/otel/sdk v1.37.0
