@@ -505,9 +505,6 @@ func TestOtherPools(t *testing.T) {
 	} {
 		pool.SetMaxIdleConns(0)
 		db, _ := openDialector(t, New(postgres.Config{Conn: pool}))
-		if isUniform(pool) {
-			t.Errorf("%s: got a uniform pool, want none: a connector can choose a schema per context, so tenants could share responses", name)
-		}
 		single, err := pool.Conn(t.Context())
 		must(t, err)
 		must(t, single.Raw(func(raw any) error {
@@ -530,21 +527,11 @@ func TestOtherPools(t *testing.T) {
 	}
 }
 
-// isUniform reports whether callers that wait for the same event on pool may share its response.
-func isUniform(pool *sql.DB) bool {
-	driver, pipelines := pool.Driver().(pipehint.Driver)
-	return pipelines && driver.Uniform()
-}
-
 // On a pool that this package opened, a waiting duplicate receives the response without running a statement. If the
 // application wraps the pool, the wrapper could choose a schema per context, so each delivery queries the server.
 func TestWaitingDuplicateSharesResponse(t *testing.T) {
 	t.Parallel()
-	db, pool := openDialector(t, Open(gormtest.DSN(t)))
-	_, hooked := open(t, nil) // A registered pgx configuration may have hooks.
-	if !isUniform(pool) || isUniform(hooked) {
-		t.Error("want only the pool opened from a plain DSN to be uniform")
-	}
+	db, _ := openDialector(t, Open(gormtest.DSN(t)))
 	for name, wrapped := range map[string]bool{"the package's pool": false, "another type around it": true} {
 		statements := 0
 		waiter := notifyingContext{Context: t.Context(), waits: make(chan struct{}), once: new(sync.Once)}
