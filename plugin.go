@@ -12,6 +12,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/delivery/failurelog"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/backends"
+	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
@@ -85,6 +86,7 @@ func (p *Plugin) Initialize(db *gorm.DB) error {
 	if err := p.registerModel(db, keys); err != nil {
 		return err
 	}
+	mocked.Register(db, keys)
 	txscope.WrapPool(db)
 	return txscope.Router{KeyModel: reflect.TypeFor[IdempotencyKey](), RejectionError: rejectionError}.Register(db)
 }

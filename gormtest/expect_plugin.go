@@ -3,6 +3,7 @@ package gormtest
 import (
 	"context"
 	"database/sql"
+	"database/sql/driver"
 	"reflect"
 	"sync"
 	"time"
@@ -11,6 +12,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
 )
 
 // mockedPlugin is the state that a mock's plugin will have once the queued calls have run.
@@ -35,9 +37,41 @@ func pluginOn(mock sqlmock.Sqlmock) *mockedPlugin {
 	return plugin.(*mockedPlugin)
 }
 
-// recordPlugin records that a plugin is being registered on a MySQL or SQLite handle, if that handle uses a mock. A
-// mock has no reference to its handle, so Expect could not find the dialect otherwise.
-func recordPlugin(db *gorm.DB, pluginStore store.Store) {
+//nolint:gochecknoinits // A test may register the plugin before its first call to this package.
+func init() { mocked.Set(mockMarker{}) }
+
+// mockMarker implements mocked.Marker for go-sqlmock.
+type mockMarker struct{}
+
+// IsMock implements mocked.Marker.
+func (mockMarker) IsMock(conn store.Querier) (isMock bool) {
+	switch conn := conn.(type) {
+	case interface{ Driver() driver.Driver }:
+		return isFromSQLMock(conn.Driver())
+	case gorm.GetDBConnector:
+		pool, err := conn.GetDBConn()
+		return err == nil && pool != nil && isFromSQLMock(pool.Driver())
+	case *sql.Conn:
+		_ = conn.Raw(func(driverConn any) error { // The statement that follows reports a closed connection.
+			isMock = isFromSQLMock(driverConn)
+			return nil
+		})
+	}
+	return isMock
+}
+
+// isFromSQLMock reports whether go-sqlmock declares the type of a driver or connection. It exports neither type.
+func isFromSQLMock(value any) bool {
+	concrete := reflect.Indirect(reflect.ValueOf(value))
+	return concrete.IsValid() && concrete.Type().PkgPath() == reflect.TypeFor[sqlmock.Sqlmock]().PkgPath()
+}
+
+// Register implements mocked.Marker. It records the dialect of a MySQL or SQLite handle that uses a mock. A mock has no
+// reference to its handle, so Expect could not find the dialect otherwise.
+func (mockMarker) Register(db *gorm.DB, pluginStore store.Store) {
+	if db.Name() != "mysql" && db.Name() != "sqlite" {
+		return
+	}
 	pool, err := db.DB()
 	if err != nil {
 		return
@@ -62,9 +96,7 @@ func recordPlugin(db *gorm.DB, pluginStore store.Store) {
 
 // mockOf returns the mock that serves a pool, or nil. It never connects to a real database.
 func mockOf(pool *sql.DB) (mock sqlmock.Sqlmock) {
-	driver := reflect.Indirect(reflect.ValueOf(pool.Driver()))
-	mocked := driver.IsValid() && driver.Type().PkgPath() == reflect.TypeFor[sqlmock.Sqlmock]().PkgPath()
-	if !mocked {
+	if !isFromSQLMock(pool.Driver()) {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second) // The pool may be exhausted.

@@ -9,9 +9,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
-//nolint:gochecknoinits // A test registers the plugin before its first call to this package.
-func init() { sqlbase.RegisterHook = recordPlugin }
-
 var sqlbaseClaimedAt = time.Date(2000, time.January, 1, 0, 0, 0, 0, time.UTC)
 
 var sqlbaseColumns = []string{

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
@@ -36,7 +37,7 @@ func (s *Store) Failures() store.FailureLog {
 // WriteFailures implements store.FailureLog. Times are sent as ages, because they are compared with claim times from
 // the server's clock.
 func (l failureLog) WriteFailures(ctx context.Context, q store.Querier, failures []store.Failure) error {
-	if sqlbase.IsMock(q) {
+	if mocked.Is(q) {
 		return nil
 	}
 	now := time.Now()
@@ -66,7 +67,7 @@ ON DUPLICATE KEY UPDATE times = times + given_times,
 
 // TrimFailures implements store.FailureLog.
 func (l failureLog) TrimFailures(ctx context.Context, q store.Querier) (int64, error) {
-	if sqlbase.IsMock(q) {
+	if mocked.Is(q) {
 		return 0, nil
 	}
 	return l.failures.Trim(ctx, q)
@@ -87,7 +88,7 @@ func deleteUnlockedFailures(table, condition string) string {
 
 // WithLockTimeout implements store.FailureLog. The server counts whole seconds, so timeout is rounded up.
 func (l failureLog) WithLockTimeout(q store.Querier, timeout time.Duration) store.Querier {
-	if sqlbase.IsMock(q) {
+	if mocked.Is(q) {
 		return q
 	}
 	return lockTimeoutQuerier{

@@ -28,8 +28,7 @@ var columnTypes = map[string]string{
 }
 
 // ConfigureModel implements store.Store.
-func (s *Store) ConfigureModel(db *gorm.DB, model *schema.Schema) {
-	sqlbase.RegisterHook(db, s)
+func (*Store) ConfigureModel(_ *gorm.DB, model *schema.Schema) {
 	sqlbase.SetColumnTypes(model, columnTypes)
 }
 

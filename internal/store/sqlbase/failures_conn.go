@@ -3,8 +3,6 @@ package sqlbase
 import (
 	"context"
 	"database/sql"
-	"reflect"
-	"strings"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
@@ -45,17 +43,3 @@ func ExecWithSetting(
 // FailuresComment returns a comment for a statement that belongs to a write of failures and does not name their table.
 // Package gormtest and the readers of a trace recognize it by that name. table is a quoted name.
 func FailuresComment(table string) string { return "/* " + table + " */ " }
-
-// IsMock reports whether q is a connection of go-sqlmock. A unit test does not expect its failures to be written, and
-// the statement could consume an expectation that is meant for one of the application's.
-func IsMock(q store.Querier) (isMock bool) {
-	conn, isConn := q.(*sql.Conn)
-	if !isConn {
-		return false
-	}
-	_ = conn.Raw(func(driverConn any) error { // The statement that follows reports a closed connection.
-		isMock = strings.Contains(reflect.Indirect(reflect.ValueOf(driverConn)).Type().PkgPath(), "/go-sqlmock")
-		return nil
-	})
-	return isMock
-}

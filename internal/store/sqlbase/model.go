@@ -3,15 +3,8 @@ package sqlbase
 import (
 	"slices"
 
-	"gorm.io/gorm"
 	"gorm.io/gorm/schema"
-
-	"github.com/gorm-idempotency/idempotency/internal/store"
 )
-
-// RegisterHook is called for each MySQL or SQLite handle that a plugin is registered on. Only package gormtest replaces
-// it, during package initialization, to learn the handle's dialect.
-var RegisterHook = func(*gorm.DB, store.Store) {}
 
 // SetColumnTypes replaces the PostgreSQL types in the model of the key table. types has the type of each column by name.
 func SetColumnTypes(model *schema.Schema, types map[string]string) {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
@@ -36,7 +37,7 @@ func (s *Store) Failures() store.FailureLog {
 
 // WriteFailures implements store.FailureLog.
 func (l failureLog) WriteFailures(ctx context.Context, q store.Querier, failures []store.Failure) error {
-	if sqlbase.IsMock(q) {
+	if mocked.Is(q) {
 		return nil
 	}
 	var args []any
@@ -64,7 +65,7 @@ ON CONFLICT (source, event_id) DO UPDATE SET times = f.times + excluded.times,
 
 // TrimFailures implements store.FailureLog.
 func (l failureLog) TrimFailures(ctx context.Context, q store.Querier) (int64, error) {
-	if sqlbase.IsMock(q) {
+	if mocked.Is(q) {
 		return 0, nil
 	}
 	deleted, err := l.failures.Trim(ctx, l.withDefaultLockTimeout(q))
@@ -78,7 +79,7 @@ func (l failureLog) DeleteObsoleteFailures(ctx context.Context, runInTx store.Tx
 
 // WithLockTimeout implements store.FailureLog.
 func (l failureLog) WithLockTimeout(q store.Querier, timeout time.Duration) store.Querier {
-	if sqlbase.IsMock(q) {
+	if mocked.Is(q) {
 		return q
 	}
 	return lockTimeoutQuerier{q: q, comment: sqlbase.FailuresComment(l.failures.Name), timeout: timeout}

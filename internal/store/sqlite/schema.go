@@ -29,8 +29,7 @@ var columnTypes = map[string]string{
 }
 
 // ConfigureModel implements store.Store. It also limits the pool to one connection if each would have its own database.
-func (s *Store) ConfigureModel(db *gorm.DB, model *schema.Schema) {
-	sqlbase.RegisterHook(db, s)
+func (*Store) ConfigureModel(db *gorm.DB, model *schema.Schema) {
 	if pool, err := db.DB(); err == nil && hasDatabasePerConn(db.Dialector) {
 		pool.SetMaxOpenConns(1)
 	}
