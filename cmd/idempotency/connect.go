@@ -1,15 +1,23 @@
 package main
 
 import (
+	"cmp"
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"io"
+	"net/url"
 	"os"
 	"regexp"
+	"strings"
 
+	"github.com/go-sql-driver/mysql"
 	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/stdlib"
 	"github.com/spf13/cobra"
+	gormmysql "gorm.io/driver/mysql"
+	gormpostgres "gorm.io/driver/postgres"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
@@ -134,4 +142,131 @@ type warningLogger struct {
 
 func (w warningLogger) Warn(_ context.Context, message string, args ...any) {
 	fmt.Fprintf(w.out, message+"\n", args...)
+}
+
+// access is what a command does to the database. It determines how a SQLite file is opened. On a server, the user's
+// privileges apply instead.
+type access int
+
+const (
+	readOnly access = iota
+	readWrite
+	readWriteCreate
+)
+
+// errUnknownDSN omits the DSN, which could be a misplaced password.
+var errUnknownDSN = errors.New("invalid DSN: expected postgres://user:password@host/database, mysql://user:password@host/database " +
+	"or the path of an existing SQLite file. To create a SQLite file, run: idempotency migrate up --create --dsn sqlite:PATH")
+
+// openDriver opens a pool with the driver that a DSN selects. It does not connect to a server.
+func openDriver(ctx context.Context, text string, need access) (*sql.DB, gorm.Dialector, error) {
+	switch dialectOf(text) {
+	case "sqlite":
+		return openSQLite(ctx, text, need)
+	case "mysql":
+		return openMySQL(text)
+	}
+	if dsn.IsBareName(text) {
+		return nil, nil, errUnknownDSN
+	}
+	return openPostgres(text)
+}
+
+// dialectOf is dsn.Dialect, except that a bare name is a SQLite file if it exists or GOOSE_DRIVER selects SQLite.
+func dialectOf(text string) string {
+	if !dsn.IsBareName(text) {
+		return dsn.Dialect(text)
+	}
+	file, err := dsn.ParseSQLite(text)
+	isFile := err == nil && exists(file.Path)
+	if isFile || gooseDialect() == "sqlite" {
+		return "sqlite"
+	}
+	return dsn.Dialect(text)
+}
+
+// gooseDialect returns the dialect that the environment variable GOOSE_DRIVER specifies, or "".
+func gooseDialect() string {
+	dialect, err := store.ParseDialect(os.Getenv("GOOSE_DRIVER"))
+	if err != nil {
+		return ""
+	}
+	return dialect
+}
+
+func openPostgres(text string) (*sql.DB, gorm.Dialector, error) {
+	config, err := dsn.Parse(text)
+	if err != nil { // PostgreSQL is the default, so the DSN may be meant for another database.
+		return nil, nil, fmt.Errorf("%w. For MySQL, use mysql://user:password@host:3306/database or "+
+			"user:password@tcp(host:3306)/database. For SQLite, use sqlite:PATH", err)
+	}
+	if config.RuntimeParams["application_name"] == "" {
+		config.RuntimeParams["application_name"] = "idempotency" // This appears in pg_stat_activity.
+	}
+	pool := stdlib.OpenDB(*config)
+	return pool, gormpostgres.New(gormpostgres.Config{Conn: pool}), nil
+}
+
+var (
+	// mysqlURL captures the user and password, the host and port or the socket, and the database with its parameters.
+	// golang-migrate writes the address in the driver's format, as in mysql://user@tcp(host)/database.
+	mysqlURL = regexp.MustCompile(`^\w+://(.*@)?(?:(?:(?:tcp)?\()?((?:[\w.-]*|\[.*\])(?::\d+)?)\)?|(unix\([^@]*\)))(/[^@]*)$`)
+
+	// mysqlDSN matches only unambiguous DSNs. If the driver mistook part of a password for another field, it could be
+	// printed; an unknown parameter, for example, is sent to the server in a SET statement.
+	mysqlDSN = regexp.MustCompile(`^(.*@)?(tcp[46]?|unix)?(\([^@]*\))?/[^/@?]+(\?(\w+=[^/@&]*&?)*)?$`)
+
+	// mysqlUnsafe matches a URL scheme, which the driver would parse as the user, and a parameter that makes it panic.
+	mysqlUnsafe = regexp.MustCompile(`^\w+://|[?&]strict=`)
+
+	sslModes = strings.NewReplacer("ssl-mode=DISABLED", "tls=false", "ssl-mode=PREFERRED", "tls=preferred",
+		"ssl-mode=REQUIRED", "tls=skip-verify", "ssl-mode=VERIFY_IDENTITY", "tls=true")
+)
+
+var (
+	errMalformedMySQLDSN = errors.New("invalid MySQL DSN: expected mysql://user:password@host:3306/database with special characters " +
+		"percent-encoded, or user:password@tcp(host:3306)/database. Only the parameters of go-sql-driver/mysql are supported")
+
+	errCustomMySQLTLS = errors.New("invalid MySQL DSN: tls must be true, false, skip-verify or preferred. " +
+		"The CLI cannot use a TLS configuration that the application registers")
+)
+
+// parseMySQL parses a MySQL URL or a DSN in the driver's format. Its error never contains any part of text.
+//
+// It is not in package dsn, because gormtest would then link the MySQL driver.
+func parseMySQL(text string) (*mysql.Config, error) {
+	text = strings.TrimSpace(text)
+	parts := mysqlURL.FindStringSubmatch(text)
+	if parts != nil {
+		userInfo, err := url.PathUnescape(parts[1])
+		if err != nil {
+			return nil, errMalformedMySQLDSN
+		}
+		address := cmp.Or(parts[3], "tcp("+parts[2]+")")
+		text = userInfo + address + sslModes.Replace(parts[4])
+	}
+	if !mysqlDSN.MatchString(text) || mysqlUnsafe.MatchString(text) {
+		return nil, errMalformedMySQLDSN
+	}
+	config, err := mysql.ParseDSN(text)
+	switch {
+	case err == nil:
+		return config, nil
+	case strings.Contains(err.Error(), "unknown config name"): // The driver has no error value for this.
+		return nil, errCustomMySQLTLS
+	}
+	return nil, errMalformedMySQLDSN
+}
+
+func openMySQL(text string) (*sql.DB, gorm.Dialector, error) {
+	config, err := parseMySQL(text)
+	if err != nil {
+		return nil, nil, err
+	}
+	config.Timeout = cmp.Or(config.Timeout, dsn.ConnectTimeout)
+	pool, err := sql.Open("mysql", config.FormatDSN())
+	if err != nil {
+		return nil, nil, err
+	}
+	return pool, gormmysql.New(gormmysql.Config{Conn: pool, SkipInitializeWithVersion: true}), nil
 }

@@ -4,8 +4,11 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"crypto/rand"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"io"
 	"maps"
 	"net"
@@ -14,12 +17,15 @@ import (
 	"os"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
+	"text/tabwriter"
 	"time"
 
 	"github.com/spf13/cobra"
 
+	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/jsonfile"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/signing"
 )
 
@@ -331,4 +337,404 @@ func classify(resp *http.Response) responseKind {
 		return kindInFlight
 	}
 	return kindError
+}
+
+const (
+	formContentType = "application/x-www-form-urlencoded"
+	standardBody    = `{"type":"invoice.paid","timestamp":"2026-01-02T03:04:05Z","data":{"id":"ID","amount":4200}}`
+)
+
+// eventTemplate is a sample event of one provider. In header and body, ID is replaced with the event's ID and NUMBER
+// with a number derived from it, so that two events never collide in a unique column.
+type eventTemplate struct {
+	// The event ID is in either the payload field idField or the header idHeader. The other one is "".
+	idField  string
+	idHeader string
+
+	header map[string]string
+	body   string
+}
+
+// eventTemplates has a sample event for each value of --sender.
+var eventTemplates = map[string]eventTemplate{
+	"stripe": {
+		idField: "id",
+		body: `{"id":"ID","object":"event","type":"payment_intent.succeeded","livemode":false,"pending_webhooks":1,` +
+			`"data":{"object":{"id":"pi_ID","object":"payment_intent","amount":4200,"currency":"eur","status":"succeeded"}}}`,
+	},
+	"github": {
+		idHeader: "X-Github-Delivery",
+		header:   map[string]string{"X-Github-Event": "issues"},
+		body: `{"action":"opened","issue":{"id":NUMBER,"number":NUMBER,"title":"It happened twice"},` +
+			`"repository":{"id":1,"full_name":"shop/app"}}`,
+	},
+	"shopify": {
+		idHeader: "X-Shopify-Webhook-Id",
+		header:   map[string]string{"X-Shopify-Event-Id": "ID", "X-Shopify-Topic": "orders/paid"},
+		body:     `{"id":NUMBER,"admin_graphql_api_id":"gid://shopify/Order/NUMBER","financial_status":"paid","total_price":"42.00"}`,
+	},
+	"slack": {
+		idField: "event_id",
+		body:    `{"event_id":"ID","type":"event_callback","event":{"type":"message","channel":"C1","user":"U1","text":"ID"}}`,
+	},
+	"standard": {idHeader: "Webhook-Id", body: standardBody},
+	"svix":     {idHeader: "Svix-Id", body: standardBody},
+	"paddle": {
+		idField: "event_id",
+		body: `{"event_id":"ID","event_type":"transaction.completed","occurred_at":"2026-01-02T03:04:05Z",` +
+			`"notification_id":"ntf_ID","data":{"id":"txn_ID","status":"completed","currency_code":"EUR"}}`,
+	},
+	"gitlab": {
+		idHeader: "Webhook-Id",
+		header:   map[string]string{"Idempotency-Key": "ID", "X-Gitlab-Event": "Issue Hook"},
+		body:     `{"object_kind":"issue","project":{"id":1},"object_attributes":{"id":NUMBER,"iid":NUMBER,"action":"open"}}`,
+	},
+	"square": {
+		idField: "event_id",
+		body: `{"event_id":"ID","merchant_id":"M1","type":"payment.updated","created_at":"2026-01-02T03:04:05Z",` +
+			`"data":{"type":"payment","id":"ID","object":{"payment":{"id":"ID","status":"COMPLETED"}}}}`,
+	},
+	"twilio": {
+		idHeader: "I-Twilio-Idempotency-Token",
+		header:   map[string]string{"Content-Type": formContentType},
+		body:     "AccountSid=AC1&MessageSid=ID&MessageStatus=delivered",
+	},
+	"api": {
+		idHeader: "Idempotency-Key",
+		body:     `{"id":"ID","amount":4200,"currency":"eur"}`,
+	},
+}
+
+// senderList returns the values of --sender, for help and error messages.
+func senderList() string { return strings.Join(slices.Sorted(maps.Keys(eventTemplates)), ", ") }
+
+// event is an unsigned event that is ready to send.
+type event struct {
+	id     string
+	header http.Header
+	body   []byte
+
+	// hasRandomID reports whether id was generated for this run.
+	hasRandomID bool
+	// replacedID is the ID that the user's payload had, or "" if it had none or the same.
+	replacedID string
+}
+
+// eventType returns the event's type if its provider sends that in a header, or "".
+func (e event) eventType() string {
+	return cmp.Or(e.header.Get("X-Github-Event"), e.header.Get("X-Gitlab-Event"), e.header.Get("X-Shopify-Topic"))
+}
+
+// newEvent returns the event with the given ID, or with a random ID if id is empty. A payload that is not nil replaces
+// the sample body. The same ID always produces the same event.
+func (t eventTemplate) newEvent(id string, payload []byte) (event, error) {
+	e := event{
+		id:          cmp.Or(id, newID()),
+		header:      http.Header{"Content-Type": {"application/json"}},
+		hasRandomID: id == "",
+	}
+	placeholders := newPlaceholders(e.id)
+	if t.idHeader != "" {
+		e.header.Set(t.idHeader, e.id)
+	}
+	for name, value := range t.header {
+		e.header.Set(name, placeholders.Replace(value))
+	}
+	var err error
+	switch {
+	case payload == nil:
+		e.body = []byte(placeholders.Replace(t.body))
+	case e.header.Get("Content-Type") == formContentType:
+		e.body, err = jsonfile.StripBOM(payload)
+	case t.idField == "":
+		e.body, err = jsonfile.Clean(payload)
+	default:
+		e.body, e.replacedID, err = t.withID(payload, e.id)
+	}
+	return e, err
+}
+
+// newPlaceholders returns the replacer that fills in a template for an event ID.
+func newPlaceholders(id string) *strings.Replacer {
+	number := fmt.Sprint(crc32.ChecksumIEEE([]byte(id)))
+	needsEscaping := !eventIDPattern.MatchString(id) // It came from --header, as in Idempotency-Key: "k1".
+	if needsEscaping {
+		id = number
+	}
+	return strings.NewReplacer("ID", id, "NUMBER", number)
+}
+
+// withID returns a payload with id in its ID field, and the ID that it replaced, if any. A payload that already has
+// this ID keeps its formatting, so that its digest matches that of the provider's own delivery.
+func (t eventTemplate) withID(payload []byte, id string) (body []byte, replacedID string, err error) {
+	object, err := t.parseObject(payload)
+	if err != nil {
+		return nil, "", err
+	}
+	if object.id == id {
+		return object.text, "", nil
+	}
+	object.fields[t.idField] = json.RawMessage(`"` + id + `"`)
+	body, err = json.Marshal(object.fields)
+	return body, object.id, err
+}
+
+// idOf returns the event ID in a payload.
+func (t eventTemplate) idOf(payload []byte) (string, error) {
+	object, err := t.parseObject(payload)
+	if err != nil {
+		return "", err
+	}
+	if object.id == "" {
+		return "", fmt.Errorf("the payload has no event ID in its top-level field %q: add one, or omit --keep-id", t.idField)
+	}
+	return object.id, nil
+}
+
+// payloadObject is a payload that is a JSON object.
+type payloadObject struct {
+	text   []byte
+	fields map[string]json.RawMessage
+	// id is the string or number in the ID field, or "" if there is none.
+	id string
+}
+
+func (t eventTemplate) parseObject(payload []byte) (payloadObject, error) {
+	text, err := jsonfile.Clean(payload)
+	if err != nil {
+		return payloadObject{}, err
+	}
+	if err := jsonfile.RequireObject(text); err != nil {
+		return payloadObject{}, fmt.Errorf("%w: provide one event, with its ID in the field %q", err, t.idField)
+	}
+	object := payloadObject{text: text}
+	if err := json.Unmarshal(text, &object.fields); err != nil {
+		return payloadObject{}, err
+	}
+	rawID := object.fields[t.idField]
+	var number json.Number
+	if json.Unmarshal(rawID, &object.id) != nil && json.Unmarshal(rawID, &number) == nil {
+		object.id = number.String()
+	}
+	return object, nil
+}
+
+// newID returns a random ID in UUID format, which most providers use, so that it fits a uuid column.
+func newID() string {
+	var id [16]byte
+	_, _ = rand.Read(id[:]) // It never fails.
+	return fmt.Sprintf("%x-%x-%x-%x-%x", id[:4], id[4:6], id[6:8], id[8:10], id[10:])
+}
+
+// responseKind classifies the response to a delivery. The values appear in the JSON output, and must not change.
+type responseKind string
+
+const (
+	kindFirst    responseKind = "first"
+	kindReplay   responseKind = "replay"
+	kindInFlight responseKind = "in flight"
+	kindError    responseKind = "refused" // This is any other response, including a redirect.
+	kindNone     responseKind = "none"
+)
+
+// kindOrder is the order in which responses are reported. A replay can arrive before the response that it repeats.
+var kindOrder = []responseKind{kindFirst, kindReplay, kindInFlight, kindError, kindNone}
+
+// response is an endpoint's response to one delivery. For kindNone, Status is 0 and Body is the error message.
+type response struct {
+	Kind   responseKind `json:"kind"`
+	Status int          `json:"status"`
+	Body   string       `json:"body"`
+}
+
+// label names the kind of response in the text output.
+func (r response) label() string {
+	switch {
+	case r.Kind == kindNone:
+		return "no response"
+	case r.Kind != kindError:
+		return string(r.Kind)
+	case r.Status >= http.StatusInternalServerError:
+		return "server error"
+	case r.Status >= http.StatusBadRequest:
+		return "rejected"
+	}
+	return "redirect"
+}
+
+// responseContent is the part of a response that a replay must repeat.
+type responseContent struct {
+	status int
+	body   string
+}
+
+func (r response) content() responseContent { return responseContent{status: r.Status, body: r.Body} }
+
+// responseGroup counts identical responses.
+type responseGroup struct {
+	response
+
+	Count   int     `json:"count"`
+	Fastest float64 `json:"fastest_seconds"`
+	Slowest float64 `json:"slowest_seconds"`
+}
+
+// responseGroups has one group for each distinct response.
+type responseGroups []*responseGroup
+
+// add counts a response that took the given time, and returns the updated list.
+func (groups responseGroups) add(got response, seconds float64) responseGroups {
+	for _, group := range groups {
+		if group.response == got {
+			group.Count++
+			group.Fastest = min(group.Fastest, seconds)
+			group.Slowest = max(group.Slowest, seconds)
+			return groups
+		}
+	}
+	return append(groups, &responseGroup{response: got, Count: 1, Fastest: seconds, Slowest: seconds})
+}
+
+// reclassifyStored marks an error response as a first response if it matches a stored one. It was then the handler's
+// own result, and not a rejection of the delivery. It returns the number of distinct stored responses.
+func (groups responseGroups) reclassifyStored() int {
+	stored := map[responseContent]bool{}
+	for _, group := range groups {
+		if group.Kind == kindReplay {
+			stored[group.content()] = true
+		}
+	}
+	for _, group := range groups {
+		if group.Kind == kindError && stored[group.content()] {
+			group.Kind = kindFirst
+		}
+		if group.Kind == kindFirst {
+			stored[group.content()] = true
+		}
+	}
+	return len(stored)
+}
+
+// count returns the number of responses of a kind.
+func (groups responseGroups) count(kind responseKind) (total int) {
+	for _, group := range groups {
+		if group.Kind == kind {
+			total += group.Count
+		}
+	}
+	return total
+}
+
+// errDuplicates means that an endpoint does not handle duplicates correctly.
+var errDuplicates = errors.New("the endpoint does not handle duplicates correctly")
+
+// deliveryReport is the result of the deliver command.
+type deliveryReport struct {
+	event     event
+	responses responseGroups
+
+	// verdict summarizes the behavior of an endpoint that passed. Otherwise err describes what is wrong.
+	verdict string
+	err     error
+}
+
+func newDeliveryReport(sent event, responses responseGroups) deliveryReport {
+	distinctStored := responses.reclassifyStored()
+	slices.SortStableFunc(responses, func(a, b *responseGroup) int {
+		return cmp.Compare(slices.Index(kindOrder, a.Kind), slices.Index(kindOrder, b.Kind))
+	})
+	report := deliveryReport{event: sent, responses: responses}
+	report.verdict, report.err = judgeResponses(responses, distinctStored)
+	return report
+}
+
+// judgeResponses returns a sentence that summarizes the endpoint's behavior, or an error that describes what is wrong.
+func judgeResponses(responses responseGroups, distinctStored int) (string, error) {
+	first := responses.count(kindFirst)
+	replays := responses.count(kindReplay)
+	failed := responses.count(kindError)
+	lost := responses.count(kindNone)
+	total := first + replays + responses.count(kindInFlight) + failed + lost
+	deliveries := countOf(total, "delivery", "deliveries")
+	switch {
+	case first > 1:
+		return "", fmt.Errorf(`%w: %d responses lack the header "Idempotent-Replayed: true", `+
+			"so the event may have been processed %[2]d times", errDuplicates, first)
+	case distinctStored > 1:
+		return "", fmt.Errorf("%w: the event got %d different responses; use --json to see them in full", errDuplicates, distinctStored)
+	case failed > 0:
+		return "", fmt.Errorf("%d of %s failed: check the response body and the endpoint's log", failed+lost, deliveries)
+	case lost > 0:
+		return "", fmt.Errorf("%d of %s got no response: check the URL and that the endpoint is running", lost, deliveries)
+	case distinctStored == 0:
+		return "", errors.New("an earlier delivery of the event is still in flight: check whether its handler is stuck")
+	case first == 0:
+		return "PASSED: the event was processed before this run; its response was replayed.", nil
+	case replays == 0:
+		return "The event was processed, but there was no replay to compare. Increase --times.", nil
+	}
+	return "PASSED: 1 first response and " + countOf(replays, "replay", "replays") + " of it.", nil
+}
+
+// countOf returns a number followed by the matching form of a noun.
+func countOf(n int, singular, plural string) string {
+	if n == 1 {
+		return "1 " + singular
+	}
+	return fmt.Sprint(n, " ", plural)
+}
+
+// printJSON prints the report as JSON. It returns the report's error, if any.
+func (r deliveryReport) printJSON(out io.Writer) error {
+	fields := map[string]any{"event_id": r.event.id, "ok": r.err == nil, "says": r.verdict, "answers": r.responses}
+	if r.err != nil {
+		fields["says"] = r.err.Error()
+	}
+	if r.event.replacedID != "" {
+		fields["replaced_event_id"] = r.event.replacedID
+	}
+	return cmp.Or(printASCII(out, fields), r.err)
+}
+
+// printText prints the responses as a table, followed by the verdict and a note, which are wrapped to the given number
+// of columns. It returns the report's error, if any.
+func (r deliveryReport) printText(out io.Writer, note string, columns int) error {
+	title := "Event " + r.event.id
+	if eventType := r.event.eventType(); eventType != "" {
+		title += " (" + eventType + ")"
+	}
+	fmt.Fprintf(out, "%s\n\n", printable([]byte(title)))
+
+	table := tabwriter.NewWriter(out, 0, 0, columnGap, ' ', 0)
+	fmt.Fprintln(table, "COUNT\tRESPONSE\tSTATUS\tLATENCY\tBODY")
+	for _, group := range r.responses {
+		status := "-"
+		if group.Status > 0 {
+			status = strconv.Itoa(group.Status)
+		}
+		body := printable([]byte(strings.Join(strings.Fields(group.Body), " ")))
+		fmt.Fprintf(table, "%d\t%s\t%s\t%s\t%.200s\n", group.Count, group.label(), status, latencyRange(group), body)
+	}
+	if err := table.Flush(); err != nil {
+		return err
+	}
+	for _, paragraph := range []string{r.verdict, note} {
+		if paragraph != "" {
+			fmt.Fprintf(out, "\n%s\n", wrapText(paragraph, columns))
+		}
+	}
+	if r.err != nil {
+		fmt.Fprintln(out) // Separate the error, which the caller prints.
+	}
+	return r.err
+}
+
+// latencyRange formats a group's shortest and longest response time, such as "3-25 ms".
+func latencyRange(group *responseGroup) string {
+	fastest := fmt.Sprintf("%.0f", 1000*group.Fastest)
+	slowest := fmt.Sprintf("%.0f", 1000*group.Slowest)
+	if fastest == slowest {
+		return fastest + " ms"
+	}
+	return fastest + "-" + slowest + " ms"
 }

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"fmt"
+	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -12,6 +13,33 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 )
+
+// doctor exits with status 2 if it has findings.
+func TestDoctor(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		runSteps(t, testdb.Of(t).DSN(t), []step{
+			{durableCommits(t) + keys(t, "shop", 40), "doctor --retention 90d", 0, "about 20 keys, 0 expired more than a day ago\nFindings: 0\n"},
+			{"", "doctor --retention 30d --source shop=60d/30d", 0, ""},
+			{"", "doctor --retention 30d", 2, "Findings: 1\n\nWARNING  overdue-keys\n|\nFix: |Sweeper.Run"},
+			{"", "doctor --retention 30d --json", 2, `"check": "overdue-keys"|"overdue_keys": 20`},
+			{"", "doctor --retention 30d --table missing", 2, "missing: missing or unusable|CRITICAL  schema"},
+		})
+	})
+}
+
+// If the role cannot see how long a key has been held, doctor reports the check as skipped.
+func TestDoctorWithoutStatsPrivilege(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		role := fmt.Sprint("reader_", os.Getpid()) // Roles are shared by the whole server.
+		testsql.Exec(t, dsn, "CREATE ROLE "+role+"; GRANT SELECT ON idempotency_keys TO "+role)
+		t.Cleanup(func() { testsql.Exec(t, dsn, "DROP OWNED BY "+role+"; DROP ROLE "+role) })
+		holdTransaction(t, dsn, keys(t, "shop", 1))
+		runSteps(t, dsn+"&role="+role, []step{{"", "doctor --retention 30d", 0, "Findings: 0|NOT CHECKED  long-holder|pg_read_all_stats"}})
+	}, testdb.PostgreSQL)
+}
 
 // Without --retention, doctor skips the checks that depend on it and reports that. Scripts read its JSON, so the fields
 // and their types must not change.

@@ -5,12 +5,18 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"regexp"
 	"slices"
+	"strconv"
+	"strings"
+	"time"
 
+	"github.com/spf13/cobra"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
 // eventRecord is what the database knows about an event. At least one of its pointers is not nil.
@@ -127,4 +133,430 @@ func (a *application) readEvent(db *gorm.DB, key store.Key) (eventRecord, error)
 		event.failure = describeFailure(failures[0])
 	}
 	return event, nil
+}
+
+const (
+	// maxCandidates is how many keys, and how many failures, a search by component reads.
+	maxCandidates = 500
+
+	// maxSuggestions is how many events a search returns in each of its two lists.
+	maxSuggestions = 10
+)
+
+// idSearch is the result of a search for an ID that no committed key has as its stored ID.
+type idSearch struct {
+	// wanted is the user's input, without surrounding white space and quotes. Its source may be empty.
+	wanted store.Key
+
+	// matches are the events that have the ID as their stored ID or their provider's ID.
+	matches []eventRecord
+
+	// related are the events that have the ID as another component, such as a hook ID, or that are in another source.
+	// They are only ever suggested.
+	related []eventRecord
+
+	// truncated reports that too many stored IDs have the component to return them all.
+	truncated bool
+
+	// searchedBackTo is not zero if older keys were skipped.
+	searchedBackTo time.Time
+}
+
+// searchID finds the events that the user may mean by a key for which findExact has found no committed row.
+func (a *application) searchID(db *gorm.DB, typed store.Key) (idSearch, error) {
+	search := idSearch{wanted: trimKey(typed)}
+	search.wanted.EventID = unquoteID(search.wanted.EventID)
+	var err error
+	if search.wanted != typed {
+		search.matches, err = a.findExact(db, search.wanted)
+		if err != nil || len(search.matches) > 0 {
+			return search, err
+		}
+	}
+
+	candidates, err := a.findCandidates(db.Statement.Context, &search)
+	if err != nil {
+		return idSearch{}, err
+	}
+	var matches, related []store.Key
+	for _, key := range candidates {
+		if key.EventID == search.wanted.EventID || providerID(key) == search.wanted.EventID {
+			matches = append(matches, key)
+		} else {
+			related = append(related, key)
+		}
+	}
+	search.matches, err = a.readEvents(db, search.limit(matches))
+	if err != nil || len(search.matches) > 0 {
+		return search, err
+	}
+
+	if search.wanted.Source != "" {
+		inOtherSources, err := a.keysWithID(db.Statement.Context, search.wanted.EventID)
+		if err != nil {
+			return idSearch{}, err
+		}
+		related = append(inOtherSources, related...)
+	}
+	search.related, err = a.readEvents(db, related[:min(len(related), maxSuggestions)])
+	return search, err
+}
+
+// limit returns the first maxSuggestions keys, and records whether there were more.
+func (s *idSearch) limit(keys []store.Key) []store.Key {
+	if len(keys) <= maxSuggestions {
+		return keys
+	}
+	s.truncated = true
+	return keys[:maxSuggestions]
+}
+
+// findCandidates returns the committed and failed keys that have the wanted ID as a component. It records in search
+// what it had to skip.
+func (a *application) findCandidates(ctx context.Context, search *idSearch) ([]store.Key, error) {
+	filter := store.Filter{Source: search.wanted.Source, Component: search.wanted.EventID, Limit: maxCandidates, OmitBodies: true}
+	page, err := a.admin.ListKeys(ctx, filter)
+	if err != nil {
+		return nil, err
+	}
+	summaries := page.Keys
+	search.truncated = len(summaries) == maxCandidates
+
+	if !page.SearchedBackTo.IsZero() && !search.truncated {
+		older, err := a.findOlderByPrefix(ctx, filter, page.SearchedBackTo)
+		if err != nil {
+			return nil, err
+		}
+		summaries = append(summaries, older...)
+		// In any other source, the exact lookup or the prefix search has found every match.
+		mayMatchOlderKey := filter.Source == "" || hasCompositeIDs(filter.Source) && !startsWithProviderID(filter.Source)
+		if mayMatchOlderKey {
+			search.searchedBackTo = page.SearchedBackTo
+		}
+	}
+
+	failures, err := a.accessibleFailures(ctx, filter)
+	if err != nil {
+		return nil, err
+	}
+	search.truncated = search.truncated || len(failures) == maxCandidates
+
+	var keys []store.Key
+	for _, summary := range summaries {
+		keys = append(keys, summary.Key)
+	}
+	return appendFailedKeys(keys, failures), nil
+}
+
+// findOlderByPrefix returns the keys claimed before a time whose first component is filter.Component. It uses the
+// primary key, so it finds keys of any age.
+func (a *application) findOlderByPrefix(ctx context.Context, filter store.Filter, before time.Time) ([]store.KeySummary, error) {
+	filter.EventID = filter.Component + " "
+	filter.Before = store.Cursor{Time: before}
+	page, err := a.admin.ListKeys(ctx, filter)
+	return page.Keys, err
+}
+
+// This file knows how package webhook and contrib/idempotencygrpc compose stored event IDs:
+//
+//	github   DELIVERY_GUID HOOK_ID
+//	slack    EVENT_ID APP_ID
+//	shopify  WEBHOOK_ID, or TOPIC EVENT_ID
+//	http     METHOD PATH "OWNER" KEY, or HASH KEY if the first three are too long
+//	grpc     METHOD "CALLER" KEY, or HASH KEY
+
+// The sources of webhook.IdempotencyKey and of the gRPC interceptor.
+const (
+	httpSource = "http"
+	grpcSource = "grpc"
+)
+
+// apiNamespace matches everything before the client's key in an ID of httpSource or grpcSource.
+var apiNamespace = regexp.MustCompile(`^(?:(?:[A-Z]+ )?\S* "(?:[^"\\]|\\.)*"|[0-9a-f]{64}) `)
+
+// providerID returns the ID by which the provider or the API client knows an event. For other sources it returns the
+// stored ID, because only the application knows what its parts mean.
+func providerID(key store.Key) string {
+	first, rest, isComposite := strings.Cut(key.EventID, " ")
+	switch {
+	case !isComposite:
+		return key.EventID
+	case key.Source == httpSource || key.Source == grpcSource:
+		return unquoteID(apiNamespace.ReplaceAllString(key.EventID, "")) // Earlier versions stored the header's quotes.
+	case isPresetKey(key, "github", githubID), isPresetKey(key, "slack", slackID):
+		return first
+	case isPresetKey(key, "shopify", shopifyID):
+		return rest
+	}
+	return key.EventID
+}
+
+// These match the composite IDs of real deliveries.
+var (
+	githubID  = regexp.MustCompile(`^[[:xdigit:]-]{36} \d+$`)
+	slackID   = regexp.MustCompile(`^Ev\w+ A\w+$`)
+	shopifyID = regexp.MustCompile(`^\w+/\w+ \S+$`)
+)
+
+// isPresetKey reports whether a provider's preset has stored a key. A source such as "github-sync" may be a renamed
+// preset or the application's own, so its ID must also have the provider's format.
+func isPresetKey(key store.Key, provider string, format *regexp.Regexp) bool {
+	return key.Source == provider || isSourceOf(key.Source, provider) && format.MatchString(key.EventID)
+}
+
+// startsWithProviderID reports whether the stored IDs of a source consist of the provider's ID and a receiver ID.
+func startsWithProviderID(source string) bool {
+	return isSourceOf(source, "github") || isSourceOf(source, "slack")
+}
+
+// hasCompositeIDs reports whether the stored IDs of a source can differ from the provider's IDs.
+func hasCompositeIDs(source string) bool {
+	return source == httpSource || source == grpcSource || startsWithProviderID(source) || isSourceOf(source, "shopify")
+}
+
+// isSourceOf also recognizes a renamed source, such as "github-org".
+func isSourceOf(source, provider string) bool {
+	return strings.Contains(strings.ToLower(source), provider)
+}
+
+// trimKey removes the white space that copying and pasting leaves around a source or an ID.
+func trimKey(key store.Key) store.Key {
+	return store.Key{Source: sanitize.Trim(key.Source), EventID: sanitize.Trim(key.EventID)}
+}
+
+// unquoteID removes the double quotes around an ID that was copied from a header, a log line or JSON.
+func unquoteID(id string) string {
+	if !strings.HasPrefix(id, `"`) {
+		return id
+	}
+	unquoted, err := strconv.Unquote(id)
+	if err != nil || unquoted == "" {
+		return id
+	}
+	return unquoted
+}
+
+// notFound prints the related events of a search without matches, and returns the error that explains the result.
+func (a *application) notFound(command *cobra.Command, search idSearch) error {
+	ctx := command.Context()
+	sourceProblem, _ := a.unknownSourceProblem(ctx, search.wanted.Source) // It is only a hint, so the result stands without it.
+	if len(search.related) > 0 {
+		printNotes(command, "These stored events have a similar key:")
+		a.printCommands(command, "show", search.related)
+	}
+	if sourceProblem != "" {
+		return errors.New(sourceProblem)
+	}
+
+	explanation, err := a.searchGaps(ctx, search)
+	if err != nil {
+		return err
+	}
+	if len(explanation) == 0 && len(search.related) == 0 {
+		explanation = append(explanation, "Either it has not been processed, or its key has been deleted.")
+	}
+	explanation = append(explanation, a.blindSpots(ctx, search.wanted.Source)...)
+	if search.wanted.Source == "" {
+		explanation = append(explanation, `To search for part of an ID, use "idempotency list".`)
+	}
+	summary := fmt.Sprintf("%s was not found in %s.", describeWanted(search.wanted), a.table)
+	return errors.New(strings.Join(slices.Concat([]string{summary}, explanation), " "))
+}
+
+// describeWanted formats a key whose source may be empty.
+func describeWanted(key store.Key) string {
+	if key.Source == "" {
+		return fmt.Sprintf("event %q", key.EventID)
+	}
+	return key.String()
+}
+
+// searchGaps returns a sentence for each reason why a search may have missed a stored event.
+func (a *application) searchGaps(ctx context.Context, search idSearch) ([]string, error) {
+	var gaps []string
+	if search.truncated {
+		gaps = append(gaps, "The search was incomplete, because too many stored IDs contain this ID.")
+	}
+	if !search.searchedBackTo.IsZero() {
+		const format = "The search was incomplete: a key claimed before %s may contain this ID. " +
+			`To search further back, use "idempotency list ID --source SOURCE --since 30d".`
+		gaps = append(gaps, fmt.Sprintf(format, formatTime(search.searchedBackTo.UTC())))
+	}
+	limitNote, err := a.sourceLimitNote(ctx, search.wanted.Source)
+	if limitNote != "" {
+		gaps = append(gaps, limitNote)
+	}
+	return gaps, err
+}
+
+// blindSpots returns a sentence for each kind of event that no search of a source can find.
+func (a *application) blindSpots(ctx context.Context, source string) []string {
+	var sentences []string
+	switch {
+	case !a.admin.DetectsHolders():
+		sentences = append(sentences, "It may also be in flight, which this database cannot report.")
+	case source == "" || hasCompositeIDs(source):
+		sentences = append(sentences, "An event that is in flight can be found only by its full stored ID.")
+	}
+	if isSourceOf(source, "shopify") {
+		sentences = append(sentences, "Shopify events are normally stored under their X-Shopify-Webhook-Id, not their event ID.")
+	}
+	if problem := a.failuresTableProblem(ctx); problem != "" {
+		sentences = append(sentences, "The event may also have failed, but "+problem+".")
+	}
+	return sentences
+}
+
+// maxNamedSources is how many known sources a message lists.
+const maxNamedSources = 20
+
+// unknownSourceProblem returns a message that lists the known sources, if source has neither keys nor failures. It
+// returns "" for a known or empty source, and if there are no sources at all.
+func (a *application) unknownSourceProblem(ctx context.Context, source string) (string, error) {
+	if source == "" {
+		return "", nil
+	}
+	known, err := a.knownSources(ctx)
+	if err != nil || len(known) == 0 || slices.Contains(known, source) {
+		return "", err
+	}
+	inUse, err := a.hasEvents(ctx, source) // The list of known sources may be incomplete.
+	if err != nil || inUse {
+		return "", err
+	}
+
+	problem := fmt.Sprintf("unknown source %q (it has no stored keys or recorded failures).", source)
+	isSimilar := func(name string) bool { return strings.EqualFold(name, sanitize.Trim(source)) }
+	if i := slices.IndexFunc(known, isSimilar); i >= 0 {
+		problem += fmt.Sprintf(" Did you mean %q?", known[i])
+	}
+	names := sanitize.Line(strings.Join(known[:min(len(known), maxNamedSources)], ", "))
+	if len(known) > maxNamedSources {
+		names += " and more"
+	}
+	return problem + " Known sources: " + names + ".", nil
+}
+
+// knownSources returns the sources of the keys and of the latest failures, sorted.
+func (a *application) knownSources(ctx context.Context) ([]string, error) {
+	const maxFailures = 1000
+	sources, err := a.admin.Sources(ctx)
+	if err != nil {
+		return nil, err
+	}
+	failures, err := a.accessibleFailures(ctx, store.Filter{Limit: maxFailures})
+	if err != nil {
+		return nil, err
+	}
+	for _, f := range failures {
+		sources = append(sources, f.Key.Source)
+	}
+	slices.Sort(sources)
+	return slices.Compact(sources), nil
+}
+
+// hasEvents reports whether a source has a key or an unresolved failure.
+func (a *application) hasEvents(ctx context.Context, source string) (bool, error) {
+	filter := store.Filter{Source: source, Limit: 1}
+	page, keysErr := a.admin.ListKeys(ctx, filter)
+	failures, failuresErr := a.accessibleFailures(ctx, filter)
+	hasOlderKeys := !page.SearchedBackTo.IsZero() // ListKeys stops early only in a source that has many keys.
+	return len(page.Keys) > 0 || hasOlderKeys || len(failures) > 0, errors.Join(keysErr, failuresErr)
+}
+
+// sourceLimitNote returns a warning if source is empty, and the table has more sources than a lookup by ID covers.
+func (a *application) sourceLimitNote(ctx context.Context, source string) (string, error) {
+	if source != "" {
+		return "", nil
+	}
+	sources, err := a.admin.Sources(ctx)
+	if err != nil || len(sources) < store.MaxSources {
+		return "", err
+	}
+	const format = "Only the first %d sources, up to %q, were searched in full. Use --source to search another."
+	return fmt.Sprintf(format, store.MaxSources, sources[len(sources)-1]), nil
+}
+
+// printCommands prints to stderr the command line that applies a subcommand to each event. The lines are not wrapped,
+// so that they can be pasted.
+func (a *application) printCommands(command *cobra.Command, subcommand string, events []eventRecord) {
+	stderr := command.ErrOrStderr()
+	for _, event := range events {
+		comment := "  # This event " + sanitize.Line(event.state())
+		fmt.Fprintf(stderr, "\n%s\n  %s\n", truncate(comment, terminalWidth(stderr)), a.commandLine(subcommand, event.key))
+	}
+	fmt.Fprintln(stderr)
+	if command.Flags().Changed("dsn") { // The DSN may contain a password.
+		printNotes(command, "Add the same --dsn to the command that you run.")
+	}
+}
+
+// commandLine returns the shell command that applies a subcommand to a key in the current table.
+func (a *application) commandLine(subcommand string, key store.Key) string {
+	words := []string{"idempotency", subcommand}
+	if a.config.Table != store.DefaultTable {
+		words = append(words, "--table", quoteShellWord(a.config.Table))
+	}
+	if strings.HasPrefix(key.Source, "-") || strings.HasPrefix(key.EventID, "-") {
+		words = append(words, "--")
+	}
+	words = append(words, quoteShellWord(key.Source), quoteShellWord(key.EventID))
+	return strings.Join(words, " ")
+}
+
+var plainShellWord = regexp.MustCompile(`^[\w./:@+-]+$`)
+
+// quoteShellWord quotes text for a POSIX shell. Providers control event IDs, so characters that are unsafe to display
+// are written as escape sequences.
+func quoteShellWord(text string) string {
+	if plainShellWord.MatchString(text) {
+		return text
+	}
+	if sanitize.Text(text) == text {
+		return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
+	}
+	var escaped strings.Builder
+	for _, b := range []byte(text) {
+		if b < ' ' || b > '~' || b == '\'' || b == '\\' {
+			fmt.Fprintf(&escaped, `\%03o`, b)
+		} else {
+			escaped.WriteByte(b)
+		}
+	}
+	return "$'" + escaped.String() + "'"
+}
+
+// listFailed is Admin.ListFailures, with an error that names the failures table if only that table is missing.
+func (a *application) listFailed(ctx context.Context, filter store.Filter) ([]store.Failure, error) {
+	failures, err := a.admin.ListFailures(ctx, filter)
+	if !errors.Is(err, store.ErrFailuresInaccessible) || !errors.Is(err, store.ErrSchema) {
+		return failures, err
+	}
+	if _, err := a.admin.Sources(ctx); err != nil { // The query reads the key table too.
+		return nil, err
+	}
+	missing := fmt.Errorf("failed deliveries are not recorded, because the failures table %s is missing or invalid: %s",
+		a.table.Failures(), store.MigrateHint)
+	return nil, store.Mark(store.Mark(missing, store.ErrFailuresInaccessible), store.ErrSchema)
+}
+
+// failuresTableProblem explains why the failures table cannot be read. It returns "" if it can.
+func (a *application) failuresTableProblem(ctx context.Context) string {
+	_, err := a.listFailed(ctx, store.Filter{Since: time.Now(), Limit: 1})
+	switch {
+	case err == nil:
+		return ""
+	case errors.Is(err, store.ErrSchema):
+		return err.Error()
+	}
+	return fmt.Sprintf("the failures table %s cannot be read: %v", a.table.Failures(), err)
+}
+
+// accessibleFailures is Admin.ListFailures, but treats a missing or unreadable failures table as empty.
+func (a *application) accessibleFailures(ctx context.Context, filter store.Filter) ([]store.Failure, error) {
+	failures, err := a.admin.ListFailures(ctx, filter)
+	if errors.Is(err, store.ErrFailuresInaccessible) {
+		return nil, nil
+	}
+	return failures, err
 }

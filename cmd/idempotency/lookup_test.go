@@ -196,27 +196,6 @@ func TestShowFindsFailureByProviderID(t *testing.T) {
 	})
 }
 
-func TestForgetDeletesOnlyTheExactKey(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		dsn := testdb.Of(t).DSN(t)
-		receiver{t: t, db: testsql.Open(t, dsn)}.github("guid", "4711")
-		suggestion := words("idempotency forget github 'guid 4711'\n", "nothing was deleted")
-		runLookups(t, dsn, []lookupCase{
-			{args: words("forget", "github", "guid", "--yes"), status: 1, want: suggestion},
-			{args: words("forget", "github", "guid 4711 ", "--yes"), status: 1, want: suggestion},
-			{args: words("forget", "github\n", "guid 4711", "--yes"), status: 1, want: suggestion},
-			{args: words("forget", "github", "4711", "--yes"), status: 1,
-				want: words("was not found"), unwanted: words("idempotency forget")},
-			{args: words("forget", "GitHub", "guid 4711", "--yes"), status: 1, want: words(`Did you mean "github"?`)},
-			{args: words("forget", "", "guid 4711", "--yes"), status: 1, want: words("the source is empty")},
-			{args: words("forget", "guid 4711", "--yes"), status: 1, want: words("requires both SOURCE and ID")},
-			{args: words("forget", "github", "guid", "4711", "--yes"), status: 1, want: words("quote an ID that contains spaces")},
-			{args: words("forget", "github", "guid 4711", "--yes"), want: words("Deleted the key")},
-		})
-	})
-}
-
 func TestUnknownSource(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -1,49 +1,24 @@
 package main
 
 import (
+	"bufio"
 	"bytes"
 	"context"
 	"errors"
-	"fmt"
-	"net"
+	"io"
 	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
 
-	"github.com/jackc/pgx/v5"
+	"github.com/spf13/cobra"
 
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
-	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 )
-
-// doctor exits with status 2 if it has findings.
-func TestDoctor(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		runSteps(t, testdb.Of(t).DSN(t), []step{
-			{durableCommits(t) + keys(t, "shop", 40), "doctor --retention 90d", 0, "about 20 keys, 0 expired more than a day ago\nFindings: 0\n"},
-			{"", "doctor --retention 30d --source shop=60d/30d", 0, ""},
-			{"", "doctor --retention 30d", 2, "Findings: 1\n\nWARNING  overdue-keys\n|\nFix: |Sweeper.Run"},
-			{"", "doctor --retention 30d --json", 2, `"check": "overdue-keys"|"overdue_keys": 20`},
-			{"", "doctor --retention 30d --table missing", 2, "missing: missing or unusable|CRITICAL  schema"},
-		})
-	})
-}
-
-// If the role cannot see how long a key has been held, doctor reports the check as skipped.
-func TestDoctorWithoutStatsPrivilege(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		dsn := testdb.Of(t).DSN(t)
-		role := fmt.Sprint("reader_", os.Getpid()) // Roles are shared by the whole server.
-		testsql.Exec(t, dsn, "CREATE ROLE "+role+"; GRANT SELECT ON idempotency_keys TO "+role)
-		t.Cleanup(func() { testsql.Exec(t, dsn, "DROP OWNED BY "+role+"; DROP ROLE "+role) })
-		holdTransaction(t, dsn, keys(t, "shop", 1))
-		runSteps(t, dsn+"&role="+role, []step{{"", "doctor --retention 30d", 0, "Findings: 0|NOT CHECKED  long-holder|pg_read_all_stats"}})
-	}, testdb.PostgreSQL)
-}
 
 // Invalid input is rejected with an error that names it. An unrelated table is not modified.
 func TestBadInput(t *testing.T) {
@@ -77,60 +52,6 @@ func TestBadInput(t *testing.T) {
 		}
 		runSteps(t, dsn, steps)
 	})
-}
-
-// An error about a DSN omits its password.
-func TestBadDSN(t *testing.T) {
-	t.Parallel()
-	closed := closedAddress(t)
-	for name, want := range map[string]string{
-		"postgres://" + closed + "/34secret@localhost/db":   "invalid PostgreSQL DSN", // The user and password parse as host and port.
-		"postgres://someone:secret@" + closed + "/db":       "connection refused",
-		"mysql://someone:secret@" + closed + "/db":          "connection refused",
-		"postgress://someone:secret@" + closed + "/shop.db": "unknown URL scheme",
-		"app:secret@" + closed + "/shop":                    "user:password@tcp(host:3306)/database. For SQLite, use sqlite:PATH",
-		"someone:secret@(" + closed + ")/db":                "connection refused",
-		` "postgres://someone:secret@` + closed + `/db" `:   "connection refused",
-		"'someone:secret@tcp(" + closed + ")/db'":           "connection refused",
-		"someone:secret@tcp(" + closed + ")/db?tls=secret":  "tls must be",
-		`""`:     "invalid DSN",
-		"secret": "or the path of an existing SQLite file",
-		"":       "--dsn is empty",
-	} {
-		var out bytes.Buffer
-		status := run(t.Context(), []string{"stats", "--dsn", name}, &out, &out)
-		if status != 1 || !strings.Contains(out.String(), want) || strings.Contains(out.String(), "secret") {
-			t.Errorf("%q: got status %d, want 1 and %q\n%s", name, status, want, &out)
-		}
-	}
-}
-
-func TestConnectionErrorStartsWithTheCause(t *testing.T) {
-	t.Parallel()
-	config, err := pgx.ParseConfig(gormtest.DSN(t))
-	if err != nil {
-		t.Fatal(err)
-	}
-	missing := fmt.Sprintf("host='%s' port=%d user='%s' password='%s' dbname=missing sslmode=prefer",
-		config.Host, config.Port, config.User, config.Password)
-	runLookups(t, missing, []lookupCase{{args: words("stats"), status: 1, want: words("3D000"), unwanted: words("TLS")}})
-}
-
-// closedAddress returns a loopback address that rejects connections until the test ends. It is the client side of an
-// open connection, so no other test can start listening on its port.
-func closedAddress(t *testing.T) string {
-	t.Helper()
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = listener.Close() })
-	conn, err := net.Dial("tcp", listener.Addr().String())
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = conn.Close() })
-	return conn.LocalAddr().String()
 }
 
 // fullDisk is a writer that always fails.
@@ -180,14 +101,195 @@ func TestUsageErrorsOmitPasswords(t *testing.T) {
 	}
 }
 
-func TestDSNWithQuotesAndClientParameters(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		dsn := testdb.Of(t).DSN(t)
-		testsql.Exec(t, dsn, durableCommits(t)+expiringKeys(t, "shop", 3, 7))
-		steps := stepsFor(slices.Concat(readingCommands, writingCommands), 0, "")
-		const postgresParameters = "&binary_parameters=yes&pool_max_conns=10&TimeZone=Asia/Shanghai"
-		typed := perDatabase(t, dsn+postgresParameters, strings.Replace(dsn, "@tcp(", "@(", 1), dsn)
-		runSteps(t, ` "`+typed+`"`+"\r\n", steps)
+func newSilentRoot() *cobra.Command { return newRoot(io.Discard, bufio.NewWriter(io.Discard)) }
+
+// forEachCommand runs a subtest for a command and each of its descendants.
+func forEachCommand(t *testing.T, command *cobra.Command, test func(t *testing.T, path, example string)) {
+	t.Helper()
+	path := command.CommandPath()
+	t.Run(path, func(t *testing.T) {
+		t.Parallel()
+		test(t, path, command.Example)
 	})
+	for _, subcommand := range command.Commands() {
+		forEachCommand(t, subcommand, test)
+	}
+}
+
+func TestHelpFitsTheTerminal(t *testing.T) {
+	t.Parallel()
+	forEachCommand(t, newSilentRoot(), func(t *testing.T, path, _ string) {
+		var out bytes.Buffer
+		status := run(t.Context(), append(strings.Fields(path)[1:], "--help"), &out, &out)
+		if status != 0 || !strings.Contains(out.String(), "\nExamples:\n") {
+			t.Errorf("got status %d, want 0 and help with examples\n%s", status, &out)
+		}
+		for line := range strings.SplitSeq(out.String(), "\n") {
+			if width := displayWidth(line); width > helpWidth {
+				t.Errorf("got %d columns, want at most %d: %s", width, helpWidth, line)
+			}
+		}
+	})
+}
+
+func TestExamplesParse(t *testing.T) {
+	t.Parallel()
+	forEachCommand(t, newSilentRoot(), func(t *testing.T, path, example string) {
+		showsCommand := false
+		for _, args := range exampleInvocations(example) {
+			command, err := parseCommandLine(args)
+			if err != nil {
+				t.Errorf("%q: %v", args, err)
+				continue
+			}
+			showsCommand = showsCommand || strings.HasPrefix(command.CommandPath(), path)
+		}
+		if !showsCommand {
+			t.Errorf("no example runs this command:\n%s", example)
+		}
+	})
+}
+
+var (
+	shellWord  = regexp.MustCompile(`(?:'[^']*'|"[^"]*"|[^\s'"])+`)
+	shellQuote = regexp.MustCompile(`'([^']*)'|"([^"]*)"`)
+)
+
+// exampleInvocations returns the arguments of each invocation of the CLI in a shell script.
+func exampleInvocations(script string) [][]string {
+	endsCommand := func(word string) bool { return strings.ContainsAny(word[:1], "|<>&") }
+	var invocations [][]string
+	for line := range strings.Lines(strings.ReplaceAll(script, "\\\n", " ")) {
+		line, _, _ = strings.Cut(line, " # ")
+		words := shellWord.FindAllString(line, -1)
+		program := slices.Index(words, "idempotency")
+		if program < 0 {
+			continue
+		}
+		var args []string
+		for _, word := range words[program+1:] {
+			if endsCommand(word) {
+				break
+			}
+			args = append(args, shellQuote.ReplaceAllString(word, "$1$2"))
+		}
+		invocations = append(invocations, args)
+	}
+	return invocations
+}
+
+// parseCommandLine validates the flags and arguments of a command line, without running it.
+func parseCommandLine(args []string) (*cobra.Command, error) {
+	command, rest, err := newSilentRoot().Find(args)
+	if err != nil {
+		return nil, err
+	}
+	if err := command.ParseFlags(rest); err != nil {
+		return nil, err
+	}
+	if err := command.ValidateArgs(command.Flags().Args()); err != nil {
+		return nil, err
+	}
+	if err := command.ValidateRequiredFlags(); err != nil {
+		return nil, err
+	}
+	return command, command.ValidateFlagGroups()
+}
+
+var (
+	shellBlock = regexp.MustCompile("(?ms)^ *```(?:sh|text)\n(.*?)^ *```$")
+
+	// cliLine matches a line that starts the CLI, with its continuation lines.
+	cliLine = regexp.MustCompile(`(?m)^ *\(?(?:go tool |go run \./cmd/)?(idempotency [a-z-](?:.*\\\n)*.*)`)
+)
+
+// Every invocation of the CLI in a code block of the manual has valid flags and arguments.
+func TestDocumentedCommandsParse(t *testing.T) {
+	t.Parallel()
+	pages, err := filepath.Glob("../../docs/*.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	checked := 0
+	for _, page := range append(pages, "../../README.md") {
+		for _, args := range documentedInvocations(t, page) {
+			if slices.Contains(args, "--help") { // cobra adds this flag only when it runs a command.
+				continue
+			}
+			checked++
+			if _, err := parseCommandLine(args); err != nil {
+				t.Errorf("%s: %q: %v", filepath.Base(page), args, err)
+			}
+		}
+	}
+	if checked == 0 {
+		t.Error("the manual has no commands")
+	}
+}
+
+// documentedInvocations returns the arguments of each invocation of the CLI in a page's code blocks.
+func documentedInvocations(t *testing.T, page string) [][]string {
+	t.Helper()
+	text, err := os.ReadFile(page)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var invocations [][]string
+	for _, block := range shellBlock.FindAllStringSubmatch(string(text), -1) {
+		for _, line := range cliLine.FindAllStringSubmatch(block[1], -1) {
+			invocations = append(invocations, exampleInvocations(line[1])...)
+		}
+	}
+	return invocations
+}
+
+func TestCommandsOnCitus(t *testing.T) {
+	t.Parallel()
+	const failure = `INSERT INTO idempotency_keys_failures VALUES ('shop', 'lost', 1, now(), now(), 'no customer')`
+	runSteps(t, testdb.Citus(t).DSN(t), []step{
+		{sql: keys(t, "shop", 30) + keys(t, "other", 10) + failure, args: "migrate up"},
+		{args: "migrate validate"},
+		{args: "list evt_2", want: "evt_20|shop|other"},
+		{args: "list --failed", want: "lost|no customer"},
+		{args: "show shop evt_1", want: "shop|evt_1"},
+		{args: "stats --json", want: `"keys": 40|"exact": true`},
+		{args: "doctor --json", want: `"keys": 40`},
+		{args: "sweep --dry-run --json --retention 30d --yes", want: `"overdue": 10`},
+		{args: "sweep --json --retention 30d --yes", want: `"deleted": 10,|"caught_up": true`},
+		{args: "show evt_1", want: "other|evt_1"},
+		{args: "retain --source other --retention 2d --yes", want: "20"},
+		{args: "sweep --json --retention 30d --source other=2d --yes", want: `"deleted": 20,`},
+		{args: "forget shop evt_1 --yes"},
+		{args: "stats --json", want: `"keys": 9`},
+	})
+}
+
+// dependencies returns the non-empty results of a go list template for everything that some packages link.
+func dependencies(t *testing.T, template string, packages ...string) []string {
+	t.Helper()
+	command := exec.CommandContext(t.Context(), "go", append([]string{"list", "-deps", "-f", template}, packages...)...)
+	command.Env = append(os.Environ(), "CGO_ENABLED=1") // Otherwise no package has cgo files.
+	output, err := command.Output()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return strings.Fields(string(output))
+}
+
+func TestCLINeedsNoCgo(t *testing.T) {
+	t.Parallel()
+	if got := dependencies(t, "{{if and .CgoFiles (not .Standard)}}{{.ImportPath}}{{end}}", "."); len(got) > 0 {
+		t.Errorf("these packages use cgo: %q", got)
+	}
+}
+
+// An application chooses its own SQLite driver. A second one that registers the same name would panic at startup.
+func TestOnlyTheCLILinksASQLiteDriver(t *testing.T) {
+	t.Parallel()
+	library := []string{"../..", "../../doctor", "../../gormtest", "../../migrations", "../../pipeline", "../../tickets", "../../webhook"}
+	for _, module := range dependencies(t, "{{with .Module}}{{.Path}}{{end}}", library...) {
+		if strings.Contains(module, "sqlite") {
+			t.Errorf("the library links %s", module)
+		}
+	}
 }

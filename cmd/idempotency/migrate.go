@@ -2,13 +2,20 @@ package main
 
 import (
 	"cmp"
+	"database/sql"
+	"errors"
 	"fmt"
+	"io"
 	"os"
+	"slices"
+	"strings"
+	"text/tabwriter"
 	"time"
 
 	"github.com/spf13/cobra"
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
@@ -148,4 +155,298 @@ func (a *application) defaultDialect() string {
 		return dialectOf(dsn.Unquote(text))
 	}
 	return cmp.Or(gooseDialect(), "postgres")
+}
+
+func (m *migrator) newDown() *cobra.Command {
+	var yes bool
+	command := &cobra.Command{
+		Use:   "down",
+		Short: "Roll back the latest migration",
+		Long: `Roll back the latest migration, after asking for confirmation.
+
+Rolling back migration 2 drops the failures table and keeps the keys. On
+PostgreSQL, migrations 2 and 3 are rolled back together.
+
+Rolling back migration 1 drops the idempotency_keys table with every key, so
+redelivered events are reprocessed.`,
+		Example: `  idempotency migrate down --dsn postgres://user@localhost:5432/development`,
+		Args:    cobra.NoArgs,
+		PreRun:  func(*cobra.Command, []string) { m.access = readWrite },
+		RunE: m.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
+			pool, err := db.DB()
+			if err != nil {
+				return err
+			}
+			before, err := m.appliedVersions(command, pool)
+			if err != nil {
+				return err
+			}
+			if len(before) == 0 && m.isTableUsable(command, pool) {
+				defer printNotes(command, m.versionedElsewhere()+` Roll it back the same way, for example with "goose down".`)
+			}
+			if !yes {
+				if err := m.confirmRollback(command, before); err != nil {
+					return err
+				}
+			}
+			return m.rollBack(command, pool, before)
+		}),
+	}
+	m.addVersionTableFlag(command)
+	command.Flags().BoolVarP(&yes, "yes", "y", false, "roll back without asking for confirmation")
+	return command
+}
+
+// appliedVersions returns the versions of the applied migrations, in ascending order.
+func (m *migrator) appliedVersions(command *cobra.Command, pool *sql.DB) ([]int64, error) {
+	statuses, err := migrations.Status(command.Context(), pool, m.options(command)...)
+	if err != nil {
+		return nil, err
+	}
+	var versions []int64
+	for _, status := range statuses {
+		if status.Applied() {
+			versions = append(versions, status.Version)
+		}
+	}
+	return versions, nil
+}
+
+// confirmRollback describes what migrations.Down would drop, and asks for confirmation. On every database, migration 1
+// creates the keys table, and the later ones are a single step that drops only the failures table.
+func (m *migrator) confirmRollback(command *cobra.Command, applied []int64) error {
+	if len(applied) == 0 {
+		return errors.New("nothing to roll back: no migration is recorded as applied")
+	}
+	later := slices.DeleteFunc(slices.Clone(applied), func(version int64) bool { return version == 1 })
+	if len(later) == 0 {
+		const question = "Rolling back migration 1 drops %s with every key, so redelivered events are reprocessed. Continue?"
+		return confirm(command, fmt.Sprintf(question, m.table))
+	}
+	const question = "Rolling back %s drops the failures table %s, and keeps the keys. Continue?"
+	return confirm(command, fmt.Sprintf(question, nameMigrations(later), m.table.Failures()))
+}
+
+// rollBack rolls back the latest of the applied migrations, and prints what that changed.
+func (m *migrator) rollBack(command *cobra.Command, pool *sql.DB, applied []int64) error {
+	if err := migrations.Down(command.Context(), pool, m.options(command)...); err != nil {
+		return err
+	}
+	remaining, err := m.appliedVersions(command, pool)
+	if err != nil {
+		return fmt.Errorf("the rollback succeeded, but the current version cannot be read: %w", err)
+	}
+	var current int64
+	if len(remaining) > 0 {
+		current = slices.Max(remaining)
+	}
+	rolledBack := slices.DeleteFunc(slices.Clone(applied), func(version int64) bool { return slices.Contains(remaining, version) })
+
+	out := command.OutOrStdout()
+	switch {
+	case len(rolledBack) == 0:
+		fmt.Fprintf(out, "Nothing was rolled back. Current version: %d.\n", current)
+		return nil
+	case slices.Contains(rolledBack, 1):
+		fmt.Fprintf(out, "Dropped %s with every key.\n", m.table)
+	default:
+		fmt.Fprintf(out, "Dropped %s. The keys were kept.\n", m.table.Failures())
+	}
+	fmt.Fprintf(out, "Rolled back %s. Current version: %d.\n", nameMigrations(rolledBack), current)
+	return nil
+}
+
+// nameMigrations returns a phrase such as "migration 2" or "migrations 2 and 3".
+func nameMigrations(versions []int64) string {
+	var numbers []string
+	for _, version := range versions {
+		numbers = append(numbers, fmt.Sprint(version))
+	}
+	if len(numbers) == 1 {
+		return "migration " + numbers[0]
+	}
+	return "migrations " + strings.Join(numbers, " and ")
+}
+
+func (m *migrator) newStatus() *cobra.Command {
+	command := &cobra.Command{
+		Use:   "status",
+		Short: "List the migrations and when they were applied",
+		Long: `List the migrations and when "migrate up" applied them.
+
+If you apply exported migrations with goose, use "goose status" instead.`,
+		Example: `  idempotency migrate status --table app.event_keys`,
+		Args:    cobra.NoArgs,
+		RunE:    m.withDB(m.status),
+	}
+	m.addVersionTableFlag(command)
+	m.addJSONFlag(command)
+	return command
+}
+
+func (m *migrator) status(command *cobra.Command, _ []string, db *gorm.DB) error {
+	pool, err := db.DB()
+	if err != nil {
+		return err
+	}
+	statuses, err := migrations.Status(command.Context(), pool, m.options(command)...)
+	if err != nil {
+		return err
+	}
+	unrecorded := "pending"
+	if !statuses[0].Applied() && m.isTableUsable(command, pool) {
+		unrecorded = "unknown"
+		defer printNotes(command, m.versionedElsewhere()+` Use "goose status" or "idempotency migrate validate".`)
+	}
+	if m.json {
+		return m.printStatusJSON(command.OutOrStdout(), statuses)
+	}
+
+	columns := tabwriter.NewWriter(command.OutOrStdout(), 0, 0, columnGap, ' ', 0)
+	fmt.Fprintln(columns, "MIGRATION\tAPPLIED AT")
+	for _, status := range statuses {
+		appliedAt := unrecorded
+		if status.Applied() {
+			appliedAt = status.AppliedAt.UTC().Format(time.RFC3339)
+		}
+		fmt.Fprintf(columns, "%s\t%s\n", status.Name, appliedAt)
+	}
+	return columns.Flush()
+}
+
+func (m *migrator) printStatusJSON(out io.Writer, statuses []migrations.MigrationStatus) error {
+	var entries []map[string]any
+	for _, status := range statuses {
+		entry := map[string]any{"version": status.Version, "name": status.Name, "applied_at": nil}
+		if status.Applied() {
+			entry["applied_at"] = status.AppliedAt.UTC()
+		}
+		entries = append(entries, entry)
+	}
+	return printJSON(out, map[string]any{"table": m.table.String(), "migrations": entries})
+}
+
+func (m *migrator) isTableUsable(command *cobra.Command, pool *sql.DB) bool {
+	return migrations.Validate(command.Context(), pool, m.options(command)...) == nil
+}
+
+// versionedElsewhere explains why a table can exist although none of its migrations is recorded.
+func (m *migrator) versionedElsewhere() string {
+	return fmt.Sprintf("%s exists, but it was migrated with another tool or another --version-table.", m.table)
+}
+
+var errIncompleteSchema = errors.New("the schema is incomplete: see the warnings")
+
+// validation is the JSON output of migrate validate.
+type validation struct {
+	Table    string   `json:"table"`
+	OK       bool     `json:"ok"`
+	Findings []string `json:"findings"`
+	Warnings []string `json:"warnings"`
+}
+
+func newValidate(a *application) *cobra.Command {
+	var strict bool
+	command := &cobra.Command{
+		Use:   "validate",
+		Short: "Check that the schema is usable and complete",
+		Long: `Check that the schema is usable and complete, whichever tool created it. On
+PostgreSQL, this requires no privileges on the table.
+
+A missing index or failures table is a warning, because events can be processed
+without them. The exit code is 2 if the keys table is missing or unusable, or if
+there is a warning and --strict is set. It is 1 if the schema cannot be read.`,
+		Example: `  idempotency migrate validate --strict
+  idempotency migrate validate --table app.event_keys`,
+		Args: cobra.NoArgs,
+		RunE: a.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
+			pool, err := db.DB()
+			if err != nil {
+				return err
+			}
+			warnings, failure := migrations.Warnings(command.Context(), pool, migrations.WithTable(a.config.Table))
+			if failure != nil && !errors.Is(failure, idempotency.ErrSchema) {
+				return failure
+			}
+			if strict && len(warnings) > 0 {
+				failure = errIncompleteSchema
+			}
+
+			result := validation{Table: a.table.String(), OK: failure == nil, Findings: []string{}, Warnings: []string{}}
+			result.Warnings = append(result.Warnings, warnings...)
+			if failure != nil {
+				result.Findings = append(result.Findings, failure.Error())
+			}
+			if a.json {
+				return cmp.Or(printJSON(command.OutOrStdout(), result), failure)
+			}
+			result.print(command)
+			return failure
+		}),
+	}
+	a.addJSONFlag(command)
+	command.Flags().BoolVar(&strict, "strict", false, "treat warnings as errors")
+	return command
+}
+
+func (v validation) print(command *cobra.Command) {
+	switch {
+	case v.OK && len(v.Warnings) > 0:
+		fmt.Fprintln(command.OutOrStdout(), v.Table, "is usable, but the schema is incomplete.")
+	case v.OK:
+		fmt.Fprintln(command.OutOrStdout(), "The schema of", v.Table, "is valid.")
+	}
+	printWarnings(command, v.Warnings)
+}
+
+func printWarnings(command *cobra.Command, warnings []string) {
+	for _, warning := range warnings {
+		printNotes(command, "warning: "+warning)
+	}
+}
+
+func (m *migrator) newExport() *cobra.Command {
+	command := &cobra.Command{
+		Use:   "export DIR",
+		Short: "Add the migrations to your goose directory",
+		Long: `Add the migrations to your goose directory, which is created if necessary.
+Commit the files and apply them with "goose up".
+
+Migrations that were exported before are skipped, so run this command again
+after each upgrade of the library. It does not connect to a database.`,
+		Example: `  idempotency migrate export db/migrations --dialect mysql
+  idempotency migrate export db/migrations --table app.event_keys`,
+		Args: func(_ *cobra.Command, args []string) error {
+			if len(args) != 1 || args[0] == "" {
+				return errors.New("expected one argument: the goose directory, such as db/migrations")
+			}
+			return nil
+		},
+		RunE: m.export,
+	}
+	m.addPartitionsFlag(command)
+	m.addDialectFlag(command)
+	return command
+}
+
+func (m *migrator) export(command *cobra.Command, args []string) error {
+	dir := args[0]
+	written, err := migrations.Export(dir, m.options(command)...)
+	if err != nil && len(written) == 0 {
+		return err
+	}
+	out := command.OutOrStdout()
+	dialect := cmp.Or(m.dialect, m.defaultDialect())
+	if len(written) == 0 {
+		fmt.Fprintf(out, "No files written: %s already has all migrations for %s.\n", dir, dialect)
+		return nil
+	}
+	fmt.Fprintf(out, "Wrote %s for %s:\n", quantity(int64(len(written)), "migration"), dialect)
+	for _, path := range written {
+		fmt.Fprintln(out, path)
+	}
+	if m.dialect == "" {
+		printNotes(command, "If you use another database, delete these files and export again with --dialect.")
+	}
+	return err
 }

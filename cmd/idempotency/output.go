@@ -1,11 +1,22 @@
 package main
 
 import (
+	"bytes"
 	"encoding/json"
+	"errors"
+	"fmt"
 	"io"
+	"math"
+	"os"
+	"strings"
 	"time"
+	"unicode"
+	"unicode/utf8"
 
 	"github.com/dustin/go-humanize"
+	"github.com/spf13/cobra"
+	"golang.org/x/term"
+	"golang.org/x/text/width"
 
 	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
@@ -34,3 +45,139 @@ func quantity(count int64, noun string) string {
 func printable(text []byte) string { return sanitize.Text(string(text)) }
 
 func formatTime(at time.Time) string { return at.Format("2006-01-02 15:04:05Z") }
+
+// printNotes prints each non-empty note to stderr, after the results that the command has printed so far.
+func printNotes(command *cobra.Command, notes ...string) {
+	if buffered, ok := command.OutOrStdout().(interface{ Flush() error }); ok {
+		_ = buffered.Flush() // The writer retains the error, and run reports it.
+	}
+	stderr := command.ErrOrStderr()
+	for _, note := range notes {
+		if note != "" {
+			fmt.Fprintln(stderr, wrapText(note, terminalWidth(stderr)))
+		}
+	}
+}
+
+// confirm asks a yes/no question before a destructive change, and returns an error unless the user agrees. Without a
+// terminal it always fails: scripts must pass --yes.
+func confirm(command *cobra.Command, question string) error {
+	in := command.InOrStdin()
+	if file, ok := in.(*os.File); ok && !term.IsTerminal(int(file.Fd())) {
+		consequence := strings.TrimSuffix(question, " Continue?")
+		return fmt.Errorf("confirmation required, so nothing was changed. %s To confirm, rerun with --yes", consequence)
+	}
+	stderr := command.ErrOrStderr()
+	fmt.Fprint(stderr, wrapText(question+" [y/N]", terminalWidth(stderr)), " ")
+	reply := make(chan string, 1)
+	go func() { // Without input, this goroutine runs until the process exits.
+		var word string
+		_, _ = fmt.Fscanln(in, &word)
+		reply <- strings.ToLower(word)
+	}()
+	select {
+	case word := <-reply:
+		if word == "y" || word == "yes" {
+			return nil
+		}
+		return errors.New("canceled: nothing was changed")
+	case <-command.Context().Done():
+		return command.Context().Err()
+	}
+}
+
+// printRows prints a table with four columns: time, source, event ID and outcome. The outcome is truncated to the
+// terminal's width. Event IDs are never truncated, because users copy them; if space is short, each gets its own line.
+func printRows(out io.Writer, columns int, rows [][]string) {
+	const minLastWidth = 16
+	var widths [3]int
+	for _, row := range rows {
+		for i := range widths {
+			widths[i] = max(widths[i], displayWidth(row[i]))
+		}
+	}
+	stacked := widths[0]+widths[1]+widths[2]+3*columnGap+minLastWidth > columns
+	for _, row := range rows {
+		text := pad(row[0], widths[0]) + pad(row[1], widths[1])
+		if !stacked {
+			text += pad(row[2], widths[2])
+		}
+		fmt.Fprintln(out, text+truncate(row[3], columns-displayWidth(text)))
+		if stacked {
+			fmt.Fprintln(out, "  "+row[2])
+		}
+	}
+}
+
+// columnGap is the number of spaces between columns.
+const columnGap = 2
+
+func pad(text string, width int) string {
+	return text + strings.Repeat(" ", width-displayWidth(text)+columnGap)
+}
+
+// truncate shortens text to at most limit cells, ending it with an ellipsis if anything was removed.
+func truncate(text string, limit int) string {
+	used := 0
+	end := 0 // This is the end of the longest prefix that leaves room for the ellipsis.
+	for i, r := range text {
+		used += runeWidth(r)
+		if used > limit {
+			return text[:end] + "…"
+		}
+		if used < limit {
+			end = i + utf8.RuneLen(r)
+		}
+	}
+	return text
+}
+
+// wrapText breaks lines between words so that they fit in the given number of columns. It never splits a word.
+func wrapText(text string, columns int) string {
+	var out []byte
+	for line := range strings.Lines(text) {
+		used := 0
+		for i, word := range strings.SplitAfter(line, " ") {
+			wordWidth := displayWidth(strings.TrimSpace(word))
+			if i > 0 && wordWidth > 0 && used+wordWidth > columns {
+				out = append(bytes.TrimRight(out, " "), '\n') // A trailing space could overflow a full line.
+				used = 0
+			}
+			out = append(out, word...)
+			used += displayWidth(word)
+		}
+	}
+	return string(out)
+}
+
+// displayWidth returns the number of terminal cells that text occupies.
+func displayWidth(text string) (sum int) {
+	for _, r := range text {
+		sum += runeWidth(r)
+	}
+	return sum
+}
+
+func runeWidth(r rune) int {
+	if unicode.In(r, unicode.Mn, unicode.Me, unicode.Cf) {
+		return 0
+	}
+	switch width.LookupRune(r).Kind() {
+	case width.EastAsianWide, width.EastAsianFullwidth:
+		return 2
+	}
+	return 1
+}
+
+// terminalWidth returns the number of columns of out, or math.MaxInt if out is not a terminal.
+func terminalWidth(out io.Writer) int {
+	file, ok := out.(*os.File)
+	if !ok {
+		return math.MaxInt
+	}
+	columns, _, err := term.GetSize(int(file.Fd()))
+	if err != nil || columns <= 0 {
+		return math.MaxInt
+	}
+	return columns
+}

@@ -2,7 +2,10 @@ package main
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
+	"math/big"
+	"regexp"
 	"strings"
 	"time"
 
@@ -127,3 +130,157 @@ func (a *application) retentions() store.Retentions {
 	}
 	return retentions
 }
+
+const (
+	dayDuration  = 24 * time.Hour
+	weekDuration = 7 * dayDuration
+)
+
+// durationTerm matches the first number of a duration, its unit if it has one, and the separator before the next
+// number.
+var durationTerm = regexp.MustCompile(`^(\d+\.?\d*|\.\d+)\s*(?:(\pL+)(?:\s*,)?\s*)?`)
+
+var (
+	errMalformedDuration = errors.New("expected a number and a unit, such as 10m, 48h, 30d or 1d12h")
+	errNegativeDuration  = errors.New("the duration must not be negative")
+	errZeroDuration      = errors.New("the duration must be greater than zero")
+	errDurationOverflow  = errors.New("the duration is too long: the maximum is about 292 years")
+)
+
+// parseDuration parses the value of a duration flag. It accepts the format of [time.ParseDuration], and also days,
+// weeks, spaces and unit names: "1d12h", "1.5w", "30 days". A day is 24 hours. Zero is valid, and negative durations
+// are not.
+func parseDuration(text string) (time.Duration, error) {
+	rest, isNegative := strings.CutPrefix(strings.TrimSpace(text), "-")
+	if !isNegative {
+		rest = strings.TrimPrefix(rest, "+")
+	}
+	if rest == "0" {
+		return 0, nil
+	}
+	nanoseconds, err := sumDurationTerms(rest)
+	switch {
+	case err != nil:
+		return 0, err
+	case isNegative && nanoseconds.Sign() != 0:
+		return 0, errNegativeDuration
+	case !nanoseconds.IsInt64():
+		return 0, errDurationOverflow
+	}
+	return time.Duration(nanoseconds.Int64()), nil
+}
+
+// parsePositiveDuration is parseDuration for flags where zero is meaningless, or would select the library's default.
+func parsePositiveDuration(text string) (time.Duration, error) {
+	duration, err := parseDuration(text)
+	if err == nil && duration == 0 {
+		return 0, errZeroDuration
+	}
+	return duration, err
+}
+
+// sumDurationTerms returns the nanoseconds in a sequence of numbers with units. It uses exact arithmetic, so the sum
+// cannot overflow.
+func sumDurationTerms(text string) (*big.Int, error) {
+	sum := new(big.Rat)
+	previousUnit := ""
+	for {
+		match := durationTerm.FindStringSubmatch(text)
+		if match == nil {
+			return nil, errMalformedDuration
+		}
+		number := match[1]
+		unitName := match[2]
+		text = text[len(match[0]):]
+		if unitName == "" && text == "" {
+			return nil, fmt.Errorf("%[1]s has no unit: use %[1]sd for days, %[1]sh for hours, %[1]sm for minutes or %[1]ss for seconds", number)
+		}
+		count, isNumber := new(big.Rat).SetString(number)
+		if !isNumber || unitName == "" {
+			return nil, errMalformedDuration
+		}
+		unit, err := parseDurationUnit(unitName)
+		if err != nil {
+			return nil, err
+		}
+		if previousUnit == "m" && unit >= dayDuration { // "1m15d" probably means a month and a half.
+			return nil, errors.New("m means minutes, not months: use days, such as 45d")
+		}
+		previousUnit = unitName
+		sum.Add(sum, count.Mul(count, big.NewRat(int64(unit), 1)))
+		if text == "" {
+			return new(big.Int).Quo(sum.Num(), sum.Denom()), nil
+		}
+	}
+}
+
+// parseDurationUnit ignores case, except for "M", which means months in some tools and minutes in others.
+func parseDurationUnit(name string) (time.Duration, error) {
+	if name == "M" {
+		return 0, errors.New(`the unit "M" is ambiguous: use m for minutes, or 30d for a month`)
+	}
+	switch strings.ToLower(name) {
+	case "ns":
+		return time.Nanosecond, nil
+	case "us", "µs", "μs": // These are the micro sign and the Greek letter mu.
+		return time.Microsecond, nil
+	case "ms", "millisecond", "milliseconds":
+		return time.Millisecond, nil
+	case "s", "sec", "secs", "second", "seconds":
+		return time.Second, nil
+	case "m", "min", "mins", "minute", "minutes":
+		return time.Minute, nil
+	case "h", "hr", "hrs", "hour", "hours":
+		return time.Hour, nil
+	case "d", "day", "days":
+		return dayDuration, nil
+	case "w", "wk", "wks", "week", "weeks":
+		return weekDuration, nil
+	case "mo", "mos", "mon", "mons", "month", "months", "y", "yr", "yrs", "year", "years":
+		return 0, errors.New("months and years have no fixed length: use days, such as 30d or 365d")
+	}
+	return 0, fmt.Errorf("unknown unit %q: use ms, s, m, h, d or w", name)
+}
+
+// formatDuration returns a short form that parseDuration accepts, such as "30d", "1d12h" or "5m".
+func formatDuration(duration time.Duration) string {
+	days := ""
+	if duration >= dayDuration {
+		days = fmt.Sprintf("%dd", duration/dayDuration)
+		duration %= dayDuration
+		if duration == 0 {
+			return days
+		}
+	}
+	return days + strings.NewReplacer("h0m0s", "h", "m0s", "m").Replace(duration.String())
+}
+
+// durationValue is a pflag.Value that parses with parseDuration:
+//
+//	flags.Var(newDurationValue(&pause, time.Second), "pause", "time between batches")
+type durationValue time.Duration
+
+// newDurationValue sets *target to its default and returns a flag value that stores into it.
+func newDurationValue(target *time.Duration, defaultValue time.Duration) *durationValue {
+	*target = defaultValue
+	return (*durationValue)(target)
+}
+
+func (v *durationValue) Set(text string) error {
+	duration, err := parseDuration(text)
+	if err != nil {
+		return err
+	}
+	*v = durationValue(duration)
+	return nil
+}
+
+// String returns "0" for zero, so that pflag omits that default from the help.
+func (v *durationValue) String() string {
+	if *v == 0 {
+		return "0"
+	}
+	return formatDuration(time.Duration(*v))
+}
+
+func (*durationValue) Type() string { return "duration" }

@@ -1,10 +1,8 @@
 package main
 
 import (
-	"io"
 	"os"
 	"path/filepath"
-	"strings"
 	"testing"
 	"time"
 
@@ -122,35 +120,6 @@ func TestShowFindsInFlightEvent(t *testing.T) {
 				step{"", "show shop held --json", 1, unknown},
 			),
 		})
-	})
-}
-
-// On a terminal, forget asks for confirmation and deletes the key only after a yes.
-func TestForgetAsksForConfirmation(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		dsn := testdb.Of(t).DSN(t)
-		testsql.Exec(t, dsn, keys(t, "shop", 0))
-		for _, c := range []struct{ input, want string }{
-			{"\n", "nothing was changed"},
-			{"n\n", "nothing was changed"},
-			{"y\n", ""},
-			{"y\n", "was not found"},
-		} {
-			command := newForget()
-			command.SetArgs([]string{"shop", "evt_1", "--dsn", dsn})
-			command.SetIn(strings.NewReader(c.input))
-			command.SetOut(io.Discard)
-			command.SetErr(io.Discard)
-			err := command.ExecuteContext(t.Context())
-			matches := err == nil
-			if c.want != "" {
-				matches = err != nil && strings.Contains(err.Error(), c.want)
-			}
-			if !matches {
-				t.Errorf("%q: got %v, want %q", c.input, err, c.want)
-			}
-		}
 	})
 }
 

@@ -7,12 +7,18 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
+	"slices"
+	"strings"
+	"text/tabwriter"
 	"time"
 
+	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 func newSweep(out *bufio.Writer) *cobra.Command {
@@ -225,4 +231,154 @@ func sleep(ctx context.Context, duration time.Duration) bool {
 	case <-ctx.Done():
 		return false
 	}
+}
+
+var errKeysWithoutExpiry = errors.New("some keys have no expiry time because an earlier version stored them: " +
+	"to sweep them, set --retention to the application's Config.Retention")
+
+// checkAllKeysExpire returns an error if --retention is not set, although there are keys that cannot be swept without
+// it.
+func (a *application) checkAllKeysExpire(ctx context.Context) error {
+	if a.config.Retention != unknownRetention {
+		return nil
+	}
+	found, err := a.admin.HasKeysWithoutExpiry(ctx)
+	if err != nil {
+		return err
+	}
+	if found {
+		return errKeysWithoutExpiry
+	}
+	return nil
+}
+
+// checkSourceFlags rejects --source without --retention if any key has no expiry time. Such a sweep would backfill the
+// other sources' keys with unknownRetention, and they would never expire.
+func (a *application) checkSourceFlags(ctx context.Context) error {
+	if len(a.config.Sources) == 0 {
+		return nil
+	}
+	return a.checkAllKeysExpire(ctx)
+}
+
+// checkRetentionFlags validates the retention flags against the table, before a sweep. It returns notes for the user:
+// which keys the flags keep, and which flags have no effect.
+func (a *application) checkRetentionFlags(db *gorm.DB) (notes []string, err error) {
+	if a.retentions().Shortest() == unknownRetention {
+		return nil, nil
+	}
+	ctx := db.Statement.Context
+	if err := idempotency.CheckSchema(ctx, db); err != nil {
+		return nil, err
+	}
+	if err := a.checkSourceFlags(ctx); err != nil {
+		return nil, err
+	}
+	if len(a.config.Sources) > 0 && !a.json {
+		notes = append(notes, a.describeKeptKeys())
+	}
+	unused, err := a.unusedRetentionFlags(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if len(unused) > 0 {
+		notes = append(notes, fmt.Sprintf("In this sweep, no key is affected by %s. A retention can keep keys longer, but never "+
+			`deletes them before their stored expiry time. To change that time, use "idempotency retain".`, strings.Join(unused, " or ")))
+	}
+	return notes, nil
+}
+
+// describeKeptKeys explains --source, which is easily mistaken for a filter.
+func (a *application) describeKeptKeys() string {
+	var minimums []string
+	for _, name := range slices.Sorted(maps.Keys(a.config.Sources)) {
+		minimums = append(minimums, fmt.Sprintf("%s for %q", formatDuration(a.config.Sources[name].Retention), name))
+	}
+	if a.config.Retention != unknownRetention {
+		minimums = append(minimums, formatDuration(a.config.Retention)+" for other sources")
+	}
+	return "--source is not a filter: all sources are swept. Keys are kept until they expire, and for at least: " + strings.Join(minimums, ", ") + "."
+}
+
+// unusedRetentionFlags returns the retention flags that make no difference to the next sweep.
+func (a *application) unusedRetentionFlags(ctx context.Context) ([]string, error) {
+	given := a.retentions()
+	var unused []string
+	for _, source := range slices.Sorted(maps.Keys(given)) {
+		if given[source] == unknownRetention {
+			continue
+		}
+		applies, err := a.admin.RetentionApplies(ctx, onlyFor(source, given))
+		switch {
+		case err != nil:
+			return nil, err
+		case applies:
+		case source == "":
+			unused = append(unused, "--retention")
+		default:
+			unused = append(unused, "--source "+source)
+		}
+	}
+	return unused, nil
+}
+
+// onlyFor returns a copy of the retentions in which those of all other sources are zero.
+func onlyFor(source string, retentions store.Retentions) store.Retentions {
+	only := make(store.Retentions)
+	for name := range retentions {
+		only[name] = 0
+	}
+	only[source] = retentions[source]
+	return only
+}
+
+// countExpired implements sweep --dry-run: it prints how many keys a sweep would delete. It reads the whole table.
+func (a *application) countExpired(out io.Writer, db *gorm.DB) error {
+	ctx := db.Statement.Context
+	if err := idempotency.CheckSchema(ctx, db); err != nil {
+		return err
+	}
+	counts, err := a.admin.CountOverdue(ctx, a.retention)
+	if err != nil {
+		return err
+	}
+	expired := int64(0)
+	for _, count := range counts {
+		expired += count.Overdue
+	}
+	if a.json {
+		return printJSON(out, map[string]any{"overdue": expired, "sources": a.expiredByRetention(counts)})
+	}
+	columns := tabwriter.NewWriter(out, 0, 0, 2, ' ', tabwriter.AlignRight)
+	fmt.Fprintln(columns, "EXPIRED\tTOTAL\t  SOURCE")
+	for _, count := range counts {
+		fmt.Fprintf(columns, "%s\t%s\t  %q\n", humanize.Comma(count.Overdue), humanize.Comma(count.Keys), count.Source)
+	}
+	fmt.Fprintf(columns, "\nA sweep would delete %s. Nothing was deleted.\n", quantity(expired, "expired key"))
+	return columns.Flush()
+}
+
+// expiredKeys is an element of "sources" in the JSON output of sweep --dry-run.
+type expiredKeys struct {
+	Source    *string `json:"source"` // It is null for all sources not named by --source.
+	Retention float64 `json:"retention_seconds"`
+	Expired   int64   `json:"overdue"`
+}
+
+// expiredByRetention returns one entry for each source named by --source, and a final entry for all others.
+func (a *application) expiredByRetention(counts []store.SourceCount) []expiredKeys {
+	others := expiredKeys{Retention: a.config.Retention.Seconds()}
+	named := make(map[string]int64)
+	for _, count := range counts {
+		if _, ok := a.config.Sources[count.Source]; ok {
+			named[count.Source] = count.Overdue
+		} else {
+			others.Expired += count.Overdue
+		}
+	}
+	var list []expiredKeys
+	for _, name := range slices.Sorted(maps.Keys(a.config.Sources)) {
+		list = append(list, expiredKeys{Source: &name, Retention: a.config.Sources[name].Retention.Seconds(), Expired: named[name]})
+	}
+	return append(list, others)
 }

@@ -1,12 +1,87 @@
 package main
 
 import (
+	"bytes"
+	"fmt"
+	"net"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
+	"github.com/jackc/pgx/v5"
+
+	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 )
+
+// An error about a DSN omits its password.
+func TestBadDSN(t *testing.T) {
+	t.Parallel()
+	closed := closedAddress(t)
+	for name, want := range map[string]string{
+		"postgres://" + closed + "/34secret@localhost/db":   "invalid PostgreSQL DSN", // The user and password parse as host and port.
+		"postgres://someone:secret@" + closed + "/db":       "connection refused",
+		"mysql://someone:secret@" + closed + "/db":          "connection refused",
+		"postgress://someone:secret@" + closed + "/shop.db": "unknown URL scheme",
+		"app:secret@" + closed + "/shop":                    "user:password@tcp(host:3306)/database. For SQLite, use sqlite:PATH",
+		"someone:secret@(" + closed + ")/db":                "connection refused",
+		` "postgres://someone:secret@` + closed + `/db" `:   "connection refused",
+		"'someone:secret@tcp(" + closed + ")/db'":           "connection refused",
+		"someone:secret@tcp(" + closed + ")/db?tls=secret":  "tls must be",
+		`""`:     "invalid DSN",
+		"secret": "or the path of an existing SQLite file",
+		"":       "--dsn is empty",
+	} {
+		var out bytes.Buffer
+		status := run(t.Context(), []string{"stats", "--dsn", name}, &out, &out)
+		if status != 1 || !strings.Contains(out.String(), want) || strings.Contains(out.String(), "secret") {
+			t.Errorf("%q: got status %d, want 1 and %q\n%s", name, status, want, &out)
+		}
+	}
+}
+
+func TestConnectionErrorStartsWithTheCause(t *testing.T) {
+	t.Parallel()
+	config, err := pgx.ParseConfig(gormtest.DSN(t))
+	if err != nil {
+		t.Fatal(err)
+	}
+	missing := fmt.Sprintf("host='%s' port=%d user='%s' password='%s' dbname=missing sslmode=prefer",
+		config.Host, config.Port, config.User, config.Password)
+	runLookups(t, missing, []lookupCase{{args: words("stats"), status: 1, want: words("3D000"), unwanted: words("TLS")}})
+}
+
+// closedAddress returns a loopback address that rejects connections until the test ends. It is the client side of an
+// open connection, so no other test can start listening on its port.
+func closedAddress(t *testing.T) string {
+	t.Helper()
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = listener.Close() })
+	conn, err := net.Dial("tcp", listener.Addr().String())
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = conn.Close() })
+	return conn.LocalAddr().String()
+}
+
+func TestDSNWithQuotesAndClientParameters(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		testsql.Exec(t, dsn, durableCommits(t)+expiringKeys(t, "shop", 3, 7))
+		steps := stepsFor(slices.Concat(readingCommands, writingCommands), 0, "")
+		const postgresParameters = "&binary_parameters=yes&pool_max_conns=10&TimeZone=Asia/Shanghai"
+		typed := perDatabase(t, dsn+postgresParameters, strings.Replace(dsn, "@tcp(", "@(", 1), dsn)
+		runSteps(t, ` "`+typed+`"`+"\r\n", steps)
+	})
+}
 
 // The tests with a server are in tests/stores.
 func TestParseMySQL(t *testing.T) {
