@@ -257,7 +257,7 @@ func (a *application) findOlderByPrefix(ctx context.Context, filter store.Filter
 	return page.Keys, err
 }
 
-// This file knows how package webhook and contrib/idempotencygrpc compose stored event IDs:
+// Package webhook and contrib/idempotencygrpc compose stored event IDs as follows:
 //
 //	github   DELIVERY_GUID HOOK_ID
 //	slack    EVENT_ID APP_ID
