@@ -42,10 +42,12 @@ func runSteps(t *testing.T, dsn string, steps []step) {
 	}
 }
 
-// runStepsWithFrozenClock is runSteps for searches that must reach the oldest key. A search stops early if one of its
-// queries is slow, but the clock of a synctest bubble does not advance during network I/O.
+// runStepsWithFrozenClock is runSteps in a synctest bubble, whose clock skips pauses and does not advance during I/O.
+// A command that retries until a deadline therefore fails quickly. A search, which stops early if one of its queries is
+// slow, always reaches the oldest key.
 //
-// The test must not be parallel: concurrent DNS lookups share channels, which cannot cross the bubble.
+// A test that connects to a server must not be parallel: concurrent DNS lookups share channels, which cannot cross the
+// bubble.
 func runStepsWithFrozenClock(t *testing.T, dsn string, steps []step) {
 	t.Helper()
 	now := time.Now().Round(0)

@@ -252,9 +252,10 @@ func TestCommandsWhileTheApplicationWrites(t *testing.T) {
 		runSteps(t, impatient, stepsFor(readingCommands, 0, ""))
 		runSteps(t, impatient, []step{
 			{"", "forget shop evt_1 --yes", 1, "database is locked|busy_timeout"},
-			{"", "retain --source shop --retention 2d --yes", 1, "database is locked|busy_timeout"},
 			{"", "sweep", 0, "0 keys deleted|holds a lock"},
 		})
+		// retain retries a locked batch for half a minute before it fails.
+		runStepsWithFrozenClock(t, impatient, []step{{"", "retain --source shop --retention 2d --yes", 1, "database is locked|busy_timeout"}})
 
 		// The commands must succeed whenever the writer commits. The delay only makes it likely that they have to wait.
 		time.AfterFunc(300*time.Millisecond, release)
