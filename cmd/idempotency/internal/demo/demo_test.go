@@ -56,16 +56,26 @@ func writeFiles(t *testing.T, content string, names ...string) string {
 	return dir
 }
 
-// Each scenario produces the outcomes that it is meant to demonstrate.
+// The checks share one run, because the slow handler makes it take seconds.
 func TestScenarios(t *testing.T) {
 	t.Parallel()
 	dir := writeFiles(t, "\ufeff{}", "1.json", "2.json", "3.json", "4.json", "5.json", "6.json")
-	out, err := runDemo(t.Context(), t, Options{JSON: true, Payloads: dir})
+	out, err := runDemo(t.Context(), t, Options{JSON: true, Seed: 7, Payloads: dir})
 	var report Report
 	err = errors.Join(err, json.Unmarshal([]byte(out), &report))
 	if err != nil || !report.OK || len(report.Events) != len(scenarios) {
 		t.Fatalf("got error %v, want a passing report with one event per scenario:\n%s", err, out)
 	}
+	if report.Seed != 7 || report.Seconds <= 0 || !strings.HasPrefix(report.Verdict, "PASSED") {
+		t.Errorf("want a passing verdict, a duration and seed 7:\n%s", out)
+	}
+	assertOutcomes(t, report)
+	assertRequests(t, report, out)
+}
+
+// assertOutcomes checks that each scenario has produced the outcomes that it is meant to demonstrate.
+func assertOutcomes(t *testing.T, report Report) {
+	t.Helper()
 	for i, minimum := range []Counts{ // On a busy machine, more deliveries time out and are rejected.
 		{"replayed": 15},
 		{"replayed": 9, "failed": 1},
@@ -85,18 +95,14 @@ func TestScenarios(t *testing.T) {
 	}
 }
 
-// Scripts depend on the top-level counts of each event, and on the log of its requests.
-func TestReportOfEachRequest(t *testing.T) {
-	t.Parallel()
-	dir := writeFiles(t, `{}`, "1.json", "2.json", "3.json", "4.json", "5.json", "6.json")
-	out, err := runDemo(t.Context(), t, Options{JSON: true, Seed: 7, Payloads: dir})
-	var report Report
+// assertRequests checks the top-level counts of each event, and the log of its requests. Scripts depend on both.
+func assertRequests(t *testing.T, report Report, out string) {
+	t.Helper()
 	var fields struct {
 		Events []map[string]any `json:"events"`
 	}
-	err = errors.Join(err, json.Unmarshal([]byte(out), &report), json.Unmarshal([]byte(out), &fields))
-	if err != nil || report.Seed != 7 || report.Seconds <= 0 || !strings.HasPrefix(report.Verdict, "PASSED") {
-		t.Fatalf("got error %v, want a passing report with seed 7:\n%s", err, out)
+	if err := json.Unmarshal([]byte(out), &fields); err != nil {
+		t.Fatal(err)
 	}
 	for i, e := range report.Events {
 		want := map[string]any{"executed": 1, "replays": 0, "in_flight": 0, "mismatches": scenarios[i].changed, "failed": 0, "answers_lost": 0}
