@@ -1,6 +1,8 @@
 package main
 
 import (
+	"net/http"
+
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
@@ -11,6 +13,13 @@ type approach interface {
 	withResponse(event string) error
 	withoutResponse(event string) error
 	batch(events []idempotency.Event) error
+}
+
+// idempotentApproach is an approach that detects duplicates.
+type idempotentApproach interface {
+	approach
+	// withSlowHandler is like withResponse, but the handler calls work before its write.
+	withSlowHandler(event string, work func()) error
 }
 
 // bareTransaction is the baseline: the write in a transaction, without idempotency.
@@ -32,6 +41,17 @@ type library struct {
 }
 
 func (l library) withResponse(event string) error { return defaultHandler.library(l.db)(event) }
+
+func (l library) withSlowHandler(event string, work func()) error {
+	_, err := idempotency.Do(l.db, source, event, payload, func(tx *gorm.DB) error {
+		work()
+		if err := placeOrder(tx, event); err != nil {
+			return err
+		}
+		return idempotency.Respond(tx, http.StatusOK, defaultHandler.response)
+	})
+	return err
+}
 
 func (l library) withoutResponse(event string) error {
 	_, err := idempotency.Do(l.db, source, event, payload, func(tx *gorm.DB) error { return placeOrder(tx, event) })

@@ -19,7 +19,7 @@ type options struct {
 }
 
 // filters restrict the benchmarks that run on several databases.
-type filters struct{ products, conditions, workloads selection }
+type filters struct{ products, conditions, workloads, scenarios selection }
 
 // size specifies how much is measured.
 type size struct {
@@ -31,6 +31,8 @@ type size struct {
 	rounds int
 	// limit is the time after which a comparison stops, once it has completed minRounds.
 	limit time.Duration
+	// window is how long a round of the throughput benchmark counts events.
+	window time.Duration
 	// keys is the number of keys in a table whose size is measured.
 	keys int
 	// largeTables has the number of keys in each table of the scale benchmark.
@@ -44,6 +46,7 @@ var full = size{
 	batchEvents: 500,
 	rounds:      40,
 	limit:       6 * time.Second,
+	window:      250 * time.Millisecond,
 	keys:        40_000,
 	largeTables: []int{1_000_000, 10_000_000, 100_000_000},
 	sweeps:      9,

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5/pgxpool"
 	"gorm.io/gorm"
@@ -28,6 +29,7 @@ var short = size{
 	deliveries:  2,
 	batchEvents: 10,
 	rounds:      1,
+	window:      10 * time.Millisecond,
 	keys:        100,
 	largeTables: []int{500},
 	sweeps:      1,
@@ -72,8 +74,9 @@ func TestShortRunMeasuresEverything(t *testing.T) {
 		return nil
 	})
 	want := map[string]int{
-		"response": 16, "no-response": 16, "batch": 16, "connections": 6, "round-trips": 7, "duplicates": 8, "bystander": 6,
-		"batches": 2, "joined": 2, "http": 1, "scale": 1, "scale-size": 1, "concurrent-duplicates": 1, "queue": 1, "allocations": 1, "storage": 4,
+		"response": 16, "no-response": 16, "batch": 16, "connections": 6, "throughput": 9, "round-trips": 7, "duplicates": 8,
+		"bystander": 3, "batches": 2, "joined": 2, "http": 1, "scale": 1, "scale-size": 1,
+		"concurrent-duplicates": 1, "queue": 1, "allocations": 1, "storage": 4,
 	}
 	if err != nil || !maps.Equal(rows, want) {
 		t.Fatalf("the tables have %v rows, want %v; %v", rows, want, err)
@@ -105,7 +108,9 @@ func assertPlausible(t *testing.T, measured *table) {
 			column := measured.Columns[i]
 			mayBeEmpty := strings.HasSuffix(r.Name, ", bare") && strings.HasPrefix(column, "duplicate")
 			plausible := value.Median > 0 && !math.IsInf(value.Median, 0)
-			if !plausible && !mayBeEmpty {
+			// A short window may pass without an event, and then the ratio has no value.
+			idleWindow := measured.Name == "throughput" && (value.Median == 0 || r.Values[0].Median == 0)
+			if !plausible && !mayBeEmpty && !idleWindow {
 				t.Errorf("%s, %s, %s: %v", measured.Name, r.Name, column, value)
 			}
 		}
@@ -229,6 +234,7 @@ func TestInvalidCommandsAreRejected(t *testing.T) {
 		"-update at-once":           "without -update",
 		"-update queue":             "without -update",
 		"-update -db postgres":      "whole tables",
+		"-update -scenario quiet":   "whole tables",
 	} {
 		if _, err := parseCommand(strings.Fields(line)); !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%s: got error %v, want one with %q", line, err, want)

@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"errors"
-	"fmt"
 	"runtime/pprof"
 	"time"
 
@@ -60,19 +59,16 @@ func (b *bench) bystander() (*table, error) {
 
 		return whileHandlerRuns(c.gorm, func() error {
 			for _, from := range callers {
-				for _, frames := range []int{20, 80} {
-					stack := bystanderStack{caller: from, frames: frames, plain: plain, withPlugin: c.gorm}
-					reads, err := stack.compare(b.size, noEvents, first)
-					if err != nil {
-						return err
-					}
-					writes, err := stack.compare(b.size, d.newEvents, placeOrder)
-					if err != nil {
-						return err
-					}
-					name := fmt.Sprintf("%s, %d frames", from.name, frames)
-					t.add(name, spreadOf(reads[0]), ratio(reads[1], reads[0]), spreadOf(writes[0]), ratio(writes[1], writes[0]))
+				handles := bystanderHandles{caller: from, plain: plain, withPlugin: c.gorm}
+				reads, err := handles.compare(b.size, noEvents, first)
+				if err != nil {
+					return err
 				}
+				writes, err := handles.compare(b.size, d.newEvents, placeOrder)
+				if err != nil {
+					return err
+				}
+				t.add(from.name, spreadOf(reads[0]), ratio(reads[1], reads[0]), spreadOf(writes[0]), ratio(writes[1], writes[0]))
 			}
 			return nil
 		})
@@ -102,21 +98,20 @@ func whileHandlerRuns(db *gorm.DB, f func() error) error {
 	return errors.Join(err, <-returned)
 }
 
-// bystanderStack specifies where in an application a query runs.
-type bystanderStack struct {
+// bystanderHandles runs the queries of one caller, without and with the plugin.
+type bystanderHandles struct {
 	caller            caller
-	frames            int
 	plain, withPlugin *gorm.DB
 }
 
 // compare returns the mean times of query without and with the plugin, in milliseconds.
-func (s bystanderStack) compare(n size, events func(int) []string, query func(db *gorm.DB, event string) error) (took [][]float64, err error) {
+func (h bystanderHandles) compare(n size, events func(int) []string, query func(db *gorm.DB, event string) error) (took [][]float64, err error) {
 	on := func(db *gorm.DB) variant {
 		return func() (float64, error) {
 			round := events(n.deliveries)
 			began := time.Now()
 			for _, event := range round {
-				err := s.caller.run(func() error { return atDepth(s.frames, func() error { return query(db, event) }) })
+				err := h.caller.run(func() error { return query(db, event) })
 				if err != nil {
 					return 0, err
 				}
@@ -127,18 +122,8 @@ func (s bystanderStack) compare(n size, events func(int) []string, query func(db
 	// The plugin keeps state in a goroutine's labels, which other goroutines inherit. Each comparison starts without any.
 	err = onNewGoroutine(func() (err error) {
 		pprof.SetGoroutineLabels(context.Background())
-		took, err = n.compare(on(s.plain), on(s.withPlugin))
+		took, err = n.compare(on(h.plain), on(h.withPlugin))
 		return err
 	})
 	return took, err
-}
-
-// atDepth calls f with the given number of extra stack frames.
-//
-//go:noinline
-func atDepth(frames int, f func() error) error {
-	if frames <= 1 {
-		return f()
-	}
-	return atDepth(frames-1, f)
 }

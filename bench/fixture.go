@@ -47,6 +47,8 @@ type fixture struct {
 	// libraries has two entries on PostgreSQL, of which the second is pipelined, and otherwise one.
 	libraries []library
 
+	// dialector opens the database with the driver's defaults.
+	dialector func() gorm.Dialector
 	// proxy is nil if the condition has no delay.
 	proxy *proxy
 	pools []*sql.DB
@@ -111,8 +113,9 @@ func (s *fixture) open(e engine) error {
 		}
 		address = s.proxy.address()
 	}
+	s.dialector = func() gorm.Dialector { return at.dialector(address) }
 
-	plain, err := s.connect(at.dialector(address))
+	plain, err := s.connect(s.dialector())
 	if err != nil {
 		return err
 	}
@@ -122,7 +125,7 @@ func (s *fixture) open(e engine) error {
 	s.bare = bareTransaction{db: plain}
 	s.handWritten = handWritten{db: plain, sql: s.product.sql}
 
-	if err := s.addLibrary(s.product.name, at.dialector(address)); err != nil {
+	if err := s.addLibrary(s.product.name, s.dialector()); err != nil {
 		return err
 	}
 	if at.pipelined == nil {

@@ -58,6 +58,7 @@ func parseCommand(args []string) (command, error) {
 	selectionVar(flags, &c.only.products, "db", "databases", products, func(p product) string { return p.id })
 	selectionVar(flags, &c.only.conditions, "condition", "conditions", conditions, func(c condition) string { return c.id })
 	selectionVar(flags, &c.only.workloads, "workload", "workloads", workloads, func(w workload) string { return w.id })
+	selectionVar(flags, &c.only.scenarios, "scenario", "throughput scenarios", scenarios, func(s scenario) string { return s.id })
 	flags.Usage = func() {
 		fmt.Fprintf(flags.Output(), usage, strings.Join(names(), "\n  "))
 		flags.PrintDefaults()
@@ -122,9 +123,9 @@ func (c *command) checkBenchmark(m benchmark) error {
 
 // checkFilters rejects a command that would silently leave out rows.
 func (c *command) checkFilters() error {
-	filtered := len(c.only.products)+len(c.only.conditions)+len(c.only.workloads) > 0
+	filtered := len(c.only.products)+len(c.only.conditions)+len(c.only.workloads)+len(c.only.scenarios) > 0
 	if c.update && filtered {
-		return errors.New("-update replaces whole tables, so it cannot be combined with -db, -condition or -workload")
+		return errors.New("-update replaces whole tables, so it cannot be combined with -db, -condition, -workload or -scenario")
 	}
 	for _, p := range products {
 		required := c.update || slices.Contains(c.only.products, p.id)

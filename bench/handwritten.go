@@ -65,8 +65,11 @@ func (h handWritten) withoutResponse(event string) error {
 	return h.once(event, func(tx *gorm.DB) error { return placeOrder(tx, event) })
 }
 
-func (h handWritten) withResponse(event string) error {
+func (h handWritten) withResponse(event string) error { return h.withSlowHandler(event, func() {}) }
+
+func (h handWritten) withSlowHandler(event string, work func()) error {
 	return h.once(event, func(tx *gorm.DB) error {
+		work()
 		if err := placeOrder(tx, event); err != nil {
 			return err
 		}

@@ -26,6 +26,7 @@ type benchmark struct {
 var benchmarks = []benchmark{
 	{name: "databases", run: (*bench).databases, documented: true},
 	{name: "connections", run: oneTable((*bench).connections), documented: true},
+	{name: "throughput", run: oneTable((*bench).throughput), documented: true},
 	{name: "round-trips", run: oneTable((*bench).roundTrips), documented: true},
 	{name: "duplicates", run: oneTable((*bench).duplicates), documented: true},
 	{name: "bystander", run: oneTable((*bench).bystander), documented: true},
