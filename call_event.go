@@ -9,7 +9,6 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
 	"github.com/gorm-idempotency/idempotency/internal/delivery/grace"
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -135,9 +134,6 @@ func (c *eventCall) queue() delivery.Queue {
 	queue := delivery.Queue{Gate: &c.plugin.gate, Pool: pool, Concurrency: defaultQueueConcurrency}
 	if limit := pool.Stats().MaxOpenConnections; limit > 0 {
 		queue.Concurrency = limit
-	}
-	if driver := pipeliningDriver(pool); driver != nil {
-		queue.ShareRows = driver.Uniform() && gormconn.IsUnwrapped(c.db.Statement.ConnPool)
 	}
 	return queue
 }

@@ -38,20 +38,14 @@ func (d dialector) Initialize(db *gorm.DB) error {
 		return nil
 	}
 	if _, ok := pool.Driver().(*stdlib.Driver); ok {
-		db.ConnPool = OpenDB(poolConnector{DB: pool, uniform: d.DriverName == ""})
+		db.ConnPool = OpenDB(poolConnector{DB: pool})
 	}
 	return nil
 }
 
 // poolConnector is a connector that borrows its connections from a pool of pgx connections. Closing it closes that
 // pool.
-type poolConnector struct {
-	*sql.DB
-
-	// uniform reports whether the pool was opened from only a DSN. No application hook can then choose a schema based on
-	// the caller's context.
-	uniform bool
-}
+type poolConnector struct{ *sql.DB }
 
 // Connect implements driver.Connector. sql.Conn.Raw exposes a connection only while its callback runs, so the callback
 // blocks in a goroutine until the connection is closed.

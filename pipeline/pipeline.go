@@ -67,8 +67,7 @@ func (p pipeliningConnector) Driver() driver.Driver {
 	if !ok {
 		return p.Connector.Driver()
 	}
-	pool, fromPool := p.Connector.(poolConnector)
-	return pipeliningDriver{Driver: pgx, uniform: fromPool && pool.uniform}
+	return pipeliningDriver{Driver: pgx}
 }
 
 // Close closes the wrapped connector if it is an io.Closer. database/sql calls it when the pool is closed.
@@ -79,11 +78,7 @@ func (p pipeliningConnector) Close() error {
 	return nil
 }
 
-type pipeliningDriver struct {
-	*stdlib.Driver
+type pipeliningDriver struct{ *stdlib.Driver }
 
-	uniform bool
-}
-
-// Uniform implements pipehint.Driver.
-func (d pipeliningDriver) Uniform() bool { return d.uniform }
+// FollowsHints implements pipehint.Driver.
+func (pipeliningDriver) FollowsHints() {}

@@ -527,55 +527,6 @@ func TestOtherPools(t *testing.T) {
 	}
 }
 
-// On a pool that this package opened, a waiting duplicate receives the response without running a statement. If the
-// application wraps the pool, the wrapper could choose a schema per context, so each delivery queries the server.
-func TestWaitingDuplicateSharesResponse(t *testing.T) {
-	t.Parallel()
-	db, _ := openDialector(t, Open(gormtest.DSN(t)))
-	for name, wrapped := range map[string]bool{"the package's pool": false, "another type around it": true} {
-		statements := 0
-		waiter := notifyingContext{Context: t.Context(), waits: make(chan struct{}), once: new(sync.Once)}
-		duplicates := db.Session(&gorm.Session{Context: waiter, Logger: traceLogger{Interface: logger.Discard, trace: func(context.Context, string, int64, error) { statements++ }}})
-		if wrapped {
-			duplicates.Statement.ConnPool = wrappedPool{ConnPool: duplicates.Statement.ConnPool}
-		}
-		duplicate := make(chan error, 1)
-		_, err := idempotency.Do(db, "s", name, nil, func(*gorm.DB) error {
-			go func() { duplicate <- deliver(duplicates, name) }()
-			<-waiter.waits
-			return nil
-		})
-		must(t, err)
-		must(t, <-duplicate)
-		queried := statements > 0
-		if queried != wrapped {
-			t.Errorf("%s: got %d statements from the duplicate, want any: %t", name, statements, wrapped)
-		}
-		requireOrders(t, db, name, 0) // Only the duplicate's handler would create an order.
-	}
-}
-
-// wrappedPool is an application's own pool type.
-type wrappedPool struct{ gorm.ConnPool }
-
-// BeginTx implements gorm.TxBeginner.
-func (a wrappedPool) BeginTx(ctx context.Context, options *sql.TxOptions) (*sql.Tx, error) {
-	return a.ConnPool.(gorm.TxBeginner).BeginTx(ctx, options)
-}
-
-// notifyingContext closes waits on the first call of Done, which a delivery makes when it enters the queue.
-type notifyingContext struct {
-	context.Context
-
-	waits chan struct{}
-	once  *sync.Once
-}
-
-func (w notifyingContext) Done() <-chan struct{} {
-	w.once.Do(func() { close(w.waits) })
-	return w.Context.Done()
-}
-
 // Closing a borrowed connection removes it from the inner pool, and closing the outer pool closes the inner one.
 func TestBorrowedConnections(t *testing.T) {
 	t.Parallel()

@@ -31,7 +31,6 @@ func (d *Delivery) findOnAnyNode(ctx context.Context) Result {
 	if reader == nil {
 		return notFound()
 	}
-	d.pass.MarkRequest()
 	row, err := reader.FindInCluster(ctx, d.Key)
 	if err != nil {
 		return Failure(err)

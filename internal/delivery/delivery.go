@@ -43,8 +43,8 @@ type Delivery struct {
 
 	progress Progress
 
-	// row is the key's row, once the delivery has found or committed it.
-	row store.Row
+	// response is set once the delivery has found or committed the key's row.
+	response store.Response
 
 	// pass is the delivery's place in the queue, or nil. It points to ownPass, which saves an allocation.
 	pass    *pass
@@ -60,7 +60,7 @@ func (d *Delivery) Replay(ctx context.Context) Result {
 }
 
 // Response returns the response of a delivery whose outcome is Executed or Replayed.
-func (d *Delivery) Response() store.Response { return d.row.Response }
+func (d *Delivery) Response() store.Response { return d.response }
 
 // Progress returns how far Run got, also after a panic.
 func (d *Delivery) Progress() Progress { return d.progress }
@@ -118,7 +118,6 @@ func (d *Delivery) poll(ctx context.Context, deadline time.Time, step func(store
 // after the handler has run, whose error may come from the claim of a nested call.
 func (d *Delivery) withRetry(ctx context.Context, deadline time.Time, step func(store.Tx) Result) Result {
 	for retries := 0; ; retries++ {
-		d.pass.MarkRequest()
 		result, _ := withTx(ctx, d.Beginner, deadline, step)
 		claimConflict := !d.progress.Claimed && errors.Is(result.Err, store.ErrRetryTx)
 		if !claimConflict || retries == maxClaimRetries {
@@ -146,12 +145,11 @@ func (d *Delivery) claimAndHandle(tx store.Tx) Result {
 	if err != nil {
 		return Failure(err)
 	}
-	d.pass.MarkRequest()
 	if err := tx.Commit(d.Key, response); err != nil {
 		return Failure(err)
 	}
-	d.row = store.Row{Digest: d.Digest, Response: response, ClaimedAt: state.Row.ClaimedAt, Complete: true}
-	return executed(d.row.ClaimedAt)
+	d.response = response
+	return executed(state.Row.ClaimedAt)
 }
 
 // peek finds out the state of the key without claiming it.
@@ -191,8 +189,8 @@ func (d *Delivery) find(tx store.Tx) Result {
 func (d *Delivery) resultOf(state store.KeyState) Result {
 	switch state.Status {
 	case store.Stored:
-		d.row = state.Row
-		return duplicateOf(d.Key, d.row, d.Handler.CheckDigest(d.row))
+		d.response = state.Row.Response
+		return duplicateOf(d.Key, state.Row, d.Handler.CheckDigest(state.Row))
 	case store.Free:
 		return notFound()
 	}

@@ -48,9 +48,8 @@ func checkDigest(digest []byte, stored store.Row) error {
 
 // process is what the deliveries of one process share.
 type process struct {
-	db        *memoryStore
-	gate      delivery.Gate
-	shareRows bool
+	db   *memoryStore
+	gate delivery.Gate
 }
 
 func newProcess() *process { return &process{db: newMemoryStore()} }
@@ -63,7 +62,7 @@ func (p *process) newDelivery(h handler, wait time.Duration) *delivery.Delivery 
 		Handler:  h,
 		Wait:     wait,
 		Began:    time.Now(),
-		Queue:    delivery.Queue{Gate: &p.gate, Pool: p.db, Concurrency: 4, ShareRows: p.shareRows},
+		Queue:    delivery.Queue{Gate: &p.gate, Pool: p.db, Concurrency: 4},
 	}
 }
 
@@ -154,35 +153,6 @@ func TestBurstOfDuplicatesWaits(t *testing.T) {
 		db.mu.Unlock()
 		burst.Wait()
 		db.requireEffects(t, eventID)
-	})
-}
-
-// Deliveries that wait during the commit get a copy of the row without a query. Each compares its own payload.
-func TestWaitingDeliveriesShareTheRow(t *testing.T) {
-	onVirtualTime(t, func(t *testing.T) {
-		p := &process{db: newMemoryStore(), shareRows: true}
-		var burst sync.WaitGroup
-		deliver := func(h handler, outcome delivery.Outcome, err error) {
-			d := p.newDelivery(h, time.Minute)
-			requireResult(t, d.Run(t.Context()), outcome, err)
-			response := d.Response()
-			if string(response.Body) != "a" || response.Header["A"][0] != "a" {
-				t.Errorf("got response %+v, want the handler's", response)
-			}
-			response.Header["A"][0] = "x" // Each caller owns its copy.
-			response.Body[0] = 'x'
-		}
-		burst.Go(func() { deliver(succeeds, delivery.Executed, nil) })
-		synctest.Wait()
-		for range 25 {
-			burst.Go(func() { deliver(succeeds, delivery.Replayed, nil) })
-			burst.Go(func() { deliver(handler{payload: "b"}, delivery.Mismatch, errMismatch) })
-		}
-		burst.Wait()
-		if p.db.begun != 1 {
-			t.Errorf("got %d transactions, want 1", p.db.begun)
-		}
-		p.db.requireEffects(t, eventID)
 	})
 }
 

@@ -126,7 +126,7 @@ type memoryTx struct {
 
 func (t *memoryTx) state(id string) store.KeyState {
 	if row, stored := t.store.rows[id]; stored {
-		return store.StoredAs(*row.Clone())
+		return store.StoredAs(row)
 	}
 	if t.store.holders[id] != nil {
 		return store.KeyState{Status: store.Locked}
@@ -192,7 +192,7 @@ func (t *memoryTx) Commit(_ store.Key, response store.Response) error {
 	defer t.store.mu.Unlock()
 	for id, row := range t.rows {
 		row.Response = response
-		t.store.rows[id] = *row.Clone()
+		t.store.rows[id] = row
 	}
 	t.store.effects = append(t.store.effects, t.effects...)
 	return nil

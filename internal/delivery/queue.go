@@ -11,9 +11,9 @@ import (
 )
 
 // Gate holds the queues of one process, one per key. The zero value is ready to use.
-type Gate = gate.Gate[queueKey, store.Row]
+type Gate = gate.Gate[queueKey]
 
-type pass = gate.Pass[queueKey, store.Row]
+type pass = gate.Pass[queueKey]
 
 // queueKey includes the pool because the same key in two databases is two keys.
 type queueKey struct {
@@ -28,22 +28,15 @@ type Queue struct {
 
 	// Concurrency is how many waiting deliveries may look up the row concurrently once it is stored.
 	Concurrency int
-
-	// ShareRows lets waiting deliveries use another's row without a lookup. It requires that all deliveries on the
-	// pool see the same tables.
-	ShareRows bool
 }
 
-// inQueue calls run when it is the delivery's turn, unless the queue already knows the result.
+// inQueue calls run when it is the delivery's turn.
 func (d *Delivery) inQueue(ctx context.Context, run func(context.Context) Result) (result Result) {
 	if err := d.enterQueue(ctx); err != nil {
 		return stopWaiting(ctx, d.Key)
 	}
 	defer func() { d.leaveQueueWith(result) }()
 
-	if d.pass != nil && d.pass.Shared != nil {
-		return d.resultOf(store.StoredAs(*d.pass.Shared.Clone()))
-	}
 	result = run(ctx)
 	if result.Outcome == InFlight {
 		return stopWaiting(ctx, d.Key)
@@ -57,7 +50,6 @@ func (d *Delivery) enterQueue(ctx context.Context) (err error) {
 		return nil
 	}
 	began := time.Now()
-	d.ownPass.AcceptsShared = d.Queue.ShareRows
 	d.pass, err = d.ownPass.Enter(ctx, d.Queue.Gate, queueKey{pool: d.Queue.Pool, key: d.Key}, d.Wait)
 	d.progress.Waited = time.Since(began).Truncate(time.Millisecond) // Less than a millisecond is not a wait.
 	return err
@@ -70,11 +62,7 @@ func (d *Delivery) leaveQueueWith(result Result) {
 		d.LeaveQueue()
 		return
 	}
-	var shared *store.Row
-	if d.Queue.ShareRows && d.row.Complete && d.pass.HasSharers() {
-		shared = d.row.Clone()
-	}
-	d.pass.LeaveStored(d.Queue.Concurrency, shared)
+	d.pass.LeaveStored(d.Queue.Concurrency)
 }
 
 // LeaveQueue lets the next delivery of the event in this process try to claim the key. Another goroutine may call it

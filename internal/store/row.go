@@ -1,11 +1,8 @@
 package store
 
 import (
-	"bytes"
 	"encoding/json"
 	"fmt"
-	"maps"
-	"slices"
 	"time"
 )
 
@@ -36,16 +33,6 @@ type Row struct {
 
 	// Complete is false if code other than this library wrote the row and left completed_at NULL.
 	Complete bool
-}
-
-// Clone returns a copy whose response the caller may modify.
-func (r Row) Clone() *Row {
-	r.Response.Body = bytes.Clone(r.Response.Body)
-	r.Response.Header = maps.Clone(r.Response.Header)
-	for name, values := range r.Response.Header {
-		r.Response.Header[name] = slices.Clone(values)
-	}
-	return &r
 }
 
 // Record is a key's whole row. Nil fields are NULL columns.

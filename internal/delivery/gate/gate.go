@@ -18,13 +18,12 @@ import (
 // ErrLocked means that the key is known to be held, by the admitted caller or by another process.
 var ErrLocked = errors.New("gate: the key is held")
 
-// Gate admits one caller per key at a time, in order of arrival. R is the result that the callers want. The zero value
-// is ready to use.
-type Gate[K comparable, R any] struct {
+// Gate admits one caller per key at a time, in order of arrival. The zero value is ready to use.
+type Gate[K comparable] struct {
 	mu sync.Mutex
 
 	// queues has the keys for which a caller is admitted.
-	queues map[K]*queue[K, R]
+	queues map[K]*queue[K]
 
 	// recent holds the hashes of keys that recently had a stored result, indexed by their low bits.
 	recent [recentKeys]uint64
@@ -35,16 +34,13 @@ type Gate[K comparable, R any] struct {
 const recentKeys = 1 << 14
 
 // queue is the admitted and the waiting callers of one key. Gate.mu guards it.
-type queue[K comparable, R any] struct {
+type queue[K comparable] struct {
 	admitted int
 
 	// limit is how many callers may be admitted. It is one until there is a stored result.
 	limit int
 
-	waiting []*Pass[K, R]
-
-	// arrivals counts the callers that have ever waited.
-	arrivals int
+	waiting []*Pass[K]
 
 	// claimed reports that the admitted caller holds the key.
 	claimed bool
@@ -55,33 +51,21 @@ type queue[K comparable, R any] struct {
 
 // Pass is one caller's place at a gate. Its methods may be called from any goroutine. Except for Enter, they do nothing
 // on a nil Pass.
-type Pass[K comparable, R any] struct {
-	// AcceptsShared is set before Enter if the caller can use Shared instead of querying the database.
-	AcceptsShared bool
-
-	// Shared is a result that another caller requested while this pass waited, or nil. It must not be modified.
-	Shared *R
-
+type Pass[K comparable] struct {
 	// RecentlyStored reports that a caller in this process has seen a stored result for the key. It is only a hint: the
 	// key may have been deleted since.
 	RecentlyStored bool
 
-	gate *Gate[K, R]
+	gate *Gate[K]
 	key  K
 	hash uint64
 
 	// queue is nil once the pass has left. It points to ownQueue if this pass created it.
-	queue    *queue[K, R]
-	ownQueue queue[K, R]
+	queue    *queue[K]
+	ownQueue queue[K]
 
 	// turn is closed when a waiting pass is admitted. It is nil if the pass did not have to wait.
 	turn chan struct{}
-
-	// position is the value of queue.arrivals when this pass started waiting.
-	position int
-
-	// requestedAt is the value of queue.arrivals at the last MarkRequest.
-	requestedAt int
 }
 
 // Enter takes an unused Pass through the gate for a key. With a positive wait, it blocks until the pass is admitted, the
@@ -90,7 +74,7 @@ type Pass[K comparable, R any] struct {
 //   - p, which is admitted. The caller must leave once its transaction has ended.
 //   - nil and nil. The caller queries the database without being admitted.
 //   - nil and ErrLocked or the context's error.
-func (p *Pass[K, R]) Enter(ctx context.Context, g *Gate[K, R], key K, wait time.Duration) (*Pass[K, R], error) {
+func (p *Pass[K]) Enter(ctx context.Context, g *Gate[K], key K, wait time.Duration) (*Pass[K], error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
@@ -105,12 +89,12 @@ func (p *Pass[K, R]) Enter(ctx context.Context, g *Gate[K, R], key K, wait time.
 }
 
 // enqueue admits the pass, or adds it to the queue if it may wait.
-func (p *Pass[K, R]) enqueue(g *Gate[K, R], key K, wait time.Duration) (*Pass[K, R], error) {
+func (p *Pass[K]) enqueue(g *Gate[K], key K, wait time.Duration) (*Pass[K], error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
 	if g.queues == nil {
-		g.queues = make(map[K]*queue[K, R])
+		g.queues = make(map[K]*queue[K])
 		g.seed = maphash.MakeSeed()
 	}
 	q := g.queues[key]
@@ -129,8 +113,6 @@ func (p *Pass[K, R]) enqueue(g *Gate[K, R], key K, wait time.Duration) (*Pass[K,
 		return p, nil
 	case wait > 0:
 		p.turn = make(chan struct{})
-		p.position = q.arrivals
-		q.arrivals++
 		q.waiting = append(q.waiting, p)
 		return p, nil
 	case q.claimed:
@@ -140,7 +122,7 @@ func (p *Pass[K, R]) enqueue(g *Gate[K, R], key K, wait time.Duration) (*Pass[K,
 }
 
 // await blocks until the pass is admitted, or removes it from the queue.
-func (p *Pass[K, R]) await(ctx context.Context, wait time.Duration) (*Pass[K, R], error) {
+func (p *Pass[K]) await(ctx context.Context, wait time.Duration) (*Pass[K], error) {
 	timer := time.NewTimer(wait)
 	defer timer.Stop()
 
@@ -163,7 +145,7 @@ func (p *Pass[K, R]) await(ctx context.Context, wait time.Duration) (*Pass[K, R]
 }
 
 // expire ends a wait in the queue.
-func (p *Pass[K, R]) expire() (*Pass[K, R], error) {
+func (p *Pass[K]) expire() (*Pass[K], error) {
 	p.gate.mu.Lock()
 	defer p.gate.mu.Unlock()
 	if !p.queue.remove(p) {
@@ -176,7 +158,7 @@ func (p *Pass[K, R]) expire() (*Pass[K, R], error) {
 }
 
 // remove reports whether p was waiting.
-func (q *queue[K, R]) remove(p *Pass[K, R]) bool {
+func (q *queue[K]) remove(p *Pass[K]) bool {
 	i := slices.Index(q.waiting, p)
 	if i < 0 {
 		return false
@@ -185,13 +167,13 @@ func (q *queue[K, R]) remove(p *Pass[K, R]) bool {
 	return true
 }
 
-func (p *Pass[K, R]) admit() {
+func (p *Pass[K]) admit() {
 	p.queue.admitted++
 	p.RecentlyStored = p.gate.recent[p.hash%recentKeys] == p.hash
 }
 
 // withQueue calls fn under the gate's lock, unless the pass is nil or has left.
-func (p *Pass[K, R]) withQueue(fn func(*queue[K, R])) {
+func (p *Pass[K]) withQueue(fn func(*queue[K])) {
 	if p == nil {
 		return
 	}
@@ -203,64 +185,46 @@ func (p *Pass[K, R]) withQueue(fn func(*queue[K, R])) {
 }
 
 // MarkClaimed records that the caller holds the key, until it leaves. Callers that do not wait then get ErrLocked.
-func (p *Pass[K, R]) MarkClaimed() { p.withQueue(func(q *queue[K, R]) { q.claimed = true }) }
+func (p *Pass[K]) MarkClaimed() { p.withQueue(func(q *queue[K]) { q.claimed = true }) }
 
 // MarkLocked records that another transaction holds the key, so that waiting callers need not query the database too.
-func (p *Pass[K, R]) MarkLocked() { p.withQueue(func(q *queue[K, R]) { q.locked = true }) }
-
-// MarkRequest records that the caller is about to look up the result, or to commit it. Callers that are waiting now
-// may share that result. Later ones may not, because Forget may have been called in between.
-func (p *Pass[K, R]) MarkRequest() { p.withQueue(func(q *queue[K, R]) { p.requestedAt = q.arrivals }) }
-
-// HasSharers reports whether a caller is waiting that may share the result of the last request.
-func (p *Pass[K, R]) HasSharers() (found bool) {
-	p.withQueue(func(q *queue[K, R]) { found = len(q.waiting) > 0 && q.waiting[0].position < p.requestedAt })
-	return found
-}
+func (p *Pass[K]) MarkLocked() { p.withQueue(func(q *queue[K]) { q.locked = true }) }
 
 // Leave gives up the pass's place and admits the next caller. Only the first call of Leave or LeaveStored has an effect.
-func (p *Pass[K, R]) Leave() {
-	p.withQueue(func(q *queue[K, R]) {
+func (p *Pass[K]) Leave() {
+	p.withQueue(func(q *queue[K]) {
 		if q.remove(p) {
 			p.queue = nil
 			return
 		}
-		p.release(q, nil)
+		p.release(q)
 	})
 }
 
 // LeaveStored is Leave for an admitted caller that has seen a stored result. From then on, up to limit callers are
-// admitted concurrently, and at least two. If result is not nil, callers that may share it are admitted immediately.
-func (p *Pass[K, R]) LeaveStored(limit int, result *R) {
-	p.withQueue(func(q *queue[K, R]) {
-		q.limit = max(limit, 2)
+// admitted concurrently, and at least two.
+func (p *Pass[K]) LeaveStored(limit int) {
+	p.withQueue(func(q *queue[K]) {
+		q.limit = max(limit, q.limit, 2)
 		p.gate.recent[p.hash%recentKeys] = p.hash
-		p.release(q, result)
+		p.release(q)
 	})
 }
 
 // release ends the pass's admission, and admits the callers at the head of the queue that can proceed.
-func (p *Pass[K, R]) release(q *queue[K, R], result *R) {
+func (p *Pass[K]) release(q *queue[K]) {
 	p.queue = nil
 	q.admitted--
 	q.claimed = false
 	q.locked = false
 
-	woken := 0
-	for _, next := range q.waiting {
-		mayShare := result != nil && next.AcceptsShared && next.position < p.requestedAt
-		if !mayShare && q.admitted >= q.limit {
-			break
-		}
-		if mayShare {
-			next.Shared = result
-		}
+	admissible := min(len(q.waiting), q.limit-q.admitted)
+	for _, next := range q.waiting[:admissible] {
 		next.admit()
 		close(next.turn)
-		woken++
 	}
 	// Delete clears the pointers. That matters because the queue lives as long as the call that created it.
-	q.waiting = slices.Delete(q.waiting, 0, woken)
+	q.waiting = slices.Delete(q.waiting, 0, admissible)
 	if q.admitted == 0 {
 		delete(p.gate.queues, p.key)
 	}

@@ -13,10 +13,10 @@ import (
 const key = "stripe/evt_1"
 
 // withGate runs a test on virtual time, and checks that no key remains in the gate. A leak would grow with every event.
-func withGate(t *testing.T, test func(t *testing.T, g *Gate[string, int])) {
+func withGate(t *testing.T, test func(t *testing.T, g *Gate[string])) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		var g Gate[string, int]
+		var g Gate[string]
 		test(t, &g)
 		synctest.Wait()
 		if len(g.queues) != 0 {
@@ -26,9 +26,9 @@ func withGate(t *testing.T, test func(t *testing.T, g *Gate[string, int])) {
 }
 
 // enter returns a pass that is admitted without waiting.
-func enter(t *testing.T, g *Gate[string, int]) *Pass[string, int] {
+func enter(t *testing.T, g *Gate[string]) *Pass[string] {
 	t.Helper()
-	pass, err := new(Pass[string, int]).Enter(t.Context(), g, key, 0)
+	pass, err := new(Pass[string]).Enter(t.Context(), g, key, 0)
 	if pass == nil || err != nil {
 		t.Fatalf("Enter = %v, %v, want an admitted pass", pass, err)
 	}
@@ -37,7 +37,7 @@ func enter(t *testing.T, g *Gate[string, int]) *Pass[string, int] {
 
 func TestAdmitsOneCallerAtATimeInOrder(t *testing.T) {
 	t.Parallel()
-	withGate(t, func(t *testing.T, g *Gate[string, int]) {
+	withGate(t, func(t *testing.T, g *Gate[string]) {
 		occupant := enter(t, g)
 		ctx, cancel := context.WithCancel(t.Context())
 		var order []int // Only the gate guards this, so the race detector finds concurrent admissions.
@@ -51,7 +51,7 @@ func TestAdmitsOneCallerAtATimeInOrder(t *testing.T) {
 				ctx = t.Context()
 			}
 			go func() {
-				pass, _ := new(Pass[string, int]).Enter(ctx, g, key, wait)
+				pass, _ := new(Pass[string]).Enter(ctx, g, key, wait)
 				if pass != nil {
 					order = append(order, i)
 				}
@@ -62,7 +62,7 @@ func TestAdmitsOneCallerAtATimeInOrder(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		cancel()
 		synctest.Wait()
-		if other, err := new(Pass[string, int]).Enter(t.Context(), g, "stripe/evt_2", 0); other == nil || err != nil {
+		if other, err := new(Pass[string]).Enter(t.Context(), g, "stripe/evt_2", 0); other == nil || err != nil {
 			t.Errorf("another key: Enter = %v, %v", other, err)
 		} else {
 			other.Leave()
@@ -77,12 +77,12 @@ func TestAdmitsOneCallerAtATimeInOrder(t *testing.T) {
 
 func TestManyConcurrentCallers(t *testing.T) {
 	t.Parallel()
-	var g Gate[int, int]
+	var g Gate[int]
 	var visits [10]int // Only the gate guards this.
 	var callers sync.WaitGroup
 	for i := range 1000 {
 		callers.Go(func() {
-			pass, err := new(Pass[int, int]).Enter(t.Context(), &g, i%len(visits), time.Minute)
+			pass, err := new(Pass[int]).Enter(t.Context(), &g, i%len(visits), time.Minute)
 			if err != nil {
 				t.Error(err)
 			}
@@ -101,22 +101,22 @@ func TestCallerThatIsNotAdmitted(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {
 		name string
-		mark func(occupant *Pass[string, int])
+		mark func(occupant *Pass[string])
 		wait time.Duration
 		want error
 	}{
-		{"nothing is known", func(*Pass[string, int]) {}, 0, nil},
-		{"nothing is known after a wait", func(*Pass[string, int]) {}, time.Second, nil},
-		{"the occupant has claimed", (*Pass[string, int]).MarkClaimed, -time.Second, ErrLocked},
-		{"the occupant has claimed after a wait", (*Pass[string, int]).MarkClaimed, time.Second, ErrLocked},
-		{"another process holds the key", (*Pass[string, int]).MarkLocked, time.Second, ErrLocked},
+		{"nothing is known", func(*Pass[string]) {}, 0, nil},
+		{"nothing is known after a wait", func(*Pass[string]) {}, time.Second, nil},
+		{"the occupant has claimed", (*Pass[string]).MarkClaimed, -time.Second, ErrLocked},
+		{"the occupant has claimed after a wait", (*Pass[string]).MarkClaimed, time.Second, ErrLocked},
+		{"another process holds the key", (*Pass[string]).MarkLocked, time.Second, ErrLocked},
 	} {
-		withGate(t, func(t *testing.T, g *Gate[string, int]) {
+		withGate(t, func(t *testing.T, g *Gate[string]) {
 			occupant := enter(t, g)
 			c.mark(occupant)
 			start := time.Now()
 			for range 2 {
-				pass, err := new(Pass[string, int]).Enter(t.Context(), g, key, c.wait)
+				pass, err := new(Pass[string]).Enter(t.Context(), g, key, c.wait)
 				if pass != nil || !errors.Is(err, c.want) {
 					t.Errorf("%s: Enter = %v, %v, want %v", c.name, pass, err, c.want)
 				}
@@ -133,12 +133,12 @@ func TestCallerThatIsNotAdmitted(t *testing.T) {
 
 func TestEndedContext(t *testing.T) {
 	t.Parallel()
-	withGate(t, func(t *testing.T, g *Gate[string, int]) {
+	withGate(t, func(t *testing.T, g *Gate[string]) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		occupant := enter(t, g)
 		for _, situation := range []string{"in the queue", "before it", "at an open gate"} {
-			if pass, err := new(Pass[string, int]).Enter(ctx, g, key, time.Minute); pass != nil || !errors.Is(err, context.DeadlineExceeded) {
+			if pass, err := new(Pass[string]).Enter(ctx, g, key, time.Minute); pass != nil || !errors.Is(err, context.DeadlineExceeded) {
 				t.Errorf("%s: Enter = %v, %v", situation, pass, err)
 			}
 			if situation == "before it" {
@@ -153,9 +153,9 @@ func TestEndedContext(t *testing.T) {
 func TestWaitEndsAtTheAdmission(t *testing.T) {
 	t.Parallel()
 	for range 50 { // select picks a case at random.
-		withGate(t, func(t *testing.T, g *Gate[string, int]) {
+		withGate(t, func(t *testing.T, g *Gate[string]) {
 			occupant := enter(t, g)
-			waiter, _ := new(Pass[string, int]).enqueue(g, key, time.Minute)
+			waiter, _ := new(Pass[string]).enqueue(g, key, time.Minute)
 			ctx, cancel := context.WithCancel(t.Context())
 			occupant.Leave()
 			if pass, err := waiter.expire(); pass != waiter || err != nil {
@@ -171,14 +171,14 @@ func TestWaitEndsAtTheAdmission(t *testing.T) {
 
 func TestPassHasNoEffectAfterLeaving(t *testing.T) {
 	t.Parallel()
-	withGate(t, func(t *testing.T, g *Gate[string, int]) {
+	withGate(t, func(t *testing.T, g *Gate[string]) {
 		first := enter(t, g)
 		first.MarkClaimed()
-		second, _ := new(Pass[string, int]).enqueue(g, key, time.Minute)
+		second, _ := new(Pass[string]).enqueue(g, key, time.Minute)
 		first.Leave()
 		first.Leave() // This must not admit a third caller.
 		first.MarkClaimed()
-		if pass, err := new(Pass[string, int]).Enter(t.Context(), g, key, 0); pass != nil || err != nil {
+		if pass, err := new(Pass[string]).Enter(t.Context(), g, key, 0); pass != nil || err != nil {
 			t.Errorf("Enter = %v, %v, want neither: the second is admitted, and has not claimed", pass, err)
 		}
 		second.Leave()
@@ -188,17 +188,17 @@ func TestPassHasNoEffectAfterLeaving(t *testing.T) {
 // After a stored result, the queue proceeds concurrently. Waiting and later callers get the hint.
 func TestStoredResultAdmitsSeveralCallers(t *testing.T) {
 	t.Parallel()
-	withGate(t, func(t *testing.T, g *Gate[string, int]) {
+	withGate(t, func(t *testing.T, g *Gate[string]) {
 		first := enter(t, g)
-		var queue []*Pass[string, int]
+		var queue []*Pass[string]
 		for range 4 {
-			pass, _ := new(Pass[string, int]).enqueue(g, key, time.Minute)
+			pass, _ := new(Pass[string]).enqueue(g, key, time.Minute)
 			queue = append(queue, pass)
 		}
 		if first.RecentlyStored {
 			t.Error("the first caller got RecentlyStored")
 		}
-		first.LeaveStored(3, nil)
+		first.LeaveStored(3)
 		if q := g.queues[key]; q.admitted != 3 || !slices.Equal(q.waiting, queue[3:]) {
 			t.Errorf("got %d admitted and %d waiting, want 3 and the last caller", q.admitted, len(q.waiting))
 		}
@@ -215,62 +215,3 @@ func TestStoredResultAdmitsSeveralCallers(t *testing.T) {
 		late.Leave()
 	})
 }
-
-// Callers that were waiting when a result was requested share it, regardless of the limit. A later caller may know that
-// the key has been deleted since. A caller that does not share waits for its turn, because it will query the database.
-func TestResultIsShared(t *testing.T) {
-	t.Parallel()
-	withGate(t, func(t *testing.T, g *Gate[string, int]) {
-		queue := func() *Pass[string, int] {
-			pass, _ := (&Pass[string, int]{AcceptsShared: true}).enqueue(g, key, time.Minute)
-			return pass
-		}
-		requireShared := func(want []int, passes ...*Pass[string, int]) {
-			t.Helper()
-			for i, pass := range passes {
-				got := 0
-				if pass.Shared != nil {
-					got = *pass.Shared
-				}
-				if got != want[i] {
-					t.Errorf("pass %d got the result %d, want %d", i, got, want[i])
-				}
-			}
-		}
-		holder := enter(t, g)
-		a := queue()
-		b := queue()
-		c := queue()
-		alone, _ := new(Pass[string, int]).enqueue(g, key, time.Minute)
-		if holder.HasSharers() {
-			t.Error("HasSharers is true before any request")
-		}
-		holder.MarkRequest()
-		d := queue()
-		e := queue()
-		f := queue()
-		if !holder.HasSharers() {
-			t.Error("HasSharers is false, although three callers may share")
-		}
-		holder.LeaveStored(2, pointerTo(1))
-		requireShared([]int{1, 1, 1, 0, 0, 0, 0}, a, b, c, alone, d, e, f)
-		if admitted := g.queues[key].admitted; admitted != 3 {
-			t.Errorf("got %d admitted, want the three that share", admitted)
-		}
-		for _, pass := range []*Pass[string, int]{a, b, c, alone} {
-			pass.LeaveStored(2, nil)
-		}
-
-		d.MarkRequest() // d runs concurrently with e, whose request comes later.
-		late := queue()
-		e.MarkRequest()
-		d.LeaveStored(2, pointerTo(2))
-		requireShared([]int{2, 0}, f, late)
-		e.LeaveStored(2, pointerTo(3))
-		requireShared([]int{3}, late)
-		f.Leave()
-		late.Leave()
-	})
-}
-
-func pointerTo(value int) *int { return &value }

@@ -19,9 +19,8 @@ import (
 type Driver interface {
 	driver.Driver
 
-	// Uniform reports whether all callers see the same tables. An application's own connector may select a schema
-	// based on the caller's context.
-	Uniform() bool
+	// FollowsHints only marks the driver.
+	FollowsHints()
 }
 
 // ErrLastStatement is wrapped by the error of a Commit that the server did not execute: either it rejected the statement
