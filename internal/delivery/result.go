@@ -10,7 +10,7 @@ import (
 
 var (
 	// ErrInFlight is wrapped by the error of every InFlight result.
-	ErrInFlight = errors.New("idempotency: another delivery of this event is in flight")
+	ErrInFlight = store.ErrInFlight
 
 	// ErrReentrant means that a handler in the same transaction holds the key.
 	ErrReentrant = errors.New("idempotency: reentrant call for a key that the calling handler already holds")

@@ -13,6 +13,9 @@ import (
 // SQLState returns the SQLSTATE of err, or "". It uses an interface, so it works for pgx, lib/pq and errors that wrap
 // theirs.
 func SQLState(err error) string {
+	if err == nil {
+		return "" // The variable below costs an allocation.
+	}
 	var coded interface{ SQLState() string }
 	if errors.As(err, &coded) {
 		return coded.SQLState()
@@ -97,6 +100,13 @@ func isConflict(err error) bool {
 		return true
 	}
 	return false
+}
+
+func isLockTableFull(err error) bool { return SQLState(err) == "53200" } // out_of_memory
+
+// isLockStatusForbidden reports whether the role may not call pg_lock_status, whose name is the same in every language.
+func isLockStatusForbidden(err error) bool {
+	return SQLState(err) == "42501" && strings.Contains(err.Error(), "pg_lock_status") // insufficient_privilege
 }
 
 // isNotOneRow reports whether Statements.CompleteOne failed on purpose, because it did not change exactly one row.

@@ -1,7 +1,7 @@
 // Package postgres implements store.Store for PostgreSQL. It holds every statement that the library sends there, apart
 // from the migrations, and interprets the server's SQLSTATEs.
 //
-// Start with tx.go, which claims a key, and statement.go, which has its SQL.
+// Start with tx.go, which has one delivery from BEGIN to COMMIT, and statement.go, which has its SQL.
 //
 // The package may import packages store and canonjson, and the helpers under internal/store and internal/sqlconn. It
 // imports no driver.
@@ -28,7 +28,7 @@ type Store struct {
 	sql   Statements
 	locks lockBudget
 
-	shardLocks       shardLocks
+	lacksCitus       atomic.Bool
 	warnedUnmigrated atomic.Bool
 }
 

@@ -1,6 +1,7 @@
 package postgres
 
 import (
+	"context"
 	"database/sql"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -21,9 +22,9 @@ func (t *baseTx) claimStatements(statements *Statements) *Statements {
 }
 
 // queryClaim runs a statement from claimStatements. It returns store.ErrRetryTx if the other variant is needed.
-func (t *baseTx) queryClaim(operation string, scan func(*sql.Rows) error, query string, args ...any) error {
+func (t *baseTx) queryClaim(ctx context.Context, operation string, scan func(*sql.Rows) error, query string, args ...any) error {
 	if t.unmigrated {
-		err := t.executor.Query(t.ctx, operation, scan, query, args...)
+		err := t.executor.Query(ctx, operation, scan, query, args...)
 		if err == nil && !t.store.warnedUnmigrated.Swap(true) {
 			t.executor.Logger.Warn(t.ctx, "idempotency: the table has no expires_at column, so deliveries are slower "+
 				"and keys do not expire; %s", store.MigrateHint)
@@ -33,7 +34,7 @@ func (t *baseTx) queryClaim(operation string, scan func(*sql.Rows) error, query 
 
 	executor := t.executor
 	executor.Expected = isUndefinedColumn
-	err := executor.Query(t.ctx, operation, scan, query, args...)
+	err := executor.Query(ctx, operation, scan, query, args...)
 	if isUndefinedColumn(err) {
 		t.unmigrated = true
 		return store.RetryTx(err)
@@ -41,4 +42,4 @@ func (t *baseTx) queryClaim(operation string, scan func(*sql.Rows) error, query 
 	return err
 }
 
-func isUndefinedColumn(err error) bool { return err != nil && SQLState(err) == "42703" }
+func isUndefinedColumn(err error) bool { return SQLState(err) == "42703" }
