@@ -25,6 +25,7 @@ var (
 		ErrSchema,
 		ErrOutcomeUnknown,
 		delivery.ErrAbandoned,
+		store.ErrClaimBlocked,
 		store.ErrIgnoredFailure,
 	}
 	commonErrors = []error{

@@ -7,6 +7,7 @@ import (
 	"net/http/httptest"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -41,6 +42,7 @@ func TestCitus(t *testing.T) {
 	t.Run("commit", commitOnCitus)
 	t.Run("held", heldKeysOnCitus)
 	t.Run("held without locks", unlockedKeysOnCitus)
+	t.Run("long transaction", longTransactionOnCitus)
 	t.Run("sweep", sweepOnCitus)
 	t.Run("failures", failuresOnCitus)
 	t.Run("inspect", inspectOnCitus)
@@ -154,30 +156,39 @@ func heldKeysOnCitus(t *testing.T) {
 	assertAppliedOnce(t, db, events)
 }
 
-// unlockedKeysOnCitus checks that the wait for a key is bounded on the workers too, if its holder has claimed more keys
-// than it may lock.
+// unlockedKeysOnCitus checks that the wait for a key is bounded on the workers too, if its holder has no advisory lock.
 func unlockedKeysOnCitus(t *testing.T) {
-	db := openCitus(t)
-	events := numberedEvents(2500)
-	holder := db.Begin()
-	defer holder.Rollback()
-	_, err := idempotency.DoBatch(holder, "s", events, func(*gorm.DB, []idempotency.Event) error { return nil })
-	requireNoError(t, err)
+	db := withHangLimit(t, openCitus(t))
+	holder := holdWithoutLocks(t, db, "single", "batched")
 
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-	defer cancel()
-	rival := db.WithContext(ctx)
-	last := slices.MaxFunc(events, func(a, b idempotency.Event) int { return strings.Compare(a.ID, b.ID) })
-	for _, held := range []idempotency.Event{last, events[len(events)-1]} {
-		_, err = idempotency.Do(rival, "s", held.ID, held.Body, placeOrder(held.ID), idempotency.WithWait(0))
+	var calls sync.WaitGroup
+	calls.Go(func() {
+		_, err := idempotency.Do(db, "s", "single", nil, mustNotRun(t), idempotency.WithWait(0))
 		assertError(t, err, idempotency.ErrInFlight)
-		_, err = idempotency.Replay(rival, "s", held.ID, held.Body, idempotency.WithWait(0))
+	})
+	calls.Go(func() {
+		_, err := idempotency.DoBatch(db, "s", eventsOf("free", "batched"), placeOrders, idempotency.WithWait(0))
 		assertError(t, err, idempotency.ErrInFlight)
-	}
-	results, _ := idempotency.DoBatch(rival, "s", append(eventsOf("free"), last), placeOrders, idempotency.WithWait(0))
-	assertNoError(t, results[0].Err)
-	assertError(t, results[1].Err, idempotency.ErrInFlight)
-	requireProcessed(t, rival, "also free")
+	})
+	requireProcessed(t, db, "unrelated")
+	calls.Wait()
+
+	requireNoError(t, holder.Commit().Error)
+	requireReplay(t, db, "single")
+}
+
+// longTransactionOnCitus checks the claims of a transaction that has more keys than it may lock.
+func longTransactionOnCitus(t *testing.T) {
+	db := openCitus(t)
+	const lockTableSize = "SELECT current_setting('max_connections')::int * current_setting('max_locks_per_transaction')::int"
+	events := prefixedEvents("e", queryValue[int](t, db, lockTableSize)/2)
+	requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
+		_, err := idempotency.DoBatch(tx, "s", events, acceptBatch)
+		requireProcessed(t, tx, "single")
+		return err
+	}))
+	requireReplay(t, db, events[len(events)-1].ID)
+	requireReplay(t, db, "single")
 }
 
 // failuresOnCitus checks that failures are written, listed and swept wherever Citus keeps the two tables.
