@@ -3,10 +3,13 @@ package postgres
 import (
 	"context"
 	"database/sql"
+	"encoding/json"
 	"fmt"
+	"time"
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -38,4 +41,207 @@ func bounded[T any](ctx context.Context, db *gorm.DB, query func(store.Querier) 
 		return err
 	})
 	return result, err
+}
+
+// DetectsHolders implements store.Admin.
+func (admin) DetectsHolders() bool { return true }
+
+// HasKeysWithoutExpiry implements store.Admin.
+func (a admin) HasKeysWithoutExpiry(ctx context.Context) (bool, error) {
+	query := `SELECT EXISTS (SELECT 1 FROM ` + a.table.Quoted() + ` WHERE expires_at IS NULL)`
+	var found bool
+	if err := forEachRow(ctx, a.pool(), scanInto(&found), query); err != nil {
+		return false, fmt.Errorf("check for keys without an expiry time: %w", err)
+	}
+	return found, nil
+}
+
+// RetentionApplies implements store.Admin.
+func (a admin) RetentionApplies(ctx context.Context, retentions store.Retentions) (bool, error) {
+	retention := retentionOf("$1::text::jsonb")
+	keys := `SELECT 1 FROM ` + a.table.Quoted() + ` WHERE ` + retention + ` > '0' AND `
+	// ORDER BY makes the planner use the index. Otherwise it may scan the table, expecting an early match.
+	const first = ` ORDER BY expires_at, claimed_at LIMIT 1`
+	query := `SELECT coalesce((` + keys + `expires_at IS NULL` + first + `),
+  (` + keys + `expires_at <= now() AND claimed_at > now() - ` + retention + first + `)) IS NOT NULL`
+
+	var applies bool
+	err := forEachRow(ctx, a.pool(), scanInto(&applies), query, canonjson.ASCII(retentions))
+	return applies, statementError("check whether the retention applies to any key", err)
+}
+
+// SetRetention implements store.Admin.
+func (a admin) SetRetention(ctx context.Context, params store.RetentionParams) (store.RetentionResult, error) {
+	expiry := afterClaim(`$3::bigint * interval '1 microsecond'`)
+	const remaining = ` WHERE source = ($1::text::jsonb #>> '{}') AND event_id > ($2::text::jsonb #>> '{}') `
+	query := `WITH part AS (
+  SELECT max(event_id) AS last FROM (SELECT event_id FROM ` + a.table.Quoted() + remaining + `ORDER BY event_id LIMIT $4::bigint) AS keys
+), changed AS (
+  UPDATE ` + a.table.Quoted() + ` SET expires_at = ` + expiry + remaining + `
+  AND event_id <= (SELECT last FROM part) AND expires_at IS DISTINCT FROM ` + expiry + ` RETURNING 1
+)
+SELECT (SELECT count(*) FROM changed), ` + encodedText("last") + ` FROM part`
+	args := []any{canonjson.ASCII(params.Source), canonjson.ASCII(params.AfterEventID), params.Retention.Microseconds(), params.Limit}
+
+	var changed int64
+	var lastEventID base64Bytes
+	if err := forEachRow(ctx, a.pool(), scanInto(&changed, &lastEventID), query, args...); err != nil {
+		return store.RetentionResult{}, statementError("change the retention of keys", err)
+	}
+	return store.RetentionResult{Changed: changed, LastEventID: string(lastEventID)}, nil
+}
+
+// selectHolder describes the holder of a lock, as a line of text and as JSON. Append a condition on the lock.
+// PostgreSQL returns NULL for values that the role may not see.
+const selectHolder = `
+SELECT concat_ws(', ', coalesce('backend ' || l.pid, 'a prepared transaction: see pg_prepared_xacts'), 'role ' || a.usename,
+  'application ' || nullif(a.application_name, ''), a.state, 'started ' || to_char(a.xact_start AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS UTC')),
+  json_build_object('pid', coalesce(l.pid, 0), 'user', coalesce(a.usename, ''), 'application', coalesce(a.application_name, ''),
+    'state', coalesce(a.state, ''), 'since', to_char(a.xact_start AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"'),
+    'prepared', coalesce((SELECT p.gid FROM pg_catalog.pg_prepared_xacts p JOIN pg_catalog.pg_locks x ON x.transactionid = p.transaction
+                          WHERE x.virtualtransaction = l.virtualtransaction AND l.pid IS NULL), ''))::text
+FROM pg_catalog.pg_locks l LEFT JOIN pg_catalog.pg_stat_activity a ON a.pid = l.pid
+WHERE l.granted AND l.database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database()) AND `
+
+// keyHolderQuery finds a transaction by the advisory locks of a key. It misses transactions that other code
+// started, and those that claimed a key without an advisory lock because they had claimed too many.
+var keyHolderQuery = selectHolder + `l.locktype = 'advisory' AND l.objsubid = 1
+  AND (l.classid::bigint << 32 | l.objid::bigint) IN (` + firstLock("pg_catalog.to_regclass($1::text)", "$4::bigint") + `,
+    ` + secondLock("pg_catalog.to_regclass($1::text)", "$2::text", "$3::text") + `) LIMIT 1`
+
+// longHolderQuery finds the oldest transaction that holds any key, if it began more than a minute ago. A lock number
+// does not reveal whether it belongs to a key, so the query uses the table lock that every write holds until its
+// transaction ends.
+const longHolderQuery = selectHolder + `l.relation = pg_catalog.to_regclass($1::text) AND l.mode = 'RowExclusiveLock'
+  AND a.xact_start < now() - interval '1 minute' ORDER BY a.xact_start LIMIT 1`
+
+// Holder implements store.Admin.
+func (a admin) Holder(ctx context.Context, key store.Key) (*store.Holder, error) {
+	return bounded(ctx, a.db, func(q store.Querier) (*store.Holder, error) {
+		return queryHolder(ctx, q, keyHolderQuery, a.table.Quoted(), key.Source, key.EventID, lockNumber(key.Source, key.EventID))
+	})
+}
+
+// queryHolder runs a query that begins with selectHolder. It returns nil if there is no row.
+func queryHolder(ctx context.Context, q store.Querier, query string, args ...any) (*store.Holder, error) {
+	holders, err := collectRows(ctx, q, scanHolder, query, args...)
+	if err != nil {
+		return nil, fmt.Errorf("find the transaction that holds a key: %w", err)
+	}
+	if len(holders) == 0 {
+		return nil, nil
+	}
+	return &holders[0], nil
+}
+
+func scanHolder(rows *sql.Rows) (store.Holder, error) {
+	var description string
+	var object []byte
+	if err := rows.Scan(&description, &object); err != nil {
+		return store.Holder{}, err
+	}
+	var backend struct {
+		PID         int       `json:"pid"`
+		PreparedID  string    `json:"prepared"`
+		User        string    `json:"user"`
+		Application string    `json:"application"`
+		State       string    `json:"state"`
+		TxStart     time.Time `json:"since"`
+	}
+	if err := json.Unmarshal(object, &backend); err != nil {
+		return store.Holder{}, err
+	}
+	return store.Holder{Description: description, Backend: (*store.Backend)(&backend)}, nil
+}
+
+const sessionsQuery = `
+WITH RECURSIVE ` + relationsCTE + `
+SELECT coalesce(l.pid, 0), coalesce(a.usename, '')::text, coalesce(a.application_name, ''), coalesce(a.state, ''),
+       coalesce(extract(epoch FROM clock_timestamp() - a.xact_start), 0)::double precision,
+       coalesce(extract(epoch FROM clock_timestamp() - a.query_start), 0)::double precision,
+       l.holds, l.waits OR l.holds AND coalesce(a.wait_event_type = 'Lock', false)
+FROM (SELECT pid, bool_or(granted AND mode = 'RowExclusiveLock') AS holds, bool_or(NOT granted) AS waits FROM pg_catalog.pg_locks
+      WHERE relation IN (SELECT oid FROM relations) AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())
+      GROUP BY pid, virtualtransaction) AS l
+LEFT JOIN pg_catalog.pg_stat_activity a ON a.pid = l.pid
+WHERE l.holds OR l.waits ORDER BY a.xact_start`
+
+// listSessions returns the transactions that hold keys or wait for the table, oldest first.
+func listSessions(ctx context.Context, q store.Querier, table store.Table) ([]store.Session, error) {
+	sessions, err := collectRows(ctx, q, scanSession, sessionsQuery, table.Quoted())
+	if err != nil {
+		return nil, fmt.Errorf("list the transactions that hold keys or wait for locks: %w", err)
+	}
+	return sessions, nil
+}
+
+func scanSession(rows *sql.Rows) (store.Session, error) {
+	var s store.Session
+	var txSeconds, statementSeconds float64
+	if err := rows.Scan(&s.PID, &s.User, &s.Application, &s.State, &txSeconds, &statementSeconds, &s.HoldsKeys, &s.Waiting); err != nil {
+		return store.Session{}, err
+	}
+	s.TxAge = fromSeconds(txSeconds)
+	s.StatementAge = fromSeconds(statementSeconds)
+	return s, nil
+}
+
+// Every claim time lies between farPast and farFuture.
+var (
+	farPast   = time.Unix(0, 0)
+	farFuture = time.Date(9998, time.January, 1, 0, 0, 0, 0, time.UTC)
+)
+
+// timeText formats a time, or fallback if it is zero, in a form that every DateStyle parses the same way.
+func timeText(at, fallback time.Time) string {
+	if at.IsZero() {
+		at = fallback
+	}
+	return at.UTC().Format("2006-01-02 15:04:05.999999Z")
+}
+
+// unixMicros is a time in microseconds since 1970.
+type unixMicros int64
+
+func (m unixMicros) time() time.Time { return time.UnixMicro(int64(m)).UTC() }
+
+// asUnixMicros returns an expression for a timestamp column as [unixMicros]. It clamps the value, because other code
+// may have written infinity.
+func asUnixMicros(column string) string {
+	return "(extract(epoch FROM greatest('epoch', least('9999-01-01 00:00Z', " + column + "))) * 1000000)::bigint"
+}
+
+func fromSeconds(seconds float64) time.Duration { return time.Duration(seconds * float64(time.Second)) }
+
+// jsonArray encodes a slice that may be nil, which would otherwise be encoded as null.
+func jsonArray(values []string) string {
+	if values == nil {
+		return "[]"
+	}
+	return canonjson.ASCII(values)
+}
+
+// scanEncodedText scans a row whose only column is the result of encodedText.
+func scanEncodedText(rows *sql.Rows) (string, error) {
+	var text base64Bytes
+	err := rows.Scan(&text)
+	return string(text), err
+}
+
+// componentCondition returns the SQL condition for filter.Component, and args with its parameter appended.
+func componentCondition(filter store.Filter, args []any) (string, []any) {
+	if filter.Component == "" {
+		return "true", args
+	}
+	condition := fmt.Sprintf(`strpos(' ' || replace(event_id, '"', ' ') || ' ', $%d::text::jsonb #>> '{}') > 0`, len(args)+1)
+	return condition, append(args, canonjson.ASCII(filter.PaddedComponent()))
+}
+
+// cursorCondition returns the SQL condition for the rows that follow a cursor, and args with its parameters appended.
+func cursorCondition(c store.Cursor, timeColumn string, args []any) (string, []any) {
+	// The first comparison lets the planner use the index on the time column.
+	const format = `%[1]s <= $%[2]d::text::timestamptz
+  AND (%[1]s, source, event_id) < ($%[2]d::text::timestamptz, $%[3]d::text::jsonb #>> '{}', $%[4]d::text::jsonb #>> '{}')`
+	condition := fmt.Sprintf(format, timeColumn, len(args)+1, len(args)+2, len(args)+3)
+	return condition, append(args, timeText(c.Time, farFuture), canonjson.ASCII(c.Key.Source), canonjson.ASCII(c.Key.EventID))
 }

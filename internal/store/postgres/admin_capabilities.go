@@ -1,4 +1,0 @@
-package postgres
-
-// DetectsHolders implements store.Admin.
-func (admin) DetectsHolders() bool { return true }
