@@ -6,6 +6,7 @@ import (
 	"errors"
 	"runtime/pprof"
 	"testing"
+	"time"
 
 	"gorm.io/gorm"
 
@@ -227,5 +228,26 @@ func TestProfilerLabelsArePreserved(t *testing.T) {
 			requireError(t, err, errRollback)
 			assertOrderCount(t, db, "e", 0)
 		})
+	})
+}
+
+// The timeout ends the transaction while the handler is still running. The handler's goroutine must stay linked to it,
+// even without profiler labels, or its next write would commit on the pool.
+func TestTimedOutHandlerWithoutLabelsCannotWrite(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{config: idempotency.Config{HandlerTimeout: 50 * time.Millisecond}})
+		pool, err := db.DB()
+		requireNoError(t, err)
+		_, err = idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
+			pprof.SetGoroutineLabels(context.Background())
+			eventually(t, "the timeout releases the connection", func() bool { return pool.Stats().InUse == 0 })
+			return writeOrder(db)
+		})
+		requireError(t, err, idempotency.ErrHandlerTimeout)
+		assertOrderCount(t, db, "e", 0)
+
+		requireNoError(t, writeOrder(db))
+		assertOrderCount(t, db, "e", 1)
 	})
 }

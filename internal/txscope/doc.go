@@ -16,7 +16,7 @@
 //     from [Detach], which implements WithoutScope, the statement comes from no handler ([FromContext]).
 //  3. Goroutine. If a handler started the goroutine, the statement comes from that handler, unless its context
 //     recognisably belongs to other work (scopeByGoroutine). If the goroutine is running a handler, the statement comes
-//     from it whatever the context (scopeOnStack). Config.ContextOnly disables this rule.
+//     from it whatever the context (runningScope). Config.ContextOnly disables this rule.
 //  4. Same pool. If rule 2 or 3 found a handler, and the handle uses that handler's pool, the statement runs in the
 //     handler's transaction (Router.runInHandlerTx).
 //  5. Another pool or transaction. If rule 2 or 3 found a handler, but the handle uses another pool or is in an
@@ -42,14 +42,14 @@
 //
 //   - route.go applies the rules above. Read it first.
 //   - callbacks.go registers the GORM callbacks that call it, and pool.go handles the calls for which GORM has none.
-//   - context.go has the context keys of rule 2. inherited.go, original_context.go and stack.go implement rule 3.
+//   - context.go has the context keys of rule 2. inherited.go and original_context.go implement rule 3.
 //   - reject.go rejects what a handler must not do, and late.go rejects writes after a handler has failed.
 //
 // The life of a call:
 //
 //   - enter.go decides where a call runs, and scope.go runs its handler.
-//   - registry.go tracks the running handlers and their transactions, keys.go the idempotency keys that they hold, and
-//     reserved_conn.go the single connections that they use.
+//   - registry.go tracks the running handlers, their goroutines and their transactions, keys.go the idempotency keys that
+//     they hold, and reserved_conn.go the single connections that they use.
 //   - transient.go and expired.go keep a handler that ignored a transient error from committing.
 //   - lock.go holds the application's mutexes until the transaction ends, and timeout.go limits a handler's run time.
 //

@@ -21,9 +21,9 @@ import (
 func scopeByGoroutine(ctx context.Context) *Scope {
 	inherited := OwnerOf(sharedtx.Current())
 	if inherited == nil {
-		return scopeOnStack()
+		return runningScope()
 	}
-	if isOtherWork(ctx, inherited.callerLineages()) && scopeOnStack() == nil {
+	if isOtherWork(ctx, inherited.callerLineages()) && runningScope() == nil {
 		return nil
 	}
 	return inherited
@@ -35,13 +35,13 @@ func goroutineScope() *Scope {
 	if subtx := sharedtx.Current(); subtx != nil {
 		return OwnerOf(subtx)
 	}
-	return scopeOnStack()
+	return runningScope()
 }
 
 // inheritedFromGoroutine reports whether the only link between a call and a handler is that the handler started the
 // call's goroutine. Such a call may be meant for another database, or be an independent delivery.
 func inheritedFromGoroutine(ctx context.Context) bool {
-	return !isMarked(ctx) && sharedtx.Current() != nil && scopeOnStack() == nil
+	return !isMarked(ctx) && sharedtx.Current() != nil && runningScope() == nil
 }
 
 // callerLineages returns the lineages of the contexts that this call and the enclosing calls were made with.

@@ -103,7 +103,7 @@ func orphanOf(db *gorm.DB, target *sharedtx.Subtx) (failed failedHandler, isOrph
 	}
 	owner := OwnerOf(target)
 	usesOtherHandlersTx := owner != nil && !target.RolledBack() && !sharedtx.Current().Within(owner.Subtx)
-	runsHandler := scopeOnStack() != nil // pprof.Do with the failed handler's context leaves its labels behind.
+	runsHandler := runningScope() != nil // pprof.Do with the failed handler's context leaves its labels behind.
 	return failed, !usesOtherHandlersTx && !runsHandler
 }
 

@@ -24,7 +24,7 @@ var (
 type hold struct {
 	locker sync.Locker
 	// owner is the goroutine that locked the mutex outside a handler, or that called the delivery. It is 0 if unknown.
-	owner int
+	owner int64
 	// heldOutside reports that the owner is in a critical section outside a handler.
 	heldOutside bool
 	// sections are the critical sections that are running inside handlers.
@@ -39,12 +39,12 @@ type hold struct {
 
 // section is a critical section inside a handler.
 type section struct {
-	goroutine int
+	goroutine int64
 	readOnly  bool
 }
 
 // newHold records a mutex that was just locked. The caller holds mu, as it does for every method of hold.
-func newHold(locker sync.Locker, owner int) *hold {
+func newHold(locker sync.Locker, owner int64) *hold {
 	h := &hold{locker: locker, owner: owner}
 	h.changed.L = &mu
 	holds[locker] = h

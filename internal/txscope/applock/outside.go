@@ -4,7 +4,7 @@ import "sync"
 
 // Lock locks a mutex outside a handler. It records the goroutine, so that the deliveries which this goroutine makes
 // before unlocking can share the mutex.
-func Lock(locker sync.Locker, goroutine int) (unlock func()) {
+func Lock(locker sync.Locker, goroutine int64) (unlock func()) {
 	mutex, readOnly := mutexOf(locker)
 	if unlock := lockRetained(mutex, goroutine); unlock != nil {
 		return unlock
@@ -20,7 +20,7 @@ func Lock(locker sync.Locker, goroutine int) (unlock func()) {
 
 // lockRetained shares a mutex that the goroutine's own open transaction retains from a joined call. Waiting for it
 // would deadlock. It returns nil for any other mutex.
-func lockRetained(mutex sync.Locker, goroutine int) (unlock func()) {
+func lockRetained(mutex sync.Locker, goroutine int64) (unlock func()) {
 	mu.Lock()
 	defer mu.Unlock()
 	for {

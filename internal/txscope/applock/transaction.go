@@ -14,7 +14,7 @@ type Transaction struct {
 // delivery.
 //
 // A read lock takes its RWMutex exclusively: a retained read lock would deadlock with a later write lock.
-func (t *Transaction) Lock(locker sync.Locker, goroutine, caller int) (unlock func()) {
+func (t *Transaction) Lock(locker sync.Locker, goroutine, caller int64) (unlock func()) {
 	mutex, readOnly := mutexOf(locker)
 	mu.Lock()
 	defer mu.Unlock()
@@ -39,7 +39,7 @@ func (t *Transaction) Lock(locker sync.Locker, goroutine, caller int) (unlock fu
 
 // acquire returns a hold on mutex. It shares the hold if the goroutine caller locked the mutex before it called the
 // delivery, and otherwise waits for the mutex. It is called with mu held, and releases mu while it waits.
-func (t *Transaction) acquire(mutex sync.Locker, caller int) *hold {
+func (t *Transaction) acquire(mutex sync.Locker, caller int64) *hold {
 	existing := holds[mutex]
 	heldByCaller := existing != nil && existing.heldOutside && existing.owner == caller
 	if heldByCaller {

@@ -36,7 +36,7 @@ type Subtx struct {
 	// readOnly reports that the transaction was begun as read-only.
 	readOnly bool
 	// goroutine is the ID of the goroutine that began the transaction.
-	goroutine int
+	goroutine int64
 
 	// abortCause is the error that has aborted the subtransaction, if any.
 	abortCause error
@@ -85,7 +85,7 @@ func (s *Subtx) Parent() *Subtx { return s.parent }
 func (s *Subtx) Ended() bool { return s.ended.Load() }
 
 // BeginGoroutine returns the ID of the goroutine that began s. It is 0 for the root.
-func (s *Subtx) BeginGoroutine() int { return s.goroutine }
+func (s *Subtx) BeginGoroutine() int64 { return s.goroutine }
 
 // Within reports whether s is other or one of its descendants. s may be nil.
 func (s *Subtx) Within(other *Subtx) bool {
