@@ -53,8 +53,10 @@
 //   - transient.go and expired.go keep a handler that ignored a transient error from committing.
 //   - lock.go holds the application's mutexes until the transaction ends, and timeout.go limits a handler's run time.
 //
+// internals.go probes what the library uses of Go and GORM beyond their public API.
+//
 // # Imports
 //
-// The package may import GORM, its own subpackages, store, gormconn and sqltext, but not the root package or the store
-// of a particular database.
+// The package may import GORM, its own subpackages, store, gormconn, sqltext and sqltx, but not the root package or the
+// store of a particular database.
 package txscope

@@ -336,9 +336,9 @@ var handlerMutants = []mutant{
 var contextMutants = []mutant{
 	{
 		name:  "handler-inherits-cleared-conditions",
-		file:  "handle.go",
-		old:   "return intField(db, cloneField) != 1",
-		new:   "return true",
+		file:  "internal/sqlconn/gormconn/unexported.go",
+		old:   ".Int() != 1",
+		new:   ".Int() != -1",
 		pkg:   "tests",
 		tests: []string{"TestHandlerTxInheritsSessionState"},
 	},
@@ -452,7 +452,7 @@ var sharedTxMutants = []mutant{
 	},
 }
 
-// connectionMutants cover SQL classification, connection wrappers and pipelining hints.
+// connectionMutants cover SQL classification, connection wrappers, pipelining hints and the probes of runtime internals.
 var connectionMutants = []mutant{
 	{
 		name:  "abort-is-not-transaction-control",
@@ -477,5 +477,70 @@ var connectionMutants = []mutant{
 		new:   "return false",
 		pkg:   "pipeline",
 		tests: []string{"TestDeliveryAddsNoRoundTrips"},
+	},
+	// Each of these simulates a version of Go or GORM in which an internal has changed.
+	{
+		name:  "labels-are-not-set",
+		file:  "internal/txscope/sharedtx/goroutine.go",
+		old:   `pprof.SetGoroutineLabels(pprof.WithLabels(context.Background(), profileLabel))`,
+		new:   `pprof.SetGoroutineLabels(context.Background())`,
+		pkg:   "internal/txscope",
+		tests: []string{"TestNoInternalIsBroken"},
+	},
+	{
+		name:  "context-parent-is-renamed",
+		file:  "internal/txscope/lineage/lineage.go",
+		old:   `name = "c"`,
+		new:   `name = "renamed"`,
+		pkg:   "internal/txscope",
+		tests: []string{"TestNoInternalIsBroken"},
+	},
+	{
+		name:  "context-key-is-renamed",
+		file:  "internal/txscope/lineage/lineage.go",
+		old:   `FieldByName("key")`,
+		new:   `FieldByName("renamed")`,
+		pkg:   "internal/txscope",
+		tests: []string{"TestNoInternalIsBroken"},
+	},
+	{
+		name:  "stack-trace-has-another-format",
+		file:  "internal/txscope/goroutine/goroutine.go",
+		old:   `strings.Cut(trace, " ")`,
+		new:   `strings.Cut(trace, "#")`,
+		pkg:   "internal/txscope",
+		tests: []string{"TestNoInternalIsBroken"},
+	},
+	{
+		name:  "tx-field-is-renamed",
+		file:  "internal/sqlconn/sqltx/sqltx.go",
+		old:   `"releaseConn"`,
+		new:   `"renamed"`,
+		pkg:   "internal/txscope",
+		tests: []string{"TestNoInternalIsBroken"},
+	},
+	{
+		name:  "connector-field-is-renamed",
+		file:  "internal/sqlconn/gormconn/unexported.go",
+		old:   `FieldByName("connector")`,
+		new:   `FieldByName("renamed")`,
+		pkg:   "internal/txscope",
+		tests: []string{"TestNoInternalIsBroken"},
+	},
+	{
+		name:  "clone-field-is-renamed",
+		file:  "internal/sqlconn/gormconn/unexported.go",
+		old:   `FieldByName("clone")`,
+		new:   `FieldByName("renamed")`,
+		pkg:   "internal/txscope",
+		tests: []string{"TestNoInternalIsBroken"},
+	},
+	{
+		name:  "read-locker-has-another-type",
+		file:  "internal/txscope/applock/applock.go",
+		old:   `reflect.TypeFor[*sync.RWMutex]()`,
+		new:   `reflect.TypeFor[*sync.Mutex]()`,
+		pkg:   "internal/txscope",
+		tests: []string{"TestNoInternalIsBroken"},
 	},
 }

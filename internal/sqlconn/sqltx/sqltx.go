@@ -4,7 +4,7 @@
 // it rolls back and releases the connection without accepting another statement, so a session setting cannot be
 // restored. The transaction may be the application's, which rules out beginning it on a *sql.Conn. This package
 // therefore uses three unexported fields of sql.Tx. It checks their types, and does nothing on a Go version where they
-// differ; its tests fail there.
+// differ: see [CanIntercept].
 //
 // Its functions accept a *sql.Tx or a struct that embeds one. Calls for one transaction must not be concurrent.
 //
@@ -50,6 +50,12 @@ func AfterEnd(tx any, fn func()) (registered bool) {
 		registered = true
 	})
 	return registered
+}
+
+// CanIntercept reports whether sql.Tx has the fields that this package needs.
+func CanIntercept() bool {
+	_, ok := fieldsOf(new(sql.Tx))
+	return ok
 }
 
 type readLocker interface {

@@ -95,3 +95,10 @@ func mutexOf(locker sync.Locker) (mutex sync.Locker, readOnly bool) {
 	}
 	return value.Convert(reflect.TypeFor[*sync.RWMutex]()).Interface().(sync.Locker), true
 }
+
+// CanUnwrapReadLocker reports whether mutexOf finds the RWMutex of an RLocker. It panics if the types are unrelated.
+func CanUnwrapReadLocker() bool {
+	original := new(sync.RWMutex)
+	mutex, readOnly := mutexOf(original.RLocker())
+	return readOnly && mutex == sync.Locker(original)
+}

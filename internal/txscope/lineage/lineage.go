@@ -9,6 +9,7 @@ import (
 	"context"
 	"reflect"
 	"slices"
+	"time"
 	"weak"
 )
 
@@ -33,7 +34,7 @@ type node struct {
 	fromServer bool
 }
 
-// probeKey is used only to obtain the type of a value context.
+// probeKey is the key of the value contexts that this package creates to examine their type.
 type probeKey struct{}
 
 var (
@@ -58,7 +59,7 @@ func Of(ctx context.Context) Lineage {
 		lineage.nodes = append(lineage.nodes, node{
 			id:         weak.Make((*byte)(current.UnsafePointer())),
 			hasValue:   hasValue,
-			fromServer: hasValue && hasServerKey(current),
+			fromServer: hasValue && keyPackage(current) == "net/http",
 		})
 	}
 	return lineage
@@ -85,14 +86,29 @@ func parent(ctx reflect.Value) reflect.Value {
 	return wrapped.Elem()
 }
 
-// hasServerKey reports whether the key of a value context has a type from net/http.
-func hasServerKey(valueContext reflect.Value) bool {
+// keyPackage returns the import path of the package that declares the type of a value context's key, or "".
+func keyPackage(valueContext reflect.Value) string {
 	field := valueContext.Elem().FieldByName("key")
 	if field.Kind() != reflect.Interface {
-		return false
+		return ""
 	}
 	key := reflect.Indirect(field.Elem())
-	return key.IsValid() && key.Type().PkgPath() == "net/http"
+	if !key.IsValid() {
+		return ""
+	}
+	return key.Type().PkgPath()
+}
+
+// CanReadContexts reports whether the parent of each kind of standard context, and the key of a value, can be read.
+func CanReadContexts() bool {
+	withValue := context.WithValue(context.Background(), probeKey{}, nil)
+	withCancel, cancel := context.WithCancel(withValue)
+	defer cancel()
+	withTimeout, stop := context.WithTimeout(withCancel, time.Hour)
+	defer stop()
+	findsParents := Of(context.WithoutCancel(withTimeout)).complete
+	findsKey := keyPackage(reflect.ValueOf(withValue)) == reflect.TypeFor[probeKey]().PkgPath()
+	return findsParents && findsKey
 }
 
 // HasValues reports whether the context carries values, or may do so.
