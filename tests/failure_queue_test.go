@@ -368,6 +368,21 @@ func TestDroppedFailuresAreLogged(t *testing.T) {
 	})
 }
 
+// The write is not retried, because a waiting writer would keep the closed pool alive.
+func TestFailureOnAClosedPoolIsDropped(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
+		pool, err := db.DB()
+		requireNoError(t, err)
+		requireError(t, viaDo(db, "e", func(*gorm.DB) error { return errors.Join(pool.Close(), declinedError{}) }), declinedError{})
+		eventually(t, "the failure is dropped", func() bool {
+			return strings.Contains(strings.Join(logs.linesAt("warn"), "\n"), "(1 dropped): sql: database is closed")
+		})
+	})
+}
+
 func TestProcessedEventIsNotListedAsFailed(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -179,6 +179,22 @@ var handlerMutants = []mutant{
 		tests: []string{"TestBlockedFailureWriteKeepsASingleConnectionUsable"},
 	},
 	{
+		name:  "failures-never-share-a-statement",
+		file:  "internal/delivery/failurelog/routing.go",
+		old:   "return d != nil",
+		new:   "return false",
+		pkg:   "internal/delivery/failurelog",
+		tests: []string{"TestLongBurstIsWrittenInSharedStatements"},
+	},
+	{
+		name:  "failure-queue-retains-its-pool",
+		file:  "internal/delivery/failurelog/queue.go",
+		old:   "delete(l.queues, conn)",
+		new:   "",
+		pkg:   "internal/delivery/failurelog",
+		tests: []string{"TestTrimmedRowsAreCounted"},
+	},
+	{
 		name:  "lock-misses-a-context-only-handler",
 		file:  "internal/txscope/lock.go",
 		old:   "s = anyRunningScope()",

@@ -72,7 +72,7 @@ func (f *fake) requireDrained(t *testing.T, written int, warnings ...string) {
 	t.Helper()
 	synctest.Wait()
 	if f.written != written || !slices.EqualFunc(f.warnings, warnings, strings.Contains) {
-		t.Errorf("wrote %d and logged %q, want %d and %q", f.written, f.warnings, written, warnings)
+		t.Errorf("wrote %d and logged %q, want %d and %q", f.written, f.warnings[:min(len(f.warnings), 5)], written, warnings)
 	}
 	if len(f.log.queues) != 0 {
 		t.Error("the log still references an idle pool")
@@ -94,6 +94,31 @@ func TestOverflowIsCounted(t *testing.T) {
 		f.submit(t.Context(), 2)
 		close(unlocked)
 		f.requireDrained(t, maxWriters+maxQueuedFailures, "(7 dropped): the queue is full", "(2 dropped): the queue is full")
+	})
+}
+
+// Each write is slow, as in a busy pool. With a statement per call, the queue would overflow.
+func TestLongBurstIsWrittenInSharedStatements(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const callers = 1000
+		const rounds = 2 * maxQueuedReports / callers
+		f := &fake{onWrite: func(context.Context) error {
+			time.Sleep(callerWait / 2)
+			return nil
+		}}
+		var calls sync.WaitGroup
+		for caller := range callers {
+			calls.Go(func() {
+				for round := range rounds {
+					failure := store.Failure{Key: store.Key{EventID: fmt.Sprint(caller, "-", round)}, Times: 1}
+					f.log.Submit(t.Context(), Report{Table: f, Conn: f, Logger: f, Failures: []store.Failure{failure}})
+				}
+			})
+		}
+		calls.Wait()
+		time.Sleep(queueTimeout)
+		f.requireDrained(t, callers*rounds)
 	})
 }
 

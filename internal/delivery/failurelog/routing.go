@@ -10,7 +10,8 @@ import (
 // maxRoutingKeys bounds the memory used for a driver that keeps reading new context keys.
 const maxRoutingKeys = 64
 
-// routing determines which calls may share a statement.
+// routing determines which calls may share a statement. Sharing keeps the queue from overflowing: in a busy pool, a writer
+// waits for each connection as long as a delivery does, so it must write the failures of many deliveries at a time.
 //
 // A pool may choose the database or schema by context, even a *sql.DB, through its driver's hooks. It can only do so by
 // reading context values. routing records the keys that are read during writes: contexts that have equal values for all
