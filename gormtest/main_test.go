@@ -1,0 +1,9 @@
+package gormtest
+
+import (
+	"testing"
+
+	"github.com/gorm-idempotency/idempotency/internal/testrig/parallel"
+)
+
+func TestMain(m *testing.M) { parallel.Main(m) }
