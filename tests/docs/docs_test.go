@@ -12,6 +12,7 @@ import (
 	"os/exec"
 	"regexp"
 	"strings"
+	"sync"
 	"testing"
 )
 
@@ -93,10 +94,15 @@ func parseGoBlock(fset *token.FileSet, block codeBlock) (*ast.File, error) {
 	return parser.ParseFile(fset, "", packages+function+code+"}; panic(0) }", 0)
 }
 
+// listExports compiles the root module's packages and their dependencies, and lists each with its export data file.
+var listExports = sync.OnceValues(func() ([]byte, error) {
+	return exec.Command("go", "list", "-export", "-deps", "-f", "{{.ImportPath}} {{.Export}}", root+"/...").Output()
+})
+
 // newImporter returns an importer for the root module's packages and their dependencies.
 func newImporter(t *testing.T, fset *token.FileSet) types.Importer {
 	t.Helper()
-	output, err := exec.CommandContext(t.Context(), "go", "list", "-export", "-deps", "-f", "{{.ImportPath}} {{.Export}}", root+"/...").Output()
+	output, err := listExports()
 	requireNoError(t, err)
 	exports := make(map[string]string)
 	for line := range strings.Lines(string(output)) {

@@ -55,7 +55,7 @@ func TestDocsFirstProgram(t *testing.T) {
 		c.Env = append(os.Environ(), "DATABASE_URL="+dsn, "IDEMPOTENCY_SECRET=whsec_1")
 		return c
 	}
-	requireNoError(t, command("go", "build", "-o", filepath.Join(dir, "payments"), file).Run())
+	requireNoError(t, command("go", "build", "-ldflags=-s -w", "-o", filepath.Join(dir, "payments"), file).Run())
 	server := command(filepath.Join(dir, "payments"))
 	requireNoError(t, server.Start())
 	defer func() {

@@ -59,6 +59,7 @@ func TestRunner(t *testing.T) {
 	}
 	for _, test := range tests {
 		t.Run(test.mutant.name, func(t *testing.T) {
+			t.Parallel()
 			var out strings.Builder
 			err := runner{root: repositoryRoot(t), out: &out}.run(t.Context(), []mutant{test.mutant})
 			if (err != nil) != test.wantErr {

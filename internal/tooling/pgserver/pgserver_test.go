@@ -109,7 +109,7 @@ func TestStartHonorsContext(t *testing.T) {
 	silent := filepath.Join(t.TempDir(), "silent")
 	must(t, os.WriteFile(silent, []byte("#!/bin/sh\nexec cat\n"), 0o700))
 	t.Setenv(supervisorEnv, silent)
-	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
 	defer cancel()
 	if _, err := Start(ctx, Options{}); !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("got %v, want context.DeadlineExceeded", err)
