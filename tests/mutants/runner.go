@@ -1,21 +1,25 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
 	"io"
+	"io/fs"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"time"
 )
 
-// workers is the number of mutants that are tested concurrently.
-const workers = 2
+// workers is the number of mutants that are tested concurrently. Some are killed only by a test's timeout, and leave
+// their core idle until then.
+const workers = 3
 
 // Patterns in the output of go test.
 var (
@@ -23,6 +27,11 @@ var (
 	testFailure  = regexp.MustCompile(`(?m)^--- FAIL: (\S+)`)
 	crash        = regexp.MustCompile(`(?m)^(panic|fatal error): .*`) // A test timeout is a panic too.
 )
+
+var testDeclaration = regexp.MustCompile(`(?m)^func (Test\w+)\(t \*testing\.T\)`)
+
+// overlay holds the contents that replace files during a build, by the files' absolute paths.
+type overlay map[string]string
 
 // runner tests mutants and prints a line for each.
 type runner struct {
@@ -61,7 +70,7 @@ func (r runner) checkBaseline(ctx context.Context, mutants []mutant) error {
 		tests[m.suite()] = append(tests[m.suite()], m.tests...)
 	}
 	for s, names := range tests {
-		if log, err := r.goTest(ctx, s, names); err != nil {
+		if log, err := r.goTest(ctx, s, names, overlay{}); err != nil {
 			return fmt.Errorf("the tests in %s fail without a mutation: %w\n%s", s.pkg, err, log)
 		}
 	}
@@ -107,17 +116,11 @@ func (r runner) killAll(ctx context.Context, mutants []mutant) int {
 // kill runs the tests with the mutation applied. It returns the failed test or the panic that killed the mutant, or an
 // error if nothing did.
 func (r runner) kill(ctx context.Context, m mutant) (string, error) {
-	dir, err := os.MkdirTemp("", "mutant")
+	source, err := m.mutatedSource(r.root)
 	if err != nil {
 		return "", err
 	}
-	defer func() { _ = os.RemoveAll(dir) }()
-	overlay, err := r.writeOverlay(dir, m)
-	if err != nil {
-		return "", err
-	}
-
-	log, err := r.goTest(ctx, m.suite(), m.tests, "-overlay", overlay)
+	log, err := r.goTest(ctx, m.suite(), m.tests, overlay{filepath.Join(r.root, m.file): source})
 	if err == nil {
 		return "", fmt.Errorf("SURVIVED: %s: %q", m.file, m.old)
 	}
@@ -133,32 +136,29 @@ func (r runner) kill(ctx context.Context, m mutant) (string, error) {
 	return "", fmt.Errorf("NO TEST RESULT: %w\n%s", err, log)
 }
 
-// writeOverlay writes the mutated source file and an overlay file for it to dir. It returns the overlay file's path.
-func (r runner) writeOverlay(dir string, m mutant) (string, error) {
-	source, err := m.mutatedSource(r.root)
-	if err != nil {
-		return "", err
-	}
-	mutated := filepath.Join(dir, filepath.Base(m.file))
-	if err := os.WriteFile(mutated, []byte(source), 0o600); err != nil {
-		return "", err
-	}
-	config, err := json.Marshal(map[string]map[string]string{"Replace": {filepath.Join(r.root, m.file): mutated}})
-	if err != nil {
-		return "", err
-	}
-	overlay := filepath.Join(dir, "overlay.json")
-	return overlay, os.WriteFile(overlay, config, 0o600)
-}
-
 // goTest runs tests and returns their output. It runs in the package's directory, which may belong to another module.
-func (r runner) goTest(ctx context.Context, s suite, tests []string, flags ...string) (string, error) {
+func (r runner) goTest(ctx context.Context, s suite, tests []string, files overlay) (string, error) {
+	packageDir := filepath.Join(r.root, s.pkg)
 	args := []string{"test", "-count=1", "-vet=off", "-ldflags=-s -w", "-failfast", "-timeout=5m"}
 	if !r.allTests {
 		args = append(args, "-run=^("+strings.Join(tests, "|")+")$")
+		if err := files.omitOtherTests(packageDir, tests); err != nil {
+			return "", err
+		}
 	}
-	command := exec.CommandContext(ctx, "go", append(args, flags...)...)
-	command.Dir = filepath.Join(r.root, s.pkg)
+
+	dir, err := os.MkdirTemp("", "mutant")
+	if err != nil {
+		return "", err
+	}
+	defer func() { _ = os.RemoveAll(dir) }()
+	config, err := files.write(dir)
+	if err != nil {
+		return "", err
+	}
+
+	command := exec.CommandContext(ctx, "go", append(args, "-overlay", config)...)
+	command.Dir = packageDir
 	command.Env = append(command.Environ(), "IDEMPOTENCY_TEST_DATABASES="+s.databases)
 	log, err := command.CombinedOutput()
 	return strings.TrimSpace(string(log)), err
@@ -166,4 +166,46 @@ func (r runner) goTest(ctx context.Context, s suite, tests []string, flags ...st
 
 func (r runner) report(m mutant, elapsed time.Duration, result string) {
 	fmt.Fprintf(r.out, "%-48s %3.0fs  %s\n", m.name, elapsed.Seconds(), result)
+}
+
+// omitOtherTests renames the package's other tests to _. The compiler generates no code for such functions, which saves
+// two thirds of the time to compile a large package of tests.
+func (o overlay) omitOtherTests(packageDir string, tests []string) error {
+	files, err := fs.Glob(os.DirFS(packageDir), "*_test.go")
+	if err != nil {
+		return err
+	}
+	for _, name := range files {
+		file := filepath.Join(packageDir, name)
+		source, err := os.ReadFile(file)
+		if err != nil {
+			return err
+		}
+		content := cmp.Or(o[file], string(source))
+		o[file] = testDeclaration.ReplaceAllStringFunc(content, func(declaration string) string {
+			if slices.Contains(tests, testDeclaration.FindStringSubmatch(declaration)[1]) {
+				return declaration
+			}
+			return "func _(t *testing.T)"
+		})
+	}
+	return nil
+}
+
+// write writes the contents to dir, and returns the path of a configuration file for the -overlay flag.
+func (o overlay) write(dir string) (string, error) {
+	replacements := make(map[string]string)
+	for file, content := range o {
+		replacement := filepath.Join(dir, fmt.Sprintf("%d_%s", len(replacements), filepath.Base(file)))
+		if err := os.WriteFile(replacement, []byte(content), 0o600); err != nil {
+			return "", err
+		}
+		replacements[file] = replacement
+	}
+	config, err := json.Marshal(map[string]map[string]string{"Replace": replacements})
+	if err != nil {
+		return "", err
+	}
+	path := filepath.Join(dir, "overlay.json")
+	return path, os.WriteFile(path, config, 0o600)
 }
