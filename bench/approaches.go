@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"net/http"
 
 	"gorm.io/gorm"
@@ -20,6 +21,8 @@ type idempotentApproach interface {
 	approach
 	// withSlowHandler is like withResponse, but the handler calls work before its write.
 	withSlowHandler(event string, work func()) error
+	// withContext returns a copy whose deliveries use ctx.
+	withContext(ctx context.Context) idempotentApproach
 }
 
 // bareTransaction is the baseline: the write in a transaction, without idempotency.
@@ -38,6 +41,11 @@ type library struct {
 	// name identifies the database and the driver in tables.
 	name string
 	db   *gorm.DB
+}
+
+func (l library) withContext(ctx context.Context) idempotentApproach {
+	l.db = l.db.WithContext(ctx)
+	return l
 }
 
 func (l library) withResponse(event string) error { return defaultHandler.library(l.db)(event) }

@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"context"
 	"crypto/sha256"
 	"errors"
 	"fmt"
@@ -59,6 +60,11 @@ func (s keySQL) forBatch(n int) string {
 type handWritten struct {
 	db  *gorm.DB
 	sql keySQL
+}
+
+func (h handWritten) withContext(ctx context.Context) idempotentApproach {
+	h.db = h.db.WithContext(ctx)
+	return h
 }
 
 func (h handWritten) withoutResponse(event string) error {

@@ -75,12 +75,15 @@ func (b *bench) throughput() (*table, error) {
 // compareThroughput returns the rates of the hand-written SQL and of each library, in that order.
 func (b *bench) compareThroughput(s *fixture, load *backgroundLoad, current scenario) ([][]float64, error) {
 	rateOf := func(name string, a idempotentApproach) variant {
+		// The label separates the approaches in a CPU profile. A handler takes its labels from the delivery's context.
+		labeled := pprof.WithLabels(context.Background(), pprof.Labels("approach", name))
+		deliver := a.withContext(labeled).withResponse
 		return func() (float64, error) {
 			stopScenario, err := current.start(load, a)
 			if err != nil {
 				return 0, err
 			}
-			workers := startWorkers(name, a.withResponse)
+			workers := startWorkers(labeled, deliver)
 			rate := workers.eventsPerSecond(b.window)
 			workers.stopping.Store(true)
 			// The scenario may be blocking the workers, so it ends first.
@@ -111,13 +114,12 @@ type workerGroup struct {
 	delivered atomic.Int64
 }
 
-// startWorkers gives the workers the label "approach", which separates the approaches in a CPU profile.
-func startWorkers(approach string, deliver deliverFunc) *workerGroup {
+// startWorkers starts workers that have the profiler labels of ctx.
+func startWorkers(ctx context.Context, deliver deliverFunc) *workerGroup {
 	w := &workerGroup{}
-	labels := pprof.WithLabels(context.Background(), pprof.Labels("approach", approach))
 	for range throughputWorkers {
 		w.running.Go(func() error {
-			pprof.SetGoroutineLabels(labels)
+			pprof.SetGoroutineLabels(ctx)
 			for !w.stopping.Load() {
 				if err := deliver(newEvent()); err != nil {
 					return err

@@ -12,7 +12,7 @@ import (
 // Each worker finishes a delivery every 125 ms, at times that coincide with neither end of the window.
 func TestRateCountsOnlyTheWindow(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		workers := startWorkers("test", func(string) error {
+		workers := startWorkers(t.Context(), func(string) error {
 			time.Sleep(125 * time.Millisecond)
 			return nil
 		})
