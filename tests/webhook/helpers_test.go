@@ -1,3 +1,5 @@
+// These are the tests of package webhook. They need every database driver, and go mod tidy in an application downloads
+// whatever the tests in a package's own directory import.
 package webhook_test
 
 import (

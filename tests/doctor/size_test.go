@@ -1,3 +1,5 @@
+// These are the tests of package doctor that need every database driver. go mod tidy in an application downloads
+// whatever the tests in a package's own directory import.
 package doctor_test
 
 import (
