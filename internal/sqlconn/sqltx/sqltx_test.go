@@ -1,10 +1,10 @@
 package sqltx_test
 
 import (
+	"context"
 	"database/sql"
+	"database/sql/driver"
 	"testing"
-
-	_ "modernc.org/sqlite"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltx"
 )
@@ -67,10 +67,7 @@ func TestAfterEnd(t *testing.T) {
 
 func begin(t *testing.T) (*sql.DB, *sql.Tx) {
 	t.Helper()
-	pool, err := sql.Open("sqlite", ":memory:")
-	if err != nil {
-		t.Fatal(err)
-	}
+	pool := sql.OpenDB(connector{})
 	t.Cleanup(func() { _ = pool.Close() })
 	tx, err := pool.BeginTx(t.Context(), nil)
 	if err != nil {
@@ -78,3 +75,16 @@ func begin(t *testing.T) (*sql.DB, *sql.Tx) {
 	}
 	return pool, tx
 }
+
+// connector opens connections that can only begin and end transactions. The package depends on database/sql alone, and
+// go mod tidy in an application would download any driver that these tests import.
+type connector struct{ driver.Connector }
+
+func (connector) Connect(context.Context) (driver.Conn, error) { return conn{}, nil }
+
+type conn struct{ driver.Conn }
+
+func (c conn) Begin() (driver.Tx, error) { return c, nil }
+func (conn) Commit() error               { return nil }
+func (conn) Rollback() error             { return nil }
+func (conn) Close() error                { return nil }
