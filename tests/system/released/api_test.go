@@ -7,6 +7,8 @@ import (
 	"io"
 	"os"
 	"os/exec"
+	"path"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -19,41 +21,85 @@ import (
 func TestAPI(t *testing.T) {
 	t.Parallel()
 	var broken []string
-	now := exportedAPI(t, head)
+	now := head.root().exportedAPI(t)
 	for _, v := range released {
-		for _, change := range apidiff.ModuleChanges(exportedAPI(t, v), now).Changes {
-			if !change.Compatible {
-				broken = append(broken, v.name+": "+change.Message)
-			}
-		}
+		broken = append(broken, incompatibilities(v.name, v.root().exportedAPI(t), now)...)
 	}
 	requireOnlyExceptions(t, broken)
 }
 
-// exportedAPI returns the exported API of a version.
-func exportedAPI(t *testing.T, v version) *apidiff.Module {
+// The same applies to each module in contrib/.
+func TestContribAPI(t *testing.T) {
+	t.Parallel()
+	var broken []string
+	compared := 0
+	for _, v := range released {
+		for file := range readFiles(t, v, "contrib/*/go.mod") {
+			dir := path.Dir(file)
+			before := v.nested(dir).exportedAPI(t)
+			now := head.nested(dir).exportedAPI(t)
+			broken = append(broken, incompatibilities(v.name+"/"+dir, before, now)...)
+			compared++
+		}
+	}
+	if compared == 0 {
+		t.Error("no release has a module in contrib/")
+	}
+	requireOnlyExceptions(t, broken)
+}
+
+func incompatibilities(label string, before, now *apidiff.Module) (broken []string) {
+	for _, change := range apidiff.ModuleChanges(before, now).Changes {
+		if !change.Compatible {
+			broken = append(broken, label+": "+change.Message)
+		}
+	}
+	return broken
+}
+
+// goModule is a module of one version.
+type goModule struct {
+	path string
+	// listFlags make go list load that version.
+	listFlags []string
+}
+
+// root returns the root module, with the dependencies that the version's programs were compiled with.
+func (v version) root() goModule {
+	return goModule{path: module, listFlags: []string{"-modfile", v.binDir + ".mod", "-tags", v.buildTags()}}
+}
+
+// nested returns the module in a directory of the version, with its own dependencies.
+func (v version) nested(dir string) goModule {
+	return goModule{path: module + "/" + dir, listFlags: []string{"-C", filepath.Join(v.source, dir)}}
+}
+
+func (m goModule) exportedAPI(t *testing.T) *apidiff.Module {
 	t.Helper()
-	exported := &apidiff.Module{Path: module}
-	compiled, names := loadPackages(t, v)
+	exported := &apidiff.Module{Path: m.path}
+	compiled, names := m.load(t)
 	for _, name := range names {
 		imported, err := compiled.Import(name)
 		requireNoError(t, err)
 		exported.Packages = append(exported.Packages, imported)
 	}
+	if len(exported.Packages) == 0 {
+		t.Fatalf("%s has no public packages", m.path)
+	}
 	return exported
 }
 
-// loadPackages returns the public packages of a version, and an importer for those packages, the packages in others,
-// and their dependencies.
-func loadPackages(t *testing.T, v version, others ...string) (compiled types.Importer, exported []string) {
+// load returns the module's public packages, and an importer for those packages, the packages in others, and their
+// dependencies.
+func (m goModule) load(t *testing.T, others ...string) (compiled types.Importer, exported []string) {
 	t.Helper()
 	list := func(args ...string) string {
-		listed, err := output(exec.Command("go", append([]string{"list", "-modfile", v.binDir + ".mod", "-tags", v.buildTags()}, args...)...))
+		listed, err := output(exec.Command("go", slices.Concat([]string{"list"}, m.listFlags, args)...))
 		requireNoError(t, err)
 		return listed
 	}
 	// The pattern also matches this module's commands. -find ignores their imports, which an old version may lack.
-	exported = strings.Fields(list("-find", "-f", `{{if and .GoFiles (ne .Name "main")}}{{.ImportPath}}{{end}}`, module+"/..."))
+	exported = strings.Fields(list("-find", "-f", `{{if and .GoFiles (ne .Name "main")}}{{.ImportPath}}{{end}}`, m.path+"/..."))
 	exported = slices.DeleteFunc(exported, func(name string) bool { return strings.Contains(name, "/internal/") })
 	files := make(map[string]string)
 	for line := range strings.Lines(list(slices.Concat([]string{"-export", "-deps", "-f", "{{.ImportPath}} {{.Export}}"}, exported, others)...)) {

@@ -19,7 +19,8 @@ import (
 )
 
 // Every command line that a released version documented keeps its exit status and its JSON fields. Each line of
-// lines.txt has an exit status followed by a command line.
+// lines.txt has an exit status followed by a command line. Only the newest release is run, because it passed this test
+// with the earlier ones.
 func TestCommandLines(t *testing.T) {
 	t.Parallel()
 	lines, err := os.ReadFile("lines.txt")
@@ -35,21 +36,53 @@ func TestCommandLines(t *testing.T) {
 			if !strings.Contains(line, "--json") {
 				return
 			}
-			var broken []string
-			for _, v := range released {
-				// A different exit status means that this version does not support the line.
-				if before := execute(t, v, "exec idempotency "+line); before.status == want {
-					broken = append(broken, missingFields(v.name+": ", before.decode(t), now.decode(t))...)
-				}
+			before := execute(t, newestRelease(), "exec idempotency "+line)
+			if before.status != want { // The line is newer than that release.
+				return
 			}
+			broken := missingFields("", before.decode(t), now.decode(t))
 			requireOnlyExceptions(t, slices.DeleteFunc(broken, absentTimeoutCount.MatchString))
 		})
 	}
 }
 
+var (
+	commandList = regexp.MustCompile(`(?m)^[\w ]*Commands:\n((?:  .*\n)+)`)
+	flagNames   = regexp.MustCompile(`(?m)^  (?:(-\w), |    )(--[\w-]+)`)
+)
+
+// Every command and flag in the newest release's help is still in the help, even if no line of lines.txt uses it.
+func TestFlags(t *testing.T) {
+	t.Parallel()
+	before := helpEntries(t, newestRelease())
+	if !slices.Contains(before, "migrate up --table") {
+		t.Fatalf("could not parse the help: got %q", before)
+	}
+	now := helpEntries(t, head)
+	requireOnlyExceptions(t, slices.DeleteFunc(before, func(entry string) bool { return slices.Contains(now, entry) }))
+}
+
+// helpEntries returns each flag of a command and of its subcommands, after the name of its command.
+func helpEntries(t *testing.T, v version, command ...string) (entries []string) {
+	t.Helper()
+	help, err := output(exec.Command(filepath.Join(v.binDir, "idempotency"), append(slices.Clone(command), "--help")...))
+	requireNoError(t, err)
+	for _, names := range flagNames.FindAllStringSubmatch(help, -1) {
+		for _, flag := range strings.Fields(names[1] + " " + names[2]) {
+			entries = append(entries, strings.Join(command, " ")+" "+flag)
+		}
+	}
+	for _, group := range commandList.FindAllStringSubmatch(help, -1) {
+		for line := range strings.Lines(group[1]) {
+			entries = append(entries, helpEntries(t, v, append(slices.Clone(command), strings.Fields(line)[0])...)...)
+		}
+	}
+	return entries
+}
+
 // absentTimeoutCount matches counters that the demo's first event reports only if a duplicate timed out, which can
 // happen on a busy machine.
-var absentTimeoutCount = regexp.MustCompile(`\.events\[0\]\.counts\.(refused|in_flight) was float64, and is <nil>$`)
+var absentTimeoutCount = regexp.MustCompile(`\.events\[0\]\.(counts\.)?(refused|in_flight) was float64, and is <nil>$`)
 
 // missingFields lists the JSON fields that have been removed or have changed their type.
 func missingFields(path string, before, now any) (found []string) {

@@ -61,7 +61,7 @@ func TestExamples(t *testing.T) {
 			imported[strings.Trim(spec.Path.Value, `"`)] = true
 		}
 	}
-	compiled, _ := loadPackages(t, head, slices.Collect(maps.Keys(imported))...)
+	compiled, _ := head.root().load(t, slices.Collect(maps.Keys(imported))...)
 	var broken []string
 	for _, program := range programs {
 		config := types.Config{Importer: compiled, Error: func(err error) {

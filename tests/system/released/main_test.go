@@ -12,6 +12,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/jackc/pgx/v5"
@@ -31,24 +32,45 @@ var (
 	head     version
 )
 
+func newestRelease() version { return released[len(released)-1] }
+
 // TestMain unpacks and builds each version once.
 func TestMain(m *testing.M) {
-	dir, err := os.MkdirTemp("", "released")
-	if err == nil {
-		err = build(dir)
-	}
-	status := 1
-	if err != nil {
+	if err := buildAndRun(m); err != nil {
 		fmt.Fprintln(os.Stderr, err)
-	} else {
-		status = m.Run()
+		os.Exit(1)
 	}
-	_ = os.RemoveAll(dir)
-	os.Exit(status)
+}
+
+// buildAndRun builds in a directory that outlives the run, and locks it until the tests end. Go's build cache includes
+// a package's directory in its key, so a temporary one would compile and link every release again in every run.
+func buildAndRun(m *testing.M) error {
+	parent, err := os.UserCacheDir()
+	if err != nil {
+		return err
+	}
+	dir := filepath.Join(parent, "idempotency-released-test")
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return err
+	}
+	lock, err := os.Open(dir)
+	if err != nil {
+		return err
+	}
+	defer lock.Close()
+	if err := syscall.Flock(int(lock.Fd()), syscall.LOCK_EX); err != nil {
+		return err
+	}
+	if err := build(dir); err != nil {
+		return err
+	}
+	m.Run() // The test binary exits with its status.
+	return nil
 }
 
 // unpackScript extracts the source of a released version.
 const unpackScript = `
+rm -rf "$source"
 mkdir -p "$source"
 git -C ../../.. archive --output "$source.tar" "$name" || {
 	echo "Could not extract release $name. If this clone lacks it, run: git fetch --unshallow --tags" >&2
@@ -57,14 +79,14 @@ git -C ../../.. archive --output "$source.tar" "$name" || {
 tar -x -f "$source.tar" -C "$source"
 `
 
-// buildScript compiles the worker and the CLI. Every version is built with a copy of this module's go.mod that points
-// to the version's sources, so their dependencies are compiled only once. -mod=mod raises the requirements of the copy
-// for a version that needs newer ones.
+// buildScript compiles the worker and the CLI. Every version is built with the requirements of the checkout's root
+// module, so the dependencies that its tests have compiled are reused. -mod=mod raises the requirements for a version that
+// needs newer ones. go build does not link a program that is up to date.
 const buildScript = `
 mkdir -p "$programs"
-cp ../go.mod "$programs.mod"
-cat ../go.sum "$source/go.sum" > "$programs.sum"
-go mod edit -replace "` + module + `=$source" "$programs.mod"
+cp ../../../go.mod "$programs.mod"
+cat ../go.sum ../../../go.sum "$source/go.sum" > "$programs.sum"
+go mod edit -module "` + module + `/tests/system" -require "` + module + `@v0.0.0" -replace "` + module + `=$source" "$programs.mod"
 go build -mod=mod -modfile "$programs.mod" -tags "$tags" -ldflags "-s -w" -o "$programs" ./worker ` + module + `/cmd/idempotency
 `
 
@@ -77,23 +99,25 @@ func build(dir string) error {
 	if err != nil {
 		return err
 	}
-	var group errgroup.Group
-	start := func(v version, script string) {
-		command := exec.Command("sh", "-ec", script)
-		command.Env = append(os.Environ(), "name="+v.name, "source="+v.source, "programs="+v.binDir, "tags="+v.buildTags())
-		group.Go(func() error {
-			_, err := output(command)
-			return err
-		})
-	}
+	// The checkout is built first. Concurrent builds would each compile the dependencies that are not cached yet.
 	head = version{name: "the checkout", source: checkout, binDir: filepath.Join(dir, "current")}
-	start(head, buildScript)
+	if err := head.runScript(buildScript); err != nil {
+		return err
+	}
+	var group errgroup.Group
 	for _, name := range strings.Fields(string(names)) {
 		v := version{name: name, source: filepath.Join(dir, name, "source"), binDir: filepath.Join(dir, name, "programs")}
 		released = append(released, v)
-		start(v, unpackScript+buildScript)
+		group.Go(func() error { return v.runScript(unpackScript + buildScript) })
 	}
 	return group.Wait()
+}
+
+func (v version) runScript(script string) error {
+	command := exec.Command("sh", "-ec", script)
+	command.Env = append(os.Environ(), "name="+v.name, "source="+v.source, "programs="+v.binDir, "tags="+v.buildTags())
+	_, err := output(command)
+	return err
 }
 
 // output runs a command and returns its standard output. The error includes its standard error.

@@ -1,6 +1,7 @@
 package released
 
 import (
+	"encoding/json"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -25,9 +26,17 @@ func eachRelease(t *testing.T, test func(t *testing.T, release, current process)
 	}
 }
 
-// The current code migrates and replays a table that a release created and filled.
+// The current code migrates and replays a table that a release created and filled, and its CLI lists every key.
 func TestUpgradeKeepsKeys(t *testing.T) {
-	eachRelease(t, requireTakeover)
+	eachRelease(t, func(t *testing.T, release, current process) {
+		requireTakeover(t, release, current)
+
+		var listed []any
+		requireNoError(t, json.Unmarshal([]byte(list(t, head, current.db, "--limit", "1000")), &listed))
+		if want := current.db.count(t, "idempotency_keys"); len(listed) != want {
+			t.Errorf("the CLI lists %d keys, want %d", len(listed), want)
+		}
+	})
 }
 
 // A release replays a table that the current code created and filled, so a deploy can be rolled back.
@@ -50,24 +59,26 @@ func requireTakeover(t *testing.T, first, second process) {
 	first.requireReplayed(second.fill("second"))
 }
 
-// A failure that one version recorded on PostgreSQL survives the other version's migrations, and its CLI lists it.
+// A failure that one version recorded survives the other version's migrations, and its CLI lists it.
 func TestUpgradeKeepsFailures(t *testing.T) {
 	t.Parallel()
-	for _, v := range released {
-		if !v.supports("failures") {
-			continue
+	for dialect, create := range databases {
+		for _, v := range released {
+			recordsFailures := v.supports(dialect) && v.supports(dialect+"_failures")
+			if !recordsFailures {
+				continue
+			}
+			t.Run(dialect+"/"+v.name, func(t *testing.T) {
+				t.Parallel()
+				requireFailureKept(t, create(t), v, head)
+				requireFailureKept(t, create(t), head, v)
+			})
 		}
-		t.Run("postgres/"+v.name, func(t *testing.T) {
-			t.Parallel()
-			requireFailureKept(t, v, head)
-			requireFailureKept(t, head, v)
-		})
 	}
 }
 
-func requireFailureKept(t *testing.T, writer, reader version) {
+func requireFailureKept(t *testing.T, db database, writer, reader version) {
 	const id = "evt_failed"
-	db := newPostgres(t)
 	first := process{t: t, version: writer, db: db}
 	first.run("migrate")
 	first.fail(id)
@@ -81,10 +92,16 @@ func requireFailureKept(t *testing.T, writer, reader version) {
 // requireListed checks that a version's CLI lists an event as failed.
 func requireListed(t *testing.T, reader version, db database, id string) {
 	t.Helper()
-	cli := filepath.Join(reader.binDir, "idempotency")
-	listed, err := output(exec.CommandContext(t.Context(), cli, "list", "--failed", "--json", "--dsn", db.dsn))
-	requireNoError(t, err)
-	if !strings.Contains(listed, id) {
+	if listed := list(t, reader, db, "--failed"); !strings.Contains(listed, id) {
 		t.Errorf("%s does not list the failure of %s: %s", reader.name, id, listed)
 	}
+}
+
+// list returns the JSON that a version's CLI prints for the command list.
+func list(t *testing.T, reader version, db database, flags ...string) string {
+	t.Helper()
+	cli := filepath.Join(reader.binDir, "idempotency")
+	listed, err := output(exec.CommandContext(t.Context(), cli, append([]string{"list", "--json", "--dsn", db.dsn}, flags...)...))
+	requireNoError(t, err)
+	return listed
 }

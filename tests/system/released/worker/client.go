@@ -23,6 +23,8 @@ var sources = map[string]idempotency.SourceConfig{
 	"custom": {Digest: idempotency.Digest{Name: "sha512:256", Sum: sha512.Sum512_256}, Retention: 90 * 24 * time.Hour},
 }
 
+var briefWait = idempotency.WithWait(10 * time.Millisecond)
+
 // client combines a kind of connection with a way to call the library. Each client has its own pool and plugin, so
 // that it has to detect the schema itself.
 type client struct {
@@ -89,7 +91,7 @@ func clientPair(name string, newDialector func() gorm.Dialector) []client {
 
 func (c client) do(source, id, body string, handler func(*gorm.DB) error) (result *idempotency.Result, err error) {
 	err = c.call(c.db, func(db *gorm.DB) error {
-		result, err = idempotency.Do(db, source, id, []byte(body), handler, idempotency.WithWait(10*time.Millisecond))
+		result, err = idempotency.Do(db, source, id, []byte(body), handler, briefWait)
 		return err
 	})
 	return result, err

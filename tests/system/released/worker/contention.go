@@ -1,12 +1,14 @@
 package main
 
 import (
+	cryptorand "crypto/rand"
 	"errors"
 	"fmt"
 	"io"
 	"log"
 	"math/rand/v2"
 	"os"
+	"strings"
 	"sync"
 	"time"
 
@@ -15,41 +17,102 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// hold claims an event on each client, prints "claimed", and commits when the standard input is closed.
-func hold(clients []client) error {
+// hold claims an event on each client, after the given number of other events. It prints the events' IDs on one line,
+// and commits when the standard input is closed.
+func hold(clients []client, enter entryPoint, others int) error {
 	release := make(chan struct{})
-	var group sync.WaitGroup
+	var claimed, committed sync.WaitGroup
+	var ids []string
 	for _, c := range clients {
-		group.Go(func() {
-			_, err := c.do("shop", c.name, "", func(*gorm.DB) error {
-				fmt.Fprintln(os.Stdout, "claimed")
+		id := c.name + "-" + token
+		ids = append(ids, id)
+		claimed.Add(1)
+		committed.Go(func() {
+			_, err := enter(c, afterOthers(others, id), only(id, func(tx *gorm.DB, id string) error {
+				err := recordEffect(tx, id)
+				claimed.Done()
 				<-release
-				return nil
-			})
+				return err
+			}))
 			if err != nil {
 				log.Fatal(err)
 			}
 		})
 	}
+	claimed.Wait()
+	fmt.Fprintln(os.Stdout, strings.Join(ids, " "))
 	_, err := io.Copy(io.Discard, os.Stdin)
 	close(release)
-	group.Wait()
+	committed.Wait()
 	return err
 }
 
-// try delivers the events that hold claims on each client, and prints the outcomes.
-func try(clients []client) error {
-	for _, holder := range clients {
+// redeliver delivers each event on each client concurrently, and prints the outcomes. Another event precedes it, so that
+// a batch has more than one.
+func redeliver(clients []client, enter entryPoint, ids []string) {
+	var group sync.WaitGroup
+	for _, id := range ids {
 		for _, c := range clients {
-			result, err := c.do("shop", holder.name, "", func(*gorm.DB) error { return errors.New("the handler ran") })
-			switch {
-			case errors.Is(err, idempotency.ErrInFlight):
-				fmt.Fprintln(os.Stdout, "in flight")
-			case err != nil:
-				return fmt.Errorf("event claimed by client %s, delivered by client %s: %w", holder.name, c.name, err)
-			case result.Replayed:
-				fmt.Fprintln(os.Stdout, "replayed")
+			group.Go(func() {
+				outcomes, err := enter(c, afterOthers(1, id), only(id, recordEffect))
+				switch {
+				case errors.Is(err, idempotency.ErrInFlight):
+					fmt.Fprintln(os.Stdout, "in flight")
+				case err != nil:
+					log.Fatalf("event %s, delivered by client %s: %v", id, c.name, err)
+				case outcomes[1].replayed:
+					fmt.Fprintln(os.Stdout, "replayed")
+				default:
+					fmt.Fprintln(os.Stdout, "processed")
+				}
+			})
+		}
+	}
+	group.Wait()
+}
+
+// afterOthers returns a number of new IDs, followed by id.
+func afterOthers(others int, id string) []string {
+	var ids []string
+	for range others {
+		ids = append(ids, cryptorand.Text())
+	}
+	return append(ids, id)
+}
+
+// only returns a handler that does nothing for other events than the wanted one.
+func only(wanted string, handle handler) handler {
+	return func(tx *gorm.DB, id string) error {
+		if id != wanted {
+			return nil
+		}
+		return handle(tx, id)
+	}
+}
+
+// retrying returns an entry point that repeats a delivery after a temporary error, such as an event in flight.
+func retrying(enter entryPoint) entryPoint {
+	return func(c client, ids []string, handle handler) ([]outcome, error) {
+		for {
+			outcomes, err := enter(c, ids, handle)
+			timedOut := c.db.Statement.Context.Err() != nil
+			if err == nil || timedOut || !idempotency.Retryable(err) {
+				return outcomes, err
 			}
+			time.Sleep(5 * time.Millisecond) // A busy loop would take CPU time from the holder.
+		}
+	}
+}
+
+// race delivers 100 events, 4 at a time. Other processes deliver the same events concurrently.
+func race(c client, enter entryPoint) error {
+	for group := range 25 {
+		var ids []string
+		for i := range 4 {
+			ids = append(ids, fmt.Sprint(group, "-", i))
+		}
+		if _, err := enter(c, ids, recordEffect); err != nil {
+			return fmt.Errorf("events %q: %w", ids, err)
 		}
 	}
 	return nil

@@ -3,33 +3,31 @@
 package main
 
 import (
-	"time"
-
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
 )
 
-func doBatch(c client, source string, ids []string) (claimed []time.Time, err error) {
+// doBatch is the entryPoint that calls DoBatch.
+func doBatch(c client, ids []string, handle handler) (outcomes []outcome, err error) {
 	var events []idempotency.Event
 	for _, id := range ids {
 		events = append(events, idempotency.Event{ID: id, Body: []byte(id)})
 	}
+	handleEach := func(tx *gorm.DB, fresh []idempotency.Event) error {
+		for _, e := range fresh {
+			if err := handle(tx, e.ID); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
 	err = c.call(c.db, func(db *gorm.DB) error {
-		results, err := idempotency.DoBatch(db, source, events, handleBatch)
+		results, err := idempotency.DoBatch(db, queue, events, handleEach, briefWait)
 		for _, result := range results {
-			claimed = append(claimed, result.ClaimedAt)
+			outcomes = append(outcomes, outcome{replayed: result.Replayed, claimedAt: result.ClaimedAt})
 		}
 		return err
 	})
-	return claimed, err
-}
-
-func handleBatch(tx *gorm.DB, fresh []idempotency.Event) error {
-	for _, e := range fresh {
-		if err := recordEffect(tx, e.ID); err != nil {
-			return err
-		}
-	}
-	return nil
+	return outcomes, err
 }

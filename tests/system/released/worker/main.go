@@ -46,9 +46,17 @@ func work(command string, args ...string) error {
 	case "fail":
 		return fail(clients, args[0])
 	case "hold":
-		return hold(clients)
+		return hold(clients, entryPoints[args[0]], 1)
+	case "overflow": // One transaction claims more keys than 1174a79 takes advisory locks for.
+		return hold(clients[1:2], doBatch, 2100)
 	case "try":
-		return try(clients)
+		redeliver(clients, entryPoints[args[0]], args[1:])
+		return nil
+	case "retry":
+		redeliver(clients, retrying(entryPoints[args[0]]), args[1:])
+		return nil
+	case "race":
+		return race(clients[0], retrying(entryPoints[args[0]]))
 	case "batches":
 		return batches(clients[0].db, args[0])
 	}
