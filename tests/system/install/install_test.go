@@ -1,5 +1,6 @@
 // Package install tests that each module in contrib/ installs outside the checkout, and that the program in its README
-// works. The project's URL is mapped to a temporary repository, so the test never contacts GitHub.
+// works. It also measures what the root module makes an application download. The project's URL is mapped to a temporary
+// repository, so the tests never contact GitHub.
 //
 // It may import only the standard library.
 package install
@@ -54,7 +55,7 @@ func TestModuleInstallsAndItsProgramRuns(t *testing.T) {
 	if len(files) == 0 {
 		t.Fatal("found no modules in contrib/")
 	}
-	env := userEnvironment(t, publish(t))
+	env := userEnvironment(t, publish(t), moduleCache(t))
 	for _, file := range files {
 		source := filepath.Dir(file)
 		name := filepath.Base(source)

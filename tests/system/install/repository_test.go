@@ -41,7 +41,7 @@ func publish(t *testing.T) string {
 
 // userEnvironment returns environment variables that make go download the project from repository. They select a
 // separate module cache, which keeps unpublished versions out of the shared one. The shared cache is the first proxy.
-func userEnvironment(t *testing.T, repository string) []string {
+func userEnvironment(t *testing.T, repository, cache string) []string {
 	t.Helper()
 	developer := shell{t: t, dir: checkout}
 	proxies := []string{fileURL(filepath.Join(developer.run("go", "env", "GOMODCACHE"), "cache", "download"))}
@@ -59,7 +59,7 @@ func userEnvironment(t *testing.T, repository string) []string {
 		"GONOPROXY=" + rootModule, // The developer's own value would override GOPRIVATE.
 		"GONOSUMDB=" + rootModule,
 		"GOPROXY=" + strings.Join(proxies, ","),
-		"GOMODCACHE=" + moduleCache(t),
+		"GOMODCACHE=" + cache,
 		// With -trimpath, the build cache does not depend on the directory of the user's module.
 		"GOFLAGS=-modcacherw -trimpath -buildvcs=false",
 		"GOWORK=off",
