@@ -11,9 +11,9 @@ import (
 )
 
 const (
-	// maxPrefixMatches is how many keys a search of the primary key reads. That index is not ordered by time, so they
+	// MaxPrefixMatches is how many keys a search of the primary key reads. That index is not ordered by time, so they
 	// must all be read and sorted.
-	maxPrefixMatches = 5000
+	MaxPrefixMatches = 5000
 
 	// bodyPrefixBytes is the length of store.KeySummary.BodyPrefix.
 	bodyPrefixBytes = 240
@@ -25,6 +25,11 @@ var searchWindows = []int{2_000, 18_000, 80_000}
 
 // ListKeys implements store.Admin. The table has indexes on the key and on the claim time, but none for substrings.
 func (a Admin) ListKeys(ctx context.Context, filter store.Filter) (store.KeyPage, error) {
+	return a.SearchKeys(ctx, filter, searchWindows)
+}
+
+// SearchKeys is ListKeys with the given sizes of search windows.
+func (a Admin) SearchKeys(ctx context.Context, filter store.Filter, windows []int) (store.KeyPage, error) {
 	if filter.Limit <= 0 {
 		return store.KeyPage{}, nil
 	}
@@ -36,7 +41,7 @@ func (a Admin) ListKeys(ctx context.Context, filter store.Filter) (store.KeyPage
 		if err != nil || conclusive {
 			return store.KeyPage{Keys: keys}, err
 		}
-		return r.searchNewest(filter, searchWindows)
+		return r.searchNewest(filter, windows)
 	})
 }
 
@@ -58,7 +63,7 @@ func (r Reader) searchPrimaryKey(filter store.Filter) (keys []store.KeySummary, 
 	}
 
 	near := isAmong("source", sources).and(eventIDStartsWith(filter.EventID))
-	count, err := r.countUpTo(ForcePrimaryKey, near, maxPrefixMatches+1)
+	count, err := r.countUpTo(ForcePrimaryKey, near, MaxPrefixMatches+1)
 	if err != nil {
 		return nil, false, err
 	}
@@ -67,9 +72,9 @@ func (r Reader) searchPrimaryKey(filter store.Filter) (keys []store.KeySummary, 
 			return nil, false, nil
 		}
 		near = isAmong("source", sources)
-		count, err = r.countUpTo(ForcePrimaryKey, near, maxPrefixMatches+1)
+		count, err = r.countUpTo(ForcePrimaryKey, near, MaxPrefixMatches+1)
 	}
-	if err != nil || count > maxPrefixMatches {
+	if err != nil || count > MaxPrefixMatches {
 		return nil, false, err
 	}
 	keys, err = r.searchAmong(near, filter)
@@ -84,7 +89,7 @@ func (r Reader) searchAmong(near Condition, filter store.Filter) ([]store.KeySum
 	return r.summarize(filter, Query{
 		Operation: "search by key",
 		SQL:       "SELECT source, event_id FROM (" + nearKeys + ") AS near WHERE " + where.SQL + newestFirst("claimed_at") + " LIMIT ?",
-		Args:      slices.Concat(near.ArgsWith(2*maxPrefixMatches), where.ArgsWith(filter.Limit)),
+		Args:      slices.Concat(near.ArgsWith(2*MaxPrefixMatches), where.ArgsWith(filter.Limit)),
 	})
 }
 

@@ -12,10 +12,10 @@ import (
 )
 
 const (
-	// maxRetentionBatch is the maximum number of keys that one transaction updates. The transaction blocks duplicates
+	// MaxRetentionBatch is the maximum number of keys that one transaction updates. The transaction blocks duplicates
 	// of those keys on MySQL, and all new events on SQLite. MariaDB would turn an IN list of 1000 values into a
 	// subquery, which may lock other keys.
-	maxRetentionBatch = 900
+	MaxRetentionBatch = 900
 
 	// A batch that hits a lock is rolled back and retried after retentionLockPause, for up to retentionLockWait.
 	retentionLockPause = 50 * time.Millisecond
@@ -52,7 +52,7 @@ func (a Admin) UpdateRetention(ctx context.Context, params store.RetentionParams
 	query := Query{
 		Operation: "find the keys of a source",
 		SQL:       "SELECT event_id FROM " + a.Keys.Name + ForcePrimaryKey + " WHERE source = ? AND event_id > ? ORDER BY event_id LIMIT ?",
-		Args:      []any{params.Source, params.AfterEventID, min(max(params.Limit, 0), maxRetentionBatch)},
+		Args:      []any{params.Source, params.AfterEventID, min(max(params.Limit, 0), MaxRetentionBatch)},
 	}
 	eventIDs, err := Read(ctx, a, func(r Reader) ([]string, error) { return collectRows(r, query, scanString) })
 	if err != nil || len(eventIDs) == 0 {
