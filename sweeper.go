@@ -26,6 +26,9 @@ const (
 // firstRetryDelay is how long Run waits after the first of a series of failed sweeps.
 const firstRetryDelay = time.Second
 
+// maxRestartDelay is how long Run may keep resuming at its cursor before it starts from the beginning again.
+const maxRestartDelay = time.Hour
+
 // SweeperConfig configures a [Sweeper]. It controls the pace of a sweep, not which keys are deleted. The zero value is
 // ready to use. In each field, 0 selects the default, and a negative value is rejected.
 type SweeperConfig struct {
@@ -60,11 +63,18 @@ type Sweeper struct {
 	store  store.Store
 	sweep  store.Sweep
 
-	// running is a lock that allows one run at a time. It is a channel so that a context can cancel the wait.
+	// running is a lock that allows one run at a time, and guards the fields below. It is a channel so that a context can
+	// cancel the wait.
 	running chan struct{}
 
-	// caughtUp reports that the latest run left no work. It is guarded by running.
+	// caughtUp reports that the latest run left no work.
 	caughtUp bool
+
+	// passes counts the runs that have caught up, since the latest restart by Sweep or SweepOnce.
+	passes int64
+
+	// restartedAt is when the cursor was last at the beginning.
+	restartedAt time.Time
 }
 
 // SweepReport is the result of one sweep.
@@ -114,12 +124,13 @@ func NewSweeper(db *gorm.DB, config SweeperConfig) (*Sweeper, error) {
 	db = db.Session(&gorm.Session{NewDB: true})
 	sweep := keys.NewSweep(p.retention, txRunner(db, keys))
 	return &Sweeper{
-		plugin:  p,
-		db:      db,
-		config:  config,
-		store:   keys,
-		sweep:   sweep,
-		running: make(chan struct{}, 1),
+		plugin:      p,
+		db:          db,
+		config:      config,
+		store:       keys,
+		sweep:       sweep,
+		running:     make(chan struct{}, 1),
+		restartedAt: time.Now(),
 	}, nil
 }
 
@@ -226,8 +237,8 @@ func (s *Sweeper) SweepOnce(ctx context.Context) (int64, error) {
 // A sweep skips keys that are locked, or protected by Config.Retention. On PostgreSQL it also skips keys that a foreign
 // key references; on MySQL and SQLite, such a foreign key fails the sweep unless it has an ON DELETE action.
 //
-// Each call resumes where the previous one stopped, or restarts from the beginning if that one caught up. On PostgreSQL
-// and MySQL, [Sweeper.Run] always resumes, and revisits skipped keys about once an hour.
+// Each call resumes where the previous one stopped, or restarts from the beginning if that one caught up.
+// [Sweeper.Run] usually resumes, and revisits skipped keys about once an hour, or more often when it has just started.
 //
 // Sweep returns [ErrSchema], before deleting anything, if the table is not an idempotency key table. It also returns
 // context and database errors.
@@ -235,13 +246,31 @@ func (s *Sweeper) Sweep(ctx context.Context) (SweepReport, error) {
 	return s.continueOrRestart(ctx, s.config.MaxBatches)
 }
 
-// resume sweeps from where the latest run ended.
+// resume sweeps from where the latest run ended, unless a restart is due.
 func (s *Sweeper) resume(ctx context.Context) (sweepResult, error) {
 	if err := s.lock(ctx); err != nil {
 		return sweepResult{}, err
 	}
 	defer s.unlock()
+	if s.caughtUp && s.isRestartDue() {
+		s.restart()
+	}
 	return s.run(ctx, s.config.MaxBatches)
+}
+
+// isRestartDue reports whether Run starts from the beginning, to revisit the keys that were locked, protected or
+// backdated. That reads the index entries of deleted keys, which stay while an older snapshot is open, so it is rare.
+//
+// It also restarts after 1, 2, 4, ... passes, so that a new sweeper with a short interval, as in an application's test,
+// soon finds a backdated key.
+func (s *Sweeper) isRestartDue() bool {
+	isPowerOfTwo := s.passes&(s.passes-1) == 0
+	return isPowerOfTwo || time.Since(s.restartedAt) >= maxRestartDelay
+}
+
+func (s *Sweeper) restart() {
+	s.sweep.ResetCursor()
+	s.restartedAt = time.Now()
 }
 
 // continueOrRestart sweeps. If the latest run caught up, it starts from the beginning, because keys may have been
@@ -252,7 +281,8 @@ func (s *Sweeper) continueOrRestart(ctx context.Context, maxBatches int) (SweepR
 	}
 	defer s.unlock()
 	if s.caughtUp {
-		s.sweep.ResetCursor()
+		s.passes = 0
+		s.restart()
 	}
 	result, err := s.run(ctx, maxBatches)
 	return result.SweepReport, err
@@ -307,6 +337,7 @@ func (s *Sweeper) run(ctx context.Context, maxBatches int) (report sweepResult, 
 			report.Batches++
 		}
 		if !result.More {
+			s.passes++
 			report.CaughtUp = true
 			return report, nil
 		}

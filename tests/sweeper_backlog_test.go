@@ -7,6 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"gorm.io/gorm"
+
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
@@ -107,6 +109,29 @@ func TestSweepAfterRunFindsBackdatedKeys(t *testing.T) {
 		requireNoError(t, sweeper.Run(ctx))
 		insertKeys(t, db, "s", 1, 60*day, 50*day)
 		requireSwept(t, sweeper, 1)
+	})
+}
+
+// Run finds a key that expires before the position where its passes resume.
+func TestSweeperRunRevisitsEarlierKeys(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), longTimeout)
+		defer cancel()
+		var db *gorm.DB
+		sweeps := 0
+		observe := func(_ context.Context, swept idempotency.Observation) {
+			sweeps++
+			if sweeps == 5 {
+				insertKeys(t, db, "s", 1, 60*day, 50*day)
+			}
+			if swept.Count > 0 || sweeps == 10 {
+				cancel()
+			}
+		}
+		db = openDB(t, dbOptions{config: idempotency.Config{Observe: observe}})
+		requireNoError(t, newSweeper(t, db, idempotency.SweeperConfig{Interval: time.Millisecond}).Run(ctx))
+		assertKeyCount(t, db, "s", 0)
 	})
 }
 

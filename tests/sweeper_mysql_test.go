@@ -133,31 +133,6 @@ func assertSteady(t *testing.T, early, late []int64) {
 	}
 }
 
-// Run finds a key that expires before the position where its passes resume.
-func TestSweeperRunRevisitsEarlierKeys(t *testing.T) {
-	t.Parallel()
-	for _, database := range []testdb.Capability{testdb.MySQL, testdb.SQLite} {
-		testdb.Each(t, func(t *testing.T) {
-			ctx, cancel := context.WithTimeout(t.Context(), longTimeout)
-			defer cancel()
-			var db *gorm.DB
-			sweeps := 0
-			observe := func(_ context.Context, swept idempotency.Observation) {
-				sweeps++
-				if sweeps == 5 {
-					insertKeys(t, db, "s", 1, 60*day, 50*day)
-				}
-				if swept.Count > 0 || sweeps == 10 {
-					cancel()
-				}
-			}
-			db = openDB(t, dbOptions{config: idempotency.Config{Observe: observe}})
-			requireNoError(t, newSweeper(t, db, idempotency.SweeperConfig{Interval: time.Millisecond}).Run(ctx))
-			assertKeyCount(t, db, "s", 0)
-		}, database)
-	}
-}
-
 // With innodb_lock_wait_timeout = 0, MariaDB's SKIP LOCKED fails if it skips the only row of a statement. MySQL raises
 // the value to 1.
 func TestSweepSkipsLockedKeyWithoutLockWait(t *testing.T) {

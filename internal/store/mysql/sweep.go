@@ -11,10 +11,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
-// maxSweepRestartDelay makes restarts rare. InnoDB keeps the index entries of deleted rows while any older snapshot is
-// open, such as a backup's, and a pass from the beginning reads all of them.
-const maxSweepRestartDelay = time.Hour
-
 // allowSkipLocked precedes a statement with SKIP LOCKED. If the session's lock wait is zero, MariaDB can fail with error
 // 1180 instead of skipping a row.
 const allowSkipLocked = "/*M! SET STATEMENT innodb_lock_wait_timeout = 1 FOR*/ "
@@ -25,7 +21,6 @@ func (s *Store) NewSweep(retention store.RetentionPolicy, runInTx store.TxRunner
 		Retention:       retention,
 		RunInTx:         runInTx,
 		Clock:           timeAgo,
-		MaxRestartDelay: maxSweepRestartDelay,
 		CheckSchema:     s.CheckSchema,
 		FindIndex:       s.findExpiryIndex,
 		Prefixed:        func(expression string) string { return "CONCAT('.', " + expression + ")" },

@@ -5,7 +5,6 @@ import (
 	"maps"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
@@ -18,10 +17,6 @@ type SweepParams struct {
 	Retention store.RetentionPolicy
 	RunInTx   store.TxRunner
 	Clock     Clock
-
-	// MaxRestartDelay is how long passes may resume where the last one ended, before one starts from the beginning and
-	// revisits the keys that were locked or protected. With zero, every pass starts from the beginning.
-	MaxRestartDelay time.Duration
 
 	// CheckSchema is store.Store.CheckSchema.
 	CheckSchema func(ctx context.Context, e store.Executor) error
@@ -54,29 +49,13 @@ type sweep struct {
 
 	// cursor moves only after a batch has committed.
 	cursor cursor
-
-	// passes counts the finished passes since ResetCursor.
-	passes      int64
-	restartedAt time.Time
 }
 
 // NewSweep returns a sweep of the table.
-func (t Table) NewSweep(params SweepParams) store.Sweep {
-	s := &sweep{SweepParams: params, table: t}
-	s.ResetCursor()
-	return s
-}
+func (t Table) NewSweep(params SweepParams) store.Sweep { return &sweep{SweepParams: params, table: t} }
 
 // ResetCursor implements store.Sweep.
-func (s *sweep) ResetCursor() {
-	s.passes = 0
-	s.restart()
-}
-
-func (s *sweep) restart() {
-	s.cursor = cursor{}
-	s.restartedAt = time.Now()
-}
+func (s *sweep) ResetCursor() { s.cursor = cursor{} }
 
 // Prepare implements store.Sweep.
 func (s *sweep) Prepare(ctx context.Context) error {
@@ -89,7 +68,7 @@ func (s *sweep) Prepare(ctx context.Context) error {
 			return s.table.WrapError("find the index on expires_at", err)
 		}
 		if !slices.Equal(index.RowID, s.index.RowID) {
-			s.restart()
+			s.ResetCursor()
 		}
 		s.index = index
 		return nil
@@ -98,9 +77,6 @@ func (s *sweep) Prepare(ctx context.Context) error {
 
 // Delete implements store.Sweep.
 func (s *sweep) Delete(ctx context.Context, limit int64) (store.SweepResult, error) {
-	if s.cursor.atEnd && s.isRestartDue() {
-		s.restart()
-	}
 	for {
 		result, err := s.deleteNext(ctx, limit)
 		switch {
@@ -116,14 +92,6 @@ func (s *sweep) Delete(ctx context.Context, limit int64) (store.SweepResult, err
 			return result, nil
 		}
 	}
-}
-
-// isRestartDue reports whether the next pass starts from the beginning. It does after MaxRestartDelay, and also after
-// 1, 2, 4, ... passes. That at most doubles the reads of a steady sweep, and a newly started sweeper with a short
-// interval, as in an application's test, soon finds a backdated key.
-func (s *sweep) isRestartDue() bool {
-	isPowerOfTwo := s.passes&(s.passes-1) == 0
-	return isPowerOfTwo || time.Since(s.restartedAt) >= s.MaxRestartDelay
 }
 
 // deleteNext deletes those of the next limit deletable keys that are not locked, and moves the cursor past all of them.
@@ -142,9 +110,6 @@ func (s *sweep) deleteNext(ctx context.Context, limit int64) (store.SweepResult,
 		return store.SweepResult{}, err
 	}
 	s.cursor = next
-	if next.atEnd {
-		s.passes++
-	}
 	return store.SweepResult{Deleted: deleted, More: !next.atEnd}, nil
 }
 

@@ -16,7 +16,6 @@ func (s *Store) NewSweep(retention store.RetentionPolicy, runInTx store.TxRunner
 		Retention:       retention,
 		RunInTx:         runInTx,
 		Clock:           timeAgo,
-		MaxRestartDelay: 0, // Deleted rows leave the index immediately.
 		CheckSchema:     s.CheckSchema,
 		FindIndex:       s.findExpiryIndex,
 		Prefixed:        func(expression string) string { return "'.' || " + expression },
