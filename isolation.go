@@ -58,7 +58,7 @@ func (c *call) mayLowerIsolation() bool {
 
 // warnOfLoweredIsolation logs, once per pool, that a locking read ran below the connection's own level.
 func (c *call) warnOfLoweredIsolation(ctx context.Context) {
-	if _, checked := c.plugin.isolationChecked.LoadOrStore(gormconn.PoolOf(c.db), true); checked {
+	if checked := c.plugin.isolationChecked.Swap(gormconn.PoolOf(c.db), true); checked {
 		return
 	}
 	var level string

@@ -10,6 +10,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
 	"github.com/gorm-idempotency/idempotency/internal/delivery/failurelog"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/poolmap"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/backends"
 	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
@@ -40,7 +41,7 @@ type Plugin struct {
 	warnedOfSources sync.Map
 
 	// isolationChecked holds the pools whose isolation level has been compared with the default.
-	isolationChecked sync.Map
+	isolationChecked poolmap.Map[bool]
 
 	warnedOfAmbiguousWrite atomic.Bool
 }

@@ -3,12 +3,12 @@ package sqlbase
 import (
 	"context"
 	"database/sql"
-	"sync"
 	"time"
 
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/poolmap"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -38,7 +38,7 @@ func (t Table) FindProblems(ctx context.Context, e store.Executor, query string,
 // collation that treats two event IDs as equal.
 //
 // The zero value is ready for use. It is safe for concurrent use.
-type CheckedPools struct{ pools sync.Map }
+type CheckedPools struct{ pools poolmap.Map[Server] }
 
 // Ensure calls check unless that has already succeeded for pool.
 func (c *CheckedPools) Ensure(pool gorm.ConnPool, check func() error) error {
@@ -68,7 +68,7 @@ func (c *CheckedPools) EnsureServer(pool gorm.ConnPool, check func() (Server, er
 	if err != nil {
 		return Server{}, err
 	}
-	c.pools.Store(pool, server)
+	c.pools.Swap(pool, server)
 	return server, nil
 }
 
@@ -77,7 +77,5 @@ func (c *CheckedPools) Server(pool gorm.ConnPool) (server Server, checked bool) 
 	if gormconn.CheckComparable(pool) != nil {
 		return Server{}, false
 	}
-	value, _ := c.pools.Load(pool)
-	server, checked = value.(Server)
-	return server, checked
+	return c.pools.Load(pool)
 }
