@@ -1,9 +1,8 @@
 package gormtest
 
 import (
+	"database/sql/driver"
 	"errors"
-	"fmt"
-	"strings"
 
 	"github.com/DATA-DOG/go-sqlmock"
 
@@ -73,7 +72,7 @@ func (s *sqliteScript) rejectClaim(digest sqlmock.Argument, err error) {
 
 func (s *sqliteScript) claim(digest sqlmock.Argument) *sqlmock.ExpectedExec {
 	return s.handle.exec(sqlite.InsertStatement(s.table, 1)).
-		WithArgs(s.source, s.eventID, s.digestArgument(digest), sqlmock.AnyArg(), nil, sqlmock.AnyArg())
+		WithArgs(s.source, s.eventID, s.digestArgument(digest), sqlmock.AnyArg(), sqlmock.AnyArg())
 }
 
 func (s *sqliteScript) checkTxOpen() {
@@ -89,19 +88,12 @@ func (s *sqliteScript) rollBack() {
 	s.call.rollBack()
 }
 
-// commit also expects the rollback of the empty transaction that the commit statement begins.
-func (s *sqliteScript) commit() {
-	s.handle.exec(sqlite.CommitStatement)
-	s.handle.mock.ExpectRollback()
-}
-
-// failCommit leaves the transaction open after a lock or a deferred constraint, as SQLite does. Any other error ends
-// the transaction, so that its outcome is unknown.
+// failCommit also expects the plugin to roll back a transaction that may have stayed open. It has not, so the error
+// alone determines whether the outcome is known.
 func (s *sqliteScript) failCommit(err error) {
-	s.handle.exec(sqlite.CommitStatement).WillReturnError(err)
-	rollback := s.handle.mock.ExpectRollback()
-	staysOpen := sqlite.IsLocked(err) || strings.Contains(fmt.Sprint(err), "constraint failed")
-	if !staysOpen {
-		rollback.WillReturnError(errSQLiteNoTransaction)
+	s.call.failCommit(err)
+	closesConnection := errors.Is(err, driver.ErrBadConn)
+	if !closesConnection {
+		s.handle.exec(sqlite.RollbackStatement).WillReturnError(errSQLiteNoTransaction)
 	}
 }

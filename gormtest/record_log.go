@@ -78,7 +78,7 @@ func (r *Recorder) recordSQL(conn uint32, text string) {
 		return
 	case strings.HasPrefix(text, "begin"): // pgx appends the transaction's options.
 		text = textBegin
-	case text == "commit", text == "COMMIT; BEGIN": // The library commits with the latter on SQLite.
+	case text == "commit":
 		text = textCommit
 		r.releaseKey(conn)
 	case text == "rollback":

@@ -11,13 +11,18 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// writeTx is a transaction that may write. It releases its connection in Rollback, which is how it ends even after a
-// commit: see commitAndRelease.
+// writeTx is a transaction that may write. It keeps its connection until commitAndRelease or Rollback returns.
 type writeTx struct {
 	transaction
 
+	// origin is where the transaction began: a *sql.Conn, or an application's own pool type.
+	origin gorm.ConnPool
+
 	// ownedConn is the connection that was taken from the pool. It is nil if the connection is the caller's.
 	ownedConn *sql.Conn
+
+	// stopWatching keeps the end of the context from rolling back. It returns false if that is too late.
+	stopWatching func() bool
 }
 
 // transaction is a *sql.Tx, or an application's own type.
@@ -45,7 +50,8 @@ func beginWrite(ctx context.Context, pool gorm.ConnPool) (*writeTx, error) {
 		return nil, recognize(err)
 	}
 	w.transaction = gormconn.Unwrap(begun).(transaction)
-	context.AfterFunc(ctx, func() { _ = w.Rollback() })
+	w.origin = gormconn.Unwrap(pool)
+	w.stopWatching = context.AfterFunc(ctx, func() { _ = w.Rollback() })
 	return w, nil
 }
 
@@ -55,34 +61,31 @@ func (w *writeTx) Rollback() error {
 	return w.transaction.Rollback()
 }
 
-// commitAndRelease sends COMMIT as a statement. A COMMIT that fails may leave the transaction open, and after
-// sql.Tx.Commit the connection would return to the pool in that state. Here a rollback follows in either case: it ends
-// that transaction, or the empty one that CommitStatement begins.
+// commitAndRelease commits. An error means that nothing was committed, unless it wraps store.ErrOutcomeUnknown.
 //
-// An error means that nothing was committed, unless it wraps store.ErrOutcomeUnknown.
+// SQLite keeps a transaction open if its commit fails on a lock or a deferred constraint. database/sql considers it
+// ended, and not every driver rolls it back. So that happens here, before the connection returns to the pool.
 func (w *writeTx) commitAndRelease() error {
-	_, err := w.ExecContext(context.Background(), CommitStatement)
-	if err == nil {
-		return w.endEmptyTx()
+	if !w.stopWatching() {
+		return fmt.Errorf("idempotency: before the commit: %w", sql.ErrTxDone)
 	}
-	wasStillOpen := w.Rollback() == nil
-	if wasStillOpen {
+	defer w.releaseConn()
+	err := w.Commit()
+	if err == nil {
+		return nil
+	}
+	wasStillOpen := w.rollBackFailedCommit() == nil
+	if wasStillOpen || isRejectedCommit(err) {
 		return fmt.Errorf("idempotency: commit: %w", recognize(err))
 	}
 	return fmt.Errorf("%w: %w", store.ErrOutcomeUnknown, err)
 }
 
-// endEmptyTx ends the transaction that CommitStatement begins. An application's own transaction type may have hooks, so
-// it must see a Commit.
-func (w *writeTx) endEmptyTx() error {
-	defer func() { _ = w.Rollback() }()
-	if _, isPlain := w.transaction.(*sql.Tx); isPlain {
-		return nil
-	}
-	if err := w.Commit(); err != nil {
-		return fmt.Errorf("%w: %w", store.ErrOutcomeUnknown, err)
-	}
-	return nil
+// rollBackFailedCommit returns an error if the transaction had already ended.
+func (w *writeTx) rollBackFailedCommit() error {
+	_ = w.transaction.Rollback() // An application's own transaction type may have failed before it reached the driver.
+	_, err := w.origin.ExecContext(context.Background(), RollbackStatement)
+	return err
 }
 
 func (w *writeTx) releaseConn() {

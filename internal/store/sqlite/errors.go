@@ -61,6 +61,9 @@ func IsLocked(err error) bool { return Dialect{}.IsLockTimeout(recognize(err)) }
 
 func isDuplicate(err error) bool { return containsText(err, "UNIQUE constraint failed") }
 
+// isRejectedCommit reports whether SQLite has declined a commit, which then had no effect.
+func isRejectedCommit(err error) bool { return IsLocked(err) || containsText(err, "constraint failed") }
+
 // isMissingObject needs the text because these errors have no result code of their own.
 func isMissingObject(err error) bool {
 	return containsText(err, "no such table", "no such column", "has no column named")
