@@ -19,27 +19,23 @@ const (
 	erPacketTooLarge errorNumber = 1153
 )
 
-// withSizeLimit calls complete, which stores the response, unless that would exceed max_allowed_packet.
+// checkResponseSize returns an error if storing a response of the given size would exceed max_allowed_packet.
 //
 // The server closes the connection after an oversized packet, often before its error has arrived. That looks like a
 // transient failure, and rolls back a caller's transaction. So a large response is checked before it is sent.
-func (t *tx) withSizeLimit(key store.Key, response store.Response, complete func() error) error {
-	size := responseSize(response)
-	if size >= largeResponse {
-		var limit int
-		scan := func(rows *sql.Rows) error { return rows.Scan(&limit) }
-		if err := t.executor().Query(t.ctx, scan, "SELECT @@max_allowed_packet"); err != nil {
-			return wrapError("read max_allowed_packet", err)
-		}
-		if size+len(key.Source)+len(key.EventID)+packetOverhead > limit {
-			return responseTooLarge(size)
-		}
+func (t *tx) checkResponseSize(key store.Key, size int) error {
+	if size < largeResponse {
+		return nil
 	}
-	err := complete()
-	if hasNumber(recognize(err), erPacketTooLarge) {
+	var limit int
+	scan := func(rows *sql.Rows) error { return rows.Scan(&limit) }
+	if err := t.executor().Query(t.ctx, scan, "SELECT @@max_allowed_packet"); err != nil {
+		return wrapError("read max_allowed_packet", err)
+	}
+	if size+len(key.Source)+len(key.EventID)+packetOverhead > limit {
 		return responseTooLarge(size)
 	}
-	return err
+	return nil
 }
 
 // responseSize returns the size of the headers and the body, as they are stored.

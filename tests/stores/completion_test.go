@@ -11,7 +11,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// silentCalls run a handler that does not respond, which usually needs no statement after it.
+// silentCalls run a handler that does not respond.
 var silentCalls = map[string]func(db *gorm.DB, handler func(*gorm.DB) error) error{
 	"Do": func(db *gorm.DB, handler func(*gorm.DB) error) error { return do(db, "e", handler) },
 	"DoBatch": func(db *gorm.DB, handler func(*gorm.DB) error) error {
@@ -65,6 +65,34 @@ func TestHandlerWithoutResponseCannotCommitWithoutItsKey(t *testing.T) {
 	})
 }
 
+// The pool has served a call before the trigger exists.
+func TestTriggerAddedLaterCannotDeleteTheKey(t *testing.T) {
+	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
+		requireNoError(t, do(db, "first", orderAndRespond("")))
+		requireNoError(t, db.Exec("CREATE TRIGGER cleanup AFTER INSERT ON orders FOR EACH ROW BEGIN DELETE FROM idempotency_keys; END").Error)
+		for _, handler := range []func(*gorm.DB) error{createOrder(""), orderAndRespond("")} {
+			assertError(t, do(db, "e", handler), nil, "deleted or completed the claimed key")
+			assertCounts(t, db, 1, 1)
+		}
+	})
+}
+
+// Some readers at READ UNCOMMITTED take a completed key for a committed one.
+func TestKeysOfBatchAreIncompleteDuringItsHandler(t *testing.T) {
+	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
+		db, _ := b.open(t)
+		var incomplete int
+		_, err := idempotency.DoBatch(db, "shop", newEvents(3), func(tx *gorm.DB, _ []idempotency.Event) error {
+			return tx.Raw("SELECT COUNT(*) FROM idempotency_keys WHERE completed_at IS NULL").Scan(&incomplete).Error
+		})
+		requireNoError(t, err)
+		if incomplete != 3 {
+			t.Errorf("got %d incomplete keys, want 3", incomplete)
+		}
+	})
+}
+
 func TestBatchCannotCommitWithoutOneOfItsKeys(t *testing.T) {
 	forEachBackend(t, mysqlAndSQLite, func(t *testing.T, b backend) {
 		db, _ := b.open(t)
@@ -85,6 +113,9 @@ func TestTriggerOnKeyTableSeesCompletion(t *testing.T) {
 			BEGIN INSERT INTO orders (event) VALUES (NEW.event_id); END`).Error)
 		requireNoError(t, do(db, "e", noEffect))
 		assertCounts(t, db, 1, 1)
+		_, err := idempotency.DoBatch(db, "shop", newEvents(3), func(*gorm.DB, []idempotency.Event) error { return nil })
+		requireNoError(t, err)
+		assertCounts(t, db, 4, 4)
 	})
 }
 
