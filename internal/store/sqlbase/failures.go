@@ -2,7 +2,9 @@ package sqlbase
 
 import (
 	"context"
+	"database/sql"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -146,4 +148,69 @@ func (t FailureTable) deleteUnchanged(ctx context.Context, q store.Querier, vers
 		return 0, err
 	}
 	return result.RowsAffected()
+}
+
+// ExecWithSetting runs exec between a change of a session setting and its reversal, all on one connection. change returns
+// the statement that reverses it, or "" if it changed nothing.
+//
+// An application's own pool type may send each statement to a different connection, so its settings are not changed.
+func ExecWithSetting(
+	ctx context.Context,
+	q store.Querier,
+	change func(*sql.Conn) (restore string, err error),
+	exec func(store.Querier) (sql.Result, error),
+) (sql.Result, error) {
+	if pool, isPool := q.(*sql.DB); isPool {
+		reserved, err := pool.Conn(ctx)
+		if err != nil {
+			return nil, err
+		}
+		defer reserved.Close()
+		q = reserved
+	}
+	conn, isConn := q.(*sql.Conn)
+	if !isConn {
+		return exec(q)
+	}
+	restore, err := change(conn)
+	if err != nil {
+		return nil, err
+	}
+	if restore != "" {
+		// This fails only on a broken connection. Its error must not cause a write that succeeded to be repeated.
+		defer func() { _, _ = conn.ExecContext(context.WithoutCancel(ctx), restore) }()
+	}
+	return exec(conn)
+}
+
+// FailuresComment returns a comment for a statement that belongs to a write of failures and does not name their table.
+// Package gormtest and the readers of a trace recognize it by that name. table is a quoted name.
+func FailuresComment(table string) string { return "/* " + table + " */ " }
+
+// ErrorCondition is a kind of database error, as the failures table describes it.
+type ErrorCondition struct {
+	// Name is the same on every database, such as "unique violation".
+	Name string
+
+	// Objects finds names in the error's text, in groups called constraint, table and column. It must not be able to
+	// match a part of a value that the text quotes. It may be nil.
+	Objects *regexp.Regexp
+}
+
+// Describe returns the condition's name, followed by those of the objects that an error's text is about.
+func (c ErrorCondition) Describe(text string) string {
+	if c.Objects == nil {
+		return c.Name
+	}
+	groups := c.Objects.FindStringSubmatch(text)
+	if groups == nil {
+		return c.Name
+	}
+	description := c.Name
+	for _, kind := range []string{"constraint", "table", "column"} {
+		if index := c.Objects.SubexpIndex(kind); index >= 0 && groups[index] != "" {
+			description += ", " + kind + " " + groups[index]
+		}
+	}
+	return description
 }

@@ -1,3 +1,7 @@
+// Package sqlbase has the SQL and the scanning that are identical in MySQL and SQLite. It never asks which database it
+// is on: packages mysql and sqlite decide which statements to send, and in which transaction.
+//
+// It may import GORM, package store and the packages under internal/sqlconn.
 package sqlbase
 
 import (
@@ -5,6 +9,9 @@ import (
 	"database/sql"
 	"encoding/json"
 	"errors"
+	"fmt"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -84,4 +91,175 @@ func rowOf(record *store.Record) (*store.Row, error) {
 		return nil, errors.New("idempotency: look up key: the stored response_header is not a JSON object of string arrays")
 	}
 	return row, nil
+}
+
+// In these databases some errors roll back the whole transaction while the connection continues without one. The keys
+// are then gone, but COMMIT would succeed. So the completion fails unless it finds all of its keys.
+
+// ErrKeyGone means that a transaction does not find a key that it has claimed.
+var ErrKeyGone = errors.New("the handler or a trigger deleted or completed the claimed key, or an error ended the transaction")
+
+// Complete completes the claimed keys, and stores the response if there is one. suffix follows the WHERE clause.
+func (t Table) Complete(ctx context.Context, e store.Executor, source string, eventIDs []string, response store.Response, suffix string, suffixArgs ...any) error {
+	args := slices.Concat(responseArgs(response), KeyArgs(source, eventIDs), suffixArgs)
+	updated, err := e.Exec(ctx, CompleteStatement(t.Name, len(eventIDs))+suffix, args...)
+	if err == nil && updated != int64(len(eventIDs)) {
+		err = fmt.Errorf("%w: %d rows match the claimed keys, want %d", ErrKeyGone, updated, len(eventIDs))
+	}
+	return t.WrapError("store the response", err)
+}
+
+// responseArgs returns the status, the headers and the body. Each is an untyped nil if the response has none.
+func responseArgs(response store.Response) []any {
+	var status, header, body any
+	if response.Status != 0 {
+		status = response.Status
+	}
+	if response.Header != nil {
+		header, _ = json.Marshal(response.Header) // Strings always marshal.
+	}
+	if response.Body != nil {
+		body = response.Body
+	}
+	return []any{status, header, body}
+}
+
+// A plain DELETE would wait for an in-flight delivery and then delete the key that it has just committed. So a read
+// first finds the committed claim, and the DELETE matches only that one.
+
+// ClaimID distinguishes successive claims of the same key.
+type ClaimID string
+
+// claimIDColumn computes a ClaimID. It is hex-encoded because some drivers reformat times.
+const claimIDColumn = "HEX(CAST(claimed_at AS CHAR))"
+
+// Delete implements store.Store.Delete. It reads before the write transaction begins, because an SQLite transaction
+// can wait for another writer only until its first read.
+func (t Table) Delete(ctx context.Context, runInTx store.TxRunner, key store.Key) error {
+	var claim ClaimID
+	err := runInTx(ctx, store.ReadOnly, func(e store.Executor) (err error) {
+		claim, err = t.FindClaim(ctx, e, key, "")
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	if claim == "" {
+		return store.ErrKeyNotFound
+	}
+	return runInTx(ctx, store.ReadWrite, func(e store.Executor) error { return t.DeleteClaim(ctx, e, key, claim) })
+}
+
+// FindClaim returns the ID of a key's claim, or "" if the key has no row.
+func (t Table) FindClaim(ctx context.Context, e store.Executor, key store.Key, suffix string) (ClaimID, error) {
+	var claim string
+	scan := func(rows *sql.Rows) error { return rows.Scan(&claim) }
+	query := "SELECT " + claimIDColumn + " FROM " + t.Name + whereKey + suffix
+	if err := e.Query(ctx, scan, query, key.Source, key.EventID); err != nil {
+		return "", t.WrapError("forget key", err)
+	}
+	return ClaimID(claim), nil
+}
+
+// DeleteClaim deletes a key if its claim has the given ID. Otherwise it returns store.ErrKeyNotFound.
+func (t Table) DeleteClaim(ctx context.Context, e store.Executor, key store.Key, claim ClaimID) error {
+	return t.deleteWhere(ctx, e, whereKey+" AND "+claimIDColumn+" = ?", key.Source, key.EventID, string(claim))
+}
+
+// DeleteAnyClaim deletes a key without a preceding read, so it also deletes one that commits while it waits. It returns
+// store.ErrKeyNotFound if there is no such key.
+func (t Table) DeleteAnyClaim(ctx context.Context, e store.Executor, key store.Key) error {
+	return t.deleteWhere(ctx, e, whereKey, key.Source, key.EventID)
+}
+
+func (t Table) deleteWhere(ctx context.Context, e store.Executor, where string, args ...any) error {
+	deleted, err := e.Exec(ctx, "DELETE FROM "+t.Name+where, args...)
+	if err != nil {
+		return t.WrapError("forget key", err)
+	}
+	if deleted == 0 {
+		return store.ErrKeyNotFound
+	}
+	return nil
+}
+
+// In this file, table is a quoted name.
+
+// ForcePrimaryKey follows the table's name, and is a comment to SQLite. Without it, MySQL would scan all of a small
+// table, and wait for every key that is locked.
+const ForcePrimaryKey = " /*! FORCE INDEX (PRIMARY)*/"
+
+// whereKey selects one key. Its arguments are the source and the event ID.
+const whereKey = " WHERE source = ? AND event_id = ?"
+
+// WhereKeys returns the WHERE clause for count keys of one source. Its arguments are those of [KeyArgs].
+func WhereKeys(count int) string {
+	return " WHERE source = ? AND event_id IN (?" + strings.Repeat(", ?", count-1) + ")"
+}
+
+// KeyArgs returns the arguments of [WhereKeys].
+func KeyArgs(source string, eventIDs []string) []any {
+	args := make([]any, 0, 1+len(eventIDs))
+	args = append(args, source)
+	for _, id := range eventIDs {
+		args = append(args, id)
+	}
+	return args
+}
+
+// LookupStatement returns the query for the row of one key. Its arguments are the source and the event ID.
+func LookupStatement(table string) string {
+	return "SELECT payload_digest, response_status, response_header, response_raw IS NOT NULL, response_raw, " +
+		"CAST(claimed_at AS CHAR), CAST(completed_at AS CHAR), CAST(expires_at AS CHAR) FROM " + table + whereKey
+}
+
+// lookupBatchStatement returns the query for the rows of count keys, without their responses.
+func lookupBatchStatement(table string, count int) string {
+	return "SELECT event_id, payload_digest, CAST(claimed_at AS CHAR), completed_at IS NOT NULL FROM " +
+		table + ForcePrimaryKey + WhereKeys(count)
+}
+
+// CompleteStatement returns the UPDATE that completes count claimed keys. Its arguments are the status, the headers and
+// the body, followed by those of [KeyArgs].
+func CompleteStatement(table string, count int) string {
+	return "UPDATE " + table + ForcePrimaryKey +
+		" SET response_status = ?, response_header = ?, response_raw = ?, completed_at = claimed_at" +
+		WhereKeys(count) + " AND completed_at IS NULL"
+}
+
+// QuoteTable returns the name of a table as it appears in a statement.
+func QuoteTable(table store.Table, quoteIdent func(string) string) string {
+	if table.Schema == "" {
+		return quoteIdent(table.Name)
+	}
+	return quoteIdent(table.Schema) + "." + quoteIdent(table.Name)
+}
+
+// TimeLayout is the format in which a time is written as text.
+const TimeLayout = "2006-01-02 15:04:05.000000"
+
+// Time scans one of the table's times, which are in UTC.
+type Time time.Time
+
+// Scan implements sql.Scanner.
+func (t *Time) Scan(column any) error {
+	switch value := column.(type) {
+	case time.Time:
+		*t = Time(value.UTC())
+		return nil
+	case string:
+		return t.parse(value)
+	case []byte:
+		return t.parse(string(value))
+	}
+	return fmt.Errorf("cannot read a timestamp from type %T", column)
+}
+
+func (t *Time) parse(text string) error {
+	parsed, err := time.Parse(time.DateTime, strings.TrimSuffix(text, "+00:00")) // Parse accepts a fraction of a second.
+	if err != nil {
+		return err //nolint:wrapcheck // database/sql adds the name of the column.
+	}
+	*t = Time(parsed)
+	return nil
 }

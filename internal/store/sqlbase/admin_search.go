@@ -3,9 +3,12 @@ package sqlbase
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
+	"unicode/utf8"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
@@ -162,4 +165,167 @@ func scanSummary(rows *sql.Rows) (store.KeySummary, error) {
 	err := rows.Scan(&key.Key.Source, &key.Key.EventID, &claimedAt, &key.Complete, &key.Status, &key.BodySize, &key.BodyPrefix)
 	key.ClaimedAt = claimedAt.time()
 	return key, err
+}
+
+// maxFailedSources is how many sources FindFailures returns for one event ID.
+const maxFailedSources = 100
+
+// ListFailures implements store.Admin.
+func (a Admin) ListFailures(ctx context.Context, filter store.Filter) ([]store.Failure, error) {
+	where := withinTimes("last_at", filter).and(unindexedSourceIs(filter.Source)).and(eventIDContains(filter.EventID))
+	return a.queryFailures(ctx, where.and(a.hasComponent(filter)), max(filter.Limit, 0))
+}
+
+// FindFailures implements store.Admin.
+func (a Admin) FindFailures(ctx context.Context, key store.Key) ([]store.Failure, error) {
+	where := holds("event_id =", key.EventID)
+	if key.Source != "" {
+		where = where.and(holds("source =", key.Source))
+	}
+	failures, err := a.queryFailures(ctx, where, maxFailedSources)
+	if errors.Is(err, store.ErrFailuresInaccessible) {
+		return nil, nil
+	}
+	return failures, err
+}
+
+// queryFailures may read the whole failures table, whose size is limited.
+func (a Admin) queryFailures(ctx context.Context, where Condition, limit int) ([]store.Failure, error) {
+	query := Query{
+		Operation: "list failed events",
+		SQL: "SELECT source, event_id, times, " + selectTime("first_at") + ", " + selectTime("last_at") + ", reason" +
+			" FROM " + a.FailuresTable + " AS f WHERE " + where.SQL + " AND " + IsUnresolved(a.Keys.Name) + newestFirst("last_at") + " LIMIT ?",
+		Args: where.ArgsWith(limit),
+	}
+	failures, err := ReadBounded(ctx, a, func(r Reader) ([]store.Failure, error) { return collectRows(r, query, scanFailure) })
+	if err != nil && a.Store.IsTableInaccessible(err) {
+		return nil, store.Mark(err, store.ErrFailuresInaccessible)
+	}
+	return failures, err
+}
+
+func scanFailure(rows *sql.Rows) (store.Failure, error) {
+	var failure store.Failure
+	var first, last storedTime
+	err := rows.Scan(&failure.Key.Source, &failure.Key.EventID, &failure.Times, &first, &last, &failure.Reason)
+	failure.First = first.time()
+	failure.Last = last.time()
+	return failure, err
+}
+
+// Sources implements store.Admin.
+func (a Admin) Sources(ctx context.Context) ([]string, error) {
+	return ReadBounded(ctx, a, Reader.ListSources)
+}
+
+// ListSources returns the first store.MaxSources sources that have keys, sorted.
+func (r Reader) ListSources() ([]string, error) {
+	query := Query{Operation: "list the sources", SQL: r.Syntax.SourcesQuery(r.Keys.Name), Args: []any{store.MaxSources}}
+	return collectRows(r, query, scanString)
+}
+
+// FindSources returns the sorted sources that have an event ID. It checks the result of ListSources and the sources in
+// known.
+func (r Reader) FindSources(eventID string, known []string) ([]string, error) {
+	stored, err := r.ListSources()
+	if err != nil {
+		return nil, err
+	}
+	return r.FindSourcesAmong(eventID, slices.Concat(stored, known))
+}
+
+// FindSourcesAmong returns the candidate sources that have an event ID, sorted.
+func (r Reader) FindSourcesAmong(eventID string, candidates []string) ([]string, error) {
+	if len(candidates) == 0 {
+		return nil, nil
+	}
+	where := isAmong("source", candidates).and(holds("event_id =", eventID))
+	query := Query{
+		Operation: "find the sources of an event",
+		SQL:       "SELECT source FROM " + r.Keys.Name + ForcePrimaryKey + " WHERE " + where.SQL + " ORDER BY source",
+		Args:      where.args,
+	}
+	return collectRows(r, query, scanString)
+}
+
+// unindexedSource is the source, as an expression that no index can serve. It makes a query use the index on a time
+// column. Otherwise the planner might read a whole source through the primary key.
+const unindexedSource = "substr(source, 1)"
+
+// anyRow matches every row.
+var anyRow = Condition{SQL: "TRUE"}
+
+// holds returns a condition that compares an expression with a value, as in holds("event_id >=", id).
+func holds(expressionAndOperator string, value any) Condition {
+	return Condition{SQL: expressionAndOperator + " ?", args: []any{value}}
+}
+
+// isAmong matches the rows whose column equals one of the values. values must not be empty.
+func isAmong(column string, values []string) Condition {
+	among := Condition{SQL: column + " IN (?" + strings.Repeat(", ?", len(values)-1) + ")"}
+	for _, value := range values {
+		among.args = append(among.args, value)
+	}
+	return among
+}
+
+// eventIDContains compares bytes. Unlike LIKE, it has no wildcards and does not ignore case on SQLite.
+func eventIDContains(part string) Condition {
+	if part == "" {
+		return anyRow
+	}
+	return Condition{SQL: "instr(event_id, ?) > 0", args: []any{part}}
+}
+
+// hasComponent is the condition for filter.Component.
+func (a Admin) hasComponent(filter store.Filter) Condition {
+	if filter.Component == "" {
+		return anyRow
+	}
+	padded := a.Syntax.Concat("' '", `replace(event_id, '"', ' ')`, "' '")
+	return Condition{SQL: "instr(" + padded + ", ?) > 0", args: []any{filter.PaddedComponent()}}
+}
+
+// eventIDStartsWith selects a range of the primary key.
+func eventIDStartsWith(prefix string) Condition {
+	if prefix == "" {
+		return anyRow
+	}
+	return holds("event_id >=", prefix).and(holds("event_id <=", prefix+string(utf8.MaxRune)))
+}
+
+// unindexedSourceIs matches every row if source is empty.
+func unindexedSourceIs(source string) Condition {
+	if source == "" {
+		return anyRow
+	}
+	return holds(unindexedSource+" =", source)
+}
+
+// since matches every row if the time is zero.
+func since(column string, earliest time.Time) Condition {
+	if earliest.IsZero() {
+		return anyRow
+	}
+	return holds(column+" >=", formatTime(earliest))
+}
+
+// afterCursor matches the rows that follow a cursor, in the order of newestFirst.
+func afterCursor(column string, cursor store.Cursor) Condition {
+	at := formatTime(cursor.Time)
+	switch {
+	case cursor.IsZero():
+		return anyRow
+	case cursor.Key == store.Key{}:
+		return holds(column+" <", at)
+	}
+	// The first comparison lets the planner use the index on the time column. It is exclusive, so that a lower bound
+	// cannot narrow the range to one value: MySQL reads such a range in ascending order, even for ORDER BY ... DESC.
+	upToCursor := holds(column+" <", formatTime(cursor.Time.Add(time.Microsecond)))
+	follows := Condition{SQL: "(" + column + ", source, event_id) < (?, ?, ?)", args: []any{at, cursor.Key.Source, cursor.Key.EventID}}
+	return upToCursor.and(follows)
+}
+
+func newestFirst(column string) string {
+	return " ORDER BY " + column + " DESC, source DESC, event_id DESC"
 }
