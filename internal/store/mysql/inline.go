@@ -10,7 +10,7 @@ import (
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqldriver"
 )
 
 // hasPlainDriver reports whether pool uses go-sql-driver/mysql or a fork of it, with no wrapper such as a tracer.
@@ -19,7 +19,7 @@ func hasPlainDriver(pool gorm.ConnPool) bool {
 	if !isDB {
 		return false
 	}
-	driver := sqlbase.DriverOf(db)
+	driver := sqldriver.Of(db)
 	// A wrapper has a field for the driver that it wraps.
 	return driver != nil && driver.Kind() == reflect.Struct && driver.NumField() == 0 && driver.Name() == "MySQLDriver"
 }
