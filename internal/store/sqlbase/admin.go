@@ -52,8 +52,8 @@ type AdminSyntax interface {
 	Micros(column string) string
 }
 
-// Admin is the part of store.Admin that MySQL and SQLite share. Its methods are in the files admin_*.go, by topic. Each
-// database embeds it and adds the rest.
+// Admin is the part of store.Admin that MySQL and SQLite share. Its searches are in admin_search.go, and its
+// counts in admin_stats.go. Each database embeds it and adds the rest.
 //
 // Work that grows with the table is divided into short statements. A long one would hold a metadata lock on MySQL, and
 // would block commits on a SQLite database that is not in WAL mode.

@@ -183,7 +183,7 @@ func (t Table) deleteWhere(ctx context.Context, e store.Executor, where string, 
 	return nil
 }
 
-// In this file, table is a quoted name.
+// In the statements below, table is a quoted name.
 
 // ForcePrimaryKey follows the table's name, and is a comment to SQLite. Without it, MySQL would scan all of a small
 // table, and wait for every key that is locked.

@@ -47,7 +47,7 @@ func (t *tx) prepareBatch(batch *sqlbase.Batch) error {
 	if t.isJoined() {
 		return t.lockAndCheckSchema()
 	}
-	if err := t.prepare(); err != nil {
+	if err := t.checkSchema(); err != nil {
 		return err
 	}
 	return t.store.keys.FindBatch(t.ctx, t.executor(), batch, "")
