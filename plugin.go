@@ -1,6 +1,7 @@
 package idempotency
 
 import (
+	"context"
 	"fmt"
 	"reflect"
 	"sync"
@@ -62,6 +63,9 @@ func (p *Plugin) Name() string { return pluginName }
 // reach its transaction; db.DB still returns the same *sql.DB. It does no I/O and starts no goroutines. Use
 // [CheckSchema] to validate the table.
 //
+// It logs a warning if the plugin depends on something that this version of Go or GORM has changed. See "Runtime
+// internals" in docs/design.md.
+//
 // With SQLite's ":memory:", each connection has a separate database, so Initialize limits the pool to one connection.
 //
 // It returns a [ConfigError] for an invalid configuration, and [ErrUnsupported] for a dialect other than PostgreSQL,
@@ -88,8 +92,19 @@ func (p *Plugin) Initialize(db *gorm.DB) error {
 		return err
 	}
 	mocked.Register(db, keys)
+	p.warnOfBrokenInternals(db)
 	txscope.WrapPool(db)
 	return txscope.Router{KeyModel: reflect.TypeFor[IdempotencyKey](), RejectionError: rejectionError}.Register(db)
+}
+
+// warnOfBrokenInternals logs what this version of Go or GORM keeps the plugin from doing.
+func (p *Plugin) warnOfBrokenInternals(db *gorm.DB) {
+	for _, internal := range txscope.BrokenInternals() {
+		avoided := p.config.ContextOnly && internal.AvoidedByContextOnly
+		if !avoided {
+			db.Logger.Warn(WithoutScope(context.Background()), "%s", internal.Warning())
+		}
+	}
 }
 
 // registerModel maps the model to the configured table. A static TableName method cannot do that, and the naming
