@@ -10,7 +10,7 @@ import (
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqldriver"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 )
 
 // hasPlainDriver reports whether pool uses go-sql-driver/mysql or a fork of it, with no wrapper such as a tracer.
@@ -19,9 +19,18 @@ func hasPlainDriver(pool gorm.ConnPool) bool {
 	if !isDB {
 		return false
 	}
-	driver := sqldriver.Of(db)
+	connector := gormconn.ConnectorOf(db)
+	driver := reflect.Indirect(reflect.ValueOf(db.Driver()))
+	if !connector.IsValid() || !driver.IsValid() {
+		return false
+	}
+	// A connector from elsewhere, such as a tracer's or gormtest's, may name the driver and still wrap its connections.
+	origin := connector.Type().PkgPath()
+	if origin != "database/sql" && origin != driver.Type().PkgPath() {
+		return false
+	}
 	// A wrapper has a field for the driver that it wraps.
-	return driver != nil && driver.Kind() == reflect.Struct && driver.NumField() == 0 && driver.Name() == "MySQLDriver"
+	return driver.Kind() == reflect.Struct && driver.NumField() == 0 && driver.Type().Name() == "MySQLDriver"
 }
 
 // inliningConn writes arguments into a statement's text. The driver prepares every statement that has arguments, which
