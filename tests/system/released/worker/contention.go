@@ -59,7 +59,7 @@ func redeliver(clients []client, enter entryPoint, ids []string) {
 				case errors.Is(err, idempotency.ErrInFlight):
 					fmt.Fprintln(os.Stdout, "in flight")
 				case err != nil:
-					log.Fatalf("event %s, delivered by client %s: %v", id, c.name, err)
+					log.Fatalf("event %s, delivered by client %s: %v", id, c.name, err) //nolint:gosec // the test passes the ID
 				case outcomes[1].replayed:
 					fmt.Fprintln(os.Stdout, "replayed")
 				default:
