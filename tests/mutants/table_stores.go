@@ -157,7 +157,7 @@ var mysqlAndSQLiteMutants = []mutant{
 	{
 		name:  "prepared-update-is-never-closed",
 		file:  "internal/store/mysql/prepared.go",
-		old:   "go statement.Close()",
+		old:   "_ = statement.Close()",
 		new:   "_ = statement",
 		pkg:   "tests/stores",
 		tests: []string{"TestDroppedPluginClosesItsPreparedUpdate"},

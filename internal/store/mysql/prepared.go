@@ -49,7 +49,7 @@ func (t *tx) prepareUpdate() {
 		t.store.updates.Swap(pool, &preparedUpdate{})
 		return
 	}
-	statement, err := pool.PrepareContext(t.ctx, sqlbase.CompleteStatement(t.store.keys.Name, 1)+sameClaim) //nolint:sqlclosecheck // See below.
+	statement, err := pool.PrepareContext(t.ctx, sqlbase.CompleteStatement(t.store.keys.Name, 1)+sameClaim)
 	if err != nil {
 		return
 	}
@@ -60,7 +60,7 @@ func (t *tx) prepareUpdate() {
 
 func closeStatement(pointer weak.Pointer[sql.Stmt]) {
 	if statement := pointer.Value(); statement != nil {
-		go statement.Close() // A cleanup must not block.
+		go func() { _ = statement.Close() }() // A cleanup must not block.
 	}
 }
 
@@ -112,7 +112,7 @@ func (t *tx) storeResponse(source string, response store.Response) error {
 		return ordinaryUpdate()
 	}
 
-	conn := statementConn{ConnPool: sqlTx, statement: sqlTx.StmtContext(t.ctx, statement)} //nolint:sqlclosecheck // It ends with sqlTx.
+	conn := statementConn{ConnPool: sqlTx, statement: sqlTx.StmtContext(t.ctx, statement)}
 	e := store.Executor{Conn: conn, Logger: t.params.Logger, Expected: isStaleStatement}
 	err := t.store.keys.Complete(t.ctx, e, source, t.claimed, response, sameClaim, t.claimedAt.Format(sqlbase.TimeLayout))
 	if !errors.Is(err, sqlbase.ErrKeyGone) && !isStaleStatement(err) {
