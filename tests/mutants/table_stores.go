@@ -69,8 +69,8 @@ var mysqlAndSQLiteMutants = []mutant{
 	{
 		name:  "sqlite-table-is-not-checked",
 		file:  "internal/store/sqlite/tx.go",
-		old:   "return t.store.CheckSchema(t.ctx, t.executor())",
-		new:   "return nil",
+		old:   "{ return t.store.CheckSchema(t.ctx, t.executor()) }",
+		new:   "{ return nil }",
 		pkg:   "tests/stores",
 		tests: []string{"TestInvalidSchemaOnSQLite"},
 	},
