@@ -39,11 +39,12 @@ type BatchResult struct {
 //
 // After a deadlock, a serialization failure or a lost connection, the transaction is retried before any later event,
 // for up to the duration of the wait. If it still fails, or the outcome of its commit is unknown, or the database is
-// unreachable, the batch stops: all remaining events fail with a [Retryable] error. The exception is an fc that loses
-// its connection twice: its events are split in half as above, because a statement may exceed the server's size limit.
+// unreachable or blocks the claim, the batch stops: all remaining events fail with a [Retryable] error. The exception is
+// an fc that loses its connection twice: its events are split in half as above, because a statement may exceed the
+// server's size limit.
 //
-// Inside a transaction or another handler the call joins that transaction, as Do does, and never waits. The options are
-// those of Do. The events have no responses: [Respond] fails with [ErrAlreadyResponded].
+// Inside a transaction or another handler the call joins that transaction, as Do does, and ignores the wait. The
+// options are those of Do. The events have no responses: [Respond] fails with [ErrAlreadyResponded].
 func DoBatch(db *gorm.DB, source string, events []Event, fc func(tx *gorm.DB, fresh []Event) error, opts ...Option) ([]BatchResult, error) {
 	b, err := newBatchRequest(db, source, events, fc, opts)
 	if err != nil {

@@ -44,7 +44,10 @@ type Config struct {
 
 	// Wait is how long a duplicate waits for the delivery that holds its key before it fails with [ErrInFlight]. It
 	// must be at least a millisecond. Waiting holds no connection. The default is 2 seconds, and a negative value
-	// disables waiting. A call inside an existing transaction never waits.
+	// disables waiting. A call inside an existing transaction ignores it.
+	//
+	// On PostgreSQL it also limits a claim that blocks in the server, for example on a locked table, but not to less than
+	// 5 seconds.
 	Wait time.Duration
 
 	// Digest determines how the payloads of an event's deliveries are compared. The default is [SHA256].

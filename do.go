@@ -30,9 +30,10 @@ import (
 // waits without holding a connection. The wait is limited by Config.Wait, SourceConfig.Wait or [WithWait], and by the
 // context's deadline. When Do returns without an error, the writes are durable.
 //
-// Inside a transaction or another handler, the call is joined: it never waits, and the Result is Provisional until that
-// transaction commits. After an error, the call's writes are rolled back and your transaction remains usable. If the
-// connection was lost, your transaction is rolled back too.
+// Inside a transaction or another handler, the call is joined: it ignores the wait, and the Result is Provisional until
+// that transaction commits. After an error, the call's writes are rolled back and your transaction remains usable. If
+// the connection was lost, your transaction is rolled back too. See docs/handlers.md for the cases in which the database
+// makes a joined duplicate wait.
 //
 // On a cluster with several writable nodes, fc may run on more than one of them. One commits, and the other standalone
 // calls are rolled back and receive its response. See docs/databases.md.
@@ -122,8 +123,8 @@ func DoValue[T any](db *gorm.DB, source, id string, body []byte, fc func(tx *gor
 // [ErrKeyNotFound] if the event has not been processed. Its other errors are those of Do, including [ErrInFlight] while
 // a delivery holds the key, and a [DigestMismatchError] for a different payload. It does not call Config.Observe.
 //
-// Replay cannot detect an in-flight delivery in another process on SQLite, or from inside your own transaction on
-// MySQL.
+// Replay cannot detect an in-flight delivery in another process on SQLite, from inside your own transaction on MySQL, or
+// on PostgreSQL if its transaction is too long to lock all of its keys: see docs/databases.md#advisory-locks.
 func Replay(db *gorm.DB, source, id string, body []byte, opts ...Option) (*Result, error) {
 	c, err := newEventCall(db, source, id, body, opts)
 	if err != nil {

@@ -25,7 +25,7 @@ type options struct {
 
 // WithWait sets how long the call waits for another delivery that holds its key, overriding Config.Wait and
 // SourceConfig.Wait. Unlike in those fields, 0 disables waiting, and a negative value makes the call fail with a
-// [ConfigError]. A call inside an existing transaction never waits, regardless of this option.
+// [ConfigError]. A call inside an existing transaction ignores this option.
 func WithWait(wait time.Duration) Option {
 	return Option{set: func(o *options) { o.wait = wait }}
 }
