@@ -37,7 +37,7 @@ func (c *call) newReporter() reporter {
 // observe passes the result of one event to Config.Observe.
 func (r *reporter) observe(key store.Key, result delivery.Result, progress delivery.Progress) {
 	r.plugin.observe(r.ctx, r.db, Observation{
-		Kind:        kindOf(result),
+		Kind:        kindOf(result, progress),
 		Source:      key.Source,
 		EventID:     key.EventID,
 		Duration:    time.Since(r.began),
@@ -47,8 +47,10 @@ func (r *reporter) observe(key store.Key, result delivery.Result, progress deliv
 	})
 }
 
-func kindOf(result delivery.Result) Kind {
+func kindOf(result delivery.Result, progress delivery.Progress) Kind {
 	switch {
+	case !progress.Claimed && errors.Is(result.Err, store.ErrClaimBlocked):
+		return InFlight
 	case errors.Is(result.Err, ErrOutcomeUnknown):
 		return OutcomeUnknown
 	case errors.Is(result.Err, ErrSkip):
@@ -73,7 +75,8 @@ func isPostponed(result delivery.Result) bool { return errors.Is(result.Err, Err
 
 // recordFailure adds the event to those that flush writes, if it has failed. It does no I/O.
 func (r *reporter) recordFailure(key store.Key, result delivery.Result, progress delivery.Progress) {
-	// The outcome of an event in flight depends on the delivery that holds its key.
+	// The outcome of an event in flight depends on the delivery that holds its key. A blocked claim is recorded, because
+	// it may have no such delivery.
 	failed := result.Err != nil && result.Outcome != delivery.InFlight && !errors.Is(result.Err, ErrSkip) && !isPostponed(result)
 	if !failed || r.failureLog == nil || validateKey(key) != nil {
 		return
