@@ -79,12 +79,7 @@ func TestFailedCommitReleasesConnectionAndKey(t *testing.T) {
 		_, err := idempotency.Do(db, "s", "e", nil, writeOrder)
 		requireError(t, err, errRollback)
 		requirePoolIdle(t, plain)
-		if testdb.Of(t).Has(testdb.SQLite) { // The library sends COMMIT before it calls the method.
-			requireError(t, err, idempotency.ErrOutcomeUnknown)
-			requireReplay(t, plain, "e")
-		} else {
-			requireProcessed(t, plain, "e")
-		}
+		requireProcessed(t, plain, "e")
 		assertOrderCount(t, plain, "e", 1)
 	})
 }

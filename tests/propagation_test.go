@@ -125,8 +125,8 @@ func TestWriteWithAFailedHandlersContextIsRejected(t *testing.T) {
 	})
 }
 
-// A process can have a plugin of each kind. The other one's handler makes every statement search its stack.
-func TestContextOnlyIgnoresTheStackAlongsideAnotherPlugin(t *testing.T) {
+// A process can have a plugin of each kind. The other one's handler makes every statement look up its goroutine.
+func TestContextOnlyIgnoresTheGoroutineAlongsideAnotherPlugin(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		other := openDB(t, dbOptions{})

@@ -103,9 +103,7 @@ func TestBurstOfDuplicatesUsesOneConnection(t *testing.T) {
 						busy++
 						peak = max(peak, busy)
 					case "commit", "rollback":
-						if text != "COMMIT; BEGIN" { // SQLite keeps the connection until the rollback that follows.
-							busy--
-						}
+						busy--
 					}
 				})
 				holding := db

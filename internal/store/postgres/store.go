@@ -125,7 +125,7 @@ func (s *Store) CheckSchema(ctx context.Context, e store.Executor) error {
 
 // NewSweep implements store.Store.
 func (s *Store) NewSweep(retention store.RetentionPolicy, runInTx store.TxRunner) store.Sweep {
-	return &sweep{table: s.table, retention: retention, runInTx: runInTx}
+	return &sweep{table: s.table, retention: retention, runInTx: runInTx, cursors: make(cursorSet)}
 }
 
 // ConfigureModel implements store.Store. The model's tags already have PostgreSQL's types.

@@ -21,8 +21,7 @@ type sweep struct {
 
 	// cursors record where the last batch ended. The index entries of deleted rows remain until VACUUM runs, so a batch
 	// that started at the beginning would read everything that earlier batches deleted.
-	cursors        cursorSet
-	cursorsResetAt time.Time
+	cursors cursorSet
 }
 
 // cursorSet has the position in the index at which each change resumes.
@@ -34,18 +33,11 @@ type cursorID struct {
 	change   string
 }
 
-// cursorResetInterval is how often a sweep revisits rows that were locked, referenced or protected.
-const cursorResetInterval = time.Hour
-
 // ResetCursor implements store.Sweep.
-func (s *sweep) ResetCursor() { s.cursorsResetAt = time.Time{} }
+func (s *sweep) ResetCursor() { clear(s.cursors) }
 
 // Prepare implements store.Sweep.
 func (s *sweep) Prepare(ctx context.Context) error {
-	if time.Since(s.cursorsResetAt) > cursorResetInterval {
-		s.cursors = make(cursorSet)
-		s.cursorsResetAt = time.Now()
-	}
 	return s.runInTx(ctx, store.ReadOnly, func(e store.Executor) error {
 		if err := CheckSchema(ctx, e.Conn, s.table); err != nil {
 			return err

@@ -74,6 +74,6 @@ func TestSweepResumesAtCursor(t *testing.T) {
 	_, err = pool.ExecContext(t.Context(), `INSERT INTO keys VALUES ('s', 'locked until now', '', NULL, NULL, NULL, now(), now(), now() - interval '20 days')`)
 	must(err)
 	deleteBatch(0)
-	s.cursorsResetAt = s.cursorsResetAt.Add(-cursorResetInterval)
+	s.ResetCursor()
 	deleteBatch(1)
 }
