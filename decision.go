@@ -3,10 +3,13 @@ package idempotency
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/backends"
+	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
+	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
 // Decision is what a queue consumer should do with a message. Its values are suitable as metric labels.
@@ -107,3 +110,142 @@ func markUnrelated(err error) error {
 type unrelatedError struct{ error }
 
 func (e unrelatedError) Unwrap() error { return e.error }
+
+// permanentErrors are caused by the event or its response, rather than by the program or the database.
+var permanentErrors = []error{ErrPermanent, ErrDigestMismatch, ErrInvalidKey, ErrInvalidResponse, ErrResponseTooLarge, errUndecodable}
+
+// Retryable reports whether a later delivery of the same event could succeed.
+//
+// It returns false for nil, and for problems with the event or its response, which recur on every delivery:
+// [ErrDigestMismatch], [ErrInvalidKey], [ErrInvalidResponse], [ErrResponseTooLarge], an error from [Permanent], and a
+// stored response that does not decode.
+//
+// It returns true for everything else, including [ErrInFlight], [ErrOutcomeUnknown], and context, handler and database
+// errors. That also covers programming errors such as [ErrNotRegistered], [ErrRefused] and [ErrSchema]: a deployment or
+// a migration fixes them, so they should not cause a message to be dropped.
+//
+// A queue consumer should call [Decide] instead, which also distinguishes an outage from a failing message.
+func Retryable(err error) bool {
+	if err == nil {
+		return false
+	}
+	if errors.Is(err, ErrOutcomeUnknown) {
+		return true // This takes precedence over any permanent error in the chain.
+	}
+	for _, permanent := range permanentErrors {
+		if errors.Is(err, permanent) {
+			return false
+		}
+	}
+	return true
+}
+
+// Transient reports whether err is a transient database failure, so that an immediate retry may succeed: a deadlock, a
+// lock timeout, a serialization failure, a lost connection, a restart or an unknown outcome. It looks for a driver's
+// error value anywhere in the chain. It cannot distinguish a lost database connection from a lost connection to another
+// service; [TransientError] can. A lost connection in a [WithBefore] function is attributed to another service.
+func Transient(err error) bool {
+	if errors.As(err, new(serviceError)) {
+		return false
+	}
+	if errors.Is(err, ErrOutcomeUnknown) {
+		return true
+	}
+	return slices.ContainsFunc(backends.Dialects(), func(dialect store.Dialect) bool { return dialect.IsTransient(err) })
+}
+
+// TransientError returns the transient database error that made the handler of ctx fail with err, or nil. It tracks the
+// errors of the handler's statements, so it works even if the handler returned a different error. An error from another
+// kind of database, or a lost connection to another service, does not count: that service's work must not be repeated
+// immediately.
+func TransientError(ctx context.Context, err error) error {
+	scope := txscope.FromContext(ctx)
+	candidates := backends.Dialects()
+	if scope != nil {
+		candidates = []store.Dialect{scope.Dialect}
+	}
+	isTransientServerError := func(dialect store.Dialect) bool { return dialect.IsFromServer(err) && dialect.IsTransient(err) }
+	if slices.ContainsFunc(candidates, isTransientServerError) {
+		return err
+	}
+	if scope == nil {
+		return nil
+	}
+	// A statement may have bypassed GORM. If a connection was lost, one more statement shows whether it is the handler's.
+	needsProbe := scope.TransientError() == nil && scope.Tx != nil && Transient(err)
+	if needsProbe {
+		scope.Tx.Exec("SELECT 1")
+	}
+	return scope.TransientError()
+}
+
+// Permanent marks a handler's error as one that no retry can fix, such as a malformed payload. The
+// call rolls back as for any error. [Decide] then returns [DeadLetter], [Retryable] returns false, and package webhook
+// responds with 422. The result has the text of err, and matches both err and [ErrPermanent] with [errors.Is].
+// Permanent(nil) is nil.
+//
+// The call removes the mark if its context has ended, if one of the handler's statements has failed transiently or timed
+// out, or if err is itself such a failure: the handler may have mistaken it for a problem with the event.
+func Permanent(err error) error {
+	if err == nil || errors.Is(err, ErrPermanent) {
+		return err
+	}
+	return permanentError{error: err}
+}
+
+type permanentError struct{ error }
+
+func (e permanentError) Unwrap() error      { return e.error }
+func (permanentError) Is(target error) bool { return target == ErrPermanent }
+
+// largeStatementBytes is the lowest max_allowed_packet that a MySQL server is likely to have.
+const largeStatementBytes = 1 << 20
+
+// errLargeStatement distinguishes a lost connection that the event's size may have caused from an outage.
+var errLargeStatement = errors.New("connection lost while sending a large statement; check the server's limit, such as max_allowed_packet")
+
+// reviewHandlerError returns the error of a handler or a WithBefore function unchanged, unless it would lead [Decide]
+// to the wrong conclusion.
+func (c *call) reviewHandlerError(ctx context.Context, err error) error {
+	preventsRetry := errors.Is(err, ErrPermanent) || errors.Is(err, ErrSkip)
+	if preventsRetry {
+		if cause := c.temporaryFailure(ctx, err); cause != nil {
+			err = fmt.Errorf("%w; the event should be retried, because this error may have been caused by: %w",
+				overruledError{error: err}, cause)
+		}
+	}
+	if c.scope.LostConnectionDuring(largeStatementBytes) && isDatabaseUnavailable(err) {
+		return fmt.Errorf("%w: %w", err, errLargeStatement)
+	}
+	return err
+}
+
+// temporaryFailure returns a failure that may have caused the handler's error, and that may not recur on a retry. It
+// returns nil if there is none.
+func (c *call) temporaryFailure(ctx context.Context, err error) error {
+	if cause := ctx.Err(); cause != nil {
+		return cause
+	}
+	if cause := c.scope.TemporaryError(); cause != nil {
+		return cause
+	}
+	var cause error
+	errtree.Any(err, func(err error) bool {
+		permanent, isPermanent := err.(permanentError) //nolint:errorlint // errtree does the unwrapping.
+		if isPermanent && (c.store.IsUnavailable(permanent.error) || c.store.IsInterrupted(permanent.error)) {
+			cause = permanent.error
+		}
+		return cause != nil
+	})
+	return cause
+}
+
+// overruledError is an error that no longer matches ErrPermanent or ErrSkip. It has no Unwrap method, through which
+// errors.Is would find them.
+type overruledError struct{ error }
+
+func (e overruledError) Is(target error) bool {
+	return target != ErrPermanent && target != ErrSkip && errors.Is(e.error, target)
+}
+
+func (e overruledError) As(target any) bool { return errors.As(e.error, target) }

@@ -1,6 +1,7 @@
 package idempotency
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math/rand/v2"
@@ -346,4 +347,74 @@ func (s *Sweeper) run(ctx context.Context, maxBatches int) (report sweepResult, 
 		}
 	}
 	return report, nil
+}
+
+// failureSweepAttempts covers conflicts with other sweepers, which delete the same rows.
+const failureSweepAttempts = 3
+
+// sweepFailures deletes expired and resolved failures. It deletes all of them, because a resolved failure would be
+// listed again once its key is swept. It reports whether a lock has prevented that. Other errors are only logged.
+func (s *Sweeper) sweepFailures(ctx context.Context) (blocked bool) {
+	failureLog := s.store.Failures()
+	runInTx := pauseBetweenWrites(txRunner(s.db, s.store), s.config.Pause)
+	var err error
+	for range failureSweepAttempts {
+		err = failureLog.DeleteObsoleteFailures(ctx, runInTx, s.plugin.config.Retention)
+		switch {
+		case err == nil, ctx.Err() != nil, failureLog.IsTableInaccessible(err): // Deliveries report a missing table.
+			return false
+		case s.store.IsLockTimeout(err):
+			return true
+		}
+		if !failureLog.IsTransient(err) {
+			break
+		}
+	}
+	s.db.Logger.Warn(ctx, "idempotency: cannot sweep the failures table: %v", err)
+	return false
+}
+
+// pauseBetweenWrites returns a runner that leaves SQLite's write lock to the application for as long as its last write
+// transaction took, up to maxPause. These transactions are too small to justify a whole SweeperConfig.Pause each.
+func pauseBetweenWrites(runInTx store.TxRunner, maxPause time.Duration) store.TxRunner {
+	var pause time.Duration
+	return func(ctx context.Context, access store.Access, fn func(store.Executor) error) error {
+		if access == store.ReadOnly {
+			return runInTx(ctx, access, fn)
+		}
+		sleep(ctx, pause)
+		began := time.Now()
+		err := runInTx(ctx, access, fn)
+		pause = min(time.Since(began), maxPause)
+		return err
+	}
+}
+
+// retention returns how long new keys of a source are kept. The defaults of c must be filled in.
+func (c Config) retention(source string) time.Duration {
+	if settings, ok := c.Sources[source]; ok {
+		return settings.Retention
+	}
+	return c.Retention
+}
+
+// retentionPolicy returns the policy for stored keys. It takes the Config as the application wrote it, without
+// defaults: only an explicit retention overrides the expiry time that a key was claimed with.
+func retentionPolicy(given Config) store.RetentionPolicy {
+	fallback := cmp.Or(given.Retention, defaultRetention)
+	minimum := given.Retention
+	if minimum == store.UnknownRetention {
+		minimum = 0
+	}
+	policy := store.RetentionPolicy{
+		Fallback: store.Retentions{"": fallback},
+		Minimum:  store.Retentions{"": minimum},
+	}
+	for name, source := range given.Sources {
+		if source.Retention != 0 {
+			policy.Fallback[name] = source.Retention
+			policy.Minimum[name] = source.Retention
+		}
+	}
+	return policy
 }
