@@ -14,7 +14,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
-// This file and deprecated_inspect.go keep programs that use the API of earlier versions compiling and working.
+// This file keeps programs that use the API of earlier versions compiling and working.
 
 // FromContext returns db.WithContext(ctx), whose statements join a handler's transaction automatically.
 //

@@ -28,7 +28,7 @@ var clusterMutants = []mutant{
 	},
 	{
 		name:  "shard-locks-stay-disabled",
-		file:  "internal/store/postgres/citus_batch.go",
+		file:  "internal/store/postgres/batch.go",
 		old:   `t.executor.Exec(t.ctx, "claim keys", restoreShardLocks)`,
 		new:   `t.executor.Exec(t.ctx, "claim keys", disableShardLocks)`,
 		pkg:   "tests",
@@ -44,7 +44,7 @@ var clusterMutants = []mutant{
 	},
 	{
 		name:  "distributed-table-is-not-detected",
-		file:  "internal/store/postgres/leaves.go",
+		file:  "internal/store/postgres/sweep.go",
 		old:   "distributed: true",
 		new:   "distributed: false",
 		pkg:   "internal/store/storetest",

@@ -60,7 +60,7 @@ var protocolMutants = []mutant{
 	},
 	{
 		name:  "digest-scheme-is-ignored",
-		file:  "digest_stored.go",
+		file:  "digest.go",
 		old:   "if scheme != schemeOf(digest) {",
 		new:   "if false {",
 		pkg:   "tests",
@@ -76,7 +76,7 @@ var protocolMutants = []mutant{
 	},
 	{
 		name:  "default-isolation-level",
-		file:  "isolation.go",
+		file:  "call.go",
 		old:   "return sql.LevelReadCommitted",
 		new:   "return sql.LevelDefault",
 		pkg:   "tests",
@@ -84,7 +84,7 @@ var protocolMutants = []mutant{
 	},
 	{
 		name:  "failed-claim-is-not-retried",
-		file:  "internal/store/postgres/tx_standalone.go",
+		file:  "internal/store/postgres/tx.go",
 		old:   "if err != nil && isConflict(err) {",
 		new:   "if false {",
 		pkg:   "tests",
@@ -108,7 +108,7 @@ var protocolMutants = []mutant{
 	},
 	{
 		name:  "lost-commit-is-a-failure",
-		file:  "internal/store/postgres/commit.go",
+		file:  "internal/store/postgres/errors.go",
 		old:   `return fmt.Errorf("%w: %w", store.ErrOutcomeUnknown, err)`,
 		new:   "return err",
 		pkg:   "tests",
@@ -172,7 +172,7 @@ var joinedMutants = []mutant{
 var batchMutants = []mutant{
 	{
 		name:  "batch-fails-when-locks-run-out",
-		file:  "internal/store/postgres/tx_batch.go",
+		file:  "internal/store/postgres/errors.go",
 		old:   `SQLState(err) == "53200"`,
 		new:   "false",
 		pkg:   "tests",

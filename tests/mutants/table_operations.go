@@ -4,7 +4,7 @@ package main
 var sweeperMutants = []mutant{
 	{
 		name:  "sweep-deletes-unexpired-keys",
-		file:  "internal/store/postgres/sweep_statement.go",
+		file:  "internal/store/postgres/sweep.go",
 		old:   `column: "expires_at", bound: "now()"`,
 		new:   `column: "expires_at", bound: "now() + interval '2 minutes'"`,
 		pkg:   "tests",
@@ -12,7 +12,7 @@ var sweeperMutants = []mutant{
 	},
 	{
 		name:  "source-retention-is-ignored",
-		file:  "retention.go",
+		file:  "sweeper.go",
 		old:   "return settings.Retention",
 		new:   "return min(settings.Retention, c.Retention)",
 		pkg:   "tests",
@@ -85,7 +85,7 @@ var operationsMutants = []mutant{
 	},
 	{
 		name:  "nulls-not-distinct-is-ignored",
-		file:  "internal/store/postgres/schema_indexes.go",
+		file:  "internal/store/postgres/schema.go",
 		old:   "indnullsnotdistinct",
 		new:   "none",
 		pkg:   "internal/store/postgres",
@@ -101,7 +101,7 @@ var operationsMutants = []mutant{
 	},
 	{
 		name:  "explicit-retention-is-ignored",
-		file:  "retention.go",
+		file:  "sweeper.go",
 		old:   "minimum := given.Retention",
 		new:   "minimum := 0 * given.Retention",
 		pkg:   "tests/stores",
@@ -117,7 +117,7 @@ var operationsMutants = []mutant{
 	},
 	{
 		name:  "claim-needs-the-newest-schema",
-		file:  "internal/store/postgres/unmigrated.go",
+		file:  "internal/store/postgres/statement.go",
 		old:   "t.unmigrated = true",
 		new:   "t.unmigrated = false",
 		pkg:   "tests",
@@ -157,7 +157,7 @@ var operationsMutants = []mutant{
 	},
 	{
 		name:  "strict-ignores-warnings",
-		file:  "cmd/idempotency/validate.go",
+		file:  "cmd/idempotency/migrate.go",
 		old:   "if strict && len(warnings) > 0 {",
 		new:   "if false {",
 		pkg:   "cmd/idempotency",
@@ -222,7 +222,7 @@ var operationsMutants = []mutant{
 	},
 	{
 		name:      "search-ignores-case",
-		file:      "internal/store/sqlbase/admin_condition.go",
+		file:      "internal/store/sqlbase/admin_search.go",
 		old:       `"instr(event_id, ?) > 0"`,
 		new:       `"instr(lower(event_id), lower(?)) > 0"`,
 		pkg:       "internal/store/storetest",
@@ -231,7 +231,7 @@ var operationsMutants = []mutant{
 	},
 	{
 		name:      "page-repeats-its-last-key",
-		file:      "internal/store/sqlbase/admin_condition.go",
+		file:      "internal/store/sqlbase/admin_search.go",
 		old:       "event_id) < (?, ?, ?)",
 		new:       "event_id) <= (?, ?, ?)",
 		pkg:       "internal/store/storetest",
@@ -249,7 +249,7 @@ var operationsMutants = []mutant{
 	},
 	{
 		name:  "latency-ends-a-search",
-		file:  "internal/store/postgres/admin_budget.go",
+		file:  "internal/store/postgres/admin_search.go",
 		old:   "windowGrowth * (b.last - b.fastest)",
 		new:   "windowGrowth * b.last",
 		pkg:   "internal/store/postgres",

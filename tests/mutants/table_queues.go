@@ -44,7 +44,7 @@ var queueMutants = []mutant{
 	},
 	{
 		name:  "failed-claim-is-counted",
-		file:  "call_event.go",
+		file:  "call.go",
 		old:   "result.Outcome == delivery.Failed && c.failedInClaim()",
 		new:   "false",
 		pkg:   "tests",
@@ -60,7 +60,7 @@ var queueMutants = []mutant{
 	},
 	{
 		name:  "outage-of-joined-call-is-counted",
-		file:  "internal/store/postgres/sqlstate.go",
+		file:  "internal/store/postgres/errors.go",
 		old:   " || errtree.Any(err, isConnectError)",
 		new:   "",
 		pkg:   "tests",
@@ -68,7 +68,7 @@ var queueMutants = []mutant{
 	},
 	{
 		name:  "permanent-hides-temporary-failure",
-		file:  "handler_error.go",
+		file:  "decision.go",
 		old:   "cause := c.scope.TemporaryError(); cause != nil",
 		new:   "cause := c.scope.TemporaryError(); false",
 		pkg:   "tests",

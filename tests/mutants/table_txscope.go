@@ -44,7 +44,7 @@ var handlerMutants = []mutant{
 	},
 	{
 		name:  "later-event-is-a-retry",
-		file:  "call_batch.go",
+		file:  "batch.go",
 		old:   "c.scope.MultipleEvents = len(fresh) > 1",
 		new:   "",
 		pkg:   "tests",
@@ -332,7 +332,7 @@ var handlerMutants = []mutant{
 	},
 	{
 		name:  "configured-isolation-is-ignored",
-		file:  "isolation.go",
+		file:  "call.go",
 		old:   "return c.plugin.config.Isolation",
 		new:   "return sql.LevelDefault",
 		pkg:   "tests",
@@ -340,7 +340,7 @@ var handlerMutants = []mutant{
 	},
 	{
 		name:  "before-has-no-grace-period",
-		file:  "before.go",
+		file:  "hooks.go",
 		old:   "return c.graceCtx, nil",
 		new:   "return ctx, nil",
 		pkg:   "tests",

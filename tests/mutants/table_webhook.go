@@ -7,7 +7,7 @@ var webhookMutants = []mutant{
 		file:  "webhook/sender.go",
 		old:   "err := s.verify(r, event.Body)",
 		new:   "err := s.verify(r, event.Body); err = nil",
-		pkg:   "webhook",
+		pkg:   "tests/webhook",
 		tests: []string{"TestEachSender"},
 	},
 	{
@@ -15,7 +15,7 @@ var webhookMutants = []mutant{
 		file:  "webhook/idempotency_key.go",
 		old:   "strconv.Quote(owner)",
 		new:   `strconv.Quote("")`,
-		pkg:   "webhook",
+		pkg:   "tests/webhook",
 		tests: []string{"TestAPI"},
 	},
 	{
@@ -23,7 +23,7 @@ var webhookMutants = []mutant{
 		file:  "webhook/idempotency_key.go",
 		old:   `r.URL.RawQuery+"\n"`,
 		new:   `"\n"`,
-		pkg:   "webhook",
+		pkg:   "tests/webhook",
 		tests: []string{"TestEquivalentRequestsAreDeduplicated"},
 	},
 	{
@@ -31,7 +31,7 @@ var webhookMutants = []mutant{
 		file:  "webhook/sender.go",
 		old:   "case retention <= s.RetryHorizon:",
 		new:   "case false:",
-		pkg:   "webhook",
+		pkg:   "tests/webhook",
 		tests: []string{"TestRetentionMustExceedRetryHorizon"},
 	},
 	{
@@ -39,7 +39,7 @@ var webhookMutants = []mutant{
 		file:  "webhook/delivery.go",
 		old:   "d.earlierIDShared && errors.Is",
 		new:   "errors.Is",
-		pkg:   "webhook",
+		pkg:   "tests/webhook",
 		tests: []string{"TestKeysOfEarlierVersionAreReplayed"},
 	},
 	{
@@ -47,7 +47,7 @@ var webhookMutants = []mutant{
 		file:  "webhook/retry.go",
 		old:   "detach := context.AfterFunc(ctx, cancel)",
 		new:   "detach := func() { _ = cancel }",
-		pkg:   "webhook",
+		pkg:   "tests/webhook",
 		tests: []string{"TestDisconnectCancelsBlockedDelivery"},
 	},
 	{

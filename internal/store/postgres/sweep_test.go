@@ -14,8 +14,7 @@ import (
 )
 
 // The last batch of a backlog reads no more of the index than the first, although the entries of all deleted keys are
-// still there, because it resumes where the previous batch ended. The cursors are reset periodically, to revisit
-// skipped keys.
+// still there, because it resumes where the previous batch ended. Resetting the cursors revisits skipped keys.
 func TestSweepResumesAtCursor(t *testing.T) {
 	t.Parallel()
 	must := func(err error) {
@@ -42,7 +41,7 @@ func TestSweepResumesAtCursor(t *testing.T) {
 		must(tx.QueryRowContext(t.Context(), "SELECT pg_stat_get_xact_blocks_fetched('ends'::regclass)").Scan(&pages))
 		return pages
 	}
-	s := sweep{table: store.Table{Name: "keys"}, retention: store.RetentionPolicy{Fallback: store.Retentions{"": time.Hour}}}
+	s := sweep{table: store.Table{Name: "keys"}, retention: store.RetentionPolicy{Fallback: store.Retentions{"": time.Hour}}, cursors: make(cursorSet)}
 	s.runInTx = func(ctx context.Context, _ store.Access, fn func(store.Executor) error) error {
 		tx, err := pool.BeginTx(ctx, nil)
 		must(err)
