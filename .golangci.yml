@@ -106,6 +106,8 @@ linters:
             - {pkg: github.com/gorm-idempotency/idempotency/internal/txscope, desc: a store must not depend on its callers}
         sharedtx:
           files: ["${base-path}/internal/txscope/sharedtx/**", "!$test"]
+          list-mode: lax
+          allow: [github.com/gorm-idempotency/idempotency/internal/txscope/goroutine]
           deny:
             - {pkg: github.com/gorm-idempotency/idempotency/internal/txscope, desc: a shared transaction is independent of the handler that owns it}
         core:

@@ -301,3 +301,15 @@ func TestSourceWithOwnEntryIsNotLogged(t *testing.T) {
 		}
 	})
 }
+
+// A mutant renames a field of sql.Tx, and so shows that Initialize would log it.
+func TestInitializeLogsOnlyBrokenInternals(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		logs := &logRecorder{}
+		openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
+		if logged := logs.linesAt("warn"); len(logged) > 0 {
+			t.Errorf("got the warnings %q, want none", logged)
+		}
+	})
+}

@@ -37,9 +37,9 @@ var sweeperMutants = []mutant{
 	},
 	{
 		name:      "every-sweep-pass-restarts",
-		file:      "internal/store/sqlbase/sweep.go",
-		old:       "if s.cursor.atEnd && s.isRestartDue() {",
-		new:       "if s.cursor.atEnd {",
+		file:      "sweeper.go",
+		old:       "if s.caughtUp && s.isRestartDue() {",
+		new:       "if s.caughtUp {",
 		pkg:       "tests",
 		tests:     []string{"TestSweepIsLinearWhileSnapshotIsOpen"},
 		databases: "mysql",

@@ -532,8 +532,8 @@ var connectionMutants = []mutant{
 		file:  "internal/sqlconn/sqltx/sqltx.go",
 		old:   `"releaseConn"`,
 		new:   `"renamed"`,
-		pkg:   "internal/txscope",
-		tests: []string{"TestNoInternalIsBroken"},
+		pkg:   "tests",
+		tests: []string{"TestInitializeLogsOnlyBrokenInternals"},
 	},
 	{
 		name:  "connector-field-is-renamed",
