@@ -79,7 +79,12 @@ func TestFailedCommitReleasesConnectionAndKey(t *testing.T) {
 		_, err := idempotency.Do(db, "s", "e", nil, writeOrder)
 		requireError(t, err, errRollback)
 		requirePoolIdle(t, plain)
-		requireProcessed(t, plain, "e")
+		if testdb.Of(t).Has(testdb.SQLite) { // The library sends COMMIT before it calls the method.
+			requireError(t, err, idempotency.ErrOutcomeUnknown)
+			requireReplay(t, plain, "e")
+		} else {
+			requireProcessed(t, plain, "e")
+		}
 		assertOrderCount(t, plain, "e", 1)
 	})
 }

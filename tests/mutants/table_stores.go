@@ -123,9 +123,17 @@ var mysqlAndSQLiteMutants = []mutant{
 		tests: []string{"TestBusyCommitIsRolledBack"},
 	},
 	{
+		name:  "failed-commit-reaches-the-next-user",
+		file:  "internal/store/sqlite/tx.go",
+		old:   "!holdsConn && !mocked.Is(w.origin)",
+		new:   "!holdsConn && mocked.Is(w.origin)",
+		pkg:   "tests/stores",
+		tests: []string{"TestBusyCommitIsInvisibleToTheNextUser"},
+	},
+	{
 		name:  "commit-bypasses-the-driver",
 		file:  "internal/store/sqlite/tx.go",
-		old:   "err := w.Commit()",
+		old:   "\terr := w.Commit()",
 		new:   "_, err := w.ExecContext(context.Background(), `COMMIT; BEGIN`)\n_ = w.Rollback()",
 		pkg:   "tests/stores",
 		tests: []string{"TestDeliveryDoesNotCommitTheTransactionOfATest"},

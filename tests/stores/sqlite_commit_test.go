@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"database/sql/driver"
 	"errors"
+	"runtime"
 	"testing"
 	"time"
 
@@ -118,6 +119,43 @@ func TestBusyCommitIsRolledBack(t *testing.T) {
 				requireNoError(t, reader.Rollback().Error)
 				requireNoError(t, do(db, "e", createOrder("e"), idempotency.WithWait(time.Minute)))
 				assertCounts(t, db, 1, 1)
+			})
+		}
+	})
+}
+
+// A duplicate that is waiting for the connection of a failed commit must not see that transaction's key.
+func TestBusyCommitIsInvisibleToTheNextUser(t *testing.T) {
+	forEachBackend(t, sqliteFileBackends, func(t *testing.T, b backend) {
+		b.dsn = fileDSN("_busy_timeout=10&_pragma=busy_timeout(10)")
+		for name, wrap := range map[string]func(*sql.DB) gorm.ConnPool{
+			"plain pool":    func(pool *sql.DB) gorm.ConnPool { return pool },
+			"own pool type": func(pool *sql.DB) gorm.ConnPool { return &ownPool{DB: pool} },
+		} {
+			t.Run(name, func(t *testing.T) {
+				other, dsn := b.open(t)
+				pool := sql.OpenDB(plainCommitConnector{driver: poolOf(t, other).Driver(), dsn: dsn})
+				db := onPool(t, b, wrap(pool))
+				pool.SetMaxOpenConns(1)
+				reader := other.Begin()
+				defer reader.Rollback()
+				assertCounts(t, reader, 0, 0)
+
+				var keys int
+				read := make(chan error, 1)
+				err := do(db, "e", func(*gorm.DB) error {
+					waits := pool.Stats().WaitCount
+					go func() { read <- pool.QueryRowContext(t.Context(), "SELECT count(*) FROM idempotency_keys").Scan(&keys) }()
+					for pool.Stats().WaitCount == waits { // The test's timeout limits this loop.
+						runtime.Gosched()
+					}
+					return nil
+				})
+				assertError(t, err, nil, "idempotency: commit")
+				requireNoError(t, <-read)
+				if keys != 0 {
+					t.Errorf("got %d keys after the failed commit, want none", keys)
+				}
 			})
 		}
 	})
