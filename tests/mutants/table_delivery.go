@@ -193,10 +193,26 @@ var joinedMutants = []mutant{
 	{
 		name:  "reservations-ignore-each-other",
 		file:  "internal/store/postgres/locks.go",
-		old:   "SELECT sum(size) FROM",
-		new:   "SELECT max(size) FROM",
+		old:   "coalesce(sum(size), 0)",
+		new:   "coalesce(max(size), 0)",
 		pkg:   "tests",
 		tests: []string{"TestBatchesLeaveHalfOfTheLockTableFree"},
+	},
+	{
+		name:  "denied-reservation-is-kept",
+		file:  "internal/store/postgres/locks.go",
+		old:   "WHEN $1::int > budget.locks - ",
+		new:   "WHEN 0 > budget.locks - ",
+		pkg:   "tests",
+		tests: []string{"TestDeniedReservationTakesNoRoom"},
+	},
+	{
+		name:  "batch-handler-has-no-free-locks",
+		file:  "internal/store/postgres/tx.go",
+		old:   "t.share.held + store.SmallBatch",
+		new:   "t.share.held",
+		pkg:   "tests",
+		tests: []string{"TestDeniedReservationTakesNoRoom"},
 	},
 	{
 		name:  "advisory-locks-are-unbounded",

@@ -35,6 +35,9 @@ func (t *pipelinedTx) ensureBegun() error {
 
 // Claim implements store.Tx.
 func (t *pipelinedTx) Claim(key store.Key, digest []byte) (store.KeyState, error) {
+	if err := t.ensureBegun(); err != nil { // Waiting for a connection is not a blocked claim.
+		return store.KeyState{}, retryIfUnsent(err)
+	}
 	ctx, cancel := t.claimContext()
 	defer cancel()
 	state, err := claim(ctx, t, key, digest)
