@@ -2,6 +2,10 @@ package tests
 
 import (
 	"context"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"strings"
 	"sync"
 	"testing"
 
@@ -11,6 +15,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/pipeline"
+	"github.com/gorm-idempotency/idempotency/tickets"
 )
 
 // holdWithoutLocks returns an open transaction that has claimed keys without advisory locks, as a very long one does.
@@ -49,6 +54,12 @@ func TestBlockedClaimIsCancelled(t *testing.T) {
 		holder := holdWithoutLocks(t, db, "patient", "plain", "plain batch", "plain ordered", "pipelined", "pipelined batch", "pipelined ordered")
 		patient := startOrderCall(db, "patient", idempotency.WithWait(longTimeout))
 		awaitBlockedSessions(t, db, 1)
+
+		page := httptest.NewRecorder()
+		tickets.Handler(db).ServeHTTP(page, httptest.NewRequest(http.MethodGet, "/?source=s&id=patient", nil))
+		if want := fmt.Sprint("blocked by backend ", sessionID(t, holder)); !strings.Contains(page.Body.String(), want) {
+			t.Errorf("got a page without %q, which is the real holder:\n%s", want, page.Body)
+		}
 
 		var calls sync.WaitGroup
 		for name, handle := range handles {

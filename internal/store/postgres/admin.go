@@ -95,7 +95,8 @@ SELECT (SELECT count(*) FROM changed), ` + encodedText("last") + ` FROM part`
 // PostgreSQL returns NULL for values that the role may not see.
 const selectHolder = `
 SELECT concat_ws(', ', coalesce('backend ' || l.pid, 'a prepared transaction: see pg_prepared_xacts'), 'role ' || a.usename,
-  'application ' || nullif(a.application_name, ''), a.state, 'started ' || to_char(a.xact_start AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS UTC')),
+  'application ' || nullif(a.application_name, ''), a.state, 'started ' || to_char(a.xact_start AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS UTC'),
+  'itself blocked by backend ' || nullif(array_to_string(pg_catalog.pg_blocking_pids(l.pid), ' and '), '')),
   json_build_object('pid', coalesce(l.pid, 0), 'user', coalesce(a.usename, ''), 'application', coalesce(a.application_name, ''),
     'state', coalesce(a.state, ''), 'since', to_char(a.xact_start AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"'),
     'prepared', coalesce((SELECT p.gid FROM pg_catalog.pg_prepared_xacts p JOIN pg_catalog.pg_locks x ON x.transactionid = p.transaction
@@ -104,7 +105,8 @@ FROM pg_catalog.pg_locks l LEFT JOIN pg_catalog.pg_stat_activity a ON a.pid = l.
 WHERE l.granted AND l.database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database()) AND `
 
 // keyHolderQuery finds a transaction by the advisory locks of a key. It misses transactions that other code
-// started, and those that claimed a key without an advisory lock because they had claimed too many.
+// started, and those that claimed a key without an advisory lock because they had claimed too many. A duplicate
+// that blocks on such a key has its locks instead, so the description names the blocking backend too.
 var keyHolderQuery = selectHolder + `l.locktype = 'advisory' AND l.objsubid = 1
   AND (l.classid::bigint << 32 | l.objid::bigint) IN (` + firstLock("pg_catalog.to_regclass($1::text)", "$4::bigint") + `,
     ` + secondLock("pg_catalog.to_regclass($1::text)", "$2::text", "$3::text") + `) LIMIT 1`
