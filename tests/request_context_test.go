@@ -144,6 +144,28 @@ func TestWorkerKeepsWritesOfOtherHTTPRequests(t *testing.T) {
 	}, testdb.RowLocks)
 }
 
+// The call's context and the goroutine's both derive from the request's, which must not be mistaken for the connection's.
+func TestGoroutineWithASiblingOfTheRequestsContextJoins(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		handler := func(_ http.ResponseWriter, r *http.Request) {
+			callCtx, cancelCall := context.WithCancel(r.Context())
+			defer cancelCall()
+			writeCtx, cancelWrite := context.WithCancel(r.Context())
+			defer cancelWrite()
+			assertError(t, viaDo(db.WithContext(callCtx), "e", func(*gorm.DB) error {
+				assertNoError(t, onGoroutine(func() error { return writeOrder(db.WithContext(writeCtx)) }))
+				return errRollback
+			}), errRollback)
+		}
+		for _, version := range []httpVersion{http1, http2} {
+			serveOverHTTP(t, handler, version)("/event")
+		}
+		assertOrderCount(t, db, "e", 0)
+	}, testdb.RowLocks)
+}
+
 func TestAmbiguousWriteIsLoggedOnce(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -50,6 +50,7 @@ func (s *Scope) callerLineages() []lineage.Lineage {
 		for scope := s; scope != nil; scope = scope.Outer() {
 			caller := lineage.Of(scope.callerCtx)
 			caller.ServesRequest = scope.callerOrigin.ServesRequest()
+			caller.ServesStream = scope.callerOrigin.ServesStream()
 			s.lineages = append(s.lineages, caller)
 		}
 	})

@@ -61,7 +61,7 @@ var handlerMutants = []mutant{
 	{
 		name:  "other-stream-joins",
 		file:  "internal/txscope/lineage/lineage.go",
-		old:   "n.fromServer && i > 0",
+		old:   "isConnection && i > 0",
 		new:   "false && i > 0",
 		pkg:   "tests",
 		tests: []string{"TestWorkerKeepsWritesOfOtherHTTPRequests"},

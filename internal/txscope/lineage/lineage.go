@@ -17,6 +17,8 @@ import (
 type Lineage struct {
 	// ServesRequest reports that the context was used on the goroutine of an HTTP request.
 	ServesRequest bool
+	// ServesStream reports that this goroutine belongs to the HTTP/2 server of Go 1.27 or later.
+	ServesStream bool
 
 	// nodes starts with the context itself. It omits Background, which every context derives from.
 	nodes []node
@@ -139,7 +141,10 @@ func (l Lineage) UnrelatedTo(caller Lineage) bool {
 	for i, n := range l.nodes {
 		callerIndex := slices.Index(caller.nodes, n)
 		isCommonAncestor := callerIndex >= 0
-		sharesOnlyConnection := n.fromServer && i > 0 && callerIndex > 0
+		// With ServesStream, the connection's context is a child of the one with the server's values.
+		wrapsServerValue := i+1 < len(l.nodes) && l.nodes[i+1].fromServer
+		isConnection := n.fromServer || caller.ServesStream && wrapsServerValue
+		sharesOnlyConnection := isConnection && i > 0 && callerIndex > 0
 		switch {
 		case sharesOnlyConnection:
 			return true

@@ -20,8 +20,13 @@ func CurrentOrigin() Origin {
 
 // ServesRequest reports whether an HTTP server started the goroutine.
 func (o Origin) ServesRequest() bool {
-	name := runtime.FuncForPC(uintptr(o) - 1).Name()
+	name := o.name()
 	return strings.HasPrefix(name, "net/http.") ||
 		strings.HasPrefix(name, "net/http/") ||
 		strings.HasPrefix(name, "golang.org/x/net/http2.")
 }
+
+// ServesStream reports whether the HTTP/2 server of Go 1.27 or later started the goroutine.
+func (o Origin) ServesStream() bool { return strings.HasPrefix(o.name(), "net/http/internal/http2.") }
+
+func (o Origin) name() string { return runtime.FuncForPC(uintptr(o) - 1).Name() }
