@@ -62,7 +62,7 @@ var handlerMutants = []mutant{
 		name:  "other-stream-joins",
 		file:  "internal/txscope/lineage/lineage.go",
 		old:   "isConnection && i > 0",
-		new:   "false && i > 0",
+		new:   "isConnection && false && i > 0",
 		pkg:   "tests",
 		tests: []string{"TestWorkerKeepsWritesOfOtherHTTPRequests"},
 	},

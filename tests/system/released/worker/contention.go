@@ -66,6 +66,9 @@ func redeliver(clients []client, enter entryPoint, ids []string) {
 					fmt.Fprintln(os.Stdout, "processed")
 				}
 			})
+			if c.db.Name() == "mysql" {
+				group.Wait() // Concurrent joined batches can deadlock on each other's gap locks.
+			}
 		}
 	}
 	group.Wait()
