@@ -66,6 +66,10 @@ func commitOnCitus(t *testing.T) {
 			_, err := idempotency.Do(tx, "s", "claimed", nil, placeOrder("claimed"))
 			return err
 		},
+		"batch": func(tx *gorm.DB) error {
+			_, err := idempotency.DoBatch(tx, "s", eventsOf("batched"), placeOrders)
+			return err
+		},
 		"forget": func(tx *gorm.DB) error { return idempotency.Forget(t.Context(), tx, "s", "forgotten") },
 	} {
 		err := db.Transaction(func(tx *gorm.DB) error {
@@ -85,6 +89,7 @@ func commitOnCitus(t *testing.T) {
 		}
 	}
 	assertNoKey(t, db, "s", "claimed")
+	assertNoKey(t, db, "s", "batched")
 	requireReplay(t, db, "forgotten")
 }
 
