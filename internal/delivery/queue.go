@@ -51,7 +51,9 @@ func (d *Delivery) enterQueue(ctx context.Context) (err error) {
 	}
 	began := time.Now()
 	d.pass, err = d.ownPass.Enter(ctx, d.Queue.Gate, queueKey{pool: d.Queue.Pool, key: d.Key}, d.Wait)
-	d.progress.Waited = time.Since(began).Truncate(time.Millisecond) // Less than a millisecond is not a wait.
+	if d.ownPass.Queued() {
+		d.progress.Waited = time.Since(began).Truncate(time.Millisecond) // Less than a millisecond is not a wait.
+	}
 	return err
 }
 

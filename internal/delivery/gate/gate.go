@@ -49,8 +49,8 @@ type queue[K comparable] struct {
 	locked bool
 }
 
-// Pass is one caller's place at a gate. Its methods may be called from any goroutine. Except for Enter, they do nothing
-// on a nil Pass.
+// Pass is one caller's place at a gate. Its methods may be called from any goroutine. Except for Enter and Queued, they
+// do nothing on a nil Pass.
 type Pass[K comparable] struct {
 	// RecentlyStored reports that a caller in this process has seen a stored result for the key. It is only a hint: the
 	// key may have been deleted since.
@@ -87,6 +87,9 @@ func (p *Pass[K]) Enter(ctx context.Context, g *Gate[K], key K, wait time.Durati
 	}
 	return pass.await(ctx, wait)
 }
+
+// Queued reports whether Enter had to wait for another caller.
+func (p *Pass[K]) Queued() bool { return p.turn != nil }
 
 // enqueue admits the pass, or adds it to the queue if it may wait.
 func (p *Pass[K]) enqueue(g *Gate[K], key K, wait time.Duration) (*Pass[K], error) {
