@@ -222,7 +222,14 @@ func TestDecideCountsAStatementThatExceedsTheServersLimit(t *testing.T) {
 			}
 			return faultproxy.None
 		})
-		err := enter(db, "e", func(tx *gorm.DB) error { return insertOrder(tx, strings.Repeat("x", limit)) })
+		// A batch that does not wait pauses if its retry arrives before the server has released the lost connection's key.
+		var err error
+		attempts := 0
+		eventually(t, "a delivery is not blocked by its own earlier transaction", func() bool {
+			attempts++
+			err = enter(db, fmt.Sprint("e", attempts), func(tx *gorm.DB) error { return insertOrder(tx, strings.Repeat("x", limit)) })
+			return err == nil || !strings.Contains(err.Error(), "are still locked")
+		})
 		assertDecision(t, err, idempotency.Retry)
 	}, testdb.MySQL)
 }
