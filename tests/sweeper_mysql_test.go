@@ -80,7 +80,8 @@ func TestSweepIsLinearWhileSnapshotIsOpen(t *testing.T) {
 				config := idempotency.SweeperConfig{BatchSize: batchSize, MaxBatches: 1, Interval: time.Millisecond}
 				requireNoError(t, newSweeper(t, pages.db, config).Run(ctx))
 				assertKeyCount(t, pages.db, "s", 0)
-				return pages.perStep[:sweeps], pages.perStep[sweeps:]
+				// The sweep after the backlog only finds its end. It is not idle, because Run can restart only after that.
+				return pages.perStep[:sweeps], pages.perStep[sweeps+1:]
 			}
 			_, idleBefore := run(0)
 			backlog, idleAfter := run(keys)
