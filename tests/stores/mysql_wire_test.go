@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"database/sql"
+	"database/sql/driver"
 	"net"
 	"sync"
 	"testing"
@@ -32,6 +33,13 @@ type wire struct {
 // connectOverWire opens a pool whose commands are recorded. One delivery has already checked its table.
 func (b backend) connectOverWire(t *testing.T, dsn string) (*gorm.DB, *wire) {
 	t.Helper()
+	connector, recorded := newWireConnector(t, dsn)
+	return b.connectAndWarmUp(t, connector), recorded
+}
+
+// newWireConnector returns a connector of the plain driver that records its commands.
+func newWireConnector(t *testing.T, dsn string) (driver.Connector, *wire) {
+	t.Helper()
 	recorded := &wire{}
 	config, err := mysqldriver.ParseDSN(dsn)
 	requireNoError(t, err)
@@ -41,10 +49,16 @@ func (b backend) connectOverWire(t *testing.T, dsn string) (*gorm.DB, *wire) {
 	}
 	connector, err := mysqldriver.NewConnector(config)
 	requireNoError(t, err)
+	return connector, recorded
+}
+
+// connectAndWarmUp opens a pool and delivers one event, so that later deliveries send no one-time statements.
+func (b backend) connectAndWarmUp(t *testing.T, connector driver.Connector) *gorm.DB {
+	t.Helper()
 	b.dialector = func(string) gorm.Dialector { return mysql.New(mysql.Config{Conn: sql.OpenDB(connector)}) }
-	db := b.connect(t, dsn, idempotency.Config{})
+	db := b.connect(t, "", idempotency.Config{})
 	requireNoError(t, do(db, "warm-up", orderAndRespond("warm-up")))
-	return db, recorded
+	return db
 }
 
 // during returns the commands that are sent while fn runs.
