@@ -202,6 +202,30 @@ var mysqlAndSQLiteMutants = []mutant{
 		pkg:   "tests/stores",
 		tests: []string{"TestKeyInFlightIsNotReplayedInDirtyTransaction"},
 	},
+	{
+		name:  "sqlite-replays-uncommitted-key",
+		file:  "internal/store/sqlite/tx.go",
+		old:   "return t.findCommitted(key)",
+		new:   "return row, nil",
+		pkg:   "tests/stores",
+		tests: []string{"TestDirtyDuplicateProcessesEventAfterHolderRollsBack"},
+	},
+	{
+		name:  "sqlite-confirms-key-without-write-lock",
+		file:  "internal/store/sqlite/tx.go",
+		old:   `return nil, wrapError("look up key", err)`,
+		new:   `return t.store.keys.Find(t.ctx, t.executor(), key, "")`,
+		pkg:   "tests/stores",
+		tests: []string{"TestCompletedKeyIsReplayedFromSharedCacheOnlyAfterCommit"},
+	},
+	{
+		name:  "sqlite-batch-replays-uncommitted-key",
+		file:  "internal/store/sqlite/tx_batch.go",
+		old:   "batch, unlessReadUncommitted)",
+		new:   `batch, "")`,
+		pkg:   "tests/stores",
+		tests: []string{"TestCompletedKeyIsReplayedFromSharedCacheOnlyAfterCommit"},
+	},
 }
 
 // pipelineMutants cover the pipelining driver.

@@ -119,10 +119,13 @@ func TestTriggerOnKeyTableSeesCompletion(t *testing.T) {
 	})
 }
 
+// The holder is a caller's transaction, whose key is already complete. An incomplete key is in flight in any case.
 func TestKeyInFlightIsNotReplayedInDirtyTransaction(t *testing.T) {
 	forEachBackend(t, mysqlBackends, func(t *testing.T, b backend) {
 		other, dsn := b.open(t)
-		defer holdInFlight(t, other, "e")()
+		holder := other.Begin()
+		defer holder.Rollback()
+		requireNoError(t, do(holder, "e", createOrder("e")))
 		tx := b.oneSession(t, dsn).Begin(&sql.TxOptions{Isolation: sql.LevelReadUncommitted})
 		defer tx.Rollback()
 		_, err := idempotency.Replay(tx, "shop", "e", nil)

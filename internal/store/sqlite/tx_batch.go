@@ -50,7 +50,7 @@ func (t *tx) prepareBatch(batch *sqlbase.Batch) error {
 	if err := t.checkSchema(); err != nil {
 		return err
 	}
-	return t.store.keys.FindBatch(t.ctx, t.executor(), batch, "")
+	return t.store.keys.FindBatch(t.ctx, t.executor(), batch, unlessReadUncommitted)
 }
 
 func (t *tx) insertKeys(batch *sqlbase.Batch, source string, keys []store.BatchKey) error {
