@@ -14,7 +14,8 @@ import (
 
 // Lookup returns the row of a key, including its response and claim time. Inside a transaction, it also sees that
 // transaction's own claims. Otherwise it uses a short transaction on db's own connection or pool, bypassing any
-// resolver plugin.
+// resolver plugin. Like any query, it sees the claims of other transactions if yours is at READ UNCOMMITTED on MySQL, or
+// with PRAGMA read_uncommitted on a shared SQLite cache.
 //
 // It returns [ErrKeyNotFound] if the key does not exist or its claim has not committed, and the same errors as [Do] for
 // an invalid handle or key. It can also return [ErrSchema] or a database error.

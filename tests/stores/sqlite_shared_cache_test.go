@@ -31,8 +31,11 @@ func TestKeyInFlightIsNotReplayedByDirtyPoolOnSharedCache(t *testing.T) {
 		dirty := b.connectDirty(t, dsn)
 
 		defer holdInFlight(t, holder, "e")()
-		_, err := idempotency.Do(dirty, "shop", "e", nil, noEffect, idempotency.WithWait(0))
-		assertError(t, err, idempotency.ErrInFlight, "")
+		// A mismatch would be final, although the holder may roll back.
+		for _, payload := range [][]byte{nil, []byte("another payload")} {
+			_, err := idempotency.Do(dirty, "shop", "e", payload, noEffect, idempotency.WithWait(0))
+			assertError(t, err, idempotency.ErrInFlight, "")
+		}
 	})
 }
 
@@ -94,5 +97,18 @@ func TestDirtyDuplicateProcessesEventAfterHolderRollsBack(t *testing.T) {
 
 		requireNoError(t, do(dirty, "e", createOrder("e")))
 		assertCounts(t, db, 2, 2)
+	})
+}
+
+func TestReadOnlyDirtyConnectionReplays(t *testing.T) {
+	forEachBackend(t, sqliteFileBackends, func(t *testing.T, b backend) {
+		db, dsn := b.open(t)
+		requireNoError(t, do(db, "e", createOrder("e")))
+		for _, options := range []string{"", "&_txlock=immediate"} {
+			reader := b.connectDirty(t, dsn+options)
+			requireNoError(t, reader.Exec("PRAGMA query_only = ON").Error)
+			_, err := idempotency.Replay(reader, "shop", "e", nil)
+			requireNoError(t, err)
+		}
 	})
 }

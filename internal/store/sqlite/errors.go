@@ -59,6 +59,8 @@ func (Dialect) IsInterrupted(err error) bool {
 // database.
 func IsLocked(err error) bool { return Dialect{}.IsLockTimeout(recognize(err)) }
 
+func isReadOnly(err error) bool { return hasCode(recognize(err), codeReadOnly) }
+
 func isDuplicate(err error) bool { return containsText(err, "UNIQUE constraint failed") }
 
 // isRejectedCommit reports whether SQLite has declined a commit, which then had no effect.
