@@ -130,6 +130,14 @@ var protocolMutants = []mutant{
 		pkg:   "tests",
 		tests: []string{"TestCancelledDeliveryRollsBack"},
 	},
+	{
+		name:  "every-caller-is-queued",
+		file:  "internal/delivery/gate/gate.go",
+		old:   "{ return p.turn != nil }",
+		new:   "{ return true }",
+		pkg:   "internal/delivery/gate",
+		tests: []string{"TestOnlyACallerThatWaitedIsQueued"},
+	},
 }
 
 // joinedMutants cover calls inside an existing transaction.

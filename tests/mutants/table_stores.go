@@ -219,6 +219,14 @@ var mysqlAndSQLiteMutants = []mutant{
 		tests: []string{"TestCompletedKeyIsReplayedFromSharedCacheOnlyAfterCommit"},
 	},
 	{
+		name:  "sqlite-read-only-replay-fails",
+		file:  "internal/store/sqlite/tx.go",
+		old:   "err != nil && !isReadOnly(err) {",
+		new:   "err != nil {",
+		pkg:   "tests/stores",
+		tests: []string{"TestReadOnlyDirtyConnectionReplays"},
+	},
+	{
 		name:  "sqlite-compares-uncommitted-digest",
 		file:  "internal/store/sqlite/tx.go",
 		old:   "if !found.Complete {",

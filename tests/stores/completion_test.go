@@ -5,7 +5,6 @@ import (
 	"errors"
 	"testing"
 
-	"gorm.io/driver/sqlite"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
@@ -129,27 +128,6 @@ func TestKeyInFlightIsNotReplayedInDirtyTransaction(t *testing.T) {
 		tx := b.oneSession(t, dsn).Begin(&sql.TxOptions{Isolation: sql.LevelReadUncommitted})
 		defer tx.Rollback()
 		_, err := idempotency.Replay(tx, "shop", "e", nil)
-		assertError(t, err, idempotency.ErrInFlight, "")
-	})
-}
-
-func TestKeyInFlightIsNotReplayedFromSharedCache(t *testing.T) {
-	shared := backend{name: "sqlite", dialector: sqlite.Open, dsn: fileDSN("cache=shared")}
-	forEachBackend(t, []backend{shared}, func(t *testing.T, b backend) {
-		dsn := b.dsn(t)
-		b.dsn = func(testing.TB) string { return dsn }
-		openDirty := func() *gorm.DB {
-			db, _ := b.open(t)
-			pool, err := db.DB()
-			requireNoError(t, err)
-			pool.SetMaxOpenConns(1)
-			requireNoError(t, db.Exec("PRAGMA read_uncommitted = ON").Error)
-			return db
-		}
-		writer := openDirty()
-		reader := openDirty()
-		defer holdInFlight(t, writer, "e")()
-		_, err := idempotency.Replay(reader, "shop", "e", nil, idempotency.WithWait(0))
 		assertError(t, err, idempotency.ErrInFlight, "")
 	})
 }

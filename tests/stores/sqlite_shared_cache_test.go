@@ -35,6 +35,8 @@ func TestKeyInFlightIsNotReplayedByDirtyPoolOnSharedCache(t *testing.T) {
 		for _, payload := range [][]byte{nil, []byte("another payload")} {
 			_, err := idempotency.Do(dirty, "shop", "e", payload, noEffect, idempotency.WithWait(0))
 			assertError(t, err, idempotency.ErrInFlight, "")
+			_, err = idempotency.Replay(dirty, "shop", "e", payload, idempotency.WithWait(0))
+			assertError(t, err, idempotency.ErrInFlight, "")
 		}
 	})
 }

@@ -75,6 +75,25 @@ func TestAdmitsOneCallerAtATimeInOrder(t *testing.T) {
 	})
 }
 
+func TestOnlyACallerThatWaitedIsQueued(t *testing.T) {
+	t.Parallel()
+	withGate(t, func(t *testing.T, g *Gate[string]) {
+		first := enter(t, g)
+		if first.Queued() {
+			t.Error("the first caller is queued")
+		}
+		time.AfterFunc(time.Second, first.Leave)
+		second, err := new(Pass[string]).Enter(t.Context(), g, key, time.Minute)
+		if second == nil || err != nil {
+			t.Fatalf("Enter = %v, %v, want an admitted pass", second, err)
+		}
+		defer second.Leave()
+		if !second.Queued() {
+			t.Error("the second caller is not queued")
+		}
+	})
+}
+
 func TestManyConcurrentCallers(t *testing.T) {
 	t.Parallel()
 	var g Gate[int]
