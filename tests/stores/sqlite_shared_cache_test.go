@@ -33,9 +33,10 @@ func TestKeyInFlightIsNotReplayedByDirtyPoolOnSharedCache(t *testing.T) {
 		defer holdInFlight(t, holder, "e")()
 		// A mismatch would be final, although the holder may roll back.
 		for _, payload := range [][]byte{nil, []byte("another payload")} {
-			_, err := idempotency.Do(dirty, "shop", "e", payload, noEffect, idempotency.WithWait(0))
+			_, err := idempotency.Replay(dirty, "shop", "e", payload, idempotency.WithWait(0))
 			assertError(t, err, idempotency.ErrInFlight, "")
-			_, err = idempotency.Replay(dirty, "shop", "e", payload, idempotency.WithWait(0))
+			// Do comes last: recording a wrong result as a failure would block the pool's only connection.
+			_, err = idempotency.Do(dirty, "shop", "e", payload, noEffect, idempotency.WithWait(0))
 			assertError(t, err, idempotency.ErrInFlight, "")
 		}
 	})
