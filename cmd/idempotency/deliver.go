@@ -693,7 +693,7 @@ func (r deliveryReport) printJSON(out io.Writer) error {
 	if r.event.replacedID != "" {
 		fields["replaced_event_id"] = r.event.replacedID
 	}
-	return cmp.Or(printASCII(out, fields), r.err)
+	return cmp.Or(printJSON(out, fields), r.err)
 }
 
 // printText prints the responses as a table, followed by the verdict and a note, which are wrapped to the given number

@@ -355,7 +355,7 @@ func printFailuresJSON(out io.Writer, failures []store.Failure) error {
 	for _, f := range failures {
 		events = append(events, failedEvent{Source: f.Key.Source, EventID: f.Key.EventID, Failure: describeFailure(f)})
 	}
-	return printASCII(out, events)
+	return printJSON(out, events)
 }
 
 // printFailureTable puts the count in the first column, so that the last one can start with the cause.
@@ -393,7 +393,7 @@ func printKeysJSON(out io.Writer, keys []store.KeySummary) error {
 		}
 		listed = append(listed, l)
 	}
-	return printASCII(out, listed)
+	return printJSON(out, listed)
 }
 
 func printKeyTable(out io.Writer, columns int, keys []store.KeySummary) {

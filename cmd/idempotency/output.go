@@ -22,16 +22,16 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
-func printJSON(out io.Writer, result any) error {
-	encoder := json.NewEncoder(out)
-	encoder.SetIndent("", "  ")
-	return encoder.Encode(result)
-}
-
-// printASCII prints JSON with all non-ASCII characters escaped, because providers control some of the strings and a
+// printJSON prints JSON with all non-ASCII characters escaped, because providers control some of the strings and a
 // terminal would interpret control characters in them.
-func printASCII(out io.Writer, result any) error {
-	return printJSON(out, json.RawMessage(canonjson.ASCII(result)))
+func printJSON(out io.Writer, result any) error {
+	text, err := json.Marshal(result)
+	if err != nil {
+		return err
+	}
+	escaped := canonjson.ASCII(json.RawMessage(text))
+	_, err = fmt.Fprintf(out, "%s\n", sanitize.IndentJSON([]byte(escaped)))
+	return err
 }
 
 // quantity returns a count with its noun, such as "1 key" or "1,200 keys". The noun must have a regular plural.

@@ -396,7 +396,7 @@ func describeResponse(key *idempotency.IdempotencyKey) *storedResponse {
 	return r
 }
 
-func (d *description) print(out io.Writer) error { return printASCII(out, d) }
+func (d *description) print(out io.Writer) error { return printJSON(out, d) }
 
 // queryScheme precedes the name of a digest from [idempotency.Digest.WithQuery].
 const queryScheme = "query+"
@@ -558,10 +558,6 @@ func printBody(out io.Writer, body []byte) error {
 	if len(body) == 0 {
 		return nil
 	}
-	var indented bytes.Buffer
-	if err := json.Indent(&indented, body, "", "  "); err == nil {
-		body = indented.Bytes()
-	}
-	_, err := fmt.Fprintf(out, "\n%s\n", printable(body))
+	_, err := fmt.Fprintf(out, "\n%s\n", printable(sanitize.IndentJSON(body)))
 	return err
 }

@@ -1,7 +1,6 @@
 package webui
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
@@ -96,11 +95,10 @@ func (e *event) setBody(body []byte) {
 		e.Binary = true
 		return
 	}
-	var indented bytes.Buffer
-	if len(body) <= maxBodyBytes && json.Indent(&indented, body, "", "  ") == nil {
-		body = indented.Bytes()
-	}
 	shown := body[:min(len(body), maxBodyBytes)]
 	e.OmittedBytes = int64(len(body) - len(shown))
+	if e.OmittedBytes == 0 {
+		shown = sanitize.IndentJSON(shown)
+	}
 	e.Body = sanitize.Text(strings.ToValidUTF8(string(shown), ""))
 }

@@ -1,0 +1,59 @@
+package main
+
+import (
+	"bytes"
+	"encoding/json"
+	"strings"
+	"testing"
+
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
+)
+
+// An API that echoes a client's metadata can store deeply nested JSON.
+func TestShowOutputIsProportionalToTheBody(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		body := strings.Repeat("[", 9990) + "4711" + strings.Repeat("]", 9990)
+		testsql.Exec(t, dsn, testsql.InsertKeys(t, testsql.Key{Source: "api", EventID: "nested", ClaimedAt: longAgo, Status: 200, Body: body}))
+		for _, args := range []string{"show api nested", "show api nested --json", "forget api nested --yes --json"} {
+			var out bytes.Buffer
+			status := run(t.Context(), append(strings.Fields(args), "--dsn", dsn), &out, &out)
+			if limit := 3 * len(body); status != 0 || out.Len() > limit {
+				t.Fatalf("%s: got status %d and %d bytes, want 0 and at most %d", args, status, out.Len(), limit)
+			}
+			if !strings.Contains(strings.Join(strings.Fields(out.String()), ""), body) {
+				t.Errorf("%s: the output lacks part of the body", args)
+			}
+			if strings.HasSuffix(args, "--json") && !json.Valid(out.Bytes()) {
+				t.Errorf("%s: the output is not valid JSON", args)
+			}
+		}
+	})
+}
+
+func TestOutputEscapesDirectionOverrides(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		const override = "\u202e"
+		dsn := testdb.Of(t).DSN(t)
+		testsql.Exec(t, dsn, expiringKeys(t, "a"+override+"b", 10, 7))
+		var cases []lookupCase
+		for _, args := range []string{
+			"stats", "stats --json", "list --json", "show evt_1 --json", "sweep --dry-run", "sweep --dry-run --json --source a" + override + "b=30d",
+		} {
+			cases = append(cases, lookupCase{args: strings.Fields(args), want: words(`"a\u202eb"`), unwanted: words(override)})
+		}
+		runLookups(t, dsn, cases)
+	})
+}
+
+// Other code may have written anything to the column of a response's header.
+func TestPrintJSONRejectsInvalidRawJSON(t *testing.T) {
+	t.Parallel()
+	var out bytes.Buffer
+	if err := printJSON(&out, storedResponse{Header: json.RawMessage("{")}); err == nil || out.Len() > 0 {
+		t.Errorf("got %q and error %v, want only an error", &out, err)
+	}
+}
