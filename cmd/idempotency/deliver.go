@@ -53,8 +53,15 @@ Half of the deliveries, up to 50, are sent concurrently, and the rest one by
 one. The endpoint passes if one delivery is processed and the others replay its
 response with the header "Idempotent-Replayed: true".
 
+This is a test tool. The endpoint processes its events as real ones, so do not
+use it in production, or to retry an event that failed.
+
 Each run uses a new event ID, which also replaces the ID in a --body file. Use
 --keep-id to keep the file's ID, or --id to choose one.
+
+The command warns before it sends a sample payload under an ID that you chose,
+or your payload under a sample event type. On a terminal, it then asks for
+confirmation, unless you pass --yes.
 
 ` + wrapText("Senders: "+senderList()+".", 79) + `
 Use standard for Standard Webhooks, and svix for the same with Svix-* headers.
@@ -68,7 +75,7 @@ Exit status:
 		Example: `  export ` + secretEnv + `=whsec_...
   idempotency deliver http://localhost:8080/webhooks/stripe --sender stripe
 
-  # Redeliver a saved event with its own ID
+  # Send the same test event on every run
   idempotency deliver http://localhost:8080/webhooks/stripe --sender stripe \
     --body event.json --keep-id
 
@@ -90,16 +97,17 @@ Exit status:
 	flags.StringVar(&d.secret, "secret", "", "signing `SECRET` (default $"+secretEnv+")")
 	flags.IntVar(&d.times, "times", 20, "send `N` deliveries, at most 1000")
 	flags.StringVar(&d.signedURL, "signed-url", "", "public `URL` to sign, for Square and Twilio")
-	flags.StringVar(&d.id, "id", "", "event `ID` (default: a new random ID)")
+	flags.StringVar(&d.id, "id", "", "`ID` of the test event (default: a new random ID)")
 	flags.BoolVar(&d.keepID, "keep-id", false, "keep the event ID in the --body file")
 	flags.StringVar(&d.bodyFile, "body", "", "read the payload from `FILE`, or - for standard input")
 	flags.StringArrayVarP(&d.extraHeaders, "header", "H", nil, "set a `HEADER`, as 'Name: value' (repeatable)")
 	flags.BoolVar(&d.json, "json", false, "print the result as JSON")
+	flags.BoolVarP(&d.yes, "yes", "y", false, "send after a warning without asking for confirmation")
 	_ = command.MarkFlagRequired("sender")
 	return command
 }
 
-// readPayload reads a file, or stdin if file is "-". It returns nil if file is empty.
+// readPayload reads the value of --body: a file, or stdin if file is "-". It returns nil if file is empty.
 func readPayload(stdin io.Reader, file string) ([]byte, error) {
 	switch file {
 	case "":
@@ -107,8 +115,20 @@ func readPayload(stdin io.Reader, file string) ([]byte, error) {
 	case "-":
 		return io.ReadAll(stdin)
 	}
-	return os.ReadFile(file) //nolint:gosec // The user chooses the file.
+	payload, err := os.ReadFile(file) //nolint:gosec // The user chooses the file.
+	switch {
+	case err == nil:
+		return payload, nil
+	case strings.HasPrefix(file, "@"):
+		return nil, errors.New("expected the path of a file, or - for standard input: omit the @")
+	case inlinePayloadPattern.MatchString(file): // The original error would print the payload.
+		return nil, errors.New("expected the path of a file, or - for standard input, but got a payload: save it in a file")
+	}
+	return nil, err
 }
+
+// inlinePayloadPattern matches the start of JSON or of a form, which curl would accept in place of a file.
+var inlinePayloadPattern = regexp.MustCompile(`^\s*([{\[]|\w+=)`)
 
 // delivery is the state of the deliver command, which sends one event repeatedly.
 type delivery struct {
@@ -127,6 +147,7 @@ type delivery struct {
 	bodyFile     string
 	extraHeaders []string
 	json         bool
+	yes          bool
 
 	event event
 
@@ -146,6 +167,9 @@ func (d *delivery) run(command *cobra.Command) error {
 	if _, err := d.newRequest(ctx); err != nil {
 		return err
 	}
+	if err := d.announce(command); err != nil {
+		return err
+	}
 	d.sendAll(ctx)
 	if err := ctx.Err(); err != nil {
 		return err
@@ -154,18 +178,43 @@ func (d *delivery) run(command *cobra.Command) error {
 	if d.json {
 		return report.printJSON(command.OutOrStdout())
 	}
-	return report.printText(command.OutOrStdout(), d.idNote(), d.columns)
+	return report.printText(command.OutOrStdout(), d.columns)
 }
 
-// idNote explains that the user's payload was sent under a different event ID. Otherwise the handler's failure on a
+// announce reports how the event differs from what the user may expect. After a warning it asks for confirmation, but
+// only on a terminal, because existing scripts do not pass --yes.
+func (d *delivery) announce(command *cobra.Command) error {
+	warning := d.sampleWarning()
+	printNotes(command, d.idNote(), warning)
+	if warning == "" || d.yes || !isInteractive(command) {
+		return nil
+	}
+	return confirm(command, "Send this test event?")
+}
+
+// sampleWarning returns a warning if the event combines the user's data with a sample's. If that data is from a real
+// event, the endpoint would store a wrong result for it.
+func (d *delivery) sampleWarning() string {
+	switch {
+	case d.bodyFile == "" && !d.event.hasRandomID:
+		return fmt.Sprintf("warning: without --body, a sample payload is sent as event %q. If a real event has this ID, "+
+			"the sample is processed in its place, and the real payload is then rejected.", d.event.id)
+	case d.bodyFile != "" && d.event.hasSampleType:
+		return fmt.Sprintf("warning: the payload is sent with the event type %q, whatever it contains. To set its type, add -H '%s: TYPE'.",
+			d.event.eventType, eventTemplates[d.sender].typeHeader)
+	}
+	return ""
+}
+
+// idNote explains that the user's payload is sent under a different event ID. Otherwise the handler's failure on a
 // payload that it has already seen would look like a failure of deduplication.
 func (d *delivery) idNote() string {
 	switch {
 	case d.event.replacedID != "":
-		return fmt.Sprintf("Note: the payload's event ID %s was replaced with %s. Use --keep-id to keep it.",
+		return fmt.Sprintf("Note: the payload's event ID %s is replaced with %s. Use --keep-id to keep it.",
 			printable([]byte(d.event.replacedID)), d.event.id)
 	case d.bodyFile != "" && d.event.hasRandomID:
-		return "Note: each run sends the payload as a new event. To redeliver this one, use --id " + d.event.id
+		return "Note: each run sends the payload as a new event. To repeat this test, use --id " + d.event.id
 	}
 	return ""
 }
@@ -192,7 +241,7 @@ func (d *delivery) prepareEvent(stdin io.Reader) error {
 	if err != nil {
 		return fmt.Errorf("--body: %w", err)
 	}
-	maps.Copy(d.event.header, header)
+	d.event.setHeaders(header, template.typeHeader)
 	return nil
 }
 
@@ -351,6 +400,9 @@ type eventTemplate struct {
 	idField  string
 	idHeader string
 
+	// typeHeader names the header that has the event's type. It is "" if the type is in the payload.
+	typeHeader string
+
 	header map[string]string
 	body   string
 }
@@ -363,15 +415,17 @@ var eventTemplates = map[string]eventTemplate{
 			`"data":{"object":{"id":"pi_ID","object":"payment_intent","amount":4200,"currency":"eur","status":"succeeded"}}}`,
 	},
 	"github": {
-		idHeader: "X-Github-Delivery",
-		header:   map[string]string{"X-Github-Event": "issues"},
+		idHeader:   "X-Github-Delivery",
+		typeHeader: "X-GitHub-Event",
+		header:     map[string]string{"X-GitHub-Event": "issues"},
 		body: `{"action":"opened","issue":{"id":NUMBER,"number":NUMBER,"title":"It happened twice"},` +
 			`"repository":{"id":1,"full_name":"shop/app"}}`,
 	},
 	"shopify": {
-		idHeader: "X-Shopify-Webhook-Id",
-		header:   map[string]string{"X-Shopify-Event-Id": "ID", "X-Shopify-Topic": "orders/paid"},
-		body:     `{"id":NUMBER,"admin_graphql_api_id":"gid://shopify/Order/NUMBER","financial_status":"paid","total_price":"42.00"}`,
+		idHeader:   "X-Shopify-Webhook-Id",
+		typeHeader: "X-Shopify-Topic",
+		header:     map[string]string{"X-Shopify-Event-Id": "ID", "X-Shopify-Topic": "orders/paid"},
+		body:       `{"id":NUMBER,"admin_graphql_api_id":"gid://shopify/Order/NUMBER","financial_status":"paid","total_price":"42.00"}`,
 	},
 	"slack": {
 		idField: "event_id",
@@ -385,9 +439,10 @@ var eventTemplates = map[string]eventTemplate{
 			`"notification_id":"ntf_ID","data":{"id":"txn_ID","status":"completed","currency_code":"EUR"}}`,
 	},
 	"gitlab": {
-		idHeader: "Webhook-Id",
-		header:   map[string]string{"Idempotency-Key": "ID", "X-Gitlab-Event": "Issue Hook"},
-		body:     `{"object_kind":"issue","project":{"id":1},"object_attributes":{"id":NUMBER,"iid":NUMBER,"action":"open"}}`,
+		idHeader:   "Webhook-Id",
+		typeHeader: "X-Gitlab-Event",
+		header:     map[string]string{"Idempotency-Key": "ID", "X-Gitlab-Event": "Issue Hook"},
+		body:       `{"object_kind":"issue","project":{"id":1},"object_attributes":{"id":NUMBER,"iid":NUMBER,"action":"open"}}`,
 	},
 	"square": {
 		idField: "event_id",
@@ -418,11 +473,18 @@ type event struct {
 	hasRandomID bool
 	// replacedID is the ID that the user's payload had, or "" if it had none or the same.
 	replacedID string
+
+	// eventType is "" unless the provider sends the type in a header.
+	eventType string
+	// hasSampleType reports whether eventType comes from the template.
+	hasSampleType bool
 }
 
-// eventType returns the event's type if its provider sends that in a header, or "".
-func (e event) eventType() string {
-	return cmp.Or(e.header.Get("X-Github-Event"), e.header.Get("X-Gitlab-Event"), e.header.Get("X-Shopify-Topic"))
+// setHeaders applies the user's headers, and records the resulting event type.
+func (e *event) setHeaders(header http.Header, typeHeader string) {
+	maps.Copy(e.header, header)
+	e.eventType = e.header.Get(typeHeader)
+	e.hasSampleType = e.eventType != "" && header.Get(typeHeader) == ""
 }
 
 // newEvent returns the event with the given ID, or with a random ID if id is empty. A payload that is not nil replaces
@@ -696,12 +758,12 @@ func (r deliveryReport) printJSON(out io.Writer) error {
 	return cmp.Or(printJSON(out, fields), r.err)
 }
 
-// printText prints the responses as a table, followed by the verdict and a note, which are wrapped to the given number
-// of columns. It returns the report's error, if any.
-func (r deliveryReport) printText(out io.Writer, note string, columns int) error {
+// printText prints the responses as a table, followed by the verdict, which is wrapped to the given number of
+// columns. It returns the report's error, if any.
+func (r deliveryReport) printText(out io.Writer, columns int) error {
 	title := "Event " + r.event.id
-	if eventType := r.event.eventType(); eventType != "" {
-		title += " (" + eventType + ")"
+	if r.event.eventType != "" {
+		title += " (" + r.event.eventType + ")"
 	}
 	fmt.Fprintf(out, "%s\n\n", printable([]byte(title)))
 
@@ -718,10 +780,8 @@ func (r deliveryReport) printText(out io.Writer, note string, columns int) error
 	if err := table.Flush(); err != nil {
 		return err
 	}
-	for _, paragraph := range []string{r.verdict, note} {
-		if paragraph != "" {
-			fmt.Fprintf(out, "\n%s\n", wrapText(paragraph, columns))
-		}
+	if r.verdict != "" {
+		fmt.Fprintf(out, "\n%s\n", wrapText(r.verdict, columns))
 	}
 	if r.err != nil {
 		fmt.Fprintln(out) // Separate the error, which the caller prints.

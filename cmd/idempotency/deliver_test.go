@@ -12,6 +12,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 
@@ -174,7 +175,10 @@ func TestDeliverRejectsBadInput(t *testing.T) {
 		{server.URL, append(signed, "--keep-id", "--sender", "github"), "in a header"},
 		{server.URL, append(signed, "--sender", "twilio", "--body", payloadFile(t, "\xff\xfea\x00")), "UTF-16"},
 		{server.URL, append(signed, "--sender", "github", "--body", payloadFile(t, "[1,]")), "trailing comma"},
-		{server.URL, append(signed, "--body", "missing.json"), "--body"},
+		{server.URL, append(signed, "--body", "missing.json"), "--body: open missing.json"},
+		{server.URL, append(signed, "--body", "@event.json"), "or - for standard input: omit the @"},
+		{server.URL, append(signed, "--body", `{"key": "`+secret+`"}`), "but got a payload"},
+		{server.URL, append(signed, "--body", "Key="+secret), "but got a payload"},
 	} {
 		if out := deliverTo(t, 1, c.url, c.flags...); !strings.Contains(out, c.want) {
 			t.Errorf("%q: want %q in\n%s", c.flags, c.want, out)
@@ -229,7 +233,7 @@ func TestDeliverReportsAReplacedEventID(t *testing.T) {
 		if err := json.Unmarshal([]byte(got.body), &sent); err != nil || sent.ID == oldID {
 			t.Fatalf("got body %s and error %v, want a new ID", got.body, err)
 		}
-		if want := oldID + " was replaced with " + sent.ID + ". Use --keep-id"; !strings.Contains(got.out, want) {
+		if want := oldID + " is replaced with " + sent.ID + ". Use --keep-id"; !strings.Contains(got.out, want) {
 			t.Errorf("want %q in\n%s", want, got.out)
 		}
 		want := `"replaced_event_id": "` + oldID + `"`
@@ -247,7 +251,7 @@ func TestDeliverSendsThePayloadUnchanged(t *testing.T) {
 	for _, flags := range [][]string{
 		{"--sender", "Stripe", "--keep-id"},
 		{"--sender", "stripe", "--id", "evt_1"},
-		{"--sender", "GitHub", "-H", "x-github-delivery: evt_1"},
+		{"--sender", "GitHub", "-H", "x-github-delivery: evt_1", "-H", "x-github-event: push"},
 		{"--sender", "SVIX", "--id", "evt_1"},
 		{"--sender", "twilio", "--id", "evt_1"},
 	} {
@@ -290,4 +294,56 @@ func TestDeliverListsTheFirstResponseBeforeReplays(t *testing.T) {
 	if want := regexp.MustCompile(`\n1 +first .*\n1 +replay .*\n\nPASSED: 1 first response and 1 replay of it`); !want.MatchString(out) {
 		t.Errorf("want %s in\n%s", want, out)
 	}
+}
+
+// Without a terminal the event is still sent, so that scripts keep working.
+func TestDeliverWarnsBeforeItSendsSampleData(t *testing.T) {
+	t.Parallel()
+	file := payloadFile(t, `{"id": "evt_1"}`)
+	const samplePayload = `warning: without --body, a sample payload is sent as event "evt_1"`
+	for _, c := range []struct {
+		flags []string
+		want  string
+	}{
+		{words("--sender", "stripe", "--id", "evt_1"), samplePayload},
+		{words("--sender", "stripe", "--id", "evt_1", "--yes", "--json"), samplePayload},
+		{words("--sender", "svix", "-H", "svix-id: evt_1"), samplePayload},
+		{words("--sender", "shopify", "--id", "evt_1", "--body", file), `"orders/paid", whatever it contains. To set its type, add -H 'X-Shopify-Topic: `},
+		{words("--sender", "github", "--body", file), `warning: the payload is sent with the event type "issues"`},
+		{words("--sender", "gitlab", "--body", file), `warning: the payload is sent with the event type "Issue Hook"`},
+		{words("--sender", "stripe", "--body", file), "Note: the payload's event ID evt_1 is replaced"},
+		{words("--sender", "github"), ""},
+		{words("--sender", "stripe", "--body", file, "--keep-id"), ""},
+		{words("--sender", "github", "--body", file, "--id", "evt_1", "-H", "x-github-event: issues"), ""},
+	} {
+		var stderr, beforeRequest lockedBuffer
+		server := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+			fmt.Fprint(&beforeRequest, stderr.String())
+		}))
+		args := slices.Concat(words("deliver", server.URL, "--secret", secret, "--times", "1"), c.flags)
+		status := run(t.Context(), args, io.Discard, &stderr)
+		server.Close()
+		got := beforeRequest.String()
+		if status != 0 || !strings.Contains(got, c.want) || c.want == "" && got != "" {
+			t.Errorf("%q: got status %d and %q before the request, want 0 and %q", c.flags, status, got, c.want)
+		}
+	}
+}
+
+// lockedBuffer is a buffer that is safe for concurrent use.
+type lockedBuffer struct {
+	mu   sync.Mutex
+	text strings.Builder
+}
+
+func (b *lockedBuffer) Write(text []byte) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.text.Write(text)
+}
+
+func (b *lockedBuffer) String() string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.text.String()
 }

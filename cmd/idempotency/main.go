@@ -114,6 +114,7 @@ Exit codes:
 		newList(stdout),
 		newShow(stdout),
 		newForget(),
+		newRetry(),
 		newServe(),
 		newStats(),
 		newVersion(),

@@ -103,7 +103,7 @@ func TestUsageErrorsOmitPasswords(t *testing.T) {
 
 func newSilentRoot() *cobra.Command { return newRoot(io.Discard, bufio.NewWriter(io.Discard)) }
 
-// forEachCommand runs a subtest for a command and each of its descendants.
+// forEachCommand runs a subtest for a command and each of its visible descendants.
 func forEachCommand(t *testing.T, command *cobra.Command, test func(t *testing.T, path, example string)) {
 	t.Helper()
 	path := command.CommandPath()
@@ -112,7 +112,9 @@ func forEachCommand(t *testing.T, command *cobra.Command, test func(t *testing.T
 		test(t, path, command.Example)
 	})
 	for _, subcommand := range command.Commands() {
-		forEachCommand(t, subcommand, test)
+		if !subcommand.Hidden {
+			forEachCommand(t, subcommand, test)
+		}
 	}
 }
 

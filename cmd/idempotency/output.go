@@ -86,6 +86,16 @@ func confirm(command *cobra.Command, question string) error {
 	}
 }
 
+// isInteractive reports whether a user can see a question and reply to it.
+func isInteractive(command *cobra.Command) bool {
+	return isTerminal(command.InOrStdin()) && isTerminal(command.ErrOrStderr())
+}
+
+func isTerminal(stream any) bool {
+	file, ok := stream.(*os.File)
+	return ok && term.IsTerminal(int(file.Fd()))
+}
+
 // printRows prints a table with four columns: time, source, event ID and outcome. The outcome is truncated to the
 // terminal's width. Event IDs are never truncated, because users copy them; if space is short, each gets its own line.
 func printRows(out io.Writer, columns int, rows [][]string) {

@@ -10,7 +10,6 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"os"
 	"slices"
 	"strings"
 	"text/tabwriter"
@@ -134,9 +133,11 @@ func (s *showCommand) run(command *cobra.Command, args []string, db *gorm.DB) er
 	if len(args) == 2 {
 		typed.Source = args[0]
 	}
-	if err := s.readBodyFile(command.InOrStdin()); err != nil {
-		return err
+	payload, err := readPayload(command.InOrStdin(), s.bodyFile)
+	if err != nil {
+		return fmt.Errorf("--body: %w", err)
 	}
+	s.payload = payload
 	events, err := s.findExact(db, typed)
 	if err != nil {
 		return err
@@ -400,21 +401,6 @@ func (d *description) print(out io.Writer) error { return printJSON(out, d) }
 
 // queryScheme precedes the name of a digest from [idempotency.Digest.WithQuery].
 const queryScheme = "query+"
-
-// readBodyFile reads the exact bytes of --body, if that flag is set.
-func (s *showCommand) readBodyFile(stdin io.Reader) (err error) {
-	switch s.bodyFile {
-	case "":
-	case "-":
-		s.payload, err = io.ReadAll(stdin)
-	default:
-		s.payload, err = os.ReadFile(s.bodyFile)
-	}
-	if err != nil {
-		return fmt.Errorf("--body: %w", err)
-	}
-	return nil
-}
 
 // payloadComparison is the result of comparing a file with a stored digest.
 type payloadComparison struct {

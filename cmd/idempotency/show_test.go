@@ -41,6 +41,7 @@ func TestShowAndForget(t *testing.T) {
 			{"", "show shop json --body " + file("{} "), 2, "does not match the stored digest"},
 			{"", "show shop pointers --json --body " + file(`{"n": 2}`), 0, `"payload_matches": true`},
 			{"", "show shop text --body " + file("{}"), 1, "only the application"},
+			{"", "show shop json --body @event.json", 1, "--body: expected the path of a file"},
 			{"", "show shop none", 0, "response  none stored: duplicates receive 200"},
 			{"", "show shop other", 0, "response  none: other code"},
 			{"", "show shop missing", 1, `event "missing" of source "shop" was not found in idempotency_keys`},
