@@ -11,6 +11,7 @@ import (
 	"os"
 	"regexp"
 	"strings"
+	"time"
 
 	"github.com/go-sql-driver/mysql"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -77,11 +78,52 @@ func (a *application) withDB(run func(command *cobra.Command, args []string, db 
 		if err != nil {
 			return err
 		}
-		if err := pool.PingContext(command.Context()); err != nil {
+		if err := ping(command.Context(), pool, dataSource); err != nil {
 			return connectionError(err)
 		}
 		return explainSQLiteError(run(command, args, db.WithContext(command.Context())))
 	}
+}
+
+// ping makes the first connection. Its error reports if the server is not the kind that the DSN specifies.
+func ping(ctx context.Context, pool *sql.DB, dataSource string) error {
+	if dialectOf(dataSource) != "mysql" {
+		return dsn.ExplainPostgresError(ctx, pool.PingContext(ctx))
+	}
+	config, err := parseMySQL(dataSource)
+	if err != nil {
+		return err
+	}
+	return pingMySQL(ctx, pool, config)
+}
+
+var errPostgresServer = errors.New("the DSN is for MySQL, but the server is PostgreSQL: " +
+	"correct the port (usually 3306), or use postgres://user:password@host:5432/database")
+
+// pingMySQL limits the wait for the server's greeting, because the driver's timeout covers only the dial. The limit is
+// long, since a server may be resuming or resolving the client's name. PostgreSQL never speaks first, and is recognized
+// sooner.
+func pingMySQL(ctx context.Context, pool *sql.DB, config *mysql.Config) error {
+	const probeDelay = time.Second
+	limit := max(time.Minute, config.Timeout)
+	errSilent := fmt.Errorf("no response within %s: check that the host and port are those of a MySQL or MariaDB server", formatDuration(limit))
+	limited, stop := context.WithTimeoutCause(ctx, limit, errSilent)
+	defer stop()
+	pingCtx, cancel := context.WithCancelCause(limited)
+	defer cancel(nil)
+	probe := time.AfterFunc(probeDelay, func() {
+		if dsn.IsPostgresServer(pingCtx, config.Net, config.Addr) {
+			cancel(errPostgresServer)
+		}
+	})
+	defer probe.Stop()
+
+	err := pool.PingContext(pingCtx)
+	gaveUp := pingCtx.Err() != nil && ctx.Err() == nil
+	if err != nil && gaveUp {
+		return context.Cause(pingCtx)
+	}
+	return err
 }
 
 // refusedTLS matches the line that pgx adds for its first attempt, if TLS is optional and the server lacks it.

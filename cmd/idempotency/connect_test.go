@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
@@ -52,6 +53,67 @@ func TestConnectionErrorStartsWithTheCause(t *testing.T) {
 	missing := fmt.Sprintf("host='%s' port=%d user='%s' password='%s' dbname=missing sslmode=prefer",
 		config.Host, config.Port, config.User, config.Password)
 	runLookups(t, missing, []lookupCase{{args: words("stats"), status: 1, want: words("3D000"), unwanted: words("TLS")}})
+}
+
+// A DSN can end up in any argument, and most errors quote their argument.
+func TestMisplacedDSNIsNotPrinted(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		database := testdb.Of(t).DSN(t)
+		testsql.Exec(t, database, keys(t, "shop", 0))
+		closed := closedAddress(t)
+		for _, misplaced := range []string{
+			"postgres://app:secret@" + closed + "/shop?sslmode=disable",
+			` "mysql://app:secret@` + closed + `/shop"`,
+			"app:secret@tcp(" + closed + ")/shop",
+			"host=127.0.0.1 password='secret x' dbname=shop",
+		} {
+			var cases []lookupCase
+			for _, line := range []string{
+				"show DSN", "show shop DSN", "show DSN evt_1", "show evt_1 --source=DSN", "show evt_1 --body DSN", "show --source --dsn DSN",
+				"forget shop DSN", "forget DSN evt_1", "retain --retention 9d --yes --source DSN", "stats --table DSN", "sweep --source DSN",
+				"list DSN", "list --source DSN", "list --failed --source DSN",
+			} {
+				c := lookupCase{status: 1, want: words("[redacted]", "use --dsn"), unwanted: words("secret")}
+				for word := range strings.FieldsSeq(line) {
+					c.args = append(c.args, strings.ReplaceAll(word, "DSN", misplaced))
+				}
+				if c.args[0] == "list" { // An empty list is not an error.
+					c.status = 0
+				}
+				cases = append(cases, c)
+			}
+			runLookups(t, database, cases)
+		}
+
+		const storedID = "postgres://app:other@db/shop"
+		testsql.Exec(t, database, testsql.InsertKeys(t, testsql.Key{Source: "shop", EventID: storedID, ClaimedAt: longAgo}))
+		runSteps(t, database, []step{{"", "show shop " + storedID, 0, storedID}})
+	})
+}
+
+func TestMySQLDSNWithThePortOfPostgreSQL(t *testing.T) {
+	t.Parallel()
+	server, err := dsn.Parse(gormtest.DSN(t))
+	if err != nil {
+		t.Fatal(err)
+	}
+	network, address := pgconn.NetworkAddress(server.Host, server.Port)
+	runSteps(t, "app@"+network+"("+address+")/shop", []step{{"", "stats", 1, "the DSN is for MySQL, but the server is PostgreSQL"}})
+}
+
+func TestPostgreSQLDSNWithThePortOfMySQL(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		server, err := parseMySQL(testdb.Of(t).DSN(t))
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, mode := range []string{"disable", "prefer", "require"} {
+			wrong := "postgres://app@" + server.Addr + "/shop?sslmode=" + mode
+			runSteps(t, wrong, stepsFor([]string{"stats", "demo"}, 1, "the DSN is for PostgreSQL, but the server is MySQL or MariaDB"))
+		}
+	}, testdb.MySQL)
 }
 
 // closedAddress returns a loopback address that rejects connections until the test ends. It is the client side of an

@@ -42,6 +42,7 @@ a temporary schema there and drops it at the end. It ignores DATABASE_URL.`,
 		Args: cobra.NoArgs,
 		RunE: func(command *cobra.Command, _ []string) error {
 			options.DSN = dsn.Unquote(cmp.Or(options.DSN, os.Getenv(demoDSNEnv)))
+			options.Listen = listenAddress(options.Listen)
 			options.Screen = detectScreen(out)
 			return demo.Run(command.Context(), options)
 		},
@@ -49,7 +50,7 @@ a temporary schema there and drops it at the end. It ignores DATABASE_URL.`,
 	flags := command.Flags()
 	flags.StringVar(&options.DSN, "dsn", "", "`DSN` of your PostgreSQL server (default: start one)")
 	flags.StringVar(&options.Payloads, "payloads", "", "deliver the .json files in `DIR`")
-	flags.StringVar(&options.Listen, "listen", "", "loopback `HOST:PORT` to listen on (default: free port)")
+	flags.StringVar(&options.Listen, "listen", "", "loopback `[HOST:]PORT` to listen on (default: free port)")
 	flags.Uint64Var(&options.Seed, "seed", 0, "number that determines the generated event IDs")
 	_ = flags.MarkHidden("seed") // It is kept for existing scripts.
 	flags.BoolVar(&options.Serve, "serve", false, "keep the receiver running until Ctrl-C")

@@ -17,6 +17,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
@@ -181,12 +182,16 @@ func (l *listCommand) listFailures(command *cobra.Command, filter store.Filter) 
 	case len(found) > l.limit:
 		printNotes(command, moreEventsNote)
 	case len(found) == 0:
-		printNotes(command, l.emptyListNote(ctx, "No failed events match. A failure is no longer listed once its event is processed."))
+		const fallback = "No failed events match. A failure is no longer listed once its event is processed."
+		printNotes(command, l.emptyListNote(ctx, filter, fallback))
 	}
 	return err
 }
 
 const moreEventsNote = "More events match. Raise --limit to list them."
+
+// failureWordPattern matches an ID that is probably meant as the flag --failed.
+var failureWordPattern = regexp.MustCompile(`(?i)^(failed|failures?|errors?)$`)
 
 // keyNotes describes the events that a list of keys omits.
 func (l *listCommand) keyNotes(ctx context.Context, filter store.Filter, page store.KeyPage) []string {
@@ -198,10 +203,10 @@ func (l *listCommand) keyNotes(ctx context.Context, filter store.Filter, page st
 		notes = append(notes, fmt.Sprintf("The search stopped at %s. To include older events, add --since, such as --since 30d.",
 			formatTime(page.SearchedBackTo.UTC())))
 	case len(page.Keys) == 0:
-		notes = append(notes, l.emptyListNote(ctx, "No processed events match. Events in flight are not listed."))
-		if sources, _ := l.admin.Sources(ctx); slices.Contains(sources, filter.EventID) { // An error only loses the hint.
-			notes = append(notes, fmt.Sprintf("To list the events of the source %q, pass it as --source.", filter.EventID))
-		}
+		notes = append(notes, l.emptyListNote(ctx, filter, "No processed events match. Events in flight are not listed."))
+	}
+	if failureWordPattern.MatchString(filter.EventID) {
+		notes = append(notes, fmt.Sprintf("%q was searched for as an event ID. To list the events that failed, use --failed.", filter.EventID))
 	}
 
 	if filter.EventID != "" {
@@ -218,14 +223,23 @@ func (l *listCommand) keyNotes(ctx context.Context, filter store.Filter, page st
 	return notes
 }
 
-// emptyListNote names the flag that made a list empty, if there is an obvious one. Otherwise it returns fallback.
-func (l *listCommand) emptyListNote(ctx context.Context, fallback string) string {
+// emptyListNote names the argument that made a list empty, if there is an obvious one. Otherwise it returns fallback.
+func (l *listCommand) emptyListNote(ctx context.Context, filter store.Filter, fallback string) string {
+	if dsn.IsServerDSNWithPassword(filter.EventID) || dsn.IsServerDSNWithPassword(filter.Source) {
+		return "No events match: " + errMisplacedDSN.Error() + "."
+	}
 	if problem, _ := l.unknownSourceProblem(ctx, l.source); problem != "" { // An error only loses the hint.
 		return "No events match: " + problem
 	}
 	if l.since.start.After(time.Now()) {
 		return fmt.Sprintf("No events match, because --since (%s) is in the future. Times without a zone are in UTC.",
 			formatTime(l.since.start.UTC()))
+	}
+	if filter.EventID == "" {
+		return fallback
+	}
+	if sources, _ := l.knownSources(ctx); slices.Contains(sources, filter.EventID) { // An error only loses the hint.
+		return fallback + fmt.Sprintf("\nTo list the events of the source %q, pass it as --source.", filter.EventID)
 	}
 	return fallback
 }

@@ -237,3 +237,15 @@ func TestListByTime(t *testing.T) {
 		})
 	})
 }
+
+// An empty list would otherwise read as "there are no failures".
+func TestListSuggestsTheFlagThatAnIDResembles(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		failure := testsql.InsertFailures(t, testsql.Failure{Source: "stripe", EventID: "evt_1", Last: time.Now(), Reason: "no customer"})
+		runSteps(t, testdb.Of(t).DSN(t), []step{
+			{failure, "list failed", 0, "To list the events that failed, use --failed"},
+			{"", "list --failed stripe", 0, `the source "stripe", pass it as --source`},
+		})
+	})
+}

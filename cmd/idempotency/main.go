@@ -15,6 +15,7 @@ import (
 	"os"
 	"os/signal"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -44,7 +45,10 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	out := bufio.NewWriter(stdout) // It retains the first write error, so commands need not check each write.
 	root := newRoot(stdout, out)
 	parsed := false
-	root.PersistentPreRun = func(*cobra.Command, []string) { parsed = true }
+	root.PersistentPreRunE = func(command *cobra.Command, args []string) error {
+		parsed = true
+		return rejectDSNArgument(command, args)
+	}
 	root.SetArgs(args)
 	root.SetOut(out)
 	root.SetErr(stderr)
@@ -55,10 +59,14 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	}
 
 	isUsageError := !parsed || command.ValidateRequiredFlags() != nil
-	if isUsageError {
-		err = redactArguments(err, args)
+	switch {
+	case hasMisplacedDSN(command, args):
+		printError(stderr, errMisplacedDSN) // The original error may quote any part of the DSN.
+	case isUsageError:
+		printError(stderr, redactArguments(err, args))
+	default:
+		printError(stderr, err)
 	}
-	printError(stderr, err)
 	switch {
 	case ctx.Err() != nil:
 		return exitInterrupted
@@ -157,8 +165,32 @@ func fitHelp(root *cobra.Command) {
 // flagPrefix matches the part of an argument such as "--dsn=value" that precedes the value.
 var flagPrefix = regexp.MustCompile(`^-+[\w-]+=`)
 
-// redactArguments removes arguments that contain a password from a usage error. Cobra quotes the argument that it
-// rejects, which is the DSN after a mistake such as "migrate up DSN" or "-dsn=DSN".
+var errMisplacedDSN = errors.New("an argument, [redacted], looks like a DSN with a password; to pass a DSN, use --dsn")
+
+// rejectDSNArgument prevents a command from using a DSN as something else, such as the name of a new directory. A
+// stored event ID can be any text, so lookups still run.
+func rejectDSNArgument(command *cobra.Command, args []string) error {
+	isLookup := slices.Contains([]string{"show", "list", "forget"}, command.Name())
+	if !isLookup && slices.ContainsFunc(args, dsn.IsServerDSNWithPassword) {
+		return errMisplacedDSN
+	}
+	return nil
+}
+
+// hasMisplacedDSN reports whether a command line has a DSN with a password anywhere but in the value of --dsn.
+func hasMisplacedDSN(command *cobra.Command, args []string) bool {
+	for i, arg := range args {
+		isDSNFlag := strings.HasPrefix(arg, "--dsn=") || i > 0 && args[i-1] == "--dsn"
+		if !isDSNFlag && dsn.IsServerDSNWithPassword(arg) {
+			return true
+		}
+	}
+	// In "--source $UNSET --dsn DSN", the first flag takes "--dsn" as its value.
+	return slices.ContainsFunc(command.Flags().Args(), dsn.IsServerDSNWithPassword)
+}
+
+// redactArguments removes arguments that may contain a password from a usage error. Cobra quotes the argument that it
+// rejects, which may be a DSN in a format that hasMisplacedDSN does not recognize.
 func redactArguments(err error, args []string) error {
 	message := err.Error()
 	for _, arg := range args {

@@ -89,6 +89,8 @@ func TestUsageErrorsOmitPasswords(t *testing.T) {
 	t.Parallel()
 	for _, args := range [][]string{
 		{"postgres://app:secret@db.invalid/shop"},
+		{"help", "postgres://app:secret@db.invalid/shop"},
+		{"migrate", "export", "--dialect", "postgres", "app:secret@tcp(db.invalid)/shop"},
 		{"migrate", "up", `app:"secret"@tcp(db.invalid)/shop`},
 		{"migrate", "host=db.invalid password=secret", "up"},
 		{"stats", "-dsn=postgres://app:secret@db.invalid/shop"},

@@ -17,6 +17,7 @@ func newRetry() *cobra.Command {
 	return &cobra.Command{
 		Use:                "retry",
 		Aliases:            []string{"redeliver", "replay", "reprocess", "resend"},
+		Long:               wrapText(errCannotRetry.Error(), helpWidth),
 		Hidden:             true,
 		DisableFlagParsing: true,
 		RunE:               func(*cobra.Command, []string) error { return errCannotRetry },

@@ -9,6 +9,7 @@ import (
 	"net"
 	"net/http"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -36,11 +37,12 @@ To share it with a team, mount tickets.Handler in your application's admin area.
 		Example: `  idempotency serve --dsn postgres://user@localhost:5432/shop
 
   # Use a fixed port.
-  idempotency serve --listen 127.0.0.1:8090`,
+  idempotency serve --listen 8090`,
 		Args:   cobra.NoArgs,
 		PreRun: func(*cobra.Command, []string) { a.config.Retention = cmp.Or(a.config.Retention, unknownRetention) },
 		RunE: a.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
 			ctx := command.Context()
+			listen = listenAddress(listen)
 			listener, err := (&net.ListenConfig{}).Listen(ctx, "tcp", listen)
 			if err != nil {
 				return fmt.Errorf("--listen: %w", err)
@@ -59,8 +61,16 @@ To share it with a team, mount tickets.Handler in your application's admin area.
 	}
 	a.addFlags(command)
 	a.addRetentionAndSourceFlags(command)
-	command.Flags().StringVar(&listen, "listen", "127.0.0.1:0", "`ADDRESS` to listen on")
+	command.Flags().StringVar(&listen, "listen", "127.0.0.1:0", "`ADDRESS`, or port of 127.0.0.1, to listen on")
 	return command
+}
+
+// listenAddress returns the address for a value of --listen. A bare port is on the loopback interface.
+func listenAddress(text string) string {
+	if _, err := strconv.Atoi(text); err == nil {
+		return net.JoinHostPort("127.0.0.1", text)
+	}
+	return text
 }
 
 // warnIfUnmigrated prints a warning for each problem with the schema. The server still starts, because the UI works as

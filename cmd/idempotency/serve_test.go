@@ -99,6 +99,16 @@ func TestServe(t *testing.T) {
 	})
 }
 
+func TestServeAcceptsABarePort(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		server := startServe(t, "--dsn", testdb.Of(t).DSN(t), "--listen", "0")
+		if status, _ := server.stop(); status != 0 || !strings.HasPrefix(server.address, "127.0.0.1:") {
+			t.Errorf("got status %d and the address %s, want 0 and a loopback address", status, server.address)
+		}
+	})
+}
+
 // serve starts without the tables, but prints a warning, and the error of each request that fails.
 func TestServeWarnsAboutMissingTables(t *testing.T) {
 	t.Parallel()

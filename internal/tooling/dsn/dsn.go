@@ -35,6 +35,11 @@ var (
 	serverPattern = regexp.MustCompile(`://|:.*@|^[^?]*=`)
 
 	passwordPattern = regexp.MustCompile(`(?s):.*@|\bpassword\s*=`)
+
+	// serverPasswordPattern matches a password in a database's URL, in the MySQL driver's format, and as a keyword.
+	serverPasswordPattern = regexp.MustCompile(`(?is)^[^/]*(postgres|mysql|mariadb)\w*://.*(:.*@|password=)` +
+		`|^[^:/]*:(/?[^/].*)?@(tcp[46]?|unix)?(\(.*\))?/` +
+		`|^\W*(\w+\s*=.*[\s;])?password\s*=`)
 )
 
 // Unquote removes surrounding whitespace and quotes, which a DSN keeps if it is read from a file without a shell, as
@@ -54,6 +59,9 @@ func Unquote(text string) string {
 
 // HasPassword reports whether text may be a DSN that contains a password.
 func HasPassword(text string) bool { return passwordPattern.MatchString(text) }
+
+// IsServerDSNWithPassword is a stricter [HasPassword], for text that may also be an event ID or an endpoint's URL.
+func IsServerDSNWithPassword(text string) bool { return serverPasswordPattern.MatchString(text) }
 
 // Dialect returns the GORM dialect name for a DSN. The default is "postgres".
 func Dialect(text string) string {

@@ -114,3 +114,25 @@ func TestUnquote(t *testing.T) {
 		}
 	}
 }
+
+func TestIsServerDSNWithPassword(t *testing.T) {
+	t.Parallel()
+	for text, want := range map[string]bool{
+		"postgresql://app:secret@db/shop":                true,
+		"DATABASE_URL=postgres://app:secret@db/shop":     true,
+		"jdbc:postgresql://db/shop?password=secret":      true,
+		"app:se/cret@tcp(db:3306)/shop":                  true,
+		"app:secret@/shop":                               true,
+		"password=secret host=db":                        true,
+		"host=db password = secret":                      true,
+		"postgres://app@db/shop":                         false,
+		"user:ann@example.com/1":                         false,
+		`POST /orders:cancel "ann@example.com" 8e03978e`: false,
+		"https://app:secret@shop.example/hook":           false,
+		"http://localhost:8080/@/hook?password=secret":   false,
+	} {
+		if got := IsServerDSNWithPassword(text); got != want {
+			t.Errorf("%s: got %t, want %t", text, got, want)
+		}
+	}
+}

@@ -72,7 +72,8 @@ func (d *database) connect(ctx context.Context, dataSource string) error {
 	d.pool = stdlib.OpenDB(*d.config)
 	d.pool.SetMaxOpenConns(maxConnections)
 	d.pool.SetMaxIdleConns(maxConnections)
-	return d.pool.QueryRowContext(ctx, `SELECT split_part(current_setting('server_version'), ' ', 1)`).Scan(&d.version)
+	err = d.pool.QueryRowContext(ctx, `SELECT split_part(current_setting('server_version'), ' ', 1)`).Scan(&d.version)
+	return dsn.ExplainPostgresError(ctx, err)
 }
 
 // createSchema creates the demo's schema with the library's tables and the application's.
