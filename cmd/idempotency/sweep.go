@@ -32,7 +32,8 @@ func newSweep(out *bufio.Writer) *cobra.Command {
 
 Each key stores its expiry time. --retention and --source set a minimum age:
 they can keep keys longer, but never delete them earlier. Pass the values of the
-application's Config.Retention and Config.Sources. To shorten the retention of
+application's Config.Retention and Config.Sources. The sweep reports if they
+keep expired keys, and --dry-run counts those. To shorten the retention of
 existing keys, use "idempotency retain".
 
 --source sets the minimum age for one source; the others are still swept.
@@ -78,7 +79,7 @@ SIGTERM. It continues after errors, unless the table is missing or unusable.`,
 					return err
 				}
 			}
-			job, err := newSweepJob(&a, db, config, out, command.ErrOrStderr())
+			job, err := newSweepJob(&a, db, config, out, command)
 			if err != nil {
 				return err
 			}
@@ -132,13 +133,13 @@ type sweepJob struct {
 	app     *application
 	sweeper *idempotency.Sweeper
 	out     *bufio.Writer
-	stderr  io.Writer
+	command *cobra.Command
 
 	// limited reports whether --max-batches is set. If not, the sweeper's MaxBatches only paces the progress messages.
 	limited bool
 }
 
-func newSweepJob(a *application, db *gorm.DB, config idempotency.SweeperConfig, out *bufio.Writer, stderr io.Writer) (*sweepJob, error) {
+func newSweepJob(a *application, db *gorm.DB, config idempotency.SweeperConfig, out *bufio.Writer, command *cobra.Command) (*sweepJob, error) {
 	const batchesPerProgressMessage = 10
 	limited := config.MaxBatches > 0
 	config.MaxBatches = cmp.Or(config.MaxBatches, batchesPerProgressMessage)
@@ -147,7 +148,7 @@ func newSweepJob(a *application, db *gorm.DB, config idempotency.SweeperConfig, 
 	if err != nil {
 		return nil, err
 	}
-	return &sweepJob{app: a, sweeper: sweeper, out: out, stderr: stderr, limited: limited}, nil
+	return &sweepJob{app: a, sweeper: sweeper, out: out, command: command, limited: limited}, nil
 }
 
 // watch sweeps repeatedly until ctx is done. It stops early only for a schema error, or if it cannot write its output.
@@ -158,7 +159,7 @@ func (j *sweepJob) watch(ctx context.Context, interval time.Duration) error {
 			return err
 		}
 		if err != nil && ctx.Err() == nil {
-			fmt.Fprintln(j.stderr, err)
+			fmt.Fprintln(j.command.ErrOrStderr(), err)
 		}
 		if err := j.out.Flush(); err != nil {
 			return err
@@ -177,6 +178,9 @@ func (j *sweepJob) run(ctx context.Context) error {
 	result, sweepErr := j.sweep(ctx)
 	if err := j.report(ctx, result, sweepErr); err != nil {
 		return err
+	}
+	if result.CaughtUp {
+		printNotes(j.command, j.app.heldBackNote(ctx))
 	}
 	return j.app.checkAllKeysExpire(ctx)
 }
@@ -198,7 +202,7 @@ func (j *sweepJob) sweep(ctx context.Context) (sweepResult, error) {
 		if err != nil || finished {
 			return result, err
 		}
-		fmt.Fprintf(j.stderr, "%s, continuing...\n", result.summary())
+		fmt.Fprintf(j.command.ErrOrStderr(), "%s, continuing...\n", result.summary())
 	}
 }
 
@@ -277,13 +281,13 @@ func (a *application) checkRetentionFlags(db *gorm.DB) (notes []string, err erro
 	if len(a.config.Sources) > 0 && !a.json {
 		notes = append(notes, a.describeKeptKeys())
 	}
-	unused, err := a.unusedRetentionFlags(ctx)
+	flags, err := a.classifyRetentionFlags(ctx)
 	if err != nil {
 		return nil, err
 	}
-	if len(unused) > 0 {
+	if len(flags.unused) > 0 {
 		notes = append(notes, fmt.Sprintf("In this sweep, no key is affected by %s. A retention can keep keys longer, but never "+
-			`deletes them before their stored expiry time. To change that time, use "idempotency retain".`, strings.Join(unused, " or ")))
+			`deletes them before their stored expiry time. To change that time, use "idempotency retain".`, strings.Join(flags.unused, " or ")))
 	}
 	return notes, nil
 }
@@ -300,26 +304,52 @@ func (a *application) describeKeptKeys() string {
 	return "--source is not a filter: all sources are swept. Keys are kept until they expire, and for at least: " + strings.Join(minimums, ", ") + "."
 }
 
-// unusedRetentionFlags returns the retention flags that make no difference to the next sweep.
-func (a *application) unusedRetentionFlags(ctx context.Context) ([]string, error) {
+// heldBackNote names the retention flags that have kept keys from a complete sweep, or returns "". It does not count
+// the keys, because that would read the whole table.
+func (a *application) heldBackNote(ctx context.Context) string {
+	flags, err := a.classifyRetentionFlags(ctx)
+	if err != nil {
+		return "Cannot check whether the retention flags hold back expired keys: " + err.Error()
+	}
+	if len(flags.used) == 0 {
+		return ""
+	}
+	held := "Some expired keys are"
+	if found, err := a.admin.HasKeysWithoutExpiry(ctx); found || err != nil { // A flag applies to those keys too.
+		held = "Some keys that have expired, or have no expiry time, are"
+	}
+	return fmt.Sprintf("%s held back by %s, which sets a minimum age. To count the expired ones, add --dry-run.",
+		held, strings.Join(flags.used, " and "))
+}
+
+// retentionFlags divides the retention flags of a command line by whether they make a difference to a sweep.
+type retentionFlags struct {
+	used   []string
+	unused []string
+}
+
+func (a *application) classifyRetentionFlags(ctx context.Context) (retentionFlags, error) {
 	given := a.retentions()
-	var unused []string
+	var flags retentionFlags
 	for _, source := range slices.Sorted(maps.Keys(given)) {
 		if given[source] == unknownRetention {
 			continue
 		}
 		applies, err := a.admin.RetentionApplies(ctx, onlyFor(source, given))
-		switch {
-		case err != nil:
-			return nil, err
-		case applies:
-		case source == "":
-			unused = append(unused, "--retention")
-		default:
-			unused = append(unused, "--source "+source)
+		if err != nil {
+			return retentionFlags{}, err
+		}
+		flag := "--retention"
+		if source != "" {
+			flag = "--source " + source
+		}
+		if applies {
+			flags.used = append(flags.used, flag)
+		} else {
+			flags.unused = append(flags.unused, flag)
 		}
 	}
-	return unused, nil
+	return flags, nil
 }
 
 // onlyFor returns a copy of the retentions in which those of all other sources are zero.
@@ -342,12 +372,13 @@ func (a *application) countExpired(out io.Writer, db *gorm.DB) error {
 	if err != nil {
 		return err
 	}
-	expired := int64(0)
-	for _, count := range counts {
-		expired += count.Overdue
+	expired := sumOverdue(counts)
+	heldBack, err := a.countHeldBack(ctx, expired)
+	if err != nil {
+		return err
 	}
 	if a.json {
-		return printJSON(out, map[string]any{"overdue": expired, "sources": a.expiredByRetention(counts)})
+		return printJSON(out, map[string]any{"overdue": expired, "held_back": heldBack, "sources": a.expiredByRetention(counts)})
 	}
 	columns := tabwriter.NewWriter(out, 0, 0, 2, ' ', tabwriter.AlignRight)
 	fmt.Fprintln(columns, "EXPIRED\tTOTAL\t  SOURCE")
@@ -355,7 +386,32 @@ func (a *application) countExpired(out io.Writer, db *gorm.DB) error {
 		fmt.Fprintf(columns, "%s\t%s\t  %q\n", humanize.Comma(count.Overdue), humanize.Comma(count.Keys), count.Source)
 	}
 	fmt.Fprintf(columns, "\nA sweep would delete %s. Nothing was deleted.\n", quantity(expired, "expired key"))
+	if heldBack > 0 {
+		fmt.Fprintf(columns, "The minimum age from --retention or --source holds back %s.\n", quantity(heldBack, "other expired key"))
+	}
 	return columns.Flush()
+}
+
+// countHeldBack counts the expired keys that the retention flags keep, given how many keys a sweep would delete. If
+// there are any, it reads the whole table.
+func (a *application) countHeldBack(ctx context.Context, deletable int64) (int64, error) {
+	flags, err := a.classifyRetentionFlags(ctx)
+	if err != nil || len(flags.used) == 0 {
+		return 0, err
+	}
+	withoutMinimum := store.RetentionPolicy{Fallback: a.retention.Fallback, Minimum: store.Retentions{"": 0}}
+	counts, err := a.admin.CountOverdue(ctx, withoutMinimum)
+	if err != nil {
+		return 0, err
+	}
+	return max(sumOverdue(counts)-deletable, 0), nil // Another sweeper may have deleted keys since the first count.
+}
+
+func sumOverdue(counts []store.SourceCount) (sum int64) {
+	for _, count := range counts {
+		sum += count.Overdue
+	}
+	return sum
 }
 
 // expiredKeys is an element of "sources" in the JSON output of sweep --dry-run.
