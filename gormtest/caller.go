@@ -13,6 +13,7 @@ import (
 // makes.
 var infrastructurePackages = []string{
 	"runtime", "internal", "sync", "syscall", "time", "io", "os", "net", "context", "testing", "database/sql", "encoding", "reflect", "regexp",
+	"iter", "maps", "slices",
 	"gorm.io/gorm", "gorm.io/driver", "github.com/jackc",
 	"github.com/go-sql-driver", "github.com/mattn/go-sqlite3", "modernc.org", "github.com/libtnb/sqlite",
 	"github.com/glebarez", "github.com/ncruces",
@@ -65,11 +66,23 @@ var profileFramePattern = regexp.MustCompile(`(?m)^#\s+0x[0-9a-f]+\s+(\S+)\+0x[0
 // duplicates. A goroutine inherits the labels of the one that starts it. Goroutines without such a position are
 // skipped: they serve the connections of a driver or an HTTP client.
 func goroutinePositions(label string) []string {
+	return positionsWhere(func(goroutine string) bool { return strings.Contains(goroutine, label) })
+}
+
+// unlabelledPositions is like goroutinePositions, for the deliveries that have lost their label. The plugin gives a
+// handler's goroutine the labels of the call's context, and the code under test may have replaced that context.
+func unlabelledPositions() []string {
+	return positionsWhere(func(goroutine string) bool {
+		return strings.Contains(goroutine, "gormtest.(*harness).run+") && !strings.Contains(goroutine, `"gormtest":`)
+	})
+}
+
+func positionsWhere(matches func(goroutine string) bool) []string {
 	var profile strings.Builder
 	_ = pprof.Lookup("goroutine").WriteTo(&profile, 1) // Writing to a Builder cannot fail.
 	var positions []string
 	for goroutine := range strings.SplitSeq(profile.String(), "\n\n") {
-		if !strings.Contains(goroutine, label) {
+		if !matches(goroutine) {
 			continue
 		}
 		for _, match := range profileFramePattern.FindAllStringSubmatch(goroutine, -1) {

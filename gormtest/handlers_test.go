@@ -401,6 +401,21 @@ func TestToolsFindWrongHandlers(t *testing.T) {
 	}
 }
 
+// The handler's goroutine has lost the tool's label, because its call has another context.
+func TestTimeoutNamesThePositionOfAHandlerWithItsOwnContext(t *testing.T) {
+	t.Parallel()
+	db := openShop(t)
+	release := make(chan struct{})
+	defer close(release)
+	hangs := func(_ context.Context, db *gorm.DB, event int) (any, error) {
+		return idempotency.Do(db.WithContext(context.Background()), "shop", eventID(event), nil, func(*gorm.DB) error {
+			<-release
+			return errTry
+		})
+	}
+	requireFailure(t, "timed out after 3s at .*handlers_test.go", func(test *fakeTest) { Hammer(test, db, hangs, WithTimeout(3*time.Second)) })
+}
+
 var tools = map[string]func(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option){
 	"Hammer":      func(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option) { Hammer(t, db, deliver, opts...) },
 	"CrashPoints": CrashPoints,

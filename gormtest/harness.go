@@ -93,13 +93,25 @@ func (h *harness) deliver(db *gorm.DB, event int) (response string, err error) {
 	case <-time.After(h.timeout):
 	}
 
-	positions := strings.Join(goroutinePositions(h.id), ", ")
+	positions := goroutinePositions(h.id)
+	if len(positions) == 0 {
+		positions = unlabelledPositions()
+	}
 	cancel()
 	select {
 	case <-done: // Code that respects its context ends before the test does.
 	case <-time.After(cancelGrace):
 	}
-	return "", fatalError(fmt.Sprintf("timed out after %v at %s", h.timeout, positions))
+	return "", timeoutError(h.timeout, positions)
+}
+
+// timeoutError reports a delivery that did not return. It has no position if the delivery returned just after the
+// timeout, or runs only code of libraries.
+func timeoutError(timeout time.Duration, positions []string) error {
+	if len(positions) == 0 {
+		return fatalError(fmt.Sprintf("timed out after %v outside your code: if the database is slow, pass a longer WithTimeout", timeout))
+	}
+	return fatalError(fmt.Sprintf("timed out after %v at %s", timeout, strings.Join(positions, ", ")))
 }
 
 // run calls the code under test and sends one result to done, however the call ends.
