@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"crypto/sha256"
 	"net/http"
-	"testing"
 
 	"github.com/DATA-DOG/go-sqlmock"
 
@@ -32,7 +31,7 @@ func Expect(mock sqlmock.Sqlmock) Expectations {
 	e := Expectations{mock: mock}
 	if m, ok := mock.(*Mock); ok {
 		e.mock = m.Sqlmock
-		e.t = m.t
+		e.mismatches = m.mismatches
 	}
 	return e.WithTable(store.DefaultTable)
 }
@@ -43,8 +42,8 @@ type Expectations struct {
 	mock  sqlmock.Sqlmock
 	table store.Table
 
-	// t is the test of a Mock. It is nil for any other mock.
-	t testing.TB
+	// mismatches is nil unless the mock is a Mock.
+	mismatches *mismatches
 
 	// depth is the number of transactions and handlers that enclose the call. It is also the number of its savepoint.
 	depth int
@@ -134,23 +133,28 @@ type ExpectedHandler struct{ ExpectedAnswer }
 
 // Claim expects a delivery of another event inside this handler, on its handle and within a savepoint.
 func (h ExpectedHandler) Claim(source, eventID string) ExpectedClaim {
+	return h.nested().Claim(source, eventID)
+}
+
+// nested returns the expectations for calls inside the handler.
+func (h ExpectedHandler) nested() Expectations {
 	nested := h.handle
 	nested.depth++
 	nested.handlers++
-	return nested.Claim(source, eventID)
+	return nested
 }
 
 // Answers expects the handler to store a response with idempotency.Respond. For idempotency.DoValue, pass status 200
 // and the handler's value. body is compared as JSON, by value; nil means no body.
 func (h ExpectedHandler) Answers(status int, body any) ExpectedAnswer {
-	h.script.storeResponse(status, nil, bodyMatcher{want: encodeBody(body), equal: equalJSON, t: h.handle.t})
+	h.script.storeResponse(status, nil, bodyMatcher{want: encodeBody(body), equal: equalJSON})
 	return h.ExpectedAnswer
 }
 
 // AnswersRaw expects the handler to store a response with idempotency.RespondRaw. body is compared byte for byte; nil
 // means no body.
 func (h ExpectedHandler) AnswersRaw(status int, header map[string][]string, body []byte) ExpectedAnswer {
-	h.script.storeResponse(status, encodeHeader(header), bodyMatcher{want: body, equal: bytes.Equal, t: h.handle.t})
+	h.script.storeResponse(status, encodeHeader(header), bodyMatcher{want: body, equal: bytes.Equal})
 	return h.ExpectedAnswer
 }
 

@@ -10,6 +10,7 @@ import (
 // script queues the statements of one call in one dialect.
 type script interface {
 	claimScript
+	batchScript
 	handlerScript
 }
 
@@ -21,6 +22,12 @@ type claimScript interface {
 	findHolder()
 	failClaim(err error)
 	rollBack()
+}
+
+// batchScript covers a transaction of a batch up to its handler. If there is none to run, it includes the rollback.
+type batchScript interface {
+	claimBatch(keys batchKeys)
+	failBatch(keys batchKeys, err error)
 }
 
 // handlerScript covers a call after the handler's statements. Only standalone calls use commit and failCommit.
@@ -49,7 +56,7 @@ func (k storedKey) digestOr(claimed []byte) []byte {
 	return k.digest
 }
 
-// call is an expected call of idempotency.Do. Its methods are the same for all dialects.
+// call is an expected call of idempotency.Do, or of DoBatch if eventID is empty. Its methods are the same for all dialects.
 type call struct {
 	handle  Expectations
 	source  string
@@ -65,17 +72,20 @@ func (c call) key() store.Key { return store.Key{Source: c.source, EventID: c.ev
 
 // start expects everything before the claim, and returns the script for the rest of the call.
 func (c call) start() script {
-	var s script
-	switch pluginOn(c.handle.mock).dialect {
-	case "mysql":
-		s = newMySQLScript(c)
-	case "sqlite":
-		s = newSQLiteScript(c)
-	default:
-		s = newPostgresScript(c)
-	}
+	s := c.newScript()
 	s.begin()
 	return s
+}
+
+func (c call) newScript() script {
+	switch pluginOn(c.handle.mock).dialect {
+	case "mysql":
+		return newMySQLScript(c)
+	case "sqlite":
+		return newSQLiteScript(c)
+	default:
+		return newPostgresScript(c)
+	}
 }
 
 func (c call) expectDuplicate(key storedKey) {
@@ -85,9 +95,10 @@ func (c call) expectDuplicate(key storedKey) {
 	c.markStored()
 }
 
-// markStored records that the key has a response. The plugin ignores joined calls, which may still be rolled back.
+// markStored records that the key has a response. The plugin ignores joined calls, which may still be rolled back,
+// and batches.
 func (c call) markStored() {
-	if !c.isJoined() {
+	if !c.isJoined() && c.eventID != "" {
 		pluginOn(c.handle.mock).completed.Store(c.key(), true)
 	}
 }

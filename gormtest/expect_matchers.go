@@ -5,7 +5,6 @@ import (
 	"database/sql/driver"
 	"encoding/json"
 	"fmt"
-	"testing"
 
 	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 )
@@ -29,22 +28,13 @@ type bodyMatcher struct {
 
 	// equal compares two bodies.
 	equal func(got, want []byte) bool
-
-	// t logs a mismatch, because go-sqlmock does not print the values. It is nil unless the mock is a Mock.
-	t testing.TB
 }
 
 // Match implements sqlmock.Argument.
 func (b bodyMatcher) Match(value driver.Value) bool {
 	got, _ := value.([]byte)
 	samePresence := (got == nil) == (b.want == nil)
-	if samePresence && b.equal(got, b.want) {
-		return true
-	}
-	if b.t != nil {
-		b.t.Logf("gormtest: the response body is %q, want %q", got, b.want)
-	}
-	return false
+	return samePresence && b.equal(got, b.want)
 }
 
 // equalJSON compares JSON by value. Text without a canonical form, such as an object that repeats a name, is equal

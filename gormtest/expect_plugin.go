@@ -3,8 +3,6 @@ package gormtest
 import (
 	"context"
 	"database/sql"
-	"database/sql/driver"
-	"reflect"
 	"sync"
 	"time"
 
@@ -38,37 +36,11 @@ func pluginOn(mock sqlmock.Sqlmock) *mockedPlugin {
 }
 
 //nolint:gochecknoinits // A test may register the plugin before its first call to this package.
-func init() { mocked.Set(mockMarker{}) }
+func init() { mocked.Observe(recordDialect) }
 
-// mockMarker implements mocked.Marker for go-sqlmock.
-type mockMarker struct{}
-
-// IsMock implements mocked.Marker.
-func (mockMarker) IsMock(conn store.Querier) (isMock bool) {
-	switch conn := conn.(type) {
-	case interface{ Driver() driver.Driver }:
-		return isFromSQLMock(conn.Driver())
-	case gorm.GetDBConnector:
-		pool, err := conn.GetDBConn()
-		return err == nil && pool != nil && isFromSQLMock(pool.Driver())
-	case *sql.Conn:
-		_ = conn.Raw(func(driverConn any) error { // The statement that follows reports a closed connection.
-			isMock = isFromSQLMock(driverConn)
-			return nil
-		})
-	}
-	return isMock
-}
-
-// isFromSQLMock reports whether go-sqlmock declares the type of a driver or connection. It exports neither type.
-func isFromSQLMock(value any) bool {
-	concrete := reflect.Indirect(reflect.ValueOf(value))
-	return concrete.IsValid() && concrete.Type().PkgPath() == reflect.TypeFor[sqlmock.Sqlmock]().PkgPath()
-}
-
-// Register implements mocked.Marker. It records the dialect of a MySQL or SQLite handle that uses a mock. A mock has no
-// reference to its handle, so Expect could not find the dialect otherwise.
-func (mockMarker) Register(db *gorm.DB, pluginStore store.Store) {
+// recordDialect records the dialect of a MySQL or SQLite handle that uses a mock. A mock has no reference to its handle,
+// so Expect could not find the dialect otherwise.
+func recordDialect(db *gorm.DB, pluginStore store.Store) {
 	if db.Name() != "mysql" && db.Name() != "sqlite" {
 		return
 	}
@@ -94,11 +66,8 @@ func (mockMarker) Register(db *gorm.DB, pluginStore store.Store) {
 	mockedPlugins.Store(mock, &mockedPlugin{dialect: db.Name(), store: pluginStore})
 }
 
-// mockOf returns the mock that serves a pool, or nil. It never connects to a real database.
+// mockOf returns the mock that serves a pool of go-sqlmock, or nil.
 func mockOf(pool *sql.DB) (mock sqlmock.Sqlmock) {
-	if !isFromSQLMock(pool.Driver()) {
-		return nil
-	}
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second) // The pool may be exhausted.
 	defer cancel()
 	conn, err := pool.Conn(ctx)
@@ -107,7 +76,9 @@ func mockOf(pool *sql.DB) (mock sqlmock.Sqlmock) {
 	}
 	defer conn.Close()
 	_ = conn.Raw(func(driverConn any) error {
-		mock, _ = driverConn.(sqlmock.Sqlmock)
+		if connected, ok := driverConn.(sqlmock.Sqlmock); ok {
+			mock = unwrapMock(connected)
+		}
 		return nil
 	})
 	return mock

@@ -32,6 +32,9 @@ type sqlbaseScript struct {
 	committedSuffix string
 	latestSuffix    string
 
+	// claimed has the event IDs that the completion must find.
+	claimed []string
+
 	// completed reports that the UPDATE that completes the key is queued.
 	completed bool
 }
@@ -57,7 +60,7 @@ func (s *sqlbaseScript) checkSchema() {
 }
 
 func (s *sqlbaseScript) checkColumns() {
-	s.handle.query(sqlbase.LookupStatement(s.table)).WithArgs("", "").WillReturnRows(sqlmock.NewRows(sqlbaseColumns))
+	s.handle.query(sqlbase.LookupStatement(s.table), "", "").WillReturnRows(sqlmock.NewRows(sqlbaseColumns))
 }
 
 func (s *sqlbaseScript) checkProblems() {
@@ -93,9 +96,7 @@ func (s *sqlbaseScript) afterHandlerStatement() {
 
 // lookUp expects a lookup with a suffix, such as a locking clause. It returns no row by default.
 func (s *sqlbaseScript) lookUp(suffix string) *sqlmock.ExpectedQuery {
-	return s.handle.query(sqlbase.LookupStatement(s.table)+suffix).
-		WithArgs(s.source, s.eventID).
-		WillReturnRows(sqlmock.NewRows(sqlbaseColumns))
+	return s.handle.query(sqlbase.LookupStatement(s.table)+suffix, s.source, s.eventID).WillReturnRows(sqlmock.NewRows(sqlbaseColumns))
 }
 
 func (s *sqlbaseScript) findKey(key storedKey) { s.find(key, sqlbaseClaimedAt) }
@@ -134,8 +135,28 @@ func (s *sqlbaseScript) complete() {
 
 func (s *sqlbaseScript) update(status, header, body driver.Value) {
 	s.afterHandlerStatement()
-	s.handle.exec(sqlbase.CompleteStatement(s.table, 1)).
-		WithArgs(status, header, body, s.source, s.eventID).
-		WillReturnResult(sqlmock.NewResult(0, 1))
+	args := append([]driver.Value{status, header, body}, s.keyArgs(s.claimed)...)
+	s.handle.exec(sqlbase.CompleteStatement(s.table, len(s.claimed)), args...).
+		WillReturnResult(sqlmock.NewResult(0, int64(len(s.claimed))))
 	s.completed = true
+}
+
+// lookUpBatch expects a lookup of several keys with a suffix, and the rows that it finds.
+func (s *sqlbaseScript) lookUpBatch(eventIDs []string, suffix string, found []takenKey) {
+	rows := sqlmock.NewRows(batchColumns)
+	for _, key := range found {
+		rows.AddRow(key.eventID, key.digest, sqlbaseClaimedAt, key.complete)
+	}
+	query := "SELECT event_id, payload_digest, CAST(claimed_at AS CHAR), completed_at IS NOT NULL FROM " +
+		s.table + sqlbase.ForcePrimaryKey + sqlbase.WhereKeys(len(eventIDs)) + suffix
+	s.handle.query(query, s.keyArgs(eventIDs)...).WillReturnRows(rows)
+}
+
+// keyArgs returns the arguments of sqlbase.WhereKeys.
+func (s *sqlbaseScript) keyArgs(eventIDs []string) []driver.Value {
+	args := []driver.Value{s.source}
+	for _, id := range eventIDs {
+		args = append(args, id)
+	}
+	return args
 }

@@ -32,6 +32,7 @@ func newSQLiteScript(c call) *sqliteScript {
 		steps:         s,
 		table:         sqlite.New(c.handle.table).QuotedTable(),
 		problemsQuery: sqlite.ProblemsQuery,
+		claimed:       []string{c.eventID},
 	}
 	return s
 }
@@ -53,15 +54,17 @@ func (s *sqliteScript) begin() {
 }
 
 func (s *sqliteScript) winClaim() {
-	s.claim(sqlmock.AnyArg()).WillReturnResult(sqlmock.NewResult(0, 1))
+	s.insert(s.claimed, sqlmock.AnyArg()).WillReturnResult(sqlmock.NewResult(0, int64(len(s.claimed))))
 }
 
-func (s *sqliteScript) loseClaim(digest sqlmock.Argument) { s.rejectClaim(digest, errSQLiteDuplicate) }
+func (s *sqliteScript) loseClaim(digest sqlmock.Argument) {
+	s.rejectInsert(s.claimed, digest, errSQLiteDuplicate)
+}
 
-func (s *sqliteScript) failClaim(err error) { s.rejectClaim(sqlmock.AnyArg(), err) }
+func (s *sqliteScript) failClaim(err error) { s.rejectInsert(s.claimed, sqlmock.AnyArg(), err) }
 
-func (s *sqliteScript) rejectClaim(digest sqlmock.Argument, err error) {
-	s.claim(digest).WillReturnError(err)
+func (s *sqliteScript) rejectInsert(eventIDs []string, digest sqlmock.Argument, err error) {
+	s.insert(eventIDs, digest).WillReturnError(err)
 	if !(sqlite.Dialect{}).IsFromServer(err) {
 		s.wrote = true
 	}
@@ -70,9 +73,12 @@ func (s *sqliteScript) rejectClaim(digest sqlmock.Argument, err error) {
 	}
 }
 
-func (s *sqliteScript) claim(digest sqlmock.Argument) *sqlmock.ExpectedExec {
-	return s.handle.exec(sqlite.InsertStatement(s.table, 1)).
-		WithArgs(s.source, s.eventID, s.digestArgument(digest), sqlmock.AnyArg(), sqlmock.AnyArg())
+func (s *sqliteScript) insert(eventIDs []string, digest sqlmock.Argument) *sqlmock.ExpectedExec {
+	var args []driver.Value
+	for _, id := range eventIDs {
+		args = append(args, s.source, id, s.digestArgument(digest), sqlmock.AnyArg(), sqlmock.AnyArg())
+	}
+	return s.handle.exec(sqlite.InsertStatement(s.table, len(eventIDs)), args...)
 }
 
 func (s *sqliteScript) checkTxOpen() {
@@ -95,5 +101,38 @@ func (s *sqliteScript) failCommit(err error) {
 	closesConnection := errors.Is(err, driver.ErrBadConn)
 	if !closesConnection {
 		s.handle.exec(sqlite.RollbackStatement).WillReturnError(errSQLiteNoTransaction)
+	}
+}
+
+func (s *sqliteScript) claimBatch(keys batchKeys) {
+	s.beginBatch(keys)
+	if s.isJoined() && len(keys.taken) > 0 {
+		s.rejectInsert(keys.all, sqlmock.AnyArg(), errSQLiteDuplicate)
+		s.lookUpBatch(keys.all, "", keys.taken)
+	}
+	s.claimed = keys.fresh
+	if len(keys.fresh) > 0 {
+		s.winClaim()
+	} else if s.isJoined() {
+		s.rollBack()
+	}
+}
+
+func (s *sqliteScript) failBatch(keys batchKeys, err error) {
+	s.beginBatch(keys)
+	s.rejectInsert(keys.all, sqlmock.AnyArg(), err)
+	s.rollBack()
+}
+
+// beginBatch expects everything before the first INSERT. A standalone batch of duplicates begins no transaction.
+func (s *sqliteScript) beginBatch(keys batchKeys) {
+	if s.isJoined() {
+		s.begin()
+		return
+	}
+	s.prepare()
+	s.lookUpBatch(keys.all, " AND NOT (SELECT read_uncommitted FROM pragma_read_uncommitted)", keys.taken)
+	if len(keys.fresh) > 0 {
+		s.handle.mock.ExpectBegin()
 	}
 }

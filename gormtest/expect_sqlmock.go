@@ -2,6 +2,7 @@ package gormtest
 
 import (
 	"database/sql/driver"
+	"fmt"
 	"reflect"
 	"regexp"
 
@@ -9,12 +10,29 @@ import (
 )
 
 // exec expects a statement that succeeds and changes no rows.
-func (e Expectations) exec(statement string) *sqlmock.ExpectedExec {
-	return e.mock.ExpectExec(e.pattern(statement)).WillReturnResult(sqlmock.NewResult(0, 0))
+func (e Expectations) exec(text string, args ...driver.Value) *sqlmock.ExpectedExec {
+	expected := e.mock.ExpectExec(e.pattern(text)).WillReturnResult(sqlmock.NewResult(0, 0))
+	if len(args) > 0 {
+		expected.WithArgs(args...)
+	}
+	e.name(expected, text, args)
+	return expected
 }
 
-func (e Expectations) query(statement string) *sqlmock.ExpectedQuery {
-	return e.mock.ExpectQuery(e.pattern(statement))
+func (e Expectations) query(text string, args ...driver.Value) *sqlmock.ExpectedQuery {
+	expected := e.mock.ExpectQuery(e.pattern(text))
+	if len(args) > 0 {
+		expected.WithArgs(args...)
+	}
+	e.name(expected, text, args)
+	return expected
+}
+
+// name sets what the failures of a Mock call an expectation.
+func (e Expectations) name(expected fmt.Stringer, text string, args []driver.Value) {
+	if e.mismatches != nil {
+		e.mismatches.name(expected, describeSQL(e.table, text, args))
+	}
 }
 
 // pattern returns a statement in the form that the mock's matcher needs: verbatim, or as an exact regular expression.

@@ -18,12 +18,15 @@ import (
 type Mock struct {
 	sqlmock.Sqlmock
 
-	t testing.TB
+	mismatches *mismatches
 }
+
+// ExpectationsWereMet returns an error if an expectation is unmet. Its one line says what the mock received instead.
+func (m *Mock) ExpectationsWereMet() error { return m.mismatches.unmet() }
 
 // NewMock returns a handle on a mock with the PostgreSQL dialector, for a unit test that needs no database. The plugin
 // is registered, and calls do not wait for a key that is in flight. Expectations are matched in order, and one that is
-// unmet when the test ends fails it.
+// unmet when the test ends fails it, with one line that says what the mock received instead.
 //
 // For MySQL or SQLite, use [NewMockWith]. For other settings, create the mock with sqlmock.New and pass it to [Expect].
 func NewMock(t testing.TB) (*gorm.DB, *Mock) {
@@ -43,25 +46,25 @@ func NewMock(t testing.TB) (*gorm.DB, *Mock) {
 // For MariaDB, set mysql.Config.ServerVersion to a version such as "11.4.0-MariaDB".
 func NewMockWith(t testing.TB, dialector func(conn gorm.ConnPool) gorm.Dialector) (*gorm.DB, *Mock) {
 	t.Helper()
-	pool, mock, err := sqlmock.New()
+	pool, mock, err := newMockPool()
 	if err != nil {
 		t.Fatalf("gormtest: create a mock: %v", err)
 	}
 	t.Cleanup(func() {
-		mockedPlugins.Delete(mock)
+		mockedPlugins.Delete(mock.Sqlmock)
 		_ = pool.Close() // It returns an error, because the mock does not expect it.
 	})
-	db, err := openMocked(t, pool, mock, dialector(pool))
+	db, err := openMocked(t, pool, mock.Sqlmock, dialector(pool))
 	if err != nil {
 		t.Fatalf("gormtest: open the mock: %v", err)
 	}
-	db.Logger = withRollbackGuard(t, db.Logger, pluginOn(mock).store)
+	mock.mismatches.alwaysCompletes = db.Name() != "postgres"
+	db.Logger = mismatchFilter{Interface: db.Logger}
 	t.Cleanup(func() {
-		if err := mock.ExpectationsWereMet(); err != nil {
-			t.Errorf("gormtest: unmet SQL expectation: %v", err)
-		}
+		t.Helper()
+		mock.mismatches.report(t)
 	})
-	return db, &Mock{Sqlmock: mock, t: t}
+	return db, mock
 }
 
 var errNotMocked = errors.New("the dialector does not use the mock: set Conn in its Config to the function's argument")

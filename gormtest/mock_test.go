@@ -229,7 +229,7 @@ func TestMockExpectsRedeliveries(t *testing.T) {
 	}
 }
 
-// Code that deviates from the expectations fails the test, and the failure or the log shows the difference.
+// Code that deviates from the expectations fails the test, with one line that shows the difference.
 func TestMockReportsUnmetExpectations(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
@@ -255,47 +255,47 @@ func TestMockReportsUnmetExpectations(t *testing.T) {
 		"different body": {
 			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Answers(200, 12).Commits() },
 			handler: responds(200, 13),
-			want:    `the response body is "13", want "12"`,
+			want:    "body `13`, want the completion of \"evt_1\" from \"stripe\" with status 200 and body `12`",
 		},
 		"different status": {
 			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Answers(200, 1).Commits() },
 			handler: responds(201, 1),
-			want:    "UPDATE",
+			want:    "status 201",
 		},
 		"different header": {
 			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().AnswersRaw(202, nil, []byte("1")).Commits() },
 			handler: respondsRaw(map[string][]string{"A": {"1"}}, "1"),
-			want:    "UPDATE",
+			want:    "header `{\"A\":[\"1\"]}`",
 		},
 		"different raw bytes": {
 			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().AnswersRaw(202, nil, []byte("{ }")).Commits() },
 			handler: respondsRaw(nil, "{}"),
-			want:    `the response body is "{}", want "{ }"`,
+			want:    "body `{ }`",
 		},
 		"null instead of no body": {
 			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Answers(200, nil).Commits() },
 			handler: responds(200, json.RawMessage("null")),
-			want:    `"null"`,
+			want:    "body `null`",
 		},
 		"missing response": {
 			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Answers(200, 1).Commits() },
 			handler: nothing,
-			want:    "UPDATE",
+			want:    "got COMMIT, want the completion",
 		},
 		"unexpected response": {
 			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Commits() },
 			handler: responds(200, 1),
-			want:    "ExpectedCommit",
+			want:    "and body `1`, want COMMIT",
 		},
 		"unexpected handler error": {
 			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Commits() },
 			handler: func(*gorm.DB) error { return errTry },
-			want:    "ExpectedCommit",
+			want:    "got ROLLBACK, want COMMIT",
 		},
 		"unexpected write": {
 			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Commits() },
 			handler: sell,
-			want:    "ExpectedCommit",
+			want:    "`, want COMMIT",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -307,8 +307,9 @@ func TestMockReportsUnmetExpectations(t *testing.T) {
 				_, _ = idempotency.Do(db, "stripe", "evt_1", nil, test.handler)
 			})
 			text := strings.Join(append(f.logs, f.errors...), "\n")
-			if len(f.errors) != 1 || !strings.Contains(text, test.want) {
-				t.Errorf("got %d failures, want 1 that contains %q:\n%s", len(f.errors), test.want, text)
+			t.Log(text)
+			if len(f.errors) != 1 || !strings.Contains(text, test.want) || strings.Contains(text, "\n") {
+				t.Errorf("got %d failures, want only 1 line that contains %q:\n%s", len(f.errors), test.want, text)
 			}
 		})
 	}

@@ -166,7 +166,7 @@ func TestMockFindsWrongHandlers(t *testing.T) {
 			})
 		})
 		t.Run("unexpected success", func(t *testing.T) {
-			assertToolFailure(t, "ExpectedRollback|expects RollsBack", func(t testing.TB) {
+			assertToolFailure(t, "got COMMIT, want ROLLBACK|expects RollsBack", func(t testing.TB) {
 				db, mock := gormtest.NewMockWith(t, d.dialector)
 				gormtest.Expect(mock).Claim("shop", "e").Won().RollsBack()
 				_, _ = idempotency.Do(db, "shop", "e", nil, noWrites)

@@ -1,38 +1,66 @@
-// Package mocked tells the stores which connections belong to a mock of a unit test. A mock rejects statements that the
-// test does not expect, so the stores leave out those that no test could foresee: writes of failures, which run in the
-// background, and lock reservations.
+// Package mocked tells the stores which connections belong to go-sqlmock. A mock rejects statements that the test does
+// not expect, so the stores do without those that no test could foresee: writes of failures, which run in the
+// background, lock reservations, and the settings of Citus.
 //
-// Only package gormtest sets the marker. In a program that does not import it, nothing is a mock.
-//
-// The package may import GORM and package store.
+// The package may import GORM and package store. It does not import go-sqlmock, which applications must not link.
 package mocked
 
 import (
+	"database/sql"
+	"database/sql/driver"
+	"reflect"
+	"strings"
+
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Marker recognizes mocks.
-type Marker interface {
-	// IsMock reports whether a pool or a *sql.Conn belongs to a mock. It does no I/O.
-	IsMock(conn store.Querier) bool
-
-	// Register is called for each handle that a plugin is registered on, with the plugin's store for it.
-	Register(db *gorm.DB, keys store.Store)
+// Is reports whether a pool or a *sql.Conn belongs to a mock. It does no I/O.
+func Is(conn store.Querier) (isMock bool) {
+	switch conn := conn.(type) {
+	case interface{ Driver() driver.Driver }:
+		return isMockDriver(conn.Driver())
+	case gorm.GetDBConnector:
+		pool, err := conn.GetDBConn()
+		return err == nil && pool != nil && isMockDriver(pool.Driver())
+	case *sql.Conn:
+		_ = conn.Raw(func(driverConn any) error { // The statement that follows reports a closed connection.
+			_, isMock = driverConn.(interface{ ExpectationsWereMet() error })
+			return nil
+		})
+	}
+	return isMock
 }
 
-var marker Marker
+// isMockDriver reports whether go-sqlmock declares the type of a driver. It does not export that type.
+func isMockDriver(d driver.Driver) bool {
+	concrete := reflect.Indirect(reflect.ValueOf(d))
+	return concrete.IsValid() && strings.Contains(concrete.Type().PkgPath(), "/DATA-DOG/go-sqlmock")
+}
 
-// Set sets the marker. It may be called only during package initialization.
-func Set(m Marker) { marker = m }
+// ClaimID is what gormtest makes a mock return for a claim on PostgreSQL: the encoded time 2000-01-01 00:00 UTC.
+const ClaimID = "0000000000000000"
 
-// Is reports whether a pool or a *sql.Conn belongs to a mock.
-func Is(conn store.Querier) bool { return marker != nil && marker.IsMock(conn) }
+// IsClaim reports whether gormtest supplied a claim's ID. Unlike [Is], it also recognizes a mock behind a wrapping driver.
+func IsClaim(id any) bool { return observer != nil && id == ClaimID }
 
-// Register passes a handle and its store to the marker, which cannot otherwise learn the dialect of a mock.
+// observer is nil in a program that does not import gormtest.
+var observer func(db *gorm.DB, keys store.Store)
+
+// Observe sets the function that [Register] calls for a mock. It may be called only during package initialization.
+func Observe(fn func(db *gorm.DB, keys store.Store)) { observer = fn }
+
+// Register is called for each handle that a plugin is registered on, with the plugin's store for it. If the handle uses
+// a mock, Register reports that to the store, and to gormtest, which cannot otherwise learn the dialect of a mock.
 func Register(db *gorm.DB, keys store.Store) {
-	if marker != nil {
-		marker.Register(db, keys)
+	if !Is(db.ConnPool) {
+		return
+	}
+	if adaptable, ok := keys.(interface{ AdaptToMock() }); ok {
+		adaptable.AdaptToMock()
+	}
+	if observer != nil {
+		observer(db, keys)
 	}
 }

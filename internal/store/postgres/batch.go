@@ -38,16 +38,6 @@ func (b keyBatch) set(eventID string, state store.KeyState) error {
 	return nil
 }
 
-// scanClaimed reads a row that has the encoded claim time and event ID of a claimed key.
-func (b keyBatch) scanClaimed(rows *sql.Rows) error {
-	var claimedAt hexTime
-	var eventID base64Bytes
-	if err := rows.Scan(&claimedAt, &eventID); err != nil {
-		return err
-	}
-	return b.set(string(eventID), store.ClaimedAt(time.Time(claimedAt)))
-}
-
 func (b keyBatch) has(status store.KeyStatus) bool {
 	return slices.ContainsFunc(b.states, func(state store.KeyState) bool { return state.Status == status })
 }
@@ -78,7 +68,18 @@ func (t *baseTx) insertBatch(ctx context.Context, batch keyBatch) error {
 	if t.share.denied {
 		query = t.claimStatements(statements).ClaimBatchUnlocked
 	}
-	err := t.queryClaim(ctx, "claim keys", batch.scanClaimed, query,
+	scan := func(rows *sql.Rows) error {
+		var eventID base64Bytes
+		if err := rows.Scan(&t.claimID, &eventID); err != nil {
+			return err
+		}
+		var claimedAt hexTime
+		if err := claimedAt.Scan(t.claimID); err != nil {
+			return err
+		}
+		return batch.set(string(eventID), store.ClaimedAt(time.Time(claimedAt)))
+	}
+	err := t.queryClaim(ctx, "claim keys", scan, query,
 		source, ids, batch.digests(), t.retention.Microseconds(), len(batch.keys[0].Digest))
 	if isLockTableFull(err) {
 		return t.pauseReservations(err, "the server's lock table is full; raise max_locks_per_transaction")
@@ -144,3 +145,6 @@ func (t *baseTx) hasShardLocks() (bool, error) {
 	t.store.lacksCitus.Store(!setting.Valid)
 	return setting.String == "on", nil
 }
+
+// AdaptToMock is called by mocked.Register. It keeps the first batch from reading the setting, which no test expects.
+func (s *Store) AdaptToMock() { s.lacksCitus.Store(true) }

@@ -1,0 +1,101 @@
+package gormtest
+
+import (
+	"context"
+	"crypto/rand"
+	"database/sql"
+	"database/sql/driver"
+
+	"github.com/DATA-DOG/go-sqlmock"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// newMockPool returns a mock, and a pool on which its rejections are mismatchErrors.
+func newMockPool() (*sql.DB, *Mock, error) {
+	dsn := "gormtest_" + rand.Text()
+	plain, inner, err := sqlmock.NewWithDSN(dsn)
+	if err != nil {
+		return nil, nil, err
+	}
+	defer plain.Close() // The mock exists while it has a connection, so this must follow the Ping.
+
+	mock := &Mock{Sqlmock: inner, mismatches: &mismatches{mock: inner}}
+	pool := sql.OpenDB(mockConnector{driver: plain.Driver(), dsn: dsn, mock: mock})
+	return pool, mock, pool.Ping()
+}
+
+type mockConnector struct {
+	driver driver.Driver
+	dsn    string
+	mock   *Mock
+}
+
+// Driver implements driver.Connector. The plugin recognizes a mock by it.
+func (c mockConnector) Driver() driver.Driver { return c.driver }
+
+// Connect implements driver.Connector.
+func (c mockConnector) Connect(context.Context) (driver.Conn, error) {
+	conn, err := c.driver.Open(c.dsn)
+	if err != nil {
+		return nil, err
+	}
+	return &mockConn{sqlmockConn: conn.(sqlmockConn), Sqlmock: c.mock.Sqlmock, mismatches: c.mock.mismatches}, nil
+}
+
+// sqlmockConn is a connection of go-sqlmock, which is also its own transaction.
+type sqlmockConn interface {
+	driver.Conn
+	driver.ConnBeginTx
+	driver.ConnPrepareContext
+	driver.ExecerContext
+	driver.QueryerContext
+	driver.NamedValueChecker
+	driver.Pinger
+	driver.Tx
+}
+
+// mockConn passes the errors of a mock's connection through mismatches.check. Like that connection, it is a Sqlmock.
+type mockConn struct {
+	sqlmockConn
+	sqlmock.Sqlmock
+
+	mismatches *mismatches
+}
+
+// BeginTx implements driver.ConnBeginTx.
+func (c *mockConn) BeginTx(ctx context.Context, options driver.TxOptions) (driver.Tx, error) {
+	if _, err := c.sqlmockConn.BeginTx(ctx, options); err != nil {
+		return nil, c.check(err, "BEGIN", nil)
+	}
+	return c, nil
+}
+
+// Commit implements driver.Tx.
+func (c *mockConn) Commit() error { return c.check(c.sqlmockConn.Commit(), "COMMIT", nil) }
+
+// Rollback implements driver.Tx.
+func (c *mockConn) Rollback() error { return c.check(c.sqlmockConn.Rollback(), "ROLLBACK", nil) }
+
+// ExecContext implements driver.ExecerContext.
+func (c *mockConn) ExecContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
+	result, err := c.sqlmockConn.ExecContext(ctx, query, args)
+	return result, c.check(err, query, args)
+}
+
+// QueryContext implements driver.QueryerContext.
+func (c *mockConn) QueryContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
+	rows, err := c.sqlmockConn.QueryContext(ctx, query, args)
+	return rows, c.check(err, query, args)
+}
+
+func (c *mockConn) check(err error, query string, args []driver.NamedValue) error {
+	if err == nil {
+		return nil
+	}
+	values := make([]driver.Value, len(args))
+	for i, arg := range args {
+		values[i] = arg.Value
+	}
+	return c.mismatches.check(err, describeSQL(store.Table{Name: store.DefaultTable}, query, values))
+}

@@ -1,0 +1,334 @@
+package gormtest
+
+import (
+	"context"
+	"database/sql/driver"
+	"errors"
+	"fmt"
+	"path"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/DATA-DOG/go-sqlmock"
+	"gorm.io/gorm/logger"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// go-sqlmock describes a mismatch with the whole text of both statements, and the rows that the expected one returns.
+// For the plugin's SQL that takes dozens of lines, and the failures that follow from the first repeat them. A Mock
+// therefore replaces each such error with one line, and reports only the first for an expectation.
+
+// mismatchError is a statement that a Mock has rejected.
+type mismatchError struct {
+	got  string
+	want string
+
+	// hint is a difference that got and want do not show. It may be empty.
+	hint string
+
+	// position is where the user's code sent the statement. It may be empty.
+	position string
+}
+
+func (e *mismatchError) Error() string { return "gormtest: " + e.describe() }
+
+func (e *mismatchError) describe() string {
+	text := "got " + e.got + ", want " + e.want
+	if e.got == e.want {
+		text = "got " + e.got + ", but its payload or its kind of call is not the expected one"
+	}
+	if e.hint != "" {
+		text += ": " + e.hint
+	}
+	if e.position != "" {
+		text += " (" + e.position + ")"
+	}
+	return text
+}
+
+// mismatches collects the rejections of one Mock.
+type mismatches struct {
+	mock sqlmock.Sqlmock
+
+	// alwaysCompletes reports that the dialect sends a completion even without a response.
+	alwaysCompletes bool
+
+	mu    sync.Mutex
+	names []namedExpectation
+
+	// rejected has the first rejection for each expectation.
+	rejected []*mismatchError
+}
+
+// namedExpectation is an expectation for one of the plugin's statements.
+type namedExpectation struct {
+	expected fmt.Stringer
+	name     string
+}
+
+func (m *mismatches) name(expected fmt.Stringer, name string) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.names = append(m.names, namedExpectation{expected: expected, name: name})
+}
+
+// rejectionPattern matches the errors with which go-sqlmock rejects a call, which have no type. Any other error is one
+// that the test has asked for, or already explains what is wrong with an expectation.
+var rejectionPattern = regexp.MustCompile(`(?s)^(all expectations were already fulfilled, )?` +
+	`(call to (Query|ExecQuery|Commit|Rollback|database transaction Begin) .*was not expected` +
+	`|(Exec)?Query: could not match actual sql` +
+	`|(Exec)?Query '.*', arguments do not match)`)
+
+// check returns a mismatchError in place of err if the mock has rejected the statement got.
+func (m *mismatches) check(err error, got string) error {
+	if !rejectionPattern.MatchString(err.Error()) {
+		return err
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	want, _ := m.next()
+	mismatch := &mismatchError{got: got, want: want, hint: hintFor(err, want)}
+	if position := userCaller(); position != "" {
+		mismatch.position = path.Base(position)
+	}
+	if got != failureRecordName && m.latestFor(want) == nil {
+		m.rejected = append(m.rejected, mismatch)
+	}
+	return mismatch
+}
+
+var argumentTypesPattern = regexp.MustCompile(`(?s)expected \[(\S+) - .*does not match actual \[(\S+) - `)
+
+// hintFor explains a rejection for one of the test's own expectations, if the two statements may look the same.
+func hintFor(rejection error, want string) string {
+	text := rejection.Error()
+	types := argumentTypesPattern.FindStringSubmatch(text)
+	switch {
+	case !strings.HasPrefix(want, "Expect"):
+		return ""
+	case strings.HasPrefix(text, "call to Query") && strings.HasPrefix(want, "ExpectExec"):
+		return "this statement needs ExpectQuery"
+	case strings.HasPrefix(text, "call to ExecQuery") && strings.HasPrefix(want, "ExpectQuery"):
+		return "this statement needs ExpectExec"
+	case types != nil && types[1] != types[2]:
+		return "an argument has the type " + types[2] + ", not " + types[1]
+	}
+	return ""
+}
+
+// latestFor returns the latest rejection if it was for the expectation want, and otherwise nil. It requires m.mu.
+func (m *mismatches) latestFor(want string) *mismatchError {
+	if len(m.rejected) == 0 {
+		return nil
+	}
+	latest := m.rejected[len(m.rejected)-1]
+	if latest.want != want {
+		return nil
+	}
+	return latest
+}
+
+// next describes the first expectation that is unmet, and reports whether there is one. It requires m.mu.
+func (m *mismatches) next() (want string, found bool) {
+	err := m.mock.ExpectationsWereMet()
+	if err == nil {
+		return "no further statement", false
+	}
+	text := strings.TrimPrefix(err.Error(), "there is a remaining expectation which was not matched: ")
+	for _, named := range m.names {
+		if named.expected.String() == text {
+			return named.name, true
+		}
+	}
+	return describeExpectation(text), true
+}
+
+// unmet returns an error if an expectation is unmet.
+func (m *mismatches) unmet() error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	want, found := m.next()
+	if !found {
+		return nil
+	}
+	mismatch := m.latestFor(want)
+	if mismatch == nil {
+		mismatch = &mismatchError{got: "no further statement", want: want}
+	}
+	return mismatch
+}
+
+// report fails the test if an expectation is unmet. It only logs other rejections, which the code under test received as
+// errors.
+func (m *mismatches) report(t testing.TB) {
+	t.Helper()
+	var unmet *mismatchError
+	errors.As(m.unmet(), &unmet)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, mismatch := range m.rejected {
+		if mismatch == unmet {
+			continue
+		}
+		if m.hidesSuccess(mismatch) {
+			t.Errorf("gormtest: the handler succeeded, but the test expects RollsBack")
+		} else {
+			t.Logf("%v", mismatch)
+		}
+	}
+	if unmet != nil {
+		t.Errorf("gormtest: unmet SQL expectation: %s", unmet.describe())
+	}
+}
+
+// hidesSuccess reports whether a handler succeeded where RollsBack is expected. On MySQL and SQLite the mock would miss
+// that: it rejects the completion, and the resulting rollback meets the expectation.
+func (m *mismatches) hidesSuccess(mismatch *mismatchError) bool {
+	return m.alwaysCompletes && mismatch.want == "ROLLBACK" && strings.HasPrefix(mismatch.got, completionName)
+}
+
+// mismatchFilter is a logger that omits rejected statements, which mismatches.report prints.
+type mismatchFilter struct{ logger.Interface }
+
+// LogMode implements logger.Interface.
+func (f mismatchFilter) LogMode(level logger.LogLevel) logger.Interface {
+	return mismatchFilter{Interface: f.Interface.LogMode(level)}
+}
+
+// Trace implements logger.Interface.
+func (f mismatchFilter) Trace(ctx context.Context, began time.Time, statement func() (string, int64), err error) {
+	if !errors.As(err, new(*mismatchError)) {
+		f.Interface.Trace(ctx, began, statement, err)
+	}
+}
+
+// expectationPattern matches how go-sqlmock prints an expectation: its kind, and its SQL and arguments if it has any.
+var expectationPattern = regexp.MustCompile(`(?s)^Expected(\w+) => [^\n]*` +
+	`(?:\n  - matches sql: '(.*?)'\n  - is with(?:out)? arguments:?((?:\n    [^\n]*)*))?`)
+
+var argumentPrefix = regexp.MustCompile(`\n    \d+ - `)
+
+// describeExpectation describes one of the test's own expectations, given how go-sqlmock prints it.
+func describeExpectation(text string) string {
+	match := expectationPattern.FindStringSubmatch(text)
+	if match == nil {
+		return oneLine(text)
+	}
+	kind := match[1]
+	pattern := match[2]
+	if kind != "Exec" && kind != "Query" {
+		return strings.ToUpper(kind)
+	}
+	description := fmt.Sprintf("Expect%s(`%s`)", kind, oneLine(pattern))
+	if args := argumentPrefix.Split(match[3], -1)[1:]; len(args) > 0 {
+		description += " with (" + oneLine(strings.Join(args, ", ")) + ")"
+	}
+	return description
+}
+
+const (
+	completionName    = "the completion of "
+	failureRecordName = "the record of a failure"
+)
+
+// describeSQL describes a statement that was sent or is expected. It names those of the plugin by their purpose.
+func describeSQL(table store.Table, text string, args []driver.Value) string {
+	usesTable := func(name string) bool {
+		return strings.Contains(text, `"`+name+`"`) || strings.Contains(text, "`"+name+"`")
+	}
+	if usesTable(table.Failures().Name) {
+		return failureRecordName
+	}
+	description := ""
+	if usesTable(table.Name) {
+		description = describePluginSQL(text, args)
+	}
+	if description == "" {
+		return describeOtherSQL(text, args)
+	}
+	if table.Name != store.DefaultTable || table.Schema != "" {
+		description += " in the table " + table.Quoted()
+	}
+	return description
+}
+
+// describePluginSQL describes a claim, a lookup or a completion. It returns "" for any other statement.
+func describePluginSQL(text string, args []driver.Value) string {
+	const completionArgs = 5
+	isCompletion := strings.HasPrefix(text, "UPDATE") && strings.Contains(text, "SET response_status") && len(args) >= completionArgs
+	switch {
+	case len(args) < 2:
+		return ""
+	case args[0] == "":
+		return "the schema check"
+	case strings.HasPrefix(text, "INSERT"):
+		return "the claim of " + describeKeys(args[0], claimedIDs(args))
+	case strings.HasPrefix(text, "SELECT") && strings.Contains(text, "payload_digest"):
+		return "the lookup of " + describeKeys(args[0], args[1:])
+	case isCompletion && strings.Contains(text, "$1"): // PostgreSQL takes the key first.
+		return completionName + describeKeys(args[0], args[1:2]) + describeResponse(args[2], args[3], args[4])
+	case isCompletion:
+		return completionName + describeKeys(args[3], args[4:]) + describeResponse(args[0], args[1], args[2])
+	}
+	return ""
+}
+
+// claimedIDs returns the event IDs among the arguments of a claim. In every dialect, a digest follows each.
+func claimedIDs(args []driver.Value) (eventIDs []driver.Value) {
+	for i, arg := range args[1:] {
+		switch arg.(type) {
+		case []byte, payload:
+			eventIDs = append(eventIDs, args[i])
+		}
+	}
+	return eventIDs
+}
+
+func describeKeys(source driver.Value, eventIDs []driver.Value) string {
+	var quoted []string
+	for _, joined := range eventIDs {
+		for id := range strings.SplitSeq(fmt.Sprint(joined), "\n") { // PostgreSQL takes those of a batch as lines.
+			quoted = append(quoted, fmt.Sprintf("%q", id))
+		}
+	}
+	return fmt.Sprintf("%s from %q", strings.Join(quoted, ", "), source)
+}
+
+func describeResponse(status, header, body driver.Value) string {
+	if status == nil {
+		return " without a response"
+	}
+	description := fmt.Sprintf(" with status %d", status)
+	if header != nil {
+		description += fmt.Sprintf(", header %#q", header)
+	}
+	if expected, ok := body.(bodyMatcher); ok {
+		body = nullable(expected.want)
+	}
+	if body == nil {
+		return description + " and no body"
+	}
+	return description + fmt.Sprintf(" and body %#q", body)
+}
+
+func describeOtherSQL(text string, args []driver.Value) string {
+	if slices.Contains([]string{"BEGIN", "COMMIT", "ROLLBACK"}, text) {
+		return text
+	}
+	description := "`" + oneLine(text) + "`"
+	if len(args) == 0 {
+		return description
+	}
+	values := make([]string, len(args))
+	for i, arg := range args {
+		values[i] = fmt.Sprint(arg)
+	}
+	return description + " with (" + oneLine(strings.Join(values, ", ")) + ")"
+}
+
+func oneLine(text string) string { return strings.Join(strings.Fields(text), " ") }
