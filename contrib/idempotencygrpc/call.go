@@ -21,6 +21,9 @@ type call struct {
 	// id is the event ID. It is empty if the key was rejected.
 	id string
 
+	// work is the context of the delivery.
+	work *workContext
+
 	// response and handlerErr are what the handler produced, if it has run.
 	response   response
 	handlerErr error
@@ -32,13 +35,18 @@ func (c *call) serve(ctx context.Context) (any, error) {
 	if err != nil {
 		return nil, c.reject(ctx, err)
 	}
-	result, err := c.deliver(ctx, payload)
+	c.work = newWorkContext(ctx, c.settings.gracePeriod)
+	defer c.work.finish()
+	result, err := c.deliver(c.work, payload)
+	if err != nil {
+		c.warnOfUnknownDeadline(ctx)
+	}
 	switch {
 	case c.failedInHandler(err):
 		c.logHandlerError(ctx)
 		return c.send(ctx, c.response), c.handlerErr
 	case err != nil:
-		return nil, c.fail(ctx, err)
+		return nil, c.fail(c.work, err)
 	case result.Replayed:
 		return c.replay(ctx, result)
 	}
@@ -60,6 +68,9 @@ func (c *call) deliver(ctx context.Context, payload []byte) (*idempotency.Result
 
 // runHandler calls the handler inside the transaction, and stores its response. An error rolls the transaction back.
 func (c *call) runHandler(tx *gorm.DB) error {
+	if err := c.work.start(); err != nil {
+		return err
+	}
 	stream := newRecorder(c.method)
 	defer stream.close() // The handler may panic.
 
@@ -67,8 +78,12 @@ func (c *call) runHandler(tx *gorm.DB) error {
 	ctx = context.WithValue(ctx, heldKey{id: c.id}, stream)
 	c.response.message, c.handlerErr = c.handler(ctx, c.request)
 	c.response.header, c.response.trailer = stream.close()
-	if c.handlerErr != nil {
-		return withReason(c.handlerErr)
+	if c.work.graceExpired() {
+		return errClientLeft
+	}
+	if err := c.handlerErr; err != nil {
+		c.handlerErr = markUnavailable(ctx, err)
+		return withReason(err)
 	}
 
 	stored, err := encodeResponse(c.response)

@@ -25,6 +25,11 @@ const (
 	// maxDepth limits the work that a deeply nested request causes. Deeper messages remain as they were marshalled.
 	maxDepth = 100
 
+	// Decoding an Any copies its content, including every Any inside it. A request may have anyBudgetFactor times its size
+	// decoded, plus anyBudgetBytes. Further content remains as it was marshalled.
+	anyBudgetFactor = 8
+	anyBudgetBytes  = 1 << 20
+
 	anyName protoreflect.FullName = "google.protobuf.Any"
 
 	anyTypeURLField protowire.Number = 1
@@ -44,62 +49,88 @@ func canonicalRequest(request any) ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("idempotencygrpc: marshal the request: %w", err)
 	}
-	return canonicalMessage(encoded, message.ProtoReflect().Descriptor(), 0), nil
+	s := sorter{anyBudget: anyBudgetFactor*len(encoded) + anyBudgetBytes}
+	sorted := s.sortMessage(encoded, message.ProtoReflect().Descriptor(), 0)
+	return sorted.appendTo(make([]byte, 0, sorted.size)), nil
 }
 
-// canonicalMessage sorts the fields of a marshalled message, and of the messages in it.
-func canonicalMessage(encoded []byte, descriptor protoreflect.MessageDescriptor, depth int) []byte {
+// sorter sorts the fields of one request.
+type sorter struct {
+	// anyBudget is how many more bytes of Any content it may decode.
+	anyBudget int
+}
+
+// sortMessage sorts the fields of a marshalled message, and of the messages in it. The result refers to encoded.
+func (s *sorter) sortMessage(encoded []byte, descriptor protoreflect.MessageDescriptor, depth int) content {
 	if depth >= maxDepth {
-		return encoded
+		return verbatim(encoded)
 	}
 	records, ok := parseRecords(encoded)
 	if !ok {
-		return encoded
+		return verbatim(encoded)
 	}
+	size := 0
 	for i := range records {
 		r := &records[i]
-		if r.wireType != protowire.BytesType {
-			continue
+		if r.wireType == protowire.BytesType {
+			field := descriptor.Fields().ByNumber(r.number)
+			if field != nil && field.IsMap() {
+				entry, _ := parseRecords(r.value.raw)
+				r.mapKey = valueOf(entry, mapKeyField)
+			}
+			switch {
+			case descriptor.FullName() == anyName && r.number == anyValueField:
+				r.value = s.sortAnyValue(r.value.raw, string(valueOf(records, anyTypeURLField)), depth+1)
+			case field != nil && field.Kind() == protoreflect.MessageKind:
+				r.value = s.sortMessage(r.value.raw, field.Message(), depth+1)
+			}
 		}
-		field := descriptor.Fields().ByNumber(r.number)
-		switch {
-		case descriptor.FullName() == anyName && r.number == anyValueField:
-			r.value = canonicalAnyValue(r.value, string(valueOf(records, anyTypeURLField)), depth+1)
-		case field != nil && field.Kind() == protoreflect.MessageKind:
-			r.value = canonicalMessage(r.value, field.Message(), depth+1)
-		}
-		if field != nil && field.IsMap() {
-			entry, _ := parseRecords(r.value)
-			r.mapKey = valueOf(entry, mapKeyField)
-		}
+		size += r.size()
 	}
 	// The sort is stable, because the order of a repeated field is significant.
 	slices.SortStableFunc(records, func(a, b record) int {
 		return cmp.Or(cmp.Compare(a.number, b.number), bytes.Compare(a.mapKey, b.mapKey))
 	})
-	canonical := make([]byte, 0, len(encoded))
-	for _, r := range records {
-		canonical = r.appendTo(canonical)
-	}
-	return canonical
+	return content{records: records, size: size}
 }
 
-// canonicalAnyValue returns the canonical content of an Any. Content of an unknown type, or that is malformed, is
+// sortAnyValue sorts the content of an Any. Content of an unknown type, or that is malformed or exceeds the budget, is
 // returned as the client marshalled it.
-func canonicalAnyValue(value []byte, typeURL string, depth int) []byte {
+func (s *sorter) sortAnyValue(value []byte, typeURL string, depth int) content {
 	messageType, err := protoregistry.GlobalTypes.FindMessageByURL(typeURL)
-	if err != nil {
-		return value
+	if err != nil || len(value) > s.anyBudget {
+		return verbatim(value)
 	}
+	s.anyBudget -= len(value)
 	message := messageType.New().Interface()
 	if err := (proto.UnmarshalOptions{AllowPartial: true}).Unmarshal(value, message); err != nil {
-		return value
+		return verbatim(value)
 	}
 	encoded, err := deterministic.Marshal(message)
 	if err != nil {
-		return value
+		return verbatim(value)
 	}
-	return canonicalMessage(encoded, messageType.Descriptor(), depth)
+	return s.sortMessage(encoded, messageType.Descriptor(), depth)
+}
+
+// content is either raw bytes or the records of a message. It is encoded only once the whole request is sorted, because
+// each level of nesting would otherwise copy everything below it.
+type content struct {
+	raw     []byte
+	records []record
+
+	// size is the length of the encoding.
+	size int
+}
+
+func verbatim(raw []byte) content { return content{raw: raw, size: len(raw)} }
+
+func (c content) appendTo(encoded []byte) []byte {
+	encoded = append(encoded, c.raw...)
+	for _, r := range c.records {
+		encoded = r.appendTo(encoded)
+	}
+	return encoded
 }
 
 // record is one occurrence of a field in the wire format.
@@ -108,7 +139,7 @@ type record struct {
 	wireType protowire.Type
 
 	// value is what follows the tag, without a length prefix.
-	value []byte
+	value content
 
 	// mapKey is the value of the key, if the record is a map entry.
 	mapKey []byte
@@ -131,25 +162,32 @@ func parseRecords(encoded []byte) ([]record, bool) {
 		if wireType == protowire.BytesType {
 			value, _ = protowire.ConsumeBytes(value)
 		}
-		records = append(records, record{number: number, wireType: wireType, value: value})
+		records = append(records, record{number: number, wireType: wireType, value: verbatim(value)})
 		encoded = encoded[size:]
 	}
 	return records, true
 }
 
+func (r record) size() int {
+	if r.wireType == protowire.BytesType {
+		return protowire.SizeTag(r.number) + protowire.SizeBytes(r.value.size)
+	}
+	return protowire.SizeTag(r.number) + r.value.size
+}
+
 func (r record) appendTo(encoded []byte) []byte {
 	encoded = protowire.AppendTag(encoded, r.number, r.wireType)
 	if r.wireType == protowire.BytesType {
-		return protowire.AppendBytes(encoded, r.value)
+		encoded = protowire.AppendVarint(encoded, uint64(r.value.size)) //nolint:gosec // A size is not negative.
 	}
-	return append(encoded, r.value...)
+	return r.value.appendTo(encoded)
 }
 
 // valueOf returns the value of the first record of a field, or nil.
 func valueOf(records []record, number protowire.Number) []byte {
 	for _, r := range records {
 		if r.number == number {
-			return r.value
+			return r.value.raw
 		}
 	}
 	return nil

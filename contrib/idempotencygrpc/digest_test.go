@@ -1,8 +1,11 @@
 package idempotencygrpc_test
 
 import (
+	"bytes"
 	"crypto/sha256"
 	"fmt"
+	"runtime"
+	"strings"
 	"testing"
 
 	"google.golang.org/grpc/codes"
@@ -14,6 +17,7 @@ import (
 	"google.golang.org/protobuf/types/known/structpb"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/contrib/idempotencygrpc"
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
@@ -174,4 +178,32 @@ func TestRequestThatIsNotProtobufIsInternal(t *testing.T) {
 	requireInternal(t, err)
 	s.requireLogged("is not a protobuf message: exempt the method")
 	s.requireRows(0, 0)
+}
+
+// The test is not parallel, because it measures the allocations of the whole process.
+func TestDigestMemoryIsProportionalToTheRequest(t *testing.T) { //nolint:paralleltest // See above.
+	const size = 1 << 20
+	var inAny proto.Message = structpb.NewStringValue(strings.Repeat("x", size))
+	inList := structpb.NewStringValue(strings.Repeat("x", size))
+	for range 150 {
+		packed, err := anypb.New(inAny)
+		requireNoError(t, err)
+		inAny = packed
+		inList = structpb.NewListValue(&structpb.ListValue{Values: []*structpb.Value{inList}})
+	}
+	for name, request := range map[string]proto.Message{"Any": inAny, "list": inList} {
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		canonical, err := idempotencygrpc.CanonicalRequest(request)
+		runtime.ReadMemStats(&after)
+		requireNoError(t, err)
+		if allocated := after.TotalAlloc - before.TotalAlloc; allocated > 25*size {
+			t.Errorf("%s: allocated %d bytes for a request of %d", name, allocated, size)
+		}
+		marshalled, err := proto.Marshal(request)
+		requireNoError(t, err)
+		if !bytes.Equal(canonical, marshalled) {
+			t.Errorf("%s: a request that was already sorted has changed", name)
+		}
+	}
 }

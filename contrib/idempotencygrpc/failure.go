@@ -11,6 +11,11 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
+const (
+	timeoutMessage     = "the call timed out: retry with the same idempotency key"
+	unavailableMessage = "the service is temporarily unavailable: retry with the same idempotency key"
+)
+
 // reject fails a call before any database work. It also calls Config.Observe, because idempotency.Do is not reached.
 func (c *call) reject(ctx context.Context, err error) error {
 	rejection := c.fail(ctx, err)
@@ -46,7 +51,7 @@ func (c *call) fail(ctx context.Context, err error) error {
 // a rejected statement the handler's error is only a consequence, and after an unknown outcome it would wrongly imply a
 // rollback.
 func overrulingError(err error) error {
-	for _, sentinel := range []error{idempotency.ErrOutcomeUnknown, idempotency.ErrHandlerTimeout, idempotency.ErrRefused} {
+	for _, sentinel := range []error{idempotency.ErrOutcomeUnknown, idempotency.ErrHandlerTimeout, idempotency.ErrRefused, errClientLeft} {
 		if errors.Is(err, sentinel) {
 			return sentinel
 		}
@@ -71,12 +76,14 @@ func describeError(ctx context.Context, err error) (codes.Code, string) {
 		return codes.Aborted, "a call with this idempotency key is in progress: retry later with the same key"
 	case errors.Is(err, idempotency.ErrResponseTooLarge):
 		return codes.ResourceExhausted, "the response is too large to store, so the call was rolled back"
+	case errors.Is(err, errClientLeft):
+		return codes.DeadlineExceeded, timeoutMessage
 	case errors.Is(ctx.Err(), context.Canceled):
 		return codes.Canceled, "the call was cancelled"
 	case errors.Is(err, idempotency.ErrHandlerTimeout), ctx.Err() != nil:
-		return codes.DeadlineExceeded, "the call timed out: retry with the same idempotency key"
+		return codes.DeadlineExceeded, timeoutMessage
 	case isTemporary(err):
-		return codes.Unavailable, "the service is temporarily unavailable: retry with the same idempotency key"
+		return codes.Unavailable, unavailableMessage
 	}
 	return codes.Internal, "internal error: see the server's log"
 }
@@ -87,6 +94,34 @@ func isTemporary(err error) bool {
 		errors.Is(err, idempotency.ErrInvalidConfig) ||
 		errors.Is(err, idempotency.ErrUnsupported)
 	return !needsFix && (idempotency.Transient(err) || idempotency.Decide(err) == idempotency.Pause)
+}
+
+// markUnavailable gives the code Unavailable to a handler's error that has no status, if a transient database failure
+// caused it. gRPC would send Unknown, which clients do not retry, with the database's text. ctx is the handler's.
+func markUnavailable(ctx context.Context, err error) error {
+	_, hasStatus := status.FromError(err)
+	if hasStatus || ctx.Err() != nil || idempotency.TransientError(ctx, err) == nil {
+		return err
+	}
+	return unavailableError{error: err}
+}
+
+// unavailableError keeps the text and the chain of the handler's error, for outer interceptors.
+type unavailableError struct{ error }
+
+func (e unavailableError) Unwrap() error { return e.error }
+
+// GRPCStatus returns what the client receives.
+func (unavailableError) GRPCStatus() *status.Status {
+	return status.New(codes.Unavailable, unavailableMessage)
+}
+
+// warnOfUnknownDeadline logs once that a handler got no grace period, although its client may have caused the timeout.
+func (c *call) warnOfUnknownDeadline(ctx context.Context) {
+	if c.work.endedByUnknownDeadline() && !c.warnedOfDeadline.Swap(true) {
+		c.db.Logger.Warn(ctx, "%s: the handler was stopped at a deadline that may be the client's, because other code has replaced "+
+			"the call's grpc.ServerTransportStream: give the replacement a Context method that calls that of the original", c.logPrefix())
+	}
 }
 
 // logHandlerError logs a rollback. It omits the error's text, which may quote the request.

@@ -128,29 +128,6 @@ func TestPanicRollsBackAndPropagates(t *testing.T) {
 	})
 }
 
-func TestCancelledCallRollsBack(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		s := newShop(t, idempotency.Config{Wait: time.Minute})
-		returned := make(chan error, 1)
-		outer := func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-			response, err := handler(ctx, request)
-			returned <- err
-			return response, err
-		}
-		clientCtx, cancel := context.WithCancel(t.Context())
-		defer cancel()
-		s.serve(s.createThen(func(ctx context.Context) (any, error) {
-			cancel()
-			<-ctx.Done()
-			return &pb.SimpleResponse{}, nil
-		}), outer, s.interceptor()).call(clientCtx, createMethod, "c1", tea(), "k")
-		requireStatus(t, <-returned, codes.Canceled, "the call was cancelled")
-		requireProcessed(t, s.serve(s.create).create("k"))
-		s.requireRows(1, 1)
-	})
-}
-
 func TestHandlerTimeoutRollsBack(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -238,4 +215,32 @@ func TestUnacknowledgedCommitSendsNoResponse(t *testing.T) {
 	proxy.Follow(func(string) faultproxy.Fault { return faultproxy.None })
 	requireReplayed(t, c.create("k"))
 	s.requireRows(1, 1)
+}
+
+func TestTransientErrorWithoutAStatusIsUnavailable(t *testing.T) {
+	t.Parallel()
+	s, proxy := newShopBehindProxy(t)
+	proxy.Follow(func(sql string) faultproxy.Fault {
+		if strings.Contains(sql, `INSERT INTO "orders"`) {
+			return faultproxy.CutBefore
+		}
+		return faultproxy.None
+	})
+	requireStatus(t, s.serve(s.create).create("k").err, codes.Unavailable, "the service is temporarily unavailable: retry with the same idempotency key")
+
+	var cause error
+	_, err := intercept(s.interceptor(), "k", tea(), func(ctx context.Context, request any) (any, error) {
+		_, cause = s.create(ctx, request)
+		return nil, cause
+	})
+	if !errors.Is(err, cause) {
+		t.Errorf("an outer interceptor got %v, want it to wrap %v", err, cause)
+	}
+
+	choosesStatus := func(ctx context.Context, request any) (any, error) {
+		_, _ = s.create(ctx, request)
+		return nil, status.Error(codes.DataLoss, "chosen")
+	}
+	requireStatus(t, s.serve(choosesStatus).create("k").err, codes.DataLoss, "chosen")
+	s.requireRows(0, 0)
 }

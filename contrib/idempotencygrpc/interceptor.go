@@ -7,6 +7,8 @@ import (
 	"context"
 	"fmt"
 	"strings"
+	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -21,7 +23,12 @@ import (
 //
 // The handler writes through db.WithContext(ctx). Its writes commit together with its response, and nothing is sent
 // before that commit. If the handler returns an error, its writes and the key roll back, and the client receives the
-// error unchanged. A panic propagates after the rollback.
+// error unchanged, except that an error without a status becomes Unavailable if a transient database failure caused it.
+// A panic propagates after the rollback.
+//
+// If the client cancels the call, disconnects or reaches its own deadline, a handler that has started gets 30 more seconds,
+// and its response is stored for the retry. Config.HandlerTimeout applies immediately, and so does an outer interceptor's
+// deadline if it is earlier than the client's.
 //
 // caller returns a stable identifier of the authenticated caller, such as a customer ID, so that one caller never
 // receives another's response. Do not use an access token, because it changes. Install the interceptor after
@@ -37,7 +44,7 @@ import (
 //   - Aborted if a call with the same key is still in flight after Config.Wait.
 //   - Unavailable if the database is unavailable, or the outcome of the commit is unknown.
 //   - ResourceExhausted if the response exceeds Config.MaxResponseBytes.
-//   - Canceled or DeadlineExceeded if the call's context ends, or Config.HandlerTimeout expires.
+//   - Canceled or DeadlineExceeded if the call's context ends, or Config.HandlerTimeout or the 30 seconds expire.
 //   - Internal otherwise. The cause is written to db's logger.
 //
 // Keys are stored under the source "grpc". UnaryServerInterceptor panics if db does not have the plugin, caller is nil
@@ -50,7 +57,7 @@ func UnaryServerInterceptor(db *gorm.DB, caller func(context.Context) string, op
 	if err != nil {
 		panic(fmt.Errorf("idempotencygrpc: %w", err))
 	}
-	i := &interceptor{db: db, caller: caller, observe: config.Observe}
+	i := &interceptor{db: db, caller: caller, observe: config.Observe, settings: settings{keyName: defaultKeyName, gracePeriod: gracePeriod}}
 	for _, opt := range opts {
 		opt(&i.settings)
 	}
@@ -61,13 +68,29 @@ func UnaryServerInterceptor(db *gorm.DB, caller func(context.Context) string, op
 type Option func(*settings)
 
 type settings struct {
-	optional bool
-	exempt   []string
+	keyName     string
+	optional    bool
+	exempt      []string
+	gracePeriod time.Duration
 }
 
 // Optional passes calls without idempotency-key metadata to the handler, without deduplication. By default they are
 // rejected with InvalidArgument.
+//
+// It logs one warning if such a call has a key under another usual name, such as x-idempotency-key: see [KeyMetadata]. It
+// logs another if the first call from grpc-gateway has no key, because the gateway drops that header by default.
 func Optional() Option { return func(s *settings) { s.optional = true } }
+
+// KeyMetadata reads the key from the named metadata instead of idempotency-key. The name is case-insensitive. It is not
+// part of the stored key, so existing keys remain valid.
+func KeyMetadata(name string) Option {
+	return func(s *settings) {
+		s.keyName = strings.ToLower(name)
+		if !isMetadataName(s.keyName) {
+			panic(fmt.Sprintf(`idempotencygrpc: KeyMetadata: invalid name %q: pass a name such as "x-idempotency-key"`, name))
+		}
+	}
+}
 
 // Exempt passes calls of the given methods to the handler, with or without a key. A name is a full method name, such as
 // "/shop.v1.Orders/GetOrder", or a service followed by a slash, such as "/shop.v1.Catalog/".
@@ -89,16 +112,27 @@ type interceptor struct {
 	caller   func(context.Context) string
 	observe  func(context.Context, idempotency.Observation)
 	settings settings
+
+	// These keep each warning from being logged again.
+	warnedOfDeadline atomic.Bool
+	warnedOfSpelling atomic.Bool
+	sawGateway       atomic.Bool
 }
 
 func (i *interceptor) intercept(ctx context.Context, request any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-	keys := metadata.ValueFromIncomingContext(ctx, keyName)
-	optedOut := len(keys) == 0 && i.settings.optional
-	if optedOut || isExempt(info.FullMethod, i.settings.exempt) {
+	if isExempt(info.FullMethod, i.settings.exempt) {
 		return handler(ctx, request)
 	}
+	keys := metadata.ValueFromIncomingContext(ctx, i.settings.keyName)
+	if i.settings.optional && len(keys) == 0 {
+		i.warnOfMissedKey(ctx, info.FullMethod)
+		return handler(ctx, request)
+	}
+	if i.settings.optional && isFromGateway(ctx) {
+		i.sawGateway.Store(true)
+	}
 	c := &call{interceptor: i, method: info.FullMethod, request: request, handler: handler}
-	id, err := eventID(info.FullMethod, i.caller(ctx), keys)
+	id, err := i.eventID(info.FullMethod, i.caller(ctx), keys)
 	if err != nil {
 		return nil, c.reject(ctx, err)
 	}

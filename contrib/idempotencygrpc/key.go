@@ -1,18 +1,22 @@
 package idempotencygrpc
 
 import (
+	"context"
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
+
+	"google.golang.org/grpc/metadata"
 
 	"github.com/gorm-idempotency/idempotency"
 )
 
 const (
-	// keyName is the request metadata that carries a client's idempotency key.
-	keyName = "idempotency-key"
+	// defaultKeyName is the request metadata that carries a client's idempotency key.
+	defaultKeyName = "idempotency-key"
 
 	// source is the source under which the keys are stored.
 	source = "grpc"
@@ -25,17 +29,20 @@ const (
 var errNoCaller = errors.New("idempotencygrpc: the call has no authenticated caller: install the interceptor after authentication")
 
 // keyError reports what is wrong with the client's key. Its text is sent to the client.
-type keyError struct{ problem string }
+type keyError struct {
+	name    string
+	problem string
+}
 
-func (e keyError) Error() string { return "the " + keyName + " metadata " + e.problem }
+func (e keyError) Error() string { return "the " + e.name + " metadata " + e.problem }
 func (keyError) Unwrap() error   { return idempotency.ErrInvalidKey }
 
 // eventID returns the ID under which a call is stored. keys are the values of its idempotency-key metadata.
-func eventID(fullMethod, caller string, keys []string) (string, error) {
+func (i *interceptor) eventID(fullMethod, caller string, keys []string) (string, error) {
 	if caller == "" {
 		return "", errNoCaller
 	}
-	key, err := parseKey(keys)
+	key, err := parseKey(i.settings.keyName, keys)
 	if err != nil {
 		return "", err
 	}
@@ -53,21 +60,68 @@ func namespace(fullMethod, caller string) string {
 	return prefix
 }
 
-func parseKey(values []string) (string, error) {
+func parseKey(name string, values []string) (string, error) {
 	if len(values) == 0 {
-		return "", keyError{problem: "is missing: send a unique value, such as a UUID, and reuse it for retries"}
+		return "", keyError{name: name, problem: "is missing: send a unique value, such as a UUID, and reuse it for retries"}
 	}
 	if len(values) > 1 {
-		return "", keyError{problem: fmt.Sprintf("has %d values: send only one", len(values))}
+		return "", keyError{name: name, problem: fmt.Sprintf("has %d values: send only one", len(values))}
 	}
 	key := strings.Trim(values[0], " ") // The gRPC protocol allows a proxy to do the same.
 	switch {
 	case key == "":
-		return "", keyError{problem: "is empty"}
+		return "", keyError{name: name, problem: "is empty"}
 	case len(key) > maxKeyBytes:
-		return "", keyError{problem: fmt.Sprintf("has %d bytes, and at most %d are allowed", len(key), maxKeyBytes)}
+		return "", keyError{name: name, problem: fmt.Sprintf("has %d bytes, and at most %d are allowed", len(key), maxKeyBytes)}
 	case strings.ContainsFunc(key, func(c rune) bool { return c < ' ' || c > '~' }):
-		return "", keyError{problem: "has a character that is not printable ASCII"}
+		return "", keyError{name: name, problem: "has a character that is not printable ASCII"}
 	}
 	return key, nil
+}
+
+// isMetadataName reports whether a client can send metadata with a lower-case name.
+func isMetadataName(name string) bool {
+	const allowed = "abcdefghijklmnopqrstuvwxyz0123456789-_."
+	return name != "" && strings.Trim(name, allowed) == "" && !strings.HasPrefix(name, "grpc-")
+}
+
+// gatewayPrefix starts the names under which grpc-gateway forwards standard HTTP headers.
+const gatewayPrefix = "grpcgateway-"
+
+// warnOfMissedKey logs a warning if the client of a call without a key has probably sent one. It never logs a value.
+func (i *interceptor) warnOfMissedKey(ctx context.Context, fullMethod string) {
+	name := i.settings.keyName
+	if other := otherSpelling(ctx, name); other != "" {
+		if !i.warnedOfSpelling.Swap(true) {
+			i.db.Logger.Warn(ctx, "idempotencygrpc: %s: a call has the metadata %s but not %s, so it was not deduplicated: "+
+				"send the key as %s, or pass its name to KeyMetadata", fullMethod, other, name, name)
+		}
+		return
+	}
+	if isFromGateway(ctx) && !i.sawGateway.Swap(true) {
+		i.db.Logger.Warn(ctx, "idempotencygrpc: %s: a call from grpc-gateway has no %s metadata, so it was not deduplicated: "+
+			"the gateway drops that header unless runtime.WithIncomingHeaderMatcher forwards it", fullMethod, name)
+	}
+}
+
+// otherSpelling returns the usual name of an idempotency key that a call has, or "".
+func otherSpelling(ctx context.Context, keyName string) string {
+	for _, prefix := range []string{"", gatewayPrefix, "grpc-metadata-"} {
+		for _, name := range []string{keyName, defaultKeyName, "x-idempotency-key", "idempotency_key"} {
+			if hasMetadata(ctx, prefix+name) {
+				return prefix + name
+			}
+		}
+	}
+	return ""
+}
+
+func isFromGateway(ctx context.Context) bool {
+	return slices.ContainsFunc([]string{"user-agent", "content-type", "accept"}, func(header string) bool {
+		return hasMetadata(ctx, gatewayPrefix+header)
+	})
+}
+
+func hasMetadata(ctx context.Context, name string) bool {
+	return len(metadata.ValueFromIncomingContext(ctx, name)) > 0
 }

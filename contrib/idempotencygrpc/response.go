@@ -72,7 +72,8 @@ func encodeResponse(r response) (storedResponse, error) {
 
 func encodeMetadata(fields map[string][]string, prefix string, md metadata.MD) {
 	for name, values := range md {
-		if name == cookieName {
+		isPseudoHeader := strings.HasPrefix(name, ":") // gRPC does not send these, but incoming metadata has :authority.
+		if name == cookieName || isPseudoHeader {
 			continue
 		}
 		for _, value := range values {

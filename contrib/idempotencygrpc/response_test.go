@@ -258,3 +258,20 @@ func TestUnreadableRowIsInternal(t *testing.T) {
 		s.requireRows(0, 1)
 	}
 }
+
+// Incoming metadata has the pseudo-header :authority, which is not a valid name for a stored header.
+func TestHandlerMayEchoTheIncomingMetadata(t *testing.T) {
+	t.Parallel()
+	s := newShop(t, idempotency.Config{})
+	c := s.serve(s.createThen(func(ctx context.Context) (any, error) {
+		incoming, _ := metadata.FromIncomingContext(ctx)
+		_ = grpc.SetTrailer(ctx, incoming)
+		return &pb.SimpleResponse{}, grpc.SetHeader(ctx, incoming)
+	}))
+	requireProcessed(t, c.create("k"))
+	retry := c.create("k")
+	requireReplayed(t, retry)
+	if got := fmt.Sprint(retry.header["idempotency-key"], retry.trailer["idempotency-key"]); got != "[k] [k]" {
+		t.Errorf("got %s, want the key in the header and the trailer", got)
+	}
+}
