@@ -13,6 +13,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
@@ -109,8 +110,13 @@ func TestPostgreSQLDSNWithThePortOfMySQL(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+		proxy, err := faultproxy.Start(server.Net, server.Addr) // The server listens on a Unix socket.
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer proxy.Close()
 		for _, mode := range []string{"disable", "prefer", "require"} {
-			wrong := "postgres://app@" + server.Addr + "/shop?sslmode=" + mode
+			wrong := fmt.Sprintf("postgres://app@127.0.0.1:%d/shop?sslmode=%s", proxy.Port(), mode)
 			runSteps(t, wrong, stepsFor([]string{"stats", "demo"}, 1, "the DSN is for PostgreSQL, but the server is MySQL or MariaDB"))
 		}
 	}, testdb.MySQL)
