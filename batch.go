@@ -97,7 +97,7 @@ func batchError(results []BatchResult) error {
 	}
 	if anyUncommitted && errors.Is(cause, ErrSkip) {
 		// A caller that returns this error rolls back the other events, which must not be acknowledged then.
-		cause = overruledError{error: cause}
+		cause = &unskippedError{error: cause, failures: failuresBesideSkip(cause)}
 	}
 	if postponed > 0 {
 		return fmt.Errorf("idempotency: %d of %d events failed and %d were postponed: %w", failed, len(results), postponed, cause)
@@ -108,7 +108,7 @@ func batchError(results []BatchResult) error {
 // severity ranks the errors of a batch. ErrPostponed ranks low, because it is the consequence of another error.
 func severity(err error) int {
 	switch {
-	case errors.Is(err, ErrSkip):
+	case isSkip(err):
 		return 0
 	case errors.Is(err, ErrPostponed):
 		return 1

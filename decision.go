@@ -35,7 +35,7 @@ const (
 // [BatchResult], or the error of a transaction that wraps such a call. The error of [DoBatch] itself is only a summary,
 // and does not apply to each of its messages. See docs/queues.md.
 //
-//   - [Ack] for nil and [ErrSkip].
+//   - [Ack] for nil, and for [ErrSkip] unless it is joined with another error.
 //   - [DeadLetter] for an error from [Permanent], an invalid event ID, and the other errors that are not [Retryable].
 //   - [Pause] if the database is unavailable, or a statement failed with a deadlock or a lock timeout. Also for
 //     [ErrInFlight], [ErrOutcomeUnknown], [ErrPostponed], [context.Canceled], and the errors that need a migration or a
@@ -50,7 +50,7 @@ func Decide(err error) Decision {
 		return Ack
 	case errors.Is(err, ErrOutcomeUnknown):
 		return Pause
-	case errors.Is(err, ErrSkip):
+	case isSkip(err):
 		return Ack
 	case hasInvalidSource(err):
 		return Pause
@@ -72,6 +72,7 @@ func hasInvalidSource(err error) bool {
 var pauseErrors = []error{
 	ErrInFlight,
 	ErrPostponed,
+	store.ErrLockCycle,
 	context.Canceled,
 	ErrSchema,
 	ErrNotRegistered,
@@ -148,7 +149,7 @@ func Transient(err error) bool {
 	if errors.As(err, new(serviceError)) {
 		return false
 	}
-	if errors.Is(err, ErrOutcomeUnknown) {
+	if errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, store.ErrLockCycle) {
 		return true
 	}
 	return slices.ContainsFunc(backends.Dialects(), func(dialect store.Dialect) bool { return dialect.IsTransient(err) })
@@ -214,6 +215,7 @@ func (c *call) reviewHandlerError(ctx context.Context, err error) error {
 				overruledError{error: err}, cause)
 		}
 	}
+	err = c.reviewSkip(err)
 	if c.scope.LostConnectionDuring(largeStatementBytes) && isDatabaseUnavailable(err) {
 		return fmt.Errorf("%w: %w", err, errLargeStatement)
 	}

@@ -18,7 +18,7 @@ import (
 // body is the payload as received, and may be nil. Only its digest is stored. A duplicate with a different payload is
 // rejected.
 //
-// Every GORM statement that fc runs on db's database joins the call's transaction, whichever handle it uses, unless
+// Every GORM statement that fc runs on db's pool joins the call's transaction, whichever handle it uses, unless
 // Config.ContextOnly is set: see docs/existing-apps.md. As with db.Transaction, the handle passed to fc inherits db's
 // conditions, scopes and settings.
 //
@@ -26,7 +26,8 @@ import (
 // Do rolls everything back and returns that error, and the next delivery runs fc again. A panic propagates after the
 // rollback.
 //
-// The transaction commits after fc has returned, so use [Lock] for a mutex that protects rows.
+// The transaction commits after fc has returned, so use [Lock] for a mutex that protects rows, and [OnCommit] to
+// publish a job that needs them.
 //
 // If db uses a pool or a single connection, the call is standalone: it begins and ends its own transaction, at READ
 // COMMITTED unless Config.Isolation or [WithTxOptions] sets a level. While another delivery holds the key, the call
@@ -57,6 +58,7 @@ import (
 //   - [ErrUnsupported] for a call inside your own transaction on multi-primary Group Replication.
 //   - [ErrOutcomeUnknown] if it is unknown whether the commit succeeded. The event may have been processed.
 //   - [ErrHandlerTimeout] if fc exceeds Config.HandlerTimeout.
+//   - A [Transient] error if fc was rolled back to break a deadlock between calls of [Lock].
 //   - A transient database error, such as a lock timeout, that fc ignored without retrying the statement.
 //   - An error from the context, from fc or from the database.
 func Do(db *gorm.DB, source, id string, body []byte, fc func(tx *gorm.DB) error, opts ...Option) (*Result, error) {

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"reflect"
 	"sync"
-	"sync/atomic"
 
 	"gorm.io/gorm"
 
@@ -45,7 +44,8 @@ type Plugin struct {
 	// isolationChecked holds the pools whose isolation level has been compared with the default.
 	isolationChecked poolmap.Map[bool]
 
-	warnedOfAmbiguousWrite atomic.Bool
+	// warnings holds the topics of the warnings about handlers that have been logged.
+	warnings txscope.Warnings
 }
 
 // New returns a plugin with the given configuration. It never fails: [Plugin.Initialize] reports an invalid one.

@@ -60,7 +60,7 @@ func kindOf(result delivery.Result, progress delivery.Progress) Kind {
 		return InFlight
 	case errors.Is(result.Err, ErrOutcomeUnknown):
 		return OutcomeUnknown
-	case errors.Is(result.Err, ErrSkip):
+	case isSkip(result.Err):
 		return Declined
 	case isPostponed(result):
 		return Postponed
@@ -84,7 +84,7 @@ func isPostponed(result delivery.Result) bool { return errors.Is(result.Err, Err
 func (r *reporter) recordFailure(key store.Key, result delivery.Result, progress delivery.Progress) {
 	// The outcome of an event in flight depends on the delivery that holds its key. A blocked claim is recorded, because
 	// it may have no such delivery.
-	failed := result.Err != nil && result.Outcome != delivery.InFlight && !errors.Is(result.Err, ErrSkip) && !isPostponed(result)
+	failed := result.Err != nil && result.Outcome != delivery.InFlight && !isSkip(result.Err) && !isPostponed(result)
 	if !failed || r.failureLog == nil || validateKey(key) != nil {
 		return
 	}
@@ -127,8 +127,10 @@ var (
 		ErrReentrant,
 		ErrSchema,
 		ErrOutcomeUnknown,
+		errSkipDiscardsEvents,
 		delivery.ErrAbandoned,
 		store.ErrClaimBlocked,
+		store.ErrLockCycle,
 		store.ErrIgnoredFailure,
 	}
 	commonErrors = []error{
@@ -191,7 +193,7 @@ func describeErrorType(err error) string {
 // isMark reports whether err only classifies the error that it wraps.
 func isMark(err error) bool {
 	switch err.(type) { //nolint:errorlint // The caller does the unwrapping.
-	case serviceError, permanentError, unrelatedError, overruledError:
+	case serviceError, permanentError, unrelatedError, overruledError, *unskippedError:
 		return true
 	}
 	return false

@@ -88,6 +88,10 @@ func enclosingCall(tx *gorm.DB) (*call, *sharedtx.Subtx, error) {
 // statement. Cancelling ctx does not end the wait. mu must be comparable, as a pointer is. For a read lock, pass the
 // RLocker of a sync.RWMutex; a delivery holds it exclusively.
 //
+// If deliveries wait for each other's mutexes, one of them is rolled back and fails with a [Transient] error, as after a
+// database deadlock. Its Lock still acquires the mutex, and its later statements fail. If the deadlock would also occur
+// outside handlers, Lock instead unwinds the handler with a panic, which the call recovers and reports as the same error.
+//
 // On SQLite and with small pools, lock order matters, and above READ COMMITTED the transaction's snapshot does too: see
 // docs/existing-apps.md#locks.
 func Lock(ctx context.Context, mu sync.Locker) (unlock func()) {

@@ -64,6 +64,12 @@ func viaDo(db *gorm.DB, id string, handler func(*gorm.DB) error) error {
 	return err
 }
 
+// viaRetryingHandler delivers to webhook.Handler from a provider that waits for the response.
+func viaRetryingHandler(db *gorm.DB, id string, handler func(*gorm.DB) error) error {
+	endpoint := webhook.Handler(db, trustedSender, func(tx *gorm.DB, _ webhook.Event) error { return handler(tx) })
+	return postEvent(db.Statement.Context, id, endpoint)
+}
+
 func asHTTPHandler(db *gorm.DB, handler func(*gorm.DB) error) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		if handler(db.WithContext(r.Context())) != nil {

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"testing"
 	"time"
 
 	"gorm.io/gorm/logger"
@@ -64,4 +65,12 @@ func (r *observationRecorder) ofKind(kind idempotency.Kind) []idempotency.Observ
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return slices.DeleteFunc(slices.Clone(r.all), func(o idempotency.Observation) bool { return o.Kind != kind })
+}
+
+// assertWarnings checks that there is one warning for each text, in order, and no other.
+func assertWarnings(t *testing.T, logs *logRecorder, texts ...string) {
+	t.Helper()
+	if warnings := logs.linesAt("warn"); !slices.EqualFunc(warnings, texts, strings.Contains) {
+		t.Errorf("got the warnings %q, want one for each of %q", warnings, texts)
+	}
 }

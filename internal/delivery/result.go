@@ -92,7 +92,7 @@ func duplicateOf(key store.Key, row store.Row, mismatch error) Result {
 // RollbackFailure returns the result of a delivery whose rollback failed. That overrides whatever it found out about
 // its key. err is its earlier error, or nil.
 func RollbackFailure(rollbackErr, err error) Result {
-	alreadyRolledBack := errors.Is(err, store.ErrHandlerTimeout)
+	alreadyRolledBack := store.WasAborted(err)
 	if alreadyRolledBack || errors.Is(err, rollbackErr) {
 		return Failure(err)
 	}

@@ -44,6 +44,7 @@
 //   - callbacks.go registers the GORM callbacks that call it, and pool.go handles the calls for which GORM has none.
 //   - context.go has the context keys of rule 2. inherited.go and original_context.go implement rule 3.
 //   - reject.go rejects what a handler must not do, and late.go rejects writes after a handler has failed.
+//   - escaped.go logs the writes that a rollback could not reach.
 //
 // The life of a call:
 //
@@ -51,7 +52,9 @@
 //   - registry.go tracks the running handlers, their goroutines and their transactions, keys.go the idempotency keys that
 //     they hold, and reserved_conn.go the single connections that they use.
 //   - transient.go and expired.go keep a handler that ignored a transient error from committing.
-//   - lock.go holds the application's mutexes until the transaction ends, and timeout.go limits a handler's run time.
+//   - lock.go holds the application's mutexes until the transaction ends, and reports the locks that can hang a handler
+//     or lose its updates.
+//   - timeout.go limits a handler's run time.
 //
 // internals.go probes what the library uses of Go and GORM beyond their public API.
 //

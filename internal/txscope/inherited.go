@@ -6,8 +6,6 @@ import (
 	"strings"
 	"sync"
 
-	"gorm.io/gorm"
-
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/txscope/lineage"
@@ -68,25 +66,7 @@ func isOtherWork(ctx context.Context, callers []lineage.Lineage) bool {
 	return true
 }
 
-// warnOfAmbiguousWrite checks a statement that runs outside all handlers. It warns if a handler started the goroutine
-// and the delivery's context has no values: the statement's context may then be one that the caller had but did not
-// pass to the delivery, rather than that of other work.
-func warnOfAmbiguousWrite(db *gorm.DB, op operation) {
-	s := OwnerOf(sharedtx.Current())
-	if s == nil || s.Returned() || isMarked(db.Statement.Context) {
-		return
-	}
-	writesToHandlerPool := s.Database() == gormconn.ConnOf(db) && !isRead(db, op)
-	if !writesToHandlerPool || slices.ContainsFunc(s.callerLineages(), lineage.Lineage.HasValues) {
-		return
-	}
-	s.Owner.WarnAmbiguousWrite(gormconn.Line(gormconn.Callers()))
-}
-
-// maxWriteSites limits the call sites in one warning.
-const maxWriteSites = 10
-
-// writeSites lists the lines whose writes joined a transaction only because the handler started their goroutine.
+// writeSites is a set of lines of the program that have sent writes.
 type writeSites struct {
 	mu    sync.Mutex
 	lines []string
@@ -95,7 +75,7 @@ type writeSites struct {
 func (w *writeSites) add(line string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if len(w.lines) < maxWriteSites && !slices.Contains(w.lines, line) {
+	if !slices.Contains(w.lines, line) {
 		w.lines = append(w.lines, line)
 	}
 }
@@ -119,14 +99,22 @@ func (s *Scope) recordInheritedWrite(ctx context.Context, statement sharedtx.Sta
 	}
 }
 
-// propagateInheritedWrites passes the writes of a successful handler to the enclosing one, which may still fail.
-func (s *Scope) propagateInheritedWrites() {
-	if outer := s.Outer(); outer != nil {
-		for _, line := range s.inheritedWrites.all() {
-			outer.inheritedWrites.add(line)
-		}
+// propagateWriteSites passes the writes of a successful handler to the enclosing one, which may still fail.
+func (s *Scope) propagateWriteSites() {
+	outer := s.Outer()
+	if outer == nil {
+		return
+	}
+	for _, line := range s.inheritedWrites.all() {
+		outer.inheritedWrites.add(line)
+	}
+	for _, line := range s.escapedWrites.all() {
+		outer.escapedWrites.add(line)
 	}
 }
+
+// maxWriteSites limits the call sites in one warning.
+const maxWriteSites = 10
 
 // logDiscardedWrites warns that a rollback has discarded inherited writes, which may have belonged to other work.
 func (s *Scope) logDiscardedWrites() {
@@ -134,7 +122,8 @@ func (s *Scope) logDiscardedWrites() {
 	if len(lines) == 0 {
 		return
 	}
-	s.Tx.Logger.Warn(Detach(s.callerCtx), "idempotency: the rollback of %v discarded writes at %s, which joined its transaction "+
-		"only because the handler started their goroutine; if they belong to other work, use WithoutScope or Config.ContextOnly",
-		s.Key.Key, strings.Join(lines, ", "))
+	lines = lines[:min(len(lines), maxWriteSites)]
+	s.Logger.Warn(Detach(s.callerCtx), "idempotency: the rollback of %v discarded writes at %s, which joined its transaction "+
+		"only because the handler started their goroutine; if they are the handler's work, give them its context, tx.Statement.Context; "+
+		"if they belong to other work, use WithoutScope or Config.ContextOnly", s.Key.Key, strings.Join(lines, ", "))
 }

@@ -20,12 +20,13 @@ const reasonLateWrite = "the handler already failed and was rolled back, so a re
 // failedHandler is what orphans retain of their handler. It must not refer to their profiler labels, because sharedtx
 // keeps it until those are garbage collected.
 type failedHandler struct {
-	key     store.Key
-	callers []lineage.Lineage
+	key      store.Key
+	callers  []lineage.Lineage
+	warnings *Warnings
 }
 
 func (s *Scope) asFailed() failedHandler {
-	return failedHandler{key: s.Key.Key, callers: s.callerLineages()}
+	return failedHandler{key: s.Key.Key, callers: s.callerLineages(), warnings: s.Warnings}
 }
 
 // failOnLaterRollback marks a successful nested handler as failed if the enclosing handler later rolls its key back.
@@ -50,7 +51,7 @@ func RejectLate(db *gorm.DB, subtx *sharedtx.Subtx, err error) error {
 	if failedScope(db.Statement.Context) != nil || subtx.RolledBack() {
 		return err
 	}
-	_, isOrphan := orphanOf(db, subtx)
+	_, isOrphan := orphanOf(contextOf(db), subtx)
 	if isOrphan && OwnerOf(subtx) != nil {
 		detachOrphan(subtx, err)
 		return err
@@ -82,7 +83,7 @@ func failedScope(ctx context.Context) *Scope {
 //
 // target is where the statement would run, or nil. Determine it first: the goroutine's handler may fail meanwhile.
 func (r Router) rejectOrphan(db *gorm.DB, op operation, target *sharedtx.Subtx) {
-	failed, isOrphan := orphanOf(db, target)
+	failed, isOrphan := orphanOf(contextOf(db), target)
 	if !isOrphan || db.Error != nil || isRead(db, op) {
 		return
 	}
@@ -92,12 +93,11 @@ func (r Router) rejectOrphan(db *gorm.DB, op operation, target *sharedtx.Subtx) 
 }
 
 // orphanOf returns the failed handler that started this goroutine, unless the statement is recognisably not its work.
-func orphanOf(db *gorm.DB, target *sharedtx.Subtx) (failed failedHandler, isOrphan bool) {
+func orphanOf(ctx context.Context, target *sharedtx.Subtx) (failed failedHandler, isOrphan bool) {
 	failed, ok := sharedtx.Orphan().(failedHandler)
 	if !ok {
 		return failedHandler{}, false
 	}
-	ctx := contextOf(db)
 	if isMarked(ctx) || isOtherWork(ctx, failed.callers) {
 		return failedHandler{}, false
 	}

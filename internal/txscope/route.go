@@ -102,6 +102,31 @@ func FromContext(ctx context.Context) *Scope {
 	return s
 }
 
+// CurrentWork returns the subtransaction of the handler that a call without a handle comes from, or nil if there is
+// none. That is the innermost transaction that the calling goroutine has open, if it has any. If the handler has failed,
+// CurrentWork returns errLate, as [RejectLate] does.
+func CurrentWork(ctx context.Context, errLate error) (*sharedtx.Subtx, error) {
+	s := FromContext(ctx) // This comes first, because it waits for a transaction that is ending.
+	if s == nil && !isMarked(ctx) {
+		s = anyRunningScope() // Despite ContextOnly, the handler's goroutine may have written through its tx.
+	}
+	var subtx *sharedtx.Subtx
+	if s != nil && s.Tx != nil {
+		subtx = innermost(ctx, s.Subtx)
+	}
+	if failedScope(ctx) != nil {
+		return nil, errLate
+	}
+	if _, isOrphan := orphanOf(ctx, subtx); isOrphan {
+		detachOrphan(subtx, errLate)
+		return nil, errLate
+	}
+	if subtx == nil || s.InStatement() {
+		return subtx, nil
+	}
+	return subtx.InnermostOpen(), nil
+}
+
 // innermost returns the subtransaction that a statement on subtx's handle belongs to. That is subtx itself, unless a
 // nested handler uses the outer handle, and either ctx or the calling goroutine identifies that handler.
 func innermost(ctx context.Context, subtx *sharedtx.Subtx) *sharedtx.Subtx {
@@ -246,6 +271,7 @@ func (r Router) checkForeign(db *gorm.DB, op operation, handler *Scope) {
 		return
 	}
 	if inheritedFromGoroutine(db.Statement.Context) {
+		recordEscape(db, op)
 		return // The goroutine may be a shared worker, for which the other database is the right one.
 	}
 	_ = db.AddError(handler.rejectStatement(db, op, handler.ForeignWriteReason()))
@@ -259,6 +285,7 @@ func (r Router) checkOutside(db *gorm.DB, op operation) {
 	if db.Error == nil && ConnReserved(gormconn.ConnOf(db)) && !isRead(db, op) {
 		_ = db.AddError(store.Unsupported("a write from outside a handler on the connection that the handler's transaction is using"))
 	}
+	recordEscape(db, op)
 }
 
 // useResolverSource points a statement at the pool to which gorm.io/plugin/dbresolver sends the writes of its table, and

@@ -85,6 +85,9 @@ func (s *Scope) recordSuccess(statement sharedtx.Statement) {
 
 // TransientError returns the transient error of a statement that the handler has not retried successfully, or nil.
 func (s *Scope) TransientError() error {
+	if err := s.Subtx.Transaction().LockCycleError(); err != nil {
+		return err
+	}
 	return s.failed.find(func(failed failedStatement) bool { return s.Dialect.IsTransient(failed.err) })
 }
 

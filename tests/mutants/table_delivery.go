@@ -143,6 +143,30 @@ var protocolMutants = []mutant{
 // joinedMutants cover calls inside an existing transaction.
 var joinedMutants = []mutant{
 	{
+		name:  "inner-skip-acknowledges-its-neighbours",
+		file:  "skip.go",
+		old:   "if c.inner.executed.Load() {",
+		new:   "if false {",
+		pkg:   "tests",
+		tests: []string{"TestInnerSkipDoesNotAcknowledgeOtherEvents"},
+	},
+	{
+		name:  "own-skip-fails",
+		file:  "skip.go",
+		old:   "if !c.inner.skipped.Load() {",
+		new:   "if false {",
+		pkg:   "tests",
+		tests: []string{"TestSkipOfTheHandlerItselfIsAcknowledged"},
+	},
+	{
+		name:  "skip-hides-a-failure",
+		file:  "skip.go",
+		old:   "len(failures) > 0 {",
+		new:   "len(failures) < 0 {",
+		pkg:   "tests",
+		tests: []string{"TestSkipJoinedWithAFailureIsThatFailure"},
+	},
+	{
 		name:  "joined-call-is-not-rolled-back",
 		file:  "internal/txscope/sharedtx/subtx_end.go",
 		old:   "s.t.rollbackWritesSince(index, func(author *Subtx) bool { return author.Within(s) })",

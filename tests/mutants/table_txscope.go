@@ -351,6 +351,38 @@ var handlerMutants = []mutant{
 // contextMutants cover how GORM's statements are routed by a handler's context.
 var contextMutants = []mutant{
 	{
+		name:  "sibling-span-escapes",
+		file:  "internal/txscope/lineage/lineage.go",
+		old:   " || l.endsWith(caller) {",
+		new:   " {",
+		pkg:   "tests",
+		tests: []string{"TestGoroutineWithASiblingSpanJoins"},
+	},
+	{
+		name:  "escaped-write-is-silent",
+		file:  "internal/txscope/scope.go",
+		old:   "defer s.logEscapedWrites()",
+		new:   "",
+		pkg:   "tests",
+		tests: []string{"TestRollbackLogsEachEscapedWriteOnce"},
+	},
+	{
+		name:  "on-commit-survives-a-nested-rollback",
+		file:  "internal/txscope/route.go",
+		old:   "return subtx.InnermostOpen(), nil",
+		new:   "return subtx, nil",
+		pkg:   "tests",
+		tests: []string{"TestOnCommitIsDiscardedWithANestedTransaction"},
+	},
+	{
+		name:  "lock-cycle-commits",
+		file:  "internal/txscope/lock.go",
+		old:   "\t\tt.Abort(store.ErrLockCycle)\n\t\ts.ownLocks.End()",
+		new:   "\t\ts.ownLocks.End()",
+		pkg:   "tests",
+		tests: []string{"TestLockCycleWithCodeOutsideHandlersFailsTheDelivery"},
+	},
+	{
 		name:  "handler-inherits-cleared-conditions",
 		file:  "internal/sqlconn/gormconn/unexported.go",
 		old:   ".Int() != 1",

@@ -18,16 +18,20 @@ func Any(err error, match func(error) bool) bool {
 	if match(err) {
 		return true
 	}
-	search := func(wrapped error) bool { return Any(wrapped, match) }
+	return slices.ContainsFunc(Wrapped(err), func(wrapped error) bool { return Any(wrapped, match) })
+}
+
+// Wrapped returns the errors that err wraps directly. Some of them may be nil.
+func Wrapped(err error) []error {
 	switch wrapper := err.(type) { //nolint:errorlint // This function does the unwrapping.
 	case interface{ Unwrap() []error }:
-		return slices.ContainsFunc(wrapper.Unwrap(), search)
+		return wrapper.Unwrap()
 	case interface{ WrappedErrors() []error }: // The Unwrap of hashicorp/go-multierror hides its elements.
-		return slices.ContainsFunc(wrapper.WrappedErrors(), search)
+		return wrapper.WrappedErrors()
 	case interface{ Unwrap() error }:
-		return search(wrapper.Unwrap())
+		return []error{wrapper.Unwrap()}
 	}
-	return false
+	return nil
 }
 
 // HasNetworkError reports whether a connection was lost or refused. It cannot tell which service the connection was to.

@@ -12,9 +12,13 @@ import (
 )
 
 var (
-	// mu guards holds, and the fields of every hold and Transaction.
+	// mu guards the maps below, and the fields of every hold and Transaction.
 	mu    sync.Mutex
 	holds = make(map[sync.Locker]*hold)
+	// readers has the goroutines that hold a read lock on each mutex, outside handlers.
+	readers = make(map[sync.Locker][]int64)
+	// waiting has the goroutines that are waiting for a mutex.
+	waiting = make(map[int64]*waiter)
 
 	// outsideSections counts the critical sections outside handlers.
 	outsideSections atomic.Int32
@@ -28,19 +32,20 @@ type hold struct {
 	// heldOutside reports that the owner is in a critical section outside a handler.
 	heldOutside bool
 	// sections are the critical sections that are running inside handlers.
-	sections []section
+	sections []*section
 	// waiting counts the critical sections inside handlers that have yet to start.
 	waiting int
-	// transactions counts the open transactions that retain the hold.
-	transactions int
+	// transactions are the open transactions that retain the hold.
+	transactions []*Transaction
 	// changed is signalled when a user of the hold releases it.
 	changed sync.Cond
 }
 
 // section is a critical section inside a handler.
 type section struct {
-	goroutine int64
-	readOnly  bool
+	transaction *Transaction
+	goroutine   int64
+	readOnly    bool
 }
 
 // newHold records a mutex that was just locked. The caller holds mu, as it does for every method of hold.
@@ -56,7 +61,7 @@ func (h *hold) usedByHandlers() bool { return len(h.sections) > 0 || h.waiting >
 // unlockIfUnused wakes the goroutines that wait for the hold, and unlocks the mutex if no user remains.
 func (h *hold) unlockIfUnused() {
 	h.changed.Broadcast()
-	inUse := h.heldOutside || h.transactions > 0 || h.usedByHandlers()
+	inUse := h.heldOutside || len(h.transactions) > 0 || h.usedByHandlers()
 	if inUse {
 		return
 	}
@@ -65,8 +70,8 @@ func (h *hold) unlockIfUnused() {
 }
 
 // enter starts a critical section once no other goroutine is in a conflicting one.
-func (h *hold) enter(own section) (leave func()) {
-	conflicts := func(other section) bool {
+func (h *hold) enter(own *section) (leave func()) {
+	conflicts := func(other *section) bool {
 		bothRead := own.readOnly && other.readOnly
 		return other.goroutine != own.goroutine && !bothRead
 	}
@@ -76,13 +81,21 @@ func (h *hold) enter(own section) (leave func()) {
 	}
 	h.waiting--
 	h.sections = append(h.sections, own)
-	return sync.OnceFunc(func() {
+	return func() {
 		mu.Lock()
 		defer mu.Unlock()
-		index := slices.Index(h.sections, own)
-		h.sections = slices.Delete(h.sections, index, index+1)
-		h.unlockIfUnused()
-	})
+		h.leave(own)
+	}
+}
+
+// leave ends a critical section, unless it has ended already.
+func (h *hold) leave(own *section) {
+	index := slices.Index(h.sections, own)
+	if index < 0 {
+		return
+	}
+	h.sections = slices.Delete(h.sections, index, index+1)
+	h.unlockIfUnused()
 }
 
 var readLockerType = reflect.TypeOf(new(sync.RWMutex).RLocker())

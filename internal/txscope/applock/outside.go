@@ -1,28 +1,47 @@
 package applock
 
-import "sync"
+import (
+	"slices"
+	"sync"
+)
 
 // Lock locks a mutex outside a handler. It records the goroutine, so that the deliveries which this goroutine makes
 // before unlocking can share the mutex.
 func Lock(locker sync.Locker, goroutine int64) (unlock func()) {
 	mutex, readOnly := mutexOf(locker)
+	mu.Lock()
+	defer mu.Unlock()
 	if unlock := lockRetained(mutex, goroutine); unlock != nil {
 		return unlock
 	}
-	locker.Lock()
+	w := &waiter{mutex: mutex, goroutine: goroutine, shared: readOnly}
+	defer w.register()()
+	w.breakCycles()
+	withoutGlobalMutex(locker.Lock)
 	if readOnly {
-		return sync.OnceFunc(locker.Unlock)
+		return addReader(mutex, goroutine, locker.Unlock)
 	}
-	mu.Lock()
-	defer mu.Unlock()
 	return newHold(mutex, goroutine).enterOutside()
+}
+
+// addReader records a read lock until the result is called, which also calls unlock.
+func addReader(mutex sync.Locker, goroutine int64, unlock func()) (leave func()) {
+	readers[mutex] = append(readers[mutex], goroutine)
+	return sync.OnceFunc(func() {
+		mu.Lock()
+		defer mu.Unlock()
+		index := slices.Index(readers[mutex], goroutine)
+		readers[mutex] = slices.Delete(readers[mutex], index, index+1)
+		if len(readers[mutex]) == 0 {
+			delete(readers, mutex)
+		}
+		unlock()
+	})
 }
 
 // lockRetained shares a mutex that the goroutine's own open transaction retains from a joined call. Waiting for it
 // would deadlock. It returns nil for any other mutex.
 func lockRetained(mutex sync.Locker, goroutine int64) (unlock func()) {
-	mu.Lock()
-	defer mu.Unlock()
 	for {
 		h := holds[mutex]
 		retainedForGoroutine := h != nil && h.owner == goroutine && !h.heldOutside

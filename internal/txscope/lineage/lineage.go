@@ -24,6 +24,11 @@ type Lineage struct {
 	nodes []node
 	// complete reports that the ancestors could be followed up to Background or TODO.
 	complete bool
+
+	// done is the context's Done channel.
+	done <-chan struct{}
+	// detachedFrom has the nearest cancellable ancestor behind each context.WithoutCancel.
+	detachedFrom []node
 }
 
 // node is one context in a lineage.
@@ -34,6 +39,8 @@ type node struct {
 	hasValue bool
 	// fromServer reports that net/http added the value, which it does for each server and connection.
 	fromServer bool
+	// cancels reports that the context has a deadline or a cancel function of its own.
+	cancels bool
 }
 
 // probeKey is the key of the value contexts that this package creates to examine their type.
@@ -44,27 +51,46 @@ var (
 	todoType          = reflect.TypeOf(context.TODO())
 	valueType         = reflect.TypeOf(context.WithValue(context.Background(), probeKey{}, nil))
 	withoutCancelType = reflect.TypeOf(context.WithoutCancel(context.Background()))
+	cancelType        = typeOfCancellable(context.WithCancel(context.Background()))
+	deadlineType      = typeOfCancellable(context.WithDeadline(context.Background(), time.Time{}))
 )
+
+func typeOfCancellable(ctx context.Context, cancel context.CancelFunc) reflect.Type {
+	defer cancel()
+	return reflect.TypeOf(ctx)
+}
 
 // Of returns the lineage of ctx.
 func Of(ctx context.Context) Lineage {
-	var lineage Lineage
+	lineage := Lineage{done: ctx.Done()}
+	detached := false
 	for current := reflect.ValueOf(ctx); current.IsValid(); current = parent(current) {
 		if current.Type() == backgroundType || current.Type() == todoType {
 			lineage.complete = true
 			break
 		}
+		detached = detached || current.Type() == withoutCancelType
 		if current.Kind() != reflect.Pointer {
 			continue
 		}
-		hasValue := current.Type() == valueType
-		lineage.nodes = append(lineage.nodes, node{
-			id:         weak.Make((*byte)(current.UnsafePointer())),
-			hasValue:   hasValue,
-			fromServer: hasValue && keyPackage(current) == "net/http",
-		})
+		n := nodeOf(current)
+		lineage.nodes = append(lineage.nodes, n)
+		if detached && n.cancels {
+			lineage.detachedFrom = append(lineage.detachedFrom, n)
+			detached = false
+		}
 	}
 	return lineage
+}
+
+func nodeOf(ctx reflect.Value) node {
+	hasValue := ctx.Type() == valueType
+	return node{
+		id:         weak.Make((*byte)(ctx.UnsafePointer())),
+		hasValue:   hasValue,
+		fromServer: hasValue && keyPackage(ctx) == "net/http",
+		cancels:    ctx.Type() == cancelType || ctx.Type() == deadlineType,
+	}
 }
 
 // parent returns the context that ctx wraps, or the zero Value if that is unknown.
@@ -123,14 +149,33 @@ func (l Lineage) isRequest() bool {
 
 func (n node) isValue() bool { return n.hasValue }
 
-// UnrelatedTo reports whether l carries values of its own and does not derive from caller.
+// endsWith reports whether l ends together with caller, or with a context that caller was detached from. The HTTP
+// endpoints detach a delivery from its request, so that the handler can outlast the client.
+func (l Lineage) endsWith(caller Lineage) bool {
+	if l.done == nil {
+		return false
+	}
+	if l.done == caller.done {
+		return true
+	}
+	nearest := slices.IndexFunc(l.nodes, func(n node) bool { return n.cancels })
+	return nearest >= 0 && slices.Contains(caller.detachedFrom, l.nodes[nearest])
+}
+
+// SharesWorkWith reports whether l has an ancestor in common with caller, and is not unrelated to it.
+func (l Lineage) SharesWorkWith(caller Lineage) bool {
+	isCommon := func(n node) bool { return slices.Contains(caller.nodes, n) }
+	return slices.ContainsFunc(l.nodes, isCommon) && !l.UnrelatedTo(caller)
+}
+
+// UnrelatedTo reports whether l carries values of its own, and neither derives from caller nor ends together with it.
 //
 // Deadlines and cancellation that were added to the caller's context last are ignored: in
 // Do(db.WithContext(WithTimeout(ctx))), a context derived from ctx is related. A request on another HTTP connection or
 // HTTP/2 stream is unrelated, even if the server's BaseContext is the caller's. But if the caller serves a request and
 // has not passed its context on, any request may be its own.
 func (l Lineage) UnrelatedTo(caller Lineage) bool {
-	if !l.complete || !caller.complete {
+	if !l.complete || !caller.complete || l.endsWith(caller) {
 		return false
 	}
 	callerDroppedRequestContext := caller.ServesRequest && !caller.HasValues()

@@ -1,0 +1,97 @@
+package idempotency
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"sync/atomic"
+
+	"github.com/gorm-idempotency/idempotency/internal/delivery"
+	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
+	"github.com/gorm-idempotency/idempotency/internal/txscope"
+)
+
+// ErrSkip both rolls a delivery back and acknowledges it. This file keeps it from doing that to anything but the event
+// that was skipped.
+
+var errSkipDiscardsEvents = errors.New("idempotency: the handler returned ErrSkip after an inner call did, " +
+	"which rolled back other events that had succeeded; continue with the next event when an inner call returns ErrSkip")
+
+// isSkip reports whether err is ErrSkip, and is not joined with a failure.
+func isSkip(err error) bool { return errors.Is(err, ErrSkip) && len(failuresBesideSkip(err)) == 0 }
+
+// failuresBesideSkip returns the errors that err joins with ErrSkip, or err itself if it has no ErrSkip.
+func failuresBesideSkip(err error) []error {
+	if err == nil {
+		return nil
+	}
+	if !errors.Is(err, ErrSkip) {
+		return []error{err}
+	}
+	var failures []error
+	for _, wrapped := range errtree.Wrapped(err) {
+		failures = append(failures, failuresBesideSkip(wrapped)...)
+	}
+	return failures
+}
+
+// innerCalls is what happened to the calls that joined a handler's transaction. They return their handlers' errors
+// unchanged, so the value of an ErrSkip does not tell which call it came from.
+type innerCalls struct {
+	skipped atomic.Bool
+
+	// executed stays set after a rollback to a savepoint, because the skip may have caused that rollback.
+	executed atomic.Bool
+}
+
+// reportToEnclosingCall records the result of a joined call with the handler that made it, if there is one.
+func (c *call) reportToEnclosingCall(result delivery.Result) {
+	enclosing := txscope.OwnerOf(c.scope.Parent)
+	if enclosing == nil {
+		return
+	}
+	inner := &enclosing.Owner.(*call).inner
+	switch {
+	case result.Outcome == delivery.Executed:
+		inner.executed.Store(true)
+	case isSkip(result.Err):
+		inner.skipped.Store(true)
+	}
+}
+
+// reviewSkip turns a handler's ErrSkip into a failure, if acknowledging the delivery would hide a failure or lose
+// other events. It returns any other error unchanged.
+func (c *call) reviewSkip(err error) error {
+	if !errors.Is(err, ErrSkip) {
+		return err
+	}
+	if failures := failuresBesideSkip(err); len(failures) > 0 {
+		return &unskippedError{error: err, failures: failures}
+	}
+	if !c.inner.skipped.Load() {
+		return err
+	}
+	if c.inner.executed.Load() {
+		return fmt.Errorf("%w: %w", errSkipDiscardsEvents, &unskippedError{error: err})
+	}
+	if c.plugin.warnings.First("inner skip") {
+		c.db.Logger.Warn(WithoutScope(c.ctx), "idempotency: the handler of %v returned ErrSkip after an inner call did, "+
+			"so the whole delivery is acknowledged, including any events that the handler has not reached; "+
+			"to skip one event, continue with the next when its call returns ErrSkip", c.scope.Key.Key)
+	}
+	return err
+}
+
+// unskippedError is an error that no longer matches ErrSkip, but still matches everything else.
+type unskippedError struct {
+	error
+
+	// failures are the errors that were joined with ErrSkip.
+	failures []error
+}
+
+func (e *unskippedError) Unwrap() []error { return slices.Clone(e.failures) }
+func (e *unskippedError) Is(target error) bool {
+	return target != ErrSkip && errors.Is(e.error, target)
+}
+func (e *unskippedError) As(target any) bool { return errors.As(e.error, target) }

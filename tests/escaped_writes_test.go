@@ -1,0 +1,181 @@
+package tests
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"runtime"
+	"strings"
+	"testing"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+// writeHere creates an order, and returns how a warning about that write begins. On SQLite, a write outside a running
+// handler fails, which is worth the same warning.
+func writeHere(db *gorm.DB) (warning string) {
+	db.Create(&order{Event: "e"})
+	_, file, line, _ := runtime.Caller(0)
+	return fmt.Sprintf("the write at %s:%d ran outside the transaction", file, line-1)
+}
+
+// openLogged opens a database whose writers do not wait long for SQLite's lock.
+func openLogged(t *testing.T, config idempotency.Config) (db *gorm.DB, dsn string, logs *logRecorder) {
+	t.Helper()
+	logs = &logRecorder{}
+	dsn = testdb.Of(t).DSN(t)
+	if testdb.Of(t).Name == "sqlite" {
+		dsn = withShortBusyTimeout(dsn)
+	}
+	return openDB(t, dbOptions{dsn: dsn, config: config, gorm: gorm.Config{Logger: logs}}), dsn, logs
+}
+
+func TestGoroutineWithASiblingSpanJoins(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		if strings.HasSuffix(t.Name(), "/Handler") {
+			enter = viaRetryingHandler // The usual one cancels its own copy of the context.
+		}
+		db, _, logs := openLogged(t, idempotency.Config{})
+		request := t.Context()
+		for _, result := range []error{errRollback, nil} {
+			err := enter(db.WithContext(withTraceID(request)), "e", func(*gorm.DB) error {
+				assertNoError(t, onGoroutine(func() error { return writeOrder(db.WithContext(withTraceID(request))) }))
+				return result
+			})
+			requireFailure(t, err, result)
+		}
+		assertOrderCount(t, db, "e", 1)
+		assertWarnings(t, logs, "if they are the handler's work, give them its context")
+	})
+}
+
+func TestRollbackLogsEachEscapedWriteOnce(t *testing.T) {
+	t.Parallel()
+	unrelated := withTraceID(context.Background())
+	for name, test := range map[string]struct {
+		config idempotency.Config
+		// handle returns the handle to write with. second is another pool, and caller the caller's context.
+		handle      func(caller context.Context, db, second *gorm.DB) *gorm.DB
+		onGoroutine bool
+	}{
+		"unrelated context": {
+			handle:      func(_ context.Context, db, _ *gorm.DB) *gorm.DB { return db.WithContext(unrelated) },
+			onGoroutine: true,
+		},
+		"second pool": {
+			handle:      func(_ context.Context, _, second *gorm.DB) *gorm.DB { return second },
+			onGoroutine: true,
+		},
+		"second pool and unrelated context": {
+			handle:      func(_ context.Context, _, second *gorm.DB) *gorm.DB { return second.WithContext(unrelated) },
+			onGoroutine: true,
+		},
+		"ContextOnly and the caller's context": {
+			config:      idempotency.Config{ContextOnly: true},
+			handle:      func(caller context.Context, db, _ *gorm.DB) *gorm.DB { return db.WithContext(caller) },
+			onGoroutine: true,
+		},
+		"ContextOnly and no context": {
+			config: idempotency.Config{ContextOnly: true},
+			handle: func(_ context.Context, db, _ *gorm.DB) *gorm.DB { return db },
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			testdb.Each(t, func(t *testing.T) {
+				db, dsn, logs := openLogged(t, test.config)
+				second := openDB(t, dbOptions{dsn: dsn, config: test.config})
+				caller, cancel := context.WithTimeout(withTraceID(t.Context()), time.Minute)
+				defer cancel()
+				var warning string
+				write := func() error {
+					warning = writeHere(test.handle(caller, db, second))
+					return nil
+				}
+				handler := func(*gorm.DB) error {
+					if test.onGoroutine {
+						return onGoroutine(write)
+					}
+					return write()
+				}
+				requireNoError(t, viaDo(db.WithContext(caller), "commits", handler))
+				assertWarnings(t, logs)
+				for range 2 {
+					requireError(t, viaDo(db.WithContext(caller), "fails", func(tx *gorm.DB) error {
+						return errors.Join(viaDo(tx, "inner", handler), errRollback)
+					}), errRollback)
+				}
+				assertWarnings(t, logs, warning)
+			})
+		})
+	}
+}
+
+func TestEscapedWriteIsLoggedThroughEveryEntryPoint(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db, _, logs := openLogged(t, idempotency.Config{ContextOnly: true})
+		caller := withTraceID(t.Context())
+		var warning string
+		requireFailure(t, enter(db.WithContext(caller), "e", func(*gorm.DB) error {
+			return onGoroutine(func() error {
+				warning = writeHere(db.WithContext(withTraceID(caller)))
+				return errRollback
+			})
+		}), errRollback)
+		assertWarnings(t, logs, warning)
+	})
+}
+
+func TestWriteThatEscapesAfterTheRollbackIsLogged(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, _, logs := openLogged(t, idempotency.Config{})
+		failed := make(chan struct{})
+		warning := make(chan string)
+		requireError(t, viaDo(db.WithContext(withTraceID(t.Context())), "e", func(*gorm.DB) error {
+			go func() {
+				<-failed
+				warning <- writeHere(db.WithContext(withTraceID(context.Background())))
+			}()
+			return errRollback
+		}), errRollback)
+		close(failed)
+		assertWarnings(t, logs, <-warning)
+	})
+}
+
+func TestRollbackDoesNotLogReadsOrOtherWork(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for _, contextOnly := range []bool{false, true} {
+			db, _, logs := openLogged(t, idempotency.Config{ContextOnly: contextOnly})
+			caller := withTraceID(t.Context())
+			unrelated := withTraceID(context.Background())
+			started := make(chan struct{})
+			written := make(chan struct{})
+			go func() {
+				defer close(written)
+				<-started
+				writeHere(db)
+				writeHere(db.WithContext(unrelated))
+			}()
+			requireError(t, viaDo(db.WithContext(caller), "e", func(*gorm.DB) error {
+				close(started)
+				<-written
+				return onGoroutine(func() error {
+					countOrders(t, db.WithContext(caller), "e")
+					countOrders(t, db.WithContext(unrelated), "e")
+					writeHere(db.WithContext(idempotency.WithoutScope(caller)))
+					return errRollback
+				})
+			}), errRollback)
+			assertWarnings(t, logs)
+		}
+	})
+}

@@ -1,0 +1,140 @@
+package tests
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strings"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+// publisher writes a row and then publishes a job, whose worker runs immediately.
+type publisher struct {
+	t  *testing.T
+	db *gorm.DB
+	// seen has the number of orders that each job found.
+	seen []int64
+}
+
+func (p *publisher) schedule(ctx context.Context) error {
+	if err := writeOrder(p.db.WithContext(ctx)); err != nil {
+		return err
+	}
+	return idempotency.OnCommit(ctx, p.publish)
+}
+
+func (p *publisher) publish(ctx context.Context) {
+	p.seen = append(p.seen, countOrders(p.t, p.db.WithContext(idempotency.WithoutScope(ctx)), "e"))
+}
+
+func (p *publisher) assertSeen(want ...int64) {
+	p.t.Helper()
+	if !slices.Equal(p.seen, want) {
+		p.t.Errorf("the jobs found %v orders, want %v", p.seen, want)
+	}
+}
+
+func TestOnCommitPublishesAfterTheWriteIsVisible(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		p := &publisher{t: t, db: openDB(t, dbOptions{})}
+		requireNoError(t, p.schedule(t.Context()))
+		p.assertSeen(1)
+
+		handler := func(tx *gorm.DB) error {
+			return errors.Join(
+				p.schedule(tx.Statement.Context),
+				p.schedule(context.Background()),
+				onGoroutine(func() error { return p.schedule(tx.Statement.Context) }),
+			)
+		}
+		requireFailure(t, enter(p.db, "e", func(tx *gorm.DB) error { return errors.Join(handler(tx), errRollback) }), errRollback)
+		err := enter(p.db, "e", handler)
+		if strings.HasSuffix(t.Name(), "/joined") {
+			requireUnsupported(t, err)
+			p.assertSeen(1)
+			return
+		}
+		requireNoError(t, err)
+		requireNoError(t, enter(p.db, "e", handler))
+		p.assertSeen(1, 4, 4, 4)
+	})
+}
+
+func TestOnCommitIsDiscardedWithANestedTransaction(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for _, contextOnly := range []bool{false, true} {
+			p := &publisher{t: t, db: openDB(t, dbOptions{config: idempotency.Config{ContextOnly: contextOnly}})}
+			requireNoError(t, viaDo(p.db, "e", func(tx *gorm.DB) error {
+				ctx := tx.Statement.Context
+				for _, result := range []error{errRollback, nil} {
+					work := func(tx *gorm.DB) error {
+						assertNoError(t, writeOrder(tx))
+						assertNoError(t, idempotency.OnCommit(ctx, p.publish))
+						return result
+					}
+					assertError(t, tx.Transaction(work), result)
+					assertError(t, p.db.WithContext(ctx).Transaction(work), result)
+					assertError(t, viaDo(tx, "inner", work), result)
+				}
+				return idempotency.OnCommit(context.Background(), p.publish)
+			}))
+			p.assertSeen(3, 3, 3, 3)
+		}
+	})
+}
+
+func TestOnCommitRunsImmediatelyOutsideTheTransaction(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		assertImmediate := func(ctx context.Context, where string) {
+			ran := false
+			assertNoError(t, idempotency.OnCommit(ctx, func(context.Context) { ran = true }))
+			if !ran {
+				t.Errorf("%s: the function has not run", where)
+			}
+		}
+		before := idempotency.WithBefore(func(ctx context.Context, _ string) error {
+			assertImmediate(ctx, "in WithBefore")
+			return nil
+		})
+		var finished *gorm.DB
+		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
+			finished = tx
+			assertImmediate(idempotency.WithoutScope(tx.Statement.Context), "with WithoutScope")
+			return idempotency.OnCommit(tx.Statement.Context, func(ctx context.Context) { assertImmediate(ctx, "in OnCommit") })
+		}, before)
+		requireNoError(t, err)
+		assertImmediate(finished.Statement.Context, "after the commit")
+		requireUnsupported(t, idempotency.OnCommit(t.Context(), nil))
+	})
+}
+
+func TestOnCommitIsRejectedAfterTheHandlerHasFailed(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		p := &publisher{t: t, db: openDB(t, dbOptions{})}
+		failed := make(chan struct{})
+		results := make(chan error)
+		requireError(t, viaDo(p.db, "e", func(tx *gorm.DB) error {
+			for _, ctx := range []context.Context{tx.Statement.Context, context.Background()} {
+				go func() {
+					<-failed
+					results <- idempotency.OnCommit(ctx, p.publish)
+				}()
+			}
+			return errRollback
+		}), errRollback)
+		close(failed)
+		assertError(t, <-results, idempotency.ErrNoScope)
+		assertError(t, <-results, idempotency.ErrNoScope)
+		p.assertSeen()
+	})
+}

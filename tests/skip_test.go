@@ -1,0 +1,178 @@
+package tests
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"regexp"
+	"strings"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+// skipOrPlaceOrder skips the events whose ID starts with "skip".
+func skipOrPlaceOrder(id string) func(*gorm.DB) error {
+	if strings.HasPrefix(id, "skip") {
+		return func(*gorm.DB) error { return idempotency.ErrSkip }
+	}
+	return placeOrder("e")
+}
+
+// stopAtFirstError is a loop over events that mistakes ErrSkip for a failure.
+func stopAtFirstError(ids ...string) func(*gorm.DB) error {
+	return func(tx *gorm.DB) error {
+		for _, id := range ids {
+			if err := viaDo(tx, id, skipOrPlaceOrder(id)); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+}
+
+func TestInnerSkipDoesNotAcknowledgeOtherEvents(t *testing.T) {
+	t.Parallel()
+	loops := map[string]func(*gorm.DB) error{
+		"plain":          stopAtFirstError("a", "skip", "b"),
+		"in a savepoint": func(tx *gorm.DB) error { return tx.Transaction(stopAtFirstError("a", "skip")) },
+		"collected":      func(tx *gorm.DB) error { return errors.Join(stopAtFirstError("skip")(tx), stopAtFirstError("a")(tx)) },
+		"two levels":     func(tx *gorm.DB) error { return viaDo(tx, "middle", stopAtFirstError("a", "skip")) },
+		"batch": func(tx *gorm.DB) error {
+			_, err := idempotency.DoBatch(tx, "s", eventsOf("skip"), func(*gorm.DB, []idempotency.Event) error { return idempotency.ErrSkip })
+			return errors.Join(stopAtFirstError("a")(tx), err)
+		},
+	}
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		for name, loop := range loops {
+			err := enter(db, name, loop)
+			if got := idempotency.Decide(err); got != idempotency.Retry || errors.Is(err, idempotency.ErrSkip) {
+				t.Errorf("%s: got %s for %v, want a retry", name, got, err)
+			}
+		}
+		assertKeyCount(t, db, "s", 0)
+		assertOrderCount(t, db, "e", 0)
+	})
+}
+
+func TestSkipOfTheHandlerItselfIsAcknowledged(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
+		err := viaDo(db, "outer", func(tx *gorm.DB) error {
+			assertNoError(t, stopAtFirstError("a")(tx))
+			return idempotency.ErrSkip
+		})
+		if err != idempotency.ErrSkip { //nolint:errorlint // The call must not wrap it.
+			t.Errorf("got %v, want ErrSkip itself", err)
+		}
+		requireNoError(t, viaDo(db, "continues", func(tx *gorm.DB) error {
+			assertError(t, stopAtFirstError("a", "skip")(tx), idempotency.ErrSkip)
+			return stopAtFirstError("b")(tx)
+		}))
+		assertOrderCount(t, db, "e", 2)
+		assertWarnings(t, logs)
+	})
+}
+
+func TestInnerSkipThatDiscardsNothingIsLoggedOnce(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
+		requireNoError(t, stopAtFirstError("replayed")(db))
+		assertError(t, viaDo(db, "first", stopAtFirstError("skip", "a")), idempotency.ErrSkip)
+		assertError(t, viaDo(db, "second", stopAtFirstError("replayed", "skip")), idempotency.ErrSkip)
+		assertWarnings(t, logs, "returned ErrSkip after an inner call did")
+	})
+}
+
+func TestSkipJoinedWithAFailureIsThatFailure(t *testing.T) {
+	t.Parallel()
+	decisions := map[error]idempotency.Decision{
+		errors.Join(idempotency.ErrSkip, errRollback):                          idempotency.Retry,
+		fmt.Errorf("loop: %w", errors.Join(errRollback, idempotency.ErrSkip)):  idempotency.Retry,
+		errors.Join(idempotency.ErrSkip, idempotency.Permanent(errRollback)):   idempotency.DeadLetter,
+		errors.Join(idempotency.ErrSkip, errRollback, idempotency.ErrInFlight): idempotency.Pause,
+	}
+	for joined, want := range decisions {
+		if got := idempotency.Decide(joined); got != want {
+			t.Errorf("Decide(%q) = %s, want %s", joined, got, want)
+		}
+	}
+	if got := idempotency.Decide(errors.Join(idempotency.ErrSkip, fmt.Errorf("too: %w", idempotency.ErrSkip))); got != idempotency.Ack {
+		t.Errorf("two skips: got %s, want an acknowledgement", got)
+	}
+
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		for joined, want := range decisions {
+			err := enter(db, "e", func(*gorm.DB) error { return joined })
+			requireFailure(t, err, errRollback)
+			if errors.Is(err, errNotAcknowledged) {
+				continue
+			}
+			if got := idempotency.Decide(err); got != want || errors.Is(err, idempotency.ErrSkip) {
+				t.Errorf("got %s for %q, want %s and no ErrSkip", got, err, want)
+			}
+		}
+	})
+}
+
+func TestDocumentedLoopKeepsTheNeighboursOfASkip(t *testing.T) {
+	t.Parallel()
+	manual, err := os.ReadFile("../docs/handlers.md")
+	requireNoError(t, err)
+	source, err := os.ReadFile("skip_test.go")
+	requireNoError(t, err)
+	printed := regexp.MustCompile("(?s)## Calls inside an existing transaction.*?```go(.*?)```").FindSubmatch(manual)[1]
+	if !strings.Contains(strings.ReplaceAll(string(source), "\t", ""), strings.ReplaceAll(string(printed), "\t", "")) {
+		t.Fatalf("runDocumentedLoop differs from the manual:%s", printed)
+	}
+
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		requireNoError(t, runDocumentedLoop(t.Context(), db, "alone"))
+		requireNoError(t, viaRetryingHandler(db, "e", func(tx *gorm.DB) error { return runDocumentedLoop(tx.Statement.Context, tx, "webhook") }))
+		assertOrderCount(t, db, "alone", 2)
+		assertOrderCount(t, db, "webhook", 2)
+		assertKeyCount(t, db, "sendgrid", 4)
+	})
+}
+
+// runDocumentedLoop processes three events, of which the second is skipped.
+func runDocumentedLoop(ctx context.Context, db *gorm.DB, name string) (err error) {
+	type Order struct {
+		ID string `gorm:"column:event"`
+	}
+	type item struct {
+		ID      string
+		OrderID string
+		Raw     []byte
+	}
+	event := struct{ Events []item }{[]item{{ID: name + "1", OrderID: name}, {ID: name + "2"}, {ID: name + "3", OrderID: name}}}
+	err = db.WithContext(ctx).Transaction(func(tx *gorm.DB) error {
+		for _, e := range event.Events {
+			_, err := idempotency.Do(tx, "sendgrid", e.ID, e.Raw, func(tx *gorm.DB) error {
+				if e.OrderID == "" {
+					return idempotency.ErrSkip
+				}
+				return tx.Create(&Order{ID: e.OrderID}).Error
+			})
+			if errors.Is(err, idempotency.ErrSkip) || errors.Is(err, idempotency.ErrDigestMismatch) {
+				continue // These concern only this event. Returning them would roll back the others.
+			}
+			if err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	return err
+}
