@@ -40,6 +40,13 @@ type backend interface { //nolint:interfacebloat // It lists everything that a d
 	// splitScript splits a script into the parts that the driver can send in one call.
 	splitScript(script string) []string
 
+	// resolveSchema qualifies the target's tables with their schema, if the database has a search path.
+	resolveSchema(ctx context.Context, db *sql.DB) error
+
+	// locationWarning returns a warning if the search path may select the wrong table, and "" otherwise. The table
+	// must exist.
+	locationWarning(ctx context.Context, db *sql.DB) (string, error)
+
 	// inspect reads what already exists in the database, and sets the target's hasVersions.
 	inspect(ctx context.Context, db *sql.DB) error
 
@@ -59,6 +66,9 @@ type backend interface { //nolint:interfacebloat // It lists everything that a d
 	// isTriggerWarning reports whether an error of checkSchema is only about triggers, which may be harmless.
 	isTriggerWarning(err error) bool
 
+	// isOptional reports whether deliveries and sweeps work without a migration.
+	isOptional(version int64) bool
+
 	// isPermissionDenied reports whether a statement failed because the role lacks a privilege.
 	isPermissionDenied(err error) bool
 }
@@ -74,6 +84,9 @@ type guardWriter interface {
 
 	// dialectGuard returns a statement that fails on every other database. Its text explains why, since goose prints it.
 	dialectGuard() string
+
+	// hiddenKeysGuard returns statements that fail if a new table would hide existing keys, or "" if none are needed.
+	hiddenKeysGuard() string
 }
 
 // defaultDialect applies without [WithDialect].

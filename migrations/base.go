@@ -144,8 +144,17 @@ func (b baseBackend) isIndexed(ctx context.Context, db *sql.DB, table store.Tabl
 	return indexed, nil
 }
 
+// isOptional is true for migration 2, which only creates the failures table.
+func (baseBackend) isOptional(version int64) bool { return version == 2 }
+
 // buildIndexes has nothing to do, because the indexes are created with the table.
 func (baseBackend) buildIndexes(context.Context, *sql.DB) (complete bool) { return true }
+
+// Without a search path, a table's name has only one meaning.
+
+func (baseBackend) resolveSchema(context.Context, *sql.DB) error             { return nil }
+func (baseBackend) locationWarning(context.Context, *sql.DB) (string, error) { return "", nil }
+func (baseBackend) hiddenKeysGuard() string                                  { return "" }
 
 func (baseBackend) applyPartitions(text string) string { return text }
 func (baseBackend) checkLayout() error                 { return nil }

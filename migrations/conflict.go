@@ -4,8 +4,6 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
-
-	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // An application may already have a table with the key table's name. CREATE TABLE IF NOT EXISTS would accept that
@@ -18,7 +16,7 @@ func (t *target) checkNameConflict(ctx context.Context, db *sql.DB) error {
 		return fmt.Errorf("read the columns of %s: %w", t.table, err)
 	}
 	if conflict {
-		return nameConflictError(t.conflictMessage())
+		return schemaError(t.conflictMessage())
 	}
 	return nil
 }
@@ -39,7 +37,7 @@ func (t *target) withFailuresConflict(ctx context.Context, db *sql.DB, err error
 	message := fmt.Sprintf("the application already has a table %s: "+
 		"rename it, or choose a different name for the idempotency keys table "+
 		"with migrations.WithTable (--table) and Config.Table", failures)
-	return fmt.Errorf("%w: %w", nameConflictError(message), err)
+	return fmt.Errorf("%w: %w", schemaError(message), err)
 }
 
 const failuresColumns = "source, event_id, times, first_at, last_at, reason"
@@ -48,11 +46,6 @@ const failuresColumns = "source, event_id, times, first_at, last_at, reason"
 func (t *target) selectFailuresSQL(columns string) string {
 	return "SELECT " + columns + " FROM " + t.quoteTable(t.table.Failures()) + " LIMIT 0"
 }
-
-type nameConflictError string
-
-func (e nameConflictError) Error() string { return string(e) }
-func (nameConflictError) Unwrap() error   { return store.ErrSchema }
 
 // conflictGuard returns checkNameConflict as SQL, for migrations that another tool runs.
 func (t *target) conflictGuard() string {

@@ -27,6 +27,10 @@
 // [SQL] returns the migrations as one script, for tools such as Atlas or golang-migrate. [FS] has the goose files for
 // the default table: idempotency_keys in the first schema of the search path, without partitions.
 //
+// # Tenants
+//
+// If each tenant has a PostgreSQL schema, migrate each of them with [WithSchemaPerTenant]. See docs/tenants.md.
+//
 // # Concurrent runs
 //
 // Every replica of a service may call [Up] when it starts. Each migration is one transaction that first takes a

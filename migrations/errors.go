@@ -7,6 +7,24 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
+// schemaError is a message that matches store.ErrSchema.
+type schemaError string
+
+func (e schemaError) Error() string { return string(e) }
+func (schemaError) Unwrap() error   { return store.ErrSchema }
+
+// migrationError is the failure of one migration.
+type migrationError struct {
+	version int64
+	cause   error
+}
+
+func (e *migrationError) Error() string {
+	return fmt.Sprintf("migration %d failed and was not applied: %v", e.version, e.cause)
+}
+
+func (e *migrationError) Unwrap() error { return e.cause }
+
 // wrapError prefixes a non-nil error with the name of the operation. Exported functions defer it.
 func wrapError(err *error, operation string) {
 	if *err != nil {

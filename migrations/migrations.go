@@ -19,6 +19,10 @@ import (
 // transaction, which takes about a minute for ten million keys. If that step fails, or ctx ends during it, Up still
 // succeeds and the next Up retries it.
 //
+// Up logs a warning (see [WithLogger]) and succeeds in two cases. On PostgreSQL, the search path may select a table that
+// other tenants share: see [WithSchemaPerTenant]. On MySQL, the role may lack the privilege to create the failures table,
+// which is optional.
+//
 // Several processes may call Up concurrently; see the package documentation. It waits for the others for as long as ctx
 // and the role's lock_timeout and statement_timeout allow. db must connect to the primary server, and the schema must
 // exist. One connection is enough, and db stays open.
@@ -55,11 +59,21 @@ func up(ctx context.Context, db *sql.DB, o options) error {
 
 	applied, err := t.applyTransactional(ctx, provider)
 	o.notify(t.migrations(), applied...) // Migrations before a failed one stay applied.
+	if t.isOptionalAndDenied(err) {
+		return t.continueWithout(ctx, db, o, err)
+	}
 	if err != nil {
 		return t.withFailuresConflict(ctx, db, err)
 	}
 	if err := t.checkMigrated(ctx, db); err != nil {
 		return err
+	}
+	location, err := t.backend.locationWarning(ctx, db)
+	if err != nil {
+		location = err.Error() // The table is usable, so the service must be able to start.
+	}
+	if location != "" {
+		o.warn(ctx, location)
 	}
 
 	if t.backend.buildIndexes(ctx, db) {
@@ -76,10 +90,24 @@ func (t *target) applyTransactional(ctx context.Context, provider *goose.Provide
 	applied, err := provider.UpTo(ctx, t.lastTransactionalVersion())
 	var partial *goose.PartialError
 	if errors.As(err, &partial) {
-		cause := t.withPrivilegeHint(partial.Err)
-		return partial.Applied, fmt.Errorf("migration %d failed and was not applied: %w", partial.Failed.Source.Version, cause)
+		return partial.Applied, &migrationError{version: partial.Failed.Source.Version, cause: t.withPrivilegeHint(partial.Err)}
 	}
 	return applied, err
+}
+
+// isOptionalAndDenied reports whether err means that the role may not apply a migration that the library works without.
+func (t *target) isOptionalAndDenied(err error) bool {
+	var failed *migrationError
+	return errors.As(err, &failed) && t.backend.isOptional(failed.version) && t.backend.isPermissionDenied(failed.cause)
+}
+
+// continueWithout lets a service start although an optional migration has failed with cause, if the table is usable.
+func (t *target) continueWithout(ctx context.Context, db *sql.DB, o options, cause error) error {
+	if err := t.backend.checkSchema(ctx, db); err != nil {
+		return errors.Join(cause, err)
+	}
+	o.warn(ctx, "deliveries work, but failed events may not be recorded: "+cause.Error())
+	return nil
 }
 
 // checkMigrated checks the table after the migrations have been applied.

@@ -172,18 +172,6 @@ func TestUpRejectsIncompatibleSchemas(t *testing.T) {
 	}
 }
 
-// A new table in the first schema would hide the keys from every claim.
-func TestUpFindsTheTableInTheSearchPath(t *testing.T) {
-	t.Parallel()
-	config := emptyDatabase(t)
-	pool := openPool(t, config)
-	noError(t, migrations.Up(t.Context(), pool))
-	exec(t, pool, "CREATE SCHEMA app")
-	before := queryLines(t, pool, relationsQuery)
-	noError(t, migrations.Up(t.Context(), openPool(t, withSetting(config, "search_path", "app, public"))))
-	assertEqual(t, "relations", queryLines(t, pool, relationsQuery), before)
-}
-
 // The service's role needs no DDL privileges if a different role runs the migrations.
 func TestUpWithReadOnlyRole(t *testing.T) {
 	t.Parallel()

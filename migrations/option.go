@@ -1,6 +1,9 @@
 package migrations
 
 import (
+	"cmp"
+	"context"
+	"log/slog"
 	"time"
 
 	"github.com/pressly/goose/v3"
@@ -10,11 +13,13 @@ import (
 type Option func(*options)
 
 type options struct {
-	dialect      string
-	table        string
-	versionTable string
-	partitions   int
-	observe      func(Change)
+	dialect         string
+	table           string
+	versionTable    string
+	partitions      int
+	schemaPerTenant bool
+	observe         func(Change)
+	logger          *slog.Logger
 }
 
 func newOptions(opts []Option) options {
@@ -37,9 +42,19 @@ func WithDialect(name string) Option {
 //
 // Names consist of letters, digits and underscores, and are case-sensitive. A name is at most 48 bytes long, including
 // the schema and the dot, because index names are derived from it. A name without a schema is resolved through the
-// connection's search path, and a new table is created in the path's first schema.
+// connection's search path, and a new table is created in the path's first schema. See also [WithSchemaPerTenant].
 func WithTable(name string) Option {
 	return func(o *options) { o.table = name }
+}
+
+// WithSchemaPerTenant gives the first schema of PostgreSQL's search path its own tables, even if a later schema such as
+// public has them too. Use it if each tenant has a schema: tenants that share a table can receive each other's responses.
+// That schema must exist. Pass the option to every function of this package.
+//
+// Without the option, [Up] uses a table in a later schema and logs a warning, because a new table would hide its keys.
+// The option has no effect if the name in [WithTable] has a schema, or on MySQL and SQLite.
+func WithSchemaPerTenant() Option {
+	return func(o *options) { o.schemaPerTenant = true }
 }
 
 // WithVersionTable sets the name of the table that records applied migrations, "table" or "schema.table". Without a
@@ -84,6 +99,16 @@ type Change struct {
 // it. fn may be nil.
 func WithObserve(fn func(Change)) Option {
 	return func(o *options) { o.observe = fn }
+}
+
+// WithLogger sets the logger for the warnings of [Up]. The default, which nil also selects, is [slog.Default].
+func WithLogger(logger *slog.Logger) Option {
+	return func(o *options) { o.logger = logger }
+}
+
+// warn logs a warning of [Up].
+func (o options) warn(ctx context.Context, warning string) {
+	cmp.Or(o.logger, slog.Default()).WarnContext(ctx, "idempotency: migrate up: "+warning)
 }
 
 // notify calls the function of [WithObserve] for each result.

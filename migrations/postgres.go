@@ -58,13 +58,16 @@ SELECT pg_catalog.pg_advisory_xact_lock(8295383109394550928);
 func (b *postgresBackend) script() string {
 	parts := []string{"BEGIN;\n", b.createVersionTableSQL(), stripAnnotations(b.conflictGuard())}
 	for _, m := range b.migrations() {
+		if m.version == 1 {
+			m.up = stripAnnotations(b.hiddenKeysGuard()) + m.up
+		}
 		if m.concurrent {
 			parts = append(parts, b.recordIfIndexedSQL(m.version))
 		} else {
 			parts = append(parts, b.applyIfPendingSQL(m))
 		}
 	}
-	return strings.Join(parts, "") + "COMMIT;\n"
+	return strings.Join(parts, "") + b.sharedTableWarningSQL() + "COMMIT;\n"
 }
 
 // applyIfPendingSQL returns SQL that applies and records a migration unless it is already recorded. IF NOT EXISTS is not
@@ -90,6 +93,9 @@ func (*postgresBackend) splitScript(script string) []string { return []string{sc
 func (b *postgresBackend) checkSchema(ctx context.Context, db *sql.DB) error {
 	return postgres.CheckSchema(ctx, db, b.table)
 }
+
+// isOptional is always false, because sweeps need the column that migration 2 adds.
+func (*postgresBackend) isOptional(int64) bool { return false }
 
 func (*postgresBackend) isTriggerWarning(err error) bool { return postgres.IsTriggerWarning(err) }
 

@@ -1,7 +1,6 @@
 package migrations
 
 import (
-	"cmp"
 	"context"
 	"database/sql"
 	"fmt"
@@ -39,24 +38,6 @@ SELECT pg_catalog.to_regclass($1::text) IS NOT NULL,
                  LEFT JOIN pg_catalog.pg_index i ON i.indexrelid = c.oid LEFT JOIN pg_catalog.pg_inherits h ON h.inhrelid = c.oid
                  WHERE n.nspname = $3::text AND c.relname = ANY (pg_catalog.string_to_array($4::text, ',')::name[])
                    AND coalesce(i.indrelid, h.inhparent, 0) IS DISTINCT FROM pg_catalog.to_regclass($2::text)), '')`
-
-// resolveSchema qualifies the target's tables with a schema, so that no later statement depends on the search path. The
-// path belongs to the connection, and behind a pooler each transaction may get a different connection.
-//
-// An existing table keeps its schema. A new table in the path's first schema would hide it, and its keys, from every
-// claim.
-func (b *postgresBackend) resolveSchema(ctx context.Context, db *sql.DB) error {
-	if b.table.Schema != "" {
-		return nil
-	}
-	const query = `SELECT coalesce((SELECT n.nspname FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n
-ON n.oid = c.relnamespace WHERE c.oid = pg_catalog.to_regclass($1::text)), current_schema(), '')`
-	if err := db.QueryRowContext(ctx, query, b.table.Quoted()).Scan(&b.table.Schema); err != nil {
-		return fmt.Errorf("read the search path: %w", err)
-	}
-	b.versionTable.Schema = cmp.Or(b.versionTable.Schema, b.table.Schema)
-	return nil
-}
 
 // relationNames returns the names of the indexes and partitions that the migrations create.
 func (b *postgresBackend) relationNames() []string {

@@ -52,8 +52,8 @@ func (b *postgresBackend) recordVersionSQL(version int64) string {
 func (b *postgresBackend) createVersionTableSQL() string {
 	adoptExisting := fmt.Sprintf(`DO $adopt$ BEGIN IF 2 <= (
   SELECT count(*) FROM pg_catalog.pg_index JOIN pg_catalog.pg_attribute ON attrelid = indrelid AND attnum = indkey[0]
-  WHERE indrelid = pg_catalog.to_regclass(%s) AND attname = 'claimed_at') THEN
+  WHERE indrelid = %s AND attname = 'claimed_at') THEN
 %sEND IF; END $adopt$;
-`, quoteLiteral(b.table.Quoted()), b.recordVersionSQL(1))
+`, b.adoptableTableSQL(), b.recordVersionSQL(1))
 	return b.lockSQL() + b.CreateTable(b.versionTable.Quoted()) + b.recordVersionSQL(0) + adoptExisting
 }

@@ -14,8 +14,8 @@ var FS embed.FS
 //
 // The script has the same result as [Up]. It creates the version table and records the migrations, so a later Up by
 // another role has nothing to do. It changes nothing on a table that is already migrated, and it is serialized with
-// concurrent calls of Up. Unlike Up, it cannot inspect the database first: run [Validate] afterwards, and specify a
-// schema if the search path has several, since an unqualified name means the first one.
+// concurrent calls of Up. Unlike Up, it cannot inspect the database first: run [Warnings] afterwards, and use
+// [WithSchemaPerTenant] or specify a schema if the search path has several.
 //
 // A transaction cannot build an index concurrently, so an upgraded table of more than 8 MB still lacks its index on
 // expires_at afterwards. [Warnings] returns the statement to run.

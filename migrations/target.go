@@ -36,6 +36,12 @@ type target struct {
 	// indexPrefix begins the name of each index. It keeps its value if the backend resolves the table's schema.
 	indexPrefix string
 
+	// schemaPerTenant is set by [WithSchemaPerTenant].
+	schemaPerTenant bool
+
+	// ambiguousSchema reports that the options do not determine which schema of the search path has the table.
+	ambiguousSchema bool
+
 	// partitions is the requested number of hash partitions, or 0 for an ordinary table.
 	partitions int
 
@@ -70,10 +76,12 @@ func newTarget(o options) (*target, error) {
 	}
 
 	t := &target{
-		table:        table,
-		versionTable: versionTable,
-		indexPrefix:  table.IndexPrefix(),
-		partitions:   o.partitions,
+		table:           table,
+		versionTable:    versionTable,
+		indexPrefix:     table.IndexPrefix(),
+		partitions:      o.partitions,
+		schemaPerTenant: o.schemaPerTenant,
+		ambiguousSchema: table.Schema == "" && !o.schemaPerTenant,
 	}
 	t.backend, err = backends[dialect](t)
 	if err != nil {

@@ -17,7 +17,8 @@ import (
 //   - is partitioned by anything but hash;
 //   - has rules, triggers, child tables or other unique indexes that could cause either problem.
 //
-// The table is resolved as it is for a claim: through the search path, unless its name has a schema.
+// The table is resolved as it is for a claim: through the search path, unless its name has a schema. With
+// [WithSchemaPerTenant], it must be in the first schema of the path.
 //
 // The error lists every problem and satisfies errors.Is(err, idempotency.ErrSchema). Any other error means that the
 // catalog could not be read. Validate does not check which migrations are applied. [Warnings] also reports missing
@@ -32,7 +33,10 @@ func Validate(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 }
 
 // Warnings runs [Validate], and then lists the missing parts of the schema that are not required for deliveries:
-// indexes and the failures table. Each warning includes what to run. There are none if the schema is complete.
+// indexes and the failures table. Each warning includes its fix.
+//
+// On PostgreSQL, a warning that begins with "ambiguous search path" means that the table is not in the first schema of
+// the path, or hides the keys of a table in a later one. Pass [WithSchemaPerTenant], or a schema in [WithTable].
 func Warnings(ctx context.Context, db *sql.DB, opts ...Option) (warnings []string, err error) {
 	defer wrapErrorContext(ctx, &err, "validate")
 	t, err := detectTarget(ctx, db, newOptions(opts))
@@ -42,10 +46,26 @@ func Warnings(ctx context.Context, db *sql.DB, opts ...Option) (warnings []strin
 	if err := t.validate(ctx, db); err != nil {
 		return nil, err
 	}
-	return t.backend.warnings(ctx, db)
+	warnings, err = t.backend.warnings(ctx, db)
+	if err != nil {
+		return nil, err
+	}
+	location, err := t.backend.locationWarning(ctx, db)
+	if err != nil {
+		return nil, err
+	}
+	if location != "" {
+		warnings = append(warnings, location)
+	}
+	return warnings, nil
 }
 
 func (t *target) validate(ctx context.Context, db *sql.DB) error {
+	if t.schemaPerTenant { // A table in a later schema does not count.
+		if err := t.backend.resolveSchema(ctx, db); err != nil {
+			return err
+		}
+	}
 	if err := t.checkNameConflict(ctx, db); err != nil {
 		return err
 	}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"os"
 	"slices"
 	"strings"
@@ -24,9 +25,10 @@ import (
 type migrator struct {
 	application
 
-	versionTable string
-	dialect      string
-	partitions   int
+	versionTable    string
+	dialect         string
+	partitions      int
+	schemaPerTenant bool
 }
 
 func newMigrate() *cobra.Command {
@@ -48,7 +50,7 @@ Otherwise, apply them with "up".`,
 		},
 	}
 	m.addFlags(command)
-	command.AddCommand(m.newUp(), m.newDown(), m.newStatus(), newValidate(&m.application), m.newSQL(), m.newExport())
+	command.AddCommand(m.newUp(), m.newDown(), m.newStatus(), m.newValidate(), m.newSQL(), m.newExport())
 	return command
 }
 
@@ -61,6 +63,11 @@ func (m *migrator) addVersionTableFlag(command *cobra.Command) {
 	command.Flags().StringVar(&m.versionTable, "version-table", "", usage)
 }
 
+func (m *migrator) addSchemaPerTenantFlag(command *cobra.Command) {
+	const usage = "use only the first schema of the search path (PostgreSQL only)"
+	command.Flags().BoolVar(&m.schemaPerTenant, "schema-per-tenant", false, usage)
+}
+
 func (m *migrator) addDialectFlag(command *cobra.Command) {
 	const usage = "postgres, mysql or sqlite (default: from the DSN or $GOOSE_DRIVER, otherwise postgres)"
 	command.Flags().StringVar(&m.dialect, "dialect", "", usage)
@@ -68,15 +75,24 @@ func (m *migrator) addDialectFlag(command *cobra.Command) {
 
 // options converts the flags to options for package migrations.
 func (m *migrator) options(command *cobra.Command) []migrations.Option {
-	return []migrations.Option{
-		migrations.WithTable(m.config.Table),
+	return append(m.tableOptions(),
+		migrations.WithLogger(slog.New(slog.DiscardHandler)), // The commands print the result of migrations.Warnings.
 		migrations.WithVersionTable(m.versionTable),
 		migrations.WithPartitions(m.partitions),
 		migrations.WithDialect(cmp.Or(m.dialect, m.defaultDialect())),
 		migrations.WithObserve(func(c migrations.Change) {
 			fmt.Fprintf(command.OutOrStdout(), "OK  %s (%v)\n", c.Name, c.Took.Round(time.Millisecond))
 		}),
+	)
+}
+
+// tableOptions returns the options that determine which table is meant.
+func (m *migrator) tableOptions() []migrations.Option {
+	options := []migrations.Option{migrations.WithTable(m.config.Table)}
+	if m.schemaPerTenant {
+		options = append(options, migrations.WithSchemaPerTenant())
 	}
+	return options
 }
 
 func (m *migrator) up(command *cobra.Command, _ []string, db *gorm.DB) error {
@@ -87,10 +103,17 @@ func (m *migrator) up(command *cobra.Command, _ []string, db *gorm.DB) error {
 	if err := migrations.Up(command.Context(), pool, m.options(command)...); err != nil {
 		return err
 	}
-	fmt.Fprintf(command.OutOrStdout(), "%s is up to date.\n", m.table)
+	statuses, err := migrations.Status(command.Context(), pool, m.options(command)...)
+	latestIsPending := err == nil && !statuses[len(statuses)-1].Applied()
+	if latestIsPending { // Up succeeds without a migration that deliveries do not need.
+		fmt.Fprintf(command.OutOrStdout(), "%s is usable, but the latest migration is still pending.\n", m.table)
+		printNotes(command, "Run this command again, as a role that owns the table and can create objects in its schema.")
+	} else {
+		fmt.Fprintf(command.OutOrStdout(), "%s is up to date.\n", m.table)
+	}
 
 	// Up does not repeat an applied migration, so it does not restore everything that was dropped since.
-	warnings, err := migrations.Warnings(command.Context(), pool, migrations.WithTable(m.config.Table))
+	warnings, err := migrations.Warnings(command.Context(), pool, m.tableOptions()...)
 	if err != nil {
 		warnings = []string{"cannot check whether the schema is complete: " + err.Error()}
 	}
@@ -124,6 +147,7 @@ every deploy, and from several processes concurrently.`,
 	command.Flags().BoolVar(&create, "create", false, "create the SQLite file if it does not exist")
 	m.addPartitionsFlag(command)
 	m.addVersionTableFlag(command)
+	m.addSchemaPerTenantFlag(command)
 	return command
 }
 
@@ -144,6 +168,7 @@ connect to a database.`,
 	}
 	m.addPartitionsFlag(command)
 	m.addVersionTableFlag(command)
+	m.addSchemaPerTenantFlag(command)
 	m.addDialectFlag(command)
 	return command
 }
@@ -193,6 +218,7 @@ redelivered events are reprocessed.`,
 		}),
 	}
 	m.addVersionTableFlag(command)
+	m.addSchemaPerTenantFlag(command)
 	command.Flags().BoolVarP(&yes, "yes", "y", false, "roll back without asking for confirmation")
 	return command
 }
@@ -280,6 +306,7 @@ If you apply exported migrations with goose, use "goose status" instead.`,
 		RunE:    m.withDB(m.status),
 	}
 	m.addVersionTableFlag(command)
+	m.addSchemaPerTenantFlag(command)
 	m.addJSONFlag(command)
 	return command
 }
@@ -345,7 +372,7 @@ type validation struct {
 	Warnings []string `json:"warnings"`
 }
 
-func newValidate(a *application) *cobra.Command {
+func (m *migrator) newValidate() *cobra.Command {
 	var strict bool
 	command := &cobra.Command{
 		Use:   "validate",
@@ -355,43 +382,51 @@ PostgreSQL, this requires no privileges on the table.
 
 A missing index or failures table is a warning, because events can be processed
 without them. The exit code is 2 if the keys table is missing or unusable, or if
-there is a warning and --strict is set. It is 1 if the schema cannot be read.`,
+there is such a warning and --strict is set. It is 1 if the schema cannot be
+read. A warning about an ambiguous search path does not change the exit code.`,
 		Example: `  idempotency migrate validate --strict
   idempotency migrate validate --table app.event_keys`,
 		Args: cobra.NoArgs,
-		RunE: a.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
+		RunE: m.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
 			pool, err := db.DB()
 			if err != nil {
 				return err
 			}
-			warnings, failure := migrations.Warnings(command.Context(), pool, migrations.WithTable(a.config.Table))
+			warnings, failure := migrations.Warnings(command.Context(), pool, m.tableOptions()...)
 			if failure != nil && !errors.Is(failure, idempotency.ErrSchema) {
 				return failure
 			}
-			if strict && len(warnings) > 0 {
+			if strict && slices.ContainsFunc(warnings, isAboutMissingPart) {
 				failure = errIncompleteSchema
 			}
 
-			result := validation{Table: a.table.String(), OK: failure == nil, Findings: []string{}, Warnings: []string{}}
+			result := validation{Table: m.table.String(), OK: failure == nil, Findings: []string{}, Warnings: []string{}}
 			result.Warnings = append(result.Warnings, warnings...)
 			if failure != nil {
 				result.Findings = append(result.Findings, failure.Error())
 			}
-			if a.json {
+			if m.json {
 				return cmp.Or(printJSON(command.OutOrStdout(), result), failure)
 			}
 			result.print(command)
 			return failure
 		}),
 	}
-	a.addJSONFlag(command)
-	command.Flags().BoolVar(&strict, "strict", false, "treat warnings as errors")
+	m.addJSONFlag(command)
+	m.addSchemaPerTenantFlag(command)
+	command.Flags().BoolVar(&strict, "strict", false, "fail if an index or the failures table is missing")
 	return command
+}
+
+// isAboutMissingPart reports whether a result of migrations.Warnings means that the schema is incomplete. A correct
+// installation can have an ambiguous search path, and must keep passing --strict.
+func isAboutMissingPart(warning string) bool {
+	return !strings.HasPrefix(warning, "ambiguous search path")
 }
 
 func (v validation) print(command *cobra.Command) {
 	switch {
-	case v.OK && len(v.Warnings) > 0:
+	case v.OK && slices.ContainsFunc(v.Warnings, isAboutMissingPart):
 		fmt.Fprintln(command.OutOrStdout(), v.Table, "is usable, but the schema is incomplete.")
 	case v.OK:
 		fmt.Fprintln(command.OutOrStdout(), "The schema of", v.Table, "is valid.")
@@ -425,6 +460,7 @@ after each upgrade of the library. It does not connect to a database.`,
 		RunE: m.export,
 	}
 	m.addPartitionsFlag(command)
+	m.addSchemaPerTenantFlag(command)
 	m.addDialectFlag(command)
 	return command
 }

@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"crypto/rand"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -147,4 +148,35 @@ func TestMigrateWithoutSubcommandReportsThatNothingRan(t *testing.T) {
 	if status != 0 || !strings.Contains(out.String(), "Available Commands") || !strings.Contains(errs.String(), "No migration was run") {
 		t.Errorf("got status %d, want 0, the help on stdout and a note on stderr\n%s%s", status, &out, &errs)
 	}
+}
+
+func TestMigrateWithASchemaPerTenant(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		const setPath = `CREATE SCHEMA acme;
+			DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET search_path = acme, public', current_database()); END $$`
+		const warning = "warning: ambiguous search path|--schema-per-tenant"
+		runSteps(t, dsn, []step{
+			{setPath, "migrate up", 0, warning},
+			{"", "migrate validate --strict", 0, warning},
+			{"", "migrate validate --strict --json --table public.idempotency_keys", 0, `"warnings": []`},
+			{"", "migrate validate --schema-per-tenant", 2, "does not exist"},
+			{"", "migrate status --schema-per-tenant", 0, "pending"},
+			{"", "migrate down --schema-per-tenant --yes", 0, "Nothing was rolled back"},
+			{"", "migrate up --schema-per-tenant", 0, "00001_create_idempotency_keys.sql"},
+			{"SELECT FROM acme.idempotency_keys", "migrate validate --strict --json --schema-per-tenant", 0, `"warnings": []`},
+		})
+	}, testdb.PostgreSQL)
+}
+
+func TestMigrateUpReportsAMigrationThatItMayNotApply(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		user := rand.Text()
+		testsql.Exec(t, dsn, "CREATE USER '"+user+"'@localhost")
+		runSteps(t, dsn, []step{{"GRANT SELECT ON * TO '" + user + "'@localhost", "migrate down --yes", 0, ""}})
+		runSteps(t, strings.Replace(dsn, "root", user, 1), []step{{"", "migrate up", 0, "still pending|idempotency_keys_failures is missing"}})
+	}, testdb.MySQL)
 }

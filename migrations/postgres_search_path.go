@@ -1,0 +1,192 @@
+package migrations
+
+import (
+	"cmp"
+	"context"
+	"database/sql"
+	"fmt"
+	"regexp"
+	"strings"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// A table name without a schema is resolved through the search path. With the path "a, public" and a table in public, the
+// database does not show what the application wants:
+//
+//   - If a is a tenant, it needs its own table. Otherwise it receives the responses of other tenants.
+//   - If a is the application's only schema, it must keep the table. A new one would hide the keys from every claim.
+//
+// WithSchemaPerTenant selects the first meaning, and a schema in WithTable the second. Without either, no method hides
+// existing keys, and the ambiguity is reported.
+
+// searchPath is how a connection resolves the name of the key table.
+type searchPath struct {
+	// first is the first schema that the path names. It differs from current if it is missing, or the role may not use it.
+	first string
+
+	// current is the schema that a new table is created in, or "" if there is none.
+	current string
+
+	// found is the schema of the table that claims use, or "" if there is none.
+	found string
+
+	// hidden is the next schema with a key table that the role can read, or "" if there is none.
+	hidden string
+}
+
+// searchPathQuery selects the search path, the role, the current schema, and the first two schemas with a table named $1.
+const searchPathQuery = `
+WITH tables AS (
+  SELECT nspname::text AS schema,
+         pg_catalog.has_table_privilege(c.oid, 'SELECT')
+           AND EXISTS (SELECT FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND attname = 'payload_digest') AS usable,
+         row_number() OVER (ORDER BY pg_catalog.array_position(pg_catalog.current_schemas(true), nspname)) AS rank
+  FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+  WHERE relname = $1::text AND nspname = ANY (pg_catalog.current_schemas(true)))
+SELECT pg_catalog.current_setting('search_path'), current_user::text, coalesce(current_schema()::text, ''),
+       coalesce((SELECT schema FROM tables WHERE rank = 1), ''),
+       coalesce((SELECT schema FROM tables WHERE rank > 1 AND usable ORDER BY rank LIMIT 1), '')`
+
+func (b *postgresBackend) readSearchPath(ctx context.Context, db *sql.DB) (searchPath, error) {
+	var path searchPath
+	var setting, role string
+	row := db.QueryRowContext(ctx, searchPathQuery, b.table.Name)
+	if err := row.Scan(&setting, &role, &path.current, &path.found, &path.hidden); err != nil {
+		return searchPath{}, fmt.Errorf("read the search path: %w", err)
+	}
+	path.first = firstSchema(setting, role, path.current)
+	return path, nil
+}
+
+// pathEntryPattern matches a quoted or an unquoted entry of the setting search_path.
+var pathEntryPattern = regexp.MustCompile(`"((?:[^"]|"")*)"|[^\s,]+`)
+
+// firstSchema returns the first schema in a search_path setting that could hold a tenant's tables.
+func firstSchema(setting, role, current string) string {
+	for _, entry := range pathEntryPattern.FindAllStringSubmatch(setting, -1) {
+		name := strings.ToLower(entry[0])
+		if strings.HasPrefix(name, `"`) {
+			name = strings.ReplaceAll(entry[1], `""`, `"`)
+		}
+		isRolesSchema := name == "$user" && current == role
+		isTruncated := current != "" && len(name) > maxSchemaLen && strings.HasPrefix(name, current)
+		switch {
+		case isRolesSchema, isTruncated:
+			return current
+		case name == "$user": // The default path begins with this, and few roles have a schema.
+		case strings.HasPrefix(name, "pg_"): // The prefix is reserved for the system.
+		default:
+			return name
+		}
+	}
+	return current
+}
+
+// maxSchemaLen is the length to which PostgreSQL truncates a name.
+const maxSchemaLen = 63
+
+// resolveSchema qualifies the target's tables with a schema, so that no later statement depends on the search path. The
+// path belongs to the connection, and behind a pooler each transaction may get a different connection.
+func (b *postgresBackend) resolveSchema(ctx context.Context, db *sql.DB) error {
+	if b.table.Schema != "" {
+		return nil
+	}
+	path, err := b.readSearchPath(ctx, db)
+	if err != nil {
+		return err
+	}
+	schema := cmp.Or(path.found, path.current)
+	if b.schemaPerTenant {
+		if path.current != path.first {
+			return schemaError(fmt.Sprintf("the search path begins with schema %q, which does not exist or which this role cannot use: "+
+				"create it, and grant USAGE on it", path.first))
+		}
+		schema = path.current
+	}
+	b.table.Schema = schema
+	b.versionTable.Schema = cmp.Or(b.versionTable.Schema, schema)
+	return nil
+}
+
+// locationWarning implements backend.
+func (b *postgresBackend) locationWarning(ctx context.Context, db *sql.DB) (string, error) {
+	if !b.ambiguousSchema {
+		return "", nil
+	}
+	path, err := b.readSearchPath(ctx, db)
+	if err != nil {
+		return "", err
+	}
+	used := store.Table{Schema: path.found, Name: b.table.Name}
+	if path.found != path.first {
+		return fmt.Sprintf("ambiguous search path: it begins with schema %q, but the keys are in %q, so tenants that share this table "+
+			"can receive each other's responses; %s; to keep this table, %s", path.first, used, perTenantHint, qualifyHint(used)), nil
+	}
+	if path.hidden == "" {
+		return "", nil
+	}
+
+	hidden := store.Table{Schema: path.hidden, Name: b.table.Name}
+	var hasKeys bool
+	if err := db.QueryRowContext(ctx, "SELECT EXISTS (SELECT FROM "+hidden.Quoted()+")").Scan(&hasKeys); err != nil {
+		return "", fmt.Errorf("check for keys in %q: %w", hidden, err)
+	}
+	if !hasKeys {
+		return "", nil
+	}
+	return fmt.Sprintf("ambiguous search path: %q hides the keys in %q, so their events would be reprocessed; %s; to use those keys, %s",
+		used, hidden, perTenantHint, qualifyHint(hidden)), nil
+}
+
+const perTenantHint = "for a table per tenant, use migrations.WithSchemaPerTenant (--schema-per-tenant)"
+
+func qualifyHint(table store.Table) string {
+	return fmt.Sprintf("specify %q in migrations.WithTable (--table) and Config.Table", table)
+}
+
+// hiddenKeysGuard implements backend. The second condition is separate because it cannot be parsed without the table.
+func (b *postgresBackend) hiddenKeysGuard() string {
+	if !b.ambiguousSchema {
+		return ""
+	}
+	message := "a new table " + b.table.Name + " in schema % would hide the keys in a later schema of the search path: " +
+		"to keep them, first move their table with ALTER TABLE " + b.table.Quoted() + " SET SCHEMA %; " +
+		"for a table per tenant, generate this file with migrations.WithSchemaPerTenant (--schema-per-tenant), or delete this check"
+	return fmt.Sprintf(`-- Fails if the new table would hide existing keys, whose events would then be reprocessed.
+-- +goose StatementBegin
+DO $guard$ BEGIN IF EXISTS (%s AND pg_catalog.has_table_privilege(c.oid, 'SELECT')) THEN
+  IF EXISTS (SELECT FROM %s) THEN
+    RAISE EXCEPTION %s,
+      current_schema(), pg_catalog.quote_ident(current_schema());
+  END IF;
+END IF; END $guard$;
+-- +goose StatementEnd
+`, b.inLaterSchemaQuery(), b.table.Quoted(), quoteLiteral(message))
+}
+
+// sharedTableWarningSQL returns the first warning of locationWarning as SQL, for the end of the script.
+func (b *postgresBackend) sharedTableWarningSQL() string {
+	if b.table.Schema != "" {
+		return ""
+	}
+	message := "schema % has no table " + b.table.Name + " of its own, so tenants can receive each other's responses: " +
+		`run "idempotency migrate validate" for the fix`
+	return fmt.Sprintf("DO $shared$ BEGIN IF EXISTS (%s) THEN\n  RAISE WARNING %s, current_schema();\nEND IF; END $shared$;\n",
+		b.inLaterSchemaQuery(), quoteLiteral(message))
+}
+
+// inLaterSchemaQuery returns a query that has a row if the key table is found in a schema other than the current one.
+func (b *postgresBackend) inLaterSchemaQuery() string {
+	return "\n  SELECT FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace\n" +
+		"  WHERE c.oid = pg_catalog.to_regclass(" + quoteLiteral(b.table.Quoted()) + ") AND nspname <> current_schema()"
+}
+
+// adoptableTableSQL returns an expression for the existing table that the migrations continue with, or NULL.
+func (b *postgresBackend) adoptableTableSQL() string {
+	name := quoteLiteral(b.table.Quoted())
+	if b.schemaPerTenant && b.table.Schema == "" {
+		name = "pg_catalog.quote_ident(current_schema()) || '.' || " + name
+	}
+	return "pg_catalog.to_regclass(" + name + ")"
+}

@@ -1,0 +1,209 @@
+package migrations_test
+
+import (
+	"database/sql"
+	"errors"
+	"log"
+	"log/slog"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/migrations"
+)
+
+const (
+	insertKey = "INSERT INTO idempotency_keys (source, event_id, payload_digest) VALUES ('s', 'e', '')"
+
+	// schemasWithKeyTable lists the schemas that have a key table.
+	schemasWithKeyTable = "SELECT string_agg(schemaname, ' ' ORDER BY schemaname) FROM pg_tables WHERE tablename = 'idempotency_keys'"
+)
+
+// migrationMethods are the ways to migrate that accept options.
+var migrationMethods = map[string]func(t *testing.T, pool *sql.DB, opts ...migrations.Option) error{
+	"Up": func(t *testing.T, pool *sql.DB, opts ...migrations.Option) error {
+		return migrations.Up(t.Context(), pool, opts...)
+	},
+	"SQL": func(t *testing.T, pool *sql.DB, opts ...migrations.Option) error {
+		script, err := migrations.SQL(opts...)
+		noError(t, err)
+		_, err = pool.ExecContext(t.Context(), script)
+		return err
+	},
+	"Export": func(t *testing.T, pool *sql.DB, opts ...migrations.Option) error {
+		dir := t.TempDir()
+		_, err := migrations.Export(dir, opts...)
+		noError(t, err)
+		_, err = gooseProvider(t, pool, os.DirFS(dir), "goose_db_version").Up(t.Context())
+		return err
+	},
+}
+
+// installedInPublic returns a database with one key in public's table, and a pool with the default search path.
+func installedInPublic(t *testing.T) (*pgx.ConnConfig, *sql.DB) {
+	t.Helper()
+	config := emptyDatabase(t)
+	pool := openPool(t, config)
+	noError(t, migrations.Up(t.Context(), pool))
+	exec(t, pool, insertKey)
+	return config, pool
+}
+
+// upAndWarnings returns what Up logs, and what Warnings returns afterwards.
+func upAndWarnings(t *testing.T, pool *sql.DB, opts ...migrations.Option) (logged, returned string) {
+	t.Helper()
+	var output strings.Builder
+	noError(t, migrations.Up(t.Context(), pool, append(opts, migrations.WithLogger(slog.New(slog.NewTextHandler(&output, nil))))...))
+	warnings, err := migrations.Warnings(t.Context(), pool, opts...)
+	noError(t, err)
+	return output.String(), strings.Join(warnings, "\n")
+}
+
+func assertWarns(t *testing.T, pool *sql.DB, parts ...string) {
+	t.Helper()
+	logged, returned := upAndWarnings(t, pool)
+	for _, part := range parts {
+		if !strings.Contains(logged, part) || !strings.Contains(returned, part) {
+			t.Errorf("got log %q and warnings %q, want %q in both", logged, returned, part)
+		}
+	}
+}
+
+func assertNoWarning(t *testing.T, pool *sql.DB, opts ...migrations.Option) {
+	t.Helper()
+	logged, returned := upAndWarnings(t, pool, opts...)
+	assertEqual(t, "warnings", logged+returned, "")
+}
+
+func TestEveryMethodCreatesATablePerTenant(t *testing.T) {
+	t.Parallel()
+	const longName = "Tenant 3f2b8c1e-7a44-4d0b-9c55-0e1f2a3b4c5d" // WithTable accepts neither its length nor its characters.
+	for method, migrate := range migrationMethods {
+		t.Run(method, func(t *testing.T) {
+			t.Parallel()
+			migrateTenants := func(config *pgx.ConnConfig, opts ...migrations.Option) {
+				for _, schema := range []string{"a", `"` + longName + `"`} {
+					pool := openPool(t, withSetting(config, "search_path", schema+",public"))
+					exec(t, pool, "CREATE SCHEMA "+schema)
+					noError(t, migrate(t, pool, opts...))
+					noError(t, migrations.Validate(t.Context(), pool, migrations.WithSchemaPerTenant()))
+					assertNoWarning(t, pool, opts...)
+					exec(t, pool, insertKey) // This fails on a shared table.
+				}
+			}
+			migrateTenants(emptyDatabase(t))
+			migrateTenants(emptyDatabase(t), migrations.WithSchemaPerTenant())
+			config, _ := installedInPublic(t)
+			migrateTenants(config, migrations.WithSchemaPerTenant())
+		})
+	}
+}
+
+// A new table in the first schema would hide the keys from every claim, and a shared one would mix the tenants' keys.
+func TestUpKeepsAndReportsATableInALaterSchema(t *testing.T) {
+	t.Parallel()
+	config, admin := installedInPublic(t)
+	exec(t, admin, "CREATE SCHEMA app")
+	for _, path := range []string{`"$user", public`, "pg_catalog, PUBLIC, app", `"public",app`} {
+		assertNoWarning(t, openPool(t, withSetting(config, "search_path", path)))
+	}
+
+	exec(t, admin, "CREATE SCHEMA AUTHORIZATION CURRENT_USER")
+	before := queryLines(t, admin, relationsQuery)
+	for _, path := range []string{"app, public", `"$user", public`, "missing,public"} {
+		pool := openPool(t, withSetting(config, "search_path", path))
+		assertWarns(t, pool, "ambiguous search path", "public.idempotency_keys", "each other's responses", "WithSchemaPerTenant")
+		assertNoWarning(t, pool, migrations.WithTable("public.idempotency_keys"))
+	}
+	assertEqual(t, "relations", queryLines(t, admin, relationsQuery), before)
+}
+
+// The test is not parallel, because it redirects the default logger.
+func TestUpWarnsWithTheDefaultLogger(t *testing.T) {
+	config, _ := installedInPublic(t)
+	var output strings.Builder
+	defer log.SetOutput(log.Writer())
+	log.SetOutput(&output)
+	noError(t, migrations.Up(t.Context(), openPool(t, withSetting(config, "search_path", "a,public"))))
+	if !strings.Contains(output.String(), "WARN idempotency: migrate up: ambiguous search path") {
+		t.Errorf("got log %q, want a warning", output.String())
+	}
+}
+
+// The server skips a missing schema, so the tenant would get the table in public.
+func TestSchemaPerTenantRejectsAMissingSchema(t *testing.T) {
+	t.Parallel()
+	config, _ := installedInPublic(t)
+	err := migrations.Up(t.Context(), openPool(t, withSetting(config, "search_path", "a,public")), migrations.WithSchemaPerTenant())
+	assertErrorContains(t, err, `schema "a"`, "create it")
+	if !errors.Is(err, idempotency.ErrSchema) {
+		t.Errorf("got %v, want ErrSchema", err)
+	}
+}
+
+func TestGeneratedSQLDoesNotHideExistingKeys(t *testing.T) {
+	t.Parallel()
+	for _, method := range []string{"Export", "SQL"} {
+		t.Run(method, func(t *testing.T) {
+			t.Parallel()
+			config, admin := installedInPublic(t)
+			exec(t, admin, "CREATE SCHEMA app", "DROP INDEX idx_idempotency_keys_incomplete") // The script would adopt a complete table.
+			pool := openPool(t, withSetting(config, "search_path", "app,public"))
+			const fix = `ALTER TABLE "idempotency_keys" SET SCHEMA app`
+			assertErrorContains(t, migrationMethods[method](t, pool), "would hide the keys", fix, "--schema-per-tenant")
+			assertEqual(t, "tables", queryLines(t, admin, schemasWithKeyTable), "public")
+
+			pool = openPool(t, withSetting(config, "search_path", "app,public"))
+			exec(t, pool, fix)
+			noError(t, migrationMethods[method](t, pool))
+			assertEqual(t, "keys", queryLines(t, pool, "SELECT event_id FROM idempotency_keys"), "e")
+			assertNoWarning(t, pool)
+		})
+	}
+}
+
+func TestExportedFilesMayHideAnEmptyTable(t *testing.T) {
+	t.Parallel()
+	config, admin := installedInPublic(t)
+	exec(t, admin, "CREATE SCHEMA a", "DELETE FROM idempotency_keys")
+	pool := openPool(t, withSetting(config, "search_path", "a,public"))
+	noError(t, migrationMethods["Export"](t, pool))
+	assertEqual(t, "tables", queryLines(t, admin, schemasWithKeyTable), "a public")
+	assertNoWarning(t, pool)
+}
+
+func TestScriptReportsATableInALaterSchema(t *testing.T) {
+	t.Parallel()
+	config, admin := installedInPublic(t)
+	exec(t, admin, "CREATE SCHEMA a")
+	config = withSetting(config, "search_path", "a,public")
+	var warnings string
+	config.OnNotice = func(_ *pgconn.PgConn, notice *pgconn.Notice) {
+		if notice.SeverityUnlocalized == "WARNING" {
+			warnings += notice.Message
+		}
+	}
+	noError(t, migrationMethods["SQL"](t, openPool(t, config)))
+	assertEqual(t, "tables", queryLines(t, admin, schemasWithKeyTable), "public")
+	if !strings.Contains(warnings, "schema a has no table idempotency_keys of its own") {
+		t.Errorf("got warnings %q, want one about the shared table", warnings)
+	}
+}
+
+// The embedded files, and those that earlier versions exported, have no guard.
+func TestHiddenKeysAreReported(t *testing.T) {
+	t.Parallel()
+	config, admin := installedInPublic(t)
+	exec(t, admin, "CREATE SCHEMA app")
+	pool := openPool(t, withSetting(config, "search_path", "app,public"))
+	_, err := gooseProvider(t, pool, migrations.FS, "app.idempotency_goose_version").Up(t.Context())
+	noError(t, err)
+	assertWarns(t, pool, "ambiguous search path", "hides the keys in", "public.idempotency_keys")
+
+	exec(t, admin, "ALTER TABLE public.idempotency_keys DROP COLUMN payload_digest") // Now it is the application's own table.
+	assertNoWarning(t, pool)
+}

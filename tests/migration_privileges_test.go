@@ -1,0 +1,53 @@
+package tests
+
+import (
+	"crypto/rand"
+	"database/sql"
+	"log/slog"
+	"strings"
+	"testing"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/migrations"
+)
+
+// A service that migrates at startup can be upgraded before another role has created the optional failures table.
+func TestUpSucceedsIfItMayNotCreateTheFailuresTable(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		admin := openDB(t, dbOptions{dsn: dsn})
+		owner, err := admin.DB()
+		requireNoError(t, err)
+		for _, tables := range [][]string{{"*"}, {"idempotency_keys", migrations.DefaultVersionTable}} {
+			requireNoError(t, migrations.Down(t.Context(), owner))
+			user := rand.Text()
+			mustExec(t, admin, "CREATE USER '"+user+"'@localhost")
+			for _, table := range tables {
+				mustExec(t, admin, "GRANT SELECT, INSERT, UPDATE, DELETE ON "+table+" TO '"+user+"'@localhost")
+			}
+			service, err := sql.Open("mysql", strings.Replace(dsn, "root", user, 1))
+			requireNoError(t, err)
+			t.Cleanup(func() { _ = service.Close() })
+
+			var logged strings.Builder
+			withLogger := migrations.WithLogger(slog.New(slog.NewTextHandler(&logged, nil)))
+			requireNoError(t, migrations.Up(t.Context(), service, withLogger))
+			if !strings.Contains(logged.String(), "migration 2 failed and was not applied") {
+				t.Errorf("got log %q, want a warning about migration 2", logged.String())
+			}
+			warnings, err := migrations.Warnings(t.Context(), service)
+			if err != nil || len(warnings) != 1 || !strings.Contains(warnings[0], "idempotency_keys_failures is missing") {
+				t.Errorf("got %q, %v; want a warning about the failures table", warnings, err)
+			}
+
+			mustExec(t, admin, "ALTER TABLE idempotency_keys DROP PRIMARY KEY")
+			requireError(t, migrations.Up(t.Context(), service, withLogger), idempotency.ErrSchema)
+			mustExec(t, admin, "ALTER TABLE idempotency_keys ADD PRIMARY KEY (source, event_id)")
+
+			requireNoError(t, migrations.Up(t.Context(), owner))
+			mustExec(t, admin, "SELECT * FROM idempotency_keys_failures")
+		}
+	}, testdb.MySQL)
+}
