@@ -40,6 +40,21 @@ var forbiddenStatements = []struct {
 		operation: "raw",
 		run:       func(db, _ *gorm.DB) error { return db.Exec("SET search_path TO public").Error },
 	},
+	{
+		name:      "set_config",
+		operation: "raw",
+		run: func(db, _ *gorm.DB) error {
+			return db.Exec("SELECT set_config('search_path', ?, false)", "public").Error
+		},
+	},
+	{
+		name:      "set_config with parameters",
+		operation: "row",
+		run: func(db, _ *gorm.DB) error {
+			return db.Raw("SELECT set_config(?, ?, ?)", "search_path", "public", false).Scan(new(string)).Error
+		},
+	},
+	{name: "USE", operation: "raw", run: func(db, _ *gorm.DB) error { return db.Exec("USE mysql").Error }},
 
 	// Writes to the key table. If a handler sets no response, there is no final UPDATE to detect that its key is gone.
 	{
@@ -151,6 +166,9 @@ func TestRejectedStatementFailsDelivery(t *testing.T) {
 		mustExec(t, other, "INSERT INTO orders (id, event) VALUES (1000, 'before')")
 		needs := map[string][]testdb.Capability{
 			"search path for the next event": {testdb.PostgreSQL},
+			"set_config":                     {testdb.PostgreSQL},
+			"set_config with parameters":     {testdb.PostgreSQL},
+			"USE":                            {testdb.MySQL},
 			"locking read":                   {testdb.RowLocks},
 		}
 		for _, statement := range forbiddenStatements {
@@ -211,6 +229,7 @@ func TestSameTableNameInAnotherSchemaIsWritable(t *testing.T) {
 					return db.Table("idempotency_keys").Where("id = 1").Update("idempotency_keys", 4).Error
 				},
 				func(db *gorm.DB) error { return db.Exec("SET search_path TO public").Error },
+				func(db *gorm.DB) error { return db.Exec("SELECT set_config('search_path', 'public', false)").Error },
 			} {
 				_, err := idempotency.Do(db, "s", fmt.Sprint(which, n), nil, func(tx *gorm.DB) error {
 					return statement(handle(db, tx))

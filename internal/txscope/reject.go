@@ -20,7 +20,9 @@ const (
 		"move the write into the handler, or use a context from idempotency.WithoutScope if this is intentional"
 	reasonInStatement = "it runs in a Valuer, Scanner or serializer while another statement is still in progress"
 	reasonSearchPath  = "changing search_path would make later deliveries on this connection use a different table; " +
-		"use SET LOCAL, or include the schema in Config.Table"
+		"use SET LOCAL or set_config(..., true), or include the schema in Config.Table"
+	reasonUse = "USE would make later deliveries on this connection use a different table; " +
+		"qualify your tables with their database, or include the database in Config.Table"
 	reasonKeyTableWrite = "a handler must not modify the idempotency keys table, which holds its own key"
 )
 
@@ -57,18 +59,34 @@ func (r Router) checkAllowed(db *gorm.DB, op operation, subtx *sharedtx.Subtx) e
 		return nil
 	}
 	if query := db.Statement.SQL.String(); query != "" {
+		if reason := s.keyTableChange(query, db.Statement.Vars); reason != "" {
+			return s.rejectStatement(db, op, reason)
+		}
 		if keyword, found := s.Dialect.TxControl(query); found {
 			return s.rejectStatement(db, op, keyword+" is not allowed inside a handler; the plugin begins and ends the transaction")
-		}
-		keySchema, _ := splitTable(s.Key.Table)
-		if keySchema == "" && sqltext.SetsSearchPath(query) {
-			return s.rejectStatement(db, op, reasonSearchPath)
 		}
 	}
 	if !isRead(db, op) && r.writesKeyTable(db, s.Key.Table) {
 		return s.rejectStatement(db, op, reasonKeyTableWrite)
 	}
 	return nil
+}
+
+// keyTableChange returns the reason for rejecting a statement after which the connection may find the keys in a different
+// table, and "" for any other statement.
+func (s *Scope) keyTableChange(query string, args []any) (reason string) {
+	keySchema, _ := splitTable(s.Key.Table)
+	isMySQL := s.Dialect.Syntax() == sqltext.MySQL
+	switch {
+	case keySchema != "":
+		return ""
+	case isMySQL && sqltext.ChangesDatabase(query):
+		return reasonUse
+	case !isMySQL && sqltext.SearchPathChange(query, args) == sqltext.ForSession:
+		return reasonSearchPath
+	default:
+		return ""
+	}
 }
 
 // writesKeyTable reports whether a write targets keyTable, judging by its table name or model.

@@ -15,20 +15,38 @@ func MayCommit(query string) (keyword string, found bool) {
 	return "", false
 }
 
-// keepsTransaction reports whether the statement that begins with first is known to leave the transaction open.
-func (l *lexer) keepsTransaction(first token) bool {
-	for first.is("SET") && l.accept("STATEMENT") { // MariaDB has SET STATEMENT variable = value FOR statement.
+// ChangesDatabase reports whether query has a USE statement. The connection's next user would then see different tables.
+func ChangesDatabase(query string) bool {
+	l := MySQL.lexer(query)
+	for first := range l.statements() {
+		if l.skipSetStatement(first).is("USE") {
+			return true
+		}
+	}
+	return false
+}
+
+// skipSetStatement skips MariaDB's prefix SET STATEMENT variable = value FOR, and returns the token after it. Without
+// that prefix, it returns first.
+func (l *lexer) skipSetStatement(first token) token {
+	for first.is("SET") && l.accept("STATEMENT") {
 		if l.find("FOR").endsStatement() {
-			return false
+			return l.last
 		}
 		for l.accept("(") {
 		}
 		first = l.next()
 	}
+	return first
+}
+
+// keepsTransaction reports whether the statement that begins with first is known to leave the transaction open.
+func (l *lexer) keepsTransaction(first token) bool {
+	first = l.skipSetStatement(first)
 	switch {
 	case first.is("SELECT", "INSERT", "UPDATE", "DELETE", "REPLACE", "WITH", "VALUES", "TABLE", "DO"):
 		return true
-	case first.is("SHOW", "EXPLAIN", "DESCRIBE", "DESC", "SIGNAL", "SAVEPOINT", "RELEASE"):
+	case first.is("SHOW", "EXPLAIN", "DESCRIBE", "DESC", "SIGNAL", "SAVEPOINT", "RELEASE", "USE"):
 		return true
 	case first.is("ROLLBACK"):
 		return l.isRollbackToSavepoint()

@@ -75,39 +75,6 @@ func (s Syntax) ParseSavepoint(query string) (verb, name string, ok bool) {
 	return verb, name, l.last.kind == tokenEOF && !l.malformed
 }
 
-// ChangesNothing reports whether query only reads, and calls no function that might have side effects.
-func (s Syntax) ChangesNothing(query string) bool {
-	if !s.IsRead(query) {
-		return false
-	}
-	l := s.lexer(query)
-	var previous token
-	for t := l.next(); t.kind != tokenEOF; t = l.next() {
-		if t.text == "(" && mayNameUnsafeFunction(previous) {
-			return false
-		}
-		previous = t
-	}
-	return true
-}
-
-// mayNameUnsafeFunction reports whether t, if followed by a parenthesis, may call a function with side effects.
-func mayNameUnsafeFunction(t token) bool {
-	if t.kind == tokenWord {
-		return !t.is(safeBeforeParen...)
-	}
-	return t.kind == tokenQuotedIdent
-}
-
-// safeBeforeParen lists the words that precede a parenthesis in most reads: keywords, and functions without side
-// effects.
-var safeBeforeParen = []string{
-	"ALL", "AND", "ANY", "ARRAY", "AS", "BETWEEN", "BY", "CASE", "DISTINCT", "ELSE", "EXCEPT", "EXISTS", "FILTER", "FROM", "HAVING", "ILIKE", "IN",
-	"INTERSECT", "IS", "JOIN", "LATERAL", "LIKE", "LIMIT", "NOT", "OFFSET", "ON", "OR", "OVER", "SELECT", "SOME", "THEN", "UNION", "USING", "VALUES",
-	"WHEN", "WHERE", "ABS", "AVG", "CAST", "COALESCE", "COUNT", "DATE_TRUNC", "EXTRACT", "LENGTH", "LOWER", "MAX", "MIN", "NOW", "NULLIF", "ROUND",
-	"SUM", "UPPER",
-}
-
 // EndsTransaction returns the keyword of the first statement in query that begins or ends a transaction. ROLLBACK TO a
 // savepoint does neither. The END of a function body (BEGIN ATOMIC) is a false positive, which is safer than missing a
 // real one.
@@ -128,25 +95,6 @@ func EndsTransaction(query string) (keyword string, found bool) {
 		}
 	}
 	return "", false
-}
-
-// SetsSearchPath reports whether query changes the search path beyond its transaction. The connection's next user would
-// then see different tables.
-func SetsSearchPath(query string) bool {
-	l := lexer{text: query}
-	for first := range l.statements() {
-		if !first.is("SET") {
-			continue
-		}
-		t := l.next()
-		if t.is("SESSION") {
-			t = l.next()
-		}
-		if t.is("SEARCH_PATH", "SCHEMA") {
-			return true
-		}
-	}
-	return false
 }
 
 // WrittenTable returns the unquoted name of the first table that query writes to, for use in messages. It returns "" if

@@ -129,31 +129,6 @@ func TestParseSavepoint(t *testing.T) {
 	}
 }
 
-func TestChangesNothing(t *testing.T) {
-	t.Parallel()
-	for text, want := range map[string]bool{
-		"SELECT count(*), max(a) FROM b WHERE c IN (1, 2) AND (d = 1 OR e = 2)": true,
-		`SELECT * FROM "b" WHERE "b"."id" = $1 ORDER BY "b"."id" LIMIT $2`:      true,
-		"SELECT pay(1)": false, "SELECT app.pay (1)": false, `SELECT "count"(1)`: false, "DELETE FROM b": false, "SELECT 1 FOR UPDATE": false,
-	} {
-		if got := ChangesNothing(text); got != want {
-			t.Errorf("ChangesNothing(%q) = %t, want %t", text, got, want)
-		}
-	}
-}
-
-func TestSetsSearchPath(t *testing.T) {
-	t.Parallel()
-	for text, want := range map[string]bool{
-		"SET search_path TO a": true, "set session SEARCH_PATH = a": true, "SELECT 1; SET SCHEMA 'a'": true,
-		"SET LOCAL search_path TO a": false, "SET statement_timeout = 1": false, "UPDATE a SET search_path = 1": false,
-	} {
-		if got := SetsSearchPath(text); got != want {
-			t.Errorf("SetsSearchPath(%q) = %t, want %t", text, got, want)
-		}
-	}
-}
-
 func TestWrittenTable(t *testing.T) {
 	t.Parallel()
 	cases := map[string][]string{
@@ -185,10 +160,15 @@ func TestWrittenTable(t *testing.T) {
 // Any long text is parsed in milliseconds. A quadratic algorithm would take about a minute.
 func TestLexerRunsInLinearTime(t *testing.T) {
 	t.Parallel()
-	for _, unit := range []string{"(", ")", "$", "$a", "$a$", "'", `"`, "/*", "*/", "-", "--\n", "E'a'\n", "E'a' ", "E", ";", "\\", "FOR ", "1", " ", "(;"} {
+	for _, unit := range []string{
+		"(", ")", "$", "$a", "$a$", "'", `"`, "/*", "*/", "-", "--\n", "E'a'\n", "E'a' ", "E", ";", "\\", "FOR ", "1", " ", "(;",
+		"set_config(", "set_config('search_path',", "WITH a(", ",a(b) ",
+	} {
 		query := "SELECT " + strings.Repeat(unit, 1<<18/len(unit))
 		start := time.Now()
 		IsRead(query)
+		ChangesNothing(query + strings.Repeat(")", strings.Count(query, "(")))
+		SearchPathChange(query, nil)
 		IsSavepoint(query)
 		EndsTransaction(query)
 		WrittenTable(query)
@@ -210,6 +190,8 @@ func FuzzText(f *testing.F) {
 		savepoint := IsSavepoint(query)
 		_, ends := EndsTransaction(query)
 		WrittenTable(query)
+		ChangesNothing(query)
+		SearchPathChange(query, []any{"search_path"})
 
 		overlaps := (read && savepoint) || (read && ends) || (savepoint && ends)
 		if overlaps {

@@ -1,0 +1,56 @@
+package sqltext
+
+import (
+	"database/sql"
+	"testing"
+)
+
+func TestSearchPathChange(t *testing.T) {
+	t.Parallel()
+	name := "search_path"
+	args := []any{name, "tenant", false, true, &name, sql.NullBool{Bool: true, Valid: true}, nil, []byte(name)}
+	cases := map[Lifetime][]string{
+		ForSession: {
+			"SET search_path TO a", "set session SEARCH_PATH = a", "SELECT 1; SET SCHEMA 'a'", `SET "search_path" = a`,
+			"SET LOCAL search_path TO a; SET search_path TO b",
+			"SELECT set_config('search_path', 'a, b', false)", "SELECT pg_catalog.SET_CONFIG('Search_Path'::text, $2, 'f')",
+			"SELECT set_config($1, $2, $3)", "SELECT set_config($5, $2, $7)", "SELECT set_config(CAST($8 AS text), $2, $99)",
+			"SELECT set_config($$search_path$$, concat(a, true), false)", `SELECT "set_config"(E'search_path', 'a', NULL)`,
+			"SELECT set_config('search_path', 'a', is_local) FROM t", "SELECT set_config('search_path', 'a', true AND false)",
+			"SELECT set_config('a.b', set_config('search_path', 'a', false), true)",
+			"SELECT set_config('search_path', set_config('search_path', 'a', true), false)",
+			"SELECT set_config('search_path', 'a', true), set_config('search_path', 'a', false)",
+			"UPDATE t SET a = set_config('search_path', 'a', false)", "SELECT set_config('search_path', ",
+		},
+		ForTransaction: {
+			"SET LOCAL search_path TO a", "SET LOCAL SCHEMA 'a'", "SELECT set_config('search_path', concat($2, ',', 'public'), TRUE)",
+			"SELECT set_config($1, $2, $4::boolean)", "SELECT set_config($1, $2, ($6))", "SELECT set_config('search_path', 'a', 't')",
+			"SELECT set_config('search_path', 'a', true), set_config('app.tenant', 'a', false)",
+		},
+		Unchanged: {
+			"SET statement_timeout = 1", "SET LOCAL ROLE a", "UPDATE a SET search_path = 1", "SHOW search_path",
+			"SELECT set_config('app.tenant', 'search_path', false)", "SELECT set_config($2, $1, false)",
+			"SELECT set_config('search_path' || '.a', 'b', false)", "SELECT set_config FROM t",
+			"SELECT 'set_config(''search_path'', ''a'', false)'", "SELECT current_setting('search_path')",
+		},
+	}
+	for want, queries := range cases {
+		for _, query := range queries {
+			if got := SearchPathChange(query, args); got != want {
+				t.Errorf("SearchPathChange(%q) = %d, want %d", query, got, want)
+			}
+		}
+	}
+}
+
+func TestChangesDatabase(t *testing.T) {
+	t.Parallel()
+	for query, want := range map[string]bool{
+		"USE a": true, "SELECT 1; use`a`": true, "/*!50000 USE a */": true, "SET STATEMENT a = 1 FOR USE b": true,
+		"SELECT * FROM t USE INDEX (a)": false, "# USE a": false, `SELECT '\'; USE a'`: false,
+	} {
+		if got := ChangesDatabase(query); got != want {
+			t.Errorf("ChangesDatabase(%q) = %t, want %t", query, got, want)
+		}
+	}
+}
