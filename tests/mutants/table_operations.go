@@ -158,7 +158,7 @@ var operationsMutants = []mutant{
 	{
 		name:  "strict-ignores-warnings",
 		file:  "cmd/idempotency/migrate.go",
-		old:   "if strict && len(warnings) > 0 {",
+		old:   "if strict && slices.ContainsFunc(warnings, isAboutMissingPart) {",
 		new:   "if false {",
 		pkg:   "cmd/idempotency",
 		tests: []string{"TestValidateWarnsAboutAnIncompleteSchema"},
