@@ -3,6 +3,7 @@ package main
 import (
 	"bytes"
 	"fmt"
+	"io"
 	"net"
 	"path/filepath"
 	"slices"
@@ -13,7 +14,6 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/gorm-idempotency/idempotency/gormtest"
-	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
@@ -110,16 +110,42 @@ func TestPostgreSQLDSNWithThePortOfMySQL(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		proxy, err := faultproxy.Start(server.Net, server.Addr) // The server listens on a Unix socket.
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer proxy.Close()
+		address := relay(t, server.Net, server.Addr) // The server listens on a Unix socket.
 		for _, mode := range []string{"disable", "prefer", "require"} {
-			wrong := fmt.Sprintf("postgres://app@127.0.0.1:%d/shop?sslmode=%s", proxy.Port(), mode)
+			wrong := "postgres://app@" + address + "/shop?sslmode=" + mode
 			runSteps(t, wrong, stepsFor([]string{"stats", "demo"}, 1, "the DSN is for PostgreSQL, but the server is MySQL or MariaDB"))
 		}
 	}, testdb.MySQL)
+}
+
+// relay returns a loopback address that forwards all bytes to and from a server, until the test ends.
+func relay(t *testing.T, network, address string) string {
+	t.Helper()
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = listener.Close() })
+	forward := func(to, from net.Conn) {
+		_, _ = io.Copy(to, from)
+		_ = to.Close()
+	}
+	go func() {
+		for {
+			client, err := listener.Accept()
+			if err != nil {
+				return
+			}
+			server, err := net.Dial(network, address)
+			if err != nil {
+				_ = client.Close()
+				continue
+			}
+			go forward(server, client)
+			go forward(client, server)
+		}
+	}()
+	return listener.Addr().String()
 }
 
 // closedAddress returns a loopback address that rejects connections until the test ends. It is the client side of an
