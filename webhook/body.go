@@ -32,7 +32,7 @@ func bodyError(err error) error {
 	var tooLarge *http.MaxBytesError
 	switch {
 	case errors.As(err, &tooLarge):
-		return errBodyTooLarge
+		return bodyTooLargeError{limit: tooLarge.Limit}
 	case errors.Is(err, os.ErrDeadlineExceeded):
 		return errBodyTimeout
 	case errors.Is(err, http.ErrBodyReadAfterClose):

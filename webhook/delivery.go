@@ -41,7 +41,7 @@ type delivery struct {
 // txFunc handles a delivery inside its transaction.
 type txFunc func(tx *gorm.DB) error
 
-// deliverFunc processes a delivery on behalf of the request that ctx belongs to. It is withRetry or withoutRetry.
+// deliverFunc processes a delivery on behalf of the request that ctx belongs to. It is withRetry or withGrace.
 type deliverFunc func(ctx context.Context, db *gorm.DB, d delivery, handle txFunc) (*idempotency.Result, error)
 
 // errEarlierInFlight means that an earlier version of the application is processing the event.
@@ -84,7 +84,8 @@ func (d delivery) do(db *gorm.DB, handle txFunc) (*idempotency.Result, error) {
 
 // findEarlier returns the response stored under the event's earlier ID, or nil if there is none.
 func (d delivery) findEarlier(tx *gorm.DB) (*idempotency.Result, error) {
-	if d.earlierID == "" || d.earlierID == d.id {
+	couldBeStored := d.earlierID != "" && len(d.earlierID) <= maxIDBytes
+	if !couldBeStored || d.earlierID == d.id {
 		return nil, nil
 	}
 	result, err := idempotency.Replay(tx, d.source, d.earlierID, d.payload, d.opts...)

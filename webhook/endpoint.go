@@ -25,7 +25,7 @@ type endpoint struct {
 	// inFlightStatus is the response status while another delivery of the event is being processed.
 	inFlightStatus int
 
-	// logsDisconnects is true if a request that its client cancelled is logged as a failure.
+	// logsDisconnects is true if a request that its client cancelled before the handler started is logged as a failure.
 	logsDisconnects bool
 
 	// emptySuccess is Sender.emptySuccess. It may be nil.
@@ -64,13 +64,13 @@ func newAPIEndpoint(db *gorm.DB) endpoint {
 	return endpoint{
 		db:              db,
 		config:          config,
-		deliver:         withoutRetry,
+		deliver:         withGrace,
 		inFlightStatus:  http.StatusConflict,
 		logsDisconnects: false, // An API client knows that it cancelled its request.
 	}
 }
 
-// maxResponseBytes applies if Config.MaxResponseBytes sets no limit.
+// maxResponseBytes applies if Config.MaxResponseBytes sets no limit, and to responses that are not stored.
 const maxResponseBytes = 256 << 20
 
 // responseLimit returns the maximum size of a stored response body, in bytes.
@@ -103,7 +103,7 @@ func (e endpoint) process(r *http.Request, d delivery, handle txFunc) (*idempote
 // writeReply responds to a request that is not an event.
 func (e endpoint) writeReply(w http.ResponseWriter, r *http.Request, reply *Reply) {
 	if reply.Warning != "" {
-		e.db.Logger.Warn(r.Context(), "webhook: %s %s: %s", r.Method, r.URL.EscapedPath(), reply.Warning)
+		e.db.Logger.Warn(r.Context(), "%s: %s", logPrefix(r), reply.Warning)
 	}
 	writeResponse(w, cmp.Or(reply.Status, http.StatusOK), reply.Header, reply.Body)
 }
@@ -162,7 +162,7 @@ func (e endpoint) fail(w http.ResponseWriter, r *http.Request, event Event, err 
 func (e endpoint) logFailure(r *http.Request, event Event, status int, err error) {
 	ctx := r.Context()
 	line := failureLine(r, event, status, err)
-	disconnected := ctx.Err() != nil && errors.Is(err, context.Canceled)
+	disconnected := ctx.Err() != nil && errors.Is(err, context.Canceled) && !errors.Is(err, errClientLeft)
 	isClientError := status/100 == 4
 	switch {
 	case errors.Is(err, idempotency.ErrInFlight):
@@ -177,7 +177,7 @@ func (e endpoint) logFailure(r *http.Request, event Event, status int, err error
 }
 
 func failureLine(r *http.Request, event Event, status int, err error) string {
-	line := fmt.Sprintf("webhook: %s %s: ", r.Method, r.URL.EscapedPath())
+	line := logPrefix(r) + ": "
 	if event.ID != "" {
 		line += fmt.Sprintf("event %.255q of ", event.ID)
 	}
@@ -190,6 +190,11 @@ func failureLine(r *http.Request, event Event, status int, err error) string {
 		line += "; check whether the handler calls itself, or the event passes through more than one of Handler, EventID and Do"
 	}
 	return line
+}
+
+// logPrefix identifies a request in the log. Anyone can choose its method and path, so they are truncated.
+func logPrefix(r *http.Request) string {
+	return fmt.Sprintf("webhook: %.32s %.255s", r.Method, r.URL.EscapedPath())
 }
 
 // observe calls Config.Observe for a request that [idempotency.Do] did not observe. Like Do, it recovers from a panic

@@ -3,6 +3,7 @@ package webhook
 import (
 	"encoding/json"
 	"errors"
+	"fmt"
 	"net/http"
 	"strings"
 
@@ -23,10 +24,19 @@ var (
 	errHandler      = errors.New("webhook: the handler failed")
 	errNoOwner      = errors.New("webhook: the request has no authenticated caller")
 	errBodyTimeout  = errors.New("webhook: timed out reading the request body")
-	errBodyTooLarge = errors.New("webhook: the request body is too large: raise Sender.MaxBody or the MaxBody option")
+	errBodyTooLarge = errors.New("webhook: the request body is too large")
 	errBodyConsumed = errors.New("webhook: the request body was already read by other code: " +
 		"restore it with r.Body = io.NopCloser(bytes.NewReader(body))")
 )
+
+// bodyTooLargeError is errBodyTooLarge with the limit, in bytes.
+type bodyTooLargeError struct{ limit int64 }
+
+func (e bodyTooLargeError) Error() string {
+	return fmt.Sprintf("%v: raise Sender.MaxBody or the MaxBody option, which is %d bytes", errBodyTooLarge, e.limit)
+}
+
+func (bodyTooLargeError) Unwrap() error { return errBodyTooLarge }
 
 // idError explains why a request has no usable event ID or idempotency key. It contains the name of a header, field or
 // parameter but never its value, so it is safe to send to the client.
@@ -87,7 +97,11 @@ func writeProblem(w http.ResponseWriter, err error, inFlightStatus int) int {
 
 // describeError returns the status and the explanation that a client receives for err. The first match wins.
 func describeError(err error, inFlightStatus int) (status int, detail string) {
-	var invalidID idError
+	var (
+		invalidID  idError
+		invalidKey *idempotency.InvalidKeyError
+		tooLarge   bodyTooLargeError
+	)
 	switch {
 	case errors.Is(err, idempotency.ErrInFlight):
 		return inFlightStatus, "A request with this idempotency key is still being processed. Retry later."
@@ -107,6 +121,8 @@ func describeError(err error, inFlightStatus int) (status int, detail string) {
 		return http.StatusUnprocessableEntity, "This idempotency key was already used with a different request."
 	case errors.Is(err, idempotency.ErrInvalidKey) && errors.As(err, &invalidID):
 		return http.StatusBadRequest, invalidID.sentence()
+	case errors.As(err, &invalidKey):
+		return http.StatusBadRequest, "The event ID or idempotency key " + invalidKey.Reason + "."
 	case errors.Is(err, idempotency.ErrInvalidKey):
 		return http.StatusBadRequest, "The event ID or the Idempotency-Key header is missing, too long or malformed."
 	case errors.Is(err, ErrSignature):
@@ -117,8 +133,9 @@ func describeError(err error, inFlightStatus int) (status int, detail string) {
 		return http.StatusInternalServerError, "The request body was already read by other code on the server, which must restore it."
 	case errors.Is(err, errBodyTimeout):
 		return http.StatusServiceUnavailable, "The server timed out reading the request body."
-	case errors.Is(err, errBodyTooLarge):
-		return http.StatusRequestEntityTooLarge, "The request body is too large. The limit is Sender.MaxBody or webhook.MaxBody."
+	case errors.As(err, &tooLarge):
+		return http.StatusRequestEntityTooLarge,
+			fmt.Sprintf("The request body is too large. The limit is %d bytes, from Sender.MaxBody or webhook.MaxBody.", tooLarge.limit)
 	}
 	return http.StatusInternalServerError, ""
 }

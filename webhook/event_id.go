@@ -34,7 +34,8 @@ import (
 // Sender.Handshake is set, a verified GET without an ID does too, and logs a warning. To deduplicate callbacks that
 // have their ID in the URL, set Sender.RequestID.
 //
-// The handler keeps running if the provider stops waiting, and the next delivery receives the stored response.
+// The handler keeps running if the provider stops waiting, and the next delivery receives the stored response. Only
+// a handler that streams, by flushing repeatedly or calling CloseNotify, is cancelled and rolled back 30 seconds later.
 // Transient database failures are retried only until the handler starts, because it runs at most once per request. For
 // a provider that never redelivers, such as GitHub, use [Handler].
 //
@@ -140,6 +141,6 @@ func (h *eventHandler) serveHandshake(w http.ResponseWriter, r *http.Request) {
 }
 
 func (h *eventHandler) warnUnprotected(r *http.Request) {
-	h.db.Logger.Warn(r.Context(), "webhook: %s %s: a request for source %q has no event ID and is not deduplicated: "+
-		"set Sender.RequestID if it is an event, or Sender.Handshake if it is not", r.Method, r.URL.EscapedPath(), h.sender.Source)
+	h.db.Logger.Warn(r.Context(), "%s: a request for source %q has no event ID and is not deduplicated: "+
+		"set Sender.RequestID if it is an event, or Sender.Handshake if it is not", logPrefix(r), h.sender.Source)
 }

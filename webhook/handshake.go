@@ -44,10 +44,8 @@ func (s Sender) looksLikeHandshake(r *http.Request, body []byte) bool {
 		return true
 	case hasChallenge(r) && hasOnlyHandshakeParameters(query):
 		return true
-	case hasChallenge(r) || r.Method != http.MethodGet:
-		return s.isUnrelatedToEvents(r, query)
 	}
-	return false
+	return s.isUnrelatedToEvents(r, query)
 }
 
 // hasChallenge reports whether a query parameter or a header has the name of a challenge.
@@ -85,7 +83,8 @@ func (s Sender) carriesID(r *http.Request) bool {
 }
 
 // isUnrelatedToEvents reports whether a query is safe to treat as the application's own, as in ?tenant=7: the sender
-// does not look at URLs, its events are JSON bodies, and no parameter has the name of their ID field.
+// does not look at URLs, its IDs come from a header or a JSON body, and no parameter has the name of their ID field.
+// A sender of forms does not qualify, because r.FormValue reads the query too.
 func (s Sender) isUnrelatedToEvents(r *http.Request, query url.Values) bool {
 	if s.VerifyRequest != nil || s.RequestID != nil {
 		return false
@@ -93,7 +92,8 @@ func (s Sender) isUnrelatedToEvents(r *http.Request, query url.Values) bool {
 	_, err := s.probeID(r, nil)
 	var syntax *json.SyntaxError
 	expectsJSON := errors.Is(err, ErrBody) || errors.As(err, &syntax)
-	if !expectsJSON {
+	lacksIDHeader := errors.As(err, new(idError)) // Without a body, only the functions that read headers return one.
+	if !expectsJSON && !lacksIDHeader {
 		return false
 	}
 	fields := make(map[string]string, len(query))

@@ -19,6 +19,15 @@ var unstoredHeaders = []string{
 
 func equalHeaders(a, b http.Header) bool { return maps.EqualFunc(a, b, slices.Equal) }
 
+// equalExceptCookies ignores cookies, which a session library may set without writing a response.
+func equalExceptCookies(a, b http.Header) bool {
+	a = maps.Clone(a)
+	b = maps.Clone(b)
+	a.Del("Set-Cookie")
+	b.Del("Set-Cookie")
+	return equalHeaders(a, b)
+}
+
 // declaredTrailers returns the names listed in the Trailer header. Those fields are sent after the body.
 func declaredTrailers(header http.Header) []string {
 	var names []string
@@ -74,9 +83,15 @@ func decodeLatin1(text string) string {
 	return string(runes)
 }
 
+// maxDoubledBytes limits the work of undoubleHeader. It leaves room for several copies of the longest valid ID.
+const maxDoubledBytes = 8 * maxIDBytes
+
 // undoubleHeader returns the original value of a header whose identical lines a proxy may have joined with commas. The
 // original may contain commas itself: "a,b, a,b" becomes "a,b".
 func undoubleHeader(value string) string {
+	if len(value) > maxDoubledBytes {
+		return value
+	}
 	parts := strings.Split(value, ",")
 	period := 1
 	for !repeatsEvery(parts, period) {

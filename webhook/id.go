@@ -4,7 +4,11 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"strings"
 )
+
+// maxIDBytes is the limit that [idempotency.Do] has for an event ID.
+const maxIDBytes = 1024
 
 // idFunc extracts an ID from a request. It has the signature of Sender.ID.
 type idFunc = func(header http.Header, body []byte) (string, error)
@@ -31,6 +35,9 @@ func FieldID(name string) func(http.Header, []byte) (string, error) {
 		}
 		var text string
 		if err := json.Unmarshal(fields[name], &text); err == nil && text != "" {
+			if lostCharacters(fields[name], text) {
+				return "", idError(fmt.Sprintf("the field %q of the body is not valid UTF-8", name))
+			}
 			return text, nil
 		}
 		var number json.Number
@@ -39,6 +46,15 @@ func FieldID(name string) func(http.Header, []byte) (string, error) {
 		}
 		return "", idError(fmt.Sprintf("the field %q of the body is missing, empty, or not a string or number", name))
 	}
+}
+
+// lostCharacters reports whether decoding a JSON string replaced invalid bytes or unpaired surrogates with U+FFFD.
+// Different IDs would then have the same key.
+func lostCharacters(encoded json.RawMessage, decoded string) bool {
+	const replacement = "\uFFFD"
+	literal := strings.Count(string(encoded), replacement)
+	escaped := strings.Count(strings.ToLower(string(encoded)), `\ufffd`)
+	return strings.Count(decoded, replacement) > literal+escaped
 }
 
 // QueryID returns a function for Sender.RequestID that takes the ID from a query parameter. A missing, empty or

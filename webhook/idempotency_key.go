@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"strconv"
 	"strings"
+	"sync/atomic"
 
 	"gorm.io/gorm"
 
@@ -13,30 +14,54 @@ import (
 )
 
 const (
-	// keyHeader is the request header that carries a client's idempotency key.
+	// keyHeader is the request header that carries a client's idempotency key, unless KeyHeader names another.
 	keyHeader = "Idempotency-Key"
 
 	// apiSource is the source under which IdempotencyKey stores its keys.
 	apiSource = "http"
 
-	// maxNamespaceBytes leaves room for the client's key within the 1,024 bytes that an ID may have.
+	// maxNamespaceBytes leaves room for the client's key within maxIDBytes.
 	maxNamespaceBytes = 512
 )
+
+// usualKeyHeaders are the names under which clients commonly send a key.
+var usualKeyHeaders = []string{keyHeader, "X-" + keyHeader}
 
 // Option configures [IdempotencyKey].
 type Option func(*settings)
 
 type settings struct {
+	header   string
 	optional bool
 	maxBody  int64
+
+	// warnedOfSpelling is true once a key under another name has been logged. It belongs to the option Optional, because
+	// router adapters create the middleware for each request.
+	warnedOfSpelling *atomic.Bool
 
 	// commit is a pointer to keep the struct comparable.
 	commit *CommitRule
 }
 
 // Optional passes requests without an Idempotency-Key header to the handler, without deduplication. By default they are
-// rejected with 400.
-func Optional() Option { return func(s *settings) { s.optional = true } }
+// rejected with 400. It logs one warning if such a request has a key under another usual name, such as
+// X-Idempotency-Key: see [KeyHeader].
+func Optional() Option {
+	warned := new(atomic.Bool)
+	return func(s *settings) {
+		s.optional = true
+		s.warnedOfSpelling = warned
+	}
+}
+
+// KeyHeader reads the key from the named request header instead of Idempotency-Key. The name is not part of the stored
+// key, so existing keys remain valid. KeyHeader panics if name is not a valid header name.
+func KeyHeader(name string) Option {
+	if name == "" || strings.ContainsFunc(name, invalidInHeaderName) {
+		panic(fmt.Sprintf(`webhook: KeyHeader: invalid header name %q: pass a name such as "X-Idempotency-Key"`, name))
+	}
+	return func(s *settings) { s.header = name }
+}
 
 // MaxBody limits the size of a request body, in bytes. The default is 1 MiB.
 func MaxBody(limit int64) Option { return func(s *settings) { s.maxBody = limit } }
@@ -61,9 +86,13 @@ func MaxBody(limit int64) Option { return func(s *settings) { s.maxBody = limit 
 //   - A response below 500 commits the handler's writes and is stored.
 //   - 401, 403, 408, 425 and 429 roll back and release the key, so that a retry with a new token does not receive the
 //     old rejection.
-//   - A 5xx response, a panic or a client disconnect rolls back. A retry runs the handler.
+//   - A 5xx response or a panic rolls back. A retry runs the handler.
 //   - A failed gRPC, gRPC-Web or Connect streaming call is rolled back, although its HTTP status is 200.
 //   - [CommitIf] replaces the first two rules.
+//
+// If the client disconnects or times out, a handler that has started gets 30 more seconds, and its response is stored
+// for the retry. After that, its context ends and it is rolled back. A deadline of the request's context, such as that
+// of http.TimeoutHandler, and Config.HandlerTimeout apply without this delay.
 //
 // The first response and each replay have the headers, trailers and length that the client would get without the
 // middleware. Cookies set by the handler are not replayed, because they may be session cookies.
@@ -76,7 +105,8 @@ func MaxBody(limit int64) Option { return func(s *settings) { s.maxBody = limit 
 // owner returns a stable identifier of the caller, such as a customer ID. Keys are scoped to their owner, method and
 // path, so that one caller never receives another's response. Do not use an access token, because it changes, and make
 // sure that an admin and a customer get different identifiers. Install the middleware after authentication, next to the
-// handler. A request whose owner is "" is rejected with 401.
+// handler. A request whose owner is "" is rejected with 401. A key can have at least 511 bytes, and up to about 1,000 if
+// the path and the owner are short.
 //
 // The middleware's own error responses are those of [Error]. IdempotencyKey panics if db does not have the plugin or
 // owner is nil.
@@ -85,7 +115,7 @@ func IdempotencyKey(db *gorm.DB, owner func(*http.Request) string, opts ...Optio
 		panic("webhook: IdempotencyKey: owner is nil: pass a function that returns the ID of the authenticated caller")
 	}
 	e := newAPIEndpoint(db)
-	s := settings{commit: new(CommitRule)}
+	s := settings{header: keyHeader, commit: new(CommitRule)}
 	for _, opt := range opts {
 		opt(&s)
 	}
@@ -109,9 +139,13 @@ type keyHandler struct {
 }
 
 func (h *keyHandler) serveRequest(w http.ResponseWriter, r *http.Request) {
-	lines := r.Header.Values(keyHeader)
-	optedOut := len(lines) == 0 && h.settings.optional
-	if !isMutating(r.Method) || optedOut {
+	if !isMutating(r.Method) {
+		h.next.ServeHTTP(w, r)
+		return
+	}
+	lines := r.Header.Values(h.settings.header)
+	if len(lines) == 0 && h.settings.optional {
+		h.warnOfOtherSpelling(r)
 		h.next.ServeHTTP(w, r)
 		return
 	}
@@ -123,21 +157,32 @@ func (h *keyHandler) serveRequest(w http.ResponseWriter, r *http.Request) {
 	h.serve(w, r, d)
 }
 
-// readDelivery reads a request whose Idempotency-Key header has the given lines.
+// warnOfOtherSpelling logs, once, that a request without the key's header has a key under another name.
+func (h *keyHandler) warnOfOtherSpelling(r *http.Request) {
+	for _, name := range usualKeyHeaders {
+		if r.Header.Get(name) == "" || h.settings.warnedOfSpelling.Swap(true) {
+			continue
+		}
+		h.db.Logger.Warn(r.Context(), "%s: the request is not deduplicated, because it has the header %s instead of %s: "+
+			"change the client, or pass webhook.KeyHeader(%q)", logPrefix(r), name, h.settings.header, name)
+	}
+}
+
+// readDelivery reads a request whose key header has the given lines.
 func (h *keyHandler) readDelivery(w http.ResponseWriter, r *http.Request, lines []string) (delivery, error) {
 	owner := h.owner(r)
 	if owner == "" {
 		return delivery{}, errNoOwner
 	}
-	key, err := parseKey(lines)
+	namespace := keyNamespace(r, owner)
+	key, err := parseKey(h.settings.header, lines, maxIDBytes-len(namespace+" "))
 	if err != nil {
-		return delivery{}, err
+		return delivery{}, fmt.Errorf("%w: %w", idempotency.ErrInvalidKey, err)
 	}
 	body, err := readBody(w, r, h.settings.maxBody)
 	if err != nil {
 		return delivery{}, err
 	}
-	namespace := keyNamespace(r, owner)
 	return delivery{
 		source:    apiSource,
 		id:        namespace + " " + key,
@@ -158,15 +203,19 @@ func keyNamespace(r *http.Request, owner string) string {
 	return namespace
 }
 
-// parseKey returns the key in an Idempotency-Key header. It accepts a quoted string, as the IETF draft specifies, and
-// an unquoted one, as most clients send. A proxy may have joined identical lines into one.
-func parseKey(lines []string) (string, error) {
-	if err := requireOneValue(keyHeader+" header", lines); err != nil {
-		return "", fmt.Errorf("%w: %w", idempotency.ErrInvalidKey, err)
+// parseKey returns the key in the lines of the named header, if it has at most limit bytes. It accepts a quoted string,
+// as the IETF draft specifies, and an unquoted one, as most clients send. A proxy may have joined identical lines into
+// one.
+func parseKey(name string, lines []string, limit int) (string, error) {
+	if err := requireOneValue(name+" header", lines); err != nil {
+		return "", err
 	}
 	key := unquoteKey(undoubleHeader(lines[0]))
 	if key == "" {
-		return "", fmt.Errorf("%w: %w", idempotency.ErrInvalidKey, idError("the "+keyHeader+" header is empty"))
+		return "", idError("the " + name + " header is empty")
+	}
+	if len(key) > limit {
+		return "", idError(fmt.Sprintf("the %s header is too long: %d bytes, and the limit for this request is %d", name, len(key), limit))
 	}
 	return key, nil
 }

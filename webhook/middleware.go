@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"sync"
 	"time"
 
 	"gorm.io/gorm"
@@ -64,18 +65,19 @@ type exchange struct {
 	response *recorder
 
 	// cancel cancels the handler's context. It is nil if the handler has not run.
-	cancel context.CancelFunc
+	cancel context.CancelCauseFunc
 }
 
 // runHandler calls the handler inside the delivery's transaction. An error rolls the transaction back.
 func (x *exchange) runHandler(tx *gorm.DB) error {
-	x.response = newRecorder(x.w, x.handler.responseLimit())
-	defer x.response.close()
-
 	state := newHandlerState(x.handler, x.r)
 	defer state.returned.Store(true)
 
-	inner := x.handlerRequest(tx.Statement.Context, state)
+	ctx := x.handlerContext(tx.Statement.Context, state)
+	x.response = newRecorder(ctx, x.w, x.handler.responseLimit(), state.limitStream)
+	defer x.response.close()
+
+	inner := x.handlerRequest(ctx, state)
 	defer removeUploads(inner) // The server cleans up only the original request.
 
 	x.handler.next.ServeHTTP(x.response, inner)
@@ -84,46 +86,62 @@ func (x *exchange) runHandler(tx *gorm.DB) error {
 	if err := x.checkRouter(state); err != nil {
 		return err
 	}
-	if err := x.verdict(tx.Statement.Context, state); err != nil {
+	if err := x.verdict(ctx, state); err != nil {
 		return err
 	}
 	return x.response.store(tx)
 }
 
-// handlerRequest returns the copy of the request that the handler receives. Its context is derived from txCtx, which
-// routes the handler's statements to the transaction.
-func (x *exchange) handlerRequest(txCtx context.Context, state *handlerState) *http.Request {
+// handlerContext returns the handler's context. It is derived from txCtx, which routes the handler's statements to the
+// transaction.
+func (x *exchange) handlerContext(txCtx context.Context, state *handlerState) context.Context {
 	x.cancelHandlerContext() // Only the latest run's context stays usable.
-	ctx, cancel := context.WithCancel(withHandlerState(txCtx, x.delivery, state))
+	ctx, cancel := context.WithCancelCause(withHandlerState(txCtx, x.delivery, state))
 	x.cancel = cancel
 
+	// A webhook's transaction outlasts its client indefinitely, but a stream may end only when the client leaves.
+	request := x.r.Context()
+	state.limitStream = sync.OnceFunc(func() {
+		cancelAfterGrace(request, ctx, cancel)
+		if enclosing := enclosingHandler(request); enclosing != nil {
+			enclosing.limitStream()
+		}
+	})
+	return ctx
+}
+
+// handlerRequest returns the copy of the request that the handler receives.
+func (x *exchange) handlerRequest(ctx context.Context, state *handlerState) *http.Request {
 	inner := x.r.Clone(context.WithValue(ctx, runKey{state: state}, true))
 	inner.Body = io.NopCloser(bytes.NewReader(x.delivery.body))
 	limitRPCCompression(inner.Header)
+	extendRPCTimeout(inner.Header)
 	return inner
 }
 
 func (x *exchange) cancelHandlerContext() {
 	if x.cancel != nil {
-		x.cancel()
+		x.cancel(nil)
 	}
 }
 
 // verdict returns nil if the handler's response commits the transaction, and otherwise the reason for rolling back.
-func (x *exchange) verdict(txCtx context.Context, state *handlerState) error {
-	// A truncated body cannot be checked, and must not be sent as a success.
-	if x.response.tooLarge && x.response.status < http.StatusMultipleChoices {
-		return idempotency.ErrResponseTooLarge
+func (x *exchange) verdict(ctx context.Context, state *handlerState) error {
+	if errors.Is(context.Cause(ctx), errClientLeft) {
+		return errClientLeft
+	}
+	if x.response.writeErr != nil { // A truncated body must not be checked, stored or sent.
+		return x.response.writeErr
 	}
 	failed, err := rpcFailed(x.r.Header, x.response)
 	if err != nil {
 		return err
 	}
 	if !failed && state.rules.accept(x.response, x.handler.commitsByDefault) {
-		return nil
+		return ctx.Err() // A handler whose context has ended may have cut its response short.
 	}
 	// An http.Handler cannot return its error. Include a transient database failure, if there was one, for the log.
-	if err := idempotency.TransientError(txCtx, nil); err != nil {
+	if err := idempotency.TransientError(ctx, nil); err != nil {
 		return fmt.Errorf("%w: %w", errRolledBack, err)
 	}
 	return errRolledBack

@@ -12,7 +12,7 @@ import (
 // A request can pass through a middleware more than once, for example if it wraps both the router and a route. The
 // outermost call claims the key. Inner calls find its handlerState in the context, and forward the request.
 
-// inDeliveryKey is the context key that marks the context of any handler run by a middleware.
+// inDeliveryKey is the context key for the *handlerState of the innermost handler that a middleware runs.
 type inDeliveryKey struct{}
 
 // handlerStateKey is the context key for the *handlerState of one delivery.
@@ -27,6 +27,9 @@ type handlerState struct {
 	visits sync.Map
 
 	rules commitRules
+
+	// limitStream makes the handler's context end a grace period after the client has left. It may be called repeatedly.
+	limitStream func()
 
 	// returned is true once the handler no longer holds the key. Its context may still be in use.
 	returned atomic.Bool
@@ -49,8 +52,14 @@ func newHandlerState(h *wrappedHandler, r *http.Request) *handlerState {
 
 // withHandlerState marks ctx as belonging to the handler of d.
 func withHandlerState(ctx context.Context, d delivery, state *handlerState) context.Context {
-	ctx = context.WithValue(ctx, inDeliveryKey{}, true)
+	ctx = context.WithValue(ctx, inDeliveryKey{}, state)
 	return context.WithValue(ctx, handlerStateKey{source: d.source, id: d.id}, state)
+}
+
+// enclosingHandler returns the state of the handler that ctx belongs to, for any delivery, or nil if there is none.
+func enclosingHandler(ctx context.Context) *handlerState {
+	state, _ := ctx.Value(inDeliveryKey{}).(*handlerState)
+	return state
 }
 
 // enclosingState returns the state of the enclosing call that holds the key of d, or nil if there is none.

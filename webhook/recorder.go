@@ -2,6 +2,7 @@ package webhook
 
 import (
 	"bytes"
+	"context"
 	"fmt"
 	"maps"
 	"net/http"
@@ -21,6 +22,12 @@ type recorder struct {
 	// w is the underlying writer, which receives the response after the transaction.
 	w http.ResponseWriter
 
+	// ctx is the handler's context.
+	ctx context.Context
+
+	// onStream is called when the handler turns out to stream: it flushes repeatedly, or calls CloseNotify.
+	onStream func()
+
 	// outer is a copy of the headers that outer middleware had set on w before the handler ran.
 	outer http.Header
 
@@ -30,14 +37,18 @@ type recorder struct {
 	// ginOrEcho is true if w belongs to gin or Echo.
 	ginOrEcho bool
 
-	// header is the map that the handler modifies. It starts as a copy of outer.
-	header http.Header
-
-	// limit is the maximum size of the body, in bytes.
+	// limit is the maximum size of a stored body, in bytes.
 	limit int
 
 	// mu guards the fields below.
 	mu sync.Mutex
+
+	// header is the map that the handler modifies. While the handler runs it is the map of w, because other code may
+	// have kept w, as session libraries do. Afterwards it is a copy.
+	header http.Header
+
+	// headerUsed is true once Header has been called.
+	headerUsed bool
 
 	// status is 0 until the handler writes a status or a body.
 	status int
@@ -47,8 +58,14 @@ type recorder struct {
 
 	body bytes.Buffer
 
-	// tooLarge is true if a write was dropped because it exceeded limit.
-	tooLarge bool
+	// writeErr is the error of the first write that was dropped.
+	writeErr error
+
+	// flushed is true once the handler has flushed.
+	flushed bool
+
+	// closeNotify is the channel of CloseNotify. It is nil until the first call.
+	closeNotify chan bool
 
 	// closed is true once the handler has returned or panicked. Later writes are not recorded.
 	closed bool
@@ -63,23 +80,30 @@ type recorder struct {
 	passThrough bool
 }
 
-func newRecorder(w http.ResponseWriter, limit int) *recorder {
-	outer := w.Header().Clone()
-	if outer == nil {
-		outer = http.Header{}
+func newRecorder(ctx context.Context, w http.ResponseWriter, limit int, onStream func()) *recorder {
+	header := w.Header()
+	if header == nil {
+		header = http.Header{}
 	}
 	return &recorder{
 		w:             w,
-		outer:         outer,
+		ctx:           ctx,
+		onStream:      onStream,
+		outer:         header.Clone(),
 		startedBefore: responseStarted(w),
 		ginOrEcho:     isGinOrEcho(w),
-		header:        outer.Clone(),
+		header:        header,
 		limit:         limit,
 	}
 }
 
 // Header implements http.ResponseWriter.
-func (rec *recorder) Header() http.Header { return rec.header }
+func (rec *recorder) Header() http.Header {
+	rec.mu.Lock()
+	defer rec.mu.Unlock()
+	rec.headerUsed = true
+	return rec.header
+}
 
 // WriteHeader implements http.ResponseWriter.
 func (rec *recorder) WriteHeader(status int) {
@@ -116,19 +140,60 @@ func (rec *recorder) Write(data []byte) (int, error) {
 		return 0, http.ErrHandlerTimeout
 	}
 	rec.freezeHeader()
-	if rec.body.Len()+len(data) > rec.limit {
-		rec.tooLarge = true
-		return 0, idempotency.ErrResponseTooLarge
+	if rec.writeErr == nil {
+		rec.writeErr = rec.checkWrite(len(data))
+	}
+	if rec.writeErr != nil {
+		return 0, rec.writeErr
 	}
 	return rec.body.Write(data)
 }
 
-// Flush implements http.Flusher, for handlers that require one. Nothing is sent before the commit.
-func (rec *recorder) Flush() { rec.WriteHeader(http.StatusOK) }
+// checkWrite returns an error if the body cannot grow by size bytes. The caller must hold mu.
+func (rec *recorder) checkWrite(size int) error {
+	limit := maxResponseBytes // Other responses than a success may be sent without being stored.
+	if isSuccess(rec.status) {
+		if err := rec.ctx.Err(); err != nil {
+			return err
+		}
+		limit = rec.limit
+	}
+	if rec.body.Len()+size > limit {
+		return idempotency.ErrResponseTooLarge
+	}
+	return nil
+}
 
-// CloseNotify implements http.CloseNotifier, without which gin's Stream panics. The channel never receives a value,
-// because a buffered response has no connection to lose.
-func (rec *recorder) CloseNotify() <-chan bool { return make(chan bool) }
+// Flush implements http.Flusher, for handlers that require one. Nothing is sent before the commit.
+func (rec *recorder) Flush() { _ = rec.FlushError() }
+
+// FlushError is Flush for http.ResponseController. It fails once the handler's context has ended.
+func (rec *recorder) FlushError() error {
+	rec.WriteHeader(http.StatusOK)
+	rec.mu.Lock()
+	defer rec.mu.Unlock()
+	if rec.flushed { // A single flush may only acknowledge a webhook, before slow work.
+		rec.onStream()
+	}
+	rec.flushed = true
+	return rec.ctx.Err()
+}
+
+// CloseNotify implements http.CloseNotifier, which gin's Stream uses. The channel receives a value when the handler's
+// context ends. The delivery can then no longer commit.
+func (rec *recorder) CloseNotify() <-chan bool {
+	rec.mu.Lock()
+	defer rec.mu.Unlock()
+	if rec.closeNotify == nil {
+		rec.onStream()
+		rec.closeNotify = make(chan bool, 1)
+		context.AfterFunc(rec.ctx, func() {
+			rec.closeNotify <- true
+			close(rec.closeNotify)
+		})
+	}
+	return rec.closeNotify
+}
 
 // SetReadDeadline supports http.ResponseController, as do SetWriteDeadline and EnableFullDuplex. The recorder has no
 // Unwrap method, because that would expose Hijack too.
@@ -160,7 +225,9 @@ func (rec *recorder) freezeHeader() {
 func (rec *recorder) finish() {
 	rec.mu.Lock()
 	defer rec.mu.Unlock()
-	rec.touched = rec.status != 0 || !equalHeaders(rec.header, rec.outer)
+	rec.restoreOuterHeader()
+	changedHeader := rec.headerUsed && !equalHeaders(rec.header, rec.outer)
+	rec.touched = rec.status != 0 || changedHeader
 	rec.closed = true
 	rec.freezeHeader()
 	rec.collectTrailers()
@@ -173,6 +240,15 @@ func (rec *recorder) finish() {
 		}
 	}
 	sanitizeHeader(rec.sent)
+}
+
+// restoreOuterHeader takes the handler's headers off the underlying writer, whose response may yet be an error or a
+// replay. The caller must hold mu.
+func (rec *recorder) restoreOuterHeader() {
+	shared := rec.header
+	rec.header = shared.Clone()
+	clear(shared)
+	maps.Copy(shared, rec.outer.Clone())
 }
 
 // collectTrailers copies the trailers into sent, and declares all of them in its Trailer header. The caller must hold
@@ -210,6 +286,9 @@ func (rec *recorder) close() {
 	rec.mu.Lock()
 	defer rec.mu.Unlock()
 	panicked := !rec.closed
+	if panicked {
+		rec.restoreOuterHeader()
+	}
 	rec.passThrough = panicked && rec.ginOrEcho
 	rec.closed = true
 }
@@ -217,9 +296,6 @@ func (rec *recorder) close() {
 // store saves the response in the handler's transaction. It includes only the headers that the handler changed, and
 // none of unstoredHeaders.
 func (rec *recorder) store(tx *gorm.DB) error {
-	if rec.tooLarge {
-		return idempotency.ErrResponseTooLarge
-	}
 	header := rec.sent.Clone()
 	maps.DeleteFunc(header, func(name string, values []string) bool {
 		outerValues, ok := rec.outer[name]

@@ -18,16 +18,11 @@ const (
 	firstRetryDelay = 50 * time.Millisecond
 )
 
-// withoutRetry processes a delivery in a single attempt, which ctx can cancel at any point.
-func withoutRetry(ctx context.Context, db *gorm.DB, d delivery, handle txFunc) (*idempotency.Result, error) {
-	return d.do(db.WithContext(ctx), handle)
-}
-
 // withRetry processes a delivery, and retries it after transient database failures until ctx is done or retryTimeout
 // expires.
 func withRetry(ctx context.Context, db *gorm.DB, d delivery, handle txFunc) (*idempotency.Result, error) {
 	deadline := time.Now().Add(retryTimeout)
-	joined := ctx.Value(inDeliveryKey{}) != nil // A delivery inside another's transaction cannot be retried.
+	joined := enclosingHandler(ctx) != nil // A delivery inside another's transaction cannot be retried.
 	for retries := 0; ; retries++ {
 		last := d.attempt(ctx, db, handle)
 		if last.err == nil {

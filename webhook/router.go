@@ -49,9 +49,7 @@ func (x *exchange) rollBack(state *handlerState, failure *handlerFailure) {
 	if failure.writtenStatus == noResponse {
 		maps.Copy(x.w.Header(), x.response.sent)
 	}
-	if !x.response.tooLarge { // That is reported as the cause, which requires the handler's own status.
-		x.response.status = failure.routerStatus
-	}
+	x.response.status = failure.routerStatus
 	x.w = discardWriter{header: http.Header{}}
 }
 
@@ -105,7 +103,7 @@ func (rec *recorder) bypassed() bool {
 	if responseStarted(rec.w) && !rec.startedBefore {
 		return true
 	}
-	return !rec.touched && !equalHeaders(rec.w.Header(), rec.outer)
+	return !rec.touched && !equalExceptCookies(rec.header, rec.outer)
 }
 
 // leftToRouter reports whether the handler wrote nothing, and its router may still respond with the handler's error.

@@ -11,7 +11,9 @@ import (
 	"io"
 	"net/http"
 	"slices"
+	"strconv"
 	"strings"
+	"time"
 )
 
 // gRPC, gRPC-Web and Connect streams respond 200 to a failed call. The outcome is in a trailer or in the last frame.
@@ -58,6 +60,43 @@ func limitRPCCompression(request http.Header) {
 			request.Set(name, "gzip")
 		}
 	}
+}
+
+// grpcTimeoutUnits are the suffixes of the Grpc-Timeout header.
+var grpcTimeoutUnits = map[string]time.Duration{
+	"H": time.Hour, "M": time.Minute, "S": time.Second, "m": time.Millisecond, "u": time.Microsecond, "n": time.Nanosecond,
+}
+
+// extendRPCTimeout adds the grace period to the timeout that an RPC client has sent. The handler's RPC library turns it
+// into a deadline, which would cancel the handler as soon as the client gives up.
+func extendRPCTimeout(request http.Header) {
+	if extended, ok := extendTimeout(request.Get("Connect-Timeout-Ms"), time.Millisecond); ok {
+		request.Set("Connect-Timeout-Ms", extended)
+	}
+	for suffix, unit := range grpcTimeoutUnits {
+		digits, hasUnit := strings.CutSuffix(request.Get("Grpc-Timeout"), suffix)
+		if !hasUnit {
+			continue
+		}
+		if extended, ok := extendTimeout(digits, unit); ok {
+			request.Set("Grpc-Timeout", extended+"m")
+		}
+		return
+	}
+}
+
+// maxExtendedTimeout keeps an extended timeout within the eight digits that gRPC allows.
+const maxExtendedTimeout = 24 * time.Hour
+
+// extendTimeout returns a number of units plus the grace period, in milliseconds. ok is false if digits is not a number,
+// or exceeds maxExtendedTimeout.
+func extendTimeout(digits string, unit time.Duration) (milliseconds string, ok bool) {
+	count, err := strconv.ParseInt(digits, 10, 64)
+	if err != nil || count < 0 || count > int64(maxExtendedTimeout/unit) {
+		return "", false
+	}
+	extended := time.Duration(count)*unit + gracePeriod
+	return strconv.FormatInt(extended.Milliseconds(), 10), true
 }
 
 // rpcFailed reports whether the response belongs to a failed call. It returns errRPCStatus if the outcome is unknown.

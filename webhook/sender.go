@@ -147,10 +147,11 @@ func (s Sender) verify(r *http.Request, body []byte) error {
 
 // signatureError wraps the error of a failed verification in ErrSignature.
 func signatureError(r *http.Request, body []byte, err error) error {
+	err = fmt.Errorf("%w: %.500w", ErrSignature, err) // A verifier's error may quote a header of any length.
 	if len(body) == 0 && isMutating(r.Method) {
-		err = fmt.Errorf("%w; the request body is empty, or was already read by other code", err)
+		return fmt.Errorf("%w; the request body is empty, or was already read by other code", err)
 	}
-	return fmt.Errorf("%w: %w", ErrSignature, err)
+	return err
 }
 
 // eventID calls RequestID if it is set, and ID otherwise.

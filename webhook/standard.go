@@ -10,7 +10,7 @@ import (
 
 // StandardWebhooks returns the preset for any provider that follows the Standard Webhooks specification. It accepts the
 // specification's header names and those of Svix, such as Svix-Id. source names the provider. Pass each secret as the
-// provider shows it, with or without the whsec_ prefix. During a rotation, pass the new secret first.
+// provider shows it, with or without its prefix whsec_ or v1,whsec_. During a rotation, pass the new secret first.
 //
 // The preset responds to endpoint verification requests, which have the Webhook-Challenge header. They are not treated
 // as events.
@@ -42,6 +42,7 @@ func StandardWebhooks(source string, secrets ...string) Sender {
 
 // standardKey decodes a secret. It panics if the secret is invalid. name is the result of secretName.
 func standardKey(name, secret string) *standardwebhooks.Webhook {
+	secret = strings.TrimPrefix(secret, "v1,") // Supabase shows the signature's version too.
 	if strings.HasPrefix(secret, "whpk_") {
 		panic(name + " is a public key (whpk_), and asymmetric signatures are not supported: use a signing secret (whsec_)")
 	}

@@ -118,3 +118,13 @@ func (s suiteContext) Stream(r io.Reader) error {
 	err := s.c.Stream(http.StatusOK, "text/plain", r)
 	return errors.Join(err, http.NewResponseController(s.c.Response()).Flush())
 }
+
+func (s suiteContext) StreamUntilStopped(pause func()) error {
+	for {
+		if _, err := io.WriteString(s.c.Response(), "event\n"); err != nil {
+			return nil //nolint:nilerr // The end of a stream is not a failure.
+		}
+		_ = http.NewResponseController(s.c.Response()).Flush()
+		pause()
+	}
+}

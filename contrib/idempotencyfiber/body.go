@@ -7,6 +7,7 @@ import (
 	"maps"
 	"mime/multipart"
 	"slices"
+	"sync"
 
 	"github.com/gofiber/fiber/v3"
 )
@@ -24,6 +25,10 @@ type requestBody struct {
 
 	// drained is true once the body has been read to its end.
 	drained bool
+
+	// form is the output of encoder, which encodes a parsed form only as far as it is read. It is nil for other bodies.
+	form    *io.PipeReader
+	encoder sync.WaitGroup
 }
 
 func (b *requestBody) Read(p []byte) (int, error) {
@@ -55,7 +60,18 @@ func (b *requestBody) open() (io.Reader, error) {
 	if err != nil {
 		return nil, err
 	}
-	return encodeForm(form, boundary)
+	reader, writer := io.Pipe()
+	b.form = reader
+	b.encoder.Go(func() { writer.CloseWithError(encodeForm(writer, form, boundary)) })
+	return reader, nil
+}
+
+// release stops reading from the request, which Fiber will reuse.
+func (b *requestBody) release() {
+	if b.form != nil {
+		_ = b.form.Close()
+		b.encoder.Wait()
+	}
 }
 
 // restoreStream gives the handler a new stream if the middleware has consumed the request's.
@@ -71,27 +87,26 @@ func (b *requestBody) hasUnreadStream() bool {
 }
 
 // encodeForm encodes a form with its fields, and then its files, sorted by name. Stored digests depend on this order.
-func encodeForm(form *multipart.Form, boundary string) (io.Reader, error) {
-	var encoded bytes.Buffer
-	writer := multipart.NewWriter(&encoded)
+func encodeForm(w io.Writer, form *multipart.Form, boundary string) error {
+	writer := multipart.NewWriter(w)
 	if err := writer.SetBoundary(boundary); err != nil {
-		return nil, err
+		return err
 	}
 	for _, name := range slices.Sorted(maps.Keys(form.Value)) {
 		for _, value := range form.Value[name] {
 			if err := writer.WriteField(name, value); err != nil {
-				return nil, err
+				return err
 			}
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(form.File)) {
 		for _, file := range form.File[name] {
 			if err := encodeFile(writer, file); err != nil {
-				return nil, err
+				return err
 			}
 		}
 	}
-	return &encoded, writer.Close()
+	return writer.Close()
 }
 
 func encodeFile(writer *multipart.Writer, file *multipart.FileHeader) error {

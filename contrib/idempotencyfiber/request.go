@@ -1,6 +1,7 @@
 package idempotencyfiber
 
 import (
+	"context"
 	"io"
 	"net/http"
 	"net/url"
@@ -13,7 +14,7 @@ const unknownLength = -1
 
 // newRequest returns c's request for the middleware. All strings are copies: Fiber reuses a request's memory, while an
 // event ID can outlive the request in Config.Observe or among waiting duplicates.
-func newRequest(c fiber.Ctx, body io.Reader) *http.Request {
+func newRequest(ctx context.Context, c fiber.Ctx, body io.Reader) *http.Request {
 	source := c.Request()
 	request := &http.Request{
 		Method:        string(source.Header.Method()),
@@ -39,5 +40,5 @@ func newRequest(c fiber.Ctx, body io.Reader) *http.Request {
 	if err != nil { // Fiber accepts more than net/url does, such as a stray "%".
 		request.URL = &url.URL{Path: string(source.URI().PathOriginal()), RawQuery: string(source.URI().QueryString())}
 	}
-	return request.WithContext(c.Context())
+	return request.WithContext(ctx)
 }

@@ -1,6 +1,7 @@
 package idempotencyfiber
 
 import (
+	"context"
 	"errors"
 	"maps"
 	"net/http"
@@ -13,7 +14,11 @@ import (
 // serve runs the rest of c's handlers inside protect, and returns their error.
 func serve(c fiber.Ctx, protect func(http.Handler) http.Handler) error {
 	body := &requestBody{c: c}
-	request := newRequest(c, body)
+	defer body.release()
+	ctx, cancel := context.WithCancel(c.Context())
+	defer cancel()
+	client := &clientWatcher{c: c, onLeave: cancel}
+	request := newRequest(ctx, c, body)
 	response := &responseBuffer{header: responseHeader(c)}
 	var err error
 	protect(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -22,21 +27,23 @@ func serve(c fiber.Ctx, protect func(http.Handler) http.Handler) error {
 			err = c.Next()
 			return
 		}
-		err = runInTransaction(c, w, r)
+		err = runInTransaction(c, w, r, client)
 	})).ServeHTTP(response, request)
 
-	if response.status == 0 { // The response is up to the handler or the error handler.
-		return err
+	responded := response.status != 0 // Otherwise the response is up to the handler or the error handler.
+	if responded {
+		response.copyTo(c)
 	}
-	response.copyTo(c)
-	if body.hasUnreadStream() { // The rest of the body must not be parsed as the connection's next request.
+	// The rest of a request must not be parsed as the connection's next one.
+	leftUnread := responded && body.hasUnreadStream()
+	if leftUnread || client.tookConnection {
 		c.Response().SetConnectionClose()
 	}
 	return err
 }
 
 // runInTransaction runs the rest of c's handlers with the middleware's context, and copies their response to w.
-func runInTransaction(c fiber.Ctx, w http.ResponseWriter, r *http.Request) error {
+func runInTransaction(c fiber.Ctx, w http.ResponseWriter, r *http.Request, client *clientWatcher) error {
 	outerContext := c.Context()
 	outerHeader := w.Header().Clone()
 	succeeded := false
@@ -60,7 +67,11 @@ func runInTransaction(c fiber.Ctx, w http.ResponseWriter, r *http.Request) error
 		webhook.Rollback(w, statusOf(err))
 		return err
 	}
-	if err := record(c, w); err != nil {
+	if dropped(c) {
+		webhook.Rollback(w, http.StatusInternalServerError)
+		return nil
+	}
+	if err := record(c, w, client); err != nil {
 		setResponseHeader(c, outerHeader) // They describe a body that could not be read or stored.
 		webhook.Rollback(w, statusOf(err))
 		return err
@@ -75,11 +86,27 @@ func timedOut(c fiber.Ctx) bool {
 }
 
 // record copies c's response to w. It reads a file or a stream to its end.
-func record(c fiber.Ctx, w http.ResponseWriter) error {
+func record(c fiber.Ctx, w http.ResponseWriter, client *clientWatcher) error {
 	clear(w.Header())
 	maps.Copy(w.Header(), responseHeader(c))
 	w.WriteHeader(c.Response().StatusCode())
-	return c.Response().BodyWriteTo(w)
+	if !c.Response().IsBodyStream() {
+		return c.Response().BodyWriteTo(w)
+	}
+	stop := client.watch()
+	defer stop()
+	return c.Response().BodyWriteTo(flushingWriter{w: w})
+}
+
+// flushingWriter flushes after each write, which is how the middleware recognizes a stream.
+type flushingWriter struct{ w http.ResponseWriter }
+
+func (f flushingWriter) Write(data []byte) (int, error) {
+	n, err := f.w.Write(data)
+	if err != nil {
+		return n, err
+	}
+	return n, http.NewResponseController(f.w).Flush()
 }
 
 // discardSuccess removes any sign of success from the response of a handler that has failed. Headers that were set

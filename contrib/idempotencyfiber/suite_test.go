@@ -1,6 +1,7 @@
 package idempotencyfiber_test
 
 import (
+	"bufio"
 	"context"
 	"errors"
 	"io"
@@ -127,4 +128,16 @@ func (s suiteContext) FormFile(name string) (io.ReadCloser, error) {
 		return nil, err
 	}
 	return file.Open()
+}
+
+func (s suiteContext) StreamUntilStopped(pause func()) error {
+	return s.c.SendStreamWriter(func(w *bufio.Writer) {
+		for {
+			_, _ = w.WriteString("event\n")
+			if w.Flush() != nil {
+				return
+			}
+			pause()
+		}
+	})
 }

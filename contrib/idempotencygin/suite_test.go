@@ -151,3 +151,12 @@ func (s suiteContext) Stream(r io.Reader) (err error) {
 	})
 	return err
 }
+
+func (s suiteContext) StreamUntilStopped(pause func()) error {
+	s.c.Stream(func(w io.Writer) bool {
+		_, _ = io.WriteString(w, "event\n")
+		pause()
+		return true
+	})
+	return nil
+}

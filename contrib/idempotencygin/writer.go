@@ -60,10 +60,22 @@ func (w *responseWriter) Write(data []byte) (int, error) {
 func (w *responseWriter) WriteString(text string) (int, error) { return w.Write([]byte(text)) }
 
 // Flush fixes the status. Nothing is sent before the commit.
-func (w *responseWriter) Flush() { w.WriteHeaderNow() }
+func (w *responseWriter) Flush() { _ = w.FlushError() }
 
-// CloseNotify returns a channel that never receives, so that c.Stream does not store a truncated response.
-func (*responseWriter) CloseNotify() <-chan bool { return make(chan bool) }
+// FlushError is Flush for http.ResponseController. It fails once the handler's context has ended.
+func (w *responseWriter) FlushError() error {
+	w.WriteHeaderNow()
+	return http.NewResponseController(w.buffer).Flush()
+}
+
+// CloseNotify ends c.Stream when the handler's context ends. The middleware then rolls back.
+func (w *responseWriter) CloseNotify() <-chan bool {
+	notifier, ok := w.buffer.(interface{ CloseNotify() <-chan bool })
+	if !ok {
+		return nil
+	}
+	return notifier.CloseNotify()
+}
 
 func (*responseWriter) Pusher() http.Pusher { return nil }
 

@@ -2,7 +2,6 @@ package webhook_test
 
 import (
 	"bufio"
-	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -106,7 +105,6 @@ func TestUnusualResponseWriterUse(t *testing.T) {
 		db := open(t)
 		const form = "--a\r\nContent-Disposition: form-data; name=f; filename=f\r\n\r\ntext\r\n--a--\r\n"
 		var handler http.Handler
-		var disconnect context.CancelFunc
 		var file string
 		var late sync.WaitGroup
 		for _, c := range []struct {
@@ -154,14 +152,6 @@ func TestUnusualResponseWriterUse(t *testing.T) {
 				want: "200 ab",
 			},
 			{name: "aborts", handle: func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }, want: "none"},
-			{
-				name: "loses its client",
-				handle: func(_ http.ResponseWriter, r *http.Request) {
-					disconnect()
-					<-r.Context().Done()
-				},
-				want: "none",
-			},
 			{
 				name: "is wrapped twice",
 				handle: func(w http.ResponseWriter, r *http.Request) {
@@ -235,9 +225,7 @@ func TestUnusualResponseWriterUse(t *testing.T) {
 				server.StartTLS()
 				committed := c.want[0] == '2'
 				for _, replayed := range []bool{false, committed} {
-					var ctx context.Context
-					ctx, disconnect = context.WithCancel(t.Context())
-					r, _ := http.NewRequestWithContext(ctx, http.MethodPost, server.URL+"/"+protocol+"/%C3%A9/%2F", strings.NewReader(form+"compressed"))
+					r, _ := http.NewRequest(http.MethodPost, server.URL+"/"+protocol+"/%C3%A9/%2F", strings.NewReader(form+"compressed"))
 					r.Header = http.Header{"Idempotency-Key": {c.name + ` "é`}, "Content-Encoding": {"gzip"}, "Content-Type": {"multipart/form-data; boundary=a"}}
 					got := "none"
 					header := http.Header{}
@@ -246,9 +234,6 @@ func TestUnusualResponseWriterUse(t *testing.T) {
 						got = fmt.Sprint(response.StatusCode, " ", strings.TrimSpace(string(body)))
 						header = response.Header
 					}
-					if ctx.Err() != nil && strings.HasPrefix(got, "500 ") { // It can arrive while the client is closing its connection.
-						got = "none"
-					}
 					wantReplayed := ""
 					if replayed {
 						wantReplayed = "true"
@@ -256,7 +241,6 @@ func TestUnusualResponseWriterUse(t *testing.T) {
 					if got != c.want || header.Get("Idempotent-Replayed") != wantReplayed {
 						t.Errorf("%s, %s: got %q with headers %v, want %q with Idempotent-Replayed %q", c.name, protocol, got, header, c.want, wantReplayed)
 					}
-					disconnect()
 				}
 				server.Close()
 				var rows int64

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"net/url"
 	"strings"
 	"testing"
 
@@ -27,6 +28,10 @@ func TestOnlyHandshakesBypassVerification(t *testing.T) {
 		"hash": {Verify: verify, ID: func(_ http.Header, body []byte) (string, error) {
 			return fmt.Sprintf("%x", sha256.Sum256(body)), nil
 		}},
+		"form": {Verify: verify, ID: func(_ http.Header, body []byte) (string, error) {
+			form, err := url.ParseQuery(string(body))
+			return form.Get("id"), err
+		}},
 		"panics": {Verify: verify, ID: func(_ http.Header, body []byte) (string, error) { return string(body[0]), nil }},
 		"declared": {ID: webhook.FieldID("id"), Verify: verify, Handshake: func(r *http.Request) bool {
 			return r.URL.Query().Has("hello")
@@ -44,13 +49,15 @@ func TestOnlyHandshakesBypassVerification(t *testing.T) {
 			{sender: "json", method: "GET", target: "/?tenant=7&challenge=1", status: 200},
 			{sender: "json", method: "GET", target: "/?tenant=7", header: "X-Okta-Verification-Challenge", status: 200},
 			{sender: "header", method: "GET", target: "/?hub.mode=subscribe&hub.challenge=1&hub.verify_token=t", status: 200},
+			{sender: "header", method: "GET", target: "/?tenant=7&hub.mode=subscribe&hub.challenge=42", status: 200},
+			{sender: "header", method: "GET", target: "/?probe=1", status: 200},
+			{sender: "json", method: "GET", target: "/?code=1&state=2", status: 200},
 			{sender: "url", method: "GET", target: "/?echostr=1&signature=s&timestamp=1&nonce=n", status: 200},
 			{sender: "hash", method: "GET", target: "/?crc_token=1&nonce=n", status: 200},
 			{sender: "panics", method: "GET", target: "/?verify=1", status: 200},
 			{sender: "declared", method: "GET", target: "/?hello=1&tenant=7", status: 200},
 			{sender: "declared", method: "POST", target: "/?hello=1", status: 200},
 
-			{sender: "json", method: "GET", target: "/?order=7", status: 401},
 			{sender: "json", method: "HEAD", target: "/?id=7", status: 401},
 			{sender: "json", method: "GET", target: "/?id=7&challenge=1", status: 401},
 			{sender: "json", method: "GET", target: "/?id=7;paid=1", status: 401},
@@ -60,7 +67,10 @@ func TestOnlyHandshakesBypassVerification(t *testing.T) {
 			{sender: "json", method: "POST", target: "/?challenge=1", status: 401},
 			{sender: "json", method: "GET", target: "/", body: strings.Repeat(" ", 1<<20+1), status: 413},
 			{sender: "header", method: "GET", target: "/", header: "Id", status: 401},
-			{sender: "header", method: "GET", target: "/?order=7&challenge=1", status: 401},
+			{sender: "header", method: "GET", target: "/?tenant=7&challenge=1", header: "Id", status: 401},
+			{sender: "header", method: "POST", target: "/?tenant=7&challenge=1", status: 401},
+			{sender: "form", method: "GET", target: "/?order=7&challenge=1", status: 401},
+			{sender: "form", method: "GET", target: "/?order=7", status: 401},
 			{sender: "url", method: "GET", target: "/?order=7&challenge=1", status: 401},
 			{sender: "url", method: "HEAD", target: "/?order=7", status: 401},
 			{sender: "query", method: "GET", target: "/?nonce=7&challenge=1", status: 401},

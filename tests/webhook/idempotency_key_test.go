@@ -153,3 +153,35 @@ func TestStoredDigestAppliesAfterConfigChange(t *testing.T) {
 		}
 	})
 }
+
+func TestKeyHeader(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, logs := logged(open(t))
+		send(byKey(db)(doNothing), http.MethodPost, "/", "", "Idempotency-Key", "1")
+
+		renamed := webhook.IdempotencyKey(db, sameOwner, webhook.KeyHeader("request-key"))(doNothing)
+		if w := send(renamed, http.MethodPost, "/", "", "Request-Key", "1"); w.Header().Get("Idempotent-Replayed") != "true" {
+			t.Errorf("got %d %v, want a replay of the key that was stored under the default name", w.Code, w.Header())
+		}
+		if w := send(renamed, http.MethodPost, "/", ""); !strings.Contains(w.Body.String(), "request-key header is missing") {
+			t.Errorf("got %d %q, want the header's name", w.Code, w.Body)
+		}
+		if recovered(func() { webhook.KeyHeader("Request-Key:") }) == nil {
+			t.Error("an invalid name was accepted")
+		}
+
+		for configured, sent := range map[string]string{"Idempotency-Key": "X-Idempotency-Key", "X-Idempotency-Key": "Idempotency-Key"} {
+			logs.Reset()
+			optional := webhook.IdempotencyKey(db, sameOwner, webhook.Optional(), webhook.KeyHeader(configured))(doNothing)
+			send(optional, http.MethodPost, "/", "")
+			send(optional, http.MethodGet, "/", "", sent, "private")
+			early := logs.String()
+			send(optional, http.MethodPost, "/", "", sent, "private")
+			send(optional, http.MethodPost, "/", "", sent, "private")
+			if early != "" || strings.Count(logs.String(), `KeyHeader("`+sent+`")`) != 1 || strings.Contains(logs.String(), "private") {
+				t.Errorf("%s: got the log %q, want one warning without the key", sent, logs)
+			}
+		}
+	})
+}

@@ -516,3 +516,14 @@ func TestTwilioLargeFormAllocations(t *testing.T) {
 		t.Errorf("allocated %d bytes for a form of %d, want at most %d", allocated, len(form), limit)
 	}
 }
+
+// Supabase shows its secrets in this form.
+func TestStandardSecretMayHaveAVersion(t *testing.T) {
+	t.Parallel()
+	challenge := http.Header{"Webhook-Challenge": {"1"}}
+	got := webhook.StandardWebhooks("supabase", "v1,"+secret).Reply(challenge, nil)
+	want := webhook.StandardWebhooks("supabase", secret).Reply(challenge, nil)
+	if fmt.Sprint(got.Header) != fmt.Sprint(want.Header) {
+		t.Errorf("got the signature %v, want %v", got.Header, want.Header)
+	}
+}

@@ -79,12 +79,14 @@ func TestAPILogsFailuresButNotDisconnects(t *testing.T) {
 		for _, disconnects := range []bool{true, false} {
 			ctx, cancel := context.WithCancel(t.Context())
 			defer cancel()
+			if disconnects {
+				cancel()
+			}
 			r := httptest.NewRequest(http.MethodPost, "/", http.NoBody).WithContext(ctx)
 			r.Header.Set("Idempotency-Key", "1")
 			webhook.IdempotencyKey(db, sameOwner)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 				if disconnects {
-					cancel()
-					return
+					t.Error("the handler started after its client had left")
 				}
 				_, _ = w.Write(make([]byte, 2<<20)) // This exceeds the limit for stored responses.
 			})).ServeHTTP(httptest.NewRecorder(), r)

@@ -3,6 +3,7 @@ package routersuite
 import (
 	"bytes"
 	"compress/gzip"
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -13,6 +14,9 @@ import (
 	"strings"
 	"sync"
 	"testing/iotest"
+
+	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/webhook"
@@ -26,6 +30,8 @@ var tests = map[string]func(*fixture){
 	"bad requests":       testBadRequests,
 	"in flight":          testInFlight,
 	"pass-through":       testPassThrough,
+	"key header":         testKeyHeader,
+	"client leaves":      testClientLeaves,
 	"responses":          testResponses,
 	"headers":            testHeaders,
 	"compression":        testCompression,
@@ -158,6 +164,68 @@ func testPassThrough(f *fixture) {
 				f.t.Errorf("got status %d and %d bytes, want %d bytes", got.status, len(got.body), len(large))
 			}
 			f.expectCounts(2, 2)
+		})
+	}
+}
+
+func testKeyHeader(f *fixture) {
+	otherSpelling := request{header: map[string]string{"Idempotency-Key": "", "X-Idempotency-Key": f.t.Name()}}
+	f.run("configured", func(f *fixture) {
+		f.start(f.createOrder, Guard{Options: []webhook.Option{webhook.KeyHeader("X-Idempotency-Key")}})
+		f.sendTwice(otherSpelling, http.StatusCreated)
+		f.expectStatus(f.send(request{}), http.StatusBadRequest)
+		f.expectCounts(1, 1)
+	})
+	f.run("ignored", func(f *fixture) {
+		warnings := &warningCounter{Interface: logger.Discard, topic: "KeyHeader"}
+		f.db = f.db.Session(&gorm.Session{Logger: warnings})
+		f.start(f.createOrder, Guard{Options: []webhook.Option{webhook.Optional()}})
+		f.send(otherSpelling)
+		f.send(otherSpelling)
+		if got := warnings.count.Load(); got != 1 {
+			f.t.Errorf("got %d warnings, want 1", got)
+		}
+	})
+}
+
+// The client gives up while the handler runs. Its retry receives that handler's response.
+func testClientLeaves(f *fixture) {
+	ctx, leave := context.WithCancel(f.t.Context())
+	defer leave()
+	left := make(chan struct{})
+	f.start(func(c Context) error {
+		leave()
+		<-left
+		return f.createOrder(c)
+	}, byKey)
+	_, err := do(f.client, f.newRequest(request{}).WithContext(ctx))
+	close(left)
+	if err == nil {
+		f.t.Fatal("the cancelled request got a response")
+	}
+	f.awaitLog()
+
+	retry := f.send(request{})
+	f.expectStatus(retry, http.StatusCreated)
+	f.expectHeader(retry, "Idempotent-Replayed", "true")
+	f.expectCounts(1, 1)
+}
+
+// A stream that would never end by itself stops when the handler's context ends, and nothing of it is stored.
+func testEndlessStream(f *fixture) {
+	for name, guard := range guards {
+		f.run(name, func(f *fixture) {
+			f.start(func(c Context) error {
+				f.db.WithContext(c.RequestContext()).Create(&order{Test: f.t.Name()}) // The timeout may come first.
+				ctx := c.RequestContext()
+				return c.StreamUntilStopped(func() { <-ctx.Done() })
+			}, guard)
+			for range 2 {
+				got := f.send(request{})
+				f.expectStatus(got, http.StatusInternalServerError)
+				f.expectHeader(got, "Idempotent-Replayed")
+			}
+			f.expectCounts(2, 0)
 		})
 	}
 }

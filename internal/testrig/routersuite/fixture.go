@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
@@ -145,12 +146,34 @@ func (f *fixture) send(r request) response {
 	if err != nil {
 		f.t.Fatal(err)
 	}
+	got.logged = f.awaitLog()
+	return got
+}
+
+// awaitLog waits until the application has logged a request.
+func (f *fixture) awaitLog() LogEntry {
+	f.t.Helper()
 	select {
-	case got.logged = <-f.log:
+	case entry := <-f.log:
+		return entry
 	case <-time.After(waitTimeout):
 		f.t.Fatal("the outer middleware did not log the request")
+		return LogEntry{}
 	}
-	return got
+}
+
+// warningCounter is a logger that counts the warnings that mention a topic.
+type warningCounter struct {
+	logger.Interface
+
+	topic string
+	count atomic.Int64
+}
+
+func (l *warningCounter) Warn(_ context.Context, format string, _ ...any) {
+	if strings.Contains(format, l.topic) {
+		l.count.Add(1)
+	}
 }
 
 func (f *fixture) newRequest(r request) *http.Request {

@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"testing"
+	"time"
 
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
@@ -101,6 +102,10 @@ type Context interface { //nolint:interfacebloat // It covers what handlers do w
 
 	// Stream responds with 200 and the content of r, and flushes if the router can.
 	Stream(r io.Reader) error
+
+	// StreamUntilStopped writes and flushes events until the router reports that it should stop. It calls pause between
+	// them.
+	StreamUntilStopped(pause func()) error
 }
 
 // Run tests an adapter.
@@ -114,6 +119,10 @@ func Run(t *testing.T, router Router) {
 		}
 		t.Run("router's context", func(t *testing.T) {
 			testOwnContext(&fixture{t: t, db: Open(t, idempotency.Config{}, &order{}), router: router})
+		})
+		t.Run("endless stream", func(t *testing.T) {
+			limited := Open(t, idempotency.Config{HandlerTimeout: 100 * time.Millisecond, MaxResponseBytes: -1}, &order{})
+			testEndlessStream(&fixture{t: t, db: limited, router: router})
 		})
 		t.Run("stress", func(t *testing.T) { testStress(t, router) })
 	})

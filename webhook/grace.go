@@ -1,0 +1,86 @@
+package webhook
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+)
+
+// gracePeriod is how long a handler may continue after its client has left. A client that times out will retry, and a
+// rollback would make that retry repeat the handler's external side effects.
+const gracePeriod = 30 * time.Second
+
+// withGrace processes a delivery in a single attempt. The deadline of ctx applies throughout. Its cancellation applies
+// immediately until the handler starts, and after gracePeriod from then on.
+func withGrace(ctx context.Context, db *gorm.DB, d delivery, handle txFunc) (*idempotency.Result, error) {
+	joined := enclosingHandler(ctx) != nil // Its context already includes a grace period.
+	if joined || ctx.Err() != nil {
+		return d.do(db.WithContext(ctx), handle)
+	}
+	limited, release := withDeadlineOnly(ctx)
+	defer release()
+	work, cancel := context.WithCancelCause(limited)
+	defer cancel(nil)
+	detach := context.AfterFunc(ctx, func() {
+		if !deadlinePassed(ctx) { // Otherwise work ends by itself, with the right error.
+			cancel(nil)
+		}
+	})
+	defer detach()
+
+	return d.do(db.WithContext(work), func(tx *gorm.DB) error {
+		if !detach() {
+			return ctx.Err()
+		}
+		cancelAfterGrace(ctx, work, cancel)
+		err := handle(tx)
+		if deadlinePassed(ctx) {
+			<-work.Done() // Its timer may be behind that of ctx.
+		}
+		return err
+	})
+}
+
+// withDeadlineOnly returns a context that has the values and the deadline of ctx, but is not cancelled with it.
+func withDeadlineOnly(ctx context.Context) (context.Context, context.CancelFunc) {
+	detached := context.WithoutCancel(ctx)
+	if deadline, limited := ctx.Deadline(); limited {
+		return context.WithDeadline(detached, deadline)
+	}
+	return detached, func() {}
+}
+
+func deadlinePassed(ctx context.Context) bool {
+	deadline, limited := ctx.Deadline()
+	return limited && !time.Now().Before(deadline)
+}
+
+// cancelAfterGrace cancels work with errClientLeft if it is still running gracePeriod after request has ended. The
+// caller must eventually cancel work.
+func cancelAfterGrace(request, work context.Context, cancel context.CancelCauseFunc) {
+	stop := context.AfterFunc(request, func() {
+		select {
+		case <-time.After(gracePeriod):
+			cancel(errClientLeft)
+		case <-work.Done():
+		}
+	})
+	context.AfterFunc(work, func() { stop() })
+}
+
+// errClientLeft rolls back a delivery whose grace period has expired.
+var errClientLeft error = clientLeftError{}
+
+type clientLeftError struct{}
+
+func (e clientLeftError) Error() string { return "webhook: " + e.Reason() }
+
+// Reason returns the text shown in the list of failed events. See docs/troubleshooting.md.
+func (clientLeftError) Reason() string {
+	return fmt.Sprintf("the handler was still running %v after its client had left, so it was rolled back: "+
+		"move slow work to a background job", gracePeriod)
+}
