@@ -14,8 +14,8 @@ type Dialect interface {
 	ErrorClassifier
 
 	// IsUnavailable reports whether an error shows that the database cannot do any such work at the moment: it is
-	// unreachable, restarting, read-only or full, or other transactions hold the locks. Unlike IsTransient, it is false
-	// for errors that a statement's data or another service can cause.
+	// unreachable, restarting, read-only or full, it rejects the login, or other transactions hold the locks. Unlike
+	// IsTransient, it is false for errors that a statement's data or another service can cause.
 	IsUnavailable(err error) bool
 
 	// ErrorAbortsTx reports whether a failed statement aborts the transaction until it is rolled back to a savepoint.

@@ -9,6 +9,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
@@ -93,8 +94,11 @@ func (s *Scope) acquirePool() *sql.DB {
 func beginTx(ctx context.Context, pool *sql.DB, options *sql.TxOptions) (*sql.Tx, error) {
 	target, release := resolvePool(ctx, pool)
 	defer release()
-	readOnly := options != nil && options.ReadOnly
-	if target == pool || readOnly {
+	if target == pool {
+		tx, err := pool.BeginTx(ctx, options)
+		return tx, store.MarkBeginFailure(err)
+	}
+	if readOnly := options != nil && options.ReadOnly; readOnly {
 		return target.BeginTx(ctx, options)
 	}
 

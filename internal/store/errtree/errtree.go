@@ -6,6 +6,7 @@ import (
 	"io"
 	"net"
 	"net/url"
+	"reflect"
 	"slices"
 )
 
@@ -32,6 +33,13 @@ func Wrapped(err error) []error {
 		return []error{wrapper.Unwrap()}
 	}
 	return nil
+}
+
+// HasSentinel reports whether err is or wraps the result of errors.New(text). It finds the errors that a package does
+// not export, or that belong to a package which the library does not import.
+func HasSentinel(err error, text string) bool {
+	sentinelType := reflect.TypeOf(io.EOF)
+	return Any(err, func(err error) bool { return reflect.TypeOf(err) == sentinelType && err.Error() == text })
 }
 
 // HasNetworkError reports whether a connection was lost or refused. It cannot tell which service the connection was to.

@@ -58,7 +58,20 @@ const (
 	erGroupStopping        errorNumber = 3799
 	erIdleConnectionClosed errorNumber = 4031 // MySQL has closed the connection after wait_timeout.
 	erPrimaryChanging      errorNumber = 4094
+	erProxyHasNoServer     errorNumber = 9001 // ProxySQL found no server within its connect timeout.
 )
+
+// loginErrors reject a new connection. 1044 and 1049 are missing, because a statement that names a database gets them too.
+var loginErrors = []errorNumber{
+	1045, // ER_ACCESS_DENIED_ERROR
+	1129, // ER_HOST_IS_BLOCKED
+	1130, // ER_HOST_NOT_PRIVILEGED
+	1698, // ER_ACCESS_DENIED_NO_PASSWORD_ERROR
+	1820, // ER_MUST_CHANGE_PASSWORD
+	1862, // ER_MUST_CHANGE_PASSWORD_LOGIN
+	3118, // ER_ACCOUNT_HAS_BEEN_LOCKED on MySQL
+	4151, // ER_ACCOUNT_HAS_BEEN_LOCKED on MariaDB
+}
 
 // The beginnings of messages that carry an error of the storage engine. Their error numbers cover many causes.
 const (
@@ -79,7 +92,7 @@ func (Dialect) IsTxAborted(error) bool { return false }
 
 // IsTransient implements store.ErrorClassifier.
 func (d Dialect) IsTransient(err error) bool {
-	if errors.Is(err, driver.ErrBadConn) || errtree.Any(err, isInvalidConn) {
+	if errors.Is(err, driver.ErrBadConn) || isInvalidConn(err) {
 		return true
 	}
 	if !d.IsFromServer(err) {
@@ -89,7 +102,7 @@ func (d Dialect) IsTransient(err error) bool {
 		err,
 		erLockWaitTimeout, erLockNoWait, erRecordChanged,
 		erTooManyConnections, erUserConnectionLimit,
-		erServerShutdown, erConnectionKilled, erServerGone, erServerLost, erIdleConnectionClosed,
+		erServerShutdown, erConnectionKilled, erServerGone, erServerLost, erIdleConnectionClosed, erProxyHasNoServer,
 	)
 }
 
@@ -97,9 +110,10 @@ func (d Dialect) IsTransient(err error) bool {
 // statement that is sent while rows are open.
 func (d Dialect) IsUnavailable(err error) bool {
 	if d.IsFromServer(err) {
-		return d.IsTransient(err) || hasNumber(err, erDiskFull, erTableFull, erReadOnlyTransaction, erAccountLimit)
+		return d.IsTransient(err) || hasNumber(err, loginErrors...) ||
+			hasNumber(err, erDiskFull, erTableFull, erReadOnlyTransaction, erAccountLimit)
 	}
-	return errtree.HasDialError(err) || errtree.Any(err, isInvalidConn)
+	return store.IsBeginFailure(err) || errtree.HasDialError(err) || isInvalidConn(err)
 }
 
 // IsConflict reports whether the server rolled the transaction back in favour of a concurrent one: after a deadlock, or
@@ -246,9 +260,5 @@ func numberOf(err any) errorNumber {
 	return 0
 }
 
-// errInvalidConn is a copy of the driver's ErrInvalidConn, which has no type of its own.
-var errInvalidConn = errors.New("invalid connection")
-
-func isInvalidConn(err error) bool {
-	return reflect.TypeOf(err) == reflect.TypeOf(errInvalidConn) && err.Error() == errInvalidConn.Error()
-}
+// isInvalidConn finds the driver's ErrInvalidConn, which has no type of its own.
+func isInvalidConn(err error) bool { return errtree.HasSentinel(err, "invalid connection") }

@@ -39,9 +39,9 @@ func (d Dialect) IsTransient(err error) bool {
 		return true
 	}
 	if !d.IsFromServer(err) {
-		return errtree.HasNetworkError(err) || errtree.Any(err, isSafeToRetry)
+		return errtree.HasNetworkError(err) || errtree.Any(err, isSafeToRetry) || errtree.Any(err, isConnClosed)
 	}
-	return hasState(
+	return errtree.Any(err, isUpstreamFailure) || hasState(
 		err,
 		"08",    // connection_exception
 		"40",    // transaction_rollback
@@ -54,7 +54,7 @@ func (d Dialect) IsTransient(err error) bool {
 
 // IsUnavailable implements store.Dialect.
 func (Dialect) IsUnavailable(err error) bool {
-	if errtree.HasDialError(err) || errtree.Any(err, isConnectError) {
+	if store.IsBeginFailure(err) || errtree.HasDialError(err) || errtree.Any(err, isConnectionFailure) {
 		return true
 	}
 	return hasState(
@@ -70,9 +70,81 @@ func (Dialect) IsUnavailable(err error) bool {
 	)
 }
 
+// The functions from here to isConnClosed do not unwrap.
+
+// isConnectionFailure reports whether a connection could not be opened, or no longer leads to a server.
+func isConnectionFailure(err error) bool {
+	return isConnectError(err) || isLoginRejected(err) || isConnClosed(err) || isUpstreamFailure(err)
+}
+
+// isUpstreamFailure reports whether a pooler or a Citus coordinator cannot reach the server behind it.
+func isUpstreamFailure(err error) bool { return isPoolerFailure(err) || isWorkerLost(err) }
+
+// isLoginRejected recognizes the errors of a login as lib/pq returns them, and as a pooler passes them on. A statement
+// can have the same SQLSTATEs, but not the severity.
+func isLoginRejected(err error) bool {
+	return textField(err, "Severity") == "FATAL" && hasState(
+		err,
+		"28",    // invalid_authorization_specification
+		"3D000", // invalid_catalog_name
+		"42501", // insufficient_privilege
+		"55000", // the database does not accept connections
+	)
+}
+
+// isPoolerFailure reports whether a pooler has no server for its client. Poolers use one SQLSTATE for most of their
+// errors. PostgreSQL uses the same ones, but always names its source file.
+func isPoolerFailure(err error) bool {
+	fromPooler := textField(err, "Severity") == "FATAL" && textField(err, "File") == "" && hasState(
+		err,
+		"08P01", // PgBouncer
+		"58000", // PgCat
+		"XX000", // Supavisor
+	)
+	return fromPooler && !hasMessage(err, poolerStatementErrors)
+}
+
+// poolerStatementErrors begin the messages of a pooler that a statement or a slow handler can cause.
+var poolerStatementErrors = []string{
+	"query timeout",
+	"query_timeout",
+	"pool statement timeout",
+	"transaction timeout",
+	"idle transaction timeout",
+	"bad packet",
+	"server conn crashed",
+}
+
+// isWorkerLost reports whether Citus has lost a connection to a worker, for which it often has no SQLSTATE of its own.
+func isWorkerLost(err error) bool {
+	return SQLState(err) == "XX000" && hasMessage(err, lostWorkerErrors) // internal_error
+}
+
+// lostWorkerErrors begin the message of Citus, and those of libpq that it passes on.
+var lostWorkerErrors = []string{
+	"failure on connection marked as essential",
+	"server closed the connection unexpectedly",
+	"could not receive data from server",
+	"could not send data to server",
+	"no connection to the server",
+	"SSL connection has been closed unexpectedly",
+	"SSL SYSCALL error",
+}
+
+func hasMessage(err error, prefixes []string) bool {
+	message := textField(err, "Message")
+	return slices.ContainsFunc(prefixes, func(prefix string) bool { return strings.HasPrefix(message, prefix) })
+}
+
 // isConnectError reports whether pgx could not open a connection. It uses reflection because the library imports no
 // driver.
 func isConnectError(err error) bool { return reflect.TypeOf(err).String() == "*pgconn.ConnectError" }
+
+// isConnClosed reports whether pgx found its connection closed. Old versions have no exported value for that.
+func isConnClosed(err error) bool {
+	_, fromPgx := err.(store.PgxError) //nolint:errorlint // errtree does the unwrapping.
+	return fromPgx && err.Error() == "conn closed"
+}
 
 // isSafeToRetry reports whether pgx failed before it sent anything.
 func isSafeToRetry(err error) bool {
@@ -222,8 +294,7 @@ var conditionNames = map[string]string{
 	"57014": "query cancelled",
 }
 
-// objectNames returns the names of the constraint, table and column that an error is about. pgx and lib/pq store them
-// in struct fields, which are read by reflection because this package imports no driver.
+// objectNames returns the names of the constraint, table and column that an error is about.
 func objectNames(err error) (names string) {
 	var coded interface {
 		error
@@ -232,17 +303,27 @@ func objectNames(err error) (names string) {
 	if !errors.As(err, &coded) {
 		return ""
 	}
-	fields := reflect.Indirect(reflect.ValueOf(coded))
-	if fields.Kind() != reflect.Struct {
-		return ""
-	}
 	for _, kind := range []string{"Constraint", "Table", "Column"} {
 		for _, field := range []string{kind + "Name", kind} {
-			name := fields.FieldByName(field)
-			if name.Kind() == reflect.String && name.String() != "" {
-				names += ", " + strings.ToLower(kind) + " " + name.String()
+			if name := textField(coded, field); name != "" {
+				names += ", " + strings.ToLower(kind) + " " + name
 			}
 		}
 	}
 	return names
+}
+
+// textField returns an exported field of an error of pgx or lib/pq, or "". It uses reflection because this package
+// imports no driver.
+func textField(err error, name string) string {
+	_, coded := err.(interface{ SQLState() string }) //nolint:errorlint // A wrapper does not have the fields.
+	fields := reflect.Indirect(reflect.ValueOf(err))
+	if !coded || fields.Kind() != reflect.Struct {
+		return ""
+	}
+	field := fields.FieldByName(name)
+	if field.Kind() != reflect.String {
+		return ""
+	}
+	return field.String()
 }

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
@@ -41,7 +42,7 @@ func (d Dialect) IsTransient(err error) bool { return d.IsLockTimeout(err) }
 
 // IsUnavailable implements store.Dialect.
 func (d Dialect) IsUnavailable(err error) bool {
-	return d.IsLockTimeout(err) || hasCode(err, codeReadOnly, codeFull)
+	return store.IsBeginFailure(err) || d.IsLockTimeout(err) || hasCode(err, codeReadOnly, codeFull)
 }
 
 // IsLockTimeout implements store.ErrorClassifier.
