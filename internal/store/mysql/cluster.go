@@ -120,6 +120,27 @@ func (t clusterTx) Commit(key store.Key, response store.Response) error {
 	return err
 }
 
+// groupRejected reports whether a COMMIT that failed with commitErr has certainly not reached the group.
+//
+// A transaction that is too large gets the same error as one whose member leaves the group, which the other members may
+// still commit. It has not committed if a member that has caught up with the group lacks its key. A member that has left
+// does not catch up, but it is read-only.
+func (t *tx) groupRejected(key store.Key, commitErr error) bool {
+	if !t.cluster().IsGroup() || !hasNumber(recognize(commitErr), erReplicationHook) {
+		return false
+	}
+	var row *store.Row
+	var readOnly bool
+	err := t.readCluster(t.ctx, func(ctx context.Context, e store.Executor) (err error) {
+		row, err = t.store.keys.Find(ctx, e, key, OnlyCommitted(t.store.keys.Name))
+		if err != nil {
+			return err
+		}
+		return e.Query(ctx, func(rows *sql.Rows) error { return rows.Scan(&readOnly) }, "SELECT @@read_only")
+	})
+	return err == nil && row == nil && !readOnly
+}
+
 // catchUpTimeout limits the wait for a node to apply the commits of the others.
 const catchUpTimeout = 10 * time.Second
 
@@ -127,8 +148,9 @@ const catchUpTimeout = 10 * time.Second
 type causalReads struct{ variable, value string }
 
 var causalReadsOf = map[store.Cluster]causalReads{
-	store.Galera:            {variable: "wsrep_sync_wait", value: "1"},
-	store.MultiPrimaryGroup: {variable: "group_replication_consistency", value: "'BEFORE'"},
+	store.Galera:             {variable: "wsrep_sync_wait", value: "1"},
+	store.SinglePrimaryGroup: {variable: "group_replication_consistency", value: "'BEFORE'"},
+	store.MultiPrimaryGroup:  {variable: "group_replication_consistency", value: "'BEFORE'"},
 }
 
 func (c causalReads) enable() string {

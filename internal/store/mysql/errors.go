@@ -28,6 +28,7 @@ const (
 	erServerShutdown       errorNumber = 1053
 	erUnknownColumn        errorNumber = 1054
 	erDuplicateEntry       errorNumber = 1062
+	erUnknown              errorNumber = 1105
 	erTableFull            errorNumber = 1114
 	erNoSuchTable          errorNumber = 1146
 	erDuringCommit         errorNumber = 1180
@@ -46,7 +47,7 @@ const (
 	erServerLost           errorNumber = 2013
 	erMySQLQueryTimeout    errorNumber = 3024
 	erOfflineMode          errorNumber = 3032
-	erReplicationHook      errorNumber = 3100 // The member has left its group.
+	erReplicationHook      errorNumber = 3100 // The member has left its group, or the transaction is too large for it.
 	erGroupConflict        errorNumber = 3101 // Group Replication has found a conflict.
 	erLockNoWait           errorNumber = 3572
 	erGroupHoldTimeout     errorNumber = 3781 // This and the next two end a statement that waited for a new primary.
@@ -108,7 +109,13 @@ func (d Dialect) IsTransient(err error) bool {
 
 // IsUnavailable implements store.Dialect. It does not accept driver.ErrBadConn, which drivers also return for a
 // statement that is sent while rows are open.
+//
+// Nor does it accept erReplicationHook, which a transaction that is too large gets on every attempt. A member that has
+// left its group returns it once, and is then read-only.
 func (d Dialect) IsUnavailable(err error) bool {
+	if hasNumber(err, erReplicationHook) {
+		return false
+	}
 	if d.IsFromServer(err) {
 		return d.IsTransient(err) || hasNumber(err, loginErrors...) ||
 			hasNumber(err, erDiskFull, erTableFull, erReadOnlyTransaction, erAccountLimit)
@@ -174,6 +181,11 @@ func isConflict(err error) bool { return Dialect{}.IsConflict(recognize(err)) }
 // isContention reports whether an error is how the server reports that a key is taken. That is not logged as an error.
 func isContention(err error) bool { return isLocked(err) || isDuplicate(err) }
 
+// exceedsWritesetLimit reports whether Galera has rolled back a transaction that is larger than wsrep_max_ws_size.
+func exceedsWritesetLimit(err error) bool {
+	return hasNumber(err, erUnknown) && strings.Contains(err.Error(), "Maximum writeset size exceeded")
+}
+
 // commitError wraps the error of a COMMIT in store.ErrOutcomeUnknown, unless it proves that nothing was committed. The
 // errors of a node that leaves its cluster do not: the other nodes may have received the transaction.
 func commitError(err error) error {
@@ -181,6 +193,9 @@ func commitError(err error) error {
 		return nil
 	}
 	err = recognize(err)
+	if exceedsWritesetLimit(err) {
+		return fmt.Errorf("idempotency: commit: %w; write less in one transaction, or raise wsrep_max_ws_size", err)
+	}
 	rolledBack := isConflict(err) || hasNumber(err, erLockWaitTimeout) || isReadOnly(err)
 	if rolledBack {
 		return wrapError("commit", err)

@@ -51,6 +51,8 @@ func TestSinglePrimaryGroup(t *testing.T) {
 		assertDoctor(t, nodes[0], "group-replication-single-primary")
 		assertDoctor(t, nodes[1], "group-replication-single-primary", "replica")
 	})
+	c.run(t, "transaction too large", testTransactionTooLarge)
+	c.run(t, "member leaves during a commit", testMemberLeavesDuringCommit)
 	c.run(t, "primary switched", testPrimarySwitched)
 	c.run(t, "doctor outside the group", testDoctorOutsideGroup)
 }
@@ -64,6 +66,7 @@ func runWithManyWriters(t *testing.T, c cluster) {
 	c.run(t, "conflict on another row", testConflictOnAnotherRow)
 	c.run(t, "duplicates on all nodes", testDuplicatesOnAllNodes)
 	c.run(t, "WithBefore on a lagging node", testWithBeforeOnLaggingNode)
+	c.run(t, "transaction too large", testTransactionTooLarge)
 	c.run(t, "concurrent migrations", testConcurrentMigrations)
 	c.run(t, "concurrent sweepers", testConcurrentSweepers)
 }
