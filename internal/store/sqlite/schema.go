@@ -59,8 +59,18 @@ func (s *Store) CheckSchema(ctx context.Context, e store.Executor) error {
 	if err != nil {
 		return err
 	}
-	return sqlbase.ProblemsError(s.table, slices.DeleteFunc(problems, isHarmless))
+	problems = slices.DeleteFunc(problems, isHarmless)
+	if len(problems) == 1 && strings.HasPrefix(problems[0], "journal_mode") {
+		return journalError{problem: problems[0]}
+	}
+	return sqlbase.ProblemsError(s.table, problems)
 }
+
+// journalError is a store.ErrSchema without its text, which would blame the table.
+type journalError struct{ problem string }
+
+func (e journalError) Error() string { return "idempotency: SQLite's " + e.problem }
+func (journalError) Unwrap() error   { return store.ErrSchema }
 
 // ProblemsQuery yields one message for each reason that a table cannot be used. Its arguments are the table's name,
 // twice. It requires the type TEXT for the key, because a column of another type may treat "007" as "7".
