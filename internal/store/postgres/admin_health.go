@@ -27,7 +27,8 @@ func (admin) DetectsEarlyDeletion() bool { return true }
 func (a admin) Health(ctx context.Context, retention store.RetentionPolicy) (*store.HealthReport, error) {
 	return bounded(ctx, a.db, func(q store.Querier) (*store.HealthReport, error) {
 		h := health{q: q, table: a.table, retention: retention}
-		return store.RunHealthChecks(ctx, h.checkSchema, h.checkKeyAges, h.checkDistribution, h.checkLongHolder, h.checkIndexes, h.readActivity)
+		return store.RunHealthChecks(ctx, h.checkSchema, h.checkPrivileges, h.checkKeyAges, h.checkDistribution,
+			h.checkLongHolder, h.checkIndexes, h.readActivity)
 	})
 }
 

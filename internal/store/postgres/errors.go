@@ -180,10 +180,7 @@ func isConflict(err error) bool {
 
 func isLockTableFull(err error) bool { return SQLState(err) == "53200" } // out_of_memory
 
-// isLockStatusForbidden reports whether the role may not call pg_lock_status, whose name is the same in every language.
-func isLockStatusForbidden(err error) bool {
-	return SQLState(err) == "42501" && strings.Contains(err.Error(), "pg_lock_status") // insufficient_privilege
-}
+func isForbidden(err error) bool { return SQLState(err) == "42501" } // insufficient_privilege
 
 // isNotOneRow reports whether Statements.CompleteOne failed on purpose, because it did not change exactly one row.
 func isNotOneRow(err error) bool { return SQLState(err) == "22012" } // division_by_zero

@@ -120,7 +120,10 @@ func (s *Store) DeleteJoined(ctx context.Context, e store.Executor, params store
 
 // CheckSchema implements store.Store.
 func (s *Store) CheckSchema(ctx context.Context, e store.Executor) error {
-	return CheckSchema(ctx, e.Conn, s.table)
+	if err := CheckSchema(ctx, e.Conn, s.table); err != nil {
+		return err
+	}
+	return checkDeliveryFunctions(ctx, e.Conn, s.table)
 }
 
 // NewSweep implements store.Store.

@@ -1,0 +1,80 @@
+package postgres
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// Every role may execute the built-in functions by default, but shared servers often revoke some of them.
+
+// deliveryFunctions are called by Statements.Claim and Statements.Lookup, so no role can process events without them.
+var deliveryFunctions = []string{
+	"pg_try_advisory_xact_lock(bigint)",
+	"hashtextextended(text, bigint)",
+	"statement_timestamp()",
+	"timestamptz_send(timestamptz)",
+	"encode(bytea, text)",
+	"convert_to(text, name)",
+	"current_setting(text)",
+}
+
+// replayFunctions are called only by Statements.Peek, which an application may never need. The functions of a
+// reservation are not listed, because batches work without them.
+var replayFunctions = []string{"pg_try_advisory_xact_lock_shared(bigint)"}
+
+// grantQuery returns the statement that lets the role execute the functions in $2, or "" if it already may. A role that
+// may not insert keys is an operator's, and needs none of them.
+const grantQuery = `
+SELECT coalesce('GRANT EXECUTE ON FUNCTION ' || string_agg(signature, ', ') || ' TO ' || quote_ident(current_user), '')
+FROM unnest(string_to_array($2::text, ';')) AS signature
+WHERE NOT pg_catalog.has_function_privilege('pg_catalog.' || signature, 'EXECUTE')
+  AND pg_catalog.has_any_column_privilege(pg_catalog.to_regclass($1::text), 'INSERT')`
+
+func missingGrant(ctx context.Context, q store.Querier, table store.Table, functions []string) (string, error) {
+	var grant string
+	if err := forEachRow(ctx, q, scanInto(&grant), grantQuery, table.Quoted(), strings.Join(functions, ";")); err != nil {
+		return "", fmt.Errorf("read the role's privileges: %w", err)
+	}
+	return grant, nil
+}
+
+// checkDeliveryFunctions returns a *store.PrivilegeError if the role's deliveries would fail. It is not part of
+// [CheckSchema], because the role that runs the migrations needs none of these functions.
+func checkDeliveryFunctions(ctx context.Context, q store.Querier, table store.Table) error {
+	grant, err := missingGrant(ctx, q, table, deliveryFunctions)
+	if err != nil || grant == "" {
+		return err
+	}
+	return &store.PrivilegeError{Grant: grant}
+}
+
+// checkPrivileges reports the most severe consequence of revoked functions.
+func (h health) checkPrivileges(ctx context.Context, report *store.HealthReport) error {
+	for _, use := range []struct {
+		functions   []string
+		severity    store.Severity
+		consequence string
+	}{
+		{deliveryFunctions, store.Critical, "its deliveries fail"},
+		{replayFunctions, store.Warning, "Replay fails, and so do webhooks that look up an event's earlier ID"},
+	} {
+		grant, err := missingGrant(ctx, h.q, h.table, use.functions)
+		if err != nil {
+			return err
+		}
+		if grant == "" {
+			continue
+		}
+		report.Add(store.Finding{
+			Check:    "privileges",
+			Severity: use.severity,
+			Message:  "This role may not execute a built-in function, so " + use.consequence + ".",
+			Remedy:   "As a superuser, run: " + grant + ";",
+		})
+		return nil
+	}
+	return nil
+}
