@@ -61,7 +61,7 @@ var queueMutants = []mutant{
 	{
 		name:  "outage-of-joined-call-is-counted",
 		file:  "internal/store/postgres/errors.go",
-		old:   " || errtree.Any(err, isConnectError)",
+		old:   "isConnectError(err) || ",
 		new:   "",
 		pkg:   "tests",
 		tests: []string{"TestDecidePausesDuringAnOutage"},

@@ -313,7 +313,7 @@ func objectNames(err error) (names string) {
 // textField returns an exported field of an error of pgx or lib/pq, or "". It uses reflection because this package
 // imports no driver.
 func textField(err error, name string) string {
-	_, coded := err.(interface{ SQLState() string }) //nolint:errorlint // A wrapper does not have the fields.
+	_, coded := err.(interface{ SQLState() string }) // A wrapper does not have the fields.
 	fields := reflect.Indirect(reflect.ValueOf(err))
 	if !coded || fields.Kind() != reflect.Struct {
 		return ""
