@@ -11,8 +11,9 @@ import (
 	"gorm.io/gorm"
 )
 
-// errCopyPending fails a handler that has passed rows to a COPY without sending them.
-var errCopyPending = errors.New("idempotency: a COPY is still in progress; call its Exec without arguments before the handler returns")
+// errCopyPending fails a handler that may believe that a write has succeeded: see [Subtx.trackPending].
+var errCopyPending = errors.New("idempotency: a write failed and its Rows are still open, or a COPY is still in progress; " +
+	"close every Rows, and call a COPY's Exec without arguments, before the handler returns")
 
 // copyIn supports lib/pq's COPY, a prepared statement that is executed once per row and then once without arguments. It
 // buffers the rows until that last call, because the connection accepts no other statement during a COPY.
@@ -20,7 +21,7 @@ type copyIn struct {
 	stmt
 
 	rows [][]any
-	// markSent is the result of trackCopy. It is set when the first row is buffered.
+	// markSent is the result of trackPending. It is set when the first row is buffered.
 	markSent func()
 }
 
@@ -44,7 +45,7 @@ func (s *copyIn) ExecContext(ctx context.Context, args []driver.NamedValue) (dri
 		return s.flush(ctx)
 	}
 	if len(s.rows) == 0 {
-		s.markSent = s.conn.trackCopy()
+		s.markSent = cmp.Or(s.conn.begun, s.conn.subtx).trackPending()
 	}
 	s.rows = append(s.rows, sqlArgs(args))
 	return driver.RowsAffected(0), nil
@@ -79,11 +80,11 @@ func sendCopy(ctx context.Context, tx gorm.ConnPool, query string, rows [][]any)
 	return prepared.ExecContext(ctx)
 }
 
-// trackCopy makes the handler fail unless markSent is called or the COPY's transaction is rolled back.
-func (c *conn) trackCopy() (markSent func()) {
-	t := c.subtx.t
+// trackPending makes the handler fail unless resolve is called, or the work that s is doing now is rolled back.
+func (s *Subtx) trackPending() (resolve func()) {
+	t := s.t
 	t.pendingCopies.Add(1)
-	markSent = sync.OnceFunc(func() { t.pendingCopies.Add(-1) })
-	cmp.Or(c.begun, c.subtx).OnRollback(markSent)
-	return markSent
+	resolve = sync.OnceFunc(func() { t.pendingCopies.Add(-1) })
+	s.OnRollback(resolve)
+	return resolve
 }

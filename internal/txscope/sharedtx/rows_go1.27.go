@@ -53,7 +53,7 @@ func (r *rows) ScanColumn(ctx driver.ScanContext, index int, dest any) error {
 
 // scanRow scans the current row into dests where it can. It returns the values that the caller must still assign, with
 // nil for the other columns. A sql.Scanner is always left to the caller: it may use the database itself, so it must not
-// run while the connection is in use.
+// run while the connection is in use. So is sql.RawBytes, which would refer to memory that buffering overwrites.
 func (r *rows) scanRow() ([]*driver.Value, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -67,7 +67,8 @@ func (r *rows) scanRow() ([]*driver.Value, error) {
 	scanArgs := make([]any, len(r.dests))
 	for i, dest := range r.dests {
 		scanArgs[i] = dest
-		if _, ok := dest.(sql.Scanner); ok {
+		switch dest.(type) {
+		case sql.Scanner, *sql.RawBytes:
 			values[i] = new(driver.Value)
 			scanArgs[i] = (*any)(values[i])
 		}

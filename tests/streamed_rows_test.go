@@ -1,0 +1,316 @@
+package tests
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+// streamedQueries may write, and return one row for each of the numbers 1 to 5.
+type streamedQueries struct {
+	// succeeding writes five orders of the event "streamed".
+	succeeding string
+	// failing fails at its third row. By then it has written two such orders, except on SQLite, whose writes always
+	// precede the first row.
+	failing string
+}
+
+func openWithStreamedQueries(t *testing.T) (*gorm.DB, streamedQueries) {
+	t.Helper()
+	db := openDB(t, dbOptions{})
+	mustExec(t, db, "CREATE TABLE numbers (n int)")
+	mustExec(t, db, "INSERT INTO numbers VALUES (1), (2), (3), (4), (5)")
+	if testdb.Of(t).Has(testdb.SQLite) {
+		return db, streamedQueries{
+			succeeding: "INSERT INTO orders (event) SELECT 'streamed' FROM numbers RETURNING id",
+			failing:    "SELECT abs(-9223372036854775805 - n) + changes() * 0 FROM numbers",
+		}
+	}
+	const body = "BEGIN IF n = bad THEN %s; END IF; INSERT INTO orders (event) VALUES ('streamed'); RETURN n; END"
+	mustExec(t, db, fmt.Sprintf(perDatabase[string]{
+		postgres: "CREATE FUNCTION place(n int, bad int) RETURNS int LANGUAGE plpgsql AS $$ " + body + " $$",
+		mysql:    "CREATE FUNCTION place(n int, bad int) RETURNS int DETERMINISTIC " + body,
+	}.of(t), raiseStatement(t, perDatabase[string]{postgres: "P0001", mysql: "1644"}.of(t))))
+	return db, streamedQueries{succeeding: "SELECT place(n, 0) FROM numbers", failing: "SELECT place(n, 3) FROM numbers"}
+}
+
+// rowReaders are the ways in which a handler consumes rows. Each returns the error that the handler would see.
+var rowReaders = map[string]func(db *gorm.DB, rows *sql.Rows) error{
+	"all rows": func(_ *gorm.DB, rows *sql.Rows) error {
+		for rows.Next() {
+		}
+		return rows.Err()
+	},
+	"first row": func(_ *gorm.DB, rows *sql.Rows) error {
+		rows.Next()
+		return rows.Close()
+	},
+	"no row": func(_ *gorm.DB, rows *sql.Rows) error { return rows.Close() },
+	"statements in the loop": func(db *gorm.DB, rows *sql.Rows) error {
+		for rows.Next() {
+			_ = insertOrder(db, "loop")
+		}
+		return rows.Err()
+	},
+	"statement before Close": func(db *gorm.DB, rows *sql.Rows) error {
+		_ = insertOrder(db, "loop")
+		return rows.Close()
+	},
+}
+
+// openRows leaves it to the caller whether the rows are closed.
+func openRows(t *testing.T, db *gorm.DB, query string) *sql.Rows {
+	t.Helper()
+	rows, err := db.Raw(query).Rows() //nolint:rowserrcheck // See above.
+	requireNoError(t, err)
+	return rows
+}
+
+func TestStreamedWriteIsAppliedHoweverItsRowsAreRead(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, queries := openWithStreamedQueries(t)
+		var want int64
+		for handleName, handle := range handlerHandles() {
+			for name, read := range rowReaders {
+				requireNoError(t, viaDo(db, handleName+name, func(tx *gorm.DB) error {
+					err := read(db, openRows(t, handle(db, tx), queries.succeeding))
+					_ = db.Exec(invalidInsert).Error // Its rollback must not reach the write.
+					return err
+				}))
+				want += 5
+				assertOrderCount(t, db, "streamed", want)
+			}
+			requireNoError(t, viaDo(db, handleName+"left open", func(tx *gorm.DB) error {
+				openRows(t, handle(db, tx), queries.succeeding)
+				return nil
+			}))
+			want += 5
+			assertOrderCount(t, db, "streamed", want)
+		}
+		requirePoolIdle(t, db)
+	})
+}
+
+// The rows before the failure can only arrive if the result is streamed.
+func TestRowsOfAWriteAreStreamed(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, queries := openWithStreamedQueries(t)
+		for name, handle := range handlerHandles() {
+			requireError(t, viaDo(db, name, func(tx *gorm.DB) error {
+				rows := openRows(t, handle(db, tx), queries.failing)
+				count := 0
+				for rows.Next() {
+					count++
+				}
+				if count != 2 || rows.Err() == nil {
+					t.Errorf("%s: got %d rows and the error %v, want 2 rows and an error", name, count, rows.Err())
+				}
+				return errRollback
+			}), errRollback)
+		}
+	})
+}
+
+func TestFailedStreamedWriteRollsBackOnlyItself(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for name, read := range rowReaders {
+			t.Run(name, func(t *testing.T) {
+				t.Parallel()
+				db, queries := openWithStreamedQueries(t)
+				fail := func(handle *gorm.DB) error {
+					err := read(handle, openRows(t, handle, queries.failing))
+					if err == nil {
+						t.Error("the query succeeded, want an error")
+					}
+					return err
+				}
+				requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {
+					requireNoError(t, errors.Join(writeOrder(tx), writeOrder(db)))
+					_ = fail(db)
+					_ = db.Transaction(fail)
+					_ = tx.Transaction(fail)
+					_ = viaDo(tx, "inner", fail)
+					return errors.Join(writeOrder(tx), writeOrder(db))
+				}))
+				assertOrderCount(t, db, "e", 4)
+				assertOrderCount(t, db, "streamed", 0)
+			})
+		}
+	})
+}
+
+func TestRollbackRemovesAStreamedWrite(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, queries := openWithStreamedQueries(t)
+		requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {
+			for _, query := range []string{queries.succeeding, queries.failing} {
+				leaveOpen := func(tx *gorm.DB) error {
+					openRows(t, tx, query)
+					return errRollback
+				}
+				requireError(t, db.Transaction(leaveOpen), errRollback)
+				requireError(t, tx.Transaction(leaveOpen), errRollback)
+				requireError(t, viaDo(tx, "inner", leaveOpen), errRollback)
+			}
+			return writeOrder(db)
+		}))
+		assertOrderCount(t, db, "e", 1)
+		assertOrderCount(t, db, "streamed", 0)
+	})
+}
+
+// Rows returned no error, so the handler believes that it has written.
+func TestUnseenFailureOfAStreamedWriteRollsBack(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, queries := openWithStreamedQueries(t)
+		err := viaDo(db, "e", func(tx *gorm.DB) error {
+			requireNoError(t, writeOrder(tx))
+			openRows(t, db, queries.failing)
+			return nil
+		})
+		if !strings.Contains(fmt.Sprint(err), "close every Rows") {
+			t.Errorf("got error %v, want one that asks to close the rows", err)
+		}
+		requireRolledBack(t, db, err)
+	})
+}
+
+func TestCancelledRowsDoNotLoseAWrite(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, queries := openWithStreamedQueries(t)
+		err := viaDo(db, "e", func(tx *gorm.DB) error {
+			ctx, cancel := context.WithCancel(tx.Statement.Context)
+			rows := openRows(t, db.WithContext(ctx), queries.succeeding)
+			cancel()
+			eventually(t, "database/sql closes the rows", func() bool {
+				_, err := rows.Columns()
+				return err != nil
+			})
+			return nil
+		})
+		if err == nil { // The last row was read before the driver noticed the cancellation.
+			assertOrderCount(t, db, "streamed", 5)
+			return
+		}
+		requireRolledBack(t, db, err)
+		assertOrderCount(t, db, "streamed", 0)
+	})
+}
+
+// A SELECT cannot write on SQLite, whichever functions it calls.
+func TestCancelledRowsOfASQLiteReadCommit(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {
+			ctx, cancel := context.WithCancel(tx.Statement.Context)
+			const endless = "WITH RECURSIVE r AS (SELECT 1 UNION ALL SELECT 1 FROM r) SELECT changes() FROM r"
+			rows := openRows(t, db.WithContext(ctx), endless)
+			cancel()
+			_ = rows.Close()
+			return writeOrder(tx)
+		}))
+		assertOrderCount(t, db, "e", 1)
+	}, testdb.SQLite)
+}
+
+func TestLockTimeoutInStreamedRowsCommitsOnlyAfterRetry(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for name, read := range rowReaders {
+			t.Run(name, func(t *testing.T) {
+				t.Parallel()
+				db, commit := openWithLockTimeout(t)
+				lockAll := func() error { // The second row is locked.
+					return read(db, openRows(t, db, "SELECT id FROM wallets ORDER BY id DESC FOR UPDATE"))
+				}
+				err := viaDo(db, "e", func(*gorm.DB) error {
+					_ = lockAll()
+					return nil
+				})
+				if !idempotency.Transient(err) {
+					t.Fatalf("without a retry: got %v, want a transient error", err)
+				}
+				requireNoError(t, viaDo(db, "e", func(*gorm.DB) error {
+					if lockAll() == nil {
+						t.Error("the first attempt succeeded, want a lock timeout")
+					}
+					commit()
+					return lockAll()
+				}))
+			})
+		}
+	}, testdb.RowLocks)
+}
+
+// A write is identified by the line that sent it, although its rows end at another line.
+func TestStreamedWriteRetriesAnExpiredOne(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {
+			expired, cancel := context.WithTimeout(tx.Statement.Context, 0)
+			defer cancel()
+			for _, ctx := range []context.Context{expired, tx.Statement.Context} {
+				rows, err := db.WithContext(ctx).Raw("INSERT INTO orders (event) VALUES ('e') RETURNING id").Rows()
+				if err == nil {
+					return rowReaders["all rows"](db, rows)
+				}
+			}
+			return errors.New("the retry failed")
+		}))
+		assertOrderCount(t, db, "e", 1)
+	}, testdb.SQLite)
+}
+
+// On PostgreSQL, the connection of the handler's tx is not serialized with other handles.
+func TestFailedStreamedWriteIsRolledBackByClose(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, queries := openWithStreamedQueries(t)
+		requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {
+			_ = openRows(t, db, queries.failing).Close()
+			_, err := tx.Statement.ConnPool.ExecContext(t.Context(), "INSERT INTO orders (event) VALUES ('e')")
+			return err
+		}))
+		assertOrderCount(t, db, "e", 1)
+	})
+}
+
+func TestRawBytesSurviveAStatementInTheLoop(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		requireNoError(t, errors.Join(insertOrder(db, "first"), insertOrder(db, "other")))
+		var events []string
+		requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {
+			rows, err := tx.Model(&order{}).Select("event").Order("id").Clauses(forUpdate).Rows()
+			requireNoError(t, err)
+			defer rows.Close()
+			for rows.Next() {
+				var event sql.RawBytes
+				requireNoError(t, rows.Scan(&event))
+				requireNoError(t, db.Exec("SELECT 1").Error)
+				events = append(events, string(event))
+			}
+			return rows.Err()
+		}))
+		if got := strings.Join(events, " "); got != "first other" {
+			t.Errorf("got the events %q, want first and other", got)
+		}
+	})
+}
