@@ -5,7 +5,9 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
+	"strings"
 	"time"
+	"unicode"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 	"gorm.io/gorm"
@@ -17,6 +19,8 @@ const (
 	idHeader     = "event-id"
 	reasonHeader = "dead-letter-reason"
 	originHeader = "dead-letter-origin"
+
+	maxReasonBytes = 1024
 
 	maxPollRecords = 500
 	maxAttempts    = 5
@@ -151,11 +155,27 @@ func (c *consumer) deadLetter(ctx context.Context, record *kgo.Record, reason er
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), brokerTimeout)
 	defer cancel()
 	headers := slices.Concat(record.Headers, []kgo.RecordHeader{
-		{Key: reasonHeader, Value: []byte(reason.Error())},
+		{Key: reasonHeader, Value: []byte(describe(reason))},
 		{Key: originHeader, Value: fmt.Appendf(nil, "%s/%d/%d", record.Topic, record.Partition, record.Offset)},
 	})
 	letter := &kgo.Record{Topic: c.deadLetterTopic, Key: record.Key, Value: record.Value, Headers: headers}
 	return c.client.ProduceSync(ctx, letter).FirstErr()
+}
+
+// describe returns the text of err as one short line. An error can quote a whole payload, and headers count towards the
+// size limit of a record.
+func describe(err error) string {
+	text := strings.Map(func(r rune) rune {
+		if unicode.IsPrint(r) {
+			return r
+		}
+		return ' '
+	}, err.Error())
+	if len(text) <= maxReasonBytes {
+		return text
+	}
+	const ellipsis = "..."
+	return strings.ToValidUTF8(text[:maxReasonBytes-len(ellipsis)], "") + ellipsis // The cut may split a character.
 }
 
 // commit also runs during shutdown. If it fails, the next commit covers these records, or they are redelivered.

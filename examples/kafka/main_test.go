@@ -44,6 +44,12 @@ func TestBadRecordsAreDeadLetteredAndOthersProceed(t *testing.T) {
 	})
 }
 
+func TestLongErrorIsCutInTheDeadLetter(t *testing.T) {
+	t.Parallel()
+	b, _ := startBroker(t)
+	queuetest.LongError(t, b)
+}
+
 func TestReadmeShowsTheOutput(t *testing.T) {
 	t.Parallel()
 	var out strings.Builder

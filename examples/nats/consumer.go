@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"time"
+	"unicode"
 
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
@@ -20,6 +21,8 @@ const (
 	idHeader     = "Event-Id"
 	reasonHeader = "Dead-Letter-Reason"
 	originHeader = "Dead-Letter-Origin"
+
+	maxReasonBytes = 1024
 
 	workers     = 8
 	maxAttempts = 5
@@ -140,10 +143,26 @@ func (c *consumer) deadLetter(ctx context.Context, msg jetstream.Msg, reason err
 			letter.Header[name] = values
 		}
 	}
-	letter.Header.Set(reasonHeader, reason.Error())
+	letter.Header.Set(reasonHeader, describe(reason))
 	letter.Header.Set(originHeader, origin)
 	_, err = c.js.PublishMsg(ctx, letter, jetstream.WithMsgID(origin))
 	return err
+}
+
+// describe returns the text of err as one short line. An error can quote a whole payload, and JetStream rejects a message
+// whose headers exceed 64 KiB.
+func describe(err error) string {
+	text := strings.Map(func(r rune) rune {
+		if unicode.IsPrint(r) {
+			return r
+		}
+		return ' '
+	}, err.Error())
+	if len(text) <= maxReasonBytes {
+		return text
+	}
+	const ellipsis = "..."
+	return strings.ToValidUTF8(text[:maxReasonBytes-len(ellipsis)], "") + ellipsis // The cut may split a character.
 }
 
 // keepInProgress stops the server from redelivering msg, until stop is called.

@@ -39,6 +39,11 @@ func TestBadMessagesAreDeadLetteredAndOthersProceed(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) { queuetest.BadInput(t, startBroker(t)) })
 }
 
+func TestLongErrorIsCutInTheDeadLetter(t *testing.T) {
+	t.Parallel()
+	queuetest.LongError(t, startBroker(t))
+}
+
 func TestReadmeShowsTheOutput(t *testing.T) {
 	t.Parallel()
 	var out strings.Builder

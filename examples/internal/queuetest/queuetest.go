@@ -5,6 +5,7 @@ package queuetest
 import (
 	"bytes"
 	"context"
+	"errors"
 	"os"
 	"regexp"
 	"slices"
@@ -172,6 +173,26 @@ func BadInput(t *testing.T, broker queuedemo.Broker) {
 		if !slices.ContainsFunc(letters, matches) {
 			t.Errorf("no dead letter for %q with the reason %q in %q", message.ID, reasons[message.ID], letters)
 		}
+	}
+}
+
+// LongError checks that an error that is too long for a header, and not valid in one, still produces a dead letter.
+func LongError(t *testing.T, broker queuedemo.Broker) {
+	t.Helper()
+	failure := errors.New("bad\r\nvalue\x1b\xff: " + strings.Repeat("é", 35_000))
+	db := Open(t)
+	Must(t, db.Callback().Create().Before("gorm:create").Register("fail", func(tx *gorm.DB) {
+		_ = tx.AddError(idempotency.Permanent(failure))
+	}))
+	Must(t, queuedemo.Process(Context(t), broker, db, queuedemo.Payments(0, 1)))
+
+	letters := DeadLetters(t, broker)
+	if len(letters) != 1 {
+		t.Fatalf("got %d dead letters, want 1", len(letters))
+	}
+	want := "bad  value \uFFFD: " + strings.Repeat("é", 502) + "..."
+	if got := letters[0].Reason; got != want {
+		t.Errorf("got the reason %.1100q, want %q", got, want)
 	}
 }
 
