@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"reflect"
 	"strings"
+	"unicode"
 
 	"gorm.io/gorm"
 
@@ -83,7 +84,7 @@ func errorType(err error) string {
 func errorDescription(err error) string {
 	var explained interface{ Reason() string }
 	if errors.As(err, &explained) {
-		return fmt.Sprintf("%.*s", maxReasonLength, strings.ToValidUTF8(explained.Reason(), ""))
+		return fmt.Sprintf("%.*s", maxReasonLength, printable(explained.Reason()))
 	}
 	if known, found := findKnown(err); found {
 		return known.err.Error()
@@ -93,6 +94,17 @@ func errorDescription(err error) string {
 		return fmt.Sprintf("SQLSTATE %.5s", fromServer.SQLState())
 	}
 	return ""
+}
+
+// printable returns text as one line that is safe in a terminal. Line breaks, escape characters and direction overrides
+// become spaces, and invalid UTF-8 is removed.
+func printable(text string) string {
+	return strings.Map(func(r rune) rune {
+		if unicode.In(r, unicode.Cc, unicode.Zl, unicode.Zp, unicode.Bidi_Control) {
+			return ' '
+		}
+		return r
+	}, strings.ToValidUTF8(text, ""))
 }
 
 func findKnown(err error) (knownError, bool) {

@@ -126,6 +126,7 @@ func TestErrorsAreDescribedWithoutTheirText(t *testing.T) {
 		"permanent typed": {err: idempotency.Permanent(&cardError{secret}), wantType: card},
 		"sentinel":        {err: fmt.Errorf("%s: %w", secret, gorm.ErrRecordNotFound), wantType: "not_found", wantDescription: "record not found"},
 		"reason":          {err: explainedError{"out of stock"}, wantType: explained, wantDescription: "out of stock"},
+		"unsafe reason":   {err: explainedError{"a\r\nb\x1b[2J\u009bc\u2028d\u202ee"}, wantType: explained, wantDescription: "a  b [2J c d e"},
 		"long reason":     {err: explainedError{"\xff" + strings.Repeat("é", 300)}, wantType: explained, wantDescription: strings.Repeat("é", 200)},
 		"unknown outcome": {
 			err:             errors.Join(idempotency.ErrSkip, idempotency.ErrOutcomeUnknown),
