@@ -35,14 +35,14 @@ func TestFirstResponseHasTheHeadersOfTheOuterWriter(t *testing.T) {
 				w.WriteHeader(http.StatusCreated)
 			},
 			"replaced": func(outer, w http.ResponseWriter) {
-				w.Header().Set("Etag", "1")
-				outer.Header().Set("Etag", "2")
+				w.Header().Set("ETag", "1")
+				outer.Header().Set("ETag", "2")
 				outer.Header().Set("Cache-Control", "private")
 				w.WriteHeader(http.StatusCreated)
 			},
 			"too late": func(outer, w http.ResponseWriter) {
 				w.WriteHeader(http.StatusCreated)
-				outer.Header().Set("Etag", "1")
+				outer.Header().Set("ETag", "1")
 			},
 			"rolled back": func(outer, w http.ResponseWriter) {
 				outer.Header().Add("Set-Cookie", "session=")

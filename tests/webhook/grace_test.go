@@ -2,6 +2,7 @@ package webhook_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -125,7 +126,7 @@ func TestServerDeadlinesHaveNoGracePeriod(t *testing.T) {
 					protected := byKey(db)(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 						db.WithContext(r.Context()).Create(&payment{ID: "1"})
 						<-r.Context().Done()
-						if err := r.Context().Err(); err != context.DeadlineExceeded || time.Since(began) != limit { //nolint:errorlint // Never wrapped.
+						if err := r.Context().Err(); !errors.Is(err, context.DeadlineExceeded) || time.Since(began) != limit {
 							t.Errorf("the context ended with %v after %v, want its deadline after %v", err, time.Since(began), limit)
 						}
 					}))

@@ -170,8 +170,8 @@ type warningCounter struct {
 	count atomic.Int64
 }
 
-func (l *warningCounter) Warn(_ context.Context, format string, _ ...any) {
-	if strings.Contains(format, l.topic) {
+func (l *warningCounter) Warn(_ context.Context, message string, _ ...any) {
+	if strings.Contains(message, l.topic) {
 		l.count.Add(1)
 	}
 }
