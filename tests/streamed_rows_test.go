@@ -69,7 +69,7 @@ var rowReaders = map[string]func(db *gorm.DB, rows *sql.Rows) error{
 // openRows leaves it to the caller whether the rows are closed.
 func openRows(t *testing.T, db *gorm.DB, query string) *sql.Rows {
 	t.Helper()
-	rows, err := db.Raw(query).Rows() //nolint:rowserrcheck // See above.
+	rows, err := db.Raw(query).Rows()
 	requireNoError(t, err)
 	return rows
 }

@@ -12,8 +12,8 @@ const reasonWriteInterrupted = "the context of a query that may write ended whil
 // streamedWrite is a query that may write or lock rows, from its first row onwards. The application has been told that
 // the query was accepted, but it can still fail.
 //
-// It is the last statement on the connection until rows.bufferAll calls finish, which precedes every other use of the
-// connection lock. Its savepoint is therefore still the top one at that point.
+// Transaction.prepareConn calls finish, through rows.bufferAll, before any other statement is sent. The query's savepoint
+// is therefore still the top one at that point.
 type streamedWrite struct {
 	// ctx is the application's context.
 	ctx   context.Context
