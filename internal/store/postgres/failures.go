@@ -34,7 +34,7 @@ func (s *Store) WriteFailures(ctx context.Context, q store.Querier, failures []s
 		}
 	}
 	if err != nil && mocked.Is(q) {
-		return nil //nolint:nilerr // A test may expect the statement, but need not.
+		return nil // A test may expect the statement, but need not.
 	}
 	return err
 }
