@@ -13,7 +13,7 @@ import (
 // makes.
 var infrastructurePackages = []string{
 	"runtime", "internal", "sync", "syscall", "time", "io", "os", "net", "context", "testing", "database/sql", "encoding", "reflect", "regexp",
-	"iter", "maps", "slices",
+	"iter", "maps", "slices", "github.com/gorm-idempotency/idempotency/internal", // Inlined iterators have their caller's name.
 	"gorm.io/gorm", "gorm.io/driver", "github.com/jackc",
 	"github.com/go-sql-driver", "github.com/mattn/go-sqlite3", "modernc.org", "github.com/libtnb/sqlite",
 	"github.com/glebarez", "github.com/ncruces",

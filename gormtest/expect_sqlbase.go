@@ -55,15 +55,7 @@ func (s *sqlbaseScript) startSchemaCheck() bool {
 }
 
 func (s *sqlbaseScript) checkSchema() {
-	s.checkColumns()
-	s.checkProblems()
-}
-
-func (s *sqlbaseScript) checkColumns() {
 	s.handle.query(sqlbase.LookupStatement(s.table), "", "").WillReturnRows(sqlmock.NewRows(sqlbaseColumns))
-}
-
-func (s *sqlbaseScript) checkProblems() {
 	s.handle.query(s.problemsQuery).WillReturnRows(sqlmock.NewRows([]string{"problem"}))
 }
 

@@ -12,6 +12,7 @@ import (
 	"sync"
 	"testing"
 	"time"
+	"unicode/utf8"
 
 	"github.com/DATA-DOG/go-sqlmock"
 	"gorm.io/gorm/logger"
@@ -320,7 +321,7 @@ func describeOtherSQL(text string, args []driver.Value) string {
 	if slices.Contains([]string{"BEGIN", "COMMIT", "ROLLBACK"}, text) {
 		return text
 	}
-	description := "`" + oneLine(text) + "`"
+	description := "`" + shorten(oneLine(text)) + "`"
 	if len(args) == 0 {
 		return description
 	}
@@ -329,6 +330,15 @@ func describeOtherSQL(text string, args []driver.Value) string {
 		values[i] = fmt.Sprint(arg)
 	}
 	return description + " with (" + oneLine(strings.Join(values, ", ")) + ")"
+}
+
+// shorten cuts SQL that is too long to read in one line, such as the plugin's schema check.
+func shorten(text string) string {
+	const maxRunes = 1000
+	if utf8.RuneCountInString(text) <= maxRunes {
+		return text
+	}
+	return fmt.Sprintf("%.*s...", maxRunes, text)
 }
 
 func oneLine(text string) string { return strings.Join(strings.Fields(text), " ") }

@@ -202,7 +202,7 @@ func TestMockMismatchIsOneLine(t *testing.T) {
 				gormtest.Expect(mock).Claim("shop", "evt_2").Won().Commits()
 				_ = doOnce(db, "evt_1", noWrites)
 			},
-			`got the \w+ of "a", "b" from "shop", want the \w+ of "a", "c" from "shop"`: func(db *gorm.DB, mock *gormtest.Mock) {
+			`got the \w+ of "a", "b" from "shop", want the \w+ of "a", "c" from "shop" \(mock_batch_test.go:`: func(db *gorm.DB, mock *gormtest.Mock) {
 				gormtest.Expect(mock).Batch("shop", idempotency.Event{ID: "a"}, idempotency.Event{ID: "c"}).Won().Commits()
 				_, _ = idempotency.DoBatch(db, "shop", []idempotency.Event{{ID: "a"}, {ID: "b"}}, func(*gorm.DB, []idempotency.Event) error { return nil })
 			},
