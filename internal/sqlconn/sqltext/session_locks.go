@@ -16,3 +16,14 @@ func (s Syntax) ReleasesSessionLock(query string) bool {
 	}
 	return false
 }
+
+// ModifiesRows reports whether query evidently inserts, updates or deletes rows. A statement that is not a read need not:
+// it may only take a lock.
+func (s Syntax) ModifiesRows(query string) bool {
+	l := s.lexer(query)
+	first := l.next()
+	if first.is("WITH") {
+		first = l.find("INSERT", "UPDATE", "DELETE", "MERGE")
+	}
+	return first.is("INSERT", "UPDATE", "DELETE", "MERGE", "REPLACE", "CALL")
+}
