@@ -89,8 +89,9 @@ func enclosingCall(tx *gorm.DB) (*call, *sharedtx.Subtx, error) {
 // RLocker of a sync.RWMutex; a delivery holds it exclusively.
 //
 // If deliveries wait for each other's mutexes, one of them is rolled back and fails with a [Transient] error, as after a
-// database deadlock. Its Lock still acquires the mutex, and its later statements fail. If the deadlock would also occur
-// outside handlers, Lock instead unwinds the handler with a panic, which the call recovers and reports as the same error.
+// database deadlock. Its Lock still acquires the mutex, and its later statements fail. If the rollback would release nothing,
+// because the critical sections are nested, Lock unwinds the handler with a panic. The call recovers it, and returns the
+// same error.
 //
 // On SQLite and with small pools, lock order matters, and above READ COMMITTED the transaction's snapshot does too: see
 // docs/existing-apps.md#locks.

@@ -67,6 +67,7 @@ func TestLockCycleFailsOneDelivery(t *testing.T) {
 			return onGoroutine(func() error {
 				_ = s.credit(ctx, from)
 				meet()
+				defer idempotency.Lock(ctx, &s.mu[to])() // It must stay reentrant after the rollback.
 				_ = s.credit(ctx, to)
 				return nil
 			})
@@ -162,6 +163,18 @@ func TestLockCycleWithCodeOutsideHandlersFailsTheDelivery(t *testing.T) {
 		assertBalance(t, store.db, 1, 2)
 		assertBalance(t, store.db, 2, 0)
 	})
+}
+
+func TestLockCycleWithAnIndependentInnerDeliveryFails(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		store := &accountStore{db: openWallets(t, dbOptions{})}
+		credit := func(tx *gorm.DB) error { return store.credit(tx.Statement.Context, 1) }
+		assertLockCycle(t, viaDo(store.db, "outer", func(tx *gorm.DB) error {
+			return errors.Join(credit(tx), viaDo(store.db.WithContext(idempotency.WithoutScope(tx.Statement.Context)), "inner", credit))
+		}))
+		assertBalance(t, store.db, 1, 1)
+	}, testdb.RowLocks)
 }
 
 func TestLockPerAccountLosesNoTransfer(t *testing.T) {

@@ -90,6 +90,20 @@ func TestOnCommitIsDiscardedWithANestedTransaction(t *testing.T) {
 	})
 }
 
+func TestOnCommitSurvivesTheRollbackOfAReadingTransaction(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		p := &publisher{t: t, db: openDB(t, dbOptions{})}
+		requireNoError(t, viaDo(p.db, "e", func(tx *gorm.DB) error {
+			reading := p.db.Begin()
+			defer reading.Rollback()
+			assertOrderCount(t, reading, "e", 0)
+			return p.schedule(tx.Statement.Context)
+		}))
+		p.assertSeen(1)
+	})
+}
+
 func TestOnCommitRunsImmediatelyOutsideTheTransaction(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

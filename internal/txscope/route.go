@@ -102,10 +102,9 @@ func FromContext(ctx context.Context) *Scope {
 	return s
 }
 
-// CurrentWork returns the subtransaction of the handler that a call without a handle comes from, or nil if there is
-// none. That is the innermost transaction that the calling goroutine has open, if it has any. If the handler has failed,
-// CurrentWork returns errLate, as [RejectLate] does.
-func CurrentWork(ctx context.Context, errLate error) (*sharedtx.Subtx, error) {
+// CurrentHandler returns the handler that a call without a handle comes from, or nil. A WithBefore function is none. If
+// the handler has failed, CurrentHandler returns errLate, as [RejectLate] does.
+func CurrentHandler(ctx context.Context, errLate error) (*Scope, error) {
 	s := FromContext(ctx) // This comes first, because it waits for a transaction that is ending.
 	if s == nil && !isMarked(ctx) {
 		s = anyRunningScope() // Despite ContextOnly, the handler's goroutine may have written through its tx.
@@ -121,10 +120,16 @@ func CurrentWork(ctx context.Context, errLate error) (*sharedtx.Subtx, error) {
 		detachOrphan(subtx, errLate)
 		return nil, errLate
 	}
-	if subtx == nil || s.InStatement() {
-		return subtx, nil
+	return OwnerOf(subtx), nil
+}
+
+// OnRollback registers fn to be called, possibly repeatedly, if the work that this goroutine is doing in the handler is
+// rolled back. That includes the writes of the transactions that the goroutine has open.
+func (s *Scope) OnRollback(fn func()) {
+	s.Subtx.OnRollback(fn)
+	if !s.InStatement() {
+		s.Subtx.OnRollbackOfOpenWrites(fn)
 	}
-	return subtx.InnermostOpen(), nil
 }
 
 // innermost returns the subtransaction that a statement on subtx's handle belongs to. That is subtx itself, unless a
@@ -267,14 +272,16 @@ func (r Router) runInHandlerTx(db *gorm.DB, op operation, handler *Scope) {
 // write, which would not be rolled back with the handler.
 func (r Router) checkForeign(db *gorm.DB, op operation, handler *Scope) {
 	r.rejectOrphan(db, op, nil)
-	if db.Error != nil || handler.AllowForeignWrites || isRead(db, op) {
+	if db.Error != nil || isRead(db, op) {
 		return
 	}
 	if inheritedFromGoroutine(db.Statement.Context) {
 		recordEscape(db, op)
 		return // The goroutine may be a shared worker, for which the other database is the right one.
 	}
-	_ = db.AddError(handler.rejectStatement(db, op, handler.ForeignWriteReason()))
+	if !handler.AllowForeignWrites {
+		_ = db.AddError(handler.rejectStatement(db, op, handler.ForeignWriteReason()))
+	}
 }
 
 // checkOutside handles a statement that comes from no running handler, and leaves it on its own connection. It rejects

@@ -369,8 +369,8 @@ var contextMutants = []mutant{
 	{
 		name:  "on-commit-survives-a-nested-rollback",
 		file:  "internal/txscope/route.go",
-		old:   "return subtx.InnermostOpen(), nil",
-		new:   "return subtx, nil",
+		old:   "s.Subtx.OnRollbackOfOpenWrites(fn)",
+		new:   "",
 		pkg:   "tests",
 		tests: []string{"TestOnCommitIsDiscardedWithANestedTransaction"},
 	},

@@ -17,8 +17,10 @@ var (
 	holds = make(map[sync.Locker]*hold)
 	// readers has the goroutines that hold a read lock on each mutex, outside handlers.
 	readers = make(map[sync.Locker][]int64)
-	// waiting has the goroutines that are waiting for a mutex.
-	waiting = make(map[int64]*waiter)
+	// pendingWriters has the waiters that are locking each mutex exclusively.
+	pendingWriters = make(map[sync.Locker][]*waiter)
+	// waiting has the waiters that each goroutine is blocked by: itself, or the goroutines of a handler that it runs.
+	waiting = make(map[int64][]*waiter)
 
 	// outsideSections counts the critical sections outside handlers.
 	outsideSections atomic.Int32

@@ -1,9 +1,6 @@
 package applock
 
-import (
-	"slices"
-	"sync"
-)
+import "sync"
 
 // Lock locks a mutex outside a handler. It records the goroutine, so that the deliveries which this goroutine makes
 // before unlocking can share the mutex.
@@ -14,10 +11,8 @@ func Lock(locker sync.Locker, goroutine int64) (unlock func()) {
 	if unlock := lockRetained(mutex, goroutine); unlock != nil {
 		return unlock
 	}
-	w := &waiter{mutex: mutex, goroutine: goroutine, shared: readOnly}
-	defer w.register()()
-	w.breakCycles()
-	withoutGlobalMutex(locker.Lock)
+	w := &waiter{locker: locker, mutex: mutex, goroutine: goroutine}
+	w.wait()
 	if readOnly {
 		return addReader(mutex, goroutine, locker.Unlock)
 	}
@@ -30,11 +25,7 @@ func addReader(mutex sync.Locker, goroutine int64, unlock func()) (leave func())
 	return sync.OnceFunc(func() {
 		mu.Lock()
 		defer mu.Unlock()
-		index := slices.Index(readers[mutex], goroutine)
-		readers[mutex] = slices.Delete(readers[mutex], index, index+1)
-		if len(readers[mutex]) == 0 {
-			delete(readers, mutex)
-		}
+		removeOne(readers, mutex, goroutine)
 		unlock()
 	})
 }

@@ -66,8 +66,8 @@ func (t *Transaction) Lock(request Request) (unlock func(), locked bool) {
 	unlock = h.enter(&section{transaction: t, goroutine: request.Goroutine, readOnly: readOnly})
 	if isNew {
 		// Those who wait for this mutex now depend on what the transaction's other goroutines are waiting for.
-		for _, w := range slices.Collect(maps.Values(t.acquiring)) {
-			w.breakCycles()
+		for _, w := range t.waiters() {
+			w.breakCycles(nil)
 		}
 	}
 	return unlock, true
@@ -82,19 +82,26 @@ func (t *Transaction) acquire(mutex sync.Locker, request Request) *hold {
 	if heldByCaller {
 		return existing
 	}
-	w := &waiter{mutex: mutex, goroutine: request.Goroutine, done: make(chan struct{})}
+	w := &waiter{
+		locker:    mutex,
+		mutex:     mutex,
+		goroutine: request.Goroutine,
+		caller:    request.Caller,
+		canUnwind: request.CanUnwind,
+		done:      make(chan struct{}),
+	}
 	t.acquiring[mutex] = w
 	defer close(w.done)
 	defer delete(t.acquiring, mutex)
-	defer w.register()()
-
-	if deadlocked := w.breakCycles(); deadlocked && request.CanUnwind {
+	if !w.wait() {
 		t.abortOnce()
 		return nil
 	}
-	withoutGlobalMutex(mutex.Lock)
 	return newHold(mutex, request.Caller)
 }
+
+// waiters returns the transaction's goroutines that are waiting for a mutex. The caller holds mu.
+func (t *Transaction) waiters() []*waiter { return slices.Collect(maps.Values(t.acquiring)) }
 
 // abortOnce aborts the transaction. It is called with mu held, and releases mu meanwhile.
 func (t *Transaction) abortOnce() {

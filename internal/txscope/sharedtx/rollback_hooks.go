@@ -21,6 +21,27 @@ const fromBeginning = ""
 // OnRollback registers fn to be called if the work that s is doing now is rolled back.
 func (s *Subtx) OnRollback(fn func()) { s.appendLog(logEntry{onRollback: fn}) }
 
+// OnRollbackOfOpenWrites registers fn with each open transaction inside s that the calling goroutine began or was started
+// in. An application's transaction that has not written does not call it. It waits for a running statement.
+func (s *Subtx) OnRollbackOfOpenWrites(fn func()) {
+	if !s.t.Shared() {
+		return
+	}
+	current := Current()
+	s.t.relock()
+	defer s.t.unlock()
+	for _, open := range s.t.open {
+		if open == s || !open.Within(s) || !open.begunByCaller(current) {
+			continue
+		}
+		open.OnRollback(func() {
+			if open.isHandler || open.firstWriteCallers != nil {
+				fn()
+			}
+		})
+	}
+}
+
 // HasSavepoints reports whether s has recorded a savepoint or a rollback hook, so that some of its work may be rolled
 // back separately.
 func (s *Subtx) HasSavepoints() bool {

@@ -3,7 +3,6 @@ package sharedtx
 import (
 	"context"
 	"database/sql"
-	"slices"
 	"sync/atomic"
 	"unsafe"
 )
@@ -96,23 +95,6 @@ func (s *Subtx) Within(other *Subtx) bool {
 		}
 	}
 	return false
-}
-
-// InnermostOpen returns the newest open transaction inside s that the calling goroutine began or was started in, or s if
-// there is none. It waits for a running statement.
-func (s *Subtx) InnermostOpen() *Subtx {
-	if !s.t.Shared() {
-		return s
-	}
-	current := Current()
-	s.t.relock()
-	defer s.t.unlock()
-	for _, open := range slices.Backward(s.t.open) {
-		if open.Within(s) && open.begunByCaller(current) {
-			return open
-		}
-	}
-	return s
 }
 
 // inSavepointScopeOf reports whether a savepoint that was created on other's own handle may roll back the work of s.
