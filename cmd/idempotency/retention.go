@@ -68,7 +68,7 @@ func (a *application) confirmRetention(command *cobra.Command, db *gorm.DB) erro
 	if a.retentions().Shortest() == unknownRetention {
 		return nil
 	}
-	if err := idempotency.CheckSchema(command.Context(), db); err != nil {
+	if err := checkTable(command.Context(), db); err != nil {
 		return err
 	}
 	return a.confirmIfShort(command)
@@ -80,7 +80,7 @@ func (a *application) confirmBackfill(command *cobra.Command, db *gorm.DB) error
 	if a.retentions().Shortest() == unknownRetention {
 		return nil
 	}
-	if err := idempotency.CheckSchema(command.Context(), db); err != nil {
+	if err := checkTable(command.Context(), db); err != nil {
 		return err
 	}
 	needsBackfill, err := a.admin.HasKeysWithoutExpiry(command.Context())

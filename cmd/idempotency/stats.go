@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"text/tabwriter"
@@ -30,7 +31,7 @@ counts every key, so it takes longer as the table grows.`,
 		Args:    cobra.NoArgs,
 		RunE: a.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
 			ctx := command.Context()
-			if err := idempotency.CheckSchema(ctx, db); err != nil {
+			if err := checkTable(ctx, db); err != nil {
 				return err
 			}
 			s, err := a.admin.Stats(ctx, store.StatsParams{MaxPages: samplePages, Retention: a.retention})
@@ -144,4 +145,12 @@ func (a *application) printStatsJSON(ctx context.Context, out io.Writer, stats s
 		printed.HOTShare = &share
 	}
 	return printJSON(out, printed)
+}
+
+// checkTable is idempotency.CheckSchema for a command that delivers no events, and so needs none of their functions.
+func checkTable(ctx context.Context, db *gorm.DB) error {
+	if err := idempotency.CheckSchema(ctx, db); !errors.As(err, new(*store.PrivilegeError)) {
+		return err
+	}
+	return nil
 }

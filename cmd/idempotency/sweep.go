@@ -272,7 +272,7 @@ func (a *application) checkRetentionFlags(db *gorm.DB) (notes []string, err erro
 		return nil, nil
 	}
 	ctx := db.Statement.Context
-	if err := idempotency.CheckSchema(ctx, db); err != nil {
+	if err := checkTable(ctx, db); err != nil {
 		return nil, err
 	}
 	if err := a.checkSourceFlags(ctx); err != nil {
@@ -365,7 +365,7 @@ func onlyFor(source string, retentions store.Retentions) store.Retentions {
 // countExpired implements sweep --dry-run: it prints how many keys a sweep would delete. It reads the whole table.
 func (a *application) countExpired(out io.Writer, db *gorm.DB) error {
 	ctx := db.Statement.Context
-	if err := idempotency.CheckSchema(ctx, db); err != nil {
+	if err := checkTable(ctx, db); err != nil {
 		return err
 	}
 	counts, err := a.admin.CountOverdue(ctx, a.retention)
