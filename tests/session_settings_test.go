@@ -94,7 +94,7 @@ func sessionVariants(t testing.TB, dsn string) map[string]string {
 	return variants
 }
 
-// A handler that switches to another tenant's schema and does not switch back can no longer reach its key.
+// A handler that switches to another tenant's schema, in a way that the plugin cannot see, can no longer reach its key.
 func TestResponseIsNotStoredInAnotherTenantsKey(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -107,7 +107,7 @@ func TestResponseIsNotStoredInAnotherTenantsKey(t *testing.T) {
 
 		for _, path := range []string{"tenant, public", "empty"} {
 			_, err = idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
-				return errors.Join(placeOrder("evt")(tx), tx.Exec("SET LOCAL search_path TO "+path).Error)
+				return errors.Join(placeOrder("evt")(tx), tx.Exec("DO $$ BEGIN SET LOCAL search_path TO "+path+"; END $$").Error)
 			})
 			if err == nil || !strings.Contains(err.Error(), "search_path") || errors.Is(err, idempotency.ErrSchema) {
 				t.Errorf("%s: got error %v, want one about the search_path", path, err)
@@ -165,5 +165,64 @@ func TestHandlerMustResetRole(t *testing.T) {
 		_, err = idempotency.Do(db, "s", "evt", nil, asRoleThen("RESET ROLE"))
 		requireNoError(t, err)
 		assertOrderCount(t, db, "evt", 1)
+	}, testdb.PostgreSQL)
+}
+
+// After a handler's local change of the search path, its response and the caller's next call use the original table.
+func TestLocalSearchPathDoesNotMoveKeys(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		db := openDB(t, dbOptions{dsn: dsn, maxConns: 1})
+		tenant := newTenantSchema(t, dsn, "acme")
+		switches := map[string]func(*gorm.DB) error{
+			"SET LOCAL": func(db *gorm.DB) error { return db.Exec("SET LOCAL search_path TO acme, public").Error },
+			"set_config": func(db *gorm.DB) error {
+				return db.Raw("SELECT set_config('search_path', ?, ?)", tenant, true).Scan(new(string)).Error
+			},
+			"nested": func(db *gorm.DB) error {
+				return db.Transaction(func(tx *gorm.DB) error { return tx.Exec("SET LOCAL search_path TO acme").Error })
+			},
+		}
+		var events []string
+		for name, switchPath := range switches {
+			for which, handle := range handlerHandles() {
+				deliver := func(on *gorm.DB, kind string, then func(*gorm.DB) error) error {
+					id := name + which + kind
+					events = append(events, id)
+					_, err := idempotency.Do(on, "s", id, nil, func(tx *gorm.DB) error {
+						return errors.Join(switchPath(handle(on, tx)), then(tx))
+					})
+					return err
+				}
+				requireNoError(t, deliver(db, "standalone", placeOrder("e")))
+				requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
+					return errors.Join(deliver(tx, "first", writeOrder), deliver(tx, "second", placeOrder("e")))
+				}))
+			}
+		}
+		for _, id := range events {
+			requireReplay(t, db, id)
+		}
+		if got := queryValue[int](t, db, "SELECT count(*) FROM acme.orders"); got != len(events) {
+			t.Errorf("got %d orders of the tenant, want %d", got, len(events))
+		}
+	}, testdb.PostgreSQL)
+}
+
+// A deferred trigger runs with the handler's path, unless the library needs the original one.
+func TestLocalSearchPathStaysIfItHidesNothing(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		mustExec(t, db, `CREATE SCHEMA acme; CREATE TABLE acme.audit (id int);
+			CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN INSERT INTO audit VALUES (1); RETURN NULL; END $$;
+			CREATE CONSTRAINT TRIGGER audit AFTER INSERT ON orders INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION audit()`)
+		for path, finish := range map[string]func(*gorm.DB) error{"acme, public": respondJSON(1), "acme": noopHandler} {
+			_, err := idempotency.Do(db, "s", path, nil, func(tx *gorm.DB) error {
+				return errors.Join(writeOrder(tx), tx.Exec("SET LOCAL search_path TO "+path).Error, finish(tx))
+			})
+			requireNoError(t, err)
+		}
 	}, testdb.PostgreSQL)
 }

@@ -59,7 +59,7 @@ func (r Router) checkAllowed(db *gorm.DB, op operation, subtx *sharedtx.Subtx) e
 		return nil
 	}
 	if query := db.Statement.SQL.String(); query != "" {
-		if reason := s.keyTableChange(query, db.Statement.Vars); reason != "" {
+		if reason := s.guardKeyTable(db, query); reason != "" {
 			return s.rejectStatement(db, op, reason)
 		}
 		if keyword, found := s.Dialect.TxControl(query); found {
@@ -72,21 +72,26 @@ func (r Router) checkAllowed(db *gorm.DB, op operation, subtx *sharedtx.Subtx) e
 	return nil
 }
 
-// keyTableChange returns the reason for rejecting a statement after which the connection may find the keys in a different
-// table, and "" for any other statement.
-func (s *Scope) keyTableChange(query string, args []any) (reason string) {
-	keySchema, _ := splitTable(s.Key.Table)
-	isMySQL := s.Dialect.Syntax() == sqltext.MySQL
-	switch {
-	case keySchema != "":
-		return ""
-	case isMySQL && sqltext.ChangesDatabase(query):
-		return reasonUse
-	case !isMySQL && sqltext.SearchPathChange(query, args) == sqltext.ForSession:
-		return reasonSearchPath
-	default:
+// guardKeyTable returns the reason for rejecting a statement after which the connection may find the keys in a different
+// table, and "" for any other statement. If the change ends with the transaction, it prepares to undo it instead.
+func (s *Scope) guardKeyTable(db *gorm.DB, query string) (reason string) {
+	if keySchema, _ := splitTable(s.Key.Table); keySchema != "" {
 		return ""
 	}
+	if s.Dialect.Syntax() == sqltext.MySQL {
+		if sqltext.ChangesDatabase(query) {
+			return reasonUse
+		}
+		return ""
+	}
+	switch sqltext.SearchPathChange(query, db.Statement.Vars) {
+	case sqltext.ForSession:
+		return reasonSearchPath
+	case sqltext.ForTransaction:
+		s.saveSearchPath(db)
+	case sqltext.Unchanged:
+	}
+	return ""
 }
 
 // writesKeyTable reports whether a write targets keyTable, judging by its table name or model.
