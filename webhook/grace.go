@@ -32,7 +32,7 @@ func withGrace(ctx context.Context, db *gorm.DB, d delivery, handle txFunc) (*id
 	})
 	defer detach()
 
-	return d.do(db.WithContext(work), func(tx *gorm.DB) error {
+	return d.do(db.WithContext(&outlastingContext{Context: work, request: ctx}), func(tx *gorm.DB) error {
 		if !detach() {
 			return ctx.Err()
 		}
@@ -44,6 +44,17 @@ func withGrace(ctx context.Context, db *gorm.DB, d delivery, handle txFunc) (*id
 		return err
 	})
 }
+
+// outlastingContext is the context of a delivery that continues after its request has been cancelled.
+type outlastingContext struct {
+	context.Context
+
+	request context.Context
+}
+
+// CallerErr lets [idempotency.Do] recognize a write that failed because it had the request's context. The delivery then
+// fails, even if the handler ignores that error.
+func (c *outlastingContext) CallerErr() error { return c.request.Err() }
 
 // withDeadlineOnly returns a context that has the values and the deadline of ctx, but is not cancelled with it.
 func withDeadlineOnly(ctx context.Context) (context.Context, context.CancelFunc) {

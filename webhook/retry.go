@@ -60,7 +60,7 @@ func (d delivery) attempt(ctx context.Context, db *gorm.DB, handle txFunc) attem
 	defer detach()
 
 	var outcome attemptResult
-	outcome.result, outcome.err = d.do(db.WithContext(attemptCtx), func(tx *gorm.DB) error {
+	outcome.result, outcome.err = d.do(db.WithContext(&outlastingContext{Context: attemptCtx, request: ctx}), func(tx *gorm.DB) error {
 		detach()
 		outcome.handlerRan = true
 		err := handle(tx)

@@ -175,3 +175,7 @@ func (w *workContext) Err() error {
 
 // AfterFunc saves package context a goroutine for each derived context.
 func (w *workContext) AfterFunc(fn func()) (stop func() bool) { return context.AfterFunc(w.signal, fn) }
+
+// CallerErr lets idempotency.Do recognize a write that failed because it had the call's context. The delivery then fails,
+// even if the handler ignores that error.
+func (w *workContext) CallerErr() error { return w.call.Err() }

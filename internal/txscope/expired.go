@@ -19,10 +19,19 @@ import (
 // WriteExpired implements sharedtx.Supervisor. A cancellation counts only if the caller's context has ended too.
 // Otherwise the handler cancelled the write itself, and would do so in every delivery.
 func (s *Scope) WriteExpired(err error, callers []uintptr) {
-	callerEnded := s.CallerErr != nil && s.CallerErr() != nil
-	if callerEnded || errors.Is(err, context.DeadlineExceeded) {
+	if s.callerEnded() || errors.Is(err, context.DeadlineExceeded) {
 		s.failed.add(failedStatement{site: gormconn.CallLine(callers), err: err})
 	}
+}
+
+// callerEnded reports whether the caller's context has ended, for this handler or one that encloses it.
+func (s *Scope) callerEnded() bool {
+	for scope := s; scope != nil; scope = scope.Outer() {
+		if scope.CallerErr != nil && scope.CallerErr() != nil {
+			return true
+		}
+	}
+	return false
 }
 
 // recordExpiredStatement records a handler's GORM write if it failed and its context has ended.

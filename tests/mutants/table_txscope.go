@@ -29,8 +29,8 @@ var handlerMutants = []mutant{
 	{
 		name:  "expired-write-commits",
 		file:  "internal/txscope/expired.go",
-		old:   "callerEnded || errors.Is(",
-		new:   "callerEnded && errors.Is(",
+		old:   "s.callerEnded() || errors.Is(",
+		new:   "s.callerEnded() && errors.Is(",
 		pkg:   "tests",
 		tests: []string{"TestExpiredWriteCommitsOnlyAfterRetry"},
 	},
