@@ -314,3 +314,21 @@ func TestRawBytesSurviveAStatementInTheLoop(t *testing.T) {
 		}
 	})
 }
+
+// A statement on a wrapped connection cannot be moved to the driver that buffers open rows.
+func TestWrappedStatementRunsWhileRowsAreStreamed(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, queries := openWithStreamedQueries(t)
+		requireNoError(t, db.Use(&wrappingPlugin{}))
+		requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {
+			rows := openRows(t, tx, queries.succeeding)
+			for rows.Next() {
+				requireNoError(t, writeOrder(tx))
+			}
+			return rows.Err()
+		}))
+		assertOrderCount(t, db, "e", 5)
+		assertOrderCount(t, db, "streamed", 5)
+	})
+}

@@ -11,8 +11,8 @@ import (
 	"gorm.io/gorm"
 )
 
-// errCopyPending fails a handler that may believe that a write has succeeded: see [Subtx.trackPending].
-var errCopyPending = errors.New("idempotency: a write failed and its Rows are still open, or a COPY is still in progress; " +
+// errWritePending fails a handler that may believe that a write has succeeded: see [Subtx.trackPending].
+var errWritePending = errors.New("idempotency: a write failed and its Rows are still open, or a COPY is still in progress; " +
 	"close every Rows, and call a COPY's Exec without arguments, before the handler returns")
 
 // copyIn supports lib/pq's COPY, a prepared statement that is executed once per row and then once without arguments. It
@@ -83,8 +83,8 @@ func sendCopy(ctx context.Context, tx gorm.ConnPool, query string, rows [][]any)
 // trackPending makes the handler fail unless resolve is called, or the work that s is doing now is rolled back.
 func (s *Subtx) trackPending() (resolve func()) {
 	t := s.t
-	t.pendingCopies.Add(1)
-	resolve = sync.OnceFunc(func() { t.pendingCopies.Add(-1) })
+	t.pendingWrites.Add(1)
+	resolve = sync.OnceFunc(func() { t.pendingWrites.Add(-1) })
 	s.OnRollback(resolve)
 	return resolve
 }
