@@ -94,6 +94,8 @@ func Forget(ctx context.Context, db *gorm.DB, source, id string) error {
 
 // CheckSchema validates the table using the database's catalog. If there is a problem, it returns an [ErrSchema] that
 // describes it and what to run to fix it. It reads no keys, so it is suitable for a readiness probe.
+//
+// On PostgreSQL it also checks that a role that may insert keys may execute the functions that deliveries need.
 func CheckSchema(ctx context.Context, db *gorm.DB) error {
 	_, keys, err := storeOf(db)
 	if err != nil {

@@ -84,9 +84,6 @@ type guardWriter interface {
 
 	// dialectGuard returns a statement that fails on every other database. Its text explains why, since goose prints it.
 	dialectGuard() string
-
-	// hiddenKeysGuard returns statements that fail if a new table would hide existing keys, or "" if none are needed.
-	hiddenKeysGuard() string
 }
 
 // defaultDialect applies without [WithDialect].

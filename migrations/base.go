@@ -154,7 +154,6 @@ func (baseBackend) buildIndexes(context.Context, *sql.DB) (complete bool) { retu
 
 func (baseBackend) resolveSchema(context.Context, *sql.DB) error             { return nil }
 func (baseBackend) locationWarning(context.Context, *sql.DB) (string, error) { return "", nil }
-func (baseBackend) hiddenKeysGuard() string                                  { return "" }
 
 func (baseBackend) applyPartitions(text string) string { return text }
 func (baseBackend) checkLayout() error                 { return nil }

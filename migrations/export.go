@@ -25,8 +25,8 @@ import (
 // as the earlier ones.
 //
 // The application's goose runs and records the files, so [WithVersionTable] has no effect and [Up] is not needed. A
-// table name without a schema means the first schema of the search path. If that table would hide the keys of a table in
-// a later schema, the first file fails, unless it was exported with [WithSchemaPerTenant].
+// table name without a schema means the first schema of the search path. [Warnings] reports it if that table hides the
+// keys of one in a later schema.
 func Export(dir string, opts ...Option) (written []string, err error) {
 	defer wrapError(&err, "export migrations")
 	t, err := newTarget(newOptions(opts))
@@ -105,7 +105,7 @@ func (t *target) exportedText(m migration) string {
 	text := m.text
 	switch {
 	case m.version == 1:
-		text = strings.Replace(text, up, up+"\n"+t.backend.dialectGuard()+"\n"+t.conflictGuard()+t.backend.hiddenKeysGuard(), 1)
+		text = strings.Replace(text, up, up+"\n"+t.backend.dialectGuard()+"\n"+t.conflictGuard(), 1)
 	case m.concurrent && t.repartitioned:
 		text = t.render(indexCheckMigration)
 	}

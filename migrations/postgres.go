@@ -59,7 +59,7 @@ func (b *postgresBackend) script() string {
 	parts := []string{"BEGIN;\n", b.createVersionTableSQL(), stripAnnotations(b.conflictGuard())}
 	for _, m := range b.migrations() {
 		if m.version == 1 {
-			m.up = stripAnnotations(b.hiddenKeysGuard()) + m.up
+			m.up = b.hiddenKeysWarningSQL() + m.up
 		}
 		if m.concurrent {
 			parts = append(parts, b.recordIfIndexedSQL(m.version))

@@ -17,8 +17,8 @@ import (
 //   - If a is a tenant, it needs its own table. Otherwise it receives the responses of other tenants.
 //   - If a is the application's only schema, it must keep the table. A new one would hide the keys from every claim.
 //
-// WithSchemaPerTenant selects the first meaning, and a schema in WithTable the second. Without either, no method hides
-// existing keys, and the ambiguity is reported.
+// WithSchemaPerTenant selects the first meaning, and a schema in WithTable the second. Without either, Up keeps the
+// existing table, goose files create a new one, and both results are reported.
 
 // searchPath is how a connection resolves the name of the key table.
 type searchPath struct {
@@ -145,23 +145,19 @@ func qualifyHint(table store.Table) string {
 	return fmt.Sprintf("specify %q in migrations.WithTable (--table) and Config.Table", table)
 }
 
-// hiddenKeysGuard implements backend. The second condition is separate because it cannot be parsed without the table.
-func (b *postgresBackend) hiddenKeysGuard() string {
+// hiddenKeysWarningSQL returns the second warning of locationWarning as SQL, for the script to run before it creates the
+// table. The second condition is separate because it cannot be parsed without the table.
+func (b *postgresBackend) hiddenKeysWarningSQL() string {
 	if !b.ambiguousSchema {
 		return ""
 	}
-	message := "a new table " + b.table.Name + " in schema % would hide the keys in a later schema of the search path: " +
-		"to keep them, first move their table with ALTER TABLE " + b.table.Quoted() + " SET SCHEMA %; " +
-		"for a table per tenant, generate this file with migrations.WithSchemaPerTenant (--schema-per-tenant), or delete this check"
-	return fmt.Sprintf(`-- Fails if the new table would hide existing keys, whose events would then be reprocessed.
--- +goose StatementBegin
-DO $guard$ BEGIN IF EXISTS (%s AND pg_catalog.has_table_privilege(c.oid, 'SELECT')) THEN
+	message := "the new table " + b.table.Name + " in schema % hides the keys in a later schema of the search path: " +
+		`run "idempotency migrate validate" for the fix`
+	return fmt.Sprintf(`DO $hidden$ BEGIN IF EXISTS (%s AND pg_catalog.has_table_privilege(c.oid, 'SELECT')) THEN
   IF EXISTS (SELECT FROM %s) THEN
-    RAISE EXCEPTION %s,
-      current_schema(), pg_catalog.quote_ident(current_schema());
+    RAISE WARNING %s, current_schema();
   END IF;
-END IF; END $guard$;
--- +goose StatementEnd
+END IF; END $hidden$;
 `, b.inLaterSchemaQuery(), b.table.Quoted(), quoteLiteral(message))
 }
 

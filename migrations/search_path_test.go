@@ -145,23 +145,24 @@ func TestSchemaPerTenantRejectsAMissingSchema(t *testing.T) {
 	}
 }
 
-func TestGeneratedSQLDoesNotHideExistingKeys(t *testing.T) {
+// These methods cannot tell a new tenant from an existing installation, so they must neither fail nor stay silent.
+func TestGeneratedSQLThatHidesKeysIsReported(t *testing.T) {
 	t.Parallel()
 	for _, method := range []string{"Export", "SQL"} {
 		t.Run(method, func(t *testing.T) {
 			t.Parallel()
 			config, admin := installedInPublic(t)
 			exec(t, admin, "CREATE SCHEMA app", "DROP INDEX idx_idempotency_keys_incomplete") // The script would adopt a complete table.
-			pool := openPool(t, withSetting(config, "search_path", "app,public"))
-			const fix = `ALTER TABLE "idempotency_keys" SET SCHEMA app`
-			assertErrorContains(t, migrationMethods[method](t, pool), "would hide the keys", fix, "--schema-per-tenant")
-			assertEqual(t, "tables", queryLines(t, admin, schemasWithKeyTable), "public")
-
-			pool = openPool(t, withSetting(config, "search_path", "app,public"))
-			exec(t, pool, fix)
+			config = withSetting(config, "search_path", "app,public")
+			var notices string
+			config.OnNotice = func(_ *pgconn.PgConn, notice *pgconn.Notice) { notices += notice.Message }
+			pool := openPool(t, config)
 			noError(t, migrationMethods[method](t, pool))
-			assertEqual(t, "keys", queryLines(t, pool, "SELECT event_id FROM idempotency_keys"), "e")
-			assertNoWarning(t, pool)
+			assertEqual(t, "tables", queryLines(t, admin, schemasWithKeyTable), "app public")
+			assertWarns(t, pool, "hides the keys in", "public.idempotency_keys", "--schema-per-tenant")
+			if method == "SQL" && !strings.Contains(notices, "in schema app hides the keys") {
+				t.Errorf("got the notices %q, want a warning about the hidden keys", notices)
+			}
 		})
 	}
 }
@@ -194,7 +195,6 @@ func TestScriptReportsATableInALaterSchema(t *testing.T) {
 	}
 }
 
-// The embedded files, and those that earlier versions exported, have no guard.
 func TestHiddenKeysAreReported(t *testing.T) {
 	t.Parallel()
 	config, admin := installedInPublic(t)

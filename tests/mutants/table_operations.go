@@ -76,6 +76,46 @@ var sweeperMutants = []mutant{
 // operationsMutants cover migrations, retention, health checks, the CLI and the web UI.
 var operationsMutants = []mutant{
 	{
+		name:  "json-is-indented-at-any-depth",
+		file:  "internal/tooling/sanitize/sanitize.go",
+		old:   "const maxIndentDepth = 10",
+		new:   "const maxIndentDepth = 10000",
+		pkg:   "tickets",
+		tests: []string{"TestPageShowsNestedJSONInFull"},
+	},
+	{
+		name:  "deliver-does-not-ask",
+		file:  "cmd/idempotency/deliver.go",
+		old:   `if warning == "" || d.yes || !isInteractive(command) {`,
+		new:   "if true {",
+		pkg:   "cmd/idempotency",
+		tests: []string{"TestDeliverAsksOnATerminal"},
+	},
+	{
+		name:  "misplaced-dsn-is-printed",
+		file:  "cmd/idempotency/main.go",
+		old:   "case hasMisplacedDSN(command, args):",
+		new:   "case false:",
+		pkg:   "cmd/idempotency",
+		tests: []string{"TestMisplacedDSNIsNotPrinted"},
+	},
+	{
+		name:  "tenant-shares-the-public-table",
+		file:  "migrations/postgres_search_path.go",
+		old:   "schema = path.current",
+		new:   "_ = schema",
+		pkg:   "migrations",
+		tests: []string{"TestEveryMethodCreatesATablePerTenant"},
+	},
+	{
+		name:  "shared-table-is-not-reported",
+		file:  "migrations/postgres_search_path.go",
+		old:   "if path.found != path.first {",
+		new:   "if false {",
+		pkg:   "migrations",
+		tests: []string{"TestUpKeepsAndReportsATableInALaterSchema"},
+	},
+	{
 		name:  "migrations-are-not-serialized",
 		file:  "migrations/postgres.go",
 		old:   "SELECT pg_catalog.pg_advisory_xact_lock(8295383109394550928);",

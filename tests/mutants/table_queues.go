@@ -3,6 +3,38 @@ package main
 // queueMutants cover the decisions of queue consumers, ordered batches and tracing.
 var queueMutants = []mutant{
 	{
+		name:  "pooler-outage-is-counted",
+		file:  "internal/store/postgres/errors.go",
+		old:   "isPoolerFailure(err) || ",
+		new:   "",
+		pkg:   "tests",
+		tests: []string{"TestDecidePausesWhenAPoolerHasNoServer"},
+	},
+	{
+		name:  "pooler-statement-timeout-pauses",
+		file:  "internal/store/postgres/errors.go",
+		old:   " && !hasMessage(err, poolerStatementErrors)",
+		new:   "",
+		pkg:   "tests",
+		tests: []string{"TestDecideCountsAStatementsErrorWithAPoolersSQLState"},
+	},
+	{
+		name:  "expired-begin-is-counted",
+		file:  "internal/store/errors.go",
+		old:   "return beginError{PgxError: private}",
+		new:   "return private",
+		pkg:   "tests",
+		tests: []string{"TestDecidePausesWhenBeginExpiresInAPoolersQueue"},
+	},
+	{
+		name:  "revoked-function-passes-check",
+		file:  "internal/store/postgres/store.go",
+		old:   "return checkDeliveryFunctions(ctx, e.Conn, s.table)",
+		new:   "return nil",
+		pkg:   "tests",
+		tests: []string{"TestCheckSchemaNoticesARevokedFunction"},
+	},
+	{
 		name:  "ordered-overtakes-held-key",
 		file:  "internal/delivery/batch_attempt.go",
 		old:   "a.claimedTooMany = a.dropKeysAfterBlocked(all)",

@@ -3,6 +3,22 @@ package main
 // handlerMutants cover existing code that runs inside a handler.
 var handlerMutants = []mutant{
 	{
+		name:  "set-config-is-not-rejected",
+		file:  "internal/sqlconn/sqltext/search_path.go",
+		old:   "longest = max(longest, l.searchPathInCalls(args))",
+		new:   "_ = args",
+		pkg:   "tests",
+		tests: []string{"TestRejectedStatementFailsDelivery"},
+	},
+	{
+		name:  "search-path-is-not-restored",
+		file:  "internal/txscope/scope.go",
+		old:   "err = s.restoreSearchPath()",
+		new:   "err = nil",
+		pkg:   "tests",
+		tests: []string{"TestLocalSearchPathDoesNotMoveKeys"},
+	},
+	{
 		name:  "ignored-error-commits",
 		file:  "internal/txscope/scope.go",
 		old:   "if err := s.UnretriedError(); err != nil {",
