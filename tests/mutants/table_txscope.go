@@ -483,6 +483,30 @@ var contextMutants = []mutant{
 // sharedTxMutants cover the sharing of a handler's transaction through savepoints.
 var sharedTxMutants = []mutant{
 	{
+		name:  "unseen-failure-of-streamed-write-commits",
+		file:  "internal/txscope/sharedtx/streamed_write.go",
+		old:   "w.markErrorSeen = sub.trackPending()",
+		new:   "_ = sub",
+		pkg:   "tests",
+		tests: []string{"TestUnseenFailureOfAStreamedWriteRollsBack"},
+	},
+	{
+		name:  "cancelled-rows-lose-their-write",
+		file:  "internal/txscope/sharedtx/streamed_write.go",
+		old:   "if w.mayLoseWrite(sub.t) {",
+		new:   "if false {",
+		pkg:   "tests",
+		tests: []string{"TestCancelledRowsDoNotLoseAWrite"},
+	},
+	{
+		name:  "failed-streamed-write-is-not-rolled-back",
+		file:  "internal/txscope/sharedtx/streamed_write.go",
+		old:   "w.sent.finish(err)",
+		new:   "w.sent.finish(nil)",
+		pkg:   "tests",
+		tests: []string{"TestFailedStreamedWriteRollsBackOnlyItself"},
+	},
+	{
 		name:  "failed-statement-rolls-back-other-writes",
 		file:  "internal/txscope/sharedtx/savepoints.go",
 		old:   "len(s.stack) > 0 && len(top.writtenBy) == 0",

@@ -19,18 +19,34 @@ import (
 // Is reports whether a pool or a *sql.Conn belongs to a mock. It does no I/O.
 func Is(conn store.Querier) (isMock bool) {
 	switch conn := conn.(type) {
-	case interface{ Driver() driver.Driver }:
-		return isMockDriver(conn.Driver())
+	case *sql.DB:
+		return conn != nil && isMockDriver(conn.Driver())
 	case gorm.GetDBConnector:
 		pool, err := conn.GetDBConn()
-		return err == nil && pool != nil && isMockDriver(pool.Driver())
+		return err == nil && Is(pool)
 	case *sql.Conn:
 		_ = conn.Raw(func(driverConn any) error { // The statement that follows reports a closed connection.
 			_, isMock = driverConn.(interface{ ExpectationsWereMet() error })
 			return nil
 		})
+	default:
+		return Is(embeddedPool(conn))
 	}
 	return isMock
+}
+
+// embeddedPool returns the *sql.DB that a custom pool embeds. It may be nil, so its promoted methods cannot be called.
+func embeddedPool(conn store.Querier) *sql.DB {
+	wrapper := reflect.Indirect(reflect.ValueOf(conn))
+	if wrapper.Kind() != reflect.Struct {
+		return nil
+	}
+	for i := range wrapper.NumField() {
+		if field := wrapper.Type().Field(i); field.Anonymous && field.Type == reflect.TypeFor[*sql.DB]() {
+			return wrapper.Field(i).Interface().(*sql.DB)
+		}
+	}
+	return nil
 }
 
 // isMockDriver reports whether go-sqlmock declares the type of a driver. It does not export that type.

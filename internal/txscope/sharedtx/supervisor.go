@@ -9,6 +9,7 @@ import (
 // Supervisor is implemented by a [Subtx.Owner] that monitors the statements of its handler.
 type Supervisor interface {
 	// StatementDone is called once the result of a statement is known. For a write, it runs on the sending goroutine.
+	// A streamed write is reported as successful at its first row, and again if it fails later.
 	StatementDone(ctx context.Context, statement Statement, err error)
 
 	// WriteExpired is called if a transaction that has written is rolled back after its context has ended with err.
