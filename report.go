@@ -181,7 +181,8 @@ func describeErrorType(err error) string {
 	errtree.Any(err, func(err error) bool {
 		name := fmt.Sprintf("%T", err)
 		isPlainText := strings.HasPrefix(name, "*errors.") || strings.HasPrefix(name, "*fmt.")
-		if isPlainText || isMark(err) {
+		isMarkOfWebhook := name == "webhook.handlerError" // This package cannot import it.
+		if isPlainText || isMark(err) || isMarkOfWebhook {
 			return false
 		}
 		description = "error of type " + name

@@ -20,14 +20,14 @@ import (
 // If the handler fails for more than one event, DoBatch retries each half of them: expect a batch for each transaction.
 //
 // The Body of an event matters only if the event is replayed: it is the payload of the first delivery. Batch panics
-// unless there are 1 to 32 distinct events.
+// unless there are 1 to 500 distinct events.
 func (e Expectations) Batch(source string, events ...idempotency.Event) ExpectedBatch {
 	bodies := make(map[string][]byte)
 	for _, event := range slices.Backward(events) { // The first event with an ID is the one that claims it.
 		bodies[event.ID] = event.Body
 	}
-	if len(bodies) == 0 || len(bodies) > store.SmallBatch {
-		panic(fmt.Sprintf("gormtest: Batch: got %d distinct events, want 1 to %d", len(bodies), store.SmallBatch))
+	if len(bodies) == 0 || len(bodies) > store.MaxBatch {
+		panic(fmt.Sprintf("gormtest: Batch: got %d distinct events, want 1 to %d", len(bodies), store.MaxBatch))
 	}
 	return ExpectedBatch{call: call{handle: e, source: source}, bodies: bodies, taken: make(map[string]takenKey)}
 }

@@ -72,11 +72,15 @@ func viaRetryingHandler(db *gorm.DB, id string, handler func(*gorm.DB) error) er
 
 func asHTTPHandler(db *gorm.DB, handler func(*gorm.DB) error) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		if handler(db.WithContext(r.Context())) != nil {
+		err := handler(db.WithContext(r.Context()))
+		switch {
+		case errors.Is(err, webhook.Skip):
+			webhook.Error(w, r, err)
+		case err != nil:
 			w.WriteHeader(http.StatusInternalServerError)
-			return
+		default:
+			w.WriteHeader(http.StatusOK)
 		}
-		w.WriteHeader(http.StatusOK)
 	}
 }
 

@@ -219,6 +219,9 @@ func TestResponseSizeLimit(t *testing.T) {
 				t.Errorf("got a different body of %d bytes, want the original %s bytes", len(replay.Body), id)
 			}
 		}
+		nameOnly := map[string][]string{strings.Repeat("A", 1<<20+1): nil}
+		_, err := idempotency.Do(limited, "s", "header", nil, respondRaw(200, nameOnly, nil))
+		assertError(t, err, idempotency.ErrResponseTooLarge)
 	})
 }
 

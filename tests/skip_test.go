@@ -60,6 +60,22 @@ func TestInnerSkipDoesNotAcknowledgeOtherEvents(t *testing.T) {
 	})
 }
 
+func TestSkipIsAcknowledgedAndStoresNothing(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		err := enter(db, "e", func(tx *gorm.DB) error {
+			assertNoError(t, writeOrder(tx))
+			return fmt.Errorf("not ours: %w", idempotency.ErrSkip)
+		})
+		if got := idempotency.Decide(err); got != idempotency.Ack {
+			t.Errorf("got %s for %v, want an acknowledgement", got, err)
+		}
+		assertKeyCount(t, db, "s", 0)
+		assertOrderCount(t, db, "e", 0)
+	})
+}
+
 func TestSkipOfTheHandlerItselfIsAcknowledged(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -29,6 +29,16 @@ var (
 		"restore it with r.Body = io.NopCloser(bytes.NewReader(body))")
 )
 
+// handlerError marks the error of a handler as errHandler. It does not join the two, which would turn Skip into a failure.
+type handlerError struct{ cause error }
+
+func (e handlerError) Error() string      { return errHandler.Error() + ": " + e.cause.Error() }
+func (e handlerError) Unwrap() error      { return e.cause }
+func (handlerError) Is(target error) bool { return target == errHandler }
+
+// isSkip reports whether err is Skip, and is not joined with a failure.
+func isSkip(err error) bool { return err != nil && idempotency.Decide(err) == idempotency.Ack }
+
 // bodyTooLargeError is errBodyTooLarge with the limit, in bytes.
 type bodyTooLargeError struct{ limit int64 }
 
@@ -63,9 +73,13 @@ func (e idError) sentence() string {
 //   - 200 without a body for [Skip]
 //   - 500 for any other error, without details, because the error may contain data that the client must not see
 //
-// Error does not log.
+// Error does not log. In a handler behind [EventID] or [IdempotencyKey], passing it Skip rolls the delivery back, as
+// returning Skip does in [Handler].
 func Error(w http.ResponseWriter, r *http.Request, err error) {
-	if errors.Is(err, Skip) {
+	if isSkip(err) {
+		if state := enclosingHandler(r.Context()); state != nil {
+			state.skip.Store(&err)
+		}
 		w.WriteHeader(http.StatusOK)
 		return
 	}

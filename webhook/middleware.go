@@ -89,6 +89,9 @@ func (x *exchange) runHandler(tx *gorm.DB) error {
 	if err := x.verdict(ctx, state); err != nil {
 		return err
 	}
+	if skip := state.skip.Load(); skip != nil {
+		return *skip
+	}
 	return x.response.store(tx)
 }
 
@@ -154,7 +157,7 @@ func (x *exchange) reply(result *idempotency.Result, err error) {
 	switch {
 	case err == nil && result.Replayed:
 		x.handler.respondWithResult(x.w, result)
-	case err == nil && handlerRan:
+	case (err == nil || isSkip(err)) && handlerRan:
 		x.handler.respond(x.w, response.status, response.sent, response.body.Bytes())
 	case errors.Is(err, errRolledBack) && handlerRan:
 		writeResponse(x.w, response.status, response.sent, response.body.Bytes())

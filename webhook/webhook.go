@@ -27,7 +27,6 @@ package webhook
 
 import (
 	"encoding/json"
-	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
@@ -146,7 +145,7 @@ func (h *webhookHandler) serveEvent(w http.ResponseWriter, r *http.Request, even
 	event.ProviderID = h.sender.providerIDOf(event)
 	result, err := h.process(r, h.sender.delivery(event, h.options), func(tx *gorm.DB) error {
 		if err := h.handle(tx, event); err != nil {
-			return fmt.Errorf("%w: %w", errHandler, err)
+			return handlerError{cause: err}
 		}
 		return nil
 	})
@@ -159,7 +158,7 @@ func (h *webhookHandler) serveEvent(w http.ResponseWriter, r *http.Request, even
 
 // skipOrFail responds with 200 if err is Skip, and reports a failure otherwise.
 func (h *webhookHandler) skipOrFail(w http.ResponseWriter, r *http.Request, event Event, err error) {
-	if errors.Is(err, Skip) {
+	if isSkip(err) {
 		h.respond(w, http.StatusOK, nil, nil)
 		return
 	}

@@ -336,6 +336,14 @@ var operationsMutants = []mutant{
 // testToolMutants cover the test tools.
 var testToolMutants = []mutant{
 	{
+		name:  "mocked-batch-reads-the-citus-setting",
+		file:  "internal/store/postgres/batch.go",
+		old:   "AdaptToMock() {\n\ts.lacksCitus.Store(true)",
+		new:   "AdaptToMock() {",
+		pkg:   "tests/plainmock",
+		tests: []string{"TestHandWrittenMockOfABatch"},
+	},
+	{
 		name:  "idle-handler-passes",
 		file:  "gormtest/harness.go",
 		old:   "if h.sawRowChange || h.allowNoChanges {",

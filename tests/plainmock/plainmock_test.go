@@ -5,6 +5,7 @@ import (
 	"encoding/base64"
 	"errors"
 	"log"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -47,7 +48,10 @@ func open(t *testing.T) (*gorm.DB, sqlmock.Sqlmock) {
 func TestHandWrittenMockOfABatch(t *testing.T) {
 	t.Parallel()
 	db, mock := open(t)
-	events := []idempotency.Event{{ID: "a"}, {ID: "b"}}
+	events := make([]idempotency.Event, 100) // A real server would be asked for room for their locks.
+	for i := range events {
+		events[i].ID = strconv.Itoa(i)
+	}
 	claimed := sqlmock.NewRows([]string{"claimed_at", "event_id"})
 	for _, event := range events {
 		claimed.AddRow(claimedAt, base64.StdEncoding.EncodeToString([]byte(event.ID)))

@@ -166,7 +166,7 @@ func TestMockBatches(t *testing.T) {
 func TestMockLargestBatchesInOneTransaction(t *testing.T) {
 	eachMock(t, func(t *testing.T, d mockDialect) {
 		db, mock := gormtest.NewMockWith(t, d.dialector)
-		events := make([]idempotency.Event, 32)
+		events := make([]idempotency.Event, 500)
 		for i := range events {
 			events[i].ID = fmt.Sprint(i)
 		}

@@ -146,5 +146,9 @@ func (t *baseTx) hasShardLocks() (bool, error) {
 	return setting.String == "on", nil
 }
 
-// AdaptToMock is called by mocked.Register. It keeps the first batch from reading the setting, which no test expects.
-func (s *Store) AdaptToMock() { s.lacksCitus.Store(true) }
+// AdaptToMock is called by mocked.Register. It keeps batches from reading the setting and from reserving locks, which no
+// test expects.
+func (s *Store) AdaptToMock() {
+	s.lacksCitus.Store(true)
+	s.onMock.Store(true)
+}

@@ -30,6 +30,7 @@ type Store struct {
 	locks lockBudget
 
 	lacksCitus       atomic.Bool
+	onMock           atomic.Bool
 	warnedUnmigrated atomic.Bool
 }
 

@@ -66,6 +66,7 @@ const standardSecretPrefix = "whsec_"
 
 // signStandard signs r according to the Standard Webhooks specification, with header names that start with prefix.
 func signStandard(r *http.Request, prefix, secret, timestamp, payload string) error {
+	secret = strings.TrimPrefix(secret, "v1,") // Supabase shows its secrets with the version.
 	key, err := base64.StdEncoding.DecodeString(strings.TrimPrefix(secret, standardSecretPrefix))
 	if err != nil {
 		return errors.New("the secret is not valid base64: copy it from the provider, with or without its whsec_ prefix")
