@@ -59,6 +59,12 @@ func (e idError) sentence() string {
 	return strings.ToUpper(string(e[:1])) + string(e[1:]) + "."
 }
 
+// notObjectError is the ErrBody for a body that is valid JSON, such as an array.
+type notObjectError struct{ reason idError }
+
+func (e notObjectError) Error() string { return "webhook: " + e.reason.Error() }
+func (notObjectError) Unwrap() error   { return ErrBody }
+
 // Error writes the response for a failed request, as problem details (RFC 9457). Use it in HTTP handlers that call
 // [idempotency.Do] directly. Errors that a retry could fix get a 5xx status, because several webhook providers drop an
 // event after a 4xx:
@@ -115,10 +121,13 @@ func describeError(err error, inFlightStatus int) (status int, detail string) {
 		invalidID  idError
 		invalidKey *idempotency.InvalidKeyError
 		tooLarge   bodyTooLargeError
+		notObject  notObjectError
 	)
 	switch {
 	case errors.Is(err, idempotency.ErrInFlight):
 		return inFlightStatus, "A request with this idempotency key is still being processed. Retry later."
+	case errors.As(err, &notObject):
+		return http.StatusBadRequest, notObject.reason.sentence()
 	case errors.Is(err, ErrBody):
 		return http.StatusBadRequest, "The request body is incomplete or is not valid JSON. Send webhooks as application/json."
 	case errors.Is(err, idempotency.ErrResponseTooLarge):

@@ -31,6 +31,9 @@ func FieldID(name string) func(http.Header, []byte) (string, error) {
 	return func(header http.Header, body []byte) (string, error) {
 		var fields map[string]json.RawMessage
 		if err := json.Unmarshal(body, &fields); err != nil {
+			if json.Valid(body) {
+				return "", notObjectError{reason: idError(fmt.Sprintf("the body is not a JSON object, so it has no field %q", name))}
+			}
 			return "", invalidJSONError(header, body)
 		}
 		var text string

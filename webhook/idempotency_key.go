@@ -159,13 +159,22 @@ func (h *keyHandler) serveRequest(w http.ResponseWriter, r *http.Request) {
 
 // warnOfOtherSpelling logs, once, that a request without the key's header has a key under another name.
 func (h *keyHandler) warnOfOtherSpelling(r *http.Request) {
-	for _, name := range usualKeyHeaders {
-		if r.Header.Get(name) == "" || h.settings.warnedOfSpelling.Swap(true) {
-			continue
-		}
-		h.db.Logger.Warn(r.Context(), "%s: the request is not deduplicated, because it has the header %s instead of %s: "+
-			"change the client, or pass webhook.KeyHeader(%q)", logPrefix(r), name, h.settings.header, name)
+	other := otherKeyHeader(r)
+	if other == "" || h.settings.warnedOfSpelling.Swap(true) {
+		return
 	}
+	h.db.Logger.Warn(r.Context(), "%s: the request is not deduplicated, because it has the header %s instead of %s: "+
+		"change the client, or pass webhook.KeyHeader(%q)", logPrefix(r), other, h.settings.header, other)
+}
+
+// otherKeyHeader returns the usual name under which a request without the key's header has a key, or "".
+func otherKeyHeader(r *http.Request) string {
+	for _, name := range usualKeyHeaders {
+		if r.Header.Get(name) != "" {
+			return name
+		}
+	}
+	return ""
 }
 
 // readDelivery reads a request whose key header has the given lines.
@@ -173,6 +182,10 @@ func (h *keyHandler) readDelivery(w http.ResponseWriter, r *http.Request, lines 
 	owner := h.owner(r)
 	if owner == "" {
 		return delivery{}, errNoOwner
+	}
+	if other := otherKeyHeader(r); len(lines) == 0 && other != "" {
+		missing := idError(fmt.Sprintf("the %s header is missing: send the key under that name instead of %s", h.settings.header, other))
+		return delivery{}, fmt.Errorf("%w: %w", idempotency.ErrInvalidKey, missing)
 	}
 	namespace := keyNamespace(r, owner)
 	key, err := parseKey(h.settings.header, lines, maxIDBytes-len(namespace+" "))

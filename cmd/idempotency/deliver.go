@@ -198,7 +198,7 @@ func (d *delivery) sampleWarning() string {
 	switch {
 	case d.bodyFile == "" && !d.event.hasRandomID:
 		return fmt.Sprintf("warning: without --body, a sample payload is sent as event %q. If a real event has this ID, "+
-			"the sample is processed in its place, and the real payload is then rejected.", d.event.id)
+			"the sample is processed in its place, and the real payload is rejected until you run \"idempotency forget\".", d.event.id)
 	case d.bodyFile != "" && d.event.hasSampleType:
 		return fmt.Sprintf("warning: the payload is sent with the event type %q, whatever it contains. To set its type, add -H '%s: TYPE'.",
 			d.event.eventType, eventTemplates[d.sender].typeHeader)

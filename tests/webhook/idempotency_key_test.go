@@ -167,6 +167,9 @@ func TestKeyHeader(t *testing.T) {
 		if w := send(renamed, http.MethodPost, "/", ""); !strings.Contains(w.Body.String(), "request-key header is missing") {
 			t.Errorf("got %d %q, want the header's name", w.Code, w.Body)
 		}
+		if w := send(renamed, http.MethodPost, "/", "", "Idempotency-Key", "1"); !strings.Contains(w.Body.String(), "instead of Idempotency-Key") {
+			t.Errorf("got %d %q, want the name that the client used", w.Code, w.Body)
+		}
 		if recovered(func() { webhook.KeyHeader("Request-Key:") }) == nil {
 			t.Error("an invalid name was accepted")
 		}

@@ -6,6 +6,7 @@ import (
 	"crypto/sha256"
 	"encoding/base64"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -525,5 +526,15 @@ func TestStandardSecretMayHaveAVersion(t *testing.T) {
 	want := webhook.StandardWebhooks("supabase", secret).Reply(challenge, nil)
 	if fmt.Sprint(got.Header) != fmt.Sprint(want.Header) {
 		t.Errorf("got the signature %v, want %v", got.Header, want.Header)
+	}
+}
+
+func TestFieldIDExplainsABodyThatIsAnArray(t *testing.T) {
+	t.Parallel()
+	_, err := webhook.FieldID("id")(nil, []byte(`[{"id":"a"}]`))
+	w := httptest.NewRecorder()
+	webhook.Error(w, httptest.NewRequest(http.MethodPost, "/", nil), err)
+	if !errors.Is(err, webhook.ErrBody) || w.Code != http.StatusBadRequest || !strings.Contains(w.Body.String(), "not a JSON object") {
+		t.Errorf("got %v and the response %d %s, want ErrBody and its cause", err, w.Code, w.Body)
 	}
 }
