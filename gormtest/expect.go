@@ -30,7 +30,7 @@ import (
 func Expect(mock sqlmock.Sqlmock) Expectations {
 	e := Expectations{mock: mock}
 	if m, ok := mock.(*Mock); ok {
-		e.mock = m.Sqlmock
+		e.mock = unwrapMock(m)
 		e.mismatches = m.mismatches
 	}
 	return e.WithTable(store.DefaultTable)

@@ -21,8 +21,15 @@ type Mock struct {
 	mismatches *mismatches
 }
 
+// conciseMock is the Sqlmock that a Mock embeds.
+type conciseMock struct {
+	sqlmock.Sqlmock
+
+	mismatches *mismatches
+}
+
 // ExpectationsWereMet returns an error if an expectation is unmet. Its one line says what the mock received instead.
-func (m *Mock) ExpectationsWereMet() error { return m.mismatches.unmet() }
+func (m conciseMock) ExpectationsWereMet() error { return m.mismatches.unmet() }
 
 // NewMock returns a handle on a mock with the PostgreSQL dialector, for a unit test that needs no database. The plugin
 // is registered, and calls do not wait for a key that is in flight. Expectations are matched in order, and one that is
@@ -51,10 +58,10 @@ func NewMockWith(t testing.TB, dialector func(conn gorm.ConnPool) gorm.Dialector
 		t.Fatalf("gormtest: create a mock: %v", err)
 	}
 	t.Cleanup(func() {
-		mockedPlugins.Delete(mock.Sqlmock)
+		mockedPlugins.Delete(unwrapMock(mock))
 		_ = pool.Close() // It returns an error, because the mock does not expect it.
 	})
-	db, err := openMocked(t, pool, mock.Sqlmock, dialector(pool))
+	db, err := openMocked(t, pool, unwrapMock(mock), dialector(pool))
 	if err != nil {
 		t.Fatalf("gormtest: open the mock: %v", err)
 	}

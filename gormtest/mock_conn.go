@@ -20,7 +20,8 @@ func newMockPool() (*sql.DB, *Mock, error) {
 	}
 	defer plain.Close() // The mock exists while it has a connection, so this must follow the Ping.
 
-	mock := &Mock{Sqlmock: inner, mismatches: &mismatches{mock: inner}}
+	found := &mismatches{mock: inner}
+	mock := &Mock{Sqlmock: conciseMock{Sqlmock: inner, mismatches: found}, mismatches: found}
 	pool := sql.OpenDB(mockConnector{driver: plain.Driver(), dsn: dsn, mock: mock})
 	return pool, mock, pool.Ping()
 }
@@ -40,7 +41,7 @@ func (c mockConnector) Connect(context.Context) (driver.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &mockConn{sqlmockConn: conn.(sqlmockConn), Sqlmock: c.mock.Sqlmock, mismatches: c.mock.mismatches}, nil
+	return &mockConn{sqlmockConn: conn.(sqlmockConn), Sqlmock: unwrapMock(c.mock), mismatches: c.mock.mismatches}, nil
 }
 
 // sqlmockConn is a connection of go-sqlmock, which is also its own transaction.

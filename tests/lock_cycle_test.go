@@ -185,7 +185,7 @@ func TestLockPerAccountLosesNoTransfer(t *testing.T) {
 		store := &accountStore{db: openWallets(t, dbOptions{})}
 		requireNoError(t, store.db.Create([]wallet{{ID: 3}, {ID: 4}}).Error)
 		requireNoError(t, runConcurrently(workers, func(worker int) error {
-			random := rand.New(rand.NewPCG(1, uint64(worker))) //nolint:gosec // The test is seeded.
+			random := rand.New(rand.NewPCG(1, uint64(worker)))
 			for done := 0; done < transfers; {
 				accounts := random.Perm(4)
 				err := viaDo(store.db, fmt.Sprint(worker, "-", done), func(tx *gorm.DB) error {

@@ -14,7 +14,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// streamedQueries may write, and return one row for each of the numbers 1 to 5.
+// streamedQueries may write, and return one row for each of the numbers 1 to 5. The rows are wide, because a small
+// result is not streamed.
 type streamedQueries struct {
 	// succeeding writes five orders of the event "streamed".
 	succeeding string
@@ -30,8 +31,8 @@ func openWithStreamedQueries(t *testing.T) (*gorm.DB, streamedQueries) {
 	mustExec(t, db, "INSERT INTO numbers VALUES (1), (2), (3), (4), (5)")
 	if testdb.Of(t).Has(testdb.SQLite) {
 		return db, streamedQueries{
-			succeeding: "INSERT INTO orders (event) SELECT 'streamed' FROM numbers RETURNING id",
-			failing:    "SELECT abs(-9223372036854775805 - n) + changes() * 0 FROM numbers",
+			succeeding: "INSERT INTO orders (event) SELECT 'streamed' FROM numbers RETURNING id, zeroblob(70000)",
+			failing:    "SELECT abs(-9223372036854775805 - n) + changes() * 0, zeroblob(70000) FROM numbers",
 		}
 	}
 	const body = "BEGIN IF n = bad THEN %s; END IF; INSERT INTO orders (event) VALUES ('streamed'); RETURN n; END"
@@ -39,7 +40,10 @@ func openWithStreamedQueries(t *testing.T) (*gorm.DB, streamedQueries) {
 		postgres: "CREATE FUNCTION place(n int, bad int) RETURNS int LANGUAGE plpgsql AS $$ " + body + " $$",
 		mysql:    "CREATE FUNCTION place(n int, bad int) RETURNS int DETERMINISTIC " + body,
 	}.of(t), raiseStatement(t, perDatabase[string]{postgres: "P0001", mysql: "1644"}.of(t))))
-	return db, streamedQueries{succeeding: "SELECT place(n, 0) FROM numbers", failing: "SELECT place(n, 3) FROM numbers"}
+	return db, streamedQueries{
+		succeeding: "SELECT place(n, 0), repeat('x', 70000) FROM numbers",
+		failing:    "SELECT place(n, 3), repeat('x', 70000) FROM numbers",
+	}
 }
 
 // rowReaders are the ways in which a handler consumes rows. Each returns the error that the handler would see.
@@ -236,7 +240,7 @@ func TestLockTimeoutInStreamedRowsCommitsOnlyAfterRetry(t *testing.T) {
 				t.Parallel()
 				db, commit := openWithLockTimeout(t)
 				lockAll := func() error { // The second row is locked.
-					return read(db, openRows(t, db, "SELECT id FROM wallets ORDER BY id DESC FOR UPDATE"))
+					return read(db, openRows(t, db, "SELECT id, repeat('x', 70000) FROM wallets ORDER BY id DESC FOR UPDATE"))
 				}
 				err := viaDo(db, "e", func(*gorm.DB) error {
 					_ = lockAll()

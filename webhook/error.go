@@ -80,7 +80,7 @@ func (notObjectError) Unwrap() error   { return ErrBody }
 //   - 500 for any other error, without details, because the error may contain data that the client must not see
 //
 // Error does not log. In a handler behind [EventID] or [IdempotencyKey], passing it Skip rolls the delivery back, as
-// returning Skip does in [Handler].
+// returning Skip does in [Handler], unless the handler then sends another response than the empty 200.
 func Error(w http.ResponseWriter, r *http.Request, err error) {
 	if isSkip(err) {
 		if state := enclosingHandler(r.Context()); state != nil {

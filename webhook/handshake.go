@@ -86,7 +86,8 @@ func (s Sender) carriesID(r *http.Request) bool {
 // does not look at URLs, its IDs come from a header or a JSON body, and no parameter has the name of their ID field.
 // A sender of forms does not qualify, because r.FormValue reads the query too.
 func (s Sender) isUnrelatedToEvents(r *http.Request, query url.Values) bool {
-	if s.VerifyRequest != nil || s.RequestID != nil {
+	hasFormEvent := query.Has("payload") // GitHub and Slack can send an event as this form field.
+	if s.VerifyRequest != nil || s.RequestID != nil || hasFormEvent {
 		return false
 	}
 	_, err := s.probeID(r, nil)

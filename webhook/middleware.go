@@ -86,11 +86,13 @@ func (x *exchange) runHandler(tx *gorm.DB) error {
 	if err := x.checkRouter(state); err != nil {
 		return err
 	}
+	// With any other response than that of Error, the skip concerned only a part of the request, such as a batch's item.
+	acknowledged := x.response.status == http.StatusOK && x.response.body.Len() == 0 && x.response.writeErr == nil
+	if skip := state.skip.Load(); skip != nil && acknowledged {
+		return *skip
+	}
 	if err := x.verdict(ctx, state); err != nil {
 		return err
-	}
-	if skip := state.skip.Load(); skip != nil {
-		return *skip
 	}
 	return x.response.store(tx)
 }

@@ -227,7 +227,7 @@ func (rec *recorder) finish() {
 	defer rec.mu.Unlock()
 	rec.restoreOuterHeader()
 	changedHeader := rec.headerUsed && !equalHeaders(rec.header, rec.outer)
-	rec.touched = rec.status != 0 || changedHeader
+	rec.touched = rec.status != 0 || changedHeader && !rec.hasHeadersOfHTTPError()
 	rec.closed = true
 	rec.freezeHeader()
 	rec.collectTrailers()
@@ -240,6 +240,14 @@ func (rec *recorder) finish() {
 		}
 	}
 	sanitizeHeader(rec.sent)
+}
+
+// hasHeadersOfHTTPError reports whether the headers are those that http.Error sets. If the recorder has no status, it was
+// called with the underlying writer, which shares the map. The caller must hold mu.
+func (rec *recorder) hasHeadersOfHTTPError() bool {
+	const plainText = "text/plain; charset=utf-8"
+	becamePlainText := rec.header.Get("Content-Type") == plainText && rec.outer.Get("Content-Type") != plainText
+	return becamePlainText && rec.header.Get("X-Content-Type-Options") == "nosniff"
 }
 
 // restoreOuterHeader takes the handler's headers off the underlying writer, whose response may yet be an error or a

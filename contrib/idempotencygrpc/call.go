@@ -85,6 +85,9 @@ func (c *call) runHandler(tx *gorm.DB) error {
 		c.handlerErr = markUnavailable(ctx, err)
 		return withReason(err)
 	}
+	if err := c.work.Err(); err != nil { // The transaction's own context may end a moment later.
+		return err
+	}
 
 	stored, err := encodeResponse(c.response)
 	if err != nil {

@@ -19,13 +19,13 @@ import (
 // WriteExpired implements sharedtx.Supervisor. A cancellation counts only if the caller's context has ended too.
 // Otherwise the handler cancelled the write itself, and would do so in every delivery.
 func (s *Scope) WriteExpired(err error, callers []uintptr) {
-	if s.callerEnded() || errors.Is(err, context.DeadlineExceeded) {
+	if s.CallerEnded() || errors.Is(err, context.DeadlineExceeded) {
 		s.failed.add(failedStatement{site: gormconn.CallLine(callers), err: err})
 	}
 }
 
-// callerEnded reports whether the caller's context has ended, for this handler or one that encloses it.
-func (s *Scope) callerEnded() bool {
+// CallerEnded reports whether the caller's context has ended, for this handler or one that encloses it.
+func (s *Scope) CallerEnded() bool {
 	for scope := s; scope != nil; scope = scope.Outer() {
 		if scope.CallerErr != nil && scope.CallerErr() != nil {
 			return true
@@ -34,7 +34,8 @@ func (s *Scope) callerEnded() bool {
 	return false
 }
 
-// recordExpiredStatement records a handler's GORM write if it failed and its context has ended.
+// recordExpiredStatement records a handler's GORM write if it failed and its context has ended. It records a read only
+// if the caller has left, because the response would then be built on a missing result, and be stored for the retry.
 func recordExpiredStatement(db *gorm.DB, op operation) {
 	ctx := db.Statement.Context
 	if db.Error == nil || Idle() || db.DryRun {
@@ -43,15 +44,17 @@ func recordExpiredStatement(db *gorm.DB, op operation) {
 	if ctx == nil || ctx.Err() == nil {
 		return
 	}
-	beginsTransaction := sqltext.SyntaxOf(db.Name()).IsSavepoint(db.Statement.SQL.String())
-	if isRead(db, op) && !beginsTransaction {
-		return
-	}
 	subtx, _ := findSubtx(db)
 	if subtx == nil {
 		return
 	}
-	if s := OwnerOf(innermost(ctx, subtx)); s != nil {
+	s := OwnerOf(innermost(ctx, subtx))
+	if s == nil {
+		return
+	}
+	beginsTransaction := sqltext.SyntaxOf(db.Name()).IsSavepoint(db.Statement.SQL.String())
+	cancelledByCaller := s.CallerEnded() && errors.Is(db.Error, context.Canceled)
+	if !isRead(db, op) || beginsTransaction || cancelledByCaller {
 		s.WriteExpired(ctx.Err(), gormconn.Callers())
 	}
 }

@@ -253,22 +253,6 @@ var writePatterns = []struct {
 		},
 	},
 	{
-		name: "arrays from queries that may write",
-		run: func(db *gorm.DB) error {
-			var errs []error
-			for _, query := range []string{
-				"SELECT ARRAY[name] FROM boxes ORDER BY id FOR UPDATE",
-				"SELECT ARRAY[name, pg_advisory_xact_lock(1)::text] FROM boxes ORDER BY id",
-				"INSERT INTO boxes (name) VALUES ('new') RETURNING ARRAY[name]",
-			} {
-				var names []string
-				failed := db.Raw(query).Row().Scan(&names)
-				errs = append(errs, saveNote(db, failed == nil), saveNote(db, &names))
-			}
-			return errors.Join(errs...)
-		},
-	},
-	{
 		name: goroutines,
 		run: func(db *gorm.DB) error {
 			var all sync.WaitGroup

@@ -45,8 +45,8 @@ var handlerMutants = []mutant{
 	{
 		name:  "expired-write-commits",
 		file:  "internal/txscope/expired.go",
-		old:   "s.callerEnded() || errors.Is(",
-		new:   "s.callerEnded() && errors.Is(",
+		old:   "s.CallerEnded() || errors.Is(",
+		new:   "s.CallerEnded() && errors.Is(",
 		pkg:   "tests",
 		tests: []string{"TestExpiredWriteCommitsOnlyAfterRetry"},
 	},

@@ -71,6 +71,7 @@ func TestOnlyHandshakesBypassVerification(t *testing.T) {
 			{sender: "header", method: "POST", target: "/?tenant=7&challenge=1", status: 401},
 			{sender: "form", method: "GET", target: "/?order=7&challenge=1", status: 401},
 			{sender: "form", method: "GET", target: "/?order=7", status: 401},
+			{sender: "header", method: "GET", target: "/?payload=%7B%7D", status: 401},
 			{sender: "url", method: "GET", target: "/?order=7&challenge=1", status: 401},
 			{sender: "url", method: "HEAD", target: "/?order=7", status: 401},
 			{sender: "query", method: "GET", target: "/?nonce=7&challenge=1", status: 401},

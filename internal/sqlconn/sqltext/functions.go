@@ -32,6 +32,8 @@ func (l *lexer) mayCallUnknownFunction(recent lookbehind) bool {
 		return !recent[2].is("PG_CATALOG") || !l.isPureFunction(name)
 	case before.is("AS"), before.text == ":" && recent[2].text == ":":
 		return false // An alias has columns, as in AS t(a), or a type has a size, as in ::numeric(10, 2).
+	case name.is("ROLLUP") && before.is("BY"): // The word is not reserved.
+		return false
 	case name.is(keywordsBeforeParen...), l.isPureFunction(name):
 		return false
 	default:
@@ -60,7 +62,7 @@ func (l *lexer) atColumnsOfCTE() bool {
 var keywordsBeforeParen = []string{
 	"ALL", "AND", "ANY", "ARRAY", "AS", "BETWEEN", "BY", "CASE", "CUBE", "DISTINCT", "ELSE", "EXCEPT", "EXISTS", "FILTER", "FROM", "GROUP",
 	"HAVING", "ILIKE", "IN", "INTERSECT", "IS", "JOIN", "LATERAL", "LIKE", "LIMIT", "MATERIALIZED", "NOT", "OFFSET", "ON", "OR", "OVER",
-	"ROLLUP", "ROW", "SELECT", "SETS", "SOME", "THEN", "UNION", "USING", "VALUES", "WHEN", "WHERE",
+	"ROW", "SELECT", "SETS", "SOME", "THEN", "UNION", "USING", "VALUES", "WHEN", "WHERE",
 }
 
 // isPureFunction reports whether name is a built-in function that writes nothing, takes no lock and changes no setting.
@@ -76,7 +78,8 @@ func (l *lexer) isPureFunction(name token) bool {
 
 // The lists name each function, because an application's own could share a prefix such as json_. MySQL has its
 // own set, because an application's function could also have the name of another database's. PostgreSQL and SQLite share
-// a [Syntax], and therefore a set.
+// a [Syntax], and therefore a set. It omits names such as log and reverse,
+// because PostgreSQL lets an application overload them.
 var (
 	mysqlFunctions    = wordSet(commonFunctionNames, mysqlFunctionNames)
 	standardFunctions = wordSet(commonFunctionNames, postgresFunctionNames, sqliteFunctionNames)
@@ -88,11 +91,11 @@ const commonFunctionNames = `
 cast coalesce greatest least nullif
 
 ascii bit_length char_length character_length concat concat_ws format left length lower lpad ltrim md5 octet_length position
-regexp_instr regexp_like regexp_replace regexp_substr repeat replace reverse right rpad rtrim substr substring trim upper
+regexp_instr regexp_like regexp_replace regexp_substr repeat replace right rpad rtrim substr substring trim upper
 
 current_time current_timestamp date extract localtime localtimestamp now time timestamp
 
-abs acos asin atan atan2 ceil ceiling cos cot degrees exp floor ln log log10 mod pi pow power radians round sign sin sqrt tan
+abs acos asin atan atan2 ceil ceiling cos cot degrees exp floor ln log10 mod pi pow power radians round sin sqrt tan
 
 json_array json_arrayagg json_exists json_extract json_object json_objectagg json_query json_quote json_set json_type json_valid
 json_value json_insert json_remove json_replace
@@ -108,7 +111,7 @@ current_setting gen_random_uuid generate_series num_nonnulls num_nulls to_regcla
 
 btrim chr convert_from convert_to decode encode initcap overlay plainto_tsquery quote_ident quote_literal regexp_match
 regexp_matches regexp_split_to_array regexp_split_to_table sha256 split_part starts_with string_to_array strpos to_hex to_tsquery
-to_tsvector translate ts_rank websearch_to_tsquery
+to_tsvector ts_rank websearch_to_tsquery
 
 age clock_timestamp date_bin date_part date_trunc daterange make_date make_interval make_time make_timestamp make_timestamptz
 statement_timestamp timezone to_char to_date to_timestamp transaction_timestamp tsrange tstzrange
@@ -127,7 +130,7 @@ array_agg bool_and bool_or corr every json_agg json_object_agg jsonb_agg jsonb_o
 const sqliteFunctionNames = `
 ifnull iif typeof
 
-char hex instr printf quote randomblob unhex unicode zeroblob
+char hex instr printf randomblob unhex unicode zeroblob
 
 datetime julianday strftime timediff unixepoch
 
@@ -138,7 +141,7 @@ json json_group_array json_group_object json_patch json_tree jsonb jsonb_extract
 const mysqlFunctionNames = `
 bin_to_uuid convert database if ifnull isnull uuid uuid_to_bin
 
-against char conv crc32 elt field find_in_set from_base64 hex instr lcase locate match mid quote sha1 sha2 space strcmp
+against char conv crc32 elt field find_in_set from_base64 hex instr lcase locate match mid quote reverse sha1 sha2 space strcmp
 substring_index to_base64 ucase unhex
 
 adddate addtime convert_tz curdate curtime date_add date_format date_sub datediff day dayname dayofmonth dayofweek dayofyear
@@ -146,7 +149,7 @@ from_unixtime hour interval last_day makedate minute month monthname quarter sec
 time_format time_to_sec timediff timestampadd timestampdiff to_days unix_timestamp utc_date utc_time utc_timestamp week weekday year
 yearweek
 
-log2 rand truncate
+log log2 rand sign truncate
 
 json_array_append json_contains json_contains_path json_depth json_keys json_length json_merge_patch json_merge_preserve json_overlaps
 json_pretty json_search json_unquote

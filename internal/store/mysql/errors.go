@@ -103,8 +103,8 @@ func (d Dialect) IsTransient(err error) bool {
 		err,
 		erLockWaitTimeout, erLockNoWait, erRecordChanged,
 		erTooManyConnections, erUserConnectionLimit,
-		erServerShutdown, erConnectionKilled, erServerGone, erServerLost, erIdleConnectionClosed, erProxyHasNoServer,
-	)
+		erServerShutdown, erConnectionKilled, erServerGone, erServerLost, erIdleConnectionClosed,
+	) || isProxyWithoutServer(err)
 }
 
 // IsUnavailable implements store.Dialect. It does not accept driver.ErrBadConn, which drivers also return for a
@@ -180,6 +180,11 @@ func isConflict(err error) bool { return Dialect{}.IsConflict(recognize(err)) }
 
 // isContention reports whether an error is how the server reports that a key is taken. That is not logged as an error.
 func isContention(err error) bool { return isLocked(err) || isDuplicate(err) }
+
+// isProxyWithoutServer also checks the message, because an application's SIGNAL can use the same number.
+func isProxyWithoutServer(err error) bool {
+	return hasNumber(err, erProxyHasNoServer) && strings.Contains(err.Error(), "Max connect")
+}
 
 // exceedsWritesetLimit reports whether Galera has rolled back a transaction that is larger than wsrep_max_ws_size.
 func exceedsWritesetLimit(err error) bool {

@@ -16,6 +16,9 @@ type Supervisor interface {
 	// callers are those of its first write.
 	WriteExpired(err error, callers []uintptr)
 
+	// CallerEnded reports whether the context of the handler's caller has ended.
+	CallerEnded() bool
+
 	// RejectLateWrite returns the error for a write that arrives after the handler's work was rolled back.
 	RejectLateWrite(query string) error
 
