@@ -55,7 +55,7 @@ func TestErrorOnASavedWriterRollsBack(t *testing.T) {
 		db := open(t)
 		sendKey(t.Context(), http.HandlerFunc(func(saved http.ResponseWriter, r *http.Request) {
 			byKey(db)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-				db.WithContext(r.Context()).Create(&payment{ID: "half" + w.Header().Get("X-Request-Id")})
+				db.WithContext(r.Context()).Create(&payment{ID: "half" + w.Header().Get("X-Request-ID")})
 				http.Error(saved, "failed", http.StatusInternalServerError)
 			})).ServeHTTP(saved, r)
 		}))
