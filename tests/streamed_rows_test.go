@@ -196,6 +196,8 @@ func TestCancelledRowsDoNotLoseAWrite(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db, queries := openWithStreamedQueries(t)
+		// Five rows could be read to their end before the cancellation takes effect.
+		mustExec(t, db, "INSERT INTO numbers SELECT a.n * 100 + b.n * 10 + c.n FROM numbers a, numbers b, numbers c")
 		err := viaDo(db, "e", func(tx *gorm.DB) error {
 			ctx, cancel := context.WithCancel(tx.Statement.Context)
 			rows := openRows(t, db.WithContext(ctx), queries.succeeding)
@@ -207,8 +209,11 @@ func TestCancelledRowsDoNotLoseAWrite(t *testing.T) {
 			return nil
 		})
 		if err == nil { // The last row was read before the driver noticed the cancellation.
-			assertOrderCount(t, db, "streamed", 5)
+			assertOrderCount(t, db, "streamed", 130)
 			return
+		}
+		if !strings.Contains(err.Error(), "close the rows before their context ends") {
+			t.Errorf("got %v, want an error that names the fix", err)
 		}
 		requireRolledBack(t, db, err)
 		assertOrderCount(t, db, "streamed", 0)

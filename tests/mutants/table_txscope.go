@@ -391,12 +391,12 @@ var contextMutants = []mutant{
 		tests: []string{"TestOnCommitIsDiscardedWithANestedTransaction"},
 	},
 	{
-		name:  "lock-cycle-commits",
-		file:  "internal/txscope/lock.go",
-		old:   "\t\tt.Abort(store.ErrLockCycle)\n\t\ts.ownLocks.End()",
-		new:   "\t\ts.ownLocks.End()",
-		pkg:   "tests",
-		tests: []string{"TestLockCycleWithCodeOutsideHandlersFailsTheDelivery"},
+		name:  "lock-cycle-aborts-the-wrong-transaction",
+		file:  "internal/txscope/applock/cycle.go",
+		old:   "inUse: h.heldOutside || len(h.sections) > 0}",
+		new:   "inUse: false}",
+		pkg:   "internal/txscope/applock",
+		tests: []string{"TestVictimIsATransactionWhoseRollbackReleasesItsMutex"},
 	},
 	{
 		name:  "handler-inherits-cleared-conditions",
