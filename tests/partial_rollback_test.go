@@ -454,10 +454,6 @@ func TestInterruptedWriteMatchesItsReportedOutcome(t *testing.T) {
 		for n := range 150 {
 			id := fmt.Sprint(n)
 			write := func(tx *gorm.DB) error { return tx.Create(&order{Event: id}).Error }
-			if testdb.Of(t).Has(testdb.SQLite) {
-				// Create uses RETURNING. modernc.org/sqlite v1.38.2 leaks the rows of a cancelled query, and their lock.
-				write = func(tx *gorm.DB) error { return tx.Exec("INSERT INTO orders (event) VALUES (?)", id).Error }
-			}
 			var succeeded int64
 			_, err := idempotency.Do(db, "s", id, nil, func(tx *gorm.DB) error {
 				countOrders(t, db, id) // Sets a savepoint.

@@ -75,6 +75,30 @@ func TestHandlerTimeoutInterruptsStatementsWithoutItsContext(t *testing.T) {
 	}, testdb.RowLocks)
 }
 
+// SQLite checks for an interrupt only between steps, so this query returns its row after its context has ended. A driver
+// that drops such a row without closing it can never roll back, and keeps the write lock until the process exits.
+func TestInterruptedQueryLeavesNoWriteLock(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		err := enter(db, "e", func(tx *gorm.DB) error {
+			ctx, cancel := context.WithTimeout(tx.Statement.Context, 20*time.Millisecond)
+			defer cancel()
+			for {
+				var length int
+				if err := tx.WithContext(ctx).Raw("SELECT length(randomblob(1000000))").Scan(&length).Error; err != nil {
+					return err
+				}
+			}
+		})
+		if err == nil {
+			t.Fatal("the interrupted delivery was acknowledged")
+		}
+		requireNoError(t, enter(db, "e", writeOrder))
+		assertOrderCount(t, db, "e", 1)
+	}, testdb.SQLite)
+}
+
 func TestRedeliveryOvertakesAHandlerThatTimedOut(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
