@@ -234,6 +234,57 @@ func TestDecideCountsAStatementThatExceedsTheServersLimit(t *testing.T) {
 	}, testdb.MySQL)
 }
 
+var slowQuery = perDatabase[string]{postgres: "SELECT pg_sleep(2)::text", mysql: "SELECT SLEEP(2)"}
+
+// A driver closes its connection when a statement's context ends. That is no outage: it recurs in every delivery of a slow
+// message, which would block its consumer forever.
+func TestDecideCountsAnIgnoredInterruptionOfAStatement(t *testing.T) {
+	t.Parallel()
+	interruptions := map[string]func(context.Context, time.Duration) (context.Context, context.CancelFunc){
+		"deadline": context.WithTimeout,
+		"cancel": func(ctx context.Context, delay time.Duration) (context.Context, context.CancelFunc) {
+			ctx, cancel := context.WithCancel(ctx)
+			time.AfterFunc(delay, cancel)
+			return ctx, cancel
+		},
+	}
+	eachConsumer(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		for name, interruptAfter := range interruptions {
+			// On a busy machine, the context can end before or after the statement. The delivery may then succeed.
+			var err error
+			attempts := 0
+			eventually(t, "a statement is interrupted", func() bool {
+				attempts++
+				err = enter(db, fmt.Sprint(name, attempts), func(tx *gorm.DB) error {
+					ctx, cancel := interruptAfter(tx.Statement.Context, 100*time.Millisecond)
+					defer cancel()
+					_ = tx.WithContext(ctx).Raw(slowQuery.of(t)).Find(new([]string)).Error
+					return nil
+				})
+				return err != nil
+			})
+			assertDecision(t, err, idempotency.Retry)
+		}
+	}, testdb.Server)
+}
+
+func TestDecidePausesAfterAShutdownDuringAnIgnoredStatement(t *testing.T) {
+	t.Parallel()
+	eachConsumer(t, func(t *testing.T, enter entryPoint) {
+		ctx, shutDown := context.WithCancel(t.Context())
+		defer shutDown()
+		db := openDB(t, dbOptions{}).WithContext(ctx)
+		err := enter(db, "e", func(tx *gorm.DB) error {
+			time.AfterFunc(100*time.Millisecond, shutDown)
+			_ = tx.Raw(slowQuery.of(t)).Find(new([]string)).Error
+			<-ctx.Done()
+			return nil
+		})
+		assertDecision(t, err, idempotency.Pause)
+	}, testdb.Server)
+}
+
 func TestDecideCountsFailuresOfOtherServicesAndTimeouts(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

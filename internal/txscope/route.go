@@ -10,6 +10,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
@@ -200,7 +201,12 @@ func finishDirect(db *gorm.DB) {
 	if errors.Is(err, gorm.ErrRecordNotFound) {
 		err = nil
 	}
-	s.StatementDone(db.Statement.Context, sharedtx.Statement{Query: query, Args: db.Statement.Vars}, err)
+	ctx := db.Statement.Context
+	ownContextEnded := err != nil && ctx != nil && ctx.Err() != nil && s.Err() == nil
+	if ownContextEnded && !mocked.Is(s.Database()) {
+		t.RecordDirectInterruption(err)
+	}
+	s.StatementDone(ctx, sharedtx.Statement{Query: query, Args: db.Statement.Vars}, err)
 }
 
 // subtxOfRootStatement is innermost for the handle that began the transaction. It skips the lookup while the

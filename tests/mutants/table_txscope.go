@@ -107,6 +107,22 @@ var handlerMutants = []mutant{
 		tests: []string{"TestFailedLockProbeCommits"},
 	},
 	{
+		name:  "interrupted-connection-is-not-checked",
+		file:  "internal/txscope/route.go",
+		old:   "if ownContextEnded && !mocked.Is(",
+		new:   "if false && ownContextEnded && !mocked.Is(",
+		pkg:   "tests",
+		tests: []string{"TestDecideCountsAnIgnoredInterruptionOfAStatement"},
+	},
+	{
+		name:  "interrupted-mock-is-checked",
+		file:  "internal/txscope/route.go",
+		old:   "!mocked.Is(s.Database())",
+		new:   "!mocked.Is(nil)",
+		pkg:   "tests/plainmock",
+		tests: []string{"TestHandWrittenMockOfAReadThatTimesOut"},
+	},
+	{
 		name:  "mutex-is-not-retained",
 		file:  "internal/txscope/applock/transaction.go",
 		old:   "if !t.ended {",

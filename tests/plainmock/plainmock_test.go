@@ -2,6 +2,7 @@
 package plainmock
 
 import (
+	"context"
 	"encoding/base64"
 	"errors"
 	"log"
@@ -85,5 +86,27 @@ func TestRecordOfAFailureIsOptionalOnAMock(t *testing.T) {
 		if !errors.Is(err, errDeclined) {
 			t.Errorf("got %v, want %v", err, errDeclined)
 		}
+	}
+}
+
+// A real connection would be checked after the read, which no test could expect.
+func TestHandWrittenMockOfAReadThatTimesOut(t *testing.T) {
+	t.Parallel()
+	db, mock := open(t)
+	mock.ExpectBegin()
+	mock.ExpectQuery(`INSERT INTO "idempotency_keys"`).WillReturnRows(sqlmock.NewRows([]string{"claimed_at"}).AddRow(claimedAt))
+	mock.ExpectCommit()
+
+	_, err := idempotency.Do(db, "shop", "e", nil, func(tx *gorm.DB) error {
+		expired, cancel := context.WithTimeout(tx.Statement.Context, 0)
+		defer cancel()
+		quiet := tx.Session(&gorm.Session{Context: expired, Logger: logger.Discard})
+		if err := quiet.Table("carts").Count(new(int64)).Error; !errors.Is(err, context.DeadlineExceeded) {
+			t.Errorf("the read returned %v, want DeadlineExceeded", err)
+		}
+		return nil
+	})
+	if err != nil {
+		t.Error(err)
 	}
 }

@@ -2,7 +2,6 @@ package sharedtx
 
 import (
 	"context"
-	"errors"
 	"sync/atomic"
 )
 
@@ -50,7 +49,7 @@ func (w *streamedWrite) end(sub *Subtx, err error) {
 	if w.ctx.Err() != nil {
 		// database/sql closes the rows itself, so there is no way to tell whether the application sees the error.
 		if w.mayLoseWrite(sub.t) {
-			sub.t.markRollbackOnly(reasonWriteInterrupted, w.interruption(sub))
+			sub.t.markRollbackOnly(reasonWriteInterrupted, sub.withoutOwnCancellation(w.ctx.Err()))
 		}
 		return
 	}
@@ -58,16 +57,6 @@ func (w *streamedWrite) end(sub *Subtx, err error) {
 		sub = sub.parent
 	}
 	w.markErrorSeen = sub.trackPending()
-}
-
-// interruption returns the error of the query's context, unless the handler cancelled it. That recurs in every delivery,
-// so it must not look like a shutdown, for which a consumer pauses.
-func (w *streamedWrite) interruption(sub *Subtx) error {
-	supervisor, ok := sub.Owner.(Supervisor)
-	if ok && errors.Is(w.ctx.Err(), context.Canceled) && !supervisor.CallerEnded() {
-		return nil
-	}
-	return w.ctx.Err()
 }
 
 // mayLoseWrite reports whether the query can have changed anything.

@@ -91,6 +91,16 @@ func (s *Subtx) reportExpiry() {
 	}
 }
 
+// withoutOwnCancellation returns the error of a statement, or nil if the handler cancelled that statement. This recurs in
+// every delivery, so it must not look like a shutdown, for which a consumer pauses.
+func (s *Subtx) withoutOwnCancellation(err error) error {
+	supervisor, ok := s.Owner.(Supervisor)
+	if ok && errors.Is(err, context.Canceled) && !supervisor.CallerEnded() {
+		return nil
+	}
+	return err
+}
+
 // RolledBack reports whether s belongs to a handler whose work was rolled back to its savepoint.
 func (s *Subtx) RolledBack() bool { return s.rolledBackHandler() != nil }
 
