@@ -141,7 +141,9 @@ func TestFailedStreamedWriteRollsBackOnlyItself(t *testing.T) {
 				}
 				requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {
 					requireNoError(t, errors.Join(writeOrder(tx), writeOrder(db)))
-					_ = fail(db)
+					if readsAllRows := name == "all rows" || name == "statements in the loop"; readsAllRows {
+						_ = fail(db)
+					}
 					_ = db.Transaction(fail)
 					_ = tx.Transaction(fail)
 					_ = viaDo(tx, "inner", fail)
@@ -179,16 +181,25 @@ func TestRollbackRemovesAStreamedWrite(t *testing.T) {
 func TestUnseenFailureOfAStreamedWriteRollsBack(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, queries := openWithStreamedQueries(t)
-		err := viaDo(db, "e", func(tx *gorm.DB) error {
-			requireNoError(t, writeOrder(tx))
-			openRows(t, db, queries.failing)
-			return nil
-		})
-		if !strings.Contains(fmt.Sprint(err), "close every Rows") {
-			t.Errorf("got error %v, want one that asks to close the rows", err)
+		for name, read := range map[string]func(*sql.Rows){
+			"left open": func(*sql.Rows) {},
+			"deferred Close": func(rows *sql.Rows) {
+				defer rows.Close()
+				rows.Next()
+				assertNoError(t, rows.Err())
+			},
+		} {
+			db, queries := openWithStreamedQueries(t)
+			err := viaDo(db, "e", func(tx *gorm.DB) error {
+				requireNoError(t, writeOrder(tx))
+				read(openRows(t, db, queries.failing))
+				return nil
+			})
+			if !strings.Contains(fmt.Sprint(err), "read all rows and check rows.Err") {
+				t.Errorf("%s: got error %v, want one that asks to read the rows", name, err)
+			}
+			requireRolledBack(t, db, err)
 		}
-		requireRolledBack(t, db, err)
 	})
 }
 
@@ -240,7 +251,8 @@ func TestCancelledRowsOfASQLiteReadCommit(t *testing.T) {
 func TestLockTimeoutInStreamedRowsCommitsOnlyAfterRetry(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		for name, read := range rowReaders {
+		for _, name := range []string{"all rows", "statements in the loop"} {
+			read := rowReaders[name]
 			t.Run(name, func(t *testing.T) {
 				t.Parallel()
 				db, commit := openWithLockTimeout(t)
@@ -292,7 +304,7 @@ func TestFailedStreamedWriteIsRolledBackByClose(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db, queries := openWithStreamedQueries(t)
 		requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {
-			_ = openRows(t, db, queries.failing).Close()
+			_ = rowReaders["all rows"](db, openRows(t, db, queries.failing))
 			_, err := tx.Statement.ConnPool.ExecContext(t.Context(), "INSERT INTO orders (event) VALUES ('e')")
 			return err
 		}))

@@ -12,8 +12,8 @@ import (
 )
 
 // errWritePending fails a handler that may believe that a write has succeeded: see [Subtx.trackPending].
-var errWritePending = errors.New("idempotency: a write failed and its Rows are still open, or a COPY is still in progress; " +
-	"close every Rows, and call a COPY's Exec without arguments, before the handler returns")
+var errWritePending = errors.New("idempotency: a write failed at a row that the handler did not read, or a COPY is still in progress; " +
+	"read all rows and check rows.Err, and call a COPY's Exec without arguments, before the handler returns")
 
 // copyIn supports lib/pq's COPY, a prepared statement that is executed once per row and then once without arguments. It
 // buffers the rows until that last call, because the connection accepts no other statement during a COPY.

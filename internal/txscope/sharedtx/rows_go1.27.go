@@ -5,7 +5,6 @@ package sharedtx
 import (
 	"database/sql"
 	"database/sql/driver"
-	"io"
 )
 
 // NextRow implements driver.RowsColumnScanner. That interface lets pgx scan arrays and ranges directly into the
@@ -23,10 +22,8 @@ func (r *rows) NextRow() error {
 	case r.source != nil && r.advance():
 		r.atRow = true
 		return nil
-	case r.err != nil:
-		return r.err
 	}
-	return io.EOF
+	return r.endOfRows()
 }
 
 // ScanColumn implements driver.RowsColumnScanner. It collects the destinations and scans the whole row when it is called

@@ -71,13 +71,17 @@ func (w *streamedWrite) finish(err error) {
 	w.sent.finish(err)
 }
 
+// errorReturned is called when Next returns the query's error. Close does not count: it is usually deferred, and its error
+// discarded.
+func (w *streamedWrite) errorReturned() {
+	if w.markErrorSeen != nil {
+		w.markErrorSeen()
+	}
+}
+
 // closeFailed is called when Close returns the query's error. It rolls the query back immediately, because the next
 // statement may bypass the connection lock.
 func (w *streamedWrite) closeFailed(t *Transaction) {
-	closedByApplication := w.ctx.Err() == nil
-	if closedByApplication && w.markErrorSeen != nil {
-		w.markErrorSeen()
-	}
 	if w.finished.Load() {
 		return
 	}
