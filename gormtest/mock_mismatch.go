@@ -97,7 +97,8 @@ func (m *mismatches) check(err error, got string) error {
 	if position := userCaller(); position != "" {
 		mismatch.position = path.Base(position)
 	}
-	if got != failureRecordName && m.latestFor(want) == nil {
+	isNew := m.latestFor(want) == nil || m.hidesSuccess(mismatch)
+	if got != failureRecordName && isNew {
 		m.rejected = append(m.rejected, mismatch)
 	}
 	return mismatch

@@ -3,6 +3,7 @@ package plainmock
 
 import (
 	"context"
+	"database/sql"
 	"encoding/base64"
 	"errors"
 	"log"
@@ -107,6 +108,17 @@ func TestHandWrittenMockOfAReadThatTimesOut(t *testing.T) {
 		return nil
 	})
 	if err != nil {
+		t.Error(err)
+	}
+}
+
+func TestPluginAcceptsAPoolThatWasNeverOpened(t *testing.T) {
+	t.Parallel()
+	db, err := gorm.Open(postgres.New(postgres.Config{Conn: &sql.DB{}}), &gorm.Config{DryRun: true, DisableAutomaticPing: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := db.Use(idempotency.New(idempotency.Config{})); err != nil {
 		t.Error(err)
 	}
 }

@@ -172,5 +172,14 @@ func TestMockFindsWrongHandlers(t *testing.T) {
 				_, _ = idempotency.Do(db, "shop", "e", nil, noWrites)
 			})
 		})
+		t.Run("unexpected success after a rejected statement", func(t *testing.T) {
+			assertToolFailure(t, "want ROLLBACK|expects RollsBack", func(t testing.TB) {
+				db, mock := gormtest.NewMockWith(t, d.dialector)
+				gormtest.Expect(mock).Claim("shop", "fails").Won().RollsBack()
+				_, _ = idempotency.Do(db, "shop", "fails", nil, func(tx *gorm.DB) error { return tx.Exec("DELETE FROM carts").Error })
+				gormtest.Expect(mock).Claim("shop", "e").Won().RollsBack()
+				_, _ = idempotency.Do(db, "shop", "e", nil, noWrites)
+			})
+		})
 	})
 }

@@ -20,7 +20,7 @@ import (
 func Is(conn store.Querier) (isMock bool) {
 	switch conn := conn.(type) {
 	case *sql.DB:
-		return conn != nil && isMockDriver(conn.Driver())
+		return isMockDriver(driverOf(conn))
 	case gorm.GetDBConnector:
 		pool, err := conn.GetDBConn()
 		return err == nil && Is(pool)
@@ -47,6 +47,15 @@ func embeddedPool(conn store.Querier) *sql.DB {
 		}
 	}
 	return nil
+}
+
+// driverOf returns the driver of a pool, or nil if the pool is nil or was never opened, as in tests that use DryRun.
+func driverOf(pool *sql.DB) driver.Driver {
+	if pool == nil {
+		return nil
+	}
+	defer func() { _ = recover() }() // Only this panic reveals a zero sql.DB.
+	return pool.Driver()
 }
 
 // isMockDriver reports whether go-sqlmock declares the type of a driver. It does not export that type.
