@@ -56,7 +56,7 @@ SELECT pg_catalog.pg_advisory_xact_lock(8295383109394550928);
 }
 
 func (b *postgresBackend) script() string {
-	parts := []string{"BEGIN;\n", b.createVersionTableSQL(), stripAnnotations(b.conflictGuard())}
+	parts := []string{"BEGIN;\n", b.missingSchemaGuardSQL(), b.createVersionTableSQL(), stripAnnotations(b.conflictGuard())}
 	for _, m := range b.migrations() {
 		if m.version == 1 {
 			m.up = b.hiddenKeysWarningSQL() + m.up

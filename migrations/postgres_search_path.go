@@ -5,8 +5,6 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
-	"regexp"
-	"strings"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
@@ -35,7 +33,20 @@ type searchPath struct {
 	hidden string
 }
 
-// searchPathQuery selects the search path, the role, the current schema, and the first two schemas with a table named $1.
+// firstSchemaSQL is an expression for the first schema in the search path that could hold a tenant's tables. It skips
+// the system's schemas, and "$user" unless the role has a schema, because the default path begins with that. The cast to
+// name truncates an entry as the server does.
+const firstSchemaSQL = `coalesce((
+  SELECT entry::text
+  FROM pg_catalog.regexp_matches(pg_catalog.current_setting('search_path'), '"((?:[^"]|"")*)"|([^"[:space:],]+)', 'g')
+         WITH ORDINALITY AS matched (parts, rank),
+       LATERAL (SELECT coalesce(pg_catalog.replace(parts[1], '""', '"'), pg_catalog.lower(parts[2] COLLATE "C"))::name) AS parsed (named),
+       LATERAL (SELECT CASE WHEN named <> '$user' THEN named
+                ELSE (SELECT nspname FROM pg_catalog.pg_namespace WHERE nspname = current_user) END) AS resolved (entry)
+  WHERE pg_catalog.left(entry, 3) <> 'pg_'
+  ORDER BY rank LIMIT 1), current_schema()::text, '')`
+
+// searchPathQuery selects the first and the current schema, and the first two schemas with a table named $1.
 const searchPathQuery = `
 WITH tables AS (
   SELECT nspname::text AS schema,
@@ -44,47 +55,22 @@ WITH tables AS (
          row_number() OVER (ORDER BY pg_catalog.array_position(pg_catalog.current_schemas(true), nspname)) AS rank
   FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
   WHERE relname = $1::text AND nspname = ANY (pg_catalog.current_schemas(true)))
-SELECT pg_catalog.current_setting('search_path'), current_user::text, coalesce(current_schema()::text, ''),
+SELECT ` + firstSchemaSQL + `, coalesce(current_schema()::text, ''),
        coalesce((SELECT schema FROM tables WHERE rank = 1), ''),
        coalesce((SELECT schema FROM tables WHERE rank > 1 AND usable ORDER BY rank LIMIT 1), '')`
 
 func (b *postgresBackend) readSearchPath(ctx context.Context, db *sql.DB) (searchPath, error) {
 	var path searchPath
-	var setting, role string
 	row := db.QueryRowContext(ctx, searchPathQuery, b.table.Name)
-	if err := row.Scan(&setting, &role, &path.current, &path.found, &path.hidden); err != nil {
+	if err := row.Scan(&path.first, &path.current, &path.found, &path.hidden); err != nil {
 		return searchPath{}, fmt.Errorf("read the search path: %w", err)
 	}
-	path.first = firstSchema(setting, role, path.current)
 	return path, nil
 }
 
-// pathEntryPattern matches a quoted or an unquoted entry of the setting search_path.
-var pathEntryPattern = regexp.MustCompile(`"((?:[^"]|"")*)"|[^\s,]+`)
-
-// firstSchema returns the first schema in a search_path setting that could hold a tenant's tables.
-func firstSchema(setting, role, current string) string {
-	for _, entry := range pathEntryPattern.FindAllStringSubmatch(setting, -1) {
-		name := strings.ToLower(entry[0])
-		if strings.HasPrefix(name, `"`) {
-			name = strings.ReplaceAll(entry[1], `""`, `"`)
-		}
-		isRolesSchema := name == "$user" && current == role
-		isTruncated := current != "" && len(name) > maxSchemaLen && strings.HasPrefix(name, current)
-		switch {
-		case isRolesSchema, isTruncated:
-			return current
-		case name == "$user": // The default path begins with this, and few roles have a schema.
-		case strings.HasPrefix(name, "pg_"): // The prefix is reserved for the system.
-		default:
-			return name
-		}
-	}
-	return current
-}
-
-// maxSchemaLen is the length to which PostgreSQL truncates a name.
-const maxSchemaLen = 63
+// missingSchemaMessage has a placeholder for the first schema.
+const missingSchemaMessage = "the search path begins with schema %q, which does not exist or which this role cannot use: " +
+	"create it, and grant USAGE on it"
 
 // resolveSchema qualifies the target's tables with a schema, so that no later statement depends on the search path. The
 // path belongs to the connection, and behind a pooler each transaction may get a different connection.
@@ -99,8 +85,7 @@ func (b *postgresBackend) resolveSchema(ctx context.Context, db *sql.DB) error {
 	schema := cmp.Or(path.found, path.current)
 	if b.schemaPerTenant {
 		if path.current != path.first {
-			return schemaError(fmt.Sprintf("the search path begins with schema %q, which does not exist or which this role cannot use: "+
-				"create it, and grant USAGE on it", path.first))
+			return schemaError(fmt.Sprintf(missingSchemaMessage, path.first))
 		}
 		schema = path.current
 	}
@@ -143,6 +128,18 @@ const perTenantHint = "for a table per tenant, use migrations.WithSchemaPerTenan
 
 func qualifyHint(table store.Table) string {
 	return fmt.Sprintf("specify %q in migrations.WithTable (--table) and Config.Table", table)
+}
+
+// missingSchemaGuardSQL returns the check of resolveSchema as SQL, for the start of the script.
+func (b *postgresBackend) missingSchemaGuardSQL() string {
+	if !b.schemaPerTenant || b.table.Schema != "" {
+		return ""
+	}
+	return fmt.Sprintf(`DO $tenant$ DECLARE first_schema text := %s;
+BEGIN IF first_schema IS DISTINCT FROM current_schema() THEN
+  RAISE EXCEPTION %s, first_schema;
+END IF; END $tenant$;
+`, firstSchemaSQL, quoteLiteral(fmt.Sprintf(missingSchemaMessage, "%")))
 }
 
 // hiddenKeysWarningSQL returns the second warning of locationWarning as SQL, for the script to run before it creates the

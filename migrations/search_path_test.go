@@ -1,6 +1,7 @@
 package migrations_test
 
 import (
+	"crypto/rand"
 	"database/sql"
 	"errors"
 	"log"
@@ -137,11 +138,33 @@ func TestUpWarnsWithTheDefaultLogger(t *testing.T) {
 // The server skips a missing schema, so the tenant would get the table in public.
 func TestSchemaPerTenantRejectsAMissingSchema(t *testing.T) {
 	t.Parallel()
-	config, _ := installedInPublic(t)
-	err := migrations.Up(t.Context(), openPool(t, withSetting(config, "search_path", "a,public")), migrations.WithSchemaPerTenant())
-	assertErrorContains(t, err, `schema "a"`, "create it")
-	if !errors.Is(err, idempotency.ErrSchema) {
-		t.Errorf("got %v, want ErrSchema", err)
+	config, admin := installedInPublic(t)
+	role := "tenant_" + strings.ToLower(rand.Text())
+	exec(t, admin, "CREATE ROLE "+role+"; CREATE SCHEMA "+role)
+	t.Cleanup(func() { _, _ = admin.Exec("DROP ROLE " + role) })
+	for schema, tenant := range map[string]*pgx.ConnConfig{
+		"a":    withSetting(config, "search_path", "A,public"),
+		"B, c": withSetting(config, "search_path", `pg_catalog, "$user", "B, c", public`),
+		role:   withSetting(config, "role", role), // It lacks USAGE on its schema.
+	} {
+		perTenant := migrations.WithSchemaPerTenant()
+		err := migrations.Up(t.Context(), openPool(t, tenant), perTenant)
+		assertErrorContains(t, err, `schema "`+schema+`"`, "create it")
+		if !errors.Is(err, idempotency.ErrSchema) {
+			t.Errorf("got %v, want ErrSchema", err)
+		}
+		assertErrorContains(t, migrationMethods["SQL"](t, openPool(t, tenant), perTenant), `schema "`+schema+`"`, "create it")
+	}
+}
+
+func TestSchemaPerTenantAcceptsANameThatTheServerTruncates(t *testing.T) {
+	t.Parallel()
+	config, admin := installedInPublic(t)
+	schema := strings.Repeat("a", 70)
+	exec(t, admin, "CREATE SCHEMA "+schema)
+	for _, method := range []string{"SQL", "Up"} {
+		pool := openPool(t, withSetting(config, "search_path", schema+",public"))
+		noError(t, migrationMethods[method](t, pool, migrations.WithSchemaPerTenant()))
 	}
 }
 
