@@ -113,7 +113,7 @@ func TestDecidePausesWhenBeginExpiresInAPoolersQueue(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 			defer cancel()
 			err = send(db.WithContext(ctx)).Error
-			return pgconn.Timeout(err)
+			return pgconn.Timeout(err) && !errors.As(err, new(*pgconn.ConnectError))
 		})
 		assertError(t, err, context.DeadlineExceeded)
 		return err

@@ -11,8 +11,8 @@ import (
 
 // This file recognizes a DSN that has the port of the other kind of server, which neither driver reports clearly.
 
-// probeTimeout limits one attempt to identify a server.
-const probeTimeout = 2 * time.Second
+// greetingTimeout limits the wait for MySQL's greeting, which PostgreSQL never sends.
+const greetingTimeout = 2 * time.Second
 
 var errMySQLServer = errors.New("the DSN is for PostgreSQL, but the server is MySQL or MariaDB: " +
 	"correct the port (usually 5432), or use mysql://user:password@host:3306/database")
@@ -25,6 +25,8 @@ func ExplainPostgresError(ctx context.Context, err error) error {
 	if !errors.As(err, &connectErr) || errors.As(err, &fromServer) || pgconn.Timeout(err) {
 		return err
 	}
+	ctx, cancel := context.WithTimeout(ctx, greetingTimeout)
+	defer cancel()
 	network, address := pgconn.NetworkAddress(connectErr.Config.Host, connectErr.Config.Port)
 	if isMySQLGreeting(probe(ctx, network, address, nil)) {
 		return errMySQLServer
@@ -38,7 +40,8 @@ func isMySQLGreeting(packet []byte) bool {
 	return len(packet) > 4 && packet[3] == 0 && packet[4] == protocolVersion
 }
 
-// IsPostgresServer reports whether the server at an address speaks PostgreSQL's protocol. It sends no credentials.
+// IsPostgresServer reports whether the server at an address speaks PostgreSQL's protocol. It sends no credentials, and
+// waits for a reply until ctx ends.
 func IsPostgresServer(ctx context.Context, network, address string) bool {
 	const sslRequest = "\x00\x00\x00\x08\x04\xd2\x16\x2f"
 	reply := string(probe(ctx, network, address, []byte(sslRequest)))
@@ -47,7 +50,7 @@ func IsPostgresServer(ctx context.Context, network, address string) bool {
 
 // probe sends a request on a new connection, and returns the first bytes that the server sends, if any.
 func probe(ctx context.Context, network, address string, request []byte) []byte {
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	conn, err := new(net.Dialer).DialContext(ctx, network, address)
 	if err != nil {
