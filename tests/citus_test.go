@@ -20,6 +20,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/backends"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/conformance"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/migrations"
 	"github.com/gorm-idempotency/idempotency/pipeline"
 	"github.com/gorm-idempotency/idempotency/tickets"
 )
@@ -48,6 +49,7 @@ func TestCitus(t *testing.T) {
 	t.Run("inspect", inspectOnCitus)
 	t.Run("page", pageOnCitus)
 	t.Run("upgrade", upgradeOnCitus)
+	t.Run("tenants", tenantsOnCitus)
 }
 
 func openCitus(t *testing.T) *gorm.DB {
@@ -91,6 +93,26 @@ func commitOnCitus(t *testing.T) {
 	assertNoKey(t, db, "s", "claimed")
 	assertNoKey(t, db, "s", "batched")
 	requireReplay(t, db, "forgotten")
+}
+
+// tenantsOnCitus runs the statements that resolve the search path, with a distributed table in each of two schemas.
+func tenantsOnCitus(t *testing.T) {
+	db := openCitus(t)
+	tenant := openCitus(t)
+	pool, err := tenant.DB()
+	requireNoError(t, err)
+	script, err := migrations.SQL(migrations.WithSchemaPerTenant())
+	requireNoError(t, err)
+	_, err = pool.ExecContext(t.Context(), script)
+	requireNoError(t, err)
+	requireNoError(t, migrations.Up(t.Context(), pool, migrations.WithSchemaPerTenant()))
+	requireNoError(t, migrations.Validate(t.Context(), pool, migrations.WithSchemaPerTenant()))
+
+	schema := queryValue[string](t, tenant, "SELECT current_schema()")
+	requireError(t, db.Transaction(func(tx *gorm.DB) error {
+		requireNoError(t, viaDo(tx, "first", func(tx *gorm.DB) error { return tx.Exec("SET LOCAL search_path TO " + schema).Error }))
+		return viaDo(tx, "second", mustNotRun(t))
+	}), idempotency.ErrUnsupported)
 }
 
 // sweepOnCitus checks that each source is swept according to its own retention. Distributed rows have no ctid, so they

@@ -94,7 +94,7 @@ func sessionVariants(t testing.TB, dsn string) map[string]string {
 	return variants
 }
 
-// A handler that switches to another tenant's schema, in a way that the plugin cannot see, can no longer reach its key.
+// A handler that switches to another tenant's schema can no longer reach its key.
 func TestResponseIsNotStoredInAnotherTenantsKey(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -168,61 +168,94 @@ func TestHandlerMustResetRole(t *testing.T) {
 	}, testdb.PostgreSQL)
 }
 
-// After a handler's local change of the search path, its response and the caller's next call use the original table.
-func TestLocalSearchPathDoesNotMoveKeys(t *testing.T) {
+// switchesToAcme are the ways in which a handler changes the search path until its transaction ends.
+var switchesToAcme = map[string]func(*gorm.DB) error{
+	"SET LOCAL": func(db *gorm.DB) error { return db.Exec("SET LOCAL search_path TO acme, public").Error },
+	"set_config": func(db *gorm.DB) error {
+		return db.Raw("SELECT set_config('search_path', ?, ?)", "acme", true).Scan(new(string)).Error
+	},
+	"nested": func(db *gorm.DB) error {
+		return db.Transaction(func(tx *gorm.DB) error { return tx.Exec("SET LOCAL search_path TO acme").Error })
+	},
+}
+
+// The second key would be claimed in the tenant's table. A redelivery replays the first event, and would not find it.
+func TestCallAfterAHandlerMovedTheKeyTableIsRejected(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		db := openDB(t, dbOptions{dsn: dsn, maxConns: 1})
-		tenant := newTenantSchema(t, dsn, "acme")
-		switches := map[string]func(*gorm.DB) error{
-			"SET LOCAL": func(db *gorm.DB) error { return db.Exec("SET LOCAL search_path TO acme, public").Error },
-			"set_config": func(db *gorm.DB) error {
-				return db.Raw("SELECT set_config('search_path', ?, ?)", tenant, true).Scan(new(string)).Error
-			},
-			"nested": func(db *gorm.DB) error {
-				return db.Transaction(func(tx *gorm.DB) error { return tx.Exec("SET LOCAL search_path TO acme").Error })
-			},
-		}
-		var events []string
-		for name, switchPath := range switches {
+		newTenantSchema(t, dsn, "acme")
+		for name, switchPath := range switchesToAcme {
 			for which, handle := range handlerHandles() {
-				deliver := func(on *gorm.DB, kind string, then func(*gorm.DB) error) error {
-					id := name + which + kind
-					events = append(events, id)
-					_, err := idempotency.Do(on, "s", id, nil, func(tx *gorm.DB) error {
-						return errors.Join(switchPath(handle(on, tx)), then(tx))
-					})
-					return err
+				for _, second := range []string{"Do", "DoBatch"} {
+					deliverBoth := func(outer *gorm.DB) error {
+						requireNoError(t, viaDo(outer, "first", func(tx *gorm.DB) error { return switchPath(handle(outer, tx)) }))
+						err := entryPoints[second](outer, "second", mustNotRun(t))
+						if !errors.Is(err, idempotency.ErrUnsupported) || !strings.Contains(err.Error(), "Config.Table") {
+							t.Errorf("%s on %s, then %s: got %v, want ErrUnsupported with the fix", name, which, second, err)
+						}
+						return errRollback
+					}
+					requireError(t, db.Transaction(deliverBoth), errRollback)
+					requireError(t, viaDo(db, "around", deliverBoth), errRollback)
 				}
-				requireNoError(t, deliver(db, "standalone", placeOrder("e")))
-				requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
-					return errors.Join(deliver(tx, "first", writeOrder), deliver(tx, "second", placeOrder("e")))
-				}))
 			}
 		}
-		for _, id := range events {
-			requireReplay(t, db, id)
-		}
-		if got := queryValue[int](t, db, "SELECT count(*) FROM acme.orders"); got != len(events) {
-			t.Errorf("got %d orders of the tenant, want %d", got, len(events))
-		}
+		requireNoError(t, entryPoints["joined"](db, "e", writeOrder)) // The next transaction is not affected.
 	}, testdb.PostgreSQL)
 }
 
-// A deferred trigger runs with the handler's path, unless the library needs the original one.
-func TestLocalSearchPathStaysIfItHidesNothing(t *testing.T) {
+func TestCallsContinueIfAHandlerDidNotMoveTheKeyTable(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		db := openDB(t, dbOptions{dsn: dsn})
+		newTenantSchema(t, dsn, "acme")
+		switchPath := switchesToAcme["SET LOCAL"]
+		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
+			requireNoError(t, viaDo(tx, "moves", switchPath))
+			mustExec(t, tx, "SET LOCAL search_path TO public")
+			return viaDo(tx, "after the caller moved back", noopHandler)
+		}))
+		requireReplay(t, db, "after the caller moved back")
+
+		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
+			requireNoError(t, switchPath(tx))
+			return errors.Join(viaDo(tx, "repeats the caller's switch", switchPath), viaDo(tx, "next", noopHandler))
+		}))
+		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
+			rolledBack := viaDo(tx, "fails", func(tx *gorm.DB) error { return errors.Join(switchPath(tx), errRollback) })
+			requireError(t, rolledBack, errRollback)
+			return viaDo(tx, "after a rollback", noopHandler)
+		}))
+	}, testdb.PostgreSQL)
+}
+
+// Deferred triggers and the caller's later writes must not reach the tables of the same name in public.
+func TestLocalSearchPathLastsUntilTheCommit(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		mustExec(t, db, `CREATE SCHEMA acme; CREATE TABLE acme.audit (id int);
+		mustExec(t, db, `CREATE SCHEMA acme; CREATE TABLE acme.audit (id int); CREATE TABLE audit (id int);
 			CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN INSERT INTO audit VALUES (1); RETURN NULL; END $$;
 			CREATE CONSTRAINT TRIGGER audit AFTER INSERT ON orders INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION audit()`)
-		for path, finish := range map[string]func(*gorm.DB) error{"acme, public": respondJSON(1), "acme": noopHandler} {
-			_, err := idempotency.Do(db, "s", path, nil, func(tx *gorm.DB) error {
+		deliver := func(db *gorm.DB, id, path string, finish func(*gorm.DB) error) error {
+			return viaDo(db, id, func(tx *gorm.DB) error {
 				return errors.Join(writeOrder(tx), tx.Exec("SET LOCAL search_path TO "+path).Error, finish(tx))
 			})
-			requireNoError(t, err)
+		}
+		requireNoError(t, deliver(db, "with a response", "acme, public", respondJSON(1)))
+		requireNoError(t, deliver(db, "without a response", "acme", noopHandler))
+		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
+			return errors.Join(deliver(tx, "joined", "acme", noopHandler), tx.Exec("INSERT INTO audit VALUES (2)").Error)
+		}))
+		if err := deliver(db, "hides the keys", "acme", respondJSON(1)); !strings.Contains(fmt.Sprint(err), "search_path") {
+			t.Errorf("got error %v, want one about the search_path", err)
+		}
+		const counts = "SELECT (SELECT count(*) FROM acme.audit) || ' and ' || (SELECT count(*) FROM public.audit)"
+		if got := queryValue[string](t, db, counts); got != "4 and 0" {
+			t.Errorf("got %s rows in the tenant's table and in public, want 4 and 0", got)
 		}
 	}, testdb.PostgreSQL)
 }

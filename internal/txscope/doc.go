@@ -60,6 +60,6 @@
 //
 // # Imports
 //
-// The package may import GORM, its own subpackages, store, mocked, gormconn, sqltext and sqltx, but not the root package or
+// The package may import GORM, its own subpackages, store, mocked and the packages in sqlconn, but not the root package or
 // the store of a particular database.
 package txscope

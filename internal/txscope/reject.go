@@ -73,7 +73,7 @@ func (r Router) checkAllowed(db *gorm.DB, op operation, subtx *sharedtx.Subtx) e
 }
 
 // guardKeyTable returns the reason for rejecting a statement after which the connection may find the keys in a different
-// table, and "" for any other statement. If the change ends with the transaction, it prepares to undo it instead.
+// table, and "" for any other statement. If the change ends with the transaction, see search_path.go.
 func (s *Scope) guardKeyTable(db *gorm.DB, query string) (reason string) {
 	if keySchema, _ := splitTable(s.Key.Table); keySchema != "" {
 		return ""
@@ -88,7 +88,7 @@ func (s *Scope) guardKeyTable(db *gorm.DB, query string) (reason string) {
 	case sqltext.ForSession:
 		return reasonSearchPath
 	case sqltext.ForTransaction:
-		s.saveSearchPath(db)
+		s.saveKeyTable(db)
 	case sqltext.Unchanged:
 	}
 	return ""

@@ -2,62 +2,89 @@ package txscope
 
 import (
 	"fmt"
-	"sync"
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/poolmap"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
 )
 
-// A local change of PostgreSQL's search path outlasts the handler. If the name of the key table has no schema, the
-// completion and the later calls in a caller's transaction would then use a different table.
+// A local change of PostgreSQL's search path outlasts a joined call. If the name of the key table then refers to another
+// table, the transaction's next call would claim its key there. A redelivery would not find that key, because the first
+// handler is replayed and changes nothing. So the next call is rejected.
+//
+// Undoing the change is not an option: the caller's own writes and deferred triggers may depend on it.
 
-// savedSearchPath is the search path from before a handler's first local change.
-type savedSearchPath struct {
-	mu sync.Mutex
-	// state is nil if the handler has made no change.
-	state *searchPathState
+const reasonKeyTableMoved = "an earlier handler in this transaction changed search_path, so the table's name now refers to " +
+	"a different idempotency keys table; include the schema in Config.Table, or restore the path before that handler returns"
+
+// keyTableOID is an expression for the table that a name refers to. It is NULL if there is none.
+const keyTableOID = "CAST(CAST(to_regclass(?) AS oid) AS text)"
+
+// MovedKeyTables has the pools on which a handler has switched to another key table. The transaction itself remembers
+// that table, in a setting. Calls on other pools need not read it.
+type MovedKeyTables struct{ pools poolmap.Map[bool] }
+
+func (m *MovedKeyTables) add(pool gorm.ConnPool) {
+	if gormconn.CheckComparable(pool) == nil {
+		m.pools.Swap(pool, true)
+	}
 }
 
-type searchPathState struct {
-	Path string `gorm:"column:path"`
-	// KeyTable is the OID that the name of the key table had.
-	KeyTable string `gorm:"column:key_table"`
+func (m *MovedKeyTables) has(pool gorm.ConnPool) (found bool) {
+	if gormconn.CheckComparable(pool) == nil {
+		_, found = m.pools.Load(pool)
+	}
+	return found
 }
 
-// saveSearchPath is called before db runs a statement that changes the search path for the transaction.
-func (s *Scope) saveSearchPath(db *gorm.DB) {
-	s.searchPath.mu.Lock()
-	defer s.searchPath.mu.Unlock()
-	if s.searchPath.state != nil || mocked.Is(s.Database()) {
+// saveKeyTable is called before db runs a statement that changes the search path for the transaction.
+func (s *Scope) saveKeyTable(db *gorm.DB) {
+	if s.Parent == nil || s.originalKeyTable.Load() != nil || mocked.Is(s.Database()) {
 		return
 	}
-	const query = "SELECT current_setting('search_path') AS path, CAST(CAST(to_regclass(?) AS oid) AS text) AS key_table"
-	var state searchPathState
+	var oid string
 	// Only a mock or a broken transaction fails this query, and the handler's own statement then reports the latter.
-	if db.Session(&gorm.Session{NewDB: true}).Raw(query, store.QuoteName(s.Key.Table)).Find(&state).Error == nil {
-		s.searchPath.state = &state
+	if newStatement(db).Raw("SELECT coalesce("+keyTableOID+", '')", store.QuoteName(s.Key.Table)).Find(&oid).Error == nil {
+		s.originalKeyTable.CompareAndSwap(nil, &oid)
 	}
 }
 
-// restoreSearchPath undoes the handler's local changes if they hide the key table from a statement that may follow.
-// Otherwise the path stays, because deferred triggers may depend on it.
-func (s *Scope) restoreSearchPath() error {
-	s.searchPath.mu.Lock()
-	state := s.searchPath.state
-	s.searchPath.mu.Unlock()
-	if state == nil {
+// recordMovedKeyTable is called when the handler has succeeded. If it has left another table under the name of the key
+// table, that is recorded for [Scope.CheckKeyTable].
+func (s *Scope) recordMovedKeyTable() error {
+	original := s.originalKeyTable.Load()
+	if original == nil {
 		return nil
 	}
-	onlyCommitFollows := s.Parent == nil && !s.Owner.HasResponse()
-	if onlyCommitFollows {
-		return nil
+	const query = "SELECT set_config('idempotency.moved_key_table', oid, true) FROM (SELECT " + keyTableOID + " AS oid) AS t WHERE oid <> ?"
+	result := newStatement(s.Tx).Exec(query, store.QuoteName(s.Key.Table), *original)
+	if result.Error != nil && !s.Dialect.IsTxAborted(result.Error) { // The commit explains an aborted transaction.
+		return fmt.Errorf("idempotency: check the search path: %w", result.Error)
 	}
-	const query = "SELECT set_config('search_path', ?, true) WHERE CAST(CAST(to_regclass(?) AS oid) AS text) IS DISTINCT FROM ?"
-	err := s.Tx.Session(&gorm.Session{NewDB: true}).Exec(query, state.Path, store.QuoteName(s.Key.Table), state.KeyTable).Error
-	if err != nil && !s.Dialect.IsTxAborted(err) { // The commit explains an aborted transaction.
-		return fmt.Errorf("idempotency: restore the search path: %w", err)
+	if result.RowsAffected > 0 {
+		s.MovedKeyTables.add(s.Database())
 	}
 	return nil
 }
+
+// CheckKeyTable returns an error if a joined call on db would use a table that an earlier handler has switched to.
+func (s *Scope) CheckKeyTable(db *gorm.DB) error {
+	if !s.MovedKeyTables.has(gormconn.PoolOf(db)) {
+		return nil
+	}
+	const query = "SELECT coalesce(current_setting('idempotency.moved_key_table', true) = " + keyTableOID + ", false)"
+	var moved bool
+	if err := newStatement(db).Raw(query, store.QuoteName(s.Key.Table)).Find(&moved).Error; err != nil {
+		return fmt.Errorf("idempotency: check the search path: %w", err)
+	}
+	if moved {
+		return store.Unsupported(reasonKeyTableMoved)
+	}
+	return nil
+}
+
+// newStatement returns a handle on the connection of db, without its conditions.
+func newStatement(db *gorm.DB) *gorm.DB { return db.Session(&gorm.Session{NewDB: true}) }

@@ -11,12 +11,20 @@ var handlerMutants = []mutant{
 		tests: []string{"TestRejectedStatementFailsDelivery"},
 	},
 	{
-		name:  "search-path-is-not-restored",
+		name:  "moved-key-table-is-not-recorded",
 		file:  "internal/txscope/scope.go",
-		old:   "err = s.restoreSearchPath()",
+		old:   "err = s.recordMovedKeyTable()",
 		new:   "err = nil",
 		pkg:   "tests",
-		tests: []string{"TestLocalSearchPathDoesNotMoveKeys"},
+		tests: []string{"TestCallAfterAHandlerMovedTheKeyTableIsRejected"},
+	},
+	{
+		name:  "close-counts-as-seeing-a-failed-write",
+		file:  "internal/txscope/sharedtx/rows.go",
+		old:   "r.write.closeFailed(r.subtx.t)",
+		new:   "r.write.errorReturned(); r.write.closeFailed(r.subtx.t)",
+		pkg:   "tests",
+		tests: []string{"TestUnseenFailureOfAStreamedWriteRollsBack"},
 	},
 	{
 		name:  "ignored-error-commits",
