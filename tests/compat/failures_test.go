@@ -1,7 +1,9 @@
 package compat_test
 
 import (
+	"context"
 	"errors"
+	"strconv"
 	"testing"
 	"time"
 
@@ -12,6 +14,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	pg "github.com/gorm-idempotency/idempotency/internal/store/postgres"
+	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
 func TestFailuresAreListedWithEveryDriver(t *testing.T) {
@@ -53,5 +56,29 @@ func TestFailuresAreListedWithEveryDriver(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+// Each driver gives up its connection in its own way when a statement's context ends. None of them is an outage.
+func TestIgnoredStatementTimeoutCountsAsAnAttempt(t *testing.T) {
+	t.Parallel()
+	for name, dialector := range map[string]func(string) gorm.Dialector{
+		"pgx": pgxCacheStatement.dialector, "lib/pq": libpqText.dialector, "pipelined": pipeline.Open,
+	} {
+		db := open(t, dialector(gormtest.DSN(t)), gorm.Config{})
+		requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
+		var err error
+		// On a busy machine, the context can end before the statement is sent. The delivery then succeeds.
+		for attempt := 0; err == nil && attempt < 20; attempt++ {
+			_, err = idempotency.Do(db, "s", strconv.Itoa(attempt), nil, func(tx *gorm.DB) error {
+				ctx, cancel := context.WithTimeout(tx.Statement.Context, 100*time.Millisecond)
+				defer cancel()
+				_ = tx.WithContext(ctx).Raw("SELECT pg_sleep(2)::text").Find(new([]string)).Error
+				return nil
+			})
+		}
+		if got := idempotency.Decide(err); got != idempotency.Retry {
+			t.Errorf("%s: got %s for %v, want retry", name, got, err)
+		}
 	}
 }
