@@ -19,13 +19,39 @@ var unstoredHeaders = []string{
 
 func equalHeaders(a, b http.Header) bool { return maps.EqualFunc(a, b, slices.Equal) }
 
-// equalExceptCookies ignores cookies, which a session library may set without writing a response.
-func equalExceptCookies(a, b http.Header) bool {
+// sessionHeaders are those that session libraries add to, without writing a response.
+var sessionHeaders = []string{"Set-Cookie", "Vary", "Cache-Control"}
+
+func equalExceptSession(a, b http.Header) bool {
 	a = maps.Clone(a)
 	b = maps.Clone(b)
-	a.Del("Set-Cookie")
-	b.Del("Set-Cookie")
+	for _, name := range sessionHeaders {
+		a.Del(name)
+		b.Del(name)
+	}
 	return equalHeaders(a, b)
+}
+
+// applyHeaderChanges repeats on target the changes that turned before into after. The first value of a header could have
+// come from Add or Set. It is added for sessionHeaders, and set for others.
+func applyHeaderChanges(target, before, after http.Header) {
+	for name := range before {
+		if _, kept := after[name]; !kept {
+			delete(target, name)
+		}
+	}
+	for name, values := range after {
+		old, existed := before[name]
+		if existed && slices.Equal(old, values) {
+			continue
+		}
+		extended := len(values) > len(old) && slices.Equal(old, values[:len(old)])
+		if extended && (len(old) > 0 || slices.Contains(sessionHeaders, name)) {
+			target[name] = slices.Concat(target[name], values[len(old):])
+		} else {
+			target[name] = slices.Clone(values)
+		}
+	}
 }
 
 // declaredTrailers returns the names listed in the Trailer header. Those fields are sent after the body.

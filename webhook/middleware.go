@@ -160,7 +160,7 @@ func (x *exchange) reply(result *idempotency.Result, err error) {
 	case err == nil && result.Replayed:
 		x.handler.respondWithResult(x.w, result)
 	case (err == nil || isSkip(err)) && handlerRan:
-		x.handler.respond(x.w, response.status, response.sent, response.body.Bytes())
+		x.handler.respond(x.w, response.status, response.firstHeader(), response.body.Bytes())
 	case errors.Is(err, errRolledBack) && handlerRan:
 		writeResponse(x.w, response.status, response.sent, response.body.Bytes())
 		x.handler.logFailure(x.r, x.delivery.event(), response.status, err)

@@ -43,12 +43,21 @@ type recorder struct {
 	// mu guards the fields below.
 	mu sync.Mutex
 
-	// header is the map that the handler modifies. While the handler runs it is the map of w, because other code may
-	// have kept w, as session libraries do. Afterwards it is a copy.
+	// header is the map that the handler modifies. It starts as a copy of outer.
 	header http.Header
 
-	// headerUsed is true once Header has been called.
-	headerUsed bool
+	// underlying is the header map of w. The handler can reach it too if other code has kept w, as session libraries do.
+	underlying http.Header
+
+	// merged is a copy of underlying, as it was when its changes were last merged into header.
+	merged http.Header
+
+	// final is a copy of header, as it was when the handler returned.
+	final http.Header
+
+	// headerSet is true once the handler is known to have modified header itself. lastSeen is what it is compared with.
+	headerSet bool
+	lastSeen  http.Header
 
 	// status is 0 until the handler writes a status or a body.
 	status int
@@ -73,6 +82,9 @@ type recorder struct {
 	// touched is true if the handler wrote a status, a header or a body to the recorder. finish sets it.
 	touched bool
 
+	// wroteUnderlying is true if the handler appears to have responded on w instead of the recorder. finish sets it.
+	wroteUnderlying bool
+
 	// failure is set by Rollback.
 	failure *handlerFailure
 
@@ -81,18 +93,22 @@ type recorder struct {
 }
 
 func newRecorder(ctx context.Context, w http.ResponseWriter, limit int, onStream func()) *recorder {
-	header := w.Header()
-	if header == nil {
-		header = http.Header{}
+	underlying := w.Header()
+	if underlying == nil {
+		underlying = http.Header{}
 	}
+	outer := underlying.Clone()
 	return &recorder{
 		w:             w,
 		ctx:           ctx,
 		onStream:      onStream,
-		outer:         header.Clone(),
+		outer:         outer,
 		startedBefore: responseStarted(w),
 		ginOrEcho:     isGinOrEcho(w),
-		header:        header,
+		header:        outer.Clone(),
+		underlying:    underlying,
+		merged:        outer,
+		lastSeen:      outer,
 		limit:         limit,
 	}
 }
@@ -101,8 +117,29 @@ func newRecorder(ctx context.Context, w http.ResponseWriter, limit int, onStream
 func (rec *recorder) Header() http.Header {
 	rec.mu.Lock()
 	defer rec.mu.Unlock()
-	rec.headerUsed = true
+	if !rec.closed {
+		rec.mergeUnderlying()
+	}
 	return rec.header
+}
+
+// mergeUnderlying applies the latest changes of the underlying writer's headers to the handler's, so that both writers
+// appear to share them. The maps are separate because a response that bypasses the recorder shows only in the underlying
+// one. The caller must hold mu.
+func (rec *recorder) mergeUnderlying() {
+	rec.w.Header() // An enclosing recorder brings its map up to date.
+	if equalHeaders(rec.underlying, rec.merged) {
+		return
+	}
+	rec.headerSet = rec.handlerSetHeader()
+	applyHeaderChanges(rec.header, rec.merged, rec.underlying)
+	rec.merged = rec.underlying.Clone()
+	rec.lastSeen = rec.header.Clone()
+}
+
+// handlerSetHeader reports whether a header was modified through the recorder. The caller must hold mu.
+func (rec *recorder) handlerSetHeader() bool {
+	return rec.headerSet || !equalHeaders(rec.header, rec.lastSeen)
 }
 
 // WriteHeader implements http.ResponseWriter.
@@ -217,6 +254,7 @@ func (rec *recorder) freezeHeader() {
 		rec.status = http.StatusOK
 	}
 	if rec.sent == nil {
+		rec.mergeUnderlying()
 		rec.sent = rec.header.Clone()
 	}
 }
@@ -225,11 +263,13 @@ func (rec *recorder) freezeHeader() {
 func (rec *recorder) finish() {
 	rec.mu.Lock()
 	defer rec.mu.Unlock()
-	rec.restoreOuterHeader()
-	changedHeader := rec.headerUsed && !equalHeaders(rec.header, rec.outer)
-	rec.touched = rec.status != 0 || changedHeader && !rec.hasHeadersOfHTTPError()
+	rec.mergeUnderlying()
+	rec.touched = rec.status != 0 || rec.handlerSetHeader()
+	rec.wroteUnderlying = rec.status == 0 && rec.underlyingDescribesResponse()
 	rec.closed = true
 	rec.freezeHeader()
+	rec.final = rec.header.Clone()
+	rec.restoreOuterHeader()
 	rec.collectTrailers()
 	if rec.sent.Get("Content-Length") != "" {
 		rec.sent.Set("Content-Length", strconv.Itoa(rec.body.Len()))
@@ -242,21 +282,23 @@ func (rec *recorder) finish() {
 	sanitizeHeader(rec.sent)
 }
 
-// hasHeadersOfHTTPError reports whether the headers are those that http.Error sets. If the recorder has no status, it was
-// called with the underlying writer, which shares the map. The caller must hold mu.
-func (rec *recorder) hasHeadersOfHTTPError() bool {
-	const plainText = "text/plain; charset=utf-8"
-	becamePlainText := rec.header.Get("Content-Type") == plainText && rec.outer.Get("Content-Type") != plainText
-	return becamePlainText && rec.header.Get("X-Content-Type-Options") == "nosniff"
-}
-
 // restoreOuterHeader takes the handler's headers off the underlying writer, whose response may yet be an error or a
 // replay. The caller must hold mu.
 func (rec *recorder) restoreOuterHeader() {
-	shared := rec.header
-	rec.header = shared.Clone()
-	clear(shared)
-	maps.Copy(shared, rec.outer.Clone())
+	clear(rec.underlying)
+	maps.Copy(rec.underlying, rec.outer.Clone())
+	rec.merged = rec.outer
+}
+
+// firstHeader returns the headers for the first response. They include what AfterCommit functions have set on either
+// writer since the handler returned.
+func (rec *recorder) firstHeader() http.Header {
+	rec.mu.Lock()
+	defer rec.mu.Unlock()
+	rec.mergeUnderlying()
+	header := rec.sent.Clone()
+	applyHeaderChanges(header, rec.final, rec.header)
+	return header
 }
 
 // collectTrailers copies the trailers into sent, and declares all of them in its Trailer header. The caller must hold

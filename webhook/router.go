@@ -103,7 +103,17 @@ func (rec *recorder) bypassed() bool {
 	if responseStarted(rec.w) && !rec.startedBefore {
 		return true
 	}
-	return !rec.touched && !equalExceptCookies(rec.header, rec.outer)
+	return rec.wroteUnderlying
+}
+
+// underlyingDescribesResponse reports whether the headers that were set on the underlying writer belong to a response.
+// They are the only evidence, because net/http does not reveal whether a response has started. A handler that sets headers
+// through the recorder evidently uses it, so only a content type counts then. The caller must hold mu.
+func (rec *recorder) underlyingDescribesResponse() bool {
+	if rec.handlerSetHeader() {
+		return rec.underlying.Get("Content-Type") != rec.outer.Get("Content-Type")
+	}
+	return !equalExceptSession(rec.underlying, rec.outer)
 }
 
 // leftToRouter reports whether the handler wrote nothing, and its router may still respond with the handler's error.

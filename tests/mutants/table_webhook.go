@@ -21,7 +21,7 @@ var webhookMutants = []mutant{
 	{
 		name:  "discarded-response-leaves-its-headers",
 		file:  "webhook/recorder.go",
-		old:   "\tclear(shared)\n",
+		old:   "\tclear(rec.underlying)\n",
 		new:   "",
 		pkg:   "tests/webhook",
 		tests: []string{"TestDiscardedResponseLeavesNoHeaders"},

@@ -6,8 +6,6 @@ import (
 	"strings"
 	"testing"
 
-	"gorm.io/gorm"
-
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
@@ -28,6 +26,24 @@ func TestFirstResponseHasTheHeadersOfTheOuterWriter(t *testing.T) {
 		db := open(t)
 		for name, handle := range map[string]func(outer, w http.ResponseWriter){
 			"only a cookie": func(outer, _ http.ResponseWriter) { outer.Header().Add("Set-Cookie", "session=1") },
+			"only a session": func(outer, _ http.ResponseWriter) {
+				outer.Header().Add("Set-Cookie", "session=1")
+				outer.Header().Add("Vary", "Cookie")
+				outer.Header().Add("Cache-Control", `no-cache="Set-Cookie"`)
+			},
+			"only headers": func(outer, w http.ResponseWriter) {
+				w.Header().Set("Content-Type", "text/plain; charset=utf-8")
+				w.Header().Set("X-Content-Type-Options", "nosniff")
+				w.Header().Set("Vary", "Accept")
+				outer.Header().Add("Vary", "Cookie")
+				outer.Header().Set("X-Request-ID", "1")
+			},
+			"deleted": func(outer, w http.ResponseWriter) {
+				outer.Header().Set("ETag", "1")
+				w.Header().Set("Location", w.Header().Get("ETag"))
+				outer.Header().Del("ETag")
+				w.WriteHeader(http.StatusCreated)
+			},
 			"cookies in order": func(outer, w http.ResponseWriter) {
 				outer.Header().Add("Set-Cookie", "session=1")
 				w.Header().Add("Set-Cookie", "theme=dark")
@@ -50,7 +66,7 @@ func TestFirstResponseHasTheHeadersOfTheOuterWriter(t *testing.T) {
 			},
 		} {
 			want := send(withOuterWriter(unprotected, handle), http.MethodPost, "/", "").Result()
-			for guardName, guard := range map[string]func(*gorm.DB) middleware{"key": byKey, "event": byEvent, "both": byEventThenKey} {
+			for guardName, guard := range guards {
 				handler := withOuterWriter(guard(db), handle)
 				got := send(handler, http.MethodPost, "/", "", "Idempotency-Key", guardName+name).Result()
 				if got.StatusCode != want.StatusCode || !reflect.DeepEqual(got.Header, want.Header) {
