@@ -119,7 +119,7 @@ func IdempotencyKey(db *gorm.DB, owner func(*http.Request) string, opts ...Optio
 	for _, opt := range opts {
 		opt(&s)
 	}
-	m := middleware{endpoint: e, commit: *s.commit, commitsByDefault: isFinalStatus}
+	m := middleware{endpoint: e, commit: *s.commit, commitsByDefault: isFinalStatus, needsWholeResponse: true}
 	return func(next http.Handler) http.Handler {
 		h := &keyHandler{
 			wrappedHandler: wrappedHandler{middleware: m, next: next},

@@ -25,6 +25,10 @@ type middleware struct {
 
 	// commitsByDefault decides for statuses below 500 if the application has no rule.
 	commitsByDefault func(status int) bool
+
+	// needsWholeResponse is true if a response that may be truncated must roll back. A webhook's response is only an
+	// acknowledgement, and its handler may keep working after it.
+	needsWholeResponse bool
 }
 
 // wrappedHandler is a middleware applied to one handler.
@@ -74,7 +78,7 @@ func (x *exchange) runHandler(tx *gorm.DB) error {
 	defer state.returned.Store(true)
 
 	ctx := x.handlerContext(tx.Statement.Context, state)
-	x.response = newRecorder(ctx, x.w, x.handler.responseLimit(), state.limitStream)
+	x.response = newRecorder(ctx, x.r.Context(), x.w, x.handler.responseLimit(), state.limitStream)
 	defer x.response.close()
 
 	inner := x.handlerRequest(ctx, state)
@@ -143,6 +147,9 @@ func (x *exchange) verdict(ctx context.Context, state *handlerState) error {
 		return err
 	}
 	if !failed && state.rules.accept(x.response, x.handler.commitsByDefault) {
+		if x.response.endedWithClient && x.handler.needsWholeResponse {
+			return errEndedWithClient
+		}
 		return ctx.Err() // A handler whose context has ended may have cut its response short.
 	}
 	// An http.Handler cannot return its error. Include a transient database failure, if there was one, for the log.

@@ -3,6 +3,7 @@ package webhook
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"net/http"
@@ -24,6 +25,9 @@ type recorder struct {
 
 	// ctx is the handler's context.
 	ctx context.Context
+
+	// request is the context of the original request, which is cancelled when the client leaves.
+	request context.Context
 
 	// onStream is called when the handler turns out to stream: it flushes repeatedly, or calls CloseNotify.
 	onStream func()
@@ -73,6 +77,15 @@ type recorder struct {
 	// flushed is true once the handler has flushed.
 	flushed bool
 
+	// streams is true once onStream has been called.
+	streams bool
+
+	// outlastedClient is true if the body has grown since the client left.
+	outlastedClient bool
+
+	// endedWithClient is true if the client's departure appears to have cut the response short. finish sets it.
+	endedWithClient bool
+
 	// closeNotify is the channel of CloseNotify. It is nil until the first call.
 	closeNotify chan bool
 
@@ -92,7 +105,7 @@ type recorder struct {
 	passThrough bool
 }
 
-func newRecorder(ctx context.Context, w http.ResponseWriter, limit int, onStream func()) *recorder {
+func newRecorder(ctx, request context.Context, w http.ResponseWriter, limit int, onStream func()) *recorder {
 	underlying := w.Header()
 	if underlying == nil {
 		underlying = http.Header{}
@@ -101,6 +114,7 @@ func newRecorder(ctx context.Context, w http.ResponseWriter, limit int, onStream
 	return &recorder{
 		w:             w,
 		ctx:           ctx,
+		request:       request,
 		onStream:      onStream,
 		outer:         outer,
 		startedBefore: responseStarted(w),
@@ -183,6 +197,9 @@ func (rec *recorder) Write(data []byte) (int, error) {
 	if rec.writeErr != nil {
 		return 0, rec.writeErr
 	}
+	if len(data) > 0 {
+		rec.outlastedClient = rec.clientLeft()
+	}
 	return rec.body.Write(data)
 }
 
@@ -210,6 +227,7 @@ func (rec *recorder) FlushError() error {
 	rec.mu.Lock()
 	defer rec.mu.Unlock()
 	if rec.flushed { // A single flush may only acknowledge a webhook, before slow work.
+		rec.streams = true
 		rec.onStream()
 	}
 	rec.flushed = true
@@ -222,6 +240,7 @@ func (rec *recorder) CloseNotify() <-chan bool {
 	rec.mu.Lock()
 	defer rec.mu.Unlock()
 	if rec.closeNotify == nil {
+		rec.streams = true
 		rec.onStream()
 		rec.closeNotify = make(chan bool, 1)
 		context.AfterFunc(rec.ctx, func() {
@@ -271,6 +290,7 @@ func (rec *recorder) finish() {
 	rec.final = rec.header.Clone()
 	rec.restoreOuterHeader()
 	rec.collectTrailers()
+	rec.endedWithClient = rec.clientLeft() && rec.looksTruncated()
 	if rec.sent.Get("Content-Length") != "" {
 		rec.sent.Set("Content-Length", strconv.Itoa(rec.body.Len()))
 	}
@@ -280,6 +300,17 @@ func (rec *recorder) finish() {
 		}
 	}
 	sanitizeHeader(rec.sent)
+}
+
+func (rec *recorder) clientLeft() bool { return errors.Is(rec.request.Err(), context.Canceled) }
+
+// looksTruncated reports whether a response whose client has left is shorter than declared, or is a stream that has not
+// continued since. The caller must hold mu.
+func (rec *recorder) looksTruncated() bool {
+	if declared, err := strconv.Atoi(rec.sent.Get("Content-Length")); err == nil {
+		return rec.body.Len() < declared
+	}
+	return rec.streams && !rec.outlastedClient
 }
 
 // restoreOuterHeader takes the handler's headers off the underlying writer, whose response may yet be an error or a

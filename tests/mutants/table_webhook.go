@@ -27,6 +27,22 @@ var webhookMutants = []mutant{
 		tests: []string{"TestDiscardedResponseLeavesNoHeaders"},
 	},
 	{
+		name:  "truncated-stream-is-stored",
+		file:  "webhook/recorder.go",
+		old:   "rec.streams && !rec.outlastedClient",
+		new:   "false",
+		pkg:   "tests/webhook",
+		tests: []string{"TestResponseThatEndsWithItsClientIsNotStored"},
+	},
+	{
+		name:  "error-on-the-outer-writer-commits",
+		file:  "webhook/router.go",
+		old:   "return rec.wroteUnderlying",
+		new:   "return false",
+		pkg:   "tests/webhook",
+		tests: []string{"TestResponseOnTheOuterWriterRollsBack"},
+	},
+	{
 		name:  "grpc-client-deadline-gets-no-grace",
 		file:  "contrib/idempotencygrpc/grace.go",
 		old:   "return limited && deadline.Equal(clientDeadline)",

@@ -2,8 +2,10 @@ package webhook_test
 
 import (
 	"context"
+	"io"
 	"net/http"
 	"net/http/httptest"
+	"strings"
 	"testing"
 
 	"gorm.io/gorm"
@@ -73,5 +75,65 @@ func TestSkipOfOneItemDoesNotRollBackTheRequest(t *testing.T) {
 			w.WriteHeader(http.StatusMultiStatus)
 		})))
 		requirePaymentCount(t, db, 1)
+	})
+}
+
+// Outer middleware has saved the request's context, which has no grace period.
+func TestResponseThatEndsWithItsClientIsNotStored(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, logs := logged(open(t))
+		for name, begin := range map[string]func(http.ResponseWriter){
+			"stream": func(w http.ResponseWriter) {
+				for range 2 {
+					_, _ = io.WriteString(w, "event\n")
+					w.(http.Flusher).Flush()
+				}
+			},
+			"download": func(w http.ResponseWriter) {
+				w.Header().Set("Content-Length", "100")
+				_, _ = io.WriteString(w, "part")
+			},
+		} {
+			logs.Reset()
+			saved, leave := context.WithCancel(t.Context())
+			w := sendKey(saved, byKey(db)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				db.WithContext(r.Context()).Create(&payment{ID: name})
+				begin(w)
+				leave()
+				<-saved.Done()
+			})))
+			if w.Code != http.StatusInternalServerError || !strings.Contains(logs.String(), "may be truncated") {
+				t.Errorf("%s: got status %d and the log %q, want a rollback with its reason", name, w.Code, logs)
+			}
+		}
+		requirePayments(t, db)
+	})
+}
+
+func TestStreamThatIgnoresItsClientIsStored(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		// A webhook's handler may do its work after it has responded.
+		for name, c := range map[string]struct {
+			guard middleware
+			rest  string
+		}{"key": {guard: byKey(db), rest: "done"}, "event": {guard: byEvent(db)}} {
+			ctx, leave := context.WithCancel(t.Context())
+			handler := c.guard(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+				for range 2 {
+					_, _ = io.WriteString(w, ".")
+					w.(http.Flusher).Flush()
+				}
+				leave()
+				_, _ = io.WriteString(w, c.rest)
+			}))
+			sendKey(ctx, handler)
+			retry := sendKey(t.Context(), handler)
+			if retry.Header().Get("Idempotent-Replayed") == "" || retry.Body.String() != ".."+c.rest {
+				t.Errorf("%s: got %v %q, want a replay of the whole stream", name, retry.Header(), retry.Body)
+			}
+		}
 	})
 }
