@@ -27,6 +27,7 @@ func serve(c *echo.Context, protect func(http.Handler) http.Handler, next echo.H
 func runInTransaction(c *echo.Context, w http.ResponseWriter, r *http.Request, next echo.HandlerFunc) error {
 	outerRequest := c.Request()
 	outerResponse := c.Response()
+	startedBefore := sentStatus(outerResponse) != 0
 	defer func() { // Recovery middleware needs them after a panic too.
 		c.SetRequest(outerRequest)
 		c.SetResponse(outerResponse)
@@ -40,10 +41,24 @@ func runInTransaction(c *echo.Context, w http.ResponseWriter, r *http.Request, n
 		webhook.Rollback(w, statusOf(err))
 		return err
 	}
+	failedOnSavedResponse := !startedBefore && sentStatus(outerResponse) >= http.StatusBadRequest
+	if failedOnSavedResponse {
+		webhook.Rollback(w, sentStatus(outerResponse))
+		return nil
+	}
 	if !response.Committed {
 		response.WriteHeader(http.StatusOK)
 	}
 	return nil
+}
+
+// sentStatus returns the status that has been written to w, or 0 if there is none or w does not reveal it.
+func sentStatus(w http.ResponseWriter) int {
+	response, err := echo.UnwrapResponse(w)
+	if err != nil || !response.Committed {
+		return 0
+	}
+	return response.Status
 }
 
 // statusOf returns the status with which Echo's default error handler responds to err.

@@ -34,6 +34,7 @@ func serve(c echo.Context, protect func(http.Handler) http.Handler, next echo.Ha
 func runInTransaction(c echo.Context, w http.ResponseWriter, r *http.Request, next echo.HandlerFunc) error {
 	outerRequest := c.Request()
 	outerResponse := c.Response()
+	startedBefore := outerResponse.Committed
 	outerOwner := c.Get(ownerKey)
 	c.Set(ownerKey, w)
 	defer func() { // Recovery middleware needs them after a panic too.
@@ -55,6 +56,11 @@ func runInTransaction(c echo.Context, w http.ResponseWriter, r *http.Request, ne
 	if c.Get(ownerKey) != w {
 		webhook.Rollback(w, http.StatusServiceUnavailable)
 		return errContextReused
+	}
+	failedOnSavedResponse := !startedBefore && outerResponse.Committed && outerResponse.Status >= http.StatusBadRequest
+	if failedOnSavedResponse {
+		webhook.Rollback(w, outerResponse.Status)
+		return nil
 	}
 	if !response.Committed {
 		response.WriteHeader(http.StatusOK)
