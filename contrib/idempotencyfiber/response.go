@@ -30,6 +30,17 @@ func (b *responseBuffer) Write(data []byte) (int, error) {
 	return b.body.Write(data)
 }
 
+// keepChanges adopts the headers that differ between before and after.
+func (b *responseBuffer) keepChanges(before, after http.Header) {
+	for _, header := range []http.Header{before, after} {
+		for name := range header {
+			if !slices.Equal(before[name], after[name]) {
+				b.header[name] = after[name]
+			}
+		}
+	}
+}
+
 // copyTo replaces c's response.
 func (b *responseBuffer) copyTo(c fiber.Ctx) {
 	setResponseHeader(c, b.header)

@@ -20,7 +20,10 @@ func serve(c fiber.Ctx, protect func(http.Handler) http.Handler) error {
 	client := &clientWatcher{c: c, onLeave: cancel}
 	request := newRequest(ctx, c, body)
 	response := &responseBuffer{header: responseHeader(c)}
-	var err error
+	var (
+		err         error
+		finalHeader http.Header // It is nil unless the handler has returned.
+	)
 	protect(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		body.restoreStream()
 		if r == request { // The middleware passes the request through, without a transaction of its own.
@@ -28,10 +31,16 @@ func serve(c fiber.Ctx, protect func(http.Handler) http.Handler) error {
 			return
 		}
 		err = runInTransaction(c, w, r, client)
+		if !timedOut(c) {
+			finalHeader = responseHeader(c)
+		}
 	})).ServeHTTP(response, request)
 
 	responded := response.status != 0 // Otherwise the response is up to the handler or the error handler.
 	if responded {
+		if finalHeader != nil {
+			response.keepChanges(finalHeader, responseHeader(c)) // AfterCommit functions set headers directly on c.
+		}
 		response.copyTo(c)
 	}
 	// The rest of a request must not be parsed as the connection's next one.

@@ -18,6 +18,7 @@ import (
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
+	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
@@ -34,6 +35,7 @@ var tests = map[string]func(*fixture){
 	"client leaves":      testClientLeaves,
 	"responses":          testResponses,
 	"headers":            testHeaders,
+	"cookie on commit":   testCookieOnCommit,
 	"compression":        testCompression,
 	"provider's default": testProviderDefault,
 	"failures":           testFailures,
@@ -281,6 +283,16 @@ func testHeaders(f *fixture) {
 	f.expectHeader(replay, "X-Request-Id", "2")
 	f.expectCookies(replay, "visit")
 	f.expectCounts(1, 1)
+}
+
+func testCookieOnCommit(f *fixture) {
+	f.start(func(c Context) error {
+		c.SetCookie("cart", "empty")
+		err := idempotency.OnCommit(c.RequestContext(), func(context.Context) { c.SetCookie("session", "secret") })
+		return errors.Join(err, f.createOrder(c))
+	}, byKey)
+	f.expectCookies(f.send(request{}), "visit", "cart", "session")
+	f.expectCookies(f.send(request{}), "visit")
 }
 
 // Each client gets the encoding that it accepts, regardless of what the first client accepted.
