@@ -90,6 +90,32 @@ func TestOnlyHandshakesBypassVerification(t *testing.T) {
 	})
 }
 
+// A preset's events are in the body, or in the form field payload, which r.FormValue finds in the query too.
+func TestUnsignedGetCannotCarryTheEventOfAPreset(t *testing.T) {
+	t.Parallel()
+	const event = `{"id":"1","event_id":"1"}`
+	field := "payload=" + url.QueryEscape(event)
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		for _, sender := range []webhook.Sender{
+			webhook.Stripe(secret), webhook.GitHub(secret), webhook.GitLab(secret), webhook.Slack(secret), webhook.Paddle(secret),
+			webhook.Shopify(secret), webhook.Square("https://shop.test/", secret), webhook.Twilio("https://shop.test/", secret),
+			webhook.StandardWebhooks("crm", "whsec_c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0"),
+		} {
+			handler := webhook.EventID(db, sender)(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+				t.Errorf("%s: %s %s reached the handler", sender.Source, r.Method, r.URL)
+			}))
+			for _, method := range []string{http.MethodGet, http.MethodHead, http.MethodOptions} {
+				send(handler, method, "/", event)
+				send(handler, method, "/", field, "Content-Type", "application/x-www-form-urlencoded")
+				for _, query := range []string{field, "challenge=1&" + field, "a=1;" + field, "%70" + field[1:]} {
+					send(handler, method, "/?"+query, "")
+				}
+			}
+		}
+	})
+}
+
 func TestUnprotectedCallbacksAreLogged(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
