@@ -6,10 +6,12 @@ import (
 	"context"
 	"errors"
 	"mime/multipart"
+	"net"
 	"net/http"
 	"runtime"
+	"sync/atomic"
+	"syscall"
 	"testing"
-	"time"
 
 	"github.com/gofiber/fiber/v3"
 
@@ -45,19 +47,57 @@ func reportingApp(config fiber.Config) (*fiber.App, <-chan struct{}) {
 	return app, served
 }
 
+// reportingListener accepts a *reportingConn.
+type reportingListener struct{ net.Listener }
+
+func (l reportingListener) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	socket := conn.(*net.TCPConn)
+	return &reportingConn{Conn: socket, socket: socket, read: make(chan struct{})}, nil
+}
+
+// reportingConn closes read at its first read after it has been armed.
+type reportingConn struct {
+	net.Conn
+
+	socket syscall.Conn
+	armed  atomic.Bool
+	read   chan struct{}
+}
+
+func (c *reportingConn) SyscallConn() (syscall.RawConn, error) { return c.socket.SyscallConn() }
+
+func (c *reportingConn) Read(data []byte) (int, error) {
+	if c.armed.Swap(false) {
+		close(c.read)
+	}
+	return c.Conn.Read(data)
+}
+
 func TestSlowStreamReachesAWaitingClient(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := routersuite.Open(t, idempotency.Config{}, &order{})
+		listener, err := net.Listen("tcp", "127.0.0.1:0")
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer listener.Close()
 		app := fiber.New()
 		app.Post("/", idempotencyfiber.IdempotencyKey(db, sameCustomer), func(c fiber.Ctx) error {
 			err := db.WithContext(c.Context()).Create(&order{}).Error
+			conn := c.RequestCtx().Conn().(*reportingConn)
+			conn.armed.Store(true) // The server has read the request, so the next read is the middleware's.
 			return errors.Join(err, c.SendStreamWriter(func(w *bufio.Writer) {
-				time.Sleep(1500 * time.Millisecond) // The middleware starts to watch the connection meanwhile.
+				<-conn.read
 				_, _ = w.WriteString("report")
 			}))
 		})
-		url := listen(t, app)
+		go func() { _ = app.Listener(reportingListener{listener}, fiber.ListenConfig{DisableStartupMessage: true}) }()
+		url := "http://" + listener.Addr().String()
 		for range 2 {
 			if got := post(t, url, "1", "text/plain", nil); got != "200 report" {
 				t.Errorf("got %q, want the whole stream", got)

@@ -35,9 +35,10 @@ func TestStreamReportsThatItsClientHasLeft(t *testing.T) {
 			flushed <- buffer.Flushed
 		})
 	}
-	app := fiber.New(fiber.Config{ReadTimeout: watchDelay / 2})
+	app := fiber.New()
 	app.Post("/", func(c fiber.Ctx) error { return serve(c, protect) }, func(c fiber.Ctx) error {
 		ctx := c.Context()
+		_ = c.RequestCtx().Conn().SetReadDeadline(time.Unix(1, 0)) // An expired ReadTimeout must not stop the watcher.
 		return c.SendStreamWriter(func(w *bufio.Writer) {
 			_, _ = w.WriteString("event\n")
 			_ = client.Close()

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -18,8 +19,20 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// shortTimeout is long enough for a call to reach its handler on a busy machine.
+// shortTimeout is less than the grace period. Tests that use it run on a fake clock.
 const shortTimeout = 2 * time.Second
+
+// onFakeClock runs test with the clock of testing/synctest. That clock stands still while a goroutine runs or waits for
+// the database, so no timeout expires before the call has reached the point where it blocks.
+func onFakeClock(t *testing.T, config idempotency.Config, test func(t *testing.T, s *shop)) {
+	t.Helper()
+	database := testdb.Of(t)
+	dsn := database.DSN(t)
+	synctest.Test(t, func(t *testing.T) {
+		test(t, newShopOn(t, database.Dialector(dsn), config))
+		time.Sleep(time.Hour) // Failures are recorded in the background, with retries that need the clock.
+	})
+}
 
 // watchedCall is an outer interceptor that reports the context and the result of one call.
 type watchedCall struct {
@@ -105,20 +118,21 @@ func TestStartedHandlerOutlastsItsClient(t *testing.T) {
 		for name, d := range departures {
 			t.Run(name, func(t *testing.T) {
 				t.Parallel()
-				s := newShop(t, idempotency.Config{})
-				var charges atomic.Int64
-				chargeAndCreate := func(ctx context.Context, request any) (any, error) {
-					charges.Add(1)
-					return s.create(ctx, request)
-				}
-				requireNoError(t, d.call(s, chargeAndCreate))
+				onFakeClock(t, idempotency.Config{}, func(t *testing.T, s *shop) {
+					var charges atomic.Int64
+					chargeAndCreate := func(ctx context.Context, request any) (any, error) {
+						charges.Add(1)
+						return s.create(ctx, request)
+					}
+					requireNoError(t, d.call(s, chargeAndCreate))
 
-				retry := s.serve(chargeAndCreate).create("k")
-				requireReplayed(t, retry)
-				if retry.message.GetUsername() != "order 1" || charges.Load() != 1 {
-					t.Errorf("got %v after %d charges, want order 1 after 1", retry.message, charges.Load())
-				}
-				s.requireRows(1, 1)
+					retry := s.serve(chargeAndCreate).create("k")
+					requireReplayed(t, retry)
+					if retry.message.GetUsername() != "order 1" || charges.Load() != 1 {
+						t.Errorf("got %v after %d charges, want order 1 after 1", retry.message, charges.Load())
+					}
+					s.requireRows(1, 1)
+				})
 			})
 		}
 	})
@@ -129,18 +143,20 @@ func TestHandlerThatOutlastsTheGracePeriodRollsBack(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		for _, name := range []string{"cancels", "times out"} {
 			var observed error
-			s := newShop(t, idempotency.Config{Observe: func(_ context.Context, o idempotency.Observation) { observed = o.Err }})
-			err := departures[name].call(s, func(ctx context.Context, request any) (any, error) {
-				_, _ = s.create(ctx, request)
-				<-ctx.Done()
-				return &pb.SimpleResponse{}, nil
-			}, idempotencygrpc.WithGracePeriod(200*time.Millisecond))
-			requireStatus(t, err, codes.DeadlineExceeded, "the call timed out: retry with the same idempotency key")
-			s.requireLogged("still running 30s after its client had left")
-			if !errors.As(observed, new(interface{ Reason() string })) {
-				t.Errorf("observed %v, want an error with a reason", observed)
-			}
-			s.requireRows(0, 0)
+			config := idempotency.Config{Observe: func(_ context.Context, o idempotency.Observation) { observed = o.Err }}
+			onFakeClock(t, config, func(t *testing.T, s *shop) {
+				err := departures[name].call(s, func(ctx context.Context, request any) (any, error) {
+					_, _ = s.create(ctx, request)
+					<-ctx.Done()
+					return &pb.SimpleResponse{}, nil
+				})
+				requireStatus(t, err, codes.DeadlineExceeded, "the call timed out: retry with the same idempotency key")
+				s.requireLogged("still running 30s after its client had left")
+				if !errors.As(observed, new(interface{ Reason() string })) {
+					t.Errorf("observed %v, want an error with a reason", observed)
+				}
+				s.requireRows(0, 0)
+			})
 		}
 	})
 }
@@ -180,12 +196,20 @@ func TestServersOwnLimitsApplyImmediately(t *testing.T) {
 		} {
 			t.Run(name, func(t *testing.T) {
 				t.Parallel()
-				s := newShop(t, idempotency.Config{HandlerTimeout: test.handlerTimeout})
-				err := test.call(s, s.createThen(awaitEnd), idempotencygrpc.WithGracePeriod(time.Hour))
-				if status.Code(err) != codes.DeadlineExceeded && !errors.Is(err, context.DeadlineExceeded) {
-					t.Errorf("got %v, want a timeout", err)
-				}
-				s.requireRows(0, 0)
+				onFakeClock(t, idempotency.Config{HandlerTimeout: test.handlerTimeout}, func(t *testing.T, s *shop) {
+					began := time.Now()
+					err := test.call(s, func(ctx context.Context, request any) (any, error) {
+						_, _ = s.create(ctx, request) // The rollback may come first.
+						return awaitEnd(ctx)
+					}, idempotencygrpc.WithGracePeriod(time.Hour))
+					if status.Code(err) != codes.DeadlineExceeded && !errors.Is(err, context.DeadlineExceeded) {
+						t.Errorf("got %v, want a timeout", err)
+					}
+					if elapsed := time.Since(began); elapsed >= time.Hour {
+						t.Errorf("the call took %v, want no grace period", elapsed)
+					}
+					s.requireRows(0, 0)
+				})
 			})
 		}
 	})
@@ -226,52 +250,54 @@ func TestHandlersContextEndsWithTheCall(t *testing.T) {
 
 func TestDeadlineBehindAReplacedStreamAppliesWithAWarning(t *testing.T) {
 	t.Parallel()
-	s := newShop(t, idempotency.Config{})
-	d := departure{timeout: shortTimeout, leave: awaitTimeout, outer: replaceStream}
-	if err := d.call(s, s.createThen(awaitEnd), idempotencygrpc.WithGracePeriod(time.Hour)); err == nil {
-		t.Error("the call succeeded")
-	}
-	s.requireLogged("give the replacement a Context method")
-	s.requireRows(0, 0)
+	onFakeClock(t, idempotency.Config{}, func(t *testing.T, s *shop) {
+		d := departure{timeout: shortTimeout, leave: awaitTimeout, outer: replaceStream}
+		if err := d.call(s, s.createThen(awaitEnd), idempotencygrpc.WithGracePeriod(time.Hour)); err == nil {
+			t.Error("the call succeeded")
+		}
+		s.requireLogged("give the replacement a Context method")
+		s.requireRows(0, 0)
+	})
 }
 
 // A duplicate has not started, so it stops waiting when its client gives up.
 func TestWaitingDuplicateEndsWithItsClient(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		s := newShop(t, idempotency.Config{Wait: time.Hour})
-		started := make(chan struct{})
-		finish := make(chan struct{})
-		first := make(chan reply, 1)
-		c := s.serve(s.createThen(func(context.Context) (any, error) {
-			close(started)
-			<-finish
-			return &pb.SimpleResponse{}, nil
-		}))
-		go func() { first <- c.create("k") }()
-		<-started
+		onFakeClock(t, idempotency.Config{Wait: time.Hour}, func(t *testing.T, s *shop) {
+			started := make(chan struct{})
+			finish := make(chan struct{})
+			first := make(chan reply, 1)
+			c := s.serve(s.createThen(func(context.Context) (any, error) {
+				close(started)
+				<-finish
+				return &pb.SimpleResponse{}, nil
+			}))
+			go func() { first <- c.create("k") }()
+			<-started
 
-		// The duplicate's client cancels too when it times out, so only the server's deadline has a certain result.
-		for code, d := range map[codes.Code]departure{
-			codes.Canceled: departures["cancels"],
-			codes.Aborted:  {timeout: time.Hour, leave: awaitTimeout, outer: withTimeout(200 * time.Millisecond)},
-		} {
-			ctx, cancel := context.WithTimeout(t.Context(), d.timeout)
-			watched := watchCall(d.outer)
-			duplicate := s.serve(s.create, watched.intercept, s.interceptor(idempotencygrpc.WithGracePeriod(time.Hour)))
-			go duplicate.call(ctx, createMethod, "c1", tea(), "k")
-			<-watched.ctx
-			d.leave(cancel, duplicate)
-			if err := <-watched.returned; status.Code(err) != code {
-				t.Errorf("got %v, want %v", err, code)
+			// The duplicate's client cancels too when it times out, so only the server's deadline has a certain result.
+			for code, d := range map[codes.Code]departure{
+				codes.Canceled: departures["cancels"],
+				codes.Aborted:  {timeout: time.Hour, leave: awaitTimeout, outer: withTimeout(shortTimeout)},
+			} {
+				ctx, cancel := context.WithTimeout(t.Context(), d.timeout)
+				watched := watchCall(d.outer)
+				duplicate := s.serve(s.create, watched.intercept, s.interceptor(idempotencygrpc.WithGracePeriod(time.Hour)))
+				go duplicate.call(ctx, createMethod, "c1", tea(), "k")
+				<-watched.ctx
+				d.leave(cancel, duplicate)
+				if err := <-watched.returned; status.Code(err) != code {
+					t.Errorf("got %v, want %v", err, code)
+				}
+				cancel()
 			}
-			cancel()
-		}
-		close(finish)
-		requireProcessed(t, <-first)
-		s.requireRows(1, 1)
-		if strings.Contains(s.log.String(), "replacement") {
-			t.Errorf("got the log:\n%s", s.log)
-		}
+			close(finish)
+			requireProcessed(t, <-first)
+			s.requireRows(1, 1)
+			if strings.Contains(s.log.String(), "replacement") {
+				t.Errorf("got the log:\n%s", s.log)
+			}
+		})
 	})
 }

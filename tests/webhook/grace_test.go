@@ -57,6 +57,7 @@ func onFakeClock(t *testing.T, config idempotency.Config, test func(t *testing.T
 				t.Fatal(err)
 			}
 			test(t, db)
+			time.Sleep(time.Hour) // Failures are recorded in the background, with retries that need the clock.
 		})
 	})
 }
