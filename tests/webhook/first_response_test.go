@@ -87,11 +87,12 @@ func TestDiscardedResponseLeavesNoHeaders(t *testing.T) {
 		db := openWith(t, idempotency.Config{MaxResponseBytes: 100})
 		w := sendKey(t.Context(), withOuterWriter(byKey(db), func(outer, w http.ResponseWriter) {
 			outer.Header().Add("Set-Cookie", "session=1")
-			w.Header().Set("Location", "/orders/1")
+			outer.Header().Set("Location", "/orders/1")
+			w.Header().Set("ETag", "1")
 			_, _ = w.Write(make([]byte, 101))
 		}))
 		cookies := w.Header().Values("Set-Cookie")
-		if w.Code != http.StatusInternalServerError || len(cookies) != 1 || w.Header().Get("Location") != "" {
+		if w.Code != http.StatusInternalServerError || len(cookies) != 1 || w.Header().Get("Location")+w.Header().Get("ETag") != "" {
 			t.Errorf("got %d %v, want 500 without the handler's headers", w.Code, w.Header())
 		}
 	})
