@@ -3,7 +3,7 @@ module github.com/gorm-idempotency/idempotency/contrib/idempotencyotel
 go 1.25.0
 
 require (
-	github.com/gorm-idempotency/idempotency v0.0.0-20261226213916-a1c7288a8a02
+	github.com/gorm-idempotency/idempotency v0.0.0-20261227002649-fe6fc0e6a010
 	go.opentelemetry.io/otel v1.37.0
 	go.opentelemetry.io/otel/metric v1.37.0
 	go.opentelemetry.io/otel/sdk v1.37.0
