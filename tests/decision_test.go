@@ -172,6 +172,11 @@ func TestDecidePausesAfterAnyFailureToClaim(t *testing.T) {
 			}
 		}
 		check(db.WithContext(expired))
+
+		// The transaction begins, and then the claim violates a constraint.
+		requireNoError(t, db.Exec("ALTER TABLE idempotency_keys ADD COLUMN tenant integer NOT NULL").Error)
+		check(db)
+
 		pool, err := db.DB()
 		requireNoError(t, err)
 		requireNoError(t, pool.Close())
