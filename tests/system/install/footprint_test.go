@@ -36,11 +36,8 @@ func TestTidyDownloadsLittle(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			cache := t.TempDir()
 			user := shell{t: t, dir: t.TempDir(), env: userEnvironment(t, repository, cache)}
-			startApplication(user)
-			for _, path := range test.before {
-				user.run("go", "mod", "edit", "-require", path+"@"+requirements(t, checkout)[path])
-			}
 			imports := slices.Concat([]string{"gorm.io/driver/postgres", "gorm.io/gorm"}, test.before)
+			startApplication(user, imports)
 			tidy(user, imports)
 			before := downloadedBytes(t, cache)
 
@@ -57,11 +54,11 @@ func TestTidyDownloadsLittle(t *testing.T) {
 	}
 }
 
-// startApplication writes a go.mod with the newest GORM and driver that the project tests. With old ones, the library's
-// requirements would also upgrade modules that the application compiles.
-func startApplication(user shell) {
+// startApplication writes a go.mod with the newest versions of modules that the project tests. With old ones, the
+// library's requirements would also upgrade modules that the application has already downloaded.
+func startApplication(user shell, modules []string) {
 	developer := shell{t: user.t, dir: checkout + "/tests/compat"}
-	newest := developer.run("go", "list", "-modfile=newest.mod", "-m", "gorm.io/gorm", "gorm.io/driver/postgres")
+	newest := developer.run("go", slices.Concat([]string{"list", "-modfile=newest.mod", "-m"}, modules)...)
 	user.run("go", "mod", "init", "example.com/shop")
 	for line := range strings.Lines(newest) {
 		user.run("go", "mod", "edit", "-require", strings.Join(strings.Fields(line), "@"))
