@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -229,6 +230,45 @@ func TestCallsContinueIfAHandlerDidNotMoveTheKeyTable(t *testing.T) {
 			requireError(t, rolledBack, errRollback)
 			return viaDo(tx, "after a rollback", noopHandler)
 		}))
+	}, testdb.PostgreSQL)
+}
+
+// The check of the search path is sent after a call has joined its transaction, and before its handler starts. The
+// process's only other handler may end during that query, so the test is not parallel.
+func TestJoinedCallIsUnaffectedByTheEndOfAnotherHandler(t *testing.T) { //nolint:paralleltest // See above.
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		db := openDB(t, dbOptions{dsn: dsn})
+		newTenantSchema(t, dsn, "acme")
+		requireNoError(t, entryPoints["joined"](db, "moves", switchesToAcme["SET LOCAL"]))
+
+		started := make(chan struct{})
+		stop := make(chan struct{})
+		otherResult := make(chan error, 1)
+		endOtherHandler := sync.OnceValue(func() error {
+			close(stop)
+			return <-otherResult
+		})
+		requireNoError(t, db.Callback().Query().Before("gorm:query").After("idempotency:handler").Register("test", func(db *gorm.DB) {
+			_ = db.AddError(endOtherHandler())
+		}))
+		go func() {
+			otherResult <- viaDo(db, "other", func(*gorm.DB) error {
+				close(started)
+				<-stop
+				return nil
+			})
+		}()
+		<-started
+
+		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
+			requireNoError(t, insertOrder(tx, "caller"))
+			requireError(t, viaDo(tx, "fails", func(tx *gorm.DB) error { return errors.Join(placeOrder("fails")(tx), errRollback) }), errRollback)
+			return nil
+		}))
+		requireNoError(t, endOtherHandler())
+		assertOrderCount(t, db, "caller", 1)
+		assertOrderCount(t, db, "fails", 0)
 	}, testdb.PostgreSQL)
 }
 

@@ -108,7 +108,7 @@ func (r Router) Register(db *gorm.DB) error {
 // Registered reports whether a Router is installed in db.
 func Registered(db *gorm.DB) bool { return db.Callback().Raw().Get(callbackRoute) != nil }
 
-// needsRouting reports whether a handler is running, or a failed one may have left goroutines behind. If not,
+// needsRouting reports whether the process is not [Idle], or a failed handler may have left goroutines behind. If not,
 // statements are not inspected.
 func needsRouting() bool { return !Idle() || sharedtx.HasOrphans() }
 

@@ -19,6 +19,14 @@ var handlerMutants = []mutant{
 		tests: []string{"TestCallAfterAHandlerMovedTheKeyTableIsRejected"},
 	},
 	{
+		name:  "idle-ignores-joined-transactions",
+		file:  "internal/txscope/registry.go",
+		old:   "return running.count.Load() == 0",
+		new:   "running.mu.RLock(); defer running.mu.RUnlock(); return len(running.handlers) == 0",
+		pkg:   "tests",
+		tests: []string{"TestJoinedCallIsUnaffectedByTheEndOfAnotherHandler"},
+	},
+	{
 		name:  "close-counts-as-seeing-a-failed-write",
 		file:  "internal/txscope/sharedtx/rows.go",
 		old:   "r.write.closeFailed(r.subtx.t)",

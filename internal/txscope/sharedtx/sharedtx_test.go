@@ -54,6 +54,21 @@ func TestLostDirectWritePreventsCommit(t *testing.T) {
 	}
 }
 
+// A statement on the caller's transaction may begin before a call joins it on another goroutine, and end afterwards.
+func TestUncountedStatementDoesNotHideLaterOnes(t *testing.T) {
+	t.Parallel()
+	tx := newStubTransaction()
+	tx.EndDirect(nil)
+	tx.BeginDirect()
+	if !tx.Busy() {
+		t.Error("the transaction is not busy during a direct statement")
+	}
+	tx.EndDirect(nil)
+	if tx.Busy() {
+		t.Error("the transaction is busy after its last statement")
+	}
+}
+
 // A write that one transaction blocks for too long, as in a deadlock, fails and prevents the commit. A write in a long
 // queue that keeps advancing does not.
 func TestBlockedWriteTimeout(t *testing.T) {
