@@ -3,6 +3,7 @@ package tests
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"strings"
 	"sync"
 	"testing"
@@ -187,7 +188,9 @@ func TestCallAfterAHandlerMovedTheKeyTableIsRejected(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		db := openDB(t, dbOptions{dsn: dsn, maxConns: 1})
 		newTenantSchema(t, dsn, "acme")
-		for name, switchPath := range switchesToAcme {
+		switches := maps.Clone(switchesToAcme)
+		switches["to no key table"] = func(db *gorm.DB) error { return db.Exec("SET LOCAL search_path TO pg_catalog").Error }
+		for name, switchPath := range switches {
 			for which, handle := range handlerHandles() {
 				for _, second := range []string{"Do", "DoBatch"} {
 					deliverBoth := func(outer *gorm.DB) error {

@@ -17,11 +17,11 @@ import (
 //
 // Undoing the change is not an option: the caller's own writes and deferred triggers may depend on it.
 
-const reasonKeyTableMoved = "an earlier handler in this transaction changed search_path, so the table's name now refers to " +
-	"a different idempotency keys table; include the schema in Config.Table, or restore the path before that handler returns"
+const reasonKeyTableMoved = "an earlier handler in this transaction changed search_path, so the table's name no longer refers to " +
+	"the same idempotency keys table; include the schema in Config.Table, or restore the path before that handler returns"
 
-// keyTableOID is an expression for the table that a name refers to. It is NULL if there is none.
-const keyTableOID = "CAST(CAST(to_regclass(?) AS oid) AS text)"
+// keyTableOID is an expression for the table that a name refers to. It is 'none' if there is no such table.
+const keyTableOID = "coalesce(CAST(CAST(to_regclass(?) AS oid) AS text), 'none')"
 
 // MovedKeyTables has the pools on which a handler has switched to another key table. The transaction itself remembers
 // that table, in a setting. Calls on other pools need not read it.
@@ -47,13 +47,13 @@ func (s *Scope) saveKeyTable(db *gorm.DB) {
 	}
 	var oid string
 	// Only a mock or a broken transaction fails this query, and the handler's own statement then reports the latter.
-	if newStatement(db).Raw("SELECT coalesce("+keyTableOID+", '')", store.QuoteName(s.Key.Table)).Find(&oid).Error == nil {
+	if newStatement(db).Raw("SELECT "+keyTableOID, store.QuoteName(s.Key.Table)).Find(&oid).Error == nil {
 		s.originalKeyTable.CompareAndSwap(nil, &oid)
 	}
 }
 
-// recordMovedKeyTable is called when the handler has succeeded. If it has left another table under the name of the key
-// table, that is recorded for [Scope.CheckKeyTable].
+// recordMovedKeyTable is called when the handler has succeeded. If it has left another table, or none, under the name
+// of the key table, that is recorded for [Scope.CheckKeyTable].
 func (s *Scope) recordMovedKeyTable() error {
 	original := s.originalKeyTable.Load()
 	if original == nil {
