@@ -85,3 +85,30 @@ func TestEnterOnAnotherPoolWhileHandlerEnds(t *testing.T) {
 		}
 	}
 }
+
+// unusedTx is a caller's transaction that receives no statements.
+type unusedTx struct {
+	gorm.ConnPool
+	gorm.TxCommitter
+}
+
+// Other goroutines may use the caller's transaction or connection during the claim. Their statements must be routed,
+// even if no handler is running yet.
+func TestProcessIsNotIdleWhileACallUsesTheCallersConnection(t *testing.T) {
+	for name, conn := range map[string]gorm.ConnPool{"transaction": &unusedTx{}, "connection": &sql.Conn{}} {
+		var s Scope
+		db := &gorm.DB{Statement: &gorm.Statement{ConnPool: conn, Context: t.Context()}}
+		if err := s.Enter(db); err != nil {
+			t.Fatal(err)
+		}
+		if Idle() {
+			t.Errorf("%s: the process is idle during the call", name)
+		}
+		if err := s.Leave(false); err != nil {
+			t.Fatal(err)
+		}
+		if !Idle() {
+			t.Errorf("%s: the process is not idle after the call", name)
+		}
+	}
+}

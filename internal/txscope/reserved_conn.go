@@ -23,11 +23,16 @@ func ReserveConn(conn gorm.ConnPool) error {
 	if _, reserved := reservedConns.LoadOrStore(conn, true); reserved {
 		return store.Unsupported("this connection is already in use by another call's transaction")
 	}
+	running.count.Add(1)
 	return nil
 }
 
 // ReleaseConn ends a reservation made by ReserveConn.
-func ReleaseConn(conn gorm.ConnPool) { reservedConns.Delete(conn) }
+func ReleaseConn(conn gorm.ConnPool) {
+	if _, reserved := reservedConns.LoadAndDelete(conn); reserved {
+		running.count.Add(-1)
+	}
+}
 
 // ConnReserved reports whether conn is a *sql.Conn on which a transaction of the library is open.
 func ConnReserved(conn gorm.ConnPool) bool {

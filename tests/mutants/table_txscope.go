@@ -19,12 +19,12 @@ var handlerMutants = []mutant{
 		tests: []string{"TestCallAfterAHandlerMovedTheKeyTableIsRejected"},
 	},
 	{
-		name:  "idle-ignores-joined-transactions",
+		name:  "idle-ignores-the-claim",
 		file:  "internal/txscope/registry.go",
 		old:   "return running.count.Load() == 0",
 		new:   "running.mu.RLock(); defer running.mu.RUnlock(); return len(running.handlers) == 0",
-		pkg:   "tests",
-		tests: []string{"TestJoinedCallIsUnaffectedByTheEndOfAnotherHandler"},
+		pkg:   "internal/txscope",
+		tests: []string{"TestProcessIsNotIdleWhileACallUsesTheCallersConnection"},
 	},
 	{
 		name:  "close-counts-as-seeing-a-failed-write",
