@@ -46,8 +46,6 @@ type Plugin struct {
 
 	// warnings holds the topics of the warnings about handlers that have been logged.
 	warnings txscope.Warnings
-
-	movedKeyTables txscope.MovedKeyTables
 }
 
 // New returns a plugin with the given configuration. It never fails: [Plugin.Initialize] reports an invalid one.

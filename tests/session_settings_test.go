@@ -236,42 +236,79 @@ func TestCallsContinueIfAHandlerDidNotMoveTheKeyTable(t *testing.T) {
 	}, testdb.PostgreSQL)
 }
 
-// The check of the search path is sent after a call has joined its transaction, and before its handler starts. The
-// process's only other handler may end during that query, so the test is not parallel.
-func TestJoinedCallIsUnaffectedByTheEndOfAnotherHandler(t *testing.T) { //nolint:paralleltest // See above.
+func TestSwitchOnAnEnclosingHandleBelongsToTheInnerHandler(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		db := openDB(t, dbOptions{dsn: dsn})
+		newTenantSchema(t, dsn, "acme")
+		deliverBoth := func(outer *gorm.DB) error {
+			requireNoError(t, viaDo(outer, "first", func(*gorm.DB) error { return switchesToAcme["SET LOCAL"](outer) }))
+			return viaDo(outer, "second", mustNotRun(t))
+		}
+		for _, around := range []string{"Do", "joined"} {
+			for _, handler := range []func(*gorm.DB) error{
+				deliverBoth,
+				func(*gorm.DB) error { return db.Transaction(deliverBoth) },
+				func(tx *gorm.DB) error { return deliverBoth(db.WithContext(tx.Statement.Context)) },
+			} {
+				requireError(t, entryPoints[around](db, "around", handler), idempotency.ErrUnsupported)
+			}
+		}
+	}, testdb.PostgreSQL)
+}
+
+func TestEachHandlerMaySwitchThePathForItsOwnCalls(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		db := openDB(t, dbOptions{dsn: dsn})
+		newTenantSchema(t, dsn, "acme")
+		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
+			for _, id := range []string{"a", "b"} {
+				requireNoError(t, viaDo(tx, id, func(tx *gorm.DB) error {
+					return errors.Join(switchesToAcme["SET LOCAL"](tx), viaDo(tx, "inner "+id, noopHandler))
+				}))
+				mustExec(t, tx, "SET LOCAL search_path TO public")
+			}
+			return nil
+		}))
+		if keys := queryValue[int](t, db, "SELECT count(*) FROM acme.idempotency_keys"); keys != 2 {
+			t.Errorf("got %d keys in the tenant's table, want 2", keys)
+		}
+	}, testdb.PostgreSQL)
+}
+
+// wrappedTx is a transaction as a plugin wraps it.
+type wrappedTx struct {
+	gorm.ConnPool
+	gorm.TxCommitter
+}
+
+// Once a handler has moved the key table, every call in a caller's transaction on that pool checks the search path.
+func TestCheckOfTheSearchPathIsSafeDuringOtherCalls(t *testing.T) {
+	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		db := openDB(t, dbOptions{dsn: dsn})
 		newTenantSchema(t, dsn, "acme")
 		requireNoError(t, entryPoints["joined"](db, "moves", switchesToAcme["SET LOCAL"]))
 
-		started := make(chan struct{})
-		stop := make(chan struct{})
-		otherResult := make(chan error, 1)
-		endOtherHandler := sync.OnceValue(func() error {
-			close(stop)
-			return <-otherResult
-		})
-		requireNoError(t, db.Callback().Query().Before("gorm:query").After("idempotency:handler").Register("test", func(db *gorm.DB) {
-			_ = db.AddError(endOtherHandler())
-		}))
-		go func() {
-			otherResult <- viaDo(db, "other", func(*gorm.DB) error {
-				close(started)
-				<-stop
-				return nil
-			})
-		}()
-		<-started
-
 		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
-			requireNoError(t, insertOrder(tx, "caller"))
-			requireError(t, viaDo(tx, "fails", func(tx *gorm.DB) error { return errors.Join(placeOrder("fails")(tx), errRollback) }), errRollback)
+			tx = tx.WithContext(t.Context())
+			tx.Statement.ConnPool = &wrappedTx{ConnPool: tx.Statement.ConnPool, TxCommitter: tx.Statement.ConnPool.(gorm.TxCommitter)}
+			var calls sync.WaitGroup
+			for worker := range 4 {
+				calls.Go(func() {
+					for i := range 50 {
+						assertNoError(t, viaDo(tx, fmt.Sprint(worker, " ", i), writeOrder))
+					}
+				})
+			}
+			calls.Wait()
 			return nil
 		}))
-		requireNoError(t, endOtherHandler())
-		assertOrderCount(t, db, "caller", 1)
-		assertOrderCount(t, db, "fails", 0)
+		assertOrderCount(t, db, "e", 200)
 	}, testdb.PostgreSQL)
 }
 

@@ -88,7 +88,8 @@ func (s *Scope) guardKeyTable(db *gorm.DB, query string) (reason string) {
 	case sqltext.ForSession:
 		return reasonSearchPath
 	case sqltext.ForTransaction:
-		s.saveKeyTable(db)
+		// A nested handler may use the handle or the context of an enclosing one.
+		OwnerOf(innermost(db.Statement.Context, s.Subtx)).saveKeyTable(db)
 	case sqltext.Unchanged:
 	}
 	return ""

@@ -20,25 +20,14 @@ import (
 const reasonKeyTableMoved = "an earlier handler in this transaction changed search_path, so the table's name no longer refers to " +
 	"the same idempotency keys table; include the schema in Config.Table, or restore the path before that handler returns"
 
-// keyTableOID is an expression for the table that a name refers to. It is 'none' if there is no such table.
-const keyTableOID = "coalesce(CAST(CAST(to_regclass(?) AS oid) AS text), 'none')"
+// keyTableOID returns an expression for the table that a parameter names. It is 'none' if there is no such table.
+func keyTableOID(placeholder string) string {
+	return "coalesce(CAST(CAST(to_regclass(" + placeholder + ") AS oid) AS text), 'none')"
+}
 
-// MovedKeyTables has the pools on which a handler has switched to another key table. The transaction itself remembers
+// movedKeyTables has the pools on which a handler has switched to another key table. The transaction itself remembers
 // that table, in a setting. Calls on other pools need not read it.
-type MovedKeyTables struct{ pools poolmap.Map[bool] }
-
-func (m *MovedKeyTables) add(pool gorm.ConnPool) {
-	if gormconn.CheckComparable(pool) == nil {
-		m.pools.Swap(pool, true)
-	}
-}
-
-func (m *MovedKeyTables) has(pool gorm.ConnPool) (found bool) {
-	if gormconn.CheckComparable(pool) == nil {
-		_, found = m.pools.Load(pool)
-	}
-	return found
-}
+var movedKeyTables poolmap.Map[bool]
 
 // saveKeyTable is called before db runs a statement that changes the search path for the transaction.
 func (s *Scope) saveKeyTable(db *gorm.DB) {
@@ -47,7 +36,7 @@ func (s *Scope) saveKeyTable(db *gorm.DB) {
 	}
 	var oid string
 	// Only a mock or a broken transaction fails this query, and the handler's own statement then reports the latter.
-	if newStatement(db).Raw("SELECT "+keyTableOID, store.QuoteName(s.Key.Table)).Find(&oid).Error == nil {
+	if newStatement(db).Raw("SELECT "+keyTableOID("?"), store.QuoteName(s.Key.Table)).Find(&oid).Error == nil {
 		s.originalKeyTable.CompareAndSwap(nil, &oid)
 	}
 }
@@ -59,31 +48,54 @@ func (s *Scope) recordMovedKeyTable() error {
 	if original == nil {
 		return nil
 	}
-	const query = "SELECT set_config('idempotency.moved_key_table', oid, true) FROM (SELECT " + keyTableOID + " AS oid) AS t WHERE oid <> ?"
+	query := "SELECT set_config('idempotency.moved_key_table', oid, true) FROM (SELECT " + keyTableOID("?") + " AS oid) AS t WHERE oid <> ?"
 	result := newStatement(s.Tx).Exec(query, store.QuoteName(s.Key.Table), *original)
 	if result.Error != nil && !s.Dialect.IsTxAborted(result.Error) { // The commit explains an aborted transaction.
 		return fmt.Errorf("idempotency: check the search path: %w", result.Error)
 	}
-	if result.RowsAffected > 0 {
-		s.MovedKeyTables.add(s.Database())
+	if result.RowsAffected == 0 {
+		return nil
+	}
+	for outer := s.Outer(); outer != nil; outer = outer.Outer() {
+		outer.innerMovedKeyTable.Store(true)
+	}
+	if pool := s.Database(); gormconn.CheckComparable(pool) == nil {
+		movedKeyTables.Swap(pool, true)
 	}
 	return nil
 }
 
 // CheckKeyTable returns an error if a joined call on db would use a table that an earlier handler has switched to.
 func (s *Scope) CheckKeyTable(db *gorm.DB) error {
-	if !s.MovedKeyTables.has(gormconn.PoolOf(db)) {
+	if !s.mayFollowMove(gormconn.PoolOf(db)) {
 		return nil
 	}
-	const query = "SELECT coalesce(current_setting('idempotency.moved_key_table', true) = " + keyTableOID + ", false)"
+	tx, err := s.Parent.Tx() // Unlike db, this handle is safe while other calls are using the transaction.
+	if err != nil {
+		return err
+	}
+	query := "SELECT coalesce(current_setting('idempotency.moved_key_table', true) = " + keyTableOID("$1") + ", false)"
 	var moved bool
-	if err := newStatement(db).Raw(query, store.QuoteName(s.Key.Table)).Find(&moved).Error; err != nil {
+	if err := tx.QueryRowContext(db.Statement.Context, query, store.QuoteName(s.Key.Table)).Scan(&moved); err != nil {
 		return fmt.Errorf("idempotency: check the search path: %w", err)
 	}
 	if moved {
 		return store.Unsupported(reasonKeyTableMoved)
 	}
 	return nil
+}
+
+// mayFollowMove reports whether an earlier handler may have moved the key table for this call. Inside a handler, only
+// that handler's inner calls count: its own call has been checked, and a switch that it makes itself is intended.
+func (s *Scope) mayFollowMove(pool gorm.ConnPool) bool {
+	if enclosing := OwnerOf(s.Parent); enclosing != nil {
+		return enclosing.innerMovedKeyTable.Load()
+	}
+	if gormconn.CheckComparable(pool) != nil {
+		return false
+	}
+	_, found := movedKeyTables.Load(pool)
+	return found
 }
 
 // newStatement returns a handle on the connection of db, without its conditions.
