@@ -78,7 +78,7 @@ func (x *exchange) runHandler(tx *gorm.DB) error {
 	defer state.returned.Store(true)
 
 	ctx := x.handlerContext(tx.Statement.Context, state)
-	x.response = newRecorder(ctx, x.r.Context(), x.w, x.handler.responseLimit(), state.limitStream)
+	x.response = newRecorder(ctx, x.w, x.handler.responseLimit(), state)
 	defer x.response.close()
 
 	inner := x.handlerRequest(ctx, state)

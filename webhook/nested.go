@@ -2,6 +2,7 @@ package webhook
 
 import (
 	"context"
+	"errors"
 	"net/http"
 	"sync"
 	"sync/atomic"
@@ -26,6 +27,9 @@ type handlerState struct {
 	// visits is the set of visits in progress.
 	visits sync.Map
 
+	// request is the context of the request that the middleware received.
+	request context.Context
+
 	rules commitRules
 
 	// limitStream makes the handler's context end a grace period after the client has left. It may be called repeatedly.
@@ -47,10 +51,19 @@ type visit struct {
 
 // newHandlerState returns the state of a run that starts at h.
 func newHandlerState(h *wrappedHandler, r *http.Request) *handlerState {
-	state := &handlerState{}
+	state := &handlerState{request: r.Context()}
 	state.rules.add(h.commit)
 	state.visits.Store(visit{handler: h, path: r.URL.Path}, true)
 	return state
+}
+
+// clientLeft reports whether the original request has been cancelled. An enclosing middleware hides that from request.
+func (s *handlerState) clientLeft() bool {
+	if errors.Is(s.request.Err(), context.Canceled) {
+		return true
+	}
+	enclosing := enclosingHandler(s.request)
+	return enclosing != nil && !enclosing.returned.Load() && enclosing.clientLeft()
 }
 
 // withHandlerState marks ctx as belonging to the handler of d.

@@ -3,7 +3,6 @@ package webhook
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"maps"
 	"net/http"
@@ -26,8 +25,8 @@ type recorder struct {
 	// ctx is the handler's context.
 	ctx context.Context
 
-	// request is the context of the original request, which is cancelled when the client leaves.
-	request context.Context
+	// clientLeft reports whether the original request has been cancelled.
+	clientLeft func() bool
 
 	// onStream is called when the handler turns out to stream: it flushes repeatedly, or calls CloseNotify.
 	onStream func()
@@ -80,7 +79,7 @@ type recorder struct {
 	// streams is true once onStream has been called.
 	streams bool
 
-	// outlastedClient is true if the body has grown since the client left.
+	// outlastedClient is true if the handler has written its status, or a part of its body, since the client left.
 	outlastedClient bool
 
 	// endedWithClient is true if the client's departure appears to have cut the response short. finish sets it.
@@ -105,7 +104,7 @@ type recorder struct {
 	passThrough bool
 }
 
-func newRecorder(ctx, request context.Context, w http.ResponseWriter, limit int, onStream func()) *recorder {
+func newRecorder(ctx context.Context, w http.ResponseWriter, limit int, state *handlerState) *recorder {
 	underlying := w.Header()
 	if underlying == nil {
 		underlying = http.Header{}
@@ -114,8 +113,8 @@ func newRecorder(ctx, request context.Context, w http.ResponseWriter, limit int,
 	return &recorder{
 		w:             w,
 		ctx:           ctx,
-		request:       request,
-		onStream:      onStream,
+		clientLeft:    state.clientLeft,
+		onStream:      state.limitStream,
 		outer:         outer,
 		startedBefore: responseStarted(w),
 		ginOrEcho:     isGinOrEcho(w),
@@ -175,6 +174,7 @@ func (rec *recorder) WriteHeader(status int) {
 		return // An informational response concerns only the waiting connection.
 	}
 	rec.status = status
+	rec.outlastedClient = rec.clientLeft()
 	if !rec.ginOrEcho { // gin sets the Content-Type after the status.
 		rec.freezeHeader()
 	}
@@ -301,8 +301,6 @@ func (rec *recorder) finish() {
 	}
 	sanitizeHeader(rec.sent)
 }
-
-func (rec *recorder) clientLeft() bool { return errors.Is(rec.request.Err(), context.Canceled) }
 
 // looksTruncated reports whether a response whose client has left is shorter than declared, or is a stream that has not
 // continued since. The caller must hold mu.

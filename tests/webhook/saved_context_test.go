@@ -95,16 +95,18 @@ func TestResponseThatEndsWithItsClientIsNotStored(t *testing.T) {
 				_, _ = io.WriteString(w, "part")
 			},
 		} {
-			logs.Reset()
-			saved, leave := context.WithCancel(t.Context())
-			w := sendKey(saved, byKey(db)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-				db.WithContext(r.Context()).Create(&payment{ID: name})
-				begin(w)
-				leave()
-				<-saved.Done()
-			})))
-			if w.Code != http.StatusInternalServerError || !strings.Contains(logs.String(), "may be truncated") {
-				t.Errorf("%s: got status %d and the log %q, want a rollback with its reason", name, w.Code, logs)
+			for _, guard := range []string{"key", "both"} {
+				logs.Reset()
+				saved, leave := context.WithCancel(t.Context())
+				w := sendKey(saved, guards[guard](db)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+					db.WithContext(r.Context()).Create(&payment{ID: name})
+					begin(w)
+					leave()
+					<-saved.Done()
+				})))
+				if w.Code != http.StatusInternalServerError || !strings.Contains(logs.String(), "may be truncated") {
+					t.Errorf("%s, %s: got status %d and the log %q, want a rollback with its reason", name, guard, w.Code, logs)
+				}
 			}
 		}
 		requirePayments(t, db)
@@ -134,6 +136,23 @@ func TestStreamThatIgnoresItsClientIsStored(t *testing.T) {
 			if retry.Header().Get("Idempotent-Replayed") == "" || retry.Body.String() != ".."+c.rest {
 				t.Errorf("%s: got %v %q, want a replay of the whole stream", name, retry.Header(), retry.Body)
 			}
+		}
+	})
+}
+
+func TestEmptyResponseAfterTheClientLeftIsStored(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		ctx, leave := context.WithCancel(t.Context())
+		handler := byKey(open(t))(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			w.(interface{ CloseNotify() <-chan bool }).CloseNotify()
+			leave()
+			w.WriteHeader(http.StatusNoContent)
+		}))
+		sendKey(ctx, handler)
+		retry := sendKey(t.Context(), handler)
+		if retry.Header().Get("Idempotent-Replayed") == "" || retry.Code != http.StatusNoContent {
+			t.Errorf("got %d %v, want a replayed 204", retry.Code, retry.Header())
 		}
 	})
 }
