@@ -4,7 +4,7 @@ go 1.25.0
 
 require (
 	github.com/gofiber/fiber/v3 v3.0.0
-	github.com/gorm-idempotency/idempotency v0.0.0-20261227002649-fe6fc0e6a010
+	github.com/gorm-idempotency/idempotency v0.0.0-20261227052454-dc53e80818b0
 	gorm.io/gorm v1.26.1
 )
 

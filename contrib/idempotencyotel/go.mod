@@ -3,7 +3,7 @@ module github.com/gorm-idempotency/idempotency/contrib/idempotencyotel
 go 1.25.0
 
 require (
-	github.com/gorm-idempotency/idempotency v0.0.0-20261227002649-fe6fc0e6a010
+	github.com/gorm-idempotency/idempotency v0.0.0-20261227052454-dc53e80818b0
 	go.opentelemetry.io/otel v1.37.0
 	go.opentelemetry.io/otel/metric v1.37.0
 	go.opentelemetry.io/otel/sdk v1.37.0
