@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log"
 	"os"
 	"regexp"
 	"strings"
@@ -182,6 +183,7 @@ func runDocumentedLoop(ctx context.Context, db *gorm.DB, name string) (err error
 				return tx.Create(&Order{ID: e.OrderID}).Error
 			})
 			if errors.Is(err, idempotency.ErrSkip) || errors.Is(err, idempotency.ErrDigestMismatch) {
+				log.Printf("event %s is not processed: %v", e.ID, err)
 				continue // These concern only this event. Returning them would roll back the others.
 			}
 			if err != nil {
