@@ -30,6 +30,10 @@ type handlerState struct {
 	// request is the context of the request that the middleware received.
 	request context.Context
 
+	// enclosing is the state of an enclosing middleware's handler, or nil. It cannot be looked up in request later,
+	// because Fiber's adapter copies the handler's own values there.
+	enclosing *handlerState
+
 	rules commitRules
 
 	// limitStream makes the handler's context end a grace period after the client has left. It may be called repeatedly.
@@ -51,7 +55,7 @@ type visit struct {
 
 // newHandlerState returns the state of a run that starts at h.
 func newHandlerState(h *wrappedHandler, r *http.Request) *handlerState {
-	state := &handlerState{request: r.Context()}
+	state := &handlerState{request: r.Context(), enclosing: enclosingHandler(r.Context())}
 	state.rules.add(h.commit)
 	state.visits.Store(visit{handler: h, path: r.URL.Path}, true)
 	return state
@@ -62,8 +66,7 @@ func (s *handlerState) clientLeft() bool {
 	if errors.Is(s.request.Err(), context.Canceled) {
 		return true
 	}
-	enclosing := enclosingHandler(s.request)
-	return enclosing != nil && !enclosing.returned.Load() && enclosing.clientLeft()
+	return s.enclosing != nil && !s.enclosing.returned.Load() && s.enclosing.clientLeft()
 }
 
 // withHandlerState marks ctx as belonging to the handler of d.
