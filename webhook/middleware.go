@@ -109,11 +109,10 @@ func (x *exchange) handlerContext(txCtx context.Context, state *handlerState) co
 	x.cancel = cancel
 
 	// A webhook's transaction outlasts its client indefinitely, but a stream may end only when the client leaves.
-	request := x.r.Context()
 	state.limitStream = sync.OnceFunc(func() {
-		cancelAfterGrace(request, ctx, cancel)
-		if enclosing := enclosingHandler(request); enclosing != nil {
-			enclosing.limitStream()
+		cancelAfterGrace(state.request, ctx, cancel)
+		if state.enclosing != nil {
+			state.enclosing.limitStream()
 		}
 	})
 	return ctx
