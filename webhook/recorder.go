@@ -46,7 +46,8 @@ type recorder struct {
 	// mu guards the fields below.
 	mu sync.Mutex
 
-	// header is the map that the handler modifies. It starts as a copy of outer.
+	// header is the map that the handler modifies. It starts as a copy of outer. It must not be read after finish,
+	// because a goroutine that outlives the handler may be modifying it.
 	header http.Header
 
 	// underlying is the header map of w. The handler can reach it too if other code has kept w, as session libraries do.
@@ -54,9 +55,6 @@ type recorder struct {
 
 	// merged is a copy of underlying, as it was when its changes were last merged into header.
 	merged http.Header
-
-	// final is a copy of header, as it was when the handler returned.
-	final http.Header
 
 	// headerSet is true once the handler is known to have modified header itself. lastSeen is what it is compared with.
 	headerSet bool
@@ -287,7 +285,6 @@ func (rec *recorder) finish() {
 	rec.wroteUnderlying = rec.status == 0 && rec.underlyingDescribesResponse()
 	rec.closed = true
 	rec.freezeHeader()
-	rec.final = rec.header.Clone()
 	rec.restoreOuterHeader()
 	rec.collectTrailers()
 	rec.endedWithClient = rec.clientLeft() && rec.looksTruncated()
@@ -316,17 +313,13 @@ func (rec *recorder) looksTruncated() bool {
 func (rec *recorder) restoreOuterHeader() {
 	clear(rec.underlying)
 	maps.Copy(rec.underlying, rec.outer.Clone())
-	rec.merged = rec.outer
 }
 
-// firstHeader returns the headers for the first response. They include what AfterCommit functions have set on either
-// writer since the handler returned.
+// firstHeader returns the headers for the first response. They include what AfterCommit functions have set on the
+// underlying writer since the handler returned.
 func (rec *recorder) firstHeader() http.Header {
-	rec.mu.Lock()
-	defer rec.mu.Unlock()
-	rec.mergeUnderlying()
 	header := rec.sent.Clone()
-	applyHeaderChanges(header, rec.final, rec.header)
+	applyHeaderChanges(header, rec.outer, rec.w.Header())
 	return header
 }
 

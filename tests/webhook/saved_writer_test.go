@@ -5,6 +5,7 @@ import (
 	"io"
 	"net/http"
 	"reflect"
+	"sync"
 	"testing"
 
 	"gorm.io/gorm"
@@ -55,14 +56,14 @@ func TestFirstResponseHasTheHeadersThatAreSetOnCommit(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := open(t)
-		serve := func(guard middleware, key string, pick func(outer, w http.ResponseWriter) http.ResponseWriter) *http.Response {
+		serve := func(guard middleware, key string) *http.Response {
 			return send(http.HandlerFunc(func(outer http.ResponseWriter, r *http.Request) {
 				outer.Header().Add("Set-Cookie", "csrf=1")
 				guard(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 					w.Header().Add("Set-Cookie", "theme=dark")
 					err := idempotency.OnCommit(r.Context(), func(context.Context) {
-						pick(outer, w).Header().Add("Set-Cookie", "session=1")
-						pick(outer, w).Header().Set("ETag", "1")
+						outer.Header().Add("Set-Cookie", "session=1")
+						outer.Header().Set("ETag", "1")
 					})
 					if err != nil {
 						t.Error(err)
@@ -71,17 +72,46 @@ func TestFirstResponseHasTheHeadersThatAreSetOnCommit(t *testing.T) {
 				})).ServeHTTP(outer, r)
 			}), http.MethodPost, "/", "", "Idempotency-Key", key).Result()
 		}
-		outer := func(outer, _ http.ResponseWriter) http.ResponseWriter { return outer }
-		own := func(_, w http.ResponseWriter) http.ResponseWriter { return w }
-		want := serve(func(next http.Handler) http.Handler { return next }, "", outer)
-		for name, got := range map[string]*http.Response{
-			"key, outer writer":   serve(byKey(db), "1", outer),
-			"key, own writer":     serve(byKey(db), "2", own),
-			"event, outer writer": serve(byEvent(db), "3", outer),
-			"both, outer writer":  serve(byEventThenKey(db), "4", outer),
-		} {
-			if !reflect.DeepEqual(got.Header, want.Header) {
+		want := serve(func(next http.Handler) http.Handler { return next }, "")
+		for name, guard := range guards {
+			if got := serve(guard(db), name); !reflect.DeepEqual(got.Header, want.Header) {
 				t.Errorf("%s: got %v, want %v", name, got.Header, want.Header)
+			}
+		}
+	})
+}
+
+// A goroutine that outlives its handler may use the handler's writer at any time. Reading its headers would be a data race.
+func TestHandlersWriterIsIgnoredAfterItReturns(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		for name, guard := range guards {
+			var late sync.WaitGroup
+			response := send(guard(db)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				kept := w.Header()
+				committed := make(chan struct{})
+				written := make(chan struct{})
+				late.Go(func() {
+					<-committed
+					w.Header().Set("X-Late", "1")
+					kept.Set("X-Kept", "1")
+					close(written)
+					kept.Set("X-Racing", "1")
+				})
+				err := idempotency.OnCommit(r.Context(), func(context.Context) {
+					close(committed)
+					<-written
+				})
+				if err != nil {
+					t.Error(err)
+					close(committed)
+				}
+				w.WriteHeader(http.StatusCreated)
+			})), http.MethodPost, "/", "", "Idempotency-Key", name).Result()
+			late.Wait()
+			if response.StatusCode != http.StatusCreated || len(response.Header) > 0 {
+				t.Errorf("%s: got status %d with headers %v, want 201 without headers", name, response.StatusCode, response.Header)
 			}
 		}
 	})
