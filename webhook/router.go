@@ -65,12 +65,21 @@ func (discardWriter) Write(data []byte) (int, error) { return len(data), nil }
 const routerAdvice = "; with gin, Echo or Fiber, use the module idempotencygin, idempotencyecho, idempotencyecho4 or " +
 	`idempotencyfiber in github.com/gorm-idempotency/idempotency/contrib: see docs/http-middleware.md#routers`
 
-var (
-	errResponseBypassed = errors.New(
-		"webhook: the handler's response bypassed the middleware, so its writes were rolled back" + routerAdvice)
-	errHandlerDeferred = errors.New(
-		"webhook: the router runs the handler after the middleware has returned, outside the transaction" + routerAdvice)
-)
+var errHandlerDeferred = errors.New(
+	"webhook: the router runs the handler after the middleware has returned, outside the transaction" + routerAdvice)
+
+// errResponseBypassed rolls back a delivery whose outcome did not reach the recorder.
+var errResponseBypassed error = responseBypassedError{}
+
+type responseBypassedError struct{}
+
+func (e responseBypassedError) Error() string { return "webhook: " + e.Reason() + routerAdvice }
+
+// Reason returns the text shown in the list of failed events. See docs/troubleshooting.md.
+func (responseBypassedError) Reason() string {
+	return "the handler's response bypassed the middleware, so its writes were rolled back: " +
+		"respond on the writer that the handler receives"
+}
 
 // runKey is a context key that is unique to one run of a handler. It is set only on the handler's copy of the request.
 type runKey struct {

@@ -2,6 +2,7 @@ package webhook_test
 
 import (
 	"context"
+	"errors"
 	"io"
 	"net/http"
 	"reflect"
@@ -24,7 +25,8 @@ func TestResponseOnTheOuterWriterRollsBack(t *testing.T) {
 		_, _ = io.WriteString(w, `{"error":"failed"}`)
 	}
 	testdb.Each(t, func(t *testing.T) {
-		db := open(t)
+		var observed error
+		db := openWith(t, idempotency.Config{Observe: func(_ context.Context, o idempotency.Observation) { observed = o.Err }})
 		for name, respond := range map[string]func(outer, w http.ResponseWriter){
 			"after reading a header": func(outer, w http.ResponseWriter) {
 				_ = w.Header().Get("X-Request-ID")
@@ -46,6 +48,10 @@ func TestResponseOnTheOuterWriterRollsBack(t *testing.T) {
 						respond(outer, w)
 					})).ServeHTTP(outer, r)
 				}), http.MethodPost, "/", "", "Idempotency-Key", guardName+name)
+				var explained interface{ Reason() string }
+				if !errors.As(observed, &explained) {
+					t.Errorf("%s, %s: got error %v, want one with a reason for the list of failed events", name, guardName, observed)
+				}
 			}
 		}
 		requirePayments(t, db)
