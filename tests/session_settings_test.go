@@ -7,6 +7,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gorm.io/gorm"
@@ -337,5 +338,33 @@ func TestLocalSearchPathLastsUntilTheCommit(t *testing.T) {
 		if got := queryValue[string](t, db, counts); got != "4 and 0" {
 			t.Errorf("got %s rows in the tenant's table and in public, want 4 and 0", got)
 		}
+	}, testdb.PostgreSQL)
+}
+
+// The second call starts while the first handler is running, and waits for the transaction until that has returned.
+func TestWaitingCallNoticesThatTheKeyTableMoved(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		newTenantSchema(t, dsn, "acme")
+		synctest.Test(t, func(t *testing.T) {
+			db := openDB(t, dbOptions{dsn: dsn})
+			requireNoError(t, viaDo(db, "around", func(tx *gorm.DB) error {
+				shared := db.WithContext(tx.Statement.Context)
+				started := make(chan struct{})
+				second := make(chan error, 1)
+				go func() {
+					<-started
+					second <- viaDo(shared, "second", noopHandler)
+				}()
+				requireNoError(t, viaDo(shared, "first", func(tx *gorm.DB) error {
+					close(started)
+					synctest.Wait()
+					return switchesToAcme["SET LOCAL"](tx)
+				}))
+				requireError(t, <-second, idempotency.ErrUnsupported)
+				return tx.Exec("SET LOCAL search_path TO public").Error
+			}))
+		})
 	}, testdb.PostgreSQL)
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"mime/multipart"
 	"net/http"
 	"sync"
 	"time"
@@ -45,7 +46,11 @@ func (h *wrappedHandler) serve(w http.ResponseWriter, r *http.Request, d deliver
 		h.serveNested(w, r, d, state)
 		return
 	}
-	x := &exchange{handler: h, w: w, r: r, delivery: d}
+	x := &exchange{handler: h, w: w, r: r, delivery: d, uploads: enclosingUploads(r.Context())}
+	if x.uploads == nil {
+		x.uploads = new(uploads)
+		defer x.uploads.remove()
+	}
 	// Like http.Server, cancel the handler's context after the response, so that it cannot be used for further writes.
 	defer x.cancelHandlerContext()
 	result, err := h.process(r, d, x.runHandler)
@@ -64,6 +69,7 @@ type exchange struct {
 	w        http.ResponseWriter
 	r        *http.Request
 	delivery delivery
+	uploads  *uploads
 
 	// response holds what the handler wrote. It is nil if the handler has not run.
 	response *recorder
@@ -74,7 +80,7 @@ type exchange struct {
 
 // runHandler calls the handler inside the delivery's transaction. An error rolls the transaction back.
 func (x *exchange) runHandler(tx *gorm.DB) error {
-	state := newHandlerState(x.handler, x.r)
+	state := newHandlerState(x.handler, x.r, x.uploads)
 	defer state.returned.Store(true)
 
 	ctx := x.handlerContext(tx.Statement.Context, state)
@@ -82,7 +88,7 @@ func (x *exchange) runHandler(tx *gorm.DB) error {
 	defer x.response.close()
 
 	inner := x.handlerRequest(ctx, state)
-	defer removeUploads(inner) // The server cleans up only the original request.
+	defer x.uploads.add(inner)
 
 	x.handler.next.ServeHTTP(x.response, inner)
 	x.response.finish()
@@ -177,6 +183,47 @@ func (x *exchange) reply(result *idempotency.Result, err error) {
 		x.handler.fail(x.w, x.r, x.delivery.event(), err)
 	default:
 		x.handler.fail(x.w, x.r, x.delivery.event(), err)
+	}
+}
+
+// uploads are the multipart forms that handlers have parsed. The server removes the temporary files of the original
+// request only. The outermost middleware removes these after its commit, because AfterCommit functions may read them.
+type uploads struct {
+	mu      sync.Mutex
+	forms   []*multipart.Form
+	removed bool
+}
+
+// enclosingUploads returns the uploads of the running handler that ctx belongs to, or nil if there is none.
+func enclosingUploads(ctx context.Context) *uploads {
+	state := enclosingHandler(ctx)
+	if state == nil || state.returned.Load() {
+		return nil
+	}
+	return state.uploads
+}
+
+// add takes over the form of r, if it was parsed.
+func (u *uploads) add(r *http.Request) {
+	if r.MultipartForm == nil {
+		return
+	}
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if u.removed { // The handler has outlived the enclosing one.
+		removeUploads(r)
+		return
+	}
+	u.forms = append(u.forms, r.MultipartForm)
+}
+
+// remove deletes the temporary files.
+func (u *uploads) remove() {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.removed = true
+	for _, form := range u.forms {
+		_ = form.RemoveAll()
 	}
 }
 

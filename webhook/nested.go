@@ -34,7 +34,8 @@ type handlerState struct {
 	// because Fiber's adapter copies the handler's own values there.
 	enclosing *handlerState
 
-	rules commitRules
+	rules   commitRules
+	uploads *uploads
 
 	// limitStream makes the handler's context end a grace period after the client has left. It may be called repeatedly.
 	limitStream func()
@@ -54,8 +55,8 @@ type visit struct {
 }
 
 // newHandlerState returns the state of a run that starts at h.
-func newHandlerState(h *wrappedHandler, r *http.Request) *handlerState {
-	state := &handlerState{request: r.Context(), enclosing: enclosingHandler(r.Context())}
+func newHandlerState(h *wrappedHandler, r *http.Request, uploads *uploads) *handlerState {
+	state := &handlerState{request: r.Context(), enclosing: enclosingHandler(r.Context()), uploads: uploads}
 	state.rules.add(h.commit)
 	state.visits.Store(visit{handler: h, path: r.URL.Path}, true)
 	return state

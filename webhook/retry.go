@@ -61,7 +61,9 @@ func (d delivery) attempt(ctx context.Context, db *gorm.DB, handle txFunc) attem
 
 	var outcome attemptResult
 	outcome.result, outcome.err = d.do(db.WithContext(&outlastingContext{Context: attemptCtx, request: ctx}), func(tx *gorm.DB) error {
-		detach()
+		if !detach() {
+			return ctx.Err()
+		}
 		outcome.handlerRan = true
 		err := handle(tx)
 		outcome.applicationError = err != nil && !causedByDatabase(tx, err)

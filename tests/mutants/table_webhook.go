@@ -110,7 +110,7 @@ var webhookMutants = []mutant{
 		name:  "delivery-outlives-its-request",
 		file:  "webhook/retry.go",
 		old:   "detach := context.AfterFunc(ctx, cancel)",
-		new:   "detach := func() { _ = cancel }",
+		new:   "detach := func() bool { return cancel != nil }",
 		pkg:   "tests/webhook",
 		tests: []string{"TestDisconnectCancelsBlockedDelivery"},
 	},

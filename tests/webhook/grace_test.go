@@ -229,3 +229,35 @@ func TestClientTimeoutOfRPCIncludesTheGracePeriod(t *testing.T) {
 		}
 	})
 }
+
+// onStatement is a logger that calls a function after each statement.
+type onStatement struct {
+	logger.Interface
+
+	fn func(sql string)
+}
+
+func (l onStatement) Trace(_ context.Context, _ time.Time, describe func() (string, int64), _ error) {
+	sql, _ := describe()
+	l.fn(sql)
+}
+
+// A handler that started with a cancelled context would be rolled back, and a retry would repeat its external effects.
+func TestHandlerDoesNotStartIfItsClientLeftDuringTheClaim(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		for name, guard := range guards {
+			ctx, leave := context.WithCancel(t.Context())
+			leaveAtClaim := onStatement{Interface: logger.Discard, fn: func(sql string) {
+				if strings.Contains(sql, "INSERT") {
+					leave()
+				}
+			}}
+			sendKey(ctx, guard(db.Session(&gorm.Session{Logger: leaveAtClaim}))(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+				t.Errorf("%s: the handler ran", name)
+			})))
+			leave()
+		}
+	})
+}

@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"io"
+	"mime/multipart"
 	"net/http"
+	"os"
 	"reflect"
 	"sync"
 	"testing"
@@ -118,6 +120,40 @@ func TestHandlersWriterIsIgnoredAfterItReturns(t *testing.T) {
 			late.Wait()
 			if response.StatusCode != http.StatusCreated || len(response.Header) > 0 {
 				t.Errorf("%s: got status %d with headers %v, want 201 without headers", name, response.StatusCode, response.Header)
+			}
+		}
+	})
+}
+
+func TestUploadsLastUntilTheResponse(t *testing.T) {
+	t.Parallel()
+	const form = "--a\r\nContent-Disposition: form-data; name=f; filename=f\r\n\r\ntext\r\n--a--\r\n"
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		for name, guard := range guards {
+			var upload *multipart.FileHeader
+			openUpload := func() error {
+				file, err := upload.Open()
+				if err != nil {
+					return err
+				}
+				return file.Close()
+			}
+			onCommit := errors.New("the function did not run")
+			send(guard(db)(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+				if err := r.ParseMultipartForm(0); err != nil {
+					t.Fatal(err)
+				}
+				upload = r.MultipartForm.File["f"][0]
+				if err := idempotency.OnCommit(r.Context(), func(context.Context) { onCommit = openUpload() }); err != nil {
+					t.Error(err)
+				}
+			})), http.MethodPost, "/", form, "Idempotency-Key", name, "Content-Type", "multipart/form-data; boundary=a")
+			if onCommit != nil {
+				t.Errorf("%s: open on commit: %v", name, onCommit)
+			}
+			if err := openUpload(); !errors.Is(err, os.ErrNotExist) {
+				t.Errorf("%s: open after the response: got error %v, want os.ErrNotExist", name, err)
 			}
 		}
 	})
