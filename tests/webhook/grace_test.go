@@ -64,8 +64,12 @@ func onFakeClock(t *testing.T, config idempotency.Config, test func(t *testing.T
 
 // sendKey serves one request with the key 1.
 func sendKey(ctx context.Context, handler http.Handler) *httptest.ResponseRecorder {
+	return sendWithKey(ctx, "1", handler)
+}
+
+func sendWithKey(ctx context.Context, key string, handler http.Handler) *httptest.ResponseRecorder {
 	r := httptest.NewRequestWithContext(ctx, http.MethodPost, "/", http.NoBody)
-	r.Header.Set("Idempotency-Key", "1")
+	r.Header.Set("Idempotency-Key", key)
 	w := httptest.NewRecorder()
 	handler.ServeHTTP(w, r)
 	return w
@@ -177,7 +181,8 @@ func TestStreamEndsAfterItsClientHasLeft(t *testing.T) {
 			for name, step := range streams {
 				logs.Reset()
 				steps := 0
-				sendKey(leavingAfter(t, 9500*time.Millisecond), guard(db)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				key := guardName + name // The server may still hold the previous key, and the fake clock does not wait for it.
+				sendWithKey(leavingAfter(t, 9500*time.Millisecond), key, guard(db)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 					db.WithContext(r.Context()).Create(&payment{ID: "1"})
 					for steps < 100 && step(w, r) {
 						steps++
