@@ -10,6 +10,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/DATA-DOG/go-sqlmock"
 	"gorm.io/driver/postgres"
@@ -86,6 +87,10 @@ func TestRecordOfAFailureIsOptionalOnAMock(t *testing.T) {
 		_, err := idempotency.Do(db, "shop", "a", nil, func(*gorm.DB) error { return errDeclined })
 		if !errors.Is(err, errDeclined) {
 			t.Errorf("got %v, want %v", err, errDeclined)
+		}
+		// Do waits only a second for the record, which is written in the background.
+		for began := time.Now(); mock.ExpectationsWereMet() != nil && time.Since(began) < time.Minute; {
+			time.Sleep(time.Millisecond)
 		}
 	}
 }
