@@ -27,6 +27,7 @@ func writeHere(db *gorm.DB) (warning string) {
 func openLogged(t *testing.T, config idempotency.Config) (db *gorm.DB, dsn string, logs *logRecorder) {
 	t.Helper()
 	logs = &logRecorder{}
+	config.Wait = longTimeout // An earlier failure may still be being recorded, under SQLite's lock.
 	dsn = testdb.Of(t).DSN(t)
 	if testdb.Of(t).Name == "sqlite" {
 		dsn = withShortBusyTimeout(dsn)
@@ -40,7 +41,8 @@ func TestGoroutineWithASiblingSpanJoins(t *testing.T) {
 		if strings.HasSuffix(t.Name(), "/Handler") {
 			enter = viaRetryingHandler // The usual one cancels its own copy of the context.
 		}
-		db, _, logs := openLogged(t, idempotency.Config{})
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
 		request := t.Context()
 		for _, result := range []error{errRollback, nil} {
 			err := enter(db.WithContext(withTraceID(request)), "e", func(*gorm.DB) error {
