@@ -26,7 +26,8 @@ type streamedQueries struct {
 
 func openWithStreamedQueries(t *testing.T) (*gorm.DB, streamedQueries) {
 	t.Helper()
-	db := openDB(t, dbOptions{})
+	// After a cancelled query, the server holds the key until it notices that the connection is closed.
+	db := openDB(t, dbOptions{config: idempotency.Config{Wait: longTimeout}})
 	mustExec(t, db, "CREATE TABLE numbers (n int)")
 	mustExec(t, db, "INSERT INTO numbers VALUES (1), (2), (3), (4), (5)")
 	if testdb.Of(t).Has(testdb.SQLite) {

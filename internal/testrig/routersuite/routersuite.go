@@ -121,7 +121,8 @@ func Run(t *testing.T, router Router) {
 			testOwnContext(&fixture{t: t, db: Open(t, idempotency.Config{}, &order{}), router: router})
 		})
 		t.Run("endless stream", func(t *testing.T) {
-			limited := Open(t, idempotency.Config{HandlerTimeout: 100 * time.Millisecond, MaxResponseBytes: -1}, &order{})
+			// If the timeout interrupts a statement, the server holds the key until that statement has ended.
+			limited := Open(t, idempotency.Config{HandlerTimeout: 100 * time.Millisecond, Wait: waitTimeout, MaxResponseBytes: -1}, &order{})
 			testEndlessStream(&fixture{t: t, db: limited, router: router})
 		})
 		t.Run("stress", func(t *testing.T) { testStress(t, router) })
