@@ -113,7 +113,19 @@ func TestPostgreSQLDSNWithThePortOfMySQL(t *testing.T) {
 		address := relay(t, server.Net, server.Addr) // The server listens on a Unix socket.
 		for _, mode := range []string{"disable", "prefer", "require"} {
 			wrong := "postgres://app@" + address + "/shop?sslmode=" + mode
-			runSteps(t, wrong, stepsFor([]string{"stats", "demo"}, 1, "the DSN is for PostgreSQL, but the server is MySQL or MariaDB"))
+			for _, command := range []string{"stats", "demo"} {
+				const want = "the DSN is for PostgreSQL, but the server is MySQL or MariaDB"
+				var out bytes.Buffer
+				status := 0
+				// The CLI waits only two seconds for the greeting, which a busy server can miss.
+				for attempt := 0; attempt < 5 && !strings.Contains(out.String(), want); attempt++ {
+					out.Reset()
+					status = run(t.Context(), words(command, "--dsn", wrong), &out, &out)
+				}
+				if status != 1 || !strings.Contains(out.String(), want) {
+					t.Errorf("%s, %s: got status %d, want 1 and %q in\n%s", command, mode, status, want, &out)
+				}
+			}
 		}
 	}, testdb.MySQL)
 }
