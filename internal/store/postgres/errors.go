@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"cmp"
+	"context"
 	"database/sql"
 	"database/sql/driver"
 	"errors"
@@ -146,8 +147,11 @@ func isConnClosed(err error) bool {
 	return fromPgx && err.Error() == "conn closed"
 }
 
-// isSafeToRetry reports whether pgx failed before it sent anything.
+// isSafeToRetry reports whether pgx failed before it sent anything, and not because the statement's context had ended.
 func isSafeToRetry(err error) bool {
+	if errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
+		return false
+	}
 	var retryable interface{ SafeToRetry() bool }
 	return errors.As(err, &retryable) && retryable.SafeToRetry()
 }
