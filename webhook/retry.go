@@ -62,7 +62,10 @@ func (d delivery) attempt(ctx context.Context, db *gorm.DB, handle txFunc) attem
 	var outcome attemptResult
 	outcome.result, outcome.err = d.do(db.WithContext(&outlastingContext{Context: attemptCtx, request: ctx}), func(tx *gorm.DB) error {
 		if !detach() {
-			return ctx.Err()
+			cancel() // It may not have taken effect yet. After WithBefore, the transaction outlasts it.
+			if err := tx.Statement.Context.Err(); err != nil {
+				return err
+			}
 		}
 		outcome.handlerRan = true
 		err := handle(tx)
