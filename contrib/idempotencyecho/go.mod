@@ -3,7 +3,7 @@ module github.com/gorm-idempotency/idempotency/contrib/idempotencyecho
 go 1.25.0
 
 require (
-	github.com/gorm-idempotency/idempotency v0.0.0-20261227091006-8916fa5061b5
+	github.com/gorm-idempotency/idempotency v0.0.0-20261227092252-626042cd8a7c
 	github.com/labstack/echo/v5 v5.3.1
 	gorm.io/gorm v1.26.1
 )

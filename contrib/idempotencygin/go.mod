@@ -4,7 +4,7 @@ go 1.25.0
 
 require (
 	github.com/gin-gonic/gin v1.9.1
-	github.com/gorm-idempotency/idempotency v0.0.0-20261227091006-8916fa5061b5
+	github.com/gorm-idempotency/idempotency v0.0.0-20261227092252-626042cd8a7c
 	gorm.io/gorm v1.26.1
 )
 

@@ -3,7 +3,7 @@ module github.com/gorm-idempotency/idempotency/contrib/idempotencyotel
 go 1.25.0
 
 require (
-	github.com/gorm-idempotency/idempotency v0.0.0-20261227091006-8916fa5061b5
+	github.com/gorm-idempotency/idempotency v0.0.0-20261227092252-626042cd8a7c
 	go.opentelemetry.io/otel v1.37.0
 	go.opentelemetry.io/otel/metric v1.37.0
 	go.opentelemetry.io/otel/sdk v1.37.0
