@@ -62,7 +62,9 @@ func (d delivery) attempt(ctx context.Context, db *gorm.DB, handle txFunc) attem
 	var outcome attemptResult
 	outcome.result, outcome.err = d.do(db.WithContext(&outlastingContext{Context: attemptCtx, request: ctx}), func(tx *gorm.DB) error {
 		if !detach() {
-			cancel() // It may not have taken effect yet. After WithBefore, the transaction outlasts it.
+			// The provider has left, and cancel may still be pending. Complete it, so that the handler starts only if its
+			// transaction survives, as it does after WithBefore.
+			cancel()
 			if err := tx.Statement.Context.Err(); err != nil {
 				return err
 			}

@@ -3,6 +3,7 @@ package webhook_test
 import (
 	"context"
 	"io"
+	"maps"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -154,5 +155,32 @@ func TestEmptyResponseAfterTheClientLeftIsStored(t *testing.T) {
 		if retry.Header().Get("Idempotent-Replayed") == "" || retry.Code != http.StatusNoContent {
 			t.Errorf("got %d %v, want a replayed 204", retry.Code, retry.Header())
 		}
+	})
+}
+
+func TestCompleteResponseIsStoredAfterItsClientHasLeft(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		for name, c := range map[string]struct {
+			header  http.Header
+			flushes int
+		}{
+			"declared length": {header: http.Header{"Content-Length": {"4"}}, flushes: 2},
+			"single flush":    {flushes: 1},
+		} {
+			ctx, leave := context.WithCancel(t.Context())
+			sendWithKey(ctx, name, byKey(db)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				maps.Copy(w.Header(), c.header)
+				_, _ = io.WriteString(w, "done")
+				for range c.flushes {
+					w.(http.Flusher).Flush()
+				}
+				leave()
+				db.WithContext(r.Context()).Create(&payment{ID: name})
+			})))
+			leave()
+		}
+		requirePayments(t, db, "declared length", "single flush")
 	})
 }
