@@ -64,10 +64,13 @@ func (t Table) IndexPrefix() string { return "idx_" + strings.ReplaceAll(t.Strin
 // QuoteName quotes any identifier as standard SQL does.
 func QuoteName(name string) string { return `"` + strings.ReplaceAll(name, `"`, `""`) + `"` }
 
-const failuresSuffix = "_failures"
-
 // Failures returns the table of failed deliveries, whose name derives from the key table's.
-func (t Table) Failures() Table {
-	prefixLength := min(len(t.Name), maxIdentifierBytes-len(failuresSuffix))
-	return Table{Schema: t.Schema, Name: t.Name[:prefixLength] + failuresSuffix}
+func (t Table) Failures() Table { return t.withSuffix("_failures") }
+
+// Inbox returns the table of pending messages and dead letters, whose name derives from the key table's.
+func (t Table) Inbox() Table { return t.withSuffix("_inbox") }
+
+func (t Table) withSuffix(suffix string) Table {
+	prefixLength := min(len(t.Name), maxIdentifierBytes-len(suffix))
+	return Table{Schema: t.Schema, Name: t.Name[:prefixLength] + suffix}
 }

@@ -1,0 +1,22 @@
+-- +goose Up
+-- One row for each message that is pending or a dead letter. A row is deleted when its event commits. Times are in UTC.
+CREATE TABLE IF NOT EXISTS idempotency_keys_inbox (
+  event_id    VARBINARY(1024) NOT NULL,
+  source      VARBINARY(255)  NOT NULL,
+  body_hash   BINARY(32)      NOT NULL,
+  run_at      DATETIME(6),              -- The time of the next attempt, or NULL for a dead letter.
+  running     BOOLEAN         NOT NULL, -- An attempt has started, and its result is not recorded.
+  attempts    INTEGER         NOT NULL,
+  pauses      INTEGER         NOT NULL, -- Attempts that did not count, because the message did not cause their failure.
+  received_at DATETIME(6)     NOT NULL,
+  safe_until  DATETIME(6),              -- After this time, the key of the event may have expired. NULL after a forced retry.
+  last_error  BLOB            NOT NULL,
+  header      LONGBLOB        NOT NULL,
+  body        LONGBLOB        NOT NULL,
+  PRIMARY KEY (event_id, source, body_hash),
+  KEY due (source, run_at),
+  KEY dead (run_at, received_at)
+) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
+
+-- +goose Down
+DROP TABLE IF EXISTS idempotency_keys_inbox;

@@ -1,0 +1,26 @@
+-- +goose Up
+-- One row for each message that is pending or a dead letter. A row is deleted when its event commits. Times are in UTC.
+CREATE TABLE IF NOT EXISTS idempotency_keys_inbox (
+  event_id    TEXT     NOT NULL,
+  source      TEXT     NOT NULL,
+  body_hash   BLOB     NOT NULL,
+  run_at      DATETIME,          -- The time of the next attempt, or NULL for a dead letter.
+  running     BOOLEAN  NOT NULL, -- An attempt has started, and its result is not recorded.
+  attempts    INTEGER  NOT NULL,
+  pauses      INTEGER  NOT NULL, -- Attempts that did not count, because the message did not cause their failure.
+  received_at DATETIME NOT NULL,
+  safe_until  DATETIME,          -- After this time, the key of the event may have expired. NULL after a forced retry.
+  last_error  TEXT     NOT NULL,
+  header      BLOB     NOT NULL,
+  body        BLOB     NOT NULL,
+  PRIMARY KEY (event_id, source, body_hash)
+);
+
+-- Workers find the messages that are due.
+CREATE INDEX IF NOT EXISTS idx_idempotency_keys_inbox_due ON idempotency_keys_inbox (source, run_at) WHERE run_at IS NOT NULL;
+
+-- Operators list, retry and discard dead letters.
+CREATE INDEX IF NOT EXISTS idx_idempotency_keys_inbox_dead ON idempotency_keys_inbox (received_at) WHERE run_at IS NULL;
+
+-- +goose Down
+DROP TABLE IF EXISTS idempotency_keys_inbox;
