@@ -7,6 +7,8 @@ import (
 	"strings"
 
 	"github.com/pressly/goose/v3/database/dialect"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // backend implements the parts of the migrations that differ between databases, for one target.
@@ -33,6 +35,10 @@ type backend interface { //nolint:interfacebloat // It lists everything that a d
 
 	// createVersionTableSQL returns statements that create the version table, with the version 0 that goose expects.
 	createVersionTableSQL() string
+
+	// adoptTableSQL returns statements that record the first migration if running it on the existing key table would
+	// block deliveries, or "" if it never does.
+	adoptTableSQL() string
 
 	// script returns the result of [SQL].
 	script() string
@@ -76,8 +82,8 @@ type backend interface { //nolint:interfacebloat // It lists everything that a d
 // guardWriter writes the SQL that checks a schema before a migration. Names are literals and not parameters, because
 // the SQL also goes into exported files.
 type guardWriter interface {
-	// columnsQuery returns a query for the columns of the target's table, with the result column "name".
-	columnsQuery() string
+	// columnsQuery returns a query for the columns of a table, with the result column "name".
+	columnsQuery(table store.Table) string
 
 	// failIf returns statements that fail with the message if the query returns true.
 	failIf(query, message string) string

@@ -156,5 +156,6 @@ func (baseBackend) resolveSchema(context.Context, *sql.DB) error             { r
 func (baseBackend) locationWarning(context.Context, *sql.DB) (string, error) { return "", nil }
 
 func (baseBackend) applyPartitions(text string) string { return text }
+func (baseBackend) adoptTableSQL() string              { return "" }
 func (baseBackend) checkLayout() error                 { return nil }
 func (baseBackend) isTriggerWarning(error) bool        { return false }

@@ -54,7 +54,7 @@ func (t *target) conflictGuard() string {
 
 func (t *target) conflictQuery() string {
 	return "SELECT COUNT(*) > 0 AND COUNT(CASE WHEN name IN ('source', 'event_id', 'payload_digest', 'claimed_at') THEN 1 END) < 4\n" +
-		"  FROM (" + t.backend.columnsQuery() + ") AS existing"
+		"  FROM (" + t.backend.columnsQuery(t.table) + ") AS existing"
 }
 
 // conflictMessage stays within the limits of [mysqlBackend.failIf].

@@ -49,7 +49,7 @@ func up(ctx context.Context, db *sql.DB, o options) error {
 	if err := t.backend.checkLayout(); err != nil {
 		return err
 	}
-	if err := t.ensureVersionTable(ctx, db); err != nil {
+	if err := t.ensureVersionTable(ctx, db, t.backend.adoptTableSQL()); err != nil {
 		return err
 	}
 	provider, err := t.newProvider(db)
@@ -60,7 +60,10 @@ func up(ctx context.Context, db *sql.DB, o options) error {
 	applied, err := t.applyTransactional(ctx, provider)
 	o.notify(t.migrations(), applied...) // Migrations before a failed one stay applied.
 	if t.isOptionalAndDenied(err) {
-		return t.continueWithout(ctx, db, o, err)
+		if err := t.continueWithout(ctx, db, o, err); err != nil {
+			return err
+		}
+		return upInbox(ctx, db, o)
 	}
 	if err != nil {
 		return t.withFailuresConflict(ctx, db, err)
@@ -74,6 +77,9 @@ func up(ctx context.Context, db *sql.DB, o options) error {
 	}
 	if location != "" {
 		o.warn(ctx, location)
+	}
+	if err := upInbox(ctx, db, o); err != nil { // It precedes the index build, which may use up ctx.
+		return err
 	}
 
 	if t.backend.buildIndexes(ctx, db) {

@@ -42,8 +42,8 @@ func (mysqlBackend) dialectGuard() string {
 	return "DO " + wrongDialectLiteral("MySQL") + ";\n"
 }
 
-func (b mysqlBackend) columnsQuery() string {
-	return "SELECT COLUMN_NAME AS name FROM information_schema.COLUMNS" + mysqlWhereTable(b.table)
+func (mysqlBackend) columnsQuery(table store.Table) string {
+	return "SELECT COLUMN_NAME AS name FROM information_schema.COLUMNS" + mysqlWhereTable(table)
 }
 
 // failIf needs a message of at most 200 characters, without a comma. MySQL would truncate any other.

@@ -18,6 +18,7 @@ type options struct {
 	versionTable    string
 	partitions      int
 	schemaPerTenant bool
+	inbox           bool
 	observe         func(Change)
 	logger          *slog.Logger
 }
@@ -80,6 +81,18 @@ func WithVersionTable(name string) Option {
 // the option.
 func WithPartitions(n int) Option {
 	return func(o *options) { o.partitions = n }
+}
+
+// WithInbox adds the table of package inbox, whose name is that of the idempotency keys table followed by "_inbox". It is
+// in the same schema, and is never partitioned. The option can be added to an existing installation at any time.
+//
+// The inbox's migrations are numbered from 1001. They have their own version table, whose name is that of
+// [WithVersionTable] followed by "_inbox", so a call without this option ignores the inbox entirely.
+//
+// With the option, [Validate] and [Warnings] also check the inbox table, and [Down] rolls it back first. Rolling back
+// fails while the table has a pending message or a dead letter.
+func WithInbox() Option {
+	return func(o *options) { o.inbox = true }
 }
 
 // A Change is a migration that [Up] has applied, or [Down] has rolled back.

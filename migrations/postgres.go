@@ -56,7 +56,7 @@ SELECT pg_catalog.pg_advisory_xact_lock(8295383109394550928);
 }
 
 func (b *postgresBackend) script() string {
-	parts := []string{"BEGIN;\n", b.missingSchemaGuardSQL(), b.createVersionTableSQL(), stripAnnotations(b.conflictGuard())}
+	parts := []string{"BEGIN;\n", b.missingSchemaGuardSQL(), b.createVersionTableSQL(), b.adoptTableSQL(), stripAnnotations(b.conflictGuard())}
 	for _, m := range b.migrations() {
 		if m.version == 1 {
 			m.up = b.hiddenKeysWarningSQL() + m.up
@@ -107,8 +107,8 @@ func (*postgresBackend) dialectGuard() string {
 	return "SELECT " + wrongDialectLiteral("PostgreSQL") + "::text;\n"
 }
 
-func (b *postgresBackend) columnsQuery() string {
-	return "SELECT attname AS name FROM pg_catalog.pg_attribute WHERE attrelid = pg_catalog.to_regclass(" + quoteLiteral(b.table.Quoted()) + ")"
+func (*postgresBackend) columnsQuery(table store.Table) string {
+	return "SELECT attname AS name FROM pg_catalog.pg_attribute WHERE attrelid = pg_catalog.to_regclass(" + quoteLiteral(table.Quoted()) + ")"
 }
 
 func (*postgresBackend) failIf(query, message string) string {

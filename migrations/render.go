@@ -2,7 +2,6 @@ package migrations
 
 import (
 	"io/fs"
-	"path"
 	"regexp"
 	"slices"
 	"strings"
@@ -10,7 +9,7 @@ import (
 	"github.com/pressly/goose/v3"
 )
 
-// migration is a file of [FS], rendered for one target.
+// migration is an embedded file, rendered for one target.
 type migration struct {
 	version int64
 
@@ -31,15 +30,15 @@ type migration struct {
 
 var (
 	indexNamePattern  = regexp.MustCompile(`\bidx_idempotency_keys_(\w+)`)
-	tableNamePattern  = regexp.MustCompile(`'?\bidempotency_keys(_failures)?\b'?`) // A quoted name is a literal for ::regclass.
+	tableNamePattern  = regexp.MustCompile(`'?\bidempotency_keys(_failures|_inbox)?\b'?`) // A quoted name is a literal for ::regclass.
 	annotationPattern = regexp.MustCompile(`(?m)^-- \+goose .*\n`)
 )
 
 // migrations returns the target's migrations in ascending order.
 func (t *target) migrations() []migration {
-	files, err := fs.Glob(FS, path.Join(t.backend.sourceDir(), "*.sql"))
+	files, err := fs.Glob(t.files, "*.sql")
 	if err != nil {
-		panic(err) // The pattern is valid for every backend.
+		panic(err) // The pattern is valid.
 	}
 	var list []migration
 	for _, file := range files {
@@ -48,9 +47,18 @@ func (t *target) migrations() []migration {
 	return list
 }
 
-// mustLoad reads and renders a file of [FS]. The files are embedded, so an error is a bug in this package.
+// mustSub returns a directory of embedded files.
+func mustSub(files fs.FS, dir string) fs.FS {
+	sub, err := fs.Sub(files, dir)
+	if err != nil {
+		panic(err) // The path is valid for every backend.
+	}
+	return sub
+}
+
+// mustLoad reads and renders one of the target's files. The files are embedded, so an error is a bug in this package.
 func (t *target) mustLoad(file string) migration {
-	content, err := FS.ReadFile(file)
+	content, err := fs.ReadFile(t.files, file)
 	if err != nil {
 		panic(err)
 	}
@@ -58,7 +66,7 @@ func (t *target) mustLoad(file string) migration {
 	if err != nil {
 		panic(err)
 	}
-	m := migration{version: version, name: path.Base(file), text: t.render(string(content))}
+	m := migration{version: version, name: file, text: t.render(string(content))}
 	m.concurrent = strings.HasPrefix(m.text, "-- +goose NO TRANSACTION\n")
 	if !m.concurrent {
 		up, down, _ := strings.Cut(m.text, "-- +goose Down\n")
@@ -79,14 +87,17 @@ func (t *target) render(text string) string {
 
 // renderTableName returns the replacement for a match of tableNamePattern.
 func (t *target) renderTableName(match string) string {
+	table := t.table
 	switch {
-	case strings.HasSuffix(match, "_failures"):
-		return t.quoteTable(t.table.Failures())
-	case strings.HasPrefix(match, "'"):
-		return quoteLiteral(t.table.Quoted())
-	default:
-		return t.quoteTable(t.table)
+	case strings.Contains(match, "_failures"):
+		table = t.table.Failures()
+	case strings.Contains(match, "_inbox"):
+		table = t.table.Inbox()
 	}
+	if strings.HasPrefix(match, "'") {
+		return quoteLiteral(table.Quoted())
+	}
+	return t.quoteTable(table)
 }
 
 // lastTransactionalVersion returns the version of the newest migration that runs in a transaction.

@@ -44,8 +44,8 @@ func (sqliteBackend) dialectGuard() string {
 	return "SELECT " + wrongDialectLiteral("SQLite") + ", sqlite_version();\n"
 }
 
-func (b sqliteBackend) columnsQuery() string {
-	return "SELECT name FROM pragma_table_info(" + quoteLiteral(b.table.Name) + ")"
+func (sqliteBackend) columnsQuery(table store.Table) string {
+	return "SELECT name FROM pragma_table_info(" + quoteLiteral(table.Name) + ")"
 }
 
 // failIf does not use a temporary table: a transaction waits for other writers only if it begins with a write to the

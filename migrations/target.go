@@ -6,6 +6,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"io/fs"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
@@ -32,6 +33,12 @@ type target struct {
 	table        store.Table
 	versionTable store.Table
 	backend      backend
+
+	// dialect is the backend's key in backends.
+	dialect string
+
+	// files has the migrations that versionTable records.
+	files fs.FS
 
 	// indexPrefix begins the name of each index. It keeps its value if the backend resolves the table's schema.
 	indexPrefix string
@@ -70,6 +77,11 @@ func newTarget(o options) (*target, error) {
 	if err != nil {
 		return nil, fmt.Errorf("version table: %w", err)
 	}
+	if o.inbox {
+		if err := checkInboxNames(table, versionTable); err != nil {
+			return nil, fmt.Errorf("version table: %w", err)
+		}
+	}
 	dialect, err := store.ParseDialect(cmp.Or(o.dialect, defaultDialect))
 	if err != nil {
 		return nil, err
@@ -78,6 +90,7 @@ func newTarget(o options) (*target, error) {
 	t := &target{
 		table:           table,
 		versionTable:    versionTable,
+		dialect:         dialect,
 		indexPrefix:     table.IndexPrefix(),
 		partitions:      o.partitions,
 		schemaPerTenant: o.schemaPerTenant,
@@ -87,6 +100,7 @@ func newTarget(o options) (*target, error) {
 	if err != nil {
 		return nil, err
 	}
+	t.files = mustSub(FS, t.backend.sourceDir())
 	return t, nil
 }
 

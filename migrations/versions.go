@@ -40,12 +40,13 @@ func (t *target) readHasVersions(ctx context.Context, db *sql.DB) error {
 	return nil
 }
 
-// ensureVersionTable creates the version table if it is missing, or restores its version 0 if it was emptied.
-func (t *target) ensureVersionTable(ctx context.Context, db *sql.DB) error {
+// ensureVersionTable creates the version table if it is missing, or restores its version 0 if it was emptied. It then
+// runs initialSQL, on PostgreSQL in the same transaction.
+func (t *target) ensureVersionTable(ctx context.Context, db *sql.DB, initialSQL string) error {
 	if t.hasVersions {
 		return nil
 	}
-	if err := t.execScript(ctx, db, t.backend.createVersionTableSQL()); err != nil {
+	if err := t.execScript(ctx, db, t.backend.createVersionTableSQL()+initialSQL); err != nil {
 		return fmt.Errorf("create table %s: %w", t.versionTable, t.withPrivilegeHint(err))
 	}
 	return nil
