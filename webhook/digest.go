@@ -16,15 +16,13 @@ type eventOptions func(Event) []idempotency.Option
 
 // options adds the sender's digest to opts. A digest in opts, or one configured for the source, takes precedence.
 func (s Sender) options(config idempotency.Config, opts []idempotency.Option) eventOptions {
-	source, ok := config.Sources[s.Source]
-	hasOwnDigest := ok && source.Digest.Name != config.Digest.Name
-	if hasOwnDigest {
+	if s.hasOwnDigest(config) {
 		return func(Event) []idempotency.Option { return opts }
 	}
 	jsonOptions := withDefaultDigest(idempotency.JSONDigest(s.Ignore...), opts)
 	return func(event Event) []idempotency.Option {
 		switch {
-		case s.RequestID != nil && len(event.Body) == 0:
+		case s.isInQuery(event):
 			return withDefaultDigest(queryDigest(event.URL.RawQuery, s.Ignore), opts)
 		case len(s.Ignore) > 0 && isForm(event):
 			return withDefaultDigest(queryDigest(string(event.Body), s.Ignore), opts)
@@ -36,6 +34,15 @@ func (s Sender) options(config idempotency.Config, opts []idempotency.Option) ev
 		return opts
 	}
 }
+
+// hasOwnDigest reports whether the application has configured a digest for the sender's source.
+func (s Sender) hasOwnDigest(config idempotency.Config) bool {
+	source, ok := config.Sources[s.Source]
+	return ok && source.Digest.Name != config.Digest.Name
+}
+
+// isInQuery reports whether the URL's query is the event's payload.
+func (s Sender) isInQuery(event Event) bool { return s.RequestID != nil && len(event.Body) == 0 }
 
 // withDefaultDigest returns a copy of opts that uses digest, unless opts set their own.
 func withDefaultDigest(digest idempotency.Digest, opts []idempotency.Option) []idempotency.Option {

@@ -134,6 +134,8 @@ func describeError(err error, inFlightStatus int) (status int, detail string) {
 		return http.StatusInternalServerError, "The response is too large to store. The limit is Config.MaxResponseBytes."
 	case errors.Is(err, errResponseBypassed):
 		return http.StatusInternalServerError, "The handler's response bypassed the middleware, so its writes were rolled back. See the log."
+	case isTooLargeToStore(err):
+		return http.StatusRequestEntityTooLarge, "The event is too large to store. The server's log has the limit."
 	case errors.Is(err, idempotency.ErrPermanent) && !idempotency.Retryable(err):
 		return http.StatusUnprocessableEntity, "The event was rejected, and a retry cannot succeed."
 	case errors.Is(err, errHandler):

@@ -75,6 +75,11 @@ type Sender struct {
 	// back when your function returns an error.
 	Commit CommitRule
 
+	// BeforeStore edits an event before [Accept], or an inbox, stores it. Secrets with common names are already removed
+	// from event, but not from r. Use it to remove other secrets from event.Header or event.URL, to restore a value that
+	// the handler needs, or to copy one from the request's context into a header. It may be nil.
+	BeforeStore func(r *http.Request, event *Event)
+
 	// providerID returns Event.ProviderID. Every preset sets it, because the caller may replace ID and EarlierID.
 	providerID idFunc
 
@@ -185,20 +190,26 @@ func (s Sender) providerIDOf(event Event) string {
 
 // delivery returns the delivery of an event.
 func (s Sender) delivery(event Event, options eventOptions) delivery {
-	d := delivery{
+	return delivery{
 		source:          s.Source,
 		id:              event.ID,
+		earlierID:       s.earlierIDOf(event),
 		earlierIDShared: true,
 		body:            event.Body,
 		payload:         event.Body,
 		redacted:        s.isRedactedResend(event),
 		opts:            options(event),
 	}
-	if s.EarlierID != nil {
-		// An error needs no handling: an earlier version cannot have stored an event for which it found no ID.
-		d.earlierID, _ = s.EarlierID(event.Header, event.Body)
+}
+
+// earlierIDOf returns the result of EarlierID, or "" if there is none.
+func (s Sender) earlierIDOf(event Event) string {
+	if s.EarlierID == nil {
+		return ""
 	}
-	return d
+	// An error needs no handling: an earlier version cannot have stored an event for which it found no ID.
+	id, _ := s.EarlierID(event.Header, event.Body)
+	return id
 }
 
 // validate returns an error if the sender cannot work with config, and a warning if it may reprocess a resent event.

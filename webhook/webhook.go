@@ -19,6 +19,9 @@
 // [EventID] is middleware for an existing webhook endpoint, and [IdempotencyKey] for the handlers of an API. Neither
 // requires changes to the handlers. All three work with any router that accepts an http.Handler.
 //
+// [Accept] and [Process] are the two halves of Handler, for an application that queues events and processes them later.
+// Package inbox is built on them.
+//
 // A [Sender] describes a webhook provider: how to verify its requests, and where to find the event ID.
 //
 // The package imports only the public API of package idempotency, GORM, the Standard Webhooks library and the standard
@@ -102,47 +105,20 @@ func Handler(db *gorm.DB, sender Sender, handle func(tx *gorm.DB, event Event) e
 	if handle == nil {
 		panic("webhook: Handler: handle is nil: pass the function that processes an event")
 	}
-	if sender.Commit != nil {
-		panic("webhook: Sender.Commit applies only to EventID: with Handler, return an error to roll back")
-	}
-	e := newWebhookEndpoint(db, sender)
-	h := &webhookHandler{
-		endpoint: e,
-		sender:   sender,
-		options:  sender.options(e.config, opts),
-		handle:   handle,
-	}
-	return http.HandlerFunc(h.serveRequest)
+	r := newReceiver(db, sender)
+	h := &webhookHandler{receiver: r, options: sender.options(r.config, opts), handle: handle}
+	return r.serving(h.serveEvent)
 }
 
 // webhookHandler implements Handler.
 type webhookHandler struct {
-	endpoint
+	receiver
 
-	sender  Sender
 	options eventOptions
 	handle  func(tx *gorm.DB, event Event) error
 }
 
-func (h *webhookHandler) serveRequest(w http.ResponseWriter, r *http.Request) {
-	body, err := readBody(w, r, h.sender.MaxBody)
-	if err != nil {
-		h.fail(w, r, Event{Source: h.sender.Source}, err)
-		return
-	}
-	event, reply, err := h.sender.parse(r, body)
-	switch {
-	case err != nil:
-		h.skipOrFail(w, r, event, err)
-	case reply != nil:
-		h.writeReply(w, r, reply)
-	default:
-		h.serveEvent(w, r, event)
-	}
-}
-
 func (h *webhookHandler) serveEvent(w http.ResponseWriter, r *http.Request, event Event) {
-	event.ProviderID = h.sender.providerIDOf(event)
 	result, err := h.process(r, h.sender.delivery(event, h.options), func(tx *gorm.DB) error {
 		if err := h.handle(tx, event); err != nil {
 			return handlerError{cause: err}
@@ -156,8 +132,44 @@ func (h *webhookHandler) serveEvent(w http.ResponseWriter, r *http.Request, even
 	h.respondWithResult(w, result)
 }
 
+// receiver is the part that Handler and Accept share. It turns a provider's requests into verified events.
+type receiver struct {
+	endpoint
+
+	sender Sender
+}
+
+// newReceiver panics if the configuration is invalid.
+func newReceiver(db *gorm.DB, sender Sender) receiver {
+	if sender.Commit != nil {
+		panic("webhook: Sender.Commit applies only to EventID: with Handler, return an error to roll back")
+	}
+	return receiver{endpoint: newWebhookEndpoint(db, sender), sender: sender}
+}
+
+// serving returns a handler that passes each verified event to serveEvent, and responds to all other requests itself.
+func (h receiver) serving(serveEvent func(http.ResponseWriter, *http.Request, Event)) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		body, err := readBody(w, r, h.sender.MaxBody)
+		if err != nil {
+			h.fail(w, r, Event{Source: h.sender.Source}, err)
+			return
+		}
+		event, reply, err := h.sender.parse(r, body)
+		switch {
+		case err != nil:
+			h.skipOrFail(w, r, event, err)
+		case reply != nil:
+			h.writeReply(w, r, reply)
+		default:
+			event.ProviderID = h.sender.providerIDOf(event)
+			serveEvent(w, r, event)
+		}
+	})
+}
+
 // skipOrFail responds with 200 if err is Skip, and reports a failure otherwise.
-func (h *webhookHandler) skipOrFail(w http.ResponseWriter, r *http.Request, event Event, err error) {
+func (h receiver) skipOrFail(w http.ResponseWriter, r *http.Request, event Event, err error) {
 	if isSkip(err) {
 		h.respond(w, http.StatusOK, nil, nil)
 		return

@@ -108,6 +108,29 @@ func (r Router) Register(db *gorm.DB) error {
 // Registered reports whether a Router is installed in db.
 func Registered(db *gorm.DB) bool { return db.Callback().Raw().Get(callbackRoute) != nil }
 
+// Write routes one of the library's own writes as if the application had sent it with db.Exec. Unlike db.Exec, it shows
+// nothing to other plugins or the logger. db must have a Router.
+//
+// statement stands in for the SQL: it must name the table, and its arguments must identify the write, so that a retry is
+// recognized. Unless the write is rejected, send is called with the connection to use, and with whether that is in a
+// transaction.
+func Write(db *gorm.DB, statement string, args []any, send func(conn gorm.ConnPool, inTransaction bool) error) error {
+	db = db.Session(&gorm.Session{NewDB: true, Initialized: true})
+	db.Statement.ConnPool = gormconn.ConnOf(db)
+	db.Statement.SQL.WriteString(statement)
+	db.Statement.Vars = args
+
+	beforeAll(db)
+	defer afterAll(opRaw)(db)
+	db.Callback().Raw().Get(callbackRoute)(db)
+	defer finishDirect(db)
+	if db.Error == nil {
+		conn := gormconn.ConnOf(db)
+		db.Error = send(conn, gormconn.InTransaction(conn) || sharedtx.SubtxOf(conn) != nil)
+	}
+	return db.Error
+}
+
 // needsRouting reports whether the process is not [Idle], or a failed handler may have left goroutines behind. If not,
 // statements are not inspected.
 func needsRouting() bool { return !Idle() || sharedtx.HasOrphans() }

@@ -1,0 +1,442 @@
+// Package inbox stores events in the application's database, and processes them in the background with retries and dead
+// letters. An event that was acknowledged is processed exactly once, or kept with its payload and error, through any crash.
+//
+// [Inbox.Webhook] replaces webhook.Handler, for providers that do not redeliver a failed event:
+//
+//	in, err := inbox.New(db, inbox.Config{})
+//	if err != nil {
+//		return err
+//	}
+//	mux.Handle("POST /webhooks/github", in.Webhook(webhook.GitHub(secret), handle))
+//	go in.Run(ctx)
+//
+// A message that [Inbox.Add] stores in a transaction commits with it, which makes the inbox an outbox too.
+// [Inbox.HandleExternal] passes such messages to another service.
+//
+// The table needs an optional migration: migrations.WithInbox, or the CLI's flag --inbox. See docs/inbox.md.
+//
+// The table is only an at-least-once queue. A worker claims the event's ordinary idempotency key in the handler's
+// transaction, so no lease or clock decides whether writes commit twice. inbox.go adds messages and registers handlers,
+// run.go assigns messages to workers, attempt.go processes one of them, and dead_letters.go serves operators.
+//
+// The package may import the root package, webhook, and the internal packages store, backends, txscope and gormconn.
+package inbox
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"maps"
+	"net/http"
+	"net/url"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/backends"
+	"github.com/gorm-idempotency/idempotency/internal/txscope"
+	"github.com/gorm-idempotency/idempotency/webhook"
+)
+
+// Inbox stores messages and runs their handlers. It is safe for concurrent use, and any number of processes can share
+// its table.
+type Inbox struct {
+	db     *gorm.DB
+	config Config
+	plugin idempotency.Config
+
+	keys     store.Store
+	messages store.Inbox
+
+	// insert stands in for the SQL that adds a message, and delete for the SQL that removes it: see txscope.Write.
+	insert string
+	delete string
+
+	// longestBackoff is the longest delay between two attempts.
+	longestBackoff time.Duration
+
+	wakeups wakeups
+
+	// adding has the calls of Add that have a transaction of their own, and abandoned the handlers that are still running
+	// after their attempts have ended. The keys of abandoned are store.Key.
+	adding    activities
+	abandoned activities
+
+	mu         sync.RWMutex
+	processors map[string]processor
+}
+
+// New returns an inbox on db, which must have the plugin. Its table is the plugin's Config.Table followed by "_inbox".
+// New does no I/O, and starts no goroutines: call [Inbox.Run].
+//
+// It returns an [idempotency.ConfigError] for an invalid config, or if the plugin's Config.Retention does not exceed the
+// longest backoff. It returns [idempotency.ErrUnsupported] if db is in a transaction, and otherwise the errors of
+// [idempotency.ConfigOf].
+func New(db *gorm.DB, config Config) (*Inbox, error) {
+	plugin, err := idempotency.ConfigOf(db)
+	if err != nil {
+		return nil, err
+	}
+	if gormconn.InTransaction(gormconn.ConnOf(db)) {
+		return nil, store.Unsupported("inbox.New on a transaction; pass the pool's handle to New, and the transaction to Add")
+	}
+	table, err := store.ParseTable(plugin.Table)
+	if err != nil {
+		return nil, err
+	}
+	keys, err := backends.New(table).For(db.Name())
+	if err != nil {
+		return nil, err
+	}
+	config = config.withDefaults(keys)
+	if err := config.validate(); err != nil {
+		return nil, err
+	}
+	in := &Inbox{
+		db:             db,
+		config:         config,
+		plugin:         plugin,
+		keys:           keys,
+		messages:       keys.Inbox(),
+		insert:         "INSERT INTO " + table.Inbox().String(),
+		delete:         "DELETE FROM " + table.Inbox().String(),
+		longestBackoff: config.longestBackoff(),
+		wakeups:        newWakeups(),
+		processors:     make(map[string]processor),
+	}
+	if err := in.checkRetention("Retention", plugin.Retention); err != nil {
+		return nil, err
+	}
+	return in, nil
+}
+
+// retention returns how long the keys of a source are kept.
+func (in *Inbox) retention(source string) time.Duration {
+	return cmp.Or(in.plugin.Sources[source].Retention, in.plugin.Retention)
+}
+
+// checkRetention rejects a retention with which a duplicate's key could come and go between two attempts.
+func (in *Inbox) checkRetention(field string, retention time.Duration) error {
+	if retention > in.longestBackoff {
+		return nil
+	}
+	reason := fmt.Sprintf("must exceed the inbox's longest backoff of %v, got %v; raise it in the plugin's Config, "+
+		"or lower Backoff or MaxAttempts in inbox.Config", in.longestBackoff.Round(time.Millisecond), retention)
+	return &idempotency.ConfigError{Field: field, Reason: reason}
+}
+
+// executor returns the executor for the statements of workers and operators. It bypasses GORM's plugins, as a claim does,
+// so that no poll reads from a replica. It logs nothing, because a poll runs every second.
+func (in *Inbox) executor() store.Executor {
+	return store.Executor{Conn: gormconn.ConnOf(in.db), Logger: logger.Discard}
+}
+
+// MaxMessageBytes limits the combined size of a message's body and URL-encoded headers. On MySQL and MariaDB, the
+// server's max_allowed_packet limits it too.
+const MaxMessageBytes = 32 << 20
+
+// ErrTooLarge means that a message exceeds [MaxMessageBytes] or max_allowed_packet. Nothing was stored, and the
+// caller's transaction remains usable.
+var ErrTooLarge = store.ErrMessageTooLarge
+
+// Message is an event in the inbox.
+type Message struct {
+	// Source selects the handler. Source and ID are the event's idempotency key.
+	Source string
+	ID     string
+
+	// Header is optional metadata, such as a trace context. For a webhook it has the request's headers, and also ":url"
+	// and ":provider-id".
+	Header map[string][]string
+
+	// Body is the payload. It is stored byte for byte.
+	Body []byte
+
+	// Attempt is the number of the current attempt, starting at 1. Add ignores it.
+	Attempt int
+
+	// Age is the time from the message's first receipt to the start of the current attempt, by the database's clock. Add
+	// ignores it.
+	Age time.Duration
+}
+
+// Add stores a message, for the handler of its source to process. That handler may be registered in another process.
+//
+// Add is a write like any other. If db is in a transaction, or the call comes from a handler, the message commits or rolls
+// back with that transaction. Otherwise it is durable when Add returns nil. db must be on the inbox's database, and
+// supplies the context.
+//
+// Adding a message twice is safe. If it is pending, nothing changes. If it is a dead letter, it is retried. If its event
+// has been processed, a worker deletes it without running the handler. A different Body with the same Source and ID is a
+// separate message, and the source's digest decides whether it is a duplicate or becomes a dead letter.
+//
+// Add returns an [idempotency.InvalidKeyError], [ErrTooLarge], [idempotency.ErrSchema] if the table is missing, an
+// [idempotency.RefusedError] where a handler may not write, or a database error.
+func (in *Inbox) Add(db *gorm.DB, message Message) error {
+	if err := in.checkHandle(db); err != nil {
+		return err
+	}
+	row, err := in.newRow(message)
+	if err != nil {
+		return err
+	}
+	ctx := db.Statement.Context
+	joined := false
+	err = txscope.Write(db, in.insert, []any{row.Source, row.EventID, row.BodyHash[:]}, func(conn gorm.ConnPool, inTransaction bool) error {
+		joined = inTransaction
+		// The caller reports an error, so the statement is not logged as one.
+		e := store.Executor{Conn: conn, Logger: db.Logger, Expected: func(error) bool { return true }}
+		if joined {
+			return in.messages.AddJoined(ctx, e, row)
+		}
+		defer in.adding.begin(&row)()
+		return in.messages.Add(ctx, e, row)
+	})
+	if err != nil {
+		return store.WithContextError(ctx, err)
+	}
+	switch {
+	case in.processorOf(row.Source) == nil: // Another process will find it.
+	case joined:
+		in.wakeAfterCommit(db, row.MessageID)
+	default:
+		in.wakeups.wake()
+	}
+	return nil
+}
+
+// checkHandle rejects a handle that is invalid, or certainly not on the inbox's database.
+func (in *Inbox) checkHandle(db *gorm.DB) error {
+	plugin, err := idempotency.ConfigOf(db)
+	if err != nil {
+		return err
+	}
+	if db.Name() != in.db.Name() || plugin.Table != in.plugin.Table {
+		return store.Unsupported("Add on a handle with a different dialect or Config.Table than the one passed to inbox.New")
+	}
+	return nil
+}
+
+// wakeAfterCommit makes the workers find a message as soon as the transaction of db has committed.
+func (in *Inbox) wakeAfterCommit(db *gorm.DB, id store.MessageID) {
+	err := idempotency.AfterCommit(db, func(context.Context) { in.wakeups.wake() })
+	if err != nil { // The transaction is the application's own.
+		in.wakeups.expect(id)
+	}
+}
+
+// newRow validates a message, and converts it for the store.
+func (in *Inbox) newRow(message Message) (store.NewMessage, error) {
+	if err := idempotency.ValidateKey(message.Source, message.ID); err != nil {
+		return store.NewMessage{}, err
+	}
+	payload := store.Payload{Header: encodeHeader(message.Header), Body: message.Body}
+	if size := len(payload.Header) + len(payload.Body); size > MaxMessageBytes {
+		return store.NewMessage{}, fmt.Errorf("%w: %d bytes, limit %d; store a reference to the data instead", ErrTooLarge, size, MaxMessageBytes)
+	}
+	content := message.Body
+	if len(content) == 0 { // The payload of such a webhook is in its URL.
+		content = []byte(http.Header(message.Header).Get(urlHeader))
+	}
+	id := store.MessageID{Key: store.Key{Source: message.Source, EventID: message.ID}, BodyHash: sha256.Sum256(content)}
+	return store.NewMessage{MessageID: id, Payload: payload, Retention: in.retention(message.Source)}, nil
+}
+
+// encodeHeader uses the format of a URL's query. JSON would change bytes that are not valid UTF-8.
+func encodeHeader(header map[string][]string) []byte { return []byte(url.Values(header).Encode()) }
+
+// decodeHeader does not use url.ParseQuery, which limits the number of values. It keeps text that does not decode.
+func decodeHeader(encoded []byte) map[string][]string {
+	if len(encoded) == 0 {
+		return nil
+	}
+	unescape := func(text string) string {
+		decoded, _ := url.QueryUnescape(text)
+		return cmp.Or(decoded, text)
+	}
+	header := make(map[string][]string)
+	for pair := range strings.SplitSeq(string(encoded), "&") {
+		name, value, _ := strings.Cut(pair, "=")
+		name = unescape(name)
+		header[name] = append(header[name], unescape(value))
+	}
+	return header
+}
+
+// processor claims the key of an attempt's message on db, and runs the application's functions through the attempt.
+type processor func(db *gorm.DB, a *attempt) (*idempotency.Result, error)
+
+// Handle registers the handler of a source's messages. It runs as in [idempotency.Do], to which opts are passed: its writes
+// commit exactly once, together with the deletion of the message.
+//
+// If handle returns an error or panics, the message is retried, and becomes a dead letter after Config.MaxAttempts. An
+// error from [idempotency.Permanent] makes it one immediately, and [idempotency.ErrSkip] deletes it.
+//
+// Handle panics if handle is nil, the source is invalid or already has a handler, or the source's retention does not
+// exceed the longest backoff.
+func (in *Inbox) Handle(source string, handle func(tx *gorm.DB, message Message) error, opts ...idempotency.Option) {
+	requireHandler(source, handle != nil)
+	in.register(source, func(db *gorm.DB, a *attempt) (*idempotency.Result, error) {
+		message := a.message
+		handler := a.inTransaction(func(tx *gorm.DB) error { return handle(tx, message) })
+		return idempotency.Do(db, message.Source, message.ID, message.Body, handler, opts...)
+	})
+}
+
+// HandleExternal registers a handler that calls another service, such as a payment or email API. call runs outside any
+// transaction, at least once, and must pass key to the service as its idempotency key. key is a UUID that depends only on
+// the message's Source and ID. Many services forget a key after a day: if Message.Age is near that, first check whether
+// the work is already done.
+//
+// call may return a function that records its result. That function's writes commit exactly once. If it fails, call runs
+// again. Writes in call itself are rejected, as in [idempotency.WithBefore].
+//
+// Errors, opts and panics are as for [Inbox.Handle].
+func (in *Inbox) HandleExternal(source string, call func(ctx context.Context, key string, message Message) (func(tx *gorm.DB) error, error), opts ...idempotency.Option) {
+	requireHandler(source, call != nil)
+	in.register(source, func(db *gorm.DB, a *attempt) (*idempotency.Result, error) {
+		message := a.message
+		var record func(*gorm.DB) error
+		before := idempotency.WithBefore(func(ctx context.Context, key string) error {
+			return a.outsideTransaction(func() (err error) {
+				record, err = call(ctx, key, message)
+				return err
+			})
+		})
+		handler := a.inTransaction(func(tx *gorm.DB) error {
+			if record == nil {
+				return nil
+			}
+			return record(tx)
+		})
+		return idempotency.Do(db, message.Source, message.ID, message.Body, handler, append(slices.Clip(opts), before)...)
+	})
+}
+
+// These entries of Message.Header hold the other fields of a webhook.Event. No HTTP header begins with a colon.
+const (
+	urlHeader        = ":url"
+	providerIDHeader = ":provider-id"
+)
+
+// Webhook returns an endpoint that replaces [webhook.Handler], with the same arguments and keys. It verifies a request,
+// stores its event, and responds with 200. [Inbox.Run] then calls handle, as described for [Inbox.Handle].
+//
+// The provider never sees a response that handle sets. handle does not get the request's context, or the secrets in its
+// headers and URL: see [webhook.Accept]. [FromContext] returns the event's attempt and age.
+//
+// Webhook panics where webhook.Handler or Handle does. To serve several routes, mount the same endpoint on each.
+func (in *Inbox) Webhook(sender webhook.Sender, handle func(tx *gorm.DB, event webhook.Event) error, opts ...idempotency.Option) http.Handler {
+	requireHandler(sender.Source, handle != nil)
+	endpoint := webhook.Accept(in.db, sender, in.addEvent)
+	in.register(sender.Source, func(db *gorm.DB, a *attempt) (*idempotency.Result, error) {
+		event, err := eventOf(a.message)
+		if err != nil {
+			return nil, idempotency.Permanent(err)
+		}
+		handler := a.inTransaction(func(tx *gorm.DB) error { return handle(tx, event) })
+		return webhook.Process(db, sender, event, handler, opts...)
+	})
+	return endpoint
+}
+
+// addEvent is the store function of webhook.Accept.
+func (in *Inbox) addEvent(ctx context.Context, event webhook.Event) error {
+	header := map[string][]string{}
+	maps.Copy(header, event.Header)
+	header[providerIDHeader] = []string{event.ProviderID}
+	header[urlHeader] = []string{cmp.Or(event.URL, &url.URL{}).String()}
+	err := in.Add(in.db.WithContext(ctx), Message{Source: event.Source, ID: event.ID, Header: header, Body: event.Body})
+	if errors.Is(err, ErrTooLarge) {
+		return fmt.Errorf("%w: %w", &http.MaxBytesError{Limit: MaxMessageBytes}, err)
+	}
+	return err
+}
+
+var errInvalidURL = errors.New(`inbox: the message's header ":url" is not a valid URL`)
+
+// eventOf reverses addEvent. It also accepts a message that was added without the extra headers.
+func eventOf(message Message) (webhook.Event, error) {
+	header := http.Header{}
+	maps.Copy(header, message.Header)
+	event := webhook.Event{Source: message.Source, ID: message.ID, Header: header, Body: message.Body, ProviderID: message.ID, URL: &url.URL{}}
+	if _, stored := header[providerIDHeader]; stored {
+		event.ProviderID = header.Get(providerIDHeader)
+	}
+	if rawURL := header.Get(urlHeader); rawURL != "" {
+		parsed, err := parseRequestURL(rawURL)
+		if err != nil {
+			return webhook.Event{}, errInvalidURL
+		}
+		event.URL = parsed
+	}
+	delete(header, providerIDHeader)
+	delete(header, urlHeader)
+	return event, nil
+}
+
+// parseRequestURL parses a URL as a server does, for which "//" begins a path and "#" no fragment. It also accepts the
+// relative path that http.StripPrefix may leave.
+func parseRequestURL(rawURL string) (*url.URL, error) {
+	if parsed, err := url.ParseRequestURI(rawURL); err == nil {
+		return parsed, nil
+	}
+	return url.Parse(rawURL)
+}
+
+func requireHandler(source string, given bool) {
+	if !given {
+		panic(fmt.Sprintf("inbox: the handler of source %q is nil", source))
+	}
+}
+
+func (in *Inbox) register(source string, process processor) {
+	if err := idempotency.ValidateKey(source, anyKeyPart); err != nil {
+		panic(fmt.Errorf("inbox: %w", err))
+	}
+	if err := in.checkRetention(fmt.Sprintf("Sources[%q].Retention", source), in.retention(source)); err != nil {
+		panic(fmt.Errorf("inbox: %w", err))
+	}
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	if in.processors[source] != nil {
+		panic(fmt.Sprintf("inbox: source %q already has a handler; register one per source", source))
+	}
+	in.processors[source] = process
+	in.wakeups.wake()
+}
+
+// anyKeyPart is a valid source and event ID, for validating only the other part of a key.
+const anyKeyPart = "-"
+
+// processorOf returns nil if the source has no handler.
+func (in *Inbox) processorOf(source string) processor {
+	in.mu.RLock()
+	defer in.mu.RUnlock()
+	return in.processors[source]
+}
+
+// sources returns the sources that have a handler.
+func (in *Inbox) sources() []string {
+	in.mu.RLock()
+	defer in.mu.RUnlock()
+	return slices.Sorted(maps.Keys(in.processors))
+}
+
+type messageKey struct{}
+
+// FromContext returns the message that a handler is processing. ctx is the handler's context, tx.Statement.Context. It is
+// how a function passed to [Inbox.Webhook] reads its attempt and age. ok is false outside the inbox's handlers.
+func FromContext(ctx context.Context) (message Message, ok bool) {
+	message, ok = ctx.Value(messageKey{}).(Message)
+	return message, ok
+}

@@ -1,0 +1,82 @@
+package sqlite
+
+import (
+	"context"
+	"database/sql"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
+)
+
+// inbox implements store.Inbox.
+type inbox struct{ sqlbase.Inbox }
+
+// SQLite's clock counts milliseconds. Times are compared as text, so they are padded to sqlbase.TimeLayout.
+const (
+	startOfMillisecond = "strftime('%Y-%m-%d %H:%M:%f000', 'now')"
+	endOfMillisecond   = "strftime('%Y-%m-%d %H:%M:%f999', 'now')"
+)
+
+// Inbox implements store.Store.
+func (s *Store) Inbox() store.Inbox {
+	name := sqlbase.QuoteTable(s.table.Inbox(), s.QuoteIdent)
+	return inbox{Inbox: sqlbase.Inbox{
+		Table:           s.table.Inbox(),
+		Name:            name,
+		RunInTx:         s.runUninterrupted,
+		Now:             startOfMillisecond,
+		EndOfTick:       endOfMillisecond,
+		DeleteByKey:     "DELETE FROM " + name,
+		Recognize:       recognize,
+		IsMissingObject: isMissingObject,
+		IsConflict:      func(error) bool { return false }, // There is one writer at a time.
+	}}
+}
+
+// AddMessageStatement returns the upsert of a message into a quoted table. Its arguments are those of
+// sqlbase.AddMessageArgs. Some drivers send an empty blob as NULL.
+func AddMessageStatement(table string) string {
+	return "INSERT INTO " + table + sqlbase.MessageColumns + `
+VALUES (?, ?, ?, ` + startOfMillisecond + `, FALSE, 0, 0, ` + startOfMillisecond + `,
+  strftime('%Y-%m-%d %H:%M:%f000', 'now', (? / 1e6) || ' seconds'), '', COALESCE(?, X''), COALESCE(?, X''))
+ON CONFLICT (event_id, source, body_hash) DO UPDATE
+SET run_at = excluded.run_at, attempts = 0, pauses = 0, safe_until = excluded.safe_until WHERE run_at IS NULL`
+}
+
+// Add implements store.Inbox.
+func (i inbox) Add(ctx context.Context, e store.Executor, message store.NewMessage) error {
+	_, err := i.Write(ctx, e, AddMessageStatement(i.Name), sqlbase.AddMessageArgs(message)...)
+	return i.WrapError("add the message", err)
+}
+
+// AddJoined implements store.Inbox.
+func (i inbox) AddJoined(ctx context.Context, e store.Executor, message store.NewMessage) error {
+	_, err := e.Exec(ctx, AddMessageStatement(i.Name), sqlbase.AddMessageArgs(message)...)
+	return i.WrapError("add the message", err)
+}
+
+// runUninterrupted is RunInTx, except that ctx interrupts no statement. A driver may discard a connection that it has
+// interrupted, so that stopping a worker would destroy an in-memory database.
+func (s *Store) runUninterrupted(ctx context.Context, pool gorm.ConnPool, access store.Access, fn func(gorm.ConnPool) error) error {
+	if db, isPool := pool.(*sql.DB); isPool && access == store.ReadOnly {
+		conn, err := db.Conn(ctx) // RunInTx would leave this wait to the statement.
+		if err != nil {
+			return err
+		}
+		defer conn.Close()
+		pool = conn
+	}
+	return s.RunInTx(ctx, pool, access, func(tx gorm.ConnPool) error { return fn(uninterruptedConn{statementRunner: tx}) })
+}
+
+type uninterruptedConn struct{ statementRunner }
+
+func (c uninterruptedConn) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
+	return c.statementRunner.ExecContext(context.WithoutCancel(ctx), query, args...)
+}
+
+func (c uninterruptedConn) QueryContext(ctx context.Context, query string, args ...any) (*sql.Rows, error) {
+	return c.statementRunner.QueryContext(context.WithoutCancel(ctx), query, args...)
+}
