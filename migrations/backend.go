@@ -17,6 +17,7 @@ type backend interface { //nolint:interfacebloat // It lists everything that a d
 	dialect.Querier
 
 	guardWriter
+	inboxChecker
 
 	// quoteIdent quotes an identifier.
 	quoteIdent(name string) string
@@ -40,8 +41,11 @@ type backend interface { //nolint:interfacebloat // It lists everything that a d
 	// block deliveries, or "" if it never does.
 	adoptTableSQL() string
 
-	// script returns the result of [SQL].
-	script() string
+	// script returns the result of [SQL], which includes inboxScript.
+	script(inboxScript string) string
+
+	// applyIfPendingSQL returns SQL that applies and records a migration, and is harmless if that is already applied.
+	applyIfPendingSQL(m migration) string
 
 	// splitScript splits a script into the parts that the driver can send in one call.
 	splitScript(script string) []string
@@ -90,6 +94,20 @@ type guardWriter interface {
 
 	// dialectGuard returns a statement that fails on every other database. Its text explains why, since goose prints it.
 	dialectGuard() string
+}
+
+// inboxChecker writes the SQL that checks the inbox table of a target.
+type inboxChecker interface {
+	// inboxLocationGuard returns statements that fail if a new inbox table would not be in the schema of the key table,
+	// or "" if it always is.
+	inboxLocationGuard() string
+
+	// inboxProblemsQuery returns a query with a message for each reason that the inbox table cannot be used. The table
+	// exists, and has all columns.
+	inboxProblemsQuery() string
+
+	// inboxWarningsQuery returns a query with a message for each problem that only makes the inbox slow.
+	inboxWarningsQuery() string
 }
 
 // defaultDialect applies without [WithDialect].

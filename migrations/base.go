@@ -67,12 +67,16 @@ func (b baseBackend) createVersionTableSQL() string {
 	return b.CreateTable(b.quoteTable(b.versionTable)) + ";\n" + b.recordVersionSQL(0)
 }
 
-func (b baseBackend) script() string {
+func (b baseBackend) script(inboxScript string) string {
 	parts := []string{b.conflictGuard(), b.createVersionTableSQL()}
 	for _, m := range b.migrations() {
-		parts = append(parts, m.up, b.recordVersionSQL(m.version))
+		parts = append(parts, b.applyIfPendingSQL(m))
 	}
-	return strings.Join(parts, "")
+	return strings.Join(parts, "") + inboxScript
+}
+
+func (b baseBackend) applyIfPendingSQL(m migration) string {
+	return m.up + b.recordVersionSQL(m.version)
 }
 
 func (baseBackend) splitScript(script string) []string {
@@ -153,6 +157,7 @@ func (baseBackend) buildIndexes(context.Context, *sql.DB) (complete bool) { retu
 // Without a search path, a table's name has only one meaning.
 
 func (baseBackend) resolveSchema(context.Context, *sql.DB) error             { return nil }
+func (baseBackend) inboxLocationGuard() string                               { return "" }
 func (baseBackend) locationWarning(context.Context, *sql.DB) (string, error) { return "", nil }
 
 func (baseBackend) applyPartitions(text string) string { return text }

@@ -4,21 +4,66 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
+	"strings"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// An application may already have a table with the key table's name. CREATE TABLE IF NOT EXISTS would accept that
+// An application may already have a table with the name of one of the library's. CREATE TABLE IF NOT EXISTS would accept that
 // table, and rolling the migration back would drop it.
 
-// checkNameConflict returns an error if the table exists and belongs to the application.
+// identity distinguishes one of the library's tables from an application's table with the same name.
+type identity struct {
+	table store.Table
+
+	// columns are columns that every version of the table has.
+	columns []string
+
+	// remedy tells the user what to do about a conflict.
+	remedy string
+}
+
+// conflictMessage stays within the limits of [mysqlBackend.failIf].
+func (id identity) conflictMessage() string {
+	return fmt.Sprintf("the application already has a table %s: %s", id.table, id.remedy)
+}
+
+func (t *target) keysIdentity() identity {
+	return identity{
+		table:   t.table,
+		columns: []string{"source", "event_id", "payload_digest", "claimed_at"},
+		remedy:  "choose another name with migrations.WithTable (--table) and Config.Table; delete old exported files",
+	}
+}
+
+// checkNameConflict returns an error if the key table exists and belongs to the application.
 func (t *target) checkNameConflict(ctx context.Context, db *sql.DB) error {
+	return t.checkIdentity(ctx, db, t.keysIdentity())
+}
+
+// conflictGuard returns checkNameConflict as SQL, for migrations that another tool runs.
+func (t *target) conflictGuard() string { return t.identityGuard(t.keysIdentity()) }
+
+// checkIdentity returns an error if a table exists and belongs to the application.
+func (t *target) checkIdentity(ctx context.Context, db *sql.DB, id identity) error {
 	var conflict bool
-	if err := db.QueryRowContext(ctx, t.conflictQuery()).Scan(&conflict); err != nil {
-		return fmt.Errorf("read the columns of %s: %w", t.table, err)
+	if err := db.QueryRowContext(ctx, t.conflictQuery(id)).Scan(&conflict); err != nil {
+		return fmt.Errorf("read the columns of %s: %w", id.table, err)
 	}
 	if conflict {
-		return schemaError(t.conflictMessage())
+		return schemaError(id.conflictMessage())
 	}
 	return nil
+}
+
+// identityGuard returns checkIdentity as SQL.
+func (t *target) identityGuard(id identity) string {
+	return "-- Fails if the application has its own table with this name.\n" + t.backend.failIf(t.conflictQuery(id), id.conflictMessage())
+}
+
+func (t *target) conflictQuery(id identity) string {
+	return fmt.Sprintf("SELECT COUNT(*) > 0 AND COUNT(CASE WHEN name IN ('%s') THEN 1 END) < %d\n  FROM (%s) AS existing",
+		strings.Join(id.columns, "', '"), len(id.columns), t.backend.columnsQuery(id.table))
 }
 
 // withFailuresConflict explains the error of a migration if the application has its own table with the name of the
@@ -45,20 +90,4 @@ const failuresColumns = "source, event_id, times, first_at, last_at, reason"
 // selectFailuresSQL returns a query without rows, which fails unless the failures table has the columns.
 func (t *target) selectFailuresSQL(columns string) string {
 	return "SELECT " + columns + " FROM " + t.quoteTable(t.table.Failures()) + " LIMIT 0"
-}
-
-// conflictGuard returns checkNameConflict as SQL, for migrations that another tool runs.
-func (t *target) conflictGuard() string {
-	return "-- Fails if the application has its own table with this name.\n" + t.backend.failIf(t.conflictQuery(), t.conflictMessage())
-}
-
-func (t *target) conflictQuery() string {
-	return "SELECT COUNT(*) > 0 AND COUNT(CASE WHEN name IN ('source', 'event_id', 'payload_digest', 'claimed_at') THEN 1 END) < 4\n" +
-		"  FROM (" + t.backend.columnsQuery(t.table) + ") AS existing"
-}
-
-// conflictMessage stays within the limits of [mysqlBackend.failIf].
-func (t *target) conflictMessage() string {
-	return fmt.Sprintf("the application already has a table %s: "+
-		"choose another name with migrations.WithTable (--table) and Config.Table; delete old exported files", t.table)
 }

@@ -27,6 +27,10 @@
 // [SQL] returns the migrations as one script, for tools such as Atlas or golang-migrate. [FS] has the goose files for
 // the default table: idempotency_keys in the first schema of the search path, without partitions.
 //
+// # The inbox
+//
+// Package inbox needs one more table. Pass [WithInbox] to each function, or --inbox to the CLI, to include it.
+//
 // # Tenants
 //
 // If each tenant has a PostgreSQL schema, migrate each of them with [WithSchemaPerTenant]. See docs/tenants.md.

@@ -29,7 +29,8 @@ import (
 // keys of one in a later schema.
 func Export(dir string, opts ...Option) (written []string, err error) {
 	defer wrapError(&err, "export migrations")
-	t, err := newTarget(newOptions(opts))
+	o := newOptions(opts)
+	t, err := newTarget(o)
 	if err != nil {
 		return nil, err
 	}
@@ -44,7 +45,11 @@ func Export(dir string, opts ...Option) (written []string, err error) {
 		t.partitions = cmp.Or(t.partitions, previous)
 		t.repartitioned = t.partitions != previous
 	}
-	pending, err := t.notExported(existing)
+	list := t.exportedMigrations()
+	if o.inbox {
+		list = append(list, t.inbox().exportedMigrations()...)
+	}
+	pending, err := t.notExported(existing, list)
 	if err != nil {
 		return nil, err
 	}
@@ -53,7 +58,8 @@ func Export(dir string, opts ...Option) (written []string, err error) {
 	for i, m := range pending {
 		_, title, _ := strings.Cut(m.name, "_")
 		path := filepath.Join(dir, versions[i]+"_"+title)
-		if err := os.WriteFile(path, []byte(t.exportedText(m)), 0o644); err != nil { //nolint:gosec // A source file.
+		text := t.marker(m) + t.backend.markerSuffix() + "\n" + m.text
+		if err := os.WriteFile(path, []byte(text), 0o644); err != nil { //nolint:gosec // A source file.
 			return written, err
 		}
 		written = append(written, path)
@@ -99,17 +105,23 @@ func readGooseFiles(dir string) ([]gooseFile, error) {
 	return files, nil
 }
 
-// exportedText returns the content of a migration's exported file.
-func (t *target) exportedText(m migration) string {
-	const up = "-- +goose Up\n"
-	text := m.text
-	switch {
-	case m.version == 1:
-		text = strings.Replace(text, up, up+"\n"+t.backend.dialectGuard()+"\n"+t.conflictGuard(), 1)
-	case m.concurrent && t.repartitioned:
-		text = t.render(indexCheckMigration)
+// exportedMigrations returns the migrations with the text that another goose runs. That needs the checks that Up makes.
+func (t *target) exportedMigrations() []migration {
+	list := t.migrations()
+	for i, m := range list {
+		switch {
+		case m.version == 1:
+			list[i].text = withGuard(m.text, upAnnotation, t.backend.dialectGuard()+"\n"+t.conflictGuard())
+		case m.concurrent && t.repartitioned:
+			list[i].text = t.render(indexCheckMigration)
+		}
 	}
-	return t.marker(m) + t.backend.markerSuffix() + "\n" + text
+	return list
+}
+
+// withGuard inserts statements at the start of a section of a goose file.
+func withGuard(text, annotation, guard string) string {
+	return strings.Replace(text, annotation, annotation+"\n"+guard, 1)
 }
 
 // marker identifies an exported migration, since the application may rename the file.
@@ -140,9 +152,9 @@ func (t *target) findExported(files []gooseFile, m migration) (gooseFile, bool) 
 }
 
 // notExported returns the migrations that are not among the files. It rejects files for a different database.
-func (t *target) notExported(files []gooseFile) ([]migration, error) {
+func (t *target) notExported(files []gooseFile, list []migration) ([]migration, error) {
 	var pending []migration
-	for _, m := range t.migrations() {
+	for _, m := range list {
 		file, found := t.findExported(files, m)
 		if !found {
 			pending = append(pending, m)

@@ -5,6 +5,11 @@ import (
 	"database/sql"
 	"embed"
 	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
@@ -45,27 +50,188 @@ func checkInboxNames(keyTable, versionTable store.Table) error {
 	return nil
 }
 
-// upInbox applies the inbox's migrations, if the options include them.
+// upInbox applies the inbox's migrations, if the options include them. The key table must exist.
 func upInbox(ctx context.Context, db *sql.DB, o options) error {
 	if !o.inbox {
 		return nil
 	}
-	t, err := detectTarget(ctx, db, o)
+	keys, err := detectTarget(ctx, db, o)
 	if err != nil {
 		return err
 	}
-	in := t.inbox()
-	if err := in.backend.inspect(ctx, db); err != nil {
+	if err := keys.resolveTenant(ctx, db); err != nil {
 		return err
 	}
-	if err := in.ensureVersionTable(ctx, db, ""); err != nil {
+
+	// The checks resolve the name as the application does, whereas apply qualifies it with the schema of the key table.
+	inbox := keys.inbox()
+	if err := inbox.checkNameConflict(ctx, db); err != nil {
 		return err
 	}
-	provider, err := in.newProvider(db)
+	if err := keys.inbox().apply(ctx, db, o); err != nil {
+		return err
+	}
+	problems, err := inbox.problems(ctx, db)
 	if err != nil {
 		return err
 	}
-	applied, err := in.applyTransactional(ctx, provider)
-	o.notify(in.migrations(), applied...)
+	if slices.Contains(problems, inboxMissingProblem) {
+		return schemaError(fmt.Sprintf("the inbox's migration is recorded as applied in %[1]s, but table %[2]s is missing or "+
+			"inaccessible; if it was dropped, drop %[1]s too and rerun the migrations", inbox.versionTable, inbox.name()))
+	}
+	problems = slices.DeleteFunc(problems, isTriggerProblem)
+	return inbox.problemsError(problems)
+}
+
+// name returns the name of the inbox table.
+func (t inboxTarget) name() store.Table { return t.table.Inbox() }
+
+// apply applies the pending migrations.
+func (t inboxTarget) apply(ctx context.Context, db *sql.DB, o options) error {
+	if err := t.backend.inspect(ctx, db); err != nil {
+		return err
+	}
+	if err := t.ensureVersionTable(ctx, db, ""); err != nil {
+		return err
+	}
+	provider, err := t.newProvider(db)
+	if err != nil {
+		return err
+	}
+	applied, err := t.applyTransactional(ctx, provider)
+	o.notify(t.migrations(), applied...)
 	return err
+}
+
+// inboxNotEmptyMessage is the message with which the Down section of each file fails.
+const inboxNotEmptyMessage = "the inbox has pending messages or dead letters: " +
+	"process or discard them (or delete the rows of its table) and then roll back again"
+
+// down rolls back the inbox's newest migration. It returns false if none is recorded as applied.
+func (t inboxTarget) down(ctx context.Context, db *sql.DB, o options) (rolledBack bool, err error) {
+	if err := t.backend.inspect(ctx, db); err != nil {
+		return false, err
+	}
+	appliedAt, err := t.appliedAt(ctx, db, t.migrations()[0].version)
+	if err != nil || appliedAt.IsZero() {
+		return false, err
+	}
+	if err := t.checkNameConflict(ctx, db); err != nil {
+		return false, err
+	}
+	err = t.rollBack(ctx, db, o)
+	if err != nil && strings.Contains(err.Error(), inboxNotEmptyMessage) { // The rest of the text is about the guard's SQL.
+		return false, fmt.Errorf("%s was not dropped, because %s", t.name(), inboxNotEmptyMessage)
+	}
+	return err == nil, err
+}
+
+// script returns the inbox's part of [SQL].
+func (t inboxTarget) script() string {
+	parts := []string{stripAnnotations(t.backend.inboxLocationGuard() + t.conflictGuard()), t.backend.createVersionTableSQL()}
+	for _, m := range t.migrations() {
+		parts = append(parts, t.backend.applyIfPendingSQL(m))
+	}
+	return strings.Join(parts, "")
+}
+
+// exportedMigrations returns the migrations with the text that another goose runs.
+func (t inboxTarget) exportedMigrations() []migration {
+	list := t.migrations()
+	first := &list[0]
+	first.text = withGuard(first.text, upAnnotation, t.backend.dialectGuard()+"\n"+t.backend.inboxLocationGuard()+t.conflictGuard())
+	first.text = withGuard(first.text, downAnnotation, t.conflictGuard())
+	return list
+}
+
+// checkNameConflict returns an error if a table with the inbox's name exists and belongs to the application.
+func (t inboxTarget) checkNameConflict(ctx context.Context, db *sql.DB) error {
+	return t.checkIdentity(ctx, db, t.identity())
+}
+
+// conflictGuard returns checkNameConflict as SQL.
+func (t inboxTarget) conflictGuard() string { return t.identityGuard(t.identity()) }
+
+func (t inboxTarget) identity() identity {
+	return identity{
+		table:   t.name(),
+		columns: []string{"event_id", "source", "body_hash", "run_at"},
+		remedy:  "rename it or give the keys another name with migrations.WithTable (--table) and Config.Table",
+	}
+}
+
+// validate returns an error that wraps store.ErrSchema if the inbox table is missing or unusable.
+func (t inboxTarget) validate(ctx context.Context, db *sql.DB) error {
+	if err := t.checkNameConflict(ctx, db); err != nil {
+		return err
+	}
+	problems, err := t.problems(ctx, db)
+	if err != nil {
+		return err
+	}
+	return t.problemsError(problems)
+}
+
+// inboxColumns are the columns that the inbox's statements use.
+var inboxColumns = []string{
+	"event_id", "source", "body_hash", "run_at", "running", "attempts", "pauses", "received_at", "safe_until", "last_error", "header", "body",
+}
+
+// The problems that several databases have, or that Up treats specially.
+const (
+	inboxMissingProblem = `it does not exist, or this role cannot access it: run "idempotency migrate up --inbox", ` +
+		`migrations.Up with migrations.WithInbox, or the files of "idempotency migrate export --inbox"`
+	inboxKeyProblem     = "it must have the primary key (event_id, source, body_hash), compared byte for byte, and no other unique index"
+	inboxTriggerProblem = "a BEFORE INSERT trigger can drop or alter a message: use an AFTER trigger or a column default instead"
+)
+
+func isTriggerProblem(problem string) bool { return problem == inboxTriggerProblem }
+
+// problems returns each reason that the inbox table cannot be used.
+func (t inboxTarget) problems(ctx context.Context, db *sql.DB) ([]string, error) {
+	existing, err := t.queryCatalog(ctx, db, t.backend.columnsQuery(t.name()))
+	if err != nil {
+		return nil, err
+	}
+	if len(existing) == 0 {
+		return []string{inboxMissingProblem}, nil
+	}
+	var problems []string
+	for _, column := range inboxColumns {
+		if !slices.Contains(existing, column) {
+			problems = append(problems, "the column "+column+" is missing")
+		}
+	}
+	if len(problems) > 0 {
+		return problems, nil
+	}
+	return t.queryCatalog(ctx, db, t.backend.inboxProblemsQuery())
+}
+
+// problemsError returns an error that lists the problems, or nil if there are none.
+func (t inboxTarget) problemsError(problems []string) error {
+	if len(problems) == 0 {
+		return nil
+	}
+	return schemaError(fmt.Sprintf("table %s cannot be used: %s", t.name(), strings.Join(problems, "; ")))
+}
+
+// warnings returns the inbox's part of [Warnings], for a usable table.
+func (t inboxTarget) warnings(ctx context.Context, db *sql.DB) ([]string, error) {
+	return t.queryCatalog(ctx, db, t.backend.inboxWarningsQuery())
+}
+
+// queryCatalog returns the values of a query about the inbox table, which has one column.
+func (t inboxTarget) queryCatalog(ctx context.Context, db *sql.DB, query string) ([]string, error) {
+	var values []string
+	scan := func(rows *sql.Rows) error {
+		var value string
+		err := rows.Scan(&value)
+		values = append(values, value)
+		return err
+	}
+	if err := (store.Executor{Conn: db, Logger: logger.Discard}).Query(ctx, scan, query); err != nil {
+		return nil, fmt.Errorf("read the definition of %s: %w", t.name(), err)
+	}
+	return values, nil
 }

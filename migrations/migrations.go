@@ -135,6 +135,9 @@ func (t *target) checkMigrated(ctx context.Context, db *sql.DB) error {
 // Down rolls back the newest applied migration, like goose's down command. It does nothing if none is recorded as
 // applied. Rolling back the first migration drops the table with all its keys, so an event that is redelivered afterwards
 // is reprocessed. PostgreSQL's migration 3 only completes migration 2, so Down rolls them back together.
+//
+// With [WithInbox], the inbox's migration counts as the newest. Rolling it back drops the inbox table, and fails while
+// that has a pending message or a dead letter.
 func Down(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 	defer wrapErrorContext(ctx, &err, "migrate down")
 	o := newOptions(opts)
@@ -142,12 +145,23 @@ func Down(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 	if err != nil {
 		return err
 	}
+	if o.inbox {
+		rolledBack, err := t.inbox().down(ctx, db, o)
+		if rolledBack || err != nil {
+			return err
+		}
+	}
 	if !t.hasVersions {
 		return nil
 	}
 	if err := t.checkNameConflict(ctx, db); err != nil {
 		return err
 	}
+	return t.rollBack(ctx, db, o)
+}
+
+// rollBack rolls back the newest migration in the version table, which must exist.
+func (t *target) rollBack(ctx context.Context, db *sql.DB, o options) error {
 	provider, err := t.newProvider(db)
 	if err != nil {
 		return err
@@ -176,7 +190,7 @@ type MigrationStatus struct {
 	// Version is the migration's number.
 	Version int64
 
-	// Name is the name of its file in [FS].
+	// Name is the name of its file, such as one in [FS].
 	Name string
 
 	// AppliedAt is the zero time if the migration is not applied.
@@ -190,10 +204,30 @@ func (s MigrationStatus) Applied() bool { return !s.AppliedAt.IsZero() }
 // idempotency_keys table is usable.
 func Status(ctx context.Context, db *sql.DB, opts ...Option) (list []MigrationStatus, err error) {
 	defer wrapErrorContext(ctx, &err, "migration status")
-	t, err := inspectTarget(ctx, db, newOptions(opts))
+	o := newOptions(opts)
+	t, err := inspectTarget(ctx, db, o)
 	if err != nil {
 		return nil, err
 	}
+	list, err = t.status(ctx, db)
+	if err != nil || !o.inbox {
+		return list, err
+	}
+
+	inbox := t.inbox()
+	if err := inbox.backend.inspect(ctx, db); err != nil {
+		return nil, err
+	}
+	inboxList, err := inbox.status(ctx, db)
+	if err != nil {
+		return nil, err
+	}
+	return append(list, inboxList...), nil
+}
+
+// status lists the migrations of an inspected target.
+func (t *target) status(ctx context.Context, db *sql.DB) ([]MigrationStatus, error) {
+	var list []MigrationStatus
 	for _, m := range t.migrations() {
 		appliedAt, err := t.appliedAt(ctx, db, m.version)
 		if err != nil {

@@ -100,7 +100,7 @@ type Change struct {
 	// Version is the migration's number.
 	Version int64
 
-	// Name is the name of its file in [FS].
+	// Name is the name of its file, such as one in [FS].
 	Name string
 
 	// Took is how long the migration ran.

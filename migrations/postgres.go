@@ -55,7 +55,7 @@ SELECT pg_catalog.pg_advisory_xact_lock(8295383109394550928);
 `
 }
 
-func (b *postgresBackend) script() string {
+func (b *postgresBackend) script(inboxScript string) string {
 	parts := []string{"BEGIN;\n", b.missingSchemaGuardSQL(), b.createVersionTableSQL(), b.adoptTableSQL(), stripAnnotations(b.conflictGuard())}
 	for _, m := range b.migrations() {
 		if m.version == 1 {
@@ -67,7 +67,7 @@ func (b *postgresBackend) script() string {
 			parts = append(parts, b.applyIfPendingSQL(m))
 		}
 	}
-	return strings.Join(parts, "") + b.sharedTableWarningSQL() + "COMMIT;\n"
+	return strings.Join(parts, "") + inboxScript + b.sharedTableWarningSQL() + "COMMIT;\n"
 }
 
 // applyIfPendingSQL returns SQL that applies and records a migration unless it is already recorded. IF NOT EXISTS is not

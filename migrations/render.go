@@ -28,6 +28,12 @@ type migration struct {
 	concurrent bool
 }
 
+// The annotations that begin the sections of a goose file.
+const (
+	upAnnotation   = "-- +goose Up\n"
+	downAnnotation = "-- +goose Down\n"
+)
+
 var (
 	indexNamePattern  = regexp.MustCompile(`\bidx_idempotency_keys_(\w+)`)
 	tableNamePattern  = regexp.MustCompile(`'?\bidempotency_keys(_failures|_inbox)?\b'?`) // A quoted name is a literal for ::regclass.
@@ -69,7 +75,7 @@ func (t *target) mustLoad(file string) migration {
 	m := migration{version: version, name: file, text: t.render(string(content))}
 	m.concurrent = strings.HasPrefix(m.text, "-- +goose NO TRANSACTION\n")
 	if !m.concurrent {
-		up, down, _ := strings.Cut(m.text, "-- +goose Down\n")
+		up, down, _ := strings.Cut(m.text, downAnnotation)
 		m.up = stripAnnotations(up)
 		m.down = stripAnnotations(down)
 	}

@@ -6,6 +6,8 @@ import "embed"
 // directories mysql and sqlite. It is for applications that run the migrations with their own tool; callers of [Up] do
 // not need it. A file annotated with NO TRANSACTION must run outside a transaction, one statement at a time.
 //
+// It does not include the migrations of [WithInbox]. Use [Export] or [SQL] for those.
+//
 //go:embed *.sql mysql/*.sql sqlite/*.sql
 var FS embed.FS
 
@@ -25,9 +27,14 @@ var FS embed.FS
 // SQL returns an error only for invalid options.
 func SQL(opts ...Option) (text string, err error) {
 	defer wrapError(&err, "migration SQL")
-	t, err := newTarget(newOptions(opts))
+	o := newOptions(opts)
+	t, err := newTarget(o)
 	if err != nil {
 		return "", err
 	}
-	return t.backend.script(), nil
+	var inboxScript string
+	if o.inbox {
+		inboxScript = t.inbox().script()
+	}
+	return t.backend.script(inboxScript), nil
 }

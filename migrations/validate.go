@@ -3,6 +3,7 @@ package migrations
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -20,16 +21,20 @@ import (
 // The table is resolved as it is for a claim: through the search path, unless its name has a schema. With
 // [WithSchemaPerTenant], it must be in the first schema of the path.
 //
+// With [WithInbox], it also returns an error if the inbox table is missing, could lose a message, or is not in the schema
+// of the idempotency_keys table.
+//
 // The error lists every problem and satisfies errors.Is(err, idempotency.ErrSchema). Any other error means that the
 // catalog could not be read. Validate does not check which migrations are applied. [Warnings] also reports missing
 // indexes.
 func Validate(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 	defer wrapErrorContext(ctx, &err, "validate")
-	t, err := detectTarget(ctx, db, newOptions(opts))
+	o := newOptions(opts)
+	t, err := detectTarget(ctx, db, o)
 	if err != nil {
 		return err
 	}
-	return t.validate(ctx, db)
+	return t.validate(ctx, db, o)
 }
 
 // Warnings runs [Validate], and then lists the missing parts of the schema that are not required for deliveries:
@@ -39,16 +44,24 @@ func Validate(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 // the path, or hides the keys of a table in a later one. Pass [WithSchemaPerTenant], or a schema in [WithTable].
 func Warnings(ctx context.Context, db *sql.DB, opts ...Option) (warnings []string, err error) {
 	defer wrapErrorContext(ctx, &err, "validate")
-	t, err := detectTarget(ctx, db, newOptions(opts))
+	o := newOptions(opts)
+	t, err := detectTarget(ctx, db, o)
 	if err != nil {
 		return nil, err
 	}
-	if err := t.validate(ctx, db); err != nil {
+	if err := t.validate(ctx, db, o); err != nil {
 		return nil, err
 	}
 	warnings, err = t.backend.warnings(ctx, db)
 	if err != nil {
 		return nil, err
+	}
+	if o.inbox {
+		inboxWarnings, err := t.inbox().warnings(ctx, db)
+		if err != nil {
+			return nil, err
+		}
+		warnings = append(warnings, inboxWarnings...)
 	}
 	location, err := t.backend.locationWarning(ctx, db)
 	if err != nil {
@@ -60,16 +73,27 @@ func Warnings(ctx context.Context, db *sql.DB, opts ...Option) (warnings []strin
 	return warnings, nil
 }
 
-func (t *target) validate(ctx context.Context, db *sql.DB) error {
-	if t.schemaPerTenant { // A table in a later schema does not count.
-		if err := t.backend.resolveSchema(ctx, db); err != nil {
-			return err
-		}
+func (t *target) validate(ctx context.Context, db *sql.DB, o options) error {
+	if err := t.resolveTenant(ctx, db); err != nil {
+		return err
 	}
 	if err := t.checkNameConflict(ctx, db); err != nil {
 		return err
 	}
-	return t.backend.checkSchema(ctx, db)
+	err := t.backend.checkSchema(ctx, db)
+	isReadError := err != nil && !errors.Is(err, store.ErrSchema)
+	if isReadError || !o.inbox {
+		return err
+	}
+	return errors.Join(err, t.inbox().validate(ctx, db))
+}
+
+// resolveTenant qualifies the tables with the tenant's schema, if there is one. A table in a later schema does not count.
+func (t *target) resolveTenant(ctx context.Context, db *sql.DB) error {
+	if !t.schemaPerTenant {
+		return nil
+	}
+	return t.backend.resolveSchema(ctx, db)
 }
 
 // indexWarning begins a warning that ends with a statement.

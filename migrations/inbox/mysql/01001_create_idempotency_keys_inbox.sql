@@ -19,4 +19,17 @@ CREATE TABLE IF NOT EXISTS idempotency_keys_inbox (
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
 
 -- +goose Down
+-- The checks below need a table, even if it has been dropped already.
+CREATE TABLE IF NOT EXISTS idempotency_keys_inbox (event_id INTEGER PRIMARY KEY, source INTEGER, body_hash INTEGER, run_at INTEGER);
+
+-- Fails unless the table is empty. MySQL has no conditional SIGNAL outside stored programs, so an invalid sql_mode
+-- carries the message.
+SET SESSION sql_mode = IF((SELECT EXISTS (SELECT 1 FROM idempotency_keys_inbox)),
+  'the inbox has pending messages or dead letters: process or discard them (or delete the rows of its table) and then roll back again',
+  @@SESSION.sql_mode);
+
+-- No row satisfies this constraint, so it fails if a running transaction commits one, and rejects later ones. RENAME
+-- keeps the name. It makes the statement fail for a role that could not drop the table afterwards.
+ALTER TABLE idempotency_keys_inbox ADD CHECK (source <> source), RENAME TO idempotency_keys_inbox;
+
 DROP TABLE IF EXISTS idempotency_keys_inbox;

@@ -26,4 +26,15 @@ CREATE INDEX IF NOT EXISTS idx_idempotency_keys_inbox_dead
   ON idempotency_keys_inbox (received_at) WHERE run_at IS NULL;
 
 -- +goose Down
+
+-- Fails unless the table is empty. Unlike a query, the constraint also sees the rows that a running transaction commits.
+-- +goose StatementBegin
+DO $migration$
+BEGIN
+  ALTER TABLE IF EXISTS idempotency_keys_inbox ADD CONSTRAINT is_empty CHECK (false);
+EXCEPTION WHEN check_violation THEN
+  RAISE EXCEPTION 'the inbox has pending messages or dead letters: process or discard them (or delete the rows of its table) and then roll back again';
+END $migration$;
+-- +goose StatementEnd
+
 DROP TABLE IF EXISTS idempotency_keys_inbox;

@@ -23,4 +23,14 @@ CREATE INDEX IF NOT EXISTS idx_idempotency_keys_inbox_due ON idempotency_keys_in
 CREATE INDEX IF NOT EXISTS idx_idempotency_keys_inbox_dead ON idempotency_keys_inbox (received_at) WHERE run_at IS NULL;
 
 -- +goose Down
+-- The check below needs a table, even if it has been dropped already.
+CREATE TABLE IF NOT EXISTS idempotency_keys_inbox (event_id, source, body_hash, run_at);
+
+-- Fails unless the table is empty. SQLite has no RAISE outside triggers, so the name of a constraint carries the message.
+CREATE TABLE IF NOT EXISTS idempotency_migration_guard (failed INTEGER
+  CONSTRAINT "the inbox has pending messages or dead letters: process or discard them (or delete the rows of its table) and then roll back again"
+  CHECK (NOT failed));
+INSERT INTO idempotency_migration_guard SELECT EXISTS (SELECT 1 FROM idempotency_keys_inbox);
+DROP TABLE idempotency_migration_guard;
+
 DROP TABLE IF EXISTS idempotency_keys_inbox;
