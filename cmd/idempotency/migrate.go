@@ -29,6 +29,7 @@ type migrator struct {
 	dialect         string
 	partitions      int
 	schemaPerTenant bool
+	inbox           bool
 }
 
 func newMigrate() *cobra.Command {
@@ -37,7 +38,7 @@ func newMigrate() *cobra.Command {
 		Use:   "migrate",
 		Short: "Apply, inspect or export the schema migrations",
 		Long: `Apply, inspect or export the migrations that create the idempotency_keys table
-and the failures table.
+and the failures table. With --inbox, they also create the inbox table.
 
 If your application uses goose, add them to its migrations with "export".
 Otherwise, apply them with "up".`,
@@ -50,6 +51,7 @@ Otherwise, apply them with "up".`,
 		},
 	}
 	m.addFlags(command)
+	command.PersistentFlags().BoolVar(&m.inbox, "inbox", false, "include the inbox table")
 	command.AddCommand(m.newUp(), m.newDown(), m.newStatus(), m.newValidate(), m.newSQL(), m.newExport())
 	return command
 }
@@ -86,13 +88,30 @@ func (m *migrator) options(command *cobra.Command) []migrations.Option {
 	)
 }
 
-// tableOptions returns the options that determine which table is meant.
+// tableOptions returns the options that determine which tables are meant.
 func (m *migrator) tableOptions() []migrations.Option {
 	options := []migrations.Option{migrations.WithTable(m.config.Table)}
 	if m.schemaPerTenant {
 		options = append(options, migrations.WithSchemaPerTenant())
 	}
+	if m.inbox {
+		options = append(options, migrations.WithInbox())
+	}
 	return options
+}
+
+// firstInboxVersion is the migration that creates the inbox table. Those of the other tables have lower numbers.
+const firstInboxVersion = 1001
+
+// latestIsPending reports whether the newest migration of the keys and failures tables is not applied.
+func latestIsPending(statuses []migrations.MigrationStatus) bool {
+	var pending bool
+	for _, status := range statuses {
+		if status.Version < firstInboxVersion {
+			pending = !status.Applied()
+		}
+	}
+	return pending
 }
 
 func (m *migrator) up(command *cobra.Command, _ []string, db *gorm.DB) error {
@@ -104,12 +123,14 @@ func (m *migrator) up(command *cobra.Command, _ []string, db *gorm.DB) error {
 		return err
 	}
 	statuses, err := migrations.Status(command.Context(), pool, m.options(command)...)
-	latestIsPending := err == nil && !statuses[len(statuses)-1].Applied()
-	if latestIsPending { // Up succeeds without a migration that deliveries do not need.
+	if err == nil && latestIsPending(statuses) { // Up succeeds without a migration that deliveries do not need.
 		fmt.Fprintf(command.OutOrStdout(), "%s is usable, but the latest migration is still pending.\n", m.table)
 		printNotes(command, "Run this command again, as a role that owns the table and can create objects in its schema.")
 	} else {
 		fmt.Fprintf(command.OutOrStdout(), "%s is up to date.\n", m.table)
+	}
+	if m.inbox {
+		fmt.Fprintf(command.OutOrStdout(), "%s is up to date.\n", m.table.Inbox())
 	}
 
 	// Up does not repeat an applied migration, so it does not restore everything that was dropped since.
@@ -132,6 +153,9 @@ every deploy, and from several processes concurrently.`,
 
   # Create a SQLite file
   idempotency migrate up --dsn shop.db --create
+
+  # Add the inbox table
+  idempotency migrate up --inbox
 
   # Use a custom table name and 16 partitions, on PostgreSQL
   idempotency migrate up --table app.event_keys --partitions 16`,
@@ -193,7 +217,10 @@ Rolling back migration 2 drops the failures table and keeps the keys. On
 PostgreSQL, migrations 2 and 3 are rolled back together.
 
 Rolling back migration 1 drops the idempotency_keys table with every key, so
-redelivered events are reprocessed.`,
+redelivered events are reprocessed.
+
+With --inbox, migration 1001 is rolled back first. That drops the inbox table,
+and fails while the table has a pending message or a dead letter.`,
 		Example: `  idempotency migrate down --dsn postgres://user@localhost:5432/development`,
 		Args:    cobra.NoArgs,
 		PreRun:  func(*cobra.Command, []string) { m.access = readWrite },
@@ -239,10 +266,14 @@ func (m *migrator) appliedVersions(command *cobra.Command, pool *sql.DB) ([]int6
 }
 
 // confirmRollback describes what migrations.Down would drop, and asks for confirmation. On every database, migration 1
-// creates the keys table, and the later ones are a single step that drops only the failures table.
+// creates the keys table, and the later ones, except the inbox's, are a single step that drops only the failures table.
 func (m *migrator) confirmRollback(command *cobra.Command, applied []int64) error {
 	if len(applied) == 0 {
 		return errors.New("nothing to roll back: no migration is recorded as applied")
+	}
+	if slices.Contains(applied, firstInboxVersion) {
+		const question = "Rolling back migration %d drops the inbox table %s if it is empty, and keeps the keys. Continue?"
+		return confirm(command, fmt.Sprintf(question, firstInboxVersion, m.table.Inbox()))
 	}
 	later := slices.DeleteFunc(slices.Clone(applied), func(version int64) bool { return version == 1 })
 	if len(later) == 0 {
@@ -273,6 +304,8 @@ func (m *migrator) rollBack(command *cobra.Command, pool *sql.DB, applied []int6
 	case len(rolledBack) == 0:
 		fmt.Fprintf(out, "Nothing was rolled back. Current version: %d.\n", current)
 		return nil
+	case slices.Contains(rolledBack, firstInboxVersion):
+		fmt.Fprintf(out, "Dropped %s, which was empty. The keys were kept.\n", m.table.Inbox())
 	case slices.Contains(rolledBack, 1):
 		fmt.Fprintf(out, "Dropped %s with every key.\n", m.table)
 	default:
@@ -353,8 +386,11 @@ func (m *migrator) printStatusJSON(out io.Writer, statuses []migrations.Migratio
 	return printJSON(out, map[string]any{"table": m.table.String(), "migrations": entries})
 }
 
+// isTableUsable reports whether the keys table is usable, whatever the state of the inbox.
 func (m *migrator) isTableUsable(command *cobra.Command, pool *sql.DB) bool {
-	return migrations.Validate(command.Context(), pool, m.options(command)...) == nil
+	keysOnly := *m
+	keysOnly.inbox = false
+	return migrations.Validate(command.Context(), pool, keysOnly.options(command)...) == nil
 }
 
 // versionedElsewhere explains why a table can exist although none of its migrations is recorded.
@@ -383,7 +419,9 @@ PostgreSQL, this requires no privileges on the table.
 A missing index or failures table is a warning, because events can be processed
 without them. The exit code is 2 if the keys table is missing or unusable, or if
 there is such a warning and --strict is set. It is 1 if the schema cannot be
-read. A warning about an ambiguous search path does not change the exit code.`,
+read. A warning about an ambiguous search path does not change the exit code.
+
+With --inbox, the exit code is also 2 if the inbox table is missing or unusable.`,
 		Example: `  idempotency migrate validate --strict
   idempotency migrate validate --table app.event_keys`,
 		Args: cobra.NoArgs,

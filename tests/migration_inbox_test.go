@@ -1,0 +1,490 @@
+package tests
+
+import (
+	"crypto/rand"
+	"database/sql"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/pressly/goose/v3"
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
+	"github.com/gorm-idempotency/idempotency/migrations"
+)
+
+// installation is a database with the keys table, but without the inbox.
+type installation struct {
+	t    *testing.T
+	dsn  string
+	db   *gorm.DB
+	pool *sql.DB
+}
+
+func newInstallation(t *testing.T) installation {
+	t.Helper()
+	return openInstallation(t, testdb.Of(t).DSN(t))
+}
+
+func openInstallation(t *testing.T, dsn string) installation {
+	t.Helper()
+	db := testsql.Open(t, dsn)
+	pool, err := db.DB()
+	requireNoError(t, err)
+	return installation{t: t, dsn: dsn, db: db, pool: pool}
+}
+
+func (i installation) exec(statements string) {
+	i.t.Helper()
+	testsql.Exec(i.t, i.dsn, statements)
+}
+
+// count returns the number of rows in a table, or -1 if it does not exist.
+func (i installation) count(table string) int {
+	count := -1
+	_ = i.pool.QueryRow("SELECT count(*) FROM " + table).Scan(&count)
+	return count
+}
+
+func (i installation) assertCount(table string, want int) {
+	i.t.Helper()
+	if got := i.count(table); got != want {
+		i.t.Errorf("got %d rows in %s, want %d (-1 means no table)", got, table, want)
+	}
+}
+
+func (i installation) assertComplete(opts ...migrations.Option) {
+	i.t.Helper()
+	warnings, err := migrations.Warnings(i.t.Context(), i.pool, withInboxTable(opts...)...)
+	if err != nil || len(warnings) > 0 {
+		i.t.Errorf("got warnings %q and error %v, want neither", warnings, err)
+	}
+}
+
+func withInboxTable(opts ...migrations.Option) []migrations.Option {
+	return append(slices.Clone(opts), migrations.WithInbox())
+}
+
+func assertMentions(t *testing.T, err error, want string) {
+	t.Helper()
+	if !strings.Contains(fmt.Sprint(err), want) {
+		t.Errorf("got %v, want an error with %q", err, want)
+	}
+}
+
+// insertInboxRow inserts a dead letter.
+const insertInboxRow = `INSERT INTO idempotency_keys_inbox (event_id, source, body_hash, running, attempts, pauses, received_at,
+	last_error, header, body) VALUES ('1', 's', 'h', false, 0, 0, CURRENT_TIMESTAMP, '', '', '')`
+
+// migrationTool is a way to run the migrations. up includes the inbox.
+type migrationTool struct {
+	up func(opts ...migrations.Option) error
+
+	// down is nil if the tool cannot roll back.
+	down func() error
+}
+
+var migrationTools = map[string]func(installation) migrationTool{
+	"Up":     installation.library,
+	"SQL":    installation.script,
+	"Export": installation.goose,
+}
+
+// eachMigrationTool runs a test with each tool, on each database.
+func eachMigrationTool(t *testing.T, test func(*testing.T, installation, migrationTool), needs ...testdb.Capability) {
+	t.Helper()
+	testdb.Each(t, func(t *testing.T) {
+		for name, tool := range migrationTools {
+			t.Run(name, func(t *testing.T) {
+				t.Parallel()
+				i := newInstallation(t)
+				test(t, i, tool(i))
+			})
+		}
+	}, needs...)
+}
+
+func (i installation) library() migrationTool {
+	return migrationTool{
+		up: func(opts ...migrations.Option) error {
+			return migrations.Up(i.t.Context(), i.pool, withInboxTable(opts...)...)
+		},
+		down: func() error { return migrations.Down(i.t.Context(), i.pool, migrations.WithInbox()) },
+	}
+}
+
+func (i installation) script() migrationTool {
+	up := func(opts ...migrations.Option) error {
+		script, err := migrations.SQL(append(withInboxTable(opts...), migrations.WithDialect(i.db.Name()))...)
+		requireNoError(i.t, err)
+		dsn := i.dsn + perDatabase[string]{mysql: "&multiStatements=true"}.of(i.t)
+		pool := openInstallation(i.t, dsn).pool
+		defer pool.Close() // It may be in a failed transaction.
+		_, err = pool.Exec(script)
+		return err
+	}
+	return migrationTool{up: up}
+}
+
+// goose exports the inbox's file to a directory that already has the others.
+func (i installation) goose() migrationTool {
+	dir := i.t.TempDir()
+	provider := func() *goose.Provider {
+		dialect := perDatabase[goose.Dialect]{postgres: goose.DialectPostgres, mysql: goose.DialectMySQL, sqlite: goose.DialectSQLite3}
+		provider, err := goose.NewProvider(dialect.of(i.t), i.pool, os.DirFS(dir))
+		requireNoError(i.t, err)
+		return provider
+	}
+	up := func(opts ...migrations.Option) error {
+		opts = append(slices.Clone(opts), migrations.WithDialect(i.db.Name()))
+		_, err := migrations.Export(dir, opts...)
+		requireNoError(i.t, err)
+		_, err = migrations.Export(dir, withInboxTable(opts...)...)
+		requireNoError(i.t, err)
+		_, err = provider().Up(i.t.Context())
+		return err
+	}
+	down := func() error {
+		_, err := provider().Down(i.t.Context())
+		return err
+	}
+	return migrationTool{up: up, down: down}
+}
+
+func TestInboxMigrationRollsBackOnlyAnEmptyTable(t *testing.T) {
+	t.Parallel()
+	eachMigrationTool(t, func(t *testing.T, i installation, tool migrationTool) {
+		requireNoError(t, tool.up())
+		i.exec(insertInboxRow)
+		requireNoError(t, tool.up())
+		i.assertComplete()
+		if tool.down == nil {
+			return
+		}
+
+		assertMentions(t, tool.down(), "process or discard them (or delete the rows of its table) and then roll back again")
+		i.assertCount("idempotency_keys_inbox", 1)
+		i.exec("DELETE FROM idempotency_keys_inbox")
+		i.exec(insertInboxRow) // The failed rollback has left no constraint.
+		i.exec("DELETE FROM idempotency_keys_inbox")
+		requireNoError(t, tool.down())
+		i.assertCount("idempotency_keys_inbox", -1)
+		i.assertCount("idempotency_keys_failures", 0)
+
+		requireNoError(t, tool.up())
+		i.assertComplete()
+		i.exec("DROP TABLE idempotency_keys_inbox")
+		requireNoError(t, tool.down())
+		i.assertCount("idempotency_keys_inbox", -1)
+	})
+}
+
+func TestInboxRollbackSeesAMessageThatCommitsMeanwhile(t *testing.T) {
+	t.Parallel()
+	eachMigrationTool(t, func(t *testing.T, i installation, tool migrationTool) {
+		if tool.down == nil {
+			return
+		}
+		requireNoError(t, tool.up())
+		tx := i.db.Begin()
+		defer tx.Rollback()
+		mustExec(t, tx, insertInboxRow)
+		done := make(chan error, 1)
+		go func() { done <- tool.down() }()
+		waiters := perDatabase[string]{
+			postgres: "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'relation'",
+			mysql:    "SELECT count(*) FROM information_schema.PROCESSLIST WHERE DB = DATABASE() AND STATE LIKE '%metadata lock'",
+		}
+		eventually(t, "the rollback waits", func() bool { return queryValue[int](t, i.db, waiters.of(t)) > 0 })
+		requireNoError(t, tx.Commit().Error)
+		if <-done == nil {
+			t.Error("the rollback succeeded")
+		}
+		i.assertCount("idempotency_keys_inbox", 1)
+	}, testdb.RowLocks)
+}
+
+func TestInboxStaysWritableIfTheRoleMayNotDropIt(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newInstallation(t)
+		requireNoError(t, i.library().up())
+		user := rand.Text()
+		i.exec(fmt.Sprintf("CREATE USER '%[1]s'@localhost; GRANT SELECT, INSERT, DELETE, CREATE, ALTER ON * TO '%[1]s'@localhost", user))
+		assertMentions(t, openInstallation(t, strings.Replace(i.dsn, "root", user, 1)).library().down(), "denied")
+		i.exec(insertInboxRow)
+	}, testdb.MySQL)
+}
+
+func TestInboxMigrationLeavesAnApplicationsTableAlone(t *testing.T) {
+	t.Parallel()
+	const own = "CREATE TABLE idempotency_keys_inbox (source varchar(9), event_id varchar(9), run_at integer, received_at integer)"
+	const conflict = "idempotency_keys_inbox: rename it"
+	eachMigrationTool(t, func(t *testing.T, i installation, tool migrationTool) {
+		i.exec(own)
+		assertMentions(t, tool.up(), conflict)
+		requireError(t, i.library().up(), idempotency.ErrSchema)
+		assertMentions(t, migrations.Validate(t.Context(), i.pool, migrations.WithInbox()), conflict)
+		if tool.down == nil {
+			return
+		}
+
+		i.exec("DROP TABLE idempotency_keys_inbox")
+		requireNoError(t, tool.up())
+		i.exec("DROP TABLE idempotency_keys_inbox; " + own)
+		assertMentions(t, tool.down(), conflict)
+		i.assertCount("idempotency_keys_inbox", 0)
+	})
+}
+
+func TestInboxMigrationFollowsTheOptions(t *testing.T) {
+	t.Parallel()
+	eachMigrationTool(t, func(t *testing.T, i installation, tool migrationTool) {
+		schema := perDatabase[string]{postgres: "app."}.of(t)
+		longest := schema + strings.Repeat("k", 48-len(schema))
+		i.exec(perDatabase[string]{postgres: "CREATE SCHEMA app"}.of(t))
+		opts := []migrations.Option{
+			migrations.WithTable(longest),
+			migrations.WithVersionTable("versions"),
+			migrations.WithPartitions(perDatabase[int]{postgres: 2}.of(t)),
+		}
+		requireNoError(t, tool.up(opts...))
+		i.assertComplete(opts...)
+		i.assertCount(longest+"_inbox", 0)
+		i.assertCount("idempotency_keys_inbox", -1)
+		i.assertCount("idempotency_goose_version_inbox", -1)
+
+		requireNoError(t, i.library().up(opts...))
+		i.assertCount(schema+"versions_inbox", 2)
+		assertMentions(t, i.library().up(migrations.WithVersionTable("idempotency_keys_inbox")), "all four names must differ")
+	})
+}
+
+func TestEachTenantGetsItsOwnInbox(t *testing.T) {
+	t.Parallel()
+	for name, tool := range migrationTools {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			public := newInstallation(t)
+			requireNoError(t, public.library().up())
+			public.exec("CREATE SCHEMA tenant")
+			tenant := openInstallation(t, withParameter(public.dsn, "search_path", "tenant,public"))
+			perTenant := migrations.WithSchemaPerTenant()
+			requireNoError(t, migrations.Up(t.Context(), tenant.pool, perTenant))
+			assertMentions(t, migrations.Validate(t.Context(), tenant.pool, withInboxTable(perTenant)...), "does not exist")
+			assertMentions(t, migrations.Validate(t.Context(), tenant.pool, withInboxTable()...), "each other's messages")
+
+			requireNoError(t, tool(tenant).up(perTenant))
+			tenant.assertComplete(perTenant)
+			tenant.exec(insertInboxRow)
+			public.assertCount("tenant.idempotency_keys_inbox", 1)
+			public.assertCount("idempotency_keys_inbox", 0)
+		})
+	}
+}
+
+func TestInboxIsCreatedInTheSchemaOfTheKeys(t *testing.T) {
+	t.Parallel()
+	public := newInstallation(t)
+	public.exec("CREATE SCHEMA app")
+	app := openInstallation(t, withParameter(public.dsn, "search_path", "app,public"))
+	assertMentions(t, app.script().up(), "the inbox must be in the schema of idempotency_keys")
+	requireNoError(t, app.library().up(migrations.WithLogger(slog.New(slog.DiscardHandler))))
+	public.assertComplete()
+	public.assertCount("app.idempotency_keys_inbox", -1)
+}
+
+func TestMigrationsWithoutTheOptionIgnoreTheInbox(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newInstallation(t)
+		status := func(opts ...migrations.Option) []migrations.MigrationStatus {
+			list, err := migrations.Status(t.Context(), i.pool, opts...)
+			requireNoError(t, err)
+			return list
+		}
+		before := status()
+		records := i.count(migrations.DefaultVersionTable)
+		if last := status(migrations.WithInbox())[len(before)]; last.Version != 1001 || last.Applied() {
+			t.Errorf("got %+v, want migration 1001 as pending", last)
+		}
+		i.assertCount("idempotency_keys_inbox", -1)
+		i.assertCount("idempotency_goose_version_inbox", -1)
+
+		requireNoError(t, i.library().up())
+		i.exec(insertInboxRow)
+		i.assertCount(migrations.DefaultVersionTable, records)
+		if after := status(); !slices.Equal(after, before) {
+			t.Errorf("got status %v, want %v", after, before)
+		}
+
+		// This also applies the keys' migrations after the inbox's, as an upgrade would.
+		for _, dropped := range []string{"idempotency_keys_failures", "idempotency_keys"} {
+			requireNoError(t, migrations.Down(t.Context(), i.pool))
+			i.assertCount(dropped, -1)
+		}
+		requireNoError(t, migrations.Up(t.Context(), i.pool))
+		i.assertCount("idempotency_keys_inbox", 1)
+		i.assertComplete()
+		if last := status(migrations.WithInbox())[len(before)]; !last.Applied() {
+			t.Errorf("got %+v, want it applied", last)
+		}
+	})
+}
+
+func TestFilesWithoutTheOptionDoNotMentionTheInbox(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	_, err := migrations.Export(dir)
+	requireNoError(t, err)
+	script, err := migrations.SQL()
+	requireNoError(t, err)
+	texts := []string{script}
+	for _, files := range []fs.FS{migrations.FS, os.DirFS(dir)} {
+		requireNoError(t, fs.WalkDir(files, ".", func(path string, _ fs.DirEntry, err error) error {
+			texts = append(texts, path)
+			return err
+		}))
+	}
+	for _, text := range texts {
+		if strings.Contains(text, "inbox") {
+			t.Errorf("found the inbox in %s", text)
+		}
+	}
+}
+
+func TestInboxMigrationRunsConcurrently(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newInstallation(t)
+		table := migrations.WithTable("fresh")
+		var runs sync.WaitGroup
+		for range 3 {
+			runs.Go(func() { assertNoError(t, i.library().up(table)) })
+			runs.Go(func() { assertNoError(t, migrations.Up(t.Context(), i.pool, table)) })
+		}
+		runs.Wait()
+		i.assertComplete(table)
+		i.assertCount("fresh_goose_versions_inbox", 2)
+	})
+}
+
+func TestValidateRejectsAnUnusableInbox(t *testing.T) {
+	t.Parallel()
+	const alter = "ALTER TABLE idempotency_keys_inbox "
+	const wrongKey = "it must have the primary key (event_id, source, body_hash)"
+	testdb.Each(t, func(t *testing.T) {
+		problems := perDatabase[map[string]string]{
+			postgres: map[string]string{
+				alter + "SET UNLOGGED":                                "it is unlogged",
+				alter + "DROP CONSTRAINT idempotency_keys_inbox_pkey": wrongKey,
+				alter + "ALTER run_at TYPE timestamp":                 "run_at is timestamp without time zone",
+				alter + "RENAME TO renamed; CREATE VIEW idempotency_keys_inbox AS SELECT * FROM renamed": "not a view",
+				"CREATE RULE lose AS ON INSERT TO idempotency_keys_inbox DO INSTEAD NOTHING":             "DROP RULE lose",
+			},
+			mysql: map[string]string{
+				alter + "MODIFY event_id VARBINARY(99) NOT NULL, ENGINE=MyISAM": "its engine is MyISAM",
+				alter + "MODIFY source VARCHAR(255) NOT NULL":                   "source is varchar(255): want varbinary(255)",
+				alter + "MODIFY body BLOB NOT NULL":                             "body is blob: want longblob",
+				alter + "DROP PRIMARY KEY":                                      wrongKey,
+				alter + "DROP INDEX due":                                        "run CREATE INDEX due ON",
+			},
+			sqlite: map[string]string{
+				alter + "RENAME TO renamed; CREATE VIEW idempotency_keys_inbox AS SELECT * FROM renamed": wrongKey,
+			},
+		}.of(t)
+		problems[alter+"DROP COLUMN header"] = "the column header is missing"
+		problems["CREATE UNIQUE INDEX one_per_event ON idempotency_keys_inbox (event_id, source)"] = wrongKey
+
+		i := newInstallation(t)
+		err := migrations.Validate(t.Context(), i.pool, migrations.WithInbox())
+		assertError(t, err, idempotency.ErrSchema)
+		assertMentions(t, err, "migrate up --inbox")
+		for change, want := range problems {
+			requireNoError(t, i.library().up())
+			i.exec(change)
+			err := migrations.Validate(t.Context(), i.pool, migrations.WithInbox())
+			assertError(t, err, idempotency.ErrSchema)
+			assertMentions(t, err, want)
+			assertMentions(t, i.library().up(), want)
+			assertNoError(t, migrations.Validate(t.Context(), i.pool))
+
+			if strings.Contains(change, "VIEW") {
+				i.exec("DROP VIEW idempotency_keys_inbox; DROP TABLE renamed")
+			}
+			i.exec("DROP TABLE IF EXISTS idempotency_keys_inbox")
+			assertMentions(t, i.library().up(), "drop idempotency_goose_version_inbox too")
+			i.exec("DROP TABLE idempotency_goose_version_inbox")
+		}
+	})
+}
+
+func TestWarningsRestoreTheInboxIndexes(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newInstallation(t)
+		requireNoError(t, i.library().up())
+		if testdb.Of(t).Has(testdb.MySQL) { // A missing index is an error.
+			i.exec("ALTER TABLE idempotency_keys_inbox DROP INDEX dead")
+			_, fix, _ := strings.Cut(fmt.Sprint(i.library().up()), ": run ")
+			i.exec(fix)
+			i.assertComplete()
+			return
+		}
+		i.exec("DROP INDEX idx_idempotency_keys_inbox_due; DROP INDEX idx_idempotency_keys_inbox_dead")
+		warnings, err := migrations.Warnings(t.Context(), i.pool, migrations.WithInbox())
+		if err != nil || len(warnings) != 2 {
+			t.Fatalf("got %q, %v; want two warnings", warnings, err)
+		}
+		for _, warning := range warnings {
+			_, fix, _ := strings.Cut(warning, ": run ")
+			i.exec(fix)
+		}
+		i.assertComplete()
+	})
+}
+
+// The application's role has the privileges that docs/migrations.md lists.
+func TestInboxChecksForTheApplicationsRole(t *testing.T) {
+	t.Parallel()
+	owner := newInstallation(t)
+	requireNoError(t, owner.library().up())
+	role := newRole(t, owner.db)
+	owner.exec("GRANT SELECT ON idempotency_goose_version, idempotency_goose_version_inbox TO " + role)
+	pool, err := openAsRole(t, role, dbOptions{dsn: owner.dsn}).DB()
+	requireNoError(t, err)
+	up := func() error { return migrations.Up(t.Context(), pool, migrations.WithInbox()) }
+	requireNoError(t, up())
+
+	owner.exec("ALTER TABLE idempotency_keys_inbox ENABLE ROW LEVEL SECURITY")
+	assertMentions(t, up(), "row-level security hides messages")
+	owner.exec("CREATE POLICY all_rows ON idempotency_keys_inbox TO " + role + " USING (true)")
+	requireNoError(t, up())
+
+	owner.exec(`CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END';
+		CREATE TRIGGER keep BEFORE INSERT ON idempotency_keys_inbox FOR EACH ROW EXECUTE FUNCTION keep()`)
+	requireNoError(t, up())
+	assertMentions(t, migrations.Validate(t.Context(), pool, migrations.WithInbox()), "a BEFORE INSERT trigger")
+}
+
+func TestInboxMigrationOnCitus(t *testing.T) {
+	t.Parallel()
+	i := openInstallation(t, testdb.Citus(t).DSN(t))
+	requireNoError(t, i.library().up())
+	i.exec("SELECT create_distributed_table('idempotency_keys_inbox', 'event_id', shard_count => 4)")
+	requireNoError(t, i.library().up())
+	i.assertComplete()
+	i.exec(strings.Replace(insertInboxRow, "CURRENT_TIMESTAMP", "'2000-01-01'", 1))
+	assertMentions(t, i.library().down(), "was not dropped")
+	i.exec("DELETE FROM idempotency_keys_inbox")
+	requireNoError(t, i.library().down())
+	i.assertCount("idempotency_keys_inbox", -1)
+}
