@@ -194,16 +194,22 @@ func TestInboxRollbackSeesAMessageThatCommitsMeanwhile(t *testing.T) {
 			return
 		}
 		requireNoError(t, tool.up())
-		tx := i.db.Begin()
+		i.pool.SetMaxOpenConns(1)
+		if testdb.Of(t).Has(testdb.PostgreSQL) { // At this level, a query would not see the message after waiting for it.
+			mustExec(t, i.db, "SET default_transaction_isolation = 'repeatable read'")
+		}
+		other := testsql.Open(t, i.dsn)
+		tx := other.Begin()
 		defer tx.Rollback()
-		mustExec(t, tx, insertInboxRow)
+		mustExec(t, tx, "DELETE FROM idempotency_keys_inbox WHERE false") // This locks the table, but no row.
 		done := make(chan error, 1)
 		go func() { done <- tool.down() }()
 		waiters := perDatabase[string]{
 			postgres: "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'relation'",
 			mysql:    "SELECT count(*) FROM information_schema.PROCESSLIST WHERE DB = DATABASE() AND STATE LIKE '%metadata lock'",
 		}
-		eventually(t, "the rollback waits", func() bool { return queryValue[int](t, i.db, waiters.of(t)) > 0 })
+		eventually(t, "the rollback waits", func() bool { return queryValue[int](t, other, waiters.of(t)) > 0 })
+		mustExec(t, tx, insertInboxRow)
 		requireNoError(t, tx.Commit().Error)
 		if <-done == nil {
 			t.Error("the rollback succeeded")
