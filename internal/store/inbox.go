@@ -12,7 +12,7 @@ import (
 //
 // AddJoined and Complete run in the transaction of their executor. The other methods are given a pool or a connection,
 // and commit their own work. All times are from the server's clock, in whole microseconds. If the table is missing,
-// every method returns an error that wraps [ErrSchema].
+// every method but Complete returns an error that wraps [ErrSchema].
 type Inbox interface {
 	InboxQueue
 	InboxAdmin

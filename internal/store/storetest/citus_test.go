@@ -2,6 +2,7 @@ package storetest_test
 
 import (
 	"context"
+	"database/sql"
 	"regexp"
 	"testing"
 
@@ -17,7 +18,15 @@ import (
 
 func TestContractOnCitus(t *testing.T) {
 	t.Parallel()
-	run(t, testdb.Citus(t), postgresConfig())
+	config := postgresConfig()
+	config.CreateInbox = func(ctx context.Context, pool *sql.DB) error {
+		if err := createInbox(ctx, pool); err != nil {
+			return err
+		}
+		_, err := pool.ExecContext(ctx, "SELECT create_distributed_table('idempotency_keys_inbox', 'event_id', shard_count => 4)")
+		return err
+	}
+	run(t, testdb.Citus(t), config)
 }
 
 // Without a cluster, the statements for Citus run on PostgreSQL, and are checked for what Citus is known to reject.
@@ -27,6 +36,7 @@ func TestContractOnSimulatedCitus(t *testing.T) {
 		config := postgresConfig()
 		config.NewStore = func(table store.Table) store.Store { return backends.New(table)["postgres"] }
 		config.NewDatabase = newSimulatedCitus
+		config.CreateInbox = createInbox
 		storetest.Run(t, config)
 	}, testdb.PostgreSQL)
 }

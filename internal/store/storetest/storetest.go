@@ -10,6 +10,7 @@
 package storetest
 
 import (
+	"context"
 	"database/sql"
 	"testing"
 	"time"
@@ -26,6 +27,9 @@ type Config struct {
 
 	// NewDatabase creates a migrated database that only the calling test uses. Its key table is store.DefaultTable.
 	NewDatabase func(t *testing.T) gorm.Dialector
+
+	// CreateInbox adds the inbox table to such a database.
+	CreateInbox func(ctx context.Context, pool *sql.DB) error
 
 	// TimeValue converts a time to the argument that stores it in a column of the key table.
 	TimeValue func(time.Time) any
@@ -84,6 +88,7 @@ func Run(t *testing.T, config Config) {
 	runGroup(t, config, "Dialect", dialectTests())
 	runGroup(t, config, "Failures", failureTests())
 	runGroup(t, config, "Admin", adminTests())
+	runGroup(t, config, "Inbox", inboxTests())
 }
 
 // testCase is one test of the suite.

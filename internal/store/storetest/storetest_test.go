@@ -1,6 +1,8 @@
 package storetest_test
 
 import (
+	"context"
+	"database/sql"
 	"testing"
 
 	"gorm.io/gorm"
@@ -9,6 +11,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/backends"
 	"github.com/gorm-idempotency/idempotency/internal/store/storetest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/migrations"
 	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
@@ -48,5 +51,12 @@ func TestEveryBackendHasConfig(t *testing.T) {
 func run(t *testing.T, database testdb.Database, config storetest.Config) {
 	config.NewStore = func(table store.Table) store.Store { return backends.New(table)[database.Name] }
 	config.NewDatabase = func(t *testing.T) gorm.Dialector { return database.Dialector(database.DSN(t)) }
+	if config.CreateInbox == nil {
+		config.CreateInbox = createInbox
+	}
 	storetest.Run(t, config)
+}
+
+func createInbox(ctx context.Context, pool *sql.DB) error {
+	return migrations.Up(ctx, pool, migrations.WithInbox())
 }

@@ -1,0 +1,342 @@
+package storetest
+
+import (
+	"crypto/sha256"
+	"database/sql"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+func inboxTests() []testCase {
+	withInbox := func(test func(inboxFixture)) func(*fixture) {
+		return func(f *fixture) {
+			f.noError("create the inbox table", f.config.CreateInbox(f.ctx, f.pool))
+			test(inboxFixture{fixture: f, inbox: f.store.Inbox(), e: executor(f.pool)})
+		}
+	}
+	return []testCase{
+		{name: "Add", run: withInbox(testInboxAdd)},
+		{name: "AddAgain", run: withInbox(testInboxAddAgain)},
+		{name: "AddJoined", run: withInbox(testInboxAddJoined)},
+		{name: "Due", run: withInbox(testInboxDue)},
+		{name: "Reserve", run: withInbox(testInboxReserve)},
+		{name: "CompleteAndDelete", run: withInbox(testInboxCompleteAndDelete)},
+		{name: "DeadLetters", run: withInbox(testInboxDeadLetters)},
+		{name: "RetryAndDiscard", run: withInbox(testInboxRetryAndDiscard)},
+		{name: "MissingTable", run: testInboxMissingTable},
+	}
+}
+
+// inboxFixture is a fixture whose database has the inbox table.
+type inboxFixture struct {
+	*fixture
+
+	inbox store.Inbox
+	e     store.Executor
+}
+
+func newMessage(source, eventID, body string) store.NewMessage {
+	return store.NewMessage{
+		MessageID: store.MessageID{Key: store.Key{Source: source, EventID: eventID}, BodyHash: sha256.Sum256([]byte(body))},
+		Payload:   store.Payload{Body: []byte(body)},
+		Retention: defaultRetention,
+	}
+}
+
+// add adds a message that is due, and returns its row. Each has a later time of receipt than the previous one.
+func (f inboxFixture) add(message store.NewMessage) store.DueMessage {
+	f.Helper()
+	f.noError("Add", f.inbox.Add(f.ctx, f.e, message))
+	for {
+		if due := f.mustBeDue(message.MessageID); due.ReadAt.After(due.ReceivedAt) {
+			return due
+		}
+	}
+}
+
+// addDeadLetter adds a dead letter that has had three attempts.
+func (f inboxFixture) addDeadLetter(message store.NewMessage, safeFor time.Duration) store.DueMessage {
+	f.Helper()
+	due := f.add(message)
+	f.reschedule(due, store.Schedule{Attempts: 3, Pauses: 2, SafeUntil: due.ReadAt.Add(safeFor)})
+	return due
+}
+
+func (f inboxFixture) reschedule(due store.DueMessage, next store.Schedule) {
+	f.Helper()
+	changed, err := f.inbox.Reschedule(f.ctx, f.e, due.MessageID, due.RunAt, next, "it failed: é'\\")
+	f.noError("Reschedule", err)
+	wantEqual(f.fixture, "whether Reschedule changed the row", changed, true)
+}
+
+func (f inboxFixture) due(limit int, sources ...string) []store.DueMessage {
+	f.Helper()
+	due, err := f.inbox.Due(f.ctx, f.e, sources, limit)
+	f.noError("Due", err)
+	return due
+}
+
+func (f inboxFixture) mustBeDue(id store.MessageID) store.DueMessage {
+	f.Helper()
+	due := f.due(100, id.Source)
+	index := slices.IndexFunc(due, func(m store.DueMessage) bool { return m.MessageID == id })
+	if index < 0 {
+		f.Fatalf("%v is not due", id.Key)
+	}
+	return due[index]
+}
+
+// wantDue compares the event IDs of due messages, in any order.
+func (f inboxFixture) wantDue(got []store.DueMessage, want ...string) {
+	f.Helper()
+	var ids []string
+	for _, message := range got {
+		ids = append(ids, message.EventID)
+	}
+	slices.Sort(ids)
+	wantSlice(f.fixture, "the due messages", ids, want)
+}
+
+// wantDeadLetters compares the bodies of a selection's dead letters, in order.
+func (f inboxFixture) wantDeadLetters(selection store.Selection, want ...string) {
+	f.Helper()
+	letters, err := f.inbox.DeadLetters(f.ctx, f.e, selection, 100)
+	f.noError("DeadLetters", err)
+	var bodies []string
+	for _, letter := range letters {
+		bodies = append(bodies, string(letter.Body))
+	}
+	wantSlice(f.fixture, "the dead letters", bodies, want)
+}
+
+func testInboxAdd(f inboxFixture) {
+	binary := newMessage("é'\\"+strings.Repeat("s", 251), "界?$1"+strings.Repeat("e", 1018), "\x00\xff'\\?")
+	binary.Header = []byte("a=%FF")
+	empty := newMessage("source", "empty", "")
+	empty.Body = nil
+
+	for _, message := range []store.NewMessage{binary, empty} {
+		due := f.add(message)
+		wantEqual(f.fixture, "Attempts", due.Attempts, 0)
+		wantEqual(f.fixture, "Running", due.Running, false)
+		f.wantTime("RunAt", due.RunAt, due.ReceivedAt)
+		f.wantTime("SafeUntil", due.SafeUntil, due.ReceivedAt.Add(defaultRetention))
+		if skew := time.Since(due.ReadAt).Abs(); skew > 10*time.Minute {
+			f.Errorf("ReadAt is %v, which is not the current time in UTC", due.ReadAt)
+		}
+
+		payload, err := f.inbox.Reserve(f.ctx, f.e, due.MessageID, due.RunAt, due.ReadAt.Add(day))
+		f.noError("Reserve", err)
+		wantEqual(f.fixture, "the header", string(payload.Header), string(message.Header))
+		wantEqual(f.fixture, "the body", string(payload.Body), string(message.Body))
+	}
+}
+
+func testInboxAddAgain(f inboxFixture) {
+	message := newMessage("source", "event", "body")
+	first := f.add(message)
+	failed := store.Schedule{RunAt: first.RunAt.Add(-time.Hour), Attempts: 2, Pauses: 1}
+	f.reschedule(first, failed)
+
+	pending := f.add(message)
+	wantEqual(f.fixture, "the schedule of a pending message", pending.Schedule, failed)
+
+	f.reschedule(pending, store.Schedule{Attempts: 3, Pauses: 1})
+	f.wantDue(f.due(10, "source"))
+	revived := f.add(message)
+	wantEqual(f.fixture, "the attempts and pauses of a dead letter", revived.Attempts+revived.Pauses, 0)
+	f.wantTime("SafeUntil", revived.SafeUntil, revived.RunAt.Add(defaultRetention))
+	f.wantTime("ReceivedAt", revived.ReceivedAt, first.ReceivedAt)
+
+	f.add(newMessage("source", "event", "another body"))
+	f.add(newMessage("source", "EVENT", "body"))
+	f.add(newMessage("source", "event ", "body"))
+	f.wantDue(f.due(10, "source"), "EVENT", "event", "event", "event ")
+}
+
+func testInboxAddJoined(f inboxFixture) {
+	for name, end := range map[string]func(*sql.Tx) error{"committed": (*sql.Tx).Commit, "rolled back": (*sql.Tx).Rollback} {
+		tx := f.beginTx(f.pool, sql.LevelDefault)
+		f.noError("AddJoined", f.inbox.AddJoined(f.ctx, executor(tx), newMessage(name, name, "body")))
+		f.wantDue(f.due(10, name))
+		f.noError("end the transaction", end(tx))
+	}
+	f.wantDue(f.due(10, "committed", "rolled back"), "committed")
+}
+
+func testInboxDue(f inboxFixture) {
+	f.add(newMessage("a", "a1", ""))
+	f.add(newMessage("a", "a2", ""))
+	overdue := f.add(newMessage("a", "a3", ""))
+	f.reschedule(overdue, store.Schedule{RunAt: overdue.RunAt.Add(-time.Hour)})
+	f.add(newMessage("b", "b1", ""))
+	delayed := f.add(newMessage("b", "delayed", ""))
+	f.reschedule(delayed, store.Schedule{RunAt: delayed.RunAt.Add(time.Hour)})
+	f.addDeadLetter(newMessage("b", "dead", ""), day)
+	f.add(newMessage("c", "c1", ""))
+
+	f.wantDue(f.due(2, "a", "b"), "a1", "a3", "b1")
+
+	sources := []string{"c"}
+	for len(sources) < store.MaxDueSources {
+		sources = append(sources, strconv.Itoa(len(sources)))
+	}
+	f.wantDue(f.due(2, sources...), "c1")
+
+	backlog, err := f.inbox.Backlog(f.ctx, f.e)
+	f.noError("Backlog", err)
+	slices.SortFunc(backlog, func(a, b store.SourceBacklog) int { return strings.Compare(a.Source, b.Source) })
+	for i := range backlog {
+		if age := backlog[i].Oldest; age <= 0 || age > 10*time.Minute {
+			f.Errorf("the oldest message of source %q has the age %v", backlog[i].Source, age)
+		}
+		backlog[i].Oldest = 0
+	}
+	wantSlice(f.fixture, "Backlog", backlog, []store.SourceBacklog{
+		{Source: "a", Pending: 3},
+		{Source: "b", Pending: 2, Dead: 1},
+		{Source: "c", Pending: 1},
+	})
+}
+
+func testInboxReserve(f inboxFixture) {
+	due := f.add(newMessage("source", "event", "body"))
+	// The reservation is already over, so that Due shows it. The store drops the nanoseconds.
+	until := due.RunAt.Add(-time.Hour + 999*time.Nanosecond)
+	var winners atomic.Int32
+	var workers sync.WaitGroup
+	for range 4 {
+		workers.Go(func() {
+			payload, err := f.inbox.Reserve(f.ctx, f.e, due.MessageID, due.RunAt, until)
+			if err != nil {
+				f.Errorf("Reserve: %v", err)
+			}
+			if payload != nil {
+				winners.Add(1)
+			}
+		})
+	}
+	workers.Wait()
+	wantEqual(f.fixture, "the number of reservations", winners.Load(), 1)
+
+	reserved := f.mustBeDue(due.MessageID)
+	wantEqual(f.fixture, "Attempts", reserved.Attempts, 1)
+	wantEqual(f.fixture, "Running", reserved.Running, true)
+
+	changed, err := f.inbox.Reschedule(f.ctx, f.e, due.MessageID, due.RunAt, store.Schedule{}, "")
+	f.noError("Reschedule", err)
+	wantEqual(f.fixture, "whether a worker without the reservation changed the row", changed, false)
+
+	reserved.RunAt = until
+	f.reschedule(reserved, due.Schedule)
+	wantEqual(f.fixture, "Running after Reschedule", f.mustBeDue(due.MessageID).Running, false)
+}
+
+func testInboxCompleteAndDelete(f inboxFixture) {
+	f.addDeadLetter(newMessage("source", "event", "dead"), day)
+	f.addDeadLetter(newMessage("source", "other", "of another event"), day)
+	f.addDeadLetter(newMessage("other", "event", "of another source"), day)
+	duplicate := f.add(newMessage("source", "event", "duplicate"))
+	pending := f.add(newMessage("source", "event", "pending"))
+	processed := f.add(newMessage("source", "event", "processed"))
+
+	f.noError("Delete", f.inbox.Delete(f.ctx, f.e, duplicate.MessageID))
+	f.noError("Delete again", f.inbox.Delete(f.ctx, f.e, duplicate.MessageID))
+	complete := func(receivedAt time.Time, end func(*sql.Tx) error) {
+		tx := f.beginTx(f.pool, sql.LevelReadCommitted)
+		f.noError("Complete", f.inbox.Complete(f.ctx, executor(tx), processed.MessageID, receivedAt))
+		f.noError("end the transaction", end(tx))
+	}
+	complete(processed.ReceivedAt, (*sql.Tx).Rollback)
+	f.wantDeadLetters(store.Selection{}, "dead", "of another event", "of another source")
+
+	complete(processed.ReceivedAt.Add(time.Second), (*sql.Tx).Commit)
+	f.mustBeDue(processed.MessageID)
+
+	complete(processed.ReceivedAt, (*sql.Tx).Commit)
+	f.wantDeadLetters(store.Selection{}, "of another event", "of another source")
+	f.wantDue(f.due(10, "source"), "event")
+	f.mustBeDue(pending.MessageID)
+}
+
+func testInboxDeadLetters(f inboxFixture) {
+	first := f.addDeadLetter(newMessage("é", "z", "first"), day)
+	f.add(newMessage("é", "pending", "pending"))
+	second := f.addDeadLetter(newMessage("b", "界", "second"), day)
+	f.addDeadLetter(newMessage("é", "界", "third"), day)
+
+	letters, err := f.inbox.DeadLetters(f.ctx, f.e, store.Selection{}, 1)
+	f.noError("DeadLetters", err)
+	if len(letters) != 1 {
+		f.Fatalf("got %d dead letters, want the limit of 1", len(letters))
+	}
+	wantEqual(f.fixture, "Key", letters[0].Key, first.Key)
+	wantEqual(f.fixture, "Attempts", letters[0].Attempts, 3)
+	wantEqual(f.fixture, "LastError", letters[0].LastError, "it failed: é'\\")
+	f.wantTime("ReceivedAt", letters[0].ReceivedAt, first.ReceivedAt)
+
+	f.wantDeadLetters(store.Selection{}, "first", "second", "third")
+	f.wantDeadLetters(store.Selection{Source: "é"}, "first", "third")
+	f.wantDeadLetters(store.Selection{EventID: "界"}, "second", "third")
+	f.wantDeadLetters(store.Selection{After: first.ReceivedAt, Until: second.ReceivedAt}, "second")
+
+	for size, want := range map[int]time.Time{1: first.ReceivedAt, 2: second.ReceivedAt, 4: {}} {
+		end, err := f.inbox.BatchEnd(f.ctx, f.e, store.Selection{}, size)
+		f.noError("BatchEnd", err)
+		f.wantTime("the end of a batch of "+strconv.Itoa(size), end, want)
+	}
+}
+
+func testInboxRetryAndDiscard(f inboxFixture) {
+	wantCount := func(what string, want int64) func(int64, error) {
+		return func(got int64, err error) {
+			f.noError(what, err)
+			wantEqual(f.fixture, what, got, want)
+		}
+	}
+	safe := f.addDeadLetter(newMessage("a", "safe", "safe"), day)
+	expired := f.addDeadLetter(newMessage("a", "expired", "expired"), -day)
+	f.addDeadLetter(newMessage("b", "other", "other"), day)
+	selection := store.Selection{Source: "a"}
+
+	wantCount("CountExpired", 1)(f.inbox.CountExpired(f.ctx, f.e, selection))
+	wantCount("Retry", 1)(f.inbox.Retry(f.ctx, f.e, selection))
+	retried := f.mustBeDue(safe.MessageID)
+	wantEqual(f.fixture, "the attempts and pauses", retried.Attempts+retried.Pauses, 0)
+	f.wantTime("SafeUntil after Retry", retried.SafeUntil, safe.ReadAt.Add(day))
+
+	wantCount("ForceRetry", 1)(f.inbox.ForceRetry(f.ctx, f.e, selection))
+	f.wantTime("SafeUntil after ForceRetry", f.mustBeDue(expired.MessageID).SafeUntil, time.Time{})
+
+	wantCount("Discard of pending messages", 0)(f.inbox.Discard(f.ctx, f.e, selection))
+	wantCount("Discard", 1)(f.inbox.Discard(f.ctx, f.e, store.Selection{}))
+	f.wantDeadLetters(store.Selection{})
+	f.wantDue(f.due(10, "a", "b"), "expired", "safe")
+}
+
+func testInboxMissingTable(f *fixture) {
+	inbox := f.store.Inbox()
+	e := executor(f.pool)
+	message := newMessage("source", "event", "body")
+	errorOf := func(_ any, err error) error { return err }
+	for method, err := range map[string]error{
+		"Add":         inbox.Add(f.ctx, e, message),
+		"Due":         errorOf(inbox.Due(f.ctx, e, []string{"source"}, 1)),
+		"Reserve":     errorOf(inbox.Reserve(f.ctx, e, message.MessageID, now(), now())),
+		"Delete":      inbox.Delete(f.ctx, e, message.MessageID),
+		"DeadLetters": errorOf(inbox.DeadLetters(f.ctx, e, store.Selection{}, 1)),
+		"Retry":       errorOf(inbox.Retry(f.ctx, e, store.Selection{})),
+		"Backlog":     errorOf(inbox.Backlog(f.ctx, e)),
+	} {
+		f.wantError(method, err, store.ErrSchema)
+		if !strings.Contains(err.Error(), "--inbox") {
+			f.Errorf("%s: got %q, want the command that creates the table", method, err)
+		}
+	}
+}
