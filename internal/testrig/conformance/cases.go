@@ -16,6 +16,7 @@ import (
 	"gorm.io/gorm/clause"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/inbox"
 )
 
 var cases = []struct {
@@ -40,6 +41,7 @@ var cases = []struct {
 	{name: "a commit that fails leaves no key", run: failedCommit, applies: canFailAtCommit},
 	{name: "a cancelled call leaves no key", run: cancelled},
 	{name: "a missing table is ErrSchema", run: missingTable, applies: onPool},
+	{name: "the inbox retries a message and keeps a dead letter", run: inboxed},
 }
 
 func notStrict(s *fixture) bool       { return !s.Strict }
@@ -385,4 +387,44 @@ func missingTable(s *fixture) {
 		}
 	}
 	requireIdle(s.T, db)
+}
+
+// inboxed adds messages on the cell's handle, and processes them once its transaction has ended.
+func inboxed(s *fixture) {
+	in, err := inbox.New(s.pool, inbox.Config{MaxAttempts: 2, Backoff: func(int) time.Duration { return 0 }})
+	if err != nil {
+		s.Fatal(err)
+	}
+	bodies := map[string]string{"retried é": "\x00\x5c'\xff", "dead é": ""}
+	failure := errors.New("failed: é\x5c'")
+	in.Handle(s.source, func(tx *gorm.DB, message inbox.Message) error {
+		if string(message.Body) != bodies[message.ID] {
+			s.Errorf("%q: got the body %q, want %q", message.ID, message.Body, bodies[message.ID])
+		}
+		if err := s.write(tx, message.ID); err != nil {
+			return err
+		}
+		if message.ID == "dead é" || message.Attempt == 1 {
+			return failure
+		}
+		return nil
+	}, s.Options...)
+
+	for id, body := range bodies {
+		for range 2 {
+			requireNil(s.T, s.retryConflicts(func() error {
+				return in.Add(s.db, inbox.Message{Source: s.source, ID: id, Body: []byte(body)})
+			}))
+		}
+	}
+	s.requireEffects("retried é", 1)
+	s.requireEffects("dead é", 0)
+	s.Cleanup(func() {
+		ctx := context.Background()
+		requireNil(s.T, s.retryConflicts(func() error { return in.RunOnce(ctx) }))
+		letters, err := in.DeadLetters(ctx, inbox.Filter{Source: s.source}, 10)
+		if err != nil || len(letters) != 1 || letters[0].ID != "dead é" || letters[0].LastError != failure.Error() {
+			s.Errorf("got the dead letters %+v, %v; want one with the handler's error", letters, err)
+		}
+	})
 }

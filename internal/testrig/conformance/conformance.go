@@ -19,6 +19,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
 // Cell is one configuration in the test matrix. Name and Dialector are required; the zero value of every other field
@@ -90,6 +91,9 @@ func Run(t *testing.T, cell Cell) {
 	}
 	requireNil(t, pool.AutoMigrate(&idempotency.IdempotencyKey{}))
 	requireNil(t, idempotency.CheckSchema(t.Context(), pool))
+	sqlDB, err := pool.DB()
+	requireNil(t, err)
+	requireNil(t, migrations.Up(t.Context(), sqlDB, migrations.WithTable(cell.Config.Table), migrations.WithInbox()))
 	requireNil(t, pool.Exec("CREATE TABLE effects ("+effectColumns[pool.Name()]+")").Error)
 	for _, c := range cases {
 		if c.applies != nil && !c.applies(&fixture{Cell: cell, dsn: dsn, pool: pool}) {

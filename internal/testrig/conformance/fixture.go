@@ -53,6 +53,17 @@ func (s *fixture) doOn(db *gorm.DB, event string, body []byte, handler func(*gor
 	}
 }
 
+// retryConflicts calls run again after a serialization failure in a strict cell.
+func (s *fixture) retryConflicts(run func() error) error {
+	for {
+		err := run()
+		retry := s.Strict && !s.Handle.Joined && s.State(err) == "40001"
+		if !retry {
+			return err
+		}
+	}
+}
+
 // matchesError reports whether err has the given SQLSTATE on PostgreSQL, or contains words on other databases.
 func (s *fixture) matchesError(err error, state, words string) bool {
 	if onPostgres(s) {
