@@ -15,7 +15,8 @@
 //
 // [DB.Idempotent] commits the key, the handler's writes and its response in one transaction. Duplicates skip the
 // handler and receive the stored response, byte for byte. [Do] is the function form, [DoValue] returns a typed value,
-// and [DoBatch] processes queue messages in batches. Package webhook has HTTP endpoints and middleware.
+// and [DoBatch] processes queue messages in batches. Package webhook has HTTP endpoints and middleware, and package
+// inbox retries failed events in the background.
 //
 // # Setup
 //
