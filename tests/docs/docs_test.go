@@ -24,7 +24,7 @@ import ("context"; "crypto/sha256"; "database/sql"; "encoding/hex"; "encoding/js
 "maps"; "net/http"; "os"; "path"; "strings"; "sync"; "testing"; "time"; "gorm.io/driver/postgres"; "gorm.io/gorm"; "github.com/pressly/goose/v3"
 "gorm.io/driver/mysql"; "github.com/DATA-DOG/go-sqlmock"
 "github.com/gorm-idempotency/idempotency"; "github.com/gorm-idempotency/idempotency/doctor"; "github.com/gorm-idempotency/idempotency/gormtest"
-"github.com/gorm-idempotency/idempotency/migrations"; "github.com/gorm-idempotency/idempotency/pipeline"
+"github.com/gorm-idempotency/idempotency/inbox"; "github.com/gorm-idempotency/idempotency/migrations"; "github.com/gorm-idempotency/idempotency/pipeline"
 "github.com/gorm-idempotency/idempotency/tickets"; "github.com/gorm-idempotency/idempotency/webhook")
 `
 	declarations = packages + `
@@ -48,7 +48,7 @@ func NewShop(*gorm.DB, *http.Client) *Orders { return nil }`
 err error, dsn string, event Event, order Order, orders *Orders, body []byte, resolver gorm.Plugin, mailer Mailer,
 bank Bank, events []idempotency.Event, message Message, messages []Message, requireAdmin func(http.Handler) http.Handler,
 mux *http.ServeMux, secret string, customer func(*http.Request) string, createOrder func(http.ResponseWriter, *http.Request),
-w http.ResponseWriter, r *http.Request, t *testing.T) (_ error) { {`
+w http.ResponseWriter, r *http.Request, in *inbox.Inbox, t *testing.T) (_ error) { {`
 )
 
 func TestDocsGoBlocksCompile(t *testing.T) {

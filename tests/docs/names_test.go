@@ -102,7 +102,7 @@ func exportedNames(t *testing.T) nameSet {
 	const module = "github.com/gorm-idempotency/idempotency"
 	for _, importPath := range []string{
 		module, module + "/doctor", module + "/gormtest", module + "/migrations", module + "/pipeline", module + "/tickets", module + "/webhook",
-		module + "/internal/delivery", module + "/internal/txscope", module + "/internal/store/postgres", module + "/internal/store",
+		module + "/inbox", module + "/internal/delivery", module + "/internal/txscope", module + "/internal/store/postgres", module + "/internal/store",
 		"context", "database/sql/driver", "errors", "net/http", "sync", "time",
 		"gorm.io/driver/postgres", "gorm.io/gorm", "github.com/DATA-DOG/go-sqlmock",
 	} {
