@@ -62,35 +62,44 @@ type application struct {
 	bug      string // This names a planted bug, or is empty.
 }
 
-// runWorker runs a worker process until its standard input is closed. It prints its address, followed by each fault
-// that its handlers encounter and the reports in reports.go.
+// runWorker runs a worker process.
 func runWorker(target *database, dsn, bug string) error {
 	app, err := newApplication(target, dsn, bug)
 	if err != nil {
 		return err
 	}
-	pool, err := app.db.DB()
+	return app.serve(app,
+		func() { repeat(400*time.Millisecond, app.deliverOrdered) },
+		func() { repeat(400*time.Millisecond, app.shareWorker) },
+	)
+}
+
+// serve runs an endpoint, a sweeper and the given tasks until standard input is closed. It prints the endpoint's
+// address, followed by each fault that the handlers encounter and the reports in reports.go.
+func (a *application) serve(endpoint http.Handler, tasks ...func()) error {
+	pool, err := a.db.DB()
 	if err != nil {
 		return err
 	}
-	sweeper, err := idempotency.NewSweeper(app.db, idempotency.SweeperConfig{Interval: 500 * time.Millisecond})
+	sweeper, err := idempotency.NewSweeper(a.db, idempotency.SweeperConfig{Interval: 500 * time.Millisecond})
 	if err != nil {
 		return err
 	}
 	go func() { _ = sweeper.Run(context.Background()) }()
 	var settings string
-	if err := withRetry(func() error { return pool.QueryRow(target.settings).Scan(&settings) }); err != nil {
+	if err := withRetry(func() error { return pool.QueryRow(a.database.settings).Scan(&settings) }); err != nil {
 		return err
 	}
-	fmt.Println(httptest.NewServer(app).URL)
-	go repeat(400*time.Millisecond, app.deliverOrdered)
-	go repeat(400*time.Millisecond, app.shareWorker)
+	fmt.Println(httptest.NewServer(endpoint).URL)
+	for _, task := range tasks {
+		go task()
+	}
 	go repeat(2*time.Second, func() {
-		if _, err := pool.Exec(target.idleStatement); err == nil {
-			fmt.Println(target.idleStatement)
+		if _, err := pool.Exec(a.database.idleStatement); err == nil {
+			fmt.Println(a.database.idleStatement)
 		}
 	})
-	go repeat(50*time.Millisecond, func() { app.checkSettings(pool, settings) })
+	go repeat(50*time.Millisecond, func() { a.checkSettings(pool, settings) })
 	_, err = io.Copy(io.Discard, os.Stdin)
 	return err
 }
@@ -116,7 +125,7 @@ func newApplication(target *database, dsn, bug string) (*application, error) {
 	if err != nil {
 		return nil, err
 	}
-	if bug != "other connection" { // With that bug, a handler would deadlock on a small pool.
+	if !strings.HasSuffix(bug, "other connection") { // With those bugs, a handler would deadlock on a small pool.
 		pool.SetMaxOpenConns(1 + rand.IntN(8)) // The pool is sometimes exhausted.
 	}
 	retention := shortRetention

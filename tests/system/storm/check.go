@@ -180,8 +180,13 @@ func (s *storm) report() error {
 	fmt.Println("Events in ordered batches:", len(s.ordered))
 	fmt.Println("Writes by unrelated requests:", len(s.acknowledged))
 	fmt.Println("Longest gap between executed deliveries:", longestGap.Round(time.Millisecond))
-	fmt.Println("Violations:", s.violations)
-	if s.violations > 0 {
+	return s.verdict()
+}
+
+// verdict prints the number of violations, and returns errViolated if there are any.
+func (s *storm) verdict() error {
+	fmt.Println("Violations:", len(s.violations))
+	if len(s.violations) > 0 {
 		return errViolated
 	}
 	return nil

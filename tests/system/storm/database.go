@@ -6,6 +6,9 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"net/http"
+	"os"
+	"time"
 
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
@@ -40,6 +43,13 @@ type database struct {
 	handlerFaults map[string]step
 	faults        map[string]fault
 
+	// outage keeps the workers from writing to the database for the given time. Only the inbox mode uses it.
+	outage func(*storm, time.Duration) error
+	// inboxFaults are injected into the inbox table.
+	inboxFaults map[string]fault
+
+	// beforeCreateTable precedes a CREATE TABLE without a primary key.
+	beforeCreateTable string
 	// copyWithoutLocks precedes a CREATE TABLE AS SELECT, which must not wait for the sessions that faults leave behind.
 	copyWithoutLocks string
 }
@@ -60,6 +70,15 @@ CREATE TABLE calls (event varchar(64), outcome varchar(64), body varchar(64), to
 
 // prepare starts the database and creates the tables.
 func (s *storm) prepare(ctx context.Context) (err error) {
+	fmt.Println("Seed:", s.seed)
+	s.faults = map[string]int{}
+	s.began = time.Now()
+	http.DefaultTransport.(*http.Transport).MaxIdleConnsPerHost = senders
+	s.dir, err = os.MkdirTemp("", "")
+	if err != nil {
+		return err
+	}
+	s.addCleanup(func() error { return os.RemoveAll(s.dir) })
 	if err := s.database.start(s, ctx); err != nil {
 		return err
 	}
@@ -81,7 +100,7 @@ func (s *storm) prepare(ctx context.Context) (err error) {
 	if err := migrations.Up(ctx, s.db, migrations.WithPartitions(s.partitions)); err != nil {
 		return err
 	}
-	_, err = s.db.ExecContext(ctx, s.database.tables+commonTables)
+	_, err = s.db.ExecContext(ctx, s.database.beforeCreateTable+s.database.tables+commonTables)
 	for id := 1; id <= s.database.accounts && err == nil; id++ {
 		err = s.orm.Exec(`INSERT INTO accounts VALUES (?, 0)`, id).Error
 	}

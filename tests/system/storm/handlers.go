@@ -121,8 +121,10 @@ var handlerFaults = map[string]step{
 		time.Sleep(400 * time.Millisecond)
 		return nil
 	},
-	"killed in handler": func(*gorm.DB) error { return syscall.Kill(syscall.Getpid(), syscall.SIGKILL) },
+	"killed in handler": func(*gorm.DB) error { return killSelf() },
 }
+
+func killSelf() error { return syscall.Kill(syscall.Getpid(), syscall.SIGKILL) }
 
 // failingInsert fails after its first row.
 const failingInsert = `INSERT INTO payments (event) VALUES ('x'), (NULL)`

@@ -32,14 +32,26 @@ Flags:
 		"node, separated by spaces. Not supported with mysql or sqlite"
 	seedUsage = "`number` that selects the deliveries and faults.\n" +
 		"Unless -dsn is set, an odd seed also enables partitions with postgres,\n" +
-		"and innodb_rollback_on_timeout with mysql"
+		"and innodb_rollback_on_timeout with mysql. On Citus, an odd seed makes\n" +
+		"-inbox distribute the application's tables too"
+	inboxUsage = "test package inbox: deliver each event five times to three processes, with\n" +
+		"a database outage and an event that kills its process"
+)
+
+// These are the first arguments of the processes that startWorkers starts.
+const (
+	workerCommand      = "worker"
+	inboxWorkerCommand = "inbox-worker"
 )
 
 func main() {
 	var err error
-	if isWorker() {
+	switch {
+	case hasCommand(workerCommand):
 		err = runWorker(databases[os.Args[2]], os.Args[3], os.Args[4])
-	} else {
+	case hasCommand(inboxWorkerCommand):
+		err = runInboxWorker(databases[os.Args[2]], os.Args[3], os.Args[4], os.Args[5])
+	default:
 		err = runFromFlags()
 	}
 	if err != nil {
@@ -52,8 +64,7 @@ func printUsage() {
 	flag.PrintDefaults()
 }
 
-// isWorker reports whether this process was started by superviseWorker.
-func isWorker() bool { return len(os.Args) > 1 && os.Args[1] == "worker" }
+func hasCommand(command string) bool { return len(os.Args) > 1 && os.Args[1] == command }
 
 func runFromFlags() error {
 	var s storm
@@ -62,6 +73,7 @@ func runFromFlags() error {
 	flag.Lookup("seed").DefValue = "random"
 	flag.StringVar(&s.dsn, "dsn", "", dsnUsage)
 	name := flag.String("database", "postgres", databaseUsage)
+	testInbox := flag.Bool("inbox", false, inboxUsage)
 	flag.Usage = printUsage
 	flag.Parse()
 	s.database = databases[*name]
@@ -74,5 +86,8 @@ func runFromFlags() error {
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 	defer stop()
+	if *testInbox {
+		return (&inboxStorm{storm: &s, poison: []string{poisonEvent}}).run(ctx, *length)
+	}
 	return s.run(ctx, *length)
 }

@@ -59,6 +59,12 @@ var onMySQL = &database{
 		"orders rebuilt":       execSQL(`ALTER TABLE orders FORCE`),
 		"keys rebuilt":         execSQL(`ALTER TABLE idempotency_keys FORCE`),
 	}),
+
+	outage: (*storm).cutOff,
+	inboxFaults: map[string]fault{
+		"inbox locked":  holdLocks(1200*time.Millisecond, `LOCK TABLES idempotency_keys_inbox WRITE`),
+		"inbox rebuilt": execSQL(`ALTER TABLE idempotency_keys_inbox FORCE`),
+	},
 }
 
 // mysqlTables record the connection ID instead of a transaction ID.
@@ -85,13 +91,13 @@ func (s *storm) startMySQL(context.Context) error {
 		return err
 	}
 	s.addCleanup(server.Stop)
-	crash := func(*storm, *rand.Rand) error { return server.Crash() }
+	s.crash = func(*storm, *rand.Rand) error { return server.Crash() }
 	// InnoDB resolves a deadlock by rolling back the transaction with fewer writes. The INSERT ensures that this is
 	// the handler's.
 	compete := execSQL(`BEGIN; INSERT INTO calls (event) VALUES ('')` + strings.Repeat(`, ('')`, 200) +
 		`; UPDATE accounts SET total = 0; ROLLBACK`)
 	s.nemeses = []nemesis{
-		{faults: map[string]fault{"server crashed": crash}, pause: 30 * time.Second, lock: s.failover.RLocker()},
+		{faults: map[string]fault{"server crashed": s.crash}, pause: 30 * time.Second, lock: s.failover.RLocker()},
 		{faults: map[string]fault{"competing update of all accounts": compete}, pause: 300 * time.Millisecond, lock: s.failover.RLocker()},
 	}
 	dsn, err := server.Create()

@@ -21,7 +21,7 @@ var onMySQLCluster = func() *database {
 	cluster := *onMySQL
 	cluster.name = "mysql-cluster"
 	cluster.start = (*storm).startMySQLCluster
-	cluster.tables = generatePrimaryKeys + onMySQL.tables
+	cluster.beforeCreateTable = generatePrimaryKeys
 	cluster.copyWithoutLocks = generatePrimaryKeys + onMySQL.copyWithoutLocks
 	// Clusters do not support table locks. With several primaries, they also do not support DDL on a table that other
 	// nodes write to.
@@ -30,6 +30,7 @@ var onMySQLCluster = func() *database {
 		"statements cancelled": onMySQL.faults["statements cancelled"],
 		"account locked":       onMySQL.faults["account locked"],
 	})
+	cluster.inboxFaults = nil
 	return &cluster
 }()
 

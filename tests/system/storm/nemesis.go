@@ -25,6 +25,17 @@ type nemesis struct {
 	lock   sync.Locker
 }
 
+// runNemeses runs the server's nemeses, and one for the database's general faults, until ctx is done.
+func (s *storm) runNemeses(ctx context.Context) {
+	general := nemesis{faults: s.database.faults, pause: time.Second, lock: s.failover.RLocker()}
+	var group sync.WaitGroup
+	for _, n := range append(s.nemeses, general) {
+		random := rand.New(rand.NewPCG(s.seed, uint64(senders+len(n.faults))))
+		group.Go(func() { s.injectFaults(ctx, random, n) })
+	}
+	group.Wait()
+}
+
 // injectFaults injects random faults until ctx is done. A fault that returns an error is not counted.
 func (s *storm) injectFaults(ctx context.Context, random *rand.Rand, n nemesis) {
 	names := slices.Sorted(maps.Keys(n.faults))
@@ -90,6 +101,21 @@ func holdLocks(pause time.Duration, statements ...string) fault {
 	}
 }
 
+// cutOff makes the database unreachable for the workers for a while. A single server of the run's own also crashes.
+func (s *storm) cutOff(length time.Duration) error {
+	s.unreachable.Store(true)
+	defer s.unreachable.Store(false)
+	end := time.After(length)
+	if s.crash != nil {
+		// The server may still be recovering from an earlier fault.
+		if err := withRetry(func() error { return s.crash(s, nil) }); err != nil {
+			return err
+		}
+	}
+	<-end
+	return nil
+}
+
 // linkFaults are injected into the workers' connections. Each applies to requests whose SQL has the given prefix.
 var linkFaults = map[string]struct {
 	request string
@@ -111,6 +137,9 @@ func (s *storm) proxyPlan() faultproxy.Plan {
 	random := rand.New(rand.NewPCG(s.seed, senders+3))
 	names := slices.Sorted(maps.Keys(linkFaults))
 	return func(request string) faultproxy.Fault {
+		if s.unreachable.Load() {
+			return faultproxy.CutBefore
+		}
 		if request == faultproxy.Cancel {
 			if !s.failover.TryRLock() {
 				return faultproxy.CutBefore

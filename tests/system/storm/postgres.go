@@ -56,6 +56,12 @@ var onPostgres = &database{
 		"VACUUM FULL":   execSQL(`VACUUM FULL idempotency_keys`),
 		"REINDEX":       execSQL(`REINDEX TABLE idempotency_keys`),
 	}),
+
+	outage: (*storm).cutOff,
+	inboxFaults: map[string]fault{
+		"inbox locked":  execSQL(`BEGIN; LOCK TABLE idempotency_keys_inbox; SELECT pg_sleep(0.8); COMMIT`),
+		"inbox rebuilt": execSQL(`VACUUM FULL idempotency_keys_inbox`),
+	},
 }
 
 const postgresTables = `
@@ -90,6 +96,7 @@ func (s *storm) startPostgres(ctx context.Context) (err error) {
 		if err != nil {
 			return err
 		}
+		s.crash = postgresServerFaults["server crashed"]
 		s.partitions = 4 * int(s.seed%2)
 		if s.server.disk == "" {
 			fmt.Println("Skipping full-disk faults: mounting a tmpfs requires root privileges.")

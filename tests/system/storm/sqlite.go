@@ -49,6 +49,11 @@ var onSQLite = &database{
 		"VACUUM":             execSQL(`VACUUM`),
 		"REINDEX":            execSQL(`REINDEX idempotency_keys`),
 	}),
+
+	outage: func(s *storm, length time.Duration) error {
+		return withRetry(func() error { return holdLocks(length, `BEGIN IMMEDIATE`)(s, nil) })
+	},
+	inboxFaults: map[string]fault{"inbox reindexed": execSQL(`REINDEX idempotency_keys_inbox`)},
 }
 
 // sqliteTables record neither the transaction nor the connection. The checker can still verify that each claim has

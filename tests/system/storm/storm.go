@@ -10,7 +10,6 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
-	"net/http"
 	"os"
 	"os/exec"
 	"slices"
@@ -24,7 +23,8 @@ import (
 )
 
 const (
-	senders = 24
+	senders   = 24
+	processes = 4
 	// openEvents is the number of events that are delivered concurrently.
 	openEvents = 40
 	// recoveryTimeout limits the wait for the server to recover, and for an event to be processed after the faults have
@@ -53,9 +53,13 @@ type storm struct {
 	// dsns are assigned to the workers round-robin.
 	dsns []string
 	// workers has a nil entry while that worker is starting.
-	workers [4]atomic.Pointer[process]
+	workers []atomic.Pointer[process]
 	// nemeses inject faults into the server.
 	nemeses []nemesis
+	// crash kills the server, which then recovers. It is nil for a cluster, an external server and SQLite.
+	crash fault
+	// unreachable is set while the proxies cut every connection of the workers.
+	unreachable atomic.Bool
 	// faultsStopped is set when fault injection has ended.
 	faultsStopped atomic.Bool
 	// stops are the cleanup functions, which run in reverse order.
@@ -75,7 +79,7 @@ type storm struct {
 
 	mu         sync.Mutex
 	faults     map[string]int
-	violations int
+	violations []string
 	// lost counts the responses whose writes are missing.
 	lost   int
 	events []*event
@@ -112,36 +116,37 @@ func (e *event) succeeded() bool { return slices.ContainsFunc(e.calls, call.succ
 func (c call) succeeded() bool { return c.outcome == executed || c.outcome == replayed }
 
 func (s *storm) run(ctx context.Context, length time.Duration) error {
-	fmt.Println("Seed:", s.seed)
-	s.faults = map[string]int{}
-	s.began = time.Now()
-	http.DefaultTransport.(*http.Transport).MaxIdleConnsPerHost = senders
-	var err error
-	s.dir, err = os.MkdirTemp("", "")
-	if err != nil {
-		return err
-	}
-	defer func() { _ = os.RemoveAll(s.dir) }()
-	defer func() {
-		for _, stop := range slices.Backward(s.stops) {
-			stop()
-		}
-	}()
+	defer s.cleanUp()
 	if err := s.prepare(ctx); err != nil {
 		return err
 	}
-
-	workersCtx, stopWorkers := context.WithCancel(ctx)
-	defer stopWorkers()
-	var workers sync.WaitGroup
-	for i := range s.workers {
-		workers.Go(func() { s.superviseWorker(workersCtx, &s.workers[i], s.dsns[i%len(s.dsns)]) })
-	}
+	s.workers = make([]atomic.Pointer[process], processes)
+	stopWorkers := s.startWorkers(ctx, workerCommand)
 	s.deliverWithFaults(ctx, length)
 	s.deliverWithoutFaults(ctx)
 	stopWorkers()
-	workers.Wait()
 	return errors.Join(s.check(ctx), s.report())
+}
+
+func (s *storm) cleanUp() {
+	for _, stop := range slices.Backward(s.stops) {
+		stop()
+	}
+}
+
+// startWorkers keeps a process running in each entry of s.workers, until stop is called. The arguments of a process
+// are the command, the database's name, the DSN, the planted bug and the extra ones.
+func (s *storm) startWorkers(ctx context.Context, command string, extra ...string) (stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	var group sync.WaitGroup
+	for i := range s.workers {
+		arguments := append([]string{command, s.database.name, s.dsns[i%len(s.dsns)], s.bug}, extra...)
+		group.Go(func() { s.superviseWorker(ctx, &s.workers[i], arguments) })
+	}
+	return func() {
+		cancel()
+		group.Wait()
+	}
 }
 
 // deliverWithFaults runs the senders and the nemeses for the given time.
@@ -152,11 +157,7 @@ func (s *storm) deliverWithFaults(ctx context.Context, length time.Duration) {
 	for i := range uint64(senders) {
 		group.Go(func() { s.send(ctx, rand.New(rand.NewPCG(s.seed, i))) })
 	}
-	general := nemesis{faults: s.database.faults, pause: time.Second, lock: s.failover.RLocker()}
-	for _, n := range append(s.nemeses, general) {
-		random := rand.New(rand.NewPCG(s.seed, uint64(senders+len(n.faults))))
-		group.Go(func() { s.injectFaults(ctx, random, n) })
-	}
+	s.runNemeses(ctx)
 	group.Wait()
 	s.faultsStopped.Store(true)
 }
@@ -177,9 +178,9 @@ func (s *storm) deliverWithoutFaults(ctx context.Context) {
 }
 
 // superviseWorker runs a worker, and restarts it whenever it exits.
-func (s *storm) superviseWorker(ctx context.Context, slot *atomic.Pointer[process], dsn string) {
+func (s *storm) superviseWorker(ctx context.Context, slot *atomic.Pointer[process], arguments []string) {
 	for ctx.Err() == nil {
-		command := exec.CommandContext(ctx, os.Args[0], "worker", s.database.name, dsn, s.bug)
+		command := exec.CommandContext(ctx, os.Args[0], arguments...)
 		command.Stderr = os.Stderr
 		_, _ = command.StdinPipe() // The pipe closes when this process exits, which stops the worker.
 		output, _ := command.StdoutPipe()
@@ -211,8 +212,9 @@ func (s *storm) count(fault string) {
 func (s *storm) violated(format string, args ...any) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.violations++
-	fmt.Printf("VIOLATION "+format+"\n", args...)
+	violation := fmt.Sprintf(format, args...)
+	s.violations = append(s.violations, violation)
+	fmt.Println("VIOLATION", violation)
 }
 
 // withRetry calls do until it succeeds or recoveryTimeout has elapsed.

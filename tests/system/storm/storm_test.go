@@ -13,7 +13,7 @@ import (
 
 // TestMain lets the test binary act as a worker.
 func TestMain(m *testing.M) {
-	if isWorker() {
+	if hasCommand(workerCommand) || hasCommand(inboxWorkerCommand) {
 		main()
 		return
 	}

@@ -1,0 +1,155 @@
+//go:build unix
+
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"net/http"
+	"os/signal"
+	"slices"
+	"syscall"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/webhook"
+)
+
+const (
+	eventSource   = "stripe"
+	chargeSource  = "charge"
+	webhookSecret = "whsec_storm"
+
+	// The poison event needs about maxAttempts times attemptTimeout to become a dead letter.
+	maxAttempts    = 12
+	attemptTimeout = 2 * time.Second
+	// failingAttempts is the number of a message's attempts that may fail on purpose. The rest are left to the other
+	// faults, so that bad luck does not make a dead letter of a healthy event.
+	failingAttempts = 4
+)
+
+// shop is the service under test in the inbox mode. For each event, it records a purchase and adds a charge to its
+// outbox. For each charge, it calls the bank and records a receipt.
+type shop struct {
+	*application
+
+	inbox   *inbox.Inbox
+	bankURL string
+}
+
+// runInboxWorker runs a worker process of the inbox mode.
+func runInboxWorker(target *database, dsn, bug, bankURL string) error {
+	app, err := newApplication(target, dsn, bug)
+	if err != nil {
+		return err
+	}
+	in, err := inbox.New(app.db, inbox.Config{
+		MaxAttempts:  maxAttempts,
+		Backoff:      func(attempt int) time.Duration { return time.Duration(attempt*attempt) * 10 * time.Millisecond },
+		Timeout:      attemptTimeout,
+		PollInterval: 100 * time.Millisecond,
+	})
+	if err != nil {
+		return err
+	}
+	s := &shop{application: app, inbox: in, bankURL: bankURL}
+	in.HandleExternal(chargeSource, s.charge)
+	endpoint := in.Webhook(webhook.Stripe(webhookSecret), s.purchase)
+	running, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
+	defer stop()
+	return app.serve(endpoint, func() { s.work(running) })
+}
+
+// work processes messages until ctx is done, and then ends the process.
+func (s *shop) work(ctx context.Context) {
+	err := s.inbox.Run(ctx)
+	if ctx.Err() == nil {
+		sendReport(violationReport, fmt.Sprint("Run returned before its context was done: ", err))
+	}
+	_ = killSelf() // The supervisor reports any other exit.
+}
+
+// purchase handles an event. Each run has its own token, so the checker can tell which run's outbox message was sent.
+func (s *shop) purchase(tx *gorm.DB, event webhook.Event) error {
+	token := fmt.Sprint(rand.Uint64())
+	outside := s.db.WithContext(idempotency.WithoutScope(tx.Statement.Context))
+	purchases := tx
+	outbox := tx
+	switch s.bug {
+	case "other connection":
+		purchases = outside
+	case "outbox on other connection":
+		outbox = outside
+	}
+
+	if err := purchases.Exec(`INSERT INTO purchases VALUES (?, ?)`, event.ID, token).Error; err != nil {
+		return err
+	}
+	if err := s.inbox.Add(outbox, inbox.Message{Source: chargeSource, ID: event.ID, Body: []byte(token)}); err != nil {
+		return err
+	}
+	if event.ID == poisonEvent {
+		fmt.Println("killed by the poison event")
+		_ = killSelf()
+		select {} // The signal is asynchronous, and the handler must not return.
+	}
+	if err := tx.Exec(`UPDATE accounts SET total = total + 1 WHERE id = ?`, 1+rand.IntN(s.database.accounts)).Error; err != nil {
+		return err
+	}
+	return s.failSometimes(tx)
+}
+
+// charge handles an outbox message.
+func (s *shop) charge(ctx context.Context, key string, m inbox.Message) (func(*gorm.DB) error, error) {
+	if s.bug == "key per attempt" {
+		key += fmt.Sprint(m.Attempt)
+	}
+	token, err := requestCharge(ctx, s.bankURL, chargeRequest{Key: key, Event: m.ID, Token: string(m.Body)})
+	if err != nil {
+		return nil, err
+	}
+	return func(tx *gorm.DB) error {
+		if err := tx.Exec(`INSERT INTO receipts VALUES (?, ?)`, m.ID, token).Error; err != nil {
+			return err
+		}
+		return s.failSometimes(tx)
+	}, nil
+}
+
+// failSometimes follows a handler's writes. It fails a third of the runs, and injects a handler fault into a few more.
+func (s *shop) failSometimes(tx *gorm.DB) error {
+	fmt.Println(completeRun)
+	m, ok := inbox.FromContext(tx.Statement.Context)
+	if !ok {
+		sendReport(violationReport, "the context of a handler has no message")
+	}
+	if m.Attempt > failingAttempts {
+		return nil
+	}
+	switch chance := rand.IntN(300); {
+	case chance < 90:
+		fmt.Println(failedRun)
+		return errors.New("the handler failed")
+	case chance < 100:
+		fmt.Println(failedRun)
+		panic(http.ErrAbortHandler)
+	case chance < 102:
+		names := slices.Sorted(maps.Keys(s.database.handlerFaults))
+		name := names[rand.IntN(len(names))]
+		fmt.Println(name)
+		return s.database.handlerFaults[name](tx)
+	}
+	return nil
+}
+
+// A worker prints these lines, and they are counted like faults.
+const (
+	completeRun = "handler made its writes"
+	failedRun   = "handler failed after its writes"
+)
