@@ -154,8 +154,8 @@ type Message struct {
 	Source string
 	ID     string
 
-	// Header is optional metadata, such as a trace context. For a webhook it has the request's headers, and also ":url"
-	// and ":provider-id".
+	// Header is optional metadata, such as a trace context. A name without values is not stored. For a webhook it has the
+	// request's headers, and also ":url" and ":provider-id".
 	Header map[string][]string
 
 	// Body is the payload. It is stored byte for byte.

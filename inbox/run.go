@@ -145,7 +145,7 @@ func (d *dispatcher) dispatch() {
 	d.in.wakeups.found(due)
 
 	// In a random order, processes rarely compete for a message, and one source's backlog does not delay the others.
-	rand.Shuffle(len(due), func(i, j int) { due[i], due[j] = due[j], due[i] })
+	rand.Shuffle(len(due), func(i, j int) { due[i], due[j] = due[j], due[i] }) //nolint:gosec // The order is not a secret.
 	for _, message := range due {
 		switch {
 		case d.running[message.MessageID]:

@@ -1,11 +1,14 @@
 package mysql
 
 import (
+	"bytes"
 	"context"
 	"database/sql"
+	"database/sql/driver"
 	"fmt"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
@@ -49,18 +52,40 @@ ON DUPLICATE KEY UPDATE attempts = IF(run_at IS NULL, 0, attempts), pauses = IF(
   safe_until = IF(run_at IS NULL, VALUES(safe_until), safe_until), run_at = COALESCE(run_at, ` + now + `)`
 }
 
-// Add implements store.Inbox. A provider is waiting, so it does without the three round trips of a transaction if it can.
+// Add implements store.Inbox. A provider is waiting, so on a pool it does without the three round trips of a transaction.
 func (i inbox) Add(ctx context.Context, e store.Executor, message store.NewMessage) error {
 	if err := i.checkPacketLimit(ctx, e, message.Payload); err != nil {
 		return err
 	}
 	args := sqlbase.AddMessageArgs(message)
-	_, err := e.Exec(ctx, AutocommitAddMessageStatement(i.Name), args...)
-	lacksAutocommit := hasNumber(recognize(err), erNullValue)
-	if lacksAutocommit || isReadOnly(err) { // Only a transaction can discard its connection to a read-only server.
-		_, err = i.Write(ctx, e, AddMessageStatement(i.Name), args...)
+	pool, isPool := e.Conn.(*sql.DB)
+	if !isPool {
+		_, err := i.Write(ctx, e, AddMessageStatement(i.Name), args...)
+		return i.WrapError("add the message", err)
 	}
-	return i.WrapError("add the message", err)
+	return i.WrapError("add the message", i.addOnPool(ctx, e, pool, args))
+}
+
+func (i inbox) addOnPool(ctx context.Context, e store.Executor, pool *sql.DB, args []any) error {
+	conn, err := pool.Conn(ctx)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	e.Conn = conn
+
+	_, err = e.Exec(ctx, AutocommitAddMessageStatement(i.Name), args...)
+	if lacksAutocommit := hasNumber(recognize(err), erNullValue); lacksAutocommit { // The statement has begun a transaction.
+		_, err = e.Exec(ctx, AddMessageStatement(i.Name), args...)
+		if err == nil {
+			_, err = e.Exec(ctx, "COMMIT")
+		}
+	}
+	if err != nil && !mocked.Is(conn) {
+		// The connection may be left in that transaction, or lead to a server that has become read-only.
+		_ = conn.Raw(func(any) error { return driver.ErrBadConn })
+	}
+	return err
 }
 
 // AddJoined implements store.Inbox.
@@ -72,30 +97,37 @@ func (i inbox) AddJoined(ctx context.Context, e store.Executor, message store.Ne
 	return i.WrapError("add the message", err)
 }
 
-// PacketLimitQuery precedes the INSERT of a message of more than [SmallMessageBytes].
-const PacketLimitQuery = "SELECT @@max_allowed_packet"
-
 const (
+	// smallestPacket is the lowest max_allowed_packet that a server is likely to have.
+	smallestPacket = 1 << 20
+
 	// messageOverhead is room for a message's other columns, including its last error.
 	messageOverhead = 16 << 10
-
-	// SmallMessageBytes fits into 1 MiB, the lowest max_allowed_packet that a server is likely to have.
-	SmallMessageBytes = 1<<20 - messageOverhead
 )
 
-// checkPacketLimit rejects a payload that does not fit into a packet. The server would close the connection, which looks
+// checkPacketLimit rejects a payload that may not fit into a packet. The server would close the connection, which looks
 // like an outage and rolls back the caller's transaction.
 func (i inbox) checkPacketLimit(ctx context.Context, e store.Executor, payload store.Payload) error {
-	size := len(payload.Header) + len(payload.Body)
-	if size <= SmallMessageBytes {
+	size := messageOverhead + escapedSize(payload.Header) + escapedSize(payload.Body)
+	if size <= smallestPacket {
 		return nil
 	}
-	var packet int
-	if err := e.Query(ctx, func(rows *sql.Rows) error { return rows.Scan(&packet) }, PacketLimitQuery); err != nil {
+	var limit int
+	if err := e.Query(ctx, func(rows *sql.Rows) error { return rows.Scan(&limit) }, "SELECT @@max_allowed_packet"); err != nil {
 		return i.WrapError("read max_allowed_packet", err)
 	}
-	if limit := packet - messageOverhead; size > limit {
-		return fmt.Errorf("%w: %d bytes, limit %d; raise the server's max_allowed_packet", store.ErrMessageTooLarge, size, limit)
+	if size > limit {
+		return fmt.Errorf("%w: it needs up to %d bytes, and the server's max_allowed_packet is %d; raise that limit",
+			store.ErrMessageTooLarge, size, limit)
 	}
 	return nil
+}
+
+// escapedSize returns the length of data in a string literal, which is how the driver sends it with interpolateParams.
+func escapedSize(data []byte) int {
+	size := len(data)
+	for _, escaped := range []byte("\x00\n\r\x1a'\"\\") {
+		size += bytes.Count(data, []byte{escaped})
+	}
+	return size
 }
