@@ -95,20 +95,20 @@ UNION ALL SELECT CONCAT('the column ', CAST(COLUMN_NAME AS BINARY), ' is ', COLU
   FROM information_schema.COLUMNS` + whereTable + ` AND CAST(COLUMN_TYPE AS BINARY) <> ` + wantedType + `
 UNION ALL SELECT '` + inboxKeyProblem + `' FROM information_schema.STATISTICS` + whereTable + ` AND NON_UNIQUE = 0
   HAVING COUNT(*) <> 3 OR SUM(INDEX_NAME = 'PRIMARY' AND COLUMN_NAME IN ('event_id', 'source', 'body_hash') AND SUB_PART IS NULL) <> 3
-UNION ALL ` + b.requireInboxIndexQuery("due", "source, run_at") + `
-UNION ALL ` + b.requireInboxIndexQuery("dead", "run_at, received_at")
+UNION ALL ` + b.missingInboxIndexQuery("due", "source, run_at") // The workers' query names this index.
 }
 
-// requireInboxIndexQuery returns a query with a problem if an index is missing. The inbox's statements name their indexes.
-func (b mysqlBackend) requireInboxIndexQuery(name, columns string) string {
+func (b mysqlBackend) inboxWarningsQuery() string {
+	return b.missingInboxIndexQuery("dead", "run_at, received_at")
+}
+
+// missingInboxIndexQuery returns a query that has a message if the inbox table has no index with a name.
+func (b mysqlBackend) missingInboxIndexQuery(name, columns string) string {
 	inbox := b.table.Inbox()
-	problem := fmt.Sprintf("the index %[1]s is missing: run CREATE INDEX %[1]s ON %s (%s)", name, b.quoteTable(inbox), columns)
+	message := fmt.Sprintf("%sCREATE INDEX %s ON %s (%s)", indexWarning, name, b.quoteTable(inbox), columns)
 	return fmt.Sprintf("SELECT %s FROM information_schema.STATISTICS%s AND INDEX_NAME = '%s' HAVING COUNT(*) = 0",
-		quoteLiteral(problem), mysqlWhereTable(inbox), name)
+		quoteLiteral(message), mysqlWhereTable(inbox), name)
 }
-
-// inboxWarningsQuery has no rows, because a missing index is an error.
-func (mysqlBackend) inboxWarningsQuery() string { return "SELECT '' FROM DUAL WHERE false" }
 
 // inboxProblemsQuery requires the type TEXT for the key, because a column of another type may treat "007" as "7".
 func (b sqliteBackend) inboxProblemsQuery() string {

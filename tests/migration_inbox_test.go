@@ -438,17 +438,12 @@ func TestWarningsRestoreTheInboxIndexes(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		i := newInstallation(t)
 		requireNoError(t, i.library().up())
-		if testdb.Of(t).Has(testdb.MySQL) { // A missing index is an error.
-			i.exec("ALTER TABLE idempotency_keys_inbox DROP INDEX dead")
-			_, fix, _ := strings.Cut(fmt.Sprint(i.library().up()), ": run ")
-			i.exec(fix)
-			i.assertComplete()
-			return
-		}
-		i.exec("DROP INDEX idx_idempotency_keys_inbox_due; DROP INDEX idx_idempotency_keys_inbox_dead")
+		const dropBoth = "DROP INDEX idx_idempotency_keys_inbox_due; DROP INDEX idx_idempotency_keys_inbox_dead"
+		drops := perDatabase[string]{postgres: dropBoth, mysql: "DROP INDEX dead ON idempotency_keys_inbox", sqlite: dropBoth}.of(t)
+		i.exec(drops)
 		warnings, err := migrations.Warnings(t.Context(), i.pool, migrations.WithInbox())
-		if err != nil || len(warnings) != 2 {
-			t.Fatalf("got %q, %v; want two warnings", warnings, err)
+		if err != nil || len(warnings) != strings.Count(drops, "DROP") {
+			t.Fatalf("got %q, %v; want a warning for each index", warnings, err)
 		}
 		for _, warning := range warnings {
 			_, fix, _ := strings.Cut(warning, ": run ")
