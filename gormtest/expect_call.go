@@ -12,6 +12,9 @@ type script interface {
 	claimScript
 	batchScript
 	handlerScript
+
+	// addMessage covers a whole call of Inbox.Add.
+	addMessage(message expectedMessage)
 }
 
 // claimScript covers a call up to its handler: begin, one result of the claim, and rollBack unless the claim was won.
@@ -56,7 +59,8 @@ func (k storedKey) digestOr(claimed []byte) []byte {
 	return k.digest
 }
 
-// call is an expected call of idempotency.Do, or of DoBatch if eventID is empty. Its methods are the same for all dialects.
+// call is an expected call of idempotency.Do or Inbox.Add, or of DoBatch if eventID is empty. Its methods are the same for
+// all dialects.
 type call struct {
 	handle  Expectations
 	source  string

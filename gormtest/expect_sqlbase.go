@@ -79,6 +79,13 @@ func (s *sqlbaseScript) join() {
 	s.steps.checkTxOpen()
 }
 
+// beforeMessage expects the start of Inbox.Add, which is like any other statement of its caller.
+func (s *sqlbaseScript) beforeMessage() {
+	if s.handle.handlers > 0 {
+		s.afterHandlerStatement()
+	}
+}
+
 // afterHandlerStatement expects the check that follows if the test makes the handler's last statement fail.
 func (s *sqlbaseScript) afterHandlerStatement() {
 	if s.handle.lastFails() {

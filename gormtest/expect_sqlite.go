@@ -136,3 +136,19 @@ func (s *sqliteScript) beginBatch(keys batchKeys) {
 		s.handle.mock.ExpectBegin()
 	}
 }
+
+func (s *sqliteScript) addMessage(message expectedMessage) {
+	statement := sqlite.AddMessageStatement(s.handle.table.Inbox().Quoted())
+	if s.isJoined() {
+		s.beforeMessage()
+		s.insertMessage(statement, s.eventID, s.source, message)
+		return
+	}
+	s.handle.mock.ExpectBegin()
+	s.insertMessage(statement, s.eventID, s.source, message)
+	if message.err != nil {
+		s.rollBack()
+	} else {
+		s.commit()
+	}
+}

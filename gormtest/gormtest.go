@@ -17,6 +17,8 @@
 //		…
 //	}
 //
+// [MigrateInbox] adds the table of package inbox.
+//
 // # Concurrency and crash tests
 //
 // The plugin commits a handler's transaction once per event, but cannot prevent side effects outside that transaction.

@@ -133,7 +133,7 @@ func (r *Recorder) reportSideEffects() {
 		reported[s.Caller] = true
 		advice := "use tx, or GORM with the handler's context"
 		if s.isHTTPCall() {
-			advice = "make the call after the commit, with AfterCommit or an outbox table"
+			advice = "make the call after the commit, with AfterCommit or an outbox (package inbox)"
 		}
 		r.t.Errorf("gormtest: side effect outside the transaction of event %s\n\t%s\n\t\tat %s\n"+
 			"it is not rolled back with the handler, and a retry repeats it: %s", s.Beside, abbreviate(s.Text), s.Caller, advice)
