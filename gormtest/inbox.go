@@ -56,8 +56,6 @@ type ExpectedAdd struct {
 
 // WithBody returns a copy that also checks the message's body. body is a []byte, or a value to encode as JSON; nil means
 // an empty body. JSON is compared by value, and anything else byte for byte.
-//
-// On MySQL, a body of about 1 MiB or more requires WithBody, because Add first reads max_allowed_packet.
 func (a ExpectedAdd) WithBody(body any) ExpectedAdd {
 	a.body = append([]byte{}, encodeBody(body)...)
 	return a
@@ -68,7 +66,7 @@ func (a ExpectedAdd) Succeeds() { a.call.newScript().addMessage(expectedMessage{
 
 // Fails expects the INSERT, and so the call, to fail with err.
 //
-// On MySQL outside a transaction, do not use error 1048 or an error of a read-only server, after which Add tries again.
+// On MySQL outside a transaction, do not use error 1048, after which Add tries again.
 func (a ExpectedAdd) Fails(err error) {
 	a.call.newScript().addMessage(expectedMessage{body: a.body, err: err})
 }
