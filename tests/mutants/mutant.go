@@ -35,7 +35,7 @@ var allMutants = slices.Concat(
 	queueMutants,
 	mysqlAndSQLiteMutants, clusterMutants, pipelineMutants,
 	webhookMutants,
-	sweeperMutants, operationsMutants, testToolMutants,
+	sweeperMutants, operationsMutants, testToolMutants, stressMutants,
 )
 
 // suite is a test package together with the databases that it runs on.
