@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"runtime/debug"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -26,8 +27,8 @@ import (
 // A reservation only saves work. If it ends early, a second worker finds the key in flight or stored.
 
 const (
-	// writeTimeout limits the statement that reserves a message, and the one that records a result.
-	writeTimeout = 10 * time.Second
+	// statementTimeout limits each of the statements that reserve a message, read it, and record a result.
+	statementTimeout = 10 * time.Second
 
 	// abandonDelay is how long an attempt waits for its handler to return after Config.Timeout.
 	abandonDelay = time.Second
@@ -48,10 +49,14 @@ var (
 	errUnfinished = errors.New("the last attempt did not finish: its process crashed, was killed, or lost the database")
 	errTimeout    = errors.New("the attempt exceeded the inbox's Config.Timeout")
 	errAbandoned  = fmt.Errorf("%w, and its handler has not returned; make it observe its context", errTimeout)
+	errUnreadable = errors.New("the message could not be read")
 	errPanic      = errors.New("the handler panicked")
 	errGoexit     = errors.New("the handler called runtime.Goexit")
 	errTooOld     = errors.New("the message has waited for longer than the retention of its key, so its event may have been " +
 		"processed already; check that, and retry it with Filter.Force")
+
+	// errNotStarted means that a claim has outlasted its context, as SQLite's can while it waits for the write lock.
+	errNotStarted = fmt.Errorf("%w before the handler started", errTimeout)
 )
 
 // attempt is one try at a message that this worker has reserved.
@@ -65,6 +70,9 @@ type attempt struct {
 
 	// reservedUntil is the row's run_at for as long as no other worker has taken it.
 	reservedUntil time.Time
+
+	// tooOld reports that the attempt began after the row's safe_until.
+	tooOld bool
 
 	// mu guards progress, which a handler can still change after it has been abandoned.
 	mu       sync.Mutex
@@ -94,7 +102,7 @@ func (in *Inbox) attempt(ctx context.Context, due dueMessage) (record func() err
 	if due.Running && due.Attempts >= in.config.MaxAttempts {
 		deadLetter := due.Schedule
 		deadLetter.RunAt = time.Time{}
-		return func() error { return a.reschedule(deadLetter, errUnfinished) }, nil
+		return func() error { return a.reschedule(deadLetter, a.outcomeOf(errUnfinished)) }, nil
 	}
 
 	reserved, err := a.reserve()
@@ -103,97 +111,125 @@ func (in *Inbox) attempt(ctx context.Context, due dueMessage) (record func() err
 	}
 	result := a.process()
 	switch {
-	case result.committed:
+	case result.deleted:
 		return nothingToRecord, nil
-	case idempotency.Decide(result.err) == idempotency.Ack: // It is a duplicate, or the handler skipped it.
+	case result.decision == idempotency.Ack: // It is a duplicate, or the handler skipped it.
 		return a.deleteMessage, nil
 	}
-	next := a.scheduleAfter(result.err)
-	return func() error { return a.reschedule(next, result.err) }, nil
+	next := a.scheduleAfter(result)
+	return func() error { return a.reschedule(next, result) }, nil
 }
 
 func nothingToRecord() error { return nil }
 
-// reserve reads the message, unless another worker was first.
+// reserve reports false if another worker was first.
 func (a *attempt) reserve() (bool, error) {
 	// With jitter, messages that were running together when their process crashed do not return together.
 	timeout := a.in.config.Timeout
 	until := a.due.serverTime().Add(timeout + timeout/4 + upTo(timeout/4))
 
-	ctx, cancel := context.WithTimeout(a.ctx, writeTimeout)
+	ctx, cancel := context.WithTimeout(a.ctx, statementTimeout)
 	defer cancel()
-	payload, err := a.in.messages.Reserve(ctx, a.in.executor(), a.due.MessageID, a.due.RunAt, until)
+	reserved, err := a.in.messages.Reserve(ctx, a.in.executor(), a.due.MessageID, a.due.RunAt, until)
+	if reserved {
+		a.reservedUntil = until
+	}
+	return reserved, err
+}
+
+// readMessage reports false if the row is gone.
+func (a *attempt) readMessage() (bool, error) {
+	ctx, cancel := context.WithTimeout(a.ctx, statementTimeout)
+	defer cancel()
+	payload, err := a.in.messages.Read(ctx, a.in.executor(), a.due.MessageID)
 	if err != nil || payload == nil {
 		return false, err
 	}
-	a.reservedUntil = until
+	now := a.due.serverTime()
+	a.tooOld = !a.due.SafeUntil.IsZero() && now.After(a.due.SafeUntil)
 	a.message = Message{
 		Source:  a.due.Source,
 		ID:      a.due.EventID,
 		Header:  decodeHeader(payload.Header),
 		Body:    payload.Body,
 		Attempt: a.due.Attempts + 1,
-		Age:     max(a.due.serverTime().Sub(a.due.ReceivedAt), 0),
+		Age:     max(now.Sub(a.due.ReceivedAt), 0),
 	}
 	return true, nil
 }
 
-// processResult is the result of [attempt.process].
-type processResult struct {
-	// committed reports that the handler's transaction has committed, and so deleted the message.
-	committed bool
-
-	err error
-}
-
 // process runs the message's processor in a goroutine of its own, so that no handler can end or keep the worker. The
 // deadline rolls back the transaction of one that ignores its context.
-func (a *attempt) process() processResult {
+func (a *attempt) process() outcome {
+	found, err := a.readMessage()
+	if err != nil {
+		return a.outcomeOf(fmt.Errorf("%w: %w", errUnreadable, err))
+	}
+	if !found {
+		return outcome{deleted: true}
+	}
 	ctx := context.WithValue(a.ctx, messageKey{}, a.message)
 	ctx, cancel := context.WithTimeout(ctx, a.in.config.Timeout)
 	defer cancel()
+	abandon := time.NewTimer(a.in.config.Timeout + abandonDelay)
+	defer abandon.Stop()
 
 	// An abandoned handler still holds its key in this process.
 	if !a.in.abandoned.waitFor(ctx, a.due.Key) {
-		return processResult{err: errAbandoned}
+		return a.outcomeOf(errAbandoned)
 	}
-	done := make(chan processResult, 1)
+	done := make(chan outcome, 1)
 	go a.runProcessor(ctx, done)
-
 	select {
 	case result := <-done:
 		return result
-	case <-time.After(a.in.config.Timeout + abandonDelay):
+	case <-abandon.C:
 	}
+
 	if a.currentProgress().startedAt.IsZero() {
-		return processResult{err: errNotStarted}
+		return a.outcomeOf(errNotStarted)
 	}
 	end := a.in.abandoned.begin(a.due.Key)
 	go func() {
 		<-done
 		end()
 	}()
-	return processResult{err: errAbandoned}
+	return a.outcomeOf(errAbandoned)
 }
 
-// errNotStarted means that a claim has outlasted its context, as SQLite's can while it waits for the write lock.
-var errNotStarted = fmt.Errorf("%w before the handler started", errTimeout)
-
-// runProcessor sends one result, however the processor ends.
-func (a *attempt) runProcessor(ctx context.Context, done chan<- processResult) {
-	result := processResult{err: errGoexit}
+// runProcessor sends one outcome, however the processor ends. That includes a panic in a method of its error.
+func (a *attempt) runProcessor(ctx context.Context, done chan<- outcome) {
+	var result outcome
+	returned := false
 	defer func() {
-		if panicked := recover(); panicked != nil {
-			result = processResult{err: fmt.Errorf("%w: %s\n\n%s", errPanic, fmt.Sprintf("%.1000v", panicked), debug.Stack())}
+		switch panicked := recover(); {
+		case panicked != nil:
+			result = a.outcomeOf(fmt.Errorf("%w: %s\n\n%s", errPanic, fmt.Sprintf("%.1000v", panicked), debug.Stack()))
+		case !returned:
+			result = a.outcomeOf(errGoexit)
 		}
 		done <- result
 	}()
 	delivered, err := a.in.processorOf(a.due.Source)(a.in.db.WithContext(ctx), a)
+	returned = true
+	if err == nil {
+		result = outcome{deleted: !delivered.Replayed, decision: idempotency.Ack}
+		return
+	}
 	timedOut := ctx.Err() != nil && !a.currentProgress().startedAt.IsZero()
 	if timedOut && idempotency.Retryable(err) && !errors.Is(err, idempotency.ErrSkip) {
 		err = fmt.Errorf("%w: %w", errTimeout, err)
 	}
-	result = processResult{committed: err == nil && !delivered.Replayed, err: err}
+	result = a.outcomeOf(err)
+}
+
+// options returns the application's options for Do. For a message that is too old, it removes any function of WithBefore,
+// which would run ahead of the check in start.
+func (a *attempt) options(opts []idempotency.Option) []idempotency.Option {
+	if a.tooOld {
+		return append(slices.Clip(opts), idempotency.WithBefore(nil))
+	}
+	return opts
 }
 
 // inTransaction returns the handler to pass to Do. It deletes the row last: if the row were locked while handle runs,
@@ -230,14 +266,14 @@ func (a *attempt) outsideTransaction(call func() error) error {
 
 // start is called when the event's key is free. That proves that the event is new only if no key can have expired meanwhile.
 func (a *attempt) start() error {
-	if !a.currentProgress().startedAt.IsZero() {
-		return nil
-	}
-	now := a.due.serverTime()
-	if safeUntil := a.due.SafeUntil; !safeUntil.IsZero() && now.After(safeUntil) {
+	if a.tooOld {
 		return idempotency.Permanent(errTooOld)
 	}
-	a.update(func(p *progress) { p.startedAt = now })
+	a.update(func(p *progress) {
+		if p.startedAt.IsZero() {
+			p.startedAt = a.due.serverTime()
+		}
+	})
 	return nil
 }
 
@@ -253,14 +289,44 @@ func (a *attempt) currentProgress() progress {
 	return a.progress
 }
 
-// scheduleAfter returns the message's schedule after the attempt has failed with err.
-func (a *attempt) scheduleAfter(err error) store.Schedule {
+// outcome is how an attempt has ended. It holds what is needed of an error, whose methods are the application's code.
+type outcome struct {
+	// deleted reports that the row is gone, normally because the handler's transaction has committed. No other field is set.
+	deleted bool
+
+	decision idempotency.Decision
+
+	// blameless reports that the attempt should not count, and inFlight that this is because of another delivery.
+	blameless bool
+	inFlight  bool
+
+	safeUntil time.Time
+
+	// text is for the column last_error, and reason for the log.
+	text   string
+	reason string
+}
+
+func (a *attempt) outcomeOf(err error) outcome {
+	blameless := a.isBlameless(err)
+	return outcome{
+		decision:  idempotency.Decide(err),
+		blameless: blameless,
+		inFlight:  blameless && errors.Is(err, idempotency.ErrInFlight),
+		safeUntil: a.safeUntilAfter(err),
+		text:      storableText(err),
+		reason:    a.loggableReason(err),
+	}
+}
+
+// scheduleAfter returns the message's schedule after the attempt has failed.
+func (a *attempt) scheduleAfter(failure outcome) store.Schedule {
 	config := a.in.config
 	now := a.due.serverTime()
-	next := store.Schedule{Attempts: a.due.Attempts + 1, Pauses: a.due.Pauses, SafeUntil: a.safeUntilAfter(err)}
+	next := store.Schedule{Attempts: a.due.Attempts + 1, Pauses: a.due.Pauses, SafeUntil: failure.safeUntil}
 	switch {
-	case idempotency.Decide(err) == idempotency.DeadLetter:
-	case a.isBlameless(err) && next.Pauses < maxPauses:
+	case failure.decision == idempotency.DeadLetter:
+	case failure.blameless && next.Pauses < maxPauses:
 		next.Attempts--
 		next.Pauses++
 		next.RunAt = now.Add(min(config.delayAfter(next.Pauses), longestPauseDelay))
@@ -277,6 +343,8 @@ func (a *attempt) isBlameless(err error) bool {
 	switch {
 	case errors.Is(err, errNotStarted):
 		return true
+	case errors.Is(err, errUnreadable):
+		return isOutage(err)
 	case errors.Is(err, errTimeout), progress.handlerFailed:
 		return false
 	}
@@ -297,18 +365,18 @@ func (a *attempt) safeUntilAfter(err error) time.Time {
 }
 
 func (a *attempt) deleteMessage() error {
-	ctx, cancel := context.WithTimeout(a.ctx, writeTimeout)
+	ctx, cancel := context.WithTimeout(a.ctx, statementTimeout)
 	defer cancel()
 	return a.in.messages.Delete(ctx, a.in.executor(), a.due.MessageID)
 }
 
 // reschedule stores and logs a failure, unless the message has been processed or another worker has taken it.
-func (a *attempt) reschedule(next store.Schedule, cause error) error {
-	ctx, cancel := context.WithTimeout(a.ctx, writeTimeout)
+func (a *attempt) reschedule(next store.Schedule, failure outcome) error {
+	ctx, cancel := context.WithTimeout(a.ctx, statementTimeout)
 	defer cancel()
-	changed, err := a.in.messages.Reschedule(ctx, a.in.executor(), a.due.MessageID, a.reservedUntil, next, storableText(cause))
+	changed, err := a.in.messages.Reschedule(ctx, a.in.executor(), a.due.MessageID, a.reservedUntil, next, failure.text)
 	if changed {
-		a.logFailure(next, cause)
+		a.logFailure(next, failure)
 	}
 	return err
 }
@@ -320,9 +388,9 @@ func storableText(err error) string {
 	return strings.ReplaceAll(strings.ToValidUTF8(text, "?"), "\x00", "?")
 }
 
-func (a *attempt) logFailure(next store.Schedule, cause error) {
+func (a *attempt) logFailure(next store.Schedule, failure outcome) {
 	log := a.in.db.Logger
-	reason := a.loggableReason(cause)
+	reason := failure.reason
 	if next.RunAt.IsZero() {
 		log.Error(a.ctx, "inbox: %v is a dead letter after attempt %d: %s; see DeadLetter.LastError", a.due.Key, next.Attempts, reason)
 		return
@@ -332,7 +400,7 @@ func (a *attempt) logFailure(next store.Schedule, cause error) {
 	case next.Attempts > a.due.Attempts:
 		log.Warn(a.ctx, "inbox: %v failed in attempt %d of %d, and is retried in %v: %s; see the inbox table's column last_error",
 			a.due.Key, next.Attempts, a.in.config.MaxAttempts, delay, reason)
-	case errors.Is(cause, idempotency.ErrInFlight):
+	case failure.inFlight:
 		log.Info(a.ctx, "inbox: %v is in flight, and is retried in %v", a.due.Key, delay)
 	default:
 		log.Warn(a.ctx, "inbox: %v is retried in %v, without using up an attempt: %s", a.due.Key, delay, reason)
@@ -344,6 +412,7 @@ var loggableErrors = []error{
 	errUnfinished,
 	errAbandoned,
 	errTimeout,
+	errUnreadable,
 	errPanic,
 	errGoexit,
 	errTooOld,
@@ -351,7 +420,10 @@ var loggableErrors = []error{
 	idempotency.ErrDigestMismatch,
 	idempotency.ErrOutcomeUnknown,
 	idempotency.ErrRefused,
+	idempotency.ErrReentrant,
 	idempotency.ErrSchema,
+	idempotency.ErrInvalidConfig,
+	idempotency.ErrUnsupported,
 	store.ErrIgnoredFailure,
 }
 

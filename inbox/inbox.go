@@ -180,7 +180,8 @@ type Message struct {
 // separate message, and the source's digest decides whether it is a duplicate or becomes a dead letter.
 //
 // Add returns an [idempotency.InvalidKeyError], [ErrTooLarge], [idempotency.ErrSchema] if the table is missing, an
-// [idempotency.RefusedError] where a handler may not write, or a database error.
+// [idempotency.RefusedError] where a handler may not write, [idempotency.ErrReentrant] if the calling handler holds the
+// message's own key, or a database error.
 func (in *Inbox) Add(db *gorm.DB, message Message) error {
 	if err := in.checkHandle(db); err != nil {
 		return err
@@ -188,6 +189,10 @@ func (in *Inbox) Add(db *gorm.DB, message Message) error {
 	row, err := in.newRow(message)
 	if err != nil {
 		return err
+	}
+	if subtx, _ := txscope.Find(db); subtx != nil && txscope.Holds(subtx, txscope.Key{Table: in.plugin.Table, Key: row.Key}) {
+		return fmt.Errorf("inbox: add %v: %w, so a worker would take the message for a duplicate; "+
+			"give it a source of its own, and do not put webhook.EventID in front of the inbox", row.Key, idempotency.ErrReentrant)
 	}
 	ctx := db.Statement.Context
 	joined := false
@@ -243,12 +248,18 @@ func (in *Inbox) newRow(message Message) (store.NewMessage, error) {
 	if size := len(payload.Header) + len(payload.Body); size > MaxMessageBytes {
 		return store.NewMessage{}, fmt.Errorf("%w: %d bytes, limit %d; store a reference to the data instead", ErrTooLarge, size, MaxMessageBytes)
 	}
-	content := message.Body
-	if len(content) == 0 { // The payload of such a webhook is in its URL.
-		content = []byte(http.Header(message.Header).Get(urlHeader))
-	}
-	id := store.MessageID{Key: store.Key{Source: message.Source, EventID: message.ID}, BodyHash: sha256.Sum256(content)}
+	id := store.MessageID{Key: store.Key{Source: message.Source, EventID: message.ID}, BodyHash: contentHash(message)}
 	return store.NewMessage{MessageID: id, Payload: payload, Retention: in.retention(message.Source)}, nil
+}
+
+// contentHash distinguishes the deliveries of an event that a handler may treat differently. It includes a webhook's URL, which
+// can carry the payload, or decide whether the handler skips the event.
+func contentHash(message Message) [sha256.Size]byte {
+	hash := sha256.Sum256(message.Body)
+	if rawURL := http.Header(message.Header).Get(urlHeader); rawURL != "" {
+		return sha256.Sum256(append(hash[:], rawURL...))
+	}
+	return hash
 }
 
 // encodeHeader uses the format of a URL's query. JSON would change bytes that are not valid UTF-8.
@@ -288,7 +299,7 @@ func (in *Inbox) Handle(source string, handle func(tx *gorm.DB, message Message)
 	in.register(source, func(db *gorm.DB, a *attempt) (*idempotency.Result, error) {
 		message := a.message
 		handler := a.inTransaction(func(tx *gorm.DB) error { return handle(tx, message) })
-		return idempotency.Do(db, message.Source, message.ID, message.Body, handler, opts...)
+		return idempotency.Do(db, message.Source, message.ID, message.Body, handler, a.options(opts)...)
 	})
 }
 
@@ -300,7 +311,7 @@ func (in *Inbox) Handle(source string, handle func(tx *gorm.DB, message Message)
 // call may return a function that records its result. That function's writes commit exactly once. If it fails, call runs
 // again. Writes in call itself are rejected, as in [idempotency.WithBefore].
 //
-// Errors, opts and panics are as for [Inbox.Handle].
+// Errors, opts and panics are as for [Inbox.Handle], except that call replaces a WithBefore in opts.
 func (in *Inbox) HandleExternal(source string, call func(ctx context.Context, key string, message Message) (func(tx *gorm.DB) error, error), opts ...idempotency.Option) {
 	requireHandler(source, call != nil)
 	in.register(source, func(db *gorm.DB, a *attempt) (*idempotency.Result, error) {
@@ -344,7 +355,7 @@ func (in *Inbox) Webhook(sender webhook.Sender, handle func(tx *gorm.DB, event w
 			return nil, idempotency.Permanent(err)
 		}
 		handler := a.inTransaction(func(tx *gorm.DB) error { return handle(tx, event) })
-		return webhook.Process(db, sender, event, handler, opts...)
+		return webhook.Process(db, sender, event, handler, a.options(opts)...)
 	})
 	return endpoint
 }

@@ -172,15 +172,20 @@ func (s Sender) storableEvent(r *http.Request, event Event) (Event, error) {
 var secretNames = regexp.MustCompile(`(?i)` + strings.Join([]string{
 	`authorization|authentication|cookie|credential|hmac|jwt|oidc|password|passwd|secret|signature|token|verif`,
 	`(api|access|auth|client|functions|private|shared|subscription|webhook)[-_]?key`,
-	`(^|[-_])(auth|pass|pwd|sig|sign)($|[-_])`,
+	`(^|[^a-z])(auth|pass|pwd|sig|sign)($|[^a-z])`,
 	`^(code|key)$`,
 	`referer|(forwarded|original|rewrite)-(path|uri|url)`,
 }, "|"))
 
 // isSecretName makes an exception for names such as I-Twilio-Idempotency-Token, which identify the event.
 func isSecretName(name string) bool {
-	return secretNames.MatchString(name) && !strings.Contains(strings.ToLower(name), "idempotency")
+	if strings.Contains(strings.ToLower(name), "idempotency") {
+		return false
+	}
+	return secretNames.MatchString(name) || secretNames.MatchString(camelCaseHump.ReplaceAllString(name, "$1-$2"))
 }
+
+var camelCaseHump = regexp.MustCompile(`([a-z])([A-Z])`)
 
 // pathWildcard matches a wildcard in a pattern of http.ServeMux.
 var pathWildcard = regexp.MustCompile(`\{(\w+)(\.\.\.)?\}`)

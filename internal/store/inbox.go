@@ -21,19 +21,25 @@ type Inbox interface {
 // InboxQueue is the part of an [Inbox] that producers and workers use.
 type InboxQueue interface {
 	// Add stores a message that is due immediately. If its row exists, Add leaves a pending message unchanged, and makes
-	// a dead letter due with no attempts. An error that wraps ErrMessageTooLarge means that nothing was sent.
+	// a dead letter due, with the new header and no attempts.
+	// An error that wraps ErrMessageTooLarge means that nothing was sent.
 	Add(ctx context.Context, e Executor, message NewMessage) error
 
 	// AddJoined is Add inside an existing transaction.
 	AddJoined(ctx context.Context, e Executor, message NewMessage) error
 
-	// Due returns, for each source, up to limit of the messages that have been due the longest. It locks nothing, and its
-	// cost does not depend on the size of the table. There must be from 1 to MaxDueSources sources.
+	// Due returns, for each source, up to limit of the messages that have been due the longest. Its cost does not
+	// depend on the size of the table. It omits a message if Reserve would have to wait for an open transaction that has added
+	// it again, unless that transaction locks the whole database. There must be from 1 to MaxDueSources sources.
 	Due(ctx context.Context, e Executor, sources []string, limit int) ([]DueMessage, error)
 
 	// Reserve starts an attempt, if the message's RunAt is still from: it counts the attempt, sets Running, and moves
-	// RunAt to until. It returns the payload, or nil if the row has changed or is gone.
-	Reserve(ctx context.Context, e Executor, id MessageID, from, until time.Time) (*Payload, error)
+	// RunAt to until. It reports false if the row has changed or is gone.
+	Reserve(ctx context.Context, e Executor, id MessageID, from, until time.Time) (bool, error)
+
+	// Read returns the payload of a message, or nil if the row is gone. It is separate from Reserve, so that a payload that
+	// cannot be read uses up its attempts.
+	Read(ctx context.Context, e Executor, id MessageID) (*Payload, error)
 
 	// Reschedule ends an attempt that has failed, if the message's RunAt is still from. It clears Running, and reports
 	// whether it changed the row.

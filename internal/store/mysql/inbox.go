@@ -24,7 +24,10 @@ func (s *Store) Inbox() store.Inbox {
 		RunInTx:         s.RunInTx,
 		Now:             now,
 		EndOfTick:       now,
+		RunAtEquals:     "run_at = ?",
 		DueHint:         " FORCE INDEX (due)",
+		SkipLocked:      forShareSkipLocked,
+		AllowSkipLocked: allowSkipLocked,
 		DeleteByKey:     "DELETE m FROM " + name + " AS m" + sqlbase.ForcePrimaryKey,
 		Recognize:       recognize,
 		IsMissingObject: isMissingObject,
@@ -49,7 +52,8 @@ func upsertMessage(table, attempts string) string {
 	return "INSERT INTO " + table + sqlbase.MessageColumns + `
 VALUES (?, ?, ?, ` + now + `, FALSE, ` + attempts + `, 0, ` + now + `, ` + expiry + `, '', ?, ?)
 ON DUPLICATE KEY UPDATE attempts = IF(run_at IS NULL, 0, attempts), pauses = IF(run_at IS NULL, 0, pauses),
-  safe_until = IF(run_at IS NULL, VALUES(safe_until), safe_until), run_at = COALESCE(run_at, ` + now + `)`
+  safe_until = IF(run_at IS NULL, VALUES(safe_until), safe_until), header = IF(run_at IS NULL, VALUES(header), header),
+  run_at = COALESCE(run_at, ` + now + `)`
 }
 
 // Add implements store.Inbox. A provider is waiting, so on a pool it does without the three round trips of a transaction.

@@ -13,8 +13,8 @@ import (
 
 // inbox implements store.Inbox. Each method is one statement, which needs no transaction of its own.
 //
-// The statements also work on a table that Citus has distributed by event_id. That rules out SKIP LOCKED, and any
-// function but an immutable one in RETURNING and ON CONFLICT. Text is sent as bytes, which client_encoding cannot change.
+// The statements also work on a table that Citus has distributed by event_id. That rules out SKIP LOCKED. Text is
+// sent as bytes, which client_encoding cannot change.
 type inbox struct {
 	table store.Table
 
@@ -31,13 +31,18 @@ func (s *Store) Inbox() store.Inbox {
 // AddMessageStatement returns the upsert of a message into a quoted table. Its arguments are the event ID, the source,
 // the body's hash, the retention in microseconds, the header and the body.
 //
-// It uses SELECT instead of VALUES for the same reason as a claim: see claimInsert.from.
+// ON CONFLICT DO UPDATE would be shorter, but it locks a pending message too, and workers would wait for the caller's
+// transaction. The INSERT uses SELECT instead of VALUES for the same reason as a claim: see claimInsert.from.
 func AddMessageStatement(table string) string {
-	return `INSERT INTO ` + table + ` AS m (event_id, source, body_hash, run_at, running, attempts, pauses, received_at, safe_until, last_error, header, body)
+	const safeUntil = `statement_timestamp() + $4::bigint * interval '1 microsecond'`
+	return `WITH retried AS (
+  UPDATE ` + table + makeDue + `, safe_until = ` + safeUntil + `, header = $5::bytea
+  WHERE ` + isMessage + ` AND run_at IS NULL RETURNING 1)
+INSERT INTO ` + table + ` (event_id, source, body_hash, run_at, running, attempts, pauses, received_at, safe_until, last_error, header, body)
 SELECT ` + textParam(1) + `, ` + textParam(2) + `, $3::bytea, statement_timestamp(), false, 0, 0, statement_timestamp(),
-  statement_timestamp() + $4::bigint * interval '1 microsecond', '', $5::bytea, $6::bytea
-ON CONFLICT (event_id, source, body_hash) DO UPDATE
-SET run_at = excluded.run_at, attempts = 0, pauses = 0, safe_until = excluded.safe_until WHERE m.run_at IS NULL`
+  ` + safeUntil + `, '', $5::bytea, $6::bytea
+WHERE NOT EXISTS (SELECT 1 FROM retried)
+ON CONFLICT (event_id, source, body_hash) DO NOTHING`
 }
 
 // Add implements store.Inbox.
@@ -85,20 +90,26 @@ func scanDueMessage(rows *sql.Rows) (store.DueMessage, error) {
 }
 
 // Reserve implements store.Inbox.
-func (i inbox) Reserve(ctx context.Context, e store.Executor, id store.MessageID, from, until time.Time) (*store.Payload, error) {
+func (i inbox) Reserve(ctx context.Context, e store.Executor, id store.MessageID, from, until time.Time) (bool, error) {
 	query := `UPDATE ` + i.name + ` SET run_at = $5::text::timestamptz, running = true, attempts = attempts + 1
-WHERE ` + isUnchangedMessage + ` RETURNING ` + encodedBytes("header") + `, ` + encodedBytes("body")
+WHERE ` + isUnchangedMessage
+	changed, err := e.Exec(ctx, query, messageArgs(id, timeOrNull(from), timeOrNull(until))...)
+	if isConflict(err) { // Above READ COMMITTED, this is how the server reports that another worker was first.
+		return false, nil
+	}
+	return changed > 0, i.wrapError("reserve a message", err)
+}
+
+// Read implements store.Inbox.
+func (i inbox) Read(ctx context.Context, e store.Executor, id store.MessageID) (*store.Payload, error) {
+	query := `SELECT ` + encodedBytes("header") + `, ` + plainOrEncoded("body") + ` FROM ` + i.name + ` WHERE ` + isMessage
 	var payload *store.Payload
 	scan := func(rows *sql.Rows) error {
 		payload = &store.Payload{}
-		return rows.Scan((*base64Bytes)(&payload.Header), (*base64Bytes)(&payload.Body))
+		return rows.Scan((*base64Bytes)(&payload.Header), &payload.Body, (*base64Bytes)(&payload.Body))
 	}
-	err := e.Query(ctx, scan, query, messageArgs(id, timeOrNull(from), timeOrNull(until))...)
-	if isConflict(err) { // Above READ COMMITTED, this is how the server reports that another worker was first.
-		return nil, nil
-	}
-	if err != nil {
-		return nil, i.wrapError("reserve a message", err)
+	if err := e.Query(ctx, scan, query, messageArgs(id)...); err != nil {
+		return nil, i.wrapError("read a message", err)
 	}
 	return payload, nil
 }
@@ -130,7 +141,7 @@ AND (body_hash = $3::bytea AND received_at = $4::text::timestamptz OR run_at IS 
 
 // Delete implements store.Inbox.
 func (i inbox) Delete(ctx context.Context, e store.Executor, id store.MessageID) error {
-	_, err := e.Exec(ctx, `DELETE FROM `+i.name+` WHERE `+isEvent+` AND body_hash = $3::bytea`, messageArgs(id)...)
+	_, err := e.Exec(ctx, `DELETE FROM `+i.name+` WHERE `+isMessage, messageArgs(id)...)
 	return i.wrapError("delete the message", err)
 }
 
@@ -226,10 +237,11 @@ func scanBacklog(rows *sql.Rows) (store.SourceBacklog, error) {
 
 // These conditions take the arguments of messageArgs.
 var (
-	isEvent = `event_id = ` + textParam(1) + ` AND source = ` + textParam(2)
+	isEvent   = `event_id = ` + textParam(1) + ` AND source = ` + textParam(2)
+	isMessage = isEvent + ` AND body_hash = $3::bytea`
 
 	// isUnchangedMessage also takes the expected run_at. With "=", the planner could prefer the index on that column.
-	isUnchangedMessage = isEvent + ` AND body_hash = $3::bytea AND run_at IS NOT DISTINCT FROM $4::text::timestamptz`
+	isUnchangedMessage = isMessage + ` AND run_at IS NOT DISTINCT FROM $4::text::timestamptz`
 )
 
 // messageArgs returns the event ID, the source and the body's hash, followed by more.

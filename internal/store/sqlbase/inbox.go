@@ -31,8 +31,16 @@ type Inbox struct {
 	Now       string
 	EndOfTick string
 
+	// RunAtEquals is the condition that run_at equals its argument.
+	RunAtEquals string
+
 	// DueHint follows the table's name, and selects the index on source and run_at.
 	DueHint string
+
+	// SkipLocked follows a SELECT to omit the rows that other transactions have locked, and AllowSkipLocked precedes its
+	// statement.
+	SkipLocked      string
+	AllowSkipLocked string
 
 	// DeleteByKey begins a DELETE that uses the primary key, up to its WHERE clause.
 	DeleteByKey string
@@ -56,13 +64,16 @@ func AddMessageArgs(message store.NewMessage) []any {
 	return messageArgs(message.MessageID, message.Retention.Microseconds(), notNull(message.Header), notNull(message.Body))
 }
 
+// maxPollRetries covers Galera, which aborts a locking read in favour of a write from another node.
+const maxPollRetries = 5
+
 // Due implements store.Inbox.
 func (i Inbox) Due(ctx context.Context, e store.Executor, sources []string, limit int) ([]store.DueMessage, error) {
 	part := `SELECT event_id, source, body_hash, running, attempts, pauses,
   CAST(run_at AS CHAR), CAST(received_at AS CHAR), CAST(safe_until AS CHAR), CAST(` + i.Now + ` AS CHAR)
 FROM (SELECT event_id, source, body_hash, running, attempts, pauses, run_at, received_at, safe_until FROM ` + i.Name + i.DueHint + `
-  WHERE source = ? AND run_at <= ` + i.EndOfTick + ` ORDER BY run_at LIMIT ` + strconv.Itoa(limit) + `) AS due`
-	query := part + strings.Repeat("\nUNION ALL "+part, len(sources)-1)
+  WHERE source = ? AND run_at <= ` + i.EndOfTick + ` ORDER BY run_at LIMIT ` + strconv.Itoa(limit) + i.SkipLocked + `) AS due`
+	query := i.AllowSkipLocked + part + strings.Repeat("\nUNION ALL "+part, len(sources)-1)
 	args := make([]any, len(sources))
 	for n, source := range sources {
 		args[n] = source
@@ -84,24 +95,29 @@ FROM (SELECT event_id, source, body_hash, running, attempts, pauses, run_at, rec
 		due = append(due, m)
 		return err
 	}
-	if err := i.read(ctx, e, scan, query, args...); err != nil {
+	err := i.read(ctx, e, scan, query, args...)
+	for retries := 0; i.IsConflict(err) && retries < maxPollRetries; retries++ {
+		due = nil
+		err = i.read(ctx, e, scan, query, args...)
+	}
+	if err != nil {
 		return nil, i.WrapError("find due messages", err)
 	}
 	return due, nil
 }
 
-// Reserve implements store.Inbox. It commits before it reads the payload, so that a payload that cannot be read uses up
-// its attempts.
-func (i Inbox) Reserve(ctx context.Context, e store.Executor, id store.MessageID, from, until time.Time) (*store.Payload, error) {
-	update := "UPDATE " + i.Name + ForcePrimaryKey + " SET run_at = ?, running = TRUE, attempts = attempts + 1" + whereUnchangedMessage
+// Reserve implements store.Inbox.
+func (i Inbox) Reserve(ctx context.Context, e store.Executor, id store.MessageID, from, until time.Time) (bool, error) {
+	update := "UPDATE " + i.Name + ForcePrimaryKey + " SET run_at = ?, running = TRUE, attempts = attempts + 1" + i.whereUnchanged()
 	changed, err := i.Write(ctx, e, update, append([]any{timeOrNull(until)}, messageArgs(id, timeOrNull(from))...)...)
 	if i.IsConflict(err) { // A worker on another node was first.
-		return nil, nil
+		return false, nil
 	}
-	if err != nil || changed == 0 {
-		return nil, i.WrapError("reserve a message", err)
-	}
+	return changed > 0, i.WrapError("reserve a message", err)
+}
 
+// Read implements store.Inbox.
+func (i Inbox) Read(ctx context.Context, e store.Executor, id store.MessageID) (*store.Payload, error) {
 	var payload *store.Payload
 	scan := func(rows *sql.Rows) error {
 		payload = &store.Payload{}
@@ -116,7 +132,7 @@ func (i Inbox) Reserve(ctx context.Context, e store.Executor, id store.MessageID
 // Reschedule implements store.Inbox.
 func (i Inbox) Reschedule(ctx context.Context, e store.Executor, id store.MessageID, from time.Time, next store.Schedule, lastError string) (bool, error) {
 	query := "UPDATE " + i.Name + ForcePrimaryKey +
-		" SET run_at = ?, running = FALSE, attempts = ?, pauses = ?, safe_until = ?, last_error = ?" + whereUnchangedMessage
+		" SET run_at = ?, running = FALSE, attempts = ?, pauses = ?, safe_until = ?, last_error = ?" + i.whereUnchanged()
 	values := []any{timeOrNull(next.RunAt), next.Attempts, next.Pauses, timeOrNull(next.SafeUntil), lastError}
 	changed, err := i.Write(ctx, e, query, append(values, messageArgs(id, timeOrNull(from))...)...)
 	return changed > 0, i.WrapError("record a failed attempt", err)
@@ -257,11 +273,11 @@ func (i Inbox) WrapError(operation string, err error) error {
 	return fmt.Errorf("inbox: %s: %w", operation, i.Recognize(err))
 }
 
-// These clauses take the arguments of messageArgs. The second also takes the expected run_at.
-const (
-	whereMessage          = " WHERE event_id = ? AND source = ? AND body_hash = ?"
-	whereUnchangedMessage = whereMessage + " AND run_at = ?"
-)
+// whereMessage takes the arguments of messageArgs.
+const whereMessage = " WHERE event_id = ? AND source = ? AND body_hash = ?"
+
+// whereUnchanged returns whereMessage with one more argument, the expected run_at.
+func (i Inbox) whereUnchanged() string { return whereMessage + " AND " + i.RunAtEquals }
 
 // messageArgs returns the event ID, the source and the body's hash, followed by more.
 func messageArgs(id store.MessageID, more ...any) []any {

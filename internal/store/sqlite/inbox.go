@@ -28,6 +28,7 @@ func (s *Store) Inbox() store.Inbox {
 		RunInTx:         s.runUninterrupted,
 		Now:             startOfMillisecond,
 		EndOfTick:       endOfMillisecond,
+		RunAtEquals:     "julianday(run_at) = julianday(?)", // An operator may have written it in another format.
 		DeleteByKey:     "DELETE FROM " + name,
 		Recognize:       recognize,
 		IsMissingObject: isMissingObject,
@@ -42,7 +43,7 @@ func AddMessageStatement(table string) string {
 VALUES (?, ?, ?, ` + startOfMillisecond + `, FALSE, 0, 0, ` + startOfMillisecond + `,
   strftime('%Y-%m-%d %H:%M:%f000', 'now', (? / 1e6) || ' seconds'), '', COALESCE(?, X''), COALESCE(?, X''))
 ON CONFLICT (event_id, source, body_hash) DO UPDATE
-SET run_at = excluded.run_at, attempts = 0, pauses = 0, safe_until = excluded.safe_until WHERE run_at IS NULL`
+SET run_at = excluded.run_at, attempts = 0, pauses = 0, safe_until = excluded.safe_until, header = excluded.header WHERE run_at IS NULL`
 }
 
 // Add implements store.Inbox.

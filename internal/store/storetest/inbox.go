@@ -82,6 +82,13 @@ func (f inboxFixture) due(limit int, sources ...string) []store.DueMessage {
 	return due
 }
 
+func (f inboxFixture) read(id store.MessageID) *store.Payload {
+	f.Helper()
+	payload, err := f.inbox.Read(f.ctx, f.e, id)
+	f.noError("Read", err)
+	return payload
+}
+
 func (f inboxFixture) mustBeDue(id store.MessageID) store.DueMessage {
 	f.Helper()
 	due := f.due(100, id.Source)
@@ -131,8 +138,7 @@ func testInboxAdd(f inboxFixture) {
 			f.Errorf("ReadAt is %v, which is not the current time in UTC", due.ReadAt)
 		}
 
-		payload, err := f.inbox.Reserve(f.ctx, f.e, due.MessageID, due.RunAt, due.ReadAt.Add(day))
-		f.noError("Reserve", err)
+		payload := f.read(due.MessageID)
 		wantEqual(f.fixture, "the header", string(payload.Header), string(message.Header))
 		wantEqual(f.fixture, "the body", string(payload.Body), string(message.Body))
 	}
@@ -144,7 +150,9 @@ func testInboxAddAgain(f inboxFixture) {
 	failed := store.Schedule{RunAt: first.RunAt.Add(-time.Hour), Attempts: 2, Pauses: 1}
 	f.reschedule(first, failed)
 
+	message.Header = []byte("new")
 	pending := f.add(message)
+	wantEqual(f.fixture, "the header of a pending message", string(f.read(message.MessageID).Header), "")
 	wantEqual(f.fixture, "the schedule of a pending message", pending.Schedule, failed)
 
 	f.reschedule(pending, store.Schedule{Attempts: 3, Pauses: 1})
@@ -152,6 +160,7 @@ func testInboxAddAgain(f inboxFixture) {
 	revived := f.add(message)
 	wantEqual(f.fixture, "the attempts and pauses of a dead letter", revived.Attempts+revived.Pauses, 0)
 	f.wantTime("SafeUntil", revived.SafeUntil, revived.RunAt.Add(defaultRetention))
+	wantEqual(f.fixture, "the header of a dead letter", string(f.read(message.MessageID).Header), "new")
 	f.wantTime("ReceivedAt", revived.ReceivedAt, first.ReceivedAt)
 
 	f.add(newMessage("source", "event", "another body"))
@@ -168,6 +177,19 @@ func testInboxAddJoined(f inboxFixture) {
 		f.noError("end the transaction", end(tx))
 	}
 	f.wantDue(f.due(10, "committed", "rolled back"), "committed")
+	if !f.store.HasRowLocks() {
+		return
+	}
+
+	// An open transaction that has added a pending message again does not hold a worker up.
+	f.add(newMessage("committed", "later", "body"))
+	tx := f.beginTx(f.pool, sql.LevelDefault)
+	f.noError("AddJoined", f.inbox.AddJoined(f.ctx, executor(tx), newMessage("committed", "committed", "body")))
+	due := f.due(1, "committed")
+	wantEqual(f.fixture, "the number of due messages", len(due), 1)
+	won, err := f.inbox.Reserve(f.ctx, f.e, due[0].MessageID, due[0].RunAt, due[0].ReadAt.Add(day))
+	f.noError("Reserve", err)
+	wantEqual(f.fixture, "whether Reserve won", won, true)
 }
 
 func testInboxDue(f inboxFixture) {
@@ -213,11 +235,11 @@ func testInboxReserve(f inboxFixture) {
 	var workers sync.WaitGroup
 	for range 4 {
 		workers.Go(func() {
-			payload, err := f.inbox.Reserve(f.ctx, f.e, due.MessageID, due.RunAt, until)
+			won, err := f.inbox.Reserve(f.ctx, f.e, due.MessageID, due.RunAt, until)
 			if err != nil {
 				f.Errorf("Reserve: %v", err)
 			}
-			if payload != nil {
+			if won {
 				winners.Add(1)
 			}
 		})
@@ -248,6 +270,7 @@ func testInboxCompleteAndDelete(f inboxFixture) {
 
 	f.noError("Delete", f.inbox.Delete(f.ctx, f.e, duplicate.MessageID))
 	f.noError("Delete again", f.inbox.Delete(f.ctx, f.e, duplicate.MessageID))
+	wantEqual(f.fixture, "the payload of a deleted message", f.read(duplicate.MessageID), nil)
 	complete := func(receivedAt time.Time, end func(*sql.Tx) error) {
 		tx := f.beginTx(f.pool, sql.LevelReadCommitted)
 		f.noError("Complete", f.inbox.Complete(f.ctx, executor(tx), processed.MessageID, receivedAt))
