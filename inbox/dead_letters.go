@@ -11,7 +11,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Filter selects dead letters. An empty Source or ID matches any, so the zero Filter selects all of them.
+// Filter selects dead letters. An empty Source or ID matches any, so the zero Filter selects all of them. Both are
+// compared exactly with those of a [DeadLetter]. For a webhook, ID is therefore Event.ID, and not Event.ProviderID.
 type Filter struct {
 	Source string
 	ID     string

@@ -116,6 +116,10 @@ func New(db *gorm.DB, config Config) (*Inbox, error) {
 	if err := in.checkRetention("Retention", plugin.Retention); err != nil {
 		return nil, err
 	}
+	if in.longestBackoff > 0 && in.longestBackoff < minDuration {
+		db.Logger.Warn(db.Statement.Context, "inbox: Config.Backoff returns at most %v, so a message uses up its attempts immediately; "+
+			"multiply a number by a unit, such as time.Second", in.longestBackoff)
+	}
 	return in, nil
 }
 

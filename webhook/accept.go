@@ -22,7 +22,8 @@ import (
 // with 200 once store has returned nil. store must save the event durably, for example in a job queue, whose worker then
 // calls [Process]. Package inbox does both.
 //
-// Accept claims no key, so store also receives duplicates. It rejects an event whose ID is not a valid key.
+// Accept claims no key, so store also receives duplicates, and each gets the response header Idempotent-Queued: true. It
+// rejects an event whose ID is not a valid key.
 //
 // The event has no secrets with common names, such as Authorization, X-Gitlab-Token or a signature. Such headers are
 // removed, and such query parameters and path wildcards lose their values. docs/inbox.md lists the names, and
@@ -49,8 +50,10 @@ func Accept(db *gorm.DB, sender Sender, store func(ctx context.Context, event Ev
 //
 //	_, err := webhook.Process(db, webhook.Stripe(secret), webhook.Event{Body: body}, handle)
 //
-// If event.ID is empty, Sender.ID reads it from the event's headers or body. event.Source must be empty or equal to
-// Sender.Source. opts are passed to Do, whose result and errors Process returns.
+// If event.ID is empty, Sender.ID reads it from the event's headers or body. It must be the endpoint's ID, which is not
+// always the provider's: GitHub's needs the hook ID too. event.Source must be empty or equal to Sender.Source.
+//
+// opts are passed to Do, whose result and errors Process returns.
 func Process(db *gorm.DB, sender Sender, event Event, handle func(tx *gorm.DB) error, opts ...idempotency.Option) (*idempotency.Result, error) {
 	config, err := idempotency.ConfigOf(db)
 	if err != nil {
@@ -104,6 +107,9 @@ func (a *acceptor) serveEvent(w http.ResponseWriter, r *http.Request, event Even
 	}
 	began := time.Now()
 	err := a.save(r, event)
+	if err == nil {
+		w.Header().Set("Idempotent-Queued", "true")
+	}
 	if err == nil || isSkip(err) {
 		a.respond(w, http.StatusOK, nil, nil)
 		return

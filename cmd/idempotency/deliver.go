@@ -380,6 +380,8 @@ func classify(resp *http.Response) responseKind {
 	switch {
 	case resp.Header.Get("Idempotent-Replayed") == "true":
 		return kindReplay
+	case resp.StatusCode/100 == 2 && resp.Header.Get("Idempotent-Queued") == "true":
+		return kindQueued
 	case resp.StatusCode/100 == 2:
 		return kindFirst
 	case busy && resp.Header.Get("Retry-After") != "":
@@ -594,13 +596,14 @@ type responseKind string
 const (
 	kindFirst    responseKind = "first"
 	kindReplay   responseKind = "replay"
+	kindQueued   responseKind = "queued"
 	kindInFlight responseKind = "in flight"
 	kindError    responseKind = "refused" // This is any other response, including a redirect.
 	kindNone     responseKind = "none"
 )
 
 // kindOrder is the order in which responses are reported. A replay can arrive before the response that it repeats.
-var kindOrder = []responseKind{kindFirst, kindReplay, kindInFlight, kindError, kindNone}
+var kindOrder = []responseKind{kindFirst, kindReplay, kindQueued, kindInFlight, kindError, kindNone}
 
 // response is an endpoint's response to one delivery. For kindNone, Status is 0 and Body is the error message.
 type response struct {
@@ -716,7 +719,8 @@ func judgeResponses(responses responseGroups, distinctStored int) (string, error
 	replays := responses.count(kindReplay)
 	failed := responses.count(kindError)
 	lost := responses.count(kindNone)
-	total := first + replays + responses.count(kindInFlight) + failed + lost
+	queued := responses.count(kindQueued)
+	total := first + replays + queued + responses.count(kindInFlight) + failed + lost
 	deliveries := countOf(total, "delivery", "deliveries")
 	switch {
 	case first > 1:
@@ -728,6 +732,9 @@ func judgeResponses(responses responseGroups, distinctStored int) (string, error
 		return "", fmt.Errorf("%d of %s failed: check the response body and the endpoint's log", failed+lost, deliveries)
 	case lost > 0:
 		return "", fmt.Errorf("%d of %s got no response: check the URL and that the endpoint is running", lost, deliveries)
+	case queued > 0:
+		return "The endpoint queued the event, so its responses do not show whether it was processed once. " +
+			`Check its writes, or run "idempotency show" once a worker has run.`, nil
 	case distinctStored == 0:
 		return "", errors.New("an earlier delivery of the event is still in flight: check whether its handler is stuck")
 	case first == 0:

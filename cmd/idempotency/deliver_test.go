@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -102,6 +103,17 @@ func TestDeliverToEachSender(t *testing.T) {
 
 // The exit status distinguishes an endpoint that reprocesses events from one that rejects them. The secret is never
 // printed, even if the endpoint echoes it.
+func TestDeliverAcceptsAnEndpointThatQueuesEvents(t *testing.T) {
+	t.Parallel()
+	queue := func(context.Context, webhook.Event) error { return nil }
+	server := httptest.NewServer(webhook.Accept(gormtest.Open(t), webhook.Stripe(secret), queue))
+	defer server.Close()
+	out := deliverTo(t, 0, server.URL, "--sender", "stripe", "--secret", secret)
+	if !strings.Contains(out, "queued the event") || strings.Contains(out, "PASSED") {
+		t.Errorf("got this output, want it to report a queued event and no verdict:\n%s", out)
+	}
+}
+
 func TestDeliverDetectsFaultyEndpoints(t *testing.T) {
 	t.Setenv(secretEnv, secret)
 	for name, c := range map[string]struct {

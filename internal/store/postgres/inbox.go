@@ -5,16 +5,14 @@ import (
 	"database/sql"
 	"fmt"
 	"strconv"
-	"strings"
 	"time"
 
+	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// inbox implements store.Inbox. Each method is one statement, which needs no transaction of its own.
-//
-// The statements also work on a table that Citus has distributed by event_id. That rules out SKIP LOCKED. Text is
-// sent as bytes, which client_encoding cannot change.
+// inbox implements store.Inbox. Each statement is atomic by itself, so none needs a transaction of its own. They also work
+// on a table that Citus has distributed by event_id, which rules out SKIP LOCKED.
 type inbox struct {
 	table store.Table
 
@@ -28,48 +26,65 @@ func (s *Store) Inbox() store.Inbox {
 	return inbox{table: table, name: table.Quoted()}
 }
 
-// AddMessageStatement returns the upsert of a message into a quoted table. Its arguments are the event ID, the source,
-// the body's hash, the retention in microseconds, the header and the body.
-//
-// ON CONFLICT DO UPDATE would be shorter, but it locks a pending message too, and workers would wait for the caller's
-// transaction. The INSERT uses SELECT instead of VALUES for the same reason as a claim: see claimInsert.from.
-func AddMessageStatement(table string) string {
-	const safeUntil = `statement_timestamp() + $4::bigint * interval '1 microsecond'`
-	return `WITH retried AS (
-  UPDATE ` + table + makeDue + `, safe_until = ` + safeUntil + `, header = $5::bytea
-  WHERE ` + isMessage + ` AND run_at IS NULL RETURNING 1)
-INSERT INTO ` + table + ` (event_id, source, body_hash, run_at, running, attempts, pauses, received_at, safe_until, last_error, header, body)
-SELECT ` + textParam(1) + `, ` + textParam(2) + `, $3::bytea, statement_timestamp(), false, 0, 0, statement_timestamp(),
-  ` + safeUntil + `, '', $5::bytea, $6::bytea
-WHERE NOT EXISTS (SELECT 1 FROM retried)
-ON CONFLICT (event_id, source, body_hash) DO NOTHING`
+// AddMessageStatement returns the upsert of a message into a quoted table. Its arguments are the event ID, the source, the
+// body's hash, the retention in microseconds, the header and the body.
+func AddMessageStatement(table string, message store.NewMessage) (query string, args []any) {
+	return insertMessage(table, message, `UPDATE
+SET run_at = excluded.run_at, attempts = 0, pauses = 0, safe_until = excluded.safe_until, header = excluded.header WHERE m.run_at IS NULL`)
+}
+
+// AddJoinedMessageStatement is AddMessageStatement for an existing transaction. It leaves any row unchanged, because DO UPDATE
+// locks a pending message too, and workers would wait for the end of that transaction.
+func AddJoinedMessageStatement(table string, message store.NewMessage) (query string, args []any) {
+	return insertMessage(table, message, "NOTHING")
+}
+
+// insertMessage uses SELECT instead of VALUES for the same reason as a claim: see claimInsert.from.
+func insertMessage(table string, message store.NewMessage, onConflict string) (query string, args []any) {
+	var p params
+	query = `INSERT INTO ` + table + ` AS m (event_id, source, body_hash, run_at, running, attempts, pauses, received_at, safe_until, last_error, header, body)
+SELECT ` + p.text(message.EventID) + `, ` + p.text(message.Source) + `, ` + p.bytes(message.BodyHash[:]) + `,
+  statement_timestamp(), false, 0, 0, statement_timestamp(), ` + p.fromNow(message.Retention) + `,
+  '', ` + p.bytes(message.Header) + `, ` + p.bytes(message.Body) + `
+ON CONFLICT (event_id, source, body_hash) DO ` + onConflict
+	return query, p.args
 }
 
 // Add implements store.Inbox.
 func (i inbox) Add(ctx context.Context, e store.Executor, message store.NewMessage) error {
-	return i.AddJoined(ctx, e, message)
+	query, args := AddMessageStatement(i.name, message)
+	_, err := e.Exec(ctx, query, args...)
+	return i.wrapError("add the message", err)
 }
 
-// AddJoined implements store.Inbox.
+// AddJoined implements store.Inbox. Only a duplicate takes more than one statement.
 func (i inbox) AddJoined(ctx context.Context, e store.Executor, message store.NewMessage) error {
-	args := messageArgs(message.MessageID, message.Retention.Microseconds(), notNull(message.Header), notNull(message.Body))
-	_, err := e.Exec(ctx, AddMessageStatement(i.name), args...)
+	insert, args := AddJoinedMessageStatement(i.name, message)
+	changed, err := e.Exec(ctx, insert, args...)
+	if err == nil && changed == 0 {
+		var p params
+		retry := `UPDATE ` + i.name + makeDue + `, safe_until = ` + p.fromNow(message.Retention) + `, header = ` + p.bytes(message.Header) + `
+WHERE ` + p.isMessage(message.MessageID) + ` AND run_at IS NULL`
+		changed, err = e.Exec(ctx, retry, p.args...)
+	}
+	if err == nil && changed == 0 { // The row is pending, unless it was a dead letter that has just been discarded.
+		_, err = e.Exec(ctx, insert, args...)
+	}
 	return i.wrapError("add the message", err)
 }
 
 // Due implements store.Inbox.
 func (i inbox) Due(ctx context.Context, e store.Executor, sources []string, limit int) ([]store.DueMessage, error) {
+	var p params
 	parts := make([]string, len(sources))
-	args := make([]any, len(sources))
 	for n, source := range sources {
 		parts[n] = `SELECT event_id, source, body_hash, run_at, running, attempts, pauses, received_at, safe_until FROM ` + i.name + `
-WHERE source = ` + textParam(n+1) + ` AND run_at <= statement_timestamp() ORDER BY run_at LIMIT ` + strconv.Itoa(limit)
-		args[n] = []byte(source)
+WHERE source = ` + p.text(source) + ` AND run_at <= statement_timestamp() ORDER BY run_at LIMIT ` + strconv.Itoa(limit)
 	}
 	query := `SELECT ` + encodedText("event_id") + `, ` + encodedText("source") + `, ` + encodedBytes("body_hash") + `, running, attempts, pauses,
 ` + encodedTime("run_at") + `, ` + encodedTime("received_at") + `, ` + encodedTime("safe_until") + `, ` + encodedTime("statement_timestamp()") + `
 FROM (` + unionAll(parts) + `) AS due`
-	due, err := collectRows(ctx, e.Conn, scanDueMessage, query, args...)
+	due, err := collectRows(ctx, e.Conn, scanDueMessage, query, p.args...)
 	return due, i.wrapError("find due messages", err)
 }
 
@@ -91,9 +106,10 @@ func scanDueMessage(rows *sql.Rows) (store.DueMessage, error) {
 
 // Reserve implements store.Inbox.
 func (i inbox) Reserve(ctx context.Context, e store.Executor, id store.MessageID, from, until time.Time) (bool, error) {
-	query := `UPDATE ` + i.name + ` SET run_at = $5::text::timestamptz, running = true, attempts = attempts + 1
-WHERE ` + isUnchangedMessage
-	changed, err := e.Exec(ctx, query, messageArgs(id, timeOrNull(from), timeOrNull(until))...)
+	var p params
+	query := `UPDATE ` + i.name + ` SET run_at = ` + p.time(until) + `, running = true, attempts = attempts + 1
+WHERE ` + p.isUnchangedMessage(id, from)
+	changed, err := e.Exec(ctx, query, p.args...)
 	if isConflict(err) { // Above READ COMMITTED, this is how the server reports that another worker was first.
 		return false, nil
 	}
@@ -102,13 +118,14 @@ WHERE ` + isUnchangedMessage
 
 // Read implements store.Inbox.
 func (i inbox) Read(ctx context.Context, e store.Executor, id store.MessageID) (*store.Payload, error) {
-	query := `SELECT ` + encodedBytes("header") + `, ` + plainOrEncoded("body") + ` FROM ` + i.name + ` WHERE ` + isMessage
+	var p params
+	query := `SELECT ` + encodedBytes("header") + `, ` + plainOrEncoded("body") + ` FROM ` + i.name + ` WHERE ` + p.isMessage(id)
 	var payload *store.Payload
 	scan := func(rows *sql.Rows) error {
 		payload = &store.Payload{}
 		return rows.Scan((*base64Bytes)(&payload.Header), &payload.Body, (*base64Bytes)(&payload.Body))
 	}
-	if err := e.Query(ctx, scan, query, messageArgs(id)...); err != nil {
+	if err := e.Query(ctx, scan, query, p.args...); err != nil {
 		return nil, i.wrapError("read a message", err)
 	}
 	return payload, nil
@@ -116,19 +133,20 @@ func (i inbox) Read(ctx context.Context, e store.Executor, id store.MessageID) (
 
 // Reschedule implements store.Inbox.
 func (i inbox) Reschedule(ctx context.Context, e store.Executor, id store.MessageID, from time.Time, next store.Schedule, lastError string) (bool, error) {
-	query := `UPDATE ` + i.name + ` SET run_at = $5::text::timestamptz, running = false, attempts = $6::int, pauses = $7::int,
-  safe_until = $8::text::timestamptz, last_error = ` + textParam(9) + `
-WHERE ` + isUnchangedMessage
-	args := messageArgs(id, timeOrNull(from), timeOrNull(next.RunAt), next.Attempts, next.Pauses, timeOrNull(next.SafeUntil), []byte(lastError))
-	changed, err := e.Exec(ctx, query, args...)
+	var p params
+	query := `UPDATE ` + i.name + ` SET run_at = ` + p.time(next.RunAt) + `, running = false, attempts = ` + p.add(next.Attempts, "int") + `,
+  pauses = ` + p.add(next.Pauses, "int") + `, safe_until = ` + p.time(next.SafeUntil) + `, last_error = ` + p.text(lastError) + `
+WHERE ` + p.isUnchangedMessage(id, from)
+	changed, err := e.Exec(ctx, query, p.args...)
 	return changed > 0, i.wrapError("record a failed attempt", err)
 }
 
 // Complete implements store.Inbox.
 func (i inbox) Complete(ctx context.Context, e store.Executor, id store.MessageID, receivedAt time.Time) error {
-	query := `DELETE FROM ` + i.name + ` WHERE ` + isEvent + `
-AND (body_hash = $3::bytea AND received_at = $4::text::timestamptz OR run_at IS NULL)`
-	_, err := e.Exec(ctx, query, messageArgs(id, timeOrNull(receivedAt))...)
+	var p params
+	query := `DELETE FROM ` + i.name + ` WHERE ` + p.isEvent(id.Key) + `
+AND (body_hash = ` + p.bytes(id.BodyHash[:]) + ` AND received_at = ` + p.time(receivedAt) + ` OR run_at IS NULL)`
+	_, err := e.Exec(ctx, query, p.args...)
 	switch {
 	case Dialect{}.IsTxAborted(err):
 		return fmt.Errorf("inbox: delete the message: %w: %w", store.ErrIgnoredFailure, err)
@@ -141,7 +159,9 @@ AND (body_hash = $3::bytea AND received_at = $4::text::timestamptz OR run_at IS 
 
 // Delete implements store.Inbox.
 func (i inbox) Delete(ctx context.Context, e store.Executor, id store.MessageID) error {
-	_, err := e.Exec(ctx, `DELETE FROM `+i.name+` WHERE `+isMessage, messageArgs(id)...)
+	var p params
+	query := `DELETE FROM ` + i.name + ` WHERE ` + p.isMessage(id)
+	_, err := e.Exec(ctx, query, p.args...)
 	return i.wrapError("delete the message", err)
 }
 
@@ -235,62 +255,74 @@ func scanBacklog(rows *sql.Rows) (store.SourceBacklog, error) {
 	return backlog, err
 }
 
-// These conditions take the arguments of messageArgs.
-var (
-	isEvent   = `event_id = ` + textParam(1) + ` AND source = ` + textParam(2)
-	isMessage = isEvent + ` AND body_hash = $3::bytea`
-
-	// isUnchangedMessage also takes the expected run_at. With "=", the planner could prefer the index on that column.
-	isUnchangedMessage = isMessage + ` AND run_at IS NOT DISTINCT FROM $4::text::timestamptz`
-)
-
-// messageArgs returns the event ID, the source and the body's hash, followed by more.
-func messageArgs(id store.MessageID, more ...any) []any {
-	return append([]any{[]byte(id.EventID), []byte(id.Source), id.BodyHash[:]}, more...)
-}
-
 // isSelected returns the condition for the dead letters of a selection, and its arguments.
-func isSelected(selection store.Selection) (string, []any) {
-	conditions := []string{"run_at IS NULL"}
-	var args []any
+func isSelected(selection store.Selection) (condition string, args []any) {
+	var p params
+	condition = "run_at IS NULL"
 	if selection.Source != "" {
-		args = append(args, []byte(selection.Source))
-		conditions = append(conditions, "source = "+textParam(len(args)))
+		condition += " AND source = " + p.text(selection.Source)
 	}
 	if selection.EventID != "" {
-		args = append(args, []byte(selection.EventID))
-		conditions = append(conditions, "event_id = "+textParam(len(args)))
+		condition += " AND event_id = " + p.text(selection.EventID)
 	}
 	if !selection.After.IsZero() {
-		args = append(args, timeOrNull(selection.After))
-		conditions = append(conditions, fmt.Sprintf("received_at > $%d::text::timestamptz", len(args)))
+		condition += " AND received_at > " + p.time(selection.After)
 	}
 	if !selection.Until.IsZero() {
-		args = append(args, timeOrNull(selection.Until))
-		conditions = append(conditions, fmt.Sprintf("received_at <= $%d::text::timestamptz", len(args)))
+		condition += " AND received_at <= " + p.time(selection.Until)
 	}
-	return strings.Join(conditions, " AND "), args
+	return condition, p.args
 }
 
-// textParam returns the expression for a parameter that is the UTF-8 bytes of a text.
-func textParam(position int) string {
-	return "convert_from($" + strconv.Itoa(position) + "::bytea, 'UTF8')"
+// params collects the arguments of a statement. Each method adds some, and returns the SQL that refers to them.
+type params struct{ args []any }
+
+func (p *params) add(arg any, cast string) string {
+	p.args = append(p.args, arg)
+	return "$" + strconv.Itoa(len(p.args)) + "::" + cast
 }
 
-// timeOrNull returns a time as a text argument, or NULL for the zero time.
-func timeOrNull(t time.Time) any {
-	if t.IsZero() {
-		return nil
+// text escapes non-ASCII text, as [Statements.For] does. convert_from would be simpler, but it is not immutable, so Citus
+// would lock every shard.
+func (p *params) text(text string) string {
+	if isASCII(text) {
+		return p.add(text, "text")
 	}
-	return t.UTC().Format("2006-01-02T15:04:05.000000Z")
+	return "(" + p.add(canonjson.ASCII(text), "text::jsonb") + " #>> '{}')"
 }
 
-// notNull keeps a driver from sending nil as NULL.
-func notNull(data []byte) []byte {
+// bytes sends nil as an empty value.
+func (p *params) bytes(data []byte) string {
 	if data == nil {
-		return []byte{}
+		data = []byte{}
 	}
-	return data
+	return p.add(data, "bytea")
+}
+
+// time sends the zero time as NULL.
+func (p *params) time(t time.Time) string {
+	var text any
+	if !t.IsZero() {
+		text = t.UTC().Format("2006-01-02T15:04:05.000000Z")
+	}
+	return p.add(text, "text::timestamptz")
+}
+
+func (p *params) fromNow(duration time.Duration) string {
+	return "statement_timestamp() + " + p.add(duration.Microseconds(), "bigint") + " * interval '1 microsecond'"
+}
+
+func (p *params) isEvent(key store.Key) string {
+	return "event_id = " + p.text(key.EventID) + " AND source = " + p.text(key.Source)
+}
+
+func (p *params) isMessage(id store.MessageID) string {
+	return p.isEvent(id.Key) + " AND body_hash = " + p.bytes(id.BodyHash[:])
+}
+
+// isUnchangedMessage does not use "=", with which the planner could prefer the index on run_at to the primary key.
+func (p *params) isUnchangedMessage(id store.MessageID, runAt time.Time) string {
+	return p.isMessage(id) + " AND run_at IS NOT DISTINCT FROM " + p.time(runAt)
 }
 
 func (i inbox) wrapError(operation string, err error) error {

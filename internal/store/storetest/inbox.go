@@ -177,6 +177,17 @@ func testInboxAddJoined(f inboxFixture) {
 		f.noError("end the transaction", end(tx))
 	}
 	f.wantDue(f.due(10, "committed", "rolled back"), "committed")
+
+	dead := newMessage("dead", "dead", "body")
+	f.addDeadLetter(dead, -day)
+	dead.Header = []byte("new")
+	redelivery := f.beginTx(f.pool, sql.LevelDefault)
+	f.noError("AddJoined", f.inbox.AddJoined(f.ctx, executor(redelivery), dead))
+	f.noError("commit", redelivery.Commit())
+	revived := f.mustBeDue(dead.MessageID)
+	wantEqual(f.fixture, "the attempts and pauses of a dead letter", revived.Attempts+revived.Pauses, 0)
+	f.wantTime("SafeUntil", revived.SafeUntil, revived.RunAt.Add(defaultRetention))
+	wantEqual(f.fixture, "the header of a dead letter", string(f.read(dead.MessageID).Header), "new")
 	if !f.store.HasRowLocks() {
 		return
 	}
