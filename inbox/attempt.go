@@ -139,7 +139,8 @@ func (a *attempt) reserve() (bool, error) {
 
 // readMessage reports false if the row is gone.
 func (a *attempt) readMessage() (bool, error) {
-	ctx, cancel := context.WithTimeout(a.ctx, statementTimeout)
+	spareTime := a.in.config.Timeout / 4 // The reservation is at least this much longer than the handler's deadline.
+	ctx, cancel := context.WithTimeout(a.ctx, max(statementTimeout, spareTime))
 	defer cancel()
 	payload, err := a.in.messages.Read(ctx, a.in.executor(), a.due.MessageID)
 	if err != nil || payload == nil {

@@ -34,9 +34,10 @@ SET run_at = excluded.run_at, attempts = 0, pauses = 0, safe_until = excluded.sa
 }
 
 // AddJoinedMessageStatement is AddMessageStatement for an existing transaction. It leaves any row unchanged, because DO UPDATE
-// locks a pending message too, and workers would wait for the end of that transaction.
+// locks a pending message too, and workers would wait for the end of that transaction. Without RETURNING, Citus counts a row that
+// it has not inserted.
 func AddJoinedMessageStatement(table string, message store.NewMessage) (query string, args []any) {
-	return insertMessage(table, message, "NOTHING")
+	return insertMessage(table, message, "NOTHING RETURNING 1")
 }
 
 // insertMessage uses SELECT instead of VALUES for the same reason as a claim: see claimInsert.from.

@@ -15,8 +15,8 @@ import (
 
 // Inbox implements store.Inbox, except for adding messages.
 //
-// Each statement runs in a transaction of the store, even if it is the only one. The connection's own settings could
-// otherwise leave it uncommitted, give it an old snapshot, or make it lock gaps.
+// Each statement runs in a transaction of the store, even if it is the only one. At MySQL's default isolation level
+// it would otherwise lock gaps, and block the messages that are being added.
 type Inbox struct {
 	Table store.Table
 
