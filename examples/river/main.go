@@ -1,6 +1,6 @@
 // Command river is a shop that charges a card for each order, which is an external side effect. The endpoint stores the
-// order and a job in one transaction, and a worker calls the bank. See README.md. It imports only the library's public
-// packages, GORM, River and the example shop.
+// order and a job in one transaction, and a worker calls the bank. A second endpoint stores each event as a job, and
+// processes it later. See README.md. It imports only the library's public packages, GORM, River and the example shop.
 package main
 
 import (
@@ -84,7 +84,7 @@ func endpoint(db *gorm.DB, jobs *river.Client[*sql.Tx]) http.Handler {
 }
 
 // startWorkers migrates River's tables and starts the workers.
-func startWorkers(ctx context.Context, db *gorm.DB, bank string) (*river.Client[*sql.Tx], error) {
+func startWorkers(ctx context.Context, db *gorm.DB, workers *river.Workers) (*river.Client[*sql.Tx], error) {
 	pool, err := db.DB()
 	if err != nil {
 		return nil, err
@@ -97,12 +97,14 @@ func startWorkers(ctx context.Context, db *gorm.DB, bank string) (*river.Client[
 	if _, err := migrator.Migrate(ctx, rivermigrate.DirectionUp, nil); err != nil {
 		return nil, err
 	}
-	workers := river.NewWorkers()
-	river.AddWorker(workers, &Charger{bank: bank})
 	jobs, err := river.NewClient(driver, &river.Config{
 		FetchPollInterval: 100 * time.Millisecond,
 		Queues:            map[string]river.QueueConfig{river.QueueDefault: {MaxWorkers: 10}},
 		Workers:           workers,
+
+		// Keep the jobs that have failed. Their events were acknowledged, so the provider does not redeliver them.
+		CancelledJobRetentionPeriod: -1,
+		DiscardedJobRetentionPeriod: -1,
 	})
 	if err != nil {
 		return nil, err
@@ -141,7 +143,9 @@ func run(ctx context.Context, db *gorm.DB) (counted counts, err error) {
 	var b bank
 	server := httptest.NewServer(&b)
 	defer server.Close()
-	jobs, err := startWorkers(ctx, db, server.URL)
+	workers := river.NewWorkers()
+	river.AddWorker(workers, &Charger{bank: server.URL})
+	jobs, err := startWorkers(ctx, db, workers)
 	if err != nil {
 		return counted, err
 	}
@@ -170,6 +174,46 @@ func run(ctx context.Context, db *gorm.DB) (counted counts, err error) {
 	return counted, context.Cause(ctx)
 }
 
+// runInbox delivers 30 GitHub events once each, and returns the number of their orders. Every third event fails on its
+// first attempt.
+func runInbox(ctx context.Context, db *gorm.DB) (orders int64, err error) {
+	const events = 30
+	var failOnce sync.Map
+	in := &Inbox{db: db, sender: webhook.GitHub(secret), handle: func(tx *gorm.DB, event webhook.Event) error {
+		if err := tx.Create(&shop.Order{Customer: event.ID, Article: "sticker", Quantity: 1}).Error; err != nil {
+			return err
+		}
+		if _, fails := failOnce.LoadAndDelete(event.ID); fails {
+			return errors.New("out of stickers")
+		}
+		return nil
+	}}
+	workers := river.NewWorkers()
+	river.AddWorker(workers, in)
+	jobs, err := startWorkers(ctx, db, workers)
+	if err != nil {
+		return 0, err
+	}
+	defer func() { err = errors.Join(err, jobs.Stop(context.WithoutCancel(ctx))) }()
+	handler := in.Endpoint(jobs)
+	for n := range events {
+		event := gormtest.GitHub(n)
+		if n%3 == 0 {
+			failOnce.Store(event.EventID, true)
+		}
+		w := httptest.NewRecorder()
+		handler.ServeHTTP(w, event.Request(secret).WithContext(ctx))
+		if w.Code != http.StatusOK {
+			return 0, fmt.Errorf("the endpoint responded with %d", w.Code)
+		}
+	}
+	for err == nil && orders < events {
+		time.Sleep(100 * time.Millisecond) // Wait for the workers.
+		err = db.WithContext(ctx).Model(&shop.Order{}).Where("article = 'sticker'").Count(&orders).Error
+	}
+	return orders, err
+}
+
 func main() {
 	db, err := shop.Open(idempotency.Config{})
 	if err != nil {
@@ -180,4 +224,9 @@ func main() {
 		log.Fatal(err)
 	}
 	fmt.Printf("25 payments, each delivered 20 times: %d orders, %d jobs, %d charges\n", counted.Orders, counted.Jobs, counted.Charges)
+	orders, err := runInbox(context.Background(), db)
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Printf("30 events, each delivered once, of which 10 fail at first: %d orders\n", orders)
 }

@@ -8,18 +8,12 @@ import (
 	"time"
 
 	"gorm.io/gorm"
-
-	"github.com/gorm-idempotency/idempotency/examples/shop"
-	"github.com/gorm-idempotency/idempotency/gormtest"
 )
 
 // Every third order fails after its row has been written, and is retried.
 func TestEachPaymentIsChargedOnce(t *testing.T) {
 	t.Parallel()
-	db := gormtest.Open(t)
-	if err := db.AutoMigrate(&shop.Order{}); err != nil {
-		t.Fatal(err)
-	}
+	db := openShop(t)
 	var orders atomic.Int64
 	err := db.Callback().Create().After("gorm:create").Register("fail", func(tx *gorm.DB) {
 		if tx.Statement.Table == "orders" && orders.Add(1)%3 == 0 {
