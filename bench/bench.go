@@ -39,6 +39,8 @@ type size struct {
 	largeTables []int
 	// sweeps is the number of sweep batches per large table, and sweepBatch the number of keys in each.
 	sweeps, sweepBatch int
+	// smallBacklog and largeBacklog are the numbers of messages in the inbox tables that are compared.
+	smallBacklog, largeBacklog int
 }
 
 var full = size{
@@ -51,6 +53,9 @@ var full = size{
 	largeTables: []int{1_000_000, 10_000_000, 100_000_000},
 	sweeps:      9,
 	sweepBatch:  5000,
+
+	smallBacklog: 10_000,
+	largeBacklog: 1_000_000,
 }
 
 // perRound returns the number of deliveries per variant and round. With a delay, each takes longer and varies less.

@@ -1,7 +1,7 @@
 // Command bench measures the overhead of the library. It compares a delivery with a bare GORM transaction that performs
-// the same write, and with equivalent hand-written SQL.
+// the same write, and with equivalent hand-written SQL. It also compares the inbox with River.
 //
-// It may import the library's public packages, its local database servers, GORM and database drivers.
+// It may import the library's public packages, its local database servers, GORM, database drivers and River.
 package main
 
 import (
@@ -34,6 +34,12 @@ var benchmarks = []benchmark{
 	{name: "joined", run: oneTable((*bench).joined), documented: true},
 	{name: "http", run: oneTable((*bench).overHTTP), documented: true},
 	{name: "scale", run: (*bench).scale, documented: true, needsData: true},
+	{name: "inbox", run: (*bench).inboxThroughput, documented: true},
+	{name: "inbox-round-trips", run: oneTable((*bench).inboxRoundTrips), documented: true},
+	{name: "inbox-latency", run: oneTable((*bench).inboxLatency), documented: true},
+	{name: "inbox-poll", run: oneTable((*bench).inboxPoll), documented: true},
+	{name: "inbox-memory", run: oneTable((*bench).inboxMemory), documented: true},
+	{name: "river-settings", run: oneTable((*bench).compareRiverSettings)},
 	{name: "concurrent-duplicates", run: oneTable((*bench).concurrent)},
 	{name: "queue", run: oneTable((*bench).queue)},
 	{name: "allocations", run: oneTable((*bench).allocations)},
