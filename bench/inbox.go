@@ -66,10 +66,7 @@ func runInbox(ctx context.Context, in *inbox.Inbox) (stop func() error) {
 	go func() { returned <- in.Run(ctx) }()
 	return func() error {
 		cancel()
-		if err := <-returned; !errors.Is(err, context.Canceled) {
-			return err
-		}
-		return nil
+		return <-returned
 	}
 }
 

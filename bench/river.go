@@ -131,16 +131,19 @@ func (r riverSettings) receiver(s *fixture, transact jobTransaction) receiverFun
 		if err != nil {
 			return receiver{}, err
 		}
+		// The client's own cooldown limits how often an insert sends NOTIFY, which is wasted without a listener.
+		notifyInterval := time.Second
 		start := startOnSQL
 		if r.native {
+			notifyInterval = r.cooldown
 			start = s.startOnPgx
 		}
+		queue := river.QueueConfig{MaxWorkers: inboxWorkers, FetchCooldown: r.cooldown, FetchPollInterval: r.pollInterval}
 		client, err := start(ctx, pool, &river.Config{
-			FetchCooldown:     r.cooldown,
-			FetchPollInterval: r.pollInterval,
-			Logger:            slog.New(slog.DiscardHandler),
-			Queues:            map[string]river.QueueConfig{river.QueueDefault: {MaxWorkers: inboxWorkers}},
-			Workers:           workers,
+			FetchCooldown: notifyInterval,
+			Logger:        slog.New(slog.DiscardHandler),
+			Queues:        map[string]river.QueueConfig{river.QueueDefault: queue},
+			Workers:       workers,
 		})
 		if err != nil {
 			return receiver{}, err
