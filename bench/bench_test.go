@@ -79,7 +79,7 @@ func TestShortRunMeasuresEverything(t *testing.T) {
 	want := map[string]int{
 		"response": 16, "no-response": 16, "batch": 16, "connections": 6, "throughput": 9, "round-trips": 7, "duplicates": 8,
 		"bystander": 3, "batches": 2, "joined": 2, "http": 1, "scale": 1, "scale-size": 1,
-		"inbox": 4, "inbox-cpu": 4, "inbox-round-trips": 3, "inbox-latency": 4, "inbox-poll": 16, "inbox-memory": 3, "river-settings": 10,
+		"inbox": 4, "inbox-cpu": 4, "inbox-round-trips": 3, "inbox-latency": 4, "inbox-poll": 16, "inbox-memory": 3, "river-settings": 7,
 		"concurrent-duplicates": 1, "queue": 1, "allocations": 1, "storage": 4,
 	}
 	if err != nil || !maps.Equal(rows, want) {

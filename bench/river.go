@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"time"
 
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -21,7 +22,7 @@ import (
 )
 
 // tunedRiver has the settings that are the fastest in the benchmark river-settings.
-var tunedRiver = riverSettings{cooldown: time.Millisecond, pollInterval: time.Millisecond}
+var tunedRiver = riverSettings{cooldown: time.Millisecond, pollInterval: time.Millisecond, native: true}
 
 // riverSettings are the settings that affect River's throughput. Its workers always use database/sql, because they share
 // their transaction with GORM.
@@ -43,12 +44,11 @@ func (r riverSettings) String() string {
 // compareRiverSettings measures River's throughput with a range of settings, including its defaults.
 func (b *bench) compareRiverSettings() (*table, error) {
 	t := &table{Title: "River's settings", Columns: []string{"events/s", "÷ tuned", "CPU per event, ms"}}
-	candidates := []riverSettings{tunedRiver, {cooldown: river.FetchCooldownDefault, pollInterval: river.FetchPollIntervalDefault}}
+	candidates := []riverSettings{{cooldown: river.FetchCooldownDefault, pollInterval: river.FetchPollIntervalDefault, native: true}}
 	for _, native := range []bool{false, true} {
 		for _, cooldown := range []time.Duration{time.Millisecond, 3 * time.Millisecond, 10 * time.Millisecond} {
 			candidates = append(candidates, riverSettings{cooldown: cooldown, pollInterval: cooldown, native: native})
 		}
-		candidates = append(candidates, riverSettings{cooldown: time.Millisecond, pollInterval: 100 * time.Millisecond, native: native})
 	}
 	return t, b.forEachPostgres([]condition{inboxLocal}, func(s *fixture) error {
 		if err := migrateRiver(s.pools[0]); err != nil {
@@ -58,13 +58,13 @@ func (b *bench) compareRiverSettings() (*table, error) {
 		for i, settings := range candidates {
 			contenders[i] = &contender{name: settings.String(), start: settings.receiver(s, withKey)}
 		}
-		contenders[0].name = "tuned"
 		rates, err := b.compareReceivers(s, s.libraries[0].db, contenders)
 		if err != nil {
 			return err
 		}
+		tuned := rates[slices.Index(candidates, tunedRiver)]
 		for i, c := range contenders {
-			t.add(c.name, spreadOf(rates[i]), ratio(rates[i], rates[0]), c.cpuPerEvent())
+			t.add(c.name, spreadOf(rates[i]), ratio(rates[i], tuned), c.cpuPerEvent())
 		}
 		return nil
 	})
