@@ -24,7 +24,7 @@ const (
 	inboxSenders       = 12
 	deliveriesPerEvent = 5
 	// maxBacklog limits the events that were sent and not yet charged, so that the inbox empties soon after the run.
-	maxBacklog = 200
+	maxBacklog = 60
 	// maxOutage exceeds the time for which an endpoint retries a failed statement.
 	maxOutage = 10 * time.Second
 	// drainTimeout limits the wait for the inbox to empty after the faults have stopped.
