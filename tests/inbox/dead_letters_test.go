@@ -1,0 +1,297 @@
+package inbox_test
+
+import (
+	"fmt"
+	"net/http"
+	"testing"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/webhook"
+)
+
+// Stripe changes pending_webhooks between deliveries of an event. A change of the amount is a different payload.
+const (
+	stripeEvent       = `{"id":"evt_1","amount":100,"pending_webhooks":2}`
+	stripeResend      = `{"id":"evt_1","amount":100,"pending_webhooks":1}`
+	stripeOtherAmount = `{"id":"evt_1","amount":999,"pending_webhooks":2}`
+)
+
+// withStripeDeadLetter returns an app with a working handler, after a broken one has made stripeEvent a dead letter.
+func withStripeDeadLetter(t *testing.T) (*app, http.Handler) {
+	t.Helper()
+	broken := newApp(t, setup{})
+	deliver(t, broken.Webhook(webhook.Stripe(secret), rejectEvent), stripeRequest(t, stripeEvent))
+	broken.runOnce()
+	broken.requireCounts(0, 1)
+	fixed := broken.another(setup{})
+	return fixed, fixed.Webhook(webhook.Stripe(secret), storeEvent)
+}
+
+// If the endpoint claimed the key, a dead letter would look processed.
+func TestRedeliveryRecoversADeadLetter(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a, endpoint := withStripeDeadLetter(t)
+		_, err := idempotency.Lookup(t.Context(), a.db, "stripe", "evt_1")
+		requireError(t, err, idempotency.ErrKeyNotFound)
+
+		deliver(t, endpoint, stripeRequest(t, stripeEvent))
+		a.requireCounts(1, 0)
+		a.runOnce()
+		a.requireOrders("evt_1")
+		a.requireEmpty()
+
+		requireNoError(t, idempotency.Forget(t.Context(), a.db, "stripe", "evt_1"))
+		for range 2 {
+			deliver(t, endpoint, stripeRequest(t, stripeEvent))
+			a.runOnce()
+		}
+		a.requireOrders("evt_1", "evt_1")
+	})
+}
+
+func TestRevivedDeadLetterHasAllItsAttempts(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, immediateRetries())
+		var attempts list[int]
+		a.Handle(jobs, func(_ *gorm.DB, m inbox.Message) error {
+			attempts.add(m.Attempt)
+			return fmt.Errorf("run %d", len(attempts.all()))
+		})
+		a.add("a")
+		a.runOnce()
+		a.runOnce()
+		a.add("a")
+		a.runOnce()
+		a.retry(inbox.Filter{}, 1)
+		a.runOnce()
+		requireList(t, "attempts", &attempts, 1, 2, 3, 1, 2, 3, 1, 2, 3)
+		requireContains(t, a.onlyDeadLetter().LastError, "run 9")
+	})
+}
+
+// A dead letter that remained could be retried after the key has expired, and would be written again.
+func TestSuccessDeletesTheDeadLettersOfItsEvent(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a, endpoint := withStripeDeadLetter(t)
+		deliver(t, endpoint, stripeRequest(t, stripeResend))
+		a.requireCounts(1, 1)
+		a.runOnce()
+		a.requireOrders("evt_1")
+		a.requireEmpty()
+	})
+}
+
+func TestSuccessKeepsTheDeadLettersOfOtherEvents(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a, _ := withStripeDeadLetter(t)
+		a.Handle(jobs, storeMessage)
+		requireNoError(t, a.Add(a.db, inbox.Message{Source: jobs, ID: "evt_1", Body: []byte(stripeEvent)}))
+		a.runOnce()
+		a.requireOrders("evt_1")
+		requireEqual(t, "source", a.onlyDeadLetter().Source, "stripe")
+	})
+}
+
+func TestDifferentPayloadBecomesADeadLetter(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		endpoint := a.Webhook(webhook.Stripe(secret), storeEvent)
+		for _, body := range []string{stripeEvent, stripeOtherAmount, stripeResend} {
+			deliver(t, endpoint, stripeRequest(t, body))
+		}
+		a.runOnce()
+		a.requireOrders("evt_1")
+		a.requireCounts(0, 1)
+		letter := a.onlyDeadLetter()
+		requireEqual(t, "body", string(letter.Body), stripeOtherAmount)
+		requireContains(t, letter.LastError, "different payload")
+
+		deliver(t, endpoint, stripeRequest(t, stripeEvent)) // A replay must not delete the evidence.
+		a.runOnce()
+		requireEqual(t, "body", string(a.onlyDeadLetter().Body), stripeOtherAmount)
+	})
+}
+
+func TestRetryDoesNotReprocessAnEventThatHandlerProcessed(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a, _ := withStripeDeadLetter(t)
+		deliver(t, webhook.Handler(a.db, webhook.Stripe(secret), storeEvent), stripeRequest(t, stripeResend))
+		a.retry(inbox.Filter{}, 1)
+		a.runOnce()
+		a.requireOrders("evt_1")
+		a.requireEmpty()
+	})
+}
+
+func TestRetrySkipsDeadLettersWhoseKeyMayHaveExpired(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a, _ := withStripeDeadLetter(t)
+		deliver(t, webhook.Handler(a.db, webhook.Stripe(secret), storeEvent), stripeRequest(t, stripeResend))
+		a.expireKeys()
+		broken := a.another(singleAttempt())
+		broken.Handle(jobs, failAfterWrite)
+		broken.add("recent")
+		broken.runOnce()
+
+		a.Handle(jobs, storeMessage)
+		retried, err := a.Retry(t.Context(), inbox.Filter{})
+		requireError(t, err, inbox.ErrExpired)
+		requireEqual(t, "retried dead letters", retried, 1)
+		a.runOnce()
+		a.requireOrders("evt_1", "recent")
+		a.requireCounts(0, 1)
+
+		a.retry(inbox.Filter{Force: true}, 1)
+		a.runOnce()
+		a.requireOrders("evt_1", "evt_1", "recent")
+		a.requireEmpty()
+	})
+}
+
+// A duplicate waits while the workers are stopped, and meanwhile the key of its event expires.
+func TestMessageThatOutlivesItsKeyIsNotReprocessed(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		a.Handle(jobs, storeMessage)
+		a.add("a")
+		a.runOnce()
+		a.add("a")
+		a.expireKeys()
+		a.runOnce()
+		a.requireOrders("a")
+		a.requireCounts(0, 1)
+		_, err := a.Retry(t.Context(), inbox.Filter{})
+		requireError(t, err, inbox.ErrExpired)
+	})
+}
+
+func TestMismatchExpiresWithTheKeyThatRejectedIt(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		a.Handle(jobs, storeMessage)
+		a.add("a")
+		a.runOnce()
+		a.exec("UPDATE idempotency_keys SET claimed_at = '2020-01-01 00:00:00.000000', completed_at = '2020-01-01 00:00:00.000000'")
+		requireNoError(t, a.Add(a.db, inbox.Message{Source: jobs, ID: "a", Body: []byte("different")}))
+		a.runOnce()
+
+		retried, err := a.Retry(t.Context(), inbox.Filter{})
+		requireError(t, err, inbox.ErrExpired)
+		requireEqual(t, "retried dead letters", retried, 0)
+	})
+}
+
+func TestFiltersSelectDeadLetters(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		worker := newApp(t, singleAttempt())
+		for _, source := range []string{"x", "y"} {
+			worker.Handle(source, failAfterWrite)
+			for _, id := range []string{"1", "2", "3"} {
+				requireNoError(t, worker.Add(worker.db, inbox.Message{Source: source, ID: id}))
+			}
+		}
+		worker.runOnce()
+		requireNoError(t, worker.Add(worker.db, inbox.Message{Source: "x", ID: "pending"}))
+
+		operator := worker.another(setup{}) // It has no handlers.
+		for filter, want := range map[inbox.Filter]int{
+			{}:                           6,
+			{Source: "x"}:                3,
+			{ID: "1"}:                    2,
+			{Source: "y", ID: "2"}:       1,
+			{Source: "X"}:                0,
+			{Source: "%"}:                0,
+			{Source: "x", ID: "pending"}: 0,
+		} {
+			requireEqual(t, fmt.Sprintf("dead letters for %+v", filter), len(operator.deadLetters(filter)), want)
+		}
+		limited, err := operator.DeadLetters(t.Context(), inbox.Filter{}, 4)
+		requireNoError(t, err)
+		requireEqual(t, "dead letters with a limit", len(limited), 4)
+		requireEqual(t, "age of the receipt", time.Since(limited[0].ReceivedAt).Round(time.Hour), 0)
+
+		discard := func(filter inbox.Filter, want int64) {
+			t.Helper()
+			discarded, err := operator.Discard(t.Context(), filter)
+			requireNoError(t, err)
+			requireEqual(t, "discarded dead letters", discarded, want)
+		}
+		operator.retry(inbox.Filter{Source: "x", ID: "1"}, 1)
+		operator.retry(inbox.Filter{Source: "x", ID: "1"}, 0)
+		discard(inbox.Filter{ID: "2"}, 2)
+		discard(inbox.Filter{Source: "x"}, 1)
+		operator.requireCounts(2, 2)
+		discard(inbox.Filter{}, 2)
+		operator.requireCounts(2, 0)
+	})
+}
+
+func TestRetryAndDiscardHaveNoLimit(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		count := a.addLargeBacklog(46) // It has rows with equal times, which must not be skipped between batches.
+		a.exec("UPDATE idempotency_keys_inbox SET run_at = NULL")
+		a.retry(inbox.Filter{}, count)
+		a.requireCounts(count, 0)
+
+		// More than one batch has expired, and must not hide the others.
+		a.exec("UPDATE idempotency_keys_inbox SET run_at = NULL")
+		a.exec("UPDATE idempotency_keys_inbox SET safe_until = '2020-01-01 00:00:00.000000' WHERE event_id <> '45'")
+		retried, err := a.Retry(t.Context(), inbox.Filter{})
+		requireError(t, err, inbox.ErrExpired)
+		requireEqual(t, "retried dead letters", retried, 1)
+
+		discarded, err := a.Discard(t.Context(), inbox.Filter{})
+		requireNoError(t, err)
+		requireEqual(t, "discarded dead letters", discarded, count-1)
+		a.requireCounts(1, 0)
+	})
+}
+
+func TestStatsCountEveryPendingMessage(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		requireEqual(t, "empty inbox", a.stats(), inbox.Stats{})
+		running := newGate(t)
+		a.Handle(jobs, func(_ *gorm.DB, m inbox.Message) error {
+			switch m.ID {
+			case "dead":
+				return idempotency.Permanent(errHandler)
+			case "running":
+				running.pass()
+			}
+			return errHandler
+		})
+		a.add("dead", "delayed")
+		a.runOnce()
+		a.setPast("received_at", 2*day)
+		a.exec("UPDATE idempotency_keys_inbox SET received_at = '2020-01-01 00:00:00.000000' WHERE event_id = 'dead'")
+		a.add("running", "due")
+		requireNoError(t, a.Add(a.db, inbox.Message{Source: "unknown", ID: "unhandled"}))
+		result := inBackground(func() error { return a.RunOnce(t.Context()) })
+		receive(t, running.arrived)
+
+		stats := a.stats()
+		stats.Oldest = stats.Oldest.Round(time.Hour)
+		requireEqual(t, "stats", stats, inbox.Stats{Pending: 4, Dead: 1, Unhandled: 1, Oldest: 2 * day})
+		running.open()
+		requireNoError(t, receive(t, result))
+	})
+}

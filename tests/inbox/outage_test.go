@@ -1,0 +1,236 @@
+package inbox_test
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	mysqldriver "github.com/go-sql-driver/mysql"
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/stdlib"
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/webhook"
+)
+
+// faultyLink breaks connections to the database at the requests that a plan selects. An empty SQL text stands for
+// connecting, among other requests.
+type faultyLink interface{ Follow(plan faultproxy.Plan) }
+
+func healthy(string) faultproxy.Fault { return faultproxy.None }
+
+// overFaultyLink returns a second process whose connections the test can break.
+func (a *app) overFaultyLink(config inbox.Config) (*app, faultyLink) {
+	t := a.t
+	t.Helper()
+	open := openThroughProxy
+	if testdb.Of(t).Has(testdb.MySQL) {
+		open = openFaultyMySQL
+	}
+	pool, link := open(t, a.dsn)
+	dialector := func(string) gorm.Dialector { return testdb.Of(t).PoolDialector(pool) }
+	return a.another(setup{inbox: config, dialector: dialector}), link
+}
+
+func openThroughProxy(t *testing.T, dsn string) (*sql.DB, faultyLink) {
+	t.Helper()
+	config, err := pgx.ParseConfig(dsn)
+	requireNoError(t, err)
+	proxy, err := faultproxy.Start(pgconn.NetworkAddress(config.Host, config.Port))
+	requireNoError(t, err)
+	t.Cleanup(func() { _ = proxy.Close() })
+	config.Host = "127.0.0.1"
+	config.Port = proxy.Port()
+	config.TLSConfig = nil
+	config.Fallbacks = nil
+	config.DefaultQueryExecMode = pgx.QueryExecModeExec // Each statement is then one request.
+	return stdlib.OpenDB(*config), proxy
+}
+
+func openFaultyMySQL(t *testing.T, dsn string) (*sql.DB, faultyLink) {
+	t.Helper()
+	link := &mysqlLink{missingSocket: filepath.Join(t.TempDir(), "down")}
+	link.Follow(healthy)
+	config, err := mysqldriver.ParseDSN(dsn)
+	requireNoError(t, err)
+	config.InterpolateParams = true // Each statement is then one packet that contains its text.
+	config.Logger = &mysqldriver.NopLogger{}
+	config.DialFunc = link.dial
+	connector, err := mysqldriver.NewConnector(config)
+	requireNoError(t, err)
+	return sql.OpenDB(connector), link
+}
+
+// mysqlLink is a faultyLink for the MySQL protocol.
+type mysqlLink struct {
+	plan          atomic.Pointer[faultproxy.Plan]
+	missingSocket string
+}
+
+func (l *mysqlLink) Follow(plan faultproxy.Plan) { l.plan.Store(&plan) }
+
+func (l *mysqlLink) fault(query string) faultproxy.Fault { return (*l.plan.Load())(query) }
+
+func (l *mysqlLink) dial(ctx context.Context, network, address string) (net.Conn, error) {
+	if l.fault("") != faultproxy.None {
+		return net.Dial("unix", l.missingSocket)
+	}
+	conn, err := new(net.Dialer).DialContext(ctx, network, address)
+	if err != nil {
+		return nil, err
+	}
+	return mysqlLinkConn{Conn: conn, link: l}, nil
+}
+
+type mysqlLinkConn struct {
+	net.Conn
+
+	link *mysqlLink
+}
+
+// Write receives one packet: three bytes of length, a sequence number, a command, and the command's text.
+func (c mysqlLinkConn) Write(packet []byte) (int, error) {
+	const queryCommand = "\x00\x03"
+	query, isQuery := strings.CutPrefix(string(packet[3:]), queryCommand)
+	if !isQuery {
+		return c.Conn.Write(packet)
+	}
+	switch c.link.fault(query) {
+	case faultproxy.CutBefore:
+		return len(packet), c.Close()
+	case faultproxy.CutAfter:
+		written, writeErr := c.Conn.Write(packet)
+		_, readErr := c.Read(make([]byte, 1)) // The reply shows that the server has executed the query.
+		return written, errors.Join(writeErr, readErr, c.Close())
+	default:
+		return c.Conn.Write(packet)
+	}
+}
+
+// cutStatement returns a plan that applies fault to the nth statement, and counts the statements.
+func cutStatement(n int64, fault faultproxy.Fault, statements *atomic.Int64) faultproxy.Plan {
+	return func(query string) faultproxy.Fault {
+		if query != "" && query != faultproxy.Cancel && statements.Add(1) == n {
+			return fault
+		}
+		return faultproxy.None
+	}
+}
+
+func TestConnectionLossAtEveryStatement(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		a.Webhook(webhook.GitHub(secret), storeEvent)
+		faulty, link := a.overFaultyLink(inbox.Config{})
+		endpoint := faulty.Webhook(webhook.GitHub(secret), storeEvent)
+		var ids []string
+		for _, fault := range []faultproxy.Fault{faultproxy.CutBefore, faultproxy.CutAfter} {
+			for n := int64(1); ; n++ {
+				var statements atomic.Int64
+				link.Follow(cutStatement(n, fault, &statements))
+				id := fmt.Sprintf("fault %d at statement %d", fault, n)
+				ids = append(ids, id)
+				deliver(t, endpoint, gitHubRequest(t, id, "{}")) // The endpoint retries, because GitHub does not.
+				_ = faulty.RunOnce(t.Context())
+				link.Follow(healthy)
+
+				a.drain()
+				a.requireOrders(ids...)
+				a.requireEmpty()
+				if statements.Load() < n {
+					break
+				}
+			}
+		}
+	}, testdb.Server)
+}
+
+func TestEndpointDoesNotAcknowledgeDuringAnOutage(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		faulty, link := a.overFaultyLink(inbox.Config{})
+		endpoint := faulty.Webhook(webhook.GitHub(secret), storeEvent)
+		ctx, stopWaiting := context.WithCancel(t.Context())
+		defer stopWaiting()
+		var requests atomic.Int64
+		link.Follow(func(string) faultproxy.Fault {
+			if requests.Add(1) > 3 {
+				stopWaiting()
+			}
+			return faultproxy.CutBefore
+		})
+		w := serve(endpoint, gitHubRequest(t, "d1", "{}").WithContext(ctx))
+		if w.Code < http.StatusInternalServerError {
+			t.Errorf("got status %d, want 5xx", w.Code)
+		}
+		a.requireEmpty()
+		if faulty.RunOnce(t.Context()) == nil {
+			t.Error("RunOnce returned no error")
+		}
+	}, testdb.Server)
+}
+
+// The outage begins while a handler runs, and lasts for many more polls than a message has attempts.
+func TestRunSurvivesAnOutage(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		faulty, link := a.overFaultyLink(inbox.Config{Workers: 1, MaxAttempts: 2, Backoff: constantBackoff(0), PollInterval: frequently})
+		var failedRequests atomic.Int64
+		var hasBegun atomic.Bool
+		faulty.Handle(jobs, func(tx *gorm.DB, m inbox.Message) error {
+			if !hasBegun.Swap(true) {
+				link.Follow(func(string) faultproxy.Fault {
+					failedRequests.Add(1)
+					return faultproxy.CutBefore
+				})
+			}
+			return storeMessage(tx, m)
+		})
+		a.add("interrupted", "waiting")
+		faulty.start()
+		eventually(t, "the worker has retried", func() bool { return failedRequests.Load() > 6 })
+		a.add("during")
+		a.requireCounts(3, 0)
+
+		link.Follow(healthy)
+		eventually(t, "the others are processed", func() bool { return a.stats().Pending <= 1 })
+		a.makeDue()
+		a.waitUntilNonePending()
+		a.requireOrders("interrupted", "waiting", "during")
+		a.requireEmpty()
+	}, testdb.Server)
+}
+
+func TestLostConnectionUsesNoAttempt(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		faulty, link := a.overFaultyLink(inbox.Config{MaxAttempts: 1})
+		faulty.Handle(jobs, storeMessage)
+		var writes atomic.Int64
+		link.Follow(func(query string) faultproxy.Fault {
+			if strings.Contains(query, "orders") && writes.Add(1) <= 3 {
+				return faultproxy.CutAfter
+			}
+			return faultproxy.None
+		})
+		a.add("a")
+		faulty.drain()
+		a.requireOrders("a")
+		a.requireEmpty()
+	}, testdb.Server)
+}

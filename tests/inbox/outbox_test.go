@@ -1,0 +1,299 @@
+package inbox_test
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"testing"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/webhook"
+)
+
+// transactions returns the ways to run fn in a transaction. fn receives the handle to pass to Add.
+func transactions(a *app) map[string]func(id string, fn func(*gorm.DB) error) error {
+	idempotent := func(id string, fn func(*gorm.DB) error) error {
+		_, err := idempotency.Wrap(a.db).Idempotent("shop", id, nil, fn)
+		return err
+	}
+	return map[string]func(string, func(*gorm.DB) error) error{
+		"Idempotent": idempotent,
+		"Idempotent, with the global handle": func(id string, fn func(*gorm.DB) error) error {
+			return idempotent(id, func(*gorm.DB) error { return fn(a.db) })
+		},
+		"Idempotent, with its context on another goroutine": func(id string, fn func(*gorm.DB) error) error {
+			return idempotent(id, func(tx *gorm.DB) error {
+				return <-inBackground(func() error { return fn(a.db.WithContext(tx.Statement.Context)) })
+			})
+		},
+		"Idempotent, with conditions": func(id string, fn func(*gorm.DB) error) error {
+			return idempotent(id, func(tx *gorm.DB) error { return fn(tx.Model(&order{}).Where("id = ?", 1)) })
+		},
+		"Transaction": func(_ string, fn func(*gorm.DB) error) error { return a.db.Transaction(fn) },
+		"Transaction, with prepared statements": func(_ string, fn func(*gorm.DB) error) error {
+			return a.db.Session(&gorm.Session{PrepareStmt: true}).Transaction(fn)
+		},
+		"Idempotent in Transaction": func(id string, fn func(*gorm.DB) error) error {
+			return a.db.Transaction(func(tx *gorm.DB) error {
+				_, err := idempotency.Do(tx, "shop", id, nil, fn)
+				return err
+			})
+		},
+	}
+}
+
+func TestAddCommitsAndRollsBackWithItsTransaction(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		a.Handle(jobs, storeMessage)
+		observer := a.another(setup{})
+		ways := transactions(a)
+		for name, inTransaction := range ways {
+			err := inTransaction(name, func(db *gorm.DB) error {
+				if err := a.Add(db, job("rolled back in "+name)); err != nil {
+					return err
+				}
+				return errHandler
+			})
+			requireError(t, err, errHandler)
+
+			var pendingBeforeCommit int64
+			requireNoError(t, inTransaction(name, func(db *gorm.DB) error {
+				addErr := errors.Join(a.Add(db, job(name)), a.Add(db, job(name)))
+				stats, statsErr := observer.Stats(idempotency.WithoutScope(t.Context()))
+				pendingBeforeCommit = stats.Pending
+				return errors.Join(addErr, statsErr)
+			}))
+			requireEqual(t, name+": pending messages before the commit", pendingBeforeCommit, 0)
+			a.runOnce()
+		}
+		a.requireOrders(slices.Collect(maps.Keys(ways))...)
+	})
+}
+
+func TestAddRollsBackWithItsSavepoint(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		a.Handle(jobs, storeMessage)
+		var want []string
+		for name, inTransaction := range transactions(a) {
+			requireNoError(t, inTransaction(name, func(db *gorm.DB) error {
+				before := a.Add(db, job("before "+name))
+				inner := db.Transaction(func(tx *gorm.DB) error {
+					if err := a.Add(tx, job("inside "+name)); err != nil {
+						return err
+					}
+					return errHandler
+				})
+				if !errors.Is(inner, errHandler) {
+					return inner
+				}
+				return errors.Join(before, a.Add(db, job("after "+name)))
+			}))
+			want = append(want, "before "+name, "after "+name)
+		}
+		a.runOnce()
+		a.requireOrders(want...)
+	})
+}
+
+func TestAddIsRejectedWhereItWouldSurviveARollback(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		other := a.another(setup{})
+
+		addBefore := idempotency.WithBefore(func(ctx context.Context, _ string) error { return a.Add(a.db.WithContext(ctx), job("before")) })
+		_, err := idempotency.Do(a.db, "shop", "1", nil, func(*gorm.DB) error { return nil }, addBefore)
+		requireError(t, err, idempotency.ErrRefused)
+
+		var addErr error
+		_, err = idempotency.Do(a.db, "shop", "2", nil, func(tx *gorm.DB) error {
+			addErr = other.Add(other.db.WithContext(tx.Statement.Context), job("other pool"))
+			return nil // Ignoring the error must not commit the event without its message.
+		})
+		requireError(t, addErr, idempotency.ErrRefused)
+		requireError(t, err, idempotency.ErrRefused)
+		a.requireEmpty()
+	})
+}
+
+func TestRejectedMessageLeavesTheTransactionUsable(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		requireNoError(t, a.db.Transaction(func(tx *gorm.DB) error {
+			requireError(t, a.Add(tx, inbox.Message{Source: jobs}), idempotency.ErrInvalidKey)
+			tooLarge := inbox.Message{Source: jobs, ID: "a", Body: make([]byte, inbox.MaxMessageBytes+1)}
+			requireError(t, a.Add(tx, tooLarge), inbox.ErrTooLarge)
+			return createOrder(tx, "caller")
+		}))
+		a.requireOrders("caller")
+		a.requireEmpty()
+	})
+}
+
+func TestHandlerAddsMessagesAtomically(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, immediateRetries())
+		a.Handle("mail", storeMessage)
+		a.Handle(jobs, func(tx *gorm.DB, m inbox.Message) error {
+			if m.Attempt == 1 {
+				return errors.Join(a.Add(tx, inbox.Message{Source: "mail", ID: "rolled back"}), errHandler)
+			}
+			return a.Add(tx, inbox.Message{Source: "mail", ID: m.ID})
+		})
+		a.add("a")
+		a.runOnce()
+		a.requireOrders("a")
+		a.requireEmpty()
+	})
+}
+
+// external is the type of a function for HandleExternal.
+type external = func(ctx context.Context, key string, m inbox.Message) (func(*gorm.DB) error, error)
+
+func TestExternalCallAlwaysHasTheSameKey(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		var keys list[string]
+		var ages list[time.Duration]
+		var charge external = func(_ context.Context, key string, m inbox.Message) (func(*gorm.DB) error, error) {
+			keys.add(key)
+			ages.add(m.Age.Round(time.Hour))
+			switch m.Attempt {
+			case 1:
+				return func(tx *gorm.DB) error { return createOrder(tx, "after an error") }, errHandler
+			case 2:
+				return func(tx *gorm.DB) error { return failAfterWrite(tx, m) }, nil
+			}
+			return func(tx *gorm.DB) error { return storeMessage(tx, m) }, nil
+		}
+		a.HandleExternal(jobs, charge)
+		a.add("a")
+		a.runOnce()
+
+		a.setPast("received_at", 2*day)
+		other := a.another(setup{})
+		other.HandleExternal(jobs, charge)
+		other.drain()
+		a.requireOrders("a")
+		key := keys.all()[0]
+		requireList(t, "keys", &keys, key, key, key)
+		requireList(t, "ages", &ages, 0, 2*day, 2*day)
+
+		a.add("a", "b")
+		a.runOnce()
+		requireEqual(t, "calls after a duplicate and a new message", len(keys.all()), 4)
+		if keys.all()[3] == key {
+			t.Errorf("two messages have the key %s", key)
+		}
+	})
+}
+
+func TestExternalCallNeedsNoWrite(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		var calls list[string]
+		a.HandleExternal(jobs, func(ctx context.Context, _ string, _ inbox.Message) (func(*gorm.DB) error, error) {
+			m, _ := inbox.FromContext(ctx)
+			calls.add(m.ID)
+			return nil, nil
+		})
+		for range 2 {
+			a.add("a")
+			a.runOnce()
+			a.requireEmpty()
+		}
+		requireList(t, "calls", &calls, "a")
+	})
+}
+
+func TestEveryExternalFailureEndsAsADeadLetter(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, immediateRetries())
+		cases := failures(t)
+		var runs list[string]
+		a.HandleExternal(jobs, func(_ context.Context, _ string, m inbox.Message) (func(*gorm.DB) error, error) {
+			store := func(tx *gorm.DB) error { return storeMessage(tx, m) }
+			if m.ID == "healthy" {
+				return store, nil
+			}
+			runs.add(m.ID)
+			return store, cases[m.ID].fail()
+		})
+		a.add(slices.Collect(maps.Keys(cases))...)
+		a.add("healthy")
+		a.runOnce()
+		a.requireFailuresAreDeadLetters(cases, &runs)
+	})
+}
+
+func TestExternalCallIsLimitedByTimeout(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{inbox: inbox.Config{MaxAttempts: 1, Timeout: shortTimeout}})
+		a.HandleExternal(jobs, func(ctx context.Context, _ string, _ inbox.Message) (func(*gorm.DB) error, error) {
+			<-ctx.Done()
+			return nil, ctx.Err()
+		})
+		a.add("a")
+		a.drain()
+		requireEqual(t, "attempts", a.onlyDeadLetter().Attempts, 1)
+	})
+}
+
+func TestExternalCallCannotWrite(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, singleAttempt())
+		var writeErr error
+		a.HandleExternal(jobs, func(ctx context.Context, _ string, m inbox.Message) (func(*gorm.DB) error, error) {
+			writeErr = storeMessage(a.db.WithContext(ctx), m)
+			return nil, writeErr
+		})
+		a.add("a")
+		a.runOnce()
+		requireError(t, writeErr, idempotency.ErrRefused)
+		a.requireOrders()
+		a.requireCounts(0, 1)
+	})
+}
+
+// On SQLite a slow Handle function blocks the endpoint, because it holds the write lock. HandleExternal is the remedy.
+func TestSlowExternalCallDoesNotBlockTheEndpoint(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		pool, err := a.db.DB()
+		requireNoError(t, err)
+		pool.SetMaxOpenConns(1)
+		endpoint := a.Webhook(webhook.GitHub(secret), storeEvent)
+		slow := newGate(t)
+		a.HandleExternal(jobs, func(context.Context, string, inbox.Message) (func(*gorm.DB) error, error) {
+			slow.pass()
+			return nil, nil
+		})
+		a.add("a")
+		result := inBackground(func() error { return a.RunOnce(t.Context()) })
+		receive(t, slow.arrived)
+
+		deliver(t, endpoint, gitHubRequest(t, "d1", "{}"))
+		a.requireCounts(2, 0)
+		slow.open()
+		requireNoError(t, receive(t, result))
+		a.requireOrders("d1")
+	})
+}
