@@ -111,14 +111,14 @@ func describe(event webhook.Event) string {
 type jsonQueue struct{ jobs [][]byte }
 
 func (q *jsonQueue) store(_ context.Context, event webhook.Event) error {
-	encoded, err := json.Marshal(event)
+	encoded, err := json.Marshal(event) //nolint:musttag // Event is documented to survive encoding/json.
 	q.jobs = append(q.jobs, encoded)
 	return err
 }
 
 func (q *jsonQueue) last(t *testing.T) (event webhook.Event) {
 	t.Helper()
-	requireNoError(t, json.Unmarshal(q.jobs[len(q.jobs)-1], &event))
+	requireNoError(t, json.Unmarshal(q.jobs[len(q.jobs)-1], &event)) //nolint:musttag // Same as in store.
 	return event
 }
 

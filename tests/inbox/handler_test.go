@@ -462,6 +462,21 @@ func TestMessageWithoutAHandlerWaits(t *testing.T) {
 	})
 }
 
+func TestInboxServesManySources(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		for i := range 250 {
+			a.Handle(fmt.Sprintf("tenant %03d", i), storeMessage)
+		}
+		for _, tenant := range []string{"000", "100", "249"} {
+			requireNoError(t, a.Add(a.db, inbox.Message{Source: "tenant " + tenant, ID: tenant}))
+		}
+		a.runOnce()
+		a.requireOrders("000", "100", "249")
+	})
+}
+
 func TestDamagedHeaderDoesNotBlockOtherMessages(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -159,16 +159,13 @@ func TestHandlerAddsMessagesAtomically(t *testing.T) {
 	})
 }
 
-// external is the type of a function for HandleExternal.
-type external = func(ctx context.Context, key string, m inbox.Message) (func(*gorm.DB) error, error)
-
 func TestExternalCallAlwaysHasTheSameKey(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		a := newApp(t, setup{})
 		var keys list[string]
 		var ages list[time.Duration]
-		var charge external = func(_ context.Context, key string, m inbox.Message) (func(*gorm.DB) error, error) {
+		charge := func(_ context.Context, key string, m inbox.Message) (func(*gorm.DB) error, error) {
 			keys.add(key)
 			ages.add(m.Age.Round(time.Hour))
 			switch m.Attempt {

@@ -49,6 +49,9 @@ func TestAddWakesRun(t *testing.T) {
 			func() { a.add("second") },
 			func() { deliver(t, endpoint, gitHubRequest(t, "webhook", "{}")) },
 			func() {
+				requireNoError(t, a.db.Transaction(func(tx *gorm.DB) error { return a.Add(tx, job("transaction")) }))
+			},
+			func() {
 				_, err := idempotency.Do(a.db, "shop", "1", nil, func(tx *gorm.DB) error { return a.Add(tx, job("handler")) })
 				requireNoError(t, err)
 			},
@@ -56,7 +59,7 @@ func TestAddWakesRun(t *testing.T) {
 			add()
 			a.waitUntilNonePending()
 		}
-		a.requireOrders("first", "second", "webhook", "handler")
+		a.requireOrders("first", "second", "webhook", "transaction", "handler")
 	})
 }
 
