@@ -178,8 +178,8 @@ func TestBacklogDoesNotStarveTheEndpoint(t *testing.T) {
 		a.addBacklog(backlog)
 		a.start()
 
-		// A slow machine may delay a request before it reaches the inbox, so the test counts the typical request.
-		const requests = 9
+		// A slow machine may delay a request before it reaches the inbox, so a few may be overtaken.
+		const requests = 16
 		overtaken := 0
 		for i := range requests {
 			previous := started.Load()
@@ -190,7 +190,7 @@ func TestBacklogDoesNotStarveTheEndpoint(t *testing.T) {
 				overtaken++
 			}
 		}
-		if overtaken > requests/2 {
+		if overtaken > requests/4 {
 			t.Errorf("%d of %d requests waited for several handlers", overtaken, requests)
 		}
 	}, testdb.SQLite)
