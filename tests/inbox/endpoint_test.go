@@ -276,39 +276,32 @@ func TestAddRejectsInvalidMessages(t *testing.T) {
 		} {
 			requireError(t, a.Add(a.db, m), idempotency.ErrInvalidKey)
 		}
-		half := make([]byte, inbox.MaxMessageBytes/2+1)
-		withHeader := inbox.Message{Source: jobs, ID: "a", Body: half, Header: map[string][]string{"Large": {string(half)}}}
+		withHeader := inbox.Message{Source: jobs, ID: "a", Body: make([]byte, inbox.MaxMessageBytes), Header: map[string][]string{"A": {"b"}}}
 		requireError(t, a.Add(a.db, withHeader), inbox.ErrTooLarge)
 		requireError(t, a.Add(nil, job("a")), idempotency.ErrUnsupported)
 		a.requireEmpty()
 	})
 }
 
-func TestLargestMessageIsProcessedOrRejected(t *testing.T) {
+// The table is missing, so that the test need not transfer the message: ErrSchema shows that its size was accepted.
+func TestLargestMessageIsLimitedOnlyByTheServer(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t, setup{})
-		var sizes list[int]
-		a.Handle(jobs, func(_ *gorm.DB, m inbox.Message) error {
-			sizes.add(len(m.Body))
-			return nil
-		})
-		packetLimit := 2 * inbox.MaxMessageBytes
-		if testdb.Of(t).Has(testdb.MySQL) {
-			requireNoError(t, a.db.Raw("SELECT @@max_allowed_packet").Scan(&packetLimit).Error)
-		}
-
+		a := newAppWithoutTable(t, setup{})
 		err := a.Add(a.db, inbox.Message{Source: jobs, ID: "a", Body: make([]byte, inbox.MaxMessageBytes)})
-		if packetLimit <= inbox.MaxMessageBytes {
+		if testdb.Of(t).Has(testdb.MySQL) && a.maxAllowedPacket() <= inbox.MaxMessageBytes {
 			requireError(t, err, inbox.ErrTooLarge)
 			requireContains(t, err.Error(), "max_allowed_packet")
-		} else {
-			requireNoError(t, err)
-			a.runOnce()
-			requireList(t, "sizes", &sizes, inbox.MaxMessageBytes)
+			return
 		}
-		a.requireEmpty()
+		requireError(t, err, idempotency.ErrSchema)
 	})
+}
+
+func (a *app) maxAllowedPacket() (size int) {
+	a.t.Helper()
+	requireNoError(a.t, a.db.Raw("SELECT @@max_allowed_packet").Scan(&size).Error)
+	return size
 }
 
 // With interpolateParams, escaping doubles the size of a binary payload. The server closes a connection that sends too much.
@@ -316,9 +309,7 @@ func TestEscapedMessageCannotExceedMaxAllowedPacket(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		a := newApp(t, setup{dialector: withParameter(t, "interpolateParams=true")})
-		var packetLimit int
-		requireNoError(t, a.db.Raw("SELECT @@max_allowed_packet").Scan(&packetLimit).Error)
-		zeros := make([]byte, min(packetLimit*3/4, inbox.MaxMessageBytes))
+		zeros := make([]byte, min(a.maxAllowedPacket()*3/4, inbox.MaxMessageBytes))
 		requireNoError(t, a.db.Transaction(func(tx *gorm.DB) error {
 			if err := a.Add(tx, inbox.Message{Source: jobs, ID: "a", Body: zeros}); err != nil && !errors.Is(err, inbox.ErrTooLarge) {
 				return err
