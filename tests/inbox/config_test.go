@@ -159,11 +159,8 @@ func TestSessionSettingsDoNotAffectTheInbox(t *testing.T) {
 	t.Parallel()
 	parameters := map[string][]string{
 		"postgres": {"default_query_exec_mode=simple_protocol", "timezone=Asia/Tokyo", "default_transaction_isolation=serializable"},
-		"mysql": {
-			"autocommit=0", "autocommit=0&sql_mode=%27%27", "clientFoundRows=true", "interpolateParams=true", "parseTime=false", "charset=latin1",
-			"time_zone=%27%2B09%3A00%27&loc=America%2FLima",
-		},
-		"sqlite": {"_txlock=immediate", "_time_format=sqlite"},
+		"mysql":    {"clientFoundRows=true", "interpolateParams=true", "parseTime=false", "charset=latin1", "time_zone=%27%2B09%3A00%27&loc=America%2FLima"},
+		"sqlite":   {"_txlock=immediate", "_time_format=sqlite"},
 	}
 	testdb.Each(t, func(t *testing.T) {
 		observer := newApp(t, setup{})
@@ -181,6 +178,32 @@ func TestSessionSettingsDoNotAffectTheInbox(t *testing.T) {
 			observer.exec("DELETE FROM idempotency_keys")
 		}
 	})
+}
+
+// The plugin rejects deliveries on such connections, but the endpoint claims no key and would not notice. It must not
+// acknowledge an event that is never committed.
+func TestAddCommitsWithoutAutocommit(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		worker := newApp(t, setup{})
+		worker.Webhook(webhook.GitHub(secret), storeEvent)
+		worker.Handle(jobs, storeMessage)
+		var ids []string
+		for _, parameters := range []string{"autocommit=0", "autocommit=0&sql_mode=%27%27"} {
+			a := worker.another(setup{dialector: withParameter(t, parameters)})
+			deliver(t, a.Webhook(webhook.GitHub(secret), storeEvent), gitHubRequest(t, parameters, "{}"))
+			a.add(parameters, parameters)
+			worker.requireCounts(2, 0)
+
+			_ = a.RunOnce(t.Context()) // It cannot process the messages, and must not lose them.
+			pool, err := a.db.DB()
+			requireNoError(t, err)
+			requireNoError(t, pool.Close())
+			worker.drain()
+			ids = append(ids, parameters, parameters)
+			worker.requireOrders(ids...)
+		}
+	}, testdb.MySQL)
 }
 
 // atServerTime returns a second process for which the server's clock has stopped at now.

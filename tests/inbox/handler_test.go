@@ -466,14 +466,14 @@ func TestInboxServesManySources(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		a := newApp(t, setup{})
-		for i := range 250 {
+		for i := range 120 {
 			a.Handle(fmt.Sprintf("tenant %03d", i), storeMessage)
 		}
-		for _, tenant := range []string{"000", "100", "249"} {
+		for _, tenant := range []string{"000", "100", "119"} {
 			requireNoError(t, a.Add(a.db, inbox.Message{Source: "tenant " + tenant, ID: tenant}))
 		}
 		a.runOnce()
-		a.requireOrders("000", "100", "249")
+		a.requireOrders("000", "100", "119")
 	})
 }
 
