@@ -157,25 +157,15 @@ func TestConnectionLossAtEveryStatement(t *testing.T) {
 	}, testdb.Server)
 }
 
+// The endpoint retries for 8 seconds first.
 func TestEndpointDoesNotAcknowledgeDuringAnOutage(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		a := newApp(t, setup{})
 		faulty, link := a.overFaultyLink(inbox.Config{})
 		endpoint := faulty.Webhook(webhook.GitHub(secret), storeEvent)
-		ctx, stopWaiting := context.WithCancel(t.Context())
-		defer stopWaiting()
-		var requests atomic.Int64
-		link.Follow(func(string) faultproxy.Fault {
-			if requests.Add(1) > 3 {
-				stopWaiting()
-			}
-			return faultproxy.CutBefore
-		})
-		w := serve(endpoint, gitHubRequest(t, "d1", "{}").WithContext(ctx))
-		if w.Code < http.StatusInternalServerError {
-			t.Errorf("got status %d, want 5xx", w.Code)
-		}
+		link.Follow(func(string) faultproxy.Fault { return faultproxy.CutBefore })
+		requireStatus(t, serve(endpoint, gitHubRequest(t, "d1", "{}")), http.StatusInternalServerError)
 		a.requireEmpty()
 		if faulty.RunOnce(t.Context()) == nil {
 			t.Error("RunOnce returned no error")
