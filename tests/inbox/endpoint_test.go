@@ -1,6 +1,7 @@
 package inbox_test
 
 import (
+	"bytes"
 	"encoding/base64"
 	"encoding/hex"
 	"errors"
@@ -288,7 +289,7 @@ func TestLargestMessageIsLimitedOnlyByTheServer(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		a := newAppWithoutTable(t, setup{})
-		err := a.Add(a.db, inbox.Message{Source: jobs, ID: "a", Body: make([]byte, inbox.MaxMessageBytes)})
+		err := a.Add(a.db, inbox.Message{Source: jobs, ID: "a", Body: bytes.Repeat([]byte("x"), inbox.MaxMessageBytes)})
 		if testdb.Of(t).Has(testdb.MySQL) && a.maxAllowedPacket() <= inbox.MaxMessageBytes {
 			requireError(t, err, inbox.ErrTooLarge)
 			requireContains(t, err.Error(), "max_allowed_packet")
