@@ -275,7 +275,8 @@ func explain(t *testing.T, pool *sql.DB, s statement) (plan string) {
 	if testdb.Of(t).Has(testdb.SQLite) {
 		prefix = "EXPLAIN QUERY PLAN "
 	}
-	rows, err := pool.Query(prefix+s.query, s.args...)
+	query := s.query[strings.Index(s.query, "SELECT"):] // MariaDB cannot explain the SET STATEMENT before it.
+	rows, err := pool.Query(prefix+query, s.args...)
 	requireNoError(t, err)
 	defer rows.Close()
 	columns, err := rows.Columns()
