@@ -126,6 +126,56 @@ func TestAddIsRejectedWhereItWouldSurviveARollback(t *testing.T) {
 	})
 }
 
+// A worker would find the handler's key, and delete the message as a duplicate.
+func TestAddIsRejectedUnderItsOwnKey(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		_, err := idempotency.Do(a.db, jobs, "a", nil, func(tx *gorm.DB) error { return a.Add(tx, job("a")) })
+		requireError(t, err, idempotency.ErrReentrant)
+		a.requireEmpty()
+	})
+}
+
+func TestDuplicateInAnOpenTransactionDoesNotBlockWorkers(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		a.Handle(jobs, storeMessage)
+		a.add("a", "b")
+		tx := a.db.Begin()
+		defer tx.Rollback()
+		requireNoError(t, a.Add(tx, job("a")))
+		a.runOnce() // MySQL locks the duplicate's row, so the worker skips it.
+		_, err := idempotency.Lookup(t.Context(), a.db, jobs, "b")
+		requireNoError(t, err)
+
+		requireNoError(t, tx.Commit().Error)
+		a.runOnce()
+		a.requireOrders("a", "b")
+		a.requireEmpty()
+	}, testdb.RowLocks)
+}
+
+func TestAddInATransactionRevivesADeadLetter(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, singleAttempt())
+		var traces list[string]
+		a.Handle(jobs, func(_ *gorm.DB, m inbox.Message) error {
+			traces.add(m.Header["Trace"][0])
+			return errHandler
+		})
+		for _, trace := range []string{"first", "second"} {
+			m := inbox.Message{Source: jobs, ID: "a", Header: map[string][]string{"Trace": {trace}}}
+			requireNoError(t, a.db.Transaction(func(tx *gorm.DB) error { return a.Add(tx, m) }))
+			a.runOnce()
+			a.requireCounts(0, 1)
+		}
+		requireList(t, "headers", &traces, "first", "second")
+	})
+}
+
 func TestRejectedMessageLeavesTheTransactionUsable(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

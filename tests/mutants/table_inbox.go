@@ -5,8 +5,8 @@ var inboxMutants = []mutant{
 	{
 		name:  "inbox-redelivery-leaves-dead-letter",
 		file:  "internal/store/postgres/inbox.go",
-		old:   "safe_until = excluded.safe_until WHERE m.run_at IS NULL",
-		new:   "safe_until = excluded.safe_until WHERE false",
+		old:   "excluded.header WHERE m.run_at IS NULL",
+		new:   "excluded.header WHERE false",
 		pkg:   "tests/inbox",
 		tests: []string{"TestRedeliveryRecoversADeadLetter"},
 	},
@@ -21,8 +21,8 @@ var inboxMutants = []mutant{
 	{
 		name:  "inbox-row-ignores-body",
 		file:  "inbox/inbox.go",
-		old:   "sha256.Sum256(content)",
-		new:   "sha256.Sum256(content[:0])",
+		old:   "sha256.Sum256(message.Body)",
+		new:   "sha256.Sum256(nil)",
 		pkg:   "tests/inbox",
 		tests: []string{"TestDifferentPayloadBecomesADeadLetter"},
 	},
