@@ -120,17 +120,17 @@ func TestMockAddWithBody(t *testing.T) {
 }
 
 func TestMockFindsAWrongMessage(t *testing.T) {
-	const got = "got the message \"évt_1\" from \"mail\" with body `{\"to\": 7}`, want the message "
+	const got = "got the message \"evt_1\" from \"mail\" with body `{\"to\": 7}`, want the message "
 	eachMock(t, func(t *testing.T, d mockDialect) {
 		for want, expect := range map[string]func(gormtest.Expectations){
 			`"other" from "mail"`:                  func(e gormtest.Expectations) { e.Add("mail", "other").Succeeds() },
-			`"évt_1" from "sms"`:                   func(e gormtest.Expectations) { e.Add("sms", mockEvent).Succeeds() },
-			"\"évt_1\" from \"mail\" with body ``": func(e gormtest.Expectations) { e.Add("mail", mockEvent).WithBody(nil).Succeeds() },
+			`"evt_1" from "sms"`:                   func(e gormtest.Expectations) { e.Add("sms", "evt_1").Succeeds() },
+			"\"evt_1\" from \"mail\" with body ``": func(e gormtest.Expectations) { e.Add("mail", "evt_1").WithBody(nil).Succeeds() },
 		} {
 			assertToolFailure(t, regexp.QuoteMeta(got+want), func(t testing.TB) {
 				db, mock := gormtest.NewMockWith(t, d.dialector)
 				expect(gormtest.Expect(mock))
-				_ = mockedInbox(t, db).Add(db, mockedMessage)
+				_ = mockedInbox(t, db).Add(db, inbox.Message{Source: "mail", ID: "evt_1", Body: mockedMessage.Body})
 			})
 		}
 	})
