@@ -27,7 +27,7 @@ const (
 	// inboxConnections leaves a connection for each worker and each request, and some for polls and maintenance.
 	inboxConnections = inboxWorkers + inboxSenders + 4
 
-	signingSecret = "whsec_bench"
+	signingSecret = "whsec_bench" //nolint:gosec // It signs only the benchmark's own requests.
 	// stallLimit is the time after which a benchmark stops waiting for a worker.
 	stallLimit = 2 * time.Minute
 )
