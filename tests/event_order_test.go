@@ -1,13 +1,13 @@
 package tests
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"os"
 	"regexp"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"testing"
 
@@ -25,7 +25,7 @@ func TestEventOrderRecipesMatchTheManual(t *testing.T) {
 	source, err := os.ReadFile("event_order_test.go")
 	requireNoError(t, err)
 	printed := regexp.MustCompile("(?s)## Event order.*?```go\nimport [^\n]*(.*?)```").FindSubmatch(manual)[1]
-	if !strings.Contains(string(source), string(printed)) {
+	if !bytes.Contains(source, printed) {
 		t.Fatalf("the recipes in this file differ from the manual:%s", printed)
 	}
 }
