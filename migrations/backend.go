@@ -108,6 +108,9 @@ type inboxChecker interface {
 
 	// inboxWarningsQuery returns a query with a message for each problem that only makes the inbox slow.
 	inboxWarningsQuery() string
+
+	// inboxPlacementWarning returns a warning if the inbox table and the key table may not commit together, or "".
+	inboxPlacementWarning(ctx context.Context, db *sql.DB) (string, error)
 }
 
 // defaultDialect applies without [WithDialect].

@@ -160,6 +160,9 @@ func (baseBackend) resolveSchema(context.Context, *sql.DB) error             { r
 func (baseBackend) inboxLocationGuard() string                               { return "" }
 func (baseBackend) locationWarning(context.Context, *sql.DB) (string, error) { return "", nil }
 
+// inboxPlacementWarning is empty, because all tables are on one server.
+func (baseBackend) inboxPlacementWarning(context.Context, *sql.DB) (string, error) { return "", nil }
+
 func (baseBackend) applyPartitions(text string) string { return text }
 func (baseBackend) adoptTableSQL() string              { return "" }
 func (baseBackend) checkLayout() error                 { return nil }

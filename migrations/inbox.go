@@ -218,7 +218,15 @@ func (t inboxTarget) problemsError(problems []string) error {
 
 // warnings returns the inbox's part of [Warnings], for a usable table.
 func (t inboxTarget) warnings(ctx context.Context, db *sql.DB) ([]string, error) {
-	return t.queryCatalog(ctx, db, t.backend.inboxWarningsQuery())
+	warnings, err := t.queryCatalog(ctx, db, t.backend.inboxWarningsQuery())
+	if err != nil {
+		return nil, err
+	}
+	placement, err := t.backend.inboxPlacementWarning(ctx, db)
+	if placement != "" {
+		warnings = append(warnings, placement)
+	}
+	return warnings, err
 }
 
 // queryCatalog returns the values of a query about the inbox table, which has one column.

@@ -359,4 +359,28 @@ var testToolMutants = []mutant{
 		pkg:   "internal/testrig/faultproxy",
 		tests: []string{"TestCut"},
 	},
+	{
+		name:  "inbox-shares-the-version-table",
+		file:  "migrations/inbox.go",
+		old:   "derived.versionTable = t.versionTable.Inbox()",
+		new:   "derived.versionTable = t.versionTable",
+		pkg:   "tests",
+		tests: []string{"TestMigrationsWithoutTheOptionIgnoreTheInbox"},
+	},
+	{
+		name:  "inbox-rollback-drops-messages",
+		file:  "migrations/inbox/postgres/01001_create_idempotency_keys_inbox.sql",
+		old:   "CHECK (false)",
+		new:   "CHECK (true)",
+		pkg:   "tests",
+		tests: []string{"TestInboxMigrationRollsBackOnlyAnEmptyTable"},
+	},
+	{
+		name:  "exported-inbox-rollback-drops-an-applications-table",
+		file:  "migrations/inbox.go",
+		old:   "withGuard(first.text, downAnnotation, t.conflictGuard())",
+		new:   `withGuard(first.text, downAnnotation, "")`,
+		pkg:   "tests",
+		tests: []string{"TestInboxMigrationLeavesAnApplicationsTableAlone"},
+	},
 }

@@ -114,7 +114,7 @@ FROM relations r JOIN pg_catalog.pg_class c ON c.oid = r.oid JOIN pg_catalog.pg_
 // readHistograms returns the bounds of the planner's histograms of claimed_at. They divide the keys that ANALYZE saw
 // into equal parts.
 func readHistograms(ctx context.Context, q store.Querier, table store.Table) ([]time.Time, error) {
-	distributed, err := isDistributed(ctx, q, table)
+	distributed, err := IsDistributed(ctx, q, table)
 	if err != nil {
 		return nil, err
 	}
@@ -131,7 +131,7 @@ func readHistograms(ctx context.Context, q store.Querier, table store.Table) ([]
 
 // checkDistribution looks for a local keys table in a database with distributed tables.
 func (h health) checkDistribution(ctx context.Context, report *store.HealthReport) error {
-	keysDistributed, err := isDistributed(ctx, h.q, h.table)
+	keysDistributed, err := IsDistributed(ctx, h.q, h.table)
 	if err != nil || keysDistributed {
 		return err
 	}

@@ -243,7 +243,7 @@ func (a admin) Sources(ctx context.Context) ([]string, error) {
 
 // listSources skips through the primary key, and reads a few of its pages per source.
 func (a admin) listSources(ctx context.Context, q store.Querier) ([]string, error) {
-	distributed, err := isDistributed(ctx, q, a.table)
+	distributed, err := IsDistributed(ctx, q, a.table)
 	if err != nil {
 		return nil, err
 	}

@@ -163,7 +163,7 @@ SELECT coalesce(sum(pg_catalog.pg_relation_size(oid)), 0)::bigint / current_sett
 FROM relations WHERE relkind = 'r'`
 
 func readStorage(ctx context.Context, q store.Querier, table store.Table) (store.Storage, error) {
-	distributed, err := isDistributed(ctx, q, table)
+	distributed, err := IsDistributed(ctx, q, table)
 	if err != nil {
 		return store.Storage{}, err
 	}

@@ -15,8 +15,8 @@ import (
 // coordinator. Statements on such a table cannot use ctid, a recursive CTE or a join with an ordinary table, and the
 // coordinator has neither its size nor its statistics.
 
-// isDistributed reports whether Citus keeps a table's rows in shards.
-func isDistributed(ctx context.Context, q store.Querier, table store.Table) (bool, error) {
+// IsDistributed reports whether Citus keeps a table's rows in shards.
+func IsDistributed(ctx context.Context, q store.Querier, table store.Table) (bool, error) {
 	return citusHasTable(ctx, q, "logicalrelid = pg_catalog.to_regclass('"+table.Quoted()+"')")
 }
 
@@ -160,7 +160,7 @@ const failureVersion = "source, event_id, times"
 func (s shardedFailures) delete(ctx context.Context, queries ...string) (int64, error) {
 	name := s.table.Failures().Quoted()
 	chosen := "(" + failureVersion + ") IN (SELECT " + failureVersion + " FROM (" + unionAll(queries) + ") AS chosen OFFSET 0)"
-	distributed, err := isDistributed(ctx, s.q, s.table.Failures())
+	distributed, err := IsDistributed(ctx, s.q, s.table.Failures())
 	if err != nil {
 		return 0, err
 	}

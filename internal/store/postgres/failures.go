@@ -98,7 +98,7 @@ func (s *Store) TrimFailures(ctx context.Context, q store.Querier) (int64, error
 	if mocked.Is(q) {
 		return 0, nil
 	}
-	distributed, err := isDistributed(ctx, q, s.table.Failures())
+	distributed, err := IsDistributed(ctx, q, s.table.Failures())
 	if err != nil {
 		return 0, err
 	}

@@ -270,7 +270,7 @@ type leafRelation struct {
 // listLeaves returns the relations that a sweep visits. A ctid is unique only within one of them, so deleting from a
 // partitioned table by ctid would also delete live keys in other partitions.
 func listLeaves(ctx context.Context, q store.Querier, table store.Table) ([]leafRelation, error) {
-	distributed, err := isDistributed(ctx, q, table)
+	distributed, err := IsDistributed(ctx, q, table)
 	if err != nil {
 		return nil, err
 	}
