@@ -480,7 +480,12 @@ func TestInboxMigrationOnCitus(t *testing.T) {
 	t.Parallel()
 	i := openInstallation(t, testdb.Citus(t).DSN(t))
 	requireNoError(t, i.library().up())
-	i.exec("SELECT create_distributed_table('idempotency_keys_inbox', 'event_id', shard_count => 4)")
+	warnings, err := migrations.Warnings(t.Context(), i.pool, migrations.WithInbox())
+	if err != nil || len(warnings) != 1 {
+		t.Fatalf("got warnings %q and error %v, want one warning that the inbox is not distributed", warnings, err)
+	}
+	_, remedy, _ := strings.Cut(warnings[0], ": run ")
+	i.exec(remedy)
 	requireNoError(t, i.library().up())
 	i.assertComplete()
 	i.exec(strings.Replace(insertInboxRow, "CURRENT_TIMESTAMP", "'2000-01-01'", 1))
