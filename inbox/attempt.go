@@ -292,7 +292,7 @@ func (a *attempt) currentProgress() progress {
 
 // outcome is how an attempt has ended. It holds what is needed of an error, whose methods are the application's code.
 type outcome struct {
-	// deleted reports that the row is gone, normally because the handler's transaction has committed. No other field is set.
+	// deleted reports that the row is gone, normally because the handler's transaction has committed.
 	deleted bool
 
 	decision idempotency.Decision
@@ -419,6 +419,7 @@ var loggableErrors = []error{
 	errTooOld,
 	idempotency.ErrHandlerTimeout,
 	idempotency.ErrDigestMismatch,
+	idempotency.ErrInFlight,
 	idempotency.ErrOutcomeUnknown,
 	idempotency.ErrRefused,
 	idempotency.ErrReentrant,
