@@ -319,3 +319,17 @@ func TestPollDoesNotScanOrSortTheBacklog(t *testing.T) {
 		}
 	})
 }
+
+// A connection caches its plans while the table is idle, and still uses them when a backlog arrives.
+func TestEmptiedTableIsStillReadThroughItsIndexes(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		a.addLargeBacklog(40)
+		a.exec("DELETE FROM idempotency_keys_inbox")
+		a.exec("VACUUM ANALYZE idempotency_keys_inbox")
+		var plan []string
+		requireNoError(t, a.db.Raw("EXPLAIN SELECT body FROM idempotency_keys_inbox WHERE event_id = 'a' AND source = 'b'").Scan(&plan).Error)
+		requireContains(t, plan[0], "Index Scan")
+	}, testdb.PostgreSQL)
+}

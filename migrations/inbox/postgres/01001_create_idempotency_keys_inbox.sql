@@ -1,6 +1,7 @@
 -- +goose Up
 
 -- One row for each message that is pending or a dead letter. A row is deleted when its event commits.
+-- VACUUM keeps the empty pages. Otherwise the planner would cache sequential scans, which a backlog then makes slow.
 CREATE TABLE IF NOT EXISTS idempotency_keys_inbox (
   event_id    TEXT COLLATE "C" NOT NULL,
   source      TEXT COLLATE "C" NOT NULL,
@@ -15,7 +16,7 @@ CREATE TABLE IF NOT EXISTS idempotency_keys_inbox (
   header      BYTEA       NOT NULL,
   body        BYTEA       NOT NULL,
   PRIMARY KEY (event_id, source, body_hash)
-);
+) WITH (vacuum_truncate = false);
 
 -- Workers find the messages that are due.
 CREATE INDEX IF NOT EXISTS idx_idempotency_keys_inbox_due
