@@ -71,9 +71,6 @@ type attempt struct {
 	// reservedUntil is the row's run_at for as long as no other worker has taken it.
 	reservedUntil time.Time
 
-	// tooOld reports that the attempt began after the row's safe_until.
-	tooOld bool
-
 	// mu guards progress, which a handler can still change after it has been abandoned.
 	mu       sync.Mutex
 	progress progress
@@ -146,15 +143,13 @@ func (a *attempt) readMessage() (bool, error) {
 	if err != nil || payload == nil {
 		return false, err
 	}
-	now := a.due.serverTime()
-	a.tooOld = !a.due.SafeUntil.IsZero() && now.After(a.due.SafeUntil)
 	a.message = Message{
 		Source:  a.due.Source,
 		ID:      a.due.EventID,
 		Header:  decodeHeader(payload.Header),
 		Body:    payload.Body,
 		Attempt: a.due.Attempts + 1,
-		Age:     max(now.Sub(a.due.ReceivedAt), 0),
+		Age:     max(a.due.serverTime().Sub(a.due.ReceivedAt), 0),
 	}
 	return true, nil
 }
@@ -227,7 +222,7 @@ func (a *attempt) runProcessor(ctx context.Context, done chan<- outcome) {
 // options returns the application's options for Do. For a message that is too old, it removes any function of WithBefore,
 // which would run ahead of the check in start.
 func (a *attempt) options(opts []idempotency.Option) []idempotency.Option {
-	if a.tooOld {
+	if a.isTooOld() {
 		return append(slices.Clip(opts), idempotency.WithBefore(nil))
 	}
 	return opts
@@ -267,15 +262,18 @@ func (a *attempt) outsideTransaction(call func() error) error {
 
 // start is called when the event's key is free. That proves that the event is new only if no key can have expired meanwhile.
 func (a *attempt) start() error {
-	if a.tooOld {
+	if alreadyStarted := !a.currentProgress().startedAt.IsZero(); alreadyStarted {
+		return nil
+	}
+	if a.isTooOld() {
 		return idempotency.Permanent(errTooOld)
 	}
-	a.update(func(p *progress) {
-		if p.startedAt.IsZero() {
-			p.startedAt = a.due.serverTime()
-		}
-	})
+	a.update(func(p *progress) { p.startedAt = a.due.serverTime() })
 	return nil
+}
+
+func (a *attempt) isTooOld() bool {
+	return !a.due.SafeUntil.IsZero() && a.due.serverTime().After(a.due.SafeUntil)
 }
 
 func (a *attempt) update(change func(*progress)) {

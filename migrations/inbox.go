@@ -113,17 +113,30 @@ func (t inboxTarget) down(ctx context.Context, db *sql.DB, o options) (rolledBac
 		return false, err
 	}
 	appliedAt, err := t.appliedAt(ctx, db, t.migrations()[0].version)
-	if err != nil || appliedAt.IsZero() {
+	if err != nil {
 		return false, err
 	}
 	if err := t.checkNameConflict(ctx, db); err != nil {
 		return false, err
+	}
+	if appliedAt.IsZero() {
+		return false, t.checkAbsent(ctx, db)
 	}
 	err = t.rollBack(ctx, db, o)
 	if err != nil && strings.Contains(err.Error(), inboxNotEmptyMessage) { // The rest of the text is about the guard's SQL.
 		return false, fmt.Errorf("%s was not dropped, because %s", t.name(), inboxNotEmptyMessage)
 	}
 	return err == nil, err
+}
+
+// checkAbsent keeps a rollback that is meant for the inbox from dropping another table instead.
+func (t inboxTarget) checkAbsent(ctx context.Context, db *sql.DB) error {
+	columns, err := t.queryCatalog(ctx, db, t.backend.columnsQuery(t.name()))
+	if err != nil || len(columns) == 0 {
+		return err
+	}
+	return fmt.Errorf("nothing was rolled back, because %s exists but is not recorded in %s: "+
+		"roll it back with the tool that created it, such as goose", t.name(), t.versionTable)
 }
 
 // script returns the inbox's part of [SQL].

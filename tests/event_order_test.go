@@ -57,6 +57,22 @@ func TestStoreNewestKeepsTheNewestStateInEveryOrder(t *testing.T) {
 	})
 }
 
+// MySQL's default isolation level takes a snapshot at the transaction's first read.
+func TestStoreNewestSeesAVersionThatIsNewerThanItsSnapshot(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, _ := openSubscriptions(t)
+		storeVersion := func(version int64) func(*gorm.DB) error {
+			return func(tx *gorm.DB) error { return storeNewest(tx, Subscription{ID: "s", Version: version}) }
+		}
+		requireNoError(t, db.Transaction(storeVersion(1)))
+		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
+			return errors.Join(tx.Find(&[]Subscription{}).Error, db.Transaction(storeVersion(3)), storeVersion(2)(tx))
+		}))
+		assertSubscription(t, db, "s", Subscription{Version: 3})
+	}, testdb.RowLocks)
+}
+
 // Each suffix of a history is the case in which the earlier events arrive late.
 func TestStoreCurrentKeepsTheCurrentState(t *testing.T) {
 	t.Parallel()
@@ -230,7 +246,7 @@ func storeNewest(tx *gorm.DB, sent Subscription) error {
 		return err
 	}
 	row := sent
-	if err := tx.FirstOrCreate(&row, "id = ?", sent.ID).Error; err != nil {
+	if err := tx.Clauses(clause.Locking{Strength: "UPDATE"}).FirstOrCreate(&row, "id = ?", sent.ID).Error; err != nil {
 		return err
 	}
 	precedesDeletion := sent.Version == row.Version && row.Deleted && !sent.Deleted
@@ -250,7 +266,7 @@ func storeCurrent(tx *gorm.DB, id string, fetch func(context.Context, string) (S
 		return err
 	}
 	row := current
-	if err := tx.FirstOrCreate(&row, "id = ?", id).Error; err != nil {
+	if err := tx.Clauses(clause.Locking{Strength: "UPDATE"}).FirstOrCreate(&row, "id = ?", id).Error; err != nil {
 		return err
 	}
 	return tx.Model(&row).Select("seats", "deleted").Updates(current).Error

@@ -187,6 +187,19 @@ func TestInboxMigrationRollsBackOnlyAnEmptyTable(t *testing.T) {
 	})
 }
 
+// An exported file creates the table without a record in the library's version table.
+func TestRollbackOfAnUnrecordedInboxDropsNothing(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newInstallation(t)
+		requireNoError(t, i.library().up())
+		i.exec("DROP TABLE idempotency_goose_version_inbox")
+		assertMentions(t, i.library().down(), "nothing was rolled back")
+		i.assertCount("idempotency_keys_inbox", 0)
+		i.assertCount("idempotency_keys_failures", 0)
+	})
+}
+
 func TestInboxRollbackSeesAMessageThatCommitsMeanwhile(t *testing.T) {
 	t.Parallel()
 	eachMigrationTool(t, func(t *testing.T, i installation, tool migrationTool) {

@@ -9,7 +9,6 @@ import (
 	"net/http"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -167,33 +166,31 @@ func TestDuplicateIsAcknowledgedWhileItsHandlerRuns(t *testing.T) {
 func TestBacklogDoesNotStarveTheEndpoint(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		const backlog = 200
+		const backlog = 10
 		a := newApp(t, setup{})
+		pool, err := a.db.DB()
+		requireNoError(t, err)
 		endpoint := a.Webhook(webhook.GitHub(secret), storeEvent)
-		var started atomic.Int64
-		a.Handle(jobs, func(*gorm.DB, inbox.Message) error {
-			started.Add(1)
-			time.Sleep(50 * time.Millisecond) // This is the handler's work.
-			return nil
+
+		// Each handler sends a request, which has to wait for it. The next handler must find that event stored.
+		var requests sync.WaitGroup
+		var sent int64
+		a.Handle(jobs, func(tx *gorm.DB, m inbox.Message) error {
+			var stored int64
+			err := tx.Table("idempotency_keys_inbox").Where("source = 'github'").Count(&stored).Error
+			if stored != sent {
+				t.Errorf("job %s started with %d of %d events stored", m.ID, stored, sent)
+			}
+			sent++
+			request := gitHubRequest(t, m.ID, "{}").WithContext(idempotency.WithoutScope(t.Context()))
+			requests.Go(func() { serve(endpoint, request) })
+			eventually(t, "the request has a connection", func() bool { return pool.Stats().InUse > 1 })
+			return err
 		})
 		a.addBacklog(backlog)
-		a.start()
-
-		// A slow machine may delay a request before it reaches the inbox, so a few may be overtaken.
-		const requests = 16
-		overtaken := 0
-		for i := range requests {
-			previous := started.Load()
-			eventually(t, "a handler is running", func() bool { return started.Load() > previous || previous == backlog })
-			before := started.Load()
-			deliver(t, endpoint, gitHubRequest(t, fmt.Sprint(i), "{}"))
-			if started.Load()-before > 2 || before == backlog {
-				overtaken++
-			}
-		}
-		if overtaken > requests/4 {
-			t.Errorf("%d of %d requests waited for several handlers", overtaken, requests)
-		}
+		a.runOnce()
+		requests.Wait()
+		requireEqual(t, "jobs", sent, backlog)
 	}, testdb.SQLite)
 }
 
@@ -218,7 +215,11 @@ func TestConcurrentDuplicatesAreAllAcknowledged(t *testing.T) {
 			a.start()
 			senders.Go(func() {
 				for _, id := range ids {
-					if w := serve(endpoint, gitHubRequest(t, id, "{}")); w.Code != http.StatusOK {
+					w := serve(endpoint, gitHubRequest(t, id, "{}"))
+					if w.Code != http.StatusOK && testdb.Of(t).Has(testdb.SQLite) { // The other pools can keep the write lock from it.
+						w = serve(endpoint, gitHubRequest(t, id, "{}"))
+					}
+					if w.Code != http.StatusOK {
 						t.Errorf("got status %d for event %s", w.Code, id)
 					}
 				}
