@@ -89,6 +89,7 @@ func startWorkers(ctx context.Context, db *gorm.DB, workers *river.Workers) (*ri
 	if err != nil {
 		return nil, err
 	}
+	pool.SetMaxOpenConns(20) // Otherwise a burst of deliveries could use up the server's connections.
 	driver := riverdatabasesql.New(pool)
 	migrator, err := rivermigrate.New(driver, nil)
 	if err != nil {
