@@ -1,6 +1,7 @@
 package inbox_test
 
 import (
+	"context"
 	"fmt"
 	"net/http"
 	"testing"
@@ -175,6 +176,31 @@ func TestMessageThatOutlivesItsKeyIsNotReprocessed(t *testing.T) {
 		a.requireCounts(0, 1)
 		_, err := a.Retry(t.Context(), inbox.Filter{})
 		requireError(t, err, inbox.ErrExpired)
+	})
+}
+
+// The key expires, and is swept, after the worker has read the duplicate and before its claim.
+func TestKeyThatExpiresDuringAnAttemptIsNotReprocessed(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		const remaining = time.Second
+		a := newApp(t, setup{})
+		a.Handle(jobs, storeMessage)
+		a.add("a")
+		a.runOnce()
+		a.add("a")
+
+		expire := func(ctx context.Context, _ idempotency.Call) (context.Context, func(error)) {
+			time.Sleep(remaining + remaining/2) // A longer delay only makes the key older.
+			a.exec("DELETE FROM idempotency_keys")
+			return ctx, nil
+		}
+		worker := a.another(setup{plugin: idempotency.Config{Trace: expire}})
+		worker.Handle(jobs, storeMessage)
+		a.setPast("safe_until", -remaining)
+		worker.runOnce()
+		a.requireOrders("a")
+		a.requireCounts(0, 1)
 	})
 }
 
