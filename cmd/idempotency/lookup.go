@@ -5,9 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
@@ -257,85 +255,6 @@ func (a *application) findOlderByPrefix(ctx context.Context, filter store.Filter
 	return page.Keys, err
 }
 
-// Package webhook and contrib/idempotencygrpc compose stored event IDs as follows:
-//
-//	github   DELIVERY_GUID HOOK_ID
-//	slack    EVENT_ID APP_ID
-//	shopify  WEBHOOK_ID, or TOPIC EVENT_ID
-//	http     METHOD PATH "OWNER" KEY, or HASH KEY if the first three are too long
-//	grpc     METHOD "CALLER" KEY, or HASH KEY
-
-// The sources of webhook.IdempotencyKey and of the gRPC interceptor.
-const (
-	httpSource = "http"
-	grpcSource = "grpc"
-)
-
-// apiNamespace matches everything before the client's key in an ID of httpSource or grpcSource.
-var apiNamespace = regexp.MustCompile(`^(?:(?:[A-Z]+ )?\S* "(?:[^"\\]|\\.)*"|[0-9a-f]{64}) `)
-
-// providerID returns the ID by which the provider or the API client knows an event. For other sources it returns the
-// stored ID, because only the application knows what its parts mean.
-func providerID(key store.Key) string {
-	first, rest, isComposite := strings.Cut(key.EventID, " ")
-	switch {
-	case !isComposite:
-		return key.EventID
-	case key.Source == httpSource || key.Source == grpcSource:
-		return unquoteID(apiNamespace.ReplaceAllString(key.EventID, "")) // Earlier versions stored the header's quotes.
-	case isPresetKey(key, "github", githubID), isPresetKey(key, "slack", slackID):
-		return first
-	case isPresetKey(key, "shopify", shopifyID):
-		return rest
-	}
-	return key.EventID
-}
-
-// These match the composite IDs of real deliveries.
-var (
-	githubID  = regexp.MustCompile(`^[[:xdigit:]-]{36} \d+$`)
-	slackID   = regexp.MustCompile(`^Ev\w+ A\w+$`)
-	shopifyID = regexp.MustCompile(`^\w+/\w+ \S+$`)
-)
-
-// isPresetKey reports whether a provider's preset has stored a key. A source such as "github-sync" may be a renamed
-// preset or the application's own, so its ID must also have the provider's format.
-func isPresetKey(key store.Key, provider string, format *regexp.Regexp) bool {
-	return key.Source == provider || isSourceOf(key.Source, provider) && format.MatchString(key.EventID)
-}
-
-// startsWithProviderID reports whether the stored IDs of a source consist of the provider's ID and a receiver ID.
-func startsWithProviderID(source string) bool {
-	return isSourceOf(source, "github") || isSourceOf(source, "slack")
-}
-
-// hasCompositeIDs reports whether the stored IDs of a source can differ from the provider's IDs.
-func hasCompositeIDs(source string) bool {
-	return source == httpSource || source == grpcSource || startsWithProviderID(source) || isSourceOf(source, "shopify")
-}
-
-// isSourceOf also recognizes a renamed source, such as "github-org".
-func isSourceOf(source, provider string) bool {
-	return strings.Contains(strings.ToLower(source), provider)
-}
-
-// trimKey removes the white space that copying and pasting leaves around a source or an ID.
-func trimKey(key store.Key) store.Key {
-	return store.Key{Source: sanitize.Trim(key.Source), EventID: sanitize.Trim(key.EventID)}
-}
-
-// unquoteID removes the double quotes around an ID that was copied from a header, a log line or JSON.
-func unquoteID(id string) string {
-	if !strings.HasPrefix(id, `"`) {
-		return id
-	}
-	unquoted, err := strconv.Unquote(id)
-	if err != nil || unquoted == "" {
-		return id
-	}
-	return unquoted
-}
-
 // notFound prints the related events of a search without matches, and returns the error that explains the result.
 func (a *application) notFound(command *cobra.Command, search idSearch) error {
 	ctx := command.Context()
@@ -475,55 +394,6 @@ func (a *application) sourceLimitNote(ctx context.Context, source string) (strin
 	}
 	const format = "Only the first %d sources, up to %q, were searched in full. Use --source to search another."
 	return fmt.Sprintf(format, store.MaxSources, sources[len(sources)-1]), nil
-}
-
-// printCommands prints to stderr the command line that applies a subcommand to each event. The lines are not wrapped,
-// so that they can be pasted.
-func (a *application) printCommands(command *cobra.Command, subcommand string, events []eventRecord) {
-	stderr := command.ErrOrStderr()
-	for _, event := range events {
-		comment := "  # This event " + sanitize.Line(event.state())
-		fmt.Fprintf(stderr, "\n%s\n  %s\n", truncate(comment, terminalWidth(stderr)), a.commandLine(subcommand, event.key))
-	}
-	fmt.Fprintln(stderr)
-	if command.Flags().Changed("dsn") { // The DSN may contain a password.
-		printNotes(command, "Add the same --dsn to the command that you run.")
-	}
-}
-
-// commandLine returns the shell command that applies a subcommand to a key in the current table.
-func (a *application) commandLine(subcommand string, key store.Key) string {
-	words := []string{"idempotency", subcommand}
-	if a.config.Table != store.DefaultTable {
-		words = append(words, "--table", quoteShellWord(a.config.Table))
-	}
-	if strings.HasPrefix(key.Source, "-") || strings.HasPrefix(key.EventID, "-") {
-		words = append(words, "--")
-	}
-	words = append(words, quoteShellWord(key.Source), quoteShellWord(key.EventID))
-	return strings.Join(words, " ")
-}
-
-var plainShellWord = regexp.MustCompile(`^[\w./:@+-]+$`)
-
-// quoteShellWord quotes text for a POSIX shell. Providers control event IDs, so characters that are unsafe to display
-// are written as escape sequences.
-func quoteShellWord(text string) string {
-	if plainShellWord.MatchString(text) {
-		return text
-	}
-	if sanitize.Text(text) == text {
-		return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
-	}
-	var escaped strings.Builder
-	for _, b := range []byte(text) {
-		if b < ' ' || b > '~' || b == '\'' || b == '\\' {
-			fmt.Fprintf(&escaped, `\%03o`, b)
-		} else {
-			escaped.WriteByte(b)
-		}
-	}
-	return "$'" + escaped.String() + "'"
 }
 
 // listFailed is Admin.ListFailures, with an error that names the failures table if only that table is missing.
