@@ -25,8 +25,9 @@ func newDemo(out io.Writer) *cobra.Command {
 each event was processed exactly once.
 
 The demo simulates concurrent duplicates, handler errors and panics, a slow
-handler, lost responses and changed payloads. It exits with status 1 if an event
-was lost or processed twice.
+handler, lost responses and changed payloads. It ends with a provider that never
+retries: a bug turns events into dead letters, which are retried after the fix.
+It exits with status 1 if an event was lost or processed twice.
 
 By default, it starts a temporary PostgreSQL server and deletes it afterwards.
 To use your own server, set --dsn or ` + demoDSNEnv + `. The demo then creates

@@ -82,7 +82,7 @@ func (d *database) createSchema(ctx context.Context) error {
 	if _, err := d.pool.ExecContext(ctx, `CREATE SCHEMA `+d.schema); err != nil {
 		return fmt.Errorf("create the demo schema: %w", err)
 	}
-	if err := migrations.Up(ctx, d.pool, migrations.WithTable(d.schema+"."+keysTable)); err != nil {
+	if err := migrations.Up(ctx, d.pool, migrations.WithTable(d.schema+"."+keysTable), migrations.WithInbox()); err != nil {
 		return err
 	}
 	orm, err := gorm.Open(postgres.New(postgres.Config{Conn: d.pool}), &gorm.Config{
@@ -93,7 +93,7 @@ func (d *database) createSchema(ctx context.Context) error {
 		return err
 	}
 	d.orm = orm
-	return d.orm.WithContext(ctx).AutoMigrate(&Order{}, &Payment{})
+	return d.orm.WithContext(ctx).AutoMigrate(&Order{}, &Payment{}, &Invoice{})
 }
 
 func (d *database) describe() string {

@@ -1,6 +1,6 @@
 // Package demo implements the demo command. It delivers each of several events to a webhook receiver many times, and
-// then counts in the database how often each was processed. It may import GORM, pgx, the library's public packages and
-// internal/tooling.
+// then counts in the database how often each was processed. It ends with a recovery from dead letters. It may import GORM,
+// pgx, the library's public packages and internal/tooling.
 package demo
 
 import (
@@ -32,6 +32,8 @@ type Options struct {
 
 	// afterBurst is a test hook that runs after the deliveries and before the rows are counted.
 	afterBurst func(*burst, *database) error
+	// fixedHandler is a test hook that replaces handleFixed.
+	fixedHandler billingHandler
 }
 
 // ErrBroken is returned if an event was not processed exactly once.
@@ -47,6 +49,7 @@ type Report struct {
 	Seconds  float64  `json:"seconds"` // This is the duration of the deliveries.
 	Totals   Counts   `json:"totals"`
 	Events   []*Event `json:"events"`
+	Recovery Recovery `json:"recovery"`
 
 	// rows is the number of rows in each table.
 	rows Rows
@@ -80,12 +83,12 @@ const rowsSection = `
 
    Expected  %v
    Found     %v
-
 `
 
-// successVerdict is formatted with a subject and the number of replayed requests.
-const successVerdict = `PASSED: %s processed exactly once.
-Without the plugin, the %d replayed requests would have created extra orders.`
+// successVerdict is formatted with the numbers of events, replayed requests and retried dead letters.
+const successVerdict = `PASSED: each of the %d events was processed exactly once.
+Without the plugin, the %d replayed requests would have created extra orders.
+Without the inbox, the %d events that hit the bug would have been lost.`
 
 // Run runs the demo. However it ends, it stops its server and receiver and drops its schema before it returns.
 func Run(ctx context.Context, options Options) error {
@@ -138,6 +141,20 @@ func run(ctx context.Context, options Options, db *database) error {
 	}
 	report.Database = db.describe()
 	report.Seed = options.Seed
+	screen.printf("%s%s", b.table(screen), legend)
+	screen.printf(rowsSection, Rows{Orders: len(events), Payments: len(events), Keys: len(events)}, report.rows)
+
+	fixed := options.fixedHandler
+	if fixed == nil {
+		fixed = handleFixed
+	}
+	report.Recovery, err = runRecovery(ctx, db.orm, fixed)
+	if err != nil {
+		return fmt.Errorf("recover the dead letters: %w", err)
+	}
+	screen.printf("%v", report.Recovery)
+
+	report.conclude()
 	if options.JSON {
 		encoder := json.NewEncoder(options.Screen.Out)
 		encoder.SetIndent("", "  ")
@@ -145,8 +162,6 @@ func run(ctx context.Context, options Options, db *database) error {
 			return err
 		}
 	}
-	screen.printf("%s%s", b.table(screen), legend)
-	screen.printf(rowsSection, Rows{Orders: len(events), Payments: len(events), Keys: len(events)}, report.rows)
 	if !report.OK {
 		screen.printf("%s\n", screen.paint(red, report.Verdict))
 		return ErrBroken
@@ -205,17 +220,18 @@ func (b *burst) report(ctx context.Context, db *database) (*Report, error) {
 	for id, rows := range stored {
 		r.Problems = append(r.Problems, fmt.Sprintf("unknown event %s has %v", id, rows))
 	}
-	r.OK = len(r.Problems) == 0
 	r.Totals = b.total("")
-	subject := fmt.Sprintf("each of the %d events was", len(b.events))
-	if len(b.events) == 1 {
-		subject = "the event was"
-	}
-	r.Verdict = fmt.Sprintf(successVerdict, subject, r.Totals["replayed"])
+	return r, nil
+}
+
+// conclude sets the verdict, from the results of the deliveries and of the recovery.
+func (r *Report) conclude() {
+	r.Problems = append(r.Problems, r.Recovery.problems()...)
+	r.OK = len(r.Problems) == 0
+	r.Verdict = fmt.Sprintf(successVerdict, len(r.Events)+r.Recovery.Events, r.Totals["replayed"], r.Recovery.Retried)
 	if !r.OK {
 		r.Verdict = "FAILED: " + strings.Join(r.Problems, "\n")
 	}
-	return r, nil
 }
 
 // problems lists the ways in which an event with the given rows violates the exactly-once guarantee.

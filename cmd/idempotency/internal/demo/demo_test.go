@@ -152,7 +152,7 @@ func TestReportDetectsViolations(t *testing.T) {
 		"Found     0 orders, 0 payments and 1 idempotency key": `DELETE FROM demo.orders; DELETE FROM demo.payments`,
 		"unknown event x has 0 orders, 1 payment and":          `INSERT INTO demo.payments (event_id) VALUES ('x')`,
 		"a has 2 distinct payload and response pairs":          `DELETE FROM demo.idempotency_keys`, // The event is then reprocessed.
-		"PASSED: the event was processed exactly once.\n":      `SELECT 1`,
+		"PASSED: each of the 13 events was processed exactly":  `SELECT 1`,
 	} {
 		t.Run(want, func(t *testing.T) {
 			t.Parallel()

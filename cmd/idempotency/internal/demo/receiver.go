@@ -64,15 +64,20 @@ func (b *burst) startReceiver(db *database, listen string) (*http.Server, error)
 	for _, e := range b.events {
 		events[e.ID] = e
 	}
-	server := &http.Server{ReadHeaderTimeout: 10 * time.Second, Handler: withRequestNumber(newHandler(db.orm, events))}
-	go func() { _ = server.Serve(listener) }()
-	return server, nil
+	handle := func(tx *gorm.DB, event webhook.Event) error { return processEvent(tx, event.ID, events[event.ID]) }
+	return serve(listener, withRequestNumber(webhook.Handler(db.orm, unsignedSender(source), handle))), nil
 }
 
-// newHandler returns a webhook endpoint that accepts unsigned requests, which is acceptable on loopback.
-func newHandler(db *gorm.DB, events map[string]*Event) http.Handler {
-	sender := webhook.Sender{Source: source, ID: webhook.HeaderID(idHeader), Verify: func(http.Header, []byte) error { return nil }}
-	return webhook.Handler(db, sender, func(tx *gorm.DB, event webhook.Event) error { return processEvent(tx, event.ID, events[event.ID]) })
+// serve handles requests in the background, until the server is closed.
+func serve(listener net.Listener, handler http.Handler) *http.Server {
+	server := &http.Server{ReadHeaderTimeout: 10 * time.Second, Handler: handler}
+	go func() { _ = server.Serve(listener) }()
+	return server
+}
+
+// unsignedSender accepts unsigned requests, which is acceptable on loopback.
+func unsignedSender(name string) webhook.Sender {
+	return webhook.Sender{Source: name, ID: webhook.HeaderID(idHeader), Verify: func(http.Header, []byte) error { return nil }}
 }
 
 // processEvent creates an order and its payment. The response includes the order's ID and time, so a second run could
