@@ -97,6 +97,10 @@ type Config struct {
 	// outside, as they would without the plugin. By default, statements also join if they run on the handler's goroutine
 	// or on one that it started. Set ContextOnly if the application passes contexts, especially to worker pools.
 	ContextOnly bool
+
+	// StoreErrorText records the first 200 characters of a failed delivery's error, for the CLI and the web UI. An error may
+	// quote the payload, so by default the failures table has only a description that cannot. The inbox always stores the text.
+	StoreErrorText bool
 }
 
 // SourceConfig overrides [Config] for one source. A zero field inherits the value from Config.

@@ -15,6 +15,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/backends"
 	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
@@ -222,5 +223,5 @@ func inspectionTarget(db *gorm.DB) (inspection.Target, error) {
 	if err != nil {
 		return inspection.Target{}, err
 	}
-	return inspection.Target{Admin: keys.Admin(db), Retention: p.retention}, nil
+	return inspection.Target{Admin: keys.Admin(db), Triage: triage.New(keys, db), Retention: p.retention}, nil
 }

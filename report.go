@@ -85,7 +85,7 @@ func (r *reporter) recordFailure(key store.Key, result delivery.Result, progress
 	// The outcome of an event in flight depends on the delivery that holds its key. A blocked claim is recorded, because
 	// it may have no such delivery.
 	failed := result.Err != nil && result.Outcome != delivery.InFlight && !isSkip(result.Err) && !isPostponed(result)
-	if !failed || r.failureLog == nil || validateKey(key) != nil {
+	if !failed || r.failureLog == nil || validateKey(key) != nil || failurelog.IsOmitted(r.ctx, key) {
 		return
 	}
 	mismatched := result.Outcome == delivery.Mismatch
@@ -98,7 +98,7 @@ func (r *reporter) recordFailure(key store.Key, result delivery.Result, progress
 		Times:      1,
 		First:      at,
 		Last:       at,
-		Reason:     failureReason(r.failureLog, result.Err),
+		Reason:     r.failureReason(result.Err),
 		KeyChecked: progress.Claimed || mismatched,
 	})
 }
@@ -145,26 +145,31 @@ var (
 	}
 )
 
-// failureReason describes why a delivery failed, without any text that may quote a payload. It uses only the
-// identifiers in a database error, and only known texts of other errors.
-func failureReason(failureLog store.FailureLog, err error) string {
+// maxReasonRunes limits a reason that is made of the application's text. It fits the column on every database.
+const maxReasonRunes = 200
+
+// failureReason describes why a delivery failed. Without Config.StoreErrorText it has no text that may quote a payload: it
+// uses only the identifiers in a database error, and only known texts of other errors.
+func (r *reporter) failureReason(err error) string {
 	if errors.Is(err, store.ErrHandlerTimeout) { // The handler's own error is only a consequence.
 		return "the handler exceeded Config.HandlerTimeout"
 	}
 	var explained interface{ Reason() string }
 	if errors.As(err, &explained) {
-		storable := strings.ReplaceAll(strings.ToValidUTF8(explained.Reason(), ""), "\x00", "")
-		return fmt.Sprintf("%.200s", storable)
+		return storableReason(explained.Reason())
 	}
 	if errors.Is(err, ErrDigestMismatch) {
 		return store.MismatchReason
+	}
+	if r.plugin.config.StoreErrorText {
+		return storableReason(strings.TrimPrefix(fmt.Sprint(err), "idempotency: ")) // Sprint survives a method that panics.
 	}
 	for _, known := range libraryErrors {
 		if errors.Is(err, known) {
 			return strings.TrimPrefix(known.Error(), "idempotency: ")
 		}
 	}
-	if reason := failureLog.Reason(err); reason != "" {
+	if reason := r.failureLog.Reason(err); reason != "" {
 		return "database error: " + reason // The CLI matches this prefix.
 	}
 	for _, known := range commonErrors {
@@ -172,7 +177,12 @@ func failureReason(failureLog store.FailureLog, err error) string {
 			return strings.TrimPrefix(known.Error(), "idempotency: ")
 		}
 	}
-	return describeErrorType(err) + " (message not stored; add a Reason() string method to the error to store one)"
+	return describeErrorType(err) + store.TextOmittedNote
+}
+
+func storableReason(text string) string {
+	storable := strings.ReplaceAll(strings.ToValidUTF8(text, ""), "\x00", "")
+	return fmt.Sprintf("%.*s", maxReasonRunes, storable)
 }
 
 // describeErrorType names the first type in err's chain that is not a mere wrapper.

@@ -136,9 +136,9 @@ func loadBacklog(s *fixture, keysTable string, messages int, body []byte, state 
 		return nil, err
 	}
 	const copied = "source, body_hash, running, attempts, pauses, received_at, safe_until, last_error, header, body"
-	copies := db.Exec(fmt.Sprintf(`INSERT INTO %[1]s (event_id, run_at, %[2]s)
+	copies := db.Exec(fmt.Sprintf(`INSERT INTO %[1]s (event_id, run_at, failed_at, %[2]s)
 		WITH RECURSIVE numbers (n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM numbers WHERE n < 999)
-		SELECT 1000000 + high.n * 1000 + low.n, %[3]s, %[2]s FROM %[1]s AS template, numbers AS high, numbers AS low
+		SELECT 1000000 + high.n * 1000 + low.n, %[3]s, template.received_at, %[2]s FROM %[1]s AS template, numbers AS high, numbers AS low
 		WHERE high.n * 1000 < %[4]d AND high.n * 1000 + low.n < %[4]d ORDER BY 1`, l.table, copied, state.runAt, messages))
 	if copies.Error != nil {
 		return nil, copies.Error

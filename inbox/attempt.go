@@ -13,6 +13,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/delivery/failurelog"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
@@ -53,7 +54,7 @@ var (
 	errPanic      = errors.New("the handler panicked")
 	errGoexit     = errors.New("the handler called runtime.Goexit")
 	errTooOld     = errors.New("the message has waited for longer than the retention of its key, so its event may have been " +
-		"processed already; check that, and retry it with Filter.Force")
+		"processed already; check that, and retry it with --force or Filter.Force")
 
 	// errNotStarted means that a claim has outlasted its context, as SQLite's can while it waits for the write lock.
 	errNotStarted = fmt.Errorf("%w before the handler started", errTimeout)
@@ -146,7 +147,7 @@ func (a *attempt) readMessage() (bool, error) {
 	a.message = Message{
 		Source:  a.due.Source,
 		ID:      a.due.EventID,
-		Header:  decodeHeader(payload.Header),
+		Header:  store.DecodeMessageHeader(payload.Header),
 		Body:    payload.Body,
 		Attempt: a.due.Attempts + 1,
 		Age:     max(a.due.serverTime().Sub(a.due.ReceivedAt), 0),
@@ -165,6 +166,7 @@ func (a *attempt) process() outcome {
 		return outcome{deleted: true}
 	}
 	ctx := context.WithValue(a.ctx, messageKey{}, a.message)
+	ctx = failurelog.Omit(ctx, a.due.Key) // The message's row is the record.
 	ctx, cancel := context.WithTimeout(ctx, a.in.config.Timeout)
 	defer cancel()
 	abandon := time.NewTimer(a.in.config.Timeout + abandonDelay)
@@ -391,13 +393,13 @@ func (a *attempt) logFailure(next store.Schedule, failure outcome) {
 	log := a.in.db.Logger
 	reason := failure.reason
 	if next.RunAt.IsZero() {
-		log.Error(a.ctx, "inbox: %v is a dead letter after attempt %d: %s; see DeadLetter.LastError", a.due.Key, next.Attempts, reason)
+		log.Error(a.ctx, "inbox: %v is a dead letter after attempt %d: %s; run \"idempotency list --dead\"", a.due.Key, next.Attempts, reason)
 		return
 	}
 	delay := max(next.RunAt.Sub(a.due.serverTime()), 0).Round(time.Millisecond)
 	switch {
 	case next.Attempts > a.due.Attempts:
-		log.Warn(a.ctx, "inbox: %v failed in attempt %d of %d, and is retried in %v: %s; see the inbox table's column last_error",
+		log.Warn(a.ctx, "inbox: %v failed in attempt %d of %d, and is retried in %v: %s; run \"idempotency list --pending\"",
 			a.due.Key, next.Attempts, a.in.config.MaxAttempts, delay, reason)
 	case failure.inFlight:
 		log.Info(a.ctx, "inbox: %v is in flight, and is retried in %v", a.due.Key, delay)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // Filter selects dead letters. An empty Source or ID matches any, so the zero Filter selects all of them. Both are
@@ -21,10 +22,10 @@ type Filter struct {
 	Force bool
 }
 
-// selection validates the filter, and converts it for the store.
-func (f Filter) selection() (store.Selection, error) {
+// selection validates the filter, and converts it.
+func (f Filter) selection() (triage.Selection, error) {
 	err := idempotency.ValidateKey(cmp.Or(f.Source, anyKeyPart), cmp.Or(f.ID, anyKeyPart))
-	return store.Selection{Source: f.Source, EventID: f.ID}, err
+	return triage.Selection{Kinds: triage.DeadLetters, Source: f.Source, EventID: f.ID}, err
 }
 
 // DeadLetter is a message that is no longer retried. It is kept until it is retried or discarded, is added again, or the
@@ -39,12 +40,13 @@ type DeadLetter struct {
 	// payload.
 	LastError string
 
-	// ReceivedAt is when the message was first added, by the database's clock.
+	// ReceivedAt is when the message was first added, and FailedAt when it became a dead letter, by the database's clock.
 	ReceivedAt time.Time
+	FailedAt   time.Time
 }
 
-// DeadLetters returns up to limit dead letters with their payloads, oldest first. limit must be positive. Like Retry, Discard
-// and Stats, it needs no handlers, and never joins a transaction.
+// DeadLetters returns up to limit dead letters with their payloads, in the order of FailedAt. limit must be positive. Like
+// Retry, Discard and Stats, it needs no handlers, and never joins a transaction.
 func (in *Inbox) DeadLetters(ctx context.Context, filter Filter, limit int) ([]DeadLetter, error) {
 	selection, err := filter.selection()
 	if err != nil {
@@ -53,18 +55,27 @@ func (in *Inbox) DeadLetters(ctx context.Context, filter Filter, limit int) ([]D
 	if limit <= 0 {
 		return nil, &idempotency.ConfigError{Field: "the limit of DeadLetters", Reason: fmt.Sprintf("must be positive, got %d", limit)}
 	}
-	rows, err := in.messages.DeadLetters(ctx, in.executor(), selection, limit)
+	scope := store.Scope{Source: selection.Source, EventID: selection.EventID}
+	rows, err := in.messages.DeadLetters(ctx, in.executor(), scope, store.OldestFirst, store.Position{}, limit)
 	if err != nil {
 		return nil, store.WithContextError(ctx, err)
 	}
-	letters := make([]DeadLetter, len(rows))
-	for i, row := range rows {
-		letters[i] = DeadLetter{
-			Message:    Message{Source: row.Source, ID: row.EventID, Header: decodeHeader(row.Header), Body: row.Body},
-			Attempts:   row.Attempts,
+	letters := make([]DeadLetter, 0, len(rows))
+	for _, row := range rows {
+		payload, err := in.messages.Read(ctx, in.executor(), row.MessageID)
+		if err != nil {
+			return nil, store.WithContextError(ctx, err)
+		}
+		if payload == nil { // It has just been processed or discarded.
+			continue
+		}
+		letters = append(letters, DeadLetter{
+			Message:    Message{Source: row.Source, ID: row.EventID, Header: store.DecodeMessageHeader(payload.Header), Body: payload.Body},
+			Attempts:   int(row.Attempts),
 			LastError:  row.LastError,
 			ReceivedAt: row.ReceivedAt,
-		}
+			FailedAt:   row.FailedAt,
+		})
 	}
 	return letters, nil
 }
@@ -78,7 +89,7 @@ var ErrExpired = errors.New("inbox: the keys of some dead letters may have expir
 // It skips those whose keys may have expired, unless filter.Force is set. It then returns [ErrExpired] together with the
 // number of the others.
 //
-// Retry works in batches of about 1,000, each in its own transaction. After an error, the number is that of the completed
+// Retry works in batches of 250, each in its own transaction. After an error, the number is that of the completed
 // batches, and Retry can be called again.
 func (in *Inbox) Retry(ctx context.Context, filter Filter) (int64, error) {
 	selection, err := filter.selection()
@@ -86,19 +97,12 @@ func (in *Inbox) Retry(ctx context.Context, filter Filter) (int64, error) {
 		return 0, err
 	}
 	defer in.wakeups.wake()
-	if filter.Force {
-		return in.inBatches(ctx, selection, in.messages.ForceRetry)
+	done, err := in.triage.Retry(ctx, selection, triage.RetryOptions{Force: filter.Force})
+	if err != nil || done.Expired == 0 {
+		return done.Dead, store.WithContextError(ctx, err)
 	}
-	retried, err := in.inBatches(ctx, selection, in.messages.Retry)
-	if err != nil {
-		return retried, err
-	}
-	skipped, err := in.messages.CountExpired(ctx, in.executor(), selection)
-	if err != nil || skipped == 0 {
-		return retried, store.WithContextError(ctx, err)
-	}
-	return retried, fmt.Errorf("%w: retried %d and skipped %d; check that those events were never processed, and set Filter.Force",
-		ErrExpired, retried, skipped)
+	return done.Dead, fmt.Errorf("%w: retried %d and skipped %d; check that those events were never processed, and set Filter.Force",
+		ErrExpired, done.Dead, done.Expired)
 }
 
 // Discard deletes dead letters with their payloads, and returns their number. It stores no key, so a later delivery of such
@@ -108,31 +112,8 @@ func (in *Inbox) Discard(ctx context.Context, filter Filter) (int64, error) {
 	if err != nil {
 		return 0, err
 	}
-	return in.inBatches(ctx, selection, in.messages.Discard)
-}
-
-// batchSize keeps an operator's transaction short. Dead letters with the same time of receipt can make a batch larger.
-const batchSize = 1000
-
-// inBatches applies change to consecutive parts of a selection, and returns the sum of its results. It visits each dead
-// letter once, even if workers are turning retried messages into dead letters again.
-func (in *Inbox) inBatches(ctx context.Context, selection store.Selection, change func(context.Context, store.Executor, store.Selection) (int64, error)) (int64, error) {
-	var total int64
-	for {
-		end, err := in.messages.BatchEnd(ctx, in.executor(), selection, batchSize)
-		if err != nil {
-			return total, store.WithContextError(ctx, err)
-		}
-		batch := selection
-		batch.Until = end
-		changed, err := change(ctx, in.executor(), batch)
-		total += changed
-		isLast := end.IsZero()
-		if err != nil || isLast {
-			return total, store.WithContextError(ctx, err)
-		}
-		selection.After = end
-	}
+	done, err := in.triage.Discard(ctx, selection, nil)
+	return done.Dead, store.WithContextError(ctx, err)
 }
 
 // Stats describes the inbox's backlog. After the 200, a provider no longer reports failures, so alert on Dead and Oldest.
@@ -150,7 +131,7 @@ type Stats struct {
 	Oldest time.Duration
 }
 
-// Stats counts the messages of all processes. It reads the whole table.
+// Stats counts the messages of all processes. It reads the table's indexes, but no payload.
 func (in *Inbox) Stats(ctx context.Context) (Stats, error) {
 	backlog, err := in.messages.Backlog(ctx, in.executor())
 	if err != nil {
@@ -160,7 +141,7 @@ func (in *Inbox) Stats(ctx context.Context) (Stats, error) {
 	for _, source := range backlog {
 		stats.Pending += source.Pending
 		stats.Dead += source.Dead
-		stats.Oldest = max(stats.Oldest, source.Oldest)
+		stats.Oldest = max(stats.Oldest, source.OldestPending)
 		if in.processorOf(source.Source) == nil {
 			stats.Unhandled += source.Pending
 		}

@@ -19,7 +19,8 @@
 // transaction, so no lease or clock decides whether writes commit twice. inbox.go adds messages and registers handlers,
 // run.go assigns messages to workers, attempt.go processes one of them, and dead_letters.go serves operators.
 //
-// The package may import the root package, webhook, and the internal packages store, backends, txscope and gormconn.
+// The package may import the root package, webhook, and the internal packages store, backends, triage, txscope,
+// failurelog and gormconn.
 package inbox
 
 import (
@@ -32,7 +33,6 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
@@ -43,6 +43,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/backends"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
@@ -56,6 +57,7 @@ type Inbox struct {
 
 	keys     store.Store
 	messages store.Inbox
+	triage   triage.Triage
 
 	// insert stands in for the SQL that adds a message, and delete for the SQL that removes it: see txscope.Write.
 	insert string
@@ -107,6 +109,7 @@ func New(db *gorm.DB, config Config) (*Inbox, error) {
 		plugin:         plugin,
 		keys:           keys,
 		messages:       keys.Inbox(),
+		triage:         triage.New(keys, db),
 		insert:         "INSERT INTO " + table.Inbox().String(),
 		delete:         "DELETE FROM " + table.Inbox().String(),
 		longestBackoff: config.longestBackoff(),
@@ -248,7 +251,7 @@ func (in *Inbox) newRow(message Message) (store.NewMessage, error) {
 	if err := idempotency.ValidateKey(message.Source, message.ID); err != nil {
 		return store.NewMessage{}, err
 	}
-	payload := store.Payload{Header: encodeHeader(message.Header), Body: message.Body}
+	payload := store.Payload{Header: store.EncodeMessageHeader(message.Header), Body: message.Body}
 	if size := len(payload.Header) + len(payload.Body); size > MaxMessageBytes {
 		return store.NewMessage{}, fmt.Errorf("%w: %d bytes, limit %d; store a reference to the data instead", ErrTooLarge, size, MaxMessageBytes)
 	}
@@ -260,31 +263,10 @@ func (in *Inbox) newRow(message Message) (store.NewMessage, error) {
 // can carry the payload, or decide whether the handler skips the event.
 func contentHash(message Message) [sha256.Size]byte {
 	hash := sha256.Sum256(message.Body)
-	if rawURL := http.Header(message.Header).Get(urlHeader); rawURL != "" {
+	if rawURL := http.Header(message.Header).Get(store.URLHeader); rawURL != "" {
 		return sha256.Sum256(append(hash[:], rawURL...))
 	}
 	return hash
-}
-
-// encodeHeader uses the format of a URL's query. JSON would change bytes that are not valid UTF-8.
-func encodeHeader(header map[string][]string) []byte { return []byte(url.Values(header).Encode()) }
-
-// decodeHeader does not use url.ParseQuery, which limits the number of values. It keeps text that does not decode.
-func decodeHeader(encoded []byte) map[string][]string {
-	if len(encoded) == 0 {
-		return nil
-	}
-	unescape := func(text string) string {
-		decoded, _ := url.QueryUnescape(text)
-		return cmp.Or(decoded, text)
-	}
-	header := make(map[string][]string)
-	for pair := range strings.SplitSeq(string(encoded), "&") {
-		name, value, _ := strings.Cut(pair, "=")
-		name = unescape(name)
-		header[name] = append(header[name], unescape(value))
-	}
-	return header
 }
 
 // processor claims the key of an attempt's message on db, and runs the application's functions through the attempt.
@@ -337,12 +319,6 @@ func (in *Inbox) HandleExternal(source string, call func(ctx context.Context, ke
 	})
 }
 
-// These entries of Message.Header hold the other fields of a webhook.Event. No HTTP header begins with a colon.
-const (
-	urlHeader        = ":url"
-	providerIDHeader = ":provider-id"
-)
-
 // Webhook returns an endpoint that replaces [webhook.Handler], with the same arguments and keys. It verifies a request,
 // stores its event, and responds with 200. [Inbox.Run] then calls handle, as described for [Inbox.Handle].
 //
@@ -368,8 +344,8 @@ func (in *Inbox) Webhook(sender webhook.Sender, handle func(tx *gorm.DB, event w
 func (in *Inbox) addEvent(ctx context.Context, event webhook.Event) error {
 	header := map[string][]string{}
 	maps.Copy(header, event.Header)
-	header[providerIDHeader] = []string{event.ProviderID}
-	header[urlHeader] = []string{cmp.Or(event.URL, &url.URL{}).String()}
+	header[store.ProviderIDHeader] = []string{event.ProviderID}
+	header[store.URLHeader] = []string{cmp.Or(event.URL, &url.URL{}).String()}
 	err := in.Add(in.db.WithContext(ctx), Message{Source: event.Source, ID: event.ID, Header: header, Body: event.Body})
 	if errors.Is(err, ErrTooLarge) {
 		return fmt.Errorf("%w: %w", &http.MaxBytesError{Limit: MaxMessageBytes}, err)
@@ -384,18 +360,18 @@ func eventOf(message Message) (webhook.Event, error) {
 	header := http.Header{}
 	maps.Copy(header, message.Header)
 	event := webhook.Event{Source: message.Source, ID: message.ID, Header: header, Body: message.Body, ProviderID: message.ID, URL: &url.URL{}}
-	if _, stored := header[providerIDHeader]; stored {
-		event.ProviderID = header.Get(providerIDHeader)
+	if _, stored := header[store.ProviderIDHeader]; stored {
+		event.ProviderID = header.Get(store.ProviderIDHeader)
 	}
-	if rawURL := header.Get(urlHeader); rawURL != "" {
+	if rawURL := header.Get(store.URLHeader); rawURL != "" {
 		parsed, err := parseRequestURL(rawURL)
 		if err != nil {
 			return webhook.Event{}, errInvalidURL
 		}
 		event.URL = parsed
 	}
-	delete(header, providerIDHeader)
-	delete(header, urlHeader)
+	delete(header, store.ProviderIDHeader)
+	delete(header, store.URLHeader)
 	return event, nil
 }
 

@@ -187,7 +187,8 @@ func (t inboxTarget) validate(ctx context.Context, db *sql.DB) error {
 
 // inboxColumns are the columns that the inbox's statements use.
 var inboxColumns = []string{
-	"event_id", "source", "body_hash", "run_at", "running", "attempts", "pauses", "received_at", "safe_until", "last_error", "header", "body",
+	"event_id", "source", "body_hash", "run_at", "running", "attempts", "pauses", "received_at", "safe_until", "failed_at", "last_error",
+	"header", "body",
 }
 
 // The problems that several databases have, or that Up treats specially.

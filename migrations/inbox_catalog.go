@@ -61,33 +61,39 @@ UNION ALL
 SELECT format('the column %s is %s: want %s', name, pg_catalog.format_type(atttypid, atttypmod), type)
 FROM t JOIN pg_catalog.pg_attribute ON attrelid = t.oid JOIN (VALUES
   ('event_id', 'text'), ('source', 'text'), ('body_hash', 'bytea'), ('run_at', 'timestamp with time zone'), ('running', 'boolean'),
-  ('received_at', 'timestamp with time zone'), ('safe_until', 'timestamp with time zone'), ('last_error', 'text'),
-  ('header', 'bytea'), ('body', 'bytea')
+  ('received_at', 'timestamp with time zone'), ('safe_until', 'timestamp with time zone'),
+  ('failed_at', 'timestamp with time zone'), ('last_error', 'text'), ('header', 'bytea'), ('body', 'bytea')
 ) AS required (name, type) ON name = attname WHERE pg_catalog.format_type(atttypid, atttypmod) <> type`
 
 func (b *postgresBackend) inboxWarningsQuery() string {
-	return b.missingInboxIndexesQuery(`SELECT attname AS name FROM pg_catalog.pg_index
-  JOIN pg_catalog.pg_attribute ON attrelid = indrelid AND attnum = indkey[0]
+	return b.missingInboxIndexesQuery(`SELECT a.attname || ', ' || b.attname AS name FROM pg_catalog.pg_index
+  JOIN pg_catalog.pg_attribute a ON a.attrelid = indrelid AND a.attnum = indkey[0]
+  JOIN pg_catalog.pg_attribute b ON b.attrelid = indrelid AND b.attnum = indkey[1]
   WHERE indisvalid AND indrelid = pg_catalog.to_regclass(` + quoteLiteral(b.table.Inbox().Quoted()) + `)`)
 }
 
 // missingInboxIndexesQuery returns a query with a warning for each missing index, on a database with partial indexes.
-// indexedColumns selects the first column of each existing index, as the result column "name".
+// indexedColumns selects the first two columns of each existing index, separated by a comma, as the result column "name".
 func (t *target) missingInboxIndexesQuery(indexedColumns string) string {
-	warnUnlessIndexed := func(column, statement string) string {
+	warnUnlessIndexed := func(columns, statement string) string {
 		return fmt.Sprintf("SELECT %s WHERE NOT EXISTS (SELECT 1 FROM (%s) AS existing WHERE name = '%s')",
-			quoteLiteral(indexWarning+statement), indexedColumns, column)
+			quoteLiteral(indexWarning+statement), indexedColumns, columns)
 	}
-	due := t.createIndexSQL("inbox_due", t.table.Inbox(), "source, run_at") + " WHERE run_at IS NOT NULL"
-	dead := t.createIndexSQL("inbox_dead", t.table.Inbox(), "received_at") + " WHERE run_at IS NULL"
-	return warnUnlessIndexed("source", due) + "\nUNION ALL " + warnUnlessIndexed("received_at", dead)
+	inbox := t.table.Inbox()
+	due := t.createIndexSQL("inbox_due", inbox, "source, run_at, received_at, failed_at") + " WHERE run_at IS NOT NULL"
+	dead := t.createIndexSQL("inbox_dead", inbox, "failed_at, source, event_id, body_hash") + " WHERE run_at IS NULL"
+	deadOfSource := t.createIndexSQL("inbox_source", inbox, "source, failed_at, event_id, body_hash") + " WHERE run_at IS NULL"
+	return warnUnlessIndexed("source, run_at", due) +
+		"\nUNION ALL " + warnUnlessIndexed("failed_at, source", dead) +
+		"\nUNION ALL " + warnUnlessIndexed("source, failed_at", deadOfSource)
 }
 
 // inboxProblemsQuery casts each message to bytes, because the collations of the catalog and the connection may differ.
 func (b mysqlBackend) inboxProblemsQuery() string {
 	const wantedType = `CASE COLUMN_NAME WHEN 'event_id' THEN 'varbinary(1024)' WHEN 'source' THEN 'varbinary(255)'
     WHEN 'body_hash' THEN 'binary(32)' WHEN 'run_at' THEN 'datetime(6)' WHEN 'received_at' THEN 'datetime(6)'
-    WHEN 'safe_until' THEN 'datetime(6)' WHEN 'last_error' THEN 'blob' WHEN 'header' THEN 'longblob' WHEN 'body' THEN 'longblob' END`
+    WHEN 'safe_until' THEN 'datetime(6)' WHEN 'failed_at' THEN 'datetime(6)'
+    WHEN 'last_error' THEN 'blob' WHEN 'header' THEN 'longblob' WHEN 'body' THEN 'longblob' END`
 	whereTable := mysqlWhereTable(b.table.Inbox())
 	return `SELECT CAST(CONCAT('its engine is ', COALESCE(ENGINE, 'none'), ': want InnoDB') AS BINARY)
   FROM information_schema.TABLES` + whereTable + ` AND NOT ENGINE <=> 'InnoDB'
@@ -95,11 +101,11 @@ UNION ALL SELECT CONCAT('the column ', CAST(COLUMN_NAME AS BINARY), ' is ', COLU
   FROM information_schema.COLUMNS` + whereTable + ` AND CAST(COLUMN_TYPE AS BINARY) <> ` + wantedType + `
 UNION ALL SELECT '` + inboxKeyProblem + `' FROM information_schema.STATISTICS` + whereTable + ` AND NON_UNIQUE = 0
   HAVING COUNT(*) <> 3 OR SUM(INDEX_NAME = 'PRIMARY' AND COLUMN_NAME IN ('event_id', 'source', 'body_hash') AND SUB_PART IS NULL) <> 3
-UNION ALL ` + b.missingInboxIndexQuery("due", "source, run_at") // The workers' query names this index.
+UNION ALL ` + b.missingInboxIndexQuery("due", "source, run_at, failed_at, event_id, body_hash, received_at") // Queries name it.
 }
 
 func (b mysqlBackend) inboxWarningsQuery() string {
-	return b.missingInboxIndexQuery("dead", "run_at, received_at")
+	return b.missingInboxIndexQuery("dead", "run_at, failed_at, source, event_id, body_hash")
 }
 
 // missingInboxIndexQuery returns a query that has a message if the inbox table has no index with a name.
@@ -121,6 +127,6 @@ func (b sqliteBackend) inboxProblemsQuery() string {
 }
 
 func (b sqliteBackend) inboxWarningsQuery() string {
-	return b.missingInboxIndexesQuery("SELECT i.name FROM pragma_index_list(" + quoteLiteral(b.table.Inbox().Name) + ") l, " +
-		"pragma_index_info(l.name) i WHERE i.seqno = 0")
+	return b.missingInboxIndexesQuery("SELECT a.name || ', ' || b.name AS name FROM pragma_index_list(" + quoteLiteral(b.table.Inbox().Name) + ") l, " +
+		"pragma_index_info(l.name) a, pragma_index_info(l.name) b WHERE a.seqno = 0 AND b.seqno = 1")
 }

@@ -54,12 +54,12 @@ func TestFailedEventsAreListed(t *testing.T) {
 			{
 				db:      db,
 				handler: fail(errors.New(secret)),
-				reason:  "handler error (message not stored; add a Reason() string method to the error to store one)",
+				reason:  "handler error (message not stored; see the application's log, or set Config.StoreErrorText)",
 			},
 			{
 				db:      db,
 				handler: fail(fmt.Errorf("%s: %w", secret, &time.ParseError{Value: secret})),
-				reason:  "error of type *time.ParseError (message not stored; add a Reason() string method to the error to store one)",
+				reason:  "error of type *time.ParseError (message not stored; see the application's log, or set Config.StoreErrorText)",
 			},
 			{db: db, handler: fail(fmt.Errorf("%s: %w", secret, declinedError{})), reason: "the card was declined"},
 			{db: db, handler: fail(fmt.Errorf("%s: %w", secret, gorm.ErrRecordNotFound)), reason: "record not found"},

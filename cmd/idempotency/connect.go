@@ -26,6 +26,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // dsnEnv is the environment variable that holds the DSN if --dsn is not set.
@@ -42,6 +43,7 @@ type application struct {
 	// These are set once the command has connected.
 	table     store.Table
 	admin     store.Admin
+	triage    triage.Triage
 	retention store.RetentionPolicy
 }
 
@@ -154,7 +156,7 @@ func (a *application) resolveDSN(command *cobra.Command) (string, error) {
 	return dsn.Unquote(dataSource), nil
 }
 
-// openGORM returns a handle with the plugin registered, and sets a.admin and a.retention.
+// openGORM returns a handle with the plugin registered, and sets a.admin, a.triage and a.retention.
 func (a *application) openGORM(dialector gorm.Dialector, stderr io.Writer) (*gorm.DB, error) {
 	db, err := gorm.Open(dialector, &gorm.Config{
 		Logger:               warningLogger{Interface: logger.Discard, out: stderr},
@@ -171,6 +173,7 @@ func (a *application) openGORM(dialector gorm.Dialector, stderr io.Writer) (*gor
 		return nil, err
 	}
 	a.admin = target.Admin
+	a.triage = target.Triage
 	a.retention = target.Retention
 	return db, nil
 }

@@ -1,7 +1,7 @@
 // Package inspection gives package doctor, the web UI and the CLI access to the operator queries of a registered plugin,
 // without adding them to the public API.
 //
-// It may import only GORM and package store.
+// It may import only GORM and the packages store and triage.
 package inspection
 
 import (
@@ -11,11 +11,15 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // Target is the key table of the plugin that is registered on a handle.
 type Target struct {
 	Admin store.Admin
+
+	// Triage finds and recovers the events that have failed.
+	Triage triage.Triage
 
 	// Retention is the plugin's policy, so that operators count expired keys the same way as its sweeper.
 	Retention store.RetentionPolicy

@@ -14,7 +14,8 @@ import (
 const MaxSources = 1000
 
 // Admin runs the administrative queries of the CLI, the web UI and package doctor. Its database handle must not be in a
-// transaction, because each method starts its own and sets its own limits. Only SetRetention writes.
+// transaction, because each method starts its own and sets its own limits. Only SetRetention and
+// DeleteFailures write.
 //
 // Methods that are documented as bounded are meant for interactive use, often during an incident. They add little load
 // on a table of any size, and fail rather than wait long for a lock.
@@ -37,6 +38,10 @@ type Admin interface { //nolint:interfacebloat // It lists every query that a da
 	// FindFailures returns the unresolved failure of an event. If key.Source is empty, it returns those of up to 100
 	// sources, newest first. It is bounded. A missing or inaccessible failures table is treated as empty.
 	FindFailures(ctx context.Context, key Key) ([]Failure, error)
+
+	// DeleteFailures deletes from 1 to MaxBatchSize failures, except those whose event has failed again since they were
+	// read. It returns the number that it deleted.
+	DeleteFailures(ctx context.Context, failures []Failure) (int64, error)
 
 	// Sources returns the first MaxSources sources that have keys, sorted. It is bounded. It returns an error that
 	// wraps ErrSchema if the table is missing.

@@ -51,6 +51,9 @@ const (
 // never change.
 const MismatchReason = "event id reused with another payload"
 
+// TextOmittedNote ends the reason of a failure whose error may quote a payload.
+const TextOmittedNote = " (message not stored; see the application's log, or set Config.StoreErrorText)"
+
 // Failure is one or more failed deliveries of an event.
 type Failure struct {
 	Key    Key

@@ -1,9 +1,12 @@
 package store
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"net/url"
+	"strings"
 	"time"
 )
 
@@ -41,8 +44,8 @@ type InboxQueue interface {
 	// cannot be read uses up its attempts.
 	Read(ctx context.Context, e Executor, id MessageID) (*Payload, error)
 
-	// Reschedule ends an attempt that has failed, if the message's RunAt is still from. It clears Running, and reports
-	// whether it changed the row.
+	// Reschedule ends an attempt that has failed, if the message's RunAt is still from. It clears Running, records
+	// the time of the failure, and reports whether it changed the row.
 	Reschedule(ctx context.Context, e Executor, id MessageID, from time.Time, next Schedule, lastError string) (bool, error)
 
 	// Complete deletes a message, and the dead letters of its event, in the transaction that holds the event's key.
@@ -51,32 +54,6 @@ type InboxQueue interface {
 
 	// Delete deletes only the message itself. It does nothing if the row is gone.
 	Delete(ctx context.Context, e Executor, id MessageID) error
-}
-
-// InboxAdmin is the part of an [Inbox] that operators use.
-type InboxAdmin interface {
-	// DeadLetters returns the first limit dead letters of a selection, in the order of their receipt.
-	DeadLetters(ctx context.Context, e Executor, selection Selection, limit int) ([]DeadLetter, error)
-
-	// BatchEnd returns when the dead letter at position size of that order was received, or the zero time if there are
-	// fewer. It is the Until of a selection with about that size.
-	BatchEnd(ctx context.Context, e Executor, selection Selection, size int) (time.Time, error)
-
-	// CountExpired returns how many dead letters of a selection are past their SafeUntil.
-	CountExpired(ctx context.Context, e Executor, selection Selection) (int64, error)
-
-	// Retry makes the dead letters of a selection due with no attempts, except those that are past their SafeUntil. It
-	// returns their number.
-	Retry(ctx context.Context, e Executor, selection Selection) (int64, error)
-
-	// ForceRetry is Retry without the exception. It clears SafeUntil.
-	ForceRetry(ctx context.Context, e Executor, selection Selection) (int64, error)
-
-	// Discard deletes the dead letters of a selection, and returns their number.
-	Discard(ctx context.Context, e Executor, selection Selection) (int64, error)
-
-	// Backlog counts the messages of each source that has any.
-	Backlog(ctx context.Context, e Executor) ([]SourceBacklog, error)
 }
 
 // MaxDueSources limits the sources of one call of [InboxQueue.Due], whose query has a part for each.
@@ -93,6 +70,37 @@ type MessageID struct {
 type Payload struct {
 	Header []byte
 	Body   []byte
+}
+
+// These entries of a message's header hold fields of a webhook's event. No HTTP header begins with a colon.
+const (
+	URLHeader        = ":url"
+	ProviderIDHeader = ":provider-id"
+)
+
+// EncodeMessageHeader returns the Header of a [Payload], in the format of a URL's query. JSON would change bytes
+// that are not valid UTF-8.
+func EncodeMessageHeader(header map[string][]string) []byte {
+	return []byte(url.Values(header).Encode())
+}
+
+// DecodeMessageHeader reverses EncodeMessageHeader. It does not use url.ParseQuery, which limits the number of values. It
+// keeps text that does not decode.
+func DecodeMessageHeader(encoded []byte) map[string][]string {
+	if len(encoded) == 0 {
+		return nil
+	}
+	unescape := func(text string) string {
+		decoded, _ := url.QueryUnescape(text)
+		return cmp.Or(decoded, text)
+	}
+	header := make(map[string][]string)
+	for pair := range strings.SplitSeq(string(encoded), "&") {
+		name, value, _ := strings.Cut(pair, "=")
+		name = unescape(name)
+		header[name] = append(header[name], unescape(value))
+	}
+	return header
 }
 
 // NewMessage is the argument of [InboxQueue.Add].
@@ -131,36 +139,6 @@ type DueMessage struct {
 
 	// ReadAt is when the server read the row.
 	ReadAt time.Time
-}
-
-// Selection selects dead letters. A zero field matches all of them.
-type Selection struct {
-	Source  string
-	EventID string
-
-	// After and Until limit the time of receipt. Only Until is inclusive.
-	After time.Time
-	Until time.Time
-}
-
-// DeadLetter is a message that is no longer retried.
-type DeadLetter struct {
-	Key
-	Payload
-
-	Attempts   int
-	LastError  string
-	ReceivedAt time.Time
-}
-
-// SourceBacklog counts the messages of one source.
-type SourceBacklog struct {
-	Source  string
-	Pending int64
-	Dead    int64
-
-	// Oldest is the age of the oldest pending message, or zero.
-	Oldest time.Duration
 }
 
 // ErrMessageTooLarge means that a message exceeds a limit of the library or the server.

@@ -38,6 +38,17 @@ const (
 
 var errQueueFull = errors.New("the queue is full; check for an exhausted connection pool or a locked failures table")
 
+// omittedKey is the context key of [Omit].
+type omittedKey struct{}
+
+// Omit returns a context in which the failures of one event are not recorded, because the caller keeps its own record.
+func Omit(ctx context.Context, key store.Key) context.Context {
+	return context.WithValue(ctx, omittedKey{}, key)
+}
+
+// IsOmitted reports whether ctx is from Omit, for the same event.
+func IsOmitted(ctx context.Context, key store.Key) bool { return ctx.Value(omittedKey{}) == key }
+
 // Report holds the failures of one call, and where to write them.
 type Report struct {
 	Table    store.FailureWriter

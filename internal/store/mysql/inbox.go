@@ -19,19 +19,25 @@ type inbox struct{ sqlbase.Inbox }
 func (s *Store) Inbox() store.Inbox {
 	name := sqlbase.QuoteTable(s.table.Inbox(), s.QuoteIdent)
 	return inbox{Inbox: sqlbase.Inbox{
-		Table:           s.table.Inbox(),
-		Name:            name,
-		RunInTx:         s.RunInTx,
-		Now:             now,
-		EndOfTick:       now,
-		RunAtEquals:     "run_at = ?",
-		DueHint:         " FORCE INDEX (due)",
-		SkipLocked:      forShareSkipLocked,
-		AllowSkipLocked: allowSkipLocked,
-		DeleteByKey:     "DELETE m FROM " + name + " AS m" + sqlbase.ForcePrimaryKey,
-		Recognize:       recognize,
-		IsMissingObject: isMissingObject,
-		IsConflict:      isConflict,
+		Table:            s.table.Inbox(),
+		Name:             name,
+		RunInTx:          s.RunInTx,
+		Now:              now,
+		EndOfTick:        now,
+		FromNow:          expiry,
+		DeadHint:         " FORCE INDEX (dead)",
+		DeadOfSourceHint: " FORCE INDEX (due)",
+		Compare:          sqlbase.CompareEachColumn,
+		Bounded:          adminSyntax{}.Bounded,
+		IsMissingTable:   func(err error) bool { return hasNumber(recognize(err), erNoSuchTable) },
+		RunAtEquals:      "run_at = ?",
+		DueHint:          " FORCE INDEX (due)",
+		SkipLocked:       forShareSkipLocked,
+		AllowSkipLocked:  allowSkipLocked,
+		DeleteByKey:      "DELETE m FROM " + name + " AS m" + sqlbase.ForcePrimaryKey,
+		Recognize:        recognize,
+		IsMissingObject:  isMissingObject,
+		IsConflict:       isConflict,
 	}}
 }
 

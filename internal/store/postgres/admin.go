@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -15,12 +16,13 @@ import (
 
 // admin implements store.Admin. Its methods are in the files admin_*.go, by topic.
 type admin struct {
+	keys  *Store
 	db    *gorm.DB
 	table store.Table
 }
 
 // Admin implements store.Store.
-func (s *Store) Admin(db *gorm.DB) store.Admin { return admin{db: db, table: s.table} }
+func (s *Store) Admin(db *gorm.DB) store.Admin { return admin{keys: s, db: db, table: s.table} }
 
 // pool returns the connection pool, for statements that need neither a transaction nor limits.
 func (a admin) pool() store.Querier { return a.db.Statement.ConnPool }
@@ -41,6 +43,24 @@ func bounded[T any](ctx context.Context, db *gorm.DB, query func(store.Querier) 
 		return err
 	})
 	return result, err
+}
+
+// writeBatch commits a statement that changes several rows, and returns their number. Two operators may lock the same
+// rows in different orders, so it repeats the statement after a deadlock.
+func (s *Store) writeBatch(ctx context.Context, pool gorm.ConnPool, query string, args ...any) (changed int64, err error) {
+	for range store.BatchAttempts {
+		err = s.RunInTx(ctx, pool, store.ReadWrite, func(tx gorm.ConnPool) (err error) {
+			changed, err = store.Executor{Conn: tx, Logger: logger.Discard}.Exec(ctx, query, args...)
+			return err
+		})
+		if err == nil {
+			return changed, nil
+		}
+		if !isConflict(err) {
+			break
+		}
+	}
+	return 0, err
 }
 
 // DetectsHolders implements store.Admin.

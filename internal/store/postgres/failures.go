@@ -207,6 +207,14 @@ func (a admin) FindFailures(ctx context.Context, key store.Key) ([]store.Failure
 	return failures, err
 }
 
+// DeleteFailures implements store.Admin. OFFSET 0 makes Citus send the list to the shards.
+func (a admin) DeleteFailures(ctx context.Context, failures []store.Failure) (int64, error) {
+	given := "SELECT " + failureVersion + " FROM " + givenFailures("$1::text") + " OFFSET 0"
+	query := "DELETE FROM " + a.table.Failures().Quoted() + " WHERE (" + failureVersion + ") IN (" + given + ")"
+	deleted, err := a.keys.writeBatch(ctx, a.db.Statement.ConnPool, query, encodeFailures(failures))
+	return deleted, statementError("dismiss failed events", err)
+}
+
 func (a admin) queryFailures(ctx context.Context, filter store.Filter, eventIDMatches string) ([]store.Failure, error) {
 	failures, err := bounded(ctx, a.db, func(q store.Querier) ([]store.Failure, error) {
 		distributed, err := eitherIsDistributed(ctx, q, a.table)

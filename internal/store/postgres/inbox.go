@@ -13,7 +13,10 @@ import (
 
 // inbox implements store.Inbox. Each statement is atomic by itself, so none needs a transaction of its own. They also work
 // on a table that Citus has distributed by event_id, which rules out SKIP LOCKED.
+//
+// The queries of operators are in inbox_admin.go.
 type inbox struct {
+	keys  *Store
 	table store.Table
 
 	// name is the table's quoted name.
@@ -23,7 +26,7 @@ type inbox struct {
 // Inbox implements store.Store.
 func (s *Store) Inbox() store.Inbox {
 	table := s.table.Inbox()
-	return inbox{table: table, name: table.Quoted()}
+	return inbox{keys: s, table: table, name: table.Quoted()}
 }
 
 // AddMessageStatement returns the upsert of a message into a quoted table. Its arguments are the event ID, the source, the
@@ -64,7 +67,8 @@ func (i inbox) AddJoined(ctx context.Context, e store.Executor, message store.Ne
 	changed, err := e.Exec(ctx, insert, args...)
 	if err == nil && changed == 0 {
 		var p params
-		retry := `UPDATE ` + i.name + makeDue + `, safe_until = ` + p.fromNow(message.Retention) + `, header = ` + p.bytes(message.Header) + `
+		retry := `UPDATE ` + i.name + ` SET run_at = statement_timestamp(), attempts = 0, pauses = 0,
+  safe_until = ` + p.fromNow(message.Retention) + `, header = ` + p.bytes(message.Header) + `
 WHERE ` + p.isMessage(message.MessageID) + ` AND run_at IS NULL`
 		changed, err = e.Exec(ctx, retry, p.args...)
 	}
@@ -136,7 +140,8 @@ func (i inbox) Read(ctx context.Context, e store.Executor, id store.MessageID) (
 func (i inbox) Reschedule(ctx context.Context, e store.Executor, id store.MessageID, from time.Time, next store.Schedule, lastError string) (bool, error) {
 	var p params
 	query := `UPDATE ` + i.name + ` SET run_at = ` + p.time(next.RunAt) + `, running = false, attempts = ` + p.add(next.Attempts, "int") + `,
-  pauses = ` + p.add(next.Pauses, "int") + `, safe_until = ` + p.time(next.SafeUntil) + `, last_error = ` + p.text(lastError) + `
+  pauses = ` + p.add(next.Pauses, "int") + `, safe_until = ` + p.time(next.SafeUntil) + `, failed_at = statement_timestamp(),
+  last_error = ` + p.text(lastError) + `
 WHERE ` + p.isUnchangedMessage(id, from)
 	changed, err := e.Exec(ctx, query, p.args...)
 	return changed > 0, i.wrapError("record a failed attempt", err)
@@ -164,115 +169,6 @@ func (i inbox) Delete(ctx context.Context, e store.Executor, id store.MessageID)
 	query := `DELETE FROM ` + i.name + ` WHERE ` + p.isMessage(id)
 	_, err := e.Exec(ctx, query, p.args...)
 	return i.wrapError("delete the message", err)
-}
-
-// DeadLetters implements store.Inbox.
-func (i inbox) DeadLetters(ctx context.Context, e store.Executor, selection store.Selection, limit int) ([]store.DeadLetter, error) {
-	condition, args := isSelected(selection)
-	query := `SELECT ` + encodedText("event_id") + `, ` + encodedText("source") + `, attempts, ` + encodedText("last_error") + `,
-` + encodedTime("received_at") + `, ` + encodedBytes("header") + `, ` + encodedBytes("body") + `
-FROM (SELECT event_id, source, attempts, last_error, received_at, header, body FROM ` + i.name + `
-  WHERE ` + condition + ` ORDER BY received_at LIMIT ` + strconv.Itoa(limit) + `) AS dead
-ORDER BY received_at`
-	letters, err := collectRows(ctx, e.Conn, scanDeadLetter, query, args...)
-	return letters, i.wrapError("list dead letters", err)
-}
-
-func scanDeadLetter(rows *sql.Rows) (store.DeadLetter, error) {
-	var (
-		letter                     store.DeadLetter
-		eventID, source, lastError base64Bytes
-	)
-	err := rows.Scan(&eventID, &source, &letter.Attempts, &lastError,
-		(*hexTime)(&letter.ReceivedAt), (*base64Bytes)(&letter.Header), (*base64Bytes)(&letter.Body))
-	letter.Key = store.Key{Source: string(source), EventID: string(eventID)}
-	letter.LastError = string(lastError)
-	return letter, err
-}
-
-// BatchEnd implements store.Inbox.
-func (i inbox) BatchEnd(ctx context.Context, e store.Executor, selection store.Selection, size int) (time.Time, error) {
-	condition, args := isSelected(selection)
-	query := `SELECT ` + encodedTime("received_at") + ` FROM ` + i.name + ` WHERE ` + condition + `
-ORDER BY received_at LIMIT 1 OFFSET ` + strconv.Itoa(size-1)
-	var end time.Time
-	err := e.Query(ctx, scanInto((*hexTime)(&end)), query, args...)
-	return end, i.wrapError("find dead letters", err)
-}
-
-// isSafeToRun is the condition that a message is not past its SafeUntil.
-const isSafeToRun = `(safe_until IS NULL OR safe_until >= statement_timestamp())`
-
-// CountExpired implements store.Inbox.
-func (i inbox) CountExpired(ctx context.Context, e store.Executor, selection store.Selection) (int64, error) {
-	condition, args := isSelected(selection)
-	var count int64
-	err := e.Query(ctx, scanInto(&count), `SELECT count(*) FROM `+i.name+` WHERE `+condition+` AND NOT `+isSafeToRun, args...)
-	return count, i.wrapError("count dead letters", err)
-}
-
-const makeDue = ` SET run_at = statement_timestamp(), attempts = 0, pauses = 0`
-
-// Retry implements store.Inbox.
-func (i inbox) Retry(ctx context.Context, e store.Executor, selection store.Selection) (int64, error) {
-	condition, args := isSelected(selection)
-	count, err := e.Exec(ctx, `UPDATE `+i.name+makeDue+` WHERE `+condition+` AND `+isSafeToRun, args...)
-	return count, i.wrapError("retry dead letters", err)
-}
-
-// ForceRetry implements store.Inbox.
-func (i inbox) ForceRetry(ctx context.Context, e store.Executor, selection store.Selection) (int64, error) {
-	condition, args := isSelected(selection)
-	count, err := e.Exec(ctx, `UPDATE `+i.name+makeDue+`, safe_until = NULL WHERE `+condition, args...)
-	return count, i.wrapError("retry dead letters", err)
-}
-
-// Discard implements store.Inbox.
-func (i inbox) Discard(ctx context.Context, e store.Executor, selection store.Selection) (int64, error) {
-	condition, args := isSelected(selection)
-	count, err := e.Exec(ctx, `DELETE FROM `+i.name+` WHERE `+condition, args...)
-	return count, i.wrapError("discard dead letters", err)
-}
-
-// Backlog implements store.Inbox.
-func (i inbox) Backlog(ctx context.Context, e store.Executor) ([]store.SourceBacklog, error) {
-	query := `SELECT ` + encodedText("source") + `, pending, total - pending,
-` + encodedTime("coalesce(oldest, statement_timestamp())") + `, ` + encodedTime("statement_timestamp()") + `
-FROM (SELECT source, count(run_at) AS pending, count(*) AS total, min(received_at) FILTER (WHERE run_at IS NOT NULL) AS oldest
-  FROM ` + i.name + ` GROUP BY source) AS counted`
-	backlog, err := collectRows(ctx, e.Conn, scanBacklog, query)
-	return backlog, i.wrapError("count messages", err)
-}
-
-func scanBacklog(rows *sql.Rows) (store.SourceBacklog, error) {
-	var (
-		backlog     store.SourceBacklog
-		source      base64Bytes
-		oldest, now time.Time
-	)
-	err := rows.Scan(&source, &backlog.Pending, &backlog.Dead, (*hexTime)(&oldest), (*hexTime)(&now))
-	backlog.Source = string(source)
-	backlog.Oldest = max(now.Sub(oldest), 0)
-	return backlog, err
-}
-
-// isSelected returns the condition for the dead letters of a selection, and its arguments.
-func isSelected(selection store.Selection) (condition string, args []any) {
-	var p params
-	condition = "run_at IS NULL"
-	if selection.Source != "" {
-		condition += " AND source = " + p.text(selection.Source)
-	}
-	if selection.EventID != "" {
-		condition += " AND event_id = " + p.text(selection.EventID)
-	}
-	if !selection.After.IsZero() {
-		condition += " AND received_at > " + p.time(selection.After)
-	}
-	if !selection.Until.IsZero() {
-		condition += " AND received_at <= " + p.time(selection.Until)
-	}
-	return condition, p.args
 }
 
 // params collects the arguments of a statement. Each method adds some, and returns the SQL that refers to them.

@@ -10,6 +10,10 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -187,6 +191,24 @@ func (a Admin) FindFailures(ctx context.Context, key store.Key) ([]store.Failure
 		return nil, nil
 	}
 	return failures, err
+}
+
+// DeleteFailures implements store.Admin. Each failure of an event increments times.
+func (a Admin) DeleteFailures(ctx context.Context, failures []store.Failure) (deleted int64, err error) {
+	const isVersion = "source = ? AND event_id = ? AND times = ?"
+	statement := "DELETE FROM " + a.FailuresTable + " WHERE " + isVersion + strings.Repeat(" OR "+isVersion, len(failures)-1)
+	var args []any
+	for _, failure := range failures {
+		args = append(args, failure.Key.Source, failure.Key.EventID, failure.Times)
+	}
+	err = a.Store.RunInTx(ctx, a.DB.Statement.ConnPool, store.ReadWrite, func(tx gorm.ConnPool) (err error) {
+		deleted, err = store.Executor{Conn: gormconn.Unwrap(tx), Logger: logger.Discard}.Exec(ctx, statement, args...)
+		return err
+	})
+	if err != nil {
+		return 0, a.Keys.WrapError("dismiss failed events", err)
+	}
+	return deleted, nil
 }
 
 // queryFailures may read the whole failures table, whose size is limited.

@@ -13,7 +13,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Inbox implements store.Inbox, except for adding messages.
+// Inbox implements store.Inbox, except for adding messages. The queries of operators are in inbox_admin.go.
 //
 // Each statement runs in a transaction of the store, even if it is the only one. At MySQL's default isolation level
 // it would otherwise lock gaps, and block the messages that are being added.
@@ -31,11 +31,25 @@ type Inbox struct {
 	Now       string
 	EndOfTick string
 
+	// FromNow is an expression for the time that is its argument's number of microseconds after Now.
+	FromNow string
+
 	// RunAtEquals is the condition that run_at equals its argument.
 	RunAtEquals string
 
 	// DueHint follows the table's name, and selects the index on source and run_at.
 	DueHint string
+
+	// DeadHint selects the index that has the dead letters of all sources in order, and DeadOfSourceHint the one for a
+	// single source.
+	DeadHint         string
+	DeadOfSourceHint string
+
+	// Compare returns the condition that columns, taken as one value, are "<" or ">" their arguments. An index serves it.
+	Compare func(columns []string, operator string, values []any) Condition
+
+	// Bounded is AdminSyntax.Bounded.
+	Bounded func(query string) string
 
 	// SkipLocked follows a SELECT to omit the rows that other transactions have locked, and AllowSkipLocked precedes its
 	// statement.
@@ -50,6 +64,9 @@ type Inbox struct {
 
 	// IsMissingObject is store.Store.IsMissingObject.
 	IsMissingObject func(error) bool
+
+	// IsMissingTable reports whether a statement failed because its table does not exist.
+	IsMissingTable func(error) bool
 
 	// IsConflict reports whether a transaction was rolled back in favour of a concurrent one.
 	IsConflict func(error) bool
@@ -132,7 +149,8 @@ func (i Inbox) Read(ctx context.Context, e store.Executor, id store.MessageID) (
 // Reschedule implements store.Inbox.
 func (i Inbox) Reschedule(ctx context.Context, e store.Executor, id store.MessageID, from time.Time, next store.Schedule, lastError string) (bool, error) {
 	query := "UPDATE " + i.Name + ForcePrimaryKey +
-		" SET run_at = ?, running = FALSE, attempts = ?, pauses = ?, safe_until = ?, last_error = ?" + i.whereUnchanged()
+		" SET run_at = ?, running = FALSE, attempts = ?, pauses = ?, safe_until = ?, last_error = ?, failed_at = " + i.Now +
+		i.whereUnchanged()
 	values := []any{timeOrNull(next.RunAt), next.Attempts, next.Pauses, timeOrNull(next.SafeUntil), lastError}
 	changed, err := i.Write(ctx, e, query, append(values, messageArgs(id, timeOrNull(from))...)...)
 	return changed > 0, i.WrapError("record a failed attempt", err)
@@ -149,95 +167,6 @@ func (i Inbox) Complete(ctx context.Context, e store.Executor, id store.MessageI
 func (i Inbox) Delete(ctx context.Context, e store.Executor, id store.MessageID) error {
 	_, err := i.Write(ctx, e, i.DeleteByKey+whereMessage, messageArgs(id)...)
 	return i.WrapError("delete the message", err)
-}
-
-// DeadLetters implements store.Inbox.
-func (i Inbox) DeadLetters(ctx context.Context, e store.Executor, selection store.Selection, limit int) ([]store.DeadLetter, error) {
-	where, args := whereSelected(selection)
-	query := "SELECT event_id, source, attempts, last_error, CAST(received_at AS CHAR), header, body FROM " + i.Name + where +
-		" ORDER BY received_at LIMIT " + strconv.Itoa(limit)
-	var letters []store.DeadLetter
-	scan := func(rows *sql.Rows) error {
-		var letter store.DeadLetter
-		err := rows.Scan(&letter.EventID, &letter.Source, &letter.Attempts, &letter.LastError,
-			(*Time)(&letter.ReceivedAt), &letter.Header, &letter.Body)
-		letters = append(letters, letter)
-		return err
-	}
-	if err := i.read(ctx, e, scan, query, args...); err != nil {
-		return nil, i.WrapError("list dead letters", err)
-	}
-	return letters, nil
-}
-
-// BatchEnd implements store.Inbox.
-func (i Inbox) BatchEnd(ctx context.Context, e store.Executor, selection store.Selection, size int) (time.Time, error) {
-	where, args := whereSelected(selection)
-	query := "SELECT CAST(received_at AS CHAR) FROM " + i.Name + where + " ORDER BY received_at LIMIT 1 OFFSET " + strconv.Itoa(size-1)
-	var end time.Time
-	err := i.read(ctx, e, func(rows *sql.Rows) error { return rows.Scan((*Time)(&end)) }, query, args...)
-	return end, i.WrapError("find dead letters", err)
-}
-
-// CountExpired implements store.Inbox.
-func (i Inbox) CountExpired(ctx context.Context, e store.Executor, selection store.Selection) (int64, error) {
-	where, args := whereSelected(selection)
-	query := "SELECT COUNT(*) FROM " + i.Name + where + " AND NOT " + i.isSafeToRun()
-	var count int64
-	err := i.read(ctx, e, func(rows *sql.Rows) error { return rows.Scan(&count) }, query, args...)
-	return count, i.WrapError("count dead letters", err)
-}
-
-// Retry implements store.Inbox.
-func (i Inbox) Retry(ctx context.Context, e store.Executor, selection store.Selection) (int64, error) {
-	where, args := whereSelected(selection)
-	count, err := i.Write(ctx, e, i.makeDue()+where+" AND "+i.isSafeToRun(), args...)
-	return count, i.WrapError("retry dead letters", err)
-}
-
-// ForceRetry implements store.Inbox.
-func (i Inbox) ForceRetry(ctx context.Context, e store.Executor, selection store.Selection) (int64, error) {
-	where, args := whereSelected(selection)
-	count, err := i.Write(ctx, e, i.makeDue()+", safe_until = NULL"+where, args...)
-	return count, i.WrapError("retry dead letters", err)
-}
-
-func (i Inbox) makeDue() string {
-	return "UPDATE " + i.Name + " SET run_at = " + i.Now + ", attempts = 0, pauses = 0"
-}
-
-// isSafeToRun returns the condition that a message is not past its SafeUntil.
-func (i Inbox) isSafeToRun() string { return "(safe_until IS NULL OR safe_until >= " + i.Now + ")" }
-
-// Discard implements store.Inbox.
-func (i Inbox) Discard(ctx context.Context, e store.Executor, selection store.Selection) (int64, error) {
-	where, args := whereSelected(selection)
-	count, err := i.Write(ctx, e, "DELETE FROM "+i.Name+where, args...)
-	return count, i.WrapError("discard dead letters", err)
-}
-
-// Backlog implements store.Inbox.
-func (i Inbox) Backlog(ctx context.Context, e store.Executor) ([]store.SourceBacklog, error) {
-	query := "SELECT source, COUNT(run_at), COUNT(*) - COUNT(run_at), " +
-		"CAST(MIN(CASE WHEN run_at IS NOT NULL THEN received_at END) AS CHAR), CAST(" + i.Now + " AS CHAR) FROM " + i.Name + " GROUP BY source"
-	var backlog []store.SourceBacklog
-	scan := func(rows *sql.Rows) error {
-		var (
-			source store.SourceBacklog
-			oldest *Time
-			now    time.Time
-		)
-		err := rows.Scan(&source.Source, &source.Pending, &source.Dead, &oldest, (*Time)(&now))
-		if oldest != nil {
-			source.Oldest = max(now.Sub(time.Time(*oldest)), 0)
-		}
-		backlog = append(backlog, source)
-		return err
-	}
-	if err := i.read(ctx, e, scan, query); err != nil {
-		return nil, i.WrapError("count messages", err)
-	}
-	return backlog, nil
 }
 
 // Write commits one statement on the pool of e, and returns the number of rows that it changed.
@@ -282,29 +211,6 @@ func (i Inbox) whereUnchanged() string { return whereMessage + " AND " + i.RunAt
 // messageArgs returns the event ID, the source and the body's hash, followed by more.
 func messageArgs(id store.MessageID, more ...any) []any {
 	return append([]any{id.EventID, id.Source, id.BodyHash[:]}, more...)
-}
-
-// whereSelected returns the WHERE clause for the dead letters of a selection, and its arguments.
-func whereSelected(selection store.Selection) (string, []any) {
-	where := " WHERE run_at IS NULL"
-	var args []any
-	if selection.Source != "" {
-		where += " AND source = ?"
-		args = append(args, selection.Source)
-	}
-	if selection.EventID != "" {
-		where += " AND event_id = ?"
-		args = append(args, selection.EventID)
-	}
-	if !selection.After.IsZero() {
-		where += " AND received_at > ?"
-		args = append(args, timeOrNull(selection.After))
-	}
-	if !selection.Until.IsZero() {
-		where += " AND received_at <= ?"
-		args = append(args, timeOrNull(selection.Until))
-	}
-	return where, args
 }
 
 // timeOrNull returns a time as a text argument, or NULL for the zero time.

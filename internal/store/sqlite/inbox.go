@@ -15,8 +15,9 @@ type inbox struct{ sqlbase.Inbox }
 
 // SQLite's clock counts milliseconds. Times are compared as text, so they are padded to sqlbase.TimeLayout.
 const (
-	startOfMillisecond = "strftime('%Y-%m-%d %H:%M:%f000', 'now')"
-	endOfMillisecond   = "strftime('%Y-%m-%d %H:%M:%f999', 'now')"
+	startOfMillisecond  = "strftime('%Y-%m-%d %H:%M:%f000', 'now')"
+	endOfMillisecond    = "strftime('%Y-%m-%d %H:%M:%f999', 'now')"
+	microsecondsFromNow = "strftime('%Y-%m-%d %H:%M:%f000', 'now', (? / 1e6) || ' seconds')"
 )
 
 // Inbox implements store.Store.
@@ -28,6 +29,10 @@ func (s *Store) Inbox() store.Inbox {
 		RunInTx:         s.runUninterrupted,
 		Now:             startOfMillisecond,
 		EndOfTick:       endOfMillisecond,
+		FromNow:         microsecondsFromNow,
+		Compare:         sqlbase.CompareRowValues,
+		Bounded:         adminSyntax{}.Bounded,
+		IsMissingTable:  func(err error) bool { return containsText(err, "no such table") },
 		RunAtEquals:     "julianday(run_at) = julianday(?)", // An operator may have written it in another format.
 		DeleteByKey:     "DELETE FROM " + name,
 		Recognize:       recognize,
@@ -41,7 +46,7 @@ func (s *Store) Inbox() store.Inbox {
 func AddMessageStatement(table string) string {
 	return "INSERT INTO " + table + sqlbase.MessageColumns + `
 VALUES (?, ?, ?, ` + startOfMillisecond + `, FALSE, 0, 0, ` + startOfMillisecond + `,
-  strftime('%Y-%m-%d %H:%M:%f000', 'now', (? / 1e6) || ' seconds'), '', COALESCE(?, X''), COALESCE(?, X''))
+  ` + microsecondsFromNow + `, '', COALESCE(?, X''), COALESCE(?, X''))
 ON CONFLICT (event_id, source, body_hash) DO UPDATE
 SET run_at = excluded.run_at, attempts = 0, pauses = 0, safe_until = excluded.safe_until, header = excluded.header WHERE run_at IS NULL`
 }

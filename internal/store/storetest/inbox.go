@@ -28,6 +28,8 @@ func inboxTests() []testCase {
 		{name: "Reserve", run: withInbox(testInboxReserve)},
 		{name: "CompleteAndDelete", run: withInbox(testInboxCompleteAndDelete)},
 		{name: "DeadLetters", run: withInbox(testInboxDeadLetters)},
+		{name: "Backlog", run: withInbox(testInboxBacklog)},
+		{name: "Searches", run: withInbox(testInboxSearches)},
 		{name: "RetryAndDiscard", run: withInbox(testInboxRetryAndDiscard)},
 		{name: "MissingTable", run: testInboxMissingTable},
 	}
@@ -65,6 +67,7 @@ func (f inboxFixture) addDeadLetter(message store.NewMessage, safeFor time.Durat
 	f.Helper()
 	due := f.add(message)
 	f.reschedule(due, store.Schedule{Attempts: 3, Pauses: 2, SafeUntil: due.ReadAt.Add(safeFor)})
+	f.awaitTick()
 	return due
 }
 
@@ -110,16 +113,21 @@ func (f inboxFixture) wantDue(got []store.DueMessage, want ...string) {
 	wantSlice(f.fixture, "the due messages", ids, want)
 }
 
-// wantDeadLetters compares the bodies of a selection's dead letters, in order.
-func (f inboxFixture) wantDeadLetters(selection store.Selection, want ...string) {
+// wantDeadLetters compares the bodies of a scope's dead letters, in order.
+func (f inboxFixture) wantDeadLetters(scope store.Scope, want ...string) {
 	f.Helper()
-	letters, err := f.inbox.DeadLetters(f.ctx, f.e, selection, 100)
+	letters, err := f.inbox.DeadLetters(f.ctx, f.e, scope, store.OldestFirst, store.Position{}, 100)
 	f.noError("DeadLetters", err)
+	f.wantBodies("the dead letters", letters, want...)
+}
+
+func (f inboxFixture) wantBodies(what string, messages []store.MessageSummary, want ...string) {
+	f.Helper()
 	var bodies []string
-	for _, letter := range letters {
-		bodies = append(bodies, string(letter.Body))
+	for _, message := range messages {
+		bodies = append(bodies, string(f.read(message.MessageID).Body))
 	}
-	wantSlice(f.fixture, "the dead letters", bodies, want)
+	wantSlice(f.fixture, what, bodies, want)
 }
 
 func testInboxAdd(f inboxFixture) {
@@ -221,21 +229,6 @@ func testInboxDue(f inboxFixture) {
 		sources = append(sources, strconv.Itoa(len(sources)))
 	}
 	f.wantDue(f.due(2, sources...), "c1")
-
-	backlog, err := f.inbox.Backlog(f.ctx, f.e)
-	f.noError("Backlog", err)
-	slices.SortFunc(backlog, func(a, b store.SourceBacklog) int { return strings.Compare(a.Source, b.Source) })
-	for i := range backlog {
-		if age := backlog[i].Oldest; age <= 0 || age > 10*time.Minute {
-			f.Errorf("the oldest message of source %q has the age %v", backlog[i].Source, age)
-		}
-		backlog[i].Oldest = 0
-	}
-	wantSlice(f.fixture, "Backlog", backlog, []store.SourceBacklog{
-		{Source: "a", Pending: 3},
-		{Source: "b", Pending: 2, Dead: 1},
-		{Source: "c", Pending: 1},
-	})
 }
 
 func testInboxReserve(f inboxFixture) {
@@ -288,84 +281,31 @@ func testInboxCompleteAndDelete(f inboxFixture) {
 		f.noError("end the transaction", end(tx))
 	}
 	complete(processed.ReceivedAt, (*sql.Tx).Rollback)
-	f.wantDeadLetters(store.Selection{}, "dead", "of another event", "of another source")
+	f.wantDeadLetters(store.Scope{}, "dead", "of another event", "of another source")
 
 	complete(processed.ReceivedAt.Add(time.Second), (*sql.Tx).Commit)
 	f.mustBeDue(processed.MessageID)
 
 	complete(processed.ReceivedAt, (*sql.Tx).Commit)
-	f.wantDeadLetters(store.Selection{}, "of another event", "of another source")
+	f.wantDeadLetters(store.Scope{}, "of another event", "of another source")
 	f.wantDue(f.due(10, "source"), "event")
 	f.mustBeDue(pending.MessageID)
-}
-
-func testInboxDeadLetters(f inboxFixture) {
-	first := f.addDeadLetter(newMessage("é", "z", "first"), day)
-	f.add(newMessage("é", "pending", "pending"))
-	second := f.addDeadLetter(newMessage("b", "界", "second"), day)
-	f.addDeadLetter(newMessage("é", "界", "third"), day)
-
-	letters, err := f.inbox.DeadLetters(f.ctx, f.e, store.Selection{}, 1)
-	f.noError("DeadLetters", err)
-	if len(letters) != 1 {
-		f.Fatalf("got %d dead letters, want the limit of 1", len(letters))
-	}
-	wantEqual(f.fixture, "Key", letters[0].Key, first.Key)
-	wantEqual(f.fixture, "Attempts", letters[0].Attempts, 3)
-	wantEqual(f.fixture, "LastError", letters[0].LastError, "it failed: é'\\")
-	f.wantTime("ReceivedAt", letters[0].ReceivedAt, first.ReceivedAt)
-
-	f.wantDeadLetters(store.Selection{}, "first", "second", "third")
-	f.wantDeadLetters(store.Selection{Source: "é"}, "first", "third")
-	f.wantDeadLetters(store.Selection{EventID: "界"}, "second", "third")
-	f.wantDeadLetters(store.Selection{After: first.ReceivedAt, Until: second.ReceivedAt}, "second")
-
-	for size, want := range map[int]time.Time{1: first.ReceivedAt, 2: second.ReceivedAt, 4: {}} {
-		end, err := f.inbox.BatchEnd(f.ctx, f.e, store.Selection{}, size)
-		f.noError("BatchEnd", err)
-		f.wantTime("the end of a batch of "+strconv.Itoa(size), end, want)
-	}
-}
-
-func testInboxRetryAndDiscard(f inboxFixture) {
-	wantCount := func(what string, want int64) func(int64, error) {
-		return func(got int64, err error) {
-			f.noError(what, err)
-			wantEqual(f.fixture, what, got, want)
-		}
-	}
-	safe := f.addDeadLetter(newMessage("a", "safe", "safe"), day)
-	expired := f.addDeadLetter(newMessage("a", "expired", "expired"), -day)
-	f.addDeadLetter(newMessage("b", "other", "other"), day)
-	selection := store.Selection{Source: "a"}
-
-	wantCount("CountExpired", 1)(f.inbox.CountExpired(f.ctx, f.e, selection))
-	wantCount("Retry", 1)(f.inbox.Retry(f.ctx, f.e, selection))
-	retried := f.mustBeDue(safe.MessageID)
-	wantEqual(f.fixture, "the attempts and pauses", retried.Attempts+retried.Pauses, 0)
-	f.wantTime("SafeUntil after Retry", retried.SafeUntil, safe.ReadAt.Add(day))
-
-	wantCount("ForceRetry", 1)(f.inbox.ForceRetry(f.ctx, f.e, selection))
-	f.wantTime("SafeUntil after ForceRetry", f.mustBeDue(expired.MessageID).SafeUntil, time.Time{})
-
-	wantCount("Discard of pending messages", 0)(f.inbox.Discard(f.ctx, f.e, selection))
-	wantCount("Discard", 1)(f.inbox.Discard(f.ctx, f.e, store.Selection{}))
-	f.wantDeadLetters(store.Selection{})
-	f.wantDue(f.due(10, "a", "b"), "expired", "safe")
 }
 
 func testInboxMissingTable(f *fixture) {
 	inbox := f.store.Inbox()
 	e := executor(f.pool)
 	message := newMessage("source", "event", "body")
+	f.wantError("Probe", inbox.Probe(f.ctx, e), store.ErrNoInbox)
 	errorOf := func(_ any, err error) error { return err }
 	for method, err := range map[string]error{
 		"Add":         inbox.Add(f.ctx, e, message),
 		"Due":         errorOf(inbox.Due(f.ctx, e, []string{"source"}, 1)),
 		"Reserve":     errorOf(inbox.Reserve(f.ctx, e, message.MessageID, now(), now())),
 		"Delete":      inbox.Delete(f.ctx, e, message.MessageID),
-		"DeadLetters": errorOf(inbox.DeadLetters(f.ctx, e, store.Selection{}, 1)),
-		"Retry":       errorOf(inbox.Retry(f.ctx, e, store.Selection{})),
+		"DeadLetters": errorOf(inbox.DeadLetters(f.ctx, e, store.Scope{}, store.OldestFirst, store.Position{}, 1)),
+		"Retry":       errorOf(inbox.Retry(f.ctx, e, store.Batch{Messages: []store.MessageID{message.MessageID}}, 0)),
+		"Probe":       inbox.Probe(f.ctx, e),
 		"Backlog":     errorOf(inbox.Backlog(f.ctx, e)),
 	} {
 		f.wantError(method, err, store.ErrSchema)

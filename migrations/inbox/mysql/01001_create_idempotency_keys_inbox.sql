@@ -10,12 +10,16 @@ CREATE TABLE IF NOT EXISTS idempotency_keys_inbox (
   pauses      INTEGER         NOT NULL, -- Attempts that did not count, because the message did not cause their failure.
   received_at DATETIME(6)     NOT NULL,
   safe_until  DATETIME(6),              -- After this time, the key of the event may have expired. NULL after a forced retry.
+  failed_at   DATETIME(6),              -- When the last attempt failed. NULL if none has.
   last_error  BLOB            NOT NULL,
   header      LONGBLOB        NOT NULL,
   body        LONGBLOB        NOT NULL,
   PRIMARY KEY (event_id, source, body_hash),
-  KEY due (source, run_at),
-  KEY dead (run_at, received_at)
+  -- Workers find the messages that are due. Operators count a source's messages, and list its dead letters.
+  KEY due (source, run_at, failed_at, event_id, body_hash, received_at),
+  -- Operators list the dead letters of all sources.
+  KEY dead (run_at, failed_at, source, event_id, body_hash),
+  CHECK (run_at IS NOT NULL OR failed_at IS NOT NULL)
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC;
 
 -- +goose Down

@@ -12,19 +12,23 @@ CREATE TABLE IF NOT EXISTS idempotency_keys_inbox (
   pauses      INTEGER     NOT NULL, -- Attempts that did not count, because the message did not cause their failure.
   received_at TIMESTAMPTZ NOT NULL,
   safe_until  TIMESTAMPTZ,          -- After this time, the event's key may have expired. NULL after a forced retry.
+  failed_at   TIMESTAMPTZ,          -- When the last attempt failed. NULL if none has.
   last_error  TEXT        NOT NULL,
   header      BYTEA       NOT NULL,
   body        BYTEA       NOT NULL,
-  PRIMARY KEY (event_id, source, body_hash)
+  PRIMARY KEY (event_id, source, body_hash),
+  CHECK (run_at IS NOT NULL OR failed_at IS NOT NULL)
 ) WITH (vacuum_truncate = false);
 
--- Workers find the messages that are due.
+-- Workers find the messages that are due. Monitoring counts the pending ones without reading their payloads.
 CREATE INDEX IF NOT EXISTS idx_idempotency_keys_inbox_due
-  ON idempotency_keys_inbox (source, run_at) WHERE run_at IS NOT NULL;
+  ON idempotency_keys_inbox (source, run_at, received_at, failed_at) WHERE run_at IS NOT NULL;
 
--- Operators list, retry and discard dead letters.
+-- Operators list, retry and discard dead letters, of all sources or of one.
 CREATE INDEX IF NOT EXISTS idx_idempotency_keys_inbox_dead
-  ON idempotency_keys_inbox (received_at) WHERE run_at IS NULL;
+  ON idempotency_keys_inbox (failed_at, source, event_id, body_hash) WHERE run_at IS NULL;
+CREATE INDEX IF NOT EXISTS idx_idempotency_keys_inbox_source
+  ON idempotency_keys_inbox (source, failed_at, event_id, body_hash) WHERE run_at IS NULL;
 
 -- +goose Down
 

@@ -1,0 +1,143 @@
+package store
+
+import (
+	"context"
+	"errors"
+	"time"
+)
+
+// InboxAdmin is the part of an [Inbox] that operators use. It only reads pages of rows and changes listed rows. Package
+// triage builds searches and batches from that, so that they behave alike on every database.
+//
+// Methods that are documented as bounded have the limits of those of [Admin].
+type InboxAdmin interface {
+	// Probe returns nil if the table can be read. If it does not exist, the error wraps ErrNoInbox, and the server logs
+	// nothing. It is bounded.
+	Probe(ctx context.Context, e Executor) error
+
+	// Backlog counts the messages of each source that has any. It reads only indexes. It is bounded.
+	Backlog(ctx context.Context, e Executor) ([]SourceBacklog, error)
+
+	// CountDeadLetters counts the dead letters of each scope. It is bounded.
+	CountDeadLetters(ctx context.Context, e Executor, scopes []Scope) ([]int64, error)
+
+	// DeadLetters returns up to limit dead letters that follow a position, in the order of their last failure, source,
+	// event ID and hash. The zero position is the beginning. It is bounded.
+	DeadLetters(ctx context.Context, e Executor, scope Scope, order Order, after Position, limit int) ([]MessageSummary, error)
+
+	// Waiting returns up to limit pending messages whose last attempt has failed, and whose next one is not due. They
+	// follow after, in the order of the primary key. It may read the whole table.
+	Waiting(ctx context.Context, e Executor, scope Scope, after MessageID, limit int) ([]MessageSummary, error)
+
+	// Pending returns up to limit pending messages, in the order of their next attempt. It is bounded.
+	Pending(ctx context.Context, e Executor, scope Scope, limit int) ([]MessageSummary, error)
+
+	// Find returns up to limit messages whose event ID is that of key, or continues it after a space. An empty source
+	// matches any. It is bounded.
+	Find(ctx context.Context, e Executor, key Key, limit int) ([]MessageSummary, error)
+
+	// Retry gives the dead letters and waiting messages of a batch all of their attempts, the first after delay. It omits
+	// those that are past their SafeUntil, and returns the number of the others.
+	Retry(ctx context.Context, e Executor, batch Batch, delay time.Duration) (int64, error)
+
+	// ForceRetry is Retry without the exception. It clears SafeUntil.
+	ForceRetry(ctx context.Context, e Executor, batch Batch, delay time.Duration) (int64, error)
+
+	// Discard deletes the dead letters of a batch, and returns their number.
+	Discard(ctx context.Context, e Executor, batch Batch) (int64, error)
+}
+
+// ErrNoInbox means that the inbox table does not exist, which is normal for an application without an inbox.
+var ErrNoInbox = errors.New("it does not exist")
+
+// Scope limits a query of the inbox. A zero field matches every message.
+type Scope struct {
+	Source  string
+	EventID string
+
+	// Since and Until limit the time of the last failure. Only Since is inclusive.
+	Since time.Time
+	Until time.Time
+}
+
+// Order is the direction of a listing. Its values are SQL.
+type Order string
+
+// The orders.
+const (
+	OldestFirst Order = "ASC"
+	NewestFirst Order = "DESC"
+)
+
+// Follows returns the operator that compares a later row of the listing with an earlier one.
+func (o Order) Follows() string {
+	if o == NewestFirst {
+		return "<"
+	}
+	return ">"
+}
+
+// Position is the place of a dead letter in a listing.
+type Position struct {
+	FailedAt time.Time
+	MessageID
+}
+
+// MessageSummary is what operators see of a message, without its payload.
+type MessageSummary struct {
+	// FailedAt is zero if no attempt has failed.
+	Position
+
+	// RunAt is zero for a dead letter.
+	RunAt      time.Time
+	ReceivedAt time.Time
+	Attempts   int64
+	Running    bool
+	LastError  string
+
+	// Expired reports that the message is past its SafeUntil.
+	Expired bool
+}
+
+const (
+	// MaxBatchSize limits the rows that one statement of an operator changes. It keeps locks brief, and conditions within
+	// SQLite's limit on the depth of expressions.
+	MaxBatchSize = 250
+
+	// BatchAttempts is how often such a statement is tried if it conflicts with another transaction.
+	BatchAttempts = 10
+)
+
+// Batch is from 1 to MaxBatchSize messages that an operator has selected.
+type Batch struct {
+	Messages []MessageID
+
+	// FailedBy is the latest of their last failures. A message that has failed since then is left unchanged, because its
+	// new error may not match the selection.
+	FailedBy time.Time
+}
+
+// SourceBacklog counts the messages of one source.
+type SourceBacklog struct {
+	Source  string
+	Pending int64
+	Dead    int64
+
+	// Retrying is the number of pending messages that have failed before.
+	Retrying int64
+
+	// OldestPending is the time since a receipt, and OldestDead the time since a message became a dead letter.
+	OldestPending time.Duration
+	OldestDead    time.Duration
+
+	// Overdue is how long the message that has been due the longest has waited for a worker.
+	Overdue time.Duration
+}
+
+// Age returns the time that has passed between at and now. It is zero if at is zero or in the future.
+func Age(at, now time.Time) time.Duration {
+	if at.IsZero() {
+		return 0
+	}
+	return max(now.Sub(at), 0)
+}

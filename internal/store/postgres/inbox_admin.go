@@ -1,0 +1,236 @@
+package postgres
+
+import (
+	"context"
+	"database/sql"
+	"encoding/hex"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/canonjson"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// The conditions on a message's state.
+const (
+	isDead      = "run_at IS NULL"
+	isPending   = "run_at IS NOT NULL"
+	isWaiting   = "run_at > statement_timestamp() AND NOT running AND attempts + pauses > 0"
+	isSafeToRun = "(safe_until IS NULL OR safe_until >= statement_timestamp())"
+)
+
+// Probe implements store.Inbox.
+func (i inbox) Probe(ctx context.Context, e store.Executor) error {
+	exists, err := returnsRows(ctx, e.Conn, `SELECT 1 WHERE pg_catalog.to_regclass('`+i.name+`') IS NOT NULL`)
+	if err != nil {
+		return i.wrapError("look for the table", err)
+	}
+	if !exists {
+		return &store.InboxSchemaError{Table: i.table, Cause: store.ErrNoInbox}
+	}
+	_, err = i.summaries(ctx, e, "read the table", "false", "event_id", 1)
+	return err
+}
+
+// Backlog implements store.Inbox.
+func (i inbox) Backlog(ctx context.Context, e store.Executor) ([]store.SourceBacklog, error) {
+	query := `SELECT ` + encodedText("source") + `, coalesce(pending, 0), coalesce(retrying, 0), coalesce(dead, 0),
+` + encodedTime("received_at") + `, ` + encodedTime("run_at") + `, ` + encodedTime("failed_at") + `, ` + encodedTime("statement_timestamp()") + `
+FROM (SELECT source, count(*) AS pending, count(failed_at) AS retrying, min(received_at) AS received_at, min(run_at) AS run_at
+  FROM ` + i.name + ` WHERE ` + isPending + ` GROUP BY source) AS p
+FULL JOIN (SELECT source, count(*) AS dead, min(failed_at) AS failed_at FROM ` + i.name + ` WHERE ` + isDead + ` GROUP BY source) AS d
+USING (source)`
+	backlog, err := readBounded(ctx, i, e, scanBacklog, query)
+	return backlog, i.wrapError("count messages", err)
+}
+
+func scanBacklog(rows *sql.Rows) (store.SourceBacklog, error) {
+	var (
+		backlog                          store.SourceBacklog
+		source                           base64Bytes
+		receivedAt, runAt, failedAt, now time.Time
+	)
+	err := rows.Scan(&source, &backlog.Pending, &backlog.Retrying, &backlog.Dead,
+		(*optionalTime)(&receivedAt), (*optionalTime)(&runAt), (*optionalTime)(&failedAt), (*hexTime)(&now))
+	backlog.Source = string(source)
+	backlog.OldestPending = store.Age(receivedAt, now)
+	backlog.Overdue = store.Age(runAt, now)
+	backlog.OldestDead = store.Age(failedAt, now)
+	return backlog, err
+}
+
+// CountDeadLetters implements store.Inbox.
+func (i inbox) CountDeadLetters(ctx context.Context, e store.Executor, scopes []store.Scope) ([]int64, error) {
+	var p params
+	parts := make([]string, len(scopes))
+	for n, scope := range scopes {
+		parts[n] = `SELECT ` + strconv.Itoa(n) + ` AS n, count(*) FROM ` + i.name + ` WHERE ` + isDead + p.within(scope)
+	}
+	scan := func(rows *sql.Rows) (count int64, err error) {
+		err = rows.Scan(&count)
+		return count, err
+	}
+	counts, err := readBounded(ctx, i, e, scan, `SELECT count FROM (`+unionAll(parts)+`) AS counted ORDER BY n`, p.args...)
+	return counts, i.wrapError("count dead letters", err)
+}
+
+// DeadLetters implements store.Inbox.
+func (i inbox) DeadLetters(
+	ctx context.Context, e store.Executor, scope store.Scope, order store.Order, after store.Position, limit int,
+) ([]store.MessageSummary, error) {
+	var p params
+	where := isDead + p.within(scope)
+	switch {
+	case after.FailedAt.IsZero():
+	case after.Source == scope.Source: // The index of one source has that column first.
+		where += ` AND (failed_at, event_id, body_hash) ` + order.Follows() +
+			` (` + p.time(after.FailedAt) + `, ` + p.text(after.EventID) + `, ` + p.bytes(after.BodyHash[:]) + `)`
+	default:
+		where += ` AND (failed_at, source, event_id, body_hash) ` + order.Follows() +
+			` (` + p.time(after.FailedAt) + `, ` + p.text(after.Source) + `, ` + p.text(after.EventID) + `, ` + p.bytes(after.BodyHash[:]) + `)`
+	}
+	orderBy := fmt.Sprintf("failed_at %[1]s, source %[1]s, event_id %[1]s, body_hash %[1]s", order)
+	return i.summaries(ctx, e, "list dead letters", where, orderBy, limit, p.args...)
+}
+
+const primaryKey = "event_id, source, body_hash"
+
+// Waiting implements store.Inbox.
+func (i inbox) Waiting(ctx context.Context, e store.Executor, scope store.Scope, after store.MessageID, limit int) ([]store.MessageSummary, error) {
+	var p params
+	where := isWaiting + p.within(scope) +
+		` AND (` + primaryKey + `) > (` + p.text(after.EventID) + `, ` + p.text(after.Source) + `, ` + p.bytes(after.BodyHash[:]) + `)`
+	waiting, err := collectRows(ctx, e.Conn, scanMessageSummary, i.summariesQuery(where, primaryKey, limit), p.args...)
+	return waiting, i.wrapError("list waiting messages", err)
+}
+
+// Pending implements store.Inbox.
+func (i inbox) Pending(ctx context.Context, e store.Executor, scope store.Scope, limit int) ([]store.MessageSummary, error) {
+	var p params
+	where := isPending + p.within(scope)
+	return i.summaries(ctx, e, "list pending messages", where, "run_at", limit, p.args...)
+}
+
+// Find implements store.Inbox. "!" is the character after the space, and an ID contains none below that.
+func (i inbox) Find(ctx context.Context, e store.Executor, key store.Key, limit int) ([]store.MessageSummary, error) {
+	var p params
+	where := `event_id >= ` + p.text(key.EventID) + ` AND event_id < ` + p.text(key.EventID+"!") + p.within(store.Scope{Source: key.Source})
+	return i.summaries(ctx, e, "find the messages of an event", where, primaryKey, limit, p.args...)
+}
+
+func (i inbox) summaries(ctx context.Context, e store.Executor, operation, where, orderBy string, limit int, args ...any) ([]store.MessageSummary, error) {
+	summaries, err := readBounded(ctx, i, e, scanMessageSummary, i.summariesQuery(where, orderBy, limit), args...)
+	return summaries, i.wrapError(operation, err)
+}
+
+// summariesQuery encodes only the rows that it returns.
+func (i inbox) summariesQuery(where, orderBy string, limit int) string {
+	return `SELECT ` + encodedText("event_id") + `, ` + encodedText("source") + `, ` + encodedBytes("body_hash") + `, attempts, running,
+NOT ` + isSafeToRun + `, ` + encodedText("last_error") + `,
+` + encodedTime("received_at") + `, ` + encodedTime("run_at") + `, ` + encodedTime("failed_at") + `
+FROM (SELECT event_id, source, body_hash, attempts, running, safe_until, last_error, received_at, run_at, failed_at FROM ` + i.name + `
+  WHERE ` + where + ` ORDER BY ` + orderBy + ` LIMIT ` + strconv.Itoa(limit) + `) AS found
+ORDER BY ` + orderBy
+}
+
+func scanMessageSummary(rows *sql.Rows) (store.MessageSummary, error) {
+	var (
+		m                                store.MessageSummary
+		eventID, source, hash, lastError base64Bytes
+	)
+	err := rows.Scan(&eventID, &source, &hash, &m.Attempts, &m.Running, &m.Expired, &lastError,
+		(*hexTime)(&m.ReceivedAt), (*optionalTime)(&m.RunAt), (*optionalTime)(&m.FailedAt))
+	m.Key = store.Key{Source: string(source), EventID: string(eventID)}
+	copy(m.BodyHash[:], hash)
+	m.LastError = string(lastError)
+	return m, err
+}
+
+// Retry implements store.Inbox.
+func (i inbox) Retry(ctx context.Context, e store.Executor, batch store.Batch, delay time.Duration) (int64, error) {
+	var p params
+	query := `UPDATE ` + i.name + p.restart(delay) + p.whereRetryable(batch) + ` AND ` + isSafeToRun
+	count, err := i.keys.writeBatch(ctx, e.Conn, query, p.args...)
+	return count, i.wrapError("retry messages", err)
+}
+
+// ForceRetry implements store.Inbox.
+func (i inbox) ForceRetry(ctx context.Context, e store.Executor, batch store.Batch, delay time.Duration) (int64, error) {
+	var p params
+	query := `UPDATE ` + i.name + p.restart(delay) + `, safe_until = NULL` + p.whereRetryable(batch)
+	count, err := i.keys.writeBatch(ctx, e.Conn, query, p.args...)
+	return count, i.wrapError("retry messages", err)
+}
+
+// Discard implements store.Inbox. With "IS NULL", the planner could prefer an index of all dead letters to the primary key.
+func (i inbox) Discard(ctx context.Context, e store.Executor, batch store.Batch) (int64, error) {
+	var p params
+	query := `DELETE FROM ` + i.name + ` WHERE ` + p.isIn(batch) + ` AND num_nulls(run_at) = 1`
+	count, err := i.keys.writeBatch(ctx, e.Conn, query, p.args...)
+	return count, i.wrapError("discard dead letters", err)
+}
+
+func (p *params) restart(delay time.Duration) string {
+	return ` SET run_at = ` + p.fromNow(delay) + `, attempts = 0, pauses = 0`
+}
+
+func (p *params) whereRetryable(batch store.Batch) string {
+	return ` WHERE ` + p.isIn(batch) + ` AND (num_nulls(run_at) = 1 OR ` + isWaiting + `)`
+}
+
+// isIn returns the condition that a message is in a batch. OFFSET 0 makes Citus send the list to the shards.
+func (p *params) isIn(batch store.Batch) string {
+	rows := make([][]string, len(batch.Messages))
+	for n, id := range batch.Messages {
+		rows[n] = []string{id.EventID, id.Source, hex.EncodeToString(id.BodyHash[:])}
+	}
+	return `(` + primaryKey + `) IN (SELECT id ->> 0, id ->> 1, decode(id ->> 2, 'hex')
+  FROM jsonb_array_elements(` + p.add(canonjson.ASCII(rows), "text::jsonb") + `) AS given (id) OFFSET 0)
+AND failed_at <= ` + p.time(batch.FailedBy)
+}
+
+// within returns the conditions of a scope, each preceded by AND.
+func (p *params) within(scope store.Scope) string {
+	var conditions strings.Builder
+	if scope.Source != "" {
+		conditions.WriteString(" AND source = " + p.text(scope.Source))
+	}
+	if scope.EventID != "" {
+		conditions.WriteString(" AND event_id = " + p.text(scope.EventID))
+	}
+	if !scope.Since.IsZero() {
+		conditions.WriteString(" AND failed_at >= " + p.time(scope.Since))
+	}
+	if !scope.Until.IsZero() {
+		conditions.WriteString(" AND failed_at < " + p.time(scope.Until))
+	}
+	return conditions.String()
+}
+
+// readBounded returns the result of scan for each row of a query, which runs with the limits of setLimits.
+func readBounded[T any](ctx context.Context, i inbox, e store.Executor, scan func(*sql.Rows) (T, error), query string, args ...any) ([]T, error) {
+	var values []T
+	err := i.keys.RunInTx(ctx, e.Conn, store.ReadOnly, func(tx gorm.ConnPool) (err error) {
+		if _, err := tx.ExecContext(ctx, setLimits); err != nil {
+			return fmt.Errorf("set the transaction's timeouts: %w", err)
+		}
+		values, err = collectRows(ctx, tx, scan, query, args...)
+		return err
+	})
+	return values, err
+}
+
+// optionalTime is a hexTime that NULL leaves unchanged.
+type optionalTime time.Time
+
+// Scan implements sql.Scanner.
+func (t *optionalTime) Scan(column any) error {
+	if column == nil {
+		return nil
+	}
+	return (*hexTime)(t).Scan(column)
+}

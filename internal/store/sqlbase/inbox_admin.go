@@ -1,0 +1,274 @@
+package sqlbase
+
+import (
+	"context"
+	"database/sql"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// The conditions on a message's state.
+var (
+	isDead    = Condition{SQL: "run_at IS NULL"}
+	isPending = Condition{SQL: "run_at IS NOT NULL"}
+)
+
+func (i Inbox) isWaiting() Condition {
+	return Condition{SQL: "run_at > " + i.EndOfTick + " AND NOT running AND attempts + pauses > 0"}
+}
+
+// isSafeToRun returns the condition that a message is not past its SafeUntil.
+func (i Inbox) isSafeToRun() Condition {
+	return Condition{SQL: "(safe_until IS NULL OR safe_until >= " + i.Now + ")"}
+}
+
+// Probe implements store.Inbox.
+func (i Inbox) Probe(ctx context.Context, e store.Executor) error {
+	err := i.readBounded(ctx, e, func(*sql.Rows) error { return nil }, i.selectSummaries()+" LIMIT 0")
+	if i.IsMissingTable(err) {
+		return &store.InboxSchemaError{Table: i.Table, Cause: store.ErrNoInbox}
+	}
+	return i.WrapError("read the table", err)
+}
+
+// Backlog implements store.Inbox. Pending messages and dead letters are counted separately, each in its own index.
+func (i Inbox) Backlog(ctx context.Context, e store.Executor) ([]store.SourceBacklog, error) {
+	query := `SELECT source, SUM(pending), SUM(retrying), SUM(dead),
+  CAST(MIN(received_at) AS CHAR), CAST(MIN(run_at) AS CHAR), CAST(MIN(failed_at) AS CHAR), CAST(` + i.Now + ` AS CHAR)
+FROM (
+  SELECT source, COUNT(*) AS pending, COUNT(failed_at) AS retrying, 0 AS dead, MIN(received_at) AS received_at, MIN(run_at) AS run_at, NULL AS failed_at
+  FROM ` + i.Name + i.DueHint + ` WHERE ` + isPending.SQL + ` GROUP BY source
+  UNION ALL SELECT source, 0, 0, COUNT(*), NULL, NULL, MIN(failed_at)
+  FROM ` + i.Name + i.DeadOfSourceHint + ` WHERE ` + isDead.SQL + ` GROUP BY source
+) AS counted GROUP BY source`
+	var backlog []store.SourceBacklog
+	scan := func(rows *sql.Rows) error {
+		var (
+			source                           store.SourceBacklog
+			receivedAt, runAt, failedAt, now time.Time
+		)
+		err := rows.Scan(&source.Source, &source.Pending, &source.Retrying, &source.Dead,
+			(*optionalTime)(&receivedAt), (*optionalTime)(&runAt), (*optionalTime)(&failedAt), (*Time)(&now))
+		source.OldestPending = store.Age(receivedAt, now)
+		source.Overdue = store.Age(runAt, now)
+		source.OldestDead = store.Age(failedAt, now)
+		backlog = append(backlog, source)
+		return err
+	}
+	if err := i.readBounded(ctx, e, scan, query); err != nil {
+		return nil, i.WrapError("count messages", err)
+	}
+	return backlog, nil
+}
+
+// CountDeadLetters implements store.Inbox.
+func (i Inbox) CountDeadLetters(ctx context.Context, e store.Executor, scopes []store.Scope) ([]int64, error) {
+	counts := make([]int64, len(scopes))
+	var (
+		columns    []string
+		args, dest []any
+	)
+	for n, scope := range scopes {
+		where := isDead.within(scope)
+		columns = append(columns, "(SELECT COUNT(*) FROM "+i.Name+i.deadHint(scope)+" WHERE "+where.SQL+")")
+		args = append(args, where.args...)
+		dest = append(dest, &counts[n])
+	}
+	scan := func(rows *sql.Rows) error { return rows.Scan(dest...) }
+	if err := i.readBounded(ctx, e, scan, "SELECT "+strings.Join(columns, ", "), args...); err != nil {
+		return nil, i.WrapError("count dead letters", err)
+	}
+	return counts, nil
+}
+
+// deadHint selects the index for the dead letters of a scope.
+func (i Inbox) deadHint(scope store.Scope) string {
+	switch {
+	case scope.EventID != "":
+		return ForcePrimaryKey
+	case scope.Source != "":
+		return i.DeadOfSourceHint
+	}
+	return i.DeadHint
+}
+
+// DeadLetters implements store.Inbox.
+func (i Inbox) DeadLetters(
+	ctx context.Context, e store.Executor, scope store.Scope, order store.Order, after store.Position, limit int,
+) ([]store.MessageSummary, error) {
+	columns := []string{"failed_at", "source", "event_id", "body_hash"}
+	values := []any{formatTime(after.FailedAt), after.Source, after.EventID, after.BodyHash[:]}
+	orderBy := strings.Join(columns, " "+string(order)+", ") + " " + string(order)
+	if scope.Source != "" && after.Source == scope.Source { // The index of one source has that column first.
+		columns = slices.Delete(columns, 1, 2)
+		values = slices.Delete(values, 1, 2)
+	}
+	where := isDead.within(scope)
+	if !after.FailedAt.IsZero() {
+		where = where.and(i.Compare(columns, order.Follows(), values))
+	}
+	query := i.selectSummaries() + i.deadHint(scope) + " WHERE " + where.SQL + " ORDER BY " + orderBy + limitTo(limit)
+	letters, err := summaries(ctx, e, i.readBounded, query, where.args)
+	return letters, i.WrapError("list dead letters", err)
+}
+
+const primaryKey = "event_id, source, body_hash"
+
+// Waiting implements store.Inbox.
+func (i Inbox) Waiting(ctx context.Context, e store.Executor, scope store.Scope, after store.MessageID, limit int) ([]store.MessageSummary, error) {
+	where := i.isWaiting().within(scope)
+	if after.EventID != "" {
+		where = where.and(i.Compare(strings.Split(primaryKey, ", "), ">", messageArgs(after)))
+	}
+	query := i.selectSummaries() + " WHERE " + where.SQL + " ORDER BY " + primaryKey + limitTo(limit)
+	waiting, err := summaries(ctx, e, i.read, query, where.args)
+	return waiting, i.WrapError("list waiting messages", err)
+}
+
+// Pending implements store.Inbox.
+func (i Inbox) Pending(ctx context.Context, e store.Executor, scope store.Scope, limit int) ([]store.MessageSummary, error) {
+	where := isPending.within(scope)
+	query := i.selectSummaries() + " WHERE " + where.SQL + " ORDER BY run_at" + limitTo(limit)
+	pending, err := summaries(ctx, e, i.readBounded, query, where.args)
+	return pending, i.WrapError("list pending messages", err)
+}
+
+// Find implements store.Inbox. "!" is the character after the space, and an ID contains none below that.
+func (i Inbox) Find(ctx context.Context, e store.Executor, key store.Key, limit int) ([]store.MessageSummary, error) {
+	where := holds("event_id >=", key.EventID).and(holds("event_id <", key.EventID+"!")).within(store.Scope{Source: key.Source})
+	query := i.selectSummaries() + ForcePrimaryKey + " WHERE " + where.SQL + " ORDER BY " + primaryKey + limitTo(limit)
+	found, err := summaries(ctx, e, i.readBounded, query, where.args)
+	return found, i.WrapError("find the messages of an event", err)
+}
+
+func limitTo(limit int) string { return " LIMIT " + strconv.Itoa(limit) }
+
+// selectSummaries returns the beginning of a query for [summaries], up to the table's name.
+func (i Inbox) selectSummaries() string {
+	return "SELECT event_id, source, body_hash, attempts, running, NOT " + i.isSafeToRun().SQL + ", last_error, " +
+		"CAST(received_at AS CHAR), CAST(run_at AS CHAR), CAST(failed_at AS CHAR) FROM " + i.Name
+}
+
+// readFunc is Inbox.read or Inbox.readBounded.
+type readFunc func(ctx context.Context, e store.Executor, scan func(*sql.Rows) error, query string, args ...any) error
+
+func summaries(ctx context.Context, e store.Executor, read readFunc, query string, args []any) ([]store.MessageSummary, error) {
+	var found []store.MessageSummary
+	scan := func(rows *sql.Rows) error {
+		var (
+			m    store.MessageSummary
+			hash []byte
+		)
+		err := rows.Scan(&m.EventID, &m.Source, &hash, &m.Attempts, &m.Running, &m.Expired, &m.LastError,
+			(*Time)(&m.ReceivedAt), (*optionalTime)(&m.RunAt), (*optionalTime)(&m.FailedAt))
+		copy(m.BodyHash[:], hash)
+		found = append(found, m)
+		return err
+	}
+	if err := read(ctx, e, scan, query, args...); err != nil {
+		return nil, err
+	}
+	return found, nil
+}
+
+// readBounded is read with time limits.
+func (i Inbox) readBounded(ctx context.Context, e store.Executor, scan func(*sql.Rows) error, query string, args ...any) error {
+	ctx, cancel := WithBoundedTimeout(ctx)
+	defer cancel()
+	return i.read(ctx, e, scan, i.Bounded(query), args...)
+}
+
+// Retry implements store.Inbox.
+func (i Inbox) Retry(ctx context.Context, e store.Executor, batch store.Batch, delay time.Duration) (int64, error) {
+	where := isIn(batch).and(isDead.or(i.isWaiting())).and(i.isSafeToRun())
+	count, err := i.writeBatch(ctx, e, i.restart()+" WHERE "+where.SQL, append([]any{delay.Microseconds()}, where.args...))
+	return count, i.WrapError("retry messages", err)
+}
+
+// ForceRetry implements store.Inbox.
+func (i Inbox) ForceRetry(ctx context.Context, e store.Executor, batch store.Batch, delay time.Duration) (int64, error) {
+	where := isIn(batch).and(isDead.or(i.isWaiting()))
+	count, err := i.writeBatch(ctx, e, i.restart()+", safe_until = NULL WHERE "+where.SQL, append([]any{delay.Microseconds()}, where.args...))
+	return count, i.WrapError("retry messages", err)
+}
+
+// restart begins an UPDATE, whose first argument is the delay in microseconds.
+func (i Inbox) restart() string {
+	return "UPDATE " + i.Name + ForcePrimaryKey + " SET run_at = " + i.FromNow + ", attempts = 0, pauses = 0"
+}
+
+// Discard implements store.Inbox. The plus sign keeps SQLite from reading an index of all dead letters.
+func (i Inbox) Discard(ctx context.Context, e store.Executor, batch store.Batch) (int64, error) {
+	where := isIn(batch).and(Condition{SQL: "+run_at IS NULL"})
+	count, err := i.writeBatch(ctx, e, i.DeleteByKey+" WHERE "+where.SQL, where.args)
+	return count, i.WrapError("discard dead letters", err)
+}
+
+// writeBatch is Write for a statement that changes several rows. It may deadlock with that of another operator, or
+// conflict with one on another node, and is then repeated.
+func (i Inbox) writeBatch(ctx context.Context, e store.Executor, query string, args []any) (changed int64, err error) {
+	for range store.BatchAttempts {
+		changed, err = i.Write(ctx, e, query, args...)
+		if !i.IsConflict(err) {
+			break
+		}
+	}
+	return changed, err
+}
+
+// isIn returns the condition that a message is in a batch.
+func isIn(batch store.Batch) Condition {
+	const isMessage = "event_id = ? AND source = ? AND body_hash = ?"
+	listed := Condition{SQL: "(" + isMessage + strings.Repeat(" OR "+isMessage, len(batch.Messages)-1) + ")"}
+	for _, id := range batch.Messages {
+		listed.args = append(listed.args, messageArgs(id)...)
+	}
+	return listed.and(holds("failed_at <=", formatTime(batch.FailedBy)))
+}
+
+// within adds the conditions of a scope.
+func (c Condition) within(scope store.Scope) Condition {
+	if scope.Source != "" {
+		c = c.and(holds("source =", scope.Source))
+	}
+	if scope.EventID != "" {
+		c = c.and(holds("event_id =", scope.EventID))
+	}
+	if !scope.Since.IsZero() {
+		c = c.and(holds("failed_at >=", formatTime(scope.Since)))
+	}
+	if !scope.Until.IsZero() {
+		c = c.and(holds("failed_at <", formatTime(scope.Until)))
+	}
+	return c
+}
+
+// CompareRowValues implements Inbox.Compare in standard SQL.
+func CompareRowValues(columns []string, operator string, values []any) Condition {
+	placeholders := "?" + strings.Repeat(", ?", len(values)-1)
+	return Condition{SQL: "(" + strings.Join(columns, ", ") + ") " + operator + " (" + placeholders + ")", args: values}
+}
+
+// CompareEachColumn implements Inbox.Compare for a server that uses no index to compare row values.
+func CompareEachColumn(columns []string, operator string, values []any) Condition {
+	differs := holds(columns[0]+" "+operator, values[0])
+	if len(columns) == 1 {
+		return differs
+	}
+	return differs.or(holds(columns[0]+" =", values[0]).and(CompareEachColumn(columns[1:], operator, values[1:])))
+}
+
+// optionalTime is a Time that NULL leaves unchanged.
+type optionalTime time.Time
+
+// Scan implements sql.Scanner.
+func (t *optionalTime) Scan(column any) error {
+	if column == nil {
+		return nil
+	}
+	return (*Time)(t).Scan(column)
+}

@@ -1,0 +1,166 @@
+package storetest
+
+import (
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// awaitTick returns once the server's clock has advanced, so that the next change has a later time than the last.
+func (f inboxFixture) awaitTick() {
+	f.Helper()
+	clock := f.add(newMessage("clock", "clock", ""))
+	f.noError("Delete", f.inbox.Delete(f.ctx, f.e, clock.MessageID))
+}
+
+// addWaiting adds a message whose first attempt has failed, and whose second is due in an hour.
+func (f inboxFixture) addWaiting(message store.NewMessage) store.DueMessage {
+	f.Helper()
+	due := f.add(message)
+	f.reschedule(due, store.Schedule{RunAt: due.RunAt.Add(time.Hour), Attempts: 1, SafeUntil: due.SafeUntil})
+	return due
+}
+
+func (f inboxFixture) summary(id store.MessageID) store.MessageSummary {
+	f.Helper()
+	found, err := f.inbox.Find(f.ctx, f.e, id.Key, 100)
+	f.noError("Find", err)
+	index := slices.IndexFunc(found, func(m store.MessageSummary) bool { return m.MessageID == id })
+	if index < 0 {
+		f.Fatalf("%v is not in the inbox", id.Key)
+	}
+	return found[index]
+}
+
+func testInboxDeadLetters(f inboxFixture) {
+	added := f.addDeadLetter(newMessage("é", "z", "first"), day)
+	f.add(newMessage("é", "pending", "pending"))
+	second := f.summary(f.addDeadLetter(newMessage("b", "界", "second"), -day).MessageID)
+	third := f.summary(f.addDeadLetter(newMessage("é", "界", "third"), day).MessageID)
+
+	first := f.summary(added.MessageID)
+	wantEqual(f.fixture, "Attempts", first.Attempts, 3)
+	wantEqual(f.fixture, "LastError", first.LastError, "it failed: é'\\")
+	wantEqual(f.fixture, "Expired", first.Expired, false)
+	wantEqual(f.fixture, "Expired after SafeUntil", second.Expired, true)
+	f.wantTime("ReceivedAt", first.ReceivedAt, added.ReceivedAt)
+	f.wantTime("RunAt", first.RunAt, time.Time{})
+
+	scopes := []store.Scope{{}, {Source: "é"}, {EventID: "界"}, {Since: second.FailedAt, Until: third.FailedAt}}
+	f.wantDeadLetters(scopes[0], "first", "second", "third")
+	f.wantDeadLetters(scopes[1], "first", "third")
+	f.wantDeadLetters(scopes[2], "second", "third")
+	f.wantDeadLetters(scopes[3], "second")
+	counts, err := f.inbox.CountDeadLetters(f.ctx, f.e, scopes)
+	f.noError("CountDeadLetters", err)
+	wantSlice(f.fixture, "CountDeadLetters", counts, []int64{3, 2, 2, 1})
+
+	for _, test := range []struct {
+		scope store.Scope
+		order store.Order
+		after store.Position
+		want  string
+	}{
+		{order: store.NewestFirst, want: "third"},
+		{order: store.NewestFirst, after: third.Position, want: "second"},
+		{order: store.OldestFirst, after: first.Position, want: "second"},
+		{scope: scopes[1], order: store.NewestFirst, after: third.Position, want: "first"},
+		{scope: scopes[1], order: store.OldestFirst, after: second.Position, want: "third"},
+	} {
+		page, err := f.inbox.DeadLetters(f.ctx, f.e, test.scope, test.order, test.after, 1)
+		f.noError("DeadLetters", err)
+		f.wantBodies("the next dead letter", page, test.want)
+	}
+}
+
+func testInboxBacklog(f inboxFixture) {
+	f.noError("Probe", f.inbox.Probe(f.ctx, f.e))
+	overdue := f.add(newMessage("a", "overdue", ""))
+	f.reschedule(overdue, store.Schedule{RunAt: overdue.RunAt.Add(-time.Hour)})
+	f.add(newMessage("a", "new", ""))
+	f.addWaiting(newMessage("b", "waiting", ""))
+	f.addDeadLetter(newMessage("b", "dead", ""), day)
+	f.addDeadLetter(newMessage("é", "dead", ""), day)
+
+	backlog, err := f.inbox.Backlog(f.ctx, f.e)
+	f.noError("Backlog", err)
+	slices.SortFunc(backlog, func(a, b store.SourceBacklog) int { return strings.Compare(a.Source, b.Source) })
+	for i := range backlog {
+		source := &backlog[i]
+		wantEqual(f.fixture, "whether OldestPending is set", source.OldestPending > 0, source.Pending > 0)
+		wantEqual(f.fixture, "whether OldestDead is set", source.OldestDead > 0, source.Dead > 0)
+		source.OldestPending = source.OldestPending.Truncate(time.Hour)
+		source.OldestDead = source.OldestDead.Truncate(time.Hour)
+		source.Overdue = source.Overdue.Truncate(time.Hour)
+	}
+	wantSlice(f.fixture, "Backlog", backlog, []store.SourceBacklog{
+		{Source: "a", Pending: 2, Retrying: 1, Overdue: time.Hour},
+		{Source: "b", Pending: 1, Retrying: 1, Dead: 1},
+		{Source: "é", Dead: 1},
+	})
+}
+
+func testInboxSearches(f inboxFixture) {
+	f.addWaiting(newMessage("a", "é 1", "waiting with a suffix"))
+	waiting := f.addWaiting(newMessage("b", "é", "waiting"))
+	f.add(newMessage("a", "é", "new"))
+	f.addDeadLetter(newMessage("a", "é1", "dead"), day)
+	running := f.add(newMessage("a", "running", "running"))
+	_, err := f.inbox.Reserve(f.ctx, f.e, running.MessageID, running.RunAt, running.RunAt.Add(day))
+	f.noError("Reserve", err)
+
+	want := func(what string, bodies ...string) func([]store.MessageSummary, error) {
+		return func(found []store.MessageSummary, err error) {
+			f.noError(what, err)
+			f.wantBodies(what, found, bodies...)
+		}
+	}
+	want("Find", "new", "waiting", "waiting with a suffix")(f.inbox.Find(f.ctx, f.e, store.Key{EventID: "é"}, 10))
+	want("Find in a source", "waiting")(f.inbox.Find(f.ctx, f.e, waiting.Key, 10))
+	want("Pending", "new", "waiting with a suffix", "running")(f.inbox.Pending(f.ctx, f.e, store.Scope{Source: "a"}, 10))
+	want("Waiting", "waiting", "waiting with a suffix")(f.inbox.Waiting(f.ctx, f.e, store.Scope{}, store.MessageID{}, 10))
+	want("Waiting after one", "waiting with a suffix")(f.inbox.Waiting(f.ctx, f.e, store.Scope{}, waiting.MessageID, 10))
+	wantEqual(f.fixture, "Running", f.summary(running.MessageID).Running, true)
+	f.wantTime("FailedAt before a failure", f.summary(running.MessageID).FailedAt, time.Time{})
+}
+
+func testInboxRetryAndDiscard(f inboxFixture) {
+	wantCount := func(what string, want int64) func(int64, error) {
+		return func(got int64, err error) {
+			f.noError(what, err)
+			wantEqual(f.fixture, what, got, want)
+		}
+	}
+	waiting := f.addWaiting(newMessage("a", "waiting", "waiting"))
+	running := f.add(newMessage("a", "running", "running"))
+	f.reschedule(running, running.Schedule)
+	_, err := f.inbox.Reserve(f.ctx, f.e, running.MessageID, running.RunAt, running.RunAt.Add(day))
+	f.noError("Reserve", err)
+	safe := f.addDeadLetter(newMessage("a", "é'\\\"", "safe"), day)
+	unlisted := f.addDeadLetter(newMessage("a", safe.EventID, "unlisted"), day)
+	expired := f.addDeadLetter(newMessage("a", "expired", "expired"), -day)
+	failedLater := f.addDeadLetter(newMessage("a", "later", "failed later"), day)
+	batch := store.Batch{
+		Messages: []store.MessageID{waiting.MessageID, running.MessageID, safe.MessageID, expired.MessageID, failedLater.MessageID},
+		FailedBy: f.summary(expired.MessageID).FailedAt,
+	}
+
+	wantCount("Retry", 2)(f.inbox.Retry(f.ctx, f.e, batch, 0))
+	f.wantDue(f.due(10, "a"), "waiting", safe.EventID)
+	retried := f.mustBeDue(safe.MessageID)
+	wantEqual(f.fixture, "the attempts and pauses", retried.Attempts+retried.Pauses, 0)
+	f.wantTime("SafeUntil after Retry", retried.SafeUntil, safe.ReadAt.Add(day))
+
+	wantCount("ForceRetry", 1)(f.inbox.ForceRetry(f.ctx, f.e, batch, day))
+	forced := f.summary(expired.MessageID)
+	wantEqual(f.fixture, "Expired after ForceRetry", forced.Expired, false)
+	wantEqual(f.fixture, "the delay", forced.RunAt.Sub(forced.FailedAt).Truncate(time.Hour), day)
+	wantCount("a second retry", 0)(f.inbox.ForceRetry(f.ctx, f.e, batch, 0))
+
+	wantCount("Discard of pending messages", 0)(f.inbox.Discard(f.ctx, f.e, batch))
+	batch.Messages = append(batch.Messages, unlisted.MessageID)
+	wantCount("Discard", 1)(f.inbox.Discard(f.ctx, f.e, batch))
+	f.wantDeadLetters(store.Scope{}, "failed later")
+}

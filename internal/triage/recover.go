@@ -1,0 +1,177 @@
+package triage
+
+import (
+	"context"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// DefaultRate is the RetryOptions.Rate of the CLI and the web UI. Four workers keep up with it if a handler takes 40 ms.
+const DefaultRate = 100
+
+// RetryOptions are the options of [Triage.Retry].
+type RetryOptions struct {
+	// Force includes the messages whose keys may have expired.
+	Force bool
+
+	// Rate is how many messages become due per second. Workers take a source's messages in the order in which they are due,
+	// so a new one would otherwise wait for all that were retried. Zero means no limit.
+	Rate int
+
+	// Progress is called after each batch, unless it is nil.
+	Progress func(Counts)
+}
+
+// Spread returns how long after the start of a retry the last of its messages is due.
+func Spread(count int64, rate int) time.Duration {
+	if rate <= 0 || count <= 0 {
+		return 0
+	}
+	return time.Duration((count-1)/int64(rate)) * time.Second
+}
+
+// Retry gives the selected dead letters and waiting messages all of their attempts again, the oldest first. It runs no
+// handler, and does not wait for one. It returns what it has changed, also with an error. In that result, Expired is the
+// number of messages that it has skipped.
+//
+// Retry only reschedules rows. The event's key keeps a concurrent retry or redelivery from having a second effect.
+func (t Triage) Retry(ctx context.Context, selection Selection, options RetryOptions) (Counts, error) {
+	letters, err := t.existingDeadLetters(ctx, selection)
+	if err != nil {
+		return Counts{}, err
+	}
+	restart := t.inbox.Retry
+	if options.Force {
+		restart = t.inbox.ForceRetry
+	}
+	b := batcher{Triage: t, selection: selection, size: store.MaxBatchSize, progress: options.Progress}
+	if options.Rate > 0 {
+		b.size = min(b.size, options.Rate)
+	}
+	began := time.Now()
+	retry := func(batch []Event) (int64, error) {
+		for _, event := range batch {
+			if event.Expired && !options.Force {
+				b.done.Expired++
+			}
+		}
+		delay := Spread(b.done.Total()+1, options.Rate) - time.Since(began)
+		return restart(ctx, t.pool, batchOf(batch), max(delay, 0))
+	}
+	err = b.run(ctx, letters, retry)
+	if err == nil {
+		err = b.run(ctx, t.waiting(ctx, selection), retry)
+	}
+	return b.done, err
+}
+
+// Discard deletes the selected dead letters and failures. It stores no key, so a later delivery of such an event is
+// processed. It calls progress after each batch, unless that is nil. It returns what it has deleted, also with an error.
+func (t Triage) Discard(ctx context.Context, selection Selection, progress func(Counts)) (Counts, error) {
+	letters, err := t.existingDeadLetters(ctx, selection)
+	if err != nil {
+		return Counts{}, err
+	}
+	b := batcher{Triage: t, selection: selection, size: store.MaxBatchSize, progress: progress}
+	err = b.run(ctx, letters, func(batch []Event) (int64, error) { return t.inbox.Discard(ctx, t.pool, batchOf(batch)) })
+	if err == nil && selection.Kinds&Failures != 0 {
+		dismiss := func(batch []Event) (int64, error) { return t.admin.DeleteFailures(ctx, failuresOf(batch)) }
+		err = b.run(ctx, t.failures(ctx, selection, Cursor{}), dismiss)
+	}
+	return b.done, err
+}
+
+// existingDeadLetters returns the dead letters that exist now, oldest first. The sequence ends even if workers keep turning
+// retried messages into dead letters again.
+func (t Triage) existingDeadLetters(ctx context.Context, selection Selection) (events, error) {
+	if selection.Kinds&DeadLetters == 0 {
+		return noEvents, nil
+	}
+	newest, err := t.inbox.DeadLetters(ctx, t.pool, selection.scope(), store.NewestFirst, store.Position{}, 1)
+	if err != nil || len(newest) == 0 {
+		return noEvents, err
+	}
+	selection.Until = newest[0].FailedAt.Add(time.Microsecond)
+	return t.deadLetters(ctx, selection, store.OldestFirst, Cursor{}), nil
+}
+
+// batcher applies a change to the events of a selection, with one transaction per batch.
+type batcher struct {
+	Triage
+
+	selection Selection
+	size      int
+	progress  func(Counts)
+	done      Counts
+}
+
+// run passes the matching events of a sequence, which must all be of one kind, to change.
+func (b *batcher) run(ctx context.Context, sequence events, change func([]Event) (int64, error)) error {
+	batch := make([]Event, 0, b.size)
+	for event, err := range sequence {
+		if err != nil {
+			return err
+		}
+		if !b.selection.matchesRest(event) {
+			continue
+		}
+		if len(batch) == b.size {
+			took, err := b.apply(batch, change)
+			if err == nil {
+				err = b.yieldWriteLock(ctx, took)
+			}
+			if err != nil {
+				return err
+			}
+			batch = batch[:0]
+		}
+		batch = append(batch, event)
+	}
+	if len(batch) == 0 {
+		return nil
+	}
+	_, err := b.apply(batch, change)
+	return err
+}
+
+func (b *batcher) apply(batch []Event, change func([]Event) (int64, error)) (took time.Duration, err error) {
+	began := time.Now()
+	changed, err := change(batch)
+	b.done.add(batch[0].State, changed)
+	if b.progress != nil {
+		b.progress(b.done)
+	}
+	return time.Since(began), err
+}
+
+// yieldWriteLock leaves a database with a single write lock to deliveries, for as long as the last batch has taken. They
+// poll for that lock, and would rarely find it free otherwise.
+func (b *batcher) yieldWriteLock(ctx context.Context, duration time.Duration) error {
+	if b.keys.HasRowLocks() {
+		return ctx.Err()
+	}
+	select {
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-time.After(duration):
+		return nil
+	}
+}
+
+func batchOf(messages []Event) store.Batch {
+	var batch store.Batch
+	for _, message := range messages {
+		batch.Messages = append(batch.Messages, message.messageID())
+		batch.FailedBy = later(batch.FailedBy, message.FailedAt)
+	}
+	return batch
+}
+
+func failuresOf(batch []Event) []store.Failure {
+	failures := make([]store.Failure, len(batch))
+	for i, event := range batch {
+		failures[i] = store.Failure{Key: event.Key, Times: event.Attempts, Last: event.FailedAt}
+	}
+	return failures
+}
