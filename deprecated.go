@@ -10,6 +10,7 @@ import (
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
@@ -211,7 +212,7 @@ func (w Waiter) MarshalJSON() ([]byte, error) {
 	}{plain: plain(w), Waited: w.Waited.Seconds()})
 }
 
-// Inspect checks the health of the idempotency_keys table.
+// Inspect checks the health of the idempotency_keys table and the inbox.
 //
 // Deprecated: Use doctor.Inspect.
 func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
@@ -223,14 +224,20 @@ func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
 	if err != nil {
 		return nil, err
 	}
-	health, err := target.Health(ctx)
+	inspected, err := target.Inspect(ctx)
 	if err != nil {
 		return nil, err
 	}
-	return newReport(config.Table, health), nil
+	return newReport(config.Table, inspected), nil
 }
 
-func newReport(table string, health *store.HealthReport) *Report {
+//nolint:gochecknoinits // See inspection.DeprecatedReport.
+func init() {
+	inspection.DeprecatedReport = func(table string, inspected *inspection.Report) any { return newReport(table, inspected) }
+}
+
+func newReport(table string, inspected *inspection.Report) *Report {
+	health := inspected.Health
 	r := &Report{
 		Table:        table,
 		Findings:     []Finding{},
@@ -262,6 +269,12 @@ func newReport(table string, health *store.HealthReport) *Report {
 		if session.Waiting {
 			addWaiter(r, session)
 		}
+	}
+	if inbox := inspected.InboxTable; inbox.State == inspection.TableUnreadable {
+		r.Skipped = append(r.Skipped, Skipped{
+			Check:  "inbox-table",
+			Reason: "Dead letters and a stalled inbox cannot be detected: " + inbox.Problem + ".",
+		})
 	}
 	return r
 }

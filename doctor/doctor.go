@@ -1,5 +1,6 @@
-// Package doctor checks the health of the idempotency_keys table, and suggests a fix for each problem. It covers only
-// problems that are specific to this library. Use your database monitoring for dead rows and index sizes.
+// Package doctor checks the health of the idempotency_keys table and the inbox, suggests a fix for each problem, and
+// counts the events that have not been processed. It covers only problems that are specific to this library. Use your
+// database monitoring for dead rows and index sizes.
 //
 // It imports the root package and GORM, and no database driver.
 package doctor
@@ -21,11 +22,11 @@ const (
 	// Critical means that deliveries fail, or that events are reprocessed. Investigate immediately.
 	Critical Severity = "critical"
 
-	// Warning means that events are processed correctly for now, but are at risk. Investigate within a day.
+	// Warning means that events are at risk, or are stored in the inbox and not being processed. Investigate within a day.
 	Warning Severity = "warning"
 )
 
-// Finding is a problem with the table. A report has at most one finding per Check.
+// Finding is a problem with the table or the inbox. A report has at most one finding per Check.
 type Finding struct {
 	// Check identifies the problem, such as "overdue-keys". It is stable across versions, so alerts can rely on it.
 	Check string `json:"check"`
@@ -39,7 +40,7 @@ type Finding struct {
 	Remedy string `json:"remedy"`
 }
 
-// Report is the result of [Inspect]. The counts are estimates if the table is larger than the sample.
+// Report is the result of [Inspect]. The counts of keys are estimates if the table is larger than the sample.
 type Report struct {
 	// Table is the table's name, as in idempotency.Config.Table.
 	Table string `json:"table"`
@@ -48,7 +49,7 @@ type Report struct {
 	// MySQL or MariaDB cluster, and otherwise empty.
 	Cluster string `json:"cluster,omitempty"`
 
-	// Findings is empty if the table is healthy. It is never nil.
+	// Findings is empty if the table and the inbox are healthy. It is never nil.
 	Findings []Finding `json:"findings"`
 
 	// Keys is the number of keys in the table.
@@ -60,12 +61,16 @@ type Report struct {
 	// Bytes is the size of the table, including its indexes and partitions. On MySQL it is InnoDB's estimate, and on
 	// SQLite it is estimated from 1,000 rows. It is zero if the size is unknown, such as with a "schema" finding.
 	Bytes int64 `json:"bytes"`
+
+	// Backlog counts the events that have not been processed. Dead letters and a stalled inbox are also findings.
+	// Failures are not, because a provider's retries usually resolve them.
+	Backlog Backlog `json:"backlog"`
 }
 
 // Inspect checks the health of the idempotency_keys table, using the retention settings of the plugin that is
 // registered on db. It is read-only.
 //
-// It is cheap enough to run every minute on a table of any size. On PostgreSQL it reads the system catalogs, the index
+// It is cheap enough to run every minute with any number of keys. On PostgreSQL it reads the system catalogs, the index
 // of incomplete claims, and about 256 randomly chosen pages of the table. Before it reports that keys were deleted
 // early, it confirms this on 16,384 pages. Each statement waits at most 500 ms for a lock, and runs for at most 5 s.
 //
@@ -73,8 +78,11 @@ type Report struct {
 // keys that a longer retention protects. Only ctx limits its duration. The checks "deleted-early", "long-holder" and
 // "incomplete-claims" are not available on these databases.
 //
-// A problem with the table is a finding, not an error. Inspect returns an error, and no report, if a check could not
-// run: db is invalid or in a transaction, ctx is done, or the database returned an error.
+// For [Report.Backlog] it also counts all failures and all messages of the inbox, so its duration grows with the backlog.
+// If it cannot read one of those two tables, it reports [TableUnreadable], and does not fail.
+//
+// A problem with the table is a finding, not an error. Inspect returns an error, and no report, if a check of the keys
+// could not run: db is invalid or in a transaction, ctx is done, or the database returned an error.
 func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
 	config, err := idempotency.ConfigOf(db)
 	if err != nil {
@@ -84,10 +92,11 @@ func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
 	if err != nil {
 		return nil, err
 	}
-	health, err := target.Health(ctx)
+	inspected, err := target.Inspect(ctx)
 	if err != nil {
 		return nil, err
 	}
+	health := inspected.Health
 	report := &Report{
 		Table:    config.Table,
 		Cluster:  string(health.Cluster),
@@ -95,6 +104,7 @@ func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
 		Keys:     health.Keys,
 		Overdue:  health.Overdue,
 		Bytes:    health.Storage.TableBytes + health.Storage.IndexBytes,
+		Backlog:  newBacklog(inspected),
 	}
 	for _, f := range health.Findings {
 		report.Findings = append(report.Findings, Finding{Check: f.Check, Severity: Severity(f.Severity), Message: f.Message, Remedy: f.Remedy})

@@ -2,30 +2,40 @@
 package main
 
 import (
+	"bytes"
 	"cmp"
 	"context"
+	"encoding/json"
 	"fmt"
 	"io"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/doctor"
+	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
 func newDoctor(stdout io.Writer) *cobra.Command {
 	var a application
 	command := &cobra.Command{
 		Use:   "doctor",
-		Short: "Check the table's health and suggest fixes",
-		Long: `Check the health of the idempotency_keys table, and suggest a fix for each
-problem. The exit code is 2 if there are any findings.
+		Short: "Check the tables' health and suggest fixes",
+		Long: `Check the health of the idempotency_keys table and the inbox, and suggest a fix
+for each problem. The exit code is 2 if there are any findings.
 
-This reads a small sample of the table and writes nothing, so it is safe to run
+It also counts each source's unresolved failures, pending messages and dead
+letters. Dead letters are a finding, and so is a message that has waited five
+minutes for a worker. Failures are not, because providers usually retry them.
+
+This reads a small sample of the keys and writes nothing, so it is safe to run
 every minute. It reports expired keys only after a day, to allow for a nightly
 sweep. "sweep --dry-run" counts all of them.
 
@@ -42,11 +52,10 @@ code. Early deletion can be detected only on PostgreSQL.`,
 		Args:   cobra.NoArgs,
 		PreRun: func(*cobra.Command, []string) { a.config.Retention = cmp.Or(a.config.Retention, unknownRetention) },
 		RunE: a.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
-			report, err := idempotency.Inspect(command.Context(), db)
+			report, err := a.diagnose(command.Context(), db)
 			if err != nil {
 				return err
 			}
-			a.addSkippedChecks(command.Context(), report, db.Name())
 			out := command.OutOrStdout()
 			if a.json {
 				err = printJSON(out, report)
@@ -65,9 +74,57 @@ code. Early deletion can be detected only on PostgreSQL.`,
 	return command
 }
 
+// diagnosis is the output of doctor.
+type diagnosis struct {
+	*idempotency.Report
+
+	backlog doctor.Backlog
+}
+
+// MarshalJSON adds the backlog to the fields of the report.
+func (d diagnosis) MarshalJSON() ([]byte, error) {
+	report, err := json.Marshal(d.Report)
+	if err != nil {
+		return nil, err
+	}
+	backlog, err := json.Marshal(d.backlog)
+	if err != nil {
+		return nil, err
+	}
+	return fmt.Appendf(nil, `%s,"backlog":%s}`, bytes.TrimSuffix(report, []byte("}")), backlog), nil
+}
+
+func (a *application) diagnose(ctx context.Context, db *gorm.DB) (diagnosis, error) {
+	config, err := idempotency.ConfigOf(db)
+	if err != nil {
+		return diagnosis{}, err
+	}
+	target, err := inspection.TargetOf(db)
+	if err != nil {
+		return diagnosis{}, err
+	}
+	inspected, err := target.Inspect(ctx)
+	if err != nil {
+		return diagnosis{}, err
+	}
+	d := diagnosis{Report: inspection.DeprecatedReport(config.Table, inspected).(*idempotency.Report)}
+	d.backlog.FailuresTable = publicStatus(inspected.FailuresTable)
+	d.backlog.InboxTable = publicStatus(inspected.InboxTable)
+	for _, source := range inspected.Sources {
+		d.backlog.Sources = append(d.backlog.Sources, doctor.SourceBacklog(source))
+	}
+	a.addSkippedChecks(d, db.Name())
+	return d, nil
+}
+
+func publicStatus(status inspection.TableStatus) doctor.TableStatus {
+	return doctor.TableStatus{State: doctor.TableState(status.State), Problem: status.Problem}
+}
+
 // addSkippedChecks lists the checks that could not run, so that the absence of their findings is not mistaken for
 // health.
-func (a *application) addSkippedChecks(ctx context.Context, r *idempotency.Report, dialect string) {
+func (a *application) addSkippedChecks(d diagnosis, dialect string) {
+	r := d.Report
 	switch {
 	case !a.admin.DetectsEarlyDeletion():
 		markSkipped(r, store.CheckDeletedEarly, "Requires PostgreSQL, whose column statistics record the age of deleted keys.")
@@ -84,8 +141,8 @@ func (a *application) addSkippedChecks(ctx context.Context, r *idempotency.Repor
 	if hasFinding(r, "schema") { // The failures table cannot be queried without the keys table.
 		return
 	}
-	if problem := a.failuresTableProblem(ctx); problem != "" {
-		markSkipped(r, "failures-table", "Failed events cannot be listed: "+problem+".")
+	if failures := d.backlog.FailuresTable; failures.State == doctor.TableUnreadable {
+		markSkipped(r, "failures-table", "Failed events cannot be counted or listed: "+failures.Problem+".")
 	}
 }
 
@@ -100,9 +157,9 @@ func markSkipped(r *idempotency.Report, check, reason string) {
 }
 
 // formatReport returns the text output of doctor.
-func formatReport(r *idempotency.Report) string {
+func formatReport(r diagnosis) string {
 	var out strings.Builder
-	if hasFinding(r, "schema") { // The keys could not be counted.
+	if hasFinding(r.Report, "schema") { // The keys could not be counted.
 		fmt.Fprintf(&out, "%s: missing or unusable\n", r.Table)
 	} else {
 		fmt.Fprintf(&out, "%s: about %s, %s expired more than a day ago\n", r.Table, quantity(r.Keys, "key"), humanize.Comma(r.Overdue))
@@ -114,8 +171,65 @@ func formatReport(r *idempotency.Report) string {
 	for _, f := range r.Findings {
 		fmt.Fprintf(&out, "\n%s  %s\n%s\nFix: %s\n", strings.ToUpper(f.Severity.String()), f.Check, f.Message, f.Remedy)
 	}
+	out.WriteString(formatUnprocessed(r.backlog.Sources))
 	for _, s := range r.Skipped {
-		fmt.Fprintf(&out, "\nNOT CHECKED  %s\n%s\n", s.Check, s.Reason)
+		fmt.Fprintf(&out, "\nNOT CHECKED  %s\n%s\n", s.Check, sanitize.Line(s.Reason))
 	}
 	return out.String()
+}
+
+// maxDiagnosedSources limits the text output of doctor, because an application may have a source per tenant.
+const maxDiagnosedSources = 20
+
+// formatUnprocessed describes the backlog of each source, the most urgent first. It prints no zeros, so a figure that is
+// unknown cannot be mistaken for one.
+func formatUnprocessed(sources []doctor.SourceBacklog) string {
+	if len(sources) == 0 {
+		return ""
+	}
+	sources = slices.SortedStableFunc(slices.Values(sources), func(a, b doctor.SourceBacklog) int {
+		return cmp.Or(cmp.Compare(b.Dead, a.Dead), cmp.Compare(stalledFor(b), stalledFor(a)),
+			cmp.Compare(b.Failures, a.Failures), cmp.Compare(b.Pending, a.Pending))
+	})
+	var out strings.Builder
+	out.WriteString("\nUNPROCESSED EVENTS\n")
+	for _, source := range sources[:min(len(sources), maxDiagnosedSources)] {
+		fmt.Fprintf(&out, "%q: %s\n", source.Source, describeUnprocessed(source))
+	}
+	if omitted := len(sources) - maxDiagnosedSources; omitted > 0 {
+		fmt.Fprintf(&out, "And %s. --json lists all of them.\n", quantity(int64(omitted), "more source"))
+	}
+	if slices.ContainsFunc(sources, func(s doctor.SourceBacklog) bool { return s.Failures > 0 }) {
+		out.WriteString(`Failures do not affect the exit code, because providers usually retry them. ` +
+			`"idempotency list --failed" shows the reasons. If they remain, see ` + inspection.Runbook + "\n")
+	}
+	return out.String()
+}
+
+func stalledFor(s doctor.SourceBacklog) time.Duration {
+	if !s.Stalled() {
+		return 0
+	}
+	return s.Overdue
+}
+
+func describeUnprocessed(s doctor.SourceBacklog) string {
+	var parts []string
+	if s.Dead > 0 {
+		parts = append(parts, fmt.Sprintf("%s (oldest %s)", quantity(s.Dead, "dead letter"), inspection.FormatAge(s.OldestDead)))
+	}
+	if s.Failures > 0 {
+		parts = append(parts, fmt.Sprintf("%s (oldest %s)", quantity(s.Failures, "unresolved failure"), inspection.FormatAge(s.OldestFailure)))
+	}
+	if s.Pending > 0 {
+		details := "oldest " + inspection.FormatAge(s.OldestPending)
+		if s.Retrying > 0 {
+			details += ", " + humanize.Comma(s.Retrying) + " retrying"
+		}
+		if s.Stalled() {
+			details += ", stalled for " + inspection.FormatAge(s.Overdue)
+		}
+		parts = append(parts, fmt.Sprintf("%s (%s)", quantity(s.Pending, "pending message"), details))
+	}
+	return strings.Join(parts, ", ")
 }

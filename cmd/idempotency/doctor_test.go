@@ -105,7 +105,7 @@ func TestDoctorListsUnsupportedChecks(t *testing.T) {
 
 func TestDoctorNamesTheCluster(t *testing.T) {
 	t.Parallel()
-	got := formatReport(&idempotency.Report{Table: "keys", Cluster: "galera"}) //nolint:staticcheck // See doctor.go.
+	got := formatReport(diagnosis{Report: &idempotency.Report{Table: "keys", Cluster: "galera"}}) //nolint:staticcheck // See doctor.go.
 	if want := "Cluster: galera\nFindings: 0\n"; !strings.HasSuffix(got, want) {
 		t.Errorf("got %q, want the suffix %q", got, want)
 	}

@@ -122,14 +122,14 @@ func (r *HealthReport) AddKeyCounts(total int64, sources []SourceCount) {
 		Severity: Warning,
 		Message: fmt.Sprintf("Keys that expired more than a day ago have not been deleted: %s of %s. Source %q has the most. "+
 			"Sweeps are not running or are falling behind, or a foreign key references these keys.",
-			withCommas(r.Overdue), withCommas(total), worst.Source),
+			WithCommas(r.Overdue), WithCommas(total), worst.Source),
 		Remedy: `Call Sweeper.Run in each process, or schedule "idempotency sweep". If sweeps already run, check the log for errors, ` +
 			"and lower SweeperConfig.Pause if they never catch up.",
 	})
 }
 
-// withCommas formats a non-negative number with thousands separators.
-func withCommas(n int64) string {
+// WithCommas formats a non-negative number with thousands separators.
+func WithCommas(n int64) string {
 	text := strconv.FormatInt(n, 10)
 	for i := len(text) - 3; i > 0; i -= 3 {
 		text = text[:i] + "," + text[i:]

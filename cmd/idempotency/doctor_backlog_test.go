@@ -1,0 +1,81 @@
+package main
+
+import (
+	"bytes"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/doctor"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/backlogtest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+func TestDoctorReportsFailuresWithoutFailing(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		d := backlogtest.WithoutInbox(t)
+		d.AddFailures("stripe", 30, 50*time.Hour+time.Minute)
+		runSteps(t, d.DSN, []step{
+			{"", "doctor", 0, "Findings: 0\n\nUNPROCESSED EVENTS\n\"stripe\": 30 unresolved failures (oldest 2d 2h)\n|idempotency list --failed"},
+			{"", "doctor --json", 0, `"healthy": true|"findings": []|"unresolved_failures": 30|"dead_letters": 0|"state": "absent"`},
+		})
+		var out bytes.Buffer
+		run(t.Context(), []string{"doctor", "--dsn", d.DSN}, &out, &out)
+		if strings.Contains(out.String(), "inbox") {
+			t.Errorf("got %q, want no mention of the inbox", &out)
+		}
+	})
+}
+
+func TestDoctorWarnsAboutTheInbox(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		const age = 50*time.Hour + time.Minute
+		d := backlogtest.New(t)
+		d.AddRetrying("github", 2, age)
+		runSteps(t, d.DSN, []step{{"", "doctor", 0, `Findings: 0|"github": 2 pending messages (oldest 2d 2h, 2 retrying)` + "\n"}})
+
+		d.AddDue("github", 1, age)
+		runSteps(t, d.DSN, []step{{"", "doctor", 2, "Findings: 1\n\nWARNING  stalled-inbox|3 pending messages (oldest 2d 2h, 2 retrying, stalled for 2d 2h)"}})
+
+		d.Process("github", nil)
+		d.AddDeadLetters("z\u202e", 1, age)
+		runSteps(t, d.DSN, []step{
+			{"", "doctor", 2, "Findings: 1\n\nWARNING  dead-letters|" + `Source "z\u202e"|EVENTS` + "\n" + `"z\u202e": 1 dead letter (oldest 2d 2h)`},
+			{"", "doctor --json", 2, `"healthy": false|"check": "dead-letters"|"source": "z\u202e"|"dead_letters": 1|"retrying_messages": 2`},
+		})
+	})
+}
+
+func TestDoctorListsForbiddenTablesAsNotChecked(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		d := backlogtest.New(t)
+		d.AddDeadLetters("github", 1, time.Hour)
+		d.AddFailures("github", 1, time.Hour)
+		runSteps(t, d.DSNOfReader("idempotency_keys"), []step{{"", "doctor", 0, "NOT CHECKED  inbox-table|NOT CHECKED  failures-table|denied"}})
+		runSteps(t, d.DSNOfReader("idempotency_keys", "idempotency_keys_failures"), []step{
+			{"", "doctor --json", 0, `"check": "inbox-table"|"state": "unreadable"|"unresolved_failures": 1|"dead_letters": null`},
+		})
+	}, testdb.Server)
+}
+
+func TestDoctorPrintsOnlyTheMostUrgentSources(t *testing.T) {
+	t.Parallel()
+	var sources []doctor.SourceBacklog
+	for i := range 100 {
+		sources = append(sources, doctor.SourceBacklog{Source: fmt.Sprint("tenant-", i), Pending: 9})
+	}
+	sources = append(sources, doctor.SourceBacklog{Source: "stalled", Pending: 1, Overdue: time.Hour}, doctor.SourceBacklog{Source: "dead", Dead: 1})
+	lines := strings.Split(strings.TrimSpace(formatUnprocessed(sources)), "\n")
+	if len(lines) != 22 {
+		t.Fatalf("got %q, want a heading, 20 sources and a note", lines)
+	}
+	for i, want := range map[int]string{1: `"dead": `, 2: `"stalled": `, 21: "And 82 more sources."} {
+		if !strings.HasPrefix(lines[i], want) {
+			t.Errorf("got line %d %q, want the prefix %q", i, lines[i], want)
+		}
+	}
+}

@@ -1,0 +1,142 @@
+package inspection
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
+)
+
+// Runbook is the procedure for events that no provider will redeliver.
+const Runbook = "docs/troubleshooting.md#the-provider-has-given-up"
+
+// Report is the result of [Target.Inspect].
+type Report struct {
+	// Health has the findings about the keys, followed by those about the backlog.
+	Health *store.HealthReport
+
+	FailuresTable TableStatus
+	InboxTable    TableStatus
+	Sources       []triage.SourceBacklog
+}
+
+// DeprecatedReport converts a report to an *idempotency.Report, whose JSON the CLI prints along with the backlog of the
+// same inspection. The root package sets it, like [TargetOf].
+var DeprecatedReport func(table string, report *Report) any
+
+// TableState tells whether the figures of a table are known. Package doctor documents the values for users.
+type TableState string
+
+// The states.
+const (
+	TableReadable   TableState = "readable"
+	TableAbsent     TableState = "absent"
+	TableUnreadable TableState = "unreadable"
+)
+
+// TableStatus is the state of the failures table or the inbox table. Problem is set if the table is unreadable.
+type TableStatus struct {
+	State   TableState
+	Problem string
+}
+
+// Inspect runs the health checks of the keys, and counts the events that have not been processed.
+//
+// A backlog that cannot be counted is reported as unreadable. An error would hide the findings about the keys, and would
+// fail the monitoring jobs of roles that may read only the keys.
+func (t Target) Inspect(ctx context.Context) (*Report, error) {
+	health, err := t.Health(ctx)
+	if err != nil {
+		return nil, err
+	}
+	backlog, err := t.Triage.Backlog(ctx)
+	if ctx.Err() != nil {
+		return nil, fmt.Errorf("count the unprocessed events: %w", ctx.Err())
+	}
+	if err != nil {
+		backlog = triage.Backlog{Tables: triage.Tables{Failures: err, Inbox: err}}
+	}
+	checkDeadLetters(health, backlog.Sources)
+	checkStalledInbox(health, backlog.Sources)
+	return &Report{
+		Health:        health,
+		FailuresTable: statusOf(backlog.Tables.Failures),
+		InboxTable:    statusOf(backlog.Tables.Inbox),
+		Sources:       backlog.Sources,
+	}, nil
+}
+
+func statusOf(problem error) TableStatus {
+	switch {
+	case problem == nil:
+		return TableStatus{State: TableReadable}
+	case errors.Is(problem, store.ErrNoInbox):
+		return TableStatus{State: TableAbsent}
+	}
+	return TableStatus{State: TableUnreadable, Problem: problem.Error()}
+}
+
+func checkDeadLetters(health *store.HealthReport, sources []triage.SourceBacklog) {
+	var total int64
+	var oldest time.Duration
+	for _, source := range sources {
+		total += source.Dead
+		oldest = max(oldest, source.OldestDead)
+	}
+	if total == 0 {
+		return
+	}
+	worst := slices.MaxFunc(sources, func(a, b triage.SourceBacklog) int { return cmp.Compare(a.Dead, b.Dead) })
+	health.Add(store.Finding{
+		Check:    "dead-letters",
+		Severity: store.Warning,
+		Message: fmt.Sprintf("Dead letters in the inbox: %s. Source %q has the most, and the oldest failed %s ago. "+
+			"These events were accepted, and will not be processed until you retry them.",
+			store.WithCommas(total), worst.Source, FormatAge(oldest)),
+		Remedy: `Read the errors with "idempotency list --dead", and fix the cause. Then run "idempotency retry --all", ` +
+			`or "idempotency discard" for events that must not be processed. See ` + Runbook,
+	})
+}
+
+func checkStalledInbox(health *store.HealthReport, sources []triage.SourceBacklog) {
+	var stalled []triage.SourceBacklog
+	var pending int64
+	for _, source := range sources {
+		if source.Stalled() {
+			stalled = append(stalled, source)
+			pending += source.Pending
+		}
+	}
+	if len(stalled) == 0 {
+		return
+	}
+	worst := slices.MaxFunc(stalled, func(a, b triage.SourceBacklog) int { return cmp.Compare(a.Overdue, b.Overdue) })
+	health.Add(store.Finding{
+		Check:    "stalled-inbox",
+		Severity: store.Warning,
+		Message: fmt.Sprintf("A message of source %q has been due for %s, and no worker has started it. "+
+			"Stalled sources: %d. Their pending messages: %s.",
+			worst.Source, FormatAge(worst.Overdue), len(stalled), store.WithCommas(pending)),
+		Remedy: "Check that a process calls Inbox.Run, and that it registers a handler for each stalled source. If the workers are " +
+			`busy, raise inbox.Config.Workers. "idempotency list --pending" shows the messages. See ` + Runbook,
+	})
+}
+
+// FormatAge formats a duration briefly, such as "45s", "12m", "3h 5m" or "2d 3h". It rounds down.
+func FormatAge(age time.Duration) string {
+	const day = 24 * time.Hour
+	switch {
+	case age < time.Minute:
+		return fmt.Sprintf("%ds", max(age, 0)/time.Second)
+	case age < time.Hour:
+		return fmt.Sprintf("%dm", age/time.Minute)
+	case age < day:
+		return fmt.Sprintf("%dh %dm", age/time.Hour, age%time.Hour/time.Minute)
+	}
+	return fmt.Sprintf("%dd %dh", age/day, age%day/time.Hour)
+}
