@@ -1,6 +1,6 @@
 // Package idempotencyotel adds OpenTelemetry spans and metrics to the idempotency plugin. [Instrument] covers
-// deliveries and sweeps, and [ObserveTable] covers the idempotency_keys table. README.md lists the spans, metrics and
-// attributes.
+// deliveries and sweeps, and [ObserveTable] covers the idempotency_keys table, failed events and the inbox. README.md
+// lists the spans, metrics and attributes.
 //
 // It imports the library's public packages, GORM and the OpenTelemetry API, but not the OpenTelemetry SDK.
 package idempotencyotel

@@ -16,8 +16,9 @@ import (
 )
 
 // ObserveTable registers gauges for the idempotency_keys table of db: its size, the keys that expired more than a day
-// ago, and the findings of [doctor.Inspect]. One process per database is enough. db must have the plugin registered,
-// and must not be in a transaction.
+// ago, and the findings of [doctor.Inspect]. It also registers gauges for the unresolved failures, pending messages and
+// dead letters of each source. One process per database is enough. db must have the plugin registered, and must not be
+// in a transaction.
 //
 // Collecting metrics starts an inspection about once a minute, and otherwise reuses the latest report. A collection
 // waits for at most two seconds, and then reports the previous result. If an inspection fails, the gauges are absent
@@ -26,7 +27,8 @@ import (
 // Call unregister before closing the database. It cancels a running inspection and waits for it to end. Calling it again
 // has no effect.
 func ObserveTable(db *gorm.DB, opts ...Option) (unregister func() error, err error) {
-	if _, err := idempotency.ConfigOf(db); err != nil {
+	config, err := idempotency.ConfigOf(db)
+	if err != nil {
 		return nil, err
 	}
 	if _, inTransaction := db.Statement.ConnPool.(gorm.TxCommitter); inTransaction {
@@ -39,6 +41,10 @@ func ObserveTable(db *gorm.DB, opts ...Option) (unregister func() error, err err
 	if err != nil {
 		return nil, fmt.Errorf("idempotencyotel: create the table's gauges: %w", err)
 	}
+	backlog, err := newBacklogGauges(meter, s, config.Sources)
+	if err != nil {
+		return nil, fmt.Errorf("idempotencyotel: create the backlog's gauges: %w", err)
+	}
 
 	reports := newReportCache(func(ctx context.Context) (*doctor.Report, error) {
 		// The goroutine must not join a handler that happens to collect metrics.
@@ -48,10 +54,11 @@ func ObserveTable(db *gorm.DB, opts ...Option) (unregister func() error, err err
 	collect := func(ctx context.Context, observer metric.Observer) error {
 		if report := reports.get(ctx); report != nil {
 			gauges.observe(observer, report)
+			backlog.observe(observer, report.Backlog)
 		}
 		return nil
 	}
-	registration, err := meter.RegisterCallback(collect, gauges.size, gauges.overdue, gauges.findings)
+	registration, err := meter.RegisterCallback(collect, append(backlog.instruments(), gauges.size, gauges.overdue, gauges.findings)...)
 	if err != nil {
 		reports.close()
 		return nil, fmt.Errorf("idempotencyotel: register the table's gauges: %w", err)
@@ -77,7 +84,7 @@ func newTableGauges(meter metric.Meter, s settings) (tableGauges, error) {
 	overdue, overdueErr := meter.Int64ObservableGauge("idempotency.overdue.keys",
 		metric.WithDescription("Keys that expired more than a day ago and have not been deleted."))
 	findings, findingsErr := meter.Int64ObservableGauge("idempotency.findings",
-		metric.WithDescription("1 for each check of the idempotency_keys table that has found a problem."))
+		metric.WithDescription("1 for each check of the idempotency_keys table or the inbox that has found a problem."))
 	return tableGauges{settings: s, size: size, overdue: overdue, findings: findings}, errors.Join(sizeErr, overdueErr, findingsErr)
 }
 
