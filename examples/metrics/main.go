@@ -1,4 +1,4 @@
-// Command metrics is a service that exports delivery metrics. It generates its own traffic. See README.md.
+// Command metrics is a service that exports delivery and inbox metrics. It generates its own traffic. See README.md.
 // It imports only the library's public packages, idempotencyotel, GORM, OpenTelemetry, Prometheus and the example shop.
 package main
 
@@ -16,6 +16,8 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/contrib/idempotencyotel"
 	"github.com/gorm-idempotency/idempotency/examples/shop"
+	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
 // instrument opens a database whose deliveries are measured, and returns the handler that Prometheus scrapes.
@@ -38,12 +40,28 @@ func instrument(open func(idempotency.Config) (*gorm.DB, error)) (*gorm.DB, http
 	return db, promhttp.HandlerFor(registry, promhttp.HandlerOpts{}), nil
 }
 
+// openInbox creates the inbox table. The gauges find that table by themselves, so the inbox needs no instrumentation.
+func openInbox(ctx context.Context, db *gorm.DB) (*inbox.Inbox, error) {
+	pool, err := db.DB()
+	if err != nil {
+		return nil, err
+	}
+	if err := migrations.Up(ctx, pool, migrations.WithInbox()); err != nil {
+		return nil, err
+	}
+	return inbox.New(db, inbox.Config{})
+}
+
 func main() {
 	db, page, err := instrument(shop.Open)
 	if err != nil {
 		log.Fatal(err)
 	}
-	go generateTraffic(context.Background(), db)
+	in, err := openInbox(context.Background(), db)
+	if err != nil {
+		log.Fatal(err)
+	}
+	go generateTraffic(context.Background(), db, in)
 	http.Handle("GET /metrics", page)
 	log.Print("metrics are at http://localhost:2112/metrics")
 	log.Fatal(http.ListenAndServe("localhost:2112", nil))

@@ -41,34 +41,23 @@ func TestDashboardHasData(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	in, err := openInbox(t.Context(), db)
+	if err != nil {
+		t.Fatal(err)
+	}
 	service := httptest.NewServer(page)
 	defer service.Close()
 	runQuery := startPrometheus(t, service.URL)
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	go generateTraffic(ctx, db)
+	go generateTraffic(ctx, db, in)
 	sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{Interval: time.Second})
 	if err != nil {
 		t.Fatal(err)
 	}
 	go func() { _ = sweeper.Run(ctx) }()
 
-	text, err := os.ReadFile("dashboard.json")
-	if err != nil {
-		t.Fatal(err)
-	}
-	var dashboard struct {
-		Panels []struct {
-			Title   string `json:"title"`
-			Targets []struct {
-				Expr string `json:"expr"`
-			} `json:"targets"`
-		} `json:"panels"`
-	}
-	if err := json.Unmarshal(text, &dashboard); err != nil || len(dashboard.Panels) == 0 {
-		t.Fatal(dashboard, err)
-	}
 	awaitData := func(title, expr string) {
 		query := strings.NewReplacer("$source", ".*", "$__rate_interval", "5s").Replace(expr)
 		for result := ""; !strings.Contains(result, `"value":[`); result = runQuery(query) {
@@ -78,7 +67,7 @@ func TestDashboardHasData(t *testing.T) {
 			time.Sleep(100 * time.Millisecond) // Prometheus needs two scrapes.
 		}
 	}
-	for _, panel := range dashboard.Panels {
+	for _, panel := range readPanels(t) {
 		for _, target := range panel.Targets {
 			awaitData(panel.Title, target.Expr)
 		}
@@ -86,12 +75,32 @@ func TestDashboardHasData(t *testing.T) {
 	awaitData("Postponed events", `idempotency_delivery_duration_seconds_count{source="orders", outcome="postponed"}`)
 }
 
+type panel struct {
+	Title       string `json:"title"`
+	FieldConfig struct {
+		Defaults struct {
+			Unit string `json:"unit"`
+		} `json:"defaults"`
+	} `json:"fieldConfig"`
+	Targets []struct {
+		Expr string `json:"expr"`
+	} `json:"targets"`
+}
+
+func readPanels(t *testing.T) []panel {
+	t.Helper()
+	var dashboard struct {
+		Panels []panel `json:"panels"`
+	}
+	if err := json.Unmarshal([]byte(readFile(t, "dashboard.json")), &dashboard); err != nil || len(dashboard.Panels) == 0 {
+		t.Fatal(dashboard, err)
+	}
+	return dashboard.Panels
+}
+
 // startPrometheus starts a server that scrapes page every second, and returns a function that runs a query.
 func startPrometheus(t *testing.T, page string) func(query string) string {
 	t.Helper()
-	if _, err := exec.LookPath("prometheus"); err != nil && os.Getenv("CI") == "" {
-		t.Skip("prometheus is not installed")
-	}
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -104,7 +113,7 @@ func startPrometheus(t *testing.T, page string) func(query string) string {
 	if err := os.WriteFile(filepath.Join(dir, "prometheus.yml"), []byte(config), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	command := exec.Command("prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=data", "--web.listen-address="+address)
+	command := exec.Command(lookPath(t, "prometheus"), "--config.file=prometheus.yml", "--storage.tsdb.path=data", "--web.listen-address="+address)
 	command.Dir = dir
 	if err := command.Start(); err != nil {
 		t.Fatal(err)

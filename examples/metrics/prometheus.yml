@@ -1,3 +1,9 @@
+global:
+  evaluation_interval: 15s
+
+rule_files:
+  - alerts.yml
+
 scrape_configs:
   - job_name: idempotency
     scrape_interval: 5s

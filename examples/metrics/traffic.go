@@ -14,16 +14,18 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/examples/shop"
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
 const secret = "whsec_example"
 
 // generateTraffic delivers events until ctx is done.
-func generateTraffic(ctx context.Context, db *gorm.DB) {
+func generateTraffic(ctx context.Context, db *gorm.DB, in *inbox.Inbox) {
 	var senders sync.WaitGroup
 	senders.Go(func() { sendWebhooks(ctx, db) })
 	senders.Go(func() { sendBatches(ctx, db) })
+	senders.Go(func() { sendToInbox(ctx, in) })
 	senders.Wait()
 }
 
@@ -51,6 +53,27 @@ func sendWebhooks(ctx context.Context, db *gorm.DB) {
 		deliveries.Wait() // Otherwise, deliveries would pile up on a slow machine.
 		time.Sleep(20 * time.Millisecond)
 	}
+}
+
+// sendToInbox sends GitHub webhooks to the inbox, and runs its workers, until ctx is done. Some attempts fail and are
+// retried, and a few messages become dead letters.
+func sendToInbox(ctx context.Context, in *inbox.Inbox) {
+	handler := in.Webhook(webhook.GitHub(secret), func(*gorm.DB, webhook.Event) error {
+		switch chance := rand.N(100); {
+		case chance < 2:
+			return idempotency.Permanent(errors.New("simulated bug"))
+		case chance < 30:
+			return errors.New("simulated failure")
+		}
+		return nil
+	})
+	var workers sync.WaitGroup
+	workers.Go(func() { _ = in.Run(ctx) })
+	for event := 0; ctx.Err() == nil; event++ {
+		handler.ServeHTTP(httptest.NewRecorder(), gormtest.GitHub(event).Request(secret))
+		time.Sleep(200 * time.Millisecond)
+	}
+	workers.Wait()
 }
 
 // sendBatches delivers ordered batches until ctx is done. In every other batch one event fails, which postpones the
