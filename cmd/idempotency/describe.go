@@ -1,26 +1,28 @@
 package main
 
 import (
+	"bytes"
 	"cmp"
 	"crypto/sha256"
 	"encoding/hex"
 	"encoding/json"
-	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"time"
 	"unicode/utf8"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // description is the JSON output of show and forget.
 type description struct {
-	Source  string `json:"source"`
-	EventID string `json:"event_id"`
-	// ClaimedAt is null if the key is not committed, because the event is in flight or has failed.
+	Source  string       `json:"source"`
+	EventID string       `json:"event_id"`
+	State   triage.State `json:"state"`
+	// ClaimedAt is null unless the event is processed.
 	ClaimedAt   *time.Time `json:"claimed_at"`
 	CompletedAt *time.Time `json:"completed_at"`
 	// SweptAfter is null for a key without a stored expiry time, unless --retention is set.
@@ -31,8 +33,10 @@ type description struct {
 	Holder   *holder         `json:"holder"`
 	// PayloadMatches is null without --body.
 	PayloadMatches *bool `json:"payload_matches"`
-	// Failure is null if no delivery has failed since the event was processed.
+	// Failure is the latest of the event's unresolved failure and its messages' failures. It is null if there is none.
 	Failure *failure `json:"failure"`
+	// Messages is null if the inbox was not read.
+	Messages []inboxMessage `json:"messages"`
 }
 
 // holder is the transaction that holds a key. It is an empty object if the database cannot identify the transaction.
@@ -68,30 +72,44 @@ type failure struct {
 	Reason  string    `json:"reason"` // of the latest failure
 }
 
-func describeFailure(f store.Failure) *failure {
-	return &failure{Times: f.Times, FirstAt: f.First, LastAt: f.Last, Reason: f.Reason}
+// describeFailure returns nil for a message that has not failed.
+func describeFailure(event triage.Event) *failure {
+	if event.FailedAt.IsZero() {
+		return nil
+	}
+	f := &failure{Times: event.Attempts, FirstAt: event.FirstAt.UTC(), LastAt: event.FailedAt.UTC(), Reason: event.Error}
+	if event.State != triage.Failed {
+		f.Reason = event.Reason()
+	}
+	return f
 }
 
-func (f *failure) String() string {
-	if f.Times == 1 {
-		return "at " + formatTime(f.LastAt) + ": " + displayReason(f.Reason)
-	}
-	return fmt.Sprintf("%d times since %s, most recently at %s: %s",
-		f.Times, formatTime(f.FirstAt), formatTime(f.LastAt), displayReason(f.Reason))
+// inboxMessage is a pending message or a dead letter.
+type inboxMessage struct {
+	State      triage.State `json:"state"`
+	ReceivedAt time.Time    `json:"received_at"`
+	Attempts   int64        `json:"attempts"`
+	Running    bool         `json:"running"`
+	// FailedAt and LastError are null until an attempt has failed.
+	FailedAt  *time.Time `json:"failed_at"`
+	LastError *string    `json:"last_error"`
+	// NextAttemptAt is null for a dead letter. While an attempt is running, it is the end of its reservation.
+	NextAttemptAt *time.Time `json:"next_attempt_at"`
+	NeedsForce    bool       `json:"needs_force"`
+	// Payload is null without show --payload.
+	Payload *messagePayload `json:"payload"`
 }
 
-// displayReason formats a stored failure reason with its cause first, because a narrow terminal cuts off the end.
-func displayReason(reason string) string {
-	if reason == store.MismatchReason {
-		return "event ID reused with a different payload"
+func describeMessage(event triage.Event) inboxMessage {
+	m := inboxMessage{State: event.State, ReceivedAt: event.FirstAt.UTC(), Attempts: event.Attempts, Running: event.Running, NeedsForce: event.Expired}
+	if !event.FailedAt.IsZero() {
+		m.FailedAt = utc(event.FailedAt)
+		m.LastError = &event.Error
 	}
-	// Earlier versions stored the second prefix.
-	for _, prefix := range []string{"database error: ", "the database refused a statement: "} {
-		if cause, ok := strings.CutPrefix(reason, prefix); ok {
-			return sanitize.Line(cause) + " (database error)"
-		}
+	if event.State == triage.Pending {
+		m.NextAttemptAt = utc(event.NextAttempt)
 	}
-	return sanitize.Line(reason)
+	return m
 }
 
 type digest struct {
@@ -108,7 +126,16 @@ type storedResponse struct {
 }
 
 func (a *application) describe(event eventRecord) *description {
-	d := &description{Source: event.key.Source, EventID: event.key.EventID, Failure: event.failure}
+	d := &description{Source: event.key.Source, EventID: event.key.EventID, State: event.state()}
+	for _, unresolved := range event.unresolved() {
+		f := describeFailure(unresolved)
+		if f != nil && (d.Failure == nil || f.LastAt.After(d.Failure.LastAt)) {
+			d.Failure = f
+		}
+	}
+	for _, message := range event.messages {
+		d.Messages = append(d.Messages, describeMessage(message))
+	}
 	if event.holder != nil {
 		d.Holder = describeHolder(event.holder)
 	}
@@ -156,10 +183,19 @@ func describeResponse(key *idempotency.IdempotencyKey) *storedResponse {
 	if r.Header == nil {
 		r.Header = json.RawMessage(`{"Content-Type":["application/json"]}`)
 	}
-	if utf8.Valid(key.ResponseRaw) && json.Valid(key.ResponseRaw) {
-		r.JSON = key.ResponseRaw
-	}
+	r.JSON = bodyAsJSON(key.ResponseRaw)
 	return r
+}
+
+// bodyAsJSON returns nil, which is printed as null, unless body is valid JSON. It must stay within encoding/json's limit on
+// nesting when it is part of the output.
+func bodyAsJSON(body []byte) json.RawMessage {
+	const outputDepth = 4 // The deepest body is at .messages[].payload.json.
+	nested := slices.Concat(bytes.Repeat([]byte("["), outputDepth), body, bytes.Repeat([]byte("]"), outputDepth))
+	if utf8.Valid(body) && json.Valid(body) && json.Valid(nested) {
+		return body
+	}
+	return nil
 }
 
 func (d *description) print(out io.Writer) error { return printJSON(out, d) }

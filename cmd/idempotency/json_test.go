@@ -49,6 +49,16 @@ func TestOutputEscapesDirectionOverrides(t *testing.T) {
 	})
 }
 
+// The deepest valid JSON would exceed the encoder's limit as part of the output.
+func TestShowPrintsTheDeepestResponse(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		body := strings.Repeat("[", 10000) + strings.Repeat("]", 10000)
+		stored := testsql.InsertKeys(t, testsql.Key{Source: "api", EventID: "nested", ClaimedAt: longAgo, Status: 200, Body: body})
+		runSteps(t, testdb.Of(t).DSN(t), []step{{stored, "show api nested --json", 0, `"bytes": 20000,|"json": null,|"raw": "W1tb`}})
+	})
+}
+
 // Other code may have written anything to the column of a response's header.
 func TestPrintJSONRejectsInvalidRawJSON(t *testing.T) {
 	t.Parallel()

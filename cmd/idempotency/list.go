@@ -20,8 +20,15 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
-const listHelp = `List processed events and their responses, newest first. With --failed, list the
-events that failed and have not been processed since.
+const listHelp = `List processed events and their responses, newest first. These flags list the
+events that have not been processed:
+
+  --failed   failures outside the inbox, and dead letters, newest failure first
+  --dead     only dead letters: the inbox has stopped retrying them
+  --pending  messages that the inbox will process or retry, by next attempt
+
+The first two end with a count per reason. --error TEXT selects the events whose
+last error contains TEXT, in any case. By itself, it implies --failed.
 
 ID selects the events of any age whose ID starts with it. If there are none, it
 matches any part of an ID. In a large table, that search covers only recent
@@ -30,18 +37,21 @@ events and reports where it stopped; with --since, it continues to that time.
 TIME is a duration before now (90m, 7d), a date (2026-12-24), a timestamp
 (2026-12-24T10:00:00+01:00, "2026-12-24 09:00"), today or yesterday. Times
 without a zone are in UTC, as is the output. Both bounds are inclusive:
---until 2026-12-24 includes that whole day. They apply to the claim time, or
-with --failed to the time of the last failure.`
+--until 2026-12-24 includes that whole day. They apply to the claim time; with
+--failed or --dead, to the last failure; and with --pending, to the receipt.`
 
 // listCommand is the state of the list command.
 type listCommand struct {
 	application
 
-	source string
-	since  period
-	until  period
-	failed bool
-	limit  int
+	source    string
+	since     period
+	until     period
+	failed    bool
+	dead      bool
+	pending   bool
+	errorText string
+	limit     int
 
 	// columns is the width of the terminal.
 	columns int
@@ -49,15 +59,23 @@ type listCommand struct {
 
 func newList(stdout io.Writer) *cobra.Command {
 	l := &listCommand{columns: terminalWidth(stdout)}
+	return l.command()
+}
+
+func (l *listCommand) command() *cobra.Command {
 	command := &cobra.Command{
 		Use:   "list [ID]",
-		Short: "List processed or failed events",
+		Short: "List processed, failed or pending events",
 		Long:  listHelp,
 		Example: `  idempotency list --source stripe --since 1h
   idempotency list --since 2026-12-24 --until 2026-12-25
 
   # search by a full or partial event ID
   idempotency list evt_1Nv0FGQ9
+
+  # see why events have failed
+  idempotency list --failed --since 3d
+  idempotency list --dead --error "unsupported currency"
 
   # print the IDs of the events that need a redelivery
   idempotency list --failed --source github -n 100000 --json |
@@ -78,12 +96,15 @@ func newList(stdout io.Writer) *cobra.Command {
 	flags.StringVar(&l.source, "source", "", "list only the events of the source `NAME`")
 	flags.Func("since", "list only the events at or after `TIME`", setPeriod(&l.since))
 	flags.Func("until", "list only the events at or before `TIME`", setPeriod(&l.until))
-	flags.BoolVar(&l.failed, "failed", false, "list failed events and their last error")
+	flags.BoolVar(&l.failed, "failed", false, "list failures and dead letters")
+	flags.BoolVar(&l.dead, "dead", false, "list only dead letters")
+	flags.BoolVar(&l.pending, "pending", false, "list the inbox's pending messages")
+	flags.StringVar(&l.errorText, "error", "", "list only the events whose last error has `TEXT`")
 	flags.IntVarP(&l.limit, "limit", "n", 50, "list at most `N` events")
 	return command
 }
 
-func (l *listCommand) checkArgs(_ *cobra.Command, args []string) error {
+func (l *listCommand) checkArgs(command *cobra.Command, args []string) error {
 	hasSince := !l.since.start.IsZero()
 	hasUntil := !l.until.end.IsZero()
 	hasBareDate := l.since.end.Sub(l.since.start) == dayDuration || l.until.end.Sub(l.until.start) == dayDuration
@@ -92,6 +113,10 @@ func (l *listCommand) checkArgs(_ *cobra.Command, args []string) error {
 		return fmt.Errorf("%q looks like the time of a timestamp, not an event ID: quote a timestamp that contains a space", args[0])
 	case len(args) > 1:
 		return fmt.Errorf("list accepts one ID, but got %d arguments: use --source for the source, and quote values with spaces", len(args))
+	case l.pending && (l.failed || l.dead):
+		return errors.New("--pending cannot be combined with --failed or --dead: run a separate command for each")
+	case command.Flags().Changed("error") && sanitize.Trim(l.errorText) == "":
+		return errors.New("--error is empty")
 	case l.limit < 0:
 		return errors.New("--limit must not be negative")
 	case hasSince && hasUntil && !l.until.end.After(l.since.start):
@@ -108,7 +133,12 @@ func (l *listCommand) run(command *cobra.Command, args []string, _ *gorm.DB) err
 		Before:  store.Cursor{Time: l.until.end},
 		Limit:   min(l.limit, math.MaxInt-1) + 1, // The extra event shows whether there are more.
 	}
-	if l.failed {
+	switch {
+	case l.pending:
+		return l.listPending(command, filter)
+	case l.dead:
+		return l.listDead(command, filter)
+	case l.failed || l.errorText != "":
 		return l.listFailures(command, filter)
 	}
 	return l.listKeys(command, filter)
@@ -161,36 +191,27 @@ func (a *application) searchKeys(ctx context.Context, filter store.Filter) (stor
 	}
 }
 
-// listFailures prints the failed deliveries that [idempotency.Do] has recorded.
-func (l *listCommand) listFailures(command *cobra.Command, filter store.Filter) error {
-	ctx := command.Context()
-	found, err := l.listFailed(ctx, filter)
-	if err == nil && len(found) == 0 && trimFilter(&filter) {
-		found, err = l.listFailed(ctx, filter)
-	}
-	if err != nil {
-		return err
-	}
-	failures := found[:min(len(found), l.limit)]
-	if l.json {
-		err = printFailuresJSON(command.OutOrStdout(), failures)
-	} else {
-		printFailureTable(command.OutOrStdout(), l.columns, failures)
-	}
-	switch {
-	case len(found) > l.limit:
-		printNotes(command, moreEventsNote)
-	case len(found) == 0:
-		const fallback = "No failed events match. A failure is no longer listed once its event is processed."
-		printNotes(command, l.emptyListNote(ctx, filter, fallback))
-	}
-	return err
-}
-
 const moreEventsNote = "More events match. Raise --limit to list them."
 
-// failureWordPattern matches an ID that is probably meant as the flag --failed.
-var failureWordPattern = regexp.MustCompile(`(?i)^(failed|failures?|errors?)$`)
+// stateWords match the IDs that are probably meant as a flag.
+var stateWords = []struct {
+	pattern *regexp.Regexp
+	advice  string
+}{
+	{regexp.MustCompile(`(?i)^(failed|failures?|errors?)$`), "To list the events that failed, use --failed."},
+	{regexp.MustCompile(`(?i)^(dead([-_ ]?letters?)?|dlq)$`), "To list dead letters, use --dead."},
+	{regexp.MustCompile(`(?i)^(pending|waiting|retrying|queued|inbox)$`), "To list pending messages, use --pending."},
+}
+
+// stateWordNote suggests the flag that an ID resembles, if there is one.
+func stateWordNote(id string) string {
+	for _, word := range stateWords {
+		if word.pattern.MatchString(id) {
+			return fmt.Sprintf("%q was searched for as an event ID. %s", id, word.advice)
+		}
+	}
+	return ""
+}
 
 // keyNotes describes the events that a list of keys omits.
 func (l *listCommand) keyNotes(ctx context.Context, filter store.Filter, page store.KeyPage) []string {
@@ -204,9 +225,7 @@ func (l *listCommand) keyNotes(ctx context.Context, filter store.Filter, page st
 	case len(page.Keys) == 0:
 		notes = append(notes, l.emptyListNote(ctx, filter, "No processed events match. Events in flight are not listed."))
 	}
-	if failureWordPattern.MatchString(filter.EventID) {
-		notes = append(notes, fmt.Sprintf("%q was searched for as an event ID. To list the events that failed, use --failed.", filter.EventID))
-	}
+	notes = append(notes, stateWordNote(filter.EventID))
 
 	if filter.EventID != "" {
 		limitNote, err := l.sourceLimitNote(ctx, filter.Source)
@@ -215,11 +234,7 @@ func (l *listCommand) keyNotes(ctx context.Context, filter store.Filter, page st
 		}
 		notes = append(notes, limitNote)
 	}
-	filter.Limit = 1
-	if failures, _ := l.admin.ListFailures(ctx, filter); len(failures) > 0 { // An error only loses the hint.
-		notes = append(notes, "Failed events also match this search. Add --failed to list them.")
-	}
-	return notes
+	return append(notes, l.unprocessedNotes(ctx, filter)...)
 }
 
 // emptyListNote names the argument that made a list empty, if there is an obvious one. Otherwise it returns fallback.
@@ -241,34 +256,6 @@ func (l *listCommand) emptyListNote(ctx context.Context, filter store.Filter, fa
 		return fallback + fmt.Sprintf("\nTo list the events of the source %q, pass it as --source.", filter.EventID)
 	}
 	return fallback
-}
-
-// failedEvent is an element of the JSON output of list --failed.
-type failedEvent struct {
-	Source  string   `json:"source"`
-	EventID string   `json:"event_id"`
-	Failure *failure `json:"failure"`
-}
-
-func printFailuresJSON(out io.Writer, failures []store.Failure) error {
-	events := []failedEvent{}
-	for _, f := range failures {
-		events = append(events, failedEvent{Source: f.Key.Source, EventID: f.Key.EventID, Failure: describeFailure(f)})
-	}
-	return printJSON(out, events)
-}
-
-// printFailureTable puts the count in the first column, so that the last one can start with the cause.
-func printFailureTable(out io.Writer, columns int, failures []store.Failure) {
-	const firstColumn = "%-20s  %5v"
-	rows := [][]string{{fmt.Sprintf(firstColumn, "last failure", "count"), "source", "event", "last error"}}
-	for _, f := range failures {
-		timeAndCount := fmt.Sprintf(firstColumn, formatTime(f.Last), f.Times)
-		rows = append(rows, []string{timeAndCount, sanitize.Line(f.Key.Source), sanitize.Line(f.Key.EventID), displayReason(f.Reason)})
-	}
-	if len(rows) > 1 {
-		printRows(out, columns, rows)
-	}
 }
 
 // listedKey is an element of the JSON output of list.

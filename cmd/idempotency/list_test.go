@@ -61,16 +61,16 @@ func TestListFailedEvents(t *testing.T) {
 			{keys(t, "shop", 0), "list --failed", 0, "No failed events match"},
 			{"", "list --failed --json", 0, "[]"},
 			{failures, "list --failed", 0,
-				"last failure          count  source  event  last error\n|2026-01-03 03:04:05Z      3  github  a-1    no such customer"},
+				"last failure          count  source  event  state   last error\n|2026-01-03 03:04:05Z      3  github  a-1    failed  no such customer"},
 			{"", "list --failed --source github --json", 0, `"event_id": "a-1",|"times": 3,|"first_at": "2026-01-02T03:04:05Z",|"last_at": "2026-01-03T03:04:05Z",|"reason": "no such customer"`},
 			{"", "list --failed --source github --since 1h", 0, "No failed events match"},
-			{"", "show github a-1", 1, `event "a-1" of source "github" has not been processed: it failed 3 times since 2026-01-02 03:04:05Z, most recently at 2026-01-03 03:04:05Z: no such customer`},
+			{"", "show github a-1", 1, `received  2026-01-02T03:04:05Z|attempts  3|failed    2026-01-03T03:04:05Z|no such customer|event "a-1" of source "github" has not been processed`},
 			{"", "list a-", 0, "Add --failed to list them"},
 			{"", "show Shop evt_1", 1, "idempotency show shop evt_1"},
 			{"", "show a-1", 1, "has not been processed"},
 			{"", "show a-1 --json", 0, `"claimed_at": null|"times": 3`},
 			{"", "show shop evt_1 --json", 0, `"failure": null`},
-			{"", "show shop evt_2", 0, "rejected  at |: event ID reused"},
+			{"", "show shop evt_2", 0, "also      a rejected delivery|error     event ID reused"},
 			{"", "forget shop evt_2 --yes", 0, "Deleted the key"},
 			{"", "show evt_2", 1, "was processed with an earlier payload, and its key has been deleted"},
 			{"", "forget shop evt_2 --yes", 1, "was processed with an earlier payload"},
@@ -96,7 +96,7 @@ func TestListPrintsCausesFirstAndNotesLast(t *testing.T) {
 		))
 		runLookups(t, dsn, []lookupCase{
 			{args: words("list", "-n", "1"), want: words("claimed", "evt_", "More events match", "Add --failed")},
-			{args: words("list", "--failed"), want: words("new    deadlock (database error)", "old    unique violation (database error)")},
+			{args: words("list", "--failed"), want: words("new    failed  deadlock (database error)", "old    failed  unique violation (database error)")},
 			{args: words("list", "--failed", "-n", "1"), want: words("deadlock", "More events match")},
 		})
 	})

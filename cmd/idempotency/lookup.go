@@ -14,45 +14,8 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
-
-// eventRecord is what the database knows about an event. At least one of its pointers is not nil.
-type eventRecord struct {
-	key store.Key
-
-	// row is nil unless the event's key is committed.
-	row *idempotency.IdempotencyKey
-
-	// holder is nil unless the event is in flight.
-	holder *store.Holder
-
-	// failure is nil unless the event has an unresolved failure.
-	failure *failure
-}
-
-func (e eventRecord) isCommitted() bool { return e.row != nil }
-
-// state describes the event as a predicate, such as "is in flight".
-func (e eventRecord) state() string {
-	switch {
-	case e.row != nil:
-		return "was claimed at " + formatTime(e.row.ClaimedAt.UTC())
-	case e.holder != nil:
-		return "is in flight: its key is held by " + e.holder.Description
-	case e.failure.Reason == store.MismatchReason: // Only a stored key causes a mismatch.
-		return "was processed with an earlier payload, and its key has been deleted. A different payload was rejected " + e.failure.String()
-	}
-	return "has not been processed: it failed " + e.failure.String()
-}
-
-// requireCommitted returns an error with the event's state, unless its key is committed.
-func (e eventRecord) requireCommitted() error {
-	if e.row != nil {
-		return nil
-	}
-	return fmt.Errorf("%v %s", e.key, e.state())
-}
 
 // findExact returns the events whose stored ID is key.EventID. If key.Source is empty, it checks every source.
 func (a *application) findExact(db *gorm.DB, key store.Key) ([]eventRecord, error) {
@@ -66,8 +29,12 @@ func (a *application) findExact(db *gorm.DB, key store.Key) ([]eventRecord, erro
 	return a.readEvents(db, keys)
 }
 
-// keysWithID returns a key for each source in which an event ID is committed, in flight or failed.
+// keysWithID returns a key for each source in which an event ID is committed, in flight, failed or in the inbox.
 func (a *application) keysWithID(ctx context.Context, id string) ([]store.Key, error) {
+	messages, err := a.triage.FindMessages(ctx, store.Key{EventID: id}) // See readEvent for the order.
+	if err != nil {
+		return nil, err
+	}
 	sources, err := a.admin.SourcesOf(ctx, id, slices.Collect(maps.Keys(a.config.Sources)))
 	if err != nil {
 		return nil, err
@@ -80,7 +47,8 @@ func (a *application) keysWithID(ctx context.Context, id string) ([]store.Key, e
 	for _, source := range sources {
 		keys = append(keys, store.Key{Source: source, EventID: id})
 	}
-	return appendFailedKeys(keys, failures), nil
+	messages = slices.DeleteFunc(messages, func(m triage.Event) bool { return m.Key.EventID != id })
+	return appendMessageKeys(appendFailedKeys(keys, failures), messages), nil
 }
 
 // appendFailedKeys appends the keys of the failures that keys does not contain yet.
@@ -93,7 +61,17 @@ func appendFailedKeys(keys []store.Key, failures []store.Failure) []store.Key {
 	return keys
 }
 
-// readEvents returns the record of each key that is committed, in flight or failed.
+// appendMessageKeys is appendFailedKeys for messages.
+func appendMessageKeys(keys []store.Key, messages []triage.Event) []store.Key {
+	for _, m := range messages {
+		if !slices.Contains(keys, m.Key) {
+			keys = append(keys, m.Key)
+		}
+	}
+	return keys
+}
+
+// readEvents returns the record of each key that has one.
 func (a *application) readEvents(db *gorm.DB, keys []store.Key) ([]eventRecord, error) {
 	var events []eventRecord
 	for _, key := range keys {
@@ -101,7 +79,7 @@ func (a *application) readEvents(db *gorm.DB, keys []store.Key) ([]eventRecord, 
 		if err != nil {
 			return nil, err
 		}
-		if event.row != nil || event.holder != nil || event.failure != nil {
+		if event.exists() {
 			events = append(events, event)
 		}
 	}
@@ -111,6 +89,14 @@ func (a *application) readEvents(db *gorm.DB, keys []store.Key) ([]eventRecord, 
 func (a *application) readEvent(db *gorm.DB, key store.Key) (eventRecord, error) {
 	ctx := db.Statement.Context
 	event := eventRecord{key: key}
+	if idempotency.ValidateKey(key.Source, key.EventID) == nil { // Otherwise Lookup reports the cause.
+		// A worker replaces a message with a key atomically. In the other order, both reads could miss the event.
+		messages, err := a.messagesOf(ctx, key)
+		if err != nil {
+			return eventRecord{}, err
+		}
+		event.messages = messages
+	}
 	row, err := idempotency.Lookup(ctx, db, key.Source, key.EventID)
 	switch {
 	case err == nil:
@@ -128,7 +114,8 @@ func (a *application) readEvent(db *gorm.DB, key store.Key) (eventRecord, error)
 		return eventRecord{}, err
 	}
 	if len(failures) > 0 {
-		event.failure = describeFailure(failures[0])
+		failure := triage.FailureEvent(failures[0])
+		event.failure = &failure
 	}
 	return event, nil
 }
@@ -158,6 +145,9 @@ type idSearch struct {
 
 	// searchedBackTo is not zero if older keys were skipped.
 	searchedBackTo time.Time
+
+	// inboxTruncated reports that the inbox has too many messages to search all of their IDs.
+	inboxTruncated bool
 }
 
 // searchID finds the events that the user may mean by a key for which findExact has found no committed row.
@@ -209,9 +199,13 @@ func (s *idSearch) limit(keys []store.Key) []store.Key {
 	return keys[:maxSuggestions]
 }
 
-// findCandidates returns the committed and failed keys that have the wanted ID as a component. It records in search
-// what it had to skip.
+// findCandidates returns the keys of the committed events, failures and messages that have the wanted ID as a
+// component. It records in search what it had to skip.
 func (a *application) findCandidates(ctx context.Context, search *idSearch) ([]store.Key, error) {
+	messages, err := a.findCandidateMessages(ctx, search) // See readEvent for the order.
+	if err != nil {
+		return nil, err
+	}
 	filter := store.Filter{Source: search.wanted.Source, Component: search.wanted.EventID, Limit: maxCandidates, OmitBodies: true}
 	page, err := a.admin.ListKeys(ctx, filter)
 	if err != nil {
@@ -243,7 +237,7 @@ func (a *application) findCandidates(ctx context.Context, search *idSearch) ([]s
 	for _, summary := range summaries {
 		keys = append(keys, summary.Key)
 	}
-	return appendFailedKeys(keys, failures), nil
+	return appendMessageKeys(appendFailedKeys(keys, failures), messages), nil
 }
 
 // findOlderByPrefix returns the keys claimed before a time whose first component is filter.Component. It uses the
@@ -301,6 +295,9 @@ func (a *application) searchGaps(ctx context.Context, search idSearch) ([]string
 			`To search further back, use "idempotency list ID --source SOURCE --since 30d".`
 		gaps = append(gaps, fmt.Sprintf(format, formatTime(search.searchedBackTo.UTC())))
 	}
+	if search.inboxTruncated {
+		gaps = append(gaps, "The search was incomplete: the inbox has too many messages. Specify the source and the full stored ID.")
+	}
 	limitNote, err := a.sourceLimitNote(ctx, search.wanted.Source)
 	if limitNote != "" {
 		gaps = append(gaps, limitNote)
@@ -323,110 +320,8 @@ func (a *application) blindSpots(ctx context.Context, source string) []string {
 	if problem := a.failuresTableProblem(ctx); problem != "" {
 		sentences = append(sentences, "The event may also have failed, but "+problem+".")
 	}
+	if problem := a.inboxProblem(ctx); problem != "" {
+		sentences = append(sentences, "It may also be pending or a dead letter, but "+problem+".")
+	}
 	return sentences
-}
-
-// maxNamedSources is how many known sources a message lists.
-const maxNamedSources = 20
-
-// unknownSourceProblem returns a message that lists the known sources, if source has neither keys nor failures. It
-// returns "" for a known or empty source, and if there are no sources at all.
-func (a *application) unknownSourceProblem(ctx context.Context, source string) (string, error) {
-	if source == "" {
-		return "", nil
-	}
-	known, err := a.knownSources(ctx)
-	if err != nil || len(known) == 0 || slices.Contains(known, source) {
-		return "", err
-	}
-	inUse, err := a.hasEvents(ctx, source) // The list of known sources may be incomplete.
-	if err != nil || inUse {
-		return "", err
-	}
-
-	problem := fmt.Sprintf("unknown source %q (it has no stored keys or recorded failures).", source)
-	isSimilar := func(name string) bool { return strings.EqualFold(name, sanitize.Trim(source)) }
-	if i := slices.IndexFunc(known, isSimilar); i >= 0 {
-		problem += fmt.Sprintf(" Did you mean %q?", known[i])
-	}
-	names := sanitize.Line(strings.Join(known[:min(len(known), maxNamedSources)], ", "))
-	if len(known) > maxNamedSources {
-		names += " and more"
-	}
-	return problem + " Known sources: " + names + ".", nil
-}
-
-// knownSources returns the sources of the keys and of the latest failures, sorted.
-func (a *application) knownSources(ctx context.Context) ([]string, error) {
-	const maxFailures = 1000
-	sources, err := a.admin.Sources(ctx)
-	if err != nil {
-		return nil, err
-	}
-	failures, err := a.accessibleFailures(ctx, store.Filter{Limit: maxFailures})
-	if err != nil {
-		return nil, err
-	}
-	for _, f := range failures {
-		sources = append(sources, f.Key.Source)
-	}
-	slices.Sort(sources)
-	return slices.Compact(sources), nil
-}
-
-// hasEvents reports whether a source has a key or an unresolved failure.
-func (a *application) hasEvents(ctx context.Context, source string) (bool, error) {
-	filter := store.Filter{Source: source, Limit: 1}
-	page, keysErr := a.admin.ListKeys(ctx, filter)
-	failures, failuresErr := a.accessibleFailures(ctx, filter)
-	hasOlderKeys := !page.SearchedBackTo.IsZero() // ListKeys stops early only in a source that has many keys.
-	return len(page.Keys) > 0 || hasOlderKeys || len(failures) > 0, errors.Join(keysErr, failuresErr)
-}
-
-// sourceLimitNote returns a warning if source is empty, and the table has more sources than a lookup by ID covers.
-func (a *application) sourceLimitNote(ctx context.Context, source string) (string, error) {
-	if source != "" {
-		return "", nil
-	}
-	sources, err := a.admin.Sources(ctx)
-	if err != nil || len(sources) < store.MaxSources {
-		return "", err
-	}
-	const format = "Only the first %d sources, up to %q, were searched in full. Use --source to search another."
-	return fmt.Sprintf(format, store.MaxSources, sources[len(sources)-1]), nil
-}
-
-// listFailed is Admin.ListFailures, with an error that names the failures table if only that table is missing.
-func (a *application) listFailed(ctx context.Context, filter store.Filter) ([]store.Failure, error) {
-	failures, err := a.admin.ListFailures(ctx, filter)
-	if !errors.Is(err, store.ErrFailuresInaccessible) || !errors.Is(err, store.ErrSchema) {
-		return failures, err
-	}
-	if _, err := a.admin.Sources(ctx); err != nil { // The query reads the key table too.
-		return nil, err
-	}
-	missing := fmt.Errorf("failed deliveries are not recorded, because the failures table %s is missing or invalid: %s",
-		a.table.Failures(), store.MigrateHint)
-	return nil, store.Mark(store.Mark(missing, store.ErrFailuresInaccessible), store.ErrSchema)
-}
-
-// failuresTableProblem explains why the failures table cannot be read. It returns "" if it can.
-func (a *application) failuresTableProblem(ctx context.Context) string {
-	_, err := a.listFailed(ctx, store.Filter{Since: time.Now(), Limit: 1})
-	switch {
-	case err == nil:
-		return ""
-	case errors.Is(err, store.ErrSchema):
-		return err.Error()
-	}
-	return fmt.Sprintf("the failures table %s cannot be read: %v", a.table.Failures(), err)
-}
-
-// accessibleFailures is Admin.ListFailures, but treats a missing or unreadable failures table as empty.
-func (a *application) accessibleFailures(ctx context.Context, filter store.Filter) ([]store.Failure, error) {
-	failures, err := a.admin.ListFailures(ctx, filter)
-	if errors.Is(err, store.ErrFailuresInaccessible) {
-		return nil, nil
-	}
-	return failures, err
 }

@@ -178,7 +178,7 @@ func TestShowFindsFailureByProviderID(t *testing.T) {
 		testsql.Exec(t, dsn, testsql.InsertFailures(t, lost))
 		failed := `event "lost 4711" of source "github" has not been processed`
 		runLookups(t, dsn, []lookupCase{
-			{args: words("show", "github", "lost"), status: 1, want: words(failed, "no such user")},
+			{args: words("show", "github", "lost"), status: 1, want: words("no such user", failed)},
 			{args: words("show", "lost", "--json"), status: 1, want: words(`"event_id": "lost 4711"`, `"claimed_at": null`, failed)},
 			{args: words("show", "lost 4711", "--json"), status: 0, want: words(`"claimed_at": null`)},
 			{args: words("forget", "github", "lost", "--yes"), status: 1, want: words("nothing was deleted", failed)},

@@ -160,6 +160,26 @@ func wrapText(text string, columns int) string {
 	return string(out)
 }
 
+// wrapIndented is wrapText for text that starts at the column indent. It indents the lines after the first, and splits a
+// word that would overflow into the indentation.
+func wrapIndented(text string, indent, columns int) string {
+	const minWidth = 20
+	limit := max(columns-indent, minWidth)
+	var out strings.Builder
+	used := 0
+	for _, r := range wrapText(text, limit) {
+		if r == '\n' || used+runeWidth(r) > limit {
+			out.WriteString("\n" + strings.Repeat(" ", indent))
+			used = 0
+		}
+		if r != '\n' {
+			out.WriteRune(r)
+			used += runeWidth(r)
+		}
+	}
+	return out.String()
+}
+
 // displayWidth returns the number of terminal cells that text occupies.
 func displayWidth(text string) (sum int) {
 	for _, r := range text {

@@ -2,7 +2,6 @@ package main
 
 import (
 	"fmt"
-	"regexp"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -16,11 +15,38 @@ import (
 func (a *application) printCommands(command *cobra.Command, subcommand string, events []eventRecord) {
 	stderr := command.ErrOrStderr()
 	for _, event := range events {
-		comment := "  # This event " + sanitize.Line(event.state())
+		comment := "  # This event " + sanitize.Line(event.outcomeWithReason())
 		fmt.Fprintf(stderr, "\n%s\n  %s\n", truncate(comment, terminalWidth(stderr)), a.commandLine(subcommand, event.key))
 	}
 	fmt.Fprintln(stderr)
-	if command.Flags().Changed("dsn") { // The DSN may contain a password.
+	printDSNReminder(command)
+}
+
+// suggestion is a command that the user may want to run next.
+type suggestion struct {
+	purpose string
+	line    string
+}
+
+// printSuggestions prints command lines to stderr, in the layout of printCommands.
+func printSuggestions(command *cobra.Command, suggestions []suggestion) {
+	if len(suggestions) == 0 {
+		return
+	}
+	printNotes(command) // This flushes the results.
+	stderr := command.ErrOrStderr()
+	const prefix = "  # "
+	for _, s := range suggestions {
+		comment := wrapText(s.purpose, terminalWidth(stderr)-len(prefix))
+		fmt.Fprintf(stderr, "\n%s%s\n  %s\n", prefix, strings.ReplaceAll(comment, "\n", "\n"+prefix), s.line)
+	}
+	fmt.Fprintln(stderr)
+	printDSNReminder(command)
+}
+
+// printDSNReminder follows suggested commands, which omit the DSN because it may contain a password.
+func printDSNReminder(command *cobra.Command) {
+	if command.Flags().Changed("dsn") {
 		printNotes(command, "Add the same --dsn to the command that you run.")
 	}
 }
@@ -29,33 +55,11 @@ func (a *application) printCommands(command *cobra.Command, subcommand string, e
 func (a *application) commandLine(subcommand string, key store.Key) string {
 	words := []string{"idempotency", subcommand}
 	if a.config.Table != store.DefaultTable {
-		words = append(words, "--table", quoteShellWord(a.config.Table))
+		words = append(words, "--table", sanitize.ShellWord(a.config.Table))
 	}
 	if strings.HasPrefix(key.Source, "-") || strings.HasPrefix(key.EventID, "-") {
 		words = append(words, "--")
 	}
-	words = append(words, quoteShellWord(key.Source), quoteShellWord(key.EventID))
+	words = append(words, sanitize.ShellWord(key.Source), sanitize.ShellWord(key.EventID))
 	return strings.Join(words, " ")
-}
-
-var plainShellWord = regexp.MustCompile(`^[\w./:@+-]+$`)
-
-// quoteShellWord quotes text for a POSIX shell. Providers control event IDs, so characters that are unsafe to display
-// are written as escape sequences.
-func quoteShellWord(text string) string {
-	if plainShellWord.MatchString(text) {
-		return text
-	}
-	if sanitize.Text(text) == text {
-		return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
-	}
-	var escaped strings.Builder
-	for _, b := range []byte(text) {
-		if b < ' ' || b > '~' || b == '\'' || b == '\\' {
-			fmt.Fprintf(&escaped, `\%03o`, b)
-		} else {
-			escaped.WriteByte(b)
-		}
-	}
-	return "$'" + escaped.String() + "'"
 }

@@ -15,7 +15,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
-const showHelp = `Show an event's status and its stored response.
+const showHelp = `Show an event's state, its attempts and last error, and its stored response.
+The state is processed, in flight, failed, pending or dead letter. The last two
+belong to the inbox.
 
 ID is the stored event ID, or the ID that the webhook provider or API client
 uses. For some sources, the stored ID has more parts:
@@ -31,36 +33,49 @@ the command for each and exits with status 1.
 Without SOURCE, all sources are searched. If several have exactly this ID, show
 lists them, or with --json prints one object for each.
 
-The exit status is 0 if the event was processed, and 1 if it was not found, is
-in flight or has failed. With --json and an exact stored ID, the last two cases
-also exit with status 0: check whether "claimed_at" is null. With --body, the
-status is 2 if the payload does not match.`
+The exit status is 0 if the event was processed, and 1 if it was not found or
+is in another state. With --json and an exact stored ID, every state exits with
+status 0: check "state". With --body, the status is 2 if the payload does not
+match.
+
+--payload shows the payload of a pending message or dead letter, and then exits
+with status 0. If the output is a file or a pipe, it is only the body, byte for
+byte.`
 
 // showCommand is the state of the show command.
 type showCommand struct {
 	application
 
 	// source is the value of --source NAME.
-	source   string
-	bodyFile string
+	source       string
+	bodyFile     string
+	showsPayload bool
 
-	// columns is the width of the terminal.
-	columns int
+	// toTerminal reports whether stdout is a terminal, and columns is its width.
+	toTerminal bool
+	columns    int
 
-	// payload is the content of bodyFile.
-	payload []byte
+	// body is the content of bodyFile.
+	body []byte
 }
 
 func newShow(stdout io.Writer) *cobra.Command {
-	s := &showCommand{columns: terminalWidth(stdout)}
+	s := &showCommand{toTerminal: isTerminal(stdout), columns: terminalWidth(stdout)}
+	return s.command()
+}
+
+func (s *showCommand) command() *cobra.Command {
 	command := &cobra.Command{
 		Use:   "show [SOURCE] ID",
-		Short: "Show an event's status and stored response",
+		Short: "Show an event's state, last error and stored response",
 		Long:  showHelp,
 		Example: `  idempotency show evt_1Nv0FGQ9RKHgCVdK
 
   # find a GitHub delivery by its GUID
   idempotency show github 72d3162e-cc78-11e3-81ab-4c9367dc0958
+
+  # save the payload of a dead letter
+  idempotency show stripe evt_1Nv0FGQ9RKHgCVdK --payload > event.json
 
   # check whether a payload would be rejected as a mismatch
   idempotency show stripe evt_1Nv0FGQ9RKHgCVdK --body event.json`,
@@ -74,6 +89,7 @@ func newShow(stdout io.Writer) *cobra.Command {
 	flags := command.Flags()
 	flags.Func("source", "the source's `NAME`, or NAME=AGE to set its retention", s.setSource)
 	flags.StringVar(&s.bodyFile, "body", "", "compare the payload in `FILE` (- for stdin)")
+	flags.BoolVar(&s.showsPayload, "payload", false, "print the payload of a message in the inbox")
 	return command
 }
 
@@ -102,6 +118,8 @@ func (s *showCommand) checkArgs(_ *cobra.Command, args []string) error {
 		return fmt.Errorf("show accepts [SOURCE] ID, but got %d arguments: quote an ID that contains spaces", len(args))
 	case len(args) == 2 && s.source != "" && s.source != args[0]:
 		return fmt.Errorf("the source is given twice, as %q and %q: quote an ID that contains spaces", s.source, args[0])
+	case s.showsPayload && s.bodyFile != "":
+		return errors.New("--payload and --body cannot be combined: --payload prints a stored payload, and --body compares a file")
 	}
 	return checkKeyArgs(args)
 }
@@ -122,11 +140,11 @@ func (s *showCommand) run(command *cobra.Command, args []string, db *gorm.DB) er
 	if len(args) == 2 {
 		typed.Source = args[0]
 	}
-	payload, err := readPayload(command.InOrStdin(), s.bodyFile)
+	body, err := readPayload(command.InOrStdin(), s.bodyFile)
 	if err != nil {
 		return fmt.Errorf("--body: %w", err)
 	}
-	s.payload = payload
+	s.body = body
 	events, err := s.findExact(db, typed)
 	if err != nil {
 		return err
@@ -151,7 +169,7 @@ func (s *showCommand) run(command *cobra.Command, args []string, db *gorm.DB) er
 		return err
 	}
 	if len(search.matches) > 1 {
-		s.printCommands(command, "show", search.matches)
+		s.printCommands(command, s.subcommand(), search.matches)
 		printNotes(command, gaps...)
 		return fmt.Errorf("the ID %q matches several events: run one of the commands above", search.wanted.EventID)
 	}
@@ -159,10 +177,18 @@ func (s *showCommand) run(command *cobra.Command, args []string, db *gorm.DB) er
 	err = s.showEvent(command, match)
 	printNotes(command, fmt.Sprintf("The ID %q is stored as %v.", typed.EventID, match.key))
 	printNotes(command, gaps...)
-	if err != nil {
+	if err != nil || s.showsPayload {
 		return err
 	}
 	return match.requireCommitted()
+}
+
+// subcommand returns the words that repeat this command for another key.
+func (s *showCommand) subcommand() string {
+	if s.showsPayload {
+		return "show --payload"
+	}
+	return "show"
 }
 
 // suggestCommitted prints the committed events whose provider's ID is the one that the user typed. An event can fail
@@ -192,6 +218,10 @@ func (s *showCommand) showExact(command *cobra.Command, events []eventRecord, ty
 		return err
 	}
 	defer printNotes(command, limitNote)
+	if len(events) > 1 && s.showsPayload {
+		s.printCommands(command, s.subcommand(), events)
+		return errors.New("several sources have an event with this ID: run one of the commands above")
+	}
 	if len(events) > 1 && !s.json {
 		printEventTable(command.OutOrStdout(), s.columns, events)
 		printNotes(command, "Several sources have an event with this ID. To see one, run: idempotency show SOURCE ID")
@@ -211,31 +241,53 @@ func (s *showCommand) showExact(command *cobra.Command, events []eventRecord, ty
 // showEvent prints one event, and compares its digest with --body. An event without a committed key is an error, except
 // in plain JSON output, where scripts rely on exit status 0.
 func (s *showCommand) showEvent(command *cobra.Command, event eventRecord) error {
-	d := s.describe(event)
-	switch {
-	case event.row == nil && s.json && s.bodyFile == "":
-		return d.print(command.OutOrStdout())
-	case event.row == nil:
-		return event.requireCommitted()
-	case s.bodyFile == "":
-		return s.printEvent(command.OutOrStdout(), event, d)
+	if len(event.messages) == maxFoundMessages {
+		defer printNotes(command, fmt.Sprintf("Only %d of this event's messages were read. It may have more.", maxFoundMessages))
 	}
+	if s.showsPayload {
+		return s.showPayloads(command, event)
+	}
+	d := s.describe(event)
+	if s.bodyFile != "" && event.isCommitted() {
+		return s.showComparison(command, event, d)
+	}
+	if err := s.printEvent(command, event, d); err != nil {
+		return err
+	}
+	switch {
+	case s.bodyFile != "":
+		printNotes(command, "--body was not compared, because the event has no stored key.")
+	case s.json:
+		return nil
+	}
+	return event.requireCommitted()
+}
 
-	comparison, err := comparePayload(d, s.payload)
+func (s *showCommand) showComparison(command *cobra.Command, event eventRecord, d *description) error {
+	comparison, err := comparePayload(d, s.body)
 	if err != nil {
 		return fmt.Errorf("--body: %w", err)
 	}
 	d.PayloadMatches = &comparison.matches
-	if err := s.printEvent(command.OutOrStdout(), event, d); err != nil {
+	if err := s.printEvent(command, event, d); err != nil {
 		return err
 	}
 	printNotes(command, comparison.note)
 	return comparison.err
 }
 
-func (s *showCommand) printEvent(out io.Writer, event eventRecord, d *description) error {
+func (s *showCommand) printEvent(command *cobra.Command, event eventRecord, d *description) error {
+	hiddenMessages := s.hiddenMessagesNote(command.Context())
+	defer printNotes(command, hiddenMessages)
 	if s.json {
-		return d.print(out)
+		if hiddenMessages == "" && d.Messages == nil {
+			d.Messages = []inboxMessage{}
+		}
+		return d.print(command.OutOrStdout())
 	}
-	return printKey(out, event.row, d)
+	if err := printDetails(command.OutOrStdout(), s.columns, event, d); err != nil {
+		return err
+	}
+	s.printNextSteps(command, event)
+	return nil
 }

@@ -32,7 +32,7 @@ func TestShowAndForget(t *testing.T) {
 			testsql.Key{Source: "shop", EventID: "other", ClaimedAt: now, Incomplete: true},
 		)
 		runSteps(t, dsn, []step{
-			{stored, "show shop json", 0, "event     \"json\" of source \"shop\"\nclaimed   2026-01-02T03:04:05Z, |digest    44136fa355b3678a|response  201 Created, 22 B\n|\n{\n  \"n\": 9007199254740993\n}\n"},
+			{stored, "show shop json", 0, "event     \"json\" of source \"shop\"\nstate     processed\n|claimed   2026-01-02T03:04:05Z, |digest    44136fa355b3678a|response  201 Created, 22 B\n|\n{\n  \"n\": 9007199254740993\n}\n"},
 			{"", "show shop text", 0, "digest    mine:44136fa355b3678a|response  202 Accepted, 10 B\nheader    {\"Content-Type\": [\"text/plain\"]}\n\nok\ufffd\ufffd2J\n"},
 			{"", "show shop text --json", 0, `"scheme": "mine",|"status": 202,|"bytes": 10,|"json": null,|"raw": "b2vigK7CmzJKCg==`},
 			{"", "show shop json --json --retention 1d12h", 0, `"claimed_at": "2026-01-02T03:04:05Z"|"swept_after": "2026-01-03T15:04:05Z"|"application/json"|"n": 9007199254740993|"holder": null`},

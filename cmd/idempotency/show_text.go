@@ -1,18 +1,21 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"net/http"
+	"slices"
 	"strings"
-	"text/tabwriter"
 	"time"
 
 	"github.com/dustin/go-humanize"
+	"github.com/spf13/cobra"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // printEventTable prints one row for each event.
@@ -20,7 +23,7 @@ func printEventTable(out io.Writer, columns int, events []eventRecord) {
 	rows := [][]string{keyTableHeader}
 	for _, event := range events {
 		if event.row == nil {
-			rows = append(rows, []string{"", sanitize.Line(event.key.Source), sanitize.Line(event.key.EventID), event.state()})
+			rows = append(rows, []string{"", sanitize.Line(event.key.Source), sanitize.Line(event.key.EventID), event.outcomeWithReason()})
 			continue
 		}
 		rows = append(rows, keyRow(store.KeySummary{
@@ -34,34 +37,171 @@ func printEventTable(out io.Writer, columns int, events []eventRecord) {
 	printRows(out, columns, rows)
 }
 
-// printKey prints the details of a committed key, followed by its response body.
-func printKey(out io.Writer, key *idempotency.IdempotencyKey, d *description) error {
-	scheme := strings.TrimPrefix(d.Digest.Scheme+":", idempotency.SHA256().Name+":")
-	lines := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
-	fmt.Fprintf(lines, "event\t%q of source %q\n", key.EventID, key.Source)
-	fmt.Fprintf(lines, "claimed\t%s, %s\n", key.ClaimedAt.UTC().Format(time.RFC3339), humanize.Time(key.ClaimedAt))
-	if d.SweptAfter != nil {
-		fmt.Fprintf(lines, "expires\t%s\n", d.SweptAfter.Format(time.RFC3339))
+// field is a line of show's output. Its value must be safe to display, and may have several lines.
+type field struct {
+	name  string
+	value string
+
+	// isCopied marks a value that users copy, such as an ID. It is never wrapped.
+	isCopied bool
+}
+
+// printDetails prints the same fields for an event in any state. Its other messages and failures follow, and then its
+// response body.
+func printDetails(out io.Writer, columns int, event eventRecord, d *description) error {
+	others := event.unresolved()
+	var current triage.Event
+	isCurrent := len(others) > 0 && !event.isCommitted() && (event.holder == nil || others[0].State != triage.Dead)
+	if isCurrent {
+		current = others[0]
+		others = others[1:]
 	}
-	fmt.Fprintf(lines, "digest\t%s%s\n", printable([]byte(scheme)), d.Digest.Sum)
+	printFields(out, columns, slices.Concat(
+		[]field{
+			{name: "event", value: fmt.Sprintf("%q of source %q", event.key.EventID, event.key.Source), isCopied: true},
+			{name: "state", value: stateLine(event)},
+		},
+		attemptFields(current),
+		keyFields(event.row, d),
+	))
+	for _, other := range others {
+		fmt.Fprintln(out)
+		printFields(out, columns, append([]field{{name: "also", value: otherStateLine(other)}}, attemptFields(other)...))
+	}
+	if event.row == nil {
+		return nil
+	}
+	return printBody(out, event.row.ResponseRaw)
+}
+
+// printFields indents every line of a value, so that an error's text cannot pass for another field.
+func printFields(out io.Writer, columns int, fields []field) {
+	const nameWidth = len("response") + columnGap
+	for _, f := range fields {
+		value := cmp.Or(f.value, "-")
+		if !f.isCopied {
+			value = wrapIndented(value, nameWidth, columns)
+		}
+		fmt.Fprintf(out, "%-*s%s\n", nameWidth, f.name, value)
+	}
+}
+
+func stateLine(event eventRecord) string {
+	switch event.state() {
+	case stateProcessed:
+		return "processed"
+	case stateInFlight:
+		return "in flight: its key is held by " + sanitize.Line(event.holder.Description)
+	case triage.Pending:
+		return "pending"
+	case triage.Dead:
+		return "dead letter"
+	}
+	if isMismatch(*event.failure) {
+		return "failed: an earlier payload was processed, and its key has been deleted"
+	}
+	return "failed"
+}
+
+func otherStateLine(other triage.Event) string {
+	switch {
+	case other.State == triage.Pending:
+		return "a pending message"
+	case other.State == triage.Dead:
+		return "a dead letter"
+	case isMismatch(other):
+		return "a rejected delivery"
+	}
+	return "a failed delivery outside the inbox"
+}
+
+// attemptFields describes a message or a failure. The values are empty for the zero event.
+func attemptFields(event triage.Event) []field {
+	attempts := ""
+	if event.State != "" {
+		attempts = humanize.Comma(event.Attempts)
+	}
+	return []field{
+		{name: "received", value: timeLine(event.FirstAt)},
+		{name: "attempts", value: attempts},
+		{name: "failed", value: timeLine(event.FailedAt)},
+		{name: "error", value: errorLines(event)},
+		{name: "retry", value: retryLine(event)},
+	}
+}
+
+func timeLine(at time.Time) string {
+	if at.IsZero() {
+		return ""
+	}
+	return at.UTC().Format(time.RFC3339) + ", " + humanize.Time(at)
+}
+
+// errorLines returns the whole of the last error, which may include a panic's stack.
+func errorLines(event triage.Event) string {
+	text := event.Error
+	if event.TextOmitted() {
+		text = event.Reason() + " (text not stored)"
+	} else if isMismatch(event) {
+		text = displayReason(text)
+	}
+	return strings.ReplaceAll(strings.TrimSpace(sanitize.Text(text)), "\t", "  ")
+}
+
+// retryLine describes the next attempt.
+func retryLine(event triage.Event) string {
+	const forced = "needs --force, because the event's key may have expired"
+	switch {
+	case event.State == "":
+		return ""
+	case isMismatch(event):
+		return "none: a redelivery is rejected while the key exists, and reprocesses the event once it is gone"
+	case event.State == triage.Failed:
+		return "only by redelivery, because no payload is stored"
+	case event.State == triage.Dead && event.Expired:
+		return "none scheduled; " + forced
+	case event.State == triage.Dead:
+		return "none scheduled"
+	case isRunning(event):
+		return "an attempt is running, and is reserved until " + event.NextAttempt.UTC().Format(time.RFC3339)
+	case event.Expired:
+		return "becomes a dead letter at " + timeLine(event.NextAttempt) + "; " + forced
+	case event.NextAttempt.After(time.Now()):
+		return "at " + timeLine(event.NextAttempt)
+	}
+	return "waiting for a worker since " + timeLine(event.NextAttempt)
+}
+
+// isRunning is false once the reservation is over, as it is after a worker has crashed.
+func isRunning(message triage.Event) bool {
+	return message.Running && message.NextAttempt.After(time.Now())
+}
+
+// keyFields describes a committed key. The values are empty if key is nil.
+func keyFields(key *idempotency.IdempotencyKey, d *description) []field {
+	var claimed, expires, sum, response string
+	if key != nil {
+		claimed = timeLine(key.ClaimedAt)
+		scheme := strings.TrimPrefix(d.Digest.Scheme+":", idempotency.SHA256().Name+":")
+		sum = printable([]byte(scheme)) + d.Digest.Sum
+		response = responseLine(key)
+	}
+	if d.SweptAfter != nil {
+		expires = d.SweptAfter.Format(time.RFC3339)
+	}
+	fields := []field{{name: "claimed", value: claimed}, {name: "expires", value: expires}, {name: "digest", value: sum, isCopied: true}}
 	if d.PayloadMatches != nil {
 		comparison := "does not match the stored digest"
 		if *d.PayloadMatches {
 			comparison = "matches the stored digest"
 		}
-		fmt.Fprintf(lines, "--body\t%s\n", comparison)
+		fields = append(fields, field{name: "--body", value: comparison})
 	}
-	fmt.Fprintf(lines, "response\t%s\n", responseLine(key))
-	if key.ResponseHeader != nil {
-		fmt.Fprintf(lines, "header\t%s\n", printable(key.ResponseHeader))
+	fields = append(fields, field{name: "response", value: response})
+	if key != nil && key.ResponseHeader != nil {
+		fields = append(fields, field{name: "header", value: printable(key.ResponseHeader)})
 	}
-	if d.Failure != nil {
-		fmt.Fprintf(lines, "rejected\t%s\n", d.Failure)
-	}
-	if err := lines.Flush(); err != nil {
-		return err
-	}
-	return printBody(out, key.ResponseRaw) // The body bypasses the tabwriter, which would change its tabs.
+	return fields
 }
 
 // responseLine describes what a duplicate of the event receives.
@@ -84,3 +224,56 @@ func printBody(out io.Writer, body []byte) error {
 	_, err := fmt.Fprintf(out, "\n%s\n", printable(sanitize.IndentJSON(body)))
 	return err
 }
+
+// printNextSteps tells the user what to do about an event's messages and failures.
+func (s *showCommand) printNextSteps(command *cobra.Command, event eventRecord) {
+	unresolved := event.unresolved()
+	if slices.ContainsFunc(unresolved, triage.Event.TextOmitted) {
+		printNotes(command, omittedTextAdvice)
+	}
+	if slices.ContainsFunc(unresolved, isStalled) {
+		printNotes(command, stalledAdvice)
+	}
+	if event.state() == triage.Failed && !isMismatch(*event.failure) {
+		printNotes(command, "Fix the cause, then have the webhook provider, queue or client send the event again.")
+	}
+
+	var suggestions []suggestion
+	suggest := func(purpose, subcommand string) {
+		suggestions = append(suggestions, suggestion{purpose: purpose, line: s.commandLine(subcommand, event.key)})
+	}
+	if len(event.messages) > 0 && !s.showsPayload {
+		suggest("See the payload", "show --payload")
+	}
+	retryable := slices.DeleteFunc(slices.Clone(event.messages), func(m triage.Event) bool { return !isRetryable(m) })
+	switch {
+	case len(retryable) == 0 || event.isCommitted() || event.holder != nil:
+	case slices.ContainsFunc(retryable, needsForce):
+		suggest("Check that the event was never processed, fix the cause, then retry it", "retry --force")
+	default:
+		suggest("Fix the cause, then retry the event", "retry")
+	}
+	isDiscardable := func(e triage.Event) bool { return e.State != triage.Pending }
+	switch {
+	case !slices.ContainsFunc(unresolved, isDiscardable) || event.holder != nil:
+	case event.isCommitted():
+		suggest("A retry cannot change a processed event. If the other delivery is not needed, dismiss it", "discard")
+	default:
+		suggest("If the event is not needed, or was settled by hand, dismiss it", "discard")
+	}
+	printSuggestions(command, suggestions)
+}
+
+const stalledAdvice = "Workers are not keeping up, or none is running. Check that a process calls Inbox.Run with a handler for the source."
+
+func isStalled(message triage.Event) bool {
+	return message.State == triage.Pending && time.Since(message.NextAttempt) > triage.StalledAfter
+}
+
+// isRetryable reports whether the retry command would change a message.
+func isRetryable(message triage.Event) bool {
+	isWaiting := !message.Running && !message.FailedAt.IsZero() && message.NextAttempt.After(time.Now())
+	return message.State == triage.Dead || isWaiting
+}
+
+func needsForce(message triage.Event) bool { return message.Expired }

@@ -1,0 +1,302 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
+)
+
+// listFailures prints failures and dead letters. If the failures table cannot be read, it prints the dead letters and
+// then returns that error.
+func (l *listCommand) listFailures(command *cobra.Command, filter store.Filter) error {
+	ctx := command.Context()
+	tables, err := l.triage.Tables(ctx)
+	if err != nil {
+		return err
+	}
+	_, failuresErr := l.listFailed(ctx, store.Filter{Since: time.Now(), Limit: 1})
+	kinds := tables.Kinds() & (triage.Failures | triage.DeadLetters)
+	isFatal := !errors.Is(failuresErr, store.ErrFailuresInaccessible) || kinds&triage.DeadLetters == 0
+	if failuresErr != nil && isFatal {
+		return failuresErr
+	}
+	const emptyNote = "No failed events match. A failure is no longer listed once its event is processed or discarded."
+	if err := l.printFailed(command, kinds, filter, emptyNote); err != nil {
+		return err
+	}
+	printNotes(command, l.hiddenMessagesNote(ctx))
+	if failuresErr != nil {
+		return fmt.Errorf("only dead letters were listed: %w", failuresErr)
+	}
+	return tables.Failures
+}
+
+func (l *listCommand) listDead(command *cobra.Command, filter store.Filter) error {
+	if err := l.requireReadableInbox(command.Context()); err != nil {
+		return err
+	}
+	return l.printFailed(command, triage.DeadLetters, filter, "No dead letters match.")
+}
+
+// selection converts the command's arguments for package triage.
+func (l *listCommand) selection(kinds triage.Kinds, filter store.Filter) triage.Selection {
+	return triage.Selection{
+		Kinds:         kinds,
+		Source:        filter.Source,
+		IDContains:    filter.EventID,
+		Since:         l.since.start,
+		Until:         l.until.end,
+		ErrorContains: l.errorText,
+	}
+}
+
+// printFailed prints the events of the given kinds, their count per reason, and notes on what is not listed.
+func (l *listCommand) printFailed(command *cobra.Command, kinds triage.Kinds, filter store.Filter, emptyNote string) error {
+	ctx := command.Context()
+	out := command.OutOrStdout()
+	found, err := l.searchFailed(ctx, l.selection(kinds, filter), filter.Limit)
+	if err == nil && len(found.events) == 0 && trimFilter(&filter) {
+		found, err = l.searchFailed(ctx, l.selection(kinds, filter), filter.Limit)
+	}
+	if err != nil {
+		return err
+	}
+	events := found.events[:min(len(found.events), l.limit)]
+
+	var summary triage.Summary
+	switch {
+	case l.json:
+		err = printUnprocessedJSON(out, events)
+	case len(found.events) > 0:
+		printFailureTable(out, l.columns, events)
+		summary, err = l.summarize(ctx, l.selection(kinds, filter), found)
+		printReasons(out, l.columns, summary)
+	}
+	if err != nil {
+		return err
+	}
+
+	if len(found.events) > l.limit {
+		printNotes(command, moreEventsNote)
+	}
+	switch {
+	case !found.searchedBackTo.IsZero():
+		printNotes(command, fmt.Sprintf("The search of dead letters stopped at %s. To include older ones, add --since, such as --since 30d.",
+			formatTime(found.searchedBackTo.UTC())))
+	case len(found.events) == 0:
+		printNotes(command, l.emptyListNote(ctx, filter, emptyNote), stateWordNote(filter.EventID))
+	}
+	printNotes(command, l.retryingNote(ctx, filter))
+	if !l.json {
+		printNotes(command, recoveryNotes(events, summary)...)
+	}
+	return nil
+}
+
+// failedSearch is the result of searchFailed.
+type failedSearch struct {
+	// events are sorted by their last failure, newest first.
+	events []triage.Event
+
+	// searchedBackTo is not zero if older dead letters were skipped.
+	searchedBackTo time.Time
+}
+
+// searchFailed returns up to limit events. The failures table has a limited size, so it is always searched in full. Dead
+// letters are searched back to selection.Since or, without it, until one bounded query stops early.
+func (a *application) searchFailed(ctx context.Context, selection triage.Selection, limit int) (failedSearch, error) {
+	var search failedSearch
+	var cursor triage.Cursor
+	for len(search.events) < limit && selection.Kinds != 0 {
+		page, err := a.triage.List(ctx, selection, cursor, min(limit-len(search.events), triage.MaxScanned))
+		if err != nil {
+			return failedSearch{}, err
+		}
+		search.events = append(search.events, page.Events...)
+		if page.Next.IsZero() {
+			break
+		}
+		cursor = page.Next
+		if page.Partial && selection.Since.IsZero() && selection.Kinds&triage.DeadLetters != 0 {
+			selection.Kinds &^= triage.DeadLetters
+			search.searchedBackTo = cursor.Time
+		}
+	}
+	return search, nil
+}
+
+// retryingNote mentions the pending messages that have failed, which a list of failures would otherwise hide. An error
+// only loses the hint.
+func (l *listCommand) retryingNote(ctx context.Context, filter store.Filter) string {
+	tables, err := l.triage.Tables(ctx)
+	if err != nil || tables.Inbox != nil {
+		return ""
+	}
+	selection := triage.Selection{Source: filter.Source, IDContains: filter.EventID, ErrorContains: l.errorText}
+	page, _ := l.triage.ListPending(ctx, selection, triage.MaxScanned)
+	var retrying int64
+	for _, message := range page.Events {
+		if !message.FailedAt.IsZero() {
+			retrying++
+		}
+	}
+	if retrying == 0 {
+		return ""
+	}
+	count := quantity(retrying, "pending message")
+	if page.Partial || len(page.Events) == triage.MaxScanned {
+		count = "at least " + count
+	}
+	return "The inbox is still retrying " + count + `. To list them, run "idempotency list --pending".`
+}
+
+// recoveryNotes tells the user what to do about a list of failures and dead letters.
+func recoveryNotes(events []triage.Event, summary triage.Summary) []string {
+	var notes []string
+	omitsText := func(group triage.Group) bool { return group.TextOmitted }
+	if slices.ContainsFunc(events, triage.Event.TextOmitted) || slices.ContainsFunc(summary.Groups, omitsText) {
+		notes = append(notes, "Some reasons have only the error's type. "+omittedTextAdvice)
+	}
+	if summary.Dead > 0 {
+		notes = append(notes, `For an event's whole error and its payload, run "idempotency show ID --payload". `+
+			`Once the cause is fixed, run "idempotency retry" with --source, --error or --all.`)
+	}
+	if summary.Expired > 0 {
+		notes = append(notes, "Retrying "+quantity(summary.Expired, "dead letter")+" needs --force, because the keys may have expired.")
+	}
+	return notes
+}
+
+// listPending prints the messages that the inbox will process or retry.
+func (l *listCommand) listPending(command *cobra.Command, filter store.Filter) error {
+	ctx := command.Context()
+	if err := l.requireReadableInbox(ctx); err != nil {
+		return err
+	}
+	page, err := l.triage.ListPending(ctx, l.selection(0, filter), filter.Limit)
+	if err == nil && len(page.Events) == 0 && trimFilter(&filter) {
+		page, err = l.triage.ListPending(ctx, l.selection(0, filter), filter.Limit)
+	}
+	if err != nil {
+		return err
+	}
+	messages := page.Events[:min(len(page.Events), l.limit)]
+	if l.json {
+		err = printUnprocessedJSON(command.OutOrStdout(), messages)
+	} else {
+		printPendingTable(command.OutOrStdout(), l.columns, messages)
+	}
+	switch {
+	case len(page.Events) > l.limit:
+		printNotes(command, moreEventsNote)
+	case page.Partial:
+		printNotes(command, fmt.Sprintf("The search stopped after the %s that are due first. "+
+			`Narrow it with --source, or find one event with "idempotency show".`, quantity(triage.MaxScanned, "message")))
+	case len(page.Events) == 0:
+		printNotes(command, l.emptyListNote(ctx, filter, "No pending messages match."), stateWordNote(filter.EventID))
+	}
+	if slices.ContainsFunc(messages, isStalled) {
+		printNotes(command, stalledAdvice)
+	}
+	return err
+}
+
+// unprocessedNotes names the flags that would list other matches of a search for keys. An error only loses a hint.
+func (l *listCommand) unprocessedNotes(ctx context.Context, filter store.Filter) []string {
+	tables, err := l.triage.Tables(ctx)
+	if err != nil {
+		return nil
+	}
+	filter.Limit = 1
+	failures, _ := l.admin.ListFailures(ctx, filter)
+	selection := l.selection(tables.Kinds()&triage.DeadLetters, filter)
+	dead, _ := l.triage.List(ctx, selection, triage.Cursor{}, 1)
+	var notes []string
+	if len(failures) > 0 || len(dead.Events) > 0 {
+		notes = append(notes, "Failed events also match this search. Add --failed to list them.")
+	}
+	if tables.Inbox != nil {
+		return notes
+	}
+	if pending, _ := l.triage.ListPending(ctx, selection, 1); len(pending.Events) > 0 {
+		notes = append(notes, "Pending messages also match this search. Add --pending to list them.")
+	}
+	return notes
+}
+
+// unprocessedEvent is an element of the JSON output of list with --failed, --dead or --pending.
+type unprocessedEvent struct {
+	Source  string       `json:"source"`
+	EventID string       `json:"event_id"`
+	State   triage.State `json:"state"`
+	// Failure is null only for a pending message that has not failed.
+	Failure *failure `json:"failure"`
+	// Message is null for a failure outside the inbox.
+	Message *inboxMessage `json:"message"`
+}
+
+func printUnprocessedJSON(out io.Writer, events []triage.Event) error {
+	listed := []unprocessedEvent{}
+	for _, event := range events {
+		e := unprocessedEvent{Source: event.Key.Source, EventID: event.Key.EventID, State: event.State, Failure: describeFailure(event)}
+		if event.State != triage.Failed {
+			message := describeMessage(event)
+			e.Message = &message
+		}
+		listed = append(listed, e)
+	}
+	return printJSON(out, listed)
+}
+
+// printFailureTable joins columns in pairs, to have the four that printRows takes.
+func printFailureTable(out io.Writer, columns int, events []triage.Event) {
+	const firstColumn = "%-20s  %5v"
+	const lastColumn = "%-6s  %s"
+	rows := [][]string{{fmt.Sprintf(firstColumn, "last failure", "count"), "source", "event", fmt.Sprintf(lastColumn, "state", "last error")}}
+	for _, event := range events {
+		state := "failed"
+		if event.State == triage.Dead {
+			state = "dead"
+		}
+		rows = append(rows, []string{
+			fmt.Sprintf(firstColumn, formatTime(event.FailedAt.UTC()), event.Attempts),
+			sanitize.Line(event.Key.Source),
+			sanitize.Line(event.Key.EventID),
+			fmt.Sprintf(lastColumn, state, displayReason(event.Reason())),
+		})
+	}
+	if len(rows) > 1 {
+		printRows(out, columns, rows)
+		fmt.Fprintln(out)
+	}
+}
+
+func printPendingTable(out io.Writer, columns int, messages []triage.Event) {
+	const firstColumn = "%-20s  %8v"
+	rows := [][]string{{fmt.Sprintf(firstColumn, "next attempt", "attempts"), "source", "event", "last error"}}
+	for _, message := range messages {
+		next := formatTime(message.NextAttempt.UTC())
+		if isRunning(message) {
+			next = "running"
+		}
+		rows = append(rows, []string{
+			fmt.Sprintf(firstColumn, next, message.Attempts),
+			sanitize.Line(message.Key.Source),
+			sanitize.Line(message.Key.EventID),
+			cmp.Or(displayReason(message.Reason()), "-"),
+		})
+	}
+	if len(rows) > 1 {
+		printRows(out, columns, rows)
+	}
+}

@@ -1,0 +1,81 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
+)
+
+// maxNamedSources is how many known sources a message lists.
+const maxNamedSources = 20
+
+// unknownSourceProblem returns a message that lists the known sources, if source has no keys, failures or messages.
+// It returns "" for a known or empty source, and if there are no sources at all.
+func (a *application) unknownSourceProblem(ctx context.Context, source string) (string, error) {
+	if source == "" {
+		return "", nil
+	}
+	inUse, err := a.hasEvents(ctx, source) // The list of known sources is slower, and may be incomplete.
+	if err != nil || inUse {
+		return "", err
+	}
+	known, err := a.knownSources(ctx)
+	if err != nil || len(known) == 0 || slices.Contains(known, source) {
+		return "", err
+	}
+
+	problem := fmt.Sprintf("unknown source %q (it has no stored keys, recorded failures or messages).", source)
+	isSimilar := func(name string) bool { return strings.EqualFold(name, sanitize.Trim(source)) }
+	if i := slices.IndexFunc(known, isSimilar); i >= 0 {
+		problem += fmt.Sprintf(" Did you mean %q?", known[i])
+	}
+	names := sanitize.Line(strings.Join(known[:min(len(known), maxNamedSources)], ", "))
+	if len(known) > maxNamedSources {
+		names += " and more"
+	}
+	return problem + " Known sources: " + names + ".", nil
+}
+
+// knownSources returns the sources of the keys, the failures and the messages, sorted.
+func (a *application) knownSources(ctx context.Context) ([]string, error) {
+	sources, err := a.admin.Sources(ctx)
+	if err != nil {
+		return nil, err
+	}
+	backlog, err := a.triage.Backlog(ctx)
+	if err != nil {
+		return nil, err
+	}
+	for _, source := range backlog.Sources {
+		sources = append(sources, source.Source)
+	}
+	slices.Sort(sources)
+	return slices.Compact(sources), nil
+}
+
+// hasEvents reports whether a source has a key or an unresolved failure.
+func (a *application) hasEvents(ctx context.Context, source string) (bool, error) {
+	filter := store.Filter{Source: source, Limit: 1}
+	page, keysErr := a.admin.ListKeys(ctx, filter)
+	failures, failuresErr := a.accessibleFailures(ctx, filter)
+	hasOlderKeys := !page.SearchedBackTo.IsZero() // ListKeys stops early only in a source that has many keys.
+	return len(page.Keys) > 0 || hasOlderKeys || len(failures) > 0, errors.Join(keysErr, failuresErr)
+}
+
+// sourceLimitNote returns a warning if source is empty, and the table has more sources than a lookup by ID covers.
+func (a *application) sourceLimitNote(ctx context.Context, source string) (string, error) {
+	if source != "" {
+		return "", nil
+	}
+	sources, err := a.admin.Sources(ctx)
+	if err != nil || len(sources) < store.MaxSources {
+		return "", err
+	}
+	const format = "Only the first %d sources, up to %q, were searched in full. Use --source to search another."
+	return fmt.Sprintf(format, store.MaxSources, sources[len(sources)-1]), nil
+}
