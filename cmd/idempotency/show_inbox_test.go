@@ -93,7 +93,7 @@ func TestShowProcessedEventWithADeadLetter(t *testing.T) {
 			t.Fatal(err)
 		}
 		sender := webhook.GitHub("secret")
-		sender.Verify = nil
+		sender.Verify = func(http.Header, []byte) error { return nil }
 		endpoint := in.Webhook(sender, func(*gorm.DB, webhook.Event) error { return nil })
 		for _, body := range []string{`{"n":1}`, `{"n":2}`} {
 			receiver{t: t, db: db}.post(func(http.Handler) http.Handler { return endpoint }, "/hooks?shop=1", body,
@@ -201,6 +201,8 @@ func TestLookupsWithoutThePrivilegeToReadTheInbox(t *testing.T) {
 			{"", "list --failed", 0, "evt_failed|" + unreadable},
 			{"", "list --dead", 1, unreadable},
 			{"", "list --pending", 1, unreadable},
+			{"", "stats", 0, "?       ?|dead letters were not counted"},
+			{"", "stats --json", 0, `"unresolved_failures": 1|"dead_letters": null`},
 		})
 	}, testdb.Server)
 }

@@ -1,10 +1,12 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"text/tabwriter"
 	"time"
 
@@ -13,7 +15,10 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/doctor"
+	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
 func newStats() *cobra.Command {
@@ -21,12 +26,14 @@ func newStats() *cobra.Command {
 	var a application
 	command := &cobra.Command{
 		Use:   "stats",
-		Short: "Show key counts per source, and disk usage",
-		Long: `Show key counts per source, and disk usage.
+		Short: "Count keys, failures and messages per source",
+		Long: `Show the number of keys per source, and their disk usage. Then show each
+source's unresolved failures, pending messages and dead letters, with the age
+of the oldest. Those counts are always exact.
 
-On PostgreSQL, this reads at most about 128 MiB. For a larger table the counts
-are estimates, and a source with few keys may be missing. On MySQL and SQLite it
-counts every key, so it takes longer as the table grows.`,
+On PostgreSQL, this reads at most about 128 MiB of keys. For a larger table
+their counts are estimates, and a source with few keys may be missing. On MySQL
+and SQLite it counts every key, so it takes longer as the table grows.`,
 		Example: `  idempotency stats --dsn postgres://user@localhost:5432/shop`,
 		Args:    cobra.NoArgs,
 		RunE: a.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
@@ -38,10 +45,18 @@ counts every key, so it takes longer as the table grows.`,
 			if err != nil {
 				return err
 			}
-			if a.json {
-				return a.printStatsJSON(ctx, command.OutOrStdout(), s)
+			backlog, err := a.readBacklog(ctx)
+			if err != nil {
+				return err
 			}
-			return a.printStatsText(command.OutOrStdout(), s)
+			if a.json {
+				return a.printStatsJSON(ctx, command.OutOrStdout(), s, backlog)
+			}
+			if err := a.printStatsText(command.OutOrStdout(), s); err != nil {
+				return err
+			}
+			printBacklog(command, backlog)
+			return nil
 		}),
 	}
 	a.addFlags(command)
@@ -75,6 +90,76 @@ func (a *application) printStatsText(out io.Writer, stats store.Stats) error {
 	return columns.Flush()
 }
 
+// readBacklog counts the events that have not been processed, in the form that doctor reports. If the count fails, both
+// tables are reported as unreadable, so that the statistics of the keys are still printed.
+func (a *application) readBacklog(ctx context.Context) (doctor.Backlog, error) {
+	counted, err := a.triage.Backlog(ctx)
+	if ctx.Err() != nil {
+		return doctor.Backlog{}, ctx.Err()
+	}
+	backlog := doctor.Backlog{
+		FailuresTable: tableStatus(cmp.Or(err, counted.Tables.Failures)),
+		InboxTable:    tableStatus(cmp.Or(err, counted.Tables.Inbox)),
+	}
+	for _, source := range counted.Sources {
+		backlog.Sources = append(backlog.Sources, doctor.SourceBacklog(source))
+	}
+	return backlog, nil
+}
+
+func tableStatus(problem error) doctor.TableStatus {
+	switch {
+	case problem == nil:
+		return doctor.TableStatus{State: doctor.TableReadable}
+	case errors.Is(problem, store.ErrNoInbox):
+		return doctor.TableStatus{State: doctor.TableAbsent}
+	}
+	return doctor.TableStatus{State: doctor.TableUnreadable, Problem: problem.Error()}
+}
+
+// printBacklog prints a row for each source that has unprocessed events, and notes on what needs attention.
+func printBacklog(command *cobra.Command, backlog doctor.Backlog) {
+	out := command.OutOrStdout()
+	failuresUnknown := backlog.FailuresTable.State == doctor.TableUnreadable
+	inboxUnknown := backlog.InboxTable.State == doctor.TableUnreadable
+	cells := func(count int64, oldest time.Duration, isUnknown bool) string {
+		switch {
+		case isUnknown:
+			return "?\t?\t"
+		case count == 0:
+			return "0\t-\t"
+		}
+		return humanize.Comma(count) + "\t" + inspection.FormatAge(oldest) + "\t"
+	}
+	switch {
+	case len(backlog.Sources) > 0:
+		fmt.Fprint(out, "\nUnresolved failures, pending messages and dead letters:\n\n")
+		columns := tabwriter.NewWriter(out, 0, 0, columnGap, ' ', tabwriter.AlignRight)
+		fmt.Fprintln(columns, "FAILED\tOLDEST\tPENDING\tOLDEST\tDEAD\tOLDEST\t  SOURCE")
+		for _, s := range backlog.Sources {
+			fmt.Fprintf(columns, "%s%s%s  %q\n", cells(s.Failures, s.OldestFailure, failuresUnknown),
+				cells(s.Pending, s.OldestPending, inboxUnknown), cells(s.Dead, s.OldestDead, inboxUnknown), s.Source)
+		}
+		_ = columns.Flush() // The writer retains the error, and run reports it.
+	case !failuresUnknown && !inboxUnknown:
+		fmt.Fprintln(out, "\nNo unresolved failures, pending messages or dead letters.")
+	}
+
+	if failuresUnknown {
+		printNotes(command, "Failures were not counted: "+sanitize.Line(backlog.FailuresTable.Problem))
+	}
+	if inboxUnknown {
+		printNotes(command, "Pending messages and dead letters were not counted: "+sanitize.Line(backlog.InboxTable.Problem))
+	}
+	if slices.ContainsFunc(backlog.Sources, func(s doctor.SourceBacklog) bool { return s.Failures+s.Dead > 0 }) {
+		printNotes(command, `To see why events have failed, run "idempotency list --failed".`)
+	}
+	if i := slices.IndexFunc(backlog.Sources, doctor.SourceBacklog.Stalled); i >= 0 {
+		stalled := backlog.Sources[i]
+		printNotes(command, fmt.Sprintf("A message of source %q has been due for %s. %s", stalled.Source, inspection.FormatAge(stalled.Overdue), stalledAdvice))
+	}
+}
+
 // statsJSON is the JSON output of stats.
 type statsJSON struct {
 	Table         string            `json:"table"`
@@ -91,6 +176,7 @@ type statsJSON struct {
 	Hours         []hourCountJSON   `json:"hours"`
 	Updates       int64             `json:"updates"`
 	HOTShare      *float64          `json:"hot_share"` // It is null if there were no updates.
+	Backlog       doctor.Backlog    `json:"backlog"`
 }
 
 type sourceStatsJSON struct {
@@ -108,7 +194,7 @@ type hourCountJSON struct {
 }
 
 // printStatsJSON prints stats as JSON, with the server's update counters added.
-func (a *application) printStatsJSON(ctx context.Context, out io.Writer, stats store.Stats) error {
+func (a *application) printStatsJSON(ctx context.Context, out io.Writer, stats store.Stats, backlog doctor.Backlog) error {
 	storage, err := a.admin.Storage(ctx)
 	if err != nil {
 		return err
@@ -126,6 +212,7 @@ func (a *application) printStatsJSON(ctx context.Context, out io.Writer, stats s
 		ResponseBytes: stats.ResponseBytes,
 		Sources:       []sourceStatsJSON{},
 		Updates:       storage.Updates,
+		Backlog:       backlog,
 	}
 	for _, source := range stats.Sources {
 		printed.Sources = append(printed.Sources, sourceStatsJSON{
