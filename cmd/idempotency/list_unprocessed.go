@@ -86,19 +86,22 @@ func (l *listCommand) printFailed(command *cobra.Command, kinds triage.Kinds, fi
 		return err
 	}
 
+	var notes []string
 	if len(found.events) > l.limit {
-		printNotes(command, moreEventsNote)
+		notes = append(notes, moreEventsNote)
 	}
 	switch {
 	case !found.searchedBackTo.IsZero():
-		printNotes(command, fmt.Sprintf("The search of dead letters stopped at %s. To include older ones, add --since, such as --since 30d.",
+		notes = append(notes, fmt.Sprintf("The search of dead letters stopped at %s. To include older ones, add --since, such as --since 30d.",
 			formatTime(found.searchedBackTo.UTC())))
 	case len(found.events) == 0:
-		printNotes(command, l.emptyListNote(ctx, filter, emptyNote), stateWordNote(filter.EventID))
+		notes = append(notes, l.emptyListNote(ctx, filter, emptyNote), stateWordNote(filter.EventID))
 	}
-	printNotes(command, l.retryingNote(ctx, filter))
-	if !l.json {
-		printNotes(command, recoveryNotes(events, summary)...)
+	notes = append(notes, l.retryingNote(ctx, filter))
+	if l.json || len(found.events) == 0 {
+		printNotes(command, notes...)
+	} else {
+		printNotesApart(command, append(notes, recoveryNotes(events, summary)...)...)
 	}
 	return nil
 }
@@ -157,7 +160,7 @@ func (l *listCommand) retryingNote(ctx context.Context, filter store.Filter) str
 	if page.Partial || len(page.Events) == triage.MaxScanned {
 		count = "at least " + count
 	}
-	return "The inbox is still retrying " + count + `. To list them, run "idempotency list --pending".`
+	return "The inbox is still retrying " + count + `: see "idempotency list --pending".`
 }
 
 // recoveryNotes tells the user what to do about a list of failures and dead letters.
@@ -168,8 +171,8 @@ func recoveryNotes(events []triage.Event, summary triage.Summary) []string {
 		notes = append(notes, "Some reasons have only the error's type. "+omittedTextAdvice)
 	}
 	if summary.Dead > 0 {
-		notes = append(notes, `For an event's whole error and its payload, run "idempotency show ID --payload". `+
-			`Once the cause is fixed, run "idempotency retry" with --source, --error or --all.`)
+		notes = append(notes, `To see a whole error and its payload, run "idempotency show ID --payload".`,
+			`After a fix, run "idempotency retry" with --source, --error or --all.`)
 	}
 	if summary.Expired > 0 {
 		notes = append(notes, "Retrying "+quantity(summary.Expired, "dead letter")+" needs --force, because the keys may have expired.")

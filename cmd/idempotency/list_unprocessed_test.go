@@ -135,18 +135,14 @@ func TestListBeyondOneSearch(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		const many = triage.MaxScanned + 10
-		messages := []seedMessage{
-			{source: "shop", id: "rare_dead", failedAt: longAgo.Add(time.Hour), err: "rare"},
-			{source: "shop", id: "rare_pending", failedAt: longAgo, err: "rare", nextAttempt: longAgo.Add(day)},
-		}
-		for n := range many {
-			id := fmt.Sprint("evt_", n)
-			messages = append(messages,
-				seedMessage{source: "shop", id: id, failedAt: longAgo.Add(day), err: "common"},
-				seedMessage{source: "shop", id: id, nextAttempt: longAgo, body: "pending"})
-		}
-		seedInbox(t, dsn, messages...)
+		const many = triage.MaxScanned + 1
+		seedInbox(t, dsn,
+			seedMessage{source: "shop", id: "rare_dead", failedAt: longAgo.Add(time.Hour), err: "rare"},
+			seedMessage{source: "shop", id: "rare_pending", failedAt: longAgo, err: "rare", nextAttempt: longAgo.Add(day)},
+			seedMessage{source: "shop", id: "common", failedAt: longAgo.Add(day), err: "common"},
+			seedMessage{source: "shop", id: "common", nextAttempt: longAgo, body: "pending"},
+		)
+		seedCopies(t, dsn, "common")
 		testsql.Exec(t, dsn, testsql.InsertFailures(t, testsql.Failure{Source: "shop", EventID: "rare_failure", Last: longAgo, Reason: "rare"}))
 		runLookups(t, dsn, []lookupCase{
 			{args: words("list", "--dead", "-n", "1"), want: words("Older events were not counted. At least 10,000 dead letters", "More events match")},

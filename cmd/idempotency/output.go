@@ -8,6 +8,7 @@ import (
 	"io"
 	"math"
 	"os"
+	"slices"
 	"strings"
 	"time"
 	"unicode"
@@ -56,6 +57,14 @@ func printNotes(command *cobra.Command, notes ...string) {
 		if note != "" {
 			fmt.Fprintln(stderr, wrapText(note, terminalWidth(stderr)))
 		}
+	}
+}
+
+// printNotesApart is printNotes after a table or a list of fields. A blank line precedes the notes, if there are any.
+func printNotesApart(command *cobra.Command, notes ...string) {
+	if i := slices.IndexFunc(notes, func(note string) bool { return note != "" }); i >= 0 {
+		printNotes(command, "\n"+notes[i])
+		printNotes(command, notes[i+1:]...)
 	}
 }
 

@@ -42,6 +42,9 @@ func TestShowPrintsTheSameFieldsForEveryState(t *testing.T) {
 		}
 		if !testdb.Of(t).Has(testdb.SQLite) { // SQLite cannot report an event in flight.
 			testsql.HoldKey(t, dsn, "shop", "evt_held")
+			testsql.HoldKey(t, dsn, "shop", "evt_attempt")
+			seedInbox(t, dsn, seedMessage{source: "shop", id: "evt_attempt", attempts: 2, running: true, nextAttempt: time.Now().Add(time.Hour)})
+			cases = append(cases, expectation{"evt_attempt", stateInFlight, "attempts  2\n|an attempt is running", "is in flight"})
 			cases = append(cases, expectation{"evt_held", stateInFlight, "state     in flight: its key is held by", "is in flight"})
 		}
 		wantNames := strings.Fields("event state received attempts failed error retry claimed expires digest response")

@@ -228,15 +228,17 @@ func printBody(out io.Writer, body []byte) error {
 // printNextSteps tells the user what to do about an event's messages and failures.
 func (s *showCommand) printNextSteps(command *cobra.Command, event eventRecord) {
 	unresolved := event.unresolved()
+	var notes []string
 	if slices.ContainsFunc(unresolved, triage.Event.TextOmitted) {
-		printNotes(command, omittedTextAdvice)
+		notes = append(notes, omittedTextAdvice)
 	}
 	if slices.ContainsFunc(unresolved, isStalled) {
-		printNotes(command, stalledAdvice)
+		notes = append(notes, stalledAdvice)
 	}
 	if event.state() == triage.Failed && !isMismatch(*event.failure) {
-		printNotes(command, "Fix the cause, then have the webhook provider, queue or client send the event again.")
+		notes = append(notes, "Fix the cause, then have the webhook provider, queue or client send the event again.")
 	}
+	printNotesApart(command, notes...)
 
 	var suggestions []suggestion
 	suggest := func(purpose, subcommand string) {
@@ -272,7 +274,7 @@ func isStalled(message triage.Event) bool {
 
 // isRetryable reports whether the retry command would change a message.
 func isRetryable(message triage.Event) bool {
-	isWaiting := !message.Running && !message.FailedAt.IsZero() && message.NextAttempt.After(time.Now())
+	isWaiting := !message.Running && message.Attempts > 0 && message.NextAttempt.After(time.Now())
 	return message.State == triage.Dead || isWaiting
 }
 

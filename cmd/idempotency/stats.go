@@ -145,19 +145,21 @@ func printBacklog(command *cobra.Command, backlog doctor.Backlog) {
 		fmt.Fprintln(out, "\nNo unresolved failures, pending messages or dead letters.")
 	}
 
+	var notes []string
 	if failuresUnknown {
-		printNotes(command, "Failures were not counted: "+sanitize.Line(backlog.FailuresTable.Problem))
+		notes = append(notes, "Failures were not counted: "+sanitize.Line(backlog.FailuresTable.Problem))
 	}
 	if inboxUnknown {
-		printNotes(command, "Pending messages and dead letters were not counted: "+sanitize.Line(backlog.InboxTable.Problem))
+		notes = append(notes, "Pending messages and dead letters were not counted: "+sanitize.Line(backlog.InboxTable.Problem))
 	}
 	if slices.ContainsFunc(backlog.Sources, func(s doctor.SourceBacklog) bool { return s.Failures+s.Dead > 0 }) {
-		printNotes(command, `To see why events have failed, run "idempotency list --failed".`)
+		notes = append(notes, `To see why events have failed, run "idempotency list --failed".`)
 	}
 	if i := slices.IndexFunc(backlog.Sources, doctor.SourceBacklog.Stalled); i >= 0 {
 		stalled := backlog.Sources[i]
-		printNotes(command, fmt.Sprintf("A message of source %q has been due for %s. %s", stalled.Source, inspection.FormatAge(stalled.Overdue), stalledAdvice))
+		notes = append(notes, fmt.Sprintf("A message of source %q has been due for %s. %s", stalled.Source, inspection.FormatAge(stalled.Overdue), stalledAdvice))
 	}
+	printNotesApart(command, notes...)
 }
 
 // statsJSON is the JSON output of stats.
