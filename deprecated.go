@@ -224,7 +224,7 @@ func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
 	if err != nil {
 		return nil, err
 	}
-	inspected, err := target.Inspect(ctx)
+	inspected, err := target.Inspect(ctx, config.Table)
 	if err != nil {
 		return nil, err
 	}

@@ -79,7 +79,7 @@ type Report struct {
 // "incomplete-claims" are not available on these databases.
 //
 // For [Report.Backlog] it also counts all failures and all messages of the inbox, so its duration grows with the backlog.
-// If it cannot read one of those two tables, it reports [TableUnreadable], and does not fail.
+// If it cannot read one of those two tables before the deadline of ctx, it reports [TableUnreadable], and does not fail.
 //
 // A problem with the table is a finding, not an error. Inspect returns an error, and no report, if a check of the keys
 // could not run: db is invalid or in a transaction, ctx is done, or the database returned an error.
@@ -92,7 +92,7 @@ func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
 	if err != nil {
 		return nil, err
 	}
-	inspected, err := target.Inspect(ctx)
+	inspected, err := target.Inspect(ctx, config.Table)
 	if err != nil {
 		return nil, err
 	}

@@ -103,7 +103,7 @@ func (a *application) diagnose(ctx context.Context, db *gorm.DB) (diagnosis, err
 	if err != nil {
 		return diagnosis{}, err
 	}
-	inspected, err := target.Inspect(ctx)
+	inspected, err := target.Inspect(ctx, config.Table)
 	if err != nil {
 		return diagnosis{}, err
 	}
@@ -142,7 +142,7 @@ func (a *application) addSkippedChecks(d diagnosis, dialect string) {
 		return
 	}
 	if failures := d.backlog.FailuresTable; failures.State == doctor.TableUnreadable {
-		markSkipped(r, "failures-table", "Failed events cannot be counted or listed: "+failures.Problem+".")
+		markSkipped(r, "failures-table", "Failed events cannot be listed: "+failures.Problem+".")
 	}
 }
 

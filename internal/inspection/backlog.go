@@ -45,17 +45,21 @@ type TableStatus struct {
 	Problem string
 }
 
-// Inspect runs the health checks of the keys, and counts the events that have not been processed.
+// Inspect runs the health checks of the keys, and counts the events that have not been processed. table is Config.Table.
 //
-// A backlog that cannot be counted is reported as unreadable. An error would hide the findings about the keys, and would
-// fail the monitoring jobs of roles that may read only the keys.
-func (t Target) Inspect(ctx context.Context) (*Report, error) {
+// A backlog that cannot be counted is reported as unreadable, even if the cause is the deadline of ctx. An error would
+// hide the findings about the keys, and would fail the monitoring jobs of roles that may read only the keys.
+func (t Target) Inspect(ctx context.Context, table string) (*Report, error) {
+	keys, err := store.ParseTable(table)
+	if err != nil {
+		return nil, err
+	}
 	health, err := t.Health(ctx)
 	if err != nil {
 		return nil, err
 	}
 	backlog, err := t.Triage.Backlog(ctx)
-	if ctx.Err() != nil {
+	if errors.Is(ctx.Err(), context.Canceled) {
 		return nil, fmt.Errorf("count the unprocessed events: %w", ctx.Err())
 	}
 	if err != nil {
@@ -65,20 +69,36 @@ func (t Target) Inspect(ctx context.Context) (*Report, error) {
 	checkStalledInbox(health, backlog.Sources)
 	return &Report{
 		Health:        health,
-		FailuresTable: statusOf(backlog.Tables.Failures),
-		InboxTable:    statusOf(backlog.Tables.Inbox),
+		FailuresTable: failuresStatus(keys.Failures(), backlog.Tables.Failures, health),
+		InboxTable:    inboxStatus(keys.Inbox(), backlog.Tables.Inbox),
 		Sources:       backlog.Sources,
 	}, nil
 }
 
-func statusOf(problem error) TableStatus {
+// failuresStatus needs the findings because its query reads the keys too, and fails alike whichever table is missing.
+func failuresStatus(table store.Table, cause error, health *store.HealthReport) TableStatus {
+	keysUnusable := slices.ContainsFunc(health.Findings, func(f store.Finding) bool { return f.Check == "schema" })
 	switch {
-	case problem == nil:
+	case cause == nil:
 		return TableStatus{State: TableReadable}
-	case errors.Is(problem, store.ErrNoInbox):
+	case errors.Is(cause, store.ErrSchema) && !keysUnusable:
+		return unreadablef("failed deliveries are not recorded, because the failures table %s is missing or invalid: %s", table, store.MigrateHint)
+	}
+	return unreadablef("the failures table %s cannot be read: %v", table, cause)
+}
+
+func inboxStatus(table store.Table, cause error) TableStatus {
+	switch {
+	case cause == nil:
+		return TableStatus{State: TableReadable}
+	case errors.Is(cause, store.ErrNoInbox):
 		return TableStatus{State: TableAbsent}
 	}
-	return TableStatus{State: TableUnreadable, Problem: problem.Error()}
+	return unreadablef("the inbox table %s cannot be read: %v", table, cause)
+}
+
+func unreadablef(format string, args ...any) TableStatus {
+	return TableStatus{State: TableUnreadable, Problem: fmt.Sprintf(format, args...)}
 }
 
 func checkDeadLetters(health *store.HealthReport, sources []triage.SourceBacklog) {

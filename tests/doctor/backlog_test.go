@@ -1,7 +1,9 @@
 package doctor_test
 
 import (
+	"context"
 	"encoding/json"
+	"errors"
 	"os"
 	"slices"
 	"strings"
@@ -13,6 +15,8 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/doctor"
 	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/inspection"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/backlogtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
@@ -178,6 +182,9 @@ func TestInspectWithoutAFailuresTable(t *testing.T) {
 		d.Exec("DROP TABLE idempotency_keys_failures")
 		report := inspect(t, d.DB)
 		wantStates(t, report.Backlog, doctor.TableUnreadable, doctor.TableReadable)
+		if got, want := report.Backlog.FailuresTable.Problem, "idempotency_keys_failures is missing"; !strings.Contains(got, want) {
+			t.Errorf("got the problem %q, want it to contain %q", got, want)
+		}
 		wantWarnings(t, report, "dead-letters")
 		wantJSON(t, report, `"unresolved_failures":null,"oldest_failure_seconds":null,"pending_messages":0`, `"dead_letters":1`)
 	})
@@ -196,6 +203,38 @@ func TestForbiddenInboxTableIsUnknown(t *testing.T) {
 		report = inspect(t, testsql.Open(t, d.DSNOfReader("idempotency_keys")))
 		wantStates(t, report.Backlog, doctor.TableUnreadable, doctor.TableUnreadable)
 	}, testdb.Server)
+}
+
+// patientAdmin checks the keys even if the context is done, as if it had ended just afterwards.
+type patientAdmin struct{ store.Admin }
+
+func (a patientAdmin) Health(ctx context.Context, retention store.RetentionPolicy) (*store.HealthReport, error) {
+	return a.Admin.Health(context.WithoutCancel(ctx), retention)
+}
+
+// A job whose timeout suits the checks of the keys must not start to fail because the backlog is large.
+func TestDeadlineDuringTheCountLeavesTheBacklogUnknown(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		target, err := inspection.TargetOf(backlogtest.New(t).DB)
+		if err != nil {
+			t.Fatal(err)
+		}
+		target.Admin = patientAdmin{target.Admin}
+
+		expired, cancel := context.WithTimeout(t.Context(), 0)
+		defer cancel()
+		report, err := target.Inspect(expired, store.DefaultTable)
+		if err != nil || report.FailuresTable.State != inspection.TableUnreadable || report.InboxTable.State != inspection.TableUnreadable {
+			t.Errorf("got %+v, %v; want two unreadable tables", report, err)
+		}
+
+		canceled, cancel := context.WithCancel(t.Context())
+		cancel()
+		if _, err := target.Inspect(canceled, store.DefaultTable); !errors.Is(err, context.Canceled) {
+			t.Errorf("got %v, want context.Canceled", err)
+		}
+	})
 }
 
 //nolint:staticcheck // Applications that still call the deprecated function must learn about dead letters too.
