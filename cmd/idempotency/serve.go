@@ -23,46 +23,109 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
+const serveHelp = `Serve a web UI for looking up events, and for recovering those that have failed.
+Press Ctrl-C to stop it.
+
+The UI is read-only unless you pass --allow-actions, and hides the payloads of
+inbox messages unless you pass --show-payloads. Their errors may quote a
+payload, so they need that flag too if the UI listens beyond loopback.
+
+The UI has no authentication: anyone who can reach its address can use it. By
+default it listens on a free port of 127.0.0.1. To share it with a team, mount a
+handler of package tickets in your application's admin area.`
+
+// serveCommand is the state of the serve command.
+type serveCommand struct {
+	application
+
+	listen       string
+	allowActions bool
+	showPayloads bool
+}
+
 func newServe() *cobra.Command {
-	var a application
-	var listen string
+	s := &serveCommand{}
 	command := &cobra.Command{
 		Use:   "serve",
-		Short: "Serve a web UI for looking up events",
-		Long: `Serve a read-only web UI for looking up events. Press Ctrl-C to stop it.
-
-The UI has no authentication: anyone who can reach its address can read event
-IDs and stored responses. By default it listens on a free port of 127.0.0.1.
-To share it with a team, mount tickets.Handler in your application's admin area.`,
+		Short: "Serve a web UI to look up and recover events",
+		Long:  serveHelp,
 		Example: `  idempotency serve --dsn postgres://user@localhost:5432/shop
 
   # Use a fixed port.
-  idempotency serve --listen 8090`,
+  idempotency serve --listen 8090
+
+  # Inspect dead letters, and retry or discard them.
+  idempotency serve --allow-actions --show-payloads`,
 		Args:   cobra.NoArgs,
-		PreRun: func(*cobra.Command, []string) { a.config.Retention = cmp.Or(a.config.Retention, unknownRetention) },
-		RunE: a.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
-			ctx := command.Context()
-			listen = listenAddress(listen)
-			listener, err := (&net.ListenConfig{}).Listen(ctx, "tcp", listen)
-			if err != nil {
-				return fmt.Errorf("--listen: %w", err)
-			}
-			ui := webui.New(db.Session(&gorm.Session{Logger: requestErrorLogger{db.Logger}}), a.inspect)
-			server := &http.Server{Handler: checkHost(listen, ui), ReadHeaderTimeout: 10 * time.Second}
-			stop := context.AfterFunc(ctx, func() { _ = server.Close() })
-			defer stop()
-			fmt.Fprintf(command.ErrOrStderr(), "Serving the web UI at http://%s/\n", listener.Addr())
-			a.warnIfUnmigrated(ctx, db, command.ErrOrStderr())
-			if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {
-				return err
-			}
-			return nil
-		}),
+		PreRun: s.prepare,
+		RunE:   s.withDB(s.run),
 	}
-	a.addFlags(command)
-	a.addRetentionAndSourceFlags(command)
-	command.Flags().StringVar(&listen, "listen", "127.0.0.1:0", "`ADDRESS`, or port of 127.0.0.1, to listen on")
+	s.addFlags(command)
+	s.addRetentionAndSourceFlags(command)
+	flags := command.Flags()
+	flags.StringVar(&s.listen, "listen", "127.0.0.1:0", "`ADDRESS`, or port of 127.0.0.1, to listen on")
+	flags.BoolVar(&s.allowActions, "allow-actions", false, "allow retrying and discarding events")
+	flags.BoolVar(&s.showPayloads, "show-payloads", false, "show the payloads of inbox messages")
 	return command
+}
+
+func (s *serveCommand) prepare(*cobra.Command, []string) {
+	s.config.Retention = cmp.Or(s.config.Retention, unknownRetention)
+	s.listen = listenAddress(s.listen)
+	if s.allowActions {
+		s.access = readWrite
+	}
+}
+
+func (s *serveCommand) run(command *cobra.Command, _ []string, db *gorm.DB) error {
+	ctx := command.Context()
+	stderr := command.ErrOrStderr()
+	listener, err := (&net.ListenConfig{}).Listen(ctx, "tcp", s.listen)
+	if err != nil {
+		return fmt.Errorf("--listen: %w", err)
+	}
+	ui := webui.New(db.Session(&gorm.Session{Logger: requestErrorLogger{db.Logger}}), s.uiConfig(listener.Addr()))
+	server := &http.Server{Handler: checkHost(s.listen, ui), ReadHeaderTimeout: 10 * time.Second}
+	stop := context.AfterFunc(ctx, func() { _ = server.Close() })
+	defer stop()
+	fmt.Fprintf(stderr, "Serving the web UI at http://%s/\n", listener.Addr())
+	printNotes(command, s.exposureWarning(listener.Addr()))
+	s.warnIfUnmigrated(ctx, db, stderr)
+	if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {
+		return err
+	}
+	return nil
+}
+
+// uiConfig shows errors by default only on the loopback interface, so that a shared UI reveals no part of a payload.
+func (s *serveCommand) uiConfig(address net.Addr) webui.Config {
+	return webui.Config{
+		Inspect:  s.inspect,
+		Actions:  webui.Feature{Enabled: s.allowActions, Setting: "idempotency serve --allow-actions"},
+		Payloads: webui.Feature{Enabled: s.showPayloads, Setting: "idempotency serve --show-payloads"},
+		Errors:   webui.Feature{Enabled: s.showPayloads || isLoopback(address), Setting: "idempotency serve --show-payloads"},
+	}
+}
+
+// exposureWarning describes what other hosts can do. It returns "" for an address on the loopback interface.
+func (s *serveCommand) exposureWarning(address net.Addr) string {
+	if isLoopback(address) {
+		return ""
+	}
+	abilities := "read event IDs and stored responses"
+	if s.showPayloads {
+		abilities = "read event IDs, stored responses and payloads"
+	}
+	if s.allowActions {
+		abilities += ", and retry or discard events"
+	}
+	return fmt.Sprintf("warning: the web UI listens beyond the loopback interface, and has no authentication. "+
+		"Anyone who can reach %s can %s.", address, abilities)
+}
+
+func isLoopback(address net.Addr) bool {
+	tcp, ok := address.(*net.TCPAddr)
+	return ok && tcp.IP.IsLoopback()
 }
 
 // listenAddress returns the address for a value of --listen. A bare port is on the loopback interface.

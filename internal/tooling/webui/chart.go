@@ -17,10 +17,15 @@ const (
 	hourWidth    = 30
 )
 
-// otherColor is the color of the smaller sources. Each of the largest sources has its own, with a lower number.
-const otherColor = 5
+const (
+	// otherColor is the color of the smaller sources. Each of the largest sources has its own, with a lower number.
+	otherColor = 5
 
-// chart is a stacked bar chart of the keys claimed in each of the last 24 hours, by source.
+	deadColor    = 6
+	failureColor = 7
+)
+
+// chart is a stacked bar chart of the last 24 hours. It shows either the keys by source, or the events that have failed.
 type chart struct {
 	Width  int
 	Height int
@@ -54,40 +59,84 @@ type legendEntry struct {
 	Name  string
 	Keys  int64
 	Color int
+
+	// URL links to the events, if they have a list.
+	URL string
 }
 
 // keysByColor is the number of keys in each part of a bar.
-type keysByColor [otherColor + 1]int64
+type keysByColor [failureColor + 1]int64
 
+// firstHour returns the start of a chart's first bar.
+func firstHour(now time.Time) time.Time { return now.UTC().Truncate(time.Hour).Add(-23 * time.Hour) }
+
+// newChart returns the chart of the keys that were claimed.
 func newChart(hourly store.HourlyCounts, now time.Time) *chart {
-	c := &chart{Width: chartWidth, Height: chartHeight, Exact: hourly.Exact}
 	sources := rankSources(hourly.Counts)
-	c.Legend = newLegend(sources)
 	colors := make(map[string]int)
 	for _, source := range sources {
 		colors[source.Name] = source.Color
 	}
-
-	totals := make(map[time.Time]int64)
 	stacks := make(map[time.Time]keysByColor)
 	for _, count := range hourly.Counts {
 		stack := stacks[count.Hour]
 		stack[colors[count.Source]] += count.Keys
 		stacks[count.Hour] = stack
-
-		totals[count.Hour] += count.Keys
-		c.Keys += count.Keys
-		c.PeakKeys = max(c.PeakKeys, totals[count.Hour])
 	}
+	c := &chart{Legend: newLegend(sources), Exact: hourly.Exact}
+	c.draw(stacks, now)
+	return c
+}
 
-	firstHour := now.UTC().Truncate(time.Hour).Add(-23 * time.Hour)
+// hourlySeries counts the events of a view by the hour of their last failure, starting at firstHour.
+type hourlySeries struct {
+	view   *view
+	counts [24]int64
+}
+
+// newFailureChart returns the chart of dead letters and failures. It is separate, because a few of them would be
+// invisible on the scale of the keys.
+func newFailureChart(series []hourlySeries, now time.Time) *chart {
+	colors := map[*view]int{deadView: deadColor, failuresView: failureColor}
+	c := &chart{Exact: true}
+	stacks := make(map[time.Time]keysByColor)
+	for _, s := range series {
+		listed := newFilter(s.view, store.Key{})
+		listed.Since = firstHour(now)
+		entry := legendEntry{Name: s.view.Title, Color: colors[s.view], URL: listed.URL()}
+		for i, count := range s.counts {
+			hour := firstHour(now).Add(time.Duration(i) * time.Hour)
+			stack := stacks[hour]
+			stack[entry.Color] = count
+			stacks[hour] = stack
+			entry.Keys += count
+		}
+		if entry.Keys > 0 {
+			c.Legend = append(c.Legend, entry)
+		}
+	}
+	c.draw(stacks, now)
+	return c
+}
+
+// draw sets the totals, and adds the bars of each hour.
+func (c *chart) draw(stacks map[time.Time]keysByColor, now time.Time) {
+	c.Width = chartWidth
+	c.Height = chartHeight
+	totals := make(map[time.Time]int64)
+	for hour, stack := range stacks {
+		for _, keys := range stack {
+			totals[hour] += keys
+		}
+		c.Keys += totals[hour]
+		c.PeakKeys = max(c.PeakKeys, totals[hour])
+	}
 	for i := range 24 {
-		hour := firstHour.Add(time.Duration(i) * time.Hour)
+		hour := firstHour(now).Add(time.Duration(i) * time.Hour)
 		x := i * hourWidth
 		c.Hours = append(c.Hours, chartHour{X: x, At: hour, HasLabel: hour.Hour()%6 == 0, Keys: totals[hour]})
 		c.addBars(x, stacks[hour])
 	}
-	return c
 }
 
 // About returns the prefix that marks a count as an estimate, or "" if the counts are exact.

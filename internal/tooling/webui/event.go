@@ -6,16 +6,12 @@ import (
 	"errors"
 	"net/http"
 	"net/url"
-	"strings"
-	"unicode/utf8"
+	"slices"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
-
-// maxBodyBytes is how much of a response body the page shows.
-const maxBodyBytes = 64 << 10
 
 // event holds the data of an event's detail page.
 type event struct {
@@ -25,23 +21,37 @@ type event struct {
 	// Key is nil if the event has not been processed.
 	Key *idempotency.IdempotencyKey
 
-	// These describe the stored response. Body is empty if Binary is set.
-	Status       string
-	Tone         tone
-	Header       http.Header
-	Body         string
-	Binary       bool
-	OmittedBytes int64
+	// These describe the stored response.
+	Status string
+	Tone   tone
+	Header http.Header
+	Body   body
 
 	// Holder is set if a delivery is processing the event.
 	Holder *store.Holder
 
-	// Failure is set if the event has an unresolved failure.
-	Failure *store.Failure
+	// These are set if the event has an unresolved failure.
+	Failure       *triage.Event
+	FailureTarget *target
+
+	// Messages has a pending message or a dead letter for each payload, except for OmittedMessages.
+	Messages        []message
+	OmittedMessages int64
 }
 
-// found reports whether the event has a key, is in flight or has failed.
-func (e *event) found() bool { return e.Key != nil || e.Holder != nil || e.Failure != nil }
+func eventURL(key store.Key) string {
+	return "?" + url.Values{"source": {key.Source}, "event": {key.EventID}}.Encode()
+}
+
+// found reports whether the event has a key or a message, is in flight or has failed.
+func (e *event) found() bool {
+	return e.Key != nil || e.Holder != nil || e.Failure != nil || len(e.Messages) > 0
+}
+
+// IsPending reports whether a worker will attempt the event.
+func (e *event) IsPending() bool {
+	return slices.ContainsFunc(e.Messages, func(m message) bool { return !m.IsDead() })
+}
 
 // Processed reports whether the event has a completed key.
 func (e *event) Processed() bool { return e.Key != nil && e.Key.CompletedAt != nil }
@@ -49,7 +59,7 @@ func (e *event) Processed() bool { return e.Key != nil && e.Key.CompletedAt != n
 // Mismatched reports whether a delivery was rejected because its payload was different. Only a stored key causes a
 // digest mismatch, so the event was processed even if Key is nil.
 func (e *event) Mismatched() bool {
-	return e.Failure != nil && e.Failure.Reason == store.MismatchReason
+	return e.Failure != nil && e.Failure.Error == store.MismatchReason
 }
 
 // SearchURL returns the URL of a search for the event's ID in all sources.
@@ -77,28 +87,16 @@ func (p *page) loadEvent(ctx context.Context, key store.Key) error {
 		return err
 	}
 	if len(failures) > 0 {
-		e.Failure = &failures[0]
+		failure := triage.FailureEvent(failures[0])
+		e.Failure = &failure
+		e.FailureTarget = p.newTarget(newFilter(failuresView, key))
 	}
-	return nil
+	return p.loadMessages(ctx, e)
 }
 
 func (e *event) setKey(key *idempotency.IdempotencyKey) {
 	e.Key = key
 	e.Status, e.Tone = describeStatus(key.CompletedAt != nil, key.ResponseStatus)
 	_ = json.Unmarshal(key.ResponseHeader, &e.Header) // Other code may have written anything to the column.
-	e.setBody(key.ResponseRaw)
-}
-
-// setBody formats a response body for display: it indents JSON and truncates long text.
-func (e *event) setBody(body []byte) {
-	if !utf8.Valid(body) {
-		e.Binary = true
-		return
-	}
-	shown := body[:min(len(body), maxBodyBytes)]
-	e.OmittedBytes = int64(len(body) - len(shown))
-	if e.OmittedBytes == 0 {
-		shown = sanitize.IndentJSON(shown)
-	}
-	e.Body = sanitize.Text(strings.ToValidUTF8(string(shown), ""))
+	e.Body = newBody(key.ResponseRaw)
 }

@@ -1,96 +1,128 @@
 // Package webui implements the web UI of package tickets and of the "idempotency serve" command.
 //
-// It may import the root package, doctor, inspection, sanitize and package store, but no implementation of a store.
+// It may import the root package, doctor, inspection, triage, sanitize and package store, but no implementation of a store.
 package webui
 
 import (
-	"bytes"
 	"context"
-	"crypto/sha256"
-	_ "embed" // For the template and the style sheet.
-	"encoding/base64"
 	"errors"
 	"html/template"
 	"net/http"
 	"time"
 
-	"github.com/dustin/go-humanize"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/doctor"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
-//go:embed page.html
-var pageHTML string
+// Config specifies what the web UI may show and do.
+type Config struct {
+	// Inspect checks the health of the table, as [doctor.Inspect] does.
+	Inspect func(ctx context.Context, db *gorm.DB) (*doctor.Report, error)
 
-//go:embed page.css
-var pageCSS string
+	// Actions allows retrying and discarding.
+	Actions Feature
 
-var pageTemplate = template.Must(template.New("").Funcs(template.FuncMap{
-	"clock":  func(at time.Time) string { return at.UTC().Format("2006-01-02 15:04:05 MST") },
-	"iso":    func(at time.Time) string { return at.UTC().Format(time.RFC3339) },
-	"ago":    humanize.Time,
-	"comma":  humanize.Comma,
-	"plural": plural,
-	"reason": describeReason,
-	"line":   sanitize.Line,
-}).Parse(pageHTML))
+	// Payloads shows the URL, the headers and the body of a message.
+	Payloads Feature
 
-// plural formats a count with a regular noun, such as "1 event" or "1,200 events".
-func plural(count int64, noun string) string {
-	if count != 1 {
-		noun += "s"
-	}
-	return humanize.Comma(count) + " " + noun
+	// Errors shows the error of a message, which may quote its payload. Groups and the error filter depend on it too,
+	// because they would confirm a guess of the text.
+	Errors Feature
 }
 
-// contentSecurityPolicy prevents the page from loading resources and running scripts.
-var contentSecurityPolicy = func() string {
-	sum := sha256.Sum256([]byte(pageCSS))
-	return "default-src 'none'; style-src 'sha256-" + base64.StdEncoding.EncodeToString(sum[:]) +
-		"'; img-src data:; form-action 'self'; base-uri 'none'; frame-ancestors 'self'"
-}()
+// Feature is a part of the web UI that is off by default.
+type Feature struct {
+	Enabled bool
 
-// InspectFunc checks the health of the table, as [doctor.Inspect] does.
-type InspectFunc func(ctx context.Context, db *gorm.DB) (*doctor.Report, error)
+	// Setting is the flag or field that enables it. Pages name it if the feature is off.
+	Setting string
+}
 
 type handler struct {
-	db      *gorm.DB
-	inspect InspectFunc
+	db     *gorm.DB
+	config Config
 }
 
 // New returns the web UI for db, which must have the plugin registered.
-func New(db *gorm.DB, inspect InspectFunc) http.Handler {
-	return handler{db: db, inspect: inspect}
+func New(db *gorm.DB, config Config) http.Handler {
+	return handler{db: db, config: config}
 }
 
 func (h handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	if r.Method != http.MethodGet && r.Method != http.MethodHead {
+	switch {
+	case r.Method == http.MethodGet || r.Method == http.MethodHead:
+		h.servePage(w, r)
+	case !h.config.Actions.Enabled:
 		w.Header().Set("Allow", "GET, HEAD")
 		http.Error(w, "The web UI is read-only. Use GET or HEAD.", http.StatusMethodNotAllowed)
-		return
+	case r.Method == http.MethodPost:
+		http.NewCrossOriginProtection().Handler(http.HandlerFunc(h.serveAction)).ServeHTTP(w, r)
+	default:
+		w.Header().Set("Allow", "GET, HEAD, POST")
+		http.Error(w, "Use GET, HEAD or POST.", http.StatusMethodNotAllowed)
 	}
+}
 
+func (h handler) servePage(w http.ResponseWriter, r *http.Request) {
 	ctx := r.Context()
-	p := &page{
-		db:      h.db.WithContext(ctx),
-		inspect: h.inspect,
-		Styles:  template.CSS(pageCSS), //nolint:gosec // The style sheet is embedded.
-		Now:     time.Now(),
-	}
-	if err := p.load(ctx, r.URL.Query()); err != nil {
-		h.db.Logger.Error(ctx, "idempotency web UI: %v", err)
-		p.Problem = describeError(err)
-		h.render(ctx, w, http.StatusInternalServerError, p)
+	p := h.newPage(ctx)
+	if err := p.load(ctx, r.URL); err != nil {
+		h.renderError(ctx, w, p, "Cannot load events", err)
 		return
 	}
 	h.render(ctx, w, http.StatusOK, p)
 }
 
+func (h handler) newPage(ctx context.Context) *page {
+	return &page{
+		db:     h.db.WithContext(ctx),
+		Config: h.config,
+		Styles: template.CSS(pageCSS), //nolint:gosec // The style sheet is embedded.
+		Now:    time.Now(),
+	}
+}
+
+// problem explains why a request has failed.
+type problem struct {
+	Title   string
+	Message string
+}
+
+// requestError is a mistake in a request. Unlike other errors, it is shown to the user and not logged.
+type requestError struct {
+	status  int
+	message string
+}
+
+func (e *requestError) Error() string { return e.message }
+
+func badRequest(message string) error {
+	return &requestError{status: http.StatusBadRequest, message: message}
+}
+
+// featureOff returns the error for a request that needs a feature. The message is followed by the setting's name.
+func featureOff(message string, feature Feature) error {
+	return &requestError{status: http.StatusForbidden, message: message + " " + feature.Setting + "."}
+}
+
+func (h handler) renderError(ctx context.Context, w http.ResponseWriter, p *page, title string, err error) {
+	var mistake *requestError
+	if errors.As(err, &mistake) {
+		p.Problem = &problem{Title: title, Message: mistake.message}
+		h.render(ctx, w, mistake.status, p)
+		return
+	}
+	h.db.Logger.Error(ctx, "idempotency web UI: %v", err)
+	p.Problem = &problem{Title: title, Message: describeError(err)}
+	h.render(ctx, w, http.StatusInternalServerError, p)
+}
+
 const migrateAdvice = "Apply the migrations, for example with idempotency migrate up."
+
+var errInboxUnreadable = errors.New("the inbox table cannot be read")
 
 // describeError returns a message for the user. It omits the text of the error, which is only logged.
 func describeError(err error) string {
@@ -98,6 +130,8 @@ func describeError(err error) string {
 	inFailuresTable := errors.Is(err, store.ErrFailuresInaccessible)
 	isSchemaError := errors.Is(err, idempotency.ErrSchema)
 	switch {
+	case errors.Is(err, errInboxUnreadable):
+		return "The inbox table cannot be read. Grant the database user SELECT on it, and check that its migrations are applied."
 	case inFailuresTable && isSchemaError:
 		return "Failed deliveries are not recorded, because the failures table is missing or unusable. " + migrateAdvice
 	case inFailuresTable:
@@ -106,21 +140,4 @@ func describeError(err error) string {
 		return "The idempotency key table is missing or has an incompatible schema. " + migrateAdvice
 	}
 	return "A database query failed. See the server log for details."
-}
-
-func (h handler) render(ctx context.Context, w http.ResponseWriter, status int, p *page) {
-	var body bytes.Buffer
-	if err := pageTemplate.Execute(&body, p); err != nil {
-		h.db.Logger.Error(ctx, "idempotency web UI: render the page: %v", err)
-		http.Error(w, http.StatusText(http.StatusInternalServerError), http.StatusInternalServerError)
-		return
-	}
-	header := w.Header()
-	header.Set("Content-Type", "text/html; charset=utf-8")
-	header.Set("Content-Security-Policy", contentSecurityPolicy)
-	header.Set("X-Content-Type-Options", "nosniff")
-	header.Set("Referrer-Policy", "same-origin") // The URLs contain event IDs.
-	header.Set("Cache-Control", "no-store")
-	w.WriteHeader(status)
-	_, _ = w.Write(body.Bytes())
 }

@@ -2,6 +2,7 @@ package webui
 
 import (
 	"context"
+	"errors"
 	"html/template"
 	"net/url"
 	"slices"
@@ -14,13 +15,19 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // page loads and holds the data of one request. The template reads its exported fields.
 type page struct {
-	db      *gorm.DB
-	admin   store.Admin
-	inspect InspectFunc
+	Config
+
+	db     *gorm.DB
+	admin  store.Admin
+	triage triage.Triage
+
+	// tables is nil until the tables have been checked.
+	tables *triage.Tables
 
 	// sources has the known sources, in order.
 	sources []string
@@ -36,8 +43,11 @@ type page struct {
 	Now    time.Time
 	Table  string
 
-	// Problem explains why the page could not be loaded.
-	Problem string
+	// Problem replaces the content of a page that could not be loaded.
+	Problem *problem
+
+	// Result is set on the page that follows an action.
+	Result *actionResult
 
 	// HidesInFlight is set if the database cannot show that an event is in flight.
 	HidesInFlight bool
@@ -45,10 +55,10 @@ type page struct {
 	// FailuresUnknown is set if the failures table is missing or cannot be read.
 	FailuresUnknown bool
 
-	// These are the values of the search form.
-	ID         string
-	Source     string
-	FailedOnly bool
+	// These are the values of the search form. Filter has a view only for a list or a confirmation.
+	ID     string
+	Source string
+	Filter filter
 
 	// UnknownSource is set if nothing was found because the requested source does not exist.
 	UnknownSource *unknownSource
@@ -56,6 +66,7 @@ type page struct {
 	// These are the results of a search.
 	Events   results
 	Failures results
+	Messages results
 
 	// IsOlderPage is set on every page of results except the first.
 	IsOlderPage bool
@@ -66,31 +77,53 @@ type page struct {
 	// SkippedSources is set if the search may not have covered every source.
 	SkippedSources bool
 
+	// SkippedMessages is set if the search for a partial ID has not covered the whole inbox.
+	SkippedMessages bool
+
 	// OlderURL links to the next page of results, if there is one.
 	OlderURL string
 
 	// AllFailuresURL links to the full list of failures, if the page shows only the first ones.
 	AllFailuresURL string
 
-	// Event is set instead of the results if the page shows a single event.
-	Event *event
+	// One of these is set instead of the results if the page is not a search.
+	Event        *event
+	Listing      *listing
+	Confirmation *confirmation
+
+	// Backlog is nil unless the page has needed it.
+	Backlog *backlog
 
 	// These are set on the overview page. ReportProblem explains why Report is nil.
 	Chart         *chart
+	FailureChart  *chart
 	Report        *doctor.Report
 	ReportProblem string
 }
 
 // load runs the queries for the page that a URL specifies.
-func (p *page) load(ctx context.Context, query url.Values) error {
+func (p *page) load(ctx context.Context, location *url.URL) error {
+	query, queryErr := url.ParseQuery(location.RawQuery)
+	p.Filter.View = viewOf(query)
 	if err := p.loadForm(ctx, query); err != nil {
 		return err
 	}
-	if query.Has("event") {
+	if p.Actions.Enabled {
+		p.Result = parseActionResult(query)
+	}
+	switch {
+	case queryErr != nil && p.Filter.View != nil: // A lost parameter would widen the filter.
+		return badRequest("The URL is malformed.")
+	case query.Has("confirm"):
+		return p.loadConfirmation(ctx, query)
+	case query.Has("event"):
+		p.Filter.View = nil
 		if p.Source != "" {
 			return p.loadDetails(ctx, query)
 		}
 		p.ID = sanitize.Trim(parameter(query, "event")) // An ID without a source does not identify a key.
+	case p.Filter.View != nil:
+		return p.loadListing(ctx, query)
 	}
 	return p.loadResults(ctx, query)
 }
@@ -106,19 +139,48 @@ func (p *page) loadForm(ctx context.Context, query url.Values) error {
 		return err
 	}
 	p.admin = target.Admin
+	p.triage = target.Triage
 	p.HidesInFlight = !p.admin.DetectsHolders()
 	p.Table = config.Table
 	p.ID = sanitize.Trim(parameter(query, "id"))
-	p.FailedOnly = query.Has("failed")
 
 	if err := p.loadSources(ctx, config.Sources); err != nil {
 		return err
 	}
+	tables, err := p.triage.Tables(ctx)
+	if err != nil {
+		return err
+	}
+	p.tables = &tables
+
+	// A stored source may begin or end with a space, so it is trimmed only if it is not known as given.
 	p.Source = parameter(query, "source")
+	if p.Source == sanitize.Trim(p.Source) {
+		return nil
+	}
+	if err := p.countBacklog(ctx); err != nil {
+		return err
+	}
 	if !slices.Contains(p.sources, p.Source) {
 		p.Source = sanitize.Trim(p.Source)
 	}
 	return nil
+}
+
+// HasInbox reports whether the inbox table exists and can be read.
+func (p *page) HasInbox() bool { return p.tables != nil && p.tables.Inbox == nil }
+
+// InboxUnknown reports whether the inbox table exists, but cannot be read.
+func (p *page) InboxUnknown() bool {
+	return p.tables != nil && p.tables.Inbox != nil && !errors.Is(p.tables.Inbox, store.ErrNoInbox)
+}
+
+// Views returns the entries of the navigation.
+func (p *page) Views() []*view {
+	if p.HasInbox() {
+		return views
+	}
+	return []*view{failuresView}
 }
 
 // loadDetails loads the event that the URL names. A stored ID may begin or end with a space, so the ID is trimmed only
@@ -144,13 +206,14 @@ func (p *page) loadResults(ctx context.Context, query url.Values) error {
 	if key, ok := p.onlyMatch(); ok {
 		p.Events = results{}
 		p.Failures = results{}
+		p.Messages = results{}
+		p.SkippedMessages = false
 		p.SearchedBackTo = time.Time{}
 		p.OlderURL = ""
 		return p.loadEvent(ctx, key)
 	}
-	isOverview := p.ID == "" && p.Source == "" && !p.FailedOnly && !p.IsOlderPage
 	switch {
-	case isOverview:
+	case p.isOverview():
 		return p.loadOverview(ctx)
 	case !p.HasResults():
 		return p.checkSource(ctx, query)
@@ -158,7 +221,9 @@ func (p *page) loadResults(ctx context.Context, query url.Values) error {
 	return nil
 }
 
-// loadOverview loads the chart and the health report. The page is still useful without the report.
+func (p *page) isOverview() bool { return p.ID == "" && p.Source == "" && !p.IsOlderPage }
+
+// loadOverview loads the charts and the health report, which has the backlog. The page is still useful without the report.
 func (p *page) loadOverview(ctx context.Context) error {
 	counts, err := p.admin.CountByHour(ctx)
 	if err != nil {
@@ -166,10 +231,25 @@ func (p *page) loadOverview(ctx context.Context) error {
 	}
 	p.Chart = newChart(counts, p.Now)
 
-	p.Report, err = p.inspect(ctx, p.db)
-	if err != nil {
-		p.ReportProblem = "The health check could not run. See the server log for details."
-		p.db.Logger.Warn(ctx, "idempotency web UI: health check: %v", err)
+	var series []hourlySeries
+	for _, v := range []*view{deadView, failuresView} {
+		if p.tables.Kinds()&v.kind == 0 {
+			continue
+		}
+		hours, err := p.triage.CountByHour(ctx, v.kind, "", firstHour(p.Now))
+		if err != nil {
+			return err
+		}
+		series = append(series, hourlySeries{view: v, counts: hours})
 	}
+	p.FailureChart = newFailureChart(series, p.Now)
+
+	p.Report, err = p.Inspect(ctx, p.db)
+	if err != nil {
+		p.ReportProblem = "The health check could not run, so the numbers of unprocessed events are unknown. See the server log for details."
+		p.db.Logger.Warn(ctx, "idempotency web UI: health check: %v", err)
+		return nil
+	}
+	p.setBacklog(p.Report.Backlog.Sources)
 	return nil
 }

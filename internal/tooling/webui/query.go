@@ -16,25 +16,18 @@ func parameter(query url.Values, name string) string {
 // parseCursor returns the position that a URL specifies. Without a valid time, it returns the first page.
 func parseCursor(query url.Values) store.Cursor {
 	before, err := time.Parse(time.RFC3339Nano, query.Get("before"))
-	if err != nil {
+	if err != nil || !isStorable(before) {
 		return store.Cursor{}
 	}
 	key := store.Key{Source: parameter(query, "before_source"), EventID: parameter(query, "before_id")}
 	return store.Cursor{Time: before, Key: key}
 }
 
-// formQuery returns the query parameters of the search form.
-func (p *page) formQuery() url.Values {
-	query := url.Values{"id": {p.ID}, "source": {p.Source}}
-	if p.FailedOnly {
-		query.Set("failed", "")
-	}
-	return query
-}
+// searchQuery returns the query parameters of the search form.
+func (p *page) searchQuery() url.Values { return url.Values{"id": {p.ID}, "source": {p.Source}} }
 
-// urlBefore returns the URL that continues the current search after a cursor.
-func (p *page) urlBefore(cursor store.Cursor) string {
-	query := p.formQuery()
+// urlBefore returns the URL that continues a search or a list after a cursor.
+func urlBefore(query url.Values, cursor store.Cursor) string {
 	query.Set("before", cursor.Time.Format(time.RFC3339Nano))
 	if cursor.Key != (store.Key{}) {
 		query.Set("before_source", cursor.Key.Source)

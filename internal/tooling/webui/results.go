@@ -3,7 +3,6 @@ package webui
 import (
 	"fmt"
 	"net/http"
-	"net/url"
 	"strconv"
 	"strings"
 	"time"
@@ -12,6 +11,7 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 const (
@@ -76,21 +76,23 @@ const (
 type row struct {
 	store.Key
 
-	// At is the time of the claim or of the last failure. It is zero for an event in flight.
+	// At is the time of the claim, of the last failure, or of a pending message's next attempt. It is zero for an event in
+	// flight.
 	At time.Time
 
 	// Summary is the response, or the reason for the last failure.
 	Summary string
 	Tone    tone
 
-	// Attempts is the number of failed deliveries.
+	// State is set for a message.
+	State string
+
+	// Attempts is the number of failed deliveries, or of a message's attempts.
 	Attempts int64
 }
 
 // Link returns the URL of the event's detail page.
-func (r row) Link() string {
-	return "?" + url.Values{"source": {r.Source}, "event": {r.EventID}}.Encode()
-}
+func (r row) Link() string { return eventURL(r.Key) }
 
 func keyRows(keys []store.KeySummary) []row {
 	var rows []row
@@ -106,10 +108,25 @@ func keyRows(keys []store.KeySummary) []row {
 	return rows
 }
 
-func failureRows(failures []store.Failure) []row {
+// eventRows returns the rows for failures and messages.
+func (p *page) eventRows(events []triage.Event) []row {
 	var rows []row
-	for _, f := range failures {
-		rows = append(rows, row{Key: f.Key, At: f.Last, Summary: describeReason(f.Reason), Attempts: f.Times})
+	for _, e := range events {
+		r := row{Key: e.Key, At: e.FailedAt, Summary: describeReason(p.redact(e).Reason()), Attempts: e.Attempts}
+		switch {
+		case e.State == triage.Dead:
+			r.State = "dead letter"
+			r.Tone = toneBad
+		case e.State == triage.Pending && e.Running:
+			r.State = "running"
+			r.Tone = toneInFlight
+			r.At = time.Time{}
+		case e.State == triage.Pending:
+			r.State = "pending"
+			r.Tone = toneInFlight
+			r.At = e.NextAttempt
+		}
+		rows = append(rows, r)
 	}
 	return rows
 }

@@ -6,39 +6,35 @@ import (
 	"slices"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 const (
 	// pageSize is the number of results on a page.
 	pageSize = 50
 
-	// failurePreviewSize is the number of failures shown above the recent events.
-	failurePreviewSize = 5
+	// sourcePreviewSize is the number of failures, and of messages, shown above the recent events.
+	sourcePreviewSize = 5
 )
 
-// search lists the keys and failures that match the form, starting at a cursor. The first page always includes
-// failures, because most support requests are about them.
+// search lists the keys that match the form, starting at a cursor. The first page also has failures and messages,
+// because most support requests are about them.
 func (p *page) search(ctx context.Context, before store.Cursor) error {
 	p.IsOlderPage = !before.IsZero()
 	filter := store.Filter{Source: p.Source, EventID: p.ID, Before: before, Limit: queryLimit}
-	if !p.FailedOnly {
-		if err := p.listKeys(ctx, filter); err != nil {
-			return err
-		}
+	if err := p.listKeys(ctx, filter); err != nil || p.IsOlderPage {
+		return err
 	}
 	noCommittedMatch := p.ID != "" && len(p.Events.Rows) == 0
-	if noCommittedMatch && !p.IsOlderPage {
+	if noCommittedMatch {
 		if err := p.listInFlight(ctx); err != nil {
 			return err
 		}
 	}
-	switch {
-	case p.FailedOnly:
-		return p.listFailurePage(ctx, filter)
-	case !p.IsOlderPage:
-		return p.listFailuresAboveKeys(ctx, filter)
+	if err := p.listFailures(ctx, filter); err != nil {
+		return err
 	}
-	return nil
+	return p.listMessages(ctx)
 }
 
 func (p *page) listKeys(ctx context.Context, filter store.Filter) error {
@@ -55,10 +51,10 @@ func (p *page) listKeys(ctx context.Context, filter store.Filter) error {
 	}
 	switch {
 	case p.Events.hasMore():
-		p.OlderURL = p.urlBefore(cursorAfter(p.Events.Rows))
+		p.OlderURL = urlBefore(p.searchQuery(), cursorAfter(p.Events.Rows))
 	case stoppedEarly:
 		p.SearchedBackTo = found.SearchedBackTo
-		p.OlderURL = p.urlBefore(store.Cursor{Time: found.SearchedBackTo})
+		p.OlderURL = urlBefore(p.searchQuery(), store.Cursor{Time: found.SearchedBackTo})
 	}
 	return nil
 }
@@ -97,22 +93,8 @@ func (p *page) listInFlight(ctx context.Context) error {
 	return nil
 }
 
-// listFailurePage lists one page of failures, with a link to the next.
-func (p *page) listFailurePage(ctx context.Context, filter store.Filter) error {
-	failures, err := p.queryFailures(ctx, filter)
-	if err != nil {
-		return err
-	}
-	p.Failures = newResults(failureRows(failures), pageSize)
-	p.Failures.isContinuation = p.IsOlderPage
-	if p.Failures.hasMore() {
-		p.OlderURL = p.urlBefore(cursorAfter(p.Failures.Rows))
-	}
-	return nil
-}
-
-// listFailuresAboveKeys lists the first failures, with a link to the rest. A missing failures table is not an error.
-func (p *page) listFailuresAboveKeys(ctx context.Context, filter store.Filter) error {
+// listFailures lists the first failures, with a link to the rest. A missing failures table is not an error.
+func (p *page) listFailures(ctx context.Context, filter store.Filter) error {
 	failures, err := p.queryFailures(ctx, filter)
 	if errors.Is(err, store.ErrFailuresInaccessible) {
 		return nil
@@ -120,18 +102,69 @@ func (p *page) listFailuresAboveKeys(ctx context.Context, filter store.Filter) e
 	if err != nil {
 		return err
 	}
-	size := pageSize
-	if filter.EventID == "" {
-		size = failurePreviewSize
+	var events []triage.Event
+	for _, failure := range failures {
+		events = append(events, triage.FailureEvent(failure))
 	}
-	p.Failures = newResults(failureRows(failures), size)
+	p.Failures = newResults(p.eventRows(events), p.previewSize())
 	if p.Failures.hasMore() {
-		query := p.formQuery()
-		query.Set("failed", "")
-		p.AllFailuresURL = "?" + query.Encode()
+		p.AllFailuresURL = p.searchFilter(failuresView).URL()
 	}
 	return nil
 }
+
+// listMessages lists the first dead letters and pending messages of a search. The overview counts them instead.
+func (p *page) listMessages(ctx context.Context) error {
+	if !p.HasInbox() || p.isOverview() {
+		return nil
+	}
+	var found []triage.Event
+	if p.ID != "" { // This uses the primary key, so it finds a full ID in an inbox of any size.
+		var err error
+		found, err = p.triage.FindMessages(ctx, store.Key{Source: p.Source, EventID: p.ID})
+		if err != nil {
+			return err
+		}
+	}
+	limit := p.previewSize() + 1
+	dead, err := p.triage.List(ctx, p.searchFilter(deadView).Selection, triage.Cursor{}, limit)
+	if err != nil {
+		return err
+	}
+	pending, err := p.triage.ListPending(ctx, p.searchFilter(pendingView).Selection, limit)
+	if err != nil {
+		return err
+	}
+	for _, m := range slices.Concat(dead.Events, pending.Events) {
+		isListed := slices.ContainsFunc(found, func(other triage.Event) bool { return other.Key == m.Key && other.BodyHash == m.BodyHash })
+		if !isListed {
+			found = append(found, m)
+		}
+	}
+	p.SkippedMessages = dead.Partial || pending.Partial
+	p.Messages = newResults(p.eventRows(found), p.previewSize())
+	p.Messages.isLowerBound = p.SkippedMessages || len(dead.Events) == limit || len(pending.Events) == limit
+	return nil
+}
+
+// previewSize returns the number of failures, and of messages, that are shown above the keys.
+func (p *page) previewSize() int {
+	if p.ID == "" {
+		return sourcePreviewSize
+	}
+	return pageSize
+}
+
+// searchFilter returns the filter that repeats the search in a view.
+func (p *page) searchFilter(v *view) filter {
+	f := newFilter(v, store.Key{Source: p.Source})
+	f.IDContains = p.ID
+	return f
+}
+
+// AllDeadURL and AllPendingURL link to the full lists of the messages that match the search.
+func (p *page) AllDeadURL() string    { return p.searchFilter(deadView).URL() }
+func (p *page) AllPendingURL() string { return p.searchFilter(pendingView).URL() }
 
 // queryFailures returns the failures that match a filter. The unfiltered list was already read for the source menu.
 func (p *page) queryFailures(ctx context.Context, filter store.Filter) ([]store.Failure, error) {
@@ -141,12 +174,16 @@ func (p *page) queryFailures(ctx context.Context, filter store.Filter) ([]store.
 	return p.admin.ListFailures(ctx, filter)
 }
 
-// HasResults reports whether the search found any events or failures.
-func (p *page) HasResults() bool { return len(p.Events.Rows)+len(p.Failures.Rows) > 0 }
+// HasResults reports whether the search found any events, failures or messages.
+func (p *page) HasResults() bool { return len(p.resultRows()) > 0 }
 
-// onlyMatch returns the result of a search by ID, if there is exactly one.
+func (p *page) resultRows() []row {
+	return slices.Concat(p.Events.Rows, p.Failures.Rows, p.Messages.Rows)
+}
+
+// onlyMatch returns the result of a search by ID, if all of its rows are about one event.
 func (p *page) onlyMatch() (store.Key, bool) {
-	rows := slices.Concat(p.Events.Rows, p.Failures.Rows)
+	rows := slices.CompactFunc(p.resultRows(), func(a, b row) bool { return a.Key == b.Key })
 	if p.ID == "" || p.IsOlderPage || len(rows) != 1 {
 		return store.Key{}, false
 	}

@@ -15,7 +15,7 @@ import (
 // maxSourceLinks is the number of sources that the notice about an unknown source lists.
 const maxSourceLinks = 20
 
-// unknownSource describes a requested source that has no keys or failures, and is not configured.
+// unknownSource describes a requested source that has no keys, failures or messages, and is not configured.
 type unknownSource struct {
 	Name string
 
@@ -51,9 +51,14 @@ func (p *page) loadSources(ctx context.Context, configured map[string]idempotenc
 		sources = append(sources, failure.Key.Source)
 	}
 
-	slices.Sort(sources)
-	p.sources = slices.Compact(sources)
+	p.addSources(sources)
 	return nil
+}
+
+func (p *page) addSources(names []string) {
+	p.sources = append(p.sources, names...)
+	slices.Sort(p.sources)
+	p.sources = slices.Compact(p.sources)
 }
 
 // SourceOptions returns the entries of the source menu. It includes the requested source, even if that is unknown.
@@ -69,6 +74,9 @@ func (p *page) SourceOptions() []string {
 func (p *page) checkSource(ctx context.Context, query url.Values) error {
 	if p.Source == "" || slices.Contains(p.sources, p.Source) {
 		return nil
+	}
+	if err := p.countBacklog(ctx); err != nil || slices.Contains(p.sources, p.Source) {
+		return err
 	}
 
 	// The list of sources is bounded, so it does not prove that a source is unknown.

@@ -1,0 +1,194 @@
+package webui
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"net/url"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/inspection"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
+)
+
+// action is a change that an operator can make to the events of a view.
+type action struct {
+	// Name identifies the action in URLs and in the log.
+	Name string
+
+	Label     string
+	PastTense string
+
+	// Deletes is set if the action cannot be reversed.
+	Deletes bool
+
+	// subcommand is the equivalent in the CLI.
+	subcommand string
+}
+
+var (
+	retryAction   = &action{Name: "retry", Label: "Retry", PastTense: "Retried", subcommand: "retry"}
+	discardAction = &action{Name: "discard", Label: "Discard", PastTense: "Discarded", Deletes: true, subcommand: "discard"}
+	dismissAction = &action{Name: "dismiss", Label: "Dismiss", PastTense: "Dismissed", Deletes: true, subcommand: "discard"}
+)
+
+// actionNamed returns nil for an unknown name.
+func actionNamed(name string) *action {
+	for _, a := range []*action{retryAction, discardAction, dismissAction} {
+		if a.Name == name {
+			return a
+		}
+	}
+	return nil
+}
+
+// actionLink leads to the confirmation of an action.
+type actionLink struct {
+	*action
+
+	URL string
+}
+
+// actionLinks returns the actions for the events of a filter, or none if actions are off.
+func (p *page) actionLinks(f filter) []actionLink {
+	if !p.Actions.Enabled {
+		return nil
+	}
+	var links []actionLink
+	for _, a := range f.View.actions {
+		links = append(links, actionLink{action: a, URL: "?confirm=" + a.Name + "&" + f.query().Encode()})
+	}
+	return links
+}
+
+// maxFormBytes is enough for an order whose texts have the maximum length and are all escaped.
+const maxFormBytes = 256 << 10
+
+// serveAction carries out a confirmed order, and redirects to its result. Repeating the request is harmless, because
+// the selection excludes the events that have failed after the confirmation.
+func (h handler) serveAction(w http.ResponseWriter, r *http.Request) {
+	ctx := r.Context()
+	r.Body = http.MaxBytesReader(w, r.Body, maxFormBytes)
+	request, err := h.parseAction(r)
+	if err != nil {
+		h.renderError(ctx, w, h.newPage(ctx), "Nothing was changed", err)
+		return
+	}
+
+	// These are warnings, because GORM's default level omits information. The first remains if the process is killed.
+	h.db.Logger.Warn(ctx, "idempotency web UI: %v: started", request)
+	counts, err := h.run(ctx, request)
+	result := actionResult{Action: request.action, Changed: counts.Total(), Interrupted: err != nil}
+	if request.action == retryAction {
+		result.Skipped = counts.Expired
+	}
+	if err != nil {
+		h.db.Logger.Warn(ctx, "idempotency web UI: %v: stopped, changed=%d skipped=%d: %v", request, result.Changed, result.Skipped, err)
+	} else {
+		h.db.Logger.Warn(ctx, "idempotency web UI: %v: finished, changed=%d skipped=%d", request, result.Changed, result.Skipped)
+	}
+
+	// The URL stays relative. http.Redirect would add the request's path, which a router or a proxy may have changed.
+	w.Header().Set("Location", "?"+strings.TrimPrefix(request.ReturnURL, "?")+"&"+result.query().Encode())
+	w.WriteHeader(http.StatusSeeOther)
+}
+
+// actionRequest is a valid POST request.
+type actionRequest struct {
+	order
+
+	action     *action
+	force      bool
+	remoteAddr string
+}
+
+func (h handler) parseAction(r *http.Request) (actionRequest, error) {
+	if err := r.ParseForm(); err != nil || len(r.PostForm["order"]) != 1 {
+		return actionRequest{}, errDamagedForm
+	}
+	confirmed, err := decodeOrder(r.PostForm.Get("order"))
+	if err != nil {
+		return actionRequest{}, err
+	}
+	request := actionRequest{order: confirmed, action: actionNamed(confirmed.Action), force: r.PostForm.Get("force") == "yes", remoteAddr: r.RemoteAddr}
+	return request, h.config.checkErrorAccess(confirmed.Selection)
+}
+
+func (h handler) run(ctx context.Context, request actionRequest) (triage.Counts, error) {
+	target, err := inspection.TargetOf(h.db)
+	if err != nil {
+		return triage.Counts{}, err
+	}
+	if request.action == retryAction {
+		return target.Triage.Retry(ctx, request.Selection, triage.RetryOptions{Force: request.force, Rate: triage.DefaultRate})
+	}
+	return target.Triage.Discard(ctx, request.Selection, nil)
+}
+
+// String describes the request for the log, on one line. It omits the error filter's text and the payload's hash.
+func (r actionRequest) String() string {
+	words := []string{r.action.Name}
+	for _, v := range views {
+		if r.Selection.Kinds&v.kind != 0 {
+			words = append(words, "kind="+v.Parameter)
+		}
+	}
+	addText := func(name, value string) {
+		if value != "" {
+			words = append(words, fmt.Sprintf("%s=%q", name, value))
+		}
+	}
+	addTime := func(name string, at time.Time) {
+		if !at.IsZero() {
+			words = append(words, name+"="+at.UTC().Format(time.RFC3339Nano))
+		}
+	}
+	addFlag := func(name string, isSet bool) {
+		if isSet {
+			words = append(words, name+"=true")
+		}
+	}
+	addText("source", r.Selection.Source)
+	addText("event", r.Selection.EventID)
+	addText("id_contains", r.Selection.IDContains)
+	addFlag("one_payload", r.Selection.BodyHash != [32]byte{})
+	addTime("since", r.Selection.Since)
+	addTime("until", r.Selection.Until)
+	addFlag("error_filter", r.Selection.ErrorContains != "")
+	addText("group", r.Selection.Group)
+	addFlag("force", r.force)
+	addText("remote", r.remoteAddr)
+	return strings.Join(words, " ")
+}
+
+// actionResult is what an action has changed. The redirect passes it in the URL, so the UI needs no session.
+type actionResult struct {
+	Action  *action
+	Changed int64
+
+	// Skipped is the number of messages that were not retried, because their keys may have expired.
+	Skipped int64
+
+	Interrupted bool
+}
+
+func (r actionResult) query() url.Values {
+	query := url.Values{"done": {r.Action.Name}, "changed": {strconv.FormatInt(r.Changed, 10)}, "skipped": {strconv.FormatInt(r.Skipped, 10)}}
+	if r.Interrupted {
+		query.Set("interrupted", "")
+	}
+	return query
+}
+
+// parseActionResult returns nil unless the query has a valid result.
+func parseActionResult(query url.Values) *actionResult {
+	done := actionNamed(query.Get("done"))
+	changed, changedErr := strconv.ParseInt(query.Get("changed"), 10, 64)
+	skipped, skippedErr := strconv.ParseInt(query.Get("skipped"), 10, 64)
+	if done == nil || changedErr != nil || skippedErr != nil {
+		return nil
+	}
+	return &actionResult{Action: done, Changed: changed, Skipped: skipped, Interrupted: query.Has("interrupted")}
+}

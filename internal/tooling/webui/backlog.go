@@ -1,0 +1,103 @@
+package webui
+
+import (
+	"context"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/doctor"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// maxBacklogRows is the number of sources in the overview's table.
+const maxBacklogRows = 50
+
+// backlog has the numbers of unprocessed events of each source that has any.
+type backlog struct {
+	sources []doctor.SourceBacklog
+}
+
+// backlogRow is a source in the overview's table.
+type backlogRow struct {
+	Source string
+	Cells  []backlogCell
+}
+
+// backlogCell describes the events of one source in one view.
+type backlogCell struct {
+	URL     string
+	Count   int64
+	Oldest  time.Duration
+	Stalled bool
+	View    *view
+}
+
+// countBacklog sets p.Backlog, unless the page already has it. It reads every message, so a page does that only once.
+func (p *page) countBacklog(ctx context.Context) error {
+	if p.Backlog != nil {
+		return nil
+	}
+	counted, err := p.triage.Backlog(ctx)
+	if err != nil {
+		return err
+	}
+	var sources []doctor.SourceBacklog
+	for _, source := range counted.Sources {
+		sources = append(sources, doctor.SourceBacklog(source))
+	}
+	p.setBacklog(sources)
+	return nil
+}
+
+// setBacklog also completes the source menu, because a source can have messages and no keys.
+func (p *page) setBacklog(sources []doctor.SourceBacklog) {
+	p.Backlog = &backlog{sources: sources}
+	var names []string
+	for _, source := range sources {
+		names = append(names, source.Source)
+	}
+	p.addSources(names)
+}
+
+// count returns the number of events that a view has for a source or, given "", for all sources.
+func (b *backlog) count(v *view, source string) int64 {
+	var sum int64
+	for _, counts := range b.sources {
+		if source == "" || source == counts.Source {
+			sum += newBacklogCell(v, counts).Count
+		}
+	}
+	return sum
+}
+
+// Rows returns the overview's table, with a column for each view.
+func (b *backlog) Rows(columns []*view) []backlogRow {
+	var rows []backlogRow
+	for _, counts := range b.sources[:min(len(b.sources), maxBacklogRows)] {
+		r := backlogRow{Source: counts.Source}
+		for _, v := range columns {
+			r.Cells = append(r.Cells, newBacklogCell(v, counts))
+		}
+		rows = append(rows, r)
+	}
+	return rows
+}
+
+// Omitted returns the number of sources that Rows omits.
+func (b *backlog) Omitted() int64 { return int64(max(0, len(b.sources)-maxBacklogRows)) }
+
+func newBacklogCell(v *view, counts doctor.SourceBacklog) backlogCell {
+	cell := backlogCell{View: v, URL: newFilter(v, store.Key{Source: counts.Source}).URL()}
+	switch v {
+	case failuresView:
+		cell.Count = counts.Failures
+		cell.Oldest = counts.OldestFailure
+	case deadView:
+		cell.Count = counts.Dead
+		cell.Oldest = counts.OldestDead
+	case pendingView:
+		cell.Count = counts.Pending
+		cell.Oldest = counts.OldestPending
+		cell.Stalled = counts.Stalled()
+	}
+	return cell
+}

@@ -1,0 +1,126 @@
+package webui
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding/base64"
+	"encoding/json"
+	"net/url"
+	"slices"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/triage"
+)
+
+// confirmation holds the data of the page that precedes an action.
+type confirmation struct {
+	Action *action
+
+	// Count is the number of selected events, and Expired the number of those whose keys may have expired.
+	Count   int64
+	Expired int64
+
+	Groups groupList
+
+	// Duration is how long the workers need at least for a retry.
+	Duration time.Duration
+
+	// CountAllURL is set instead of Token if the selection is too large to count quickly. Count is then a lower bound.
+	CountAllURL string
+
+	// Token is the encoded order. It is empty if nothing is selected.
+	Token string
+}
+
+// loadConfirmation counts the events that an action would change. It changes nothing.
+func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
+	if !p.Actions.Enabled {
+		return featureOff("Actions are off. To enable them, use", p.Actions)
+	}
+	requested := actionNamed(query.Get("confirm"))
+	if p.Filter.View == nil || !slices.Contains(p.Filter.View.actions, requested) {
+		return badRequest("The URL does not specify an action that applies to its events.")
+	}
+	for name := range query {
+		isKnown := name == "confirm" || name == "count" || name == p.Filter.View.Parameter || slices.Contains(filterParameters, name)
+		if !isKnown {
+			return invalidParameter(name, "is unknown")
+		}
+	}
+	if err := p.loadFilter(query); err != nil {
+		return err
+	}
+
+	var summary triage.Summary
+	var err error
+	if query.Has("count") {
+		summary, err = p.triage.Count(ctx, p.Filter.Selection, nil)
+	} else {
+		summary, err = p.triage.Summarize(ctx, p.Filter.Selection)
+	}
+	if err != nil {
+		return err
+	}
+
+	c := &confirmation{Action: requested, Count: summary.Total(), Groups: p.newGroupList(summary)}
+	if requested == retryAction {
+		c.Expired = summary.Expired
+		c.Duration = triage.Spread(c.Count, triage.DefaultRate).Round(time.Second)
+	}
+	switch {
+	case summary.Partial:
+		query.Set("count", "all")
+		c.CountAllURL = "?" + query.Encode()
+	case c.Count > 0:
+		c.Token = order{Action: requested.Name, Selection: summary.Confirmed, ReturnURL: p.Filter.WithGroup("").URL()}.encode()
+	}
+	p.Confirmation = c
+	return nil
+}
+
+// Subject describes the selected events, such as "3 dead letters".
+func (p *page) Subject(count int64) string {
+	if p.Filter.View == pendingView {
+		return plural(count, "waiting message")
+	}
+	return plural(count, p.Filter.View.Noun)
+}
+
+// order is a confirmed action. The form sends it as one field with a checksum, so that a lost or damaged part cannot
+// widen the selection. The checksum is no authorization: anyone who can reach the UI can confirm any selection.
+type order struct {
+	Action    string
+	Selection triage.Selection
+
+	// ReturnURL is the page that shows the result.
+	ReturnURL string
+}
+
+func (o order) encode() string {
+	content, _ := json.Marshal(o) //nolint:musttag // Only decodeOrder reads it. Its times are in range, so it cannot fail.
+	checksum := sha256.Sum256(content)
+	return base64.RawURLEncoding.EncodeToString(slices.Concat(checksum[:], content))
+}
+
+var errDamagedForm = badRequest("The form is incomplete or damaged. Go back, reload the page and confirm again.")
+
+func decodeOrder(token string) (order, error) {
+	decoded, err := base64.RawURLEncoding.DecodeString(token)
+	if err != nil || len(decoded) < sha256.Size {
+		return order{}, errDamagedForm
+	}
+	content := decoded[sha256.Size:]
+	if sha256.Sum256(content) != [sha256.Size]byte(decoded) {
+		return order{}, errDamagedForm
+	}
+
+	// During a deploy, the form can come from a version whose selections have more conditions.
+	decoder := json.NewDecoder(bytes.NewReader(content))
+	decoder.DisallowUnknownFields()
+	var o order
+	if err := decoder.Decode(&o); err != nil || actionNamed(o.Action) == nil { //nolint:musttag // See encode.
+		return order{}, errDamagedForm
+	}
+	return o, nil
+}

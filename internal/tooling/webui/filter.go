@@ -1,0 +1,216 @@
+package webui
+
+import (
+	"encoding/hex"
+	"fmt"
+	"net/url"
+	"regexp"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
+)
+
+// view is a kind of unprocessed event. Each has its own list.
+type view struct {
+	// Parameter is the query parameter that selects the view.
+	Parameter string
+
+	Title string
+
+	// Noun names one event of the list.
+	Noun string
+
+	// kind is what the view's groups and actions apply to.
+	kind triage.Kinds
+
+	actions []*action
+}
+
+var (
+	failuresView = &view{Parameter: "failed", Title: "Failures", Noun: "unresolved failure", kind: triage.Failures, actions: []*action{dismissAction}}
+	deadView     = &view{Parameter: "dead", Title: "Dead letters", Noun: "dead letter", kind: triage.DeadLetters, actions: []*action{retryAction, discardAction}}
+	pendingView  = &view{Parameter: "pending", Title: "Pending", Noun: "pending message", kind: triage.Waiting, actions: []*action{retryAction}}
+
+	views = []*view{failuresView, deadView, pendingView}
+)
+
+// viewOf returns the view that a query selects, or nil.
+func viewOf(query url.Values) *view {
+	for _, v := range views {
+		if query.Has(v.Parameter) {
+			return v
+		}
+	}
+	return nil
+}
+
+// InInbox reports whether the view lists messages.
+func (v *view) InInbox() bool { return v != failuresView }
+
+// HasFailureTimes reports whether every event of the view has failed, so that it can be filtered by that time.
+func (v *view) HasFailureTimes() bool { return v != pendingView }
+
+// filter selects the events of a view. It is what the URL of a list or a confirmation specifies.
+type filter struct {
+	triage.Selection
+
+	View *view
+}
+
+func newFilter(v *view, key store.Key) filter {
+	return filter{View: v, Selection: triage.Selection{Kinds: v.kind, Source: key.Source, EventID: key.EventID}}
+}
+
+// filterParameters are the query parameters of a filter, other than its view.
+var filterParameters = []string{"source", "id", "event", "message", "since", "until", "error", "group"}
+
+// maxParameterBytes is more than any stored ID, and as much as a stored error.
+const maxParameterBytes = 4096
+
+var groupPattern = regexp.MustCompile(`^[0-9a-f]{16}$`)
+
+// parseFilter rejects every value that it cannot use, because ignoring one would select more events.
+func parseFilter(v *view, query url.Values) (filter, error) {
+	f := newFilter(v, store.Key{Source: query.Get("source"), EventID: query.Get("event")})
+	f.IDContains = query.Get("id")
+	f.ErrorContains = query.Get("error")
+	f.Group = query.Get("group")
+
+	for _, name := range filterParameters {
+		value := query.Get(name)
+		switch {
+		case len(query[name]) > 1:
+			return f, invalidParameter(name, "must appear only once")
+		case !utf8.ValidString(value), strings.Contains(value, "\x00"), len(value) > maxParameterBytes:
+			return f, invalidParameter(name, fmt.Sprintf("must be text of at most %d bytes", maxParameterBytes))
+		}
+	}
+	if query.Has("event") && (f.Source == "" || f.EventID == "") {
+		return f, invalidParameter("event", "needs an ID and a source")
+	}
+	if query.Has("group") && !groupPattern.MatchString(f.Group) {
+		return f, invalidParameter("group", "must be 16 hexadecimal digits")
+	}
+	if query.Has("message") {
+		hash, err := hex.DecodeString(query.Get("message"))
+		if err != nil || len(hash) != len(f.BodyHash) || [32]byte(hash) == [32]byte{} || f.EventID == "" {
+			return f, invalidParameter("message", "must identify a message of an event")
+		}
+		f.BodyHash = [32]byte(hash)
+	}
+
+	var err error
+	if f.Since, err = parseTime(query, "since"); err != nil {
+		return f, err
+	}
+	if f.Until, err = parseTime(query, "until"); err != nil {
+		return f, err
+	}
+	hasTimes := !f.Since.IsZero() || !f.Until.IsZero()
+	switch {
+	case hasTimes && !v.HasFailureTimes():
+		return f, badRequest("Pending messages cannot be filtered by time.")
+	case !f.Until.IsZero() && !f.Since.Before(f.Until):
+		return f, badRequest("The start of the period must be before its end.")
+	}
+	return f, nil
+}
+
+func invalidParameter(name, requirement string) error {
+	return badRequest(fmt.Sprintf("The parameter %q %s.", name, requirement))
+}
+
+// These are the formats of an input of type datetime-local.
+const (
+	minuteLayout = "2006-01-02T15:04"
+	secondLayout = "2006-01-02T15:04:05"
+)
+
+// parseTime returns the zero time for an empty parameter. A time without a zone is in UTC.
+func parseTime(query url.Values, name string) (time.Time, error) {
+	text := query.Get(name)
+	if text == "" {
+		return time.Time{}, nil
+	}
+	for _, layout := range []string{minuteLayout, secondLayout, time.DateOnly, time.RFC3339} {
+		at, err := time.Parse(layout, text)
+		if err == nil && at.Nanosecond() == 0 && isStorable(at) {
+			return at.UTC(), nil
+		}
+	}
+	return time.Time{}, invalidParameter(name, "must be a time such as 2026-12-24T10:00, in whole seconds and not before 1970")
+}
+
+// isStorable reports whether every database can compare a time with its own.
+func isStorable(at time.Time) bool { return at.Year() >= 1970 && at.Year() <= 9000 }
+
+func formatTimeInput(at time.Time) string {
+	switch {
+	case at.IsZero():
+		return ""
+	case at.Second() == 0:
+		return at.Format(minuteLayout)
+	}
+	return at.Format(secondLayout)
+}
+
+// SinceInput and UntilInput return the values of the form's fields.
+func (f filter) SinceInput() string { return formatTimeInput(f.Since) }
+func (f filter) UntilInput() string { return formatTimeInput(f.Until) }
+
+// query is the inverse of parseFilter.
+func (f filter) query() url.Values {
+	query := url.Values{f.View.Parameter: {""}}
+	for name, value := range map[string]string{
+		"source": f.Source,
+		"id":     f.IDContains,
+		"event":  f.EventID,
+		"since":  f.SinceInput(),
+		"until":  f.UntilInput(),
+		"error":  f.ErrorContains,
+		"group":  f.Group,
+	} {
+		if value != "" {
+			query.Set(name, value)
+		}
+	}
+	if f.HasMessage() {
+		query.Set("message", hex.EncodeToString(f.BodyHash[:]))
+	}
+	return query
+}
+
+// URL returns the URL of the list or, if the filter selects one event, of that event.
+func (f filter) URL() string {
+	if f.EventID != "" {
+		return eventURL(store.Key{Source: f.Source, EventID: f.EventID})
+	}
+	return "?" + f.query().Encode()
+}
+
+// WithGroup returns the filter for one group of its events or, given "", for all of them.
+func (f filter) WithGroup(id string) filter {
+	f.Group = id
+	return f
+}
+
+// HasMessage reports whether the filter selects one of an event's payloads.
+func (f filter) HasMessage() bool { return f.BodyHash != [32]byte{} }
+
+// IsEmpty reports whether the filter selects the whole view.
+func (f filter) IsEmpty() bool { return f.Source == "" && f.isOnlyBySource() }
+
+func (f filter) isOnlyBySource() bool { return f == newFilter(f.View, store.Key{Source: f.Source}) }
+
+// checkErrorAccess rejects a selection whose result would reveal the hidden error of a message.
+func (c Config) checkErrorAccess(selection triage.Selection) error {
+	usesError := selection.ErrorContains != "" || selection.Group != ""
+	hasMessages := selection.Kinds&^triage.Failures != 0
+	if usesError && hasMessages && !c.Errors.Enabled {
+		return featureOff("Messages cannot be selected by their errors, which are hidden. To show them, use", c.Errors)
+	}
+	return nil
+}
