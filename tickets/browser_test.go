@@ -3,7 +3,9 @@
 package tickets_test
 
 import (
+	"errors"
 	"fmt"
+	"html"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -11,6 +13,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/tickets"
 )
 
@@ -45,6 +49,64 @@ func TestPageInABrowser(t *testing.T) {
 		if !strings.Contains(dom, line) {
 			t.Errorf("got a DOM without %s:\n%s", line, dom)
 		}
+	}
+}
+
+// recovery uses the UI as an operator would, and records each page's first heading and how the browser rendered it.
+const recovery = `<!doctype html><meta charset=utf-8><body><iframe width="%d" height="900"></iframe><script>
+const frame = document.querySelector('iframe');
+const find = (selector, text) => [...frame.contentDocument.querySelectorAll(selector)].find(e => e.textContent.includes(text));
+const step = act => new Promise(loaded => { frame.onload = loaded; act(); }).then(() => {
+	const d = frame.contentDocument, root = d.documentElement;
+	const isClean = !d.querySelector('script, img, b, i, u') && root.scrollWidth <= root.clientWidth;
+	document.body.append('[' + d.querySelector('main h2').textContent + (isClean ? '' : ' has markup or overflows') + ']');
+});
+const click = (selector, text) => step(() => find(selector, text).click());
+(async () => {
+	await step(() => frame.src = '/admin/events');
+	await click('nav a', 'Pending');
+	await click('nav a', 'Dead letters');
+	await click('td.id a', 'markup');
+	await click('a.button', 'Discard');
+	await click('main button', 'Discard');
+	await click('nav a', 'Dead letters');
+	find('label', 'Error contains').control.value = 'currency';
+	find('label', 'Failed since').control.value = '2026-01-02T03:04';
+	await click('header button', 'Filter');
+	await click('td.buttons a', 'Retry');
+	find('label', 'Force').click();
+	await click('main button', 'Retry');
+	await click('nav a', 'Failures');
+	await click('a.button', 'Dismiss all');
+	await click('main button', 'Dismiss');
+})().catch(error => document.body.append(error));
+</script>`
+
+// The forms pass the content security policy and the cross-origin check, also behind a router that changes the path.
+func TestRecoveryInABrowser(t *testing.T) {
+	t.Parallel()
+	for _, width := range []int{390, 1280} {
+		i := newTypicalIncident(t)
+		i.backdate("safe_until", "sh-1")
+		long := strings.Repeat("W", 200)
+		i.deliverMessage(
+			inbox.Message{Source: "<i>shop</i>", ID: "<b>markup" + long, Body: []byte("<script>" + long), Header: http.Header{"X-Note": {"<img>"}}},
+			idempotency.Permanent(errors.New("<u>"+long)),
+		)
+		mux := http.NewServeMux()
+		mux.Handle("/admin/events", http.StripPrefix("/admin", i.ui(allEnabled)))
+		mux.HandleFunc("/{$}", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintf(w, recovery, width) })
+		server := httptest.NewServer(mux)
+		dom := html.UnescapeString(browse(t, server.URL))
+		server.Close()
+
+		want := "[warning: dead-letters][1 pending message][6 dead letters][<b>markup" + long + "][Discard 1 dead letter?][Discarded 1 message]" +
+			"[5 dead letters][3 dead letters][Retry 3 dead letters?][Retried 3 messages]" +
+			"[3 unresolved failures][Dismiss 3 unresolved failures?][Dismissed 3 failures]"
+		if !strings.Contains(dom, want) {
+			t.Errorf("at %d pixels: got a DOM without %s:\n%s", width, want, dom)
+		}
+		i.wantDead("sh-2", "sh-3")
 	}
 }
 

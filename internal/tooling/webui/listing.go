@@ -58,11 +58,11 @@ type groupRow struct {
 
 // loadListing loads one page of a view, and the groups of all of its pages.
 func (p *page) loadListing(ctx context.Context, query url.Values) error {
-	query.Set("source", p.Source) // The form has trimmed these.
-	query.Set("id", p.ID)
+	query.Set("source", p.Source)
 	if err := p.loadFilter(query); err != nil {
 		return err
 	}
+	p.Filter.IDContains = p.ID // These fields of the form are often pasted with white space.
 	p.Filter.ErrorContains = sanitize.Trim(p.Filter.ErrorContains)
 	before := parseCursor(query)
 	p.IsOlderPage = !before.IsZero()
