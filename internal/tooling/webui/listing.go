@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/url"
+	"strings"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
@@ -172,15 +173,8 @@ func (p *page) HidesErrors() bool { return p.Filter.View.InInbox() && !p.Errors.
 // SourceNames describes the sources of a group.
 func (g groupRow) SourceNames() string {
 	const maxNames = 3
-	var names string
-	for i, source := range g.Sources {
-		switch {
-		case i == maxNames:
-			return names + " and others"
-		case i > 0:
-			names += ", "
-		}
-		names += source
+	if len(g.Sources) > maxNames {
+		return strings.Join(g.Sources[:maxNames], ", ") + " and others"
 	}
-	return names
+	return strings.Join(g.Sources, ", ")
 }

@@ -53,11 +53,15 @@ func (p *page) loadMessages(ctx context.Context, e *event) error {
 
 	for _, stored := range shown {
 		m := message{Event: p.redact(stored)}
-		if m.IsDead() || p.isWaiting(stored) {
-			f := newFilter(m.view(), key)
-			if len(found) > 1 {
-				f.BodyHash = stored.BodyHash
-			}
+		f := newFilter(m.view(), key)
+		if len(found) > 1 {
+			f.BodyHash = stored.BodyHash
+		}
+		selected, err := p.triage.Summarize(ctx, f.Selection) // A pending message can be retried only during its backoff.
+		if err != nil {
+			return err
+		}
+		if selected.Total() > 0 {
 			m.Target = p.newTarget(f)
 		}
 		if p.Payloads.Enabled {
@@ -77,11 +81,6 @@ func (p *page) redact(e triage.Event) triage.Event {
 		e.Error = ""
 	}
 	return e
-}
-
-// isWaiting reports whether a message is in the backoff after a failed attempt.
-func (p *page) isWaiting(m triage.Event) bool {
-	return m.State == triage.Pending && !m.Running && !m.FailedAt.IsZero() && m.NextAttempt.After(p.Now)
 }
 
 func (p *page) newTarget(f filter) *target {
