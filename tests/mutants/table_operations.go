@@ -246,8 +246,8 @@ var operationsMutants = []mutant{
 	{
 		name:  "web-ui-accepts-any-method",
 		file:  "internal/tooling/webui/handler.go",
-		old:   "if r.Method != http.MethodGet && r.Method != http.MethodHead {",
-		new:   "if false {",
+		old:   "case !h.config.Actions.Enabled:",
+		new:   "case false:",
 		pkg:   "tickets",
 		tests: []string{"TestPageOnlyReads"},
 	},
