@@ -37,7 +37,9 @@ type Invoice struct {
 
 // handleWithBug fails if the amount is a string.
 func handleWithBug(tx *gorm.DB, event webhook.Event) error {
-	var payload struct{ Amount int64 }
+	var payload struct {
+		Amount int64 `json:"amount"`
+	}
 	if err := json.Unmarshal(event.Body, &payload); err != nil {
 		return err
 	}
@@ -46,7 +48,9 @@ func handleWithBug(tx *gorm.DB, event webhook.Event) error {
 
 // handleFixed accepts the amount as a number or a string.
 func handleFixed(tx *gorm.DB, event webhook.Event) error {
-	var payload struct{ Amount json.Number }
+	var payload struct {
+		Amount json.Number `json:"amount"`
+	}
 	if err := json.Unmarshal(event.Body, &payload); err != nil {
 		return err
 	}
