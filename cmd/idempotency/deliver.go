@@ -54,7 +54,7 @@ one. The endpoint passes if one delivery is processed and the others replay its
 response with the header "Idempotent-Replayed: true".
 
 This is a test tool. The endpoint processes its events as real ones, so do not
-use it in production, or to retry an event that failed.
+use it in production. To retry an event that failed, see "idempotency retry".
 
 Each run uses a new event ID, which also replaces the ID in a --body file. Use
 --keep-id to keep the file's ID, or --id to choose one.

@@ -23,8 +23,8 @@ func newForget() *cobra.Command {
 as a new event.
 
 Revert the event's writes first: forget does not roll them back. A deleted key
-cannot be restored. An event that failed has no key, and can be redelivered
-without this command.
+cannot be restored. An event that failed has no key, and needs only a
+redelivery, or "idempotency retry" if it is a dead letter.
 
 ID must be the exact stored ID, as printed by "idempotency show". The command
 asks for confirmation; in a script, pass --yes.`,

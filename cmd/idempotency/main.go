@@ -1,8 +1,8 @@
-// Command idempotency manages the idempotency_keys table, looks up events and tests webhook endpoints. Run
-// "idempotency --help" for usage.
+// Command idempotency manages the idempotency_keys table, looks up events, retries dead letters and tests webhook
+// endpoints. Run "idempotency --help" for usage.
 //
 // It may import database drivers and any package of the library except internal/testrig. It has no SQL of its own:
-// queries go through the public API or store.Admin.
+// queries go through the public API, store.Admin or package triage.
 package main
 
 import (
@@ -84,7 +84,7 @@ func newRoot(stdout io.Writer, out *bufio.Writer) *cobra.Command {
 		Use:   "idempotency",
 		Short: "Manage the idempotency keys of a GORM application",
 		Long: `Manage the idempotency keys of a GORM application: run migrations, look up
-events, delete expired keys and test webhook endpoints.
+events, retry dead letters, delete expired keys and test webhook endpoints.
 
 Specify the application's database with --dsn or ` + dsnEnv + `:
 
@@ -107,7 +107,11 @@ Exit codes:
 
   # Create the tables, then check their health
   idempotency migrate up --dsn postgres://user@localhost:5432/shop
-  idempotency doctor --dsn postgres://user@localhost:5432/shop`,
+  idempotency doctor --dsn postgres://user@localhost:5432/shop
+
+  # See what has failed, fix the cause, and retry the dead letters
+  idempotency list --failed
+  idempotency retry --source github`,
 		Version:       version(),
 		SilenceErrors: true, // run prints them.
 		SilenceUsage:  true,
@@ -121,8 +125,9 @@ Exit codes:
 		newDoctor(stdout),
 		newList(stdout),
 		newShow(stdout),
+		newRetry(stdout),
+		newDiscard(stdout),
 		newForget(),
-		newRetry(),
 		newServe(),
 		newStats(),
 		newVersion(),
@@ -170,7 +175,7 @@ var errMisplacedDSN = errors.New("an argument, [redacted], looks like a DSN with
 // rejectDSNArgument prevents a command from using a DSN as something else, such as the name of a new directory. A
 // stored event ID can be any text, so lookups still run.
 func rejectDSNArgument(command *cobra.Command, args []string) error {
-	isLookup := slices.Contains([]string{"show", "list", "forget"}, command.Name())
+	isLookup := slices.Contains([]string{"show", "list", "retry", "discard", "forget"}, command.Name())
 	if !isLookup && slices.ContainsFunc(args, dsn.IsServerDSNWithPassword) {
 		return errMisplacedDSN
 	}

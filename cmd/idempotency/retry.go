@@ -1,25 +1,292 @@
 package main
 
 import (
+	"cmp"
+	"context"
 	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"time"
 
 	"github.com/spf13/cobra"
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
-var errCannotRetry = errors.New("the CLI cannot retry an event, because payloads are not stored. " +
-	"Fix the cause, then have the webhook provider, queue or client send the event again: a failed event has no key, " +
-	`so its next delivery is processed. "idempotency list --failed" lists these events. ` +
-	`To reprocess an event that succeeded, first delete its key with "idempotency forget"`)
+const retryHelp = `Retry messages of the inbox after you have fixed the cause: dead letters, and
+messages that are waiting for their next attempt. The application's workers
+process them, each event exactly once. This command runs no handler.
 
-// newRetry returns a hidden command that explains how to retry an event. Without it, cobra would respond to
-// "redeliver" by suggesting deliver, which sends test data.
-func newRetry() *cobra.Command {
-	return &cobra.Command{
-		Use:                "retry",
-		Aliases:            []string{"redeliver", "replay", "reprocess", "resend"},
-		Long:               wrapText(errCannotRetry.Error(), helpWidth),
-		Hidden:             true,
-		DisableFlagParsing: true,
-		RunE:               func(*cobra.Command, []string) error { return errCannotRetry },
+` + selectionHelp + `
+
+An event that failed outside the inbox has no stored payload. Have its webhook
+provider, queue or client send the event again.
+
+A message is skipped if its idempotency key may have expired, because its event
+could be processed twice. Check that it was never processed, and pass --force.
+
+The exit status is 1 if no message matches, or if one needs --force.`
+
+// resendAdvice explains how to retry an event whose payload is not stored.
+const resendAdvice = "Fix the cause, then have the webhook provider, queue or client send the event again, " +
+	"for example from the provider's dashboard. A failed event has no key, so its next delivery is processed."
+
+// retryCommand is the state of the retry command.
+type retryCommand struct {
+	selector
+
+	force bool
+	rate  int
+}
+
+func newRetry(stdout io.Writer) *cobra.Command {
+	r := &retryCommand{selector: selector{columns: terminalWidth(stdout)}}
+	command := &cobra.Command{
+		Use: "retry [[SOURCE] ID]",
+		// Without the aliases, cobra would respond to "redeliver" by suggesting deliver, which sends test data.
+		Aliases: []string{"redeliver", "replay", "reprocess", "resend"},
+		Short:   "Retry dead letters, after you have fixed the cause",
+		Long:    retryHelp,
+		Example: `  idempotency retry github 72d3162e-cc78-11e3-81ab-4c9367dc0958
+
+  # count the messages that a bug has affected, then retry them
+  idempotency retry --since 2h --error "nil pointer" --dry-run
+  idempotency retry --since 2h --error "nil pointer"
+
+  # in a script
+  idempotency retry --source github --yes --json`,
+		RunE: r.withDB(r.run),
+	}
+	r.addSelectionFlags(command)
+	command.Args = cobra.MatchAll(command.Args, r.checkRate)
+	flags := command.Flags()
+	flags.BoolVar(&r.force, "force", false, "also retry messages whose keys may have expired")
+	flags.IntVar(&r.rate, "rate", triage.DefaultRate, "schedule `N` messages per second, or with 0 all immediately")
+	return command
+}
+
+func (r *retryCommand) checkRate(*cobra.Command, []string) error {
+	if r.rate < 0 {
+		return errors.New("--rate must not be negative")
+	}
+	return nil
+}
+
+// retryPlan is what a retry has counted.
+type retryPlan struct {
+	target
+
+	messages triage.Summary
+
+	// failures is the number of matches that have no payload.
+	failures int64
+}
+
+func (r *retryCommand) run(command *cobra.Command, args []string, db *gorm.DB) error {
+	plan, err := r.plan(command, args, db)
+	if err != nil {
+		return err
+	}
+	done, err := r.apply(command, plan)
+	if r.json {
+		return cmp.Or(err, printJSON(command.OutOrStdout(), r.result(command.Context(), plan, done, err)))
+	}
+	return err
+}
+
+func (r *retryCommand) plan(command *cobra.Command, args []string, db *gorm.DB) (retryPlan, error) {
+	t, err := r.resolve(command, args, db)
+	if err != nil {
+		return retryPlan{}, err
+	}
+	if t.tables.Inbox != nil && !errors.Is(t.tables.Inbox, store.ErrNoInbox) {
+		return retryPlan{}, r.unreadableInboxError(t.tables.Inbox)
+	}
+	failures, err := r.count(command, t, triage.Failures)
+	if err != nil {
+		return retryPlan{}, err
+	}
+	messages, err := r.count(command, t, triage.DeadLetters|triage.Waiting)
+	return retryPlan{target: t, messages: messages, failures: failures.Failures}, err
+}
+
+// apply prints the plan, and carries it out once it is confirmed. It returns what it has changed and skipped, also with an
+// error.
+func (r *retryCommand) apply(command *cobra.Command, plan retryPlan) (triage.Counts, error) {
+	matched := plan.messages.Total()
+	if matched == 0 {
+		return triage.Counts{}, r.nothingToRetry(command.Context(), plan)
+	}
+	r.printMatches(command, plan.messages)
+	printNotes(command, r.planNotes(plan)...)
+
+	var skipped triage.Counts
+	if !r.force {
+		skipped.Expired = plan.messages.Expired
+	}
+	retryable := matched - skipped.Expired
+	if r.dryRun {
+		if !r.json {
+			fmt.Fprintf(command.OutOrStdout(), "This would retry %s. Nothing was changed.\n", quantity(retryable, "message"))
+		}
+		printNotes(command, r.spreadNote(retryable))
+		return skipped, expiredError(skipped.Expired)
+	}
+	if retryable == 0 {
+		return skipped, expiredError(skipped.Expired)
+	}
+	if err := r.confirmChange(command, r.consequence(plan, retryable)); err != nil {
+		return triage.Counts{}, err
+	}
+
+	done, err := r.retry(command, plan)
+	if err != nil {
+		return done, stoppedEarly(err, "retried", done)
+	}
+	if !r.json {
+		fmt.Fprintf(command.OutOrStdout(), "Retried %s.\n", describeCounts(done))
+	}
+	printNotes(command, changedMeanwhileNote(matched, done.Total()+done.Expired))
+	if done.Total() > 0 {
+		const workersNote = `The application's workers process the messages. To follow their progress, run "idempotency stats".`
+		printNotes(command, workersNote, r.spreadNote(done.Total()))
+	}
+	return done, expiredError(done.Expired)
+}
+
+func (r *retryCommand) retry(command *cobra.Command, plan retryPlan) (triage.Counts, error) {
+	progress := newProgressLine(command.ErrOrStderr())
+	defer progress.clear()
+	return r.triage.Retry(command.Context(), plan.messages.Confirmed, triage.RetryOptions{
+		Force: r.force,
+		Rate:  r.rate,
+		Progress: func(done triage.Counts) {
+			progress.showPart("Retrying", done.Total()+done.Expired, plan.messages.Total())
+		},
+	})
+}
+
+// planNotes describes the matches for which a retry does not do what the user may expect.
+func (r *retryCommand) planNotes(plan retryPlan) []string {
+	var notes []string
+	switch {
+	case plan.event == nil && plan.failures > 0:
+		notes = append(notes, "The selection also matches "+describeFailuresWithoutPayload(plan.failures)+".")
+	case plan.event != nil && plan.event.isCommitted():
+		notes = append(notes, "This event has already been processed, so its handler will not run. A worker deletes a duplicate, "+
+			"and makes a different payload a dead letter again.")
+	}
+	if r.force && plan.messages.Expired > 0 {
+		notes = append(notes, fmt.Sprintf("--force includes %s whose key may have expired. If such an event has been processed, it is processed again.",
+			quantity(plan.messages.Expired, "message")))
+	}
+	return notes
+}
+
+// consequence describes the retry that the user is asked to confirm.
+func (r *retryCommand) consequence(plan retryPlan, retryable int64) string {
+	if skipped := plan.messages.Total() - retryable; skipped > 0 {
+		return fmt.Sprintf("This retries %s, and skips %s whose key may have expired.", quantity(retryable, "message"), quantity(skipped, "message"))
+	}
+	return fmt.Sprintf("This retries %s.", quantity(retryable, "message"))
+}
+
+// spreadNote returns "" if all messages are due within a few seconds.
+func (r *retryCommand) spreadNote(count int64) string {
+	const noticeable = 2 * time.Second
+	spread := triage.Spread(count, r.rate).Round(time.Second)
+	if spread < noticeable {
+		return ""
+	}
+	return fmt.Sprintf("The retry is spread over %s, at %s per second (--rate), so that new messages do not queue behind it.",
+		formatDuration(spread), quantity(int64(r.rate), "message"))
+}
+
+// expiredError returns nil if no message was skipped.
+func expiredError(skipped int64) error {
+	if skipped == 0 {
+		return nil
+	}
+	return fmt.Errorf("skipped %s whose idempotency key may have expired. If such an event has been processed in another way, "+
+		"a retry would process it again. Check that it was never processed, then rerun with --force", quantity(skipped, "message"))
+}
+
+// nothingToRetry returns the reason why a plan has no messages.
+func (r *retryCommand) nothingToRetry(ctx context.Context, plan retryPlan) error {
+	if plan.event != nil {
+		return cannotRetry(*plan.event)
+	}
+	if errors.Is(plan.tables.Inbox, store.ErrNoInbox) {
+		advice := resendAdvice
+		if plan.failures > 0 {
+			advice = "The selection matches " + describeFailuresWithoutPayload(plan.failures) + "."
+		}
+		return fmt.Errorf("nothing can be retried, because the inbox table %s does not exist, and only the inbox stores payloads. %s",
+			r.table.Inbox(), advice)
+	}
+	if plan.failures > 0 {
+		return errors.New("nothing can be retried, because the selection matches only " + describeFailuresWithoutPayload(plan.failures))
+	}
+	return r.emptySelection(ctx, "dead letters or waiting messages")
+}
+
+func describeFailuresWithoutPayload(count int64) string {
+	return fmt.Sprintf(`%s outside the inbox, for which no payload is stored. %s To list the events, run "idempotency list --failed"`,
+		quantity(count, "failure"), resendAdvice)
+}
+
+// cannotRetry returns the reason why an event has neither a dead letter nor a waiting message.
+func cannotRetry(event eventRecord) error {
+	isRunning := func(message triage.Event) bool { return message.Running }
+	switch {
+	case slices.ContainsFunc(event.messages, isRunning):
+		return fmt.Errorf("%v needs no retry: a worker has started an attempt. If that fails, the inbox retries it or makes it a dead letter", event.key)
+	case len(event.messages) > 0:
+		return fmt.Errorf("%v needs no retry: it is pending, and the application's workers will process it. "+
+			"If it stays pending, check that a process with a handler for its source calls Inbox.Run", event.key)
+	case event.isCommitted():
+		return fmt.Errorf("%v has already been processed: it %s. To reprocess it, revert its writes, delete its key with "+
+			`"idempotency forget", and have its sender send the event again`, event.key, event.outcome())
+	case event.holder != nil:
+		return fmt.Errorf("nothing was changed, because %v %s", event.key, event.outcome())
+	case isMismatch(*event.failure):
+		return fmt.Errorf("%v %s. The different payload that was rejected is not stored, so it cannot be retried", event.key, event.outcome())
+	}
+	return fmt.Errorf("%v cannot be retried: it failed outside the inbox, so no payload is stored. %s", event.key, resendAdvice)
+}
+
+// retryResult is the JSON output of retry.
+type retryResult struct {
+	outcome
+
+	Matched retryCounts `json:"matched"`
+	Retried retryCounts `json:"retried"`
+
+	// SkippedExpired is the number of matches that need --force.
+	SkippedExpired int64 `json:"skipped_expired"`
+
+	// WithoutPayload is the number of failures that the selection also matches.
+	WithoutPayload int64 `json:"without_payload"`
+
+	// SpreadSeconds is how long after the retry its last message is due.
+	SpreadSeconds float64 `json:"spread_seconds"`
+}
+
+type retryCounts struct {
+	Dead    int64 `json:"dead_letters"`
+	Waiting int64 `json:"waiting_messages"`
+}
+
+func (r *retryCommand) result(ctx context.Context, plan retryPlan, done triage.Counts, err error) retryResult {
+	return retryResult{
+		outcome:        r.outcomeOf(ctx, plan.messages, err),
+		Matched:        retryCounts{Dead: plan.messages.Dead, Waiting: plan.messages.Waiting},
+		Retried:        retryCounts{Dead: done.Dead, Waiting: done.Waiting},
+		SkippedExpired: done.Expired,
+		WithoutPayload: plan.failures,
+		SpreadSeconds:  triage.Spread(done.Total(), r.rate).Seconds(),
 	}
 }
