@@ -11,6 +11,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 func newForget() *cobra.Command {
@@ -81,6 +82,9 @@ func (a *application) findKeyToForget(command *cobra.Command, db *gorm.DB, key s
 		return eventRecord{}, err
 	}
 	if len(events) > 0 {
+		if events[0].state() == triage.Dead {
+			return eventRecord{}, fmt.Errorf(`there is no key to delete: %w. Use "idempotency retry" or "idempotency discard"`, events[0].requireCommitted())
+		}
 		if err := events[0].requireCommitted(); err != nil {
 			return eventRecord{}, fmt.Errorf("there is no key to delete: %w", err)
 		}

@@ -48,6 +48,7 @@ func TestRetryOfOneEvent(t *testing.T) {
 		i.addFailure("shop", "direct", "timeout")
 		i.run(
 			lookupCase{args: words("retry", "guid", "-y"), want: words(`is stored as`, "guid 4711", "Retried 1 dead letter.")},
+			lookupCase{args: words("forget", "shop", "evt_1", "-y"), status: exitFailed, want: words("is a dead letter", "idempotency retry")},
 			lookupCase{args: words("redeliver", "shop", "evt_1", "-y"), want: words("Retried 1 dead letter.")},
 			lookupCase{args: words("retry", "waiting", "-y"), want: words("Retried 1 waiting message.")},
 			lookupCase{args: words("retry", "evt_1", "-y"), status: exitFailed, want: words("it is pending", "Inbox.Run")},
@@ -113,7 +114,7 @@ func TestRetryOfAnExpiredKeyNeedsForce(t *testing.T) {
 			lookupCase{args: words("retry", "--all", "--dry-run"), status: exitFailed, want: append(words("would retry 1 message."), skipped...)},
 			lookupCase{args: words("retry", "--all"), status: exitFailed, want: words("This retries 1 message, and skips 1", "--yes")},
 			lookupCase{args: words("retry", "--all", "-y", "--json"), status: exitFailed, want: append(words(
-				`"matched"`, `"dead_letters": 2`, `"retried"`, `"dead_letters": 1`, `"skipped_expired": 1`), skipped...)},
+				`"failed": true`, `"matched"`, `"dead_letters": 2`, `"retried"`, `"dead_letters": 1`, `"skipped_expired": 1`), skipped...)},
 		)
 		i.fixAndAssertEffects("recent")
 

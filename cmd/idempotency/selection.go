@@ -51,13 +51,13 @@ func (s *selector) addSelectionFlags(command *cobra.Command) {
 	s.addJSONFlag(command)
 	now := time.Now()
 	setText := func(target *string) func(string) error {
-		return onlyOnce(func(text string) error {
+		return onlyOnce(command, func(text string) error {
 			*target = text
 			return nil
 		})
 	}
 	setPeriod := func(target *period) func(string) error {
-		return onlyOnce(func(text string) (err error) {
+		return onlyOnce(command, func(text string) (err error) {
 			*target, err = parsePeriod(text, now)
 			return err
 		})
@@ -79,19 +79,29 @@ func (s *selector) addSelectionFlags(command *cobra.Command) {
 	}
 }
 
-// onlyOnce makes a flag reject a blank or a second value. Ignoring either would select events that the user did not mean.
-func onlyOnce(set func(string) error) func(string) error {
+// onlyOnce makes a flag require exactly one value. Anything else would select events that the user did not mean.
+func onlyOnce(command *cobra.Command, set func(string) error) func(string) error {
 	given := false
 	return func(text string) error {
 		switch {
 		case sanitize.Trim(text) == "":
 			return errors.New("the value is empty")
+		case isFlagOf(command, text): // In "--error $UNSET --dry-run", the second flag has become the value of the first.
+			return errors.New("the value is missing")
 		case given:
 			return errors.New("the flag accepts only one value")
 		}
 		given = true
 		return set(text)
 	}
+}
+
+func isFlagOf(command *cobra.Command, word string) bool {
+	if name, isLong := strings.CutPrefix(word, "--"); isLong {
+		name, _, _ = strings.Cut(name, "=")
+		return command.Flags().Lookup(name) != nil
+	}
+	return len(word) == len("-y") && word[0] == '-' && command.Flags().ShorthandLookup(word[1:]) != nil
 }
 
 // checkSelection requires either an event or a selection. If an ID could follow --source, an unset shell variable in its
@@ -149,7 +159,7 @@ func (s *selector) resolve(command *cobra.Command, args []string, db *gorm.DB) (
 	if err != nil {
 		return target{}, err
 	}
-	if event.key != typed {
+	if event.key.EventID != typed.EventID {
 		printNotes(command, fmt.Sprintf("The ID %q is stored as %v.", typed.EventID, event.key))
 	}
 	selection := triage.Selection{Source: event.key.Source, EventID: event.key.EventID}
@@ -168,7 +178,7 @@ func (s *selector) findOneEvent(command *cobra.Command, db *gorm.DB, typed store
 			return eventRecord{}, err
 		}
 		if len(search.matches) == 0 {
-			return eventRecord{}, errors.Join(s.notFound(command, search), s.mistakenSource(command.Context(), typed))
+			return eventRecord{}, s.unknownEvent(command, search)
 		}
 		events = search.matches
 	}
@@ -179,13 +189,15 @@ func (s *selector) findOneEvent(command *cobra.Command, db *gorm.DB, typed store
 	return events[0], nil
 }
 
-// mistakenSource returns a hint if the only argument is the name of a source.
-func (s *selector) mistakenSource(ctx context.Context, typed store.Key) error {
-	sources, _ := s.knownSources(ctx) // An error only loses the hint.
-	if typed.Source != "" || !slices.Contains(sources, typed.EventID) {
-		return nil
+// unknownEvent is notFound, except that it recognizes the name of a source in the place of the only argument.
+func (s *selector) unknownEvent(command *cobra.Command, search idSearch) error {
+	if search.wanted.Source == "" {
+		sources, _ := s.knownSources(command.Context()) // An error only loses the hint.
+		if name := search.wanted.EventID; slices.Contains(sources, name) {
+			return fmt.Errorf("nothing was changed, because %q is a source, not an event ID: add the ID, or select all of its events with --source", name)
+		}
 	}
-	return fmt.Errorf("%q is a source: to select its events, pass it as --source", typed.EventID)
+	return s.notFound(command, search)
 }
 
 // count counts the target's events of some kinds, in the tables that can be read.
@@ -306,17 +318,19 @@ func (s *selector) confirmChange(command *cobra.Command, consequence string) err
 	}
 	err := confirm(command, consequence+" Continue?")
 	if errors.Is(err, context.Canceled) {
+		fmt.Fprintln(command.ErrOrStderr()) // The cursor is still after the question.
 		return fmt.Errorf("%w: nothing was changed", err)
 	}
 	return err
 }
 
 // stoppedEarly returns the error of a change that has stopped after some of its batches. verb is in the past tense.
+// The last batch may have committed although its result was lost.
 func stoppedEarly(err error, verb string, done triage.Counts) error {
 	if done.Total() == 0 {
-		return fmt.Errorf("%w. No batch was completed. To continue, run the command again", err)
+		return fmt.Errorf("stopped in the first batch: %w. To continue, run the command again", err)
 	}
-	return fmt.Errorf("%w. The completed batches have %s %s. To continue, run the command again", err, verb, describeCounts(done))
+	return fmt.Errorf("%w. The command has %s at least %s. To continue, run the command again", err, verb, describeCounts(done))
 }
 
 // changedMeanwhileNote explains why a command has reached fewer events than it counted. It returns "" if it has not.
@@ -333,6 +347,9 @@ type outcome struct {
 	DryRun      bool `json:"dry_run"`
 	Interrupted bool `json:"interrupted"`
 
+	// Failed reports any other reason for an exit status that is not 0.
+	Failed bool `json:"failed"`
+
 	// Errors are the most frequent errors among the matches.
 	Errors []errorCount `json:"errors"`
 }
@@ -345,6 +362,7 @@ type errorCount struct {
 
 func (s *selector) outcomeOf(ctx context.Context, summary triage.Summary, err error) outcome {
 	o := outcome{DryRun: s.dryRun, Interrupted: err != nil && ctx.Err() != nil, Errors: []errorCount{}}
+	o.Failed = err != nil && !o.Interrupted
 	for _, group := range largestGroups(summary) {
 		o.Errors = append(o.Errors, errorCount{Error: group.Reason, Count: group.Count, Sources: group.Sources})
 	}

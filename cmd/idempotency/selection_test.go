@@ -219,9 +219,11 @@ func TestInvalidSelectionChangesNothing(t *testing.T) {
 			{words("--source", "shop", "--since", ""), words("--since", "the value is empty")},
 			{words("--source", "shop", "--until="), words("--until", "the value is empty")},
 			{words("--source", "shop", "--source", "stripe"), words("only one value")},
+			{words("--error", "--dry-run"), words("--error", "the value is missing")},
+			{words("--error", "-y"), words("--error", "the value is missing")},
 			{words("shop", ""), words("the event ID is empty")},
 			{words("", "evt_1"), words("the source is empty")},
-			{words("shop"), words("was not found", "pass it as --source")},
+			{words("shop"), words(`"shop" is a source`, "--source")},
 			{words("evt_1", "--all"), words("an event or a selection")},
 			{words("--error", "bug", "report"), words(`both "report" and a selection`, "quote a value")},
 			{words("github", "guid", "1"), words("quote an ID")},
@@ -309,7 +311,7 @@ func TestCountListsTheMostFrequentErrorsAsText(t *testing.T) {
 			},
 			lookupCase{
 				args:     words(command, "--all", "--dry-run", "--json"),
-				want:     words(`"dry_run": true`, `"error": "bad \u001b[2J name"`, `"count": 3`, `"matched"`, `"dead_letters": 9`, `"dead_letters": 0`),
+				want:     words(`"dry_run": true`, `"failed": false`, `"error": "bad \u001b[2J name"`, `"count": 3`, `"matched"`, `"dead_letters": 9`, `"dead_letters": 0`),
 				unwanted: words("Found", "Nothing was changed"),
 			},
 		)
