@@ -8,7 +8,6 @@ import (
 	"math"
 	"net/http"
 	"regexp"
-	"slices"
 	"strings"
 	"time"
 
@@ -30,9 +29,10 @@ events that have not been processed:
 The first two end with a count per reason. --error TEXT selects the events whose
 last error contains TEXT, in any case. By itself, it implies --failed.
 
-ID selects the events of any age whose ID starts with it. If there are none, it
-matches any part of an ID. In a large table, that search covers only recent
-events and reports where it stopped; with --since, it continues to that time.
+ID selects the processed events of any age whose ID starts with it. If there are
+none, or with the flags above, it matches any part of an ID. In a large table,
+that search covers only recent events and reports where it stopped; with
+--since, it continues to that time.
 
 TIME is a duration before now (90m, 7d), a date (2026-12-24), a timestamp
 (2026-12-24T10:00:00+01:00, "2026-12-24 09:00"), today or yesterday. Times
@@ -252,7 +252,7 @@ func (l *listCommand) emptyListNote(ctx context.Context, filter store.Filter, fa
 	if filter.EventID == "" {
 		return fallback
 	}
-	if sources, _ := l.knownSources(ctx); slices.Contains(sources, filter.EventID) { // An error only loses the hint.
+	if isSource, _ := l.hasEvents(ctx, filter.EventID); isSource { // An error only loses the hint.
 		return fallback + fmt.Sprintf("\nTo list the events of the source %q, pass it as --source.", filter.EventID)
 	}
 	return fallback

@@ -92,7 +92,8 @@ func (l *listCommand) printFailed(command *cobra.Command, kinds triage.Kinds, fi
 	}
 	switch {
 	case !found.searchedBackTo.IsZero():
-		notes = append(notes, fmt.Sprintf("The search of dead letters stopped at %s. To include older ones, add --since, such as --since 30d.",
+		notes = append(notes, fmt.Sprintf("The search of dead letters stopped at %s. To include older ones, add --since, such as --since 30d. "+
+			`"idempotency show ID" finds an event of any age.`,
 			formatTime(found.searchedBackTo.UTC())))
 	case len(found.events) == 0:
 		notes = append(notes, l.emptyListNote(ctx, filter, emptyNote), stateWordNote(filter.EventID))

@@ -42,6 +42,7 @@ func TestListUnprocessedEvents(t *testing.T) {
 			{args: words("list", "--pending", "--source", "Shop"), want: words(`Did you mean "shop"?`)},
 			{args: words("list", "evt_dead"), want: words("Add --failed"), unwanted: words("--pending")},
 			{args: words("list", "evt_waiting"), want: words("Add --pending"), unwanted: words("--failed")},
+			{args: words("list", "--dead", "shop"), want: words("pass it as --source")},
 			{args: words("list", "dead"), want: words("use --dead")},
 			{args: words("list", "pending"), want: words("use --pending")},
 			{args: words("list", "--failed", "dead-letters"), want: words("use --dead")},

@@ -134,6 +134,7 @@ func TestShowFindsMessageByProviderID(t *testing.T) {
 			{args: words("show", "shared", "--payload"), status: 1, want: words("show --payload bank shared"), unwanted: words("body of")},
 			{args: words("show", "shop", "order"), status: 1, want: words("show shop 'order 12'", "was not found"), unwanted: words("attempts")},
 			{args: words("show", "github", "missing"), status: 1, want: words("was not found"), unwanted: words("unknown source")},
+			{args: words("list", "github"), want: words("pass it as --source")},
 			{args: words("show", "GitHub", "missing"), status: 1, want: words(`Did you mean "github"?`)},
 			{args: words("show", "bad\xffid"), status: 1, unwanted: words("SQLSTATE")},
 		})

@@ -9,6 +9,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // maxNamedSources is how many known sources a message lists.
@@ -58,13 +59,25 @@ func (a *application) knownSources(ctx context.Context) ([]string, error) {
 	return slices.Compact(sources), nil
 }
 
-// hasEvents reports whether a source has a key or an unresolved failure.
+// hasEvents reports whether a source has a key, an unresolved failure or a message.
 func (a *application) hasEvents(ctx context.Context, source string) (bool, error) {
 	filter := store.Filter{Source: source, Limit: 1}
 	page, keysErr := a.admin.ListKeys(ctx, filter)
 	failures, failuresErr := a.accessibleFailures(ctx, filter)
 	hasOlderKeys := !page.SearchedBackTo.IsZero() // ListKeys stops early only in a source that has many keys.
-	return len(page.Keys) > 0 || hasOlderKeys || len(failures) > 0, errors.Join(keysErr, failuresErr)
+	found := len(page.Keys) > 0 || hasOlderKeys || len(failures) > 0
+	if err := errors.Join(keysErr, failuresErr); found || err != nil {
+		return found, err
+	}
+
+	tables, err := a.triage.Tables(ctx)
+	if err != nil || tables.Inbox != nil {
+		return false, err
+	}
+	selection := triage.Selection{Kinds: triage.DeadLetters, Source: source}
+	dead, deadErr := a.triage.List(ctx, selection, triage.Cursor{}, 1)
+	pending, pendingErr := a.triage.ListPending(ctx, selection, 1)
+	return len(dead.Events) > 0 || len(pending.Events) > 0, errors.Join(deadErr, pendingErr)
 }
 
 // sourceLimitNote returns a warning if source is empty, and the table has more sources than a lookup by ID covers.
