@@ -24,7 +24,7 @@ func (l *listCommand) listFailures(command *cobra.Command, filter store.Filter) 
 	if err != nil {
 		return err
 	}
-	_, failuresErr := l.listFailed(ctx, store.Filter{Since: time.Now(), Limit: 1})
+	failuresErr := l.requireReadableFailures(ctx)
 	kinds := tables.Kinds() & (triage.Failures | triage.DeadLetters)
 	isFatal := !errors.Is(failuresErr, store.ErrFailuresInaccessible) || kinds&triage.DeadLetters == 0
 	if failuresErr != nil && isFatal {

@@ -114,7 +114,7 @@ func (s *showCommand) printPayload(command *cobra.Command, message inboxMessage)
 	}
 	fmt.Fprintln(out)
 	printFields(out, s.columns, []field{
-		{name: "payload", value: humanize.Bytes(uint64(payload.Bytes)) + ", received at " + message.ReceivedAt.Format(time.RFC3339)},
+		{name: "payload", value: humanize.Bytes(uint64(len(payload.Raw))) + ", received at " + message.ReceivedAt.Format(time.RFC3339)},
 		{name: "url", value: sanitize.Line(payload.URL)},
 		{name: "header", value: strings.Join(header, "\n")},
 	})

@@ -101,6 +101,9 @@ func (a *application) readBacklog(ctx context.Context) (doctor.Backlog, error) {
 		FailuresTable: tableStatus(cmp.Or(err, counted.Tables.Failures)),
 		InboxTable:    tableStatus(cmp.Or(err, counted.Tables.Inbox)),
 	}
+	if errors.Is(counted.Tables.Failures, store.ErrSchema) { // That error does not say which table is missing.
+		backlog.FailuresTable.Problem = cmp.Or(a.failuresTableProblem(ctx), backlog.FailuresTable.Problem)
+	}
 	for _, source := range counted.Sources {
 		backlog.Sources = append(backlog.Sources, doctor.SourceBacklog(source))
 	}

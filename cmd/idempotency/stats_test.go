@@ -39,7 +39,7 @@ func TestStatsCountsUnprocessedEvents(t *testing.T) {
 		}
 
 		runSteps(t, dsn, []step{
-			{"DROP TABLE idempotency_keys_failures", "stats", 0, `?       ?|"github"|Failures were not counted`},
+			{"DROP TABLE idempotency_keys_failures", "stats", 0, `?       ?|"github"|Failures were not counted|failures table idempotency_keys_failures is missing`},
 			{"", "stats --json", 0, `"state": "unreadable"|"unresolved_failures": null|"dead_letters": 2`},
 		})
 	})

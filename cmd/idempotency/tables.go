@@ -14,23 +14,23 @@ import (
 // The failures table and the inbox table may each be missing, or unreadable for the role. Lookups work without them,
 // and report what they could not see.
 
-// listFailed is Admin.ListFailures, with an error that names the failures table if only that table is missing.
-func (a *application) listFailed(ctx context.Context, filter store.Filter) ([]store.Failure, error) {
-	failures, err := a.admin.ListFailures(ctx, filter)
+// requireReadableFailures returns an error if the failures table cannot be queried. It names that table if only it is missing.
+func (a *application) requireReadableFailures(ctx context.Context) error {
+	_, err := a.admin.ListFailures(ctx, store.Filter{Since: time.Now(), Limit: 1})
 	if !errors.Is(err, store.ErrFailuresInaccessible) || !errors.Is(err, store.ErrSchema) {
-		return failures, err
+		return err
 	}
 	if _, err := a.admin.Sources(ctx); err != nil { // The query reads the key table too.
-		return nil, err
+		return err
 	}
 	missing := fmt.Errorf("failed deliveries are not recorded, because the failures table %s is missing or invalid: %s",
 		a.table.Failures(), store.MigrateHint)
-	return nil, store.Mark(store.Mark(missing, store.ErrFailuresInaccessible), store.ErrSchema)
+	return store.Mark(store.Mark(missing, store.ErrFailuresInaccessible), store.ErrSchema)
 }
 
 // failuresTableProblem explains why the failures table cannot be read. It returns "" if it can.
 func (a *application) failuresTableProblem(ctx context.Context) string {
-	_, err := a.listFailed(ctx, store.Filter{Since: time.Now(), Limit: 1})
+	err := a.requireReadableFailures(ctx)
 	switch {
 	case err == nil:
 		return ""
