@@ -171,7 +171,7 @@ func TestEachRuleIsLoadedTestedAndDocumented(t *testing.T) {
 	if got := sortedMatches(`alert: (\w+)`, rules); !slices.Equal(got, want) {
 		t.Errorf("alerts.yml has the rules %q, but the tests fire %q", got, want)
 	}
-	if got := sortedMatches("(?m)^\\| `(Idempotency\\w+)` \\|", readFile(t, "../../docs/operations.md")); !slices.Equal(got, want) {
+	if got := sortedMatches(`(?m)^\| (Idempotency\w+) \|`, readFile(t, "../../docs/operations.md")); !slices.Equal(got, want) {
 		t.Errorf("docs/operations.md lists the rules %q, want %q", got, want)
 	}
 
