@@ -205,6 +205,21 @@ func TestForbiddenInboxTableIsUnknown(t *testing.T) {
 	}, testdb.Server)
 }
 
+// MySQL rejects the query before it looks for the table, so the role cannot know that there is no inbox.
+func TestReaderOfSingleTablesWithoutAnInbox(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		want := doctor.TableAbsent
+		if testdb.Of(t).Has(testdb.MySQL) {
+			want = doctor.TableUnreadable
+		}
+		dsn := backlogtest.WithoutInbox(t).DSNOfReader("idempotency_keys", "idempotency_keys_failures")
+		report := inspect(t, testsql.Open(t, dsn))
+		wantStates(t, report.Backlog, doctor.TableReadable, want)
+		wantWarnings(t, report)
+	}, testdb.Server)
+}
+
 // patientAdmin checks the keys even if the context is done, as if it had ended just afterwards.
 type patientAdmin struct{ store.Admin }
 
