@@ -6,6 +6,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/doctor"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // maxBacklogRows is the number of sources in the overview's table.
@@ -14,6 +15,9 @@ const maxBacklogRows = 50
 // backlog has the numbers of unprocessed events of each source that has any.
 type backlog struct {
 	sources []doctor.SourceBacklog
+
+	// counted has the kinds whose tables could be read. The other numbers are unknown.
+	counted triage.Kinds
 }
 
 // backlogRow is a source in the overview's table.
@@ -44,19 +48,34 @@ func (p *page) countBacklog(ctx context.Context) error {
 	for _, source := range counted.Sources {
 		sources = append(sources, doctor.SourceBacklog(source))
 	}
-	p.setBacklog(sources)
+	p.setBacklog(sources, counted.Tables.Kinds())
 	return nil
 }
 
+// useReportedBacklog sets p.Backlog from the health report, which has already counted the messages.
+func (p *page) useReportedBacklog(reported doctor.Backlog) {
+	var counted triage.Kinds
+	if reported.FailuresTable.State == doctor.TableReadable {
+		counted |= triage.Failures
+	}
+	if reported.InboxTable.State == doctor.TableReadable {
+		counted |= triage.DeadLetters | triage.Waiting
+	}
+	p.setBacklog(reported.Sources, counted)
+}
+
 // setBacklog also completes the source menu, because a source can have messages and no keys.
-func (p *page) setBacklog(sources []doctor.SourceBacklog) {
-	p.Backlog = &backlog{sources: sources}
+func (p *page) setBacklog(sources []doctor.SourceBacklog, counted triage.Kinds) {
+	p.Backlog = &backlog{sources: sources, counted: counted}
 	var names []string
 	for _, source := range sources {
 		names = append(names, source.Source)
 	}
 	p.addSources(names)
 }
+
+// Counts reports whether the numbers of a view are known.
+func (b *backlog) Counts(v *view) bool { return b.counted&v.kind != 0 }
 
 // count returns the number of events that a view has for a source or, given "", for all sources.
 func (b *backlog) count(v *view, source string) int64 {

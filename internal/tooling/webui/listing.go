@@ -87,7 +87,7 @@ func (p *page) loadListing(ctx context.Context, query url.Values) error {
 	if err != nil {
 		return err
 	}
-	if p.Filter.isOnlyBySource() {
+	if p.Filter.isOnlyBySource() && p.Backlog.Counts(p.Filter.View) {
 		l.Count = p.Backlog.count(p.Filter.View, p.Source)
 		l.IsLowerBound = false
 	}

@@ -250,6 +250,6 @@ func (p *page) loadOverview(ctx context.Context) error {
 		p.db.Logger.Warn(ctx, "idempotency web UI: health check: %v", err)
 		return nil
 	}
-	p.setBacklog(p.Report.Backlog.Sources)
+	p.useReportedBacklog(p.Report.Backlog)
 	return nil
 }
