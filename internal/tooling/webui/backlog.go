@@ -2,6 +2,7 @@ package webui
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/doctor"
@@ -75,7 +76,12 @@ func (p *page) setBacklog(sources []doctor.SourceBacklog, counted triage.Kinds) 
 }
 
 // Counts reports whether the numbers of a view are known.
-func (b *backlog) Counts(v *view) bool { return b.counted&v.kind != 0 }
+func (b *backlog) Counts(v *view) bool { return b != nil && b.counted&v.kind != 0 }
+
+// mayHaveWaiting is false if no pending message has failed.
+func (b *backlog) mayHaveWaiting() bool {
+	return !b.Counts(pendingView) || slices.ContainsFunc(b.sources, func(s doctor.SourceBacklog) bool { return s.Retrying > 0 })
+}
 
 // count returns the number of events that a view has for a source or, given "", for all sources.
 func (b *backlog) count(v *view, source string) int64 {

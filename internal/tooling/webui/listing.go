@@ -68,10 +68,12 @@ func (p *page) loadListing(ctx context.Context, query url.Values) error {
 	before := parseCursor(query)
 	p.IsOlderPage = !before.IsZero()
 
-	if err := p.countBacklog(ctx); err != nil {
-		return err
+	if p.Filter.View.InInbox() { // The menu needs the inbox's sources, and the heading an exact count.
+		if err := p.countBacklog(ctx); err != nil {
+			return err
+		}
 	}
-	summary, err := p.triage.Summarize(ctx, p.Filter.Selection)
+	summary, err := p.summarizeListing(ctx)
 	if err != nil {
 		return err
 	}
@@ -96,6 +98,14 @@ func (p *page) loadListing(ctx context.Context, query url.Values) error {
 		return p.checkSource(ctx, query)
 	}
 	return nil
+}
+
+// summarizeListing does not search for waiting messages if there are none, because that search may read every dead letter.
+func (p *page) summarizeListing(ctx context.Context) (triage.Summary, error) {
+	if p.Filter.View == pendingView && !p.Backlog.mayHaveWaiting() {
+		return triage.Summary{}, nil
+	}
+	return p.triage.Summarize(ctx, p.Filter.Selection)
 }
 
 // loadFilter parses the filter of a list or a confirmation, and checks that its events can be read.
