@@ -126,9 +126,13 @@ func (i *incident) copyDeadLetter(count int) {
 	if testdb.Of(i.t).Has(testdb.MySQL) {
 		id = "CONCAT('copy-', a.n * 200 + b.n)"
 	}
+	var rows []string
+	for n := range 200 {
+		rows = append(rows, fmt.Sprintf("SELECT %d AS n", n))
+	}
+	numbers := strings.Join(rows, " UNION ALL ")
 	execSQL(i.t, i.db, fmt.Sprintf(`INSERT INTO idempotency_keys_inbox (event_id, %[1]s)
-		WITH RECURSIVE numbers(n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM numbers WHERE n < 199)
-		SELECT %[2]s, %[1]s FROM idempotency_keys_inbox, numbers a, numbers b WHERE a.n * 200 + b.n < %[3]d`, columns, id, count))
+		SELECT %[2]s, %[1]s FROM idempotency_keys_inbox, (%[3]s) a, (%[3]s) b WHERE a.n * 200 + b.n < %[4]d`, columns, id, numbers, count))
 }
 
 // backdate sets a time column of an event's messages to longAgo.
