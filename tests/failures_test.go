@@ -98,6 +98,31 @@ func TestFailedEventsAreListed(t *testing.T) {
 	})
 }
 
+func TestStoreErrorText(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{config: idempotency.Config{StoreErrorText: true}})
+		for i, c := range []struct {
+			err    error
+			reason string
+		}{
+			{err: fmt.Errorf("order 7: %w", gorm.ErrRecordNotFound), reason: "order 7: record not found"},
+			{err: errors.New("a\x00\xff" + strings.Repeat("😀", 300)), reason: "a" + strings.Repeat("😀", 199)},
+			{err: declinedError{}, reason: "the card was declined"},
+		} {
+			_, _ = idempotency.Do(db, "s", "id", nil, func(*gorm.DB) error { return c.err })
+			awaitListedFailures(t, db, fmt.Sprintf("s id %d: %s", i+1, c.reason))
+		}
+
+		// Queries recognize a mismatch by its reason.
+		_, err := idempotency.Do(db, "s", "id", nil, placeOrder("placed"))
+		requireNoError(t, err)
+		_, err = idempotency.Do(db, "s", "id", []byte("another"), mustNotRun(t))
+		requireError(t, err, idempotency.ErrDigestMismatch)
+		awaitListedFailures(t, db, "s id 4: event id reused with another payload")
+	})
+}
+
 // Nothing is listed for a joined call, whose outcome the caller decides, for a duplicate in flight, for Replay, or for
 // an event that is skipped because it belongs to another consumer.
 func TestInFlightJoinedAndSkippedCallsAreNotListed(t *testing.T) {

@@ -82,7 +82,7 @@ func assertMentions(t *testing.T, err error, want string) {
 
 // insertInboxRow inserts a dead letter.
 const insertInboxRow = `INSERT INTO idempotency_keys_inbox (event_id, source, body_hash, running, attempts, pauses, received_at,
-	last_error, header, body) VALUES ('1', 's', 'h', false, 0, 0, CURRENT_TIMESTAMP, '', '', '')`
+	failed_at, last_error, header, body) VALUES ('1', 's', 'h', false, 0, 0, CURRENT_TIMESTAMP, '2026-01-01 00:00:00.000000', '', '', '')`
 
 // migrationTool is a way to run the migrations. up includes the inbox.
 type migrationTool struct {
@@ -451,8 +451,9 @@ func TestWarningsRestoreTheInboxIndexes(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		i := newInstallation(t)
 		requireNoError(t, i.library().up())
-		const dropBoth = "DROP INDEX idx_idempotency_keys_inbox_due; DROP INDEX idx_idempotency_keys_inbox_dead"
-		drops := perDatabase[string]{postgres: dropBoth, mysql: "DROP INDEX dead ON idempotency_keys_inbox", sqlite: dropBoth}.of(t)
+		const dropAll = "DROP INDEX idx_idempotency_keys_inbox_due; DROP INDEX idx_idempotency_keys_inbox_dead; " +
+			"DROP INDEX idx_idempotency_keys_inbox_source"
+		drops := perDatabase[string]{postgres: dropAll, mysql: "DROP INDEX dead ON idempotency_keys_inbox", sqlite: dropAll}.of(t)
 		i.exec(drops)
 		warnings, err := migrations.Warnings(t.Context(), i.pool, migrations.WithInbox())
 		if err != nil || len(warnings) != strings.Count(drops, "DROP") {

@@ -15,6 +15,7 @@ func adminMethodTests() []testCase {
 		{name: "ListKeys", run: testListKeys},
 		{name: "ListFailures", run: testListFailures},
 		{name: "FindFailures", run: testFindFailures},
+		{name: "DeleteFailures", run: testDeleteFailures},
 		{name: "Sources", run: testSources},
 		{name: "SourcesOf", run: testSourcesOf},
 		{name: "SourcesInFlight", run: testSourcesInFlight},
@@ -208,6 +209,16 @@ func testFindFailures(f *fixture) {
 	f.wantFailures("one source", f.findFailures(all[0].Key), all[0])
 	f.wantFailures("any source", f.findFailures(store.Key{EventID: "evt_1"}), all[:2]...)
 	f.wantFailures("resolved event", f.findFailures(store.Key{Source: "c", EventID: "evt_1"}))
+}
+
+func testDeleteFailures(f *fixture) {
+	all := f.seedFailures()
+	outdated := all[1]
+	outdated.Times--
+	deleted, err := f.admin().DeleteFailures(f.ctx, []store.Failure{all[0], outdated})
+	f.noError("DeleteFailures", err)
+	wantEqual(f, "the deleted failures", deleted, 1)
+	f.wantFailures("the event that has failed again", f.findFailures(store.Key{EventID: "evt_1"}), all[1])
 }
 
 func testSources(f *fixture) {

@@ -1,0 +1,101 @@
+package triage_test
+
+import (
+	"runtime"
+	"slices"
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
+)
+
+// BenchmarkMillionDeadLetters measures the queries of the CLI and the web UI, and then one retry of all dead letters.
+// Run it with -benchtime 5x.
+func BenchmarkMillionDeadLetters(b *testing.B) {
+	const million = 1_000_000
+	for _, view := range testdb.All(b) {
+		a := newApp(view)
+		a.seedDeadLetters(million)
+		name := testdb.Of(view).Name
+		for _, query := range a.interactiveQueries() {
+			b.Run(name+"/"+query.name, func(b *testing.B) {
+				for b.Loop() {
+					requireNoError(b, query.run())
+				}
+			})
+		}
+		b.Run(name+"/retry", func(b *testing.B) { a.measureRetry(b, million) })
+	}
+}
+
+type query struct {
+	name string
+	run  func() error
+}
+
+func (a *app) interactiveQueries() []query {
+	errorOf := func(_ any, err error) error { return err }
+	dead := triage.Selection{Kinds: triage.Failures | triage.DeadLetters}
+	ofSource := triage.Selection{Kinds: dead.Kinds, Source: "s1"}
+	noMatch := triage.Selection{Kinds: dead.Kinds, ErrorContains: "no such text"}
+	oldest := triage.Event{FailedAt: seedTime.Add(time.Minute)}
+	oldest.Key.Source = "s1"
+	oldest.Key.EventID = "1060501"
+	return []query{
+		{"backlog", func() error { return errorOf(a.Backlog(a.ctx)) }},
+		{"chart", func() error { return errorOf(a.CountByHour(a.ctx, dead.Kinds, "", seedTime)) }},
+		{"first page", func() error { return errorOf(a.List(a.ctx, dead, triage.Cursor{}, 50)) }},
+		{"late page", func() error { return errorOf(a.List(a.ctx, dead, oldest.Cursor(), 50)) }},
+		{"late page of a source", func() error { return errorOf(a.List(a.ctx, ofSource, oldest.Cursor(), 50)) }},
+		{"search without a match", func() error { return errorOf(a.List(a.ctx, noMatch, triage.Cursor{}, 50)) }},
+		{"groups", func() error { return errorOf(a.Summarize(a.ctx, dead)) }},
+		{"one event", func() error { return errorOf(a.FindMessages(a.ctx, oldest.Key)) }},
+		{"count of one event", func() error {
+			return errorOf(a.Count(a.ctx, triage.Selection{Kinds: everything, Source: "s1", EventID: oldest.Key.EventID}, nil))
+		}},
+		{"pending", func() error { return errorOf(a.ListPending(a.ctx, dead, 50)) }},
+	}
+}
+
+// measureRetry retries every dead letter, while it adds a message every 10 ms as a provider would. It can run only once.
+func (a *app) measureRetry(b *testing.B, letters int64) {
+	b.Helper()
+	if a.backlog().Sources[0].Dead == 0 {
+		return
+	}
+	finished := make(chan error)
+	began := time.Now()
+	go func() {
+		summary, err := a.Count(a.ctx, triage.Selection{Kinds: everything}, nil)
+		b.ReportMetric(time.Since(began).Seconds(), "count-s")
+		if err == nil {
+			var done triage.Counts
+			done, err = a.Retry(a.ctx, summary.Confirmed, triage.RetryOptions{Rate: triage.DefaultRate})
+			wantEqual(b, "the retried dead letters", done.Dead, letters)
+		}
+		finished <- err
+	}()
+
+	var latencies []time.Duration
+	var peakHeap uint64
+	for {
+		select {
+		case err := <-finished:
+			requireNoError(b, err)
+			slices.Sort(latencies)
+			b.Logf("%v in all; heap at most %d MB; Add took %v at the 99th percentile, and at most %v", time.Since(began).Round(time.Second),
+				peakHeap>>20, latencies[len(latencies)*99/100], latencies[len(latencies)-1])
+			return
+		case <-time.After(10 * time.Millisecond):
+		}
+		sent := time.Now()
+		requireNoError(b, a.inbox.Add(a.db, inbox.Message{Source: "s1", ID: "new" + strconv.Itoa(len(latencies))}))
+		latencies = append(latencies, time.Since(sent))
+		var memory runtime.MemStats
+		runtime.ReadMemStats(&memory)
+		peakHeap = max(peakHeap, memory.HeapAlloc)
+	}
+}

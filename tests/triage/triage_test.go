@@ -1,0 +1,292 @@
+package triage_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
+)
+
+// failMessages gives the source "jobs" a handler that fails with a message's body, and permanently unless the ID begins with
+// "waiting". It then adds and runs messages, each given as an ID and a body.
+func (a *app) failMessages(idsAndBodies ...string) {
+	a.t.Helper()
+	in, err := inbox.New(a.db, inbox.Config{Backoff: func(int) time.Duration { return time.Hour }})
+	requireNoError(a.t, err)
+	in.Handle("jobs", func(_ *gorm.DB, m inbox.Message) error {
+		if strings.HasPrefix(m.ID, "waiting") {
+			return errors.New(string(m.Body))
+		}
+		return idempotency.Permanent(errors.New(string(m.Body)))
+	})
+	for pair := range slices.Chunk(idsAndBodies, 2) {
+		requireNoError(a.t, in.Add(a.db, inbox.Message{Source: "jobs", ID: pair[0], Body: []byte(pair[1])}))
+	}
+	requireNoError(a.t, in.RunOnce(a.ctx))
+}
+
+// A message's attempts are counted once, as a message, and not also as a failure.
+func TestBacklogCountsEachEventOnce(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t)
+		a.failMessages("dead", "no", "waiting", "not yet")
+		a.failCall("calls", "failed", "no")
+		a.failCall("calls", "resolved", "no")
+		_, err := idempotency.Do(a.db, "calls", "resolved", nil, func(*gorm.DB) error { return nil })
+		requireNoError(t, err)
+		requireNoError(t, a.inbox.Add(a.db, inbox.Message{Source: "typo", ID: "new"}))
+		a.exec("UPDATE idempotency_keys_inbox SET run_at = '2020-01-01 00:00:00.000000' WHERE source = 'typo'")
+
+		var got []string
+		for _, s := range a.backlog().Sources {
+			got = append(got, fmt.Sprint(s.Source, " ", s.Failures, s.Pending, s.Retrying, s.Dead, s.Stalled()))
+		}
+		wantEqual(t, "the backlog", strings.Join(got, ", "), "calls 1 0 0 0 false, jobs 0 1 1 1 false, typo 0 1 0 0 true")
+	})
+}
+
+// A call that a handler makes outside its transaction has no row in the inbox, so its failure is recorded.
+func TestCallFromExternalHandlerIsRecorded(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t)
+		a.inbox.HandleExternal("jobs", func(ctx context.Context, _ string, _ inbox.Message) (func(*gorm.DB) error, error) {
+			inHandler := *a
+			inHandler.db = a.db.WithContext(idempotency.WithoutScope(ctx))
+			inHandler.failCall("calls", "inner", "no")
+			return nil, nil
+		})
+		requireNoError(t, a.inbox.Add(a.db, inbox.Message{Source: "jobs", ID: "outer"}))
+		requireNoError(t, a.inbox.RunOnce(a.ctx))
+		wantEqual(t, "the events", a.count(triage.Selection{Kinds: everything}).Counts, triage.Counts{Failures: 1})
+	})
+}
+
+func TestWithoutInboxTable(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newAppWithoutInbox(t)
+		a.failCall("calls", "failed", "no")
+
+		tables, err := a.Tables(a.ctx)
+		requireNoError(t, err)
+		wantEqual(t, "the readable kinds", tables.Kinds(), triage.Failures)
+		wantEqual(t, "whether the inbox is absent", errors.Is(a.backlog().Tables.Inbox, store.ErrNoInbox), true)
+		wantEqual(t, "the failures", a.backlog().Sources[0].Failures, 1)
+		found, err := a.FindMessages(a.ctx, store.Key{EventID: "failed"})
+		requireNoError(t, err)
+		wantIDs(t, found)
+		_, err = a.Count(a.ctx, triage.Selection{Kinds: everything}, nil)
+		wantEqual(t, "whether a selection of messages fails", errors.Is(err, idempotency.ErrSchema), true)
+		a.wantDiscard(triage.Selection{Kinds: tables.Kinds()}, triage.Counts{Failures: 1})
+
+		// An application's own table of that name, and a missing failures table, fail no health check.
+		a.exec("CREATE TABLE idempotency_keys_inbox (id integer)")
+		a.exec("DROP TABLE idempotency_keys_failures")
+		wantEqual(t, "the readable kinds", a.backlog().Tables.Kinds(), 0)
+	})
+}
+
+// Pages have each event once, in order, although a thousand of each kind have the same time.
+func TestListPagesThroughBothTables(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t)
+		a.seedDeadLetters(2500)
+		a.seedFailures(1500)
+		for _, test := range []struct {
+			selection triage.Selection
+			want      int
+		}{
+			{triage.Selection{Kinds: everything}, 4000},
+			{triage.Selection{Kinds: triage.Failures}, 1500},
+			{triage.Selection{Kinds: everything, Source: "s1", ErrorContains: "ROR 1"}, 267},
+			{triage.Selection{Kinds: everything, Since: seedTime.Add(time.Second), Until: seedTime.Add(2 * time.Second)}, 1500},
+			{triage.Selection{Kinds: everything, IDContains: "100007"}, 20},
+			{triage.Selection{Kinds: everything, EventID: "f1000007"}, 1},
+			{triage.Selection{Kinds: everything, EventID: "f100000"}, 0},
+			{triage.Selection{Kinds: everything, ErrorContains: "%"}, 0},
+		} {
+			var listed []string
+			for page := (triage.Page{}); len(listed) == 0 || !page.Next.IsZero(); {
+				var err error
+				page, err = a.List(a.ctx, test.selection, page.Next, 1100)
+				requireNoError(t, err)
+				for _, event := range page.Events {
+					listed = append(listed, fmt.Sprint(event.FailedAt.Unix(), event.Key.Source, event.Key.EventID))
+				}
+				if len(page.Events) == 0 {
+					break
+				}
+			}
+			slices.Reverse(listed)
+			what := fmt.Sprintf("%+v", test.selection)
+			wantEqual(t, what+": whether the events are in order", slices.IsSorted(listed), true)
+			wantEqual(t, what+": the listed events", len(listed), test.want)
+			wantEqual(t, what+": the distinct events", len(slices.Compact(listed)), test.want)
+			wantEqual(t, what+": the counted events", a.count(test.selection).Total(), int64(test.want))
+		}
+
+		hours, err := a.CountByHour(a.ctx, everything, "s0", seedTime.Add(-time.Hour))
+		requireNoError(t, err)
+		wantEqual(t, "the counts by hour", hours, [24]int64{1: 834 + 500})
+	})
+}
+
+func TestBoundedSearchesSayWhereTheyStopped(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t)
+		a.seedDeadLetters(triage.MaxScanned + 1000)
+		oldest := triage.Selection{Kinds: triage.DeadLetters, IDContains: "1000000"}
+
+		page, err := a.List(a.ctx, oldest, triage.Cursor{}, 10)
+		requireNoError(t, err)
+		wantEqual(t, "Partial of the first page", page.Partial, true)
+		wantIDs(t, page.Events)
+		page, err = a.List(a.ctx, oldest, page.Next, 10)
+		requireNoError(t, err)
+		wantEqual(t, "Partial of the second page", page.Partial, false)
+		wantIDs(t, page.Events, "1000000")
+
+		summary, err := a.Summarize(a.ctx, triage.Selection{Kinds: triage.DeadLetters})
+		requireNoError(t, err)
+		wantEqual(t, "Partial of the summary", summary.Partial, true)
+		wantEqual(t, "the summarized events", summary.Dead, triage.MaxScanned)
+		a.wantDiscard(summary.Confirmed, triage.Counts{Dead: triage.MaxScanned + 1000})
+	})
+}
+
+func TestGroupsAreByFirstLine(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t)
+		a.failMessages("a", "Größe\nstack 1", "b", "Größe\nstack 2", "c", "Größe 2")
+		a.failCall("calls", "d", "Größe")
+
+		groups := a.count(triage.Selection{Kinds: everything}).Groups
+		wantEqual(t, "the groups", fmt.Sprintln(len(groups), groups[0].Reason, groups[0].Count, groups[0].Sources), "2 Größe 3 [calls jobs]\n")
+		wantEqual(t, "the matches of a later line", a.count(triage.Selection{Kinds: everything, ErrorContains: "ÖßE\nSTACK"}).Total(), 2)
+		a.wantDiscard(triage.Selection{Kinds: everything, Group: groups[0].ID}, triage.Counts{Dead: 2, Failures: 1})
+		wantEqual(t, "the remaining group", a.count(triage.Selection{Kinds: everything}).Groups[0].Reason, "Größe 2")
+	})
+}
+
+func TestActionOmitsWhatFailedAfterTheCount(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t)
+		nothing := a.count(triage.Selection{Kinds: everything})
+		a.seedDeadLetters(3)
+		a.seedFailures(2)
+		summary := a.count(triage.Selection{Kinds: everything})
+		a.failMessages("later", "no")
+		a.failCall("s0", "f1000000", "again")
+
+		a.wantDiscard(nothing.Confirmed, triage.Counts{})
+		a.wantDiscard(summary.Confirmed, triage.Counts{Dead: 3, Failures: 1})
+	})
+}
+
+func TestRetryIncludesWaitingMessagesAndSkipsExpiredOnes(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t)
+		a.failMessages("dead", "no", "expired", "no", "waiting", "no", "waiting for another reason", "else")
+		a.failCall("jobs", "failed", "no")
+		a.exec("UPDATE idempotency_keys_inbox SET safe_until = '2020-01-01 00:00:00.000000' WHERE event_id = 'expired'")
+		selection := triage.Selection{Kinds: everything, ErrorContains: "no"}
+		wantEqual(t, "the count", a.count(selection).Counts, triage.Counts{Failures: 1, Dead: 2, Waiting: 1, Expired: 1})
+
+		a.wantRetry(selection, triage.RetryOptions{}, triage.Counts{Dead: 1, Waiting: 1, Expired: 1})
+		a.wantRetry(selection, triage.RetryOptions{Force: true}, triage.Counts{Dead: 1})
+		a.wantDiscard(triage.Selection{Kinds: triage.DeadLetters | triage.Waiting}, triage.Counts{})
+
+		var handled atomic.Int64
+		a.inbox.Handle("jobs", func(*gorm.DB, inbox.Message) error {
+			handled.Add(1)
+			return nil
+		})
+		requireNoError(t, a.inbox.RunOnce(a.ctx))
+		wantEqual(t, "the handled messages", handled.Load(), 3)
+		pending, err := a.ListPending(a.ctx, triage.Selection{}, 10)
+		requireNoError(t, err)
+		wantIDs(t, pending.Events, "waiting for another reason")
+	})
+}
+
+// A new message does not wait for the whole of a large retry.
+func TestRetryIsSpreadOut(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t)
+		a.seedDeadLetters(200)
+		a.wantRetry(triage.Selection{Kinds: everything}, triage.RetryOptions{Rate: 1}, triage.Counts{Dead: 200})
+		requireNoError(t, a.inbox.Add(a.db, inbox.Message{Source: "s0", ID: "new"}))
+
+		pending, err := a.ListPending(a.ctx, triage.Selection{}, 1000)
+		requireNoError(t, err)
+		first, last := pending.Events[0], pending.Events[200]
+		wantIDs(t, []triage.Event{first, last}, "1000000", "1000197")
+		a.wantRetry(triage.Selection{Kinds: everything}, triage.RetryOptions{}, triage.Counts{})
+	})
+}
+
+func TestInterruptedRetryCanBeRepeated(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t)
+		a.seedDeadLetters(600)
+		selection := triage.Selection{Kinds: everything}
+		ctx, cancel := context.WithCancel(a.ctx)
+		defer cancel()
+
+		done, err := a.Retry(ctx, selection, triage.RetryOptions{Progress: func(triage.Counts) { cancel() }})
+		wantEqual(t, "whether the error is the cancellation", errors.Is(err, context.Canceled), true)
+		wantEqual(t, "the first batch", done, triage.Counts{Dead: store.MaxBatchSize})
+		a.wantRetry(selection, triage.RetryOptions{}, triage.Counts{Dead: 600 - store.MaxBatchSize})
+	})
+}
+
+func TestConcurrentOperatorsChangeEachMessageOnce(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		const letters = 1500
+		a := newApp(t)
+		a.seedDeadLetters(letters)
+		var retried, discarded atomic.Int64
+		var operators sync.WaitGroup
+		run := func(total *atomic.Int64, action func() (triage.Counts, error)) {
+			operators.Go(func() {
+				done, err := action()
+				wantEqual(t, "the error", err, nil)
+				total.Add(done.Total())
+			})
+		}
+		for _, source := range []string{"", "s1"} {
+			selection := triage.Selection{Kinds: everything, Source: source}
+			run(&retried, func() (triage.Counts, error) { return a.Retry(a.ctx, selection, triage.RetryOptions{}) })
+			run(&discarded, func() (triage.Counts, error) { return a.Discard(a.ctx, selection, nil) })
+		}
+		operators.Wait()
+
+		wantEqual(t, "the changed messages", retried.Load()+discarded.Load(), letters)
+		pending, err := a.ListPending(a.ctx, triage.Selection{}, letters)
+		requireNoError(t, err)
+		wantEqual(t, "the pending messages", int64(len(pending.Events)), retried.Load())
+	})
+}
