@@ -129,6 +129,10 @@ type Stats struct {
 
 	// Oldest is the age of the oldest pending message, or zero if there is none.
 	Oldest time.Duration
+
+	// Capped reports that the other fields are lower bounds. That happens only on MySQL and SQLite, with more than 100,000
+	// messages.
+	Capped bool
 }
 
 // Stats counts the messages of all processes. It reads the table's indexes, but no payload.
@@ -142,6 +146,7 @@ func (in *Inbox) Stats(ctx context.Context) (Stats, error) {
 		stats.Pending += source.Pending
 		stats.Dead += source.Dead
 		stats.Oldest = max(stats.Oldest, source.OldestPending)
+		stats.Capped = stats.Capped || source.Capped
 		if in.processorOf(source.Source) == nil {
 			stats.Unhandled += source.Pending
 		}

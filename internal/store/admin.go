@@ -39,6 +39,10 @@ type Admin interface { //nolint:interfacebloat // It lists every query that a da
 	// sources, newest first. It is bounded. A missing or inaccessible failures table is treated as empty.
 	FindFailures(ctx context.Context, key Key) ([]Failure, error)
 
+	// CountFailures counts the unresolved failures of each source, by the hour of their last failure. Hour 0 begins at
+	// from. It is bounded, and returns the same errors as ListFailures.
+	CountFailures(ctx context.Context, from time.Time) ([]FailureCount, error)
+
 	// DeleteFailures deletes from 1 to MaxBatchSize failures, except those whose event has failed again since they were
 	// read. It returns the number that it deleted.
 	DeleteFailures(ctx context.Context, failures []Failure) (int64, error)
@@ -168,6 +172,18 @@ type Cursor struct {
 
 // IsZero reports whether the cursor selects the first page.
 func (c Cursor) IsZero() bool { return c.Time.IsZero() }
+
+// FailureCount is one row of the result of [Admin.CountFailures].
+type FailureCount struct {
+	Source string
+
+	// Hour is -1 for all earlier hours.
+	Hour  int64
+	Count int64
+
+	// Oldest is the earliest time of a first failure.
+	Oldest time.Time
+}
 
 // KeyPage is the result of [Admin.ListKeys].
 type KeyPage struct {

@@ -15,19 +15,20 @@ type InboxAdmin interface {
 	// nothing. It is bounded.
 	Probe(ctx context.Context, e Executor) error
 
-	// Backlog counts the messages of each source that has any. It reads only indexes. It is bounded.
+	// Backlog counts the messages of each source that has any. It reads only indexes. It is bounded, so a count may
+	// be capped.
 	Backlog(ctx context.Context, e Executor) ([]SourceBacklog, error)
 
-	// CountDeadLetters counts the dead letters of each scope. It is bounded.
-	CountDeadLetters(ctx context.Context, e Executor, scopes []Scope) ([]int64, error)
+	// CountDeadLetters counts up to limit dead letters of each scope. It is bounded.
+	CountDeadLetters(ctx context.Context, e Executor, scopes []Scope, limit int64) ([]int64, error)
 
 	// DeadLetters returns up to limit dead letters that follow a position, in the order of their last failure, source,
 	// event ID and hash. The zero position is the beginning. It is bounded.
 	DeadLetters(ctx context.Context, e Executor, scope Scope, order Order, after Position, limit int) ([]MessageSummary, error)
 
 	// Waiting returns up to limit pending messages whose last attempt has failed, and whose next one is not due. They
-	// follow after, in the order of the primary key. It may read the whole table.
-	Waiting(ctx context.Context, e Executor, scope Scope, after MessageID, limit int) ([]MessageSummary, error)
+	// follow a position, in the order of their next attempt. The scope must have a source.
+	Waiting(ctx context.Context, e Executor, scope Scope, after Position, limit int) ([]MessageSummary, error)
 
 	// Pending returns up to limit pending messages, in the order of their next attempt. It is bounded.
 	Pending(ctx context.Context, e Executor, scope Scope, limit int) ([]MessageSummary, error)
@@ -77,19 +78,19 @@ func (o Order) Follows() string {
 	return ">"
 }
 
-// Position is the place of a dead letter in a listing.
+// Position is the place of a message in a listing.
 type Position struct {
+	// RunAt is zero for a dead letter, and FailedAt is zero if no attempt has failed.
+	RunAt    time.Time
 	FailedAt time.Time
+
 	MessageID
 }
 
 // MessageSummary is what operators see of a message, without its payload.
 type MessageSummary struct {
-	// FailedAt is zero if no attempt has failed.
 	Position
 
-	// RunAt is zero for a dead letter.
-	RunAt      time.Time
 	ReceivedAt time.Time
 	Attempts   int64
 	Running    bool
@@ -132,6 +133,9 @@ type SourceBacklog struct {
 
 	// Overdue is how long the message that has been due the longest has waited for a worker.
 	Overdue time.Duration
+
+	// Capped reports that not every message was read, so that the counts and OldestPending are lower bounds.
+	Capped bool
 }
 
 // Age returns the time that has passed between at and now. It is zero if at is zero or in the future.

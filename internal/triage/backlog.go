@@ -2,6 +2,7 @@ package triage
 
 import (
 	"context"
+	"errors"
 	"maps"
 	"slices"
 	"time"
@@ -39,34 +40,47 @@ type SourceBacklog struct {
 
 	// Overdue is how long the message that has been due the longest has waited for a worker.
 	Overdue time.Duration
+
+	// Capped reports that the numbers of messages and OldestPending are lower bounds. That happens only on MySQL and SQLite,
+	// with more than 100,000 messages in all.
+	Capped bool
 }
 
 // Stalled reports whether no worker handles the source, or the workers are far behind.
 func (s SourceBacklog) Stalled() bool { return s.Overdue > StalledAfter }
 
-// Backlog counts the events of each source exactly. It reads the failures table, whose size is limited, and the inbox's
-// indexes.
+// Backlog counts the events of each source. A problem with one table does not hide the counts of the other, so it is
+// reported in Tables. The only error is the cancellation of ctx.
 func (t Triage) Backlog(ctx context.Context) (Backlog, error) {
-	backlog := Backlog{Tables: Tables{Inbox: t.inbox.Probe(ctx, t.pool)}}
-	if backlog.Tables.Inbox != nil && !t.isUnavailable(backlog.Tables.Inbox) {
-		return Backlog{}, backlog.Tables.Inbox
+	var backlog Backlog
+	sources := make(map[string]SourceBacklog)
+
+	messages, err := t.countMessages(ctx)
+	backlog.Tables.Inbox = err
+	for _, counted := range messages {
+		sources[counted.Source] = SourceBacklog{
+			Pending:       counted.Pending,
+			Dead:          counted.Dead,
+			Retrying:      counted.Retrying,
+			OldestPending: counted.OldestPending,
+			OldestDead:    counted.OldestDead,
+			Overdue:       counted.Overdue,
+			Capped:        counted.Capped,
+		}
 	}
 
-	// The failures table is only a record, so no problem with it fails a health check.
-	sources, err := t.countFailures(ctx)
+	now := time.Now()
+	failures, err := t.admin.CountFailures(ctx, now)
 	backlog.Tables.Failures = err
-	if ctx.Err() != nil {
-		return Backlog{}, ctx.Err()
+	for _, counted := range failures {
+		source := sources[counted.Source]
+		source.Failures += counted.Count
+		source.OldestFailure = max(source.OldestFailure, store.Age(counted.Oldest, now))
+		sources[counted.Source] = source
 	}
 
-	if backlog.Tables.Inbox == nil {
-		messages, err := t.inbox.Backlog(ctx, t.pool)
-		if err != nil {
-			return Backlog{}, err
-		}
-		for _, counted := range messages {
-			sources[counted.Source] = sources[counted.Source].withMessages(counted)
-		}
+	if errors.Is(ctx.Err(), context.Canceled) {
+		return Backlog{}, ctx.Err()
 	}
 	for _, name := range slices.Sorted(maps.Keys(sources)) {
 		source := sources[name]
@@ -76,32 +90,15 @@ func (t Triage) Backlog(ctx context.Context) (Backlog, error) {
 	return backlog, nil
 }
 
-func (s SourceBacklog) withMessages(counted store.SourceBacklog) SourceBacklog {
-	s.Pending = counted.Pending
-	s.Retrying = counted.Retrying
-	s.Dead = counted.Dead
-	s.OldestPending = counted.OldestPending
-	s.OldestDead = counted.OldestDead
-	s.Overdue = counted.Overdue
-	return s
+func (t Triage) countMessages(ctx context.Context) ([]store.SourceBacklog, error) {
+	if err := t.inbox.Probe(ctx, t.pool); err != nil {
+		return nil, err
+	}
+	return t.inbox.Backlog(ctx, t.pool)
 }
 
-// countFailures returns an empty map with an error.
-func (t Triage) countFailures(ctx context.Context) (map[string]SourceBacklog, error) {
-	sources := make(map[string]SourceBacklog)
-	now := time.Now()
-	for failure, err := range t.failures(ctx, Selection{}, Cursor{}) {
-		if err != nil {
-			clear(sources)
-			return sources, err
-		}
-		source := sources[failure.Key.Source]
-		source.Failures++
-		source.OldestFailure = max(source.OldestFailure, store.Age(failure.FirstAt, now))
-		sources[failure.Key.Source] = source
-	}
-	return sources, nil
-}
+// MaxPerHour is the number of dead letters at which [Triage.CountByHour] stops counting those of an hour.
+const MaxPerHour = 10_000
 
 // CountByHour counts failures and dead letters by the time of their last failure, in the 24 hours that begin at from. An
 // empty source matches any.
@@ -113,7 +110,7 @@ func (t Triage) CountByHour(ctx context.Context, kinds Kinds, source string, fro
 		for n := range scopes {
 			scopes[n] = store.Scope{Source: source, Since: hour(n), Until: hour(n + 1)}
 		}
-		dead, err := t.inbox.CountDeadLetters(ctx, t.pool, scopes)
+		dead, err := t.inbox.CountDeadLetters(ctx, t.pool, scopes, MaxPerHour)
 		if err != nil {
 			return counts, err
 		}
@@ -122,11 +119,12 @@ func (t Triage) CountByHour(ctx context.Context, kinds Kinds, source string, fro
 	if kinds&Failures == 0 {
 		return counts, nil
 	}
-	for failure, err := range t.failures(ctx, Selection{Source: source, Since: from, Until: hour(len(counts))}, Cursor{}) {
-		if err != nil {
-			return counts, err
+	failures, err := t.admin.CountFailures(ctx, from)
+	for _, counted := range failures {
+		isShown := counted.Hour >= 0 && counted.Hour < int64(len(counts))
+		if isShown && (source == "" || source == counted.Source) {
+			counts[counted.Hour] += counted.Count
 		}
-		counts[failure.FailedAt.Sub(from)/time.Hour]++
 	}
-	return counts, nil
+	return counts, err
 }

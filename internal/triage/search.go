@@ -30,6 +30,9 @@ type Cursor struct {
 // Cursor returns the position of a failure or a dead letter.
 func (e Event) Cursor() Cursor { return Cursor{Time: e.FailedAt, Key: e.Key, BodyHash: e.BodyHash} }
 
+// event returns an event at the cursor.
+func (c Cursor) event() Event { return Event{FailedAt: c.Time, Key: c.Key, BodyHash: c.BodyHash} }
+
 // IsZero reports whether the cursor selects the first page.
 func (c Cursor) IsZero() bool { return c.Time.IsZero() }
 
@@ -295,7 +298,7 @@ func (t Triage) failures(ctx context.Context, selection Selection, before Cursor
 		before = until
 	}
 	if selection.EventID != "" {
-		return inPages(before, func(before Cursor) ([]Event, error) {
+		return inPages(Event{}, func(Event) ([]Event, error) {
 			found, err := failureEvents(t.admin.FindFailures(ctx, store.Key{Source: selection.Source, EventID: selection.EventID}))
 			isExcluded := func(e Event) bool {
 				return !selection.includes(e.FailedAt) || !before.IsZero() && !e.Cursor().isBefore(before)
@@ -303,12 +306,12 @@ func (t Triage) failures(ctx context.Context, selection Selection, before Cursor
 			return slices.DeleteFunc(found, isExcluded), err
 		})
 	}
-	return inPages(before, func(before Cursor) ([]Event, error) {
+	return inPages(before.event(), func(last Event) ([]Event, error) {
 		return failureEvents(t.admin.ListFailures(ctx, store.Filter{
 			Source:  selection.Source,
 			EventID: selection.IDContains,
 			Since:   selection.Since,
-			Before:  store.Cursor{Time: before.Time, Key: before.Key},
+			Before:  store.Cursor{Time: last.FailedAt, Key: last.Key},
 			Limit:   rowsPerQuery,
 		}))
 	})
@@ -318,32 +321,48 @@ func (t Triage) deadLetters(ctx context.Context, selection Selection, order stor
 	if selection.Kinds&DeadLetters == 0 {
 		return noEvents
 	}
-	return inPages(after, func(after Cursor) ([]Event, error) {
-		position := store.Position{FailedAt: after.Time, MessageID: store.MessageID{Key: after.Key, BodyHash: after.BodyHash}}
-		return messageEvents(t.inbox.DeadLetters(ctx, t.pool, selection.scope(), order, position, rowsPerQuery))
+	return inPages(after.event(), func(last Event) ([]Event, error) {
+		return messageEvents(t.inbox.DeadLetters(ctx, t.pool, selection.scope(), order, last.position(), rowsPerQuery))
 	})
 }
 
+// waiting returns the messages of one source after another.
 func (t Triage) waiting(ctx context.Context, selection Selection) events {
 	if selection.Kinds&Waiting == 0 {
 		return noEvents
 	}
-	return inPages(Cursor{}, func(after Cursor) ([]Event, error) {
-		id := store.MessageID{Key: after.Key, BodyHash: after.BodyHash}
-		return messageEvents(t.inbox.Waiting(ctx, t.pool, selection.scope(), id, rowsPerQuery))
-	})
+	if selection.Source != "" {
+		return inPages(Event{}, func(last Event) ([]Event, error) {
+			return messageEvents(t.inbox.Waiting(ctx, t.pool, selection.scope(), last.position(), rowsPerQuery))
+		})
+	}
+	return func(yield func(Event, error) bool) {
+		sources, err := t.inbox.Backlog(ctx, t.pool)
+		if err != nil {
+			yield(Event{}, err)
+			return
+		}
+		var sequences []events
+		for _, source := range sources {
+			if source.Pending > 0 {
+				selection.Source = source.Source
+				sequences = append(sequences, t.waiting(ctx, selection))
+			}
+		}
+		concat(sequences...)(yield)
+	}
 }
 
 // errInvalidTimes can only be caused by rows that other code has written.
-var errInvalidTimes = errors.New("idempotency: the failures table has times that are invalid or in another format; delete those rows")
+var errInvalidTimes = errors.New("idempotency: cannot page through failed events whose times are invalid or in another format; correct those rows")
 
-// inPages calls read with the position of the last event, until it returns fewer than rowsPerQuery.
-func inPages(start Cursor, read func(Cursor) ([]Event, error)) events {
+// inPages calls read with the last event so far, until it returns fewer than rowsPerQuery.
+func inPages(start Event, read func(last Event) ([]Event, error)) events {
 	return func(yield func(Event, error) bool) {
-		for position := start; ; {
-			page, err := read(position)
+		for last := start; ; {
+			page, err := read(last)
 			isFull := len(page) == rowsPerQuery
-			if isFull && page[rowsPerQuery-1].Cursor() == position {
+			if isFull && page[rowsPerQuery-1].position() == last.position() {
 				err = errInvalidTimes
 			}
 			if err != nil {
@@ -358,7 +377,7 @@ func inPages(start Cursor, read func(Cursor) ([]Event, error)) events {
 			if !isFull {
 				return
 			}
-			position = page[rowsPerQuery-1].Cursor()
+			last = page[rowsPerQuery-1]
 		}
 	}
 }

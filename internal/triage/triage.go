@@ -117,6 +117,10 @@ func messageEvent(message store.MessageSummary) Event {
 
 func (e Event) messageID() store.MessageID { return store.MessageID{Key: e.Key, BodyHash: e.BodyHash} }
 
+func (e Event) position() store.Position {
+	return store.Position{RunAt: e.NextAttempt, FailedAt: e.FailedAt, MessageID: e.messageID()}
+}
+
 // Reason returns the first line of the error that is not blank, without the note that its text was not stored.
 func (e Event) Reason() string {
 	text, _ := e.withoutNote()

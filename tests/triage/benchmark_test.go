@@ -17,7 +17,8 @@ import (
 func BenchmarkMillionDeadLetters(b *testing.B) {
 	const million = 1_000_000
 	for _, view := range testdb.All(b) {
-		a := newApp(view)
+		a := newApp(view, testdb.Of(view))
+		a.bodyBytes = 500
 		a.seedDeadLetters(million)
 		name := testdb.Of(view).Name
 		for _, query := range a.interactiveQueries() {

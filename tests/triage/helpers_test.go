@@ -37,21 +37,40 @@ type app struct {
 	ctx   context.Context
 	db    *gorm.DB
 	inbox *inbox.Inbox
+
+	// bodyBytes is the size of a seeded payload.
+	bodyBytes int
+}
+
+// eachDatabase runs a test on each selected database. If there is a Citus cluster, it also runs it there, with and
+// without a distributed failures table.
+func eachDatabase(t *testing.T, test func(t *testing.T, a *app)) {
+	t.Helper()
+	testdb.Each(t, func(t *testing.T) { test(t, newApp(t, testdb.Of(t))) })
+	for name, tables := range map[string][]string{"Citus": {"inbox"}, "Citus with failures": {"inbox", "failures"}} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			a := newApp(t, testdb.Citus(t))
+			for _, table := range tables {
+				a.exec("SELECT create_distributed_table('idempotency_keys_" + table + "', 'event_id', shard_count => 4)")
+			}
+			test(t, a)
+		})
+	}
 }
 
 // newApp returns an app on a new database, with the inbox table.
-func newApp(t testing.TB) *app {
+func newApp(t testing.TB, database testdb.Database) *app {
 	t.Helper()
-	a := newAppWithoutInbox(t)
+	a := newAppWithoutInbox(t, database)
 	pool, err := a.db.DB()
 	requireNoError(t, err)
 	requireNoError(t, migrations.Up(t.Context(), pool, migrations.WithInbox()))
 	return a
 }
 
-func newAppWithoutInbox(t testing.TB) *app {
+func newAppWithoutInbox(t testing.TB, database testdb.Database) *app {
 	t.Helper()
-	database := testdb.Of(t)
 	db, err := gorm.Open(database.Dialector(database.DSN(t)), &gorm.Config{Logger: logger.Discard})
 	requireNoError(t, err)
 	pool, err := db.DB()
@@ -108,20 +127,20 @@ func (a *app) seed() seed {
 		source: "CONCAT('s', n % 3)",
 		text:   "CONCAT('error ', n % 5)",
 		hash:   "UNHEX(REPEAT('01', 32))",
-		body:   "REPEAT('x', 500)",
+		body:   fmt.Sprintf("REPEAT('x', %d)", a.bodyBytes),
 	}
 	start := seedTime.Format(time.DateTime)
 	switch a.db.Name() {
 	case "postgres":
 		s.failedAt = "timestamptz '" + start + "Z' + n / 1000 * interval '1 second'"
 		s.hash = "decode(repeat('01', 32), 'hex')"
-		s.body = "repeat('x', 500)::bytea"
+		s.body += "::bytea"
 	case "mysql":
 		s.failedAt = "'" + start + "' + INTERVAL (n DIV 1000) SECOND"
 	default:
 		s.failedAt = "datetime('" + start + "', (n / 1000) || ' seconds') || '.000000'"
 		s.hash = "X'" + strings.Repeat("01", 32) + "'"
-		s.body = "zeroblob(500)"
+		s.body = fmt.Sprintf("zeroblob(%d)", a.bodyBytes)
 	}
 	return s
 }

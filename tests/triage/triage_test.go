@@ -41,8 +41,7 @@ func (a *app) failMessages(idsAndBodies ...string) {
 // A message's attempts are counted once, as a message, and not also as a failure.
 func TestBacklogCountsEachEventOnce(t *testing.T) {
 	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t)
+	eachDatabase(t, func(t *testing.T, a *app) {
 		a.failMessages("dead", "no", "waiting", "not yet")
 		a.failCall("calls", "failed", "no")
 		a.failCall("calls", "resolved", "no")
@@ -62,8 +61,7 @@ func TestBacklogCountsEachEventOnce(t *testing.T) {
 // A call that a handler makes outside its transaction has no row in the inbox, so its failure is recorded.
 func TestCallFromExternalHandlerIsRecorded(t *testing.T) {
 	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t)
+	eachDatabase(t, func(t *testing.T, a *app) {
 		a.inbox.HandleExternal("jobs", func(ctx context.Context, _ string, _ inbox.Message) (func(*gorm.DB) error, error) {
 			inHandler := *a
 			inHandler.db = a.db.WithContext(idempotency.WithoutScope(ctx))
@@ -79,7 +77,7 @@ func TestCallFromExternalHandlerIsRecorded(t *testing.T) {
 func TestWithoutInboxTable(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		a := newAppWithoutInbox(t)
+		a := newAppWithoutInbox(t, testdb.Of(t))
 		a.failCall("calls", "failed", "no")
 
 		tables, err := a.Tables(a.ctx)
@@ -104,8 +102,7 @@ func TestWithoutInboxTable(t *testing.T) {
 // Pages have each event once, in order, although a thousand of each kind have the same time.
 func TestListPagesThroughBothTables(t *testing.T) {
 	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t)
+	eachDatabase(t, func(t *testing.T, a *app) {
 		a.seedDeadLetters(2500)
 		a.seedFailures(1500)
 		for _, test := range []struct {
@@ -149,8 +146,7 @@ func TestListPagesThroughBothTables(t *testing.T) {
 
 func TestBoundedSearchesSayWhereTheyStopped(t *testing.T) {
 	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t)
+	eachDatabase(t, func(t *testing.T, a *app) {
 		a.seedDeadLetters(triage.MaxScanned + 1000)
 		oldest := triage.Selection{Kinds: triage.DeadLetters, IDContains: "1000000"}
 
@@ -173,8 +169,7 @@ func TestBoundedSearchesSayWhereTheyStopped(t *testing.T) {
 
 func TestGroupsAreByFirstLine(t *testing.T) {
 	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t)
+	eachDatabase(t, func(t *testing.T, a *app) {
 		a.failMessages("a", "Größe\nstack 1", "b", "Größe\nstack 2", "c", "Größe 2")
 		a.failCall("calls", "d", "Größe")
 
@@ -188,8 +183,7 @@ func TestGroupsAreByFirstLine(t *testing.T) {
 
 func TestActionOmitsWhatFailedAfterTheCount(t *testing.T) {
 	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t)
+	eachDatabase(t, func(t *testing.T, a *app) {
 		nothing := a.count(triage.Selection{Kinds: everything})
 		a.seedDeadLetters(3)
 		a.seedFailures(2)
@@ -204,8 +198,7 @@ func TestActionOmitsWhatFailedAfterTheCount(t *testing.T) {
 
 func TestRetryIncludesWaitingMessagesAndSkipsExpiredOnes(t *testing.T) {
 	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t)
+	eachDatabase(t, func(t *testing.T, a *app) {
 		a.failMessages("dead", "no", "expired", "no", "waiting", "no", "waiting for another reason", "else")
 		a.failCall("jobs", "failed", "no")
 		a.exec("UPDATE idempotency_keys_inbox SET safe_until = '2020-01-01 00:00:00.000000' WHERE event_id = 'expired'")
@@ -232,8 +225,7 @@ func TestRetryIncludesWaitingMessagesAndSkipsExpiredOnes(t *testing.T) {
 // A new message does not wait for the whole of a large retry.
 func TestRetryIsSpreadOut(t *testing.T) {
 	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t)
+	eachDatabase(t, func(t *testing.T, a *app) {
 		a.seedDeadLetters(200)
 		a.wantRetry(triage.Selection{Kinds: everything}, triage.RetryOptions{Rate: 1}, triage.Counts{Dead: 200})
 		requireNoError(t, a.inbox.Add(a.db, inbox.Message{Source: "s0", ID: "new"}))
@@ -248,8 +240,7 @@ func TestRetryIsSpreadOut(t *testing.T) {
 
 func TestInterruptedRetryCanBeRepeated(t *testing.T) {
 	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t)
+	eachDatabase(t, func(t *testing.T, a *app) {
 		a.seedDeadLetters(600)
 		selection := triage.Selection{Kinds: everything}
 		ctx, cancel := context.WithCancel(a.ctx)
@@ -264,9 +255,8 @@ func TestInterruptedRetryCanBeRepeated(t *testing.T) {
 
 func TestConcurrentOperatorsChangeEachMessageOnce(t *testing.T) {
 	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
+	eachDatabase(t, func(t *testing.T, a *app) {
 		const letters = 1500
-		a := newApp(t)
 		a.seedDeadLetters(letters)
 		var retried, discarded atomic.Int64
 		var operators sync.WaitGroup
@@ -288,5 +278,35 @@ func TestConcurrentOperatorsChangeEachMessageOnce(t *testing.T) {
 		pending, err := a.ListPending(a.ctx, triage.Selection{}, letters)
 		requireNoError(t, err)
 		wantEqual(t, "the pending messages", int64(len(pending.Events)), retried.Load())
+	})
+}
+
+// A source with few dead letters is counted exactly, however many an earlier one has.
+func TestLargeBacklogIsExactOrCapped(t *testing.T) {
+	t.Parallel()
+	eachDatabase(t, func(t *testing.T, a *app) {
+		const letters = 102_000
+		a.seedDeadLetters(letters)
+		a.exec("UPDATE idempotency_keys_inbox SET source = 'small' WHERE event_id IN ('1000000', '1000003')")
+
+		sources := a.backlog().Sources
+		wantEqual(t, "the small source", fmt.Sprint(sources[3].Dead, sources[3].Capped), "2 false")
+		for i, want := range []int64{letters/3 - 2, letters / 3, letters / 3} {
+			wantEqual(t, "whether "+sources[i].Source+" is capped", sources[i].Capped, sources[i].Dead < want)
+		}
+		stats, err := a.inbox.Stats(a.ctx)
+		requireNoError(t, err)
+		wantEqual(t, "whether Stats is capped", stats.Capped, stats.Dead < letters)
+	})
+}
+
+func TestRetryPagesThroughWaitingMessages(t *testing.T) {
+	t.Parallel()
+	eachDatabase(t, func(t *testing.T, a *app) {
+		a.seedDeadLetters(3300)
+		a.exec("UPDATE idempotency_keys_inbox SET run_at = '2100-01-01 00:00:00.000000'")
+		selection := triage.Selection{Kinds: everything}
+		wantEqual(t, "the count", a.count(selection).Counts, triage.Counts{Waiting: 3300})
+		a.wantRetry(selection, triage.RetryOptions{}, triage.Counts{Waiting: 3300})
 	})
 }

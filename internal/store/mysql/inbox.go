@@ -27,6 +27,7 @@ func (s *Store) Inbox() store.Inbox {
 		FromNow:          expiry,
 		DeadHint:         " FORCE INDEX (dead)",
 		DeadOfSourceHint: " FORCE INDEX (due)",
+		NextSource:       "SELECT MIN(source) FROM " + name + " FORCE INDEX (due) WHERE source > ?",
 		Compare:          sqlbase.CompareEachColumn,
 		Bounded:          adminSyntax{}.Bounded,
 		IsMissingTable:   func(err error) bool { return hasNumber(recognize(err), erNoSuchTable) },

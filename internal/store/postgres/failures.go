@@ -207,6 +207,36 @@ func (a admin) FindFailures(ctx context.Context, key store.Key) ([]store.Failure
 	return failures, err
 }
 
+// CountFailures implements store.Admin. Citus joins distributed tables only if they are colocated, but it joins a
+// materialized result with any table.
+func (a admin) CountFailures(ctx context.Context, from time.Time) ([]store.FailureCount, error) {
+	query := `WITH f AS MATERIALIZED (SELECT source, event_id, first_at, last_at, CASE WHEN ` + isMismatch + ` THEN reason ELSE '' END AS reason
+  FROM ` + a.table.Failures().Quoted() + ` f),
+resolved AS MATERIALIZED (SELECT f.source, f.first_at, f.last_at FROM f JOIN ` + a.table.Quoted() + ` k ON ` + keyResolvesFailure + `)
+SELECT ` + encodedText("source") + `, hour, count(*), ` + encodedTime("min(first_at)") + `
+FROM (SELECT source, first_at, greatest(floor(extract(epoch FROM last_at - $1::text::timestamptz) / 3600), -1)::bigint AS hour
+  FROM (SELECT source, first_at, last_at FROM f EXCEPT ALL TABLE resolved) AS unresolved) AS counted
+GROUP BY source, hour`
+	scan := func(rows *sql.Rows) (count store.FailureCount, err error) {
+		var source base64Bytes
+		err = rows.Scan(&source, &count.Hour, &count.Count, (*hexTime)(&count.Oldest))
+		count.Source = string(source)
+		return count, err
+	}
+	counts, err := bounded(ctx, a.db, func(q store.Querier) ([]store.FailureCount, error) {
+		return collectRows(ctx, q, scan, query, timeText(from, farPast))
+	})
+	return counts, markInaccessible(statementError("count failed events", err))
+}
+
+// markInaccessible is for the error of a query of the failures table.
+func markInaccessible(err error) error {
+	if (Dialect{}).IsTableInaccessible(err) {
+		return store.Mark(err, store.ErrFailuresInaccessible)
+	}
+	return err
+}
+
 // DeleteFailures implements store.Admin. OFFSET 0 makes Citus send the list to the shards.
 func (a admin) DeleteFailures(ctx context.Context, failures []store.Failure) (int64, error) {
 	given := "SELECT " + failureVersion + " FROM " + givenFailures("$1::text") + " OFFSET 0"
@@ -229,10 +259,7 @@ func (a admin) queryFailures(ctx context.Context, filter store.Filter, eventIDMa
 		hasNoKey := `NOT EXISTS (SELECT FROM ` + a.table.Quoted() + ` k WHERE ` + keyResolvesFailure + ` OFFSET 0)`
 		return selectFailures(ctx, q, a.table, filter, eventIDMatches+" AND "+hasNoKey)
 	})
-	if (Dialect{}).IsTableInaccessible(err) {
-		return nil, store.Mark(err, store.ErrFailuresInaccessible)
-	}
-	return failures, err
+	return failures, markInaccessible(err)
 }
 
 // selectFailures returns the failures that match a filter, newest first. The condition must compare the event ID.

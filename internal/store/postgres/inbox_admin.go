@@ -23,6 +23,8 @@ const (
 	isSafeToRun = "(safe_until IS NULL OR safe_until >= statement_timestamp())"
 )
 
+const primaryKey = "event_id, source, body_hash"
+
 // Probe implements store.Inbox.
 func (i inbox) Probe(ctx context.Context, e store.Executor) error {
 	exists, err := returnsRows(ctx, e.Conn, `SELECT 1 WHERE pg_catalog.to_regclass('`+i.name+`') IS NOT NULL`)
@@ -36,7 +38,7 @@ func (i inbox) Probe(ctx context.Context, e store.Executor) error {
 	return err
 }
 
-// Backlog implements store.Inbox.
+// Backlog implements store.Inbox. Its counts are never capped.
 func (i inbox) Backlog(ctx context.Context, e store.Executor) ([]store.SourceBacklog, error) {
 	query := `SELECT ` + encodedText("source") + `, coalesce(pending, 0), coalesce(retrying, 0), coalesce(dead, 0),
 ` + encodedTime("received_at") + `, ` + encodedTime("run_at") + `, ` + encodedTime("failed_at") + `, ` + encodedTime("statement_timestamp()") + `
@@ -63,8 +65,8 @@ func scanBacklog(rows *sql.Rows) (store.SourceBacklog, error) {
 	return backlog, err
 }
 
-// CountDeadLetters implements store.Inbox.
-func (i inbox) CountDeadLetters(ctx context.Context, e store.Executor, scopes []store.Scope) ([]int64, error) {
+// CountDeadLetters implements store.Inbox. With LIMIT, Citus would send the rows to the coordinator.
+func (i inbox) CountDeadLetters(ctx context.Context, e store.Executor, scopes []store.Scope, limit int64) ([]int64, error) {
 	var p params
 	parts := make([]string, len(scopes))
 	for n, scope := range scopes {
@@ -72,7 +74,7 @@ func (i inbox) CountDeadLetters(ctx context.Context, e store.Executor, scopes []
 	}
 	scan := func(rows *sql.Rows) (count int64, err error) {
 		err = rows.Scan(&count)
-		return count, err
+		return min(count, limit), err
 	}
 	counts, err := readBounded(ctx, i, e, scan, `SELECT count FROM (`+unionAll(parts)+`) AS counted ORDER BY n`, p.args...)
 	return counts, i.wrapError("count dead letters", err)
@@ -97,14 +99,16 @@ func (i inbox) DeadLetters(
 	return i.summaries(ctx, e, "list dead letters", where, orderBy, limit, p.args...)
 }
 
-const primaryKey = "event_id, source, body_hash"
-
 // Waiting implements store.Inbox.
-func (i inbox) Waiting(ctx context.Context, e store.Executor, scope store.Scope, after store.MessageID, limit int) ([]store.MessageSummary, error) {
+func (i inbox) Waiting(ctx context.Context, e store.Executor, scope store.Scope, after store.Position, limit int) ([]store.MessageSummary, error) {
+	const order = "run_at, failed_at, event_id, body_hash"
 	var p params
-	where := isWaiting + p.within(scope) +
-		` AND (` + primaryKey + `) > (` + p.text(after.EventID) + `, ` + p.text(after.Source) + `, ` + p.bytes(after.BodyHash[:]) + `)`
-	waiting, err := collectRows(ctx, e.Conn, scanMessageSummary, i.summariesQuery(where, primaryKey, limit), p.args...)
+	where := isWaiting + p.within(scope)
+	if !after.RunAt.IsZero() {
+		where += ` AND (` + order + `) > (` +
+			p.time(after.RunAt) + `, ` + p.time(after.FailedAt) + `, ` + p.text(after.EventID) + `, ` + p.bytes(after.BodyHash[:]) + `)`
+	}
+	waiting, err := collectRows(ctx, e.Conn, scanMessageSummary, i.summariesQuery(where, order, limit), p.args...)
 	return waiting, i.wrapError("list waiting messages", err)
 }
 

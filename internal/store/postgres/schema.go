@@ -361,7 +361,8 @@ existing AS (
   FROM pg_catalog.pg_index x JOIN pg_catalog.pg_class i ON i.oid = x.indexrelid JOIN pg_catalog.pg_am m ON m.oid = i.relam
   JOIN pg_catalog.pg_attribute a ON a.attrelid = x.indrelid AND a.attnum = x.indkey[0]
   JOIN wanted w ON w.method = m.amname AND w.first = a.attname
-    AND w.condition IS NOT DISTINCT FROM pg_catalog.pg_get_expr(x.indpred, x.indrelid)
+    AND w.condition IS NOT DISTINCT FROM CASE WHEN x.indrelid IN (SELECT oid FROM relations) -- The function locks the table.
+      THEN pg_catalog.pg_get_expr(x.indpred, x.indrelid) END
 ),
 missing AS (
   SELECT c.oid, n.nspname, c.relname, c.relispartition, w.name, w.definition

@@ -193,6 +193,34 @@ func (a Admin) FindFailures(ctx context.Context, key store.Key) ([]store.Failure
 	return failures, err
 }
 
+// CountFailures implements store.Admin.
+func (a Admin) CountFailures(ctx context.Context, from time.Time) ([]store.FailureCount, error) {
+	const microsPerHour = "3600000000"
+	elapsed := "(" + a.Syntax.Micros("last_at") + " - " + strconv.FormatInt(from.UnixMicro(), 10) + ")"
+	hour := "CASE WHEN " + elapsed + " >= 0 THEN ROUND((" + elapsed + " - " + elapsed + " % " + microsPerHour + ") / " + microsPerHour + ") ELSE -1 END"
+	query := Query{
+		Operation: "count failed events",
+		SQL: "SELECT source, " + hour + " AS failed_in, COUNT(*), " + selectTime("MIN(first_at)") +
+			" FROM " + a.FailuresTable + " AS f WHERE " + IsUnresolved(a.Keys.Name) + " GROUP BY source, failed_in",
+	}
+	scan := func(rows *sql.Rows) (count store.FailureCount, err error) {
+		var oldest storedTime
+		err = rows.Scan(&count.Source, &count.Hour, &count.Count, &oldest)
+		count.Oldest = oldest.time()
+		return count, err
+	}
+	counts, err := ReadBounded(ctx, a, func(r Reader) ([]store.FailureCount, error) { return collectRows(r, query, scan) })
+	return counts, a.markInaccessible(err)
+}
+
+// markInaccessible is for the error of a query of the failures table.
+func (a Admin) markInaccessible(err error) error {
+	if err != nil && a.Store.IsTableInaccessible(err) {
+		return store.Mark(err, store.ErrFailuresInaccessible)
+	}
+	return err
+}
+
 // DeleteFailures implements store.Admin. Each failure of an event increments times.
 func (a Admin) DeleteFailures(ctx context.Context, failures []store.Failure) (deleted int64, err error) {
 	const isVersion = "source = ? AND event_id = ? AND times = ?"
@@ -220,10 +248,7 @@ func (a Admin) queryFailures(ctx context.Context, where Condition, limit int) ([
 		Args: where.ArgsWith(limit),
 	}
 	failures, err := ReadBounded(ctx, a, func(r Reader) ([]store.Failure, error) { return collectRows(r, query, scanFailure) })
-	if err != nil && a.Store.IsTableInaccessible(err) {
-		return nil, store.Mark(err, store.ErrFailuresInaccessible)
-	}
-	return failures, err
+	return failures, a.markInaccessible(err)
 }
 
 func scanFailure(rows *sql.Rows) (store.Failure, error) {

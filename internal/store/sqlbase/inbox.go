@@ -45,6 +45,9 @@ type Inbox struct {
 	DeadHint         string
 	DeadOfSourceHint string
 
+	// NextSource is a query for the first source of any message after its argument, or NULL. It reads only a few pages.
+	NextSource string
+
 	// Compare returns the condition that columns, taken as one value, are "<" or ">" their arguments. An index serves it.
 	Compare func(columns []string, operator string, values []any) Condition
 

@@ -8,6 +8,8 @@ import (
 	"strings"
 	"time"
 
+	"gorm.io/gorm"
+
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -35,38 +37,80 @@ func (i Inbox) Probe(ctx context.Context, e store.Executor) error {
 	return i.WrapError("read the table", err)
 }
 
-// Backlog implements store.Inbox. Pending messages and dead letters are counted separately, each in its own index.
+// These databases need up to a second to count a million messages. Backlog counts maxCounted of them, and after that
+// minCounted of each source and state.
+const (
+	maxCounted = 100_000
+	minCounted = 1000
+)
+
+// Backlog implements store.Inbox.
 func (i Inbox) Backlog(ctx context.Context, e store.Executor) ([]store.SourceBacklog, error) {
-	query := `SELECT source, SUM(pending), SUM(retrying), SUM(dead),
-  CAST(MIN(received_at) AS CHAR), CAST(MIN(run_at) AS CHAR), CAST(MIN(failed_at) AS CHAR), CAST(` + i.Now + ` AS CHAR)
-FROM (
-  SELECT source, COUNT(*) AS pending, COUNT(failed_at) AS retrying, 0 AS dead, MIN(received_at) AS received_at, MIN(run_at) AS run_at, NULL AS failed_at
-  FROM ` + i.Name + i.DueHint + ` WHERE ` + isPending.SQL + ` GROUP BY source
-  UNION ALL SELECT source, 0, 0, COUNT(*), NULL, NULL, MIN(failed_at)
-  FROM ` + i.Name + i.DeadOfSourceHint + ` WHERE ` + isDead.SQL + ` GROUP BY source
-) AS counted GROUP BY source`
+	ctx, cancel := WithBoundedTimeout(ctx)
+	defer cancel()
 	var backlog []store.SourceBacklog
-	scan := func(rows *sql.Rows) error {
-		var (
-			source                           store.SourceBacklog
-			receivedAt, runAt, failedAt, now time.Time
-		)
-		err := rows.Scan(&source.Source, &source.Pending, &source.Retrying, &source.Dead,
-			(*optionalTime)(&receivedAt), (*optionalTime)(&runAt), (*optionalTime)(&failedAt), (*Time)(&now))
-		source.OldestPending = store.Age(receivedAt, now)
-		source.Overdue = store.Age(runAt, now)
-		source.OldestDead = store.Age(failedAt, now)
-		backlog = append(backlog, source)
-		return err
-	}
-	if err := i.readBounded(ctx, e, scan, query); err != nil {
+	err := i.RunInTx(ctx, e.Conn, store.ReadOnly, func(tx gorm.ConnPool) error {
+		e.Conn = tx
+		remaining := int64(maxCounted)
+		for previous := ""; ; {
+			var next sql.NullString
+			err := e.Query(ctx, scanInto(&next), i.Bounded(i.NextSource), previous)
+			if err != nil || !next.Valid {
+				return err
+			}
+			source, err := i.countSource(ctx, e, next.String, max(remaining, minCounted))
+			if err != nil {
+				return err
+			}
+			if source.Pending+source.Dead > 0 { // Its last message may have just been processed.
+				backlog = append(backlog, source)
+			}
+			remaining -= source.Pending + source.Dead
+			previous = source.Source
+		}
+	})
+	if err != nil {
 		return nil, i.WrapError("count messages", err)
 	}
 	return backlog, nil
 }
 
+// countSource counts up to limit pending messages of a source, and as many dead letters.
+func (i Inbox) countSource(ctx context.Context, e store.Executor, source string, limit int64) (store.SourceBacklog, error) {
+	oneMore := " LIMIT " + strconv.FormatInt(limit+1, 10)
+	query := `SELECT pending, retrying, dead, CAST(received_at AS CHAR), CAST(run_at AS CHAR), CAST(failed_at AS CHAR), CAST(` + i.Now + ` AS CHAR)
+FROM (SELECT COUNT(*) AS pending, COUNT(failed_at) AS retrying, MIN(received_at) AS received_at, MIN(run_at) AS run_at FROM (
+  SELECT run_at, received_at, failed_at FROM ` + i.Name + i.DueHint + ` WHERE source = ? AND ` + isPending.SQL + ` ORDER BY run_at` + oneMore + `
+) AS messages) AS p, (SELECT COUNT(*) AS dead, MIN(failed_at) AS failed_at FROM (
+  SELECT failed_at FROM ` + i.Name + i.DeadOfSourceHint + ` WHERE source = ? AND ` + isDead.SQL + ` ORDER BY failed_at` + oneMore + `
+) AS letters) AS d`
+	var (
+		pending, retrying, dead          int64
+		receivedAt, runAt, failedAt, now time.Time
+	)
+	scan := scanInto(&pending, &retrying, &dead, (*optionalTime)(&receivedAt), (*optionalTime)(&runAt), (*optionalTime)(&failedAt), (*Time)(&now))
+	if err := e.Query(ctx, scan, i.Bounded(query), source, source); err != nil {
+		return store.SourceBacklog{}, err
+	}
+	return store.SourceBacklog{
+		Source:        source,
+		Pending:       min(pending, limit),
+		Retrying:      min(retrying, limit),
+		Dead:          min(dead, limit),
+		OldestPending: store.Age(receivedAt, now),
+		OldestDead:    store.Age(failedAt, now),
+		Overdue:       store.Age(runAt, now),
+		Capped:        max(pending, dead) > limit,
+	}, nil
+}
+
+// scanInto returns a scan function for a query of one row.
+func scanInto(dest ...any) func(*sql.Rows) error {
+	return func(rows *sql.Rows) error { return rows.Scan(dest...) }
+}
+
 // CountDeadLetters implements store.Inbox.
-func (i Inbox) CountDeadLetters(ctx context.Context, e store.Executor, scopes []store.Scope) ([]int64, error) {
+func (i Inbox) CountDeadLetters(ctx context.Context, e store.Executor, scopes []store.Scope, limit int64) ([]int64, error) {
 	counts := make([]int64, len(scopes))
 	var (
 		columns    []string
@@ -74,19 +118,18 @@ func (i Inbox) CountDeadLetters(ctx context.Context, e store.Executor, scopes []
 	)
 	for n, scope := range scopes {
 		where := isDead.within(scope)
-		columns = append(columns, "(SELECT COUNT(*) FROM "+i.Name+i.deadHint(scope)+" WHERE "+where.SQL+")")
-		args = append(args, where.args...)
+		columns = append(columns, "(SELECT COUNT(*) FROM (SELECT 1 FROM "+i.Name+i.indexHint(scope)+" WHERE "+where.SQL+" LIMIT ?) AS letters)")
+		args = append(args, where.ArgsWith(limit)...)
 		dest = append(dest, &counts[n])
 	}
-	scan := func(rows *sql.Rows) error { return rows.Scan(dest...) }
-	if err := i.readBounded(ctx, e, scan, "SELECT "+strings.Join(columns, ", "), args...); err != nil {
+	if err := i.readBounded(ctx, e, scanInto(dest...), "SELECT "+strings.Join(columns, ", "), args...); err != nil {
 		return nil, i.WrapError("count dead letters", err)
 	}
 	return counts, nil
 }
 
-// deadHint selects the index for the dead letters of a scope.
-func (i Inbox) deadHint(scope store.Scope) string {
+// indexHint selects the index that has the failed messages of a scope in order.
+func (i Inbox) indexHint(scope store.Scope) string {
 	switch {
 	case scope.EventID != "":
 		return ForcePrimaryKey
@@ -102,29 +145,34 @@ func (i Inbox) DeadLetters(
 ) ([]store.MessageSummary, error) {
 	columns := []string{"failed_at", "source", "event_id", "body_hash"}
 	values := []any{formatTime(after.FailedAt), after.Source, after.EventID, after.BodyHash[:]}
-	orderBy := strings.Join(columns, " "+string(order)+", ") + " " + string(order)
-	if scope.Source != "" && after.Source == scope.Source { // The index of one source has that column first.
-		columns = slices.Delete(columns, 1, 2)
-		values = slices.Delete(values, 1, 2)
+	// The index of one source has that column first. MariaDB would sort the rows if it were part of the order.
+	columnsInSource := []string{"failed_at", "event_id", "body_hash"}
+	sortedBy := columns
+	if scope.Source != "" {
+		sortedBy = columnsInSource
 	}
 	where := isDead.within(scope)
-	if !after.FailedAt.IsZero() {
+	switch {
+	case after.FailedAt.IsZero():
+	case after.Source == scope.Source:
+		where = where.and(i.Compare(columnsInSource, order.Follows(), slices.Delete(values, 1, 2)))
+	default:
 		where = where.and(i.Compare(columns, order.Follows(), values))
 	}
-	query := i.selectSummaries() + i.deadHint(scope) + " WHERE " + where.SQL + " ORDER BY " + orderBy + limitTo(limit)
+	orderBy := strings.Join(sortedBy, " "+string(order)+", ") + " " + string(order)
+	query := i.selectSummaries() + i.indexHint(scope) + " WHERE " + where.SQL + " ORDER BY " + orderBy + limitTo(limit)
 	letters, err := summaries(ctx, e, i.readBounded, query, where.args)
 	return letters, i.WrapError("list dead letters", err)
 }
 
-const primaryKey = "event_id, source, body_hash"
-
 // Waiting implements store.Inbox.
-func (i Inbox) Waiting(ctx context.Context, e store.Executor, scope store.Scope, after store.MessageID, limit int) ([]store.MessageSummary, error) {
+func (i Inbox) Waiting(ctx context.Context, e store.Executor, scope store.Scope, after store.Position, limit int) ([]store.MessageSummary, error) {
+	columns := []string{"run_at", "failed_at", "event_id", "body_hash"}
 	where := i.isWaiting().within(scope)
-	if after.EventID != "" {
-		where = where.and(i.Compare(strings.Split(primaryKey, ", "), ">", messageArgs(after)))
+	if !after.RunAt.IsZero() {
+		where = where.and(i.Compare(columns, ">", []any{formatTime(after.RunAt), formatTime(after.FailedAt), after.EventID, after.BodyHash[:]}))
 	}
-	query := i.selectSummaries() + " WHERE " + where.SQL + " ORDER BY " + primaryKey + limitTo(limit)
+	query := i.selectSummaries() + i.indexHint(scope) + " WHERE " + where.SQL + " ORDER BY " + strings.Join(columns, ", ") + limitTo(limit)
 	waiting, err := summaries(ctx, e, i.read, query, where.args)
 	return waiting, i.WrapError("list waiting messages", err)
 }
@@ -139,8 +187,8 @@ func (i Inbox) Pending(ctx context.Context, e store.Executor, scope store.Scope,
 
 // Find implements store.Inbox. "!" is the character after the space, and an ID contains none below that.
 func (i Inbox) Find(ctx context.Context, e store.Executor, key store.Key, limit int) ([]store.MessageSummary, error) {
-	where := holds("event_id >=", key.EventID).and(holds("event_id <", key.EventID+"!")).within(store.Scope{Source: key.Source})
-	query := i.selectSummaries() + ForcePrimaryKey + " WHERE " + where.SQL + " ORDER BY " + primaryKey + limitTo(limit)
+	where := holds("event_id >=", key.EventID).and(holds("event_id <", key.EventID+"!")).and(unindexedSourceIs(key.Source))
+	query := i.selectSummaries() + ForcePrimaryKey + " WHERE " + where.SQL + " ORDER BY event_id, source, body_hash" + limitTo(limit)
 	found, err := summaries(ctx, e, i.readBounded, query, where.args)
 	return found, i.WrapError("find the messages of an event", err)
 }
@@ -232,11 +280,11 @@ func isIn(batch store.Batch) Condition {
 
 // within adds the conditions of a scope.
 func (c Condition) within(scope store.Scope) Condition {
-	if scope.Source != "" {
+	switch {
+	case scope.EventID != "": // SQLite would prefer the index of a source to the primary key.
+		c = c.and(holds("event_id =", scope.EventID)).and(unindexedSourceIs(scope.Source))
+	case scope.Source != "":
 		c = c.and(holds("source =", scope.Source))
-	}
-	if scope.EventID != "" {
-		c = c.and(holds("event_id =", scope.EventID))
 	}
 	if !scope.Since.IsZero() {
 		c = c.and(holds("failed_at >=", formatTime(scope.Since)))

@@ -30,6 +30,7 @@ func (s *Store) Inbox() store.Inbox {
 		Now:             startOfMillisecond,
 		EndOfTick:       endOfMillisecond,
 		FromNow:         microsecondsFromNow,
+		NextSource:      nextSourceQuery(name),
 		Compare:         sqlbase.CompareRowValues,
 		Bounded:         adminSyntax{}.Bounded,
 		IsMissingTable:  func(err error) bool { return containsText(err, "no such table") },
@@ -39,6 +40,12 @@ func (s *Store) Inbox() store.Inbox {
 		IsMissingObject: isMissingObject,
 		IsConflict:      func(error) bool { return false }, // There is one writer at a time.
 	}}
+}
+
+// nextSourceQuery has a part for each of the two partial indexes that begin with the source.
+func nextSourceQuery(table string) string {
+	next := "SELECT MIN(source) AS next FROM " + table + " WHERE source > ?1 AND run_at IS "
+	return "SELECT MIN(next) FROM (" + next + "NULL UNION ALL " + next + "NOT NULL)"
 }
 
 // AddMessageStatement returns the upsert of a message into a quoted table. Its arguments are those of

@@ -1,6 +1,7 @@
 package storetest
 
 import (
+	"math"
 	"reflect"
 	"slices"
 	"strings"
@@ -15,6 +16,7 @@ func adminMethodTests() []testCase {
 		{name: "ListKeys", run: testListKeys},
 		{name: "ListFailures", run: testListFailures},
 		{name: "FindFailures", run: testFindFailures},
+		{name: "CountFailures", run: testCountFailures},
 		{name: "DeleteFailures", run: testDeleteFailures},
 		{name: "Sources", run: testSources},
 		{name: "SourcesOf", run: testSourcesOf},
@@ -209,6 +211,30 @@ func testFindFailures(f *fixture) {
 	f.wantFailures("one source", f.findFailures(all[0].Key), all[0])
 	f.wantFailures("any source", f.findFailures(store.Key{EventID: "evt_1"}), all[:2]...)
 	f.wantFailures("resolved event", f.findFailures(store.Key{Source: "c", EventID: "evt_1"}))
+}
+
+func testCountFailures(f *fixture) {
+	_, err := f.missingTableAdmin().CountFailures(f.ctx, now())
+	f.wantError("CountFailures without a table", err, store.ErrFailuresInaccessible)
+
+	all := f.seedFailures()
+	for _, from := range []time.Time{all[0].Last.Add(-90 * time.Minute), all[0].Last.Add(2 * day)} {
+		type bucket struct {
+			source string
+			hour   int64
+		}
+		want := make(map[bucket]int64)
+		for _, failure := range all {
+			want[bucket{source: failure.Key.Source, hour: max(int64(math.Floor(failure.Last.Sub(from).Hours())), -1)}]++
+		}
+		counts, err := f.admin().CountFailures(f.ctx, from)
+		f.noError("CountFailures", err)
+		wantEqual(f, "the number of counts", len(counts), len(want))
+		for _, count := range counts {
+			wantEqual(f, "the count of "+count.Source, count.Count, want[bucket{source: count.Source, hour: count.Hour}])
+			wantEqual(f, "whether Oldest is set", count.Oldest.IsZero(), false)
+		}
+	}
 }
 
 func testDeleteFailures(f *fixture) {

@@ -58,6 +58,9 @@ func newSimulatedCitus(t *testing.T) gorm.Dialector {
 var (
 	usesKeyTable = regexp.MustCompile(`(FROM|JOIN|UPDATE|INTO) (public\.|")idempotency_keys\b`)
 
+	// materializedFailures matches a part of a statement that Citus runs by itself, before the rest.
+	materializedFailures = regexp.MustCompile(`^WITH f AS MATERIALIZED \([^()]*\)`)
+
 	// unsupportedByCitus has what a statement on a distributed table must not contain.
 	unsupportedByCitus = map[string]*regexp.Regexp{
 		"ctid":                           regexp.MustCompile(`\bctid\b`),
@@ -78,8 +81,9 @@ func (c citusLimits) TraceQueryStart(ctx context.Context, _ *pgx.Conn, query pgx
 	if !usesKeyTable.MatchString(query.SQL[:min(len(query.SQL), longestKeyStatement)]) {
 		return ctx
 	}
+	withKeys := materializedFailures.ReplaceAllString(query.SQL, "")
 	for construct, pattern := range unsupportedByCitus {
-		if pattern.MatchString(query.SQL) {
+		if pattern.MatchString(withKeys) {
 			c.t.Errorf("got %s in a statement on a distributed table:\n%s", construct, query.SQL)
 		}
 	}

@@ -53,9 +53,12 @@ func testInboxDeadLetters(f inboxFixture) {
 	f.wantDeadLetters(scopes[1], "first", "third")
 	f.wantDeadLetters(scopes[2], "second", "third")
 	f.wantDeadLetters(scopes[3], "second")
-	counts, err := f.inbox.CountDeadLetters(f.ctx, f.e, scopes)
+	counts, err := f.inbox.CountDeadLetters(f.ctx, f.e, scopes, 10)
 	f.noError("CountDeadLetters", err)
 	wantSlice(f.fixture, "CountDeadLetters", counts, []int64{3, 2, 2, 1})
+	counts, err = f.inbox.CountDeadLetters(f.ctx, f.e, scopes, 2)
+	f.noError("CountDeadLetters", err)
+	wantSlice(f.fixture, "CountDeadLetters with a limit", counts, []int64{2, 2, 2, 1})
 
 	for _, test := range []struct {
 		scope store.Scope
@@ -120,8 +123,9 @@ func testInboxSearches(f inboxFixture) {
 	want("Find", "new", "waiting", "waiting with a suffix")(f.inbox.Find(f.ctx, f.e, store.Key{EventID: "é"}, 10))
 	want("Find in a source", "waiting")(f.inbox.Find(f.ctx, f.e, waiting.Key, 10))
 	want("Pending", "new", "waiting with a suffix", "running")(f.inbox.Pending(f.ctx, f.e, store.Scope{Source: "a"}, 10))
-	want("Waiting", "waiting", "waiting with a suffix")(f.inbox.Waiting(f.ctx, f.e, store.Scope{}, store.MessageID{}, 10))
-	want("Waiting after one", "waiting with a suffix")(f.inbox.Waiting(f.ctx, f.e, store.Scope{}, waiting.MessageID, 10))
+	f.addWaiting(newMessage("b", "a", "waiting longer"))
+	want("Waiting", "waiting with a suffix")(f.inbox.Waiting(f.ctx, f.e, store.Scope{Source: "a"}, store.Position{}, 10))
+	want("Waiting after one", "waiting longer")(f.inbox.Waiting(f.ctx, f.e, store.Scope{Source: "b"}, f.summary(waiting.MessageID).Position, 10))
 	wantEqual(f.fixture, "Running", f.summary(running.MessageID).Running, true)
 	f.wantTime("FailedAt before a failure", f.summary(running.MessageID).FailedAt, time.Time{})
 }
