@@ -98,8 +98,9 @@ type Config struct {
 	// or on one that it started. Set ContextOnly if the application passes contexts, especially to worker pools.
 	ContextOnly bool
 
-	// StoreErrorText records the first 200 characters of a failed delivery's error, for the CLI and the web UI. An error may
-	// quote the payload, so by default the failures table has only a description that cannot. The inbox always stores the text.
+	// StoreErrorText records the first 200 characters of a failed delivery's error, for the CLI and every web UI, including
+	// tickets.Handler. An error may quote the payload, so by default the failures table has only a description that cannot.
+	// The inbox always stores the text.
 	StoreErrorText bool
 }
 

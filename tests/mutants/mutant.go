@@ -32,7 +32,7 @@ type mutant struct {
 var allMutants = slices.Concat(
 	protocolMutants, joinedMutants, batchMutants, beforeMutants, responseMutants,
 	handlerMutants, contextMutants, sharedTxMutants, connectionMutants,
-	queueMutants, inboxMutants,
+	queueMutants, inboxMutants, recoveryMutants,
 	mysqlAndSQLiteMutants, clusterMutants, pipelineMutants,
 	webhookMutants,
 	sweeperMutants, operationsMutants, testToolMutants, stressMutants,

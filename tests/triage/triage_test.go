@@ -232,7 +232,8 @@ func TestRetryIsSpreadOut(t *testing.T) {
 
 		pending, err := a.ListPending(a.ctx, triage.Selection{}, 1000)
 		requireNoError(t, err)
-		first, last := pending.Events[0], pending.Events[200]
+		first := pending.Events[0]
+		last := pending.Events[200]
 		wantIDs(t, []triage.Event{first, last}, "1000000", "1000197")
 		a.wantRetry(triage.Selection{Kinds: everything}, triage.RetryOptions{}, triage.Counts{})
 	})
