@@ -29,7 +29,8 @@ func newStats() *cobra.Command {
 		Short: "Count keys, failures and messages per source",
 		Long: `Show the number of keys per source, and their disk usage. Then show each
 source's unresolved failures, pending messages and dead letters, with the age
-of the oldest. Those counts are always exact.
+of the oldest. On MySQL and SQLite, it stops counting messages at about 100,000,
+and marks a lower bound with "+".
 
 On PostgreSQL, this reads at most about 128 MiB of keys. For a larger table
 their counts are estimates, and a source with few keys may be missing. On MySQL
@@ -125,14 +126,14 @@ func printBacklog(command *cobra.Command, backlog doctor.Backlog) {
 	out := command.OutOrStdout()
 	failuresUnknown := backlog.FailuresTable.State == doctor.TableUnreadable
 	inboxUnknown := backlog.InboxTable.State == doctor.TableUnreadable
-	cells := func(count int64, oldest time.Duration, isUnknown bool) string {
+	cells := func(count int64, suffix string, oldest time.Duration, isUnknown bool) string {
 		switch {
 		case isUnknown:
 			return "?\t?\t"
 		case count == 0:
 			return "0\t-\t"
 		}
-		return humanize.Comma(count) + "\t" + inspection.FormatAge(oldest) + "\t"
+		return humanize.Comma(count) + suffix + "\t" + inspection.FormatAge(oldest) + "\t"
 	}
 	switch {
 	case len(backlog.Sources) > 0:
@@ -140,8 +141,12 @@ func printBacklog(command *cobra.Command, backlog doctor.Backlog) {
 		columns := tabwriter.NewWriter(out, 0, 0, columnGap, ' ', tabwriter.AlignRight)
 		fmt.Fprintln(columns, "FAILED\tOLDEST\tPENDING\tOLDEST\tDEAD\tOLDEST\t  SOURCE")
 		for _, s := range backlog.Sources {
-			fmt.Fprintf(columns, "%s%s%s  %q\n", cells(s.Failures, s.OldestFailure, failuresUnknown),
-				cells(s.Pending, s.OldestPending, inboxUnknown), cells(s.Dead, s.OldestDead, inboxUnknown), s.Source)
+			orMore := ""
+			if s.Capped {
+				orMore = "+"
+			}
+			fmt.Fprintf(columns, "%s%s%s  %q\n", cells(s.Failures, "", s.OldestFailure, failuresUnknown),
+				cells(s.Pending, orMore, s.OldestPending, inboxUnknown), cells(s.Dead, orMore, s.OldestDead, inboxUnknown), s.Source)
 		}
 		_ = columns.Flush() // The writer retains the error, and run reports it.
 	case !failuresUnknown && !inboxUnknown:
@@ -154,6 +159,10 @@ func printBacklog(command *cobra.Command, backlog doctor.Backlog) {
 	}
 	if inboxUnknown {
 		notes = append(notes, "Pending messages and dead letters were not counted: "+sanitize.Line(backlog.InboxTable.Problem))
+	}
+	if slices.ContainsFunc(backlog.Sources, func(s doctor.SourceBacklog) bool { return s.Capped }) {
+		notes = append(notes, `A count with "+" is a lower bound, and so is the age of those pending messages. `+
+			`For the exact number of dead letters, run "idempotency retry --all --dry-run".`)
 	}
 	if slices.ContainsFunc(backlog.Sources, func(s doctor.SourceBacklog) bool { return s.Failures+s.Dead > 0 }) {
 		notes = append(notes, `To see why events have failed, run "idempotency list --failed".`)

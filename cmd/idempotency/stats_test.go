@@ -1,11 +1,15 @@
 package main
 
 import (
+	"bytes"
 	"fmt"
 	"slices"
 	"testing"
 	"time"
 
+	"github.com/spf13/cobra"
+
+	"github.com/gorm-idempotency/idempotency/doctor"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 )
@@ -43,4 +47,17 @@ func TestStatsCountsUnprocessedEvents(t *testing.T) {
 			{"", "stats --json", 0, `"state": "unreadable"|"unresolved_failures": null|"dead_letters": 2`},
 		})
 	})
+}
+
+func TestStatsMarksLowerBounds(t *testing.T) {
+	t.Parallel()
+	var out bytes.Buffer
+	command := &cobra.Command{}
+	command.SetOut(&out)
+	command.SetErr(&out)
+	printBacklog(command, doctor.Backlog{Sources: []doctor.SourceBacklog{
+		{Source: "large", Failures: 7, Dead: 100_000, Capped: true},
+		{Source: "small", Dead: 3},
+	}})
+	lookupCase{want: words(" 7 ", " 0 ", " 100,000+ ", `"large"`, " 3 ", `"small"`, "lower bound")}.checkOutput(t, out.String())
 }
