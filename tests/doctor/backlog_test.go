@@ -220,6 +220,20 @@ func TestReaderOfSingleTablesWithoutAnInbox(t *testing.T) {
 	}, testdb.Server)
 }
 
+// A migration can lock the inbox table. The findings about the keys are still needed then.
+func TestLockedInboxTableIsUnknown(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		d := backlogtest.New(t)
+		migration := d.DB.Begin()
+		defer migration.Rollback()
+		if err := migration.Exec("LOCK TABLE idempotency_keys_inbox").Error; err != nil {
+			t.Fatal(err)
+		}
+		wantStates(t, inspect(t, d.DB).Backlog, doctor.TableReadable, doctor.TableUnreadable)
+	}, testdb.PostgreSQL)
+}
+
 // patientAdmin checks the keys even if the context is done, as if it had ended just afterwards.
 type patientAdmin struct{ store.Admin }
 
