@@ -168,6 +168,7 @@ func TestLargeInbox(t *testing.T) {
 		i.copyDeadLetter(triage.MaxScanned + 10)
 		h := i.ui(allEnabled)
 		checkPages(t, h, []pageCheck{
+			{target: "/", want: []string{">10,011<", "10,000+ still unprocessed", "at least 10,000 events"}},
 			{target: "/?dead", want: []string{">10,011 dead letters<", "10,000+", "The groups cover only"}},
 			{target: "/?dead&id=origin", want: []string{"The search stopped", "Search older events"}, notWant: []string{"No dead letters"}},
 			{target: "/?id=origin", want: []string{"too large to search completely"}},

@@ -2,7 +2,6 @@ package webui
 
 import (
 	"context"
-	"slices"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/doctor"
@@ -34,6 +33,9 @@ type backlogCell struct {
 	Oldest  time.Duration
 	Stalled bool
 	View    *view
+
+	// IsLowerBound is set if the database has not counted all messages of the source.
+	IsLowerBound bool
 }
 
 // countBacklog sets p.Backlog, unless the page already has it. It reads every message, so a page does that only once.
@@ -78,20 +80,16 @@ func (p *page) setBacklog(sources []doctor.SourceBacklog, counted triage.Kinds) 
 // Counts reports whether the numbers of a view are known.
 func (b *backlog) Counts(v *view) bool { return b != nil && b.counted&v.kind != 0 }
 
-// mayHaveWaiting is false if no pending message has failed.
-func (b *backlog) mayHaveWaiting() bool {
-	return !b.Counts(pendingView) || slices.ContainsFunc(b.sources, func(s doctor.SourceBacklog) bool { return s.Retrying > 0 })
-}
-
 // count returns the number of events that a view has for a source or, given "", for all sources.
-func (b *backlog) count(v *view, source string) int64 {
-	var sum int64
+func (b *backlog) count(v *view, source string) (sum int64, isLowerBound bool) {
 	for _, counts := range b.sources {
 		if source == "" || source == counts.Source {
-			sum += newBacklogCell(v, counts).Count
+			cell := newBacklogCell(v, counts)
+			sum += cell.Count
+			isLowerBound = isLowerBound || cell.IsLowerBound
 		}
 	}
-	return sum
+	return sum, isLowerBound
 }
 
 // Rows returns the overview's table, with a column for each view.
@@ -112,6 +110,7 @@ func (b *backlog) Omitted() int64 { return int64(max(0, len(b.sources)-maxBacklo
 
 func newBacklogCell(v *view, counts doctor.SourceBacklog) backlogCell {
 	cell := backlogCell{View: v, URL: newFilter(v, store.Key{Source: counts.Source}).URL()}
+	cell.IsLowerBound = counts.Capped && v.InInbox()
 	switch v {
 	case failuresView:
 		cell.Count = counts.Failures

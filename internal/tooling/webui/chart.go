@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // The dimensions of the chart, in SVG units.
@@ -37,6 +38,9 @@ type chart struct {
 	Keys     int64
 	PeakKeys int64
 	Exact    bool
+
+	// IsLowerBound is set if any hour's count is.
+	IsLowerBound bool
 }
 
 // chartBar is the part of an hour's bar that has one color.
@@ -53,6 +57,8 @@ type chartHour struct {
 	At       time.Time
 	HasLabel bool
 	Keys     int64
+
+	IsLowerBound bool
 }
 
 type legendEntry struct {
@@ -62,6 +68,8 @@ type legendEntry struct {
 
 	// URL links to the events, if they have a list.
 	URL string
+
+	IsLowerBound bool
 }
 
 // keysByColor is the number of keys in each part of a bar.
@@ -100,6 +108,7 @@ func newFailureChart(series []hourlySeries, now time.Time) *chart {
 	colors := map[*view]int{deadView: deadColor, failuresView: failureColor}
 	c := &chart{Exact: true}
 	stacks := make(map[time.Time]keysByColor)
+	var cappedHours []int
 	for _, s := range series {
 		listed := newFilter(s.view, store.Key{})
 		listed.Since = firstHour(now)
@@ -110,12 +119,20 @@ func newFailureChart(series []hourlySeries, now time.Time) *chart {
 			stack[entry.Color] = count
 			stacks[hour] = stack
 			entry.Keys += count
+			if s.view == deadView && count >= triage.MaxPerHour {
+				entry.IsLowerBound = true
+				cappedHours = append(cappedHours, i)
+			}
 		}
 		if entry.Keys > 0 {
 			c.Legend = append(c.Legend, entry)
 		}
 	}
 	c.draw(stacks, now)
+	for _, i := range cappedHours {
+		c.Hours[i].IsLowerBound = true
+		c.IsLowerBound = true
+	}
 	return c
 }
 

@@ -68,12 +68,13 @@ func (p *page) loadListing(ctx context.Context, query url.Values) error {
 	before := parseCursor(query)
 	p.IsOlderPage = !before.IsZero()
 
-	if p.Filter.View.InInbox() { // The menu needs the inbox's sources, and the heading an exact count.
+	// This completes the menu and the count. Failures do not need it, and the summary of waiting messages already counts them.
+	if p.Filter.View == deadView {
 		if err := p.countBacklog(ctx); err != nil {
 			return err
 		}
 	}
-	summary, err := p.summarizeListing(ctx)
+	summary, err := p.triage.Summarize(ctx, p.Filter.Selection)
 	if err != nil {
 		return err
 	}
@@ -89,23 +90,16 @@ func (p *page) loadListing(ctx context.Context, query url.Values) error {
 	if err != nil {
 		return err
 	}
-	if p.Filter.isOnlyBySource() && p.Backlog.Counts(p.Filter.View) {
-		l.Count = p.Backlog.count(p.Filter.View, p.Source)
-		l.IsLowerBound = false
+	if l.IsLowerBound && p.Filter.isOnlyBySource() && p.Backlog.Counts(p.Filter.View) {
+		counted, isLowerBound := p.Backlog.count(p.Filter.View, p.Source)
+		l.Count = max(l.Count, counted)
+		l.IsLowerBound = isLowerBound
 	}
 	p.Listing = l
 	if len(l.Rows) == 0 {
 		return p.checkSource(ctx, query)
 	}
 	return nil
-}
-
-// summarizeListing does not search for waiting messages if there are none, because that search may read every dead letter.
-func (p *page) summarizeListing(ctx context.Context) (triage.Summary, error) {
-	if p.Filter.View == pendingView && !p.Backlog.mayHaveWaiting() {
-		return triage.Summary{}, nil
-	}
-	return p.triage.Summarize(ctx, p.Filter.Selection)
 }
 
 // loadFilter parses the filter of a list or a confirmation, and checks that its events can be read.
@@ -153,6 +147,12 @@ func (p *page) listPending(ctx context.Context, l *listing) error {
 	if err != nil {
 		return err
 	}
+	var sources []string
+	for _, m := range found.Events {
+		sources = append(sources, m.Key.Source)
+	}
+	p.addSources(sources)
+
 	matches := newResults(p.eventRows(found.Events), pageSize)
 	l.Rows = matches.Rows
 	l.Count = int64(matches.matches)
