@@ -134,6 +134,7 @@ func TestPagesPrintCommandsIfActionsAreOff(t *testing.T) {
 			{target: "/?id=HOME", want: []string{`idempotency retry -- github &#39;-it&#39;\&#39;&#39;s $HOME&#39;<`, "idempotency show --payload -- github"}},
 			{target: "/?id=evt_1", want: []string{"idempotency discard stripe evt_1<"}, notWant: []string{"idempotency retry"}},
 			{target: "/?dead", want: []string{"idempotency retry --all<", "idempotency discard --all<"}},
+			{target: "/?failed", want: []string{"Actions are off"}, notWant: []string{"idempotency discard"}},
 			{target: "/?dead&id=sh", want: []string{"Actions are off"}, notWant: []string{"idempotency retry"}},
 			{target: link(t, h, "/?dead", "Count", "no customer"), want: []string{"idempotency retry --error &#39;no customer&#39;<"}},
 			{

@@ -6,7 +6,7 @@
 --
 -- Then, in a second terminal:
 --
---   chromium --headless --hide-scrollbars --window-size=1280,884 --screenshot=docs/web-ui.png http://127.0.0.1:8090/
+--   chromium --headless --hide-scrollbars --window-size=1280,1000 --screenshot=docs/web-ui.png http://127.0.0.1:8090/
 
 -- Three days of events, with more of them around 14:00 UTC.
 WITH RECURSIVE tick(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM tick WHERE n < 20000),

@@ -39,7 +39,8 @@ func (p *page) ListingCommands() []string {
 		f.ErrorContains = p.Listing.Groups.Rows[0].Reason
 	}
 	lacksGroup := f.Group != "" && f.ErrorContains == ""
-	if f.IDContains != "" || lacksGroup {
+	wouldDiscardDeadLetters := f.View == failuresView && p.HasInbox()
+	if f.IDContains != "" || lacksGroup || wouldDiscardDeadLetters {
 		return nil
 	}
 	return p.ActionCommands(f)
