@@ -19,7 +19,8 @@ func TestMigrateWithInbox(t *testing.T) {
 		}
 		const file = "01001_create_idempotency_keys_inbox.sql"
 		const add = `INSERT INTO idempotency_keys_inbox (event_id, source, body_hash, running, attempts, pauses, received_at,
-			last_error, header, body) VALUES ('1', 's', 'h', false, 0, 0, CURRENT_TIMESTAMP, '', '', '')`
+			failed_at, last_error, header, body)
+			VALUES ('1', 's', 'h', false, 0, 0, CURRENT_TIMESTAMP, '2026-01-01 00:00:00.000000', '', '', '')`
 		runSteps(t, testdb.Of(t).DSN(t), []step{
 			{"", "migrate validate --strict", 0, "is valid"},
 			{"", "migrate validate --inbox", 2, "idempotency_keys_inbox cannot be used|migrate up --inbox"},

@@ -138,7 +138,7 @@ func (b *batcher) run(ctx context.Context, sequence events, change func([]Event)
 func (b *batcher) apply(batch []Event, change func([]Event) (int64, error)) (took time.Duration, err error) {
 	began := time.Now()
 	changed, err := change(batch)
-	b.done.add(batch[0].State, changed)
+	b.done = b.done.plus(batch[0].State, changed)
 	if b.progress != nil {
 		b.progress(b.done)
 	}

@@ -152,7 +152,7 @@ type Counts struct {
 // Total returns the sum of the kinds.
 func (c Counts) Total() int64 { return c.Failures + c.Dead + c.Waiting }
 
-func (c *Counts) add(state State, count int64) {
+func (c Counts) plus(state State, count int64) Counts {
 	switch state {
 	case Failed:
 		c.Failures += count
@@ -161,6 +161,7 @@ func (c *Counts) add(state State, count int64) {
 	case Pending:
 		c.Waiting += count
 	}
+	return c
 }
 
 // Summary describes a selection.
@@ -243,7 +244,7 @@ func (t Triage) summarize(ctx context.Context, selection Selection, scanLimit in
 		if !selection.matchesRest(event) {
 			continue
 		}
-		summary.add(event.State, 1)
+		summary.Counts = summary.plus(event.State, 1)
 		if event.Expired {
 			summary.Expired++
 		}
