@@ -1,6 +1,7 @@
 package inbox
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -41,8 +42,9 @@ const (
 	// longestPauseDelay limits the backoff after an attempt that did not count.
 	longestPauseDelay = time.Minute
 
-	// maxErrorBytes limits a stored error.
-	maxErrorBytes = 4096
+	// maxErrorBytes limits a stored error. A longer one ends with truncationMark.
+	maxErrorBytes  = 4096
+	truncationMark = "... (truncated)"
 )
 
 // The failures that the inbox itself detects.
@@ -100,6 +102,7 @@ func (in *Inbox) attempt(ctx context.Context, due dueMessage) (record func() err
 	if due.Running && due.Attempts >= in.config.MaxAttempts {
 		deadLetter := due.Schedule
 		deadLetter.RunAt = time.Time{}
+		deadLetter.SafeUntil = a.safeUntil()
 		return func() error { return a.reschedule(deadLetter, a.outcomeOf(errUnfinished)) }, nil
 	}
 
@@ -274,8 +277,24 @@ func (a *attempt) start() error {
 	return nil
 }
 
-func (a *attempt) isTooOld() bool {
-	return !a.due.SafeUntil.IsZero() && a.due.serverTime().After(a.due.SafeUntil)
+func (a *attempt) isTooOld() bool { return a.due.serverTime().After(a.safeUntil()) }
+
+// safeUntil returns the time until which the event is certain to have a key, if it has been processed. The stored time is too
+// late if the retention has been lowered since it was written.
+func (a *attempt) safeUntil() time.Time {
+	retention := a.in.retention(a.due.Source)
+	dueSince := a.due.RunAt
+	if dueSince.Before(a.due.ReceivedAt) { // An operator has moved the message to the front of the queue.
+		dueSince = a.due.ReceivedAt
+	}
+	if forced := a.due.SafeUntil.IsZero(); forced {
+		return dueSince.Add(retention)
+	}
+	storedAt := cmp.Or(a.due.FailedAt, dueSince)
+	if current := storedAt.Add(retention); current.Before(a.due.SafeUntil) {
+		return current
+	}
+	return a.due.SafeUntil
 }
 
 func (a *attempt) update(change func(*progress)) {
@@ -352,7 +371,7 @@ func (a *attempt) isBlameless(err error) bool {
 	return progress.databaseFailed || idempotency.Transient(err) || idempotency.Decide(err) == idempotency.Pause
 }
 
-// safeUntilAfter returns the time until which the event is certain to have a key, if it has been or will be processed.
+// safeUntilAfter is safeUntil with what a failed attempt has learned about the key.
 func (a *attempt) safeUntilAfter(err error) time.Time {
 	retention := a.in.retention(a.due.Source)
 	var mismatch *idempotency.DigestMismatchError
@@ -362,7 +381,7 @@ func (a *attempt) safeUntilAfter(err error) time.Time {
 	if startedAt := a.currentProgress().startedAt; !startedAt.IsZero() {
 		return startedAt.Add(retention)
 	}
-	return a.due.SafeUntil
+	return a.safeUntil()
 }
 
 func (a *attempt) deleteMessage() error {
@@ -385,7 +404,9 @@ func (a *attempt) reschedule(next store.Schedule, failure outcome) error {
 // storableText returns the text of an error, in a form that every database accepts.
 func storableText(err error) string {
 	text := fmt.Sprint(err) // Unlike err.Error, it survives a method that panics.
-	text = text[:min(len(text), maxErrorBytes)]
+	if len(text) > maxErrorBytes {
+		text = text[:maxErrorBytes-len(truncationMark)] + truncationMark
+	}
 	return strings.ReplaceAll(strings.ToValidUTF8(text, "?"), "\x00", "?")
 }
 

@@ -24,7 +24,7 @@ type Inbox interface {
 // InboxQueue is the part of an [Inbox] that producers and workers use.
 type InboxQueue interface {
 	// Add stores a message that is due immediately. If its row exists, Add leaves a pending message unchanged, and makes
-	// a dead letter due, with the new header and no attempts.
+	// a dead letter due, with the new header and no record of its attempts.
 	// An error that wraps ErrMessageTooLarge means that nothing was sent.
 	Add(ctx context.Context, e Executor, message NewMessage) error
 
@@ -123,7 +123,7 @@ type Schedule struct {
 	// Pauses is the number of attempts that have not counted.
 	Pauses int
 
-	// SafeUntil is the time after which the event may have been processed and its key swept. Zero means no limit.
+	// SafeUntil is the time after which the event may have been processed and its key swept. A forced retry makes it zero.
 	SafeUntil time.Time
 }
 
@@ -136,6 +136,9 @@ type DueMessage struct {
 	Running bool
 
 	ReceivedAt time.Time
+
+	// FailedAt is the time of the last failure, or zero.
+	FailedAt time.Time
 
 	// ReadAt is when the server read the row.
 	ReadAt time.Time

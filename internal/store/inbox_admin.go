@@ -41,7 +41,7 @@ type InboxAdmin interface {
 	// those that are past their SafeUntil, and returns the number of the others.
 	Retry(ctx context.Context, e Executor, batch Batch, delay time.Duration) (int64, error)
 
-	// ForceRetry is Retry without the exception. It clears SafeUntil.
+	// ForceRetry is Retry without the exception. It clears a SafeUntil that has passed, and no other.
 	ForceRetry(ctx context.Context, e Executor, batch Batch, delay time.Duration) (int64, error)
 
 	// Discard deletes the dead letters of a batch, and returns their number.

@@ -161,6 +161,69 @@ func TestRetrySkipsDeadLettersWhoseKeyMayHaveExpired(t *testing.T) {
 	})
 }
 
+// The dead letter's event is processed by hand, and its key expires earlier than the dead letter has recorded.
+func TestLoweredRetentionAppliesToExistingDeadLetters(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		before := newApp(t, singleAttempt())
+		before.Handle(jobs, failAfterWrite)
+		before.add("a")
+		before.runOnce()
+
+		lowered := singleAttempt()
+		lowered.plugin.Retention = 24 * time.Hour
+		a := before.another(lowered)
+		a.Handle(jobs, storeMessage)
+		a.setPast("failed_at", 48*time.Hour)
+		a.retry(inbox.Filter{}, 1)
+		a.runOnce()
+		a.requireOrders()
+		_, err := a.Retry(t.Context(), inbox.Filter{})
+		requireError(t, err, inbox.ErrExpired)
+
+		a.retry(inbox.Filter{Force: true}, 1)
+		a.runOnce()
+		a.requireOrders("a")
+	})
+}
+
+func TestRedeliveryRevivesADeadLetterOfAnyAge(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		broken := newApp(t, singleAttempt())
+		broken.Handle(jobs, failAfterWrite)
+		broken.add("a")
+		broken.runOnce()
+
+		a := broken.another(setup{})
+		a.Handle(jobs, storeMessage)
+		a.setPast("failed_at", 1000*24*time.Hour)
+		a.expireKeys()
+		a.add("a")
+		a.runOnce()
+		a.requireOrders("a")
+	})
+}
+
+// The workers are stopped when the retry is forced, and start only after another retention.
+func TestForcedRetryExpires(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		a.Handle(jobs, storeMessage)
+		a.add("a")
+		a.expireKeys()
+		a.runOnce()
+		a.retry(inbox.Filter{Force: true}, 1)
+		a.setPast("received_at", 1000*24*time.Hour)
+		a.setPast("run_at", 1000*24*time.Hour)
+		a.runOnce()
+		a.requireOrders()
+		_, err := a.Retry(t.Context(), inbox.Filter{})
+		requireError(t, err, inbox.ErrExpired)
+	})
+}
+
 // A duplicate waits while the workers are stopped, and meanwhile the key of its event expires.
 func TestMessageThatOutlivesItsKeyIsNotReprocessed(t *testing.T) {
 	t.Parallel()

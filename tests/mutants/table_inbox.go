@@ -5,8 +5,8 @@ var inboxMutants = []mutant{
 	{
 		name:  "inbox-redelivery-leaves-dead-letter",
 		file:  "internal/store/postgres/inbox.go",
-		old:   "excluded.header WHERE m.run_at IS NULL",
-		new:   "excluded.header WHERE false",
+		old:   "last_error = '' WHERE m.run_at IS NULL",
+		new:   "last_error = '' WHERE false",
 		pkg:   "tests/inbox",
 		tests: []string{"TestRedeliveryRecoversADeadLetter"},
 	},

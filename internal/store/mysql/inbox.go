@@ -60,6 +60,7 @@ func upsertMessage(table, attempts string) string {
 VALUES (?, ?, ?, ` + now + `, FALSE, ` + attempts + `, 0, ` + now + `, ` + expiry + `, '', ?, ?)
 ON DUPLICATE KEY UPDATE attempts = IF(run_at IS NULL, 0, attempts), pauses = IF(run_at IS NULL, 0, pauses),
   safe_until = IF(run_at IS NULL, VALUES(safe_until), safe_until), header = IF(run_at IS NULL, VALUES(header), header),
+  failed_at = IF(run_at IS NULL, NULL, failed_at), last_error = IF(run_at IS NULL, '', last_error),
   run_at = COALESCE(run_at, ` + now + `)`
 }
 

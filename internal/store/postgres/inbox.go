@@ -33,7 +33,8 @@ func (s *Store) Inbox() store.Inbox {
 // body's hash, the retention in microseconds, the header and the body.
 func AddMessageStatement(table string, message store.NewMessage) (query string, args []any) {
 	return insertMessage(table, message, `UPDATE
-SET run_at = excluded.run_at, attempts = 0, pauses = 0, safe_until = excluded.safe_until, header = excluded.header WHERE m.run_at IS NULL`)
+SET run_at = excluded.run_at, attempts = 0, pauses = 0, safe_until = excluded.safe_until, header = excluded.header,
+  failed_at = NULL, last_error = '' WHERE m.run_at IS NULL`)
 }
 
 // AddJoinedMessageStatement is AddMessageStatement for an existing transaction. It leaves any row unchanged, because DO UPDATE
@@ -67,7 +68,7 @@ func (i inbox) AddJoined(ctx context.Context, e store.Executor, message store.Ne
 	changed, err := e.Exec(ctx, insert, args...)
 	if err == nil && changed == 0 {
 		var p params
-		retry := `UPDATE ` + i.name + ` SET run_at = statement_timestamp(), attempts = 0, pauses = 0,
+		retry := `UPDATE ` + i.name + ` SET run_at = statement_timestamp(), attempts = 0, pauses = 0, failed_at = NULL, last_error = '',
   safe_until = ` + p.fromNow(message.Retention) + `, header = ` + p.bytes(message.Header) + `
 WHERE ` + p.isMessage(message.MessageID) + ` AND run_at IS NULL`
 		changed, err = e.Exec(ctx, retry, p.args...)
@@ -83,11 +84,12 @@ func (i inbox) Due(ctx context.Context, e store.Executor, sources []string, limi
 	var p params
 	parts := make([]string, len(sources))
 	for n, source := range sources {
-		parts[n] = `SELECT event_id, source, body_hash, run_at, running, attempts, pauses, received_at, safe_until FROM ` + i.name + `
+		parts[n] = `SELECT event_id, source, body_hash, run_at, running, attempts, pauses, received_at, failed_at, safe_until FROM ` + i.name + `
 WHERE source = ` + p.text(source) + ` AND run_at <= statement_timestamp() ORDER BY run_at LIMIT ` + strconv.Itoa(limit)
 	}
 	query := `SELECT ` + encodedText("event_id") + `, ` + encodedText("source") + `, ` + encodedBytes("body_hash") + `, running, attempts, pauses,
-` + encodedTime("run_at") + `, ` + encodedTime("received_at") + `, ` + encodedTime("safe_until") + `, ` + encodedTime("statement_timestamp()") + `
+` + encodedTime("run_at") + `, ` + encodedTime("received_at") + `, ` + encodedTime("failed_at") + `,
+` + encodedTime("safe_until") + `, ` + encodedTime("statement_timestamp()") + `
 FROM (` + unionAll(parts) + `) AS due`
 	due, err := collectRows(ctx, e.Conn, scanDueMessage, query, p.args...)
 	return due, i.wrapError("find due messages", err)
@@ -97,15 +99,11 @@ func scanDueMessage(rows *sql.Rows) (store.DueMessage, error) {
 	var (
 		m                     store.DueMessage
 		eventID, source, hash base64Bytes
-		safeUntil             *hexTime
 	)
 	err := rows.Scan(&eventID, &source, &hash, &m.Running, &m.Attempts, &m.Pauses,
-		(*hexTime)(&m.RunAt), (*hexTime)(&m.ReceivedAt), &safeUntil, (*hexTime)(&m.ReadAt))
+		(*hexTime)(&m.RunAt), (*hexTime)(&m.ReceivedAt), (*optionalTime)(&m.FailedAt), (*optionalTime)(&m.SafeUntil), (*hexTime)(&m.ReadAt))
 	m.Key = store.Key{Source: string(source), EventID: string(eventID)}
 	copy(m.BodyHash[:], hash)
-	if safeUntil != nil {
-		m.SafeUntil = time.Time(*safeUntil)
-	}
 	return m, err
 }
 

@@ -165,7 +165,8 @@ func (i inbox) Retry(ctx context.Context, e store.Executor, batch store.Batch, d
 // ForceRetry implements store.Inbox.
 func (i inbox) ForceRetry(ctx context.Context, e store.Executor, batch store.Batch, delay time.Duration) (int64, error) {
 	var p params
-	query := `UPDATE ` + i.name + p.restart(delay) + `, safe_until = NULL` + p.whereRetryable(batch)
+	query := `UPDATE ` + i.name + p.restart(delay) + `,
+  safe_until = CASE WHEN ` + isSafeToRun + ` THEN safe_until END` + p.whereRetryable(batch)
 	count, err := i.keys.writeBatch(ctx, e.Conn, query, p.args...)
 	return count, i.wrapError("retry messages", err)
 }

@@ -90,8 +90,8 @@ const maxPollRetries = 5
 // Due implements store.Inbox.
 func (i Inbox) Due(ctx context.Context, e store.Executor, sources []string, limit int) ([]store.DueMessage, error) {
 	part := `SELECT event_id, source, body_hash, running, attempts, pauses,
-  CAST(run_at AS CHAR), CAST(received_at AS CHAR), CAST(safe_until AS CHAR), CAST(` + i.Now + ` AS CHAR)
-FROM (SELECT event_id, source, body_hash, running, attempts, pauses, run_at, received_at, safe_until FROM ` + i.Name + i.DueHint + `
+  CAST(run_at AS CHAR), CAST(received_at AS CHAR), CAST(failed_at AS CHAR), CAST(safe_until AS CHAR), CAST(` + i.Now + ` AS CHAR)
+FROM (SELECT event_id, source, body_hash, running, attempts, pauses, run_at, received_at, failed_at, safe_until FROM ` + i.Name + i.DueHint + `
   WHERE source = ? AND run_at <= ` + i.EndOfTick + ` ORDER BY run_at LIMIT ` + strconv.Itoa(limit) + i.SkipLocked + `) AS due`
 	query := i.AllowSkipLocked + part + strings.Repeat("\nUNION ALL "+part, len(sources)-1)
 	args := make([]any, len(sources))
@@ -102,16 +102,12 @@ FROM (SELECT event_id, source, body_hash, running, attempts, pauses, run_at, rec
 	var due []store.DueMessage
 	scan := func(rows *sql.Rows) error {
 		var (
-			m         store.DueMessage
-			hash      []byte
-			safeUntil *Time
+			m    store.DueMessage
+			hash []byte
 		)
 		err := rows.Scan(&m.EventID, &m.Source, &hash, &m.Running, &m.Attempts, &m.Pauses,
-			(*Time)(&m.RunAt), (*Time)(&m.ReceivedAt), &safeUntil, (*Time)(&m.ReadAt))
+			(*Time)(&m.RunAt), (*Time)(&m.ReceivedAt), (*optionalTime)(&m.FailedAt), (*optionalTime)(&m.SafeUntil), (*Time)(&m.ReadAt))
 		copy(m.BodyHash[:], hash)
-		if safeUntil != nil {
-			m.SafeUntil = time.Time(*safeUntil)
-		}
 		due = append(due, m)
 		return err
 	}

@@ -240,7 +240,8 @@ func (i Inbox) Retry(ctx context.Context, e store.Executor, batch store.Batch, d
 // ForceRetry implements store.Inbox.
 func (i Inbox) ForceRetry(ctx context.Context, e store.Executor, batch store.Batch, delay time.Duration) (int64, error) {
 	where := isIn(batch).and(isDead.or(i.isWaiting()))
-	count, err := i.writeBatch(ctx, e, i.restart()+", safe_until = NULL WHERE "+where.SQL, append([]any{delay.Microseconds()}, where.args...))
+	clearExpired := ", safe_until = CASE WHEN " + i.isSafeToRun().SQL + " THEN safe_until END"
+	count, err := i.writeBatch(ctx, e, i.restart()+clearExpired+" WHERE "+where.SQL, append([]any{delay.Microseconds()}, where.args...))
 	return count, i.WrapError("retry messages", err)
 }
 

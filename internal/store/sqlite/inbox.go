@@ -55,7 +55,8 @@ func AddMessageStatement(table string) string {
 VALUES (?, ?, ?, ` + startOfMillisecond + `, FALSE, 0, 0, ` + startOfMillisecond + `,
   ` + microsecondsFromNow + `, '', COALESCE(?, X''), COALESCE(?, X''))
 ON CONFLICT (event_id, source, body_hash) DO UPDATE
-SET run_at = excluded.run_at, attempts = 0, pauses = 0, safe_until = excluded.safe_until, header = excluded.header WHERE run_at IS NULL`
+SET run_at = excluded.run_at, attempts = 0, pauses = 0, safe_until = excluded.safe_until, header = excluded.header,
+  failed_at = NULL, last_error = '' WHERE run_at IS NULL`
 }
 
 // Add implements store.Inbox.

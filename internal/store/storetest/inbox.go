@@ -162,12 +162,14 @@ func testInboxAddAgain(f inboxFixture) {
 	pending := f.add(message)
 	wantEqual(f.fixture, "the header of a pending message", string(f.read(message.MessageID).Header), "")
 	wantEqual(f.fixture, "the schedule of a pending message", pending.Schedule, failed)
+	wantEqual(f.fixture, "whether a pending message keeps FailedAt", pending.FailedAt.IsZero(), false)
 
 	f.reschedule(pending, store.Schedule{Attempts: 3, Pauses: 1})
 	f.wantDue(f.due(10, "source"))
 	revived := f.add(message)
 	wantEqual(f.fixture, "the attempts and pauses of a dead letter", revived.Attempts+revived.Pauses, 0)
 	f.wantTime("SafeUntil", revived.SafeUntil, revived.RunAt.Add(defaultRetention))
+	f.wantTime("FailedAt", revived.FailedAt, time.Time{})
 	wantEqual(f.fixture, "the header of a dead letter", string(f.read(message.MessageID).Header), "new")
 	f.wantTime("ReceivedAt", revived.ReceivedAt, first.ReceivedAt)
 
@@ -195,6 +197,7 @@ func testInboxAddJoined(f inboxFixture) {
 	revived := f.mustBeDue(dead.MessageID)
 	wantEqual(f.fixture, "the attempts and pauses of a dead letter", revived.Attempts+revived.Pauses, 0)
 	f.wantTime("SafeUntil", revived.SafeUntil, revived.RunAt.Add(defaultRetention))
+	f.wantTime("FailedAt", revived.FailedAt, time.Time{})
 	wantEqual(f.fixture, "the header of a dead letter", string(f.read(dead.MessageID).Header), "new")
 	if !f.store.HasRowLocks() {
 		return

@@ -167,4 +167,8 @@ func testInboxRetryAndDiscard(f inboxFixture) {
 	batch.Messages = append(batch.Messages, unlisted.MessageID)
 	wantCount("Discard", 1)(f.inbox.Discard(f.ctx, f.e, batch))
 	f.wantDeadLetters(store.Scope{}, "failed later")
+
+	batch.FailedBy = f.summary(failedLater.MessageID).FailedAt
+	wantCount("ForceRetry before SafeUntil", 1)(f.inbox.ForceRetry(f.ctx, f.e, batch, 0))
+	f.wantTime("SafeUntil after a needless ForceRetry", f.mustBeDue(failedLater.MessageID).SafeUntil, failedLater.ReadAt.Add(day))
 }
