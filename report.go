@@ -89,10 +89,7 @@ func (r *reporter) recordFailure(key store.Key, result delivery.Result, progress
 		return
 	}
 	mismatched := result.Outcome == delivery.Mismatch
-	at := r.began
-	if mismatched {
-		at = time.Now() // It must be later than the claim, for which this call may have waited.
-	}
+	at := time.Now() // A digest mismatch must be later than the claim, and any failure later than the counts that have missed it.
 	r.failures = append(r.failures, store.Failure{
 		Key:        key,
 		Times:      1,

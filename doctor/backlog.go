@@ -9,7 +9,7 @@ import (
 )
 
 // Backlog counts the events that have not been processed: the failures of calls outside the inbox, and the messages of
-// the inbox. The counts are exact.
+// the inbox. The counts are exact, unless [SourceBacklog.Capped] is set.
 //
 // Check the state of a table before you rely on its figures. If it is [TableUnreadable], they are unknown: zero in
 // Sources, and null in JSON.
@@ -34,7 +34,7 @@ type TableState string
 
 // The states.
 const (
-	// TableReadable means that the table's figures are exact.
+	// TableReadable means that the table's figures are known.
 	TableReadable TableState = "readable"
 
 	// TableAbsent means that there is no inbox table, which is normal if the application does not use package inbox.
@@ -111,13 +111,14 @@ type sourceJSON struct {
 	Overdue       *float64 `json:"inbox_lag_seconds"`
 	Dead          *int64   `json:"dead_letters"`
 	OldestDead    *float64 `json:"oldest_dead_letter_seconds"`
+	Capped        bool     `json:"capped,omitempty"`
 }
 
 // MarshalJSON writes durations as seconds, and the figures of an unreadable table as null.
 func (b Backlog) MarshalJSON() ([]byte, error) {
 	encoded := backlogJSON{FailuresTable: b.FailuresTable, InboxTable: b.InboxTable, Sources: []sourceJSON{}}
 	for _, s := range b.Sources {
-		source := sourceJSON{Source: s.Source}
+		source := sourceJSON{Source: s.Source, Capped: s.Capped}
 		if b.FailuresTable.State != TableUnreadable {
 			source.Failures = &s.Failures
 			source.OldestFailure = toSeconds(s.OldestFailure)
@@ -153,6 +154,7 @@ func (b *Backlog) UnmarshalJSON(text []byte) error {
 			OldestPending: fromSeconds(s.OldestPending),
 			OldestDead:    fromSeconds(s.OldestDead),
 			Overdue:       fromSeconds(s.Overdue),
+			Capped:        s.Capped,
 		})
 	}
 	return nil

@@ -231,5 +231,8 @@ func describeUnprocessed(s doctor.SourceBacklog) string {
 		}
 		parts = append(parts, fmt.Sprintf("%s (%s)", quantity(s.Pending, "pending message"), details))
 	}
+	if s.Capped {
+		parts = append(parts, "and more messages that were not counted")
+	}
 	return strings.Join(parts, ", ")
 }

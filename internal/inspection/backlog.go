@@ -13,7 +13,7 @@ import (
 )
 
 // Runbook is the procedure for events that no provider will redeliver.
-const Runbook = "docs/troubleshooting.md#the-provider-has-given-up"
+const Runbook = "https://github.com/gorm-idempotency/idempotency/blob/main/docs/troubleshooting.md#the-provider-has-given-up"
 
 // Report is the result of [Target.Inspect].
 type Report struct {
@@ -117,7 +117,7 @@ func checkDeadLetters(health *store.HealthReport, sources []triage.SourceBacklog
 		Severity: store.Warning,
 		Message: fmt.Sprintf("Dead letters in the inbox: %s. Source %q has the most, and the oldest failed %s ago. "+
 			"These events were accepted, and will not be processed until you retry them.",
-			store.WithCommas(total), worst.Source, FormatAge(oldest)),
+			formatTotal(total, sources), worst.Source, FormatAge(oldest)),
 		Remedy: `Read the errors with "idempotency list --dead", and fix the cause. Then run "idempotency retry --all", ` +
 			`or "idempotency discard" for events that must not be processed. See ` + Runbook,
 	})
@@ -141,10 +141,18 @@ func checkStalledInbox(health *store.HealthReport, sources []triage.SourceBacklo
 		Severity: store.Warning,
 		Message: fmt.Sprintf("A message of source %q has been due for %s, and no worker has started it. "+
 			"Stalled sources: %d. Their pending messages: %s.",
-			worst.Source, FormatAge(worst.Overdue), len(stalled), store.WithCommas(pending)),
+			worst.Source, FormatAge(worst.Overdue), len(stalled), formatTotal(pending, stalled)),
 		Remedy: "Check that a process calls Inbox.Run, and that it registers a handler for each stalled source. If the workers are " +
 			`busy, raise inbox.Config.Workers. "idempotency list --pending" shows the messages. See ` + Runbook,
 	})
+}
+
+// formatTotal formats a sum of the counts of sources.
+func formatTotal(total int64, sources []triage.SourceBacklog) string {
+	if slices.ContainsFunc(sources, func(s triage.SourceBacklog) bool { return s.Capped }) {
+		return "at least " + store.WithCommas(total)
+	}
+	return store.WithCommas(total)
 }
 
 // FormatAge formats a duration briefly, such as "45s", "12m", "3h 5m" or "2d 3h". It rounds down.

@@ -61,7 +61,7 @@ func (t Triage) Retry(ctx context.Context, selection Selection, options RetryOpt
 	}
 	err = b.run(ctx, letters, retry)
 	if err == nil {
-		err = b.run(ctx, t.waiting(ctx, selection), retry)
+		err = b.run(ctx, t.waiting(ctx, selection.upTo(selection.Counted.Waiting)), retry)
 	}
 	return b.done, err
 }
@@ -77,7 +77,7 @@ func (t Triage) Discard(ctx context.Context, selection Selection, progress func(
 	err = b.run(ctx, letters, func(batch []Event) (int64, error) { return t.inbox.Discard(ctx, t.pool, batchOf(batch)) })
 	if err == nil && selection.Kinds&Failures != 0 {
 		dismiss := func(batch []Event) (int64, error) { return t.admin.DeleteFailures(ctx, failuresOf(batch)) }
-		err = b.run(ctx, t.failures(ctx, selection, Cursor{}), dismiss)
+		err = b.run(ctx, t.failures(ctx, selection.upTo(selection.Counted.Failure), Cursor{}), dismiss)
 	}
 	return b.done, err
 }
@@ -88,12 +88,12 @@ func (t Triage) existingDeadLetters(ctx context.Context, selection Selection) (e
 	if selection.Kinds&DeadLetters == 0 {
 		return noEvents, nil
 	}
+	selection = selection.upTo(selection.Counted.DeadLetter)
 	newest, err := t.inbox.DeadLetters(ctx, t.pool, selection.scope(), store.NewestFirst, store.Position{}, 1)
 	if err != nil || len(newest) == 0 {
 		return noEvents, err
 	}
-	selection.Until = newest[0].FailedAt.Add(time.Microsecond)
-	return t.deadLetters(ctx, selection, store.OldestFirst, Cursor{}), nil
+	return t.deadLetters(ctx, selection.upTo(newest[0].FailedAt), store.OldestFirst, Cursor{}), nil
 }
 
 // batcher applies a change to the events of a selection, with one transaction per batch.

@@ -174,7 +174,7 @@ type Summary struct {
 	// Partial reports that only MaxScanned events were read, beginning with the newest.
 	Partial bool
 
-	// Confirmed is the selection without the events that fail after the summary was made. An action on it affects
+	// Confirmed makes Retry and Discard omit the events that fail after the summary was made, so that they affect
 	// nothing that an operator has not agreed to. It selects nothing if nothing was found.
 	Confirmed Selection
 }
@@ -226,7 +226,8 @@ func (t Triage) Count(ctx context.Context, selection Selection, progress func(Co
 
 func (t Triage) summarize(ctx context.Context, selection Selection, scanLimit int, progress func(Counts)) (Summary, error) {
 	var summary Summary
-	var newest time.Time
+	summary.Confirmed = selection
+	summary.Confirmed.Kinds = 0
 	groups := make(map[string]*Group)
 	scanned := 0
 	for event, err := range concat(t.newestFirst(ctx, selection, Cursor{}), t.waiting(ctx, selection)) {
@@ -248,7 +249,7 @@ func (t Triage) summarize(ctx context.Context, selection Selection, scanLimit in
 		if event.Expired {
 			summary.Expired++
 		}
-		newest = later(newest, event.FailedAt)
+		summary.Confirmed = summary.Confirmed.extendedTo(event)
 		addToGroup(groups, event)
 	}
 
@@ -258,11 +259,23 @@ func (t Triage) summarize(ctx context.Context, selection Selection, scanLimit in
 	slices.SortFunc(summary.Groups, func(a, b Group) int {
 		return cmp.Or(cmp.Compare(b.Count, a.Count), strings.Compare(a.Reason, b.Reason))
 	})
-	if summary.Total() > 0 {
-		summary.Confirmed = selection
-		summary.Confirmed.Until = newest.Add(time.Microsecond)
-	}
 	return summary, nil
+}
+
+// extendedTo returns a confirmed selection that includes an event.
+func (s Selection) extendedTo(event Event) Selection {
+	switch event.State {
+	case Failed:
+		s.Kinds |= Failures
+		s.Counted.Failure = later(s.Counted.Failure, event.FailedAt)
+	case Dead:
+		s.Kinds |= DeadLetters
+		s.Counted.DeadLetter = later(s.Counted.DeadLetter, event.FailedAt)
+	case Pending:
+		s.Kinds |= Waiting
+		s.Counted.Waiting = later(s.Counted.Waiting, event.FailedAt)
+	}
+	return s
 }
 
 func addToGroup(groups map[string]*Group, event Event) {

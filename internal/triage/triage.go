@@ -128,7 +128,7 @@ func (e Event) Reason() string {
 	return line
 }
 
-// TextOmitted reports whether a failure has only the type of its error, and the text is in the application's log.
+// TextOmitted reports whether a failure has only the type of its error, and not its text.
 func (e Event) TextOmitted() bool {
 	_, omitted := e.withoutNote()
 	return omitted
@@ -142,6 +142,14 @@ func (e Event) withoutNote() (text string, hadNote bool) {
 		return text, true
 	}
 	return strings.CutSuffix(e.Error, earlierTextOmittedNote)
+}
+
+// DescribeReason returns the text to display for a stored reason.
+func DescribeReason(reason string) string {
+	if reason == store.MismatchReason {
+		return "event ID reused with a different payload"
+	}
+	return reason
 }
 
 // Group identifies the event's reason in a URL or a form, without revealing it.
@@ -180,6 +188,25 @@ type Selection struct {
 
 	// Group is a result of [Event.Group].
 	Group string
+
+	// Counted is set only in [Summary.Confirmed].
+	Counted Newest
+}
+
+// Newest has the time of the newest failure for each kind of event. One time for all would not do: failures have the application's
+// clock and messages the database's, and the kinds are not read at the same instant.
+type Newest struct {
+	Failure    time.Time
+	DeadLetter time.Time
+	Waiting    time.Time
+}
+
+// upTo ends the selection after the events that failed at a time, unless that is zero.
+func (s Selection) upTo(newest time.Time) Selection {
+	if !newest.IsZero() {
+		s.Until = newest.Add(time.Microsecond)
+	}
+	return s
 }
 
 // scope returns the part of the selection that the inbox's queries apply.
@@ -200,7 +227,8 @@ func (s Selection) matchesRest(event Event) bool {
 		return true
 	}
 	text, _ := event.withoutNote()
-	return strings.Contains(strings.ToLower(text), strings.ToLower(s.ErrorContains))
+	wanted := strings.ToLower(s.ErrorContains)
+	return strings.Contains(strings.ToLower(text), wanted) || strings.Contains(strings.ToLower(DescribeReason(text)), wanted)
 }
 
 // includes reports whether a time is between Since and Until.

@@ -13,7 +13,7 @@ import (
 )
 
 // BenchmarkMillionDeadLetters measures the queries of the CLI and the web UI, and then one retry of all dead letters.
-// Run it with -benchtime 5x.
+// Run it with -v -benchtime 5x.
 func BenchmarkMillionDeadLetters(b *testing.B) {
 	const million = 1_000_000
 	for _, view := range testdb.All(b) {
@@ -28,7 +28,7 @@ func BenchmarkMillionDeadLetters(b *testing.B) {
 				}
 			})
 		}
-		b.Run(name+"/retry", func(b *testing.B) { a.measureRetry(b, million) })
+		a.measureRetry(b, million)
 	}
 }
 
@@ -61,17 +61,14 @@ func (a *app) interactiveQueries() []query {
 	}
 }
 
-// measureRetry retries every dead letter, while it adds a message every 10 ms as a provider would. It can run only once.
+// measureRetry retries every dead letter, while it adds a message every 10 ms as a provider would.
 func (a *app) measureRetry(b *testing.B, letters int64) {
 	b.Helper()
-	if a.backlog().Sources[0].Dead == 0 {
-		return
-	}
 	finished := make(chan error)
 	began := time.Now()
 	go func() {
 		summary, err := a.Count(a.ctx, triage.Selection{Kinds: everything}, nil)
-		b.ReportMetric(time.Since(began).Seconds(), "count-s")
+		b.Logf("the count took %v", time.Since(began).Round(100*time.Millisecond))
 		if err == nil {
 			var done triage.Counts
 			done, err = a.Retry(a.ctx, summary.Confirmed, triage.RetryOptions{Rate: triage.DefaultRate})

@@ -92,9 +92,14 @@ func (a *app) exec(query string) {
 // failCall fails a call outside the inbox, and waits until the failure is recorded.
 func (a *app) failCall(source, id, text string) {
 	a.t.Helper()
-	selection := triage.Selection{Kinds: triage.Failures, Source: source, EventID: id, ErrorContains: text}
 	_, err := idempotency.Do(a.db, source, id, nil, func(*gorm.DB) error { return errors.New(text) })
 	wantEqual(a.t, "the error of the call", fmt.Sprint(err), text)
+	a.awaitFailure(source, id, text)
+}
+
+func (a *app) awaitFailure(source, id, text string) {
+	a.t.Helper()
+	selection := triage.Selection{Kinds: triage.Failures, Source: source, EventID: id, ErrorContains: text}
 	for deadline := time.Now().Add(time.Minute); a.count(selection).Total() == 0; time.Sleep(5 * time.Millisecond) {
 		if time.Now().After(deadline) {
 			a.t.Fatalf("the failure of %s was not recorded", id)

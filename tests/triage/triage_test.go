@@ -2,6 +2,7 @@ package triage_test
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"slices"
@@ -14,6 +15,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/doctor"
 	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
@@ -196,6 +198,47 @@ func TestActionOmitsWhatFailedAfterTheCount(t *testing.T) {
 	})
 }
 
+func TestConfirmationDoesNotCompareTheClocksOfDifferentKinds(t *testing.T) {
+	t.Parallel()
+	eachDatabase(t, func(t *testing.T, a *app) {
+		a.seedFailures(1)
+		a.exec("UPDATE idempotency_keys_failures SET last_at = '2100-01-01 00:00:00.000000'")
+		onlyFailures := a.count(triage.Selection{Kinds: everything})
+		a.seedDeadLetters(1)
+		both := a.count(triage.Selection{Kinds: everything})
+		a.failMessages("later", "no")
+
+		a.wantDiscard(onlyFailures.Confirmed, triage.Counts{Failures: 1})
+		a.wantDiscard(both.Confirmed, triage.Counts{Dead: 1})
+	})
+}
+
+// A call that began before the count fails after it.
+func TestFailureHasTheTimeAtWhichItsCallEnded(t *testing.T) {
+	t.Parallel()
+	eachDatabase(t, func(t *testing.T, a *app) {
+		var running time.Time
+		_, err := idempotency.Do(a.db, "calls", "slow", nil, func(*gorm.DB) error {
+			running = time.Now().Truncate(time.Microsecond)
+			return errors.New("too slow")
+		})
+		wantEqual(t, "whether the call failed", err != nil, true)
+		a.awaitFailure("calls", "slow", "too slow")
+		wantEqual(t, "the failures since then", a.count(triage.Selection{Kinds: everything, Since: running}).Failures, 1)
+	})
+}
+
+func TestErrorFilterMatchesTheDisplayedMismatch(t *testing.T) {
+	t.Parallel()
+	eachDatabase(t, func(t *testing.T, a *app) {
+		a.seedFailures(1)
+		a.exec("UPDATE idempotency_keys_failures SET reason = '" + store.MismatchReason + "'")
+		for _, text := range []string{"a different payload", "another payload"} {
+			wantEqual(t, "the matches of "+text, a.count(triage.Selection{Kinds: everything, ErrorContains: text}).Failures, 1)
+		}
+	})
+}
+
 func TestRetryIncludesWaitingMessagesAndSkipsExpiredOnes(t *testing.T) {
 	t.Parallel()
 	eachDatabase(t, func(t *testing.T, a *app) {
@@ -298,6 +341,14 @@ func TestLargeBacklogIsExactOrCapped(t *testing.T) {
 		stats, err := a.inbox.Stats(a.ctx)
 		requireNoError(t, err)
 		wantEqual(t, "whether Stats is capped", stats.Capped, stats.Dead < letters)
+
+		report, err := doctor.Inspect(a.ctx, a.db)
+		requireNoError(t, err)
+		encoded, err := json.Marshal(report)
+		requireNoError(t, err)
+		for _, mark := range []string{`"capped":true`, "Dead letters in the inbox: at least"} {
+			wantEqual(t, "whether doctor reports "+mark, strings.Contains(string(encoded), mark), stats.Capped)
+		}
 	})
 }
 
