@@ -233,7 +233,7 @@ func TestActionsAreLogged(t *testing.T) {
 
 		logged := i.log.String()
 		for _, want := range []string{
-			`retry kind=dead source="github" until=`, `error_filter=true remote="192.0.2.1:1234": started`, ": finished, changed=2 skipped=0",
+			`retry kind=dead source="github" newest=`, `error_filter=true remote="192.0.2.1:1234": started`, ": finished, changed=2 skipped=0",
 			`discard kind=dead source="github" event="%d\"quoted"`,
 		} {
 			if !strings.Contains(logged, want) {

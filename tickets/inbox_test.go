@@ -3,6 +3,7 @@ package tickets_test
 import (
 	"errors"
 	"net/http"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -203,5 +204,40 @@ func TestPagesWithUnreadableInbox(t *testing.T) {
 			wantStatus(t, h, target, http.StatusOK, "The inbox table cannot be read")
 		}
 		wantStatus(t, h, "/?dead", http.StatusInternalServerError, "The inbox table cannot be read")
+	})
+}
+
+func TestEventIsFoundWhileItIsProcessed(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		h := tickets.Handler(i.db)
+		for n := range 20 {
+			id := "e" + strconv.Itoa(n)
+			i.check(i.inbox.Add(i.db, inbox.Message{Source: "github", ID: id}))
+			worked := make(chan error, 1)
+			go func() { worked <- i.inbox.RunOnce(t.Context()) }()
+			for done := false; !done; {
+				done = len(worked) > 0
+				if _, _, body := get(t, h, "/?source=github&event="+id); strings.Contains(body, "Not found.") {
+					t.Fatalf("%s was reported as not found", id)
+				}
+			}
+			i.check(<-worked)
+		}
+	})
+}
+
+func TestSuggestedCommandsSayWhatElseTheyDelete(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.kill("github", "bug", "once", "twice")
+		i.deliverMessage(inbox.Message{Source: "github", ID: "twice", Body: []byte("different")}, idempotency.Permanent(errors.New("bug")))
+		note := []string{"The CLI acts on the whole event"}
+		checkPages(t, tickets.Handler(i.db), []pageCheck{
+			{target: "/?source=github&event=once", notWant: note},
+			{target: "/?source=github&event=twice", want: note},
+		})
 	})
 }

@@ -103,7 +103,7 @@ const maxReasonWidth = 200
 // displayReason formats a failure's reason with its cause first, because a narrow terminal cuts off the end.
 func displayReason(reason string) string {
 	if reason == store.MismatchReason {
-		return "event ID reused with a different payload"
+		return triage.DescribeReason(reason)
 	}
 	// Earlier versions stored the second prefix.
 	for _, prefix := range []string{"database error: ", "the database refused a statement: "} {
@@ -115,4 +115,5 @@ func displayReason(reason string) string {
 }
 
 // omittedTextAdvice is printed once if [triage.Event.TextOmitted] is true of any event in the output.
-const omittedTextAdvice = "The error's text is in the application's log. To store it with future failures, set Config.StoreErrorText."
+const omittedTextAdvice = "The error's text was returned to the caller: look in the application's log. " +
+	"To store it with future failures, set Config.StoreErrorText."

@@ -18,7 +18,8 @@ import (
 
 const retryHelp = `Retry messages of the inbox after you have fixed the cause: dead letters, and
 messages that are waiting for their next attempt. The application's workers
-process them, each event exactly once. This command runs no handler.
+process them, each event exactly once. This command runs no handler. If an event
+has several payloads, processing one deletes the dead letters of the others.
 
 ` + selectionHelp + `
 

@@ -113,6 +113,8 @@ func (s *selector) checkSelection(command *cobra.Command, args []string) error {
 	switch {
 	case len(args) == 0 && !hasSelection:
 		return fmt.Errorf("%s requires an event, as [SOURCE] ID, or a selection: --source, --since, --until, --error or --all", command.Name())
+	case len(args) > 0 && s.all:
+		return fmt.Errorf("%s accepts an event or a selection, but got both %q and --all: remove one of them", command.Name(), args[0])
 	case len(args) > 0 && hasSelection:
 		return fmt.Errorf("%[1]s accepts an event or a selection, but got both %[2]q and a selection: "+
 			`quote a value that contains spaces, or specify one event as in "idempotency %[1]s SOURCE ID"`, command.Name(), args[0])
@@ -155,7 +157,7 @@ func (s *selector) resolve(command *cobra.Command, args []string, db *gorm.DB) (
 	if len(args) == 2 {
 		typed.Source = args[0]
 	}
-	event, err := s.findOneEvent(command, db, typed)
+	event, err := s.findOneEvent(command, db, typed, tables)
 	if err != nil {
 		return target{}, err
 	}
@@ -167,7 +169,7 @@ func (s *selector) resolve(command *cobra.Command, args []string, db *gorm.DB) (
 }
 
 // findOneEvent returns the event that show would print. If there are several, it prints the command for each.
-func (s *selector) findOneEvent(command *cobra.Command, db *gorm.DB, typed store.Key) (eventRecord, error) {
+func (s *selector) findOneEvent(command *cobra.Command, db *gorm.DB, typed store.Key, tables triage.Tables) (eventRecord, error) {
 	events, err := s.findExact(db, typed)
 	if err != nil {
 		return eventRecord{}, err
@@ -178,7 +180,7 @@ func (s *selector) findOneEvent(command *cobra.Command, db *gorm.DB, typed store
 			return eventRecord{}, err
 		}
 		if len(search.matches) == 0 {
-			return eventRecord{}, s.unknownEvent(command, search)
+			return eventRecord{}, s.unknownEvent(command, search, tables)
 		}
 		events = search.matches
 	}
@@ -189,15 +191,20 @@ func (s *selector) findOneEvent(command *cobra.Command, db *gorm.DB, typed store
 	return events[0], nil
 }
 
-// unknownEvent is notFound, except that it recognizes the name of a source in the place of the only argument.
-func (s *selector) unknownEvent(command *cobra.Command, search idSearch) error {
+// unknownEvent adds to notFound what the result means for a change. It also recognizes the name of a source in the place of the only
+// argument.
+func (s *selector) unknownEvent(command *cobra.Command, search idSearch, tables triage.Tables) error {
 	if search.wanted.Source == "" {
 		sources, _ := s.knownSources(command.Context()) // An error only loses the hint.
 		if name := search.wanted.EventID; slices.Contains(sources, name) {
 			return fmt.Errorf("nothing was changed, because %q is a source, not an event ID: add the ID, or select all of its events with --source", name)
 		}
 	}
-	return s.notFound(command, search)
+	advice := `A discarded event leaves no record. To see what has failed, run "idempotency list --failed"`
+	if errors.Is(tables.Inbox, store.ErrNoInbox) {
+		advice = fmt.Sprintf("There are no dead letters, because the inbox table %s does not exist. %s", s.table.Inbox(), advice)
+	}
+	return fmt.Errorf("nothing was changed: %w %s", s.notFound(command, search), advice)
 }
 
 // count counts the target's events of some kinds, in the tables that can be read.

@@ -231,7 +231,7 @@ func TestInvalidSelectionChangesNothing(t *testing.T) {
 			{words("--since", "2999-01-01"), words("is in the future")},
 			{words("--source", "Shop"), words(`unknown source "Shop"`, `Did you mean "shop"?`)},
 			{words("--source", "shop", "--error", "%"), words("there are no dead letters", `"shop" and an error that contains "%"`)},
-			{words("evt_404"), words(`event "evt_404" was not found`)},
+			{words("evt_404"), words(`event "evt_404" was not found`, "A discarded event leaves no record")},
 			{words("evt"), words("was not found")},
 			{words("both"), words(command+" shop both\n", command+" stripe both\n", "matches several events")},
 			{words("github", "guid"), words(command+" github 'guid ", command+" github 'guid ", "matches several events")},

@@ -164,7 +164,10 @@ func printBacklog(command *cobra.Command, backlog doctor.Backlog) {
 		notes = append(notes, `A count with "+" is a lower bound, and so is the age of those pending messages. `+
 			`For the exact number of dead letters, run "idempotency retry --all --dry-run".`)
 	}
-	if slices.ContainsFunc(backlog.Sources, func(s doctor.SourceBacklog) bool { return s.Failures+s.Dead > 0 }) {
+	if slices.ContainsFunc(backlog.Sources, func(s doctor.SourceBacklog) bool { return s.Dead > 0 }) {
+		notes = append(notes, `To see the errors of the dead letters, run "idempotency list --dead".`)
+	}
+	if slices.ContainsFunc(backlog.Sources, func(s doctor.SourceBacklog) bool { return s.Failures > 0 }) {
 		notes = append(notes, `To see why events have failed, run "idempotency list --failed".`)
 	}
 	if i := slices.IndexFunc(backlog.Sources, doctor.SourceBacklog.Stalled); i >= 0 {

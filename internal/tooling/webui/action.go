@@ -1,6 +1,7 @@
 package webui
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net/http"
@@ -156,6 +157,7 @@ func (r actionRequest) String() string {
 	addFlag("one_payload", r.Selection.BodyHash != [32]byte{})
 	addTime("since", r.Selection.Since)
 	addTime("until", r.Selection.Until)
+	addTime("newest", cmp.Or(r.Selection.Counted.DeadLetter, r.Selection.Counted.Waiting, r.Selection.Counted.Failure))
 	addFlag("error_filter", r.Selection.ErrorContains != "")
 	addText("group", r.Selection.Group)
 	addFlag("force", r.force)

@@ -53,6 +53,11 @@ func (e *event) IsPending() bool {
 	return slices.ContainsFunc(e.Messages, func(m message) bool { return !m.IsDead() })
 }
 
+// HasSeveralRecords reports whether a command of the CLI would affect more than the section that suggests it.
+func (e *event) HasSeveralRecords() bool {
+	return len(e.Messages) > 1 || len(e.Messages) > 0 && e.Failure != nil
+}
+
 // Processed reports whether the event has a completed key.
 func (e *event) Processed() bool { return e.Key != nil && e.Key.CompletedAt != nil }
 
@@ -69,19 +74,10 @@ func (p *page) loadEvent(ctx context.Context, key store.Key) error {
 	e := &event{Source: key.Source, ID: key.EventID}
 	p.Event = e
 
-	stored, err := idempotency.Lookup(ctx, p.db, key.Source, key.EventID)
-	switch {
-	case errors.Is(err, idempotency.ErrKeyNotFound), errors.Is(err, idempotency.ErrInvalidKey): // The library never writes an invalid key.
-		e.Holder, err = p.admin.Holder(ctx, key)
-		if err != nil {
-			return err
-		}
-	case err != nil:
+	// A commit replaces a message or a failure with a key. In the other order, both reads could miss the event.
+	if err := p.loadMessages(ctx, e); err != nil {
 		return err
-	default:
-		e.setKey(stored)
 	}
-
 	failures, err := p.admin.FindFailures(ctx, key)
 	if err != nil {
 		return err
@@ -91,7 +87,26 @@ func (p *page) loadEvent(ctx context.Context, key store.Key) error {
 		e.Failure = &failure
 		e.FailureTarget = p.newTarget(newFilter(failuresView, key))
 	}
-	return p.loadMessages(ctx, e)
+	if err := p.loadKey(ctx, e); err != nil || e.Key != nil {
+		return err
+	}
+	e.Holder, err = p.admin.Holder(ctx, key)
+	if err != nil || e.Holder != nil {
+		return err
+	}
+	return p.loadKey(ctx, e) // A delivery may have committed since the first read.
+}
+
+func (p *page) loadKey(ctx context.Context, e *event) error {
+	stored, err := idempotency.Lookup(ctx, p.db, e.Source, e.ID)
+	switch {
+	case errors.Is(err, idempotency.ErrKeyNotFound), errors.Is(err, idempotency.ErrInvalidKey): // The library never writes an invalid key.
+		return nil
+	case err != nil:
+		return err
+	}
+	e.setKey(stored)
+	return nil
 }
 
 func (e *event) setKey(key *idempotency.IdempotencyKey) {

@@ -30,7 +30,7 @@ var pageTemplate = template.Must(template.New("page.html").Funcs(template.FuncMa
 	"age":     func(age time.Duration) string { return humanize.Time(time.Now().Add(-age)) },
 	"comma":   humanize.Comma,
 	"plural":  plural,
-	"reason":  describeReason,
+	"reason":  triage.DescribeReason,
 	"line":    sanitize.Line,
 	"text":    sanitize.Text,
 	"excerpt": excerpt,

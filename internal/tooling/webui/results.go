@@ -112,7 +112,7 @@ func keyRows(keys []store.KeySummary) []row {
 func (p *page) eventRows(events []triage.Event) []row {
 	var rows []row
 	for _, e := range events {
-		r := row{Key: e.Key, At: e.FailedAt, Summary: describeReason(p.redact(e).Reason()), Attempts: e.Attempts}
+		r := row{Key: e.Key, At: e.FailedAt, Summary: triage.DescribeReason(p.redact(e).Reason()), Attempts: e.Attempts}
 		switch {
 		case e.State == triage.Dead:
 			r.State = "dead letter"
@@ -129,14 +129,6 @@ func (p *page) eventRows(events []triage.Event) []row {
 		rows = append(rows, r)
 	}
 	return rows
-}
-
-// describeReason returns the text to display for a stored failure reason. It matches that of the CLI.
-func describeReason(reason string) string {
-	if reason == store.MismatchReason {
-		return "event ID reused with a different payload"
-	}
-	return reason
 }
 
 // describeStatus returns the text and the tone for a key's response status.

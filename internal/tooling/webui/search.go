@@ -22,19 +22,24 @@ const (
 func (p *page) search(ctx context.Context, before store.Cursor) error {
 	p.IsOlderPage = !before.IsZero()
 	filter := store.Filter{Source: p.Source, EventID: p.ID, Before: before, Limit: queryLimit}
-	if err := p.listKeys(ctx, filter); err != nil || p.IsOlderPage {
-		return err
+	if p.IsOlderPage {
+		return p.listKeys(ctx, filter)
 	}
-	noCommittedMatch := p.ID != "" && len(p.Events.Rows) == 0
-	if noCommittedMatch {
-		if err := p.listInFlight(ctx); err != nil {
-			return err
-		}
+
+	// A commit replaces a message or a failure with a key. In the other order, both reads could miss the event.
+	if err := p.listMessages(ctx); err != nil {
+		return err
 	}
 	if err := p.listFailures(ctx, filter); err != nil {
 		return err
 	}
-	return p.listMessages(ctx)
+	if err := p.listKeys(ctx, filter); err != nil {
+		return err
+	}
+	if noCommittedMatch := p.ID != "" && len(p.Events.Rows) == 0; noCommittedMatch {
+		return p.listInFlight(ctx)
+	}
+	return nil
 }
 
 func (p *page) listKeys(ctx context.Context, filter store.Filter) error {
