@@ -73,8 +73,8 @@ type SourceBacklog struct {
 	// Overdue is the longest time that a message has been due without a worker starting it. Backoff does not count.
 	Overdue time.Duration
 
-	// Capped reports that Pending, Dead, Retrying and OldestPending are lower bounds. That happens only on MySQL and SQLite,
-	// with more than 100,000 messages in all.
+	// Capped reports that Pending, Dead, Retrying and OldestPending are lower bounds. That happens only with more than
+	// 100,000 messages in all.
 	Capped bool
 }
 

@@ -130,8 +130,7 @@ type Stats struct {
 	// Oldest is the age of the oldest pending message, or zero if there is none.
 	Oldest time.Duration
 
-	// Capped reports that the other fields are lower bounds. That happens only on MySQL and SQLite, with more than 100,000
-	// messages.
+	// Capped reports that the other fields are lower bounds. That happens only with more than 100,000 messages.
 	Capped bool
 }
 

@@ -29,8 +29,8 @@ func newStats() *cobra.Command {
 		Short: "Count keys, failures and messages per source",
 		Long: `Show the number of keys per source, and their disk usage. Then show each
 source's unresolved failures, pending messages and dead letters, with the age
-of the oldest. On MySQL and SQLite, it stops counting messages at about 100,000,
-and marks a lower bound with "+".
+of the oldest. It stops counting messages at about 100,000, and marks a lower
+bound with "+".
 
 On PostgreSQL, this reads at most about 128 MiB of keys. For a larger table
 their counts are estimates, and a source with few keys may be missing. On MySQL

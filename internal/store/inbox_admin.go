@@ -15,8 +15,7 @@ type InboxAdmin interface {
 	// nothing. It is bounded.
 	Probe(ctx context.Context, e Executor) error
 
-	// Backlog counts the messages of each source that has any. It reads only indexes. It is bounded, so a count may
-	// be capped.
+	// Backlog counts the messages of each source that has any. It is bounded, and caps the counts as [CountBacklog] does.
 	Backlog(ctx context.Context, e Executor) ([]SourceBacklog, error)
 
 	// CountDeadLetters counts up to limit dead letters of each scope. It is bounded.
@@ -136,6 +135,38 @@ type SourceBacklog struct {
 
 	// Capped reports that not every message was read, so that the counts and OldestPending are lower bounds.
 	Capped bool
+}
+
+// A database needs a second or more to count a million messages. CountBacklog counts maxCounted of them, and after that
+// minCounted of each source and state.
+const (
+	maxCounted = 100_000
+	minCounted = 1000
+)
+
+// CountBacklog implements [InboxAdmin.Backlog]. count must count up to limit pending messages of a source, beginning with
+// the one that is due first, and as many dead letters, beginning with the oldest.
+func CountBacklog(sources []string, count func(source string, limit int64) (SourceBacklog, error)) ([]SourceBacklog, error) {
+	var backlog []SourceBacklog
+	remaining := int64(maxCounted)
+	for _, source := range sources {
+		limit := max(remaining, minCounted)
+		counted, err := count(source, limit+1)
+		if err != nil {
+			return nil, err
+		}
+		counted.Capped = max(counted.Pending, counted.Dead) > limit
+		counted.Pending = min(counted.Pending, limit)
+		counted.Retrying = min(counted.Retrying, limit)
+		counted.Dead = min(counted.Dead, limit)
+
+		total := counted.Pending + counted.Dead
+		if total > 0 { // The source's last message may have just been processed.
+			backlog = append(backlog, counted)
+		}
+		remaining -= total
+	}
+	return backlog, nil
 }
 
 // Age returns the time that has passed between at and now. It is zero if at is zero or in the future.

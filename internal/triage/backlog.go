@@ -41,8 +41,8 @@ type SourceBacklog struct {
 	// Overdue is how long the message that has been due the longest has waited for a worker.
 	Overdue time.Duration
 
-	// Capped reports that the numbers of messages and OldestPending are lower bounds. That happens only on MySQL and SQLite,
-	// with more than 100,000 messages in all.
+	// Capped reports that the numbers of messages and OldestPending are lower bounds. That happens only with more than
+	// 100,000 messages in all.
 	Capped bool
 }
 

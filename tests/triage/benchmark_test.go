@@ -12,7 +12,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
-// BenchmarkMillionDeadLetters measures the queries of the CLI and the web UI, and then one retry of all dead letters.
+// BenchmarkMillionDeadLetters measures the queries of the CLI and the web UI, before and after one retry of all dead letters.
 // Run it with -v -benchtime 5x.
 func BenchmarkMillionDeadLetters(b *testing.B) {
 	const million = 1_000_000
@@ -21,14 +21,20 @@ func BenchmarkMillionDeadLetters(b *testing.B) {
 		a.bodyBytes = 500
 		a.seedDeadLetters(million)
 		name := testdb.Of(view).Name
-		for _, query := range a.interactiveQueries() {
-			b.Run(name+"/"+query.name, func(b *testing.B) {
-				for b.Loop() {
-					requireNoError(b, query.run())
-				}
-			})
-		}
+		a.measureQueries(b, name+"/dead")
 		a.measureRetry(b, million)
+		a.measureQueries(b, name+"/retried")
+	}
+}
+
+func (a *app) measureQueries(b *testing.B, name string) {
+	b.Helper()
+	for _, query := range a.interactiveQueries() {
+		b.Run(name+"/"+query.name, func(b *testing.B) {
+			for b.Loop() {
+				requireNoError(b, query.run())
+			}
+		})
 	}
 }
 

@@ -326,7 +326,7 @@ func TestConcurrentOperatorsChangeEachMessageOnce(t *testing.T) {
 }
 
 // A source with few dead letters is counted exactly, however many an earlier one has.
-func TestLargeBacklogIsExactOrCapped(t *testing.T) {
+func TestLargeBacklogIsCapped(t *testing.T) {
 	t.Parallel()
 	eachDatabase(t, func(t *testing.T, a *app) {
 		const letters = 102_000
@@ -335,19 +335,19 @@ func TestLargeBacklogIsExactOrCapped(t *testing.T) {
 
 		sources := a.backlog().Sources
 		wantEqual(t, "the small source", fmt.Sprint(sources[3].Dead, sources[3].Capped), "2 false")
-		for i, want := range []int64{letters/3 - 2, letters / 3, letters / 3} {
-			wantEqual(t, "whether "+sources[i].Source+" is capped", sources[i].Capped, sources[i].Dead < want)
+		for i, want := range []string{"33998 false", "34000 false", "32002 true"} {
+			wantEqual(t, "the source "+sources[i].Source, fmt.Sprint(sources[i].Dead, sources[i].Capped), want)
 		}
 		stats, err := a.inbox.Stats(a.ctx)
 		requireNoError(t, err)
-		wantEqual(t, "whether Stats is capped", stats.Capped, stats.Dead < letters)
+		wantEqual(t, "whether Stats is capped", stats.Capped, true)
 
 		report, err := doctor.Inspect(a.ctx, a.db)
 		requireNoError(t, err)
 		encoded, err := json.Marshal(report)
 		requireNoError(t, err)
 		for _, mark := range []string{`"capped":true`, "Dead letters in the inbox: at least"} {
-			wantEqual(t, "whether doctor reports "+mark, strings.Contains(string(encoded), mark), stats.Capped)
+			wantEqual(t, "whether doctor reports "+mark, strings.Contains(string(encoded), mark), true)
 		}
 	})
 }

@@ -38,45 +38,80 @@ func (i inbox) Probe(ctx context.Context, e store.Executor) error {
 	return err
 }
 
-// Backlog implements store.Inbox. Its counts are never capped.
+// Backlog implements store.Inbox.
 func (i inbox) Backlog(ctx context.Context, e store.Executor) ([]store.SourceBacklog, error) {
-	query := `SELECT ` + encodedText("source") + `, coalesce(pending, 0), coalesce(retrying, 0), coalesce(dead, 0),
-` + encodedTime("received_at") + `, ` + encodedTime("run_at") + `, ` + encodedTime("failed_at") + `, ` + encodedTime("statement_timestamp()") + `
-FROM (SELECT source, count(*) AS pending, count(failed_at) AS retrying, min(received_at) AS received_at, min(run_at) AS run_at
-  FROM ` + i.name + ` WHERE ` + isPending + ` GROUP BY source) AS p
-FULL JOIN (SELECT source, count(*) AS dead, min(failed_at) AS failed_at FROM ` + i.name + ` WHERE ` + isDead + ` GROUP BY source) AS d
-USING (source)`
-	backlog, err := readBounded(ctx, i, e, scanBacklog, query)
+	backlog, err := runBounded(ctx, i, e, func(q store.Querier) ([]store.SourceBacklog, error) {
+		sources, err := i.sources(ctx, q)
+		if err != nil {
+			return nil, err
+		}
+		return store.CountBacklog(sources, func(source string, limit int64) (store.SourceBacklog, error) {
+			return i.countSource(ctx, q, source, limit)
+		})
+	})
 	return backlog, i.wrapError("count messages", err)
 }
 
-func scanBacklog(rows *sql.Rows) (store.SourceBacklog, error) {
-	var (
-		backlog                          store.SourceBacklog
-		source                           base64Bytes
-		receivedAt, runAt, failedAt, now time.Time
-	)
-	err := rows.Scan(&source, &backlog.Pending, &backlog.Retrying, &backlog.Dead,
-		(*optionalTime)(&receivedAt), (*optionalTime)(&runAt), (*optionalTime)(&failedAt), (*hexTime)(&now))
-	backlog.Source = string(source)
+// sources returns the sources that have messages. It skips through the two partial indexes that begin with the source.
+func (i inbox) sources(ctx context.Context, q store.Querier) ([]string, error) {
+	var sources []string
+	for previous := ""; ; {
+		var p params
+		var parts []string
+		for _, state := range []string{isPending, isDead} {
+			parts = append(parts, `SELECT source FROM `+i.name+` WHERE `+state+` AND source > `+p.text(previous)+` ORDER BY source LIMIT 1`)
+		}
+		query := `SELECT ` + encodedText("source") + ` FROM (` + unionAll(parts) + `) AS found ORDER BY source LIMIT 1`
+		next, err := collectRows(ctx, q, scanEncodedText, query, p.args...)
+		if err != nil || len(next) == 0 {
+			return sources, err
+		}
+		previous = next[0]
+		sources = append(sources, previous)
+	}
+}
+
+// countSource counts up to limit pending messages of a source, and as many dead letters.
+func (i inbox) countSource(ctx context.Context, q store.Querier, source string, limit int64) (store.SourceBacklog, error) {
+	var p params
+	ofSource := ` FROM ` + i.name + ` WHERE source = ` + p.text(source)
+	upToLimit := ` LIMIT ` + strconv.FormatInt(limit, 10)
+	query := `SELECT pending, retrying, dead,
+` + encodedTime("received_at") + `, ` + encodedTime("run_at") + `, ` + encodedTime("failed_at") + `, ` + encodedTime("statement_timestamp()") + `
+FROM (SELECT count(*) AS pending, count(failed_at) AS retrying, min(received_at) AS received_at, min(run_at) AS run_at FROM (
+  SELECT run_at, received_at, failed_at` + ofSource + ` AND ` + isPending + ` ORDER BY run_at` + upToLimit + `
+) AS messages) AS p, (SELECT count(*) AS dead, min(failed_at) AS failed_at FROM (
+  SELECT failed_at` + ofSource + ` AND ` + isDead + ` ORDER BY failed_at` + upToLimit + `
+) AS letters) AS d`
+
+	backlog := store.SourceBacklog{Source: source}
+	var receivedAt, runAt, failedAt, now time.Time
+	scan := func(rows *sql.Rows) error {
+		return rows.Scan(&backlog.Pending, &backlog.Retrying, &backlog.Dead,
+			(*optionalTime)(&receivedAt), (*optionalTime)(&runAt), (*optionalTime)(&failedAt), (*hexTime)(&now))
+	}
+	err := forEachRow(ctx, q, scan, query, p.args...)
 	backlog.OldestPending = store.Age(receivedAt, now)
 	backlog.Overdue = store.Age(runAt, now)
 	backlog.OldestDead = store.Age(failedAt, now)
 	return backlog, err
 }
 
-// CountDeadLetters implements store.Inbox. With LIMIT, Citus would send the rows to the coordinator.
+// CountDeadLetters implements store.Inbox.
 func (i inbox) CountDeadLetters(ctx context.Context, e store.Executor, scopes []store.Scope, limit int64) ([]int64, error) {
 	var p params
 	parts := make([]string, len(scopes))
 	for n, scope := range scopes {
-		parts[n] = `SELECT ` + strconv.Itoa(n) + ` AS n, count(*) FROM ` + i.name + ` WHERE ` + isDead + p.within(scope)
+		letters := `SELECT 1 FROM ` + i.name + ` WHERE ` + isDead + p.within(scope) + ` LIMIT ` + strconv.FormatInt(limit, 10)
+		parts[n] = `SELECT ` + strconv.Itoa(n) + ` AS n, count(*) FROM (` + letters + `) AS letters`
 	}
 	scan := func(rows *sql.Rows) (count int64, err error) {
 		err = rows.Scan(&count)
-		return min(count, limit), err
+		return count, err
 	}
-	counts, err := readBounded(ctx, i, e, scan, `SELECT count FROM (`+unionAll(parts)+`) AS counted ORDER BY n`, p.args...)
+	counts, err := runBounded(ctx, i, e, func(q store.Querier) ([]int64, error) {
+		return collectRows(ctx, q, scan, `SELECT count FROM (`+unionAll(parts)+`) AS counted ORDER BY n`, p.args...)
+	})
 	return counts, i.wrapError("count dead letters", err)
 }
 
@@ -108,15 +143,31 @@ func (i inbox) Waiting(ctx context.Context, e store.Executor, scope store.Scope,
 		where += ` AND (` + order + `) > (` +
 			p.time(after.RunAt) + `, ` + p.time(after.FailedAt) + `, ` + p.text(after.EventID) + `, ` + p.bytes(after.BodyHash[:]) + `)`
 	}
-	waiting, err := collectRows(ctx, e.Conn, scanMessageSummary, i.summariesQuery(where, order, limit), p.args...)
+	waiting, err := collectRows(ctx, e.Conn, scanMessageSummary, summariesQuery(i.firstRows(where, order, limit), order), p.args...)
 	return waiting, i.wrapError("list waiting messages", err)
 }
 
-// Pending implements store.Inbox.
+// Pending implements store.Inbox. The index has the messages of each source in order, so it merges the first ones of each.
 func (i inbox) Pending(ctx context.Context, e store.Executor, scope store.Scope, limit int) ([]store.MessageSummary, error) {
-	var p params
-	where := isPending + p.within(scope)
-	return i.summaries(ctx, e, "list pending messages", where, "run_at", limit, p.args...)
+	pending, err := runBounded(ctx, i, e, func(q store.Querier) (_ []store.MessageSummary, err error) {
+		sources := []string{scope.Source}
+		if scope.Source == "" {
+			sources, err = i.sources(ctx, q)
+		}
+		if err != nil || len(sources) == 0 {
+			return nil, err
+		}
+		var p params
+		parts := make([]string, len(sources))
+		for n, source := range sources {
+			ofSource := scope
+			ofSource.Source = source
+			parts[n] = i.firstRows(isPending+p.within(ofSource), "run_at", limit)
+		}
+		merged := `SELECT * FROM (` + unionAll(parts) + `) AS pending ORDER BY run_at LIMIT ` + strconv.Itoa(limit)
+		return collectRows(ctx, q, scanMessageSummary, summariesQuery(merged, "run_at"), p.args...)
+	})
+	return pending, i.wrapError("list pending messages", err)
 }
 
 // Find implements store.Inbox. "!" is the character after the space, and an ID contains none below that.
@@ -127,18 +178,24 @@ func (i inbox) Find(ctx context.Context, e store.Executor, key store.Key, limit 
 }
 
 func (i inbox) summaries(ctx context.Context, e store.Executor, operation, where, orderBy string, limit int, args ...any) ([]store.MessageSummary, error) {
-	summaries, err := readBounded(ctx, i, e, scanMessageSummary, i.summariesQuery(where, orderBy, limit), args...)
+	summaries, err := runBounded(ctx, i, e, func(q store.Querier) ([]store.MessageSummary, error) {
+		return collectRows(ctx, q, scanMessageSummary, summariesQuery(i.firstRows(where, orderBy, limit), orderBy), args...)
+	})
 	return summaries, i.wrapError(operation, err)
 }
 
-// summariesQuery encodes only the rows that it returns.
-func (i inbox) summariesQuery(where, orderBy string, limit int) string {
+// firstRows returns a subquery for summariesQuery.
+func (i inbox) firstRows(where, orderBy string, limit int) string {
+	return `SELECT event_id, source, body_hash, attempts, running, safe_until, last_error, received_at, run_at, failed_at FROM ` + i.name + `
+  WHERE ` + where + ` ORDER BY ` + orderBy + ` LIMIT ` + strconv.Itoa(limit)
+}
+
+// summariesQuery takes a subquery, so that it encodes only the rows that it returns.
+func summariesQuery(subquery, orderBy string) string {
 	return `SELECT ` + encodedText("event_id") + `, ` + encodedText("source") + `, ` + encodedBytes("body_hash") + `, attempts, running,
 NOT ` + isSafeToRun + `, ` + encodedText("last_error") + `,
 ` + encodedTime("received_at") + `, ` + encodedTime("run_at") + `, ` + encodedTime("failed_at") + `
-FROM (SELECT event_id, source, body_hash, attempts, running, safe_until, last_error, received_at, run_at, failed_at FROM ` + i.name + `
-  WHERE ` + where + ` ORDER BY ` + orderBy + ` LIMIT ` + strconv.Itoa(limit) + `) AS found
-ORDER BY ` + orderBy
+FROM (` + subquery + `) AS found ORDER BY ` + orderBy
 }
 
 func scanMessageSummary(rows *sql.Rows) (store.MessageSummary, error) {
@@ -216,14 +273,18 @@ func (p *params) within(scope store.Scope) string {
 	return conditions.String()
 }
 
-// readBounded returns the result of scan for each row of a query, which runs with the limits of setLimits.
-func readBounded[T any](ctx context.Context, i inbox, e store.Executor, scan func(*sql.Rows) (T, error), query string, args ...any) ([]T, error) {
+// setInboxLimits also disables bitmap scans, which read every match in spite of a LIMIT. The planner chooses one if it expects few
+// rows, as it does until autovacuum has analyzed a new backlog.
+const setInboxLimits = setLimits + `, set_config('enable_bitmapscan', 'off', true)`
+
+// runBounded calls query in a read-only transaction with the limits of setInboxLimits.
+func runBounded[T any](ctx context.Context, i inbox, e store.Executor, query func(store.Querier) ([]T, error)) ([]T, error) {
 	var values []T
 	err := i.keys.RunInTx(ctx, e.Conn, store.ReadOnly, func(tx gorm.ConnPool) (err error) {
-		if _, err := tx.ExecContext(ctx, setLimits); err != nil {
+		if _, err := tx.ExecContext(ctx, setInboxLimits); err != nil {
 			return fmt.Errorf("set the transaction's timeouts: %w", err)
 		}
-		values, err = collectRows(ctx, tx, scan, query, args...)
+		values, err = query(tx)
 		return err
 	})
 	return values, err

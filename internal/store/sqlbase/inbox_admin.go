@@ -37,13 +37,6 @@ func (i Inbox) Probe(ctx context.Context, e store.Executor) error {
 	return i.WrapError("read the table", err)
 }
 
-// These databases need up to a second to count a million messages. Backlog counts maxCounted of them, and after that
-// minCounted of each source and state.
-const (
-	maxCounted = 100_000
-	minCounted = 1000
-)
-
 // Backlog implements store.Inbox.
 func (i Inbox) Backlog(ctx context.Context, e store.Executor) ([]store.SourceBacklog, error) {
 	ctx, cancel := WithBoundedTimeout(ctx)
@@ -51,23 +44,14 @@ func (i Inbox) Backlog(ctx context.Context, e store.Executor) ([]store.SourceBac
 	var backlog []store.SourceBacklog
 	err := i.RunInTx(ctx, e.Conn, store.ReadOnly, func(tx gorm.ConnPool) error {
 		e.Conn = tx
-		remaining := int64(maxCounted)
-		for previous := ""; ; {
-			var next sql.NullString
-			err := e.Query(ctx, scanInto(&next), i.Bounded(i.NextSource), previous)
-			if err != nil || !next.Valid {
-				return err
-			}
-			source, err := i.countSource(ctx, e, next.String, max(remaining, minCounted))
-			if err != nil {
-				return err
-			}
-			if source.Pending+source.Dead > 0 { // Its last message may have just been processed.
-				backlog = append(backlog, source)
-			}
-			remaining -= source.Pending + source.Dead
-			previous = source.Source
+		sources, err := i.sources(ctx, e)
+		if err != nil {
+			return err
 		}
+		backlog, err = store.CountBacklog(sources, func(source string, limit int64) (store.SourceBacklog, error) {
+			return i.countSource(ctx, e, source, limit)
+		})
+		return err
 	})
 	if err != nil {
 		return nil, i.WrapError("count messages", err)
@@ -75,14 +59,28 @@ func (i Inbox) Backlog(ctx context.Context, e store.Executor) ([]store.SourceBac
 	return backlog, nil
 }
 
+// sources returns the sources that have messages.
+func (i Inbox) sources(ctx context.Context, e store.Executor) ([]string, error) {
+	var sources []string
+	for previous := ""; ; {
+		var next sql.NullString
+		err := e.Query(ctx, scanInto(&next), i.Bounded(i.NextSource), previous)
+		if err != nil || !next.Valid {
+			return sources, err
+		}
+		previous = next.String
+		sources = append(sources, previous)
+	}
+}
+
 // countSource counts up to limit pending messages of a source, and as many dead letters.
 func (i Inbox) countSource(ctx context.Context, e store.Executor, source string, limit int64) (store.SourceBacklog, error) {
-	oneMore := " LIMIT " + strconv.FormatInt(limit+1, 10)
+	upToLimit := " LIMIT " + strconv.FormatInt(limit, 10)
 	query := `SELECT pending, retrying, dead, CAST(received_at AS CHAR), CAST(run_at AS CHAR), CAST(failed_at AS CHAR), CAST(` + i.Now + ` AS CHAR)
 FROM (SELECT COUNT(*) AS pending, COUNT(failed_at) AS retrying, MIN(received_at) AS received_at, MIN(run_at) AS run_at FROM (
-  SELECT run_at, received_at, failed_at FROM ` + i.Name + i.DueHint + ` WHERE source = ? AND ` + isPending.SQL + ` ORDER BY run_at` + oneMore + `
+  SELECT run_at, received_at, failed_at FROM ` + i.Name + i.DueHint + ` WHERE source = ? AND ` + isPending.SQL + ` ORDER BY run_at` + upToLimit + `
 ) AS messages) AS p, (SELECT COUNT(*) AS dead, MIN(failed_at) AS failed_at FROM (
-  SELECT failed_at FROM ` + i.Name + i.DeadOfSourceHint + ` WHERE source = ? AND ` + isDead.SQL + ` ORDER BY failed_at` + oneMore + `
+  SELECT failed_at FROM ` + i.Name + i.DeadOfSourceHint + ` WHERE source = ? AND ` + isDead.SQL + ` ORDER BY failed_at` + upToLimit + `
 ) AS letters) AS d`
 	var (
 		pending, retrying, dead          int64
@@ -94,13 +92,12 @@ FROM (SELECT COUNT(*) AS pending, COUNT(failed_at) AS retrying, MIN(received_at)
 	}
 	return store.SourceBacklog{
 		Source:        source,
-		Pending:       min(pending, limit),
-		Retrying:      min(retrying, limit),
-		Dead:          min(dead, limit),
+		Pending:       pending,
+		Retrying:      retrying,
+		Dead:          dead,
 		OldestPending: store.Age(receivedAt, now),
 		OldestDead:    store.Age(failedAt, now),
 		Overdue:       store.Age(runAt, now),
-		Capped:        max(pending, dead) > limit,
 	}, nil
 }
 

@@ -123,6 +123,8 @@ func testInboxSearches(f inboxFixture) {
 	want("Find", "new", "waiting", "waiting with a suffix")(f.inbox.Find(f.ctx, f.e, store.Key{EventID: "é"}, 10))
 	want("Find in a source", "waiting")(f.inbox.Find(f.ctx, f.e, waiting.Key, 10))
 	want("Pending", "new", "waiting with a suffix", "running")(f.inbox.Pending(f.ctx, f.e, store.Scope{Source: "a"}, 10))
+	want("Pending in all sources", "new", "waiting with a suffix", "waiting")(f.inbox.Pending(f.ctx, f.e, store.Scope{}, 3))
+	want("Pending of an event", "new", "waiting")(f.inbox.Pending(f.ctx, f.e, store.Scope{EventID: "é"}, 10))
 	f.addWaiting(newMessage("b", "a", "waiting longer"))
 	want("Waiting", "waiting with a suffix")(f.inbox.Waiting(f.ctx, f.e, store.Scope{Source: "a"}, store.Position{}, 10))
 	want("Waiting after one", "waiting longer")(f.inbox.Waiting(f.ctx, f.e, store.Scope{Source: "b"}, f.summary(waiting.MessageID).Position, 10))

@@ -38,7 +38,7 @@ type backlogCell struct {
 	IsLowerBound bool
 }
 
-// countBacklog sets p.Backlog, unless the page already has it. It reads every message, so a page does that only once.
+// countBacklog sets p.Backlog, unless the page already has it. It may read many messages, so a page does that only once.
 func (p *page) countBacklog(ctx context.Context) error {
 	if p.Backlog != nil {
 		return nil
