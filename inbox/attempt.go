@@ -376,12 +376,28 @@ func (a *attempt) safeUntilAfter(err error) time.Time {
 	retention := a.in.retention(a.due.Source)
 	var mismatch *idempotency.DigestMismatchError
 	if errors.As(err, &mismatch) && mismatch.Source == a.due.Source && mismatch.EventID == a.due.EventID {
-		return mismatch.ClaimedAt.Add(retention)
+		return a.expiryOfKey(mismatch.ClaimedAt, retention)
 	}
 	if startedAt := a.currentProgress().startedAt; !startedAt.IsZero() {
 		return startedAt.Add(retention)
 	}
 	return a.safeUntil()
+}
+
+// expiryOfKey returns the time until which the key that has rejected the message is certain to exist. It may have been stored
+// with a shorter retention than the current one. A key that cannot be read counts as expired.
+func (a *attempt) expiryOfKey(claimedAt time.Time, retention time.Duration) time.Time {
+	ctx, cancel := context.WithTimeout(a.ctx, statementTimeout)
+	defer cancel()
+	key, err := idempotency.Lookup(ctx, a.in.db, a.due.Source, a.due.EventID)
+	if err != nil {
+		return claimedAt
+	}
+	expiry := claimedAt.Add(retention)
+	if key.ExpiresAt != nil && key.ExpiresAt.Before(expiry) {
+		return *key.ExpiresAt
+	}
+	return expiry
 }
 
 func (a *attempt) deleteMessage() error {

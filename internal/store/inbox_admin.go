@@ -37,11 +37,8 @@ type InboxAdmin interface {
 	Find(ctx context.Context, e Executor, key Key, limit int) ([]MessageSummary, error)
 
 	// Retry gives the dead letters and waiting messages of a batch all of their attempts, the first after delay. It omits
-	// those that are past their SafeUntil, and returns the number of the others.
+	// those that expired after batch.ExpiredBy, and returns the number of the others. It clears a SafeUntil that has passed.
 	Retry(ctx context.Context, e Executor, batch Batch, delay time.Duration) (int64, error)
-
-	// ForceRetry is Retry without the exception. It clears a SafeUntil that has passed, and no other.
-	ForceRetry(ctx context.Context, e Executor, batch Batch, delay time.Duration) (int64, error)
 
 	// Discard deletes the dead letters of a batch, and returns their number.
 	Discard(ctx context.Context, e Executor, batch Batch) (int64, error)
@@ -96,7 +93,8 @@ type MessageSummary struct {
 	LastError  string
 
 	// Expired reports that the message is past its SafeUntil.
-	Expired bool
+	Expired   bool
+	SafeUntil time.Time
 }
 
 const (
@@ -115,6 +113,9 @@ type Batch struct {
 	// FailedBy is the latest of their last failures. A message that has failed since then is left unchanged, because its
 	// new error may not match the selection.
 	FailedBy time.Time
+
+	// ExpiredBy is the latest SafeUntil that the operator has agreed to ignore. It is zero unless a retry is forced.
+	ExpiredBy time.Time
 }
 
 // SourceBacklog counts the messages of one source.

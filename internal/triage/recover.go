@@ -12,7 +12,8 @@ const DefaultRate = 100
 
 // RetryOptions are the options of [Triage.Retry].
 type RetryOptions struct {
-	// Force includes the messages whose keys may have expired.
+	// Force includes the messages whose keys may have expired. In a confirmed selection, it omits those that expired
+	// after the count, because the operator has not checked them.
 	Force bool
 
 	// Rate is how many messages become due per second. Workers take a source's messages in the order in which they are due,
@@ -41,23 +42,24 @@ func (t Triage) Retry(ctx context.Context, selection Selection, options RetryOpt
 	if err != nil {
 		return Counts{}, err
 	}
-	restart := t.inbox.Retry
-	if options.Force {
-		restart = t.inbox.ForceRetry
-	}
 	b := batcher{Triage: t, selection: selection, size: store.MaxBatchSize, progress: options.Progress}
 	if options.Rate > 0 {
 		b.size = min(b.size, options.Rate)
 	}
 	began := time.Now()
-	retry := func(batch []Event) (int64, error) {
-		for _, event := range batch {
-			if event.Expired && !options.Force {
+	retry := func(messages []Event) (int64, error) {
+		batch := batchOf(messages)
+		for _, message := range messages {
+			switch {
+			case !message.Expired:
+			case options.Force && !selection.expiredAfterCount(message):
+				batch.ExpiredBy = later(batch.ExpiredBy, message.SafeUntil)
+			default:
 				b.done.Expired++
 			}
 		}
 		delay := Spread(b.done.Total()+1, options.Rate) - time.Since(began)
-		return restart(ctx, t.pool, batchOf(batch), max(delay, 0))
+		return t.inbox.Retry(ctx, t.pool, batch, max(delay, 0))
 	}
 	err = b.run(ctx, letters, retry)
 	if err == nil {

@@ -275,6 +275,9 @@ func (s Selection) extendedTo(event Event) Selection {
 		s.Kinds |= Waiting
 		s.Counted.Waiting = later(s.Counted.Waiting, event.FailedAt)
 	}
+	if event.Expired {
+		s.Counted.Expiry = later(s.Counted.Expiry, event.SafeUntil)
+	}
 	return s
 }
 

@@ -77,8 +77,9 @@ type Event struct {
 	NextAttempt time.Time
 	Running     bool
 
-	// Expired reports that the event's key may have expired, so that a retry must be forced.
-	Expired bool
+	// Expired reports that the event's key may have expired, so that a retry must be forced. That is so after SafeUntil.
+	Expired   bool
+	SafeUntil time.Time
 
 	// Error is the stored text. It may have several lines, and may quote the payload.
 	Error string
@@ -111,6 +112,7 @@ func messageEvent(message store.MessageSummary) Event {
 		NextAttempt: message.RunAt,
 		Running:     message.Running,
 		Expired:     message.Expired,
+		SafeUntil:   message.SafeUntil,
 		Error:       message.LastError,
 	}
 }
@@ -193,12 +195,21 @@ type Selection struct {
 	Counted Newest
 }
 
-// Newest has the time of the newest failure for each kind of event. One time for all would not do: failures have the application's
-// clock and messages the database's, and the kinds are not read at the same instant.
+// Newest has the time of the newest failure for each kind of event. One time for all would not do, because the kinds
+// are not read at the same instant.
 type Newest struct {
 	Failure    time.Time
 	DeadLetter time.Time
 	Waiting    time.Time
+
+	// Expiry is the latest SafeUntil of an expired message.
+	Expiry time.Time
+}
+
+// expiredAfterCount reports whether an expired message was not counted as such. It is false if there was no count.
+func (s Selection) expiredAfterCount(message Event) bool {
+	wasCounted := !s.Counted.DeadLetter.IsZero() || !s.Counted.Waiting.IsZero()
+	return wasCounted && message.SafeUntil.After(s.Counted.Expiry)
 }
 
 // upTo ends the selection after the events that failed at a time, unless that is zero.

@@ -284,6 +284,25 @@ func TestMismatchExpiresWithTheKeyThatRejectedIt(t *testing.T) {
 	})
 }
 
+func TestMismatchExpiresWithAKeyOfAShorterRetention(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		a.Handle(jobs, storeMessage)
+		a.add("short", "current")
+		a.runOnce()
+		a.exec("UPDATE idempotency_keys SET expires_at = '2020-01-01 00:00:00.000000' WHERE event_id = 'short'")
+		for _, id := range []string{"short", "current"} {
+			requireNoError(t, a.Add(a.db, inbox.Message{Source: jobs, ID: id, Body: []byte("different")}))
+		}
+		a.runOnce()
+
+		_, err := a.Retry(t.Context(), inbox.Filter{})
+		requireError(t, err, inbox.ErrExpired)
+		requireEqual(t, "the skipped dead letter", a.onlyDeadLetter().ID, "short")
+	})
+}
+
 func TestFiltersSelectDeadLetters(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -362,3 +362,19 @@ func TestRetryPagesThroughWaitingMessages(t *testing.T) {
 		a.wantRetry(selection, triage.RetryOptions{}, triage.Counts{Waiting: 3300})
 	})
 }
+
+func TestForceOmitsWhatExpiredAfterTheCount(t *testing.T) {
+	t.Parallel()
+	eachDatabase(t, func(t *testing.T, a *app) {
+		a.seedDeadLetters(3)
+		a.exec("UPDATE idempotency_keys_inbox SET safe_until = '2020-01-01 00:00:00.000000' WHERE source = 's0'")
+		summary := a.count(triage.Selection{Kinds: everything})
+		wantEqual(t, "the count", summary.Counts, triage.Counts{Dead: 3, Expired: 1})
+
+		a.exec("UPDATE idempotency_keys_inbox SET safe_until = '2020-01-02 00:00:00.000000' WHERE source = 's1'")
+		a.wantRetry(summary.Confirmed, triage.RetryOptions{Force: true}, triage.Counts{Dead: 2, Expired: 1})
+		remaining, err := a.List(a.ctx, triage.Selection{Kinds: triage.DeadLetters}, triage.Cursor{}, 10)
+		requireNoError(t, err)
+		wantIDs(t, remaining.Events, "1000001")
+	})
+}

@@ -194,7 +194,7 @@ func (i inbox) firstRows(where, orderBy string, limit int) string {
 func summariesQuery(subquery, orderBy string) string {
 	return `SELECT ` + encodedText("event_id") + `, ` + encodedText("source") + `, ` + encodedBytes("body_hash") + `, attempts, running,
 NOT ` + isSafeToRun + `, ` + encodedText("last_error") + `,
-` + encodedTime("received_at") + `, ` + encodedTime("run_at") + `, ` + encodedTime("failed_at") + `
+` + encodedTime("received_at") + `, ` + encodedTime("run_at") + `, ` + encodedTime("failed_at") + `, ` + encodedTime("safe_until") + `
 FROM (` + subquery + `) AS found ORDER BY ` + orderBy
 }
 
@@ -204,7 +204,7 @@ func scanMessageSummary(rows *sql.Rows) (store.MessageSummary, error) {
 		eventID, source, hash, lastError base64Bytes
 	)
 	err := rows.Scan(&eventID, &source, &hash, &m.Attempts, &m.Running, &m.Expired, &lastError,
-		(*hexTime)(&m.ReceivedAt), (*optionalTime)(&m.RunAt), (*optionalTime)(&m.FailedAt))
+		(*hexTime)(&m.ReceivedAt), (*optionalTime)(&m.RunAt), (*optionalTime)(&m.FailedAt), (*optionalTime)(&m.SafeUntil))
 	m.Key = store.Key{Source: string(source), EventID: string(eventID)}
 	copy(m.BodyHash[:], hash)
 	m.LastError = string(lastError)
@@ -214,16 +214,10 @@ func scanMessageSummary(rows *sql.Rows) (store.MessageSummary, error) {
 // Retry implements store.Inbox.
 func (i inbox) Retry(ctx context.Context, e store.Executor, batch store.Batch, delay time.Duration) (int64, error) {
 	var p params
-	query := `UPDATE ` + i.name + p.restart(delay) + p.whereRetryable(batch) + ` AND ` + isSafeToRun
-	count, err := i.keys.writeBatch(ctx, e.Conn, query, p.args...)
-	return count, i.wrapError("retry messages", err)
-}
-
-// ForceRetry implements store.Inbox.
-func (i inbox) ForceRetry(ctx context.Context, e store.Executor, batch store.Batch, delay time.Duration) (int64, error) {
-	var p params
-	query := `UPDATE ` + i.name + p.restart(delay) + `,
-  safe_until = CASE WHEN ` + isSafeToRun + ` THEN safe_until END` + p.whereRetryable(batch)
+	query := `UPDATE ` + i.name + ` SET run_at = ` + p.fromNow(delay) + `, attempts = 0, pauses = 0,
+  safe_until = CASE WHEN ` + isSafeToRun + ` THEN safe_until END
+WHERE ` + p.isIn(batch) + ` AND (num_nulls(run_at) = 1 OR ` + isWaiting + `)
+AND (` + isSafeToRun + ` OR safe_until <= ` + p.time(batch.ExpiredBy) + `)`
 	count, err := i.keys.writeBatch(ctx, e.Conn, query, p.args...)
 	return count, i.wrapError("retry messages", err)
 }
@@ -234,14 +228,6 @@ func (i inbox) Discard(ctx context.Context, e store.Executor, batch store.Batch)
 	query := `DELETE FROM ` + i.name + ` WHERE ` + p.isIn(batch) + ` AND num_nulls(run_at) = 1`
 	count, err := i.keys.writeBatch(ctx, e.Conn, query, p.args...)
 	return count, i.wrapError("discard dead letters", err)
-}
-
-func (p *params) restart(delay time.Duration) string {
-	return ` SET run_at = ` + p.fromNow(delay) + `, attempts = 0, pauses = 0`
-}
-
-func (p *params) whereRetryable(batch store.Batch) string {
-	return ` WHERE ` + p.isIn(batch) + ` AND (num_nulls(run_at) = 1 OR ` + isWaiting + `)`
 }
 
 // isIn returns the condition that a message is in a batch. OFFSET 0 makes Citus send the list to the shards.

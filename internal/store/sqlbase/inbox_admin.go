@@ -195,7 +195,7 @@ func limitTo(limit int) string { return " LIMIT " + strconv.Itoa(limit) }
 // selectSummaries returns the beginning of a query for [summaries], up to the table's name.
 func (i Inbox) selectSummaries() string {
 	return "SELECT event_id, source, body_hash, attempts, running, NOT " + i.isSafeToRun().SQL + ", last_error, " +
-		"CAST(received_at AS CHAR), CAST(run_at AS CHAR), CAST(failed_at AS CHAR) FROM " + i.Name
+		"CAST(received_at AS CHAR), CAST(run_at AS CHAR), CAST(failed_at AS CHAR), CAST(safe_until AS CHAR) FROM " + i.Name
 }
 
 // readFunc is Inbox.read or Inbox.readBounded.
@@ -209,7 +209,7 @@ func summaries(ctx context.Context, e store.Executor, read readFunc, query strin
 			hash []byte
 		)
 		err := rows.Scan(&m.EventID, &m.Source, &hash, &m.Attempts, &m.Running, &m.Expired, &m.LastError,
-			(*Time)(&m.ReceivedAt), (*optionalTime)(&m.RunAt), (*optionalTime)(&m.FailedAt))
+			(*Time)(&m.ReceivedAt), (*optionalTime)(&m.RunAt), (*optionalTime)(&m.FailedAt), (*optionalTime)(&m.SafeUntil))
 		copy(m.BodyHash[:], hash)
 		found = append(found, m)
 		return err
@@ -229,22 +229,12 @@ func (i Inbox) readBounded(ctx context.Context, e store.Executor, scan func(*sql
 
 // Retry implements store.Inbox.
 func (i Inbox) Retry(ctx context.Context, e store.Executor, batch store.Batch, delay time.Duration) (int64, error) {
-	where := isIn(batch).and(isDead.or(i.isWaiting())).and(i.isSafeToRun())
-	count, err := i.writeBatch(ctx, e, i.restart()+" WHERE "+where.SQL, append([]any{delay.Microseconds()}, where.args...))
+	isForced := holds("safe_until <=", formatTime(batch.ExpiredBy))
+	where := isIn(batch).and(isDead.or(i.isWaiting())).and(i.isSafeToRun().or(isForced))
+	query := "UPDATE " + i.Name + ForcePrimaryKey + " SET run_at = " + i.FromNow + ", attempts = 0, pauses = 0, " +
+		"safe_until = CASE WHEN " + i.isSafeToRun().SQL + " THEN safe_until END WHERE " + where.SQL
+	count, err := i.writeBatch(ctx, e, query, append([]any{delay.Microseconds()}, where.args...))
 	return count, i.WrapError("retry messages", err)
-}
-
-// ForceRetry implements store.Inbox.
-func (i Inbox) ForceRetry(ctx context.Context, e store.Executor, batch store.Batch, delay time.Duration) (int64, error) {
-	where := isIn(batch).and(isDead.or(i.isWaiting()))
-	clearExpired := ", safe_until = CASE WHEN " + i.isSafeToRun().SQL + " THEN safe_until END"
-	count, err := i.writeBatch(ctx, e, i.restart()+clearExpired+" WHERE "+where.SQL, append([]any{delay.Microseconds()}, where.args...))
-	return count, i.WrapError("retry messages", err)
-}
-
-// restart begins an UPDATE, whose first argument is the delay in microseconds.
-func (i Inbox) restart() string {
-	return "UPDATE " + i.Name + ForcePrimaryKey + " SET run_at = " + i.FromNow + ", attempts = 0, pauses = 0"
 }
 
 // Discard implements store.Inbox. The plus sign keeps SQLite from reading an index of all dead letters.

@@ -159,11 +159,15 @@ func testInboxRetryAndDiscard(f inboxFixture) {
 	wantEqual(f.fixture, "the attempts and pauses", retried.Attempts+retried.Pauses, 0)
 	f.wantTime("SafeUntil after Retry", retried.SafeUntil, safe.ReadAt.Add(day))
 
-	wantCount("ForceRetry", 1)(f.inbox.ForceRetry(f.ctx, f.e, batch, day))
+	expiry := f.summary(expired.MessageID).SafeUntil
+	batch.ExpiredBy = expiry.Add(-time.Microsecond)
+	wantCount("a retry that forces older messages", 0)(f.inbox.Retry(f.ctx, f.e, batch, day))
+	batch.ExpiredBy = expiry
+	wantCount("a forced retry", 1)(f.inbox.Retry(f.ctx, f.e, batch, day))
 	forced := f.summary(expired.MessageID)
-	wantEqual(f.fixture, "Expired after ForceRetry", forced.Expired, false)
+	wantEqual(f.fixture, "Expired after a forced retry", forced.Expired, false)
 	wantEqual(f.fixture, "the delay", forced.RunAt.Sub(forced.FailedAt).Truncate(time.Hour), day)
-	wantCount("a second retry", 0)(f.inbox.ForceRetry(f.ctx, f.e, batch, 0))
+	wantCount("a second retry", 0)(f.inbox.Retry(f.ctx, f.e, batch, 0))
 
 	wantCount("Discard of pending messages", 0)(f.inbox.Discard(f.ctx, f.e, batch))
 	batch.Messages = append(batch.Messages, unlisted.MessageID)
@@ -171,6 +175,6 @@ func testInboxRetryAndDiscard(f inboxFixture) {
 	f.wantDeadLetters(store.Scope{}, "failed later")
 
 	batch.FailedBy = f.summary(failedLater.MessageID).FailedAt
-	wantCount("ForceRetry before SafeUntil", 1)(f.inbox.ForceRetry(f.ctx, f.e, batch, 0))
-	f.wantTime("SafeUntil after a needless ForceRetry", f.mustBeDue(failedLater.MessageID).SafeUntil, failedLater.ReadAt.Add(day))
+	wantCount("a forced retry before SafeUntil", 1)(f.inbox.Retry(f.ctx, f.e, batch, 0))
+	f.wantTime("SafeUntil after a needlessly forced retry", f.mustBeDue(failedLater.MessageID).SafeUntil, failedLater.ReadAt.Add(day))
 }
