@@ -138,6 +138,7 @@ func TestPagesPrintCommandsIfActionsAreOff(t *testing.T) {
 			{target: "/?failed", want: []string{"Actions are off"}, notWant: []string{"idempotency discard"}},
 			{target: "/?dead&id=sh", want: []string{"Actions are off"}, notWant: []string{"idempotency retry"}},
 			{target: link(t, h, "/?dead", "Count", "no customer"), want: []string{"idempotency retry --error &#39;no customer&#39;<"}},
+			{target: link(t, h, "/?dead&error=second", "Count", "no customer"), want: []string{"Actions are off"}, notWant: []string{"idempotency discard"}},
 			{
 				target: "/?dead&source=github&since=2026-01-01T00:00&until=2999-01-01T00:00",
 				want:   []string{"idempotency retry --source github --since 2026-01-01T00:00:00Z --until 2998-12-31T23:59:59Z<"},
@@ -204,6 +205,10 @@ func TestPagesWithUnreadableInbox(t *testing.T) {
 			wantStatus(t, h, target, http.StatusOK, "The inbox table cannot be read")
 		}
 		wantStatus(t, h, "/?dead", http.StatusInternalServerError, "The inbox table cannot be read")
+		checkPages(t, tickets.Handler(i.db), []pageCheck{
+			{target: "/?failed", want: []string{"Actions are off"}, notWant: []string{"idempotency discard"}},
+			{target: "/?source=stripe&event=evt_1", want: []string{"The CLI acts on the whole event"}},
+		})
 	})
 }
 

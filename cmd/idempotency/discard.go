@@ -135,7 +135,7 @@ func (d *discardCommand) nothingToDiscard(ctx context.Context, t target) error {
 	switch {
 	case t.event != nil && len(t.event.messages) > 0:
 		return fmt.Errorf("nothing was changed, because %v is pending: the application's workers will process it. "+
-			"It can be discarded only if it becomes a dead letter", t.event.key)
+			"It can be discarded only if it becomes a dead letter. To drop it earlier, have its handler return idempotency.ErrSkip", t.event.key)
 	case t.event != nil && t.event.isCommitted():
 		return fmt.Errorf("nothing was changed, because %v has already been processed: it %s, and has no failure or dead letter",
 			t.event.key, t.event.outcome())

@@ -117,6 +117,15 @@ func (a *application) readEvent(db *gorm.DB, key store.Key) (eventRecord, error)
 		failure := triage.FailureEvent(failures[0])
 		event.failure = &failure
 	}
+	if event.exists() {
+		return event, nil
+	}
+
+	// A delivery may have committed since the first read, and resolved the failure.
+	event.row, err = idempotency.Lookup(ctx, db, key.Source, key.EventID)
+	if err != nil && !errors.Is(err, idempotency.ErrKeyNotFound) {
+		return eventRecord{}, err
+	}
 	return event, nil
 }
 

@@ -245,9 +245,12 @@ func cannotRetry(event eventRecord) error {
 	switch {
 	case slices.ContainsFunc(event.messages, isRunning):
 		return fmt.Errorf("%v needs no retry: a worker has started an attempt. If that fails, the inbox retries it or makes it a dead letter", event.key)
+	case len(event.messages) > 0 && event.messages[0].State == triage.Dead:
+		return fmt.Errorf("nothing was changed, because %v has just been retried, redelivered or discarded", event.key)
 	case len(event.messages) > 0:
-		return fmt.Errorf("%v needs no retry: it is pending, and the application's workers will process it. "+
-			"If it stays pending, check that a process with a handler for its source calls Inbox.Run", event.key)
+		return fmt.Errorf("%v needs no retry: it is pending, and due at %s. "+
+			"If it stays pending after that, check that a process with a handler for its source calls Inbox.Run",
+			event.key, formatTime(event.messages[0].NextAttempt.UTC()))
 	case event.isCommitted():
 		return fmt.Errorf("%v has already been processed: it %s. To reprocess it, revert its writes, delete its key with "+
 			`"idempotency forget", and have its sender send the event again`, event.key, event.outcome())

@@ -182,6 +182,11 @@ func (s *selector) findOneEvent(command *cobra.Command, db *gorm.DB, typed store
 		if len(search.matches) == 0 {
 			return eventRecord{}, s.unknownEvent(command, search, tables)
 		}
+		if search.truncated || search.inboxTruncated {
+			s.printCommands(command, command.Name(), search.matches)
+			return eventRecord{}, fmt.Errorf("nothing was changed, because the search was incomplete, and the ID %q may match more events: "+
+				"specify the source and the full stored ID, as above", typed.EventID)
+		}
 		events = search.matches
 	}
 	if len(events) > 1 {
@@ -295,10 +300,14 @@ func largestGroups(summary triage.Summary) []triage.Group {
 
 func describeSources(sources []string) string {
 	const maxNamed = 3
-	if len(sources) > maxNamed {
-		return sanitize.Line(strings.Join(sources[:maxNamed], ", ")) + " and more"
+	var names []string
+	for _, source := range sources[:min(len(sources), maxNamed)] {
+		names = append(names, sanitize.ShellWord(source))
 	}
-	return sanitize.Line(strings.Join(sources, ", "))
+	if len(sources) > maxNamed {
+		return strings.Join(names, ", ") + " and more"
+	}
+	return strings.Join(names, ", ")
 }
 
 // describeCounts returns a phrase such as "3 dead letters and 1 failure".

@@ -259,9 +259,9 @@ func (s *showCommand) printNextSteps(command *cobra.Command, event eventRecord) 
 	switch {
 	case !slices.ContainsFunc(unresolved, isDiscardable) || event.holder != nil:
 	case event.isCommitted():
-		suggest("A retry cannot change a processed event. If the other delivery is not needed, dismiss it", "discard")
+		suggest("A retry cannot change a processed event. If the other delivery is not needed, discard it", "discard")
 	default:
-		suggest("If the event is not needed, or was settled by hand, dismiss it", "discard")
+		suggest("If the event is not needed, or was settled by hand, discard it", "discard")
 	}
 	printSuggestions(command, suggestions)
 }

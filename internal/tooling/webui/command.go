@@ -35,12 +35,19 @@ func (p *page) ListCommand() string {
 // ListingCommands returns the commands for the actions of a list. It returns none if the CLI has no such selection.
 func (p *page) ListingCommands() []string {
 	f := p.Filter
-	if f.Group != "" && len(p.Listing.Groups.Rows) == 1 {
-		f.ErrorContains = p.Listing.Groups.Rows[0].Reason
+	if f.Group != "" {
+		if len(p.Listing.Groups.Rows) != 1 {
+			return nil
+		}
+		reason := p.Listing.Groups.Rows[0].Reason
+		impliesFilter := strings.Contains(strings.ToLower(reason), strings.ToLower(f.ErrorContains))
+		if reason == "" || !impliesFilter { // The CLI takes only one --error.
+			return nil
+		}
+		f.ErrorContains = reason
 	}
-	lacksGroup := f.Group != "" && f.ErrorContains == ""
-	wouldDiscardDeadLetters := f.View == failuresView && p.HasInbox()
-	if f.IDContains != "" || lacksGroup || wouldDiscardDeadLetters {
+	wouldDiscardDeadLetters := f.View == failuresView && (p.HasInbox() || p.InboxUnknown())
+	if f.IDContains != "" || wouldDiscardDeadLetters {
 		return nil
 	}
 	return p.ActionCommands(f)
