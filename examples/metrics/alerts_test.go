@@ -141,7 +141,18 @@ func TestAlertsIfTheInspectionFails(t *testing.T) {
 		_ = pool.Close()
 		wantAlerts(t, "ObserveTable", scrape(page), absent)
 	})
-	wantAlerts(t, "the recipe", runRecipe(t, buildCLI(t), filepath.Join(t.TempDir(), "missing.db")), absent)
+}
+
+// An empty file would resolve the alerts that are firing, and its recent time would hide the failure.
+func TestRecipeWritesNoFileIfDoctorFails(t *testing.T) {
+	t.Parallel()
+	command := recipeCommand(t, buildCLI(t), filepath.Join(t.TempDir(), "missing.db"))
+	if output, err := command.CombinedOutput(); err == nil {
+		t.Errorf("got no error and %s, want a failure", output)
+	}
+	if _, err := os.Stat(filepath.Join(command.Dir, "keys.prom")); !os.IsNotExist(err) {
+		t.Errorf("got %v, want keys.prom not to exist", err)
+	}
 }
 
 // The clock of promtool starts at zero, and node_exporter reports the time at which each file was written.
@@ -349,15 +360,21 @@ func buildCLI(t *testing.T) string {
 // runRecipe runs the command in docs/operations.md, and returns the file that it writes for node_exporter.
 func runRecipe(t *testing.T, cli, dsn string) string {
 	t.Helper()
+	command := recipeCommand(t, cli, dsn)
+	if output, err := command.CombinedOutput(); err != nil {
+		t.Fatalf("%s: %v\n%s", command, err, output)
+	}
+	return readFile(t, filepath.Join(command.Dir, "keys.prom"))
+}
+
+func recipeCommand(t *testing.T, cli, dsn string) *exec.Cmd {
+	t.Helper()
 	lookPath(t, "jq")
 	recipe := regexp.MustCompile("(?m)^\\(idempotency doctor [^`]*").FindString(readFile(t, "../../docs/operations.md"))
 	command := exec.Command("bash", "-eo", "pipefail", "-c", recipe)
 	command.Dir = t.TempDir()
 	command.Env = append(os.Environ(), "PATH="+cli+string(os.PathListSeparator)+os.Getenv("PATH"), "DATABASE_URL="+dsn)
-	if output, err := command.CombinedOutput(); err != nil {
-		t.Fatalf("%s: %v\n%s", recipe, err, output)
-	}
-	return readFile(t, filepath.Join(command.Dir, "keys.prom"))
+	return command
 }
 
 func lookPath(t *testing.T, program string) string {

@@ -118,8 +118,8 @@ func checkDeadLetters(health *store.HealthReport, sources []triage.SourceBacklog
 		Message: fmt.Sprintf("Dead letters in the inbox: %s. Source %q has the most, and the oldest failed %s ago. "+
 			"These events were accepted, and will not be processed until you retry them.",
 			formatTotal(total, sources), worst.Source, FormatAge(oldest)),
-		Remedy: `Read the errors with "idempotency list --dead", and fix the cause. Then run "idempotency retry --all", ` +
-			`or "idempotency discard" for events that must not be processed. See ` + Runbook,
+		Remedy: `Read the errors with "idempotency list --dead", and fix the cause. Run "idempotency discard" ` +
+			`for events that must not be processed, and then "idempotency retry --all". See ` + Runbook,
 	})
 }
 

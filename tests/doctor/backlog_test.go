@@ -109,7 +109,7 @@ func TestInspectCountsTheBacklogOfEachSource(t *testing.T) {
 		}
 		wantSources(t, report.Backlog, want...)
 		wantWarnings(t, report,
-			`dead-letters|inbox: 5. Source "github" has the most|failed 1d |idempotency list --dead|idempotency retry|idempotency discard`,
+			`dead-letters|inbox: 5. Source "github" has the most|failed 1d |idempotency list --dead|idempotency discard|idempotency retry`,
 			`stalled-inbox|source "github"|Stalled sources: 1. Their pending messages: 7.|Inbox.Run|handler|Workers|idempotency list --pending`)
 
 		text, err := json.Marshal(report)
