@@ -145,8 +145,8 @@ const (
 	minCounted = 1000
 )
 
-// CountBacklog implements [InboxAdmin.Backlog]. count must count up to limit pending messages of a source, beginning with
-// the one that is due first, and as many dead letters, beginning with the oldest.
+// CountBacklog implements [InboxAdmin.Backlog]. count may stop after limit pending messages of a source, beginning with
+// the one that is due first, and after as many dead letters, beginning with the oldest.
 func CountBacklog(sources []string, count func(source string, limit int64) (SourceBacklog, error)) ([]SourceBacklog, error) {
 	var backlog []SourceBacklog
 	remaining := int64(maxCounted)

@@ -45,8 +45,12 @@ func (i inbox) Backlog(ctx context.Context, e store.Executor) ([]store.SourceBac
 		if err != nil {
 			return nil, err
 		}
+		stopAt, err := i.countLimiter(ctx, q)
+		if err != nil {
+			return nil, err
+		}
 		return store.CountBacklog(sources, func(source string, limit int64) (store.SourceBacklog, error) {
-			return i.countSource(ctx, q, source, limit)
+			return i.countSource(ctx, q, source, stopAt, limit)
 		})
 	})
 	return backlog, i.wrapError("count messages", err)
@@ -71,17 +75,34 @@ func (i inbox) sources(ctx context.Context, q store.Querier) ([]string, error) {
 	}
 }
 
-// countSource counts up to limit pending messages of a source, and as many dead letters.
-func (i inbox) countSource(ctx context.Context, q store.Querier, source string, limit int64) (store.SourceBacklog, error) {
+// limiter returns the clauses that end a subquery whose rows need to be counted only up to a limit.
+type limiter func(orderBy string, limit int64) string
+
+// countLimiter returns the table's limiter. A distributed table gets no LIMIT, which would make the shards send their rows to
+// the coordinator instead of counting them.
+func (i inbox) countLimiter(ctx context.Context, q store.Querier) (limiter, error) {
+	distributed, err := IsDistributed(ctx, q, i.table)
+	if err != nil {
+		return nil, err
+	}
+	return func(orderBy string, limit int64) string {
+		if distributed {
+			return ""
+		}
+		return ` ORDER BY ` + orderBy + ` LIMIT ` + strconv.FormatInt(limit, 10)
+	}, nil
+}
+
+// countSource counts the pending messages and the dead letters of a source.
+func (i inbox) countSource(ctx context.Context, q store.Querier, source string, stopAt limiter, limit int64) (store.SourceBacklog, error) {
 	var p params
 	ofSource := ` FROM ` + i.name + ` WHERE source = ` + p.text(source)
-	upToLimit := ` LIMIT ` + strconv.FormatInt(limit, 10)
 	query := `SELECT pending, retrying, dead,
 ` + encodedTime("received_at") + `, ` + encodedTime("run_at") + `, ` + encodedTime("failed_at") + `, ` + encodedTime("statement_timestamp()") + `
 FROM (SELECT count(*) AS pending, count(failed_at) AS retrying, min(received_at) AS received_at, min(run_at) AS run_at FROM (
-  SELECT run_at, received_at, failed_at` + ofSource + ` AND ` + isPending + ` ORDER BY run_at` + upToLimit + `
+  SELECT run_at, received_at, failed_at` + ofSource + ` AND ` + isPending + stopAt("run_at", limit) + `
 ) AS messages) AS p, (SELECT count(*) AS dead, min(failed_at) AS failed_at FROM (
-  SELECT failed_at` + ofSource + ` AND ` + isDead + ` ORDER BY failed_at` + upToLimit + `
+  SELECT failed_at` + ofSource + ` AND ` + isDead + stopAt("failed_at", limit) + `
 ) AS letters) AS d`
 
 	backlog := store.SourceBacklog{Source: source}
@@ -99,17 +120,21 @@ FROM (SELECT count(*) AS pending, count(failed_at) AS retrying, min(received_at)
 
 // CountDeadLetters implements store.Inbox.
 func (i inbox) CountDeadLetters(ctx context.Context, e store.Executor, scopes []store.Scope, limit int64) ([]int64, error) {
-	var p params
-	parts := make([]string, len(scopes))
-	for n, scope := range scopes {
-		letters := `SELECT 1 FROM ` + i.name + ` WHERE ` + isDead + p.within(scope) + ` LIMIT ` + strconv.FormatInt(limit, 10)
-		parts[n] = `SELECT ` + strconv.Itoa(n) + ` AS n, count(*) FROM (` + letters + `) AS letters`
-	}
 	scan := func(rows *sql.Rows) (count int64, err error) {
 		err = rows.Scan(&count)
-		return count, err
+		return min(count, limit), err
 	}
 	counts, err := runBounded(ctx, i, e, func(q store.Querier) ([]int64, error) {
+		stopAt, err := i.countLimiter(ctx, q)
+		if err != nil {
+			return nil, err
+		}
+		var p params
+		parts := make([]string, len(scopes))
+		for n, scope := range scopes {
+			letters := `SELECT 1 FROM ` + i.name + ` WHERE ` + isDead + p.within(scope) + stopAt("failed_at", limit)
+			parts[n] = `SELECT ` + strconv.Itoa(n) + ` AS n, count(*) FROM (` + letters + `) AS letters`
+		}
 		return collectRows(ctx, q, scan, `SELECT count FROM (`+unionAll(parts)+`) AS counted ORDER BY n`, p.args...)
 	})
 	return counts, i.wrapError("count dead letters", err)
