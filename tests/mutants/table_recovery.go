@@ -29,8 +29,8 @@ var recoveryMutants = []mutant{
 	{
 		name:  "force-unprotects-every-message",
 		file:  "internal/store/postgres/inbox_admin.go",
-		old:   "THEN safe_until END",
-		new:   "THEN NULL::timestamptz END",
+		old:   "greatest(safe_until, ",
+		new:   "greatest(NULL, ",
 		pkg:   "internal/store/storetest",
 		tests: []string{"TestContract"},
 	},

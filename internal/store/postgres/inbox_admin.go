@@ -236,13 +236,15 @@ func scanMessageSummary(rows *sql.Rows) (store.MessageSummary, error) {
 	return m, err
 }
 
-// Retry implements store.Inbox.
+// Retry implements store.Inbox. nullif clears a safe_until that is at most batch.ExpiredBy, and no other. In an assignment,
+// Citus rejects a CASE that reads the clock or parses a time.
 func (i inbox) Retry(ctx context.Context, e store.Executor, batch store.Batch, delay time.Duration) (int64, error) {
 	var p params
+	expiredBy := p.time(batch.ExpiredBy)
 	query := `UPDATE ` + i.name + ` SET run_at = ` + p.fromNow(delay) + `, attempts = 0, pauses = 0,
-  safe_until = CASE WHEN ` + isSafeToRun + ` THEN safe_until END
+  safe_until = nullif(greatest(safe_until, ` + expiredBy + `), ` + expiredBy + `)
 WHERE ` + p.isIn(batch) + ` AND (num_nulls(run_at) = 1 OR ` + isWaiting + `)
-AND (` + isSafeToRun + ` OR safe_until <= ` + p.time(batch.ExpiredBy) + `)`
+AND (` + isSafeToRun + ` OR safe_until <= ` + expiredBy + `)`
 	count, err := i.keys.writeBatch(ctx, e.Conn, query, p.args...)
 	return count, i.wrapError("retry messages", err)
 }
