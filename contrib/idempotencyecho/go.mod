@@ -3,7 +3,7 @@ module github.com/gorm-idempotency/idempotency/contrib/idempotencyecho
 go 1.25.0
 
 require (
-	github.com/gorm-idempotency/idempotency v0.0.0-20261227134606-8dbe9cf40bcd
+	github.com/gorm-idempotency/idempotency v0.0.0-20261227225901-e96a58efdbec
 	github.com/labstack/echo/v5 v5.3.1
 	gorm.io/gorm v1.26.1
 )

@@ -4,7 +4,7 @@ go 1.25.0
 
 require (
 	github.com/gofiber/fiber/v3 v3.0.0
-	github.com/gorm-idempotency/idempotency v0.0.0-20261227134606-8dbe9cf40bcd
+	github.com/gorm-idempotency/idempotency v0.0.0-20261227225901-e96a58efdbec
 	gorm.io/gorm v1.26.1
 )
 

@@ -3,7 +3,7 @@ module github.com/gorm-idempotency/idempotency/contrib/idempotencygrpc
 go 1.25.0
 
 require (
-	github.com/gorm-idempotency/idempotency v0.0.0-20261227134606-8dbe9cf40bcd
+	github.com/gorm-idempotency/idempotency v0.0.0-20261227225901-e96a58efdbec
 	github.com/jackc/pgx/v5 v5.9.2
 	google.golang.org/grpc v1.64.1
 	google.golang.org/protobuf v1.34.2
