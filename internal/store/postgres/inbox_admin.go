@@ -189,7 +189,7 @@ func (i inbox) Pending(ctx context.Context, e store.Executor, scope store.Scope,
 			ofSource.Source = source
 			parts[n] = i.firstRows(isPending+p.within(ofSource), "run_at", limit)
 		}
-		merged := `SELECT * FROM (` + unionAll(parts) + `) AS pending ORDER BY run_at LIMIT ` + strconv.Itoa(limit)
+		merged := `SELECT ` + messageSummaryColumns + ` FROM (` + unionAll(parts) + `) AS pending ORDER BY run_at LIMIT ` + strconv.Itoa(limit)
 		return collectRows(ctx, q, scanMessageSummary, summariesQuery(merged, "run_at"), p.args...)
 	})
 	return pending, i.wrapError("list pending messages", err)
@@ -209,9 +209,12 @@ func (i inbox) summaries(ctx context.Context, e store.Executor, operation, where
 	return summaries, i.wrapError(operation, err)
 }
 
+// messageSummaryColumns are the columns that summariesQuery reads from its subquery.
+const messageSummaryColumns = "event_id, source, body_hash, attempts, running, safe_until, last_error, received_at, run_at, failed_at"
+
 // firstRows returns a subquery for summariesQuery.
 func (i inbox) firstRows(where, orderBy string, limit int) string {
-	return `SELECT event_id, source, body_hash, attempts, running, safe_until, last_error, received_at, run_at, failed_at FROM ` + i.name + `
+	return `SELECT ` + messageSummaryColumns + ` FROM ` + i.name + `
   WHERE ` + where + ` ORDER BY ` + orderBy + ` LIMIT ` + strconv.Itoa(limit)
 }
 
