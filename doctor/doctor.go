@@ -78,7 +78,7 @@ type Report struct {
 // keys that a longer retention protects. Only ctx limits its duration. The checks "deleted-early", "long-holder" and
 // "incomplete-claims" are not available on these databases.
 //
-// For [Report.Backlog] it also counts all failures, and up to about 100,000 messages of the inbox.
+// For [Report.Backlog] it also counts all failures, and up to about 100,000 messages of the inbox. On Citus it reads all messages.
 // If it cannot read one of those two tables before the deadline of ctx, it reports [TableUnreadable], and does not fail.
 //
 // A problem with the table is a finding, not an error. Inspect returns an error, and no report, if a check of the keys

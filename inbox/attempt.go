@@ -391,6 +391,7 @@ func (a *attempt) expiryOfKey(claimedAt time.Time, retention time.Duration) time
 	defer cancel()
 	key, err := idempotency.Lookup(ctx, a.in.db, a.due.Source, a.due.EventID)
 	if err != nil {
+		a.in.db.Logger.Warn(a.ctx, "inbox: a retry of %v will need --force, because its key could not be read: %v", a.due.Key, err)
 		return claimedAt
 	}
 	expiry := claimedAt.Add(retention)
