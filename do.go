@@ -19,7 +19,7 @@ import (
 // rejected.
 //
 // Every GORM statement that fc runs on db's pool joins the call's transaction, whichever handle it uses, unless
-// Config.ContextOnly is set: see docs/existing-apps.md. As with db.Transaction, the handle passed to fc inherits db's
+// Config.ContextOnly is set: see docs/propagation.md. As with db.Transaction, the handle passed to fc inherits db's
 // conditions, scopes and settings.
 //
 // fc holds the key and a connection, so it should not wait for anything outside the database. If it returns an error,

@@ -66,7 +66,7 @@ func (p *Plugin) Name() string { return pluginName }
 // [CheckSchema] to validate the table.
 //
 // It logs a warning if the plugin depends on something that this version of Go or GORM has changed. See "Runtime
-// internals" in docs/design.md.
+// internals" in docs/development/design.md.
 //
 // With SQLite's ":memory:", each connection has a separate database, so Initialize limits the pool to one connection.
 //

@@ -14,7 +14,7 @@ import (
 )
 
 // Internal is something that the library uses although Go or GORM does not guarantee it. See "Runtime internals" in
-// docs/design.md.
+// docs/development/design.md.
 type Internal struct {
 	// AvoidedByContextOnly reports that a plugin with Config.ContextOnly does not need it.
 	AvoidedByContextOnly bool

@@ -57,7 +57,7 @@ func filesUsingInternals(t *testing.T) map[string]string {
 // A reviewer must be able to find every dependency on something that Go, GORM or a driver does not guarantee.
 func TestRuntimeInternalsAreDisclosed(t *testing.T) {
 	t.Parallel()
-	_, section, _ := strings.Cut(documents(t)["docs/design.md"], "\n## Runtime internals\n")
+	_, section, _ := strings.Cut(documents(t)["docs/development/design.md"], "\n## Runtime internals\n")
 	section, _, _ = strings.Cut(section, "\n## ")
 	uses := filesUsingInternals(t)
 	if len(uses) == 0 {
@@ -65,7 +65,7 @@ func TestRuntimeInternalsAreDisclosed(t *testing.T) {
 	}
 	for file, use := range uses {
 		if !strings.Contains(section, "`"+file+"`") {
-			t.Errorf("%s uses %s, but is not listed under Runtime internals in docs/design.md", file, use)
+			t.Errorf("%s uses %s, but is not listed under Runtime internals in docs/development/design.md", file, use)
 		}
 	}
 }

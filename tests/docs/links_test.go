@@ -14,7 +14,7 @@ var (
 	link = regexp.MustCompile(`\]\(([^)\s#]*)#?([^)\s]*)\)`)
 
 	// pageReference matches a page of the manual in a comment or a message, such as docs/cli.md#web-ui.
-	pageReference = regexp.MustCompile(`\b(docs/[a-z-]+\.md)(?:#([a-z-]+))?`)
+	pageReference = regexp.MustCompile(`\b(docs/[a-z/-]+\.md)(?:#([a-z-]+))?`)
 )
 
 // repositoryFiles returns the contents of the files with an extension in all modules, by their relative paths.
