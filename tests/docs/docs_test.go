@@ -16,8 +16,8 @@ import (
 	"testing"
 )
 
-// A Go block without a package clause may use these packages, types and variables. tests/system/released reads the
-// constants from this file.
+// A Go block without a package clause may use these packages, types and variables. As in the README, gormDB is the plain
+// handle and db is the wrapped one. tests/system/released reads the constants from each release's copy of this file.
 const (
 	packages = `package p
 import ("context"; "crypto/sha256"; "database/sql"; "encoding/hex"; "encoding/json"; "errors"; "fmt"; "io/fs"; "log"; "log/slog"
@@ -44,7 +44,7 @@ func placeOrders(*gorm.DB, []idempotency.Event) error { return nil }
 func startSpan(context.Context, string) (context.Context, func(error)) { return nil, nil }
 func verifyGateway(*http.Request, []byte) error { return nil }
 func NewShop(*gorm.DB, *http.Client) *Orders { return nil }`
-	function = `func _(ctx context.Context, gormDB, db, tx, other *gorm.DB, pool *sql.DB, keys *idempotency.DB, result *idempotency.Result,
+	function = `func _(ctx context.Context, gormDB, tx, other *gorm.DB, pool *sql.DB, db *idempotency.DB, result *idempotency.Result,
 err error, dsn string, event Event, order Order, orders *Orders, body []byte, resolver gorm.Plugin, mailer Mailer,
 bank Bank, events []idempotency.Event, message Message, messages []Message, requireAdmin func(http.Handler) http.Handler,
 mux *http.ServeMux, secret string, customer func(*http.Request) string, createOrder func(http.ResponseWriter, *http.Request),
@@ -113,8 +113,9 @@ func newImporter(t *testing.T, fset *token.FileSet) types.Importer {
 }
 
 // notRun matches the commands that take minutes, need the network or run this test. .ci/run runs the demo, the tests and
-// the benchmarks, and TestReadmeMainPath in tests/stores runs the migration commands.
-var notRun = regexp.MustCompile(`^(go get|go install|go tool idempotency|go test|go -C bench|go -C tests/system/storm|go run ./tests/mutants|goose|\.ci/run|go run ./cmd/idempotency demo)\b`)
+// the benchmarks, and TestReadmeMainPath in tests/stores runs the migration commands. It also matches the commands of the
+// installed CLI, which the CLI's tests parse.
+var notRun = regexp.MustCompile(`^(go get|go install|(go tool )?idempotency|go test|go -C bench|go -C tests/system/storm|go run ./tests/mutants|goose|\.ci/run|go run ./cmd/idempotency demo)\b`)
 
 func TestDocsCommandsRun(t *testing.T) {
 	t.Parallel()

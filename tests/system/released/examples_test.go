@@ -25,25 +25,14 @@ var (
 func TestExamples(t *testing.T) {
 	t.Parallel()
 	files := token.NewFileSet()
-	packages, declarations, function := preamble(t, files)
-	parse := func(text string) (file *ast.File) { // The text is a whole file, declarations or statements.
-		var err error
-		for _, whole := range []string{text, packages + text, packages + function + text + "}; panic(0) }"} {
-			file, err = parser.ParseFile(files, "", whole, parser.SkipObjectResolution)
-			if err == nil {
-				return file
-			}
-		}
-		t.Fatal(err)
-		return nil
-	}
 	var programs [][]*ast.File // The files of each program are compiled together.
-	for _, v := range released {
+	for i, v := range released {
+		assumed := firstPreamble(t, released[i:])
 		for name, text := range readFiles(t, v, "*.md", "docs/*.md") {
 			for _, at := range block.FindAllStringSubmatchIndex(text, -1) {
 				line := fmt.Sprintf("\n//line %s/%s:%d\n", v.name, name, 1+strings.Count(text[:at[2]], "\n"))
-				snippet := parse(line + text[at[2]:at[3]])
-				shared := parse(declarations)
+				snippet := assumed.parse(t, files, line+text[at[2]:at[3]])
+				shared := assumed.parse(t, files, assumed.declarations)
 				shared.Name = snippet.Name
 				programs = append(programs, []*ast.File{snippet, shared})
 			}
@@ -51,7 +40,7 @@ func TestExamples(t *testing.T) {
 		byDir := make(map[string][]*ast.File)
 		for name, text := range readFiles(t, v, "example*_test.go", "*/example*_test.go") {
 			dir := path.Dir(name)
-			byDir[dir] = append(byDir[dir], parse("//line "+v.name+"/"+name+":1\n"+text))
+			byDir[dir] = append(byDir[dir], assumed.parse(t, files, "//line "+v.name+"/"+name+":1\n"+text))
 		}
 		programs = slices.AppendSeq(programs, maps.Values(byDir))
 	}
@@ -81,15 +70,52 @@ func TestExamples(t *testing.T) {
 	requireOnlyExceptions(t, broken)
 }
 
-// preamble returns the imports and declarations that Go snippets assume. tests/docs/docs_test.go compiles the current
-// snippets with the same constants.
-func preamble(t *testing.T, files *token.FileSet) (packages, declarations, function string) {
+// preambleFile has the constants with which a release compiled its own snippets.
+const preambleFile = "tests/docs/docs_test.go"
+
+// preamble has the imports, declarations and variables that Go snippets assume. They differ between releases: db is a
+// *gorm.DB in some, and an *idempotency.DB in others.
+type preamble struct {
+	packages     string
+	declarations string
+	function     string
+}
+
+// firstPreamble returns the preamble of the first version that has preambleFile. The releases before that file existed
+// assume the same names as the one that added it.
+func firstPreamble(t *testing.T, versions []version) preamble {
 	t.Helper()
-	file, err := parser.ParseFile(files, "../../docs/docs_test.go", nil, parser.SkipObjectResolution)
+	for _, v := range versions {
+		if text, ok := readFiles(t, v, preambleFile)[preambleFile]; ok {
+			return parsePreamble(t, text)
+		}
+	}
+	t.Fatalf("neither %s nor a later release has %s", versions[0].name, preambleFile)
+	return preamble{}
+}
+
+func parsePreamble(t *testing.T, text string) preamble {
+	t.Helper()
+	files := token.NewFileSet()
+	file, err := parser.ParseFile(files, preambleFile, text, parser.SkipObjectResolution)
 	requireNoError(t, err)
 	// Imports are not resolved, so errors are expected.
 	config := types.Config{IgnoreFuncBodies: true, Error: func(error) {}}
 	checked, _ := config.Check("docs", files, []*ast.File{file}, nil)
 	value := func(name string) string { return constant.StringVal(checked.Scope().Lookup(name).(*types.Const).Val()) }
-	return value("packages"), value("declarations"), value("function")
+	return preamble{packages: value("packages"), declarations: value("declarations"), function: value("function")}
+}
+
+// parse parses text as a whole file, as declarations, or as statements.
+func (p preamble) parse(t *testing.T, files *token.FileSet, text string) (file *ast.File) {
+	t.Helper()
+	var err error
+	for _, whole := range []string{text, p.packages + text, p.packages + p.function + text + "}; panic(0) }"} {
+		file, err = parser.ParseFile(files, "", whole, parser.SkipObjectResolution)
+		if err == nil {
+			return file
+		}
+	}
+	t.Fatal(err)
+	return nil
 }
