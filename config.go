@@ -46,8 +46,13 @@ type Config struct {
 	// must be at least a millisecond. Waiting holds no connection. The default is 2 seconds, and a negative value
 	// disables waiting. A call inside an existing transaction ignores it.
 	//
-	// On PostgreSQL it also limits a claim that blocks in the server, for example on a locked table, but not to less than
-	// 5 seconds.
+	// A claim can also block in the database, where it does hold a connection (see docs/databases.md):
+	//   - On PostgreSQL, for example on a locked table. The limit is Wait or 5 seconds, whichever is longer. Inside an
+	//     existing transaction, it is your lock_timeout.
+	//   - On MySQL, regardless of Wait: for a few seconds in a batch or an existing transaction, and otherwise if two
+	//     claims arrive simultaneously or the isolation level is above READ COMMITTED.
+	//   - On SQLite, if the key is held by another process. The claim waits for the driver's busy_timeout, and is retried
+	//     until Wait has passed. It then fails with the [Transient] error "database is locked".
 	Wait time.Duration
 
 	// Digest determines how the payloads of an event's deliveries are compared. The default is [SHA256].
@@ -95,7 +100,8 @@ type Config struct {
 
 	// ContextOnly restricts a handler's transaction to statements that use its tx or its context. All others run
 	// outside, as they would without the plugin. By default, statements also join if they run on the handler's goroutine
-	// or on one that it started. Set ContextOnly if the application passes contexts, especially to worker pools.
+	// or on one that it started. ContextOnly is recommended for new code, and for any application whose stores all use
+	// the handler's context, especially with worker pools.
 	ContextOnly bool
 
 	// StoreErrorText records the first 200 characters of a failed delivery's error, for the CLI and every web UI, including

@@ -32,12 +32,14 @@ import (
 // If db uses a pool or a single connection, the call is standalone: it begins and ends its own transaction, at READ
 // COMMITTED unless Config.Isolation or [WithTxOptions] sets a level. While another delivery holds the key, the call
 // waits without holding a connection. The wait is limited by Config.Wait, SourceConfig.Wait or [WithWait], and by the
-// context's deadline. When Do returns without an error, the writes are durable.
+// context's deadline. Config.Wait lists the exceptions for each database. When Do returns without an error, the writes
+// are durable.
 //
-// Inside a transaction or another handler, the call is joined: it ignores the wait, and the Result is Provisional until
-// that transaction commits. After an error, the call's writes are rolled back and your transaction remains usable. If
-// the connection was lost, your transaction is rolled back too. See docs/handlers.md for the cases in which the database
-// makes a joined duplicate wait.
+// Inside a transaction or another handler, the call is joined, and the Result is Provisional until that transaction
+// commits. A joined call ignores the configured wait, but the database can still block it, as MySQL may for a few
+// seconds. After an error, the call's writes are rolled back, and your transaction normally remains usable. Some
+// failures roll it back too, such as a lost connection, Config.HandlerTimeout, or a deadlock in [Lock] or on MySQL. See
+// docs/handlers.md#calls-inside-an-existing-transaction for all cases.
 //
 // On a cluster with several writable nodes, fc may run on more than one of them. One commits, and the other standalone
 // calls are rolled back and receive its response. See docs/databases.md.

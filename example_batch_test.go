@@ -12,11 +12,11 @@ import (
 
 // Each event has its own result, so a consumer can acknowledge messages individually.
 func ExampleDoBatch() {
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
 	events := []idempotency.Event{{ID: "A-1"}, {ID: "bad"}, {ID: "A-2"}, {ID: "A-1"}}
 
-	results, err := idempotency.DoBatch(db, "shop", events, func(tx *gorm.DB, fresh []idempotency.Event) error {
+	results, err := idempotency.DoBatch(gormDB, "shop", events, func(tx *gorm.DB, fresh []idempotency.Event) error {
 		orders := make([]Order, len(fresh))
 		for i, event := range fresh {
 			if event.ID == "bad" {
@@ -41,13 +41,14 @@ func ExampleDoBatch() {
 // The bank is called outside the transaction, and called again if the handler fails. The key lets the bank deduplicate
 // the charge.
 func ExampleWithBefore() {
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
+	db := idempotency.Wrap(gormDB)
 	charges := make(map[string]int)
 
 	for _, failure := range []error{errors.New("no connection"), nil, nil} {
 		var total int
-		_, err := idempotency.Do(db, "shop", "evt_1", nil, func(tx *gorm.DB) error {
+		_, err := db.Idempotent("shop", "evt_1", nil, func(tx *gorm.DB) error {
 			return errors.Join(tx.Create(&Order{ID: "A-1", Total: total}).Error, failure)
 		}, idempotency.WithBefore(func(_ context.Context, key string) error {
 			fmt.Println("calling the bank")

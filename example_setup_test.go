@@ -20,26 +20,26 @@ type Order struct {
 
 // openDB returns a handle that is set up like an application's: with the plugin, the idempotency_keys table, and the
 // application's own tables. done closes it.
-func openDB() (db *gorm.DB, done func()) { return openDBWith(idempotency.Config{}) }
+func openDB() (gormDB *gorm.DB, done func()) { return openDBWith(idempotency.Config{}) }
 
-func openDBWith(config idempotency.Config) (db *gorm.DB, done func()) {
+func openDBWith(config idempotency.Config) (gormDB *gorm.DB, done func()) {
 	tb := &exampleTB{}
-	db, err := gorm.Open(postgres.Open(gormtest.DSN(tb)), &gorm.Config{Logger: logger.Discard})
+	gormDB, err := gorm.Open(postgres.Open(gormtest.DSN(tb)), &gorm.Config{Logger: logger.Discard})
 	if err != nil {
 		panic(err)
 	}
-	if err := db.Use(idempotency.New(config)); err != nil {
+	if err := gormDB.Use(idempotency.New(config)); err != nil {
 		panic(err)
 	}
-	if err := db.AutoMigrate(&Order{}); err != nil {
+	if err := gormDB.AutoMigrate(&Order{}); err != nil {
 		panic(err)
 	}
 	tb.Cleanup(func() {
-		if pool, err := db.DB(); err == nil {
+		if pool, err := gormDB.DB(); err == nil {
 			_ = pool.Close()
 		}
 	})
-	return db, tb.runCleanups
+	return gormDB, tb.runCleanups
 }
 
 // exampleTB lets an example, which has no testing.TB, use package gormtest.

@@ -14,12 +14,12 @@ import (
 
 // A duplicate skips the handler and receives the first delivery's response.
 func ExampleDo() {
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
 	payload := []byte(`{"id":"evt_1","order":"A-1","total":42}`)
 
 	for range 2 {
-		result, err := idempotency.Do(db, "shop", "evt_1", payload, func(tx *gorm.DB) error {
+		result, err := idempotency.Do(gormDB, "shop", "evt_1", payload, func(tx *gorm.DB) error {
 			fmt.Println("running the handler")
 			if err := tx.Create(&Order{ID: "A-1", Total: 42}).Error; err != nil {
 				return err
@@ -39,10 +39,10 @@ func ExampleDo() {
 
 // A duplicate with a different payload is rejected, and changes nothing.
 func ExampleDo_changedPayload() {
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
 	deliver := func(payload string) error {
-		_, err := idempotency.Do(db, "shop", "evt_1", []byte(payload), func(tx *gorm.DB) error {
+		_, err := idempotency.Do(gormDB, "shop", "evt_1", []byte(payload), func(tx *gorm.DB) error {
 			return tx.Create(&Order{ID: "A-1", Total: 42}).Error
 		})
 		return err
@@ -61,11 +61,11 @@ func ExampleDo_changedPayload() {
 
 // If the handler fails, its writes are rolled back, and the next delivery retries it.
 func ExampleDo_failingHandler() {
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
 	available := false
 	deliver := func() error {
-		_, err := idempotency.Do(db, "shop", "evt_1", nil, func(tx *gorm.DB) error {
+		_, err := idempotency.Do(gormDB, "shop", "evt_1", nil, func(tx *gorm.DB) error {
 			if err := tx.Create(&Order{ID: "A-1"}).Error; err != nil {
 				return err
 			}
@@ -81,7 +81,7 @@ func ExampleDo_failingHandler() {
 	available = true
 	fmt.Println(deliver())
 	var orders int64
-	db.Model(&Order{}).Count(&orders)
+	gormDB.Model(&Order{}).Count(&orders)
 	fmt.Println("orders:", orders)
 	// Output:
 	// out of stock
@@ -91,11 +91,11 @@ func ExampleDo_failingHandler() {
 
 // Inside the caller's transaction, the event commits or rolls back with that transaction.
 func ExampleDo_joined() {
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
 	place := func(tx *gorm.DB) error { return tx.Create(&Order{ID: "A-1"}).Error }
 
-	err := db.Transaction(func(tx *gorm.DB) error {
+	err := gormDB.Transaction(func(tx *gorm.DB) error {
 		result, err := idempotency.Do(tx, "shop", "evt_1", nil, place)
 		if err != nil {
 			return err
@@ -105,7 +105,7 @@ func ExampleDo_joined() {
 	})
 	fmt.Println(err)
 
-	result, err := idempotency.Do(db, "shop", "evt_1", nil, place)
+	result, err := idempotency.Do(gormDB, "shop", "evt_1", nil, place)
 	fmt.Println("replayed:", result.Replayed, "error:", err)
 	// Output:
 	// provisional: true
@@ -115,11 +115,11 @@ func ExampleDo_joined() {
 
 // The handler's return value is the response, and every delivery receives it.
 func ExampleDoValue() {
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
 
 	for range 2 {
-		placed, result, err := idempotency.DoValue(db, "shop", "evt_1", nil, func(tx *gorm.DB) (Order, error) {
+		placed, result, err := idempotency.DoValue(gormDB, "shop", "evt_1", nil, func(tx *gorm.DB) (Order, error) {
 			placed := Order{ID: "A-1", Total: 42}
 			return placed, tx.Create(&placed).Error
 		})
@@ -162,11 +162,12 @@ func ExampleDB_Idempotent() {
 
 // The body is JSON. A json.RawMessage is stored byte for byte.
 func ExampleRespond() {
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
+	db := idempotency.Wrap(gormDB)
 
 	for range 2 {
-		result, err := idempotency.Do(db, "shop", "evt_1", nil, func(tx *gorm.DB) error {
+		result, err := db.Idempotent("shop", "evt_1", nil, func(tx *gorm.DB) error {
 			return idempotency.Respond(tx, http.StatusOK, json.RawMessage(`{"total": 42.00}`))
 		})
 		if err != nil {
@@ -181,11 +182,12 @@ func ExampleRespond() {
 
 // Headers and arbitrary bytes are stored unchanged.
 func ExampleRespondRaw() {
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
+	db := idempotency.Wrap(gormDB)
 
 	for range 2 {
-		result, err := idempotency.Do(db, "shop", "evt_1", nil, func(tx *gorm.DB) error {
+		result, err := db.Idempotent("shop", "evt_1", nil, func(tx *gorm.DB) error {
 			header := http.Header{"Content-Type": {"text/csv"}, "Location": {"/orders/A-1"}}
 			return idempotency.RespondRaw(tx, http.StatusCreated, header, []byte("id;total\r\nA-1;42\r\n"))
 		})
@@ -201,9 +203,10 @@ func ExampleRespondRaw() {
 
 // Decode works the same for a first response and for a replay.
 func ExampleResult_Decode() {
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
-	result, err := idempotency.Do(db, "shop", "evt_1", nil, func(tx *gorm.DB) error {
+	db := idempotency.Wrap(gormDB)
+	result, err := db.Idempotent("shop", "evt_1", nil, func(tx *gorm.DB) error {
 		return idempotency.Respond(tx, http.StatusOK, Order{ID: "A-1", Total: 42})
 	})
 	if err != nil {
@@ -227,11 +230,11 @@ func (r orderRepository) Place(ctx context.Context, id string) error {
 
 // A repository with its own handle joins the handler's transaction if it passes the context to GORM.
 func ExampleDo_repository() {
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
-	repository := orderRepository{db: db}
+	repository := orderRepository{db: gormDB}
 
-	_, err := idempotency.Do(db, "shop", "evt_1", nil, func(tx *gorm.DB) error {
+	_, err := idempotency.Do(gormDB, "shop", "evt_1", nil, func(tx *gorm.DB) error {
 		if err := repository.Place(tx.Statement.Context, "A-1"); err != nil {
 			return err
 		}
@@ -240,7 +243,7 @@ func ExampleDo_repository() {
 	fmt.Println(err)
 	fmt.Println(repository.Place(context.Background(), "A-2"))
 	var ids []string
-	db.Model(&Order{}).Pluck("id", &ids)
+	gormDB.Model(&Order{}).Pluck("id", &ids)
 	fmt.Println(ids)
 	// Output:
 	// handler failed
@@ -250,16 +253,17 @@ func ExampleDo_repository() {
 
 // A write that must survive the handler's rollback opts out of the transaction.
 func ExampleWithoutScope() {
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
+	db := idempotency.Wrap(gormDB)
 
-	_, err := idempotency.Do(db, "shop", "evt_1", nil, func(tx *gorm.DB) error {
+	_, err := db.Idempotent("shop", "evt_1", nil, func(tx *gorm.DB) error {
 		ctx := tx.Statement.Context
-		if err := db.WithContext(ctx).Create(&Order{ID: "A-1"}).Error; err != nil {
+		if err := gormDB.WithContext(ctx).Create(&Order{ID: "A-1"}).Error; err != nil {
 			return err
 		}
 
-		audit := db.WithContext(idempotency.WithoutScope(ctx))
+		audit := gormDB.WithContext(idempotency.WithoutScope(ctx))
 		if err := audit.Create(&Order{ID: "audit"}).Error; err != nil {
 			return err
 		}
@@ -267,7 +271,7 @@ func ExampleWithoutScope() {
 	})
 	fmt.Println(err)
 	var ids []string
-	db.Model(&Order{}).Pluck("id", &ids)
+	gormDB.Model(&Order{}).Pluck("id", &ids)
 	fmt.Println(ids)
 	// Output:
 	// handler failed
@@ -276,11 +280,12 @@ func ExampleWithoutScope() {
 
 // An external side effect runs after the commit, and a duplicate does not repeat it.
 func ExampleAfterCommit() {
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
+	db := idempotency.Wrap(gormDB)
 
 	for range 2 {
-		_, err := idempotency.Do(db, "shop", "evt_1", nil, func(tx *gorm.DB) error {
+		_, err := db.Idempotent("shop", "evt_1", nil, func(tx *gorm.DB) error {
 			if err := idempotency.AfterCommit(tx, func(context.Context) { fmt.Println("email sent") }); err != nil {
 				return err
 			}
@@ -298,22 +303,23 @@ func ExampleAfterCommit() {
 
 // Lookup returns the stored response to an event.
 func ExampleLookup() {
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
+	db := idempotency.Wrap(gormDB)
 	ctx := context.Background()
-	_, err := idempotency.Do(db, "shop", "evt_1", nil, func(tx *gorm.DB) error {
+	_, err := db.Idempotent("shop", "evt_1", nil, func(tx *gorm.DB) error {
 		return idempotency.Respond(tx, http.StatusCreated, map[string]string{"order": "A-1"})
 	})
 	if err != nil {
 		panic(err)
 	}
 
-	key, err := idempotency.Lookup(ctx, db, "shop", "evt_1")
+	key, err := idempotency.Lookup(ctx, gormDB, "shop", "evt_1")
 	if err != nil {
 		panic(err)
 	}
 	fmt.Println(*key.ResponseStatus, string(key.ResponseRaw))
-	_, err = idempotency.Lookup(ctx, db, "shop", "evt_2")
+	_, err = idempotency.Lookup(ctx, gormDB, "shop", "evt_2")
 	fmt.Println(errors.Is(err, idempotency.ErrKeyNotFound))
 	// Output:
 	// 201 {"order":"A-1"}
@@ -322,10 +328,11 @@ func ExampleLookup() {
 
 // After an event's writes are reverted manually, Forget lets the next delivery be reprocessed.
 func ExampleForget() {
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
+	db := idempotency.Wrap(gormDB)
 	deliver := func() {
-		result, err := idempotency.Do(db, "shop", "evt_1", nil, func(tx *gorm.DB) error {
+		result, err := db.Idempotent("shop", "evt_1", nil, func(tx *gorm.DB) error {
 			return tx.Create(&Order{ID: "A-1"}).Error
 		})
 		if err != nil {
@@ -335,7 +342,7 @@ func ExampleForget() {
 	}
 
 	deliver()
-	err := db.Transaction(func(tx *gorm.DB) error {
+	err := gormDB.Transaction(func(tx *gorm.DB) error {
 		if err := tx.Delete(&Order{ID: "A-1"}).Error; err != nil {
 			return err
 		}
@@ -352,17 +359,18 @@ func ExampleForget() {
 // Stripe's payloads include the number of pending deliveries. This digest ignores that field, member order and
 // whitespace, so it accepts such duplicates but still rejects a different amount.
 func ExampleJSONDigest() {
-	db, done := openDBWith(idempotency.Config{Sources: map[string]idempotency.SourceConfig{
+	gormDB, done := openDBWith(idempotency.Config{Sources: map[string]idempotency.SourceConfig{
 		"stripe": {Digest: idempotency.JSONDigest("/pending_webhooks")},
 	}})
 	defer done()
+	db := idempotency.Wrap(gormDB)
 
 	for _, payload := range []string{
 		`{"id":"evt_1","amount":42,"pending_webhooks":2}`,
 		`{"pending_webhooks": 1, "id": "evt_1", "amount": 42}`,
 		`{"id":"evt_1","amount":4200,"pending_webhooks":0}`,
 	} {
-		result, err := idempotency.Do(db, "stripe", "evt_1", []byte(payload), func(tx *gorm.DB) error { return nil })
+		result, err := db.Idempotent("stripe", "evt_1", []byte(payload), func(tx *gorm.DB) error { return nil })
 		if errors.Is(err, idempotency.ErrDigestMismatch) {
 			fmt.Println("rejected: different payload")
 			continue
@@ -377,8 +385,9 @@ func ExampleJSONDigest() {
 
 // A consumer requeues a message after a retryable error, and drops it after a permanent one.
 func ExampleRetryable() {
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
+	db := idempotency.Wrap(gormDB)
 	type message struct{ id, body string }
 	busy := true
 
@@ -391,7 +400,7 @@ func ExampleRetryable() {
 	for len(queue) > 0 {
 		m := queue[0]
 		queue = queue[1:]
-		_, err := idempotency.Do(db, "queue", m.id, []byte(m.body), func(tx *gorm.DB) error {
+		_, err := db.Idempotent("queue", m.id, []byte(m.body), func(tx *gorm.DB) error {
 			if m.id == "m1" && busy {
 				busy = false
 				return errors.New("busy")
@@ -418,14 +427,15 @@ func ExampleRetryable() {
 
 // Without a wait, a duplicate fails immediately while another delivery is processing the event.
 func ExampleWithWait() {
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
+	db := idempotency.Wrap(gormDB)
 
-	_, err := idempotency.Do(db, "shop", "evt_1", nil, func(tx *gorm.DB) error {
+	_, err := db.Idempotent("shop", "evt_1", nil, func(tx *gorm.DB) error {
 		// A duplicate arrives while this handler is running.
 		duplicate := make(chan error)
 		go func() {
-			_, err := idempotency.Do(db, "shop", "evt_1", nil, func(tx *gorm.DB) error { return nil }, idempotency.WithWait(0))
+			_, err := db.Idempotent("shop", "evt_1", nil, func(tx *gorm.DB) error { return nil }, idempotency.WithWait(0))
 			duplicate <- err
 		}()
 		fmt.Println("in flight:", errors.Is(<-duplicate, idempotency.ErrInFlight))
@@ -439,19 +449,19 @@ func ExampleWithWait() {
 
 // A readiness probe validates the table before the application accepts traffic.
 func ExampleCheckSchema() {
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
 	probe := func() int {
-		if err := idempotency.CheckSchema(context.Background(), db); err != nil {
+		if err := idempotency.CheckSchema(context.Background(), gormDB); err != nil {
 			return http.StatusServiceUnavailable
 		}
 		return http.StatusOK
 	}
 
 	fmt.Println(probe())
-	db.Migrator().DropTable(&idempotency.IdempotencyKey{})
+	gormDB.Migrator().DropTable(&idempotency.IdempotencyKey{})
 	fmt.Println(probe())
-	db.AutoMigrate(&idempotency.IdempotencyKey{})
+	gormDB.AutoMigrate(&idempotency.IdempotencyKey{})
 	fmt.Println(probe())
 	// Output:
 	// 200
@@ -462,11 +472,12 @@ func ExampleCheckSchema() {
 // Observe receives the outcome of each delivery, for example to update metrics.
 func ExampleConfig_observe() {
 	counts := map[idempotency.Kind]int{}
-	db, done := openDBWith(idempotency.Config{Observe: func(_ context.Context, o idempotency.Observation) { counts[o.Kind]++ }})
+	gormDB, done := openDBWith(idempotency.Config{Observe: func(_ context.Context, o idempotency.Observation) { counts[o.Kind]++ }})
 	defer done()
+	db := idempotency.Wrap(gormDB)
 
 	for range 3 {
-		if _, err := idempotency.Do(db, "shop", "evt_1", nil, func(tx *gorm.DB) error { return nil }); err != nil {
+		if _, err := db.Idempotent("shop", "evt_1", nil, func(tx *gorm.DB) error { return nil }); err != nil {
 			panic(err)
 		}
 	}
@@ -477,10 +488,10 @@ func ExampleConfig_observe() {
 // A Sweeper deletes expired keys. Run one alongside the application with Sweeper.Run, or call Sweep from a scheduled
 // job.
 func ExampleSweeper_Sweep() {
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
 
-	sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{})
+	sweeper, err := idempotency.NewSweeper(gormDB, idempotency.SweeperConfig{})
 	if err != nil {
 		fmt.Println(err)
 		return

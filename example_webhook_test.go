@@ -16,9 +16,9 @@ import (
 // A Stripe endpoint receives the same payment twice, and then a request with an invalid signature.
 func Example_webhook() {
 	const secret = "whsec_1"
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
-	endpoint := webhook.Handler(db, webhook.Stripe(secret), func(tx *gorm.DB, event webhook.Event) error {
+	endpoint := webhook.Handler(gormDB, webhook.Stripe(secret), func(tx *gorm.DB, event webhook.Event) error {
 		if err := tx.Create(&Order{ID: event.ID}).Error; err != nil {
 			return err
 		}
@@ -43,10 +43,10 @@ func Example_webhook() {
 
 // The middleware wraps an ordinary HTTP handler, and the client retries a request.
 func Example_idempotencyKey() {
-	db, done := openDB()
+	gormDB, done := openDB()
 	defer done()
 	pay := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if err := db.WithContext(r.Context()).Create(&Order{ID: r.FormValue("id")}).Error; err != nil {
+		if err := gormDB.WithContext(r.Context()).Create(&Order{ID: r.FormValue("id")}).Error; err != nil {
 			http.Error(w, "try again", http.StatusInternalServerError)
 			return
 		}
@@ -54,7 +54,7 @@ func Example_idempotencyKey() {
 	})
 	customer := func(*http.Request) string { return "customer 1" } // Return the authenticated user here.
 	mux := http.NewServeMux()
-	mux.Handle("POST /payments", webhook.IdempotencyKey(db, customer)(pay))
+	mux.Handle("POST /payments", webhook.IdempotencyKey(gormDB, customer)(pay))
 	for range 2 {
 		r := httptest.NewRequest(http.MethodPost, "/payments", strings.NewReader("id=A-1"))
 		r.Header.Set("Content-Type", "application/x-www-form-urlencoded")

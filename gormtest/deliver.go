@@ -15,8 +15,8 @@ import (
 // numbered. The same number must always produce the same source, event ID and payload, and different numbers must
 // produce events that differ only in their IDs. Deliver is called concurrently.
 //
-//	func deliver(ctx context.Context, db *gorm.DB, event int) (any, error) {
-//		return NewPayments(db).Receive(ctx, fmt.Sprintf("evt_%d", event), []byte(`{"amount": 5}`))
+//	func deliver(ctx context.Context, gormDB *gorm.DB, event int) (any, error) {
+//		return NewPayments(gormDB).Receive(ctx, fmt.Sprintf("evt_%d", event), []byte(`{"amount": 5}`))
 //	}
 //
 // The code under test must use db: a statement on any other handle does not join the handler's transaction. db carries

@@ -21,8 +21,9 @@ type Payment struct {
 }
 
 // receive is the code under test.
-func receive(db *gorm.DB, event string, body []byte) (*idempotency.Result, error) {
-	return idempotency.Wrap(db).Idempotent("shop", event, body, func(tx *gorm.DB) error {
+func receive(gormDB *gorm.DB, event string, body []byte) (*idempotency.Result, error) {
+	db := idempotency.Wrap(gormDB)
+	return db.Idempotent("shop", event, body, func(tx *gorm.DB) error {
 		payment := Payment{ID: event, Total: 1200}
 		if err := tx.Create(&payment).Error; err != nil {
 			return err
@@ -34,8 +35,8 @@ func receive(db *gorm.DB, event string, body []byte) (*idempotency.Result, error
 // The outcome of the first COMMIT is unknown. The redelivery finds that it succeeded.
 func ExampleExpect() {
 	pool, mock, _ := sqlmock.New()
-	db, _ := gorm.Open(postgres.New(postgres.Config{Conn: pool}), &gorm.Config{})
-	_ = db.Use(idempotency.New(idempotency.Config{}))
+	gormDB, _ := gorm.Open(postgres.New(postgres.Config{Conn: pool}), &gorm.Config{})
+	_ = gormDB.Use(idempotency.New(idempotency.Config{}))
 	claim := gormtest.Expect(mock).Claim("shop", "evt_1")
 
 	won := claim.Won()
@@ -43,9 +44,9 @@ func ExampleExpect() {
 	won.Answers(http.StatusCreated, Payment{ID: "evt_1", Total: 1200}).FailsToCommit(errors.New("connection reset by peer"))
 	claim.Replayed(http.StatusCreated, Payment{ID: "evt_1", Total: 1200})
 
-	_, err := receive(db, "evt_1", nil)
+	_, err := receive(gormDB, "evt_1", nil)
 	fmt.Println(errors.Is(err, idempotency.ErrOutcomeUnknown))
-	result, err := receive(db, "evt_1", nil)
+	result, err := receive(gormDB, "evt_1", nil)
 	fmt.Println(result.Replayed, string(result.Body), err)
 	fmt.Println(mock.ExpectationsWereMet())
 	// Output:
@@ -57,14 +58,14 @@ func ExampleExpect() {
 // Expect uses the dialect of the handle that the plugin is registered on.
 func ExampleExpect_mysql() {
 	pool, mock, _ := sqlmock.New()
-	db, _ := gorm.Open(mysql.New(mysql.Config{Conn: pool, SkipInitializeWithVersion: true}), &gorm.Config{})
-	_ = db.Use(idempotency.New(idempotency.Config{}))
+	gormDB, _ := gorm.Open(mysql.New(mysql.Config{Conn: pool, SkipInitializeWithVersion: true}), &gorm.Config{})
+	_ = gormDB.Use(idempotency.New(idempotency.Config{}))
 
 	won := gormtest.Expect(mock).Claim("shop", "evt_1").Won()
 	mock.ExpectExec("INSERT INTO `payments`").WillReturnResult(sqlmock.NewResult(0, 1))
 	won.Answers(http.StatusCreated, Payment{ID: "evt_1", Total: 1200}).Commits()
 
-	result, err := receive(db, "evt_1", nil)
+	result, err := receive(gormDB, "evt_1", nil)
 	fmt.Println(result.Status, result.ClaimedAt, err)
 	fmt.Println(mock.ExpectationsWereMet())
 	// Output:

@@ -111,7 +111,7 @@ func (c ExpectedClaim) Mismatch() {
 // run.
 //
 // The call must not wait, because the number of retries is unpredictable. Use a negative Config.Wait, as [NewMock]
-// does, or idempotency.WithWait(0). Calls inside a transaction never wait.
+// does, or idempotency.WithWait(0). A call inside a transaction needs neither, because it ignores the wait.
 func (c ExpectedClaim) InFlight() {
 	script := c.start()
 	script.findHolder()

@@ -13,7 +13,7 @@
 //
 //	func TestPayment(t *testing.T) {
 //		t.Parallel()
-//		db := gormtest.Open(t)
+//		gormDB := gormtest.Open(t)
 //		…
 //	}
 //

@@ -45,7 +45,7 @@ func NewMock(t testing.TB) (*gorm.DB, *Mock) {
 
 // NewMockWith is [NewMock] with your application's dialector, which must use conn:
 //
-//	db, mock := gormtest.NewMockWith(t, func(conn gorm.ConnPool) gorm.Dialector {
+//	gormDB, mock := gormtest.NewMockWith(t, func(conn gorm.ConnPool) gorm.Dialector {
 //		return mysql.New(mysql.Config{Conn: conn})
 //	})
 //
