@@ -94,6 +94,10 @@ type guardWriter interface {
 
 	// dialectGuard returns a statement that fails on every other database. Its text explains why, since goose prints it.
 	dialectGuard() string
+
+	// existingTablesGuard returns the text that makes the file of [ExportNew] fail, without changing anything, if one of
+	// the tables exists.
+	existingTablesGuard(tables []store.Table) string
 }
 
 // inboxChecker writes the SQL that checks the inbox table of a target.

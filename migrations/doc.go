@@ -3,9 +3,10 @@
 //
 // # With goose
 //
-// [Export], or the CLI, adds the migrations to the application's own goose directory:
+// [ExportNew], or the CLI, adds one file to the application's own goose directory. After an upgrade, [Export] adds the
+// newer migrations.
 //
-//	idempotency migrate export db/migrations --dialect postgres
+//	idempotency migrate export db/migrations --new --dialect postgres
 //	goose -dir db/migrations postgres "$DATABASE_URL" up
 //
 // # From Go

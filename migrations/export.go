@@ -15,7 +15,8 @@ import (
 )
 
 // Export writes the migrations as goose files into dir, the directory of the application's own migrations, and returns
-// the paths that it wrote. It creates dir if necessary. Use [WithDialect] for MySQL, MariaDB and SQLite.
+// the paths that it wrote. It creates dir if necessary. Use [WithDialect] for MySQL, MariaDB and SQLite. For a new
+// project, [ExportNew] writes a single file instead.
 //
 // The files are numbered to run after the existing ones. They get timestamps in UTC, like those of goose create, unless
 // the newest file in dir has a sequential number.
@@ -29,7 +30,26 @@ import (
 // keys of one in a later schema.
 func Export(dir string, opts ...Option) (written []string, err error) {
 	defer wrapError(&err, "export migrations")
-	o := newOptions(opts)
+	e, err := planExport(dir, newOptions(opts))
+	if err != nil {
+		return nil, err
+	}
+	return e.write(e.separateFiles())
+}
+
+// export describes what an application's directory has, and what it lacks.
+type export struct {
+	target   *target
+	hasInbox bool
+	dir      string
+	existing []gooseFile
+
+	// all holds the migrations that the options select, and pending those of them that are not in dir.
+	all, pending []migration
+}
+
+// planExport reads dir, which it creates if necessary.
+func planExport(dir string, o options) (*export, error) {
 	t, err := newTarget(o)
 	if err != nil {
 		return nil, err
@@ -45,21 +65,39 @@ func Export(dir string, opts ...Option) (written []string, err error) {
 		t.partitions = cmp.Or(t.partitions, previous)
 		t.repartitioned = t.partitions != previous
 	}
-	list := t.exportedMigrations()
+	all := t.exportedMigrations()
 	if o.inbox {
-		list = append(list, t.inbox().exportedMigrations()...)
+		all = append(all, t.inbox().exportedMigrations()...)
 	}
-	pending, err := t.notExported(existing, list)
+	pending, err := t.notExported(existing, all)
 	if err != nil {
 		return nil, err
 	}
+	return &export{target: t, hasInbox: o.inbox, dir: dir, existing: existing, all: all, pending: pending}, nil
+}
 
-	versions := nextVersions(existing, len(pending), time.Now())
-	for i, m := range pending {
-		_, title, _ := strings.Cut(m.name, "_")
-		path := filepath.Join(dir, versions[i]+"_"+title)
-		text := t.marker(m) + t.backend.markerSuffix() + "\n" + m.text
-		if err := os.WriteFile(path, []byte(text), 0o644); err != nil { //nolint:gosec // A source file.
+// exportedFile is a goose file that has no version yet.
+type exportedFile struct {
+	// title is the part of the file's name after the version.
+	title string
+	text  string
+}
+
+// separateFiles returns one file for each pending migration.
+func (e *export) separateFiles() []exportedFile {
+	var files []exportedFile
+	for _, m := range e.pending {
+		files = append(files, exportedFile{title: m.title(), text: e.target.markerLine(m) + m.text})
+	}
+	return files
+}
+
+// write numbers the files to run after the existing ones, and returns the paths that it wrote.
+func (e *export) write(files []exportedFile) (written []string, err error) {
+	versions := nextVersions(e.existing, len(files), time.Now())
+	for i, file := range files {
+		path := filepath.Join(e.dir, versions[i]+"_"+file.title)
+		if err := os.WriteFile(path, []byte(file.text), 0o644); err != nil { //nolint:gosec // A source file.
 			return written, err
 		}
 		written = append(written, path)
@@ -127,6 +165,11 @@ func withGuard(text, annotation, guard string) string {
 // marker identifies an exported migration, since the application may rename the file.
 func (t *target) marker(m migration) string {
 	return fmt.Sprintf("-- gorm-idempotency %s for %s", m.name, t.table.Quoted())
+}
+
+// markerLine is the marker as it is written, with the database that the file is for.
+func (t *target) markerLine(m migration) string {
+	return t.marker(m) + t.backend.markerSuffix() + "\n"
 }
 
 // wrongDialectLiteral returns the message of a dialect guard as a SQL literal. The flag is in parentheses because goose

@@ -28,6 +28,12 @@ type migration struct {
 	concurrent bool
 }
 
+// title returns the file's name without its version.
+func (m migration) title() string {
+	_, title, _ := strings.Cut(m.name, "_")
+	return title
+}
+
 // The annotations that begin the sections of a goose file.
 const (
 	upAnnotation   = "-- +goose Up\n"

@@ -134,26 +134,28 @@ func (i installation) script() migrationTool {
 	return migrationTool{up: up}
 }
 
+// gooseProvider runs a directory as the goose CLI does.
+func (i installation) gooseProvider(dir string) *goose.Provider {
+	dialect := perDatabase[goose.Dialect]{postgres: goose.DialectPostgres, mysql: goose.DialectMySQL, sqlite: goose.DialectSQLite3}
+	provider, err := goose.NewProvider(dialect.of(i.t), i.pool, os.DirFS(dir))
+	requireNoError(i.t, err)
+	return provider
+}
+
 // goose exports the inbox's file to a directory that already has the others.
 func (i installation) goose() migrationTool {
 	dir := i.t.TempDir()
-	provider := func() *goose.Provider {
-		dialect := perDatabase[goose.Dialect]{postgres: goose.DialectPostgres, mysql: goose.DialectMySQL, sqlite: goose.DialectSQLite3}
-		provider, err := goose.NewProvider(dialect.of(i.t), i.pool, os.DirFS(dir))
-		requireNoError(i.t, err)
-		return provider
-	}
 	up := func(opts ...migrations.Option) error {
 		opts = append(slices.Clone(opts), migrations.WithDialect(i.db.Name()))
 		_, err := migrations.Export(dir, opts...)
 		requireNoError(i.t, err)
 		_, err = migrations.Export(dir, withInboxTable(opts...)...)
 		requireNoError(i.t, err)
-		_, err = provider().Up(i.t.Context())
+		_, err = i.gooseProvider(dir).Up(i.t.Context())
 		return err
 	}
 	down := func() error {
-		_, err := provider().Down(i.t.Context())
+		_, err := i.gooseProvider(dir).Down(i.t.Context())
 		return err
 	}
 	return migrationTool{up: up, down: down}

@@ -30,6 +30,7 @@ type migrator struct {
 	partitions      int
 	schemaPerTenant bool
 	inbox           bool
+	newProject      bool
 }
 
 func newMigrate() *cobra.Command {
@@ -42,7 +43,7 @@ and the failures table. With --inbox, they also create the inbox table.
 
 If your application uses goose, add them to its migrations with "export".
 Otherwise, apply them with "up".`,
-		Example: `  idempotency migrate export db/migrations --dialect postgres
+		Example: `  idempotency migrate export db/migrations --new --dialect postgres
   idempotency migrate up --dsn postgres://user@localhost:5432/shop`,
 		Args: cobra.NoArgs,
 		RunE: func(command *cobra.Command, _ []string) error { // Released versions exit with code 0 here, so this is not an error.
@@ -485,9 +486,13 @@ func (m *migrator) newExport() *cobra.Command {
 		Long: `Add the migrations to your goose directory, which is created if necessary.
 Commit the files and apply them with "goose up".
 
+For a project that does not have the tables yet, --new writes a single file.
+That file fails without changing anything if one of the tables exists.
+
 Migrations that were exported before are skipped, so run this command again
 after each upgrade of the library. It does not connect to a database.`,
-		Example: `  idempotency migrate export db/migrations --dialect mysql
+		Example: `  idempotency migrate export db/migrations --new --dialect postgres
+  idempotency migrate export db/migrations --dialect mysql
   idempotency migrate export db/migrations --table app.event_keys`,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) != 1 || args[0] == "" {
@@ -497,6 +502,7 @@ after each upgrade of the library. It does not connect to a database.`,
 		},
 		RunE: m.export,
 	}
+	command.Flags().BoolVar(&m.newProject, "new", false, "write a single file, unless DIR already has an export")
 	m.addPartitionsFlag(command)
 	m.addSchemaPerTenantFlag(command)
 	m.addDialectFlag(command)
@@ -505,7 +511,11 @@ after each upgrade of the library. It does not connect to a database.`,
 
 func (m *migrator) export(command *cobra.Command, args []string) error {
 	dir := args[0]
-	written, err := migrations.Export(dir, m.options(command)...)
+	export := migrations.Export
+	if m.newProject {
+		export = migrations.ExportNew
+	}
+	written, err := export(dir, m.options(command)...)
 	if err != nil && len(written) == 0 {
 		return err
 	}

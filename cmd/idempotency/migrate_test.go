@@ -141,6 +141,18 @@ func TestExportAcceptsDialectAliases(t *testing.T) {
 	}
 }
 
+func TestExportNewWritesOneFile(t *testing.T) {
+	t.Parallel()
+	for _, dialect := range []string{"postgres", "mysql", "sqlite3"} {
+		export := "migrate export " + t.TempDir() + " --dialect " + dialect
+		runSteps(t, "unused.db", []step{
+			{"", export + " --new --inbox", 0, "Wrote 1 migration for " + dialect},
+			{"", export + " --new --inbox", 0, "No files written"},
+			{"", export + " --inbox", 0, "No files written"},
+		})
+	}
+}
+
 func TestMigrateWithoutSubcommandReportsThatNothingRan(t *testing.T) {
 	t.Parallel()
 	var out, errs bytes.Buffer
