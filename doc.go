@@ -24,8 +24,15 @@
 // delete expired keys. [CheckSchema] validates the table, and package gormtest supports tests with go-sqlmock and with
 // real databases.
 //
-// Existing code that a handler calls joins its transaction. If that code protects rows with a mutex, it needs [Lock].
-// Config.Isolation and Config.ContextOnly matter for code that relies on MySQL's gap locks or uses worker pools.
+// # Rules for a handler
+//
+//  1. Use one connection pool, and register the plugin on it.
+//  2. Write through tx, or pass on the handler's context, tx.Statement.Context.
+//  3. Return database errors.
+//  4. Put anything that leaves the database in [OnCommit].
+//  5. If a mutex protects rows, lock it with [Lock].
+//
+// Set Config.ContextOnly for new code that follows these rules. For other code, see docs/existing-apps.md.
 //
 // # Guarantee
 //

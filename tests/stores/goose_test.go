@@ -18,15 +18,16 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-// project is an application's module, in which commands from the README run.
+// project is an application's directory, in which commands from the README run.
 type project struct {
 	dir    string
 	env    []string
 	readme string
 }
 
-// newVendoredProject installs the library, its CLI and goose. Later commands have no module cache and no module proxy.
-func newVendoredProject(t *testing.T) *project {
+// newProject installs the CLI from the checkout, and goose. Later commands have no module cache and no module proxy.
+// tests/system/install covers the other ways to install.
+func newProject(t *testing.T) *project {
 	t.Helper()
 	checkout, err := filepath.Abs("../..")
 	requireNoError(t, err)
@@ -35,19 +36,12 @@ func newVendoredProject(t *testing.T) *project {
 	bin := t.TempDir()
 	p := &project{dir: t.TempDir(), readme: string(readme)}
 	p.env = append(os.Environ(), "GOWORK=off", "GOBIN="+bin, "PATH="+bin+":"+os.Getenv("PATH"), "CLONE="+checkout)
-	// Without -trimpath, the build cache would miss for each new directory of vendored packages.
-	p.env = append(p.env, "GOFLAGS=-trimpath "+os.Getenv("GOFLAGS"))
 
 	const withoutOtherDrivers = "-tags no_clickhouse,no_libsql,no_mssql,no_vertica,no_ydb"
-	requireNoError(t, p.run(t, "go mod init shop"))
-	p.env = append(p.env, p.documented(t, "MODULE="))
-	requireNoError(t, p.run(t, p.documented(t, "go mod edit", "../idempotency", `"$CLONE"`)))
-	requireNoError(t, p.run(t, p.documented(t, "go mod tidy")))
-	requireNoError(t, p.run(t, p.documented(t, "go install", "install", "install "+withoutOtherDrivers)))
-	requireNoError(t, p.run(t, "go mod vendor"))
+	requireNoError(t, p.run(t, p.documented(t, "go -C ../idempotency install", "../idempotency", `"$CLONE"`)))
+	requireNoError(t, p.run(t, p.documented(t, "go install github.com/pressly", "install", "install "+withoutOtherDrivers)))
 
 	p.env = append(p.env, "GOMODCACHE="+t.TempDir(), "GOPROXY=off")
-	requireNoError(t, p.run(t, "go tool idempotency --version")) // Builds it once for all subtests.
 	return p
 }
 
@@ -71,14 +65,15 @@ func (p *project) run(t *testing.T, line string) error {
 	return nil
 }
 
-// export exports the migrations for a new database. It returns a handle, and a function that runs a goose command.
-func (p *project) export(t *testing.T, b backend) (db *gorm.DB, goose func(command string) error) {
+// export exports the migrations for a new database, with flags in place of --new. It returns a handle, and a function
+// that runs a goose command.
+func (p *project) export(t *testing.T, b backend, flags string) (db *gorm.DB, goose func(command string) error) {
 	t.Helper()
 	dsn := b.dsn(t)
 	db = b.connect(t, dsn, idempotency.Config{Wait: time.Minute})
 	driver := strings.Replace(db.Name(), "sqlite", "sqlite3", 1)
 	dir := "'" + filepath.Join(t.TempDir(), "db", "migrations") + "'"
-	requireNoError(t, p.run(t, p.documented(t, "go tool idempotency migrate export", "db/migrations", dir, "postgres", driver)))
+	requireNoError(t, p.run(t, p.documented(t, "idempotency migrate export", "--new", flags, "db/migrations", dir, "postgres", driver)))
 	return db, func(command string) error {
 		return p.run(t, p.documented(t, "goose -dir", "db/migrations", dir, "postgres", driver, "$DATABASE_URL", dsn, " up", " "+command))
 	}
@@ -86,20 +81,22 @@ func (p *project) export(t *testing.T, b backend) (db *gorm.DB, goose func(comma
 
 // The README's commands and the real goose CLI produce a complete schema.
 func TestReadmeMainPath(t *testing.T) {
-	p := newVendoredProject(t)
+	p := newProject(t)
 	forEachBackend(t, allDatabases, func(t *testing.T, b backend) {
-		t.Run("new database", func(t *testing.T) {
-			db, goose := p.export(t, b)
-			requireNoError(t, goose("up"))
-			requireNoError(t, goose("reset"))
-			assertError(t, do(db, "e", createOrder("e")), idempotency.ErrSchema, "goose up")
-			requireNoError(t, goose("up"))
-			requireWarnings(t, db, 0)
-			deliverFiveEventsConcurrently(t, idempotency.Wrap(db))
-		})
+		for name, flags := range map[string]string{"one file": "--new", "one file with the inbox": "--new --inbox", "full history": ""} {
+			t.Run(name, func(t *testing.T) {
+				db, goose := p.export(t, b, flags)
+				requireNoError(t, goose("up"))
+				requireNoError(t, goose("reset"))
+				assertError(t, do(db, "e", createOrder("e")), idempotency.ErrSchema, "goose up")
+				requireNoError(t, goose("up"))
+				requireWarnings(t, db, 0)
+				deliverFiveEventsConcurrently(t, idempotency.Wrap(db))
+			})
+		}
 
 		t.Run("large table", func(t *testing.T) {
-			db, goose := p.export(t, b)
+			db, goose := p.export(t, b, "")
 			requireNoError(t, goose("up-by-one"))
 			const keys = 5000 // With these IDs, more than the 8 MB that a transactional migration indexes.
 			batch := make([]idempotency.Event, keys)
@@ -122,19 +119,22 @@ func TestReadmeMainPath(t *testing.T) {
 				if dialect == driver {
 					continue
 				}
-				dir := t.TempDir()
-				_, err := migrations.Export(dir, migrations.WithDialect(dialect))
-				requireNoError(t, err)
-				assertError(t, p.run(t, fmt.Sprintf("goose -dir '%s' %s '%s' up", dir, driver, dsn)), nil, "export again with its dialect")
+				for _, flags := range []string{"--new", ""} {
+					dir := t.TempDir()
+					requireNoError(t, p.run(t, fmt.Sprintf("idempotency migrate export '%s' --dialect %s %s", dir, dialect, flags)))
+					assertError(t, p.run(t, fmt.Sprintf("goose -dir '%s' %s '%s' up", dir, driver, dsn)), nil, "export again with its dialect")
+				}
 			}
 		})
 
 		t.Run("name conflict", func(t *testing.T) {
-			db, goose := p.export(t, b)
-			createOwnTable(t, db)
-			assertError(t, goose("up"), nil, "choose another name with migrations.WithTable")
-			requireNoError(t, goose("reset"))
-			requireOwnTable(t, db)
+			for flags, want := range map[string]string{"--new": "already exists", "": "choose another name with migrations.WithTable"} {
+				db, goose := p.export(t, b, flags)
+				createOwnTable(t, db)
+				assertError(t, goose("up"), nil, want)
+				requireNoError(t, goose("reset"))
+				requireOwnTable(t, db)
+			}
 		})
 	})
 }

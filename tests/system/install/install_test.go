@@ -1,6 +1,6 @@
 // Package install tests that each module in contrib/ installs outside the checkout, and that the program in its README
-// works. It also measures what the root module makes an application download. The project's URL is mapped to a temporary
-// repository, so the tests never contact GitHub.
+// works. It also follows the manual's ways to install the CLI, and measures what the root module makes an application
+// download. The project's URL is mapped to a temporary repository, so the tests never contact GitHub.
 //
 // It may import only the standard library.
 package install
