@@ -101,14 +101,14 @@ func (b *bench) run(benchmarks []benchmark, show func(*table) error) (err error)
 	return nil
 }
 
-// update is like run, and also writes each table to the page in dir as soon as it is complete.
-func (b *bench) update(dir string, benchmarks []benchmark, show func(*table) error) error {
+// update is like run, and also writes each table to its page under root as soon as it is complete.
+func (b *bench) update(root string, benchmarks []benchmark, show func(*table) error) error {
 	return b.run(benchmarks, func(t *table) error {
-		if err := errors.Join(show(t), updatePage(dir, t.Name, t.String())); err != nil {
+		if err := errors.Join(show(t), updatePage(root, t.Name, t.String())); err != nil {
 			return err
 		}
-		if t.Name == withResponse.id { // The page describes the setup of its main table.
-			return updatePage(dir, "setup", b.setup())
+		if t.Name == withResponse.id { // The documented setup is that of the main table.
+			return updatePage(root, "setup", b.setup())
 		}
 		return nil
 	})

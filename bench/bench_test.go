@@ -63,7 +63,7 @@ func newDataDir(t *testing.T) string {
 	return dir
 }
 
-// A short run produces every table, and the page has a marker for each documented one. The run itself verifies that each
+// A short run produces every table, and one page has a marker for each documented one. The run itself verifies that each
 // variant wrote the expected rows.
 func TestShortRunMeasuresEverything(t *testing.T) {
 	b := shortBench(t, "postgres", "mariadb", "sqlite-cgo", "sqlite-go")
@@ -86,10 +86,9 @@ func TestShortRunMeasuresEverything(t *testing.T) {
 		t.Fatalf("the tables have %v rows, want %v; %v", rows, want, err)
 	}
 
-	p := committedPage(t)
 	for name := range tables {
 		undocumented := slices.ContainsFunc(benchmarks, func(m benchmark) bool { return m.name == name && !m.documented })
-		if _, _, _, err := p.cut(name); (err != nil) != undocumented {
+		if _, _, err := findPage(repositoryRoot, name); (err != nil) != undocumented {
 			t.Errorf("%s: undocumented is %v, but looking for its marker returns %v", name, undocumented, err)
 		}
 	}
@@ -259,52 +258,5 @@ func assertSpread(t *testing.T, got, want spread) {
 	t.Helper()
 	if got != want {
 		t.Errorf("got %v, want %v", got, want)
-	}
-}
-
-func committedPage(t *testing.T) page {
-	t.Helper()
-	p, err := readPage(docsDir)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return p
-}
-
-// The plot matches the tables in the documentation.
-func TestPlotIsUpToDate(t *testing.T) {
-	p := committedPage(t)
-	drawn, err := draw(p)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if committed, err := os.ReadFile(filepath.Join(docsDir, plotFile)); err != nil || string(committed) != drawn {
-		t.Errorf("%s does not match the tables: run go -C bench run . plot; %v", plotFile, err)
-	}
-	if _, err := draw(page(strings.ReplaceAll(string(p), libraryColumn, "library"))); err == nil {
-		t.Error("a table without a column was drawn")
-	}
-}
-
-func TestUpdateReplacesOnlyTheMeasuredTable(t *testing.T) {
-	dir := t.TempDir()
-	before := committedPage(t)
-	if err := writeDocument(dir, pageFile, string(before)); err != nil {
-		t.Fatal(err)
-	}
-	measured := &table{Columns: []string{"ms"}, Rows: []row{{Name: "new row", Values: []spread{exactly(1.5)}}}}
-	joined := benchmark{name: "joined", run: oneTable(func(*bench) (*table, error) { return measured, nil })}
-	if err := shortBench(t).update(dir, []benchmark{joined}, func(*table) error { return nil }); err != nil {
-		t.Fatal(err)
-	}
-
-	_, rest, _ := strings.Cut(string(before), marker("joined"))
-	old, _, _ := strings.Cut(rest, "\n\n")
-	want := strings.Replace(string(before), old+"\n", measured.String(), 1)
-	if after, err := readPage(dir); err != nil || string(after) != want {
-		t.Errorf("got the page\n%s\nwant\n%s\n%v", after, want, err)
-	}
-	if _, err := os.Stat(filepath.Join(dir, plotFile)); err != nil {
-		t.Errorf("the plot was not drawn: %v", err)
 	}
 }

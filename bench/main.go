@@ -16,7 +16,7 @@ import (
 type benchmark struct {
 	name string
 	run  func(*bench) ([]*table, error)
-	// documented is set if docs/performance.md includes the tables.
+	// documented is set if one of pageFiles includes the tables.
 	documented bool
 	// needsData is set if the benchmark requires a data directory.
 	needsData bool
@@ -59,7 +59,7 @@ func main() {
 	case isConsumer():
 		err = consume(os.Args[2], os.Args[3], os.Args[4])
 	case len(os.Args) == 2 && os.Args[1] == "plot":
-		err = plot(docsDir)
+		err = plot(repositoryRoot)
 	default:
 		err = runCommand(os.Args[1:])
 	}
@@ -90,7 +90,7 @@ func runCommand(args []string) (err error) {
 	b := newBench(c.options)
 	switch {
 	case c.update:
-		return b.update(docsDir, c.benchmarks, printTable)
+		return b.update(repositoryRoot, c.benchmarks, printTable)
 	case c.lines:
 		return b.run(c.benchmarks, printLines)
 	}

@@ -10,27 +10,47 @@ import (
 	"time"
 )
 
-// page is the text of docs/performance.md. Each generated paragraph in it follows a marker with its name.
+// page is the text of a Markdown file. Each generated paragraph in it follows a marker with its name.
 type page string
 
+// repositoryRoot is relative to this module, and the files are relative to repositoryRoot.
 const (
-	docsDir  = "../docs"
-	pageFile = "performance.md"
-	plotFile = "performance.svg"
+	repositoryRoot = ".."
+	summaryFile    = "docs/performance.md"
+	detailsFile    = "bench/README.md"
+	plotFile       = "docs/performance.svg"
 )
+
+var pageFiles = []string{summaryFile, detailsFile}
 
 func marker(name string) string { return "<!-- generated: " + name + " -->\n\n" }
 
-func readPage(dir string) (page, error) {
-	text, err := os.ReadFile(filepath.Join(dir, pageFile)) //nolint:gosec // dir is the documentation's directory.
-	return page(text), err
+// findPage returns the page that has a generated paragraph. It rejects a second copy, which an update would leave stale.
+func findPage(root, name string) (file string, p page, err error) {
+	markers := 0
+	for _, candidate := range pageFiles {
+		text, err := readDocument(root, candidate)
+		if err != nil {
+			return "", "", err
+		}
+		if count := strings.Count(text, marker(name)); count > 0 {
+			markers += count
+			file = candidate
+			p = page(text)
+		}
+	}
+	if markers != 1 {
+		return "", "", fmt.Errorf("%s have %d markers %s, want 1",
+			strings.Join(pageFiles, " and "), markers, strings.TrimSpace(marker(name)))
+	}
+	return file, p, nil
 }
 
 // cut splits the page around a generated paragraph, which includes its final newline.
 func (p page) cut(name string) (before, paragraph, after string, err error) {
 	before, rest, found := strings.Cut(string(p), marker(name))
 	if !found {
-		return "", "", "", fmt.Errorf("%s has no marker %s", pageFile, strings.TrimSpace(marker(name)))
+		return "", "", "", fmt.Errorf("the page has no marker %s", strings.TrimSpace(marker(name)))
 	}
 	end := len(rest)
 	if blankLine := strings.Index(rest, "\n\n"); blankLine >= 0 {
@@ -50,7 +70,7 @@ func (p page) medians(name string) (map[string]map[string]float64, error) {
 	for line := range strings.Lines(text) {
 		cells := strings.Split(line, "|")
 		if len(cells) < 3 {
-			return nil, fmt.Errorf("%s has no table %q", pageFile, name)
+			return nil, fmt.Errorf("the paragraph %q is not a table", name)
 		}
 		if columns == nil {
 			columns = cells
@@ -68,9 +88,9 @@ func (p page) medians(name string) (map[string]map[string]float64, error) {
 	return figures, nil
 }
 
-// updatePage replaces a generated paragraph of the page in dir, and redraws the plot.
-func updatePage(dir, name, paragraph string) error {
-	p, err := readPage(dir)
+// updatePage replaces a generated paragraph in whichever page has it, and redraws the plot.
+func updatePage(root, name, paragraph string) error {
+	file, p, err := findPage(root, name)
 	if err != nil {
 		return err
 	}
@@ -78,14 +98,19 @@ func updatePage(dir, name, paragraph string) error {
 	if err != nil {
 		return err
 	}
-	if err := writeDocument(dir, pageFile, before+paragraph+after); err != nil {
+	if err := writeDocument(root, file, before+paragraph+after); err != nil {
 		return err
 	}
-	return plot(dir)
+	return plot(root)
 }
 
-func writeDocument(dir, name, text string) error {
-	return os.WriteFile(filepath.Join(dir, name), []byte(text), 0o644) //nolint:gosec // The documentation is world-readable.
+func readDocument(root, name string) (string, error) {
+	text, err := os.ReadFile(filepath.Join(root, name)) //nolint:gosec // The names are constants.
+	return string(text), err
+}
+
+func writeDocument(root, name, text string) error {
+	return os.WriteFile(filepath.Join(root, name), []byte(text), 0o644) //nolint:gosec // The documentation is world-readable.
 }
 
 // setup describes the machine, and the products that have been measured.

@@ -5,9 +5,9 @@ import (
 	"strings"
 )
 
-// plot draws the headline figures of the page in dir. It reads them from the page, so that the two agree.
-func plot(dir string) error {
-	p, err := readPage(dir)
+// plot draws the headline figures. It reads them from their table, so that the two agree.
+func plot(root string) error {
+	_, p, err := findPage(root, withResponse.id)
 	if err != nil {
 		return err
 	}
@@ -15,7 +15,7 @@ func plot(dir string) error {
 	if err != nil {
 		return err
 	}
-	return writeDocument(dir, plotFile, drawn)
+	return writeDocument(root, plotFile, drawn)
 }
 
 // These dimensions are in pixels.
@@ -132,7 +132,7 @@ func highestBar(figures map[string]map[string]float64) (float64, error) {
 			for _, bar := range bars {
 				figure, found := figures[row][bar.column]
 				if !found {
-					return 0, fmt.Errorf("%s has no %q for %q", pageFile, bar.column, row)
+					return 0, fmt.Errorf("the table %q has no %q for %q", withResponse.id, bar.column, row)
 				}
 				highest = max(highest, figure)
 			}
