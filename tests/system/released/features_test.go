@@ -8,9 +8,9 @@ import (
 // missingFeatures lists what the early releases lack. Any other version is tested with every database and workload.
 // Without batch_lock, a version and a batch wait for each other in the server, because they share no advisory lock.
 var missingFeatures = map[string][]string{
-	"33564e8": {"mysql", "sqlite", "expiry", "postgres_failures", "dobatch", "form", "http", "batch_lock"},
-	"8a4bf74": {"mysql", "sqlite", "expiry", "postgres_failures", "dobatch", "form"},
-	"b0575f1": {"mysql_failures", "sqlite_failures"},
+	"0.1.0": {"mysql", "sqlite", "expiry", "postgres_failures", "dobatch", "form", "http", "batch_lock"},
+	"0.2.0": {"mysql", "sqlite", "expiry", "postgres_failures", "dobatch", "form"},
+	"0.3.0": {"mysql_failures", "sqlite_failures"},
 }
 
 func (v version) supports(feature string) bool {

@@ -24,7 +24,7 @@ import (
 const module = "github.com/gorm-idempotency/idempotency"
 
 // version is a release or the current checkout, with the directories of its source and its binaries.
-type version struct{ name, source, binDir string }
+type version struct{ name, commit, source, binDir string }
 
 // These are the versions under test. released is in the order of released.txt, from oldest to newest.
 var (
@@ -72,8 +72,8 @@ func buildAndRun(m *testing.M) error {
 const unpackScript = `
 rm -rf "$source"
 mkdir -p "$source"
-git -C ../../.. archive --output "$source.tar" "$name" || {
-	echo "Could not extract release $name. If this clone lacks it, run: git fetch --unshallow --tags" >&2
+git -C ../../.. archive --output "$source.tar" "$commit" || {
+	echo "Could not extract release $name ($commit). If this clone lacks it, run: git fetch --unshallow --tags" >&2
 	exit 1
 }
 tar -x -f "$source.tar" -C "$source"
@@ -91,7 +91,8 @@ go build -mod=mod -modfile "$programs.mod" -tags "$tags" -ldflags "-s -w" -o "$p
 `
 
 func build(dir string) error {
-	names, err := os.ReadFile("released.txt")
+	var err error
+	released, err = readReleases(dir)
 	if err != nil {
 		return err
 	}
@@ -105,17 +106,41 @@ func build(dir string) error {
 		return err
 	}
 	var group errgroup.Group
-	for _, name := range strings.Fields(string(names)) {
-		v := version{name: name, source: filepath.Join(dir, name, "source"), binDir: filepath.Join(dir, name, "programs")}
-		released = append(released, v)
+	for _, v := range released {
 		group.Go(func() error { return v.runScript(unpackScript + buildScript) })
 	}
 	return group.Wait()
 }
 
+// readReleases returns the versions in released.txt, with their directories under dir.
+func readReleases(dir string) ([]version, error) {
+	text, err := os.ReadFile("released.txt")
+	if err != nil {
+		return nil, err
+	}
+	var versions []version
+	for line := range strings.Lines(string(text)) {
+		fields := strings.Fields(line)
+		if len(fields) == 0 || strings.HasPrefix(line, "#") {
+			continue
+		}
+		if len(fields) != 3 {
+			return nil, fmt.Errorf("released.txt: want a version, a commit and a module version, got %q", line)
+		}
+		commit := fields[1]
+		versions = append(versions, version{
+			name:   fields[0],
+			commit: commit,
+			source: filepath.Join(dir, commit, "source"),
+			binDir: filepath.Join(dir, commit, "programs"),
+		})
+	}
+	return versions, nil
+}
+
 func (v version) runScript(script string) error {
 	command := exec.Command("sh", "-ec", script)
-	command.Env = append(os.Environ(), "name="+v.name, "source="+v.source, "programs="+v.binDir, "tags="+v.buildTags())
+	command.Env = append(os.Environ(), "name="+v.name, "commit="+v.commit, "source="+v.source, "programs="+v.binDir, "tags="+v.buildTags())
 	_, err := output(command)
 	return err
 }

@@ -97,11 +97,11 @@ func TestBatchesDoNotDeadlock(t *testing.T) {
 	}, "postgres")
 }
 
-// A large transaction of 1174a79 holds keys without advisory locks, and signals that with a lock that the current
+// A large transaction of 0.4.0 holds keys without advisory locks, and signals that with a lock that the current
 // version does not test. A duplicate then waits in the server, and the unique index alone decides.
 func TestKeyHeldWithoutLocksIsProcessedOnce(t *testing.T) {
 	t.Parallel()
-	overflowing := released[slices.IndexFunc(released, func(v version) bool { return v.name == "1174a79" })]
+	overflowing := released[slices.IndexFunc(released, func(v version) bool { return v.name == "0.4.0" })]
 	for name, test := range map[string]struct {
 		end           func(holder)
 		wantProcessed int

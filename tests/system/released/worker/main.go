@@ -47,7 +47,7 @@ func work(command string, args ...string) error {
 		return fail(clients, args[0])
 	case "hold":
 		return hold(clients, entryPoints[args[0]], 1)
-	case "overflow": // One transaction claims more keys than 1174a79 takes advisory locks for.
+	case "overflow": // One transaction claims more keys than 0.4.0 takes advisory locks for.
 		return hold(clients[1:2], doBatch, 2100)
 	case "try":
 		redeliver(clients, entryPoints[args[0]], args[1:])
