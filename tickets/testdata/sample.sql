@@ -6,15 +6,15 @@
 --
 -- Then, in a second terminal:
 --
---   chromium --headless --hide-scrollbars --window-size=1280,1000 --screenshot=docs/web-ui.png http://127.0.0.1:8090/
+--   chromium --headless --hide-scrollbars --window-size=1280,1513 --screenshot=docs/web-ui.png http://127.0.0.1:8090/
 
--- Three days of events, with more of them around 14:00 UTC.
+-- Three days of events, with more of them around 14:00 UTC. The newest three show one ID of each source.
 WITH RECURSIVE tick(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM tick WHERE n < 20000),
 candidate AS (SELECT n, datetime('now', (-13 * n) || ' seconds') AS at FROM tick),
 event AS MATERIALIZED (
-  SELECT n, at, abs(random() % 10) AS share, lower(hex(randomblob(16))) AS id
+  SELECT n, at, CASE WHEN n <= 3 THEN 3 * n ELSE abs(random() % 10) END AS share, lower(hex(randomblob(16))) AS id
   FROM candidate
-  WHERE abs(random() % 100) < 95 - 7 * min(abs(strftime('%H', at) - 14), 24 - abs(strftime('%H', at) - 14))
+  WHERE n <= 3 OR abs(random() % 100) < 95 - 7 * min(abs(strftime('%H', at) - 14), 24 - abs(strftime('%H', at) - 14))
 ),
 delivery AS (
   SELECT n, at, id, CASE WHEN share < 5 THEN 'stripe' WHEN share < 8 THEN 'shopify' ELSE 'http' END AS source FROM event
