@@ -40,8 +40,8 @@ every minute. It reports expired keys only after a day, to allow for a nightly
 sweep. "sweep --dry-run" counts all of them.
 
 Pass the application's Config.Retention as --retention. Without it, doctor
-cannot detect keys that were deleted too early, and ignores keys that an earlier
-version stored without an expiry time.
+cannot detect keys that were deleted too early, and ignores keys without an
+expiry time.
 
 Checks that cannot run are listed as NOT CHECKED, and do not affect the exit
 code. Early deletion can be detected only on PostgreSQL.`,

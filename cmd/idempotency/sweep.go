@@ -39,8 +39,8 @@ existing keys, use "idempotency retain".
 --source sets the minimum age for one source; the others are still swept.
 HORIZON is how long the provider retries. AGE must be longer than that.
 
-Keys that an earlier version stored without an expiry time require --retention.
-Without it they are kept, and the exit code is 1.
+Keys without an expiry time require --retention. If you omit it, they are kept,
+and the exit code is 1.
 
 If another sweeper or a long transaction holds a lock, the sweep stops with exit
 code 0. After Ctrl-C, it prints how many keys it deleted.
@@ -237,7 +237,7 @@ func sleep(ctx context.Context, duration time.Duration) bool {
 	}
 }
 
-var errKeysWithoutExpiry = errors.New("some keys have no expiry time because an earlier version stored them: " +
+var errKeysWithoutExpiry = errors.New("some keys have no expiry time: " +
 	"to sweep them, set --retention to the application's Config.Retention")
 
 // checkAllKeysExpire returns an error if --retention is not set, although there are keys that cannot be swept without

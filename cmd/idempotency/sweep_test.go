@@ -65,11 +65,11 @@ func TestSweepWithoutRetention(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		runSteps(t, testdb.Of(t).DSN(t), []step{
-			{expiringKeys(t, "adyen", 60, 60) + keys(t, "old", 30), "sweep", 1, "10 keys deleted|an earlier version stored them|--retention"},
+			{expiringKeys(t, "adyen", 60, 60) + keys(t, "old", 30), "sweep", 1, "10 keys deleted|some keys have no expiry time|--retention"},
 			{"", "sweep --retention 1m", 1, "nothing was changed|m means minutes; a month is 30d|--yes"},
 			{"", "sweep --retention 30d", 1, `nothing was changed. Source "adyen" has keys with a retention of 60d, but you specified 30d|--yes`},
 			{"", "sweep --retention 30d --source adyen=60d", 0, "10 keys deleted"},
-			{"", "sweep", 1, "0 keys deleted|an earlier version stored them"}, // The other keys of "old" have not expired.
+			{"", "sweep", 1, "0 keys deleted|some keys have no expiry time"}, // The other keys of "old" have not expired.
 		})
 	}, testdb.LegacySchemas)
 }
