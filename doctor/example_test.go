@@ -11,9 +11,9 @@ import (
 
 // A periodic job in the application checks the table against the retention settings in its Config.
 func ExampleInspect() {
-	var db *gorm.DB // The plugin must be registered.
+	var gormDB *gorm.DB // The plugin must be registered.
 
-	report, err := doctor.Inspect(context.Background(), db)
+	report, err := doctor.Inspect(context.Background(), gormDB)
 	if err != nil {
 		slog.Error("could not inspect the idempotency keys", "error", err)
 		return

@@ -3,7 +3,7 @@
 //
 // [Inbox.Webhook] replaces webhook.Handler, for providers that do not redeliver a failed event:
 //
-//	in, err := inbox.New(db, inbox.Config{})
+//	in, err := inbox.New(gormDB, inbox.Config{})
 //	if err != nil {
 //		return err
 //	}

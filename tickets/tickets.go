@@ -1,7 +1,7 @@
 // Package tickets provides a web UI for looking up events, for example to resolve a support ticket, and for recovering
 // the events that have failed. Mount it in your admin area:
 //
-//	mux.Handle("GET /admin/events", requireAdmin(tickets.Handler(db)))
+//	mux.Handle("GET /admin/events", requireAdmin(tickets.Handler(gormDB)))
 //
 // The UI finds an event by its full or partial ID. It shows when the event was received, its stored response or last
 // error, and which transaction is processing it. The overview has charts of processed and failed events per hour, the
@@ -47,7 +47,7 @@ type Options struct {
 
 // NewHandler is [Handler] with options. With AllowActions, its route must also accept POST:
 //
-//	ui := tickets.NewHandler(db, tickets.Options{AllowActions: true, ShowPayloads: true})
+//	ui := tickets.NewHandler(gormDB, tickets.Options{AllowActions: true, ShowPayloads: true})
 //	mux.Handle("/admin/events", requireAdmin(ui))
 func NewHandler(db *gorm.DB, options Options) http.Handler {
 	return webui.New(db, webui.Config{

@@ -48,7 +48,7 @@ func Accept(db *gorm.DB, sender Sender, store func(ctx context.Context, event Ev
 //
 // Process verifies nothing. The event comes from [Accept], or from a source that you trust, such as the provider's API:
 //
-//	_, err := webhook.Process(db, webhook.Stripe(secret), webhook.Event{Body: body}, handle)
+//	_, err := webhook.Process(gormDB, webhook.Stripe(secret), webhook.Event{Body: body}, handle)
 //
 // If event.ID is empty, Sender.ID reads it from the event's headers or body. It must be the endpoint's ID, which is not
 // always the provider's: GitHub's needs the hook ID too. event.Source must be empty or equal to Sender.Source.

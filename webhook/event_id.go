@@ -15,7 +15,7 @@ import (
 // EventID returns middleware for an existing webhook endpoint. Each event is processed once. Duplicates skip the
 // handler and receive the stored response, with the header Idempotent-Replayed: true:
 //
-//	mux.Handle("POST /webhooks/stripe", webhook.EventID(db, webhook.Stripe(secret))(existing))
+//	mux.Handle("POST /webhooks/stripe", webhook.EventID(gormDB, webhook.Stripe(secret))(existing))
 //
 // The wrapped handler is an ordinary http.Handler. It still verifies and decodes the request, writes through
 // db.WithContext(r.Context()), and responds. Its writes commit together with its response, which is sent after the

@@ -3,7 +3,7 @@
 //
 // [Handler] creates a webhook endpoint:
 //
-//	endpoint := webhook.Handler(db, webhook.Stripe(secret), func(tx *gorm.DB, event webhook.Event) error {
+//	endpoint := webhook.Handler(gormDB, webhook.Stripe(secret), func(tx *gorm.DB, event webhook.Event) error {
 //		var sent struct{ Type string }
 //		if err := event.Decode(&sent); err != nil || sent.Type != "payment_intent.succeeded" {
 //			return err // Stripe sends events of other types too

@@ -2,10 +2,10 @@
 // handler's GORM writes and its response commit in one transaction. Duplicates skip the handler and receive the stored
 // response.
 //
-//	e.POST("/orders", createOrder, idempotencyecho4.IdempotencyKey(db, customerID))
-//	e.POST("/webhooks/stripe", receiveEvent, idempotencyecho4.EventID(db, webhook.Stripe(secret)))
+//	e.POST("/orders", createOrder, idempotencyecho4.IdempotencyKey(gormDB, customerID))
+//	e.POST("/webhooks/stripe", receiveEvent, idempotencyecho4.EventID(gormDB, webhook.Stripe(secret)))
 //
-// Install the middleware after authentication. The handler writes through db.WithContext(c.Request().Context()). Its
+// Install the middleware after authentication. The handler writes through gormDB.WithContext(c.Request().Context()). Its
 // response is buffered, and sent after the commit.
 //
 // If the handler returns an error, its writes roll back. The error reaches outer middleware and Echo's error handler

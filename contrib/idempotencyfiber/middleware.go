@@ -2,11 +2,11 @@
 // handler's GORM writes and its response commit in one transaction. Duplicates skip the handler and receive the stored
 // response.
 //
-//	app.Post("/orders", idempotencyfiber.IdempotencyKey(db, customerID), createOrder)
-//	app.Post("/webhooks/stripe", idempotencyfiber.EventID(db, webhook.Stripe(secret)), receiveEvent)
+//	app.Post("/orders", idempotencyfiber.IdempotencyKey(gormDB, customerID), createOrder)
+//	app.Post("/webhooks/stripe", idempotencyfiber.EventID(gormDB, webhook.Stripe(secret)), receiveEvent)
 //
 // Install the middleware after authentication and before the handler: Fiber never calls middleware that comes after
-// the handler. The handler writes through db.WithContext(c.Context()). Its response is buffered, and sent after the
+// the handler. The handler writes through gormDB.WithContext(c.Context()). Its response is buffered, and sent after the
 // commit. It must not call c.End, which sends the response immediately.
 //
 // If the handler returns an error, its writes roll back. The error reaches outer middleware and Fiber's error handler

@@ -1,11 +1,11 @@
 // Package idempotencygin provides gin middleware that processes each request once. The idempotency key, the handler's
 // GORM writes and its response commit in one transaction. Duplicates skip the handler and receive the stored response.
 //
-//	r.POST("/orders", idempotencygin.IdempotencyKey(db, customerID), createOrder)
-//	r.POST("/webhooks/stripe", idempotencygin.EventID(db, webhook.Stripe(secret)), receiveEvent)
+//	r.POST("/orders", idempotencygin.IdempotencyKey(gormDB, customerID), createOrder)
+//	r.POST("/webhooks/stripe", idempotencygin.EventID(gormDB, webhook.Stripe(secret)), receiveEvent)
 //
 // Install the middleware after authentication and before the handler. The handler writes through
-// db.WithContext(c.Request.Context()). Its response is buffered, and sent after the commit.
+// gormDB.WithContext(c.Request.Context()). Its response is buffered, and sent after the commit.
 //
 // A handler that calls c.Error, or aborts without a status, is rolled back. A response that it has written is sent if
 // its status is 400 or above, and discarded otherwise. Outer middleware can then respond to the error. If none does,

@@ -12,7 +12,7 @@ import (
 // Instrument returns a copy of config that records metrics, and a span for each call of Do, DoValue and DoBatch. The
 // span is the parent of the spans that the handler starts from the context of its tx.
 //
-//	err := db.Use(idempotency.New(idempotencyotel.Instrument(config)))
+//	err := gormDB.Use(idempotency.New(idempotencyotel.Instrument(config)))
 //
 // config.Trace and config.Observe are still called, so set them first. The span starts from the context that Trace
 // returns, and is in the context that Observe receives.

@@ -30,7 +30,7 @@ type Charge struct {
 
 // api charges a card once per Idempotency-Key. It calls the bank before the transaction begins, so the transaction
 // takes only a few milliseconds.
-func api(db *gorm.DB, bank string) http.Handler {
+func api(gormDB *gorm.DB, bank string) http.Handler {
 	mux := http.NewServeMux()
 	mux.HandleFunc("POST /charges", func(w http.ResponseWriter, r *http.Request) {
 		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, 1<<20))
@@ -45,7 +45,7 @@ func api(db *gorm.DB, bank string) http.Handler {
 		}
 		var charged Charge
 		charge, _, err := idempotency.DoValue(
-			db.WithContext(r.Context()), "charges", r.Header.Get("Idempotency-Key"), body,
+			gormDB.WithContext(r.Context()), "charges", r.Header.Get("Idempotency-Key"), body,
 			func(tx *gorm.DB) (Charge, error) { return charged, tx.Create(&charged).Error },
 			idempotency.WithBefore(func(ctx context.Context, key string) (err error) {
 				charged, err = request(ctx, bank, key, body)
@@ -118,11 +118,11 @@ func (b *bank) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 // run makes 25 payments. Each is sent as 4 concurrent requests, which are retried until they succeed. Every third
 // response from the bank is lost.
-func run(ctx context.Context, db *gorm.DB) (b *bank, rows int64, err error) {
+func run(ctx context.Context, gormDB *gorm.DB) (b *bank, rows int64, err error) {
 	b = &bank{charges: make(map[string]Charge), shouldRespond: func(requests int) bool { return requests%3 != 0 }}
 	bankServer := httptest.NewServer(b)
 	defer bankServer.Close()
-	apiServer := httptest.NewServer(api(db, bankServer.URL))
+	apiServer := httptest.NewServer(api(gormDB, bankServer.URL))
 	defer apiServer.Close()
 	var clients errgroup.Group
 	for n := range 25 * 4 {
@@ -138,19 +138,19 @@ func run(ctx context.Context, db *gorm.DB) (b *bank, rows int64, err error) {
 	if err := clients.Wait(); err != nil {
 		return b, 0, err
 	}
-	err = db.Model(&Charge{}).Count(&rows).Error
+	err = gormDB.Model(&Charge{}).Count(&rows).Error
 	return b, rows, err
 }
 
 func main() {
-	db, err := shop.Open(idempotency.Config{})
+	gormDB, err := shop.Open(idempotency.Config{})
 	if err != nil {
 		log.Fatal(err)
 	}
-	if err := db.AutoMigrate(&Charge{}); err != nil {
+	if err := gormDB.AutoMigrate(&Charge{}); err != nil {
 		log.Fatal(err)
 	}
-	b, rows, err := run(context.Background(), db)
+	b, rows, err := run(context.Background(), gormDB)
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -31,7 +31,7 @@ func TestMain(m *testing.M) {
 }
 
 func serve(bank string) error {
-	db, err := shop.Open(idempotency.Config{})
+	gormDB, err := shop.Open(idempotency.Config{})
 	if err != nil {
 		return err
 	}
@@ -40,7 +40,7 @@ func serve(bank string) error {
 		return err
 	}
 	fmt.Println("http://" + listener.Addr().String())
-	return http.Serve(listener, api(db, bank))
+	return http.Serve(listener, api(gormDB, bank))
 }
 
 // start runs the API in a separate process.
@@ -71,11 +71,11 @@ func start(t *testing.T, dsn, bank string) (process *exec.Cmd, url string) {
 func TestKilledProcessChargesOnce(t *testing.T) {
 	t.Parallel()
 	dsn := gormtest.DSN(t)
-	db, err := gorm.Open(postgres.Open(dsn), &gorm.Config{})
+	gormDB, err := gorm.Open(postgres.Open(dsn), &gorm.Config{})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := db.AutoMigrate(&Charge{}); err != nil {
+	if err := gormDB.AutoMigrate(&Charge{}); err != nil {
 		t.Fatal(err)
 	}
 	charged := make(chan bool)
@@ -108,20 +108,20 @@ func TestKilledProcessChargesOnce(t *testing.T) {
 		t.Errorf("got %+v, %v; want the first charge", charge, err)
 	}
 	var rows []Charge
-	if err := db.Find(&rows).Error; err != nil || len(rows) != 1 || len(b.charges) != 1 || b.requests != 2 {
+	if err := gormDB.Find(&rows).Error; err != nil || len(rows) != 1 || len(b.charges) != 1 || b.requests != 2 {
 		t.Errorf("got %d requests, charges %v and rows %v (error %v), want 2 requests, 1 charge and 1 row", b.requests, b.charges, rows, err)
 	}
 }
 
 func TestEachPaymentIsChargedOnce(t *testing.T) {
 	t.Parallel()
-	db := gormtest.Open(t)
-	if err := db.AutoMigrate(&Charge{}); err != nil {
+	gormDB := gormtest.Open(t)
+	if err := gormDB.AutoMigrate(&Charge{}); err != nil {
 		t.Fatal(err)
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	b, rows, err := run(ctx, db)
+	b, rows, err := run(ctx, gormDB)
 	if err != nil || len(b.charges) != 25 || rows != 25 {
 		t.Errorf("got %d charges and %d rows (error %v), want 25 of each", len(b.charges), rows, err)
 	}
@@ -129,8 +129,8 @@ func TestEachPaymentIsChargedOnce(t *testing.T) {
 
 func TestRetryWithADifferentAmountIsRejected(t *testing.T) {
 	t.Parallel()
-	db := gormtest.Open(t)
-	if err := db.AutoMigrate(&Charge{}); err != nil {
+	gormDB := gormtest.Open(t)
+	if err := gormDB.AutoMigrate(&Charge{}); err != nil {
 		t.Fatal(err)
 	}
 	bankServer := httptest.NewServer(&bank{charges: make(map[string]Charge), shouldRespond: func(requests int) bool { return requests > 1 }})
@@ -139,7 +139,7 @@ func TestRetryWithADifferentAmountIsRejected(t *testing.T) {
 		r := httptest.NewRequest(http.MethodPost, "/charges", strings.NewReader(fmt.Sprintf(`{"amount": %d}`, c.amount)))
 		r.Header.Set("Idempotency-Key", "payment")
 		w := httptest.NewRecorder()
-		api(db, bankServer.URL).ServeHTTP(w, r)
+		api(gormDB, bankServer.URL).ServeHTTP(w, r)
 		if w.Code != c.status {
 			t.Errorf("amount %d: %d %s, want %d", c.amount, w.Code, w.Body, c.status)
 		}

@@ -16,18 +16,18 @@ import (
 )
 
 func main() {
-	db, err := shop.Open(idempotency.Config{})
+	gormDB, err := shop.Open(idempotency.Config{})
 	if err != nil {
 		log.Fatal(err)
 	}
-	log.Fatal(http.ListenAndServe("localhost:8080", api(db))) //nolint:gosec // an example without timeouts
+	log.Fatal(http.ListenAndServe("localhost:8080", api(gormDB))) //nolint:gosec // an example without timeouts
 }
 
-func api(db *gorm.DB) http.Handler {
-	placeOrder := shop.PlaceOrder(shop.NewService(db))
+func api(gormDB *gorm.DB) http.Handler {
+	placeOrder := shop.PlaceOrder(shop.NewService(gormDB))
 	r := chi.NewRouter()
 	r.Use(middleware.Recoverer, shop.Authenticate)
-	r.With(webhook.IdempotencyKey(db, shop.Customer)).Post("/orders", placeOrder)
-	r.With(webhook.EventID(db, webhook.StandardWebhooks("marketplace", shop.Secret))).Post("/webhooks/marketplace", placeOrder)
+	r.With(webhook.IdempotencyKey(gormDB, shop.Customer)).Post("/orders", placeOrder)
+	r.With(webhook.EventID(gormDB, webhook.StandardWebhooks("marketplace", shop.Secret))).Post("/webhooks/marketplace", placeOrder)
 	return r
 }

@@ -14,6 +14,6 @@ func TestDuplicateOrdersAreProcessedOnce(t *testing.T) {
 	routersuite.Stress(t, routersuite.Shop{
 		Secret: shop.Secret,
 		Models: []any{&shop.Order{}, &shop.Movement{}, &shop.Invoice{}},
-		Start:  func(t *testing.T, db *gorm.DB) string { return routersuite.Serve(t, api(db)) },
+		Start:  func(t *testing.T, gormDB *gorm.DB) string { return routersuite.Serve(t, api(gormDB)) },
 	})
 }

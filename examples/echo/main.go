@@ -17,19 +17,19 @@ import (
 )
 
 func main() {
-	db, err := shop.Open(idempotency.Config{})
+	gormDB, err := shop.Open(idempotency.Config{})
 	if err != nil {
 		log.Fatal(err)
 	}
-	log.Fatal(api(db).Start("localhost:8080"))
+	log.Fatal(api(gormDB).Start("localhost:8080"))
 }
 
-func api(db *gorm.DB) *echo.Echo {
-	placeOrder := placeOrder(shop.NewService(db))
+func api(gormDB *gorm.DB) *echo.Echo {
+	placeOrder := placeOrder(shop.NewService(gormDB))
 	e := echo.New()
 	e.Use(middleware.Recover(), authenticate)
-	e.POST("/orders", placeOrder, idempotencyecho.IdempotencyKey(db, customer))
-	e.POST("/webhooks/marketplace", placeOrder, idempotencyecho.EventID(db, webhook.StandardWebhooks("marketplace", shop.Secret)))
+	e.POST("/orders", placeOrder, idempotencyecho.IdempotencyKey(gormDB, customer))
+	e.POST("/webhooks/marketplace", placeOrder, idempotencyecho.EventID(gormDB, webhook.StandardWebhooks("marketplace", shop.Secret)))
 	return e
 }
 

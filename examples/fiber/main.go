@@ -17,19 +17,19 @@ import (
 )
 
 func main() {
-	db, err := shop.Open(idempotency.Config{})
+	gormDB, err := shop.Open(idempotency.Config{})
 	if err != nil {
 		log.Fatal(err)
 	}
-	log.Fatal(api(db).Listen("localhost:8080"))
+	log.Fatal(api(gormDB).Listen("localhost:8080"))
 }
 
-func api(db *gorm.DB) *fiber.App {
-	placeOrder := placeOrder(shop.NewService(db))
+func api(gormDB *gorm.DB) *fiber.App {
+	placeOrder := placeOrder(shop.NewService(gormDB))
 	app := fiber.New()
 	app.Use(recoverer.New(), authenticate)
-	app.Post("/orders", idempotencyfiber.IdempotencyKey(db, customer), placeOrder)
-	app.Post("/webhooks/marketplace", idempotencyfiber.EventID(db, webhook.StandardWebhooks("marketplace", shop.Secret)), placeOrder)
+	app.Post("/orders", idempotencyfiber.IdempotencyKey(gormDB, customer), placeOrder)
+	app.Post("/webhooks/marketplace", idempotencyfiber.EventID(gormDB, webhook.StandardWebhooks("marketplace", shop.Secret)), placeOrder)
 	return app
 }
 

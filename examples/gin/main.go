@@ -16,19 +16,19 @@ import (
 )
 
 func main() {
-	db, err := shop.Open(idempotency.Config{})
+	gormDB, err := shop.Open(idempotency.Config{})
 	if err != nil {
 		log.Fatal(err)
 	}
-	log.Fatal(api(db).Run("localhost:8080"))
+	log.Fatal(api(gormDB).Run("localhost:8080"))
 }
 
-func api(db *gorm.DB) *gin.Engine {
-	placeOrder := placeOrder(shop.NewService(db))
+func api(gormDB *gorm.DB) *gin.Engine {
+	placeOrder := placeOrder(shop.NewService(gormDB))
 	r := gin.New()
 	r.Use(gin.Recovery(), writeErrors, authenticate)
-	r.POST("/orders", idempotencygin.IdempotencyKey(db, customer), placeOrder)
-	r.POST("/webhooks/marketplace", idempotencygin.EventID(db, webhook.StandardWebhooks("marketplace", shop.Secret)), placeOrder)
+	r.POST("/orders", idempotencygin.IdempotencyKey(gormDB, customer), placeOrder)
+	r.POST("/webhooks/marketplace", idempotencygin.EventID(gormDB, webhook.StandardWebhooks("marketplace", shop.Secret)), placeOrder)
 	return r
 }
 

@@ -15,18 +15,19 @@ import (
 )
 
 func main() {
-	db, err := shop.Open(idempotency.Config{})
+	gormDB, err := shop.Open(idempotency.Config{})
 	if err != nil {
 		log.Fatal(err)
 	}
-	log.Fatal(http.ListenAndServe("localhost:8080", api(db))) //nolint:gosec // an example without timeouts
+	log.Fatal(http.ListenAndServe("localhost:8080", api(gormDB))) //nolint:gosec // an example without timeouts
 }
 
-func api(db *gorm.DB) http.Handler {
-	placeOrder := shop.PlaceOrder(shop.NewService(db))
+func api(gormDB *gorm.DB) http.Handler {
+	placeOrder := shop.PlaceOrder(shop.NewService(gormDB))
 	r := mux.NewRouter()
 	r.Use(shop.Authenticate)
-	r.Handle("/orders", webhook.IdempotencyKey(db, shop.Customer)(placeOrder)).Methods(http.MethodPost)
-	r.Handle("/webhooks/marketplace", webhook.EventID(db, webhook.StandardWebhooks("marketplace", shop.Secret))(placeOrder)).Methods(http.MethodPost)
+	r.Handle("/orders", webhook.IdempotencyKey(gormDB, shop.Customer)(placeOrder)).Methods(http.MethodPost)
+	once := webhook.EventID(gormDB, webhook.StandardWebhooks("marketplace", shop.Secret))
+	r.Handle("/webhooks/marketplace", once(placeOrder)).Methods(http.MethodPost)
 	return r
 }

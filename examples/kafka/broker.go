@@ -47,9 +47,9 @@ func connect(ctx context.Context, addresses []string) (*broker, error) {
 	return &broker{addresses: addresses, client: client, admin: admin}, nil
 }
 
-func (b *broker) Consume(ctx context.Context, db *gorm.DB) error {
+func (b *broker) Consume(ctx context.Context, gormDB *gorm.DB) error {
 	payments := &consumer{
-		db:              db,
+		gormDB:          gormDB,
 		source:          "payments",
 		handle:          ledger.RecordAll,
 		topic:           paymentsTopic,

@@ -31,7 +31,7 @@ const (
 
 // consumer processes each event of a topic once, in partition order.
 type consumer struct {
-	db     *gorm.DB
+	gormDB *gorm.DB
 	source string
 	handle func(tx *gorm.DB, fresh []idempotency.Event) error
 
@@ -97,7 +97,7 @@ func (c *consumer) apply(ctx context.Context, records []*kgo.Record) (finished i
 		events[i] = idempotency.Event{ID: header(record, idHeader), Body: record.Value}
 	}
 	// Each result has its own error. The call must not wait, because it blocks rebalances.
-	results, _ := idempotency.DoBatch(c.db.WithContext(ctx), c.source, events, c.handleRecovering,
+	results, _ := idempotency.DoBatch(c.gormDB.WithContext(ctx), c.source, events, c.handleRecovering,
 		idempotency.WithStrictOrder(), idempotency.WithWait(0))
 
 	for i, result := range results {

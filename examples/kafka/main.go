@@ -22,19 +22,19 @@ func main() {
 	brokers := flag.String("brokers", "", "comma-separated `addresses` of Kafka brokers (default: an in-memory cluster)")
 	flag.Parse()
 
-	db, err := queuedemo.OpenDatabase()
+	gormDB, err := queuedemo.OpenDatabase()
 	if err != nil {
 		log.Fatal(err)
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	err = run(ctx, *brokers, db, os.Stdout)
+	err = run(ctx, *brokers, gormDB, os.Stdout)
 	stop()
 	if err != nil {
 		log.Fatal(err)
 	}
 }
 
-func run(ctx context.Context, brokers string, db *gorm.DB, out io.Writer) error {
+func run(ctx context.Context, brokers string, gormDB *gorm.DB, out io.Writer) error {
 	addresses := strings.Split(brokers, ",")
 	if brokers == "" {
 		cluster, err := kfake.NewCluster()
@@ -50,5 +50,5 @@ func run(ctx context.Context, brokers string, db *gorm.DB, out io.Writer) error 
 		return err
 	}
 	defer broker.client.Close()
-	return queuedemo.Run(ctx, broker, db, out)
+	return queuedemo.Run(ctx, broker, gormDB, out)
 }

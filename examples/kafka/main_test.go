@@ -28,8 +28,8 @@ func TestEachPaymentIsRecordedOnceInOrderDespiteFaults(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		b, cluster := startBroker(t)
-		db := queuetest.SurviveFaults(t, b, strings.Join(b.addresses, ","))
-		requirePartitionOrder(t, b, db)
+		gormDB := queuetest.SurviveFaults(t, b, strings.Join(b.addresses, ","))
+		requirePartitionOrder(t, b, gormDB)
 		if members := cluster.GroupInfo(group).Members; len(members) != 0 {
 			t.Errorf("%d consumers did not leave the group at shutdown", len(members))
 		}
@@ -71,16 +71,16 @@ func TestPartitionWaitsUntilItsDeadLetterIsStored(t *testing.T) {
 	t.Parallel()
 	ctx := queuetest.Context(t)
 	b, cluster := startBroker(t)
-	db := queuetest.Open(t)
+	gormDB := queuetest.Open(t)
 	fault := cluster.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.Produce}, Topic: deadLettersTopic, Err: kerr.InvalidRecord, Count: -1})
 	tombstone := queuedemo.Message{ID: "tombstone", Account: "account-0"}
 	later := queuedemo.Payment(1)
 	later.Account = tombstone.Account
 	queuetest.Must(t, b.Publish(ctx, []queuedemo.Message{queuedemo.Payment(0), tombstone, later}))
 
-	queuetest.Start(t, b, db)
+	queuetest.Start(t, b, gormDB)
 	queuetest.Must(t, fault.Wait(ctx, 2))
-	if recorded := queuetest.Recorded(t, db); !slices.Equal(recorded, []int{0}) {
+	if recorded := queuetest.Recorded(t, gormDB); !slices.Equal(recorded, []int{0}) {
 		t.Errorf("recorded %v, want only the payment before the tombstone", recorded)
 	}
 	if backlog := queuetest.Backlog(t, b); backlog != 2 {
@@ -88,11 +88,11 @@ func TestPartitionWaitsUntilItsDeadLetterIsStored(t *testing.T) {
 	}
 
 	queuetest.Must(t, b.Publish(ctx, queuedemo.Payments(2, 40)))
-	queuetest.Await(t, "another partition proceeds", func() bool { return len(queuetest.Recorded(t, db)) > 1 })
+	queuetest.Await(t, "another partition proceeds", func() bool { return len(queuetest.Recorded(t, gormDB)) > 1 })
 
 	fault.Remove()
 	queuetest.Must(t, queuedemo.Drain(ctx, b))
-	queuetest.RequireRecordedOnce(t, db, 40)
+	queuetest.RequireRecordedOnce(t, gormDB, 40)
 	if letters := queuetest.DeadLetters(t, b); len(letters) != 1 {
 		t.Errorf("got the dead letters %q, want the tombstone", letters)
 	}
@@ -102,18 +102,18 @@ func TestCrashAfterDeadLetterLeavesCopiesWithOneOrigin(t *testing.T) {
 	t.Parallel()
 	ctx := queuetest.Context(t)
 	b, cluster := startBroker(t)
-	db := queuetest.Open(t)
+	gormDB := queuetest.Open(t)
 	fault := cluster.Fault(kfake.Fault{Keys: []kmsg.Key{kmsg.OffsetCommit}, Err: kerr.InvalidCommitOffsetSize, Count: -1})
 	queuetest.Must(t, b.Publish(ctx, []queuedemo.Message{queuedemo.Payment(0), {ID: "tombstone", Account: "account-0"}}))
 
-	stop := queuetest.Start(t, b, db)
+	stop := queuetest.Start(t, b, gormDB)
 	queuetest.Must(t, fault.Wait(ctx, 1))
 	stop()
 	fault.Remove()
-	queuetest.Start(t, b, db)
+	queuetest.Start(t, b, gormDB)
 	queuetest.Must(t, queuedemo.Drain(ctx, b))
 
-	queuetest.RequireRecordedOnce(t, db, 1)
+	queuetest.RequireRecordedOnce(t, gormDB, 1)
 	if letters := queuetest.DeadLetters(t, b); len(letters) != 2 || letters[0].Origin != letters[1].Origin {
 		t.Errorf("got the dead letters %q, want two with the same origin", letters)
 	}
@@ -131,7 +131,7 @@ func startBroker(t *testing.T) (*broker, *kfake.Cluster) {
 }
 
 // requirePartitionOrder checks that payments were recorded in the order in which they first occur in their partition.
-func requirePartitionOrder(t *testing.T, b *broker, db *gorm.DB) {
+func requirePartitionOrder(t *testing.T, b *broker, gormDB *gorm.DB) {
 	t.Helper()
 	records, err := b.readAll(queuetest.Context(t), paymentsTopic)
 	queuetest.Must(t, err)
@@ -151,7 +151,7 @@ func requirePartitionOrder(t *testing.T, b *broker, db *gorm.DB) {
 			t.Fatalf("partition %d has %d payments, too few to outlast the faults", partition, count)
 		}
 	}
-	for _, number := range queuetest.Recorded(t, db) {
+	for _, number := range queuetest.Recorded(t, gormDB) {
 		partition := partitionOf[number]
 		if next := published[partition][0]; number != next {
 			t.Fatalf("payment %d overtook payment %d in partition %d", number, next, partition)

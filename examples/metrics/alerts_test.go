@@ -130,11 +130,11 @@ func TestAlertsIfTheInspectionFails(t *testing.T) {
 	t.Parallel()
 	absent := alert{name: "IdempotencyMetricsAbsent"}
 	testdb.Each(t, func(t *testing.T) {
-		db, page := openService(t, testdb.Of(t).DSN(t))
-		if _, err := idempotency.Do(db, "shop", "1", nil, func(*gorm.DB) error { return nil }); err != nil {
+		gormDB, page := openService(t, testdb.Of(t).DSN(t))
+		if _, err := idempotency.Do(gormDB, "shop", "1", nil, func(*gorm.DB) error { return nil }); err != nil {
 			t.Fatal(err)
 		}
-		pool, err := db.DB()
+		pool, err := gormDB.DB()
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -303,22 +303,22 @@ func evaluate(t *testing.T, origin, metrics string, queries ...query) {
 
 func openService(t *testing.T, dsn string) (*gorm.DB, http.Handler) {
 	t.Helper()
-	db, page, err := instrument(func(config idempotency.Config) (*gorm.DB, error) {
-		db, err := gorm.Open(testdb.Of(t).Dialector(dsn), &gorm.Config{Logger: logger.Discard})
+	gormDB, page, err := instrument(func(config idempotency.Config) (*gorm.DB, error) {
+		gormDB, err := gorm.Open(testdb.Of(t).Dialector(dsn), &gorm.Config{Logger: logger.Discard})
 		if err != nil {
 			return nil, err
 		}
-		return db, db.Use(idempotency.New(config))
+		return gormDB, gormDB.Use(idempotency.New(config))
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	pool, err := db.DB()
+	pool, err := gormDB.DB()
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = pool.Close() })
-	return db, page
+	return gormDB, page
 }
 
 func scrape(page http.Handler) string {

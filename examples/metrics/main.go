@@ -29,39 +29,39 @@ func instrument(open func(idempotency.Config) (*gorm.DB, error)) (*gorm.DB, http
 	}
 	withMeter := idempotencyotel.WithMeterProvider(metric.NewMeterProvider(metric.WithReader(reader)))
 
-	db, err := open(idempotencyotel.Instrument(idempotency.Config{}, withMeter))
+	gormDB, err := open(idempotencyotel.Instrument(idempotency.Config{}, withMeter))
 	if err != nil {
 		return nil, nil, err
 	}
 	// The database stays open until the process exits, so the gauges are never unregistered.
-	if _, err := idempotencyotel.ObserveTable(db, withMeter); err != nil {
+	if _, err := idempotencyotel.ObserveTable(gormDB, withMeter); err != nil {
 		return nil, nil, err
 	}
-	return db, promhttp.HandlerFor(registry, promhttp.HandlerOpts{}), nil
+	return gormDB, promhttp.HandlerFor(registry, promhttp.HandlerOpts{}), nil
 }
 
 // openInbox creates the inbox table. The gauges find that table by themselves, so the inbox needs no instrumentation.
-func openInbox(ctx context.Context, db *gorm.DB) (*inbox.Inbox, error) {
-	pool, err := db.DB()
+func openInbox(ctx context.Context, gormDB *gorm.DB) (*inbox.Inbox, error) {
+	pool, err := gormDB.DB()
 	if err != nil {
 		return nil, err
 	}
 	if err := migrations.Up(ctx, pool, migrations.WithInbox()); err != nil {
 		return nil, err
 	}
-	return inbox.New(db, inbox.Config{})
+	return inbox.New(gormDB, inbox.Config{})
 }
 
 func main() {
-	db, page, err := instrument(shop.Open)
+	gormDB, page, err := instrument(shop.Open)
 	if err != nil {
 		log.Fatal(err)
 	}
-	in, err := openInbox(context.Background(), db)
+	in, err := openInbox(context.Background(), gormDB)
 	if err != nil {
 		log.Fatal(err)
 	}
-	go generateTraffic(context.Background(), db, in)
+	go generateTraffic(context.Background(), gormDB, in)
 	http.Handle("GET /metrics", page)
 	log.Print("metrics are at http://localhost:2112/metrics")
 	log.Fatal(http.ListenAndServe("localhost:2112", nil))

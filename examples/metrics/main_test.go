@@ -28,20 +28,20 @@ import (
 // Prometheus scrapes the service, and returns data for each query of the dashboard.
 func TestDashboardHasData(t *testing.T) {
 	t.Parallel()
-	db, page, err := instrument(func(config idempotency.Config) (*gorm.DB, error) {
-		db, err := gorm.Open(postgres.Open(gormtest.DSN(t)), &gorm.Config{Logger: logger.Discard})
+	gormDB, page, err := instrument(func(config idempotency.Config) (*gorm.DB, error) {
+		gormDB, err := gorm.Open(postgres.Open(gormtest.DSN(t)), &gorm.Config{Logger: logger.Discard})
 		if err != nil {
 			return nil, err
 		}
-		if err := db.Use(idempotency.New(config)); err != nil {
+		if err := gormDB.Use(idempotency.New(config)); err != nil {
 			return nil, err
 		}
-		return db, db.AutoMigrate(&shop.Order{}, &shop.Movement{}, &shop.Invoice{})
+		return gormDB, gormDB.AutoMigrate(&shop.Order{}, &shop.Movement{}, &shop.Invoice{})
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	in, err := openInbox(t.Context(), db)
+	in, err := openInbox(t.Context(), gormDB)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -51,8 +51,8 @@ func TestDashboardHasData(t *testing.T) {
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	go generateTraffic(ctx, db, in)
-	sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{Interval: time.Second})
+	go generateTraffic(ctx, gormDB, in)
+	sweeper, err := idempotency.NewSweeper(gormDB, idempotency.SweeperConfig{Interval: time.Second})
 	if err != nil {
 		t.Fatal(err)
 	}

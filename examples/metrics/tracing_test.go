@@ -31,11 +31,11 @@ func TestWithGORMTracingPlugin(t *testing.T) {
 				tracing.NewPlugin(tracing.WithTracerProvider(provider), tracing.WithoutMetrics()),
 				idempotency.New(idempotencyotel.Instrument(idempotency.Config{}, idempotencyotel.WithTracerProvider(provider))),
 			}
-			db, err := gorm.Open(postgres.Open(gormtest.DSN(t)), &gorm.Config{Logger: logger.Discard})
+			gormDB, err := gorm.Open(postgres.Open(gormtest.DSN(t)), &gorm.Config{Logger: logger.Discard})
 			if err != nil {
 				t.Fatal(err)
 			}
-			if err := errors.Join(db.AutoMigrate(&note{}), db.Use(plugins[order[0]]), db.Use(plugins[order[1]])); err != nil {
+			if err := errors.Join(gormDB.AutoMigrate(&note{}), gormDB.Use(plugins[order[0]]), gormDB.Use(plugins[order[1]])); err != nil {
 				t.Fatal(err)
 			}
 
@@ -45,13 +45,13 @@ func TestWithGORMTracingPlugin(t *testing.T) {
 			defer childSpan.End()
 			writeWithoutTx := func(where string) error {
 				return errors.Join(
-					db.Create(&note{where + ", global handle"}).Error,
-					db.WithContext(request).Create(&note{where + ", caller's context"}).Error,
-					db.WithContext(child).Create(&note{where + ", derived context"}).Error,
+					gormDB.Create(&note{where + ", global handle"}).Error,
+					gormDB.WithContext(request).Create(&note{where + ", caller's context"}).Error,
+					gormDB.WithContext(child).Create(&note{where + ", derived context"}).Error,
 				)
 			}
 			rollback := errors.New("roll back")
-			_, err = idempotency.Do(db.WithContext(request), "shop", "1", nil, func(tx *gorm.DB) error {
+			_, err = idempotency.Do(gormDB.WithContext(request), "shop", "1", nil, func(tx *gorm.DB) error {
 				inGoroutine := make(chan error)
 				go func() { inGoroutine <- writeWithoutTx("goroutine") }()
 				if err := errors.Join(<-inGoroutine, writeWithoutTx("handler"), tx.Create(&note{"tx"}).Error); err != nil {
@@ -71,7 +71,7 @@ func TestWithGORMTracingPlugin(t *testing.T) {
 				t.Errorf("%s is not the parent of %s", spans[7].Name(), onTx.Name())
 			}
 			var survivors []note
-			if err := db.Find(&survivors).Error; err != nil || len(survivors) > 0 {
+			if err := gormDB.Find(&survivors).Error; err != nil || len(survivors) > 0 {
 				t.Errorf("got the writes %v after the rollback, and the error %v", survivors, err)
 			}
 		})

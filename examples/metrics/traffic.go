@@ -21,23 +21,23 @@ import (
 const secret = "whsec_example"
 
 // generateTraffic delivers events until ctx is done.
-func generateTraffic(ctx context.Context, db *gorm.DB, in *inbox.Inbox) {
+func generateTraffic(ctx context.Context, gormDB *gorm.DB, in *inbox.Inbox) {
 	var senders sync.WaitGroup
-	senders.Go(func() { sendWebhooks(ctx, db) })
-	senders.Go(func() { sendBatches(ctx, db) })
+	senders.Go(func() { sendWebhooks(ctx, gormDB) })
+	senders.Go(func() { sendBatches(ctx, gormDB) })
 	senders.Go(func() { sendToInbox(ctx, in) })
 	senders.Wait()
 }
 
 // sendWebhooks sends payments until ctx is done. Most are delivered more than once, some fail at first, and a few have
 // a different payload.
-func sendWebhooks(ctx context.Context, db *gorm.DB) {
-	handler := webhook.Handler(db, webhook.Stripe(secret), func(tx *gorm.DB, event webhook.Event) error {
+func sendWebhooks(ctx context.Context, gormDB *gorm.DB) {
+	handler := webhook.Handler(gormDB, webhook.Stripe(secret), func(tx *gorm.DB, event webhook.Event) error {
 		time.Sleep(rand.N(20 * time.Millisecond)) // Simulate the handler's work.
 		if rand.N(10) == 0 {
 			return errors.New("simulated failure")
 		}
-		return shop.NewService(db).Place(tx.Statement.Context, &shop.Order{Customer: event.ID, Article: "tea", Quantity: 1})
+		return shop.NewService(gormDB).Place(tx.Statement.Context, &shop.Order{Customer: event.ID, Article: "tea", Quantity: 1})
 	})
 	for event := 0; ctx.Err() == nil; event++ {
 		var deliveries sync.WaitGroup
@@ -78,7 +78,7 @@ func sendToInbox(ctx context.Context, in *inbox.Inbox) {
 
 // sendBatches delivers ordered batches until ctx is done. In every other batch one event fails, which postpones the
 // events after it.
-func sendBatches(ctx context.Context, db *gorm.DB) {
+func sendBatches(ctx context.Context, gormDB *gorm.DB) {
 	for batch := 0; ctx.Err() == nil; batch++ {
 		events := make([]idempotency.Event, 5)
 		for i := range events {
@@ -93,7 +93,7 @@ func sendBatches(ctx context.Context, db *gorm.DB) {
 			return nil
 		}
 		// A real consumer would pass each result to idempotency.Decide.
-		_, _ = idempotency.DoBatch(db.WithContext(ctx), "orders", events, handler, idempotency.WithStrictOrder())
+		_, _ = idempotency.DoBatch(gormDB.WithContext(ctx), "orders", events, handler, idempotency.WithStrictOrder())
 		time.Sleep(500 * time.Millisecond)
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/nats-io/nats.go/jetstream"
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/examples/internal/ledger"
 	"github.com/gorm-idempotency/idempotency/examples/internal/queuedemo"
 )
@@ -49,14 +50,14 @@ func newBroker(ctx context.Context, conn *nats.Conn) (*broker, error) {
 	return &broker{js: js, payments: payments}, nil
 }
 
-func (b *broker) Consume(ctx context.Context, db *gorm.DB) error {
-	b.newConsumer(db).run(ctx)
+func (b *broker) Consume(ctx context.Context, gormDB *gorm.DB) error {
+	b.newConsumer(gormDB).run(ctx)
 	return b.js.Conn().Flush() // Send the last acknowledgements.
 }
 
-func (b *broker) newConsumer(db *gorm.DB) *consumer {
+func (b *broker) newConsumer(gormDB *gorm.DB) *consumer {
 	return &consumer{
-		db:                db,
+		db:                idempotency.Wrap(gormDB),
 		source:            "payments",
 		handle:            ledger.Record,
 		messages:          b.payments,

@@ -32,7 +32,7 @@ const (
 
 // consumer processes each event of a JetStream consumer once, in no particular order.
 type consumer struct {
-	db     *gorm.DB
+	db     *idempotency.DB
 	source string
 	handle func(tx *gorm.DB, body []byte) error
 
@@ -87,7 +87,7 @@ func (c *consumer) applyWithRetries(ctx context.Context, msg jetstream.Msg) bool
 	id := msg.Headers().Get(idHeader)
 	attempts := 0
 	for backoff := minBackoff; ctx.Err() == nil; backoff = min(2*backoff, maxBackoff) {
-		_, err := idempotency.Do(c.db.WithContext(ctx), c.source, id, msg.Data(), func(tx *gorm.DB) error {
+		_, err := c.db.WithContext(ctx).Idempotent(c.source, id, msg.Data(), func(tx *gorm.DB) error {
 			return c.handleRecovering(tx, msg.Data())
 		})
 

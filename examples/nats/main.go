@@ -20,19 +20,19 @@ import (
 )
 
 func main() {
-	db, err := queuedemo.OpenDatabase()
+	gormDB, err := queuedemo.OpenDatabase()
 	if err != nil {
 		log.Fatal(err)
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	err = run(ctx, db, os.Stdout)
+	err = run(ctx, gormDB, os.Stdout)
 	stop()
 	if err != nil {
 		log.Fatal(err)
 	}
 }
 
-func run(ctx context.Context, db *gorm.DB, out io.Writer) error {
+func run(ctx context.Context, gormDB *gorm.DB, out io.Writer) error {
 	url, stop, err := startServer()
 	if err != nil {
 		return err
@@ -48,7 +48,7 @@ func run(ctx context.Context, db *gorm.DB, out io.Writer) error {
 	if err != nil {
 		return err
 	}
-	return queuedemo.Run(ctx, broker, db, out)
+	return queuedemo.Run(ctx, broker, gormDB, out)
 }
 
 // startServer starts a NATS server on a free loopback port. stop also removes its files.

@@ -72,7 +72,7 @@ func TestMessageIsNotAcknowledgedUntilItsDeadLetterIsStored(t *testing.T) {
 		t.Fatalf("the handler ran %d times, want a retry after the failed dead letter", calls)
 	}
 
-	queuetest.Start(t, b, c.db)
+	queuetest.Start(t, b, c.db.Unwrap())
 	queuetest.Must(t, queuedemo.Drain(queuetest.Context(t), b))
 	if letters := queuetest.DeadLetters(t, b); len(letters) != 1 {
 		t.Errorf("got the dead letters %q, want the tombstone", letters)
@@ -82,13 +82,13 @@ func TestMessageIsNotAcknowledgedUntilItsDeadLetterIsStored(t *testing.T) {
 func TestCrashAfterDeadLetterLeavesOneCopy(t *testing.T) {
 	t.Parallel()
 	b := startBroker(t)
-	db := queuetest.Open(t)
-	b.newConsumer(db).process(queuetest.Context(t), lostAck{deliver(t, b, queuedemo.Message{ID: "tombstone"})})
+	gormDB := queuetest.Open(t)
+	b.newConsumer(gormDB).process(queuetest.Context(t), lostAck{deliver(t, b, queuedemo.Message{ID: "tombstone"})})
 	if len(queuetest.DeadLetters(t, b)) != 1 || queuetest.Backlog(t, b) != 1 {
 		t.Fatal("want a dead letter whose message is not acknowledged")
 	}
 
-	queuetest.Start(t, b, db)
+	queuetest.Start(t, b, gormDB)
 	queuetest.Must(t, queuedemo.Drain(queuetest.Context(t), b))
 	if letters := queuetest.DeadLetters(t, b); len(letters) != 1 {
 		t.Errorf("got the dead letters %q, want one", letters)
@@ -98,9 +98,9 @@ func TestCrashAfterDeadLetterLeavesOneCopy(t *testing.T) {
 func TestPausedMessageIsKeptInProgress(t *testing.T) {
 	t.Parallel()
 	b := startBroker(t)
-	db := queuetest.Open(t)
+	gormDB := queuetest.Open(t)
 	payment := queuedemo.Payment(0)
-	rival := db.Begin()
+	rival := gormDB.Begin()
 	defer rival.Rollback()
 	_, err := idempotency.Do(rival, "payments", payment.ID, payment.Body, func(*gorm.DB) error { return nil })
 	queuetest.Must(t, err)
@@ -110,12 +110,12 @@ func TestPausedMessageIsKeptInProgress(t *testing.T) {
 	processed := make(chan struct{})
 	go func() {
 		defer close(processed)
-		b.newConsumer(db).process(ctx, msg)
+		b.newConsumer(gormDB).process(ctx, msg)
 	}()
 	queuetest.Await(t, "the pause has lasted longer than AckWait", func() bool { return msg.calls.Load() > 3 })
 	queuetest.Must(t, rival.Rollback().Error)
 	<-processed
-	queuetest.RequireRecordedOnce(t, db, 1)
+	queuetest.RequireRecordedOnce(t, gormDB, 1)
 }
 
 func startBroker(t *testing.T) *broker {

@@ -25,7 +25,7 @@ func (Delivery) Kind() string { return "delivery" }
 type Inbox struct {
 	river.WorkerDefaults[Delivery]
 
-	db     *gorm.DB
+	gormDB *gorm.DB
 	sender webhook.Sender
 	handle func(tx *gorm.DB, event webhook.Event) error
 }
@@ -33,7 +33,7 @@ type Inbox struct {
 // Endpoint verifies a request, and responds once its job is stored. It claims no key, so every delivery gets a job, and
 // a redelivery can recover an event whose job has failed.
 func (in *Inbox) Endpoint(jobs *river.Client[*sql.Tx]) http.Handler {
-	return webhook.Accept(in.db, in.sender, func(ctx context.Context, event webhook.Event) error {
+	return webhook.Accept(in.gormDB, in.sender, func(ctx context.Context, event webhook.Event) error {
 		_, err := jobs.Insert(ctx, Delivery{Event: event}, nil)
 		return err
 	})
@@ -42,7 +42,7 @@ func (in *Inbox) Endpoint(jobs *river.Client[*sql.Tx]) http.Handler {
 // Work implements river.Worker. The event's key makes its writes commit once, however many jobs and attempts it has.
 func (in *Inbox) Work(ctx context.Context, job *river.Job[Delivery]) error {
 	event := job.Args.Event
-	_, err := webhook.Process(in.db.WithContext(ctx), in.sender, event, func(tx *gorm.DB) error { return in.handle(tx, event) })
+	_, err := webhook.Process(in.gormDB.WithContext(ctx), in.sender, event, func(tx *gorm.DB) error { return in.handle(tx, event) })
 	return jobResult(err, time.Since(job.CreatedAt))
 }
 

@@ -32,9 +32,9 @@ func TestFailedEventsAreRetriedWithoutTheirProvider(t *testing.T) {
 
 func TestInboxProcessesAnEventOnce(t *testing.T) {
 	t.Parallel()
-	db := openShop(t)
+	gormDB := openShop(t)
 	var fixed atomic.Bool
-	in := &Inbox{db: db, sender: webhook.Stripe(secret), handle: func(tx *gorm.DB, event webhook.Event) error {
+	in := &Inbox{gormDB: gormDB, sender: webhook.Stripe(secret), handle: func(tx *gorm.DB, event webhook.Event) error {
 		if err := tx.Create(&shop.Order{Customer: event.ID}).Error; err != nil || fixed.Load() {
 			return err
 		}
@@ -42,7 +42,7 @@ func TestInboxProcessesAnEventOnce(t *testing.T) {
 	}}
 	workers := river.NewWorkers()
 	river.AddWorker(workers, in)
-	jobs, err := startWorkers(t.Context(), db, workers)
+	jobs, err := startWorkers(t.Context(), gormDB, workers)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -57,18 +57,18 @@ func TestInboxProcessesAnEventOnce(t *testing.T) {
 		t.Error("a request with a wrong signature was acknowledged")
 	}
 	deliver(gormtest.Stripe(1, 1).Request(secret))
-	assertFinished(t, db, 0, "cancelled")
+	assertFinished(t, gormDB, 0, "cancelled")
 
 	// Stripe's redeliveries differ in a field that the digest ignores.
 	fixed.Store(true)
 	deliver(gormtest.Stripe(1, 2).Request(secret))
 	deliver(gormtest.Stripe(1, 3).Request(secret))
-	assertFinished(t, db, 1, "cancelled", "completed", "completed")
+	assertFinished(t, gormDB, 1, "cancelled", "completed", "completed")
 
 	changed := gormtest.Stripe(1, 1)
 	changed.Body = bytes.Replace(changed.Body, []byte("4200"), []byte("1"), 1)
 	deliver(changed.Request(secret))
-	assertFinished(t, db, 1, "cancelled", "completed", "completed", "cancelled")
+	assertFinished(t, gormDB, 1, "cancelled", "completed", "completed", "cancelled")
 }
 
 func TestJobResult(t *testing.T) {
@@ -94,25 +94,25 @@ func TestJobResult(t *testing.T) {
 
 func openShop(t *testing.T) *gorm.DB {
 	t.Helper()
-	db := gormtest.Open(t)
-	if err := db.AutoMigrate(&shop.Order{}); err != nil {
+	gormDB := gormtest.Open(t)
+	if err := gormDB.AutoMigrate(&shop.Order{}); err != nil {
 		t.Fatal(err)
 	}
-	return db
+	return gormDB
 }
 
 // assertFinished waits until the jobs have the given states, and checks the number of orders.
-func assertFinished(t *testing.T, db *gorm.DB, wantOrders int64, wantStates ...string) {
+func assertFinished(t *testing.T, gormDB *gorm.DB, wantOrders int64, wantStates ...string) {
 	t.Helper()
 	var states []string
 	for deadline := time.Now().Add(time.Minute); !slices.Equal(states, wantStates); time.Sleep(10 * time.Millisecond) {
-		err := db.Table("river_job").Order("id").Pluck("state", &states).Error
+		err := gormDB.Table("river_job").Order("id").Pluck("state", &states).Error
 		if err != nil || time.Now().After(deadline) {
 			t.Fatalf("got the states %q, want %q; %v", states, wantStates, err)
 		}
 	}
 	var orders int64
-	if err := db.Model(&shop.Order{}).Count(&orders).Error; orders != wantOrders || err != nil {
+	if err := gormDB.Model(&shop.Order{}).Count(&orders).Error; orders != wantOrders || err != nil {
 		t.Fatalf("got %d orders, want %d; %v", orders, wantOrders, err)
 	}
 }

@@ -68,8 +68,8 @@ func (c *Charger) Work(ctx context.Context, job *river.Job[Charge]) error {
 func (*Charger) NextRetry(*river.Job[Charge]) time.Time { return time.Now().Add(time.Second) }
 
 // endpoint responds as soon as the order and its job are committed.
-func endpoint(db *gorm.DB, jobs *river.Client[*sql.Tx]) http.Handler {
-	return webhook.Handler(db, webhook.Stripe(secret), func(tx *gorm.DB, event webhook.Event) error {
+func endpoint(gormDB *gorm.DB, jobs *river.Client[*sql.Tx]) http.Handler {
+	return webhook.Handler(gormDB, webhook.Stripe(secret), func(tx *gorm.DB, event webhook.Event) error {
 		order := shop.Order{Customer: event.ID, Article: "tea", Quantity: 1}
 		if err := tx.Create(&order).Error; err != nil {
 			return err
@@ -84,8 +84,8 @@ func endpoint(db *gorm.DB, jobs *river.Client[*sql.Tx]) http.Handler {
 }
 
 // startWorkers migrates River's tables and starts the workers.
-func startWorkers(ctx context.Context, db *gorm.DB, workers *river.Workers) (*river.Client[*sql.Tx], error) {
-	pool, err := db.DB()
+func startWorkers(ctx context.Context, gormDB *gorm.DB, workers *river.Workers) (*river.Client[*sql.Tx], error) {
+	pool, err := gormDB.DB()
 	if err != nil {
 		return nil, err
 	}
@@ -140,18 +140,18 @@ func (b *bank) charges() (n int) {
 // counts is the result of 25 payments, each of which Stripe has delivered 20 times.
 type counts struct{ Orders, Jobs, Charges int }
 
-func run(ctx context.Context, db *gorm.DB) (counted counts, err error) {
+func run(ctx context.Context, gormDB *gorm.DB) (counted counts, err error) {
 	var b bank
 	server := httptest.NewServer(&b)
 	defer server.Close()
 	workers := river.NewWorkers()
 	river.AddWorker(workers, &Charger{bank: server.URL})
-	jobs, err := startWorkers(ctx, db, workers)
+	jobs, err := startWorkers(ctx, gormDB, workers)
 	if err != nil {
 		return counted, err
 	}
 	defer func() { err = errors.Join(err, jobs.Stop(context.WithoutCancel(ctx))) }()
-	handler := endpoint(db, jobs)
+	handler := endpoint(gormDB, jobs)
 	var deliveries sync.WaitGroup
 	for n := range 25 * 20 {
 		deliveries.Go(func() {
@@ -164,7 +164,7 @@ func run(ctx context.Context, db *gorm.DB) (counted counts, err error) {
 	}
 	deliveries.Wait()
 	for ctx.Err() == nil {
-		err := db.Raw(`SELECT (SELECT count(*) FROM orders) AS orders, (SELECT count(*) FROM river_job) AS jobs,
+		err := gormDB.Raw(`SELECT (SELECT count(*) FROM orders) AS orders, (SELECT count(*) FROM river_job) AS jobs,
 			(SELECT count(*) FROM river_job WHERE state = 'completed') AS charges`).Scan(&counted).Error
 		if err != nil || counted.Charges == counted.Jobs {
 			counted.Charges = b.charges()
@@ -177,10 +177,10 @@ func run(ctx context.Context, db *gorm.DB) (counted counts, err error) {
 
 // runInbox delivers 30 GitHub events once each, and returns the number of their orders. Every third event fails on its
 // first attempt.
-func runInbox(ctx context.Context, db *gorm.DB) (orders int64, err error) {
+func runInbox(ctx context.Context, gormDB *gorm.DB) (orders int64, err error) {
 	const events = 30
 	var failOnce sync.Map
-	in := &Inbox{db: db, sender: webhook.GitHub(secret), handle: func(tx *gorm.DB, event webhook.Event) error {
+	in := &Inbox{gormDB: gormDB, sender: webhook.GitHub(secret), handle: func(tx *gorm.DB, event webhook.Event) error {
 		if err := tx.Create(&shop.Order{Customer: event.ID, Article: "sticker", Quantity: 1}).Error; err != nil {
 			return err
 		}
@@ -191,7 +191,7 @@ func runInbox(ctx context.Context, db *gorm.DB) (orders int64, err error) {
 	}}
 	workers := river.NewWorkers()
 	river.AddWorker(workers, in)
-	jobs, err := startWorkers(ctx, db, workers)
+	jobs, err := startWorkers(ctx, gormDB, workers)
 	if err != nil {
 		return 0, err
 	}
@@ -210,22 +210,22 @@ func runInbox(ctx context.Context, db *gorm.DB) (orders int64, err error) {
 	}
 	for err == nil && orders < events {
 		time.Sleep(100 * time.Millisecond) // Wait for the workers.
-		err = db.WithContext(ctx).Model(&shop.Order{}).Where("article = 'sticker'").Count(&orders).Error
+		err = gormDB.WithContext(ctx).Model(&shop.Order{}).Where("article = 'sticker'").Count(&orders).Error
 	}
 	return orders, err
 }
 
 func main() {
-	db, err := shop.Open(idempotency.Config{})
+	gormDB, err := shop.Open(idempotency.Config{})
 	if err != nil {
 		log.Fatal(err)
 	}
-	counted, err := run(context.Background(), db)
+	counted, err := run(context.Background(), gormDB)
 	if err != nil {
 		log.Fatal(err)
 	}
 	fmt.Printf("25 payments, each delivered 20 times: %d orders, %d jobs, %d charges\n", counted.Orders, counted.Jobs, counted.Charges)
-	orders, err := runInbox(context.Background(), db)
+	orders, err := runInbox(context.Background(), gormDB)
 	if err != nil {
 		log.Fatal(err)
 	}

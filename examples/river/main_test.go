@@ -13,9 +13,9 @@ import (
 // Every third order fails after its row has been written, and is retried.
 func TestEachPaymentIsChargedOnce(t *testing.T) {
 	t.Parallel()
-	db := openShop(t)
+	gormDB := openShop(t)
 	var orders atomic.Int64
-	err := db.Callback().Create().After("gorm:create").Register("fail", func(tx *gorm.DB) {
+	err := gormDB.Callback().Create().After("gorm:create").Register("fail", func(tx *gorm.DB) {
 		if tx.Statement.Table == "orders" && orders.Add(1)%3 == 0 {
 			_ = tx.AddError(errors.New("out of tea"))
 		}
@@ -25,7 +25,7 @@ func TestEachPaymentIsChargedOnce(t *testing.T) {
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	counted, err := run(ctx, db)
+	counted, err := run(ctx, gormDB)
 	if want := (counts{Orders: 25, Jobs: 25, Charges: 25}); counted != want || err != nil {
 		t.Errorf("got %+v, want %+v; %v", counted, want, err)
 	}

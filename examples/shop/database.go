@@ -24,12 +24,12 @@ func Open(config idempotency.Config) (*gorm.DB, error) {
 		}
 		dsn = server.DSN("postgres")
 	}
-	db, err := gorm.Open(postgres.Open(dsn), &gorm.Config{})
+	gormDB, err := gorm.Open(postgres.Open(dsn), &gorm.Config{})
 	if err != nil {
 		return nil, err
 	}
-	if err := db.Use(idempotency.New(config)); err != nil {
+	if err := gormDB.Use(idempotency.New(config)); err != nil {
 		return nil, err
 	}
-	return db, db.AutoMigrate(&Order{}, &Movement{}, &Invoice{}, &idempotency.IdempotencyKey{})
+	return gormDB, gormDB.AutoMigrate(&Order{}, &Movement{}, &Invoice{}, &idempotency.IdempotencyKey{})
 }
