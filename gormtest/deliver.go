@@ -19,12 +19,12 @@ import (
 //		return NewPayments(gormDB).Receive(ctx, fmt.Sprintf("evt_%d", event), []byte(`{"amount": 5}`))
 //	}
 //
-// The code under test must use db: a statement on any other handle does not join the handler's transaction. db carries
-// ctx, which is cancelled when the delivery times out.
+// The code under test must use gormDB: a statement on any other handle does not join the handler's transaction. gormDB
+// carries ctx, which is cancelled when the delivery times out.
 //
 // All deliveries of an event must get the same response. An *idempotency.Result is compared by status, headers and
 // body, and any other value as JSON. An error means that the delivery was rejected and that the provider will retry.
-type Deliver func(ctx context.Context, db *gorm.DB, event int) (response any, err error)
+type Deliver func(ctx context.Context, gormDB *gorm.DB, event int) (response any, err error)
 
 // Serve adapts an http.Handler to a [Deliver]. For each delivery, handler builds the http.Handler on the given handle,
 // and request builds the event's request.
