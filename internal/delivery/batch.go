@@ -15,7 +15,7 @@ type Batch struct {
 	Database Database
 
 	// Wait is how long after Began the batch waits for keys and rows that other transactions hold. It is also how long
-	// each transaction is retried after transient failures. A joined batch never waits.
+	// each transaction is retried after transient failures. A joined batch ignores it.
 	Wait  time.Duration
 	Began time.Time
 

@@ -188,6 +188,22 @@ var operationsMutants = []mutant{
 		tests: []string{"TestGooseIndexesALargeTableConcurrently"},
 	},
 	{
+		name:  "single-migration-adopts-a-table",
+		file:  "migrations/export_new.go",
+		old:   `"TABLE IF NOT EXISTS", "TABLE", `,
+		new:   "",
+		pkg:   "tests",
+		tests: []string{"TestSingleMigrationChangesNothingIfATableExists"},
+	},
+	{
+		name:  "single-migration-hides-keys",
+		file:  "migrations/export_new.go",
+		old:   "b.schemaPerTenant && ",
+		new:   "",
+		pkg:   "tests",
+		tests: []string{"TestSingleMigrationDoesNotHideKeysInALaterSchema"},
+	},
+	{
 		name:  "name-conflict-is-ignored",
 		file:  "migrations/conflict.go",
 		old:   "if conflict {",
