@@ -193,7 +193,7 @@ var operationsMutants = []mutant{
 		old:   `"TABLE IF NOT EXISTS", "TABLE", `,
 		new:   "",
 		pkg:   "tests",
-		tests: []string{"TestSingleMigrationChangesNothingIfATableExists"},
+		tests: []string{"TestSingleMigrationCreatesPartitions"},
 	},
 	{
 		name:  "single-migration-hides-keys",
