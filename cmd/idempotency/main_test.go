@@ -217,7 +217,7 @@ func TestDocumentedCommandsParse(t *testing.T) {
 	checked := 0
 	for _, page := range append(pages, "../../README.md") {
 		for _, args := range documentedInvocations(t, page) {
-			if slices.Contains(args, "--help") { // cobra adds this flag only when it runs a command.
+			if slices.Contains(args, "--help") || slices.Contains(args, "--version") { // cobra adds these only when it runs a command.
 				continue
 			}
 			checked++
