@@ -32,7 +32,7 @@
 //  4. Put anything that leaves the database in [OnCommit].
 //  5. If a mutex protects rows, lock it with [Lock].
 //
-// Set Config.ContextOnly for new code that follows these rules. For other code, see docs/existing-apps.md.
+// Set Config.ContextOnly if every handler follows these rules. For existing code, see docs/existing-apps.md.
 //
 // # Guarantee
 //

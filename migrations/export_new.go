@@ -85,7 +85,7 @@ func paragraphs(parts ...string) string {
 // existingTablesMessage stays within the limits of [mysqlBackend.failIf]. Its flags are in parentheses for the same
 // reason as in [wrongDialectLiteral].
 const existingTablesMessage = "A table of this file already exists. Delete the file and export again. " +
-	"If the library created the table: omit the flag (--new). If the table is your own: choose another name (--table)."
+	"If the library created the table: omit the flag (--new). If it is yours: set another name (--table and Config.Table)."
 
 const existingTablesComment = "-- Fails if one of the tables already exists.\n"
 
@@ -99,8 +99,18 @@ func (b *postgresBackend) existingTablesGuard(tables []store.Table) string {
 		}
 		conditions = append(conditions, "to_regclass("+name+") IS NOT NULL")
 	}
-	const message = existingTablesMessage + " If it is not in the first schema of the search path: also specify its schema (--table)."
-	return existingTablesComment + b.failIf(strings.Join(conditions, "\n  OR "), message)
+	const message = existingTablesMessage + "\n  If the table is in a later schema of the search path: add (--schema-per-tenant) " +
+		"to give each tenant its own. Without tenants: also specify that schema (--table)."
+	return b.tenantSchemaGuard() + existingTablesComment + b.failIf(strings.Join(conditions, "\n  OR "), message)
+}
+
+// tenantSchemaGuard keeps a tenant's tables out of a shared schema. PostgreSQL skips a missing schema in the search path.
+func (b *postgresBackend) tenantSchemaGuard() string {
+	guard := b.missingSchemaGuardSQL()
+	if guard == "" {
+		return ""
+	}
+	return "-- Fails if the tenant's schema does not exist.\n-- +goose StatementBegin\n" + guard + "-- +goose StatementEnd\n\n"
 }
 
 // existingTablesGuard checks all tables before the first is created, because MySQL cannot roll back CREATE TABLE.
@@ -115,5 +125,5 @@ func (b mysqlBackend) existingTablesGuard(tables []store.Table) string {
 // existingTablesGuard is only a comment, because CREATE TABLE fails and SQLite rolls the whole file back.
 func (sqliteBackend) existingTablesGuard([]store.Table) string {
 	return "-- If one of the tables already exists, this file fails and rolls back. Delete it, and export again: without --new\n" +
-		"-- if the library created the table, or with another name in --table if the table is your own.\n"
+		"-- if the library created the table, or with another name in --table and Config.Table if it is yours.\n"
 }

@@ -152,11 +152,15 @@ func TestSingleMigrationChangesNothingIfATableExists(t *testing.T) {
 func TestSingleMigrationDoesNotHideKeysInALaterSchema(t *testing.T) {
 	t.Parallel()
 	shared := newInstallation(t)
-	shared.exec(`CREATE SCHEMA "Acme"`)
 	shared.exec(`DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET search_path = "Acme", public', current_database()); END $$`)
 	i := openInstallation(t, shared.dsn)
 
-	_, err := i.exportNew().Up(t.Context())
+	_, err := i.exportNew(migrations.WithSchemaPerTenant(), migrations.WithTable("tenant_keys")).Up(t.Context())
+	assertMentions(t, err, "Acme")
+	i.assertCount("public.tenant_keys", -1)
+
+	i.exec(`CREATE SCHEMA "Acme"`)
+	_, err = i.exportNew().Up(t.Context())
 	assertMentions(t, err, "already exists")
 	i.assertCount(`"Acme".idempotency_keys`, -1)
 
