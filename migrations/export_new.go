@@ -58,7 +58,7 @@ func (e *export) singleFile() (exportedFile, error) {
 	// The statements for partitions and the inbox come from migrations that accept an existing table.
 	up = strings.NewReplacer("TABLE IF NOT EXISTS", "TABLE", "INDEX IF NOT EXISTS", "INDEX").Replace(up)
 
-	header := "-- Keep the following lines. They tell later exports which migrations this file includes.\n"
+	header := "-- Keep the following lines. They tell later exports which of the library's migrations this file includes.\n"
 	for _, m := range e.all {
 		header += t.markerLine(m)
 	}
@@ -84,7 +84,7 @@ func paragraphs(parts ...string) string {
 
 // existingTablesMessage stays within the limits of [mysqlBackend.failIf]. Its flags are in parentheses for the same
 // reason as in [wrongDialectLiteral].
-const existingTablesMessage = "A table of this file already exists. Delete the file and export again. " +
+const existingTablesMessage = "One of the tables already exists. Delete this file and export again. " +
 	"If the library created the table: omit the flag (--new). If it is yours: set another name (--table and Config.Table)."
 
 const existingTablesComment = "-- Fails if one of the tables already exists.\n"

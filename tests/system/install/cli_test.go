@@ -36,6 +36,7 @@ func newApplication(t *testing.T, repository, cache string) shell {
 	const mirror = "git.example.com"
 	env := append(userEnvironment(t, repository, cache),
 		"GOBIN="+bin,
+		"GIT_ALLOW_PROTOCOL=file:https", // The go command checks the mirror's scheme before Git rewrites its URL.
 		"GIT_CONFIG_COUNT=3",
 		"GIT_CONFIG_KEY_1=url."+fileURL(repository)+".insteadOf",
 		"GIT_CONFIG_VALUE_1=https://"+mirror+"/mirrors/idempotency",

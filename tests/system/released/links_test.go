@@ -14,7 +14,7 @@ import (
 )
 
 var (
-	// pageReference matches docs/page.md, docs/page.md#anchor and docs/page.md, "Heading".
+	// pageReference matches docs/PAGE.md, docs/PAGE.md#anchor and docs/PAGE.md, "Heading".
 	pageReference = regexp.MustCompile(`\b(docs/[\w/-]+\.md)(?:#([\w-]+)|, "([^"]+)")?`)
 	fencedBlock   = regexp.MustCompile("(?s)```.*?```")
 	heading       = regexp.MustCompile(`(?m)^#+ +(.*)$`)
