@@ -307,7 +307,8 @@ func TestFailuresTableKeepsTheNewest(t *testing.T) {
 		awaitFailureRows(t, db, "event_id LIKE '20000_'", 0)
 
 		failBatch(t, db, 1000)
-		eventually(t, "the table is trimmed", func() bool { return len(logs.linesAt("warn")) > 0 })
+		// The writer may take 35 seconds to write and trim, and SQLite is slow under the race detector.
+		eventuallyWithin(t, time.Minute, "the table is trimmed", func() bool { return len(logs.linesAt("warn")) > 0 })
 		if logged := logs.linesAt("warn"); !strings.Contains(logged[0], "is full") || !strings.Contains(logged[0], "(1000 dropped)") {
 			t.Errorf("got warnings %q, want one that 1000 rows of a full table were dropped", logged)
 		}
