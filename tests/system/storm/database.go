@@ -104,6 +104,9 @@ func (s *storm) prepare(ctx context.Context) (err error) {
 	for id := 1; id <= s.database.accounts && err == nil; id++ {
 		err = s.orm.Exec(`INSERT INTO accounts VALUES (?, 0)`, id).Error
 	}
+	if err == nil && s.asyncCommit { // An early crash would otherwise lose the tables.
+		_, err = s.db.ExecContext(ctx, `CHECKPOINT`)
+	}
 	return err
 }
 

@@ -75,6 +75,24 @@ func TestLostCommitsAreAtomic(t *testing.T) {
 	}
 }
 
+// The first fault can come immediately, and must not lose the stress test's own tables.
+func TestSetupSurvivesACrash(t *testing.T) {
+	s := &storm{database: onPostgres, asyncCommit: true}
+	defer s.cleanUp()
+	if err := s.prepare(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	if err := s.crash(s, nil); err != nil {
+		t.Fatal(err)
+	}
+	_, _ = s.db.Exec(`SELECT pg_sleep(5)`) // The crash interrupts it.
+	var accounts int
+	err := withRetry(func() error { return s.db.QueryRow(`SELECT count(*) FROM accounts`).Scan(&accounts) })
+	if err != nil || accounts != onPostgres.accounts {
+		t.Errorf("got %d accounts and error %v, want %d", accounts, err, onPostgres.accounts)
+	}
+}
+
 // The stress test can also run on an external database.
 func TestExternalDatabase(t *testing.T) {
 	if err := (&storm{database: onPostgres, dsn: gormtest.DSN(t)}).run(t.Context(), 5*time.Second); err != nil {
