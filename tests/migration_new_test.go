@@ -225,14 +225,23 @@ func TestExportNewContinuesAnExistingHistory(t *testing.T) {
 
 func TestSingleMigrationOnCitus(t *testing.T) {
 	t.Parallel()
-	i := openInstallation(t, testdb.CitusSchema(t))
-	provider := i.exportNew(migrations.WithInbox())
-	_, err := provider.Up(t.Context())
-	requireNoError(t, err)
-	i.exec("SELECT create_distributed_table('idempotency_keys', 'event_id', shard_count => 4)")
-	i.exec("SELECT create_distributed_table('idempotency_keys_inbox', 'event_id', shard_count => 4)")
-	i.assertComplete()
-	_, err = provider.Down(t.Context())
-	requireNoError(t, err)
-	i.assertCount("idempotency_keys", -1)
+	for name, opts := range map[string][]migrations.Option{
+		"default":           nil,
+		"schema per tenant": {migrations.WithSchemaPerTenant()},
+		"partitions":        {migrations.WithPartitions(2)},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			i := openInstallation(t, testdb.CitusSchema(t))
+			provider := i.exportNew(append(opts, migrations.WithInbox())...)
+			_, err := provider.Up(t.Context())
+			requireNoError(t, err)
+			i.exec("SELECT create_distributed_table('idempotency_keys', 'event_id', shard_count => 4)")
+			i.exec("SELECT create_distributed_table('idempotency_keys_inbox', 'event_id', shard_count => 4)")
+			i.assertComplete(opts...)
+			_, err = provider.Down(t.Context())
+			requireNoError(t, err)
+			i.assertCount("idempotency_keys", -1)
+		})
+	}
 }
