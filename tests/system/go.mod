@@ -11,7 +11,7 @@ require (
 	connectrpc.com/connect v1.18.1
 	github.com/PaddleHQ/paddle-go-sdk/v4 v4.1.0
 	github.com/anishathalye/porcupine v1.3.1
-	github.com/go-sql-driver/mysql v1.9.3
+	github.com/go-sql-driver/mysql v1.10.2
 	github.com/google/go-github/v85 v85.0.0
 	github.com/gorm-idempotency/idempotency v0.0.0
 	github.com/jackc/pgx/v5 v5.13.0
@@ -29,7 +29,7 @@ require (
 )
 
 require (
-	filippo.io/edwards25519 v1.1.1 // indirect
+	filippo.io/edwards25519 v1.2.0 // indirect
 	github.com/DATA-DOG/go-sqlmock v1.5.0 // indirect
 	github.com/ggicci/httpin v0.20.1 // indirect
 	github.com/ggicci/owl v0.8.2 // indirect
