@@ -53,7 +53,7 @@ func openDB(t testing.TB, options dbOptions) *gorm.DB {
 	requireNoError(t, err)
 	t.Cleanup(func() { _ = pool.Close() })
 	pool.SetMaxOpenConns(options.maxConns)
-	requireNoError(t, db.Use(idempotency.New(options.config)))
+	requireNoError(t, db.Use(idempotency.New(testdb.Configure(options.config))))
 	requireNoError(t, db.Exec(`CREATE TABLE IF NOT EXISTS orders (id `+testdb.Of(t).SerialKey+`, event text NOT NULL)`).Error)
 	return db
 }

@@ -114,7 +114,7 @@ func connect(t *testing.T, dsn string, s setup) *app {
 			t.Logf("end of the log:\n%s", text.tail())
 		}
 	})
-	requireNoError(t, db.Use(idempotency.New(s.plugin)))
+	requireNoError(t, db.Use(idempotency.New(testdb.Configure(s.plugin))))
 	in, err := inbox.New(db, s.inbox)
 	requireNoError(t, err)
 	return &app{Inbox: in, t: t, dsn: dsn, db: db, log: text}
@@ -343,6 +343,12 @@ func (a *app) requireOrders(want ...string) {
 	if want = slices.Sorted(slices.Values(want)); !slices.Equal(got, want) {
 		a.t.Fatalf("got orders %q, want %q", got, want)
 	}
+}
+
+// requireLogged checks how often the log contains text.
+func (a *app) requireLogged(text string, times int) {
+	a.t.Helper()
+	requireEqual(a.t, "log lines with "+text, strings.Count(a.log.String(), text), times)
 }
 
 func (a *app) deadLetters(filter inbox.Filter) []inbox.DeadLetter {

@@ -45,7 +45,7 @@ func openWith(t testing.TB, config idempotency.Config) *gorm.DB {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = pool.Close() })
-	if err := db.Use(idempotency.New(config)); err != nil {
+	if err := db.Use(idempotency.New(testdb.Configure(config))); err != nil {
 		t.Fatal(err)
 	}
 	if err := db.AutoMigrate(&payment{}); err != nil {

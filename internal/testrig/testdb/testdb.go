@@ -4,6 +4,8 @@
 // IDEMPOTENCY_TEST_DATABASES selects the databases, as a comma-separated list of postgres, sqlite and mysql. The
 // default is "postgres,sqlite". mysql is the MySQL or MariaDB server that package mysqlserver finds. A selected database
 // that cannot be started fails the test.
+//
+// IDEMPOTENCY_TEST_CONTEXT_ONLY=on sets Config.ContextOnly in the suites that call [Configure].
 package testdb
 
 import (
@@ -12,6 +14,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/gorm-idempotency/idempotency"
 )
 
 // Capability is a feature that a test needs and that only some databases have.
@@ -33,6 +37,10 @@ const (
 	LegacySchemas Capability = "legacy schemas"
 	// SweepSkipsReferencedKeys means that a sweep skips a key that a foreign key protects, instead of failing.
 	SweepSkipsReferencedKeys Capability = "sweep skips referenced keys"
+
+	// GoroutineFallback means that a statement can find its handler by its goroutine. Every database has it, unless
+	// Configure sets ContextOnly.
+	GoroutineFallback Capability = "goroutine fallback"
 
 	// PostgreSQL, MySQL and SQLite are for tests of one database's own features.
 	PostgreSQL Capability = "PostgreSQL"
@@ -99,10 +107,22 @@ func Of(t testing.TB) Database {
 
 // Has reports whether the database has all of the capabilities.
 func (d Database) Has(needs ...Capability) bool {
+	capabilities := slices.Clone(d.capabilities)
+	if !isContextOnly() {
+		capabilities = append(capabilities, GoroutineFallback)
+	}
 	for _, need := range needs {
-		if !slices.Contains(d.capabilities, need) {
+		if !slices.Contains(capabilities, need) {
 			return false
 		}
 	}
 	return true
 }
+
+// Configure returns config with the settings that the environment selects for a whole suite.
+func Configure(config idempotency.Config) idempotency.Config {
+	config.ContextOnly = config.ContextOnly || isContextOnly()
+	return config
+}
+
+func isContextOnly() bool { return os.Getenv("IDEMPOTENCY_TEST_CONTEXT_ONLY") == "on" }
