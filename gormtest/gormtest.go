@@ -17,7 +17,7 @@
 //		…
 //	}
 //
-// [MigrateInbox] adds the table of package inbox.
+// [OpenWithConfig] takes your application's configuration. [MigrateInbox] adds the table of package inbox.
 //
 // # Concurrency and crash tests
 //
@@ -61,6 +61,8 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
 // DSN creates an empty, migrated database for the calling test and returns its DSN. The database is dropped when the
@@ -87,10 +89,14 @@ func DSN(t testing.TB) string {
 // configuration. The handle is closed when the test ends. GORM's warnings and errors go to the test's log.
 func Open(t testing.TB) *gorm.DB {
 	t.Helper()
-	db, err := gorm.Open(postgres.Open(DSN(t)), &gorm.Config{
-		Logger:  newLogger(t),
-		Plugins: map[string]gorm.Plugin{"idempotency": idempotency.New(idempotency.Config{})},
-	})
+	return OpenWithConfig(t, idempotency.Config{})
+}
+
+// OpenWithConfig is [Open] with your application's configuration, so that a test behaves like production. If config
+// names a table, it is created too.
+func OpenWithConfig(t testing.TB, config idempotency.Config) *gorm.DB {
+	t.Helper()
+	db, err := gorm.Open(postgres.Open(DSN(t)), &gorm.Config{Logger: newLogger(t)})
 	if err != nil {
 		t.Fatalf("gormtest: open the database: %v", err)
 	}
@@ -99,7 +105,44 @@ func Open(t testing.TB) *gorm.DB {
 			_ = pool.Close()
 		}
 	})
+	if err := db.Use(idempotency.New(config)); err != nil {
+		t.Fatalf("gormtest: register the plugin: %v", err)
+	}
+	if config.Table != "" {
+		if err := createTable(db, config.Table); err != nil {
+			t.Fatalf("gormtest: create Config.Table: %v", err)
+		}
+	}
 	return db
+}
+
+// createTable creates the plugin's tables, and their schema if name has one.
+func createTable(db *gorm.DB, name string) error {
+	table, err := store.ParseTable(name)
+	if err != nil {
+		return err
+	}
+	if table.Schema != "" {
+		if err := db.Exec("CREATE SCHEMA IF NOT EXISTS " + store.QuoteName(table.Schema)).Error; err != nil {
+			return err
+		}
+	}
+	return migrate(db)
+}
+
+// migrate applies the migrations for the table that the plugin of db uses.
+func migrate(db *gorm.DB, opts ...migrations.Option) error {
+	config, err := idempotency.ConfigOf(db)
+	if err != nil {
+		return err
+	}
+	pool, err := db.DB()
+	if err != nil {
+		return err
+	}
+	ctx, cancel := setupContext()
+	defer cancel()
+	return migrations.Up(ctx, pool, append(opts, migrations.WithTable(config.Table))...)
 }
 
 func newLogger(t testing.TB) logger.Interface {

@@ -8,7 +8,6 @@ import (
 	"github.com/DATA-DOG/go-sqlmock"
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -16,23 +15,9 @@ import (
 // on any supported database. Missing tables for the keys are created too.
 func MigrateInbox(t testing.TB, db *gorm.DB) {
 	t.Helper()
-	if err := migrateInbox(db); err != nil {
+	if err := migrate(db, migrations.WithInbox()); err != nil {
 		t.Fatalf("gormtest: create the inbox table: %v", err)
 	}
-}
-
-func migrateInbox(db *gorm.DB) error {
-	config, err := idempotency.ConfigOf(db)
-	if err != nil {
-		return err
-	}
-	pool, err := db.DB()
-	if err != nil {
-		return err
-	}
-	ctx, cancel := setupContext()
-	defer cancel()
-	return migrations.Up(ctx, pool, migrations.WithTable(config.Table), migrations.WithInbox())
 }
 
 // Add expects a call of Inbox.Add in package inbox, for a message with this source and ID. Nothing is queued until you
