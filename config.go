@@ -100,8 +100,8 @@ type Config struct {
 
 	// ContextOnly restricts a handler's transaction to statements that use its tx or its context. All others run
 	// outside, as they would without the plugin. By default, statements also join if they run on the handler's goroutine
-	// or on one that it started. ContextOnly is recommended for new code, and for any application whose stores all use
-	// the handler's context, especially with worker pools.
+	// or on one that it started. The default is more forgiving: with ContextOnly, a write that uses neither survives a
+	// rollback, and a retry repeats it. A warning names the line of each such write on the handler's goroutine.
 	ContextOnly bool
 
 	// StoreErrorText records the first 200 characters of a failed delivery's error, for the CLI and every web UI, including

@@ -32,7 +32,7 @@
 //  4. Put anything that leaves the database in [OnCommit].
 //  5. If a mutex protects rows, lock it with [Lock].
 //
-// Set Config.ContextOnly if every handler follows these rules. For existing code, see docs/existing-apps.md.
+// For existing code, see docs/existing-apps.md.
 //
 // # Guarantee
 //

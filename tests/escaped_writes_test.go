@@ -62,29 +62,20 @@ func TestRollbackLogsEachEscapedWriteOnce(t *testing.T) {
 	for name, test := range map[string]struct {
 		config idempotency.Config
 		// handle returns the handle to write with. second is another pool, and caller the caller's context.
-		handle      func(caller context.Context, db, second *gorm.DB) *gorm.DB
-		onGoroutine bool
+		handle func(caller context.Context, db, second *gorm.DB) *gorm.DB
 	}{
 		"unrelated context": {
-			handle:      func(_ context.Context, db, _ *gorm.DB) *gorm.DB { return db.WithContext(unrelated) },
-			onGoroutine: true,
+			handle: func(_ context.Context, db, _ *gorm.DB) *gorm.DB { return db.WithContext(unrelated) },
 		},
 		"second pool": {
-			handle:      func(_ context.Context, _, second *gorm.DB) *gorm.DB { return second },
-			onGoroutine: true,
+			handle: func(_ context.Context, _, second *gorm.DB) *gorm.DB { return second },
 		},
 		"second pool and unrelated context": {
-			handle:      func(_ context.Context, _, second *gorm.DB) *gorm.DB { return second.WithContext(unrelated) },
-			onGoroutine: true,
+			handle: func(_ context.Context, _, second *gorm.DB) *gorm.DB { return second.WithContext(unrelated) },
 		},
 		"ContextOnly and the caller's context": {
-			config:      idempotency.Config{ContextOnly: true},
-			handle:      func(caller context.Context, db, _ *gorm.DB) *gorm.DB { return db.WithContext(caller) },
-			onGoroutine: true,
-		},
-		"ContextOnly and no context": {
 			config: idempotency.Config{ContextOnly: true},
-			handle: func(_ context.Context, db, _ *gorm.DB) *gorm.DB { return db },
+			handle: func(caller context.Context, db, _ *gorm.DB) *gorm.DB { return db.WithContext(caller) },
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -99,12 +90,7 @@ func TestRollbackLogsEachEscapedWriteOnce(t *testing.T) {
 					warning = writeHere(test.handle(caller, db, second))
 					return nil
 				}
-				handler := func(*gorm.DB) error {
-					if test.onGoroutine {
-						return onGoroutine(write)
-					}
-					return write()
-				}
+				handler := func(*gorm.DB) error { return onGoroutine(write) }
 				requireNoError(t, viaDo(db.WithContext(caller), "commits", handler))
 				assertWarnings(t, logs)
 				for range 2 {
@@ -116,6 +102,28 @@ func TestRollbackLogsEachEscapedWriteOnce(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestContextOnlyLogsAWriteOutsideTheTransactionImmediately(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db, _, logs := openLogged(t, idempotency.Config{ContextOnly: true})
+		var warning string
+		requireNoError(t, enter(db, "commits", func(tx *gorm.DB) error {
+			countOrders(t, db, "e")
+			writeHere(db.WithContext(idempotency.WithoutScope(t.Context())))
+			writeHere(tx)
+			assertWarnings(t, logs)
+			warning = writeHere(db)
+			assertWarnings(t, logs, warning)
+			return nil
+		}))
+		requireFailure(t, enter(db, "fails", func(*gorm.DB) error {
+			writeHere(db)
+			return errRollback
+		}), errRollback)
+		assertWarnings(t, logs, warning)
+	})
 }
 
 func TestEscapedWriteIsLoggedThroughEveryEntryPoint(t *testing.T) {

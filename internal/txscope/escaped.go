@@ -16,7 +16,8 @@ import (
 
 // An escaped write may be a handler's work, but runs outside its transaction. If the handler is rolled back, the write
 // remains, and the next delivery repeats it. It cannot be rejected, because it may just as well belong to other work.
-// This file logs it instead. Nothing here affects where a statement runs.
+// This file logs it instead: immediately if it comes from the handler's own goroutine, and otherwise after a rollback.
+// Nothing here affects where a statement runs.
 
 // Warnings remembers what has been logged. The zero value is ready to use.
 type Warnings struct{ topics sync.Map }
@@ -48,10 +49,12 @@ func recordEscape(db *gorm.DB, op operation) {
 		return
 	}
 	line := gormconn.CallLine(gormconn.Callers())
+	onThisGoroutine := anyRunningScope()
 	for _, s := range handlers {
 		s.escapedWrites.add(line)
-		if s.rolledBack.Load() { // The handler has ended in the meantime.
-			s.logEscapedWrites()
+		sentByHandler := s == onThisGoroutine && s.Tx != nil
+		if sentByHandler || s.rolledBack.Load() { // The handler may have ended in the meantime.
+			logEscapedWrite(Detach(s.callerCtx), s.Logger, s.Warnings, s.Key.Key, line)
 		}
 	}
 	if isOrphan {
@@ -83,8 +86,8 @@ func logEscapedWrite(ctx context.Context, log logger.Interface, warnings *Warnin
 	if !warnings.First(line) {
 		return
 	}
-	log.Warn(ctx, "idempotency: the write at %s ran outside the transaction of %v, which was rolled back, so a retry may repeat it; "+
-		"give it the handler's context, tx.Statement.Context, and a handle on the handler's pool; "+
+	log.Warn(ctx, "idempotency: the write at %s ran outside the transaction of %v, so it survives a rollback, and a retry may repeat it; "+
+		"use the handler's tx, or its context, tx.Statement.Context, with a handle on the handler's pool; "+
 		"if it belongs to other work, use a context from WithoutScope", line, key)
 }
 
