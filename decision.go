@@ -40,7 +40,7 @@ const (
 //   - [Pause] if the database is unavailable, or a statement failed with a deadlock or a lock timeout. Also for
 //     [ErrInFlight], [ErrOutcomeUnknown], [ErrPostponed], [context.Canceled], and the errors that need a migration or a
 //     deployment: [ErrSchema], [ErrNotRegistered], [ErrInvalidConfig], [ErrUnsupported] and an invalid source.
-//   - [Retry] for any other error, including [ErrHandlerTimeout] and the failure of an HTTP request.
+//   - [Retry] for any other error, including [ErrHandlerTimeout], [ErrRefused] and the failure of an HTTP request.
 //
 // An outage that begins while the handler runs can result in one Retry, if the handler's error does not identify the
 // database. Allow at least two attempts.
@@ -86,6 +86,9 @@ var pauseErrors = []error{
 func isUnrelatedToEvent(err error) bool {
 	if errors.As(err, new(unrelatedError)) {
 		return true
+	}
+	if errors.Is(err, ErrRefused) { // It also matches ErrUnsupported, but the handler may send the statement for only some events.
+		return false
 	}
 	if slices.ContainsFunc(pauseErrors, func(target error) bool { return errors.Is(err, target) }) {
 		return true
@@ -142,14 +145,14 @@ func Retryable(err error) bool {
 }
 
 // Transient reports whether err is a transient database failure, so that an immediate retry may succeed: a deadlock, a
-// lock timeout, a serialization failure, a lost connection, a restart or an unknown outcome. It looks for a driver's
-// error value anywhere in the chain. It cannot distinguish a lost database connection from a lost connection to another
-// service; [TransientError] can. A lost connection in a [WithBefore] function is attributed to another service.
+// lock timeout, a blocked claim, a serialization failure, a lost connection, a restart or an unknown outcome. It looks for
+// a driver's error value anywhere in the chain. It cannot distinguish a lost database connection from a lost connection
+// to another service; [TransientError] can. A lost connection in a [WithBefore] function is attributed to another service.
 func Transient(err error) bool {
 	if errors.As(err, new(serviceError)) {
 		return false
 	}
-	if errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, store.ErrLockCycle) {
+	if errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, store.ErrLockCycle) || errors.Is(err, store.ErrClaimBlocked) {
 		return true
 	}
 	return slices.ContainsFunc(backends.Dialects(), func(dialect store.Dialect) bool { return dialect.IsTransient(err) })

@@ -3,6 +3,7 @@ package idempotency
 import (
 	"errors"
 	"fmt"
+	"reflect"
 	"slices"
 	"sync/atomic"
 
@@ -28,12 +29,21 @@ func failuresBesideSkip(err error) []error {
 	if !errors.Is(err, ErrSkip) {
 		return []error{err}
 	}
+	operands := errtree.Wrapped(err)
+	isSkipWithReason := reflect.TypeOf(err) == formattedErrorsType && isSkip(operands[0])
+	if isSkipWithReason {
+		return nil
+	}
 	var failures []error
-	for _, wrapped := range errtree.Wrapped(err) {
-		failures = append(failures, failuresBesideSkip(wrapped)...)
+	for _, operand := range operands {
+		failures = append(failures, failuresBesideSkip(operand)...)
 	}
 	return failures
 }
+
+// formattedErrorsType is the type that fmt.Errorf returns for several %w verbs. Such an error is one error and its causes,
+// whereas errors.Join lists independent ones.
+var formattedErrorsType = reflect.TypeOf(fmt.Errorf("%w: %w", ErrSkip, ErrSkip))
 
 // innerCalls is what happened to the calls that joined a handler's transaction. They return their handlers' errors
 // unchanged, so the value of an ErrSkip does not tell which call it came from.
@@ -74,12 +84,25 @@ func (c *call) reviewSkip(err error) error {
 	if c.inner.executed.Load() {
 		return fmt.Errorf("%w: %w", errSkipDiscardsEvents, &unskippedError{error: err})
 	}
+	c.warnOfInnerSkip()
+	return err
+}
+
+// AcknowledgeInnerSkip implements txscope.Owner.
+func (c *call) AcknowledgeInnerSkip() bool {
+	skipped := c.inner.skipped.Load()
+	if skipped {
+		c.warnOfInnerSkip()
+	}
+	return skipped
+}
+
+func (c *call) warnOfInnerSkip() {
 	if c.plugin.warnings.First("inner skip") {
 		c.db.Logger.Warn(WithoutScope(c.ctx), "idempotency: the handler of %v returned ErrSkip after an inner call did, "+
 			"so the whole delivery is acknowledged, including any events that the handler has not reached; "+
 			"to skip one event, continue with the next when its call returns ErrSkip", c.scope.Key.Key)
 	}
-	return err
 }
 
 // unskippedError is an error that no longer matches ErrSkip, but still matches everything else.

@@ -278,3 +278,37 @@ func TestWaitForTheWriterRestartsAfterWithBefore(t *testing.T) {
 		requireNoError(t, err)
 	}, testdb.SQLite)
 }
+
+func TestContextOfWithBeforeDoesNotLeadOutOfTheTransaction(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		var saved *gorm.DB
+		save := idempotency.WithBefore(func(ctx context.Context, _ string) error {
+			saved = db.WithContext(ctx)
+			return nil
+		})
+		for _, result := range []error{errRollback, nil} {
+			_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
+				assertNoError(t, writeOrder(saved))
+				return result
+			}, save)
+			requireError(t, err, result)
+		}
+		assertOrderCount(t, db, "e", 1)
+	}, testdb.GoroutineFallback)
+}
+
+// A consumer that paused would repeat the function's external call indefinitely.
+func TestRejectedWriteCountsAsAnAttempt(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		write := idempotency.WithBefore(func(ctx context.Context, _ string) error { return writeOrder(db.WithContext(ctx)) })
+		_, err := idempotency.Do(db, "s", "e", nil, mustNotRun(t), write)
+		requireError(t, err, idempotency.ErrRefused)
+		if got := idempotency.Decide(err); got != idempotency.Retry {
+			t.Errorf("got the decision %s, want retry", got)
+		}
+	})
+}

@@ -5,9 +5,10 @@ import "context"
 // scopeKey is the context key of a handler's *Scope. The value is a nil *Scope in a context from Detach.
 type scopeKey struct{}
 
-// Value implements context.Context. It marks every context that derives from s as belonging to s.
+// Value implements context.Context. It marks every context that derives from s as belonging to s. The mark of a
+// WithBefore function ends with that function, or it would keep the handler's statements out of the transaction.
 func (s *Scope) Value(key any) any {
-	if key == (scopeKey{}) {
+	if key == (scopeKey{}) && !s.isFinishedBefore() {
 		return s
 	}
 	return s.Context.Value(key)

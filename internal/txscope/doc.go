@@ -44,11 +44,11 @@
 //   - callbacks.go registers the GORM callbacks that call it, and pool.go handles the calls for which GORM has none.
 //   - context.go has the context keys of rule 2. inherited.go and original_context.go implement rule 3.
 //   - reject.go rejects what a handler must not do, and late.go rejects writes after a handler has failed.
-//   - escaped.go logs the writes that a rollback could not reach.
+//   - escaped.go logs the writes that a rollback cannot reach.
 //
 // The life of a call:
 //
-//   - enter.go decides where a call runs, and scope.go runs its handler.
+//   - enter.go decides where a call runs, before.go runs its WithBefore function, and scope.go its handler.
 //   - registry.go tracks the running handlers, their goroutines and their transactions, keys.go the idempotency keys that
 //     they hold, and reserved_conn.go the single connections that they use.
 //   - transient.go and expired.go keep a handler that ignored a transient error from committing.

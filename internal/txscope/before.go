@@ -1,0 +1,63 @@
+package txscope
+
+import (
+	"context"
+	"sync/atomic"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// RunBefore runs a WithBefore function, which must stay outside the handler's transaction, before that begins. The
+// function gets a scope of its own, which has no transaction and therefore rejects writes, unless ctx is from
+// [AllowWritesBefore].
+func (s *Scope) RunBefore(ctx context.Context, fn func(context.Context) error) error {
+	if ctx.Value(writesBeforeKey{}) == s.Key.Key {
+		return fn(ctx)
+	}
+	before := &Scope{
+		Owner:              s.Owner,
+		Key:                s.Key,
+		Dialect:            s.Dialect,
+		Logger:             s.Logger,
+		Warnings:           s.Warnings,
+		AllowForeignWrites: s.AllowForeignWrites,
+		ContextOnly:        s.ContextOnly,
+	}
+	defer before.endCommitted() // There is nothing to roll back, even if fn fails.
+	return before.Run(ctx, nil, func(*gorm.DB) error { return fn(before) })
+}
+
+// isFinishedBefore reports whether s is the scope of a WithBefore function that has returned.
+func (s *Scope) isFinishedBefore() bool { return s.Returned() && s.Tx == nil }
+
+// writesBeforeKey is the context key of the store.Key that was passed to AllowWritesBefore.
+type writesBeforeKey struct{}
+
+// AllowWritesBefore returns a context in which the WithBefore function of one event runs like any code outside a handler.
+func AllowWritesBefore(ctx context.Context, key store.Key) context.Context {
+	return context.WithValue(ctx, writesBeforeKey{}, key)
+}
+
+// JoinableContext is the context of code that runs before a handler, and creates that handler as a closure. It is an
+// ordinary context until Join.
+type JoinableContext struct {
+	context.Context
+
+	handler atomic.Pointer[Scope]
+}
+
+// Join marks c, and every context that derives from it, as belonging to the handler whose handle is tx.
+func (c *JoinableContext) Join(tx *gorm.DB) {
+	handler, _ := markedScope(tx.Statement.Context)
+	c.handler.Store(handler)
+}
+
+// Value implements context.Context.
+func (c *JoinableContext) Value(key any) any {
+	if handler := c.handler.Load(); handler != nil && key == (scopeKey{}) {
+		return handler
+	}
+	return c.Context.Value(key)
+}
