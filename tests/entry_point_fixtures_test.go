@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"testing"
 
@@ -49,6 +51,12 @@ var entryPoints = map[string]entryPoint{
 		return postEvent(db.Statement.Context, id, middleware(asHTTPHandler(db, handler)))
 	},
 }
+
+// The handler of a function returns its error, and that of a middleware writes a response.
+var (
+	functionEntryPoints   = []string{"Do", "joined", "nested", "DoBatch", "Handler"}
+	middlewareEntryPoints = []string{"EventID", "IdempotencyKey"}
+)
 
 var trustedSender = webhook.Sender{
 	Source: "s",
@@ -98,11 +106,17 @@ func postEvent(ctx context.Context, id string, endpoint http.Handler) error {
 // eachEntryPoint runs a test for each entry point on each database.
 func eachEntryPoint(t *testing.T, test func(t *testing.T, enter entryPoint), needs ...testdb.Capability) {
 	t.Helper()
+	eachOf(t, slices.Collect(maps.Keys(entryPoints)), test, needs...)
+}
+
+// eachOf is eachEntryPoint for the entry points with these names.
+func eachOf(t *testing.T, names []string, test func(t *testing.T, enter entryPoint), needs ...testdb.Capability) {
+	t.Helper()
 	testdb.Each(t, func(t *testing.T) {
-		for name, enter := range entryPoints {
+		for _, name := range names {
 			t.Run(name, func(t *testing.T) {
 				t.Parallel()
-				test(t, enter)
+				test(t, entryPoints[name])
 			})
 		}
 	}, needs...)

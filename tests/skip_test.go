@@ -48,7 +48,7 @@ func TestInnerSkipDoesNotAcknowledgeOtherEvents(t *testing.T) {
 			return errors.Join(stopAtFirstError("a")(tx), err)
 		},
 	}
-	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+	eachOf(t, functionEntryPoints, func(t *testing.T, enter entryPoint) {
 		db := openDB(t, dbOptions{})
 		for name, loop := range loops {
 			err := enter(db, name, loop)
@@ -61,16 +61,37 @@ func TestInnerSkipDoesNotAcknowledgeOtherEvents(t *testing.T) {
 	})
 }
 
+// An HTTP handler passes the error of its last, optional step to webhook.Error, which responds with 200.
+func TestResponseToAnInnerSkipCommitsTheHandler(t *testing.T) {
+	t.Parallel()
+	eachOf(t, middlewareEntryPoints, func(t *testing.T, enter entryPoint) {
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
+		for range 2 {
+			requireNoError(t, enter(db, "write", func(tx *gorm.DB) error {
+				assertNoError(t, writeOrder(tx))
+				return stopAtFirstError("skip")(tx)
+			}))
+			requireNoError(t, enter(db, "inner call", stopAtFirstError("a", "skip")))
+		}
+		assertOrderCount(t, db, "e", 2)
+		assertWarnings(t, logs, "returned ErrSkip after an inner call did")
+	})
+}
+
 func TestSkipIsAcknowledgedAndStoresNothing(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		db := openDB(t, dbOptions{})
-		err := enter(db, "e", func(tx *gorm.DB) error {
-			assertNoError(t, writeOrder(tx))
-			return fmt.Errorf("not ours: %w", idempotency.ErrSkip)
-		})
-		if got := idempotency.Decide(err); got != idempotency.Ack {
-			t.Errorf("got %s for %v, want an acknowledgement", got, err)
+		withReason := fmt.Errorf("%w: %w", idempotency.ErrSkip, errors.New("test mode"))
+		for _, skip := range []error{fmt.Errorf("not ours: %w", idempotency.ErrSkip), withReason, fmt.Errorf("order: %w", withReason)} {
+			err := enter(db, "e", func(tx *gorm.DB) error {
+				assertNoError(t, writeOrder(tx))
+				return skip
+			})
+			if got := idempotency.Decide(err); got != idempotency.Ack {
+				t.Errorf("got %s for %v, want an acknowledgement", got, err)
+			}
 		}
 		assertKeyCount(t, db, "s", 0)
 		assertOrderCount(t, db, "e", 0)
@@ -117,6 +138,10 @@ func TestSkipJoinedWithAFailureIsThatFailure(t *testing.T) {
 		fmt.Errorf("loop: %w", errors.Join(errRollback, idempotency.ErrSkip)):  idempotency.Retry,
 		errors.Join(idempotency.ErrSkip, idempotency.Permanent(errRollback)):   idempotency.DeadLetter,
 		errors.Join(idempotency.ErrSkip, errRollback, idempotency.ErrInFlight): idempotency.Pause,
+
+		fmt.Errorf("%w after %w", errRollback, idempotency.ErrSkip):                      idempotency.Retry,
+		fmt.Errorf("%w: %w", errors.Join(idempotency.ErrSkip, errRollback), os.ErrExist): idempotency.Retry,
+		errors.Join(fmt.Errorf("%w: %w", idempotency.ErrSkip, os.ErrExist), errRollback): idempotency.Retry,
 	}
 	for joined, want := range decisions {
 		if got := idempotency.Decide(joined); got != want {

@@ -6,8 +6,11 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"gorm.io/gorm"
 
@@ -124,4 +127,108 @@ func TestEndpointWaitsForItsOwnLostAttempt(t *testing.T) {
 		}
 		assertOrderCount(t, db, "e", 1)
 	}, testdb.Server)
+}
+
+// lockKeyTable keeps all other sessions from claiming a key, until unlock is called.
+func lockKeyTable(t *testing.T, db *gorm.DB) (unlock func()) {
+	t.Helper()
+	pool, err := db.DB()
+	requireNoError(t, err)
+	conn, err := pool.Conn(t.Context())
+	requireNoError(t, err)
+	lock := perDatabase[string]{
+		postgres: "BEGIN; LOCK TABLE idempotency_keys IN SHARE MODE",
+		mysql:    "LOCK TABLES idempotency_keys WRITE",
+		sqlite:   "BEGIN IMMEDIATE",
+	}
+	_, err = conn.ExecContext(t.Context(), lock.of(t))
+	requireNoError(t, err)
+	unlock = sync.OnceFunc(func() {
+		release := perDatabase[string]{postgres: "ROLLBACK", mysql: "UNLOCK TABLES", sqlite: "ROLLBACK"}
+		_, err := conn.ExecContext(context.Background(), release.of(t))
+		assertNoError(t, errors.Join(err, conn.Close()))
+	})
+	t.Cleanup(unlock)
+	return unlock
+}
+
+// The lock stands for maintenance that takes longer than one claim waits, but not as long as GitHub does.
+func TestEndpointOutlastsALockedKeyTable(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{dsn: withShortBusyTimeout(testdb.Of(t).DSN(t))})
+		defer time.AfterFunc(7*time.Second, lockKeyTable(t, db)).Stop()
+		var requests sync.WaitGroup
+		for name, enter := range map[string]entryPoint{"Handler": viaRetryingHandler, "EventID": entryPoints["EventID"]} {
+			requests.Go(func() { assertNoError(t, enter(db, name, writeOrder)) })
+		}
+		requests.Wait()
+		assertOrderCount(t, db, "e", 2)
+	})
+}
+
+func TestEndpointLogsTheBlockedClaimThatItGivesUp(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		lockKeyTable(t, openDB(t, dbOptions{dsn: dsn}))
+		var requests sync.WaitGroup
+		for _, name := range []string{"Handler", "EventID", "IdempotencyKey"} {
+			ctx, leave := context.WithCancel(t.Context())
+			logs := &logRecorder{}
+			leaveAfterOneAttempt := idempotency.Config{Observe: func(context.Context, idempotency.Observation) { leave() }}
+			db := openDB(t, dbOptions{dsn: dsn, config: leaveAfterOneAttempt, gorm: gorm.Config{Logger: logs}})
+			requests.Go(func() {
+				assertError(t, entryPoints[name](db.WithContext(ctx), name, mustNotRun(t)), errNotAcknowledged)
+				if lines := logs.linesAt("warn webhook:", "error webhook:"); len(lines) != 1 || !strings.Contains(lines[0], "claim was blocked") {
+					t.Errorf("%s: got the log %q, want the blocked claim", name, lines)
+				}
+			})
+		}
+		requests.Wait()
+	}, testdb.PostgreSQL)
+}
+
+func TestDatabaseFailureInVerificationIsNeitherUnauthorizedNorVerified(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := withShortBusyTimeout(testdb.Of(t).DSN(t))
+		observations := &observationRecorder{}
+		db := openDB(t, dbOptions{dsn: dsn, config: idempotency.Config{Observe: observations.add}, maxConns: 1})
+		mustExec(t, db, testdb.Of(t).ShortLockWait)
+		requireNoError(t, writeOrder(db))
+		holder := openDB(t, dbOptions{dsn: dsn}).Begin()
+		defer holder.Rollback()
+		mustExec(t, holder, "DELETE FROM orders")
+		lockTimeout := db.Exec("DELETE FROM orders").Error
+
+		unavailable := 0
+		for cause, want := range map[error]int{
+			lockTimeout:              http.StatusServiceUnavailable,
+			context.DeadlineExceeded: http.StatusServiceUnavailable,
+			gorm.ErrRecordNotFound:   http.StatusUnauthorized,
+		} {
+			sender := trustedSender
+			sender.VerifyRequest = func(*http.Request, []byte) error { return fmt.Errorf("read the secret: %w", cause) }
+			for name, endpoint := range map[string]http.Handler{
+				"Handler": webhook.Handler(db, sender, func(tx *gorm.DB, _ webhook.Event) error { return mustNotRun(t)(tx) }),
+				"Accept":  webhook.Accept(db, sender, func(context.Context, webhook.Event) error { return mustNotRun(t)(db) }),
+				"EventID": webhook.EventID(db, sender)(asHTTPHandler(db, mustNotRun(t))),
+			} {
+				for _, method := range []string{http.MethodPost, http.MethodGet} {
+					w := httptest.NewRecorder()
+					endpoint.ServeHTTP(w, httptest.NewRequest(method, "/?order=7", nil))
+					if w.Code != want {
+						t.Errorf("%s, %s, %v: got status %d, want %d", name, method, cause, w.Code, want)
+					}
+					if want == http.StatusServiceUnavailable {
+						unavailable++
+					}
+				}
+			}
+		}
+		if got := len(observations.ofKind(idempotency.Failed)); got != unavailable {
+			t.Errorf("got %d observed failures, want %d", got, unavailable)
+		}
+	})
 }

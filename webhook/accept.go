@@ -27,9 +27,10 @@ import (
 //
 // The event has no secrets with common names, such as Authorization, X-Gitlab-Token or a signature. Such headers are
 // removed, and such query parameters and path wildcards lose their values. docs/inbox.md lists the names, and
-// Sender.BeforeStore handles others. The event can be stored with encoding/json.
+// Sender.BeforeStore handles others. A warning names each such parameter or wildcard once, unless BeforeStore has restored
+// its value. The event can be stored with encoding/json.
 //
-// The context of store has the request's values, and ends after 8 seconds, whether or not the provider is still waiting.
+// The context of store has the request's values, and ends after 30 seconds, whether or not the provider is still waiting.
 // Until then, store is retried after a transient database failure. If it fails, the response is 500, except 200 for
 // [Skip], 413 for an [http.MaxBytesError], and 422 for an error from [idempotency.Permanent].
 //
@@ -134,12 +135,23 @@ func (a *acceptor) save(r *http.Request, event Event) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(r.Context()), retryTimeout)
+	a.warnOfRemovedValues(r, event)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(r.Context()), gracePeriod)
 	defer cancel()
 	for delay := firstRetryDelay; ; delay = min(2*delay, maxStoreRetryDelay) {
 		err := a.store(ctx, event)
 		if !idempotency.Transient(err) || sleep(ctx, delay) != nil {
 			return err
+		}
+	}
+}
+
+// warnOfRemovedValues logs the parts of a URL that the handler will miss if they were wrongly taken for secrets.
+func (a *acceptor) warnOfRemovedValues(r *http.Request, stored Event) {
+	for _, part := range removedFromURL(r, stored) {
+		if a.warnings.first(part) { // The line omits the path, which may contain the secret.
+			a.db.Logger.Warn(r.Context(), "webhook: events of source %q are stored without the value of the %s, "+
+				"because its name suggests a secret; if the handler needs it, restore it in Sender.BeforeStore", a.sender.Source, part)
 		}
 	}
 }
@@ -201,12 +213,9 @@ var pathWildcard = regexp.MustCompile(`\{(\w+)(\.\.\.)?\}`)
 func urlWithoutSecrets(r *http.Request) *url.URL {
 	stored := *r.URL
 	stored.User = nil
-	for _, wildcard := range pathWildcard.FindAllStringSubmatch(r.Pattern, -1) {
-		name := wildcard[1]
-		if value := r.PathValue(name); value != "" && isSecretName(name) {
-			stored.Path = strings.ReplaceAll(stored.Path, "/"+value, "/-")
-			stored.RawPath = ""
-		}
+	for _, name := range secretWildcards(r) {
+		stored.Path = strings.ReplaceAll(stored.Path, "/"+r.PathValue(name), "/-")
+		stored.RawPath = ""
 	}
 	parameters := strings.Split(stored.RawQuery, "&")
 	for i, parameter := range parameters {
@@ -216,6 +225,48 @@ func urlWithoutSecrets(r *http.Request) *url.URL {
 	}
 	stored.RawQuery = strings.Join(parameters, "&")
 	return &stored
+}
+
+// secretWildcards returns the names of the request's path wildcards that have a value, and the name of a secret.
+func secretWildcards(r *http.Request) (names []string) {
+	for _, wildcard := range pathWildcard.FindAllStringSubmatch(r.Pattern, -1) {
+		if name := wildcard[1]; r.PathValue(name) != "" && isSecretName(name) {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
+// removedFromURL describes the values that urlWithoutSecrets has removed, and Sender.BeforeStore has not restored.
+func removedFromURL(r *http.Request, stored Event) (parts []string) {
+	storedURL := cmp.Or(stored.URL, &url.URL{})
+	for _, name := range secretWildcards(r) {
+		value := r.PathValue(name)
+		restored := strings.Contains(storedURL.Path, "/"+value) || isInNewHeader(r, stored, value)
+		if !restored {
+			parts = append(parts, fmt.Sprintf("path wildcard %q", name))
+		}
+	}
+	query := r.URL.Query()
+	storedQuery := storedURL.Query()
+	for name := range query {
+		value := query.Get(name)
+		emptied := value != "" && storedQuery.Get(name) == ""
+		if emptied && isSecretName(name) && !isInNewHeader(r, stored, value) {
+			parts = append(parts, fmt.Sprintf("query parameter %.64q", name))
+		}
+	}
+	return parts
+}
+
+// isInNewHeader reports whether Sender.BeforeStore has copied a value to a header.
+func isInNewHeader(r *http.Request, stored Event, value string) bool {
+	for name, values := range stored.Header {
+		if slices.Contains(values, value) && !slices.Contains(r.Header[name], value) {
+			return true
+		}
+	}
+	return false
 }
 
 // secretParameter returns the name in "name=value", and whether it is that of a secret.

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"net/url"
 	"os"
 )
 
@@ -51,6 +52,20 @@ func consumedEarlier(r *http.Request, remaining []byte) bool {
 	// Middleware that decompresses the body changes its length. It keeps Content-Encoding, or removes Content-Length.
 	mayBeDecompressed := r.Header.Get("Content-Encoding") != "" || r.Header.Get("Content-Length") == ""
 	return shorterThanDeclared && !mayBeDecompressed
+}
+
+// withoutFormEncoding returns the value of a form whose only field is "payload", and any other body unchanged. No JSON
+// document has that prefix, so the content type is not needed.
+func withoutFormEncoding(body []byte) []byte {
+	encoded, isPayload := bytes.CutPrefix(body, []byte("payload="))
+	if !isPayload || bytes.ContainsRune(encoded, '&') {
+		return body
+	}
+	decoded, err := url.QueryUnescape(string(encoded))
+	if err != nil {
+		return body
+	}
+	return []byte(decoded)
 }
 
 // invalidJSONPrefixes identify common reasons why a body is not a JSON object. The first match wins.

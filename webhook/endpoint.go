@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+	"sync"
 
 	"gorm.io/gorm"
 
@@ -28,8 +29,10 @@ type endpoint struct {
 	// logsDisconnects is true if a request that its client cancelled before the handler started is logged as a failure.
 	logsDisconnects bool
 
-	// emptySuccess is Sender.emptySuccess. It may be nil.
-	emptySuccess *Reply
+	acknowledgement Acknowledgement
+
+	// warnings is shared by all handlers of one middleware, because router adapters apply it for each request.
+	warnings *warnings
 }
 
 // newWebhookEndpoint returns the endpoint for a webhook provider. It panics if the configuration is invalid.
@@ -51,7 +54,8 @@ func newWebhookEndpoint(db *gorm.DB, sender Sender) endpoint {
 		deliver:         withRetry,
 		inFlightStatus:  http.StatusServiceUnavailable,
 		logsDisconnects: true,
-		emptySuccess:    sender.emptySuccess,
+		acknowledgement: sender.Acknowledgement,
+		warnings:        new(warnings),
 	}
 }
 
@@ -67,6 +71,7 @@ func newAPIEndpoint(db *gorm.DB) endpoint {
 		deliver:         withGrace,
 		inFlightStatus:  http.StatusConflict,
 		logsDisconnects: false, // An API client knows that it cancelled its request.
+		warnings:        new(warnings),
 	}
 }
 
@@ -116,20 +121,22 @@ func (e endpoint) respondWithResult(w http.ResponseWriter, result *idempotency.R
 	e.respond(w, result.Status, result.Header, result.Body)
 }
 
-// respond writes the response to an event. An empty success gets the content that the provider expects. That content
-// is not stored, so it applies to every existing key.
+// respond writes the response to an event. An empty success gets the sender's acknowledgement. That is not stored, so it
+// applies to every existing key.
 func (e endpoint) respond(w http.ResponseWriter, status int, header http.Header, body []byte) {
-	expectsContent := e.emptySuccess != nil && status >= http.StatusOK && status < http.StatusNoContent
-	hasContent := len(body) > 0 || header.Get("Content-Type") != "" || w.Header().Get("Content-Type") != ""
+	expectsContent := e.acknowledgement.Body != "" && status >= http.StatusOK && status < http.StatusNoContent
+	contentType := header.Get("Content-Type")
+	hasOwnType := contentType != "" && contentType != w.Header().Get("Content-Type") // Outer middleware may set a default.
+	hasContent := len(body) > 0 || hasOwnType
 	if !expectsContent || hasContent {
 		writeResponse(w, status, header, body)
 		return
 	}
 	completed := http.Header{}
 	maps.Copy(completed, header)
-	maps.Copy(completed, e.emptySuccess.Header.Clone())
+	completed.Set("Content-Type", cmp.Or(e.acknowledgement.ContentType, "text/plain; charset=utf-8"))
 	completed.Del("Content-Length")
-	writeResponse(w, status, completed, e.emptySuccess.Body)
+	writeResponse(w, status, completed, []byte(e.acknowledgement.Body))
 }
 
 // writeResponse writes a response to w. header includes the trailers.
@@ -153,7 +160,10 @@ func writeResponse(w http.ResponseWriter, status int, header http.Header, body [
 func (e endpoint) fail(w http.ResponseWriter, r *http.Request, event Event, err error) {
 	status := writeProblem(w, err, e.inFlightStatus)
 	e.logFailure(r, event, status, err)
-	if isRejection(err) {
+	switch {
+	case errors.Is(err, errVerifierUnavailable):
+		e.observe(r.Context(), idempotency.Observation{Kind: idempotency.Failed, Source: event.Source, Err: err})
+	case isRejection(err):
 		e.observe(r.Context(), idempotency.Observation{Kind: idempotency.Refused, Source: event.Source, EventID: event.ID, Err: err})
 	}
 }
@@ -165,7 +175,7 @@ func (e endpoint) logFailure(r *http.Request, event Event, status int, err error
 	disconnected := ctx.Err() != nil && errors.Is(err, context.Canceled) && !errors.Is(err, errClientLeft)
 	isClientError := status/100 == 4
 	switch {
-	case errors.Is(err, idempotency.ErrInFlight):
+	case errors.Is(err, idempotency.ErrInFlight) && !isBlockedClaim(err):
 		e.db.Logger.Info(ctx, "%s", line)
 	case disconnected && !e.logsDisconnects:
 		return
@@ -195,6 +205,26 @@ func failureLine(r *http.Request, event Event, status int, err error) string {
 // logPrefix identifies a request in the log. Anyone can choose its method and path, so they are truncated.
 func logPrefix(r *http.Request) string {
 	return fmt.Sprintf("webhook: %.32s %.255s", r.Method, r.URL.EscapedPath())
+}
+
+// maxWarnings limits the topics of an endpoint's warnings, because a request can choose some of them.
+const maxWarnings = 100
+
+// warnings remembers the topics that are logged only once.
+type warnings struct {
+	mu     sync.Mutex
+	topics []string
+}
+
+// first reports whether a warning about topic should be logged, and remembers it.
+func (w *warnings) first(topic string) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if len(w.topics) == maxWarnings || slices.Contains(w.topics, topic) {
+		return false
+	}
+	w.topics = append(w.topics, topic)
+	return true
 }
 
 // observe calls Config.Observe for a request that [idempotency.Do] did not observe. Like Do, it recovers from a panic

@@ -20,6 +20,9 @@ var ErrBody = errors.New("webhook: the request body is incomplete or is not vali
 // ErrSignature means that the request failed verification: its signature is missing, invalid or expired.
 var ErrSignature = errors.New("webhook: the signature is missing, invalid or expired")
 
+// errVerifierUnavailable means that a request is not verified, but may be genuine. Several providers drop an event after a 401.
+var errVerifierUnavailable = errors.New("webhook: the request could not be verified because of a temporary failure")
+
 var (
 	errHandler      = errors.New("webhook: the handler failed")
 	errNoOwner      = errors.New("webhook: the request has no authenticated caller")
@@ -79,8 +82,11 @@ func (notObjectError) Unwrap() error   { return ErrBody }
 //   - 200 without a body for [Skip]
 //   - 500 for any other error, without details, because the error may contain data that the client must not see
 //
-// Error does not log. In a handler behind [EventID] or [IdempotencyKey], passing it Skip rolls the delivery back, as
-// returning Skip does in [Handler], unless the handler then sends another response than the empty 200.
+// Error does not log.
+//
+// Behind [EventID] or [IdempotencyKey], a skip applies only to its own event. If a call of Do in the handler's transaction
+// has skipped, the 200 commits the handler's other writes. Otherwise Skip rolls the delivery back, as it does in [Handler],
+// unless the handler then sends another response than the empty 200.
 func Error(w http.ResponseWriter, r *http.Request, err error) {
 	if isSkip(err) {
 		if state := enclosingHandler(r.Context()); state != nil {
@@ -124,6 +130,8 @@ func describeError(err error, inFlightStatus int) (status int, detail string) {
 		notObject  notObjectError
 	)
 	switch {
+	case errors.Is(err, errVerifierUnavailable):
+		return http.StatusServiceUnavailable, "The request could not be verified because of a temporary failure. Retry later."
 	case errors.Is(err, idempotency.ErrInFlight):
 		return inFlightStatus, "A request with this idempotency key is still being processed. Retry later."
 	case errors.As(err, &notObject):

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"net/http"
 	"strings"
-	"sync/atomic"
 
 	"gorm.io/gorm"
 
@@ -50,13 +49,11 @@ func EventID(db *gorm.DB, sender Sender, opts ...idempotency.Option) func(http.H
 		commitsByDefault: isSuccess,
 	}
 	options := sender.options(m.config, opts)
-	warnedOfProbe := new(atomic.Bool)
 	return func(next http.Handler) http.Handler {
 		h := &eventHandler{
 			wrappedHandler: wrappedHandler{middleware: m, next: next},
 			sender:         sender,
 			options:        options,
-			warnedOfProbe:  warnedOfProbe,
 		}
 		return http.HandlerFunc(h.serveRequest)
 	}
@@ -73,10 +70,6 @@ type eventHandler struct {
 
 	sender  Sender
 	options eventOptions
-
-	// warnedOfProbe is true once a plain GET has been logged. All handlers of one middleware share it, because router
-	// adapters apply the middleware for each request.
-	warnedOfProbe *atomic.Bool
 }
 
 func (h *eventHandler) serveRequest(w http.ResponseWriter, r *http.Request) {
@@ -114,7 +107,7 @@ func (h *eventHandler) serveEvent(w http.ResponseWriter, r *http.Request, event 
 
 // serveInvalid handles a request that failed verification or has no event ID.
 func (h *eventHandler) serveInvalid(w http.ResponseWriter, r *http.Request, event Event, err error) {
-	verified := !errors.Is(err, ErrSignature)
+	verified := !errors.Is(err, ErrSignature) && !errors.Is(err, errVerifierUnavailable)
 	requiresID := h.sender.RequestID != nil || h.sender.Handshake != nil
 	switch {
 	case isMutating(r.Method):
@@ -124,6 +117,8 @@ func (h *eventHandler) serveInvalid(w http.ResponseWriter, r *http.Request, even
 	case verified && !requiresID:
 		h.warnUnprotected(r)
 		forward(w, r, event.Body, h.next)
+	case h.sender.canReduceToHandshake(r, event.Body):
+		h.serveReducedHandshake(w, r)
 	default:
 		h.fail(w, r, event, fmt.Errorf("%w; if this request is a handshake, accept it in Sender.Handshake", err))
 	}
@@ -133,9 +128,18 @@ func (h *eventHandler) serveInvalid(w http.ResponseWriter, r *http.Request, even
 func (h *eventHandler) serveHandshake(w http.ResponseWriter, r *http.Request) {
 	// A plain GET is usually a periodic probe, but could be a callback that has its ID in the path.
 	plainGet := r.Method == http.MethodGet && !hasChallenge(r)
-	firstPlainGet := plainGet && !h.warnedOfProbe.Swap(true)
-	if firstPlainGet || !hasOnlyHandshakeParameters(r.URL.Query()) {
+	if plainGet && h.warnings.first("plain GET") {
 		h.warnUnprotected(r)
+	}
+	forward(w, r, nil, h.next)
+}
+
+// serveReducedHandshake forwards an unsigned challenge without its other parameters, which could be an event.
+func (h *eventHandler) serveReducedHandshake(w http.ResponseWriter, r *http.Request) {
+	reduceToHandshake(r)
+	if h.warnings.first("reduced handshake") {
+		h.db.Logger.Warn(r.Context(), "%s: query parameters were removed from an unsigned handshake for source %q: "+
+			"if the handler needs them, set Sender.Handshake, which keeps them", logPrefix(r), h.sender.Source)
 	}
 	forward(w, r, nil, h.next)
 }

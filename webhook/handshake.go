@@ -1,12 +1,13 @@
 package webhook
 
 import (
-	"encoding/json"
 	"errors"
+	"maps"
 	"net/http"
 	"net/url"
 	"regexp"
 	"slices"
+	"strings"
 )
 
 // Many providers check an endpoint with an unsigned request that the application's own handler responds to. Anyone can
@@ -29,23 +30,47 @@ func (s Sender) isDeclaredHandshake(r *http.Request, body []byte) bool {
 
 // looksLikeHandshake is the rule that applies if Sender.Handshake is nil.
 func (s Sender) looksLikeHandshake(r *http.Request, body []byte) bool {
+	query := r.URL.Query()
+	isOnlyChallenge := hasChallenge(r) && hasOnlyHandshakeParameters(query)
+	return (len(query) == 0 || isOnlyChallenge) && s.mayBeHandshake(r, body)
+}
+
+// canReduceToHandshake reports whether a request has a challenge, and is safe to forward after reduceToHandshake.
+func (s Sender) canReduceToHandshake(r *http.Request, body []byte) bool {
+	// A router may keep its own copy of the query, so a provider that uses the URL gets no exception.
+	usesURL := s.VerifyRequest != nil || s.RequestID != nil
+	// Up to 0.5.0, contrib/idempotencyfiber leaves the length unknown, and would not apply the reduced query.
+	declaresNoBody := r.ContentLength == 0
+	if usesURL || !declaresNoBody {
+		return false
+	}
+	return hasChallenge(r) && s.mayBeHandshake(r, body)
+}
+
+// mayBeHandshake checks everything but the names of the request's parameters.
+func (s Sender) mayBeHandshake(r *http.Request, body []byte) bool {
 	if s.Handshake != nil {
 		return false
 	}
 	if len(body) > 0 || !slices.Contains(handshakeMethods, r.Method) {
 		return false
 	}
-	query, err := url.ParseQuery(r.URL.RawQuery)
-	if err != nil || s.carriesID(r) {
-		return false
+	_, err := url.ParseQuery(r.URL.RawQuery)
+	return err == nil && !s.carriesID(r)
+}
+
+// reduceToHandshake removes all parameters but those of a handshake. It changes r itself, because a router's context
+// refers to r, and the handler could read the parameters from there.
+func reduceToHandshake(r *http.Request) {
+	isOther := func(name string, _ []string) bool { return !isHandshakeParameter(name) }
+	query := r.URL.Query()
+	maps.DeleteFunc(query, isOther)
+	maps.DeleteFunc(r.Form, isOther) // Outer middleware may have parsed it.
+	r.URL.RawQuery = query.Encode()
+	r.RequestURI, _, _ = strings.Cut(r.RequestURI, "?")
+	if len(query) > 0 {
+		r.RequestURI += "?" + r.URL.RawQuery
 	}
-	switch {
-	case len(query) == 0:
-		return true
-	case hasChallenge(r) && hasOnlyHandshakeParameters(query):
-		return true
-	}
-	return s.isUnrelatedToEvents(r, query)
 }
 
 // hasChallenge reports whether a query parameter or a header has the name of a challenge.
@@ -62,61 +87,38 @@ func hasChallenge(r *http.Request) bool {
 
 func hasOnlyHandshakeParameters(query url.Values) bool {
 	for name := range query {
-		if !challengeName.MatchString(name) && !companionName.MatchString(name) {
+		if !isHandshakeParameter(name) {
 			return false
 		}
 	}
 	return true
 }
 
+func isHandshakeParameter(name string) bool {
+	return challengeName.MatchString(name) || companionName.MatchString(name)
+}
+
 // carriesID reports whether a request without a body has an event ID. An ID that a blank request has too, such as the
 // hash of the empty body, does not count.
 func (s Sender) carriesID(r *http.Request) bool {
-	id, err := s.probeID(r, nil)
+	id, err := s.probeID(r)
 	if err != nil {
 		return false
 	}
 	// The blank request must not have the context of r, in which routers keep path variables.
 	blank := &http.Request{Method: r.Method, URL: &url.URL{}, Header: http.Header{}}
-	blankID, _ := s.probeID(blank, nil)
+	blankID, _ := s.probeID(blank)
 	return id != blankID
-}
-
-// isUnrelatedToEvents reports whether a query is safe to treat as the application's own, as in ?tenant=7: the sender
-// does not look at URLs, its IDs come from a header or a JSON body, and no parameter has the name of their ID field.
-// A sender of forms does not qualify, because r.FormValue reads the query too.
-func (s Sender) isUnrelatedToEvents(r *http.Request, query url.Values) bool {
-	hasFormEvent := query.Has("payload") // GitHub and Slack can send an event as this form field.
-	if s.VerifyRequest != nil || s.RequestID != nil || hasFormEvent {
-		return false
-	}
-	_, err := s.probeID(r, nil)
-	var syntax *json.SyntaxError
-	expectsJSON := errors.Is(err, ErrBody) || errors.As(err, &syntax)
-	lacksIDHeader := errors.As(err, new(idError)) // Without a body, only the functions that read headers return one.
-	if !expectsJSON && !lacksIDHeader {
-		return false
-	}
-	fields := make(map[string]string, len(query))
-	for name := range query {
-		fields[name] = "1"
-	}
-	asBody, err := json.Marshal(fields)
-	if err != nil {
-		return false
-	}
-	id, err := s.probeID(r, asBody)
-	return err != nil || id == ""
 }
 
 var errIDPanicked = errors.New("webhook: the ID function panicked")
 
-// probeID calls the ID function with input that may not be an event. A function written for verified events may panic.
-func (s Sender) probeID(r *http.Request, body []byte) (id string, err error) {
+// probeID calls the ID function for a request without a body. A function written for verified events may panic.
+func (s Sender) probeID(r *http.Request) (id string, err error) {
 	defer func() {
 		if recover() != nil {
 			err = errIDPanicked
 		}
 	}()
-	return s.eventID(r, body)
+	return s.eventID(r, nil)
 }

@@ -98,13 +98,20 @@ func (x *exchange) runHandler(tx *gorm.DB) error {
 	}
 	// With any other response than that of Error, the skip concerned only a part of the request, such as a batch's item.
 	acknowledged := x.response.status == http.StatusOK && x.response.body.Len() == 0 && x.response.writeErr == nil
-	if skip := state.skip.Load(); skip != nil && acknowledged {
+	if skip := state.skip.Load(); skip != nil && acknowledged && !commitsAfterSkip(tx) {
 		return *skip
 	}
 	if err := x.verdict(ctx, state); err != nil {
 		return err
 	}
 	return x.response.store(tx)
+}
+
+// commitsAfterSkip reports whether a call inside the handler of tx has returned Skip. That skip applies only to the inner
+// call's event, and must not discard the handler's writes.
+func commitsAfterSkip(tx *gorm.DB) bool {
+	handler, ok := tx.Statement.Context.(interface{ AcknowledgeInnerSkip() bool })
+	return ok && handler.AcknowledgeInnerSkip()
 }
 
 // handlerContext returns the handler's context. It is derived from txCtx, which routes the handler's statements to the

@@ -18,10 +18,10 @@ const (
 	firstRetryDelay = 50 * time.Millisecond
 )
 
-// withRetry processes a delivery, and retries it after transient database failures until ctx is done or retryTimeout
-// expires.
+// withRetry processes a delivery, and retries it after transient database failures until ctx is done or retryLimit
+// is reached.
 func withRetry(ctx context.Context, db *gorm.DB, d delivery, handle txFunc) (*idempotency.Result, error) {
-	deadline := time.Now().Add(retryTimeout)
+	began := time.Now()
 	joined := enclosingHandler(ctx) != nil // A delivery inside another's transaction cannot be retried.
 	for retries := 0; ; retries++ {
 		last := d.attempt(ctx, db, handle)
@@ -31,14 +31,29 @@ func withRetry(ctx context.Context, db *gorm.DB, d delivery, handle txFunc) (*id
 		if joined || !d.shouldRetry(last, retries) {
 			return nil, last.err
 		}
-		delay := firstRetryDelay << retries
-		if time.Until(deadline) < delay {
+		remaining := retryLimit(last.err) - time.Since(began)
+		if remaining <= 0 {
 			return nil, last.err
 		}
-		if err := sleep(ctx, delay); err != nil {
+		if err := sleep(ctx, min(firstRetryDelay<<retries, remaining)); err != nil {
 			return nil, last.err // The provider has stopped waiting.
 		}
 	}
+}
+
+// retryLimit returns how long after the start of a delivery a retry may begin. A blocked claim only waits, as any other
+// statement on a locked table would, so its limit is beyond the timeouts of providers.
+func retryLimit(err error) time.Duration {
+	if isBlockedClaim(err) {
+		return gracePeriod
+	}
+	return retryTimeout
+}
+
+// isBlockedClaim reports whether a claim has timed out in the database. Although its error is ErrInFlight, there may be
+// no other delivery that processes the event.
+func isBlockedClaim(err error) bool {
+	return errors.Is(err, idempotency.ErrInFlight) && idempotency.Transient(err)
 }
 
 // attemptResult is the outcome of one attempt at a delivery.
@@ -87,7 +102,7 @@ func (d delivery) shouldRetry(last attemptResult, retries int) bool {
 		return idempotency.Transient(last.err)
 	}
 	switch {
-	case errors.Is(last.err, errEarlierInFlight):
+	case errors.Is(last.err, errEarlierInFlight), isBlockedClaim(last.err):
 		return true
 	case errors.Is(last.err, idempotency.ErrInFlight):
 		// A previous attempt that lost its connection holds the key until the server notices.

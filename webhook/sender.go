@@ -2,6 +2,7 @@ package webhook
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -42,7 +43,9 @@ type Sender struct {
 	// It may be nil.
 	Challenge func(body []byte) (response []byte, ok bool)
 
-	// VerifyRequest replaces Verify for a provider that also signs the request's URL.
+	// VerifyRequest replaces Verify for a provider that also signs the request's URL, or whose secret depends on the
+	// request. If it cannot read that secret, it should return the database's error, or wrap it with %w. The response to
+	// a transient failure or a timeout is then 503 instead of 401.
 	VerifyRequest func(r *http.Request, body []byte) error
 
 	// Reply returns the response to any request that is not an event, such as a challenge in headers, a ping or a
@@ -67,7 +70,8 @@ type Sender struct {
 
 	// Handshake reports whether a request without a body is the provider's check of the endpoint. [EventID] passes it
 	// to the handler without verification or a transaction, so accept only what the handler never treats as an event.
-	// If nil, common handshakes are recognized: see docs/webhooks.md. [Handler] does not use it.
+	// If nil, common handshakes are recognized, and lose their other query parameters: see docs/webhooks.md. [Handler]
+	// does not use it.
 	Handshake func(r *http.Request) bool
 
 	// Commit decides which responses commit under [EventID]. Set it if the handler reports failures with a 2xx status,
@@ -80,14 +84,25 @@ type Sender struct {
 	// the handler needs, or to copy one from the request's context into a header. It may be nil.
 	BeforeStore func(r *http.Request, event *Event)
 
+	// Acknowledgement is for a provider that requires a fixed response body, such as "success". [Accept] and an inbox
+	// send it once they have stored an event. [Handler] and [EventID] send it with a status from 200 to 203, if the
+	// handler has set neither a body nor a content type.
+	Acknowledgement Acknowledgement
+
 	// providerID returns Event.ProviderID. Every preset sets it, because the caller may replace ID and EarlierID.
 	providerID idFunc
 
 	// redactsResends is true for a provider that removes data from the events that it resends.
 	redactsResends bool
+}
 
-	// emptySuccess has the headers and body for a successful response that has no content. It may be nil.
-	emptySuccess *Reply
+// Acknowledgement is a fixed response to a provider's events. The zero value is an empty response.
+type Acknowledgement struct {
+	// Body is the response body.
+	Body string
+
+	// ContentType is the media type of Body. The default is plain text.
+	ContentType string
 }
 
 // Reply is the response to a request that is not an event.
@@ -122,7 +137,7 @@ func (s Sender) parse(r *http.Request, body []byte) (Event, *Reply, error) {
 
 	err := s.verify(r, event.Body)
 	if err != nil {
-		return event, nil, signatureError(r, body, err)
+		return event, nil, verificationError(r, body, err)
 	}
 
 	if reply != nil {
@@ -135,7 +150,10 @@ func (s Sender) parse(r *http.Request, body []byte) (Event, *Reply, error) {
 	}
 
 	event.ID, err = s.eventID(r, body)
-	if err != nil && !errors.Is(err, ErrBody) {
+	switch {
+	case isSkip(err):
+		err = fmt.Errorf("%w: %w", err, idempotency.ErrInvalidKey) // In this order, it remains a skip.
+	case err != nil && !errors.Is(err, ErrBody):
 		err = fmt.Errorf("%w: %w", idempotency.ErrInvalidKey, err)
 	}
 	return event, nil, err
@@ -150,8 +168,12 @@ func (s Sender) verify(r *http.Request, body []byte) error {
 	return s.Verify(r.Header, body)
 }
 
-// signatureError wraps the error of a failed verification in ErrSignature.
-func signatureError(r *http.Request, body []byte, err error) error {
+// verificationError wraps the error of a verifier in errVerifierUnavailable or ErrSignature.
+func verificationError(r *http.Request, body []byte, err error) error {
+	isOutage := idempotency.Transient(err) || idempotency.Decide(err) == idempotency.Pause
+	if isOutage || errors.Is(err, context.DeadlineExceeded) {
+		return fmt.Errorf("%w: %.500w", errVerifierUnavailable, err)
+	}
 	err = fmt.Errorf("%w: %.500w", ErrSignature, err) // A verifier's error may quote a header of any length.
 	if len(body) == 0 && isMutating(r.Method) {
 		return fmt.Errorf("%w; the request body is empty, or was already read by other code", err)

@@ -42,7 +42,7 @@ func Stripe(secrets ...string) Sender {
 }
 
 // GitHub returns the preset for GitHub webhooks. It verifies the X-Hub-Signature-256 header, which covers only the
-// body. Set the webhook's content type to application/json at GitHub.
+// body. [Event.Decode] reads both of GitHub's content types.
 //
 // The ID combines the headers X-GitHub-Delivery, which is the same for all webhooks that receive an event, and
 // X-GitHub-Hook-ID. These headers are not signed: an attacker who obtains a signed body can resend it with a different

@@ -35,9 +35,9 @@ func Twilio(address string, tokens ...string) Sender {
 		VerifyRequest: func(r *http.Request, body []byte) error { return verifyTwilio(configured, tokens, r, body) },
 		Handshake:     func(*http.Request) bool { return false }, // A GET from Twilio is an event.
 		RetryHorizon:  15 * time.Second,
-		emptySuccess: &Reply{
-			Header: http.Header{"Content-Type": {"text/xml"}},
-			Body:   []byte(`<?xml version="1.0" encoding="UTF-8"?><Response/>`),
+		Acknowledgement: Acknowledgement{
+			Body:        `<?xml version="1.0" encoding="UTF-8"?><Response/>`,
+			ContentType: "text/xml",
 		},
 	}
 }

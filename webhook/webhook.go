@@ -66,16 +66,20 @@ type Event struct {
 	URL *url.URL
 }
 
-// Decode unmarshals the JSON body into v, like json.Unmarshal. If a handler returns Decode's error, its transaction is
-// rolled back. The response is then 400 if the body is not valid JSON, and otherwise 500, because a corrected version
-// of the application may be able to decode a redelivery.
+// Decode unmarshals the JSON body into v, like json.Unmarshal. It also reads GitHub's form encoding, in which the JSON is
+// the value of the only field, "payload".
+//
+// If a handler returns Decode's error, its transaction is rolled back. The response is then 400 if the body is not valid
+// JSON, and otherwise 500, because a corrected version of the application may be able to decode a redelivery. An inbox
+// retries the event in both cases.
 func (e Event) Decode(v any) error {
-	err := json.Unmarshal(e.Body, v)
+	body := withoutFormEncoding(e.Body)
+	err := json.Unmarshal(body, v)
 	if err == nil {
 		return nil
 	}
-	if !json.Valid(e.Body) {
-		return invalidJSONError(e.Header, e.Body)
+	if !json.Valid(body) {
+		return invalidJSONError(e.Header, body)
 	}
 	return fmt.Errorf("webhook: cannot decode the request body into %T: %w", v, err)
 }
@@ -87,8 +91,9 @@ func (e Event) Decode(v any) error {
 //
 // If handle returns an error, nothing is stored, and the provider receives the response of [Error] so that it
 // redelivers the event. Some providers, such as GitHub, never redeliver, so Handler itself retries handle after a
-// transient database failure such as a deadlock or a lost connection. It retries for up to 8 seconds, and only while
-// the provider is waiting. A request that fails verification or is not an event opens no transaction.
+// transient database failure such as a deadlock or a lost connection. It retries for up to 8 seconds, or 30 while a
+// claim is blocked on PostgreSQL, and only while the provider is waiting. A request that fails verification or is not an
+// event opens no transaction.
 //
 // Each failed or rejected event is logged to db's logger, with its source, ID, status and reason.
 //

@@ -236,3 +236,16 @@ func TestFailuresAreLoggedAndObserved(t *testing.T) {
 		}
 	})
 }
+
+func TestIDFunctionCanSkipAnEvent(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		sender := webhook.GitHub(secret)
+		sender.ID = func(http.Header, []byte) (string, error) { return "", webhook.Skip }
+		if w := deliver(webhook.Handler(db, sender, store), "github", "1", `{"ID":"1"}`); w.Code != http.StatusOK {
+			t.Errorf("got status %d, want 200", w.Code)
+		}
+		requirePayments(t, db)
+	})
+}

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"net/http/httptest"
 	"net/url"
 	"strings"
 	"testing"
@@ -44,22 +45,23 @@ func TestOnlyHandshakesBypassVerification(t *testing.T) {
 			status                               int
 		}{
 			{sender: "json", method: "GET", target: "/", status: 200},
-			{sender: "json", method: "HEAD", target: "/?board=1", status: 200},
 			{sender: "json", method: "OPTIONS", target: "/", header: "Webhook-Request-Origin", status: 200},
 			{sender: "json", method: "GET", target: "/?tenant=7&challenge=1", status: 200},
 			{sender: "json", method: "GET", target: "/?tenant=7", header: "X-Okta-Verification-Challenge", status: 200},
 			{sender: "header", method: "GET", target: "/?hub.mode=subscribe&hub.challenge=1&hub.verify_token=t", status: 200},
 			{sender: "header", method: "GET", target: "/?tenant=7&hub.mode=subscribe&hub.challenge=42", status: 200},
-			{sender: "header", method: "GET", target: "/?probe=1", status: 200},
-			{sender: "json", method: "GET", target: "/?code=1&state=2", status: 200},
 			{sender: "url", method: "GET", target: "/?echostr=1&signature=s&timestamp=1&nonce=n", status: 200},
 			{sender: "hash", method: "GET", target: "/?crc_token=1&nonce=n", status: 200},
+			{sender: "json", method: "GET", target: "/?id=7&challenge=1", status: 200},
+			{sender: "form", method: "GET", target: "/?order=7&challenge=1", status: 200},
 			{sender: "panics", method: "GET", target: "/?verify=1", status: 200},
 			{sender: "declared", method: "GET", target: "/?hello=1&tenant=7", status: 200},
 			{sender: "declared", method: "POST", target: "/?hello=1", status: 200},
 
+			{sender: "json", method: "HEAD", target: "/?board=1", status: 401},
+			{sender: "header", method: "GET", target: "/?probe=1", status: 401},
+			{sender: "json", method: "GET", target: "/?code=1&state=2", status: 401},
 			{sender: "json", method: "HEAD", target: "/?id=7", status: 401},
-			{sender: "json", method: "GET", target: "/?id=7&challenge=1", status: 401},
 			{sender: "json", method: "GET", target: "/?id=7;paid=1", status: 401},
 			{sender: "json", method: "GET", target: "/?challenge=1", body: `{"id":7}`, status: 401},
 			{sender: "json", method: "OPTIONS", target: "/", body: `{"id":7}`, status: 401},
@@ -69,7 +71,6 @@ func TestOnlyHandshakesBypassVerification(t *testing.T) {
 			{sender: "header", method: "GET", target: "/", header: "Id", status: 401},
 			{sender: "header", method: "GET", target: "/?tenant=7&challenge=1", header: "Id", status: 401},
 			{sender: "header", method: "POST", target: "/?tenant=7&challenge=1", status: 401},
-			{sender: "form", method: "GET", target: "/?order=7&challenge=1", status: 401},
 			{sender: "form", method: "GET", target: "/?order=7", status: 401},
 			{sender: "header", method: "GET", target: "/?payload=%7B%7D", status: 401},
 			{sender: "url", method: "GET", target: "/?order=7&challenge=1", status: 401},
@@ -103,7 +104,9 @@ func TestUnsignedGetCannotCarryTheEventOfAPreset(t *testing.T) {
 			webhook.StandardWebhooks("crm", "whsec_c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0"),
 		} {
 			handler := webhook.EventID(db, sender)(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-				t.Errorf("%s: %s %s reached the handler", sender.Source, r.Method, r.URL)
+				if r.RequestURI != "/?challenge=1" || r.FormValue("payload") != "" {
+					t.Errorf("%s: %s %s reached the handler", sender.Source, r.Method, r.URL)
+				}
 			}))
 			for _, method := range []string{http.MethodGet, http.MethodHead, http.MethodOptions} {
 				send(handler, method, "/", event)
@@ -111,6 +114,80 @@ func TestUnsignedGetCannotCarryTheEventOfAPreset(t *testing.T) {
 				for _, query := range []string{field, "challenge=1&" + field, "a=1;" + field, "%70" + field[1:]} {
 					send(handler, method, "/?"+query, "")
 				}
+			}
+		}
+	})
+}
+
+// formSender posts signed forms, with the event's ID in a header.
+func formSender() webhook.Sender {
+	return webhook.Sender{Source: "bank", ID: webhook.HeaderID("Id"), Verify: webhook.HMAC("Signature", "", hex.EncodeToString, secret)}
+}
+
+func TestUnsignedQueryCannotCarryAnEvent(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, logs := logged(open(t))
+		protected := webhook.EventID(db, formSender())(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if order := r.FormValue("order"); order != "" {
+				db.WithContext(r.Context()).Create(&payment{ID: order})
+			}
+			_, _ = fmt.Fprint(w, r.URL, " ", r.RequestURI, " ", r.Form.Encode())
+		}))
+		afterParseForm := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			_ = r.ParseForm()
+			protected.ServeHTTP(w, r)
+		})
+		for _, handler := range []http.Handler{protected, afterParseForm} {
+			for _, method := range []string{http.MethodGet, http.MethodHead, http.MethodOptions} {
+				if w := send(handler, method, "/hook?order=7&status=paid", ""); w.Code != http.StatusUnauthorized {
+					t.Errorf("%s: got status %d, want 401", method, w.Code)
+				}
+				w := send(handler, method, "/hook?order=7&challenge=1&status=paid", "")
+				if want := "/hook?challenge=1 /hook?challenge=1 challenge=1"; w.Body.String() != want {
+					t.Errorf("%s: the handler saw %q, want %q", method, w.Body, want)
+				}
+				w = send(handler, method, "/hook?order=7", "", "X-Challenge", "1")
+				if want := "/hook /hook "; w.Body.String() != want {
+					t.Errorf("%s with a challenge in a header: the handler saw %q, want %q", method, w.Body, want)
+				}
+			}
+		}
+		requirePayments(t, db)
+		if got := strings.Count(logs.String(), "Sender.Handshake, which keeps them"); got != 1 {
+			t.Errorf("got %d warnings about removed parameters, want 1", got)
+		}
+	})
+}
+
+// Up to 0.5.0, the module for Fiber builds such requests, and its handler reads the original query.
+func TestChallengeOfUnknownLengthCannotHaveOtherParameters(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		r := httptest.NewRequest(http.MethodGet, "/?order=7&challenge=1", nil)
+		r.ContentLength = -1
+		w := httptest.NewRecorder()
+		webhook.EventID(open(t), formSender())(http.NotFoundHandler()).ServeHTTP(w, r)
+		if w.Code != http.StatusUnauthorized {
+			t.Errorf("got status %d, want 401", w.Code)
+		}
+	})
+}
+
+func TestHandshakeKeepsItsParametersIfTheApplicationChecksIt(t *testing.T) {
+	t.Parallel()
+	declared := formSender()
+	declared.Handshake = func(r *http.Request) bool { return r.URL.Query().Has("challenge") }
+	verifiedByHandler := formSender()
+	verifiedByHandler.Verify = nil
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		for _, sender := range []webhook.Sender{declared, verifiedByHandler} {
+			handler := webhook.EventID(db, sender)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				_, _ = io.WriteString(w, r.FormValue("tenant"))
+			}))
+			if w := send(handler, http.MethodGet, "/?tenant=7&challenge=1", ""); w.Body.String() != "7" {
+				t.Errorf("got %d %q, want the tenant", w.Code, w.Body)
 			}
 		}
 	})

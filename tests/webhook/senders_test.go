@@ -372,7 +372,7 @@ func TestRejectedRequestsAreLogged(t *testing.T) {
 			},
 			{
 				sender:  "github",
-				body:    "payload=%7B%7D",
+				body:    "id=1&amount=2",
 				headers: []string{"Content-Type", "application/x-www-form-urlencoded"},
 				status:  400,
 				logged:  "application/x-www-form-urlencoded",
