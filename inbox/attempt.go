@@ -17,6 +17,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/delivery/failurelog"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
+	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
 // An attempt has three steps:
@@ -365,7 +366,7 @@ func (a *attempt) isBlameless(err error) bool {
 		return true
 	case errors.Is(err, errUnreadable):
 		return isOutage(err)
-	case errors.Is(err, errTimeout), progress.handlerFailed:
+	case errors.Is(err, errTimeout), errors.Is(err, idempotency.ErrRefused), progress.handlerFailed:
 		return false
 	}
 	return progress.databaseFailed || idempotency.Transient(err) || idempotency.Decide(err) == idempotency.Pause
@@ -465,6 +466,7 @@ var loggableErrors = []error{
 	idempotency.ErrInvalidConfig,
 	idempotency.ErrUnsupported,
 	store.ErrIgnoredFailure,
+	webhook.ErrBody,
 }
 
 // loggableReason describes a failure without the text of the application's error, which may quote the payload.

@@ -159,7 +159,11 @@ var ErrTooLarge = store.ErrMessageTooLarge
 type Message struct {
 	// Source selects the handler. Source and ID are the event's idempotency key.
 	Source string
-	ID     string
+
+	// ID names one occurrence, and must be unique within Source, across all tenants and their databases. Use the ID of the
+	// event that caused the message, or a new random one. Do not use only a row's ID: the next message about that row would
+	// be a duplicate, and would not run. ID must not be empty.
+	ID string
 
 	// Header is optional metadata, such as a trace context. A name without values is not stored. For a webhook it has the
 	// request's headers, and also ":url" and ":provider-id".
@@ -294,8 +298,11 @@ func (in *Inbox) Handle(source string, handle func(tx *gorm.DB, message Message)
 // the message's Source and ID. Many services forget a key after a day: if Message.Age is near that, first check whether
 // the work is already done.
 //
+// call may write to the database. Those writes commit immediately, and happen at least once, like the call.
+//
 // call may return a function that records its result. That function's writes commit exactly once. If it fails, call runs
-// again. Writes in call itself are rejected, as in [idempotency.WithBefore].
+// again. From the start of that function, ctx belongs to its transaction, so it can write through tx or with ctx. Give a
+// goroutine that outlives call a context from [idempotency.WithoutScope].
 //
 // Errors, opts and panics are as for [Inbox.Handle], except that call replaces a WithBefore in opts.
 func (in *Inbox) HandleExternal(source string, call func(ctx context.Context, key string, message Message) (func(tx *gorm.DB) error, error), opts ...idempotency.Option) {
@@ -303,9 +310,11 @@ func (in *Inbox) HandleExternal(source string, call func(ctx context.Context, ke
 	in.register(source, func(db *gorm.DB, a *attempt) (*idempotency.Result, error) {
 		message := a.message
 		var record func(*gorm.DB) error
+		var callCtx txscope.JoinableContext
 		before := idempotency.WithBefore(func(ctx context.Context, key string) error {
+			callCtx.Context = ctx
 			return a.outsideTransaction(func() (err error) {
-				record, err = call(ctx, key, message)
+				record, err = call(&callCtx, key, message)
 				return err
 			})
 		})
@@ -313,8 +322,10 @@ func (in *Inbox) HandleExternal(source string, call func(ctx context.Context, ke
 			if record == nil {
 				return nil
 			}
+			callCtx.Join(tx)
 			return record(tx)
 		})
+		db = db.WithContext(txscope.AllowWritesBefore(db.Statement.Context, a.due.Key))
 		return idempotency.Do(db, message.Source, message.ID, message.Body, handler, append(slices.Clip(opts), before)...)
 	})
 }
@@ -322,22 +333,40 @@ func (in *Inbox) HandleExternal(source string, call func(ctx context.Context, ke
 // Webhook returns an endpoint that replaces [webhook.Handler], with the same arguments and keys. It verifies a request,
 // stores its event, and responds with 200. [Inbox.Run] then calls handle, as described for [Inbox.Handle].
 //
-// The provider never sees a response that handle sets. handle does not get the request's context, or the secrets in its
-// headers and URL: see [webhook.Accept]. [FromContext] returns the event's attempt and age.
+// The provider gets Sender.Acknowledgement. It never sees a response that handle sets, and the first such response logs a
+// warning. handle does not get the request's context, or the secrets in its headers and URL: see [webhook.Accept].
+// [FromContext] returns the event's attempt and age.
 //
-// Webhook panics where webhook.Handler or Handle does. To serve several routes, mount the same endpoint on each.
+// A source has one function in all processes, because any of them may take its messages. To serve several routes, mount
+// one endpoint with all of their secrets on each, and switch on event.URL.Path.
+//
+// Webhook panics where webhook.Handler or Handle does.
 func (in *Inbox) Webhook(sender webhook.Sender, handle func(tx *gorm.DB, event webhook.Event) error, opts ...idempotency.Option) http.Handler {
 	requireHandler(sender.Source, handle != nil)
 	endpoint := webhook.Accept(in.db, sender, in.addEvent)
+	warnOfResponse := sync.OnceFunc(func() {
+		in.db.Logger.Warn(in.db.Statement.Context, "inbox: the handler of source %q set a response, which the provider does not receive; "+
+			"set Sender.Acknowledgement for a fixed body, or use webhook.Handler", sender.Source)
+	})
 	in.register(sender.Source, func(db *gorm.DB, a *attempt) (*idempotency.Result, error) {
 		event, err := eventOf(a.message)
 		if err != nil {
 			return nil, idempotency.Permanent(err)
 		}
 		handler := a.inTransaction(func(tx *gorm.DB) error { return handle(tx, event) })
-		return webhook.Process(db, sender, event, handler, a.options(opts)...)
+		result, err := webhook.Process(db, sender, event, handler, a.options(opts)...)
+		if err == nil && hasUnsentResponse(result, sender.Acknowledgement) {
+			warnOfResponse()
+		}
+		return result, err
 	})
 	return endpoint
+}
+
+// hasUnsentResponse reports whether a handler has set another response than the one that the endpoint sent.
+func hasUnsentResponse(result *idempotency.Result, sent webhook.Acknowledgement) bool {
+	hasOtherBody := len(result.Body) > 0 && string(result.Body) != sent.Body
+	return !result.Replayed && (hasOtherBody || result.Status != http.StatusOK)
 }
 
 // addEvent is the store function of webhook.Accept.
@@ -400,7 +429,9 @@ func (in *Inbox) register(source string, process processor) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if in.processors[source] != nil {
-		panic(fmt.Sprintf("inbox: source %q already has a handler; register one per source", source))
+		panic(fmt.Sprintf("inbox: source %q already has a handler, and a source has one function in all processes; "+
+			"for several webhook routes, mount one endpoint with all of their secrets on each, and switch on event.URL.Path; "+
+			"do not rename a source that is in use: a new source has no keys, so redeliveries would be processed again", source))
 	}
 	in.processors[source] = process
 	in.wakeups.wake()

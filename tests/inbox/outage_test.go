@@ -11,6 +11,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	mysqldriver "github.com/go-sql-driver/mysql"
 	"github.com/jackc/pgx/v5"
@@ -157,7 +158,27 @@ func TestConnectionLossAtEveryStatement(t *testing.T) {
 	}, testdb.Server)
 }
 
-// The endpoint retries for 8 seconds first.
+// The provider has left by the time that a connection is free.
+func TestEndpointOutlastsABusyPool(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		pool, err := a.db.DB()
+		requireNoError(t, err)
+		pool.SetMaxOpenConns(1)
+		busy, err := pool.Conn(t.Context())
+		requireNoError(t, err)
+		time.AfterFunc(9*time.Second, func() { _ = busy.Close() })
+		waiting, leave := context.WithTimeout(t.Context(), time.Second)
+		defer leave()
+
+		deliver(t, a.Webhook(webhook.GitHub(secret), storeEvent), gitHubRequest(t, "d1", "{}").WithContext(waiting))
+		a.runOnce()
+		a.requireOrders("d1")
+	})
+}
+
+// The endpoint retries for 30 seconds first.
 func TestEndpointDoesNotAcknowledgeDuringAnOutage(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

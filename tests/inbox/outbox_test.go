@@ -3,7 +3,9 @@ package inbox_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"maps"
+	"runtime"
 	"slices"
 	"testing"
 	"time"
@@ -302,20 +304,105 @@ func TestExternalCallIsLimitedByTimeout(t *testing.T) {
 	})
 }
 
-func TestExternalCallCannotWrite(t *testing.T) {
-	t.Parallel()
+// inBothModes runs a test on each database, with and without ContextOnly. Retries are immediate.
+func inBothModes(t *testing.T, test func(t *testing.T, a *app)) {
+	t.Helper()
 	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t, singleAttempt())
-		var writeErr error
-		a.HandleExternal(jobs, func(ctx context.Context, _ string, m inbox.Message) (func(*gorm.DB) error, error) {
-			writeErr = storeMessage(a.db.WithContext(ctx), m)
-			return nil, writeErr
+		for name, config := range map[string]idempotency.Config{"default": {}, "ContextOnly": {ContextOnly: true}} {
+			t.Run(name, func(t *testing.T) {
+				s := immediateRetries()
+				s.plugin = config
+				a := newApp(t, s)
+				test(t, a)
+				a.requireLogged("outside the transaction", 0)
+			})
+		}
+	})
+}
+
+func TestExternalCallMayWrite(t *testing.T) {
+	t.Parallel()
+	inBothModes(t, func(t *testing.T, a *app) {
+		var calls list[int]
+		a.HandleExternal(jobs, func(ctx context.Context, key string, m inbox.Message) (func(*gorm.DB) error, error) {
+			calls.add(m.Attempt)
+			_ = createOrder(a.db, "plain")
+			_ = createOrder(a.db.WithContext(ctx), "context")
+			_, _ = idempotency.Do(a.db.WithContext(ctx), "log", key, nil, func(tx *gorm.DB) error { return createOrder(tx, "once") })
+			if m.Attempt == 1 {
+				return func(*gorm.DB) error { return errHandler }, nil
+			}
+			return nil, nil
 		})
 		a.add("a")
 		a.runOnce()
-		requireError(t, writeErr, idempotency.ErrRefused)
-		a.requireOrders()
-		a.requireCounts(0, 1)
+		requireList(t, "calls", &calls, 1, 2)
+		a.requireOrders("plain", "plain", "context", "context", "once")
+		a.requireEmpty()
+	})
+}
+
+func TestContextOfAnExternalCallJoinsTheTransaction(t *testing.T) {
+	t.Parallel()
+	inBothModes(t, func(t *testing.T, a *app) {
+		var committed list[int]
+		a.Handle("next", storeMessage)
+		a.HandleExternal(jobs, func(ctx context.Context, _ string, m inbox.Message) (func(*gorm.DB) error, error) {
+			derived := a.db.WithContext(context.WithoutCancel(ctx))
+			return func(*gorm.DB) error {
+				db := a.db.WithContext(ctx)
+				err := errors.Join(
+					createOrder(db, "context"),
+					createOrder(derived, "derived"),
+					db.Transaction(func(tx *gorm.DB) error { return createOrder(tx, "transaction") }),
+					<-inBackground(func() error { return createOrder(db, "goroutine") }),
+					a.Add(db, inbox.Message{Source: "next", ID: fmt.Sprint("message ", m.Attempt)}),
+					idempotency.OnCommit(ctx, func(context.Context) { committed.add(m.Attempt) }),
+				)
+				if m.Attempt < 3 {
+					return errHandler
+				}
+				return err
+			}, nil
+		})
+		a.add("a")
+		a.runOnce()
+		a.requireOrders("context", "derived", "transaction", "goroutine", "message 3")
+		requireList(t, "attempts that ran OnCommit", &committed, 3)
+	})
+}
+
+func TestRejectedStatementUsesUpAnAttempt(t *testing.T) {
+	t.Parallel()
+	inBothModes(t, func(t *testing.T, a *app) {
+		var calls list[int]
+		a.HandleExternal(jobs, func(_ context.Context, _ string, m inbox.Message) (func(*gorm.DB) error, error) {
+			calls.add(m.Attempt)
+			return func(tx *gorm.DB) error {
+				tx.Exec("COMMIT")
+				return nil
+			}, nil
+		})
+		a.add("a")
+		a.runOnce()
+		requireList(t, "calls", &calls, 1, 2, 3)
+		requireContains(t, a.onlyDeadLetter().LastError, "rejected statement")
+	})
+}
+
+func TestAddOutsideTheTransactionIsLoggedWithItsLine(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{plugin: idempotency.Config{ContextOnly: true}})
+		ended, cancel := context.WithCancel(t.Context())
+		cancel() // On SQLite, the write would wait for the handler's lock.
+		_, err := idempotency.Do(a.db, "shop", "1", nil, func(*gorm.DB) error {
+			_ = a.Add(a.db.WithContext(ended), job("a"))
+			_, file, line, _ := runtime.Caller(0)
+			a.requireLogged(fmt.Sprintf("the write at %s:%d ran outside", file, line-1), 1)
+			return nil
+		})
+		requireNoError(t, err)
 	})
 }
 

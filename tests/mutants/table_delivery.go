@@ -344,7 +344,7 @@ var beforeMutants = []mutant{
 	},
 	{
 		name:  "before-may-write",
-		file:  "internal/txscope/scope.go",
+		file:  "internal/txscope/before.go",
 		old:   "AllowForeignWrites: s.AllowForeignWrites,",
 		new:   "AllowForeignWrites: true,",
 		pkg:   "tests",

@@ -87,8 +87,8 @@ var inboxMutants = []mutant{
 	{
 		name:  "inbox-handler-error-pauses",
 		file:  "inbox/attempt.go",
-		old:   "errors.Is(err, errTimeout), progress.handlerFailed:",
-		new:   "errors.Is(err, errTimeout):",
+		old:   ", progress.handlerFailed:",
+		new:   ":",
 		pkg:   "tests/inbox",
 		tests: []string{"TestEveryFailureEndsAsADeadLetter"},
 	},
@@ -115,5 +115,13 @@ var inboxMutants = []mutant{
 		new:   "return in.messages.Add(ctx, in.executor(), row)",
 		pkg:   "tests/inbox",
 		tests: []string{"TestAddCommitsAndRollsBackWithItsTransaction"},
+	},
+	{
+		name:  "inbox-external-context-escapes",
+		file:  "inbox/inbox.go",
+		old:   "callCtx.Join(tx)",
+		new:   "",
+		pkg:   "tests/inbox",
+		tests: []string{"TestContextOfAnExternalCallJoinsTheTransaction"},
 	},
 }

@@ -130,4 +130,20 @@ var webhookMutants = []mutant{
 		pkg:   "cmd/idempotency",
 		tests: []string{"TestDeliverToEachSender"},
 	},
+	{
+		name:  "handshake-carries-an-event",
+		file:  "webhook/event_id.go",
+		old:   "\treduceToHandshake(r)\n",
+		new:   "",
+		pkg:   "tests/webhook",
+		tests: []string{"TestUnsignedQueryCannotCarryAnEvent"},
+	},
+	{
+		name:  "failed-verifier-counts-as-verified",
+		file:  "webhook/event_id.go",
+		old:   " && !errors.Is(err, errVerifierUnavailable)",
+		new:   "",
+		pkg:   "tests",
+		tests: []string{"TestDatabaseFailureInVerificationIsNeitherUnauthorizedNorVerified"},
+	},
 }
