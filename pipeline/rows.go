@@ -2,6 +2,7 @@ package pipeline
 
 import (
 	"database/sql/driver"
+	"fmt"
 	"io"
 	"reflect"
 	"strings"
@@ -73,8 +74,12 @@ func readRows(types *pgtype.Map, results pgx.BatchResults) (*bufferedRows, error
 		buffered.types = append(buffered.types, strings.ToUpper(dataType.Name))
 	}
 	for rows.Next() {
+		rawValues := rows.RawValues()
+		if len(rawValues) != len(fields) { // pgx checks this only when it decodes the row itself.
+			return nil, fmt.Errorf("idempotency: the server sent %d values for %d columns", len(rawValues), len(fields))
+		}
 		row := make([]driver.Value, len(fields))
-		for i, raw := range rows.RawValues() {
+		for i, raw := range rawValues {
 			row[i], err = codecs[i].DecodeDatabaseSQLValue(types, fields[i].DataTypeOID, fields[i].Format, raw)
 			if err != nil {
 				return nil, err
