@@ -2,6 +2,7 @@ package idempotencyecho
 
 import (
 	"errors"
+	"maps"
 	"net/http"
 
 	"github.com/labstack/echo/v5"
@@ -12,15 +13,26 @@ import (
 // serve runs next inside protect, and returns next's error.
 func serve(c *echo.Context, protect func(http.Handler) http.Handler, next echo.HandlerFunc) error {
 	request := c.Request()
+	receivedQuery := request.URL.RawQuery
 	var err error
 	protect(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r == request { // The middleware passes the request through, without a transaction of its own.
+			if r.URL.RawQuery != receivedQuery {
+				dropRemovedParameters(c)
+			}
 			err = next(c)
 			return
 		}
 		err = runInTransaction(c, w, r, next)
 	})).ServeHTTP(c.Response(), request)
 	return err
+}
+
+// dropRemovedParameters updates Echo's copy of the query, after the middleware has removed parameters from an unsigned
+// handshake.
+func dropRemovedParameters(c *echo.Context) {
+	kept := c.Request().URL.Query()
+	maps.DeleteFunc(c.QueryParams(), func(name string, _ []string) bool { return !kept.Has(name) })
 }
 
 // runInTransaction runs next with the middleware's writer and request.

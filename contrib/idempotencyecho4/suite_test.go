@@ -74,6 +74,7 @@ func identify(next echo.HandlerFunc) echo.HandlerFunc {
 	return func(c echo.Context) error {
 		c.Response().Header().Set("X-Request-ID", c.Request().Header.Get("X-Request-ID"))
 		suiteContext{c}.SetCookie("visit", "1")
+		_ = c.QueryParam("tenant")
 		c.Set("customer", c.Request().Header.Get("X-Customer"))
 		return next(c)
 	}
@@ -86,6 +87,7 @@ type suiteContext struct{ c echo.Context }
 func (s suiteContext) RequestContext() context.Context { return s.c.Request().Context() }
 func (s suiteContext) OwnContext() context.Context     { return s.RequestContext() }
 func (s suiteContext) BindJSON(v any) error            { return s.c.Bind(v) }
+func (s suiteContext) Query(name string) string        { return s.c.QueryParam(name) }
 func (s suiteContext) FormValue(name string) string    { return s.c.FormValue(name) }
 func (s suiteContext) AddHeader(name, value string)    { s.c.Response().Header().Add(name, value) }
 func (s suiteContext) JSON(status int, v any) error    { return s.c.JSON(status, v) }

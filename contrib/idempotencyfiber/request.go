@@ -12,6 +12,9 @@ import (
 // unknownLength is the ContentLength of a request whose body may have any length.
 const unknownLength = -1
 
+// undeclaredLength is what fasthttp reports for a request with neither Content-Length nor Transfer-Encoding, and so no body.
+const undeclaredLength = -2
+
 // newRequest returns c's request for the middleware. All strings are copies: Fiber reuses a request's memory, while an
 // event ID can outlive the request in Config.Observe or among waiting duplicates.
 func newRequest(ctx context.Context, c fiber.Ctx, body io.Reader) *http.Request {
@@ -28,8 +31,11 @@ func newRequest(ctx context.Context, c fiber.Ctx, body io.Reader) *http.Request 
 		ContentLength: unknownLength,
 	}
 	request.ProtoMajor, request.ProtoMinor, _ = http.ParseHTTPVersion(request.Proto)
-	if source.IsBodyStream() { // The length lets the middleware detect that other code has read from the stream.
-		request.ContentLength = int64(max(source.Header.ContentLength(), unknownLength))
+	switch length := source.Header.ContentLength(); {
+	case length == 0 || length == undeclaredLength:
+		request.ContentLength = 0
+	case source.IsBodyStream(): // The length lets the middleware detect that other code has read from the stream.
+		request.ContentLength = int64(length)
 	}
 	for name, value := range source.Header.All() {
 		request.Header.Add(string(name), string(value))
@@ -41,4 +47,10 @@ func newRequest(ctx context.Context, c fiber.Ctx, body io.Reader) *http.Request 
 		request.URL = &url.URL{Path: string(source.URI().PathOriginal()), RawQuery: string(source.URI().QueryString())}
 	}
 	return request.WithContext(ctx)
+}
+
+// copyQuery updates c, after the middleware has removed parameters from the unsigned handshake r.
+func copyQuery(c fiber.Ctx, r *http.Request) {
+	c.Request().URI().SetQueryString(r.URL.RawQuery)
+	c.Request().Header.SetRequestURI(r.RequestURI)
 }

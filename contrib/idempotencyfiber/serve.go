@@ -19,6 +19,7 @@ func serve(c fiber.Ctx, protect func(http.Handler) http.Handler) error {
 	defer cancel()
 	client := &clientWatcher{c: c, onLeave: cancel}
 	request := newRequest(ctx, c, body)
+	receivedQuery := request.URL.RawQuery
 	response := &responseBuffer{header: responseHeader(c)}
 	var (
 		err         error
@@ -27,6 +28,9 @@ func serve(c fiber.Ctx, protect func(http.Handler) http.Handler) error {
 	protect(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		body.restoreStream()
 		if r == request { // The middleware passes the request through, without a transaction of its own.
+			if r.URL.RawQuery != receivedQuery {
+				copyQuery(c, r)
+			}
 			err = c.Next()
 			return
 		}

@@ -97,6 +97,7 @@ func logRequests(app routersuite.App) fiber.Handler {
 func identify(c fiber.Ctx) error {
 	c.Set("X-Request-Id", c.Get("X-Request-Id"))
 	suiteContext{c}.SetCookie("visit", "1")
+	_ = c.Query("tenant")
 	c.Locals("customer", c.Get("X-Customer"))
 	return c.Next()
 }
@@ -108,6 +109,7 @@ type suiteContext struct{ c fiber.Ctx }
 func (s suiteContext) RequestContext() context.Context { return s.c.Context() }
 func (s suiteContext) OwnContext() context.Context     { return s.c }
 func (s suiteContext) BindJSON(v any) error            { return s.c.Bind().JSON(v) }
+func (s suiteContext) Query(name string) string        { return s.c.Query(name) }
 func (s suiteContext) FormValue(name string) string    { return s.c.FormValue(name) }
 func (s suiteContext) AddHeader(name, value string)    { s.c.Response().Header.Add(name, value) }
 func (s suiteContext) SetCookie(name, value string) {

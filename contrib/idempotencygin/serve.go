@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"io"
 	"net/http"
+	"net/url"
 	"time"
 
 	"github.com/gin-gonic/gin"
@@ -15,6 +16,7 @@ import (
 func serve(c *gin.Context, protect middleware) {
 	restoreCachedBody(c)
 	request := c.Request
+	receivedQuery := request.URL.RawQuery
 	var (
 		ran      bool
 		returned bool
@@ -30,6 +32,9 @@ func serve(c *gin.Context, protect middleware) {
 	protect(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		ran = true
 		if r == request { // The middleware passes the request through, without a transaction of its own.
+			if r.URL.RawQuery != receivedQuery {
+				emptyRemovedParameters(c, receivedQuery)
+			}
 			c.Next()
 			return
 		}
@@ -42,6 +47,18 @@ func serve(c *gin.Context, protect middleware) {
 	}
 	if result.written || !ran {
 		c.Writer.WriteHeaderNow()
+	}
+}
+
+// emptyRemovedParameters updates gin's copy of the query, after the middleware has removed parameters from an unsigned
+// handshake. gin has no way to reset that copy, but QueryArray returns its slices.
+func emptyRemovedParameters(c *gin.Context, receivedQuery string) {
+	received, _ := url.ParseQuery(receivedQuery)
+	kept := c.Request.URL.Query()
+	for name := range received {
+		if !kept.Has(name) {
+			clear(c.QueryArray(name))
+		}
 	}
 }
 

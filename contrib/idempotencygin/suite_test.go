@@ -104,6 +104,7 @@ func compress(c *gin.Context) {
 func identify(c *gin.Context) {
 	c.Header("X-Request-Id", c.GetHeader("X-Request-Id"))
 	suiteContext{c}.SetCookie("visit", "1")
+	_ = c.Query("tenant")
 	c.Set("customer", c.GetHeader("X-Customer"))
 }
 
@@ -114,6 +115,7 @@ type suiteContext struct{ c *gin.Context }
 func (s suiteContext) RequestContext() context.Context { return s.c.Request.Context() }
 func (s suiteContext) OwnContext() context.Context     { return s.c }
 func (s suiteContext) BindJSON(v any) error            { return s.c.ShouldBindJSON(v) }
+func (s suiteContext) Query(name string) string        { return s.c.Query(name) }
 func (s suiteContext) FormValue(name string) string    { return s.c.PostForm(name) }
 func (s suiteContext) AddHeader(name, value string)    { s.c.Writer.Header().Add(name, value) }
 func (s suiteContext) SetCookie(name, value string) {

@@ -31,6 +31,7 @@ var tests = map[string]func(*fixture){
 	"bad requests":       testBadRequests,
 	"in flight":          testInFlight,
 	"pass-through":       testPassThrough,
+	"handshake":          testHandshake,
 	"key header":         testKeyHeader,
 	"client leaves":      testClientLeaves,
 	"responses":          testResponses,
@@ -145,6 +146,29 @@ func testInFlight(f *fixture) {
 		f.t.Errorf("got status %d, want 201", got.status)
 	}
 	f.expectCounts(1, 1)
+}
+
+func testHandshake(f *fixture) {
+	sender := webhook.GitHub("secret")
+	f.start(func(c Context) error {
+		return c.JSON(http.StatusOK, []string{c.Query("challenge"), c.Query("order"), c.FormValue("order")})
+	}, Guard{Sender: &sender})
+	get := func(query string) response {
+		r, err := http.NewRequest(http.MethodGet, f.url+webhookPath+query, nil)
+		if err != nil {
+			f.t.Fatal(err)
+		}
+		got, err := do(f.client, r)
+		if err != nil {
+			f.t.Fatal(err)
+		}
+		got.logged = f.awaitLog()
+		return got
+	}
+	f.expectStatus(get("?order=7"), http.StatusUnauthorized)
+	if got := get("?order=7&challenge=42"); strings.TrimSpace(got.body) != `["42","",""]` {
+		f.t.Errorf("got %d %s, want only the challenge", got.status, got.body)
+	}
 }
 
 func testPassThrough(f *fixture) {

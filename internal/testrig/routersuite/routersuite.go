@@ -28,7 +28,8 @@ import (
 //  3. An error handler that calls App.HandleError, and responds with its status and text unless there is a response.
 //  4. Recovery from panics, with status 500.
 //  5. Middleware that copies the header X-Request-Id to the response, sets the cookie visit=1, and stores the header
-//     X-Customer in the router's context, where the caller function finds it.
+//     X-Customer in the router's context, where the caller function finds it. It also reads a query parameter, so that
+//     the router caches the query.
 //  6. App.Guards, installed as App.Mount specifies.
 //  7. App.Handler, for all methods of /orders and /webhooks/marketplace.
 type Router func(t *testing.T, app App) (url string)
@@ -90,6 +91,7 @@ type Context interface { //nolint:interfacebloat // It covers what handlers do w
 	OwnContext() context.Context
 
 	BindJSON(v any) error
+	Query(name string) string
 	FormValue(name string) string
 	FormFile(name string) (io.ReadCloser, error)
 
