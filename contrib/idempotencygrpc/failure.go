@@ -43,7 +43,12 @@ func (c *call) fail(ctx context.Context, err error) error {
 	if sentinel := overrulingError(err); sentinel != nil && c.handlerErr != nil {
 		cause = sentinel // err may include the text of the handler's error.
 	}
-	c.logFailure(ctx, code, cause.Error())
+	blockedClaim := code == codes.Aborted && idempotency.Transient(err) // Unlike a duplicate, it needs an operator.
+	if blockedClaim {
+		c.db.Logger.Error(ctx, "%s: returned %v: %v", c.logPrefix(), code, cause)
+	} else {
+		c.logFailure(ctx, code, cause.Error())
+	}
 	return status.Error(code, message)
 }
 

@@ -244,3 +244,16 @@ func TestTransientErrorWithoutAStatusIsUnavailable(t *testing.T) {
 	requireStatus(t, s.serve(choosesStatus).create("k").err, codes.DataLoss, "chosen")
 	s.requireRows(0, 0)
 }
+
+func TestBlockedClaimIsLogged(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		s := newShop(t, idempotency.Config{})
+		maintenance := s.db.Begin()
+		defer maintenance.Rollback()
+		requireNoError(t, maintenance.Exec("LOCK TABLE idempotency_keys IN SHARE MODE").Error)
+		s.serve(s.create).create("k")
+		s.requireLogged("returned Aborted")
+		s.requireLogged("the claim was blocked")
+	}, testdb.PostgreSQL)
+}
