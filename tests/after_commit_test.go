@@ -84,7 +84,7 @@ func TestRollbackDiscardsAfterCommitCallbacks(t *testing.T) {
 					return errRollback
 				}), errRollback)
 				// tx is repeated to cover the case that another handle has already used the transaction.
-				for _, handle := range []*gorm.DB{tx, db, tx} {
+				for _, handle := range []*gorm.DB{tx, globalHandle(db, tx), tx} {
 					requireError(t, handle.Transaction(func(tx *gorm.DB) error {
 						return errors.Join(idempotency.Respond(tx, 500, nil), registerAndFail(tx))
 					}), errRollback)

@@ -211,7 +211,7 @@ func TestTransactionCanWaitForItsGoroutines(t *testing.T) {
 		if took := time.Since(began); took > 8*time.Second {
 			t.Errorf("took %v, want at most 8s", took)
 		}
-	})
+	}, testdb.GoroutineFallback)
 }
 
 // Application code can clear a goroutine's profiler labels. The handler's goroutine must not wait for itself then.
@@ -231,7 +231,7 @@ func TestClearingProfilerLabelsDoesNotDeadlock(t *testing.T) {
 		if took := time.Since(began); took > 8*time.Second {
 			t.Errorf("took %v, want at most 8s", took)
 		}
-	})
+	}, testdb.GoroutineFallback)
 }
 
 // Reads do not wait for an open transaction. Neither do writes through that transaction's handle in another goroutine.
@@ -266,5 +266,5 @@ func TestReadsDoNotWaitForATransaction(t *testing.T) {
 		})
 		requireNoError(t, err)
 		assertOrderCount(t, db, "e", 1)
-	})
+	}, testdb.GoroutineFallback)
 }

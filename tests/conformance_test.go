@@ -48,6 +48,10 @@ func TestScenarios(t *testing.T) {
 		if !testdb.Of(t).Has(testdb.PostgreSQL) {
 			scenarios["MisbehavingHandlerLeavesNothing"] = conformance.MisbehavingHandlerLeavesNothing
 		}
+		if testdb.IsContextOnly() { // These rely on the goroutine fallback.
+			delete(scenarios, "ExistingCodeJoinsTheHandler")
+			delete(scenarios, "MisbehavingHandlerLeavesNothing")
+		}
 		for name, scenario := range scenarios {
 			t.Run(name, func(t *testing.T) {
 				t.Parallel()

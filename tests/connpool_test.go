@@ -98,7 +98,7 @@ func TestSQLDBMethodsOfConnPoolJoinHandler(t *testing.T) {
 		})
 		requireError(t, err, errRollback)
 		assertOrderCount(t, db, "e", 0)
-	})
+	}, testdb.GoroutineFallback)
 }
 
 // Using a handle's prepared statement cache directly would bypass the handler's transaction, so the first use is

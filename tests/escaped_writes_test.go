@@ -53,7 +53,7 @@ func TestGoroutineWithASiblingSpanJoins(t *testing.T) {
 		}
 		assertOrderCount(t, db, "e", 1)
 		assertWarnings(t, logs, "if they are the handler's work, give them its context")
-	})
+	}, testdb.GoroutineFallback)
 }
 
 func TestRollbackLogsEachEscapedWriteOnce(t *testing.T) {
@@ -99,7 +99,7 @@ func TestRollbackLogsEachEscapedWriteOnce(t *testing.T) {
 					}), errRollback)
 				}
 				assertWarnings(t, logs, warning)
-			})
+			}, testdb.GoroutineFallback)
 		})
 	}
 }
@@ -157,7 +157,7 @@ func TestWriteThatEscapesAfterTheRollbackIsLogged(t *testing.T) {
 		}), errRollback)
 		close(failed)
 		assertWarnings(t, logs, <-warning)
-	})
+	}, testdb.GoroutineFallback)
 }
 
 func TestRollbackDoesNotLogReadsOrOtherWork(t *testing.T) {

@@ -85,7 +85,7 @@ func TestExpiredWriteCommitsOnlyAfterRetry(t *testing.T) {
 			}))
 		}
 		assertOrderCount(t, db, "e", int64(len(expiringWrites)))
-	})
+	}, testdb.GoroutineFallback)
 }
 
 func TestCancelledWriteAndExpiredReadCommit(t *testing.T) {
@@ -102,7 +102,7 @@ func TestCancelledWriteAndExpiredReadCommit(t *testing.T) {
 			return writeOrder(db)
 		}))
 		assertOrderCount(t, db, "e", 1)
-	})
+	}, testdb.GoroutineFallback)
 }
 
 // The client disconnects during WithBefore. The store uses the request's context, and its error is ignored.
@@ -121,7 +121,7 @@ func TestWithBeforeCommitsNoKeyWithoutItsRecord(t *testing.T) {
 		}))
 		requireError(t, err, context.Canceled)
 		assertNoKey(t, db, "s", "e")
-	})
+	}, testdb.GoroutineFallback)
 }
 
 func TestExpiredNestedTransactionRollsBack(t *testing.T) {

@@ -28,7 +28,7 @@ func TestForgetDoesNotFindAnInFlightKey(t *testing.T) {
 		_, err := idempotency.Do(db, "s", "refund", nil, func(*gorm.DB) error { return forget(db) })
 		requireNoError(t, err)
 		assertNoKey(t, db, "s", "e")
-	})
+	}, testdb.GoroutineFallback)
 }
 
 // blockedFor is how long a lock is kept, to let Forget run into it. A slower Forget passes without waiting.

@@ -69,7 +69,7 @@ func TestGoroutineWithoutHandlerContextJoinsTx(t *testing.T) {
 			requireError(t, err, errRollback)
 			assertOrderCount(t, db, name, 0)
 		}
-	})
+	}, testdb.GoroutineFallback)
 }
 
 // A worker that predates the handler also serves other callers. Without the handler's context, it writes outside the
@@ -178,7 +178,7 @@ func TestGoroutineOfRolledBackHandlerIsRejected(t *testing.T) {
 			requireNoError(t, <-written)
 		}
 		assertOrderCount(t, db, "e", int64(len(deliver)))
-	})
+	}, testdb.GoroutineFallback)
 }
 
 // A goroutine that the handler only started can write to another database, and a delivery that it makes is independent
@@ -228,7 +228,7 @@ func TestProfilerLabelsArePreserved(t *testing.T) {
 			requireError(t, err, errRollback)
 			assertOrderCount(t, db, "e", 0)
 		})
-	})
+	}, testdb.GoroutineFallback)
 }
 
 // The timeout ends the transaction while the handler is still running. The handler's goroutine must stay linked to it,
@@ -249,5 +249,5 @@ func TestTimedOutHandlerWithoutLabelsCannotWrite(t *testing.T) {
 
 		requireNoError(t, writeOrder(db))
 		assertOrderCount(t, db, "e", 1)
-	})
+	}, testdb.GoroutineFallback)
 }

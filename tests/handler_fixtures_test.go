@@ -9,6 +9,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
 // errRollback is returned by a handler or a transaction to roll it back.
@@ -75,9 +76,24 @@ func respondRaw(status int, header map[string][]string, body []byte) func(*gorm.
 
 // globalHandles are the ways for application code to use its global handle inside a handler: with the handler's
 // context, or without any.
-var globalHandles = map[string]func(db, tx *gorm.DB) *gorm.DB{
-	"handler's context": func(db, tx *gorm.DB) *gorm.DB { return db.WithContext(tx.Statement.Context) },
-	"no context":        func(db, _ *gorm.DB) *gorm.DB { return db },
+var globalHandles = newGlobalHandles()
+
+func newGlobalHandles() map[string]func(db, tx *gorm.DB) *gorm.DB {
+	handles := map[string]func(db, tx *gorm.DB) *gorm.DB{
+		"handler's context": func(db, tx *gorm.DB) *gorm.DB { return db.WithContext(tx.Statement.Context) },
+	}
+	if !testdb.IsContextOnly() {
+		handles["no context"] = func(db, _ *gorm.DB) *gorm.DB { return db }
+	}
+	return handles
+}
+
+// globalHandle returns db as a handler's store uses it: without a context, unless the suite runs with ContextOnly.
+func globalHandle(db, tx *gorm.DB) *gorm.DB {
+	if testdb.IsContextOnly() {
+		return db.WithContext(tx.Statement.Context)
+	}
+	return db
 }
 
 // handlerHandles returns globalHandles plus the handler's own tx.

@@ -23,9 +23,9 @@ func TestIgnoredLockTimeoutRollsBack(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		db, commit := openWithLockTimeout(t)
-		handler := func(*gorm.DB) error {
-			_ = creditWallet(db, 1)
-			return creditWallet(db, 2) // The same SQL for another row is not a retry.
+		handler := func(tx *gorm.DB) error {
+			_ = creditWallet(globalHandle(db, tx), 1)
+			return creditWallet(globalHandle(db, tx), 2) // The same SQL for another row is not a retry.
 		}
 		if err := enter(db, "e", handler); !idempotency.Transient(err) {
 			requireError(t, err, errNotAcknowledged)
@@ -39,12 +39,12 @@ func TestIgnoredLockTimeoutRollsBack(t *testing.T) {
 
 // recoverableCredits add 1 to wallet 1, in ways that leave the transaction usable after an error.
 var recoverableCredits = map[string]func(db, tx *gorm.DB) error{
-	"global handle": func(db, _ *gorm.DB) error { return creditWallet(db, 1) },
+	"global handle": func(db, tx *gorm.DB) error { return creditWallet(globalHandle(db, tx), 1) },
 	"savepoint": func(_, tx *gorm.DB) error {
 		return tx.Transaction(func(tx *gorm.DB) error { return creditWallet(tx, 1) })
 	},
-	"locking read": func(db, _ *gorm.DB) error {
-		return db.Transaction(func(tx *gorm.DB) error {
+	"locking read": func(db, tx *gorm.DB) error {
+		return globalHandle(db, tx).Transaction(func(tx *gorm.DB) error {
 			if err := tx.Clauses(forUpdate).Take(&wallet{}, 1).Error; err != nil {
 				return err
 			}
@@ -103,7 +103,7 @@ func TestDifferentIncrementIsNotARetry(t *testing.T) {
 			t.Errorf("got %v, want a transient error", err)
 		}
 		assertBalance(t, db, 1, 100)
-	}, testdb.RowLocks)
+	}, testdb.RowLocks, testdb.GoroutineFallback)
 }
 
 func TestFailedLockProbeCommits(t *testing.T) {
@@ -118,7 +118,7 @@ func TestFailedLockProbeCommits(t *testing.T) {
 			return creditWallet(db, 2)
 		}))
 		assertBalance(t, db, 2, 1)
-	}, testdb.RowLocks)
+	}, testdb.RowLocks, testdb.GoroutineFallback)
 }
 
 func TestIgnoredConstraintViolationCommits(t *testing.T) {
@@ -141,7 +141,7 @@ func TestIgnoredStatementTimeoutRollsBack(t *testing.T) {
 		db, _ := openLockedWallet(t, dbOptions{})
 		requireSQLState(t, viaDo(db, "e", func(tx *gorm.DB) error {
 			mustExec(t, tx, "SET LOCAL statement_timeout = '2s'") // It also applies to the statements before the write.
-			_ = creditWallet(db, 1)
+			_ = creditWallet(globalHandle(db, tx), 1)
 			return nil
 		}), "57014")
 		assertNoKey(t, db, "s", "e")
@@ -227,5 +227,5 @@ func TestLaterEventOfABatchIsNotARetry(t *testing.T) {
 		})
 		requireNoError(t, err)
 		assertBalance(t, db, 1, 102)
-	}, testdb.RowLocks)
+	}, testdb.RowLocks, testdb.GoroutineFallback)
 }

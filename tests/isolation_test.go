@@ -100,5 +100,5 @@ func TestConnectionIsolationProtectsInnerTransactions(t *testing.T) {
 			})
 		}))
 		assertBalance(t, db, 2, 20)
-	}, testdb.RowLocks)
+	}, testdb.RowLocks, testdb.GoroutineFallback)
 }

@@ -96,7 +96,7 @@ func TestGoroutineOfAFailedInnerDeliveryIsRejectedOnce(t *testing.T) {
 			}), errRollback)
 			assertOrderCount(t, db, "e", 0)
 		}
-	})
+	}, testdb.GoroutineFallback)
 }
 
 func TestRejectedInnerWriteDoesNotFailTheOuterDelivery(t *testing.T) {
@@ -116,7 +116,7 @@ func TestRejectedInnerWriteDoesNotFailTheOuterDelivery(t *testing.T) {
 		assertOrderCount(t, db, "e", 0)
 		requireNoError(t, early.run(writeOrder, db))
 		requireNoError(t, late.run(writeOrder, db))
-	})
+	}, testdb.GoroutineFallback)
 }
 
 func TestGoroutineOfADeliveryInsideAFailedOneIsRejected(t *testing.T) {
@@ -136,7 +136,7 @@ func TestGoroutineOfADeliveryInsideAFailedOneIsRejected(t *testing.T) {
 			return nil
 		}))
 		assertOrderCount(t, db, "e", 0)
-	})
+	}, testdb.GoroutineFallback)
 }
 
 func TestGoroutineOfAFailedInnerDeliveryMayServeTheOuterHandler(t *testing.T) {
@@ -173,7 +173,7 @@ func TestOpenTransactionOfAFailedInnerDeliveryCannotCommit(t *testing.T) {
 		}))
 		assertOrderCount(t, db, "e", 0)
 		assertOrderCount(t, db, "outer", 1)
-	})
+	}, testdb.GoroutineFallback)
 }
 
 func TestWorkerInATransactionIsRejectedOnlyOnce(t *testing.T) {
@@ -202,7 +202,7 @@ func TestWorkerInATransactionIsRejectedOnlyOnce(t *testing.T) {
 			return writer.run(writeOrder, db)
 		}))
 		assertOrderCount(t, db, "e", 1)
-	})
+	}, testdb.GoroutineFallback)
 }
 
 func TestWorkerOfAFailedDeliveryWritesThroughAnotherHandlersTx(t *testing.T) {
@@ -250,7 +250,7 @@ func TestWorkerOfAFailedInnerDeliveryGetsATxTheSecondTime(t *testing.T) {
 			requireError(t, w.run(getTx, db), idempotency.ErrNoScope)
 			return w.run(getTx, db)
 		}))
-	})
+	}, testdb.GoroutineFallback)
 }
 
 func TestGoroutineFromATransactionOfAFailedInnerDeliveryIsRejected(t *testing.T) {
@@ -269,7 +269,7 @@ func TestGoroutineFromATransactionOfAFailedInnerDeliveryIsRejected(t *testing.T)
 			assertRejectedFor(t, w.run(writeOrder, db), "inner")
 			return nil
 		}))
-	})
+	}, testdb.GoroutineFallback)
 }
 
 func TestOuterHandlerWritesAfterProfilingWithAFailedContext(t *testing.T) {
@@ -286,7 +286,7 @@ func TestOuterHandlerWritesAfterProfilingWithAFailedContext(t *testing.T) {
 			return writeOrder(db)
 		}))
 		assertOrderCount(t, db, "e", 1)
-	})
+	}, testdb.GoroutineFallback)
 }
 
 // The *sql.Tx has a pool of its own, whose goroutine would otherwise never exit.
@@ -323,7 +323,7 @@ func TestRejectedWriteOfAWorkerFailsTheRunningInnerDelivery(t *testing.T) {
 			return nil
 		}))
 		assertNoKey(t, db, "s", "next")
-	})
+	}, testdb.GoroutineFallback)
 }
 
 func TestLateWriteAfterTheOuterHandlerRollsBackAnInnerKey(t *testing.T) {
@@ -480,7 +480,7 @@ func TestWritesRacingOnTheCallersTxNeitherCommitNorEndIt(t *testing.T) {
 			}))
 		}
 		assertOrderCount(t, db, "e", 0)
-	})
+	}, testdb.GoroutineFallback)
 }
 
 // The context still names the key, but no handler holds it any more.
@@ -500,5 +500,5 @@ func TestMiddlewareClaimsTheKeyAgainWithAFailedHandlersContext(t *testing.T) {
 			}
 			assertOrderCount(t, db, name, 1)
 		}
-	})
+	}, testdb.GoroutineFallback)
 }

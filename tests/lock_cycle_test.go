@@ -248,5 +248,5 @@ func TestSessionLockReleasedAfterAWriteIsLoggedOnce(t *testing.T) {
 			}))
 		}
 		assertWarnings(t, logs, "released a session lock")
-	}, testdb.Server)
+	}, testdb.Server, testdb.GoroutineFallback)
 }

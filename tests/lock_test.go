@@ -39,7 +39,7 @@ func TestLockLosesNoUpdates(t *testing.T) {
 		requireNoError(t, runConcurrently(4, func(worker int) error {
 			for i := range 25 {
 				if err := enter(store.db, fmt.Sprint(worker, "-", i), func(tx *gorm.DB) error {
-					return errors.Join(store.credit(tx.Statement.Context), store.credit(context.Background()))
+					return errors.Join(store.credit(tx.Statement.Context), store.credit(globalHandle(store.db, tx).Statement.Context))
 				}); err != nil {
 					return err
 				}

@@ -49,7 +49,7 @@ func TestOnCommitPublishesAfterTheWriteIsVisible(t *testing.T) {
 		handler := func(tx *gorm.DB) error {
 			return errors.Join(
 				p.schedule(tx.Statement.Context),
-				p.schedule(context.Background()),
+				p.schedule(globalHandle(p.db, tx).Statement.Context),
 				onGoroutine(func() error { return p.schedule(tx.Statement.Context) }),
 			)
 		}
@@ -150,5 +150,5 @@ func TestOnCommitIsRejectedAfterTheHandlerHasFailed(t *testing.T) {
 		assertError(t, <-results, idempotency.ErrNoScope)
 		assertError(t, <-results, idempotency.ErrNoScope)
 		p.assertSeen()
-	})
+	}, testdb.GoroutineFallback)
 }

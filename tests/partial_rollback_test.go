@@ -137,7 +137,7 @@ var partialFailures = map[string]struct {
 		handler: func(t *testing.T, db, tx *gorm.DB) error {
 			t.Helper()
 			requireNoError(t, errors.Join(tx.SavePoint("first").Error, writeOrder(tx)))
-			countOrders(t, db, "e") // Sets a savepoint, which the next statement destroys.
+			requireNoError(t, db.Find(&[]order{}).Error) // Sets a savepoint, which the next statement destroys.
 			requireNoError(t, tx.RollbackTo("first").Error)
 			_ = db.Exec(invalidInsert).Error
 			return writeOrder(db)
@@ -204,7 +204,7 @@ var partialFailures = map[string]struct {
 		err:   "an earlier error on the handler's tx",
 		handler: func(t *testing.T, db, tx *gorm.DB) error {
 			t.Helper()
-			countOrders(t, db, "e") // Sets a savepoint, which must not be used to recover from the next error.
+			requireNoError(t, db.Find(&[]order{}).Error) // Sets a savepoint, which must not be used to recover from the next error.
 			_ = tx.Exec("SELECT nonsense").Error
 			_ = writeOrder(db)
 			_ = writeOrder(db)
@@ -216,7 +216,7 @@ var partialFailures = map[string]struct {
 		err:   "aborted by an earlier error",
 		handler: func(t *testing.T, db, tx *gorm.DB) error {
 			t.Helper()
-			countOrders(t, db, "e") // Another handle uses the transaction.
+			requireNoError(t, db.Find(&[]order{}).Error) // Another handle uses the transaction.
 			requireNoError(t, tx.Transaction(writeOrder))
 			_ = tx.Exec("SELECT nonsense").Error
 			return nil
@@ -377,7 +377,7 @@ func TestPartialRollbackInsideHandler(t *testing.T) {
 				db := openDB(t, dbOptions{})
 				mustExec(t, db, "CREATE TABLE numbers (n int)")
 				mustExec(t, db, "INSERT INTO numbers VALUES (1), (2), (3), (4), (5)")
-				_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return part.handler(t, db, tx) })
+				_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error { return part.handler(t, globalHandle(db, tx), tx) })
 				if part.err == "" {
 					requireNoError(t, err)
 					assertOrderCount(t, db, "e", part.orders)
@@ -413,7 +413,7 @@ func TestSavepointsOfOtherHandles(t *testing.T) {
 			return nil
 		})
 		requireNoError(t, err)
-	}, testdb.AbortOnError)
+	}, testdb.AbortOnError, testdb.GoroutineFallback)
 }
 
 // PostgreSQL caches 64 subtransaction IDs per transaction. A store that reads before each write stays within that
@@ -443,7 +443,7 @@ func TestReadThenWriteStaysWithinSubtransactionLimit(t *testing.T) {
 				t.Errorf("%s: got %d committed writes, want %d", name, got, writes)
 			}
 		}
-	}, testdb.PostgreSQL)
+	}, testdb.PostgreSQL, testdb.GoroutineFallback)
 }
 
 // If a write is interrupted by its context and returns an error, either the write is rolled back or the delivery fails.

@@ -76,7 +76,7 @@ func TestGoroutineJoinsUnlessItsContextIsUnrelated(t *testing.T) {
 			return errRollback
 		}), errRollback)
 		assertOrderCount(t, db, "e", 0)
-	})
+	}, testdb.GoroutineFallback)
 }
 
 func TestDiscardedWriteOfAGoroutineIsLogged(t *testing.T) {
@@ -98,7 +98,7 @@ func TestDiscardedWriteOfAGoroutineIsLogged(t *testing.T) {
 		if strings.Count(warnings, "_test.go:") != 1 || !strings.Contains(warnings, "propagation_test.go:") {
 			t.Errorf("got warnings %q, want one call site in this file", warnings)
 		}
-	})
+	}, testdb.GoroutineFallback)
 }
 
 func TestWriteWithAFailedHandlersContextIsRejected(t *testing.T) {

@@ -27,5 +27,5 @@ func TestReadsWithFunctionsDoNotCountAsWrites(t *testing.T) {
 		})
 		requireNoError(t, err)
 		assertOrderCount(t, db, "e", 1)
-	})
+	}, testdb.GoroutineFallback)
 }

@@ -69,7 +69,7 @@ func TestTracedGoroutineWithACustomContextJoins(t *testing.T) {
 			return errRollback
 		}), errRollback)
 		assertOrderCount(t, db, "e", 0)
-	})
+	}, testdb.GoroutineFallback)
 }
 
 // httpVersion is the protocol of a test server.
@@ -115,7 +115,7 @@ func TestGoroutineWithTheCallersRequestJoins(t *testing.T) {
 			serveOverHTTP(t, handler, version)("/")
 		}
 		assertOrderCount(t, db, "e", 0)
-	})
+	}, testdb.GoroutineFallback)
 }
 
 func TestWorkerKeepsWritesOfOtherHTTPRequests(t *testing.T) {
@@ -163,7 +163,7 @@ func TestGoroutineWithASiblingOfTheRequestsContextJoins(t *testing.T) {
 			serveOverHTTP(t, handler, version)("/event")
 		}
 		assertOrderCount(t, db, "e", 0)
-	}, testdb.RowLocks)
+	}, testdb.RowLocks, testdb.GoroutineFallback)
 }
 
 func TestAmbiguousWriteIsLoggedOnce(t *testing.T) {
@@ -183,7 +183,7 @@ func TestAmbiguousWriteIsLoggedOnce(t *testing.T) {
 		if warnings := logs.linesAt("warn"); len(warnings) != 1 || !strings.Contains(warnings[0], "db.WithContext") {
 			t.Errorf("without a context: got warnings %q, want one that suggests db.WithContext", warnings)
 		}
-	}, testdb.RowLocks)
+	}, testdb.RowLocks, testdb.GoroutineFallback)
 }
 
 // A store is bound to the caller's transaction, and receives the handler's context.
@@ -218,5 +218,5 @@ func TestWriteWithATracedStatementsContextJoins(t *testing.T) {
 		}), errRollback)
 		requireNoError(t, db.Callback().Query().Remove("audit"))
 		assertOrderCount(t, db, "e", 0)
-	})
+	}, testdb.GoroutineFallback)
 }

@@ -256,7 +256,7 @@ func TestSwitchOnAnEnclosingHandleBelongsToTheInnerHandler(t *testing.T) {
 				requireError(t, entryPoints[around](db, "around", handler), idempotency.ErrUnsupported)
 			}
 		}
-	}, testdb.PostgreSQL)
+	}, testdb.PostgreSQL, testdb.GoroutineFallback)
 }
 
 func TestEachHandlerMaySwitchThePathForItsOwnCalls(t *testing.T) {

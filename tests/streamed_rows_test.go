@@ -87,6 +87,7 @@ func TestStreamedWriteIsAppliedHoweverItsRowsAreRead(t *testing.T) {
 		for handleName, handle := range handlerHandles() {
 			for name, read := range rowReaders {
 				requireNoError(t, viaDo(db, handleName+name, func(tx *gorm.DB) error {
+					db := globalHandle(db, tx)
 					err := read(db, openRows(t, handle(db, tx), queries.succeeding))
 					_ = db.Exec(invalidInsert).Error // Its rollback must not reach the write.
 					return err
@@ -175,7 +176,7 @@ func TestRollbackRemovesAStreamedWrite(t *testing.T) {
 		}))
 		assertOrderCount(t, db, "e", 1)
 		assertOrderCount(t, db, "streamed", 0)
-	})
+	}, testdb.GoroutineFallback)
 }
 
 // Rows returned no error, so the handler believes that it has written.
@@ -193,7 +194,7 @@ func TestUnseenFailureOfAStreamedWriteRollsBack(t *testing.T) {
 			db, queries := openWithStreamedQueries(t)
 			err := viaDo(db, "e", func(tx *gorm.DB) error {
 				requireNoError(t, writeOrder(tx))
-				read(openRows(t, db, queries.failing))
+				read(openRows(t, globalHandle(db, tx), queries.failing))
 				return nil
 			})
 			if !strings.Contains(fmt.Sprint(err), "read all rows and check rows.Err") {
@@ -276,7 +277,7 @@ func TestLockTimeoutInStreamedRowsCommitsOnlyAfterRetry(t *testing.T) {
 				}))
 			})
 		}
-	}, testdb.RowLocks)
+	}, testdb.RowLocks, testdb.GoroutineFallback)
 }
 
 // A write is identified by the line that sent it, although its rows end at another line.

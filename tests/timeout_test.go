@@ -45,7 +45,7 @@ func TestHandlerTimeoutBreaksADeadlock(t *testing.T) {
 			_ = store.credit(tx.Statement.Context)
 			close(blocked)
 			requireClosed(t, worked, "the worker gets the connection")
-			if writeOrder(store.db) == nil {
+			if writeOrder(globalHandle(store.db, tx)) == nil {
 				t.Error("a write succeeded after the timeout")
 			}
 			return nil
@@ -72,7 +72,7 @@ func TestHandlerTimeoutInterruptsStatementsWithoutItsContext(t *testing.T) {
 			return err
 		}), idempotency.ErrHandlerTimeout)
 		requirePoolIdle(t, db)
-	}, testdb.RowLocks)
+	}, testdb.RowLocks, testdb.GoroutineFallback)
 }
 
 // SQLite checks for an interrupt only between steps, so this query returns its row after its context has ended. A driver

@@ -122,5 +122,5 @@ func TestTraceDoesNotChangeWhichStatementsJoin(t *testing.T) {
 			return errors.Join(write(), onGoroutine(write), errRollback)
 		}), errRollback)
 		assertOrderCount(t, db, "e", 0)
-	})
+	}, testdb.GoroutineFallback)
 }

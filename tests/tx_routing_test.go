@@ -81,7 +81,7 @@ func TestEveryHandleJoinsHandlerTx(t *testing.T) {
 			assertOrderCount(t, db, "e", 0)
 		}
 		requirePoolIdle(t, db)
-	})
+	}, testdb.GoroutineFallback)
 }
 
 // The handler's tx inherits the same conditions and settings as the tx of GORM's Transaction, so a tenant's handle
@@ -143,7 +143,7 @@ func TestPoolOfOneIsEnoughForAHandler(t *testing.T) {
 			requireNoError(t, err)
 		}
 		assertOrderCount(t, db, "e", 2*6)
-	})
+	}, testdb.GoroutineFallback)
 }
 
 // WithoutScope marks a write that should survive the handler's rollback. It keeps the context's values and
@@ -226,7 +226,7 @@ func TestColumnTypesInsideAHandler(t *testing.T) {
 			return nil
 		})
 		requireNoError(t, err)
-	})
+	}, testdb.GoroutineFallback)
 }
 
 // Valuers and serializers can query the database while another statement is using the handler's connection.
@@ -252,7 +252,7 @@ func TestValuersAndSerializersCanQuery(t *testing.T) {
 				})
 				requireNoError(t, err)
 			}
-			assertOrderCount(t, db, "e", 2*4*2)
+			assertOrderCount(t, db, "e", int64(len(globalHandles)*4*2))
 		}
 	})
 }
@@ -268,7 +268,7 @@ func TestValuerWriteIsRejected(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-			_ = tx.Exec("INSERT INTO orders (event) VALUES (?)", writingValuer{db: db}).Error
+			_ = tx.Exec("INSERT INTO orders (event) VALUES (?)", writingValuer{db: globalHandle(db, tx)}).Error
 			return nil
 		})
 		requireError(t, err, idempotency.ErrRefused)
@@ -443,7 +443,7 @@ func TestHandlerLeaksNoGoroutines(t *testing.T) { //nolint:paralleltest // see a
 			}))
 		}
 		eventually(t, "the goroutines end", func() bool { return runtime.NumGoroutine() < before+20 })
-	})
+	}, testdb.GoroutineFallback)
 }
 
 // The handler is found on a deep stack.
@@ -461,7 +461,7 @@ func TestHandlerOnADeepStack(t *testing.T) {
 		_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error { return errors.Join(descend(100_000), errRollback) })
 		requireError(t, err, errRollback)
 		assertOrderCount(t, db, "e", 0)
-	})
+	}, testdb.GoroutineFallback)
 }
 
 // Statements from goroutines that share the handler's tx are serialized. On a plain transaction the driver would panic.

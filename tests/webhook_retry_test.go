@@ -39,8 +39,8 @@ func TestEndpointRetriesConnectionLossAtEveryStep(t *testing.T) {
 		insert := rawOrderInsert.of(t)
 		for way, write := range map[string]func(db, tx *gorm.DB, id string) error{
 			"tx": func(_, tx *gorm.DB, id string) error { return placeOrder(id)(tx) },
-			"a store": func(db, _ *gorm.DB, id string) error {
-				return db.Transaction(func(tx *gorm.DB) error { return insertOrder(tx, id) })
+			"a store": func(db, tx *gorm.DB, id string) error {
+				return globalHandle(db, tx).Transaction(func(tx *gorm.DB) error { return insertOrder(tx, id) })
 			},
 			"a row": func(_, tx *gorm.DB, id string) error {
 				if testdb.Of(t).Has(testdb.MySQL) { // MySQL has no RETURNING.

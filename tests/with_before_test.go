@@ -209,7 +209,7 @@ func TestWithBeforeRejectsWritesAndUnsupportedCalls(t *testing.T) {
 		}), idempotency.ErrUnsupported)
 		_, err := idempotency.DoBatch(db, "s", eventsOf("a"), placeOrders, option)
 		assertError(t, err, idempotency.ErrUnsupported)
-	})
+	}, testdb.GoroutineFallback)
 }
 
 // After a panic in the WithBefore function, the next delivery is processed.

@@ -438,7 +438,7 @@ func TestHandlerThatIgnoresItsContextIsAbandoned(t *testing.T) {
 		a.drain()
 		a.requireOrders("stuck", "next")
 		a.requireEmpty()
-	})
+	}, testdb.GoroutineFallback)
 }
 
 func TestMessageWithoutAHandlerWaits(t *testing.T) {

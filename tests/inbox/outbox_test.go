@@ -24,11 +24,8 @@ func transactions(a *app) map[string]func(id string, fn func(*gorm.DB) error) er
 		_, err := idempotency.Wrap(a.db).Idempotent("shop", id, nil, fn)
 		return err
 	}
-	return map[string]func(string, func(*gorm.DB) error) error{
+	ways := map[string]func(string, func(*gorm.DB) error) error{
 		"Idempotent": idempotent,
-		"Idempotent, with the global handle": func(id string, fn func(*gorm.DB) error) error {
-			return idempotent(id, func(*gorm.DB) error { return fn(a.db) })
-		},
 		"Idempotent, with its context on another goroutine": func(id string, fn func(*gorm.DB) error) error {
 			return idempotent(id, func(tx *gorm.DB) error {
 				return <-inBackground(func() error { return fn(a.db.WithContext(tx.Statement.Context)) })
@@ -48,6 +45,12 @@ func transactions(a *app) map[string]func(id string, fn func(*gorm.DB) error) er
 			})
 		},
 	}
+	if !testdb.IsContextOnly() {
+		ways["Idempotent, with the global handle"] = func(id string, fn func(*gorm.DB) error) error {
+			return idempotent(id, func(*gorm.DB) error { return fn(a.db) })
+		}
+	}
+	return ways
 }
 
 func TestAddCommitsAndRollsBackWithItsTransaction(t *testing.T) {

@@ -253,7 +253,7 @@ func TestUnusualResponseWriterUse(t *testing.T) {
 		if _, err := os.Stat(file); file == "" || !errors.Is(err, os.ErrNotExist) {
 			t.Errorf("stat of the uploaded file %q: got error %v, want os.ErrNotExist", file, err)
 		}
-	})
+	}, testdb.GoroutineFallback)
 }
 
 func TestUnlimitedResponseSizeIsCapped(t *testing.T) {

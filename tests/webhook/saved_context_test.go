@@ -32,7 +32,7 @@ func TestKeyIsNotStoredWithoutAWriteThatTheClientCancelled(t *testing.T) {
 				t.Errorf("%s: got status %d, want a rollback", name, w.Code)
 			}
 		}
-	})
+	}, testdb.GoroutineFallback)
 }
 
 func TestResponseIsNotStoredAfterAReadThatTheClientCancelled(t *testing.T) {
@@ -49,7 +49,7 @@ func TestResponseIsNotStoredAfterAReadThatTheClientCancelled(t *testing.T) {
 		if w.Code != http.StatusInternalServerError {
 			t.Errorf("got status %d, want a rollback", w.Code)
 		}
-	})
+	}, testdb.GoroutineFallback)
 }
 
 func TestErrorOnASavedWriterRollsBack(t *testing.T) {

@@ -38,8 +38,8 @@ const (
 	// SweepSkipsReferencedKeys means that a sweep skips a key that a foreign key protects, instead of failing.
 	SweepSkipsReferencedKeys Capability = "sweep skips referenced keys"
 
-	// GoroutineFallback means that a statement can find its handler by its goroutine. Every database has it, unless
-	// Configure sets ContextOnly.
+	// GoroutineFallback means that a statement can find its handler by its goroutine. Every database has it, but Each
+	// skips the test if Configure sets ContextOnly.
 	GoroutineFallback Capability = "goroutine fallback"
 
 	// PostgreSQL, MySQL and SQLite are for tests of one database's own features.
@@ -51,6 +51,9 @@ const (
 // Each runs test as a parallel subtest on each selected database that has all of needs.
 func Each(t *testing.T, test func(t *testing.T), needs ...Capability) {
 	t.Helper()
+	if IsContextOnly() && slices.Contains(needs, GoroutineFallback) {
+		t.Skip("the test relies on the goroutine fallback, which ContextOnly disables")
+	}
 	for _, database := range selected(t) {
 		if !database.Has(needs...) {
 			continue
@@ -107,12 +110,8 @@ func Of(t testing.TB) Database {
 
 // Has reports whether the database has all of the capabilities.
 func (d Database) Has(needs ...Capability) bool {
-	capabilities := slices.Clone(d.capabilities)
-	if !isContextOnly() {
-		capabilities = append(capabilities, GoroutineFallback)
-	}
 	for _, need := range needs {
-		if !slices.Contains(capabilities, need) {
+		if need != GoroutineFallback && !slices.Contains(d.capabilities, need) {
 			return false
 		}
 	}
@@ -121,8 +120,9 @@ func (d Database) Has(needs ...Capability) bool {
 
 // Configure returns config with the settings that the environment selects for a whole suite.
 func Configure(config idempotency.Config) idempotency.Config {
-	config.ContextOnly = config.ContextOnly || isContextOnly()
+	config.ContextOnly = config.ContextOnly || IsContextOnly()
 	return config
 }
 
-func isContextOnly() bool { return os.Getenv("IDEMPOTENCY_TEST_CONTEXT_ONLY") == "on" }
+// IsContextOnly reports whether [Configure] sets ContextOnly.
+func IsContextOnly() bool { return os.Getenv("IDEMPOTENCY_TEST_CONTEXT_ONLY") == "on" }
