@@ -8,13 +8,15 @@ import (
 // missingFeatures lists what the early releases lack. Any other version is tested with every database and workload.
 // Without batch_lock, a version and a batch wait for each other in the server, because they share no advisory lock.
 var missingFeatures = map[string][]string{
-	"0.1.0": {"mysql", "sqlite", "expiry", "postgres_failures", "dobatch", "form", "http", "batch_lock"},
-	"0.2.0": {"mysql", "sqlite", "expiry", "postgres_failures", "dobatch", "form"},
-	"0.3.0": {"mysql_failures", "sqlite_failures"},
+	"0.1.0": {"mysql", "sqlite", "expiry", "postgres_failures", "dobatch", "form", "http", "batch_lock", "inbox", "export_new"},
+	"0.2.0": {"mysql", "sqlite", "expiry", "postgres_failures", "dobatch", "form", "inbox", "export_new"},
+	"0.3.0": {"mysql_failures", "sqlite_failures", "inbox", "export_new"},
+	"0.4.0": {"inbox", "export_new"},
 }
 
-func (v version) supports(feature string) bool {
-	return !slices.Contains(missingFeatures[v.name], feature)
+func (v version) supports(features ...string) bool {
+	isMissing := func(feature string) bool { return slices.Contains(missingFeatures[v.name], feature) }
+	return !slices.ContainsFunc(features, isMissing)
 }
 
 // buildTags exclude the worker's files that do not compile against the version.

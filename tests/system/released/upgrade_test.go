@@ -8,13 +8,14 @@ import (
 	"testing"
 )
 
-// eachRelease runs a test for each release on each database that it supports. Subtests are named DATABASE/RELEASE, so
-// -run TestUpgrade/mysql selects those on MySQL.
-func eachRelease(t *testing.T, test func(t *testing.T, release, current process)) {
+// eachRelease runs a test for each release that has the features, on each database that it supports. Subtests are named
+// DATABASE/RELEASE, so -run TestUpgrade/mysql selects those on MySQL.
+func eachRelease(t *testing.T, test func(t *testing.T, release, current process), features ...string) {
 	t.Parallel()
 	for dialect, create := range databases {
 		for _, v := range released {
-			if !v.supports(dialect) {
+			applies := v.supports(dialect) && v.supports(features...)
+			if !applies {
 				continue
 			}
 			t.Run(dialect+"/"+v.name, func(t *testing.T) {

@@ -31,6 +31,16 @@ func (p process) run(args ...string) string {
 	return printed
 }
 
+// cli runs the version's CLI on the database, and checks that it succeeds.
+func (p process) cli(args ...string) {
+	p.t.Helper()
+	command := exec.CommandContext(p.t.Context(), filepath.Join(p.binDir, "idempotency"), args...)
+	command.Env = append(os.Environ(), "DATABASE_URL="+p.db.dsn)
+	if printed, err := output(command); err != nil {
+		p.t.Fatalf("%s: idempotency %s: %s%v", p.name, strings.Join(args, " "), printed, err)
+	}
+}
+
 // deliveries records processed events.
 type deliveries struct {
 	// prefix is the prefix of the event IDs.

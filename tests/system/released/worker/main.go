@@ -59,6 +59,8 @@ func work(command string, args ...string) error {
 		return race(clients[0], retrying(entryPoints[args[0]]))
 	case "batches":
 		return batches(clients[0].db, args[0])
+	case "inbox":
+		return useInbox(ctx, clients[0], args[0], args[1:])
 	}
 	return fmt.Errorf("unknown command %q", command)
 }
