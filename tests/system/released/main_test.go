@@ -1,7 +1,7 @@
 // Package released tests backward compatibility: programs, command lines, tables and running processes of released
 // versions must keep working.
 //
-// It may import the library's public packages, its test servers, database drivers and Go analysis tools.
+// It may import the library's public packages, its test servers, database drivers, goose and Go analysis tools.
 package released
 
 import (
