@@ -15,6 +15,7 @@ require (
 	github.com/google/go-github/v85 v85.0.0
 	github.com/gorm-idempotency/idempotency v0.0.0
 	github.com/jackc/pgx/v5 v5.13.0
+	github.com/pressly/goose/v3 v3.26.0
 	github.com/slack-go/slack v0.36.0
 	github.com/stripe/stripe-go/v85 v85.2.0
 	github.com/twilio/twilio-go v1.31.0
@@ -45,7 +46,6 @@ require (
 	github.com/mattn/go-sqlite3 v1.14.36 // indirect
 	github.com/mfridman/interpolate v0.0.2 // indirect
 	github.com/pkg/errors v0.9.1 // indirect
-	github.com/pressly/goose/v3 v3.26.0 // indirect
 	github.com/sethvargo/go-retry v0.3.0 // indirect
 	github.com/standard-webhooks/standard-webhooks/libraries v1.3.0 // indirect
 	go.uber.org/multierr v1.11.0 // indirect
