@@ -132,7 +132,7 @@ func TestIgnoredConstraintViolationCommits(t *testing.T) {
 			return creditWallet(db, 1)
 		}))
 		assertBalance(t, db, 1, 1)
-	})
+	}, testdb.GoroutineFallback)
 }
 
 func TestIgnoredStatementTimeoutRollsBack(t *testing.T) {

@@ -50,7 +50,7 @@ func TestHooksSeeTheApplicationsContext(t *testing.T) {
 			return onGoroutine(create)
 		}))
 		assertOrderCount(t, db, "ann", 2)
-	})
+	}, testdb.GoroutineFallback)
 }
 
 // The application's context has a custom type and no values. The tracer's value must not make it look unrelated.

@@ -155,7 +155,7 @@ func TestFailedStreamedWriteRollsBackOnlyItself(t *testing.T) {
 				assertOrderCount(t, db, "streamed", 0)
 			})
 		}
-	})
+	}, testdb.GoroutineFallback)
 }
 
 func TestRollbackRemovesAStreamedWrite(t *testing.T) {
