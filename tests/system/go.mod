@@ -11,7 +11,7 @@ require (
 	connectrpc.com/connect v1.18.1
 	github.com/PaddleHQ/paddle-go-sdk/v4 v4.1.0
 	github.com/anishathalye/porcupine v1.3.1
-	github.com/go-sql-driver/mysql v1.10.2
+	github.com/go-sql-driver/mysql v1.11.0
 	github.com/google/go-github/v85 v85.0.0
 	github.com/gorm-idempotency/idempotency v0.0.0
 	github.com/jackc/pgx/v5 v5.13.0
