@@ -5,7 +5,6 @@ package dsn
 import (
 	"cmp"
 	"errors"
-	"net/url"
 	"regexp"
 	"strings"
 	"time"
@@ -92,7 +91,7 @@ func Parse(text string) (*pgx.ConnConfig, error) {
 	if Dialect(text) != "postgres" {
 		return nil, errors.New("PostgreSQL is required, but the DSN is for " + Dialect(text))
 	}
-	text = strings.TrimSpace(text)
+	text = escapeCredentials(strings.TrimSpace(text))
 	config, err := pgx.ParseConfig(text)
 	if err != nil || isMisparsed(text, config) || isForeignFormat(config) {
 		return nil, errMalformed
@@ -102,6 +101,17 @@ func Parse(text string) (*pgx.ConnConfig, error) {
 	}
 	removeClientParameters(config)
 	return config, nil
+}
+
+// credentialsPattern matches a URL up to the last "@" before its host.
+var credentialsPattern = regexp.MustCompile(`^postgres(ql)?://[^/?#]*@`)
+
+// escapeCredentials percent-encodes each "@" in a URL's user and password. pgx ends them at the first one, and would
+// take the rest of the password for the host.
+func escapeCredentials(text string) string {
+	return credentialsPattern.ReplaceAllStringFunc(text, func(prefix string) string {
+		return strings.ReplaceAll(strings.TrimSuffix(prefix, "@"), "@", "%40") + "@"
+	})
 }
 
 var (
@@ -124,19 +134,17 @@ func isForeignFormat(config *pgx.ConnConfig) bool {
 	return false
 }
 
+// ambiguousURL matches a URL with an "@" in its path or fragment, or with a "?" in what pgx takes for the credentials.
+var ambiguousURL = regexp.MustCompile(`^postgres(ql)?://([^?]*[/#][^?]*|[^/@]*\?[^/@]*)@`)
+
 // isMisparsed reports whether the parser mistook part of a password for another field, which connection errors would
 // then print. In postgres://user:12/34@host/database, the host is "user" and the rest of the password is in the
-// database name. In "password=12 34 dbname=database", there is a parameter named "34 dbname".
+// database name. In postgres://host?password=12@34, the host is "34".
 func isMisparsed(text string, config *pgx.ConnConfig) bool {
 	for parameter := range config.RuntimeParams {
 		if strings.ContainsAny(parameter, "@ ") {
 			return true
 		}
 	}
-	u, err := url.Parse(text)
-	if err != nil {
-		return false
-	}
-	isURL := u.Scheme == "postgres" || u.Scheme == "postgresql"
-	return isURL && strings.Contains(u.EscapedPath()+u.EscapedFragment(), "@")
+	return ambiguousURL.MatchString(text)
 }

@@ -18,6 +18,8 @@ func TestParseRejectsUnescapedPasswords(t *testing.T) {
 		"postgres://someone:12/34secret@localhost/db", // This parses as host "someone" and port 12.
 		"postgres://someone:12#34secret@localhost/db",
 		"postgres://someone:12?34secret@localhost/db",
+		"postgres://someone:1^2@34/secret@localhost/db",
+		"postgres://localhost?password=12@secret",
 		"postgres://someone:secret@localhost:port/db",
 		"postgres://someone@localhost/db?sslmode=disable&12secret@localhost/db",
 		"host=localhost password='sec ret",
@@ -56,6 +58,7 @@ func TestParseAcceptsBothFormats(t *testing.T) {
 	t.Parallel()
 	for text, timeout := range map[string]time.Duration{
 		" postgres://u:p%40ss%2Fword@db.example.com:5433/orders%40home\n":                                        5 * time.Second,
+		"postgres://u:p@ss%2Fword@db.example.com:5433/orders%40home?application_name=a@b":                        5 * time.Second,
 		"host=db.example.com port=5433 user=u password='p@ss/word' dbname=orders@home":                           5 * time.Second,
 		"postgresql://u:p%40ss%2Fword@db.example.com:5433/orders%40home?connect_timeout=7&application_name=mine": 7 * time.Second,
 	} {
