@@ -17,6 +17,10 @@ const (
 	downloadLimit = 5 * megabyte
 )
 
+// patchedDrivers are modules that even the newest GORM requires in a version with known bugs or advisories. The limit
+// excludes their upgrade, which an application needs with or without the library.
+var patchedDrivers = []string{"github.com/jackc/pgx/v5", "github.com/mattn/go-sqlite3"}
+
 // An application on GORM and PostgreSQL adds the library, with a module cache that has only what it needed before.
 func TestTidyDownloadsLittle(t *testing.T) {
 	t.Parallel()
@@ -37,7 +41,7 @@ func TestTidyDownloadsLittle(t *testing.T) {
 			cache := t.TempDir()
 			user := shell{t: t, dir: t.TempDir(), env: userEnvironment(t, repository, cache)}
 			imports := slices.Concat([]string{"gorm.io/driver/postgres", "gorm.io/gorm"}, test.before)
-			startApplication(user, imports)
+			startApplication(user, slices.Concat(imports, patchedDrivers))
 			tidy(user, imports)
 			before := downloadedBytes(t, cache)
 
