@@ -2,6 +2,7 @@ package tests
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"net/http"
@@ -165,6 +166,30 @@ func TestEndpointOutlastsALockedKeyTable(t *testing.T) {
 		requests.Wait()
 		assertOrderCount(t, db, "e", 2)
 	})
+}
+
+func TestEndpointOutlastsAGapLock(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		var cleanup *gorm.DB
+		db := openDB(t, dbOptions{config: idempotency.Config{
+			Wait:    50 * time.Millisecond,
+			Observe: func(context.Context, idempotency.Observation) { cleanup.Rollback() },
+			// At this level, neither MySQL nor MariaDB waits for the lock in the server.
+			Isolation: sql.LevelRepeatableRead,
+		}})
+		cleanup = db.Begin(&sql.TxOptions{Isolation: sql.LevelRepeatableRead})
+		mustExec(t, cleanup, "DELETE FROM idempotency_keys WHERE event_id LIKE '%test'")
+		requireNoError(t, viaRetryingHandler(db, "e", writeOrder))
+		assertOrderCount(t, db, "e", 1)
+
+		// A real holder is not a blocked claim.
+		holder := holdKey(t, openDB(t, dbOptions{dialector: db.Dialector}), "s", "held", nil)
+		defer holder.release(nil)
+		if err := viaDo(db, "held", mustNotRun(t)); !errors.Is(err, idempotency.ErrInFlight) || idempotency.Transient(err) {
+			t.Errorf("got %v, want an ErrInFlight that is not transient", err)
+		}
+	}, testdb.MySQL)
 }
 
 func TestEndpointLogsTheBlockedClaimThatItGivesUp(t *testing.T) {

@@ -88,6 +88,9 @@ func (d *Delivery) deliver(ctx context.Context) Result {
 // result is that of a duplicate.
 func (d *Delivery) process(ctx context.Context, deadline time.Time) Result {
 	result := d.poll(ctx, deadline, d.claimAndHandle)
+	if result.Outcome == InFlight && d.waitedForNoHolder(ctx) {
+		return Failure(store.ErrClaimBlocked)
+	}
 	if !d.progress.Claimed || !mayHaveLost(ctx, result) {
 		return result
 	}
@@ -95,6 +98,17 @@ func (d *Delivery) process(ctx context.Context, deadline time.Time) Result {
 		return duplicate
 	}
 	return result
+}
+
+// waitedForNoHolder reports whether the delivery has used up its wait on a lock that no other delivery of the event holds.
+// A call without a wait is not checked: it may be joined, and must return without further statements.
+func (d *Delivery) waitedForNoHolder(ctx context.Context) bool {
+	finder, ok := d.Beginner.(store.HolderFinder)
+	if !ok || d.Wait == 0 {
+		return false
+	}
+	held, err := finder.HasHolder(ctx, d.Key)
+	return err == nil && !held
 }
 
 // poll repeats step while another delivery holds the key, until the deadline. It sleeps only between transactions, so
