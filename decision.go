@@ -234,11 +234,16 @@ func (c *call) temporaryFailure(ctx context.Context, err error) error {
 	if cause := c.scope.TemporaryError(); cause != nil {
 		return cause
 	}
+	skipped := isSkip(err)
 	var cause error
 	errtree.Any(err, func(err error) bool {
 		permanent, isPermanent := err.(permanentError) //nolint:errorlint // errtree does the unwrapping.
-		if isPermanent && (c.store.IsUnavailable(permanent.error) || c.store.IsInterrupted(permanent.error)) {
-			cause = permanent.error
+		if isPermanent {
+			err = permanent.error
+		}
+		isReason := isPermanent || (skipped && !errors.Is(err, ErrSkip))
+		if isReason && (c.store.IsUnavailable(err) || c.store.IsInterrupted(err)) {
+			cause = err
 		}
 		return cause != nil
 	})

@@ -90,11 +90,12 @@ func (c *call) reviewSkip(err error) error {
 
 // AcknowledgeInnerSkip implements txscope.Owner.
 func (c *call) AcknowledgeInnerSkip() bool {
-	skipped := c.inner.skipped.Load()
-	if skipped {
-		c.warnOfInnerSkip()
+	// After an inner call has succeeded, the skip may have rolled back its savepoint, or ended a loop. reviewSkip rejects that.
+	if !c.inner.skipped.Load() || c.inner.executed.Load() {
+		return false
 	}
-	return skipped
+	c.warnOfInnerSkip()
+	return true
 }
 
 func (c *call) warnOfInnerSkip() {

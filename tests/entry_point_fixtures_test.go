@@ -52,12 +52,6 @@ var entryPoints = map[string]entryPoint{
 	},
 }
 
-// The handler of a function returns its error, and that of a middleware writes a response.
-var (
-	functionEntryPoints   = []string{"Do", "joined", "nested", "DoBatch", "Handler"}
-	middlewareEntryPoints = []string{"EventID", "IdempotencyKey"}
-)
-
 var trustedSender = webhook.Sender{
 	Source: "s",
 	Verify: func(http.Header, []byte) error { return nil },

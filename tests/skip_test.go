@@ -48,7 +48,7 @@ func TestInnerSkipDoesNotAcknowledgeOtherEvents(t *testing.T) {
 			return errors.Join(stopAtFirstError("a")(tx), err)
 		},
 	}
-	eachOf(t, functionEntryPoints, func(t *testing.T, enter entryPoint) {
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		db := openDB(t, dbOptions{})
 		for name, loop := range loops {
 			err := enter(db, name, loop)
@@ -64,7 +64,7 @@ func TestInnerSkipDoesNotAcknowledgeOtherEvents(t *testing.T) {
 // An HTTP handler passes the error of its last, optional step to webhook.Error, which responds with 200.
 func TestResponseToAnInnerSkipCommitsTheHandler(t *testing.T) {
 	t.Parallel()
-	eachOf(t, middlewareEntryPoints, func(t *testing.T, enter entryPoint) {
+	eachOf(t, []string{"EventID", "IdempotencyKey"}, func(t *testing.T, enter entryPoint) {
 		logs := &logRecorder{}
 		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
 		for range 2 {
@@ -72,9 +72,8 @@ func TestResponseToAnInnerSkipCommitsTheHandler(t *testing.T) {
 				assertNoError(t, writeOrder(tx))
 				return stopAtFirstError("skip")(tx)
 			}))
-			requireNoError(t, enter(db, "inner call", stopAtFirstError("a", "skip")))
 		}
-		assertOrderCount(t, db, "e", 2)
+		assertOrderCount(t, db, "e", 1)
 		assertWarnings(t, logs, "returned ErrSkip after an inner call did")
 	})
 }

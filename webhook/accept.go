@@ -251,7 +251,8 @@ func removedFromURL(r *http.Request, stored Event) (parts []string) {
 	storedQuery := storedURL.Query()
 	for name := range query {
 		value := query.Get(name)
-		emptied := value != "" && storedQuery.Get(name) == ""
+		hasValue := strings.Trim(value, "=") != "" // Otherwise the name may itself be a secret, in padded base64.
+		emptied := hasValue && storedQuery.Get(name) == ""
 		if emptied && isSecretName(name) && !isInNewHeader(r, stored, value) {
 			parts = append(parts, fmt.Sprintf("query parameter %.64q", name))
 		}

@@ -84,9 +84,11 @@ func (notObjectError) Unwrap() error   { return ErrBody }
 //
 // Error does not log.
 //
-// Behind [EventID] or [IdempotencyKey], a skip applies only to its own event. If a call of Do in the handler's transaction
-// has skipped, the 200 commits the handler's other writes. Otherwise Skip rolls the delivery back, as it does in [Handler],
-// unless the handler then sends another response than the empty 200.
+// Behind [EventID] or [IdempotencyKey], the empty 200 for a skip depends on the handler's own calls of Do:
+//
+//   - If none has skipped, the delivery rolls back, as it does in [Handler].
+//   - If one has skipped, the handler's other writes commit.
+//   - If another call has also succeeded, the delivery fails, because a loop over events may have stopped early.
 func Error(w http.ResponseWriter, r *http.Request, err error) {
 	if isSkip(err) {
 		if state := enclosingHandler(r.Context()); state != nil {

@@ -107,8 +107,8 @@ func (x *exchange) runHandler(tx *gorm.DB) error {
 	return x.response.store(tx)
 }
 
-// commitsAfterSkip reports whether a call inside the handler of tx has returned Skip. That skip applies only to the inner
-// call's event, and must not discard the handler's writes.
+// commitsAfterSkip reports whether a call inside the handler of tx has returned Skip, and none has succeeded. That
+// skip applies only to the inner call's event, and must not discard the handler's writes.
 func commitsAfterSkip(tx *gorm.DB) bool {
 	handler, ok := tx.Statement.Context.(interface{ AcknowledgeInnerSkip() bool })
 	return ok && handler.AcknowledgeInnerSkip()

@@ -92,7 +92,7 @@ func (e Event) Decode(v any) error {
 // If handle returns an error, nothing is stored, and the provider receives the response of [Error] so that it
 // redelivers the event. Some providers, such as GitHub, never redeliver, so Handler itself retries handle after a
 // transient database failure such as a deadlock or a lost connection. It retries for up to 8 seconds, or 30 while a
-// claim is blocked on PostgreSQL, and only while the provider is waiting. A request that fails verification or is not an
+// claim is blocked, and only while the provider is waiting. A request that fails verification or is not an
 // event opens no transaction.
 //
 // Each failed or rejected event is logged to db's logger, with its source, ID, status and reason.
