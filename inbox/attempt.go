@@ -59,6 +59,10 @@ var (
 	errTooOld     = errors.New("the message has waited for longer than the retention of its key, so its event may have been " +
 		"processed already; check that, and retry it with --force or Filter.Force")
 
+	// errRecordCancelled usually means that a call has deferred the cancellation of a context that its result still needs.
+	errRecordCancelled = errors.New("the external call succeeded, but its result was recorded with a cancelled context; " +
+		"use tx.Statement.Context in the returned function")
+
 	// errNotStarted means that a claim has outlasted its context, as SQLite's can while it waits for the write lock.
 	errNotStarted = fmt.Errorf("%w before the handler started", errTimeout)
 )
@@ -456,6 +460,7 @@ var loggableErrors = []error{
 	errPanic,
 	errGoexit,
 	errTooOld,
+	errRecordCancelled,
 	idempotency.ErrHandlerTimeout,
 	idempotency.ErrDigestMismatch,
 	idempotency.ErrInFlight,

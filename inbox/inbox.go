@@ -301,8 +301,8 @@ func (in *Inbox) Handle(source string, handle func(tx *gorm.DB, message Message)
 // call may write to the database. Those writes commit immediately, and happen at least once, like the call.
 //
 // call may return a function that records its result. That function's writes commit exactly once. If it fails, call runs
-// again. From the start of that function, ctx belongs to its transaction, so it can write through tx or with ctx. Give a
-// goroutine that outlives call a context from [idempotency.WithoutScope].
+// again. From the start of that function, ctx belongs to its transaction too. Prefer tx.Statement.Context there, which
+// outlasts a timeout of the call. Give a goroutine that outlives call a context from [idempotency.WithoutScope].
 //
 // Errors, opts and panics are as for [Inbox.Handle], except that call replaces a WithBefore in opts.
 func (in *Inbox) HandleExternal(source string, call func(ctx context.Context, key string, message Message) (func(tx *gorm.DB) error, error), opts ...idempotency.Option) {
@@ -310,11 +310,11 @@ func (in *Inbox) HandleExternal(source string, call func(ctx context.Context, ke
 	in.register(source, func(db *gorm.DB, a *attempt) (*idempotency.Result, error) {
 		message := a.message
 		var record func(*gorm.DB) error
-		var callCtx txscope.JoinableContext
+		var callCtx *txscope.JoinableContext
 		before := idempotency.WithBefore(func(ctx context.Context, key string) error {
-			callCtx.Context = ctx
+			callCtx = &txscope.JoinableContext{Context: ctx}
 			return a.outsideTransaction(func() (err error) {
-				record, err = call(&callCtx, key, message)
+				record, err = call(callCtx, key, message)
 				return err
 			})
 		})
@@ -323,7 +323,11 @@ func (in *Inbox) HandleExternal(source string, call func(ctx context.Context, ke
 				return nil
 			}
 			callCtx.Join(tx)
-			return record(tx)
+			err := record(tx)
+			if errors.Is(err, context.Canceled) && tx.Statement.Context.Err() == nil {
+				return fmt.Errorf("%w: %w", errRecordCancelled, err)
+			}
+			return err
 		})
 		db = db.WithContext(txscope.AllowWritesBefore(db.Statement.Context, a.due.Key))
 		return idempotency.Do(db, message.Source, message.ID, message.Body, handler, append(slices.Clip(opts), before)...)
@@ -431,7 +435,7 @@ func (in *Inbox) register(source string, process processor) {
 	if in.processors[source] != nil {
 		panic(fmt.Sprintf("inbox: source %q already has a handler, and a source has one function in all processes; "+
 			"for several webhook routes, mount one endpoint with all of their secrets on each, and switch on event.URL.Path; "+
-			"do not rename a source that is in use: a new source has no keys, so redeliveries would be processed again", source))
+			"give a route its own source only if it is new: a new source has no keys, so redeliveries would be processed again", source))
 	}
 	in.processors[source] = process
 	in.wakeups.wake()

@@ -375,6 +375,39 @@ func TestContextOfAnExternalCallJoinsTheTransaction(t *testing.T) {
 	})
 }
 
+func TestSkipBecauseOfAnOutageIsRetried(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		closed := a.another(setup{}).db
+		pool, err := closed.DB()
+		requireNoError(t, err)
+		requireNoError(t, pool.Close())
+		a.HandleExternal(jobs, func(context.Context, string, inbox.Message) (func(*gorm.DB) error, error) {
+			return nil, fmt.Errorf("%w: no order: %w", idempotency.ErrSkip, closed.Take(&order{}).Error)
+		})
+		a.add("a")
+		a.runOnce()
+		a.requireCounts(1, 0)
+	})
+}
+
+func TestRecordingWithACancelledContextNamesTheRemedy(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, singleAttempt())
+		a.HandleExternal(jobs, func(ctx context.Context, _ string, m inbox.Message) (func(*gorm.DB) error, error) {
+			ctx, cancel := context.WithTimeout(ctx, patience)
+			defer cancel()
+			return func(*gorm.DB) error { return storeMessage(a.db.WithContext(ctx), m) }, nil
+		})
+		a.add("a")
+		a.runOnce()
+		a.requireLogged("the external call succeeded", 1)
+		requireContains(t, a.onlyDeadLetter().LastError, "tx.Statement.Context")
+	})
+}
+
 func TestRejectedStatementUsesUpAnAttempt(t *testing.T) {
 	t.Parallel()
 	inBothModes(t, func(t *testing.T, a *app) {
