@@ -23,7 +23,7 @@ func MigrateInbox(t testing.TB, db *gorm.DB) {
 // Add expects a call of Inbox.Add in package inbox, for a message with this source and ID. Nothing is queued until you
 // specify the outcome:
 //
-//	gormtest.Expect(mock).Add("receipts", "ord_1").WithBody(receipt).Succeeds()
+//	gormtest.Expect(mock).Add("receipts", "evt_1").WithBody(receipt).Succeeds()
 func (e Expectations) Add(source, id string) ExpectedAdd {
 	return ExpectedAdd{call: call{handle: e, source: source, eventID: id}}
 }
