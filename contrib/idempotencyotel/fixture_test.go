@@ -156,7 +156,7 @@ type attributes map[string]string
 func attributesOf(span sdktrace.ReadOnlySpan) attributes {
 	found := make(attributes)
 	for _, a := range span.Attributes() {
-		found[string(a.Key)] = a.Value.Emit()
+		found[string(a.Key)] = a.Value.String()
 	}
 	return found
 }
