@@ -29,14 +29,13 @@ func failuresBesideSkip(err error) []error {
 	if !errors.Is(err, ErrSkip) {
 		return []error{err}
 	}
-	operands := errtree.Wrapped(err)
-	isSkipWithReason := reflect.TypeOf(err) == formattedErrorsType && isSkip(operands[0])
-	if isSkipWithReason {
-		return nil
-	}
+	isFormatted := reflect.TypeOf(err) == formattedErrorsType
 	var failures []error
-	for _, operand := range operands {
-		failures = append(failures, failuresBesideSkip(operand)...)
+	for _, wrapped := range errtree.Wrapped(err) {
+		failures = append(failures, failuresBesideSkip(wrapped)...)
+		if isFormatted && len(failures) == 0 {
+			break // The first error is a skip, so the others are its reasons.
+		}
 	}
 	return failures
 }

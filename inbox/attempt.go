@@ -60,7 +60,7 @@ var (
 		"processed already; check that, and retry it with --force or Filter.Force")
 
 	// errRecordCancelled usually means that a call has deferred the cancellation of a context that its result still needs.
-	errRecordCancelled = errors.New("the external call succeeded, but its result was recorded with a cancelled context; " +
+	errRecordCancelled = errors.New("the external call succeeded, but recording its result failed on a cancelled context; " +
 		"use tx.Statement.Context in the returned function")
 
 	// errNotStarted means that a claim has outlasted its context, as SQLite's can while it waits for the write lock.

@@ -166,6 +166,18 @@ func TestSkipJoinedWithAFailureIsThatFailure(t *testing.T) {
 	})
 }
 
+// Each level must be visited once, or this would not end.
+func TestSkipAmongManyCollectedErrorsIsAFailure(t *testing.T) {
+	t.Parallel()
+	collected := errRollback
+	for range 100 {
+		collected = fmt.Errorf("%w; %w", collected, idempotency.ErrSkip)
+	}
+	if got := idempotency.Decide(collected); got != idempotency.Retry {
+		t.Errorf("got %s, want a retry", got)
+	}
+}
+
 func TestDocumentedLoopKeepsTheNeighboursOfASkip(t *testing.T) {
 	t.Parallel()
 	manual, err := os.ReadFile("../docs/handlers.md")
