@@ -81,7 +81,7 @@ func identify(next echo.HandlerFunc) echo.HandlerFunc {
 	return func(c *echo.Context) error {
 		c.Response().Header().Set("X-Request-ID", c.Request().Header.Get("X-Request-ID"))
 		suiteContext{c}.SetCookie("visit", "1")
-		_ = c.QueryParam("tenant")
+		_ = c.QueryParams() // QueryParam does not cache the query.
 		c.Set("customer", c.Request().Header.Get("X-Customer"))
 		return next(c)
 	}
