@@ -3,6 +3,7 @@ package inbox
 import (
 	"cmp"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"time"
 
@@ -13,8 +14,14 @@ import (
 // Config configures an [Inbox]. The zero value is ready to use. In each field, 0 selects the default, and a negative value
 // is rejected.
 type Config struct {
-	// Workers is the number of messages that [Inbox.Run] processes concurrently, at most 10,000. Each uses a connection
-	// of the pool, so keep it below the pool's size. The default is 4, or 1 on SQLite.
+	// Workers is the number of messages that [Inbox.Run] processes concurrently, at most 10,000. Each can use a connection
+	// of the pool, so keep it below the pool's size. A single worker starts the messages of a source oldest first.
+	//
+	// By default, Handle and Webhook have 4 workers. HandleExternal, whose calls hold no connection, has 16 more, of which
+	// one source gets at most 4. On SQLite, each 4 is 1.
+	//
+	// A free worker goes to the source with the fewest running attempts. The last one is kept for a source that has none, and
+	// external calls leave at least one of several workers to the other handlers.
 	Workers int
 
 	// MaxAttempts is the number of attempts after which a message becomes a dead letter. The default is 25.
@@ -33,10 +40,21 @@ type Config struct {
 	// PollInterval is how often idle workers look for retries that are due, and for messages from other processes. It must
 	// be at least a millisecond. The default is a second.
 	PollInterval time.Duration
+
+	// ShutdownTimeout is how long handlers may continue after the context of [Inbox.Run] has ended. Their contexts are then
+	// cancelled, and their messages are due immediately, without using up an attempt. Set it a few seconds below the time
+	// after which your platform kills a process. It is from a millisecond to a day. By default, only Timeout limits them.
+	ShutdownTimeout time.Duration
+
+	// LogErrors adds the first line of a handler's error to the log of a failed attempt. Leave it off if your errors may quote
+	// data that must not be logged. The error is stored with the message in either case.
+	LogErrors bool
 }
 
 const (
-	defaultWorkers      = 4
+	defaultWorkers         = 4
+	defaultExternalWorkers = 16
+
 	defaultMaxAttempts  = 25
 	defaultTimeout      = time.Minute
 	defaultPollInterval = time.Second
@@ -51,15 +69,37 @@ const (
 	minDuration = time.Millisecond
 )
 
-func (c Config) withDefaults(keys store.Store) Config {
-	if !keys.HasRowLocks() { // A second handler would only wait for the first.
-		c.Workers = cmp.Or(c.Workers, 1)
-	}
-	c.Workers = cmp.Or(c.Workers, defaultWorkers)
+// withDefaults leaves Workers to workerLimits.
+func (c Config) withDefaults() Config {
 	c.MaxAttempts = cmp.Or(c.MaxAttempts, defaultMaxAttempts)
 	c.Timeout = cmp.Or(c.Timeout, defaultTimeout)
 	c.PollInterval = cmp.Or(c.PollInterval, defaultPollInterval)
 	return c
+}
+
+func (c Config) workerLimits(keys store.Store) workerLimits {
+	switch {
+	case c.Workers > 0:
+		return sharedWorkers(c.Workers)
+	case keys.HasRowLocks():
+		return separateWorkers(defaultWorkers)
+	default: // A second transaction would only wait for the first.
+		return separateWorkers(1)
+	}
+}
+
+// sharedWorkers returns the limits for an explicit Config.Workers.
+func sharedWorkers(total int) workerLimits {
+	return workerLimits{total: total, perKind: [...]int{transactional: total, external: total}, perSource: total}
+}
+
+// separateWorkers returns limits with which external calls have workers of their own.
+func separateWorkers(transactions int) workerLimits {
+	return workerLimits{
+		total:     math.MaxInt,
+		perKind:   [...]int{transactional: transactions, external: defaultExternalWorkers},
+		perSource: transactions,
+	}
 }
 
 func (c Config) validate() error {
@@ -75,6 +115,8 @@ func (c Config) validate() error {
 		return invalid("Timeout", fmt.Sprintf("be from %v to %v", minDuration, maxTimeout), c.Timeout)
 	case c.PollInterval < minDuration:
 		return invalid("PollInterval", fmt.Sprintf("be at least %v", minDuration), c.PollInterval)
+	case c.ShutdownTimeout != 0 && (c.ShutdownTimeout < minDuration || c.ShutdownTimeout > maxTimeout):
+		return invalid("ShutdownTimeout", fmt.Sprintf("be from %v to %v", minDuration, maxTimeout), c.ShutdownTimeout)
 	}
 	return nil
 }

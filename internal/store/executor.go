@@ -21,6 +21,9 @@ type Executor struct {
 	Conn   gorm.ConnPool
 	Logger logger.Interface
 
+	// Pool is the pool that Conn belongs to, from which a store can tell the driver. It may be nil.
+	Pool gorm.ConnPool
+
 	// Expected reports whether the caller recovers from an error, which is then not logged as one. It may be nil.
 	Expected func(error) bool
 }

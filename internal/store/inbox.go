@@ -15,7 +15,7 @@ import (
 //
 // AddJoined and Complete run in the transaction of their executor. The other methods are given a pool or a connection,
 // and commit their own work. All times are from the server's clock, in whole microseconds. If the table is missing,
-// every method but Complete returns an error that wraps [ErrSchema].
+// every method but Complete and Preallocate returns an error that wraps [ErrSchema].
 type Inbox interface {
 	InboxQueue
 	InboxAdmin
@@ -32,13 +32,21 @@ type InboxQueue interface {
 	AddJoined(ctx context.Context, e Executor, message NewMessage) error
 
 	// Due returns, for each source, up to limit of the messages that have been due the longest. Its cost does not
-	// depend on the size of the table. It omits a message if Reserve would have to wait for an open transaction that has added
+	// depend on the size of the table, or on its statistics. The result has no order.
+	// It omits a message if Reserve would have to wait for an open transaction that has added
 	// it again, unless that transaction locks the whole database. There must be from 1 to MaxDueSources sources.
 	Due(ctx context.Context, e Executor, sources []string, limit int) ([]DueMessage, error)
+
+	// Preallocate makes the table large enough that the server finds a row through the primary key, whatever its statistics.
+	// It changes no message. Call it once, after Due has returned a message and before the first Reserve.
+	Preallocate(ctx context.Context, e Executor) error
 
 	// Reserve starts an attempt, if the message's RunAt is still from: it counts the attempt, sets Running, and moves
 	// RunAt to until. It reports false if the row has changed or is gone.
 	Reserve(ctx context.Context, e Executor, id MessageID, from, until time.Time) (bool, error)
+
+	// Release reverses the reservation of due, if the message's RunAt is still until. It reports whether it changed the row.
+	Release(ctx context.Context, e Executor, due DueMessage, until time.Time) (bool, error)
 
 	// Read returns the payload of a message, or nil if the row is gone. It is separate from Reserve, so that a payload that
 	// cannot be read uses up its attempts.

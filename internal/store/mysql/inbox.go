@@ -36,6 +36,7 @@ func (s *Store) Inbox() store.Inbox {
 		SkipLocked:       forShareSkipLocked,
 		AllowSkipLocked:  allowSkipLocked,
 		DeleteByKey:      "DELETE m FROM " + name + " AS m" + sqlbase.ForcePrimaryKey,
+		Inline:           inlining,
 		Recognize:        recognize,
 		IsMissingObject:  isMissingObject,
 		IsConflict:       isConflict,

@@ -11,6 +11,8 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
 // hasPlainDriver reports whether pool uses go-sql-driver/mysql or a fork of it, with no wrapper such as a tracer.
@@ -31,6 +33,14 @@ func hasPlainDriver(pool gorm.ConnPool) bool {
 	}
 	// A wrapper has a field for the driver that it wraps.
 	return driver.Kind() == reflect.Struct && driver.NumField() == 0 && driver.Type().Name() == "MySQLDriver"
+}
+
+// inlining gives e an inliningConn, if its pool has a plain driver.
+func inlining(e store.Executor) store.Executor {
+	if hasPlainDriver(e.Pool) {
+		e.Conn = inliningConn{ConnPool: e.Conn}
+	}
+	return e
 }
 
 // inliningConn writes arguments into a statement's text. The driver prepares every statement that has arguments, which
@@ -73,6 +83,8 @@ func inline(query string, args []any) (string, bool) {
 			text = strconv.AppendInt(text, value, 10)
 		case string:
 			text = appendHex(text, []byte(value))
+		case sqlbase.TimeText: // It needs no escaping, and the server could take a hexadecimal literal for a number.
+			text = append(text, "'"+value+"'"...)
 		case []byte:
 			text = appendHex(text, value)
 		default:

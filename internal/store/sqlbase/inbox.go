@@ -62,6 +62,10 @@ type Inbox struct {
 	// DeleteByKey begins a DELETE that uses the primary key, up to its WHERE clause.
 	DeleteByKey string
 
+	// Inline returns an executor that may write arguments into the text of its statements. It is never given a payload or the
+	// text of an error.
+	Inline func(store.Executor) store.Executor
+
 	// Recognize makes the error of an unknown driver classifiable.
 	Recognize func(error) error
 
@@ -122,14 +126,25 @@ FROM (SELECT event_id, source, body_hash, running, attempts, pauses, run_at, rec
 	return due, nil
 }
 
+// Preallocate implements store.Inbox. These databases use the primary key for a table of any size.
+func (Inbox) Preallocate(context.Context, store.Executor) error { return nil }
+
 // Reserve implements store.Inbox.
 func (i Inbox) Reserve(ctx context.Context, e store.Executor, id store.MessageID, from, until time.Time) (bool, error) {
 	update := "UPDATE " + i.Name + ForcePrimaryKey + " SET run_at = ?, running = TRUE, attempts = attempts + 1" + i.whereUnchanged()
-	changed, err := i.Write(ctx, e, update, append([]any{timeOrNull(until)}, messageArgs(id, timeOrNull(from))...)...)
+	changed, err := i.writeInline(ctx, e, update, append([]any{timeOrNull(until)}, messageArgs(id, timeOrNull(from))...)...)
 	if i.IsConflict(err) { // A worker on another node was first.
 		return false, nil
 	}
 	return changed > 0, i.WrapError("reserve a message", err)
+}
+
+// Release implements store.Inbox.
+func (i Inbox) Release(ctx context.Context, e store.Executor, due store.DueMessage, until time.Time) (bool, error) {
+	update := "UPDATE " + i.Name + ForcePrimaryKey + " SET run_at = ?, running = ?, attempts = attempts - 1" + i.whereUnchanged()
+	values := []any{timeOrNull(due.RunAt), due.Running}
+	changed, err := i.Write(ctx, e, update, append(values, messageArgs(due.MessageID, timeOrNull(until))...)...)
+	return changed > 0, i.WrapError("release a message", err)
 }
 
 // Read implements store.Inbox.
@@ -158,7 +173,7 @@ func (i Inbox) Reschedule(ctx context.Context, e store.Executor, id store.Messag
 // Complete implements store.Inbox.
 func (i Inbox) Complete(ctx context.Context, e store.Executor, id store.MessageID, receivedAt time.Time) error {
 	query := i.DeleteByKey + " WHERE event_id = ? AND source = ? AND (body_hash = ? AND received_at = ? OR run_at IS NULL)"
-	_, err := e.Exec(ctx, query, messageArgs(id, timeOrNull(receivedAt))...)
+	_, err := i.Inline(e).Exec(ctx, query, messageArgs(id, timeOrNull(receivedAt))...)
 	return i.WrapError("delete the message", err)
 }
 
@@ -170,10 +185,19 @@ func (i Inbox) Delete(ctx context.Context, e store.Executor, id store.MessageID)
 
 // Write commits one statement on the pool of e, and returns the number of rows that it changed.
 func (i Inbox) Write(ctx context.Context, e store.Executor, query string, args ...any) (int64, error) {
+	return i.commit(ctx, e, func(e store.Executor) (int64, error) { return e.Exec(ctx, query, args...) })
+}
+
+// writeInline is Write for a statement whose arguments are only keys and times.
+func (i Inbox) writeInline(ctx context.Context, e store.Executor, query string, args ...any) (int64, error) {
+	return i.commit(ctx, e, func(e store.Executor) (int64, error) { return i.Inline(e).Exec(ctx, query, args...) })
+}
+
+func (i Inbox) commit(ctx context.Context, e store.Executor, write func(store.Executor) (int64, error)) (int64, error) {
 	var changed int64
 	err := i.RunInTx(ctx, e.Conn, store.ReadWrite, func(tx gorm.ConnPool) (err error) {
 		e.Conn = tx
-		changed, err = e.Exec(ctx, query, args...)
+		changed, err = write(e)
 		return err
 	})
 	if err != nil {
@@ -186,7 +210,7 @@ func (i Inbox) Write(ctx context.Context, e store.Executor, query string, args .
 func (i Inbox) read(ctx context.Context, e store.Executor, scan func(*sql.Rows) error, query string, args ...any) error {
 	return i.RunInTx(ctx, e.Conn, store.ReadOnly, func(tx gorm.ConnPool) error {
 		e.Conn = tx
-		return e.Query(ctx, scan, query, args...)
+		return i.Inline(e).Query(ctx, scan, query, args...)
 	})
 }
 
@@ -212,12 +236,15 @@ func messageArgs(id store.MessageID, more ...any) []any {
 	return append([]any{id.EventID, id.Source, id.BodyHash[:]}, more...)
 }
 
+// TimeText is a time in TimeLayout. Drivers send it as a string.
+type TimeText string
+
 // timeOrNull returns a time as a text argument, or NULL for the zero time.
 func timeOrNull(t time.Time) any {
 	if t.IsZero() {
 		return nil
 	}
-	return t.UTC().Format(TimeLayout)
+	return TimeText(t.UTC().Format(TimeLayout))
 }
 
 // notNull keeps a driver from sending nil as NULL.

@@ -36,6 +36,7 @@ func (s *Store) Inbox() store.Inbox {
 		IsMissingTable:  func(err error) bool { return containsText(err, "no such table") },
 		RunAtEquals:     "julianday(run_at) = julianday(?)", // An operator may have written it in another format.
 		DeleteByKey:     "DELETE FROM " + name,
+		Inline:          func(e store.Executor) store.Executor { return e },
 		Recognize:       recognize,
 		IsMissingObject: isMissingObject,
 		IsConflict:      func(error) bool { return false }, // There is one writer at a time.

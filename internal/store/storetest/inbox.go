@@ -17,7 +17,9 @@ func inboxTests() []testCase {
 	withInbox := func(test func(inboxFixture)) func(*fixture) {
 		return func(f *fixture) {
 			f.noError("create the inbox table", f.config.CreateInbox(f.ctx, f.pool))
-			test(inboxFixture{fixture: f, inbox: f.store.Inbox(), e: executor(f.pool)})
+			e := executor(f.pool)
+			e.Pool = f.pool
+			test(inboxFixture{fixture: f, inbox: f.store.Inbox(), e: e})
 		}
 	}
 	return []testCase{
@@ -26,6 +28,8 @@ func inboxTests() []testCase {
 		{name: "AddJoined", run: withInbox(testInboxAddJoined)},
 		{name: "Due", run: withInbox(testInboxDue)},
 		{name: "Reserve", run: withInbox(testInboxReserve)},
+		{name: "Release", run: withInbox(testInboxRelease)},
+		{name: "Preallocate", run: withInbox(testInboxPreallocate)},
 		{name: "CompleteAndDelete", run: withInbox(testInboxCompleteAndDelete)},
 		{name: "DeadLetters", run: withInbox(testInboxDeadLetters)},
 		{name: "Backlog", run: withInbox(testInboxBacklog)},
@@ -265,6 +269,41 @@ func testInboxReserve(f inboxFixture) {
 	reserved.RunAt = until
 	f.reschedule(reserved, due.Schedule)
 	wantEqual(f.fixture, "Running after Reschedule", f.mustBeDue(due.MessageID).Running, false)
+}
+
+func testInboxRelease(f inboxFixture) {
+	due := f.add(newMessage("source", "event", "body"))
+	reserve := func(until time.Time) {
+		won, err := f.inbox.Reserve(f.ctx, f.e, due.MessageID, due.RunAt, until)
+		f.noError("Reserve", err)
+		wantEqual(f.fixture, "whether Reserve won", won, true)
+	}
+	release := func(until time.Time) bool {
+		changed, err := f.inbox.Release(f.ctx, f.e, due, until)
+		f.noError("Release", err)
+		return changed
+	}
+	for _, state := range []string{"new", "unfinished"} {
+		until := due.ReadAt.Add(day)
+		reserve(until)
+		wantEqual(f.fixture, "whether a worker without the reservation changed the row", release(until.Add(time.Second)), false)
+		wantEqual(f.fixture, "whether Release changed the row", release(until), true)
+		released := f.mustBeDue(due.MessageID)
+		released.ReadAt = due.ReadAt
+		wantEqual(f.fixture, "the "+state+" message after Release", released, due)
+
+		reserve(due.RunAt.Add(-time.Hour))
+		due = f.mustBeDue(due.MessageID)
+	}
+}
+
+func testInboxPreallocate(f inboxFixture) {
+	due := f.add(newMessage("source", "event", "body"))
+	f.noError("Preallocate", f.inbox.Preallocate(f.ctx, f.e))
+	f.mustBeDue(due.MessageID)
+	var rows int
+	f.noError("count the rows", f.pool.QueryRowContext(f.ctx, "SELECT COUNT(*) FROM idempotency_keys_inbox").Scan(&rows))
+	wantEqual(f.fixture, "the number of rows", rows, 1)
 }
 
 func testInboxCompleteAndDelete(f inboxFixture) {
