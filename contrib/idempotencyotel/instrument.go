@@ -17,6 +17,8 @@ import (
 // config.Trace and config.Observe are still called, so set them first. The span starts from the context that Trace
 // returns, and is in the context that Observe receives.
 //
+// An attempt of package inbox has a consumer span, with a link to the trace in its message's headers.
+//
 // Spans never contain the text of a handler's error, because it may quote a payload. To describe an error, implement
 // Reason() string on it. The list of failed events uses the same method.
 //
@@ -45,11 +47,18 @@ type instrumentation struct {
 }
 
 func (i *instrumentation) trace(ctx context.Context, call idempotency.Call) (context.Context, func(error)) {
+	// This comes first, because the user's Trace may be another instrumentation of the same call, which marks the context.
+	message, isAttempt := attemptOf(ctx, call)
 	userCtx, userEnd := i.callUserTrace(ctx, call)
 	if userCtx != nil {
 		ctx = userCtx
 	}
-	ctx, span := i.spans.start(ctx, call)
+	var span *callSpan
+	if isAttempt {
+		ctx, span = i.spans.startAttempt(ctx, call, message)
+	} else {
+		ctx, span = i.spans.start(ctx, call)
+	}
 	return ctx, func(err error) {
 		span.end(err)
 		if userEnd != nil {

@@ -25,6 +25,7 @@ const (
 	outcomeKey     = attribute.Key("idempotency.outcome")
 	provisionalKey = attribute.Key("idempotency.provisional")
 	waitedKey      = attribute.Key("idempotency.waited")
+	attemptKey     = attribute.Key("idempotency.attempt")
 	batchSizeKey   = attribute.Key("idempotency.batch.size")
 	errorTypeKey   = attribute.Key("error.type")
 
@@ -46,7 +47,7 @@ func newSpans(s settings) *spans {
 	return &spans{tracer: s.tracerProvider.Tracer(scopeName), attributes: s.attributes}
 }
 
-func (s *spans) start(ctx context.Context, call idempotency.Call) (context.Context, *callSpan) {
+func (s *spans) start(ctx context.Context, call idempotency.Call, opts ...trace.SpanStartOption) (context.Context, *callSpan) {
 	name := deliverySpanName
 	subject := eventIDKey.String(call.EventID)
 	if call.Batch {
@@ -54,7 +55,8 @@ func (s *spans) start(ctx context.Context, call idempotency.Call) (context.Conte
 		subject = batchSizeKey.Int(call.Events)
 	}
 	attributes := slices.Concat(s.attributes, []attribute.KeyValue{sourceKey.String(call.Source), subject})
-	ctx, span := s.tracer.Start(ctx, name, trace.WithAttributes(attributes...)) //nolint:spancheck // callSpan.end ends it.
+	opts = append(opts, trace.WithAttributes(attributes...))
+	ctx, span := s.tracer.Start(ctx, name, opts...) //nolint:spancheck // callSpan.end ends it.
 
 	// A span that is not sampled is stored too, so that it hides the span of an enclosing call.
 	c := &callSpan{span: span, batch: call.Batch}
