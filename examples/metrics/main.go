@@ -6,6 +6,7 @@ import (
 	"context"
 	"log"
 	"net/http"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
@@ -49,7 +50,7 @@ func openInbox(ctx context.Context, gormDB *gorm.DB) (*inbox.Inbox, error) {
 	if err := migrations.Up(ctx, pool, migrations.WithInbox()); err != nil {
 		return nil, err
 	}
-	return inbox.New(gormDB, inbox.Config{})
+	return inbox.New(gormDB, inbox.Config{ShutdownTimeout: 5 * time.Second, LogErrors: true})
 }
 
 func main() {

@@ -23,10 +23,11 @@ func TestNewRejectsAnInvalidConfig(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		a := newAppWithoutTable(t, setup{})
 		for field, config := range map[string]inbox.Config{
-			"Workers":      {Workers: -1},
-			"MaxAttempts":  {MaxAttempts: -1},
-			"Timeout":      {Timeout: -time.Second},
-			"PollInterval": {PollInterval: 5}, // A bare number means nanoseconds.
+			"Workers":         {Workers: -1},
+			"MaxAttempts":     {MaxAttempts: -1},
+			"Timeout":         {Timeout: -time.Second},
+			"PollInterval":    {PollInterval: 5}, // A bare number means nanoseconds.
+			"ShutdownTimeout": {ShutdownTimeout: 20},
 		} {
 			_, err := inbox.New(a.db, config)
 			var configErr *idempotency.ConfigError
@@ -36,6 +37,37 @@ func TestNewRejectsAnInvalidConfig(t *testing.T) {
 		}
 		_, err := inbox.New(a.db, inbox.Config{})
 		requireNoError(t, err)
+	})
+}
+
+func TestNewWarnsOfAShorterHandlerTimeout(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		const warning = "the plugin's HandlerTimeout"
+		a := newAppWithoutTable(t, setup{inbox: inbox.Config{Timeout: time.Minute}})
+		a.requireLogged(warning, 0)
+		for timeout, warnings := range map[time.Duration]int{0: 0, time.Second: 0, time.Minute: 1} {
+			limited := setup{plugin: idempotency.Config{HandlerTimeout: time.Second}, inbox: inbox.Config{Timeout: timeout}}
+			a.another(limited).requireLogged(warning, warnings)
+		}
+	})
+}
+
+func TestLogErrorsAddsTheFirstLine(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{inbox: inbox.Config{MaxAttempts: 2, Backoff: constantBackoff(0), LogErrors: true}})
+		a.Handle(jobs, func(_ *gorm.DB, m inbox.Message) error {
+			if m.ID == "panics" {
+				panic("no customer")
+			}
+			return errors.New("100%s \x1b[2J\rfull\nsecond line")
+		})
+		a.add("fails", "panics")
+		a.runOnce()
+		a.requireLogged(`the handler returned an error: "100%s \x1b[2J\rfull";`, 2) // The second is about the dead letter.
+		a.requireLogged(`the handler panicked: "no customer";`, 2)
+		a.requireLogged("second line", 0)
 	})
 }
 

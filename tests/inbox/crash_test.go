@@ -60,6 +60,7 @@ func TestCrashAfterTheWriteIsRetried(t *testing.T) {
 		var attempts list[int]
 		a.Handle(jobs, func(tx *gorm.DB, m inbox.Message) error {
 			attempts.add(m.Attempt)
+			a.requireLogged(`event "a" of source "jobs" starts attempt 2 of 3; the last attempt did not finish`, 1)
 			return storeMessage(tx, m)
 		})
 		a.add("a")

@@ -2,10 +2,7 @@ package inbox_test
 
 import (
 	"context"
-	"database/sql"
-	"database/sql/driver"
-	"errors"
-	"regexp"
+	"fmt"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -142,70 +139,6 @@ func TestCompetingWorkersRunEachMessageOnce(t *testing.T) {
 	})
 }
 
-func TestShutdownFinishesRunningHandlers(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t, setup{inbox: inbox.Config{Workers: 1}})
-		running := newGate(t)
-		a.Handle(jobs, func(tx *gorm.DB, m inbox.Message) error {
-			running.pass()
-			return errors.Join(tx.Statement.Context.Err(), storeMessage(tx, m))
-		})
-		a.add("running", "waiting")
-		ctx, cancel := context.WithCancel(t.Context())
-		defer cancel()
-		result := inBackground(func() error { return a.Run(ctx) })
-		receive(t, running.arrived)
-
-		cancel()
-		select {
-		case err := <-result:
-			t.Fatalf("Run returned %v while a handler was running", err)
-		case <-time.After(50 * time.Millisecond):
-		}
-		running.open()
-		requireNoError(t, receive(t, result))
-		a.requireOrders("running")
-
-		a.runOnce() // The other message is still due.
-		a.requireOrders("running", "waiting")
-	})
-}
-
-func TestShutdownDoesNotWaitForAStuckHandler(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t, setup{inbox: inbox.Config{MaxAttempts: 1000, Backoff: constantBackoff(0), Timeout: shortTimeout}})
-		stuck := newGate(t)
-		a.Handle(jobs, func(tx *gorm.DB, m inbox.Message) error {
-			defer stuck.pass()
-			return storeMessage(tx, m)
-		})
-		a.add("a")
-		stop := a.start()
-		receive(t, stuck.arrived)
-		requireNoError(t, stop())
-		a.requireOrders()
-		a.requireCounts(1, 0)
-	})
-}
-
-func TestCancelledContextStartsNoHandler(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t, setup{})
-		a.Handle(jobs, storeMessage)
-		a.add("a")
-		ctx, cancel := context.WithCancel(t.Context())
-		cancel()
-		requireNoError(t, a.Run(ctx))
-		requireError(t, a.RunOnce(ctx), context.Canceled)
-		a.requireOrders()
-		a.runOnce()
-		a.requireOrders("a")
-	})
-}
-
 func TestRunReportsAMissingTableOnceAndRecovers(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -223,113 +156,80 @@ func TestRunReportsAMissingTableOnceAndRecovers(t *testing.T) {
 	})
 }
 
-// statement is a query with its arguments.
-type statement struct {
-	query string
-	args  []any
-}
-
-// queryRecorder is a connector that records the queries of its connections.
-type queryRecorder struct {
-	driver  driver.Driver
-	dsn     string
-	queries list[statement]
-}
-
-func (r *queryRecorder) Driver() driver.Driver { return r.driver }
-
-func (r *queryRecorder) Connect(context.Context) (driver.Conn, error) {
-	conn, err := r.driver.Open(r.dsn)
-	if err != nil {
-		return nil, err
-	}
-	return recordedConn{contextConn: conn.(contextConn), queries: &r.queries}, nil
-}
-
-type contextConn interface {
-	driver.Conn
-	driver.ConnBeginTx
-	driver.ExecerContext
-	driver.QueryerContext
-}
-
-type recordedConn struct {
-	contextConn
-
-	queries *list[statement]
-}
-
-func (c recordedConn) QueryContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
-	recorded := statement{query: query}
-	for _, arg := range args {
-		recorded.args = append(recorded.args, arg.Value)
-	}
-	c.queries.add(recorded)
-	return c.contextConn.QueryContext(ctx, query, args)
-}
-
-// explain returns the plan of a statement as text.
-func explain(t *testing.T, pool *sql.DB, s statement) (plan string) {
-	t.Helper()
-	prefix := "EXPLAIN "
-	if testdb.Of(t).Has(testdb.SQLite) {
-		prefix = "EXPLAIN QUERY PLAN "
-	}
-	query := s.query[strings.Index(s.query, "SELECT"):] // MariaDB cannot explain the SET STATEMENT before it.
-	rows, err := pool.Query(prefix+query, s.args...)
-	requireNoError(t, err)
-	defer rows.Close()
-	columns, err := rows.Columns()
-	requireNoError(t, err)
-	for rows.Next() {
-		values := make([]any, len(columns))
-		for i := range values {
-			values[i] = new(sql.RawBytes)
-		}
-		requireNoError(t, rows.Scan(values...))
-		for _, value := range values {
-			plan += string(*value.(*sql.RawBytes)) + " "
-		}
-		plan += "\n"
-	}
-	requireNoError(t, rows.Err())
-	return plan
-}
-
-// A backlog builds up faster than the server refreshes its statistics, so the test does not analyze the table.
-func TestPollDoesNotScanOrSortTheBacklog(t *testing.T) {
+func TestSingleWorkerRunsTheOldestMessageFirst(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t, setup{})
-		pool, err := a.db.DB()
-		requireNoError(t, err)
-		recorder := &queryRecorder{driver: pool.Driver(), dsn: a.dsn}
-		worker := a.another(setup{dialector: func(string) gorm.Dialector { return testdb.Of(t).PoolDialector(sql.OpenDB(recorder)) }})
-		worker.Handle(jobs, storeMessage)
-		worker.Handle("other", storeMessage)
-		worker.runOnce()
-		queries := recorder.queries.all()
-		poll := queries[len(queries)-1]
-		requireContains(t, poll.query, "run_at <=")
-
-		a.addLargeBacklog(70)
-		readsAllRows := regexp.MustCompile(`Seq Scan|Bitmap|Sort|filesort|TEMP B-TREE|SCAN idempotency_keys_inbox`)
-		if plan := explain(t, pool, poll); readsAllRows.MatchString(plan) || !strings.Contains(plan, "due") {
-			t.Errorf("the cost of a poll grows with the backlog:\n%s", plan)
-		}
+		a := newApp(t, setup{inbox: inbox.Config{Workers: 1, PollInterval: time.Hour}})
+		var ran list[string]
+		a.Handle(jobs, func(_ *gorm.DB, m inbox.Message) error {
+			ran.add(m.ID)
+			return nil
+		})
+		a.HandleExternal("idle", callThenStore(func() {}))
+		ids := a.addBacklog(40) // This takes more than one poll.
+		a.start()
+		a.waitUntilNonePending()
+		requireList(t, "messages", &ran, ids...)
 	})
 }
 
-// A connection caches its plans while the table is idle, and still uses them when a backlog arrives.
-func TestEmptiedTableIsStillReadThroughItsIndexes(t *testing.T) {
+func TestRunOnceRunsTheOldestMessageOfAllSourcesFirst(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		a := newApp(t, setup{})
-		a.addLargeBacklog(40)
-		a.exec("DELETE FROM idempotency_keys_inbox")
-		a.exec("VACUUM ANALYZE idempotency_keys_inbox")
-		var plan []string
-		requireNoError(t, a.db.Raw("EXPLAIN SELECT body FROM idempotency_keys_inbox WHERE event_id = 'a' AND source = 'b'").Scan(&plan).Error)
-		requireContains(t, plan[0], "Index Scan")
-	}, testdb.PostgreSQL)
+		add := func(db *gorm.DB, ids ...string) {
+			for _, id := range ids {
+				time.Sleep(2 * time.Millisecond) // SQLite's clock counts milliseconds.
+				requireNoError(t, a.Add(db, inbox.Message{Source: id[:1], ID: id}))
+			}
+		}
+		var ran list[string]
+		for _, source := range []string{"a", "b", "c"} {
+			a.Handle(source, func(tx *gorm.DB, m inbox.Message) error {
+				ran.add(m.ID)
+				if m.ID == "b1" {
+					add(tx, "c5", "b6")
+				}
+				return nil
+			})
+		}
+		add(a.db, "b1", "b2", "a3", "b4")
+		a.runOnce()
+		requireList(t, "messages", &ran, "b1", "b2", "a3", "b4", "c5", "b6")
+	})
+}
+
+func TestRunServesManySourcesThatAreRegisteredLater(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{inbox: inbox.Config{PollInterval: time.Hour}})
+		a.addTo("é0", 1)
+		a.addTo("é1999", 1)
+		a.start()
+		for i := range 2000 {
+			a.Handle(fmt.Sprint("é", i), storeMessage)
+		}
+		a.waitForOrders(2)
+		a.addTo("é1000", 1)
+		a.waitForOrders(3)
+	})
+}
+
+func TestRetriesWakeRun(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{inbox: inbox.Config{Backoff: constantBackoff(0), PollInterval: time.Hour}})
+		var attempts atomic.Int64
+		a.Handle(jobs, func(tx *gorm.DB, m inbox.Message) error {
+			if attempts.Add(1) <= 3 {
+				return errHandler
+			}
+			return storeMessage(tx, m)
+		})
+		a.add("a")
+		a.start()
+		a.waitUntilNonePending()
+		a.retry(inbox.Filter{}, 1)
+		a.waitForOrders(1)
+	})
 }

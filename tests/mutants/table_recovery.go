@@ -44,7 +44,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "mismatch-ignores-the-stored-expiry",
-		file:  "inbox/attempt.go",
+		file:  "inbox/outcome.go",
 		old:   "return *key.ExpiresAt",
 		new:   "return expiry",
 		pkg:   "tests/inbox",

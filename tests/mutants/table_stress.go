@@ -5,8 +5,8 @@ var stressMutants = []mutant{
 	{
 		name:  "message-is-deleted-before-its-handler",
 		file:  "inbox/attempt.go",
-		old:   "result := a.process()",
-		new:   "_ = a.deleteMessage(); result := a.process()",
+		old:   "result := a.process(",
+		new:   "_ = a.deleteMessage(); result := a.process(",
 		pkg:   "tests/system/storm",
 		tests: []string{"TestInboxUnderFaults"},
 	},

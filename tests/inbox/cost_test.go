@@ -1,0 +1,247 @@
+package inbox_test
+
+import (
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"fmt"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+// statement is a query with its arguments.
+type statement struct {
+	query string
+	args  []any
+}
+
+// queryRecorder is a connector that records the queries of its connections.
+type queryRecorder struct {
+	driver  driver.Driver
+	dsn     string
+	queries list[statement]
+}
+
+func (r *queryRecorder) Driver() driver.Driver { return r.driver }
+
+func (r *queryRecorder) Connect(context.Context) (driver.Conn, error) {
+	conn, err := r.driver.Open(r.dsn)
+	if err != nil {
+		return nil, err
+	}
+	return recordedConn{contextConn: conn.(contextConn), queries: &r.queries}, nil
+}
+
+type contextConn interface {
+	driver.Conn
+	driver.ConnBeginTx
+	driver.ExecerContext
+	driver.QueryerContext
+}
+
+type recordedConn struct {
+	contextConn
+
+	queries *list[statement]
+}
+
+func (c recordedConn) QueryContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
+	recorded := statement{query: query}
+	for _, arg := range args {
+		recorded.args = append(recorded.args, arg.Value)
+	}
+	c.queries.add(recorded)
+	return c.contextConn.QueryContext(ctx, query, args)
+}
+
+// explain returns the plan of a statement as text.
+func explain(t *testing.T, pool *sql.DB, s statement) (plan string) {
+	t.Helper()
+	prefix := "EXPLAIN "
+	if testdb.Of(t).Has(testdb.SQLite) {
+		prefix = "EXPLAIN QUERY PLAN "
+	}
+	query := s.query[strings.Index(s.query, "SELECT"):] // MariaDB cannot explain the SET STATEMENT before it.
+	rows, err := pool.Query(prefix+query, s.args...)
+	requireNoError(t, err)
+	defer rows.Close()
+	columns, err := rows.Columns()
+	requireNoError(t, err)
+	for rows.Next() {
+		values := make([]any, len(columns))
+		for i := range values {
+			values[i] = new(sql.RawBytes)
+		}
+		requireNoError(t, rows.Scan(values...))
+		for _, value := range values {
+			plan += string(*value.(*sql.RawBytes)) + " "
+		}
+		plan += "\n"
+	}
+	requireNoError(t, rows.Err())
+	return plan
+}
+
+// A backlog builds up faster than the server refreshes its statistics, so the test does not analyze the table.
+func TestPollDoesNotScanOrSortTheBacklog(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		pool, err := a.db.DB()
+		requireNoError(t, err)
+		worker, recorder := a.recording(inbox.Config{})
+		worker.Handle(jobs, storeMessage)
+		worker.Handle("other", storeMessage)
+		worker.runOnce()
+		queries := recorder.queries.all()
+		poll := queries[len(queries)-1]
+		requireContains(t, poll.query, "run_at <=")
+
+		a.addLargeBacklog(70)
+		readsAllRows := regexp.MustCompile(`Seq Scan|Bitmap|Sort|filesort|TEMP B-TREE|SCAN idempotency_keys_inbox`)
+		if plan := explain(t, pool, poll); readsAllRows.MatchString(plan) || !strings.Contains(plan, "due") {
+			t.Errorf("the cost of a poll grows with the backlog:\n%s", plan)
+		}
+	})
+}
+
+// A connection caches its plans while the table is idle, and still uses them when a backlog arrives.
+func TestEmptiedTableIsStillReadThroughItsIndexes(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		a.addLargeBacklog(40)
+		a.exec("DELETE FROM idempotency_keys_inbox")
+		a.exec("VACUUM ANALYZE idempotency_keys_inbox")
+		var plan []string
+		requireNoError(t, a.db.Raw("EXPLAIN SELECT body FROM idempotency_keys_inbox WHERE event_id = 'a' AND source = 'b'").Scan(&plan).Error)
+		requireContains(t, plan[0], "Index Scan")
+	}, testdb.PostgreSQL)
+}
+
+// recording returns a second process whose queries are recorded.
+func (a *app) recording(config inbox.Config) (*app, *queryRecorder) {
+	a.t.Helper()
+	pool, err := a.db.DB()
+	requireNoError(a.t, err)
+	recorder := &queryRecorder{driver: pool.Driver(), dsn: a.dsn}
+	dialector := func(string) gorm.Dialector { return testdb.Of(a.t).PoolDialector(sql.OpenDB(recorder)) }
+	return a.another(setup{inbox: config, dialector: dialector}), recorder
+}
+
+func TestMessagesDoNotPayForIdleSources(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		const sources = 200
+		for method, process := range map[string]func(*app){"Run": func(a *app) { a.start() }, "RunOnce": (*app).runOnce} {
+			a := newApp(t, setup{})
+			worker, recorder := a.recording(inbox.Config{PollInterval: time.Hour})
+			for i := range sources {
+				worker.Handle(fmt.Sprint("tenant ", i), storeMessage)
+			}
+			a.addTo("tenant 7", 30)
+			process(worker)
+			a.waitForOrders(30)
+			polled := 0
+			for _, s := range recorder.queries.all() {
+				polled += strings.Count(s.query, "run_at <=")
+			}
+			if polled < sources || polled > 2*sources+10 {
+				t.Errorf("%s polled a source %d times, want two full polls at most, and a few more", method, polled)
+			}
+		}
+	})
+}
+
+// cachedPlans returns the plans that the only connection of a has cached for the workers' statements.
+func (a *app) cachedPlans() (plans []string) {
+	a.t.Helper()
+	var calls []string
+	requireNoError(a.t, a.db.Raw(`SELECT format('EXECUTE %I(NULL%s)', name, repeat(', NULL', cardinality(parameter_types) - 1))
+		FROM pg_prepared_statements WHERE statement ~ 'idempotency_keys_inbo[x]' AND statement !~ '^INSERT'`).Scan(&calls).Error)
+	for _, call := range calls {
+		var lines []string
+		requireNoError(a.t, a.db.Raw("EXPLAIN "+call).Scan(&lines).Error)
+		plans = append(plans, strings.Join(lines, "\n"))
+	}
+	return plans
+}
+
+func TestPlansDoNotDependOnStatistics(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for state, prepare := range map[string]func(*app){
+			"empty": func(*app) {},
+			"tiny":  func(a *app) { a.add("first") },
+			"emptied": func(a *app) {
+				a.addLargeBacklog(70)
+				a.exec("ANALYZE idempotency_keys_inbox")
+				a.exec("DELETE FROM idempotency_keys_inbox")
+			},
+		} {
+			a := newApp(t, setup{})
+			prepare(a)
+			a.exec("VACUUM ANALYZE idempotency_keys_inbox")
+			worker := a.another(setup{dialector: withParameter(t, "plan_cache_mode=force_generic_plan")})
+			worker.limitPool(1)
+			worker.Handle(jobs, storeMessage)
+			worker.runOnce()
+			a.add("a")
+			worker.runOnce()
+			plans := worker.cachedPlans()
+			a.exec("VACUUM ANALYZE idempotency_keys_inbox")
+			plans = append(plans, worker.cachedPlans()...)
+
+			requireEqual(t, "plans", len(plans), 10) // There are two polls, and a message is reserved, read and deleted.
+			for _, plan := range plans {
+				if regexp.MustCompile(`Seq Scan|Bitmap|Sort`).MatchString(plan) {
+					t.Errorf("with the statistics of the %s table, this plan reads a whole backlog:\n%s", state, plan)
+				}
+			}
+		}
+	}, testdb.PostgreSQL)
+}
+
+func TestUnrelatedMessagesDoNotConflictAtSerializable(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		s := immediateRetries()
+		s.plugin = idempotency.Config{Isolation: sql.LevelSerializable}
+		a := newApp(t, s)
+		together := newGate(t)
+		a.Handle(jobs, func(tx *gorm.DB, m inbox.Message) error {
+			together.pass()
+			return storeMessage(tx, m)
+		})
+		a.addBacklog(4)
+		a.exec("ANALYZE idempotency_keys_inbox")
+		a.start()
+		for range 4 {
+			receive(t, together.arrived)
+		}
+		together.open()
+		a.waitForOrders(4)
+		requireEqual(t, "repeated handlers", len(together.arrived), 0)
+	}, testdb.PostgreSQL)
+}
+
+func TestFailedPreallocationOnlyLogsAWarning(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		a.exec("ALTER TABLE idempotency_keys_inbox ADD CHECK (source <> '')")
+		a.Handle(jobs, storeMessage)
+		a.add("a", "b")
+		a.runOnce()
+		a.requireOrders("a", "b")
+		a.requireLogged("preallocate the table", 1)
+	}, testdb.PostgreSQL)
+}

@@ -1,0 +1,177 @@
+package inbox_test
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/webhook"
+)
+
+func TestShutdownFinishesRunningHandlers(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{inbox: inbox.Config{Workers: 1}})
+		running := newGate(t)
+		a.Handle(jobs, func(tx *gorm.DB, m inbox.Message) error {
+			running.pass()
+			return errors.Join(tx.Statement.Context.Err(), storeMessage(tx, m))
+		})
+		a.add("running", "waiting")
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		result := inBackground(func() error { return a.Run(ctx) })
+		receive(t, running.arrived)
+
+		cancel()
+		select {
+		case err := <-result:
+			t.Fatalf("Run returned %v while a handler was running", err)
+		case <-time.After(50 * time.Millisecond):
+		}
+		running.open()
+		requireNoError(t, receive(t, result))
+		a.requireOrders("running")
+
+		a.runOnce() // The other message is still due.
+		a.requireOrders("running", "waiting")
+	})
+}
+
+func TestShutdownDoesNotWaitForAStuckHandler(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{inbox: inbox.Config{MaxAttempts: 1000, Backoff: constantBackoff(0), Timeout: shortTimeout}})
+		stuck := newGate(t)
+		a.Handle(jobs, func(tx *gorm.DB, m inbox.Message) error {
+			defer stuck.pass()
+			return storeMessage(tx, m)
+		})
+		a.add("a")
+		stop := a.start()
+		receive(t, stuck.arrived)
+		requireNoError(t, stop())
+		a.requireOrders()
+		a.requireCounts(1, 0)
+	})
+}
+
+func TestCancelledContextStartsNoHandler(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		a.Handle(jobs, storeMessage)
+		a.add("a")
+		ctx, cancel := context.WithCancel(t.Context())
+		cancel()
+		requireNoError(t, a.Run(ctx))
+		requireError(t, a.RunOnce(ctx), context.Canceled)
+		a.requireOrders()
+		a.runOnce()
+		a.requireOrders("a")
+	})
+}
+
+// The message has a single attempt, and would stay reserved for over an hour.
+func TestShutdownTimeoutHandsMessagesOver(t *testing.T) {
+	t.Parallel()
+	registrations := map[string]func(a *app, work func(context.Context) error){
+		"Handle": func(a *app, work func(context.Context) error) {
+			a.Handle(jobs, func(tx *gorm.DB, m inbox.Message) error {
+				return errors.Join(storeMessage(tx, m), work(tx.Statement.Context))
+			})
+		},
+		"HandleExternal": func(a *app, work func(context.Context) error) {
+			a.HandleExternal(jobs, func(ctx context.Context, _ string, _ inbox.Message) (func(*gorm.DB) error, error) {
+				return nil, work(ctx)
+			})
+		},
+		"Webhook": func(a *app, work func(context.Context) error) {
+			sender := webhook.GitHub(secret)
+			sender.Source = jobs
+			a.Webhook(sender, func(tx *gorm.DB, event webhook.Event) error {
+				return errors.Join(storeEvent(tx, event), work(tx.Statement.Context))
+			})
+		},
+	}
+	for method, register := range registrations {
+		t.Run(method, func(t *testing.T) {
+			t.Parallel()
+			testdb.Each(t, func(t *testing.T) {
+				next := newApp(t, singleAttempt())
+				next.add("running", "waiting")
+				for _, afterCancellation := range []func() error{
+					func() error { return context.Canceled },
+					func() error { return idempotency.Permanent(errHandler) },
+					func() error { return idempotency.ErrSkip },
+					func() error {
+						newGate(t).pass()
+						return errHandler
+					},
+				} {
+					a := next.another(setup{inbox: inbox.Config{Workers: 1, MaxAttempts: 1, Timeout: time.Hour, ShutdownTimeout: time.Millisecond}})
+					started := make(chan inbox.Message, 2)
+					register(a, func(ctx context.Context) error {
+						message, _ := inbox.FromContext(ctx)
+						started <- message
+						<-ctx.Done()
+						return afterCancellation()
+					})
+					stop := a.start()
+					message := receive(t, started)
+					requireNoError(t, stop())
+					requireEqual(t, "message", message.ID, "running")
+					requireEqual(t, "attempt", message.Attempt, 1)
+					a.requireLogged("was cancelled after Config.ShutdownTimeout", 1)
+					a.requireLogged("did not finish", 0)
+					a.requireOrders()
+				}
+				next.Handle(jobs, storeMessage)
+				next.runOnce()
+				next.requireOrders("running", "waiting")
+			})
+		})
+	}
+}
+
+func TestHandlerMayFinishBeforeTheShutdownTimeout(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{inbox: inbox.Config{MaxAttempts: 1, ShutdownTimeout: time.Hour}})
+		for source, result := range map[string]error{"succeeds": nil, "fails": errHandler} {
+			ctx, cancel := context.WithCancel(t.Context())
+			a.Handle(source, func(tx *gorm.DB, m inbox.Message) error {
+				cancel()
+				time.Sleep(20 * time.Millisecond) // This is the handler's work.
+				return errors.Join(storeMessage(tx, m), result)
+			})
+			a.addTo(source, 1)
+			requireNoError(t, a.Run(ctx))
+		}
+		a.requireOrders("succeeds 0")
+		a.requireCounts(0, 1)
+	})
+}
+
+func TestCallThatSucceedsAtTheShutdownTimeoutIsRecorded(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{inbox: inbox.Config{Timeout: time.Hour, ShutdownTimeout: time.Millisecond}})
+		ctx, cancel := context.WithCancel(t.Context())
+		a.HandleExternal(jobs, func(ctx context.Context, _ string, m inbox.Message) (func(*gorm.DB) error, error) {
+			cancel()
+			<-ctx.Done()
+			return func(tx *gorm.DB) error { return storeMessage(tx, m) }, nil
+		})
+		a.add("a")
+		requireError(t, receive(t, inBackground(func() error { return a.RunOnce(ctx) })), context.Canceled)
+		a.waitForOrders(1)
+		a.requireEmpty()
+	})
+}
