@@ -39,9 +39,9 @@ type handlerKind int
 const (
 	transactional handlerKind = iota // Handle and Webhook
 	external                         // HandleExternal
-
-	handlerKinds = 2
 )
+
+const handlerKinds = 2
 
 // workerLimits has the highest numbers of concurrent attempts.
 type workerLimits struct {

@@ -6,6 +6,9 @@ import (
 	"context"
 	"log"
 	"net/http"
+	"os"
+	"os/signal"
+	"syscall"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -62,8 +65,11 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	go generateTraffic(context.Background(), gormDB, in)
 	http.Handle("GET /metrics", page)
 	log.Print("metrics are at http://localhost:2112/metrics")
-	log.Fatal(http.ListenAndServe("localhost:2112", nil))
+	go func() { log.Fatal(http.ListenAndServe("localhost:2112", nil)) }()
+
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	generateTraffic(ctx, gormDB, in) // It returns once the inbox's workers have stopped.
 }
