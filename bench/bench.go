@@ -31,7 +31,7 @@ type size struct {
 	rounds int
 	// limit is the time after which a comparison stops, once it has completed minRounds.
 	limit time.Duration
-	// window is how long a round of the throughput benchmark counts events.
+	// window is how long a round of the throughput benchmark counts events. It also scales the inbox benchmarks' pauses.
 	window time.Duration
 	// keys is the number of keys in a table whose size is measured.
 	keys int
@@ -41,6 +41,16 @@ type size struct {
 	sweeps, sweepBatch int
 	// smallBacklog and largeBacklog are the numbers of messages in the inbox tables that are compared.
 	smallBacklog, largeBacklog int
+	// manySources is the number of sources in an inbox that has one for each tenant.
+	manySources int
+	// snapshotMessages is the number of messages that are processed under an open snapshot before the measurement.
+	snapshotMessages int
+	// reservationWait is the time after which the reservations of those messages would have expired.
+	reservationWait time.Duration
+	// burstMessages is the size of a backlog that the planner's statistics do not reflect.
+	burstMessages int
+	// longDelay is a round-trip time at which latency limits throughput before the CPU does.
+	longDelay time.Duration
 }
 
 var full = size{
@@ -56,6 +66,12 @@ var full = size{
 
 	smallBacklog: 10_000,
 	largeBacklog: 1_000_000,
+
+	manySources:      2000,
+	snapshotMessages: 30_000,
+	reservationWait:  90 * time.Second,
+	burstMessages:    50_000,
+	longDelay:        25 * time.Millisecond,
 }
 
 // perRound returns the number of deliveries per variant and round. With a delay, each takes longer and varies less.

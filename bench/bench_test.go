@@ -37,6 +37,11 @@ var short = size{
 
 	smallBacklog: 20,
 	largeBacklog: 40,
+
+	manySources:      5,
+	snapshotMessages: 10,
+	burstMessages:    20,
+	longDelay:        time.Millisecond,
 }
 
 // shortBench returns a bench that measures as little as possible, on the given products.
@@ -80,6 +85,7 @@ func TestShortRunMeasuresEverything(t *testing.T) {
 		"response": 16, "no-response": 16, "batch": 16, "connections": 6, "throughput": 9, "round-trips": 7, "duplicates": 8,
 		"bystander": 3, "batches": 2, "joined": 2, "http": 1, "scale": 1, "scale-size": 1,
 		"inbox": 4, "inbox-cpu": 4, "inbox-round-trips": 3, "inbox-latency": 4, "inbox-poll": 16, "inbox-memory": 3, "river-settings": 7,
+		"inbox-hanging": 4, "inbox-sources": 3, "inbox-snapshot": 2, "inbox-statistics": 3, "inbox-processes": 1, "inbox-drain-round-trips": 3,
 		"concurrent-duplicates": 1, "queue": 1, "allocations": 1, "storage": 4,
 	}
 	if err != nil || !maps.Equal(rows, want) {
@@ -113,7 +119,8 @@ func assertPlausible(t *testing.T, measured *table) {
 			plausible := value.Median > 0 && !math.IsInf(value.Median, 0)
 			// A short window may pass without an event, and then the ratio has no value.
 			idleWindow := measured.Name == "throughput" && (value.Median == 0 || r.Values[0].Median == 0)
-			if !plausible && !mayBeEmpty && !idleWindow {
+			idleOutage := measured.Name == "inbox-hanging" && value.Median == 0
+			if !plausible && !mayBeEmpty && !idleWindow && !idleOutage {
 				t.Errorf("%s, %s, %s: %v", measured.Name, r.Name, column, value)
 			}
 		}

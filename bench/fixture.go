@@ -50,6 +50,8 @@ type fixture struct {
 
 	// dialector opens the database with the driver's defaults.
 	dialector func() gorm.Dialector
+	// directDialector is like dialector, but bypasses the proxy.
+	directDialector func() gorm.Dialector
 	// proxy is nil if the condition has no delay.
 	proxy *proxy
 	pools []*sql.DB
@@ -117,6 +119,7 @@ func (s *fixture) open(e engine) error {
 		address = s.proxy.address()
 	}
 	s.dialector = func() gorm.Dialector { return at.dialector(address) }
+	s.directDialector = func() gorm.Dialector { return at.dialector(at.address) }
 
 	plain, err := s.connect(s.dialector())
 	if err != nil {

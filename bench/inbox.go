@@ -50,13 +50,15 @@ type receiver struct {
 // receiverFunc starts a receiver. Its workers have the profiler labels of ctx.
 type receiverFunc func(ctx context.Context, db *gorm.DB, handle eventHandler) (receiver, error)
 
-func startInbox(ctx context.Context, db *gorm.DB, handle eventHandler) (receiver, error) {
-	in, err := inbox.New(db, inbox.Config{Workers: inboxWorkers})
-	if err != nil {
-		return receiver{}, err
+func inboxReceiver(workers int) receiverFunc {
+	return func(ctx context.Context, db *gorm.DB, handle eventHandler) (receiver, error) {
+		in, err := inbox.New(db, inbox.Config{Workers: workers})
+		if err != nil {
+			return receiver{}, err
+		}
+		endpoint := in.Webhook(webhook.Stripe(signingSecret), handle)
+		return receiver{endpoint: endpoint, stop: runInbox(ctx, in)}, nil
 	}
-	endpoint := in.Webhook(webhook.Stripe(signingSecret), handle)
-	return receiver{endpoint: endpoint, stop: runInbox(ctx, in)}, nil
 }
 
 // runInbox runs the workers until stop is called.
@@ -99,9 +101,9 @@ func (b *bench) inboxThroughput() ([]*table, error) {
 		}
 		for _, l := range s.libraries {
 			contenders := []*contender{
-				{name: "inbox", start: startInbox},
-				{name: "River", start: tunedRiver.receiver(s, withKey)},
-				{name: "River without a key", start: tunedRiver.receiver(s, withoutKey)},
+				{name: "inbox", start: inboxReceiver(inboxWorkers)},
+				{name: "River", start: tunedRiver.receiver(s, withKey, inboxWorkers)},
+				{name: "River without a key", start: tunedRiver.receiver(s, withoutKey, inboxWorkers)},
 			}
 			measured, err := b.compareReceivers(s, l.db, contenders)
 			if err != nil {

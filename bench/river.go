@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net/http"
 	"slices"
 	"time"
 
@@ -56,7 +57,7 @@ func (b *bench) compareRiverSettings() (*table, error) {
 		}
 		contenders := make([]*contender, len(candidates))
 		for i, settings := range candidates {
-			contenders[i] = &contender{name: settings.String(), start: settings.receiver(s, withKey)}
+			contenders[i] = &contender{name: settings.String(), start: settings.receiver(s, withKey, inboxWorkers)}
 		}
 		rates, err := b.compareReceivers(s, s.libraries[0].db, contenders)
 		if err != nil {
@@ -114,7 +115,7 @@ func withoutKey(db *gorm.DB, _ webhook.Sender, _ webhook.Event, work func(*gorm.
 }
 
 // receiver returns an inbox that is built on River. Each job is completed in its handler's transaction.
-func (r riverSettings) receiver(s *fixture, transact jobTransaction) receiverFunc {
+func (r riverSettings) receiver(s *fixture, transact jobTransaction, maxWorkers int) receiverFunc {
 	sender := webhook.Stripe(signingSecret)
 	return func(ctx context.Context, db *gorm.DB, handle eventHandler) (receiver, error) {
 		workers := river.NewWorkers()
@@ -138,7 +139,7 @@ func (r riverSettings) receiver(s *fixture, transact jobTransaction) receiverFun
 			notifyInterval = r.cooldown
 			start = s.startOnPgx
 		}
-		queue := river.QueueConfig{MaxWorkers: inboxWorkers, FetchCooldown: r.cooldown, FetchPollInterval: r.pollInterval}
+		queue := river.QueueConfig{MaxWorkers: maxWorkers, FetchCooldown: r.cooldown, FetchPollInterval: r.pollInterval}
 		client, err := start(ctx, pool, &river.Config{
 			FetchCooldown: notifyInterval,
 			Logger:        slog.New(slog.DiscardHandler),
@@ -150,6 +151,19 @@ func (r riverSettings) receiver(s *fixture, transact jobTransaction) receiverFun
 		}
 		return receiver{endpoint: webhook.Accept(db, sender, client.insert), stop: client.stop}, nil
 	}
+}
+
+// riverEndpoint stores events without processing them.
+func riverEndpoint(db *gorm.DB) (http.Handler, error) {
+	pool, err := db.DB()
+	if err != nil {
+		return nil, err
+	}
+	client, err := river.NewClient(riverdatabasesql.New(pool), &river.Config{Logger: slog.New(slog.DiscardHandler)})
+	if err != nil {
+		return nil, err
+	}
+	return webhook.Accept(db, webhook.Stripe(signingSecret), insertWith(client)), nil
 }
 
 // riverClient is a running River client.
