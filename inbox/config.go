@@ -21,7 +21,7 @@ type Config struct {
 	// one source gets at most 4. On SQLite, each 4 is 1.
 	//
 	// A free worker goes to the source with the fewest running attempts. The last one is kept for a source that has none, and
-	// external calls leave at least one of several workers to the other handlers.
+	// external calls leave a quarter of several workers, or at least one, to the other handlers.
 	Workers int
 
 	// MaxAttempts is the number of attempts after which a message becomes a dead letter. The default is 25.

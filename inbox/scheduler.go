@@ -128,10 +128,12 @@ func (s *scheduler) hasWorker(source *sourceState) bool {
 		s.all.admits(source, s.limits.total)
 }
 
+// limitOf keeps a quarter of shared workers from the external calls.
 func (s *scheduler) limitOf(kind handlerKind) int {
-	mustLeaveOne := kind == external && s.kinds[transactional].sources > 0 && s.limits.total > 1
-	if mustLeaveOne {
-		return min(s.limits.perKind[kind], s.limits.total-1)
+	mustLeaveSome := kind == external && s.kinds[transactional].sources > 0 && s.limits.total > 1
+	if mustLeaveSome {
+		kept := max(s.limits.total/4, 1)
+		return min(s.limits.perKind[kind], s.limits.total-kept)
 	}
 	return s.limits.perKind[kind]
 }
@@ -304,7 +306,7 @@ func (s *scheduler) nextPoll() (poll, bool) {
 			wanted = append(wanted, source)
 		}
 	}
-	slices.SortStableFunc(wanted, comparePollUrgency)
+	sortByUrgency(wanted)
 
 	var names []string
 	for _, source := range wanted[:min(len(wanted), store.MaxDueSources)] {
@@ -313,15 +315,19 @@ func (s *scheduler) nextPoll() (poll, bool) {
 	return poll{sources: names, limit: pollLimit(s.limits.perSource, readySources+len(wanted))}, len(names) > 0
 }
 
-func comparePollUrgency(a, b *sourceState) int {
-	switch {
-	case a.changed == b.changed:
-		return cmp.Compare(a.lastPoll, b.lastPoll)
-	case a.changed:
-		return -1
-	default:
+// sortByUrgency puts the sources that have changed ahead of the others. A few of those that have waited the longest stay in
+// front, so that a full poll advances under any load.
+func sortByUrgency(sources []*sourceState) {
+	const alwaysPolled = store.MaxDueSources / 10
+	slices.SortStableFunc(sources, func(a, b *sourceState) int { return cmp.Compare(a.lastPoll, b.lastPoll) })
+	rank := func(source *sourceState) int {
+		if source.changed {
+			return 0
+		}
 		return 1
 	}
+	rest := sources[min(alwaysPolled, len(sources)):]
+	slices.SortStableFunc(rest, func(a, b *sourceState) int { return cmp.Compare(rank(a), rank(b)) })
 }
 
 // finishPoll stores the result of a poll.

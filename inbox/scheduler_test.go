@@ -170,6 +170,7 @@ func TestWorkersOfSourcesWithABacklog(t *testing.T) {
 		"an idle call keeps one":      {limits: sharedWorkers(4), idle: []string{"call"}, want: attemptsBySource{"a": 3}},
 		"two busy sources leave one":  {limits: sharedWorkers(5), idle: []string{"c"}, want: attemptsBySource{"a": 2, "b": 2}},
 		"a call leaves one per kind":  {limits: sharedWorkers(4), idle: []string{"a", "call2"}, want: attemptsBySource{"call": 2}},
+		"calls leave a quarter":       {limits: sharedWorkers(40), idle: []string{"a"}, want: attemptsBySource{"call": 30}},
 		"a single worker is not kept": {limits: sharedWorkers(1), idle: []string{"a"}, want: attemptsBySource{"call": 1}},
 		"the default":                 {limits: separateWorkers(4), want: attemptsBySource{"a": 4, "call": 4, "call2": 4}},
 		"the default on SQLite":       {limits: separateWorkers(1), want: attemptsBySource{"a": 1, "call": 1, "call2": 1}},
@@ -239,23 +240,27 @@ func TestPollIsUsedUpAndIdleSourcesAreNotPolledAgain(t *testing.T) {
 	}
 }
 
-func TestFullPollReachesEverySourceAfterThoseThatChanged(t *testing.T) {
+func TestFullPollAdvancesWhileOtherSourcesKeepChanging(t *testing.T) {
 	t.Parallel()
-	s := simulate(separateWorkers(4), numbered("tenant", 1000)...)
-	polled := make(map[string]bool)
-	for i := range 11 {
-		s.beginFullPoll(s.now) // The interval is shorter than a full poll.
-		s.markChanged("tenant999")
-		s.poll()
-		if first := s.polls[i].sources[0]; first != "tenant999" {
-			t.Fatalf("poll %d begins with %s, want the source that has changed", i, first)
+	sources := numbered("tenant", 500)
+	for _, changing := range []int{1, 200} {
+		s := simulate(separateWorkers(4), sources...)
+		polled := make(map[string]int)
+		const polls = 50
+		for i := range polls {
+			s.beginFullPoll(s.now) // The interval is shorter than a full poll.
+			s.add(0, sources[len(sources)-changing:]...)
+			s.poll()
+			for _, source := range s.polls[i].sources {
+				polled[source]++
+			}
 		}
-		for _, source := range s.polls[i].sources {
-			polled[source] = true
+		if len(polled) != len(sources) {
+			t.Errorf("with %d changing sources, %d of %d were polled", changing, len(polled), len(sources))
 		}
-	}
-	if len(polled) != 1000 {
-		t.Errorf("%d of 1000 sources were polled", len(polled))
+		if got := polled["tenant499"]; changing == 1 && got != polls {
+			t.Errorf("the only changing source was in %d of %d polls", got, polls)
+		}
 	}
 }
 

@@ -278,9 +278,7 @@ func (a *application) notFound(command *cobra.Command, search idSearch) error {
 		explanation = append(explanation, "Either it has not been processed, or its key has been deleted.")
 	}
 	explanation = append(explanation, a.blindSpots(ctx, search.wanted.Source)...)
-	if search.wanted.Source == "" {
-		explanation = append(explanation, `To search for part of an ID, use "idempotency list".`)
-	}
+	explanation = append(explanation, `To search for part of an ID, use "idempotency list".`)
 	summary := fmt.Sprintf("%s was not found in %s.", describeWanted(search.wanted), a.table)
 	return errors.New(strings.Join(slices.Concat([]string{summary}, explanation), " "))
 }

@@ -124,7 +124,7 @@ func reportsPanic(err error) bool { return packageOf(err) == "errors" && err.Err
 // hasInformativeType reports whether the type of err is more than plain text or a wrapper.
 func hasInformativeType(err error) bool {
 	switch path := packageOf(err); path {
-	case "errors", "fmt", "github.com/pkg/errors", libraryPath, libraryPath + "/webhook":
+	case "errors", "fmt", "github.com/pkg/errors", libraryPath, libraryPath + "/webhook", libraryPath + "/inbox":
 		return false
 	default:
 		return !strings.HasPrefix(path, libraryPath+"/internal/")

@@ -16,6 +16,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/contrib/idempotencyotel"
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 	"github.com/gorm-idempotency/idempotency/webhook"
@@ -123,6 +124,7 @@ func TestErrorsAreDescribedWithoutTheirText(t *testing.T) {
 		"wrapped":         {err: fmt.Errorf("%s: %w", secret, &cardError{secret}), wantType: card},
 		"joined":          {err: errors.Join(errors.New(secret), &cardError{secret}), wantType: card},
 		"permanent":       {err: idempotency.Permanent(errors.New(secret)), wantType: "permanent"},
+		"retry after":     {err: inbox.RetryAfter(&cardError{secret}, time.Second), wantType: card},
 		"permanent typed": {err: idempotency.Permanent(&cardError{secret}), wantType: card},
 		"sentinel":        {err: fmt.Errorf("%s: %w", secret, gorm.ErrRecordNotFound), wantType: "not_found", wantDescription: "record not found"},
 		"reason":          {err: explainedError{"out of stock"}, wantType: explained, wantDescription: "out of stock"},

@@ -201,3 +201,22 @@ func TestExternalResultWaitsForAHandlerThatOutlastsTheBusyTimeout(t *testing.T) 
 		requireEqual(t, "external calls", calls.Load(), 1)
 	}, testdb.SQLite)
 }
+
+func TestCallThatWaitsForItsKeyDoesNotStopOtherHandlers(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{plugin: idempotency.Config{Wait: 2 * patience}, inbox: inbox.Config{Workers: 4, Timeout: time.Hour}})
+		hanging := newGate(t)
+		a.HandleExternal("mail", callThenStore(hanging.pass))
+		a.Handle(jobs, storeMessage)
+		for _, body := range []string{"first", "second"} {
+			requireNoError(t, a.Add(a.db, inbox.Message{Source: "mail", ID: "same", Body: []byte(body)}))
+		}
+		a.start()
+		eventually(t, "both are reserved", func() bool {
+			return a.count("(SELECT 1 FROM idempotency_keys_inbox WHERE running) AS reserved") == 2
+		})
+		a.add("a")
+		a.waitForOrders(1)
+	})
+}

@@ -233,3 +233,26 @@ func TestRetriesWakeRun(t *testing.T) {
 		a.waitForOrders(1)
 	})
 }
+
+func TestRunOncePassesAMessageThatIsLockedAfterItsPoll(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		polled := newGate(t)
+		a.Handle(jobs, func(tx *gorm.DB, m inbox.Message) error {
+			if m.ID == "2" {
+				polled.pass()
+			}
+			return storeMessage(tx, m)
+		})
+		a.add("1", "2", "3", "4")
+		result := inBackground(func() error { return a.RunOnce(t.Context()) })
+		receive(t, polled.arrived)
+		tx := a.db.Begin()
+		defer tx.Rollback()
+		requireNoError(t, a.Add(tx, job("3")))
+		polled.open()
+		requireNoError(t, receive(t, result))
+		a.requireOrders("1", "2", "4")
+	}, testdb.MySQL)
+}

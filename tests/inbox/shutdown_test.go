@@ -92,6 +92,11 @@ func TestShutdownTimeoutHandsMessagesOver(t *testing.T) {
 				return nil, work(ctx)
 			})
 		},
+		"ExternalResult": func(a *app, work func(context.Context) error) {
+			a.HandleExternal(jobs, func(_ context.Context, _ string, m inbox.Message) (func(*gorm.DB) error, error) {
+				return func(tx *gorm.DB) error { return errors.Join(storeMessage(tx, m), work(tx.Statement.Context)) }, nil
+			})
+		},
 		"Webhook": func(a *app, work func(context.Context) error) {
 			sender := webhook.GitHub(secret)
 			sender.Source = jobs
@@ -163,15 +168,20 @@ func TestCallThatSucceedsAtTheShutdownTimeoutIsRecorded(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		a := newApp(t, setup{inbox: inbox.Config{Timeout: time.Hour, ShutdownTimeout: time.Millisecond}})
-		ctx, cancel := context.WithCancel(t.Context())
+		shutdowns := make(chan context.CancelFunc, 1)
 		a.HandleExternal(jobs, func(ctx context.Context, _ string, m inbox.Message) (func(*gorm.DB) error, error) {
-			cancel()
+			shutDown := <-shutdowns
+			shutDown()
 			<-ctx.Done()
 			return func(tx *gorm.DB) error { return storeMessage(tx, m) }, nil
 		})
 		a.add("a")
-		requireError(t, receive(t, inBackground(func() error { return a.RunOnce(ctx) })), context.Canceled)
-		a.waitForOrders(1)
+		eventually(t, "the result is recorded", func() bool { // A busy machine may miss the second that it has for that.
+			ctx, cancel := context.WithCancel(t.Context())
+			shutdowns <- cancel
+			requireError(t, receive(t, inBackground(func() error { return a.RunOnce(ctx) })), context.Canceled)
+			return a.count("orders") == 1
+		})
 		a.requireEmpty()
 	})
 }

@@ -20,7 +20,9 @@ func New(parent context.Context, period time.Duration) *Context {
 	detached, cancel := context.WithCancelCause(context.WithoutCancel(parent))
 	ended := make(chan struct{})
 	stop := context.AfterFunc(parent, func() {
+		revoked, _ := parent.Value(revokedKey{}).(chan struct{})
 		select {
+		case <-revoked:
 		case <-time.After(period):
 		case <-ended:
 		}
@@ -40,3 +42,13 @@ func (c *Context) Deadline() (time.Time, bool) { return c.deadline, !c.deadline.
 
 // End gives up the grace period: from now on, c is cancelled together with its parent. It must be called only once.
 func (c *Context) End() { close(c.ended) }
+
+// revokedKey is the context key of the channel that the function of Revocable closes.
+type revokedKey struct{}
+
+// Revocable returns a context, and a function that ends the grace period of every Context that derives from it. That
+// function must be called at most once.
+func Revocable(parent context.Context) (_ context.Context, revoke func()) {
+	revoked := make(chan struct{})
+	return context.WithValue(parent, revokedKey{}, revoked), func() { close(revoked) }
+}
