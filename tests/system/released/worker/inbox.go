@@ -13,6 +13,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"sync/atomic"
 	"time"
 
 	"gorm.io/gorm"
@@ -26,7 +27,11 @@ const webhookSecret = "secret"
 
 // useInbox runs a subcommand of the command inbox.
 func useInbox(ctx context.Context, c client, command string, args []string) error {
-	app, err := newInboxApp(c.db)
+	if command == "work" {
+		return workUntilEOF(ctx, c.db)
+	}
+	// No retry becomes due by itself during a test.
+	app, err := newInboxApp(c.db, inbox.Config{Timeout: time.Hour, Backoff: func(int) time.Duration { return time.Hour }})
 	if err != nil {
 		return err
 	}
@@ -43,6 +48,28 @@ func useInbox(ctx context.Context, c client, command string, args []string) erro
 		return err
 	}
 	return fmt.Errorf("unknown inbox command %q", command)
+}
+
+// workUntilEOF runs the workers until the standard input is closed. Every third attempt fails after its write.
+func workUntilEOF(ctx context.Context, db *gorm.DB) error {
+	app, err := newInboxApp(db, inbox.Config{PollInterval: 10 * time.Millisecond, Backoff: func(int) time.Duration { return 0 }})
+	if err != nil {
+		return err
+	}
+	var attempts atomic.Int64
+	app.finish = func() error {
+		if fails := attempts.Add(1)%3 == 0; fails {
+			return errors.New("out of stock")
+		}
+		return nil
+	}
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	go func() {
+		_, _ = io.Copy(io.Discard, os.Stdin)
+		stop()
+	}()
+	return app.inbox.Run(ctx)
 }
 
 // attemptEndings are what a handler can do after its write.
@@ -64,9 +91,8 @@ type inboxApp struct {
 	finish   func() error
 }
 
-func newInboxApp(db *gorm.DB) (*inboxApp, error) {
-	// No retry becomes due by itself during a test.
-	in, err := inbox.New(db, inbox.Config{Timeout: time.Hour, Backoff: func(int) time.Duration { return time.Hour }})
+func newInboxApp(db *gorm.DB, config inbox.Config) (*inboxApp, error) {
+	in, err := inbox.New(db, config)
 	if err != nil {
 		return nil, err
 	}

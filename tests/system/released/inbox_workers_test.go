@@ -1,0 +1,75 @@
+package released
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"os"
+	"sync/atomic"
+	"testing"
+	"time"
+)
+
+// Workers of a release and of the current code compete for the same messages, as in a rolling deploy. A third of each
+// version's attempts fail after their write.
+func TestMessagesAreProcessedOnceAcrossVersions(t *testing.T) {
+	eachRelease(t, func(t *testing.T, release, current process) {
+		const (
+			idsPerRound = 10
+			minAttempts = 60
+		)
+		release.cli("migrate", "up", "--inbox")
+		current.cli("migrate", "up", "--inbox")
+		var releaseAttempts, currentAttempts lineCounter
+		stopRelease := release.startInboxWorkers(&releaseAttempts)
+		stopCurrent := current.startInboxWorkers(&currentAttempts)
+
+		// Either version can win most messages, so the rounds continue until both have had their share.
+		deadline := time.Now().Add(time.Minute)
+		adders := []process{release, current}
+		rounds := 0
+		for ; min(releaseAttempts.Load(), currentAttempts.Load()) < minAttempts; rounds++ {
+			var ids []string
+			for i := range idsPerRound {
+				ids = append(ids, fmt.Sprint(rounds, "-", i))
+			}
+			adders[rounds%2].addMessages(ids...)
+			adders[(rounds+1)%2].addMessages(ids[idsPerRound/2:]...) // These are duplicates.
+			current.db.awaitEmptyInbox(t, deadline)
+			t.Logf("the release has made %d attempts, and the checkout %d", releaseAttempts.Load(), currentAttempts.Load())
+		}
+		stopRelease()
+		stopCurrent()
+		requireEachOnce(t, current.db, rounds*idsPerRound*handlerKinds)
+	}, "inbox")
+}
+
+// startInboxWorkers processes messages in the background until stop is called.
+func (p process) startInboxWorkers(attempts *lineCounter) (stop func()) {
+	p.t.Helper()
+	command := p.command("inbox", "work")
+	command.Stdout = attempts
+	command.Stderr = os.Stderr
+	stdin, err := command.StdinPipe()
+	requireNoError(p.t, errors.Join(err, command.Start()))
+	return func() { requireNoError(p.t, errors.Join(stdin.Close(), command.Wait())) }
+}
+
+// lineCounter counts the lines that are written to it.
+type lineCounter struct{ atomic.Int64 }
+
+func (c *lineCounter) Write(text []byte) (int, error) {
+	c.Add(int64(bytes.Count(text, []byte("\n"))))
+	return len(text), nil
+}
+
+func (db database) awaitEmptyInbox(t *testing.T, deadline time.Time) {
+	t.Helper()
+	for time.Now().Before(deadline) {
+		if db.count(t, inboxTable) == 0 {
+			return
+		}
+		time.Sleep(20 * time.Millisecond)
+	}
+	t.Fatalf("timed out with %d messages in the inbox", db.count(t, inboxTable))
+}
