@@ -9,7 +9,8 @@
 //	go -C tests/system/storm run . -time 60s -database mysql-cluster
 //	go -C tests/system/storm run . -time 60s -database mysql-cluster -dsn "$NODE1 $NODE2 $NODE3"
 //
-// With -inbox, the application stores the events in an inbox, and charges a mock bank through its outbox:
+// With -inbox, the application stores the events in an inbox, and charges a mock bank through its outbox. A second
+// bank hangs until the end of the run:
 //
 //	go -C tests/system/storm run . -time 60s -inbox
 package main

@@ -15,6 +15,8 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/signing"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
@@ -42,10 +44,16 @@ type inboxStorm struct {
 	poison  []string
 	bank    *bank
 	isCitus bool
+	// inbox adds and inspects messages. It runs no workers.
+	inbox *inbox.Inbox
+
+	hangingBank *hangingBank
+	// payouts lists the IDs of the messages for hangingBank.
+	payouts []string
 
 	// chargedUnderFaults is the number of events that the bank had charged when the faults stopped.
 	chargedUnderFaults int
-	// drainTime is how long the inbox took to empty after the last delivery.
+	// drainTime is how long the inbox took to empty after the hanging bank had recovered.
 	drainTime time.Duration
 
 	// The fields in this group are guarded by storm.mu.
@@ -63,16 +71,34 @@ func (s *inboxStorm) run(ctx context.Context, length time.Duration) error {
 	if err := s.prepare(ctx); err != nil {
 		return err
 	}
+	if err := s.openInbox(); err != nil {
+		return err
+	}
+	if err := s.addPayouts(ctx, length); err != nil {
+		return err
+	}
 	s.responses = map[string]int{}
 	s.bank = newBank()
 	bankServer := httptest.NewServer(s.bank)
+	defer bankServer.Close()
+	s.hangingBank = &hangingBank{bank: newBank()}
+	hangingServer := httptest.NewServer(s.hangingBank)
+	defer hangingServer.Close()
 
 	s.workers = make([]atomic.Pointer[process], inboxProcesses)
-	stopWorkers := s.startWorkers(ctx, inboxWorkerCommand, bankServer.URL)
+	if err := s.checkIsolation(ctx, bankServer.URL, hangingServer.URL); err != nil {
+		return err
+	}
+	if err := s.checkHandover(ctx); err != nil {
+		return err
+	}
+	stopWorkers := s.startWorkers(ctx, inboxWorkerCommand, bankServer.URL, hangingServer.URL)
 	outageErr := s.deliverWithFaults(ctx, length)
+	s.recoverBank(ctx)
 	s.drain(ctx)
 	stopWorkers()
-	bankServer.Close()
+	bankServer.Close() // The checker must not run until the last request has ended.
+	hangingServer.Close()
 	return errors.Join(outageErr, s.check(ctx), s.report())
 }
 
@@ -110,6 +136,14 @@ func (s *inboxStorm) distribute(ctx context.Context) error {
 	var tables string
 	err := s.db.QueryRowContext(ctx, `SELECT string_agg(logicalrelid::text, ', ') FROM pg_dist_partition`).Scan(&tables)
 	fmt.Println("Distributed tables:", tables)
+	return err
+}
+
+func (s *inboxStorm) openInbox() (err error) {
+	if err := s.orm.Use(idempotency.New(idempotency.Config{})); err != nil {
+		return err
+	}
+	s.inbox, err = inbox.New(s.orm, inbox.Config{})
 	return err
 }
 
@@ -276,11 +310,7 @@ func (s *inboxStorm) drain(ctx context.Context) {
 		queries = append(queries, prepared, queries[0], prepared)
 	}
 	began := time.Now()
-	draining, cancel := context.WithTimeout(ctx, drainTimeout)
-	defer cancel()
-	for draining.Err() == nil && !s.areAllZero(draining, queries) {
-		sleep(draining, 200*time.Millisecond)
-	}
+	await(ctx, drainTimeout, func(ctx context.Context) bool { return s.areAllZero(ctx, queries) })
 	s.drainTime = time.Since(began)
 }
 
@@ -292,6 +322,19 @@ func (s *inboxStorm) areAllZero(ctx context.Context, queries []string) bool {
 		}
 	}
 	return true
+}
+
+// await reports whether a condition was met before the timeout.
+func await(ctx context.Context, timeout time.Duration, isMet func(context.Context) bool) bool {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	for ctx.Err() == nil {
+		if isMet(ctx) {
+			return true
+		}
+		sleep(ctx, 200*time.Millisecond)
+	}
+	return false
 }
 
 func sleep(ctx context.Context, length time.Duration) {

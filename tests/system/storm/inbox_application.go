@@ -23,43 +23,63 @@ import (
 
 const (
 	eventSource   = "stripe"
+	orderSource   = "order"
 	chargeSource  = "charge"
 	webhookSecret = "whsec_storm"
 
 	// The poison event needs about maxAttempts times attemptTimeout to become a dead letter.
 	maxAttempts    = 12
 	attemptTimeout = 2 * time.Second
+	// shutdownTimeout lets most handlers finish, and cancels slow ones and hanging calls.
+	shutdownTimeout = 200 * time.Millisecond
 	// failingAttempts is the number of a message's attempts that may fail on purpose. The rest are left to the other
 	// faults, so that bad luck does not make a dead letter of a healthy event.
 	failingAttempts = 4
 )
 
 // shop is the service under test in the inbox mode. For each event, it records a purchase and adds a charge to its
-// outbox. For each charge, it calls the bank and records a receipt.
+// outbox. For each charge, it calls the bank and records a receipt. It does the same for each payout, at a bank
+// that hangs.
 type shop struct {
 	*application
 
-	inbox   *inbox.Inbox
-	bankURL string
+	inbox          *inbox.Inbox
+	bankURL        string
+	hangingBankURL string
+}
+
+// runPatientWorker runs a worker process whose attempts never time out, without the faults that would leave a message
+// reserved.
+func runPatientWorker(target *database, dsn, bug, bankURL, hangingBankURL string) error {
+	const harmlessFault = "handler is slow"
+	healthy := *target
+	healthy.idleStatement = `SELECT 1`
+	healthy.handlerFaults = map[string]step{harmlessFault: handlerFaults[harmlessFault]}
+	return runInboxWorker(&healthy, dsn, bug, bankURL, hangingBankURL, time.Hour)
 }
 
 // runInboxWorker runs a worker process of the inbox mode.
-func runInboxWorker(target *database, dsn, bug, bankURL string) error {
+func runInboxWorker(target *database, dsn, bug, bankURL, hangingBankURL string, timeout time.Duration) error {
 	app, err := newApplication(target, dsn, bug)
 	if err != nil {
 		return err
 	}
 	in, err := inbox.New(app.db, inbox.Config{
-		MaxAttempts:  maxAttempts,
-		Backoff:      func(attempt int) time.Duration { return time.Duration(attempt*attempt) * 10 * time.Millisecond },
-		Timeout:      attemptTimeout,
-		PollInterval: 100 * time.Millisecond,
+		MaxAttempts:     maxAttempts,
+		Backoff:         func(attempt int) time.Duration { return time.Duration(attempt*attempt) * 10 * time.Millisecond },
+		Timeout:         timeout,
+		ShutdownTimeout: shutdownTimeout,
+		PollInterval:    100 * time.Millisecond,
 	})
 	if err != nil {
 		return err
 	}
-	s := &shop{application: app, inbox: in, bankURL: bankURL}
+	s := &shop{application: app, inbox: in, bankURL: bankURL, hangingBankURL: hangingBankURL}
 	in.HandleExternal(chargeSource, s.charge)
+	for number := range payoutSources {
+		in.HandleExternal(payoutSource(number), s.payOut)
+	}
+	in.Handle(orderSource, func(tx *gorm.DB, m inbox.Message) error { return s.purchase(tx, webhook.Event{ID: m.ID}) })
 	endpoint := in.Webhook(webhook.Stripe(webhookSecret), s.purchase)
 	running, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 	defer stop()
@@ -107,10 +127,19 @@ func (s *shop) purchase(tx *gorm.DB, event webhook.Event) error {
 
 // charge handles an outbox message.
 func (s *shop) charge(ctx context.Context, key string, m inbox.Message) (func(*gorm.DB) error, error) {
+	return s.callBank(ctx, s.bankURL, key, m)
+}
+
+// payOut handles a message for the hanging bank.
+func (s *shop) payOut(ctx context.Context, key string, m inbox.Message) (func(*gorm.DB) error, error) {
+	return s.callBank(ctx, fmt.Sprint(s.hangingBankURL, "?attempt=", m.Attempt), key, m)
+}
+
+func (s *shop) callBank(ctx context.Context, url, key string, m inbox.Message) (func(*gorm.DB) error, error) {
 	if s.bug == "key per attempt" {
 		key += fmt.Sprint(m.Attempt)
 	}
-	token, err := requestCharge(ctx, s.bankURL, chargeRequest{Key: key, Event: m.ID, Token: string(m.Body)})
+	token, err := requestCharge(ctx, url, chargeRequest{Key: key, Event: m.ID, Token: string(m.Body)})
 	if err != nil {
 		return nil, err
 	}

@@ -12,7 +12,6 @@ import (
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/inbox"
 )
 
@@ -54,7 +53,8 @@ func (s *inboxStorm) checkEvents(db *gorm.DB) error {
 			s.violated("%s: the poison event has a purchase, a charge, a receipt or a key", id)
 		}
 	}
-	for _, r := range s.bank.conflicts {
+	s.checkPayouts(receipts, keys)
+	for _, r := range slices.Concat(s.bank.conflicts, s.hangingBank.conflicts) {
 		s.violated("%s: the bank got two different requests with the key %q", r.Event, r.Key)
 	}
 	if total != len(s.healthy) {
@@ -96,14 +96,7 @@ func (s *inboxStorm) checkInboxTable(db *gorm.DB) error {
 
 // checkDeadLetters verifies what the library reports to an operator.
 func (s *inboxStorm) checkDeadLetters(ctx context.Context) error {
-	if err := s.orm.Use(idempotency.New(idempotency.Config{})); err != nil {
-		return err
-	}
-	in, err := inbox.New(s.orm, inbox.Config{})
-	if err != nil {
-		return err
-	}
-	stats, err := in.Stats(ctx)
+	stats, err := s.inbox.Stats(ctx)
 	if err != nil {
 		return err
 	}
@@ -111,7 +104,7 @@ func (s *inboxStorm) checkDeadLetters(ctx context.Context) error {
 		s.violated("got the statistics %+v, want %+v", stats, want)
 	}
 	for _, id := range s.poison {
-		letters, err := in.DeadLetters(ctx, inbox.Filter{Source: eventSource, ID: id}, 10)
+		letters, err := s.inbox.DeadLetters(ctx, inbox.Filter{Source: eventSource, ID: id}, 10)
 		if err != nil {
 			return err
 		}
@@ -144,6 +137,8 @@ func (s *inboxStorm) report() error {
 	fmt.Println("Requests to the bank:", s.bank.requests)
 	fmt.Println("Charges:", len(s.bank.byKey))
 	fmt.Println("Failures of the bank after charging:", s.bank.failures)
+	fmt.Println("Payouts:", len(s.payouts))
+	fmt.Println("Calls that hung:", s.hangingBank.hungCalls.Load())
 	fmt.Println("Time to empty the inbox:", s.drainTime.Round(time.Second))
 	return s.verdict()
 }

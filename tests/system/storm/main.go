@@ -35,13 +35,14 @@ Flags:
 		"and innodb_rollback_on_timeout with mysql. On Citus, an odd seed makes\n" +
 		"-inbox distribute the application's tables too"
 	inboxUsage = "test package inbox: deliver each event five times to three processes, with\n" +
-		"a database outage and an event that kills its process"
+		"a database outage, a hanging service and an event that kills its process"
 )
 
 // These are the first arguments of the processes that startWorkers starts.
 const (
-	workerCommand      = "worker"
-	inboxWorkerCommand = "inbox-worker"
+	workerCommand        = "worker"
+	inboxWorkerCommand   = "inbox-worker"
+	patientWorkerCommand = "patient-inbox-worker"
 )
 
 func main() {
@@ -50,7 +51,9 @@ func main() {
 	case hasCommand(workerCommand):
 		err = runWorker(databases[os.Args[2]], os.Args[3], os.Args[4])
 	case hasCommand(inboxWorkerCommand):
-		err = runInboxWorker(databases[os.Args[2]], os.Args[3], os.Args[4], os.Args[5])
+		err = runInboxWorker(databases[os.Args[2]], os.Args[3], os.Args[4], os.Args[5], os.Args[6], attemptTimeout)
+	case hasCommand(patientWorkerCommand):
+		err = runPatientWorker(databases[os.Args[2]], os.Args[3], os.Args[4], os.Args[5], os.Args[6])
 	default:
 		err = runFromFlags()
 	}

@@ -15,6 +15,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"gorm.io/gorm"
@@ -46,7 +47,7 @@ type storm struct {
 	dir string
 	// dsn connects to the database without injected faults. Before the run, it is the value of -dsn.
 	dsn string
-	// orm is a handle on dsn without the plugin.
+	// orm is a handle on dsn. Only the inbox mode registers the plugin on it.
 	orm *gorm.DB
 	// db is the pool of orm.
 	db *sql.DB
@@ -60,7 +61,7 @@ type storm struct {
 	crash fault
 	// unreachable is set while the proxies cut every connection of the workers.
 	unreachable atomic.Bool
-	// faultsStopped is set when fault injection has ended.
+	// faultsStopped is set while the proxies must not inject faults.
 	faultsStopped atomic.Bool
 	// stops are the cleanup functions, which run in reverse order.
 	stops []func()
@@ -177,10 +178,12 @@ func (s *storm) deliverWithoutFaults(ctx context.Context) {
 	group.Wait()
 }
 
-// superviseWorker runs a worker, and restarts it whenever it exits.
+// superviseWorker runs a worker, and restarts it whenever it exits. When ctx ends, the worker may shut down gracefully.
 func (s *storm) superviseWorker(ctx context.Context, slot *atomic.Pointer[process], arguments []string) {
 	for ctx.Err() == nil {
 		command := exec.CommandContext(ctx, os.Args[0], arguments...)
+		command.Cancel = func() error { return command.Process.Signal(syscall.SIGTERM) }
+		command.WaitDelay = recoveryTimeout
 		command.Stderr = os.Stderr
 		_, _ = command.StdinPipe() // The pipe closes when this process exits, which stops the worker.
 		output, _ := command.StdoutPipe()

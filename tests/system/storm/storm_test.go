@@ -13,7 +13,8 @@ import (
 
 // TestMain lets the test binary act as a worker.
 func TestMain(m *testing.M) {
-	if hasCommand(workerCommand) || hasCommand(inboxWorkerCommand) {
+	isWorker := hasCommand(workerCommand) || hasCommand(inboxWorkerCommand) || hasCommand(patientWorkerCommand)
+	if isWorker {
 		main()
 		return
 	}
