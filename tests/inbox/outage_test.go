@@ -245,3 +245,31 @@ func TestLostConnectionUsesNoAttempt(t *testing.T) {
 		a.requireEmpty()
 	}, testdb.Server)
 }
+
+func TestHandoverSurvivesALostConnection(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, singleAttempt())
+		faulty, link := a.overFaultyLink(inbox.Config{Timeout: time.Hour, ShutdownTimeout: time.Millisecond})
+		var releases atomic.Int64
+		link.Follow(func(query string) faultproxy.Fault {
+			if strings.Contains(query, "attempts - 1") && releases.Add(1) == 1 {
+				return faultproxy.CutBefore
+			}
+			return faultproxy.None
+		})
+		ctx, shutDown := context.WithCancel(t.Context())
+		faulty.HandleExternal(jobs, func(ctx context.Context, _ string, _ inbox.Message) (func(*gorm.DB) error, error) {
+			shutDown()
+			<-ctx.Done()
+			return nil, ctx.Err()
+		})
+		a.add("a")
+		requireNoError(t, faulty.Run(ctx))
+		requireEqual(t, "releases", releases.Load(), 2)
+
+		a.Handle(jobs, storeMessage)
+		a.runOnce()
+		a.requireOrders("a")
+	}, testdb.Server)
+}
