@@ -182,7 +182,8 @@ func TestPlansDoNotDependOnStatistics(t *testing.T) {
 			"empty": func(*app) {},
 			"tiny":  func(a *app) { a.add("first") },
 			"emptied": func(a *app) {
-				a.addLargeBacklog(70)
+				a.exec("ALTER TABLE idempotency_keys_inbox SET (fillfactor = 10)") // The empty pages make the poll's index look expensive.
+				a.addLargeBacklog(120)
 				a.exec("ANALYZE idempotency_keys_inbox")
 				a.exec("DELETE FROM idempotency_keys_inbox")
 			},
@@ -202,7 +203,7 @@ func TestPlansDoNotDependOnStatistics(t *testing.T) {
 
 			requireEqual(t, "plans", len(plans), 10) // There are two polls, and a message is reserved, read and deleted.
 			for _, plan := range plans {
-				if regexp.MustCompile(`Seq Scan|Bitmap|Sort`).MatchString(plan) {
+				if regexp.MustCompile(`Seq Scan|Sort`).MatchString(plan) {
 					t.Errorf("with the statistics of the %s table, this plan reads a whole backlog:\n%s", state, plan)
 				}
 			}

@@ -69,7 +69,7 @@ var inboxMutants = []mutant{
 	{
 		name:  "inbox-poll-trusts-statistics",
 		file:  "internal/store/postgres/inbox.go",
-		old:   " CROSS JOIN generate_subscripts(ARRAY[0], 1)",
+		old:   " CROSS JOIN generate_subscripts(ARRAY[0], 1) AS b",
 		new:   "",
 		pkg:   "tests/inbox",
 		tests: []string{"TestPlansDoNotDependOnStatistics"},
