@@ -55,15 +55,28 @@ func runPatientWorker(target *database, dsn, bug, bankURL, hangingBankURL string
 	healthy := *target
 	healthy.idleStatement = `SELECT 1`
 	healthy.handlerFaults = map[string]step{harmlessFault: handlerFaults[harmlessFault]}
-	return runInboxWorker(&healthy, dsn, bug, bankURL, hangingBankURL, time.Hour)
+	app, err := newApplication(&healthy, dsn, bug)
+	if err != nil {
+		return err
+	}
+	pool, err := app.db.DB()
+	if err != nil {
+		return err
+	}
+	pool.SetMaxOpenConns(20) // A bug that takes a second connection must show in the results, instead of blocking forever.
+	return runShop(app, bankURL, hangingBankURL, time.Hour)
 }
 
 // runInboxWorker runs a worker process of the inbox mode.
-func runInboxWorker(target *database, dsn, bug, bankURL, hangingBankURL string, timeout time.Duration) error {
+func runInboxWorker(target *database, dsn, bug, bankURL, hangingBankURL string) error {
 	app, err := newApplication(target, dsn, bug)
 	if err != nil {
 		return err
 	}
+	return runShop(app, bankURL, hangingBankURL, attemptTimeout)
+}
+
+func runShop(app *application, bankURL, hangingBankURL string, timeout time.Duration) error {
 	in, err := inbox.New(app.db, inbox.Config{
 		MaxAttempts:     maxAttempts,
 		Backoff:         func(attempt int) time.Duration { return time.Duration(attempt*attempt) * 10 * time.Millisecond },

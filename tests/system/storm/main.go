@@ -51,7 +51,7 @@ func main() {
 	case hasCommand(workerCommand):
 		err = runWorker(databases[os.Args[2]], os.Args[3], os.Args[4])
 	case hasCommand(inboxWorkerCommand):
-		err = runInboxWorker(databases[os.Args[2]], os.Args[3], os.Args[4], os.Args[5], os.Args[6], attemptTimeout)
+		err = runInboxWorker(databases[os.Args[2]], os.Args[3], os.Args[4], os.Args[5], os.Args[6])
 	case hasCommand(patientWorkerCommand):
 		err = runPatientWorker(databases[os.Args[2]], os.Args[3], os.Args[4], os.Args[5], os.Args[6])
 	default:
