@@ -18,10 +18,10 @@ type Config struct {
 	// of the pool, so keep it below the pool's size. A single worker starts the messages of a source oldest first.
 	//
 	// By default, Handle and Webhook have 4 workers. HandleExternal, whose calls hold no connection, has 16 more, of which
-	// one source gets at most 4. On SQLite, each 4 is 1.
+	// one source gets at most 4. On SQLite, Handle and Webhook have one worker, and an external source gets one.
 	//
-	// A free worker goes to the source with the fewest running attempts. The last one is kept for a source that has none, and
-	// external calls leave a quarter of several workers, or at least one, to the other handlers.
+	// A free worker goes to the source with the fewest running attempts. The last one is kept for a source that has none.
+	// If Workers is 2 or more, external calls leave a quarter of them, or at least one, to any other handlers.
 	Workers int
 
 	// MaxAttempts is the number of attempts after which a message becomes a dead letter. The default is 25.
