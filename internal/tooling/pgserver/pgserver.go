@@ -10,6 +10,7 @@ package pgserver
 import (
 	"errors"
 	"net/url"
+	"time"
 )
 
 // ErrNoPrograms is wrapped by the error of [Start] when no PostgreSQL server binaries are available. The message ends
@@ -22,6 +23,10 @@ var ErrNoPrograms = errors.New("install PostgreSQL 12 or newer " +
 // [ErrNoPrograms].
 var ErrUnsupported = errors.New("starting a temporary PostgreSQL server is not supported on this operating system: " +
 	"use WSL on Windows, or specify the DSN of a running server")
+
+// ShortStallTimeout is the Options.StallTimeout for a caller that can do without PostgreSQL. It allows for a DNS
+// resolver's retry after five seconds.
+const ShortStallTimeout = 10 * time.Second
 
 // Options configures [Start]. The zero value is ready to use.
 type Options struct {
@@ -37,6 +42,9 @@ type Options struct {
 	// Primary, if not nil, makes the new server a standby of that server, with the same password. This requires
 	// pg_basebackup, which is installed with the server.
 	Primary *Server
+
+	// StallTimeout, if not zero, is how long a download may make no progress before Start gives up.
+	StallTimeout time.Duration
 
 	// Tell, if not nil, receives a progress message before each one-time setup step, which can take a minute.
 	Tell func(string)
