@@ -13,6 +13,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
+	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
@@ -106,7 +107,7 @@ func TestMySQLDSNWithThePortOfPostgreSQL(t *testing.T) {
 func TestPostgreSQLDSNWithThePortOfMySQL(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		server, err := parseMySQL(testdb.Of(t).DSN(t))
+		server, err := connect.ParseMySQL(testdb.Of(t).DSN(t))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -218,7 +219,7 @@ func TestParseMySQL(t *testing.T) {
 		"u:secret@tcp(db)/shop?strict=true":        "",
 	} {
 		got := ""
-		config, err := parseMySQL(text)
+		config, err := connect.ParseMySQL(text)
 		if err == nil {
 			got = config.FormatDSN()
 		}
@@ -243,8 +244,6 @@ func TestOtherDatabasesWithoutConnecting(t *testing.T) {
 		status    int
 		want      string
 	}{
-		{mysql, "demo", 1, "PostgreSQL"},
-		{file, "demo", 1, "PostgreSQL"},
 		{file, "migrate sql", 0, "INSERT OR IGNORE"},
 		{mysql, "migrate sql", 0, "ENGINE=InnoDB"},
 		{mysql, "migrate sql --dialect sqlite", 0, "INSERT OR IGNORE"},

@@ -29,11 +29,16 @@ handler, lost responses and changed payloads. It ends with a provider that never
 retries: a bug turns events into dead letters, which are retried after the fix.
 It exits with status 1 if an event was lost or processed twice.
 
-By default, it starts a temporary PostgreSQL server and deletes it afterwards.
-To use your own server, set --dsn or ` + demoDSNEnv + `. The demo then creates
-a temporary schema there and drops it at the end. It ignores DATABASE_URL.`,
+By default, it starts a temporary PostgreSQL server. If it cannot, it uses a
+temporary SQLite file. It ignores DATABASE_URL.
+
+To use your own PostgreSQL, MySQL, MariaDB or SQLite database, set --dsn or
+` + demoDSNEnv + `. The demo creates its own tables there, and drops them
+at the end. If it has created a SQLite file, it removes that too. On SQLite,
+the slow handler blocks other writers for 1.5 seconds at a time.`,
 		Example: `  idempotency demo
   idempotency demo --dsn postgres://user@localhost:5432/postgres
+  idempotency demo --dsn shop.db
 
   # Deliver your own payloads, one JSON file per event
   idempotency demo --payloads ./testdata/webhooks
@@ -49,7 +54,7 @@ a temporary schema there and drops it at the end. It ignores DATABASE_URL.`,
 		},
 	}
 	flags := command.Flags()
-	flags.StringVar(&options.DSN, "dsn", "", "`DSN` of your PostgreSQL server (default: start one)")
+	flags.StringVar(&options.DSN, "dsn", "", "database `DSN` or SQLite file (default: temporary)")
 	flags.StringVar(&options.Payloads, "payloads", "", "deliver the .json files in `DIR`")
 	flags.StringVar(&options.Listen, "listen", "", "loopback `[HOST:]PORT` to listen on (default: free port)")
 	flags.Uint64Var(&options.Seed, "seed", 0, "number that determines the generated event IDs")

@@ -24,3 +24,23 @@ func TestDemoIgnoresApplicationDSN(t *testing.T) {
 		t.Errorf("got status %d, want 0 and a passing report\n%s", status, &out)
 	}
 }
+
+func TestDemoDoesNotFallBackFromABadDSN(t *testing.T) {
+	t.Parallel()
+	closed := closedAddress(t)
+	dir := t.TempDir()
+	writeFile(t, filepath.Join(dir, "notes.db"), "not a database")
+	for dsn, want := range map[string]string{
+		"postgres://app:secret@" + closed + "/shop": "connect to the database",
+		"mysql://app:secret@" + closed + "/shop":    "connect to the database",
+		"secret":                                    "invalid DSN",
+		filepath.Join(dir, "missing", "shop.db"):    "its directory does not exist",
+		filepath.Join(dir, "notes.db"):              "not a SQLite database",
+	} {
+		var out strings.Builder
+		status := run(t.Context(), []string{"demo", "--dsn", dsn}, &out, &out)
+		if status != exitFailed || !strings.Contains(out.String(), want) || strings.Contains(out.String(), "secret") {
+			t.Errorf("%s: got status %d, want 1 and %q\n%s", dsn, status, want, &out)
+		}
+	}
+}

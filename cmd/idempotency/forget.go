@@ -10,12 +10,13 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 func newForget() *cobra.Command {
-	a := application{access: readWrite}
+	a := application{access: connect.ReadWrite}
 	var yes bool
 	command := &cobra.Command{
 		Use:   "forget SOURCE ID",

@@ -92,8 +92,8 @@ Specify the application's database with --dsn or ` + dsnEnv + `:
   MySQL, MariaDB  mysql://user:password@host:3306/shop
   SQLite          shop.db, sqlite:shop.db or file:shop.db
 
-You can also use the DSN that you pass to GORM or goose. Only
-"migrate up --create" creates a SQLite file.
+You can also use the DSN that you pass to GORM or goose. To create a SQLite
+file, run "migrate up --create".
 
 Durations have the units ms, s, m (minutes), h, d and w: 10m, 30d, 1d12h.
 

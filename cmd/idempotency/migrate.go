@@ -17,6 +17,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
@@ -162,9 +163,9 @@ every deploy, and from several processes concurrently.`,
   idempotency migrate up --table app.event_keys --partitions 16`,
 		Args: cobra.NoArgs,
 		PreRun: func(*cobra.Command, []string) {
-			m.access = readWrite
+			m.access = connect.ReadWrite
 			if create {
-				m.access = readWriteCreate
+				m.access = connect.ReadWriteCreate
 			}
 		},
 		RunE: m.withDB(m.up),
@@ -202,9 +203,9 @@ connect to a database.`,
 func (a *application) defaultDialect() string {
 	text := cmp.Or(a.dsn, os.Getenv(dsnEnv))
 	if text != "" {
-		return dialectOf(dsn.Unquote(text))
+		return connect.Dialect(dsn.Unquote(text))
 	}
-	return cmp.Or(gooseDialect(), "postgres")
+	return cmp.Or(connect.GooseDialect(), "postgres")
 }
 
 func (m *migrator) newDown() *cobra.Command {
@@ -224,7 +225,7 @@ With --inbox, migration 1001 is rolled back first. That drops the inbox table,
 and fails while the table has a pending message or a dead letter.`,
 		Example: `  idempotency migrate down --dsn postgres://user@localhost:5432/development`,
 		Args:    cobra.NoArgs,
-		PreRun:  func(*cobra.Command, []string) { m.access = readWrite },
+		PreRun:  func(*cobra.Command, []string) { m.access = connect.ReadWrite },
 		RunE: m.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
 			pool, err := db.DB()
 			if err != nil {

@@ -9,11 +9,12 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 func newRetain() *cobra.Command {
-	a := application{access: readWrite}
+	a := application{access: connect.ReadWrite}
 	var source string
 	var yes bool
 	command := &cobra.Command{

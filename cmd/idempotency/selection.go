@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
@@ -74,7 +75,7 @@ func (s *selector) addSelectionFlags(command *cobra.Command) {
 	command.Args = s.checkSelection
 	command.PreRun = func(*cobra.Command, []string) {
 		if !s.dryRun {
-			s.access = readWrite
+			s.access = connect.ReadWrite
 		}
 	}
 }

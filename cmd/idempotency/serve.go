@@ -17,6 +17,7 @@ import (
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
+	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
 	"github.com/gorm-idempotency/idempotency/doctor"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/webui"
@@ -73,7 +74,7 @@ func (s *serveCommand) prepare(*cobra.Command, []string) {
 	s.config.Retention = cmp.Or(s.config.Retention, unknownRetention)
 	s.listen = listenAddress(s.listen)
 	if s.allowActions {
-		s.access = readWrite
+		s.access = connect.ReadWrite
 	}
 }
 

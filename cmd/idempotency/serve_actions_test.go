@@ -13,6 +13,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
 	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
@@ -105,7 +106,7 @@ func TestServeNeedsFlagsForActionsAndPayloads(t *testing.T) {
 
 func TestServeOpensSQLiteForWritingOnlyWithActions(t *testing.T) {
 	t.Parallel()
-	for command, want := range map[*serveCommand]access{{}: readOnly, {showPayloads: true}: readOnly, {allowActions: true}: readWrite} {
+	for command, want := range map[*serveCommand]connect.Access{{}: connect.ReadOnly, {showPayloads: true}: connect.ReadOnly, {allowActions: true}: connect.ReadWrite} {
 		command.prepare(nil, nil)
 		if command.access != want {
 			t.Errorf("%+v: got access %d, want %d", command, command.access, want)

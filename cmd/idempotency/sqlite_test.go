@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 )
@@ -96,7 +97,7 @@ func TestUnusableSQLiteFiles(t *testing.T) {
 	missing := filepath.Join(dir, "typo.db")
 	writeFile(t, filepath.Join(dir, "text.db"), "These are notes.\n")
 	writeFile(t, filepath.Join(dir, "byte.db"), "\n")
-	writeFile(t, filepath.Join(dir, "damaged.db"), headerMagic+strings.Repeat("x", 4096))
+	writeFile(t, filepath.Join(dir, "damaged.db"), "SQLite format 3\x00"+strings.Repeat("x", 4096))
 	before := snapshot(t, dir)
 	commands := slices.Concat(readingCommands, writingCommands, []string{"serve --listen nowhere", "sweep --watch"}) // Both must exit.
 
@@ -122,10 +123,10 @@ func TestUnusableSQLiteFiles(t *testing.T) {
 // serve opens connections long after the file was checked.
 func TestDeletedSQLiteFileIsNotRecreated(t *testing.T) {
 	t.Parallel()
-	for _, need := range []access{readOnly, readWrite, readWriteCreate} {
+	for _, need := range []connect.Access{connect.ReadOnly, connect.ReadWrite, connect.ReadWriteCreate} {
 		path := filepath.Join(t.TempDir(), "shop.db")
 		writeFile(t, path, "")
-		pool, _, err := openSQLite(t.Context(), path, need)
+		pool, _, err := connect.Open(t.Context(), path, need)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -198,7 +199,7 @@ func TestReadingCommandsLeaveSQLiteFilesUnchanged(t *testing.T) {
 			runSteps(t, "file:"+path+"?mode=ro", stepsFor(readingCommands, 0, ""))
 			runSteps(t, "file:"+path+"?mode=ro", stepsFor(writingCommands, 1, "the DSN is read-only"))
 
-			pool, _, err := openSQLite(t.Context(), path, readOnly)
+			pool, _, err := connect.Open(t.Context(), path, connect.ReadOnly)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -281,4 +282,9 @@ func TestForgetRespectsSQLiteForeignKeys(t *testing.T) {
 		runSteps(t, path, []step{{reference, "forget shop evt_1 --yes", 1, "FOREIGN KEY constraint failed"}})
 		runSteps(t, path+"?_foreign_keys=off", []step{{"", "forget shop evt_1 --yes", 0, "Deleted the key"}})
 	})
+}
+
+func exists(path string) bool {
+	_, err := os.Stat(path)
+	return err == nil
 }

@@ -18,6 +18,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -62,7 +63,7 @@ SIGTERM. It continues after errors, unless the table is missing or unusable.`,
 		PreRun: func(*cobra.Command, []string) {
 			a.config.Retention = cmp.Or(a.config.Retention, unknownRetention)
 			if !dryRun {
-				a.access = readWrite
+				a.access = connect.ReadWrite
 			}
 		},
 		RunE: a.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {

@@ -237,7 +237,7 @@ var operationsMutants = []mutant{
 	},
 	{
 		name:  "empty-dsn-falls-back-to-the-environment",
-		file:  "cmd/idempotency/connect.go",
+		file:  "cmd/idempotency/application.go",
 		old:   `if command.Flags().Changed("dsn") {`,
 		new:   `if a.dsn != "" {`,
 		pkg:   "cmd/idempotency",
@@ -313,7 +313,7 @@ var operationsMutants = []mutant{
 	},
 	{
 		name:      "cli-recreates-a-deleted-file",
-		file:      "cmd/idempotency/sqlite.go",
+		file:      "cmd/idempotency/internal/connect/sqlite.go",
 		old:       `{"mode": {"rw"}}`,
 		new:       `{"mode": {"rwc"}}`,
 		pkg:       "cmd/idempotency",
@@ -322,7 +322,7 @@ var operationsMutants = []mutant{
 	},
 	{
 		name:      "reading-command-checkpoints",
-		file:      "cmd/idempotency/sqlite.go",
+		file:      "cmd/idempotency/internal/connect/sqlite.go",
 		old:       "if hasWAL(file.Path) {",
 		new:       "if false {",
 		pkg:       "cmd/idempotency",
@@ -331,7 +331,7 @@ var operationsMutants = []mutant{
 	},
 	{
 		name:      "cli-does-not-wait-for-the-writer",
-		file:      "cmd/idempotency/sqlite.go",
+		file:      "cmd/idempotency/internal/connect/sqlite.go",
 		old:       "file.BusyTimeout.Milliseconds()",
 		new:       "0",
 		pkg:       "cmd/idempotency",
@@ -340,7 +340,7 @@ var operationsMutants = []mutant{
 	},
 	{
 		name:      "cli-ignores-foreign-keys",
-		file:      "cmd/idempotency/sqlite.go",
+		file:      "cmd/idempotency/internal/connect/sqlite.go",
 		old:       "file.ForeignKeys))",
 		new:       "false))",
 		pkg:       "cmd/idempotency",

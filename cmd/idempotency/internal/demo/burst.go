@@ -136,6 +136,9 @@ type burst struct {
 	start  time.Time
 	took   time.Duration
 
+	// concurrency is the number of events that may be delivered at the same time.
+	concurrency int
+
 	// mu guards observations, and each event's Counts, Log and accepted.
 	mu sync.Mutex
 	// observations has one entry per request, at index Request.Number-1.
@@ -158,21 +161,27 @@ func (b *burst) total(title string) Counts {
 }
 
 const (
-	burstTimeout = time.Minute
-	stagger      = 35 * time.Millisecond  // This is the delay between the first deliveries of consecutive events.
-	backoff      = 100 * time.Millisecond // This is the delay before a retry. Real providers wait minutes or hours.
+	deliveryTimeout = time.Minute            // This limits all deliveries of one event.
+	stagger         = 35 * time.Millisecond  // This is the delay between the first deliveries of consecutive events.
+	backoff         = 100 * time.Millisecond // This is the delay before a retry. Real providers wait minutes or hours.
 )
 
 // run delivers all events, and returns when every delivery has received a response.
 func (b *burst) run(ctx context.Context) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, burstTimeout,
-		fmt.Errorf("the deliveries did not finish within %v: use a database with lower latency", burstTimeout))
-	defer cancel()
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	errTimeout := fmt.Errorf("an event was not processed within %v: check the database's latency and the user's privileges", deliveryTimeout)
 	b.start = time.Now()
 	defer func() { b.took = time.Since(b.start) }()
+
+	slots := make(chan struct{}, b.concurrency)
 	var senders sync.WaitGroup
 	for _, e := range b.events {
+		slots <- struct{}{}
 		senders.Go(func() {
+			defer func() { <-slots }()
+			timeout := time.AfterFunc(deliveryTimeout, func() { cancel(errTimeout) })
+			defer timeout.Stop()
 			b.deliver(ctx, e, e.deliveries, e.body)
 			b.deliver(ctx, e, e.changed, `{"type":"another"}`)
 		})

@@ -1,6 +1,6 @@
 // Package demo implements the demo command. It delivers each of several events to a webhook receiver many times, and
 // then counts in the database how often each was processed. It ends with a recovery from dead letters. It may import GORM,
-// pgx, the library's public packages and internal/tooling.
+// package connect, the library's public packages and internal/tooling.
 package demo
 
 import (
@@ -11,11 +11,13 @@ import (
 	"io"
 	"strings"
 	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
 // Options configures [Run].
 type Options struct {
-	// DSN is the database to use. If it is empty, the demo starts its own server.
+	// DSN is the database to use. If it is empty, the demo creates a temporary one.
 	DSN string
 	// Payloads is a directory of JSON files to deliver. If it is empty, the demo generates events.
 	Payloads string
@@ -59,7 +61,7 @@ const introduction = `Webhook providers can deliver the same event many times. T
 duplicates to a receiver whose handler inserts one order and one payment. Only
 the idempotency plugin prevents extra rows: no unique index covers the event ID.
 
-1. Start PostgreSQL and the webhook receiver
+1. Start the database and the webhook receiver
 
 `
 
@@ -90,7 +92,7 @@ const successVerdict = `PASSED: each of the %d events was processed exactly once
 Without the plugin, the %d replayed requests would have created extra orders.
 Without the inbox, the %d events that hit the bug would have been lost.`
 
-// Run runs the demo. However it ends, it stops its server and receiver and drops its schema before it returns.
+// Run runs the demo. However it ends, it stops its server and receiver and drops its tables before it returns.
 func Run(ctx context.Context, options Options) error {
 	var db database
 	err := run(ctx, options, &db)
@@ -113,9 +115,12 @@ func run(ctx context.Context, options Options, db *database) error {
 	if err := db.open(ctx, options.DSN, screen); err != nil {
 		return fmt.Errorf("open the demo database: %w", err)
 	}
-	screen.printf("   Database  %s\n", db.describe())
+	screen.printf("   Database  %s\n", sanitize.Line(db.description))
 
-	b := &burst{events: events}
+	b := &burst{events: events, concurrency: len(events)}
+	if db.hasOneWriter() {
+		b.concurrency = 1 // Otherwise the slow handler would delay the other scenarios too.
+	}
 	server, err := b.startReceiver(db, options.Listen)
 	if err != nil {
 		return err
@@ -139,7 +144,7 @@ func run(ctx context.Context, options Options, db *database) error {
 	if err != nil {
 		return err
 	}
-	report.Database = db.describe()
+	report.Database = db.description
 	report.Seed = options.Seed
 	screen.printf("%s%s", b.table(screen), legend)
 	screen.printf(rowsSection, Rows{Orders: len(events), Payments: len(events), Keys: len(events)}, report.rows)
@@ -168,7 +173,7 @@ func run(ctx context.Context, options Options, db *database) error {
 	}
 	screen.printf("%s\n", screen.paint(green, report.Verdict))
 	if options.Serve {
-		screen.printf(serveInstructions, b.url, db.psqlCommand())
+		screen.printf(serveInstructions, b.url, db.listCommand)
 		<-ctx.Done()
 	}
 	return nil
@@ -188,7 +193,7 @@ The receiver is still running. Send your own events from another terminal:
   seq 10 | xargs -P 10 -I%% curl -s %[1]s \
     -H 'Webhook-Id: msg-2' -d '{}' -w '\n'
 
-  # Show the stored idempotency keys and responses.
+  # Show the stored idempotency keys.
   %[2]s
 
 Ctrl-C ends the demo and deletes its data.

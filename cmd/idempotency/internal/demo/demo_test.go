@@ -7,9 +7,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -17,31 +20,40 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 )
 
-// runDemo runs a demo on a new database, and fails the test if the demo leaves its schema behind.
+// runDemo runs a demo on a new database, and fails the test if the demo leaves anything behind.
 func runDemo(ctx context.Context, t *testing.T, options Options) (string, error) {
 	t.Helper()
 	var out bytes.Buffer
 	if options.DSN == "" {
-		options.DSN = gormtest.DSN(t)
+		options.DSN = testdb.Of(t).DSN(t)
 	}
 	if options.Screen.Out == nil {
 		options.Screen.Out = &out
 	}
+	before := catalog(t, options.DSN)
 	err := Run(ctx, options)
-	conn, connectErr := pgx.Connect(t.Context(), options.DSN)
-	if connectErr != nil {
-		t.Fatal(connectErr)
-	}
-	defer conn.Close(context.Background())
-	var schemas int
-	countErr := conn.QueryRow(t.Context(), `SELECT count(*) FROM pg_namespace WHERE nspname LIKE 'idempotency_demo_%'`).Scan(&schemas)
-	if countErr != nil || schemas != 0 {
-		t.Errorf("got %d demo schemas and error %v, want none", schemas, countErr)
+	if after := catalog(t, options.DSN); !slices.Equal(after, before) {
+		t.Errorf("got the database objects %q, want %q", after, before)
 	}
 	return out.String(), err
+}
+
+// catalog returns the names of a database's tables and other objects.
+func catalog(t *testing.T, dsn string) (names []string) {
+	t.Helper()
+	query := map[string]string{
+		"postgres": "SELECT nspname FROM pg_namespace UNION SELECT relname FROM pg_stat_user_tables",
+		"mysql":    "SELECT table_name FROM information_schema.tables WHERE table_schema = DATABASE()",
+		"sqlite":   "SELECT name FROM sqlite_schema",
+	}[testdb.Of(t).Name]
+	if err := testsql.Open(t, dsn).Raw(query + " ORDER BY 1").Scan(&names).Error; err != nil {
+		t.Fatal(err)
+	}
+	return names
 }
 
 // writeFiles creates a directory of payload files.
@@ -59,18 +71,20 @@ func writeFiles(t *testing.T, content string, names ...string) string {
 // The checks share one run, because the slow handler makes it take seconds.
 func TestScenarios(t *testing.T) {
 	t.Parallel()
-	dir := writeFiles(t, "\ufeff{}", "1.json", "2.json", "3.json", "4.json", "5.json", "6.json")
-	out, err := runDemo(t.Context(), t, Options{JSON: true, Seed: 7, Payloads: dir})
-	var report Report
-	err = errors.Join(err, json.Unmarshal([]byte(out), &report))
-	if err != nil || !report.OK || len(report.Events) != len(scenarios) {
-		t.Fatalf("got error %v, want a passing report with one event per scenario:\n%s", err, out)
-	}
-	if report.Seed != 7 || report.Seconds <= 0 || !strings.HasPrefix(report.Verdict, "PASSED") {
-		t.Errorf("want a passing verdict, a duration and seed 7:\n%s", out)
-	}
-	assertOutcomes(t, report)
-	assertRequests(t, report, out)
+	testdb.Each(t, func(t *testing.T) {
+		dir := writeFiles(t, "\ufeff{}", "1.json", "2.json", "3.json", "4.json", "5.json", "6.json")
+		out, err := runDemo(t.Context(), t, Options{JSON: true, Seed: 7, Payloads: dir})
+		var report Report
+		err = errors.Join(err, json.Unmarshal([]byte(out), &report))
+		if err != nil || !report.OK || len(report.Events) != len(scenarios) {
+			t.Fatalf("got error %v, want a passing report with one event per scenario:\n%s", err, out)
+		}
+		if report.Seed != 7 || report.Seconds <= 0 || !strings.HasPrefix(report.Verdict, "PASSED") {
+			t.Errorf("want a passing verdict, a duration and seed 7:\n%s", out)
+		}
+		assertOutcomes(t, report)
+		assertRequests(t, report, out)
+	})
 }
 
 // assertOutcomes checks that each scenario has produced the outcomes that it is meant to demonstrate.
@@ -140,66 +154,78 @@ func assertRequests(t *testing.T, report Report, out string) {
 // The receiver does not verify signatures, so it must not be reachable from other machines.
 func TestReceiverListensOnlyOnLoopback(t *testing.T) {
 	t.Parallel()
-	if _, err := runDemo(t.Context(), t, Options{Listen: ":0"}); err == nil || !strings.Contains(err.Error(), "use a loopback address") {
-		t.Errorf("got error %v, want a non-loopback address to be rejected", err)
-	}
+	testdb.Each(t, func(t *testing.T) {
+		if _, err := runDemo(t.Context(), t, Options{Listen: ":0"}); err == nil || !strings.Contains(err.Error(), "use a loopback address") {
+			t.Errorf("got error %v, want a non-loopback address to be rejected", err)
+		}
+	})
 }
 
 func TestReportDetectsViolations(t *testing.T) {
 	t.Parallel()
-	for want, statement := range map[string]string{
-		"a has 2 orders, 1 payment and 1 idempotency key\n":    `INSERT INTO demo.orders (event_id) VALUES ('a')`,
-		"Found     0 orders, 0 payments and 1 idempotency key": `DELETE FROM demo.orders; DELETE FROM demo.payments`,
-		"unknown event x has 0 orders, 1 payment and":          `INSERT INTO demo.payments (event_id) VALUES ('x')`,
-		"a has 2 distinct payload and response pairs":          `DELETE FROM demo.idempotency_keys`, // The event is then reprocessed.
-		"PASSED: each of the 13 events was processed exactly":  `SELECT 1`,
-	} {
-		t.Run(want, func(t *testing.T) {
-			t.Parallel()
-			out, err := runDemo(t.Context(), t, Options{
-				Payloads: writeFiles(t, `{}`, "a.json"),
-				afterBurst: func(b *burst, d *database) error {
-					_, err := d.pool.Exec(strings.ReplaceAll(statement, "demo.", d.schema+"."))
-					b.post(t.Context(), b.events[0], `{}`, Request{})
-					return err
-				},
-			})
-			if errors.Is(err, ErrBroken) == strings.HasPrefix(want, "PASSED") || !strings.Contains(out, want) {
-				t.Errorf("got error %v, want %q in\n%s", err, want, out)
-			}
-			for line := range strings.Lines(out) {
-				tooLong := len(line) > 80+len("\n") && !strings.HasPrefix(line, "   Database")
-				if tooLong || strings.ContainsAny(line, "\x1b\r") {
-					t.Errorf("this may wrap or move the cursor: %q", line)
+	testdb.Each(t, func(t *testing.T) {
+		for want, statement := range map[string]string{
+			"a has 2 orders, 1 payment and 1 idempotency key\n":    `INSERT INTO demo.orders (event_id) VALUES ('a')`,
+			"Found     0 orders, 0 payments and 1 idempotency key": `DELETE FROM demo.orders; DELETE FROM demo.payments`,
+			"unknown event x has 0 orders, 1 payment and":          `INSERT INTO demo.payments (event_id) VALUES ('x')`,
+			"a has 2 distinct payload and response pairs":          `DELETE FROM demo.idempotency_keys`, // The event is then reprocessed.
+			"PASSED: each of the 13 events was processed exactly":  `SELECT 1`,
+		} {
+			t.Run(want, func(t *testing.T) {
+				t.Parallel()
+				out, err := runDemo(t.Context(), t, Options{
+					Payloads: writeFiles(t, `{}`, "a.json"),
+					afterBurst: func(b *burst, d *database) error {
+						var err error
+						tables := strings.NewReplacer("demo.idempotency_keys", d.keysTable, "demo.", d.prefix)
+						for single := range strings.SplitSeq(tables.Replace(statement), ";") {
+							err = errors.Join(err, d.orm.WithContext(t.Context()).Exec(single).Error)
+						}
+						b.post(t.Context(), b.events[0], `{}`, Request{})
+						return err
+					},
+				})
+				if errors.Is(err, ErrBroken) == strings.HasPrefix(want, "PASSED") || !strings.Contains(out, want) {
+					t.Errorf("got error %v, want %q in\n%s", err, want, out)
 				}
-			}
-		})
-	}
+				for line := range strings.Lines(out) {
+					tooLong := len(line) > 80+len("\n") && !strings.HasPrefix(line, "   Database")
+					if tooLong || strings.ContainsAny(line, "\x1b\r") {
+						t.Errorf("this may wrap or move the cursor: %q", line)
+					}
+				}
+			})
+		}
+	})
 }
 
 func TestInterruptedDemoCleansUp(t *testing.T) {
 	t.Parallel()
-	for _, delay := range []time.Duration{0, 50 * time.Millisecond, 500 * time.Millisecond} {
-		// This cannot use a deadline, because a dial can time out before the context has expired.
-		ctx, cancel := context.WithCancel(t.Context())
-		defer cancel()
-		time.AfterFunc(delay, cancel)
-		if _, err := runDemo(ctx, t, Options{}); !errors.Is(err, context.Canceled) {
-			t.Errorf("after %v: got error %v, want the context's", delay, err)
+	testdb.Each(t, func(t *testing.T) {
+		for _, delay := range []time.Duration{0, 50 * time.Millisecond, 500 * time.Millisecond} {
+			// This cannot use a deadline, because a dial can time out before the context has expired.
+			ctx, cancel := context.WithCancel(t.Context())
+			defer cancel()
+			time.AfterFunc(delay, cancel)
+			if _, err := runDemo(ctx, t, Options{}); !errors.Is(err, context.Canceled) {
+				t.Errorf("after %v: got error %v, want the context's", delay, err)
+			}
 		}
-	}
+	})
 }
 
 func TestTableIsDrawnOnlyIfItFits(t *testing.T) {
 	t.Parallel()
-	for lines, want := range map[int]bool{24: true, 8: false} {
-		out, err := runDemo(t.Context(), t, Options{
-			Payloads: writeFiles(t, `{}`, "a.json"), Screen: Screen{Colour: true, Size: func() (int, int) { return 80, lines }},
-		})
-		if err != nil || strings.Contains(out, "\x1b[8A\x1b[J") != want || !strings.Contains(out, "\x1b[32m") {
-			t.Errorf("%d lines: %v in\n%q", lines, err, out)
+	testdb.Each(t, func(t *testing.T) {
+		for lines, want := range map[int]bool{24: true, 8: false} {
+			out, err := runDemo(t.Context(), t, Options{
+				Payloads: writeFiles(t, `{}`, "a.json"), Screen: Screen{Colour: true, Size: func() (int, int) { return 80, lines }},
+			})
+			if err != nil || strings.Contains(out, "\x1b[8A\x1b[J") != want || !strings.Contains(out, "\x1b[32m") {
+				t.Errorf("%d lines: %v in\n%q", lines, err, out)
+			}
 		}
-	}
+	})
 }
 
 func TestInvalidPayloads(t *testing.T) {
@@ -223,7 +249,7 @@ func TestPrintedCommands(t *testing.T) {
 			t.Skipf("%s is not installed: the printed commands cannot be run", program)
 		}
 	}
-	dsn := gormtest.DSN(t)
+	dsn := testdb.Of(t).DSN(t)
 	config, err := pgx.ParseConfig(dsn)
 	if err != nil {
 		t.Fatal(err)
@@ -258,5 +284,51 @@ func TestPrintedCommands(t *testing.T) {
 	interrupt()
 	if err := <-ended; err != nil {
 		t.Errorf("got %v after the interrupt, want nil", err)
+	}
+}
+
+func TestSQLiteFileIsLeftAsItWasFound(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		const createTable = "CREATE TABLE orders (id integer)"
+		dir := t.TempDir()
+		existing := filepath.Join(dir, "existing.db")
+		testsql.Exec(t, existing, createTable)
+		for name, afterBurst := range map[string]func(*burst, *database) error{
+			"existing.db": nil,
+			"missing.db":  nil,
+			"adopted.db":  func(_ *burst, d *database) error { return d.orm.Exec(createTable).Error },
+		} {
+			options := Options{DSN: filepath.Join(dir, name), Payloads: writeFiles(t, `{}`, "a.json"), Screen: Screen{Out: io.Discard}, afterBurst: afterBurst}
+			if err := Run(t.Context(), options); err != nil {
+				t.Fatalf("%s: %v", name, err)
+			}
+		}
+		files, err := fs.Glob(os.DirFS(dir), "*")
+		if want := []string{"adopted.db", "existing.db"}; err != nil || !slices.Equal(files, want) {
+			t.Fatalf("got the files %q and error %v, want %q", files, err, want)
+		}
+		for _, name := range files {
+			if got := catalog(t, filepath.Join(dir, name)); !slices.Equal(got, []string{"orders"}) {
+				t.Errorf("%s: got the tables %q, want only the application's", name, got)
+			}
+		}
+	}, testdb.SQLite)
+}
+
+// Not parallel: it sets environment variables.
+func TestSQLiteIsUsedIfPostgreSQLCannotStart(t *testing.T) {
+	payloads := writeFiles(t, `{}`, "a.json")
+	temp := t.TempDir()
+	t.Setenv("TMPDIR", temp)
+	t.Setenv("EP_SUPERVISOR", filepath.Join(temp, "missing"))
+	var out strings.Builder
+	err := Run(t.Context(), Options{Payloads: payloads, Screen: Screen{Out: &out}})
+	want := regexp.MustCompile(`Using SQLite: .*PostgreSQL.*\n +Database +SQLite, a temporary file(?s:.*)PASSED`)
+	if err != nil || !want.MatchString(out.String()) {
+		t.Errorf("got error %v, want output that matches %s:\n%s", err, want, &out)
+	}
+	if files, err := os.ReadDir(temp); err != nil || len(files) > 0 {
+		t.Errorf("got the temporary files %v and error %v, want none", files, err)
 	}
 }

@@ -43,7 +43,7 @@ type Payment struct {
 // startReceiver starts the demo's webhook receiver. It listens only on loopback, because it does not verify signatures.
 func (b *burst) startReceiver(db *database, listen string) (*http.Server, error) {
 	err := db.orm.Use(idempotency.New(idempotency.Config{
-		Table: db.schema + "." + keysTable, Wait: receiverWait, Observe: b.observe,
+		Table: db.keysTable, Wait: receiverWait, Observe: b.observe,
 	}))
 	if err != nil {
 		return nil, err

@@ -26,6 +26,8 @@ const (
 	quotedEvery = 3
 
 	billingAttempts = 3
+
+	recoveryTimeout = time.Minute
 )
 
 // Invoice is the row that processing a billing event creates. It has no unique constraint on the event ID either.
@@ -118,7 +120,7 @@ func (r Recovery) String() string {
 // runRecovery deploys the handler with the bug, sends the events, deploys fixed, and retries the dead letters. db must
 // have the plugin.
 func runRecovery(ctx context.Context, db *gorm.DB, fixed billingHandler) (Recovery, error) {
-	ctx, cancel := context.WithTimeout(ctx, burstTimeout)
+	ctx, cancel := context.WithTimeout(ctx, recoveryTimeout)
 	defer cancel()
 	recovery := Recovery{Events: billingEvents}
 	first, err := deploy(db, handleWithBug)

@@ -1,4 +1,4 @@
-package main
+package connect
 
 import (
 	"bytes"
@@ -27,7 +27,7 @@ import (
 )
 
 // openSQLite opens the file that a DSN names, and checks that it is a usable database.
-func openSQLite(ctx context.Context, text string, need access) (*sql.DB, gorm.Dialector, error) {
+func openSQLite(ctx context.Context, text string, need Access) (*sql.DB, gorm.Dialector, error) {
 	file, err := dsn.ParseSQLite(text)
 	if err != nil {
 		return nil, nil, err
@@ -43,13 +43,13 @@ func openSQLite(ctx context.Context, text string, need access) (*sql.DB, gorm.Di
 	// SQLite does not read the file until a statement needs the schema.
 	if _, err := pool.ExecContext(ctx, "SELECT 1 FROM sqlite_schema LIMIT 1"); err != nil {
 		_ = pool.Close()
-		return nil, nil, fmt.Errorf("open the SQLite database %s: %w", displayPath(file.Path), explainSQLiteError(err))
+		return nil, nil, fmt.Errorf("open the SQLite database %s: %w", displayPath(file.Path), ExplainSQLiteError(err))
 	}
 	return pool, sqliteDialector{pool: pool}, nil
 }
 
 // sqliteURI returns the DSN for the driver. Its mode never lets SQLite create the file.
-func sqliteURI(file dsn.SQLite, need access) string {
+func sqliteURI(file dsn.SQLite, need Access) string {
 	parameters := url.Values{"mode": {"rw"}}
 	parameters.Add("_pragma", fmt.Sprintf("busy_timeout(%d)", file.BusyTimeout.Milliseconds()))
 	parameters.Add("_pragma", fmt.Sprintf("foreign_keys(%t)", file.ForeignKeys))
@@ -60,7 +60,7 @@ func sqliteURI(file dsn.SQLite, need access) string {
 		parameters.Set("immutable", "1")
 	}
 
-	if need == readOnly {
+	if need == ReadOnly {
 		parameters.Add("_pragma", "query_only(true)")
 		// A connection with mode=rw would checkpoint an existing write-ahead log when it closes. If there is none, a
 		// connection with mode=ro would create one and leave it behind.
@@ -73,8 +73,8 @@ func sqliteURI(file dsn.SQLite, need access) string {
 	return "file:" + url.PathEscape(file.Path) + "?" + parameters.Encode()
 }
 
-// explainSQLiteError adds the cause to SQLite errors whose text omits it. It returns other errors unchanged.
-func explainSQLiteError(err error) error {
+// ExplainSQLiteError adds the cause to SQLite errors whose text omits it. It returns other errors unchanged.
+func ExplainSQLiteError(err error) error {
 	var sqliteErr *sqlite.Error
 	if !errors.As(err, &sqliteErr) {
 		return err
@@ -103,15 +103,15 @@ var (
 		"or add ?immutable=1 to the DSN if no process is using the file")
 )
 
-// prepareFile checks that a file is a database that allows the needed access. For readWriteCreate, it creates the file
+// prepareFile checks that a file is a database that allows the needed access. For ReadWriteCreate, it creates the file
 // if it is missing.
 //
 // It must run before SQLite opens the file, because closing a file releases all of the process's POSIX locks on it.
-func prepareFile(file dsn.SQLite, need access) error {
-	if file.ReadOnly && need != readOnly {
+func prepareFile(file dsn.SQLite, need Access) error {
+	if file.ReadOnly && need != ReadOnly {
 		return errReadOnlyDSN
 	}
-	if need == readWriteCreate {
+	if need == ReadWriteCreate {
 		if err := createFile(file.Path); err != nil {
 			return err
 		}
@@ -128,7 +128,7 @@ func prepareFile(file dsn.SQLite, need access) error {
 	switch {
 	case writeErr == nil:
 		return nil
-	case need != readOnly:
+	case need != ReadOnly:
 		return fmt.Errorf("%w: %w", errReadOnlyFile, writeErr)
 	case header.usesWAL() && !hasWAL(file.Path) && !file.Immutable:
 		return errReadOnlyWAL

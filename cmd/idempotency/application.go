@@ -1,0 +1,127 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+
+	"github.com/spf13/cobra"
+	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
+	"github.com/gorm-idempotency/idempotency/internal/inspection"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
+)
+
+// dsnEnv is the environment variable that holds the DSN if --dsn is not set.
+const dsnEnv = "DATABASE_URL"
+
+// application holds the flags that describe the user's application: its database, and the parts of its Config that a
+// command needs.
+type application struct {
+	dsn    string
+	config idempotency.Config
+	json   bool // This is the --json flag.
+	access connect.Access
+
+	// These are set once the command has connected.
+	table     store.Table
+	admin     store.Admin
+	triage    triage.Triage
+	retention store.RetentionPolicy
+}
+
+// addFlags adds --dsn and --table to a command and its subcommands.
+func (a *application) addFlags(command *cobra.Command) {
+	flags := command.PersistentFlags()
+	flags.StringVar(&a.dsn, "dsn", "", "database `DSN` or SQLite file (default $"+dsnEnv+")")
+	flags.StringVar(&a.config.Table, "table", store.DefaultTable, "`NAME` of the keys table")
+}
+
+func (a *application) addJSONFlag(command *cobra.Command) {
+	command.Flags().BoolVar(&a.json, "json", false, "print the result as JSON")
+}
+
+// withDB returns a cobra RunE function that connects to the application's database and calls run. The handle has the
+// plugin registered. Errors never contain a password.
+func (a *application) withDB(run func(command *cobra.Command, args []string, db *gorm.DB) error) func(*cobra.Command, []string) error {
+	return func(command *cobra.Command, args []string) error {
+		table, err := store.ParseTable(a.config.Table)
+		if err != nil {
+			return fmt.Errorf("--table: %w", err)
+		}
+		a.table = table
+		dataSource, err := a.resolveDSN(command)
+		if err != nil {
+			return err
+		}
+		pool, dialector, err := connect.Open(command.Context(), dataSource, a.access)
+		if err != nil {
+			return err
+		}
+		defer pool.Close()
+		db, err := a.openGORM(dialector, command.ErrOrStderr())
+		if err != nil {
+			return err
+		}
+		if err := connect.Ping(command.Context(), pool, dataSource); err != nil {
+			return err
+		}
+		return connect.ExplainSQLiteError(run(command, args, db.WithContext(command.Context())))
+	}
+}
+
+// resolveDSN returns the DSN from --dsn or, if that flag is absent, from the environment.
+func (a *application) resolveDSN(command *cobra.Command) (string, error) {
+	if command.Flags().Changed("dsn") {
+		if a.dsn == "" {
+			// This is probably an unset shell variable. The environment could point to production, so do not use it.
+			return "", errors.New("--dsn is empty")
+		}
+		return dsn.Unquote(a.dsn), nil
+	}
+	dataSource := os.Getenv(dsnEnv)
+	if dataSource == "" {
+		return "", fmt.Errorf("no database specified: use --dsn, or set the environment variable %s", dsnEnv)
+	}
+	return dsn.Unquote(dataSource), nil
+}
+
+// openGORM returns a handle with the plugin registered, and sets a.admin, a.triage and a.retention.
+func (a *application) openGORM(dialector gorm.Dialector, stderr io.Writer) (*gorm.DB, error) {
+	db, err := gorm.Open(dialector, &gorm.Config{
+		Logger:               warningLogger{Interface: logger.Discard, out: stderr},
+		DisableAutomaticPing: true,
+	})
+	if err != nil {
+		return nil, err
+	}
+	if err := db.Use(idempotency.New(a.config)); err != nil {
+		return nil, err
+	}
+	target, err := inspection.TargetOf(db)
+	if err != nil {
+		return nil, err
+	}
+	a.admin = target.Admin
+	a.triage = target.Triage
+	a.retention = target.Retention
+	return db, nil
+}
+
+// warningLogger is a GORM logger that prints only the library's warnings, one per line.
+type warningLogger struct {
+	logger.Interface
+
+	out io.Writer
+}
+
+func (w warningLogger) Warn(_ context.Context, message string, args ...any) {
+	fmt.Fprintf(w.out, message+"\n", args...)
+}

@@ -1,0 +1,111 @@
+// Package connect opens the database that a DSN names, for the CLI's commands. Its errors never contain a password. It
+// may import the database drivers, GORM, internal/store and internal/tooling.
+package connect
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+	"os"
+	"regexp"
+
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/stdlib"
+	gormpostgres "gorm.io/driver/postgres"
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
+)
+
+// Access is what a command does to the database. It determines how a SQLite file is opened. On a server, the user's
+// privileges apply instead.
+type Access int
+
+// The kinds of access.
+const (
+	ReadOnly Access = iota
+	ReadWrite
+	ReadWriteCreate
+)
+
+// errUnknownDSN omits the DSN, which could be a misplaced password.
+var errUnknownDSN = errors.New("invalid DSN: expected postgres://user:password@host/database, mysql://user:password@host/database " +
+	"or the path of an existing SQLite file. To create a SQLite file, run: idempotency migrate up --create --dsn sqlite:PATH")
+
+// Open opens a pool with the driver that a DSN selects. It does not connect to a server.
+func Open(ctx context.Context, text string, need Access) (*sql.DB, gorm.Dialector, error) {
+	switch Dialect(text) {
+	case "sqlite":
+		return openSQLite(ctx, text, need)
+	case "mysql":
+		return openMySQL(text)
+	}
+	if dsn.IsBareName(text) {
+		return nil, nil, errUnknownDSN
+	}
+	return openPostgres(text)
+}
+
+// Dialect is dsn.Dialect, except that a bare name is a SQLite file if it exists or GOOSE_DRIVER selects SQLite.
+func Dialect(text string) string {
+	if !dsn.IsBareName(text) {
+		return dsn.Dialect(text)
+	}
+	file, err := dsn.ParseSQLite(text)
+	isFile := err == nil && exists(file.Path)
+	if isFile || GooseDialect() == "sqlite" {
+		return "sqlite"
+	}
+	return dsn.Dialect(text)
+}
+
+// GooseDialect returns the dialect that the environment variable GOOSE_DRIVER specifies, or "".
+func GooseDialect() string {
+	dialect, err := store.ParseDialect(os.Getenv("GOOSE_DRIVER"))
+	if err != nil {
+		return ""
+	}
+	return dialect
+}
+
+func openPostgres(text string) (*sql.DB, gorm.Dialector, error) {
+	config, err := dsn.Parse(text)
+	if err != nil { // PostgreSQL is the default, so the DSN may be meant for another database.
+		return nil, nil, fmt.Errorf("%w. For MySQL, use mysql://user:password@host:3306/database or "+
+			"user:password@tcp(host:3306)/database. For SQLite, use sqlite:PATH", err)
+	}
+	if config.RuntimeParams["application_name"] == "" {
+		config.RuntimeParams["application_name"] = "idempotency" // This appears in pg_stat_activity.
+	}
+	pool := stdlib.OpenDB(*config)
+	return pool, gormpostgres.New(gormpostgres.Config{Conn: pool}), nil
+}
+
+// Ping makes the first connection of a pool from [Open]. Its error reports if the server is not the kind that the DSN
+// specifies.
+func Ping(ctx context.Context, pool *sql.DB, text string) error {
+	var err error
+	if Dialect(text) == "mysql" {
+		err = pingMySQL(ctx, pool, text)
+	} else {
+		err = dsn.ExplainPostgresError(ctx, pool.PingContext(ctx))
+	}
+	if err != nil {
+		return connectionError(err)
+	}
+	return nil
+}
+
+// refusedTLS matches the line that pgx adds for its first attempt, if TLS is optional and the server lacks it.
+var refusedTLS = regexp.MustCompile(`\n[^\n]*server refused TLS connection`)
+
+// connectionError omits a failed TLS attempt if a later one reached the server, whose error is then the real cause.
+func connectionError(err error) error {
+	var fromServer *pgconn.PgError
+	if errors.As(err, &fromServer) {
+		err = errors.New(refusedTLS.ReplaceAllString(err.Error(), ""))
+	}
+	return fmt.Errorf("connect to the database: %w", err)
+}
