@@ -14,6 +14,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/doctor"
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 )
 
 // insert returns a statement that adds keys with a retention of 30 days, whose ages are spread evenly over the given
@@ -27,6 +28,7 @@ func insert(source string, keys, days int) string {
 // A table in normal use has no findings. Each problem has its own finding, with a remedy and a heading in the runbook.
 func TestInspect(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	runbook, err := os.ReadFile("../docs/operations.md")
 	if err != nil {
 		t.Fatal(err)
@@ -160,6 +162,7 @@ func TestInspect(t *testing.T) {
 // A check that cannot run is an error, not a healthy report.
 func TestInspectErrors(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	db := gormtest.Open(t)
 	pool, err := db.DB()
 	if err != nil {

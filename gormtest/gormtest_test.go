@@ -7,10 +7,12 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 )
 
 func TestOpenWithConfigAppliesItAndCreatesItsTable(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	for _, table := range []string{"idempotency_keys", "event_keys", "billing.event_keys"} {
 		db := gormtest.OpenWithConfig(t, idempotency.Config{ContextOnly: true, Table: table})
 		if config, err := idempotency.ConfigOf(db); err != nil || !config.ContextOnly {

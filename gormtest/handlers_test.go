@@ -19,6 +19,7 @@ import (
 	"gorm.io/gorm/clause"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 )
 
 // payment, stock and audit are the models that the test handlers write.
@@ -47,6 +48,7 @@ func createShopTables(t testing.TB, db *gorm.DB) *gorm.DB {
 
 func openShop(t testing.TB) *gorm.DB {
 	t.Helper()
+	testpg.Require(t)
 	return createShopTables(t, Open(t))
 }
 

@@ -11,7 +11,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 )
 
 func connect(t *testing.T, dsn string) *sql.DB {
@@ -35,6 +35,7 @@ func queryText(t *testing.T, db *sql.DB, statement string, args ...any) (text st
 // Each test has its own database, which is dropped even if connections to it are open.
 func TestDatabasesAreIsolated(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	var names sync.Map
 	var openPools sync.Map // Each has a transaction that is never ended.
 	t.Run("group", func(t *testing.T) {
@@ -74,6 +75,7 @@ func TestDatabasesAreIsolated(t *testing.T) {
 // GORM logs to a test only while it runs, because logging later would panic.
 func TestLogEndsWithTheTest(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	var db *gorm.DB
 	t.Run("ends", func(t *testing.T) { db = Open(t) })
 	if err := db.Exec("SELECT 1").Error; err == nil {
@@ -84,11 +86,7 @@ func TestLogEndsWithTheTest(t *testing.T) {
 // Processes that start concurrently agree on one template, and drop only the role's own stale, unused test databases.
 func TestConcurrentServerSetup(t *testing.T) {
 	t.Parallel()
-	local, err := pgserver.Start(t.Context(), pgserver.Options{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = local.Stop() })
+	local := testpg.Start(t, nil)
 	db := connect(t, local.DSN("postgres"))
 	if _, err := db.Exec("CREATE ROLE other_role"); err != nil {
 		t.Fatal(err)

@@ -18,6 +18,7 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
@@ -42,6 +43,7 @@ func openShopWith(t testing.TB, server postgres.Config, settings gorm.Config, co
 // The tools keep the handle's configuration, but send each statement separately.
 func TestToolsWorkOnAnyHandle(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	for name, open := range map[string]func(t testing.TB) *gorm.DB{
 		"prepared statements": func(t testing.TB) *gorm.DB {
 			return openShopWith(t, postgres.Config{DSN: DSN(t)}, gorm.Config{PrepareStmt: true}, idempotency.Config{Table: "my_keys"})
@@ -263,6 +265,7 @@ func TestAssertions(t *testing.T) {
 // Each attempt of an event is a duplicate, if the digest ignores Stripe's count of pending deliveries.
 func TestFixturesAreEvents(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	db := openShopWith(t, postgres.Config{DSN: DSN(t)}, gorm.Config{}, idempotency.Config{Digest: idempotency.JSONDigest("/pending_webhooks")})
 	for _, fixture := range []func(event, attempt int) Fixture{
 		Stripe, func(event, _ int) Fixture { return GitHub(event) }, func(event, _ int) Fixture { return Shopify(event) },

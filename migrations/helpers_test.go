@@ -12,12 +12,14 @@ import (
 	"github.com/jackc/pgx/v5/stdlib"
 
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
 // emptyDatabase creates a database without tables for the test.
 func emptyDatabase(t *testing.T) *pgx.ConnConfig {
 	t.Helper()
+	testpg.Require(t)
 	config, err := pgx.ParseConfig(gormtest.DSN(t))
 	noError(t, err)
 	exec(t, openPool(t, config), "DROP TABLE idempotency_keys, idempotency_keys_failures, idempotency_goose_version")

@@ -26,6 +26,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/pipehint"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 )
 
 // These tests cover only what is specific to pipelining. .ci/run also runs the library's main suite with pipelining.
@@ -38,6 +39,7 @@ type order struct {
 // open returns a pipelining handle and its pool, on a new database.
 func open(t *testing.T, configure func(*pgx.ConnConfig)) (*gorm.DB, *sql.DB) {
 	t.Helper()
+	testpg.Require(t)
 	config, err := pgx.ParseConfig(gormtest.DSN(t))
 	must(t, err)
 	if configure != nil {
@@ -494,6 +496,7 @@ func (c fakeConnector) Connect(ctx context.Context) (driver.Conn, error) {
 // drops context hints: the library then relies only on the result of its own Commit call.
 func TestOtherPools(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	shared, err := pgxpool.New(t.Context(), gormtest.DSN(t))
 	must(t, err)
 	t.Cleanup(shared.Close)
@@ -530,6 +533,7 @@ func TestOtherPools(t *testing.T) {
 // Closing a borrowed connection removes it from the inner pool, and closing the outer pool closes the inner one.
 func TestBorrowedConnections(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	inner, err := sql.Open("pgx", gormtest.DSN(t))
 	must(t, err)
 	pool := OpenDB(poolConnector{DB: inner})

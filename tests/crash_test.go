@@ -22,7 +22,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 )
 
 // These environment variables mark a test process as a child, and pass it the database and the role to play.
@@ -272,13 +272,11 @@ func TestServerCrashLosesKeyAndEffectTogether(t *testing.T) {
 
 // startCrashablePostgres starts a server with asynchronous commits. crash returns once the server has recovered.
 func startCrashablePostgres(t *testing.T) (dsn string, crash func()) {
-	server, err := pgserver.Start(t.Context(), pgserver.Options{Settings: map[string]string{
+	server := testpg.Start(t, map[string]string{
 		"synchronous_commit":  "off",
 		"wal_writer_delay":    "10s",
 		"restart_after_crash": "on",
-	}})
-	requireNoError(t, err)
-	t.Cleanup(func() { assertNoError(t, server.Stop()) })
+	})
 	return server.DSN("postgres"), func() {
 		db := openDB(t, dbOptions{dsn: server.DSN("postgres")})
 		bystander, err := pgx.Connect(t.Context(), server.DSN("postgres"))

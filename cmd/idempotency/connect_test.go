@@ -16,6 +16,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 )
@@ -48,6 +49,7 @@ func TestBadDSN(t *testing.T) {
 
 func TestConnectionErrorStartsWithTheCause(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	config, err := pgx.ParseConfig(gormtest.DSN(t))
 	if err != nil {
 		t.Fatal(err)
@@ -96,6 +98,7 @@ func TestMisplacedDSNIsNotPrinted(t *testing.T) {
 
 func TestMySQLDSNWithThePortOfPostgreSQL(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	server, err := dsn.Parse(gormtest.DSN(t))
 	if err != nil {
 		t.Fatal(err)

@@ -20,6 +20,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
@@ -51,6 +52,7 @@ func payloadFile(t *testing.T, content string) string {
 // once.
 func TestDeliverToEachSender(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	type effect struct{ Event string }
 	db := gormtest.Open(t)
 	if err := db.AutoMigrate(&effect{}); err != nil {
@@ -105,6 +107,7 @@ func TestDeliverToEachSender(t *testing.T) {
 // printed, even if the endpoint echoes it.
 func TestDeliverAcceptsAnEndpointThatQueuesEvents(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	queue := func(context.Context, webhook.Event) error { return nil }
 	server := httptest.NewServer(webhook.Accept(gormtest.Open(t), webhook.Stripe(secret), queue))
 	defer server.Close()

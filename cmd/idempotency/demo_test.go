@@ -8,10 +8,12 @@ import (
 	"testing"
 
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 )
 
 // Not parallel: it sets environment variables. The demo must not use the application's database.
 func TestDemoIgnoresApplicationDSN(t *testing.T) {
+	testpg.Require(t)
 	t.Setenv(dsnEnv, "postgres://"+closedAddress(t)+"/not_to_be_used")
 	t.Setenv(demoDSNEnv, `"`+gormtest.DSN(t)+`"`) // Docker's --env-file keeps quotes.
 	dir := t.TempDir()

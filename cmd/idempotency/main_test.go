@@ -18,6 +18,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 )
 
 // Invalid input is rejected with an error that names it. An unrelated table is not modified.
@@ -62,6 +63,7 @@ func (fullDisk) Write([]byte) (int, error) { return 0, errors.New("no space left
 // The exit status is not 0 if the output was lost or the command was interrupted, because scripts rely on it.
 func TestExitStatusAfterWriteErrorOrInterrupt(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	args := []string{"stats", "--dsn", gormtest.DSN(t)}
 	var errs bytes.Buffer
 	if status := run(t.Context(), args, fullDisk{}, &errs); status != exitFailed || !strings.Contains(errs.String(), "no space left") {

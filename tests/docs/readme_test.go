@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 )
 
 func firstGoBlock(t *testing.T, document string) string {
@@ -34,6 +35,7 @@ func TestPackageCommentHasTheReadmeExample(t *testing.T) {
 // The getting-started program starts on an empty database, and processes a repeated event once.
 func TestDocsFirstProgram(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	program := firstGoBlock(t, "docs/getting-started.md")
 	endpoint := strings.ReplaceAll(regexp.MustCompile(`(?s)\tendpoint := .*?, endpoint\)\n`).FindString(program), "\n\t", "\n")[1:]
 	requireInComment(t, root+"/webhook/webhook.go", endpoint)

@@ -13,12 +13,14 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 )
 
 // Each block runs in a transaction that is rolled back, because roles belong to the whole server. A block with parameters
 // is only prepared.
 func TestDocsSQLRuns(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	conn, err := pgx.Connect(t.Context(), gormtest.DSN(t))
 	requireNoError(t, err)
 	defer conn.Close(t.Context())
@@ -42,6 +44,7 @@ func TestDocsSQLRuns(t *testing.T) {
 // The privileges that docs/migrations.md grants are sufficient, and each of them is necessary.
 func TestDocumentedPrivilegesSuffice(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	dsn := gormtest.DSN(t)
 	admin := openDB(t, dsn)
 	role := newRole(t, admin)

@@ -22,6 +22,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
@@ -258,6 +259,7 @@ func TestUnusualResponseWriterUse(t *testing.T) {
 
 func TestUnlimitedResponseSizeIsCapped(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	plugin := idempotency.New(idempotency.Config{MaxResponseBytes: -1})
 	db, err := gorm.Open(postgres.Open(gormtest.DSN(t)), &gorm.Config{Plugins: map[string]gorm.Plugin{plugin.Name(): plugin}})
 	if err != nil {

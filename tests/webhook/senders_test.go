@@ -24,6 +24,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
@@ -458,6 +459,7 @@ func TestInvalidSenderPanics(t *testing.T) {
 // manual resend is affected, it logs the retention that is needed.
 func TestRetentionMustExceedRetryHorizon(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	const day = 24 * time.Hour
 	dsn := gormtest.DSN(t)
 	for _, c := range []struct {

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"os"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
@@ -16,26 +15,14 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 )
-
-// serverConfig returns a superuser's connection settings. It starts one server per process, unless IDEMPOTENCY_TEST_DSN
-// names one.
-var serverConfig = sync.OnceValues(func() (*pgx.ConnConfig, error) {
-	if dsn := os.Getenv("IDEMPOTENCY_TEST_DSN"); dsn != "" {
-		return pgx.ParseConfig(dsn)
-	}
-	s, err := pgserver.Start(context.Background(), pgserver.Options{})
-	if err != nil {
-		return nil, err
-	}
-	return pgx.ParseConfig(s.DSN("postgres"))
-})
 
 // newDatabase creates a database and drops it when the test and its parallel subtests have ended.
 func newDatabase(t *testing.T, options string) (*sql.DB, *pgx.ConnConfig) {
 	t.Helper()
-	config, err := serverConfig()
+	testpg.Require(t)
+	config, err := pgx.ParseConfig(os.Getenv("IDEMPOTENCY_TEST_DSN"))
 	requireNoError(t, err)
 	admin := stdlib.OpenDB(*config)
 	name := fmt.Sprintf("pgsql_%d_%d", os.Getpid(), time.Now().UnixNano())

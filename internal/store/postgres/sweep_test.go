@@ -10,7 +10,7 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 )
 
 // The last batch of a backlog reads no more of the index than the first, although the entries of all deleted keys are
@@ -23,9 +23,7 @@ func TestSweepResumesAtCursor(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	server, err := pgserver.Start(t.Context(), pgserver.Options{Settings: map[string]string{"autovacuum": "off"}})
-	must(err)
-	t.Cleanup(func() { must(server.Stop()) })
+	server := testpg.Start(t, map[string]string{"autovacuum": "off"})
 	pool, err := sql.Open("pgx", server.DSN("postgres"))
 	must(err)
 	defer pool.Close()

@@ -12,6 +12,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 )
 
 func dial(t *testing.T, config *pgx.ConnConfig) *pgx.Conn {
@@ -27,6 +28,7 @@ func dial(t *testing.T, config *pgx.ConnConfig) *pgx.Conn {
 // The plan sees each request and its fault is applied, in both the simple and the extended protocol.
 func TestCut(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	const insert = "INSERT INTO marks VALUES ($1)"
 	for mode, requests := range map[pgx.QueryExecMode]int{pgx.QueryExecModeSimpleProtocol: 1, pgx.QueryExecModeExec: 1, pgx.QueryExecModeCacheStatement: 2} {
 		for fault, rows := range map[faultproxy.Fault]int{faultproxy.None: 3, faultproxy.CutBefore: 1, faultproxy.CutAfter: 2} {
@@ -87,6 +89,7 @@ func TestCut(t *testing.T) {
 // Forward breaks existing connections, and the plan sees a CancelRequest as Cancel.
 func TestForwardAndCancel(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	config, err := pgx.ParseConfig(gormtest.DSN(t))
 	if err != nil {
 		t.Fatal(err)

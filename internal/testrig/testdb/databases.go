@@ -14,6 +14,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/migrations"
 	"github.com/gorm-idempotency/idempotency/pipeline"
 )
@@ -39,7 +40,7 @@ type Database struct {
 var databases = map[string]Database{
 	"postgres": {
 		Name:          "postgres",
-		DSN:           gormtest.DSN,
+		DSN:           postgresDSN,
 		Dialector:     postgresDialector,
 		PoolDialector: func(pool gorm.ConnPool) gorm.Dialector { return postgres.New(postgres.Config{Conn: pool}) },
 		SerialKey:     "bigserial PRIMARY KEY",
@@ -79,6 +80,12 @@ func postgresDialector(dsn string) gorm.Dialector {
 
 func sqliteDialector(dsn string) gorm.Dialector {
 	return &sqlite.Dialector{DriverName: "sqlite", DSN: dsn}
+}
+
+func postgresDSN(t testing.TB) string {
+	t.Helper()
+	testpg.Require(t)
+	return gormtest.DSN(t)
 }
 
 func mysqlDSN(t testing.TB) string {

@@ -1,21 +1,22 @@
 // Package testdb runs a test on every supported database. It may import the database drivers, the library's public
-// packages and mysqlserver.
+// packages, testpg and mysqlserver.
 //
-// IDEMPOTENCY_TEST_DATABASES selects the databases, as a comma-separated list of postgres, sqlite and mysql. The
-// default is "postgres,sqlite". mysql is the MySQL or MariaDB server that package mysqlserver finds. A selected database
-// that cannot be started fails the test.
+// IDEMPOTENCY_TEST_DATABASES selects the databases, as a comma-separated list of postgres, sqlite and mysql. mysql is the
+// MySQL or MariaDB server that package mysqlserver finds. If one of them cannot be started, the test fails. Without the
+// variable, tests run on SQLite, and on PostgreSQL if it is available.
 //
 // IDEMPOTENCY_TEST_CONTEXT_ONLY=on sets Config.ContextOnly in the suites that call [Configure].
 package testdb
 
 import (
-	"cmp"
+	"maps"
 	"os"
 	"slices"
 	"strings"
 	"testing"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 )
 
 // Capability is a feature that a test needs and that only some databases have.
@@ -48,20 +49,39 @@ const (
 	SQLite     Capability = "SQLite"
 )
 
-// Each runs test as a parallel subtest on each selected database that has all of needs.
+// Each runs test as a parallel subtest on each selected database that has all of needs. If there is none, it skips
+// the test.
 func Each(t *testing.T, test func(t *testing.T), needs ...Capability) {
 	t.Helper()
 	if IsContextOnly() && slices.Contains(needs, GoroutineFallback) {
 		t.Skip("the test relies on the goroutine fallback, which ContextOnly disables")
 	}
-	for _, database := range selected(t) {
-		if !database.Has(needs...) {
-			continue
-		}
+	suitable := slices.DeleteFunc(selected(t), func(database Database) bool { return !database.Has(needs...) })
+	if len(suitable) == 0 {
+		t.Skipf("the test needs %s: add it to IDEMPOTENCY_TEST_DATABASES", strings.Join(namesWith(needs), " or "))
+	}
+	if len(suitable) == 1 {
+		suitable[0].require(t) // A test would pass if its only subtest were skipped.
+	}
+	for _, database := range suitable {
 		t.Run(database.Name, func(t *testing.T) {
 			t.Parallel()
+			database.require(t)
 			test(t)
 		})
+	}
+}
+
+// namesWith returns the names of the databases that have all of needs.
+func namesWith(needs []Capability) []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(databases)), func(name string) bool { return !databases[name].Has(needs...) })
+}
+
+// require ends the test if the database is not available. Only PostgreSQL is optional.
+func (d Database) require(t testing.TB) {
+	t.Helper()
+	if d.Has(PostgreSQL) {
+		testpg.Require(t)
 	}
 }
 
@@ -71,6 +91,11 @@ func All(t testing.TB) []testing.TB {
 	t.Helper()
 	var views []testing.TB
 	for _, database := range selected(t) {
+		isOptional := database.Has(PostgreSQL) && namedDatabases(t) == nil
+		if isOptional && testpg.Check() != nil {
+			t.Log(testpg.Check())
+			continue
+		}
 		views = append(views, view{TB: t, database: database.Name})
 	}
 	return views
@@ -86,15 +111,24 @@ func (v view) Name() string { return v.TB.Name() + "/" + v.database }
 
 func selected(t testing.TB) []Database {
 	t.Helper()
+	names := namedDatabases(t)
+	if names == nil {
+		names = []string{"postgres", "sqlite"}
+	}
 	var list []Database
-	for name := range strings.SplitSeq(cmp.Or(os.Getenv("IDEMPOTENCY_TEST_DATABASES"), "postgres,sqlite"), ",") {
-		database, known := databases[strings.TrimSpace(name)]
-		if !known {
-			t.Fatalf("IDEMPOTENCY_TEST_DATABASES: unknown database %q: want postgres, sqlite or mysql", name)
-		}
-		list = append(list, database)
+	for _, name := range names {
+		list = append(list, databases[name])
 	}
 	return list
+}
+
+func namedDatabases(t testing.TB) []string {
+	t.Helper()
+	names, err := testpg.NamedDatabases()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return names
 }
 
 // Of returns the database of the enclosing call of [Each], or PostgreSQL outside one.
